@@ -62,7 +62,7 @@ expect() {
 }
 
 say 'Build coordd.'
-go build -tags hashicorpmetrics -o bin/coordd ./cmd/coordd
+go build -o bin/coordd ./cmd/coordd
 
 port=7420
 until free $port && free $((port + 10)) && free $((port + 20)); do

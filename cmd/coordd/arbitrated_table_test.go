@@ -7,10 +7,8 @@ import (
 
 	"github.com/coordd/coordd/internal/dynamolocal"
 	fake "github.com/coordd/coordd/internal/registers"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
-
-// stores is as it was when the process began: TestMain clears the environment.
-var stores = os.Getenv("COORDD_STORES")
 
 // table is where the nodes of a test find their registers: its endpoint.
 type table struct{ endpoint string }
@@ -23,9 +21,7 @@ func eachStore(t *testing.T, test func(t *testing.T, at table)) {
 		test(t, at)
 	})
 	t.Run("DynamoDB Local", func(t *testing.T) {
-		if stores != "1" {
-			t.Skip("make test-stores runs it")
-		}
+		tier.Require(t, tier.Integration)
 		withTable(t)
 		if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 			t.Fatalf("got %+v, want a table", got)

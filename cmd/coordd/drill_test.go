@@ -13,6 +13,7 @@ import (
 
 	"github.com/coordd/coordd/internal/drill"
 	"github.com/coordd/coordd/internal/drill/report"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
 func TestDrillList(t *testing.T) {
@@ -187,9 +188,7 @@ func TestDrills(t *testing.T) {
 
 // The same with the real store.
 func TestDrillsOnDynamoDB(t *testing.T) {
-	if stores != "1" {
-		t.Skip("make test-stores runs it")
-	}
+	tier.Require(t, tier.Integration)
 	withTable(t)
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)

@@ -52,7 +52,7 @@ func binary(t testing.TB) string {
 		if built.dir, built.err = os.MkdirTemp("", "coordd-test-"); built.err != nil {
 			return
 		}
-		build := exec.Command("go", "build", "-tags", "hashicorpmetrics", "-o", built.dir, ".")
+		build := exec.Command("go", "build", "-o", built.dir, ".")
 		if out, err := build.CombinedOutput(); err != nil {
 			built.err = fmt.Errorf("%w\n%s", err, out)
 		}

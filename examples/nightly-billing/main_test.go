@@ -72,7 +72,7 @@ func coordd(t *testing.T) (path, addr string) {
 		if shared.folder, shared.err = os.MkdirTemp("", "nightly-billing-test-"); shared.err != nil {
 			return
 		}
-		build := exec.Command("go", "build", "-C", "../..", "-tags", "hashicorpmetrics", "-o", shared.folder, "./cmd/coordd")
+		build := exec.Command("go", "build", "-C", "../..", "-o", shared.folder, "./cmd/coordd")
 		if out, err := build.CombinedOutput(); err != nil {
 			shared.err = fmt.Errorf("build coordd: %w\n%s", err, out)
 			return

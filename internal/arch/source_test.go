@@ -184,7 +184,7 @@ func markedLines(fset *token.FileSet, f *ast.File) map[int]bool {
 // in folders depend on, by import path.
 func exported(t *testing.T, folders map[string][]string) map[string]string {
 	t.Helper()
-	args := []string{"list", "-tags", "hashicorpmetrics", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}
+	args := []string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}
 	for folder := range folders {
 		args = append(args, "./"+folder)
 	}

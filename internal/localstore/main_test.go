@@ -20,7 +20,7 @@ func TestMain(m *testing.M) {
 	case "unmanaged":
 		os.Exit(m.Run())
 	case "missing", "present": // a TestMain may clear its environment
-		os.Unsetenv(storesVariable)
+		os.Unsetenv("COORDD_TIER")
 		os.Unsetenv(folderVariable)
 	}
 	goleak.VerifyTestMain(Main(m, absent, present))

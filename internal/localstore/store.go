@@ -3,19 +3,12 @@
 package localstore
 
 import (
-	"errors"
 	"fmt"
-	"os"
 	"sync"
 	"testing"
+
+	"github.com/coordd/coordd/internal/testing/tier"
 )
-
-// storesVariable says whether tests use real stores: "1" they must, "0" they must not, else
-// they do where the stores are there.
-const storesVariable = "COORDD_STORES"
-
-// stores is as it was when the process began: a TestMain may clear its environment.
-var stores = os.Getenv(storesVariable)
 
 // Store is a server that all tests of a process share. Its methods may be called at once.
 type Store struct {
@@ -34,9 +27,7 @@ type Store struct {
 // this machine the test is skipped or, under COORDD_STORES=1, fails. TestMain has to use Main.
 func (s *Store) Address(t testing.TB) string {
 	t.Helper()
-	if stores == "0" {
-		t.Skipf("not with %s=0: make test-stores runs it", storesVariable)
-	}
+	tier.Require(t, tier.Integration)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.managed {
@@ -47,11 +38,7 @@ func (s *Store) Address(t testing.TB) string {
 			s.err = fmt.Errorf("start %s: %w", s.Name, s.err)
 		}
 	}
-	switch {
-	case s.err == nil:
-	case errors.Is(s.err, ErrMissing) && stores != "1":
-		t.Skip(s.err)
-	default:
+	if s.err != nil {
 		t.Fatal(s.err)
 	}
 	return s.process.Address

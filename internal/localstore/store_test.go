@@ -21,18 +21,16 @@ var (
 // COORDD_STORES=1 it fails. Nor does a test use a server that nobody would stop.
 func TestVerdicts(t *testing.T) {
 	for _, tt := range []struct{ role, stores, want, hint string }{
-		{"missing", "", "--- SKIP", "make deps"},
-		{"missing", "0", "--- SKIP", "make test-stores"},
-		{"missing", "1", "--- FAIL", "make deps"},
-		{"present", "", "--- PASS", ""},
-		{"present", "0", "--- SKIP", "make test-stores"},
-		{"present", "1", "--- PASS", ""},
-		{"unmanaged", "", "--- FAIL", "nobody would stop Present"},
+		{"missing", "", "--- SKIP", "COORDD_TIER"},
+		{"missing", "integration", "--- FAIL", "make deps"},
+		{"present", "", "--- SKIP", "COORDD_TIER"},
+		{"present", "integration", "--- PASS", ""},
+		{"unmanaged", "integration", "--- FAIL", "nobody would stop Present"},
 	} {
 		t.Run(tt.role+","+tt.stores, func(t *testing.T) {
 			t.Parallel() // a process with the race detector takes a second to end
 			cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestOfOneRole$", "-test.v")
-			cmd.Env = append(os.Environ(), roleVariable+"="+tt.role, folderVariable+"="+t.TempDir(), storesVariable+"="+tt.stores)
+			cmd.Env = append(os.Environ(), roleVariable+"="+tt.role, folderVariable+"="+t.TempDir(), "COORDD_TIER="+tt.stores)
 			out, err := cmd.CombinedOutput()
 			if (err != nil) != (tt.want == "--- FAIL") || !strings.Contains(string(out), tt.want) || !strings.Contains(string(out), tt.hint) {
 				t.Errorf("got %v, want %s and %q:\n%s", err, tt.want, tt.hint, out)

@@ -9,12 +9,13 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
 // seeds is which seeds are to run: those of COORDD_SIM_SEEDS, such as 1-20000, or some.
 func seeds(t *testing.T) (from, to uint64) {
 	t.Helper()
-	from, to = 1, 300
+	from, to = 1, tier.Size[uint64](1000, 20000)
 	if text := os.Getenv("COORDD_SIM_SEEDS"); text != "" {
 		if n, err := fmt.Sscanf(text, "%d-%d", &from, &to); n != 2 || from > to {
 			t.Fatalf("COORDD_SIM_SEEDS is %q (%v), want two numbers as in 1-20000", text, err)

@@ -1,8 +1,6 @@
 package nodetest
 
 import (
-	"os"
-	"strconv"
 	"testing"
 	"time"
 
@@ -12,6 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/race"
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -34,18 +33,7 @@ func (s scenario) share(seeds uint64) uint64 { return max(seeds/max(s.heavy, 1),
 // seeds is how many seeds each scenario is run with: under the race detector
 // fewer, since it makes a seed six times as slow and its verdict no surer.
 func seeds(t *testing.T) uint64 {
-	s := os.Getenv("COORDD_SEEDS")
-	if s == "" && race.Enabled {
-		return 3
-	}
-	if s == "" {
-		return 100
-	}
-	n, err := strconv.ParseUint(s, 10, 32)
-	if err != nil || n == 0 {
-		t.Fatalf("COORDD_SEEDS=%q: want a number of seeds from 1", s)
-	}
-	return n
+	return tier.Seeds(t, 3, 100)
 }
 
 // searched is how many seeds are tried to show what a rule is for.

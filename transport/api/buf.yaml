@@ -1,6 +1,4 @@
 version: v2
-modules:
-  - path: transport/api
 lint:
   use: [STANDARD]
   except: [SERVICE_SUFFIX] # coordd.v1.Coordd says it

@@ -3,22 +3,22 @@
 # .proto file and is committed.
 version: v2
 plugins:
-  - local: [go, tool, -modfile=tools.mod, protoc-gen-go]
+  - local: [scripts/tool, protoc-gen-go]
     out: transport/api
     opt: paths=source_relative
-  - local: [go, tool, -modfile=tools.mod, protoc-gen-go-grpc]
+  - local: [scripts/tool, protoc-gen-go-grpc]
     out: transport/api
     opt: paths=source_relative
   # The HTTP face has a package of its own, so that who speaks gRPC alone does
   # not build it. gateway.yaml says which call has which path.
-  - local: [go, tool, -modfile=tools.mod, protoc-gen-grpc-gateway]
+  - local: [scripts/tool, protoc-gen-grpc-gateway]
     out: transport/gateway
     strategy: all
     opt:
       - paths=source_relative
       - standalone=true
       - grpc_api_configuration=transport/gateway/gateway.yaml
-  - local: [go, tool, -modfile=tools.mod, protoc-gen-openapiv2]
+  - local: [scripts/tool, protoc-gen-openapiv2]
     out: transport/gateway
     strategy: all
     opt:
