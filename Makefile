@@ -15,7 +15,7 @@ OTHER_MODULES := client/k8slock examples/nightly-billing
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
 # These packages test with real clocks and processes, so they run apart from CPU-bound tests.
-REALTIME := ./cmd/... ./node ./node/storetest ./transport/gateway ./transport/gossip ./bench ./internal/drill/...
+REALTIME := ./cmd/... ./node ./internal/testing/storetest ./transport/gateway ./transport/gossip ./bench ./internal/drill/...
 GUARDS := ./tokens/guard/...
 OTHERS = $(filter-out $(shell go list $(REALTIME) $(GUARDS)),$(shell go list ./...))
 
@@ -84,7 +84,7 @@ test-full:
 
 .PHONY: sim
 sim: ## run the protocol simulator, for example SEEDS=1-20000
-	$(STEP) 'simulator, seeds $(SEEDS)' env COORDD_SIM_SEEDS=$(if $(findstring -,$(SEEDS)),$(SEEDS),1-$(SEEDS)) $(GOTEST) -v -count=1 -timeout 24h -run '^TestSeeds$$' ./internal/sim
+	$(STEP) 'simulator, seeds $(SEEDS)' env COORDD_SIM_SEEDS=$(if $(findstring -,$(SEEDS)),$(SEEDS),1-$(SEEDS)) $(GOTEST) -v -count=1 -timeout 24h -run '^TestSeeds$$' ./internal/testing/sim
 
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME
@@ -92,7 +92,7 @@ fuzz: ## run every fuzz target for FUZZTIME
 
 .PHONY: model
 model: ## check the protocol models (needs spin, takes hours)
-	cd docs/model && ./check-model.sh && ./check-delegation.sh && ./check-client.sh
+	cd docs/design/model && ./check-model.sh && ./check-delegation.sh && ./check-client.sh
 
 .PHONY: bench
 bench: ## benchmark a cluster (10 minutes, or ARGS=-quick)
@@ -115,7 +115,7 @@ generate: ## regenerate Go code and the OpenAPI file from the protos
 	$(BUF_GENERATE)
 
 .PHONY: generate-cli
-generate-cli: ## regenerate docs/cli.md from the commands
+generate-cli: ## regenerate docs/reference/cli.md from the commands
 	go test -count=1 -run '^TestCLIDocs$$' ./cmd/coordd -update
 
 .PHONY: generate-check

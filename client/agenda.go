@@ -3,7 +3,7 @@ package client
 import (
 	"container/heap"
 
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // agenda is what is due some time, the earliest first. One timer does for all of

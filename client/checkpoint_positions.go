@@ -8,8 +8,8 @@ import (
 	"maps"
 	"strings"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // A value that has positions begins with one line: envelope, its version, a space, the

@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 func checkpoint(t *testing.T, a *Client, l *Lease, opts ...CheckpointOption) *Checkpoint {

@@ -4,9 +4,9 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/holder"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // Close ends the client. It ends what waits for a lease, asks or watches, with

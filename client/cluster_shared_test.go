@@ -6,11 +6,11 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/coordd/coordd/checkpoints"
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // sharing is a cluster of one member that keeps checkpoints, by the true Store, and

@@ -7,9 +7,9 @@ import (
 	"iter"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // Get tells about a name, as of a moment after the call: who holds it or, if it

@@ -12,8 +12,8 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/peers"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // embedded starts a cluster of one node in this process, in memory. stop ends

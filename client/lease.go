@@ -5,9 +5,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/holder"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 )

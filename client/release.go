@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/holder"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // Release gives the lease back. As soon as it is called the lease is over, and

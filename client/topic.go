@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // Position is what an application has been delivered of a topic, or has published. It is

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 func TestPublisher(t *testing.T) {

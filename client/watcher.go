@@ -3,7 +3,7 @@ package client
 import (
 	"sync"
 
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // watcher calls ring for the leases whose turn has come.

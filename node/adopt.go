@@ -10,10 +10,10 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
+	"github.com/coordd/coordd/leases/clock"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )

@@ -8,12 +8,12 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/fallback"
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/fallback"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
+	"github.com/coordd/coordd/leases/clock"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

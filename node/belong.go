@@ -7,10 +7,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
+	"github.com/coordd/coordd/leases/clock"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 

@@ -12,15 +12,15 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/savefile"
-	"github.com/coordd/coordd/peers"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // powered is three nodes with data folders, two of them at one site, whose disks can be made

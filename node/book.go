@@ -7,9 +7,9 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )

@@ -7,9 +7,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // lowerAfter is for how long no long lease has been in use before the ceiling follows.

@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // A claim waits for a higher ceiling for as long as the root register's authority lease,

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/fallback"
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/fallback"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )

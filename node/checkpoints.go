@@ -10,11 +10,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // saved is the node as a checkpoints.Backend.

@@ -11,10 +11,10 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/node/internal/hook"
-	"github.com/coordd/coordd/node/internal/identity"
 )
 
 // heldStore is a store whose first reading waits for the test.
@@ -37,7 +37,7 @@ func TestCloseWhileTheGroupStarts(t *testing.T) {
 	store := &heldStore{InmemStore: raft.NewInmemStore(), reached: make(chan struct{}), release: make(chan struct{})}
 	n, err := node.New(node.Config{
 		Name: "n1", Listen: "127.0.0.1:0", Bootstrap: true, ElectionTimeout: node.MinElectionTimeout, Log: testLog(t),
-		Testing: hook.Testing{Storage: &hook.Storage{Logs: store, Stable: store, Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory()}},
+		Testing: nodehook.Testing{Storage: &nodehook.Storage{Logs: store, Stable: store, Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory()}},
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -15,16 +15,16 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/checkpoints"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/hook"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	"github.com/coordd/coordd/transport/gossip"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // Defaults and bounds of a Config.
@@ -102,7 +102,7 @@ type Config struct {
 	MaxTopicBytes   uint64
 
 	// Arbiter, where it is not nil, decides who brings the cluster forth, and takes over
-	// when quorum is lost (docs/protocol.md). It is the same for all nodes. Bootstrap,
+	// when quorum is lost (docs/design/protocol.md). It is the same for all nodes. Bootstrap,
 	// FirstEpoch and Join are not needed with it: the nodes find each other by it, and
 	// the log may be in memory.
 	Arbiter arbiter.Store
@@ -148,7 +148,7 @@ type Config struct {
 	Log     *slog.Logger      // nil: silent
 
 	// Testing is for this module's own tests.
-	Testing hook.Testing
+	Testing nodehook.Testing
 
 	gossipKeys *gossip.Keyring // of GossipKeyring; nil: none
 }

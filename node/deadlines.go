@@ -3,9 +3,9 @@ package node
 import (
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
 

@@ -9,9 +9,9 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/node/internal/hook"
-	"github.com/coordd/coordd/node/internal/identity"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/nodehook"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // heldSnapshots is a store whose snapshots begin when the test says so.
@@ -33,7 +33,7 @@ func TestDeadNodeWaitsForRaft(t *testing.T) {
 	snapshots := &heldSnapshots{raft.NewInmemSnapshotStore(), make(chan struct{}), make(chan struct{})}
 	n, err := New(Config{
 		Name: "n1", InMemory: true, Listen: unused(t), Bootstrap: true, ElectionTimeout: 300 * time.Millisecond,
-		Testing: hook.Testing{Storage: &hook.Storage{Logs: store, Stable: store, Snapshots: snapshots, Identity: identity.NewMemory()}},
+		Testing: nodehook.Testing{Storage: &nodehook.Storage{Logs: store, Stable: store, Snapshots: snapshots, Identity: identity.NewMemory()}},
 	})
 	if err != nil {
 		t.Fatal(err)

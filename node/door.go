@@ -4,10 +4,10 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/checkpoints"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // admit is the door to the checkpoints: it returns nil only if this node can show that

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 var writeFixture = flag.Bool("write-fixture", false, "write testdata/0.1.0 anew, if it is missing")

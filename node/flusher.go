@@ -4,9 +4,9 @@ import (
 	"context"
 	"sync"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/node/internal/stall"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // flusher writes checkpoints through to the data folder. What changes while some of it is

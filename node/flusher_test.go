@@ -12,11 +12,11 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/transport"
-	"github.com/coordd/coordd/transport/faults"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // slowFile is a file whose writes wait for the test, and may fail. inner, if it is not nil,
@@ -230,7 +230,7 @@ func TestFlushFails(t *testing.T) {
 // once, and other channels go on meanwhile.
 func TestLinksHoldBack(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		f := faults.New(1)
+		f := memnet.New(1)
 		var stored chan struct{} // guarded by the links' mu
 		a := linkUp(t, f, "a.1", func(cfg *linksConfig) {
 			cfg.stored = map[transport.Channel]func() <-chan struct{}{transport.Checkpoints: func() <-chan struct{} { return stored }}

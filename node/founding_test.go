@@ -13,12 +13,12 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/node/internal/boltstore"
-	"github.com/coordd/coordd/node/internal/hook"
-	"github.com/coordd/coordd/node/internal/identity"
 	"github.com/coordd/coordd/node/internal/raftlog"
 )
 
@@ -177,7 +177,7 @@ func TestFounderThatLostItsDisk(t *testing.T) {
 				}
 				return
 			}
-			configs[0].Testing = hook.Testing{Rules: rules.Without(rules.Founding)}
+			configs[0].Testing = nodehook.Testing{Rules: rules.Without(rules.Founding)}
 			configs[0].Join = nil // the flags of a founder that asks nobody
 			n := start(t, configs[0])
 			eventually(t, "a second cluster serves, as it must not", func() bool { return n.Status().Serving })

@@ -10,13 +10,13 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/checkpoints"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
-	"github.com/coordd/coordd/peers"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport/gossip"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // waitFor waits for a condition in real time.

@@ -1,8 +1,8 @@
 package node
 
 import (
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // grace is the time after a takeover in which holders reclaim their leases, and nothing

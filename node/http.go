@@ -10,12 +10,12 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/gateway"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // listenHTTP opens the port for HTTP/JSON, where there is to be one. What comes

@@ -7,11 +7,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/checkpoints"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/topics"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // Noted is what a node has seen and tells of in the journal. Its JSON form is stable.

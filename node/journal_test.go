@@ -8,12 +8,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/topics"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // Each change of authority is noted once, in order, however many come between two looks.

@@ -8,10 +8,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // line is who wants one name: the claim that is proposed and those that wait,

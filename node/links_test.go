@@ -16,12 +16,12 @@ import (
 	"google.golang.org/grpc"
 	grpcpeer "google.golang.org/grpc/peer"
 
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
-	"github.com/coordd/coordd/transport/faults"
 	"github.com/coordd/coordd/transport/mux"
 	"github.com/coordd/coordd/vclock"
 )
@@ -111,7 +111,7 @@ var linkedCluster = leases.ID{7}
 func hostOf(id string) string { return id[:1] }
 
 // linkUp starts a member "x.1" on the host "x", which knows of no members yet.
-func linkUp(t *testing.T, f *faults.Fabric, id string, changes ...func(*linksConfig)) *linked {
+func linkUp(t *testing.T, f *memnet.Fabric, id string, changes ...func(*linksConfig)) *linked {
 	t.Helper()
 	h := f.Host(hostOf(id))
 	k := &linked{id: id, actor: vclock.NewActor(), channels: [2]*numbers{newNumbers(), newNumbers()}, heard: make(chan uint32, 100), t: t}
@@ -235,7 +235,7 @@ func allConnected(all ...*linked) func() bool {
 }
 
 // three are members that know of each other, and are connected.
-func three(t *testing.T, f *faults.Fabric) (a, b, c *linked) {
+func three(t *testing.T, f *memnet.Fabric) (a, b, c *linked) {
 	t.Helper()
 	a, b, c = linkUp(t, f, "a.1"), linkUp(t, f, "b.1"), linkUp(t, f, "c.1")
 	acquaint(a, b, c)
@@ -244,7 +244,7 @@ func three(t *testing.T, f *faults.Fabric) (a, b, c *linked) {
 }
 
 // callAs opens a stream by hand.
-func callAs(t *testing.T, f *faults.Fabric, from *transport.PeerOpening, to *linked) (*transport.PeerStream, error) {
+func callAs(t *testing.T, f *memnet.Fabric, from *transport.PeerOpening, to *linked) (*transport.PeerStream, error) {
 	t.Helper()
 	conn, err := transport.NewClientConn(hostOf(to.id)+":7420", nil, f.Host(hostOf(from.From)))
 	if err != nil {
@@ -260,7 +260,7 @@ func opens(from string, to *linked) *transport.PeerOpening {
 
 func TestLinksConnectMembers(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		a, b, c := three(t, faults.New(1))
+		a, b, c := three(t, memnet.New(1))
 		defer func() { a.stop(); b.stop(); c.stop() }()
 		b.channels[1].size = 70_000
 		for _, k := range []*linked{a, b, c} {
@@ -285,7 +285,7 @@ func TestLinksConnectMembers(t *testing.T) {
 // A member that is cut off is noticed, and called again when it can be reached.
 func TestLinksPartition(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		f := faults.New(1)
+		f := memnet.New(1)
 		a, b, c := three(t, f)
 		defer func() { a.stop(); b.stop(); c.stop() }()
 		for _, k := range []*linked{a, b, c} {
@@ -313,7 +313,7 @@ func TestLinksPartition(t *testing.T) {
 func TestLinksReplace(t *testing.T) {
 	for _, stale := range []bool{false, true} {
 		bubble.Test(t, func(t *testing.T) {
-			f := faults.New(1)
+			f := memnet.New(1)
 			b := linkUp(t, f, "b.1", func(cfg *linksConfig) { cfg.stale = stale })
 			b.setMembers(linkedCluster, "b.1", []string{"a.1", "b.1"})
 			first, err := callAs(t, f, opens("a.1", b), b)
@@ -366,7 +366,7 @@ func TestLinksReplace(t *testing.T) {
 // is connected anew.
 func TestLinksFollowTheMembers(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		a, b, c := three(t, faults.New(1))
+		a, b, c := three(t, memnet.New(1))
 		defer func() { a.stop(); b.stop(); c.stop() }()
 		a.setMembers(linkedCluster, "a.1", []string{"a.1", "b.1"})
 		c.setMembers(linkedCluster, "c.1", []string{"a.1", "b.1"}) // it has been removed itself
@@ -424,7 +424,7 @@ func TestLinksRefuseStrangers(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
-				f := faults.New(1)
+				f := memnet.New(1)
 				b := linkUp(t, f, "b.1", func(cfg *linksConfig) {
 					if tt.change != nil {
 						tt.change(cfg)
@@ -454,7 +454,7 @@ func TestLinksRefuseStrangers(t *testing.T) {
 // Somebody who does not receive holds up nobody else, and little is kept for it.
 func TestLinksSlowMember(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		f := faults.New(1)
+		f := memnet.New(1)
 		b, c := linkUp(t, f, "b.1"), linkUp(t, f, "c.1")
 		defer func() { b.stop(); c.stop() }()
 		members := []string{"a.1", "b.1", "c.1"}
@@ -488,7 +488,7 @@ func TestLinksSlowMember(t *testing.T) {
 // more rarely.
 func TestLinksRefusedMessage(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		f := faults.New(1)
+		f := memnet.New(1)
 		var log strings.Builder
 		a, b := linkUp(t, f, "a.1"), linkUp(t, f, "b.1", func(cfg *linksConfig) { cfg.log = slog.New(slog.NewTextHandler(&log, nil)) })
 		defer func() { a.stop(); b.stop() }()
@@ -517,7 +517,7 @@ func TestLinksRefusedMessage(t *testing.T) {
 // The highest epoch that one has seen comes to all, also over others.
 func TestLinksTellEpochs(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		f := faults.New(1)
+		f := memnet.New(1)
 		a, b, c := linkUp(t, f, "a.1"), linkUp(t, f, "b.1"), linkUp(t, f, "c.1")
 		defer func() { a.stop(); b.stop(); c.stop() }()
 		f.Partition([]string{"a"}, []string{"c"})
@@ -551,7 +551,7 @@ func TestLinksClose(t *testing.T) {
 	for _, after := range []time.Duration{0, 50 * time.Millisecond, time.Second, 20 * time.Second} {
 		for _, cut := range []bool{false, true} {
 			bubble.Test(t, func(t *testing.T) {
-				f := faults.New(1)
+				f := memnet.New(1)
 				f.DelayAll(30*time.Millisecond, 0)
 				a, b := linkUp(t, f, "a.1"), linkUp(t, f, "b.1")
 				for _, c := range a.channels {
@@ -585,7 +585,7 @@ func TestLinksClose(t *testing.T) {
 func TestLinksUnderFaults(t *testing.T) {
 	for seed := range uint64(8) {
 		bubble.Test(t, func(t *testing.T) {
-			f := faults.New(seed)
+			f := memnet.New(seed)
 			r := rand.New(rand.NewPCG(seed, 1))
 			f.DelayAll(time.Millisecond, 20*time.Millisecond)
 			all := []*linked{linkUp(t, f, "a.1"), linkUp(t, f, "b.1"), linkUp(t, f, "c.1")}

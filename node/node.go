@@ -23,11 +23,11 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/hook"
-	"github.com/coordd/coordd/node/internal/identity"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/stall"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/transport/gateway"
@@ -53,9 +53,9 @@ type Node struct {
 	clock       clock.Clock
 	book        *book
 	fsm         *fsm.FSM
-	folder      hook.Identity // keeps who the node is
-	locked      io.Closer     // the data folder; nil without one
-	saves       sync.Mutex    // held while self is changed and saved
+	folder      nodehook.Identity // keeps who the node is
+	locked      io.Closer         // the data folder; nil without one
+	saves       sync.Mutex        // held while self is changed and saved
 	server      *transport.Server
 	metrics     *metrics
 	service     *transport.Service // behind http

@@ -11,10 +11,10 @@ import (
 	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 

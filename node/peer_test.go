@@ -5,8 +5,8 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 

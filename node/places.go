@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // Whoever waits is told its place when it comes in, and as it changes: at most

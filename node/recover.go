@@ -9,12 +9,12 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/boltstore"
-	"github.com/coordd/coordd/node/internal/identity"
 	"github.com/coordd/coordd/node/internal/raftlog"
 	"github.com/coordd/coordd/tokens"
 )

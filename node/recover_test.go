@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/node/internal/identity"
 )
 
 // Two of three logs are lost. What is left goes on alone, with its leases and

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/fallback"
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/fallback"
 	"github.com/coordd/coordd/leases"
 )
 

@@ -5,10 +5,10 @@ import (
 	"fmt"
 	"sync"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/fallback"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/fallback"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // regime is under which rules the shards are served now, in that fallback epoch; false:

@@ -13,10 +13,10 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/fallback"
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/fallback"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
 

@@ -9,19 +9,19 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/coordd/coordd/checkpoints"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/boltstore"
-	"github.com/coordd/coordd/node/internal/hook"
-	"github.com/coordd/coordd/node/internal/identity"
 	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // cuts keeps what a power cut before and after each change of the identity would leave of
 // a data folder.
 type cuts struct {
-	hook.Identity
+	nodehook.Identity
 	t    *testing.T
 	data string
 	left []string // data folders

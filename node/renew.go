@@ -3,8 +3,8 @@ package node
 import (
 	"context"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // renew moves the deadlines of leases, in the leader's memory alone. Without an

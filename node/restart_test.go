@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/node/internal/hook"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -46,7 +46,7 @@ func TestNodeWithoutItsLogIsAnotherServer(t *testing.T) {
 			configs := site(t)
 			if off {
 				for i := range configs {
-					configs[i].Testing = hook.Testing{Rules: rules.Without(rules.Identity)}
+					configs[i].Testing = nodehook.Testing{Rules: rules.Without(rules.Identity)}
 				}
 			}
 			nodes := make([]*node.Node, 3)

@@ -5,8 +5,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // rounds asks the voters whether this node still leads its term (protocol, N4):

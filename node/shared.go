@@ -11,16 +11,16 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/checkpoints"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
-	"github.com/coordd/coordd/peers"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // shared is what the members share without a quorum: checkpoints and topics. Each is a

@@ -9,11 +9,11 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/nodehook"
+	"github.com/coordd/coordd/internal/testing/stalltest"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/node/internal/hook"
-	"github.com/coordd/coordd/node/internal/identity"
-	"github.com/coordd/coordd/node/internal/stall/stalltest"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
@@ -27,7 +27,7 @@ func TestStalledDiskEndsTheNode(t *testing.T) {
 	const electionTimeout = 500 * time.Millisecond
 	n, err := node.New(node.Config{
 		Name: "n1", InMemory: true, Listen: freeAddress(t), Bootstrap: true, ElectionTimeout: electionTimeout, Log: testLog(t),
-		Testing: hook.Testing{Storage: &hook.Storage{
+		Testing: nodehook.Testing{Storage: &nodehook.Storage{
 			Logs: gate.Logs(store), Stable: gate.Stable(store), Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory(),
 		}},
 	})

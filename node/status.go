@@ -7,13 +7,13 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/checkpoints"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/internal/identity"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // Status is what a node knows of its cluster. It is one node's view, for people

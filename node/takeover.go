@@ -5,9 +5,9 @@ import (
 	"fmt"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 

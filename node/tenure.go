@@ -8,10 +8,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // tenure is a time in which this node serves: a term in which it leads a Raft group

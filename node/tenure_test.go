@@ -16,11 +16,11 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/bubble"
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
 

@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/fallback"
+	"github.com/coordd/coordd/internal/fallback"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // tenureRules is what an arbiter adds to a tenure by Raft: see raftConfig and tenureConfig.

@@ -7,10 +7,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // published is the node as a topics.Backend.

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // withdraw undoes an attempt. As an op it comes after a grant that is already

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // changeTime is what one node is given to take a change and have it confirmed, and

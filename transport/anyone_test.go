@@ -11,23 +11,23 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/checkpoints"
-	"github.com/coordd/coordd/internal/bubble"
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
-	memberpeers "github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/faults"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	memberpeers "github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // inVirtualTime runs f with a connection to nodes n1, n2, … that serve the stores. What
 // hangs in one is freed at the end.
 func inVirtualTime(t *testing.T, f func(t *testing.T, c *transport.Conn), all ...*store) {
 	bubble.Test(t, func(t *testing.T) {
-		network := faults.New(1)
+		network := memnet.New(1)
 		var addrs []string
 		for i, s := range all {
 			host := network.Host("n" + string(rune('1'+i)))

@@ -10,13 +10,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
-	memberpeers "github.com/coordd/coordd/peers"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	memberpeers "github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // somePut has every field.

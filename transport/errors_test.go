@@ -19,12 +19,12 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
-	memberpeers "github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	memberpeers "github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // sentinels are all that the packages of clients have; TestEverySentinelIsListed keeps it so.
@@ -49,7 +49,7 @@ var unavailable = map[string]error{"ErrNoMember": memberpeers.ErrNoMember}
 
 func TestEverySentinelIsListed(t *testing.T) {
 	var declared []string
-	for _, file := range slices.Concat(parse(t, "../leases"), parse(t, "../checkpoints"), parse(t, "../topics"), parse(t, "../peers")) {
+	for _, file := range slices.Concat(parse(t, "../leases"), parse(t, "../vclock/checkpoints"), parse(t, "../vclock/topics"), parse(t, "../vclock/peers")) {
 		for _, decl := range file.Decls {
 			vars, ok := decl.(*ast.GenDecl)
 			if !ok || vars.Tok != token.VAR {

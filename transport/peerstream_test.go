@@ -15,12 +15,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
-	"github.com/coordd/coordd/transport/faults"
 	"github.com/coordd/coordd/vclock"
 )
 
@@ -56,10 +56,10 @@ func (a *acceptor) Stream(stream peerv1.Peer_StreamServer) error {
 
 // virtually runs a test in virtual time, with a member "b" that accepts streams and
 // a connection to it from "a".
-func virtually(t *testing.T, a *acceptor, test func(t *testing.T, f *faults.Fabric, conn *grpc.ClientConn)) {
+func virtually(t *testing.T, a *acceptor, test func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn)) {
 	t.Helper()
 	bubble.Test(t, func(t *testing.T) {
-		f := faults.New(1)
+		f := memnet.New(1)
 		defer serveOn(t, f.Host("b"), &backend{}, func(cfg *transport.ServerConfig) { cfg.Peer = a })()
 		conn, err := transport.NewClientConn("b:7420", nil, f.Host("a"))
 		if err != nil {
@@ -82,7 +82,7 @@ func joined(t *testing.T, conn *grpc.ClientConn, a *acceptor) (calling, acceptin
 
 func TestPeerStreamIntroduces(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		calling, accepting := joined(t, conn, a)
 		defer calling.Close(nil)
 		if got := accepting.Peer(); got != callerOpens {
@@ -105,7 +105,7 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 		return bytes.Repeat([]byte{byte(c), byte(i)}, 1+r.IntN(1+r.IntN(200_000)))
 	}
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		calling, accepting := joined(t, conn, a)
 		defer calling.Close(nil)
 		var talking sync.WaitGroup
@@ -142,7 +142,7 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 // was there first.
 func TestPeerStreamIsFair(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		calling, accepting := joined(t, conn, a)
 		defer calling.Close(nil)
 		var sending sync.WaitGroup
@@ -168,7 +168,7 @@ func TestPeerStreamIsFair(t *testing.T) {
 // Who does not receive is sent little, and whoever sends waits, until the end.
 func TestPeerStreamHoldsBack(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		calling, accepting := joined(t, conn, a)
 		ended := make(chan error, 2)
 		for _, end := range []*transport.PeerStream{calling, accepting} {
@@ -203,7 +203,7 @@ func TestPeerStreamHoldsBack(t *testing.T) {
 // Whoever accepted tells the other end why it ends the stream; the first reason counts.
 func TestPeerStreamCloses(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		ended := func(what string, s *transport.PeerStream, want error) {
 			t.Helper()
 			if _, _, err := s.Receive(func(uint32) {}); !errors.Is(err, want) || !errors.Is(s.Err(), want) {
@@ -229,7 +229,7 @@ func TestPeerStreamCloses(t *testing.T) {
 
 func TestPeerStreamTellsEpochs(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		calling, accepting := joined(t, conn, a)
 		defer calling.Close(nil)
 		for _, epoch := range []uint32{5, tokens.MaxEpoch} {
@@ -254,7 +254,7 @@ func TestPeerStreamTellsEpochs(t *testing.T) {
 // What cannot be sent is refused, and the stream goes on.
 func TestPeerStreamSendBounds(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		calling, accepting := joined(t, conn, a)
 		defer calling.Close(nil)
 		for name, err := range map[string]error{
@@ -315,7 +315,7 @@ func TestPeerStreamRefusesOpenings(t *testing.T) {
 		t.Errorf("asked about %+v", o)
 		return nil
 	}
-	virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		for _, tt := range badOpenings {
 			stream, err := peerv1.NewPeerClient(conn).Stream(t.Context())
 			if err != nil {
@@ -333,7 +333,7 @@ func TestPeerStreamRefusesOpenings(t *testing.T) {
 // Nor does whoever calls believe an answer that is not the one it asked for.
 func TestPeerStreamRefusesAnswers(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		answered := opens(func(o *peerv1.StreamOpening) { o.From, o.To = "b.2", "a.1" })
 		for _, tt := range append(badOpenings[:len(badOpenings):len(badOpenings)], badOpenings[0]) {
 			a.answer = func(stream peerv1.Peer_StreamServer) error {
@@ -368,7 +368,7 @@ func TestPeerStreamRefusesAnswers(t *testing.T) {
 func TestPeerStreamTellsWhyItIsRefused(t *testing.T) {
 	a := newAcceptor()
 	a.admit = func(transport.PeerOpening) error { return &leases.UnavailableError{Reason: "a.1 is no member yet"} }
-	virtually(t, a, func(t *testing.T, f *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
 		_, err := transport.OpenPeerStream(t.Context(), conn, callerOpens)
 		var unavailable *leases.UnavailableError
 		if !errors.As(err, &unavailable) || unavailable.Reason != "a.1 is no member yet" {
@@ -386,7 +386,7 @@ func TestPeerStreamTellsWhyItIsRefused(t *testing.T) {
 // An opening, or its answer, is not waited for for ever.
 func TestPeerStreamOpensSoon(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, f *faults.Fabric, conn *grpc.ClientConn) {
+	virtually(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
 		start := time.Now()
 		stream, err := peerv1.NewPeerClient(conn).Stream(t.Context())
 		if err != nil {
@@ -432,7 +432,7 @@ func TestPeerStreamRefusesFrames(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			a := newAcceptor()
-			virtually(t, a, func(t *testing.T, _ *faults.Fabric, conn *grpc.ClientConn) {
+			virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 				stream, err := peerv1.NewPeerClient(conn).Stream(t.Context())
 				if err != nil {
 					t.Fatal(err)
@@ -458,17 +458,17 @@ func TestPeerStreamRefusesFrames(t *testing.T) {
 func TestPeerStreamIsCut(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
-		cut    func(*faults.Fabric)
+		cut    func(*memnet.Fabric)
 		within time.Duration
 	}{
-		{"reset", func(f *faults.Fabric) { f.Break("a", "b") }, 0},
-		{"partition", func(f *faults.Fabric) { f.Partition([]string{"a"}, []string{"b"}) }, 15 * time.Second},
-		{"deaf", func(f *faults.Fabric) { f.Cut("b", "a") }, 15 * time.Second},
-		{"mute", func(f *faults.Fabric) { f.Cut("a", "b") }, 15 * time.Second},
+		{"reset", func(f *memnet.Fabric) { f.Break("a", "b") }, 0},
+		{"partition", func(f *memnet.Fabric) { f.Partition([]string{"a"}, []string{"b"}) }, 15 * time.Second},
+		{"deaf", func(f *memnet.Fabric) { f.Cut("b", "a") }, 15 * time.Second},
+		{"mute", func(f *memnet.Fabric) { f.Cut("a", "b") }, 15 * time.Second},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			a := newAcceptor()
-			virtually(t, a, func(t *testing.T, f *faults.Fabric, conn *grpc.ClientConn) {
+			virtually(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
 				calling, accepting := joined(t, conn, a)
 				time.Sleep(time.Minute) // a stream that is quiet lives on
 				if calling.Err() != nil || accepting.Err() != nil {

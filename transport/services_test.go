@@ -13,13 +13,13 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
-	memberpeers "github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	memberpeers "github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // badSaving are requests of the services Checkpoints and Topics that are refused for one

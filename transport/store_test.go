@@ -5,11 +5,11 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/coordd/coordd/checkpoints"
-	memberpeers "github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	memberpeers "github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 var (

@@ -7,10 +7,10 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // published is a Conn as a topics.Backend: any node will do.

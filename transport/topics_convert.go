@@ -4,9 +4,9 @@ import (
 	"strings"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 func toPublishRequest(p topics.Publish, want peers.Confirmation) *coorddv1.PublishRequest {

@@ -5,9 +5,9 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/topics"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // topicService serves coordd.v1's Topics over a backend; see checkpointService.

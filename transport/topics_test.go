@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
-	memberpeers "github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/vclock"
+	memberpeers "github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 func someMessage() *topics.Message {

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
 
-	"github.com/coordd/coordd/checkpoints"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // Network is where nodes and clients reach each other. Implementations are

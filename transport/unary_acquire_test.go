@@ -9,12 +9,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/faults"
 )
 
 // book notes which attempts a backend has granted, and which were withdrawn.
@@ -279,7 +279,7 @@ func TestWithdrawalsThatFail(t *testing.T) {
 				return leases.Grant{}, leases.ErrUnknownOutcome
 			}}
 			for _, closing := range []bool{true, false} {
-				f, log := faults.New(1), new(lockedBuffer)
+				f, log := memnet.New(1), new(lockedBuffer)
 				stop := serveOn(t, f.Host("n1"), b, logTo(log))
 				cc, err := transport.NewClientConn("n1:7420", nil, f.Host("client"))
 				if err != nil {
@@ -316,7 +316,7 @@ func TestWithdrawalsThatFail(t *testing.T) {
 // A caller that vanishes without a word is noticed like one that hangs up.
 func TestSilentCallersAreWithdrawn(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		f, b := faults.New(1), &backend{}
+		f, b := memnet.New(1), &backend{}
 		k := keep(b, func(ctx context.Context) error { <-ctx.Done(); return nil })
 		stop := serveOn(t, f.Host("n1"), b)
 		cc, err := transport.NewClientConn("n1:7420", nil, f.Host("client"))

@@ -12,11 +12,11 @@ import (
 
 	"golang.org/x/net/http2"
 
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/faults"
 	"github.com/coordd/coordd/transport/mux"
 )
 
@@ -24,7 +24,7 @@ import (
 // silence is noticed by both ends, and finds the other node.
 func TestPartitionIsNoticed(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		f := faults.New(1)
+		f := memnet.New(1)
 		backends := map[string]*backend{"n1": {}, "n2": {}}
 		for name, b := range backends {
 			defer serveOn(t, f.Host(name), b)()
@@ -65,7 +65,7 @@ func TestPartitionIsNoticed(t *testing.T) {
 
 func TestSilenceEndsTheStream(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		f := faults.New(1)
+		f := memnet.New(1)
 		defer serveOn(t, f.Host("n1"), &backend{})()
 		cc, err := transport.NewClientConn("n1:7420", nil, f.Host("client"))
 		if err != nil {
@@ -91,7 +91,7 @@ func TestSilenceEndsTheStream(t *testing.T) {
 func TestPingsAreTolerated(t *testing.T) {
 	for every, want := range map[time.Duration]bool{transport.ClientPing: true, 100 * time.Millisecond: false} {
 		bubble.Test(t, func(t *testing.T) {
-			f := faults.New(1)
+			f := memnet.New(1)
 			defer serveOn(t, f.Host("n1"), &backend{})()
 			conn, err := f.Host("client").Dial(t.Context(), "n1:7420")
 			if err != nil {
@@ -132,7 +132,7 @@ func TestPingsAreTolerated(t *testing.T) {
 
 // serveOn runs a server on a host until the returned function is called.
 // Each change is applied to its configuration before.
-func serveOn(t *testing.T, h *faults.Host, b *backend, changes ...func(*transport.ServerConfig)) (stop func()) {
+func serveOn(t *testing.T, h *memnet.Host, b *backend, changes ...func(*transport.ServerConfig)) (stop func()) {
 	t.Helper()
 	l, err := h.Listen(t.Context(), h.Name()+":7420")
 	if err != nil {

@@ -12,12 +12,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/faults"
 )
 
 // errEnough is how a test ends a watch.
@@ -339,7 +339,7 @@ func TestCloseOfTheConnEndsASearchForChanges(t *testing.T) {
 // that is cut off without a word is noticed by both.
 func TestSilentWatchLives(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		f := faults.New(1)
+		f := memnet.New(1)
 		more, ended := make(chan leases.Batch), make(chan struct{})
 		b := &backend{watch: func(ctx context.Context, _ string, _ leases.Position, on func(leases.Batch) error) error {
 			defer close(ended)

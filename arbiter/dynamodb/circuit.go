@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 const (

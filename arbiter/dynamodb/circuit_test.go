@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // A store that is silent is asked by few, and everybody is told at once.

@@ -21,7 +21,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/config"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/internal/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/dynamolocal"
 )
 
 const secret = "topsecret"

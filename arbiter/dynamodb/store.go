@@ -16,7 +16,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // Store is an arbiter.Store in one table. It is to be closed. Beyond the contract:

@@ -15,8 +15,8 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // about returns the finding about something.

@@ -13,9 +13,9 @@ import (
 	"k8s.io/klog/v2"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/nodetest"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node/nodetest"
 	"github.com/coordd/coordd/tokens"
 )
 

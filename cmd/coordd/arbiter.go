@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/arbiter/dynamodb"
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 )
 
 func newArbiter() *cobra.Command {

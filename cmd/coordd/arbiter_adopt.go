@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/internal/dynamolocal"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/testing/dynamolocal"
 )
 
 // withTable lets this test's processes find an empty DynamoDB Local of their own table.

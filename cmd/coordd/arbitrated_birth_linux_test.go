@@ -3,7 +3,7 @@ package main
 import (
 	"testing"
 
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

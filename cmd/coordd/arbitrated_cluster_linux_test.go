@@ -12,7 +12,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

@@ -3,9 +3,9 @@ package main
 import (
 	"testing"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
 

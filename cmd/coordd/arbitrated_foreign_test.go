@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/authority"
-	fake "github.com/coordd/coordd/internal/registers"
+	"github.com/coordd/coordd/internal/authority"
+	fake "github.com/coordd/coordd/internal/testing/fakedynamo"
 )
 
 // rootOf is the root register's item of a table.

@@ -5,15 +5,15 @@ import (
 	"os"
 	"testing"
 
-	"github.com/coordd/coordd/internal/dynamolocal"
-	fake "github.com/coordd/coordd/internal/registers"
+	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	fake "github.com/coordd/coordd/internal/testing/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 
 // table is where the nodes of a test find their registers: its endpoint.
 type table struct{ endpoint string }
 
-// eachStore runs a test with a table of internal/registers and with one of DynamoDB
+// eachStore runs a test with a table of internal/testing/fakedynamo and with one of DynamoDB
 // Local: make test has the first of them, make test-stores the second.
 func eachStore(t *testing.T, test func(t *testing.T, at table)) {
 	t.Run("registers", func(t *testing.T) {

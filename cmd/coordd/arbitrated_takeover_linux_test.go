@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/leases/clock"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

@@ -11,11 +11,11 @@ import (
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/topics"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 var someDot = someID + ":1"

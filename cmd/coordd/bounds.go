@@ -3,9 +3,9 @@ package main
 import (
 	"github.com/spf13/pflag"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/topics"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // registerBounds has the flags for how much a member takes in of checkpoints and

@@ -10,12 +10,12 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 func newCheckpoint() *cobra.Command {

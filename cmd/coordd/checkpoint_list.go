@@ -5,8 +5,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 func newCheckpointList() *cobra.Command {

@@ -6,8 +6,8 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // checkpointView is what the checkpoint commands print.

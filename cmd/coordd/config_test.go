@@ -183,7 +183,7 @@ func TestCheck(t *testing.T) {
 // The sample is right, and has every key: those that are commented out with
 // their defaults, where there are any.
 func TestSampleConfig(t *testing.T) {
-	const sample = "../../docs/examples/coordd.yaml"
+	const sample = "../../deploy/coordd.yaml"
 	tls := newCertAuthority(t).issue("node")
 	if got := inProcess(t, "serve", "--config", sample, "--check", "--cert", tls.cert, "--key", tls.key, "--ca", tls.ca); got != (result{}) {
 		t.Errorf("got %+v, want that all is right", got)

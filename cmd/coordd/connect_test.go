@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // What is told at the end is what was wrong, with the bound: not that a last try had no

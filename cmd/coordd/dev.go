@@ -19,7 +19,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -52,7 +52,7 @@ func newDev() *cobra.Command {
 		Short: "Run a whole cluster in this process, to play with",
 		Long: `Runs three members in one process, which speak to each other and to clients over
 real sockets on loopback: 127.0.0.1:7420, 7430 and 7440, or from the port of
---listen on. The port after each is for HTTP (docs/http.md), the one after that is
+--listen on. The port after each is for HTTP (docs/reference/http.md), the one after that is
 reserved for gossip.
 
 Everything is in memory and gone at the end (Ctrl-C). Leader elections take 0.3 s.

@@ -9,9 +9,9 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// docs/cli.md is what the commands say of themselves.
+// docs/reference/cli.md is what the commands say of themselves.
 func TestCLIDocs(t *testing.T) {
-	golden(t, "../../docs/cli.md", []byte(cliDocs(newRoot())))
+	golden(t, "../../docs/reference/cli.md", []byte(cliDocs(newRoot())))
 	if t.Failed() {
 		t.Log("make generate-cli writes it anew")
 	}

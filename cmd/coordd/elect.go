@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // Bounds of the pause between two terms.

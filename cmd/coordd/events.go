@@ -10,11 +10,11 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 func newEvents() *cobra.Command {

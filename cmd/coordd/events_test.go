@@ -8,12 +8,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // publisher is a node that notes what it sees, after all that it has read.

@@ -8,11 +8,11 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/topics"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // The sources of events.

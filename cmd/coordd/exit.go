@@ -7,9 +7,9 @@ import (
 	"strings"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // Exit codes of every command. Where sysexits.h has a number for the meaning,

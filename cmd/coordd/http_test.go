@@ -19,10 +19,10 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/gateway/gatewaytest"
 )
 
 // answer is what curl has got.
@@ -227,7 +227,7 @@ func calm(t *testing.T, flags ...string) *serving {
 // What the manual shows is what a new user sees.
 func TestHTTPManual(t *testing.T) {
 	dev, urls := onDev(t)
-	gatewaytest.Manual(t, "../../docs/http.md", urls[0])
+	gatewaytest.Manual(t, "../../docs/reference/http.md", urls[0])
 	t.Run("as greeted", func(t *testing.T) { testGreetedCurl(t, dev) })
 }
 

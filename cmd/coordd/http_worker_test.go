@@ -15,9 +15,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/gateway/gatewaytest"
 )
 
 // journaling is the manual's worker whose steps write into a journal when they
@@ -25,7 +25,7 @@ import (
 // second in hand: a machine may be so busy that a step takes longer than it says.
 const journaling = `
 import sys, time
-sys.path.insert(0, "../../docs/examples")
+sys.path.insert(0, "../../examples/http-worker")
 import worker
 journal = sys.argv.pop(1)
 

@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/dynamolocal"
 	"github.com/coordd/coordd/internal/locktable"
-	"github.com/coordd/coordd/internal/locktable/locktabletest"
+	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/locktabletest"
 	"github.com/coordd/coordd/tokens"
 )
 

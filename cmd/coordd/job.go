@@ -16,9 +16,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/cmd/coordd/internal/warden"
+	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 const (
@@ -106,7 +106,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	if err != nil {
 		s.close()
 		j.release(ctx, lease)
-		return term{err: j.notStarted(err), last: !errors.Is(err, warden.ErrTooLate)}
+		return term{err: j.notStarted(err), last: !errors.Is(err, supervisor.ErrTooLate)}
 	}
 	ran, lost := clock.System().Now().Sub(began), lease.Err()
 	if result.Lost && lost == nil { // the command was ended before the lease was
@@ -224,8 +224,8 @@ func (j *job) find(ctx context.Context, c *client.Client) error {
 
 // work runs the command and returns when none of its processes is left: how it
 // ended, and when it began.
-func (j *job) work(lease *client.Lease) (result warden.Result, began clock.Instant, err error) {
-	tree, err := warden.Start(warden.Command{
+func (j *job) work(lease *client.Lease) (result supervisor.Result, began clock.Instant, err error) {
+	tree, err := supervisor.Start(supervisor.Command{
 		Path: j.path, Args: j.argv,
 		Env: append(os.Environ(),
 			"COORDD_LEASE="+j.name,
@@ -378,7 +378,7 @@ func (j *job) refused(err error) error {
 func (j *job) notStarted(err error) error {
 	code, hint := exitInternal, ""
 	switch execution, _ := errors.AsType[*exec.Error](err); {
-	case errors.Is(err, warden.ErrTooLate):
+	case errors.Is(err, supervisor.ErrTooLate):
 		code = exitLost
 	case execution != nil && errors.Is(err, unix.ENOENT): // a script's interpreter
 		code, hint = exitNotFound, ": what is missing is the interpreter that its first line names, or its loader"
@@ -393,7 +393,7 @@ func (j *job) notStarted(err error) error {
 
 // ended is the end of a job whose command has run. lost tells why the lease
 // was over before the command was, if it was.
-func (j *job) ended(r warden.Result, lost error) error {
+func (j *job) ended(r supervisor.Result, lost error) error {
 	code, why := j.verdict(r)
 	err := fmt.Errorf("run %s: %s", j.name, why)
 	switch {
@@ -421,7 +421,7 @@ func (j *job) ordinary(code int, err error) error {
 }
 
 // verdict is the exit code that a command's end comes to, and why.
-func (j *job) verdict(r warden.Result) (code int, why string) {
+func (j *job) verdict(r supervisor.Result) (code int, why string) {
 	switch {
 	case r.Lost:
 		return exitLost, "the lease was lost, or not renewed in time, while the command ran, which has been ended"

@@ -13,7 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // keeps is what a wrapper says when only --at-least goes on.

@@ -6,10 +6,10 @@ import (
 	"context"
 	"os"
 
-	"github.com/coordd/coordd/cmd/coordd/internal/warden"
+	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 )
 
 func main() {
-	warden.Hook()
+	supervisor.Hook()
 	os.Exit(run(context.Background(), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }

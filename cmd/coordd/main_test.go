@@ -12,7 +12,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/coordd/coordd/internal/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/dynamolocal"
 )
 
 // asCoordd lets the test's own binary be coordd. Unlike the one that binary

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/cmd/coordd/internal/warden"
+	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -128,7 +128,7 @@ type runOptions struct {
 	heldExit int
 	quiet    bool
 	dir      dirFlags
-	limits   warden.Limits // from ttl, grace and atMost
+	limits   supervisor.Limits // from ttl, grace and atMost
 }
 
 func (o *runOptions) register(fs *pflag.FlagSet) {
@@ -192,7 +192,7 @@ func (o *runOptions) limit(graceGiven bool) error {
 	if o.ttl < leases.MinCommandTTL || o.ttl > leases.MaxTTL || o.ttl%time.Millisecond != 0 {
 		return usagef("invalid --ttl %v: want from %v to %v, in whole milliseconds", o.ttl, leases.MinCommandTTL, leases.MaxTTL)
 	}
-	o.limits = warden.LimitsFor(o.ttl)
+	o.limits = supervisor.LimitsFor(o.ttl)
 	if graceGiven {
 		// A renewal is due after a third of the TTL: it then has as long to come.
 		if most := o.ttl / 3; o.grace < 0 || o.grace > most {

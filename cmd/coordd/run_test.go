@@ -14,7 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/coordd/coordd/cmd/coordd/internal/warden"
+	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -119,20 +119,20 @@ func TestVerdict(t *testing.T) {
 	exited := func(code int) syscall.WaitStatus { return syscall.WaitStatus(code << 8) }
 	for _, c := range []struct {
 		name   string
-		result warden.Result
+		result supervisor.Result
 		want   int
 	}{
-		{"success", warden.Result{Status: exited(0)}, 0},
-		{"the command's code", warden.Result{Status: exited(3)}, 3},
-		{"the command's code, like one of ours", warden.Result{Status: exited(76)}, 76},
-		{"a signal", warden.Result{Status: syscall.WaitStatus(unix.SIGTERM)}, 143},
-		{"lost", warden.Result{Status: syscall.WaitStatus(unix.SIGKILL), Lost: true}, exitLost},
-		{"lost, and ended well when told", warden.Result{Status: exited(0), Lost: true}, exitLost},
-		{"deserted", warden.Result{Deserted: true}, 137},
-		{"deserted and lost", warden.Result{Deserted: true, Lost: true}, exitLost},
-		{"overtime", warden.Result{Status: syscall.WaitStatus(unix.SIGTERM), Overtime: true}, exitLost},
-		{"overtime, and ended well when told", warden.Result{Status: exited(0), Overtime: true}, exitLost},
-		{"overtime, and the warden did not see to it", warden.Result{Deserted: true, Overtime: true}, exitLost},
+		{"success", supervisor.Result{Status: exited(0)}, 0},
+		{"the command's code", supervisor.Result{Status: exited(3)}, 3},
+		{"the command's code, like one of ours", supervisor.Result{Status: exited(76)}, 76},
+		{"a signal", supervisor.Result{Status: syscall.WaitStatus(unix.SIGTERM)}, 143},
+		{"lost", supervisor.Result{Status: syscall.WaitStatus(unix.SIGKILL), Lost: true}, exitLost},
+		{"lost, and ended well when told", supervisor.Result{Status: exited(0), Lost: true}, exitLost},
+		{"deserted", supervisor.Result{Deserted: true}, 137},
+		{"deserted and lost", supervisor.Result{Deserted: true, Lost: true}, exitLost},
+		{"overtime", supervisor.Result{Status: syscall.WaitStatus(unix.SIGTERM), Overtime: true}, exitLost},
+		{"overtime, and ended well when told", supervisor.Result{Status: exited(0), Overtime: true}, exitLost},
+		{"overtime, and the warden did not see to it", supervisor.Result{Deserted: true, Overtime: true}, exitLost},
 	} {
 		if got, _ := new(job).verdict(c.result); got != c.want {
 			t.Errorf("%s: got %d, want %d", c.name, got, c.want)
@@ -144,20 +144,20 @@ func TestEnded(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		quiet  bool
-		result warden.Result
+		result supervisor.Result
 		lost   error
 		code   int
 		says   string // "": nothing
 	}{
 		{name: "success"},
-		{name: "a code", result: warden.Result{Status: 3 << 8}, code: 3, says: "code 3"},
-		{name: "a code, quietly", quiet: true, result: warden.Result{Status: 3 << 8}, code: 3},
-		{name: "a signal", result: warden.Result{Status: 15}, code: 143, says: "SIGTERM"},
-		{name: "a signal, quietly", quiet: true, result: warden.Result{Status: 15}, code: 143},
-		{name: "lost", quiet: true, result: warden.Result{Lost: true}, lost: leases.ErrExpired, code: exitLost, says: "expired"},
-		{name: "given up in time", quiet: true, result: warden.Result{Lost: true}, code: exitLost, says: "not renewed"},
-		{name: "deserted", quiet: true, result: warden.Result{Deserted: true}, code: 137, says: "warden"},
-		{name: "overtime", quiet: true, result: warden.Result{Overtime: true}, code: exitLost, says: "ran longer than --at-most 2h0m0s"},
+		{name: "a code", result: supervisor.Result{Status: 3 << 8}, code: 3, says: "code 3"},
+		{name: "a code, quietly", quiet: true, result: supervisor.Result{Status: 3 << 8}, code: 3},
+		{name: "a signal", result: supervisor.Result{Status: 15}, code: 143, says: "SIGTERM"},
+		{name: "a signal, quietly", quiet: true, result: supervisor.Result{Status: 15}, code: 143},
+		{name: "lost", quiet: true, result: supervisor.Result{Lost: true}, lost: leases.ErrExpired, code: exitLost, says: "expired"},
+		{name: "given up in time", quiet: true, result: supervisor.Result{Lost: true}, code: exitLost, says: "not renewed"},
+		{name: "deserted", quiet: true, result: supervisor.Result{Deserted: true}, code: 137, says: "warden"},
+		{name: "overtime", quiet: true, result: supervisor.Result{Overtime: true}, code: exitLost, says: "ran longer than --at-most 2h0m0s"},
 	} {
 		j := &job{name: "job", runOptions: runOptions{quiet: c.quiet, atMost: 2 * time.Hour}}
 		err := j.ended(c.result, c.lost)
@@ -207,7 +207,7 @@ func TestNotStarted(t *testing.T) {
 		want int
 		says string
 	}{
-		{warden.ErrTooLate, exitLost, "too little is left"},
+		{supervisor.ErrTooLate, exitLost, "too little is left"},
 		{&exec.Error{Name: "/x", Err: unix.ENOENT}, exitNotFound, "the interpreter"},
 		{&exec.Error{Name: "/x", Err: unix.ENOEXEC}, exitNotExecutable, "#!/bin/sh"},
 		{&exec.Error{Name: "/x", Err: unix.E2BIG}, exitNotExecutable, "too long"},

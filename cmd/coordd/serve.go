@@ -16,7 +16,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
@@ -62,7 +62,7 @@ code 70 where its disk stalls or it was removed from the cluster.
 "election-timeout: 500ms", and for --join a list too. The command line comes first,
 then the environment, then the file. A key that is not known is refused. --check
 only says whether all of that is right. A file with every key and its default is in
-the source: docs/examples/coordd.yaml.
+the source: deploy/coordd.yaml.
 
 Clients and members use the one TCP port of --listen. The next port, on loopback,
 is for HTTP: the same calls as JSON, metrics and health; another address by --http,

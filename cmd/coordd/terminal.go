@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/coordd/coordd/cmd/coordd/internal/warden"
+	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 )
 
 // terminal is this process's controlling terminal. If this process's group is
@@ -73,7 +73,7 @@ func (t *terminal) take(group int) bool {
 
 // stopped follows a command that sig has stopped. The shell that waits for this
 // process's group can only see, and continue, that one.
-func (t *terminal) stopped(tree *warden.Tree, sig syscall.Signal) {
+func (t *terminal) stopped(tree *supervisor.Tree, sig syscall.Signal) {
 	if t == nil {
 		return
 	}
@@ -89,7 +89,7 @@ func (t *terminal) stopped(tree *warden.Tree, sig syscall.Signal) {
 // close takes the terminal back from a command that has ended as r tells, and
 // returns the signal that it ended by if that was typed (Ctrl-C, Ctrl-\), else 0.
 // forwarded are the signals that this process has sent it.
-func (t *terminal) close(group int, r warden.Result, forwarded map[syscall.Signal]bool) (typed syscall.Signal) {
+func (t *terminal) close(group int, r supervisor.Result, forwarded map[syscall.Signal]bool) (typed syscall.Signal) {
 	if t == nil {
 		return 0
 	}

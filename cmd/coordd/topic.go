@@ -9,10 +9,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 func newTopic() *cobra.Command {

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // subscriber reads a topic over failures of nodes. One goroutine has it.

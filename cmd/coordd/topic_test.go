@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/topics"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 func TestTopicUsage(t *testing.T) {

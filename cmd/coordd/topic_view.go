@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/coordd/coordd/topics"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // messageView is a line of topic tail.

@@ -11,10 +11,10 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/azuritelocal"
-	"github.com/coordd/coordd/internal/cosmoslocal"
-	"github.com/coordd/coordd/internal/dynamolocal"
-	"github.com/coordd/coordd/internal/sqllocal"
+	"github.com/coordd/coordd/internal/testing/azuritelocal"
+	"github.com/coordd/coordd/internal/testing/cosmoslocal"
+	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/sqllocal"
 )
 
 // asProgram lets the test's own binary be the program.

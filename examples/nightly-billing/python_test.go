@@ -15,10 +15,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/dynamolocal"
-	"github.com/coordd/coordd/internal/locktable/locktabletest"
+	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/gatewaytest"
+	"github.com/coordd/coordd/internal/testing/locktabletest"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport/gateway/gatewaytest"
 )
 
 // billing is a run of the worker in Python.

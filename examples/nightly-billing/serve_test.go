@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
-	"github.com/coordd/coordd/transport/gateway/gatewaytest"
 )
 
 // overtaken is a ledger to which somebody newer comes between the moment at which a request is

@@ -18,10 +18,10 @@ import (
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
 
-	"github.com/coordd/coordd/internal/azuritelocal"
-	"github.com/coordd/coordd/internal/cosmoslocal"
-	"github.com/coordd/coordd/internal/dynamolocal"
-	"github.com/coordd/coordd/internal/sqllocal"
+	"github.com/coordd/coordd/internal/testing/azuritelocal"
+	"github.com/coordd/coordd/internal/testing/cosmoslocal"
+	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/sqllocal"
 	"github.com/coordd/coordd/tokens"
 )
 

@@ -25,7 +25,7 @@ import sys
 import urllib.parse
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "docs" / "examples"))
-import worker  # docs/examples/worker.py; to copy this, put it beside
+import worker  # examples/http-worker/worker.py; to copy this, put it beside
 
 CUSTOMERS = 6  # from 1 on
 
@@ -74,7 +74,7 @@ class SQLite:
         if seen > self.token:
             raise Stale(seen)
         raise FenceLost(f"the fence of {self.scope} is lost: it is at {seen or 'nothing'}, and was at {self.token}: it was deleted, or "
-                        "set back by a backup; see Repair in docs/guards.md")
+                        "set back by a backup; see Repair in docs/guides/guards.md")
 
     @contextlib.contextmanager
     def fenced(self):

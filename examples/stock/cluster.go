@@ -3,10 +3,10 @@ package main
 import (
 	"errors"
 
-	"github.com/coordd/coordd/checkpoints"
-	"github.com/coordd/coordd/clock"
-	"github.com/coordd/coordd/peers"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // member is one of the cluster's, with the part that keeps checkpoints alone. Whether a

@@ -10,7 +10,7 @@ import (
 	"io"
 	"os"
 
-	"github.com/coordd/coordd/checkpoints"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // key is the checkpoint of the lease under which the shops sell.

@@ -3,9 +3,9 @@ package main
 import (
 	"crypto/rand"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // shop sells from the stock at one site, as the holder of the lease under a token. It is

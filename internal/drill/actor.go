@@ -7,9 +7,9 @@ import (
 	"sync"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
 )
 

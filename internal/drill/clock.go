@@ -3,7 +3,7 @@ package drill
 import (
 	"sync"
 
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // machineClock is the clock of one machine of a drill: it runs at a rate of the true

@@ -20,8 +20,8 @@ import (
 	crand "crypto/rand"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // The times of a cluster of the drill's own. They are short, so that a drill is: a real

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/subject"
 )
 

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // journal is what was done to the cluster and what it did, in order. It is safe for

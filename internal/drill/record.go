@@ -3,8 +3,8 @@ package drill
 import (
 	"fmt"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/history"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // result makes a result of what was recorded. It is called once all is over.

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/arbiter/faulty"
+	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/leases"
 )
 

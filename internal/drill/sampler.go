@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // sampleEvery is how often every node is looked at.

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
 )
 

@@ -3,7 +3,7 @@ package drill
 import (
 	"context"
 
-	"github.com/coordd/coordd/authority"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/subject"
 )
 

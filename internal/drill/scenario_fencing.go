@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/coordd/coordd/authority"
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/authority"
 )
 
 // ledger is the name of the lease that is followed in the drills about fencing.

@@ -24,7 +24,7 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// The bound of a takeover is as docs/protocol.md reckons it.
+// The bound of a takeover is as docs/design/protocol.md reckons it.
 func TestTakeoverBound(t *testing.T) {
 	// (2 s + 9 s)·1.01 + 0.2 s + 2 s
 	if got, want := ownTimes(KeeperTTL).takeoverBound(), 13310*time.Millisecond; got != want {

@@ -7,12 +7,12 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/authority"
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/links"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // stage is one run of a drill: the cluster, those who use it, and the record of both.

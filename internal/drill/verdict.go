@@ -8,16 +8,16 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
 
 // Invariant is one of the protocol's promises.
 type Invariant string
 
-// The promises that a drill looks at (docs/protocol.md, section 1).
+// The promises that a drill looks at (docs/design/protocol.md, section 1).
 const (
 	Authority  Invariant = "I1" // never may a Raft leader with an open window and a fallback epoch both grant or renew
 	Exclusion  Invariant = "I2" // at most one client relies on a lease at a time

@@ -3,8 +3,8 @@ package drill
 import (
 	"fmt"
 
-	"github.com/coordd/coordd/authority"
-	"github.com/coordd/coordd/clock"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
 )
 

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
 

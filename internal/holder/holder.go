@@ -1,5 +1,5 @@
 // Package holder decides what a client may believe about a lease (section 3 of
-// docs/protocol.md). It is pure: events and readings of a clock come in, verdicts
+// docs/design/protocol.md). It is pure: events and readings of a clock come in, verdicts
 // go out. The client drives it over a network, a simulation without one.
 package holder
 
@@ -8,9 +8,9 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
 

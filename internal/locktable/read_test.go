@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/dynamolocal"
-	"github.com/coordd/coordd/internal/locktable/locktabletest"
+	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/locktabletest"
 )
 
 // credentials are such as an emulator takes.

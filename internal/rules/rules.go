@@ -3,7 +3,7 @@
 // Nothing outside of the module can name a Set other than the zero one.
 package rules
 
-// Rule is one rule of docs/protocol.md.
+// Rule is one rule of docs/design/protocol.md.
 type Rule uint
 
 const (

@@ -16,14 +16,14 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/peers"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/gateway"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // refusing is a cluster that answers every call with what err returns.
@@ -124,7 +124,7 @@ func TestEveryCodeHasAStatus(t *testing.T) {
 
 // The table of the manual is the table of the code.
 func TestManualHasEveryCode(t *testing.T) {
-	manual, err := os.ReadFile("../../docs/http.md")
+	manual, err := os.ReadFile("../../docs/reference/http.md")
 	if err != nil {
 		t.Fatal(err)
 	}

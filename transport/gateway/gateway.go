@@ -1,5 +1,5 @@
 // Package gateway is the HTTP and JSON face of coordd.v1, for whatever speaks
-// no gRPC: scripts with curl, workers in any language. docs/http.md is its
+// no gRPC: scripts with curl, workers in any language. docs/reference/http.md is its
 // manual. Which call is found where, gateway.yaml says; the translation is
 // generated from it (grpc-gateway), and so is the OpenAPI file that is served.
 //

@@ -9,13 +9,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/gateway/gatewaytest"
 )
 
-const manual = "../../docs/http.md"
+const manual = "../../docs/reference/http.md"
 
 func TestManual(t *testing.T) {
 	s := serveToy(t, newToy())

@@ -6,7 +6,7 @@ openapiOptions:
         info:
           title: coordd
           version: v1
-          description: Leases with fencing tokens, over HTTP and JSON. docs/http.md tells more.
+          description: Leases with fencing tokens, over HTTP and JSON. docs/reference/http.md tells more.
         responses:
           default:
             description: 'Any other status: {"error": {"code": "HELD", "message": "for people", "details": {}}}. The code is a name of coordd.v1.Code without CODE_; details is what coordd.v1.Status carries with it.'

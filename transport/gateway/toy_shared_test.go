@@ -6,10 +6,10 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/coordd/coordd/checkpoints"
-	"github.com/coordd/coordd/peers"
-	"github.com/coordd/coordd/topics"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // toySaved and toyTold are what a cluster of one shares with nobody: checkpoints in the

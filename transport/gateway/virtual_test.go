@@ -9,9 +9,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/faults"
 	"github.com/coordd/coordd/transport/gateway"
 )
 
@@ -19,7 +19,7 @@ import (
 func virtual(t *testing.T, c coorddv1.CoorddServer, f func(t *testing.T, s *server, dial func() net.Conn)) {
 	t.Helper()
 	bubble.Test(t, func(t *testing.T) {
-		network := faults.New(1)
+		network := memnet.New(1)
 		l, err := network.Host("n1").Listen(t.Context(), "n1:7421")
 		if err != nil {
 			t.Fatal(err)

@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport/gateway/gatewaytest"
 )
 
 // worker is a run of the manual's worker.
@@ -30,7 +30,7 @@ func work(t *testing.T, urls string, flags ...string) *worker {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	t.Cleanup(cancel)
 	w := new(worker)
-	w.cmd = exec.CommandContext(ctx, "python3", slices.Concat([]string{"../../docs/examples/worker.py", "nightly", "--ttl", "10", "--seconds", "0.05"}, flags)...)
+	w.cmd = exec.CommandContext(ctx, "python3", slices.Concat([]string{"../../examples/http-worker/worker.py", "nightly", "--ttl", "10", "--seconds", "0.05"}, flags)...)
 	w.cmd.Env = append(os.Environ(), "COORDD_URL="+urls, "PYTHONDONTWRITEBYTECODE=1", "http_proxy=http://127.0.0.1:1")
 	w.cmd.Stdout, w.cmd.Stderr = &w.stdout, &w.stderr
 	if err := w.cmd.Start(); err != nil {

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/coordd/coordd/internal/race"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/vclock"
 )
 

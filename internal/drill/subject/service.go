@@ -11,9 +11,9 @@ import (
 
 	"google.golang.org/grpc/peer"
 
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/drill/links"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 )

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/arbiter/faulty"
-	"github.com/coordd/coordd/clock"
 	"github.com/coordd/coordd/internal/drill/links"
+	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
 )
 

@@ -4,7 +4,7 @@ import (
 	"errors"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/arbiter/faulty"
+	"github.com/coordd/coordd/internal/faulty"
 )
 
 // health is what some stores tell of themselves.

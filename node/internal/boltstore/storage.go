@@ -12,7 +12,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/node/internal/identity"
+	"github.com/coordd/coordd/internal/identity"
 )
 
 // Storage is all that Raft stores. The guard against stalled writes belongs

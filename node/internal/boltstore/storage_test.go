@@ -14,7 +14,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/node/internal/identity"
+	"github.com/coordd/coordd/internal/identity"
 )
 
 func open(t *testing.T, dir string) Storage {

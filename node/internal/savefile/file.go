@@ -13,7 +13,7 @@ import (
 	"go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
 
-	"github.com/coordd/coordd/checkpoints"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // Name is the file's, within a data folder.

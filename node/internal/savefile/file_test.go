@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/coordd/coordd/checkpoints"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 func must(t *testing.T, err error) {

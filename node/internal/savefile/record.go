@@ -6,7 +6,7 @@ import (
 	"hash/crc32"
 	"math"
 
-	"github.com/coordd/coordd/checkpoints"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // A record's value is its version, a checksum of all else, and the state as package

@@ -7,7 +7,7 @@ import (
 	"reflect"
 	"testing"
 
-	"github.com/coordd/coordd/checkpoints"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 func encoded(r Record) (key, value []byte) {

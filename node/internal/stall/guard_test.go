@@ -12,8 +12,8 @@ import (
 	"github.com/hashicorp/raft"
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/bubble"
-	"github.com/coordd/coordd/node/internal/stall/stalltest"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/stalltest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -12,8 +12,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/internal/bubble"
-	"github.com/coordd/coordd/node/internal/stall/stalltest"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/stalltest"
 )
 
 const election = time.Second

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	docs    = "../../../docs/guards.md"
+	docs    = "../../../docs/guides/guards.md"
 	section = "\n## Azure Blob Storage\n"
 )
 

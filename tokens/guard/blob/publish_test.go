@@ -4,8 +4,8 @@ import (
 	"io"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/objectstest"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
-	"github.com/coordd/coordd/tokens/guard/objects/objectstest"
 )
 
 func TestPublications(t *testing.T) {

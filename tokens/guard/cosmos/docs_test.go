@@ -13,13 +13,13 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/coordd/coordd/internal/cosmoslocal"
+	"github.com/coordd/coordd/internal/testing/cosmoslocal"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 )
 
 const (
-	docs      = "../../../docs/guards.md"
+	docs      = "../../../docs/guides/guards.md"
 	docsScope = "nightly-billing"
 )
 

@@ -16,7 +16,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-const docs = "../../../docs/guards.md"
+const docs = "../../../docs/guides/guards.md"
 
 // Blocks of the docs begin with the store, the operation and a name.
 var jsonBlock = regexp.MustCompile("(?sm)^ *```json dynamodb ([A-Za-z]+) ([a-z-]+)\n(.*?)^ *```$")

@@ -13,7 +13,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/coordd/coordd/internal/bubble"
+	"github.com/coordd/coordd/internal/testing/bubble"
 )
 
 func TestFates(t *testing.T) {

@@ -68,6 +68,6 @@
 //	400  TypeScope      Fencing-Scope is not the resource's lease, or the request names no lease
 //	412  TypeStale      a greater token was admitted before
 //	503  TypeState      the state is out of reach, or is not to be trusted (guard.ErrFenceLost):
-//	                    if it stays, see Repair in docs/guards.md
+//	                    if it stays, see Repair in docs/guides/guards.md
 //	503  TypeDraining   Drain: the older requests did not end as long as this one could wait
 package httpguard

@@ -19,7 +19,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/memory"
 )
 
-const docs = "../../../docs/guards.md"
+const docs = "../../../docs/guides/guards.md"
 
 var curlBlock = regexp.MustCompile("(?s)\n```sh curl\n(.*?)\n```\n")
 

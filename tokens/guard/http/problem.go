@@ -31,7 +31,7 @@ const (
 	TypeStale = types + "TypeStale"
 	// TypeState (503): it could not be found out whether the token is the newest. The request
 	// may be sent again. If that does not help, the fence at the store is lost, malformed or
-	// under another lease, and stays so until it is repaired: see Repair in docs/guards.md.
+	// under another lease, and stays so until it is repaired: see Repair in docs/guides/guards.md.
 	TypeState = types + "TypeState"
 	// TypeDraining (503): requests of older tokens did not end as long as this one could wait.
 	// It may be sent again.

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	docs    = "../../../docs/guards.md"
+	docs    = "../../../docs/guides/guards.md"
 	section = "\n## S3\n"
 )
 

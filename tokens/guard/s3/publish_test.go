@@ -11,11 +11,11 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 
+	"github.com/coordd/coordd/internal/testing/objectstest"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 	"github.com/coordd/coordd/tokens/guard/objects"
-	"github.com/coordd/coordd/tokens/guard/objects/objectstest"
 )
 
 func TestPublications(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 	"modernc.org/sqlite"
 
-	"github.com/coordd/coordd/internal/sqllocal"
+	"github.com/coordd/coordd/internal/testing/sqllocal"
 	sqlguard "github.com/coordd/coordd/tokens/guard/sql"
 )
 

@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	docs     = "../../../../docs/guards.md"
+	docs     = "../../../../docs/guides/guards.md"
 	untested = "azure" // the docs say so
 )
 

@@ -5,7 +5,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/sqllocal"
+	"github.com/coordd/coordd/internal/testing/sqllocal"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(sqllocal.Main(m)) }

@@ -1,0 +1,222 @@
+package authority
+
+import (
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+// By is what a window rests on.
+type By string
+
+// The two ways to a window (W1).
+const (
+	ByArbiter   By = "arbiter"
+	ByUnanimity By = "unanimity"
+)
+
+// round is one question for pledges to all takers.
+type round struct {
+	nonce uint64
+	sent  clock.Instant // of the earliest request
+	yes   map[string]bool
+}
+
+// heed drops the window when R shows that the mode is no longer raft, or another
+// group's.
+func (m *Machine) heed() {
+	l := m.lead
+	if l == nil || m.r.root.Mode == Raft && m.r.root.Group == l.group {
+		return
+	}
+	l.wrote, l.takers, l.opened, l.until, l.by, l.shut, l.round, l.raising = 0, nil, 0, 0, "", false, nil, nil
+	l.nextWrite, l.nextRound = 0, 0
+}
+
+// Window is how long this node, as the leader of term, may still grant and renew, and
+// what that rests on; 0: not at all.
+func (m *Machine) Window(now clock.Instant, term uint64) (left time.Duration, by By) {
+	l := m.lead
+	if l == nil || l.term != term && m.cfg.Rules.On(rules.WindowTerm) || l.shut || l.opened == 0 || !now.Before(l.until) {
+		return 0, ""
+	}
+	return l.until.Sub(now), l.by
+}
+
+// WindowSince is how long the window lasts that goes back to the one which was opened
+// then; 0: it is closed, or goes back to another.
+func (m *Machine) WindowSince(now clock.Instant, term uint64, opened clock.Instant) time.Duration {
+	if m.Opened(term) != opened {
+		return 0
+	}
+	left, _ := m.Window(now, term)
+	return left
+}
+
+// Opened is when the first window of that term was obtained in this raft epoch, or
+// those that bumps have made of it; 0: none was.
+func (m *Machine) Opened(term uint64) clock.Instant {
+	if l := m.lead; l != nil && l.term == term {
+		return l.opened
+	}
+	return 0
+}
+
+// Deadline is when a lease that a leader finds in its table at its first window may be
+// expired: the leader before may have renewed it for L more (W4).
+func (m *Machine) Deadline(opened clock.Instant, ttl time.Duration) clock.Instant {
+	if !m.cfg.Rules.On(rules.WindowDeadlines) {
+		return opened.Add(leases.Stretch(ttl))
+	}
+	return opened.Add(leases.Stretch(m.lease()) + leases.Stretch(ttl))
+}
+
+// extend opens or extends the window.
+func (m *Machine) extend(until, now clock.Instant, by By) {
+	l := m.lead
+	if until <= l.until || until <= now {
+		return
+	}
+	l.until, l.by = until, by
+	if l.opened == 0 {
+		l.opened = now
+	}
+}
+
+// serve keeps the window of a leader open, in both ways (W1).
+func (m *Machine) serve(now clock.Instant) Action {
+	switch {
+	case m.r.root.Mode != Raft || !m.ready():
+		return nil
+	case m.hand != nil && m.hand.stage != waits: // where it cannot be done, another leader goes on
+		return m.cede(now)
+	}
+	for _, part := range []func(clock.Instant) Action{m.raise, m.writeWindow, m.ask, m.cede} {
+		if a := part(now); a != nil {
+			return a
+		}
+	}
+	return nil
+}
+
+// writeWindow writes R as its owner.
+func (m *Machine) writeWindow(now clock.Instant) Action {
+	l, root := m.lead, &m.r.root
+	if root.Owner.Term > l.term && m.cfg.Rules.On(rules.OwnerTerm) || m.facts.Epoch < root.Epoch || m.flight != nil || now.Before(m.nextTry) {
+		return nil
+	}
+	next := root.clone()
+	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
+	urgent := l.wrote == 0
+	if m.cfg.Rules.On(rules.TakersVoters) && !slices.Equal(next.Takers, m.facts.Takers) && len(m.facts.Takers) > 0 {
+		next.Takers, urgent = m.facts.Takers, true
+	}
+	if len(m.facts.Members) > 0 {
+		next.Members = m.facts.Members
+	}
+	if c := m.facts.Ceiling; c > root.Ceiling() || 0 < c && c < root.Ceiling() && m.cfg.Rules.On(rules.CeilingFollows) {
+		next.CeilingMs, urgent = c.Milliseconds(), urgent || c > root.Ceiling()
+	}
+	if epoch, why := m.bump(); epoch > root.Epoch {
+		next.Epoch, next.RaftEpoch, urgent = epoch, epoch, true
+		next.changed(m.cfg.Name, why, m.facts.Now)
+	}
+	if !urgent && now.Before(l.nextWrite) {
+		return nil
+	}
+	s := m.write(now, forWindow, next)
+	if s == nil {
+		return nil
+	}
+	l.nextWrite = now.Add(m.lease() / 4)
+	m.need(next.Takers)
+	return s
+}
+
+// need adds names to those that unanimity needs (S5).
+func (m *Machine) need(names []string) {
+	l := m.lead
+	if l.takers == nil || !m.cfg.Rules.On(rules.TakersSent) {
+		return // there is no unanimity before the first write is done
+	}
+	for _, n := range names {
+		l.takers[n] = struct{}{}
+	}
+}
+
+// wrote takes the success of a write by W1 or F3.
+func (m *Machine) wrote(s *Swap, now clock.Instant) {
+	l := m.lead
+	if l == nil || l.term != s.term || l.group != s.root.Group || m.r.root.Mode != Raft || m.r.root.Group != l.group {
+		return
+	}
+	l.wrote = s.From + 1
+	l.takers = map[string]struct{}{}
+	for _, n := range s.root.Takers {
+		l.takers[n] = struct{}{}
+	}
+	if f := m.flight; f != nil && f.why == forWindow {
+		m.need(f.root.Takers)
+	}
+	m.extend(s.sent.Add(leases.Shrink(m.lease())), now, ByArbiter)
+}
+
+// Taker reports whether R has that node among its takers, as this leader has written
+// it in its term.
+func (m *Machine) Taker(name string) bool {
+	l := m.lead
+	return l != nil && l.wrote != 0 && m.r.root.Owner == (Owner{Node: m.cfg.Name, Term: l.term}) && slices.Contains(m.r.root.Takers, name)
+}
+
+// ask begins a round of pledges.
+func (m *Machine) ask(now clock.Instant) Action {
+	l := m.lead
+	if l.wrote == 0 && m.cfg.Rules.On(rules.TakersWritten) || now.Before(l.nextRound) {
+		return nil
+	}
+	if l.takers == nil {
+		l.takers = map[string]struct{}{}
+		for _, n := range m.r.root.Takers {
+			l.takers[n] = struct{}{}
+		}
+	}
+	l.nextRound = now.Add(m.lease() / 4)
+	l.rounds++
+	l.round = &round{nonce: l.rounds, sent: now, yes: map[string]bool{}}
+	seq := l.wrote
+	if seq == 0 {
+		seq = m.r.version // only where the rule is off
+	}
+	a := Ask{Pledge: Pledge{
+		Cluster: m.r.root.Cluster, Group: l.group, Epoch: m.r.root.Epoch, Term: l.term, Seq: seq, Nonce: l.rounds,
+	}}
+	for n := range l.takers {
+		a.Names = append(a.Names, n)
+	}
+	slices.Sort(a.Names)
+	return a
+}
+
+// Pledged takes one node's answer to an Ask. reaches says that it reaches the arbiter.
+func (m *Machine) Pledged(now clock.Instant, p Pledge, name string, yes, reaches bool) {
+	l := m.lead
+	if l == nil || l.term != p.Term || l.group != p.Group || l.round == nil || m.r.root.Mode != Raft || l.round.nonce != p.Nonce && m.cfg.Rules.On(rules.PledgeRound) {
+		return
+	}
+	if reaches && name != m.cfg.Name {
+		l.reaching[name] = p.Nonce
+	}
+	if !yes {
+		return
+	}
+	l.round.yes[name] = true
+	for n := range l.takers {
+		if !l.round.yes[n] {
+			return
+		}
+	}
+	m.extend(l.round.sent.Add(leases.Shrink(m.lease())), now, ByUnanimity)
+}

@@ -1,0 +1,33 @@
+package nodetest
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases"
+)
+
+// What a node read before it was cut off from the arbiter is no answer to an operator.
+func TestOperatorIsNotAnsweredByAnOldRoot(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, arbitrated())
+		c.AllVote()
+		cut := (c.Leader() + 1) % c.Size()
+		time.Sleep(5 * time.Second)
+		c.CutArbiter(cut)
+		c.handOver("fallback")
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		_, back := c.Node(cut).HandOver(ctx, "raft")
+		_, forced := c.Node(cut).TakeOver(ctx)
+		for call, err := range map[string]error{"HandOver": back, "TakeOver": forced} {
+			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "does not reach the arbiter") {
+				t.Errorf("%s: got %v, want ErrUnavailable, for the arbiter is not reached", call, err)
+			}
+		}
+	})
+}

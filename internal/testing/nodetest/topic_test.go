@@ -1,0 +1,191 @@
+package nodetest
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
+)
+
+// publisher publishes the numbers from 1 on.
+type publisher struct {
+	c     *Cluster
+	id    topics.ID
+	after vclock.Context
+}
+
+func (p *publisher) publish(at int, want peers.Confirmation) error {
+	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
+	defer cancel()
+	p.id.Count++
+	m := topics.Publish{Topic: "stock", Payload: fmt.Append(nil, p.id.Count), After: p.after, ID: p.id}
+	r, err := p.c.Node(at).Topics().Publish(ctx, m, want)
+	var stored *peers.UnconfirmedError
+	if errors.As(err, &stored) {
+		r, err = stored.Receipt, nil
+	}
+	if err != nil {
+		return err
+	}
+	p.after = vclock.Dots(r.Dot)
+	// A client that has lost the answer repeats the message at another node.
+	if _, err := p.c.Node(at).Topics().Publish(ctx, m, peers.Local); err != nil {
+		return fmt.Errorf("repeated: %w", err)
+	}
+	return nil
+}
+
+// reader adds up what it is told, and saves its position with the sum.
+type reader struct {
+	sum      int
+	position vclock.Context
+	missed   uint64
+}
+
+var errEnough = errors.New("enough")
+
+// read reads at a node until the newest message, or so many messages.
+func (r *reader) read(c *Cluster, at, most int) error {
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	err := c.Node(at).Topics().Subscribe(ctx, "stock", r.position, false, func(e topics.Event) error {
+		if most--; most < 0 {
+			return errEnough
+		}
+		r.position = e.Position
+		if e.Message == nil {
+			r.missed += e.Missed.Count()
+			return nil
+		}
+		var n int
+		if err := json.Unmarshal(e.Message.Payload, &n); err != nil {
+			return err
+		}
+		r.sum += n
+		return nil
+	})
+	if errors.Is(err, errEnough) {
+		return nil
+	}
+	return err
+}
+
+// Messages are published on both sides of a partition; a subscriber that goes from one
+// site to the other and back, and has its position saved with its sum, counts each once.
+func TestTopicsThroughPartition(t *testing.T) {
+	explore(t, scenario{config: twoSites(), heavy: 10, run: func(c *Cluster) {
+		c.synced()
+		a := &publisher{c: c, id: topics.ID{Publisher: [16]byte{1}}}
+		b := &publisher{c: c, id: topics.ID{Publisher: [16]byte{2}}}
+		want := 0
+		publish := func(times int) {
+			for range times {
+				if err := errors.Join(a.publish(c.Rand.IntN(2), peers.TwoSites), b.publish(2, peers.TwoSites)); err != nil {
+					c.Broken("publish: %w", err)
+				}
+				want += int(a.id.Count) + int(b.id.Count)
+			}
+		}
+		var r reader
+		publish(10)
+		c.expect("read", r.read(c, 0, 7), nil)
+		c.Partition([]string{"n1", "n2"}, []string{"n3"})
+		for range 5 {
+			// Both go on, and learn nothing of each other.
+			c.expect("publish", errors.Join(a.publish(c.Rand.IntN(2), peers.Local), b.publish(2, peers.Local)), nil)
+			want += int(a.id.Count) + int(b.id.Count)
+		}
+		c.expect("read at the other site", r.read(c, 2, 9), nil)
+		c.HealAll()
+		publish(10)
+		c.eventually("each message is counted once", func() bool {
+			err := r.read(c, c.Rand.IntN(3), 1+c.Rand.IntN(20))
+			return err == nil && r.sum >= want
+		})
+		if r.sum != want || r.missed != 0 {
+			c.Broken("the sum is %d, want %d; missed %d", r.sum, want, r.missed)
+		}
+	}})
+}
+
+// Each side of a partition fills the topic, and what it took first goes first, so later no
+// two nodes keep the same. At each of them a reader is told what any of them keeps.
+func TestTopicDroppedApart(t *testing.T) {
+	notRaced(t)
+	explore(t, scenario{config: twoSites(), heavy: 100, run: func(c *Cluster) {
+		c.synced()
+		c.Partition([]string{"n1", "n2"}, []string{"n3"})
+		const each = topics.MaxPayload
+		count := int(topics.DefaultBounds().Bytes) / each
+		for range count {
+			for _, at := range []int{0, 2} {
+				m := topics.Publish{Topic: "stock", Payload: fmt.Appendf(nil, "%*d", each, 1)}
+				_, err := c.Node(at).Topics().Publish(context.Background(), m, peers.Local)
+				c.expect("publish", err, nil)
+			}
+		}
+		c.HealAll()
+		c.eventually("every node has or had all", func() bool {
+			for i := range c.Size() {
+				all, err := c.Node(i).Topics().Topics(context.Background(), "stock")
+				if err != nil || len(all) != 1 || all[0].Has.Count() != uint64(2*count) {
+					return false
+				}
+			}
+			return true
+		})
+		var first reader
+		for i := range c.Size() {
+			var r reader
+			c.expect("read", r.read(c, i, 3*count), nil)
+			if r.sum+int(r.missed) != 2*count || r.sum <= count || i > 0 && r.sum != first.sum {
+				c.Broken("at n%d a reader is told %d messages and missed %d of %d, at n1 %d", i+1, r.sum, r.missed, 2*count, first.sum)
+			}
+			if i == 0 {
+				first = r
+			}
+		}
+	}})
+}
+
+// What one node has seen of a change of authority all can read in the journal.
+func TestJournalOfATakeover(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoSites()), heavy: 20, run: func(c *Cluster) {
+		c.synced()
+		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+		defer cancel()
+		if _, err := c.Node(c.Leader()).HandOver(ctx, "fallback"); err != nil {
+			c.Broken("hand-over: %w", err)
+		}
+		c.Mode(authority.Fallback)
+		c.eventually("every node has noted it, and every node tells", func() bool {
+			for i := range c.Size() {
+				var noted []string
+				err := c.Node(i).Topics().Subscribe(ctx, topics.Journal, vclock.Context{}, false, func(e topics.Event) error {
+					var n node.Noted
+					if err := json.Unmarshal(e.Message.Payload, &n); err != nil {
+						return err
+					}
+					if n.Kind == node.NotedAuthority && n.Mode == string(authority.Fallback) {
+						noted = append(noted, n.Node)
+					}
+					return nil
+				})
+				slices.Sort(noted)
+				if err != nil || !slices.Equal(noted, []string{"n1", "n2", "n3"}) {
+					return false
+				}
+			}
+			return true
+		})
+	}})
+}
