@@ -118,7 +118,7 @@ func (c *clients) hold(n int) error {
 	defer cancel()
 	errs := make([]error, n)
 	inParallel(n, func(i int) {
-		l, err := c.all[0].Acquire(ctx, "held/"+key(i), client.TTL(leases.MaxTTL))
+		l, err := c.all[0].Acquire(ctx, "held/"+key(i), client.WithTTL(leases.MaxTTL))
 		if errs[i] = err; err == nil {
 			c.keeps(l)
 		}
@@ -138,7 +138,7 @@ func (c *clients) keep(one *client.Client, name string) worker {
 	return func(ctx context.Context) (time.Duration, error) {
 		if l == nil {
 			var err error
-			if l, err = one.Acquire(ctx, name, client.TTL(keepTTL)); err != nil {
+			if l, err = one.Acquire(ctx, name, client.WithTTL(keepTTL)); err != nil {
 				return 0, err
 			}
 			c.keeps(l)
@@ -178,7 +178,7 @@ type sessions struct {
 // lot is the leases that a worker renews.
 type lot struct {
 	session leases.Session
-	held    []leases.Held
+	held    []leases.Ref
 }
 
 func openSessions(b *backends, renewed int) (*sessions, error) {
@@ -212,15 +212,15 @@ func (s *sessions) worker(ctx context.Context, i int) (worker, error) {
 	}, nil
 }
 
-func acquire(ctx context.Context, s leases.Session, name string, ttl time.Duration) (leases.Held, error) {
-	g, err := s.Acquire(ctx, leases.Claim{Name: name, Attempt: leases.NewID(), TTL: ttl, Wait: leases.Forever})
-	return leases.Held{Name: name, Token: g.Token}, err
+func acquire(ctx context.Context, s leases.Session, name string, ttl time.Duration) (leases.Ref, error) {
+	g, err := s.Acquire(ctx, leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: ttl, Wait: leases.Forever})
+	return leases.Ref{Name: name, Token: g.Token}, err
 }
 
 // acquireAll acquires n leases that nothing need renew for a while, key(from)
 // and on.
-func acquireAll(ctx context.Context, s leases.Session, from, n int) ([]leases.Held, error) {
-	held, errs := make([]leases.Held, n), make([]error, n)
+func acquireAll(ctx context.Context, s leases.Session, from, n int) ([]leases.Ref, error) {
+	held, errs := make([]leases.Ref, n), make([]error, n)
 	inParallel(n, func(i int) { held[i], errs[i] = acquire(ctx, s, key(from+i), leases.MaxTTL) })
 	return held, errors.Join(errs...)
 }

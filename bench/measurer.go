@@ -58,7 +58,7 @@ func acquireOp(i int) leases.Op {
 }
 
 func birthOp() leases.Op {
-	return leases.Op{Kind: leases.KindBirth, Epoch: 1, Cluster: session, Founders: 1}
+	return leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: session, InitialVoters: 1}
 }
 
 // heap is what is in use after a collection.

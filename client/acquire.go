@@ -69,7 +69,7 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 	}
 	for n := 0; ; n++ {
 		c.rest(ctx, backoff(n, patience(w.ttl)))
-		claim := leases.Claim{Name: name, Attempt: c.naive.attempt(name, c.session), TTL: w.ttl, Owner: w.owner, Attributes: w.attributes}
+		claim := leases.AcquireRequest{Name: name, Attempt: c.naive.attempt(name, c.session), TTL: w.ttl, Owner: w.owner, Attributes: w.attributes}
 		if err := claim.Validate(); err != nil {
 			return nil, err
 		}
@@ -178,7 +178,7 @@ type starter interface {
 	// StartAcquire begins an Acquire, unless it returns false: then Acquire tells
 	// why not, or may do. done gets the answer, once, at the latest when the
 	// session has ended; it must not block, nor call the session.
-	StartAcquire(c leases.Claim, done func(leases.Grant, error)) bool
+	StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool
 }
 
 // wait is how long a claim may stand in the queue: until ctx's deadline, less
@@ -274,7 +274,7 @@ func (a *attempt) grace(err error) time.Duration {
 	var left time.Duration
 	var grace *leases.GraceError
 	if errors.As(err, &grace) {
-		left = grace.FreshIn
+		left = grace.Remaining
 	}
 	a.fresh = a.lease.client.clock.Now().Add(left)
 	return min(max(left, backoffBase), graceRest)
@@ -336,7 +336,7 @@ func (a *attempt) failure(ctx context.Context) error {
 	case a.word == nil:
 		a.word = fmt.Errorf("%w: no answer yet", leases.ErrUnknownOutcome)
 	case errors.As(a.word, &grace):
-		a.word = &leases.GraceError{Epoch: grace.Epoch, FreshIn: max(0, a.fresh.Sub(a.lease.client.clock.Now()))}
+		a.word = &leases.GraceError{Epoch: grace.Epoch, Remaining: max(0, a.fresh.Sub(a.lease.client.clock.Now()))}
 	}
 	return fmt.Errorf("acquire lease %q: %w: %w", a.lease.Name(), a.word, cause)
 }

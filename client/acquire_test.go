@@ -20,8 +20,8 @@ func TestAcquire(t *testing.T) {
 		defer closing(t, a)
 		c.set(on("acquire", fault{slow: time.Second}))
 		began := a.clock.Now()
-		l := acquire(t, a, "x", TTL(20*time.Second), Attributes([]byte("blue")), Owner(leases.Owner{Label: "me"}))
-		if got, want := l.Deadline(), began.Add(leases.Shrink(20*time.Second)); got != want {
+		l := acquire(t, a, "x", WithTTL(20*time.Second), WithAttributes([]byte("blue")), WithLeaseOwner(leases.Owner{Label: "me"}))
+		if got, want := l.Deadline(), began.Add(leases.SubDrift(20*time.Second)); got != want {
 			t.Errorf("Deadline: got %d, want %d, counted from before the sending", got, want)
 		}
 		if l.Name() != "x" || l.Token() != c.holder("x") {
@@ -71,8 +71,8 @@ func TestInvalidIsRefusedAtOnce(t *testing.T) {
 	defer closing(t, a)
 	for name, try := range map[string]func() (*Lease, error){
 		"name":  func() (*Lease, error) { return a.Acquire(t.Context(), "@x") },
-		"ttl":   func() (*Lease, error) { return a.Acquire(t.Context(), "x", TTL(time.Millisecond)) },
-		"bytes": func() (*Lease, error) { return a.TryAcquire(t.Context(), "x", Attributes(make([]byte, 513))) },
+		"ttl":   func() (*Lease, error) { return a.Acquire(t.Context(), "x", WithTTL(time.Millisecond)) },
+		"bytes": func() (*Lease, error) { return a.TryAcquire(t.Context(), "x", WithAttributes(make([]byte, 513))) },
 	} {
 		_, err := try()
 		mustBe(t, name, err, leases.ErrInvalid)
@@ -92,7 +92,7 @@ func TestTryAcquire(t *testing.T) {
 			began := time.Now()
 			_, err := other.TryAcquire(t.Context(), "x")
 			var by *leases.HeldError
-			if !errors.As(err, &by) || by.By.Label != "first" {
+			if !errors.As(err, &by) || by.Holder.Label != "first" {
 				t.Errorf("TryAcquire: got %v, want a *HeldError that names the holder", err)
 			}
 			if d := time.Since(began); d != 0 {
@@ -217,7 +217,7 @@ func TestAcquireGivesUp(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				holder, a := c.client(WithOwner(leases.Owner{Label: "holder"})), c.client()
-				l := acquire(t, holder, "x", TTL(time.Minute))
+				l := acquire(t, holder, "x", WithTTL(time.Minute))
 				if test.with != nil {
 					test.with(c)
 				}
@@ -258,7 +258,7 @@ func TestAcquireGivesUpAndSaysWhoHolds(t *testing.T) {
 		defer cancel()
 		_, err := b.Acquire(ctx, "x")
 		var by *leases.HeldError
-		if !errors.As(err, &by) || by.By.Label != "first" {
+		if !errors.As(err, &by) || by.Holder.Label != "first" {
 			t.Errorf("Acquire: got %v, want it to name the holder", err)
 		}
 		release(t, l)
@@ -269,7 +269,7 @@ func TestExhaustedFailsAtOnce(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		c.set(on("acquire", fault{err: &leases.ExhaustedError{What: "waiters", Bound: 1}}))
+		c.set(on("acquire", fault{err: &leases.ExhaustedError{Resource: "waiters", Limit: 1}}))
 		_, err := a.Acquire(t.Context(), "x")
 		mustBe(t, "Acquire", err, leases.ErrExhausted)
 		if n := len(c.made("withdraw")); n != 0 {
@@ -328,7 +328,7 @@ func TestLostAnswer(t *testing.T) {
 				defer closing(t, a)
 				c.set(first(2, "acquire", f))
 				began := a.clock.Now()
-				l := acquire(t, a, "x", TTL(20*time.Second))
+				l := acquire(t, a, "x", WithTTL(20*time.Second))
 				made := c.made("acquire")
 				if len(made) != 3 || made[0].attempt != made[1].attempt || made[0].attempt != made[2].attempt {
 					t.Fatalf("got %d copies %v, want 3 of one attempt", len(made), made)
@@ -339,7 +339,7 @@ func TestLostAnswer(t *testing.T) {
 				if name == "mute" && made[1].at.Sub(made[0].at) < 2*time.Second {
 					t.Errorf("the first copy was repeated after %v, want 2 s or more", made[1].at.Sub(made[0].at))
 				}
-				if got, want := l.Deadline(), began.Add(leases.Shrink(20*time.Second)); got != want {
+				if got, want := l.Deadline(), began.Add(leases.SubDrift(20*time.Second)); got != want {
 					t.Errorf("Deadline: got %v, want %v from the first sending", got, want)
 				}
 				if n := c.grants; n != 1 {
@@ -364,12 +364,12 @@ func TestLateGrantIsConfirmed(t *testing.T) {
 			}
 			return fault{}
 		})
-		l := acquire(t, a, "x", TTL(8*time.Second))
+		l := acquire(t, a, "x", WithTTL(8*time.Second))
 		renewals := c.made("renew")
 		if len(renewals) != 1 {
 			t.Fatalf("%d renewals before Acquire returned, want 1", len(renewals))
 		}
-		if got, want := l.Deadline(), clock.Instant(renewals[0].at.Sub(epoch)).Add(leases.Shrink(8*time.Second)); got != want {
+		if got, want := l.Deadline(), clock.Instant(renewals[0].at.Sub(epoch)).Add(leases.SubDrift(8*time.Second)); got != want {
 			t.Errorf("Deadline: got %v, want %v, from the confirmation's sending", got, want)
 		}
 		if now := time.Now(); !now.Equal(renewals[0].at.Add(300 * time.Millisecond)) {
@@ -383,16 +383,16 @@ func TestWaitedGrantIsConfirmed(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		l := acquire(t, a, "x", TTL(time.Minute))
+		l := acquire(t, a, "x", WithTTL(time.Minute))
 		time.AfterFunc(time.Second, func() { l.Release(context.Background()) })
 		// Two confirmations are lost, and with them some seconds.
 		c.set(first(2, "renew", fault{lost: true}))
-		b := acquire(t, a, "x", TTL(time.Minute))
+		b := acquire(t, a, "x", WithTTL(time.Minute))
 		renewals := c.made("renew")
 		if len(renewals) != 3 {
 			t.Fatalf("%d renewals before Acquire returned, want 3", len(renewals))
 		}
-		if got, want := b.Deadline(), clock.Instant(renewals[2].at.Sub(epoch)).Add(leases.Shrink(time.Minute)); got != want {
+		if got, want := b.Deadline(), clock.Instant(renewals[2].at.Sub(epoch)).Add(leases.SubDrift(time.Minute)); got != want {
 			t.Errorf("Deadline: got %v, want %v, from the confirmation's sending", got, want)
 		}
 		release(t, b)
@@ -429,7 +429,7 @@ func TestWithdrawnAttemptBeginsAnew(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		c.set(first(1, "acquire", fault{err: &leases.NotHeldError{Name: "x", Why: leases.WhyWithdrawn}}))
+		c.set(first(1, "acquire", fault{err: &leases.NotHeldError{Name: "x", Reason: leases.ReasonWithdrawn}}))
 		l := acquire(t, a, "x")
 		if made := c.made("acquire"); len(made) != 2 || made[0].attempt == made[1].attempt {
 			t.Errorf("got %v, want two attempts", made)
@@ -444,7 +444,7 @@ func TestHungNodeOfAWaiter(t *testing.T) {
 		a, b := c.client(), c.client()
 		defer closing(t, a)
 		defer closing(t, b)
-		l := acquire(t, a, "x", TTL(time.Minute))
+		l := acquire(t, a, "x", WithTTL(time.Minute))
 		got := make(chan *Lease)
 		go func() { got <- acquire(t, b, "x") }()
 		time.Sleep(time.Second)
@@ -470,7 +470,7 @@ func TestLeaderChange(t *testing.T) {
 		a, b := c.client(), c.client()
 		defer closing(t, a)
 		defer closing(t, b)
-		l := acquire(t, a, "x", TTL(10*time.Second))
+		l := acquire(t, a, "x", WithTTL(10*time.Second))
 		token := l.Token()
 		got := make(chan *Lease)
 		go func() { got <- acquire(t, b, "x") }()

@@ -23,18 +23,18 @@ func (i *instant) Open(context.Context, leases.ID, func(leases.Event)) (leases.S
 	return i, nil
 }
 
-func (i *instant) Acquire(context.Context, leases.Claim) (leases.Grant, error) {
+func (i *instant) Acquire(context.Context, leases.AcquireRequest) (leases.Grant, error) {
 	return leases.Grant{Token: tokens.New(1, i.last.Add(1))}, nil
 }
 
-func (i *instant) Renew(_ context.Context, held []leases.Held) ([]error, error) {
+func (i *instant) Renew(_ context.Context, held []leases.Ref) ([]error, error) {
 	return make([]error, len(held)), nil
 }
 
-func (i *instant) Release(context.Context, leases.Held) error { return nil }
-func (i *instant) Info() leases.Info                          { return leases.Info{Node: "instant"} }
-func (i *instant) Done() <-chan struct{}                      { return nil }
-func (i *instant) Close() error                               { return nil }
+func (i *instant) Release(context.Context, leases.Ref) error { return nil }
+func (i *instant) Info() leases.Info                         { return leases.Info{Node: "instant"} }
+func (i *instant) Done() <-chan struct{}                     { return nil }
+func (i *instant) Close() error                              { return nil }
 
 // holding returns a client that holds n leases, and its end.
 func holding(tb testing.TB, n int) (c *Client, end func()) {
@@ -42,7 +42,7 @@ func holding(tb testing.TB, n int) (c *Client, end func()) {
 	c = New(&instant{})
 	held := make([]*Lease, n)
 	for i := range held {
-		l, err := c.Acquire(tb.Context(), fmt.Sprint("held/", i), TTL(time.Minute))
+		l, err := c.Acquire(tb.Context(), fmt.Sprint("held/", i), WithTTL(time.Minute))
 		if err != nil {
 			tb.Fatal(err)
 		}

@@ -15,7 +15,7 @@ import (
 func mustBeBroken(t *testing.T, what string, err error) {
 	t.Helper()
 	mustBe(t, what, err, leases.ErrLost, leases.ErrNotHeld)
-	if gone, ok := errors.AsType[*leases.NotHeldError](err); !ok || gone.Why != leases.WhyBroken || gone.Token == 0 {
+	if gone, ok := errors.AsType[*leases.NotHeldError](err); !ok || gone.Reason != leases.ReasonBroken || gone.Token == 0 {
 		t.Errorf("%s: got %v, want a *NotHeldError that says that the lease was broken", what, err)
 	}
 }
@@ -67,7 +67,7 @@ func TestBreakAndReleaseUnanswered(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		l := acquire(t, a, "x", TTL(10*time.Second))
+		l := acquire(t, a, "x", WithTTL(10*time.Second))
 		c.breakLease("x", true)
 		<-l.Done()
 		c.set(everything(fault{lost: true}))
@@ -77,7 +77,7 @@ func TestBreakAndReleaseUnanswered(t *testing.T) {
 		err = l.Release(t.Context())
 		mustBeBroken(t, "another Release", err)
 		mustBe(t, "another Release", err, leases.ErrUnknownOutcome)
-		if got, want := time.Since(epoch), leases.Stretch(10*time.Second); got != want {
+		if got, want := time.Since(epoch), leases.AddDrift(10*time.Second); got != want {
 			t.Errorf("it was tried for %v, want %v", got, want)
 		}
 	})
@@ -87,12 +87,12 @@ func TestBreakAndReleaseUnanswered(t *testing.T) {
 func TestBreakAndNoRelease(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		l := acquire(t, a, "x", TTL(10*time.Second))
+		l := acquire(t, a, "x", WithTTL(10*time.Second))
 		c.breakLease("x", true)
 		<-l.Done()
 		began := time.Now()
 		closing(t, a)
-		if got, want := time.Since(began), leases.Shrink(10*time.Second); got > want || got == 0 {
+		if got, want := time.Since(began), leases.SubDrift(10*time.Second); got > want || got == 0 {
 			t.Errorf("Close waited for %v, want until the lease's deadline, at most %v", got, want)
 		}
 		mustBeBroken(t, "Release", l.Release(t.Context()))
@@ -105,7 +105,7 @@ func TestBreakAndNoRelease(t *testing.T) {
 func TestCloseNamesABrokenLease(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		l := acquire(t, a, "x", TTL(time.Minute))
+		l := acquire(t, a, "x", WithTTL(time.Minute))
 		c.breakLease("x", true)
 		<-l.Done()
 		err := a.Close(within(t, time.Second))
@@ -148,7 +148,7 @@ func TestBreakNowUnheard(t *testing.T) {
 		a := c.client()
 		defer closing(t, a)
 		l := acquire(t, a, "x")
-		gone := &leases.NotHeldError{Name: "x", Token: l.Token(), Why: leases.WhyBroken}
+		gone := &leases.NotHeldError{Name: "x", Token: l.Token(), Reason: leases.ReasonBroken}
 		c.set(func(k call) fault {
 			if k.op == "renew" {
 				return fault{each: gone}

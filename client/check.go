@@ -13,11 +13,11 @@ import (
 // written to has to check the token itself, with the write (see package tokens/guard).
 //
 // As long as nothing is certain it asks on until ctx ends, as Get does.
-func (c *Client) Check(ctx context.Context, name string, token tokens.Token) (leases.Check, error) {
-	if err := (leases.Held{Name: name, Token: token}).Validate(); err != nil {
-		return leases.Check{}, err
+func (c *Client) Check(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
+	if err := (leases.Ref{Name: name, Token: token}).Validate(); err != nil {
+		return leases.CheckResult{}, err
 	}
-	return consult(ctx, c, fmt.Sprintf("check token %v of lease %q", token, name), func(ctx context.Context) (leases.Check, error) {
+	return consult(ctx, c, fmt.Sprintf("check token %v of lease %q", token, name), func(ctx context.Context) (leases.CheckResult, error) {
 		return c.directory.Check(ctx, name, token)
 	})
 }

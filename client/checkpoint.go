@@ -121,9 +121,9 @@ func (c *Client) Checkpoints() (checkpoints.Backend, error) {
 func (k *Checkpoint) Read(ctx context.Context) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	var found checkpoints.Found
+	var found checkpoints.ReadResult
 	_, err := consult(ctx, k.client, fmt.Sprintf("read checkpoint %q of lease %q", k.key.Name, k.key.Lease), func(try context.Context) (struct{}, error) {
-		f, err := k.backend.Get(try, k.key, checkpoints.Reading{Complete: true, Seen: k.view.Context})
+		f, err := k.backend.Get(try, k.key, checkpoints.ReadRequest{Complete: true, Seen: k.view.Context})
 		if err != nil {
 			return struct{}{}, err
 		}
@@ -201,7 +201,7 @@ func (k *Checkpoint) Take(ctx context.Context, version vclock.Dot) error {
 	defer k.mu.Unlock()
 	i := slices.IndexFunc(k.view.Others, func(o checkpoints.Version) bool { return o.Dot == version })
 	if i < 0 {
-		return &leases.InvalidError{Field: "version", Value: version.String(), Bounds: "one that the checkpoint lists in conflict"}
+		return &leases.InvalidError{Field: "version", Value: version.String(), Want: "one that the checkpoint lists in conflict"}
 	}
 	taken := k.view.Others[i].Value
 	saved, err := k.save(ctx, checkpoints.Value{Deleted: taken.Deleted, Data: taken.Data}, k.view.Context.Union(vclock.Dots(version)))

@@ -51,7 +51,7 @@ func SplitValue(value []byte) (data []byte, positions map[string]Position, err e
 	version, text, _ := strings.Cut(string(line), " ")
 	if err = json.Unmarshal([]byte(text), &positions); err != nil || !whole || version != envelopeVersion || positions == nil {
 		return nil, nil, &leases.InvalidError{
-			Field: "positions", Value: string(value[:min(len(value), 60)]), Bounds: fmt.Sprintf("a line of %q, %q, a space and positions by topic as JSON, before the data (%v)", envelope, envelopeVersion, err),
+			Field: "positions", Value: string(value[:min(len(value), 60)]), Want: fmt.Sprintf("a line of %q, %q, a space and positions by topic as JSON, before the data (%v)", envelope, envelopeVersion, err),
 		}
 	}
 	return data, positions, nil
@@ -67,7 +67,7 @@ func enclose(data []byte, positions map[string]Position) ([]byte, error) {
 	}
 	text, err := json.Marshal(positions)
 	if err != nil {
-		return nil, &leases.InvalidError{Field: "positions", Value: fmt.Sprint(len(positions)), Bounds: fmt.Sprintf("positions of topics (%v)", err)}
+		return nil, &leases.InvalidError{Field: "positions", Value: fmt.Sprint(len(positions)), Want: fmt.Sprintf("positions of topics (%v)", err)}
 	}
 	return fmt.Appendf(nil, "%s%s %s\n%s", envelope, envelopeVersion, text, data), nil
 }

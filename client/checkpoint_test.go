@@ -118,7 +118,7 @@ func TestEndsOfPuts(t *testing.T) {
 		l := acquire(t, a, "x")
 		k := checkpoint(t, a, l)
 		for _, err := range []error{
-			&checkpoints.StaleError{Lease: "x", Token: 1, Known: 2}, &leases.ExhaustedError{What: "bytes"}, &leases.InvalidError{Field: "n"},
+			&checkpoints.StaleError{Lease: "x", Token: 1, Known: 2}, &leases.ExhaustedError{Resource: "bytes"}, &leases.InvalidError{Field: "n"},
 		} {
 			before := len(s.made("put"))
 			s.set(on("put", fault{err: err}))

@@ -47,7 +47,7 @@ import (
 // Client acquires leases and keeps them. It is safe for concurrent use.
 type Client struct {
 	options
-	directory    leases.Directory
+	directory    leases.Reader
 	conversation *conversation
 	renewer      *renewer
 	deadlines    *watcher // of the leases believed in
@@ -147,7 +147,7 @@ func (c *Client) spawn(f func()) bool {
 // or nothing can be left of the lease, and then done be called. It may be called
 // with l's mutex held; done is not.
 func (c *Client) part(l *Lease, r request, done func(error)) {
-	c.partLater(l, r, done, leases.Stretch(l.claim.TTL), 0)
+	c.partLater(l, r, done, leases.AddDrift(l.claim.TTL), 0)
 }
 
 // partNow is part, but makes the request once itself, until ctx ends: mostly
@@ -162,7 +162,7 @@ func (c *Client) partNow(ctx context.Context, l *Lease, r request, done func(err
 			tries++
 		}
 	}
-	c.partLater(l, r, done, leases.Stretch(l.claim.TTL)-time.Since(began), tries)
+	c.partLater(l, r, done, leases.AddDrift(l.claim.TTL)-time.Since(began), tries)
 }
 
 // partLater is part for d at most, where the request was made tries times.
@@ -217,10 +217,10 @@ func (c *Client) hear(e leases.Event) {
 		if !errors.Is(e.Err, leases.ErrNotHeld) {
 			return // only a certain refusal is a loss
 		}
-		c.tell(news(e.Held, e.Err, (*holder.Holder).Gone))
+		c.tell(news(e.Ref, e.Err, (*holder.Holder).Gone))
 	case leases.Breaking:
-		broken := &leases.NotHeldError{Name: e.Held.Name, Token: e.Held.Token, Why: leases.WhyBroken}
-		c.tell(news(e.Held, broken, (*holder.Holder).Refused))
+		broken := &leases.NotHeldError{Name: e.Ref.Name, Token: e.Ref.Token, Reason: leases.ReasonBroken}
+		c.tell(news(e.Ref, broken, (*holder.Holder).Refused))
 	}
 }
 

@@ -86,7 +86,7 @@ func (l *Lease) left() error {
 	case l.holder.Deadline() == 0:
 		why = "its withdrawal is not answered"
 	}
-	return fmt.Errorf("lease %q, token %v, lapses within %v: %s", l.Name(), l.holder.Token(), leases.Stretch(l.claim.TTL), why)
+	return fmt.Errorf("lease %q, token %v, lapses within %v: %s", l.Name(), l.holder.Token(), leases.AddDrift(l.claim.TTL), why)
 }
 
 // shut stops everything.

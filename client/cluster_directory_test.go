@@ -51,12 +51,12 @@ func (c *cluster) Queue(ctx context.Context, name string) ([]leases.Waiter, erro
 	})
 }
 
-func (c *cluster) Check(ctx context.Context, name string, token tokens.Token) (leases.Check, error) {
-	return consulted(c, ctx, call{op: "check", name: name}, func() leases.Check {
-		r := leases.Check{Name: name, Token: token, Standing: leases.StandingEnded}
+func (c *cluster) Check(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
+	return consulted(c, ctx, call{op: "check", name: name}, func() leases.CheckResult {
+		r := leases.CheckResult{Name: name, Token: token, TokenState: leases.TokenEnded}
 		if g := c.held[name]; g != nil {
-			if r.Newest, r.Standing = g.token, leases.StandingSuperseded; g.token == token {
-				r.Standing = leases.StandingHeld
+			if r.Newest, r.TokenState = g.token, leases.TokenSuperseded; g.token == token {
+				r.TokenState = leases.TokenHeld
 			}
 		}
 		return r
@@ -179,6 +179,6 @@ func (c *cluster) forget() {
 func (g *grant) state() leases.State {
 	return leases.State{
 		Name: g.Name, Held: true, Token: g.token, Owner: g.Owner, Attributes: g.Attributes, TTL: g.TTL,
-		AcquiredAt: g.at, AtMost: time.Until(g.deadline), Broken: g.broken,
+		AcquiredAt: g.at, MaxRemaining: time.Until(g.deadline), Broken: g.broken,
 	}
 }

@@ -83,13 +83,13 @@ func (s *sharing) confirm(r peers.Receipt, want peers.Confirmation) (peers.Recei
 	return r, nil
 }
 
-func (s savingOf) Get(ctx context.Context, k checkpoints.Key, r checkpoints.Reading) (checkpoints.Found, error) {
-	return served(s.sharing, ctx, "read", func() (checkpoints.Found, error) {
+func (s savingOf) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+	return served(s.sharing, ctx, "read", func() (checkpoints.ReadResult, error) {
 		v := checkpoints.Look(k, s.store.State(k))
 		if !r.Complete || !s.store.State(k).Context.Covers(r.Seen) {
-			return checkpoints.Found{}, errors.New("a read that is not as it is to be")
+			return checkpoints.ReadResult{}, errors.New("a read that is not as it is to be")
 		}
-		return checkpoints.Found{View: v, Complete: s.missing == nil, Missing: s.missing}, nil
+		return checkpoints.ReadResult{View: v, Complete: s.missing == nil, Missing: s.missing}, nil
 	})
 }
 
@@ -97,7 +97,7 @@ func (s savingOf) Drop(_ context.Context, k checkpoints.Key, dots []vclock.Dot, 
 	return peers.Receipt{}, s.store.Drop(k, dots...)
 }
 
-func (s savingOf) List(context.Context, checkpoints.Listing) (checkpoints.Page, error) {
+func (s savingOf) List(context.Context, checkpoints.ListRequest) (checkpoints.Page, error) {
 	return checkpoints.Page{}, nil
 }
 

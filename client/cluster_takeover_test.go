@@ -54,7 +54,7 @@ func (c *cluster) failBack() {
 	defer c.mu.Unlock()
 	c.begin(false)
 	for _, g := range c.held {
-		c.until(g, leases.Stretch(g.TTL))
+		c.until(g, leases.AddDrift(g.TTL))
 	}
 }
 
@@ -68,7 +68,7 @@ func (c *cluster) changeAuthority(takeover bool) {
 	case !serves && !takeover:
 		c.changeLeader()
 	case !serves:
-		c.takeOver(leases.Stretch(13 * time.Second)) // the longest TTL in chaos
+		c.takeOver(leases.AddDrift(13 * time.Second)) // the longest TTL in chaos
 	case grace == 0:
 		c.failBack()
 	}
@@ -90,18 +90,18 @@ func (c *cluster) grace() time.Duration {
 }
 
 func (c *cluster) graceError() error {
-	return &leases.GraceError{Epoch: c.epoch, FreshIn: c.grace()}
+	return &leases.GraceError{Epoch: c.epoch, Remaining: c.grace()}
 }
 
 // lost reports whether a lease that is not known may have been forgotten. It is
 // called with mu held.
-func (c *cluster) lost(h leases.Held) bool {
+func (c *cluster) lost(h leases.Ref) bool {
 	g := c.held[h.Name]
 	return c.grace() > 0 && (g == nil || g.token < h.Token)
 }
 
 // reclaim takes a lease back that its holder presents.
-func (c *cluster) reclaim(session leases.ID, epoch uint32, h leases.Claimed) error {
+func (c *cluster) reclaim(session leases.ID, epoch uint32, h leases.ReclaimRequest) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g := c.held[h.Name]
@@ -110,23 +110,23 @@ func (c *cluster) reclaim(session leases.ID, epoch uint32, h leases.Claimed) err
 	switch {
 	case h.Validate() != nil:
 		return h.Validate()
-	case epoch != c.epoch && c.lost(h.Held) && !c.arbiter.lax:
+	case epoch != c.epoch && c.lost(h.Ref) && !c.arbiter.lax:
 		return c.graceError()
 	case mine && (epoch != c.epoch || c.arbiter.closed):
 		return &leases.UnavailableError{Reason: "another epoch, or closed"}
 	case epoch != c.epoch && !c.arbiter.lax, !c.arbiter.serves, c.arbiter.closed, h.Token.Epoch() >= c.epoch:
 		return refused
 	case mine && g.broken:
-		refused.Why = leases.WhyBroken
+		refused.Reason = leases.ReasonBroken
 		return refused
 	case g != nil && g.token >= h.Token && !mine:
 		return refused
 	case g != nil:
 		g.timer.Stop()
 	}
-	claim := leases.Claim{Name: h.Name, TTL: h.TTL, Owner: h.Owner, Attributes: h.Attributes}
-	g = &grant{Claim: claim, session: session, token: h.Token, at: h.AcquiredAt}
+	claim := leases.AcquireRequest{Name: h.Name, TTL: h.TTL, Owner: h.Owner, Attributes: h.Attributes}
+	g = &grant{AcquireRequest: claim, session: session, token: h.Token, at: h.AcquiredAt}
 	c.held[h.Name] = g
-	c.until(g, leases.Stretch(h.TTL))
+	c.until(g, leases.AddDrift(h.TTL))
 	return nil
 }

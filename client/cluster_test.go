@@ -77,7 +77,7 @@ type fault struct {
 }
 
 type grant struct {
-	leases.Claim
+	leases.AcquireRequest
 	session  leases.ID
 	token    tokens.Token
 	waited   bool // not renewed yet
@@ -88,7 +88,7 @@ type grant struct {
 }
 
 type waiter struct {
-	leases.Claim
+	leases.AcquireRequest
 	link   *link
 	answer chan reply
 }
@@ -163,7 +163,7 @@ func (c *cluster) Open(ctx context.Context, session leases.ID, on func(leases.Ev
 }
 
 func (l *link) Info() leases.Info {
-	return leases.Info{Cluster: leases.ID{1}, Node: fmt.Sprintf("node%d", l.number), Rho: leases.Rho, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}
+	return leases.Info{Cluster: leases.ID{1}, Node: fmt.Sprintf("node%d", l.number), MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}
 }
 
 func (l *link) Done() <-chan struct{} { return l.done }
@@ -247,7 +247,7 @@ func (l *link) do(ctx context.Context, k call, carryOut func() reply) reply {
 	}
 }
 
-func (l *link) Acquire(ctx context.Context, claim leases.Claim) (leases.Grant, error) {
+func (l *link) Acquire(ctx context.Context, claim leases.AcquireRequest) (leases.Grant, error) {
 	r := l.do(ctx, call{op: "acquire", name: claim.Name, attempt: claim.Attempt, wait: claim.Wait}, func() reply {
 		return l.cluster.acquire(l, claim)
 	})
@@ -260,7 +260,7 @@ func (l *link) Withdraw(ctx context.Context, name string, attempt leases.ID) err
 	}).err
 }
 
-func (l *link) Renew(ctx context.Context, held []leases.Held) ([]error, error) {
+func (l *link) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	k := call{op: "renew", size: len(held)}
 	if len(held) > 0 {
 		k.name, k.token = held[0].Name, held[0].Token
@@ -275,7 +275,7 @@ func (l *link) Renew(ctx context.Context, held []leases.Held) ([]error, error) {
 	return r.errs, r.err
 }
 
-func (l *link) Reclaim(ctx context.Context, epoch uint32, held []leases.Claimed) ([]error, error) {
+func (l *link) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	k := call{op: "reclaim", epoch: epoch, size: len(held), name: held[0].Name, token: held[0].Token}
 	r := l.do(ctx, k, func() reply {
 		errs := make([]error, len(held))
@@ -287,13 +287,13 @@ func (l *link) Reclaim(ctx context.Context, epoch uint32, held []leases.Claimed)
 	return r.errs, r.err
 }
 
-func (l *link) Release(ctx context.Context, h leases.Held) error {
+func (l *link) Release(ctx context.Context, h leases.Ref) error {
 	return l.do(ctx, call{op: "release", name: h.Name, token: h.Token}, func() reply {
 		return reply{err: l.cluster.release(l.session, h)}
 	}).err
 }
 
-func (l *link) Transfer(ctx context.Context, h leases.Held, to leases.ID) (bool, error) {
+func (l *link) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	r := l.do(ctx, call{op: "transfer", name: h.Name, token: h.Token, attempt: to}, func() reply {
 		passed, err := l.cluster.transfer(l.session, h, to)
 		return reply{passed: passed, err: err}
@@ -302,7 +302,7 @@ func (l *link) Transfer(ctx context.Context, h leases.Held, to leases.ID) (bool,
 }
 
 // acquire answers a claim, if need be after a wait.
-func (c *cluster) acquire(l *link, claim leases.Claim) reply {
+func (c *cluster) acquire(l *link, claim leases.AcquireRequest) reply {
 	w, r := c.claim(l, claim)
 	if w == nil {
 		return r
@@ -329,13 +329,13 @@ func (c *cluster) acquire(l *link, claim leases.Claim) reply {
 }
 
 // claim answers a claim, or returns its place in the queue.
-func (c *cluster) claim(l *link, claim leases.Claim) (*waiter, reply) {
+func (c *cluster) claim(l *link, claim leases.AcquireRequest) (*waiter, reply) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g, q := c.held[claim.Name], c.queues[claim.Name]
 	switch {
 	case c.gone[claim.Attempt]:
-		return nil, reply{err: &leases.NotHeldError{Name: claim.Name, Why: leases.WhyWithdrawn}}
+		return nil, reply{err: &leases.NotHeldError{Name: claim.Name, Reason: leases.ReasonWithdrawn}}
 	case g != nil && g.Attempt == claim.Attempt && g.session == l.session:
 		return nil, reply{grant: leases.Grant{Token: g.token, Waited: g.waited}}
 	case g == nil && len(q) == 0 && c.grace() == 0:
@@ -367,30 +367,30 @@ func (c *cluster) refusal(name string) error {
 	}
 	e := &leases.HeldError{Name: name, Waiters: len(c.queues[name])}
 	if g != nil {
-		e.By = g.Owner
+		e.Holder = g.Owner
 	}
 	return e
 }
 
 // grant is called with mu held.
-func (c *cluster) grant(session leases.ID, claim leases.Claim, waited bool) leases.Grant {
+func (c *cluster) grant(session leases.ID, claim leases.AcquireRequest, waited bool) leases.Grant {
 	g := c.insert(session, claim, waited)
 	c.record(g, leases.Change{Kind: leases.ChangeGranted, Token: g.token})
 	return leases.Grant{Token: g.token, AcquiredAt: g.at, Waited: waited}
 }
 
 // insert is grant without a change. It is called with mu held.
-func (c *cluster) insert(session leases.ID, claim leases.Claim, waited bool) *grant {
+func (c *cluster) insert(session leases.ID, claim leases.AcquireRequest, waited bool) *grant {
 	c.last++
 	c.grants++
 	c.arbiter.closed = true
-	g := &grant{Claim: claim, session: session, token: tokens.New(c.epoch, c.last), waited: waited, at: time.Now()}
+	g := &grant{AcquireRequest: claim, session: session, token: tokens.New(c.epoch, c.last), waited: waited, at: time.Now()}
 	c.held[claim.Name] = g
 	life := claim.TTL
 	if waited {
 		life = min(life, leases.FirstDeadline)
 	}
-	c.until(g, leases.Stretch(life))
+	c.until(g, leases.AddDrift(life))
 	return g
 }
 
@@ -426,23 +426,23 @@ func (c *cluster) next(name string) {
 	if q := c.queues[name]; len(q) > 0 && c.grace() == 0 {
 		w := q[0]
 		c.queues[name] = slices.Delete(q, 0, 1)
-		w.answer <- reply{grant: c.grant(w.link.session, w.Claim, true)}
+		w.answer <- reply{grant: c.grant(w.link.session, w.AcquireRequest, true)}
 	}
 }
 
-func (c *cluster) find(session leases.ID, h leases.Held) (*grant, error) {
+func (c *cluster) find(session leases.ID, h leases.Ref) (*grant, error) {
 	g := c.held[h.Name]
 	if g == nil || g.token != h.Token || g.session != session {
 		gone := &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: c.passed[h.Token]}
 		if gone.Next != 0 {
-			gone.Why = leases.WhyTransferred
+			gone.Reason = leases.ReasonTransferred
 		}
 		return nil, gone
 	}
 	return g, nil
 }
 
-func (c *cluster) renew(session leases.ID, h leases.Held) error {
+func (c *cluster) renew(session leases.ID, h leases.Ref) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g, err := c.find(session, h)
@@ -453,14 +453,14 @@ func (c *cluster) renew(session leases.ID, h leases.Held) error {
 		return err
 	}
 	if g.broken {
-		return &leases.NotHeldError{Name: h.Name, Token: h.Token, Why: leases.WhyBroken}
+		return &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 	}
 	g.waited = false
-	c.until(g, leases.Stretch(g.TTL))
+	c.until(g, leases.AddDrift(g.TTL))
 	return nil
 }
 
-func (c *cluster) release(session leases.ID, h leases.Held) error {
+func (c *cluster) release(session leases.ID, h leases.Ref) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g, err := c.find(session, h)
@@ -474,7 +474,7 @@ func (c *cluster) release(session leases.ID, h leases.Held) error {
 	return nil
 }
 
-func (c *cluster) transfer(session leases.ID, h leases.Held, to leases.ID) (bool, error) {
+func (c *cluster) transfer(session leases.ID, h leases.Ref, to leases.ID) (bool, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g, err := c.find(session, h)
@@ -493,7 +493,7 @@ func (c *cluster) transfer(session leases.ID, h leases.Held, to leases.ID) (bool
 	heir := q[i]
 	c.queues[h.Name] = slices.Delete(q, i, i+1)
 	g.timer.Stop()
-	next := c.insert(heir.link.session, heir.Claim, true)
+	next := c.insert(heir.link.session, heir.AcquireRequest, true)
 	c.passed[g.token] = next.token
 	c.record(next, leases.Change{Kind: leases.ChangeTransferred, Token: g.token, Next: next.token})
 	heir.answer <- reply{grant: leases.Grant{Token: next.token, Waited: true}}
@@ -507,7 +507,7 @@ func (c *cluster) withdraw(session leases.ID, name string, attempt leases.ID) er
 	c.queues[name] = slices.DeleteFunc(c.queues[name], func(w *waiter) bool {
 		gone := w.Attempt == attempt
 		if gone {
-			w.answer <- reply{err: &leases.NotHeldError{Name: name, Why: leases.WhyWithdrawn}}
+			w.answer <- reply{err: &leases.NotHeldError{Name: name, Reason: leases.ReasonWithdrawn}}
 		}
 		return gone
 	})
@@ -525,7 +525,7 @@ func (c *cluster) changeLeader() {
 	defer c.mu.Unlock()
 	c.gone = map[leases.ID]bool{}
 	for _, g := range c.held {
-		c.until(g, leases.Stretch(g.TTL))
+		c.until(g, leases.AddDrift(g.TTL))
 	}
 }
 
@@ -535,7 +535,7 @@ func (c *cluster) endLease(name string) {
 	defer c.mu.Unlock()
 	g := c.held[name]
 	c.end(g, leases.ChangeBroken)
-	c.tell(g, leases.Ended{Held: g.id(), Err: &leases.NotHeldError{Name: name, Token: g.token, Why: leases.WhyBroken}})
+	c.tell(g, leases.Ended{Ref: g.id(), Err: &leases.NotHeldError{Name: name, Token: g.token, Reason: leases.ReasonBroken}})
 }
 
 // breakLease lets a lease, if there is one, be renewed no more; told: its holder
@@ -550,7 +550,7 @@ func (c *cluster) breakLease(name string, told bool) {
 	g.broken = true
 	c.record(g, leases.Change{Kind: leases.ChangeBroken, Token: g.token})
 	if told {
-		c.tell(g, leases.Breaking{Held: g.id()})
+		c.tell(g, leases.Breaking{Ref: g.id()})
 	}
 }
 
@@ -563,7 +563,7 @@ func (c *cluster) tell(g *grant, e leases.Event) {
 	}
 }
 
-func (g *grant) id() leases.Held { return leases.Held{Name: g.Name, Token: g.token} }
+func (g *grant) id() leases.Ref { return leases.Ref{Name: g.Name, Token: g.token} }
 
 // set changes the faults.
 func (c *cluster) set(f func(call) fault) {

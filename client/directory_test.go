@@ -15,7 +15,7 @@ func TestGet(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		l := acquire(t, a, "x", Label("night"), Attributes([]byte("blue")))
+		l := acquire(t, a, "x", WithLabel("night"), WithAttributes([]byte("blue")))
 		s, err := a.Get(t.Context(), "x")
 		if err != nil || !s.Held || s.Token != l.Token() || s.Owner.Label != "night" || string(s.Attributes) != "blue" {
 			t.Errorf("Get: got %+v, %v", s, err)
@@ -49,12 +49,12 @@ func TestCheck(t *testing.T) {
 		a := c.client()
 		defer closing(t, a)
 		l := acquire(t, a, "x")
-		want := leases.Check{Name: "x", Token: l.Token(), Newest: l.Token(), Standing: leases.StandingHeld}
+		want := leases.CheckResult{Name: "x", Token: l.Token(), Newest: l.Token(), TokenState: leases.TokenHeld}
 		if got, err := a.Check(t.Context(), "x", l.Token()); err != nil || got != want {
 			t.Errorf("Check: got %+v, %v, want %+v", got, err, want)
 		}
 		release(t, l)
-		if got, err := a.Check(t.Context(), "x", l.Token()); err != nil || got.Standing != leases.StandingEnded {
+		if got, err := a.Check(t.Context(), "x", l.Token()); err != nil || got.TokenState != leases.TokenEnded {
 			t.Errorf("Check after the end: got %+v, %v", got, err)
 		}
 	})
@@ -161,7 +161,7 @@ func TestQuestionsEnd(t *testing.T) {
 			"no quorum": {fault{err: leases.ErrNoQuorum}, time.Minute, []error{leases.ErrNoQuorum, context.DeadlineExceeded}},
 			"hung":      {fault{lost: true}, time.Minute, []error{leases.ErrUnknownOutcome, context.DeadlineExceeded}},
 			"invalid":   {fault{err: &leases.InvalidError{Field: "prefix"}}, 0, []error{leases.ErrInvalid}},
-			"exhausted": {fault{err: &leases.ExhaustedError{What: "calls"}}, 0, []error{leases.ErrExhausted}},
+			"exhausted": {fault{err: &leases.ExhaustedError{Resource: "calls"}}, 0, []error{leases.ErrExhausted}},
 			"closed":    {fault{err: leases.ErrClosed}, 0, []error{leases.ErrClosed}},
 		} {
 			t.Run(op+"/"+name, func(t *testing.T) {

@@ -18,7 +18,7 @@ func TestElection(t *testing.T) {
 		a := c.client()
 		defer closing(t, a)
 		type key struct{}
-		e := a.Elect(context.WithValue(t.Context(), key{}, "value"), "x", Label("candidate"))
+		e := a.Elect(context.WithValue(t.Context(), key{}, "value"), "x", WithLabel("candidate"))
 		var last tokens.Token
 		terms := 0
 		for term := range e.Terms() {
@@ -214,7 +214,7 @@ func TestElectionOutlivesExhaustion(t *testing.T) {
 		defer closing(t, a)
 		c.set(func(k call) fault {
 			if k.op == "acquire" && time.Since(epoch) < time.Minute {
-				return fault{err: &leases.ExhaustedError{What: "waiters", Bound: 1}}
+				return fault{err: &leases.ExhaustedError{Resource: "waiters", Limit: 1}}
 			}
 			return fault{}
 		})
@@ -263,7 +263,7 @@ func TestElectionAndAnUnansweredRelease(t *testing.T) {
 		a := c.client()
 		defer closing(t, a)
 		var left time.Time
-		for range a.Elect(t.Context(), "x", TTL(time.Minute)).Terms() {
+		for range a.Elect(t.Context(), "x", WithTTL(time.Minute)).Terms() {
 			if !left.IsZero() {
 				if d := time.Since(left); d < lastPatience || d > lastPatience+5*time.Second {
 					t.Errorf("the next term began after %v, want it soon after %v", d, lastPatience)

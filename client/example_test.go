@@ -47,7 +47,7 @@ func ExampleClient_Acquire() {
 	defer closing(c)
 
 	ctx := context.Background() // with a deadline it would give up
-	lease, err := c.Acquire(ctx, "nightly-report", client.TTL(30*time.Second), client.Label("reporter"))
+	lease, err := c.Acquire(ctx, "nightly-report", client.WithTTL(30*time.Second), client.WithLabel("reporter"))
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -55,7 +55,7 @@ func ExampleClient_Acquire() {
 	_, err = c.TryAcquire(ctx, "nightly-report")
 	var held *leases.HeldError
 	if errors.As(err, &held) {
-		fmt.Println("held by", held.By.Label)
+		fmt.Println("held by", held.Holder.Label)
 	}
 
 	// Work as long as lease.Context() goes on, and pass lease.Token() to stores.
@@ -98,7 +98,7 @@ func ExampleClient_Elect() {
 
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	e := c.Elect(ctx, "scheduler", client.Label("replica 1"))
+	e := c.Elect(ctx, "scheduler", client.WithLabel("replica 1"))
 	var last tokens.Token
 	for term := range e.Terms() { // once for each time that this replica leads
 		fmt.Println("leading, under a greater token than before:", term.Token() > last)
@@ -131,7 +131,7 @@ func ExampleLease_Transfer() {
 	go func() {
 		defer close(heir)
 		defer close(queued)
-		l, err := young.Acquire(ctx, "primary", client.Label("young"), client.OnQueued(func(position int) {
+		l, err := young.Acquire(ctx, "primary", client.WithLabel("young"), client.OnQueued(func(position int) {
 			select {
 			case queued <- position:
 			default:

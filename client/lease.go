@@ -16,7 +16,7 @@ import (
 // or its client is closed. It is safe for concurrent use.
 type Lease struct {
 	client   *Client
-	claim    leases.Claim
+	claim    leases.AcquireRequest
 	values   context.Context         // ctx has them
 	endWait  context.CancelCauseFunc // ends its attempt's wait
 	wake     chan struct{}           // has a value where the inbox or the stage may have changed
@@ -54,7 +54,7 @@ func FromContext(ctx context.Context) (*Lease, bool) {
 
 // newLease returns the lease of an attempt that has not been sent yet. values
 // are those that its context has.
-func newLease(values context.Context, c *Client, claim leases.Claim) *Lease {
+func newLease(values context.Context, c *Client, claim leases.AcquireRequest) *Lease {
 	l := &Lease{
 		client:  c,
 		claim:   claim,
@@ -98,7 +98,7 @@ func (l *Lease) Renewed() <-chan struct{} { return l.renewed }
 // for that, and after a suspend it takes at most 500 ms) or leases.ErrReleased.
 // With leases.ErrClosed it ends when the client is being closed: the lease is
 // still held, and Release is expected soon. So it is when an operator has broken
-// the lease: then there is a *leases.NotHeldError with leases.WhyBroken in a
+// the lease: then there is a *leases.NotHeldError with leases.ReasonBroken in a
 // cause that matches leases.ErrLost, and nobody else gets the name before it is
 // released, or its deadline has passed.
 func (l *Lease) Context() context.Context {
@@ -205,7 +205,7 @@ func (l *Lease) unanswered(err error) {
 
 // news returns the event of what the cluster tells of a lease without having
 // been asked, for the holder that it is about.
-func news(of leases.Held, err error, event func(*holder.Holder, error, clock.Instant) holder.Verdict) func(*holder.Holder, clock.Instant) holder.Verdict {
+func news(of leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Verdict) func(*holder.Holder, clock.Instant) holder.Verdict {
 	return func(h *holder.Holder, now clock.Instant) holder.Verdict {
 		if h.Held() != of {
 			return holder.Ignore
@@ -222,8 +222,8 @@ func (l *Lease) stage() (holder.Stage, error) {
 }
 
 // claimed is the lease as it is presented to be reclaimed.
-func (l *Lease) claimed() leases.Claimed {
+func (l *Lease) claimed() leases.ReclaimRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return leases.Claimed{Held: l.holder.Held(), TTL: l.claim.TTL, Owner: l.claim.Owner, Attributes: l.claim.Attributes, AcquiredAt: l.acquiredAt}
+	return leases.ReclaimRequest{Ref: l.holder.Held(), TTL: l.claim.TTL, Owner: l.claim.Owner, Attributes: l.claim.Attributes, AcquiredAt: l.acquiredAt}
 }

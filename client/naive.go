@@ -69,7 +69,7 @@ func (n *naive) released(l *Lease) {
 // believed lets a lease that had lapsed be relied on again. It is called with l's
 // mutex held.
 func (n *naive) believed(l *Lease) {
-	if !n.rules.On(rules.LateAnswer) && errors.Is(l.cause, leases.ErrExpired) {
+	if !n.rules.On(rules.LateResponse) && errors.Is(l.cause, leases.ErrExpired) {
 		l.ctx, l.cause = nil, nil
 	}
 }

@@ -41,9 +41,9 @@ func WithNetwork(n transport.Network) Option { return func(o *options) { o.netwo
 // clock.System, which goes on while the machine is suspended.
 func WithClock(c clock.Clock) Option { return func(o *options) { o.clock = c } }
 
-// WithLog sets where the client tells what it does; by default, and with nil, it
+// WithLogger sets where the client tells what it does; by default, and with nil, it
 // is silent.
-func WithLog(l *slog.Logger) Option { return func(o *options) { o.log = l } }
+func WithLogger(l *slog.Logger) Option { return func(o *options) { o.log = l } }
 
 // WithOwner sets who the leases of this client are shown to belong to. By
 // default that is the program's name, the host's and the process id.
@@ -75,7 +75,7 @@ func newOptions(opts []Option) options {
 func process() leases.Owner {
 	host, _ := os.Hostname() // for people only: a made up one would mislead them
 	o := leases.Owner{Label: filepath.Base(os.Args[0]), Host: host, PID: uint32(os.Getpid())}
-	c := leases.Claim{Name: "any", Attempt: leases.NewID(), TTL: DefaultTTL, Owner: o}
+	c := leases.AcquireRequest{Name: "any", Attempt: leases.NewID(), TTL: DefaultTTL, Owner: o}
 	if c.Validate() != nil {
 		return leases.Owner{PID: o.PID}
 	}
@@ -93,25 +93,25 @@ type wish struct {
 	onQueued   func(position int)
 }
 
-// TTL sets how long the lease outlives its last renewal: from leases.MinTTL to
+// WithTTL sets how long the lease outlives its last renewal: from leases.MinTTL to
 // leases.MaxTTL, in whole milliseconds; DefaultTTL if not given. The shorter it
 // is, the sooner a dead holder's name is free, and the shorter the outage that
 // a living holder survives: it should be several election timeouts.
-func TTL(d time.Duration) LeaseOption { return func(w *wish) { w.ttl = d } }
+func WithTTL(d time.Duration) LeaseOption { return func(w *wish) { w.ttl = d } }
 
-// Attributes keeps a copy of b, at most leases.MaxAttributes bytes, with the
+// WithAttributes keeps a copy of b, at most leases.MaxAttributes bytes, with the
 // lease for people and tools.
-func Attributes(b []byte) LeaseOption {
+func WithAttributes(b []byte) LeaseOption {
 	b = bytes.Clone(b)
 	return func(w *wish) { w.attributes = b }
 }
 
-// Owner says who this one lease is shown to belong to.
-func Owner(o leases.Owner) LeaseOption { return func(w *wish) { w.owner = o } }
+// WithLeaseOwner says who this one lease is shown to belong to.
+func WithLeaseOwner(o leases.Owner) LeaseOption { return func(w *wish) { w.owner = o } }
 
-// Label says what the owner of this one lease is called; where it runs is told
+// WithLabel says what the owner of this one lease is called; where it runs is told
 // as without it.
-func Label(s string) LeaseOption { return func(w *wish) { w.owner.Label = s } }
+func WithLabel(s string) LeaseOption { return func(w *wish) { w.owner.Label = s } }
 
 // OnQueued calls f whenever the place in the queue for the lease becomes known
 // or changes; 1 is the next in turn. f is called in Acquire's own goroutine,

@@ -24,21 +24,21 @@ func TestDefaultOwner(t *testing.T) {
 
 func TestOptions(t *testing.T) {
 	id := leases.NewID()
-	o := newOptions([]Option{WithSession(id), WithLog(nil), WithOwner(leases.Owner{Label: "me"})})
+	o := newOptions([]Option{WithSession(id), WithLogger(nil), WithOwner(leases.Owner{Label: "me"})})
 	if o.session != id || o.owner.Label != "me" || o.log == nil {
 		t.Errorf("got %+v", o)
 	}
 	if a, b := newOptions(nil).session, newOptions(nil).session; a == b || a.IsZero() {
 		t.Errorf("got sessions %v and %v, want two drawn at random", a, b)
 	}
-	if l := slog.Default(); newOptions([]Option{WithLog(l)}).log != l {
+	if l := slog.Default(); newOptions([]Option{WithLogger(l)}).log != l {
 		t.Error("the log is not the one that was set")
 	}
 }
 
 func TestAttributesAreCopied(t *testing.T) {
 	b := []byte("before")
-	option := Attributes(b)
+	option := WithAttributes(b)
 	copy(b, "after!")
 	var w wish
 	if option(&w); string(w.attributes) != "before" {
@@ -48,7 +48,7 @@ func TestAttributesAreCopied(t *testing.T) {
 
 func TestLabelKeepsTheRest(t *testing.T) {
 	w := wish{owner: leases.Owner{Label: "program", Host: "host7", PID: 12}}
-	Label("billing")(&w)
+	WithLabel("billing")(&w)
 	if want := (leases.Owner{Label: "billing", Host: "host7", PID: 12}); w.owner != want {
 		t.Errorf("got %+v, want %+v", w.owner, want)
 	}

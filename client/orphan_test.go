@@ -46,7 +46,7 @@ func TestNoOrphans(t *testing.T) {
 			wg.Go(func() {
 				ctx, cancel := context.WithTimeout(t.Context(), life)
 				defer cancel()
-				l, err := a.Acquire(ctx, fmt.Sprint(i), TTL(time.Minute))
+				l, err := a.Acquire(ctx, fmt.Sprint(i), WithTTL(time.Minute))
 				if err == nil {
 					kept.Add(1)
 					if c.holder(l.Name()) != l.Token() {
@@ -132,7 +132,7 @@ func chaos(t *testing.T, c *cluster, seed uint64) {
 				ctx, cancel := context.WithTimeout(t.Context(), random(12*time.Second))
 				name := names[random(2)]
 				ttl := 3*time.Second + random(10*time.Second).Truncate(time.Millisecond)
-				l, err := a.Acquire(ctx, name, TTL(ttl))
+				l, err := a.Acquire(ctx, name, WithTTL(ttl))
 				cancel()
 				if err != nil {
 					continue

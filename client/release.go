@@ -36,7 +36,7 @@ func (l *Lease) Release(ctx context.Context) error {
 // Errors: those of Release; leases.ErrInvalid, and the lease goes on, if to is zero.
 func (l *Lease) Transfer(ctx context.Context, to leases.ID) (bool, error) {
 	if to.IsZero() {
-		return false, &leases.InvalidError{Field: "to", Value: "none", Bounds: "the attempt of a waiter"}
+		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "the attempt of a waiter"}
 	}
 	return l.giveBack(ctx, to)
 }
@@ -59,7 +59,7 @@ func (l *Lease) giveBack(ctx context.Context, to leases.ID) (passedOn bool, err 
 		return l.passedOn, l.outcome
 	case <-ctx.Done():
 		return false, l.ifBroken(fmt.Errorf("release of lease %q: %w: no answer yet; it is repeated until the lease lapses, within %v: %w",
-			l.Name(), leases.ErrUnknownOutcome, leases.Stretch(l.claim.TTL), context.Cause(ctx)))
+			l.Name(), leases.ErrUnknownOutcome, leases.AddDrift(l.claim.TTL), context.Cause(ctx)))
 	}
 }
 
@@ -83,7 +83,7 @@ func (l *Lease) release(heir leases.ID) (request, error) {
 	if !l.releasing {
 		err := l.holder.Why()
 		if errors.Is(err, leases.ErrExpired) {
-			err = fmt.Errorf("%w: %w", &leases.NotHeldError{Name: l.Name(), Token: l.holder.Token(), Why: leases.WhyExpired}, err)
+			err = fmt.Errorf("%w: %w", &leases.NotHeldError{Name: l.Name(), Token: l.holder.Token(), Reason: leases.ReasonExpired}, err)
 		}
 		return nil, err
 	}
@@ -140,8 +140,8 @@ func (l *Lease) sendRelease(heir leases.ID) request {
 			switch {
 			case err == nil:
 				done = true
-			case errors.As(err, &gone) && (gone.Why == leases.WhyReleased || gone.Why == leases.WhyTransferred):
-				done, l.passedOn = true, gone.Why == leases.WhyTransferred
+			case errors.As(err, &gone) && (gone.Reason == leases.ReasonReleased || gone.Reason == leases.ReasonTransferred):
+				done, l.passedOn = true, gone.Reason == leases.ReasonTransferred
 			case errors.Is(err, leases.ErrNotHeld) && maybe:
 				done = true
 			default:

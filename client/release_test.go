@@ -43,8 +43,8 @@ func TestReleaseIsRepeated(t *testing.T) {
 		{"unknown", fault{err: leases.ErrUnknownOutcome}, nil},
 		{"unavailable", fault{err: leases.ErrUnavailable}, nil},
 		{"exhausted", fault{err: &leases.ExhaustedError{}}, nil},
-		{"released by a copy", fault{err: &leases.NotHeldError{Why: leases.WhyReleased}}, nil},
-		{"expired", fault{err: &leases.NotHeldError{Why: leases.WhyExpired}}, leases.ErrNotHeld},
+		{"released by a copy", fault{err: &leases.NotHeldError{Reason: leases.ReasonReleased}}, nil},
+		{"expired", fault{err: &leases.NotHeldError{Reason: leases.ReasonExpired}}, leases.ErrNotHeld},
 	}
 	for _, test := range tests {
 		t.Run(test.name, func(t *testing.T) {
@@ -159,11 +159,11 @@ func TestReleaseNeverAnswered(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		l := acquire(t, a, "x", TTL(10*time.Second))
+		l := acquire(t, a, "x", WithTTL(10*time.Second))
 		c.set(everything(fault{lost: true}))
 		err := l.Release(t.Context())
 		mustBe(t, "Release", err, leases.ErrUnknownOutcome)
-		if got, want := time.Since(epoch), leases.Stretch(10*time.Second); got != want {
+		if got, want := time.Since(epoch), leases.AddDrift(10*time.Second); got != want {
 			t.Errorf("it was tried for %v, want %v", got, want)
 		}
 	})
@@ -193,7 +193,7 @@ func TestReleaseCatchesLateCopies(t *testing.T) {
 		a := c.client()
 		defer closing(t, a)
 		c.set(first(1, "acquire", fault{late: 10 * time.Second}))
-		l := acquire(t, a, "x", TTL(time.Minute))
+		l := acquire(t, a, "x", WithTTL(time.Minute))
 		release(t, l)
 		time.Sleep(15 * time.Second)
 		if c.holder("x") != 0 {

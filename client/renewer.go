@@ -166,13 +166,13 @@ func reclaim(epoch uint32) func(*holder.Holder, clock.Instant) holder.Verdict {
 // send returns one answer for each lease.
 func (n round) send(ctx context.Context, s leases.Session, asked []*Lease) (answers []error, err error) {
 	if n.epoch == 0 {
-		held := make([]leases.Held, len(asked))
+		held := make([]leases.Ref, len(asked))
 		for i, l := range asked {
-			held[i] = leases.Held{Name: l.Name(), Token: l.Token()}
+			held[i] = leases.Ref{Name: l.Name(), Token: l.Token()}
 		}
 		answers, err = s.Renew(ctx, held)
 	} else {
-		claimed := make([]leases.Claimed, len(asked))
+		claimed := make([]leases.ReclaimRequest, len(asked))
 		for i, l := range asked {
 			claimed[i] = l.claimed()
 		}

@@ -18,7 +18,7 @@ func TestRenewalsAreSpaced(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		l := acquire(t, a, "x", TTL(30*time.Second))
+		l := acquire(t, a, "x", WithTTL(30*time.Second))
 		last := time.Now()
 		time.Sleep(10 * time.Minute)
 		made := c.made("renew")
@@ -82,7 +82,7 @@ func TestRenewalsOfDifferentTTLs(t *testing.T) {
 			if i%2 == 0 {
 				ttl = time.Minute
 			}
-			all = append(all, acquire(t, a, fmt.Sprint(i), TTL(ttl)))
+			all = append(all, acquire(t, a, fmt.Sprint(i), WithTTL(ttl)))
 			time.Sleep(50 * time.Millisecond)
 		}
 		before := len(c.made("renew"))
@@ -109,7 +109,7 @@ func TestTroubleIsNoLoss(t *testing.T) {
 		"no quorum":   {err: leases.ErrNoQuorum},
 		"not leader":  {err: &leases.NotLeaderError{Node: "n", Leader: "m"}},
 		"closed":      {err: leases.ErrClosed},
-		"exhausted":   {err: &leases.ExhaustedError{What: "calls", Bound: 1}},
+		"exhausted":   {err: &leases.ExhaustedError{Resource: "calls", Limit: 1}},
 		"invalid":     {err: &leases.InvalidError{Field: "held"}},
 		"other":       {err: errors.New("a program's fault")},
 		"lost":        {lost: true},
@@ -121,7 +121,7 @@ func TestTroubleIsNoLoss(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
 				defer closing(t, a)
-				l := acquire(t, a, "x", TTL(20*time.Second))
+				l := acquire(t, a, "x", WithTTL(20*time.Second))
 				token := l.Token()
 				// The first renewal is due by 6.7 s, the lease ends at 19.8 s.
 				c.set(func(k call) fault {
@@ -147,7 +147,7 @@ func TestHungLeader(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		l := acquire(t, a, "x", TTL(10*time.Second))
+		l := acquire(t, a, "x", WithTTL(10*time.Second))
 		c.set(func(k call) fault { return fault{lost: k.link == 1} })
 		time.Sleep(5 * time.Second)
 		made := c.made("renew")
@@ -171,7 +171,7 @@ func TestManyRequestsHang(t *testing.T) {
 		c.set(func(k call) fault { return fault{lost: k.link <= 2} })
 		var wg sync.WaitGroup
 		for i := range 10 {
-			wg.Go(func() { release(t, acquire(t, a, fmt.Sprint(i), TTL(3*time.Second))) })
+			wg.Go(func() { release(t, acquire(t, a, fmt.Sprint(i), WithTTL(3*time.Second))) })
 		}
 		wg.Wait()
 		if d := time.Since(epoch); d > 1500*time.Millisecond {
@@ -185,7 +185,7 @@ func TestNothingKnownOfEach(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		l := acquire(t, a, "x", TTL(20*time.Second))
+		l := acquire(t, a, "x", WithTTL(20*time.Second))
 		c.set(func(k call) fault {
 			if k.op == "renew" && time.Since(epoch) < 17*time.Second {
 				return fault{each: leases.ErrUnavailable}
@@ -205,7 +205,7 @@ func TestSlowWay(t *testing.T) {
 		a := c.client()
 		defer closing(t, a)
 		c.set(everything(fault{late: 300 * time.Millisecond, slow: 300 * time.Millisecond}))
-		l := acquire(t, a, "x", TTL(3*time.Second))
+		l := acquire(t, a, "x", WithTTL(3*time.Second))
 		time.Sleep(2 * time.Minute)
 		if l.Err() != nil {
 			t.Errorf("got %v, want the lease kept", l.Err())
@@ -221,10 +221,10 @@ func TestDeadlineNeedsNoNetwork(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		l := acquire(t, a, "x", TTL(10*time.Second))
+		l := acquire(t, a, "x", WithTTL(10*time.Second))
 		c.set(everything(fault{lost: true}))
 		<-l.Done()
-		if got, want := time.Since(epoch), leases.Shrink(10*time.Second); got != want {
+		if got, want := time.Since(epoch), leases.SubDrift(10*time.Second); got != want {
 			t.Errorf("Done after %v, want %v", got, want)
 		}
 		mustBe(t, "Err", l.Err(), leases.ErrExpired, leases.ErrUnknownOutcome)
@@ -244,7 +244,7 @@ func TestDeadlineSaysWhatWasWrong(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		l := acquire(t, a, "x", TTL(3*time.Second))
+		l := acquire(t, a, "x", WithTTL(3*time.Second))
 		c.opening(func(context.Context, int) error { return leases.ErrNoQuorum })
 		c.breakAll(leases.ErrUnavailable)
 		<-l.Done()
@@ -286,12 +286,12 @@ func TestToldOfTheEnd(t *testing.T) {
 		synctest.Wait()
 		mustBe(t, "Err", l.Err(), leases.ErrLost, leases.ErrNotHeld)
 		var why *leases.NotHeldError
-		if err := l.Err(); !errors.As(err, &why) || why.Why != leases.WhyBroken {
+		if err := l.Err(); !errors.As(err, &why) || why.Reason != leases.ReasonBroken {
 			t.Errorf("Err: got %v, want it to say why", err)
 		}
 		// News of another token, or without certainty, is none.
-		a.hear(leases.Ended{Held: leases.Held{Name: "y", Token: other.Token() - 1}, Err: &leases.NotHeldError{Name: "y", Why: leases.WhyExpired}})
-		a.hear(leases.Ended{Held: leases.Held{Name: "y", Token: other.Token()}, Err: leases.ErrUnavailable})
+		a.hear(leases.Ended{Ref: leases.Ref{Name: "y", Token: other.Token() - 1}, Err: &leases.NotHeldError{Name: "y", Reason: leases.ReasonExpired}})
+		a.hear(leases.Ended{Ref: leases.Ref{Name: "y", Token: other.Token()}, Err: leases.ErrUnavailable})
 		if other.Err() != nil {
 			t.Errorf("the other lease: got %v, want nil", other.Err())
 		}
@@ -303,7 +303,7 @@ func TestWrongNumberOfAnswers(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := New(short{c}, WithClock(clock.NewRuntime()))
 		defer closing(t, a)
-		l := acquire(t, a, "x", TTL(10*time.Second))
+		l := acquire(t, a, "x", WithTTL(10*time.Second))
 		<-l.Done()
 		mustBe(t, "Err", l.Err(), leases.ErrExpired, leases.ErrUnavailable)
 	})
@@ -319,7 +319,7 @@ func (s short) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (l
 	return shortLink{l}, err
 }
 
-func (s shortLink) Renew(ctx context.Context, held []leases.Held) ([]error, error) {
+func (s shortLink) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	errs, err := s.Session.Renew(ctx, held)
 	return errs[:len(errs)-1], err
 }

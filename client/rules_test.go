@@ -19,13 +19,13 @@ func TestRulesAreNeeded(t *testing.T) {
 		rule     rules.Rule
 		schedule func(t *testing.T, c *cluster, r rules.Set) (twoAtOnce bool)
 	}{
-		{"a grant counts from the first sending (S40)", rules.FirstSending, countedFromTheRepeat},
+		{"a grant counts from the first sending (S40)", rules.FirstSend, countedFromTheRepeat},
 		{"a grant that waited is confirmed (S45)", rules.Confirm, believedUnconfirmed},
 		{"a withdrawn attempt is over (S47 a)", rules.AttemptOver, takenAfterWithdraw},
 		{"a released attempt is over (S47 b)", rules.AttemptOver, repeatedAfterRelease},
 		{"a transferred lease is over (S47 c, S48)", rules.AttemptOver, goneOnAfterTransfer},
 		{"only what is believed in is reclaimed (S46)", rules.ReclaimBelieved, reclaimedUnconfirmed},
-		{"a late answer revives nothing (S13)", rules.LateAnswer, revivedByLateReclaim},
+		{"a late answer revives nothing (S13)", rules.LateResponse, revivedByLateReclaim},
 		{"an attempt is drawn at random (S52)", rules.AttemptRandom, sharedSession},
 	}
 	for _, test := range tests {
@@ -58,7 +58,7 @@ func next(t *testing.T, b *Client, f func(*Lease)) (done chan struct{}) {
 	done = make(chan struct{})
 	go func() {
 		defer close(done)
-		l := acquire(t, b, "x", TTL(30*time.Second))
+		l := acquire(t, b, "x", WithTTL(30*time.Second))
 		f(l)
 		l.Release(context.Background())
 	}()
@@ -70,7 +70,7 @@ func countedFromTheRepeat(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	defer closing(t, b)
 	defer closing(t, a)
 	c.set(first(1, "acquire", fault{mute: true}))
-	l := acquire(t, a, "x", TTL(8*time.Second))
+	l := acquire(t, a, "x", WithTTL(8*time.Second))
 	cut(c, l)
 	<-next(t, b, func(m *Lease) { two = both(l, m) })
 	l.Release(context.Background())
@@ -84,7 +84,7 @@ func believedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	defer closing(t, a)
 	l := acquire(t, a, "x")
 	time.AfterFunc(time.Second, func() { l.Release(context.Background()) })
-	m := acquire(t, b, "x", TTL(30*time.Second))
+	m := acquire(t, b, "x", WithTTL(30*time.Second))
 	waits := next(t, third, func(n *Lease) { two = both(m, n) })
 	time.Sleep(8 * time.Second)
 	m.Release(context.Background())
@@ -180,7 +180,7 @@ func reclaimedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	defer closing(t, a)
 	l := acquire(t, a, "x")
 	got := make(chan *Lease, 1)
-	go func() { got <- acquire(t, b, "x", TTL(30*time.Second)) }()
+	go func() { got <- acquire(t, b, "x", WithTTL(30*time.Second)) }()
 	time.Sleep(100 * time.Millisecond)
 	c.set(func(k call) fault {
 		if k.op == "renew" && k.token == tokens.New(1, 2) {
@@ -189,7 +189,7 @@ func reclaimedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 		return fault{}
 	})
 	waits := next(t, third, func(n *Lease) {
-		c.takeOver(leases.Stretch(30 * time.Second))
+		c.takeOver(leases.AddDrift(30 * time.Second))
 		c.set(nil)
 		time.Sleep(3 * time.Second)
 		select {
@@ -214,13 +214,13 @@ func revivedByLateReclaim(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	defer closing(t, b)
 	defer closing(t, a)
 	c.arbiter.lax = true
-	l := acquire(t, a, "x", TTL(ttl))
-	grace := leases.Stretch(ttl)
+	l := acquire(t, a, "x", WithTTL(ttl))
+	grace := leases.AddDrift(ttl)
 	c.takeOver(grace)
 	again := grace + 200*time.Millisecond
 	c.set(func(k call) fault {
 		switch sent := time.Since(epoch); {
-		case k.op == "renew" && k.token == l.Token() && sent < leases.Shrink(ttl)-1100*time.Millisecond:
+		case k.op == "renew" && k.token == l.Token() && sent < leases.SubDrift(ttl)-1100*time.Millisecond:
 			return fault{err: leases.ErrUnavailable}
 		case k.op == "reclaim" && k.token == l.Token():
 			return fault{late: again + time.Millisecond - sent}
@@ -230,7 +230,7 @@ func revivedByLateReclaim(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	<-next(t, b, func(m *Lease) {
 		time.Sleep(again - time.Since(epoch))
 		c.failBack()
-		c.takeOver(leases.Stretch(30 * time.Second))
+		c.takeOver(leases.AddDrift(30 * time.Second))
 		time.Sleep(100 * time.Millisecond)
 		two = both(l, m)
 	})

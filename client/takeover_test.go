@@ -17,7 +17,7 @@ import (
 )
 
 // grace is that of a cluster whose longest TTL is 15 s.
-var grace = leases.Stretch(15 * time.Second)
+var grace = leases.AddDrift(15 * time.Second)
 
 // inEpoch fails unless so many reclaims of epoch were asked for in all, in any
 // number of requests, and none of another.
@@ -53,10 +53,10 @@ func TestTakeover(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				var log bytes.Buffer
-				a := c.client(WithLog(slog.New(slog.NewTextHandler(&log, nil))))
+				a := c.client(WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
 				defer closing(t, a)
 				time.Sleep(time.Second)
-				l := acquire(t, a, "x", Attributes([]byte("blue")), Owner(leases.Owner{Label: "me", PID: 7}))
+				l := acquire(t, a, "x", WithAttributes([]byte("blue")), WithLeaseOwner(leases.Owner{Label: "me", PID: 7}))
 				token, acquired, before := l.Token(), time.Now(), l.Deadline()
 				c.takeOver(grace)
 				if breaks {
@@ -101,7 +101,7 @@ func TestTakeoverWithNobodyServing(t *testing.T) {
 		c.takeOver(grace)
 		c.breakAll(leases.ErrUnavailable)
 		<-l.Done()
-		if got, want := time.Since(epoch), leases.Shrink(DefaultTTL); got != want {
+		if got, want := time.Since(epoch), leases.SubDrift(DefaultTTL); got != want {
 			t.Errorf("it ended after %v, want its own deadline, %v", got, want)
 		}
 		mustBe(t, "Err", l.Err(), leases.ErrExpired)
@@ -155,7 +155,7 @@ func TestReleaseWhileReclaimed(t *testing.T) {
 		if n := len(c.made("renew")) - before; n != 0 {
 			t.Errorf("%d renewals after the release, want none", n)
 		}
-		time.Sleep(leases.Stretch(DefaultTTL))
+		time.Sleep(leases.AddDrift(DefaultTTL))
 		if c.holder("x") != 0 {
 			t.Error("the orphan outlived its TTL")
 		}
@@ -171,7 +171,7 @@ func TestTryAcquireInGrace(t *testing.T) {
 		c.takeOver(grace)
 		_, err := b.TryAcquire(within(t, 8*time.Second), "x")
 		mustBe(t, "TryAcquire", err, leases.ErrGrace, context.DeadlineExceeded)
-		if e, ok := errors.AsType[*leases.GraceError](err); !ok || e.Epoch != 2 || e.FreshIn != grace-8*time.Second {
+		if e, ok := errors.AsType[*leases.GraceError](err); !ok || e.Epoch != 2 || e.Remaining != grace-8*time.Second {
 			t.Errorf("TryAcquire: got %v, want a *GraceError of epoch 2 and %v", err, grace-8*time.Second)
 		}
 		made := c.made("acquire")[1:]
@@ -455,8 +455,8 @@ func TestTroubleWithReclaim(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
 				defer closing(t, a)
-				l := acquire(t, a, "x", TTL(20*time.Second))
-				c.takeOver(leases.Stretch(20 * time.Second))
+				l := acquire(t, a, "x", WithTTL(20*time.Second))
+				c.takeOver(leases.AddDrift(20 * time.Second))
 				c.set(func(k call) fault { // the first renewal is due by 6.7 s, the lease ends at 19.8 s
 					if k.op == "reclaim" && time.Since(epoch) < 17*time.Second {
 						return f
@@ -481,7 +481,7 @@ func TestTakeoverOfManyLeases(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		const n = 1000
 		var log bytes.Buffer
-		a := c.client(WithLog(slog.New(slog.NewTextHandler(&log, nil))))
+		a := c.client(WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
 		defer closing(t, a)
 		all := make([]*Lease, n)
 		var wg sync.WaitGroup

@@ -83,7 +83,7 @@ func TestPublishesThatAreGivenUp(t *testing.T) {
 		if _, err := p.Publish(t.Context(), []byte("on")); err != nil || s.arrived[len(s.arrived)-1].ID.Count != 4 {
 			t.Errorf("after that: got %v and %v, want the same publisher", err, s.arrived[len(s.arrived)-1].ID)
 		}
-		s.set(on("publish", fault{err: &leases.ExhaustedError{What: "bytes"}}))
+		s.set(on("publish", fault{err: &leases.ExhaustedError{Resource: "bytes"}}))
 		_, err = p.Publish(within(t, time.Minute), nil)
 		mustBe(t, "exhausted", err, leases.ErrExhausted)
 	})

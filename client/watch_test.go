@@ -207,7 +207,7 @@ func TestWatchEnds(t *testing.T) {
 		want error
 	}{
 		"invalid":   {&leases.InvalidError{Field: "prefix"}, leases.ErrInvalid},
-		"exhausted": {&leases.ExhaustedError{What: "watches"}, leases.ErrExhausted},
+		"exhausted": {&leases.ExhaustedError{Resource: "watches"}, leases.ErrExhausted},
 		"closed":    {leases.ErrClosed, leases.ErrClosed},
 		"missed":    {&leases.MissedError{}, leases.ErrMissed},
 	} {
@@ -235,7 +235,7 @@ func TestWatchGoesOnElsewhere(t *testing.T) {
 		a := c.client()
 		w := listen(t.Context(), a, "")
 		w.now()
-		c.set(on("watch", fault{err: &leases.ExhaustedError{What: "watches"}}))
+		c.set(on("watch", fault{err: &leases.ExhaustedError{Resource: "watches"}}))
 		c.breakAll(leases.ErrUnavailable)
 		time.Sleep(time.Minute)
 		if n := len(c.made("watch")); n < 10 || n > 200 {

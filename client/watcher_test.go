@@ -134,7 +134,7 @@ func TestHoldingManyIsCheap(t *testing.T) {
 		defer closing(t, a)
 		all := make([]*Lease, n)
 		for i := range all {
-			all[i] = acquire(t, a, fmt.Sprint(i), TTL(leases.MaxTTL))
+			all[i] = acquire(t, a, fmt.Sprint(i), WithTTL(leases.MaxTTL))
 		}
 		before := now.readings.Load()
 		time.Sleep(time.Minute) // before the first renewal

@@ -51,7 +51,7 @@ func decodeEntry(b []byte, ops []leases.Op) (Entry, error) {
 	if err != nil {
 		return Entry{}, fmt.Errorf("log entry: %w", err)
 	}
-	if err := leases.Readable("log entry", version, entryVersion, since); err != nil {
+	if err := leases.CheckVersion("log entry", version, entryVersion, since); err != nil {
 		return Entry{}, err
 	}
 	e := Entry{Ops: ops[:0]}

@@ -63,7 +63,7 @@ func someOp(t *rapid.T, table *leases.Table) leases.Op {
 		op.Kind = rapid.SampledFrom([]leases.Kind{
 			leases.KindAcquire, leases.KindRelease, leases.KindExpire, leases.KindWithdraw, leases.KindBreak, leases.KindTransfer,
 		}).Draw(t, "kind")
-		op.Session, op.Attempt, op.Token, op.Heir, op.Now = l.Session, l.Attempt, l.Token, leases.ID{2}, rapid.Bool().Draw(t, "now")
+		op.Session, op.Attempt, op.Token, op.Successor, op.Now = l.Session, l.Attempt, l.Token, leases.ID{2}, rapid.Bool().Draw(t, "now")
 	}
 	return op
 }

@@ -19,7 +19,7 @@ import (
 // allKinds has an op of each kind.
 func allKinds() []leases.Op {
 	heir := acquire("job")
-	heir.Kind, heir.Heir, heir.Token = leases.KindTransfer, leases.ID{2}, 1
+	heir.Kind, heir.Successor, heir.Token = leases.KindTransfer, leases.ID{2}, 1
 	return []leases.Op{
 		birth(), acquire("job"),
 		{Kind: leases.KindWithdraw, Epoch: 1, Name: "job", Session: leases.ID{1}, Attempt: leases.ID{2}},

@@ -84,7 +84,7 @@ func bench(t *testing.T, proposed, logged uint64, set rules.Set) (*Proposer, *he
 }
 
 func birth() leases.Op {
-	return leases.Op{Kind: leases.KindBirth, Epoch: 1, Cluster: leases.ID{1}, Founders: 3}
+	return leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 3}
 }
 
 func acquire(name string) leases.Op {

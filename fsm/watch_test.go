@@ -54,7 +54,7 @@ func silent(t *testing.T, answer <-chan told) {
 func TestChangesComeInOrder(t *testing.T) {
 	f := replica(t)
 	heir := acquire("a/1")
-	heir.Kind, heir.Session, heir.Token, heir.Heir = leases.KindTransfer, leases.ID{1}, tokens.New(1, 1), leases.ID{2}
+	heir.Kind, heir.Session, heir.Token, heir.Successor = leases.KindTransfer, leases.ID{1}, tokens.New(1, 1), leases.ID{2}
 	commit(f, acquire("a/1"), acquire("b"), leases.Op{Kind: leases.KindBreak, Epoch: 1, Name: "b", Token: tokens.New(1, 2)}, acquire("b"))
 	commit(f, heir, leases.Op{Kind: leases.KindBump, Epoch: 2},
 		leases.Op{Kind: leases.KindExpire, Epoch: 2, Name: "b", Token: tokens.New(1, 2)},

@@ -10,7 +10,7 @@ import (
 // Backend is whatever a client talks to: a connection to a cluster, or a node
 // in the same process. It is safe for concurrent use.
 type Backend interface {
-	Directory
+	Reader
 	// Open begins a conversation with the node that serves leases now, for the
 	// client that session names. It makes one try, bounded by ctx, and prefers
 	// another node than the one that the last conversation broke with; the
@@ -22,10 +22,10 @@ type Backend interface {
 	Open(ctx context.Context, session ID, on func(Event)) (Session, error)
 }
 
-// Directory tells about leases. It is safe for concurrent use. Every error is
+// Reader tells about leases. It is safe for concurrent use. Every error is
 // typed; ErrNotLeader, ErrNoQuorum, ErrUnavailable and ErrUnknownOutcome all
 // mean that nothing is known: ask again.
-type Directory interface {
+type Reader interface {
 	// Get tells about a name as of a moment after the call.
 	Get(ctx context.Context, name string) (State, error)
 	// List tells which names are held that begin with prefix and come after
@@ -35,7 +35,7 @@ type Directory interface {
 	Queue(ctx context.Context, name string) ([]Waiter, error)
 	// Check tells what a token of a name is worth as of a moment after the call. It may
 	// be superseded right after the answer.
-	Check(ctx context.Context, name string, token tokens.Token) (Check, error)
+	Check(ctx context.Context, name string, token tokens.Token) (CheckResult, error)
 	// Watch calls on for every change to a name that begins with prefix, after
 	// from (the zero Position: from now on), in order, until ctx ends, on
 	// returns an error, or the changes can no longer be told: it never returns
@@ -59,7 +59,7 @@ type Session interface {
 	// the attempt when ctx ends: the caller does.
 	// Errors: ErrHeld, ErrNotHeld (the attempt was withdrawn), ErrInvalid,
 	// ErrExhausted, ErrUnavailable, ErrUnknownOutcome.
-	Acquire(ctx context.Context, c Claim) (Grant, error)
+	Acquire(ctx context.Context, c AcquireRequest) (Grant, error)
 	// Withdraw undoes an attempt whose answer is not known: its waiter goes, or
 	// the lease held under it is released. nil: nothing is held under it.
 	Withdraw(ctx context.Context, name string, attempt ID) error
@@ -67,18 +67,18 @@ type Session interface {
 	// before this call. The first result has one error per lease: nil, ErrNotHeld,
 	// or ErrGrace, which says that the lease is to be reclaimed, or another one that
 	// says that nothing is known of it. The second says that of all of them.
-	Renew(ctx context.Context, held []Held) ([]error, error)
+	Renew(ctx context.Context, held []Ref) ([]error, error)
 	// Reclaim presents leases that their holder believes in, after a renewal was
 	// answered with a *GraceError of that epoch. What it answers is like Renew's,
 	// and counts like that.
-	Reclaim(ctx context.Context, epoch uint32, held []Claimed) ([]error, error)
+	Reclaim(ctx context.Context, epoch uint32, held []ReclaimRequest) ([]error, error)
 	// Release gives a lease back. ErrNotHeld: it had ended before.
-	Release(ctx context.Context, h Held) error
+	Release(ctx context.Context, h Ref) error
 	// Transfer gives a lease back and passes it on to the waiter of that attempt.
 	// Where that is not possible, or nobody waits under it, it is a plain Release,
 	// and the first result is false. Once it was sent the giver must not go on,
 	// whatever the answer. ErrNotHeld: the lease had ended before.
-	Transfer(ctx context.Context, h Held, to ID) (bool, error)
+	Transfer(ctx context.Context, h Ref, to ID) (bool, error)
 	// Done is closed when the conversation has broken; Err then tells why.
 	Done() <-chan struct{}
 	Err() error
@@ -91,7 +91,7 @@ type Session interface {
 type Info struct {
 	Cluster         ID
 	Node            string // the serving node's name
-	Rho             float64
+	MaxClockDrift   float64
 	MaxTTL          time.Duration
 	ElectionTimeout time.Duration
 }
@@ -108,13 +108,13 @@ type Queued struct {
 
 // Ended tells a holder that its lease has ended without its doing.
 type Ended struct {
-	Held Held
-	Err  error // a *NotHeldError
+	Ref Ref
+	Err error // a *NotHeldError
 }
 
 // Breaking tells a holder that an operator has broken its lease: it is renewed
 // no more, and the holder should stop its work and release it.
-type Breaking struct{ Held Held }
+type Breaking struct{ Ref Ref }
 
 func (Queued) event()   {}
 func (Ended) event()    {}

@@ -12,7 +12,7 @@ import (
 func filled(n int) *Table {
 	table := NewTable()
 	apply(table, birth(1))
-	for i := range EndedKept {
+	for i := range MaxEndRecords {
 		name := fmt.Sprintf("ended/%d", i)
 		r := table.Apply(acquire(name, bob, try1))
 		table.Apply(release(name, bob, r.Lease.Token))

@@ -86,22 +86,22 @@ func ChangeOf(r Result, revision uint64) (Change, bool) {
 	case Marked:
 		c.Kind = ChangeBroken
 	case Transferred:
-		c.Kind, c.Token, c.Next = ChangeTransferred, r.Ending.Token, l.Token
+		c.Kind, c.Token, c.Next = ChangeTransferred, r.End.Token, l.Token
 	case Freed:
-		c.Kind, c.Free = freedBy(r.Ending.Why), true
+		c.Kind, c.Free = freedBy(r.End.Reason), true
 	default:
 		return Change{}, false
 	}
 	return c, true
 }
 
-func freedBy(w Why) ChangeKind {
+func freedBy(w EndReason) ChangeKind {
 	switch w {
-	case WhyExpired:
+	case ReasonExpired:
 		return ChangeExpired
-	case WhyWithdrawn:
+	case ReasonWithdrawn:
 		return ChangeWithdrawn
-	case WhyBroken:
+	case ReasonBroken:
 		return ChangeBroken
 	default:
 		return ChangeReleased

@@ -17,33 +17,33 @@ func TestCheck(t *testing.T) {
 		ops   []Op
 		name  string
 		token tokens.Token
-		want  Check
+		want  CheckResult
 	}{
-		{"held", grants(), "a", token(1), Check{Standing: StandingHeld, Newest: token(1)}},
-		{"held and broken", grants(breaks("a", token(1))), "a", token(1), Check{Standing: StandingHeld, Newest: token(1), Broken: true}},
-		{"held through a bump", grants(bump(2)), "a", token(1), Check{Standing: StandingHeld, Newest: token(1)}},
-		{"released", grants(release("a", alice, token(1))), "a", token(1), Check{Standing: StandingEnded, Newest: token(1), Why: WhyReleased}},
-		{"expired", grants(expire("a", token(1))), "a", token(1), Check{Standing: StandingEnded, Newest: token(1), Why: WhyExpired}},
-		{"broken at once", grants(breakNow("a", token(1))), "a", token(1), Check{Standing: StandingEnded, Newest: token(1), Why: WhyBroken}},
-		{"withdrawn", grants(withdraw("a", alice, try1)), "a", token(1), Check{Standing: StandingEnded, Newest: token(1), Why: WhyWithdrawn}},
-		{"released, then held by another", grants(release("a", alice, token(1)), acquire("a", bob, try2)), "a", token(1), Check{Standing: StandingSuperseded, Newest: token(2), Why: WhyReleased}},
-		{"transferred", grants(transfer(alice, token(1), acquire("a", bob, try2))), "a", token(1), Check{Standing: StandingSuperseded, Newest: token(2), Why: WhyTransferred}},
-		{"superseded by one that has ended", grants(release("a", alice, token(1)), acquire("a", bob, try2), expire("a", token(2))), "a", token(1), Check{Standing: StandingSuperseded, Newest: token(2), Why: WhyReleased}},
-		{"less than what is held, of another name", []Op{birth(1), acquire("b", bob, try2), acquire("a", alice, try1)}, "a", token(1), Check{Standing: StandingSuperseded, Newest: token(2)}},
-		{"of another name, later", grants(acquire("b", bob, try2)), "a", token(2), Check{Standing: StandingNever, Newest: token(1)}},
-		{"of another name, later, after the end", grants(release("a", alice, token(1)), acquire("b", bob, try2)), "a", token(2), Check{Standing: StandingNever, Newest: token(1)}},
-		{"of a name that nobody ever held", grants(), "b", token(1), Check{Standing: StandingEnded}},
-		{"the next one", grants(), "a", token(2), Check{Standing: StandingNever, Newest: token(1)}},
-		{"the next one, of a name that nobody holds", grants(), "b", token(2), Check{Standing: StandingNever}},
-		{"the next epoch's", grants(), "b", tokens.New(2, 0), Check{Standing: StandingNever}},
-		{"the greatest there is", grants(), "a", tokens.Max, Check{Standing: StandingNever, Newest: token(1)}},
-		{"the first of a new epoch", grants(bump(2)), "b", tokens.New(2, 1), Check{Standing: StandingNever}},
-		{"an epoch before, nothing is known", grants(bump(2)), "b", token(7), Check{Standing: StandingEnded}},
-		{"an epoch before, more than what is held", grants(bump(2)), "a", token(7), Check{Standing: StandingEnded, Newest: token(1)}},
-		{"an epoch before, forgotten by an import", grants(release("a", alice, token(1)), importAll(3, 0)), "a", tokens.New(2, 8), Check{Standing: StandingEnded, Newest: token(1)}},
-		{"superseded by one whose end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(1), Check{Standing: StandingSuperseded, Newest: token(2), Why: WhyReleased}},
-		{"its end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(2), Check{Standing: StandingEnded, Newest: token(2)}},
-		{"unborn", nil, "a", token(1), Check{Standing: StandingNever}},
+		{"held", grants(), "a", token(1), CheckResult{TokenState: TokenHeld, Newest: token(1)}},
+		{"held and broken", grants(breaks("a", token(1))), "a", token(1), CheckResult{TokenState: TokenHeld, Newest: token(1), Broken: true}},
+		{"held through a bump", grants(bump(2)), "a", token(1), CheckResult{TokenState: TokenHeld, Newest: token(1)}},
+		{"released", grants(release("a", alice, token(1))), "a", token(1), CheckResult{TokenState: TokenEnded, Newest: token(1), Reason: ReasonReleased}},
+		{"expired", grants(expire("a", token(1))), "a", token(1), CheckResult{TokenState: TokenEnded, Newest: token(1), Reason: ReasonExpired}},
+		{"broken at once", grants(breakNow("a", token(1))), "a", token(1), CheckResult{TokenState: TokenEnded, Newest: token(1), Reason: ReasonBroken}},
+		{"withdrawn", grants(withdraw("a", alice, try1)), "a", token(1), CheckResult{TokenState: TokenEnded, Newest: token(1), Reason: ReasonWithdrawn}},
+		{"released, then held by another", grants(release("a", alice, token(1)), acquire("a", bob, try2)), "a", token(1), CheckResult{TokenState: TokenSuperseded, Newest: token(2), Reason: ReasonReleased}},
+		{"transferred", grants(transfer(alice, token(1), acquire("a", bob, try2))), "a", token(1), CheckResult{TokenState: TokenSuperseded, Newest: token(2), Reason: ReasonTransferred}},
+		{"superseded by one that has ended", grants(release("a", alice, token(1)), acquire("a", bob, try2), expire("a", token(2))), "a", token(1), CheckResult{TokenState: TokenSuperseded, Newest: token(2), Reason: ReasonReleased}},
+		{"less than what is held, of another name", []Op{birth(1), acquire("b", bob, try2), acquire("a", alice, try1)}, "a", token(1), CheckResult{TokenState: TokenSuperseded, Newest: token(2)}},
+		{"of another name, later", grants(acquire("b", bob, try2)), "a", token(2), CheckResult{TokenState: TokenNeverIssued, Newest: token(1)}},
+		{"of another name, later, after the end", grants(release("a", alice, token(1)), acquire("b", bob, try2)), "a", token(2), CheckResult{TokenState: TokenNeverIssued, Newest: token(1)}},
+		{"of a name that nobody ever held", grants(), "b", token(1), CheckResult{TokenState: TokenEnded}},
+		{"the next one", grants(), "a", token(2), CheckResult{TokenState: TokenNeverIssued, Newest: token(1)}},
+		{"the next one, of a name that nobody holds", grants(), "b", token(2), CheckResult{TokenState: TokenNeverIssued}},
+		{"the next epoch's", grants(), "b", tokens.New(2, 0), CheckResult{TokenState: TokenNeverIssued}},
+		{"the greatest there is", grants(), "a", tokens.Max, CheckResult{TokenState: TokenNeverIssued, Newest: token(1)}},
+		{"the first of a new epoch", grants(bump(2)), "b", tokens.New(2, 1), CheckResult{TokenState: TokenNeverIssued}},
+		{"an epoch before, nothing is known", grants(bump(2)), "b", token(7), CheckResult{TokenState: TokenEnded}},
+		{"an epoch before, more than what is held", grants(bump(2)), "a", token(7), CheckResult{TokenState: TokenEnded, Newest: token(1)}},
+		{"an epoch before, forgotten by an import", grants(release("a", alice, token(1)), importAll(3, 0)), "a", tokens.New(2, 8), CheckResult{TokenState: TokenEnded, Newest: token(1)}},
+		{"superseded by one whose end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(1), CheckResult{TokenState: TokenSuperseded, Newest: token(2), Reason: ReasonReleased}},
+		{"its end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(2), CheckResult{TokenState: TokenEnded, Newest: token(2)}},
+		{"unborn", nil, "a", token(1), CheckResult{TokenState: TokenNeverIssued}},
 	} {
 		table := NewTable()
 		apply(table, tt.ops...)
@@ -66,20 +66,20 @@ func TestCheckInAShard(t *testing.T) {
 	old := leaseOf(&Op{Name: "a", Session: alice, TTL: MinTTL}, alice)
 	old.Token = token(5)
 	table := OpenShard(Shard{Epoch: epoch, Leases: []*Lease{old}}, index, shards, 1)
-	for n, want := range map[tokens.Token]Standing{
-		token(5): StandingHeld, token(4): StandingSuperseded, token(6): StandingEnded, tokens.New(2, 1): StandingEnded,
-		tokens.New(epoch, 4+index): StandingNever, tokens.New(epoch+1, 0): StandingNever,
+	for n, want := range map[tokens.Token]TokenState{
+		token(5): TokenHeld, token(4): TokenSuperseded, token(6): TokenEnded, tokens.New(2, 1): TokenEnded,
+		tokens.New(epoch, 4+index): TokenNeverIssued, tokens.New(epoch+1, 0): TokenNeverIssued,
 	} {
-		if got := table.Check("a", n); got.Standing != want {
-			t.Errorf("token %v beside a reclaimed one: got %v, want %v", n, got.Standing, want)
+		if got := table.Check("a", n); got.TokenState != want {
+			t.Errorf("token %v beside a reclaimed one: got %v, want %v", n, got.TokenState, want)
 		}
 	}
 	apply(table, with(release("a", alice, token(5)), func(op *Op) { op.Epoch = epoch }), with(acquire("a", bob, try2), func(op *Op) { op.Epoch = epoch }))
-	for n, want := range map[tokens.Token]Standing{
-		token(5): StandingSuperseded, tokens.New(epoch, 4+index): StandingHeld, tokens.New(epoch, 5+index): StandingNever, tokens.New(epoch, 8+index): StandingNever,
+	for n, want := range map[tokens.Token]TokenState{
+		token(5): TokenSuperseded, tokens.New(epoch, 4+index): TokenHeld, tokens.New(epoch, 5+index): TokenNeverIssued, tokens.New(epoch, 8+index): TokenNeverIssued,
 	} {
-		if got := table.Check("a", n); got.Standing != want {
-			t.Errorf("token %v beside a fresh one: got %v, want %v", n, got.Standing, want)
+		if got := table.Check("a", n); got.TokenState != want {
+			t.Errorf("token %v beside a fresh one: got %v, want %v", n, got.TokenState, want)
 		}
 	}
 }
@@ -174,20 +174,20 @@ func (w *world) checkAll(t *rapid.T, name string) {
 		c := table.Check(name, n)
 		newer := slices.ContainsFunc(slices.Collect(maps.Keys(w.granted[name])), func(m tokens.Token) bool { return m > n })
 		holds := held && l.Token == n
-		ok := map[Standing]bool{
-			StandingHeld: holds, StandingSuperseded: newer && !holds, StandingEnded: !holds, StandingNever: !w.granted[name][n],
-		}[c.Standing]
-		if !ok || holds != (c.Standing == StandingHeld) || c.Newest != 0 && !w.granted[name][c.Newest] || c.Name != name || c.Token != n {
+		ok := map[TokenState]bool{
+			TokenHeld: holds, TokenSuperseded: newer && !holds, TokenEnded: !holds, TokenNeverIssued: !w.granted[name][n],
+		}[c.TokenState]
+		if !ok || holds != (c.TokenState == TokenHeld) || c.Newest != 0 && !w.granted[name][c.Newest] || c.Name != name || c.Token != n {
 			t.Fatalf("token %v of %q: got %+v, where %v were granted and %v is held (%v)", n, name, c, w.granted[name], l, held)
 		}
-		if n > table.Newest() && c.Standing != StandingNever {
+		if n > table.Newest() && c.TokenState != TokenNeverIssued {
 			t.Fatalf("token %v of the future of %q: got %+v", n, name, c)
 		}
 	}
 }
 
 func TestStandingString(t *testing.T) {
-	for s, want := range map[Standing]string{0: "standing 0", StandingHeld: "held", StandingSuperseded: "superseded", StandingEnded: "ended", StandingNever: "never", 5: "standing 5"} {
+	for s, want := range map[TokenState]string{0: "standing 0", TokenHeld: "held", TokenSuperseded: "superseded", TokenEnded: "ended", TokenNeverIssued: "never", 5: "standing 5"} {
 		text, err := s.MarshalText()
 		if s.String() != want || string(text) != want || err != nil {
 			t.Errorf("%d: got %q and %q, %v, want %q", s, s, text, err, want)

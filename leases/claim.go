@@ -23,22 +23,22 @@ const (
 	MaxLabel      = 128 // bytes of each of an owner's label, site and host
 )
 
-// Rho is the greatest fraction by which two machines' clocks may differ in
+// MaxClockDrift is the greatest fraction by which two machines' clocks may differ in
 // rate. Whoever waits, waits (1+Rho) times as long; whoever relies on a
 // validity, takes it for (1-Rho) times as long.
-const Rho = 0.01
+const MaxClockDrift = 0.01
 
-// Stretch is d·(1+Rho), rounded up: how long one waits for another's d. It is
+// AddDrift is d·(1+Rho), rounded up: how long one waits for another's d. It is
 // at most Forever.
-func Stretch(d time.Duration) time.Duration {
-	if s := math.Ceil(float64(d) * (1 + Rho)); s < math.MaxInt64 {
+func AddDrift(d time.Duration) time.Duration {
+	if s := math.Ceil(float64(d) * (1 + MaxClockDrift)); s < math.MaxInt64 {
 		return time.Duration(s)
 	}
 	return Forever
 }
 
-// Shrink is d·(1−Rho), rounded down: how long one may rely on a promised d.
-func Shrink(d time.Duration) time.Duration { return time.Duration(float64(d) * (1 - Rho)) }
+// SubDrift is d·(1−Rho), rounded down: how long one may rely on a promised d.
+func SubDrift(d time.Duration) time.Duration { return time.Duration(float64(d) * (1 - MaxClockDrift)) }
 
 // FirstDeadline bounds the first deadline of a grant that waited: a waiter that
 // died or sleeps blocks the name no longer than that.
@@ -77,8 +77,8 @@ func (o Owner) String() string {
 	return s
 }
 
-// Claim asks for a lease.
-type Claim struct {
+// AcquireRequest asks for a lease.
+type AcquireRequest struct {
 	Name       string
 	Attempt    ID // drawn at random for this one Acquire and its repeats
 	TTL        time.Duration
@@ -88,23 +88,23 @@ type Claim struct {
 }
 
 // Validate returns nil or an *InvalidError that names field, value and bounds.
-func (c Claim) Validate() error {
+func (c AcquireRequest) Validate() error {
 	if err := ValidateName(c.Name); err != nil {
 		return err
 	}
 	switch {
 	case c.Attempt.IsZero():
-		return &InvalidError{Field: "attempt", Value: "none", Bounds: "16 random bytes"}
+		return &InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
 	case c.TTL < MinTTL || c.TTL > MaxTTL || c.TTL%time.Millisecond != 0:
-		return &InvalidError{Field: "ttl", Value: c.TTL.String(), Bounds: fmt.Sprintf("from %v to %v, in whole milliseconds", MinTTL, MaxTTL)}
+		return &InvalidError{Field: "ttl", Value: c.TTL.String(), Want: fmt.Sprintf("from %v to %v, in whole milliseconds", MinTTL, MaxTTL)}
 	case c.Wait < 0:
-		return &InvalidError{Field: "wait", Value: c.Wait.String(), Bounds: "0 or more"}
+		return &InvalidError{Field: "wait", Value: c.Wait.String(), Want: "0 or more"}
 	case len(c.Attributes) > MaxAttributes:
-		return &InvalidError{Field: "attributes", Value: fmt.Sprintf("%d bytes", len(c.Attributes)), Bounds: fmt.Sprintf("at most %d bytes", MaxAttributes)}
+		return &InvalidError{Field: "attributes", Value: fmt.Sprintf("%d bytes", len(c.Attributes)), Want: fmt.Sprintf("at most %d bytes", MaxAttributes)}
 	}
 	for _, f := range []struct{ field, value string }{{"owner label", c.Owner.Label}, {"owner site", c.Owner.Site}, {"owner host", c.Owner.Host}} {
 		if len(f.value) > MaxLabel || !printable(f.value) {
-			return &InvalidError{Field: f.field, Value: clip(f.value, 40), Bounds: fmt.Sprintf("at most %d bytes of printable UTF-8", MaxLabel)}
+			return &InvalidError{Field: f.field, Value: clip(f.value, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", MaxLabel)}
 		}
 	}
 	return nil
@@ -113,7 +113,7 @@ func (c Claim) Validate() error {
 // ValidateName returns nil or an *InvalidError.
 func ValidateName(name string) error {
 	if name == "" || len(name) > MaxName || !printable(name) || name[0] == '@' {
-		return &InvalidError{Field: "name", Value: clip(name, 40), Bounds: fmt.Sprintf("1 to %d bytes of printable UTF-8 without a leading @", MaxName)}
+		return &InvalidError{Field: "name", Value: clip(name, 40), Want: fmt.Sprintf("1 to %d bytes of printable UTF-8 without a leading @", MaxName)}
 	}
 	return nil
 }
@@ -124,7 +124,7 @@ func ValidatePart(field, s string) error {
 	if s == "" || ValidateName(s) == nil {
 		return nil
 	}
-	return &InvalidError{Field: field, Value: clip(s, 40), Bounds: fmt.Sprintf("at most %d bytes of printable UTF-8 without a leading @", MaxName)}
+	return &InvalidError{Field: field, Value: clip(s, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8 without a leading @", MaxName)}
 }
 
 func printable(s string) bool {
@@ -155,27 +155,27 @@ type Grant struct {
 	Waited bool
 }
 
-// Held names a lease by the token under which it was granted.
-type Held struct {
+// Ref names a lease by the token under which it was granted.
+type Ref struct {
 	Name  string       `json:"name"`
 	Token tokens.Token `json:"token"`
 }
 
 // Validate returns nil or an *InvalidError.
-func (h Held) Validate() error {
+func (h Ref) Validate() error {
 	if err := ValidateName(h.Name); err != nil {
 		return err
 	}
 	if h.Token == 0 || h.Token > tokens.Max {
-		return &InvalidError{Field: "token", Value: fmt.Sprint(uint64(h.Token)), Bounds: fmt.Sprintf("1 to %d", uint64(tokens.Max))}
+		return &InvalidError{Field: "token", Value: fmt.Sprint(uint64(h.Token)), Want: fmt.Sprintf("1 to %d", uint64(tokens.Max))}
 	}
 	return nil
 }
 
-// Claimed is a lease as its holder presents it to reclaim it: what was granted,
+// ReclaimRequest is a lease as its holder presents it to reclaim it: what was granted,
 // in full, since whoever takes over may know nothing of it.
-type Claimed struct {
-	Held
+type ReclaimRequest struct {
+	Ref
 	TTL        time.Duration
 	Owner      Owner
 	Attributes []byte
@@ -183,9 +183,9 @@ type Claimed struct {
 }
 
 // Validate returns nil or an *InvalidError.
-func (c Claimed) Validate() error {
-	if err := c.Held.Validate(); err != nil {
+func (c ReclaimRequest) Validate() error {
+	if err := c.Ref.Validate(); err != nil {
 		return err
 	}
-	return Claim{Name: c.Name, Attempt: ID{1}, TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes}.Validate()
+	return AcquireRequest{Name: c.Name, Attempt: ID{1}, TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes}.Validate()
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func claim(change func(*Claim)) Claim {
-	c := Claim{Name: "job", Attempt: try1, TTL: 15 * time.Second, Owner: Owner{Label: "billing", Host: "host7", PID: 12}}
+func claim(change func(*AcquireRequest)) AcquireRequest {
+	c := AcquireRequest{Name: "job", Attempt: try1, TTL: 15 * time.Second, Owner: Owner{Label: "billing", Host: "host7", PID: 12}}
 	change(&c)
 	return c
 }
@@ -28,55 +28,55 @@ func TestClaimValidate(t *testing.T) {
 	)
 	for _, c := range []struct {
 		name   string
-		change func(*Claim)
+		change func(*AcquireRequest)
 		want   string // empty: valid
 	}{
-		{"plain", func(*Claim) {}, ""},
-		{"no attempt", func(c *Claim) { c.Attempt = ID{} }, `invalid attempt "none": want 16 random bytes`},
+		{"plain", func(*AcquireRequest) {}, ""},
+		{"no attempt", func(c *AcquireRequest) { c.Attempt = ID{} }, `invalid attempt "none": want 16 random bytes`},
 
-		{"shortest ttl - 1", func(c *Claim) { c.TTL = MinTTL - time.Millisecond }, `invalid ttl "999ms"` + wantTTL},
-		{"shortest ttl", func(c *Claim) { c.TTL = MinTTL }, ""},
-		{"shortest ttl + 1", func(c *Claim) { c.TTL = MinTTL + time.Millisecond }, ""},
-		{"longest ttl - 1", func(c *Claim) { c.TTL = MaxTTL - time.Millisecond }, ""},
-		{"longest ttl", func(c *Claim) { c.TTL = MaxTTL }, ""},
-		{"longest ttl + 1", func(c *Claim) { c.TTL = MaxTTL + time.Millisecond }, `invalid ttl "5m0.001s"` + wantTTL},
-		{"no ttl", func(c *Claim) { c.TTL = 0 }, `invalid ttl "0s"` + wantTTL},
-		{"negative ttl", func(c *Claim) { c.TTL = -time.Second }, `invalid ttl "-1s"` + wantTTL},
-		{"part of a millisecond", func(c *Claim) { c.TTL = 2*time.Second + time.Microsecond }, `invalid ttl "2.000001s"` + wantTTL},
+		{"shortest ttl - 1", func(c *AcquireRequest) { c.TTL = MinTTL - time.Millisecond }, `invalid ttl "999ms"` + wantTTL},
+		{"shortest ttl", func(c *AcquireRequest) { c.TTL = MinTTL }, ""},
+		{"shortest ttl + 1", func(c *AcquireRequest) { c.TTL = MinTTL + time.Millisecond }, ""},
+		{"longest ttl - 1", func(c *AcquireRequest) { c.TTL = MaxTTL - time.Millisecond }, ""},
+		{"longest ttl", func(c *AcquireRequest) { c.TTL = MaxTTL }, ""},
+		{"longest ttl + 1", func(c *AcquireRequest) { c.TTL = MaxTTL + time.Millisecond }, `invalid ttl "5m0.001s"` + wantTTL},
+		{"no ttl", func(c *AcquireRequest) { c.TTL = 0 }, `invalid ttl "0s"` + wantTTL},
+		{"negative ttl", func(c *AcquireRequest) { c.TTL = -time.Second }, `invalid ttl "-1s"` + wantTTL},
+		{"part of a millisecond", func(c *AcquireRequest) { c.TTL = 2*time.Second + time.Microsecond }, `invalid ttl "2.000001s"` + wantTTL},
 
-		{"no wait", func(c *Claim) { c.Wait = 0 }, ""},
-		{"negative wait", func(c *Claim) { c.Wait = -1 }, `invalid wait "-1ns": want 0 or more`},
-		{"wait for ever", func(c *Claim) { c.Wait = Forever }, ""},
+		{"no wait", func(c *AcquireRequest) { c.Wait = 0 }, ""},
+		{"negative wait", func(c *AcquireRequest) { c.Wait = -1 }, `invalid wait "-1ns": want 0 or more`},
+		{"wait for ever", func(c *AcquireRequest) { c.Wait = Forever }, ""},
 
-		{"most attributes - 1", func(c *Claim) { c.Attributes = make([]byte, MaxAttributes-1) }, ""},
-		{"most attributes", func(c *Claim) { c.Attributes = make([]byte, MaxAttributes) }, ""},
-		{"most attributes + 1", func(c *Claim) { c.Attributes = make([]byte, MaxAttributes+1) }, `invalid attributes "513 bytes": want at most 512 bytes`},
+		{"most attributes - 1", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes-1) }, ""},
+		{"most attributes", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes) }, ""},
+		{"most attributes + 1", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes+1) }, `invalid attributes "513 bytes": want at most 512 bytes`},
 
-		{"longest label - 1", func(c *Claim) { c.Owner.Label = strings.Repeat("l", MaxLabel-1) }, ""},
-		{"longest label", func(c *Claim) { c.Owner.Label = strings.Repeat("l", MaxLabel) }, ""},
-		{"longest label + 1", func(c *Claim) { c.Owner.Label = strings.Repeat("l", MaxLabel+1) }, `invalid owner label "` + strings.Repeat("l", 40) + `… (129 bytes)"` + wantLabel},
-		{"longest site", func(c *Claim) { c.Owner.Site = strings.Repeat("é", MaxLabel/2) }, ""},
-		{"longest site + 1", func(c *Claim) { c.Owner.Site = strings.Repeat("é", MaxLabel/2) + "s" }, `invalid owner site "` + strings.Repeat("é", 20) + `… (129 bytes)"` + wantLabel},
-		{"longest host", func(c *Claim) { c.Owner.Host = strings.Repeat("h", MaxLabel) }, ""},
-		{"longest host + 1", func(c *Claim) { c.Owner.Host = strings.Repeat("h", MaxLabel+1) }, `invalid owner host "` + strings.Repeat("h", 40) + `… (129 bytes)"` + wantLabel},
-		{"unprintable label", func(c *Claim) { c.Owner.Label = "a\nb" }, `invalid owner label "a\nb"` + wantLabel},
-		{"no owner", func(c *Claim) { c.Owner = Owner{} }, ""},
+		{"longest label - 1", func(c *AcquireRequest) { c.Owner.Label = strings.Repeat("l", MaxLabel-1) }, ""},
+		{"longest label", func(c *AcquireRequest) { c.Owner.Label = strings.Repeat("l", MaxLabel) }, ""},
+		{"longest label + 1", func(c *AcquireRequest) { c.Owner.Label = strings.Repeat("l", MaxLabel+1) }, `invalid owner label "` + strings.Repeat("l", 40) + `… (129 bytes)"` + wantLabel},
+		{"longest site", func(c *AcquireRequest) { c.Owner.Site = strings.Repeat("é", MaxLabel/2) }, ""},
+		{"longest site + 1", func(c *AcquireRequest) { c.Owner.Site = strings.Repeat("é", MaxLabel/2) + "s" }, `invalid owner site "` + strings.Repeat("é", 20) + `… (129 bytes)"` + wantLabel},
+		{"longest host", func(c *AcquireRequest) { c.Owner.Host = strings.Repeat("h", MaxLabel) }, ""},
+		{"longest host + 1", func(c *AcquireRequest) { c.Owner.Host = strings.Repeat("h", MaxLabel+1) }, `invalid owner host "` + strings.Repeat("h", 40) + `… (129 bytes)"` + wantLabel},
+		{"unprintable label", func(c *AcquireRequest) { c.Owner.Label = "a\nb" }, `invalid owner label "a\nb"` + wantLabel},
+		{"no owner", func(c *AcquireRequest) { c.Owner = Owner{} }, ""},
 
-		{"no name", func(c *Claim) { c.Name = "" }, `invalid name ""` + wantName},
-		{"shortest name", func(c *Claim) { c.Name = "n" }, ""},
-		{"longest name - 1", func(c *Claim) { c.Name = strings.Repeat("n", MaxName-1) }, ""},
-		{"longest name", func(c *Claim) { c.Name = strings.Repeat("n", MaxName) }, ""},
-		{"longest name + 1", func(c *Claim) { c.Name = strings.Repeat("n", MaxName+1) }, `invalid name "` + strings.Repeat("n", 40) + `… (513 bytes)"` + wantName},
-		{"reserved name", func(c *Claim) { c.Name = "@jobs" }, `invalid name "@jobs"` + wantName},
-		{"@ within", func(c *Claim) { c.Name = "me@home" }, ""},
-		{"spaces within", func(c *Claim) { c.Name = "nightly job" }, ""},
-		{"other writing", func(c *Claim) { c.Name = "夜間バッチ/1" }, ""},
-		{"control character", func(c *Claim) { c.Name = "a\x00b" }, `invalid name "a\x00b"` + wantName},
-		{"escape sequence", func(c *Claim) { c.Name = "\x1b[2J" }, `invalid name "\x1b[2J"` + wantName},
-		{"invisible character", func(c *Claim) { c.Name = "a\u200bb" }, `invalid name "a\u200bb"` + wantName},
-		{"right to left override", func(c *Claim) { c.Name = "\u202eboj" }, `invalid name "\u202eboj"` + wantName},
-		{"bad UTF-8", func(c *Claim) { c.Name = "a\xff" }, `invalid name "a\xff"` + wantName},
-		{"a replacement character is one", func(c *Claim) { c.Name = "a\ufffd" }, ""},
+		{"no name", func(c *AcquireRequest) { c.Name = "" }, `invalid name ""` + wantName},
+		{"shortest name", func(c *AcquireRequest) { c.Name = "n" }, ""},
+		{"longest name - 1", func(c *AcquireRequest) { c.Name = strings.Repeat("n", MaxName-1) }, ""},
+		{"longest name", func(c *AcquireRequest) { c.Name = strings.Repeat("n", MaxName) }, ""},
+		{"longest name + 1", func(c *AcquireRequest) { c.Name = strings.Repeat("n", MaxName+1) }, `invalid name "` + strings.Repeat("n", 40) + `… (513 bytes)"` + wantName},
+		{"reserved name", func(c *AcquireRequest) { c.Name = "@jobs" }, `invalid name "@jobs"` + wantName},
+		{"@ within", func(c *AcquireRequest) { c.Name = "me@home" }, ""},
+		{"spaces within", func(c *AcquireRequest) { c.Name = "nightly job" }, ""},
+		{"other writing", func(c *AcquireRequest) { c.Name = "夜間バッチ/1" }, ""},
+		{"control character", func(c *AcquireRequest) { c.Name = "a\x00b" }, `invalid name "a\x00b"` + wantName},
+		{"escape sequence", func(c *AcquireRequest) { c.Name = "\x1b[2J" }, `invalid name "\x1b[2J"` + wantName},
+		{"invisible character", func(c *AcquireRequest) { c.Name = "a\u200bb" }, `invalid name "a\u200bb"` + wantName},
+		{"right to left override", func(c *AcquireRequest) { c.Name = "\u202eboj" }, `invalid name "\u202eboj"` + wantName},
+		{"bad UTF-8", func(c *AcquireRequest) { c.Name = "a\xff" }, `invalid name "a\xff"` + wantName},
+		{"a replacement character is one", func(c *AcquireRequest) { c.Name = "a\ufffd" }, ""},
 	} {
 		err := claim(c.change).Validate()
 		switch {
@@ -94,7 +94,7 @@ func TestValidClaimIsValidOp(t *testing.T) {
 		Kind: KindAcquire, Epoch: 1, Name: strings.Repeat("n", MaxName), Session: alice, Attempt: try1, TTL: MaxTTL, Attributes: make([]byte, MaxAttributes),
 		Owner: Owner{strings.Repeat("l", MaxLabel), strings.Repeat("s", MaxLabel), strings.Repeat("h", MaxLabel), math.MaxUint32},
 	}
-	c := Claim{Name: op.Name, Attempt: op.Attempt, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes}
+	c := AcquireRequest{Name: op.Name, Attempt: op.Attempt, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes}
 	if err := c.Validate(); err != nil {
 		t.Errorf("claim: got %v", err)
 	}
@@ -132,14 +132,14 @@ func TestStretchAndShrink(t *testing.T) {
 		{time.Second, 1010 * time.Millisecond, 990 * time.Millisecond},
 		{5 * time.Minute, 303 * time.Second, 297 * time.Second},
 	} {
-		if got := Stretch(c.d); got != c.stretched {
+		if got := AddDrift(c.d); got != c.stretched {
 			t.Errorf("Stretch(%v): got %v, want %v", c.d, got, c.stretched)
 		}
-		if got := Shrink(c.d); got != c.shrunk {
+		if got := SubDrift(c.d); got != c.shrunk {
 			t.Errorf("Shrink(%v): got %v, want %v", c.d, got, c.shrunk)
 		}
 	}
-	if got := Stretch(Forever); got != Forever {
+	if got := AddDrift(Forever); got != Forever {
 		t.Errorf("Stretch(Forever): got %v", got)
 	}
 }
@@ -156,8 +156,8 @@ func TestStretchAndShrinkAreSafe(t *testing.T) {
 			over  *big.Rat // by how much it is on the safe side
 			bound int64
 		}{
-			{"Stretch", new(big.Rat).Sub(big.NewRat(int64(Stretch(d)), 1), new(big.Rat).Add(exact, hundredth)), 2},
-			{"Shrink", new(big.Rat).Sub(new(big.Rat).Sub(exact, hundredth), big.NewRat(int64(Shrink(d)), 1)), 2},
+			{"Stretch", new(big.Rat).Sub(big.NewRat(int64(AddDrift(d)), 1), new(big.Rat).Add(exact, hundredth)), 2},
+			{"Shrink", new(big.Rat).Sub(new(big.Rat).Sub(exact, hundredth), big.NewRat(int64(SubDrift(d)), 1)), 2},
 		} {
 			if c.over.Sign() < 0 || c.over.Cmp(big.NewRat(c.bound, 1)) > 0 {
 				t.Errorf("%s(%d): off by %v ns, want 0 to %d", c.name, d, c.over.FloatString(3), c.bound)
@@ -168,14 +168,14 @@ func TestStretchAndShrinkAreSafe(t *testing.T) {
 
 func TestHeldValidate(t *testing.T) {
 	for _, c := range []struct {
-		held  Held
+		held  Ref
 		field string // of the refusal; empty: none
 	}{
-		{Held{"job", 1}, ""},
-		{Held{"job", tokens.Max}, ""},
-		{Held{"job", 0}, "token"},
-		{Held{"job", tokens.Max + 1}, "token"},
-		{Held{"", 1}, "name"},
+		{Ref{"job", 1}, ""},
+		{Ref{"job", tokens.Max}, ""},
+		{Ref{"job", 0}, "token"},
+		{Ref{"job", tokens.Max + 1}, "token"},
+		{Ref{"", 1}, "name"},
 	} {
 		err := c.held.Validate()
 		var invalid *InvalidError
@@ -187,22 +187,22 @@ func TestHeldValidate(t *testing.T) {
 
 // What a holder can have been granted, it can reclaim; anything else is refused.
 func TestClaimedValidate(t *testing.T) {
-	good := Claimed{Held: Held{Name: "job", Token: token(1)}, TTL: MaxTTL, Owner: Owner{Label: "billing"}, Attributes: make([]byte, MaxAttributes), AcquiredAt: noon}
+	good := ReclaimRequest{Ref: Ref{Name: "job", Token: token(1)}, TTL: MaxTTL, Owner: Owner{Label: "billing"}, Attributes: make([]byte, MaxAttributes), AcquiredAt: noon}
 	for _, c := range []struct {
 		name   string
-		change func(*Claimed)
+		change func(*ReclaimRequest)
 		field  string // empty: valid
 	}{
-		{"all of it", func(*Claimed) {}, ""},
-		{"name and ttl alone", func(c *Claimed) { *c = Claimed{Held: c.Held, TTL: MinTTL} }, ""},
-		{"reserved name", func(c *Claimed) { c.Name = "@job" }, "name"},
-		{"no token", func(c *Claimed) { c.Token = 0 }, "token"},
-		{"token too great", func(c *Claimed) { c.Token = tokens.Max + 1 }, "token"},
-		{"no ttl", func(c *Claimed) { c.TTL = 0 }, "ttl"},
-		{"ttl too long", func(c *Claimed) { c.TTL = MaxTTL + time.Millisecond }, "ttl"},
-		{"part of a millisecond", func(c *Claimed) { c.TTL = MinTTL + 1 }, "ttl"},
-		{"unprintable host", func(c *Claimed) { c.Owner.Host = "\x00" }, "owner host"},
-		{"too many attributes", func(c *Claimed) { c.Attributes = make([]byte, MaxAttributes+1) }, "attributes"},
+		{"all of it", func(*ReclaimRequest) {}, ""},
+		{"name and ttl alone", func(c *ReclaimRequest) { *c = ReclaimRequest{Ref: c.Ref, TTL: MinTTL} }, ""},
+		{"reserved name", func(c *ReclaimRequest) { c.Name = "@job" }, "name"},
+		{"no token", func(c *ReclaimRequest) { c.Token = 0 }, "token"},
+		{"token too great", func(c *ReclaimRequest) { c.Token = tokens.Max + 1 }, "token"},
+		{"no ttl", func(c *ReclaimRequest) { c.TTL = 0 }, "ttl"},
+		{"ttl too long", func(c *ReclaimRequest) { c.TTL = MaxTTL + time.Millisecond }, "ttl"},
+		{"part of a millisecond", func(c *ReclaimRequest) { c.TTL = MinTTL + 1 }, "ttl"},
+		{"unprintable host", func(c *ReclaimRequest) { c.Owner.Host = "\x00" }, "owner host"},
+		{"too many attributes", func(c *ReclaimRequest) { c.Attributes = make([]byte, MaxAttributes+1) }, "attributes"},
 	} {
 		claimed := good
 		c.change(&claimed)

@@ -28,19 +28,19 @@ var (
 // UnreadableError says which release can read what this one cannot. It matches
 // ErrUnreadable.
 type UnreadableError struct {
-	What    string // what was to be read, such as "log entry"
-	Version uint32 // its version; 0: it has none of its own
-	Reads   uint32 // the greatest version that this release reads; 0: not said
-	Since   string // the first release that reads it; empty: not known
+	Format     string // what was to be read, such as "log entry"
+	Version    uint32 // its version; 0: it has none of its own
+	MaxVersion uint32 // the greatest version that this release reads; 0: not said
+	Since      string // the first release that reads it; empty: not known
 }
 
 func (e *UnreadableError) Error() string {
-	s := e.What
+	s := e.Format
 	if e.Version != 0 {
 		s += fmt.Sprintf(" of version %d", e.Version)
 	}
-	if e.Reads != 0 {
-		s += fmt.Sprintf(": this release reads up to %d", e.Reads)
+	if e.MaxVersion != 0 {
+		s += fmt.Sprintf(": this release reads up to %d", e.MaxVersion)
 	} else {
 		s += ": this release does not know it"
 	}
@@ -90,10 +90,10 @@ func ReadHeader(b []byte, magic byte) (version uint32, since string, rest []byte
 	return version, since, d.b, nil
 }
 
-// Readable returns an *UnreadableError if version exceeds what can be read.
-func Readable(what string, version, reads uint32, since string) error {
+// CheckVersion returns an *UnreadableError if version exceeds what can be read.
+func CheckVersion(what string, version, reads uint32, since string) error {
 	if version > reads {
-		return &UnreadableError{What: what, Version: version, Reads: reads, Since: since}
+		return &UnreadableError{Format: what, Version: version, MaxVersion: reads, Since: since}
 	}
 	return nil
 }
@@ -139,9 +139,9 @@ func AppendOp(b []byte, op Op) []byte {
 func appendBody(b []byte, op *Op) []byte {
 	b = binary.AppendUvarint(b, uint64(op.Epoch))
 	switch op.Kind {
-	case KindBirth:
+	case KindBootstrap:
 		b = append(b, op.Cluster[:]...)
-		b = binary.AppendUvarint(b, uint64(op.Founders))
+		b = binary.AppendUvarint(b, uint64(op.InitialVoters))
 		b = appendShards(b, op.Shards)
 	case KindAcquire:
 		b = appendString(b, op.Name)
@@ -166,7 +166,7 @@ func appendBody(b []byte, op *Op) []byte {
 		b = appendString(b, op.Name)
 		b = append(b, op.Session[:]...)
 		b = binary.AppendUvarint(b, uint64(op.Token))
-		b = append(append(b, op.Heir[:]...), op.Attempt[:]...)
+		b = append(append(b, op.Successor[:]...), op.Attempt[:]...)
 		b = appendTerms(b, op.TTL, op.Owner, op.Attributes, op.AcquiredAt)
 	case KindReclaim:
 		b = appendString(b, op.Name)
@@ -193,7 +193,7 @@ func DecodeOp(b []byte) (op Op, rest []byte, err error) {
 	d := decoder{b: b}
 	op.Kind = Kind(d.byte())
 	if d.err == nil && !op.Kind.known() {
-		return Op{}, nil, &UnreadableError{What: fmt.Sprintf("op of %v", op.Kind)}
+		return Op{}, nil, &UnreadableError{Format: fmt.Sprintf("op of %v", op.Kind)}
 	}
 	body := decoder{b: d.bytes("body", op.Kind.maxBody()), err: d.err}
 	body.op(&op)
@@ -214,9 +214,9 @@ func DecodeOp(b []byte) (op Op, rest []byte, err error) {
 func (d *decoder) op(op *Op) {
 	op.Epoch = d.uint32("epoch")
 	switch op.Kind {
-	case KindBirth:
+	case KindBootstrap:
 		op.Cluster = d.id("cluster")
-		op.Founders = d.uint32("founders")
+		op.InitialVoters = d.uint32("founders")
 		op.Shards = d.shards()
 	case KindAcquire:
 		op.Name = d.string("name", MaxName)
@@ -241,7 +241,7 @@ func (d *decoder) op(op *Op) {
 		op.Name = d.string("name", MaxName)
 		op.Session = d.id("session")
 		op.Token = d.token("token")
-		op.Heir, op.Attempt = d.id("heir"), d.id("attempt")
+		op.Successor, op.Attempt = d.id("heir"), d.id("attempt")
 		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.terms()
 	case KindReclaim:
 		op.Name = d.string("name", MaxName)

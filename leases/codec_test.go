@@ -23,14 +23,14 @@ func sampleOps() []Op {
 	long.Owner = Owner{strings.Repeat("l", MaxLabel), strings.Repeat("s", MaxLabel), strings.Repeat("h", MaxLabel), math.MaxUint32}
 	long.Attributes = bytes.Repeat([]byte{0xff}, MaxAttributes)
 	return []Op{
-		birth(1), with(birth(math.MaxUint32), func(op *Op) { op.Founders = math.MaxUint32 }), bump(0), bump(tokens.MaxEpoch),
+		birth(1), with(birth(math.MaxUint32), func(op *Op) { op.InitialVoters = math.MaxUint32 }), bump(0), bump(tokens.MaxEpoch),
 		acquire("job", alice, try1),
 		{Kind: KindAcquire, Name: "j", Session: alice, Attempt: try1, TTL: time.Millisecond},
 		long,
 		withdraw("job", alice, try1), release("job", alice, 1), release("job", alice, tokens.Max), expire("job", 127), expire("job", 128),
 		breaks("job", 127), breakNow("job", tokens.Max),
 		transfer(bob, 1, acquire("job", alice, try1)), transfer(bob, tokens.Max, long),
-		{Kind: KindTransfer, Name: "j", Session: alice, Token: 128, Heir: bob, Attempt: try2, TTL: time.Millisecond},
+		{Kind: KindTransfer, Name: "j", Session: alice, Token: 128, Successor: bob, Attempt: try2, TTL: time.Millisecond},
 		with(birth(1), func(op *Op) { op.Shards = Shards{MaxShards, MinShardBytes} }),
 		adopt(1, Shards{1, MaxShardBytes}), importAll(2, 0), importAll(math.MaxUint32, math.MaxUint32),
 		part(2), part(3, sampleLeases()...), part(math.MaxUint32, longLease()),
@@ -86,7 +86,7 @@ func TestOpRoundTrip(t *testing.T) {
 func TestOpFieldsOfOtherKinds(t *testing.T) {
 	for _, want := range sampleOps() {
 		full := acquire("job", bob, try2)
-		full.Token, full.Heir, full.Now, full.Stamp, full.Cluster, full.Founders = 7, bob, true, 9, cluster, 9
+		full.Token, full.Successor, full.Now, full.Stamp, full.Cluster, full.InitialVoters = 7, bob, true, 9, cluster, 9
 		full.Shards, full.Leases, full.Count = Shards{7, 2048}, sampleLeases(), 9
 		got, wanted := reflect.ValueOf(&full).Elem(), reflect.ValueOf(want)
 		for i := range got.NumField() { // keep the others' fields, as far as this kind's own are unset
@@ -97,7 +97,7 @@ func TestOpFieldsOfOtherKinds(t *testing.T) {
 		switch want.Kind {
 		case KindAcquire, KindTransfer, KindReclaim:
 			continue // their zero fields are fields of their own
-		case KindBirth:
+		case KindBootstrap:
 			full.Shards = want.Shards
 		case KindExpire:
 			full.Stamp = want.Stamp
@@ -160,10 +160,10 @@ func TestDecodeOpRefuses(t *testing.T) {
 		{"a body that is too long", appendRecord([]byte{byte(KindBump)}, make([]byte, 4097)), "bump: corrupt: its body length is 4097: at most 4096"},
 		{"a length beyond memory", binary.AppendUvarint([]byte{byte(KindBump)}, math.MaxUint64), "bump: corrupt: its body length is 18446744073709551615: at most 4096"},
 		{"more than its fields", body(KindBump, 1, 1), "bump: corrupt: 1 bytes follow its last field"},
-		{"half an id", body(KindBirth, 1, "123"), "birth: corrupt: it ends within its cluster"},
-		{"no cluster", body(KindBirth, 1, ID{}, 1, 0, 0), `birth: corrupt: invalid cluster "none": want 16 bytes that are not all zero`},
-		{"too many shards", body(KindBirth, 1, id, 1, 4097, 1024), `birth: corrupt: invalid shards "4097": want 1 to 4096`},
-		{"room but no shards", body(KindBirth, 1, id, 1, 0, 1024), `birth: corrupt: invalid shards "0": want 1 to 4096`},
+		{"half an id", body(KindBootstrap, 1, "123"), "birth: corrupt: it ends within its cluster"},
+		{"no cluster", body(KindBootstrap, 1, ID{}, 1, 0, 0), `birth: corrupt: invalid cluster "none": want 16 bytes that are not all zero`},
+		{"too many shards", body(KindBootstrap, 1, id, 1, 4097, 1024), `birth: corrupt: invalid shards "4097": want 1 to 4096`},
+		{"room but no shards", body(KindBootstrap, 1, id, 1, 0, 1024), `birth: corrupt: invalid shards "0": want 1 to 4096`},
 		{"shards that are too small", body(KindAdopt, 1, 1, 1023), `adopt: corrupt: invalid shard bytes "1023": want 1024 to 262144`},
 		{"shards that are too large", body(KindAdopt, 1, 1, 262145), `adopt: corrupt: invalid shard bytes "262145": want 1024 to 262144`},
 		{"no shards", body(KindAdopt, 1, 0, 0), `adopt: corrupt: invalid shards "0": want 1 to 4096`},
@@ -235,19 +235,19 @@ func TestUnreadableError(t *testing.T) {
 		err  UnreadableError
 		want string
 	}{
-		{UnreadableError{What: "log entry", Version: 3, Reads: 1, Since: "0.4.0"}, "log entry of version 3: this release reads up to 1; release 0.4.0 or later can read it"},
-		{UnreadableError{What: "log entry", Version: 3, Since: "0.4.0"}, "log entry of version 3: this release does not know it; release 0.4.0 or later can read it"},
-		{UnreadableError{What: "op of kind 9", Since: "0.4.0"}, "op of kind 9: this release does not know it; release 0.4.0 or later can read it"},
-		{UnreadableError{What: "op of kind 9"}, "op of kind 9: this release does not know it; a later release can read it"},
+		{UnreadableError{Format: "log entry", Version: 3, MaxVersion: 1, Since: "0.4.0"}, "log entry of version 3: this release reads up to 1; release 0.4.0 or later can read it"},
+		{UnreadableError{Format: "log entry", Version: 3, Since: "0.4.0"}, "log entry of version 3: this release does not know it; release 0.4.0 or later can read it"},
+		{UnreadableError{Format: "op of kind 9", Since: "0.4.0"}, "op of kind 9: this release does not know it; release 0.4.0 or later can read it"},
+		{UnreadableError{Format: "op of kind 9"}, "op of kind 9: this release does not know it; a later release can read it"},
 	} {
 		if got := c.err.Error(); got != c.want {
 			t.Errorf("got %q, want %q", got, c.want)
 		}
 	}
-	if err := Readable("lease table", 1, 1, "0.1.0"); err != nil {
+	if err := CheckVersion("lease table", 1, 1, "0.1.0"); err != nil {
 		t.Errorf("version 1 of 1: got %v", err)
 	}
-	err := Readable("lease table", 2, 1, "0.4.0")
+	err := CheckVersion("lease table", 2, 1, "0.4.0")
 	if want := "lease table of version 2: this release reads up to 1; release 0.4.0 or later can read it"; err == nil || err.Error() != want {
 		t.Errorf("version 2 of 1: got %v, want %s", err, want)
 	}
@@ -391,7 +391,7 @@ func effect(op Op) (*Table, Result) {
 // outcomeOf is what effect has to come to.
 func outcomeOf(op Op) Outcome {
 	switch op.Kind {
-	case KindBirth, KindBump:
+	case KindBootstrap, KindBump:
 		return StaleEpoch // the table is of epoch 1 already
 	case KindImportPart, KindImport:
 		return importOf(op)
@@ -419,7 +419,7 @@ func importOf(op Op) Outcome {
 	case op.Epoch <= 1:
 		return StaleEpoch
 	case op.Epoch > tokens.MaxEpoch:
-		return UsedUp
+		return TokensExhausted
 	case op.Kind == KindImport && op.Count > 0:
 		return Mismatch // nothing is staged
 	case op.Kind == KindImport:

@@ -44,31 +44,31 @@ var (
 	ErrClosed = errors.New("closed")
 )
 
-// Why says how a lease ended.
-type Why uint8
+// EndReason says how a lease ended.
+type EndReason uint8
 
 // The ends of a lease. Their numbers are part of the snapshot format.
 const (
-	WhyUnknown     Why = iota // too long ago to be remembered, or never granted
-	WhyReleased               // its holder gave it back
-	WhyExpired                // its deadline passed without a renewal
-	WhyWithdrawn              // its holder withdrew the attempt
-	WhyBroken                 // an operator ended it
-	WhyTransferred            // its holder passed it on
+	ReasonUnknown     EndReason = iota // too long ago to be remembered, or never granted
+	ReasonReleased                     // its holder gave it back
+	ReasonExpired                      // its deadline passed without a renewal
+	ReasonWithdrawn                    // its holder withdrew the attempt
+	ReasonBroken                       // an operator ended it
+	ReasonTransferred                  // its holder passed it on
 )
 
 // String is one word for people.
-func (w Why) String() string {
+func (w EndReason) String() string {
 	switch w {
-	case WhyReleased:
+	case ReasonReleased:
 		return "released"
-	case WhyExpired:
+	case ReasonExpired:
 		return "expired"
-	case WhyWithdrawn:
+	case ReasonWithdrawn:
 		return "withdrawn"
-	case WhyBroken:
+	case ReasonBroken:
 		return "broken"
-	case WhyTransferred:
+	case ReasonTransferred:
 		return "transferred"
 	default:
 		return "unknown"
@@ -76,24 +76,24 @@ func (w Why) String() string {
 }
 
 // MarshalText is String.
-func (w Why) MarshalText() ([]byte, error) { return []byte(w.String()), nil }
+func (w EndReason) MarshalText() ([]byte, error) { return []byte(w.String()), nil }
 
 // HeldError tells who holds a lease. It matches ErrHeld.
 type HeldError struct {
-	Name    string
-	By      Owner
-	Since   time.Time     // by the granting node's clock, for people; zero if not known
-	AtMost  time.Duration // the lease ends at the latest so long after this answer, unless it is renewed
-	Waiters int           // who queue for it
+	Name         string
+	Holder       Owner
+	Since        time.Time     // by the granting node's clock, for people; zero if not known
+	MaxRemaining time.Duration // the lease ends at the latest so long after this answer, unless it is renewed
+	Waiters      int           // who queue for it
 }
 
 func (e *HeldError) Error() string {
-	s := fmt.Sprintf("lease %q is held by %v", e.Name, e.By)
+	s := fmt.Sprintf("lease %q is held by %v", e.Name, e.Holder)
 	if !e.Since.IsZero() {
 		s += " since " + e.Since.UTC().Format(time.RFC3339)
 	}
-	if e.AtMost > 0 {
-		s += fmt.Sprintf(", for at most %v more unless renewed", e.AtMost.Round(time.Millisecond))
+	if e.MaxRemaining > 0 {
+		s += fmt.Sprintf(", for at most %v more unless renewed", e.MaxRemaining.Round(time.Millisecond))
 	}
 	if e.Waiters > 0 {
 		s += fmt.Sprintf("; %d waiting", e.Waiters)
@@ -106,10 +106,10 @@ func (e *HeldError) Is(target error) bool { return target == ErrHeld }
 
 // NotHeldError tells how a lease ended. It matches ErrNotHeld.
 type NotHeldError struct {
-	Name  string
-	Token tokens.Token // zero where an attempt, not a token, was asked for
-	Why   Why
-	Next  tokens.Token // the token that the name was granted under next; zero: none yet, or not known
+	Name   string
+	Token  tokens.Token // zero where an attempt, not a token, was asked for
+	Reason EndReason
+	Next   tokens.Token // the token that the name was granted under next; zero: none yet, or not known
 }
 
 func (e *NotHeldError) Error() string {
@@ -117,14 +117,14 @@ func (e *NotHeldError) Error() string {
 	if e.Token != 0 {
 		s += fmt.Sprintf(" under token %v", e.Token)
 	}
-	switch e.Why {
-	case WhyUnknown:
-	case WhyExpired:
+	switch e.Reason {
+	case ReasonUnknown:
+	case ReasonExpired:
 		s += ": it has expired"
-	case WhyBroken:
+	case ReasonBroken:
 		s += ": an operator has broken it"
 	default:
-		s += ": it was " + e.Why.String()
+		s += ": it was " + e.Reason.String()
 	}
 	if e.Next != 0 {
 		s += fmt.Sprintf("; token %v came next", e.Next)
@@ -173,10 +173,10 @@ func (e *WrongClusterError) Error() string {
 func (e *WrongClusterError) Is(target error) bool { return target == ErrWrongCluster }
 
 // InvalidError names a value that is outside of its bounds. It matches ErrInvalid.
-type InvalidError struct{ Field, Value, Bounds string }
+type InvalidError struct{ Field, Value, Want string }
 
 func (e *InvalidError) Error() string {
-	return fmt.Sprintf("invalid %s %q: want %s", e.Field, e.Value, e.Bounds)
+	return fmt.Sprintf("invalid %s %q: want %s", e.Field, e.Value, e.Want)
 }
 
 // Is matches ErrInvalid.
@@ -185,13 +185,13 @@ func (e *InvalidError) Is(target error) bool { return target == ErrInvalid }
 // ExhaustedError names a bound that is reached, and the flag that moves it. It
 // matches ErrExhausted.
 type ExhaustedError struct {
-	What  string
-	Bound uint64
-	Flag  string // empty: the bound is fixed
+	Resource string
+	Limit    uint64
+	Flag     string // empty: the bound is fixed
 }
 
 func (e *ExhaustedError) Error() string {
-	s := fmt.Sprintf("exhausted: %s: the bound is %d", e.What, e.Bound)
+	s := fmt.Sprintf("exhausted: %s: the bound is %d", e.Resource, e.Limit)
 	if e.Flag != "" {
 		s += " (" + e.Flag + ")"
 	}
@@ -225,12 +225,12 @@ func (e *MissedError) Is(target error) bool { return target == ErrMissed }
 // their leases in Epoch before anything is granted anew. It matches ErrGrace. As
 // the answer to a renewal it says: reclaim that lease, nobody else has it.
 type GraceError struct {
-	Epoch   uint32
-	FreshIn time.Duration // how long until fresh grants begin, at most, as the answering node counts
+	Epoch     uint32
+	Remaining time.Duration // how long until fresh grants begin, at most, as the answering node counts
 }
 
 func (e *GraceError) Error() string {
-	return fmt.Sprintf("the arbiter has taken over in epoch %d: holders reclaim their leases, fresh grants begin within %v", e.Epoch, e.FreshIn.Round(time.Millisecond))
+	return fmt.Sprintf("the arbiter has taken over in epoch %d: holders reclaim their leases, fresh grants begin within %v", e.Epoch, e.Remaining.Round(time.Millisecond))
 }
 
 // Is matches ErrGrace.

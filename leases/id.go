@@ -25,14 +25,14 @@ func ParseID(s string) (ID, error) {
 			return id, nil
 		}
 	}
-	return ID{}, &InvalidError{Field: "id", Value: clip(s, 40), Bounds: "32 hexadecimal digits"}
+	return ID{}, &InvalidError{Field: "id", Value: clip(s, 40), Want: "32 hexadecimal digits"}
 }
 
 // IDFromBytes reads the 16 bytes of an id.
 func IDFromBytes(field string, b []byte) (ID, error) {
 	var id ID
 	if len(b) != len(id) {
-		return ID{}, &InvalidError{Field: field, Value: fmt.Sprintf("%d bytes", len(b)), Bounds: "16 bytes"}
+		return ID{}, &InvalidError{Field: field, Value: fmt.Sprintf("%d bytes", len(b)), Want: "16 bytes"}
 	}
 	copy(id[:], b)
 	return id, nil

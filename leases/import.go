@@ -67,7 +67,7 @@ func (t *Table) importAll(op *Op) Result {
 	})
 	t.held = now
 	t.advance(op.Epoch)
-	t.ended.drop(func(e Ending) bool {
+	t.ended.drop(func(e EndRecord) bool {
 		l, ok := t.held.get(e.Name)
 		return ok && e.Token >= l.Token // it has not ended, nor has one come after it
 	})
@@ -85,7 +85,7 @@ func (t *Table) adopt(op *Op) Result {
 	}
 	shared := t.held
 	if !shared.share(op.Shards) {
-		return Result{Outcome: NoRoom}
+		return Result{Outcome: ShardFull}
 	}
 	t.held = shared
 	if t.staged.epoch != 0 {

@@ -42,14 +42,14 @@ func TestImport(t *testing.T) {
 		epoch  uint32
 		staged int
 	}{
-		{name: "part before birth", op: part(2, a), want: Unborn},
-		{name: "import before birth", op: importAll(2, 0), want: Unborn},
+		{name: "part before birth", op: part(2, a), want: NotBootstrapped},
+		{name: "import before birth", op: importAll(2, 0), want: NotBootstrapped},
 		{name: "part", before: begun, op: part(2, a), want: Staged, held: before, epoch: 1, staged: 1},
 		{name: "an empty part", before: begun, op: part(2), want: Staged, held: before, epoch: 1},
 		{name: "part of the same epoch", before: begun, op: part(1, a), want: StaleEpoch, held: before, epoch: 1},
 		{name: "part of no epoch", before: begun, op: part(0), want: StaleEpoch, held: before, epoch: 1},
 		{name: "part of the last epoch", before: begun, op: part(tokens.MaxEpoch, a), want: Staged, held: before, epoch: 1, staged: 1},
-		{name: "part beyond the last epoch", before: begun, op: part(tokens.MaxEpoch+1, a), want: UsedUp, held: before, epoch: 1},
+		{name: "part beyond the last epoch", before: begun, op: part(tokens.MaxEpoch+1, a), want: TokensExhausted, held: before, epoch: 1},
 		{name: "second part", before: after(part(2, a)), op: part(2, b), want: Staged, held: before, epoch: 1, staged: 2},
 		{name: "the same part again", before: after(part(2, a, b)), op: part(2, a, b), want: Staged, held: before, epoch: 1, staged: 2},
 		{name: "part of a greater epoch", before: after(part(2, a, b)), op: part(3, b), want: Staged, held: before, epoch: 1, staged: 1},
@@ -61,7 +61,7 @@ func TestImport(t *testing.T) {
 		{name: "import", before: after(part(2, a), part(2, b)), op: importAll(2, 2), want: Imported, held: []string{"a 1.1", "b 1.2"}, epoch: 2},
 		{name: "import of nothing", before: begun, op: importAll(2, 0), want: Imported, epoch: 2},
 		{name: "import by far", before: after(part(1025, a)), op: importAll(1025, 1), want: Imported, held: []string{"a 1.1"}, epoch: 1025},
-		{name: "import beyond the last epoch", before: begun, op: importAll(tokens.MaxEpoch+1, 0), want: UsedUp, held: before, epoch: 1},
+		{name: "import beyond the last epoch", before: begun, op: importAll(tokens.MaxEpoch+1, 0), want: TokensExhausted, held: before, epoch: 1},
 		{name: "import with a part missing", before: after(part(2, a)), op: importAll(2, 2), want: Mismatch, field: "count", held: before, epoch: 1, staged: 1},
 		{name: "import with a part too many", before: after(part(2, a, b)), op: importAll(2, 1), want: Mismatch, field: "count", held: before, epoch: 1, staged: 2},
 		{name: "import without its parts", before: after(part(3, a)), op: importAll(4, 1), want: Mismatch, field: "count", held: before, epoch: 1, staged: 1},
@@ -83,7 +83,7 @@ func TestImport(t *testing.T) {
 			apply(table, c.before...)
 			revision, encoding := table.Revision(), encoded(t, table)
 			r := table.Apply(c.op)
-			if r.Outcome != c.want || r.Field != c.field || r.Lease != nil || r.Ending != (Ending{}) {
+			if r.Outcome != c.want || r.Field != c.field || r.Lease != nil || r.End != (EndRecord{}) {
 				t.Fatalf("got %+v, want %v %s", r, c.want, c.field)
 			}
 			if got := held(table); !slices.Equal(got, c.held) || table.Epoch() != c.epoch {
@@ -135,8 +135,8 @@ func TestImportKeepsLeases(t *testing.T) {
 	if r := table.Apply(with(acquire("new", bob, try2), of5)); r.Outcome != Granted || r.Lease.Token != tokens.New(5, 1) {
 		t.Errorf("the next grant: got %v of %+v", r.Outcome, r.Lease)
 	}
-	if r := table.Apply(with(expire("job", tokens.New(4, 7)), of5)); r.Outcome != Freed || r.Ending.Why != WhyBroken {
-		t.Errorf("its expiry: got %v, %+v, want it broken", r.Outcome, r.Ending)
+	if r := table.Apply(with(expire("job", tokens.New(4, 7)), of5)); r.Outcome != Freed || r.End.Reason != ReasonBroken {
+		t.Errorf("its expiry: got %v, %+v, want it broken", r.Outcome, r.End)
 	}
 }
 
@@ -173,13 +173,13 @@ func TestImportAndEndings(t *testing.T) {
 	}
 	apply(table, acquire("other", alice, try1), release("other", alice, token(6)))
 	apply(table, part(3, imported("job", alice, token(4))), importAll(3, 1))
-	want := []Ending{{"job", token(3), WhyReleased, token(4)}, {"other", token(6), WhyReleased, 0}}
+	want := []EndRecord{{"job", token(3), ReasonReleased, token(4)}, {"other", token(6), ReasonReleased, 0}}
 	if got := table.ended.list(); !slices.Equal(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 	of3 := func(op *Op) { op.Epoch = 3 }
 	apply(table, with(release("job", alice, token(4)), of3), with(acquire("job", bob, try1), of3))
-	want = append(want, Ending{"job", token(4), WhyReleased, tokens.New(3, 1)})
+	want = append(want, EndRecord{"job", token(4), ReasonReleased, tokens.New(3, 1)})
 	if got := table.ended.list(); !slices.Equal(got, want) {
 		t.Errorf("after its end: got %+v, want %+v", got, want)
 	}
@@ -201,7 +201,7 @@ func TestImportBeyondTheRoom(t *testing.T) {
 		t.Fatalf("got %v with %d bytes", r.Outcome, table.Fill()[0])
 	}
 	of2 := func(op *Op) { op.Epoch = 2 }
-	if r := table.Apply(with(acquire("new", alice, try1), of2)); r.Outcome != NoRoom {
+	if r := table.Apply(with(acquire("new", alice, try1), of2)); r.Outcome != ShardFull {
 		t.Errorf("a grant: got %v", r.Outcome)
 	}
 	if r := table.Apply(with(acquire("job1", alice, try1), of2)); r.Outcome != Mismatch {

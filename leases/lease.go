@@ -28,29 +28,29 @@ type Lease struct {
 // invalid looks for what the encodings cannot carry or the table cannot keep.
 func (l *Lease) invalid() *InvalidError {
 	if l == nil {
-		return &InvalidError{Field: "lease", Value: "none", Bounds: "a lease"}
+		return &InvalidError{Field: "lease", Value: "none", Want: "a lease"}
 	}
 	return first(nameSize(l.Name), required("session", l.Session), positiveToken(l.Token), invalidTerms(l.TTL, l.Owner, l.Attributes))
 }
 
-// Held is the lease's name and token.
-func (l *Lease) Held() Held { return Held{Name: l.Name, Token: l.Token} }
+// Ref is the lease's name and token.
+func (l *Lease) Ref() Ref { return Ref{Name: l.Name, Token: l.Token} }
 
-// Ending is what is remembered of a lease that has ended.
-type Ending struct {
-	Name  string
-	Token tokens.Token
-	Why   Why          // WhyUnknown: no such lease is remembered
-	Next  tokens.Token // what the name was granted under next; zero: not yet
+// EndRecord is what is remembered of a lease that has ended.
+type EndRecord struct {
+	Name   string
+	Token  tokens.Token
+	Reason EndReason    // ReasonUnknown: no such lease is remembered
+	Next   tokens.Token // what the name was granted under next; zero: not yet
 }
 
 // Err is the *NotHeldError that tells of the ending.
-func (e Ending) Err() error {
-	return &NotHeldError{Name: e.Name, Token: e.Token, Why: e.Why, Next: e.Next}
+func (e EndRecord) Err() error {
+	return &NotHeldError{Name: e.Name, Token: e.Token, Reason: e.Reason, Next: e.Next}
 }
 
-// EndedKept is how many ended leases a table remembers.
-const EndedKept = 10_000
+// MaxEndRecords is how many ended leases a table remembers.
+const MaxEndRecords = 10_000
 
 // memory keeps the last endings, and finds each by its name.
 type memory struct {
@@ -62,7 +62,7 @@ type memory struct {
 
 // remembered is an ending and where the one before it of the same name was.
 type remembered struct {
-	Ending
+	EndRecord
 	before int32 // where in ring, if it has not been overwritten; -1: there was none
 }
 
@@ -70,7 +70,7 @@ func newMemory(kept int) memory { return memory{kept: kept, byName: make(map[str
 
 // add remembers e, and forgets the oldest ending if there are too many. The
 // tokens of a name grow from ending to ending.
-func (m *memory) add(e Ending) {
+func (m *memory) add(e EndRecord) {
 	at := len(m.ring)
 	if at < m.kept {
 		m.ring = append(m.ring, remembered{})
@@ -100,21 +100,21 @@ func (m *memory) granted(name string, t tokens.Token) {
 	}
 }
 
-func (m *memory) last(name string) (Ending, bool) {
+func (m *memory) last(name string) (EndRecord, bool) {
 	at, ok := m.byName[name]
 	if !ok {
-		return Ending{}, false
+		return EndRecord{}, false
 	}
-	return m.ring[at].Ending, true
+	return m.ring[at].EndRecord, true
 }
 
 // find goes back from the newest ending of the name: most who ask mean that one.
-func (m *memory) find(name string, t tokens.Token) (Ending, bool) {
+func (m *memory) find(name string, t tokens.Token) (EndRecord, bool) {
 	at, ok := m.byName[name]
 	for ok {
 		e := &m.ring[at]
 		if e.Token == t {
-			return e.Ending, true
+			return e.EndRecord, true
 		}
 		if e.Token < t || e.before < 0 {
 			break
@@ -122,11 +122,11 @@ func (m *memory) find(name string, t tokens.Token) (Ending, bool) {
 		at = e.before
 		ok = m.ring[at].Name == name && m.ring[at].Token < e.Token // else it was overwritten
 	}
-	return Ending{}, false
+	return EndRecord{}, false
 }
 
 // drop forgets the endings for which f says so.
-func (m *memory) drop(f func(Ending) bool) {
+func (m *memory) drop(f func(EndRecord) bool) {
 	kept := slices.DeleteFunc(m.list(), f)
 	if len(kept) == len(m.ring) {
 		return
@@ -138,10 +138,10 @@ func (m *memory) drop(f func(Ending) bool) {
 }
 
 // list copies the endings, the oldest first.
-func (m *memory) list() []Ending {
-	l := make([]Ending, 0, len(m.ring))
+func (m *memory) list() []EndRecord {
+	l := make([]EndRecord, 0, len(m.ring))
 	for i := range m.ring {
-		l = append(l, m.ring[(m.oldest+i)%len(m.ring)].Ending)
+		l = append(l, m.ring[(m.oldest+i)%len(m.ring)].EndRecord)
 	}
 	return l
 }

@@ -27,7 +27,7 @@ type model struct {
 	revision  uint64
 	shards    Shards
 	held      []Lease
-	ended     []Ending
+	ended     []EndRecord
 	staging   uint64 // the epoch of what is staged
 	staged    []Lease
 	shard     *modelShard // of a shard's table
@@ -50,22 +50,22 @@ func (m *model) find(name string) (int, bool) {
 }
 
 // known is what is remembered of a token.
-func (m *model) known(name string, token tokens.Token) (Ending, bool) {
+func (m *model) known(name string, token tokens.Token) (EndRecord, bool) {
 	for _, e := range m.ended {
 		if e.Name == name && e.Token == token {
 			return e, true
 		}
 	}
-	return Ending{Name: name, Token: token}, false
+	return EndRecord{Name: name, Token: token}, false
 }
 
-func (m *model) last(name string) (Ending, bool) {
+func (m *model) last(name string) (EndRecord, bool) {
 	for _, e := range slices.Backward(m.ended) {
 		if e.Name == name {
 			return e, true
 		}
 	}
-	return Ending{}, false
+	return EndRecord{}, false
 }
 
 // widest is how long a lease can get in a register, with the comma behind it.
@@ -129,8 +129,8 @@ func sound(op Op) bool {
 	terms := op.TTL > 0 && op.TTL%1e6 == 0 && op.TTL/1e6 < 1<<32 && len(op.Attributes) <= 512 && len(op.Owner.Label) <= 128
 	shards := op.Shards.Count > 0 && op.Shards.Count <= 4096 && op.Shards.Bytes >= 1024 && op.Shards.Bytes <= 256*1024
 	switch op.Kind {
-	case KindBirth:
-		return op.Cluster != ID{} && op.Founders > 0 && (shards || op.Shards == Shards{})
+	case KindBootstrap:
+		return op.Cluster != ID{} && op.InitialVoters > 0 && (shards || op.Shards == Shards{})
 	case KindAcquire:
 		return name && terms && op.Session != ID{} && op.Attempt != ID{}
 	case KindWithdraw:
@@ -138,7 +138,7 @@ func sound(op Op) bool {
 	case KindRelease, KindRenew:
 		return name && token && op.Session != ID{}
 	case KindTransfer:
-		return name && token && terms && op.Session != ID{} && op.Heir != ID{} && op.Attempt != ID{}
+		return name && token && terms && op.Session != ID{} && op.Successor != ID{} && op.Attempt != ID{}
 	case KindReclaim:
 		return name && token && terms && op.Session != ID{}
 	case KindExpire, KindBreak:
@@ -155,7 +155,7 @@ func sound(op Op) bool {
 
 // ofRaft are the kinds that are for the table of a Raft group alone, ofShard those for a shard's.
 var (
-	ofRaft  = []Kind{KindBirth, KindBump, KindImportPart, KindImport, KindAdopt}
+	ofRaft  = []Kind{KindBootstrap, KindBump, KindImportPart, KindImport, KindAdopt}
 	ofShard = []Kind{KindRenew, KindReclaim}
 )
 
@@ -167,10 +167,10 @@ func (m *model) apply(op Op) Result {
 	switch {
 	case !sound(op) || slices.Contains(other, op.Kind):
 		return Result{Outcome: Ignored}
-	case op.Kind == KindBirth:
+	case op.Kind == KindBootstrap:
 		return m.birth(op)
 	case m.epoch == 0:
-		return Result{Outcome: Unborn}
+		return Result{Outcome: NotBootstrapped}
 	case op.Kind == KindBump || op.Kind == KindImportPart || op.Kind == KindImport:
 		return m.begin(op)
 	case uint64(op.Epoch) != m.epoch:
@@ -192,11 +192,11 @@ func (m *model) birth(op Op) Result {
 	case m.epoch > 0 || op.Epoch == 0:
 		return Result{Outcome: StaleEpoch}
 	case op.Epoch >= 1<<21:
-		return Result{Outcome: UsedUp}
+		return Result{Outcome: TokensExhausted}
 	}
-	m.cluster, m.founders, m.epoch, m.shards = op.Cluster, op.Founders, uint64(op.Epoch), op.Shards
+	m.cluster, m.founders, m.epoch, m.shards = op.Cluster, op.InitialVoters, uint64(op.Epoch), op.Shards
 	m.revision++
-	return Result{Outcome: Born}
+	return Result{Outcome: Bootstrapped}
 }
 
 func (m *model) begin(op Op) Result {
@@ -205,7 +205,7 @@ func (m *model) begin(op Op) Result {
 	case epoch <= m.epoch:
 		return Result{Outcome: StaleEpoch}
 	case epoch >= 1<<21:
-		return Result{Outcome: UsedUp}
+		return Result{Outcome: TokensExhausted}
 	case op.Kind == KindImportPart:
 		return m.stage(op)
 	case op.Kind == KindImport && epoch < m.staging:
@@ -224,7 +224,7 @@ func (m *model) begin(op Op) Result {
 			imported[i].Stamp = m.revision + 1
 		}
 		m.held = imported
-		m.ended = slices.DeleteFunc(m.ended, func(e Ending) bool {
+		m.ended = slices.DeleteFunc(m.ended, func(e EndRecord) bool {
 			i, held := m.find(e.Name)
 			return held && e.Token >= m.held[i].Token
 		})
@@ -269,11 +269,11 @@ func (m *model) adopt(op Op) Result {
 	}
 	for shard := range op.Shards.Count {
 		if room(m.held, op.Shards, shard, "") > op.Shards.Bytes {
-			return Result{Outcome: NoRoom}
+			return Result{Outcome: ShardFull}
 		}
 	}
 	if slices.ContainsFunc(m.held, func(l Lease) bool { return !utf8.ValidString(l.Name) }) {
-		return Result{Outcome: NoRoom}
+		return Result{Outcome: ShardFull}
 	}
 	m.shards = op.Shards
 	m.revision++
@@ -292,7 +292,7 @@ func (m *model) reclaim(op Op) Result {
 	case m.shard.closed:
 		return Result{Outcome: Closed}
 	case uint64(op.Token)>>32 >= m.epoch:
-		return Result{Outcome: Absent, Ending: Ending{Name: op.Name, Token: op.Token}}
+		return Result{Outcome: Absent, End: EndRecord{Name: op.Name, Token: op.Token}}
 	case !held:
 		m.hold(l)
 	case m.held[at].Token < op.Token:
@@ -302,7 +302,7 @@ func (m *model) reclaim(op Op) Result {
 		l = m.held[at]
 		return Result{Outcome: Refused, Lease: &l}
 	case m.held[at].Broken:
-		return Result{Outcome: Absent, Ending: Ending{Name: op.Name, Token: op.Token, Why: WhyBroken}}
+		return Result{Outcome: Absent, End: EndRecord{Name: op.Name, Token: op.Token, Reason: ReasonBroken}}
 	default:
 		m.held[at].Stamp = m.shard.stamp
 		l = m.held[at]
@@ -326,18 +326,18 @@ func (m *model) named(op Op) Result {
 		}
 	}
 	if !ok {
-		e := Ending{Name: op.Name}
+		e := EndRecord{Name: op.Name}
 		if op.Kind != KindWithdraw {
 			e, _ = m.known(op.Name, op.Token)
 		}
-		return Result{Outcome: Absent, Ending: e}
+		return Result{Outcome: Absent, End: e}
 	}
 	l := m.held[at]
 	switch {
 	case op.Kind == KindExpire && op.Stamp != 0 && op.Stamp != l.Stamp:
 		return Result{Outcome: Refused, Lease: &l}
 	case op.Kind == KindRenew && l.Broken:
-		return Result{Outcome: Absent, Ending: Ending{Name: l.Name, Token: l.Token, Why: WhyBroken}}
+		return Result{Outcome: Absent, End: EndRecord{Name: l.Name, Token: l.Token, Reason: ReasonBroken}}
 	case op.Kind == KindBreak && !op.Now && l.Broken:
 		return Result{Outcome: Repeated, Lease: &l}
 	}
@@ -355,11 +355,11 @@ func (m *model) named(op Op) Result {
 	transfers := op.Kind == KindTransfer && m.number(m.counter+1) < 1<<32 && m.fits(op)
 	l, e := m.end(at, op.Kind, transfers)
 	if !transfers {
-		return Result{Outcome: Freed, Lease: &l, Ending: e}
+		return Result{Outcome: Freed, Lease: &l, End: e}
 	}
-	heir := m.grant(op, op.Heir)
+	heir := m.grant(op, op.Successor)
 	e.Next = heir.Token
-	return Result{Outcome: Transferred, Lease: &heir, Ending: e}
+	return Result{Outcome: Transferred, Lease: &heir, End: e}
 }
 
 // number is the counter of the n-th token.
@@ -371,19 +371,19 @@ func (m *model) number(n uint64) uint64 {
 }
 
 // end takes a lease out and remembers why.
-func (m *model) end(at int, by Kind, transfers bool) (Lease, Ending) {
+func (m *model) end(at int, by Kind, transfers bool) (Lease, EndRecord) {
 	l := m.held[at]
 	m.held = slices.Delete(m.held, at, at+1)
-	e := Ending{Name: l.Name, Token: l.Token, Why: WhyReleased}
+	e := EndRecord{Name: l.Name, Token: l.Token, Reason: ReasonReleased}
 	switch {
 	case transfers:
-		e.Why = WhyTransferred
+		e.Reason = ReasonTransferred
 	case by == KindWithdraw:
-		e.Why = WhyWithdrawn
+		e.Reason = ReasonWithdrawn
 	case by == KindBreak || by == KindExpire && l.Broken:
-		e.Why = WhyBroken
+		e.Reason = ReasonBroken
 	case by == KindExpire:
-		e.Why = WhyExpired
+		e.Reason = ReasonExpired
 	}
 	m.ended = append(m.ended, e)
 	m.ended = m.ended[max(0, len(m.ended)-m.kept):]
@@ -407,9 +407,9 @@ func (m *model) acquire(op Op) Result {
 	}
 	switch {
 	case m.number(m.counter+1) >= 1<<32:
-		return Result{Outcome: UsedUp}
+		return Result{Outcome: TokensExhausted}
 	case !m.fits(op):
-		return Result{Outcome: NoRoom}
+		return Result{Outcome: ShardFull}
 	}
 	m.revision++
 	l := m.grant(op, op.Session)
@@ -464,13 +464,13 @@ var (
 	someTimes  = rapid.SampledFrom([]time.Time{{}, noon, noon.Add(1234567), time.Unix(0, 0), time.Unix(-5, 0)})
 	someKinds  = mostly(
 		[]Kind{KindAcquire, KindAcquire, KindAcquire, KindWithdraw, KindRelease, KindExpire, KindBreak, KindTransfer, KindTransfer, KindImportPart, KindImport},
-		[]Kind{KindBump, KindAdopt, KindAdopt, KindBirth, KindRenew, KindReclaim, 0, KindReclaim + 1})
+		[]Kind{KindBump, KindAdopt, KindAdopt, KindBootstrap, KindRenew, KindReclaim, 0, KindReclaim + 1})
 	someShardKinds = mostly(
 		[]Kind{
 			KindAcquire, KindAcquire, KindWithdraw, KindRelease, KindExpire, KindBreak, KindTransfer, KindTransfer, KindRenew, KindRenew,
 			KindReclaim, KindReclaim, KindReclaim,
 		},
-		[]Kind{KindBump, KindAdopt, KindBirth, KindImportPart, KindImport, 0, KindReclaim + 1})
+		[]Kind{KindBump, KindAdopt, KindBootstrap, KindImportPart, KindImport, 0, KindReclaim + 1})
 	someFounders = mostly([]uint32{1, 3}, []uint32{0})
 	someShards   = mostly([]Shards{{1, 1024}, {2, 1024}}, []Shards{{2, 1025}, {}, {0, 1024}, {4097, 1024}, {1, 1023}, {1, 256*1024 + 1}})
 )
@@ -494,7 +494,7 @@ func someEpoch(t *rapid.T, kind Kind, m *model) uint32 {
 			return uint32(m.staging)
 		}
 		fallthrough
-	case KindBirth, KindBump:
+	case KindBootstrap, KindBump:
 		return rapid.SampledFrom([]uint32{now + 1, now + 1, now + 3, now + 1024, now, 0, 1, tokens.MaxEpoch, tokens.MaxEpoch + 1}).Draw(t, "new epoch")
 	}
 	return now - mostly([]uint32{0}, []uint32{0, 1}).Draw(t, "epochs ago")
@@ -508,7 +508,7 @@ func someOp(t *rapid.T, m *model) Op {
 	op := Op{
 		Kind: kinds.Draw(t, "kind"), Name: someNames.Draw(t, "name"), Session: someIDs.Draw(t, "session"), Attempt: someIDs.Draw(t, "attempt"),
 		TTL: someTTLs.Draw(t, "ttl"), Owner: someOwners.Draw(t, "owner"), Attributes: someBytes.Draw(t, "attributes"), AcquiredAt: someTimes.Draw(t, "time of day"),
-		Heir: someIDs.Draw(t, "heir"), Now: rapid.Bool().Draw(t, "now"), Cluster: someIDs.Draw(t, "cluster"), Founders: someFounders.Draw(t, "founders"),
+		Successor: someIDs.Draw(t, "heir"), Now: rapid.Bool().Draw(t, "now"), Cluster: someIDs.Draw(t, "cluster"), InitialVoters: someFounders.Draw(t, "founders"),
 		Shards: someShards.Draw(t, "shards"),
 	}
 	op.Epoch = someEpoch(t, op.Kind, m)
@@ -570,14 +570,14 @@ func equalResults(got, want Result) bool {
 	if (got.Lease == nil) != (want.Lease == nil) || got.Lease != nil && !reflect.DeepEqual(*got.Lease, *want.Lease) {
 		return false
 	}
-	return got.Outcome == want.Outcome && got.Ending == want.Ending && got.Field == want.Field
+	return got.Outcome == want.Outcome && got.End == want.End && got.Field == want.Field
 }
 
 func compare(t *rapid.T, table *Table, m *model) {
-	if table.Cluster() != m.cluster || table.Founders() != m.founders || uint64(table.Epoch()) != m.epoch ||
+	if table.Cluster() != m.cluster || table.InitialVoters() != m.founders || uint64(table.Epoch()) != m.epoch ||
 		uint64(table.Counter()) != m.counter || table.Revision() != m.revision || table.Len() != len(m.held) {
 		t.Fatalf("got cluster %v, founders %d, epoch %d, counter %d, revision %d, %d leases, want %+v",
-			table.Cluster(), table.Founders(), table.Epoch(), table.Counter(), table.Revision(), table.Len(), *m)
+			table.Cluster(), table.InitialVoters(), table.Epoch(), table.Counter(), table.Revision(), table.Len(), *m)
 	}
 	var held []Lease
 	for l := range table.All() {
@@ -677,7 +677,7 @@ func TestModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const kept = 3
 		m, table, twin := &model{kept: kept}, newTable(kept), newTable(kept)
-		if birth := birth(someEpoch(t, KindBirth, m)); rapid.IntRange(0, 9).Draw(t, "unborn") > 0 {
+		if birth := birth(someEpoch(t, KindBootstrap, m)); rapid.IntRange(0, 9).Draw(t, "unborn") > 0 {
 			birth.Shards = rapid.SampledFrom([]Shards{{}, {1, 1024}, {2, 1024}}).Draw(t, "shards")
 			table.Apply(birth)
 			twin.Apply(birth)
@@ -717,7 +717,7 @@ func TestModel(t *testing.T) {
 func TestShardModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		shards := rapid.SampledFrom([]Shards{{1, 1024}, {2, 1024}, {3, 2048}}).Draw(t, "shards")
-		m := &model{kept: EndedKept, shards: shards, shard: &modelShard{index: rapid.Uint32Range(0, shards.Count-1).Draw(t, "index"), stamp: 1}}
+		m := &model{kept: MaxEndRecords, shards: shards, shard: &modelShard{index: rapid.Uint32Range(0, shards.Count-1).Draw(t, "index"), stamp: 1}}
 		if rapid.Bool().Draw(t, "moved") {
 			m.epoch = 2
 			if rapid.Bool().Draw(t, "late") {

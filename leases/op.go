@@ -13,7 +13,7 @@ type Kind uint8
 
 // The kinds of ops.
 const (
-	KindBirth      Kind = iota + 1 // gives the table its cluster and its first epoch
+	KindBootstrap  Kind = iota + 1 // gives the table its cluster and its first epoch
 	KindAcquire                    // grants a lease if its name is free
 	KindWithdraw                   // undoes an attempt: ends the lease held under it
 	KindRelease                    // ends a lease for its holder
@@ -34,7 +34,7 @@ const OpVersion = 1
 // String is one word for people.
 func (k Kind) String() string {
 	switch k {
-	case KindBirth:
+	case KindBootstrap:
 		return "birth"
 	case KindAcquire:
 		return "acquire"
@@ -66,7 +66,7 @@ func (k Kind) String() string {
 }
 
 // known reports whether this release reads ops of kind k.
-func (k Kind) known() bool { return KindBirth <= k && k <= KindReclaim }
+func (k Kind) known() bool { return KindBootstrap <= k && k <= KindReclaim }
 
 // Version is the version of ops that a node must read to apply one of kind k.
 // Nobody proposes an op of a version that a voter does not read.
@@ -78,14 +78,14 @@ type Op struct {
 	Kind Kind
 	// Epoch is the one under which the op was proposed: it applies only in that
 	// epoch. For Birth, Bump, ImportPart and Import it is the epoch to begin.
-	Epoch   uint32
-	Name    string       // all but Birth, Bump, ImportPart, Import and Adopt
-	Session ID           // Acquire, Withdraw, Release, Transfer, Renew, Reclaim: who asks
-	Attempt ID           // Acquire, Withdraw; Transfer: the heir's
-	Token   tokens.Token // Release, Expire, Break, Transfer, Renew, Reclaim: the lease that is meant
-	Heir    ID           // Transfer: the heir's session
-	Now     bool         // Break: the name is free at once
-	Stamp   uint64       // Expire in a shard: that of the lease that was seen to rest; 0 elsewhere
+	Epoch     uint32
+	Name      string       // all but Birth, Bump, ImportPart, Import and Adopt
+	Session   ID           // Acquire, Withdraw, Release, Transfer, Renew, Reclaim: who asks
+	Attempt   ID           // Acquire, Withdraw; Transfer: the heir's
+	Token     tokens.Token // Release, Expire, Break, Transfer, Renew, Reclaim: the lease that is meant
+	Successor ID           // Transfer: the heir's session
+	Now       bool         // Break: the name is free at once
+	Stamp     uint64       // Expire in a shard: that of the lease that was seen to rest; 0 elsewhere
 
 	// Acquire, Transfer, Reclaim: what is kept with the lease. TTL is in whole milliseconds.
 	// AcquiredAt is the proposer's time of day, for people; it decides nothing,
@@ -95,8 +95,8 @@ type Op struct {
 	Attributes []byte
 	AcquiredAt time.Time
 
-	Cluster  ID     // Birth: random, the same in all of the cluster's logs
-	Founders uint32 // Birth: how many members the founder was given, itself included
+	Cluster       ID     // Birth: random, the same in all of the cluster's logs
+	InitialVoters uint32 // Birth: how many members the founder was given, itself included
 
 	// Birth, Adopt: how the arbiter's registers share the leases out; the zero value
 	// in a Birth: there is no arbiter.
@@ -125,8 +125,8 @@ func (op Op) Validate() error {
 
 func (op *Op) invalid() *InvalidError {
 	switch op.Kind {
-	case KindBirth:
-		return first(required("cluster", op.Cluster), positive("founders", uint64(op.Founders), math.MaxUint32), op.invalidShards())
+	case KindBootstrap:
+		return first(required("cluster", op.Cluster), positive("founders", uint64(op.InitialVoters), math.MaxUint32), op.invalidShards())
 	case KindBump, KindImport:
 		return nil
 	case KindAcquire:
@@ -140,7 +140,7 @@ func (op *Op) invalid() *InvalidError {
 	case KindTransfer:
 		return first(
 			nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
-			required("heir", op.Heir), required("attempt", op.Attempt), op.invalidTerms())
+			required("heir", op.Successor), required("attempt", op.Attempt), op.invalidTerms())
 	case KindReclaim:
 		return first(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token), op.invalidTerms())
 	case KindImportPart:
@@ -148,7 +148,7 @@ func (op *Op) invalid() *InvalidError {
 	case KindAdopt:
 		return op.Shards.invalid()
 	default:
-		return &InvalidError{Field: "op", Value: op.Kind.String(), Bounds: "a kind that this release knows"}
+		return &InvalidError{Field: "op", Value: op.Kind.String(), Want: "a kind that this release knows"}
 	}
 }
 
@@ -170,7 +170,7 @@ func (op *Op) invalidShards() *InvalidError {
 
 func (op *Op) invalidPart() *InvalidError {
 	if len(op.Leases) > MaxPart {
-		return &InvalidError{Field: "leases", Value: fmt.Sprint(len(op.Leases)), Bounds: fmt.Sprintf("at most %d", MaxPart)}
+		return &InvalidError{Field: "leases", Value: fmt.Sprint(len(op.Leases)), Want: fmt.Sprintf("at most %d", MaxPart)}
 	}
 	for _, l := range op.Leases {
 		if err := l.invalid(); err != nil {
@@ -198,28 +198,28 @@ func positiveToken(t tokens.Token) *InvalidError {
 
 func required(field string, id ID) *InvalidError {
 	if id.IsZero() {
-		return &InvalidError{Field: field, Value: "none", Bounds: "16 bytes that are not all zero"}
+		return &InvalidError{Field: field, Value: "none", Want: "16 bytes that are not all zero"}
 	}
 	return nil
 }
 
 func size(field string, n, least, most int) *InvalidError {
 	if n < least || n > most {
-		return &InvalidError{Field: field, Value: fmt.Sprintf("%d bytes", n), Bounds: fmt.Sprintf("%d to %d bytes", least, most)}
+		return &InvalidError{Field: field, Value: fmt.Sprintf("%d bytes", n), Want: fmt.Sprintf("%d to %d bytes", least, most)}
 	}
 	return nil
 }
 
 func positive(field string, n, most uint64) *InvalidError {
 	if n == 0 || n > most {
-		return &InvalidError{Field: field, Value: fmt.Sprint(n), Bounds: fmt.Sprintf("1 to %d", most)}
+		return &InvalidError{Field: field, Value: fmt.Sprint(n), Want: fmt.Sprintf("1 to %d", most)}
 	}
 	return nil
 }
 
 func wholeTTL(d time.Duration) *InvalidError {
 	if d <= 0 || d > maxOpTTL || d%time.Millisecond != 0 {
-		return &InvalidError{Field: "ttl", Value: d.String(), Bounds: fmt.Sprintf("whole milliseconds up to %v", maxOpTTL)}
+		return &InvalidError{Field: "ttl", Value: d.String(), Want: fmt.Sprintf("whole milliseconds up to %v", maxOpTTL)}
 	}
 	return nil
 }
@@ -244,21 +244,21 @@ const (
 	// Refused: Result.Lease holds the name: it is of another attempt, has another token
 	// than the one that is reclaimed, or has been renewed since it was seen to rest.
 	Refused
-	// UsedUp: the range of the counter or of the epochs is exhausted.
-	UsedUp
+	// TokensExhausted: the range of the counter or of the epochs is exhausted.
+	TokensExhausted
 	// Freed: the op ended Result.Lease; Result.Ending tells how.
 	Freed
 	// Absent: nothing such is held; Result.Ending is what is remembered of it.
 	Absent
-	// Born: the table belongs to a cluster now.
-	Born
+	// Bootstrapped: the table belongs to a cluster now.
+	Bootstrapped
 	// Bumped: a greater epoch has begun.
 	Bumped
 	// StaleEpoch: the op's epoch is not the table's, or where it has to be greater than
 	// that it is not, or a greater one is staged.
 	StaleEpoch
-	// Unborn: the table belongs to no cluster yet.
-	Unborn
+	// NotBootstrapped: the table belongs to no cluster yet.
+	NotBootstrapped
 	// Marked: Result.Lease is broken from now on; it is still held.
 	Marked
 	// Transferred: Result.Lease is new, and followed on the one of Result.Ending.
@@ -273,18 +273,18 @@ const (
 	Renewed
 	// Reclaimed: Result.Lease, in a shard, is held as in the epoch before, with its full TTL.
 	Reclaimed
-	// NoRoom: the leases of the shard that the name belongs to, or of any shard of an
+	// ShardFull: the leases of the shard that the name belongs to, or of any shard of an
 	// arbiter that is adopted, would exceed its register.
-	NoRoom
+	ShardFull
 	// Closed: a lease is reclaimed too late: the shard has granted anew.
 	Closed
 )
 
 var outcomes = [...]string{
-	Ignored: "ignored", Granted: "granted", Repeated: "repeated", Mismatch: "mismatch", Refused: "refused", UsedUp: "used up",
-	Freed: "freed", Absent: "absent", Born: "born", Bumped: "bumped", StaleEpoch: "stale epoch", Unborn: "unborn",
+	Ignored: "ignored", Granted: "granted", Repeated: "repeated", Mismatch: "mismatch", Refused: "refused", TokensExhausted: "used up",
+	Freed: "freed", Absent: "absent", Bootstrapped: "born", Bumped: "bumped", StaleEpoch: "stale epoch", NotBootstrapped: "unborn",
 	Marked: "marked", Transferred: "transferred", Staged: "staged", Imported: "imported", Adopted: "adopted",
-	Renewed: "renewed", Reclaimed: "reclaimed", NoRoom: "no room", Closed: "closed",
+	Renewed: "renewed", Reclaimed: "reclaimed", ShardFull: "no room", Closed: "closed",
 }
 
 // String is a word or two for people.
@@ -298,7 +298,7 @@ func (o Outcome) String() string {
 // Result answers an Op.
 type Result struct {
 	Outcome Outcome
-	Lease   *Lease // of all outcomes that name one above
-	Ending  Ending // Freed, Absent, Transferred
-	Field   string // Mismatch: ttl, owner or attributes; of an Import count, of an Adopt shards
+	Lease   *Lease    // of all outcomes that name one above
+	End     EndRecord // Freed, Absent, Transferred
+	Field   string    // Mismatch: ttl, owner or attributes; of an Import count, of an Adopt shards
 }

@@ -25,7 +25,7 @@ func (t *Table) reclaim(op *Op) Result {
 	case t.shard.closed:
 		return Result{Outcome: Closed}
 	case op.Token.Epoch() >= t.epoch && t.rules.On(rules.ReclaimEarlier): // every token of this epoch is granted here, and later ones must exceed it
-		return Result{Outcome: Absent, Ending: Ending{Name: op.Name, Token: op.Token}}
+		return Result{Outcome: Absent, End: EndRecord{Name: op.Name, Token: op.Token}}
 	}
 	l, ok := t.Get(op.Name)
 	switch {
@@ -52,5 +52,5 @@ func (t *Table) touch(l *Lease) *Lease {
 }
 
 func broken(l *Lease) Result {
-	return Result{Outcome: Absent, Ending: Ending{Name: l.Name, Token: l.Token, Why: WhyBroken}}
+	return Result{Outcome: Absent, End: EndRecord{Name: l.Name, Token: l.Token, Reason: ReasonBroken}}
 }

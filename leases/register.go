@@ -184,7 +184,7 @@ func DecodeShard(b []byte) (Shard, error) {
 		Format uint32 `json:"format"`
 	}
 	if json.Unmarshal(b, &head) == nil && head.Format > ShardVersion {
-		return Shard{}, &UnreadableError{What: "shard register", Version: head.Format, Reads: ShardVersion}
+		return Shard{}, &UnreadableError{Format: "shard register", Version: head.Format, MaxVersion: ShardVersion}
 	}
 	return Shard{}, fmt.Errorf("shard register: %w: %w", ErrCorrupt, err)
 }

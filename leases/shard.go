@@ -38,9 +38,9 @@ func (s Shards) Of(name string) uint32 {
 func (s Shards) invalid() *InvalidError {
 	switch {
 	case s.Count < 1 || s.Count > MaxShards:
-		return &InvalidError{Field: "shards", Value: fmt.Sprint(s.Count), Bounds: fmt.Sprintf("1 to %d", MaxShards)}
+		return &InvalidError{Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", MaxShards)}
 	case s.Bytes < MinShardBytes || s.Bytes > MaxShardBytes:
-		return &InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Bounds: fmt.Sprintf("%d to %d", MinShardBytes, MaxShardBytes)}
+		return &InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d", MinShardBytes, MaxShardBytes)}
 	}
 	return nil
 }

@@ -49,7 +49,7 @@ func TestApplyToAShard(t *testing.T) {
 		op     Op
 		want   Outcome
 		token  tokens.Token // of Result.Lease
-		ending Ending
+		ending EndRecord
 		closed bool // afterwards
 	}{
 		{name: "birth", op: birth(4), want: Ignored},
@@ -58,41 +58,41 @@ func TestApplyToAShard(t *testing.T) {
 		{name: "import", op: importAll(4, 0), want: Ignored},
 		{name: "adopt", op: adopt(3, one), want: Ignored},
 		{name: "reserved name", op: acquire("@job", alice, try1), want: Ignored},
-		{name: "a name that is no text", op: acquire("\xff", alice, try1), want: NoRoom},
+		{name: "a name that is no text", op: acquire("\xff", alice, try1), want: ShardFull},
 		{name: "reclaim of a name that is no text", op: reclaim(acquire("\xff", alice, try1), token(5)), want: Ignored},
 
 		{name: "acquire", op: asked, want: Granted, token: first, closed: true},
 		{name: "repeat", before: []Op{asked}, op: asked, want: Repeated, token: first, closed: true},
 		{name: "acquire of what is held", before: []Op{five}, op: heir, want: Refused, token: token(5)},
 		{name: "repeat of an attempt that was reclaimed", before: []Op{five}, op: asked, want: Refused, token: token(5)},
-		{name: "withdraw of an attempt that was reclaimed", before: []Op{five}, op: withdraw("job", alice, try1), want: Absent, ending: Ending{Name: "job"}},
-		{name: "withdraw", before: []Op{asked}, op: withdraw("job", alice, try1), want: Freed, token: first, ending: Ending{"job", first, WhyWithdrawn, 0}, closed: true},
-		{name: "release", before: []Op{asked}, op: release("job", alice, first), want: Freed, token: first, ending: Ending{"job", first, WhyReleased, 0}, closed: true},
-		{name: "release of a reclaimed lease", before: []Op{five}, op: release("job", alice, token(5)), want: Freed, token: token(5), ending: Ending{"job", token(5), WhyReleased, 0}},
-		{name: "release of an unknown lease", op: release("job", alice, token(5)), want: Absent, ending: Ending{Name: "job", Token: token(5)}},
+		{name: "withdraw of an attempt that was reclaimed", before: []Op{five}, op: withdraw("job", alice, try1), want: Absent, ending: EndRecord{Name: "job"}},
+		{name: "withdraw", before: []Op{asked}, op: withdraw("job", alice, try1), want: Freed, token: first, ending: EndRecord{"job", first, ReasonWithdrawn, 0}, closed: true},
+		{name: "release", before: []Op{asked}, op: release("job", alice, first), want: Freed, token: first, ending: EndRecord{"job", first, ReasonReleased, 0}, closed: true},
+		{name: "release of a reclaimed lease", before: []Op{five}, op: release("job", alice, token(5)), want: Freed, token: token(5), ending: EndRecord{"job", token(5), ReasonReleased, 0}},
+		{name: "release of an unknown lease", op: release("job", alice, token(5)), want: Absent, ending: EndRecord{Name: "job", Token: token(5)}},
 		{name: "break", before: []Op{five}, op: breaks("job", token(5)), want: Marked, token: token(5)},
-		{name: "break now", before: []Op{five}, op: breakNow("job", token(5)), want: Freed, token: token(5), ending: Ending{"job", token(5), WhyBroken, 0}},
-		{name: "transfer", before: []Op{five}, op: transfer(alice, token(5), heir), want: Transferred, token: first, ending: Ending{"job", token(5), WhyTransferred, first}, closed: true},
-		{name: "transfer twice", before: []Op{five, transfer(alice, token(5), heir)}, op: transfer(alice, token(5), heir), want: Absent, ending: Ending{"job", token(5), WhyTransferred, first}, closed: true},
-		{name: "expire", before: []Op{five}, op: expire("job", token(5)), want: Freed, token: token(5), ending: Ending{"job", token(5), WhyExpired, 0}},
-		{name: "expire of what rested", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version }), want: Freed, token: token(5), ending: Ending{"job", token(5), WhyExpired, 0}},
+		{name: "break now", before: []Op{five}, op: breakNow("job", token(5)), want: Freed, token: token(5), ending: EndRecord{"job", token(5), ReasonBroken, 0}},
+		{name: "transfer", before: []Op{five}, op: transfer(alice, token(5), heir), want: Transferred, token: first, ending: EndRecord{"job", token(5), ReasonTransferred, first}, closed: true},
+		{name: "transfer twice", before: []Op{five, transfer(alice, token(5), heir)}, op: transfer(alice, token(5), heir), want: Absent, ending: EndRecord{"job", token(5), ReasonTransferred, first}, closed: true},
+		{name: "expire", before: []Op{five}, op: expire("job", token(5)), want: Freed, token: token(5), ending: EndRecord{"job", token(5), ReasonExpired, 0}},
+		{name: "expire of what rested", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version }), want: Freed, token: token(5), ending: EndRecord{"job", token(5), ReasonExpired, 0}},
 		{name: "expire of what was renewed since", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version - 1 }), want: Refused, token: token(5)},
 
 		{name: "renew", before: []Op{asked}, op: renew("job", alice, first), want: Renewed, token: first, closed: true},
 		{name: "renew of a reclaimed lease", before: []Op{five}, op: renew("job", alice, token(5)), want: Renewed, token: token(5)},
-		{name: "renew of another token", before: []Op{asked}, op: renew("job", alice, token(5)), want: Absent, ending: Ending{Name: "job", Token: token(5)}, closed: true},
-		{name: "renew by another session", before: []Op{five}, op: renew("job", bob, token(5)), want: Absent, ending: Ending{Name: "job", Token: token(5)}},
-		{name: "renew of an unknown lease", op: renew("job", alice, token(5)), want: Absent, ending: Ending{Name: "job", Token: token(5)}},
-		{name: "renew after the release", before: []Op{asked, release("job", alice, first)}, op: renew("job", alice, first), want: Absent, ending: Ending{"job", first, WhyReleased, 0}, closed: true},
-		{name: "renew of a broken lease", before: []Op{five, breaks("job", token(5))}, op: renew("job", alice, token(5)), want: Absent, ending: Ending{"job", token(5), WhyBroken, 0}},
+		{name: "renew of another token", before: []Op{asked}, op: renew("job", alice, token(5)), want: Absent, ending: EndRecord{Name: "job", Token: token(5)}, closed: true},
+		{name: "renew by another session", before: []Op{five}, op: renew("job", bob, token(5)), want: Absent, ending: EndRecord{Name: "job", Token: token(5)}},
+		{name: "renew of an unknown lease", op: renew("job", alice, token(5)), want: Absent, ending: EndRecord{Name: "job", Token: token(5)}},
+		{name: "renew after the release", before: []Op{asked, release("job", alice, first)}, op: renew("job", alice, first), want: Absent, ending: EndRecord{"job", first, ReasonReleased, 0}, closed: true},
+		{name: "renew of a broken lease", before: []Op{five, breaks("job", token(5))}, op: renew("job", alice, token(5)), want: Absent, ending: EndRecord{"job", token(5), ReasonBroken, 0}},
 
 		{name: "reclaim", op: five, want: Reclaimed, token: token(5)},
 		{name: "reclaim of a former fallback's lease", op: reclaim(asked, tokens.New(2, 7)), want: Reclaimed, token: tokens.New(2, 7)},
-		{name: "reclaim of this epoch's token", op: reclaim(asked, tokens.New(fallback, 7)), want: Absent, ending: Ending{Name: "job", Token: tokens.New(fallback, 7)}},
-		{name: "reclaim of a later epoch's token", op: reclaim(asked, tokens.New(fallback+1, 7)), want: Absent, ending: Ending{Name: "job", Token: tokens.New(fallback+1, 7)}},
+		{name: "reclaim of this epoch's token", op: reclaim(asked, tokens.New(fallback, 7)), want: Absent, ending: EndRecord{Name: "job", Token: tokens.New(fallback, 7)}},
+		{name: "reclaim of a later epoch's token", op: reclaim(asked, tokens.New(fallback+1, 7)), want: Absent, ending: EndRecord{Name: "job", Token: tokens.New(fallback+1, 7)}},
 		{name: "reclaim twice", before: []Op{five}, op: five, want: Reclaimed, token: token(5)},
 		{name: "reclaim with another ttl", before: []Op{five}, op: with(five, func(op *Op) { op.TTL = time.Minute }), want: Reclaimed, token: token(5)},
-		{name: "reclaim of a broken lease", before: []Op{five, breaks("job", token(5))}, op: five, want: Absent, ending: Ending{"job", token(5), WhyBroken, 0}},
+		{name: "reclaim of a broken lease", before: []Op{five, breaks("job", token(5))}, op: five, want: Absent, ending: EndRecord{"job", token(5), ReasonBroken, 0}},
 		{name: "reclaim of a lesser token", before: []Op{five}, op: reclaim(heir, token(4)), want: Refused, token: token(5)},
 		{name: "reclaim of the same token by another session", before: []Op{five}, op: reclaim(heir, token(5)), want: Refused, token: token(5)},
 		{name: "reclaim of a greater token", before: []Op{five}, op: reclaim(heir, token(6)), want: Reclaimed, token: token(6)},
@@ -112,12 +112,12 @@ func TestApplyToAShard(t *testing.T) {
 			apply(table, of3(c.before...)...)
 			revision, before := table.Revision(), table.Shard()
 			op := c.op
-			if op.Kind != KindBirth && op.Kind != KindBump && op.Kind != KindImportPart && op.Kind != KindImport {
+			if op.Kind != KindBootstrap && op.Kind != KindBump && op.Kind != KindImportPart && op.Kind != KindImport {
 				op.Epoch = fallback
 			}
 			got := table.Apply(op)
-			if got.Outcome != c.want || got.Ending != c.ending {
-				t.Fatalf("got %v, %+v, want %v, %+v", got.Outcome, got.Ending, c.want, c.ending)
+			if got.Outcome != c.want || got.End != c.ending {
+				t.Fatalf("got %v, %+v, want %v, %+v", got.Outcome, got.End, c.want, c.ending)
 			}
 			var gotToken tokens.Token
 			if got.Lease != nil {
@@ -186,8 +186,8 @@ func TestShardOfNoEpoch(t *testing.T) {
 	table := OpenShard(Shard{}, 0, one, 1)
 	for _, op := range []Op{acquire("job", alice, try1), reclaim(acquire("job", alice, try1), token(5)), renew("job", alice, token(5))} {
 		op.Epoch = 0
-		if r := table.Apply(op); r.Outcome != Unborn {
-			t.Errorf("%v: got %v, want %v", op.Kind, r.Outcome, Unborn)
+		if r := table.Apply(op); r.Outcome != NotBootstrapped {
+			t.Errorf("%v: got %v, want %v", op.Kind, r.Outcome, NotBootstrapped)
 		}
 	}
 	defer func() {
@@ -239,8 +239,8 @@ func TestShardCounters(t *testing.T) {
 				for c := from + 1; c <= from+4; c++ {
 					r := table.Apply(with(acquire(job, alice, try1), func(op *Op) { op.Epoch = tokens.MaxEpoch }))
 					if c > last {
-						if r.Outcome != UsedUp {
-							t.Errorf("shard %d of %d, grant %d: got %v, want %v", index, count, c, r.Outcome, UsedUp)
+						if r.Outcome != TokensExhausted {
+							t.Errorf("shard %d of %d, grant %d: got %v, want %v", index, count, c, r.Outcome, TokensExhausted)
 						}
 						break
 					}
@@ -271,11 +271,11 @@ func TestShardCounterUsedUp(t *testing.T) {
 			t.Errorf("counter %d: got newest token %v", counter, got)
 		}
 		r := apply(table, of3(transfer(alice, token(5), acquire("job", bob, try2)))...)
-		if r.Outcome != Freed || r.Ending.Why != WhyReleased || table.Shard().Closed {
-			t.Errorf("counter %d: got %v, %+v, closed %v, want a plain release", counter, r.Outcome, r.Ending, table.Shard().Closed)
+		if r.Outcome != Freed || r.End.Reason != ReasonReleased || table.Shard().Closed {
+			t.Errorf("counter %d: got %v, %+v, closed %v, want a plain release", counter, r.Outcome, r.End, table.Shard().Closed)
 		}
-		if r := apply(table, of3(acquire("job", bob, try2))...); r.Outcome != UsedUp {
-			t.Errorf("counter %d: got %v, want %v", counter, r.Outcome, UsedUp)
+		if r := apply(table, of3(acquire("job", bob, try2))...); r.Outcome != TokensExhausted {
+			t.Errorf("counter %d: got %v, want %v", counter, r.Outcome, TokensExhausted)
 		}
 	}
 }
@@ -295,9 +295,9 @@ func TestRoom(t *testing.T) {
 		for i, name := range names {
 			want := Granted
 			if i == 3 {
-				want = NoRoom
+				want = ShardFull
 			}
-			if r := table.Apply(acquire(name, alice, try1)); r.Outcome != want || want == NoRoom && (r.Lease != nil || table.Counter() != 3) {
+			if r := table.Apply(acquire(name, alice, try1)); r.Outcome != want || want == ShardFull && (r.Lease != nil || table.Counter() != 3) {
 				t.Errorf("%s: acquire %s: got %v, want %v", what, name, r.Outcome, want)
 			}
 		}
@@ -310,8 +310,8 @@ func TestRoom(t *testing.T) {
 			t.Errorf("%s: a transfer in the giver's room: got %v, %d bytes", what, r.Outcome, table.Fill()[0])
 		}
 		r := table.Apply(transfer(alice, token(2), longer))
-		if r.Outcome != Freed || r.Ending != (Ending{"b", token(2), WhyReleased, 0}) || table.Fill()[0] != 2*each {
-			t.Errorf("%s: a transfer that needs more: got %v, %+v, want a plain release", what, r.Outcome, r.Ending)
+		if r.Outcome != Freed || r.End != (EndRecord{"b", token(2), ReasonReleased, 0}) || table.Fill()[0] != 2*each {
+			t.Errorf("%s: a transfer that needs more: got %v, %+v, want a plain release", what, r.Outcome, r.End)
 		}
 		if r := table.Apply(acquire("d", alice, try1)); r.Outcome != Granted {
 			t.Errorf("%s: into the room that was given back: got %v", what, r.Outcome)
@@ -326,7 +326,7 @@ func TestRoom(t *testing.T) {
 	if r := apply(table, of3(renew("d", alice, token(4)))...); r.Outcome != Renewed || table.Fill()[0] != 4*each {
 		t.Errorf("a renewal: got %v, %d bytes", r.Outcome, table.Fill()[0])
 	}
-	for i, want := range []Outcome{NoRoom, Granted} { // the first release leaves no more than is allowed
+	for i, want := range []Outcome{ShardFull, Granted} { // the first release leaves no more than is allowed
 		if r := apply(table, of3(release(names[i], alice, token(uint32(i+1))), acquire("e", bob, try1))...); r.Outcome != want {
 			t.Errorf("a grant after %d releases: got %v, want %v", i+1, r.Outcome, want)
 		}
@@ -343,7 +343,7 @@ func TestRoomToTheLastByte(t *testing.T) {
 		last.Name += strings.Repeat("c", left+more)
 		want, fill := Granted, uint32(MinShardBytes)
 		if more > 0 {
-			want, fill = NoRoom, table.Fill()[0]
+			want, fill = ShardFull, table.Fill()[0]
 		}
 		if r := table.Apply(last); r.Outcome != want || table.Fill()[0] != fill {
 			t.Errorf("%d bytes beyond the room: got %v, %d bytes, want %v, %d", more, r.Outcome, table.Fill()[0], want, fill)

@@ -36,13 +36,13 @@ type Snapshot struct {
 	revision uint64
 	shards   Shards
 	leases   *btree.BTreeG[entry]
-	ended    []Ending
+	ended    []EndRecord
 	staging  uint32               // the epoch that what is staged will begin; 0: nothing is
 	staged   *btree.BTreeG[entry] // nil if nothing is
 }
 
 // Snapshot returns the table of a Raft group as it is now. It copies the remembered endings,
-// at most EndedKept, and shares the leases, so that it takes well below a
+// at most MaxEndRecords, and shares the leases, so that it takes well below a
 // millisecond however many leases there are.
 func (t *Table) Snapshot() *Snapshot {
 	s := &Snapshot{
@@ -141,17 +141,17 @@ func (d *decoder) staged() *Lease {
 	return l
 }
 
-func appendEnding(b []byte, e Ending) []byte {
+func appendEnding(b []byte, e EndRecord) []byte {
 	b = appendString(b, e.Name)
 	b = binary.AppendUvarint(b, uint64(e.Token))
-	b = append(b, byte(e.Why))
+	b = append(b, byte(e.Reason))
 	return binary.AppendUvarint(b, uint64(e.Next))
 }
 
-func (d *decoder) ending() Ending {
-	e := Ending{Name: d.string("name", MaxName), Token: d.token("token"), Why: Why(d.byte()), Next: d.token("next token")}
+func (d *decoder) ending() EndRecord {
+	e := EndRecord{Name: d.string("name", MaxName), Token: d.token("token"), Reason: EndReason(d.byte()), Next: d.token("next token")}
 	if d.err == nil {
-		if err := first(nameSize(e.Name), positiveToken(e.Token), positive("why", uint64(e.Why), uint64(WhyTransferred))); err != nil {
+		if err := first(nameSize(e.Name), positiveToken(e.Token), positive("why", uint64(e.Reason), uint64(ReasonTransferred))); err != nil {
 			d.fail("%w", err)
 		}
 	}
@@ -231,7 +231,7 @@ func (in *tableReader) begin(t *Table) {
 	in.take(maxHeader, func(d *decoder) {
 		version, since, rest, err := ReadHeader(d.b, tableMagic)
 		if err == nil {
-			err = Readable("lease table", version, TableVersion, since)
+			err = CheckVersion("lease table", version, TableVersion, since)
 		}
 		if err == nil && since != FirstRelease {
 			err = fmt.Errorf("%w: version %d came with release %s, not with %s", ErrCorrupt, version, FirstRelease, since)

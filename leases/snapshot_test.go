@@ -170,12 +170,12 @@ func TestReadTableOfLaterRelease(t *testing.T) {
 }
 
 // plain is a table's encoding by hand, with right checksum and counts.
-func plain(epoch, counter, revision uint64, leases []*Lease, ended []Ending) []byte {
+func plain(epoch, counter, revision uint64, leases []*Lease, ended []EndRecord) []byte {
 	return plainStaging(epoch, counter, revision, leases, ended, 0)
 }
 
 // plainStaging is plain with leases that are staged for an import to an epoch; 0: nothing is.
-func plainStaging(epoch, counter, revision uint64, leases []*Lease, ended []Ending, to uint64, staged ...*Lease) []byte {
+func plainStaging(epoch, counter, revision uint64, leases []*Lease, ended []EndRecord, to uint64, staged ...*Lease) []byte {
 	b := AppendHeader(nil, tableMagic, TableVersion, FirstRelease)
 	b = append(b, cluster[:]...)
 	for _, n := range []uint64{3, epoch, counter, revision, 0, 0, uint64(len(leases))} {
@@ -208,7 +208,7 @@ func TestReadTableRefusesWhatNoTableIs(t *testing.T) {
 		}
 		return &l
 	}
-	if _, err := ReadTable(bytes.NewReader(plain(1, 9, 9, []*Lease{lease("a", nil), lease("b", nil)}, []Ending{{"c", token(2), WhyReleased, token(3)}}))); err != nil {
+	if _, err := ReadTable(bytes.NewReader(plain(1, 9, 9, []*Lease{lease("a", nil), lease("b", nil)}, []EndRecord{{"c", token(2), ReasonReleased, token(3)}}))); err != nil {
 		t.Fatalf("a good one: got %v", err)
 	}
 	if _, err := ReadTable(bytes.NewReader(plainStaging(1, 9, 9, nil, nil, 3, lease("a", nil), lease("b", nil)))); err != nil {
@@ -241,9 +241,9 @@ func TestReadTableRefusesWhatNoTableIs(t *testing.T) {
 		{"no stamp", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Stamp = 0 })}, nil), `lease "a" has stamp 0, outside of the table's revisions 1 to 9`},
 		{"a stamp to come", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Stamp = 10 })}, nil), `lease "a" has stamp 10, outside of the table's revisions 1 to 9`},
 		{"a lease that goes on", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Name = strings.Repeat("n", 513) })}, nil), "its name length is 513: at most 512"},
-		{"held and ended", plain(1, 9, 9, []*Lease{lease("a", nil)}, []Ending{{"a", token(1), WhyReleased, 0}}), `ended lease "a" has token 4294967297, but is held under 4294967297`},
-		{"ended after it was granted anew", plain(1, 9, 9, []*Lease{lease("a", nil)}, []Ending{{"a", token(2), WhyReleased, 0}}), `ended lease "a" has token 4294967298, but is held under 4294967297`},
-		{"ended twice", plain(1, 9, 9, nil, []Ending{{"a", token(1), WhyReleased, 0}, {"a", token(1), WhyReleased, 0}}), `ended lease "a" has token 4294967297 after 4294967297`},
+		{"held and ended", plain(1, 9, 9, []*Lease{lease("a", nil)}, []EndRecord{{"a", token(1), ReasonReleased, 0}}), `ended lease "a" has token 4294967297, but is held under 4294967297`},
+		{"ended after it was granted anew", plain(1, 9, 9, []*Lease{lease("a", nil)}, []EndRecord{{"a", token(2), ReasonReleased, 0}}), `ended lease "a" has token 4294967298, but is held under 4294967297`},
+		{"ended twice", plain(1, 9, 9, nil, []EndRecord{{"a", token(1), ReasonReleased, 0}, {"a", token(1), ReasonReleased, 0}}), `ended lease "a" has token 4294967297 after 4294967297`},
 		{"staged for its own epoch", plainStaging(2, 9, 9, nil, nil, 2), "an import to epoch 2 is staged, but its own is 2"},
 		{"staged for no token's epoch", plainStaging(2, 9, 9, nil, nil, 1<<21), "its staged epoch is 2097152: at most 2097151"},
 		{"staged before its birth", sealed(append(append(header, nobody...), 0, 0, 0, 0, 0, 0, 0, 0, 2, 0)), "an import to epoch 2 is staged, but its own is 0"},
@@ -251,12 +251,12 @@ func TestReadTableRefusesWhatNoTableIs(t *testing.T) {
 		{"staged of the epoch to begin", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *Lease) { l.Token = tokens.New(2, 1) })), `lease "a" of token 8589934593 is staged for epoch 2`},
 		{"staged under a reserved name", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *Lease) { l.Name = "@a" })), `lease "@a" of token 4294967297 is staged for epoch 2`},
 		{"staged for nobody", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *Lease) { l.Session = ID{} })), `invalid session "none": want 16 bytes that are not all zero`},
-		{"ended for no reason", plain(1, 9, 9, nil, []Ending{{"a", token(1), WhyUnknown, 0}}), `invalid why "0": want 1 to 5`},
-		{"ended for a later release's reason", plain(1, 9, 9, nil, []Ending{{"a", token(1), WhyTransferred + 1, 0}}), `invalid why "6": want 1 to 5`},
-		{"ended before it was granted", plain(1, 9, 9, nil, []Ending{{"a", token(10), WhyReleased, 0}}), `ended lease "a" has token 4294967306, then 0, beyond the table's 4294967305`},
-		{"a next token to come", plain(1, 9, 9, nil, []Ending{{"a", token(1), WhyReleased, token(10)}}), `ended lease "a" has token 4294967297, then 4294967306, beyond the table's 4294967305`},
-		{"a next token from before", plain(1, 9, 9, nil, []Ending{{"a", token(2), WhyReleased, token(1)}}), `ended lease "a" has token 4294967298, then 4294967297`},
-		{"too many ended", plain(1, EndedKept+1, 9, nil, manyEndings(EndedKept+1)), "its number of ended leases is 10001: at most 10000"},
+		{"ended for no reason", plain(1, 9, 9, nil, []EndRecord{{"a", token(1), ReasonUnknown, 0}}), `invalid why "0": want 1 to 5`},
+		{"ended for a later release's reason", plain(1, 9, 9, nil, []EndRecord{{"a", token(1), ReasonTransferred + 1, 0}}), `invalid why "6": want 1 to 5`},
+		{"ended before it was granted", plain(1, 9, 9, nil, []EndRecord{{"a", token(10), ReasonReleased, 0}}), `ended lease "a" has token 4294967306, then 0, beyond the table's 4294967305`},
+		{"a next token to come", plain(1, 9, 9, nil, []EndRecord{{"a", token(1), ReasonReleased, token(10)}}), `ended lease "a" has token 4294967297, then 4294967306, beyond the table's 4294967305`},
+		{"a next token from before", plain(1, 9, 9, nil, []EndRecord{{"a", token(2), ReasonReleased, token(1)}}), `ended lease "a" has token 4294967298, then 4294967297`},
+		{"too many ended", plain(1, MaxEndRecords+1, 9, nil, manyEndings(MaxEndRecords+1)), "its number of ended leases is 10001: at most 10000"},
 		{"more leases than memory", sealed(binary.AppendUvarint(plain(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxUint64)), "its number of leases is 18446744073709551615: at most 9223372036854775807"},
 		{"no leases where many are said", sealed(binary.AppendUvarint(plain(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxInt64)), ""},
 		{"a mark that is neither", sealed(markOther(plain(1, 9, 9, []*Lease{lease("a", nil)}, nil))), "its mark broken is 2: at most 1"},
@@ -270,9 +270,9 @@ func TestReadTableRefusesWhatNoTableIs(t *testing.T) {
 	}
 }
 
-func manyEndings(n uint32) (l []Ending) {
+func manyEndings(n uint32) (l []EndRecord) {
 	for i := range n {
-		l = append(l, Ending{"a", token(i + 1), WhyReleased, 0})
+		l = append(l, EndRecord{"a", token(i + 1), ReasonReleased, 0})
 	}
 	return l
 }
@@ -425,12 +425,12 @@ func FuzzReadTable(f *testing.F) {
 			if r.Lease.Token <= before {
 				t.Fatalf("got token %v after %v", r.Lease.Token, before)
 			}
-		case Refused, Repeated, Mismatch, Unborn:
-		case NoRoom:
+		case Refused, Repeated, Mismatch, NotBootstrapped:
+		case ShardFull:
 			if table.Shards() == (Shards{}) {
 				t.Fatalf("got %v without an arbiter", r.Outcome)
 			}
-		case UsedUp:
+		case TokensExhausted:
 			if table.Counter() != tokens.MaxCounter {
 				t.Fatalf("got %v at counter %d", r.Outcome, table.Counter())
 			}

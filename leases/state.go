@@ -10,20 +10,20 @@ import (
 // State is what a cluster tells about a name. What follows Held is that
 // lease's; of a free name it is zero.
 //
-// AtMost, here and in other answers, is as this leader counts: after a change of
+// MaxRemaining, here and in other answers, is as this leader counts: after a change of
 // leader a lease has its whole TTL again, and without one it is not ended.
 type State struct {
-	Name       string
-	Held       bool
-	Token      tokens.Token
-	Owner      Owner
-	Attributes []byte
-	TTL        time.Duration
-	AcquiredAt time.Time     // by the granting node's clock, for people only
-	AtMost     time.Duration // it ends at the latest so long after this answer, unless it is renewed
-	Broken     bool          // an operator has ended it: it is renewed no more
-	Waiters    int           // who queue for the name
-	Last       Ending        // of the newest lease of the name that has ended; Token zero: none is remembered
+	Name         string
+	Held         bool
+	Token        tokens.Token
+	Owner        Owner
+	Attributes   []byte
+	TTL          time.Duration
+	AcquiredAt   time.Time     // by the granting node's clock, for people only
+	MaxRemaining time.Duration // it ends at the latest so long after this answer, unless it is renewed
+	Broken       bool          // an operator has ended it: it is renewed no more
+	Waiters      int           // who queue for the name
+	Last         EndRecord     // of the newest lease of the name that has ended; Token zero: none is remembered
 }
 
 // MaxPage is how many leases a Page has at most.
@@ -38,7 +38,7 @@ func ValidateList(prefix, after string, limit int) error {
 		return err
 	}
 	if limit < 1 || limit > MaxPage {
-		return &InvalidError{Field: "limit", Value: fmt.Sprint(limit), Bounds: fmt.Sprintf("from 1 to %d", MaxPage)}
+		return &InvalidError{Field: "limit", Value: fmt.Sprint(limit), Want: fmt.Sprintf("from 1 to %d", MaxPage)}
 	}
 	return nil
 }
@@ -62,8 +62,8 @@ type Waiter struct {
 	Waiting  time.Duration // for how long it has been in this leader's queue
 }
 
-// Broken answers a Break.
-type Broken struct {
-	Ended  bool          // the lease has ended
-	AtMost time.Duration // else: it ends so long after this answer at the latest
+// BreakResult answers a Break.
+type BreakResult struct {
+	Ended        bool          // the lease has ended
+	MaxRemaining time.Duration // else: it ends so long after this answer at the latest
 }

@@ -33,7 +33,7 @@ type Table struct {
 }
 
 // NewTable returns the table of a Raft group before its Birth.
-func NewTable() *Table { return newTable(EndedKept) }
+func NewTable() *Table { return newTable(MaxEndRecords) }
 
 // NewTableUnder is NewTable for this module's own tests, which switch rules off.
 func NewTableUnder(set rules.Set) *Table {
@@ -49,7 +49,7 @@ func newTable(endedKept int) *Table { return &Table{held: newHolding(), ended: n
 func (t *Table) Apply(op Op) Result {
 	r := t.apply(&op)
 	switch r.Outcome {
-	case Granted, Freed, Marked, Transferred, Born, Bumped, Imported, Adopted, Renewed, Reclaimed:
+	case Granted, Freed, Marked, Transferred, Bootstrapped, Bumped, Imported, Adopted, Renewed, Reclaimed:
 		t.revision++
 	}
 	return r
@@ -60,14 +60,14 @@ func (t *Table) apply(op *Op) Result {
 		return Result{Outcome: Ignored}
 	}
 	switch op.Kind {
-	case KindBirth:
+	case KindBootstrap:
 		return t.birth(op)
 	case KindBump, KindImportPart, KindImport:
 		return t.begin(op)
 	}
 	switch {
 	case t.epoch == 0:
-		return Result{Outcome: Unborn}
+		return Result{Outcome: NotBootstrapped}
 	case op.Epoch != t.epoch && (op.Kind != KindReclaim || t.rules.On(rules.ReclaimEpoch)):
 		return Result{Outcome: StaleEpoch}
 	case op.Kind == KindAdopt:
@@ -98,7 +98,7 @@ func (t *Table) apply(op *Op) Result {
 // takes reports whether ops of kind k are for such a table.
 func (t *Table) takes(k Kind) bool {
 	switch k {
-	case KindBirth, KindBump, KindImportPart, KindImport, KindAdopt:
+	case KindBootstrap, KindBump, KindImportPart, KindImport, KindAdopt:
 		return t.shard == nil
 	case KindRenew, KindReclaim:
 		return t.shard != nil
@@ -112,11 +112,11 @@ func (t *Table) birth(op *Op) Result {
 	case t.epoch != 0 || op.Epoch == 0:
 		return Result{Outcome: StaleEpoch}
 	case op.Epoch > tokens.MaxEpoch:
-		return Result{Outcome: UsedUp}
+		return Result{Outcome: TokensExhausted}
 	}
-	t.cluster, t.founders, t.epoch = op.Cluster, op.Founders, op.Epoch
+	t.cluster, t.founders, t.epoch = op.Cluster, op.InitialVoters, op.Epoch
 	t.held.share(op.Shards)
-	return Result{Outcome: Born}
+	return Result{Outcome: Bootstrapped}
 }
 
 // begin is of the ops that begin a greater epoch, at once or with another op.
@@ -127,11 +127,11 @@ func (t *Table) begin(op *Op) Result {
 	}
 	switch {
 	case t.epoch == 0:
-		return Result{Outcome: Unborn}
+		return Result{Outcome: NotBootstrapped}
 	case op.Epoch <= t.epoch && (t.rules.On(rule) || op.Epoch == 0):
 		return Result{Outcome: StaleEpoch}
 	case op.Epoch > tokens.MaxEpoch:
-		return Result{Outcome: UsedUp}
+		return Result{Outcome: TokensExhausted}
 	}
 	switch op.Kind {
 	case KindImportPart:
@@ -158,9 +158,9 @@ func (t *Table) acquire(op *Op) Result {
 	case ok:
 		return t.again(l, op)
 	case t.usedUp():
-		return Result{Outcome: UsedUp}
+		return Result{Outcome: TokensExhausted}
 	case !t.held.fits(op, nil):
-		return Result{Outcome: NoRoom}
+		return Result{Outcome: ShardFull}
 	}
 	return Result{Outcome: Granted, Lease: t.grant(op, op.Session)}
 }
@@ -203,9 +203,9 @@ func (t *Table) again(l *Lease, op *Op) Result {
 func (t *Table) withdraw(op *Op) Result {
 	l, ok := t.Get(op.Name)
 	if !ok || l.Session != op.Session || l.Attempt != op.Attempt {
-		return Result{Outcome: Absent, Ending: Ending{Name: op.Name}}
+		return Result{Outcome: Absent, End: EndRecord{Name: op.Name}}
 	}
-	return t.end(l, WhyWithdrawn)
+	return t.end(l, ReasonWithdrawn)
 }
 
 func (t *Table) release(op *Op) Result {
@@ -213,7 +213,7 @@ func (t *Table) release(op *Op) Result {
 	if !ok || l.Session != op.Session || l.Token != op.Token {
 		return t.absent(op)
 	}
-	return t.end(l, WhyReleased)
+	return t.end(l, ReasonReleased)
 }
 
 // expire ends a lease that was not renewed; a broken one could not be.
@@ -225,9 +225,9 @@ func (t *Table) expire(op *Op) Result {
 	case op.Stamp != 0 && l.Stamp != op.Stamp:
 		return Result{Outcome: Refused, Lease: l}
 	case l.Broken:
-		return t.end(l, WhyBroken)
+		return t.end(l, ReasonBroken)
 	}
-	return t.end(l, WhyExpired)
+	return t.end(l, ReasonExpired)
 }
 
 // breakLease marks a copy: whoever was handed the lease may still read it.
@@ -237,7 +237,7 @@ func (t *Table) breakLease(op *Op) Result {
 	case !ok || l.Token != op.Token:
 		return t.absent(op)
 	case op.Now:
-		return t.end(l, WhyBroken)
+		return t.end(l, ReasonBroken)
 	case l.Broken:
 		return Result{Outcome: Repeated, Lease: l}
 	}
@@ -255,27 +255,27 @@ func (t *Table) transfer(op *Op) Result {
 	case !ok || l.Session != op.Session || l.Token != op.Token:
 		return t.absent(op)
 	case t.usedUp() || !t.held.fits(op, l):
-		return t.end(l, WhyReleased)
+		return t.end(l, ReasonReleased)
 	}
-	r := t.end(l, WhyTransferred)
-	r.Outcome, r.Lease = Transferred, t.grant(op, op.Heir)
-	r.Ending.Next = r.Lease.Token
+	r := t.end(l, ReasonTransferred)
+	r.Outcome, r.Lease = Transferred, t.grant(op, op.Successor)
+	r.End.Next = r.Lease.Token
 	return r
 }
 
-func (t *Table) end(l *Lease, why Why) Result {
+func (t *Table) end(l *Lease, why EndReason) Result {
 	t.held.remove(l)
-	e := Ending{Name: l.Name, Token: l.Token, Why: why}
+	e := EndRecord{Name: l.Name, Token: l.Token, Reason: why}
 	t.ended.add(e)
-	return Result{Outcome: Freed, Lease: l, Ending: e}
+	return Result{Outcome: Freed, Lease: l, End: e}
 }
 
 func (t *Table) absent(op *Op) Result {
 	e, ok := t.ended.find(op.Name, op.Token)
 	if !ok {
-		e = Ending{Name: op.Name, Token: op.Token}
+		e = EndRecord{Name: op.Name, Token: op.Token}
 	}
-	return Result{Outcome: Absent, Ending: e}
+	return Result{Outcome: Absent, End: e}
 }
 
 // Get returns the lease that holds the name.
@@ -284,10 +284,10 @@ func (t *Table) Get(name string) (*Lease, bool) {
 }
 
 // Last returns the newest ended lease of the name, if it is remembered.
-func (t *Table) Last(name string) (Ending, bool) { return t.ended.last(name) }
+func (t *Table) Last(name string) (EndRecord, bool) { return t.ended.last(name) }
 
 // Ended returns how the lease of that name and token ended, if it is remembered.
-func (t *Table) Ended(name string, token tokens.Token) (Ending, bool) {
+func (t *Table) Ended(name string, token tokens.Token) (EndRecord, bool) {
 	return t.ended.find(name, token)
 }
 
@@ -332,8 +332,8 @@ func (t *Table) Revision() uint64 { return t.revision }
 // Cluster is the cluster that the table belongs to; zero before Birth, and in a shard.
 func (t *Table) Cluster() ID { return t.cluster }
 
-// Founders is how many members the cluster's founder was given, itself included.
-func (t *Table) Founders() uint32 { return t.founders }
+// InitialVoters is how many members the cluster's founder was given, itself included.
+func (t *Table) InitialVoters() uint32 { return t.founders }
 
 // Shards says how this table's leases are shared out; the zero value: it belongs to a
 // cluster without an arbiter.

@@ -24,7 +24,7 @@ var (
 )
 
 func birth(epoch uint32) Op {
-	return Op{Kind: KindBirth, Epoch: epoch, Cluster: cluster, Founders: 3}
+	return Op{Kind: KindBootstrap, Epoch: epoch, Cluster: cluster, InitialVoters: 3}
 }
 func bump(epoch uint32) Op { return Op{Kind: KindBump, Epoch: epoch} }
 
@@ -79,7 +79,7 @@ func reclaim(of Op, token tokens.Token) Op {
 // transfer passes session's lease on to what heir asks for.
 func transfer(session ID, token tokens.Token, heir Op) Op {
 	return with(heir, func(op *Op) {
-		op.Kind, op.Session, op.Token, op.Heir = KindTransfer, session, token, heir.Session
+		op.Kind, op.Session, op.Token, op.Successor = KindTransfer, session, token, heir.Session
 	})
 }
 
@@ -118,32 +118,32 @@ func TestApply(t *testing.T) {
 		op     Op
 		want   Outcome
 		token  tokens.Token // of Result.Lease
-		ending Ending
+		ending EndRecord
 		field  string
 	}{
-		{name: "birth", op: birth(1), want: Born},
-		{name: "birth in a chosen epoch", op: birth(1025), want: Born},
+		{name: "birth", op: birth(1), want: Bootstrapped},
+		{name: "birth in a chosen epoch", op: birth(1025), want: Bootstrapped},
 		{name: "birth in epoch 0", op: birth(0), want: StaleEpoch},
-		{name: "birth in the last epoch", op: birth(tokens.MaxEpoch), want: Born},
-		{name: "birth beyond the last epoch", op: birth(tokens.MaxEpoch + 1), want: UsedUp},
+		{name: "birth in the last epoch", op: birth(tokens.MaxEpoch), want: Bootstrapped},
+		{name: "birth beyond the last epoch", op: birth(tokens.MaxEpoch + 1), want: TokensExhausted},
 		{name: "second birth", before: []Op{birth(1)}, op: birth(2), want: StaleEpoch},
 		{name: "birth into no cluster", op: with(birth(1), func(op *Op) { op.Cluster = ID{} }), want: Ignored},
-		{name: "birth of nobody", op: with(birth(1), func(op *Op) { op.Founders = 0 }), want: Ignored},
+		{name: "birth of nobody", op: with(birth(1), func(op *Op) { op.InitialVoters = 0 }), want: Ignored},
 
-		{name: "acquire before birth", op: held, want: Unborn},
-		{name: "withdraw before birth", op: withdraw("job", alice, try1), want: Unborn},
-		{name: "release before birth", op: release("job", alice, token(1)), want: Unborn},
-		{name: "expire before birth", op: expire("job", token(1)), want: Unborn},
-		{name: "break before birth", op: breaks("job", token(1)), want: Unborn},
-		{name: "transfer before birth", op: transfer(alice, token(1), acquire("job", bob, try2)), want: Unborn},
-		{name: "bump before birth", op: bump(2), want: Unborn},
+		{name: "acquire before birth", op: held, want: NotBootstrapped},
+		{name: "withdraw before birth", op: withdraw("job", alice, try1), want: NotBootstrapped},
+		{name: "release before birth", op: release("job", alice, token(1)), want: NotBootstrapped},
+		{name: "expire before birth", op: expire("job", token(1)), want: NotBootstrapped},
+		{name: "break before birth", op: breaks("job", token(1)), want: NotBootstrapped},
+		{name: "transfer before birth", op: transfer(alice, token(1), acquire("job", bob, try2)), want: NotBootstrapped},
+		{name: "bump before birth", op: bump(2), want: NotBootstrapped},
 
 		{name: "bump", before: []Op{birth(1)}, op: bump(2), want: Bumped},
 		{name: "bump by far", before: []Op{birth(1)}, op: bump(1025), want: Bumped},
 		{name: "bump to the same epoch", before: []Op{birth(2)}, op: bump(2), want: StaleEpoch},
 		{name: "bump back", before: []Op{birth(2)}, op: bump(1), want: StaleEpoch},
 		{name: "bump to the last epoch", before: []Op{birth(2)}, op: bump(tokens.MaxEpoch), want: Bumped},
-		{name: "bump beyond the last epoch", before: []Op{birth(2)}, op: bump(tokens.MaxEpoch + 1), want: UsedUp},
+		{name: "bump beyond the last epoch", before: []Op{birth(2)}, op: bump(tokens.MaxEpoch + 1), want: TokensExhausted},
 
 		{name: "acquire", before: []Op{birth(1)}, op: held, want: Granted, token: token(1)},
 		{name: "acquire of another name", before: []Op{birth(1), held}, op: acquire("job2", bob, try2), want: Granted, token: token(2)},
@@ -161,88 +161,88 @@ func TestApply(t *testing.T) {
 		{name: "somebody else", before: []Op{birth(1), held}, op: acquire("job", bob, try2), want: Refused, token: token(1)},
 		{name: "the attempt again after its release", before: []Op{birth(1), held, release("job", alice, token(1))}, op: held, want: Granted, token: token(2)},
 
-		{name: "withdraw", before: []Op{birth(1), held}, op: withdraw("job", alice, try1), want: Freed, token: token(1), ending: Ending{"job", token(1), WhyWithdrawn, 0}},
-		{name: "withdraw of another attempt", before: []Op{birth(1), held}, op: withdraw("job", alice, try2), want: Absent, ending: Ending{Name: "job"}},
-		{name: "withdraw by another session", before: []Op{birth(1), held}, op: withdraw("job", bob, try1), want: Absent, ending: Ending{Name: "job"}},
-		{name: "withdraw of a free name", before: []Op{birth(1)}, op: withdraw("job", alice, try1), want: Absent, ending: Ending{Name: "job"}},
-		{name: "withdraw twice", before: []Op{birth(1), held, withdraw("job", alice, try1)}, op: withdraw("job", alice, try1), want: Absent, ending: Ending{Name: "job"}},
+		{name: "withdraw", before: []Op{birth(1), held}, op: withdraw("job", alice, try1), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonWithdrawn, 0}},
+		{name: "withdraw of another attempt", before: []Op{birth(1), held}, op: withdraw("job", alice, try2), want: Absent, ending: EndRecord{Name: "job"}},
+		{name: "withdraw by another session", before: []Op{birth(1), held}, op: withdraw("job", bob, try1), want: Absent, ending: EndRecord{Name: "job"}},
+		{name: "withdraw of a free name", before: []Op{birth(1)}, op: withdraw("job", alice, try1), want: Absent, ending: EndRecord{Name: "job"}},
+		{name: "withdraw twice", before: []Op{birth(1), held, withdraw("job", alice, try1)}, op: withdraw("job", alice, try1), want: Absent, ending: EndRecord{Name: "job"}},
 		{name: "withdraw from an older epoch", before: []Op{birth(1), held, bump(2)}, op: withdraw("job", alice, try1), want: StaleEpoch},
 
-		{name: "release", before: []Op{birth(1), held}, op: release("job", alice, token(1)), want: Freed, token: token(1), ending: Ending{"job", token(1), WhyReleased, 0}},
-		{name: "release of another token", before: []Op{birth(1), held}, op: release("job", alice, token(2)), want: Absent, ending: Ending{Name: "job", Token: token(2)}},
-		{name: "release by another session", before: []Op{birth(1), held}, op: release("job", bob, token(1)), want: Absent, ending: Ending{Name: "job", Token: token(1)}},
-		{name: "release under another name", before: []Op{birth(1), held, acquire("job2", alice, try2)}, op: release("job2", alice, token(1)), want: Absent, ending: Ending{Name: "job2", Token: token(1)}},
-		{name: "release of a free name", before: []Op{birth(1)}, op: release("job", alice, token(1)), want: Absent, ending: Ending{Name: "job", Token: token(1)}},
-		{name: "release twice", before: []Op{birth(1), held, release("job", alice, token(1))}, op: release("job", alice, token(1)), want: Absent, ending: Ending{"job", token(1), WhyReleased, 0}},
-		{name: "release after the expiry", before: []Op{birth(1), held, expire("job", token(1))}, op: release("job", alice, token(1)), want: Absent, ending: Ending{"job", token(1), WhyExpired, 0}},
-		{name: "release after the next grant", before: []Op{birth(1), held, expire("job", token(1)), acquire("job", bob, try1)}, op: release("job", alice, token(1)), want: Absent, ending: Ending{"job", token(1), WhyExpired, token(2)}},
+		{name: "release", before: []Op{birth(1), held}, op: release("job", alice, token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonReleased, 0}},
+		{name: "release of another token", before: []Op{birth(1), held}, op: release("job", alice, token(2)), want: Absent, ending: EndRecord{Name: "job", Token: token(2)}},
+		{name: "release by another session", before: []Op{birth(1), held}, op: release("job", bob, token(1)), want: Absent, ending: EndRecord{Name: "job", Token: token(1)}},
+		{name: "release under another name", before: []Op{birth(1), held, acquire("job2", alice, try2)}, op: release("job2", alice, token(1)), want: Absent, ending: EndRecord{Name: "job2", Token: token(1)}},
+		{name: "release of a free name", before: []Op{birth(1)}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{Name: "job", Token: token(1)}},
+		{name: "release twice", before: []Op{birth(1), held, release("job", alice, token(1))}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonReleased, 0}},
+		{name: "release after the expiry", before: []Op{birth(1), held, expire("job", token(1))}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonExpired, 0}},
+		{name: "release after the next grant", before: []Op{birth(1), held, expire("job", token(1)), acquire("job", bob, try1)}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonExpired, token(2)}},
 		{name: "release from an older epoch", before: []Op{birth(1), held, bump(2)}, op: release("job", alice, token(1)), want: StaleEpoch},
 
-		{name: "expire", before: []Op{birth(1), held}, op: expire("job", token(1)), want: Freed, token: token(1), ending: Ending{"job", token(1), WhyExpired, 0}},
-		{name: "expire of another token", before: []Op{birth(1), held}, op: expire("job", token(2)), want: Absent, ending: Ending{Name: "job", Token: token(2)}},
-		{name: "expire after the release", before: []Op{birth(1), held, release("job", alice, token(1)), acquire("job", bob, try1)}, op: expire("job", token(1)), want: Absent, ending: Ending{"job", token(1), WhyReleased, token(2)}},
+		{name: "expire", before: []Op{birth(1), held}, op: expire("job", token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonExpired, 0}},
+		{name: "expire of another token", before: []Op{birth(1), held}, op: expire("job", token(2)), want: Absent, ending: EndRecord{Name: "job", Token: token(2)}},
+		{name: "expire after the release", before: []Op{birth(1), held, release("job", alice, token(1)), acquire("job", bob, try1)}, op: expire("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonReleased, token(2)}},
 		{name: "expire from an older epoch", before: []Op{birth(1), held, bump(2)}, op: expire("job", token(1)), want: StaleEpoch},
 
 		{name: "break", before: []Op{birth(1), held}, op: breaks("job", token(1)), want: Marked, token: token(1)},
 		{name: "break twice", before: []Op{birth(1), held, breaks("job", token(1))}, op: breaks("job", token(1)), want: Repeated, token: token(1)},
-		{name: "break of an older lease", before: []Op{birth(1), held, release("job", alice, token(1)), heir}, op: breaks("job", token(1)), want: Absent, ending: Ending{"job", token(1), WhyReleased, token(2)}},
-		{name: "break of a lease to come", before: []Op{birth(1), held}, op: breaks("job", token(2)), want: Absent, ending: Ending{Name: "job", Token: token(2)}},
-		{name: "break under another name", before: []Op{birth(1), held}, op: breaks("job2", token(1)), want: Absent, ending: Ending{Name: "job2", Token: token(1)}},
+		{name: "break of an older lease", before: []Op{birth(1), held, release("job", alice, token(1)), heir}, op: breaks("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonReleased, token(2)}},
+		{name: "break of a lease to come", before: []Op{birth(1), held}, op: breaks("job", token(2)), want: Absent, ending: EndRecord{Name: "job", Token: token(2)}},
+		{name: "break under another name", before: []Op{birth(1), held}, op: breaks("job2", token(1)), want: Absent, ending: EndRecord{Name: "job2", Token: token(1)}},
 		{name: "break from an older epoch", before: []Op{birth(1), held, bump(2)}, op: breaks("job", token(1)), want: StaleEpoch},
 		{name: "break after a bump", before: []Op{birth(1), held, bump(2)}, op: with(breaks("job", token(1)), func(op *Op) { op.Epoch = 2 }), want: Marked, token: token(1)},
-		{name: "break now", before: []Op{birth(1), held}, op: breakNow("job", token(1)), want: Freed, token: token(1), ending: Ending{"job", token(1), WhyBroken, 0}},
-		{name: "break now what was marked", before: []Op{birth(1), held, breaks("job", token(1))}, op: breakNow("job", token(1)), want: Freed, token: token(1), ending: Ending{"job", token(1), WhyBroken, 0}},
-		{name: "break now twice", before: []Op{birth(1), held, breakNow("job", token(1))}, op: breakNow("job", token(1)), want: Absent, ending: Ending{"job", token(1), WhyBroken, 0}},
-		{name: "break now a late copy", before: []Op{birth(1), held, breakNow("job", token(1)), heir}, op: breakNow("job", token(1)), want: Absent, ending: Ending{"job", token(1), WhyBroken, token(2)}},
-		{name: "break now of an older lease", before: []Op{birth(1), held, expire("job", token(1)), heir}, op: breakNow("job", token(1)), want: Absent, ending: Ending{"job", token(1), WhyExpired, token(2)}},
+		{name: "break now", before: []Op{birth(1), held}, op: breakNow("job", token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonBroken, 0}},
+		{name: "break now what was marked", before: []Op{birth(1), held, breaks("job", token(1))}, op: breakNow("job", token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonBroken, 0}},
+		{name: "break now twice", before: []Op{birth(1), held, breakNow("job", token(1))}, op: breakNow("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonBroken, 0}},
+		{name: "break now a late copy", before: []Op{birth(1), held, breakNow("job", token(1)), heir}, op: breakNow("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonBroken, token(2)}},
+		{name: "break now of an older lease", before: []Op{birth(1), held, expire("job", token(1)), heir}, op: breakNow("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonExpired, token(2)}},
 		{name: "a broken lease is still held", before: []Op{birth(1), held, breaks("job", token(1))}, op: heir, want: Refused, token: token(1)},
 		{name: "repeat of a broken lease's attempt", before: []Op{birth(1), held, breaks("job", token(1))}, op: held, want: Repeated, token: token(1)},
-		{name: "release of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: release("job", alice, token(1)), want: Freed, token: token(1), ending: Ending{"job", token(1), WhyReleased, 0}},
-		{name: "withdraw of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: withdraw("job", alice, try1), want: Freed, token: token(1), ending: Ending{"job", token(1), WhyWithdrawn, 0}},
-		{name: "expire of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: expire("job", token(1)), want: Freed, token: token(1), ending: Ending{"job", token(1), WhyBroken, 0}},
-		{name: "transfer of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: transfer(alice, token(1), heir), want: Transferred, token: token(2), ending: Ending{"job", token(1), WhyTransferred, token(2)}},
+		{name: "release of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: release("job", alice, token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonReleased, 0}},
+		{name: "withdraw of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: withdraw("job", alice, try1), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonWithdrawn, 0}},
+		{name: "expire of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: expire("job", token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonBroken, 0}},
+		{name: "transfer of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: transfer(alice, token(1), heir), want: Transferred, token: token(2), ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
 
-		{name: "transfer", before: []Op{birth(1), held}, op: transfer(alice, token(1), heir), want: Transferred, token: token(2), ending: Ending{"job", token(1), WhyTransferred, token(2)}},
-		{name: "transfer to another attempt of the holder", before: []Op{birth(1), held}, op: transfer(alice, token(1), acquire("job", alice, try2)), want: Transferred, token: token(2), ending: Ending{"job", token(1), WhyTransferred, token(2)}},
-		{name: "transfer twice", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: transfer(alice, token(1), heir), want: Absent, ending: Ending{"job", token(1), WhyTransferred, token(2)}},
-		{name: "transfer, a late copy", before: []Op{birth(1), held, transfer(alice, token(1), heir), release("job", bob, token(2)), held}, op: transfer(alice, token(1), heir), want: Absent, ending: Ending{"job", token(1), WhyTransferred, token(2)}},
-		{name: "transfer by another session", before: []Op{birth(1), held}, op: transfer(bob, token(1), heir), want: Absent, ending: Ending{Name: "job", Token: token(1)}},
-		{name: "transfer of another token", before: []Op{birth(1), held}, op: transfer(alice, token(2), heir), want: Absent, ending: Ending{Name: "job", Token: token(2)}},
-		{name: "transfer under another name", before: []Op{birth(1), held}, op: transfer(alice, token(1), acquire("job2", bob, try2)), want: Absent, ending: Ending{Name: "job2", Token: token(1)}},
-		{name: "transfer after the expiry", before: []Op{birth(1), held, expire("job", token(1))}, op: transfer(alice, token(1), heir), want: Absent, ending: Ending{"job", token(1), WhyExpired, 0}},
-		{name: "transfer after the release", before: []Op{birth(1), held, release("job", alice, token(1))}, op: transfer(alice, token(1), heir), want: Absent, ending: Ending{"job", token(1), WhyReleased, 0}},
+		{name: "transfer", before: []Op{birth(1), held}, op: transfer(alice, token(1), heir), want: Transferred, token: token(2), ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
+		{name: "transfer to another attempt of the holder", before: []Op{birth(1), held}, op: transfer(alice, token(1), acquire("job", alice, try2)), want: Transferred, token: token(2), ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
+		{name: "transfer twice", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: transfer(alice, token(1), heir), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
+		{name: "transfer, a late copy", before: []Op{birth(1), held, transfer(alice, token(1), heir), release("job", bob, token(2)), held}, op: transfer(alice, token(1), heir), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
+		{name: "transfer by another session", before: []Op{birth(1), held}, op: transfer(bob, token(1), heir), want: Absent, ending: EndRecord{Name: "job", Token: token(1)}},
+		{name: "transfer of another token", before: []Op{birth(1), held}, op: transfer(alice, token(2), heir), want: Absent, ending: EndRecord{Name: "job", Token: token(2)}},
+		{name: "transfer under another name", before: []Op{birth(1), held}, op: transfer(alice, token(1), acquire("job2", bob, try2)), want: Absent, ending: EndRecord{Name: "job2", Token: token(1)}},
+		{name: "transfer after the expiry", before: []Op{birth(1), held, expire("job", token(1))}, op: transfer(alice, token(1), heir), want: Absent, ending: EndRecord{"job", token(1), ReasonExpired, 0}},
+		{name: "transfer after the release", before: []Op{birth(1), held, release("job", alice, token(1))}, op: transfer(alice, token(1), heir), want: Absent, ending: EndRecord{"job", token(1), ReasonReleased, 0}},
 		{name: "transfer from an older epoch", before: []Op{birth(1), held, bump(2)}, op: transfer(alice, token(1), heir), want: StaleEpoch},
-		{name: "transfer after a bump", before: []Op{birth(1), held, bump(2)}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.Epoch = 2 }), want: Transferred, token: tokens.New(2, 1), ending: Ending{"job", token(1), WhyTransferred, tokens.New(2, 1)}},
+		{name: "transfer after a bump", before: []Op{birth(1), held, bump(2)}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.Epoch = 2 }), want: Transferred, token: tokens.New(2, 1), ending: EndRecord{"job", token(1), ReasonTransferred, tokens.New(2, 1)}},
 		{name: "the heir's repeat", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: heir, want: Repeated, token: token(2)},
-		{name: "the heir's release", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: release("job", bob, token(2)), want: Freed, token: token(2), ending: Ending{"job", token(2), WhyReleased, 0}},
-		{name: "the heir's withdrawal behind the transfer", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: withdraw("job", bob, try2), want: Freed, token: token(2), ending: Ending{"job", token(2), WhyWithdrawn, 0}},
-		{name: "the giver's release", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: release("job", alice, token(1)), want: Absent, ending: Ending{"job", token(1), WhyTransferred, token(2)}},
-		{name: "the giver's withdrawal", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: withdraw("job", alice, try1), want: Absent, ending: Ending{Name: "job"}},
-		{name: "the giver's expiry", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: expire("job", token(1)), want: Absent, ending: Ending{"job", token(1), WhyTransferred, token(2)}},
-		{name: "break of the giver's lease", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: breaks("job", token(1)), want: Absent, ending: Ending{"job", token(1), WhyTransferred, token(2)}},
+		{name: "the heir's release", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: release("job", bob, token(2)), want: Freed, token: token(2), ending: EndRecord{"job", token(2), ReasonReleased, 0}},
+		{name: "the heir's withdrawal behind the transfer", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: withdraw("job", bob, try2), want: Freed, token: token(2), ending: EndRecord{"job", token(2), ReasonWithdrawn, 0}},
+		{name: "the giver's release", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
+		{name: "the giver's withdrawal", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: withdraw("job", alice, try1), want: Absent, ending: EndRecord{Name: "job"}},
+		{name: "the giver's expiry", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: expire("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
+		{name: "break of the giver's lease", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: breaks("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
 		{name: "the giver asks again", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: held, want: Refused, token: token(2)},
 
 		{name: "no kind", before: []Op{birth(1)}, op: Op{}, want: Ignored},
 		{name: "unknown kind", before: []Op{birth(1)}, op: Op{Kind: KindReclaim + 1, Epoch: 1}, want: Ignored},
 		{name: "renew, without a shard", before: []Op{birth(1), held}, op: renew("job", alice, token(1)), want: Ignored},
 		{name: "reclaim, without a shard", before: []Op{birth(2)}, op: with(reclaim(held, token(1)), func(op *Op) { op.Epoch = 2 }), want: Ignored},
-		{name: "expire of a lease that rested", before: []Op{birth(1), held}, op: with(expire("job", token(1)), func(op *Op) { op.Stamp = 2 }), want: Freed, token: token(1), ending: Ending{"job", token(1), WhyExpired, 0}},
+		{name: "expire of a lease that rested", before: []Op{birth(1), held}, op: with(expire("job", token(1)), func(op *Op) { op.Stamp = 2 }), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonExpired, 0}},
 		{name: "expire of a lease that did not rest", before: []Op{birth(1), held}, op: with(expire("job", token(1)), func(op *Op) { op.Stamp = 1 }), want: Refused, token: token(1)},
 
-		{name: "birth with an arbiter", op: with(birth(1), func(op *Op) { op.Shards = Shards{1, 1024} }), want: Born},
+		{name: "birth with an arbiter", op: with(birth(1), func(op *Op) { op.Shards = Shards{1, 1024} }), want: Bootstrapped},
 		{name: "birth with shards that are too small", op: with(birth(1), func(op *Op) { op.Shards = Shards{1, 1023} }), want: Ignored},
-		{name: "adopt before birth", op: adopt(1, Shards{1, 1024}), want: Unborn},
+		{name: "adopt before birth", op: adopt(1, Shards{1, 1024}), want: NotBootstrapped},
 		{name: "adopt", before: []Op{birth(1), held}, op: adopt(1, Shards{1, 1024}), want: Adopted},
 		{name: "adopt no arbiter", before: []Op{birth(1)}, op: adopt(1, Shards{}), want: Ignored},
 		{name: "adopt from an older epoch", before: []Op{birth(1), bump(2)}, op: adopt(1, Shards{1, 1024}), want: StaleEpoch},
 		{name: "adopt twice", before: []Op{birth(1), adopt(1, Shards{2, 1024})}, op: adopt(1, Shards{2, 1024}), want: Repeated},
 		{name: "adopt with other shards", before: []Op{birth(1), adopt(1, Shards{2, 1024})}, op: adopt(1, Shards{2, 1025}), want: Mismatch, field: "shards"},
 		{name: "adopt what a birth had", before: []Op{with(birth(1), func(op *Op) { op.Shards = Shards{2, 1024} })}, op: adopt(1, Shards{2, 1024}), want: Repeated},
-		{name: "adopt without room", before: []Op{birth(1), acquire("a", alice, try1), acquire("b", alice, try1), acquire("c", alice, try1), acquire("d", alice, try1)}, op: adopt(1, Shards{1, 1024}), want: NoRoom},
-		{name: "adopt with a name that is no text", before: []Op{birth(1), acquire("\xff", alice, try1)}, op: adopt(1, Shards{1, 1024}), want: NoRoom},
+		{name: "adopt without room", before: []Op{birth(1), acquire("a", alice, try1), acquire("b", alice, try1), acquire("c", alice, try1), acquire("d", alice, try1)}, op: adopt(1, Shards{1, 1024}), want: ShardFull},
+		{name: "adopt with a name that is no text", before: []Op{birth(1), acquire("\xff", alice, try1)}, op: adopt(1, Shards{1, 1024}), want: ShardFull},
 		{name: "break of a reserved name", before: []Op{birth(1)}, op: breakNow("@domain", token(1)), want: Ignored},
 		{name: "transfer of a reserved name", before: []Op{birth(1)}, op: transfer(alice, token(1), acquire("@domain", bob, try2)), want: Ignored},
-		{name: "transfer to nobody", before: []Op{birth(1), held}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.Heir = ID{} }), want: Ignored},
+		{name: "transfer to nobody", before: []Op{birth(1), held}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.Successor = ID{} }), want: Ignored},
 		{name: "transfer for no time", before: []Op{birth(1), held}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.TTL = 0 }), want: Ignored},
 		{name: "reserved name", before: []Op{birth(1)}, op: acquire("@domain", alice, try1), want: Ignored},
 		{name: "@ within a name", before: []Op{birth(1)}, op: acquire("me@home", alice, try1), want: Granted, token: token(1)},
@@ -269,13 +269,13 @@ func TestApply(t *testing.T) {
 			if gotToken != c.token {
 				t.Errorf("got a lease of token %v, want %v", gotToken, c.token)
 			}
-			if got.Ending != c.ending {
-				t.Errorf("got ending %+v, want %+v", got.Ending, c.ending)
+			if got.End != c.ending {
+				t.Errorf("got ending %+v, want %+v", got.End, c.ending)
 			}
 			if got.Field != c.field {
 				t.Errorf("got field %q, want %q", got.Field, c.field)
 			}
-			changes := slices.Contains([]Outcome{Granted, Freed, Marked, Transferred, Born, Bumped, Adopted}, c.want)
+			changes := slices.Contains([]Outcome{Granted, Freed, Marked, Transferred, Bootstrapped, Bumped, Adopted}, c.want)
 			if changed := !bytes.Equal(before, encoded(t, table)); changed != changes {
 				t.Errorf("changed the table: got %v, want %v", changed, changes)
 			}
@@ -302,7 +302,7 @@ func TestGrantKeepsWhatWasAsked(t *testing.T) {
 	if r.Outcome != Granted || !reflect.DeepEqual(*r.Lease, want) {
 		t.Errorf("got %v of %+v, want granted of %+v", r.Outcome, *r.Lease, want)
 	}
-	if got := r.Lease.Held(); got != (Held{"job", token(1)}) {
+	if got := r.Lease.Ref(); got != (Ref{"job", token(1)}) {
 		t.Errorf("Held: got %+v", got)
 	}
 	op.Attributes[0] = 'x' // the caller's memory, which it may use again
@@ -354,7 +354,7 @@ func TestBreakMarksACopy(t *testing.T) {
 	if l, _ := snapshot.leases.Get(entry{name: "job"}); l.lease.Broken {
 		t.Error("a snapshot from before has the mark")
 	}
-	if got, _ := table.Last("job"); got != (Ending{}) {
+	if got, _ := table.Last("job"); got != (EndRecord{}) {
 		t.Errorf("a marked lease has an ending: %+v", got)
 	}
 }
@@ -425,9 +425,9 @@ func TestAccessors(t *testing.T) {
 	table := NewTable()
 	check := func(step string, cluster ID, founders, epoch, counter uint32, revision uint64, names ...string) {
 		t.Helper()
-		if table.Cluster() != cluster || table.Founders() != founders || table.Epoch() != epoch || table.Counter() != counter || table.Revision() != revision {
+		if table.Cluster() != cluster || table.InitialVoters() != founders || table.Epoch() != epoch || table.Counter() != counter || table.Revision() != revision {
 			t.Errorf("%s: got cluster %v, founders %d, epoch %d, counter %d, revision %d, want %v, %d, %d, %d, %d", step,
-				table.Cluster(), table.Founders(), table.Epoch(), table.Counter(), table.Revision(), cluster, founders, epoch, counter, revision)
+				table.Cluster(), table.InitialVoters(), table.Epoch(), table.Counter(), table.Revision(), cluster, founders, epoch, counter, revision)
 		}
 		var got []string
 		for l := range table.All() {
@@ -460,13 +460,13 @@ func TestEndings(t *testing.T) {
 		acquire("other", alice, try2), acquire("job", bob, try2),
 		transfer(bob, token(5), acquire("job", alice, try1)), breakNow("job", token(6)),
 		acquire("job", bob, try1), breaks("job", token(7)), expire("job", token(7)))
-	for _, want := range []Ending{
-		{"job", token(1), WhyReleased, token(2)},
-		{"job", token(2), WhyExpired, token(3)},
-		{"job", token(3), WhyWithdrawn, token(5)},
-		{"job", token(5), WhyTransferred, token(6)},
-		{"job", token(6), WhyBroken, token(7)},
-		{"job", token(7), WhyBroken, 0},
+	for _, want := range []EndRecord{
+		{"job", token(1), ReasonReleased, token(2)},
+		{"job", token(2), ReasonExpired, token(3)},
+		{"job", token(3), ReasonWithdrawn, token(5)},
+		{"job", token(5), ReasonTransferred, token(6)},
+		{"job", token(6), ReasonBroken, token(7)},
+		{"job", token(7), ReasonBroken, 0},
 	} {
 		if got, ok := table.Ended("job", want.Token); !ok || got != want {
 			t.Errorf("token %v: got %+v, %v, want %+v", want.Token, got, ok, want)
@@ -487,9 +487,9 @@ func TestEndings(t *testing.T) {
 }
 
 func TestEndingErr(t *testing.T) {
-	err := Ending{"job", token(1), WhyExpired, token(2)}.Err()
+	err := EndRecord{"job", token(1), ReasonExpired, token(2)}.Err()
 	var got *NotHeldError
-	if !errors.As(err, &got) || !errors.Is(err, ErrNotHeld) || *got != (NotHeldError{"job", token(1), WhyExpired, token(2)}) {
+	if !errors.As(err, &got) || !errors.Is(err, ErrNotHeld) || *got != (NotHeldError{"job", token(1), ReasonExpired, token(2)}) {
 		t.Errorf("got %#v", err)
 	}
 }
@@ -500,27 +500,27 @@ func TestEndedKept(t *testing.T) {
 	apply(table, birth(1))
 	name := func(n int) string { return fmt.Sprintf("job%d", n%100) }
 	const more = 50
-	for n := 1; n <= EndedKept+more; n++ {
+	for n := 1; n <= MaxEndRecords+more; n++ {
 		apply(table, acquire(name(n), alice, try1), release(name(n), alice, token(uint32(n))))
 	}
-	for n := 1; n <= EndedKept+more; n++ {
+	for n := 1; n <= MaxEndRecords+more; n++ {
 		got, ok := table.Ended(name(n), token(uint32(n)))
 		if want := n > more; ok != want {
-			t.Fatalf("ending %d of %d: got remembered %v, want %v", n, EndedKept+more, ok, want)
+			t.Fatalf("ending %d of %d: got remembered %v, want %v", n, MaxEndRecords+more, ok, want)
 		}
 		var next tokens.Token
-		if n+100 <= EndedKept+more {
+		if n+100 <= MaxEndRecords+more {
 			next = token(uint32(n + 100))
 		}
 		if ok && got.Next != next {
 			t.Fatalf("ending %d: got next %v, want %v", n, got.Next, next)
 		}
 	}
-	if got := len(table.Snapshot().ended); got != EndedKept {
-		t.Errorf("got %d endings in a snapshot, want %d", got, EndedKept)
+	if got := len(table.Snapshot().ended); got != MaxEndRecords {
+		t.Errorf("got %d endings in a snapshot, want %d", got, MaxEndRecords)
 	}
-	if r := table.Apply(release(name(1), alice, token(1))); r.Outcome != Absent || r.Ending != (Ending{Name: name(1), Token: token(1)}) {
-		t.Errorf("release of a forgotten lease: got %v, %+v", r.Outcome, r.Ending)
+	if r := table.Apply(release(name(1), alice, token(1))); r.Outcome != Absent || r.End != (EndRecord{Name: name(1), Token: token(1)}) {
+		t.Errorf("release of a forgotten lease: got %v, %+v", r.Outcome, r.End)
 	}
 }
 
@@ -539,7 +539,7 @@ func TestForgottenName(t *testing.T) {
 		t.Errorf("got %+v, want it forgotten", got)
 	}
 	apply(table, acquire("old", alice, try1))
-	want := []Ending{{"new", token(2), WhyReleased, token(3)}, {"new", token(3), WhyReleased, 0}}
+	want := []EndRecord{{"new", token(2), ReasonReleased, token(3)}, {"new", token(3), ReasonReleased, 0}}
 	if got := table.Snapshot().ended; !slices.Equal(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
@@ -555,7 +555,7 @@ func TestCounterUsedUp(t *testing.T) {
 	if r := table.Apply(op("a")); r.Outcome != Granted || r.Lease.Token != tokens.New(tokens.MaxEpoch-1, tokens.MaxCounter) {
 		t.Errorf("the last counter: got %v", r.Outcome)
 	}
-	if r := table.Apply(op("b")); r.Outcome != UsedUp || r.Lease != nil {
+	if r := table.Apply(op("b")); r.Outcome != TokensExhausted || r.Lease != nil {
 		t.Errorf("beyond the last counter: got %v, %v", r.Outcome, r.Lease)
 	}
 	if r := table.Apply(op("a")); r.Outcome != Repeated {
@@ -571,7 +571,7 @@ func TestCounterUsedUp(t *testing.T) {
 	if r := table.Apply(op("c")); r.Outcome != Granted || r.Lease.Token != tokens.Max {
 		t.Errorf("the last token of all: got %v", r.Outcome)
 	}
-	if r := table.Apply(op("d")); r.Outcome != UsedUp {
+	if r := table.Apply(op("d")); r.Outcome != TokensExhausted {
 		t.Errorf("beyond the last token of all: got %v", r.Outcome)
 	}
 }
@@ -584,9 +584,9 @@ func TestTransferWithTheCounterUsedUp(t *testing.T) {
 	if r := table.Apply(transfer(alice, token(1), acquire("a", bob, try2))); r.Outcome != Transferred || r.Lease.Token != token(tokens.MaxCounter) {
 		t.Errorf("the last counter: got %v", r.Outcome)
 	}
-	want := Ending{"b", token(2), WhyReleased, 0}
-	if r := table.Apply(transfer(alice, token(2), acquire("b", bob, try2))); r.Outcome != Freed || r.Lease.Token != token(2) || r.Ending != want {
-		t.Errorf("beyond the last counter: got %v, %+v, want freed, %+v", r.Outcome, r.Ending, want)
+	want := EndRecord{"b", token(2), ReasonReleased, 0}
+	if r := table.Apply(transfer(alice, token(2), acquire("b", bob, try2))); r.Outcome != Freed || r.Lease.Token != token(2) || r.End != want {
+		t.Errorf("beyond the last counter: got %v, %+v, want freed, %+v", r.Outcome, r.End, want)
 	}
 	if l, ok := table.Get("b"); ok {
 		t.Errorf("the name is held: %+v", l)
@@ -595,7 +595,7 @@ func TestTransferWithTheCounterUsedUp(t *testing.T) {
 
 func TestNames(t *testing.T) {
 	for k, want := range map[Kind]string{
-		KindBirth: "birth", KindAcquire: "acquire", KindWithdraw: "withdraw", KindRelease: "release", KindExpire: "expire",
+		KindBootstrap: "birth", KindAcquire: "acquire", KindWithdraw: "withdraw", KindRelease: "release", KindExpire: "expire",
 		KindBump: "bump", KindBreak: "break", KindTransfer: "transfer", KindImportPart: "import part", KindImport: "import", KindAdopt: "adopt",
 		KindRenew: "renew", KindReclaim: "reclaim", 0: "kind 0", 99: "kind 99",
 	} {
@@ -651,12 +651,12 @@ func TestOpValidate(t *testing.T) {
 		{"transfer of no name", with(given, func(op *Op) { op.Name = "" }), `invalid name "0 bytes": want 1 to 512 bytes`},
 		{"transfer by nobody", with(given, func(op *Op) { op.Session = ID{} }), `invalid session "none": want 16 bytes that are not all zero`},
 		{"transfer of no token", with(given, func(op *Op) { op.Token = 0 }), `invalid token "0": want 1 to 9007199254740991`},
-		{"transfer to nobody", with(given, func(op *Op) { op.Heir = ID{} }), `invalid heir "none": want 16 bytes that are not all zero`},
+		{"transfer to nobody", with(given, func(op *Op) { op.Successor = ID{} }), `invalid heir "none": want 16 bytes that are not all zero`},
 		{"transfer to no attempt", with(given, func(op *Op) { op.Attempt = ID{} }), `invalid attempt "none": want 16 bytes that are not all zero`},
 		{"transfer for no time", with(given, func(op *Op) { op.TTL = 0 }), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
 		{"transfer with too many attributes", with(given, func(op *Op) { op.Attributes = make([]byte, 513) }), `invalid attributes "513 bytes": want 0 to 512 bytes`},
 		{"no kind", Op{}, `invalid op "kind 0": want a kind that this release knows`},
-		{"no founders", with(birth(1), func(op *Op) { op.Founders = 0 }), `invalid founders "0": want 1 to 4294967295`},
+		{"no founders", with(birth(1), func(op *Op) { op.InitialVoters = 0 }), `invalid founders "0": want 1 to 4294967295`},
 		{"bump", bump(math.MaxUint32), ""},
 		{"import", importAll(0, 0), ""},
 		{"an empty part", part(2), ""},

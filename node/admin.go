@@ -101,8 +101,8 @@ func (a *admin) TransferLeadership(ctx context.Context, req *adminv1.TransferLea
 func (a *admin) Break(ctx context.Context, req *adminv1.BreakRequest) (*adminv1.BreakResponse, error) {
 	n := a.node
 	if t := n.leads(); t != nil {
-		b, err := t.breakLease(ctx, leases.Held{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
-		return &adminv1.BreakResponse{Ended: b.Ended, AtMostMs: transport.MillisUp(b.AtMost)}, err
+		b, err := t.breakLease(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
+		return &adminv1.BreakResponse{Ended: b.Ended, AtMostMs: transport.MillisUp(b.MaxRemaining)}, err
 	}
 	leader, err := n.leader()
 	if err != nil {
@@ -121,8 +121,8 @@ func (p *peer) Break(ctx context.Context, req *peerv1.BreakRequest) (*peerv1.Bre
 	if err != nil {
 		return nil, err
 	}
-	b, err := t.breakLease(ctx, leases.Held{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
-	return &peerv1.BreakResponse{Ended: b.Ended, AtMostMs: transport.MillisUp(b.AtMost)}, err
+	b, err := t.breakLease(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
+	return &peerv1.BreakResponse{Ended: b.Ended, AtMostMs: transport.MillisUp(b.MaxRemaining)}, err
 }
 
 // Remove is an operator's call that another member has passed on.
@@ -178,7 +178,7 @@ func (p *peer) passedOn(ctx context.Context, by string) (*group, error) {
 	}
 	e, known := n.book.get(by)
 	if _, in := g.server(by); !in || !known {
-		return nil, &leases.InvalidError{Field: "member", Value: clip(by), Bounds: "the server id of a member of this cluster"}
+		return nil, &leases.InvalidError{Field: "member", Value: clip(by), Want: "the server id of a member of this cluster"}
 	}
 	if err := vouched(ctx, by, e.address); err != nil {
 		return nil, err
@@ -204,7 +204,7 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 	server, err := g.named(name)
 	if former, known := n.former(name); err != nil && known {
 		if e, alive := n.answers(former); alive && !force {
-			return "", &leases.InvalidError{Field: "member", Value: name, Bounds: "one that is gone: this one, of a former Raft group, was just heard at " + e.address + "; stop it first, or use force"}
+			return "", &leases.InvalidError{Field: "member", Value: name, Want: "one that is gone: this one, of a former Raft group, was just heard at " + e.address + "; stop it first, or use force"}
 		}
 		n.log.Info("forgetting a member of a former Raft group", "member", former)
 		n.departed.add(former)
@@ -215,13 +215,13 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 	}
 	id := string(server.ID)
 	if id == n.who().ServerID() {
-		return "", &leases.InvalidError{Field: "member", Value: name, Bounds: "another than the leader: transfer the leadership first"}
+		return "", &leases.InvalidError{Field: "member", Value: name, Want: "another than the leader: transfer the leadership first"}
 	}
 	if e, alive := n.answers(id); alive && !force {
-		return "", &leases.InvalidError{Field: "member", Value: name, Bounds: "one that is gone: this one was just heard at " + e.address + "; stop it first, or use force" + n.behind(g, id)}
+		return "", &leases.InvalidError{Field: "member", Value: name, Want: "one that is gone: this one was just heard at " + e.address + "; stop it first, or use force" + n.behind(g, id)}
 	}
 	if heard, all := n.quorumWithout(g, server.ID); heard < all/2+1 {
-		return "", &leases.InvalidError{Field: "member", Value: name, Bounds: fmt.Sprintf("one that the others can do without: %d of the %d voters that remain are heard, and %d are needed; bring others back, or remove the silent ones, first", heard, all, all/2+1)}
+		return "", &leases.InvalidError{Field: "member", Value: name, Want: fmt.Sprintf("one that the others can do without: %d of the %d voters that remain are heard, and %d are needed; bring others back, or remove the silent ones, first", heard, all, all/2+1)}
 	}
 	n.log.Info("removing a member", "member", id, "force", force)
 	if err := n.change(ctx, g.raft.RemoveServer(server.ID, 0, n.cfg.ElectionTimeout)); err != nil {
@@ -337,7 +337,7 @@ func (n *Node) transferLeadership(ctx context.Context, g *group, to string) (str
 			return to, nil
 		}
 		if server.Suffrage != raft.Voter {
-			return "", &leases.InvalidError{Field: "member", Value: to, Bounds: "a voter"}
+			return "", &leases.InvalidError{Field: "member", Value: to, Want: "a voter"}
 		}
 		// A leader grants nothing while it tries, and it tries for a while.
 		if e, alive := n.answers(string(server.ID)); !alive {
@@ -380,7 +380,7 @@ func (g *group) named(name string) (raft.Server, error) {
 			names = append(names, identity.NameOf(string(s.ID)))
 		}
 		slices.Sort(names)
-		return raft.Server{}, &leases.InvalidError{Field: "member", Value: clip(name), Bounds: fmt.Sprintf("one of %v", names)}
+		return raft.Server{}, &leases.InvalidError{Field: "member", Value: clip(name), Want: fmt.Sprintf("one of %v", names)}
 	}
 	return servers[i], nil
 }

@@ -64,11 +64,11 @@ func (o operator) transfer(to string) (leader string, err error) {
 	return resp.GetLeader(), transport.FromGRPC(err)
 }
 
-func (o operator) breaks(h leases.Held, now bool) (leases.Broken, error) {
+func (o operator) breaks(h leases.Ref, now bool) (leases.BreakResult, error) {
 	ctx, cancel := context.WithTimeout(o.t.Context(), 20*time.Second)
 	defer cancel()
 	resp, err := o.client.Break(ctx, &adminv1.BreakRequest{Name: h.Name, Token: uint64(h.Token), Now: now})
-	return leases.Broken{Ended: resp.GetEnded(), AtMost: time.Duration(resp.GetAtMostMs()) * time.Millisecond}, transport.FromGRPC(err)
+	return leases.BreakResult{Ended: resp.GetEnded(), MaxRemaining: time.Duration(resp.GetAtMostMs()) * time.Millisecond}, transport.FromGRPC(err)
 }
 
 // lead makes a member the leader, as soon as that goes well: on a busy machine
@@ -300,11 +300,11 @@ func holderOf(t *testing.T, b leases.Backend) *holder {
 }
 
 // want asks for a lease that lasts for long.
-func (h *holder) want(name string, wait time.Duration) (leases.Held, error) {
+func (h *holder) want(name string, wait time.Duration) (leases.Ref, error) {
 	ctx, cancel := context.WithTimeout(h.t.Context(), 30*time.Second)
 	defer cancel()
-	g, err := h.session.Acquire(ctx, leases.Claim{Name: name, Attempt: leases.NewID(), TTL: leases.MaxTTL, Wait: wait})
-	return leases.Held{Name: name, Token: g.Token}, err
+	g, err := h.session.Acquire(ctx, leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: leases.MaxTTL, Wait: wait})
+	return leases.Ref{Name: name, Token: g.Token}, err
 }
 
 // hears waits until it is told something other than its place in line.
@@ -322,9 +322,9 @@ func (h *holder) hears() leases.Event {
 	}
 }
 
-func (h *holder) renew(held leases.Held) error {
+func (h *holder) renew(held leases.Ref) error {
 	h.t.Helper()
-	errs, err := h.session.Renew(h.t.Context(), []leases.Held{held})
+	errs, err := h.session.Renew(h.t.Context(), []leases.Ref{held})
 	if err != nil {
 		h.t.Fatal(err)
 	}
@@ -334,7 +334,7 @@ func (h *holder) renew(held leases.Held) error {
 func broken(t *testing.T, what string, err error) {
 	t.Helper()
 	var gone *leases.NotHeldError
-	if !errors.As(err, &gone) || gone.Why != leases.WhyBroken {
+	if !errors.As(err, &gone) || gone.Reason != leases.ReasonBroken {
 		t.Errorf("%s: got %v, want that it is broken", what, err)
 	}
 }
@@ -360,11 +360,11 @@ func TestBreak(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, o := range []operator{directly, passedOn} {
-			_, err = o.breaks(leases.Held{Name: "job"}, true)
+			_, err = o.breaks(leases.Ref{Name: "job"}, true)
 			refused(t, "break without a token", err, "token")
-			_, err = o.breaks(leases.Held{Name: "@job", Token: 1}, true)
+			_, err = o.breaks(leases.Ref{Name: "@job", Token: 1}, true)
 			refused(t, "break of a name that cannot be", err, "name")
-			for _, h := range []leases.Held{{Name: "job", Token: held.Token + 1}, {Name: "free", Token: held.Token}} {
+			for _, h := range []leases.Ref{{Name: "job", Token: held.Token + 1}, {Name: "free", Token: held.Token}} {
 				if _, err := o.breaks(h, true); !errors.Is(err, leases.ErrNotHeld) {
 					t.Errorf("break %v: got %v, want %v", h, err, leases.ErrNotHeld)
 				}
@@ -375,10 +375,10 @@ func TestBreak(t *testing.T) {
 		}
 		for range 2 { // a copy is answered alike
 			b, err := mark.breaks(held, false)
-			if err != nil || b.Ended || b.AtMost <= 0 || b.AtMost > leases.Stretch(leases.MaxTTL) {
+			if err != nil || b.Ended || b.MaxRemaining <= 0 || b.MaxRemaining > leases.AddDrift(leases.MaxTTL) {
 				t.Errorf("break: got %+v, %v, want that it lasts for some time", b, err)
 			}
-			if e := first.hears(); e != leases.Event(leases.Breaking{Held: held}) {
+			if e := first.hears(); e != leases.Event(leases.Breaking{Ref: held}) {
 				t.Errorf("the holder hears %+v, want that it is broken", e)
 			}
 		}
@@ -404,7 +404,7 @@ func TestBreak(t *testing.T) {
 		if b, err := now.breaks(next, true); err != nil || !b.Ended {
 			t.Errorf("break now: got %+v, %v, want a free name", b, err)
 		}
-		if e, ok := second.hears().(leases.Ended); !ok || e.Held != next {
+		if e, ok := second.hears().(leases.Ended); !ok || e.Ref != next {
 			t.Errorf("the holder hears %+v, want that it has ended", e)
 		} else {
 			broken(t, "what the holder hears", e.Err)

@@ -123,7 +123,7 @@ func (a *arbitration) reaches() (yes bool) {
 func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (Change, error) {
 	began, a, g := n.clock.Now(), n.arbitration, n.member()
 	if a == nil {
-		return Change{}, &leases.InvalidError{Field: "arbiter", Value: "none", Bounds: "nodes that were started with the arbiter that is to be adopted"}
+		return Change{}, &leases.InvalidError{Field: "arbiter", Value: "none", Want: "nodes that were started with the arbiter that is to be adopted"}
 	}
 	if g == nil || g.raft.State() != raft.Leader {
 		return Change{}, n.notServing()
@@ -148,8 +148,8 @@ func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (Change, error) 
 	switch {
 	case err != nil:
 		return Change{}, err
-	case r.Outcome == leases.NoRoom:
-		return Change{}, &leases.ExhaustedError{What: fmt.Sprintf("bytes of a shard, of %d: the leases that are held do not fit; choose more shards or larger ones", shards.Count), Bound: uint64(shards.Bytes)}
+	case r.Outcome == leases.ShardFull:
+		return Change{}, &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of a shard, of %d: the leases that are held do not fit; choose more shards or larger ones", shards.Count), Limit: uint64(shards.Bytes)}
 	case r.Outcome != leases.Adopted && r.Outcome != leases.Repeated:
 		return Change{}, &leases.UnavailableError{Reason: "the table answered " + r.Outcome.String()}
 	}
@@ -183,7 +183,7 @@ func (n *Node) mayAdopt(ctx context.Context, g *group) error {
 		if err == nil {
 			err = fmt.Errorf("%w: it is of cluster %v", authority.ErrForeign, root.Cluster)
 		}
-		return &leases.InvalidError{Field: "arbiter name", Value: n.cfg.ArbiterName, Bounds: "one under which the arbiter knows of no cluster: " + err.Error()}
+		return &leases.InvalidError{Field: "arbiter name", Value: n.cfg.ArbiterName, Want: "one under which the arbiter knows of no cluster: " + err.Error()}
 	}
 	var cannot []string
 	for _, s := range g.servers() {
@@ -247,11 +247,11 @@ func (n *Node) adoptable(count, bytes, lease uint32) (leases.Shards, error) {
 	s := leases.Shards{Count: cmp.Or(count, n.cfg.Authority.Shards.Count), Bytes: cmp.Or(bytes, n.cfg.Authority.Shards.Bytes)}
 	switch own := uint32(n.cfg.Authority.Lease.Milliseconds()); {
 	case s.Count > leases.MaxShards:
-		return s, &leases.InvalidError{Field: "shards", Value: fmt.Sprint(s.Count), Bounds: fmt.Sprintf("1 to %d", leases.MaxShards)}
+		return s, &leases.InvalidError{Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", leases.MaxShards)}
 	case s.Bytes < leases.MinShardBytes || s.Bytes > leases.MaxShardBytes:
-		return s, &leases.InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Bounds: fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes)}
+		return s, &leases.InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes)}
 	case lease != 0 && lease != own:
-		return s, &leases.InvalidError{Field: "authority lease", Value: fmt.Sprintf("%d ms", lease), Bounds: fmt.Sprintf("%d ms, with which the nodes were started", own)}
+		return s, &leases.InvalidError{Field: "authority lease", Value: fmt.Sprintf("%d ms", lease), Want: fmt.Sprintf("%d ms, with which the nodes were started", own)}
 	}
 	return s, nil
 }

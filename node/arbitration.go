@@ -36,8 +36,8 @@ type arbitration struct {
 	changed chan struct{} // closed, and replaced, whenever the machine may have changed
 	strange error         // what the newest read has found in the register's place; nil: a register
 
-	told string                // of what the register holds, the last thing that was said; run's
-	seen authority.Transferral // the newest that was counted; run's
+	told string               // of what the register holds, the last thing that was said; run's
+	seen authority.Transition // the newest that was counted; run's
 
 	raising chan struct{} // has room for one: full while an operator has the epoch raised
 	raise   atomic.Uint32 // to which; 0: nobody does
@@ -86,7 +86,7 @@ func newArbitration(n *Node) *arbitration {
 
 func (n *Node) newMachine() *authority.Machine {
 	return authority.New(authority.Config{
-		Name: n.cfg.Name, Cluster: n.who().Cluster, Reform: n.cfg.ReformAfter, Rules: n.cfg.Testing.Rules,
+		Name: n.cfg.Name, Cluster: n.who().Cluster, RebootstrapAfter: n.cfg.ReformAfter, Rules: n.cfg.Testing.Rules,
 		Nonce: func() [16]byte { return arbiter.NewNonce() }, Params: n.cfg.Authority.params(n.cfg.Authority.Shards),
 	})
 }
@@ -94,7 +94,7 @@ func (n *Node) newMachine() *authority.Machine {
 // params are a cluster's, with those shards.
 func (a Authority) params(shards leases.Shards) authority.Params {
 	return authority.Params{
-		LeaseMs: a.Lease.Milliseconds(), Rho: leases.Rho, Hash: leases.ShardHash, Shards: shards, FloorMs: a.CeilingFloor.Milliseconds(),
+		LeaseMs: a.Lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: shards, FloorMs: a.CeilingFloor.Milliseconds(),
 	}
 }
 
@@ -226,8 +226,8 @@ func (a *arbitration) report() {
 func (a *arbitration) count(root authority.Root) {
 	h := root.History
 	for i := len(h) - 1; i >= 0 && a.seen != h[i]; i-- {
-		if a.seen != (authority.Transferral{}) {
-			a.node.metrics.changes.WithLabelValues(string(h[i].Why)).Inc()
+		if a.seen != (authority.Transition{}) {
+			a.node.metrics.changes.WithLabelValues(string(h[i].Reason)).Inc()
 		}
 	}
 	if len(h) > 0 {
@@ -242,13 +242,13 @@ func (a *arbitration) carryOut(action authority.Action) {
 		a.load()
 	case *authority.Swap:
 		a.swap(action)
-	case authority.Ask:
+	case authority.RequestPromises:
 		a.ask(action)
-	case authority.Cede:
+	case authority.TransferLeadership:
 		a.cede(action)
-	case authority.Form:
+	case authority.FormGroup:
 		a.moved(action, a.node.regroup(action.Cluster, action.Group, true))
-	case authority.Join:
+	case authority.JoinGroup:
 		a.moved(action, a.node.regroup(action.Cluster, action.Group, false))
 	default:
 		a.done(action, a.inTerm(action))

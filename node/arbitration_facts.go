@@ -14,11 +14,11 @@ import (
 )
 
 // facts is what the machine has to know of this node.
-func (a *arbitration) facts() authority.Facts {
+func (a *arbitration) facts() authority.NodeState {
 	n := a.node
 	self, g := n.here()
 	root, known := a.root()
-	f := authority.Facts{Self: n.asMember(), Now: time.Now()}
+	f := authority.NodeState{Self: n.asMember(), Now: time.Now()}
 	var counter uint32
 	n.fsm.View(func(t *leases.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
 	f.Alive, f.Heard = n.book.seen(self.Name, root.Group, 2*n.cfg.ElectionTimeout)
@@ -37,7 +37,7 @@ func (a *arbitration) facts() authority.Facts {
 	f.Ready = r != nil && r.group == g && r.term == f.Term
 	f.Bump, f.Raise = counter >= tokens.MaxCounter/2, a.raise.Load()
 	f.Alone = g.oneVoter()
-	f.Takers, f.Members = n.takers(g, root), n.everybody(g, root)
+	f.Candidates, f.Members = n.takers(g, root), n.everybody(g, root)
 	if known {
 		f.Ceiling = a.ceilingFor(root, r)
 	} else if f.Adopts = n.adopts(); f.Adopts != nil {
@@ -61,7 +61,7 @@ func (n *Node) takers(g *group, root authority.Root) []string {
 		return nil
 	}
 	if future.Index() > g.raft.CommitIndex() && root.Group == n.who().Group {
-		names = append(names, root.Takers...)
+		names = append(names, root.Candidates...)
 	}
 	for _, s := range future.Configuration().Servers {
 		_, alive := n.book.alive(string(s.ID), 2*n.cfg.ElectionTimeout)

@@ -18,15 +18,15 @@ import (
 )
 
 // ask asks every taker for a pledge, this node included.
-func (a *arbitration) ask(action authority.Ask) {
+func (a *arbitration) ask(action authority.RequestPromises) {
 	n := a.node
 	ctx, cancel := context.WithTimeout(n.ctx, a.timeout())
 	defer cancel()
 	answers := make(chan func(*authority.Machine, clock.Instant), len(action.Names))
 	for _, name := range action.Names {
 		n.loops.Go(func() {
-			yes, reaches := a.askOne(ctx, name, action.Pledge)
-			answers <- func(m *authority.Machine, now clock.Instant) { m.Pledged(now, action.Pledge, name, yes, reaches) }
+			yes, reaches := a.askOne(ctx, name, action.Promise)
+			answers <- func(m *authority.Machine, now clock.Instant) { m.Promised(now, action.Promise, name, yes, reaches) }
 		})
 	}
 	for range action.Names {
@@ -34,7 +34,7 @@ func (a *arbitration) ask(action authority.Ask) {
 	}
 }
 
-func (a *arbitration) askOne(ctx context.Context, name string, p authority.Pledge) (yes, reaches bool) {
+func (a *arbitration) askOne(ctx context.Context, name string, p authority.Promise) (yes, reaches bool) {
 	n := a.node
 	if name == n.cfg.Name {
 		return a.pledge(p), false
@@ -63,7 +63,7 @@ func (a *arbitration) askOne(ctx context.Context, name string, p authority.Pledg
 
 // pledge answers a request for a pledge: yes says that this node starts no takeover for
 // L(1+ρ). It follows the asking leader if it is in that term of that group.
-func (a *arbitration) pledge(p authority.Pledge) (yes bool) {
+func (a *arbitration) pledge(p authority.Promise) (yes bool) {
 	n := a.node
 	self, g := n.here()
 	follows := g != nil && self.Group == p.Group && g.raft.CurrentTerm() == p.Term
@@ -71,12 +71,12 @@ func (a *arbitration) pledge(p authority.Pledge) (yes bool) {
 		_, id := g.raft.LeaderWithID()
 		follows = id != "" // in a term there is one leader at most, and the one that asks is it
 	}
-	a.take(func(m *authority.Machine, now clock.Instant) { yes = m.Pledge(now, p, follows) })
+	a.take(func(m *authority.Machine, now clock.Instant) { yes = m.Promise(now, p, follows) })
 	return yes
 }
 
 // cede hands leadership to a voter that reaches the arbiter (V2).
-func (a *arbitration) cede(action authority.Cede) {
+func (a *arbitration) cede(action authority.TransferLeadership) {
 	n, g := a.node, a.node.member()
 	if g == nil || g.raft.State() != raft.Leader || voters(g.servers()) < 2 {
 		return
@@ -240,7 +240,7 @@ func (n *Node) serveWindow(ctx context.Context, r *ruling, opened clock.Instant)
 		var changed <-chan struct{}
 		a.with(func(m *authority.Machine, now clock.Instant) {
 			left = m.WindowSince(now, r.term, opened)
-			handing, changed = m.Handing(), a.changed
+			handing, changed = m.HandingOver(), a.changed
 		})
 		switch {
 		case handing: // what was proposed is to finish first

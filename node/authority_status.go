@@ -17,7 +17,7 @@ type AuthorityStatus struct {
 	Root       authority.Root
 	Sequence   uint64        // how often the root register was written; 0: it was not read yet
 	WindowLeft time.Duration // of this node, as the leader; 0: closed
-	WindowBy   authority.By
+	WindowBy   authority.WindowSource
 	GraceLeft  time.Duration // as this node counts; 0: none
 	Arbiter    arbiter.Health
 	Fill       []uint32 // bytes of each shard's leases, as this node knows them
@@ -48,7 +48,7 @@ func (a *arbitration) status(term uint64, t *tenure) *AuthorityStatus {
 		root, version, _ := m.Root()
 		s.Root, s.Sequence = root, uint64(version)
 		s.WindowLeft, s.WindowBy = m.Window(now, term)
-		s.GraceLeft = m.GraceLeft(now)
+		s.GraceLeft = m.GraceRemaining(now)
 		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.Reaches(now)}
 	})
 	if h, ok := a.store.(interface{ Health() arbiter.Health }); ok {
@@ -67,8 +67,8 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	r := &s.Root
 	p := &coorddv1.Authority{
 		Mode: string(r.Mode), Epoch: r.Epoch, RaftEpoch: r.RaftEpoch, Owner: r.Owner.Node, OwnerTerm: r.Owner.Term, Sequence: s.Sequence,
-		Takers: r.Takers, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone, GraceLeftMs: uint32(s.GraceLeft.Milliseconds()), Held: r.Held,
-		LeaseMs: uint32(r.Params.LeaseMs), Rho: r.Params.Rho, WindowLeftMs: uint32(s.WindowLeft.Milliseconds()), WindowBy: string(s.WindowBy),
+		Takers: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone, GraceLeftMs: uint32(s.GraceLeft.Milliseconds()), Held: r.Pinned,
+		LeaseMs: uint32(r.Params.LeaseMs), Rho: r.Params.MaxClockDrift, WindowLeftMs: uint32(s.WindowLeft.Milliseconds()), WindowBy: string(s.WindowBy),
 		Arbiter: &coorddv1.ArbiterHealth{Store: s.Arbiter.Store, Reachable: s.Arbiter.Reachable, RoundTripUs: uint32(s.Arbiter.RoundTrip.Microseconds()), Errors: s.Arbiter.Errors},
 		Shards:  &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
 	}
@@ -87,7 +87,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 		}
 	}
 	for _, c := range r.History {
-		p.History = append(p.History, &coorddv1.AuthorityChange{Epoch: c.Epoch, Mode: string(c.Mode), Node: c.Node, Why: string(c.Why), AtUnixMs: c.At.UnixMilli()})
+		p.History = append(p.History, &coorddv1.AuthorityChange{Epoch: c.Epoch, Mode: string(c.Mode), Node: c.Node, Why: string(c.Reason), AtUnixMs: c.At.UnixMilli()})
 	}
 	return p
 }

@@ -140,7 +140,7 @@ func (p *powered) acquire() tokens.Token {
 	p.t.Helper()
 	ctx, cancel := context.WithTimeout(p.t.Context(), 30*time.Second)
 	defer cancel()
-	l, err := p.client.Acquire(ctx, "job", client.TTL(3*time.Second))
+	l, err := p.client.Acquire(ctx, "job", client.WithTTL(3*time.Second))
 	if err != nil {
 		p.t.Fatal(err)
 	}
@@ -162,7 +162,7 @@ func (p *powered) finds(at int, name string) bool {
 	p.t.Helper()
 	ctx, cancel := context.WithTimeout(p.t.Context(), 20*time.Second)
 	defer cancel()
-	f, err := p.nodes[at].Checkpoints().Get(ctx, savedAs(name), checkpoints.Reading{Complete: true})
+	f, err := p.nodes[at].Checkpoints().Get(ctx, savedAs(name), checkpoints.ReadRequest{Complete: true})
 	if err != nil || !f.Complete {
 		p.t.Fatalf("a complete read of %s at %s: got %+v, %v", name, p.configs[at].Name, f, err)
 	}
@@ -219,7 +219,7 @@ func (p *powered) delete(token tokens.Token, name string) error {
 	ctx, cancel := context.WithTimeout(p.t.Context(), 10*time.Second)
 	defer cancel()
 	b := p.nodes[0].Checkpoints()
-	f, err := b.Get(ctx, savedAs(name), checkpoints.Reading{})
+	f, err := b.Get(ctx, savedAs(name), checkpoints.ReadRequest{})
 	if err != nil {
 		return err
 	}

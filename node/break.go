@@ -10,9 +10,9 @@ import (
 
 // breakLease ends a lease against its holder's will (W7). It names the token,
 // so that a copy that comes late harms nobody else's lease (S51).
-func (t *tenure) breakLease(ctx context.Context, h leases.Held, now bool) (leases.Broken, error) {
+func (t *tenure) breakLease(ctx context.Context, h leases.Ref, now bool) (leases.BreakResult, error) {
 	if err := h.Validate(); err != nil {
-		return leases.Broken{}, err
+		return leases.BreakResult{}, err
 	}
 	if l := t.find(h.Name); l != nil && !t.rules.On(rules.BreakToken) {
 		h.Token = l.Token
@@ -24,19 +24,19 @@ func (t *tenure) breakLease(ctx context.Context, h leases.Held, now bool) (lease
 	}
 	switch {
 	case errors.Is(err, leases.ErrGrace):
-		return leases.Broken{}, &leases.UnavailableError{Reason: err.Error()}
+		return leases.BreakResult{}, &leases.UnavailableError{Reason: err.Error()}
 	case err != nil:
-		return leases.Broken{}, err
+		return leases.BreakResult{}, err
 	case r.Outcome == leases.Freed:
-		return leases.Broken{Ended: true}, nil
+		return leases.BreakResult{Ended: true}, nil
 	case r.Outcome == leases.Marked, r.Outcome == leases.Repeated:
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		if l := t.find(h.Name); l != nil && l.Token == h.Token {
-			return leases.Broken{AtMost: t.replicator.atMost(l)}, nil
+			return leases.BreakResult{MaxRemaining: t.replicator.atMost(l)}, nil
 		}
-		return leases.Broken{Ended: true}, nil // meanwhile
+		return leases.BreakResult{Ended: true}, nil // meanwhile
 	default:
-		return leases.Broken{}, notHeld(h, r.Ending)
+		return leases.BreakResult{}, notHeld(h, r.End)
 	}
 }

@@ -15,12 +15,12 @@ import (
 
 // broke answers a break.
 type broke struct {
-	leases.Broken
+	leases.BreakResult
 	err error
 }
 
 // breaks breaks a lease; by the time it returns the tenure has taken it in.
-func breaks(ctx context.Context, tn *tenure, h leases.Held, at bool) <-chan broke {
+func breaks(ctx context.Context, tn *tenure, h leases.Ref, at bool) <-chan broke {
 	got := make(chan broke, 1)
 	go func() {
 		b, err := tn.breakLease(ctx, h, at)
@@ -35,13 +35,13 @@ func (q *queue) marked(atMost time.Duration) {
 	q.t.Helper()
 	got := breaks(q.t.Context(), q.tenure, q.held(), false)
 	q.log.next().land()
-	if b := now(q.t, got); b.err != nil || b.Ended || b.AtMost != atMost {
-		q.t.Errorf("break: got %+v, %v, want at most %v", b.Broken, b.err, atMost)
+	if b := now(q.t, got); b.err != nil || b.Ended || b.MaxRemaining != atMost {
+		q.t.Errorf("break: got %+v, %v, want at most %v", b.BreakResult, b.err, atMost)
 	}
 }
 
 // told checks what the giver was told: one thing of a kind, with why for an end.
-func (q *queue) wasTold(ended bool, reason leases.Why) {
+func (q *queue) wasTold(ended bool, reason leases.EndReason) {
 	q.t.Helper()
 	told := q.heard.take()
 	if len(told) != 1 {
@@ -50,11 +50,11 @@ func (q *queue) wasTold(ended bool, reason leases.Why) {
 	}
 	switch e := told[0].(type) {
 	case leases.Breaking:
-		if ended || e.Held != q.held() {
+		if ended || e.Ref != q.held() {
 			q.t.Errorf("the holder was told %+v", e)
 		}
 	case leases.Ended:
-		if !ended || e.Held != q.held() || why(e.Err) != reason {
+		if !ended || e.Ref != q.held() || why(e.Err) != reason {
 			q.t.Errorf("the holder was told %+v", e)
 		}
 	default:
@@ -65,7 +65,7 @@ func (q *queue) wasTold(ended bool, reason leases.Why) {
 // renewed is what a renewal by the giver is answered.
 func (q *queue) renewed() error {
 	q.t.Helper()
-	errs, err := q.giver.Renew(q.t.Context(), []leases.Held{q.held()})
+	errs, err := q.giver.Renew(q.t.Context(), []leases.Ref{q.held()})
 	if err != nil {
 		q.t.Fatal(err)
 	}
@@ -81,14 +81,14 @@ func TestBreakAndRelease(t *testing.T) {
 		if err := q.renewed(); err != nil {
 			t.Fatal(err)
 		}
-		q.marked(leases.Stretch(time.Minute))
+		q.marked(leases.AddDrift(time.Minute))
 		q.wasTold(false, 0)
 		time.Sleep(time.Second)
-		if err := q.renewed(); why(err) != leases.WhyBroken {
+		if err := q.renewed(); why(err) != leases.ReasonBroken {
 			t.Errorf("a renewal: got %v, want that it is broken", err)
 		}
 		// A copy moves nothing, and tells the holder again.
-		q.marked(leases.Stretch(time.Minute) - time.Second)
+		q.marked(leases.AddDrift(time.Minute) - time.Second)
 		q.wasTold(false, 0)
 		s, err := q.tenure.get(t.Context(), "x")
 		if err != nil || !s.Held || !s.Broken || s.Token != q.grant.Token {
@@ -107,18 +107,18 @@ func TestBreakAndRelease(t *testing.T) {
 func TestBreakAndLapse(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q := newQueue(t, 1)
-		q.marked(leases.Stretch(time.Minute))
+		q.marked(leases.AddDrift(time.Minute))
 		q.wasTold(false, 0)
-		q.log.within(t, leases.Stretch(time.Minute)+time.Second).land()
-		q.wasTold(true, leases.WhyBroken)
-		if err := q.renewed(); why(err) != leases.WhyBroken {
+		q.log.within(t, leases.AddDrift(time.Minute)+time.Second).land()
+		q.wasTold(true, leases.ReasonBroken)
+		if err := q.renewed(); why(err) != leases.ReasonBroken {
 			t.Errorf("a renewal: got %v, want that it was broken", err)
 		}
 		got := breaks(t.Context(), q.tenure, q.held(), false) // a copy that comes late
 		q.log.next().land()                                   // the next in line
 		q.log.next().land()
-		if b := now(t, got); why(b.err) != leases.WhyBroken || b.Ended {
-			t.Errorf("a late copy: got %+v, %v, want that it was broken", b.Broken, b.err)
+		if b := now(t, got); why(b.err) != leases.ReasonBroken || b.Ended {
+			t.Errorf("a late copy: got %+v, %v, want that it was broken", b.BreakResult, b.err)
 		}
 		token := q.granted(0)
 		if l := q.tenure.find("x"); l == nil || l.Token != token || l.Broken {
@@ -132,7 +132,7 @@ func TestBreakNow(t *testing.T) {
 		bubble.Test(t, func(t *testing.T) {
 			q := newQueue(t, 1)
 			if mark {
-				q.marked(leases.Stretch(time.Minute))
+				q.marked(leases.AddDrift(time.Minute))
 				q.wasTold(false, 0)
 			}
 			got := breaks(t.Context(), q.tenure, q.held(), true)
@@ -140,12 +140,12 @@ func TestBreakNow(t *testing.T) {
 			q.log.next().land()
 			q.log.next().land()
 			if b := now(t, got); b.err != nil || !b.Ended {
-				t.Errorf("got %+v, %v, want a free name", b.Broken, b.err)
+				t.Errorf("got %+v, %v, want a free name", b.BreakResult, b.err)
 			}
-			if b := now(t, again); why(b.err) != leases.WhyBroken {
-				t.Errorf("a copy: got %+v, %v, want that it was broken", b.Broken, b.err)
+			if b := now(t, again); why(b.err) != leases.ReasonBroken {
+				t.Errorf("a copy: got %+v, %v, want that it was broken", b.BreakResult, b.err)
 			}
-			q.wasTold(true, leases.WhyBroken)
+			q.wasTold(true, leases.ReasonBroken)
 			token := q.granted(0)
 			if l := q.tenure.find("x"); l == nil || l.Token != token {
 				t.Errorf("got %+v, want the next one's lease", l)
@@ -159,19 +159,19 @@ func TestBreakOfNoLease(t *testing.T) {
 		q := newQueue(t, 0)
 		for _, c := range []struct {
 			what string
-			h    leases.Held
+			h    leases.Ref
 			want error
 		}{
-			{"a free name", leases.Held{Name: "y", Token: q.grant.Token}, leases.ErrNotHeld},
-			{"another token", leases.Held{Name: "x", Token: q.grant.Token + 1}, leases.ErrNotHeld},
-			{"no token", leases.Held{Name: "x"}, leases.ErrInvalid},
-			{"a name that cannot be", leases.Held{Name: "@x", Token: 1}, leases.ErrInvalid},
+			{"a free name", leases.Ref{Name: "y", Token: q.grant.Token}, leases.ErrNotHeld},
+			{"another token", leases.Ref{Name: "x", Token: q.grant.Token + 1}, leases.ErrNotHeld},
+			{"no token", leases.Ref{Name: "x"}, leases.ErrInvalid},
+			{"a name that cannot be", leases.Ref{Name: "@x", Token: 1}, leases.ErrInvalid},
 		} {
 			for _, at := range []bool{false, true} {
 				got := breaks(t.Context(), q.tenure, c.h, at)
 				q.log.settle()
-				if b := now(t, got); !errors.Is(b.err, c.want) || b.Broken != (leases.Broken{}) {
-					t.Errorf("%s, now %v: got %+v, %v, want %v", c.what, at, b.Broken, b.err, c.want)
+				if b := now(t, got); !errors.Is(b.err, c.want) || b.BreakResult != (leases.BreakResult{}) {
+					t.Errorf("%s, now %v: got %+v, %v, want %v", c.what, at, b.BreakResult, b.err, c.want)
 				}
 			}
 		}
@@ -195,12 +195,12 @@ func TestBreakDuringARenewal(t *testing.T) {
 		got := make(chan error, 1)
 		go func() { got <- q.renewed() }()
 		synctest.Wait()
-		q.marked(leases.Stretch(time.Minute) - 20*time.Second)
+		q.marked(leases.AddDrift(time.Minute) - 20*time.Second)
 		close(round)
-		if err := now(t, got); why(err) != leases.WhyBroken {
+		if err := now(t, got); why(err) != leases.ReasonBroken {
 			t.Errorf("the renewal: got %v, want that it is broken", err)
 		}
-		q.log.within(t, leases.Stretch(time.Minute)-19*time.Second).land()
+		q.log.within(t, leases.AddDrift(time.Minute)-19*time.Second).land()
 	})
 }
 
@@ -213,7 +213,7 @@ func TestBreakIsNotWaitedFor(t *testing.T) {
 		got := breaks(ctx, q.tenure, q.held(), false)
 		leave()
 		if b := now(t, got); !errors.Is(b.err, leases.ErrUnknownOutcome) {
-			t.Errorf("got %+v, %v, want %v", b.Broken, b.err, leases.ErrUnknownOutcome)
+			t.Errorf("got %+v, %v, want %v", b.BreakResult, b.err, leases.ErrUnknownOutcome)
 		}
 		q.log.next().fail(raft.ErrEnqueueTimeout)
 		if told := q.heard.take(); len(told) != 0 {
@@ -235,15 +235,15 @@ func TestBreakIsNotWaitedFor(t *testing.T) {
 func TestBreakAndTheNextTerm(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q := newQueue(t, 0)
-		q.marked(leases.Stretch(time.Minute))
+		q.marked(leases.AddDrift(time.Minute))
 		time.Sleep(30 * time.Second)
 		ctx, end := context.WithCancel(t.Context())
 		defer end()
 		q.tenure.begin(ctx)
-		if errs, err := q.tenure.renew(t.Context(), q.giver.id, []leases.Held{q.held()}); err != nil || why(errs[0]) != leases.WhyBroken {
+		if errs, err := q.tenure.renew(t.Context(), q.giver.id, []leases.Ref{q.held()}); err != nil || why(errs[0]) != leases.ReasonBroken {
 			t.Errorf("a renewal: got %v, %v, want that it is broken", errs, err)
 		}
-		if s, err := q.tenure.get(t.Context(), "x"); err != nil || !s.Broken || s.AtMost != leases.Stretch(time.Minute) {
+		if s, err := q.tenure.get(t.Context(), "x"); err != nil || !s.Broken || s.MaxRemaining != leases.AddDrift(time.Minute) {
 			t.Errorf("got %+v, %v, want a broken lease with its full time", s, err)
 		}
 	})

@@ -17,10 +17,10 @@ import (
 )
 
 // standing is what a tenure says of a token, which must be certain.
-func standing(t *testing.T, tn *tenure, name string, token tokens.Token, want leases.Standing, newest tokens.Token) {
+func standing(t *testing.T, tn *tenure, name string, token tokens.Token, want leases.TokenState, newest tokens.Token) {
 	t.Helper()
-	c, err := tn.check(t.Context(), leases.Held{Name: name, Token: token})
-	if err != nil || c.Name != name || c.Token != token || c.Standing != want || c.Newest != newest {
+	c, err := tn.check(t.Context(), leases.Ref{Name: name, Token: token})
+	if err != nil || c.Name != name || c.Token != token || c.TokenState != want || c.Newest != newest {
 		t.Errorf("token %v of %q: got %+v, %v, want it %v, and %v the newest", token, name, c, err, want, newest)
 	}
 }
@@ -29,19 +29,19 @@ func TestCheckToken(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q := newQueue(t, 1)
 		first := q.grant.Token
-		standing(t, q.tenure, "x", first, leases.StandingHeld, first)
-		standing(t, q.tenure, "y", first, leases.StandingEnded, 0)
-		standing(t, q.tenure, "y", first+1, leases.StandingNever, 0)
+		standing(t, q.tenure, "x", first, leases.TokenHeld, first)
+		standing(t, q.tenure, "y", first, leases.TokenEnded, 0)
+		standing(t, q.tenure, "y", first+1, leases.TokenNeverIssued, 0)
 		release(q.giver, first)
 		q.log.next().land()
-		standing(t, q.tenure, "x", first, leases.StandingEnded, first)
+		standing(t, q.tenure, "x", first, leases.TokenEnded, first)
 		landing := q.log.next() // the grant to who waits is proposed
-		standing(t, q.tenure, "x", first+1, leases.StandingNever, first)
+		standing(t, q.tenure, "x", first+1, leases.TokenNeverIssued, first)
 		landing.land()
 		synctest.Wait()
-		standing(t, q.tenure, "x", first+1, leases.StandingHeld, first+1)
-		standing(t, q.tenure, "x", first, leases.StandingSuperseded, first+1)
-		standing(t, q.tenure, "x", tokens.Max, leases.StandingNever, first+1)
+		standing(t, q.tenure, "x", first+1, leases.TokenHeld, first+1)
+		standing(t, q.tenure, "x", first, leases.TokenSuperseded, first+1)
+		standing(t, q.tenure, "x", tokens.Max, leases.TokenNeverIssued, first+1)
 	})
 }
 
@@ -56,7 +56,7 @@ func TestCheckAfterTheTerm(t *testing.T) {
 			raft.fsm.Reset()
 			return nil
 		}
-		if c, err := q.tenure.check(t.Context(), q.held()); !errors.Is(err, leases.ErrUnavailable) || c != (leases.Check{}) {
+		if c, err := q.tenure.check(t.Context(), q.held()); !errors.Is(err, leases.ErrUnavailable) || c != (leases.CheckResult{}) {
 			t.Errorf("got %+v, %v, want %v", c, err, leases.ErrUnavailable)
 		}
 	})
@@ -71,30 +71,30 @@ func TestCheckInRegisters(t *testing.T) {
 		k := f.config.Shards.Count
 		at := func(n uint32) tokens.Token { return tokens.New(takenOver, n*k+f.config.Shards.Of("x")) }
 		before := tokens.New(takenOver-1, 7)
-		standing(t, other, "x", before, leases.StandingEnded, 0)
-		standing(t, other, "x", at(1), leases.StandingNever, 0)
+		standing(t, other, "x", before, leases.TokenEnded, 0)
+		standing(t, other, "x", at(1), leases.TokenNeverIssued, 0)
 		held := takes(t, s, wanted(0))
 		if held.Token != at(1) {
 			t.Fatalf("got token %v, want the shard's first, %v", held.Token, at(1))
 		}
-		standing(t, other, "x", held.Token, leases.StandingHeld, held.Token)
-		standing(t, other, "x", before, leases.StandingSuperseded, held.Token)
+		standing(t, other, "x", held.Token, leases.TokenHeld, held.Token)
+		standing(t, other, "x", before, leases.TokenSuperseded, held.Token)
 		for _, n := range []tokens.Token{held.Token + 1, at(2), at(1000), tokens.New(takenOver+1, 1), tokens.Max} {
-			standing(t, other, "x", n, leases.StandingNever, held.Token)
+			standing(t, other, "x", n, leases.TokenNeverIssued, held.Token)
 		}
 		if err := s.Release(t.Context(), held); err != nil {
 			t.Fatal(err)
 		}
-		standing(t, other, "x", held.Token, leases.StandingEnded, 0) // the registers keep no endings
-		standing(t, other, "x", at(2), leases.StandingNever, 0)
+		standing(t, other, "x", held.Token, leases.TokenEnded, 0) // the registers keep no endings
+		standing(t, other, "x", at(2), leases.TokenNeverIssued, 0)
 		again := takes(t, opened(t, other), wanted(0))
-		standing(t, f.nodes[0], "x", held.Token, leases.StandingSuperseded, again.Token)
+		standing(t, f.nodes[0], "x", held.Token, leases.TokenSuperseded, again.Token)
 
 		nothing := func(what string) {
 			t.Helper()
 			for _, n := range []tokens.Token{before, held.Token, again.Token, tokens.Max} {
 				began := time.Now()
-				if c, err := other.check(t.Context(), leases.Held{Name: "x", Token: n}); !errors.Is(err, leases.ErrUnavailable) || c != (leases.Check{}) {
+				if c, err := other.check(t.Context(), leases.Ref{Name: "x", Token: n}); !errors.Is(err, leases.ErrUnavailable) || c != (leases.CheckResult{}) {
 					t.Errorf("%s, token %v: got %+v, %v, want %v", what, n, c, err, leases.ErrUnavailable)
 				}
 				if d := time.Since(began); d > passed {
@@ -121,28 +121,28 @@ func TestCheckInAGrace(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := newFallbacks(t, 2, false)
 		tn, s := f.nodes[0], opened(t, f.nodes[1])
-		old := leases.Held{Name: "x", Token: tokens.New(takenOver-1, 7)}
+		old := leases.Ref{Name: "x", Token: tokens.New(takenOver-1, 7)}
 		uncertain := func(token tokens.Token) {
 			t.Helper()
-			_, err := tn.check(t.Context(), leases.Held{Name: "x", Token: token})
+			_, err := tn.check(t.Context(), leases.Ref{Name: "x", Token: token})
 			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "the arbiter has taken over in epoch 3: holders reclaim their leases") {
 				t.Errorf("token %v: got %v, want that it may yet be reclaimed", token, err)
 			}
 		}
 		uncertain(old.Token)
 		uncertain(1)
-		standing(t, tn, "x", tokens.New(takenOver, 4), leases.StandingNever, 0)
-		standing(t, tn, "x", tokens.Max, leases.StandingNever, 0)
-		if errs, err := s.Reclaim(t.Context(), takenOver, []leases.Claimed{{Held: old, TTL: time.Minute}}); err != nil || errs[0] != nil {
+		standing(t, tn, "x", tokens.New(takenOver, 4), leases.TokenNeverIssued, 0)
+		standing(t, tn, "x", tokens.Max, leases.TokenNeverIssued, 0)
+		if errs, err := s.Reclaim(t.Context(), takenOver, []leases.ReclaimRequest{{Ref: old, TTL: time.Minute}}); err != nil || errs[0] != nil {
 			t.Fatalf("reclaim: got %v, %v", errs, err)
 		}
-		standing(t, tn, "x", old.Token, leases.StandingHeld, old.Token)
-		standing(t, tn, "x", old.Token-1, leases.StandingSuperseded, old.Token)
+		standing(t, tn, "x", old.Token, leases.TokenHeld, old.Token)
+		standing(t, tn, "x", old.Token-1, leases.TokenSuperseded, old.Token)
 		uncertain(old.Token + 1) // a greater one would replace it
 		f.begun()
-		standing(t, tn, "x", old.Token, leases.StandingHeld, old.Token)
-		standing(t, tn, "x", old.Token+1, leases.StandingEnded, old.Token)
-		standing(t, tn, "y", old.Token, leases.StandingEnded, 0)
+		standing(t, tn, "x", old.Token, leases.TokenHeld, old.Token)
+		standing(t, tn, "x", old.Token+1, leases.TokenEnded, old.Token)
+		standing(t, tn, "y", old.Token, leases.TokenEnded, 0)
 	})
 }
 
@@ -179,9 +179,9 @@ func TestCheckByAReadingOfTheGrace(t *testing.T) {
 		tn.run(ctx, &running)
 		t.Cleanup(func() { end(); running.Wait(); drive.Close() })
 
-		old := leases.Held{Name: "x", Token: tokens.New(takenOver-1, 7)}
+		old := leases.Ref{Name: "x", Token: tokens.New(takenOver-1, 7)}
 		type answer struct {
-			check leases.Check
+			check leases.CheckResult
 			err   error
 		}
 		got := make(chan answer, 1)
@@ -190,7 +190,7 @@ func TestCheckByAReadingOfTheGrace(t *testing.T) {
 			got <- answer{c, err}
 		}()
 		synctest.Wait()
-		if errs, err := opened(t, f.nodes[0]).Reclaim(t.Context(), takenOver, []leases.Claimed{{Held: old, TTL: time.Minute}}); err != nil || errs[0] != nil {
+		if errs, err := opened(t, f.nodes[0]).Reclaim(t.Context(), takenOver, []leases.ReclaimRequest{{Ref: old, TTL: time.Minute}}); err != nil || errs[0] != nil {
 			t.Fatalf("reclaim: got %v, %v", errs, err)
 		}
 		drive.Serve(regime(true))
@@ -199,6 +199,6 @@ func TestCheckByAReadingOfTheGrace(t *testing.T) {
 		if a := now(t, got); !errors.Is(a.err, leases.ErrUnavailable) {
 			t.Errorf("got %+v, %v, want %v, since the lease is held", a.check, a.err, leases.ErrUnavailable)
 		}
-		standing(t, tn, "x", old.Token, leases.StandingHeld, old.Token)
+		standing(t, tn, "x", old.Token, leases.TokenHeld, old.Token)
 	})
 }

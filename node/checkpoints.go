@@ -81,7 +81,7 @@ func (s saved) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmati
 		return peers.Receipt{}, err
 	}
 	if p.Token == 0 || p.Token > tokens.Max {
-		return peers.Receipt{}, &leases.InvalidError{Field: "token", Value: fmt.Sprint(uint64(p.Token)), Bounds: fmt.Sprintf("1 to %d", uint64(tokens.Max))}
+		return peers.Receipt{}, &leases.InvalidError{Field: "token", Value: fmt.Sprint(uint64(p.Token)), Want: fmt.Sprintf("1 to %d", uint64(tokens.Max))}
 	}
 	if err := s.node.admit(ctx, p.Key.Lease, p.Token); err != nil {
 		s.node.refused(p, err)
@@ -103,20 +103,20 @@ func (s saved) Drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, w
 }
 
 // Get implements checkpoints.Backend.
-func (s saved) Get(ctx context.Context, k checkpoints.Key, r checkpoints.Reading) (checkpoints.Found, error) {
+func (s saved) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	if err := checkpoints.ValidateKey(k); err != nil {
-		return checkpoints.Found{}, err
+		return checkpoints.ReadResult{}, err
 	}
 	ctx, stop := s.node.ending(ctx)
 	defer stop()
 	ctx, late := context.WithTimeoutCause(ctx, confirmTime, fmt.Errorf("not within %v", confirmTime))
 	defer late()
-	answers := make(chan checkpoints.Found, 1)
+	answers := make(chan checkpoints.ReadResult, 1)
 	var cancel func()
 	s.links.with(func() {
-		cancel = s.checkpoints.Read(k, r.Seen, r.Complete, func(f checkpoints.Found) { answers <- f })
+		cancel = s.checkpoints.Read(k, r.Seen, r.Complete, func(f checkpoints.ReadResult) { answers <- f })
 	})
-	var f checkpoints.Found
+	var f checkpoints.ReadResult
 	select {
 	case f = <-answers:
 	case <-ctx.Done():
@@ -130,7 +130,7 @@ func (s saved) Get(ctx context.Context, k checkpoints.Key, r checkpoints.Reading
 }
 
 // List implements checkpoints.Backend.
-func (s saved) List(_ context.Context, l checkpoints.Listing) (page checkpoints.Page, err error) {
+func (s saved) List(_ context.Context, l checkpoints.ListRequest) (page checkpoints.Page, err error) {
 	if err := l.Validate(); err != nil {
 		return page, err
 	}
@@ -140,7 +140,7 @@ func (s saved) List(_ context.Context, l checkpoints.Listing) (page checkpoints.
 		page.Next = keys[l.Limit-1]
 	}
 	for _, v := range s.look(keys) {
-		listed := checkpoints.Listed{View: v}
+		listed := checkpoints.ListEntry{View: v}
 		if v.Winner != nil {
 			listed.Bytes = len(v.Winner.Value.Data)
 		}

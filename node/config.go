@@ -96,8 +96,8 @@ type Config struct {
 	// Checkpoints bounds what is saved here, Topics each topic's messages, Journal those of
 	// the journal. MaxTopics bounds the topics, MaxTopicBytes all of their messages. The zero
 	// value: the default. What other members have taken is kept whatever its size.
-	Checkpoints     checkpoints.Bounds
-	Topics, Journal topics.Bounds
+	Checkpoints     checkpoints.Limits
+	Topics, Journal topics.Limits
 	MaxTopics       int
 	MaxTopicBytes   uint64
 
@@ -174,7 +174,7 @@ func (c *Config) Validate() error {
 	c.setDefaults()
 	var problems []error
 	refuse := func(field, value, bounds string) {
-		problems = append(problems, &leases.InvalidError{Field: field, Value: value, Bounds: bounds})
+		problems = append(problems, &leases.InvalidError{Field: field, Value: value, Want: bounds})
 	}
 	if !validName.MatchString(c.Name) {
 		refuse("name", c.Name, "1 to 63 letters, digits, - and _")

@@ -28,7 +28,7 @@ func (r *raftReplicator) watch(l *leases.Lease, deadline clock.Instant, waited b
 }
 
 // forget is called with mu held.
-func (r *raftReplicator) forget(h leases.Held) {
+func (r *raftReplicator) forget(h leases.Ref) {
 	if w := r.leases[h.Name]; w != nil && w.token == h.Token {
 		delete(r.leases, h.Name)
 	}
@@ -40,7 +40,7 @@ func (r *raftReplicator) granted(l *leases.Lease, waited bool) {
 	if waited && r.tenure.rules.On(rules.FirstDeadline) {
 		life = min(life, leases.FirstDeadline)
 	}
-	r.watch(l, r.tenure.clock.Now().Add(leases.Stretch(life)), waited)
+	r.watch(l, r.tenure.clock.Now().Add(leases.AddDrift(life)), waited)
 	r.bump()
 }
 
@@ -52,7 +52,7 @@ func (r *raftReplicator) unconfirmed(l *leases.Lease) bool {
 func (r *raftReplicator) atMost(l *leases.Lease) time.Duration {
 	w := r.leases[l.Name]
 	if w == nil || w.token != l.Token {
-		return leases.Stretch(l.TTL) // applied, and not yet noted here
+		return leases.AddDrift(l.TTL) // applied, and not yet noted here
 	}
 	return max(w.deadline.Sub(r.tenure.clock.Now()), 0)
 }

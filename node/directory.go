@@ -104,7 +104,7 @@ func (t *tenure) get(ctx context.Context, name string) (leases.State, error) {
 func (t *tenure) state(l *leases.Lease) leases.State {
 	return leases.State{
 		Name: l.Name, Held: true, Token: l.Token, Owner: l.Owner, Attributes: l.Attributes, TTL: l.TTL,
-		AcquiredAt: l.AcquiredAt, AtMost: t.replicator.atMost(l), Broken: l.Broken,
+		AcquiredAt: l.AcquiredAt, MaxRemaining: t.replicator.atMost(l), Broken: l.Broken,
 	}
 }
 

@@ -27,24 +27,24 @@ func TestGet(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if !s.Held || s.Token != q.grant.Token || s.TTL != time.Minute || s.AtMost != leases.Stretch(time.Minute)-10*time.Second || s.Waiters != 2 || s.Broken || !s.AcquiredAt.Equal(q.grant.AcquiredAt) {
+		if !s.Held || s.Token != q.grant.Token || s.TTL != time.Minute || s.MaxRemaining != leases.AddDrift(time.Minute)-10*time.Second || s.Waiters != 2 || s.Broken || !s.AcquiredAt.Equal(q.grant.AcquiredAt) {
 			t.Errorf("a held name: got %+v", s)
 		}
 		release(q.giver, q.grant.Token)
 		q.log.next().land()
 		landing := q.log.next()
-		if s, err := q.tenure.get(t.Context(), "x"); err != nil || s.Held || s.Waiters != 1 || s.Last.Token != q.grant.Token || s.Last.Why != leases.WhyReleased {
+		if s, err := q.tenure.get(t.Context(), "x"); err != nil || s.Held || s.Waiters != 1 || s.Last.Token != q.grant.Token || s.Last.Reason != leases.ReasonReleased {
 			t.Errorf("a name that was released: got %+v, %v", s, err)
 		}
 		landing.apply()
 		// The grant is in the table, and its deadline has not been noted yet.
-		if s, err := q.tenure.get(t.Context(), "x"); err != nil || !s.Held || s.AtMost != leases.Stretch(time.Minute) {
-			t.Errorf("a name that is just being granted: got %+v, %v, want at most %v", s, err, leases.Stretch(time.Minute))
+		if s, err := q.tenure.get(t.Context(), "x"); err != nil || !s.Held || s.MaxRemaining != leases.AddDrift(time.Minute) {
+			t.Errorf("a name that is just being granted: got %+v, %v, want at most %v", s, err, leases.AddDrift(time.Minute))
 		}
 		landing.close()
 		synctest.Wait()
-		if s, err := q.tenure.get(t.Context(), "x"); err != nil || !s.Held || s.AtMost != leases.Stretch(leases.FirstDeadline) {
-			t.Errorf("a name that was granted to who had waited: got %+v, %v, want at most %v", s, err, leases.Stretch(leases.FirstDeadline))
+		if s, err := q.tenure.get(t.Context(), "x"); err != nil || !s.Held || s.MaxRemaining != leases.AddDrift(leases.FirstDeadline) {
+			t.Errorf("a name that was granted to who had waited: got %+v, %v, want at most %v", s, err, leases.AddDrift(leases.FirstDeadline))
 		}
 	})
 }
@@ -85,7 +85,7 @@ func TestList(t *testing.T) {
 			}
 			var got []string
 			for _, l := range p.Leases {
-				if got = append(got, l.Name); !l.Held || l.AtMost != leases.Stretch(time.Minute) || l.TTL != time.Minute || l.Token == 0 {
+				if got = append(got, l.Name); !l.Held || l.MaxRemaining != leases.AddDrift(time.Minute) || l.TTL != time.Minute || l.Token == 0 {
 					t.Errorf("got %+v", l)
 				}
 			}
@@ -134,7 +134,7 @@ func TestNothingIsToldWithoutARound(t *testing.T) {
 			"list":  func(ctx context.Context) error { _, err := q.tenure.list(ctx, "", "", 10); return err },
 			"queue": func(ctx context.Context) error { _, err := q.tenure.queue(ctx, "x"); return err },
 			"check": func(ctx context.Context) error {
-				_, err := q.tenure.check(ctx, leases.Held{Name: "x", Token: q.grant.Token})
+				_, err := q.tenure.check(ctx, leases.Ref{Name: "x", Token: q.grant.Token})
 				return err
 			},
 		}

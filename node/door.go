@@ -30,7 +30,7 @@ func (n *Node) admit(ctx context.Context, lease string, token tokens.Token) erro
 		return &leases.UnavailableError{Reason: fmt.Sprintf("token %v of lease %q cannot be checked now, so nothing was saved: %v", token, lease, err)}
 	case n.vouches(c):
 		return nil
-	case c.Standing == leases.StandingEnded && c.Newest == token:
+	case c.TokenState == leases.TokenEnded && c.Newest == token:
 		return &leases.UnavailableError{Reason: fmt.Sprintf("token %v of lease %q cannot be checked, so nothing was saved: it ended in epoch %d, and who was granted the lease since is not known; acquire it anew", token, lease, token.Epoch())}
 	}
 	return &checkpoints.StaleError{Lease: lease, Token: token, Known: c.Newest}
@@ -39,9 +39,9 @@ func (n *Node) admit(ctx context.Context, lease string, token tokens.Token) erro
 // vouches reports whether what is told of a token shows that it is the newest. An ending of
 // an epoch before does not: the arbiter may have granted the lease since, and keeps no
 // endings.
-func (n *Node) vouches(c leases.Check) bool {
-	return c.Standing == leases.StandingHeld ||
-		c.Standing == leases.StandingEnded && c.Newest == c.Token && c.Token.Epoch() >= n.epochs.newest()
+func (n *Node) vouches(c leases.CheckResult) bool {
+	return c.TokenState == leases.TokenHeld ||
+		c.TokenState == leases.TokenEnded && c.Newest == c.Token && c.Token.Epoch() >= n.epochs.newest()
 }
 
 // word is what can be said of a token. Unless it is said, somebody else is to be asked.
@@ -71,7 +71,7 @@ func (n *Node) ownWord(lease string, token tokens.Token) (w word) {
 		switch c := table.Check(lease, token); {
 		case n.vouches(c):
 			w.said = true
-		case c.Standing == leases.StandingSuperseded:
+		case c.TokenState == leases.TokenSuperseded:
 			w = word{said: true, err: &checkpoints.StaleError{Lease: lease, Token: token, Known: c.Newest}}
 		}
 	})
@@ -93,7 +93,7 @@ func (n *Node) registered(name string) *leases.Lease {
 }
 
 // askAround asks the serving node, which is certain of what it answers (N5).
-func (n *Node) askAround(ctx context.Context, lease string, token tokens.Token) (leases.Check, error) {
+func (n *Node) askAround(ctx context.Context, lease string, token tokens.Token) (leases.CheckResult, error) {
 	limit := 2 * n.cfg.ElectionTimeout
 	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("the serving node did not answer within %v", limit))
 	defer cancel()

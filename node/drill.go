@@ -23,7 +23,7 @@ type noDrills struct {
 }
 
 func (d noDrills) refuse() error {
-	return &leases.InvalidError{Field: "node", Value: d.node, Bounds: "one that takes part in drills, which this one was not started for (coordd serve --enable-drills)"}
+	return &leases.InvalidError{Field: "node", Value: d.node, Want: "one that takes part in drills, which this one was not started for (coordd serve --enable-drills)"}
 }
 
 // Describe implements drillv1.DrillServer.

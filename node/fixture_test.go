@@ -66,7 +66,7 @@ func fill(t *testing.T, n *Node) {
 	defer cancel()
 	c := client.New(n, client.WithOwner(leases.Owner{Label: "fixture", Site: "aws", Host: "host", PID: 7}))
 	take := func(name string) *client.Lease {
-		l, err := c.Acquire(ctx, name, client.TTL(leases.MaxTTL), client.Attributes([]byte("of "+name)))
+		l, err := c.Acquire(ctx, name, client.WithTTL(leases.MaxTTL), client.WithAttributes([]byte("of "+name)))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -177,7 +177,7 @@ func TestFounderThatLostItsDisk(t *testing.T) {
 				}
 				return
 			}
-			configs[0].Testing = nodehook.Testing{Rules: rules.Without(rules.Founding)}
+			configs[0].Testing = nodehook.Testing{Rules: rules.Without(rules.Bootstrap)}
 			configs[0].Join = nil // the flags of a founder that asks nobody
 			n := start(t, configs[0])
 			eventually(t, "a second cluster serves, as it must not", func() bool { return n.Status().Serving })

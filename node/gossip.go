@@ -238,7 +238,7 @@ func (s *shared) hash() (h uint64) {
 // returns the fingerprints of all keys.
 func (g *gossiper) changeKey(change func(*gossip.Keyring) error) ([]string, error) {
 	if g == nil || g.node.cfg.gossipKeys == nil {
-		return nil, &leases.InvalidError{Field: "keyring", Value: "none", Bounds: "a member that was started with one"}
+		return nil, &leases.InvalidError{Field: "keyring", Value: "none", Want: "a member that was started with one"}
 	}
 	keys, path := g.node.cfg.gossipKeys, g.node.cfg.GossipKeyring
 	if change != nil {
@@ -266,7 +266,7 @@ func (c *Config) gossip(cluster leases.ID, actor vclock.Actor) gossip.Config {
 func (c *Config) validateGossip() []error {
 	if c.Gossip == "" {
 		if c.GossipAdvertise != "" || c.GossipKeyring != "" || c.GossipWAN {
-			return []error{&leases.InvalidError{Field: "gossip address", Bounds: "the IP address and port to listen on, since something else was said about the gossip"}}
+			return []error{&leases.InvalidError{Field: "gossip address", Want: "the IP address and port to listen on, since something else was said about the gossip"}}
 		}
 		return nil
 	}
@@ -274,7 +274,7 @@ func (c *Config) validateGossip() []error {
 	if c.GossipKeyring != "" {
 		keys, err := gossip.LoadKeyring(c.GossipKeyring)
 		if err != nil {
-			return []error{&leases.InvalidError{Field: "gossip keyring", Value: c.GossipKeyring, Bounds: "a file of keys: " + err.Error()}}
+			return []error{&leases.InvalidError{Field: "gossip keyring", Value: c.GossipKeyring, Want: "a file of keys: " + err.Error()}}
 		}
 		c.gossipKeys = keys
 	}

@@ -150,7 +150,7 @@ func TestGossipFollowsARegroup(t *testing.T) {
 	acquainted(t, nodes...)
 	waitFor(t, "all may take over", func() bool {
 		root, _ := nodes[0].authorityRoot()
-		return len(root.Takers) == 3
+		return len(root.Candidates) == 3
 	})
 	was := nodes[0].who().ServerID()
 	shutDown(t, nodes[1])

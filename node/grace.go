@@ -18,7 +18,7 @@ func (t *tenure) fresh() error {
 	if t.grace.epoch == 0 {
 		return nil
 	}
-	return &leases.GraceError{Epoch: t.grace.epoch, FreshIn: max(t.grace.until.Sub(t.clock.Now()), 0)}
+	return &leases.GraceError{Epoch: t.grace.epoch, Remaining: max(t.grace.until.Sub(t.clock.Now()), 0)}
 }
 
 // begun is called when the grace is over, and the replicator knows that: leases are

@@ -235,10 +235,10 @@ func (n *Node) promote(g *group, target map[raft.ServerID]uint64, commit uint64)
 // mayVote reports whether the root register has a member among its takers already, as it
 // must before the member votes (W6).
 func (n *Node) mayVote(name string) (taker bool) {
-	if !n.governed() || !n.cfg.Testing.Rules.On(rules.TakersVoters) {
+	if !n.governed() || !n.cfg.Testing.Rules.On(rules.CandidatesVoters) {
 		return true
 	}
-	n.arbitration.with(func(m *authority.Machine, _ clock.Instant) { taker = m.Taker(name) })
+	n.arbitration.with(func(m *authority.Machine, _ clock.Instant) { taker = m.IsCandidate(name) })
 	return taker
 }
 

@@ -43,7 +43,7 @@ func (n *Node) HandOver(ctx context.Context, to string) (Change, error) {
 		answer := make(chan error, 1)
 		a.take(func(m *authority.Machine, now clock.Instant) { m.HandOver(now, func(err error) { answer <- err }) })
 		err := a.until(ctx, func(m *authority.Machine, now clock.Instant) bool {
-			if !m.Handing() {
+			if !m.HandingOver() {
 				began = now // so far it only waits
 			}
 			return len(answer) > 0
@@ -59,7 +59,7 @@ func (n *Node) HandOver(ctx context.Context, to string) (Change, error) {
 			root, _, _ := m.Root()
 			if root.Mode == authority.Fallback {
 				began = now // so far the registers serve
-				if m.Release() {
+				if m.Unpin() {
 					a.poke()
 				}
 			}
@@ -69,7 +69,7 @@ func (n *Node) HandOver(ctx context.Context, to string) (Change, error) {
 			return Change{}, unknown(ctx)
 		}
 	default:
-		return Change{}, &leases.InvalidError{Field: "to", Value: clip(to), Bounds: "fallback or raft"}
+		return Change{}, &leases.InvalidError{Field: "to", Value: clip(to), Want: "fallback or raft"}
 	}
 	root, _ := a.root()
 	return Change{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
@@ -77,27 +77,27 @@ func (n *Node) HandOver(ctx context.Context, to string) (Change, error) {
 
 // hold keeps authority with the registers, which have it.
 func (a *arbitration) hold(ctx context.Context) (Change, error) {
-	a.take(func(m *authority.Machine, _ clock.Instant) { m.Hold() })
+	a.take(func(m *authority.Machine, _ clock.Instant) { m.Pin() })
 	var root authority.Root
 	var grace time.Duration
 	err := a.until(ctx, func(m *authority.Machine, now clock.Instant) bool {
 		root, _, _ = m.Root()
-		grace = m.GraceLeft(now)
-		return root.Held || root.Mode != authority.Fallback
+		grace = m.GraceRemaining(now)
+		return root.Pinned || root.Mode != authority.Fallback
 	})
 	switch {
 	case err != nil:
 		return Change{}, unknown(ctx)
-	case !root.Held:
+	case !root.Pinned:
 		return Change{}, &leases.UnavailableError{Reason: "authority has passed on meanwhile"}
 	case grace > 0:
-		return Change{}, fmt.Errorf("authority stays with the registers from now on; %w", &leases.GraceError{Epoch: root.Epoch, FreshIn: grace})
+		return Change{}, fmt.Errorf("authority stays with the registers from now on; %w", &leases.GraceError{Epoch: root.Epoch, Remaining: grace})
 	}
 	return Change{Epoch: root.Epoch}, nil
 }
 
 func errNoArbiter() error {
-	return &leases.InvalidError{Field: "arbiter", Value: "none", Bounds: "a cluster that has one: see coordd arbiter adopt"}
+	return &leases.InvalidError{Field: "arbiter", Value: "none", Want: "a cluster that has one: see coordd arbiter adopt"}
 }
 
 // HandOver implements adminv1.AdminServer.

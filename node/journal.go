@@ -57,7 +57,7 @@ type journal struct {
 	refused  map[string]clock.Instant
 	refusals allowance
 	granted  grantNotes
-	seen     *authority.Transferral // the newest that was noted, or was there at the start
+	seen     *authority.Transition // the newest that was noted, or was there at the start
 }
 
 // allowance is how much of one kind may be told of.
@@ -87,7 +87,7 @@ type grantNotes struct {
 }
 
 // journalBounds lets the journal keep its messages for long enough.
-func journalBounds(b topics.Bounds) topics.Bounds {
+func journalBounds(b topics.Limits) topics.Limits {
 	b.Age = max(b.Age, journalAge)
 	return b
 }
@@ -181,14 +181,14 @@ func (j *journal) look() {
 
 // changes is the changes of authority that are new. What was there when this process began
 // others have noted. It is called with mu held.
-func (j *journal) changes(history []authority.Transferral) (notes []Noted) {
+func (j *journal) changes(history []authority.Transition) (notes []Noted) {
 	if len(history) == 0 {
 		return nil
 	}
 	if j.seen != nil {
-		last := slices.IndexFunc(history, func(c authority.Transferral) bool { return c.Epoch == j.seen.Epoch && c.Mode == j.seen.Mode })
+		last := slices.IndexFunc(history, func(c authority.Transition) bool { return c.Epoch == j.seen.Epoch && c.Mode == j.seen.Mode })
 		for _, c := range history[last+1:] {
-			notes = append(notes, Noted{Kind: NotedAuthority, Epoch: c.Epoch, Mode: string(c.Mode), By: c.Node, Why: string(c.Why)})
+			notes = append(notes, Noted{Kind: NotedAuthority, Epoch: c.Epoch, Mode: string(c.Mode), By: c.Node, Why: string(c.Reason)})
 		}
 	}
 	newest := history[len(history)-1]

@@ -18,12 +18,12 @@ import (
 
 // Each change of authority is noted once, in order, however many come between two looks.
 func TestJournalChanges(t *testing.T) {
-	history := []authority.Transferral{
-		{Epoch: 1, Mode: authority.Raft, Node: "n1", Why: authority.Birth},
-		{Epoch: 2, Mode: authority.Fallback, Node: "n2", Why: authority.Takeover},
-		{Epoch: 3, Mode: authority.Importing, Node: "n3", Why: authority.Failback},
-		{Epoch: 3, Mode: authority.Raft, Node: "n3", Why: authority.Imported},
-		{Epoch: 4, Mode: authority.Fallback, Node: "n1", Why: authority.HandOver},
+	history := []authority.Transition{
+		{Epoch: 1, Mode: authority.Raft, Node: "n1", Reason: authority.Bootstrap},
+		{Epoch: 2, Mode: authority.Fallback, Node: "n2", Reason: authority.Takeover},
+		{Epoch: 3, Mode: authority.Importing, Node: "n3", Reason: authority.Failback},
+		{Epoch: 3, Mode: authority.Raft, Node: "n3", Reason: authority.Imported},
+		{Epoch: 4, Mode: authority.Fallback, Node: "n1", Reason: authority.HandOver},
 	}
 	var j journal
 	var got []string

@@ -145,7 +145,7 @@ func (n *Node) give(ctx context.Context, g *group, proposer *fsm.Proposer) error
 	var born bool
 	n.fsm.View(func(t *leases.Table) { born = !t.Cluster().IsZero() })
 	if !born {
-		op := leases.Op{Kind: leases.KindBirth, Epoch: max(self.FirstEpoch, 1), Cluster: self.Cluster, Founders: max(self.Founders, 1)}
+		op := leases.Op{Kind: leases.KindBootstrap, Epoch: max(self.FirstEpoch, 1), Cluster: self.Cluster, InitialVoters: max(self.Founders, 1)}
 		if n.governed() {
 			root, _ := n.arbitration.root()
 			op.Shards = root.Params.Shards
@@ -159,7 +159,7 @@ func (n *Node) give(ctx context.Context, g *group, proposer *fsm.Proposer) error
 	var founders int
 	var virgin bool
 	n.fsm.View(func(t *leases.Table) {
-		founders, virgin = int(t.Founders()), t.Revision() <= 1 && self.Recovered == nil
+		founders, virgin = int(t.InitialVoters()), t.Revision() <= 1 && self.Recovered == nil
 	})
 	for virgin && voters(g.servers()) < founders/2+1 {
 		n.say(fmt.Sprintf("leading, not serving yet: %d of the %d members that this cluster was founded with vote, %d are needed", voters(g.servers()), founders, founders/2+1))
@@ -214,7 +214,7 @@ func (n *Node) confirm(ctx context.Context, g *group, term uint64) error {
 	var others []raft.Server
 	yes, all := 0, 0
 	for _, s := range g.servers() {
-		if s.Suffrage != raft.Voter && n.cfg.Testing.Rules.On(rules.RoundVoters) {
+		if s.Suffrage != raft.Voter && n.cfg.Testing.Rules.On(rules.QuorumCheckVoters) {
 			continue
 		}
 		if s.Suffrage == raft.Voter {

@@ -24,7 +24,7 @@ type line struct {
 
 // claim is one Acquire that has come in and not been answered.
 type claim struct {
-	leases.Claim
+	leases.AcquireRequest
 	request
 	turn   uint64        // of those of this term, in the order in which they came in
 	waited bool          // it has stood in line
@@ -34,8 +34,8 @@ type claim struct {
 }
 
 // claim makes a claim of the session's; done must not block.
-func (s *session) claim(c leases.Claim, done func(leases.Grant, error)) *claim {
-	asked := &claim{Claim: c, request: request{session: s, done: done}}
+func (s *session) claim(c leases.AcquireRequest, done func(leases.Grant, error)) *claim {
+	asked := &claim{AcquireRequest: c, request: request{session: s, done: done}}
 	if c.Wait != leases.Forever {
 		asked.until = s.tenure.clock.Now().Add(c.Wait)
 	}
@@ -49,7 +49,7 @@ type answered struct {
 
 // acquire answers a claim: at once, or when its turn has come, its wait is over
 // or ctx has ended.
-func (t *tenure) acquire(ctx context.Context, s *session, c leases.Claim) (leases.Grant, error) {
+func (t *tenure) acquire(ctx context.Context, s *session, c leases.AcquireRequest) (leases.Grant, error) {
 	if err := c.Validate(); err != nil {
 		return leases.Grant{}, err
 	}
@@ -167,9 +167,9 @@ func (t *tenure) heldBy(name string) error {
 	}
 	switch l := t.find(name); {
 	case l != nil:
-		e.By, e.Since, e.AtMost = l.Owner, l.AcquiredAt, t.replicator.atMost(l)
+		e.Holder, e.Since, e.MaxRemaining = l.Owner, l.AcquiredAt, t.replicator.atMost(l)
 	case q != nil && q.proposed != nil:
-		e.By = q.proposed.Owner
+		e.Holder = q.proposed.Owner
 	default:
 		if grace := t.fresh(); grace != nil {
 			return grace
@@ -208,14 +208,14 @@ func (t *tenure) enter(c *claim) error {
 	case l == nil && grace != nil && c.Wait == 0:
 		return grace
 	case first && t.claims >= t.limits.claims:
-		return &leases.ExhaustedError{What: "claims in flight", Bound: uint64(t.limits.claims), Flag: "--max-claims"}
+		return &leases.ExhaustedError{Resource: "claims in flight", Limit: uint64(t.limits.claims), Flag: "--max-claims"}
 	case first:
 		t.submit(q, c)
 		return nil
 	case len(q.waiting) >= t.limits.waitersPerName:
-		return &leases.ExhaustedError{What: "waiters for one name", Bound: uint64(t.limits.waitersPerName), Flag: "--max-waiters-per-name"}
+		return &leases.ExhaustedError{Resource: "waiters for one name", Limit: uint64(t.limits.waitersPerName), Flag: "--max-waiters-per-name"}
 	case t.waiters >= t.limits.waiters:
-		return &leases.ExhaustedError{What: "waiters in all", Bound: uint64(t.limits.waiters), Flag: "--max-waiters"}
+		return &leases.ExhaustedError{Resource: "waiters in all", Limit: uint64(t.limits.waiters), Flag: "--max-waiters"}
 	}
 	t.put(q, c)
 	return nil
@@ -225,7 +225,7 @@ func (t *tenure) enter(c *claim) error {
 // where it has been out of the line for a while. It is called with mu held.
 func (t *tenure) put(q *line, c *claim) {
 	place, _ := slices.BinarySearchFunc(q.waiting, c.turn, func(other *claim, turn uint64) int { return cmp.Compare(other.turn, turn) })
-	if !t.rules.On(rules.Turns) {
+	if !t.rules.On(rules.FIFO) {
 		place = 0
 	}
 	q.waiting = slices.Insert(q.waiting, place, c)
@@ -311,11 +311,11 @@ func (t *tenure) limit(c *claim) {
 func (c *claim) mismatch(repeat *claim) error {
 	switch {
 	case c.TTL != repeat.TTL:
-		return &leases.InvalidError{Field: "ttl", Value: repeat.TTL.String(), Bounds: "the attempt's own, " + c.TTL.String()}
+		return &leases.InvalidError{Field: "ttl", Value: repeat.TTL.String(), Want: "the attempt's own, " + c.TTL.String()}
 	case string(c.Attributes) != string(repeat.Attributes):
-		return &leases.InvalidError{Field: "attributes", Value: "others", Bounds: "the attempt's own"}
+		return &leases.InvalidError{Field: "attributes", Value: "others", Want: "the attempt's own"}
 	case c.Owner != repeat.Owner:
-		return &leases.InvalidError{Field: "owner", Value: repeat.Owner.String(), Bounds: "the attempt's own, " + c.Owner.String()}
+		return &leases.InvalidError{Field: "owner", Value: repeat.Owner.String(), Want: "the attempt's own, " + c.Owner.String()}
 	}
 	return nil
 }
@@ -400,7 +400,7 @@ func (t *tenure) repeat(c *claim) {
 	case l == nil || !held(l, c):
 		c.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the attempt's lease has just ended"})
 	default:
-		granted := &claim{Claim: leases.Claim{TTL: l.TTL, Owner: l.Owner, Attributes: l.Attributes}}
+		granted := &claim{AcquireRequest: leases.AcquireRequest{TTL: l.TTL, Owner: l.Owner, Attributes: l.Attributes}}
 		if err := granted.mismatch(c); err != nil {
 			c.reply(leases.Grant{}, err)
 			return
@@ -415,12 +415,12 @@ func (t *tenure) refusal(name string, r leases.Result, err error) error {
 	case err != nil:
 		return err
 	case r.Outcome == leases.Mismatch:
-		return &leases.InvalidError{Field: r.Field, Value: "another", Bounds: "what the attempt was granted with"}
-	case r.Outcome == leases.UsedUp:
-		return &leases.ExhaustedError{What: "fencing tokens of this epoch", Bound: 1 << 32}
-	case r.Outcome == leases.NoRoom:
+		return &leases.InvalidError{Field: r.Field, Value: "another", Want: "what the attempt was granted with"}
+	case r.Outcome == leases.TokensExhausted:
+		return &leases.ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}
+	case r.Outcome == leases.ShardFull:
 		s, _ := t.replicator.shards()
-		return &leases.ExhaustedError{What: fmt.Sprintf("bytes of leases in shard %d of the arbiter's registers", s.Of(name)), Bound: uint64(s.Bytes)}
+		return &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of leases in shard %d of the arbiter's registers", s.Of(name)), Limit: uint64(s.Bytes)}
 	default:
 		return &leases.UnavailableError{Reason: "the table answered " + r.Outcome.String()}
 	}

@@ -102,7 +102,7 @@ func TestWithdrawnClaimIsOvertaken(t *testing.T) {
 		synctest.Wait()
 		landing.land()
 		log.settle()
-		if a := now(t, got); why(a.err) != leases.WhyWithdrawn {
+		if a := now(t, got); why(a.err) != leases.ReasonWithdrawn {
 			t.Errorf("got %+v, %v, want that it was withdrawn", a.grant, a.err)
 		}
 		nobodyWaits(t, tn)
@@ -169,7 +169,7 @@ func TestLongLine(t *testing.T) {
 		holder := opened(t, tn)
 		token := granted(t, log, holder, wanted(0)).Token
 		type waiter struct {
-			claim leases.Claim
+			claim leases.AcquireRequest
 			s     *session
 			heard *heard
 			got   <-chan answered
@@ -180,7 +180,7 @@ func TestLongLine(t *testing.T) {
 			c := wanted(leases.Forever)
 			line = append(line, waiter{c, s, h, ask(context.Background(), s, c)})
 		}
-		for _, c := range []leases.Claim{wanted(leases.Forever), wanted(time.Second)} {
+		for _, c := range []leases.AcquireRequest{wanted(leases.Forever), wanted(time.Second)} {
 			if a := now(t, ask(t.Context(), opened(t, tn), c)); !errors.Is(a.err, leases.ErrExhausted) {
 				t.Errorf("one more: got %v, want %v", a.err, leases.ErrExhausted)
 			}
@@ -290,7 +290,7 @@ type crowd struct {
 
 // member is one attempt.
 type member struct {
-	claim   leases.Claim
+	claim   leases.AcquireRequest
 	session *session
 	leave   context.CancelFunc
 	got     <-chan answered
@@ -349,7 +349,7 @@ func (c *crowd) step() {
 			if err != nil {
 				c.t.Fatal(err)
 			}
-			h := l.Held()
+			h := l.Ref()
 			switch c.rand.IntN(5) {
 			case 0, 1:
 				go holder.Release(context.Background(), h)

@@ -174,7 +174,7 @@ func (l *links) take(k *link, c transport.Channel, message []byte) (err error, r
 	}
 	m := l.cfg.machines[c]
 	if m == nil {
-		return &leases.InvalidError{Field: "channel", Value: "unused", Bounds: "one that this node reads"}, false
+		return &leases.InvalidError{Field: "channel", Value: "unused", Want: "one that this node reads"}, false
 	}
 	if err = m.Receive(k.partner.id, message); err != nil {
 		l.counts.failed++

@@ -273,7 +273,7 @@ func (l *links) admit(ctx context.Context, theirs transport.PeerOpening) (*partn
 	case p == nil:
 		return nil, notMember(theirs.From)
 	case theirs.From > self:
-		return nil, &leases.InvalidError{Field: "caller", Value: clip(theirs.From), Bounds: "the one of two members with the smaller server id: " + self + " calls"}
+		return nil, &leases.InvalidError{Field: "caller", Value: clip(theirs.From), Want: "the one of two members with the smaller server id: " + self + " calls"}
 	}
 	address := l.cfg.address(p.id)
 	if address == "" {

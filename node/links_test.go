@@ -496,7 +496,7 @@ func TestLinksRefusedMessage(t *testing.T) {
 			if number < 3 {
 				return nil
 			}
-			return &leases.InvalidError{Field: "digest", Value: "3", Bounds: "2"}
+			return &leases.InvalidError{Field: "digest", Value: "3", Want: "2"}
 		}
 		a.talk(10)
 		acquaint(a, b)

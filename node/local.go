@@ -19,7 +19,7 @@ var _ leases.Backend = local{}
 func (l local) Open(_ context.Context, session leases.ID, on func(leases.Event)) (leases.Session, error) {
 	n := l.node
 	if session.IsZero() {
-		return nil, &leases.InvalidError{Field: "session", Value: "none", Bounds: "16 random bytes"}
+		return nil, &leases.InvalidError{Field: "session", Value: "none", Want: "16 random bytes"}
 	}
 	t, err := n.tenure()
 	if err != nil {
@@ -34,7 +34,7 @@ func (l local) Open(_ context.Context, session leases.ID, on func(leases.Event))
 
 func (n *Node) info() leases.Info {
 	return leases.Info{
-		Cluster: n.who().Cluster, Node: n.cfg.Name, Rho: leases.Rho, MaxTTL: leases.MaxTTL,
+		Cluster: n.who().Cluster, Node: n.cfg.Name, MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL,
 		ElectionTimeout: n.cfg.ElectionTimeout,
 	}
 }

@@ -15,7 +15,7 @@ import (
 )
 
 // follows watches until it has been told so many changes, and returns them.
-func follows(t *testing.T, d leases.Directory, prefix string, from leases.Position, many int) (all []leases.Change) {
+func follows(t *testing.T, d leases.Reader, prefix string, from leases.Position, many int) (all []leases.Change) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -42,7 +42,7 @@ func TestDirectoryOfEveryMember(t *testing.T) {
 	a, b := holderOf(t, leader), holderOf(t, leader)
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
-	var held []leases.Held
+	var held []leases.Ref
 	for i := range 25 {
 		h, err := a.want(fmt.Sprintf("job-%02d", i), 0)
 		if err != nil {
@@ -53,7 +53,7 @@ func TestDirectoryOfEveryMember(t *testing.T) {
 	if err := a.session.Release(ctx, held[24]); err != nil {
 		t.Fatal(err)
 	}
-	waiter := leases.Claim{Name: "job-00", Attempt: leases.NewID(), TTL: leases.MaxTTL, Wait: leases.Forever, Owner: leases.Owner{Label: "waiter"}}
+	waiter := leases.AcquireRequest{Name: "job-00", Attempt: leases.NewID(), TTL: leases.MaxTTL, Wait: leases.Forever, Owner: leases.Owner{Label: "waiter"}}
 	waiting := make(chan error, 1)
 	go func() { waiting <- failed(b.session.Acquire(ctx, waiter)) }()
 	eventually(t, "it waits", func() bool { return leader.Status().Waiters == 1 })
@@ -107,7 +107,7 @@ func TestDirectoryOfEveryMember(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer wire.Close()
-		for how, d := range map[string]leases.Directory{"in its process": n, "over the network": wire} {
+		for how, d := range map[string]leases.Reader{"in its process": n, "over the network": wire} {
 			right(n.Status().Node+" "+how, follows(t, d, "job-00", from, 2))
 			var missed *leases.MissedError
 			if err := d.Watch(ctx, "", leases.Position{Epoch: 7, Revision: 1}, func(leases.Batch) error { return nil }); !errors.As(err, &missed) || missed.Newest.Epoch != 1 {
@@ -119,14 +119,14 @@ func TestDirectoryOfEveryMember(t *testing.T) {
 
 // tellsOfLeases checks what a member tells in its own process, and returns the
 // place of its last list.
-func tellsOfLeases(ctx context.Context, t *testing.T, n *node.Node, held []leases.Held, waiter leases.Claim) (at leases.Position) {
+func tellsOfLeases(ctx context.Context, t *testing.T, n *node.Node, held []leases.Ref, waiter leases.AcquireRequest) (at leases.Position) {
 	t.Helper()
 	name := n.Status().Node
 	s, err := n.Get(ctx, "job-00")
-	if err != nil || !s.Held || s.Token != held[0].Token || s.Waiters != 1 || s.AtMost <= 0 || s.AtMost > leases.Stretch(leases.MaxTTL) {
+	if err != nil || !s.Held || s.Token != held[0].Token || s.Waiters != 1 || s.MaxRemaining <= 0 || s.MaxRemaining > leases.AddDrift(leases.MaxTTL) {
 		t.Errorf("%s: get: got %+v, %v", name, s, err)
 	}
-	if s, err := n.Get(ctx, "job-24"); err != nil || s.Held || s.Last.Token != held[24].Token || s.Last.Why != leases.WhyReleased {
+	if s, err := n.Get(ctx, "job-24"); err != nil || s.Held || s.Last.Token != held[24].Token || s.Last.Reason != leases.ReasonReleased {
 		t.Errorf("%s: get a free name: got %+v, %v", name, s, err)
 	}
 	if w, err := n.Queue(ctx, "job-00"); err != nil || len(w) != 1 || w[0].Attempt != waiter.Attempt || w[0].Owner != waiter.Owner || w[0].Position != 1 {

@@ -21,10 +21,10 @@ type metrics struct {
 	clock clock.Clock
 
 	grants    prometheus.Counter
-	endings   [leases.WhyTransferred + 1]prometheus.Counter // by why
-	refusals  *prometheus.CounterVec                        // of claims, by reason
-	renewals  *prometheus.CounterVec                        // by outcome
-	reclaims  *prometheus.CounterVec                        // by outcome
+	endings   [leases.ReasonTransferred + 1]prometheus.Counter // by why
+	refusals  *prometheus.CounterVec                           // of claims, by reason
+	renewals  *prometheus.CounterVec                           // by outcome
+	reclaims  *prometheus.CounterVec                           // by outcome
 	stale     prometheus.Counter
 	breaks    prometheus.Counter
 	rounds    *prometheus.CounterVec // by outcome
@@ -75,7 +75,7 @@ func newMetrics(c clock.Clock, status func() Status) *metrics {
 	}
 	m.grants = counter("grants_total", "Leases granted, by the leader.")
 	ended := counters("leases_ended_total", "why", "Leases that have ended, by the leader, and why.")
-	for why := leases.WhyReleased; why <= leases.WhyTransferred; why++ {
+	for why := leases.ReasonReleased; why <= leases.ReasonTransferred; why++ {
 		m.endings[why] = ended.WithLabelValues(why.String())
 	}
 	m.refusals = counters("claims_refused_total", "reason", "Acquires that were not granted, or whose outcome the leader did not learn, and why.")

@@ -152,7 +152,7 @@ func (n *Node) start(ctx context.Context) error {
 	// Where others are to be asked, they may belong to a cluster that has not adopted it.
 	arbitrated := n.arbitration != nil && (self.Arbitrated || self.Cluster.IsZero() && len(n.cfg.Join) == 0)
 	if self.Cluster.IsZero() && len(n.cfg.Join)+len(n.knew) == 0 && !n.cfg.Bootstrap && !arbitrated {
-		return &leases.InvalidError{Field: "join", Value: "no addresses", Bounds: "the addresses of other members, or bootstrap"}
+		return &leases.InvalidError{Field: "join", Value: "no addresses", Want: "the addresses of other members, or bootstrap"}
 	}
 	if !self.Cluster.IsZero() {
 		if err := n.discard(); err != nil {

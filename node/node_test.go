@@ -123,7 +123,7 @@ func serving(t *testing.T, nodes []*node.Node) (leader *node.Node) {
 
 func dial(t *testing.T, addresses ...string) *client.Client {
 	t.Helper()
-	c, err := client.Dial(addresses, client.WithLog(testLog(t)))
+	c, err := client.Dial(addresses, client.WithLogger(testLog(t)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -158,7 +158,7 @@ func TestLeaseSurvivesItsLeader(t *testing.T) {
 	c := dial(t, addressesOf(nodes)...)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	lease, err := c.Acquire(ctx, "nightly", client.TTL(5*time.Second))
+	lease, err := c.Acquire(ctx, "nightly", client.WithTTL(5*time.Second))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -124,7 +124,7 @@ func (p *peer) Pledge(_ context.Context, req *peerv1.PledgeRequest) (*peerv1.Ple
 	if err := errors.Join(err1, err2); err != nil || !n.governed() || req.GetServerId() != n.who().ServerID() {
 		return resp, err
 	}
-	resp.Yes = n.arbitration.pledge(authority.Pledge{
+	resp.Yes = n.arbitration.pledge(authority.Promise{
 		Cluster: cluster, Group: group, Epoch: req.GetEpoch(), Term: req.GetTerm(), Seq: arbiter.Version(req.GetSequence()), Nonce: req.GetNonce(),
 	})
 	resp.ReachesArbiter = n.arbitration.reaches()
@@ -174,7 +174,7 @@ func (n *Node) takeIn(ctx context.Context, g *group, req *peerv1.JoinRequest) (v
 	joiner := req.GetSelf()
 	id := raft.ServerID(joiner.GetServerId())
 	if req.GetReads() < leases.OpVersion {
-		return false, &leases.InvalidError{Field: "op version", Value: fmt.Sprint(req.GetReads()), Bounds: fmt.Sprintf("at least %d, which this cluster writes: upgrade %s first", leases.OpVersion, joiner.GetName())}
+		return false, &leases.InvalidError{Field: "op version", Value: fmt.Sprint(req.GetReads()), Want: fmt.Sprintf("at least %d, which this cluster writes: upgrade %s first", leases.OpVersion, joiner.GetName())}
 	}
 	for _, s := range g.servers() {
 		if s.ID == id {
@@ -185,10 +185,10 @@ func (n *Node) takeIn(ctx context.Context, g *group, req *peerv1.JoinRequest) (v
 			continue
 		}
 		if s.ID == raft.ServerID(n.who().ServerID()) {
-			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Bounds: "a name that no living member has: it is the leader's, at " + n.cfg.Advertise}
+			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Want: "a name that no living member has: it is the leader's, at " + n.cfg.Advertise}
 		}
 		if e, alive := n.book.alive(string(s.ID), 2*n.cfg.ElectionTimeout); alive {
-			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Bounds: "a name that no living member has: one of this name was just heard at " + e.address}
+			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Want: "a name that no living member has: one of this name was just heard at " + e.address}
 		}
 		n.log.Info("removing the former incarnation of a member", "member", s.ID, "for", id)
 		if err := n.change(ctx, g.raft.RemoveServer(s.ID, 0, n.cfg.ElectionTimeout)); err != nil {
@@ -196,7 +196,7 @@ func (n *Node) takeIn(ctx context.Context, g *group, req *peerv1.JoinRequest) (v
 		}
 	}
 	if len(g.servers()) >= MaxMembers {
-		return false, &leases.ExhaustedError{What: "members of this cluster; remove those that are gone", Bound: MaxMembers}
+		return false, &leases.ExhaustedError{Resource: "members of this cluster; remove those that are gone", Limit: MaxMembers}
 	}
 	n.book.heard(joiner, func(e *entry) { e.reads = req.GetReads() })
 	n.log.Info("taking a member in", "member", id, "at", joiner.GetAddress())
@@ -227,7 +227,7 @@ func vouched(ctx context.Context, id, address string) error {
 	}
 	host, _, err := net.SplitHostPort(address)
 	if certs := info.State.PeerCertificates; err != nil || len(certs) == 0 || certs[0].VerifyHostname(host) != nil {
-		return &leases.InvalidError{Field: "certificate", Value: "the caller's", Bounds: "one that is good for the address of " + id + ", " + address}
+		return &leases.InvalidError{Field: "certificate", Value: "the caller's", Want: "one that is good for the address of " + id + ", " + address}
 	}
 	return nil
 }
@@ -235,15 +235,15 @@ func vouched(ctx context.Context, id, address string) error {
 func validateNode(p *peerv1.Node) error {
 	switch {
 	case !validName.MatchString(p.GetName()):
-		return &leases.InvalidError{Field: "node name", Value: clip(p.GetName()), Bounds: "1 to 63 letters, digits, - and _"}
+		return &leases.InvalidError{Field: "node name", Value: clip(p.GetName()), Want: "1 to 63 letters, digits, - and _"}
 	case len(p.GetServerId()) > 128 || identity.NameOf(p.GetServerId()) != p.GetName():
-		return &leases.InvalidError{Field: "server id", Value: clip(p.GetServerId()), Bounds: "name.incarnation"}
+		return &leases.InvalidError{Field: "server id", Value: clip(p.GetServerId()), Want: "name.incarnation"}
 	case p.GetAddress() == "" || len(p.GetAddress()) > 300:
-		return &leases.InvalidError{Field: "address", Value: clip(p.GetAddress()), Bounds: "host:port of at most 300 bytes"}
+		return &leases.InvalidError{Field: "address", Value: clip(p.GetAddress()), Want: "host:port of at most 300 bytes"}
 	case len(p.GetGossip()) > 300:
-		return &leases.InvalidError{Field: "gossip address", Value: clip(p.GetGossip()), Bounds: "host:port of at most 300 bytes"}
+		return &leases.InvalidError{Field: "gossip address", Value: clip(p.GetGossip()), Want: "host:port of at most 300 bytes"}
 	case len(p.GetSite()) > 63:
-		return &leases.InvalidError{Field: "site", Value: clip(p.GetSite()), Bounds: "at most 63 bytes"}
+		return &leases.InvalidError{Field: "site", Value: clip(p.GetSite()), Want: "at most 63 bytes"}
 	}
 	return nil
 }

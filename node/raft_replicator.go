@@ -69,7 +69,7 @@ func (r *raftReplicator) begin() {
 	var held []*leases.Lease // the hook takes a lock that is not to be taken under the FSM's
 	r.fsm.View(func(table *leases.Table) { held = slices.Collect(table.All()) })
 	for _, l := range held {
-		deadline := began.Add(leases.Stretch(l.TTL))
+		deadline := began.Add(leases.AddDrift(l.TTL))
 		if r.deadline != nil {
 			deadline = max(deadline, r.deadline(l.TTL))
 		}
@@ -103,8 +103,8 @@ func (r *raftReplicator) propose(op leases.Op, answer fsm.Answer) error {
 		switch {
 		case err != nil:
 		case result.Outcome == leases.Freed:
-			r.forget(result.Lease.Held())
-			t.ended(result.Lease, result.Ending)
+			r.forget(result.Lease.Ref())
+			t.ended(result.Lease, result.End)
 		case result.Outcome == leases.Marked, kind == leases.KindBreak && result.Outcome == leases.Repeated:
 			t.breaking(result.Lease)
 		}
@@ -139,7 +139,7 @@ func (r *raftReplicator) find(name string) (l *leases.Lease) {
 	return l
 }
 
-func (r *raftReplicator) look(name string) (l *leases.Lease, last leases.Ending) {
+func (r *raftReplicator) look(name string) (l *leases.Lease, last leases.EndRecord) {
 	r.fsm.View(func(table *leases.Table) {
 		l, _ = table.Get(name)
 		last, _ = table.Last(name)

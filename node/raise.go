@@ -34,7 +34,7 @@ func (n *Node) RaiseEpoch(ctx context.Context, to uint32) (Raised, error) {
 	ctx, stop := n.ending(ctx)
 	defer stop()
 	if to > MaxRaise {
-		return Raised{}, &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(to), Bounds: fmt.Sprintf("1 to %d", MaxRaise)}
+		return Raised{}, &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(to), Want: fmt.Sprintf("1 to %d", MaxRaise)}
 	}
 	before := n.newest().Epoch()
 	raise := n.raiseTable

@@ -50,7 +50,7 @@ func TestRaiseEpoch(t *testing.T) {
 	if err != nil || free.Token.Epoch() != node.MaxRaise {
 		t.Errorf("got token %v, %v, want one of epoch %d", free.Token, err, node.MaxRaise)
 	}
-	if errs, err := h.session.Renew(t.Context(), []leases.Held{held}); err != nil || errs[0] != nil {
+	if errs, err := h.session.Renew(t.Context(), []leases.Ref{held}); err != nil || errs[0] != nil {
 		t.Errorf("renew what was held before: got %v, %v", errs, err)
 	}
 	_, err = o.raises(node.MaxRaise + 1)

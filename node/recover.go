@@ -58,7 +58,7 @@ func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 		return nil, fmt.Errorf("data folder: %w", err)
 	}
 	if !known || !hasLog || self.Cluster.IsZero() || self.Discard {
-		return nil, &leases.InvalidError{Field: "data", Value: dir, Bounds: "the data folder of a member, with its identity and its log"}
+		return nil, &leases.InvalidError{Field: "data", Value: dir, Want: "the data folder of a member, with its identity and its log"}
 	}
 	r := &Recovery{Name: self.Name, Cluster: self.Cluster, log: log}
 	if r.folder, err = identity.Open(dir, self.Name); err != nil {
@@ -114,7 +114,7 @@ func (r *Recovery) read() error {
 		r.NewEpoch = max(r.NewEpoch, before.Epoch)
 	}
 	if r.NewEpoch > tokens.MaxEpoch {
-		return &leases.ExhaustedError{What: "epochs", Bound: uint64(tokens.MaxEpoch)}
+		return &leases.ExhaustedError{Resource: "epochs", Limit: uint64(tokens.MaxEpoch)}
 	}
 	return nil
 }
@@ -139,7 +139,7 @@ func (r *Recovery) restore(f *fsm.FSM) (raft.Configuration, error) {
 // has been recovered before from another log. Error: leases.ErrInvalid.
 func (r *Recovery) Begin(epoch uint32) error {
 	if epoch < r.NewEpoch || epoch > tokens.MaxEpoch {
-		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Bounds: fmt.Sprintf("%d to %d", r.NewEpoch, uint32(tokens.MaxEpoch))}
+		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("%d to %d", r.NewEpoch, uint32(tokens.MaxEpoch))}
 	}
 	r.NewEpoch = epoch
 	return nil
@@ -184,8 +184,8 @@ func (n *Node) raise(ctx context.Context, proposer *fsm.Proposer) error {
 	var epoch uint32
 	n.fsm.View(func(t *leases.Table) { epoch = t.Epoch() })
 	if epoch < recovered.Epoch {
-		if until := n.started.Add(leases.Stretch(leases.MaxTTL)); !recovered.HoldersStopped && n.clock.Now().Before(until) {
-			n.say(fmt.Sprintf("leading, not serving yet: the log was recovered, and leases that it does not know may be held for %v from the start on", leases.Stretch(leases.MaxTTL)))
+		if until := n.started.Add(leases.AddDrift(leases.MaxTTL)); !recovered.HoldersStopped && n.clock.Now().Before(until) {
+			n.say(fmt.Sprintf("leading, not serving yet: the log was recovered, and leases that it does not know may be held for %v from the start on", leases.AddDrift(leases.MaxTTL)))
 			if clock.Wait(ctx, n.clock, until) != nil {
 				return nil
 			}

@@ -22,7 +22,7 @@ import (
 type registerReplicator struct {
 	tenure     *tenure
 	config     fallback.Config
-	regime     fallback.Regime // in which it began
+	regime     fallback.EpochConfig // in which it began
 	replicator *fallback.Replicator
 }
 
@@ -31,7 +31,7 @@ var _ replicator = (*registerReplicator)(nil)
 // newRegistersTenure returns the tenure of a fallback epoch, and what drives its shards.
 // The caller serves every later regime of the epoch by that, calls begun after the one
 // in which the grace is over, and closes it when the tenure has ended.
-func newRegistersTenure(c tenureConfig, config fallback.Config, regime fallback.Regime) (*tenure, *fallback.Replicator) {
+func newRegistersTenure(c tenureConfig, config fallback.Config, regime fallback.EpochConfig) (*tenure, *fallback.Replicator) {
 	r := &registerReplicator{config: config, regime: regime}
 	r.tenure = &tenure{tenureConfig: c, replicator: r}
 	if !regime.Fresh {
@@ -83,11 +83,11 @@ func (r *registerReplicator) changed(events []fallback.Event) {
 
 // gone is called with mu held.
 func (r *registerReplicator) gone(e fallback.Gone) {
-	if e.Why == leases.WhyUnknown || e.Why == leases.WhyTransferred {
+	if e.Why == leases.ReasonUnknown || e.Why == leases.ReasonTransferred {
 		r.tenure.advance(e.Lease.Name) // the node that has done it counts it, and tells the holder
 		return
 	}
-	ending := leases.Ending{Name: e.Lease.Name, Token: e.Lease.Token, Why: e.Why}
+	ending := leases.EndRecord{Name: e.Lease.Name, Token: e.Lease.Token, Reason: e.Why}
 	if e.Next != nil {
 		ending.Next = e.Next.Token
 	}
@@ -97,8 +97,8 @@ func (r *registerReplicator) gone(e fallback.Gone) {
 func (r *registerReplicator) find(name string) *leases.Lease { return r.replicator.Find(name) }
 
 // look knows of no endings: the registers keep none.
-func (r *registerReplicator) look(name string) (*leases.Lease, leases.Ending) {
-	return r.find(name), leases.Ending{}
+func (r *registerReplicator) look(name string) (*leases.Lease, leases.EndRecord) {
+	return r.find(name), leases.EndRecord{}
 }
 
 func (r *registerReplicator) certain(ctx context.Context, name string) error {
@@ -131,7 +131,7 @@ func (r *registerReplicator) list(ctx context.Context, prefix, after string, lim
 
 func (r *registerReplicator) interest(name string, yes bool) { r.replicator.Interest(name, yes) }
 
-func (r *registerReplicator) renew(ctx context.Context, session leases.ID, held []leases.Held) ([]error, error) {
+func (r *registerReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	ops := make([]leases.Op, len(held))
 	for i, h := range held {
 		ops[i] = leases.Op{Kind: leases.KindRenew, Name: h.Name, Session: session, Token: h.Token}
@@ -139,7 +139,7 @@ func (r *registerReplicator) renew(ctx context.Context, session leases.ID, held 
 	return r.each(ctx, ops), nil
 }
 
-func (r *registerReplicator) reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.Claimed) ([]error, error) {
+func (r *registerReplicator) reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	ops := make([]leases.Op, len(held))
 	for i, c := range held {
 		ops[i] = leases.Op{
@@ -159,7 +159,7 @@ func (r *registerReplicator) each(ctx context.Context, ops []leases.Op) []error 
 	}
 	answers := make(chan kept, len(ops))
 	for i, op := range ops {
-		h := leases.Held{Name: op.Name, Token: op.Token}
+		h := leases.Ref{Name: op.Name, Token: op.Token}
 		err := r.replicator.Propose(op, func(result leases.Result, err error) {
 			r.stale(err)
 			answers <- kept{i, keeps(h, result, err)}
@@ -186,16 +186,16 @@ func (r *registerReplicator) each(ctx context.Context, ops []leases.Op) []error 
 }
 
 // keeps is how the renewal or reclaim of a lease is answered.
-func keeps(h leases.Held, result leases.Result, err error) error {
+func keeps(h leases.Ref, result leases.Result, err error) error {
 	switch {
 	case err != nil:
 		return err
 	case result.Outcome == leases.Renewed || result.Outcome == leases.Reclaimed:
 		return nil
 	case result.Outcome == leases.Refused: // somebody has it under a greater token
-		return notHeld(h, leases.Ending{Next: result.Lease.Token})
+		return notHeld(h, leases.EndRecord{Next: result.Lease.Token})
 	case result.Outcome == leases.Absent || result.Outcome == leases.Closed:
-		return notHeld(h, result.Ending)
+		return notHeld(h, result.End)
 	}
 	return &leases.UnavailableError{Reason: "the shard answered " + result.Outcome.String()}
 }
@@ -211,7 +211,7 @@ func (r *registerReplicator) granted(l *leases.Lease, _ bool) {
 // its grant.
 func (r *registerReplicator) unconfirmed(*leases.Lease) bool { return false }
 
-func (r *registerReplicator) atMost(l *leases.Lease) time.Duration { return leases.Stretch(l.TTL) }
+func (r *registerReplicator) atMost(l *leases.Lease) time.Duration { return leases.AddDrift(l.TTL) }
 
 // longest: a fallback epoch never lowers the ceiling (W5).
 func (r *registerReplicator) longest() time.Duration { return 0 }

@@ -13,7 +13,7 @@ import (
 
 // regime is under which rules the shards are served now, in that fallback epoch; false:
 // it is over.
-func (a *arbitration) regime(epoch uint32) (r fallback.Regime, ok bool) {
+func (a *arbitration) regime(epoch uint32) (r fallback.EpochConfig, ok bool) {
 	a.with(func(m *authority.Machine, now clock.Instant) {
 		root, _, _ := m.Root()
 		var present uint32
@@ -21,7 +21,7 @@ func (a *arbitration) regime(epoch uint32) (r fallback.Regime, ok bool) {
 			ok = false
 			return
 		}
-		r = fallback.Regime{Epoch: epoch, RaftEpoch: root.RaftEpoch, Fresh: root.GraceDone, FreshAt: now.Add(m.GraceLeft(now)), Ceiling: root.Ceiling()}
+		r = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, Fresh: root.GraceDone, FreshAt: now.Add(m.GraceRemaining(now)), Ceiling: root.Ceiling()}
 	})
 	return r, ok
 }

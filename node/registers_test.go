@@ -53,8 +53,8 @@ func (f *fallbacks) CompareAndSwap(ctx context.Context, key string, from arbiter
 
 const takenOver = 3 // the epoch that they serve
 
-func regime(fresh bool) fallback.Regime {
-	return fallback.Regime{Epoch: takenOver, RaftEpoch: takenOver - 1, Fresh: fresh, Ceiling: time.Minute}
+func regime(fresh bool) fallback.EpochConfig {
+	return fallback.EpochConfig{Epoch: takenOver, RaftEpoch: takenOver - 1, Fresh: fresh, Ceiling: time.Minute}
 }
 
 func newFallbacks(t *testing.T, nodes int, fresh bool) *fallbacks {
@@ -107,16 +107,16 @@ const (
 )
 
 // takes is a claim that is granted at once.
-func takes(t *testing.T, s *session, c leases.Claim) leases.Held {
+func takes(t *testing.T, s *session, c leases.AcquireRequest) leases.Ref {
 	t.Helper()
 	a := within(t, soon, ask(t.Context(), s, c))
 	if a.err != nil {
 		t.Fatal(a.err)
 	}
-	return leases.Held{Name: c.Name, Token: a.grant.Token}
+	return leases.Ref{Name: c.Name, Token: a.grant.Token}
 }
 
-func lasting(ttl, wait time.Duration) leases.Claim {
+func lasting(ttl, wait time.Duration) leases.AcquireRequest {
 	c := wanted(wait)
 	c.TTL = ttl
 	return c
@@ -150,7 +150,7 @@ func TestWaiterAtAnotherNode(t *testing.T) {
 		if len(got[1]) != 0 {
 			t.Fatal("two hold it")
 		}
-		if err := waiters[0].Release(t.Context(), leases.Held{Name: "x", Token: first.grant.Token}); err != nil {
+		if err := waiters[0].Release(t.Context(), leases.Ref{Name: "x", Token: first.grant.Token}); err != nil {
 			t.Fatal(err)
 		}
 		if second := within(t, soon, got[1]); second.err != nil || second.grant.Token <= first.grant.Token {
@@ -174,7 +174,7 @@ func TestExpiryByObservation(t *testing.T) {
 			got := ask(t.Context(), opened(t, f.nodes[where]), wanted(leases.Forever))
 			for range 10 {
 				time.Sleep(ttl / 3)
-				if errs, err := holder.Renew(t.Context(), []leases.Held{held}); err != nil || errs[0] != nil {
+				if errs, err := holder.Renew(t.Context(), []leases.Ref{held}); err != nil || errs[0] != nil {
 					t.Fatalf("renew: got %v, %v", errs, err)
 				}
 			}
@@ -188,7 +188,7 @@ func TestExpiryByObservation(t *testing.T) {
 			if waited := time.Since(silent); waited < ttl {
 				t.Errorf("it has expired after %v, its TTL is %v", waited, ttl)
 			}
-			if errs, err := holder.Renew(t.Context(), []leases.Held{held}); err != nil || !errors.Is(errs[0], leases.ErrNotHeld) {
+			if errs, err := holder.Renew(t.Context(), []leases.Ref{held}); err != nil || !errors.Is(errs[0], leases.ErrNotHeld) {
 				t.Errorf("renew: got %v, %v, want that it is not held", errs, err)
 			}
 			events := told.take()
@@ -198,7 +198,7 @@ func TestExpiryByObservation(t *testing.T) {
 			if len(events) != 1 {
 				t.Fatalf("the holder was told %v, want one thing", events)
 			}
-			if e, ok := events[0].(leases.Ended); !ok || e.Held != held || why(e.Err) != leases.WhyExpired {
+			if e, ok := events[0].(leases.Ended); !ok || e.Ref != held || why(e.Err) != leases.ReasonExpired {
 				t.Errorf("the holder was told %+v, want that it has expired", events[0])
 			}
 		})
@@ -210,8 +210,8 @@ func TestExpiryByObservation(t *testing.T) {
 func TestGrace(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := newFallbacks(t, 2, false)
-		old := leases.Held{Name: "x", Token: tokens.New(takenOver-1, 7)}
-		named := func(name string, wait time.Duration) leases.Claim {
+		old := leases.Ref{Name: "x", Token: tokens.New(takenOver-1, 7)}
+		named := func(name string, wait time.Duration) leases.AcquireRequest {
 			c := wanted(wait)
 			c.Name = name
 			return c
@@ -220,7 +220,7 @@ func TestGrace(t *testing.T) {
 		grace := func(what string, err error) {
 			t.Helper()
 			var g *leases.GraceError
-			if !errors.As(err, &g) || g.Epoch != takenOver || g.FreshIn <= 0 || g.FreshIn > time.Minute {
+			if !errors.As(err, &g) || g.Epoch != takenOver || g.Remaining <= 0 || g.Remaining > time.Minute {
 				t.Errorf("%s: got %v, want that there is a grace", what, err)
 			}
 		}
@@ -232,15 +232,15 @@ func TestGrace(t *testing.T) {
 			t.Errorf("who does not wait was told %v", events)
 		}
 		grace("acquire, after its wait", within(t, passed, ask(t.Context(), s, named("z", time.Second))).err)
-		errs, err := s.Renew(t.Context(), []leases.Held{old})
+		errs, err := s.Renew(t.Context(), []leases.Ref{old})
 		if err != nil {
 			t.Fatal(err)
 		}
 		grace("renew", errs[0])
-		if err := s.Release(t.Context(), leases.Held{Name: "given back", Token: old.Token}); err != nil {
+		if err := s.Release(t.Context(), leases.Ref{Name: "given back", Token: old.Token}); err != nil {
 			t.Errorf("release: %v", err)
 		}
-		if passedOn, err := s.Transfer(t.Context(), leases.Held{Name: "given back", Token: old.Token}, leases.NewID()); passedOn || err != nil {
+		if passedOn, err := s.Transfer(t.Context(), leases.Ref{Name: "given back", Token: old.Token}, leases.NewID()); passedOn || err != nil {
 			t.Errorf("transfer: got %v, %v", passedOn, err)
 		}
 		if err := s.Withdraw(t.Context(), "given back", leases.NewID()); err != nil {
@@ -258,10 +258,10 @@ func TestGrace(t *testing.T) {
 				t.Errorf("%s of what may be held: got %v, want %v", c.what, err, leases.ErrUnavailable)
 			}
 		}
-		claimed := []leases.Claimed{
-			{Held: old, TTL: time.Minute, Owner: leases.Owner{Label: "holder"}},
-			{Held: leases.Held{Name: "too long", Token: old.Token}, TTL: 2 * time.Minute},
-			{Held: leases.Held{Name: "too new", Token: tokens.New(takenOver, 1)}, TTL: time.Minute},
+		claimed := []leases.ReclaimRequest{
+			{Ref: old, TTL: time.Minute, Owner: leases.Owner{Label: "holder"}},
+			{Ref: leases.Ref{Name: "too long", Token: old.Token}, TTL: 2 * time.Minute},
+			{Ref: leases.Ref{Name: "too new", Token: tokens.New(takenOver, 1)}, TTL: time.Minute},
 		}
 		errs, err = s.Reclaim(t.Context(), takenOver, claimed)
 		if err != nil || errs[0] != nil || !errors.Is(errs[1], leases.ErrInvalid) || !errors.Is(errs[2], leases.ErrNotHeld) {
@@ -290,7 +290,7 @@ func TestGrace(t *testing.T) {
 		if calls := f.calls.Load() - before; calls > 80 { // each shard is read every 2 s, by two nodes
 			t.Errorf("the arbiter was called %d times while nothing could be granted", calls)
 		}
-		if errs, err := s.Renew(t.Context(), []leases.Held{old}); err != nil || errs[0] != nil {
+		if errs, err := s.Renew(t.Context(), []leases.Ref{old}); err != nil || errs[0] != nil {
 			t.Fatalf("renew: got %v, %v", errs, err)
 		}
 		f.begun()
@@ -356,10 +356,10 @@ func TestTransferInRegisters(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				f := newFallbacks(t, 2, !c.grace)
 				giver := opened(t, f.nodes[0])
-				var held leases.Held
+				var held leases.Ref
 				if c.grace {
-					held = leases.Held{Name: "x", Token: tokens.New(takenOver-1, 7)}
-					if errs, err := giver.Reclaim(t.Context(), takenOver, []leases.Claimed{{Held: held, TTL: time.Minute}}); err != nil || errs[0] != nil {
+					held = leases.Ref{Name: "x", Token: tokens.New(takenOver-1, 7)}
+					if errs, err := giver.Reclaim(t.Context(), takenOver, []leases.ReclaimRequest{{Ref: held, TTL: time.Minute}}); err != nil || errs[0] != nil {
 						t.Fatal(errs, err)
 					}
 				} else {
@@ -405,14 +405,14 @@ func TestBreakAtAnotherNode(t *testing.T) {
 		holder, told := listening(t, f.nodes[0])
 		held := takes(t, holder, wanted(0))
 		b, err := f.nodes[1].breakLease(t.Context(), held, false)
-		if err != nil || b.Ended || b.AtMost != leases.Stretch(time.Minute) {
+		if err != nil || b.Ended || b.MaxRemaining != leases.AddDrift(time.Minute) {
 			t.Errorf("break: got %+v, %v", b, err)
 		}
 		time.Sleep(2 * passed)
-		if events := told.take(); len(events) != 1 || events[0] != (leases.Breaking{Held: held}) {
+		if events := told.take(); len(events) != 1 || events[0] != (leases.Breaking{Ref: held}) {
 			t.Errorf("the holder was told %v, want that it is broken", events)
 		}
-		if errs, err := holder.Renew(t.Context(), []leases.Held{held}); err != nil || why(errs[0]) != leases.WhyBroken {
+		if errs, err := holder.Renew(t.Context(), []leases.Ref{held}); err != nil || why(errs[0]) != leases.ReasonBroken {
 			t.Errorf("renew: got %v, %v, want that it was broken", errs, err)
 		}
 		got := ask(t.Context(), opened(t, f.nodes[1]), wanted(leases.Forever))
@@ -438,7 +438,7 @@ func TestRegistersTellWhatIsCertain(t *testing.T) {
 		}
 		c := wanted(0)
 		held := takes(t, s, c)
-		if st, err := other.get(t.Context(), "x"); err != nil || st.Token != held.Token || st.AtMost != leases.Stretch(time.Minute) {
+		if st, err := other.get(t.Context(), "x"); err != nil || st.Token != held.Token || st.MaxRemaining != leases.AddDrift(time.Minute) {
 			t.Errorf("get: got %+v, %v", st, err)
 		}
 		if a := within(t, soon, ask(t.Context(), opened(t, other), wanted(0))); !errors.Is(a.err, leases.ErrHeld) {
@@ -487,7 +487,7 @@ func TestRegistersTellWhatIsCertain(t *testing.T) {
 			"queue":   func() error { _, err := other.queue(t.Context(), "x"); return err },
 			"acquire": func() error { _, err := s.Acquire(t.Context(), wanted(0)); return err },
 			"release": func() error { return s.Release(t.Context(), held) },
-			"renew":   func() error { errs, _ := s.Renew(t.Context(), []leases.Held{held}); return errs[0] },
+			"renew":   func() error { errs, _ := s.Renew(t.Context(), []leases.Ref{held}); return errs[0] },
 		} {
 			if err := call(); !errors.Is(err, leases.ErrUnavailable) {
 				t.Errorf("%s without the arbiter: got %v, want %v", what, err, leases.ErrUnavailable)
@@ -533,7 +533,7 @@ func TestShardIsFull(t *testing.T) {
 			full = within(t, soon, ask(t.Context(), s, c)).err
 		}
 		var e *leases.ExhaustedError
-		if !errors.As(full, &e) || e.Bound != leases.MinShardBytes || !strings.Contains(e.What, "shard ") {
+		if !errors.As(full, &e) || e.Limit != leases.MinShardBytes || !strings.Contains(e.Resource, "shard ") {
 			t.Errorf("got %v, want that a shard is full, of %d bytes", full, leases.MinShardBytes)
 		}
 	})
@@ -549,7 +549,7 @@ func TestEpochPassesOn(t *testing.T) {
 		if _, err := fallback.SealAll(t.Context(), f.config, takenOver+1, takenOver-1, nil); err != nil {
 			t.Fatal(err)
 		}
-		if errs, err := s.Renew(t.Context(), []leases.Held{held}); err != nil || !errors.Is(errs[0], leases.ErrUnavailable) {
+		if errs, err := s.Renew(t.Context(), []leases.Ref{held}); err != nil || !errors.Is(errs[0], leases.ErrUnavailable) {
 			t.Errorf("renew: got %v, %v, want %v", errs, err, leases.ErrUnavailable)
 		}
 		if err := s.Release(t.Context(), held); !errors.Is(err, leases.ErrUnavailable) {
@@ -604,7 +604,7 @@ func TestTurnsAtManyNodes(t *testing.T) {
 					mu.Lock()
 					holding = false
 					mu.Unlock()
-					if err := s.Release(context.Background(), leases.Held{Name: "x", Token: g.Token}); err != nil {
+					if err := s.Release(context.Background(), leases.Ref{Name: "x", Token: g.Token}); err != nil {
 						t.Error(err)
 					}
 				})
@@ -627,7 +627,7 @@ func TestRenewalInRegistersGivenUp(t *testing.T) {
 		held := takes(t, opened(t, f.nodes[0]), wanted(0))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Microsecond) // while ops are gathered
 		defer cancel()
-		errs, err := f.nodes[0].replicator.renew(ctx, leases.ID{1}, []leases.Held{held})
+		errs, err := f.nodes[0].replicator.renew(ctx, leases.ID{1}, []leases.Ref{held})
 		if err != nil || !errors.Is(errs[0], leases.ErrUnknownOutcome) || !errors.Is(errs[0], context.DeadlineExceeded) {
 			t.Errorf("got %v, %v, want an unknown outcome since the time is over", errs, err)
 		}

@@ -12,7 +12,7 @@ import (
 // a refusal too: so no leader that has lost its term without knowing it renews, or
 // refuses a living holder (W3, V1). With one the open window stands for the round,
 // but for a refusal.
-func (r *raftReplicator) renew(ctx context.Context, session leases.ID, held []leases.Held) ([]error, error) {
+func (r *raftReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	if r.window != nil {
 		return r.renewInWindow(ctx, session, held)
 	}
@@ -23,12 +23,12 @@ func (r *raftReplicator) renew(ctx context.Context, session leases.ID, held []le
 	return r.move(session, held, began)
 }
 
-func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, held []leases.Held) ([]error, error) {
+func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	answers, err := r.move(session, held, r.tenure.clock.Now())
 	if err != nil {
 		return nil, err
 	}
-	var refused []leases.Held
+	var refused []leases.Ref
 	for i, err := range answers {
 		if err != nil {
 			refused = append(refused, held[i])
@@ -51,7 +51,7 @@ func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, h
 }
 
 // refuse makes certain that leases cannot be renewed.
-func (r *raftReplicator) refuse(ctx context.Context, session leases.ID, held []leases.Held) ([]error, error) {
+func (r *raftReplicator) refuse(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	if err := r.certain(ctx, ""); err != nil {
 		return nil, err
 	}
@@ -60,7 +60,7 @@ func (r *raftReplicator) refuse(ctx context.Context, session leases.ID, held []l
 
 // move checks and moves under the lock of the expiry decision (S23). began is when the
 // round began, or a time after the request came in.
-func (r *raftReplicator) move(session leases.ID, held []leases.Held, began clock.Instant) ([]error, error) {
+func (r *raftReplicator) move(session leases.ID, held []leases.Ref, began clock.Instant) ([]error, error) {
 	t := r.tenure
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -79,7 +79,7 @@ func (r *raftReplicator) move(session leases.ID, held []leases.Held, began clock
 }
 
 // moveOne is called with mu held.
-func (r *raftReplicator) moveOne(session leases.ID, h leases.Held, began, now clock.Instant) error {
+func (r *raftReplicator) moveOne(session leases.ID, h leases.Ref, began, now clock.Instant) error {
 	w, l := r.leases[h.Name], r.find(h.Name)
 	switch {
 	case l == nil || l.Token != h.Token || l.Session != session:
@@ -87,11 +87,11 @@ func (r *raftReplicator) moveOne(session leases.ID, h leases.Held, began, now cl
 	case w == nil || w.token != h.Token: // applied, and not yet noted here
 		return r.over()
 	case l.Broken:
-		return notHeld(h, leases.Ending{Why: leases.WhyBroken})
+		return notHeld(h, leases.EndRecord{Reason: leases.ReasonBroken})
 	case w.expiring || !now.Before(w.deadline):
-		return notHeld(h, leases.Ending{Why: leases.WhyExpired})
+		return notHeld(h, leases.EndRecord{Reason: leases.ReasonExpired})
 	}
-	if moved := began.Add(leases.Stretch(l.TTL)); w.deadline.Before(moved) {
+	if moved := began.Add(leases.AddDrift(l.TTL)); w.deadline.Before(moved) {
 		w.deadline = moved
 	}
 	w.waited = false
@@ -99,17 +99,17 @@ func (r *raftReplicator) moveOne(session leases.ID, h leases.Held, began, now cl
 }
 
 // ending returns what the table remembers of a lease that has ended.
-func (r *raftReplicator) ending(h leases.Held) (e leases.Ending) {
+func (r *raftReplicator) ending(h leases.Ref) (e leases.EndRecord) {
 	r.fsm.View(func(table *leases.Table) { e, _ = table.Ended(h.Name, h.Token) })
 	return e
 }
 
 // reclaim is a renewal: where Raft has authority there is nothing to reclaim, but a
 // holder may have been told so a moment before it got it back.
-func (r *raftReplicator) reclaim(ctx context.Context, session leases.ID, _ uint32, held []leases.Claimed) ([]error, error) {
-	named := make([]leases.Held, len(held))
+func (r *raftReplicator) reclaim(ctx context.Context, session leases.ID, _ uint32, held []leases.ReclaimRequest) ([]error, error) {
+	named := make([]leases.Ref, len(held))
 	for i, c := range held {
-		named[i] = c.Held
+		named[i] = c.Ref
 	}
 	return r.renew(ctx, session, named)
 }

@@ -34,13 +34,13 @@ type replicator interface {
 	// find returns the lease of a name, as far as is known; nil: it is free.
 	find(name string) *leases.Lease
 	// look is find, with the newest lease of the name that is known to have ended.
-	look(name string) (*leases.Lease, leases.Ending)
+	look(name string) (*leases.Lease, leases.EndRecord)
 	// certain returns nil once what find and look tell of a name is certain: it was
 	// confirmed after the call (N5).
 	certain(ctx context.Context, name string) error
 	// check is as leases.Directory says, and certain but for a grace: in one, what is said
 	// to have ended may yet be reclaimed.
-	check(ctx context.Context, h leases.Held) (leases.Check, error)
+	check(ctx context.Context, h leases.Ref) (leases.CheckResult, error)
 	// list is as leases.Directory says, and certain.
 	list(ctx context.Context, prefix, after string, limit int) (page, error)
 	// interest says whether anybody waits for a name: then its end is to be noticed
@@ -48,8 +48,8 @@ type replicator interface {
 	interest(name string, yes bool)
 
 	// renew and reclaim are as leases.Session says.
-	renew(ctx context.Context, session leases.ID, held []leases.Held) ([]error, error)
-	reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.Claimed) ([]error, error)
+	renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error)
+	reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error)
 
 	// granted notes that a lease was granted here, to a claim that waited or did not.
 	// It is called with mu held.

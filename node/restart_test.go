@@ -22,7 +22,7 @@ func acquire(t *testing.T, c *client.Client, name string) tokens.Token {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	lease, err := c.Acquire(ctx, name, client.TTL(leases.MinTTL))
+	lease, err := c.Acquire(ctx, name, client.WithTTL(leases.MinTTL))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -125,7 +125,7 @@ func TestAllAddressesChange(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	lease, err := c.Acquire(ctx, "kept", client.TTL(leases.MaxTTL))
+	lease, err := c.Acquire(ctx, "kept", client.WithTTL(leases.MaxTTL))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -149,7 +149,7 @@ func TestAllAddressesChange(t *testing.T) {
 	if !errors.As(err, &held) {
 		t.Fatalf("the lease was lost: got %v, want held", err)
 	}
-	if held.AtMost <= 0 {
+	if held.MaxRemaining <= 0 {
 		t.Errorf("got %v, want a bound for how long it is held", held)
 	}
 	if next := acquire(t, moved, "new"); next <= lease.Token() {

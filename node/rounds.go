@@ -40,12 +40,12 @@ func newRounds(c clock.Clock, set rules.Set, timeout time.Duration, ask func(con
 // The error matches leases.ErrNoQuorum or leases.ErrUnavailable, or is
 // leases.ErrUnknownOutcome where ctx ends first.
 func (r *rounds) join(ctx context.Context) (clock.Instant, error) {
-	if !r.rules.On(rules.Round) {
+	if !r.rules.On(rules.QuorumCheck) {
 		return r.clock.Now(), nil
 	}
 	r.mu.Lock()
 	joined := r.waiting
-	if !r.rules.On(rules.RoundFreshness) && r.running != nil {
+	if !r.rules.On(rules.QuorumCheckFreshness) && r.running != nil {
 		joined = r.running
 	}
 	if joined == nil {

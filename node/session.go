@@ -57,7 +57,7 @@ func (s *session) bound(ctx context.Context) (context.Context, func()) {
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-func (s *session) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	if s.ctx.Err() != nil {
 		return leases.Grant{}, s.Err()
 	}
@@ -71,7 +71,7 @@ func (s *session) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, er
 // latest when the conversation has ended; it must not block, nor call the
 // session. After false nothing has begun: Acquire tells why, or waits for what the
 // answer needs: a round of the voters, or a higher ceiling.
-func (s *session) StartAcquire(c leases.Claim, done func(leases.Grant, error)) bool {
+func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
 	if c.Validate() != nil {
 		return false
 	}
@@ -87,7 +87,7 @@ func (s *session) StartAcquire(c leases.Claim, done func(leases.Grant, error)) b
 }
 
 // StartRelease is to Release what StartAcquire is to Acquire.
-func (s *session) StartRelease(h leases.Held, done func(error)) bool {
+func (s *session) StartRelease(h leases.Ref, done func(error)) bool {
 	if h.Validate() != nil {
 		return false
 	}
@@ -100,7 +100,7 @@ func (s *session) Withdraw(ctx context.Context, name string, attempt leases.ID) 
 	return s.tenure.withdraw(ctx, s.id, name, attempt)
 }
 
-func (s *session) Renew(ctx context.Context, held []leases.Held) ([]error, error) {
+func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	ctx, done := s.bound(ctx)
 	defer done()
 	answers, err := s.tenure.renew(ctx, s.id, held)
@@ -109,7 +109,7 @@ func (s *session) Renew(ctx context.Context, held []leases.Held) ([]error, error
 }
 
 // Reclaim implements leases.Session.
-func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Claimed) ([]error, error) {
+func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	ctx, done := s.bound(ctx)
 	defer done()
 	answers, err := s.tenure.reclaim(ctx, s.id, epoch, held)
@@ -117,13 +117,13 @@ func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Claim
 	return answers, err
 }
 
-func (s *session) Release(ctx context.Context, h leases.Held) error {
+func (s *session) Release(ctx context.Context, h leases.Ref) error {
 	ctx, done := s.bound(ctx)
 	defer done()
 	return s.tenure.release(ctx, s.id, h)
 }
 
-func (s *session) Transfer(ctx context.Context, h leases.Held, to leases.ID) (bool, error) {
+func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	ctx, done := s.bound(ctx)
 	defer done()
 	return s.tenure.transfer(ctx, s.id, h, to)

@@ -14,7 +14,7 @@ import (
 
 // begin starts a claim, which must not be refused. There is room for more answers
 // than there may be.
-func begin(t *testing.T, s *session, c leases.Claim) <-chan answered {
+func begin(t *testing.T, s *session, c leases.AcquireRequest) <-chan answered {
 	t.Helper()
 	got := make(chan answered, 2)
 	if !s.StartAcquire(c, func(g leases.Grant, err error) { got <- answered{g, err} }) {
@@ -26,7 +26,7 @@ func begin(t *testing.T, s *session, c leases.Claim) <-chan answered {
 func beginRelease(t *testing.T, s *session, token tokens.Token) <-chan error {
 	t.Helper()
 	got := make(chan error, 2)
-	if !s.StartRelease(leases.Held{Name: "x", Token: token}, func(err error) { got <- err }) {
+	if !s.StartRelease(leases.Ref{Name: "x", Token: token}, func(err error) { got <- err }) {
 		t.Fatal("StartRelease: got false, want true")
 	}
 	return got
@@ -101,7 +101,7 @@ func TestStartRefuses(t *testing.T) {
 		s, closed := opened(t, tn), opened(t, tn)
 		closed.Close()
 		never := func(leases.Grant, error) { t.Error("it was answered") }
-		refused := func(why string, s *session, c leases.Claim, want error) {
+		refused := func(why string, s *session, c leases.AcquireRequest, want error) {
 			t.Helper()
 			if s.StartAcquire(c, never) {
 				t.Errorf("%s: StartAcquire: got true, want false", why)
@@ -112,16 +112,16 @@ func TestStartRefuses(t *testing.T) {
 				t.Errorf("%s: Acquire: got %v, want %v", why, a.err, want)
 			}
 		}
-		releaseRefused := func(why string, s *session, h leases.Held) {
+		releaseRefused := func(why string, s *session, h leases.Ref) {
 			t.Helper()
 			if s.StartRelease(h, func(err error) { never(leases.Grant{}, err) }) {
 				t.Errorf("%s: StartRelease: got true, want false", why)
 			}
 		}
-		refused("no name", s, leases.Claim{}, leases.ErrInvalid)
-		releaseRefused("no token", s, leases.Held{Name: "x"})
+		refused("no name", s, leases.AcquireRequest{}, leases.ErrInvalid)
+		releaseRefused("no token", s, leases.Ref{Name: "x"})
 		refused("a conversation that is over", closed, wanted(leases.Forever), leases.ErrClosed)
-		releaseRefused("a conversation that is over", closed, leases.Held{Name: "x", Token: 1})
+		releaseRefused("a conversation that is over", closed, leases.Ref{Name: "x", Token: 1})
 
 		other := wanted(leases.Forever)
 		other.Name = "y"
@@ -147,7 +147,7 @@ func TestStartRefuses(t *testing.T) {
 		end()
 		synctest.Wait()
 		refused("a term that is over", s, other, context.Canceled) // as end says
-		releaseRefused("a term that is over", s, leases.Held{Name: "x", Token: 1})
+		releaseRefused("a term that is over", s, leases.Ref{Name: "x", Token: 1})
 	})
 }
 
@@ -163,7 +163,7 @@ type busy struct {
 func begunBusy(t *testing.T, tn *tenure, log *ledger) busy {
 	t.Helper()
 	b := busy{session: opened(t, tn)}
-	claims := make([]leases.Claim, 3)
+	claims := make([]leases.AcquireRequest, 3)
 	for i, name := range []string{"logged", "behind", "taken"} {
 		claims[i] = wanted(leases.Forever)
 		claims[i].Name = name
@@ -252,7 +252,7 @@ func TestStartedClaimsAreWithdrawn(t *testing.T) {
 		first := begin(t, s, proposed)
 		synctest.Wait()
 		second := begin(t, s, behind)
-		for _, c := range []leases.Claim{behind, proposed} {
+		for _, c := range []leases.AcquireRequest{behind, proposed} {
 			go s.Withdraw(context.Background(), "x", c.Attempt)
 			synctest.Wait()
 		}

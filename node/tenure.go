@@ -121,9 +121,9 @@ func (t *tenure) proposeAnew(op leases.Op, answer fsm.Answer) {
 	switch {
 	case op.Kind == leases.KindAcquire && t.gone.has(drawn{op.Session, op.Attempt}, t.clock):
 		// Its Withdraw may have been carried out already, under the new epoch.
-		answer(leases.Result{}, &leases.NotHeldError{Name: op.Name, Why: leases.WhyWithdrawn})
+		answer(leases.Result{}, &leases.NotHeldError{Name: op.Name, Reason: leases.ReasonWithdrawn})
 		return
-	case op.Kind == leases.KindTransfer && t.gone.has(drawn{op.Heir, op.Attempt}, t.clock):
+	case op.Kind == leases.KindTransfer && t.gone.has(drawn{op.Successor, op.Attempt}, t.clock):
 		op.Kind = leases.KindRelease // the same of the heir
 	}
 	t.propose(op, answer)
@@ -160,17 +160,17 @@ func awaited() (answer fsm.Answer, wait func(context.Context) (leases.Result, er
 
 // ended tells the holder of a lease that is held no more, if that was not its own
 // doing, and calls the next in line. It is called with mu held.
-func (t *tenure) ended(l *leases.Lease, e leases.Ending) {
-	t.metrics.endings[e.Why].Inc()
-	if e.Why == leases.WhyExpired || e.Why == leases.WhyBroken {
-		t.tell(l, leases.Ended{Held: l.Held(), Err: e.Err()})
+func (t *tenure) ended(l *leases.Lease, e leases.EndRecord) {
+	t.metrics.endings[e.Reason].Inc()
+	if e.Reason == leases.ReasonExpired || e.Reason == leases.ReasonBroken {
+		t.tell(l, leases.Ended{Ref: l.Ref(), Err: e.Err()})
 	}
 	t.advance(l.Name)
 }
 
 // breaking tells the holder of a lease that an operator has broken it. It is called
 // with mu held.
-func (t *tenure) breaking(l *leases.Lease) { t.tell(l, leases.Breaking{Held: l.Held()}) }
+func (t *tenure) breaking(l *leases.Lease) { t.tell(l, leases.Breaking{Ref: l.Ref()}) }
 
 // tell tells a lease's holder something, on each of its conversations. It is
 // called with mu held.
@@ -182,7 +182,7 @@ func (t *tenure) tell(l *leases.Lease, e leases.Event) {
 
 func (t *tenure) find(name string) *leases.Lease { return t.replicator.find(name) }
 
-func (t *tenure) renew(ctx context.Context, session leases.ID, held []leases.Held) ([]error, error) {
+func (t *tenure) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	for _, h := range held {
 		if err := h.Validate(); err != nil {
 			return nil, err
@@ -191,7 +191,7 @@ func (t *tenure) renew(ctx context.Context, session leases.ID, held []leases.Hel
 	return t.replicator.renew(ctx, session, held)
 }
 
-func (t *tenure) reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.Claimed) ([]error, error) {
+func (t *tenure) reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	for _, c := range held {
 		if err := c.Validate(); err != nil {
 			return nil, err
@@ -200,7 +200,7 @@ func (t *tenure) reclaim(ctx context.Context, session leases.ID, epoch uint32, h
 	return t.replicator.reclaim(ctx, session, epoch, held)
 }
 
-func (t *tenure) release(ctx context.Context, session leases.ID, h leases.Held) error {
+func (t *tenure) release(ctx context.Context, session leases.ID, h leases.Ref) error {
 	if err := h.Validate(); err != nil {
 		return err
 	}
@@ -208,25 +208,25 @@ func (t *tenure) release(ctx context.Context, session leases.ID, h leases.Held) 
 	return released(h, r, err)
 }
 
-func releaseOp(session leases.ID, h leases.Held) leases.Op {
+func releaseOp(session leases.ID, h leases.Ref) leases.Op {
 	return leases.Op{Kind: leases.KindRelease, Name: h.Name, Session: session, Token: h.Token}
 }
 
 // released is how a release is answered. In a grace one of a lease that is not known
 // is done: nobody reclaims what it has given back.
-func released(h leases.Held, r leases.Result, err error) error {
+func released(h leases.Ref, r leases.Result, err error) error {
 	switch {
 	case errors.Is(err, leases.ErrGrace):
 		return nil
 	case err == nil && r.Outcome != leases.Freed:
-		return notHeld(h, r.Ending)
+		return notHeld(h, r.End)
 	}
 	return err
 }
 
 // startRelease is release without the wait: r is answered, at the latest when
 // its session ends. An error says that nothing was proposed.
-func (t *tenure) startRelease(r *request, h leases.Held) error {
+func (t *tenure) startRelease(r *request, h leases.Ref) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if err := t.admit(r, nil); err != nil {
@@ -238,8 +238,8 @@ func (t *tenure) startRelease(r *request, h leases.Held) error {
 	return nil
 }
 
-func notHeld(h leases.Held, e leases.Ending) error {
-	return &leases.NotHeldError{Name: h.Name, Token: h.Token, Why: e.Why, Next: e.Next}
+func notHeld(h leases.Ref, e leases.EndRecord) error {
+	return &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: e.Reason, Next: e.Next}
 }
 
 // unknown is what a call ends with that ctx has ended. Its caller knows the bound.

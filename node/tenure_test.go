@@ -133,7 +133,7 @@ func begunUnder(t *testing.T, change func(*tenureConfig, *raftConfig)) (*tenure,
 	t.Helper()
 	f := fsm.New(rules.Set{}, func(err error) { t.Errorf("the state machine has stopped: %v", err) })
 	log := &ledger{fsm: f, entries: make(chan *written, 100)}
-	birth := fsm.Entry{Term: 1, Ops: []leases.Op{{Kind: leases.KindBirth, Epoch: 1, Cluster: leases.NewID(), Founders: 1}}}
+	birth := fsm.Entry{Term: 1, Ops: []leases.Op{{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.NewID(), InitialVoters: 1}}}
 	f.Apply(&raft.Log{Term: 1, Data: birth.Encode()})
 	c := testConfig(clock.NewRuntime())
 	c.term = 1
@@ -199,12 +199,12 @@ func listening(t *testing.T, tn *tenure) (*session, *heard) {
 	return s, h
 }
 
-func wanted(wait time.Duration) leases.Claim {
-	return leases.Claim{Name: "x", Attempt: leases.NewID(), TTL: time.Minute, Wait: wait}
+func wanted(wait time.Duration) leases.AcquireRequest {
+	return leases.AcquireRequest{Name: "x", Attempt: leases.NewID(), TTL: time.Minute, Wait: wait}
 }
 
 // ask sends a claim; by the time it returns the tenure has taken it in.
-func ask(ctx context.Context, s *session, c leases.Claim) <-chan answered {
+func ask(ctx context.Context, s *session, c leases.AcquireRequest) <-chan answered {
 	got := make(chan answered, 1)
 	go func() {
 		g, err := s.Acquire(ctx, c)
@@ -228,12 +228,12 @@ func now[T any](t *testing.T, c <-chan T) T {
 }
 
 func release(s *session, token tokens.Token) {
-	go s.Release(context.Background(), leases.Held{Name: "x", Token: token})
+	go s.Release(context.Background(), leases.Ref{Name: "x", Token: token})
 	synctest.Wait()
 }
 
 // granted is the grant of a claim that nobody competes for.
-func granted(t *testing.T, log *ledger, s *session, c leases.Claim) leases.Grant {
+func granted(t *testing.T, log *ledger, s *session, c leases.AcquireRequest) leases.Grant {
 	t.Helper()
 	got := ask(context.Background(), s, c)
 	log.next().land()
@@ -245,7 +245,7 @@ func granted(t *testing.T, log *ledger, s *session, c leases.Claim) leases.Grant
 }
 
 // stray brings an acquire into the log that no line knows of.
-func stray(tn *tenure, s *session, c leases.Claim) {
+func stray(tn *tenure, s *session, c leases.AcquireRequest) {
 	op := s.claim(c, nil).op(leases.KindAcquire)
 	raftOf(tn).fsm.View(func(table *leases.Table) { op.Epoch = table.Epoch() })
 	if err := raftOf(tn).proposer.Propose(op, func(leases.Result, error) {}); err != nil {
@@ -256,7 +256,7 @@ func stray(tn *tenure, s *session, c leases.Claim) {
 // overtaken brings a claim that waits for x to where it has been proposed and
 // will find x taken: a stray acquire of the holder's lies before it in the log.
 // landing is the entry that holds both.
-func overtaken(ctx context.Context, t *testing.T, tn *tenure, log *ledger, waiter *session, c leases.Claim) (got <-chan answered, holder *session, landing *written) {
+func overtaken(ctx context.Context, t *testing.T, tn *tenure, log *ledger, waiter *session, c leases.AcquireRequest) (got <-chan answered, holder *session, landing *written) {
 	t.Helper()
 	holder = opened(t, tn)
 	first := wanted(0)

@@ -28,7 +28,7 @@ func (n *Node) raftTenure(g *group, term uint64, rules tenureRules) *tenure {
 }
 
 // registersTenure returns the tenure of a fallback epoch.
-func (n *Node) registersTenure(shards fallback.Config, regime fallback.Regime) (*tenure, *fallback.Replicator) {
+func (n *Node) registersTenure(shards fallback.Config, regime fallback.EpochConfig) (*tenure, *fallback.Replicator) {
 	c := n.tenureConfig(0)
 	c.log, c.note = n.log.With("epoch", regime.Epoch), n.journal.grant
 	return newRegistersTenure(c, shards, regime)

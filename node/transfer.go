@@ -11,12 +11,12 @@ import (
 
 // transfer is a release with an heir (W8): one who waits for the name, out of
 // its turn. Where there is no such waiter it is a plain release.
-func (t *tenure) transfer(ctx context.Context, session leases.ID, h leases.Held, to leases.ID) (bool, error) {
+func (t *tenure) transfer(ctx context.Context, session leases.ID, h leases.Ref, to leases.ID) (bool, error) {
 	if err := h.Validate(); err != nil {
 		return false, err
 	}
 	if to.IsZero() {
-		return false, &leases.InvalidError{Field: "to", Value: "none", Bounds: "the attempt of one who waits for the lease"}
+		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "the attempt of one who waits for the lease"}
 	}
 	answer, wait := awaited()
 	if !t.bequeath(session, h, to, answer) {
@@ -31,7 +31,7 @@ func (t *tenure) transfer(ctx context.Context, session leases.ID, h leases.Held,
 
 // bequeath proposes the transfer, if anybody waits under that attempt. The heir
 // leaves its place for as long as that takes; answer is called with mu held.
-func (t *tenure) bequeath(session leases.ID, h leases.Held, to leases.ID, answer fsm.Answer) bool {
+func (t *tenure) bequeath(session leases.ID, h leases.Ref, to leases.ID, answer fsm.Answer) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	q, l := t.lines[h.Name], t.find(h.Name)
@@ -45,7 +45,7 @@ func (t *tenure) bequeath(session leases.ID, h leases.Held, to leases.ID, answer
 	heir := t.take(q, place)
 	q.proposed = heir
 	op := heir.op(leases.KindTransfer)
-	op.Session, op.Heir, op.Token = session, heir.session.id, h.Token
+	op.Session, op.Successor, op.Token = session, heir.session.id, h.Token
 	t.ask(op, func(r leases.Result, err error) {
 		t.inherited(q, r, err)
 		answer(r, err)
@@ -60,7 +60,7 @@ func (t *tenure) inherited(q *line, r leases.Result, err error) {
 	q.proposed = nil
 	switch {
 	case err == nil && r.Outcome == leases.Transferred:
-		t.metrics.endings[leases.WhyTransferred].Inc()
+		t.metrics.endings[leases.ReasonTransferred].Inc()
 		heir.reply(t.grant(heir, r), nil)
 	case errors.Is(err, leases.ErrUnknownOutcome):
 		heir.reply(leases.Grant{}, err)

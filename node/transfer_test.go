@@ -26,7 +26,7 @@ type given struct {
 func give(s *session, token tokens.Token, to leases.ID) <-chan given {
 	got := make(chan given, 1)
 	go func() {
-		passedOn, err := s.Transfer(context.Background(), leases.Held{Name: "x", Token: token}, to)
+		passedOn, err := s.Transfer(context.Background(), leases.Ref{Name: "x", Token: token}, to)
 		got <- given{passedOn, err}
 	}()
 	synctest.Wait()
@@ -42,7 +42,7 @@ type queue struct {
 	giver  *session
 	grant  leases.Grant
 	heard  *heard // by the giver
-	claims []leases.Claim
+	claims []leases.AcquireRequest
 	waiter []*session
 	told   []*heard
 	got    []<-chan answered
@@ -62,7 +62,7 @@ func newQueue(t *testing.T, waiters int) *queue {
 }
 
 // join lets one more wait.
-func (q *queue) join(c leases.Claim) {
+func (q *queue) join(c leases.AcquireRequest) {
 	q.t.Helper()
 	s, h := listening(q.t, q.tenure)
 	ctx, leave := context.WithCancel(context.Background())
@@ -96,7 +96,7 @@ func (q *queue) waiting(want ...int) {
 		if w.Position != i+1 {
 			q.t.Errorf("waiter %d has position %d", i, w.Position)
 		}
-		got = append(got, slices.IndexFunc(q.claims, func(c leases.Claim) bool { return c.Attempt == w.Attempt }))
+		got = append(got, slices.IndexFunc(q.claims, func(c leases.AcquireRequest) bool { return c.Attempt == w.Attempt }))
 	}
 	if !slices.Equal(got, want) {
 		q.t.Errorf("waiting: got %v, want %v", got, want)
@@ -167,12 +167,12 @@ func (q *queue) check(got <-chan given, passedOn bool, want error) {
 	}
 }
 
-func why(err error) leases.Why {
+func why(err error) leases.EndReason {
 	var e *leases.NotHeldError
 	if !errors.As(err, &e) {
-		return leases.WhyUnknown
+		return leases.ReasonUnknown
 	}
-	return e.Why
+	return e.Reason
 }
 
 // An heir gets the lease out of its turn, under a greater token, with the short
@@ -192,13 +192,13 @@ func TestTransfer(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if s.Token != token || s.AtMost != leases.Stretch(leases.FirstDeadline) || s.Last.Why != leases.WhyTransferred || s.Last.Token != q.grant.Token || s.Last.Next != token {
-			t.Errorf("got %+v, want token %v, for %v, after one that was transferred", s, token, leases.Stretch(leases.FirstDeadline))
+		if s.Token != token || s.MaxRemaining != leases.AddDrift(leases.FirstDeadline) || s.Last.Reason != leases.ReasonTransferred || s.Last.Token != q.grant.Token || s.Last.Next != token {
+			t.Errorf("got %+v, want token %v, for %v, after one that was transferred", s, token, leases.AddDrift(leases.FirstDeadline))
 		}
-		if errs, err := q.giver.Renew(t.Context(), []leases.Held{{Name: "x", Token: q.grant.Token}}); err != nil || why(errs[0]) != leases.WhyTransferred {
+		if errs, err := q.giver.Renew(t.Context(), []leases.Ref{{Name: "x", Token: q.grant.Token}}); err != nil || why(errs[0]) != leases.ReasonTransferred {
 			t.Errorf("a renewal by the giver: got %v, %v, want that it was transferred", errs, err)
 		}
-		if errs, err := q.waiter[1].Renew(t.Context(), []leases.Held{{Name: "x", Token: token}}); err != nil || errs[0] != nil {
+		if errs, err := q.waiter[1].Renew(t.Context(), []leases.Ref{{Name: "x", Token: token}}); err != nil || errs[0] != nil {
 			t.Errorf("the heir's confirmation: got %v, %v", errs, err)
 		}
 		release(q.waiter[1], token)
@@ -222,12 +222,12 @@ func TestInvalidTransfers(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q := newQueue(t, 1)
 		for _, c := range []struct {
-			h  leases.Held
+			h  leases.Ref
 			to leases.ID
 		}{
-			{leases.Held{Name: "x", Token: q.grant.Token}, leases.ID{}},
-			{leases.Held{Name: "@x", Token: q.grant.Token}, q.claims[0].Attempt},
-			{leases.Held{Name: "x"}, q.claims[0].Attempt},
+			{leases.Ref{Name: "x", Token: q.grant.Token}, leases.ID{}},
+			{leases.Ref{Name: "@x", Token: q.grant.Token}, q.claims[0].Attempt},
+			{leases.Ref{Name: "x"}, q.claims[0].Attempt},
 		} {
 			if _, err := q.giver.Transfer(t.Context(), c.h, c.to); !errors.Is(err, leases.ErrInvalid) {
 				t.Errorf("transfer %v to %v: got %v, want %v", c.h, c.to, err, leases.ErrInvalid)
@@ -245,10 +245,10 @@ func TestTransferOfAnothersLease(t *testing.T) {
 	for _, c := range []struct {
 		what string
 		from func(q *queue) (*session, tokens.Token)
-		want leases.Why
+		want leases.EndReason
 	}{
-		{"another session", func(q *queue) (*session, tokens.Token) { return q.waiter[1], q.grant.Token }, leases.WhyUnknown},
-		{"another token", func(q *queue) (*session, tokens.Token) { return q.giver, q.grant.Token + 7 }, leases.WhyUnknown},
+		{"another session", func(q *queue) (*session, tokens.Token) { return q.waiter[1], q.grant.Token }, leases.ReasonUnknown},
+		{"another token", func(q *queue) (*session, tokens.Token) { return q.giver, q.grant.Token + 7 }, leases.ReasonUnknown},
 		{"a late copy", func(q *queue) (*session, tokens.Token) {
 			old := q.grant.Token
 			release(q.giver, old)
@@ -256,7 +256,7 @@ func TestTransferOfAnothersLease(t *testing.T) {
 			q.log.next().land()
 			q.granted(0)
 			return q.giver, old
-		}, leases.WhyReleased},
+		}, leases.ReasonReleased},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
@@ -313,7 +313,7 @@ func TestTransferIsCopied(t *testing.T) {
 				}
 				q.log.next().land()
 				q.check(got, true, nil)
-				if g := now(t, again); g.passedOn || why(g.err) != leases.WhyTransferred {
+				if g := now(t, again); g.passedOn || why(g.err) != leases.ReasonTransferred {
 					t.Errorf("the second copy: got %v, %v, want that it was transferred", g.passedOn, g.err)
 				}
 				token := q.granted(1)
@@ -388,7 +388,7 @@ func TestHeirMeanwhile(t *testing.T) {
 						return
 					}
 					// Whoever does not confirm has it no longer than the first deadline.
-					q.log.within(t, leases.Stretch(leases.FirstDeadline)+time.Second).land()
+					q.log.within(t, leases.AddDrift(leases.FirstDeadline)+time.Second).land()
 					q.log.next().land()
 					q.granted(0)
 					q.waiting(2)
@@ -452,10 +452,10 @@ func TestHeirKeepsItsTurn(t *testing.T) {
 func TestTransferAndOtherEnds(t *testing.T) {
 	brk := func(now bool) func(*queue) {
 		return func(q *queue) {
-			go q.tenure.breakLease(context.Background(), leases.Held{Name: "x", Token: q.grant.Token}, now)
+			go q.tenure.breakLease(context.Background(), leases.Ref{Name: "x", Token: q.grant.Token}, now)
 		}
 	}
-	expires := func(*queue) { time.Sleep(leases.Stretch(time.Minute)) }
+	expires := func(*queue) { time.Sleep(leases.AddDrift(time.Minute)) }
 	gives := func(q *queue) { go q.giver.Transfer(context.Background(), q.held(), q.claims[1].Attempt) }
 	for _, c := range []struct {
 		what          string
@@ -496,7 +496,7 @@ func TestTransferAndOtherEnds(t *testing.T) {
 	}
 }
 
-func (q *queue) held() leases.Held { return leases.Held{Name: "x", Token: q.grant.Token} }
+func (q *queue) held() leases.Ref { return leases.Ref{Name: "x", Token: q.grant.Token} }
 
 // When the term ends nobody is told more than is known.
 func TestTermEndsDuringATransfer(t *testing.T) {

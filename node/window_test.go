@@ -51,7 +51,7 @@ func TestNothingIsAnsweredWithoutAWindow(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q, w := windowed(t)
 		calls := map[string]func() error{
-			"renew":      func() error { _, err := q.giver.Renew(t.Context(), []leases.Held{q.held()}); return err },
+			"renew":      func() error { _, err := q.giver.Renew(t.Context(), []leases.Ref{q.held()}); return err },
 			"get":        func() error { _, err := q.tenure.get(t.Context(), "x"); return err },
 			"list":       func() error { _, err := q.tenure.list(t.Context(), "", "", 10); return err },
 			"queue":      func() error { _, err := q.tenure.queue(t.Context(), "x"); return err },
@@ -139,14 +139,14 @@ func TestRenewInTheWindow(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		round := make(chan error)
 		raftOf(q.tenure).rounds.ask = func(context.Context) error { return <-round }
-		both := []leases.Held{q.held(), {Name: "y", Token: 7}}
+		both := []leases.Ref{q.held(), {Name: "y", Token: 7}}
 		if errs, err := q.giver.Renew(t.Context(), both[:1]); err != nil || errs[0] != nil {
 			t.Fatalf("renew: got %v, %v", errs, err)
 		}
 		q.tenure.mu.Lock()
 		left := raftOf(q.tenure).atMost(q.tenure.find("x"))
 		q.tenure.mu.Unlock()
-		if left != leases.Stretch(time.Minute) {
+		if left != leases.AddDrift(time.Minute) {
 			t.Errorf("the lease lasts for %v, want its TTL", left)
 		}
 		renew := func() <-chan []error {
@@ -190,8 +190,8 @@ func TestRenewInTheWindow(t *testing.T) {
 func TestNoRenewalAfterTheDeadline(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q, _ := windowed(t)
-		expiry := q.log.within(t, leases.Stretch(time.Minute)+time.Second)
-		if errs, err := q.giver.Renew(t.Context(), []leases.Held{q.held()}); err != nil || why(errs[0]) != leases.WhyExpired {
+		expiry := q.log.within(t, leases.AddDrift(time.Minute)+time.Second)
+		if errs, err := q.giver.Renew(t.Context(), []leases.Ref{q.held()}); err != nil || why(errs[0]) != leases.ReasonExpired {
 			t.Errorf("got %v, %v, want that it has expired", errs, err)
 		}
 		expiry.land()
@@ -206,19 +206,19 @@ func TestDeadlinesOfANewWindow(t *testing.T) {
 	for _, c := range []struct {
 		more, want time.Duration
 	}{
-		{10 * time.Second, 10*time.Second + leases.Stretch(time.Minute)},
-		{-10 * time.Second, leases.Stretch(time.Minute)},
+		{10 * time.Second, 10*time.Second + leases.AddDrift(time.Minute)},
+		{-10 * time.Second, leases.AddDrift(time.Minute)},
 	} {
 		bubble.Test(t, func(t *testing.T) {
 			machine := clock.NewRuntime()
 			q, _ := windowed(t, func(_ *tenureConfig, r *raftConfig) {
-				r.deadline = func(ttl time.Duration) clock.Instant { return machine.Now().Add(c.more + leases.Stretch(ttl)) }
+				r.deadline = func(ttl time.Duration) clock.Instant { return machine.Now().Add(c.more + leases.AddDrift(ttl)) }
 			})
 			time.Sleep(time.Second)
 			q.tenure.begin(q.tenure.ctx)
 			s, err := q.tenure.get(t.Context(), "x")
-			if err != nil || s.AtMost != c.want {
-				t.Errorf("got %v, %v, want at most %v", s.AtMost, err, c.want)
+			if err != nil || s.MaxRemaining != c.want {
+				t.Errorf("got %v, %v, want at most %v", s.MaxRemaining, err, c.want)
 			}
 		})
 	}
@@ -249,9 +249,9 @@ func TestReclaimFromRaft(t *testing.T) {
 				q, _ = windowed(t)
 			}
 			time.Sleep(30 * time.Second)
-			claimed := []leases.Claimed{
-				{Held: q.held(), TTL: time.Minute},
-				{Held: leases.Held{Name: "x", Token: q.grant.Token + 1}, TTL: time.Minute},
+			claimed := []leases.ReclaimRequest{
+				{Ref: q.held(), TTL: time.Minute},
+				{Ref: leases.Ref{Name: "x", Token: q.grant.Token + 1}, TTL: time.Minute},
 			}
 			errs, err := q.giver.Reclaim(t.Context(), 7, claimed)
 			if err != nil || errs[0] != nil || !errors.Is(errs[1], leases.ErrNotHeld) {
@@ -260,10 +260,10 @@ func TestReclaimFromRaft(t *testing.T) {
 			q.tenure.mu.Lock()
 			left := q.tenure.replicator.atMost(q.tenure.find("x"))
 			q.tenure.mu.Unlock()
-			if left != leases.Stretch(time.Minute) {
+			if left != leases.AddDrift(time.Minute) {
 				t.Errorf("it lasts for %v, want its TTL", left)
 			}
-			if _, err := q.giver.Reclaim(t.Context(), 7, []leases.Claimed{{Held: q.held()}}); !errors.Is(err, leases.ErrInvalid) {
+			if _, err := q.giver.Reclaim(t.Context(), 7, []leases.ReclaimRequest{{Ref: q.held()}}); !errors.Is(err, leases.ErrInvalid) {
 				t.Errorf("without a TTL: got %v, want %v", err, leases.ErrInvalid)
 			}
 		})
@@ -293,7 +293,7 @@ func TestDrain(t *testing.T) {
 				t.Errorf("%s: got %v, want %v", name, err, leases.ErrUnavailable)
 			}
 		}
-		if _, err := q.giver.Renew(t.Context(), []leases.Held{q.held()}); !errors.Is(err, leases.ErrUnavailable) {
+		if _, err := q.giver.Renew(t.Context(), []leases.Ref{q.held()}); !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("renew: got %v, want %v", err, leases.ErrUnavailable)
 		}
 		if _, err := q.tenure.open(leases.NewID(), leases.Info{}, func(leases.Event) {}); !errors.Is(err, leases.ErrUnavailable) {
@@ -320,7 +320,7 @@ func TestDrain(t *testing.T) {
 				t.Errorf("what was proposed: %v", a.err)
 			}
 		}
-		time.Sleep(2 * leases.Stretch(time.Minute)) // nothing is expired any more
+		time.Sleep(2 * leases.AddDrift(time.Minute)) // nothing is expired any more
 		if len(q.log.entries) != 0 {
 			t.Error("something was proposed")
 		}

@@ -16,13 +16,13 @@ func (t *tenure) withdraw(ctx context.Context, session leases.ID, name string, a
 		return err
 	}
 	if attempt.IsZero() {
-		return &leases.InvalidError{Field: "attempt", Value: "none", Bounds: "16 random bytes"}
+		return &leases.InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
 	}
 	t.mu.Lock()
 	t.gone.add(drawn{session, attempt}, t.clock.Now())
 	if q := t.lines[name]; q != nil {
 		if c := q.find(session, attempt); c != nil && t.drop(q, c) {
-			c.reply(leases.Grant{}, &leases.NotHeldError{Name: name, Why: leases.WhyWithdrawn})
+			c.reply(leases.Grant{}, &leases.NotHeldError{Name: name, Reason: leases.ReasonWithdrawn})
 		}
 	}
 	t.mu.Unlock()
@@ -39,7 +39,7 @@ func (t *tenure) withdrawn(c *claim) error {
 	if !t.gone.has(drawn{c.session.id, c.Attempt}, t.clock) {
 		return nil
 	}
-	return &leases.NotHeldError{Name: c.Name, Why: leases.WhyWithdrawn}
+	return &leases.NotHeldError{Name: c.Name, Reason: leases.ReasonWithdrawn}
 }
 
 // drawn is an attempt and whose it is. Attempts are told to everybody who asks

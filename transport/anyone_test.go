@@ -58,8 +58,8 @@ func TestHangingNodesArePassedBy(t *testing.T) {
 		s.put = func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			return memberpeers.Receipt{}, hang()
 		}
-		s.get = func(context.Context, checkpoints.Key, checkpoints.Reading) (checkpoints.Found, error) {
-			return checkpoints.Found{}, hang()
+		s.get = func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+			return checkpoints.ReadResult{}, hang()
 		}
 		s.watch = func(context.Context, string, func(*checkpoints.View) error) error { return hang() }
 		return s
@@ -70,11 +70,11 @@ func TestHangingNodesArePassedBy(t *testing.T) {
 			return err
 		},
 		"Get": func(ctx context.Context, c checkpoints.Backend) error {
-			_, err := c.Get(ctx, someKey, checkpoints.Reading{})
+			_, err := c.Get(ctx, someKey, checkpoints.ReadRequest{})
 			return err
 		},
 		"a complete Get": func(ctx context.Context, c checkpoints.Backend) error {
-			_, err := c.Get(ctx, someKey, checkpoints.Reading{Complete: true})
+			_, err := c.Get(ctx, someKey, checkpoints.ReadRequest{Complete: true})
 			return err
 		},
 		"Watch": func(ctx context.Context, c checkpoints.Backend) error {
@@ -116,14 +116,14 @@ func TestHangingNodesArePassedBy(t *testing.T) {
 // What was reached is told a little before the caller's time is over.
 func TestAnswersComeBeforeTheDeadline(t *testing.T) {
 	receipt := memberpeers.Receipt{Dot: dot(1, 5), Context: shown, Confirmed: memberpeers.Local, Missing: []string{"n2"}}
-	found := checkpoints.Found{View: someView(), Missing: []string{"n2"}}
+	found := checkpoints.ReadResult{View: someView(), Missing: []string{"n2"}}
 	slow := func() *store {
 		return &store{
 			put: func(ctx context.Context, _ checkpoints.Put, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
 				<-ctx.Done()
 				return receipt, &memberpeers.UnconfirmedError{Receipt: receipt}
 			},
-			get: func(ctx context.Context, _ checkpoints.Key, _ checkpoints.Reading) (checkpoints.Found, error) {
+			get: func(ctx context.Context, _ checkpoints.Key, _ checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 				<-ctx.Done()
 				return found, nil
 			},
@@ -144,7 +144,7 @@ func TestAnswersComeBeforeTheDeadline(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), limit)
 			defer cancel()
 			began := time.Now()
-			f, err := conn.Checkpoints().Get(ctx, someKey, checkpoints.Reading{Complete: true})
+			f, err := conn.Checkpoints().Get(ctx, someKey, checkpoints.ReadRequest{Complete: true})
 			if err != nil || !reflect.DeepEqual(f, found) || second.asked() != 1 {
 				t.Errorf("Get within %v: got %+v, %v, want what there is, of both nodes", limit, f, err)
 			}
@@ -158,16 +158,18 @@ func TestAnswersComeBeforeTheDeadline(t *testing.T) {
 // A complete read is another node's where the first one hears too few.
 func TestCompleteReadsGoOnElsewhere(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	whole, part := checkpoints.Found{View: someView(), Complete: true}, checkpoints.Found{View: checkpoints.View{Key: someKey}, Missing: []string{"n3"}}
-	answer := func(f checkpoints.Found) *store {
-		return &store{get: func(context.Context, checkpoints.Key, checkpoints.Reading) (checkpoints.Found, error) { return f, nil }}
+	whole, part := checkpoints.ReadResult{View: someView(), Complete: true}, checkpoints.ReadResult{View: checkpoints.View{Key: someKey}, Missing: []string{"n3"}}
+	answer := func(f checkpoints.ReadResult) *store {
+		return &store{get: func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+			return f, nil
+		}}
 	}
-	reading := checkpoints.Reading{Complete: true}
+	reading := checkpoints.ReadRequest{Complete: true}
 	if f, err := dialStores(t, answer(part), answer(whole)).Checkpoints().Get(ctx, someKey, reading); err != nil || !reflect.DeepEqual(f, whole) {
 		t.Errorf("got %+v, %v, want the complete one", f, err)
 	}
-	failing := &store{get: func(context.Context, checkpoints.Key, checkpoints.Reading) (checkpoints.Found, error) {
-		return checkpoints.Found{}, leases.ErrClosed
+	failing := &store{get: func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+		return checkpoints.ReadResult{}, leases.ErrClosed
 	}}
 	if f, err := dialStores(t, answer(part), failing).Checkpoints().Get(ctx, someKey, reading); err != nil || !reflect.DeepEqual(f, part) {
 		t.Errorf("got %+v, %v, want what there is", f, err)
@@ -322,12 +324,12 @@ func TestOtherClustersAreAskedNothing(t *testing.T) {
 		}
 		n.point("coordd:1", other.addr)
 		mine.stop()
-		c.List(ctx, checkpoints.Listing{Limit: 1}) // may be what finds out that the connection is another one
+		c.List(ctx, checkpoints.ListRequest{Limit: 1}) // may be what finds out that the connection is another one
 		theirs.asked()
 		_, put := c.Put(ctx, somePut(), memberpeers.Local)
 		_, drop := c.Drop(ctx, someKey, []vclock.Dot{dot(0, 1)}, memberpeers.Local)
-		_, get := c.Get(ctx, someKey, checkpoints.Reading{})
-		_, list := c.List(ctx, checkpoints.Listing{Limit: 1})
+		_, get := c.Get(ctx, someKey, checkpoints.ReadRequest{})
+		_, list := c.List(ctx, checkpoints.ListRequest{Limit: 1})
 		watch := c.Watch(ctx, "", func(*checkpoints.View) error { return errEnough })
 		subscribe := conn.Topics().Subscribe(ctx, "stock", vclock.Context{}, false, nil)
 		asked := theirs.asked() + board.asked()
@@ -395,8 +397,8 @@ func TestAnswersOfCheckpointsAreValidated(t *testing.T) {
 			coorddv1.RegisterCheckpointsServer(server, s)
 			coorddv1.RegisterTopicsServer(server, s)
 		})
-		_, get := c.Checkpoints().Get(ctx, someKey, checkpoints.Reading{})
-		_, list := c.Checkpoints().List(ctx, checkpoints.Listing{Limit: 1})
+		_, get := c.Checkpoints().Get(ctx, someKey, checkpoints.ReadRequest{})
+		_, list := c.Checkpoints().List(ctx, checkpoints.ListRequest{Limit: 1})
 		watch := c.Checkpoints().Watch(ctx, "", func(*checkpoints.View) error { return nil })
 		subscribe := c.Topics().Subscribe(ctx, "stock", vclock.Context{}, true, func(topics.Event) error { return nil })
 		for what, err := range map[string]error{"Get": get, "List": list, "Watch": watch, "Subscribe": subscribe} {
@@ -436,9 +438,9 @@ func TestSilenceIsSaidInWords(t *testing.T) {
 			<-over
 			return memberpeers.Receipt{}, nil
 		},
-		get: func(context.Context, checkpoints.Key, checkpoints.Reading) (checkpoints.Found, error) {
+		get: func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 			<-over
-			return checkpoints.Found{}, nil
+			return checkpoints.ReadResult{}, nil
 		},
 	}
 	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, b, saving(s)).addr}})
@@ -450,7 +452,7 @@ func TestSilenceIsSaidInWords(t *testing.T) {
 			return err
 		},
 		"Get of a checkpoint": func(ctx context.Context) error {
-			_, err := c.Checkpoints().Get(ctx, someKey, checkpoints.Reading{Complete: true})
+			_, err := c.Checkpoints().Get(ctx, someKey, checkpoints.ReadRequest{Complete: true})
 			return err
 		},
 	} {

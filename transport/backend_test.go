@@ -27,17 +27,17 @@ var cluster = leases.ID{1, 2, 3}
 type backend struct {
 	cluster  leases.ID
 	open     func(ctx context.Context) error
-	acquire  func(context.Context, leases.Claim) (leases.Grant, error)
+	acquire  func(context.Context, leases.AcquireRequest) (leases.Grant, error)
 	withdraw func(ctx context.Context, name string, attempt leases.ID) error
-	renew    func(context.Context, []leases.Held) ([]error, error)
-	reclaim  func(context.Context, uint32, []leases.Claimed) ([]error, error)
-	release  func(context.Context, leases.Held) error
-	transfer func(context.Context, leases.Held, leases.ID) (bool, error)
+	renew    func(context.Context, []leases.Ref) ([]error, error)
+	reclaim  func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error)
+	release  func(context.Context, leases.Ref) error
+	transfer func(context.Context, leases.Ref, leases.ID) (bool, error)
 
 	get   func(ctx context.Context, name string) (leases.State, error)
 	list  func(ctx context.Context, prefix, after string, limit int) (leases.Page, error)
 	queue func(ctx context.Context, name string) ([]leases.Waiter, error)
-	check func(ctx context.Context, name string, token tokens.Token) (leases.Check, error)
+	check func(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error)
 	watch func(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error
 
 	mu       sync.Mutex // guards sessions
@@ -78,9 +78,9 @@ func (b *backend) Queue(ctx context.Context, name string) ([]leases.Waiter, erro
 	return b.queue(ctx, name)
 }
 
-func (b *backend) Check(ctx context.Context, name string, token tokens.Token) (leases.Check, error) {
+func (b *backend) Check(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
 	if b.check == nil {
-		return leases.Check{Name: name, Token: token, Standing: leases.StandingHeld, Newest: token}, nil
+		return leases.CheckResult{Name: name, Token: token, TokenState: leases.TokenHeld, Newest: token}, nil
 	}
 	return b.check(ctx, name, token)
 }
@@ -125,10 +125,10 @@ func (s *backendSession) Info() leases.Info {
 	if !s.cluster.IsZero() {
 		c = s.cluster
 	}
-	return leases.Info{Cluster: c, Node: "n1", Rho: leases.Rho, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}
+	return leases.Info{Cluster: c, Node: "n1", MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}
 }
 
-func (s *backendSession) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+func (s *backendSession) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	if s.acquire == nil {
 		return leases.Grant{Token: tokens.New(1, 7), AcquiredAt: time.UnixMilli(1_700_000_000_123)}, nil
 	}
@@ -142,28 +142,28 @@ func (s *backendSession) Withdraw(ctx context.Context, name string, attempt leas
 	return s.withdraw(ctx, name, attempt)
 }
 
-func (s *backendSession) Renew(ctx context.Context, held []leases.Held) ([]error, error) {
+func (s *backendSession) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	if s.renew == nil {
 		return make([]error, len(held)), nil
 	}
 	return s.renew(ctx, held)
 }
 
-func (s *backendSession) Reclaim(ctx context.Context, epoch uint32, held []leases.Claimed) ([]error, error) {
+func (s *backendSession) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	if s.reclaim == nil {
 		return make([]error, len(held)), nil
 	}
 	return s.reclaim(ctx, epoch, held)
 }
 
-func (s *backendSession) Release(ctx context.Context, h leases.Held) error {
+func (s *backendSession) Release(ctx context.Context, h leases.Ref) error {
 	if s.release == nil {
 		return nil
 	}
 	return s.release(ctx, h)
 }
 
-func (s *backendSession) Transfer(ctx context.Context, h leases.Held, to leases.ID) (bool, error) {
+func (s *backendSession) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	if s.transfer == nil {
 		return true, nil
 	}
@@ -181,7 +181,7 @@ func (s *backendSession) lose(err error) {
 }
 
 // waiting is an acquire that is never granted.
-func waiting(ctx context.Context, _ leases.Claim) (leases.Grant, error) {
+func waiting(ctx context.Context, _ leases.AcquireRequest) (leases.Grant, error) {
 	<-ctx.Done()
 	return leases.Grant{}, leases.ErrUnknownOutcome
 }
@@ -278,8 +278,8 @@ func timeout(t testing.TB, d time.Duration) context.Context {
 	return ctx
 }
 
-func claim(name string) leases.Claim {
-	return leases.Claim{Name: name, Attempt: leases.NewID(), TTL: 15 * time.Second}
+func claim(name string) leases.AcquireRequest {
+	return leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: 15 * time.Second}
 }
 
 // within fails the test unless done is closed or sent to soon.

@@ -11,14 +11,14 @@ import (
 // take starts the calls of msg, or returns which rule of the conversation it breaks.
 func (c *conversation) take(msg *coorddv1.SessionRequest) error {
 	if msg.Open != nil {
-		return &leases.InvalidError{Field: "message", Value: "a second Open", Bounds: "one, in the first message"}
+		return &leases.InvalidError{Field: "message", Value: "a second Open", Want: "one, in the first message"}
 	}
 	if len(msg.Calls) > maxCalls {
-		return &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d calls", len(msg.Calls)), Bounds: fmt.Sprintf("at most %d calls", maxCalls)}
+		return &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d calls", len(msg.Calls)), Want: fmt.Sprintf("at most %d calls", maxCalls)}
 	}
 	for _, call := range msg.Calls {
 		if call.Id <= c.lastID {
-			return &leases.InvalidError{Field: "call id", Value: fmt.Sprint(call.Id), Bounds: fmt.Sprintf("greater than %d, the one before", c.lastID)}
+			return &leases.InvalidError{Field: "call id", Value: fmt.Sprint(call.Id), Want: fmt.Sprintf("greater than %d, the one before", c.lastID)}
 		}
 		c.lastID = call.Id
 		c.start(call)
@@ -38,7 +38,7 @@ func (c *conversation) start(call *coorddv1.Call) {
 			}
 			c.serve("Acquire", call.Id, c.acquires, func(r *coorddv1.Reply) { c.acquire(x.Acquire, r) })
 		default:
-			c.refuse(call.Id, &leases.ExhaustedError{What: "unanswered acquires of one connection", Bound: uint64(c.maxAcquires)})
+			c.refuse(call.Id, &leases.ExhaustedError{Resource: "unanswered acquires of one connection", Limit: uint64(c.maxAcquires)})
 		}
 	case *coorddv1.Call_Renew:
 		if c.occupy(c.renews) {
@@ -61,7 +61,7 @@ func (c *conversation) start(call *coorddv1.Call) {
 			c.serve("Transfer", call.Id, c.returns, func(r *coorddv1.Reply) { c.transfer(x.Transfer, r) })
 		}
 	default:
-		c.refuse(call.Id, &leases.InvalidError{Field: "call", Value: "of a kind that this release does not know", Bounds: "Acquire, Withdraw, Renew, Reclaim, Release or Transfer"})
+		c.refuse(call.Id, &leases.InvalidError{Field: "call", Value: "of a kind that this release does not know", Want: "Acquire, Withdraw, Renew, Reclaim, Release or Transfer"})
 	}
 }
 
@@ -107,8 +107,8 @@ type starter interface {
 	// and at the latest when the session has ended. done must neither block nor
 	// call the session. After false nothing has begun, and done is not called: the
 	// call has to wait for something first, or to tell why it is refused.
-	StartAcquire(c leases.Claim, done func(leases.Grant, error)) bool
-	StartRelease(h leases.Held, done func(error)) bool
+	StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool
+	StartRelease(h leases.Ref, done func(error)) bool
 }
 
 // startAcquire reports whether the acquire is or will be answered by a callback;

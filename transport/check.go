@@ -12,7 +12,7 @@ import (
 // Check tells what a token is worth.
 func (s *Service) Check(ctx context.Context, r *coorddv1.CheckRequest) (*coorddv1.CheckResponse, error) {
 	var resp *coorddv1.CheckResponse
-	h := leases.Held{Name: r.Name, Token: tokens.Token(r.Token)}
+	h := leases.Ref{Name: r.Name, Token: tokens.Token(r.Token)}
 	err := h.Validate()
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
@@ -25,10 +25,10 @@ func (s *Service) Check(ctx context.Context, r *coorddv1.CheckRequest) (*coorddv
 }
 
 // Check is described at leases.Directory. Like Get it asks each address at most once.
-func (c *Conn) Check(ctx context.Context, name string, token tokens.Token) (check leases.Check, err error) {
-	h := leases.Held{Name: name, Token: token}
+func (c *Conn) Check(ctx context.Context, name string, token tokens.Token) (check leases.CheckResult, err error) {
+	h := leases.Ref{Name: name, Token: token}
 	if err := h.Validate(); err != nil {
-		return leases.Check{}, err
+		return leases.CheckResult{}, err
 	}
 	err = c.look(ctx, func(ctx context.Context, node coorddv1.CoorddClient) error {
 		r, err := node.Check(ctx, &coorddv1.CheckRequest{Name: name, Token: uint64(token)})
@@ -40,14 +40,14 @@ func (c *Conn) Check(ctx context.Context, name string, token tokens.Token) (chec
 	return check, err
 }
 
-func toCheckResponse(c leases.Check) *coorddv1.CheckResponse {
-	return &coorddv1.CheckResponse{Standing: coorddv1.Standing(c.Standing), NewestToken: uint64(c.Newest), Why: coorddv1.Why(c.Why), Broken: c.Broken}
+func toCheckResponse(c leases.CheckResult) *coorddv1.CheckResponse {
+	return &coorddv1.CheckResponse{Standing: coorddv1.Standing(c.TokenState), NewestToken: uint64(c.Newest), Why: coorddv1.Why(c.Reason), Broken: c.Broken}
 }
 
 // fromCheckResponse refuses what contradicts itself, and a standing of a later release:
 // of either nothing is known.
-func fromCheckResponse(h leases.Held, r *coorddv1.CheckResponse) (leases.Check, error) {
-	c := leases.Check{Name: h.Name, Token: h.Token, Newest: tokens.Token(r.NewestToken), Why: fromWhy(r.Why), Broken: r.Broken}
+func fromCheckResponse(h leases.Ref, r *coorddv1.CheckResponse) (leases.CheckResult, error) {
+	c := leases.CheckResult{Name: h.Name, Token: h.Token, Newest: tokens.Token(r.NewestToken), Reason: fromWhy(r.Why), Broken: r.Broken}
 	ok := c.Newest <= tokens.Max
 	switch r.Standing {
 	case coorddv1.Standing_STANDING_HELD:
@@ -60,8 +60,8 @@ func fromCheckResponse(h leases.Held, r *coorddv1.CheckResponse) (leases.Check, 
 		ok = false
 	}
 	if !ok {
-		return leases.Check{}, badAnswer(fmt.Errorf("token %v of %q is said to be %v beside %d", h.Token, h.Name, r.Standing, r.NewestToken))
+		return leases.CheckResult{}, badAnswer(fmt.Errorf("token %v of %q is said to be %v beside %d", h.Token, h.Name, r.Standing, r.NewestToken))
 	}
-	c.Standing = leases.Standing(r.Standing)
+	c.TokenState = leases.TokenState(r.Standing)
 	return c, nil
 }

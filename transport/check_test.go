@@ -19,26 +19,26 @@ import (
 func TestCheck(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	const token = tokens.Token(1<<32 + 7)
-	var answer leases.Check
-	leader := serve(t, &backend{check: func(_ context.Context, name string, n tokens.Token) (leases.Check, error) {
+	var answer leases.CheckResult
+	leader := serve(t, &backend{check: func(_ context.Context, name string, n tokens.Token) (leases.CheckResult, error) {
 		if name != answer.Name || n != token {
 			t.Errorf("the backend was asked for token %v of %q", n, name)
 		}
 		return answer, nil
 	}})
 	away := &leases.NotLeaderError{Node: "n2", Leader: leader.addr}
-	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{check: func(context.Context, string, tokens.Token) (leases.Check, error) {
-		return leases.Check{}, away
+	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{check: func(context.Context, string, tokens.Token) (leases.CheckResult, error) {
+		return leases.CheckResult{}, away
 	}}).addr}})
-	for _, answer = range []leases.Check{
-		{Standing: leases.StandingHeld, Newest: token},
-		{Standing: leases.StandingHeld, Newest: token, Broken: true},
-		{Standing: leases.StandingSuperseded, Newest: tokens.Max, Why: leases.WhyTransferred},
-		{Standing: leases.StandingSuperseded, Newest: token + 1},
-		{Standing: leases.StandingEnded, Newest: token, Why: leases.WhyExpired},
-		{Standing: leases.StandingEnded},
-		{Standing: leases.StandingNever, Newest: token - 1},
-		{Standing: leases.StandingNever},
+	for _, answer = range []leases.CheckResult{
+		{TokenState: leases.TokenHeld, Newest: token},
+		{TokenState: leases.TokenHeld, Newest: token, Broken: true},
+		{TokenState: leases.TokenSuperseded, Newest: tokens.Max, Reason: leases.ReasonTransferred},
+		{TokenState: leases.TokenSuperseded, Newest: token + 1},
+		{TokenState: leases.TokenEnded, Newest: token, Reason: leases.ReasonExpired},
+		{TokenState: leases.TokenEnded},
+		{TokenState: leases.TokenNeverIssued, Newest: token - 1},
+		{TokenState: leases.TokenNeverIssued},
 	} {
 		answer.Name, answer.Token = "jobs/ü", token
 		if got, err := c.Check(ctx, answer.Name, token); err != nil || got != answer {
@@ -96,7 +96,7 @@ func TestCheckAnswersThatMakeNoSense(t *testing.T) {
 			t.Errorf("%v: got %v, want unavailable, and %q", tt.answer, err, tt.says)
 		}
 	}
-	for _, h := range []leases.Held{{Name: "@a", Token: 1}, {Token: 1}, {Name: "a"}, {Name: "a", Token: tokens.Max + 1}} {
+	for _, h := range []leases.Ref{{Name: "@a", Token: 1}, {Token: 1}, {Name: "a"}, {Name: "a", Token: tokens.Max + 1}} {
 		if _, err := c.Check(ctx, h.Name, h.Token); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("%+v: got %v, want %v", h, err, leases.ErrInvalid)
 		}

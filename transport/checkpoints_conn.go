@@ -76,13 +76,13 @@ func (c saved) Drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, w
 
 // Get is described at checkpoints.Backend. What is not complete at one node may be so at
 // another, which hears more of the members.
-func (c saved) Get(ctx context.Context, k checkpoints.Key, reading checkpoints.Reading) (checkpoints.Found, error) {
+func (c saved) Get(ctx context.Context, k checkpoints.Key, reading checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	patience := changeTime
 	if reading.Complete {
 		patience = completeTime
 	}
 	request := &coorddv1.GetCheckpointRequest{Lease: k.Lease, Key: k.Name, Complete: reading.Complete, Seen: toContext(reading.Seen)}
-	var found *checkpoints.Found
+	var found *checkpoints.ReadResult
 	err := c.anyone(ctx, question{patience: patience, final: refused, ask: func(ctx context.Context, l *link) error {
 		resp, err := coorddv1.NewCheckpointsClient(l.cc).GetCheckpoint(ctx, request, large...)
 		if err != nil {
@@ -92,7 +92,7 @@ func (c saved) Get(ctx context.Context, k checkpoints.Key, reading checkpoints.R
 		if err != nil {
 			return badAnswer(err)
 		}
-		found = &checkpoints.Found{View: v, Complete: resp.Complete, Missing: resp.Missing}
+		found = &checkpoints.ReadResult{View: v, Complete: resp.Complete, Missing: resp.Missing}
 		if reading.Complete && !resp.Complete {
 			return &checkpoints.IncompleteError{Missing: resp.Missing}
 		}
@@ -101,11 +101,11 @@ func (c saved) Get(ctx context.Context, k checkpoints.Key, reading checkpoints.R
 	if found != nil && !refused(err) {
 		return *found, nil
 	}
-	return checkpoints.Found{}, err
+	return checkpoints.ReadResult{}, err
 }
 
 // List is described at checkpoints.Backend.
-func (c saved) List(ctx context.Context, listing checkpoints.Listing) (p checkpoints.Page, err error) {
+func (c saved) List(ctx context.Context, listing checkpoints.ListRequest) (p checkpoints.Page, err error) {
 	if err := listing.Validate(); err != nil {
 		return p, err
 	}

@@ -35,7 +35,7 @@ func fromConfirmation(c coorddv1.Confirmation) (peers.Confirmation, error) {
 			return mine, nil
 		}
 	}
-	return 0, &leases.InvalidError{Field: "confirm", Value: c.String(), Bounds: "local, two sites or all"}
+	return 0, &leases.InvalidError{Field: "confirm", Value: c.String(), Want: "local, two sites or all"}
 }
 
 // toContext writes the empty context as the empty text.
@@ -55,7 +55,7 @@ func fromContext(field, s string) (vclock.Context, error) {
 		err = fmt.Errorf("it has %d", c.Len())
 	}
 	if err != nil {
-		return vclock.Context{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 40)], Bounds: fmt.Sprintf("what an answer has told, of at most %d intervals (%v)", maxPosition, err)}
+		return vclock.Context{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 40)], Want: fmt.Sprintf("what an answer has told, of at most %d intervals (%v)", maxPosition, err)}
 	}
 	return c, nil
 }
@@ -63,7 +63,7 @@ func fromContext(field, s string) (vclock.Context, error) {
 func fromDot(field, s string) (vclock.Dot, error) {
 	d, err := vclock.ParseDot(s)
 	if err != nil {
-		return vclock.Dot{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 60)], Bounds: "actor:counter, as an answer has told"}
+		return vclock.Dot{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 60)], Want: "actor:counter, as an answer has told"}
 	}
 	return d, nil
 }
@@ -184,7 +184,7 @@ func fromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want p
 }
 
 // toListed leaves the data out.
-func toListed(l checkpoints.Listed) *coorddv1.Checkpoint {
+func toListed(l checkpoints.ListEntry) *coorddv1.Checkpoint {
 	c := toView(l.View)
 	for _, v := range append(c.Others, c.Winner) {
 		if v != nil {
@@ -204,7 +204,7 @@ func fromPage(r *coorddv1.ListCheckpointsResponse) (checkpoints.Page, error) {
 		if err != nil {
 			return checkpoints.Page{}, badAnswer(err)
 		}
-		p.Listed = append(p.Listed, checkpoints.Listed{View: v, Bytes: int(c.GetWinner().GetBytes())})
+		p.Listed = append(p.Listed, checkpoints.ListEntry{View: v, Bytes: int(c.GetWinner().GetBytes())})
 	}
 	return p, nil
 }

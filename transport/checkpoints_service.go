@@ -96,7 +96,7 @@ func (s *checkpointService) ResolveCheckpoint(ctx context.Context, r *coorddv1.R
 		err = failed
 	}
 	if err == nil && len(dots) == 0 {
-		err = &leases.InvalidError{Field: "drop", Value: "none", Bounds: "the dots of versions in conflict with the winner"}
+		err = &leases.InvalidError{Field: "drop", Value: "none", Want: "the dots of versions in conflict with the winner"}
 	}
 	if err == nil {
 		err = s.change(ctx, func(ctx context.Context) error {
@@ -120,7 +120,7 @@ func (s *checkpointService) GetCheckpoint(ctx context.Context, r *coorddv1.GetCh
 		err = s.read(ctx, func(ctx context.Context) error {
 			ctx, cancel := early(ctx)
 			defer cancel()
-			f, err := s.backend.Get(ctx, k, checkpoints.Reading{Complete: r.Complete, Seen: seen})
+			f, err := s.backend.Get(ctx, k, checkpoints.ReadRequest{Complete: r.Complete, Seen: seen})
 			resp.Checkpoint, resp.Complete, resp.Missing = toView(f.View), f.Complete, f.Missing
 			return err
 		})
@@ -130,7 +130,7 @@ func (s *checkpointService) GetCheckpoint(ctx context.Context, r *coorddv1.GetCh
 
 func (s *checkpointService) ListCheckpoints(ctx context.Context, r *coorddv1.ListCheckpointsRequest) (*coorddv1.ListCheckpointsResponse, error) {
 	resp := &coorddv1.ListCheckpointsResponse{}
-	l := checkpoints.Listing{Prefix: r.Prefix, After: checkpoints.Key{Lease: r.AfterLease, Name: r.AfterKey}, Limit: int(r.Limit), Deleted: r.Deleted}
+	l := checkpoints.ListRequest{Prefix: r.Prefix, After: checkpoints.Key{Lease: r.AfterLease, Name: r.AfterKey}, Limit: int(r.Limit), Deleted: r.Deleted}
 	if l.Limit == 0 {
 		l.Limit = defaultPage
 	}

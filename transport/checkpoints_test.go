@@ -73,13 +73,13 @@ func TestCheckpointCalls(t *testing.T) {
 		t.Errorf("Drop: got %+v, %v, want %+v", got, err, dropped)
 	}
 
-	for _, found := range []checkpoints.Found{
+	for _, found := range []checkpoints.ReadResult{
 		{View: someView(), Complete: true},
 		{View: someView(), Missing: []string{"n3"}},
 		{View: checkpoints.View{Key: someKey}},
 	} {
-		reading := checkpoints.Reading{Complete: found.Complete, Seen: found.View.Context}
-		s.get = func(_ context.Context, k checkpoints.Key, r checkpoints.Reading) (checkpoints.Found, error) {
+		reading := checkpoints.ReadRequest{Complete: found.Complete, Seen: found.View.Context}
+		s.get = func(_ context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 			if k != someKey || !reflect.DeepEqual(r, reading) {
 				t.Errorf("the backend was asked for %v, %+v, want %+v", k, r, reading)
 			}
@@ -100,15 +100,15 @@ func TestCheckpointCalls(t *testing.T) {
 			bare.Others = append(bare.Others, v)
 		}
 	}
-	listing := checkpoints.Listing{Prefix: "jobs/", After: checkpoints.Key{Lease: "jobs/a", Name: "z"}, Limit: 7, Deleted: true}
+	listing := checkpoints.ListRequest{Prefix: "jobs/", After: checkpoints.Key{Lease: "jobs/a", Name: "z"}, Limit: 7, Deleted: true}
 	next := checkpoints.Key{Lease: "jobs/ü", Name: "progress"}
-	s.list = func(_ context.Context, l checkpoints.Listing) (checkpoints.Page, error) {
+	s.list = func(_ context.Context, l checkpoints.ListRequest) (checkpoints.Page, error) {
 		if l != listing {
 			t.Errorf("the backend was asked to list %+v", l)
 		}
-		return checkpoints.Page{Listed: []checkpoints.Listed{{View: full, Bytes: 4}}, Next: next}, nil
+		return checkpoints.Page{Listed: []checkpoints.ListEntry{{View: full, Bytes: 4}}, Next: next}, nil
 	}
-	want := checkpoints.Page{Listed: []checkpoints.Listed{{View: bare, Bytes: 4}}, Next: next}
+	want := checkpoints.Page{Listed: []checkpoints.ListEntry{{View: bare, Bytes: 4}}, Next: next}
 	if got, err := c.List(ctx, listing); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("List: got %+v, %v, want %+v, without data", got, err, want)
 	}
@@ -139,8 +139,8 @@ func TestErrorsOfCheckpoints(t *testing.T) {
 		&checkpoints.StaleError{Lease: "jobs/ü", Token: 5, Known: 7},
 		&checkpoints.StaleError{Lease: "jobs/ü", Token: 5},
 		&memberpeers.UnconfirmedError{Receipt: receipt},
-		&leases.InvalidError{Field: "n", Value: "0", Bounds: "1 to 5"},
-		&leases.ExhaustedError{What: "bytes of a checkpoint's value", Bound: 9, Flag: "--checkpoint-value-bytes"},
+		&leases.InvalidError{Field: "n", Value: "0", Want: "1 to 5"},
+		&leases.ExhaustedError{Resource: "bytes of a checkpoint's value", Limit: 9, Flag: "--checkpoint-value-bytes"},
 	} {
 		s, other := &store{}, &store{}
 		s.put = func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
@@ -170,19 +170,19 @@ func TestErrorsOfCheckpoints(t *testing.T) {
 		s.put = func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			return memberpeers.Receipt{}, want
 		}
-		s.get = func(context.Context, checkpoints.Key, checkpoints.Reading) (checkpoints.Found, error) {
-			return checkpoints.Found{}, want
+		s.get = func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+			return checkpoints.ReadResult{}, want
 		}
 		c := dialStores(t, s, other).Checkpoints()
 		if _, err := c.Put(ctx, somePut(), memberpeers.All); err != nil || other.asked() != 1 {
 			t.Errorf("Put after %v: got %v, want the answer of the other node", want, err)
 		}
-		if _, err := dialStores(t, s, other).Checkpoints().Get(ctx, someKey, checkpoints.Reading{}); err != nil || other.asked() != 1 {
+		if _, err := dialStores(t, s, other).Checkpoints().Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil || other.asked() != 1 {
 			t.Errorf("Get after %v: got %v, want the answer of the other node", want, err)
 		}
 		alone := dialStores(t, s).Checkpoints()
 		_, put := alone.Put(ctx, somePut(), memberpeers.All)
-		_, get := alone.Get(ctx, someKey, checkpoints.Reading{})
+		_, get := alone.Get(ctx, someKey, checkpoints.ReadRequest{})
 		if unknown := errors.Is(want, leases.ErrUnknownOutcome) || errors.Is(want, leases.ErrClosed) || want.Error() == "boom"; errors.Is(put, leases.ErrUnknownOutcome) != unknown {
 			t.Errorf("Put after %v alone: got %v, want an unknown outcome: %v", want, put, unknown)
 		}
@@ -271,8 +271,8 @@ func TestLongCheckpoints(t *testing.T) {
 	}
 	taken := 0
 	s := &store{
-		get: func(context.Context, checkpoints.Key, checkpoints.Reading) (checkpoints.Found, error) {
-			return checkpoints.Found{View: v}, nil
+		get: func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+			return checkpoints.ReadResult{View: v}, nil
 		},
 		watch: func(_ context.Context, _ string, on func(*checkpoints.View) error) error { return on(&v) },
 		put: func(_ context.Context, p checkpoints.Put, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
@@ -282,7 +282,7 @@ func TestLongCheckpoints(t *testing.T) {
 	}
 	c := dialStores(t, s).Checkpoints()
 	for range 2 {
-		if f, err := c.Get(ctx, someKey, checkpoints.Reading{}); err != nil || len(f.View.Others) != 31 || len(f.View.Others[30].Value.Data) != len(value) {
+		if f, err := c.Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil || len(f.View.Others) != 31 || len(f.View.Others[30].Value.Data) != len(value) {
 			t.Errorf("Get: got %d others, %v, want all 31", len(f.View.Others), err)
 		}
 	}
@@ -303,15 +303,15 @@ func TestLongCheckpoints(t *testing.T) {
 
 // A page of many long keys.
 func TestLongListOfCheckpoints(t *testing.T) {
-	listed := make([]checkpoints.Listed, checkpoints.MaxPage)
+	listed := make([]checkpoints.ListEntry, checkpoints.MaxPage)
 	for i := range listed {
-		listed[i] = checkpoints.Listed{View: someView(), Bytes: 5}
+		listed[i] = checkpoints.ListEntry{View: someView(), Bytes: 5}
 		listed[i].Context = wide(150)
 	}
-	c := dialStores(t, &store{list: func(context.Context, checkpoints.Listing) (checkpoints.Page, error) {
+	c := dialStores(t, &store{list: func(context.Context, checkpoints.ListRequest) (checkpoints.Page, error) {
 		return checkpoints.Page{Listed: listed}, nil
 	}}).Checkpoints()
-	if p, err := c.List(timeout(t, 60*time.Second), checkpoints.Listing{Limit: checkpoints.MaxPage}); err != nil || len(p.Listed) != checkpoints.MaxPage {
+	if p, err := c.List(timeout(t, 60*time.Second), checkpoints.ListRequest{Limit: checkpoints.MaxPage}); err != nil || len(p.Listed) != checkpoints.MaxPage {
 		t.Errorf("got %d keys, %v", len(p.Listed), err)
 	}
 }

@@ -16,12 +16,12 @@ const maxClaimed = 256
 const maxMillis = 253402300799999
 
 // claimed checks a lease that is presented to be reclaimed.
-func claimed(c leases.Claimed) error {
+func claimed(c leases.ReclaimRequest) error {
 	if err := c.Validate(); err != nil {
 		return err
 	}
 	if ms := toUnixMillis(c.AcquiredAt); ms < 0 || ms > maxMillis {
-		return &leases.InvalidError{Field: "acquired at", Value: fmt.Sprint(ms), Bounds: fmt.Sprintf("milliseconds since 1970, at most %d", int64(maxMillis))}
+		return &leases.InvalidError{Field: "acquired at", Value: fmt.Sprint(ms), Want: fmt.Sprintf("milliseconds since 1970, at most %d", int64(maxMillis))}
 	}
 	return nil
 }
@@ -29,33 +29,33 @@ func claimed(c leases.Claimed) error {
 // reclaimEpoch checks the epoch in which leases are presented.
 func reclaimEpoch(epoch uint32) error {
 	if epoch == 0 || epoch > tokens.MaxEpoch {
-		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Bounds: fmt.Sprintf("from 1 to %d, as the answer to the renewal told it", tokens.MaxEpoch)}
+		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("from 1 to %d, as the answer to the renewal told it", tokens.MaxEpoch)}
 	}
 	return nil
 }
 
-func toClaimed(c leases.Claimed) *coorddv1.Claimed {
+func toClaimed(c leases.ReclaimRequest) *coorddv1.Claimed {
 	return &coorddv1.Claimed{
-		Held: toHeld(c.Held), TtlMs: MillisUp(c.TTL), Owner: toOwner(c.Owner), Attributes: c.Attributes, AcquiredAtUnixMs: toUnixMillis(c.AcquiredAt),
+		Held: toHeld(c.Ref), TtlMs: MillisUp(c.TTL), Owner: toOwner(c.Owner), Attributes: c.Attributes, AcquiredAtUnixMs: toUnixMillis(c.AcquiredAt),
 	}
 }
 
-func fromClaimed(c *coorddv1.Claimed) (leases.Claimed, error) {
-	lease := leases.Claimed{
-		Held: leases.Held{Name: c.GetHeld().GetName(), Token: tokens.Token(c.GetHeld().GetToken())},
-		TTL:  fromMillis(c.GetTtlMs()), Owner: fromOwner(c.GetOwner()), Attributes: c.GetAttributes(), AcquiredAt: fromUnixMillis(c.GetAcquiredAtUnixMs()),
+func fromClaimed(c *coorddv1.Claimed) (leases.ReclaimRequest, error) {
+	lease := leases.ReclaimRequest{
+		Ref: leases.Ref{Name: c.GetHeld().GetName(), Token: tokens.Token(c.GetHeld().GetToken())},
+		TTL: fromMillis(c.GetTtlMs()), Owner: fromOwner(c.GetOwner()), Attributes: c.GetAttributes(), AcquiredAt: fromUnixMillis(c.GetAcquiredAtUnixMs()),
 	}
 	return lease, claimed(lease)
 }
 
-func fromReclaim(r *coorddv1.Reclaim) ([]leases.Claimed, error) {
+func fromReclaim(r *coorddv1.Reclaim) ([]leases.ReclaimRequest, error) {
 	if err := reclaimEpoch(r.Epoch); err != nil {
 		return nil, err
 	}
 	if len(r.Claimed) == 0 || len(r.Claimed) > maxClaimed {
-		return nil, &leases.InvalidError{Field: "claimed", Value: fmt.Sprintf("%d leases", len(r.Claimed)), Bounds: fmt.Sprintf("1 to %d leases", maxClaimed)}
+		return nil, &leases.InvalidError{Field: "claimed", Value: fmt.Sprintf("%d leases", len(r.Claimed)), Want: fmt.Sprintf("1 to %d leases", maxClaimed)}
 	}
-	all := make([]leases.Claimed, len(r.Claimed))
+	all := make([]leases.ReclaimRequest, len(r.Claimed))
 	for i, c := range r.Claimed {
 		var err error
 		if all[i], err = fromClaimed(c); err != nil {

@@ -54,11 +54,11 @@ var errConnClosed = fmt.Errorf("%w: the connection to the cluster was closed", l
 // errors are *leases.InvalidError.
 func Dial(cfg DialConfig) (*Conn, error) {
 	if len(cfg.Addrs) == 0 || len(cfg.Addrs) > maxAddrs {
-		return nil, &leases.InvalidError{Field: "addresses", Value: fmt.Sprint(len(cfg.Addrs)), Bounds: fmt.Sprintf("from 1 to %d", maxAddrs)}
+		return nil, &leases.InvalidError{Field: "addresses", Value: fmt.Sprint(len(cfg.Addrs)), Want: fmt.Sprintf("from 1 to %d", maxAddrs)}
 	}
 	for _, addr := range cfg.Addrs {
 		if host, port, err := net.SplitHostPort(addr); err != nil || host == "" || port == "" {
-			return nil, &leases.InvalidError{Field: "address", Value: addr, Bounds: `"host:port"`}
+			return nil, &leases.InvalidError{Field: "address", Value: addr, Want: `"host:port"`}
 		}
 	}
 	if cfg.Network == nil {
@@ -105,7 +105,7 @@ func (c *Conn) enter() bool {
 // The error has what each of them said.
 func (c *Conn) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
 	if id.IsZero() {
-		return nil, &leases.InvalidError{Field: "session", Value: "zeros", Bounds: "16 random bytes"}
+		return nil, &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}
 	}
 	var opened *session
 	err := c.search(ctx, func(ctx context.Context, l *link, _ *search) (err error) {

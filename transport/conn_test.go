@@ -86,7 +86,7 @@ func TestOpenFindsTheLeader(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := open(t, nil, addrs...)
-			if _, err := s.Renew(timeout(t, 10*time.Second), []leases.Held{{Name: "a", Token: 1}}); err != nil {
+			if _, err := s.Renew(timeout(t, 10*time.Second), []leases.Ref{{Name: "a", Token: 1}}); err != nil {
 				t.Errorf("Renew: %v", err)
 			}
 		})
@@ -436,7 +436,7 @@ func TestConnectionBreaks(t *testing.T) {
 	relay := newCutter(t, serve(t, b).addr)
 	s := open(t, nil, relay.addr)
 	asked := make(chan struct{}, 1)
-	b.renew = func(ctx context.Context, held []leases.Held) ([]error, error) {
+	b.renew = func(ctx context.Context, held []leases.Ref) ([]error, error) {
 		asked <- struct{}{}
 		<-ctx.Done()
 		return nil, leases.ErrUnavailable
@@ -444,7 +444,7 @@ func TestConnectionBreaks(t *testing.T) {
 	answers := waitFor(t, 3, b, s)
 	renewed := make(chan error, 1)
 	go func() {
-		_, err := s.Renew(ctx, []leases.Held{{Name: "a", Token: 1}})
+		_, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}})
 		renewed <- err
 	}()
 	within(t, "the renewal's arrival", asked)
@@ -475,16 +475,16 @@ func TestUnsentCallsAreUnavailable(t *testing.T) {
 	// The node stops reading when so many renewals wait; then the window fills.
 	const few, many = transport.MaxRenews, 300
 	arrived := make(chan struct{}, few+many)
-	b.renew = func(ctx context.Context, held []leases.Held) ([]error, error) {
+	b.renew = func(ctx context.Context, held []leases.Ref) ([]error, error) {
 		arrived <- struct{}{}
 		<-ctx.Done()
 		return nil, leases.ErrUnavailable
 	}
 	errs := make(chan error, few+many)
 	renew := func(times, leasesEach int) {
-		held := make([]leases.Held, leasesEach)
+		held := make([]leases.Ref, leasesEach)
 		for i := range held {
-			held[i] = leases.Held{Name: fmt.Sprintf("%0512d", i), Token: 1}
+			held[i] = leases.Ref{Name: fmt.Sprintf("%0512d", i), Token: 1}
 		}
 		for range times {
 			go func() {

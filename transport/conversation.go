@@ -89,17 +89,17 @@ func (c *conversation) open() error {
 		if c.ctx.Err() != nil {
 			return context.Cause(c.ctx)
 		}
-		return &leases.InvalidError{Field: "conversation", Value: "silence", Bounds: fmt.Sprintf("an Open within %v", openTime)}
+		return &leases.InvalidError{Field: "conversation", Value: "silence", Want: fmt.Sprintf("an Open within %v", openTime)}
 	}
 	if msg.Open == nil || len(msg.Calls) > 0 {
-		return &leases.InvalidError{Field: "first message", Value: "no Open, or calls beside it", Bounds: "an Open and nothing else"}
+		return &leases.InvalidError{Field: "first message", Value: "no Open, or calls beside it", Want: "an Open and nothing else"}
 	}
 	id, err := leases.IDFromBytes("session", msg.Open.Session)
 	if err != nil {
 		return err
 	}
 	if id.IsZero() {
-		return &leases.InvalidError{Field: "session", Value: "zeros", Bounds: "16 random bytes"}
+		return &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}
 	}
 	var pinned leases.ID
 	if len(msg.Open.Cluster) > 0 {

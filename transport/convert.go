@@ -31,25 +31,25 @@ func fromOwner(o *coorddv1.Owner) leases.Owner {
 
 // toAcquire returns c for the wire, or an *InvalidError. A wait is rounded up
 // to whole milliseconds.
-func toAcquire(c leases.Claim) (*coorddv1.Acquire, error) {
+func toAcquire(c leases.AcquireRequest) (*coorddv1.Acquire, error) {
 	if err := c.Validate(); err != nil {
 		return nil, err
 	}
 	a := &coorddv1.Acquire{Name: c.Name, Attempt: c.Attempt[:], TtlMs: MillisUp(c.TTL), WaitMs: withoutLimit, Owner: toOwner(c.Owner), Attributes: c.Attributes}
 	if c.Wait != leases.Forever {
 		if a.WaitMs = MillisUp(c.Wait); a.WaitMs == withoutLimit {
-			return nil, &leases.InvalidError{Field: "wait", Value: c.Wait.String(), Bounds: fmt.Sprintf("0 to %v, or without limit", fromMillis(withoutLimit-1))}
+			return nil, &leases.InvalidError{Field: "wait", Value: c.Wait.String(), Want: fmt.Sprintf("0 to %v, or without limit", fromMillis(withoutLimit-1))}
 		}
 	}
 	return a, nil
 }
 
-func fromAcquire(a *coorddv1.Acquire) (leases.Claim, error) {
+func fromAcquire(a *coorddv1.Acquire) (leases.AcquireRequest, error) {
 	attempt, err := leases.IDFromBytes("attempt", a.Attempt)
 	if err != nil {
-		return leases.Claim{}, err
+		return leases.AcquireRequest{}, err
 	}
-	c := leases.Claim{Name: a.Name, Attempt: attempt, TTL: fromMillis(a.TtlMs), Wait: fromMillis(a.WaitMs), Owner: fromOwner(a.Owner), Attributes: a.Attributes}
+	c := leases.AcquireRequest{Name: a.Name, Attempt: attempt, TTL: fromMillis(a.TtlMs), Wait: fromMillis(a.WaitMs), Owner: fromOwner(a.Owner), Attributes: a.Attributes}
 	if a.WaitMs == withoutLimit {
 		c.Wait = leases.Forever
 	}
@@ -62,7 +62,7 @@ func attempt(name string, id leases.ID) error {
 		return err
 	}
 	if id.IsZero() {
-		return &leases.InvalidError{Field: "attempt", Value: "none", Bounds: "16 random bytes"}
+		return &leases.InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
 	}
 	return nil
 }
@@ -75,20 +75,20 @@ func fromWithdraw(w *coorddv1.Withdraw) (string, leases.ID, error) {
 	return w.Name, id, attempt(w.Name, id)
 }
 
-func toHeld(h leases.Held) *coorddv1.Held {
+func toHeld(h leases.Ref) *coorddv1.Held {
 	return &coorddv1.Held{Name: text(h.Name, maxDetail), Token: uint64(h.Token)}
 }
 
-func fromHeld(h *coorddv1.Held) (leases.Held, error) {
-	held := leases.Held{Name: h.GetName(), Token: tokens.Token(h.GetToken())}
+func fromHeld(h *coorddv1.Held) (leases.Ref, error) {
+	held := leases.Ref{Name: h.GetName(), Token: tokens.Token(h.GetToken())}
 	return held, held.Validate()
 }
 
-func fromRenew(r *coorddv1.Renew) ([]leases.Held, error) {
+func fromRenew(r *coorddv1.Renew) ([]leases.Ref, error) {
 	if len(r.Held) == 0 || len(r.Held) > maxHeld {
-		return nil, &leases.InvalidError{Field: "held", Value: fmt.Sprintf("%d leases", len(r.Held)), Bounds: fmt.Sprintf("1 to %d leases", maxHeld)}
+		return nil, &leases.InvalidError{Field: "held", Value: fmt.Sprintf("%d leases", len(r.Held)), Want: fmt.Sprintf("1 to %d leases", maxHeld)}
 	}
-	held := make([]leases.Held, len(r.Held))
+	held := make([]leases.Ref, len(r.Held))
 	for i, h := range r.Held {
 		var err error
 		if held[i], err = fromHeld(h); err != nil {
@@ -98,11 +98,11 @@ func fromRenew(r *coorddv1.Renew) ([]leases.Held, error) {
 	return held, nil
 }
 
-func toTransfer(h leases.Held, to leases.ID) *coorddv1.Transfer {
+func toTransfer(h leases.Ref, to leases.ID) *coorddv1.Transfer {
 	return &coorddv1.Transfer{Held: toHeld(h), To: to[:]}
 }
 
-func fromTransfer(t *coorddv1.Transfer) (leases.Held, leases.ID, error) {
+func fromTransfer(t *coorddv1.Transfer) (leases.Ref, leases.ID, error) {
 	held, err := fromHeld(t.Held)
 	if err != nil {
 		return held, leases.ID{}, err
@@ -117,7 +117,7 @@ func fromTransfer(t *coorddv1.Transfer) (leases.Held, leases.ID, error) {
 // heir checks what names the waiter in a Transfer.
 func heir(to leases.ID) error {
 	if to.IsZero() {
-		return &leases.InvalidError{Field: "to", Value: "none", Bounds: "the waiter's attempt"}
+		return &leases.InvalidError{Field: "to", Value: "none", Want: "the waiter's attempt"}
 	}
 	return nil
 }
@@ -134,7 +134,7 @@ func fromGranted(g *coorddv1.Granted) (leases.Grant, error) {
 }
 
 func toOpened(i leases.Info) *coorddv1.Opened {
-	return &coorddv1.Opened{Cluster: i.Cluster[:], Node: text(i.Node, maxDetail), Rho: i.Rho, MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout)}
+	return &coorddv1.Opened{Cluster: i.Cluster[:], Node: text(i.Node, maxDetail), Rho: i.MaxClockDrift, MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout)}
 }
 
 func fromOpened(o *coorddv1.Opened) (leases.Info, error) {
@@ -143,9 +143,9 @@ func fromOpened(o *coorddv1.Opened) (leases.Info, error) {
 		return leases.Info{}, err
 	}
 	if !(o.Rho >= 0 && o.Rho <= 0.5) {
-		return leases.Info{}, &leases.InvalidError{Field: "rho", Value: fmt.Sprint(o.Rho), Bounds: "from 0 to 0.5"}
+		return leases.Info{}, &leases.InvalidError{Field: "rho", Value: fmt.Sprint(o.Rho), Want: "from 0 to 0.5"}
 	}
-	return leases.Info{Cluster: cluster, Node: o.Node, Rho: o.Rho, MaxTTL: fromMillis(o.MaxTtlMs), ElectionTimeout: fromMillis(o.ElectionTimeoutMs)}, nil
+	return leases.Info{Cluster: cluster, Node: o.Node, MaxClockDrift: o.Rho, MaxTTL: fromMillis(o.MaxTtlMs), ElectionTimeout: fromMillis(o.ElectionTimeoutMs)}, nil
 }
 
 func toEvent(e leases.Event) *coorddv1.Event {
@@ -153,9 +153,9 @@ func toEvent(e leases.Event) *coorddv1.Event {
 	case leases.Queued:
 		return &coorddv1.Event{Event: &coorddv1.Event_Queued{Queued: &coorddv1.Queued{Name: text(e.Name, maxDetail), Attempt: e.Attempt[:], Position: uint32(max(e.Position, 0))}}}
 	case leases.Ended:
-		return &coorddv1.Event{Event: &coorddv1.Event_Ended{Ended: &coorddv1.Ended{Held: toHeld(e.Held), Status: ToStatus(e.Err)}}}
+		return &coorddv1.Event{Event: &coorddv1.Event_Ended{Ended: &coorddv1.Ended{Held: toHeld(e.Ref), Status: ToStatus(e.Err)}}}
 	case leases.Breaking:
-		return &coorddv1.Event{Event: &coorddv1.Event_Breaking{Breaking: toHeld(e.Held)}}
+		return &coorddv1.Event{Event: &coorddv1.Event_Breaking{Breaking: toHeld(e.Ref)}}
 	}
 	return nil
 }
@@ -175,13 +175,13 @@ func fromEvent(e *coorddv1.Event) leases.Event {
 		if err != nil {
 			return nil
 		}
-		return leases.Ended{Held: held, Err: FromStatus(e.GetEnded().Status)}
+		return leases.Ended{Ref: held, Err: FromStatus(e.GetEnded().Status)}
 	case e.GetBreaking() != nil:
 		held, err := fromHeld(e.GetBreaking())
 		if err != nil {
 			return nil
 		}
-		return leases.Breaking{Held: held}
+		return leases.Breaking{Ref: held}
 	}
 	return nil
 }

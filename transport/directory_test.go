@@ -23,7 +23,7 @@ import (
 func heldState(name string) leases.State {
 	return leases.State{
 		Name: name, Held: true, Token: tokens.New(3, 9), Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7},
-		Attributes: []byte{0, 255}, TTL: 15 * time.Second, AcquiredAt: time.UnixMilli(1_700_000_000_123), AtMost: 9500 * time.Millisecond, Broken: true,
+		Attributes: []byte{0, 255}, TTL: 15 * time.Second, AcquiredAt: time.UnixMilli(1_700_000_000_123), MaxRemaining: 9500 * time.Millisecond, Broken: true,
 	}
 }
 
@@ -31,8 +31,8 @@ func heldState(name string) leases.State {
 func TestDirectory(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	full := heldState("jobs/ü")
-	full.Waiters, full.Last = 3, leases.Ending{Token: 5, Why: leases.WhyTransferred, Next: 6}
-	free := leases.State{Name: "free", Last: leases.Ending{Token: 5, Why: leases.WhyBroken}}
+	full.Waiters, full.Last = 3, leases.EndRecord{Token: 5, Reason: leases.ReasonTransferred, Next: 6}
+	free := leases.State{Name: "free", Last: leases.EndRecord{Token: 5, Reason: leases.ReasonBroken}}
 	page := leases.Page{At: leases.Position{Epoch: 2, Revision: 1 << 40}, Leases: []leases.State{heldState("a"), heldState("b")}, Next: "b"}
 	waiters := []leases.Waiter{
 		{Position: 1, Attempt: leases.NewID(), Owner: full.Owner, Waiting: 90 * time.Minute},
@@ -154,12 +154,12 @@ func TestErrorsOfADirectory(t *testing.T) {
 	e7 := conn.Watch(ctx, "\xff", leases.Position{}, nil)
 	e8 := conn.Watch(ctx, "", leases.Position{Revision: 1}, nil)
 	for i, err := range []error{e1, e2, e3, e4, e5, e6, e7, e8} {
-		if invalid := (*leases.InvalidError)(nil); !errors.As(err, &invalid) || invalid.Bounds == "" {
+		if invalid := (*leases.InvalidError)(nil); !errors.As(err, &invalid) || invalid.Want == "" {
 			t.Errorf("case %d: got %v, want an invalid error with its bounds", i+1, err)
 		}
 	}
 	// What a node certainly refuses is not asked for elsewhere.
-	picky := failing(&leases.InvalidError{Field: "name", Value: "a", Bounds: "another"})
+	picky := failing(&leases.InvalidError{Field: "name", Value: "a", Want: "another"})
 	conn = dial(t, transport.DialConfig{Addrs: []string{serve(t, picky).addr, gone}})
 	if _, err := conn.Get(ctx, "a"); !errors.Is(err, leases.ErrInvalid) || strings.Contains(err.Error(), gone) {
 		t.Errorf("refused for good: got %v, want invalid, and nobody else asked", err)
@@ -300,7 +300,7 @@ func TestAnswersAreValidated(t *testing.T) {
 		waiter:  &coorddv1.Waiter{Attempt: leases.NewID().String(), WaitingMs: 1<<64 - 1},
 		changes: []*coorddv1.WatchResponse{{Changes: []*coorddv1.Change{{Kind: 99, Name: "a", Token: 1, Free: true}}}},
 	})
-	if s, err := conn.Get(ctx, "a"); err != nil || s.Last.Why != leases.WhyUnknown {
+	if s, err := conn.Get(ctx, "a"); err != nil || s.Last.Reason != leases.ReasonUnknown {
 		t.Errorf("an end of tomorrow: got %+v, %v", s, err)
 	}
 	if q, err := conn.Queue(ctx, "a"); err != nil || q[0].Waiting != leases.Forever {

@@ -222,9 +222,9 @@ func encodeHeld(err error, s *coorddv1.Status) {
 	}
 	s.Details = &coorddv1.Status_HeldBy{HeldBy: &coorddv1.HeldBy{
 		Name:        text(e.Name, maxDetail),
-		Owner:       toOwner(e.By),
+		Owner:       toOwner(e.Holder),
 		SinceUnixMs: toUnixMillis(e.Since),
-		AtMostMs:    MillisUp(e.AtMost),
+		AtMostMs:    MillisUp(e.MaxRemaining),
 		Waiters:     count(e.Waiters),
 	}}
 }
@@ -234,14 +234,14 @@ func decodeHeld(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.HeldError{Name: d.Name, By: fromOwner(d.Owner), Since: fromUnixMillis(d.SinceUnixMs), AtMost: fromMillis(d.AtMostMs), Waiters: int(d.Waiters)}
+	return &leases.HeldError{Name: d.Name, Holder: fromOwner(d.Owner), Since: fromUnixMillis(d.SinceUnixMs), MaxRemaining: fromMillis(d.AtMostMs), Waiters: int(d.Waiters)}
 }
 
 func encodeNotHeld(err error, s *coorddv1.Status) {
 	var e *leases.NotHeldError
 	if errors.As(err, &e) {
 		s.Details = &coorddv1.Status_NotHeld{NotHeld: &coorddv1.NotHeld{
-			Name: text(e.Name, maxDetail), Token: uint64(e.Token), Why: coorddv1.Why(e.Why), NextToken: uint64(e.Next),
+			Name: text(e.Name, maxDetail), Token: uint64(e.Token), Why: coorddv1.Why(e.Reason), NextToken: uint64(e.Next),
 		}}
 	}
 }
@@ -251,7 +251,7 @@ func decodeNotHeld(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.NotHeldError{Name: d.Name, Token: tokens.Token(d.Token), Why: fromWhy(d.Why), Next: tokens.Token(d.NextToken)}
+	return &leases.NotHeldError{Name: d.Name, Token: tokens.Token(d.Token), Reason: fromWhy(d.Why), Next: tokens.Token(d.NextToken)}
 }
 
 func encodeNotLeader(err error, s *coorddv1.Status) {
@@ -288,7 +288,7 @@ func decodeWrongCluster(s *coorddv1.Status) error {
 func encodeInvalid(err error, s *coorddv1.Status) {
 	var e *leases.InvalidError
 	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Invalid{Invalid: &coorddv1.Invalid{Field: text(e.Field, maxDetail), Value: text(e.Value, maxDetail), Bounds: text(e.Bounds, maxDetail)}}
+		s.Details = &coorddv1.Status_Invalid{Invalid: &coorddv1.Invalid{Field: text(e.Field, maxDetail), Value: text(e.Value, maxDetail), Bounds: text(e.Want, maxDetail)}}
 	}
 }
 
@@ -297,13 +297,13 @@ func decodeInvalid(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.InvalidError{Field: d.Field, Value: d.Value, Bounds: d.Bounds}
+	return &leases.InvalidError{Field: d.Field, Value: d.Value, Want: d.Bounds}
 }
 
 func encodeExhausted(err error, s *coorddv1.Status) {
 	var e *leases.ExhaustedError
 	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Exhausted{Exhausted: &coorddv1.Exhausted{What: text(e.What, maxDetail), Bound: e.Bound, Flag: text(e.Flag, maxDetail)}}
+		s.Details = &coorddv1.Status_Exhausted{Exhausted: &coorddv1.Exhausted{What: text(e.Resource, maxDetail), Bound: e.Limit, Flag: text(e.Flag, maxDetail)}}
 	}
 }
 
@@ -312,13 +312,13 @@ func decodeExhausted(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.ExhaustedError{What: d.What, Bound: d.Bound, Flag: d.Flag}
+	return &leases.ExhaustedError{Resource: d.What, Limit: d.Bound, Flag: d.Flag}
 }
 
 func encodeGrace(err error, s *coorddv1.Status) {
 	var e *leases.GraceError
 	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Grace{Grace: &coorddv1.Grace{Epoch: e.Epoch, FreshInMs: MillisUp(e.FreshIn)}}
+		s.Details = &coorddv1.Status_Grace{Grace: &coorddv1.Grace{Epoch: e.Epoch, FreshInMs: MillisUp(e.Remaining)}}
 	}
 }
 
@@ -327,7 +327,7 @@ func decodeGrace(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.GraceError{Epoch: d.Epoch, FreshIn: fromMillis(d.FreshInMs)}
+	return &leases.GraceError{Epoch: d.Epoch, Remaining: fromMillis(d.FreshInMs)}
 }
 
 func encodeMissed(err error, s *coorddv1.Status) {

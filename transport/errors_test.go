@@ -150,19 +150,19 @@ func TestSentinelsCrossTheWire(t *testing.T) {
 
 func TestTypedErrorsCrossTheWire(t *testing.T) {
 	for _, err := range []error{
-		&leases.HeldError{Name: "a", By: leases.Owner{Label: "billing", Site: "aws", Host: "h7", PID: 12}, Since: time.UnixMilli(1_700_000_000_123), AtMost: 1500 * time.Millisecond, Waiters: 3},
+		&leases.HeldError{Name: "a", Holder: leases.Owner{Label: "billing", Site: "aws", Host: "h7", PID: 12}, Since: time.UnixMilli(1_700_000_000_123), MaxRemaining: 1500 * time.Millisecond, Waiters: 3},
 		&leases.HeldError{Name: "a"},
-		&leases.NotHeldError{Name: "ü", Token: 1<<32 + 5, Why: leases.WhyExpired, Next: 1<<32 + 7},
-		&leases.NotHeldError{Name: "a", Why: leases.WhyTransferred},
+		&leases.NotHeldError{Name: "ü", Token: 1<<32 + 5, Reason: leases.ReasonExpired, Next: 1<<32 + 7},
+		&leases.NotHeldError{Name: "a", Reason: leases.ReasonTransferred},
 		&leases.NotLeaderError{Node: "n1", Leader: "10.0.0.2:7420"},
 		&leases.NotLeaderError{Node: "n1"},
 		&leases.UnavailableError{Reason: "the node is starting"},
 		&leases.WrongClusterError{Want: leases.NewID(), Got: leases.NewID()},
 		&leases.WrongClusterError{Want: leases.NewID()},
-		&leases.InvalidError{Field: "ttl", Value: "2h", Bounds: "from 1s to 5m0s"},
-		&leases.ExhaustedError{What: "waiters for one name", Bound: 1000, Flag: "--max-waiters-per-name"},
+		&leases.InvalidError{Field: "ttl", Value: "2h", Want: "from 1s to 5m0s"},
+		&leases.ExhaustedError{Resource: "waiters for one name", Limit: 1000, Flag: "--max-waiters-per-name"},
 		&leases.MissedError{From: leases.Position{Epoch: 1, Revision: 5}, Oldest: leases.Position{Epoch: 2, Revision: 70}, Newest: leases.Position{Epoch: 3, Revision: 1 << 60}},
-		&leases.GraceError{Epoch: 2, FreshIn: 303 * time.Second},
+		&leases.GraceError{Epoch: 2, Remaining: 303 * time.Second},
 		&leases.GraceError{},
 		&checkpoints.StaleError{Lease: "ü", Token: 1<<32 + 5, Known: 1<<32 + 7},
 		&checkpoints.StaleError{Lease: "a", Token: 5},
@@ -193,14 +193,14 @@ func TestTypedErrorsCrossTheWire(t *testing.T) {
 }
 
 func TestEveryWhyCrossesTheWire(t *testing.T) {
-	for why := leases.WhyUnknown; why <= leases.WhyTransferred; why++ {
-		got := transport.FromStatus(transport.ToStatus(&leases.NotHeldError{Name: "a", Why: why}))
+	for why := leases.ReasonUnknown; why <= leases.ReasonTransferred; why++ {
+		got := transport.FromStatus(transport.ToStatus(&leases.NotHeldError{Name: "a", Reason: why}))
 		var e *leases.NotHeldError
-		if !errors.As(got, &e) || e.Why != why {
+		if !errors.As(got, &e) || e.Reason != why {
 			t.Errorf("got %v, want why %v", got, why)
 		}
 	}
-	if name := (leases.WhyTransferred + 1).String(); name != "unknown" {
+	if name := (leases.ReasonTransferred + 1).String(); name != "unknown" {
 		t.Errorf("there is a further Why, %q: the wire needs it too", name)
 	}
 }
@@ -270,11 +270,11 @@ func TestStatusesAreValidUTF8AndBounded(t *testing.T) {
 	for _, err := range []error{
 		errors.New(bad),
 		fmt.Errorf("%s: %w", bad, leases.ErrNoQuorum),
-		&leases.InvalidError{Field: bad, Value: bad, Bounds: bad},
-		&leases.HeldError{Name: bad, By: leases.Owner{Label: bad, Site: bad, Host: bad}, AtMost: leases.Forever, Waiters: -1},
+		&leases.InvalidError{Field: bad, Value: bad, Want: bad},
+		&leases.HeldError{Name: bad, Holder: leases.Owner{Label: bad, Site: bad, Host: bad}, MaxRemaining: leases.Forever, Waiters: -1},
 		&leases.NotHeldError{Name: bad},
 		&leases.NotLeaderError{Node: bad, Leader: bad},
-		&leases.ExhaustedError{What: bad, Flag: bad},
+		&leases.ExhaustedError{Resource: bad, Flag: bad},
 		&checkpoints.StaleError{Lease: bad},
 		&checkpoints.IncompleteError{Missing: slices.Repeat([]string{bad}, 100)},
 		&memberpeers.BehindError{Missing: slices.Repeat([]string{bad}, 100)},
@@ -302,18 +302,18 @@ func TestFreshInIsNeverShortened(t *testing.T) {
 		{-time.Second, 0},
 		{leases.Forever, (1<<32 - 1) * time.Millisecond},
 	} {
-		got := transport.FromStatus(transport.ToStatus(&leases.GraceError{Epoch: 2, FreshIn: want.from}))
+		got := transport.FromStatus(transport.ToStatus(&leases.GraceError{Epoch: 2, Remaining: want.from}))
 		var grace *leases.GraceError
-		if !errors.As(got, &grace) || grace.FreshIn != want.to || grace.Epoch != 2 {
+		if !errors.As(got, &grace) || grace.Remaining != want.to || grace.Epoch != 2 {
 			t.Errorf("%v: got %+v, want %v", want.from, grace, want.to)
 		}
 	}
 }
 
 func TestAtMostIsNeverShortened(t *testing.T) {
-	got := transport.FromStatus(transport.ToStatus(&leases.HeldError{Name: "a", AtMost: time.Second + time.Nanosecond}))
+	got := transport.FromStatus(transport.ToStatus(&leases.HeldError{Name: "a", MaxRemaining: time.Second + time.Nanosecond}))
 	var held *leases.HeldError
-	if !errors.As(got, &held) || held.AtMost < time.Second+time.Nanosecond {
+	if !errors.As(got, &held) || held.MaxRemaining < time.Second+time.Nanosecond {
 		t.Errorf("got %v, want at least 1s and 1ns", held)
 	}
 }

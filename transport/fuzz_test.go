@@ -206,7 +206,7 @@ func FuzzAnswers(f *testing.F) {
 		node.set(b)
 		ctx := timeout(t, 20*time.Second)
 		check := func(name string, token tokens.Token) {
-			if err := (leases.Held{Name: name, Token: token}).Validate(); err != nil {
+			if err := (leases.Ref{Name: name, Token: token}).Validate(); err != nil {
 				t.Error(err)
 			}
 		}
@@ -268,7 +268,7 @@ func FuzzStatus(f *testing.F) {
 		b, _ := proto.Marshal(transport.ToStatus(err))
 		f.Add(b)
 	}
-	for _, err := range []error{&leases.HeldError{Name: "a", By: leases.Owner{Label: "b"}, Waiters: 3}, &leases.GraceError{Epoch: 2, FreshIn: time.Minute}} {
+	for _, err := range []error{&leases.HeldError{Name: "a", Holder: leases.Owner{Label: "b"}, Waiters: 3}, &leases.GraceError{Epoch: 2, Remaining: time.Minute}} {
 		b, _ := proto.Marshal(transport.ToStatus(err))
 		f.Add(b)
 	}

@@ -29,7 +29,7 @@ func TestOutboxKeepsTheNewestPosition(t *testing.T) {
 func TestOutboxIsBounded(t *testing.T) {
 	o := newOutbox()
 	for i := range maxEvents + 10 {
-		o.event(leases.Ended{Held: leases.Held{Name: "a", Token: 1}, Err: leases.ErrNotHeld})
+		o.event(leases.Ended{Ref: leases.Ref{Name: "a", Token: 1}, Err: leases.ErrNotHeld})
 		if i == 0 {
 			o.event(nil) // of a kind that this release does not know
 		}
@@ -40,7 +40,7 @@ func TestOutboxIsBounded(t *testing.T) {
 	slot := make(chan struct{}, 2000)
 	each := make([]*coorddv1.Status, maxHeld)
 	for i := range each {
-		each[i] = ToStatus(&leases.NotHeldError{Name: "a", Token: 1, Why: leases.WhyExpired})
+		each[i] = ToStatus(&leases.NotHeldError{Name: "a", Token: 1, Reason: leases.ReasonExpired})
 	}
 	for id := range uint64(1000) {
 		slot <- struct{}{}

@@ -25,22 +25,22 @@ type PeerOpening struct {
 func (o PeerOpening) Validate() error {
 	switch {
 	case o.Cluster.IsZero():
-		return &leases.InvalidError{Field: "cluster", Value: "zeros", Bounds: "the id of a cluster"}
+		return &leases.InvalidError{Field: "cluster", Value: "zeros", Want: "the id of a cluster"}
 	case o.From == "" || len(o.From) > maxServerID:
-		return &leases.InvalidError{Field: "server id", Value: text(o.From, 40), Bounds: fmt.Sprintf("1 to %d bytes", maxServerID)}
+		return &leases.InvalidError{Field: "server id", Value: text(o.From, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
 	case o.To == "" || len(o.To) > maxServerID:
-		return &leases.InvalidError{Field: "addressee", Value: text(o.To, 40), Bounds: fmt.Sprintf("1 to %d bytes", maxServerID)}
+		return &leases.InvalidError{Field: "addressee", Value: text(o.To, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
 	case o.From == o.To:
-		return &leases.InvalidError{Field: "addressee", Value: text(o.To, 40), Bounds: "another member than the sender"}
+		return &leases.InvalidError{Field: "addressee", Value: text(o.To, 40), Want: "another member than the sender"}
 	case o.Actor.IsZero():
-		return &leases.InvalidError{Field: "actor", Value: "zeros", Bounds: "16 random bytes"}
+		return &leases.InvalidError{Field: "actor", Value: "zeros", Want: "16 random bytes"}
 	}
 	return validateEpoch(o.Epoch)
 }
 
 func validateEpoch(epoch uint32) error {
 	if epoch > tokens.MaxEpoch {
-		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Bounds: fmt.Sprintf("at most %d", tokens.MaxEpoch)}
+		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("at most %d", tokens.MaxEpoch)}
 	}
 	return nil
 }
@@ -55,7 +55,7 @@ func (o PeerOpening) frame() *peerv1.StreamFrame {
 func fromOpening(f *peerv1.StreamFrame) (PeerOpening, error) {
 	w := f.GetOpening()
 	if w == nil {
-		return PeerOpening{}, &leases.InvalidError{Field: "first frame", Value: "no opening", Bounds: "an opening and nothing else"}
+		return PeerOpening{}, &leases.InvalidError{Field: "first frame", Value: "no opening", Want: "an opening and nothing else"}
 	}
 	o := PeerOpening{From: w.From, To: w.To, Epoch: w.Epoch}
 	var err error
@@ -63,7 +63,7 @@ func fromOpening(f *peerv1.StreamFrame) (PeerOpening, error) {
 		return PeerOpening{}, err
 	}
 	if copy(o.Actor[:], w.Actor) != len(o.Actor) || len(w.Actor) != len(o.Actor) {
-		return PeerOpening{}, &leases.InvalidError{Field: "actor", Value: fmt.Sprintf("%d bytes", len(w.Actor)), Bounds: "16 bytes"}
+		return PeerOpening{}, &leases.InvalidError{Field: "actor", Value: fmt.Sprintf("%d bytes", len(w.Actor)), Want: "16 bytes"}
 	}
 	return o, o.Validate()
 }
@@ -75,7 +75,7 @@ func (o PeerOpening) meant(theirs PeerOpening) error {
 	case theirs.Cluster != o.Cluster:
 		return &leases.WrongClusterError{Want: theirs.Cluster, Got: o.Cluster}
 	case theirs.To != o.From:
-		return &leases.InvalidError{Field: "addressee", Value: text(theirs.To, 40), Bounds: "the server id of this node, " + o.From}
+		return &leases.InvalidError{Field: "addressee", Value: text(theirs.To, 40), Want: "the server id of this node, " + o.From}
 	}
 	return nil
 }
@@ -86,7 +86,7 @@ func (o PeerOpening) answers(theirs PeerOpening) error {
 	case theirs.Cluster != o.Cluster:
 		return &leases.WrongClusterError{Want: o.Cluster, Got: theirs.Cluster}
 	case theirs.From != o.To || theirs.To != o.From:
-		return &leases.InvalidError{Field: "answer", Value: text(theirs.From+" to "+theirs.To, 100), Bounds: o.To + " to " + o.From}
+		return &leases.InvalidError{Field: "answer", Value: text(theirs.From+" to "+theirs.To, 100), Want: o.To + " to " + o.From}
 	}
 	return nil
 }

@@ -159,7 +159,7 @@ func (s *PeerStream) Send(c Channel, message []byte) error {
 		return err
 	}
 	if len(message) == 0 || len(message) > MaxPeerMessage {
-		return &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d bytes", len(message)), Bounds: fmt.Sprintf("1 to %d bytes", MaxPeerMessage)}
+		return &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d bytes", len(message)), Want: fmt.Sprintf("1 to %d bytes", MaxPeerMessage)}
 	}
 	if err := s.take(s.busy[c]); err != nil {
 		return err
@@ -242,9 +242,9 @@ func (s *PeerStream) Receive(heard func(epoch uint32)) (Channel, []byte, error) 
 			}
 			heard(f.Epoch)
 		case *peerv1.StreamFrame_Opening:
-			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "opening", Bounds: "one opening, which comes first"})
+			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "opening", Want: "one opening, which comes first"})
 		default:
-			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "unknown", Bounds: "a fragment or an epoch, which is all that this release reads"})
+			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "unknown", Want: "a fragment or an epoch, which is all that this release reads"})
 		}
 	}
 }
@@ -291,10 +291,10 @@ func (a *assembly) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 	}
 	data := f.GetData()
 	if len(data) == 0 || len(data) > maxFragment {
-		return 0, nil, &leases.InvalidError{Field: "fragment", Value: fmt.Sprintf("%d bytes", len(data)), Bounds: fmt.Sprintf("1 to %d bytes", maxFragment)}
+		return 0, nil, &leases.InvalidError{Field: "fragment", Value: fmt.Sprintf("%d bytes", len(data)), Want: fmt.Sprintf("1 to %d bytes", maxFragment)}
 	}
 	if len(a[c])+len(data) > MaxPeerMessage {
-		return 0, nil, &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d bytes and more", len(a[c])+len(data)), Bounds: fmt.Sprintf("at most %d bytes", MaxPeerMessage)}
+		return 0, nil, &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d bytes and more", len(a[c])+len(data)), Want: fmt.Sprintf("at most %d bytes", MaxPeerMessage)}
 	}
 	if a[c] == nil {
 		a[c] = data
@@ -311,7 +311,7 @@ func (a *assembly) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 
 func (c Channel) validate() error {
 	if c < 1 || c > lastChannel {
-		return &leases.InvalidError{Field: "channel", Value: fmt.Sprint(uint32(c)), Bounds: fmt.Sprintf("1 to %d", lastChannel)}
+		return &leases.InvalidError{Field: "channel", Value: fmt.Sprint(uint32(c)), Want: fmt.Sprintf("1 to %d", lastChannel)}
 	}
 	return nil
 }

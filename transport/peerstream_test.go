@@ -215,7 +215,7 @@ func TestPeerStreamCloses(t *testing.T) {
 			}
 		}
 		calling, accepting := joined(t, conn, a)
-		accepting.Close(&leases.InvalidError{Field: "digest", Value: "1", Bounds: "2"})
+		accepting.Close(&leases.InvalidError{Field: "digest", Value: "1", Want: "2"})
 		accepting.Close(nil)
 		ended("the end that closes", accepting, leases.ErrInvalid)
 		ended("the end that is told", calling, leases.ErrInvalid)

@@ -24,7 +24,7 @@ func inRequest(err error) error {
 		return err
 	}
 	if field, other := requestFields[invalid.Field]; other {
-		return &leases.InvalidError{Field: field, Value: invalid.Value, Bounds: invalid.Bounds}
+		return &leases.InvalidError{Field: field, Value: invalid.Value, Want: invalid.Want}
 	}
 	return err
 }
@@ -37,7 +37,7 @@ func parseID(field, s string) (leases.ID, error) {
 		return leases.ID{}, invalid
 	}
 	if id.IsZero() {
-		return leases.ID{}, &leases.InvalidError{Field: field, Value: "zeros", Bounds: "32 hexadecimal digits that were drawn at random"}
+		return leases.ID{}, &leases.InvalidError{Field: field, Value: "zeros", Want: "32 hexadecimal digits that were drawn at random"}
 	}
 	return id, nil
 }
@@ -71,7 +71,7 @@ func fromAcquireRequest(r *coorddv1.AcquireRequest) (a attempted, err error) {
 // inMillis is err; what is wrong with a TTL is told in milliseconds.
 func inMillis(err error, ttl uint32, more string) error {
 	if invalid, ok := err.(*leases.InvalidError); ok && invalid.Field == "ttl" {
-		return &leases.InvalidError{Field: "ttl_ms", Value: fmt.Sprint(ttl), Bounds: fmt.Sprintf("from %d to %d, %s", leases.MinTTL.Milliseconds(), leases.MaxTTL.Milliseconds(), more)}
+		return &leases.InvalidError{Field: "ttl_ms", Value: fmt.Sprint(ttl), Want: fmt.Sprintf("from %d to %d, %s", leases.MinTTL.Milliseconds(), leases.MaxTTL.Milliseconds(), more)}
 	}
 	return err
 }
@@ -102,8 +102,8 @@ func fromWithdrawRequest(r *coorddv1.WithdrawRequest) (w withdrawal, err error) 
 }
 
 // holder reads the fields that name a lease and who holds it.
-func holder(session, name string, token uint64) (leases.ID, leases.Held, error) {
-	held := leases.Held{Name: name, Token: tokens.Token(token)}
+func holder(session, name string, token uint64) (leases.ID, leases.Ref, error) {
+	held := leases.Ref{Name: name, Token: tokens.Token(token)}
 	if err := held.Validate(); err != nil {
 		return leases.ID{}, held, err
 	}
@@ -112,13 +112,13 @@ func holder(session, name string, token uint64) (leases.ID, leases.Held, error) 
 }
 
 // fromReclaimRequest reads whose lease is presented, and as what it was granted.
-func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.Claimed, error) {
+func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.ReclaimRequest, error) {
 	session, _, err := holder(r.Session, r.Name, r.Token)
 	if err != nil {
-		return session, leases.Claimed{}, err
+		return session, leases.ReclaimRequest{}, err
 	}
 	if err := reclaimEpoch(r.Epoch); err != nil {
-		return session, leases.Claimed{}, err
+		return session, leases.ReclaimRequest{}, err
 	}
 	lease, err := fromClaimed(&coorddv1.Claimed{
 		Held: &coorddv1.Held{Name: r.Name, Token: r.Token}, TtlMs: r.TtlMs, Owner: r.Owner, Attributes: r.Attributes, AcquiredAtUnixMs: r.AcquiredAtUnixMs,
@@ -153,7 +153,7 @@ func (w watching) validate() error {
 		return err
 	}
 	if w.from.Epoch > tokens.MaxEpoch || w.from.Epoch == 0 && w.from.Revision != 0 {
-		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(w.from.Epoch), Bounds: fmt.Sprintf("from 1 to %d beside a revision, or 0 for both", tokens.MaxEpoch)}
+		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(w.from.Epoch), Want: fmt.Sprintf("from 1 to %d beside a revision, or 0 for both", tokens.MaxEpoch)}
 	}
 	return nil
 }

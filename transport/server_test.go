@@ -169,18 +169,18 @@ func TestUndecodableMessagesEndTheStream(t *testing.T) {
 			t.Errorf("%s: got %v, want it to say so", name, got)
 		}
 	}
-	if _, err := open(t, nil, n.addr).Renew(timeout(t, 10*time.Second), []leases.Held{{Name: "a", Token: 1}}); err != nil {
+	if _, err := open(t, nil, n.addr).Renew(timeout(t, 10*time.Second), []leases.Ref{{Name: "a", Token: 1}}); err != nil {
 		t.Errorf("the node afterwards: %v", err)
 	}
 }
 
 func TestBadCallsAreAnswered(t *testing.T) {
 	n := serve(t, &backend{
-		acquire: func(context.Context, leases.Claim) (leases.Grant, error) {
+		acquire: func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
 			t.Error("a bad acquire came through")
 			return leases.Grant{}, nil
 		},
-		reclaim: func(context.Context, uint32, []leases.Claimed) ([]error, error) {
+		reclaim: func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
 			t.Error("a bad reclaim came through")
 			return nil, nil
 		},
@@ -273,7 +273,7 @@ func TestBadCallsAreAnswered(t *testing.T) {
 			t.Fatalf("%s: got %v, %v, want one reply", c.name, r, err)
 		}
 		var invalid *leases.InvalidError
-		if err := transport.FromStatus(r.Replies[0].Status); !errors.As(err, &invalid) || invalid.Field != c.field || invalid.Bounds == "" {
+		if err := transport.FromStatus(r.Replies[0].Status); !errors.As(err, &invalid) || invalid.Field != c.field || invalid.Want == "" {
 			t.Errorf("%s: got %v, want it to say that %s is invalid, and the bounds", c.name, err, c.field)
 		}
 	}
@@ -372,7 +372,7 @@ func TestServerCloseIsBounded(t *testing.T) {
 	n := serve(t, b)
 	s := open(t, nil, n.addr)
 	stuck, entered := make(chan struct{}), make(chan struct{})
-	b.acquire = func(context.Context, leases.Claim) (leases.Grant, error) {
+	b.acquire = func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
 		close(entered)
 		<-stuck // whatever its context says
 		return leases.Grant{}, leases.ErrUnavailable

@@ -127,7 +127,7 @@ func (s *Service) bound(ctx context.Context, grace time.Duration) (context.Conte
 
 // occupied returns the error for who found a bound reached.
 func occupied(what string, slots chan struct{}) error {
-	return &leases.ExhaustedError{What: what, Bound: uint64(cap(slots))}
+	return &leases.ExhaustedError{Resource: what, Limit: uint64(cap(slots))}
 }
 
 // ErrClosing is what a client hears of a node that is being closed: it is not

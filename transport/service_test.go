@@ -54,11 +54,11 @@ func TestServiceClose(t *testing.T) {
 	id := leases.NewID().String()
 	waitingThere, slow := make(chan struct{}), make(chan struct{})
 	b := &backend{
-		acquire: func(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+		acquire: func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 			waitingThere <- struct{}{}
 			return waiting(ctx, c)
 		},
-		release: func(context.Context, leases.Held) error { // is still let finish
+		release: func(context.Context, leases.Ref) error { // is still let finish
 			slow <- struct{}{}
 			slow <- struct{}{}
 			return nil

@@ -118,7 +118,7 @@ func TestBadRequestsToSave(t *testing.T) {
 		covered[fieldOf(c.request, c.field)] = true
 		err := invoke(ctx, cc, c.method, c.request)
 		var invalid *leases.InvalidError
-		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Bounds, c.bounds) || invalid.Bounds == "" || len(invalid.Value) > 512 {
+		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Want, c.bounds) || invalid.Want == "" || len(invalid.Value) > 512 {
 			t.Errorf("case %d, %s of %.200v: got %v, want it to say that %s is invalid, and the bounds %q", i, c.method, c.request, err, c.field, c.bounds)
 		}
 	}
@@ -226,8 +226,8 @@ func TestEverySavingCallIsServed(t *testing.T) {
 	s.put = func(ctx context.Context, _ checkpoints.Put, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
 		return memberpeers.Receipt{}, wait(ctx, "put")
 	}
-	s.get = func(ctx context.Context, _ checkpoints.Key, _ checkpoints.Reading) (checkpoints.Found, error) {
-		return checkpoints.Found{}, wait(ctx, "get")
+	s.get = func(ctx context.Context, _ checkpoints.Key, _ checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+		return checkpoints.ReadResult{}, wait(ctx, "get")
 	}
 	s.watch = func(ctx context.Context, _ string, _ func(*checkpoints.View) error) error { return wait(ctx, "watch") }
 	b.publish = func(ctx context.Context, _ topics.Publish, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {

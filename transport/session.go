@@ -144,7 +144,7 @@ func (s *session) Close() error {
 }
 
 // Acquire is described at leases.Session.
-func (s *session) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	a, err := toAcquire(c)
 	if err != nil {
 		return leases.Grant{}, err
@@ -160,7 +160,7 @@ func (s *session) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, er
 // gets the answer, once, at the latest when the conversation has ended; it is
 // called by the goroutine that receives, or that ends the conversation, and must
 // not block. After false nothing has begun, and Acquire tells why.
-func (s *session) StartAcquire(c leases.Claim, done func(leases.Grant, error)) bool {
+func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
 	a, err := toAcquire(c)
 	if err != nil {
 		return false
@@ -188,7 +188,7 @@ func (s *session) Withdraw(ctx context.Context, name string, id leases.ID) error
 }
 
 // Release is described at leases.Session.
-func (s *session) Release(ctx context.Context, h leases.Held) error {
+func (s *session) Release(ctx context.Context, h leases.Ref) error {
 	if err := h.Validate(); err != nil {
 		return err
 	}
@@ -197,7 +197,7 @@ func (s *session) Release(ctx context.Context, h leases.Held) error {
 }
 
 // Transfer is described at leases.Session.
-func (s *session) Transfer(ctx context.Context, h leases.Held, to leases.ID) (bool, error) {
+func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	if err := h.Validate(); err != nil {
 		return false, err
 	}
@@ -213,7 +213,7 @@ func (s *session) Transfer(ctx context.Context, h leases.Held, to leases.ID) (bo
 
 // Renew is described at leases.Session. More leases than one call carries go in
 // several, and if one of these fails nothing is known of any.
-func (s *session) Renew(ctx context.Context, held []leases.Held) ([]error, error) {
+func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	var msgs []*coorddv1.Call
 	for part := range slices.Chunk(held, maxHeld) {
 		renew := &coorddv1.Renew{Held: make([]*coorddv1.Held, len(part))}
@@ -229,7 +229,7 @@ func (s *session) Renew(ctx context.Context, held []leases.Held) ([]error, error
 }
 
 // Reclaim is described at leases.Session. It goes in calls as Renew does.
-func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Claimed) ([]error, error) {
+func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	if err := reclaimEpoch(epoch); err != nil {
 		return nil, err
 	}
@@ -298,7 +298,7 @@ func (s *session) queue(ctx context.Context, calls ...*call) error {
 		return &leases.UnavailableError{Reason: fmt.Sprintf("the conversation with node %s has ended: %v", s.info.Node, s.err)}
 	}
 	if len(s.unsent)+len(s.urgent)+len(calls) > maxUnsent {
-		return &leases.ExhaustedError{What: "calls that wait for their sending to node " + s.info.Node, Bound: maxUnsent}
+		return &leases.ExhaustedError{Resource: "calls that wait for their sending to node " + s.info.Node, Limit: maxUnsent}
 	}
 	for _, c := range calls {
 		if c.msg.GetAcquire() != nil {

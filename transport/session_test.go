@@ -19,31 +19,31 @@ import (
 
 func TestConversation(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	want := leases.Claim{
+	want := leases.AcquireRequest{
 		Name: "jobs/ü", Attempt: leases.NewID(), TTL: 15 * time.Second, Wait: leases.Forever,
 		Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, Attributes: []byte{0, 255},
 	}
-	held := leases.Held{Name: "jobs/ü", Token: tokens.New(1, 7)}
-	lost := &leases.NotHeldError{Name: "other", Token: 5, Why: leases.WhyExpired, Next: 6}
+	held := leases.Ref{Name: "jobs/ü", Token: tokens.New(1, 7)}
+	lost := &leases.NotHeldError{Name: "other", Token: 5, Reason: leases.ReasonExpired, Next: 6}
 	b := &backend{}
-	b.acquire = func(_ context.Context, c leases.Claim) (leases.Grant, error) {
+	b.acquire = func(_ context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		if !reflect.DeepEqual(c, want) {
 			t.Errorf("the backend got the claim %+v, want %+v", c, want)
 		}
 		b.last().on(leases.Queued{Name: c.Name, Attempt: c.Attempt, Position: 3})
 		return leases.Grant{Token: held.Token, AcquiredAt: time.UnixMilli(1_700_000_000_123), Waited: true}, nil
 	}
-	b.renew = func(_ context.Context, h []leases.Held) ([]error, error) {
-		if !slices.Equal(h, []leases.Held{held, {Name: "other", Token: 5}}) {
+	b.renew = func(_ context.Context, h []leases.Ref) ([]error, error) {
+		if !slices.Equal(h, []leases.Ref{held, {Name: "other", Token: 5}}) {
 			t.Errorf("the backend was asked to renew %v", h)
 		}
 		return []error{nil, lost}, nil
 	}
-	believed := []leases.Claimed{
-		{Held: held, TTL: 15 * time.Second, Owner: want.Owner, Attributes: []byte{0, 255}, AcquiredAt: time.UnixMilli(1_700_000_000_123)},
-		{Held: leases.Held{Name: "other", Token: 5}, TTL: time.Second},
+	believed := []leases.ReclaimRequest{
+		{Ref: held, TTL: 15 * time.Second, Owner: want.Owner, Attributes: []byte{0, 255}, AcquiredAt: time.UnixMilli(1_700_000_000_123)},
+		{Ref: leases.Ref{Name: "other", Token: 5}, TTL: time.Second},
 	}
-	b.reclaim = func(_ context.Context, epoch uint32, c []leases.Claimed) ([]error, error) {
+	b.reclaim = func(_ context.Context, epoch uint32, c []leases.ReclaimRequest) ([]error, error) {
 		if epoch != 2 || !reflect.DeepEqual(c, believed) {
 			t.Errorf("the backend was asked to reclaim %+v in epoch %d, want %+v in 2", c, epoch, believed)
 		}
@@ -55,14 +55,14 @@ func TestConversation(t *testing.T) {
 		}
 		return &leases.UnavailableError{Reason: "starting"}
 	}
-	b.release = func(_ context.Context, h leases.Held) error {
+	b.release = func(_ context.Context, h leases.Ref) error {
 		if h != held {
 			t.Errorf("the backend was asked to release %v", h)
 		}
 		return lost
 	}
 	heir := leases.NewID()
-	b.transfer = func(_ context.Context, h leases.Held, to leases.ID) (bool, error) {
+	b.transfer = func(_ context.Context, h leases.Ref, to leases.ID) (bool, error) {
 		if to != heir {
 			return false, lost
 		}
@@ -71,7 +71,7 @@ func TestConversation(t *testing.T) {
 	events := make(chan leases.Event, 10)
 	s := open(t, func(e leases.Event) { events <- e }, serve(t, b).addr)
 
-	if got, want := s.Info(), (leases.Info{Cluster: cluster, Node: "n1", Rho: leases.Rho, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}); got != want {
+	if got, want := s.Info(), (leases.Info{Cluster: cluster, Node: "n1", MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}); got != want {
 		t.Errorf("Info: got %+v, want %+v", got, want)
 	}
 	g, err := s.Acquire(ctx, want)
@@ -81,7 +81,7 @@ func TestConversation(t *testing.T) {
 	if got, want := within(t, "the event", events), (leases.Queued{Name: want.Name, Attempt: want.Attempt, Position: 3}); got != want {
 		t.Errorf("got the event %+v, want %+v", got, want)
 	}
-	each, err := s.Renew(ctx, []leases.Held{held, {Name: "other", Token: 5}})
+	each, err := s.Renew(ctx, []leases.Ref{held, {Name: "other", Token: 5}})
 	if err != nil || len(each) != 2 || each[0] != nil || !reflect.DeepEqual(each[1], error(lost)) {
 		t.Errorf("Renew: got %v, %v", each, err)
 	}
@@ -95,7 +95,7 @@ func TestConversation(t *testing.T) {
 	if err := s.Release(ctx, held); !reflect.DeepEqual(err, error(lost)) {
 		t.Errorf("Release: got %v, want %v", err, lost)
 	}
-	for h, want := range map[leases.Held]bool{held: true, {Name: "other", Token: 5}: false} {
+	for h, want := range map[leases.Ref]bool{held: true, {Name: "other", Token: 5}: false} {
 		if transferred, err := s.Transfer(ctx, h, heir); transferred != want || err != nil {
 			t.Errorf("Transfer of %v: got %v, %v, want %v", h, transferred, err, want)
 		}
@@ -103,12 +103,12 @@ func TestConversation(t *testing.T) {
 	if transferred, err := s.Transfer(ctx, held, leases.NewID()); transferred || !reflect.DeepEqual(err, error(lost)) {
 		t.Errorf("Transfer that fails: got %v, %v, want %v", transferred, err, lost)
 	}
-	b.last().on(leases.Breaking{Held: held})
-	if got, want := within(t, "the event", events), (leases.Breaking{Held: held}); got != want {
+	b.last().on(leases.Breaking{Ref: held})
+	if got, want := within(t, "the event", events), (leases.Breaking{Ref: held}); got != want {
 		t.Errorf("got the event %+v, want %+v", got, want)
 	}
-	b.last().on(leases.Ended{Held: held, Err: lost})
-	if got, want := within(t, "the event", events), (leases.Ended{Held: held, Err: lost}); !reflect.DeepEqual(got, leases.Event(want)) {
+	b.last().on(leases.Ended{Ref: held, Err: lost})
+	if got, want := within(t, "the event", events), (leases.Ended{Ref: held, Err: lost}); !reflect.DeepEqual(got, leases.Event(want)) {
 		t.Errorf("got the event %+v, want %+v", got, want)
 	}
 	if s.Err() != nil {
@@ -119,7 +119,7 @@ func TestConversation(t *testing.T) {
 func TestAnswersComeOutOfOrder(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	first := make(chan struct{})
-	s := open(t, nil, serve(t, &backend{acquire: func(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+	s := open(t, nil, serve(t, &backend{acquire: func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		if c.Name == "first" {
 			select {
 			case <-first:
@@ -155,7 +155,7 @@ func TestManyConcurrentAcquires(t *testing.T) {
 	const callers = 512
 	var arrived atomic.Int32
 	all := make(chan struct{})
-	s := open(t, nil, serve(t, &backend{acquire: func(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+	s := open(t, nil, serve(t, &backend{acquire: func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		if arrived.Add(1) == callers {
 			close(all)
 		}
@@ -182,7 +182,7 @@ func TestManyConcurrentAcquires(t *testing.T) {
 func waitFor(t testing.TB, n int, b *backend, s leases.Session) (errs <-chan error) {
 	t.Helper()
 	arrived, answers := make(chan struct{}), make(chan error, n)
-	b.acquire = func(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+	b.acquire = func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		arrived <- struct{}{}
 		return waiting(ctx, c)
 	}
@@ -203,12 +203,12 @@ func TestAThousandWaitingAcquiresHoldNothingUp(t *testing.T) {
 	b := &backend{}
 	s := open(t, nil, serve(t, b).addr)
 	answers := waitFor(t, 1000, b, s)
-	held := leases.Held{Name: "a", Token: 1}
+	held := leases.Ref{Name: "a", Token: 1}
 	for range 10 {
-		if each, err := s.Renew(ctx, []leases.Held{held}); err != nil || each[0] != nil {
+		if each, err := s.Renew(ctx, []leases.Ref{held}); err != nil || each[0] != nil {
 			t.Errorf("Renew: got %v, %v", each, err)
 		}
-		if each, err := s.Reclaim(ctx, 2, []leases.Claimed{{Held: held, TTL: time.Second}}); err != nil || each[0] != nil {
+		if each, err := s.Reclaim(ctx, 2, []leases.ReclaimRequest{{Ref: held, TTL: time.Second}}); err != nil || each[0] != nil {
 			t.Errorf("Reclaim: got %v, %v", each, err)
 		}
 		if err := s.Withdraw(ctx, "a", leases.NewID()); err != nil {
@@ -240,17 +240,17 @@ func TestUnansweredAcquiresAreBounded(t *testing.T) {
 	waitFor(t, 10, b, s)
 	_, err := s.Acquire(ctx, claim("a"))
 	var full *leases.ExhaustedError
-	if !errors.As(err, &full) || full.Bound != 10 || full.What == "" {
+	if !errors.As(err, &full) || full.Limit != 10 || full.Resource == "" {
 		t.Errorf("one acquire too many: got %v, want an error that names the bound of 10", err)
 	}
-	if _, err := s.Renew(ctx, []leases.Held{{Name: "a", Token: 1}}); err != nil {
+	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); err != nil {
 		t.Errorf("Renew with the bound full: %v", err)
 	}
 }
 
 func TestRenewsOfAnyLength(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
-	b := &backend{renew: func(_ context.Context, held []leases.Held) ([]error, error) {
+	b := &backend{renew: func(_ context.Context, held []leases.Ref) ([]error, error) {
 		each := make([]error, len(held))
 		for i, h := range held {
 			if h.Token%2 == 0 {
@@ -262,9 +262,9 @@ func TestRenewsOfAnyLength(t *testing.T) {
 	s := open(t, nil, serve(t, b).addr)
 	longest := strings.Repeat("n", leases.MaxName)
 	for n, name := range map[int]string{0: "a", 1: "a", transport.MaxHeld: longest, transport.MaxHeld + 1: "a", 3*transport.MaxHeld + 7: "a"} {
-		held := make([]leases.Held, n)
+		held := make([]leases.Ref, n)
 		for i := range held {
-			held[i] = leases.Held{Name: name, Token: tokens.Token(i + 1)}
+			held[i] = leases.Ref{Name: name, Token: tokens.Token(i + 1)}
 		}
 		each, err := s.Renew(ctx, held)
 		if err != nil || len(each) != n {
@@ -282,13 +282,13 @@ func TestRenewsOfAnyLength(t *testing.T) {
 func TestReclaimsOfAnyLength(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	long := strings.Repeat("l", leases.MaxLabel)
-	full := leases.Claimed{
-		Held: leases.Held{Name: strings.Repeat("n", leases.MaxName)}, TTL: leases.MaxTTL, AcquiredAt: time.UnixMilli(253402300799999),
+	full := leases.ReclaimRequest{
+		Ref: leases.Ref{Name: strings.Repeat("n", leases.MaxName)}, TTL: leases.MaxTTL, AcquiredAt: time.UnixMilli(253402300799999),
 		Owner: leases.Owner{Label: long, Site: long, Host: long, PID: 1<<32 - 1}, Attributes: make([]byte, leases.MaxAttributes),
 	}
-	least := leases.Claimed{Held: leases.Held{Name: "a"}, TTL: leases.MinTTL}
+	least := leases.ReclaimRequest{Ref: leases.Ref{Name: "a"}, TTL: leases.MinTTL}
 	var most atomic.Int32
-	b := &backend{reclaim: func(_ context.Context, epoch uint32, held []leases.Claimed) ([]error, error) {
+	b := &backend{reclaim: func(_ context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 		most.Store(max(most.Load(), int32(len(held))))
 		each := make([]error, len(held))
 		for i, c := range held {
@@ -307,8 +307,8 @@ func TestReclaimsOfAnyLength(t *testing.T) {
 		return each, nil
 	}}
 	s := open(t, nil, serve(t, b).addr)
-	for n, lease := range map[int]leases.Claimed{0: least, 1: least, transport.MaxClaimed: full, transport.MaxClaimed + 1: least, 3*transport.MaxClaimed + 7: full} {
-		held := make([]leases.Claimed, n)
+	for n, lease := range map[int]leases.ReclaimRequest{0: least, 1: least, transport.MaxClaimed: full, transport.MaxClaimed + 1: least, 3*transport.MaxClaimed + 7: full} {
+		held := make([]leases.ReclaimRequest, n)
 		for i := range held {
 			held[i] = lease
 			held[i].Token = tokens.Token(i + 1)
@@ -332,19 +332,19 @@ func TestReclaimsOfAnyLength(t *testing.T) {
 func TestEachLeaseHasItsOwnError(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	want := []error{
-		nil, &leases.GraceError{Epoch: 2, FreshIn: time.Minute}, &leases.NotHeldError{Name: "a", Token: 2, Why: leases.WhyBroken},
+		nil, &leases.GraceError{Epoch: 2, Remaining: time.Minute}, &leases.NotHeldError{Name: "a", Token: 2, Reason: leases.ReasonBroken},
 		&leases.UnavailableError{Reason: "the register cannot be reached"}, leases.ErrNoQuorum, &leases.NotLeaderError{Node: "n1"},
-		&leases.InvalidError{Field: "ttl", Value: "5m0s", Bounds: "at most 1m0s"}, &leases.ExhaustedError{What: "bytes of a shard", Bound: 65536}, leases.ErrUnknownOutcome,
+		&leases.InvalidError{Field: "ttl", Value: "5m0s", Want: "at most 1m0s"}, &leases.ExhaustedError{Resource: "bytes of a shard", Limit: 65536}, leases.ErrUnknownOutcome,
 	}
 	b := &backend{
-		renew:   func(context.Context, []leases.Held) ([]error, error) { return want, nil },
-		reclaim: func(context.Context, uint32, []leases.Claimed) ([]error, error) { return want, nil },
+		renew:   func(context.Context, []leases.Ref) ([]error, error) { return want, nil },
+		reclaim: func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) { return want, nil },
 	}
 	s := open(t, nil, serve(t, b).addr)
-	held, believed := make([]leases.Held, len(want)), make([]leases.Claimed, len(want))
+	held, believed := make([]leases.Ref, len(want)), make([]leases.ReclaimRequest, len(want))
 	for i := range want {
-		held[i] = leases.Held{Name: "a", Token: 1}
-		believed[i] = leases.Claimed{Held: held[i], TTL: time.Second}
+		held[i] = leases.Ref{Name: "a", Token: 1}
+		believed[i] = leases.ReclaimRequest{Ref: held[i], TTL: time.Second}
 	}
 	if got, err := s.Renew(ctx, held); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("Renew: got %v, %v, want %v", got, err, want)
@@ -356,7 +356,7 @@ func TestEachLeaseHasItsOwnError(t *testing.T) {
 
 func TestRenewFailsAsAWhole(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	believed := []leases.Claimed{{Held: leases.Held{Name: "a", Token: 1}, TTL: time.Second}, {Held: leases.Held{Name: "b", Token: 2}, TTL: time.Second}}
+	believed := []leases.ReclaimRequest{{Ref: leases.Ref{Name: "a", Token: 1}, TTL: time.Second}, {Ref: leases.Ref{Name: "b", Token: 2}, TTL: time.Second}}
 	for _, c := range []struct {
 		name string
 		each []error
@@ -370,13 +370,13 @@ func TestRenewFailsAsAWhole(t *testing.T) {
 		{"too many results", []error{nil, nil, nil}, nil, leases.ErrUnknownOutcome},
 	} {
 		s := open(t, nil, serve(t, &backend{
-			renew:   func(context.Context, []leases.Held) ([]error, error) { return c.each, c.err },
-			reclaim: func(context.Context, uint32, []leases.Claimed) ([]error, error) { return c.each, c.err },
+			renew:   func(context.Context, []leases.Ref) ([]error, error) { return c.each, c.err },
+			reclaim: func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) { return c.each, c.err },
 		}).addr)
 		if each, err := s.Reclaim(ctx, 2, believed); each != nil || !errors.Is(err, c.want) {
 			t.Errorf("%s, reclaimed: got %v, %v, want nothing and %v", c.name, each, err, c.want)
 		}
-		if each, err := s.Renew(ctx, []leases.Held{{Name: "a", Token: 1}, {Name: "b", Token: 2}}); each != nil || !errors.Is(err, c.want) {
+		if each, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}, {Name: "b", Token: 2}}); each != nil || !errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, %v, want nothing and %v", c.name, each, err, c.want)
 		}
 	}
@@ -385,11 +385,11 @@ func TestRenewFailsAsAWhole(t *testing.T) {
 func TestBadValuesNeverLeave(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &backend{
-		acquire: func(context.Context, leases.Claim) (leases.Grant, error) {
+		acquire: func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
 			t.Error("an acquire has arrived")
 			return leases.Grant{}, nil
 		},
-		reclaim: func(context.Context, uint32, []leases.Claimed) ([]error, error) {
+		reclaim: func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
 			t.Error("a reclaim has arrived")
 			return nil, nil
 		},
@@ -400,30 +400,30 @@ func TestBadValuesNeverLeave(t *testing.T) {
 	bad = claim("a")
 	bad.Wait = 50 * 24 * time.Hour
 	_, e2 := s.Acquire(ctx, bad)
-	_, e3 := s.Renew(ctx, []leases.Held{{Name: "@a", Token: 1}})
+	_, e3 := s.Renew(ctx, []leases.Ref{{Name: "@a", Token: 1}})
 	e4 := s.Withdraw(ctx, "a", leases.ID{})
-	e5 := s.Release(ctx, leases.Held{Name: "a"})
-	_, e6 := s.Transfer(ctx, leases.Held{Name: "a"}, leases.NewID())
-	_, e7 := s.Transfer(ctx, leases.Held{Name: "a", Token: 1}, leases.ID{})
-	lease := leases.Claimed{Held: leases.Held{Name: "a", Token: 1}, TTL: time.Second}
-	reclaim := func(epoch uint32, change func(*leases.Claimed)) error {
+	e5 := s.Release(ctx, leases.Ref{Name: "a"})
+	_, e6 := s.Transfer(ctx, leases.Ref{Name: "a"}, leases.NewID())
+	_, e7 := s.Transfer(ctx, leases.Ref{Name: "a", Token: 1}, leases.ID{})
+	lease := leases.ReclaimRequest{Ref: leases.Ref{Name: "a", Token: 1}, TTL: time.Second}
+	reclaim := func(epoch uint32, change func(*leases.ReclaimRequest)) error {
 		bad := lease
 		change(&bad)
-		_, err := s.Reclaim(ctx, epoch, []leases.Claimed{lease, bad})
+		_, err := s.Reclaim(ctx, epoch, []leases.ReclaimRequest{lease, bad})
 		return err
 	}
-	e8 := reclaim(0, func(*leases.Claimed) {})
-	e9 := reclaim(tokens.MaxEpoch+1, func(*leases.Claimed) {})
-	e10 := reclaim(2, func(c *leases.Claimed) { c.Token = 0 })
-	e11 := reclaim(2, func(c *leases.Claimed) { c.TTL = time.Second + 1 })
-	e12 := reclaim(2, func(c *leases.Claimed) { c.Owner.Site = "\xff" })
-	e13 := reclaim(2, func(c *leases.Claimed) { c.AcquiredAt = time.UnixMilli(-1) })
+	e8 := reclaim(0, func(*leases.ReclaimRequest) {})
+	e9 := reclaim(tokens.MaxEpoch+1, func(*leases.ReclaimRequest) {})
+	e10 := reclaim(2, func(c *leases.ReclaimRequest) { c.Token = 0 })
+	e11 := reclaim(2, func(c *leases.ReclaimRequest) { c.TTL = time.Second + 1 })
+	e12 := reclaim(2, func(c *leases.ReclaimRequest) { c.Owner.Site = "\xff" })
+	e13 := reclaim(2, func(c *leases.ReclaimRequest) { c.AcquiredAt = time.UnixMilli(-1) })
 	for i, err := range []error{e1, e2, e3, e4, e5, e6, e7, e8, e9, e10, e11, e12, e13} {
-		if invalid := (*leases.InvalidError)(nil); !errors.As(err, &invalid) || invalid.Bounds == "" {
+		if invalid := (*leases.InvalidError)(nil); !errors.As(err, &invalid) || invalid.Want == "" {
 			t.Errorf("case %d: got %v, want an invalid error with its bounds", i+1, err)
 		}
 	}
-	if _, err := s.Renew(ctx, []leases.Held{{Name: "a", Token: 1}}); err != nil {
+	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); err != nil {
 		t.Errorf("the session afterwards: %v", err)
 	}
 }
@@ -433,7 +433,7 @@ func TestContextEndsACall(t *testing.T) {
 	s := open(t, nil, serve(t, b).addr)
 	waitFor(t, 1, b, s)
 	arrived := make(chan struct{}, 1)
-	b.acquire = func(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+	b.acquire = func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		arrived <- struct{}{}
 		return waiting(ctx, c)
 	}
@@ -447,7 +447,7 @@ func TestContextEndsACall(t *testing.T) {
 	if !errors.Is(err, leases.ErrUnknownOutcome) || !errors.Is(err, cause) || errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("Acquire: got %v, want an unknown outcome with the context's cause", err)
 	}
-	if _, err := s.Renew(ctx, []leases.Held{{Name: "a", Token: 1}}); !errors.Is(err, leases.ErrUnknownOutcome) || !errors.Is(err, cause) {
+	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); !errors.Is(err, leases.ErrUnknownOutcome) || !errors.Is(err, cause) {
 		t.Errorf("Renew under an ended context: got %v, want an unknown outcome with the cause", err)
 	}
 	late, cancelLate := context.WithTimeout(t.Context(), time.Millisecond)
@@ -498,7 +498,7 @@ func TestEndOfTheConversation(t *testing.T) {
 			if _, err := s.Acquire(timeout(t, time.Second), claim("a")); !errors.Is(err, leases.ErrUnavailable) {
 				t.Errorf("an acquire afterwards: got %v, want unavailable", err)
 			}
-			if _, err := s.Renew(timeout(t, time.Second), []leases.Held{{Name: "a", Token: 1}}); !errors.Is(err, leases.ErrUnavailable) {
+			if _, err := s.Renew(timeout(t, time.Second), []leases.Ref{{Name: "a", Token: 1}}); !errors.Is(err, leases.ErrUnavailable) {
 				t.Errorf("a renewal afterwards: got %v, want unavailable", err)
 			}
 			s.Close()
@@ -511,7 +511,7 @@ func TestLastAnswersArrive(t *testing.T) {
 	b := &backend{}
 	s := open(t, nil, serve(t, b).addr)
 	arrived := make(chan struct{})
-	b.acquire = func(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+	b.acquire = func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		arrived <- struct{}{}
 		<-b.last().done
 		return leases.Grant{}, &leases.UnavailableError{Reason: "never proposed"}
@@ -534,14 +534,14 @@ func TestLastAnswersArrive(t *testing.T) {
 
 func TestPanicsAreAnswers(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	b := &backend{acquire: func(context.Context, leases.Claim) (leases.Grant, error) { panic("ouch") }}
+	b := &backend{acquire: func(context.Context, leases.AcquireRequest) (leases.Grant, error) { panic("ouch") }}
 	n := serve(t, b)
 	s := open(t, nil, n.addr)
 	var internal *transport.InternalError
 	if _, err := s.Acquire(ctx, claim("a")); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
 		t.Errorf("Acquire: got %v, want an internal error that says ouch", err)
 	}
-	if _, err := s.Renew(ctx, []leases.Held{{Name: "a", Token: 1}}); err != nil {
+	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); err != nil {
 		t.Errorf("the session afterwards: %v", err)
 	}
 	n.stop()

@@ -17,8 +17,8 @@ import (
 // they answer at their end as of unknown outcome, as a node does.
 type starting struct {
 	backend
-	start   func(c leases.Claim, done func(leases.Grant, error)) bool // nil: begun, and not answered
-	release func(h leases.Held, done func(error)) bool                // nil: as nil
+	start   func(c leases.AcquireRequest, done func(leases.Grant, error)) bool // nil: begun, and not answered
+	release func(h leases.Ref, done func(error)) bool                          // nil: as nil
 
 	mu      sync.Mutex // guards pending
 	pending []func(error)
@@ -53,14 +53,14 @@ type startingSession struct {
 	b *starting
 }
 
-func (s *startingSession) StartAcquire(c leases.Claim, done func(leases.Grant, error)) bool {
+func (s *startingSession) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
 	if s.b.start != nil {
 		return s.b.start(c, done)
 	}
 	return s.b.begin(func(err error) { done(leases.Grant{}, err) })
 }
 
-func (s *startingSession) StartRelease(h leases.Held, done func(error)) bool {
+func (s *startingSession) StartRelease(h leases.Ref, done func(error)) bool {
 	if s.b.release != nil {
 		return s.b.release(h, done)
 	}
@@ -88,7 +88,7 @@ func (b *starting) begun(t *testing.T, n int, s leases.Session) <-chan error {
 			_, err := s.Acquire(context.Background(), claim("a"))
 			answers <- err
 		}()
-		go func() { answers <- s.Release(context.Background(), leases.Held{Name: "a", Token: 1}) }()
+		go func() { answers <- s.Release(context.Background(), leases.Ref{Name: "a", Token: 1}) }()
 	}
 	until(t, "all have been begun", func() bool {
 		b.mu.Lock()
@@ -113,9 +113,9 @@ func until(t *testing.T, what string, ok func() bool) {
 
 func TestStartedCalls(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
-	refused := &leases.NotHeldError{Name: "refused", Why: leases.WhyWithdrawn}
+	refused := &leases.NotHeldError{Name: "refused", Reason: leases.ReasonWithdrawn}
 	b := &starting{
-		start: func(c leases.Claim, done func(leases.Grant, error)) bool {
+		start: func(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
 			switch c.Name {
 			case "at once":
 				done(leases.Grant{Token: tokens.New(1, 2), Waited: true}, nil)
@@ -126,7 +126,7 @@ func TestStartedCalls(t *testing.T) {
 			}
 			return c.Name != "not begun"
 		},
-		release: func(h leases.Held, done func(error)) bool {
+		release: func(h leases.Ref, done func(error)) bool {
 			switch h.Name {
 			case "at once":
 				done(nil)
@@ -153,11 +153,11 @@ func TestStartedCalls(t *testing.T) {
 			t.Errorf("acquire: got %v, want %v", err, refused)
 		}
 		for _, name := range []string{"at once", "not begun"} {
-			if err := s.Release(ctx, leases.Held{Name: name, Token: 1}); err != nil {
+			if err := s.Release(ctx, leases.Ref{Name: name, Token: 1}); err != nil {
 				t.Errorf("release, %s: %v", name, err)
 			}
 		}
-		if err := s.Release(ctx, leases.Held{Name: "refused", Token: 1}); !errors.Is(err, leases.ErrNotHeld) {
+		if err := s.Release(ctx, leases.Ref{Name: "refused", Token: 1}); !errors.Is(err, leases.ErrNotHeld) {
 			t.Errorf("release: got %v, want %v", err, refused)
 		}
 	}
@@ -223,7 +223,7 @@ func TestStartedCallsAtTheEnd(t *testing.T) {
 
 func TestStartedPanicsAreAnswers(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	b := &starting{start: func(c leases.Claim, done func(leases.Grant, error)) bool {
+	b := &starting{start: func(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
 		if c.Name == "answered" {
 			done(leases.Grant{Token: 7}, nil)
 		}
@@ -237,7 +237,7 @@ func TestStartedPanicsAreAnswers(t *testing.T) {
 	if g, err := s.Acquire(ctx, claim("answered")); err != nil || g.Token != 7 {
 		t.Errorf("got %+v, %v, want the answer that came before the panic", g, err)
 	}
-	if _, err := s.Renew(ctx, []leases.Held{{Name: "a", Token: 1}}); err != nil {
+	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); err != nil {
 		t.Errorf("the session afterwards: %v", err)
 	}
 	n.stop()
@@ -250,17 +250,17 @@ func TestStartedPanicsAreAnswers(t *testing.T) {
 // waits in it: it is answered once, whatever ends first.
 func TestStartedAcquireIsAnswered(t *testing.T) {
 	type starter interface {
-		StartAcquire(leases.Claim, func(leases.Grant, error)) bool
+		StartAcquire(leases.AcquireRequest, func(leases.Grant, error)) bool
 	}
 	b := &backend{}
 	n := serve(t, b)
 	relay := newCutter(t, n.addr)
 	s := open(t, nil, relay.addr)
 	got := make(chan error, 2)
-	start := func(c leases.Claim) bool {
+	start := func(c leases.AcquireRequest) bool {
 		return s.(starter).StartAcquire(c, func(_ leases.Grant, err error) { got <- err })
 	}
-	if start(leases.Claim{Name: "a"}) {
+	if start(leases.AcquireRequest{Name: "a"}) {
 		t.Error("a claim that is invalid was begun")
 	}
 	if !start(claim("a")) {
@@ -270,7 +270,7 @@ func TestStartedAcquireIsAnswered(t *testing.T) {
 		t.Errorf("got %v, want a grant", err)
 	}
 	there := make(chan struct{}, 1)
-	b.acquire = func(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+	b.acquire = func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		there <- struct{}{}
 		return waiting(ctx, c)
 	}

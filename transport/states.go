@@ -19,10 +19,10 @@ func ToLeaseStatus(s leases.State) *coorddv1.LeaseStatus {
 	l := &coorddv1.LeaseStatus{Name: text(s.Name, maxDetail), Held: s.Held, Waiters: count(s.Waiters)}
 	if s.Held {
 		l.Token, l.Owner, l.Attributes, l.Broken = uint64(s.Token), toOwner(s.Owner), s.Attributes, s.Broken
-		l.TtlMs, l.AtMostMs, l.AcquiredAtUnixMs = MillisUp(s.TTL), MillisUp(s.AtMost), toUnixMillis(s.AcquiredAt)
+		l.TtlMs, l.AtMostMs, l.AcquiredAtUnixMs = MillisUp(s.TTL), MillisUp(s.MaxRemaining), toUnixMillis(s.AcquiredAt)
 	}
 	if s.Last.Token != 0 {
-		l.Last = &coorddv1.NotHeld{Name: l.Name, Token: uint64(s.Last.Token), Why: coorddv1.Why(s.Last.Why), NextToken: uint64(s.Last.Next)}
+		l.Last = &coorddv1.NotHeld{Name: l.Name, Token: uint64(s.Last.Token), Why: coorddv1.Why(s.Last.Reason), NextToken: uint64(s.Last.Next)}
 	}
 	return l
 }
@@ -34,8 +34,8 @@ func fromLeaseStatus(l *coorddv1.LeaseStatus) (leases.State, error) {
 	}
 	if s.Held {
 		s.Token, s.Owner, s.Attributes, s.Broken = tokens.Token(l.Token), fromOwner(l.Owner), l.Attributes, l.Broken
-		s.TTL, s.AtMost, s.AcquiredAt = fromMillis(l.TtlMs), fromMillis(l.AtMostMs), fromUnixMillis(l.AcquiredAtUnixMs)
-		if err := (leases.Held{Name: s.Name, Token: s.Token}).Validate(); err != nil {
+		s.TTL, s.MaxRemaining, s.AcquiredAt = fromMillis(l.TtlMs), fromMillis(l.AtMostMs), fromUnixMillis(l.AcquiredAtUnixMs)
+		if err := (leases.Ref{Name: s.Name, Token: s.Token}).Validate(); err != nil {
 			return leases.State{}, badAnswer(err)
 		}
 	}
@@ -43,7 +43,7 @@ func fromLeaseStatus(l *coorddv1.LeaseStatus) (leases.State, error) {
 		if last.Token > uint64(tokens.Max) || last.NextToken > uint64(tokens.Max) {
 			return leases.State{}, badAnswer(fmt.Errorf("tokens %d and %d of the last lease of %q are out of range", last.Token, last.NextToken, s.Name))
 		}
-		s.Last = leases.Ending{Token: tokens.Token(last.Token), Why: fromWhy(last.Why), Next: tokens.Token(last.NextToken)}
+		s.Last = leases.EndRecord{Token: tokens.Token(last.Token), Reason: fromWhy(last.Why), Next: tokens.Token(last.NextToken)}
 	}
 	return s, nil
 }
@@ -120,7 +120,7 @@ func fromWatchResponse(r *coorddv1.WatchResponse) (leases.Batch, error) {
 // fromChange lets a kind through that this release does not know: what it did to
 // the name is told by Free.
 func fromChange(c *coorddv1.Change) (leases.Change, error) {
-	if err := (leases.Held{Name: c.Name, Token: tokens.Token(c.Token)}).Validate(); err != nil {
+	if err := (leases.Ref{Name: c.Name, Token: tokens.Token(c.Token)}).Validate(); err != nil {
 		return leases.Change{}, badAnswer(err)
 	}
 	if c.Kind <= 0 || c.Kind > math.MaxUint8 || c.NextToken > uint64(tokens.Max) {
@@ -146,12 +146,12 @@ func fromPosition(p *coorddv1.Position) leases.Position {
 	return leases.Position{Epoch: p.GetEpoch(), Revision: p.GetRevision()}
 }
 
-// fromWhy is WhyUnknown for a reason that this release does not know.
-func fromWhy(w coorddv1.Why) leases.Why {
+// fromWhy is ReasonUnknown for a reason that this release does not know.
+func fromWhy(w coorddv1.Why) leases.EndReason {
 	if w < 0 || w > coorddv1.Why_WHY_TRANSFERRED {
-		return leases.WhyUnknown
+		return leases.ReasonUnknown
 	}
-	return leases.Why(w)
+	return leases.EndReason(w)
 }
 
 // count is n for the wire.

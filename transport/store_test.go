@@ -35,8 +35,8 @@ func wide(n int) vclock.Context {
 type store struct {
 	put   func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error)
 	drop  func(context.Context, checkpoints.Key, []vclock.Dot, memberpeers.Confirmation) (memberpeers.Receipt, error)
-	get   func(context.Context, checkpoints.Key, checkpoints.Reading) (checkpoints.Found, error)
-	list  func(context.Context, checkpoints.Listing) (checkpoints.Page, error)
+	get   func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error)
+	list  func(context.Context, checkpoints.ListRequest) (checkpoints.Page, error)
 	watch func(ctx context.Context, prefix string, on func(*checkpoints.View) error) error
 
 	freed chan struct{} // see inVirtualTime
@@ -80,15 +80,15 @@ func (s *store) Drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, 
 	return s.drop(ctx, k, dots, want)
 }
 
-func (s *store) Get(ctx context.Context, k checkpoints.Key, r checkpoints.Reading) (checkpoints.Found, error) {
+func (s *store) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	s.count()
 	if s.get == nil {
-		return checkpoints.Found{View: checkpoints.View{Key: k}, Complete: r.Complete}, nil
+		return checkpoints.ReadResult{View: checkpoints.View{Key: k}, Complete: r.Complete}, nil
 	}
 	return s.get(ctx, k, r)
 }
 
-func (s *store) List(ctx context.Context, l checkpoints.Listing) (checkpoints.Page, error) {
+func (s *store) List(ctx context.Context, l checkpoints.ListRequest) (checkpoints.Page, error) {
 	s.count()
 	if s.list == nil {
 		return checkpoints.Page{}, nil

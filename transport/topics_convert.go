@@ -110,7 +110,7 @@ func validateTopics(prefix string) error {
 	}
 	err := topics.ValidateTopic(prefix)
 	if invalid, ok := err.(*leases.InvalidError); ok {
-		return &leases.InvalidError{Field: "prefix", Value: invalid.Value, Bounds: invalid.Bounds}
+		return &leases.InvalidError{Field: "prefix", Value: invalid.Value, Want: invalid.Want}
 	}
 	return err
 }

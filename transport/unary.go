@@ -52,7 +52,7 @@ func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv
 	session, held, err := holder(r.Session, r.Name, r.Token)
 	if err == nil {
 		err = s.over(ctx, session, func(ctx context.Context, b leases.Session) error {
-			return alone(b.Renew(ctx, []leases.Held{held}))
+			return alone(b.Renew(ctx, []leases.Ref{held}))
 		})
 	}
 	return respond(&coorddv1.RenewResponse{}, err)
@@ -63,7 +63,7 @@ func (s *Service) Reclaim(ctx context.Context, r *coorddv1.ReclaimRequest) (*coo
 	session, lease, err := fromReclaimRequest(r)
 	if err == nil {
 		err = s.over(ctx, session, func(ctx context.Context, b leases.Session) error {
-			return alone(b.Reclaim(ctx, r.Epoch, []leases.Claimed{lease}))
+			return alone(b.Reclaim(ctx, r.Epoch, []leases.ReclaimRequest{lease}))
 		})
 	}
 	return respond(&coorddv1.ReclaimResponse{}, err)

@@ -22,7 +22,7 @@ const (
 // attempted is an Acquire without a conversation.
 type attempted struct {
 	session leases.ID
-	claim   leases.Claim
+	claim   leases.AcquireRequest
 	drawn   bool // the node drew the attempt: nobody else can repeat or withdraw it
 }
 

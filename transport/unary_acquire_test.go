@@ -31,7 +31,7 @@ var errUnheard = fmt.Errorf("%w: the term is over", leases.ErrUnknownOutcome)
 // an attempt; granted, it is so in the book.
 func keep(b *backend, acquire func(context.Context) error) *book {
 	k := &book{granted: map[leases.ID]bool{}, withdrawn: map[leases.ID]int{}}
-	b.acquire = func(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+	b.acquire = func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		err := acquire(ctx)
 		if err != nil && err != errUnheard {
 			return leases.Grant{}, err
@@ -177,7 +177,7 @@ func TestUnknownOutcomesAreWithdrawn(t *testing.T) {
 		{&leases.UnavailableError{Reason: "no longer leads"}, false},
 		{&leases.NotLeaderError{Node: "n1"}, false},
 		{&leases.InvalidError{Field: "ttl"}, false},
-		{&leases.ExhaustedError{What: "claims"}, false},
+		{&leases.ExhaustedError{Resource: "claims"}, false},
 		{leases.ErrNoQuorum, false},
 		{&leases.GraceError{Epoch: 2}, false},
 	} {
@@ -220,7 +220,7 @@ func TestPanicsOfAcquiresAreWithdrawn(t *testing.T) {
 func TestWithdrawalsFollowTheLeader(t *testing.T) {
 	here, elsewhere := &backend{}, &backend{}
 	unknown := fmt.Errorf("%w: the term is over", leases.ErrUnknownOutcome)
-	here.acquire = func(context.Context, leases.Claim) (leases.Grant, error) { return leases.Grant{}, unknown }
+	here.acquire = func(context.Context, leases.AcquireRequest) (leases.Grant, error) { return leases.Grant{}, unknown }
 	here.withdraw = func(context.Context, string, leases.ID) error {
 		t.Error("it was withdrawn where nothing is served any more")
 		return nil
@@ -275,7 +275,7 @@ func TestWithdrawalsThatFail(t *testing.T) {
 		"closed":  func(context.Context, string, leases.ID) error { return leases.ErrClosed },
 	} {
 		bubble.Test(t, func(t *testing.T) {
-			b := &backend{withdraw: withdraw, acquire: func(context.Context, leases.Claim) (leases.Grant, error) {
+			b := &backend{withdraw: withdraw, acquire: func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
 				return leases.Grant{}, leases.ErrUnknownOutcome
 			}}
 			for _, closing := range []bool{true, false} {
@@ -359,7 +359,7 @@ func TestUnaryAcquiresAreBounded(t *testing.T) {
 	n.Start()
 	arrived := make(chan struct{})
 	withdrawing, release := make(chan struct{}, 3), make(chan struct{})
-	b.acquire = func(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+	b.acquire = func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		arrived <- struct{}{}
 		return waiting(ctx, c)
 	}
@@ -380,7 +380,7 @@ func TestUnaryAcquiresAreBounded(t *testing.T) {
 	full := func() bool {
 		_, err := c.Acquire(ctx, &coorddv1.AcquireRequest{Name: "b", TtlMs: 5000})
 		var exhausted *leases.ExhaustedError
-		if err != nil && (!errors.As(err, &exhausted) || exhausted.Bound != 3 || exhausted.What == "") {
+		if err != nil && (!errors.As(err, &exhausted) || exhausted.Limit != 3 || exhausted.Resource == "") {
 			t.Fatalf("one acquire too many: got %v, want an error that names the bound of 3", err)
 		}
 		return err != nil
@@ -399,7 +399,7 @@ func TestUnaryAcquiresAreBounded(t *testing.T) {
 	if !full() { // or a client could pile them up by hanging up
 		t.Error("withdrawals under way do not count")
 	}
-	b.acquire = func(context.Context, leases.Claim) (leases.Grant, error) { return leases.Grant{Token: 1}, nil }
+	b.acquire = func(context.Context, leases.AcquireRequest) (leases.Grant, error) { return leases.Grant{Token: 1}, nil }
 	close(release)
 	eventually(t, "there is room again", func() bool { return !full() })
 }

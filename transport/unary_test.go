@@ -32,10 +32,10 @@ func client(t testing.TB, n *node) coorddv1.CoorddClient {
 func TestUnaryCalls(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	session, attempt, heir := leases.NewID(), leases.NewID(), leases.NewID()
-	held := leases.Held{Name: "jobs/ü", Token: tokens.New(1, 7)}
+	held := leases.Ref{Name: "jobs/ü", Token: tokens.New(1, 7)}
 	b := &backend{}
-	b.acquire = func(_ context.Context, c leases.Claim) (leases.Grant, error) {
-		want := leases.Claim{
+	b.acquire = func(_ context.Context, c leases.AcquireRequest) (leases.Grant, error) {
+		want := leases.AcquireRequest{
 			Name: held.Name, Attempt: attempt, TTL: 15 * time.Second, Wait: leases.Forever,
 			Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, Attributes: []byte{0, 255},
 		}
@@ -51,8 +51,8 @@ func TestUnaryCalls(t *testing.T) {
 		}
 		return nil
 	}
-	given := func(what string) func(context.Context, leases.Held) error {
-		return func(_ context.Context, h leases.Held) error {
+	given := func(what string) func(context.Context, leases.Ref) error {
+		return func(_ context.Context, h leases.Ref) error {
 			if h != held {
 				t.Errorf("the backend was asked to %s %v", what, h)
 			}
@@ -60,20 +60,20 @@ func TestUnaryCalls(t *testing.T) {
 		}
 	}
 	b.release = given("release")
-	b.renew = func(ctx context.Context, h []leases.Held) ([]error, error) {
+	b.renew = func(ctx context.Context, h []leases.Ref) ([]error, error) {
 		return []error{given("renew")(ctx, h[0])}, nil
 	}
-	believed := leases.Claimed{
-		Held: held, TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, Attributes: []byte{0, 255},
+	believed := leases.ReclaimRequest{
+		Ref: held, TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, Attributes: []byte{0, 255},
 		AcquiredAt: time.UnixMilli(1_700_000_000_123),
 	}
-	b.reclaim = func(_ context.Context, epoch uint32, c []leases.Claimed) ([]error, error) {
-		if epoch != 2 || !reflect.DeepEqual(c, []leases.Claimed{believed}) {
+	b.reclaim = func(_ context.Context, epoch uint32, c []leases.ReclaimRequest) ([]error, error) {
+		if epoch != 2 || !reflect.DeepEqual(c, []leases.ReclaimRequest{believed}) {
 			t.Errorf("the backend was asked to reclaim %+v in epoch %d, want %+v in 2", c, epoch, believed)
 		}
 		return []error{nil}, nil
 	}
-	b.transfer = func(ctx context.Context, h leases.Held, to leases.ID) (bool, error) {
+	b.transfer = func(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 		return to == heir, given("transfer")(ctx, h)
 	}
 	c := client(t, serve(t, b))
@@ -151,22 +151,24 @@ func TestErrorsOfUnaryCalls(t *testing.T) {
 		"Check": func() error { _, err := c.Check(ctx, &coorddv1.CheckRequest{Name: "a", Token: 1}); return err },
 	}
 	fail := func(err error) {
-		b.acquire = func(context.Context, leases.Claim) (leases.Grant, error) { return leases.Grant{}, err }
+		b.acquire = func(context.Context, leases.AcquireRequest) (leases.Grant, error) { return leases.Grant{}, err }
 		b.withdraw = func(context.Context, string, leases.ID) error { return err }
-		b.renew = func(context.Context, []leases.Held) ([]error, error) { return nil, err }
-		b.reclaim = func(context.Context, uint32, []leases.Claimed) ([]error, error) { return nil, err }
-		b.release = func(context.Context, leases.Held) error { return err }
-		b.transfer = func(context.Context, leases.Held, leases.ID) (bool, error) { return true, err }
+		b.renew = func(context.Context, []leases.Ref) ([]error, error) { return nil, err }
+		b.reclaim = func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) { return nil, err }
+		b.release = func(context.Context, leases.Ref) error { return err }
+		b.transfer = func(context.Context, leases.Ref, leases.ID) (bool, error) { return true, err }
 		b.get = func(context.Context, string) (leases.State, error) { return leases.State{}, err }
 		b.list = func(context.Context, string, string, int) (leases.Page, error) { return leases.Page{}, err }
 		b.queue = func(context.Context, string) ([]leases.Waiter, error) { return nil, err }
-		b.check = func(context.Context, string, tokens.Token) (leases.Check, error) { return leases.Check{}, err }
+		b.check = func(context.Context, string, tokens.Token) (leases.CheckResult, error) {
+			return leases.CheckResult{}, err
+		}
 	}
 	reads := []string{"Get", "List", "Queue", "Check"}
 	for _, want := range []error{
-		&leases.NotLeaderError{Node: "n1", Leader: "127.0.0.1:1"}, &leases.NotHeldError{Name: "a", Token: 1, Why: leases.WhyBroken},
-		&leases.HeldError{Name: "a", By: leases.Owner{Label: "b"}}, leases.ErrNoQuorum, &leases.UnavailableError{Reason: "starting"},
-		&leases.GraceError{Epoch: 2, FreshIn: time.Minute},
+		&leases.NotLeaderError{Node: "n1", Leader: "127.0.0.1:1"}, &leases.NotHeldError{Name: "a", Token: 1, Reason: leases.ReasonBroken},
+		&leases.HeldError{Name: "a", Holder: leases.Owner{Label: "b"}}, leases.ErrNoQuorum, &leases.UnavailableError{Reason: "starting"},
+		&leases.GraceError{Epoch: 2, Remaining: time.Minute},
 	} {
 		fail(want)
 		for name, call := range calls {
@@ -182,8 +184,8 @@ func TestErrorsOfUnaryCalls(t *testing.T) {
 		}
 	}
 	result := func(each ...error) {
-		b.renew = func(context.Context, []leases.Held) ([]error, error) { return each, nil }
-		b.reclaim = func(context.Context, uint32, []leases.Claimed) ([]error, error) { return each, nil }
+		b.renew = func(context.Context, []leases.Ref) ([]error, error) { return each, nil }
+		b.reclaim = func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) { return each, nil }
 	}
 	for _, name := range []string{"Renew", "Reclaim"} {
 		want := &leases.NotHeldError{Name: "a", Token: 1}
@@ -346,9 +348,9 @@ func TestBadRequests(t *testing.T) {
 			t.Error("a bad Queue came through")
 			return nil, nil
 		},
-		check: func(context.Context, string, tokens.Token) (leases.Check, error) {
+		check: func(context.Context, string, tokens.Token) (leases.CheckResult, error) {
 			t.Error("a bad Check came through")
-			return leases.Check{}, nil
+			return leases.CheckResult{}, nil
 		},
 		watch: func(context.Context, string, leases.Position, func(leases.Batch) error) error {
 			t.Error("a bad Watch came through")
@@ -363,7 +365,7 @@ func TestBadRequests(t *testing.T) {
 		covered[fieldOf(c.request, c.field)] = true
 		_, err := ask(ctx, cc, c.method, c.request)
 		var invalid *leases.InvalidError
-		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Bounds, c.bounds) || len(invalid.Value) > 100 {
+		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Want, c.bounds) || len(invalid.Value) > 100 {
 			t.Errorf("case %d, %s of %v: got %v, want it to say that %s is invalid, and the bounds %q", i, c.method, c.request, err, c.field, c.bounds)
 		}
 	}
@@ -451,7 +453,7 @@ func TestPanicsOfUnaryCalls(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &backend{
 		get:   func(context.Context, string) (leases.State, error) { panic("ouch") },
-		renew: func(context.Context, []leases.Held) ([]error, error) { panic("ouch") },
+		renew: func(context.Context, []leases.Ref) ([]error, error) { panic("ouch") },
 		watch: func(context.Context, string, leases.Position, func(leases.Batch) error) error { panic("ouch") },
 	}
 	n := serve(t, b)

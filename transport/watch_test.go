@@ -313,7 +313,7 @@ func TestWatchesAreBounded(t *testing.T) {
 	within(t, "a watch", begun)
 	within(t, "a watch", begun)
 	err := conn.Watch(ctx, "", leases.Position{}, nil)
-	if exhausted := (*leases.ExhaustedError)(nil); !errors.As(err, &exhausted) || exhausted.Bound != 2 || exhausted.What != "watches" {
+	if exhausted := (*leases.ExhaustedError)(nil); !errors.As(err, &exhausted) || exhausted.Limit != 2 || exhausted.Resource != "watches" {
 		t.Errorf("one watch too many: got %v, want an error that names the bound of 2", err)
 	}
 	stop()

@@ -18,12 +18,12 @@ import (
 type cluster struct {
 	mu      sync.Mutex // guards what follows
 	held    map[string]*grant
-	last    map[string]leases.Ending
+	last    map[string]leases.EndRecord
 	granted uint32
 }
 
 type grant struct {
-	claim      leases.Claim
+	claim      leases.AcquireRequest
 	token      tokens.Token
 	at, end    time.Time
 	broken     bool
@@ -31,28 +31,28 @@ type grant struct {
 }
 
 func newCluster() *cluster {
-	return &cluster{held: map[string]*grant{}, last: map[string]leases.Ending{}}
+	return &cluster{held: map[string]*grant{}, last: map[string]leases.EndRecord{}}
 }
 
 // get returns the grant of a name that is held. It is called with mu held.
 func (c *cluster) get(name string) *grant {
 	g := c.held[name]
 	if g != nil && !time.Now().Before(g.end) {
-		c.free(g, leases.WhyExpired)
+		c.free(g, leases.ReasonExpired)
 		return nil
 	}
 	return g
 }
 
 // free is called with mu held.
-func (c *cluster) free(g *grant, why leases.Why) {
+func (c *cluster) free(g *grant, why leases.EndReason) {
 	delete(c.held, g.claim.Name)
-	c.last[g.claim.Name] = leases.Ending{Name: g.claim.Name, Token: g.token, Why: why}
+	c.last[g.claim.Name] = leases.EndRecord{Name: g.claim.Name, Token: g.token, Reason: why}
 }
 
 // under returns the grant of h; nil, and why, if there is none. It is called
 // with mu held.
-func (c *cluster) under(h leases.Held) (*grant, error) {
+func (c *cluster) under(h leases.Ref) (*grant, error) {
 	if g := c.get(h.Name); g != nil && g.token == h.Token {
 		return g, nil
 	}
@@ -67,13 +67,13 @@ func (c *cluster) breakLease(name string, free bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g := c.get(name)
-	h := leases.Held{Name: name, Token: g.token}
+	h := leases.Ref{Name: name, Token: g.token}
 	if g.broken = true; free {
-		c.free(g, leases.WhyBroken)
-		g.breakingTo(leases.Ended{Held: h, Err: c.last[name].Err()})
+		c.free(g, leases.ReasonBroken)
+		g.breakingTo(leases.Ended{Ref: h, Err: c.last[name].Err()})
 		return
 	}
-	g.breakingTo(leases.Breaking{Held: h})
+	g.breakingTo(leases.Breaking{Ref: h})
 }
 
 // site is a Backend: the way of one client to the cluster.
@@ -121,7 +121,7 @@ func (s *site) Get(ctx context.Context, name string) (leases.State, error) {
 	state := leases.State{Name: name}
 	if g := s.get(name); g != nil {
 		state.Held, state.Token, state.Owner, state.Attributes = true, g.token, g.claim.Owner, g.claim.Attributes
-		state.TTL, state.AcquiredAt, state.AtMost, state.Broken = g.claim.TTL, g.at, time.Until(g.end), g.broken
+		state.TTL, state.AcquiredAt, state.MaxRemaining, state.Broken = g.claim.TTL, g.at, time.Until(g.end), g.broken
 	}
 	state.Last = s.last[name]
 	return state, nil
@@ -135,8 +135,8 @@ func (*site) Queue(context.Context, string) ([]leases.Waiter, error) {
 	return nil, leases.ErrUnavailable
 }
 
-func (*site) Check(context.Context, string, tokens.Token) (leases.Check, error) {
-	return leases.Check{}, leases.ErrUnavailable
+func (*site) Check(context.Context, string, tokens.Token) (leases.CheckResult, error) {
+	return leases.CheckResult{}, leases.ErrUnavailable
 }
 
 func (*site) Watch(context.Context, string, leases.Position, func(leases.Batch) error) error {
@@ -159,7 +159,7 @@ func (s *session) Close() error {
 	return nil
 }
 
-func (s *session) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	if err := s.pass(ctx); err != nil {
 		return leases.Grant{}, err
 	}
@@ -170,10 +170,10 @@ func (s *session) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, er
 	case g == nil:
 		s.granted++
 		now := time.Now()
-		g = &grant{claim: c, token: tokens.New(1, s.granted), at: now, end: now.Add(leases.Stretch(c.TTL)), breakingTo: s.on}
+		g = &grant{claim: c, token: tokens.New(1, s.granted), at: now, end: now.Add(leases.AddDrift(c.TTL)), breakingTo: s.on}
 		s.held[c.Name] = g
 	case g.claim.Attempt != c.Attempt:
-		return leases.Grant{}, &leases.HeldError{Name: c.Name, By: g.claim.Owner}
+		return leases.Grant{}, &leases.HeldError{Name: c.Name, Holder: g.claim.Owner}
 	}
 	return leases.Grant{Token: g.token, AcquiredAt: g.at}, nil
 }
@@ -185,12 +185,12 @@ func (s *session) Withdraw(ctx context.Context, name string, attempt leases.ID) 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if g := s.get(name); g != nil && g.claim.Attempt == attempt {
-		s.free(g, leases.WhyWithdrawn)
+		s.free(g, leases.ReasonWithdrawn)
 	}
 	return nil
 }
 
-func (s *session) Renew(ctx context.Context, held []leases.Held) ([]error, error) {
+func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	if err := s.pass(ctx); err != nil {
 		return nil, err
 	}
@@ -203,19 +203,19 @@ func (s *session) Renew(ctx context.Context, held []leases.Held) ([]error, error
 		case err != nil:
 			answers[i] = err
 		case g.broken:
-			answers[i] = &leases.NotHeldError{Name: h.Name, Token: h.Token, Why: leases.WhyBroken}
+			answers[i] = &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 		default:
-			g.end = time.Now().Add(leases.Stretch(g.claim.TTL))
+			g.end = time.Now().Add(leases.AddDrift(g.claim.TTL))
 		}
 	}
 	return answers, nil
 }
 
-func (*session) Reclaim(context.Context, uint32, []leases.Claimed) ([]error, error) {
+func (*session) Reclaim(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
 	return nil, leases.ErrUnavailable
 }
 
-func (s *session) Release(ctx context.Context, h leases.Held) error {
+func (s *session) Release(ctx context.Context, h leases.Ref) error {
 	if err := s.pass(ctx); err != nil {
 		return err
 	}
@@ -225,11 +225,11 @@ func (s *session) Release(ctx context.Context, h leases.Held) error {
 	if err != nil {
 		return err
 	}
-	s.free(g, leases.WhyReleased)
+	s.free(g, leases.ReasonReleased)
 	return nil
 }
 
-func (s *session) Transfer(context.Context, leases.Held, leases.ID) (bool, error) {
+func (s *session) Transfer(context.Context, leases.Ref, leases.ID) (bool, error) {
 	return false, leases.ErrUnavailable
 }
 

@@ -359,7 +359,7 @@ func TestBreak(t *testing.T) {
 				operator, before := e.Operator("o"), tokens.Token(0)
 				for range 4 {
 					l := e.led(before, time.Minute)
-					if _, err := operator.Break(t.Context(), e.Leader(), leases.Held{Name: "x", Token: l.token}, false, 0); err != nil {
+					if _, err := operator.Break(t.Context(), e.Leader(), leases.Ref{Name: "x", Token: l.token}, false, 0); err != nil {
 						t.Fatal(err)
 					}
 					before = l.token
@@ -382,7 +382,7 @@ func TestBreakAtOnce(t *testing.T) {
 			}
 		}
 		for range 4 {
-			if _, err := operator.Break(t.Context(), e.Leader(), leases.Held{Name: "x", Token: l.token}, true, 0); err != nil {
+			if _, err := operator.Break(t.Context(), e.Leader(), leases.Ref{Name: "x", Token: l.token}, true, 0); err != nil {
 				t.Fatal(err)
 			}
 			l = e.led(l.token, time.Minute)

@@ -73,9 +73,9 @@ func New(c *client.Client, name string, opts ...Option) (*Lock, error) {
 		opt(l)
 	}
 	if l.identity == "" {
-		return nil, &leases.InvalidError{Field: "identity", Value: "", Bounds: fmt.Sprintf("1 to %d bytes of printable UTF-8", leases.MaxLabel)}
+		return nil, &leases.InvalidError{Field: "identity", Value: "", Want: fmt.Sprintf("1 to %d bytes of printable UTF-8", leases.MaxLabel)}
 	}
-	claim := leases.Claim{Name: name, Attempt: leases.NewID(), TTL: client.DefaultTTL, Owner: leases.Owner{Label: l.identity}}
+	claim := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: client.DefaultTTL, Owner: leases.Owner{Label: l.identity}}
 	if err := claim.Validate(); err != nil {
 		return nil, err
 	}
@@ -132,7 +132,7 @@ func (l *Lock) Update(ctx context.Context, r resourcelock.LeaderElectionRecord) 
 	case r.HolderIdentity == "":
 		return t.release(ctx)
 	case r.HolderIdentity != l.identity:
-		return &leases.InvalidError{Field: "holder identity", Value: r.HolderIdentity, Bounds: "that of the lock, " + l.identity}
+		return &leases.InvalidError{Field: "holder identity", Value: r.HolderIdentity, Want: "that of the lock, " + l.identity}
 	case t == nil:
 		return l.acquire(ctx, r)
 	default:

@@ -150,7 +150,7 @@ func TestGetOfAnotherHolder(t *testing.T) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "b")
 		owner := leases.Owner{Label: "by hand", Host: "h", PID: 7}
 		for _, attributes := range []string{"", "anything", "{}", `{"leaderTransitions":"x"}`} {
-			lease, err := a.client.TryAcquire(t.Context(), "x", client.TTL(1500*time.Millisecond), client.Owner(owner), client.Attributes([]byte(attributes)))
+			lease, err := a.client.TryAcquire(t.Context(), "x", client.WithTTL(1500*time.Millisecond), client.WithLeaseOwner(owner), client.WithAttributes([]byte(attributes)))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -199,7 +199,7 @@ func TestUpdateTakesTheLease(t *testing.T) {
 		}
 		for what, write := range map[string]func(context.Context, resourcelock.LeaderElectionRecord) error{"create": b.Create, "update": b.Update} {
 			var held *leases.HeldError
-			if err := write(t.Context(), b.write(1)); !apierrors.IsConflict(err) || !errors.As(err, &held) || held.By.Label != "a" {
+			if err := write(t.Context(), b.write(1)); !apierrors.IsConflict(err) || !errors.As(err, &held) || held.Holder.Label != "a" {
 				t.Errorf("%s by another: got %v, want a conflict that says who holds the lease", what, err)
 			}
 		}

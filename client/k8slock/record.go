@@ -42,7 +42,7 @@ func (l *Lock) observe(s leases.State) (resourcelock.LeaderElectionRecord, error
 		HolderIdentity:       s.Owner.String(),
 		LeaseDurationSeconds: int((s.TTL + time.Second - 1) / time.Second),
 		AcquireTime:          metav1.NewTime(s.AcquiredAt),
-		RenewTime:            metav1.NewTime(time.Now().Add(min(0, s.AtMost-leases.Stretch(s.TTL)))),
+		RenewTime:            metav1.NewTime(time.Now().Add(min(0, s.MaxRemaining-leases.AddDrift(s.TTL)))),
 	}
 	var a attributes
 	if json.Unmarshal(s.Attributes, &a) == nil && a.LeaderTransitions != nil {

@@ -64,7 +64,7 @@ func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord)
 	if err := l.yield(limited); err != nil {
 		return err
 	}
-	lease, err := l.client.TryAcquire(limited, l.name, client.TTL(ttl(r)), client.Label(l.identity), client.Attributes(attributesOf(r)))
+	lease, err := l.client.TryAcquire(limited, l.name, client.WithTTL(ttl(r)), client.WithLabel(l.identity), client.WithAttributes(attributesOf(r)))
 	switch {
 	case errors.Is(err, leases.ErrHeld):
 		return conflict{apierrors.NewConflict(resource, l.name, err), err}

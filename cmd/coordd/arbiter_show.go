@@ -208,20 +208,20 @@ func (v registersView) writeRoot(w io.Writer) {
 	writeFields(w,
 		"cluster", fmt.Sprintf("%s, id %v", v.Name, r.Cluster),
 		"root register", fmt.Sprintf("%s, written %d times, last by %s", v.Key, v.Version, owner(r.Owner.Node, r.Owner.Term)),
-		"mode", string(r.Mode)+kept(r.Held),
+		"mode", string(r.Mode)+kept(r.Pinned),
 		"epoch", epoch,
 		"group", r.Group.String(),
 		"grace", grace,
-		"may take over", orNone(strings.Join(r.Takers, ", ")),
+		"may take over", orNone(strings.Join(r.Candidates, ", ")),
 		"longest TTL", fmt.Sprintf("%v, never under %v", r.Ceiling(), r.Params.Floor()),
-		"authority lease", fmt.Sprintf("%v, for clocks that differ by at most %g%%", r.Params.Lease(), r.Params.Rho*100),
+		"authority lease", fmt.Sprintf("%v, for clocks that differ by at most %g%%", r.Params.Lease(), r.Params.MaxClockDrift*100),
 		"shards", fmt.Sprintf("%d of %d bytes each, by %s", r.Params.Shards.Count, r.Params.Shards.Bytes, r.Params.Hash))
 }
 
 // viewTransferrals are the changes that a root register remembers.
-func viewTransferrals(all []authority.Transferral) (views []transferralView) {
+func viewTransferrals(all []authority.Transition) (views []transitionView) {
 	for _, t := range all {
-		views = append(views, transferralView(t))
+		views = append(views, transitionView(t))
 	}
 	return views
 }

@@ -48,15 +48,15 @@ func (r *registers) root(change func(*authority.Root)) {
 	at := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	root := authority.Root{
 		Cluster: r.cluster, Epoch: 8, RaftEpoch: 7, Mode: authority.Fallback, Group: leases.ID{0: 3, 15: 4},
-		Params: authority.Params{LeaseMs: 10000, Rho: leases.Rho, Hash: leases.ShardHash, Shards: leases.Shards{Count: 4, Bytes: 1024}, FloorMs: 30000},
-		Owner:  authority.Owner{Node: "n1"}, Takers: []string{"n1", "n2"}, CeilingMs: 60000,
+		Params: authority.Params{LeaseMs: 10000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 4, Bytes: 1024}, FloorMs: 30000},
+		Owner:  authority.Owner{Node: "n1"}, Candidates: []string{"n1", "n2"}, CeilingMs: 60000,
 		Members: []authority.Member{
 			{Name: "n1", ServerID: "n1.0a0b", Address: "10.0.0.1:7420"},
 			{Name: "n2", ServerID: "n2.0c0d", Address: "10.0.0.2:7420"},
 		},
-		History: []authority.Transferral{
-			{Epoch: 1, Mode: authority.Importing, Node: "n2", Why: authority.Birth, At: at},
-			{Epoch: 8, Mode: authority.Fallback, Node: "n1", Why: authority.Takeover, At: at.Add(time.Hour)},
+		History: []authority.Transition{
+			{Epoch: 1, Mode: authority.Importing, Node: "n2", Reason: authority.Bootstrap, At: at},
+			{Epoch: 8, Mode: authority.Fallback, Node: "n1", Reason: authority.Takeover, At: at.Add(time.Hour)},
 		},
 	}
 	if change != nil {
@@ -97,7 +97,7 @@ func TestArbiterShow(t *testing.T) {
 		{name: "grace", fill: func(r *registers) { r.root(nil) }},
 		{name: "fallback", fill: func(r *registers) {
 			r.root(nil)
-			r.root(func(root *authority.Root) { root.GraceDone, root.Held = true, true })
+			r.root(func(root *authority.Root) { root.GraceDone, root.Pinned = true, true })
 			full(r)
 		}},
 		{name: "fallback-leases", all: true, fill: func(r *registers) {

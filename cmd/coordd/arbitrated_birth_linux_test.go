@@ -19,7 +19,7 @@ func TestArbitratedBirth(t *testing.T) {
 				q.until("all belong to the leader's cluster and group", q.nodes, func(c *coorddv1.ClusterStatus) bool {
 					return c.GetCluster() == leading.GetCluster() && c.GetLeader() == leading.GetLeader() && len(c.GetMembers()) == len(q.nodes)
 				})
-				q.changed(authority.Birth, authority.Imported)
+				q.changed(authority.Bootstrap, authority.Imported)
 				if got := command(t, "run", "--addr", q.doors[0], "job", "true"); got != (result{}) {
 					t.Errorf("got %+v, want that leases are granted", got)
 				}

@@ -12,7 +12,7 @@ import (
 )
 
 // changed checks which changes of authority there were since the cluster's birth.
-func (q *quartet) changed(want ...authority.Why) {
+func (q *quartet) changed(want ...authority.Reason) {
 	q.t.Helper()
 	got := q.changes()
 	text := make([]string, len(want))
@@ -71,7 +71,7 @@ func TestArbitratedSplit(t *testing.T) {
 		b.goOn(time.Second)
 		q.unharmed()
 		b.home(q)
-		q.changed(authority.Birth, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
+		q.changed(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 	})
 }
 
@@ -110,7 +110,7 @@ func TestArbitratedLongSplit(t *testing.T) {
 		b.goOn(time.Second)
 		q.unharmed()
 		b.home(q)
-		q.changed(authority.Birth, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
+		q.changed(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 	})
 }
 
@@ -137,7 +137,7 @@ func TestArbitratedMajorityLost(t *testing.T) {
 		b.goOn(time.Second)
 		q.unharmed()
 		b.home(q)
-		q.changed(authority.Birth, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
+		q.changed(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 	})
 }
 
@@ -157,7 +157,7 @@ func TestArbitratedAllLost(t *testing.T) {
 		b.goOn(time.Second)
 		q.unharmed()
 		b.home(q)
-		q.changed(authority.Birth, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
+		q.changed(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 	})
 }
 
@@ -199,7 +199,7 @@ func TestArbitratedArbiterLost(t *testing.T) {
 		}
 		q.unharmed()
 		b.home(q)
-		q.changed(authority.Birth, authority.Imported)
+		q.changed(authority.Bootstrap, authority.Imported)
 	})
 }
 
@@ -233,6 +233,6 @@ func TestArbitratedLeaderLost(t *testing.T) {
 		b.grantsAnew("all is well again")
 		q.unharmed()
 		b.home(q)
-		q.changed(authority.Birth, authority.Imported)
+		q.changed(authority.Bootstrap, authority.Imported)
 	})
 }

@@ -88,26 +88,26 @@ func printHistory(w io.Writer, out output, answer *coorddv1.StatusResponse) erro
 
 // historyView is what authority history prints.
 type historyView struct {
-	Epoch   uint32            `json:"epoch"`
-	Changes []transferralView `json:"history"`
+	Epoch   uint32           `json:"epoch"`
+	Changes []transitionView `json:"history"`
 
 	arbiter bool // there is one
 }
 
-// transferralView is one change of mode or epoch.
-type transferralView struct {
-	Epoch uint32         `json:"epoch"`
-	Mode  authority.Mode `json:"mode"`
-	Node  string         `json:"node"`
-	Why   authority.Why  `json:"why"`
-	At    time.Time      `json:"at"`
+// transitionView is one change of mode or epoch.
+type transitionView struct {
+	Epoch  uint32           `json:"epoch"`
+	Mode   authority.Mode   `json:"mode"`
+	Node   string           `json:"node"`
+	Reason authority.Reason `json:"why"`
+	At     time.Time        `json:"at"`
 }
 
-func viewChanges(changes []*coorddv1.AuthorityChange) []transferralView {
-	all := []transferralView{}
+func viewChanges(changes []*coorddv1.AuthorityChange) []transitionView {
+	all := []transitionView{}
 	for _, c := range changes {
-		all = append(all, transferralView{
-			Epoch: c.GetEpoch(), Mode: authority.Mode(c.GetMode()), Node: c.GetNode(), Why: authority.Why(c.GetWhy()),
+		all = append(all, transitionView{
+			Epoch: c.GetEpoch(), Mode: authority.Mode(c.GetMode()), Node: c.GetNode(), Reason: authority.Reason(c.GetWhy()),
 			At: time.UnixMilli(c.GetAtUnixMs()).UTC(),
 		})
 	}
@@ -122,35 +122,35 @@ func (v historyView) writeText(w io.Writer) {
 	writeChanges(w, v.Changes)
 }
 
-func writeChanges(w io.Writer, changes []transferralView) {
+func writeChanges(w io.Writer, changes []transitionView) {
 	writeTable(w, "EPOCH\tMODE\tWHY\tBY\tAT", len(changes), func(i int) []string {
 		c := changes[i]
-		return []string{strconv.FormatUint(uint64(c.Epoch), 10), string(c.Mode), string(c.Why), c.Node, c.At.Format(time.RFC3339)}
+		return []string{strconv.FormatUint(uint64(c.Epoch), 10), string(c.Mode), string(c.Reason), c.Node, c.At.Format(time.RFC3339)}
 	})
 }
 
 // authorityView is what status prints about a cluster that has an arbiter: what the
 // answering node knows of the root register, and of its own right to act.
 type authorityView struct {
-	Mode         authority.Mode    `json:"mode,omitempty"` // empty: the register was not read yet
-	Epoch        uint32            `json:"epoch"`
-	RaftEpoch    uint32            `json:"raft_epoch"`
-	Group        string            `json:"group,omitempty"`
-	Owner        string            `json:"owner,omitempty"`
-	OwnerTerm    uint64            `json:"owner_term,omitempty"`
-	Sequence     uint64            `json:"sequence"`
-	Takers       []string          `json:"takers"`
-	TTLCeilingMS uint32            `json:"ttl_ceiling_ms"`
-	GraceDone    bool              `json:"grace_done"`
-	GraceLeftMS  uint32            `json:"grace_left_ms"`
-	Held         bool              `json:"held"`
-	LeaseMS      uint32            `json:"lease_ms"`
-	Rho          float64           `json:"rho"`
-	WindowLeftMS uint32            `json:"window_left_ms"`
-	WindowBy     string            `json:"window_by,omitempty"`
-	Arbiter      healthView        `json:"arbiter"`
-	Shards       shardsView        `json:"shards"`
-	History      []transferralView `json:"history"`
+	Mode         authority.Mode   `json:"mode,omitempty"` // empty: the register was not read yet
+	Epoch        uint32           `json:"epoch"`
+	RaftEpoch    uint32           `json:"raft_epoch"`
+	Group        string           `json:"group,omitempty"`
+	Owner        string           `json:"owner,omitempty"`
+	OwnerTerm    uint64           `json:"owner_term,omitempty"`
+	Sequence     uint64           `json:"sequence"`
+	Takers       []string         `json:"takers"`
+	TTLCeilingMS uint32           `json:"ttl_ceiling_ms"`
+	GraceDone    bool             `json:"grace_done"`
+	GraceLeftMS  uint32           `json:"grace_left_ms"`
+	Held         bool             `json:"held"`
+	LeaseMS      uint32           `json:"lease_ms"`
+	Rho          float64          `json:"rho"`
+	WindowLeftMS uint32           `json:"window_left_ms"`
+	WindowBy     string           `json:"window_by,omitempty"`
+	Arbiter      healthView       `json:"arbiter"`
+	Shards       shardsView       `json:"shards"`
+	History      []transitionView `json:"history"`
 }
 
 // healthView is the arbiter's store as the answering node sees it.
@@ -267,7 +267,7 @@ func (v *authorityView) text() string {
 	s := fmt.Sprintf("%s, epoch %d", v.Mode, v.Epoch)
 	if n := len(v.History); n > 0 {
 		last := v.History[n-1]
-		s += fmt.Sprintf(" since %s (%s by %s)", last.At.Format(time.RFC3339), last.Why, last.Node)
+		s += fmt.Sprintf(" since %s (%s by %s)", last.At.Format(time.RFC3339), last.Reason, last.Node)
 	}
 	return s + kept(v.Held)
 }

@@ -113,7 +113,7 @@ func (b *badInput) wrongDots(t *testing.T, c ref) {
 func (b *badInput) sharedRefused(t *testing.T, what string, c ref, field, bounds string) {
 	t.Helper()
 	invalid, ok := errors.AsType[*leases.InvalidError](b.call(t, c.name, c.request))
-	if !ok || invalid.Field != field || !strings.Contains(invalid.Bounds, bounds) || len(invalid.Error()) > 1000 {
+	if !ok || invalid.Field != field || !strings.Contains(invalid.Want, bounds) || len(invalid.Error()) > 1000 {
 		t.Errorf("%s over gRPC: got %v, want that %s must be %s", what, invalid, field, bounds)
 	}
 	b.refused(t, what, b.ask(t, c, c.request), 400, field, bounds)

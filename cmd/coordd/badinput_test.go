@@ -197,7 +197,7 @@ func (b *badInput) values(t *testing.T) {
 				r := with(c.request, field, value)
 				what := fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value))
 				invalid, ok := errors.AsType[*leases.InvalidError](b.call(t, c.name, r))
-				if !ok || invalid.Field != field || !strings.Contains(invalid.Bounds, w.bounds) || len(invalid.Error()) > 1000 {
+				if !ok || invalid.Field != field || !strings.Contains(invalid.Want, w.bounds) || len(invalid.Error()) > 1000 {
 					t.Errorf("%s over gRPC: got %v, want that %s must be %s", what, invalid, field, w.bounds)
 				}
 				b.refused(t, what, b.ask(t, c, r), 400, field, w.bounds)
@@ -487,7 +487,7 @@ func (b *badInput) conversations(t *testing.T) {
 		}
 		reply := answer.Replies[0]
 		invalid, ok := errors.AsType[*leases.InvalidError](transport.FromStatus(reply.Status))
-		if !ok || reply.Id != c.call.Id || invalid.Field != c.field || invalid.Bounds == "" || !strings.Contains(invalid.Bounds, c.bounds) || len(reply.Status.Reason) > 1000 {
+		if !ok || reply.Id != c.call.Id || invalid.Field != c.field || invalid.Want == "" || !strings.Contains(invalid.Want, c.bounds) || len(reply.Status.Reason) > 1000 {
 			t.Errorf("%.100v: got %v, want that %s must be %s", c.call, reply, c.field, c.bounds)
 		}
 	}
@@ -517,7 +517,7 @@ func (b *badInput) brokenConversations(t *testing.T) {
 	} {
 		stream, first := b.converse(t, c.first)
 		invalid, ok := errors.AsType[*leases.InvalidError](transport.FromStatus(first.GetStatus()))
-		if !ok || invalid.Field != c.field || invalid.Bounds == "" {
+		if !ok || invalid.Field != c.field || invalid.Want == "" {
 			t.Errorf("%s: got %v, want that the %s is wrong", c.what, first, c.field)
 		}
 		if _, err := stream.Recv(); !errors.Is(transport.FromGRPC(err), leases.ErrInvalid) {
@@ -547,7 +547,7 @@ func (b *badInput) brokenConversations(t *testing.T) {
 		for err == nil {
 			_, err = stream.Recv()
 		}
-		if invalid, ok := errors.AsType[*leases.InvalidError](transport.FromGRPC(err)); !ok || invalid.Field != c.field || invalid.Bounds == "" {
+		if invalid, ok := errors.AsType[*leases.InvalidError](transport.FromGRPC(err)); !ok || invalid.Field != c.field || invalid.Want == "" {
 			t.Errorf("%s: got %v, want the end, since the %s is wrong", what, err, c.field)
 		}
 	}

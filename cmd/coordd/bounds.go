@@ -27,7 +27,7 @@ func registerBounds(fs *pflag.FlagSet, c *node.Config) {
 // who keeps few messages still wants to know what has happened.
 func boundJournal(c *node.Config) {
 	least := topics.DefaultBounds()
-	c.Journal = topics.Bounds{
+	c.Journal = topics.Limits{
 		Messages: max(c.Topics.Messages, least.Messages), Bytes: max(c.Topics.Bytes, least.Bytes), Age: max(c.Topics.Age, least.Age),
 	}
 }

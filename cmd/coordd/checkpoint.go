@@ -241,14 +241,14 @@ version, and context (what a put by HTTP replaces).`,
 }
 
 // readCheckpoint reads within --timeout.
-func readCheckpoint(ctx context.Context, conn *connection, k checkpoints.Key, complete bool) (f checkpoints.Found, err error) {
+func readCheckpoint(ctx context.Context, conn *connection, k checkpoints.Key, complete bool) (f checkpoints.ReadResult, err error) {
 	err = conn.consult(ctx, func(ctx context.Context, c *client.Client) error {
 		b, err := c.Checkpoints()
 		if err != nil {
 			return err
 		}
 		return untilAnswered(ctx, conn.timeout, "--timeout", func(ctx context.Context) error {
-			f, err = b.Get(ctx, k, checkpoints.Reading{Complete: complete})
+			f, err = b.Get(ctx, k, checkpoints.ReadRequest{Complete: complete})
 			if err == nil && complete && !f.Complete {
 				err = &checkpoints.IncompleteError{Missing: f.Missing}
 			}
@@ -427,7 +427,7 @@ func (h *underLease) drop(ctx context.Context, k checkpoints.Key, dots []vclock.
 			if err != nil {
 				return err
 			}
-			f, err := b.Get(ctx, k, checkpoints.Reading{Seen: r.Context})
+			f, err := b.Get(ctx, k, checkpoints.ReadRequest{Seen: r.Context})
 			v = f.View
 			return err
 		})

@@ -38,7 +38,7 @@ func TestCheckpointsSurviveAllMembers(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	job, err := c.Acquire(ctx, "nightly", client.TTL(10*time.Second))
+	job, err := c.Acquire(ctx, "nightly", client.WithTTL(10*time.Second))
 	if err != nil {
 		t.Fatal(err)
 	}

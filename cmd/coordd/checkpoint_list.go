@@ -33,7 +33,7 @@ With -o json the field is checkpoints [{lease, key, winner, others}], without da
 				if err != nil {
 					return err
 				}
-				for l := (checkpoints.Listing{Prefix: prefixOf(args), Limit: checkpoints.MaxPage, Deleted: deleted}); ; {
+				for l := (checkpoints.ListRequest{Prefix: prefixOf(args), Limit: checkpoints.MaxPage, Deleted: deleted}); ; {
 					page, err := b.List(ctx, l)
 					if err != nil {
 						return err

@@ -119,7 +119,7 @@ func (g *guest) hold(ctx context.Context, name string, queue bool) (*client.Leas
 	if queue {
 		acquire = g.Acquire
 	}
-	l, err := acquire(ctx, name, client.TTL(g.crowd.ttl))
+	l, err := acquire(ctx, name, client.WithTTL(g.crowd.ttl))
 	if err != nil {
 		return nil, nil, err
 	}

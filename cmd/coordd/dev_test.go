@@ -125,7 +125,7 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	}
 	var why []string
 	for _, c := range history.Changes {
-		why = append(why, string(c.Why))
+		why = append(why, string(c.Reason))
 	}
 	if want := "birth imported handover failback imported"; strings.Join(why, " ") != want || history.Epoch != handed.Epoch {
 		t.Errorf("got %v in epoch %d, want %s in epoch %d", why, history.Epoch, want, handed.Epoch)
@@ -157,7 +157,7 @@ func testStatusOfLease(t *testing.T, addr string) {
 			t.Errorf("close: %v", err)
 		}
 	}()
-	lease, err := c.TryAcquire(t.Context(), "nightly", client.TTL(20*time.Second), client.Attributes([]byte("v=1")))
+	lease, err := c.TryAcquire(t.Context(), "nightly", client.WithTTL(20*time.Second), client.WithAttributes([]byte("v=1")))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -131,7 +131,7 @@ func (e *events) journal(ctx context.Context) (all []eventView, err error) {
 
 // conflicts is the checkpoints that are in conflict, as one node knows them.
 func (e *events) conflicts(ctx context.Context) (all []eventView, err error) {
-	for l := (checkpoints.Listing{Limit: checkpoints.MaxPage}); ; {
+	for l := (checkpoints.ListRequest{Limit: checkpoints.MaxPage}); ; {
 		var page checkpoints.Page
 		err := untilAnswered(ctx, e.timeout, "--timeout", func(ctx context.Context) (err error) {
 			page, err = e.conn.Checkpoints().List(ctx, l)

@@ -78,7 +78,7 @@ operator has broken it). What is not known is left out.`,
 
 // checkToken prints what a token is worth. Its error is the exit code for that.
 func checkToken(cmd *cobra.Command, conn *connection, out output, name string, token tokens.Token) error {
-	var check leases.Check
+	var check leases.CheckResult
 	err := conn.consult(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
 		check, err = c.Check(ctx, name, token)
 		return err
@@ -89,10 +89,10 @@ func checkToken(cmd *cobra.Command, conn *connection, out output, name string, t
 	if err != nil {
 		return err
 	}
-	switch check.Standing {
-	case leases.StandingHeld:
+	switch check.TokenState {
+	case leases.TokenHeld:
 		return nil
-	case leases.StandingNever:
+	case leases.TokenNeverIssued:
 		return &exit{code: exitNever}
 	default:
 		return &exit{code: exitLost}
@@ -101,18 +101,18 @@ func checkToken(cmd *cobra.Command, conn *connection, out output, name string, t
 
 // checkView is what fence check prints.
 type checkView struct {
-	Name     string          `json:"name"`
-	Token    tokens.Token    `json:"token"`
-	Standing leases.Standing `json:"standing"`
-	Newest   tokens.Token    `json:"newest,omitzero"`
-	Why      string          `json:"why,omitempty"`
-	Broken   bool            `json:"broken,omitempty"`
+	Name     string            `json:"name"`
+	Token    tokens.Token      `json:"token"`
+	Standing leases.TokenState `json:"standing"`
+	Newest   tokens.Token      `json:"newest,omitzero"`
+	Why      string            `json:"why,omitempty"`
+	Broken   bool              `json:"broken,omitempty"`
 }
 
-func viewCheck(c leases.Check) checkView {
-	view := checkView{Name: c.Name, Token: c.Token, Standing: c.Standing, Newest: c.Newest, Broken: c.Broken}
-	if c.Why != leases.WhyUnknown {
-		view.Why = c.Why.String()
+func viewCheck(c leases.CheckResult) checkView {
+	view := checkView{Name: c.Name, Token: c.Token, Standing: c.TokenState, Newest: c.Newest, Broken: c.Broken}
+	if c.Reason != leases.ReasonUnknown {
+		view.Why = c.Reason.String()
 	}
 	return view
 }
@@ -126,13 +126,13 @@ func (v checkView) worth() string {
 	switch {
 	case v.Broken:
 		return "is the newest, and held, but an operator has broken it: it is renewed no more"
-	case v.Standing == leases.StandingHeld:
+	case v.Standing == leases.TokenHeld:
 		return "is the newest, and held"
-	case v.Standing == leases.StandingNever:
+	case v.Standing == leases.TokenNeverIssued:
 		return "was never handed out for it by this cluster"
-	case v.Standing == leases.StandingSuperseded && v.Why != "":
+	case v.Standing == leases.TokenSuperseded && v.Why != "":
 		return fmt.Sprintf("is superseded (%s)", v.Why)
-	case v.Standing == leases.StandingSuperseded:
+	case v.Standing == leases.TokenSuperseded:
 		return "is superseded"
 	case v.Why != "":
 		return fmt.Sprintf("has ended (%s)", v.Why)

@@ -15,46 +15,46 @@ import (
 func TestFenceCheckSays(t *testing.T) {
 	const token, newer = tokens.Token(1<<32 + 7), tokens.Token(1<<32 + 9)
 	for _, tt := range []struct {
-		check      leases.Check
+		check      leases.CheckResult
 		text, json string
 	}{
 		{
-			leases.Check{Standing: leases.StandingHeld, Newest: token},
+			leases.CheckResult{TokenState: leases.TokenHeld, Newest: token},
 			`token 4294967303 of lease "a b" is the newest, and held`,
 			`{"name":"a b","token":"4294967303","standing":"held","newest":"4294967303"}`,
 		},
 		{
-			leases.Check{Standing: leases.StandingHeld, Newest: token, Broken: true},
+			leases.CheckResult{TokenState: leases.TokenHeld, Newest: token, Broken: true},
 			`token 4294967303 of lease "a b" is the newest, and held, but an operator has broken it: it is renewed no more`,
 			`{"name":"a b","token":"4294967303","standing":"held","newest":"4294967303","broken":true}`,
 		},
 		{
-			leases.Check{Standing: leases.StandingSuperseded, Newest: newer, Why: leases.WhyTransferred},
+			leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: newer, Reason: leases.ReasonTransferred},
 			`token 4294967303 of lease "a b" is superseded (transferred); the newest known is 4294967305`,
 			`{"name":"a b","token":"4294967303","standing":"superseded","newest":"4294967305","why":"transferred"}`,
 		},
 		{
-			leases.Check{Standing: leases.StandingSuperseded, Newest: newer},
+			leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: newer},
 			`token 4294967303 of lease "a b" is superseded; the newest known is 4294967305`,
 			`{"name":"a b","token":"4294967303","standing":"superseded","newest":"4294967305"}`,
 		},
 		{
-			leases.Check{Standing: leases.StandingEnded, Newest: token, Why: leases.WhyExpired},
+			leases.CheckResult{TokenState: leases.TokenEnded, Newest: token, Reason: leases.ReasonExpired},
 			`token 4294967303 of lease "a b" has ended (expired)`,
 			`{"name":"a b","token":"4294967303","standing":"ended","newest":"4294967303","why":"expired"}`,
 		},
 		{
-			leases.Check{Standing: leases.StandingEnded},
+			leases.CheckResult{TokenState: leases.TokenEnded},
 			`token 4294967303 of lease "a b" is not held: it has ended, or was never handed out for this lease`,
 			`{"name":"a b","token":"4294967303","standing":"ended"}`,
 		},
 		{
-			leases.Check{Standing: leases.StandingEnded, Newest: 5},
+			leases.CheckResult{TokenState: leases.TokenEnded, Newest: 5},
 			`token 4294967303 of lease "a b" is not held: it has ended, or was never handed out for this lease; the newest known is 5`,
 			`{"name":"a b","token":"4294967303","standing":"ended","newest":"5"}`,
 		},
 		{
-			leases.Check{Standing: leases.StandingNever},
+			leases.CheckResult{TokenState: leases.TokenNeverIssued},
 			`token 4294967303 of lease "a b" was never handed out for it by this cluster`,
 			`{"name":"a b","token":"4294967303","standing":"never"}`,
 		},

@@ -83,12 +83,12 @@ func (h *hangUps) hold(t *testing.T, name string) (release func()) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	g, err := s.Acquire(t.Context(), leases.Claim{Name: name, Attempt: leases.NewID(), TTL: time.Minute})
+	g, err := s.Acquire(t.Context(), leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: time.Minute})
 	if err != nil {
 		t.Fatal(err)
 	}
 	return func() {
-		if err := s.Release(t.Context(), leases.Held{Name: name, Token: g.Token}); err != nil {
+		if err := s.Release(t.Context(), leases.Ref{Name: name, Token: g.Token}); err != nil {
 			t.Errorf("release: %v", err)
 		}
 		s.Close()

@@ -356,9 +356,9 @@ func churn(t *testing.T, addrs []string, leasesInAll int, name func(int) string)
 	for worker := range atOnce {
 		all.Go(func() {
 			for i := worker; i < leasesInAll; i += atOnce {
-				g, err := s.Acquire(t.Context(), leases.Claim{Name: name(i), Attempt: leases.NewID(), TTL: time.Minute})
+				g, err := s.Acquire(t.Context(), leases.AcquireRequest{Name: name(i), Attempt: leases.NewID(), TTL: time.Minute})
 				if err == nil {
-					err = s.Release(t.Context(), leases.Held{Name: name(i), Token: g.Token})
+					err = s.Release(t.Context(), leases.Ref{Name: name(i), Token: g.Token})
 				}
 				if err != nil {
 					t.Errorf("lease %d: %v", i, err)

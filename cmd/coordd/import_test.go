@@ -226,7 +226,7 @@ func TestImportDynamoDBLocksByArbiter(t *testing.T) {
 	l.passed(500 << 32)
 	var history historyView
 	got := command(t, "authority", "history", "--addr", s.all(), "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil || history.Epoch != 501 || history.Changes[len(history.Changes)-1].Why != "raised" {
+	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil || history.Epoch != 501 || history.Changes[len(history.Changes)-1].Reason != "raised" {
 		t.Errorf("got %+v (%v), want that epoch 501 was raised last", got, err)
 	}
 }

@@ -125,7 +125,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 func (j *job) owner() leases.Owner {
 	owner := leases.Owner{Label: filepath.Base(j.argv[0]), PID: uint32(os.Getpid())}
 	owner.Host, _ = os.Hostname() // for people only
-	if (leases.Claim{Name: j.name, Attempt: leases.NewID(), TTL: j.ttl, Owner: owner}).Validate() != nil {
+	if (leases.AcquireRequest{Name: j.name, Attempt: leases.NewID(), TTL: j.ttl, Owner: owner}).Validate() != nil {
 		owner.Label, owner.Host = "", ""
 	}
 	return owner
@@ -191,14 +191,14 @@ func (j *job) ask(ctx context.Context, c *client.Client) (*client.Lease, error) 
 		return nil, err
 	}
 	if j.wait == 0 {
-		return c.TryAcquire(search, j.name, client.TTL(j.ttl))
+		return c.TryAcquire(search, j.name, client.WithTTL(j.ttl))
 	}
 	if j.wait != waitFlag(leases.Forever) {
 		ctx, cancel = giveUp(ctx, time.Duration(j.wait), "--wait")
 		defer cancel()
 	}
 	told := false
-	return c.Acquire(ctx, j.name, client.TTL(j.ttl), client.OnQueued(func(place int) {
+	return c.Acquire(ctx, j.name, client.WithTTL(j.ttl), client.OnQueued(func(place int) {
 		if !told {
 			j.note("waiting for lease %q, at place %d in the queue", j.name, place)
 		}
@@ -276,7 +276,7 @@ func (j *job) work(lease *client.Lease) (result supervisor.Result, began clock.I
 // holder's to give back, within its deadline.
 func broken(lost error) bool {
 	gone, ok := errors.AsType[*leases.NotHeldError](lost)
-	return ok && gone.Why == leases.WhyBroken
+	return ok && gone.Reason == leases.ReasonBroken
 }
 
 // keep holds the lease until then, although the command has ended, and tells

@@ -36,15 +36,15 @@ type stored struct {
 	values  []checkpoints.Value
 }
 
-func (s stored) Get(_ context.Context, k checkpoints.Key, _ checkpoints.Reading) (checkpoints.Found, error) {
+func (s stored) Get(_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	if s.silent {
-		return checkpoints.Found{}, &leases.UnavailableError{Reason: "nobody is there"}
+		return checkpoints.ReadResult{}, &leases.UnavailableError{Reason: "nobody is there"}
 	}
 	var state checkpoints.State
 	for i, v := range s.values {
 		state.Versions = append(state.Versions, checkpoints.Version{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: uint64(i + 1)}, Value: v})
 	}
-	return checkpoints.Found{View: checkpoints.Look(k, state), Complete: s.missing == nil, Missing: s.missing}, nil
+	return checkpoints.ReadResult{View: checkpoints.Look(k, state), Complete: s.missing == nil, Missing: s.missing}, nil
 }
 
 // saving is a job of a test with a folder, and what it has said.
@@ -307,7 +307,7 @@ func TestSaverLast(t *testing.T) {
 		{"unconfirmed at first", []error{errStored, errStored}, 3, nil},
 		{"unreachable at first", []error{leases.ErrUnavailable}, 2, nil},
 		{"stale", []error{stale}, 1, checkpoints.ErrStale},
-		{"no room", []error{&leases.ExhaustedError{What: "bytes", Bound: 1}}, 1, leases.ErrExhausted},
+		{"no room", []error{&leases.ExhaustedError{Resource: "bytes", Limit: 1}}, 1, leases.ErrExhausted},
 	} {
 		s, _ := saving(t, map[string]string{"a": "1"})
 		k := &takes{errs: c.errs}

@@ -46,17 +46,17 @@ func (h *holder) register(fs *pflag.FlagSet) {
 }
 
 // held is the lease of that name, if all that is needed was given.
-func (h *holder) held(name string) (leases.Held, error) {
+func (h *holder) held(name string) (leases.Ref, error) {
 	if err := leases.ValidateName(name); err != nil {
-		return leases.Held{}, err
+		return leases.Ref{}, err
 	}
 	if h.session.String() == "" {
-		return leases.Held{}, usagef("--session (or %s) is missing: want the one that coordd lease acquire printed", envName("session"))
+		return leases.Ref{}, usagef("--session (or %s) is missing: want the one that coordd lease acquire printed", envName("session"))
 	}
 	if h.token == 0 {
-		return leases.Held{}, usagef("--token (or %s) is missing: want the one that coordd lease acquire printed", envName("token"))
+		return leases.Ref{}, usagef("--token (or %s) is missing: want the one that coordd lease acquire printed", envName("token"))
 	}
-	return leases.Held{Name: name, Token: tokens.Token(h.token)}, nil
+	return leases.Ref{Name: name, Token: tokens.Token(h.token)}, nil
 }
 
 func newLeaseRenew() *cobra.Command {
@@ -98,13 +98,13 @@ With -o json the fields are name, token, reclaimed (true, or left out).`,
 			}
 			r := renewal{held: held}
 			if reclaim != 0 {
-				r.claimed = &leases.Claimed{Held: held, TTL: reclaim, Owner: caller(label), Attributes: []byte(attributes)}
+				r.claimed = &leases.ReclaimRequest{Ref: held, TTL: reclaim, Owner: caller(label), Attributes: []byte(attributes)}
 				if err := r.claimed.Validate(); err != nil {
 					return err
 				}
 			}
 			err = h.conn.converse(cmd.Context(), leases.ID(h.session), r.call)
-			if gone, ok := errors.AsType[*leases.NotHeldError](err); ok && gone.Why == leases.WhyBroken {
+			if gone, ok := errors.AsType[*leases.NotHeldError](err); ok && gone.Reason == leases.ReasonBroken {
 				err = fmt.Errorf("%w: stop the work, then release it, so that the name is free at once", err)
 			}
 			if err != nil {
@@ -126,8 +126,8 @@ With -o json the fields are name, token, reclaimed (true, or left out).`,
 }
 
 // renew renews one lease.
-func renew(ctx context.Context, s leases.Session, held leases.Held) error {
-	each, err := s.Renew(ctx, []leases.Held{held})
+func renew(ctx context.Context, s leases.Session, held leases.Ref) error {
+	each, err := s.Renew(ctx, []leases.Ref{held})
 	if err != nil {
 		return err
 	}
@@ -136,8 +136,8 @@ func renew(ctx context.Context, s leases.Session, held leases.Held) error {
 
 // renewal gives one lease its full TTL again.
 type renewal struct {
-	held    leases.Held
-	claimed *leases.Claimed // to reclaim it with; nil: its holder may not rely on it
+	held    leases.Ref
+	claimed *leases.ReclaimRequest // to reclaim it with; nil: its holder may not rely on it
 
 	reclaimed bool
 	grace     *leases.GraceError // it was not renewed, and would have to be reclaimed
@@ -154,7 +154,7 @@ func (r *renewal) call(ctx context.Context, s leases.Session) error {
 		r.grace = grace
 		return nil
 	}
-	each, err := s.Reclaim(ctx, grace.Epoch, []leases.Claimed{*r.claimed})
+	each, err := s.Reclaim(ctx, grace.Epoch, []leases.ReclaimRequest{*r.claimed})
 	if err != nil {
 		return err
 	}
@@ -163,7 +163,7 @@ func (r *renewal) call(ctx context.Context, s leases.Session) error {
 }
 
 type renewedView struct {
-	leases.Held
+	leases.Ref
 	Reclaimed bool `json:"reclaimed,omitempty"`
 }
 
@@ -203,7 +203,7 @@ With -o json the fields are name, token.`,
 			err = h.conn.converse(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
 				return s.Release(ctx, held)
 			})
-			if err != nil && endedBy(err) != leases.WhyReleased {
+			if err != nil && endedBy(err) != leases.ReasonReleased {
 				return err
 			}
 			return out.print(cmd.OutOrStdout(), releasedView{held})
@@ -215,7 +215,7 @@ With -o json the fields are name, token.`,
 	return cmd
 }
 
-type releasedView struct{ leases.Held }
+type releasedView struct{ leases.Ref }
 
 func (v releasedView) writeText(w io.Writer) {
 	fmt.Fprintf(w, "lease %q is released (token %v)\n", v.Name, v.Token)
@@ -223,11 +223,11 @@ func (v releasedView) writeText(w io.Writer) {
 
 // endedBy is how a lease that is not held has ended: where its holder asks for
 // an end again, its first request may have been what did it.
-func endedBy(err error) leases.Why {
+func endedBy(err error) leases.EndReason {
 	if gone, ok := errors.AsType[*leases.NotHeldError](err); ok {
-		return gone.Why
+		return gone.Reason
 	}
-	return leases.WhyUnknown
+	return leases.ReasonUnknown
 }
 
 func newLeaseTransfer() *cobra.Command {
@@ -263,14 +263,14 @@ With -o json the fields are name, token, transferred (false: it was released).`,
 			if to.String() == "" {
 				return usagef("--to (or %s) is missing: want the attempt of a waiter, as coordd lease queue %s shows it", envName("to"), args[0])
 			}
-			view := transferredView{Held: held}
+			view := transferredView{Ref: held}
 			err = h.conn.converse(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
 				var err error
 				view.Transferred, err = s.Transfer(ctx, held, leases.ID(to))
 				return err
 			})
-			if why := endedBy(err); why == leases.WhyTransferred || why == leases.WhyReleased {
-				view.Transferred, err = why == leases.WhyTransferred, nil
+			if why := endedBy(err); why == leases.ReasonTransferred || why == leases.ReasonReleased {
+				view.Transferred, err = why == leases.ReasonTransferred, nil
 			}
 			if err != nil {
 				return err
@@ -286,7 +286,7 @@ With -o json the fields are name, token, transferred (false: it was released).`,
 }
 
 type transferredView struct {
-	leases.Held
+	leases.Ref
 	Transferred bool `json:"transferred"`
 }
 

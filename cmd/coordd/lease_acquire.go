@@ -79,7 +79,7 @@ valid_ms, waited, acquired_at.`,
 			}
 			c := &claimant{
 				session: leases.ID(session), attempt: leases.ID(attempt),
-				claim:   leases.Claim{Name: args[0], TTL: ttl, Owner: owner, Attributes: []byte(attributes)},
+				claim:   leases.AcquireRequest{Name: args[0], TTL: ttl, Owner: owner, Attributes: []byte(attributes)},
 				timeout: conn.timeout, wait: time.Duration(wait), stderr: cmd.ErrOrStderr(),
 			}
 			if err := c.validate(); err != nil {
@@ -121,9 +121,9 @@ func caller(label string) leases.Owner {
 type claimant struct {
 	backend leases.Backend
 	session leases.ID
-	attempt leases.ID     // that the caller has drawn; zero: this process draws them
-	claim   leases.Claim  // under the present attempt
-	timeout time.Duration // bounds the search for a node that serves
+	attempt leases.ID             // that the caller has drawn; zero: this process draws them
+	claim   leases.AcquireRequest // under the present attempt
+	timeout time.Duration         // bounds the search for a node that serves
 	wait    time.Duration
 
 	talk     leases.Session // with the node that serves; nil: none
@@ -265,14 +265,14 @@ func (c *claimant) ask(ctx context.Context, s leases.Session, end clock.Instant)
 // renews it before where that is not certain. It counts from the first copy of
 // the claim, and nobody knows when the caller sent that of its own attempt.
 func (c *claimant) confirm(ctx context.Context, s leases.Session, grant leases.Grant) error {
-	valid, now := leases.Shrink(c.claim.TTL), clock.System().Now()
+	valid, now := leases.SubDrift(c.claim.TTL), clock.System().Now()
 	c.deadline = c.sent.Add(valid)
 	if !grant.Waited && c.attempt.IsZero() && c.deadline.Sub(now) >= valid/2 {
 		return nil
 	}
 	ctx, cancel := patiently(ctx)
 	defer cancel()
-	err := renew(ctx, s, leases.Held{Name: c.claim.Name, Token: grant.Token})
+	err := renew(ctx, s, leases.Ref{Name: c.claim.Name, Token: grant.Token})
 	c.deadline = now.Add(valid)
 	switch {
 	case errors.Is(err, leases.ErrNotHeld) && c.attempt.IsZero():
@@ -328,14 +328,14 @@ func (c *claimant) undo(ctx context.Context) error {
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("it could not be withdrawn: it may be held, until it lapses after %v at most", leases.Stretch(c.claim.TTL))
+		return fmt.Errorf("it could not be withdrawn: it may be held, until it lapses after %v at most", leases.AddDrift(c.claim.TTL))
 	}
 	return nil
 }
 
 func (c *claimant) view(g leases.Grant) acquiredView {
 	return acquiredView{
-		Held:       leases.Held{Name: c.claim.Name, Token: g.Token},
+		Ref:        leases.Ref{Name: c.claim.Name, Token: g.Token},
 		Session:    c.session,
 		Attempt:    c.claim.Attempt,
 		TTLMS:      uint32(c.claim.TTL / time.Millisecond),
@@ -347,7 +347,7 @@ func (c *claimant) view(g leases.Grant) acquiredView {
 
 // acquiredView is what lease acquire prints.
 type acquiredView struct {
-	leases.Held
+	leases.Ref
 	Session    leases.ID  `json:"session"`
 	Attempt    leases.ID  `json:"attempt"`
 	TTLMS      uint32     `json:"ttl_ms"`

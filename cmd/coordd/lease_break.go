@@ -48,7 +48,7 @@ long after this answer at the latest it has).`,
   coordd lease break nightly --token 4294967297 --data /var/lib/coordd --now`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			held := leases.Held{Name: args[0], Token: tokens.Token(token)}
+			held := leases.Ref{Name: args[0], Token: tokens.Token(token)}
 			if err := leases.ValidateName(held.Name); err != nil {
 				return err
 			}
@@ -60,7 +60,7 @@ long after this answer at the latest it has).`,
 					return err
 				}
 			}
-			view := brokenView{Held: held}
+			view := brokenView{Ref: held}
 			op.patient = true // a break may be repeated
 			err := op.run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
 				resp, err := c.Break(ctx, &adminv1.BreakRequest{Name: held.Name, Token: uint64(held.Token), Now: now})
@@ -68,7 +68,7 @@ long after this answer at the latest it has).`,
 				view.Ended = resp.GetEnded()
 				return err
 			})
-			if endedBy(err) == leases.WhyBroken { // by a call before
+			if endedBy(err) == leases.ReasonBroken { // by a call before
 				view.Ended, err = true, nil
 			}
 			if err != nil {
@@ -87,7 +87,7 @@ long after this answer at the latest it has).`,
 }
 
 // confirmNow returns nil if somebody at a terminal has typed the name again.
-func confirmNow(in io.Reader, out io.Writer, held leases.Held) error {
+func confirmNow(in io.Reader, out io.Writer, held leases.Ref) error {
 	if file, ok := in.(*os.File); !ok || !isTerminal(file) {
 		return usagef("--now lets the holder of lease %q go on beside the next one, with fencing alone to protect from that: "+
 			"say --yes too, since there is no terminal to ask at", held.Name)
@@ -101,7 +101,7 @@ func confirmNow(in io.Reader, out io.Writer, held leases.Held) error {
 
 // brokenView is what lease break prints.
 type brokenView struct {
-	leases.Held
+	leases.Ref
 	Ended    bool   `json:"ended"`
 	AtMostMS uint32 `json:"at_most_ms,omitempty"`
 }

@@ -28,7 +28,7 @@ type scripted struct {
 	mu       sync.Mutex // guards what follows
 	calls    []string
 	opens    []error
-	acquires []func(context.Context, leases.Claim) (leases.Grant, error)
+	acquires []func(context.Context, leases.AcquireRequest) (leases.Grant, error)
 	renewals []error
 	reclaims []error
 	pages    []leases.Page
@@ -58,7 +58,7 @@ func (s *scripted) Open(context.Context, leases.ID, func(leases.Event)) (leases.
 
 func (s *scripted) Close() error { return nil }
 
-func (s *scripted) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+func (s *scripted) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	s.mu.Lock()
 	s.note("acquire", c.Attempt)
 	answer, ok := next(&s.acquires)
@@ -69,7 +69,7 @@ func (s *scripted) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, e
 	return answer(ctx, c)
 }
 
-func (s *scripted) Renew(_ context.Context, held []leases.Held) ([]error, error) {
+func (s *scripted) Renew(_ context.Context, held []leases.Ref) ([]error, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.note("renew", held[0].Token)
@@ -80,7 +80,7 @@ func (s *scripted) Renew(_ context.Context, held []leases.Held) ([]error, error)
 	return []error{err}, nil
 }
 
-func (s *scripted) Reclaim(_ context.Context, epoch uint32, held []leases.Claimed) ([]error, error) {
+func (s *scripted) Reclaim(_ context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.note("reclaim", epoch, held[0].Token, held[0].TTL)
@@ -127,20 +127,20 @@ func (s *scripted) kinds() string {
 	return strings.Join(kinds, " ")
 }
 
-func answered(g leases.Grant, err error) func(context.Context, leases.Claim) (leases.Grant, error) {
-	return func(context.Context, leases.Claim) (leases.Grant, error) { return g, err }
+func answered(g leases.Grant, err error) func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
+	return func(context.Context, leases.AcquireRequest) (leases.Grant, error) { return g, err }
 }
 
 func TestAcquire(t *testing.T) {
 	var (
 		unknown  = fmt.Errorf("%w: the connection broke", leases.ErrUnknownOutcome)
-		held     = &leases.HeldError{Name: "job", By: leases.Owner{Label: "other"}}
-		gone     = &leases.NotHeldError{Name: "job", Token: 7, Why: leases.WhyExpired}
+		held     = &leases.HeldError{Name: "job", Holder: leases.Owner{Label: "other"}}
+		gone     = &leases.NotHeldError{Name: "job", Token: 7, Reason: leases.ReasonExpired}
 		granted  = leases.Grant{Token: 7, AcquiredAt: time.UnixMilli(1767323045000)}
 		waited   = leases.Grant{Token: 7, Waited: true}
 		failedIO = errors.New("no space left")
 	)
-	type claims = []func(context.Context, leases.Claim) (leases.Grant, error)
+	type claims = []func(context.Context, leases.AcquireRequest) (leases.Grant, error)
 	for _, c := range []struct {
 		name    string
 		cluster *scripted
@@ -180,14 +180,14 @@ func TestAcquire(t *testing.T) {
 			name: "held, after an answer was lost", calls: "acquire acquire withdraw", code: exitHeld,
 			cluster: &scripted{acquires: claims{answered(granted, unknown), answered(granted, held)}},
 		},
-		{name: "a bound is reached", cluster: &scripted{acquires: claims{answered(granted, &leases.ExhaustedError{What: "waiters"})}}, code: exitUnavailable, says: "waiters"},
+		{name: "a bound is reached", cluster: &scripted{acquires: claims{answered(granted, &leases.ExhaustedError{Resource: "waiters"})}}, code: exitUnavailable, says: "waiters"},
 		{
 			name: "in a grace that ends", calls: "acquire acquire",
-			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, FreshIn: time.Second})}},
+			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, Remaining: time.Second})}},
 		},
 		{
 			name: "in a grace", calls: "acquire", code: exitUnavailable, says: "epoch 2: holders reclaim their leases, fresh grants begin within 1m0s",
-			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, FreshIn: time.Minute})}},
+			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, Remaining: time.Minute})}},
 			change:  func(c *claimant) { c.timeout = 10 * time.Millisecond },
 		},
 		{
@@ -203,7 +203,7 @@ func TestAcquire(t *testing.T) {
 			cluster := cmp.Or(c.cluster, &scripted{})
 			claimant := &claimant{
 				backend: cluster, session: leases.ID{9}, timeout: 20 * time.Second, stderr: new(bytes.Buffer),
-				claim: leases.Claim{Name: "job", TTL: time.Minute},
+				claim: leases.AcquireRequest{Name: "job", TTL: time.Minute},
 			}
 			if err := claimant.validate(); err != nil {
 				t.Fatal(err)
@@ -233,13 +233,13 @@ func TestAcquire(t *testing.T) {
 // A lease that the arbiter does not know is reclaimed by those alone who say that they
 // rely on it.
 func TestRenewal(t *testing.T) {
-	grace := func(epoch uint32) error { return &leases.GraceError{Epoch: epoch, FreshIn: time.Minute} }
-	held := leases.Held{Name: "job", Token: 7}
-	claimed := &leases.Claimed{Held: held, TTL: time.Minute}
+	grace := func(epoch uint32) error { return &leases.GraceError{Epoch: epoch, Remaining: time.Minute} }
+	held := leases.Ref{Name: "job", Token: 7}
+	claimed := &leases.ReclaimRequest{Ref: held, TTL: time.Minute}
 	for _, c := range []struct {
 		name    string
 		cluster *scripted
-		claimed *leases.Claimed
+		claimed *leases.ReclaimRequest
 		want    error // nil: renewed
 		grace   bool
 		calls   string
@@ -274,10 +274,10 @@ func TestRenewal(t *testing.T) {
 
 // All copies of a claim have one attempt; a claim that begins anew has another.
 func TestAcquireAttempts(t *testing.T) {
-	cluster := &scripted{acquires: []func(context.Context, leases.Claim) (leases.Grant, error){
+	cluster := &scripted{acquires: []func(context.Context, leases.AcquireRequest) (leases.Grant, error){
 		answered(leases.Grant{}, leases.ErrUnknownOutcome), answered(leases.Grant{Token: 7, Waited: true}, nil),
 	}, renewals: []error{&leases.NotHeldError{}}}
-	c := &claimant{backend: cluster, timeout: 20 * time.Second, claim: leases.Claim{Name: "job", TTL: time.Minute}}
+	c := &claimant{backend: cluster, timeout: 20 * time.Second, claim: leases.AcquireRequest{Name: "job", TTL: time.Minute}}
 	if err := c.validate(); err != nil {
 		t.Fatal(err)
 	}
@@ -295,7 +295,7 @@ func TestAcquireAttempts(t *testing.T) {
 
 // Whatever ends an acquire before it is answered, its attempt is withdrawn.
 func TestAcquireGivenUp(t *testing.T) {
-	hang := func(ctx context.Context, _ leases.Claim) (leases.Grant, error) {
+	hang := func(ctx context.Context, _ leases.AcquireRequest) (leases.Grant, error) {
 		<-ctx.Done()
 		return leases.Grant{}, fmt.Errorf("%w: no answer: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
 	}
@@ -315,7 +315,7 @@ func TestAcquireGivenUp(t *testing.T) {
 			ctx, cancel := context.WithCancelCause(t.Context())
 			defer cancel(nil)
 			cluster := &scripted{}
-			cluster.acquires = append(cluster.acquires, func(ctx context.Context, claim leases.Claim) (leases.Grant, error) {
+			cluster.acquires = append(cluster.acquires, func(ctx context.Context, claim leases.AcquireRequest) (leases.Grant, error) {
 				if claim.Wait > c.wait || (claim.Wait == leases.Forever) != (c.wait == leases.Forever) {
 					t.Errorf("got a claim that waits for %v, want at most %v", claim.Wait, c.wait)
 				}
@@ -324,7 +324,7 @@ func TestAcquireGivenUp(t *testing.T) {
 				}
 				return hang(ctx, claim)
 			}, hang, hang)
-			claimant := &claimant{backend: cluster, timeout: 200 * time.Millisecond, wait: c.wait, claim: leases.Claim{Name: "job", TTL: time.Minute}}
+			claimant := &claimant{backend: cluster, timeout: 200 * time.Millisecond, wait: c.wait, claim: leases.AcquireRequest{Name: "job", TTL: time.Minute}}
 			if err := claimant.validate(); err != nil {
 				t.Fatal(err)
 			}
@@ -344,7 +344,7 @@ func TestAcquireGivenUp(t *testing.T) {
 
 func TestAcquireScript(t *testing.T) {
 	var b bytes.Buffer
-	acquiredView{Held: leases.Held{Name: "it's $HOME", Token: 4294967297}, Session: leases.ID{1}, Attempt: leases.ID{2}}.writeShell(&b)
+	acquiredView{Ref: leases.Ref{Name: "it's $HOME", Token: 4294967297}, Session: leases.ID{1}, Attempt: leases.ID{2}}.writeShell(&b)
 	const want = `export COORDD_LEASE='it'\''s $HOME'
 export COORDD_SESSION=01000000000000000000000000000000
 export COORDD_FENCING_TOKEN=4294967297
@@ -503,13 +503,13 @@ func TestWatchSilence(t *testing.T) {
 func TestLeaseOutput(t *testing.T) {
 	held := leases.State{
 		Name: "nightly", Held: true, Token: 4294967298, Owner: leases.Owner{Label: "backup", Site: "aws", Host: "host7", PID: 12},
-		TTL: 15 * time.Second, AtMost: 12345 * time.Millisecond, AcquiredAt: time.UnixMilli(1767323045000), Attributes: []byte("v=1"), Waiters: 2,
-		Last: leases.Ending{Name: "nightly", Token: 4294967297, Why: leases.WhyTransferred, Next: 4294967298},
+		TTL: 15 * time.Second, MaxRemaining: 12345 * time.Millisecond, AcquiredAt: time.UnixMilli(1767323045000), Attributes: []byte("v=1"), Waiters: 2,
+		Last: leases.EndRecord{Name: "nightly", Token: 4294967297, Reason: leases.ReasonTransferred, Next: 4294967298},
 	}
 	broken := held
 	broken.Broken, broken.Attributes = true, []byte("v=1\n")
 	listed := held
-	listed.Waiters, listed.Last = 0, leases.Ending{}
+	listed.Waiters, listed.Last = 0, leases.EndRecord{}
 	change := leases.Change{
 		Revision: 7, Kind: leases.ChangeTransferred, Name: "nightly", Token: 4294967297, Next: 4294967298,
 		Owner: held.Owner, TTL: held.TTL, AcquiredAt: held.AcquiredAt, Attributes: held.Attributes,
@@ -521,18 +521,18 @@ func TestLeaseOutput(t *testing.T) {
 	}{
 		{"get-held", viewState(held)},
 		{"get-broken", viewState(broken)},
-		{"get-free", viewState(leases.State{Name: "nightly", Last: leases.Ending{Name: "nightly", Token: 4294967298, Why: leases.WhyBroken}})},
+		{"get-free", viewState(leases.State{Name: "nightly", Last: leases.EndRecord{Name: "nightly", Token: 4294967298, Reason: leases.ReasonBroken}})},
 		{"get-never-held", viewState(leases.State{Name: "nightly"})},
 		{"list", viewPage(leases.Page{At: leases.Position{Epoch: 1, Revision: 42}, Leases: []leases.State{listed}, Next: "nightly"})},
 		{"list-empty", viewPage(leases.Page{At: leases.Position{Epoch: 1, Revision: 42}})},
 		{"queue", viewQueue("nightly", []leases.Waiter{{Position: 1, Attempt: leases.ID{1}, Owner: held.Owner, Waiting: 1234 * time.Millisecond}})},
 		{"queue-empty", viewQueue("nightly", nil)},
 		{"acquired", acquiredView{
-			Held: leases.Held{Name: "nightly", Token: 4294967298}, Session: leases.ID{1}, Attempt: leases.ID{2},
+			Ref: leases.Ref{Name: "nightly", Token: 4294967298}, Session: leases.ID{1}, Attempt: leases.ID{2},
 			TTLMS: 15000, ValidMS: 14850, AcquiredAt: new(held.AcquiredAt.UTC()),
 		}},
-		{"broken", brokenView{Held: leases.Held{Name: "nightly", Token: 4294967298}, AtMostMS: 12345}},
-		{"broken-ended", brokenView{Held: leases.Held{Name: "nightly", Token: 4294967298}, Ended: true}},
+		{"broken", brokenView{Ref: leases.Ref{Name: "nightly", Token: 4294967298}, AtMostMS: 12345}},
+		{"broken-ended", brokenView{Ref: leases.Ref{Name: "nightly", Token: 4294967298}, Ended: true}},
 		{"watch-begins", changeView{Kind: "watching", At: "1/6"}},
 		{"watch-transferred", viewChange(change, leases.Position{Epoch: 1, Revision: 7})},
 		{"watch-released", viewChange(released, leases.Position{Epoch: 1, Revision: 8})},

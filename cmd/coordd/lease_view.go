@@ -36,11 +36,11 @@ func viewState(s leases.State) leaseView {
 	view := leaseView{Name: s.Name, Held: s.Held, Waiters: uint32(s.Waiters)}
 	if s.Held {
 		view.Token, view.Owner, view.Attributes, view.Broken = s.Token, &s.Owner, s.Attributes, s.Broken
-		view.TTLMS, view.AtMostMS = uint32(s.TTL/time.Millisecond), new(uint32(s.AtMost/time.Millisecond))
+		view.TTLMS, view.AtMostMS = uint32(s.TTL/time.Millisecond), new(uint32(s.MaxRemaining/time.Millisecond))
 		view.AcquiredAt = timeOfDay(s.AcquiredAt)
 	}
 	if s.Last.Token != 0 {
-		view.Last = &endView{Token: s.Last.Token, Why: s.Last.Why.String(), NextToken: s.Last.Next}
+		view.Last = &endView{Token: s.Last.Token, Why: s.Last.Reason.String(), NextToken: s.Last.Next}
 	}
 	return view
 }

@@ -113,7 +113,7 @@ func newRecoveryView(r *node.Recovery, stopped bool) recoveryView {
 }
 
 func (v recoveryView) writeText(w io.Writer) {
-	wait := "after " + leases.Stretch(leases.MaxTTL).String()
+	wait := "after " + leases.AddDrift(leases.MaxTTL).String()
 	if v.HoldersStopped {
 		wait = "at once (--holders-stopped)"
 	}

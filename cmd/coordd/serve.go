@@ -329,11 +329,11 @@ func inFlags(problem error) string {
 		return fmt.Sprintf("--http %s can be reached from other machines, and it asks nobody who they are: anybody who reaches it can take every lease: "+
 			"give an address of loopback, or say --insecure", invalid.Value)
 	case "gossip address":
-		invalid = &leases.InvalidError{Field: "gossip", Value: invalid.Value, Bounds: inGossipFlags.Replace(invalid.Bounds)}
+		invalid = &leases.InvalidError{Field: "gossip", Value: invalid.Value, Want: inGossipFlags.Replace(invalid.Want)}
 	case "advertised gossip address":
-		invalid = &leases.InvalidError{Field: "gossip advertise", Value: invalid.Value, Bounds: invalid.Bounds}
+		invalid = &leases.InvalidError{Field: "gossip advertise", Value: invalid.Value, Want: invalid.Want}
 	case "advertised address":
-		return fmt.Sprintf("--advertise (or %s) is missing: want %s", envName("advertise"), invalid.Bounds)
+		return fmt.Sprintf("--advertise (or %s) is missing: want %s", envName("advertise"), invalid.Want)
 	case "data":
 		return fmt.Sprintf("--data (or %s) is missing: want a folder, which is made where it is not there", envName("data"))
 	case "join":
@@ -343,9 +343,9 @@ func inFlags(problem error) string {
 	}
 	flag := strings.ReplaceAll(strings.TrimPrefix(invalid.Field, "--"), " ", "-")
 	if invalid.Value == "" {
-		return fmt.Sprintf("--%s (or %s) is missing: want %s", flag, envName(flag), invalid.Bounds)
+		return fmt.Sprintf("--%s (or %s) is missing: want %s", flag, envName(flag), invalid.Want)
 	}
-	return fmt.Sprintf("invalid --%s %q: want %s", flag, invalid.Value, invalid.Bounds)
+	return fmt.Sprintf("invalid --%s %q: want %s", flag, invalid.Value, invalid.Want)
 }
 
 // allOf is every error that errors.Join made one of.

@@ -411,7 +411,7 @@ func TestStateRecoveryOfRollingRestart(t *testing.T) {
 			q.ready(i)
 			q.whole(q.nodes[i] + " is back")
 		})
-		q.changed(authority.Birth, authority.Imported)
+		q.changed(authority.Bootstrap, authority.Imported)
 	})
 }
 

@@ -37,7 +37,7 @@ func work(ctx context.Context, o *options) error {
 	defer closing(c)
 	w := &worker{l, o.name, os.Stdin, os.Stdout, o.pause}
 	w.say("waits for the lease %q", o.lease)
-	return c.Run(ctx, o.lease, w.bill, client.TTL(o.ttl), client.Label(o.name))
+	return c.Run(ctx, o.lease, w.bill, client.WithTTL(o.ttl), client.WithLabel(o.name))
 }
 
 // bill is called with the lease's context, which has its token too.

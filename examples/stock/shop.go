@@ -21,8 +21,8 @@ type shop struct {
 // open takes the stock over. Its read is complete: no version is missing in it that was
 // ever confirmed, at this member or another. What was stored at one site only may be.
 func (c *cluster) open(at *member, token tokens.Token) (*shop, error) {
-	var found checkpoints.Found
-	cancel := at.replica.Read(key, vclock.Context{}, true, func(f checkpoints.Found) { found = f })
+	var found checkpoints.ReadResult
+	cancel := at.replica.Read(key, vclock.Context{}, true, func(f checkpoints.ReadResult) { found = f })
 	if err := c.settle(); err != nil {
 		return nil, err
 	}

@@ -38,18 +38,18 @@ func (m *Machine) failback(now clock.Instant) Action {
 // begin is F1, once fresh grants have begun and no operator keeps authority here.
 func (m *Machine) begin(now clock.Instant) Action {
 	root, l := &m.r.root, m.lead
-	if m.back && root.Held {
+	if m.back && root.Pinned {
 		next := root.clone()
-		next.Held = false
+		next.Pinned = false
 		return m.act(now, forRelease, next)
 	}
-	if m.keep && !root.Held {
+	if m.keep && !root.Pinned {
 		next := root.clone()
-		next.Held = true
+		next.Pinned = true
 		return m.act(now, forHold, next)
 	}
 	mine := l != nil && (l.group == root.Group || l.group == m.forms)
-	if !mine || l.since == 0 || m.facts.Epoch == 0 || root.Held || !root.GraceDone && m.cfg.Rules.On(rules.FailbackGrace) {
+	if !mine || l.since == 0 || m.facts.Epoch == 0 || root.Pinned || !root.GraceDone && m.cfg.Rules.On(rules.FailbackGrace) {
 		return nil
 	}
 	return m.import1(now)
@@ -67,7 +67,7 @@ func (m *Machine) import1(now clock.Instant) Action {
 	next.Mode, next.Group, next.GraceDone = Importing, l.group, true
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 	// The voters, and the nodes that it sees: they may have to go on without it (W6).
-	next.Takers = slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.facts.Takers, m.facts.Alive, []string{m.cfg.Name}))))
+	next.Candidates = slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.facts.Candidates, m.facts.Alive, []string{m.cfg.Name}))))
 	next.changed(m.cfg.Name, Failback, m.facts.Now)
 	return m.act(now, forFailback, next)
 }
@@ -98,8 +98,8 @@ func (m *Machine) imported(now clock.Instant) Action {
 	next := m.r.root.clone()
 	next.Mode, next.RaftEpoch = Raft, next.Epoch
 	next.Owner = Owner{Node: m.cfg.Name, Term: m.lead.term}
-	if t := m.facts.Takers; len(t) > 0 {
-		next.Takers = t
+	if t := m.facts.Candidates; len(t) > 0 {
+		next.Candidates = t
 	}
 	if c := m.facts.Ceiling; c > next.Ceiling() {
 		next.CeilingMs = c.Milliseconds()
@@ -111,13 +111,13 @@ func (m *Machine) imported(now clock.Instant) Action {
 	return m.act(now, forImported, next)
 }
 
-// Release lets a Raft group take over again, where an operator has kept authority with
+// Unpin lets a Raft group take over again, where an operator has kept authority with
 // the registers: now, not the next time that one does. It reports whether that was new.
-func (m *Machine) Release() bool {
+func (m *Machine) Unpin() bool {
 	before := m.back
-	m.back, m.keep = m.r.root.Mode == Fallback && m.r.root.Held, false
+	m.back, m.keep = m.r.root.Mode == Fallback && m.r.root.Pinned, false
 	return m.back && !before
 }
 
-// Hold keeps authority with the registers, which have it, until Release.
-func (m *Machine) Hold() { m.keep, m.back = m.r.root.Mode == Fallback && !m.r.root.Held, false }
+// Pin keeps authority with the registers, which have it, until Release.
+func (m *Machine) Pin() { m.keep, m.back = m.r.root.Mode == Fallback && !m.r.root.Pinned, false }

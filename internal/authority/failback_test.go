@@ -26,7 +26,7 @@ func TestFailback(t *testing.T) {
 		t.Errorf("got %+v, want it for epoch 5 after 3", imp)
 	}
 	r := w.wantMode(Importing, 5)
-	if !r.GraceDone || r.RaftEpoch != 3 || r.Owner != (Owner{"a", 2}) || !slices.Equal(r.Takers, []string{"a", "b", "c", "d"}) {
+	if !r.GraceDone || r.RaftEpoch != 3 || r.Owner != (Owner{"a", 2}) || !slices.Equal(r.Candidates, []string{"a", "b", "c", "d"}) {
 		t.Errorf("got %+v", r)
 	}
 	var beats []clock.Instant
@@ -46,7 +46,7 @@ func TestFailback(t *testing.T) {
 	a.facts.Epoch = 5 // the import is in the table
 	a.Done(w.now, imp, nil)
 	a.do()
-	if r := w.wantMode(Raft, 5); r.RaftEpoch != 5 || r.Owner != (Owner{"a", 2}) || !slices.Equal(r.Takers, []string{"a", "b", "c"}) {
+	if r := w.wantMode(Raft, 5); r.RaftEpoch != 5 || r.Owner != (Owner{"a", 2}) || !slices.Equal(r.Candidates, []string{"a", "b", "c"}) {
 		t.Errorf("got %+v", r)
 	}
 	if a.left() != window || a.Opened(2) != w.now {
@@ -60,7 +60,7 @@ func TestFailbackNeeds(t *testing.T) {
 		spoil func(*world, *node)
 	}{
 		{"the end of the grace", func(w *world, n *node) { w.put(func(r *Root) { r.GraceDone = false }) }},
-		{"no operator that keeps it", func(w *world, n *node) { w.put(func(r *Root) { r.Held = true }) }},
+		{"no operator that keeps it", func(w *world, n *node) { w.put(func(r *Root) { r.Pinned = true }) }},
 		{"a table that has caught up", func(_ *world, n *node) { n.facts.Ready = false }},
 		{"a table that is born", func(_ *world, n *node) { n.facts.Epoch = 0 }},
 		{"R's group", func(_ *world, n *node) { n.facts.Group = otherGroup }},
@@ -80,15 +80,15 @@ func TestFailbackNeeds(t *testing.T) {
 func TestRelease(t *testing.T) {
 	w := newWorld(t)
 	w.fallbackRoot()
-	w.put(func(r *Root) { r.Held = true })
+	w.put(func(r *Root) { r.Pinned = true })
 	b := w.node("b").member()
 	b.facts.Heard = true
 	b.do()
-	b.Release()
+	b.Unpin()
 	w.pass(time.Second)
 	b.do()
 	w.wantMode(Fallback, 4)
-	if w.root().Held {
+	if w.root().Pinned {
 		t.Fatal("it is still kept")
 	}
 	a := w.node("a").leads(2)

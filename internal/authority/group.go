@@ -23,9 +23,9 @@ func (m *Machine) birth(now clock.Instant) Action {
 	}
 	root := Root{
 		Cluster: m.cfg.Nonce(), Params: m.cfg.Params, Epoch: 1, Mode: Importing, GraceDone: true, Group: m.cfg.Nonce(),
-		Owner: Owner{Node: m.cfg.Name}, Takers: []string{m.cfg.Name}, CeilingMs: m.cfg.Params.FloorMs,
+		Owner: Owner{Node: m.cfg.Name}, Candidates: []string{m.cfg.Name}, CeilingMs: m.cfg.Params.FloorMs,
 	}
-	root.changed(m.cfg.Name, Birth, m.facts.Now)
+	root.changed(m.cfg.Name, Bootstrap, m.facts.Now)
 	return m.act(now, forBirth, root)
 }
 
@@ -34,7 +34,7 @@ func (m *Machine) birth(now clock.Instant) Action {
 func (m *Machine) adopt(now clock.Instant) Action {
 	root := Root{
 		Cluster: m.cfg.Cluster, Params: *m.facts.Adopts, Epoch: m.facts.Epoch + 1, RaftEpoch: m.facts.Epoch + 1, Mode: Raft, GraceDone: true,
-		Group: m.lead.group, Owner: Owner{Node: m.cfg.Name, Term: m.lead.term}, Takers: m.facts.Takers, Members: m.facts.Members,
+		Group: m.lead.group, Owner: Owner{Node: m.cfg.Name, Term: m.lead.term}, Candidates: m.facts.Candidates, Members: m.facts.Members,
 		CeilingMs: max(m.facts.Adopts.FloorMs, m.facts.Ceiling.Milliseconds()),
 	}
 	root.changed(m.cfg.Name, Adopted, m.facts.Now)
@@ -66,7 +66,7 @@ func (m *Machine) move(now clock.Instant) Action {
 		return m.reform()
 	}
 	m.moving = true
-	return Join{Cluster: root.Cluster, Group: root.Group}
+	return JoinGroup{Cluster: root.Cluster, Group: root.Group}
 }
 
 // born reports whether R still is as this node has brought it forth.
@@ -82,7 +82,7 @@ func (m *Machine) naming() bool {
 
 func (m *Machine) form(group leases.ID) Action {
 	m.moving, m.forms = true, group
-	return Form{Cluster: m.r.root.Cluster, Group: group}
+	return FormGroup{Cluster: m.r.root.Cluster, Group: group}
 }
 
 // deserted reports whether the root's group has had no leader for long, as far as this
@@ -102,18 +102,18 @@ func (m *Machine) deserted(now clock.Instant) bool {
 			turn++
 		}
 	}
-	if turn > 1 && !m.cfg.Rules.On(rules.ReformTurns) {
+	if turn > 1 && !m.cfg.Rules.On(rules.RebootstrapOrder) {
 		return false
 	}
-	return now.Sub(m.lonely) >= time.Duration(turn)*m.cfg.Reform
+	return now.Sub(m.lonely) >= time.Duration(turn)*m.cfg.RebootstrapAfter
 }
 
 // reform forms a new group in place of a deserted one where enough nodes see each other:
 // two, or the only taker.
 func (m *Machine) reform() Action {
 	root := &m.r.root
-	enough := len(m.facts.Alive) >= 2 || len(root.Takers) == 1 && root.Takers[0] == m.cfg.Name
-	if !root.GraceDone || root.Held || !enough {
+	enough := len(m.facts.Alive) >= 2 || len(root.Candidates) == 1 && root.Candidates[0] == m.cfg.Name
+	if !root.GraceDone || root.Pinned || !enough {
 		return nil
 	}
 	return m.form(m.cfg.Nonce())
@@ -122,7 +122,7 @@ func (m *Machine) reform() Action {
 // Moved takes the answer to a Form or Join.
 func (m *Machine) Moved(now clock.Instant, a Action, err error) {
 	m.moving = false
-	if _, ok := a.(Form); ok && err == nil {
+	if _, ok := a.(FormGroup); ok && err == nil {
 		m.lonely = now
 	}
 }

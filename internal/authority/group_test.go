@@ -27,11 +27,11 @@ func TestBirth(t *testing.T) {
 	if r.Owner != (Owner{Node: "b"}) || r.RaftEpoch != 0 || !r.GraceDone || r.Ceiling() != ceiling || r.Params != params {
 		t.Errorf("got %+v", r)
 	}
-	form, join := find[Form](t, b.do()), find[Join](t, a.do())
-	if form.Group != r.Group || form.Cluster != r.Cluster || join != (Join{r.Cluster, r.Group}) {
+	form, join := find[FormGroup](t, b.do()), find[JoinGroup](t, a.do())
+	if form.Group != r.Group || form.Cluster != r.Cluster || join != (JoinGroup{r.Cluster, r.Group}) {
 		t.Errorf("got %+v and %+v, want those of %+v", form, join, r)
 	}
-	b.facts = Facts{Alive: []string{"b"}, Group: r.Group, Leading: true, Term: 2, Ready: true, Epoch: 1, Takers: []string{"b"}}
+	b.facts = NodeState{Alive: []string{"b"}, Group: r.Group, Leading: true, Term: 2, Ready: true, Epoch: 1, Candidates: []string{"b"}}
 	b.Moved(w.now, form, nil)
 	b.do()
 	w.wantMode(Raft, 1)
@@ -40,14 +40,14 @@ func TestBirth(t *testing.T) {
 	}
 	a.Moved(w.now, join, errors.New("nobody there"))
 	w.pass(lease)
-	find[Join](t, a.do())
+	find[JoinGroup](t, a.do())
 }
 
 func TestBirthRecognised(t *testing.T) {
 	w := newWorld(t)
 	a := w.node("a")
 	a.swap = lost
-	find[Form](t, a.do())
+	find[FormGroup](t, a.do())
 	w.wantMode(Importing, 1)
 }
 
@@ -61,8 +61,8 @@ func TestBirthReadBeforeAnswered(t *testing.T) {
 	todo := a.do()
 	a.Swapped(a.swaps[0], w.now, nil)
 	todo = append(todo, a.do()...)
-	none[Join](t, todo)
-	find[Form](t, todo)
+	none[JoinGroup](t, todo)
+	find[FormGroup](t, todo)
 }
 
 // A node that belongs to a cluster brings no other forth where R is gone.
@@ -96,7 +96,7 @@ func TestBirthDies(t *testing.T) {
 	w.wantMode(Fallback, 2)
 	for w.now < start.Add(2*lease+2*reform) {
 		for _, a := range b.do() {
-			if f, ok := a.(Form); ok && f.Group != w.root().Group {
+			if f, ok := a.(FormGroup); ok && f.Group != w.root().Group {
 				return
 			}
 			b.Moved(w.now, a, errCut)
@@ -121,11 +121,11 @@ func TestReform(t *testing.T) {
 		{"nobody is there", func(_ *world, n *node) { n.facts.Alive = []string{"b"} }, 0},
 		{"nobody is there, the only taker", func(w *world, n *node) {
 			n.facts.Alive = []string{"b"}
-			w.put(func(r *Root) { r.Takers = []string{"b"} })
+			w.put(func(r *Root) { r.Candidates = []string{"b"} })
 		}, reform},
 		{"the grace lasts", func(w *world, _ *node) { w.put(func(r *Root) { r.GraceDone, r.CeilingMs = false, 300_000 }) }, 0},
-		{"an operator keeps it", func(w *world, _ *node) { w.put(func(r *Root) { r.Held = true }) }, 0},
-		{"mode raft", func(w *world, _ *node) { w.put(func(r *Root) { r.Mode, r.Takers = Raft, []string{"x"} }) }, 0},
+		{"an operator keeps it", func(w *world, _ *node) { w.put(func(r *Root) { r.Pinned = true }) }, 0},
+		{"mode raft", func(w *world, _ *node) { w.put(func(r *Root) { r.Mode, r.Candidates = Raft, []string{"x"} }) }, 0},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			w := newWorld(t)
@@ -136,7 +136,7 @@ func TestReform(t *testing.T) {
 			got := time.Duration(0)
 			for w.now < start.Add(5*reform) && got == 0 {
 				for _, a := range b.do() {
-					if f, ok := a.(Form); ok && f.Group != someGroup {
+					if f, ok := a.(FormGroup); ok && f.Group != someGroup {
 						got = w.now.Sub(start)
 					}
 				}
@@ -158,7 +158,7 @@ func TestReformPatience(t *testing.T) {
 	heard := start.Add(reform - lease)
 	for w.now < heard.Add(reform) {
 		b.facts.Heard = w.now >= heard && w.now < heard.Add(lease/5)
-		none[Form](t, b.do())
+		none[FormGroup](t, b.do())
 		w.now = b.wake
 	}
 }
@@ -168,7 +168,7 @@ func TestReformed(t *testing.T) {
 	w := newWorld(t)
 	w.fallbackRoot()
 	b, c := w.node("b").member(), w.node("c").member()
-	forms := map[*node]Form{}
+	forms := map[*node]FormGroup{}
 	for _, n := range []*node{b, c} {
 		n.facts.Alive = []string{"b", "c"}
 		if n == c {
@@ -179,7 +179,7 @@ func TestReformed(t *testing.T) {
 		for _, n := range []*node{b, c} {
 			if forms[n].Group.IsZero() {
 				for _, a := range n.do() {
-					forms[n] = a.(Form)
+					forms[n] = a.(FormGroup)
 				}
 			}
 		}
@@ -187,7 +187,7 @@ func TestReformed(t *testing.T) {
 	}
 	for _, n := range []*node{b, c} {
 		n.facts.Group, n.facts.Leading, n.facts.Term, n.facts.Ready, n.facts.Epoch = forms[n].Group, true, 1, true, 4
-		n.facts.Takers = []string{n.cfg.Name}
+		n.facts.Candidates = []string{n.cfg.Name}
 		n.Moved(w.now, forms[n], nil)
 	}
 	w.pass(lease)
@@ -196,7 +196,7 @@ func TestReformed(t *testing.T) {
 		t.Errorf("got group %v", r.Group)
 	}
 	w.pass(lease / 10)
-	if join := find[Join](t, b.do()); join.Group != forms[c].Group {
+	if join := find[JoinGroup](t, b.do()); join.Group != forms[c].Group {
 		t.Errorf("got %+v, want it to join c's group", join)
 	}
 }
@@ -207,16 +207,16 @@ func TestFormedNamed(t *testing.T) {
 	for _, off := range [][]rules.Rule{nil, {rules.FormedNamed}} {
 		w := newWorld(t)
 		a := w.node("a", off...)
-		form := find[Form](t, a.do())
-		a.facts = Facts{Alive: []string{"a", "b"}, Group: form.Group, Epoch: 1}
+		form := find[FormGroup](t, a.do())
+		a.facts = NodeState{Alive: []string{"a", "b"}, Group: form.Group, Epoch: 1}
 		a.Moved(w.now, form, nil)
 		a.do()
 		w.put(func(r *Root) { r.Epoch, r.Mode, r.Group = 4, Fallback, otherGroup })
 		w.pass(lease)
 		if todo := a.do(); off != nil {
-			none[Join](t, todo)
+			none[JoinGroup](t, todo)
 			continue
-		} else if join := find[Join](t, todo); join.Group != otherGroup {
+		} else if join := find[JoinGroup](t, todo); join.Group != otherGroup {
 			t.Errorf("got %+v, want it to join the group that R names", join)
 		} else {
 			a.facts.Group = otherGroup
@@ -224,7 +224,7 @@ func TestFormedNamed(t *testing.T) {
 		}
 		a.do()
 		w.pass(reform)
-		find[Form](t, a.do())
+		find[FormGroup](t, a.do())
 	}
 }
 
@@ -238,26 +238,26 @@ func TestFormedKept(t *testing.T) {
 		b.facts.Alive = []string{"b", "c"}
 		b.do()
 		w.pass(reform)
-		form := find[Form](t, b.do())
+		form := find[FormGroup](t, b.do())
 		b.facts.Group, b.facts.Leading, b.facts.Term, b.facts.Ready, b.facts.Epoch = form.Group, true, 1, true, 4
-		b.facts.Takers, b.swap = []string{"b"}, hang
+		b.facts.Candidates, b.swap = []string{"b"}, hang
 		b.Moved(w.now, form, nil)
-		none[Join](t, b.do())
+		none[JoinGroup](t, b.do())
 		if len(b.swaps) != 1 {
 			t.Fatalf("got %d writes, want F1", len(b.swaps))
 		}
 		f1 := b.swaps[0]
 		b.facts.Heard = true
 		if off != nil {
-			find[Join](t, b.do())
+			find[JoinGroup](t, b.do())
 			continue
 		}
-		none[Join](t, b.do())
+		none[JoinGroup](t, b.do())
 		b.Swapped(f1, w.now, &arbiter.UnknownError{Err: errors.New("no answer in time")})
-		none[Join](t, b.do())
-		w.put(func(r *Root) { r.Held = true }) // the F1 is void
+		none[JoinGroup](t, b.do())
+		w.put(func(r *Root) { r.Pinned = true }) // the F1 is void
 		w.pass(lease)
-		if join := find[Join](t, b.do()); join.Group != someGroup {
+		if join := find[JoinGroup](t, b.do()); join.Group != someGroup {
 			t.Errorf("got %+v, want it to join the group that R names", join)
 		}
 	}
@@ -266,7 +266,7 @@ func TestFormedKept(t *testing.T) {
 // What another program, another cluster or a later release has written is never written over.
 func TestForeign(t *testing.T) {
 	r := Root{
-		Cluster: leases.ID{9}, Params: params, Epoch: 3, RaftEpoch: 3, Mode: Raft, Group: someGroup, Takers: []string{"a"},
+		Cluster: leases.ID{9}, Params: params, Epoch: 3, RaftEpoch: 3, Mode: Raft, Group: someGroup, Candidates: []string{"a"},
 		CeilingMs: ceiling.Milliseconds(), GraceDone: true,
 	}
 	for _, tt := range []struct {
@@ -292,7 +292,7 @@ func TestForeign(t *testing.T) {
 			if len(a.swaps) != 0 || !errors.Is(a.Err(), tt.want) {
 				t.Errorf("got %d writes and %v, want none and %v", len(a.swaps), a.Err(), tt.want)
 			}
-			if a.Pledge(w.now, Pledge{}, true) {
+			if a.Promise(w.now, Promise{}, true) {
 				t.Error("it pledged")
 			}
 		})

@@ -37,7 +37,7 @@ func (m *Machine) HandOver(now clock.Instant, done func(error)) {
 	case m.r.root.Mode != Raft || !m.ready() || m.lead.opened == 0 || !now.Before(m.lead.until):
 		done(&leases.UnavailableError{Reason: "this node does not lead with an open window"})
 	case m.r.root.Epoch >= tokens.MaxEpoch:
-		done(&leases.ExhaustedError{What: "epochs", Bound: uint64(tokens.MaxEpoch)})
+		done(&leases.ExhaustedError{Resource: "epochs", Limit: uint64(tokens.MaxEpoch)})
 	default:
 		m.hand = &hand{done: done}
 	}
@@ -55,7 +55,7 @@ func (m *Machine) endHand(err error) {
 // where its write does not hold authority with the registers, and cannot come to.
 func (m *Machine) breakOff(reason string) {
 	h, root := m.hand, &m.r.root
-	if h != nil && h.sent != 0 && (m.doubt() != 0 || root.Mode == Fallback && root.Epoch == h.sent && root.Held) {
+	if h != nil && h.sent != 0 && (m.doubt() != 0 || root.Mode == Fallback && root.Epoch == h.sent && root.Pinned) {
 		m.endHand(fmt.Errorf("%w: authority may have been handed over, and then stays with the registers until it is handed back: %s", leases.ErrUnknownOutcome, reason))
 		return
 	}
@@ -81,7 +81,7 @@ func (m *Machine) handOver(now clock.Instant) Action {
 	}
 	switch h.stage {
 	case waits:
-		if l.opened == 0 || now.Before(l.opened.Add(leases.Stretch(m.lease()))) && m.cfg.Rules.On(rules.HandOverWait) {
+		if l.opened == 0 || now.Before(l.opened.Add(leases.AddDrift(m.lease()))) && m.cfg.Rules.On(rules.HandOverWait) {
 			return nil
 		}
 		h.stage, l.shut = drains, true
@@ -93,7 +93,7 @@ func (m *Machine) handOver(now clock.Instant) Action {
 	case writes:
 		next := m.r.root.clone()
 		next.Epoch++
-		next.Mode, next.GraceDone, next.Held = Fallback, false, true
+		next.Mode, next.GraceDone, next.Pinned = Fallback, false, true
 		next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 		next.changed(m.cfg.Name, HandOver, m.facts.Now)
 		h.sent = next.Epoch
@@ -161,5 +161,5 @@ func (m *Machine) installed(a Install, err error) {
 	}
 }
 
-// Handing reports whether a hand-over has closed this leader's window, and is not done.
-func (m *Machine) Handing() bool { return m.hand != nil && m.hand.stage >= drains }
+// HandingOver reports whether a hand-over has closed this leader's window, and is not done.
+func (m *Machine) HandingOver() bool { return m.hand != nil && m.hand.stage >= drains }

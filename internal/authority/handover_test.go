@@ -53,14 +53,14 @@ func TestHandOver(t *testing.T) {
 		t.Error("the window is not closed")
 	}
 	w.pass(time.Second)
-	none[Ask](t, a.do())
+	none[RequestPromises](t, a.do())
 	w.wantMode(Raft, 3)
 	a.Done(w.now, drain, nil)
 	install := find[Install](t, a.do())
 	if install != (Install{Epoch: 4, RaftEpoch: 3}) {
 		t.Errorf("got %+v", install)
 	}
-	if r := w.wantMode(Fallback, 4); r.GraceDone || !r.Held || r.Owner != (Owner{"a", 2}) {
+	if r := w.wantMode(Fallback, 4); r.GraceDone || !r.Pinned || r.Owner != (Owner{"a", 2}) {
 		t.Errorf("got %+v", r)
 	}
 	if a.called != 0 {
@@ -98,14 +98,14 @@ func TestHandOverInDoubt(t *testing.T) {
 	w.raftRoot()
 	a := w.handing()
 	drain := until[Drain](a.node)
-	p := Pledge{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: w.reg.Version}
-	if !a.Pledge(w.now, p, true) {
+	p := Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: w.reg.Version}
+	if !a.Promise(w.now, p, true) {
 		t.Fatal("no pledge before it is sent")
 	}
 	a.swap = func(*Swap, func() error) error { return lost(nil, func() error { return nil }) }
 	a.Done(w.now, drain, nil)
 	a.do()
-	if a.Pledge(w.now, p, true) {
+	if a.Promise(w.now, p, true) {
 		t.Error("it pledged while its write may take effect")
 	}
 	if a.left() != 0 {
@@ -122,7 +122,7 @@ func TestHandOverInDoubt(t *testing.T) {
 		t.Errorf("got done %d times, %v, want once with ErrUnavailable", a.called, a.err)
 	}
 	p.Seq = w.reg.Version
-	if !a.Pledge(w.now, p, true) {
+	if !a.Promise(w.now, p, true) {
 		t.Error("no pledge afterwards")
 	}
 }
@@ -201,7 +201,7 @@ func TestHandOverNeeds(t *testing.T) {
 		spoil func(*world, *node)
 	}{
 		{"an open window", func(_ *world, n *node) { n.cut = true }},
-		{"mode raft", func(w *world, _ *node) { w.put(func(r *Root) { r.Mode, r.Epoch = Fallback, 4; r.Held = true }) }},
+		{"mode raft", func(w *world, _ *node) { w.put(func(r *Root) { r.Mode, r.Epoch = Fallback, 4; r.Pinned = true }) }},
 		{"to lead", func(_ *world, n *node) { n.facts.Leading = false }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

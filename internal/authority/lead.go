@@ -22,7 +22,7 @@ type lead struct {
 	takers map[string]struct{} // that unanimity needs: in R as written, or on their way into it (S5)
 	opened clock.Instant       // when the first window was obtained; 0: there was none
 	until  clock.Instant       // of the window
-	by     By                  // what until rests on
+	by     WindowSource        // what until rests on
 	shut   bool                // for a hand-over
 
 	nextWrite, nextRound clock.Instant
@@ -105,7 +105,7 @@ func (m *Machine) raise(now clock.Instant) Action {
 func (m *Machine) lastImport() uint32 {
 	h := m.r.root.History
 	for i := len(h) - 1; i >= 0; i-- {
-		if h[i].Why == Imported {
+		if h[i].Reason == Imported {
 			return h[i].Epoch
 		}
 	}
@@ -113,7 +113,7 @@ func (m *Machine) lastImport() uint32 {
 }
 
 // bump is the greater epoch that a leader is to begin, and why; 0: none.
-func (m *Machine) bump() (epoch uint32, why Why) {
+func (m *Machine) bump() (epoch uint32, why Reason) {
 	present := m.r.root.Epoch
 	switch {
 	case m.facts.Epoch > present: // a log that was recovered began a greater one
@@ -133,7 +133,7 @@ func (m *Machine) Began(epoch uint32) bool { return m.r.root.Epoch >= epoch && m
 func (m *Machine) cede(now clock.Instant) Action {
 	l := m.lead
 	patience := m.lease() / 2
-	if l.lacking == 0 || now.Before(l.lacking.Add(patience)) || now.Before(l.ceded.Add(patience)) || now < l.since.Add(patience) || !m.cfg.Rules.On(rules.Cede) {
+	if l.lacking == 0 || now.Before(l.lacking.Add(patience)) || now.Before(l.ceded.Add(patience)) || now < l.since.Add(patience) || !m.cfg.Rules.On(rules.TransferLeadership) {
 		return nil
 	}
 	l.ceded = now
@@ -144,7 +144,7 @@ func (m *Machine) cede(now clock.Instant) Action {
 		}
 	}
 	slices.Sort(reaching)
-	return Cede{Reaching: reaching}
+	return TransferLeadership{Reaching: reaching}
 }
 
 // leadWake is when a leader's next duties come.

@@ -13,16 +13,16 @@ func TestCede(t *testing.T) {
 	a.do()
 	a.cut = true
 	w.pass(lease / 4)
-	a.Pledged(w.now, find[Ask](t, a.do()).Pledge, "b", false, true)
+	a.Promised(w.now, find[RequestPromises](t, a.do()).Promise, "b", false, true)
 	var ceded []time.Duration
 	var reaching []string
 	for end := w.now.Add(25 * time.Second); w.now < end; w.now = a.wake {
 		for _, action := range a.do() {
 			switch action := action.(type) {
-			case Ask:
-				a.Pledged(w.now, action.Pledge, "b", false, true)
-				a.Pledged(w.now, action.Pledge, "c", true, false)
-			case Cede:
+			case RequestPromises:
+				a.Promised(w.now, action.Promise, "b", false, true)
+				a.Promised(w.now, action.Promise, "c", true, false)
+			case TransferLeadership:
 				ceded, reaching = append(ceded, w.now.Sub(start)), action.Reaching
 			}
 		}
@@ -99,7 +99,7 @@ func TestRaise(t *testing.T) {
 		t.Errorf("got epoch %d, begun %v, want 500, not yet in the table", raise.Epoch, a.Began(500))
 	}
 	r := w.wantMode(Raft, 500)
-	if last := r.History[len(r.History)-1]; r.RaftEpoch != 500 || last.Why != Raised || last.Epoch != 500 {
+	if last := r.History[len(r.History)-1]; r.RaftEpoch != 500 || last.Reason != Raised || last.Epoch != 500 {
 		t.Errorf("got raft epoch %d, %+v, want 500, and that it was raised", r.RaftEpoch, last)
 	}
 	if a.left() == 0 {

@@ -16,12 +16,12 @@ import (
 
 // Config is what a Machine is made with.
 type Config struct {
-	Name    string          // the node's
-	Cluster leases.ID       // that the node belongs to; zero: to none yet, so it may bring one forth
-	Params  Params          // of a cluster that this node brings forth
-	Reform  time.Duration   // for how long a group has no leader before another is formed
-	Rules   rules.Set       // those in force
-	Nonce   func() [16]byte // draws at random what tells writes and groups apart
+	Name             string          // the node's
+	Cluster          leases.ID       // that the node belongs to; zero: to none yet, so it may bring one forth
+	Params           Params          // of a cluster that this node brings forth
+	RebootstrapAfter time.Duration   // for how long a group has no leader before another is formed
+	Rules            rules.Set       // those in force
+	Nonce            func() [16]byte // draws at random what tells writes and groups apart
 }
 
 // Machine is one node's part in the authority protocol. Its driver tells it what
@@ -30,7 +30,7 @@ type Config struct {
 // one under which pledging and taking over exclude each other (W1).
 type Machine struct {
 	cfg   Config
-	facts Facts
+	facts NodeState
 
 	r       register
 	known   bool // R has been read
@@ -60,19 +60,19 @@ type Machine struct {
 	moving bool      // the driver is changing the node's group
 }
 
-// Facts are what the driver knows of its node, each time anew.
-type Facts struct {
-	Self    Member    // where this node is
-	Group   leases.ID // that the node takes part in; zero: none
-	Leading bool      // the node leads Group, by what Raft says
-	Term    uint64    // of Group
-	Ready   bool      // leading, and its table has applied an entry of Term
-	Epoch   uint32    // of its table
-	Heard   bool      // a leader of the root's group is heard, by this node or one that it hears; or this node is it
-	Alive   []string  // names of the nodes that are heard, this one included
-	Alone   bool      // leading: nobody else votes in Group
-	Takers  []string  // leading: the voters, those about to be, and those that may still be; sorted
-	Members []Member  // leading: all that are known, sorted by name
+// NodeState are what the driver knows of its node, each time anew.
+type NodeState struct {
+	Self       Member    // where this node is
+	Group      leases.ID // that the node takes part in; zero: none
+	Leading    bool      // the node leads Group, by what Raft says
+	Term       uint64    // of Group
+	Ready      bool      // leading, and its table has applied an entry of Term
+	Epoch      uint32    // of its table
+	Heard      bool      // a leader of the root's group is heard, by this node or one that it hears; or this node is it
+	Alive      []string  // names of the nodes that are heard, this one included
+	Alone      bool      // leading: nobody else votes in Group
+	Candidates []string  // leading: the voters, those about to be, and those that may still be; sorted
+	Members    []Member  // leading: all that are known, sorted by name
 	// Leading: the longest TTL that is to be granted; 0: as it is. It may be lower than R's
 	// only when no longer lease is held, in flight, or taken in any more (W5).
 	Ceiling time.Duration
@@ -104,15 +104,15 @@ type Swap struct {
 	term  uint64 // of a leader's
 }
 
-// Ask asks each node for a pledge; Pledged takes the answers.
-type Ask struct {
-	Names  []string
-	Pledge Pledge
+// RequestPromises asks each node for a pledge; Pledged takes the answers.
+type RequestPromises struct {
+	Names   []string
+	Promise Promise
 }
 
-// Cede hands leadership to a voter that reaches the arbiter; where none says so, nothing
+// TransferLeadership hands leadership to a voter that reaches the arbiter; where none says so, nothing
 // happens (V2).
-type Cede struct{ Reaching []string }
+type TransferLeadership struct{ Reaching []string }
 
 // Import moves every shard to Epoch and takes the leases that are current into the
 // log of the node's group (F2); Done takes the answer.
@@ -129,27 +129,27 @@ type Drain struct{}
 // Epoch, by the rule of reclaim; Done takes the answer.
 type Install struct{ Epoch, RaftEpoch uint32 }
 
-// Form leaves the node's group, if it has one, and begins another with the node as
+// FormGroup leaves the node's group, if it has one, and begins another with the node as
 // its only voter; Moved takes the answer.
-type Form struct{ Cluster, Group leases.ID }
+type FormGroup struct{ Cluster, Group leases.ID }
 
-// Join leaves the node's group, if it has one, and takes part in another; Moved
+// JoinGroup leaves the node's group, if it has one, and takes part in another; Moved
 // takes the answer.
-type Join struct{ Cluster, Group leases.ID }
+type JoinGroup struct{ Cluster, Group leases.ID }
 
-func (Load) action()       {}
-func (*Swap) action()      {}
-func (Ask) action()        {}
-func (Cede) action()       {}
-func (Import) action()     {}
-func (RaiseEpoch) action() {}
-func (Drain) action()      {}
-func (Install) action()    {}
-func (Form) action()       {}
-func (Join) action()       {}
+func (Load) action()               {}
+func (*Swap) action()              {}
+func (RequestPromises) action()    {}
+func (TransferLeadership) action() {}
+func (Import) action()             {}
+func (RaiseEpoch) action()         {}
+func (Drain) action()              {}
+func (Install) action()            {}
+func (FormGroup) action()          {}
+func (JoinGroup) action()          {}
 
 // Next returns what to do now, and when to ask again at the latest.
-func (m *Machine) Next(now clock.Instant, f Facts) (todo []Action, wake clock.Instant) {
+func (m *Machine) Next(now clock.Instant, f NodeState) (todo []Action, wake clock.Instant) {
 	m.facts = f
 	m.force = m.force.at(now)
 	m.follow(now)
@@ -189,7 +189,7 @@ func (m *Machine) lease() time.Duration {
 // wake is when Next is to be asked again though nothing has happened.
 func (m *Machine) wake(now clock.Instant) clock.Instant {
 	at := now.Add(m.lease() / 10)
-	for _, t := range append(m.leadWake(), m.nextRead, m.nextTry, m.restFrom.Add(leases.Stretch(m.lease())), m.graceEnd(), m.pledged) {
+	for _, t := range append(m.leadWake(), m.nextRead, m.nextTry, m.restFrom.Add(leases.AddDrift(m.lease())), m.graceEnd(), m.pledged) {
 		if now.Before(t) && t.Before(at) {
 			at = t
 		}
@@ -201,7 +201,7 @@ func (m *Machine) wake(now clock.Instant) clock.Instant {
 func (m *Machine) read(now clock.Instant) Action {
 	due := m.nextRead
 	if m.known && m.mayTake(now) {
-		if rested := m.restFrom.Add(leases.Stretch(m.lease())); m.asked.Before(rested) && rested < due {
+		if rested := m.restFrom.Add(leases.AddDrift(m.lease())); m.asked.Before(rested) && rested < due {
 			due = rested // once: where it fails, the next one comes in its time
 		}
 	}
@@ -279,8 +279,8 @@ func (m *Machine) hold(now clock.Instant, r register) {
 	if r.version > 0 {
 		m.cfg.Cluster = r.root.Cluster
 	}
-	m.back = m.back && r.root.Mode == Fallback && r.root.Held
-	m.keep = m.keep && r.root.Mode == Fallback && !r.root.Held
+	m.back = m.back && r.root.Mode == Fallback && r.root.Pinned
+	m.keep = m.keep && r.root.Mode == Fallback && !r.root.Pinned
 	m.heed()
 }
 
@@ -450,9 +450,9 @@ func (m *Machine) Serves() (epoch uint32, ok bool) {
 	return m.r.root.Epoch, m.known && m.r.version > 0 && m.r.root.Mode == Fallback
 }
 
-// GraceLeft is how long nothing is granted anew; 0 if no grace is under way. It is
+// GraceRemaining is how long nothing is granted anew; 0 if no grace is under way. It is
 // the longest that this node can tell: another may end it before.
-func (m *Machine) GraceLeft(now clock.Instant) time.Duration {
+func (m *Machine) GraceRemaining(now clock.Instant) time.Duration {
 	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
 		return 0
 	}

@@ -7,8 +7,8 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Pledge asks a node to start no takeover for L(1+ρ) (W1).
-type Pledge struct {
+// Promise asks a node to start no takeover for L(1+ρ) (W1).
+type Promise struct {
 	Cluster, Group leases.ID
 	Epoch          uint32
 	Term           uint64
@@ -16,24 +16,24 @@ type Pledge struct {
 	Nonce          uint64          // tells this round from others
 }
 
-// Pledge answers a request for one. follows says that this node follows the asking
+// Promise answers a request for one. follows says that this node follows the asking
 // leader in Raft, or is it, at exactly that term.
-func (m *Machine) Pledge(now clock.Instant, p Pledge, follows bool) bool {
+func (m *Machine) Promise(now clock.Instant, p Promise, follows bool) bool {
 	on := m.cfg.Rules.On
 	root := &m.r.root
 	switch {
 	case !m.known || m.refused != nil || m.r.version == 0 || p.Cluster != root.Cluster:
 		return false
-	case !follows && on(rules.PledgeTerm):
+	case !follows && on(rules.PromiseTerm):
 		return false
-	case (root.Mode != Raft || root.Group != p.Group || root.Epoch > p.Epoch) && on(rules.PledgeAware):
+	case (root.Mode != Raft || root.Group != p.Group || root.Epoch > p.Epoch) && on(rules.PromiseAware):
 		return false
-	case on(rules.PledgeDoubt) && m.doubt() != 0 && m.doubt() >= p.Seq:
+	case on(rules.PromisePendingTakeover) && m.doubt() != 0 && m.doubt() >= p.Seq:
 		return false
-	case p.Seq <= m.first && on(rules.PledgeFirstRead):
+	case p.Seq <= m.first && on(rules.PromiseFirstRead):
 		return false
 	}
-	if until := now.Add(leases.Stretch(m.lease())); m.pledged < until {
+	if until := now.Add(leases.AddDrift(m.lease())); m.pledged < until {
 		m.pledged = until
 	}
 	return true

@@ -8,26 +8,26 @@ import (
 )
 
 func TestPledge(t *testing.T) {
-	good := Pledge{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}
+	good := Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}
 	for _, tt := range []struct {
 		name    string
 		rule    rules.Rule // that refuses
-		spoil   func(*node, *Pledge)
+		spoil   func(*node, *Promise)
 		follows bool
 		want    bool
 	}{
-		{"all is well", 0, func(*node, *Pledge) {}, true, true},
-		{"another leader", rules.PledgeTerm, func(*node, *Pledge) {}, false, false},
-		{"another mode", rules.PledgeAware, func(n *node, _ *Pledge) { n.put(func(r *Root) { r.Mode = Importing }); n.look() }, true, false},
-		{"another group", rules.PledgeAware, func(n *node, _ *Pledge) { n.put(func(r *Root) { r.Group = otherGroup }); n.look() }, true, false},
-		{"a higher epoch", rules.PledgeAware, func(n *node, _ *Pledge) { n.put(func(r *Root) { r.Epoch = 4 }); n.look() }, true, false},
-		{"an epoch that it has not heard of", 0, func(_ *node, p *Pledge) { p.Epoch = 4 }, true, true},
-		{"as old as its first read", rules.PledgeFirstRead, func(_ *node, p *Pledge) { p.Seq = 7 }, true, false},
-		{"own takeover under way", rules.PledgeDoubt, func(n *node, _ *Pledge) { n.takesOver(hang) }, true, false},
-		{"own takeover given up", rules.PledgeDoubt, func(n *node, _ *Pledge) {
+		{"all is well", 0, func(*node, *Promise) {}, true, true},
+		{"another leader", rules.PromiseTerm, func(*node, *Promise) {}, false, false},
+		{"another mode", rules.PromiseAware, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Mode = Importing }); n.look() }, true, false},
+		{"another group", rules.PromiseAware, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Group = otherGroup }); n.look() }, true, false},
+		{"a higher epoch", rules.PromiseAware, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Epoch = 4 }); n.look() }, true, false},
+		{"an epoch that it has not heard of", 0, func(_ *node, p *Promise) { p.Epoch = 4 }, true, true},
+		{"as old as its first read", rules.PromiseFirstRead, func(_ *node, p *Promise) { p.Seq = 7 }, true, false},
+		{"own takeover under way", rules.PromisePendingTakeover, func(n *node, _ *Promise) { n.takesOver(hang) }, true, false},
+		{"own takeover given up", rules.PromisePendingTakeover, func(n *node, _ *Promise) {
 			n.takesOver(func(*Swap, func() error) error { return lost(nil, func() error { return nil }) })
 		}, true, false},
-		{"own takeover given up, and another one that certainly was none", rules.PledgeDoubt, func(n *node, _ *Pledge) {
+		{"own takeover given up, and another one that certainly was none", rules.PromisePendingTakeover, func(n *node, _ *Promise) {
 			n.takesOver(func(*Swap, func() error) error { return lost(nil, func() error { return nil }) })
 			n.swap = func(*Swap, func() error) error { return errCut }
 			n.look()
@@ -35,15 +35,15 @@ func TestPledge(t *testing.T) {
 				n.t.Fatal("it has not tried again")
 			}
 		}, true, false},
-		{"own takeover that certainly was none", 0, func(n *node, _ *Pledge) {
+		{"own takeover that certainly was none", 0, func(n *node, _ *Promise) {
 			n.takesOver(func(*Swap, func() error) error { return errCut })
 		}, true, true},
-		{"own takeover void since R was written", 0, func(n *node, p *Pledge) {
+		{"own takeover void since R was written", 0, func(n *node, p *Promise) {
 			n.takesOver(hang)
 			n.put(func(*Root) {})
 			p.Seq = n.reg.Version
 		}, true, true},
-		{"the same, as the node has seen", 0, func(n *node, p *Pledge) {
+		{"the same, as the node has seen", 0, func(n *node, p *Promise) {
 			n.takesOver(func(*Swap, func() error) error { return lost(nil, func() error { return nil }) })
 			n.put(func(*Root) {})
 			n.look()
@@ -59,7 +59,7 @@ func TestPledge(t *testing.T) {
 				w.put(func(r *Root) { r.Owner = Owner{"a", 2} }) // the leader's write of its term
 				p := good
 				tt.spoil(n, &p)
-				return n.Pledge(w.now, p, tt.follows)
+				return n.Promise(w.now, p, tt.follows)
 			}
 			if got := try(); got != tt.want {
 				t.Errorf("got %v, want %v", got, tt.want)
@@ -93,20 +93,20 @@ func TestPledgeOfStrangers(t *testing.T) {
 	w := newWorld(t)
 	w.raftRoot()
 	n := w.node("b").member()
-	p := Pledge{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}
-	if n.Pledge(w.now, p, true) {
+	p := Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}
+	if n.Promise(w.now, p, true) {
 		t.Error("it pledged before it had read R")
 	}
 	n.do()
 	p.Cluster = leases.ID{1}
-	if n.Pledge(w.now, p, true) {
+	if n.Promise(w.now, p, true) {
 		t.Error("it pledged to another cluster's leader")
 	}
 }
 
 // T1: no takeover before the pledge has run out, to the nanosecond.
 func TestPledgeKeepsFromTakingOver(t *testing.T) {
-	for _, off := range [][]rules.Rule{nil, {rules.TakeoverPledge}} {
+	for _, off := range [][]rules.Rule{nil, {rules.TakeoverPromise}} {
 		w := newWorld(t)
 		w.raftRoot()
 		b := w.node("b", off...).member()
@@ -115,7 +115,7 @@ func TestPledgeKeepsFromTakingOver(t *testing.T) {
 		b.look()
 		seen := w.now
 		w.pass(rest / 2)
-		if !b.Pledge(w.now, Pledge{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}, true) {
+		if !b.Promise(w.now, Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}, true) {
 			t.Fatal("no pledge")
 		}
 		pledged := w.now

@@ -30,29 +30,29 @@ const (
 // Root is the root register R: one per cluster, written as JSON that a person can
 // read. What the protocol calls seq is the version of its register.
 type Root struct {
-	Format    int           `json:"format"`
-	Cluster   leases.ID     `json:"cluster"`
-	Params    Params        `json:"params"`
-	Epoch     uint32        `json:"epoch"`
-	RaftEpoch uint32        `json:"raft_epoch"` // the last epoch in which the mode was raft
-	Mode      Mode          `json:"mode"`
-	Group     leases.ID     `json:"group"` // the one Raft group that may act
-	Owner     Owner         `json:"owner"`
-	Takers    []string      `json:"takers"` // names of the nodes that may start a takeover
-	CeilingMs int64         `json:"ttl_ceiling_ms"`
-	GraceDone bool          `json:"grace_done"`
-	Held      bool          `json:"held,omitempty"` // an operator keeps it in fallback
-	Members   []Member      `json:"members"`        // where the nodes are, for those that look for them
-	History   []Transferral `json:"history"`        // the newest changes of authority, the oldest first
+	Format     int          `json:"format"`
+	Cluster    leases.ID    `json:"cluster"`
+	Params     Params       `json:"params"`
+	Epoch      uint32       `json:"epoch"`
+	RaftEpoch  uint32       `json:"raft_epoch"` // the last epoch in which the mode was raft
+	Mode       Mode         `json:"mode"`
+	Group      leases.ID    `json:"group"` // the one Raft group that may act
+	Owner      Owner        `json:"owner"`
+	Candidates []string     `json:"takers"` // names of the nodes that may start a takeover
+	CeilingMs  int64        `json:"ttl_ceiling_ms"`
+	GraceDone  bool         `json:"grace_done"`
+	Pinned     bool         `json:"held,omitempty"` // an operator keeps it in fallback
+	Members    []Member     `json:"members"`        // where the nodes are, for those that look for them
+	History    []Transition `json:"history"`        // the newest changes of authority, the oldest first
 }
 
 // Params are fixed at a cluster's birth, for all of its nodes.
 type Params struct {
-	LeaseMs int64         `json:"lease_ms"` // L, the authority lease
-	Rho     float64       `json:"rho"`
-	Hash    string        `json:"hash"`
-	Shards  leases.Shards `json:"shards"`
-	FloorMs int64         `json:"ttl_ceiling_floor_ms"`
+	LeaseMs       int64         `json:"lease_ms"` // L, the authority lease
+	MaxClockDrift float64       `json:"rho"`
+	Hash          string        `json:"hash"`
+	Shards        leases.Shards `json:"shards"`
+	FloorMs       int64         `json:"ttl_ceiling_floor_ms"`
 }
 
 // Defaults and bounds of Params.
@@ -87,36 +87,36 @@ type Member struct {
 	Site     string `json:"site,omitempty"`
 }
 
-// Transferral is one change of mode or epoch.
-type Transferral struct {
-	Epoch uint32    `json:"epoch"`
-	Mode  Mode      `json:"mode"`
-	Node  string    `json:"node"`
-	Why   Why       `json:"why"`
-	At    time.Time `json:"at"` // by that node's clock, for people only
+// Transition is one change of mode or epoch.
+type Transition struct {
+	Epoch  uint32    `json:"epoch"`
+	Mode   Mode      `json:"mode"`
+	Node   string    `json:"node"`
+	Reason Reason    `json:"why"`
+	At     time.Time `json:"at"` // by that node's clock, for people only
 }
 
-// Why says what changed the authority.
-type Why string
+// Reason says what changed the authority.
+type Reason string
 
 // The reasons of a Transferral.
 const (
-	Birth    Why = "birth"    // the cluster was born
-	Takeover Why = "takeover" // a node took over, since nobody wrote R for long
-	Forced   Why = "forced"   // an operator made a node do so that is no taker
-	HandOver Why = "handover" // a leader passed authority on, as planned
-	Failback Why = "failback" // a Raft group begins to take the leases over from the registers
-	Imported Why = "imported" // it has taken them over, and serves
-	Bump     Why = "bump"     // half of the epoch's tokens were used
-	Raised   Why = "raised"   // an operator began a greater epoch
-	Adopted  Why = "adopted"  // a running cluster got an arbiter
+	Bootstrap Reason = "birth"    // the cluster was born
+	Takeover  Reason = "takeover" // a node took over, since nobody wrote R for long
+	Forced    Reason = "forced"   // an operator made a node do so that is no taker
+	HandOver  Reason = "handover" // a leader passed authority on, as planned
+	Failback  Reason = "failback" // a Raft group begins to take the leases over from the registers
+	Imported  Reason = "imported" // it has taken them over, and serves
+	Bump      Reason = "bump"     // half of the epoch's tokens were used
+	Raised    Reason = "raised"   // an operator began a greater epoch
+	Adopted   Reason = "adopted"  // a running cluster got an arbiter
 )
 
 // Ceiling is the longest TTL that is granted.
 func (r *Root) Ceiling() time.Duration { return time.Duration(r.CeilingMs) * time.Millisecond }
 
 // Grace is how long after a takeover nothing is granted anew.
-func (r *Root) Grace() time.Duration { return leases.Stretch(r.Ceiling()) }
+func (r *Root) Grace() time.Duration { return leases.AddDrift(r.Ceiling()) }
 
 const (
 	rootFormat  = 1
@@ -125,14 +125,14 @@ const (
 )
 
 // changed notes a change of authority.
-func (r *Root) changed(node string, why Why, at time.Time) {
-	h := append(slices.Clone(r.History), Transferral{Epoch: r.Epoch, Mode: r.Mode, Node: node, Why: why, At: at.UTC().Truncate(time.Millisecond)})
+func (r *Root) changed(node string, why Reason, at time.Time) {
+	h := append(slices.Clone(r.History), Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: why, At: at.UTC().Truncate(time.Millisecond)})
 	r.History = h[max(len(h)-historyKept, 0):]
 }
 
 // clone shares nothing that is written to.
 func (r Root) clone() Root {
-	r.Takers, r.Members, r.History = slices.Clone(r.Takers), slices.Clone(r.Members), slices.Clone(r.History)
+	r.Candidates, r.Members, r.History = slices.Clone(r.Candidates), slices.Clone(r.Members), slices.Clone(r.History)
 	return r
 }
 
@@ -173,14 +173,14 @@ func DecodeRoot(b []byte) (Root, error) {
 	case json.Unmarshal(b, &head) != nil:
 		return Root{}, fmt.Errorf("%w: it holds %q, which is no JSON of coordd's; %s", ErrForeign, clip(b), elsewhere)
 	case head.Format > rootFormat:
-		return Root{}, fmt.Errorf("%w; run one, or %s", &leases.UnreadableError{What: "root register", Version: uint32(head.Format), Reads: rootFormat}, elsewhere)
+		return Root{}, fmt.Errorf("%w; run one, or %s", &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, elsewhere)
 	}
 	return Root{}, fmt.Errorf("%w: it holds %q: %w; %s", ErrForeign, clip(b), err, elsewhere)
 }
 
 func (r *Root) validate() error {
 	invalid := func(field string, value any, bounds string) error {
-		return &leases.InvalidError{Field: field, Value: fmt.Sprint(value), Bounds: bounds}
+		return &leases.InvalidError{Field: field, Value: fmt.Sprint(value), Want: bounds}
 	}
 	p := r.Params
 	switch {
@@ -190,8 +190,8 @@ func (r *Root) validate() error {
 		return invalid("cluster or group", "none", "16 bytes that are not all zero")
 	case p.Lease() < MinLease || p.Lease() > MaxLease:
 		return invalid("lease_ms", p.LeaseMs, fmt.Sprintf("%d to %d", MinLease.Milliseconds(), MaxLease.Milliseconds()))
-	case p.Rho != leases.Rho:
-		return invalid("rho", p.Rho, fmt.Sprintf("%v, which this release counts with", leases.Rho))
+	case p.MaxClockDrift != leases.MaxClockDrift:
+		return invalid("rho", p.MaxClockDrift, fmt.Sprintf("%v, which this release counts with", leases.MaxClockDrift))
 	case p.Hash != leases.ShardHash:
 		return invalid("hash", p.Hash, leases.ShardHash)
 	case p.Shards.Count < 1 || p.Shards.Count > leases.MaxShards:
@@ -204,7 +204,7 @@ func (r *Root) validate() error {
 		return invalid("epoch", r.Epoch, fmt.Sprintf("1 to %d, and at least the raft epoch", tokens.MaxEpoch))
 	case r.Mode != Raft && r.Mode != Fallback && r.Mode != Importing:
 		return invalid("mode", r.Mode, "raft, fallback or importing")
-	case len(r.Members) > maxMembers || len(r.Takers) > maxMembers || len(r.History) > historyKept:
+	case len(r.Members) > maxMembers || len(r.Candidates) > maxMembers || len(r.History) > historyKept:
 		return invalid("members", len(r.Members), fmt.Sprintf("at most %d", maxMembers))
 	}
 	return nil

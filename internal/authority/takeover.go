@@ -20,9 +20,9 @@ func (m *Machine) mayTake(now clock.Instant) bool {
 		// That no leader is heard is for liveness alone: one that has no window hands
 		// leadership on (V2).
 		heard := m.facts.Heard && !m.stranded(now)
-		return m.force != nil && m.cfg.Rules.On(rules.Forced) || !heard && slices.Contains(root.Takers, m.cfg.Name)
+		return m.force != nil && m.cfg.Rules.On(rules.Forced) || !heard && slices.Contains(root.Candidates, m.cfg.Name)
 	case root.Mode == Importing:
-		return !m.importing() && (m.cfg.Rules.On(rules.ImportingTakeover) || slices.Contains(root.Takers, m.cfg.Name))
+		return !m.importing() && (m.cfg.Rules.On(rules.ImportingTakeover) || slices.Contains(root.Candidates, m.cfg.Name))
 	}
 	return false
 }
@@ -37,8 +37,8 @@ func (m *Machine) stranded(now clock.Instant) bool {
 
 // takeOver begins a fallback epoch, where nobody has written R for long (T1 to T3).
 func (m *Machine) takeOver(now clock.Instant) Action {
-	rested := m.restTo.Sub(m.restFrom) >= leases.Stretch(m.lease()) || !m.cfg.Rules.On(rules.TakeoverRest)
-	pledged := now.Before(m.pledged) && m.cfg.Rules.On(rules.TakeoverPledge)
+	rested := m.restTo.Sub(m.restFrom) >= leases.AddDrift(m.lease()) || !m.cfg.Rules.On(rules.TakeoverWait)
+	pledged := now.Before(m.pledged) && m.cfg.Rules.On(rules.TakeoverPromise)
 	if !m.mayTake(now) || !rested || pledged {
 		return nil
 	}

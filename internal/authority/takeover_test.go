@@ -29,7 +29,7 @@ func TestTakeover(t *testing.T) {
 	if r.GraceDone || r.RaftEpoch != 3 || r.Owner != (Owner{Node: "b"}) || r.Group != someGroup {
 		t.Errorf("got %+v", r)
 	}
-	if h := r.History[len(r.History)-1]; h.Why != Takeover || h.Epoch != 4 || h.Node != "b" {
+	if h := r.History[len(r.History)-1]; h.Reason != Takeover || h.Epoch != 4 || h.Node != "b" {
 		t.Errorf("got %+v in the history", h)
 	}
 	if epoch, ok := b.Serves(); !ok || epoch != 4 {
@@ -48,7 +48,7 @@ func TestStrandedLeader(t *testing.T) {
 		{"the log is recovered, of an older term", func(*world, *node) {}, true},
 		{"the table is not ready", func(_ *world, a *node) { a.facts.Ready = false }, true},
 		{"others vote", func(_ *world, a *node) { a.facts.Alone = false }, false},
-		{"it is no taker", func(w *world, _ *node) { w.put(func(r *Root) { r.Takers = []string{"b", "c"} }) }, false},
+		{"it is no taker", func(w *world, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"b", "c"} }) }, false},
 		{"it gets a window", func(w *world, _ *node) { w.put(func(r *Root) { r.Owner.Term = 4 }) }, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -120,14 +120,17 @@ func TestTakeoverBy(t *testing.T) {
 		want bool
 	}{
 		{"taker", func(*world, *node) {}, true},
-		{"no taker", func(w *world, _ *node) { w.put(func(r *Root) { r.Takers = []string{"a", "c"} }) }, false},
+		{"no taker", func(w *world, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"a", "c"} }) }, false},
 		{"one that hears a leader", func(_ *world, n *node) { n.facts.Heard = true }, false},
-		{"no taker, forced", func(w *world, n *node) { w.put(func(r *Root) { r.Takers = []string{"a", "c"} }); n.Force(n.now, true) }, true},
+		{"no taker, forced", func(w *world, n *node) {
+			w.put(func(r *Root) { r.Candidates = []string{"a", "c"} })
+			n.Force(n.now, true)
+		}, true},
 		{"one that hears a leader, forced", func(_ *world, n *node) { n.facts.Heard = true; n.Force(n.now, true) }, true},
 		{"no taker, importing", func(w *world, _ *node) {
-			w.put(func(r *Root) { r.Takers, r.Mode, r.Epoch, r.Owner.Term = []string{"a", "c"}, Importing, 3, 9 })
+			w.put(func(r *Root) { r.Candidates, r.Mode, r.Epoch, r.Owner.Term = []string{"a", "c"}, Importing, 3, 9 })
 		}, true},
-		{"one in fallback", func(w *world, _ *node) { w.put(func(r *Root) { r.Mode = Fallback; r.Held = true }) }, false},
+		{"one in fallback", func(w *world, _ *node) { w.put(func(r *Root) { r.Mode = Fallback; r.Pinned = true }) }, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			w := newWorld(t)
@@ -157,8 +160,8 @@ func TestTakeoverFromImporting(t *testing.T) {
 	if r := w.wantMode(Fallback, 6); !r.GraceDone || r.RaftEpoch != 3 {
 		t.Errorf("got %+v, want no grace and raft epoch 3", r)
 	}
-	if b.GraceLeft(w.now) != 0 {
-		t.Errorf("got a grace of %v left", b.GraceLeft(w.now))
+	if b.GraceRemaining(w.now) != 0 {
+		t.Errorf("got a grace of %v left", b.GraceRemaining(w.now))
 	}
 }
 
@@ -178,7 +181,7 @@ func TestGrace(t *testing.T) {
 			}
 			continue
 		}
-		if left := c.GraceLeft(w.now); left != grace {
+		if left := c.GraceRemaining(w.now); left != grace {
 			t.Errorf("got %v left, want %v", left, grace)
 		}
 		w.pass(time.Second)
@@ -200,11 +203,11 @@ func TestGrace(t *testing.T) {
 		if !w.root().GraceDone {
 			t.Fatal("it is not over")
 		}
-		if w.pass(lease / 10); d.GraceLeft(w.now) == 0 {
+		if w.pass(lease / 10); d.GraceRemaining(w.now) == 0 {
 			t.Error("d does not know that it is over")
 		}
 		d.do()
-		if d.GraceLeft(w.now) != 0 || w.root().Epoch != 4 {
+		if d.GraceRemaining(w.now) != 0 || w.root().Epoch != 4 {
 			t.Error("d does not know that it is over, or the epoch has changed")
 		}
 	}

@@ -9,13 +9,13 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// By is what a window rests on.
-type By string
+// WindowSource is what a window rests on.
+type WindowSource string
 
 // The two ways to a window (W1).
 const (
-	ByArbiter   By = "arbiter"
-	ByUnanimity By = "unanimity"
+	ByArbiter   WindowSource = "arbiter"
+	ByUnanimity WindowSource = "unanimity"
 )
 
 // round is one question for pledges to all takers.
@@ -38,7 +38,7 @@ func (m *Machine) heed() {
 
 // Window is how long this node, as the leader of term, may still grant and renew, and
 // what that rests on; 0: not at all.
-func (m *Machine) Window(now clock.Instant, term uint64) (left time.Duration, by By) {
+func (m *Machine) Window(now clock.Instant, term uint64) (left time.Duration, by WindowSource) {
 	l := m.lead
 	if l == nil || l.term != term && m.cfg.Rules.On(rules.WindowTerm) || l.shut || l.opened == 0 || !now.Before(l.until) {
 		return 0, ""
@@ -69,13 +69,13 @@ func (m *Machine) Opened(term uint64) clock.Instant {
 // expired: the leader before may have renewed it for L more (W4).
 func (m *Machine) Deadline(opened clock.Instant, ttl time.Duration) clock.Instant {
 	if !m.cfg.Rules.On(rules.WindowDeadlines) {
-		return opened.Add(leases.Stretch(ttl))
+		return opened.Add(leases.AddDrift(ttl))
 	}
-	return opened.Add(leases.Stretch(m.lease()) + leases.Stretch(ttl))
+	return opened.Add(leases.AddDrift(m.lease()) + leases.AddDrift(ttl))
 }
 
 // extend opens or extends the window.
-func (m *Machine) extend(until, now clock.Instant, by By) {
+func (m *Machine) extend(until, now clock.Instant, by WindowSource) {
 	l := m.lead
 	if until <= l.until || until <= now {
 		return
@@ -111,8 +111,8 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	next := root.clone()
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 	urgent := l.wrote == 0
-	if m.cfg.Rules.On(rules.TakersVoters) && !slices.Equal(next.Takers, m.facts.Takers) && len(m.facts.Takers) > 0 {
-		next.Takers, urgent = m.facts.Takers, true
+	if m.cfg.Rules.On(rules.CandidatesVoters) && !slices.Equal(next.Candidates, m.facts.Candidates) && len(m.facts.Candidates) > 0 {
+		next.Candidates, urgent = m.facts.Candidates, true
 	}
 	if len(m.facts.Members) > 0 {
 		next.Members = m.facts.Members
@@ -132,14 +132,14 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 		return nil
 	}
 	l.nextWrite = now.Add(m.lease() / 4)
-	m.need(next.Takers)
+	m.need(next.Candidates)
 	return s
 }
 
 // need adds names to those that unanimity needs (S5).
 func (m *Machine) need(names []string) {
 	l := m.lead
-	if l.takers == nil || !m.cfg.Rules.On(rules.TakersSent) {
+	if l.takers == nil || !m.cfg.Rules.On(rules.CandidatesSent) {
 		return // there is no unanimity before the first write is done
 	}
 	for _, n := range names {
@@ -155,31 +155,31 @@ func (m *Machine) wrote(s *Swap, now clock.Instant) {
 	}
 	l.wrote = s.From + 1
 	l.takers = map[string]struct{}{}
-	for _, n := range s.root.Takers {
+	for _, n := range s.root.Candidates {
 		l.takers[n] = struct{}{}
 	}
 	if f := m.flight; f != nil && f.why == forWindow {
-		m.need(f.root.Takers)
+		m.need(f.root.Candidates)
 	}
-	m.extend(s.sent.Add(leases.Shrink(m.lease())), now, ByArbiter)
+	m.extend(s.sent.Add(leases.SubDrift(m.lease())), now, ByArbiter)
 }
 
-// Taker reports whether R has that node among its takers, as this leader has written
+// IsCandidate reports whether R has that node among its takers, as this leader has written
 // it in its term.
-func (m *Machine) Taker(name string) bool {
+func (m *Machine) IsCandidate(name string) bool {
 	l := m.lead
-	return l != nil && l.wrote != 0 && m.r.root.Owner == (Owner{Node: m.cfg.Name, Term: l.term}) && slices.Contains(m.r.root.Takers, name)
+	return l != nil && l.wrote != 0 && m.r.root.Owner == (Owner{Node: m.cfg.Name, Term: l.term}) && slices.Contains(m.r.root.Candidates, name)
 }
 
 // ask begins a round of pledges.
 func (m *Machine) ask(now clock.Instant) Action {
 	l := m.lead
-	if l.wrote == 0 && m.cfg.Rules.On(rules.TakersWritten) || now.Before(l.nextRound) {
+	if l.wrote == 0 && m.cfg.Rules.On(rules.CandidatesWritten) || now.Before(l.nextRound) {
 		return nil
 	}
 	if l.takers == nil {
 		l.takers = map[string]struct{}{}
-		for _, n := range m.r.root.Takers {
+		for _, n := range m.r.root.Candidates {
 			l.takers[n] = struct{}{}
 		}
 	}
@@ -190,7 +190,7 @@ func (m *Machine) ask(now clock.Instant) Action {
 	if seq == 0 {
 		seq = m.r.version // only where the rule is off
 	}
-	a := Ask{Pledge: Pledge{
+	a := RequestPromises{Promise: Promise{
 		Cluster: m.r.root.Cluster, Group: l.group, Epoch: m.r.root.Epoch, Term: l.term, Seq: seq, Nonce: l.rounds,
 	}}
 	for n := range l.takers {
@@ -200,10 +200,10 @@ func (m *Machine) ask(now clock.Instant) Action {
 	return a
 }
 
-// Pledged takes one node's answer to an Ask. reaches says that it reaches the arbiter.
-func (m *Machine) Pledged(now clock.Instant, p Pledge, name string, yes, reaches bool) {
+// Promised takes one node's answer to an Ask. reaches says that it reaches the arbiter.
+func (m *Machine) Promised(now clock.Instant, p Promise, name string, yes, reaches bool) {
 	l := m.lead
-	if l == nil || l.term != p.Term || l.group != p.Group || l.round == nil || m.r.root.Mode != Raft || l.round.nonce != p.Nonce && m.cfg.Rules.On(rules.PledgeRound) {
+	if l == nil || l.term != p.Term || l.group != p.Group || l.round == nil || m.r.root.Mode != Raft || l.round.nonce != p.Nonce && m.cfg.Rules.On(rules.PromiseRound) {
 		return
 	}
 	if reaches && name != m.cfg.Name {
@@ -218,5 +218,5 @@ func (m *Machine) Pledged(now clock.Instant, p Pledge, name string, yes, reaches
 			return
 		}
 	}
-	m.extend(l.round.sent.Add(leases.Shrink(m.lease())), now, ByUnanimity)
+	m.extend(l.round.sent.Add(leases.SubDrift(m.lease())), now, ByUnanimity)
 }

@@ -173,7 +173,7 @@ func TestRootSetBack(t *testing.T) {
 			w.reg = back(whole)
 			for end := w.now.Add(lease + reform); w.now < end; w.now = min(a.wake, b.wake) {
 				for _, asked := range a.do() {
-					if p, ok := asked.(Ask); ok && b.Pledge(w.now, p.Pledge, true) && errors.Is(b.Err(), ErrForeign) {
+					if p, ok := asked.(RequestPromises); ok && b.Promise(w.now, p.Promise, true) && errors.Is(b.Err(), ErrForeign) {
 						t.Fatal("a pledge for a leader whose register is set back")
 					}
 				}
@@ -213,20 +213,20 @@ func TestUnanimity(t *testing.T) {
 	w.raftRoot()
 	a := w.node("a").leads(2)
 	a.cut = true
-	none[Ask](t, a.do()) // it has not read R
+	none[RequestPromises](t, a.do()) // it has not read R
 	a.cut = false
 	todo := a.do()
 	if len(todo) == 0 {
 		w.pass(lease / 10)
 		todo = a.do()
 	}
-	ask := find[Ask](t, todo)
-	if want := []string{"a", "b", "c"}; !slices.Equal(ask.Names, want) || ask.Pledge.Seq != 8 || ask.Pledge.Epoch != 3 || ask.Pledge.Term != 2 {
+	ask := find[RequestPromises](t, todo)
+	if want := []string{"a", "b", "c"}; !slices.Equal(ask.Names, want) || ask.Promise.Seq != 8 || ask.Promise.Epoch != 3 || ask.Promise.Term != 2 {
 		t.Errorf("got %+v, want it of %q with seq 8, epoch 3, term 2", ask, want)
 	}
 	a.cut = true
 	w.pass(lease / 4)
-	ask = find[Ask](t, a.do())
+	ask = find[RequestPromises](t, a.do())
 	asked := w.now
 	w.pass(time.Second)
 	before := a.left()
@@ -240,7 +240,7 @@ func TestUnanimity(t *testing.T) {
 		t.Errorf("got a window of %v %s, want %v by unanimity", left, by, want)
 	}
 	w.pass(lease / 4)
-	next := find[Ask](t, a.do())
+	next := find[RequestPromises](t, a.do())
 	before = a.left()
 	a.answer(ask, "a", "b", "c") // of the round before
 	a.answer(next, "a", "b")
@@ -256,23 +256,23 @@ func TestUnanimityNeedsWrite(t *testing.T) {
 	a := w.node("a").leads(2)
 	a.swap = func(*Swap, func() error) error { return errCut }
 	for range 30 {
-		none[Ask](t, a.do())
+		none[RequestPromises](t, a.do())
 		w.now = a.wake
 	}
 }
 
 // A taker counts from the moment at which the write that adds it is sent (S5).
 func TestUnanimityNeedsTakersSent(t *testing.T) {
-	for _, off := range [][]rules.Rule{nil, {rules.TakersSent}} {
+	for _, off := range [][]rules.Rule{nil, {rules.CandidatesSent}} {
 		w := newWorld(t)
 		w.raftRoot()
 		a := w.node("a", off...).leads(2)
 		a.do()
-		a.facts.Takers = []string{"a", "b", "c", "d"}
+		a.facts.Candidates = []string{"a", "b", "c", "d"}
 		a.swap = func(*Swap, func() error) error { return lost(nil, func() error { return nil }) }
 		w.pass(lease / 4)
-		ask := find[Ask](t, a.do())
-		if a.Taker("d") {
+		ask := find[RequestPromises](t, a.do())
+		if a.IsCandidate("d") {
 			t.Error("d is a taker, though nobody knows")
 		}
 		before := a.left()
@@ -286,7 +286,7 @@ func TestUnanimityNeedsTakersSent(t *testing.T) {
 		a.swap = nil
 		w.pass(lease / 10)
 		a.do()
-		if !a.Taker("d") || a.Taker("e") {
+		if !a.IsCandidate("d") || a.IsCandidate("e") {
 			t.Error("d is no taker, or e is one")
 		}
 	}
@@ -298,17 +298,17 @@ func TestTakersShrink(t *testing.T) {
 	w.raftRoot()
 	a := w.node("a").leads(2)
 	a.do()
-	a.facts.Takers = []string{"a", "b"}
+	a.facts.Candidates = []string{"a", "b"}
 	w.pass(lease / 4)
 	todo := a.do()
-	if r := w.root(); !slices.Equal(r.Takers, []string{"a", "b"}) {
-		t.Fatalf("got takers %q", r.Takers)
+	if r := w.root(); !slices.Equal(r.Candidates, []string{"a", "b"}) {
+		t.Fatalf("got takers %q", r.Candidates)
 	}
-	if ask := find[Ask](t, todo); !slices.Equal(ask.Names, []string{"a", "b"}) && !slices.Equal(ask.Names, []string{"a", "b", "c"}) {
+	if ask := find[RequestPromises](t, todo); !slices.Equal(ask.Names, []string{"a", "b"}) && !slices.Equal(ask.Names, []string{"a", "b", "c"}) {
 		t.Errorf("got %q asked", ask.Names)
 	}
 	w.pass(lease / 4)
-	if ask := find[Ask](t, a.do()); !slices.Equal(ask.Names, []string{"a", "b"}) {
+	if ask := find[RequestPromises](t, a.do()); !slices.Equal(ask.Names, []string{"a", "b"}) {
 		t.Errorf("got %q asked, want a and b", ask.Names)
 	}
 }

@@ -24,7 +24,7 @@ const (
 )
 
 var params = Params{
-	LeaseMs: lease.Milliseconds(), Rho: leases.Rho, Hash: leases.ShardHash,
+	LeaseMs: lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
 	Shards: leases.Shards{Count: 4, Bytes: leases.MinShardBytes}, FloorMs: ceiling.Milliseconds(),
 }
 
@@ -44,7 +44,7 @@ func newWorld(t *testing.T) *world { return &world{t: t, now: start} }
 type node struct {
 	*world
 	*Machine
-	facts Facts
+	facts NodeState
 	wake  clock.Instant
 	swaps []*Swap // those that were sent
 
@@ -53,8 +53,8 @@ type node struct {
 }
 
 func (w *world) node(name string, off ...rules.Rule) *node {
-	return &node{world: w, facts: Facts{Alive: []string{name}}, Machine: New(Config{
-		Name: name, Params: params, Reform: reform, Rules: rules.Without(off...),
+	return &node{world: w, facts: NodeState{Alive: []string{name}}, Machine: New(Config{
+		Name: name, Params: params, RebootstrapAfter: reform, Rules: rules.Without(off...),
 		Nonce: func() [16]byte { w.nonces++; return [16]byte{w.nonces} },
 	})}
 }
@@ -164,7 +164,7 @@ var (
 func (w *world) raftRoot() {
 	r := Root{
 		Cluster: someCluster, Params: params, Epoch: 3, RaftEpoch: 3, Mode: Raft, Group: someGroup, GraceDone: true,
-		Owner: Owner{"gone", 1}, Takers: []string{"a", "b", "c"}, CeilingMs: ceiling.Milliseconds(),
+		Owner: Owner{"gone", 1}, Candidates: []string{"a", "b", "c"}, CeilingMs: ceiling.Milliseconds(),
 	}
 	w.reg = arbiter.Register{Version: 7, Nonce: arbiter.Nonce{0xff}, Data: r.Encode()}
 }
@@ -172,7 +172,7 @@ func (w *world) raftRoot() {
 // leads makes n the leader of someGroup in that term, whose table has caught up.
 func (n *node) leads(term uint64) *node {
 	n.facts.Group, n.facts.Leading, n.facts.Term, n.facts.Ready, n.facts.Heard = someGroup, true, term, true, true
-	n.facts.Epoch, n.facts.Takers = 3, []string{"a", "b", "c"}
+	n.facts.Epoch, n.facts.Candidates = 3, []string{"a", "b", "c"}
 	return n
 }
 
@@ -221,8 +221,8 @@ func (w *world) wantMode(mode Mode, epoch uint32) Root {
 }
 
 // answer gives the answers to an Ask, yes by all that are named.
-func (n *node) answer(a Ask, yes ...string) {
+func (n *node) answer(a RequestPromises, yes ...string) {
 	for _, name := range a.Names {
-		n.Pledged(n.now, a.Pledge, name, slices.Contains(yes, name), false)
+		n.Promised(n.now, a.Promise, name, slices.Contains(yes, name), false)
 	}
 }

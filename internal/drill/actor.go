@@ -40,7 +40,7 @@ func (s *stage) actor(name string) (*actor, error) {
 	machine := newMachineClock(s.clock)
 	a := &actor{
 		stage: s, name: name, clock: machine, conn: conn,
-		client: client.New(s.history.Backend(name, conn), client.WithClock(machine), client.WithOwner(leases.Owner{Label: name}), client.WithLog(log)),
+		client: client.New(s.history.Backend(name, conn), client.WithClock(machine), client.WithOwner(leases.Owner{Label: name}), client.WithLogger(log)),
 	}
 	s.actors, s.cast = append(s.actors, a), append(s.cast, name)
 	return a, nil

@@ -86,7 +86,7 @@ func (c *Config) setDefaults() {
 func Run(ctx context.Context, cfg Config, name string, progress func(Event)) (Result, error) {
 	sc, ok := find(name)
 	if !ok {
-		return Result{}, &leases.InvalidError{Field: "drill", Value: name, Bounds: strings.Join(names(), ", ")}
+		return Result{}, &leases.InvalidError{Field: "drill", Value: name, Want: strings.Join(names(), ", ")}
 	}
 	cfg.setDefaults()
 	s := newStage(cfg, sc.keeperTTL(), progress)

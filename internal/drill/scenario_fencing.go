@@ -70,7 +70,7 @@ func (a *actor) ledger(ctx context.Context) (*hold, error) {
 	s := a.stage
 	ctx, cancel := context.WithTimeout(ctx, s.times.recover())
 	defer cancel()
-	h, err := a.acquire(ctx, s.lease(ledger), client.TTL(s.times.worker))
+	h, err := a.acquire(ctx, s.lease(ledger), client.WithTTL(s.times.worker))
 	if err == nil {
 		s.journal.note(LeaseEvent, "%s has the lease of %s, under token %v", a.name, ledger, h.Token())
 	}

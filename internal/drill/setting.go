@@ -66,7 +66,7 @@ func (s *stage) join(ctx context.Context) error {
 		return err
 	}
 	if c.GetAuthority().GetMode() == "" {
-		return &leases.InvalidError{Field: "cluster", Value: strings.Join(at.Addrs, ","), Bounds: "one with an arbiter that its nodes reach: a drill is about what an arbiter is for"}
+		return &leases.InvalidError{Field: "cluster", Value: strings.Join(at.Addrs, ","), Want: "one with an arbiter that its nodes reach: a drill is about what an arbiter is for"}
 	}
 	addrs := map[string]string{}
 	for _, m := range c.GetMembers() {
@@ -76,7 +76,7 @@ func (s *stage) join(ctx context.Context) error {
 		}
 	}
 	if len(addrs) < 3 {
-		return &leases.InvalidError{Field: "cluster", Value: fmt.Sprintf("%d members", len(addrs)), Bounds: "at least 3: coordd status tells which there are"}
+		return &leases.InvalidError{Field: "cluster", Value: fmt.Sprintf("%d members", len(addrs)), Want: "at least 3: coordd status tells which there are"}
 	}
 	reform, err := s.enrol(ctx, c.GetMembers(), addrs)
 	if err != nil {

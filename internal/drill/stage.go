@@ -72,7 +72,7 @@ func (s *stage) begin(ctx context.Context, sc scenario) error {
 		return err
 	}
 	if why := s.setting.Unfit(sc.Name); why != "" {
-		return &leases.InvalidError{Field: "drill", Value: sc.Name, Bounds: "one that can be run there: " + why}
+		return &leases.InvalidError{Field: "drill", Value: sc.Name, Want: "one that can be run there: " + why}
 	}
 	s.sampler = newSampler(s, s.members)
 	running, stop := context.WithCancel(ctx)
@@ -92,7 +92,7 @@ func (s *stage) engage(ctx, running context.Context) error {
 	}
 	asks, cancel := context.WithTimeout(ctx, readyWithin)
 	defer cancel()
-	h, err := kept.acquire(asks, s.lease("kept"), client.TTL(s.times.keeper))
+	h, err := kept.acquire(asks, s.lease("kept"), client.WithTTL(s.times.keeper))
 	if err != nil {
 		return err
 	}

@@ -95,7 +95,7 @@ func (s *staged) describe(ctx context.Context) (*drillv1.DescribeResponse, error
 	defer cancel()
 	d, err := s.drills.Describe(ctx, &drillv1.DescribeRequest{})
 	if err == nil && d.GetNode() != s.name {
-		err = &leases.InvalidError{Field: "node", Value: d.GetNode(), Bounds: s.name + ", which the cluster has at that address"}
+		err = &leases.InvalidError{Field: "node", Value: d.GetNode(), Want: s.name + ", which the cluster has at that address"}
 	}
 	return d, s.told(err)
 }

@@ -69,5 +69,5 @@ func within(limit time.Duration, why string) *Bound {
 // takeoverBound is that of a takeover that nobody planned: until it is certain that no
 // leader acts, then a grace of the longest TTL, and 2 s for all else.
 func (t times) takeoverBound() time.Duration {
-	return leases.Stretch(t.lease+t.ceiling) + t.lease/10 + 2*time.Second
+	return leases.AddDrift(t.lease+t.ceiling) + t.lease/10 + 2*time.Second
 }

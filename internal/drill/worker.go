@@ -34,7 +34,7 @@ func (a *actor) job(ctx context.Context, name string, d time.Duration) {
 	waits, cancel := context.WithTimeout(ctx, askFor)
 	defer cancel()
 	s := a.stage
-	h, err := a.acquire(waits, s.lease(name), client.TTL(s.times.worker))
+	h, err := a.acquire(waits, s.lease(name), client.WithTTL(s.times.worker))
 	if err != nil {
 		return // held by others, or nobody grants: it is all in the history
 	}
@@ -77,7 +77,7 @@ func (p *probe) ask(ctx context.Context, name string) {
 	late := clock.AfterFunc(s.clock, asked.Add(noticeable), func() {
 		s.journal.note(GrantsEvent, "nothing is granted anew")
 	})
-	h, err := p.try(ctx, s.lease(name), client.TTL(probeTTL))
+	h, err := p.try(ctx, s.lease(name), client.WithTTL(probeTTL))
 	late.Stop()
 	if err != nil {
 		return

@@ -39,7 +39,7 @@ func (s *Shard) batch(now clock.Instant) Action {
 			n /= 2
 		default:
 			// Grants are refused long before: only reclaims come here.
-			s.queue[0].refuse(&leases.ExhaustedError{What: fmt.Sprintf("bytes of the leases of shard %d, encoded", s.index), Bound: arbiter.MaxData})
+			s.queue[0].refuse(&leases.ExhaustedError{Resource: fmt.Sprintf("bytes of the leases of shard %d, encoded", s.index), Limit: arbiter.MaxData})
 			s.queue = s.queue[1:]
 			n = min(len(s.queue), 1) // the next one will hardly fit either
 		}
@@ -137,7 +137,7 @@ func (s *Shard) reclaim(t *leases.Table, op leases.Op, now clock.Instant) (lease
 func (s *Shard) grace(now clock.Instant) error {
 	e := &leases.GraceError{Epoch: s.regime.Epoch}
 	if !s.regime.Fresh {
-		e.FreshIn = max(s.regime.FreshAt.Sub(now), 0)
+		e.Remaining = max(s.regime.FreshAt.Sub(now), 0)
 	}
 	return e
 }
@@ -145,6 +145,6 @@ func (s *Shard) grace(now clock.Instant) error {
 func (s *Shard) beyondCeiling(ttl time.Duration) error {
 	return &leases.InvalidError{
 		Field: "ttl", Value: ttl.String(),
-		Bounds: fmt.Sprintf("at most %v, the cluster's ceiling: it is not raised while the arbiter has authority", s.regime.Ceiling),
+		Want: fmt.Sprintf("at most %v, the cluster's ceiling: it is not raised while the arbiter has authority", s.regime.Ceiling),
 	}
 }

@@ -9,11 +9,11 @@ import (
 // Check tells what the token of h is worth, as a reading of the arbiter begun after the
 // call has shown; else its error matches leases.ErrUnavailable. It knows nothing of a
 // grace: in one, what is not there may yet be reclaimed.
-func (r *Replicator) Check(ctx context.Context, h leases.Held) (leases.Check, error) {
-	return confirmed(ctx, r.at(h.Name), func(s *Shard) leases.Check { return s.check(h) })
+func (r *Replicator) Check(ctx context.Context, h leases.Ref) (leases.CheckResult, error) {
+	return confirmed(ctx, r.at(h.Name), func(s *Shard) leases.CheckResult { return s.check(h) })
 }
 
 // check goes by the counter of this shard: no other hands out tokens of that name.
-func (s *Shard) check(h leases.Held) leases.Check {
+func (s *Shard) check(h leases.Ref) leases.CheckResult {
 	return leases.OpenShardUnder(s.rules, s.view, s.index, s.shards, uint64(s.version)).Check(h.Name, h.Token)
 }

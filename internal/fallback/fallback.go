@@ -16,9 +16,9 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Regime is what a node knows of the root register while the registers have authority:
+// EpochConfig is what a node knows of the root register while the registers have authority:
 // under what the shards are served.
-type Regime struct {
+type EpochConfig struct {
 	Epoch     uint32 // of this fallback; 0: the registers are not served
 	RaftEpoch uint32 // the last epoch in which the mode was raft
 	Fresh     bool   // the grace is over: leases are granted anew
@@ -51,8 +51,8 @@ type Event interface{ event() }
 // Gone tells that a lease that was there is there no more.
 type Gone struct {
 	Lease *leases.Lease
-	Why   leases.Why    // WhyUnknown: another node ended it
-	Next  *leases.Lease // that holds the name now; nil: it is free
+	Why   leases.EndReason // ReasonUnknown: another node ended it
+	Next  *leases.Lease    // that holds the name now; nil: it is free
 }
 
 // Broke tells that an operator has broken a lease: it is held, but renewed no more.

@@ -183,7 +183,7 @@ func confirmed[T any](ctx context.Context, g *register, look func(*Shard) T) (se
 
 // close refuses what waits, and takes nothing more.
 func (g *register) close() {
-	g.use(func() { g.shard.Serve(Regime{}) }) // answers, in a goroutine
+	g.use(func() { g.shard.Serve(EpochConfig{}) }) // answers, in a goroutine
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.ended = true

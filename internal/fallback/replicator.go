@@ -54,7 +54,7 @@ func (r *Replicator) Close() {
 
 // Serve tells under what the shards are served from now on; the zero Regime: they are
 // not served. See Shard.Serve.
-func (r *Replicator) Serve(regime Regime) {
+func (r *Replicator) Serve(regime EpochConfig) {
 	for _, g := range r.registers {
 		g.use(func() { g.shard.Serve(regime) })
 	}

@@ -113,11 +113,11 @@ func TestReplicator(t *testing.T) {
 			t.Errorf("fill %d", sum)
 		}
 
-		time.Sleep(leases.Stretch(ttl) + 2*time.Second)
+		time.Sleep(leases.AddDrift(ttl) + 2*time.Second)
 		mu.Lock()
 		expired := map[string]bool{}
 		for _, e := range events {
-			if g, ok := e.(Gone); ok && g.Why == leases.WhyExpired {
+			if g, ok := e.(Gone); ok && g.Why == leases.ReasonExpired {
 				expired[g.Lease.Name] = true
 			}
 		}
@@ -277,7 +277,7 @@ func (w *worker) work(name string) {
 			return
 		}
 	}
-	deadline := first.Add(leases.Shrink(ttl))
+	deadline := first.Add(leases.SubDrift(ttl))
 	holding := w.rec.Believe(w.name, name, token, func() clock.Instant { return deadline })
 	for range w.rand.IntN(5) {
 		time.Sleep(time.Duration(w.rand.IntN(3000)) * time.Millisecond)
@@ -288,7 +288,7 @@ func (w *worker) work(name string) {
 			return
 		}
 		if outcome == history.Done {
-			deadline = sent.Add(leases.Shrink(ttl))
+			deadline = sent.Add(leases.SubDrift(ttl))
 		}
 	}
 	holding.End()
@@ -559,7 +559,7 @@ func TestInstallAll(t *testing.T) {
 		}
 		r := New(cfg)
 		defer r.Close()
-		r.Serve(Regime{Epoch: 2, RaftEpoch: 1, Ceiling: ttl})
+		r.Serve(EpochConfig{Epoch: 2, RaftEpoch: 1, Ceiling: ttl})
 		var reclaiming sync.WaitGroup
 		for i := range 100 { // holders that are faster
 			reclaiming.Go(func() {

@@ -65,7 +65,7 @@ func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 	}
 	data := leases.EncodeShard(after)
 	if len(data) > arbiter.MaxData {
-		r.end(&leases.ExhaustedError{What: fmt.Sprintf("bytes of the leases of shard %d, encoded", r.index), Bound: arbiter.MaxData})
+		r.end(&leases.ExhaustedError{Resource: fmt.Sprintf("bytes of the leases of shard %d, encoded", r.index), Limit: arbiter.MaxData})
 		return nil, never
 	}
 	r.under = true

@@ -64,7 +64,7 @@ func TestInstall(t *testing.T) {
 	m.do(renew(alice, full.Token)).want(t, leases.Renewed)
 	gone := renew(bob, broken.Token)
 	gone.Name = "broken"
-	if r := m.do(gone); r.result.Outcome != leases.Absent || r.result.Ending.Why != leases.WhyBroken || r.err != nil {
+	if r := m.do(gone); r.result.Outcome != leases.Absent || r.result.End.Reason != leases.ReasonBroken || r.err != nil {
 		t.Errorf("a renewal of the broken lease: got %+v, %v", r.result, r.err)
 	}
 }

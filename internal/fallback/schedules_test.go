@@ -33,7 +33,7 @@ func (l *ledger) note(format string, args ...any) {
 
 // believe has a client count a lease from the sending of its request.
 func (l *ledger) believe(by leases.ID, token tokens.Token, sent clock.Instant) {
-	l.until[by], l.tokens[by] = sent.Add(leases.Shrink(ttl)), token
+	l.until[by], l.tokens[by] = sent.Add(leases.SubDrift(ttl)), token
 	for _, other := range []leases.ID{alice, bob, carol} {
 		if other != by && l.alive(other) && l.alive(by) {
 			l.note("I2: %v and %v believe at once", other[0], by[0])
@@ -154,7 +154,7 @@ func TestSchedules(t *testing.T) {
 func s10(w *world, l *ledger) {
 	n1 := NewInstall(0, w.shards, w.set, w.nonce, 2, 1, []*leases.Lease{raftLease(alice, try1, 5)})
 	n2 := w.serve(w.graceful(2, 1))
-	w.pass(leases.Stretch(ttl), n2)
+	w.pass(leases.AddDrift(ttl), n2)
 	n2.Serve(fresh(2, 1))
 	granted := l.ask(bob, n2, acquire(bob, try2)).result.Lease
 	if _, err := w.rewrite(n1); err != nil {
@@ -206,7 +206,7 @@ func s13(w *world, l *ledger) {
 	n2 := w.serve(w.graceful(2, 1))
 	r := n2.do(reclaim(1, alice, raftToken(5)))
 	if r.err == nil && r.result.Outcome == leases.Reclaimed {
-		l.until[alice] = sent.Add(leases.Shrink(ttl)) // careless: its lease had lapsed
+		l.until[alice] = sent.Add(leases.SubDrift(ttl)) // careless: its lease had lapsed
 		if l.alive(bob) && l.alive(alice) {
 			l.note("I2: both believe")
 		}
@@ -270,7 +270,7 @@ func s15(w *world, l *ledger) {
 func s16(w *world, l *ledger) {
 	l.ask(alice, w.serve(fresh(2, 1)), acquire(alice, try1))
 	table := leases.NewTableUnder(w.set)
-	table.Apply(leases.Op{Kind: leases.KindBirth, Epoch: 1, Cluster: leases.ID{1}, Founders: 1, Shards: w.shards})
+	table.Apply(leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 1, Shards: w.shards})
 	found := w.seal(3, 1)
 	imported := []leases.Op{
 		{Kind: leases.KindImportPart, Epoch: 3, Leases: found},

@@ -42,7 +42,7 @@ type Shard struct {
 	rules  rules.Set
 	nonce  func() arbiter.Nonce
 
-	regime Regime
+	regime EpochConfig
 	passed uint32 // a greater epoch than the regime's, which the register was seen at; 0: none
 	fresh  uint64 // the last action begun before the end of the grace was known
 
@@ -117,7 +117,7 @@ func NewShard(index uint32, shards leases.Shards, set rules.Set, nonce func() ar
 // Serve tells under what the shard is served from now on; the zero Regime: it is not
 // served. Of a regime earlier than the present one nothing is taken. With another
 // epoch all that was known is forgotten, and what waits is answered as unavailable.
-func (s *Shard) Serve(r Regime) {
+func (s *Shard) Serve(r EpochConfig) {
 	switch {
 	case r.Epoch == s.regime.Epoch:
 		if r.Fresh && !s.regime.Fresh {
@@ -176,7 +176,7 @@ func (s *Shard) Ask(op leases.Op, done func(leases.Result, error)) {
 		return
 	}
 	if s.Queued() >= MaxQueue {
-		a.refuse(&leases.ExhaustedError{What: "ops that wait for one shard of the arbiter", Bound: MaxQueue})
+		a.refuse(&leases.ExhaustedError{Resource: "ops that wait for one shard of the arbiter", Limit: MaxQueue})
 		return
 	}
 	s.queue = append(s.queue, a)

@@ -124,7 +124,7 @@ func TestBatchIsBounded(t *testing.T) {
 		replies = append(replies, m.send(op))
 	}
 	var full *leases.ExhaustedError
-	if !errors.As(replies[MaxQueue].err, &full) || full.Bound != MaxQueue {
+	if !errors.As(replies[MaxQueue].err, &full) || full.Limit != MaxQueue {
 		t.Fatalf("beyond the bound: got %v", replies[MaxQueue].err)
 	}
 	grant := m.send(acquire(alice, try1))
@@ -349,7 +349,7 @@ func TestSuperseded(t *testing.T) {
 	}
 	m.Serve(fresh(3, 1)) // an old copy of the root
 	m.do(renew(alice, token)).want(t, leases.Renewed)
-	m.Serve(Regime{})
+	m.Serve(EpochConfig{})
 	if r := m.send(renew(alice, token)); !errors.Is(r.err, leases.ErrUnavailable) {
 		t.Errorf("not served: got %v", r.err)
 	}
@@ -455,7 +455,7 @@ func TestGrace(t *testing.T) {
 	inGrace := func(what string, r *reply) {
 		t.Helper()
 		var grace *leases.GraceError
-		if r.times != 1 || !errors.As(r.err, &grace) || grace.Epoch != 2 || grace.FreshIn <= 9*time.Second || grace.FreshIn > leases.Stretch(ttl) {
+		if r.times != 1 || !errors.As(r.err, &grace) || grace.Epoch != 2 || grace.Remaining <= 9*time.Second || grace.Remaining > leases.AddDrift(ttl) {
 			t.Errorf("%s: answered %d times, %v, %v", what, r.times, r.result.Outcome, r.err)
 		}
 	}
@@ -550,7 +550,7 @@ func TestCeiling(t *testing.T) {
 	tooLong := func(what string, r *reply) {
 		t.Helper()
 		var invalid *leases.InvalidError
-		if !errors.As(r.err, &invalid) || invalid.Field != "ttl" || !strings.Contains(invalid.Bounds, "10s") {
+		if !errors.As(r.err, &invalid) || invalid.Field != "ttl" || !strings.Contains(invalid.Want, "10s") {
 			t.Errorf("%s: got %v, %v", what, r.result.Outcome, r.err)
 		}
 	}
@@ -581,7 +581,7 @@ func TestTransferAndBreak(t *testing.T) {
 	other.do(renew(bob, next.Token)).want(t, leases.Renewed)
 	m.do(breaks(next.Token, false)).want(t, leases.Marked)
 	m.do(breaks(next.Token, false)).want(t, leases.Repeated)
-	if r := other.do(renew(bob, next.Token)); r.result.Outcome != leases.Absent || r.result.Ending.Why != leases.WhyBroken {
+	if r := other.do(renew(bob, next.Token)); r.result.Outcome != leases.Absent || r.result.End.Reason != leases.ReasonBroken {
 		t.Errorf("a broken lease: got %+v", r.result)
 	}
 	if !slices.ContainsFunc(other.events, func(e Event) bool { b, ok := e.(Broke); return ok && b.Lease.Token == next.Token }) {

@@ -39,7 +39,7 @@ func (s *simulation) clientStep() {
 			// It may have given the attempt up when it is granted it.
 			s.rec.Begin(history.Event{Kind: history.Acquire, Client: heir.name, Session: heir.session, Name: name, Attempt: hh.attempt, TTL: simTTL})
 			s.send(c, h, history.Transfer, leases.Op{
-				Kind: leases.KindTransfer, Name: name, Session: c.session, Token: h.token, Heir: heir.session, Attempt: hh.attempt, TTL: simTTL,
+				Kind: leases.KindTransfer, Name: name, Session: c.session, Token: h.token, Successor: heir.session, Attempt: hh.attempt, TTL: simTTL,
 			})
 			return
 		}

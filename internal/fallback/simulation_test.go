@@ -32,7 +32,7 @@ type simulation struct {
 	against []string // what contradicts the promises, beside what rec shows
 
 	registers [2]simRegister
-	root      Regime
+	root      EpochConfig
 	mode      string // raft, fallback, importing or handing (over)
 	began     clock.Instant
 	nodes     []*simNode
@@ -156,13 +156,13 @@ func (s *simulation) Now() clock.Instant { return s.now }
 
 // fast is what the nodes' clocks show.
 func (s *simulation) fast() clock.Instant {
-	return clock.Instant(float64(s.now)*(1+leases.Rho)) + clock.Instant(time.Microsecond)
+	return clock.Instant(float64(s.now)*(1+leases.MaxClockDrift)) + clock.Instant(time.Microsecond)
 }
 
 func newSimulation(draw func(int) int, set rules.Set) *simulation {
 	s := &simulation{
 		draw: draw, set: set, shards: leases.Shards{Count: 2, Bytes: leases.DefaultShardBytes}, now: clock.Instant(time.Hour),
-		mode: "raft", root: Regime{Epoch: 1, RaftEpoch: 1}, deadlines: map[string]clock.Instant{},
+		mode: "raft", root: EpochConfig{Epoch: 1, RaftEpoch: 1}, deadlines: map[string]clock.Instant{},
 		granted: map[tokens.Token]string{}, over: map[tokens.Token]bool{}, gone: map[leases.ID]bool{}, newest: map[string]tokens.Token{}, counts: map[string]int{},
 	}
 	s.rec = history.NewRecorder(s)
@@ -180,7 +180,7 @@ func newSimulation(draw func(int) int, set rules.Set) *simulation {
 		s.registers[k].stamps = map[string]clock.Instant{}
 	}
 	s.raft = leases.NewTable()
-	s.raft.Apply(leases.Op{Kind: leases.KindBirth, Epoch: 1, Cluster: leases.ID{1}, Founders: 1, Shards: s.shards})
+	s.raft.Apply(leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 1, Shards: s.shards})
 	return s
 }
 
@@ -360,7 +360,7 @@ func (s *simulation) newer(l *leases.Lease) {
 
 // learn has a node read the root register.
 func (s *simulation) learn(n *simNode) {
-	r := Regime{}
+	r := EpochConfig{}
 	if s.mode == "fallback" || s.mode == "handing" {
 		r = s.root
 		r.FreshAt = s.fast().Add(simTTL)
@@ -426,7 +426,7 @@ func (s *simulation) authority() {
 func (s *simulation) takeOver(kept bool) {
 	s.counts["takeovers"]++
 	s.mode, s.began = "fallback", s.now
-	s.root = Regime{Epoch: s.root.Epoch + 1, RaftEpoch: s.root.RaftEpoch, Fresh: kept, Ceiling: simTTL}
+	s.root = EpochConfig{Epoch: s.root.Epoch + 1, RaftEpoch: s.root.RaftEpoch, Fresh: kept, Ceiling: simTTL}
 	s.sleep()
 }
 

@@ -44,12 +44,12 @@ func (s *Shard) rests(was, l *leases.Lease) bool {
 }
 
 // ended is how l ended by this node's own doing.
-func ended(t *leases.Table, l *leases.Lease) leases.Why {
+func ended(t *leases.Table, l *leases.Lease) leases.EndReason {
 	if t == nil {
-		return leases.WhyUnknown
+		return leases.ReasonUnknown
 	}
 	e, _ := t.Ended(l.Name, l.Token)
-	return e.Why
+	return e.Reason
 }
 
 func (s *Shard) setDue() {
@@ -61,7 +61,7 @@ func (s *Shard) setDue() {
 
 // until is when a lease that nobody renews may be expired: its stamp was then seen for
 // TTL(1+ρ), from the end of the first reading to the beginning of the last.
-func (s sighting) until() clock.Instant { return s.first.Add(leases.Stretch(s.lease.TTL)) }
+func (s sighting) until() clock.Instant { return s.first.Add(leases.AddDrift(s.lease.TTL)) }
 
 // expire ends the leases in t that have been seen to rest for long enough by now. The
 // last reading is the write itself, which begins after now: if it succeeds, the

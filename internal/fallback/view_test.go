@@ -17,7 +17,7 @@ func TestExpiry(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
 	l := m.do(acquire(alice, try1)).want(t, leases.Granted)
-	due := w.now.Add(leases.Stretch(ttl))
+	due := w.now.Add(leases.AddDrift(ttl))
 	w.pass(due.Sub(w.now)-1, m)
 	if w.lease() == nil {
 		t.Fatal("it expired too early")
@@ -26,7 +26,7 @@ func TestExpiry(t *testing.T) {
 	if w.lease() != nil {
 		t.Fatal("it has not expired")
 	}
-	if len(m.events) != 1 || m.events[0] != (Gone{Lease: m.events[0].(Gone).Lease, Why: leases.WhyExpired}) || m.events[0].(Gone).Lease.Token != l.Token {
+	if len(m.events) != 1 || m.events[0] != (Gone{Lease: m.events[0].(Gone).Lease, Why: leases.ReasonExpired}) || m.events[0].(Gone).Lease.Token != l.Token {
 		t.Errorf("got events %+v", m.events)
 	}
 }
@@ -44,13 +44,13 @@ func TestExpiryCountsBetweenReadings(t *testing.T) {
 	w.now = w.now.Add(3 * time.Second) // the answer takes its time
 	m.back(nil)
 	seen := w.now
-	w.pass(leases.Stretch(ttl)-time.Second, m)
+	w.pass(leases.AddDrift(ttl)-time.Second, m)
 
 	// One that began before and ends after the instant is not the last.
 	m.Read(func(error) {})
 	m.start()
 	m.arrive()
-	w.now = seen.Add(leases.Stretch(ttl) + time.Second)
+	w.now = seen.Add(leases.AddDrift(ttl) + time.Second)
 	m.back(nil)
 	m.start()
 	if _, ok := m.act.(Load); !ok {
@@ -70,18 +70,18 @@ func TestRenewedElsewhere(t *testing.T) {
 	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
 	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
 	for range 20 {
-		w.pass(leases.Stretch(ttl)-100*time.Millisecond, m, other)
+		w.pass(leases.AddDrift(ttl)-100*time.Millisecond, m, other)
 		other.do(renew(alice, token)).want(t, leases.Renewed)
 	}
 	if len(m.events)+len(other.events) != 0 {
 		t.Errorf("got events %+v, %+v", m.events, other.events)
 	}
-	w.pass(leases.Stretch(ttl), other)
+	w.pass(leases.AddDrift(ttl), other)
 	if w.lease() != nil {
 		t.Fatal("it has not expired")
 	}
 	w.pass(pollHeld, m)
-	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.WhyUnknown {
+	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.ReasonUnknown {
 		t.Errorf("of an expiry by another node it tells %+v", m.events)
 	}
 }
@@ -92,19 +92,19 @@ func TestExpiryComesFirst(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
 	old := m.do(acquire(alice, try1)).want(t, leases.Granted)
-	w.now = w.now.Add(leases.Stretch(ttl))
+	w.now = w.now.Add(leases.AddDrift(ttl))
 	late, next := m.send(renew(alice, old.Token)), m.send(acquire(bob, try2))
 	swaps := w.swaps
 	m.settle()
 	late.want(t, leases.Absent)
-	if late.result.Ending.Why != leases.WhyExpired {
+	if late.result.End.Reason != leases.ReasonExpired {
 		t.Errorf("got %+v", late.result)
 	}
 	l := next.want(t, leases.Granted)
 	if w.swaps != swaps+1 {
 		t.Errorf("%d writes, want one", w.swaps-swaps)
 	}
-	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.WhyExpired || m.events[0].(Gone).Next.Token != l.Token {
+	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.ReasonExpired || m.events[0].(Gone).Next.Token != l.Token {
 		t.Errorf("got events %+v", m.events)
 	}
 }
@@ -114,7 +114,7 @@ func TestExpiryMeetsRenewal(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
 	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
-	w.now = w.now.Add(leases.Stretch(ttl))
+	w.now = w.now.Add(leases.AddDrift(ttl))
 	m.sending()
 	other.do(renew(alice, token)).want(t, leases.Renewed) // it has seen the lease just now
 	m.arrive()
@@ -133,7 +133,7 @@ func TestExpiryIsTriedAgain(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
 	m.do(acquire(alice, try1)).want(t, leases.Granted)
-	w.now = w.now.Add(leases.Stretch(ttl))
+	w.now = w.now.Add(leases.AddDrift(ttl))
 	for i := range 6 {
 		for !m.start() {
 			_, w.now = m.Next(w.now)
@@ -202,7 +202,7 @@ func TestEvents(t *testing.T) {
 	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
 	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
 	m.do(release(alice, token)).want(t, leases.Freed)
-	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.WhyReleased || m.events[0].(Gone).Next != nil {
+	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.ReasonReleased || m.events[0].(Gone).Next != nil {
 		t.Errorf("released here: got %+v", m.events)
 	}
 	m.events = nil
@@ -215,7 +215,7 @@ func TestEvents(t *testing.T) {
 	if read != nil || m.Find(job).Token != next.Token {
 		t.Fatalf("read: %v; it knows of %+v", read, m.Find(job))
 	}
-	if g := m.events[0].(Gone); len(m.events) != 1 || g.Why != leases.WhyUnknown || g.Lease.Token != token || g.Next.Token != next.Token {
+	if g := m.events[0].(Gone); len(m.events) != 1 || g.Why != leases.ReasonUnknown || g.Lease.Token != token || g.Next.Token != next.Token {
 		t.Errorf("replaced elsewhere: got %+v", m.events)
 	}
 	m.events = nil

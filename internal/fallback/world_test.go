@@ -94,7 +94,7 @@ type serving struct {
 }
 
 // serve returns a node's machine.
-func (w *world) serve(r Regime) *serving {
+func (w *world) serve(r EpochConfig) *serving {
 	if r.Ceiling == 0 {
 		r.Ceiling = ttl
 	}
@@ -104,12 +104,12 @@ func (w *world) serve(r Regime) *serving {
 }
 
 // fresh is the regime of fallback epoch e after its grace, graceful the one before.
-func fresh(e, raftEpoch uint32) Regime {
-	return Regime{Epoch: e, RaftEpoch: raftEpoch, Fresh: true, Ceiling: ttl}
+func fresh(e, raftEpoch uint32) EpochConfig {
+	return EpochConfig{Epoch: e, RaftEpoch: raftEpoch, Fresh: true, Ceiling: ttl}
 }
 
-func (w *world) graceful(e, raftEpoch uint32) Regime {
-	return Regime{Epoch: e, RaftEpoch: raftEpoch, FreshAt: w.now.Add(leases.Stretch(ttl)), Ceiling: ttl}
+func (w *world) graceful(e, raftEpoch uint32) EpochConfig {
+	return EpochConfig{Epoch: e, RaftEpoch: raftEpoch, FreshAt: w.now.Add(leases.AddDrift(ttl)), Ceiling: ttl}
 }
 
 // start begins the next action, if there is one by now.
@@ -277,7 +277,7 @@ func reclaim(epoch uint32, by leases.ID, token tokens.Token) leases.Op {
 }
 
 func transfer(by leases.ID, token tokens.Token, heir, attempt leases.ID) leases.Op {
-	return leases.Op{Kind: leases.KindTransfer, Name: job, Session: by, Token: token, Heir: heir, Attempt: attempt, TTL: ttl}
+	return leases.Op{Kind: leases.KindTransfer, Name: job, Session: by, Token: token, Successor: heir, Attempt: attempt, TTL: ttl}
 }
 
 func withdraw(by, attempt leases.ID) leases.Op {

@@ -750,7 +750,7 @@ func TestCounts(t *testing.T) {
 
 // answers is a leases.Backend, and its session, that answer as they are told.
 type answers struct {
-	leases.Directory
+	leases.Reader
 	leases.Session
 	grant  leases.Grant
 	err    error
@@ -763,16 +763,18 @@ func (a *answers) Open(_ context.Context, _ leases.ID, on func(leases.Event)) (l
 	return a, nil
 }
 
-func (a *answers) Acquire(context.Context, leases.Claim) (leases.Grant, error) { return a.grant, a.err }
-func (a *answers) Withdraw(context.Context, string, leases.ID) error           { return a.err }
-func (a *answers) Release(context.Context, leases.Held) error                  { return a.err }
-func (a *answers) Transfer(context.Context, leases.Held, leases.ID) (bool, error) {
+func (a *answers) Acquire(context.Context, leases.AcquireRequest) (leases.Grant, error) {
+	return a.grant, a.err
+}
+func (a *answers) Withdraw(context.Context, string, leases.ID) error { return a.err }
+func (a *answers) Release(context.Context, leases.Ref) error         { return a.err }
+func (a *answers) Transfer(context.Context, leases.Ref, leases.ID) (bool, error) {
 	return a.err == nil, a.err
 }
 
-func (a *answers) Renew(context.Context, []leases.Held) ([]error, error) { return a.renews, a.err }
+func (a *answers) Renew(context.Context, []leases.Ref) ([]error, error) { return a.renews, a.err }
 
-func (a *answers) Reclaim(context.Context, uint32, []leases.Claimed) ([]error, error) {
+func (a *answers) Reclaim(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
 	return a.renews, a.err
 }
 
@@ -786,31 +788,31 @@ func TestBackendRecords(t *testing.T) {
 		t.Fatal(err)
 	}
 	now.now = instant(1)
-	s.Acquire(t.Context(), leases.Claim{Name: "x", Attempt: leases.ID{2}, TTL: time.Second})
-	if passed, err := s.Transfer(t.Context(), leases.Held{Name: "z", Token: 9}, leases.ID{4}); !passed || err != nil {
+	s.Acquire(t.Context(), leases.AcquireRequest{Name: "x", Attempt: leases.ID{2}, TTL: time.Second})
+	if passed, err := s.Transfer(t.Context(), leases.Ref{Name: "z", Token: 9}, leases.ID{4}); !passed || err != nil {
 		t.Errorf("transfer: got %v, %v", passed, err)
 	}
 	a.renews = []error{nil, &leases.NotHeldError{Name: "y"}}
-	s.Renew(t.Context(), []leases.Held{{Name: "x", Token: 7}, {Name: "y", Token: 8}})
-	reclaimed := []leases.Claimed{{Held: leases.Held{Name: "x", Token: 7}}, {Held: leases.Held{Name: "y", Token: 8}}}
+	s.Renew(t.Context(), []leases.Ref{{Name: "x", Token: 7}, {Name: "y", Token: 8}})
+	reclaimed := []leases.ReclaimRequest{{Ref: leases.Ref{Name: "x", Token: 7}}, {Ref: leases.Ref{Name: "y", Token: 8}}}
 	s.Reclaim(t.Context(), 3, reclaimed)
 	a.renews = []error{&leases.GraceError{Epoch: 5}, leases.ErrUnavailable}
-	s.Renew(t.Context(), []leases.Held{{Name: "x", Token: 7}, {Name: "y", Token: 8}})
+	s.Renew(t.Context(), []leases.Ref{{Name: "x", Token: 7}, {Name: "y", Token: 8}})
 	s.Reclaim(t.Context(), 3, reclaimed)
 	a.err = errors.Join(leases.ErrUnknownOutcome, context.Canceled)
 	s.Reclaim(t.Context(), 3, reclaimed[:1])
-	s.Renew(t.Context(), []leases.Held{{Name: "x", Token: 7}})
-	s.Release(t.Context(), leases.Held{Name: "x", Token: 7})
-	if passed, err := s.Transfer(t.Context(), leases.Held{Name: "x", Token: 7}, leases.ID{3}); passed || err != a.err {
+	s.Renew(t.Context(), []leases.Ref{{Name: "x", Token: 7}})
+	s.Release(t.Context(), leases.Ref{Name: "x", Token: 7})
+	if passed, err := s.Transfer(t.Context(), leases.Ref{Name: "x", Token: 7}, leases.ID{3}); passed || err != a.err {
 		t.Errorf("transfer: got %v, %v, want %v", passed, err, a.err)
 	}
 	a.err = &leases.UnavailableError{Reason: "testing"}
 	s.Withdraw(t.Context(), "x", leases.ID{2})
 	a.err = &leases.HeldError{Name: "x"}
-	s.Acquire(t.Context(), leases.Claim{Name: "x", Attempt: leases.ID{3}})
+	s.Acquire(t.Context(), leases.AcquireRequest{Name: "x", Attempt: leases.ID{3}})
 	a.on(leases.Queued{Name: "x", Attempt: leases.ID{3}, Position: 1})
-	a.on(leases.Ended{Held: leases.Held{Name: "x", Token: 7}, Err: &leases.NotHeldError{Name: "x"}})
-	a.on(leases.Breaking{Held: leases.Held{Name: "x", Token: 7}})
+	a.on(leases.Ended{Ref: leases.Ref{Name: "x", Token: 7}, Err: &leases.NotHeldError{Name: "x"}})
+	a.on(leases.Breaking{Ref: leases.Ref{Name: "x", Token: 7}})
 	if told != 3 {
 		t.Errorf("told of %d events, want 3", told)
 	}

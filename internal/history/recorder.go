@@ -133,7 +133,7 @@ func (b *backend) Open(ctx context.Context, id leases.ID, on func(leases.Event))
 	s := &session{backend: b, id: id}
 	inner, err := b.Backend.Open(ctx, id, func(e leases.Event) {
 		if x, ok := e.(leases.Ended); ok {
-			s.begin(Event{Kind: Renew, Name: x.Held.Name, Token: x.Held.Token})(NotHeld, 0, x.Err)
+			s.begin(Event{Kind: Renew, Name: x.Ref.Name, Token: x.Ref.Token})(NotHeld, 0, x.Err)
 		}
 		on(e)
 	})
@@ -155,7 +155,7 @@ func (s *session) begin(e Event) func(Outcome, tokens.Token, error) {
 	return s.backend.r.Begin(e)
 }
 
-func (s *session) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	end := s.begin(Event{Kind: Acquire, Name: c.Name, Attempt: c.Attempt, TTL: c.TTL})
 	g, err := s.Session.Acquire(ctx, c)
 	end(OutcomeOf(err), g.Token, err)
@@ -169,7 +169,7 @@ func (s *session) Withdraw(ctx context.Context, name string, attempt leases.ID) 
 	return err
 }
 
-func (s *session) Renew(ctx context.Context, held []leases.Held) ([]error, error) {
+func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	ends := make([]func(Outcome, tokens.Token, error), len(held))
 	for i, h := range held {
 		ends[i] = s.begin(Event{Kind: Renew, Name: h.Name, Token: h.Token})
@@ -185,7 +185,7 @@ func (s *session) Renew(ctx context.Context, held []leases.Held) ([]error, error
 	return results, err
 }
 
-func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Claimed) ([]error, error) {
+func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	ends := make([]func(Outcome, tokens.Token, error), len(held))
 	for i, h := range held {
 		ends[i] = s.begin(Event{Kind: Reclaim, Name: h.Name, Token: h.Token, Epoch: epoch})
@@ -211,14 +211,14 @@ func reclaimOutcome(err error) Outcome {
 	return o
 }
 
-func (s *session) Release(ctx context.Context, h leases.Held) error {
+func (s *session) Release(ctx context.Context, h leases.Ref) error {
 	end := s.begin(Event{Kind: Release, Name: h.Name, Token: h.Token})
 	err := s.Session.Release(ctx, h)
 	end(OutcomeOf(err), 0, err)
 	return err
 }
 
-func (s *session) Transfer(ctx context.Context, h leases.Held, to leases.ID) (bool, error) {
+func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	end := s.begin(Event{Kind: Transfer, Name: h.Name, Token: h.Token, Attempt: to})
 	passed, err := s.Session.Transfer(ctx, h, to)
 	end(OutcomeOf(err), 0, err)

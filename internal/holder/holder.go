@@ -70,7 +70,7 @@ func (h *Holder) Stage() Stage { return h.stage }
 func (h *Holder) Token() tokens.Token { return h.token }
 
 // Held names the lease; its token is zero before the grant.
-func (h *Holder) Held() leases.Held { return leases.Held{Name: h.name, Token: h.token} }
+func (h *Holder) Held() leases.Ref { return leases.Ref{Name: h.name, Token: h.token} }
 
 // Since is the sending that a grant counts from; zero before the first.
 func (h *Holder) Since() clock.Instant { return h.since }
@@ -92,7 +92,7 @@ func (h *Holder) Attempted(now clock.Instant) Verdict {
 	if h.stage != Waiting {
 		return Ignore
 	}
-	if !h.sent || !h.rules.On(rules.FirstSending) {
+	if !h.sent || !h.rules.On(rules.FirstSend) {
 		h.sent, h.since = true, now
 	}
 	return Send
@@ -106,7 +106,7 @@ func (h *Holder) Granted(g leases.Grant, now clock.Instant) Verdict {
 		return Ignore
 	}
 	h.token = g.Token
-	deadline := h.since.Add(leases.Shrink(h.ttl))
+	deadline := h.since.Add(leases.SubDrift(h.ttl))
 	if g.Waited && h.rules.On(rules.Confirm) || deadline.Sub(now) < h.ttl/2 {
 		h.stage = Confirming
 		return Send
@@ -129,7 +129,7 @@ func (h *Holder) Renew(now clock.Instant) Verdict {
 // Renewed takes the positive answer to a renewal, or to a reclaim, that was sent
 // at sent.
 func (h *Holder) Renewed(sent, now clock.Instant) Verdict {
-	deadline := sent.Add(leases.Shrink(h.ttl))
+	deadline := sent.Add(leases.SubDrift(h.ttl))
 	if h.revives(deadline, now) {
 		h.stage, h.deadline, h.why = Held, deadline, nil
 		return Believe
@@ -151,7 +151,7 @@ func (h *Holder) Renewed(sent, now clock.Instant) Verdict {
 // revives reports whether an answer brings a lease back that has lapsed. With the
 // rule in force none does.
 func (h *Holder) revives(deadline, now clock.Instant) bool {
-	return !h.rules.On(rules.LateAnswer) && h.deadline != 0 && !now.Before(h.deadline) && now.Before(deadline) &&
+	return !h.rules.On(rules.LateResponse) && h.deadline != 0 && !now.Before(h.deadline) && now.Before(deadline) &&
 		(h.stage == Held || errors.Is(h.why, leases.ErrExpired))
 }
 
@@ -169,7 +169,7 @@ func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Verdict {
 		return Ignore
 	}
 	h.epoch = epoch
-	if h.stage == Held || !h.rules.On(rules.ReclaimBelieved) && now.Before(h.since.Add(leases.Shrink(h.ttl))) {
+	if h.stage == Held || !h.rules.On(rules.ReclaimBelieved) && now.Before(h.since.Add(leases.SubDrift(h.ttl))) {
 		return SendReclaim
 	}
 	h.stage, h.owed = Over, true // a planned takeover may yet hand the grant over
@@ -185,7 +185,7 @@ func (h *Holder) Refused(err error, now clock.Instant) Verdict {
 	}
 	h.stage, h.why = Over, fmt.Errorf("%w: %w", leases.ErrLost, err)
 	var gone *leases.NotHeldError
-	h.owed = errors.As(err, &gone) && gone.Why == leases.WhyBroken
+	h.owed = errors.As(err, &gone) && gone.Reason == leases.ReasonBroken
 	return End
 }
 

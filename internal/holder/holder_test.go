@@ -18,8 +18,8 @@ const second = clock.Instant(time.Second)
 var token = tokens.New(3, 7)
 
 var (
-	errRefused = &leases.NotHeldError{Name: "x", Why: leases.WhyExpired}
-	errBroken  = &leases.NotHeldError{Name: "x", Why: leases.WhyBroken}
+	errRefused = &leases.NotHeldError{Name: "x", Reason: leases.ReasonExpired}
+	errBroken  = &leases.NotHeldError{Name: "x", Reason: leases.ReasonBroken}
 
 	errWithdrawn = errors.New("withdrawn")
 )
@@ -103,7 +103,7 @@ func TestHolder(t *testing.T) {
 			{"sent again", sent(3 * s), Send, Waiting, 0},
 			{"granted", granted(false, 4*s), Believe, Held, 9*s + 9*s/10},
 		}},
-		{name: "without that rule it counts from the last", rules: rules.Without(rules.FirstSending), steps: []step{
+		{name: "without that rule it counts from the last", rules: rules.Without(rules.FirstSend), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"sent again", sent(3 * s), Send, Waiting, 0},
 			{"granted", granted(false, 4*s), Believe, Held, 12*s + 9*s/10},
@@ -278,7 +278,7 @@ func TestHolder(t *testing.T) {
 			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
 			{"taken over", reclaimed(2, 9*s+9*s/10), End, Over, 0},
 		}, why: []error{leases.ErrExpired}},
-		{name: "without that rule a late answer revives it", rules: rules.Without(rules.LateAnswer), steps: []step{
+		{name: "without that rule a late answer revives it", rules: rules.Without(rules.LateResponse), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
 			{"renewed too late", renewed(5*s, 10*s), Believe, Held, 14*s + 9*s/10},
@@ -287,7 +287,7 @@ func TestHolder(t *testing.T) {
 			{"lapsed again", lapsed(19 * s), End, Over, 0},
 			{"an answer that is good for nothing", renewed(9*s, 19*s), Ignore, Over, 0},
 		}, why: []error{leases.ErrExpired}},
-		{name: "but not what was released", rules: rules.Without(rules.LateAnswer), steps: []step{
+		{name: "but not what was released", rules: rules.Without(rules.LateResponse), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
 			{"released", released(9 * s), End, Over, 0},
@@ -385,7 +385,7 @@ func (m *model) valid(now clock.Instant) bool {
 // inTime reports whether a sending that counted has not lapsed.
 func (m *model) inTime(now clock.Instant) bool {
 	for _, s := range m.counted {
-		if now < s.Add(leases.Shrink(m.ttl)) {
+		if now < s.Add(leases.SubDrift(m.ttl)) {
 			return true
 		}
 	}
@@ -435,7 +435,7 @@ func TestHolderAgainstModel(t *testing.T) {
 				waited := rapid.Bool().Draw(t, "waited")
 				if !m.granted && !m.ended {
 					m.granted = true
-					if !waited && m.first.Add(leases.Shrink(m.ttl)).Sub(now) >= m.ttl/2 {
+					if !waited && m.first.Add(leases.SubDrift(m.ttl)).Sub(now) >= m.ttl/2 {
 						m.counted = append(m.counted, m.first)
 					}
 				}
@@ -451,7 +451,7 @@ func TestHolderAgainstModel(t *testing.T) {
 			},
 			"renewed": func(t *rapid.T) {
 				s := pick(t)
-				if !m.ended && now < s.Add(leases.Shrink(m.ttl)) {
+				if !m.ended && now < s.Add(leases.SubDrift(m.ttl)) {
 					m.counted = append(m.counted, s)
 				}
 				h.Renewed(s, now)

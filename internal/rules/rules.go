@@ -11,16 +11,16 @@ const (
 	Identity Rule = iota
 	// DecidedTerm: an entry applies only in the term in which it was decided (section 2, S41).
 	DecidedTerm
-	// RoundFreshness: a request is served only by a round begun after it came in (N4, S19).
-	RoundFreshness
-	// RoundVoters: only the answers of voters count in a round (N4, S43).
-	RoundVoters
-	// Round: a renewal needs a round of the voters at all (W3).
-	Round
+	// QuorumCheckFreshness: a request is served only by a round begun after it came in (N4, S19).
+	QuorumCheckFreshness
+	// QuorumCheckVoters: only the answers of voters count in a round (N4, S43).
+	QuorumCheckVoters
+	// QuorumCheck: a renewal needs a round of the voters at all (W3).
+	QuorumCheck
 	// NewTermDeadlines: a new leader gives every lease a full TTL from its barrier on (W4, N3).
 	NewTermDeadlines
-	// FirstSending: a grant counts from the first sending of its attempt (section 3, S40).
-	FirstSending
+	// FirstSend: a grant counts from the first sending of its attempt (section 3, S40).
+	FirstSend
 	// Confirm: a grant that waited is confirmed before it is believed (section 3, S45).
 	Confirm
 	// WaitedRepeats: every answer before the first renewal says that the request waited (S45).
@@ -29,36 +29,36 @@ const (
 	AttemptOver
 	// AttemptRandom: an attempt id is drawn at random for one Acquire (section 2, S52).
 	AttemptRandom
-	// Founding: a node founds only where no member belongs to a cluster (N1, S42).
-	Founding
+	// Bootstrap: a node founds only where no member belongs to a cluster (N1, S42).
+	Bootstrap
 	// ClusterPin: a client refuses the answers of another cluster than its first (N1).
 	ClusterPin
-	// Turns: whoever asks while others wait stands behind them (W2, S55).
-	Turns
+	// FIFO: whoever asks while others wait stands behind them (W2, S55).
+	FIFO
 	// FirstDeadline: the first deadline of a grant that waited is short (section 3, S45).
 	FirstDeadline
 	// BreakToken: a break names the token of the lease that is meant (W7, S51).
 	BreakToken
-	// TakeoverPledge: nobody takes over before its pledge has run out (T1).
-	TakeoverPledge
-	// TakeoverRest: nobody takes over before it has seen R rest for L(1+ρ) (T2).
-	TakeoverRest
-	// PledgeTerm: a node pledges only to the leader that it follows at exactly that term (W1 a).
-	PledgeTerm
-	// PledgeAware: a node that knows of another mode, group or epoch does not pledge (W1 b, S1).
-	PledgeAware
-	// PledgeDoubt: nor does one whose own takeover may still take effect (W1 c, S2).
-	PledgeDoubt
-	// PledgeFirstRead: nor one that has read R for the first time since (W1 d, S3).
-	PledgeFirstRead
-	// PledgeRound: an answer counts in the round of pledges that it answers only (W1, S25).
-	PledgeRound
-	// TakersWritten: unanimity counts only after a write of R in the same term (W1, S4).
-	TakersWritten
-	// TakersSent: a taker counts from the sending of the write that adds it (W1, S5).
-	TakersSent
-	// TakersVoters: a node is a taker before it is a voter (W6).
-	TakersVoters
+	// TakeoverPromise: nobody takes over before its pledge has run out (T1).
+	TakeoverPromise
+	// TakeoverWait: nobody takes over before it has seen R rest for L(1+ρ) (T2).
+	TakeoverWait
+	// PromiseTerm: a node pledges only to the leader that it follows at exactly that term (W1 a).
+	PromiseTerm
+	// PromiseAware: a node that knows of another mode, group or epoch does not pledge (W1 b, S1).
+	PromiseAware
+	// PromisePendingTakeover: nor does one whose own takeover may still take effect (W1 c, S2).
+	PromisePendingTakeover
+	// PromiseFirstRead: nor one that has read R for the first time since (W1 d, S3).
+	PromiseFirstRead
+	// PromiseRound: an answer counts in the round of pledges that it answers only (W1, S25).
+	PromiseRound
+	// CandidatesWritten: unanimity counts only after a write of R in the same term (W1, S4).
+	CandidatesWritten
+	// CandidatesSent: a taker counts from the sending of the write that adds it (W1, S5).
+	CandidatesSent
+	// CandidatesVoters: a node is a taker before it is a voter (W6).
+	CandidatesVoters
 	// OwnerTerm: a leader writes R only as long as no leader of a later term has (W1).
 	OwnerTerm
 	// ParamsOfRoot: L is what R says, not what the node was started with (section 2, S20).
@@ -88,8 +88,8 @@ const (
 	CeilingRaised
 	// CeilingLowered: the ceiling is lowered only when no longer lease is left (W5).
 	CeilingLowered
-	// Cede: a leader without a window hands leadership on (V2).
-	Cede
+	// TransferLeadership: a leader without a window hands leadership on (V2).
+	TransferLeadership
 	// ImportingTakeover: in mode importing any node may take over (V3).
 	ImportingTakeover
 	// Forced: an operator can make a node take over that is no taker (section 7, V4).
@@ -106,14 +106,14 @@ const (
 	Recognise
 	// FormedNamed: a group that R has named is no longer one that its former waits for (section 7, S60).
 	FormedNamed
-	// ReformTurns: where the smallest node forms no new group the next one does (section 7, S62).
-	ReformTurns
+	// RebootstrapOrder: where the smallest node forms no new group the next one does (section 7, S62).
+	RebootstrapOrder
 	// FormedKept: nobody leaves the group that it formed while its F1 may take effect (section 7, S61).
 	FormedKept
 	// ReclaimBelieved: only what is believed in is reclaimed (section 3, S46).
 	ReclaimBelieved
-	// LateAnswer: an answer after the lease has lapsed never revives it (section 3, S13).
-	LateAnswer
+	// LateResponse: an answer after the lease has lapsed never revives it (section 3, S13).
+	LateResponse
 	// AttemptNamed: only the attempt under which a lease is held gets its token again (section 2, S21).
 	AttemptNamed
 	// ShardCloses: the first fresh grant of an epoch closes its shard to reclaims (section 5, S14).

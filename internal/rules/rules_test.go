@@ -12,9 +12,9 @@ func TestZeroSetHasAllRules(t *testing.T) {
 }
 
 func TestWithout(t *testing.T) {
-	s := Without(Round, Founding)
+	s := Without(QuorumCheck, Bootstrap)
 	for r := Identity; r < count; r++ {
-		if got, want := s.On(r), r != Round && r != Founding; got != want {
+		if got, want := s.On(r), r != QuorumCheck && r != Bootstrap; got != want {
 			t.Errorf("rule %d on: got %v, want %v", r, got, want)
 		}
 	}
@@ -24,7 +24,7 @@ func TestWithout(t *testing.T) {
 	if last := Without(count - 1); last.On(count-1) || !last.On(Identity) {
 		t.Error("without the last rule: got it, or the first one off")
 	}
-	if Without(Round, Round) != Without(Round) {
+	if Without(QuorumCheck, QuorumCheck) != Without(QuorumCheck) {
 		t.Error("the same rule twice: got another set than once")
 	}
 }

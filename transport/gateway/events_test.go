@@ -118,7 +118,7 @@ func TestEventsGoOn(t *testing.T) {
 // Events that cannot begin are answered with an HTTP status, which ends an EventSource.
 func TestEventsThatDoNotBegin(t *testing.T) {
 	for err, want := range map[error]int{
-		&leases.InvalidError{Field: "from", Value: "x", Bounds: "y"}: http.StatusBadRequest,
+		&leases.InvalidError{Field: "from", Value: "x", Want: "y"}: http.StatusBadRequest,
 		leases.ErrUnavailable: http.StatusServiceUnavailable, error(nil): http.StatusServiceUnavailable,
 	} {
 		s := serve(t, refusing(func() error { return err }))

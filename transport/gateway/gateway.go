@@ -93,7 +93,7 @@ type Server struct {
 func New(cfg Config) (*Server, error) {
 	for what, missing := range map[string]bool{"listener": cfg.Listener == nil, "cluster": cfg.Cluster == nil, "ready": cfg.Ready == nil} {
 		if missing {
-			return nil, &leases.InvalidError{Field: what, Value: "nil", Bounds: "one"}
+			return nil, &leases.InvalidError{Field: what, Value: "nil", Want: "one"}
 		}
 	}
 	if cfg.Log == nil {

@@ -70,7 +70,7 @@ func TestPages(t *testing.T) {
 	for err, code := range map[error]string{
 		leases.ErrNoQuorum:       "NO_QUORUM",
 		errors.New("no network"): "INTERNAL",
-		&leases.InvalidError{Field: "join", Value: "x", Bounds: "y"}: "INVALID",
+		&leases.InvalidError{Field: "join", Value: "x", Want: "y"}: "INVALID",
 	} {
 		mu.Lock()
 		why = err

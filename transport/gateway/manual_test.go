@@ -48,7 +48,7 @@ func TestManualOfAGrace(t *testing.T) {
 	if !proto.Equal(got, want) {
 		t.Errorf("the cluster was asked\n%v, want\n%v", got, want)
 	}
-	grace := &leases.GraceError{Epoch: 2, FreshIn: leases.Stretch(leases.DefaultTTL)}
+	grace := &leases.GraceError{Epoch: 2, Remaining: leases.AddDrift(leases.DefaultTTL)}
 	status, answer := serve(t, refusing(func() error { return transport.ToGRPC(grace) })).post(t, "/v1/renew", "{}")
 	if says := block(`{"error":{"code":"GRACE"`); status != http.StatusServiceUnavailable || strings.TrimSpace(answer) != says {
 		t.Errorf("a renewal in a grace: got %d\n%s, and the manual says\n%s", status, answer, says)

@@ -128,5 +128,5 @@ func invalid(field, value, bounds string) error {
 	if len(value) > maxValue {
 		value = strings.ToValidUTF8(value[:maxValue], "") + "…"
 	}
-	return &leases.InvalidError{Field: field, Value: value, Bounds: bounds}
+	return &leases.InvalidError{Field: field, Value: value, Want: bounds}
 }

@@ -39,26 +39,26 @@ func (t *toySaved) Drop(_ context.Context, k checkpoints.Key, dots []vclock.Dot,
 	return peers.Receipt{Context: checkpoints.Look(k, t.store.State(k)).Context, Confirmed: want}, t.store.Drop(k, dots...)
 }
 
-func (t *toySaved) Get(_ context.Context, k checkpoints.Key, r checkpoints.Reading) (checkpoints.Found, error) {
+func (t *toySaved) Get(_ context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return checkpoints.Found{View: checkpoints.Look(k, t.store.State(k)), Complete: r.Complete}, nil
+	return checkpoints.ReadResult{View: checkpoints.Look(k, t.store.State(k)), Complete: r.Complete}, nil
 }
 
-func (t *toySaved) List(_ context.Context, l checkpoints.Listing) (p checkpoints.Page, err error) {
+func (t *toySaved) List(_ context.Context, l checkpoints.ListRequest) (p checkpoints.Page, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for k, state := range t.store.Keys() {
 		if strings.HasPrefix(k.Lease, l.Prefix) && k.Compare(l.After) > 0 && len(p.Listed) < l.Limit {
 			v := checkpoints.Look(k, state)
-			p.Listed = append(p.Listed, checkpoints.Listed{View: v, Bytes: len(v.Winner.Value.Data)})
+			p.Listed = append(p.Listed, checkpoints.ListEntry{View: v, Bytes: len(v.Winner.Value.Data)})
 		}
 	}
 	return p, nil
 }
 
 func (t *toySaved) Watch(ctx context.Context, prefix string, on func(*checkpoints.View) error) error {
-	p, _ := t.List(ctx, checkpoints.Listing{Prefix: prefix, Limit: checkpoints.MaxPage})
+	p, _ := t.List(ctx, checkpoints.ListRequest{Prefix: prefix, Limit: checkpoints.MaxPage})
 	for _, l := range p.Listed {
 		if err := on(&l.View); err != nil {
 			return err

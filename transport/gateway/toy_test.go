@@ -30,12 +30,12 @@ type toy struct {
 	// grace is that of a takeover: an arbiter has the lease that is reclaimed, and no
 	// other; nil: there is none.
 	grace     *leases.GraceError
-	refused   int              // acquires, in a grace
-	reclaimed []leases.Claimed // in the epoch of this one
+	refused   int                     // acquires, in a grace
+	reclaimed []leases.ReclaimRequest // in the epoch of this one
 }
 
 type waiter struct {
-	claim   leases.Claim
+	claim   leases.AcquireRequest
 	session leases.ID
 	since   time.Time
 	granted chan leases.Grant
@@ -43,7 +43,7 @@ type waiter struct {
 
 func newToy() *toy {
 	t := &toy{table: leases.NewTable(), news: make(chan struct{})}
-	t.table.Apply(leases.Op{Kind: leases.KindBirth, Epoch: 1, Cluster: leases.NewID(), Founders: 1})
+	t.table.Apply(leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.NewID(), InitialVoters: 1})
 	return t
 }
 
@@ -95,7 +95,7 @@ func (t *toy) leave(i int) *waiter {
 	return w
 }
 
-func acquisition(session leases.ID, c leases.Claim) leases.Op {
+func acquisition(session leases.ID, c leases.AcquireRequest) leases.Op {
 	return leases.Op{Kind: leases.KindAcquire, Name: c.Name, Session: session, Attempt: c.Attempt, TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now()}
 }
 
@@ -106,7 +106,7 @@ func (t *toy) Open(_ context.Context, id leases.ID, _ func(leases.Event)) (lease
 func (t *toy) state(l *leases.Lease) leases.State {
 	return leases.State{
 		Name: l.Name, Held: true, Token: l.Token, Owner: l.Owner, Attributes: l.Attributes, TTL: l.TTL, AcquiredAt: l.AcquiredAt,
-		AtMost: leases.Stretch(l.TTL), Broken: l.Broken, Waiters: len(t.queue(l.Name)),
+		MaxRemaining: leases.AddDrift(l.TTL), Broken: l.Broken, Waiters: len(t.queue(l.Name)),
 	}
 }
 
@@ -153,7 +153,7 @@ func (t *toy) Queue(_ context.Context, name string) ([]leases.Waiter, error) {
 	return t.queue(name), nil
 }
 
-func (t *toy) Check(_ context.Context, name string, token tokens.Token) (leases.Check, error) {
+func (t *toy) Check(_ context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.table.Check(name, token), nil
@@ -200,7 +200,7 @@ type toySession struct {
 	done chan struct{}
 }
 
-func (s *toySession) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+func (s *toySession) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	s.mu.Lock()
 	if g := s.grace; g != nil {
 		s.refused++
@@ -239,7 +239,7 @@ func (s *toySession) Acquire(ctx context.Context, c leases.Claim) (leases.Grant,
 		return leases.Grant{}, fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
 	}
 	l, _ := s.table.Get(c.Name)
-	return leases.Grant{}, &leases.HeldError{Name: c.Name, By: l.Owner, Since: l.AcquiredAt, AtMost: leases.Stretch(l.TTL), Waiters: len(s.queue(c.Name))}
+	return leases.Grant{}, &leases.HeldError{Name: c.Name, Holder: l.Owner, Since: l.AcquiredAt, MaxRemaining: leases.AddDrift(l.TTL), Waiters: len(s.queue(c.Name))}
 }
 
 func (s *toySession) Withdraw(_ context.Context, name string, attempt leases.ID) error {
@@ -249,7 +249,7 @@ func (s *toySession) Withdraw(_ context.Context, name string, attempt leases.ID)
 	return nil
 }
 
-func (s *toySession) Renew(_ context.Context, held []leases.Held) ([]error, error) {
+func (s *toySession) Renew(_ context.Context, held []leases.Ref) ([]error, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
@@ -262,7 +262,7 @@ func (s *toySession) Renew(_ context.Context, held []leases.Held) ([]error, erro
 }
 
 // renew is called with s.mu held.
-func (s *toySession) renew(held leases.Held) error {
+func (s *toySession) renew(held leases.Ref) error {
 	l, ok := s.table.Get(held.Name)
 	if !ok || l.Session != s.id || l.Token != held.Token {
 		ending, _ := s.table.Ended(held.Name, held.Token)
@@ -273,29 +273,29 @@ func (s *toySession) renew(held leases.Held) error {
 	return nil
 }
 
-func (s *toySession) Reclaim(_ context.Context, epoch uint32, held []leases.Claimed) ([]error, error) {
+func (s *toySession) Reclaim(_ context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if g := s.grace; g == nil || g.Epoch != epoch {
 		return []error{fmt.Errorf("a reclaim in epoch %d, where the grace is %v", epoch, g)}, nil
 	}
-	err := s.renew(held[0].Held)
+	err := s.renew(held[0].Ref)
 	if err == nil {
 		s.reclaimed = append(s.reclaimed, held[0])
 	}
 	return []error{err}, nil
 }
 
-func (s *toySession) Release(_ context.Context, h leases.Held) error {
+func (s *toySession) Release(_ context.Context, h leases.Ref) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if r := s.apply(leases.Op{Kind: leases.KindRelease, Name: h.Name, Session: s.id, Token: h.Token}); r.Outcome != leases.Freed {
-		return r.Ending.Err()
+		return r.End.Err()
 	}
 	return nil
 }
 
-func (s *toySession) Transfer(_ context.Context, h leases.Held, to leases.ID) (bool, error) {
+func (s *toySession) Transfer(_ context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	i := slices.IndexFunc(s.waiting, func(w *waiter) bool { return w.claim.Name == h.Name && w.claim.Attempt == to })
@@ -305,10 +305,10 @@ func (s *toySession) Transfer(_ context.Context, h leases.Held, to leases.ID) (b
 	}
 	w := s.leave(i)
 	op := acquisition(s.id, w.claim)
-	op.Kind, op.Token, op.Heir = leases.KindTransfer, h.Token, w.session
+	op.Kind, op.Token, op.Successor = leases.KindTransfer, h.Token, w.session
 	r := s.apply(op)
 	if r.Outcome != leases.Transferred {
-		return false, r.Ending.Err()
+		return false, r.End.Err()
 	}
 	w.granted <- leases.Grant{Token: r.Lease.Token, AcquiredAt: r.Lease.AcquiredAt, Waited: true}
 	return true, nil

@@ -134,7 +134,7 @@ func TestWatchesThatDoNotBegin(t *testing.T) {
 	for err, want := range map[error]int{
 		&leases.MissedError{}: http.StatusGone,
 		leases.ErrUnavailable: http.StatusServiceUnavailable,
-		&leases.InvalidError{Field: "prefix", Value: "x", Bounds: "y"}: http.StatusBadRequest,
+		&leases.InvalidError{Field: "prefix", Value: "x", Want: "y"}: http.StatusBadRequest,
 		error(nil): http.StatusServiceUnavailable,
 	} {
 		s := serve(t, refusing(func() error { return err }))

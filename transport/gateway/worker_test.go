@@ -53,17 +53,17 @@ func (w *worker) ends(t *testing.T, code int, says string) {
 }
 
 // holder takes the lease from within the process.
-func (b *toy) holder(t *testing.T) (leases.Session, leases.Held) {
+func (b *toy) holder(t *testing.T) (leases.Session, leases.Ref) {
 	t.Helper()
 	s, err := b.Open(t.Context(), leases.NewID(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	g, err := s.Acquire(t.Context(), leases.Claim{Name: "nightly", Attempt: leases.NewID(), TTL: time.Minute, Owner: leases.Owner{Label: "the test"}})
+	g, err := s.Acquire(t.Context(), leases.AcquireRequest{Name: "nightly", Attempt: leases.NewID(), TTL: time.Minute, Owner: leases.Owner{Label: "the test"}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return s, leases.Held{Name: "nightly", Token: g.Token}
+	return s, leases.Ref{Name: "nightly", Token: g.Token}
 }
 
 // await waits until f, called with b.mu held, is true.
@@ -94,13 +94,13 @@ func (b *toy) renewals() int {
 }
 
 // gone reports how the newest lease has ended.
-func (b *toy) gone(t *testing.T, want leases.Why) {
+func (b *toy) gone(t *testing.T, want leases.EndReason) {
 	t.Helper()
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	_, held := b.table.Get("nightly")
-	if last, _ := b.table.Last("nightly"); held || last.Why != want || len(b.waiting) != 0 {
-		t.Errorf("afterwards: got held %v, the last one %v, %d waiting; want it free and %v", held, last.Why, len(b.waiting), want)
+	if last, _ := b.table.Last("nightly"); held || last.Reason != want || len(b.waiting) != 0 {
+		t.Errorf("afterwards: got held %v, the last one %v, %d waiting; want it free and %v", held, last.Reason, len(b.waiting), want)
 	}
 }
 
@@ -112,7 +112,7 @@ func TestWorkerWorks(t *testing.T) {
 	if got := w.stdout.String(); got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
-	b.gone(t, leases.WhyReleased)
+	b.gone(t, leases.ReasonReleased)
 }
 
 func TestWorkerRenews(t *testing.T) {
@@ -122,7 +122,7 @@ func TestWorkerRenews(t *testing.T) {
 	if n := b.renewals(); n < 2 {
 		t.Errorf("got %d renewals, want at least 2", n)
 	}
-	b.gone(t, leases.WhyReleased)
+	b.gone(t, leases.ReasonReleased)
 }
 
 // A grant that has waited is confirmed before the first step.
@@ -139,7 +139,7 @@ func TestWorkerWaits(t *testing.T) {
 	if got := w.stdout.String(); got != "step 0 under token 4294967298\n" || b.renewals() < 1 {
 		t.Errorf("got %q after %d renewals, want a step under the next token, after one", got, b.renewals())
 	}
-	b.gone(t, leases.WhyReleased)
+	b.gone(t, leases.ReasonReleased)
 }
 
 // One that was granted to a waiter, but is over before it is confirmed, is not
@@ -151,7 +151,7 @@ func TestWorkerIsNotConfirmed(t *testing.T) {
 	w := work(t, s.url, "--wait", "50")
 	b.await(t, "the worker waits", func() bool { return len(b.waiting) == 1 })
 	b.mu.Lock()
-	b.broken = &leases.NotHeldError{Name: "nightly", Token: held.Token + 1, Why: leases.WhyExpired}
+	b.broken = &leases.NotHeldError{Name: "nightly", Token: held.Token + 1, Reason: leases.ReasonExpired}
 	b.mu.Unlock()
 	if err := first.Release(t.Context(), held); err != nil {
 		t.Fatal(err)
@@ -194,7 +194,7 @@ func TestWorkerAlone(t *testing.T) {
 func (b *toy) takesOver(epoch uint32, freshIn time.Duration) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.grace, b.reclaimed = &leases.GraceError{Epoch: epoch, FreshIn: freshIn}, nil
+	b.grace, b.reclaimed = &leases.GraceError{Epoch: epoch, Remaining: freshIn}, nil
 }
 
 // Through a takeover, and another one, it keeps its lease under the same token.
@@ -217,7 +217,7 @@ func TestWorkerReclaims(t *testing.T) {
 	if said := w.stdout.String(); strings.Count(said, " under token 4294967297\n") != 150 {
 		t.Errorf("got %q, want 150 steps under one token", said)
 	}
-	b.gone(t, leases.WhyReleased)
+	b.gone(t, leases.ReasonReleased)
 }
 
 // What was granted to a waiter, and is not confirmed yet, is not reclaimed.
@@ -234,7 +234,7 @@ func TestWorkerInAGrace(t *testing.T) {
 	if got := w.stdout.String(); got != "" || len(b.reclaimed) != 0 {
 		t.Errorf("got %q and %v reclaimed, want no step, and nothing", got, b.reclaimed)
 	}
-	b.gone(t, leases.WhyReleased)
+	b.gone(t, leases.ReasonReleased)
 }
 
 // Where nothing is granted anew it waits for as long as it was told to.
@@ -251,7 +251,7 @@ func TestWorkerWaitsForTheEndOfAGrace(t *testing.T) {
 	b.grace = nil
 	b.mu.Unlock()
 	w.ends(t, 0, "")
-	b.gone(t, leases.WhyReleased)
+	b.gone(t, leases.ReasonReleased)
 }
 
 // A certain refusal is the end at once, and what an operator has broken is given
@@ -261,10 +261,10 @@ func TestWorkerIsRefused(t *testing.T) {
 	w := work(t, serveToy(t, b).url, "--steps", "100000")
 	b.await(t, "the worker has the lease", func() bool { return b.table.Len() == 1 })
 	b.mu.Lock()
-	b.broken = &leases.NotHeldError{Name: "nightly", Token: 1, Why: leases.WhyBroken}
+	b.broken = &leases.NotHeldError{Name: "nightly", Token: 1, Reason: leases.ReasonBroken}
 	b.mu.Unlock()
 	w.ends(t, 76, "an operator has broken it")
-	b.gone(t, leases.WhyReleased)
+	b.gone(t, leases.ReasonReleased)
 }
 
 func TestWorkerIsStopped(t *testing.T) {
@@ -277,7 +277,7 @@ func TestWorkerIsStopped(t *testing.T) {
 	if !strings.Contains(w.stderr.String(), "KeyboardInterrupt") {
 		t.Errorf("got %q, want that it was interrupted", &w.stderr)
 	}
-	b.gone(t, leases.WhyReleased)
+	b.gone(t, leases.ReasonReleased)
 
 	_, held := b.holder(t) // and while it waits
 	w = work(t, s.url, "--wait", "50")
@@ -308,7 +308,7 @@ func TestWorkerFindsANode(t *testing.T) {
 		}
 	}()
 	work(t, "http://"+rude.Addr().String()+",http://127.0.0.1:1,"+s.url, "--steps", "1").ends(t, 0, "")
-	b.gone(t, leases.WhyReleased)
+	b.gone(t, leases.ReasonReleased)
 	work(t, "http://"+rude.Addr().String(), "--wait", "0.5").ends(t, 69, "worker: ")
 	work(t, s.url, "--ttl", "0.5").ends(t, 64, "ttl_ms")
 }

@@ -65,7 +65,7 @@ type Config struct {
 func (c *Config) validate() error {
 	var problems []error
 	refuse := func(field, value, bounds string) {
-		problems = append(problems, &leases.InvalidError{Field: field, Value: clip(value), Bounds: bounds})
+		problems = append(problems, &leases.InvalidError{Field: field, Value: clip(value), Want: bounds})
 	}
 	if c.Cluster.IsZero() {
 		refuse("cluster", "", "the cluster's id")

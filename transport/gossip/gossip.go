@@ -241,7 +241,7 @@ func (g *Gossip) SetHash(hash uint64) { g.view.set(hash) }
 // SetServerID tells the others that the member has got another server id, of at most 127 bytes.
 func (g *Gossip) SetServerID(id string) error {
 	if !printable(id, maxServerID) {
-		return &leases.InvalidError{Field: "server id", Value: clip(id), Bounds: fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID)}
+		return &leases.InvalidError{Field: "server id", Value: clip(id), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID)}
 	}
 	g.view.setServerID(id)
 	select {

@@ -37,14 +37,14 @@ type Keyring struct {
 // first is written with.
 func NewKeyring(keys ...[]byte) (*Keyring, error) {
 	if len(keys) == 0 || len(keys) > maxKeys {
-		return nil, &leases.InvalidError{Field: "keyring", Value: fmt.Sprintf("%d keys", len(keys)), Bounds: fmt.Sprintf("1 to %d keys", maxKeys)}
+		return nil, &leases.InvalidError{Field: "keyring", Value: fmt.Sprintf("%d keys", len(keys)), Want: fmt.Sprintf("1 to %d keys", maxKeys)}
 	}
 	for i, key := range keys {
 		if err := validateKey(key); err != nil {
 			return nil, err
 		}
 		if holds(keys[:i], key) {
-			return nil, &leases.InvalidError{Field: "keyring", Value: Fingerprint(key), Bounds: "each key once"}
+			return nil, &leases.InvalidError{Field: "keyring", Value: Fingerprint(key), Want: "each key once"}
 		}
 	}
 	ring, err := memberlist.NewKeyring(keys, keys[0])
@@ -73,7 +73,7 @@ func (k *Keyring) Add(key []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if keys := k.ring.GetKeys(); !holds(keys, key) && len(keys) >= maxKeys {
-		return &leases.ExhaustedError{What: "keys of a keyring", Bound: maxKeys}
+		return &leases.ExhaustedError{Resource: "keys of a keyring", Limit: maxKeys}
 	}
 	return k.ring.AddKey(slices.Clone(key))
 }
@@ -83,7 +83,7 @@ func (k *Keyring) Use(key []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if !holds(k.ring.GetKeys(), key) {
-		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Bounds: "a key of the keyring: add it first, on every member"}
+		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Want: "a key of the keyring: add it first, on every member"}
 	}
 	return k.ring.UseKey(key)
 }
@@ -95,7 +95,7 @@ func (k *Keyring) Remove(key []byte) error {
 	defer k.mu.Unlock()
 	keys := k.ring.GetKeys()
 	if bytes.Equal(keys[0], key) {
-		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Bounds: "a key that is not in use: use another one first, on every member"}
+		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Want: "a key that is not in use: use another one first, on every member"}
 	}
 	return k.remove(key)
 }
@@ -137,7 +137,7 @@ func (k *Keyring) Reload(path string) error {
 	defer k.mu.Unlock()
 	now := slices.Clone(k.ring.GetKeys())
 	refuse := func(key []byte, bounds string) error {
-		return &leases.InvalidError{Field: "keyring file", Value: path, Bounds: fmt.Sprintf(bounds, Fingerprint(key))}
+		return &leases.InvalidError{Field: "keyring file", Value: path, Want: fmt.Sprintf(bounds, Fingerprint(key))}
 	}
 	switch {
 	case !holds(now, next[0]):
@@ -186,7 +186,7 @@ func holds(keys [][]byte, key []byte) bool {
 
 func validateKey(key []byte) error {
 	if err := memberlist.ValidateKey(key); err != nil {
-		return &leases.InvalidError{Field: "key", Value: fmt.Sprintf("%d bytes", len(key)), Bounds: keyBounds}
+		return &leases.InvalidError{Field: "key", Value: fmt.Sprintf("%d bytes", len(key)), Want: keyBounds}
 	}
 	return nil
 }
@@ -206,7 +206,7 @@ func readKeys(path string) ([][]byte, error) {
 		}
 		key, err := base64.StdEncoding.Strict().DecodeString(line)
 		if err != nil || validateKey(key) != nil {
-			return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, line %d", path, n), Bounds: "a key of " + keyBounds + " in base64"}
+			return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, line %d", path, n), Want: "a key of " + keyBounds + " in base64"}
 		}
 		keys = append(keys, key)
 	}
@@ -225,14 +225,14 @@ func readSecret(path string) ([]byte, error) {
 		return nil, fmt.Errorf("keyring file: %w", err)
 	}
 	if mode := info.Mode(); !mode.IsRegular() || mode.Perm()&0o077 != 0 {
-		return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, mode %v", path, mode), Bounds: "a regular file of mode 0600: whoever reads it can pretend to be a member"}
+		return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, mode %v", path, mode), Want: "a regular file of mode 0600: whoever reads it can pretend to be a member"}
 	}
 	content, err := io.ReadAll(io.LimitReader(f, maxKeyFile+1))
 	if err != nil {
 		return nil, fmt.Errorf("keyring file: %w", err)
 	}
 	if len(content) > maxKeyFile {
-		return nil, &leases.InvalidError{Field: "keyring file", Value: path, Bounds: fmt.Sprintf("at most %d bytes", maxKeyFile)}
+		return nil, &leases.InvalidError{Field: "keyring file", Value: path, Want: fmt.Sprintf("at most %d bytes", maxKeyFile)}
 	}
 	return content, nil
 }

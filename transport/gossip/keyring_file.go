@@ -18,7 +18,7 @@ func (k *Keyring) Named(fingerprint string) ([]byte, error) {
 			return append([]byte(nil), key...), nil
 		}
 	}
-	return nil, &leases.InvalidError{Field: "key", Value: clip(fingerprint), Bounds: "one of " + strings.Join(k.Fingerprints(), ", ")}
+	return nil, &leases.InvalidError{Field: "key", Value: clip(fingerprint), Want: "one of " + strings.Join(k.Fingerprints(), ", ")}
 }
 
 // Save writes the keys to a file as LoadKeyring reads it, in place of the one that is

@@ -20,11 +20,11 @@ type Backend interface {
 	// Get reads a key. A complete read waits for the others until ctx ends, and then
 	// returns what there is, with Complete false and no error. ErrBehind: the member lacks
 	// dots of seen, and could not get them.
-	Get(ctx context.Context, k Key, r Reading) (Found, error)
+	Get(ctx context.Context, k Key, r ReadRequest) (ReadResult, error)
 	// List tells which keys there are at one member, whose lease begins with prefix and
 	// that come after after; at most limit of them, from 1 to MaxPage. Versions are
 	// without their data. Keys with nothing but tombstones only where deleted is set.
-	List(ctx context.Context, l Listing) (Page, error)
+	List(ctx context.Context, l ListRequest) (Page, error)
 	// Watch calls on for every key whose lease begins with prefix, then once with nil
 	// when all that there was at the beginning has been told, and then for each change,
 	// until ctx ends or on returns an error: it never returns nil. Of a key that changes fast only
@@ -34,8 +34,8 @@ type Backend interface {
 	Drop(ctx context.Context, k Key, dots []vclock.Dot, want Confirmation) (Receipt, error)
 }
 
-// Reading is how a key is to be read.
-type Reading struct {
+// ReadRequest is how a key is to be read.
+type ReadRequest struct {
 	Complete bool           // by all members of all sites but one: who takes over reads so
 	Seen     vclock.Context // that the reader was shown before: the answer is not older
 }
@@ -43,8 +43,8 @@ type Reading struct {
 // MaxPage is how many keys a List tells at most.
 const MaxPage = 1000
 
-// Listing is what a List is asked for.
-type Listing struct {
+// ListRequest is what a List is asked for.
+type ListRequest struct {
 	Prefix  string // of the lease's name
 	After   Key
 	Limit   int
@@ -52,13 +52,13 @@ type Listing struct {
 }
 
 // Validate returns an ErrInvalid.
-func (l Listing) Validate() error {
+func (l ListRequest) Validate() error {
 	if err := leases.ValidateList(l.Prefix, l.After.Lease, min(l.Limit, MaxPage)); err != nil {
 		return err
 	}
 	switch {
 	case l.Limit > MaxPage:
-		return &leases.InvalidError{Field: "limit", Value: fmt.Sprint(l.Limit), Bounds: fmt.Sprintf("from 1 to %d", MaxPage)}
+		return &leases.InvalidError{Field: "limit", Value: fmt.Sprint(l.Limit), Want: fmt.Sprintf("from 1 to %d", MaxPage)}
 	case l.After.Name != "":
 		return validateName(l.After.Name)
 	}
@@ -67,12 +67,12 @@ func (l Listing) Validate() error {
 
 // Page is a part of a list, by key.
 type Page struct {
-	Listed []Listed
+	Listed []ListEntry
 	Next   Key // the zero Key: this is the last page
 }
 
-// Listed is a key as a List tells it. Its versions' data need not be there.
-type Listed struct {
+// ListEntry is a key as a List tells it. Its versions' data need not be there.
+type ListEntry struct {
 	View
 	Bytes int // of the winner's data
 }

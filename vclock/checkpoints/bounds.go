@@ -16,9 +16,9 @@ const (
 	MaxSiblings = 64      // as Bounds.Siblings
 )
 
-// Bounds are what a member takes from clients. What other members have taken is joined
+// Limits are what a member takes from clients. What other members have taken is joined
 // whatever its size; nothing is evicted. What replaces no less than itself always goes in.
-type Bounds struct {
+type Limits struct {
 	Value    int    // bytes of one value, at most MaxValue
 	Lease    uint64 // bytes of all keys of a lease
 	Total    uint64 // bytes of all keys
@@ -26,8 +26,8 @@ type Bounds struct {
 }
 
 // DefaultBounds are those of a member that was told no others.
-func DefaultBounds() Bounds {
-	return Bounds{Value: MaxValue, Lease: 16 << 20, Total: 1 << 30, Siblings: 16}
+func DefaultBounds() Limits {
+	return Limits{Value: MaxValue, Lease: 16 << 20, Total: 1 << 30, Siblings: 16}
 }
 
 // The flags that set the bounds.
@@ -39,10 +39,10 @@ const (
 )
 
 // Validate returns nil or an *InvalidError of package leases.
-func (b Bounds) Validate() error {
+func (b Limits) Validate() error {
 	check := func(flag string, value, least, most uint64) error {
 		if value < least || value > most {
-			return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Bounds: fmt.Sprintf("%d to %d", least, most)}
+			return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Want: fmt.Sprintf("%d to %d", least, most)}
 		}
 		return nil
 	}
@@ -98,7 +98,7 @@ func validateName(name string) error {
 		printable = printable && ' ' < c && c <= '~'
 	}
 	if name == "" || len(name) > MaxName || !printable {
-		return &leases.InvalidError{Field: "key", Value: name[:min(len(name), 40)], Bounds: fmt.Sprintf("1 to %d bytes of printable ASCII without spaces", MaxName)}
+		return &leases.InvalidError{Field: "key", Value: name[:min(len(name), 40)], Want: fmt.Sprintf("1 to %d bytes of printable ASCII without spaces", MaxName)}
 	}
 	return nil
 }
@@ -109,7 +109,7 @@ func (s *Store) validate(p Put) error {
 		return err
 	}
 	invalid := func(field, value, bounds string) error {
-		return &leases.InvalidError{Field: field, Value: value, Bounds: bounds}
+		return &leases.InvalidError{Field: field, Value: value, Want: bounds}
 	}
 	switch {
 	case p.Token == 0 || p.Token > tokens.Max:
@@ -123,7 +123,7 @@ func (s *Store) validate(p Put) error {
 	case p.Delete && len(p.Data) > 0:
 		return invalid("data", fmt.Sprintf("%d bytes", len(p.Data)), "none with a delete")
 	case len(p.Data) > MaxValue:
-		return &leases.ExhaustedError{What: "bytes of a checkpoint's value", Bound: MaxValue}
+		return &leases.ExhaustedError{Resource: "bytes of a checkpoint's value", Limit: MaxValue}
 	case p.Context.Len() > MaxContext:
 		return invalid("context", fmt.Sprintf("%d intervals", p.Context.Len()), fmt.Sprintf("at most %d", MaxContext))
 	}
@@ -139,7 +139,7 @@ func (s *Store) validate(p Put) error {
 func (s *Store) fits(p Put, before, after State) error {
 	grown := size(p.Key, after) - size(p.Key, before) // wraps around where it shrinks, and so do the sums
 	exhausted := func(what string, bound uint64, flag string) error {
-		return &leases.ExhaustedError{What: what, Bound: bound, Flag: flag}
+		return &leases.ExhaustedError{Resource: what, Limit: bound, Flag: flag}
 	}
 	switch {
 	case len(after.Versions) > max(len(before.Versions), s.bounds.Siblings):

@@ -38,11 +38,11 @@ func TestBounds(t *testing.T) {
 	data := strings.Repeat("x", 1000)
 	for _, tt := range []struct {
 		flag   string
-		bounds Bounds
+		bounds Limits
 		bound  uint64
 	}{
-		{flagLease, Bounds{Value: 1000, Lease: 50_000, Total: 1 << 20, Siblings: 4}, 50_000},
-		{flagTotal, Bounds{Value: 1000, Lease: 50_000, Total: 50_000, Siblings: 4}, 50_000},
+		{flagLease, Limits{Value: 1000, Lease: 50_000, Total: 1 << 20, Siblings: 4}, 50_000},
+		{flagTotal, Limits{Value: 1000, Lease: 50_000, Total: 50_000, Siblings: 4}, 50_000},
 	} {
 		t.Run(tt.flag, func(t *testing.T) {
 			m := newMesh(2, tt.bounds)
@@ -53,7 +53,7 @@ func TestBounds(t *testing.T) {
 				}
 			}
 			n, err := fill(t, m, 0, lease, "", data)
-			if err.Flag != tt.flag || err.Bound != tt.bound || !strings.Contains(err.Error(), "bytes") {
+			if err.Flag != tt.flag || err.Limit != tt.bound || !strings.Contains(err.Error(), "bytes") {
 				t.Errorf("got %v", err)
 			}
 			if n < 30 || m[0].Bytes() > tt.bound || m[0].Bytes()+2000 < tt.bound {
@@ -80,16 +80,16 @@ func TestBounds(t *testing.T) {
 
 func TestBoundOfAValue(t *testing.T) {
 	m := mesh{
-		NewStore(vclock.Actor{1}, Bounds{Value: 10, Lease: 1 << 20, Total: 1 << 20, Siblings: 4}, nil),
+		NewStore(vclock.Actor{1}, Limits{Value: 10, Lease: 1 << 20, Total: 1 << 20, Siblings: 4}, nil),
 		NewStore(vclock.Actor{2}, DefaultBounds(), nil),
 	}
 	h := newHand(job, 5, 1)
 	m.put(t, 0, h, "0123456789")
 	var exhausted *leases.ExhaustedError
-	if _, err := m[0].Put(h.next("0123456789+"), "", "", 0); !errors.As(err, &exhausted) || exhausted.Flag != flagValue || exhausted.Bound != 10 {
+	if _, err := m[0].Put(h.next("0123456789+"), "", "", 0); !errors.As(err, &exhausted) || exhausted.Flag != flagValue || exhausted.Limit != 10 {
 		t.Errorf("got %v", err)
 	}
-	if _, err := m[1].Put(h.next(strings.Repeat("x", MaxValue+1)), "", "", 0); !errors.As(err, &exhausted) || exhausted.Bound != MaxValue {
+	if _, err := m[1].Put(h.next(strings.Repeat("x", MaxValue+1)), "", "", 0); !errors.As(err, &exhausted) || exhausted.Limit != MaxValue {
 		t.Errorf("got %v", err)
 	}
 	// Another member lets more in. What replaces it is no more than what is there.
@@ -107,7 +107,7 @@ func TestBoundOfSiblings(t *testing.T) {
 	for i := range parted {
 		var exhausted *leases.ExhaustedError
 		_, err := parted[i].Put(newHand(job, 5, 99).next("one more"), "", "", 0)
-		if !errors.As(err, &exhausted) || exhausted.Flag != flagSiblings || exhausted.Bound != 16 || !strings.Contains(err.Error(), "resolve") {
+		if !errors.As(err, &exhausted) || exhausted.Flag != flagSiblings || exhausted.Limit != 16 || !strings.Contains(err.Error(), "resolve") {
 			t.Errorf("got %v", err)
 		}
 	}
@@ -131,7 +131,7 @@ func TestBoundOfSiblings(t *testing.T) {
 
 // Two sides that are full join without loss, and agree.
 func TestFullSidesJoin(t *testing.T) {
-	parted := newMesh(2, Bounds{Value: 1000, Lease: 50_000, Total: 60_000, Siblings: 4})
+	parted := newMesh(2, Limits{Value: 1000, Lease: 50_000, Total: 60_000, Siblings: 4})
 	n, _ := fill(t, parted, 0, "job", "", strings.Repeat("x", 1000))
 	fill(t, parted, 1, "job", "", strings.Repeat("y", 1000))
 	fill(t, parted, 1, "another", "", strings.Repeat("y", 1000))
@@ -154,7 +154,7 @@ func TestFullSidesJoin(t *testing.T) {
 
 // A flood from one lease takes nothing from another, and leaves it its room.
 func TestFlood(t *testing.T) {
-	m := newMesh(1, Bounds{Value: 1000, Lease: 50_000, Total: 150_000, Siblings: 4})
+	m := newMesh(1, Limits{Value: 1000, Lease: 50_000, Total: 150_000, Siblings: 4})
 	calm := newHand(Key{"calm", "state"}, 5, 9)
 	m.put(t, 0, calm, "before")
 	if _, err := fill(t, m, 0, "flood", "", strings.Repeat("x", 1000)); err.Flag != flagLease {
@@ -170,7 +170,7 @@ func TestFlood(t *testing.T) {
 
 // A context counts, and made-up ones do not go past the bounds by replacing what is there.
 func TestContextsCount(t *testing.T) {
-	m := newMesh(1, Bounds{Value: 1000, Lease: 80_000, Total: 400_000, Siblings: 4})
+	m := newMesh(1, Limits{Value: 1000, Lease: 80_000, Total: 400_000, Siblings: 4})
 	hands := []*hand{}
 	for i := range 10 {
 		hands = append(hands, newHand(named(i), 5, 9))
@@ -191,7 +191,7 @@ func TestContextsCount(t *testing.T) {
 	h := hands[0]
 	h.context = vclock.NewContext(vclock.Interval{Actor: vclock.Actor{0xee}, From: 1, To: 1}, vclock.Interval{Actor: vclock.Actor{0xee}, From: 3, To: 3})
 	var exhausted *leases.ExhaustedError
-	if _, err := m[0].Put(h.next("z"), "", "", 0); !errors.As(err, &exhausted) || exhausted.Bound != maxGrown {
+	if _, err := m[0].Put(h.next("z"), "", "", 0); !errors.As(err, &exhausted) || exhausted.Limit != maxGrown {
 		t.Errorf("beyond the bound of a context: got %v", err)
 	}
 }
@@ -200,11 +200,11 @@ func TestBoundsValidate(t *testing.T) {
 	if err := DefaultBounds().Validate(); err != nil {
 		t.Error(err)
 	}
-	for flag, spoil := range map[string][]func(*Bounds){
-		flagValue:    {func(b *Bounds) { b.Value = 0 }, func(b *Bounds) { b.Value = -1 }, func(b *Bounds) { b.Value = MaxValue + 1 }},
-		flagLease:    {func(b *Bounds) { b.Lease = MaxValue - 1 }},
-		flagTotal:    {func(b *Bounds) { b.Total = b.Lease - 1 }, func(b *Bounds) { b.Total = 1 << 60 }},
-		flagSiblings: {func(b *Bounds) { b.Siblings = 0 }, func(b *Bounds) { b.Siblings = MaxSiblings + 1 }},
+	for flag, spoil := range map[string][]func(*Limits){
+		flagValue:    {func(b *Limits) { b.Value = 0 }, func(b *Limits) { b.Value = -1 }, func(b *Limits) { b.Value = MaxValue + 1 }},
+		flagLease:    {func(b *Limits) { b.Lease = MaxValue - 1 }},
+		flagTotal:    {func(b *Limits) { b.Total = b.Lease - 1 }, func(b *Limits) { b.Total = 1 << 60 }},
+		flagSiblings: {func(b *Limits) { b.Siblings = 0 }, func(b *Limits) { b.Siblings = MaxSiblings + 1 }},
 	} {
 		for _, f := range spoil {
 			b := DefaultBounds()

@@ -118,8 +118,8 @@ const (
 	All      = peers.All
 )
 
-// Found is what a read is answered with.
-type Found struct {
+// ReadResult is what a read is answered with.
+type ReadResult struct {
 	View     View
 	Complete bool     // every confirmed version is in it
 	Missing  []string // names of members that were not heard, or are not synced

@@ -15,9 +15,9 @@ import (
 // strings and data carry their length before them. What is read shares nothing with the
 // bytes that it was read from.
 
-// Limits bound a state that is read. They exceed the bounds of the door: after a
+// ValueLimits bound a state that is read. They exceed the bounds of the door: after a
 // partition a key has the siblings of all sides.
-type Limits struct {
+type ValueLimits struct {
 	Value     int // bytes of one value
 	Versions  int
 	Intervals int // of the context
@@ -25,8 +25,8 @@ type Limits struct {
 
 // DefaultLimits admit whatever the doors of members let in, up to 16 on sides of their
 // own.
-func DefaultLimits() Limits {
-	return Limits{Value: MaxValue, Versions: maxSiblings, Intervals: vclock.MaxEntries}
+func DefaultLimits() ValueLimits {
+	return ValueLimits{Value: MaxValue, Versions: maxSiblings, Intervals: vclock.MaxEntries}
 }
 
 // maxSiblings bounds the versions that travel together.
@@ -138,7 +138,7 @@ func AppendState(b []byte, s State) []byte {
 
 // ReadState reads what AppendState wrote and returns what follows it. Versions that are
 // out of order, come twice or are not in the context are refused.
-func ReadState(b []byte, l Limits) (s State, rest []byte, err error) {
+func ReadState(b []byte, l ValueLimits) (s State, rest []byte, err error) {
 	if s.Context, b, err = vclock.ReadContext(b, l.Intervals); err != nil {
 		return State{}, nil, fmt.Errorf("state: %w", err)
 	}

@@ -101,7 +101,7 @@ func TestReadStateRefuses(t *testing.T) {
 	}
 	inValue := func(f func(*Value)) []byte { return edit(func(s *State) { f(&s.Versions[1].Value) }) }
 	whole := edit(func(*State) {})
-	limits := Limits{Value: 10, Versions: 2, Intervals: 2}
+	limits := ValueLimits{Value: 10, Versions: 2, Intervals: 2}
 	if _, rest, err := ReadState(whole, limits); err != nil || len(rest) != 0 {
 		t.Fatalf("%v, rest %d", err, len(rest))
 	}

@@ -32,7 +32,7 @@ func (r *Replica) Put(p Put, at int64, want Confirmation, done func(Receipt, err
 		return r.put(p, at, want, done)
 	}
 	stopped, stop := false, func() {}
-	unask := r.Read(p.Key, asked, false, func(f Found) {
+	unask := r.Read(p.Key, asked, false, func(f ReadResult) {
 		if stopped {
 			done(Receipt{}, &peers.BehindError{Missing: f.Missing})
 			return

@@ -78,7 +78,7 @@ func (s *saver) save(p *proc, k Key, want Confirmation) {
 // read reads completely and checks the answer.
 func (s *saver) read(p *proc, k Key) {
 	must := slices.Clone(s.confirmed[k])
-	s.open = append(s.open, p.Read(k, vclock.Context{}, !s.plain, func(f Found) {
+	s.open = append(s.open, p.Read(k, vclock.Context{}, !s.plain, func(f ReadResult) {
 		if f.Complete || s.plain {
 			s.reads++
 			s.check(p, f, must)
@@ -90,7 +90,7 @@ func (s *saver) read(p *proc, k Key) {
 
 // check looks whether an answer has some deeds, or what came after them, and of all it has
 // those versions that nothing it has came after.
-func (s *saver) check(p *proc, f Found, must []int) {
+func (s *saver) check(p *proc, f ReadResult, must []int) {
 	k := f.View.Key
 	var got []vclock.Dot
 	if f.View.Winner != nil {
@@ -415,8 +415,8 @@ func TestNewSite(t *testing.T) {
 			}
 			put := putFor(rl, onePut(), TwoSites)
 			pump(t, rl, rd)
-			var found Found
-			rz.Read(keyOf(1), vclock.Context{}, true, func(f Found) { found = f })
+			var found ReadResult
+			rz.Read(keyOf(1), vclock.Context{}, true, func(f ReadResult) { found = f })
 			if len(lagging) == 2 {
 				pump(t, ry, rz)
 			}
@@ -464,7 +464,7 @@ func TestNewcomerInItsPlace(t *testing.T) {
 	if !put.done || put.Confirmed != TwoSites {
 		t.Errorf("got %+v, want it confirmed", put)
 	}
-	rz.Read(keyOf(1), vclock.Context{}, true, func(f Found) { t.Errorf("z reads completely alone: %+v", f) })
+	rz.Read(keyOf(1), vclock.Context{}, true, func(f ReadResult) { t.Errorf("z reads completely alone: %+v", f) })
 }
 
 // TestAnotherProcess: what a process had, the next one under the same id has not, also where

@@ -12,7 +12,7 @@ import (
 // mesh is the stores of a few members, each in a site of its own, that are joined by hand.
 type mesh []*Store
 
-func newMesh(members int, bounds Bounds) mesh {
+func newMesh(members int, bounds Limits) mesh {
 	var m mesh
 	for i := range members {
 		m = append(m, NewStore(vclock.Actor{byte(i + 1)}, bounds, nil))

@@ -91,7 +91,7 @@ func TestPartsOfWhatChanges(t *testing.T) {
 		connect(ra, rb)
 		ra.peers[b.ID].out = &outgoing{}
 		read := false
-		rb.Read(keyOf(1), vclock.Context{}, true, func(f Found) { read = f.Complete })
+		rb.Read(keyOf(1), vclock.Context{}, true, func(f ReadResult) { read = f.Complete })
 		for moved, step := true, 0; moved; step++ {
 			moved = false
 			for range 2 {

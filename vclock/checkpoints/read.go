@@ -14,7 +14,7 @@ type reading struct {
 	key      Key
 	seen     vclock.Context
 	complete bool
-	done     func(Found)
+	done     func(ReadResult)
 
 	asks  map[string]*asking // by the ids of members
 	extra State              // what was answered
@@ -48,7 +48,7 @@ func (r *Replica) counts(a *asking) bool {
 //
 // done is called with the answer, maybe at once. cancel ends the waiting: then done gets
 // what there is.
-func (r *Replica) Read(k Key, seen vclock.Context, complete bool, done func(Found)) (cancel func()) {
+func (r *Replica) Read(k Key, seen vclock.Context, complete bool, done func(ReadResult)) (cancel func()) {
 	r.asked++
 	d := &reading{id: r.asked, key: k, seen: seen, complete: complete, done: done, asks: map[string]*asking{}}
 	r.reads = append(r.reads, d)
@@ -123,7 +123,7 @@ func (r *Replica) answerRead(d *reading) {
 	}
 	r.reads = slices.Delete(r.reads, i, i+1)
 	s := r.state(d)
-	f := Found{View: Look(d.key, s), Complete: r.isComplete(d)}
+	f := ReadResult{View: Look(d.key, s), Complete: r.isComplete(d)}
 	behind := !s.Context.Covers(d.seen.Only(func(a vclock.Actor) bool { return !r.toldAll(d, a) }))
 	if d.complete && !f.Complete && !r.full() {
 		f.Missing = append(f.Missing, r.cfg.Self.Name)

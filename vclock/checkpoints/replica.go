@@ -24,7 +24,7 @@ type Member = peers.Member
 type ReplicaConfig struct {
 	Self     Member
 	Actor    vclock.Actor // drawn for this start of the process
-	Bounds   Bounds
+	Bounds   Limits
 	Interval time.Duration // 0: DefaultInterval
 	// Passed reports whether the own lease table has handed out this token of a lease, or a
 	// later one. nil: it never has.

@@ -203,8 +203,8 @@ func TestBehind(t *testing.T) {
 	ra, rb := replica("a", exempt{}, a, b, c), replica("b", exempt{}, a, b, c)
 	putAt(t, rb, keyOf(1), false)
 	seen := rb.Store().State(keyOf(1)).Context
-	read := func() (f Found) {
-		ra.Read(keyOf(1), seen, false, func(got Found) { f = got })
+	read := func() (f ReadResult) {
+		ra.Read(keyOf(1), seen, false, func(got ReadResult) { f = got })
 		pump(t, ra, rb)
 		return f
 	}
@@ -250,14 +250,14 @@ func TestNotBehind(t *testing.T) {
 		}
 		rb.Disconnected(c.ID)
 		ra.Disconnected(c.ID)
-		read := func(at *Replica, k Key, seen vclock.Context) (f Found) {
+		read := func(at *Replica, k Key, seen vclock.Context) (f ReadResult) {
 			t.Helper()
-			cancel := at.Read(k, seen, false, func(got Found) { f = got })
+			cancel := at.Read(k, seen, false, func(got ReadResult) { f = got })
 			pump(t, ra, rb)
 			cancel()
 			return f
 		}
-		for name, f := range map[string]Found{
+		for name, f := range map[string]ReadResult{
 			"an ended one's":      read(rb, replaced, seen[replaced]),
 			"its own":             read(rb, deleted, seen[deleted]),
 			"of who has answered": read(ra, deleted, seen[deleted]),
@@ -286,8 +286,8 @@ func TestBehindAfterRemoval(t *testing.T) {
 	seen := r.Store().State(keyOf(1)).Context
 	r.Members([]Member{b, c})
 	r.Members([]Member{a, b, c})
-	var f Found
-	r.Read(keyOf(1), seen, false, func(got Found) { f = got })()
+	var f ReadResult
+	r.Read(keyOf(1), seen, false, func(got ReadResult) { f = got })()
 	if fmt.Sprint(f.Missing) != "[b c]" {
 		t.Errorf("got %+v, want b and c missing, which may have it", f)
 	}
@@ -338,7 +338,7 @@ func FuzzReceive(f *testing.F) {
 		connect(ra, rb)
 		putAt(f, ra, keyOf(1), false)
 		putAt(f, rb, keyOf(2), true)
-		rb.Read(keyOf(3), vclock.Context{}, true, func(Found) {})
+		rb.Read(keyOf(3), vclock.Context{}, true, func(ReadResult) {})
 		ra.peers[b.ID].out, rb.peers[a.ID].out = &outgoing{}, &outgoing{}
 		for moved := true; moved; {
 			moved = false
@@ -363,7 +363,7 @@ func FuzzReceive(f *testing.F) {
 		connect(ra, rb)
 		putAt(t, ra, keyOf(1), false)
 		putAt(t, rb, keyOf(2), true)
-		ra.Read(keyOf(3), vclock.Context{}, true, func(Found) {})
+		ra.Read(keyOf(3), vclock.Context{}, true, func(ReadResult) {})
 		ra.peers[b.ID].out, rb.peers[a.ID].out = &outgoing{}, &outgoing{}
 		for range turns % 16 { // as far as the talk has come
 			for range 2 {
@@ -559,8 +559,8 @@ func TestCompleteReadBehind(t *testing.T) {
 		if !inReach {
 			ra.Disconnected(b.ID)
 		}
-		var f Found
-		ra.Read(keyOf(1), rb.Store().State(keyOf(1)).Context, true, func(got Found) { f = got })
+		var f ReadResult
+		ra.Read(keyOf(1), rb.Store().State(keyOf(1)).Context, true, func(got ReadResult) { f = got })
 		pump(t, ra, rb)
 		if !f.Complete || (f.View.Winner != nil) != inReach {
 			t.Errorf("in reach %t: got %+v, want it complete, with what is in reach", inReach, f)

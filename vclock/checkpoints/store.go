@@ -19,7 +19,7 @@ import (
 type Store struct {
 	actor   vclock.Actor
 	counter uint64 // of the last dot that was used, over all keys
-	bounds  Bounds
+	bounds  Limits
 	keys    map[Key]State
 	order   order             // of the keys
 	leases  map[string]*usage // of those that have keys
@@ -48,7 +48,7 @@ type lifted struct {
 // NewStore returns an empty store. The actor is new with each start of a process.
 // changed, which may be nil, is called after every change of a key's state by Put, Drop
 // or Join.
-func NewStore(actor vclock.Actor, bounds Bounds, changed func(Key)) *Store {
+func NewStore(actor vclock.Actor, bounds Limits, changed func(Key)) *Store {
 	if changed == nil {
 		changed = func(Key) {}
 	}
@@ -117,7 +117,7 @@ func (s *Store) taken(before State, p Put) (found Version, ok bool, err error) {
 			continue
 		}
 		if order == 0 && (v.Value.Deleted != p.Delete || !bytes.Equal(v.Value.Data, p.Data)) {
-			return Version{}, false, &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Bounds: "one that this writer has not used for other data"}
+			return Version{}, false, &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Want: "one that this writer has not used for other data"}
 		}
 		if !ok || compare(v, found) > 0 {
 			found, ok = v, true
@@ -161,7 +161,7 @@ func (s *Store) admit(before State, p Put, d vclock.Dot) error {
 	}
 	for _, v := range before.Versions {
 		if p.Context.Has(v.Dot) && v.Value.Token == p.Token && v.Value.N >= p.N && !s.without.grows {
-			return &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Bounds: fmt.Sprintf("more than %d, the n of what it replaces", v.Value.N)}
+			return &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Want: fmt.Sprintf("more than %d, the n of what it replaces", v.Value.N)}
 		}
 	}
 	// Only a made-up context that was joined brings this about. A version under a dot
@@ -187,7 +187,7 @@ func (s *Store) Drop(k Key, dots ...vclock.Dot) error {
 		v, live := state.Get(d)
 		switch {
 		case live && v.Writer == winner.Value.Writer:
-			return &leases.InvalidError{Field: "version", Value: d.String(), Bounds: "one in conflict with the winner, and this is the winner's: put or delete instead"}
+			return &leases.InvalidError{Field: "version", Value: d.String(), Want: "one in conflict with the winner, and this is the winner's: put or delete instead"}
 		case live:
 			puts = append(puts, v)
 		case !state.Context.Has(d):

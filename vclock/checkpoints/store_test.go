@@ -227,7 +227,7 @@ func TestValidate(t *testing.T) {
 		p := newHand(job, 5, 1).next("data")
 		tt.spoil(&p)
 		var invalid *leases.InvalidError
-		if _, err := m[0].Put(p, "", "", 0); !errors.As(err, &invalid) || invalid.Field != tt.field || invalid.Bounds == "" {
+		if _, err := m[0].Put(p, "", "", 0); !errors.As(err, &invalid) || invalid.Field != tt.field || invalid.Want == "" {
 			t.Errorf("%s: got %v", tt.field, err)
 		}
 		if m[0].Len() != 0 || m[0].counter != 0 {

@@ -52,7 +52,7 @@ func ParseConfirmation(s string) (Confirmation, error) {
 			return c, nil
 		}
 	}
-	return 0, &leases.InvalidError{Field: "confirmation", Value: s[:min(len(s), 40)], Bounds: "local, two-sites or all"}
+	return 0, &leases.InvalidError{Field: "confirmation", Value: s[:min(len(s), 40)], Want: "local, two-sites or all"}
 }
 
 // Receipt tells what became of a change.

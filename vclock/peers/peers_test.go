@@ -30,7 +30,7 @@ func TestConfirmations(t *testing.T) {
 	}
 	for _, word := range []string{"", "unknown", "All", "two sites", strings.Repeat("x", 1000)} {
 		var invalid *leases.InvalidError
-		if _, err := peers.ParseConfirmation(word); !errors.As(err, &invalid) || invalid.Bounds == "" || len(invalid.Value) > 40 {
+		if _, err := peers.ParseConfirmation(word); !errors.As(err, &invalid) || invalid.Want == "" || len(invalid.Value) > 40 {
 			t.Errorf("%.20q: got %v, want it refused with the bounds", word, err)
 		}
 	}

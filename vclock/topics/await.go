@@ -57,10 +57,10 @@ const (
 // room refuses one more wait than there may be.
 func (r *Replica) room(topic string) error {
 	if len(r.pending)+len(r.waits) >= maxWaiting {
-		return &leases.ExhaustedError{What: "publishes and subscriptions that wait", Bound: maxWaiting}
+		return &leases.ExhaustedError{Resource: "publishes and subscriptions that wait", Limit: maxWaiting}
 	}
 	if l := r.logs[topic]; l != nil && l.waits >= maxTopicWaiting {
-		return &leases.ExhaustedError{What: "publishes and subscriptions of a topic that wait", Bound: maxTopicWaiting}
+		return &leases.ExhaustedError{Resource: "publishes and subscriptions of a topic that wait", Limit: maxTopicWaiting}
 	}
 	return nil
 }

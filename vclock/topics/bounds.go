@@ -10,17 +10,17 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// Bounds are what a member keeps of one topic: what exceeds one of them goes from the
+// Limits are what a member keeps of one topic: what exceeds one of them goes from the
 // front of the log. The newest message stays whatever its size, until it is too old.
-type Bounds struct {
+type Limits struct {
 	Messages int
 	Bytes    uint64
 	Age      time.Duration // since a member took it
 }
 
 // DefaultBounds are those of a member that was told no others.
-func DefaultBounds() Bounds {
-	return Bounds{Messages: 10_000, Bytes: 16 << 20, Age: 24 * time.Hour}
+func DefaultBounds() Limits {
+	return Limits{Messages: 10_000, Bytes: 16 << 20, Age: 24 * time.Hour}
 }
 
 // The bounds over all topics of a member that was told no others. Those count of which
@@ -51,9 +51,9 @@ const (
 
 // Validate returns nil or an *InvalidError of package leases. A message of MaxPayload
 // bytes has to have room.
-func (b Bounds) Validate() error {
+func (b Limits) Validate() error {
 	if b.Age < MinAge || b.Age > maxAge {
-		return &leases.InvalidError{Field: flagAge, Value: b.Age.String(), Bounds: fmt.Sprintf("%v to %v", MinAge, maxAge)}
+		return &leases.InvalidError{Field: flagAge, Value: b.Age.String(), Want: fmt.Sprintf("%v to %v", MinAge, maxAge)}
 	}
 	return cmp.Or(
 		within(flagMessages, uint64(max(b.Messages, 0)), 1, maxBoundMessages),
@@ -63,7 +63,7 @@ func (b Bounds) Validate() error {
 
 // ValidateTotals is Validate for the bounds over all topics, of each of which b are those.
 // A topic counts while a message of it is kept.
-func (b Bounds) ValidateTotals(topics int, bytes uint64) error {
+func (b Limits) ValidateTotals(topics int, bytes uint64) error {
 	return cmp.Or(
 		within(flagCount, uint64(max(topics, 0)), 1, maxNames),
 		within(flagTotal, bytes, b.Bytes, maxBoundBytes),
@@ -72,7 +72,7 @@ func (b Bounds) ValidateTotals(topics int, bytes uint64) error {
 
 func within(flag string, value, least, most uint64) error {
 	if value < least || value > most {
-		return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Bounds: fmt.Sprintf("%d to %d", least, most)}
+		return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Want: fmt.Sprintf("%d to %d", least, most)}
 	}
 	return nil
 }

@@ -107,7 +107,7 @@ func (o *ordeal) act() {
 // chaos is an ordeal from one seed. It returns what went wrong.
 func chaos(seed uint64, broken breach) error {
 	o := &ordeal{
-		world:  newWorld(seed, broken, Bounds{Messages: 12, Bytes: 1 << 20, Age: time.Minute}, twoSites...),
+		world:  newWorld(seed, broken, Limits{Messages: 12, Bytes: 1 << 20, Age: time.Minute}, twoSites...),
 		broken: broken, topics: []string{"t", "u", Journal}, readers: map[string]*wanderer{},
 	}
 	for _, topic := range o.topics {

@@ -94,7 +94,7 @@ func TestWaitsOfATopic(t *testing.T) {
 
 // A topic of which every message is gone leaves its place to another, and keeps its floor.
 func TestTopicsOfTheDay(t *testing.T) {
-	w := newWorld(1, breach{}, Bounds{Messages: 9, Bytes: 1 << 20, Age: time.Minute}, "east", "west")
+	w := newWorld(1, breach{}, Limits{Messages: 9, Bytes: 1 << 20, Age: time.Minute}, "east", "west")
 	a := w.nodes[0]
 	a.Replica.cfg.Topics = 2
 	for day := range 5 {
@@ -120,7 +120,7 @@ func TestTopicsOfTheDay(t *testing.T) {
 		a.log(fmt.Sprint(i)).take(madeUp)
 	}
 	_, err, _ := a.publish(Publish{Topic: "new"}, peers.Local)
-	if full, ok := errors.AsType[*leases.ExhaustedError](err); !ok || full.Bound != maxNames {
+	if full, ok := errors.AsType[*leases.ExhaustedError](err); !ok || full.Limit != maxNames {
 		t.Errorf("one more name: got %v, want it refused, and the bound", err)
 	}
 	a.must("0", "a known one", none)

@@ -10,7 +10,7 @@ import (
 
 // A reader behind the floor is told exactly the range that it lacks, and never less.
 func TestMissed(t *testing.T) {
-	w := newWorld(1, breach{}, Bounds{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newWorld(1, breach{}, Limits{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	for i := range 20 {
 		w.nodes[i%2].must("t", fmt.Sprint(i), none)
@@ -33,7 +33,7 @@ func TestMissed(t *testing.T) {
 
 // While a reader reads, what is dropped before it is told too.
 func TestMissedMeanwhile(t *testing.T) {
-	w := newWorld(1, breach{}, Bounds{Messages: 3, Bytes: 1 << 20, Age: time.Hour}, "east")
+	w := newWorld(1, breach{}, Limits{Messages: 3, Bytes: 1 << 20, Age: time.Hour}, "east")
 	a := w.nodes[0]
 	r := a.Reader("t", none)
 	want(t, "nothing", r.Read(10), Batch{})
@@ -52,13 +52,13 @@ func TestMissedMeanwhile(t *testing.T) {
 
 func TestRetention(t *testing.T) {
 	for name, c := range map[string]struct {
-		bounds Bounds
+		bounds Limits
 		left   int
 	}{
-		"count": {Bounds{Messages: 4, Bytes: 1 << 20, Age: time.Hour}, 4},
-		"bytes": {Bounds{Messages: 100, Bytes: 4*(overhead+10) + 1, Age: time.Hour}, 4},
-		"one":   {Bounds{Messages: 100, Bytes: 1, Age: time.Hour}, 1},
-		"age":   {Bounds{Messages: 100, Bytes: 1 << 20, Age: 5 * time.Minute}, 6},
+		"count": {Limits{Messages: 4, Bytes: 1 << 20, Age: time.Hour}, 4},
+		"bytes": {Limits{Messages: 100, Bytes: 4*(overhead+10) + 1, Age: time.Hour}, 4},
+		"one":   {Limits{Messages: 100, Bytes: 1, Age: time.Hour}, 1},
+		"age":   {Limits{Messages: 100, Bytes: 1 << 20, Age: 5 * time.Minute}, 6},
 	} {
 		w := newWorld(1, breach{}, c.bounds, "east", "west")
 		for range 10 {
@@ -88,7 +88,7 @@ func TestRestartEmpty(t *testing.T) {
 		broken breach
 		ok     bool
 	}{{breach{}, true}, {breach{noFloors: true}, false}} {
-		w := newWorld(1, c.broken, Bounds{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, twoSites...)
+		w := newWorld(1, c.broken, Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, twoSites...)
 		var after vclock.Context
 		for i := range 50 {
 			after = vclock.Dots(w.nodes[i%5].must("t", fmt.Sprint(i), after)).Union(after)
@@ -212,7 +212,7 @@ func TestCrossedFloorsOutOfReach(t *testing.T) {
 
 // A member that never answers is waited for once.
 func TestReadBesideASilentMember(t *testing.T) {
-	w := newWorld(1, breach{}, Bounds{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newWorld(1, breach{}, Limits{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a := w.nodes[0]
 	publish := func() {
 		for range 10 {
@@ -231,7 +231,7 @@ func TestReadBesideASilentMember(t *testing.T) {
 
 // A reader at the floor of a topic that is flooded comes on all the same.
 func TestReadBesideAFlood(t *testing.T) {
-	w := newWorld(1, breach{}, Bounds{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newWorld(1, breach{}, Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	d := b.Reader("t", none)
 	told := 0
@@ -298,7 +298,7 @@ func TestFloorWaitsForAnswers(t *testing.T) {
 
 // A member that comes into reach meanwhile is asked then.
 func TestFloorAsksWhoComesLater(t *testing.T) {
-	w := newWorld(1, breach{}, Bounds{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west", "west")
+	w := newWorld(1, breach{}, Limits{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west", "west")
 	a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 	w.part(func(n *node) bool { return n == e })
 	for i := range 10 {
@@ -319,7 +319,7 @@ func TestFloorAsksWhoComesLater(t *testing.T) {
 // What every member has dropped is left out of new messages, and so an ended process's
 // is in the end; while one keeps a message of it, or was not heard, it stays.
 func TestEndedLeaveNewMessages(t *testing.T) {
-	w := newWorld(1, breach{}, Bounds{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west", "west")
+	w := newWorld(1, breach{}, Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west", "west")
 	a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 	old := a.must("t", "old", none)
 	w.flow()

@@ -11,7 +11,7 @@ import (
 // and the dots of those that are gone.
 type log struct {
 	topic   string
-	bounds  Bounds
+	bounds  Limits
 	records []record
 	base    uint64         // the place of records[0]: how many were dropped before it
 	has     vclock.Context // every dot that was ever joined or counts as seen; causally closed
@@ -31,7 +31,7 @@ type record struct {
 	since clock.Instant // when a member took it, as far as the time on the wire is left out
 }
 
-func newLog(topic string, b Bounds) *log {
+func newLog(topic string, b Limits) *log {
 	return &log{topic: topic, bounds: b, ids: map[ID][]vclock.Dot{}}
 }
 

@@ -89,18 +89,18 @@ func order(m, o *Message, copiesM, copiesO []vclock.Dot) vclock.Order {
 // ValidateTopic refuses a name that no client may publish to.
 func ValidateTopic(name string) error {
 	if strings.HasPrefix(name, reserved) {
-		return &leases.InvalidError{Field: "topic", Value: clip(name), Bounds: fmt.Sprintf("a name that does not begin with %q: members alone write there", reserved)}
+		return &leases.InvalidError{Field: "topic", Value: clip(name), Want: fmt.Sprintf("a name that does not begin with %q: members alone write there", reserved)}
 	}
 	return validateTopic(name)
 }
 
 func validateTopic(name string) error {
 	if len(name) < 1 || len(name) > MaxTopic {
-		return &leases.InvalidError{Field: "topic", Value: clip(name), Bounds: fmt.Sprintf("1 to %d bytes", MaxTopic)}
+		return &leases.InvalidError{Field: "topic", Value: clip(name), Want: fmt.Sprintf("1 to %d bytes", MaxTopic)}
 	}
 	for _, c := range []byte(name) {
 		if c <= ' ' || c > '~' {
-			return &leases.InvalidError{Field: "topic", Value: clip(name), Bounds: "printable ASCII without spaces"}
+			return &leases.InvalidError{Field: "topic", Value: clip(name), Want: "printable ASCII without spaces"}
 		}
 	}
 	return nil

@@ -96,7 +96,7 @@ func (r *Replica) stranger() bool { return !r.member && !r.broken.strangers }
 // has of that. Who is no member notes it for when it is one.
 func (r *Replica) Note(topic string, payload []byte, at int64) (vclock.Dot, error) {
 	if !isReserved(topic) {
-		return vclock.Dot{}, &leases.InvalidError{Field: "topic", Value: clip(topic), Bounds: fmt.Sprintf("a name that begins with %q", reserved)}
+		return vclock.Dot{}, &leases.InvalidError{Field: "topic", Value: clip(topic), Want: fmt.Sprintf("a name that begins with %q", reserved)}
 	}
 	p := Publish{Topic: topic, Payload: payload, At: at}
 	if l := r.logs[topic]; l != nil {
@@ -113,14 +113,14 @@ func (r *Replica) Note(topic string, payload []byte, at int64) (vclock.Dot, erro
 // validate refuses what no member ever takes.
 func (r *Replica) validate(p Publish, want peers.Confirmation) error {
 	invalid := func(field, value, bounds string) error {
-		return &leases.InvalidError{Field: field, Value: value, Bounds: bounds}
+		return &leases.InvalidError{Field: field, Value: value, Want: bounds}
 	}
 	if err := validateTopic(p.Topic); err != nil {
 		return err
 	}
 	switch {
 	case len(p.Payload) > MaxPayload:
-		return &leases.ExhaustedError{What: "bytes of a message", Bound: MaxPayload}
+		return &leases.ExhaustedError{Resource: "bytes of a message", Limit: MaxPayload}
 	case want > peers.All:
 		return invalid("confirmation", fmt.Sprint(uint8(want)), "local, two-sites or all")
 	case (p.ID.Publisher == [16]byte{}) != (p.ID.Count == 0) || p.ID.Count > vclock.MaxCounter:
@@ -133,10 +133,10 @@ func (r *Replica) validate(p Publish, want peers.Confirmation) error {
 
 func (r *Replica) validatePosition(topic string, c vclock.Context) error {
 	if c.Len() > MaxContext {
-		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("%d intervals", c.Len()), Bounds: fmt.Sprintf("at most %d: leave out own messages but the last, and read what is between", MaxContext)}
+		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("%d intervals", c.Len()), Want: fmt.Sprintf("at most %d: leave out own messages but the last, and read what is between", MaxContext)}
 	}
 	if n := newest(c, r.cfg.Actor); n > r.counter(topic) {
-		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("message %d of this member", n), Bounds: fmt.Sprintf("one that was read in topic %q, of which it took %d", clip(topic), r.counter(topic))}
+		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("message %d of this member", n), Want: fmt.Sprintf("one that was read in topic %q, of which it took %d", clip(topic), r.counter(topic))}
 	}
 	return nil
 }
@@ -170,7 +170,7 @@ func (l *log) sameAs(d vclock.Dot, p Publish) error {
 	if bytes.Equal(l.records[i].Payload, p.Payload) {
 		return nil
 	}
-	return &leases.InvalidError{Field: "count", Value: fmt.Sprint(p.ID.Count), Bounds: "one that the publisher has not used for another message"}
+	return &leases.InvalidError{Field: "count", Value: fmt.Sprint(p.ID.Count), Want: "one that the publisher has not used for another message"}
 }
 
 // after is what a new message says that it is after: what is here of the position, but
@@ -221,14 +221,14 @@ func (r *Replica) fits(l *log, m *Message) error {
 	if len(l.records) == 0 {
 		known, kept := r.topics()
 		if kept >= r.cfg.Topics {
-			return &leases.ExhaustedError{What: "topics", Bound: uint64(r.cfg.Topics), Flag: flagCount}
+			return &leases.ExhaustedError{Resource: "topics", Limit: uint64(r.cfg.Topics), Flag: flagCount}
 		}
 		if l.has.IsEmpty() && known >= maxNames {
-			return &leases.ExhaustedError{What: "names of topics, those included of which every message is gone", Bound: maxNames}
+			return &leases.ExhaustedError{Resource: "names of topics, those included of which every message is gone", Limit: maxNames}
 		}
 	}
 	if is := r.bytes + size(m) - l.goes(m); is > r.cfg.Total && is > r.bytes {
-		return &leases.ExhaustedError{What: "bytes of all topics", Bound: r.cfg.Total, Flag: flagTotal}
+		return &leases.ExhaustedError{Resource: "bytes of all topics", Limit: r.cfg.Total, Flag: flagTotal}
 	}
 	return nil
 }

@@ -19,8 +19,8 @@ type Member = peers.Member
 type Config struct {
 	Self    Member
 	Actor   vclock.Actor // this start of this process
-	Bounds  Bounds       // of each topic
-	Journal Bounds       // of each reserved topic
+	Bounds  Limits       // of each topic
+	Journal Limits       // of each reserved topic
 	Topics  int          // of which messages are kept, at the door
 	Total   uint64       // bytes of all topics but the reserved ones, at the door
 	Changed func(topic string)

@@ -368,7 +368,7 @@ func TestValidation(t *testing.T) {
 
 // A flood of one topic takes nothing from another, nor from the journal.
 func TestFlood(t *testing.T) {
-	w := newWorld(1, breach{}, Bounds{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newWorld(1, breach{}, Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a := w.nodes[0]
 	a.must("quiet", "x", none)
 	if _, err := a.Note(Journal, []byte("failover"), 1); err != nil {
@@ -390,7 +390,7 @@ func TestFlood(t *testing.T) {
 
 // The bounds over all topics are told at the door; a full topic makes room in itself.
 func TestDoor(t *testing.T) {
-	w := newWorld(1, breach{}, Bounds{Messages: 3, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newWorld(1, breach{}, Limits{Messages: 3, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a := w.nodes[0]
 	a.Replica.cfg.Topics, a.Replica.cfg.Total = 2, 6*overhead
 	for _, topic := range []string{"t", "t", "t", "t", "u", "u", "u", "u", "t"} {

@@ -36,10 +36,10 @@ type node struct {
 // queued bounds what is on its way on one stream.
 const queued = 4
 
-var testBounds = Bounds{Messages: 10_000, Bytes: 16 << 20, Age: 24 * time.Hour}
+var testBounds = Limits{Messages: 10_000, Bytes: 16 << 20, Age: 24 * time.Hour}
 
 // newWorld has members m0, m1, …, one at each of the sites that are named.
-func newWorld(seed uint64, broken breach, b Bounds, sites ...string) *world {
+func newWorld(seed uint64, broken breach, b Limits, sites ...string) *world {
 	w := &world{Rand: rand.New(rand.NewPCG(seed, 7)), queues: map[[2]string][][]byte{}, cut: map[[2]string]bool{}}
 	for i, site := range sites {
 		n := &node{Member: Member{ID: fmt.Sprintf("id%d", i), Name: fmt.Sprintf("m%d", i), Site: site}, world: w}

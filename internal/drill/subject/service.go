@@ -178,20 +178,20 @@ func (s *Service) Inject(ctx context.Context, req *drillv1.InjectRequest) (*dril
 // wayOf is that of the arbiter, once all of a request was found right.
 func wayOf(req *drillv1.InjectRequest) (Way, error) {
 	if d := millis(req.GetForMs()); !none(req) && (d < MinFault || d > MaxFault) {
-		return 0, &leases.InvalidError{Field: "for", Value: d.String(), Bounds: fmt.Sprintf("%v to %v", MinFault, MaxFault)}
+		return 0, &leases.InvalidError{Field: "for", Value: d.String(), Want: fmt.Sprintf("%v to %v", MinFault, MaxFault)}
 	}
 	if n := len(req.GetCut()); n > maxCut {
-		return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%d addresses", n), Bounds: fmt.Sprintf("at most %d addresses", maxCut)}
+		return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%d addresses", n), Want: fmt.Sprintf("at most %d addresses", maxCut)}
 	}
 	for _, a := range req.GetCut() {
 		if _, _, err := net.SplitHostPort(a); err != nil {
-			return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%.80s", a), Bounds: "host:port"}
+			return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%.80s", a), Want: "host:port"}
 		}
 	}
 	ways := map[drillv1.Way]Way{drillv1.Way_WAY_UNSPECIFIED: Open, drillv1.Way_WAY_CUT: Cut, drillv1.Way_WAY_THROTTLED: Throttled}
 	way, ok := ways[req.GetArbiter()]
 	if !ok {
-		return 0, &leases.InvalidError{Field: "arbiter", Value: req.GetArbiter().String(), Bounds: "a way that this release knows"}
+		return 0, &leases.InvalidError{Field: "arbiter", Value: req.GetArbiter().String(), Want: "a way that this release knows"}
 	}
 	return way, nil
 }
@@ -242,7 +242,7 @@ func (s *Service) mend() {
 func (s *Service) Restart(ctx context.Context, req *drillv1.RestartRequest) (*drillv1.RestartResponse, error) {
 	down := millis(req.GetDownMs())
 	if down > MaxFault {
-		return nil, &leases.InvalidError{Field: "down", Value: down.String(), Bounds: fmt.Sprintf("at most %v", MaxFault)}
+		return nil, &leases.InvalidError{Field: "down", Value: down.String(), Want: fmt.Sprintf("at most %v", MaxFault)}
 	}
 	s.spare(ctx)
 	s.mu.Lock()

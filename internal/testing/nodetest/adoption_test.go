@@ -262,7 +262,7 @@ func (c *Cluster) finished(killed int, creates bool) {
 		return s.Authority != nil && s.Authority.WindowLeft > 0 && s.Epoch == 2 && c.Root().Owner.Node == s.Node
 	})
 	root := c.Mode(authority.Raft)
-	if h := root.History; root.Epoch != 2 || len(h) != 1 || h[0].Why != authority.Adopted || (h[0].Node == c.Host(killed)) != creates {
+	if h := root.History; root.Epoch != 2 || len(h) != 1 || h[0].Reason != authority.Adopted || (h[0].Node == c.Host(killed)) != creates {
 		c.Broken("got %s, epoch %d, history %+v, want one adoption in epoch 2, by the killed %s: %v", root.Mode, root.Epoch, h, c.Host(killed), creates)
 	}
 }

@@ -27,7 +27,7 @@ func (c *Cluster) keeper(host, lease string, ttl time.Duration) *Hold {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	h, err := c.Client(host, ClientConfig{}).Acquire(ctx, lease, client.TTL(ttl))
+	h, err := c.Client(host, ClientConfig{}).Acquire(ctx, lease, client.WithTTL(ttl))
 	if err != nil {
 		c.t.Fatalf("%v\n%s", err, c.Schedule())
 	}
@@ -40,7 +40,7 @@ func (c *Cluster) grantable(host string) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	k := c.Client(host, ClientConfig{})
-	h, err := k.Acquire(ctx, "fresh", client.TTL(time.Second))
+	h, err := k.Acquire(ctx, "fresh", client.WithTTL(time.Second))
 	if err != nil {
 		c.t.Fatalf("nothing is granted: %v\n%s", err, c.Schedule())
 	}
@@ -191,7 +191,7 @@ func (c *Cluster) noPause(host string, d time.Duration) {
 	k.connect()
 	for end := c.True.Now().Add(d); c.True.Now().Before(end); time.Sleep(100 * time.Millisecond) {
 		ctx, cancel := context.WithTimeout(context.Background(), 500*time.Millisecond)
-		h, err := k.Acquire(ctx, "fresh", client.TTL(time.Second))
+		h, err := k.Acquire(ctx, "fresh", client.WithTTL(time.Second))
 		cancel()
 		if err != nil {
 			c.Broken("%s: nothing is granted: %w", host, err)

@@ -18,11 +18,11 @@ import (
 
 // is asks what a token is worth until that is certain, and breaks a promise if it is
 // something else.
-func (k *Client) is(what, lease string, token tokens.Token, want leases.Standing, newest tokens.Token) leases.Check {
+func (k *Client) is(what, lease string, token tokens.Token, want leases.TokenState, newest tokens.Token) leases.CheckResult {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	got, err := k.Check(ctx, lease, token)
-	if err != nil || got.Standing != want || got.Newest != newest {
+	if err != nil || got.TokenState != want || got.Newest != newest {
 		k.cluster.Broken("%s: token %v of %q is said to be %+v, %v, want it %v and %v the newest", what, token, lease, got, err, want, newest)
 	}
 	return got
@@ -40,7 +40,7 @@ func (k *Client) uncertain(what, lease, says string, all ...tokens.Token) {
 			defer cancel()
 			got, err := k.Check(ctx, lease, token)
 			none := errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader)
-			if !none || !strings.Contains(err.Error(), says) || got != (leases.Check{}) {
+			if !none || !strings.Contains(err.Error(), says) || got != (leases.CheckResult{}) {
 				k.cluster.Broken("%s: token %v of %q is said to be %+v, %v, want no answer, and %q", what, token, lease, got, err, says)
 			}
 		})
@@ -63,11 +63,11 @@ func TestCheckThroughLeaderChange(t *testing.T) {
 			return
 		}
 		all := func(what string) {
-			k.is(what, name, h.Token(), leases.StandingHeld, h.Token())
-			k.is(what, "nobody holds it", h.Token(), leases.StandingEnded, 0)
-			k.is(what, name, h.Token()+1, leases.StandingNever, h.Token())
-			k.is(what, "nobody holds it", h.Token()+1, leases.StandingNever, 0)
-			k.is(what, name, tokens.Max, leases.StandingNever, h.Token())
+			k.is(what, name, h.Token(), leases.TokenHeld, h.Token())
+			k.is(what, "nobody holds it", h.Token(), leases.TokenEnded, 0)
+			k.is(what, name, h.Token()+1, leases.TokenNeverIssued, h.Token())
+			k.is(what, "nobody holds it", h.Token()+1, leases.TokenNeverIssued, 0)
+			k.is(what, name, tokens.Max, leases.TokenNeverIssued, h.Token())
 		}
 		all("at first")
 		c.Crash(leader)
@@ -75,22 +75,22 @@ func TestCheckThroughLeaderChange(t *testing.T) {
 		c.kept(h)
 
 		c.Partition([]string{"holder"}, c.nodes(0, 1, 2))
-		time.Sleep(leases.Stretch(ttl) + 2*time.Second) // a renewal that was on its way has arrived too
-		if got := k.is("expired", name, h.Token(), leases.StandingEnded, h.Token()); got.Why != leases.WhyExpired {
-			c.Broken("the lease ended so: %v, want expired", got.Why)
+		time.Sleep(leases.AddDrift(ttl) + 2*time.Second) // a renewal that was on its way has arrived too
+		if got := k.is("expired", name, h.Token(), leases.TokenEnded, h.Token()); got.Reason != leases.ReasonExpired {
+			c.Broken("the lease ended so: %v, want expired", got.Reason)
 		}
 		next := c.Client("next", ClientConfig{}).acquire(10*time.Second, 30*time.Second)
 		if next == nil {
 			return
 		}
-		k.is("held by another", name, h.Token(), leases.StandingSuperseded, next.Token())
-		k.is("held by another", name, next.Token(), leases.StandingHeld, next.Token())
+		k.is("held by another", name, h.Token(), leases.TokenSuperseded, next.Token())
+		k.is("held by another", name, next.Token(), leases.TokenHeld, next.Token())
 
 		c.Crash(3 - leader - follower)
 		k.uncertain("without a quorum", name, "", h.Token(), next.Token(), tokens.Max)
 		c.Restart(leader)
-		k.is("with a quorum again", name, next.Token(), leases.StandingHeld, next.Token())
-		k.is("with a quorum again", name, h.Token(), leases.StandingSuperseded, next.Token())
+		k.is("with a quorum again", name, next.Token(), leases.TokenHeld, next.Token())
+		k.is("with a quorum again", name, h.Token(), leases.TokenSuperseded, next.Token())
 	}, least: someGrants})
 }
 
@@ -107,7 +107,7 @@ var replacedLeader = scenario{
 		if h == nil {
 			return
 		}
-		k.is("before", name, h.Token(), leases.StandingHeld, h.Token())
+		k.is("before", name, h.Token(), leases.TokenHeld, h.Token())
 		c.Partition([]string{"holder"}, c.nodes(0, 1, 2))
 		c.Partition(c.nodes(0), []string{"n2", "n3", "next"})
 		next := c.Client("next", ClientConfig{Nodes: []int{1, 2}}).acquire(10*time.Second, 30*time.Second)
@@ -116,13 +116,13 @@ var replacedLeader = scenario{
 		}
 		k.uncertain("by the former leader", name, "", h.Token(), next.Token())
 		c.HealAll()
-		k.is("after", name, h.Token(), leases.StandingSuperseded, next.Token())
+		k.is("after", name, h.Token(), leases.TokenSuperseded, next.Token())
 	},
 	least: someGrants,
 }
 
 func TestCheckByAReplacedLeader(t *testing.T)           { explore(t, replacedLeader) }
-func TestCheckByAReplacedLeaderNeedsRound(t *testing.T) { needs(t, replacedLeader, rules.Round) }
+func TestCheckByAReplacedLeaderNeedsRound(t *testing.T) { needs(t, replacedLeader, rules.QuorumCheck) }
 
 // Through a takeover and a failback. In the grace it is certain what was reclaimed, what
 // that supersedes and what nobody can have been handed out, and nothing else.
@@ -134,24 +134,24 @@ func TestCheckThroughTakeover(t *testing.T) {
 		first.Release(context.Background())
 		kept := c.keeper("keeper", "kept", 6*time.Second)
 		lost := c.keeper("mute", "lost", 6*time.Second)
-		k.is("at first", "kept", old, leases.StandingSuperseded, kept.Token())
+		k.is("at first", "kept", old, leases.TokenSuperseded, kept.Token())
 		c.Partition([]string{"mute"}, c.nodes(0, 1, 2, 3))
 
 		c.Crash(c.Leader())
 		c.Crash(c.Leader())
 		epoch := c.Mode(authority.Fallback).Epoch
 		k.uncertain("in the grace", "lost", "the arbiter has taken over in epoch", lost.Token())
-		k.is("in the grace", "lost", tokens.New(epoch, 1), leases.StandingNever, 0)
-		k.is("in the grace", "kept", kept.Token(), leases.StandingHeld, kept.Token())
-		k.is("in the grace", "kept", old, leases.StandingSuperseded, kept.Token())
+		k.is("in the grace", "lost", tokens.New(epoch, 1), leases.TokenNeverIssued, 0)
+		k.is("in the grace", "kept", kept.Token(), leases.TokenHeld, kept.Token())
+		k.is("in the grace", "kept", old, leases.TokenSuperseded, kept.Token())
 		c.grantable("in-fallback")
-		if k.is("after the grace", "lost", lost.Token(), leases.StandingEnded, 0).Why != leases.WhyUnknown {
+		if k.is("after the grace", "lost", lost.Token(), leases.TokenEnded, 0).Reason != leases.ReasonUnknown {
 			c.Broken("it is said how a lease ended that nobody has seen end")
 		}
 		taken := c.keeper("taker", "lost", 6*time.Second)
-		k.is("granted anew", "lost", lost.Token(), leases.StandingSuperseded, taken.Token())
-		k.is("granted anew", "lost", taken.Token(), leases.StandingHeld, taken.Token())
-		k.is("granted anew", "lost", taken.Token()+1, leases.StandingNever, taken.Token())
+		k.is("granted anew", "lost", lost.Token(), leases.TokenSuperseded, taken.Token())
+		k.is("granted anew", "lost", taken.Token(), leases.TokenHeld, taken.Token())
+		k.is("granted anew", "lost", taken.Token()+1, leases.TokenNeverIssued, taken.Token())
 		c.CutArbiter(0, 1, 2, 3)
 		k.uncertain("without the arbiter", "lost", "", lost.Token(), taken.Token(), tokens.Max)
 		c.MendArbiter()
@@ -160,10 +160,10 @@ func TestCheckThroughTakeover(t *testing.T) {
 			c.Restart(i)
 		}
 		c.Mode(authority.Raft)
-		k.is("after failback", "lost", taken.Token(), leases.StandingHeld, taken.Token())
-		k.is("after failback", "lost", lost.Token(), leases.StandingSuperseded, taken.Token())
-		k.is("after failback", "kept", kept.Token(), leases.StandingHeld, kept.Token())
-		k.is("after failback", "kept", tokens.Max, leases.StandingNever, kept.Token())
+		k.is("after failback", "lost", taken.Token(), leases.TokenHeld, taken.Token())
+		k.is("after failback", "lost", lost.Token(), leases.TokenSuperseded, taken.Token())
+		k.is("after failback", "kept", kept.Token(), leases.TokenHeld, kept.Token())
+		k.is("after failback", "kept", tokens.Max, leases.TokenNeverIssued, kept.Token())
 		c.kept(kept)
 		c.kept(taken)
 	}, least: someGrants})
@@ -207,22 +207,22 @@ func TestCheckUnderLoad(t *testing.T) {
 func (k *Client) checkedTurn(last tokens.Token) tokens.Token {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	h, err := k.Acquire(ctx, name, client.TTL(3*time.Second))
+	h, err := k.Acquire(ctx, name, client.WithTTL(3*time.Second))
 	if err != nil {
 		return last
 	}
-	expect := func(what string, token, least tokens.Token, ok ...leases.Standing) {
+	expect := func(what string, token, least tokens.Token, ok ...leases.TokenState) {
 		c, err := k.Check(ctx, name, token)
-		if err == nil && (!slices.Contains(ok, c.Standing) || c.Newest < least) && (what != "held" || h.Err() == nil) {
+		if err == nil && (!slices.Contains(ok, c.TokenState) || c.Newest < least) && (what != "held" || h.Err() == nil) {
 			k.cluster.Broken("%s has %v: token %v, which is %s, is said to be %+v", k.Name, h.Token(), token, what, c)
 		}
 	}
-	expect("held", h.Token(), h.Token(), leases.StandingHeld)
+	expect("held", h.Token(), h.Token(), leases.TokenHeld)
 	if last != 0 {
-		expect("superseded", last, h.Token(), leases.StandingSuperseded)
+		expect("superseded", last, h.Token(), leases.TokenSuperseded)
 	}
 	if h.Release(ctx) == nil {
-		expect("released", h.Token(), h.Token(), leases.StandingEnded, leases.StandingSuperseded)
+		expect("released", h.Token(), h.Token(), leases.TokenEnded, leases.TokenSuperseded)
 	}
 	return h.Token()
 }

@@ -79,10 +79,10 @@ func (w *writer) save(at int, p checkpoints.Put, want peers.Confirmation, wait t
 }
 
 // get reads at a node.
-func (c *Cluster) get(at int, complete bool, wait time.Duration) (checkpoints.Found, error) {
+func (c *Cluster) get(at int, complete bool, wait time.Duration) (checkpoints.ReadResult, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), wait)
 	defer cancel()
-	return c.Node(at).Checkpoints().Get(ctx, job, checkpoints.Reading{Complete: complete})
+	return c.Node(at).Checkpoints().Get(ctx, job, checkpoints.ReadRequest{Complete: complete})
 }
 
 // read reads completely, and goes on from there.
@@ -139,7 +139,7 @@ func (c *Cluster) granted(host string, ttl time.Duration) *Hold {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	h, err := c.Client(host, ClientConfig{}).Acquire(ctx, job.Lease, client.TTL(ttl))
+	h, err := c.Client(host, ClientConfig{}).Acquire(ctx, job.Lease, client.WithTTL(ttl))
 	if err != nil {
 		c.t.Fatalf("%v\n%s", err, c.Schedule())
 	}
@@ -229,7 +229,7 @@ func TestCheckpointDoor(t *testing.T) {
 		c.synced()
 		h := c.granted("first", 20*time.Second)
 		token := h.Token()
-		other, err := c.Client("other", ClientConfig{}).Acquire(context.Background(), "another lease", client.TTL(20*time.Second))
+		other, err := c.Client("other", ClientConfig{}).Acquire(context.Background(), "another lease", client.WithTTL(20*time.Second))
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -430,7 +430,7 @@ func TestCheckpointsThroughReplacement(t *testing.T) {
 		c.synced()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
-		h, err := c.Client("holder", ClientConfig{Nodes: []int{0, 1, 2, 3, 4, 5}}).Acquire(ctx, job.Lease, client.TTL(20*time.Second))
+		h, err := c.Client("holder", ClientConfig{Nodes: []int{0, 1, 2, 3, 4, 5}}).Acquire(ctx, job.Lease, client.WithTTL(20*time.Second))
 		if err != nil {
 			c.t.Fatal(err)
 		}

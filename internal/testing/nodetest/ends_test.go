@@ -67,12 +67,12 @@ type copiedSession struct {
 	id  leases.ID
 }
 
-func (s *copiedSession) Release(ctx context.Context, h leases.Held) error {
+func (s *copiedSession) Release(ctx context.Context, h leases.Ref) error {
 	_, err := s.send(ctx, releasing(h))
 	return err
 }
 
-func (s *copiedSession) Transfer(ctx context.Context, h leases.Held, to leases.ID) (bool, error) {
+func (s *copiedSession) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	return s.send(ctx, transferring(h, to))
 }
 
@@ -106,7 +106,7 @@ func (l *load) breaker(ctx context.Context, o *Operator, r *rand.Rand) {
 			if now && cut { // its holder hears nothing of it
 				c.Partition([]string{host}, c.nodes(0, 1, 2))
 			}
-			_, _ = o.Break(soon, leader, leases.Held{Name: s.Name, Token: s.Token}, now, again)
+			_, _ = o.Break(soon, leader, leases.Ref{Name: s.Name, Token: s.Token}, now, again)
 			if now && cut {
 				pause(ctx, upTo(l.ttl))
 				c.healAll([]string{host}, c.nodes(0, 1, 2))

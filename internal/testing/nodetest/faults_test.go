@@ -156,7 +156,7 @@ var pausedLeader = scenario{
 }
 
 func TestPausedLeader(t *testing.T)           { explore(t, pausedLeader) }
-func TestPausedLeaderNeedsRound(t *testing.T) { needs(t, pausedLeader, rules.Round) }
+func TestPausedLeaderNeedsRound(t *testing.T) { needs(t, pausedLeader, rules.QuorumCheck) }
 
 func TestStalledDisk(t *testing.T) {
 	explore(t, scenario{

@@ -39,23 +39,23 @@ type lateSession struct {
 	id   leases.ID
 }
 
-func (s *lateSession) Release(ctx context.Context, h leases.Held) error {
+func (s *lateSession) Release(ctx context.Context, h leases.Ref) error {
 	_, err := s.send(ctx, releasing(h))
 	return err
 }
 
-func (s *lateSession) Transfer(ctx context.Context, h leases.Held, to leases.ID) (bool, error) {
+func (s *lateSession) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	return s.send(ctx, transferring(h, to))
 }
 
 // ending is a request that ends a lease.
 type ending func(context.Context, leases.Session) (passedOn bool, err error)
 
-func releasing(h leases.Held) ending {
+func releasing(h leases.Ref) ending {
 	return func(ctx context.Context, s leases.Session) (bool, error) { return false, s.Release(ctx, h) }
 }
 
-func transferring(h leases.Held, to leases.ID) ending {
+func transferring(h leases.Ref, to leases.ID) ending {
 	return func(ctx context.Context, s leases.Session) (bool, error) { return s.Transfer(ctx, h, to) }
 }
 

@@ -83,7 +83,7 @@ func TestHandOverNotDrained(t *testing.T) {
 		claimed := make(chan struct{})
 		go func() {
 			defer close(claimed)
-			if h, err := c.Client("h", ClientConfig{}).Acquire(ctx, "held-up", client.TTL(3*time.Second)); err == nil {
+			if h, err := c.Client("h", ClientConfig{}).Acquire(ctx, "held-up", client.WithTTL(3*time.Second)); err == nil {
 				h.Release(ctx)
 			}
 		}()

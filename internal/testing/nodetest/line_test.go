@@ -115,7 +115,7 @@ var longLine = scenario{
 		defer got.mu.Unlock()
 		dead.mu.Lock()
 		defer dead.mu.Unlock()
-		c.inTurn(got.all, dead.at, leases.Stretch(min(ttl, leases.FirstDeadline)))
+		c.inTurn(got.all, dead.at, leases.AddDrift(min(ttl, leases.FirstDeadline)))
 		if called := c.Claims(name) - began; called != len(got.all) {
 			c.Broken("%d claims were proposed for %d grants: a release calls more than one", called, len(got.all))
 		}
@@ -134,7 +134,7 @@ func (c *Cluster) lineUp(ttl time.Duration) (clients []*Client) {
 		k.connect()
 		time.Sleep(5 * time.Millisecond) // nobody overtakes another on its way
 		go func() {
-			h, err := k.Acquire(context.Background(), name, client.TTL(ttl))
+			h, err := k.Acquire(context.Background(), name, client.WithTTL(ttl))
 			if err != nil {
 				return // it has been closed
 			}
@@ -191,5 +191,5 @@ func (c *Cluster) inTurn(got []turn, dead map[string]clock.Instant, most time.Du
 }
 
 func TestLongLine(t *testing.T)                   { explore(t, longLine) }
-func TestLongLineNeedsTurns(t *testing.T)         { needs(t, longLine, rules.Turns) }
+func TestLongLineNeedsTurns(t *testing.T)         { needs(t, longLine, rules.FIFO) }
 func TestLongLineNeedsFirstDeadline(t *testing.T) { needs(t, longLine, rules.FirstDeadline) }

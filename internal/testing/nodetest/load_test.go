@@ -76,7 +76,7 @@ func (l *load) once(ctx context.Context, k *Client, r *rand.Rand) {
 		acquire = k.TryAcquire
 	}
 	patience, cancel := context.WithTimeout(ctx, upTo(2*l.ttl))
-	h, err := acquire(patience, name, client.TTL(l.ttl))
+	h, err := acquire(patience, name, client.WithTTL(l.ttl))
 	cancel()
 	if err != nil {
 		pause(ctx, upTo(l.ttl/4))

@@ -143,7 +143,7 @@ func TestManyLeasesThroughEverything(t *testing.T) {
 			acquiring.Go(func() {
 				gate <- struct{}{}
 				defer func() { <-gate }()
-				h, err := k.Acquire(ctx, fmt.Sprintf("job/%05d", i), client.TTL(20*time.Second))
+				h, err := k.Acquire(ctx, fmt.Sprintf("job/%05d", i), client.WithTTL(20*time.Second))
 				if err != nil {
 					c.Broken("acquire: %w", err)
 					return

@@ -57,7 +57,7 @@ func TestJournalThroughTakeover(t *testing.T) {
 		c.Crash(0)
 		c.Crash(1)
 		c.Mode(authority.Fallback)
-		h, err := c.Client("second", ClientConfig{}).Acquire(context.Background(), job.Lease, client.TTL(3*time.Second))
+		h, err := c.Client("second", ClientConfig{}).Acquire(context.Background(), job.Lease, client.WithTTL(3*time.Second))
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -74,7 +74,7 @@ func TestJournalThroughTakeover(t *testing.T) {
 		want := map[string]int{"n3: stale job": 1}
 		for _, name := range []string{"n3", "n4"} {
 			for _, change := range root.History[since:] {
-				want[fmt.Sprintf("%s: %s in epoch %d, %s", name, change.Mode, change.Epoch, change.Why)] = 1
+				want[fmt.Sprintf("%s: %s in epoch %d, %s", name, change.Mode, change.Epoch, change.Reason)] = 1
 			}
 		}
 		grants := func(m map[string]int) int { return m["n3: granted job"] + m["n4: granted job"] }

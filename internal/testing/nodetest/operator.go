@@ -36,7 +36,7 @@ func (c *Cluster) Operator(host string) *Operator {
 
 // Break asks a node to break a lease, and records it. If again is not 0 a copy
 // of the request comes so much later, to whoever serves then.
-func (o *Operator) Break(ctx context.Context, node int, h leases.Held, now bool, again time.Duration) (b leases.Broken, err error) {
+func (o *Operator) Break(ctx context.Context, node int, h leases.Ref, now bool, again time.Duration) (b leases.BreakResult, err error) {
 	o.cluster.Note("%s breaks %v of %s, now %v, by %s", o.host, h.Token, h.Name, now, o.cluster.Host(node))
 	err = o.cluster.History.Break(h.Name, h.Token, now, func() error {
 		b, err = o.send(ctx, node, h, now)
@@ -51,7 +51,7 @@ func (o *Operator) Break(ctx context.Context, node int, h leases.Held, now bool,
 }
 
 // bring brings a copy of a break.
-func (o *Operator) bring(after time.Duration, h leases.Held, now bool) {
+func (o *Operator) bring(after time.Duration, h leases.Ref, now bool) {
 	time.Sleep(after)
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	defer cancel()
@@ -71,14 +71,14 @@ func copied(err error) error {
 }
 
 // send sends a break once.
-func (o *Operator) send(ctx context.Context, node int, h leases.Held, now bool) (leases.Broken, error) {
+func (o *Operator) send(ctx context.Context, node int, h leases.Ref, now bool) (leases.BreakResult, error) {
 	conn, err := o.dial(o.cluster.Addr(node))
 	if err != nil {
-		return leases.Broken{}, err
+		return leases.BreakResult{}, err
 	}
 	by := o.cluster.serverID((node + 1) % o.cluster.Size()) // which passes it on
 	r, err := peerv1.NewPeerClient(conn).Break(ctx, &peerv1.BreakRequest{By: by, Name: h.Name, Token: uint64(h.Token), Now: now})
-	return leases.Broken{Ended: r.GetEnded(), AtMost: time.Duration(r.GetAtMostMs()) * time.Millisecond}, transport.FromGRPC(err)
+	return leases.BreakResult{Ended: r.GetEnded(), MaxRemaining: time.Duration(r.GetAtMostMs()) * time.Millisecond}, transport.FromGRPC(err)
 }
 
 func (o *Operator) dial(address string) (*grpc.ClientConn, error) {

@@ -53,7 +53,7 @@ type lossySession struct {
 	lossy *lossy
 }
 
-func (s *lossySession) Acquire(ctx context.Context, c leases.Claim) (leases.Grant, error) {
+func (s *lossySession) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	// The request is under way whether its sender still listens or not.
 	type answer struct {
 		grant leases.Grant
@@ -117,7 +117,7 @@ func lose(t *testing.T, k, watcher *Client, name string, moment time.Duration) {
 	defer cancel()
 	long, done := context.WithTimeout(context.Background(), time.Minute)
 	defer done()
-	h, err := k.Acquire(ctx, name, client.TTL(time.Minute))
+	h, err := k.Acquire(ctx, name, client.WithTTL(time.Minute))
 	if err == nil { // a retry under the same attempt has it
 		if other, err := watcher.TryAcquire(long, name); err == nil {
 			t.Errorf("%s: two hold it, under tokens %v and %v", name, h.Token(), other.Token())

@@ -40,7 +40,7 @@ func (c *Cluster) grantedFrom(host string, epoch uint32) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	h, err := c.Client(host, ClientConfig{}).Acquire(ctx, "fresh", client.TTL(time.Second))
+	h, err := c.Client(host, ClientConfig{}).Acquire(ctx, "fresh", client.WithTTL(time.Second))
 	if err != nil {
 		c.t.Fatalf("nothing is granted: %v\n%s", err, c.Schedule())
 	}
@@ -134,7 +134,7 @@ func TestRaiseEpochNotInFallback(t *testing.T) {
 		c.MendArbiter()
 		var raised int
 		for _, change := range c.Root().History {
-			if change.Why == authority.Raised {
+			if change.Reason == authority.Raised {
 				raised++
 			}
 		}

@@ -18,7 +18,7 @@ const name = "x"
 func (k *Client) acquire(d, ttl time.Duration) *Hold {
 	ctx, cancel := context.WithTimeout(context.Background(), d)
 	defer cancel()
-	h, err := k.Acquire(ctx, name, client.TTL(ttl))
+	h, err := k.Acquire(ctx, name, client.WithTTL(ttl))
 	if err != nil {
 		k.cluster.Note("%s gets no lease: %v", k.Name, err)
 		return nil
@@ -95,7 +95,7 @@ var decidedEarlier = scenario{
 		time.Sleep(c.some(0, time.Second))
 		c.HoldProposals(0)
 		c.Partition(c.nodes(0), []string{"n2", "n3", "a", "b"})
-		time.Sleep(leases.Stretch(ttl) + c.some(50*time.Millisecond, 500*time.Millisecond))
+		time.Sleep(leases.AddDrift(ttl) + c.some(50*time.Millisecond, 500*time.Millisecond))
 		c.HealAll()
 		go b.acquire(20*time.Second, ttl)
 		time.Sleep(c.some(300*time.Millisecond, time.Second))
@@ -145,8 +145,10 @@ var staleRound = scenario{
 	least: someGrants,
 }
 
-func TestStaleRound(t *testing.T)                    { explore(t, staleRound) }
-func TestStaleRoundNeedsRoundFreshness(t *testing.T) { needs(t, staleRound, rules.RoundFreshness) }
+func TestStaleRound(t *testing.T) { explore(t, staleRound) }
+func TestStaleRoundNeedsRoundFreshness(t *testing.T) {
+	needs(t, staleRound, rules.QuorumCheckFreshness)
+}
 
 // S43. The leader is cut off from the other voters, with a follower that does
 // not vote: that one's answers must not count in a round.
@@ -180,7 +182,7 @@ var nonVoter = scenario{
 }
 
 func TestNonVoter(t *testing.T)                 { explore(t, nonVoter) }
-func TestNonVoterNeedsRoundVoters(t *testing.T) { needs(t, nonVoter, rules.RoundVoters) }
+func TestNonVoterNeedsRoundVoters(t *testing.T) { needs(t, nonVoter, rules.QuorumCheckVoters) }
 
 // S40. The answer to an acquire is lost, and the repeat that is answered comes
 // late: the lease counts from the first sending.
@@ -203,7 +205,7 @@ var repeatedLate = scenario{
 }
 
 func TestRepeatedLate(t *testing.T)                  { explore(t, repeatedLate) }
-func TestRepeatedLateNeedsFirstSending(t *testing.T) { needs(t, repeatedLate, rules.FirstSending) }
+func TestRepeatedLateNeedsFirstSending(t *testing.T) { needs(t, repeatedLate, rules.FirstSend) }
 
 // S45. A grant that waited has a short first deadline, whatever its TTL: it must
 // be confirmed before it is believed in. Now and then the waiter is cut off

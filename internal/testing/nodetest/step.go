@@ -60,11 +60,11 @@ func stepOfRoot(before, after []byte) string {
 		return "window"
 	case same && was.GraceDone != is.GraceDone:
 		return "end of the grace"
-	case same && was.Held && !is.Held:
+	case same && was.Pinned && !is.Pinned:
 		return "release"
 	case same:
 		return "other"
-	case is.Held && !was.Held:
+	case is.Pinned && !was.Pinned:
 		return "hand-over"
 	case is.Mode == authority.Fallback:
 		return "takeover"

@@ -499,8 +499,8 @@ func (c *Cluster) write(many int) {
 			}
 			defer s.Close()
 			for range many / writers {
-				h := leases.Held{Name: fmt.Sprint("x", i)}
-				g, err := s.Acquire(ctx, leases.Claim{Name: h.Name, Attempt: leases.NewID(), TTL: leases.MaxTTL, Attributes: make([]byte, leases.MaxAttributes)})
+				h := leases.Ref{Name: fmt.Sprint("x", i)}
+				g, err := s.Acquire(ctx, leases.AcquireRequest{Name: h.Name, Attempt: leases.NewID(), TTL: leases.MaxTTL, Attributes: make([]byte, leases.MaxAttributes)})
 				if h.Token = g.Token; err == nil {
 					err = s.Release(ctx, h)
 				}

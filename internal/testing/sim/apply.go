@@ -103,12 +103,12 @@ func (s *Sim) act(t Step, a *node, c *client) {
 		}
 	case Release:
 		if a.up && a.until[driver] <= s.now {
-			a.machine.Release()
+			a.machine.Unpin()
 			a.soon()
 		}
 	case Hold:
 		if a.up && a.until[driver] <= s.now {
-			a.machine.Hold()
+			a.machine.Pin()
 			a.soon()
 		}
 	case Force:
@@ -159,7 +159,7 @@ func (s *Sim) force(a *node, d time.Duration) {
 }
 
 func taker(r *authority.Root, name string) bool {
-	for _, t := range r.Takers {
+	for _, t := range r.Candidates {
 		if t == name {
 			return true
 		}

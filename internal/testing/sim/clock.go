@@ -17,7 +17,7 @@ type skew struct {
 
 // newSkew draws a clock. Any two differ in rate by at most ρ; many are at its ends.
 func newSkew(rng *rand.Rand) skew {
-	const rho = leases.Rho * 1_000_000_000
+	const rho = leases.MaxClockDrift * 1_000_000_000
 	const most = int64(rho / 2 * 99 / 100)
 	k := skew{origin: clock.Instant(time.Hour) + clock.Instant(rng.Int64N(int64(1000*time.Hour)))}
 	switch rng.IntN(4) {

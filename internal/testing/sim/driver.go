@@ -40,9 +40,9 @@ func (n *node) drive() {
 }
 
 // facts is what the machine has to know of the node.
-func (n *node) facts() authority.Facts {
+func (n *node) facts() authority.NodeState {
 	s := n.s
-	f := authority.Facts{Now: epoch}
+	f := authority.NodeState{Now: epoch}
 	var alive uint32
 	for _, m := range s.nodes {
 		if m.up && m.until[driver] <= s.now && s.linked(m, n) {
@@ -63,7 +63,7 @@ func (n *node) facts() authority.Facts {
 		return f
 	}
 	f.Leading, f.Ready, f.Alone = true, v.caughtUp(), len(v.last().config.voters) == 1
-	f.Takers = s.names(v.takers())
+	f.Candidates = s.names(v.takers())
 	f.Bump = v.table.Counter() >= s.p.Bump
 	if f.Bump && s.p.Raise > 0 {
 		f.Raise = f.Epoch + s.p.Raise
@@ -96,7 +96,7 @@ func (n *node) look() {
 }
 
 // window is how long the node may grant and renew as a leader.
-func (n *node) window() (time.Duration, authority.By) {
+func (n *node) window() (time.Duration, authority.WindowSource) {
 	v := n.server
 	if !n.up || v == nil || !v.leads {
 		return 0, ""
@@ -119,17 +119,17 @@ func (n *node) carryOut(a authority.Action) {
 			n.machine.Swapped(a, n.clock(), err)
 			n.drive()
 		})
-	case authority.Ask:
+	case authority.RequestPromises:
 		for _, name := range a.Names {
 			if i := slices.Index(nodeNames[:], name); i < len(s.nodes) {
-				n.ask(s.nodes[i], a.Pledge)
+				n.ask(s.nodes[i], a.Promise)
 			}
 		}
-	case authority.Cede:
+	case authority.TransferLeadership:
 		n.cede(a)
-	case authority.Form:
+	case authority.FormGroup:
 		n.regroup(a.Group, a)
-	case authority.Join:
+	case authority.JoinGroup:
 		n.regroup(a.Group, a)
 	case authority.Import:
 		n.importLeases(a)
@@ -149,7 +149,7 @@ func (n *node) done(a authority.Action, err error) {
 }
 
 // ask asks another node, or this one, for a pledge.
-func (n *node) ask(m *node, p authority.Pledge) {
+func (n *node) ask(m *node, p authority.Promise) {
 	s := n.s
 	s.after(n.short(), &m.process, driver, func() {
 		if !m.up || !s.linked(n, m) {
@@ -157,13 +157,13 @@ func (n *node) ask(m *node, p authority.Pledge) {
 		}
 		v := m.server
 		follows := v != nil && v.g.id == p.Group && v.term == p.Term && v.leader >= 0
-		yes, reaches := m.machine.Pledge(m.clock(), p, follows), m.machine.Reaches(m.clock())
+		yes, reaches := m.machine.Promise(m.clock(), p, follows), m.machine.Reaches(m.clock())
 		if !s.linked(m, n) {
 			return
 		}
 		tell := func() {
 			s.after(m.short(), &n.process, driver, func() {
-				n.machine.Pledged(n.clock(), p, m.name, yes, reaches && m != n)
+				n.machine.Promised(n.clock(), p, m.name, yes, reaches && m != n)
 				n.drive()
 			})
 		}
@@ -174,7 +174,7 @@ func (n *node) ask(m *node, p authority.Pledge) {
 }
 
 // cede hands leadership to a voter that reaches the arbiter.
-func (n *node) cede(a authority.Cede) {
+func (n *node) cede(a authority.TransferLeadership) {
 	v := n.server
 	if v == nil || !v.leads {
 		return
@@ -202,7 +202,7 @@ func (n *node) regroup(id leases.ID, a authority.Action) {
 		n.server, n.tenure = nil, nil
 	}
 	g := s.group(id)
-	_, forms := a.(authority.Form)
+	_, forms := a.(authority.FormGroup)
 	if s.tracing {
 		s.trace("%s %s group %.2v", n.name, map[bool]string{true: "forms", false: "joins"}[forms], id)
 	}

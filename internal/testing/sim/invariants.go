@@ -177,7 +177,7 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 	s.root = root
 	c := &s.counts
 	if n := len(root.History); n > 0 && (root.Epoch != before.Epoch || root.Mode != before.Mode) {
-		switch h := root.History[n-1]; h.Why {
+		switch h := root.History[n-1]; h.Reason {
 		case authority.Takeover:
 			c.Takeovers++
 			if !root.GraceDone {
@@ -205,7 +205,7 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 	}
 	if s.tracing {
 		s.trace("R: %s, epoch %d, raft epoch %d, group %.2v, owner %v, takers %v, ceiling %v, grace done %v",
-			root.Mode, root.Epoch, root.RaftEpoch, root.Group, root.Owner, root.Takers, root.Ceiling(), root.GraceDone)
+			root.Mode, root.Epoch, root.RaftEpoch, root.Group, root.Owner, root.Candidates, root.Ceiling(), root.GraceDone)
 	}
 	if root.Mode == authority.Fallback {
 		for _, n := range s.nodes {

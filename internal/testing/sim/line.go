@@ -60,7 +60,7 @@ func (t *tenure) acquire(r *request) {
 var errHeld = &leases.HeldError{}
 
 func withdrawn(r *request) error {
-	return &leases.NotHeldError{Name: leaseNames[r.name], Why: leases.WhyWithdrawn}
+	return &leases.NotHeldError{Name: leaseNames[r.name], Reason: leases.ReasonWithdrawn}
 }
 
 func has(ids []leases.ID, id leases.ID) bool {
@@ -116,7 +116,7 @@ func (t *tenure) repeat(r *request) {
 // round asks the voters whether this node leads still (4a).
 func (t *tenure) round(done func(ok bool)) {
 	n := t.n
-	if !n.s.rules.On(rules.Round) {
+	if !n.s.rules.On(rules.QuorumCheck) {
 		done(true)
 		return
 	}
@@ -177,6 +177,6 @@ func (t *tenure) grant(c *claim, l *leases.Lease) {
 	if c.waited && t.n.s.rules.On(rules.FirstDeadline) {
 		life = min(life, leases.FirstDeadline)
 	}
-	t.watch(l, t.n.clock().Add(leases.Stretch(life)), c.waited)
+	t.watch(l, t.n.clock().Add(leases.AddDrift(life)), c.waited)
 	t.n.reply(c.request, answer{grant: leases.Grant{Token: l.Token, Waited: c.waited}})
 }

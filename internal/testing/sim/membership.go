@@ -96,7 +96,7 @@ func (v *server) followed(w *server) bool {
 }
 
 func (v *server) mayVote(w *server) bool {
-	return !v.s.rules.On(rules.TakersVoters) || v.n.machine.Taker(w.n.name)
+	return !v.s.rules.On(rules.CandidatesVoters) || v.n.machine.IsCandidate(w.n.name)
 }
 
 func (v *server) configure(voters, members incarnations) {
@@ -120,5 +120,5 @@ func (v *server) takers() uint32 {
 
 // birth is the first op of a group. Its epoch is R's when the group was formed.
 func (g *group) birth() *leases.Op {
-	return &leases.Op{Kind: leases.KindBirth, Epoch: g.first, Cluster: g.id, Founders: 1, Shards: g.s.params.Shards}
+	return &leases.Op{Kind: leases.KindBootstrap, Epoch: g.first, Cluster: g.id, InitialVoters: 1, Shards: g.s.params.Shards}
 }

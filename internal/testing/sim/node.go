@@ -78,7 +78,7 @@ func (n *node) start() {
 	n.up = true
 	n.until, n.parked = [classes]Time{}, [classes][]parked{}
 	n.machine = authority.New(authority.Config{
-		Name: n.name, Cluster: n.cluster, Params: n.params, Reform: s.reform, Rules: s.rules,
+		Name: n.name, Cluster: n.cluster, Params: n.params, RebootstrapAfter: s.reform, Rules: s.rules,
 		Nonce: func() [16]byte { return nonce(n.rng) },
 	})
 	n.root, n.version, n.wake, n.soonish, n.tenure, n.batched = authority.Root{}, 0, 0, false, nil, [classes]Time{}

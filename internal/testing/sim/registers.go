@@ -15,7 +15,7 @@ import (
 type registers struct {
 	n      *node
 	shards []*shard
-	regime fallback.Regime
+	regime fallback.EpochConfig
 
 	lines [names]line
 	gone  []leases.ID // attempts that were withdrawn
@@ -44,10 +44,10 @@ func (s *Sim) newShard(n *node, index int) *fallback.Shard {
 // serve tells the shards under what they are served now.
 func (r *registers) serve() {
 	n := r.n
-	regime := fallback.Regime{}
+	regime := fallback.EpochConfig{}
 	if epoch, ok := n.machine.Serves(); ok {
 		root := &n.root
-		regime = fallback.Regime{Epoch: epoch, RaftEpoch: root.RaftEpoch, Fresh: root.GraceDone, Ceiling: root.Ceiling()}
+		regime = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, Fresh: root.GraceDone, Ceiling: root.Ceiling()}
 	}
 	if regime == r.regime {
 		return
@@ -116,7 +116,7 @@ func (k *shard) wakeAt(i clock.Instant) {
 func (k *shard) took(events []fallback.Event) {
 	for _, e := range events {
 		if gone, ok := e.(fallback.Gone); ok {
-			if gone.Why == leases.WhyExpired {
+			if gone.Why == leases.ReasonExpired {
 				k.r.n.s.counts.Expired++
 			}
 			k.r.advance(nameIndex(gone.Lease.Name))
@@ -279,7 +279,7 @@ func (r *registers) transfer(q *request, op leases.Op) {
 	line.waiting = line.waiting[1:]
 	line.proposed = heir
 	h := heir.request
-	op.Kind, op.Heir, op.Attempt, op.TTL = leases.KindTransfer, h.session, h.attempt, h.ttl
+	op.Kind, op.Successor, op.Attempt, op.TTL = leases.KindTransfer, h.session, h.attempt, h.ttl
 	r.ask(op, func(res leases.Result, err error) {
 		line.proposed = nil
 		switch {

@@ -31,16 +31,16 @@ func drawn(profile string) schedule { return schedule{profile: profile} }
 
 var needs = []need{
 	// Who may act.
-	{"TakeoverPledge", "T1", rules.TakeoverPledge, "I1", drawn("mixed"), nil},
-	{"TakeoverRest", "T2", rules.TakeoverRest, "I1", drawn("mixed"), nil},
-	{"PledgeTerm", "W1", rules.PledgeTerm, "I2", by(pledgeTerm), nil},
-	{"PledgeAware", "S1", rules.PledgeAware, "I1", drawn("lonely"), nil},
-	{"PledgeDoubt", "S2", rules.PledgeDoubt, "I1", by(pledgeDoubt), nil},
-	{"PledgeFirstRead", "S3", rules.PledgeFirstRead, "I1", by(pledgeFirstRead), nil},
-	{"PledgeRound", "S25", rules.PledgeRound, "I1", by(pledgeRound), nil},
-	{"TakersWritten", "S4", rules.TakersWritten, "I1", schedule{script: takersWritten, spare: true}, nil},
-	{"TakersSent", "S5", rules.TakersSent, "I1", drawn("births"), nil},
-	{"TakersVoters", "W6", rules.TakersVoters, "I2", by(takersVoters), nil},
+	{"TakeoverPledge", "T1", rules.TakeoverPromise, "I1", drawn("mixed"), nil},
+	{"TakeoverRest", "T2", rules.TakeoverWait, "I1", drawn("mixed"), nil},
+	{"PledgeTerm", "W1", rules.PromiseTerm, "I2", by(pledgeTerm), nil},
+	{"PledgeAware", "S1", rules.PromiseAware, "I1", drawn("lonely"), nil},
+	{"PledgeDoubt", "S2", rules.PromisePendingTakeover, "I1", by(pledgeDoubt), nil},
+	{"PledgeFirstRead", "S3", rules.PromiseFirstRead, "I1", by(pledgeFirstRead), nil},
+	{"PledgeRound", "S25", rules.PromiseRound, "I1", by(pledgeRound), nil},
+	{"TakersWritten", "S4", rules.CandidatesWritten, "I1", schedule{script: takersWritten, spare: true}, nil},
+	{"TakersSent", "S5", rules.CandidatesSent, "I1", drawn("births"), nil},
+	{"TakersVoters", "W6", rules.CandidatesVoters, "I2", by(takersVoters), nil},
 	{"OwnerTerm", "W1", rules.OwnerTerm, "I2", by(ownerTerm), nil},
 	{"ParamsOfRoot", "S20", rules.ParamsOfRoot, "I1", by(paramsOfRoot), nil},
 	{"WindowBarrier", "S6", rules.WindowBarrier, "I2", by(windowBarrier), nil},
@@ -51,7 +51,7 @@ var needs = []need{
 	{"WindowAgain", "S59", rules.WindowAgain, "I2", by(windowAgain), nil},
 	{"DecidedTerm", "S41", rules.DecidedTerm, "I2", by(decidedTerm), nil},
 	{"NewTermDeadlines", "W4", rules.NewTermDeadlines, "I2", drawn("mixed"), nil},
-	{"Round", "V1", rules.Round, "I4", drawn("leaders"), nil},
+	{"Round", "V1", rules.QuorumCheck, "I4", drawn("leaders"), nil},
 	{"HandOverWait", "S8", rules.HandOverWait, "I1", by(handOverWait), nil},
 	{"HandOverDrain", "S9", rules.HandOverDrain, "I2", by(handOverDrain), nil},
 	{"HandOverOwner", "S58", rules.HandOverOwner, "I1", by(handOverOwner), nil},
@@ -83,16 +83,16 @@ var needs = []need{
 	{"BumpGreater", "S17", rules.BumpGreater, "I3", by(bumpGreater), nil},
 
 	// What a client believes.
-	{"FirstSending", "S40", rules.FirstSending, "I2", drawn("slow"), nil},
+	{"FirstSending", "S40", rules.FirstSend, "I2", drawn("slow"), nil},
 	{"AttemptNamed", "S21", rules.AttemptNamed, "I2", by(attemptNamed), nil},
 	{"Confirm", "S45", rules.Confirm, "I2", drawn("slow"), nil},
 	{"AttemptOver", "S47", rules.AttemptOver, "I2", drawn("slow"), nil},
 	{"ReclaimBelieved", "S46", rules.ReclaimBelieved, "I2", schedule{script: reclaimBelieved, lease: 2 * time.Second}, nil},
 	// The shard refuses what is of another epoch, so that no answer comes.
-	{"LateAnswer", "S13", rules.LateAnswer, "I2", by(lateAnswer), []rules.Rule{rules.ReclaimEpoch}},
+	{"LateAnswer", "S13", rules.LateResponse, "I2", by(lateAnswer), []rules.Rule{rules.ReclaimEpoch}},
 
 	// How it comes back into service.
-	{"Cede", "V2", rules.Cede, "live", by(cede), nil},
+	{"Cede", "V2", rules.TransferLeadership, "live", by(cede), nil},
 	{"ImportingTakeover", "V3", rules.ImportingTakeover, "live", by(importingTakeover), nil},
 	{"Forced", "V4", rules.Forced, "live", schedule{script: forcedTakeover, spare: true}, nil},
 	{"OwnerWrites", "V5", rules.OwnerWrites, "live", by(ownerWrites), nil},
@@ -101,7 +101,7 @@ var needs = []need{
 	{"Resume", "V7", rules.Resume, "live", by(resume), nil},
 	{"Recognise", "V7", rules.Recognise, "live", by(recognise), nil},
 	{"FormedNamed", "S60", rules.FormedNamed, "live", by(formedNamed), nil},
-	{"ReformTurns", "S62", rules.ReformTurns, "live", by(reformTurns), nil},
+	{"ReformTurns", "S62", rules.RebootstrapOrder, "live", by(reformTurns), nil},
 	{"FormedKept", "S61", rules.FormedKept, "live", by(formedKept), nil},
 }
 

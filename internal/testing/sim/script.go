@@ -78,7 +78,7 @@ func (s *Sim) settled(i int) stage {
 	}
 	return stage{what: nodeNames[i] + " leads all", when: func() bool {
 		v := s.nodes[i].server
-		if v == nil || len(v.last().config.voters) < all || len(s.root.Takers) < all {
+		if v == nil || len(v.last().config.voters) < all || len(s.root.Candidates) < all {
 			return false
 		}
 		s.lead(i)

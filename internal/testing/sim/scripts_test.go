@@ -773,7 +773,7 @@ func formedNamed(s *Sim) {
 		}),
 		forget,
 		when("the others have another group", func() bool {
-			return s.root.Mode == authority.Raft && s.root.Group != n0.server.g.id && len(s.root.Takers) == 2
+			return s.root.Mode == authority.Raft && s.root.Group != n0.server.g.id && len(s.root.Candidates) == 2
 		}),
 		forget,
 		when("one of them has taken over", s.mode(authority.Fallback)),

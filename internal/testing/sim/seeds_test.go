@@ -157,7 +157,7 @@ func TestManyIncarnations(t *testing.T) {
 
 // What fails is told by a short schedule.
 func TestShrink(t *testing.T) {
-	cfg := Config{Profile: profiles["mixed"], Rules: rules.Without(rules.TakeoverRest)}
+	cfg := Config{Profile: profiles["mixed"], Rules: rules.Without(rules.TakeoverWait)}
 	for ; Run(cfg).Violation == nil; cfg.Seed++ {
 	}
 	before := Run(cfg)

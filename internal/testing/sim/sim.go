@@ -141,7 +141,7 @@ func New(cfg Config) *Sim {
 	}
 	p.LateBy = time.Duration(p.Lateness * float64(s.lease))
 	s.params = authority.Params{
-		LeaseMs: s.lease.Milliseconds(), Rho: leases.Rho, Hash: leases.ShardHash, Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
+		LeaseMs: s.lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
 		FloorMs: (s.lease * 3 / 2).Milliseconds(),
 	}
 	s.arbiter = store{s: s, regs: make([]arbiter.Register, 1+s.params.Shards.Count)}
@@ -225,7 +225,7 @@ func (s *Sim) heal() {
 // one of them has a window, and grants.
 func (s *Sim) probe() {
 	for _, n := range s.nodes {
-		n.machine.Release() // where a planned hand-over has just come
+		n.machine.Unpin() // where a planned hand-over has just come
 	}
 	c := s.clients[maxClients-1]
 	a := c.now[names-1]
@@ -259,5 +259,5 @@ func (s *Sim) whole() bool {
 // bound is within how long the cluster is in service once all faults are over: a
 // takeover, a grace, a re-formation, an import, some of them twice.
 func (s *Sim) bound() time.Duration {
-	return 2*(4*s.lease+s.reform+leases.Stretch(s.root.Ceiling())) + s.p.LateBy
+	return 2*(4*s.lease+s.reform+leases.AddDrift(s.root.Ceiling())) + s.p.LateBy
 }

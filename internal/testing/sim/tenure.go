@@ -177,7 +177,7 @@ func (t *tenure) propose(op *leases.Op, done func(leases.Result, error)) {
 			err = errNoWindow
 		}
 		if err == nil && (res.Outcome == leases.Freed || res.Outcome == leases.Transferred) {
-			t.forget(res.Ending.Name, res.Ending.Token)
+			t.forget(res.End.Name, res.End.Token)
 		}
 		done(res, err)
 		if t.flying == 0 && t.empty != nil {
@@ -217,9 +217,9 @@ func (n *node) appliedForeign(v *server, res leases.Result) {
 	}
 	switch res.Outcome {
 	case leases.Granted, leases.Transferred:
-		t.watch(res.Lease, n.clock().Add(leases.Stretch(res.Lease.TTL)), false)
+		t.watch(res.Lease, n.clock().Add(leases.AddDrift(res.Lease.TTL)), false)
 	case leases.Freed:
-		t.forget(res.Ending.Name, res.Ending.Token)
+		t.forget(res.End.Name, res.End.Token)
 	}
 }
 
@@ -272,7 +272,7 @@ func (t *tenure) renewed(r *request) bool {
 	if l == nil || l.Token != r.token || l.Session != r.session || w.token != r.token || w.expiring || !now.Before(w.deadline) {
 		return false
 	}
-	w.deadline = max(w.deadline, now.Add(leases.Stretch(l.TTL)))
+	w.deadline = max(w.deadline, now.Add(leases.AddDrift(l.TTL)))
 	w.waited = false
 	return true
 }
@@ -307,7 +307,7 @@ func (t *tenure) transfer(r *request) {
 	t.longer[r.name] = int(h.ttl / time.Millisecond)
 	t.propose(&leases.Op{
 		Kind: leases.KindTransfer, Name: leaseNames[r.name], Session: r.session, Token: r.token,
-		Heir: h.session, Attempt: h.attempt, TTL: h.ttl,
+		Successor: h.session, Attempt: h.attempt, TTL: h.ttl,
 	}, func(res leases.Result, err error) {
 		q.proposed = nil
 		t.longer[r.name] = 0

@@ -51,7 +51,7 @@ func seconds(d time.Duration) string { return fmt.Sprintf("%.3fs", d.Seconds()) 
 
 // state notes what each node is in.
 func (s *Sim) state() {
-	s.trace("R: %s epoch %d, group %.2v, owner %v, takers %v, held %v, grace done %v", s.root.Mode, s.root.Epoch, s.root.Group, s.root.Owner, s.root.Takers, s.root.Held, s.root.GraceDone)
+	s.trace("R: %s epoch %d, group %.2v, owner %v, takers %v, held %v, grace done %v", s.root.Mode, s.root.Epoch, s.root.Group, s.root.Owner, s.root.Candidates, s.root.Pinned, s.root.GraceDone)
 	for _, n := range s.nodes {
 		if n.machine == nil {
 			s.trace("%s: down", n.name)

@@ -218,7 +218,7 @@ func (c *cluster) grantable() {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
 	defer cancel()
-	l, err := c.client().Acquire(ctx, "fresh", client.TTL(time.Second))
+	l, err := c.client().Acquire(ctx, "fresh", client.WithTTL(time.Second))
 	if err != nil {
 		c.t.Fatalf("nothing is granted: %v\n%s", err, c.state())
 	}

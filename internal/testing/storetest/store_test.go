@@ -34,7 +34,7 @@ func TestBirthRace(t *testing.T) {
 			if one.Cluster != two.Cluster || one.Cluster.IsZero() || one.Cluster != c.root().Cluster {
 				t.Fatalf("got clusters %v and %v, the arbiter knows %v", one.Cluster, two.Cluster, c.root().Cluster)
 			}
-			if h := c.root().History; h[0].Why != authority.Birth || len(h) != 2 {
+			if h := c.root().History; h[0].Reason != authority.Bootstrap || len(h) != 2 {
 				t.Errorf("got the history %+v, want a birth and its import", h)
 			}
 			for i := range c.nodes {
@@ -75,7 +75,7 @@ func throughAll(c *cluster) {
 	c.allVote()
 	ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Minute)
 	defer cancel()
-	kept, err := c.client().Acquire(ctx, "kept", client.TTL(20*time.Second))
+	kept, err := c.client().Acquire(ctx, "kept", client.WithTTL(20*time.Second))
 	if err != nil {
 		c.t.Fatal(err)
 	}

@@ -22,7 +22,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // unbounded limits admit whatever a member has joined, which may be more than any message
 // carries. What is allocated is bounded by the record's own length.
-var unbounded = checkpoints.Limits{Value: checkpoints.MaxValue, Versions: math.MaxInt, Intervals: math.MaxInt}
+var unbounded = checkpoints.ValueLimits{Value: checkpoints.MaxValue, Versions: math.MaxInt, Intervals: math.MaxInt}
 
 func encode(key []byte, s checkpoints.State) []byte {
 	b := make([]byte, headSize, headSize+64)
