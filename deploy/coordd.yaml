@@ -11,7 +11,7 @@ name: n1
 
 # Folder for the member's log, made if it is missing. Never put older contents back
 # into it: a member that has lost its data joins anew with an empty folder.
-data: /var/lib/coordd
+data-dir: /var/lib/coordd
 
 # Where clients and members reach it. The next port, on loopback, is for HTTP.
 listen: 10.0.0.1:7420
@@ -88,11 +88,11 @@ ca: /etc/coordd/ca.pem
 
 # For how long at least nothing is granted anew after a takeover; it is the longest TTL
 # that was granted, where that is longer.
-#ttl-ceiling-floor: 30s
+#min-grace-period: 30s
 
 # How long nobody leads, after a takeover, until the members that are left form another
 # group.
-#reform-after: 30s
+#rebootstrap-after: 30s
 
 # Keep the log in memory, which needs an arbiter and no data.
 #memory: false
@@ -101,7 +101,7 @@ ca: /etc/coordd/ca.pem
 #admin-socket: /run/coordd/admin.sock
 
 # Bounds: claims dealt with at a time, claims that wait, and those for one name.
-#max-claims: 16384
+#max-inflight-acquires: 16384
 #max-waiters: 100000
 #max-waiters-per-name: 1000
 
@@ -117,7 +117,7 @@ ca: /etc/coordd/ca.pem
 #topic-messages: 10000
 #topic-bytes: 16777216
 #topic-age: 24h
-#topic-count: 1024
+#max-topics: 1024
 #topic-total-bytes: 536870912
 
 # text or json; debug, info, warn or error. The log goes to stderr.

@@ -33,7 +33,7 @@ func TestErrors(t *testing.T) {
 		{&WrongClusterError{Want: one, Got: other}, ErrWrongCluster, "wrong cluster: the node belongs to 02000000000000000000000000000000, not to 01000000000000000000000000000000"},
 		{&WrongClusterError{Want: one}, ErrWrongCluster, "wrong cluster: the node belongs to none, not to 01000000000000000000000000000000"},
 		{&InvalidError{Field: "ttl", Value: "1ms", Want: "from 1s to 5m0s"}, ErrInvalid, `invalid ttl "1ms": want from 1s to 5m0s`},
-		{&ExhaustedError{Resource: "claims in flight", Limit: 4096, Flag: "--max-claims"}, ErrExhausted, "exhausted: claims in flight: the bound is 4096 (--max-claims)"},
+		{&ExhaustedError{Resource: "claims in flight", Limit: 4096, Flag: "--max-inflight-acquires"}, ErrExhausted, "exhausted: claims in flight: the bound is 4096 (--max-inflight-acquires)"},
 		{&ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}, ErrExhausted, "exhausted: fencing tokens of this epoch: the bound is 4294967296"},
 		{
 			&MissedError{From: Position{1, 20}, Oldest: Position{1, 100}, Newest: Position{2, 10100}}, ErrMissed,

@@ -208,7 +208,7 @@ func (t *tenure) enter(c *claim) error {
 	case l == nil && grace != nil && c.Wait == 0:
 		return grace
 	case first && t.claims >= t.limits.claims:
-		return &leases.ExhaustedError{Resource: "claims in flight", Limit: uint64(t.limits.claims), Flag: "--max-claims"}
+		return &leases.ExhaustedError{Resource: "claims in flight", Limit: uint64(t.limits.claims), Flag: "--max-inflight-acquires"}
 	case first:
 		t.submit(q, c)
 		return nil

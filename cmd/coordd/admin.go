@@ -32,8 +32,8 @@ type operation struct {
 const operationTimeout = 15 * time.Second
 
 func (o *operation) register(fs *pflag.FlagSet, timeout time.Duration) {
-	fs.StringVar(&o.data, "data", "", "data `folder` of a node on this machine; any member's will do")
-	fs.StringVar(&o.socket, "socket", "", "that node's socket, a `file`, instead of --data (default: "+node.AdminSocket+" in the folder of --data)")
+	fs.StringVar(&o.data, "data-dir", "", "data `folder` of a node on this machine; any member's will do")
+	fs.StringVar(&o.socket, "admin-socket", "", "that node's socket, a `file`, instead of --data-dir (default: "+node.AdminSocket+" in the folder of --data-dir)")
 	fs.DurationVar(&o.timeout, "timeout", timeout, "how long to wait for it to be done")
 }
 
@@ -45,7 +45,7 @@ func (o *operation) run(ctx context.Context, call func(context.Context, adminv1.
 	path := o.socket
 	if path == "" {
 		if o.data == "" {
-			return usagef("--data (or %s) is missing: want the data folder of a node on this machine, or its socket by --socket", envName("data"))
+			return usagef("--data-dir (or %s) is missing: want the data folder of a node on this machine, or its socket by --admin-socket", envName("data-dir"))
 		}
 		path = filepath.Join(o.data, node.AdminSocket)
 	}
@@ -122,8 +122,8 @@ It speaks to a node on this machine over the socket in its data folder, which on
 that node's user and root may open. The node passes the call on to the leader.
 
 With -o json the fields are removed, server_id.`,
-		Example: `  coordd remove n3 --data /var/lib/coordd
-  sudo -u coordd coordd remove n3 --data /var/lib/coordd --force`,
+		Example: `  coordd remove n3 --data-dir /var/lib/coordd
+  sudo -u coordd coordd remove n3 --data-dir /var/lib/coordd --force`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			view := removedView{Removed: args[0]}
@@ -172,8 +172,8 @@ It speaks to a node on this machine over the socket in its data folder, which on
 that node's user and root may open. The node passes the call on to the leader.
 
 With -o json the field is leader.`,
-		Example: `  coordd transfer-leadership --data /var/lib/coordd
-  coordd transfer-leadership n2 --data /var/lib/coordd`,
+		Example: `  coordd transfer-leadership --data-dir /var/lib/coordd
+  coordd transfer-leadership n2 --data-dir /var/lib/coordd`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &adminv1.TransferLeadershipRequest{}

@@ -47,7 +47,7 @@ func TestOperators(t *testing.T) {
 		led leaderView
 	)
 	eventually(t, 20*time.Second, "the leadership is transferred", func() bool { // a busy machine is too slow for it now and then
-		got = command(t, "transfer-leadership", s.name(next), "--data", s.data(gone), "-o", "json")
+		got = command(t, "transfer-leadership", s.name(next), "--data-dir", s.data(gone), "-o", "json")
 		return got.code != exitUnavailable
 	})
 	if err := json.Unmarshal([]byte(got.stdout), &led); got.code != 0 || err != nil || led.Leader != s.name(next) {
@@ -57,15 +57,15 @@ func TestOperators(t *testing.T) {
 		view, ok := cluster(t, s.all())
 		return ok && view.Leader == s.name(next)
 	})
-	failed(t, command(t, "transfer-leadership", "n9", "--data", s.data(gone)), exitUsage, `"n9"`, "[n1 n2 n3]")
-	failed(t, command(t, "remove", s.name(gone), "--socket", filepath.Join(s.data(leader), node.AdminSocket)),
+	failed(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(gone)), exitUsage, `"n9"`, "[n1 n2 n3]")
+	failed(t, command(t, "remove", s.name(gone), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocket)),
 		exitUsage, s.name(gone), s.addrs[gone], "force")
-	failed(t, command(t, "remove", s.name(next), "--data", s.data(next), "--force"), exitUsage, "transfer the leadership first")
+	failed(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), exitUsage, "transfer the leadership first")
 
 	s.members[gone].signal(syscall.SIGKILL)
 	s.members[gone].wait(5 * time.Second)
-	failed(t, command(t, "remove", s.name(gone), "--data", s.data(gone)), exitUnavailable, "nobody listens on "+s.data(gone))
-	t.Setenv("COORDD_DATA", s.data(leader))
+	failed(t, command(t, "remove", s.name(gone), "--data-dir", s.data(gone)), exitUnavailable, "nobody listens on "+s.data(gone))
+	t.Setenv("COORDD_DATA_DIR", s.data(leader))
 	eventually(t, 10*time.Second, "the member that has died is removed", func() bool {
 		got = command(t, "remove", s.name(gone))
 		return got.code == 0
@@ -113,7 +113,7 @@ func TestOperatorsWaitForALeader(t *testing.T) {
 		return view.AnsweredBy == s.name(by) && view.Leader == ""
 	})
 	began := time.Now()
-	failed(t, command(t, "remove", s.name(leader), "--data", s.data(by), "--timeout", "1s"), exitUnavailable, "no quorum", "tried for 1s, --timeout")
+	failed(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"), exitUnavailable, "no quorum", "tried for 1s, --timeout")
 	if took := time.Since(began); took < time.Second {
 		t.Errorf("took %v, want the --timeout", took)
 	}
@@ -124,10 +124,10 @@ func TestOperatorsWithoutNode(t *testing.T) {
 	for _, args := range [][]string{
 		{"remove", "n3"}, {"transfer-leadership"}, {"failover", "--to", "raft"}, {"takeover", "--force"}, {"arbiter", "adopt"},
 	} {
-		failed(t, inProcess(t, args...), exitUsage, "--data (or COORDD_DATA)", "--socket")
-		failed(t, inProcess(t, append(args, "--data", dir)...), exitUnavailable,
+		failed(t, inProcess(t, args...), exitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
+		failed(t, inProcess(t, append(args, "--data-dir", dir)...), exitUnavailable,
 			filepath.Join(dir, node.AdminSocket), "is a node running with that data folder?")
-		failed(t, inProcess(t, append(args, "--data", dir, "--timeout", "0s")...), exitUsage, "--timeout")
+		failed(t, inProcess(t, append(args, "--data-dir", dir, "--timeout", "0s")...), exitUsage, "--timeout")
 	}
 	failed(t, inProcess(t, "remove"), exitUsage, "an argument is missing: want coordd remove NAME")
 	if os.Geteuid() == 0 {
@@ -136,7 +136,7 @@ func TestOperatorsWithoutNode(t *testing.T) {
 	if err := os.Chmod(dir, 0); err != nil {
 		t.Fatal(err)
 	}
-	failed(t, inProcess(t, "remove", "n3", "--data", dir), exitUnavailable, "no permission for "+dir, "as root")
+	failed(t, inProcess(t, "remove", "n3", "--data-dir", dir), exitUnavailable, "no permission for "+dir, "as root")
 }
 
 func TestCopyTo(t *testing.T) {

@@ -37,7 +37,7 @@ that node's user and root may open. The node passes the call on to the leader.
 
 With -o json the field is epoch.`,
 		Example: `  coordd arbiter check                        # on every member's machine
-  coordd arbiter adopt --data /var/lib/coordd`,
+  coordd arbiter adopt --data-dir /var/lib/coordd`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := validateAdoption(shards, lease); err != nil {

@@ -69,8 +69,8 @@ func TestServeByArbiter(t *testing.T) {
 	}
 	s := newServing(t)
 	s.flags = []string{
-		"--arbiter", "dynamodb", "--arbiter-name", "billing", "--authority-lease", "2s", "--ttl-ceiling-floor", "1s",
-		"--reform-after", "1s", "--shards", "8", "--election-timeout", "300ms",
+		"--arbiter", "dynamodb", "--arbiter-name", "billing", "--authority-lease", "2s", "--min-grace-period", "1s",
+		"--rebootstrap-after", "1s", "--shards", "8", "--election-timeout", "300ms",
 	}
 	for i := range s.members {
 		s.start(i)
@@ -133,7 +133,7 @@ func TestAdopt(t *testing.T) {
 	job := launch(t, "run", "nightly", "--addr", s.all(), "--ttl", "20s", "--", "sh", "-c",
 		`echo "token $COORDD_FENCING_TOKEN"; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
 	job.says("token ", 20*time.Second)
-	failed(t, command(t, "arbiter", "adopt", "--data", s.data(0)), exitUsage, "arbiter")
+	failed(t, command(t, "arbiter", "adopt", "--data-dir", s.data(0)), exitUsage, "arbiter")
 
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)
@@ -150,7 +150,7 @@ func TestAdopt(t *testing.T) {
 	}
 	var adopted adoptedView
 	eventually(t, 30*time.Second, "the arbiter is adopted", func() bool {
-		got := command(t, "arbiter", "adopt", "--data", s.data(0), "-o", "json")
+		got := command(t, "arbiter", "adopt", "--data-dir", s.data(0), "-o", "json")
 		return got.code == 0 && json.Unmarshal([]byte(got.stdout), &adopted) == nil
 	})
 	eventually(t, 20*time.Second, "a leader serves by its window", func() bool {

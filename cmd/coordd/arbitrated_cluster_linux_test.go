@@ -95,8 +95,8 @@ func (q *quartet) line(i int) []string {
 	return []string{
 		"serve", "--name", q.nodes[i], "--site", site, "--listen", q.listen[i], "--advertise", q.doors[i],
 		"--arbiter", "dynamodb", "--arbiter-endpoint", q.arbiter[i], "--shards", "8",
-		"--authority-lease", arbitratedLease.String(), "--ttl-ceiling-floor", arbitratedFloor.String(),
-		"--reform-after", q.reform.String(), "--election-timeout", q.elect.String(),
+		"--authority-lease", arbitratedLease.String(), "--min-grace-period", arbitratedFloor.String(),
+		"--rebootstrap-after", q.reform.String(), "--election-timeout", q.elect.String(),
 	}
 }
 

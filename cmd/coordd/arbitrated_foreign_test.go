@@ -87,7 +87,7 @@ func refuses(t *testing.T, addr string, says []string) {
 // place of a cluster's own, ends what the cluster does; so it does for a member that comes
 // back with its data, and finds it.
 func TestArbitratedForeignCluster(t *testing.T) {
-	data := []string{"--data", filepath.Join(t.TempDir(), "n1")}
+	data := []string{"--data-dir", filepath.Join(t.TempDir(), "n1")}
 	at, table := emptyTable(t)
 	m, addr := alone(t, at, data...)
 	eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := cluster(t, addr); return ok })

@@ -22,7 +22,7 @@ after a takeover, every member by the arbiter's registers. Each change begins a
 greater epoch, and every later token is greater than all before. coordd status shows
 who has authority now; coordd failover passes it on.`,
 		Example: `  coordd authority history
-  coordd authority raise-epoch --to 500 --data /var/lib/coordd`,
+  coordd authority raise-epoch --to 500 --data-dir /var/lib/coordd`,
 		DisableFlagsInUseLine: true,
 	}, newAuthorityHistory(), newAuthorityRaiseEpoch())
 }

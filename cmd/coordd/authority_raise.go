@@ -42,7 +42,7 @@ that node's user and root may open. The node passes the call on to the leader.
 
 With -o json the fields are epoch (the cluster's now), before (it was this before), next_token
 (the least that a grant can get from now on).`, node.MaxRaise, tokens.MaxEpoch),
-		Example: `  coordd authority raise-epoch --to 500 --data /var/lib/coordd`,
+		Example: `  coordd authority raise-epoch --to 500 --data-dir /var/lib/coordd`,
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			switch {

@@ -38,12 +38,12 @@ func (s *serving) grant(name string) tokens.Token {
 
 func TestAuthorityRaiseEpoch(t *testing.T) {
 	s := single(t)
-	raise := []string{"authority", "raise-epoch", "--data", s.data(0)}
+	raise := []string{"authority", "raise-epoch", "--data-dir", s.data(0)}
 	for _, to := range []string{"0", "1048576"} {
 		failed(t, command(t, append(raise, "--to", to)...), exitUsage, "--to "+to, "1 to 1048575")
 	}
 	failed(t, command(t, raise...), exitUsage, "--to (or COORDD_TO) is missing")
-	failed(t, command(t, "authority", "raise-epoch", "--to", "9", "--data", t.TempDir(), "--timeout", "1s"), exitUnavailable, "is a node running with that data folder?")
+	failed(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), exitUnavailable, "is a node running with that data folder?")
 
 	var view raisedView
 	got := command(t, append(raise, "--to", "700", "-o", "json")...)

@@ -19,7 +19,7 @@ func registerBounds(fs *pflag.FlagSet, c *node.Config) {
 	fs.IntVar(&c.Topics.Messages, "topic-messages", told.Messages, "how many messages are kept of one topic; of the journal no less than the default")
 	fs.Uint64Var(&c.Topics.Bytes, "topic-bytes", told.Bytes, "how many bytes of messages are kept of one topic; of the journal no less than the default")
 	fs.DurationVar(&c.Topics.Age, "topic-age", told.Age, "how long a message is kept, in the journal no less than the default")
-	fs.IntVar(&c.MaxTopics, "topic-count", topics.DefaultTopics, "how many topics clients may begin")
+	fs.IntVar(&c.MaxTopics, "max-topics", topics.DefaultTopics, "how many topics clients may begin")
 	fs.Uint64Var(&c.MaxTopicBytes, "topic-total-bytes", topics.DefaultTotal, "how many bytes the messages of all topics may take up")
 }
 
@@ -42,7 +42,7 @@ func zeroBounds(c node.Config) []zeroFlag {
 		{"topic-messages", c.Topics.Messages == 0, 1},
 		{"topic-bytes", c.Topics.Bytes == 0, 2 * topics.MaxPayload},
 		{"topic-age", c.Topics.Age == 0, topics.MinAge},
-		{"topic-count", c.MaxTopics == 0, 1},
+		{"max-topics", c.MaxTopics == 0, 1},
 		{"topic-total-bytes", c.MaxTopicBytes == 0, 2 * topics.MaxPayload},
 	}
 }

@@ -91,9 +91,9 @@ func TestEveryFlagIsAKey(t *testing.T) {
 }
 
 func TestConfigPrecedence(t *testing.T) {
-	file := written(t, "election-timeout: 4s\nmax-claims: 4\nlisten: 127.0.0.1:4\njoin: 10.0.0.4:4,10.0.0.5:5\n")
+	file := written(t, "election-timeout: 4s\nmax-inflight-acquires: 4\nlisten: 127.0.0.1:4\njoin: 10.0.0.4:4,10.0.0.5:5\n")
 	t.Setenv("COORDD_ELECTION_TIMEOUT", "3s")
-	t.Setenv("COORDD_MAX_CLAIMS", "3")
+	t.Setenv("COORDD_MAX_INFLIGHT_ACQUIRES", "3")
 	fs := serveFlags(t).Flags()
 	if err := fs.Parse([]string{"--election-timeout", "2s"}); err != nil {
 		t.Fatal(err)
@@ -105,11 +105,11 @@ func TestConfigPrecedence(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, want := range map[string]string{
-		"election-timeout": "2s",                          // the command line
-		"max-claims":       "3",                           // the environment
-		"listen":           "127.0.0.1:4",                 // the file
-		"join":             "10.0.0.4:4,10.0.0.5:5",       // the file
-		"max-waiters":      "100000", "log-level": "info", // nobody
+		"election-timeout":      "2s",                          // the command line
+		"max-inflight-acquires": "3",                           // the environment
+		"listen":                "127.0.0.1:4",                 // the file
+		"join":                  "10.0.0.4:4,10.0.0.5:5",       // the file
+		"max-waiters":           "100000", "log-level": "info", // nobody
 	} {
 		if got := fs.Lookup(name).Value.String(); got != want {
 			t.Errorf("%s: got %s, want %s", name, got, want)
@@ -132,7 +132,7 @@ func TestConfigErrors(t *testing.T) {
 		{"number for a duration", "election-timeout: 5\n", []string{`invalid value "5": want a duration such as`}},
 		{"bad duration", "election-timeout: soon\n", []string{`invalid election-timeout "soon": want a duration such as`}},
 		{"text for a truth value", "bootstrap: yes please\n", []string{"bootstrap: invalid value \"yes please\": want true or false"}},
-		{"fraction for a number", "max-claims: 1.5\n", []string{`invalid value "1.5": want a whole number`}},
+		{"fraction for a number", "max-inflight-acquires: 1.5\n", []string{`invalid value "1.5": want a whole number`}},
 		{"too large a number", "first-epoch: 5000000000\n", []string{`invalid first-epoch "5000000000": want a number that is not so large`}},
 		{"bad address", "listen: nowhere\n", []string{`invalid listen "nowhere": want host:port`}},
 		{"bad address in a list", "join:\n- 10.0.0.1:1\n- x\n", []string{`line 1: invalid join "10.0.0.1:1,x": "x": want host:port`}},
@@ -145,9 +145,9 @@ func TestConfigErrors(t *testing.T) {
 		{"no YAML", "name: n1\n\tsite: x\n", []string{"line 2"}},
 		{"two documents", "name: n1\n---\nname: n2\n", []string{"a second document begins"}},
 		{"too long", "# " + strings.Repeat("x", maxConfig), []string{"longer than 1048576 bytes"}},
-		{"out of bounds", "name: a b\ndata: d\n", []string{`invalid --name "a b"`, "(--name is from ", ", line 1)"}},
-		{"a zero", "name: n1\ndata: d\nmax-claims: 0\n", []string{"invalid --max-claims 0: want at least 1", "line 3)"}},
-		{"half of TLS", "name: n1\ndata: d\ncert: c.pem\n", []string{"--cert, --key and --ca belong together", "(--cert is from"}},
+		{"out of bounds", "name: a b\ndata-dir: d\n", []string{`invalid --name "a b"`, "(--name is from ", ", line 1)"}},
+		{"a zero", "name: n1\ndata-dir: d\nmax-inflight-acquires: 0\n", []string{"invalid --max-inflight-acquires 0: want at least 1", "line 3)"}},
+		{"half of TLS", "name: n1\ndata-dir: d\ncert: c.pem\n", []string{"--cert, --key and --ca belong together", "(--cert is from"}},
 		{"empty", "", []string{"--name (or COORDD_NAME) is missing"}},
 		{"comments alone", "# nothing\n", []string{"--name (or COORDD_NAME) is missing"}},
 	} {
@@ -163,13 +163,13 @@ func TestConfigErrors(t *testing.T) {
 
 // What does not count is checked all the same.
 func TestConfigIsCheckedWhereItDoesNotCount(t *testing.T) {
-	file := written(t, "name: n1\ndata: d\nelection-timeout: soon\n")
+	file := written(t, "name: n1\ndata-dir: d\nelection-timeout: soon\n")
 	failed(t, inProcess(t, "serve", "--config", file, "--election-timeout", "1s"), exitUsage, "line 3", `"soon"`)
 }
 
 func TestCheck(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
-	file := written(t, "name: n1\nbootstrap: true\nlisten: 127.0.0.1:1\ndata: "+data+"\n")
+	file := written(t, "name: n1\nbootstrap: true\nlisten: 127.0.0.1:1\ndata-dir: "+data+"\n")
 	if got := inProcess(t, "serve", "--config", file, "--check"); got != (result{}) {
 		t.Errorf("got %+v, want that all is right", got)
 	}
@@ -210,7 +210,7 @@ func TestSampleConfig(t *testing.T) {
 
 func TestServeByConfig(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, 1))
-	file := written(t, "name: n1\nbootstrap: true\nlisten: "+addr+"\nelection-timeout: 300ms\nlog-format: json\ndata: "+filepath.Join(t.TempDir(), "data")+"\n")
+	file := written(t, "name: n1\nbootstrap: true\nlisten: "+addr+"\nelection-timeout: 300ms\nlog-format: json\ndata-dir: "+filepath.Join(t.TempDir(), "data")+"\n")
 	m := launch(t, "serve", "--config", file, "--name", "n7")
 	eventually(t, 20*time.Second, "it serves under the name of the command line", func() bool {
 		view, ok := cluster(t, addr)

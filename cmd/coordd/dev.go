@@ -298,7 +298,7 @@ func devGreeting(self string, members []node.Config, look, who string, took time
 	}
 	fmt.Fprintf(&b, "\nHand the leases over to the arbiter, and back; whoever holds one keeps it:\n\n")
 	for _, to := range []string{toFallback, toRaft} {
-		fmt.Fprintf(&b, "  %s failover --to %s --socket %s\n", self, to, members[0].AdminSocket)
+		fmt.Fprintf(&b, "  %s failover --to %s --admin-socket %s\n", self, to, members[0].AdminSocket)
 	}
 	fmt.Fprintf(&b, "  %s authority history\n", self)
 	if look != "" {

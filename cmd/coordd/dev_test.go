@@ -70,7 +70,7 @@ func TestDev(t *testing.T) {
 
 // socketIn is the socket that coordd dev tells of.
 func socketIn(greeting string) string {
-	_, after, _ := strings.Cut(greeting, "--socket ")
+	_, after, _ := strings.Cut(greeting, "--admin-socket ")
 	path, _, _ := strings.Cut(after, "\n")
 	return path
 }
@@ -81,7 +81,7 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	if info, err := os.Stat(filepath.Dir(socket)); err != nil || info.Mode() != fs.ModeDir|0o700 {
 		t.Fatalf("got %v (%v), want a folder that nobody else may open", info, err)
 	}
-	t.Setenv("COORDD_SOCKET", socket)
+	t.Setenv("COORDD_ADMIN_SOCKET", socket)
 	t.Setenv("COORDD_ADDR", addr)
 	c, err := client.Dial([]string{addr})
 	if err != nil {
@@ -204,8 +204,8 @@ And look at it meanwhile:
 	const arbitrated = plain + `
 Hand the leases over to the arbiter, and back; whoever holds one keeps it:
 
-  bin/coordd failover --to fallback --socket /tmp/d/n1.sock
-  bin/coordd failover --to raft --socket /tmp/d/n1.sock
+  bin/coordd failover --to fallback --admin-socket /tmp/d/n1.sock
+  bin/coordd failover --to raft --admin-socket /tmp/d/n1.sock
   bin/coordd authority history
 `
 	table := strings.Replace(arbitrated, "Everything is in memory and gone when this process ends",

@@ -102,7 +102,7 @@ TTLs suit the cluster's election timeout and authority lease, and with the defau
 takes some minutes. Other clients of the cluster feel all of it, but for the parts about
 workers. The leases that a drill takes have names of their own. What cannot be run there is
 left out of all, and it is said why: clock-drift always, memory-lost where members have
---data, quorum-lost with fewer than four members. With Ctrl-C all is mended, and
+--data-dir, quorum-lost with fewer than four members. With Ctrl-C all is mended, and
 authority passed back, before the process ends; after a SIGKILL during the drill planned use
 coordd failover --to raft.
 

@@ -18,8 +18,8 @@ func trio(t *testing.T, drilled ...string) (addrs []string, members []*member) {
 		addrs = append(addrs, loopbackAddr(port+i*devPortStep))
 		line := []string{
 			"serve", "--name", name, "--listen", addrs[i], "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint, "--shards", "8",
-			"--authority-lease", arbitratedLease.String(), "--ttl-ceiling-floor", arbitratedFloor.String(),
-			"--reform-after", arbitratedReform.String(), "--election-timeout", arbitratedElection.String(),
+			"--authority-lease", arbitratedLease.String(), "--min-grace-period", arbitratedFloor.String(),
+			"--rebootstrap-after", arbitratedReform.String(), "--election-timeout", arbitratedElection.String(),
 		}
 		for _, d := range drilled {
 			if d == name {
@@ -57,7 +57,7 @@ func drilled(t *testing.T, addr string, names ...string) (view drillView, got re
 
 // Without TLS nobody beyond this machine may be let do drills, not even by --insecure.
 func TestEnableDrillsNeedsTLS(t *testing.T) {
-	line := []string{"serve", "--check", "--name", "n1", "--data", t.TempDir(), "--bootstrap", "--enable-drills", "--insecure", "--listen"}
+	line := []string{"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--enable-drills", "--insecure", "--listen"}
 	if got := inProcess(t, append(line, "127.0.0.1:1")...); got != (result{}) {
 		t.Errorf("got %+v, want that all is right on loopback", got)
 	}

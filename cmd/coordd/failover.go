@@ -48,8 +48,8 @@ that node's user and root may open. The node passes the call on to the leader.
 
 With -o json the fields are to, epoch (that has begun), took_ms (how long nothing was
 granted).`,
-		Example: `  coordd failover --to fallback --data /var/lib/coordd
-  coordd failover --to raft --data /var/lib/coordd`,
+		Example: `  coordd failover --to fallback --data-dir /var/lib/coordd
+  coordd failover --to raft --data-dir /var/lib/coordd`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if to.value == "" {
@@ -122,7 +122,7 @@ and root may open. Every node can take over, one that never was a member too.
 
 With -o json the field is epoch (that has begun).`,
 		Example: `  coordd arbiter show                         # who may take over
-  coordd takeover --force --data /var/lib/coordd`,
+  coordd takeover --force --data-dir /var/lib/coordd`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if !force {

@@ -22,7 +22,7 @@ func TestFailoverProgress(t *testing.T) {
 		"authority passes to Raft: 1s of at most 3s":                                                {"failover", "--to", "raft"},
 		"waiting until nobody has written the root register for the authority lease: 1s of at most": {"takeover", "--force"},
 	} {
-		p := sitDown(t, append(append([]string{binary(t)}, args...), "--socket", path, "--timeout", "3s")...)
+		p := sitDown(t, append(append([]string{binary(t)}, args...), "--admin-socket", path, "--timeout", "3s")...)
 		p.sees(says)
 		if got := p.leaves().ExitStatus(); got != exitUnavailable {
 			t.Errorf("%v: got code %d, want %d", args, got, exitUnavailable)
@@ -31,6 +31,6 @@ func TestFailoverProgress(t *testing.T) {
 			t.Errorf("%v: got %q, want the progress cleared away before the error", args, shown)
 		}
 	}
-	got := command(t, "failover", "--to", "raft", "--socket", path, "--timeout", time.Second.String())
+	got := command(t, "failover", "--to", "raft", "--admin-socket", path, "--timeout", time.Second.String())
 	failed(t, got, exitUnavailable, "tried for 1s, --timeout")
 }

@@ -27,7 +27,7 @@ const fromAnnotation = "from"
 var typedOnly = []string{"yes", "now", "force", "holders-stopped"}
 
 // bindEnv gives every flag of fs an environment variable and says so in its
-// help: --max-claims is COORDD_MAX_CLAIMS. One that has a variable keeps it.
+// help: --max-inflight-acquires is COORDD_MAX_INFLIGHT_ACQUIRES. One that has a variable keeps it.
 func bindEnv(fs *pflag.FlagSet) {
 	fs.VisitAll(func(f *pflag.Flag) {
 		if slices.Contains(typedOnly, f.Name) {

@@ -39,7 +39,7 @@ func newGossip() *cobra.Command {
 		Short: "Change the keys that a member's gossip is encrypted with",
 		Long: `What the members of coordd serve --gossip tell each other is encrypted with keys that
 all of them have. These commands change them while the members run.`,
-		Example: `  coordd gossip key list --data /var/lib/coordd`,
+		Example: `  coordd gossip key list --data-dir /var/lib/coordd`,
 	}
 	return group(cmd, newGossipKey())
 }
@@ -58,8 +58,8 @@ each step on every member before the next begins anywhere:
   3. coordd gossip key remove FINGERPRINT  nobody reads the old one any more
 
 coordd gossip key list tells the fingerprints; they are the same on all members.`,
-		Example: `  coordd gossip key list --data /var/lib/coordd
-  coordd gossip key add new.key --data /var/lib/coordd`,
+		Example: `  coordd gossip key list --data-dir /var/lib/coordd
+  coordd gossip key add new.key --data-dir /var/lib/coordd`,
 	}
 	return group(cmd,
 		newKeyChange(keyChange{
@@ -67,7 +67,7 @@ coordd gossip key list tells the fingerprints; they are the same on all members.
 			long: `Reads a key of 16, 24 or 32 bytes in base64 from FILE, or from standard input where
 FILE is -, and gives it to the member. All members have to have it before one uses it.`,
 			example: `  head -c 32 /dev/urandom | base64 > new.key
-  coordd gossip key add new.key --data /var/lib/coordd`,
+  coordd gossip key add new.key --data-dir /var/lib/coordd`,
 			request: func(in io.Reader, file string) (*adminv1.GossipKeysRequest, error) {
 				key, err := readKey(in, file)
 				return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Add{Add: key}}, err
@@ -76,7 +76,7 @@ FILE is -, and gives it to the member. All members have to have it before one us
 		newKeyChange(keyChange{
 			use: "use FINGERPRINT", short: "Let a member write with another of its keys",
 			long:    `The key has to be among those of every member: one without it hears nothing any more.`,
-			example: `  coordd gossip key use 0123456789abcdef --data /var/lib/coordd`,
+			example: `  coordd gossip key use 0123456789abcdef --data-dir /var/lib/coordd`,
 			request: func(_ io.Reader, name string) (*adminv1.GossipKeysRequest, error) {
 				return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Use{Use: name}}, nil
 			},
@@ -84,7 +84,7 @@ FILE is -, and gives it to the member. All members have to have it before one us
 		newKeyChange(keyChange{
 			use: "remove FINGERPRINT", short: "Let a member read no more what is encrypted with an old key",
 			long:    `The key must be in use on no member. The one that this member writes with is refused.`,
-			example: `  coordd gossip key remove 0123456789abcdef --data /var/lib/coordd`,
+			example: `  coordd gossip key remove 0123456789abcdef --data-dir /var/lib/coordd`,
 			request: func(_ io.Reader, name string) (*adminv1.GossipKeysRequest, error) {
 				return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Remove{Remove: name}}, nil
 			},
@@ -92,7 +92,7 @@ FILE is -, and gives it to the member. All members have to have it before one us
 		newKeyChange(keyChange{
 			use: "list", short: "List the keys of a member by their fingerprints",
 			long:    `The first is the one that it writes with.`,
-			example: `  coordd gossip key list --data /var/lib/coordd`,
+			example: `  coordd gossip key list --data-dir /var/lib/coordd`,
 			request: func(io.Reader, string) (*adminv1.GossipKeysRequest, error) { return &adminv1.GossipKeysRequest{}, nil },
 		}),
 	)

@@ -31,7 +31,7 @@ func TestGossipFlags(t *testing.T) {
 	if err := os.Chmod(wide, 0o644); err != nil {
 		t.Fatal(err)
 	}
-	base := []string{"serve", "--check", "--name", "n1", "--data", t.TempDir(), "--listen", "127.0.0.1:7420", "--bootstrap"}
+	base := []string{"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:7420", "--bootstrap"}
 	for _, c := range []struct {
 		name  string
 		flags []string
@@ -65,14 +65,14 @@ func TestGossipKey(t *testing.T) {
 	data, ring := filepath.Join(t.TempDir(), "data"), gossipKey(t, "keys", 1)
 	port := freePorts(t, 1)
 	line := []string{
-		"serve", "--name", "n1", "--data", data, "--listen", loopbackAddr(port), "--bootstrap",
+		"serve", "--name", "n1", "--data-dir", data, "--listen", loopbackAddr(port), "--bootstrap",
 		"--gossip", "127.0.0.1:0", "--gossip-keyring", ring,
 	}
 	m := launch(t, line...)
 	m.says("gossiping", 20*time.Second)
 	key := func(args ...string) (keys []string) {
 		t.Helper()
-		got := command(t, append(append([]string{"gossip", "key"}, args...), "--data", data, "-o", "json")...)
+		got := command(t, append(append([]string{"gossip", "key"}, args...), "--data-dir", data, "-o", "json")...)
 		var view keysView
 		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
 			t.Fatalf("gossip key %v: got %+v, %v", args, got, err)
@@ -83,9 +83,9 @@ func TestGossipKey(t *testing.T) {
 	if len(old) != 1 {
 		t.Fatalf("got keys %v, want one", old)
 	}
-	failed(t, command(t, "gossip", "key", "remove", old[0], "--data", data), exitUsage, "not in use")
-	failed(t, command(t, "gossip", "key", "use", "0123456789abcdef", "--data", data), exitUsage, "0123456789abcdef", old[0])
-	failed(t, command(t, "gossip", "key", "add", ring+".none", "--data", data), exitUsage, "key file")
+	failed(t, command(t, "gossip", "key", "remove", old[0], "--data-dir", data), exitUsage, "not in use")
+	failed(t, command(t, "gossip", "key", "use", "0123456789abcdef", "--data-dir", data), exitUsage, "0123456789abcdef", old[0])
+	failed(t, command(t, "gossip", "key", "add", ring+".none", "--data-dir", data), exitUsage, "key file")
 	both := key("add", gossipKey(t, "new", 2))
 	if len(both) != 2 || both[0] != old[0] {
 		t.Fatalf("got keys %v, want %s and another", both, old[0])
@@ -109,7 +109,7 @@ func TestGossipKey(t *testing.T) {
 
 func TestGossipKeyOfAMemberWithout(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
-	m := launch(t, "serve", "--name", "n1", "--data", data, "--listen", loopbackAddr(freePorts(t, 1)), "--bootstrap")
+	m := launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", loopbackAddr(freePorts(t, 1)), "--bootstrap")
 	m.says("serving", 20*time.Second)
 	op := operation{data: data, timeout: 10 * time.Second}
 	err := op.run(t.Context(), func(ctx context.Context, c adminv1.AdminClient) error {

@@ -558,7 +558,7 @@ func countedWork(t *testing.T, urls []string) map[string]float64 {
 func TestServeHTTPFlag(t *testing.T) {
 	port := freePorts(t, 1)
 	line := func(http string, more ...string) []string {
-		return append([]string{"serve", "--name", "n1", "--data", t.TempDir(), "--listen", loopbackAddr(port), "--bootstrap", "--http", http}, more...)
+		return append([]string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", loopbackAddr(port), "--bootstrap", "--http", http}, more...)
 	}
 	got := command(t, line("0.0.0.0:80")...)
 	if got.code != exitUsage || !strings.Contains(got.stderr, "--http 0.0.0.0:80 can be reached from other machines") || !strings.Contains(got.stderr, "--insecure") {

@@ -68,7 +68,7 @@ drawn (while it was read), units, live, live_locks [{key, session, token, until 
 unfit, unfit_keys [{key, why}] (of both lists the first %d), needs_epoch, cluster {epoch,
 before, next_token} (left out where it was not asked), raised.`, locktable.Margin, locktable.Shown),
 		Example: `  coordd import dynamodb-locks --table MulticloudDistributedLocks --region us-east-1 --dry-run
-  coordd import dynamodb-locks --table MulticloudDistributedLocks --region us-east-1 --data /var/lib/coordd
+  coordd import dynamodb-locks --table MulticloudDistributedLocks --region us-east-1 --data-dir /var/lib/coordd
   coordd import dynamodb-locks --table locks --key-attribute id --token-attribute fence --generator ''`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

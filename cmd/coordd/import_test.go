@@ -38,7 +38,7 @@ func (l *locks) importing(flags ...string) result {
 func (l *locks) imported(code int, flags ...string) (view importedView) {
 	l.t.Helper()
 	before := l.Content()
-	got := l.importing(append(flags, "--data", l.cluster.data(0), "-o", "json")...)
+	got := l.importing(append(flags, "--data-dir", l.cluster.data(0), "-o", "json")...)
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != code || err != nil {
 		l.t.Fatalf("got %+v (%v), want code %d", got, err, code)
 	}
@@ -55,7 +55,7 @@ func (l *locks) passed(greatest uint64) {
 	if again := l.imported(0); again.Raised || again.Cluster.Epoch != again.Cluster.Before {
 		l.t.Errorf("the second time: got %+v, want nothing done", again)
 	}
-	if got := l.importing("--data", l.cluster.data(0)); !strings.Contains(got.stdout, "\nnothing to do: ") {
+	if got := l.importing("--data-dir", l.cluster.data(0)); !strings.Contains(got.stdout, "\nnothing to do: ") {
 		l.t.Errorf("the second time: got %+v, want that it says so", got)
 	}
 	if got := l.cluster.grant("x"); uint64(got) <= greatest {
@@ -115,7 +115,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 			}
 			stopped <- err
 		}()
-		got := l.importing("--data", s.data(0), "-o", "json")
+		got := l.importing("--data-dir", s.data(0), "-o", "json")
 		close(stop)
 		if err := <-stopped; err != nil {
 			t.Fatal(err)
@@ -150,7 +150,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		if view.Raised || view.Live != 1 || view.LiveLocks[0].Key != "nightly" || view.LiveLocks[0].Session != "worker 7" || view.Cluster.Epoch >= 400 {
 			t.Errorf("got %+v, want the lock that is held", view)
 		}
-		got := l.importing("--data", s.data(0))
+		got := l.importing("--data-dir", s.data(0))
 		if got.code != exitHeld || !strings.Contains(got.stderr, "stop the old workers first") || !strings.Contains(got.stdout, "worker 7") {
 			t.Errorf("got %+v, want what to do", got)
 		}
@@ -163,7 +163,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		ms := uint64(time.Now().UnixMilli())
 		l.old("@job", "17")
 		l.old("job", strconv.FormatUint(ms, 10))
-		failed(t, l.importing("--data", s.data(0)), exitForeign, "--generator", "nothing was raised")
+		failed(t, l.importing("--data-dir", s.data(0)), exitForeign, "--generator", "nothing was raised")
 		view := l.imported(0, "--generator", "")
 		if !view.Raised || view.Cluster.Epoch != uint32(ms>>32)+1 || view.Unfit != 1 || view.UnfitKeys[0].Key != "@job" || view.Units[0] != "milliseconds" {
 			t.Errorf("got %+v, want the epoch above %d", view, ms)
@@ -178,7 +178,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l.old("job", ns)
 		l.count(1)
 		before := l.Content()
-		failed(t, l.importing("--data", s.data(0)), exitForeign, ns, "below 2^53", "nothing was raised")
+		failed(t, l.importing("--data-dir", s.data(0)), exitForeign, ns, "below 2^53", "nothing was raised")
 		if l.Content() != before {
 			t.Error("the table has changed")
 		}
@@ -190,8 +190,8 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		if got.code != 0 || !strings.Contains(got.stdout, "coordd authority raise-epoch --to 78\n") {
 			t.Errorf("got %+v, want the epoch", got)
 		}
-		failed(t, l.importing(), exitUsage, "--data")
-		failed(t, command(t, "import", "dynamodb-locks", "--data", s.data(0)), exitUsage, "--table (or COORDD_TABLE) is missing")
+		failed(t, l.importing(), exitUsage, "--data-dir")
+		failed(t, command(t, "import", "dynamodb-locks", "--data-dir", s.data(0)), exitUsage, "--table (or COORDD_TABLE) is missing")
 		failed(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "x", "--region", "local", "--endpoint", "nowhere"), exitUsage, `"nowhere"`)
 		failed(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "none", "--region", "local", "--endpoint", dynamolocal.Endpoint(t)), exitUnavailable, "ResourceNotFoundException")
 	})
@@ -206,19 +206,19 @@ func TestImportDynamoDBLocksByArbiter(t *testing.T) {
 	}
 	s := newServing(t)
 	s.members, s.addrs = s.members[:1], s.addrs[:1]
-	s.flags = []string{"--data", s.data(0), "--arbiter", "dynamodb", "--authority-lease", "2s", "--shards", "8", "--election-timeout", "300ms"}
+	s.flags = []string{"--data-dir", s.data(0), "--arbiter", "dynamodb", "--authority-lease", "2s", "--shards", "8", "--election-timeout", "300ms"}
 	s.start(0)
 	s.ready(30 * time.Second)
 	l := newLocks(t, s, "locks")
 	l.count(500 << 32)
 	handOver := func(to string) {
 		t.Helper()
-		if got := command(t, "failover", "--to", to, "--data", s.data(0)); got.code != 0 {
+		if got := command(t, "failover", "--to", to, "--data-dir", s.data(0)); got.code != 0 {
 			t.Fatalf("got %+v, want authority with %s", got, to)
 		}
 	}
 	handOver(toFallback)
-	failed(t, l.importing("--data", s.data(0)), exitUnavailable, "coordd failover --to raft")
+	failed(t, l.importing("--data-dir", s.data(0)), exitUnavailable, "coordd failover --to raft")
 	handOver(toRaft)
 	if view := l.imported(0); !view.Raised || view.Cluster.Epoch != 501 {
 		t.Errorf("got %+v, want epoch 501", view)

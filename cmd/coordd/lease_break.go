@@ -44,8 +44,8 @@ that node's user and root may open. The node passes the call on to the leader.
 With -o json the fields are name, token, ended, at_most_ms (where it has not: so
 long after this answer at the latest it has).`,
 		Example: `  coordd lease get nightly                    # shows the token
-  coordd lease break nightly --token 4294967297 --data /var/lib/coordd
-  coordd lease break nightly --token 4294967297 --data /var/lib/coordd --now`,
+  coordd lease break nightly --token 4294967297 --data-dir /var/lib/coordd
+  coordd lease break nightly --token 4294967297 --data-dir /var/lib/coordd --now`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			held := leases.Ref{Name: args[0], Token: tokens.Token(token)}

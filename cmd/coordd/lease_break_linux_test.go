@@ -14,7 +14,7 @@ func TestBreakNowAsks(t *testing.T) {
 		{"\x04", "nothing was broken", exitUsage}, // Ctrl-D
 		{"nightly\n", "is a node running with that data folder?", exitUnavailable},
 	} {
-		p := sitDown(t, binary(t), "lease", "break", "nightly", "--token", "4294967297", "--now", "--data", t.TempDir())
+		p := sitDown(t, binary(t), "lease", "break", "nightly", "--token", "4294967297", "--now", "--data-dir", t.TempDir())
 		p.sees("only stores that check fencing tokens are protected")
 		p.sees("Type the lease's name to free it now: ")
 		p.types(c.typed)

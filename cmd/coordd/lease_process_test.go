@@ -254,7 +254,7 @@ func testLeaseBreak(t *testing.T, s *serving, by int) {
 	held := read[acquiredView](s, "acquire", "break", "--ttl", "1m")
 	breaks := func(args ...string) result {
 		t.Helper()
-		return command(t, append([]string{"lease", "break", "break", "--data", s.data(by)}, args...)...)
+		return command(t, append([]string{"lease", "break", "break", "--data-dir", s.data(by)}, args...)...)
 	}
 	failed(t, breaks("--token", "1"), exitLost, "is not held under token 1")
 	failed(t, breaks("--token", held.Token.String(), "--now"), exitUsage, "--yes", "fencing")

@@ -572,8 +572,8 @@ func TestLeaseUsage(t *testing.T) {
 		{"lease watch --from 12", `invalid --from "12": want EPOCH/REVISION`},
 		{"lease watch --from 1/2 --list", "--list and --from exclude each other"},
 		{"lease break job", "--token (or COORDD_FENCING_TOKEN) is missing: want that of the lease that is meant; coordd lease get job shows it"},
-		{"lease break job --token " + token, "--data (or COORDD_DATA) is missing"},
-		{"lease break job --token " + token + " --now --data x", "say --yes too"},
+		{"lease break job --token " + token, "--data-dir (or COORDD_DATA_DIR) is missing"},
+		{"lease break job --token " + token + " --now --data-dir x", "say --yes too"},
 	} {
 		got := inProcess(t, strings.Fields(c.args)...)
 		if got.code != exitUsage || !strings.Contains(got.stderr, c.want) || strings.Count(got.stderr, "\n") != 1 || got.stdout != "" {

@@ -189,7 +189,7 @@ func TestRunAtMost(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			began := clock.System().Now()
-			h := hold(t, addr, slices.Concat([]string{"-q", "--at-most", "3s", "--ttl", "1m", "--grace", c.grace, name}, c.command)...)
+			h := hold(t, addr, slices.Concat([]string{"-q", "--at-most", "3s", "--ttl", "1m", "--kill-after", c.grace, name}, c.command)...)
 			for _, want := range c.says {
 				if got := h.line(); got != want {
 					t.Errorf("the command says %q, want %q", got, want)

@@ -42,13 +42,13 @@ start them, and they join as new members.
 
 With -o json, which needs --check or --yes, the fields are cluster, member,
 last_term, last_index, leases, members, epoch, new_epoch, holders_stopped.`,
-		Example: `  coordd recover --data /var/lib/coordd --check
-  coordd recover --data /var/lib/coordd
-  coordd recover --data /var/lib/coordd --holders-stopped --yes -o json`,
+		Example: `  coordd recover --data-dir /var/lib/coordd --check
+  coordd recover --data-dir /var/lib/coordd
+  coordd recover --data-dir /var/lib/coordd --holders-stopped --yes -o json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if data == "" {
-				return usagef("--data (or %s) is missing: want the data folder of the member to go on with", envName("data"))
+				return usagef("--data-dir (or %s) is missing: want the data folder of the member to go on with", envName("data-dir"))
 			}
 			if out.format.value == "json" && !yes && !check {
 				return usagef("-o json needs --check or --yes: nobody can be asked")
@@ -77,7 +77,7 @@ last_term, last_index, leases, members, epoch, new_epoch, holders_stopped.`,
 			return nil
 		},
 	}
-	cmd.Flags().StringVar(&data, "data", "", "data `folder` of the member to go on with")
+	cmd.Flags().StringVar(&data, "data-dir", "", "data `folder` of the member to go on with")
 	cmd.Flags().Uint32Var(&epoch, "epoch", 0, "the epoch to begin (default: 1024 after the log's)")
 	cmd.Flags().BoolVar(&check, "check", false, "only look: change nothing")
 	cmd.Flags().BoolVar(&stopped, "holders-stopped", false, "every process that held a lease has stopped: serve without waiting")

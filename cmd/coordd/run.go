@@ -26,7 +26,7 @@ The command finds in its environment COORDD_LEASE (the name),
 COORDD_FENCING_TOKEN (a decimal number, greater at each grant: pass it to the
 store that you write to, and let it refuse a smaller one) and COORDD_ADDR.
 
-When the lease cannot be renewed the command gets TERM, --grace before it is
+When the lease cannot be renewed the command gets TERM, --kill-after before it is
 killed. That happens a margin of a twentieth of the TTL, at least 250 ms, before
 somebody else can have the lease, also when this process is stopped or killed,
 and reaches every process that the command has started (on macOS those of its
@@ -52,7 +52,7 @@ then ends by an INT; nor does it stay if INT, TERM or QUIT came while the comman
 ran. In these cases, and if this process is killed, the lease is not released: it
 lapses, and is free after its TTL.
 
---at-most ends a command that has run so long: it gets TERM, and after --grace all
+--at-most ends a command that has run so long: it gets TERM, and after --kill-after all
 that it has started is killed, as if the lease were lost. The exit code is the
 same, 76, and the lease is released.
 
@@ -95,7 +95,7 @@ The command does not see that, since each run restores the folder before it star
   coordd run --elect billing ./worker           # the same, and again after each end
   coordd run nightly --at-least 10m --at-most 2h -- ./backup.sh
   coordd run --checkpoint-dir ./state --wait forever import -- ./import.sh
-  coordd run nightly --ttl 60s --grace 20s -- sh -c 'pg_dump app > dump.$COORDD_FENCING_TOKEN'`,
+  coordd run nightly --ttl 60s --kill-after 20s -- sh -c 'pg_dump app > dump.$COORDD_FENCING_TOKEN'`,
 		DisableFlagsInUseLine: true,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			name, argv, err := splitArgs(cmd.Flags(), args)
@@ -138,7 +138,7 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.elect, "elect", false, "campaign for the lease again and again, and run the command in each term")
 	fs.DurationVar(&o.atLeast, "at-least", 0, "keep the lease until so long after the command's start, although it has ended")
 	fs.DurationVar(&o.atMost, "at-most", 0, "end the command when it has run so long")
-	fs.DurationVar(&o.grace, "grace", 0, "how long the command has between TERM and KILL, at most a third of the TTL (default a quarter, at most 5s)")
+	fs.DurationVar(&o.grace, "kill-after", 0, "how long the command has between TERM and KILL, at most a third of the TTL (default a quarter, at most 5s)")
 	fs.IntVar(&o.heldExit, "held-exit", exitHeld, "exit code if somebody else holds the lease")
 	fs.BoolVarP(&o.quiet, "quiet", "q", false, "say nothing of ordinary ends: held by somebody else, a signal, the command's own code")
 	o.dir.register(fs)
@@ -172,7 +172,7 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 	if err := leases.ValidateName(name); err != nil {
 		return err
 	}
-	if err := o.limit(given("grace")); err != nil {
+	if err := o.limit(given("kill-after")); err != nil {
 		return err
 	}
 	if o.elect {
@@ -196,7 +196,7 @@ func (o *runOptions) limit(graceGiven bool) error {
 	if graceGiven {
 		// A renewal is due after a third of the TTL: it then has as long to come.
 		if most := o.ttl / 3; o.grace < 0 || o.grace > most {
-			return usagef("invalid --grace %v: want from 0s to a third of --ttl, %v", o.grace, most)
+			return usagef("invalid --kill-after %v: want from 0s to a third of --ttl, %v", o.grace, most)
 		}
 		o.limits.Grace = o.grace
 	}

@@ -308,7 +308,7 @@ func TestRunWithoutCluster(t *testing.T) {
 // A TTL that is short for the cluster's elections is said to be.
 func TestRunShortTTL(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, 1))
-	launch(t, "serve", "--name", "n1", "--data", t.TempDir(), "--listen", addr, "--bootstrap", "--election-timeout", "400ms")
+	launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap", "--election-timeout", "400ms")
 	got := command(t, "run", "--addr", addr, "--timeout", "60s", "--ttl", "3s", "job", "true")
 	if got.code != 0 || !strings.Contains(got.stderr, "--ttl 3s is short") || !strings.Contains(got.stderr, "3.2s") || strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want success and a warning that names 3.2s", got)
@@ -347,11 +347,11 @@ func TestRunLosesCluster(t *testing.T) {
 // the lease as soon as it has.
 func TestRunBroken(t *testing.T) {
 	addr, data := loopbackAddr(freePorts(t, 1)), t.TempDir()
-	launch(t, "serve", "--name", "n1", "--data", data, "--listen", addr, "--bootstrap", "--election-timeout", "300ms")
+	launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", addr, "--bootstrap", "--election-timeout", "300ms")
 	h := hold(t, addr, "--timeout", "60s", "--ttl", "5m", "broken", "-q", "--", "sh", "-c",
 		`trap "echo told; exit 0" TERM; echo $COORDD_FENCING_TOKEN; while :; do sleep 0.05; done`)
 	token := h.line()
-	if got := command(t, "lease", "break", "broken", "--token", token, "--data", data); got.code != 0 {
+	if got := command(t, "lease", "break", "broken", "--token", token, "--data-dir", data); got.code != 0 {
 		t.Fatalf("got %+v, want it broken", got)
 	}
 	if got := h.line(); got != "told" {

@@ -32,10 +32,10 @@ func newServe() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "serve",
 		Short: "Run one member of a cluster",
-		Long: `Runs one member, with its log in the folder that --data names.
+		Long: `Runs one member, with its log in the folder that --data-dir names.
 
 To found a cluster, start all members with --bootstrap and with all addresses in
---join; the same flags but --name, --data and --listen on each are fine. Exactly
+--join; the same flags but --name, --data-dir and --listen on each are fine. Exactly
 one of them founds, the others join it. A member that comes back with its data
 needs no --bootstrap; one that has lost its data joins anew. No two processes
 may run under one name at the same time.
@@ -43,16 +43,16 @@ may run under one name at the same time.
 With --arbiter dynamodb the registers in one DynamoDB table decide who has
 authority: a majority of the members, or, when it is lost, the registers themselves,
 from which every member that is left then grants leases. The members find each
-other, and the one that begins the cluster, by it: --bootstrap is refused, --data is
+other, and the one that begins the cluster, by it: --bootstrap is refused, --data-dir is
 not needed, since a cluster survives the loss of all memory, and neither is --join,
 with which a member that has no data waits for a cluster that has no arbiter yet, see
 coordd arbiter adopt. coordd arbiter create-table makes the table, and coordd arbiter
 check tells whether this machine may use it. --authority-lease, --shards, --shard-bytes
-and --ttl-ceiling-floor are fixed at a cluster's birth.
+and --min-grace-period are fixed at a cluster's birth.
 
 A takeover begins when nobody has led for --authority-lease and a little; then
 nothing is granted anew for the longest TTL that was granted, at least
---ttl-ceiling-floor, while holders keep what they have.
+--min-grace-period, while holders keep what they have.
 
 On SIGTERM or SIGINT a leader hands leadership over, and the process ends in
 under 10 s; it stays a member. A second signal ends it at once. It ends with
@@ -80,7 +80,7 @@ changes the keys of a member that runs.
 
 --enable-drills is for a staging cluster: coordd drill run --cluster may then cut the member
 off and restart it, so that failovers are rehearsed where they are to work.`,
-		Example: `  coordd serve --name n1 --data /var/lib/coordd --listen 10.0.0.1:7420 --bootstrap \
+		Example: `  coordd serve --name n1 --data-dir /var/lib/coordd --listen 10.0.0.1:7420 --bootstrap \
     --join 10.0.0.1:7420,10.0.0.2:7420,10.0.0.3:7420 \
     --cert node.pem --key node.key --ca ca.pem
   coordd serve --config /etc/coordd/coordd.yaml
@@ -122,8 +122,8 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.check, "check", false, "do not run: only check the flags, the environment, the file and the certificates")
 	fs.StringVar(&c.Name, "name", "", "the member's `name`, unlike all others (required)")
 	fs.StringVar(&c.Site, "site", "", "where it runs, for people, such as aws or azure-west")
-	fs.StringVar(&c.Data, "data", "", "`folder` for its log and checkpoints, made if it is missing (required, unless there is an arbiter)")
-	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory, which needs an arbiter (default: with one, and without --data)")
+	fs.StringVar(&c.Data, "data-dir", "", "`folder` for its log and checkpoints, made if it is missing (required, unless there is an arbiter)")
+	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory, which needs an arbiter (default: with one, and without --data-dir)")
 	fs.Var(&o.listen, "listen", "where it listens for clients and members")
 	fs.Var(&o.advertise, "advertise", "the address that the others are told (default: where it listens)")
 	fs.Var(&o.http, "http", "address for HTTP, or off (default: the port after --listen's, on loopback)")
@@ -137,14 +137,14 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.DurationVar(&a.Lease, "authority-lease", authority.DefaultLease, "how long a leader that reaches nobody may go on: most of what a takeover takes")
 	fs.Uint32Var(&a.Shards.Count, "shards", leases.DefaultShards, "how many registers the leases are shared out among")
 	fs.Uint32Var(&a.Shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "how many bytes the leases of one register may take up")
-	fs.DurationVar(&a.CeilingFloor, "ttl-ceiling-floor", authority.DefaultCeiling, "how long nothing is granted anew after a takeover, at least; longer where a longer TTL was granted")
-	fs.DurationVar(&c.ReformAfter, "reform-after", node.DefaultReformAfter, "how long nobody leads, after a takeover, until the members that are left form another group")
-	fs.StringVar(&c.AdminSocket, "admin-socket", "", "socket for operators, a `file` (default: "+node.AdminSocket+" in --data, or none)")
+	fs.DurationVar(&a.CeilingFloor, "min-grace-period", authority.DefaultCeiling, "how long nothing is granted anew after a takeover, at least; longer where a longer TTL was granted")
+	fs.DurationVar(&c.ReformAfter, "rebootstrap-after", node.DefaultReformAfter, "how long nobody leads, after a takeover, until the members that are left form another group")
+	fs.StringVar(&c.AdminSocket, "admin-socket", "", "socket for operators, a `file` (default: "+node.AdminSocket+" in --data-dir, or none)")
 	o.gossip.register(fs, c)
 	o.tls.register(fs)
 	fs.BoolVar(&c.Insecure, "insecure", false, "speak plaintext beyond loopback: anybody who reaches the port can take every lease")
 	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill cut this member off, and restart it: for staging clusters alone")
-	fs.IntVar(&c.MaxClaims, "max-claims", node.DefaultMaxClaims, "how many claims are dealt with at a time")
+	fs.IntVar(&c.MaxClaims, "max-inflight-acquires", node.DefaultMaxClaims, "how many claims are dealt with at a time")
 	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "how many claims wait for names that are held")
 	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName, "how many claims wait for one name")
 	registerBounds(fs, c)
@@ -192,9 +192,9 @@ func (o *serveOptions) arbitrate(ctx context.Context, fs *pflag.FlagSet, c *node
 	arbiter := o.arbiter.given()
 	switch {
 	case c.InMemory && !arbiter:
-		return usagef("--memory needs --arbiter %s: without one a member that forgets its log must never come back under its name; give --data", dynamoDBArbiter)
+		return usagef("--memory needs --arbiter %s: without one a member that forgets its log must never come back under its name; give --data-dir", dynamoDBArbiter)
 	case c.InMemory && c.Data != "":
-		return usagef("--memory and --data exclude each other")
+		return usagef("--memory and --data-dir exclude each other")
 	case arbiter && c.Bootstrap:
 		return usagef("--bootstrap and --arbiter exclude each other: by the arbiter's root register the members find out who begins the cluster")
 	case arbiter && c.FirstEpoch != 1:
@@ -291,9 +291,9 @@ func nonZero(config node.Config) error {
 		{"authority-lease", config.Authority.Lease == 0, authority.MinLease},
 		{"shards", config.Authority.Shards.Count == 0, 1},
 		{"shard-bytes", config.Authority.Shards.Bytes == 0, leases.MinShardBytes},
-		{"ttl-ceiling-floor", config.Authority.CeilingFloor == 0, leases.MinTTL},
-		{"reform-after", config.ReformAfter == 0, time.Second},
-		{"max-claims", config.MaxClaims == 0, 1},
+		{"min-grace-period", config.Authority.CeilingFloor == 0, leases.MinTTL},
+		{"rebootstrap-after", config.ReformAfter == 0, time.Second},
+		{"max-inflight-acquires", config.MaxClaims == 0, 1},
 		{"max-waiters", config.MaxWaiters == 0, 1},
 		{"max-waiters-per-name", config.MaxWaitersPerName == 0, 1},
 	}, zeroBounds(config)...))
@@ -335,7 +335,7 @@ func inFlags(problem error) string {
 	case "advertised address":
 		return fmt.Sprintf("--advertise (or %s) is missing: want %s", envName("advertise"), invalid.Want)
 	case "data":
-		return fmt.Sprintf("--data (or %s) is missing: want a folder, which is made where it is not there", envName("data"))
+		return fmt.Sprintf("--data-dir (or %s) is missing: want a folder, which is made where it is not there", envName("data-dir"))
 	case "join":
 		if invalid.Value == "no addresses" {
 			return fmt.Sprintf("--join (or %s) is missing: want the addresses of other members, or --bootstrap for a cluster that begins with this one", envName("join"))

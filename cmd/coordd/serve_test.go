@@ -43,7 +43,7 @@ func (s *serving) line(i int) []string {
 		return append([]string{"serve", "--name", name, "--listen", s.addrs[i]}, s.flags...)
 	}
 	return []string{
-		"serve", "--name", name, "--data", filepath.Join(s.dir, name), "--listen", s.addrs[i],
+		"serve", "--name", name, "--data-dir", filepath.Join(s.dir, name), "--listen", s.addrs[i],
 		"--join", s.all(), "--bootstrap", "--election-timeout", "300ms",
 	}
 }
@@ -140,12 +140,12 @@ func serverIDs(view clusterView) []string {
 }
 
 func TestServeNeedsAClusterToBelongTo(t *testing.T) {
-	got := command(t, "serve", "--name", "n1", "--data", t.TempDir(), "--listen", "127.0.0.1:0")
+	got := command(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:0")
 	if got.code != exitUsage || !strings.Contains(got.stderr, "--join") || !strings.Contains(got.stderr, "bootstrap") {
 		t.Errorf("got %+v, want a usage error that names --join and --bootstrap", got)
 	}
 	port := freePorts(t, 1)
-	alone := launch(t, "serve", "--name", "n1", "--data", t.TempDir(), "--listen", loopbackAddr(port), "--join", nowhere)
+	alone := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", loopbackAddr(port), "--join", nowhere)
 	alone.says("waiting for a cluster: no answer from "+nowhere+" (unavailable: ", 10*time.Second)
 }
 
@@ -156,7 +156,7 @@ func TestServeAddressInUse(t *testing.T) {
 	}
 	defer l.Close()
 	addr := l.Addr().String()
-	got := command(t, "serve", "--name", "n1", "--data", t.TempDir(), "--listen", addr, "--bootstrap")
+	got := command(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap")
 	if got.code != exitInternal || !strings.Contains(got.stderr, addr+" is in use") {
 		t.Errorf("got %+v, want code %d and an error that names %s", got, exitInternal, addr)
 	}
@@ -165,7 +165,7 @@ func TestServeAddressInUse(t *testing.T) {
 func TestServePlaintextBeyondLoopback(t *testing.T) {
 	port := freePorts(t, 1)
 	args := []string{
-		"serve", "--name", "n1", "--data", t.TempDir(), "--bootstrap", "--log-format", "json",
+		"serve", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--log-format", "json",
 		"--listen", fmt.Sprintf("0.0.0.0:%d", port), "--advertise", loopbackAddr(port),
 	}
 	if got := command(t, args...); got.code != exitUsage || !strings.Contains(got.stderr, "--insecure") {

@@ -30,9 +30,9 @@ func TestTopicUsage(t *testing.T) {
 		{"a long message", []string{"topic", "publish", "stock", long}, "longer than 65536 bytes"},
 		{"no such file", []string{"topic", "publish", "stock", long + "er"}, "no such file"},
 		{"a confirmation", []string{"topic", "publish", "stock", "--confirm", "some"}, `invalid --confirm "some"`},
-		{"dev without topics", []string{"dev", "--topic-count", "0"}, "invalid --topic-count 0: want at least 1"},
-		{"serve with a small total", []string{"serve", "--name", "n1", "--data", "d", "--join", nowhere, "--topic-total-bytes", "200000"}, `invalid --topic-total-bytes "200000": want 16777216 to`},
-		{"serve with large values", []string{"serve", "--name", "n1", "--data", "d", "--join", nowhere, "--checkpoint-value-bytes", "2000000"}, `invalid --checkpoint-value-bytes "2000000": want 1 to 1048576`},
+		{"dev without topics", []string{"dev", "--max-topics", "0"}, "invalid --max-topics 0: want at least 1"},
+		{"serve with a small total", []string{"serve", "--name", "n1", "--data-dir", "d", "--join", nowhere, "--topic-total-bytes", "200000"}, `invalid --topic-total-bytes "200000": want 16777216 to`},
+		{"serve with large values", []string{"serve", "--name", "n1", "--data-dir", "d", "--join", nowhere, "--checkpoint-value-bytes", "2000000"}, `invalid --checkpoint-value-bytes "2000000": want 1 to 1048576`},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if got := inProcess(t, c.args...); got.code != exitUsage || !strings.Contains(got.stderr, c.want) {
@@ -119,7 +119,7 @@ func testDevEvents(t *testing.T, socket string) {
 	if got := command(t, "checkpoint", "put", "nightly", written(t, "37"), "--token", "7"); got.code != exitLost {
 		t.Errorf("got %+v, want it refused", got)
 	}
-	if got := command(t, "failover", "--to", "fallback", "--socket", socket); got.code != 0 {
+	if got := command(t, "failover", "--to", "fallback", "--admin-socket", socket); got.code != 0 {
 		t.Fatalf("got %+v, want a hand-over", got)
 	}
 	if got := command(t, "run", "weekly", "--", "true"); got.code != 0 {

@@ -97,11 +97,11 @@ func TestPythonAfterATableOfLocks(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(cluster.end)
-	line, err := cluster.until(ctx, " --socket ")
+	line, err := cluster.until(ctx, " --admin-socket ")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, socket, _ := strings.Cut(line, " --socket ")
+	_, socket, _ := strings.Cut(line, " --admin-socket ")
 
 	o, err := parse([]string{"--store", "sqlite", "--at", filepath.Join(t.TempDir(), "billing.db"), "--addr", addr})
 	if err != nil {
@@ -111,7 +111,7 @@ func TestPythonAfterATableOfLocks(t *testing.T) {
 	if code, said := bills(t, o); code != 76 || !strings.Contains(said, greatest+" has been there") {
 		t.Errorf("before the import: got the exit code %d and %q, want 76 and that %s has been there", code, said, greatest)
 	}
-	out, err := exec.CommandContext(ctx, path, "import", "dynamodb-locks", "--table", oldTable, "--endpoint", endpoint, "--region", "local", "--socket", socket).CombinedOutput()
+	out, err := exec.CommandContext(ctx, path, "import", "dynamodb-locks", "--table", oldTable, "--endpoint", endpoint, "--region", "local", "--admin-socket", socket).CombinedOutput()
 	if err != nil {
 		t.Fatalf("coordd import: %v\n%s", err, out)
 	}

@@ -35,7 +35,7 @@ const (
 	flagMessages = "--topic-messages"
 	flagBytes    = "--topic-bytes"
 	flagAge      = "--topic-age"
-	flagCount    = "--topic-count"
+	flagCount    = "--max-topics"
 	flagTotal    = "--topic-total-bytes"
 )
 

@@ -401,7 +401,7 @@ func TestDoor(t *testing.T) {
 		p    Publish
 		flag string
 	}{
-		"another topic": {Publish{Topic: "v"}, "--topic-count"},
+		"another topic": {Publish{Topic: "v"}, "--max-topics"},
 		"a longer one":  {Publish{Topic: "t", Payload: []byte("x")}, "--topic-total-bytes"},
 	} {
 		_, err, _ := a.publish(c.p, peers.Local)
