@@ -89,7 +89,7 @@ func tableBytes(n int) float64 {
 
 // nodeBytes acquires leases from an embedded node that is alone in its cluster.
 func nodeBytes(n int) (each float64, err error) {
-	lone, err := node.New(node.Config{Name: "alone", InMemory: true, Listen: "127.0.0.1:0", Bootstrap: true, MaxClaims: 1 << 20})
+	lone, err := node.New(node.Config{Name: "alone", InMemory: true, Listen: "127.0.0.1:0", Bootstrap: true, MaxInflightAcquires: 1 << 20})
 	if err != nil {
 		return 0, err
 	}

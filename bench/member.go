@@ -23,7 +23,7 @@ type Member struct {
 
 // Start starts the node on a port of the kernel's choice.
 func (m *Member) Start(c MemberConfig, addr *string) error {
-	config := node.Config{Name: c.Name, Data: c.Data, InMemory: c.Data == "", Listen: "127.0.0.1:0", Bootstrap: c.Join == ""}
+	config := node.Config{Name: c.Name, DataDir: c.Data, InMemory: c.Data == "", Listen: "127.0.0.1:0", Bootstrap: c.Join == ""}
 	if c.Join != "" {
 		config.Join = []string{c.Join}
 	}

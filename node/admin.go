@@ -24,9 +24,9 @@ import (
 	"github.com/coordd/coordd/transport/gossip"
 )
 
-// AdminSocket is the Unix socket for operators, in a node's data folder. Who may
+// AdminSocketName is the Unix socket for operators, in a node's data folder. Who may
 // open it may end any member: it has mode 0600.
-const AdminSocket = "admin.sock"
+const AdminSocketName = "admin.sock"
 
 // admin answers operators. Each call is carried out by the leader; another node
 // passes it on.

@@ -41,7 +41,7 @@ func operatorOf(t *testing.T, cfg node.Config) operator {
 	t.Helper()
 	conn, err := grpc.NewClient("passthrough:///coordd", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(cfg.Data, node.AdminSocket))
+			return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(cfg.DataDir, node.AdminSocketName))
 		}))
 	if err != nil {
 		t.Fatal(err)
@@ -132,7 +132,7 @@ func ends(t *testing.T, n *node.Node) error {
 	case <-n.Done():
 		return n.Err()
 	case <-time.After(30 * time.Second):
-		t.Fatalf("%s has not ended in 30 s; it is %s", n.Status().Node, n.Status().Doing)
+		t.Fatalf("%s has not ended in 30 s; it is %s", n.Status().Node, n.Status().State)
 		return nil
 	}
 }
@@ -147,7 +147,7 @@ func TestRemoveADeadMember(t *testing.T) {
 	}
 	leader, by, gone := rank(nodes, allVote(t, nodes...))
 	for _, c := range configs {
-		info, err := os.Stat(filepath.Join(c.Data, node.AdminSocket))
+		info, err := os.Stat(filepath.Join(c.DataDir, node.AdminSocketName))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -203,7 +203,7 @@ func TestRemovedMemberEnds(t *testing.T) {
 			if got := names(nodes[leader].Status().Members); len(got) != 2 {
 				t.Errorf("got members %v, want that %s did not come back with its old data", got, name)
 			}
-			if err := os.RemoveAll(configs[gone].Data); err != nil {
+			if err := os.RemoveAll(configs[gone].DataDir); err != nil {
 				t.Fatal(err)
 			}
 			nodes[gone] = start(t, configs[gone])
@@ -596,14 +596,14 @@ func TestEighthMember(t *testing.T) {
 		addresses = append(addresses, freeAddress(t))
 	}
 	nodes := map[string]*node.Node{}
-	socket := node.Config{Data: filepath.Join(t.TempDir(), "data")} // only one has a folder: for its socket
+	socket := node.Config{DataDir: filepath.Join(t.TempDir(), "data")} // only one has a folder: for its socket
 	for i, a := range addresses {
 		c := node.Config{
 			Name: fmt.Sprintf("n%d", i+1), InMemory: i > 0, Listen: a, Join: addresses, Bootstrap: true,
 			ElectionTimeout: time.Second,
 		}
 		if i == 0 {
-			c.Data = socket.Data
+			c.DataDir = socket.DataDir
 		}
 		nodes[c.Name] = start(t, c)
 	}
@@ -669,11 +669,11 @@ func TestJoinUnderALivingName(t *testing.T) {
 	var newcomers []*node.Node
 	for _, i := range []int{leader, follower} {
 		second := configs[i]
-		second.Data, second.Listen = filepath.Join(t.TempDir(), "data"), freeAddress(t)
+		second.DataDir, second.Listen = filepath.Join(t.TempDir(), "data"), freeAddress(t)
 		n := start(t, second)
 		newcomers = append(newcomers, n)
 		eventually(t, "the second "+second.Name+" is refused with the address of the first", func() bool {
-			doing := n.Status().Doing
+			doing := n.Status().State
 			return strings.Contains(doing, "waiting to be taken in") && strings.Contains(doing, configs[i].Listen)
 		})
 	}
@@ -686,7 +686,7 @@ func TestJoinUnderALivingName(t *testing.T) {
 }
 
 func TestTheOnlyVoterKeepsTheLead(t *testing.T) {
-	c := node.Config{Name: "n1", Data: filepath.Join(t.TempDir(), "data"), Listen: freeAddress(t), Bootstrap: true}
+	c := node.Config{Name: "n1", DataDir: filepath.Join(t.TempDir(), "data"), Listen: freeAddress(t), Bootstrap: true}
 	n := start(t, c)
 	serving(t, []*node.Node{n})
 	if _, err := operatorOf(t, c).transfer(""); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "only voter") {

@@ -120,21 +120,21 @@ func (a *arbitration) reaches() (yes bool) {
 // Adopt gives a running cluster the arbiter that its nodes were given (N9). This node
 // must lead. Every voter must reach the arbiter, the arbiter must know of no cluster of
 // that name, and the leases must fit.
-func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (Change, error) {
+func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange, error) {
 	began, a, g := n.clock.Now(), n.arbitration, n.member()
 	if a == nil {
-		return Change{}, &leases.InvalidError{Field: "arbiter", Value: "none", Want: "nodes that were started with the arbiter that is to be adopted"}
+		return AuthorityChange{}, &leases.InvalidError{Field: "arbiter", Value: "none", Want: "nodes that were started with the arbiter that is to be adopted"}
 	}
 	if g == nil || g.raft.State() != raft.Leader {
-		return Change{}, n.notServing()
+		return AuthorityChange{}, n.notServing()
 	}
 	if root, known := a.root(); known && n.who().Arbitrated { // this has been done
-		return Change{Epoch: root.Epoch}, nil
+		return AuthorityChange{Epoch: root.Epoch}, nil
 	}
 	ctx, stop := n.ending(ctx)
 	defer stop()
 	if err := n.mayAdopt(ctx, g); err != nil {
-		return Change{}, err
+		return AuthorityChange{}, err
 	}
 	term := g.raft.CurrentTerm()
 	own, run := n.proposer(g, term), make(chan struct{})
@@ -147,11 +147,11 @@ func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (Change, error) 
 	<-run
 	switch {
 	case err != nil:
-		return Change{}, err
+		return AuthorityChange{}, err
 	case r.Outcome == leases.ShardFull:
-		return Change{}, &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of a shard, of %d: the leases that are held do not fit; choose more shards or larger ones", shards.Count), Limit: uint64(shards.Bytes)}
+		return AuthorityChange{}, &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of a shard, of %d: the leases that are held do not fit; choose more shards or larger ones", shards.Count), Limit: uint64(shards.Bytes)}
 	case r.Outcome != leases.Adopted && r.Outcome != leases.Repeated:
-		return Change{}, &leases.UnavailableError{Reason: "the table answered " + r.Outcome.String()}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "the table answered " + r.Outcome.String()}
 	}
 	n.log.Info("the log has adopted the arbiter", "shards", shards.Count)
 	n.governAnew()
@@ -165,11 +165,11 @@ func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (Change, error) 
 	})
 	switch {
 	case err != nil:
-		return Change{}, unknown(ctx)
+		return AuthorityChange{}, unknown(ctx)
 	case foreign != nil:
-		return Change{}, &leases.UnavailableError{Reason: foreign.Error()}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: foreign.Error()}
 	}
-	return Change{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
+	return AuthorityChange{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
 }
 
 // mayAdopt says what keeps the cluster from adopting the arbiter.

@@ -86,15 +86,15 @@ func newArbitration(n *Node) *arbitration {
 
 func (n *Node) newMachine() *authority.Machine {
 	return authority.New(authority.Config{
-		Name: n.cfg.Name, Cluster: n.who().Cluster, RebootstrapAfter: n.cfg.ReformAfter, Rules: n.cfg.Testing.Rules,
+		Name: n.cfg.Name, Cluster: n.who().Cluster, RebootstrapAfter: n.cfg.RebootstrapAfter, Rules: n.cfg.hooks.Rules,
 		Nonce: func() [16]byte { return arbiter.NewNonce() }, Params: n.cfg.Authority.params(n.cfg.Authority.Shards),
 	})
 }
 
 // params are a cluster's, with those shards.
-func (a Authority) params(shards leases.Shards) authority.Params {
+func (a AuthorityConfig) params(shards leases.Shards) authority.Params {
 	return authority.Params{
-		LeaseMs: a.Lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: shards, FloorMs: a.CeilingFloor.Milliseconds(),
+		LeaseMs: a.Lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: shards, FloorMs: a.MinGracePeriod.Milliseconds(),
 	}
 }
 

@@ -99,7 +99,7 @@ func (a *arbitration) cede(action authority.TransferLeadership) {
 func (a *arbitration) registers(root authority.Root) fallback.Config {
 	n := a.node
 	return fallback.Config{
-		Store: a.store, Shards: root.Params.Shards, Clock: n.clock, By: n.cfg.Name, Timeout: a.timeout(), Rules: n.cfg.Testing.Rules, Log: n.log,
+		Store: a.store, Shards: root.Params.Shards, Clock: n.clock, By: n.cfg.Name, Timeout: a.timeout(), Rules: n.cfg.hooks.Rules, Log: n.log,
 		Key: func(shard uint32) string { return authority.ShardKey(n.cfg.ArbiterName, root.Cluster, shard) },
 	}
 }

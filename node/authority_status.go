@@ -14,14 +14,14 @@ import (
 
 // AuthorityStatus is what a node knows of the root register, and of its own right to act.
 type AuthorityStatus struct {
-	Root       authority.Root
-	Sequence   uint64        // how often the root register was written; 0: it was not read yet
-	WindowLeft time.Duration // of this node, as the leader; 0: closed
-	WindowBy   authority.WindowSource
-	GraceLeft  time.Duration // as this node counts; 0: none
-	Arbiter    arbiter.Health
-	Fill       []uint32 // bytes of each shard's leases, as this node knows them
-	Err        error    // why the register cannot be used
+	Root            authority.Root
+	Sequence        uint64        // how often the root register was written; 0: it was not read yet
+	WindowRemaining time.Duration // of this node, as the leader; 0: closed
+	WindowSource    authority.WindowSource
+	GraceRemaining  time.Duration // as this node counts; 0: none
+	Arbiter         arbiter.Health
+	ShardUsage      []uint32 // bytes of each shard's leases, as this node knows them
+	Err             error    // why the register cannot be used
 }
 
 // elsewhere says that nobody serves, or that it is by the registers, where the root
@@ -47,15 +47,15 @@ func (a *arbitration) status(term uint64, t *tenure) *AuthorityStatus {
 	a.with(func(m *authority.Machine, now clock.Instant) {
 		root, version, _ := m.Root()
 		s.Root, s.Sequence = root, uint64(version)
-		s.WindowLeft, s.WindowBy = m.Window(now, term)
-		s.GraceLeft = m.GraceRemaining(now)
+		s.WindowRemaining, s.WindowSource = m.Window(now, term)
+		s.GraceRemaining = m.GraceRemaining(now)
 		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.Reaches(now)}
 	})
 	if h, ok := a.store.(interface{ Health() arbiter.Health }); ok {
 		s.Arbiter = h.Health()
 	}
 	if t != nil {
-		s.Fill = t.fill()
+		s.ShardUsage = t.fill()
 	}
 	return s
 }
@@ -67,8 +67,8 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	r := &s.Root
 	p := &coorddv1.Authority{
 		Mode: string(r.Mode), Epoch: r.Epoch, RaftEpoch: r.RaftEpoch, Owner: r.Owner.Node, OwnerTerm: r.Owner.Term, Sequence: s.Sequence,
-		Takers: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone, GraceLeftMs: uint32(s.GraceLeft.Milliseconds()), Held: r.Pinned,
-		LeaseMs: uint32(r.Params.LeaseMs), Rho: r.Params.MaxClockDrift, WindowLeftMs: uint32(s.WindowLeft.Milliseconds()), WindowBy: string(s.WindowBy),
+		Takers: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone, GraceLeftMs: uint32(s.GraceRemaining.Milliseconds()), Held: r.Pinned,
+		LeaseMs: uint32(r.Params.LeaseMs), Rho: r.Params.MaxClockDrift, WindowLeftMs: uint32(s.WindowRemaining.Milliseconds()), WindowBy: string(s.WindowSource),
 		Arbiter: &coorddv1.ArbiterHealth{Store: s.Arbiter.Store, Reachable: s.Arbiter.Reachable, RoundTripUs: uint32(s.Arbiter.RoundTrip.Microseconds()), Errors: s.Arbiter.Errors},
 		Shards:  &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
 	}
@@ -81,7 +81,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	case s.Arbiter.Err != nil:
 		p.Arbiter.Error = s.Arbiter.Err.Error()
 	}
-	for shard, bytes := range s.Fill {
+	for shard, bytes := range s.ShardUsage {
 		if bytes > p.Shards.FullestBytes {
 			p.Shards.Fullest, p.Shards.FullestBytes = uint32(shard), bytes
 		}
@@ -110,8 +110,8 @@ func (s *AuthorityStatus) seconds(of func(*AuthorityStatus) time.Duration) float
 
 // fullest is how full the fullest shard is, from 0 to 1.
 func (s *AuthorityStatus) fullest() float64 {
-	if s == nil || len(s.Fill) == 0 || s.Root.Params.Shards.Bytes == 0 {
+	if s == nil || len(s.ShardUsage) == 0 || s.Root.Params.Shards.Bytes == 0 {
 		return 0
 	}
-	return float64(slices.Max(s.Fill)) / float64(s.Root.Params.Shards.Bytes)
+	return float64(slices.Max(s.ShardUsage)) / float64(s.Root.Params.Shards.Bytes)
 }

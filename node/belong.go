@@ -63,7 +63,7 @@ func (n *Node) settle() error {
 		n.say("waiting for a cluster: " + why)
 		return nil
 	}
-	if n.cfg.Testing.Rules.On(rules.Bootstrap) {
+	if n.cfg.hooks.Rules.On(rules.Bootstrap) {
 		if !n.blank {
 			n.say("waiting for its cluster: this node was a member and has lost its log, so it founds none; to found one, empty the data folder")
 			return nil

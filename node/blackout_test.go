@@ -40,7 +40,7 @@ func newPowered(t *testing.T, early bool) *powered {
 	for i, site := range []string{"east", "east", "west"} {
 		addresses = append(addresses, unused(t))
 		p.configs = append(p.configs, Config{
-			Name: fmt.Sprintf("n%d", i+1), Site: site, Data: filepath.Join(t.TempDir(), "data"), Listen: addresses[i],
+			Name: fmt.Sprintf("n%d", i+1), Site: site, DataDir: filepath.Join(t.TempDir(), "data"), Listen: addresses[i],
 			Bootstrap: true, ElectionTimeout: 300 * time.Millisecond,
 		})
 	}
@@ -90,7 +90,7 @@ func (p *powered) start() {
 		for _, n := range p.nodes {
 			s := n.Status()
 			leader = leader || s.Serving
-			if !s.Shared.Synced || len(s.Members) != 3 || slices.ContainsFunc(s.Members, func(m Member) bool { return !m.Voter }) {
+			if !s.StateSync.Synced || len(s.Members) != 3 || slices.ContainsFunc(s.Members, func(m Member) bool { return !m.Voter }) {
 				return false
 			}
 		}
@@ -197,7 +197,7 @@ func TestBlackout(t *testing.T) {
 	}
 	p.fail()
 	for _, c := range p.configs {
-		if owner, _ := keysOf(t, c.Data); identity.NameOf(owner) != c.Name {
+		if owner, _ := keysOf(t, c.DataDir); identity.NameOf(owner) != c.Name {
 			t.Errorf("the checkpoints of %s are of %s", c.Name, owner)
 		}
 	}
@@ -316,7 +316,7 @@ func restored(t *testing.T, owner func(self string) string, cluster leases.ID) (
 	state := checkpoints.State{}.Write(vclock.Context{}, d, value)
 	must(f.Write(owner(self), []savefile.Record{{Key: savedAs("old"), State: state}}))
 	must(f.Close())
-	n, err = New(Config{Name: "n1", Data: dir, Listen: "127.0.0.1:0", Bootstrap: true})
+	n, err = New(Config{Name: "n1", DataDir: dir, Listen: "127.0.0.1:0", Bootstrap: true})
 	must(err)
 	must(n.identify())
 	must(n.shared.restore())
@@ -357,7 +357,7 @@ func TestCheckpointsOfTheFolder(t *testing.T) {
 				}
 				s.links.quietly(func() { s.take(self, all) })
 			}
-			if has := n.Saved().Keys > 0; has != c.keeps {
+			if has := n.CheckpointStatus().Keys > 0; has != c.keeps {
 				t.Errorf("it has them: %v, want %v", has, c.keeps)
 			}
 			if len(s.flusher.wake) > 0 {
@@ -369,7 +369,7 @@ func TestCheckpointsOfTheFolder(t *testing.T) {
 			if err := s.flusher.close(); err != nil {
 				t.Fatal(err)
 			}
-			owner, names := keysOf(t, n.cfg.Data)
+			owner, names := keysOf(t, n.cfg.DataDir)
 			if has := len(names) > 0; has != c.keeps {
 				t.Errorf("the folder has them: %v, want %v", has, c.keeps)
 			}

@@ -18,7 +18,7 @@ import (
 // not this node's own, and is told so.
 func TestCeilingIsWaitedForByTheRootRegister(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		own := Authority{Lease: time.Second, Shards: leases.Shards{Count: 4, Bytes: 4096}, CeilingFloor: 30 * time.Second}
+		own := AuthorityConfig{Lease: time.Second, Shards: leases.Shards{Count: 4, Bytes: 4096}, MinGracePeriod: 30 * time.Second}
 		n := &Node{clock: clock.NewRuntime(), ctx: t.Context(), cfg: Config{Name: "n1", Authority: own}}
 		a := &arbitration{
 			node: n, wake: make(chan struct{}, 1), changed: make(chan struct{}),

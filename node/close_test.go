@@ -35,10 +35,11 @@ func (s *heldStore) GetUint64(key []byte) (uint64, error) {
 func TestCloseWhileTheGroupStarts(t *testing.T) {
 	before := goleak.IgnoreCurrent()
 	store := &heldStore{InmemStore: raft.NewInmemStore(), reached: make(chan struct{}), release: make(chan struct{})}
-	n, err := node.New(node.Config{
+	cfg := node.Config{
 		Name: "n1", Listen: "127.0.0.1:0", Bootstrap: true, ElectionTimeout: node.MinElectionTimeout, Log: testLog(t),
-		Testing: nodehook.Testing{Storage: &nodehook.Storage{Logs: store, Stable: store, Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory()}},
-	})
+	}
+	nodehook.Set(&cfg, nodehook.Hooks{Storage: &nodehook.Storage{Logs: store, Stable: store, Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory()}})
+	n, err := node.New(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}

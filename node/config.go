@@ -33,19 +33,19 @@ const (
 	MinElectionTimeout     = 100 * time.Millisecond
 	MaxElectionTimeout     = 10 * time.Second
 
-	// DefaultReformAfter is long enough for a Raft group to come back by itself.
-	DefaultReformAfter = 30 * time.Second
+	// DefaultRebootstrapAfter is long enough for a Raft group to come back by itself.
+	DefaultRebootstrapAfter = 30 * time.Second
 
-	DefaultMaxClaims         = 16384
-	DefaultMaxWaiters        = 100000
-	DefaultMaxWaitersPerName = 1000
+	DefaultMaxInflightAcquires = 16384
+	DefaultMaxWaiters          = 100000
+	DefaultMaxWaitersPerName   = 1000
 
 	// MaxVoters is how many members vote at most; the others follow.
 	MaxVoters = 7
 	// MaxMembers is how many members there are at most, those that vote included.
 	MaxMembers = 64
-	// MaxJoin is how many addresses of other members a node is given at most.
-	MaxJoin = 64
+	// maxJoin is how many addresses of other members a node is given at most.
+	maxJoin = 64
 )
 
 // Config is what a node needs to know. Name and Listen are required, and Data
@@ -56,9 +56,9 @@ type Config struct {
 	Name string
 	// Site is where the node runs, for people ("aws", "azure-west").
 	Site string
-	// Data is the folder of the log and of the checkpoints, created with mode 0700 if it
+	// DataDir is the folder of the log and of the checkpoints, created with mode 0700 if it
 	// is missing.
-	Data string
+	DataDir string
 	// InMemory keeps the log in memory: for development and tests, since a node
 	// that forgets its vote must never come back as the same member.
 	InMemory bool
@@ -89,9 +89,9 @@ type Config struct {
 	TLS      *transport.TLS
 	Insecure bool
 
-	// MaxClaims bounds the claims in flight, MaxWaiters and MaxWaitersPerName
+	// MaxInflightAcquires bounds the claims in flight, MaxWaiters and MaxWaitersPerName
 	// those that queue for a name. 0: the default.
-	MaxClaims, MaxWaiters, MaxWaitersPerName int
+	MaxInflightAcquires, MaxWaiters, MaxWaitersPerName int
 
 	// Checkpoints bounds what is saved here, Topics each topic's messages, Journal those of
 	// the journal. MaxTopics bounds the topics, MaxTopicBytes all of their messages. The zero
@@ -111,11 +111,11 @@ type Config struct {
 	ArbiterName string
 	// Authority is what a cluster that this node brings forth is to be like; one that
 	// is there keeps what it was born with.
-	Authority Authority
-	// ReformAfter is how long the Raft group has no leader, while the arbiter has taken
+	Authority AuthorityConfig
+	// RebootstrapAfter is how long the Raft group has no leader, while the arbiter has taken
 	// over, before the nodes that see each other form another (default 30 s).
-	ReformAfter time.Duration
-	// AdminSocket is the path of the Unix socket for operators (default: AdminSocket in
+	RebootstrapAfter time.Duration
+	// AdminSocketName is the path of the Unix socket for operators (default: AdminSocketName in
 	// Data; none where there is no Data).
 	AdminSocket string
 
@@ -148,23 +148,25 @@ type Config struct {
 	Log     *slog.Logger      // nil: silent
 
 	// Testing is for this module's own tests.
-	Testing nodehook.Testing
+	hooks nodehook.Hooks
 
 	gossipKeys *gossip.Keyring // of GossipKeyring; nil: none
 }
 
-// Authority is what is fixed at the birth of a cluster with an arbiter.
-type Authority struct {
+// AuthorityConfig is what is fixed at the birth of a cluster with an arbiter.
+type AuthorityConfig struct {
 	// Lease is L, the authority lease: how long a leader that reaches nobody may go on,
 	// and the greater part of what a takeover takes. 1 s to 1 min (default 10 s).
 	Lease time.Duration
 	// Shards is how the leases are shared out among the arbiter's registers
 	// (default leases.DefaultShards of leases.DefaultShardBytes each).
 	Shards leases.Shards
-	// CeilingFloor is the least that the ceiling of TTLs falls to: after a takeover
+	// MinGracePeriod is the least that the ceiling of TTLs falls to: after a takeover
 	// nothing is granted anew for as long as the ceiling (default 30 s).
-	CeilingFloor time.Duration
+	MinGracePeriod time.Duration
 }
+
+func init() { nodehook.Set = func(c any, h nodehook.Hooks) { c.(*Config).hooks = h } }
 
 var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 
@@ -182,8 +184,8 @@ func (c *Config) Validate() error {
 	if len(c.Site) > 63 {
 		refuse("site", c.Site[:63], "at most 63 bytes")
 	}
-	if (c.Data == "") != c.InMemory && c.Testing.Storage == nil {
-		refuse("data", c.Data, "a folder, or storage in memory")
+	if (c.DataDir == "") != c.InMemory && c.hooks.Storage == nil {
+		refuse("data", c.DataDir, "a folder, or storage in memory")
 	}
 	c.validateAuthority(refuse)
 	problems = append(problems, c.validateGossip()...)
@@ -198,8 +200,8 @@ func (c *Config) Validate() error {
 	if c.ElectionTimeout < MinElectionTimeout || c.ElectionTimeout > MaxElectionTimeout {
 		refuse("election timeout", c.ElectionTimeout.String(), fmt.Sprintf("%v to %v", MinElectionTimeout, MaxElectionTimeout))
 	}
-	if len(c.Join) > MaxJoin {
-		refuse("join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", MaxJoin))
+	if len(c.Join) > maxJoin {
+		refuse("join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
 	}
 	for _, a := range append([]string{c.Listen}, c.Join...) {
 		if _, _, err := net.SplitHostPort(a); err != nil {
@@ -212,7 +214,7 @@ func (c *Config) Validate() error {
 	for _, b := range []struct {
 		field string
 		value int
-	}{{"max claims", c.MaxClaims}, {"max waiters", c.MaxWaiters}, {"max waiters per name", c.MaxWaitersPerName}} {
+	}{{"max claims", c.MaxInflightAcquires}, {"max waiters", c.MaxWaiters}, {"max waiters per name", c.MaxWaitersPerName}} {
 		if b.value < 1 || b.value > 10_000_000 {
 			refuse(b.field, fmt.Sprint(b.value), "1 to 10000000")
 		}
@@ -245,11 +247,11 @@ func (c *Config) validateAuthority(refuse func(field, value, bounds string)) {
 	if a.Shards.Bytes < leases.MinShardBytes || a.Shards.Bytes > leases.MaxShardBytes {
 		refuse("shard bytes", fmt.Sprint(a.Shards.Bytes), fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
 	}
-	if a.CeilingFloor < leases.MinTTL || a.CeilingFloor > leases.MaxTTL || a.CeilingFloor%time.Millisecond != 0 {
-		refuse("ttl ceiling floor", a.CeilingFloor.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
+	if a.MinGracePeriod < leases.MinTTL || a.MinGracePeriod > leases.MaxTTL || a.MinGracePeriod%time.Millisecond != 0 {
+		refuse("ttl ceiling floor", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
 	}
-	if c.ReformAfter < time.Second || c.ReformAfter > time.Hour {
-		refuse("reform after", c.ReformAfter.String(), "1s to 1h")
+	if c.RebootstrapAfter < time.Second || c.RebootstrapAfter > time.Hour {
+		refuse("reform after", c.RebootstrapAfter.String(), "1s to 1h")
 	}
 }
 
@@ -266,14 +268,14 @@ func (c *Config) setDefaults() {
 	if c.Authority.Shards.Bytes == 0 {
 		c.Authority.Shards.Bytes = leases.DefaultShardBytes
 	}
-	if c.Authority.CeilingFloor == 0 {
-		c.Authority.CeilingFloor = authority.DefaultCeiling
+	if c.Authority.MinGracePeriod == 0 {
+		c.Authority.MinGracePeriod = authority.DefaultCeiling
 	}
-	if c.ReformAfter == 0 {
-		c.ReformAfter = DefaultReformAfter
+	if c.RebootstrapAfter == 0 {
+		c.RebootstrapAfter = DefaultRebootstrapAfter
 	}
-	if c.AdminSocket == "" && c.Data != "" {
-		c.AdminSocket = filepath.Join(c.Data, AdminSocket)
+	if c.AdminSocket == "" && c.DataDir != "" {
+		c.AdminSocket = filepath.Join(c.DataDir, AdminSocketName)
 	}
 	if c.FirstEpoch == 0 {
 		c.FirstEpoch = 1
@@ -284,8 +286,8 @@ func (c *Config) setDefaults() {
 	if c.ElectionTimeout == 0 {
 		c.ElectionTimeout = DefaultElectionTimeout
 	}
-	if c.MaxClaims == 0 {
-		c.MaxClaims = DefaultMaxClaims
+	if c.MaxInflightAcquires == 0 {
+		c.MaxInflightAcquires = DefaultMaxInflightAcquires
 	}
 	if c.MaxWaiters == 0 {
 		c.MaxWaiters = DefaultMaxWaiters

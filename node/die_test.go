@@ -33,7 +33,7 @@ func TestDeadNodeWaitsForRaft(t *testing.T) {
 	snapshots := &heldSnapshots{raft.NewInmemSnapshotStore(), make(chan struct{}), make(chan struct{})}
 	n, err := New(Config{
 		Name: "n1", InMemory: true, Listen: unused(t), Bootstrap: true, ElectionTimeout: 300 * time.Millisecond,
-		Testing: nodehook.Testing{Storage: &nodehook.Storage{Logs: store, Stable: store, Snapshots: snapshots, Identity: identity.NewMemory()}},
+		hooks: nodehook.Hooks{Storage: &nodehook.Storage{Logs: store, Stable: store, Snapshots: snapshots, Identity: identity.NewMemory()}},
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -24,7 +24,7 @@ const fixture = "testdata/0.1.0"
 // alone starts a one-node cluster over a data folder and waits until it serves.
 func alone(t *testing.T, data string) *Node {
 	t.Helper()
-	n, err := New(Config{Name: "n1", Data: data, Listen: "127.0.0.1:0", Bootstrap: true, FirstEpoch: 3, ElectionTimeout: 500 * time.Millisecond})
+	n, err := New(Config{Name: "n1", DataDir: data, Listen: "127.0.0.1:0", Bootstrap: true, FirstEpoch: 3, ElectionTimeout: 500 * time.Millisecond})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -114,7 +114,7 @@ func TestFixtureIsRead(t *testing.T) {
 		fill(t, n)
 		want := table(t, n)
 		shutDown(t, n)
-		if err := os.Remove(filepath.Join(data, AdminSocket)); err != nil && !os.IsNotExist(err) {
+		if err := os.Remove(filepath.Join(data, AdminSocketName)); err != nil && !os.IsNotExist(err) {
 			t.Fatal(err)
 		}
 		if err := os.CopyFS(fixture, os.DirFS(data)); err != nil {

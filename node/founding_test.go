@@ -30,7 +30,7 @@ func site(t *testing.T) []node.Config {
 	for i := range 3 {
 		addresses = append(addresses, freeAddress(t))
 		configs = append(configs, node.Config{
-			Name: fmt.Sprintf("n%d", i+1), Data: filepath.Join(t.TempDir(), "data"), Bootstrap: true,
+			Name: fmt.Sprintf("n%d", i+1), DataDir: filepath.Join(t.TempDir(), "data"), Bootstrap: true,
 			ElectionTimeout: 300 * time.Millisecond,
 		})
 	}
@@ -102,7 +102,7 @@ func TestFoundingGoesOnAfterACrash(t *testing.T) {
 			self := identity.New("n1")
 			self.Cluster = leases.NewID()
 			self.Group, self.Founding, self.Founders, self.FirstEpoch = self.Cluster, true, 3, 5
-			leaveOff(t, configs[0].Data, self, step)
+			leaveOff(t, configs[0].DataDir, self, step)
 			var nodes []*node.Node
 			for _, c := range configs {
 				nodes = append(nodes, start(t, c))
@@ -167,7 +167,7 @@ func TestFounderThatLostItsDisk(t *testing.T) {
 			}
 			first := oneCluster(t, nodes...)
 			stop(t, nodes[0])
-			if err := os.RemoveAll(configs[0].Data); err != nil {
+			if err := os.RemoveAll(configs[0].DataDir); err != nil {
 				t.Fatal(err)
 			}
 			if !off {
@@ -177,7 +177,7 @@ func TestFounderThatLostItsDisk(t *testing.T) {
 				}
 				return
 			}
-			configs[0].Testing = nodehook.Testing{Rules: rules.Without(rules.Bootstrap)}
+			nodehook.Set(&configs[0], nodehook.Hooks{Rules: rules.Without(rules.Bootstrap)})
 			configs[0].Join = nil // the flags of a founder that asks nobody
 			n := start(t, configs[0])
 			eventually(t, "a second cluster serves, as it must not", func() bool { return n.Status().Serving })
@@ -240,7 +240,7 @@ func TestMemberWithoutItsLogFoundsNothing(t *testing.T) {
 		}
 		id := oneCluster(t, nodes...)
 		stop(t, nodes[0])
-		if err := os.Remove(filepath.Join(configs[0].Data, identity.LogFile)); err != nil {
+		if err := os.Remove(filepath.Join(configs[0].DataDir, identity.LogFile)); err != nil {
 			t.Fatal(err)
 		}
 		nodes[0] = start(t, configs[0])
@@ -255,11 +255,11 @@ func TestMemberWithoutItsLogFoundsNothing(t *testing.T) {
 		alone := start(t, config)
 		serving(t, []*node.Node{alone})
 		stop(t, alone)
-		if err := os.Remove(filepath.Join(config.Data, identity.LogFile)); err != nil {
+		if err := os.Remove(filepath.Join(config.DataDir, identity.LogFile)); err != nil {
 			t.Fatal(err)
 		}
 		alone = start(t, config)
-		eventually(t, "it says what to do", func() bool { return strings.Contains(alone.Status().Doing, "empty the data folder") })
+		eventually(t, "it says what to do", func() bool { return strings.Contains(alone.Status().State, "empty the data folder") })
 		never(t, 2*config.ElectionTimeout, "it founds a cluster", func() bool { return !alone.Status().Cluster.IsZero() })
 	})
 }

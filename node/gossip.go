@@ -26,9 +26,9 @@ const (
 	differTime = 500 * time.Millisecond
 )
 
-// Gossip is what a node has heard by gossip since its start: hints, by which nothing is
+// GossipStatus is what a node has heard by gossip since its start: hints, by which nothing is
 // decided.
-type Gossip struct {
+type GossipStatus struct {
 	Enabled bool
 	Members int    // that seem alive, the node itself included; 0: it does not run yet
 	Hints   uint64 // exchanges of checkpoints begun early, since a member's hash differed
@@ -143,11 +143,11 @@ func (g *gossiper) address() string {
 }
 
 // status tells what was heard.
-func (g *gossiper) status() Gossip {
+func (g *gossiper) status() GossipStatus {
 	if g == nil {
-		return Gossip{}
+		return GossipStatus{}
 	}
-	s := Gossip{Enabled: true}
+	s := GossipStatus{Enabled: true}
 	if running := g.running(); running != nil {
 		s.Members, s.Counts = len(running.Members()), running.Counts()
 	}
@@ -287,11 +287,11 @@ func (c *Config) validateGossip() []error {
 
 // shownGossip is what is shown of the gossip.
 var shownGossip = map[string]gauge{
-	"gossip_members":           {help: "Members that seem alive by gossip, this one included; 0 without gossip.", of: func(s Status) float64 { return float64(s.Shared.Gossip.Members) }},
-	"gossip_hints_total":       {help: "Exchanges of checkpoints begun early, since a member had others by gossip.", of: func(s Status) float64 { return float64(s.Shared.Gossip.Hints) }, counts: true},
-	"gossip_rejected_total":    {help: "Packets, streams and announcements of gossip of another cluster, of another key, or malformed.", of: func(s Status) float64 { return float64(s.Shared.Gossip.Rejected) }, counts: true},
-	"gossip_dropped_total":     {help: "Messages of gossip dropped for want of room.", of: func(s Status) float64 { return float64(s.Shared.Gossip.Dropped) }, counts: true},
-	"gossip_rejoins_total":     {help: "Attempts to find members that gossip misses, one for each address.", of: func(s Status) float64 { return float64(s.Shared.Gossip.Rejoins) }, counts: true},
-	"gossip_udp_blocked_total": {help: "Probes that were answered over TCP alone: something blocks UDP between two members.", of: func(s Status) float64 { return float64(s.Shared.Gossip.UDPBlocked) }, counts: true},
-	"gossip_conflicts_total":   {help: "Announcements under the name of a member that lives at another address.", of: func(s Status) float64 { return float64(s.Shared.Gossip.Conflicts) }, counts: true},
+	"gossip_members":           {help: "Members that seem alive by gossip, this one included; 0 without gossip.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Members) }},
+	"gossip_hints_total":       {help: "Exchanges of checkpoints begun early, since a member had others by gossip.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Hints) }, counts: true},
+	"gossip_rejected_total":    {help: "Packets, streams and announcements of gossip of another cluster, of another key, or malformed.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejected) }, counts: true},
+	"gossip_dropped_total":     {help: "Messages of gossip dropped for want of room.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Dropped) }, counts: true},
+	"gossip_rejoins_total":     {help: "Attempts to find members that gossip misses, one for each address.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejoins) }, counts: true},
+	"gossip_udp_blocked_total": {help: "Probes that were answered over TCP alone: something blocks UDP between two members.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.UDPBlocked) }, counts: true},
+	"gossip_conflicts_total":   {help: "Announcements under the name of a member that lives at another address.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Conflicts) }, counts: true},
 }

@@ -104,7 +104,7 @@ func TestGossipHintsAtWhatIsMissing(t *testing.T) {
 
 	hints := func() (all uint64) {
 		for _, n := range nodes {
-			all += n.Status().Shared.Gossip.Hints
+			all += n.Status().StateSync.Gossip.Hints
 		}
 		return all
 	}
@@ -142,8 +142,8 @@ func TestGossipFollowsARegroup(t *testing.T) {
 	registers := arbiter.NewMemory()
 	begin := func(name string) *Node {
 		return gossips(t, Config{
-			Name: name, Site: "site-" + name, Arbiter: registers, ReformAfter: time.Second,
-			Authority: Authority{Lease: time.Second, CeilingFloor: leases.MinTTL},
+			Name: name, Site: "site-" + name, Arbiter: registers, RebootstrapAfter: time.Second,
+			Authority: AuthorityConfig{Lease: time.Second, MinGracePeriod: leases.MinTTL},
 		})
 	}
 	nodes := []*Node{begin("n1"), begin("n2"), begin("n3")}

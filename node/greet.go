@@ -235,7 +235,7 @@ func (n *Node) promote(g *group, target map[raft.ServerID]uint64, commit uint64)
 // mayVote reports whether the root register has a member among its takers already, as it
 // must before the member votes (W6).
 func (n *Node) mayVote(name string) (taker bool) {
-	if !n.governed() || !n.cfg.Testing.Rules.On(rules.CandidatesVoters) {
+	if !n.governed() || !n.cfg.hooks.Rules.On(rules.CandidatesVoters) {
 		return true
 	}
 	n.arbitration.with(func(m *authority.Machine, _ clock.Instant) { taker = m.IsCandidate(name) })

@@ -117,7 +117,7 @@ func (n *Node) raftConfig(notify chan<- bool) *raft.Config {
 	c.NotifyCh = notify
 	c.Logger = raftlog.New(n.log)
 	c.NoLegacyTelemetry = true
-	return n.cfg.Testing.Configure(c)
+	return n.cfg.hooks.Configure(c)
 }
 
 // bootstrap gives an empty log the configuration of a founder: itself alone.

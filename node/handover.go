@@ -15,24 +15,24 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// Change tells of a change of authority that an operator asked for.
-type Change struct {
+// AuthorityChange tells of a change of authority that an operator asked for.
+type AuthorityChange struct {
 	Epoch uint32        // that has begun
 	Took  time.Duration // how long nothing was granted, as this node saw it
 }
 
 // HandOver passes authority to the registers, or lets a Raft group take over again.
-func (n *Node) HandOver(ctx context.Context, to string) (Change, error) {
+func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error) {
 	a := n.arbitration
 	if !n.governed() {
-		return Change{}, errNoArbiter()
+		return AuthorityChange{}, errNoArbiter()
 	}
 	ctx, stop := n.ending(ctx)
 	defer stop()
 	fresh := a.load() // another node may have passed authority on just now
 	before, known := a.root()
 	if !fresh && known && string(before.Mode) == to { // no write would show that it is out of date
-		return Change{}, a.unread()
+		return AuthorityChange{}, a.unread()
 	}
 	began := n.clock.Now()
 	switch to {
@@ -49,10 +49,10 @@ func (n *Node) HandOver(ctx context.Context, to string) (Change, error) {
 			return len(answer) > 0
 		})
 		if err != nil {
-			return Change{}, unknown(ctx)
+			return AuthorityChange{}, unknown(ctx)
 		}
 		if err := <-answer; err != nil {
-			return Change{}, err
+			return AuthorityChange{}, err
 		}
 	case string(authority.Raft):
 		err := a.until(ctx, func(m *authority.Machine, now clock.Instant) bool {
@@ -66,17 +66,17 @@ func (n *Node) HandOver(ctx context.Context, to string) (Change, error) {
 			return root.Mode == authority.Raft
 		})
 		if err != nil {
-			return Change{}, unknown(ctx)
+			return AuthorityChange{}, unknown(ctx)
 		}
 	default:
-		return Change{}, &leases.InvalidError{Field: "to", Value: clip(to), Want: "fallback or raft"}
+		return AuthorityChange{}, &leases.InvalidError{Field: "to", Value: clip(to), Want: "fallback or raft"}
 	}
 	root, _ := a.root()
-	return Change{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
+	return AuthorityChange{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
 }
 
 // hold keeps authority with the registers, which have it.
-func (a *arbitration) hold(ctx context.Context) (Change, error) {
+func (a *arbitration) hold(ctx context.Context) (AuthorityChange, error) {
 	a.take(func(m *authority.Machine, _ clock.Instant) { m.Pin() })
 	var root authority.Root
 	var grace time.Duration
@@ -87,13 +87,13 @@ func (a *arbitration) hold(ctx context.Context) (Change, error) {
 	})
 	switch {
 	case err != nil:
-		return Change{}, unknown(ctx)
+		return AuthorityChange{}, unknown(ctx)
 	case !root.Pinned:
-		return Change{}, &leases.UnavailableError{Reason: "authority has passed on meanwhile"}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "authority has passed on meanwhile"}
 	case grace > 0:
-		return Change{}, fmt.Errorf("authority stays with the registers from now on; %w", &leases.GraceError{Epoch: root.Epoch, Remaining: grace})
+		return AuthorityChange{}, fmt.Errorf("authority stays with the registers from now on; %w", &leases.GraceError{Epoch: root.Epoch, Remaining: grace})
 	}
-	return Change{Epoch: root.Epoch}, nil
+	return AuthorityChange{Epoch: root.Epoch}, nil
 }
 
 func errNoArbiter() error {

@@ -14,27 +14,27 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// Noted is what a node has seen and tells of in the journal. Its JSON form is stable.
-type Noted struct {
-	Kind  string        `json:"kind"` // see the Noted constants
-	Node  string        `json:"node"` // that tells of it
-	Epoch uint32        `json:"epoch,omitempty"`
-	Mode  string        `json:"mode,omitempty"`
-	By    string        `json:"by,omitempty"` // the node that changed the authority
-	Why   string        `json:"why,omitempty"`
-	Lease string        `json:"lease,omitempty"`
-	Key   string        `json:"key,omitempty"`
-	Token uint64        `json:"token,omitempty,string"`
-	Known uint64        `json:"known,omitempty,string"`
-	Owner *leases.Owner `json:"owner,omitempty"`
-	More  int           `json:"more,omitempty"` // how many of the kind are not told of one by one
+// Event is what a node has seen and tells of in the journal. Its JSON form is stable.
+type Event struct {
+	Kind   string        `json:"kind"` // see the Noted constants
+	Node   string        `json:"node"` // that tells of it
+	Epoch  uint32        `json:"epoch,omitempty"`
+	Mode   string        `json:"mode,omitempty"`
+	By     string        `json:"by,omitempty"` // the node that changed the authority
+	Reason string        `json:"reason,omitempty"`
+	Lease  string        `json:"lease,omitempty"`
+	Key    string        `json:"key,omitempty"`
+	Token  uint64        `json:"token,omitempty,string"`
+	Known  uint64        `json:"known,omitempty,string"`
+	Owner  *leases.Owner `json:"owner,omitempty"`
+	More   int           `json:"more,omitempty"` // how many of the kind are not told of one by one
 }
 
 // The kinds of what a node notes.
 const (
-	NotedAuthority = "authority" // another epoch or mode has begun
-	NotedStale     = "stale"     // a checkpoint was refused: its token is not the newest
-	NotedGrant     = "granted"   // by the registers, which keep no history
+	EventAuthority = "authority" // another epoch or mode has begun
+	EventStale     = "stale"     // a checkpoint was refused: its token is not the newest
+	EventGrant     = "granted"   // by the registers, which keep no history
 )
 
 // What clients can cause without end must not push changes of authority out of the journal,
@@ -80,7 +80,7 @@ func (a *allowance) spend(now clock.Instant, most int) bool {
 
 // grantNotes is the grants of the registers that are to be noted.
 type grantNotes struct {
-	next  []Noted
+	next  []Event
 	told  allowance
 	more  int           // that were not told of
 	since clock.Instant // when the first of those was
@@ -93,7 +93,7 @@ func journalBounds(b topics.Limits) topics.Limits {
 }
 
 // note publishes one event.
-func (n *Node) note(e Noted) {
+func (n *Node) note(e Event) {
 	e.Node = n.cfg.Name
 	payload, err := json.Marshal(e)
 	if err != nil {
@@ -117,7 +117,7 @@ func (n *Node) refused(p checkpoints.Put, err error) {
 	}
 	n.metrics.stalePuts.Inc()
 	if n.journal.first(p.Key.Lease, n.clock.Now()) {
-		n.note(Noted{Kind: NotedStale, Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Known: uint64(stale.Known)})
+		n.note(Event{Kind: EventStale, Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Known: uint64(stale.Known)})
 	}
 }
 
@@ -152,15 +152,15 @@ func (j *journal) granting(l *leases.Lease, now clock.Instant) {
 		return
 	}
 	owner := l.Owner
-	g.next = append(g.next, Noted{Kind: NotedGrant, Lease: l.Name, Token: uint64(l.Token), Epoch: l.Token.Epoch(), Owner: &owner})
+	g.next = append(g.next, Event{Kind: EventGrant, Lease: l.Name, Token: uint64(l.Token), Epoch: l.Token.Epoch(), Owner: &owner})
 }
 
 // take returns the grants that are to be noted now. It is called with mu held.
-func (g *grantNotes) take(now clock.Instant) []Noted {
+func (g *grantNotes) take(now clock.Instant) []Event {
 	next := g.next
 	g.next = nil
 	if g.more > 0 && now.Sub(g.since) >= noteEvery {
-		next = append(next, Noted{Kind: NotedGrant, More: g.more})
+		next = append(next, Event{Kind: EventGrant, More: g.more})
 		g.more = 0
 	}
 	return next
@@ -181,14 +181,14 @@ func (j *journal) look() {
 
 // changes is the changes of authority that are new. What was there when this process began
 // others have noted. It is called with mu held.
-func (j *journal) changes(history []authority.Transition) (notes []Noted) {
+func (j *journal) changes(history []authority.Transition) (notes []Event) {
 	if len(history) == 0 {
 		return nil
 	}
 	if j.seen != nil {
 		last := slices.IndexFunc(history, func(c authority.Transition) bool { return c.Epoch == j.seen.Epoch && c.Mode == j.seen.Mode })
 		for _, c := range history[last+1:] {
-			notes = append(notes, Noted{Kind: NotedAuthority, Epoch: c.Epoch, Mode: string(c.Mode), By: c.Node, Why: string(c.Reason)})
+			notes = append(notes, Event{Kind: EventAuthority, Epoch: c.Epoch, Mode: string(c.Mode), By: c.Node, Reason: string(c.Reason)})
 		}
 	}
 	newest := history[len(history)-1]

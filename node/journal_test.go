@@ -29,7 +29,7 @@ func TestJournalChanges(t *testing.T) {
 	var got []string
 	look := func(from, to int) {
 		for _, e := range j.changes(history[from:to]) {
-			got = append(got, fmt.Sprint(e.Epoch, " ", e.Mode, " ", e.Why, " by ", e.By))
+			got = append(got, fmt.Sprint(e.Epoch, " ", e.Mode, " ", e.Reason, " by ", e.By))
 		}
 	}
 	look(0, 0) // nothing was read yet
@@ -54,7 +54,7 @@ func TestJournalGrants(t *testing.T) {
 		}
 	}
 	grants(maxGrants + 7)
-	if first := j.granted.next[0]; first.Lease != "job0" || first.Epoch != 4 || first.Token != 4<<32+1 || first.Kind != NotedGrant {
+	if first := j.granted.next[0]; first.Lease != "job0" || first.Epoch != 4 || first.Token != 4<<32+1 || first.Kind != EventGrant {
 		t.Errorf("got %+v, want the lease and its token", first)
 	}
 	for _, c := range []struct {
@@ -107,7 +107,7 @@ func TestJournalIsNotFlooded(t *testing.T) {
 	r := topics.New(topics.Config{Self: peers.Member{ID: "n1"}, Journal: journalBounds(topics.DefaultBounds())})
 	var now clock.Instant
 	noted := 0
-	note := func(e Noted) {
+	note := func(e Event) {
 		noted++
 		payload, err := json.Marshal(e)
 		if err == nil {
@@ -117,7 +117,7 @@ func TestJournalIsNotFlooded(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	note(Noted{Kind: NotedAuthority, Epoch: 2, Mode: "fallback", By: "n1", Why: "takeover"})
+	note(Event{Kind: EventAuthority, Epoch: 2, Mode: "fallback", By: "n1", Reason: "takeover"})
 	long := strings.Repeat("<", leases.MaxName-8)
 	label := strings.Repeat("<", leases.MaxLabel)
 	var all [members]journal
@@ -133,7 +133,7 @@ func TestJournalIsNotFlooded(t *testing.T) {
 				lease := fmt.Sprintf("%s%08d", long, 3*minute+k)
 				j.granting(&leases.Lease{Name: lease, Token: 1, Owner: leases.Owner{Label: label, Site: label, Host: label}}, now)
 				if j.first(lease, now) {
-					note(Noted{Kind: NotedStale, Lease: lease, Key: label})
+					note(Event{Kind: EventStale, Lease: lease, Key: label})
 				}
 			}
 			for _, e := range j.granted.take(now) {

@@ -113,7 +113,7 @@ func (n *Node) serve(ctx context.Context, g *group, term uint64, running *sync.W
 
 // proposer returns one for a term; what it proposes is measured.
 func (n *Node) proposer(g *group, term uint64) *fsm.Proposer {
-	return fsm.NewProposer(measuredLog{n.cfg.Testing.Proposals(g.raft), n.metrics}, term, n.cfg.ElectionTimeout, func() (uint32, string) { return n.readBy(g) })
+	return fsm.NewProposer(measuredLog{n.cfg.hooks.WrapLog(g.raft), n.metrics}, term, n.cfg.ElectionTimeout, func() (uint32, string) { return n.readBy(g) })
 }
 
 // serveBy lets a tenure answer clients from now on, unless it is over already.
@@ -214,7 +214,7 @@ func (n *Node) confirm(ctx context.Context, g *group, term uint64) error {
 	var others []raft.Server
 	yes, all := 0, 0
 	for _, s := range g.servers() {
-		if s.Suffrage != raft.Voter && n.cfg.Testing.Rules.On(rules.QuorumCheckVoters) {
+		if s.Suffrage != raft.Voter && n.cfg.hooks.Rules.On(rules.QuorumCheckVoters) {
 			continue
 		}
 		if s.Suffrage == raft.Voter {

@@ -74,17 +74,17 @@ func newMetrics(c clock.Clock, status func() Status) *metrics {
 		return h
 	}
 	m.grants = counter("grants_total", "Leases granted, by the leader.")
-	ended := counters("leases_ended_total", "why", "Leases that have ended, by the leader, and why.")
+	ended := counters("leases_ended_total", "reason", "Leases that have ended, by the leader, and why.")
 	for why := leases.ReasonReleased; why <= leases.ReasonTransferred; why++ {
 		m.endings[why] = ended.WithLabelValues(why.String())
 	}
-	m.refusals = counters("claims_refused_total", "reason", "Acquires that were not granted, or whose outcome the leader did not learn, and why.")
+	m.refusals = counters("acquire_failures_total", "reason", "Acquires that were not granted, or whose outcome the leader did not learn, and why.")
 	m.renewals = counters("renewals_total", "outcome", "Renewals of a lease, by the leader: renewed, refused, grace where it is to be reclaimed, or unknown where nothing was certain.")
 	m.reclaims = counters("reclaims_total", "outcome", "Leases presented by their holders after a takeover: reclaimed, refused, grace where they are to be presented anew, or unknown.")
 	m.stale = counter("stale_ops_total", "Ops refused since another epoch had begun.")
 	m.breaks = counter("breaks_total", "Leases that an operator has broken, by the leader.")
-	m.rounds = counters("rounds_total", "outcome", "Rounds in which the leader asked the voters to confirm its term: confirmed or failed.")
-	m.round = histogram("round_seconds", "How long a round of the voters took.", seconds)
+	m.rounds = counters("quorum_checks_total", "outcome", "Rounds in which the leader asked the voters to confirm its term: confirmed or failed.")
+	m.round = histogram("quorum_check_duration_seconds", "How long a round of the voters took.", seconds)
 	m.batch = histogram("batch_ops", "Ops in one entry of the log, as it was applied.", sizes)
 	m.commit = histogram("commit_seconds", "From the proposal of an entry to its having been applied on the leader.", seconds)
 	m.apply = histogram("apply_seconds", "How long an entry took to be applied to the lease table.", seconds)
@@ -93,7 +93,7 @@ func newMetrics(c clock.Clock, status func() Status) *metrics {
 	m.snapshot = histogram("snapshot_seconds", "How long a snapshot took to be written.", prometheus.ExponentialBuckets(1e-3, 4, 9))
 	m.arbiterErrors = counters("arbiter_errors_total", "call", "Calls of the arbiter that were not answered, by call: load or swap of the root register.")
 	m.arbiterCall = histogram("arbiter_seconds", "How long the arbiter took to answer about the root register.", seconds)
-	m.changes = counters("authority_changes_total", "why", "Changes of authority that this node has seen in the root register, by why: birth, takeover, forced, handover, failback, imported, bump, adopted.")
+	m.changes = counters("authority_changes_total", "reason", "Changes of authority that this node has seen in the root register, by why: birth, takeover, forced, handover, failback, imported, bump, adopted.")
 	m.stalePuts = counter("checkpoints_stale_total", "Checkpoints that were refused since their fencing token was not the newest of its lease.")
 	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "coordd", Name: "watchers", Help: "Watches that this node serves."})
 	m.dropped = counter("watchers_dropped_total", "Watches that ended since they fell too far behind, or asked for changes that were forgotten.")
@@ -102,17 +102,17 @@ func newMetrics(c clock.Clock, status func() Status) *metrics {
 	for name, g := range map[string]gauge{
 		"leases":         {help: "Leases held, as this node's table has them.", of: func(s Status) float64 { return float64(s.Leases) }},
 		"waiters":        {help: "Acquires that wait in line, known to the leader alone.", of: func(s Status) float64 { return float64(s.Waiters) }},
-		"leader":         {help: "1 on the node that leads and serves.", of: func(s Status) float64 { return one(s.Serving) }},
+		"serving":        {help: "1 on the node that leads and serves.", of: func(s Status) float64 { return one(s.Serving) }},
 		"term":           {help: "Raft's term.", of: func(s Status) float64 { return float64(s.Term) }},
 		"epoch":          {help: "Epoch of the fencing tokens.", of: func(s Status) float64 { return float64(s.Epoch) }},
 		"revision":       {help: "Ops applied since the cluster's birth.", of: func(s Status) float64 { return float64(s.Revision) }},
 		"voters":         {help: "Voting members that this node knows of.", of: func(s Status) float64 { return float64(s.voters()) }},
 		"authority_mode": {help: "Who has authority, as this node knows: 0 not known or no arbiter, 1 raft, 2 fallback, 3 importing.", of: func(s Status) float64 { return s.Authority.mode() }},
-		"window_left_seconds": {help: "How long this node, as the leader, may still grant and renew.", of: func(s Status) float64 {
-			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.WindowLeft })
+		"window_remaining_seconds": {help: "How long this node, as the leader, may still grant and renew.", of: func(s Status) float64 {
+			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.WindowRemaining })
 		}},
-		"grace_left_seconds": {help: "How long nothing is granted anew after a takeover.", of: func(s Status) float64 {
-			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.GraceLeft })
+		"grace_remaining_seconds": {help: "How long nothing is granted anew after a takeover.", of: func(s Status) float64 {
+			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.GraceRemaining })
 		}},
 		"ttl_ceiling_seconds": {help: "The longest TTL that is granted: how long a grace is.", of: func(s Status) float64 {
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.Root.Ceiling() })
@@ -133,19 +133,19 @@ func newMetrics(c clock.Clock, status func() Status) *metrics {
 
 // shownShared is what is shown of what the members share.
 var shownShared = map[string]gauge{
-	"checkpoints":             {help: "Checkpoints kept, those that are deleted and not forgotten yet included.", of: func(s Status) float64 { return float64(s.Shared.Checkpoints.Keys) }},
-	"checkpoint_bytes":        {help: "Bytes of all checkpoints.", of: func(s Status) float64 { return float64(s.Shared.Checkpoints.Bytes) }},
-	"checkpoints_unconfirmed": {help: "Puts, deletes and resolves that wait for other members to have them.", of: func(s Status) float64 { return float64(s.Shared.Checkpoints.Unconfirmed) }},
-	"checkpoints_droppable":   {help: "Checkpoints of which something is to be dropped once all members agree.", of: func(s Status) float64 { return float64(s.Shared.Checkpoints.Droppable) }},
-	"compaction_waits_for":    {help: "Members that have not agreed yet to what is to be dropped: one that stays down is to be removed.", of: func(s Status) float64 { return float64(len(s.Shared.Checkpoints.Waiting)) }},
-	"synced":                  {help: "1 on a member that has heard, since its start, what was confirmed before.", of: func(s Status) float64 { return one(s.Shared.Synced) }},
-	"topics":                  {help: "Topics that messages are kept of, without the journal.", of: func(s Status) float64 { return float64(s.Shared.Topics) }},
-	"topic_messages":          {help: "Messages kept, without the journal's.", of: func(s Status) float64 { return float64(s.Shared.Messages) }},
-	"topic_bytes":             {help: "Bytes of these messages.", of: func(s Status) float64 { return float64(s.Shared.TopicBytes) }},
-	"streams_connected":       {help: "Members to which the stream for checkpoints and topics is open.", of: func(s Status) float64 { return float64(s.Shared.Connected) }},
-	"streams_opened_total":    {help: "Such streams that were opened.", of: func(s Status) float64 { return float64(s.Shared.Opened) }, counts: true},
-	"streams_refused_total":   {help: "Such streams of other nodes that were refused.", of: func(s Status) float64 { return float64(s.Shared.Refused) }, counts: true},
-	"streams_failed_total":    {help: "Such streams that ended since a message broke the protocol.", of: func(s Status) float64 { return float64(s.Shared.Failed) }, counts: true},
+	"checkpoints":                {help: "Checkpoints kept, those that are deleted and not forgotten yet included.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Keys) }},
+	"checkpoint_bytes":           {help: "Bytes of all checkpoints.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Bytes) }},
+	"checkpoints_unconfirmed":    {help: "Puts, deletes and resolves that wait for other members to have them.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Unconfirmed) }},
+	"checkpoints_droppable":      {help: "Checkpoints of which something is to be dropped once all members agree.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Droppable) }},
+	"compaction_pending_members": {help: "Members that have not agreed yet to what is to be dropped: one that stays down is to be removed.", of: func(s Status) float64 { return float64(len(s.StateSync.Checkpoints.Waiting)) }},
+	"synced":                     {help: "1 on a member that has heard, since its start, what was confirmed before.", of: func(s Status) float64 { return one(s.StateSync.Synced) }},
+	"topics":                     {help: "Topics that messages are kept of, without the journal.", of: func(s Status) float64 { return float64(s.StateSync.Topics) }},
+	"topic_messages":             {help: "Messages kept, without the journal's.", of: func(s Status) float64 { return float64(s.StateSync.Messages) }},
+	"topic_bytes":                {help: "Bytes of these messages.", of: func(s Status) float64 { return float64(s.StateSync.TopicBytes) }},
+	"streams_connected":          {help: "Members to which the stream for checkpoints and topics is open.", of: func(s Status) float64 { return float64(s.StateSync.Connected) }},
+	"streams_opened_total":       {help: "Such streams that were opened.", of: func(s Status) float64 { return float64(s.StateSync.Opened) }, counts: true},
+	"streams_rejected_total":     {help: "Such streams of other nodes that were refused.", of: func(s Status) float64 { return float64(s.StateSync.Rejected) }, counts: true},
+	"streams_failed_total":       {help: "Such streams that ended since a message broke the protocol.", of: func(s Status) float64 { return float64(s.StateSync.Failed) }, counts: true},
 }
 
 // gauge is a number out of the node's status.
@@ -273,7 +273,7 @@ func kept(by *prometheus.CounterVec, yes string, n int, answers []error, err err
 		case answer == nil:
 			continue
 		case errors.Is(answer, leases.ErrNotHeld):
-			by.WithLabelValues("refused").Inc()
+			by.WithLabelValues("rejected").Inc()
 		case errors.Is(answer, leases.ErrGrace):
 			by.WithLabelValues("grace").Inc()
 		default:

@@ -53,9 +53,9 @@ type Node struct {
 	clock       clock.Clock
 	book        *book
 	fsm         *fsm.FSM
-	folder      nodehook.Identity // keeps who the node is
-	locked      io.Closer         // the data folder; nil without one
-	saves       sync.Mutex        // held while self is changed and saved
+	folder      nodehook.IdentityStore // keeps who the node is
+	locked      io.Closer              // the data folder; nil without one
+	saves       sync.Mutex             // held while self is changed and saved
 	server      *transport.Server
 	metrics     *metrics
 	service     *transport.Service // behind http
@@ -105,7 +105,7 @@ func New(cfg Config) (*Node, error) {
 	}
 	n.epochs.node, n.journal = n, journal{node: n, refused: map[string]clock.Instant{}}
 	n.ctx, n.cancel = context.WithCancelCause(context.Background())
-	n.fsm = fsm.New(cfg.Testing.Rules, n.die)
+	n.fsm = fsm.New(cfg.hooks.Rules, n.die)
 	n.shared = newShared(n)
 	n.metrics = newMetrics(n.clock, n.Status)
 	if cfg.Metrics != nil {
@@ -218,12 +218,12 @@ func (n *Node) identify() error {
 
 func (n *Node) openFolder() error {
 	switch {
-	case n.cfg.Testing.Storage != nil:
-		n.folder = n.cfg.Testing.Storage.Identity
+	case n.cfg.hooks.Storage != nil:
+		n.folder = n.cfg.hooks.Storage.Identity
 	case n.cfg.InMemory:
 		n.folder = identity.NewMemory()
 	default:
-		folder, err := identity.Open(n.cfg.Data, n.cfg.Name)
+		folder, err := identity.Open(n.cfg.DataDir, n.cfg.Name)
 		if err != nil {
 			return err
 		}

@@ -14,12 +14,12 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// MaxRaise is the greatest epoch that an operator may ask for, as for a cluster that is
+// MaxRequestedEpoch is the greatest epoch that an operator may ask for, as for a cluster that is
 // founded: the other half is left to what the cluster does by itself.
-const MaxRaise = tokens.MaxEpoch / 2
+const MaxRequestedEpoch = tokens.MaxEpoch / 2
 
-// Raised tells of an epoch that an operator asked for.
-type Raised struct {
+// RaiseEpochResult tells of an epoch that an operator asked for.
+type RaiseEpochResult struct {
 	Epoch  uint32       // of the cluster now: as asked for, or greater
 	Before uint32       // the call; the same where it has changed nothing
 	Next   tokens.Token // the least that a grant can get from now on
@@ -30,11 +30,11 @@ type Raised struct {
 // stay, with their tokens; every grant that is asked for from now on gets a greater one.
 // Errors match leases.ErrInvalid, leases.ErrUnavailable or leases.ErrUnknownOutcome;
 // calling it again does no harm.
-func (n *Node) RaiseEpoch(ctx context.Context, to uint32) (Raised, error) {
+func (n *Node) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpochResult, error) {
 	ctx, stop := n.ending(ctx)
 	defer stop()
-	if to > MaxRaise {
-		return Raised{}, &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(to), Want: fmt.Sprintf("1 to %d", MaxRaise)}
+	if to > MaxRequestedEpoch {
+		return RaiseEpochResult{}, &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(to), Want: fmt.Sprintf("1 to %d", MaxRequestedEpoch)}
 	}
 	before := n.newest().Epoch()
 	raise := n.raiseTable
@@ -42,13 +42,13 @@ func (n *Node) RaiseEpoch(ctx context.Context, to uint32) (Raised, error) {
 		raise = n.arbitration.raiseTo
 	}
 	if err := raise(ctx, to); err != nil {
-		return Raised{}, err
+		return RaiseEpochResult{}, err
 	}
 	newest := n.newest()
 	if newest.Epoch() > before {
 		n.log.Info("an operator has raised the epoch", "from", before, "to", newest.Epoch())
 	}
-	return Raised{Epoch: newest.Epoch(), Before: before, Next: newest + 1}, nil
+	return RaiseEpochResult{Epoch: newest.Epoch(), Before: before, Next: newest + 1}, nil
 }
 
 // newest is the greatest token that the table has handed out, or begins after.

@@ -40,20 +40,20 @@ func TestRaiseEpoch(t *testing.T) {
 	for i, c := range []struct {
 		at                int
 		to, before, epoch uint32
-	}{{by, 300, 1, 300}, {by, 300, 300, 300}, {leader, 299, 300, 300}, {leader, node.MaxRaise, 300, node.MaxRaise}} {
+	}{{by, 300, 1, 300}, {by, 300, 300, 300}, {leader, 299, 300, 300}, {leader, node.MaxRequestedEpoch, 300, node.MaxRequestedEpoch}} {
 		r, err := operatorOf(t, configs[c.at]).raises(c.to)
 		if err != nil || r.GetEpoch() != c.epoch || r.GetBefore() != c.before || r.GetNext() < uint64(c.epoch)<<32+1 {
 			t.Errorf("%d, raised to %d: got %v, %v, want from %d to %d", i, c.to, r, err, c.before, c.epoch)
 		}
 	}
 	free, err := h.want("free", 0)
-	if err != nil || free.Token.Epoch() != node.MaxRaise {
-		t.Errorf("got token %v, %v, want one of epoch %d", free.Token, err, node.MaxRaise)
+	if err != nil || free.Token.Epoch() != node.MaxRequestedEpoch {
+		t.Errorf("got token %v, %v, want one of epoch %d", free.Token, err, node.MaxRequestedEpoch)
 	}
 	if errs, err := h.session.Renew(t.Context(), []leases.Ref{held}); err != nil || errs[0] != nil {
 		t.Errorf("renew what was held before: got %v, %v", errs, err)
 	}
-	_, err = o.raises(node.MaxRaise + 1)
+	_, err = o.raises(node.MaxRequestedEpoch + 1)
 	refused(t, "raise beyond the bound", err, "epoch", "1048576", "1 to 1048575")
 }
 

@@ -134,10 +134,10 @@ func (r *Recovery) restore(f *fsm.FSM) (raft.Configuration, error) {
 	return newest.Configuration, f.Restore(content)
 }
 
-// Begin chooses the epoch that Apply makes the node begin. It must exceed every
+// SetEpoch chooses the epoch that Apply makes the node begin. It must exceed every
 // epoch that the cluster has ever had: more than this log tells, if the cluster
 // has been recovered before from another log. Error: leases.ErrInvalid.
-func (r *Recovery) Begin(epoch uint32) error {
+func (r *Recovery) SetEpoch(epoch uint32) error {
 	if epoch < r.NewEpoch || epoch > tokens.MaxEpoch {
 		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("%d to %d", r.NewEpoch, uint32(tokens.MaxEpoch))}
 	}

@@ -28,14 +28,14 @@ func TestRecover(t *testing.T) {
 	c := dial(t, addressesOf(nodes)...)
 	before := acquire(t, c, "job")
 	eventually(t, "n1 has applied all", func() bool { return nodes[0].Status().Revision >= 3 })
-	if _, err := node.OpenRecovery(configs[0].Data, nil); err == nil || !strings.Contains(err.Error(), "in use") {
+	if _, err := node.OpenRecovery(configs[0].DataDir, nil); err == nil || !strings.Contains(err.Error(), "in use") {
 		t.Errorf("a running node's folder: got %v, want that it is in use", err)
 	}
 	for _, n := range nodes {
 		stop(t, n)
 	}
 
-	r, err := node.OpenRecovery(configs[0].Data, testLog(t))
+	r, err := node.OpenRecovery(configs[0].DataDir, testLog(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -49,7 +49,7 @@ func TestRecover(t *testing.T) {
 	if err := r.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.RemoveAll(configs[2].Data); err != nil { // n2 keeps its old log
+	if err := os.RemoveAll(configs[2].DataDir); err != nil { // n2 keeps its old log
 		t.Fatal(err)
 	}
 
@@ -86,7 +86,7 @@ func TestRecoveredNodeWaits(t *testing.T) {
 	serving(t, []*node.Node{n})
 	stop(t, n)
 	for range 2 { // an Apply that is repeated
-		r, err := node.OpenRecovery(configs[0].Data, nil)
+		r, err := node.OpenRecovery(configs[0].DataDir, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -98,7 +98,7 @@ func TestRecoveredNodeWaits(t *testing.T) {
 		}
 	}
 	n = start(t, configs[0])
-	eventually(t, "the node says that it waits", func() bool { return strings.Contains(n.Status().Doing, "recovered") })
+	eventually(t, "the node says that it waits", func() bool { return strings.Contains(n.Status().State, "recovered") })
 	ctx, cancel := context.WithTimeout(t.Context(), 10*configs[0].ElectionTimeout)
 	defer cancel()
 	if _, err := dial(t, configs[0].Listen).Acquire(ctx, "job"); !errors.Is(err, leases.ErrUnavailable) {
@@ -122,14 +122,14 @@ func TestRecoverOfAnUnusedCluster(t *testing.T) {
 	for _, n := range nodes {
 		stop(t, n)
 	}
-	r, err := node.OpenRecovery(configs[0].Data, nil)
+	r, err := node.OpenRecovery(configs[0].DataDir, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := r.Begin(r.NewEpoch - 1); !errors.Is(err, leases.ErrInvalid) {
+	if err := r.SetEpoch(r.NewEpoch - 1); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("an epoch that may have been: got %v, want invalid", err)
 	}
-	if err := r.Begin(5000); err != nil {
+	if err := r.SetEpoch(5000); err != nil {
 		t.Fatal(err)
 	}
 	if err := errors.Join(r.Apply(true), r.Close()); err != nil {
@@ -149,13 +149,13 @@ func TestRecoverWithAnArbiter(t *testing.T) {
 	registers := arbiter.NewMemory()
 	for i := range configs {
 		configs[i].Bootstrap, configs[i].Join = false, nil
-		configs[i].Arbiter, configs[i].Authority = registers, node.Authority{Lease: time.Second, CeilingFloor: leases.MinTTL}
+		configs[i].Arbiter, configs[i].Authority = registers, node.AuthorityConfig{Lease: time.Second, MinGracePeriod: leases.MinTTL}
 	}
 	n := start(t, configs[0])
 	serving(t, []*node.Node{n})
 	before := acquire(t, dial(t, configs[0].Listen), "job")
 	stop(t, n)
-	r, err := node.OpenRecovery(configs[0].Data, nil)
+	r, err := node.OpenRecovery(configs[0].DataDir, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

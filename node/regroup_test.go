@@ -21,7 +21,7 @@ import (
 // cuts keeps what a power cut before and after each change of the identity would leave of
 // a data folder.
 type cuts struct {
-	nodehook.Identity
+	nodehook.IdentityStore
 	t    *testing.T
 	data string
 	left []string // data folders
@@ -29,7 +29,7 @@ type cuts struct {
 
 func (c *cuts) Save(id identity.Identity) error {
 	c.cut()
-	err := c.Identity.Save(id)
+	err := c.IdentityStore.Save(id)
 	c.cut()
 	return err
 }
@@ -73,7 +73,7 @@ func former(t *testing.T) (data string, self identity.Identity) {
 // life is a node over a data folder, which founds no cluster.
 func life(t *testing.T, data string) *Node {
 	t.Helper()
-	n, err := New(Config{Name: "n1", Data: data, Listen: "127.0.0.1:0", Bootstrap: true, ElectionTimeout: 500 * time.Millisecond})
+	n, err := New(Config{Name: "n1", DataDir: data, Listen: "127.0.0.1:0", Bootstrap: true, ElectionTimeout: 500 * time.Millisecond})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -90,7 +90,7 @@ func regrouped(t *testing.T, data string, form bool) (next identity.Identity, le
 		t.Fatal(err)
 	}
 	n.arbitration = newArbitration(n)
-	c := &cuts{Identity: n.folder, t: t, data: data}
+	c := &cuts{IdentityStore: n.folder, t: t, data: data}
 	n.folder = c
 	if err := n.regroup(n.who().Cluster, leases.NewID(), form); err != nil {
 		t.Fatal(err)
@@ -172,7 +172,7 @@ func wakes(t *testing.T, data string, want identity.Identity, old bool, term uin
 	if got.ServerID() != want.ServerID() || got.Cluster != want.Cluster || got.Group != want.Group {
 		t.Errorf("it is %s of cluster %v and group %v, want %s, %v and %v", got.ServerID(), got.Cluster, got.Group, want.ServerID(), want.Cluster, want.Group)
 	}
-	if keys := n.Saved().Keys; keys != 1 {
+	if keys := n.CheckpointStatus().Keys; keys != 1 {
 		t.Errorf("it has %d checkpoints, want the one that was confirmed", keys)
 	}
 	g := n.member()

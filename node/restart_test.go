@@ -46,7 +46,7 @@ func TestNodeWithoutItsLogIsAnotherServer(t *testing.T) {
 			configs := site(t)
 			if off {
 				for i := range configs {
-					configs[i].Testing = nodehook.Testing{Rules: rules.Without(rules.Identity)}
+					nodehook.Set(&configs[i], nodehook.Hooks{Rules: rules.Without(rules.Identity)})
 				}
 			}
 			nodes := make([]*node.Node, 3)
@@ -61,7 +61,7 @@ func TestNodeWithoutItsLogIsAnotherServer(t *testing.T) {
 			acknowledged := nodes[0].Status().Revision
 			stop(t, nodes[0])
 			stop(t, nodes[2])
-			if err := os.RemoveAll(configs[2].Data); err != nil {
+			if err := os.RemoveAll(configs[2].DataDir); err != nil {
 				t.Fatal(err)
 			}
 			nodes[1] = start(t, configs[1])

@@ -265,8 +265,8 @@ func (s *shared) synced() (yes bool) {
 }
 
 // status tells how it all is.
-func (s *shared) status() Shared {
-	var all Shared
+func (s *shared) status() StateSyncStatus {
+	var all StateSyncStatus
 	s.links.quietly(func() {
 		all.Checkpoints = s.checkpoints.Status()
 		all.Unsynced, all.Synced = s.missing()
@@ -279,7 +279,7 @@ func (s *shared) status() Shared {
 		}
 	})
 	counts := s.links.counted()
-	all.Connected, all.Opened, all.Refused, all.Failed = len(s.links.connected()), counts.opened, counts.refused, counts.failed
+	all.Connected, all.Opened, all.Rejected, all.Failed = len(s.links.connected()), counts.opened, counts.refused, counts.failed
 	all.Gossip = s.gossip.status()
 	return all
 }
@@ -380,8 +380,8 @@ func (s *shared) ready() (waits []string) {
 	return waits
 }
 
-// Saved tells what this node keeps of checkpoints, and what it waits for.
-func (n *Node) Saved() (s checkpoints.Status) {
+// CheckpointStatus tells what this node keeps of checkpoints, and what it waits for.
+func (n *Node) CheckpointStatus() (s checkpoints.Status) {
 	n.shared.links.quietly(func() { s = n.shared.checkpoints.Status() })
 	return s
 }

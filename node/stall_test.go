@@ -25,12 +25,13 @@ func TestStalledDiskEndsTheNode(t *testing.T) {
 	gate := &stalltest.Gate{}
 	store := raft.NewInmemStore()
 	const electionTimeout = 500 * time.Millisecond
-	n, err := node.New(node.Config{
+	cfg := node.Config{
 		Name: "n1", InMemory: true, Listen: freeAddress(t), Bootstrap: true, ElectionTimeout: electionTimeout, Log: testLog(t),
-		Testing: nodehook.Testing{Storage: &nodehook.Storage{
-			Logs: gate.Logs(store), Stable: gate.Stable(store), Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory(),
-		}},
-	})
+	}
+	nodehook.Set(&cfg, nodehook.Hooks{Storage: &nodehook.Storage{
+		Logs: gate.Logs(store), Stable: gate.Stable(store), Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory(),
+	}})
+	n, err := node.New(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}

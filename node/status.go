@@ -21,7 +21,7 @@ import (
 type Status struct {
 	Cluster         leases.ID // zero: the node belongs to none yet
 	Node            string
-	Doing           string // for people
+	State           string // for people
 	Serving         bool   // this node leads and grants leases
 	Leader          string // name; empty: not known
 	LeaderAddress   string
@@ -34,7 +34,7 @@ type Status struct {
 	Members         []Member
 	Authority       *AuthorityStatus // nil without an arbiter
 	Drills          bool             // this node takes part in drills: see Config.Drills
-	Shared          Shared
+	StateSync       StateSyncStatus
 }
 
 // Member is one member as another sees it.
@@ -47,8 +47,8 @@ type Member struct {
 	Unsynced                      bool          // by its own word: see Shared
 }
 
-// Shared is what the members share without a quorum, as one of them has it.
-type Shared struct {
+// StateSyncStatus is what the members share without a quorum, as one of them has it.
+type StateSyncStatus struct {
 	Checkpoints checkpoints.Status
 	Synced      bool     // this process counts for what was confirmed before its start
 	Unsynced    []string // names of the members that it has to hear for that
@@ -56,24 +56,24 @@ type Shared struct {
 	Topics, Messages int // without the journal
 	TopicBytes       uint64
 
-	Connected               int    // members to which there is a stream
-	Opened, Refused, Failed uint64 // streams since the node's start
+	Connected                int    // members to which there is a stream
+	Opened, Rejected, Failed uint64 // streams since the node's start
 
-	Gossip Gossip
+	Gossip GossipStatus
 }
 
 // Status returns this node's view.
 func (n *Node) Status() Status {
 	self := n.who()
 	n.mu.Lock()
-	s := Status{Cluster: self.Cluster, Node: self.Name, Doing: n.doing, Serving: n.serving != nil, ElectionTimeout: n.cfg.ElectionTimeout, Drills: n.cfg.Drills != nil}
+	s := Status{Cluster: self.Cluster, Node: self.Name, State: n.doing, Serving: n.serving != nil, ElectionTimeout: n.cfg.ElectionTimeout, Drills: n.cfg.Drills != nil}
 	g, t, shared := n.group, n.serving, n.shared
 	n.mu.Unlock()
 	n.fsm.View(func(table *leases.Table) {
 		s.Epoch, s.Revision, s.Leases = table.Epoch(), table.Revision(), table.Len()
 	})
 	if shared != nil { // it is started
-		s.Shared = shared.status()
+		s.StateSync = shared.status()
 	}
 	if t != nil {
 		t.mu.Lock()
@@ -147,8 +147,8 @@ func (n *Node) answerStatus(ctx context.Context, req *coorddv1.StatusRequest) (*
 func (s Status) proto() *coorddv1.ClusterStatus {
 	p := &coorddv1.ClusterStatus{
 		Node: s.Node, Version: version.Release, Leader: s.Leader, LeaderAddress: s.LeaderAddress, Serving: s.Serving,
-		State: s.Doing, Term: s.Term, Epoch: s.Epoch, Revision: s.Revision, Leases: uint64(s.Leases),
-		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, Shared: s.Shared.proto(),
+		State: s.State, Term: s.Term, Epoch: s.Epoch, Revision: s.Revision, Leases: uint64(s.Leases),
+		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, Shared: s.StateSync.proto(),
 	}
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()
@@ -163,7 +163,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 }
 
 // proto is nil where the node is no member yet.
-func (s Shared) proto() *coorddv1.Shared {
+func (s StateSyncStatus) proto() *coorddv1.Shared {
 	c := s.Checkpoints
 	if !c.Member {
 		return nil

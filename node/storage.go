@@ -29,24 +29,24 @@ func (s storage) release() error {
 
 // wipe replaces the log and the snapshots by empty ones, once their storage was closed.
 func (n *Node) wipe() error {
-	switch t := n.cfg.Testing.Storage; {
+	switch t := n.cfg.hooks.Storage; {
 	case t != nil:
 		return t.Wipe()
 	case n.cfg.InMemory:
 		return nil // it went with the storage
 	}
-	return boltstore.Renew(n.cfg.Data, raftlog.New(n.log))
+	return boltstore.Renew(n.cfg.DataDir, raftlog.New(n.log))
 }
 
 func (n *Node) openStorage() (storage, error) {
 	var s storage
-	if t := n.cfg.Testing.Storage; t != nil {
+	if t := n.cfg.hooks.Storage; t != nil {
 		s = storage{logs: t.Logs, stable: t.Stable, snapshots: t.Snapshots, close: func() error { return nil }}
 	} else {
 		kept := boltstore.Memory()
 		if !n.cfg.InMemory {
 			var err error
-			if kept, err = boltstore.Open(n.cfg.Data, raftlog.New(n.log)); err != nil {
+			if kept, err = boltstore.Open(n.cfg.DataDir, raftlog.New(n.log)); err != nil {
 				return s, err
 			}
 		}
@@ -63,13 +63,13 @@ func (n *Node) openStorage() (storage, error) {
 // belongs to no cluster is of one that has lost its log, or of another cluster: what it has
 // the members may have deleted and forgotten since.
 func (n *Node) openSaved() (*savefile.File, savefile.Content, error) {
-	if n.cfg.Data == "" || n.cfg.Testing.Storage != nil {
+	if n.cfg.DataDir == "" || n.cfg.hooks.Storage != nil {
 		return nil, savefile.Content{}, nil
 	}
 	if n.who().Cluster.IsZero() {
-		if err := savefile.Remove(n.cfg.Data); err != nil {
+		if err := savefile.Remove(n.cfg.DataDir); err != nil {
 			return nil, savefile.Content{}, err
 		}
 	}
-	return savefile.Open(n.cfg.Data)
+	return savefile.Open(n.cfg.DataDir)
 }

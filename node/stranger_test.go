@@ -32,7 +32,7 @@ func caller(t *testing.T, address string, tls *transport.TLS) peerv1.PeerClient 
 // members alone in mind: else its folder would soon hold more than it can read.
 func TestStrangersAreNotKept(t *testing.T) {
 	config := site(t)[0]
-	config.Join, config.Data = nil, filepath.Join(t.TempDir(), "data")
+	config.Join, config.DataDir = nil, filepath.Join(t.TempDir(), "data")
 	n := start(t, config)
 	serving(t, []*node.Node{n})
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

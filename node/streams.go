@@ -163,7 +163,7 @@ func (n *Node) acceptRaft(h mux.Hello) error {
 	switch {
 	case g == nil:
 		return &leases.UnavailableError{Reason: n.cfg.Name + " takes part in no Raft group yet"}
-	case !n.cfg.Testing.Rules.On(rules.Identity):
+	case !n.cfg.hooks.Rules.On(rules.Identity):
 		return nil
 	case h.Cluster != self.Cluster:
 		return &leases.WrongClusterError{Want: h.Cluster, Got: self.Cluster}

@@ -12,26 +12,26 @@ import (
 )
 
 // TakeOver lets this node begin a fallback epoch, as an operator wants it (V4).
-func (n *Node) TakeOver(ctx context.Context) (Change, error) {
+func (n *Node) TakeOver(ctx context.Context) (AuthorityChange, error) {
 	a := n.arbitration
 	if !n.governed() {
-		return Change{}, errNoArbiter()
+		return AuthorityChange{}, errNoArbiter()
 	}
 	ctx, stop := n.ending(ctx)
 	defer stop()
 	if !a.load() {
-		return Change{}, a.unread()
+		return AuthorityChange{}, a.unread()
 	}
 	began := n.clock.Now()
 	root, known := a.root()
 	switch {
 	case !known:
-		return Change{}, &leases.UnavailableError{Reason: "the root register could not be read"}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "the root register could not be read"}
 	case root.Mode == authority.Fallback:
-		return Change{}, &leases.UnavailableError{Reason: fmt.Sprintf("the registers have authority already, in epoch %d", root.Epoch)}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: fmt.Sprintf("the registers have authority already, in epoch %d", root.Epoch)}
 	}
 	if ctx.Err() != nil { // what was true of the takers need not be any more
-		return Change{}, &leases.UnavailableError{Reason: "the call has ended before anything was done"}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "the call has ended before anything was done"}
 	}
 	var from, version arbiter.Version
 	a.take(func(m *authority.Machine, now clock.Instant) {
@@ -46,15 +46,15 @@ func (n *Node) TakeOver(ctx context.Context) (Change, error) {
 	})
 	switch {
 	case err != nil:
-		return Change{}, unknown(ctx)
+		return AuthorityChange{}, unknown(ctx)
 	case root.Epoch == before && version == from:
-		return Change{}, fmt.Errorf("%w: in four authority leases the root register could not be read and written; what was true of the members that may take over need not be now: look, and ask again", leases.ErrUnknownOutcome)
+		return AuthorityChange{}, fmt.Errorf("%w: in four authority leases the root register could not be read and written; what was true of the members that may take over need not be now: look, and ask again", leases.ErrUnknownOutcome)
 	case root.Epoch == before:
-		return Change{}, &leases.UnavailableError{Reason: "the root register was written meanwhile: a node that may take over is not gone"}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "the root register was written meanwhile: a node that may take over is not gone"}
 	case root.Mode != authority.Fallback:
-		return Change{}, &leases.UnavailableError{Reason: fmt.Sprintf("authority has passed on meanwhile: %s, epoch %d", root.Mode, root.Epoch)}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: fmt.Sprintf("authority has passed on meanwhile: %s, epoch %d", root.Mode, root.Epoch)}
 	}
-	return Change{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
+	return AuthorityChange{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
 }
 
 // TakeOver implements adminv1.AdminServer.

@@ -36,8 +36,8 @@ func (n *Node) registersTenure(shards fallback.Config, regime fallback.EpochConf
 
 func (n *Node) tenureConfig(term uint64) tenureConfig {
 	return tenureConfig{
-		node: n.cfg.Name, term: term, clock: n.clock, rules: n.cfg.Testing.Rules,
-		limits: limits{n.cfg.MaxClaims, n.cfg.MaxWaiters, n.cfg.MaxWaitersPerName}, metrics: n.metrics, log: n.log.With("term", term),
+		node: n.cfg.Name, term: term, clock: n.clock, rules: n.cfg.hooks.Rules,
+		limits: limits{n.cfg.MaxInflightAcquires, n.cfg.MaxWaiters, n.cfg.MaxWaitersPerName}, metrics: n.metrics, log: n.log.With("term", term),
 	}
 }
 

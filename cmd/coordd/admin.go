@@ -33,7 +33,7 @@ const operationTimeout = 15 * time.Second
 
 func (o *operation) register(fs *pflag.FlagSet, timeout time.Duration) {
 	fs.StringVar(&o.data, "data-dir", "", "data `folder` of a node on this machine; any member's will do")
-	fs.StringVar(&o.socket, "admin-socket", "", "that node's socket, a `file`, instead of --data-dir (default: "+node.AdminSocket+" in the folder of --data-dir)")
+	fs.StringVar(&o.socket, "admin-socket", "", "that node's socket, a `file`, instead of --data-dir (default: "+node.AdminSocketName+" in the folder of --data-dir)")
 	fs.DurationVar(&o.timeout, "timeout", timeout, "how long to wait for it to be done")
 }
 
@@ -47,7 +47,7 @@ func (o *operation) run(ctx context.Context, call func(context.Context, adminv1.
 		if o.data == "" {
 			return usagef("--data-dir (or %s) is missing: want the data folder of a node on this machine, or its socket by --admin-socket", envName("data-dir"))
 		}
-		path = filepath.Join(o.data, node.AdminSocket)
+		path = filepath.Join(o.data, node.AdminSocketName)
 	}
 	conn, err := transport.NewClientConn("coordd", nil, socket(path))
 	if err != nil {

@@ -58,7 +58,7 @@ func TestOperators(t *testing.T) {
 		return ok && view.Leader == s.name(next)
 	})
 	failed(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(gone)), exitUsage, `"n9"`, "[n1 n2 n3]")
-	failed(t, command(t, "remove", s.name(gone), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocket)),
+	failed(t, command(t, "remove", s.name(gone), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocketName)),
 		exitUsage, s.name(gone), s.addrs[gone], "force")
 	failed(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), exitUsage, "transfer the leadership first")
 
@@ -126,7 +126,7 @@ func TestOperatorsWithoutNode(t *testing.T) {
 	} {
 		failed(t, inProcess(t, args...), exitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
 		failed(t, inProcess(t, append(args, "--data-dir", dir)...), exitUnavailable,
-			filepath.Join(dir, node.AdminSocket), "is a node running with that data folder?")
+			filepath.Join(dir, node.AdminSocketName), "is a node running with that data folder?")
 		failed(t, inProcess(t, append(args, "--data-dir", dir, "--timeout", "0s")...), exitUsage, "--timeout")
 	}
 	failed(t, inProcess(t, "remove"), exitUsage, "an argument is missing: want coordd remove NAME")

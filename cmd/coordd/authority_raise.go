@@ -41,15 +41,15 @@ It speaks to a node on this machine over the socket in its data folder, which on
 that node's user and root may open. The node passes the call on to the leader.
 
 With -o json the fields are epoch (the cluster's now), before (it was this before), next_token
-(the least that a grant can get from now on).`, node.MaxRaise, tokens.MaxEpoch),
+(the least that a grant can get from now on).`, node.MaxRequestedEpoch, tokens.MaxEpoch),
 		Example: `  coordd authority raise-epoch --to 500 --data-dir /var/lib/coordd`,
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			switch {
 			case !cmd.Flags().Changed("to"):
-				return usagef("--to (or %s) is missing: want the epoch to begin, from 1 to %d", envName("to"), node.MaxRaise)
-			case to < 1 || to > node.MaxRaise:
-				return usagef("invalid --to %d: want 1 to %d", to, node.MaxRaise)
+				return usagef("--to (or %s) is missing: want the epoch to begin, from 1 to %d", envName("to"), node.MaxRequestedEpoch)
+			case to < 1 || to > node.MaxRequestedEpoch:
+				return usagef("invalid --to %d: want 1 to %d", to, node.MaxRequestedEpoch)
 			}
 			view, err := raise(cmd.Context(), &op, to)
 			if err != nil {

@@ -187,18 +187,18 @@ func devMembers(addrs []string, sockets string, store arbiter.Store, cluster str
 	for i, addr := range addrs {
 		name := fmt.Sprintf("n%d", i+1)
 		config := node.Config{
-			Name:            name,
-			Site:            "dev",
-			InMemory:        true,
-			Listen:          addr,
-			HTTP:            besides(addr),
-			ElectionTimeout: devElectionTimeout,
-			Arbiter:         store,
-			ArbiterName:     cluster,
-			Authority:       node.Authority{Lease: devAuthorityLease, CeilingFloor: devCeilingFloor},
-			ReformAfter:     devReformAfter,
-			AdminSocket:     filepath.Join(sockets, name+".sock"),
-			Log:             log,
+			Name:             name,
+			Site:             "dev",
+			InMemory:         true,
+			Listen:           addr,
+			HTTP:             besides(addr),
+			ElectionTimeout:  devElectionTimeout,
+			Arbiter:          store,
+			ArbiterName:      cluster,
+			Authority:        node.AuthorityConfig{Lease: devAuthorityLease, MinGracePeriod: devCeilingFloor},
+			RebootstrapAfter: devReformAfter,
+			AdminSocket:      filepath.Join(sockets, name+".sock"),
+			Log:              log,
 		}
 		if store == nil { // otherwise they find each other by it
 			config.Join, config.Bootstrap = addrs, true

@@ -33,7 +33,7 @@ func newPublisher(node, site string) *publisher {
 var noon = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 
 // notes is what p notes, when it is so late by its own clock.
-func (p *publisher) notes(t *testing.T, after time.Duration, n node.Noted) eventView {
+func (p *publisher) notes(t *testing.T, after time.Duration, n node.Event) eventView {
 	t.Helper()
 	n.Node = p.node
 	payload, err := json.Marshal(n)
@@ -65,14 +65,14 @@ func ids(all []eventView) (s []string) {
 // The order is causal though the clocks say otherwise, and by the clocks where it is free.
 func TestEventsOrder(t *testing.T) {
 	a, b := newPublisher("n1", "aws"), newPublisher("n2", "azure")
-	a1 := a.notes(t, 9*time.Minute, node.Noted{Kind: "x"}) // its clock is fast
-	b1 := b.notes(t, time.Minute, node.Noted{Kind: "x"})
+	a1 := a.notes(t, 9*time.Minute, node.Event{Kind: "x"}) // its clock is fast
+	b1 := b.notes(t, time.Minute, node.Event{Kind: "x"})
 	b.reads(a1)
-	b2 := b.notes(t, 2*time.Minute, node.Noted{Kind: "x"})
-	a2 := a.notes(t, 10*time.Minute, node.Noted{Kind: "x"})
-	b3 := b.notes(t, 3*time.Minute, node.Noted{Kind: "x"})
+	b2 := b.notes(t, 2*time.Minute, node.Event{Kind: "x"})
+	a2 := a.notes(t, 10*time.Minute, node.Event{Kind: "x"})
+	b3 := b.notes(t, 3*time.Minute, node.Event{Kind: "x"})
 	a.reads(b1, b2)
-	a3 := a.notes(t, 11*time.Minute, node.Noted{Kind: "x"})
+	a3 := a.notes(t, 11*time.Minute, node.Event{Kind: "x"})
 	want := []string{"n2:1", "n1:1", "n2:2", "n2:3", "n1:2", "n1:3"}
 	for _, told := range [][]eventView{{a1, b1, b2, a2, b3, a3}, {b1, a1, a2, b2, a3, b3}} {
 		if got := ids(causally(told)); !slices.Equal(got, want) {
@@ -83,16 +83,16 @@ func TestEventsOrder(t *testing.T) {
 
 func TestEventsConcurrent(t *testing.T) {
 	a, b, c := newPublisher("n1", "aws"), newPublisher("n2", "azure"), newPublisher("n3", "aws")
-	a1 := a.notes(t, 0, node.Noted{Kind: "x"})
+	a1 := a.notes(t, 0, node.Event{Kind: "x"})
 	b.reads(a1)
-	a2 := a.notes(t, 0, node.Noted{Kind: "x"})
-	a3 := a.notes(t, 0, node.Noted{Kind: "x"})
-	b1 := b.notes(t, 0, node.Noted{Kind: "x"}) // knows a1 alone
-	c1 := c.notes(t, 0, node.Noted{Kind: "x"}) // knows nothing
+	a2 := a.notes(t, 0, node.Event{Kind: "x"})
+	a3 := a.notes(t, 0, node.Event{Kind: "x"})
+	b1 := b.notes(t, 0, node.Event{Kind: "x"}) // knows a1 alone
+	c1 := c.notes(t, 0, node.Event{Kind: "x"}) // knows nothing
 	b.reads(a2, a3)
-	b2 := b.notes(t, 0, node.Noted{Kind: "x"})
+	b2 := b.notes(t, 0, node.Event{Kind: "x"})
 	c.reads(a1, a2, a3, b1, b2)
-	c2 := c.notes(t, 0, node.Noted{Kind: "x"})
+	c2 := c.notes(t, 0, node.Event{Kind: "x"})
 	s := seen{}
 	for _, step := range []struct {
 		v    eventView
@@ -125,11 +125,11 @@ func TestEventsOutput(t *testing.T) {
 	a, b := newPublisher("n1", "aws"), newPublisher("n2", "azure")
 	journal := []eventView{
 		viewNoted(topics.Event{Missed: vclock.UpTo(a.actor, 7)}),
-		a.notes(t, time.Second, node.Noted{Kind: node.NotedAuthority, Epoch: 2, Mode: "fallback", By: "n1", Why: "takeover"}),
-		a.notes(t, 2*time.Second, node.Noted{Kind: node.NotedGrant, Lease: "nightly", Token: uint64(token(1)), Epoch: 2, Owner: &owner}),
-		a.notes(t, 62*time.Second, node.Noted{Kind: node.NotedGrant, More: 7}),
-		b.notes(t, 3*time.Second, node.Noted{Kind: node.NotedStale, Lease: "nightly", Key: "checkpoint", Token: 5, Known: uint64(token(1))}),
-		b.notes(t, 4*time.Second, node.Noted{Kind: "of a later release", Lease: "nightly"}),
+		a.notes(t, time.Second, node.Event{Kind: node.EventAuthority, Epoch: 2, Mode: "fallback", By: "n1", Reason: "takeover"}),
+		a.notes(t, 2*time.Second, node.Event{Kind: node.EventGrant, Lease: "nightly", Token: uint64(token(1)), Epoch: 2, Owner: &owner}),
+		a.notes(t, 62*time.Second, node.Event{Kind: node.EventGrant, More: 7}),
+		b.notes(t, 3*time.Second, node.Event{Kind: node.EventStale, Lease: "nightly", Key: "checkpoint", Token: 5, Known: uint64(token(1))}),
+		b.notes(t, 4*time.Second, node.Event{Kind: "of a later release", Lease: "nightly"}),
 	}
 	granted := leases.Change{Revision: 41, Kind: leases.ChangeGranted, Name: "nightly", Token: token(2), Owner: owner, TTL: 15 * time.Second, AcquiredAt: noon.Add(70 * time.Second)}
 	released := granted

@@ -55,7 +55,7 @@ func viewNoted(e topics.Event) eventView {
 	v := eventView{
 		Source: fromJournal, Kind: "unreadable", ID: m.Dot.String(), At: timeOfDay(time.UnixMilli(m.At)), Node: m.Node, Site: m.Site, message: m,
 	}
-	var noted node.Noted
+	var noted node.Event
 	if json.Unmarshal(m.Payload, &noted) == nil {
 		v.Kind, v.Noted = noted.Kind, m.Payload
 	}
@@ -144,19 +144,19 @@ func (v eventView) what() string {
 	case v.Missed > 0:
 		return fmt.Sprintf("%d entries of the journal are kept no longer", v.Missed)
 	}
-	var n node.Noted
+	var n node.Event
 	if json.Unmarshal(v.Noted, &n) != nil {
 		return "an entry that this release cannot read"
 	}
 	switch n.Kind {
-	case node.NotedAuthority:
-		return fmt.Sprintf("authority is with %s in epoch %d: %s by %s", printable(n.Mode), n.Epoch, printable(n.Why), printable(n.By))
-	case node.NotedStale:
+	case node.EventAuthority:
+		return fmt.Sprintf("authority is with %s in epoch %d: %s by %s", printable(n.Mode), n.Epoch, printable(n.Reason), printable(n.By))
+	case node.EventStale:
 		if n.Known == 0 {
 			return fmt.Sprintf("refused a checkpoint %s of %s: it was never granted token %d", quoted(n.Key), quoted(n.Lease), n.Token)
 		}
 		return fmt.Sprintf("refused a stale checkpoint %s of %s: token %d, and %d is known", quoted(n.Key), quoted(n.Lease), n.Token, n.Known)
-	case node.NotedGrant:
+	case node.EventGrant:
 		if n.More > 0 {
 			return fmt.Sprintf("granted %d leases more by the registers", n.More)
 		}

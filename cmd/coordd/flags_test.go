@@ -133,7 +133,7 @@ func TestDevAddresses(t *testing.T) {
 }
 
 func TestValidate(t *testing.T) {
-	good := node.Config{Name: "n1", Data: "d", Listen: "127.0.0.1:7420"}
+	good := node.Config{Name: "n1", DataDir: "d", Listen: "127.0.0.1:7420"}
 	for _, c := range []struct {
 		name   string
 		change func(*node.Config)
@@ -142,12 +142,12 @@ func TestValidate(t *testing.T) {
 		{"good", func(*node.Config) {}, ""},
 		{"no name", func(c *node.Config) { c.Name = "" }, "--name (or COORDD_NAME) is missing"},
 		{"bad name", func(c *node.Config) { c.Name = "a b" }, `invalid --name "a b"`},
-		{"no data", func(c *node.Config) { c.Data = "" }, "--data-dir (or COORDD_DATA_DIR) is missing"},
+		{"no data", func(c *node.Config) { c.DataDir = "" }, "--data-dir (or COORDD_DATA_DIR) is missing"},
 		{"timeout", func(c *node.Config) { c.ElectionTimeout = time.Hour }, `invalid --election-timeout "1h0m0s"`},
-		{"claims", func(c *node.Config) { c.MaxClaims = -1 }, `invalid --max-inflight-acquires "-1"`},
+		{"claims", func(c *node.Config) { c.MaxInflightAcquires = -1 }, `invalid --max-inflight-acquires "-1"`},
 		{"plaintext", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420" }, "give --cert, --key and --ca, or say --insecure"},
 		{"insecure", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420"; c.Insecure = true }, ""},
-		{"two at once", func(c *node.Config) { c.Name, c.Data = "", "" }, "; --data-dir"},
+		{"two at once", func(c *node.Config) { c.Name, c.DataDir = "", "" }, "; --data-dir"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			config := good

@@ -509,14 +509,14 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 	if before["coordd_term"] != after["coordd_term"] {
 		t.Skip("the leader has changed meanwhile: what was under way then may be counted twice or not at all")
 	}
-	got := after.since(before, "coordd_grants_total", "coordd_leases_ended_total", "coordd_claims_refused_total", "coordd_renewals_total", "coordd_watchers", "coordd_breaks_total")
+	got := after.since(before, "coordd_grants_total", "coordd_leases_ended_total", "coordd_acquire_failures_total", "coordd_renewals_total", "coordd_watchers", "coordd_breaks_total")
 	if !maps.Equal(got, done) {
 		t.Errorf("got %v\nwant %v", got, done)
 	}
 	if grants, ended := after["coordd_grants_total"], after.total("coordd_leases_ended_total"); grants != ended || grants < 5000 {
 		t.Errorf("got %v grants and %v ends, want the same, since all are released", grants, ended)
 	}
-	if after["coordd_leader"] != 1 || after["coordd_voters"] != devNodes*devNodes || after["coordd_rounds_total{outcome=\"confirmed\"}"] == 0 ||
+	if after["coordd_serving"] != 1 || after["coordd_voters"] != devNodes*devNodes || after["coordd_quorum_checks_total{outcome=\"confirmed\"}"] == 0 ||
 		after["coordd_commit_seconds_count"] == 0 || after["go_goroutines"] == 0 {
 		t.Errorf("got %v, want one leader of three voters, and all there is to measure", after)
 	}
@@ -542,15 +542,15 @@ func countedWork(t *testing.T, urls []string) map[string]float64 {
 	acquired(t, url(2), fields{"name": "counted", "ttl_ms": 1000}) // expires
 	get(t, url(1)+"/v1/watch", "epoch=9", "revision=1").says(410, "MISSED")
 	return map[string]float64{
-		"coordd_grants_total":                             9 + 1 + 1,
-		`coordd_leases_ended_total{why="released"}`:       9,
-		`coordd_leases_ended_total{why="withdrawn"}`:      1,
-		`coordd_leases_ended_total{why="expired"}`:        1,
-		`coordd_renewals_total{outcome="renewed"}`:        9,
-		`coordd_renewals_total{outcome="refused"}`:        9,
-		`coordd_claims_refused_total{reason="held"}`:      6,
-		`coordd_claims_refused_total{reason="withdrawn"}`: 1,
-		"coordd_watchers_dropped_total":                   1,
+		"coordd_grants_total":                               9 + 1 + 1,
+		`coordd_leases_ended_total{reason="released"}`:      9,
+		`coordd_leases_ended_total{reason="withdrawn"}`:     1,
+		`coordd_leases_ended_total{reason="expired"}`:       1,
+		`coordd_renewals_total{outcome="renewed"}`:          9,
+		`coordd_renewals_total{outcome="rejected"}`:         9,
+		`coordd_acquire_failures_total{reason="held"}`:      6,
+		`coordd_acquire_failures_total{reason="withdrawn"}`: 1,
+		"coordd_watchers_dropped_total":                     1,
 	}
 }
 

@@ -59,7 +59,7 @@ last_term, last_index, leases, members, epoch, new_epoch, holders_stopped.`,
 			}
 			defer r.Close()
 			if epoch != 0 {
-				if err := r.Begin(epoch); err != nil {
+				if err := r.SetEpoch(epoch); err != nil {
 					return err
 				}
 			}

@@ -122,7 +122,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.check, "check", false, "do not run: only check the flags, the environment, the file and the certificates")
 	fs.StringVar(&c.Name, "name", "", "the member's `name`, unlike all others (required)")
 	fs.StringVar(&c.Site, "site", "", "where it runs, for people, such as aws or azure-west")
-	fs.StringVar(&c.Data, "data-dir", "", "`folder` for its log and checkpoints, made if it is missing (required, unless there is an arbiter)")
+	fs.StringVar(&c.DataDir, "data-dir", "", "`folder` for its log and checkpoints, made if it is missing (required, unless there is an arbiter)")
 	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory, which needs an arbiter (default: with one, and without --data-dir)")
 	fs.Var(&o.listen, "listen", "where it listens for clients and members")
 	fs.Var(&o.advertise, "advertise", "the address that the others are told (default: where it listens)")
@@ -137,14 +137,14 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.DurationVar(&a.Lease, "authority-lease", authority.DefaultLease, "how long a leader that reaches nobody may go on: most of what a takeover takes")
 	fs.Uint32Var(&a.Shards.Count, "shards", leases.DefaultShards, "how many registers the leases are shared out among")
 	fs.Uint32Var(&a.Shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "how many bytes the leases of one register may take up")
-	fs.DurationVar(&a.CeilingFloor, "min-grace-period", authority.DefaultCeiling, "how long nothing is granted anew after a takeover, at least; longer where a longer TTL was granted")
-	fs.DurationVar(&c.ReformAfter, "rebootstrap-after", node.DefaultReformAfter, "how long nobody leads, after a takeover, until the members that are left form another group")
-	fs.StringVar(&c.AdminSocket, "admin-socket", "", "socket for operators, a `file` (default: "+node.AdminSocket+" in --data-dir, or none)")
+	fs.DurationVar(&a.MinGracePeriod, "min-grace-period", authority.DefaultCeiling, "how long nothing is granted anew after a takeover, at least; longer where a longer TTL was granted")
+	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter, "how long nobody leads, after a takeover, until the members that are left form another group")
+	fs.StringVar(&c.AdminSocket, "admin-socket", "", "socket for operators, a `file` (default: "+node.AdminSocketName+" in --data-dir, or none)")
 	o.gossip.register(fs, c)
 	o.tls.register(fs)
 	fs.BoolVar(&c.Insecure, "insecure", false, "speak plaintext beyond loopback: anybody who reaches the port can take every lease")
 	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill cut this member off, and restart it: for staging clusters alone")
-	fs.IntVar(&c.MaxClaims, "max-inflight-acquires", node.DefaultMaxClaims, "how many claims are dealt with at a time")
+	fs.IntVar(&c.MaxInflightAcquires, "max-inflight-acquires", node.DefaultMaxInflightAcquires, "how many claims are dealt with at a time")
 	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "how many claims wait for names that are held")
 	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName, "how many claims wait for one name")
 	registerBounds(fs, c)
@@ -193,7 +193,7 @@ func (o *serveOptions) arbitrate(ctx context.Context, fs *pflag.FlagSet, c *node
 	switch {
 	case c.InMemory && !arbiter:
 		return usagef("--memory needs --arbiter %s: without one a member that forgets its log must never come back under its name; give --data-dir", dynamoDBArbiter)
-	case c.InMemory && c.Data != "":
+	case c.InMemory && c.DataDir != "":
 		return usagef("--memory and --data-dir exclude each other")
 	case arbiter && c.Bootstrap:
 		return usagef("--bootstrap and --arbiter exclude each other: by the arbiter's root register the members find out who begins the cluster")
@@ -202,7 +202,7 @@ func (o *serveOptions) arbitrate(ctx context.Context, fs *pflag.FlagSet, c *node
 	case !arbiter:
 		return nil
 	}
-	c.InMemory = c.Data == ""
+	c.InMemory = c.DataDir == ""
 	c.ArbiterName = o.arbiter.name
 	c.Arbiter, err = o.arbiter.open(ctx, c.Log)
 	return err
@@ -244,7 +244,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	if err != nil {
 		return err
 	}
-	config.Log.Info("coordd "+version.String(), "node", config.Name, "listen", config.Listen, "http", cmp.Or(config.HTTP, httpOff), "data", cmp.Or(config.Data, "in memory"))
+	config.Log.Info("coordd "+version.String(), "node", config.Name, "listen", config.Listen, "http", cmp.Or(config.HTTP, httpOff), "data", cmp.Or(config.DataDir, "in memory"))
 	if err := n.Start(ctx); err != nil {
 		if ctx.Err() != nil {
 			return nil // a signal came first
@@ -291,9 +291,9 @@ func nonZero(config node.Config) error {
 		{"authority-lease", config.Authority.Lease == 0, authority.MinLease},
 		{"shards", config.Authority.Shards.Count == 0, 1},
 		{"shard-bytes", config.Authority.Shards.Bytes == 0, leases.MinShardBytes},
-		{"min-grace-period", config.Authority.CeilingFloor == 0, leases.MinTTL},
-		{"rebootstrap-after", config.ReformAfter == 0, time.Second},
-		{"max-inflight-acquires", config.MaxClaims == 0, 1},
+		{"min-grace-period", config.Authority.MinGracePeriod == 0, leases.MinTTL},
+		{"rebootstrap-after", config.RebootstrapAfter == 0, time.Second},
+		{"max-inflight-acquires", config.MaxInflightAcquires == 0, 1},
 		{"max-waiters", config.MaxWaiters == 0, 1},
 		{"max-waiters-per-name", config.MaxWaitersPerName == 0, 1},
 	}, zeroBounds(config)...))

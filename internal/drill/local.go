@@ -36,9 +36,9 @@ func (s *stage) ownMembers() (all []*member) {
 		name, site, clock := fmt.Sprintf("n%d", i+1), ownSites[i*len(ownSites)/nodeCount], newMachineClock(s.clock)
 		config := node.Config{
 			Name: name, Site: site, InMemory: true, Listen: "127.0.0.1:0",
-			ElectionTimeout: ElectionTimeout, ReformAfter: ReformAfter,
+			ElectionTimeout: ElectionTimeout, RebootstrapAfter: ReformAfter,
 			Arbiter: s.cfg.Store, ArbiterName: s.cfg.Cluster,
-			Authority: node.Authority{Lease: AuthorityLease, CeilingFloor: CeilingFloor, Shards: leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}},
+			Authority: node.AuthorityConfig{Lease: AuthorityLease, MinGracePeriod: CeilingFloor, Shards: leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}},
 			Clock:     clock, Log: s.cfg.Log,
 		}
 		l := &local{Subject: subject.New(config, s.links, s.cfg.chance(uint64(100+i))), clock: clock}
@@ -97,10 +97,10 @@ func (l *local) start(ctx context.Context) error {
 	return nil
 }
 
-func (l *local) handOver(ctx context.Context, to string) (node.Change, error) {
+func (l *local) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
 	n := l.Now()
 	if n == nil {
-		return node.Change{}, &leases.UnavailableError{Reason: "there is no such process"}
+		return node.AuthorityChange{}, &leases.UnavailableError{Reason: "there is no such process"}
 	}
 	return n.HandOver(ctx, to)
 }

@@ -33,7 +33,7 @@ type machine interface {
 	// start begins the next life of a node that was killed, or waits for it.
 	start(context.Context) error
 	// handOver passes authority on.
-	handOver(ctx context.Context, to string) (node.Change, error)
+	handOver(ctx context.Context, to string) (node.AuthorityChange, error)
 	// close ends what the drill has of the node.
 	close()
 }

@@ -15,7 +15,7 @@ func looked(name string, at float64, mode authority.Mode, epoch uint32, window t
 	t := seconds(at, at+0.1)
 	return newLook(name, t[0], t[1], node.Status{
 		Node: name, Serving: serving, Term: 3, Leader: "n1",
-		Authority: &node.AuthorityStatus{Root: authority.Root{Mode: mode, Epoch: epoch, GraceDone: true}, Sequence: uint64(epoch), WindowLeft: window},
+		Authority: &node.AuthorityStatus{Root: authority.Root{Mode: mode, Epoch: epoch, GraceDone: true}, Sequence: uint64(epoch), WindowRemaining: window},
 	})
 }
 

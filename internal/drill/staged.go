@@ -158,9 +158,9 @@ func (s *staged) start(ctx context.Context) error {
 	}
 }
 
-func (s *staged) handOver(ctx context.Context, to string) (node.Change, error) {
+func (s *staged) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
 	r, err := s.drills.HandOver(ctx, &drillv1.HandOverRequest{To: to})
-	return node.Change{Epoch: r.GetEpoch(), Took: time.Duration(r.GetTookMs()) * time.Millisecond}, s.told(err)
+	return node.AuthorityChange{Epoch: r.GetEpoch(), Took: time.Duration(r.GetTookMs()) * time.Millisecond}, s.told(err)
 }
 
 func (s *staged) close() {
@@ -171,7 +171,7 @@ func (s *staged) close() {
 
 // fromStatus is what a node has told of itself, as far as a drill looks at it.
 func fromStatus(c *coorddv1.ClusterStatus) node.Status {
-	s := node.Status{Node: c.GetNode(), Doing: c.GetState(), Serving: c.GetServing(), Leader: c.GetLeader(), Term: c.GetTerm()}
+	s := node.Status{Node: c.GetNode(), State: c.GetState(), Serving: c.GetServing(), Leader: c.GetLeader(), Term: c.GetTerm()}
 	for _, m := range c.GetMembers() {
 		s.Members = append(s.Members, node.Member{Name: m.GetName(), Voter: m.GetVoter(), Reachable: m.GetReachable()})
 	}
@@ -180,7 +180,7 @@ func fromStatus(c *coorddv1.ClusterStatus) node.Status {
 			Root: authority.Root{
 				Mode: authority.Mode(a.GetMode()), Epoch: a.GetEpoch(), GraceDone: a.GetGraceDone(), Owner: authority.Owner{Node: a.GetOwner(), Term: a.GetOwnerTerm()},
 			},
-			Sequence: a.GetSequence(), WindowLeft: time.Duration(a.GetWindowLeftMs()) * time.Millisecond,
+			Sequence: a.GetSequence(), WindowRemaining: time.Duration(a.GetWindowLeftMs()) * time.Millisecond,
 		}
 	}
 	return s

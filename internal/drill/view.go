@@ -27,7 +27,7 @@ func newLook(name string, before, after clock.Instant, s node.Status) look {
 	l := look{node: name, before: before, after: after, up: true, Status: s}
 	if a := s.Authority; a != nil {
 		l.root, l.sequence = a.Root, a.Sequence
-		l.window = a.WindowLeft > 0
+		l.window = a.WindowRemaining > 0
 		l.byRegisters = s.Serving && a.Sequence > 0 && a.Root.Mode == authority.Fallback
 	}
 	for _, m := range s.Members {
@@ -125,7 +125,7 @@ func (v view) String() string {
 			s += "down"
 			continue
 		}
-		s += fmt.Sprintf("%s, term %d, leader %s, %d of %d voters heard, %s", l.kind(), l.Term, orNobody(l.Leader), l.seen, l.voters, l.Doing)
+		s += fmt.Sprintf("%s, term %d, leader %s, %d of %d voters heard, %s", l.kind(), l.Term, orNobody(l.Leader), l.seen, l.voters, l.State)
 	}
 	return s
 }

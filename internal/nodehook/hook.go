@@ -9,9 +9,9 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 )
 
-// Testing is what a test may put in the place of a node's own parts. Its zero
+// Hooks is what a test may put in the place of a node's own parts. Its zero
 // value changes nothing.
-type Testing struct {
+type Hooks struct {
 	Rules rules.Set
 	// Storage, where it is not nil, is used instead of the data folder; whoever
 	// hands it in keeps it over a restart of the node.
@@ -22,8 +22,8 @@ type Testing struct {
 	Raft func(*raft.Config)
 }
 
-// Proposals is the log that a leader proposes to.
-func (t Testing) Proposals(l fsm.Log) fsm.Log {
+// WrapLog is the log that a leader proposes to.
+func (t Hooks) WrapLog(l fsm.Log) fsm.Log {
 	if t.Log == nil {
 		return l
 	}
@@ -31,7 +31,7 @@ func (t Testing) Proposals(l fsm.Log) fsm.Log {
 }
 
 // Configure is called with Raft's configuration before Raft is started.
-func (t Testing) Configure(c *raft.Config) *raft.Config {
+func (t Hooks) Configure(c *raft.Config) *raft.Config {
 	if t.Raft != nil {
 		t.Raft(c)
 	}
@@ -43,15 +43,19 @@ type Storage struct {
 	Logs      raft.LogStore
 	Stable    raft.StableStore
 	Snapshots raft.SnapshotStore
-	Identity  Identity
+	Identity  IdentityStore
 	// Wipe empties all but Identity.
 	Wipe func() error
 }
 
-// Identity keeps who the node is.
-type Identity interface {
+// IdentityStore keeps who the node is.
+type IdentityStore interface {
 	// Load returns what was saved last, or false if nothing was.
 	Load() (identity.Identity, bool, error)
 	// Save replaces it durably.
 	Save(identity.Identity) error
 }
+
+// Set installs hooks in config, which must be a *node.Config. Package node assigns it during
+// initialization, which keeps the hooks out of its public API.
+var Set func(config any, h Hooks)

@@ -141,7 +141,7 @@ func (s *Service) Describe(ctx context.Context, _ *drillv1.DescribeRequest) (*dr
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return &drillv1.DescribeResponse{
-		Node: s.config.Name, InMemory: s.config.InMemory, ReformAfterMs: uint32(s.config.ReformAfter.Milliseconds()), Restarts: s.restarts,
+		Node: s.config.Name, InMemory: s.config.InMemory, ReformAfterMs: uint32(s.config.RebootstrapAfter.Milliseconds()), Restarts: s.restarts,
 	}, nil
 }
 

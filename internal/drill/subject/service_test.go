@@ -30,8 +30,8 @@ func served(t *testing.T) *Service { return servedFrom(t, "") }
 func servedFrom(t *testing.T, data string) *Service {
 	t.Helper()
 	s, err := NewService(node.Config{
-		Name: "n1", InMemory: data == "", Data: data, Listen: "127.0.0.1:0", Arbiter: store{arbiter.NewMemory()}, ElectionTimeout: 300 * time.Millisecond, ReformAfter: time.Second,
-		Authority: node.Authority{Lease: time.Second, CeilingFloor: time.Second, Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes}},
+		Name: "n1", InMemory: data == "", DataDir: data, Listen: "127.0.0.1:0", Arbiter: store{arbiter.NewMemory()}, ElectionTimeout: 300 * time.Millisecond, RebootstrapAfter: time.Second,
+		Authority: node.AuthorityConfig{Lease: time.Second, MinGracePeriod: time.Second, Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes}},
 	})
 	if err != nil {
 		t.Fatal(err)

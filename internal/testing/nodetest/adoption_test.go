@@ -259,7 +259,7 @@ func (c *Cluster) finished(killed int, creates bool) {
 			return false
 		}
 		s := c.Node(i).Status()
-		return s.Authority != nil && s.Authority.WindowLeft > 0 && s.Epoch == 2 && c.Root().Owner.Node == s.Node
+		return s.Authority != nil && s.Authority.WindowRemaining > 0 && s.Epoch == 2 && c.Root().Owner.Node == s.Node
 	})
 	root := c.Mode(authority.Raft)
 	if h := root.History; root.Epoch != 2 || len(h) != 1 || h[0].Reason != authority.Adopted || (h[0].Node == c.Host(killed)) != creates {

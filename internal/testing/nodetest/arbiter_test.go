@@ -18,7 +18,7 @@ import (
 func arbitrated() Config {
 	return Config{
 		Nodes: 4, ElectionTimeout: 300 * time.Millisecond, ReformAfter: 3 * time.Second,
-		Arbiter: &node.Authority{Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, CeilingFloor: 3 * time.Second},
+		Arbiter: &node.AuthorityConfig{Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: 3 * time.Second},
 	}
 }
 

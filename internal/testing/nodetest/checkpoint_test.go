@@ -214,7 +214,7 @@ func TestCheckpointsOfAPartition(t *testing.T) {
 		c.expect("deleted", w2.delete(1, next.Token(), peers.All), nil)
 		c.eventually("nothing is left of it", func() bool {
 			for i := range c.Size() {
-				if c.Node(i).Saved().Keys > 0 {
+				if c.Node(i).CheckpointStatus().Keys > 0 {
 					return false
 				}
 			}
@@ -369,14 +369,14 @@ func TestCheckpointsWaitForMembersOfAFormerGroup(t *testing.T) {
 			}
 		}
 		time.Sleep(time.Minute)
-		if s := c.Node(2).Saved(); s.Keys != 1 {
+		if s := c.Node(2).CheckpointStatus(); s.Keys != 1 {
 			c.Broken("with a member of the former group down the tombstone was dropped: %+v", s)
 		} else if len(s.Waiting) != 1 || s.Waiting[0] != "n1" {
 			c.Broken("it waits for %q, want n1", s.Waiting)
 		}
 		c.remove("n1")
 		c.eventually("the tombstone is dropped", func() bool {
-			return c.Node(1).Saved().Keys+c.Node(2).Saved().Keys+c.Node(3).Saved().Keys == 0
+			return c.Node(1).CheckpointStatus().Keys+c.Node(2).CheckpointStatus().Keys+c.Node(3).CheckpointStatus().Keys == 0
 		})
 	}})
 }

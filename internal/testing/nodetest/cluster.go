@@ -45,7 +45,7 @@ type Config struct {
 	Log             *slog.Logger  // of the nodes; nil: silent
 	// Arbiter gives the cluster an arbiter in memory, with this authority; nil: none. Its
 	// nodes then keep nothing from one life to the next, unless Disks is set.
-	Arbiter     *node.Authority
+	Arbiter     *node.AuthorityConfig
 	Disks       bool
 	Unadopted   bool // the cluster is founded as without the arbiter; it implies Disks
 	ReformAfter time.Duration
@@ -186,11 +186,11 @@ func (c *Cluster) Start(i int) {
 	cfg := node.Config{
 		Name: m.host, Listen: m.host + ":7420", Join: c.Addrs(), Bootstrap: true,
 		ElectionTimeout: m.electionTimeout, Network: c.Net.Host(m.host), Clock: m.clock, Log: c.cfg.Log,
-		Testing: nodehook.Testing{
-			Rules: c.cfg.Rules, Storage: m.disk.mount(m.writes),
-			Log:  func(l fsm.Log) fsm.Log { return &proposals{l, proposed, c} },
-			Raft: c.keep,
-		},
+	}
+	hooks := nodehook.Hooks{
+		Rules: c.cfg.Rules, Storage: m.disk.mount(m.writes),
+		Log:  func(l fsm.Log) fsm.Log { return &proposals{l, proposed, c} },
+		Raft: c.keep,
 	}
 	if c.cfg.Sites != nil {
 		cfg.Site = c.cfg.Sites[i]
@@ -198,13 +198,14 @@ func (c *Cluster) Start(i int) {
 	if m.way != nil {
 		if !c.cfg.Disks && !c.cfg.Unadopted {
 			m.disk = newDisk()
-			cfg.Testing.Storage = m.disk.mount(m.writes)
+			hooks.Storage = m.disk.mount(m.writes)
 		}
-		cfg.Arbiter, cfg.Authority, cfg.ReformAfter = m.way, *c.cfg.Arbiter, c.cfg.ReformAfter
+		cfg.Arbiter, cfg.Authority, cfg.RebootstrapAfter = m.way, *c.cfg.Arbiter, c.cfg.ReformAfter
 		if !c.cfg.Unadopted {
 			cfg.Bootstrap, cfg.Join = false, nil
 		}
 	}
+	nodehook.Set(&cfg, hooks)
 	n, err := node.New(cfg)
 	if err != nil {
 		c.t.Fatal(err)

@@ -37,11 +37,11 @@ func TestForeignRoot(t *testing.T) {
 				c.Start(0)
 				time.Sleep(time.Minute)
 				s := c.Node(0).Status()
-				if s.Serving || !strings.Contains(s.Doing, tt.want) {
-					t.Errorf("serving %v, doing %q, want %q in it", s.Serving, s.Doing, tt.want)
+				if s.Serving || !strings.Contains(s.State, tt.want) {
+					t.Errorf("serving %v, doing %q, want %q in it", s.Serving, s.State, tt.want)
 				}
-				if advice := "give this cluster another name in the arbiter, or another table"; !strings.Contains(s.Doing, advice) {
-					t.Errorf("doing %q, want %q in it", s.Doing, advice)
+				if advice := "give this cluster another name in the arbiter, or another table"; !strings.Contains(s.State, advice) {
+					t.Errorf("doing %q, want %q in it", s.State, advice)
 				}
 				if s.Authority == nil || !errors.Is(s.Authority.Err, tt.kind) {
 					t.Errorf("authority: %+v, want an error that matches %v", s.Authority, tt.kind)

@@ -22,7 +22,7 @@ import (
 func (c *Cluster) noted(at int) map[string]int {
 	said := map[string]int{}
 	err := c.Node(at).Topics().Subscribe(context.Background(), topics.Journal, vclock.Context{}, false, func(e topics.Event) error {
-		var n node.Noted
+		var n node.Event
 		if e.Message == nil {
 			return nil
 		}
@@ -33,8 +33,8 @@ func (c *Cluster) noted(at int) map[string]int {
 			return fmt.Errorf("%s speaks for %s", e.Message.Node, n.Node)
 		}
 		switch n.Kind {
-		case node.NotedAuthority:
-			said[fmt.Sprintf("%s: %s in epoch %d, %s", n.Node, n.Mode, n.Epoch, n.Why)]++
+		case node.EventAuthority:
+			said[fmt.Sprintf("%s: %s in epoch %d, %s", n.Node, n.Mode, n.Epoch, n.Reason)]++
 		default:
 			said[fmt.Sprintf("%s: %s %s", n.Node, n.Kind, n.Lease)]++
 		}

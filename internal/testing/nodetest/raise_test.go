@@ -15,7 +15,7 @@ import (
 )
 
 // raise has the epoch raised by whoever leads, again where that could not be done.
-func (c *Cluster) raise(to uint32) (r node.Raised) {
+func (c *Cluster) raise(to uint32) (r node.RaiseEpochResult) {
 	c.t.Helper()
 	c.eventually("the epoch is raised", func() bool {
 		i, ok := c.Serving()
@@ -62,7 +62,7 @@ func raises(c *Cluster) {
 			c.Crash(leader)
 		}
 	})
-	to := uint32(1) + c.Rand.Uint32N(node.MaxRaise/2)
+	to := uint32(1) + c.Rand.Uint32N(node.MaxRequestedEpoch/2)
 	c.raise(to)
 	kill.Stop()
 	c.grantedFrom("raised", to)

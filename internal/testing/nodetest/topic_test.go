@@ -171,11 +171,11 @@ func TestJournalOfATakeover(t *testing.T) {
 			for i := range c.Size() {
 				var noted []string
 				err := c.Node(i).Topics().Subscribe(ctx, topics.Journal, vclock.Context{}, false, func(e topics.Event) error {
-					var n node.Noted
+					var n node.Event
 					if err := json.Unmarshal(e.Message.Payload, &n); err != nil {
 						return err
 					}
-					if n.Kind == node.NotedAuthority && n.Mode == string(authority.Fallback) {
+					if n.Kind == node.EventAuthority && n.Mode == string(authority.Fallback) {
 						noted = append(noted, n.Node)
 					}
 					return nil

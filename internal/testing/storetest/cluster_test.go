@@ -74,8 +74,8 @@ func (c *cluster) start(i int) {
 	}
 	n, err := node.New(node.Config{
 		Name: fmt.Sprintf("n%d", i+1), InMemory: true, Listen: "127.0.0.1:0", ElectionTimeout: 200 * time.Millisecond,
-		Arbiter: c.ways[i], ArbiterName: c.name, ReformAfter: 2 * time.Second,
-		Authority: node.Authority{Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, CeilingFloor: time.Second},
+		Arbiter: c.ways[i], ArbiterName: c.name, RebootstrapAfter: 2 * time.Second,
+		Authority: node.AuthorityConfig{Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second},
 	})
 	if err != nil {
 		c.t.Fatal(err)
@@ -136,9 +136,9 @@ func (c *cluster) state() string {
 	for _, n := range c.nodes {
 		if n != nil {
 			s := n.Status()
-			fmt.Fprintf(&b, "%s: %s; serving %v, leader %s, %d members", s.Node, s.Doing, s.Serving, s.Leader, len(s.Members))
+			fmt.Fprintf(&b, "%s: %s; serving %v, leader %s, %d members", s.Node, s.State, s.Serving, s.Leader, len(s.Members))
 			if a := s.Authority; a != nil {
-				fmt.Fprintf(&b, ", %s, epoch %d, grace left %v", a.Root.Mode, a.Root.Epoch, a.GraceLeft)
+				fmt.Fprintf(&b, ", %s, epoch %d, grace left %v", a.Root.Mode, a.Root.Epoch, a.GraceRemaining)
 			}
 			b.WriteByte('\n')
 		}
