@@ -88,13 +88,13 @@ var (
 	ErrTooLarge = errors.New("too large for a register")
 	// ErrInvalid: no register can have this key, or hold this.
 	ErrInvalid = errors.New("not for a register")
-	// ErrSetBack: a register holds an older version than the caller has seen, which
+	// ErrRolledBack: a register holds an older version than the caller has seen, which
 	// no write can bring about: it was deleted, or restored from a backup.
-	ErrSetBack = errors.New("the register was set back")
+	ErrRolledBack = errors.New("the register was set back")
 )
 
 // ConflictError tells what a register held instead. It matches ErrConflict, and
-// ErrSetBack if that is an older version than the one asked for.
+// ErrRolledBack if that is an older version than the one asked for.
 type ConflictError struct {
 	Key   string
 	From  Version // that was asked for
@@ -103,21 +103,21 @@ type ConflictError struct {
 
 func (e *ConflictError) Error() string {
 	if e.Found.Version < e.From {
-		return SetBack(e.Key, e.From, e.Found.Version).Error()
+		return RolledBack(e.Key, e.From, e.Found.Version).Error()
 	}
 	return fmt.Sprintf("register %s holds version %d, not %d", e.Key, e.Found.Version, e.From)
 }
 
-// Is matches ErrConflict and ErrSetBack.
+// Is matches ErrConflict and ErrRolledBack.
 func (e *ConflictError) Is(target error) bool {
-	return target == ErrConflict || target == ErrSetBack && e.Found.Version < e.From
+	return target == ErrConflict || target == ErrRolledBack && e.Found.Version < e.From
 }
 
-// SetBack returns an error that matches ErrSetBack and says what was expected, and
+// RolledBack returns an error that matches ErrRolledBack and says what was expected, and
 // what was found.
-func SetBack(key string, seen, found Version) error {
+func RolledBack(key string, seen, found Version) error {
 	return fmt.Errorf("register %s: %w: it holds version %d, and has held %d: was it deleted, or its table restored from a backup?",
-		key, ErrSetBack, found, seen)
+		key, ErrRolledBack, found, seen)
 }
 
 // UnknownError says why the outcome of a write is unknown. It matches ErrUnknown.
@@ -145,27 +145,27 @@ func Unreachable(key string, err error) error {
 	return fmt.Errorf("register %s: %w: %w", key, ErrUnreachable, err)
 }
 
-// Ended says why ctx has ended; nil: it has not. The error matches the cause. Whoever
+// ContextErr says why ctx has ended; nil: it has not. The error matches the cause. Whoever
 // bounds a call names the bound by a cause: see context.WithTimeoutCause.
-func Ended(ctx context.Context) error {
+func ContextErr(ctx context.Context) error {
 	switch cause := context.Cause(ctx); cause {
 	case context.Canceled:
-		return &ended{"the caller has given up", cause}
+		return &contextError{"the caller has given up", cause}
 	case context.DeadlineExceeded:
-		return &ended{"no answer within the caller's time", cause}
+		return &contextError{"no answer within the caller's time", cause}
 	default:
 		return cause
 	}
 }
 
-// ended is the end of a context that does not say why, in words.
-type ended struct {
+// contextError is the end of a context that does not say why, in words.
+type contextError struct {
 	text  string
 	cause error
 }
 
-func (e *ended) Error() string { return e.text }
-func (e *ended) Unwrap() error { return e.cause }
+func (e *contextError) Error() string { return e.text }
+func (e *contextError) Unwrap() error { return e.cause }
 
 // Validate returns an error if there can be no register with this key and data: it
 // matches ErrTooLarge or ErrInvalid.
@@ -180,11 +180,11 @@ func Validate(key string, data []byte) error {
 	case !utf8.Valid(data):
 		return fmt.Errorf("register %s: %w: the data are not UTF-8 text", key, ErrInvalid)
 	}
-	return CheckSize(key, data)
+	return checkSize(key, data)
 }
 
-// CheckSize returns an error that matches ErrTooLarge if the data do not fit.
-func CheckSize(key string, data []byte) error {
+// checkSize returns an error that matches ErrTooLarge if the data do not fit.
+func checkSize(key string, data []byte) error {
 	if len(data) > MaxData {
 		return fmt.Errorf("register %s: %w: %d bytes, at most %d", key, ErrTooLarge, len(data), MaxData)
 	}

@@ -18,7 +18,7 @@ func TestMemory(t *testing.T) {
 func TestErrors(t *testing.T) {
 	sentinels := []error{
 		arbiter.ErrConflict, arbiter.ErrUnknown, arbiter.ErrUnreachable,
-		arbiter.ErrTooLarge, arbiter.ErrInvalid, arbiter.ErrSetBack,
+		arbiter.ErrTooLarge, arbiter.ErrInvalid, arbiter.ErrRolledBack,
 	}
 	for _, tt := range []struct {
 		err  error
@@ -26,8 +26,8 @@ func TestErrors(t *testing.T) {
 		text string
 	}{
 		{&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 4}}, []error{arbiter.ErrConflict}, "register R holds version 4, not 3"},
-		{&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 2}}, []error{arbiter.ErrConflict, arbiter.ErrSetBack}, "it holds version 2, and has held 3"},
-		{arbiter.SetBack("R", 9, 0), []error{arbiter.ErrSetBack}, "it holds version 0, and has held 9"},
+		{&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 2}}, []error{arbiter.ErrConflict, arbiter.ErrRolledBack}, "it holds version 2, and has held 3"},
+		{arbiter.RolledBack("R", 9, 0), []error{arbiter.ErrRolledBack}, "it holds version 0, and has held 9"},
 		{&arbiter.UnknownError{Key: "R", Err: errors.New("no answer")}, []error{arbiter.ErrUnknown}, "write of register R: the outcome of the write is unknown: no answer"},
 		{arbiter.Unreachable("R", errors.New("refused")), []error{arbiter.ErrUnreachable}, "register R: the arbiter gives no usable answer: refused"},
 		{arbiter.Validate("R", make([]byte, arbiter.MaxData+1)), []error{arbiter.ErrTooLarge}, "408577 bytes, at most 408576"},
@@ -66,11 +66,11 @@ func TestEnded(t *testing.T) {
 		{named, named, "no answer within 2s"},
 	} {
 		ctx, cancel := context.WithCancelCause(t.Context())
-		if err := arbiter.Ended(ctx); err != nil {
+		if err := arbiter.ContextErr(ctx); err != nil {
 			t.Errorf("it has not ended: got %v", err)
 		}
 		cancel(tt.cause)
-		if err := arbiter.Ended(ctx); !errors.Is(err, tt.want) || err.Error() != tt.text {
+		if err := arbiter.ContextErr(ctx); !errors.Is(err, tt.want) || err.Error() != tt.text {
 			t.Errorf("%v: got %v, want %q", tt.cause, err, tt.text)
 		}
 	}

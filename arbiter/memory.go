@@ -20,7 +20,7 @@ func NewMemory() *Memory { return &Memory{registers: map[string]Register{}} }
 
 // Load implements Store.
 func (m *Memory) Load(ctx context.Context, key string) (Register, error) {
-	if err := Ended(ctx); err != nil {
+	if err := ContextErr(ctx); err != nil {
 		return Register{}, Unreachable(key, err)
 	}
 	m.mu.Lock()
@@ -33,7 +33,7 @@ func (m *Memory) CompareAndSwap(ctx context.Context, key string, from Version, w
 	if err := Validate(key, w.Data); err != nil {
 		return err
 	}
-	if err := Ended(ctx); err != nil {
+	if err := ContextErr(ctx); err != nil {
 		return Unreachable(key, err)
 	}
 	m.mu.Lock()

@@ -22,7 +22,7 @@ func absent(ctx context.Context, s arbiter.Store) error {
 	if err := same("conflict", c.Found, 0, arbiter.Write{}); err != nil {
 		return err
 	}
-	if !errors.Is(c, arbiter.ErrSetBack) {
+	if !errors.Is(c, arbiter.ErrRolledBack) {
 		return fmt.Errorf("a version below the one asked for: %v does not match ErrSetBack", c)
 	}
 	return holds(ctx, s, key, 0, arbiter.Write{})
@@ -59,7 +59,7 @@ func conflict(ctx context.Context, s arbiter.Store) error {
 		if err := same("conflict", c.Found, 2, second); err != nil {
 			return err
 		}
-		if got, want := errors.Is(c, arbiter.ErrSetBack), from > 2; got != want {
+		if got, want := errors.Is(c, arbiter.ErrRolledBack), from > 2; got != want {
 			return fmt.Errorf("from version %d: %v matches ErrSetBack: got %v, want %v", from, c, got, want)
 		}
 	}

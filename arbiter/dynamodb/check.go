@@ -163,7 +163,7 @@ func (s *Store) checkWrites(ctx context.Context, by string) Finding {
 			return s.CompareAndSwap(ctx, ScratchKey, r.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("{}"), By: by})
 		}
 		err = write()
-		if errors.Is(err, arbiter.ErrConflict) && !errors.Is(err, arbiter.ErrSetBack) {
+		if errors.Is(err, arbiter.ErrConflict) && !errors.Is(err, arbiter.ErrRolledBack) {
 			continue // somebody else has written
 		}
 		if err != nil {
@@ -172,7 +172,7 @@ func (s *Store) checkWrites(ctx context.Context, by string) Finding {
 		switch err := write(); {
 		case err == nil:
 			return bad(what, "a second write from version %d was let through: this store does not keep conditions", r.Version)
-		case !errors.Is(err, arbiter.ErrConflict) || errors.Is(err, arbiter.ErrSetBack):
+		case !errors.Is(err, arbiter.ErrConflict) || errors.Is(err, arbiter.ErrRolledBack):
 			return bad(what, "a second write from version %d: got %v, want a conflict", r.Version, err)
 		}
 		return good(what, "a write succeeded, and a second from the same version was refused")

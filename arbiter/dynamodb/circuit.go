@@ -16,19 +16,19 @@ const (
 	probeEvery = time.Second
 )
 
-// State sums up how a store's calls fare.
-type State string
+// circuitState sums up how a store's calls fare.
+type circuitState string
 
 const (
-	Untried State = "untried" // no call has ended
-	Healthy State = "healthy" // the last call was answered
-	Failing State = "failing" // the last call was not, or was refused
-	Silent  State = "silent"  // several in a row were not: calls fail at once, but for one a second
+	stateUnused  circuitState = "untried" // no call has ended
+	stateHealthy circuitState = "healthy" // the last call was answered
+	stateFailing circuitState = "failing" // the last call was not, or was refused
+	stateOpen    circuitState = "silent"  // several in a row were not: calls fail at once, but for one a second
 )
 
-// Health tells how a store's calls have fared. The counts begin with the store.
-type Health struct {
-	State     State
+// circuitStats tells how a store's calls have fared. The counts begin with the store.
+type circuitStats struct {
+	State     circuitState
 	RoundTrip time.Duration // of the last try that was answered; 0: none was
 	Failures  int           // calls in a row that were refused or not answered
 	Err       error         // of the last of them; nil: the last call was answered
@@ -45,21 +45,21 @@ type circuit struct {
 	log   *slog.Logger
 
 	mu      sync.Mutex // guards what follows
-	health  Health
+	stats   circuitStats
 	silent  int           // calls in a row without an answer
 	probing bool          // a probe is under way
 	next    clock.Instant // when the next may begin
 }
 
 func newCircuit(c clock.Clock, log *slog.Logger) *circuit {
-	return &circuit{clock: c, log: log, health: Health{State: Untried}}
+	return &circuit{clock: c, log: log, stats: circuitStats{State: stateUnused}}
 }
 
-// Health is safe for concurrent use.
-func (c *circuit) Health() Health {
+// Stats is safe for concurrent use.
+func (c *circuit) Stats() circuitStats {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.health
+	return c.stats
 }
 
 // begin lets a call through, or returns why not. A call that was let through ends
@@ -67,13 +67,13 @@ func (c *circuit) Health() Health {
 func (c *circuit) begin() (probe bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.health.State != Silent {
+	if c.stats.State != stateOpen {
 		return false, nil
 	}
 	now := c.clock.Now()
 	if c.probing || now.Before(c.next) {
-		c.health.Skipped++
-		return false, fmt.Errorf("not asked: the last %d calls had no answer, and one is tried each %v; the last: %v", c.silent, probeEvery, c.health.Err)
+		c.stats.Skipped++
+		return false, fmt.Errorf("not asked: the last %d calls had no answer, and one is tried each %v; the last: %v", c.silent, probeEvery, c.stats.Err)
 	}
 	c.probing, c.next = true, now.Add(probeEvery)
 	return true, nil
@@ -93,29 +93,29 @@ func (c *circuit) end(probe bool, v verdict, err error) {
 	c.leave(probe)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	was := c.health.State
-	c.health.Calls++
-	c.health.Err = err
+	was := c.stats.State
+	c.stats.Calls++
+	c.stats.Err = err
 	switch v {
 	case answered:
-		c.silent, c.health.Failures, c.health.State = 0, 0, Healthy
+		c.silent, c.stats.Failures, c.stats.State = 0, 0, stateHealthy
 	case refused:
-		c.silent, c.health.State = 0, Failing
+		c.silent, c.stats.State = 0, stateFailing
 	default:
 		c.silent++
-		if c.health.State != Silent {
-			c.health.State = Failing
+		if c.stats.State != stateOpen {
+			c.stats.State = stateFailing
 		}
 	}
 	if v != answered {
-		c.health.Failures++
-		c.health.Failed++
+		c.stats.Failures++
+		c.stats.Failed++
 	}
 	switch {
-	case c.silent >= patience && was != Silent:
-		c.health.State, c.next = Silent, c.clock.Now().Add(probeEvery)
+	case c.silent >= patience && was != stateOpen:
+		c.stats.State, c.next = stateOpen, c.clock.Now().Add(probeEvery)
 		c.log.Warn("the arbiter does not answer, and is asked once a second from now on", "calls", c.silent, "error", err)
-	case was == Silent && c.health.State != Silent:
+	case was == stateOpen && c.stats.State != stateOpen:
 		c.log.Info("the arbiter answers again")
 	}
 }
@@ -124,5 +124,5 @@ func (c *circuit) end(probe bool, v verdict, err error) {
 func (c *circuit) measured(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.health.RoundTrip = d
+	c.stats.RoundTrip = d
 }

@@ -24,18 +24,18 @@ func TestCircuit(t *testing.T) {
 		}
 		return l.hang()
 	}, func(t *testing.T, s *Store, n *network, c clock.Clock) {
-		if got := s.circuit.Health().State; got != Untried {
-			t.Errorf("got state %s, want %s", got, Untried)
+		if got := s.circuit.Stats().State; got != stateUnused {
+			t.Errorf("got state %s, want %s", got, stateUnused)
 		}
 		for i := range patience {
 			if _, err := s.Load(t.Context(), "k"); !errors.Is(err, arbiter.ErrUnreachable) {
 				t.Fatal(err)
 			}
-			want := Failing
+			want := stateFailing
 			if i == patience-1 {
-				want = Silent
+				want = stateOpen
 			}
-			if h := s.circuit.Health(); h.State != want || h.Failures != i+1 || h.Err == nil {
+			if h := s.circuit.Stats(); h.State != want || h.Failures != i+1 || h.Err == nil {
 				t.Errorf("after %d calls: got %+v, want state %s", i+1, h, want)
 			}
 		}
@@ -51,7 +51,7 @@ func TestCircuit(t *testing.T) {
 		if took := c.Now().Sub(begin); took != 0 || n.seen("PutItem") != asked {
 			t.Errorf("50 calls took %v and %d requests, want none", took, n.seen("PutItem")-asked)
 		}
-		if got := s.circuit.Health().Skipped; got != 50 {
+		if got := s.circuit.Stats().Skipped; got != 50 {
 			t.Errorf("got %d skipped calls, want 50", got)
 		}
 
@@ -76,7 +76,7 @@ func TestCircuit(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		if h := s.circuit.Health(); h.State != Healthy || h.Failures != 0 || h.Err != nil {
+		if h := s.circuit.Stats(); h.State != stateHealthy || h.Failures != 0 || h.Err != nil {
 			t.Errorf("got %+v, want it healthy", h)
 		}
 	})
@@ -106,7 +106,7 @@ func TestOneProbeAtATime(t *testing.T) {
 			t.Errorf("got %v, %v, want the next probe", probe, err)
 		}
 		c.end(true, deferred, silence)
-		if h := c.Health(); h.State != Silent || h.Failures != patience+1 {
+		if h := c.Stats(); h.State != stateOpen || h.Failures != patience+1 {
 			t.Errorf("got %+v, want it silent", h)
 		}
 	})
@@ -121,7 +121,7 @@ func TestRefusalsDoNotOpenTheCircuit(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			if h := s.circuit.Health(); h.State != Failing || h.Failures != 10 || n.seen("GetItem") != 10 {
+			if h := s.circuit.Stats(); h.State != stateFailing || h.Failures != 10 || n.seen("GetItem") != 10 {
 				t.Errorf("got %+v after %d requests, want 10 failures and requests", h, n.seen("GetItem"))
 			}
 		})
@@ -131,7 +131,7 @@ func TestRefusalsDoNotOpenTheCircuit(t *testing.T) {
 			c.end(false, lost, errors.New("silence"))
 		}
 		c.end(false, refused, errors.New("no permission"))
-		if h := c.Health(); h.State != Failing {
+		if h := c.Stats(); h.State != stateFailing {
 			t.Errorf("got %+v, want it failing", h)
 		}
 	})
@@ -145,16 +145,16 @@ func TestCircuitAndImpatientCallers(t *testing.T) {
 			time.AfterFunc(100*time.Millisecond, cancel)
 			_, _ = s.Load(ctx, "k")
 		}
-		if got := s.circuit.Health().State; got != Untried {
-			t.Errorf("after callers that left: got state %s, want %s", got, Untried)
+		if got := s.circuit.Stats().State; got != stateUnused {
+			t.Errorf("after callers that left: got state %s, want %s", got, stateUnused)
 		}
 		for range patience {
 			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 			_, _ = s.Load(ctx, "k")
 			cancel()
 		}
-		if got := s.circuit.Health().State; got != Silent {
-			t.Errorf("after callers that had no answer in time: got state %s, want %s", got, Silent)
+		if got := s.circuit.Stats().State; got != stateOpen {
+			t.Errorf("after callers that had no answer in time: got state %s, want %s", got, stateOpen)
 		}
 	})
 }

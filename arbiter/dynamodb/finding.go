@@ -19,12 +19,12 @@ const (
 
 // Finding is what one call, or one property of the table, has shown.
 type Finding struct {
-	What   string // such as "GetItem", or "deletion protection"
+	Check  string // such as "GetItem", or "deletion protection"
 	Grade  Grade
 	Detail string // what was found and, unless it is good, what to do
 }
 
-func (f Finding) String() string { return fmt.Sprintf("%s: %s: %s", f.What, f.Grade, f.Detail) }
+func (f Finding) String() string { return fmt.Sprintf("%s: %s: %s", f.Check, f.Grade, f.Detail) }
 
 func good(what, format string, args ...any) Finding {
 	return Finding{what, Good, fmt.Sprintf(format, args...)}

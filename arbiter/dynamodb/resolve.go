@@ -30,7 +30,7 @@ func resolve(key string, from arbiter.Version, nonce arbiter.Nonce, i item, lost
 	case !lost || found.Version == from+1:
 		return &arbiter.ConflictError{Key: key, From: from, Found: found}
 	case found.Version < from:
-		return &arbiter.UnknownError{Key: key, Found: found, Err: arbiter.SetBack(key, from, found.Version)}
+		return &arbiter.UnknownError{Key: key, Found: found, Err: arbiter.RolledBack(key, from, found.Version)}
 	default:
 		return &arbiter.UnknownError{Key: key, Found: found, Err: fmt.Errorf(
 			"a try had no answer, and the register has come to version %d since, so it cannot be told who made version %d", found.Version, from+1)}

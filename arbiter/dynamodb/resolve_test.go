@@ -21,8 +21,8 @@ func TestResolve(t *testing.T) {
 		{"the next version, another's", encode("k", 5, other), arbiter.ErrConflict, arbiter.ErrConflict},
 		{"a later version", encode("k", 6, other), arbiter.ErrConflict, arbiter.ErrUnknown},
 		{"a later version, with my nonce", encode("k", 6, mine), arbiter.ErrConflict, arbiter.ErrUnknown},
-		{"an older version", encode("k", 3, other), arbiter.ErrSetBack, arbiter.ErrUnknown},
-		{"no item", nil, arbiter.ErrSetBack, arbiter.ErrUnknown},
+		{"an older version", encode("k", 3, other), arbiter.ErrRolledBack, arbiter.ErrUnknown},
+		{"no item", nil, arbiter.ErrRolledBack, arbiter.ErrUnknown},
 		{"the same version", encode("k", 4, other), arbiter.ErrUnreachable, arbiter.ErrUnknown},
 		{"garbage", item{keyAttribute: text("k")}, arbiter.ErrUnreachable, arbiter.ErrUnknown},
 	} {

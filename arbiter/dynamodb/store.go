@@ -48,7 +48,7 @@ func (s *Store) Close() { s.idle() }
 
 // Health tells how the calls have fared.
 func (s *Store) Health() arbiter.Health {
-	h := s.circuit.Health()
+	h := s.circuit.Stats()
 	return arbiter.Health{
 		Store: "DynamoDB table " + s.table + " in " + s.region, Reachable: h.Err == nil, RoundTrip: h.RoundTrip, Errors: h.Failed, Err: h.Err,
 	}

@@ -53,11 +53,11 @@ func (s *Store) CreateTable(ctx context.Context, emulator bool) (done []Finding,
 		f, err := step(ctx)
 		switch {
 		case emulator && coded(err, codeUnknownOperation):
-			f = warning(f.What, "passed over: this emulator does not know it")
+			f = warning(f.Check, "passed over: this emulator does not know it")
 		case coded(err, codeUnknownOperation):
-			return done, fmt.Errorf("table %s: %s: this store does not know it; if it is an emulator, say so: %w", s.table, f.What, err)
+			return done, fmt.Errorf("table %s: %s: this store does not know it; if it is an emulator, say so: %w", s.table, f.Check, err)
 		case err != nil:
-			return done, fmt.Errorf("table %s: %s: %w", s.table, f.What, err)
+			return done, fmt.Errorf("table %s: %s: %w", s.table, f.Check, err)
 		}
 		done = append(done, f)
 	}

@@ -22,7 +22,7 @@ import (
 // about returns the finding about something.
 func about(t *testing.T, all []Finding, what string) Finding {
 	t.Helper()
-	i := slices.IndexFunc(all, func(f Finding) bool { return f.What == what })
+	i := slices.IndexFunc(all, func(f Finding) bool { return f.Check == what })
 	if i < 0 {
 		t.Fatalf("there is no finding about %q in %v", what, all)
 	}
@@ -193,7 +193,7 @@ func TestCheck(t *testing.T) {
 				t.Errorf("got %v", r.Findings)
 			}
 			for _, f := range r.Findings {
-				if want := f.What != aboutRecovery; (f.Grade == Good) != want {
+				if want := f.Check != aboutRecovery; (f.Grade == Good) != want {
 					t.Errorf("got %v", f)
 				}
 			}

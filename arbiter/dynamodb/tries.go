@@ -40,7 +40,7 @@ const (
 // request fails only where it has no answer. missed: some try of it was lost, and may
 // have taken effect. A nil error says that the last one was answered.
 func (s *Store) ask(ctx context.Context, request func(context.Context) error) (missed bool, err error) {
-	if err := arbiter.Ended(ctx); err != nil {
+	if err := arbiter.ContextErr(ctx); err != nil {
 		return false, err
 	}
 	probe, err := s.circuit.begin()
@@ -71,7 +71,7 @@ func (s *Store) tries(ctx context.Context, request func(context.Context) error) 
 			break
 		}
 	}
-	if ended := arbiter.Ended(ctx); ended != nil && !errors.Is(err, context.Cause(ctx)) {
+	if ended := arbiter.ContextErr(ctx); ended != nil && !errors.Is(err, context.Cause(ctx)) {
 		err = fmt.Errorf("%w; then: %w", err, ended)
 	}
 	return v, missed, err
@@ -107,7 +107,7 @@ func (s *Store) once(ctx context.Context, limit time.Duration, request func(cont
 		s.circuit.measured(s.clock.Now().Sub(begin))
 		return v, err
 	}
-	if ended := arbiter.Ended(limited); ended != nil {
+	if ended := arbiter.ContextErr(limited); ended != nil {
 		err = ended // what the SDK makes of it says less
 	}
 	s.log.Debug("dynamodb: a try has failed", "error", err, "sent", t.left.Load())

@@ -103,7 +103,7 @@ type findingView struct {
 func viewFindings(all []dynamodb.Finding) []findingView {
 	views := []findingView{}
 	for _, f := range all {
-		views = append(views, findingView{f.What, f.Grade, f.Detail})
+		views = append(views, findingView{f.Check, f.Grade, f.Detail})
 	}
 	return views
 }

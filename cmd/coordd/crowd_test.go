@@ -114,7 +114,7 @@ func (g *guest) die() {
 }
 
 // hold acquires a lease and records that the client relies on it.
-func (g *guest) hold(ctx context.Context, name string, queue bool) (*client.Lease, *history.Holding, error) {
+func (g *guest) hold(ctx context.Context, name string, queue bool) (*client.Lease, *history.ActiveHold, error) {
 	acquire := g.TryAcquire
 	if queue {
 		acquire = g.Acquire
@@ -124,7 +124,7 @@ func (g *guest) hold(ctx context.Context, name string, queue bool) (*client.Leas
 		return nil, nil, err
 	}
 	g.crowd.grants.Add(1)
-	return l, g.crowd.history.Believe(g.name, name, l.Token(), l.Deadline), nil
+	return l, g.crowd.history.BeginHold(g.name, name, l.Token(), l.Deadline), nil
 }
 
 // rest is how long at most a client wants nothing, so that the machine has time

@@ -225,7 +225,7 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	if !cmd.Flags().Changed("seed") {
 		o.seed = uint64(rand.Uint32())
 	}
-	head := report.Head{Release: version.Release, Made: time.Now(), Where: o.where()}
+	head := report.Header{Release: version.Release, Started: time.Now(), Target: o.where()}
 	done, failed := o.rehearse(ctx, config, names, cmd.ErrOrStderr())
 	if ctx.Err() != nil && cmd.Context().Err() == nil {
 		stop() // a second signal ends the process at once
@@ -262,7 +262,7 @@ func fitting(ctx context.Context, config drill.Config, names []string, all bool)
 		return nil, nil, err
 	}
 	for _, name := range names {
-		switch why := setting.Unfit(name); {
+		switch why := setting.SkipReason(name); {
 		case why == "":
 			fit = append(fit, name)
 		case all:
@@ -294,7 +294,7 @@ func (o *drillOptions) rehearse(ctx context.Context, config drill.Config, names 
 			rounds = append(rounds, r)
 		}
 		if len(rounds) > 0 {
-			done = append(done, drill.Summarise(rounds))
+			done = append(done, drill.Summarize(rounds))
 		}
 		if err != nil {
 			return done, err
@@ -334,7 +334,7 @@ func (o *drillOptions) openReport() (*os.File, error) {
 }
 
 // conclude prints what there is, writes the report, and says what that comes to.
-func (o *drillOptions) conclude(stdout io.Writer, page *os.File, head report.Head, view drillView, failed error) error {
+func (o *drillOptions) conclude(stdout io.Writer, page *os.File, head report.Header, view drillView, failed error) error {
 	if len(view.Drills) > 0 {
 		if err := o.out.print(stdout, view); err != nil {
 			return err

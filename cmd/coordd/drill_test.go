@@ -27,7 +27,7 @@ func TestDrillList(t *testing.T) {
 		t.Errorf("got %d drills, want %d", len(view.Drills), len(drill.Scenarios()))
 	}
 	for _, d := range view.Drills {
-		if d.What == "" || d.Bound == "" || !strings.Contains(text.stdout, d.Name+"\n  "+d.What+"\n") {
+		if d.Description == "" || d.Limit == "" || !strings.Contains(text.stdout, d.Name+"\n  "+d.Description+"\n") {
 			t.Errorf("%+v is not told in full", d)
 		}
 	}
@@ -79,14 +79,14 @@ func TestDrillWithoutArbiter(t *testing.T) {
 // plantedDrill is a round of 10 s: a fault, a time without grants, a refused write.
 func plantedDrill(o drill.Outcome) drill.Result {
 	return drill.Result{
-		Scenario: "zombie-worker", Seed: 7, TookMS: 10_000, WithoutGrantsMS: 2500, LateMS: 400,
+		Scenario: "zombie-worker", Seed: 7, TookMS: 10_000, WithoutGrantsMS: 2500, StallMS: 400,
 		Verdicts: []drill.Verdict{
-			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Kept, Detail: "looked"},
+			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Passed, Detail: "looked"},
 			{Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: o, Detail: "a detail", Evidence: []string{"a\n\tb"}},
-			{Invariant: drill.Tokens, Name: "tokens only grow", Outcome: drill.Kept},
-			{Invariant: drill.Continuity, Name: "a lease that is renewed is kept", Outcome: drill.Kept},
+			{Invariant: drill.Tokens, Name: "tokens only grow", Outcome: drill.Passed},
+			{Invariant: drill.Continuity, Name: "a lease that is renewed is kept", Outcome: drill.Passed},
 		},
-		Phases: []drill.Phase{{Name: "all is well", FromMS: 0, ToMS: 10_000, WithoutGrantsMS: 2500, Bound: &drill.Bound{LimitMS: 1000, Why: "a reason"}}},
+		Phases: []drill.Phase{{Name: "all is well", FromMS: 0, ToMS: 10_000, WithoutGrantsMS: 2500, Limit: &drill.Limit{MaxMS: 1000, Reason: "a reason"}}},
 		Events: []drill.Event{{AtMS: 4000, Kind: drill.FaultEvent, Text: "something happens"}},
 		Timeline: drill.Timeline{
 			Authority: []drill.Span{{FromMS: 0, ToMS: 5000, Kind: drill.SpanRaft}, {FromMS: 5000, ToMS: 10_000, Kind: drill.SpanGrace}},
@@ -101,7 +101,7 @@ func plantedDrill(o drill.Outcome) drill.Result {
 func TestDrillText(t *testing.T) {
 	half := strings.Repeat
 	var b strings.Builder
-	drillView{Drills: []drill.Summary{drill.Summarise([]drill.Result{plantedDrill(drill.Broken)})}}.writeText(&b)
+	drillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{plantedDrill(drill.Violated)})}}.writeText(&b)
 	for _, want := range []string{
 		"zombie-worker, seed 7\n", "   4.0 s  something happens\n",
 		"      faults  " + half(" ", 18) + "#\n",
@@ -122,7 +122,7 @@ func TestDrillText(t *testing.T) {
 
 // Of several rounds the worst is shown: one that is bad, else the longest.
 func TestDrillRounds(t *testing.T) {
-	short, long, bad := plantedDrill(drill.Kept), plantedDrill(drill.Kept), plantedDrill(drill.NotKnown)
+	short, long, bad := plantedDrill(drill.Passed), plantedDrill(drill.Passed), plantedDrill(drill.Inconclusive)
 	short.WithoutGrantsMS, short.Seed, long.Seed, bad.Seed, bad.WithoutGrantsMS = 10, 1, 2, 3, 5
 	if got := worst([]drill.Result{short, long}).Seed; got != 2 {
 		t.Errorf("got seed %d, want the longest", got)
@@ -131,7 +131,7 @@ func TestDrillRounds(t *testing.T) {
 		t.Errorf("got seed %d, want the one that is bad", got)
 	}
 	var b strings.Builder
-	drillView{Drills: []drill.Summary{drill.Summarise([]drill.Result{short, long})}}.writeText(&b)
+	drillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{short, long})}}.writeText(&b)
 	for _, want := range []string{"zombie-worker, seed 2, the worst of 2 rounds\n", "AT MOST  MEDIAN"} {
 		if !strings.Contains(b.String(), want) {
 			t.Errorf("it does not say %q:\n%s", want, b.String())
@@ -146,18 +146,18 @@ func TestDrillConclusion(t *testing.T) {
 		failure string
 		code    int
 	}{
-		{drill.Kept, "", 0}, {drill.NotPromised, "", 0}, {drill.Broken, "", exitViolated}, {drill.NotKnown, "", exitViolated}, {drill.Kept, "stuck", exitViolated},
+		{drill.Passed, "", 0}, {drill.NotGuaranteed, "", 0}, {drill.Violated, "", exitViolated}, {drill.Inconclusive, "", exitViolated}, {drill.Passed, "stuck", exitViolated},
 	} {
 		r := plantedDrill(tt.outcome)
 		r.Failure = tt.failure
-		view := drillView{Drills: []drill.Summary{drill.Summarise([]drill.Result{r})}}
+		view := drillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{r})}}
 		o := drillOptions{report: filepath.Join(t.TempDir(), "report.html"), out: output{format: newChoice("text", "json")}}
 		page, err := o.openReport()
 		if err != nil {
 			t.Fatal(err)
 		}
 		var out strings.Builder
-		if got := exitCode(o.conclude(&out, page, report.Head{}, view, nil)); got != tt.code {
+		if got := exitCode(o.conclude(&out, page, report.Header{}, view, nil)); got != tt.code {
 			t.Errorf("%s, %q: got code %d, want %d", tt.outcome, tt.failure, got, tt.code)
 		}
 		if written, err := os.ReadFile(o.report); err != nil || !strings.Contains(string(written), "zombie-worker") || out.Len() == 0 {
@@ -233,16 +233,16 @@ func runAllDrills(t *testing.T, more ...string) {
 func checkDrill(t *testing.T, s drill.Summary) {
 	t.Helper()
 	r := s.Rounds[0]
-	if s.Bad() {
+	if s.Failed() {
 		t.Errorf("%s: %q, %+v\n%+v", s.Name, r.Failure, r.Verdicts, r.Events)
 	}
 	for _, p := range s.Phases {
-		t.Logf("%s, %s: %d ms without fresh grants, bound %+v, within it %v (late by %d ms)", s.Name, p.Name, p.WithoutGrants.MaxMS, p.Bound, p.Within, r.LateMS)
+		t.Logf("%s, %s: %d ms without fresh grants, bound %+v, within it %v (late by %d ms)", s.Name, p.Name, p.WithoutGrants.MaxMS, p.Limit, p.WithinLimit, r.StallMS)
 	}
-	if least := int64(drill.CeilingFloor / time.Millisecond); strings.Contains(s.Bound, "ceiling") && s.WithoutGrants.MaxMS < least {
+	if least := int64(drill.MinGracePeriod / time.Millisecond); strings.Contains(s.Limit, "ceiling") && s.WithoutGrants.MaxMS < least {
 		t.Errorf("%s: %d ms without fresh grants: a takeover has a grace of %d ms at least", s.Name, s.WithoutGrants.MaxMS, least)
 	}
-	if drifts := s.Name == "clock-drift"; (drifts || s.Name == "zombie-worker") && r.Counts.Refused == 0 {
+	if drifts := s.Name == "clock-drift"; (drifts || s.Name == "zombie-worker") && r.Counts.Rejected == 0 {
 		t.Errorf("%s: the register has refused nothing", s.Name)
 	} else if drifts && !slices.ContainsFunc(r.Verdicts, func(v drill.Verdict) bool { return v.Invariant == drill.Exclusion && len(v.Evidence) > 0 }) {
 		t.Errorf("%s: %+v: two never held the lease at a time, so nothing was shown", s.Name, r.Verdicts)

@@ -14,7 +14,7 @@ const timelineWidth = 72
 // symbols are the letters of a timeline.
 var symbols = map[drill.SpanKind]byte{
 	drill.SpanRaft: 'R', drill.SpanFallback: 'F', drill.SpanGrace: 'g', drill.SpanImporting: 'i',
-	drill.SpanDown: 'x', drill.SpanAlone: '?', drill.SpanFollows: '.', drill.SpanLeads: 'l', drill.SpanWindow: 'L', drill.SpanRegisters: 'F',
+	drill.SpanDown: 'x', drill.SpanNoLeader: '?', drill.SpanFollower: '.', drill.SpanLeader: 'l', drill.SpanWindow: 'L', drill.SpanRegisters: 'F',
 	drill.SpanFault: '#', drill.SpanGap: '!', "": '+',
 }
 

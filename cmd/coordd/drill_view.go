@@ -21,7 +21,7 @@ func (v drillsView) writeText(w io.Writer) {
 			fmt.Fprintln(w)
 		}
 		fmt.Fprintln(w, d.Name)
-		fmt.Fprintf(w, "  %s\n  %s\n  Without fresh grants: %s.\n", d.What, d.Shows, d.Bound)
+		fmt.Fprintf(w, "  %s\n  %s\n  Without fresh grants: %s.\n", d.Description, d.Expected, d.Limit)
 	}
 }
 
@@ -42,7 +42,7 @@ type leftOut struct {
 }
 
 func (v drillView) bad() bool {
-	return slices.ContainsFunc(v.Drills, func(s drill.Summary) bool { return s.Bad() })
+	return slices.ContainsFunc(v.Drills, func(s drill.Summary) bool { return s.Failed() })
 }
 
 func (v drillView) writeText(w io.Writer) {
@@ -69,7 +69,7 @@ func (v drillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 	if len(s.Rounds) > 1 {
 		fmt.Fprintf(w, ", the worst of %d rounds", len(s.Rounds))
 	}
-	fmt.Fprintf(w, "\n%s\n\n", s.What)
+	fmt.Fprintf(w, "\n%s\n\n", s.Description)
 	if !v.told {
 		for _, e := range shown.Events {
 			fmt.Fprintf(w, "%6.1f s  %s\n", float64(e.AtMS)/1000, e.Text)
@@ -89,8 +89,8 @@ func (v drillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 			fmt.Fprintf(w, "\nseed %d did not get to its end: %s\n", r.Seed, r.Failure)
 		}
 	}
-	if shown.Late() {
-		fmt.Fprintf(w, "\nThis machine kept the drill from running for up to %d ms: that alone may cost a leader its term.\n", shown.LateMS)
+	if shown.Stalled() {
+		fmt.Fprintf(w, "\nThis machine kept the drill from running for up to %d ms: that alone may cost a leader its term.\n", shown.StallMS)
 	}
 }
 
@@ -99,9 +99,9 @@ func (v drillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 func worst(rounds []drill.Result) drill.Result {
 	return slices.MaxFunc(rounds, func(a, b drill.Result) int {
 		switch {
-		case a.Bad() == b.Bad():
+		case a.Failed() == b.Failed():
 			return int(a.WithoutGrantsMS - b.WithoutGrantsMS)
-		case a.Bad():
+		case a.Failed():
 			return 1
 		default:
 			return -1
@@ -133,19 +133,19 @@ func writePhases(w io.Writer, s drill.Summary) {
 // boundCells are the bound of a phase, and how it is reckoned.
 func boundCells(p drill.PhaseSummary) []string {
 	switch {
-	case p.Bound == nil:
+	case p.Limit == nil:
 		return []string{"none", ""}
-	case !p.Within:
-		return []string{inSeconds(p.Bound.LimitMS), "exceeded: " + p.Bound.Why}
+	case !p.WithinLimit:
+		return []string{inSeconds(p.Limit.MaxMS), "exceeded: " + p.Limit.Reason}
 	default:
-		return []string{inSeconds(p.Bound.LimitMS), p.Bound.Why}
+		return []string{inSeconds(p.Limit.MaxMS), p.Limit.Reason}
 	}
 }
 
 func writeVerdicts(w io.Writer, verdicts []drill.Verdict) {
 	for _, v := range verdicts {
 		fmt.Fprintf(w, "%s  %-12s  %s: %s\n", v.Invariant, v.Outcome, v.Name, v.Detail)
-		if v.Outcome != drill.Broken {
+		if v.Outcome != drill.Violated {
 			continue
 		}
 		for _, e := range v.Evidence {
@@ -164,8 +164,8 @@ func (v drillView) writeOverview(w io.Writer) {
 		for _, verdict := range s.Verdicts {
 			cells = append(cells, string(verdict.Outcome))
 		}
-		bound := s.Bound
-		if !s.Within() {
+		bound := s.Limit
+		if !s.WithinLimit() {
 			bound += " (exceeded)"
 		}
 		fmt.Fprintln(t, strings.Join(append(cells, inSeconds(s.WithoutGrants.MaxMS), bound), "\t"))

@@ -66,7 +66,7 @@ it may do without, and then tells which epoch coordd authority raise-epoch has t
 With -o json the fields are table, dry_run, locks, greatest_token, greatest_of, counter,
 drawn (while it was read), units, live, live_locks [{key, session, token, until (left out: for ever)}],
 unfit, unfit_keys [{key, why}] (of both lists the first %d), needs_epoch, cluster {epoch,
-before, next_token} (left out where it was not asked), raised.`, locktable.Margin, locktable.Shown),
+before, next_token} (left out where it was not asked), raised.`, locktable.Margin, locktable.MaxListed),
 		Example: `  coordd import dynamodb-locks --table MulticloudDistributedLocks --region us-east-1 --dry-run
   coordd import dynamodb-locks --table MulticloudDistributedLocks --region us-east-1 --data-dir /var/lib/coordd
   coordd import dynamodb-locks --table locks --key-attribute id --token-attribute fence --generator ''`,
@@ -144,7 +144,7 @@ func (i *lockImport) read(ctx context.Context) (locktable.Findings, error) {
 	defer table.Close()
 	found, err := table.Read(ctx, i.names, time.Now()) // as the table's times are
 	switch {
-	case errors.Is(err, locktable.ErrBad):
+	case errors.Is(err, locktable.ErrNotImportable):
 		return found, &exit{exitForeign, fmt.Errorf("table %s: %w; nothing was raised", i.table.Table, err)}
 	case err != nil:
 		return found, &exit{exitUnavailable, err}

@@ -86,7 +86,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l := newLocks(t, s, "below")
 		var last uint64
 		for i := range 5 {
-			last, _ = l.Take(fmt.Sprint("job", i%3), "w", before, before.Add(30*time.Second))
+			last, _ = l.Acquire(fmt.Sprint("job", i%3), "w", before, before.Add(30*time.Second))
 			before = before.Add(time.Minute)
 		}
 		view := l.imported(0)
@@ -99,9 +99,9 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l := newLocks(t, s, "drawing")
 		l.count(2<<32 + 7)
 		for range 3 {
-			l.Take("job", "w", before, before.Add(30*time.Second))
+			l.Acquire("job", "w", before, before.Add(30*time.Second))
 		}
-		last, err := l.Draw(t.Context())
+		last, err := l.NextToken(t.Context())
 		stop, stopped := make(chan struct{}), make(chan error)
 		go func() { // it draws until it is stopped
 			for err == nil {
@@ -110,7 +110,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 					stopped <- nil
 					return
 				default:
-					last, err = l.Draw(context.Background())
+					last, err = l.NextToken(context.Background())
 				}
 			}
 			stopped <- err
@@ -142,10 +142,10 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l := newLocks(t, s, "live")
 		now := time.Now()
 		l.count(400 << 32)
-		if _, ok := l.Take("nightly", "worker 7", now, now.Add(10*time.Minute)); !ok {
+		if _, ok := l.Acquire("nightly", "worker 7", now, now.Add(10*time.Minute)); !ok {
 			t.Fatal("the lock was not free")
 		}
-		l.Take("nightly", "worker 8", now, now.Add(10*time.Minute)) // which fails, and has drawn
+		l.Acquire("nightly", "worker 8", now, now.Add(10*time.Minute)) // which fails, and has drawn
 		view := l.imported(exitHeld)
 		if view.Raised || view.Live != 1 || view.LiveLocks[0].Key != "nightly" || view.LiveLocks[0].Session != "worker 7" || view.Cluster.Epoch >= 400 {
 			t.Errorf("got %+v, want the lock that is held", view)

@@ -46,7 +46,7 @@ type unfitView struct {
 // fill takes what the table was found to hold.
 func (v *importedView) fill(i *lockImport, f locktable.Findings) {
 	v.Table, v.DryRun = i.table.Table, i.dryRun
-	v.Locks, v.Greatest, v.GreatestOf, v.Counter, v.Drawn = f.Locks, f.Greatest, f.GreatestOf, f.Counter, f.Drawn
+	v.Locks, v.Greatest, v.GreatestOf, v.Counter, v.Drawn = f.Locks, f.MaxToken, f.MaxTokenKey, f.Counter, f.IssuedDuringScan
 	v.Units = []string{}
 	for _, u := range f.Units {
 		v.Units = append(v.Units, u.String())
@@ -54,16 +54,16 @@ func (v *importedView) fill(i *lockImport, f locktable.Findings) {
 	v.Live, v.LiveLocks = f.Live, []lockView{}
 	for _, l := range f.LiveList {
 		lock := lockView{Key: l.Key, Session: l.Session, Token: l.Token}
-		if !l.Until.IsZero() {
-			lock.Until = &l.Until
+		if !l.Expiry.IsZero() {
+			lock.Until = &l.Expiry
 		}
 		v.LiveLocks = append(v.LiveLocks, lock)
 	}
-	v.Unfit, v.UnfitKeys = f.Unfit, []unfitView{}
-	for _, u := range f.UnfitIDs {
-		v.UnfitKeys = append(v.UnfitKeys, unfitView{u.Key, u.Why.Error()})
+	v.Unfit, v.UnfitKeys = f.Invalid, []unfitView{}
+	for _, u := range f.InvalidKeys {
+		v.UnfitKeys = append(v.UnfitKeys, unfitView{u.Key, u.Err.Error()})
 	}
-	v.Needs = locktable.EpochAbove(f.Greatest)
+	v.Needs = locktable.EpochAbove(f.MaxToken)
 }
 
 func (v importedView) writeText(w io.Writer) {

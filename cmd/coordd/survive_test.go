@@ -153,7 +153,7 @@ func unanswered(h history.History) (n int) {
 type keeper struct {
 	*guest
 	lease *client.Lease
-	held  *history.Holding
+	held  *history.ActiveHold
 	token tokens.Token
 }
 

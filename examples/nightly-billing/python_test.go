@@ -129,7 +129,7 @@ func oldWorker(t *testing.T, endpoint string, o *options) (token string) {
 	table := locktabletest.New(t, endpoint, oldTable, "")
 	table.Put(locktabletest.Item{"LockKey": locktabletest.S("FencingTokenGenerator"), "TokenValue": locktabletest.N("70000000000")})
 	then := time.Now().Add(-time.Hour) // as the table's times are
-	n, ok := table.Take(o.lease, "old", then, then.Add(time.Minute))
+	n, ok := table.Acquire(o.lease, "old", then, then.Add(time.Minute))
 	if !ok {
 		t.Fatal("the lock is held")
 	}

@@ -62,7 +62,7 @@ func (a *actor) close(ctx context.Context) error {
 type hold struct {
 	*client.Lease
 	by     *actor
-	belief *history.Holding
+	belief *history.ActiveHold
 }
 
 // acquire waits for a lease until ctx ends.
@@ -79,7 +79,7 @@ func (a *actor) hold(l *client.Lease, err error) (*hold, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := a.stage.history.Believe(a.name, l.Name(), l.Token(), func() clock.Instant { return a.clock.toTrue(l.Deadline()) })
+	b := a.stage.history.BeginHold(a.name, l.Name(), l.Token(), func() clock.Instant { return a.clock.toTrue(l.Deadline()) })
 	context.AfterFunc(l.Context(), b.End)
 	h := &hold{Lease: l, by: a, belief: b}
 	a.mu.Lock()
@@ -104,10 +104,10 @@ func (h *hold) release(ctx context.Context) error {
 // that it sends leaves, and nothing reaches it.
 func (a *actor) stop() {
 	a.clock.stop()
-	a.stage.links.Silence(a.name)
+	a.stage.links.Isolate(a.name)
 }
 
 func (a *actor) goOn() {
 	a.clock.goOn()
-	a.stage.links.Speak(a.name)
+	a.stage.links.Reconnect(a.name)
 }

@@ -27,16 +27,16 @@ import (
 // The times of a cluster of the drill's own. They are short, so that a drill is: a real
 // cluster has an authority lease of 10 s.
 const (
-	ElectionTimeout = 300 * time.Millisecond
-	AuthorityLease  = 2 * time.Second
-	CeilingFloor    = 3 * time.Second
-	ReformAfter     = 3 * time.Second
-	WorkerTTL       = 3 * time.Second
-	// KeeperTTL is that of the one lease that is to last through everything: a takeover,
+	ElectionTimeout  = 300 * time.Millisecond
+	AuthorityLease   = 2 * time.Second
+	MinGracePeriod   = 3 * time.Second
+	RebootstrapAfter = 3 * time.Second
+	WorkerTTL        = 3 * time.Second
+	// LongTTL is that of the one lease that is to last through everything: a takeover,
 	// and a search among nodes that do not answer, have to come within two thirds of it.
 	// It is the longest, so it is the ceiling of TTLs too.
-	KeeperTTL = 9 * time.Second
-	probeTTL  = leases.MinTTL
+	LongTTL  = 9 * time.Second
+	probeTTL = leases.MinTTL
 )
 
 // Workers is how many workers compete for a few names.

@@ -40,7 +40,7 @@ func (s *stage) follower(leader string) string {
 }
 
 // arbiter sets what becomes of some nodes' calls of the arbiter.
-func (s *stage) arbiter(ctx context.Context, w subject.Way, names ...string) error {
+func (s *stage) arbiter(ctx context.Context, w subject.ArbiterFault, names ...string) error {
 	return s.all(names, func(m *member) error {
 		m.faults.arbiter = w
 		return m.inject(ctx, m.faults)
@@ -54,7 +54,7 @@ func (s *stage) cutArbiter(ctx context.Context, names ...string) error {
 
 // isolate cuts some nodes off from everybody, and from the arbiter.
 func (s *stage) isolate(ctx context.Context, names ...string) error {
-	s.links.Silence(names...)
+	s.links.Isolate(names...)
 	return s.all(names, func(m *member) error {
 		m.faults.silent, m.faults.arbiter = true, subject.Cut
 		return m.inject(ctx, m.faults)

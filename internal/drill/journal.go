@@ -25,7 +25,7 @@ type journal struct {
 type phase struct {
 	name     string
 	from, to clock.Instant
-	bound    *Bound
+	bound    *Limit
 }
 
 // fault is something that is broken; to is zero until it is mended.
@@ -57,7 +57,7 @@ func (j *journal) add(at clock.Instant, kind EventKind, text string) {
 }
 
 // phase begins a part of the drill, and ends the one before.
-func (j *journal) phase(bound *Bound, name string) {
+func (j *journal) phase(bound *Limit, name string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	now := j.clock.Now()

@@ -36,9 +36,9 @@ func (s *stage) ownMembers() (all []*member) {
 		name, site, clock := fmt.Sprintf("n%d", i+1), ownSites[i*len(ownSites)/nodeCount], newMachineClock(s.clock)
 		config := node.Config{
 			Name: name, Site: site, InMemory: true, Listen: "127.0.0.1:0",
-			ElectionTimeout: ElectionTimeout, RebootstrapAfter: ReformAfter,
+			ElectionTimeout: ElectionTimeout, RebootstrapAfter: RebootstrapAfter,
 			Arbiter: s.cfg.Store, ArbiterName: s.cfg.Cluster,
-			Authority: node.AuthorityConfig{Lease: AuthorityLease, MinGracePeriod: CeilingFloor, Shards: leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}},
+			Authority: node.AuthorityConfig{Lease: AuthorityLease, MinGracePeriod: MinGracePeriod, Shards: leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}},
 			Clock:     clock, Log: s.cfg.Log,
 		}
 		l := &local{Subject: subject.New(config, s.links, s.cfg.chance(uint64(100+i))), clock: clock}
@@ -72,7 +72,7 @@ func (s *stage) reach(ctx context.Context) error {
 func (l *local) address() string { return l.addr }
 
 func (l *local) look(context.Context) (node.Status, bool) {
-	n := l.Now()
+	n := l.Node()
 	if n == nil {
 		return node.Status{}, false
 	}
@@ -80,7 +80,7 @@ func (l *local) look(context.Context) (node.Status, bool) {
 }
 
 func (l *local) inject(_ context.Context, f faults) error {
-	l.Arbiter(f.arbiter)
+	l.SetArbiterFault(f.arbiter)
 	return nil
 }
 
@@ -93,12 +93,12 @@ func (l *local) start(ctx context.Context) error {
 	if err := l.Start(ctx); err != nil {
 		return err
 	}
-	l.addr = l.Now().Address()
+	l.addr = l.Node().Address()
 	return nil
 }
 
 func (l *local) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
-	n := l.Now()
+	n := l.Node()
 	if n == nil {
 		return node.AuthorityChange{}, &leases.UnavailableError{Reason: "there is no such process"}
 	}
@@ -108,5 +108,5 @@ func (l *local) handOver(ctx context.Context, to string) (node.AuthorityChange, 
 // close ends the node, which keeps nothing.
 func (l *local) close() {
 	l.Kill()
-	l.Bury()
+	l.Wait()
 }

@@ -42,10 +42,10 @@ type machine interface {
 type faults struct {
 	silent  bool     // cut off from everybody
 	cut     []string // names of nodes that it is cut off from
-	arbiter subject.Way
+	arbiter subject.ArbiterFault
 }
 
-func (f faults) none() bool { return !f.silent && len(f.cut) == 0 && f.arbiter == subject.Open }
+func (f faults) none() bool { return !f.silent && len(f.cut) == 0 && f.arbiter == subject.NoFault }
 
 // member returns the node of that name.
 func (s *stage) member(name string) *member {

@@ -14,9 +14,9 @@ func (s *stage) result(sc scenario, failure error) Result {
 	grants := freshGrants(h)
 	r := Result{
 		Scenario: sc.Name, Seed: s.cfg.Seed, TookMS: s.journal.ms(s.over), Events: events,
-		Verdicts:        s.judge(sc, h, writes).verdicts(sc.NotPromised),
+		Verdicts:        s.judge(sc, h, writes).verdicts(sc.NotGuaranteed),
 		WithoutGrantsMS: longest(gaps(grants, s.measured, s.over)).Milliseconds(),
-		LateMS:          s.sampler.late.Milliseconds(), election: s.times.election.Milliseconds(),
+		StallMS:         s.sampler.late.Milliseconds(), election: s.times.election.Milliseconds(),
 		Counts:   s.counts(h, writes),
 		Timeline: s.timeline(h, writes, faults, grants),
 	}
@@ -25,7 +25,7 @@ func (s *stage) result(sc scenario, failure error) Result {
 	}
 	for _, p := range phases {
 		r.Phases = append(r.Phases, Phase{
-			Name: p.name, FromMS: s.journal.ms(p.from), ToMS: s.journal.ms(p.to), Bound: p.bound,
+			Name: p.name, FromMS: s.journal.ms(p.from), ToMS: s.journal.ms(p.to), Limit: p.bound,
 			WithoutGrantsMS: longest(gaps(grants, p.from, p.to)).Milliseconds(),
 		})
 	}
@@ -35,7 +35,7 @@ func (s *stage) result(sc scenario, failure error) Result {
 // judge looks for what speaks against the promises.
 func (s *stage) judge(sc scenario, h history.History, writes []write) *findings {
 	f := newFindings()
-	_, f.apart = sc.NotPromised[Authority]
+	_, f.apart = sc.NotGuaranteed[Authority]
 	f.history(h)
 	f.register(writes, h)
 	f.nodes(s.sampler.checks.evidence, s.sampler.count)
@@ -50,7 +50,7 @@ func (s *stage) counts(h history.History, writes []write) Counts {
 		if w.accepted {
 			counts.Accepted++
 		} else {
-			counts.Refused++
+			counts.Rejected++
 		}
 	}
 	return counts
@@ -101,14 +101,14 @@ func (s *stage) holders(h history.History, writes []write) (lanes []Lane) {
 			continue
 		}
 		l := Lane{Name: name}
-		for _, b := range h.Beliefs {
+		for _, b := range h.Holds {
 			if b.Client == name && b.From.Before(s.over) {
 				l.Spans = append(l.Spans, s.span(b.From, b.Until, SpanHeld, fmt.Sprintf("%s, token %v", b.Name, b.Token)))
 			}
 		}
 		for _, w := range writes {
 			if w.by == name && !w.accepted {
-				l.Marks = append(l.Marks, Mark{AtMS: s.journal.ms(w.at), Name: w.name, Token: w.token, Over: w.greatest})
+				l.Marks = append(l.Marks, Mark{AtMS: s.journal.ms(w.at), Name: w.name, Token: w.token, Fence: w.greatest})
 			}
 		}
 		lanes = append(lanes, l)

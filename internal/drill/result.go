@@ -15,28 +15,30 @@ type Result struct {
 	// WithoutGrantsMS is the longest time in which nothing was granted anew.
 	WithoutGrantsMS int64   `json:"without_grants_ms"`
 	Phases          []Phase `json:"phases"`
-	// LateMS is the longest time for which this machine did not let the drill run. Where
+	// StallMS is the longest time for which this machine did not let the drill run. Where
 	// it is much of an election timeout, a leader may lose its term by that alone.
-	LateMS   int64    `json:"late_ms"`
+	StallMS  int64    `json:"stall_ms"`
 	election int64    // the election timeout, in ms
 	Counts   Counts   `json:"counts"`
 	Events   []Event  `json:"events"`
 	Timeline Timeline `json:"timeline"`
 }
 
-// Bad reports whether a promise was broken or could not be judged, or the drill did not
+// Failed reports whether a promise was broken or could not be judged, or the drill did not
 // get to its end.
-func (r *Result) Bad() bool {
+func (r *Result) Failed() bool {
 	for _, v := range r.Verdicts {
-		if v.Outcome == Broken || v.Outcome == NotKnown {
+		if v.Outcome == Violated || v.Outcome == Inconclusive {
 			return true
 		}
 	}
 	return r.Failure != ""
 }
 
-// Late reports whether the machine was so late that it may have cost a leader its term.
-func (r *Result) Late() bool { return r.LateMS >= max(r.election, ElectionTimeout.Milliseconds())/3 }
+// Stalled reports whether the machine was so late that it may have cost a leader its term.
+func (r *Result) Stalled() bool {
+	return r.StallMS >= max(r.election, ElectionTimeout.Milliseconds())/3
+}
 
 // Phase is a part of a drill, from one fault, or its end, to the next.
 type Phase struct {
@@ -45,16 +47,16 @@ type Phase struct {
 	ToMS   int64  `json:"to_ms"`
 	// WithoutGrantsMS is the longest time within the phase in which nothing was granted anew.
 	WithoutGrantsMS int64  `json:"without_grants_ms"`
-	Bound           *Bound `json:"bound,omitempty"` // nil: the design gives none
+	Limit           *Limit `json:"limit,omitempty"` // nil: the design gives none
 }
 
-// Within reports whether the phase kept to its bound; one without a bound does.
-func (p *Phase) Within() bool { return p.Bound == nil || p.WithoutGrantsMS <= p.Bound.LimitMS }
+// WithinLimit reports whether the phase kept to its bound; one without a bound does.
+func (p *Phase) WithinLimit() bool { return p.Limit == nil || p.WithoutGrantsMS <= p.Limit.MaxMS }
 
-// Bound is what the design says of the time without fresh grants.
-type Bound struct {
-	LimitMS int64  `json:"limit_ms"`
-	Why     string `json:"why"` // how it is reckoned
+// Limit is what the design says of the time without fresh grants.
+type Limit struct {
+	MaxMS  int64  `json:"max_ms"`
+	Reason string `json:"reason"` // how it is reckoned
 }
 
 // Counts says how much has happened. A drill in which little did shows little.
@@ -63,7 +65,7 @@ type Counts struct {
 	Renewals int `json:"renewals"`
 	Releases int `json:"releases"`
 	Accepted int `json:"writes_accepted"` // by the register that checks tokens
-	Refused  int `json:"writes_refused"`
+	Rejected int `json:"writes_rejected"`
 	Samples  int `json:"samples"` // looks at the status of a node
 }
 
@@ -123,9 +125,9 @@ const (
 	SpanImporting SpanKind = "importing" // a group takes the leases over
 
 	SpanDown      SpanKind = "down"      // of a node: there is no such process, or it does not answer
-	SpanFollows   SpanKind = "follows"   // it knows a leader
-	SpanAlone     SpanKind = "alone"     // it knows none
-	SpanLeads     SpanKind = "leads"     // it leads, without a window
+	SpanFollower  SpanKind = "follower"  // it knows a leader
+	SpanNoLeader  SpanKind = "no_leader" // it knows none
+	SpanLeader    SpanKind = "leader"    // it leads, without a window
 	SpanWindow    SpanKind = "window"    // it leads, with a window
 	SpanRegisters SpanKind = "registers" // it serves by the arbiter's registers
 
@@ -139,5 +141,5 @@ type Mark struct {
 	AtMS  int64        `json:"at_ms"`
 	Name  string       `json:"name"`
 	Token tokens.Token `json:"token"`
-	Over  tokens.Token `json:"over"` // the greatest that had written before
+	Fence tokens.Token `json:"fence"` // the greatest that had written before
 }

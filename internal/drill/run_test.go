@@ -21,7 +21,7 @@ func TestRun(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r.Bad() {
+	if r.Failed() {
 		t.Errorf("got %q and %+v, want a drill in which nothing was broken", r.Failure, r.Verdicts)
 	}
 	if !slices.Equal(told, r.Events) {
@@ -40,7 +40,7 @@ func checkPhases(t *testing.T, r Result) {
 		t.Fatalf("got %d phases, want calm, fault and return", len(r.Phases))
 	}
 	killed := r.Phases[1]
-	if killed.WithoutGrantsMS < 100 || killed.Bound == nil || r.WithoutGrantsMS < killed.WithoutGrantsMS {
+	if killed.WithoutGrantsMS < 100 || killed.Limit == nil || r.WithoutGrantsMS < killed.WithoutGrantsMS {
 		t.Errorf("got %+v, and %d ms at the longest: want that nothing is granted while nobody leads", killed, r.WithoutGrantsMS)
 	}
 	for i, p := range r.Phases {

@@ -117,7 +117,7 @@ func (p *sampler) take(v view) {
 // text is what a span of the node's lane says.
 func (l look) text() string {
 	switch kind := l.kind(); kind {
-	case SpanWindow, SpanLeads:
+	case SpanWindow, SpanLeader:
 		return fmt.Sprintf("term %d", l.Term)
 	case SpanRegisters, SpanGrace:
 		return fmt.Sprintf("epoch %d", l.root.Epoch)

@@ -81,11 +81,11 @@ func TestLane(t *testing.T) {
 	for _, c := range []struct {
 		at   float64
 		kind SpanKind
-	}{{1, SpanFollows}, {2, SpanFollows}, {3, SpanWindow}, {12, SpanDown}} {
+	}{{1, SpanFollower}, {2, SpanFollower}, {3, SpanWindow}, {12, SpanDown}} {
 		l.add(seconds(c.at)[0], c.kind, "")
 	}
 	got := s.spans(l)
-	want := []Span{{FromMS: 1000, ToMS: 3000, Kind: SpanFollows}, {FromMS: 3000, ToMS: 10_000, Kind: SpanWindow}}
+	want := []Span{{FromMS: 1000, ToMS: 3000, Kind: SpanFollower}, {FromMS: 3000, ToMS: 10_000, Kind: SpanWindow}}
 	if len(got) != 2 || got[0] != want[0] || got[1] != want[1] {
 		t.Errorf("got %+v, want %+v", got, want)
 	}

@@ -8,20 +8,20 @@ import (
 
 // Scenario is one drill, as it is told to people.
 type Scenario struct {
-	Name  string `json:"name"`
-	What  string `json:"what"`  // happens
-	Shows string `json:"shows"` // what is to be seen
-	// Bound is what the design says of the time without fresh grants.
-	Bound string `json:"bound"`
-	// NotPromised has the promises that are not made in this drill, and why.
-	NotPromised map[Invariant]string `json:"not_promised,omitempty"`
+	Name        string `json:"name"`
+	Description string `json:"description"` // happens
+	Expected    string `json:"expected"`    // what is to be seen
+	// Limit is what the design says of the time without fresh grants.
+	Limit string `json:"limit"`
+	// NotGuaranteed has the promises that are not made in this drill, and why.
+	NotGuaranteed map[Invariant]string `json:"not_guaranteed,omitempty"`
 }
 
 // scenario is one that can be carried out.
 type scenario struct {
 	Scenario
-	keeps time.Duration        // the keeper's TTL in a cluster of the drill's own; 0: KeeperTTL
-	unfit func(Setting) string // why it cannot be run there; empty: it can. nil: it always can
+	keeps time.Duration            // the keeper's TTL in a cluster of the drill's own; 0: LongTTL
+	unfit func(Environment) string // why it cannot be run there; empty: it can. nil: it always can
 	play  func(context.Context, *stage) error
 }
 
@@ -29,7 +29,7 @@ func (s scenario) keeperTTL() time.Duration {
 	if s.keeps != 0 {
 		return s.keeps
 	}
-	return KeeperTTL
+	return LongTTL
 }
 
 // Scenarios is all drills, in the order in which they are best read.

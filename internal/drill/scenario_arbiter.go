@@ -9,10 +9,10 @@ import (
 
 var arbiterMajority = scenario{
 	Scenario: Scenario{
-		Name:  "partition-arbiter-majority",
-		What:  "The leader, with half of the workers, is cut off from the other nodes, which reach the arbiter.",
-		Shows: "Those choose another leader, which the arbiter confirms. The old one's window runs out: its workers stop at their own deadlines.",
-		Bound: leaderText,
+		Name:        "partition-arbiter-majority",
+		Description: "The leader, with half of the workers, is cut off from the other nodes, which reach the arbiter.",
+		Expected:    "Those choose another leader, which the arbiter confirms. The old one's window runs out: its workers stop at their own deadlines.",
+		Limit:       leaderText,
 	},
 	play: func(ctx context.Context, s *stage) error {
 		leader, err := s.leader(ctx)
@@ -49,10 +49,10 @@ var arbiterMajority = scenario{
 
 var arbiterMinority = scenario{
 	Scenario: Scenario{
-		Name:  "partition-arbiter-minority",
-		What:  "One node, with half of the workers, is cut off from the others, and it alone reaches the arbiter.",
-		Shows: "The others have a leader but neither the arbiter nor all pledges: its window runs out. The one takes over and grants by the registers, to whoever reaches it.",
-		Bound: takeoverText,
+		Name:        "partition-arbiter-minority",
+		Description: "One node, with half of the workers, is cut off from the others, and it alone reaches the arbiter.",
+		Expected:    "The others have a leader but neither the arbiter nor all pledges: its window runs out. The one takes over and grants by the registers, to whoever reaches it.",
+		Limit:       takeoverText,
 	},
 	play: func(ctx context.Context, s *stage) error {
 		leader, err := s.leader(ctx)
@@ -92,11 +92,11 @@ func (s *stage) minority(ctx context.Context, one string) error {
 
 var arbiterNeither = scenario{
 	Scenario: Scenario{
-		Name:  "partition-arbiter-neither",
-		What:  "The two sites are cut off from each other, and neither reaches the arbiter.",
-		Shows: "Nobody may grant or renew: holders stop at their own deadlines. Once all reach each other and the arbiter again, whichever is first goes on: the Raft group, or a node that takes over, after a grace.",
-		Bound: "the partition, and then " + takeoverText,
-		NotPromised: map[Invariant]string{
+		Name:        "partition-arbiter-neither",
+		Description: "The two sites are cut off from each other, and neither reaches the arbiter.",
+		Expected:    "Nobody may grant or renew: holders stop at their own deadlines. Once all reach each other and the arbiter again, whichever is first goes on: the Raft group, or a node that takes over, after a grace.",
+		Limit:       "the partition, and then " + takeoverText,
+		NotGuaranteed: map[Invariant]string{
 			Continuity: "nobody serves for longer than a lease lasts",
 		},
 	},
@@ -125,10 +125,10 @@ var arbiterNeither = scenario{
 
 var arbiterOut = scenario{
 	Scenario: Scenario{
-		Name:  "arbiter-out",
-		What:  "No node reaches the arbiter for three authority leases.",
-		Shows: "Nothing: the leader's window rests on the pledges of all nodes instead.",
-		Bound: noneText,
+		Name:        "arbiter-out",
+		Description: "No node reaches the arbiter for three authority leases.",
+		Expected:    "Nothing: the leader's window rests on the pledges of all nodes instead.",
+		Limit:       noneText,
 	},
 	play: func(ctx context.Context, s *stage) error {
 		s.journal.phase(noInterruption, "the arbiter is out")
@@ -148,10 +148,10 @@ var arbiterOut = scenario{
 
 var arbiterThrottled = scenario{
 	Scenario: Scenario{
-		Name:  "arbiter-throttled",
-		What:  "The arbiter refuses nine of ten calls for three authority leases, and is slow with the others.",
-		Shows: "Nothing: the leader's window rests on the pledges of all nodes, and on what comes through.",
-		Bound: noneText,
+		Name:        "arbiter-throttled",
+		Description: "The arbiter refuses nine of ten calls for three authority leases, and is slow with the others.",
+		Expected:    "Nothing: the leader's window rests on the pledges of all nodes, and on what comes through.",
+		Limit:       noneText,
 	},
 	play: func(ctx context.Context, s *stage) error {
 		s.journal.phase(noInterruption, "the arbiter throttles")

@@ -13,10 +13,10 @@ const ledger = "ledger"
 
 var zombieWorker = scenario{
 	Scenario: Scenario{
-		Name:  "zombie-worker",
-		What:  "A worker is stopped between a look at its lease and a write, goes on long after the lease has passed to another, and writes.",
-		Shows: "No lease can prevent that write. The register refuses it, since it has been written to under a greater token.",
-		Bound: noneText,
+		Name:        "zombie-worker",
+		Description: "A worker is stopped between a look at its lease and a write, goes on long after the lease has passed to another, and writes.",
+		Expected:    "No lease can prevent that write. The register refuses it, since it has been written to under a greater token.",
+		Limit:       noneText,
 	},
 	play: func(ctx context.Context, s *stage) error {
 		zombie, err := s.actor("zombie")
@@ -87,18 +87,18 @@ const tooFast = 3
 
 var clockDrift = scenario{
 	Scenario: Scenario{
-		Name:  "clock-drift",
-		What:  "A node's clock runs three times as fast as it should. That node is cut off from the others, and it alone reaches the arbiter.",
-		Shows: "It takes over too soon, while the leader still has a window, and grants a lease that somebody holds. Tokens depend on no clock: the register refuses the earlier holder's writes.",
-		Bound: "none is given",
-		NotPromised: map[Invariant]string{
+		Name:        "clock-drift",
+		Description: "A node's clock runs three times as fast as it should. That node is cut off from the others, and it alone reaches the arbiter.",
+		Expected:    "It takes over too soon, while the leader still has a window, and grants a lease that somebody holds. Tokens depend on no clock: the register refuses the earlier holder's writes.",
+		Limit:       "none is given",
+		NotGuaranteed: map[Invariant]string{
 			Authority:  "clocks are assumed to run at the same rate but for 1 %",
 			Exclusion:  "clocks are assumed to run at the same rate but for 1 %",
 			Continuity: "clocks are assumed to run at the same rate but for 1 %",
 		},
 	},
-	keeps: CeilingFloor, // a short grace shows more
-	unfit: func(at Setting) string {
+	keeps: MinGracePeriod, // a short grace shows more
+	unfit: func(at Environment) string {
 		if at.staged {
 			return "it breaks the promises on purpose, for all clients of the cluster, by a clock that a node has for itself alone in a drill's own process"
 		}

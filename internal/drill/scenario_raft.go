@@ -8,10 +8,10 @@ import (
 
 var leaderKilled = scenario{
 	Scenario: Scenario{
-		Name:  "leader-killed",
-		What:  "The leader's process is killed, and started again with what it keeps: nothing, or its data.",
-		Shows: "Another node leads within a few election timeouts. The arbiter only confirms it.",
-		Bound: leaderText,
+		Name:        "leader-killed",
+		Description: "The leader's process is killed, and started again with what it keeps: nothing, or its data.",
+		Expected:    "Another node leads within a few election timeouts. The arbiter only confirms it.",
+		Limit:       leaderText,
 	},
 	play: func(ctx context.Context, s *stage) error {
 		leader, err := s.leader(ctx)
@@ -45,12 +45,12 @@ var leaderKilled = scenario{
 
 var memoryLost = scenario{
 	Scenario: Scenario{
-		Name:  "memory-lost",
-		What:  "All nodes are killed at once and start again with nothing: no log, no leases.",
-		Shows: "The arbiter's registers remember who had authority. A node takes over, holders present their leases again, and the nodes form a new Raft group.",
-		Bound: takeoverText,
+		Name:        "memory-lost",
+		Description: "All nodes are killed at once and start again with nothing: no log, no leases.",
+		Expected:    "The arbiter's registers remember who had authority. A node takes over, holders present their leases again, and the nodes form a new Raft group.",
+		Limit:       takeoverText,
 	},
-	unfit: func(at Setting) string {
+	unfit: func(at Environment) string {
 		if !at.forget {
 			return "a node has its data in a folder, and so loses no memory"
 		}
@@ -78,12 +78,12 @@ var memoryLost = scenario{
 
 var quorumLost = scenario{
 	Scenario: Scenario{
-		Name:  "quorum-lost",
-		What:  "One of two sites, and the majority with it, is cut off from everybody, and comes back later.",
-		Shows: "The nodes that are left are no majority: after the authority lease and a grace they grant by the arbiter's registers, then form a Raft group of their own. Those that come back join it.",
-		Bound: takeoverText,
+		Name:        "quorum-lost",
+		Description: "One of two sites, and the majority with it, is cut off from everybody, and comes back later.",
+		Expected:    "The nodes that are left are no majority: after the authority lease and a grace they grant by the arbiter's registers, then form a Raft group of their own. Those that come back join it.",
+		Limit:       takeoverText,
 	},
-	unfit: func(at Setting) string {
+	unfit: func(at Environment) string {
 		if !at.divisive {
 			return "no site can be lost with the majority and leave two nodes, which takes four members at least"
 		}
@@ -115,10 +115,10 @@ var quorumLost = scenario{
 
 var planned = scenario{
 	Scenario: Scenario{
-		Name:  "planned",
-		What:  "An operator passes authority to the arbiter's registers, and back.",
-		Shows: "No wait and no grace: the leader finishes what it has begun and writes the leases into the registers itself.",
-		Bound: "1 s each way",
+		Name:        "planned",
+		Description: "An operator passes authority to the arbiter's registers, and back.",
+		Expected:    "No wait and no grace: the leader finishes what it has begun and writes the leases into the registers itself.",
+		Limit:       "1 s each way",
 	},
 	play: func(ctx context.Context, s *stage) error {
 		s.journal.phase(handOver, "authority passes to the registers")

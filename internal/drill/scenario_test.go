@@ -8,7 +8,7 @@ import (
 func TestScenarios(t *testing.T) {
 	seen := map[string]bool{}
 	for _, s := range Scenarios() {
-		if s.Name == "" || s.What == "" || s.Shows == "" || s.Bound == "" {
+		if s.Name == "" || s.Description == "" || s.Expected == "" || s.Limit == "" {
 			t.Errorf("%+v: something is not told", s)
 		}
 		if seen[s.Name] {
@@ -18,7 +18,7 @@ func TestScenarios(t *testing.T) {
 		if found, ok := find(s.Name); !ok || found.Name != s.Name || found.play == nil {
 			t.Errorf("%s is not found", s.Name)
 		}
-		if _, ok := s.NotPromised[Tokens]; ok {
+		if _, ok := s.NotGuaranteed[Tokens]; ok {
 			t.Errorf("%s does not promise I3, which rests on nothing that a drill breaks", s.Name)
 		}
 	}
@@ -27,7 +27,7 @@ func TestScenarios(t *testing.T) {
 // The bound of a takeover is as docs/design/protocol.md reckons it.
 func TestTakeoverBound(t *testing.T) {
 	// (2 s + 9 s)·1.01 + 0.2 s + 2 s
-	if got, want := ownTimes(KeeperTTL).takeoverBound(), 13310*time.Millisecond; got != want {
+	if got, want := ownTimes(LongTTL).takeoverBound(), 13310*time.Millisecond; got != want {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
@@ -35,7 +35,7 @@ func TestTakeoverBound(t *testing.T) {
 // A staging cluster with the times of a drill's own is drilled with the same TTLs; one with
 // the default times with TTLs that live through a takeover.
 func TestTimesOf(t *testing.T) {
-	if got, want := timesOf(ElectionTimeout, AuthorityLease, ReformAfter, CeilingFloor), ownTimes(KeeperTTL); got != want {
+	if got, want := timesOf(ElectionTimeout, AuthorityLease, RebootstrapAfter, MinGracePeriod), ownTimes(LongTTL); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 	got := timesOf(time.Second, 10*time.Second, 30*time.Second, time.Minute)

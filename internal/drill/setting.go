@@ -20,15 +20,15 @@ type Staging struct {
 	TLS   *transport.TLS // nil: plaintext
 }
 
-// Setting is what there is to drill.
-type Setting struct {
+// Environment is what there is to drill.
+type Environment struct {
 	staged   bool
 	forget   bool // all nodes keep everything in memory
 	divisive bool // one of two sites can be lost with the majority, and leaves two nodes
 }
 
-// Unfit says why a drill of that name cannot be run there; empty: it can.
-func (s Setting) Unfit(name string) string {
+// SkipReason says why a drill of that name cannot be run there; empty: it can.
+func (s Environment) SkipReason(name string) string {
 	sc, ok := find(name)
 	if !ok || sc.unfit == nil {
 		return ""
@@ -37,7 +37,7 @@ func (s Setting) Unfit(name string) string {
 }
 
 // memory is what a node begins its next life with.
-func (s Setting) memory() string {
+func (s Environment) memory() string {
 	if s.forget {
 		return "an empty memory"
 	}
@@ -45,11 +45,11 @@ func (s Setting) memory() string {
 }
 
 // ownSetting is that of a cluster of the drill's own.
-func ownSetting() Setting { return Setting{forget: true, divisive: true} }
+func ownSetting() Environment { return Environment{forget: true, divisive: true} }
 
 // Inspect looks at a staging cluster: it can be drilled if there is an arbiter, and every
 // member answers and takes part in drills. The error says what is not so.
-func Inspect(ctx context.Context, at Staging) (Setting, error) {
+func Inspect(ctx context.Context, at Staging) (Environment, error) {
 	cfg := Config{Staging: &at}
 	cfg.setDefaults()
 	s := newStage(cfg, 0, nil)
@@ -109,7 +109,7 @@ func (s *stage) enrol(ctx context.Context, members []*coorddv1.Member, addrs map
 	slices.SortFunc(members, func(a, b *coorddv1.Member) int {
 		return cmp.Or(strings.Compare(a.GetSite(), b.GetSite()), strings.Compare(a.GetName(), b.GetName()))
 	})
-	s.setting = Setting{staged: true, forget: true}
+	s.setting = Environment{staged: true, forget: true}
 	var errs []error
 	for _, m := range members {
 		machine, err := newStaged(m.GetName(), addrs, s.cfg.Staging.TLS, s.clock)
@@ -117,7 +117,7 @@ func (s *stage) enrol(ctx context.Context, members []*coorddv1.Member, addrs map
 			return 0, err
 		}
 		s.members = append(s.members, &member{name: m.GetName(), site: m.GetSite(), machine: machine})
-		s.links.Home(m.GetName(), m.GetAddress())
+		s.links.Register(m.GetName(), m.GetAddress())
 		d, err := machine.describe(ctx)
 		errs = append(errs, err)
 		s.setting.forget = s.setting.forget && d.GetInMemory()

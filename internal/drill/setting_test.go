@@ -42,16 +42,16 @@ func TestSites(t *testing.T) {
 // says why.
 func TestUnfit(t *testing.T) {
 	for _, tt := range []struct {
-		setting Setting
+		setting Environment
 		unfit   string
 	}{
 		{ownSetting(), ""},
-		{Setting{staged: true, forget: true, divisive: true}, "clock-drift"},
-		{Setting{staged: true}, "quorum-lost memory-lost clock-drift"},
+		{Environment{staged: true, forget: true, divisive: true}, "clock-drift"},
+		{Environment{staged: true}, "quorum-lost memory-lost clock-drift"},
 	} {
 		var unfit []string
 		for _, name := range names() {
-			if tt.setting.Unfit(name) != "" {
+			if tt.setting.SkipReason(name) != "" {
 				unfit = append(unfit, name)
 			}
 		}

@@ -21,7 +21,7 @@ type stage struct {
 	cfg      Config
 	clock    clock.Clock // the true one, in which all is recorded
 	links    *links.Network
-	setting  Setting
+	setting  Environment
 	times    times
 	history  *history.Recorder
 	register *register
@@ -71,7 +71,7 @@ func (s *stage) begin(ctx context.Context, sc scenario) error {
 	if err := open(ctx); err != nil {
 		return err
 	}
-	if why := s.setting.Unfit(sc.Name); why != "" {
+	if why := s.setting.SkipReason(sc.Name); why != "" {
 		return &leases.InvalidError{Field: "drill", Value: sc.Name, Want: "one that can be run there: " + why}
 	}
 	s.sampler = newSampler(s, s.members)

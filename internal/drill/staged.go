@@ -113,7 +113,7 @@ func (s *staged) look(ctx context.Context) (node.Status, bool) {
 	return fromStatus(r.GetCluster()), true
 }
 
-var ways = map[subject.Way]drillv1.Way{subject.Open: drillv1.Way_WAY_UNSPECIFIED, subject.Cut: drillv1.Way_WAY_CUT, subject.Throttled: drillv1.Way_WAY_THROTTLED}
+var ways = map[subject.ArbiterFault]drillv1.Way{subject.NoFault: drillv1.Way_WAY_UNSPECIFIED, subject.Cut: drillv1.Way_WAY_CUT, subject.Throttled: drillv1.Way_WAY_THROTTLED}
 
 func (s *staged) inject(ctx context.Context, f faults) error {
 	req := &drillv1.InjectRequest{Silent: f.silent, Arbiter: ways[f.arbiter], ForMs: uint32(faultTime.Milliseconds())}

@@ -19,8 +19,8 @@ type Summary struct {
 type PhaseSummary struct {
 	Name          string `json:"name"`
 	WithoutGrants Spread `json:"without_grants"`
-	Bound         *Bound `json:"bound,omitempty"`
-	Within        bool   `json:"within_bound"` // in every round; true without a bound
+	Limit         *Limit `json:"limit,omitempty"`
+	WithinLimit   bool   `json:"within_limit"` // in every round; true without a bound
 }
 
 // Spread is the middle and the greatest of a few measurements.
@@ -29,18 +29,18 @@ type Spread struct {
 	MaxMS    int64 `json:"max_ms"`
 }
 
-// Bad reports whether any round was.
-func (s *Summary) Bad() bool {
-	return slices.ContainsFunc(s.Rounds, func(r Result) bool { return r.Bad() })
+// Failed reports whether any round was.
+func (s *Summary) Failed() bool {
+	return slices.ContainsFunc(s.Rounds, func(r Result) bool { return r.Failed() })
 }
 
-// Within reports whether every phase kept to its bound.
-func (s *Summary) Within() bool {
-	return !slices.ContainsFunc(s.Phases, func(p PhaseSummary) bool { return !p.Within })
+// WithinLimit reports whether every phase kept to its bound.
+func (s *Summary) WithinLimit() bool {
+	return !slices.ContainsFunc(s.Phases, func(p PhaseSummary) bool { return !p.WithinLimit })
 }
 
-// Summarise takes the rounds of one drill, at least one.
-func Summarise(rounds []Result) Summary {
+// Summarize takes the rounds of one drill, at least one.
+func Summarize(rounds []Result) Summary {
 	sc, _ := find(rounds[0].Scenario)
 	s := Summary{Scenario: sc.Scenario, Rounds: rounds}
 	var longest []int64
@@ -63,7 +63,7 @@ func Summarise(rounds []Result) Summary {
 
 // summarisePhase takes the i-th phase of those rounds that have got so far.
 func summarisePhase(rounds []Result, i int) PhaseSummary {
-	s := PhaseSummary{Within: true}
+	s := PhaseSummary{WithinLimit: true}
 	var all []int64
 	for _, r := range rounds {
 		if i >= len(r.Phases) {
@@ -71,14 +71,16 @@ func summarisePhase(rounds []Result, i int) PhaseSummary {
 		}
 		p := r.Phases[i]
 		all = append(all, p.WithoutGrantsMS)
-		s.Name, s.Bound, s.Within = p.Name, p.Bound, s.Within && p.Within()
+		s.Name, s.Limit, s.WithinLimit = p.Name, p.Limit, s.WithinLimit && p.WithinLimit()
 	}
 	s.WithoutGrants = spread(all)
 	return s
 }
 
 // gravity orders outcomes, the worst last.
-func gravity(o Outcome) int { return slices.Index([]Outcome{Kept, NotPromised, NotKnown, Broken}, o) }
+func gravity(o Outcome) int {
+	return slices.Index([]Outcome{Passed, NotGuaranteed, Inconclusive, Violated}, o)
+}
 
 // spread is that of at least one measurement.
 func spread(all []int64) Spread {

@@ -7,22 +7,22 @@ func TestSummarise(t *testing.T) {
 		return Result{
 			Scenario: "planned", WithoutGrantsMS: ms,
 			Verdicts: []Verdict{{Invariant: Authority, Outcome: o}},
-			Phases:   []Phase{{Name: "one", WithoutGrantsMS: ms, Bound: &Bound{LimitMS: 30}}, {Name: "two", WithoutGrantsMS: 1}},
+			Phases:   []Phase{{Name: "one", WithoutGrantsMS: ms, Limit: &Limit{MaxMS: 30}}, {Name: "two", WithoutGrantsMS: 1}},
 		}
 	}
-	cut := round(20, Kept)
+	cut := round(20, Passed)
 	cut.Phases = cut.Phases[:1] // it did not get to the second
-	s := Summarise([]Result{round(50, Kept), cut, round(10, Broken), round(30, NotPromised)})
-	if s.Name != "planned" || s.What == "" {
+	s := Summarize([]Result{round(50, Passed), cut, round(10, Violated), round(30, NotGuaranteed)})
+	if s.Name != "planned" || s.Description == "" {
 		t.Errorf("got %+v, want what the drill is", s.Scenario)
 	}
 	if s.WithoutGrants != (Spread{MedianMS: 25, MaxMS: 50}) {
 		t.Errorf("got %+v, want the middle and the greatest", s.WithoutGrants)
 	}
-	if s.Verdicts[0].Outcome != Broken || !s.Bad() {
+	if s.Verdicts[0].Outcome != Violated || !s.Failed() {
 		t.Errorf("got %+v, want the worst verdict", s.Verdicts)
 	}
-	if len(s.Phases) != 2 || s.Phases[0].Within || !s.Phases[1].Within || s.Within() {
+	if len(s.Phases) != 2 || s.Phases[0].WithinLimit || !s.Phases[1].WithinLimit || s.WithinLimit() {
 		t.Errorf("got %+v, want that the first phase is over its bound once", s.Phases)
 	}
 }

@@ -19,14 +19,14 @@ type times struct {
 
 // ownTimes are those of a cluster that a drill starts itself.
 func ownTimes(keeper time.Duration) times {
-	return times{election: ElectionTimeout, lease: AuthorityLease, reform: ReformAfter, worker: WorkerTTL, keeper: keeper, ceiling: keeper}
+	return times{election: ElectionTimeout, lease: AuthorityLease, reform: RebootstrapAfter, worker: WorkerTTL, keeper: keeper, ceiling: keeper}
 }
 
 // timesOf are those that suit a cluster. ceiling is the longest TTL in use there so far.
 func timesOf(election, lease, reform, ceiling time.Duration) times {
 	t := times{election: election, lease: lease, reform: reform}
 	t.worker = max(WorkerTTL, 8*election)
-	t.keeper = max(3*lease+CeilingFloor, t.worker)
+	t.keeper = max(3*lease+MinGracePeriod, t.worker)
 	t.ceiling = max(ceiling, t.keeper)
 	return t
 }
@@ -56,14 +56,14 @@ var (
 	handOver       = within(time.Second, "1 s for a planned hand-over")
 )
 
-func (t times) leaderChange() *Bound { return within(3*t.election+time.Second, leaderText) }
+func (t times) leaderChange() *Limit { return within(3*t.election+time.Second, leaderText) }
 
-func (t times) takeover() *Bound {
+func (t times) takeover() *Limit {
 	return within(t.takeoverBound(), fmt.Sprintf("%s, with L = %v and a ceiling of %v", takeoverText, t.lease, t.ceiling))
 }
 
-func within(limit time.Duration, why string) *Bound {
-	return &Bound{LimitMS: limit.Milliseconds(), Why: why}
+func within(limit time.Duration, why string) *Limit {
+	return &Limit{MaxMS: limit.Milliseconds(), Reason: why}
 }
 
 // takeoverBound is that of a takeover that nobody planned: until it is certain that no

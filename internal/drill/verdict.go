@@ -19,10 +19,10 @@ type Invariant string
 
 // The promises that a drill looks at (docs/design/protocol.md, section 1).
 const (
-	Authority  Invariant = "I1" // never may a Raft leader with an open window and a fallback epoch both grant or renew
-	Exclusion  Invariant = "I2" // at most one client relies on a lease at a time
-	Tokens     Invariant = "I3" // a later grant's token is greater
-	Continuity Invariant = "I4" // a holder that renews keeps its lease and its token
+	Authority  Invariant = "authority"  // never may a Raft leader with an open window and a fallback epoch both grant or renew
+	Exclusion  Invariant = "exclusion"  // at most one client relies on a lease at a time
+	Tokens     Invariant = "tokens"     // a later grant's token is greater
+	Continuity Invariant = "continuity" // a holder that renews keeps its lease and its token
 )
 
 // invariants is all of them, and what they promise in a few words.
@@ -41,10 +41,10 @@ type Outcome string
 
 // The outcomes.
 const (
-	Kept        Outcome = "kept"
-	Broken      Outcome = "broken"
-	NotPromised Outcome = "not promised" // here, and Detail says why, and what was seen
-	NotKnown    Outcome = "not known"    // the check was not through in time
+	Passed        Outcome = "passed"
+	Violated      Outcome = "violated"
+	NotGuaranteed Outcome = "not guaranteed" // here, and Detail says why, and what was seen
+	Inconclusive  Outcome = "inconclusive"   // the check was not through in time
 )
 
 // Verdict is what a drill has shown of one promise.
@@ -81,16 +81,16 @@ func (f *findings) add(i Invariant, evidence ...string) {
 // make, and why.
 func (f *findings) verdicts(notPromised map[Invariant]string) (all []Verdict) {
 	for _, i := range invariants {
-		v := Verdict{Invariant: i.Invariant, Name: i.name, Outcome: Kept, Detail: f.looked[i.Invariant]}
+		v := Verdict{Invariant: i.Invariant, Name: i.name, Outcome: Passed, Detail: f.looked[i.Invariant]}
 		evidence := f.against[i.Invariant]
 		why, exempt := notPromised[i.Invariant]
 		switch {
 		case exempt:
-			v.Outcome, v.Detail = NotPromised, why+"; "+seen(len(evidence))
+			v.Outcome, v.Detail = NotGuaranteed, why+"; "+seen(len(evidence))
 		case len(evidence) > 0:
-			v.Outcome, v.Detail = Broken, seen(len(evidence))
+			v.Outcome, v.Detail = Violated, seen(len(evidence))
 		case f.unknown[i.Invariant] != "":
-			v.Outcome, v.Detail = NotKnown, f.unknown[i.Invariant]
+			v.Outcome, v.Detail = Inconclusive, f.unknown[i.Invariant]
 		}
 		v.Evidence = slices.Clone(evidence[:min(len(evidence), maxEvidence)])
 		all = append(all, v)
@@ -120,7 +120,7 @@ func (f *findings) history(h history.History) {
 			f.unknown[Exclusion] = err.Error()
 			continue
 		}
-		if v.What == history.TokenWentBack {
+		if v.Reason == history.TokenDecreased {
 			f.add(f.order(), v.Error())
 			continue
 		}
@@ -128,7 +128,7 @@ func (f *findings) history(h history.History) {
 	}
 	f.epochs(h)
 	c := h.Counts()
-	f.looked[Exclusion] = fmt.Sprintf("%d beliefs in a lease, none beside another; %d requests, explained in one order", len(h.Beliefs), c.Events)
+	f.looked[Exclusion] = fmt.Sprintf("%d beliefs in a lease, none beside another; %d requests, explained in one order", len(h.Holds), c.Events)
 }
 
 // order is the promise that a token breaks which is smaller than an earlier one.
@@ -158,9 +158,9 @@ func leaves(err error) (all []error) {
 // who holds a lease.
 func promise(v *history.Violation) Invariant {
 	switch {
-	case strings.Contains(v.What, "token"):
+	case strings.Contains(v.Reason, "token"):
 		return Tokens
-	case strings.Contains(v.What, "lost"):
+	case strings.Contains(v.Reason, "lost"):
 		return Continuity
 	default:
 		return Exclusion

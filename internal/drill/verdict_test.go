@@ -34,10 +34,10 @@ func (p *past) ask(e history.Event, o history.Outcome, t tokens.Token) {
 
 // grant is a lease that a client is granted and relies on for so long, unless it ends
 // that before.
-func (p *past) grant(client, name string, t tokens.Token, d time.Duration) *history.Holding {
+func (p *past) grant(client, name string, t tokens.Token, d time.Duration) *history.ActiveHold {
 	p.ask(history.Event{Kind: history.Acquire, Client: client, Session: session(client), Name: name, Attempt: leases.NewID(), TTL: d}, history.Done, t)
 	deadline := p.clock.Now().Add(d)
-	return p.recorder.Believe(client, name, t, func() clock.Instant { return deadline })
+	return p.recorder.BeginHold(client, name, t, func() clock.Instant { return deadline })
 }
 
 // session is one for each client.
@@ -46,7 +46,7 @@ func session(client string) (id leases.ID) {
 	return id
 }
 
-func (p *past) release(client, name string, t tokens.Token, h *history.Holding) {
+func (p *past) release(client, name string, t tokens.Token, h *history.ActiveHold) {
 	h.End()
 	p.ask(history.Event{Kind: history.Release, Client: client, Session: session(client), Name: name, Token: t}, history.Done, 0)
 }
@@ -131,7 +131,7 @@ func TestPlantedHistories(t *testing.T) {
 				want[i] = true
 			}
 			for i, v := range p.judge(nil) {
-				if (v.Outcome == Broken) != want[i] || v.Outcome == Broken && len(v.Evidence) == 0 {
+				if (v.Outcome == Violated) != want[i] || v.Outcome == Violated && len(v.Evidence) == 0 {
 					t.Errorf("%s: got %s (%s, %q), want broken %v", i, v.Outcome, v.Detail, v.Evidence, want[i])
 				}
 			}
@@ -144,7 +144,7 @@ func TestLostKeeper(t *testing.T) {
 		f := newFindings()
 		f.keeper(7, lost)
 		v := f.verdicts(nil)[3]
-		if want := lost != nil; v.Invariant != Continuity || (v.Outcome == Broken) != want {
+		if want := lost != nil; v.Invariant != Continuity || (v.Outcome == Violated) != want {
 			t.Errorf("lost: %v: got %+v", lost, v)
 		}
 	}
@@ -156,7 +156,7 @@ func TestNotPromised(t *testing.T) {
 	p.grant("a", "x", 1, 10*time.Second)
 	p.grant("b", "x", 2, 10*time.Second)
 	v := p.judge(map[Invariant]string{Exclusion: "clocks are wrong"})[Exclusion]
-	if v.Outcome != NotPromised || !strings.Contains(v.Detail, "clocks are wrong; broken") || len(v.Evidence) == 0 {
+	if v.Outcome != NotGuaranteed || !strings.Contains(v.Detail, "clocks are wrong; broken") || len(v.Evidence) == 0 {
 		t.Errorf("got %+v", v)
 	}
 }
@@ -166,8 +166,8 @@ func TestNotKnown(t *testing.T) {
 	f := newFindings()
 	f.unknown[Exclusion] = "not through"
 	r := Result{Verdicts: f.verdicts(nil)}
-	if got := r.Verdicts[1].Outcome; got != NotKnown || !r.Bad() {
-		t.Errorf("got %s, bad %v", got, r.Bad())
+	if got := r.Verdicts[1].Outcome; got != Inconclusive || !r.Failed() {
+		t.Errorf("got %s, bad %v", got, r.Failed())
 	}
 }
 

@@ -53,11 +53,11 @@ func (l look) kind() SpanKind {
 	case l.byRegisters:
 		return SpanGrace
 	case l.Leader == l.node:
-		return SpanLeads
+		return SpanLeader
 	case l.Leader == "":
-		return SpanAlone
+		return SpanNoLeader
 	default:
-		return SpanFollows
+		return SpanFollower
 	}
 }
 

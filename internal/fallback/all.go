@@ -80,7 +80,7 @@ func (c *Config) rewrite(ctx context.Context, r *Rewrite) ([]*leases.Lease, erro
 			continue
 		}
 		if clock.Wait(ctx, c.Clock, at) != nil {
-			err := arbiter.Ended(ctx)
+			err := arbiter.ContextErr(ctx)
 			if r.Last() != nil {
 				err = fmt.Errorf("%w; the newest failure: %w", err, r.Last())
 			}

@@ -224,7 +224,7 @@ func TestReplicatorsWithFaults(t *testing.T) {
 	if err := h.Check(time.Minute); err != nil {
 		t.Fatal(err)
 	}
-	if n := h.Counts(); n.Grants < 20 || n.Renewals < 20 || n.Refusals < 20 {
+	if n := h.Counts(); n.Grants < 20 || n.Renewals < 20 || n.Rejections < 20 {
 		t.Errorf("too little has happened: %+v", n)
 	}
 }
@@ -278,7 +278,7 @@ func (w *worker) work(name string) {
 		}
 	}
 	deadline := first.Add(leases.SubDrift(ttl))
-	holding := w.rec.Believe(w.name, name, token, func() clock.Instant { return deadline })
+	holding := w.rec.BeginHold(w.name, name, token, func() clock.Instant { return deadline })
 	for range w.rand.IntN(5) {
 		time.Sleep(time.Duration(w.rand.IntN(3000)) * time.Millisecond)
 		sent := w.clock.Now()

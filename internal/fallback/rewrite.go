@@ -145,7 +145,7 @@ func backoff(n int, first, most time.Duration) time.Duration {
 
 // setBack tells of a register whose tokens and stamps may come again: it is not served.
 func setBack(shard uint32, seen arbiter.Version, reg arbiter.Register) error {
-	return arbiter.SetBack(fmt.Sprintf("of shard %d", shard), seen, reg.Version)
+	return arbiter.RolledBack(fmt.Sprintf("of shard %d", shard), seen, reg.Version)
 }
 
 func unreadable(v arbiter.Version, err error) error {

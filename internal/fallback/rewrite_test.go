@@ -219,7 +219,7 @@ func TestRewriteGivesUp(t *testing.T) {
 		r.Swapped(w.now, lost())
 		end(w)
 		version := w.reg.Version
-		if _, err := w.rewrite(r); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, leases.ErrCorrupt) && !errors.Is(err, arbiter.ErrSetBack) {
+		if _, err := w.rewrite(r); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, leases.ErrCorrupt) && !errors.Is(err, arbiter.ErrRolledBack) {
 			t.Errorf("%s: got %v", name, err)
 		}
 		if w.reg.Version != version {

@@ -439,7 +439,7 @@ func TestRegisterSetBack(t *testing.T) {
 	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
 	w.reg = old
 	for range 3 {
-		if r := m.do(renew(alice, token)); !errors.Is(r.err, leases.ErrUnavailable) || !errors.Is(r.err, arbiter.ErrSetBack) {
+		if r := m.do(renew(alice, token)); !errors.Is(r.err, leases.ErrUnavailable) || !errors.Is(r.err, arbiter.ErrRolledBack) {
 			t.Fatalf("got %v", r.err)
 		}
 	}

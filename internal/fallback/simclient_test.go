@@ -189,7 +189,7 @@ func (s *simulation) hear(r *simRequest) {
 		if outcome == history.Done && s.now < r.hold.first.Add(simTTL) {
 			h := r.hold
 			h.token, h.deadline = token, h.first.Add(simTTL)
-			h.holding = s.rec.Believe(c.name, name, token, func() clock.Instant { return h.deadline })
+			h.holding = s.rec.BeginHold(c.name, name, token, func() clock.Instant { return h.deadline })
 		}
 	case r.op.Kind == leases.KindRenew || r.op.Kind == leases.KindReclaim:
 		switch {
@@ -221,7 +221,7 @@ func (s *simulation) outcome(r *simRequest) history.Outcome {
 		case leases.KindRelease, leases.KindWithdraw, leases.KindTransfer:
 			return history.Unknown // "done", but a reclaim that was sent before may bring it back
 		}
-		return history.Nothing
+		return history.NoEffect
 	case r.copied && r.op.Kind != leases.KindRenew && r.op.Kind != leases.KindReclaim: // what the other copy does is not known
 		return history.Unknown
 	case r.err != nil:
@@ -238,7 +238,7 @@ func (s *simulation) outcome(r *simRequest) history.Outcome {
 	case leases.Refused:
 		if r.op.Kind == leases.KindAcquire {
 			if s.over[r.result.Lease.Token] { // by a lease that a late reclaim has brought back (V10)
-				return history.Nothing
+				return history.NoEffect
 			}
 			return history.Held
 		}

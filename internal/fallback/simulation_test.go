@@ -129,7 +129,7 @@ type simHold struct {
 	first    clock.Instant // sending of the attempt
 	token    tokens.Token  // 0: not granted so far
 	deadline clock.Instant
-	holding  *history.Holding
+	holding  *history.ActiveHold
 	epoch    uint32 // to reclaim it in; 0: nobody has asked for that
 }
 

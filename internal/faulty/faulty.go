@@ -20,11 +20,11 @@ const (
 	// None: the store carries the call out, and the caller has its answer.
 	None Kind = iota
 	// LostRequest: the store never sees the call. A caller that writes gets
-	// ErrUnknown, since it cannot tell this from LostAnswer.
+	// ErrUnknown, since it cannot tell this from LostResponse.
 	LostRequest
-	// LostAnswer: the store carries the call out, and the caller does not hear of it.
-	LostAnswer
-	// Late is LostAnswer for a write that the store carries out only when it is
+	// LostResponse: the store carries the call out, and the caller does not hear of it.
+	LostResponse
+	// Late is LostResponse for a write that the store carries out only when it is
 	// released: see Store.Late. A Load that is late is lost.
 	Late
 	// Unreachable: nothing was sent, and the caller knows.
@@ -73,10 +73,10 @@ type Call struct {
 // Fault is what befalls one call. The zero value is none.
 type Fault struct {
 	Kind Kind
-	// There and Back, if not nil, are called on the way to the store and on the way
+	// Before and Back, if not nil, are called on the way to the store and on the way
 	// back, and take as long as these are to take; they are to return when ctx ends.
 	// A call whose ctx ends on the way there never arrives.
-	There, Back func(ctx context.Context)
+	Before, After func(ctx context.Context)
 }
 
 // Plan chooses a fault. It is called once for each call, by many callers at once.
@@ -107,5 +107,5 @@ func way(ctx context.Context, f func(context.Context)) error {
 	if f != nil {
 		f(ctx)
 	}
-	return arbiter.Ended(ctx)
+	return arbiter.ContextErr(ctx)
 }

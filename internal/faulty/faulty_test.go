@@ -41,7 +41,7 @@ func TestKinds(t *testing.T) {
 	}{
 		{faulty.None, nil, nil, 1},
 		{faulty.LostRequest, arbiter.ErrUnknown, arbiter.ErrUnreachable, 0},
-		{faulty.LostAnswer, arbiter.ErrUnknown, arbiter.ErrUnreachable, 1},
+		{faulty.LostResponse, arbiter.ErrUnknown, arbiter.ErrUnreachable, 1},
 		{faulty.Late, arbiter.ErrUnknown, arbiter.ErrUnreachable, 0},
 		{faulty.Unreachable, arbiter.ErrUnreachable, arbiter.ErrUnreachable, 0},
 		{faulty.Throttled, arbiter.ErrUnreachable, arbiter.ErrUnreachable, 0},
@@ -75,7 +75,7 @@ func TestKinds(t *testing.T) {
 // A repeat after a lost answer is the caller's way to find out.
 func TestRepeatAfterLostAnswer(t *testing.T) {
 	s := faulty.New(arbiter.NewMemory())
-	s.SetPlan(faulty.Next(faulty.LostAnswer, faulty.LostRequest))
+	s.SetPlan(faulty.Next(faulty.LostResponse, faulty.LostRequest))
 	w := text("x")
 	for try := range 2 {
 		if err := s.CompareAndSwap(t.Context(), "k", 0, w); !errors.Is(err, arbiter.ErrUnknown) {
@@ -178,7 +178,7 @@ func TestLatencyInVirtualTime(t *testing.T) {
 		inside := arbiter.NewMemory()
 		s := faulty.New(inside)
 		s.SetPlan(func(faulty.Call) faulty.Fault {
-			return faulty.Fault{There: faulty.Delay(c, 3*time.Second), Back: faulty.Delay(c, 4*time.Second)}
+			return faulty.Fault{Before: faulty.Delay(c, 3*time.Second), After: faulty.Delay(c, 4*time.Second)}
 		})
 		start := c.Now()
 		var wg sync.WaitGroup
@@ -214,7 +214,7 @@ func TestCallerLeavesInVirtualTime(t *testing.T) {
 			inside := arbiter.NewMemory()
 			s := faulty.New(inside)
 			s.SetPlan(func(faulty.Call) faulty.Fault {
-				return faulty.Fault{There: faulty.Delay(c, 3*time.Second), Back: faulty.Delay(c, 3*time.Second)}
+				return faulty.Fault{Before: faulty.Delay(c, 3*time.Second), After: faulty.Delay(c, 3*time.Second)}
 			})
 			cause := errors.New("impatient")
 			ctx, cancel := context.WithTimeoutCause(t.Context(), tt.patience, cause)
@@ -237,7 +237,7 @@ func TestCallerLeavesInVirtualTime(t *testing.T) {
 
 func TestConcurrentUse(t *testing.T) {
 	s := faulty.New(arbiter.NewMemory())
-	kinds := []faulty.Kind{faulty.None, faulty.LostRequest, faulty.LostAnswer, faulty.Late, faulty.Unreachable, faulty.Throttled}
+	kinds := []faulty.Kind{faulty.None, faulty.LostRequest, faulty.LostResponse, faulty.Late, faulty.Unreachable, faulty.Throttled}
 	var wg sync.WaitGroup
 	for i := range 8 {
 		wg.Go(func() {

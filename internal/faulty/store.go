@@ -42,12 +42,12 @@ func (s *Store) fault(c Call) Fault {
 
 // Load implements arbiter.Store.
 func (s *Store) Load(ctx context.Context, key string) (arbiter.Register, error) {
-	if err := arbiter.Ended(ctx); err != nil {
+	if err := arbiter.ContextErr(ctx); err != nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
 	f := s.fault(Call{Key: key})
-	r, err := s.load(ctx, key, f.Kind, way(ctx, f.There))
-	if ended := way(ctx, f.Back); ended != nil && err == nil {
+	r, err := s.load(ctx, key, f.Kind, way(ctx, f.Before))
+	if ended := way(ctx, f.After); ended != nil && err == nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, ended)
 	}
 	return r, err
@@ -72,13 +72,13 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	if err := arbiter.Validate(key, w.Data); err != nil {
 		return err
 	}
-	if err := arbiter.Ended(ctx); err != nil {
+	if err := arbiter.ContextErr(ctx); err != nil {
 		return arbiter.Unreachable(key, err)
 	}
 	c := Call{Key: key, Swap: true, From: from, Write: w}
 	f := s.fault(c)
-	err := s.swap(ctx, c, f.Kind, way(ctx, f.There))
-	if ended := way(ctx, f.Back); ended != nil && f.Kind.refused() == nil {
+	err := s.swap(ctx, c, f.Kind, way(ctx, f.Before))
+	if ended := way(ctx, f.After); ended != nil && f.Kind.refused() == nil {
 		return unknown(key, ended)
 	}
 	return err
@@ -98,7 +98,7 @@ func (s *Store) swap(ctx context.Context, c Call, k Kind, ended error) error {
 		return unknown(c.Key, errLost)
 	}
 	err := s.inside.CompareAndSwap(ctx, c.Key, c.From, c.Write)
-	if k == LostAnswer {
+	if k == LostResponse {
 		return unknown(c.Key, errLost)
 	}
 	return err

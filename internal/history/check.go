@@ -40,18 +40,18 @@ func (h History) Check(timeout time.Duration) error {
 	return errors.Join(h.checkTokens(), h.checkOrder(), h.checkReclaims(), h.checkBeliefs(), h.checkRenewals(), h.checkLinearizable(timeout))
 }
 
-// TokenWentBack is the What of a grant that came after one with a greater token.
-const TokenWentBack = "a token went back"
+// TokenDecreased is the What of a grant that came after one with a greater token.
+const TokenDecreased = "a token went back"
 
 // Violation is an error of Check.
 type Violation struct {
-	What     string
+	Reason   string
 	Evidence []fmt.Stringer // the events and beliefs that show it
 }
 
 func (v *Violation) Error() string {
 	var s strings.Builder
-	s.WriteString(v.What)
+	s.WriteString(v.Reason)
 	for _, e := range v.Evidence {
 		s.WriteString("\n\t" + e.String())
 	}
@@ -59,7 +59,7 @@ func (v *Violation) Error() string {
 }
 
 func violation(what string, evidence ...fmt.Stringer) error {
-	return &Violation{What: what, Evidence: evidence}
+	return &Violation{Reason: what, Evidence: evidence}
 }
 
 // grants returns the granted acquires.
@@ -95,7 +95,7 @@ func (h History) checkTokens() error {
 func (h History) checkOrder() error {
 	var errs []error
 	for e, g := range h.overtaken(h.grants()) {
-		errs = append(errs, violation(TokenWentBack, g, e))
+		errs = append(errs, violation(TokenDecreased, g, e))
 	}
 	return errors.Join(errs...)
 }
@@ -163,8 +163,8 @@ func (h History) granted() map[grant]bool {
 // checkBeliefs finds beliefs that nothing was granted for, and those that overlap.
 func (h History) checkBeliefs() error {
 	var errs []error
-	granted, freed, byName := h.granted(), h.freed(), map[string][]*Belief{}
-	for _, b := range h.Beliefs {
+	granted, freed, byName := h.granted(), h.freed(), map[string][]*Hold{}
+	for _, b := range h.Holds {
 		if !granted[grant{b.Client, b.Name, b.Token}] {
 			errs = append(errs, violation("a lease was relied on that was not granted", b))
 		}
@@ -201,8 +201,8 @@ func (e *Event) breaks() bool {
 }
 
 // overlaps compares each belief with the one before it that lasts longest.
-func overlaps(beliefs []*Belief) (errs []error) {
-	slices.SortFunc(beliefs, func(a, b *Belief) int { return cmp.Compare(a.From, b.From) })
+func overlaps(beliefs []*Hold) (errs []error) {
+	slices.SortFunc(beliefs, func(a, b *Hold) int { return cmp.Compare(a.From, b.From) })
 	longest := beliefs[0]
 	for _, b := range beliefs[1:] {
 		if b.From.Before(longest.Until) {
@@ -255,9 +255,9 @@ func (h History) checkRenewals() error {
 }
 
 // deadlines returns for each token the belief with the latest deadline.
-func (h History) deadlines() map[tokens.Token]*Belief {
-	own := map[tokens.Token]*Belief{}
-	for _, b := range h.Beliefs {
+func (h History) deadlines() map[tokens.Token]*Hold {
+	own := map[tokens.Token]*Hold{}
+	for _, b := range h.Holds {
 		if o := own[b.Token]; o == nil || o.Deadline.Before(b.Deadline) {
 			own[b.Token] = b
 		}
@@ -267,7 +267,7 @@ func (h History) deadlines() map[tokens.Token]*Belief {
 
 // passed reports whether the holder of t did not rely on it any more at the
 // instant, by its own deadline. Nobody relies on a token without a belief.
-func passed(own map[tokens.Token]*Belief, t tokens.Token, at clock.Instant) bool {
+func passed(own map[tokens.Token]*Hold, t tokens.Token, at clock.Instant) bool {
 	b := own[t]
 	return b == nil || !at.Before(b.Deadline)
 }

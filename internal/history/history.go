@@ -36,11 +36,11 @@ type Outcome uint8
 
 // The outcomes.
 const (
-	Unknown Outcome = iota // no answer: it takes effect at some time after its sending, or never
-	Done                   // granted, renewed, released, withdrawn, transferred, broken, reclaimed
-	Held                   // certainly refused: held by somebody else
-	NotHeld                // certainly refused: not held under that token, or the attempt is over
-	Nothing                // certainly without effect, and nothing is known
+	Unknown  Outcome = iota // no answer: it takes effect at some time after its sending, or never
+	Done                    // granted, renewed, released, withdrawn, transferred, broken, reclaimed
+	Held                    // certainly refused: held by somebody else
+	NotHeld                 // certainly refused: not held under that token, or the attempt is over
+	NoEffect                // certainly without effect, and nothing is known
 )
 
 // String is the outcome in words.
@@ -90,10 +90,10 @@ func (e *Event) String() string {
 	return s
 }
 
-// Belief is the time in which a client relied on a lease. It ends when the
+// Hold is the time in which a client relied on a lease. It ends when the
 // client gave the lease up or was told of its loss, or at the latest at the
 // deadline, which is the client's own: the last one that it counted for itself.
-type Belief struct {
+type Hold struct {
 	Client                string
 	Name                  string
 	Token                 tokens.Token
@@ -101,7 +101,7 @@ type Belief struct {
 }
 
 // String tells all that a person needs to find the belief.
-func (b *Belief) String() string {
+func (b *Hold) String() string {
 	return fmt.Sprintf("[%v–%v, deadline %v] %s relied on %q under token %v", at(b.From), at(b.Until), at(b.Deadline), b.Client, b.Name, b.Token)
 }
 
@@ -110,22 +110,22 @@ func at(i clock.Instant) time.Duration { return time.Duration(i).Round(time.Micr
 
 // History is what was recorded.
 type History struct {
-	Epoch   uint32   // the last one that the recorder was told of
-	Events  []*Event // in the order of their invocations
-	Beliefs []*Belief
+	Epoch  uint32   // the last one that the recorder was told of
+	Events []*Event // in the order of their invocations
+	Holds  []*Hold
 }
 
 // Counts says how much a history holds, so that a test can refuse one that shows too little.
 type Counts struct {
 	Events     int
 	Grants     int // tokens that were granted
-	Refusals   int // acquires that were told who holds the lease
+	Rejections int // acquires that were told who holds the lease
 	Renewals   int
 	Releases   int
 	Transfers  int // to somebody or not
 	Breaks     int
 	Reclaims   int
-	Unanswered int // attempts whose first copy got no answer
+	NoResponse int // attempts whose first copy got no answer
 }
 
 // Counts counts.
@@ -138,9 +138,9 @@ func (h History) Counts() Counts {
 		case e.Kind == Acquire && e.Outcome == Done:
 			granted[e.Token] = true
 		case e.Kind == Acquire && e.Outcome == Held:
-			c.Refusals++
+			c.Rejections++
 		case first && e.Outcome == Unknown:
-			c.Unanswered++
+			c.NoResponse++
 		case e.Kind == Renew && e.Outcome == Done:
 			c.Renewals++
 		case e.Kind == Release && e.Outcome == Done:

@@ -68,9 +68,9 @@ func plant(ops []op, relies []rely) History {
 			moment{o.to, func() { end(o.outcome, o.token, nil) }})
 	}
 	for _, b := range relies {
-		var h *Holding
+		var h *ActiveHold
 		deadline := func() clock.Instant { return instant(b.deadline) }
-		moments = append(moments, moment{b.from, func() { h = r.Believe(string(b.client), "x", b.token, deadline) }},
+		moments = append(moments, moment{b.from, func() { h = r.BeginHold(string(b.client), "x", b.token, deadline) }},
 			moment{b.until, func() { h.End() }})
 	}
 	slices.SortStableFunc(moments, func(a, b moment) int { return cmp.Compare(a.at, b.at) })
@@ -149,7 +149,7 @@ func TestCheck(t *testing.T) {
 		{
 			name: "refused while another's grant is under way",
 			ops: []op{
-				{from: 0, to: 4, client: 'A', kind: Acquire, attempt: 1, outcome: Nothing},
+				{from: 0, to: 4, client: 'A', kind: Acquire, attempt: 1, outcome: NoEffect},
 				{from: 1, to: 2, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 			},
 		},
@@ -475,7 +475,7 @@ func TestCheck(t *testing.T) {
 		},
 		{
 			name:   "a transfer without effect",
-			ops:    append(aHas5, op{from: 3, to: 3.5, client: 'A', kind: Transfer, token: 5, outcome: Nothing}, bWaits),
+			ops:    append(aHas5, op{from: 3, to: 3.5, client: 'A', kind: Transfer, token: 5, outcome: NoEffect}, bWaits),
 			relies: []rely{aStops},
 			want:   "not linearizable",
 		},
@@ -534,7 +534,7 @@ func TestCheck(t *testing.T) {
 		},
 		{
 			name:   "refused although the break was",
-			ops:    append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: Nothing}, aIsRefused),
+			ops:    append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: NoEffect}, aIsRefused),
 			relies: []rely{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
 			want:   "a lease was lost although its holder's own deadline had not passed",
 		},
@@ -742,7 +742,7 @@ func TestCounts(t *testing.T) {
 		{from: 16, to: 17, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 		{from: 18, to: 19, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld},
 	}, nil)
-	want := Counts{Events: 11, Grants: 1, Refusals: 1, Renewals: 1, Releases: 1, Transfers: 1, Breaks: 1, Reclaims: 1, Unanswered: 1}
+	want := Counts{Events: 11, Grants: 1, Rejections: 1, Renewals: 1, Releases: 1, Transfers: 1, Breaks: 1, Reclaims: 1, NoResponse: 1}
 	if got := h.Counts(); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
@@ -830,15 +830,15 @@ func TestBackendRecords(t *testing.T) {
 		{Renew, "y", 8, NotHeld},
 		{Reclaim, "x", 7, Done},
 		{Reclaim, "y", 8, NotHeld},
-		{Renew, "x", 7, Nothing},
-		{Renew, "y", 8, Nothing},
-		{Reclaim, "x", 7, Nothing},
+		{Renew, "x", 7, NoEffect},
+		{Renew, "y", 8, NoEffect},
+		{Reclaim, "x", 7, NoEffect},
 		{Reclaim, "y", 8, Unknown},
 		{Reclaim, "x", 7, Unknown},
 		{Renew, "x", 7, Unknown},
 		{Release, "x", 7, Unknown},
 		{Transfer, "x", 7, Unknown},
-		{Withdraw, "x", 0, Nothing},
+		{Withdraw, "x", 0, NoEffect},
 		{Acquire, "x", 0, Held},
 		{Renew, "x", 7, NotHeld},
 	}

@@ -146,7 +146,7 @@ func (h History) operations() []porcupine.Operation {
 	for _, e := range h.Events {
 		r := request{Event: e, contended: contended[e], last: e.Token, before: before[e.Token]}
 		switch {
-		case e.Outcome == Nothing,
+		case e.Outcome == NoEffect,
 			e.Outcome == Unknown && (e.Kind == Acquire || e.Kind == Renew),
 			e.Outcome == NotHeld && e.Kind == Acquire:
 			continue
@@ -287,7 +287,7 @@ func byName(ops []porcupine.Operation) [][]porcupine.Operation {
 
 // step says whether the ideal service can carry the request out with that
 // answer, and what it knows then.
-func step(own map[tokens.Token]*Belief, s state, r request) (bool, state) {
+func step(own map[tokens.Token]*Hold, s state, r request) (bool, state) {
 	if r.Kind == 0 {
 		s.closed = true
 		return true, s

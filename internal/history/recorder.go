@@ -19,7 +19,7 @@ type Recorder struct {
 	order   int        // of the last invocation or return
 	epoch   uint32
 	events  []*Event
-	beliefs []*Holding
+	beliefs []*ActiveHold
 }
 
 // NewRecorder makes a recorder whose events carry c's time: the one true clock
@@ -64,28 +64,28 @@ func (r *Recorder) Break(name string, t tokens.Token, now bool, do func() error)
 	return err
 }
 
-// Holding is a belief that lasts until End.
-type Holding struct {
+// ActiveHold is a belief that lasts until End.
+type ActiveHold struct {
 	r        *Recorder
-	belief   Belief
+	belief   Hold
 	deadline func() clock.Instant
 	ended    bool
 }
 
-// Believe records that from now on a client relies on a lease. deadline tells,
+// BeginHold records that from now on a client relies on a lease. deadline tells,
 // by the recorder's clock, how long at most; it is asked at the end, and must
 // not call the recorder.
-func (r *Recorder) Believe(client, name string, t tokens.Token, deadline func() clock.Instant) *Holding {
+func (r *Recorder) BeginHold(client, name string, t tokens.Token, deadline func() clock.Instant) *ActiveHold {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	h := &Holding{r: r, belief: Belief{Client: client, Name: name, Token: t, From: r.clock.Now()}, deadline: deadline}
+	h := &ActiveHold{r: r, belief: Hold{Client: client, Name: name, Token: t, From: r.clock.Now()}, deadline: deadline}
 	r.beliefs = append(r.beliefs, h)
 	return h
 }
 
 // End records that the belief is over. It must come before the release is
 // sent. A second End does nothing.
-func (h *Holding) End() {
+func (h *ActiveHold) End() {
 	deadline := h.deadline()
 	h.r.mu.Lock()
 	defer h.r.mu.Unlock()
@@ -112,7 +112,7 @@ func (r *Recorder) History() History {
 			belief.Deadline = b.deadline()
 			belief.Until = belief.Deadline
 		}
-		h.Beliefs = append(h.Beliefs, &belief)
+		h.Holds = append(h.Holds, &belief)
 	}
 	return h
 }
@@ -205,7 +205,7 @@ func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Recla
 // became of it only ErrGrace, of another epoch, says that it had no effect.
 func reclaimOutcome(err error) Outcome {
 	o := OutcomeOf(err)
-	if o == Nothing && !errors.Is(err, leases.ErrGrace) {
+	if o == NoEffect && !errors.Is(err, leases.ErrGrace) {
 		return Unknown
 	}
 	return o
@@ -237,13 +237,13 @@ func OutcomeOf(err error) Outcome {
 		{leases.ErrUnknownOutcome, Unknown},
 		{leases.ErrHeld, Held},
 		{leases.ErrNotHeld, NotHeld},
-		{leases.ErrUnavailable, Nothing},
-		{leases.ErrNotLeader, Nothing},
-		{leases.ErrNoQuorum, Nothing},
-		{leases.ErrExhausted, Nothing},
-		{leases.ErrGrace, Nothing},
-		{leases.ErrInvalid, Nothing},
-		{leases.ErrWrongCluster, Nothing},
+		{leases.ErrUnavailable, NoEffect},
+		{leases.ErrNotLeader, NoEffect},
+		{leases.ErrNoQuorum, NoEffect},
+		{leases.ErrExhausted, NoEffect},
+		{leases.ErrGrace, NoEffect},
+		{leases.ErrInvalid, NoEffect},
+		{leases.ErrWrongCluster, NoEffect},
 	} {
 		if errors.Is(err, row.sentinel) {
 			return row.outcome

@@ -55,7 +55,7 @@ type simClient struct {
 	sent     clock.Instant // the first copy of the attempt
 	token    tokens.Token
 	deadline clock.Instant
-	holding  *Holding
+	holding  *ActiveHold
 	refused  bool   // its renewal was: it stops, and releases
 	told     bool   // its renewal was refused, but it goes on up to its deadline
 	epoch    uint32 // in which it is to reclaim its lease
@@ -232,7 +232,7 @@ func (s *simulation) apply(f *flight) {
 	case e.Kind == Reclaim:
 		s.reclaim(f)
 	case e.Kind == Acquire && s.grace() && n.holder == nil, (e.Kind == Renew || e.Kind == Break) && unknown:
-		f.outcome, f.epoch = Nothing, s.epoch
+		f.outcome, f.epoch = NoEffect, s.epoch
 	case (e.Kind == Release || e.Kind == Transfer) && unknown: // it is answered as done
 	case e.Kind == Acquire && n.holder == nil:
 		s.grant(f)
@@ -264,7 +264,7 @@ func (s *simulation) reclaim(f *flight) {
 	mine := n.holder == f.c && n.token == e.Token
 	switch {
 	case e.Epoch != s.epoch || n.closed && mine:
-		f.outcome, f.epoch = Nothing, s.epoch
+		f.outcome, f.epoch = NoEffect, s.epoch
 	case n.closed, mine && n.broken, n.holder != nil && n.token > e.Token:
 		f.outcome = NotHeld
 	default:
@@ -303,7 +303,7 @@ func (s *simulation) answer(f *flight) {
 	case e.Kind == Acquire && f.outcome == Done && c.attempt == e.Attempt && c.holding == nil:
 		if c.deadline = c.sent.Add(simTTL); s.clock.now.Before(c.deadline) {
 			c.token = f.token
-			c.holding = s.rec.Believe(c.name, e.Name, c.token, func() clock.Instant { return c.deadline })
+			c.holding = s.rec.BeginHold(c.name, e.Name, c.token, func() clock.Instant { return c.deadline })
 		}
 	case e.Kind == Acquire && f.outcome == Held && c.attempt == e.Attempt && c.holding == nil:
 		c.forget()
@@ -311,7 +311,7 @@ func (s *simulation) answer(f *flight) {
 		switch {
 		case f.outcome == Done:
 			c.deadline = max(c.deadline, deadline)
-		case f.outcome == Nothing:
+		case f.outcome == NoEffect:
 			c.epoch = f.epoch
 		case s.rand.IntN(2) == 0: // else it uses the time that it has
 			c.holding.End()
@@ -359,8 +359,8 @@ var flaws = map[string]func(History) bool{
 		return false
 	},
 	"an overlap": func(h History) bool {
-		for _, a := range h.Beliefs {
-			for _, b := range h.Beliefs {
+		for _, a := range h.Holds {
+			for _, b := range h.Holds {
 				if a.Name == b.Name && a.From < b.From && b.From < b.Until && !h.met(a.Token, Break) && !h.met(b.Token, Break) {
 					a.Until = b.From + 1
 					return true
@@ -370,7 +370,7 @@ var flaws = map[string]func(History) bool{
 		return false
 	},
 	"a lost grant": func(h History) bool {
-		for _, b := range h.Beliefs {
+		for _, b := range h.Holds {
 			for _, e := range h.Events {
 				if e.Kind == Renew && e.Outcome == Done && e.Token == b.Token && b.From < e.Invoke && e.Return < b.Until && !h.met(e.Token, Break) {
 					e.Outcome = NotHeld
@@ -405,7 +405,7 @@ var flaws = map[string]func(History) bool{
 		return false
 	},
 	"a lost reclaim": func(h History) bool {
-		for _, b := range h.Beliefs {
+		for _, b := range h.Holds {
 			for _, e := range h.Events {
 				if e.Kind == Reclaim && e.Outcome == Done && e.Token == b.Token && e.Return < b.Until && !h.met(e.Token, Break) {
 					e.Outcome = NotHeld
@@ -443,7 +443,7 @@ var flaws = map[string]func(History) bool{
 	"a transfer without effect": func(h History) bool {
 		for _, e := range h.Events {
 			if e.Kind == Transfer && e.Outcome == Done && h.early(e.Token) && !h.met(e.Token, Break, Release) {
-				e.Outcome = Nothing
+				e.Outcome = NoEffect
 				return true
 			}
 		}
@@ -512,8 +512,8 @@ func TestUnknownOutcomesAreMany(t *testing.T) {
 			unknown++
 		}
 	}
-	if c := h.Counts(); c.Grants < 50 || c.Refusals < 20 || c.Transfers < 10 || c.Breaks < 20 || c.Reclaims < 20 || unknown < 100 || len(h.Beliefs) < 30 {
-		t.Errorf("the simulation shows too little: %+v, %d unknown outcomes, %d beliefs", c, unknown, len(h.Beliefs))
+	if c := h.Counts(); c.Grants < 50 || c.Rejections < 20 || c.Transfers < 10 || c.Breaks < 20 || c.Reclaims < 20 || unknown < 100 || len(h.Holds) < 30 {
+		t.Errorf("the simulation shows too little: %+v, %d unknown outcomes, %d beliefs", c, unknown, len(h.Holds))
 	}
 }
 

@@ -11,66 +11,66 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Shown is how many live locks, and how many names, Findings list; all are counted.
-const Shown = 100
+// MaxListed is how many live locks, and how many names, Findings list; all are counted.
+const MaxListed = 100
 
 // Findings are what a table was found to hold.
 type Findings struct {
-	Locks      int    // items that are locks
-	Greatest   uint64 // token in the table, the counter included; 0: there is none
-	GreatestOf string // key of the item that has it
-	Counter    uint64 // of the generator's item, read last
-	Drawn      uint64 // tokens that were drawn while the table was read: workers run
-	Units      []Unit // of the times, each once, the coarsest first
+	Locks            int    // items that are locks
+	MaxToken         uint64 // token in the table, the counter included; 0: there is none
+	MaxTokenKey      string // key of the item that has it
+	Counter          uint64 // of the generator's item, read last
+	IssuedDuringScan uint64 // tokens that were drawn while the table was read: workers run
+	Units            []Unit // of the times, each once, the coarsest first
 
-	Live     int // locks that are held as of now
-	LiveList []Lock
-	Unfit    int // locks whose keys no lease can have as its name
-	UnfitIDs []Unfit
+	Live        int // locks that are held as of now
+	LiveList    []Lock
+	Invalid     int // locks whose keys no lease can have as its name
+	InvalidKeys []InvalidKey
 }
 
 // Lock is one lock.
 type Lock struct {
 	Key, Session string
 	Token        uint64
-	Until        time.Time // zero: for ever
+	Expiry       time.Time // zero: for ever
 	Unit         Unit      // in which the table has Until; 0 where it has none
 }
 
-// Unfit is a key that is no name of a lease.
-type Unfit struct {
+// InvalidKey is a key that is no name of a lease.
+type InvalidKey struct {
 	Key string
-	Why error
+	Err error
 }
 
-// ErrBad is matched by errors about what the table holds: it is no table of locks, or by
+// ErrNotImportable is matched by errors about what the table holds: it is no table of locks, or by
 // other names, or has tokens that a cluster's cannot exceed.
-var ErrBad = errors.New("the table is not one of locks that can be imported")
+var ErrNotImportable = errors.New("the table is not one of locks that can be imported")
 
-// BadError is one item that is not as a lock should be. It matches ErrBad.
-type BadError struct {
+// itemError is one item that is not as a lock should be. It matches ErrNotImportable.
+type itemError struct {
 	Key, Attribute string
 	Value          Value // of the attribute; no Type: it is missing
 	Want           string
 }
 
 // Error says what is wrong, and what to do.
-func (e *BadError) Error() string {
+func (e *itemError) Error() string {
 	if e.Value.Type == "" {
 		return fmt.Sprintf("item %q has no attribute %s: %s", clip(e.Key), e.Attribute, e.Want)
 	}
 	return fmt.Sprintf("item %q: invalid %s %s (of type %s): %s", clip(e.Key), e.Attribute, clip(e.Value.Text), e.Value.Type, e.Want)
 }
 
-// Is makes it match ErrBad.
-func (e *BadError) Is(target error) bool { return target == ErrBad }
+// Is makes it match ErrNotImportable.
+func (e *itemError) Is(target error) bool { return target == ErrNotImportable }
 
 // maxBad is how many bad items are told of.
 const maxBad = 10
 
-// Judge takes the items of a table in any order, the generator's last, and says what is to
+// analyzer takes the items of a table in any order, the generator's last, and says what is to
 // be known of them. It does no I/O. It is not safe for concurrent use.
-type Judge struct {
+type analyzer struct {
 	names Names
 	now   time.Time
 	found Findings
@@ -80,12 +80,12 @@ type Judge struct {
 	more  int // bad ones that are not told of
 }
 
-// NewJudge returns a Judge of a table as of now, by the time of day: the table's own times
+// newAnalyzer returns a Judge of a table as of now, by the time of day: the table's own times
 // are such.
-func NewJudge(names Names, now time.Time) *Judge { return &Judge{names: names, now: now} }
+func newAnalyzer(names Names, now time.Time) *analyzer { return &analyzer{names: names, now: now} }
 
 // Add takes an item.
-func (j *Judge) Add(item Item) {
+func (j *analyzer) Add(item Item) {
 	key := item[j.names.Key].Text
 	if key == j.names.Generator && key != "" {
 		if n, err := token(item[j.names.Counter]); err == nil { // Generator says what is wrong
@@ -100,57 +100,57 @@ func (j *Judge) Add(item Item) {
 }
 
 // token reads a token of an item. missing says what to do where it has none.
-func (j *Judge) token(key string, item Item, attribute, missing string) (uint64, bool) {
+func (j *analyzer) token(key string, item Item, attribute, missing string) (uint64, bool) {
 	v, ok := item[attribute]
 	if !ok {
-		j.refuse(&BadError{key, attribute, v, missing})
+		j.refuse(&itemError{key, attribute, v, missing})
 		return 0, false
 	}
 	n, err := token(v)
 	if err != nil {
-		j.refuse(&BadError{key, attribute, v, err.Error()})
+		j.refuse(&itemError{key, attribute, v, err.Error()})
 		return 0, false
 	}
-	if n > j.found.Greatest || j.found.GreatestOf == "" {
-		j.found.Greatest, j.found.GreatestOf = n, key
+	if n > j.found.MaxToken || j.found.MaxTokenKey == "" {
+		j.found.MaxToken, j.found.MaxTokenKey = n, key
 	}
 	return n, true
 }
 
 // lock takes a lock whose token is known.
-func (j *Judge) lock(l Lock, item Item) {
+func (j *analyzer) lock(l Lock, item Item) {
 	if err := leases.ValidateName(l.Key); err != nil {
-		if j.found.Unfit++; j.found.Unfit <= Shown {
-			j.found.UnfitIDs = append(j.found.UnfitIDs, Unfit{l.Key, err})
+		if j.found.Invalid++; j.found.Invalid <= MaxListed {
+			j.found.InvalidKeys = append(j.found.InvalidKeys, InvalidKey{l.Key, err})
 		}
 	}
 	if v, ok := item[j.names.Expiry]; ok {
 		var err error
-		if l.Until, l.Unit, err = expiry(v); err != nil {
-			j.refuse(&BadError{l.Key, j.names.Expiry, v, err.Error()})
+		if l.Expiry, l.Unit, err = expiry(v); err != nil {
+			j.refuse(&itemError{l.Key, j.names.Expiry, v, err.Error()})
 			return
 		}
 		if !slices.Contains(j.found.Units, l.Unit) {
 			j.found.Units = append(j.found.Units, l.Unit)
 		}
 		// Free is a lock whose time is before now, both in whole units.
-		if !l.Until.Add(time.Duration(l.Unit)).After(j.now) {
+		if !l.Expiry.Add(time.Duration(l.Unit)).After(j.now) {
 			return
 		}
 	}
-	if j.found.Live++; j.found.Live <= Shown {
+	if j.found.Live++; j.found.Live <= MaxListed {
 		j.found.LiveList = append(j.found.LiveList, l)
 	}
 }
 
 // Generator takes the item that counts the tokens, as it was read after all others; nil:
 // there is none.
-func (j *Judge) Generator(item Item) {
+func (j *analyzer) Generator(item Item) {
 	if j.names.Generator == "" {
 		return
 	}
 	if item == nil {
-		j.refuse(&BadError{j.names.Generator, j.names.Counter, Value{}, "there is no such item. Name the one that counts the tokens by --generator, or say by --generator '' that there is none"})
+		j.refuse(&itemError{j.names.Generator, j.names.Counter, Value{}, "there is no such item. Name the one that counts the tokens by --generator, or say by --generator '' that there is none"})
 		return
 	}
 	n, ok := j.token(j.names.Generator, item, j.names.Counter, "name the attribute that counts the tokens by --counter-attribute")
@@ -159,11 +159,11 @@ func (j *Judge) Generator(item Item) {
 	}
 	j.found.Counter = n
 	if j.known && n > j.seen {
-		j.found.Drawn = n - j.seen
+		j.found.IssuedDuringScan = n - j.seen
 	}
 }
 
-func (j *Judge) refuse(err error) {
+func (j *analyzer) refuse(err error) {
 	if len(j.bad) == maxBad {
 		j.more++
 		return
@@ -171,12 +171,12 @@ func (j *Judge) refuse(err error) {
 	j.bad = append(j.bad, err)
 }
 
-// Findings are those of what it was given. Errors match ErrBad.
-func (j *Judge) Findings() (Findings, error) {
+// Findings are those of what it was given. Errors match ErrNotImportable.
+func (j *analyzer) Findings() (Findings, error) {
 	slices.SortFunc(j.found.Units, func(a, b Unit) int { return cmp.Compare(b, a) })
 	switch {
 	case len(j.bad) == 0 && j.names.Generator == "" && j.found.Locks == 0:
-		return Findings{}, fmt.Errorf("%w: it is empty, and is said to have no item that counts tokens, so that nothing can be told of those that were handed out", ErrBad)
+		return Findings{}, fmt.Errorf("%w: it is empty, and is said to have no item that counts tokens, so that nothing can be told of those that were handed out", ErrNotImportable)
 	case len(j.bad) == 0:
 		return j.found, nil
 	}

@@ -25,7 +25,7 @@ func generator(counter Value) Item {
 
 // judge judges a table, whose generator is the last item.
 func judge(names Names, items ...Item) (Findings, error) {
-	j := NewJudge(names, now)
+	j := newAnalyzer(names, now)
 	for _, item := range items {
 		j.Add(item)
 	}
@@ -38,31 +38,31 @@ const past = 1_789_999_000
 func TestFindings(t *testing.T) {
 	f, err := judge(DefaultNames(),
 		lock("a", 7, past), lock("b", 41, past), lock("@c", 3, past*1000), lock("nöt\nprintable", 4, 0), generator(num(40)))
-	if err != nil || f.Locks != 4 || f.Greatest != 41 || f.GreatestOf != "b" || f.Counter != 40 || f.Drawn != 0 || f.Live != 0 || f.Unfit != 2 {
+	if err != nil || f.Locks != 4 || f.MaxToken != 41 || f.MaxTokenKey != "b" || f.Counter != 40 || f.IssuedDuringScan != 0 || f.Live != 0 || f.Invalid != 2 {
 		t.Errorf("got %+v, %v", f, err)
 	}
 	if want := []Unit{Seconds, Milliseconds}; !slices.Equal(f.Units, want) {
 		t.Errorf("got units %v, want %v", f.Units, want)
 	}
-	if len(f.UnfitIDs) != 2 || f.UnfitIDs[0].Key != "@c" || f.UnfitIDs[0].Why == nil {
-		t.Errorf("got %+v, want the names that are none of leases", f.UnfitIDs)
+	if len(f.InvalidKeys) != 2 || f.InvalidKeys[0].Key != "@c" || f.InvalidKeys[0].Err == nil {
+		t.Errorf("got %+v, want the names that are none of leases", f.InvalidKeys)
 	}
 	// The counter is ahead of every lock: who draws need not get the lock.
-	if f, err := judge(DefaultNames(), lock("a", 7, past), generator(num(1e9))); err != nil || f.Greatest != 1e9 || f.GreatestOf != "FencingTokenGenerator" {
+	if f, err := judge(DefaultNames(), lock("a", 7, past), generator(num(1e9))); err != nil || f.MaxToken != 1e9 || f.MaxTokenKey != "FencingTokenGenerator" {
 		t.Errorf("got %+v, %v, want the generator's", f, err)
 	}
-	if f, err := judge(DefaultNames(), generator(num(12))); err != nil || f.Locks != 0 || f.Greatest != 12 {
+	if f, err := judge(DefaultNames(), generator(num(12))); err != nil || f.Locks != 0 || f.MaxToken != 12 {
 		t.Errorf("got %+v, %v, want the counter alone", f, err)
 	}
 }
 
 // The counter has grown while the table was read: workers run.
 func TestDrawn(t *testing.T) {
-	j := NewJudge(DefaultNames(), now)
+	j := newAnalyzer(DefaultNames(), now)
 	j.Add(generator(num(10)))
 	j.Add(lock("a", 10, past))
 	j.Generator(generator(num(13)))
-	if f, err := j.Findings(); err != nil || f.Drawn != 3 || f.Greatest != 13 {
+	if f, err := j.Findings(); err != nil || f.IssuedDuringScan != 3 || f.MaxToken != 13 {
 		t.Errorf("got %+v, %v, want 3 drawn meanwhile", f, err)
 	}
 }
@@ -92,13 +92,13 @@ func TestLive(t *testing.T) {
 		if err != nil || (f.Live == 1) != c.live || f.Units[0] != c.unit {
 			t.Errorf("until %v: got %+v, %v, want live %v, in %v", c.expires, f, err, c.live, c.unit)
 		}
-		if c.live && (f.LiveList[0].Key != "a" || f.LiveList[0].Session != "s-a" || f.LiveList[0].Until.Year() < 2026 || f.LiveList[0].Until.Year() > 2027) {
+		if c.live && (f.LiveList[0].Key != "a" || f.LiveList[0].Session != "s-a" || f.LiveList[0].Expiry.Year() < 2026 || f.LiveList[0].Expiry.Year() > 2027) {
 			t.Errorf("until %v: got %+v", c.expires, f.LiveList)
 		}
 	}
 	forever := lock("a", 1, 0)
 	delete(forever, "ExpirationTime")
-	if f, err := judge(DefaultNames(), forever, generator(num(1))); err != nil || f.Live != 1 || !f.LiveList[0].Until.IsZero() {
+	if f, err := judge(DefaultNames(), forever, generator(num(1))); err != nil || f.Live != 1 || !f.LiveList[0].Expiry.IsZero() {
 		t.Errorf("without a time: got %+v, %v, want it live for ever", f, err)
 	}
 }
@@ -138,7 +138,7 @@ func TestBad(t *testing.T) {
 		{"no generator", []Item{lock("a", 1, past), nil}, []string{"there is no such item", "--generator"}},
 	} {
 		f, err := judge(DefaultNames(), c.items...)
-		if !errors.Is(err, ErrBad) || f.Greatest != 0 {
+		if !errors.Is(err, ErrNotImportable) || f.MaxToken != 0 {
 			t.Errorf("%s: got %+v, %v, want it refused", c.what, f, err)
 			continue
 		}
@@ -162,7 +162,7 @@ func TestBad(t *testing.T) {
 func TestNothingKnown(t *testing.T) {
 	names := DefaultNames()
 	names.Generator = ""
-	if _, err := NewJudge(names, time.Now()).Findings(); !errors.Is(err, ErrBad) {
+	if _, err := newAnalyzer(names, time.Now()).Findings(); !errors.Is(err, ErrNotImportable) {
 		t.Errorf("got %v, want ErrBad", err)
 	}
 }
@@ -170,7 +170,7 @@ func TestNothingKnown(t *testing.T) {
 func TestOtherNames(t *testing.T) {
 	names := Names{Key: "id", Session: "who", Expiry: "until", Token: "fence"}
 	f, err := judge(names, Item{"id": text("a"), "who": text("w"), "until": num(now.Unix() + 9), "fence": num(99)})
-	if err != nil || f.Greatest != 99 || f.Live != 1 || f.LiveList[0].Session != "w" {
+	if err != nil || f.MaxToken != 99 || f.Live != 1 || f.LiveList[0].Session != "w" {
 		t.Errorf("got %+v, %v", f, err)
 	}
 }
@@ -178,12 +178,12 @@ func TestOtherNames(t *testing.T) {
 // Many live locks are all counted, and some are told.
 func TestManyLive(t *testing.T) {
 	var items []Item
-	for i := range 2 * Shown {
+	for i := range 2 * MaxListed {
 		items = append(items, lock(fmt.Sprint("@", i), i, now.Unix()+5))
 	}
 	f, err := judge(DefaultNames(), append(items, generator(num(1)))...)
-	if err != nil || f.Live != 2*Shown || len(f.LiveList) != Shown || f.Unfit != 2*Shown || len(f.UnfitIDs) != Shown {
-		t.Errorf("got %d live, %d told, %d unfit, %d told, %v", f.Live, len(f.LiveList), f.Unfit, len(f.UnfitIDs), err)
+	if err != nil || f.Live != 2*MaxListed || len(f.LiveList) != MaxListed || f.Invalid != 2*MaxListed || len(f.InvalidKeys) != MaxListed {
+		t.Errorf("got %d live, %d told, %d unfit, %d told, %v", f.Live, len(f.LiveList), f.Invalid, len(f.InvalidKeys), err)
 	}
 }
 

@@ -68,12 +68,12 @@ const patience = 15 * time.Second
 
 // Read reads the whole table by consistent reads, the generator's item after all others,
 // and judges it as of now. It needs the permissions dynamodb:DescribeTable, Scan and
-// GetItem. Errors match ErrBad where the table is not one that can be imported.
+// GetItem. Errors match ErrNotImportable where the table is not one that can be imported.
 func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings, error) {
 	if err := t.keyed(ctx, names); err != nil {
 		return Findings{}, err
 	}
-	judge := NewJudge(names, now)
+	judge := newAnalyzer(names, now)
 	var after map[string]types.AttributeValue
 	for first := true; first || after != nil; first = false {
 		var page *sdk.ScanOutput
@@ -118,13 +118,13 @@ func (t *Table) keyed(ctx context.Context, names Names) error {
 	hash := aws.ToString(keys[0].AttributeName)
 	switch {
 	case len(keys) > 1:
-		return fmt.Errorf("%w: %s has a sort key, %s, and each key of both would be a lock", ErrBad, t.name, aws.ToString(keys[1].AttributeName))
+		return fmt.Errorf("%w: %s has a sort key, %s, and each key of both would be a lock", ErrNotImportable, t.name, aws.ToString(keys[1].AttributeName))
 	case hash != names.Key:
-		return fmt.Errorf("%w: the key of %s is %s, not %s; name it by --key-attribute", ErrBad, t.name, hash, names.Key)
+		return fmt.Errorf("%w: the key of %s is %s, not %s; name it by --key-attribute", ErrNotImportable, t.name, hash, names.Key)
 	}
 	for _, a := range d.Table.AttributeDefinitions {
 		if aws.ToString(a.AttributeName) == hash && a.AttributeType != types.ScalarAttributeTypeS {
-			return fmt.Errorf("%w: the key of %s, %s, is no text (S) but of type %s", ErrBad, t.name, hash, a.AttributeType)
+			return fmt.Errorf("%w: the key of %s, %s, is no text (S) but of type %s", ErrNotImportable, t.name, hash, a.AttributeType)
 		}
 	}
 	return nil

@@ -39,7 +39,7 @@ func TestRead(t *testing.T) {
 	old := time.Now().Add(-time.Hour)
 	var last uint64
 	for i := range 3 {
-		token, ok := locks.Take(fmt.Sprint("job", i), "w", old, old.Add(30*time.Second))
+		token, ok := locks.Acquire(fmt.Sprint("job", i), "w", old, old.Add(30*time.Second))
 		if last = token; !ok {
 			t.Fatal("the lock was not free")
 		}
@@ -53,7 +53,7 @@ func TestRead(t *testing.T) {
 	}
 	before := locks.Content()
 	f, err := open(t, "pages").Read(t.Context(), DefaultNames(), time.Now())
-	if err != nil || f.Locks != 15 || f.Greatest != last || f.Counter != last || f.Live != 0 {
+	if err != nil || f.Locks != 15 || f.MaxToken != last || f.Counter != last || f.Live != 0 {
 		t.Errorf("got %+v, %v, want 15 locks and token %d", f, err, last)
 	}
 	if locks.Content() != before {
@@ -68,16 +68,16 @@ func TestReadWhatIsNone(t *testing.T) {
 	locktabletest.New(t, endpoint, "sorted", "Sort")
 	locktabletest.New(t, endpoint, "empty", "")
 	for name, want := range map[string]string{"sorted": "sort key, Sort", "empty": "there is no such item"} {
-		if _, err := open(t, name).Read(t.Context(), DefaultNames(), time.Now()); !errors.Is(err, ErrBad) || !strings.Contains(err.Error(), want) {
+		if _, err := open(t, name).Read(t.Context(), DefaultNames(), time.Now()); !errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want it refused: %s", name, err, want)
 		}
 	}
 	names := DefaultNames()
 	names.Key = "id"
-	if _, err := open(t, "empty").Read(t.Context(), names, time.Now()); !errors.Is(err, ErrBad) || !strings.Contains(err.Error(), "LockKey, not id") {
+	if _, err := open(t, "empty").Read(t.Context(), names, time.Now()); !errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), "LockKey, not id") {
 		t.Errorf("got %v, want what the key is", err)
 	}
-	if _, err := open(t, "nowhere").Read(t.Context(), DefaultNames(), time.Now()); err == nil || errors.Is(err, ErrBad) || !strings.Contains(err.Error(), "ResourceNotFoundException") {
+	if _, err := open(t, "nowhere").Read(t.Context(), DefaultNames(), time.Now()); err == nil || errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), "ResourceNotFoundException") {
 		t.Errorf("got %v, want that there is no table", err)
 	}
 }

@@ -186,10 +186,10 @@ func TestOtherLinksStay(t *testing.T) {
 func TestSilence(t *testing.T) {
 	n := network(t)
 	a, b := joined(t, n, "a", "b")
-	n.Silence("b")
+	n.Isolate("b")
 	write(t, b, "back")
 	deaf(t, a)
-	n.Speak("b")
+	n.Reconnect("b")
 	reads(t, a, "back")
 }
 
@@ -300,7 +300,7 @@ func TestKill(t *testing.T) {
 // that is concerned.
 func alone(t *testing.T) (*Network, net.Listener) {
 	t.Helper()
-	n := Alone()
+	n := NewSingleHost()
 	t.Cleanup(n.Close)
 	l, err := n.Host("a").Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
@@ -327,7 +327,7 @@ func TestAloneIsSilent(t *testing.T) {
 	}
 	hung, in := call()
 	spared, its := call()
-	if !n.Spare("a", spared.LocalAddr().String()) || n.Spare("a", "192.0.2.1:1") {
+	if !n.Exempt("a", spared.LocalAddr().String()) || n.Exempt("a", "192.0.2.1:1") {
 		t.Fatal("a connection that is there is not known, or one that is not there is")
 	}
 	n.Replace([]string{"a"}, nil, nil)

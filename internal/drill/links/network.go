@@ -41,28 +41,28 @@ func New() *Network {
 	}
 }
 
-// Alone returns a network for a process with one host. The others are called by the
+// NewSingleHost returns a network for a process with one host. The others are called by the
 // addresses at which they are dialled. A cut link holds back what the host has dialled,
 // since nobody can tell whose an accepted connection is: the other end cuts its own.
 // Silence holds back the accepted ones too, but for those that are spared.
-func Alone() *Network {
+func NewSingleHost() *Network {
 	n := New()
 	n.alone = true
 	return n
 }
 
-// Home says that a host of another process listens at an address. The same address again
+// Register says that a host of another process listens at an address. The same address again
 // replaces the host.
-func (n *Network) Home(host, address string) {
+func (n *Network) Register(host, address string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.homes[address] = host
 }
 
-// Spare leaves the connection from a remote address that a host has accepted alone from
+// Exempt leaves the connection from a remote address that a host has accepted alone from
 // now on, whatever is cut: so whoever cuts links can mend them. It reports whether there
 // is one.
-func (n *Network) Spare(host, remote string) bool {
+func (n *Network) Exempt(host, remote string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for c := range n.conns {
@@ -92,16 +92,16 @@ func (n *Network) Cut(one, other []string) {
 	n.cut(one, other)
 }
 
-// Silence cuts hosts off from every other, until Heal: so it is for a machine that
+// Isolate cuts hosts off from every other, until Heal: so it is for a machine that
 // hangs, or a process that is stopped.
-func (n *Network) Silence(hosts ...string) {
+func (n *Network) Isolate(hosts ...string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.silence(hosts)
 }
 
-// Speak undoes Silence for some hosts. What waited goes on.
-func (n *Network) Speak(hosts ...string) {
+// Reconnect undoes Silence for some hosts. What waited goes on.
+func (n *Network) Reconnect(hosts ...string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, h := range hosts {

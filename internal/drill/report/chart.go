@@ -172,7 +172,7 @@ func (b *builder) addHolder(h drill.Lane) {
 	for _, m := range h.Marks {
 		l.Marks = append(l.Marks, mark{
 			X: b.x(m.AtMS), Y: b.y - rowHeight/2 - float64(rowHeight-barHeight)/4,
-			Title: fmt.Sprintf("after %s: the register refused a write to %s under token %v, since %v had written", seconds(m.AtMS), m.Name, m.Token, m.Over),
+			Title: fmt.Sprintf("after %s: the register refused a write to %s under token %v, since %v had written", seconds(m.AtMS), m.Name, m.Token, m.Fence),
 		})
 	}
 	b.Lanes = append(b.Lanes, l)
@@ -197,7 +197,7 @@ func (b *builder) bar(s drill.Span, class, text string) bar {
 func words(s drill.Span) string {
 	kind := map[drill.SpanKind]string{
 		drill.SpanRaft: "raft", drill.SpanFallback: "fallback", drill.SpanGrace: "grace", drill.SpanImporting: "importing",
-		drill.SpanDown: "down", drill.SpanAlone: "no leader", drill.SpanFollows: "follows", drill.SpanLeads: "leads, no window", drill.SpanWindow: "leads",
+		drill.SpanDown: "down", drill.SpanNoLeader: "no leader", drill.SpanFollower: "follows", drill.SpanLeader: "leads, no window", drill.SpanWindow: "leads",
 		drill.SpanRegisters: "by the registers",
 	}[s.Kind]
 	switch {

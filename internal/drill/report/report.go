@@ -23,26 +23,26 @@ var page = template.Must(template.New("report").Funcs(template.FuncMap{
 	"inc":     func(i int) int { return i + 1 },
 }).Parse(source))
 
-// Head is what a report says of itself.
-type Head struct {
+// Header is what a report says of itself.
+type Header struct {
 	Release string    // of coordd
-	Made    time.Time // when the drills began
-	Where   string    // which arbiter they had
+	Started time.Time // when the drills began
+	Target  string    // which arbiter they had
 }
 
 // Write writes a report about drills, in their order.
-func Write(w io.Writer, head Head, drills []drill.Summary) error {
-	bad := 0
+func Write(w io.Writer, head Header, drills []drill.Summary) error {
+	failed := 0
 	for _, d := range drills {
-		if d.Bad() {
-			bad++
+		if d.Failed() {
+			failed++
 		}
 	}
 	err := page.Execute(w, struct {
-		Head
+		Header
 		Drills []drill.Summary
-		Bad    int
-	}{head, drills, bad})
+		Failed int
+	}{head, drills, failed})
 	if err != nil {
 		return fmt.Errorf("write the report: %w", err)
 	}
@@ -60,10 +60,10 @@ func seconds(ms int64) string {
 // class is an outcome's in the style sheet.
 func class(o drill.Outcome) string {
 	switch o {
-	case drill.Kept:
-		return "kept"
-	case drill.Broken:
-		return "broken"
+	case drill.Passed:
+		return "passed"
+	case drill.Violated:
+		return "violated"
 	default:
 		return "open"
 	}

@@ -18,16 +18,16 @@ const evil = `<script>alert("x")</script>`
 // round is one of 10 s in which a bit of everything has happened.
 func round() drill.Result {
 	return drill.Result{
-		Scenario: "planned", Seed: 7, TookMS: 10_000, Failure: "not within 30s: " + evil, WithoutGrantsMS: 2500, LateMS: 400,
+		Scenario: "planned", Seed: 7, TookMS: 10_000, Failure: "not within 30s: " + evil, WithoutGrantsMS: 2500, StallMS: 400,
 		Verdicts: []drill.Verdict{
-			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Kept, Detail: "looked"},
-			{Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: drill.Broken, Detail: "broken once", Evidence: []string{evil}},
-			{Invariant: drill.Tokens, Name: "tokens only grow", Outcome: drill.NotKnown},
-			{Invariant: drill.Continuity, Name: "a lease that is renewed is kept", Outcome: drill.NotPromised, Detail: evil},
+			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Passed, Detail: "looked"},
+			{Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: drill.Violated, Detail: "broken once", Evidence: []string{evil}},
+			{Invariant: drill.Tokens, Name: "tokens only grow", Outcome: drill.Inconclusive},
+			{Invariant: drill.Continuity, Name: "a lease that is renewed is kept", Outcome: drill.NotGuaranteed, Detail: evil},
 		},
 		Phases: []drill.Phase{
-			{Name: "all is well", FromMS: 1000, ToMS: 4000, WithoutGrantsMS: 40, Bound: &drill.Bound{LimitMS: 1000, Why: evil}},
-			{Name: evil, FromMS: 4000, ToMS: 10_000, WithoutGrantsMS: 2500, Bound: &drill.Bound{LimitMS: 1000, Why: "a bound"}},
+			{Name: "all is well", FromMS: 1000, ToMS: 4000, WithoutGrantsMS: 40, Limit: &drill.Limit{MaxMS: 1000, Reason: evil}},
+			{Name: evil, FromMS: 4000, ToMS: 10_000, WithoutGrantsMS: 2500, Limit: &drill.Limit{MaxMS: 1000, Reason: "a bound"}},
 		},
 		Events: []drill.Event{{AtMS: 4000, Kind: drill.FaultEvent, Text: evil}},
 		Timeline: drill.Timeline{
@@ -35,7 +35,7 @@ func round() drill.Result {
 			Nodes:     []drill.Lane{{Name: "n1", Site: "east", Spans: []drill.Span{{FromMS: 0, ToMS: 4000, Kind: drill.SpanWindow, Text: "term 2"}, {FromMS: 4000, ToMS: 10_000, Kind: drill.SpanDown}}}},
 			Holders: []drill.Lane{{
 				Name: evil, Spans: []drill.Span{{FromMS: 1000, ToMS: 9000, Kind: drill.SpanHeld, Text: `job" onload="x, token 5`}},
-				Marks: []drill.Mark{{AtMS: 9500, Name: evil, Token: 5, Over: 6}},
+				Marks: []drill.Mark{{AtMS: 9500, Name: evil, Token: 5, Fence: 6}},
 			}},
 			Faults: []drill.Span{{FromMS: 4000, ToMS: 8000, Kind: drill.SpanFault, Text: evil}},
 			Gaps:   []drill.Span{{FromMS: 4000, ToMS: 6500, Kind: drill.SpanGap, Text: "no fresh grants for 2.5 s"}},
@@ -46,14 +46,14 @@ func round() drill.Result {
 func write(t *testing.T, drills ...drill.Summary) string {
 	t.Helper()
 	var b bytes.Buffer
-	if err := Write(&b, Head{Release: "1.2.3", Made: time.Unix(0, 0).UTC(), Where: "with an arbiter in memory"}, drills); err != nil {
+	if err := Write(&b, Header{Release: "1.2.3", Started: time.Unix(0, 0).UTC(), Target: "with an arbiter in memory"}, drills); err != nil {
 		t.Fatal(err)
 	}
 	return b.String()
 }
 
 func TestReportHasEverything(t *testing.T) {
-	page := write(t, drill.Summarise([]drill.Result{round(), round()}))
+	page := write(t, drill.Summarize([]drill.Result{round(), round()}))
 	for _, want := range []string{
 		"coordd 1.2.3", "1 January 1970", "In 1 of 1 drills a promise was broken",
 		`role="img"`, "Timeline of planned", ">n1 east<", ">authority<", ">fresh grants<", ">faults<",
@@ -69,7 +69,7 @@ func TestReportHasEverything(t *testing.T) {
 
 // Names and texts stay what they are, whatever is in them.
 func TestReportEscapes(t *testing.T) {
-	page := write(t, drill.Summarise([]drill.Result{round()}))
+	page := write(t, drill.Summarize([]drill.Result{round()}))
 	if strings.Contains(page, "<script") || strings.Contains(page, `onload="x`) {
 		t.Error("a text has become a part of the page")
 	}
@@ -80,7 +80,7 @@ func TestReportEscapes(t *testing.T) {
 
 // The page needs nothing from elsewhere, and runs nothing.
 func TestReportIsSelfContained(t *testing.T) {
-	page := write(t, drill.Summarise([]drill.Result{round()}))
+	page := write(t, drill.Summarize([]drill.Result{round()}))
 	if found := regexp.MustCompile(`(?i)https?:|src=|url\(|@import|<link|<script|<iframe|javascript:`).FindAllString(page, -1); len(found) > 0 {
 		t.Errorf("the page refers to others, or runs something: %q", found)
 	}
@@ -88,7 +88,7 @@ func TestReportIsSelfContained(t *testing.T) {
 
 // Each picture is well-formed, has a title and a description, and ids that no other has.
 func TestPictures(t *testing.T) {
-	page := write(t, drill.Summarise([]drill.Result{round(), round()}), drill.Summarise([]drill.Result{round()}))
+	page := write(t, drill.Summarize([]drill.Result{round(), round()}), drill.Summarize([]drill.Result{round()}))
 	pictures := regexp.MustCompile(`(?s)<svg.*?</svg>`).FindAllString(page, -1)
 	if len(pictures) != 3 {
 		t.Fatalf("got %d pictures, want one for each round", len(pictures))

@@ -59,7 +59,7 @@ func NewService(config node.Config) (*Service, error) {
 		return nil, err
 	}
 	s := &Service{
-		links: links.Alone(), clock: config.Clock, log: config.Log.With("node", config.Name), fatal: make(chan struct{}),
+		links: links.NewSingleHost(), clock: config.Clock, log: config.Log.With("node", config.Name), fatal: make(chan struct{}),
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	config.Drills = s
@@ -79,7 +79,7 @@ func (s *Service) Start(ctx context.Context) error {
 
 // watch ends the service with the present life, unless Restart or Close ends that.
 func (s *Service) watch() {
-	n, left := s.subject.Now(), make(chan struct{})
+	n, left := s.subject.Node(), make(chan struct{})
 	s.mu.Lock()
 	s.left = left
 	s.mu.Unlock()
@@ -120,10 +120,10 @@ func (s *Service) Close(ctx context.Context) error {
 	go func() {
 		s.running.Wait()
 		var err error
-		if n := s.subject.Now(); n != nil {
+		if n := s.subject.Node(); n != nil {
 			err = n.Close(ctx)
 		}
-		s.subject.Bury()
+		s.subject.Wait()
 		s.links.Close()
 		closed <- err
 	}()
@@ -148,7 +148,7 @@ func (s *Service) Describe(ctx context.Context, _ *drillv1.DescribeRequest) (*dr
 // spare leaves the caller's connection alone, whatever faults there are.
 func (s *Service) spare(ctx context.Context) {
 	if p, ok := peer.FromContext(ctx); ok {
-		s.links.Spare(s.config.Name, p.Addr.String())
+		s.links.Exempt(s.config.Name, p.Addr.String())
 	}
 }
 
@@ -176,7 +176,7 @@ func (s *Service) Inject(ctx context.Context, req *drillv1.InjectRequest) (*dril
 }
 
 // wayOf is that of the arbiter, once all of a request was found right.
-func wayOf(req *drillv1.InjectRequest) (Way, error) {
+func wayOf(req *drillv1.InjectRequest) (ArbiterFault, error) {
 	if d := millis(req.GetForMs()); !none(req) && (d < MinFault || d > MaxFault) {
 		return 0, &leases.InvalidError{Field: "for", Value: d.String(), Want: fmt.Sprintf("%v to %v", MinFault, MaxFault)}
 	}
@@ -188,7 +188,7 @@ func wayOf(req *drillv1.InjectRequest) (Way, error) {
 			return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%.80s", a), Want: "host:port"}
 		}
 	}
-	ways := map[drillv1.Way]Way{drillv1.Way_WAY_UNSPECIFIED: Open, drillv1.Way_WAY_CUT: Cut, drillv1.Way_WAY_THROTTLED: Throttled}
+	ways := map[drillv1.Way]ArbiterFault{drillv1.Way_WAY_UNSPECIFIED: NoFault, drillv1.Way_WAY_CUT: Cut, drillv1.Way_WAY_THROTTLED: Throttled}
 	way, ok := ways[req.GetArbiter()]
 	if !ok {
 		return 0, &leases.InvalidError{Field: "arbiter", Value: req.GetArbiter().String(), Want: "a way that this release knows"}
@@ -204,14 +204,14 @@ func none(req *drillv1.InjectRequest) bool {
 func millis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }
 
 // replace is called with mu held.
-func (s *Service) replace(silent bool, cut []string, way Way) {
+func (s *Service) replace(silent bool, cut []string, way ArbiterFault) {
 	var mute []string
 	if silent {
 		mute = []string{s.config.Name}
 	}
 	s.faults++
 	s.links.Replace(mute, []string{s.config.Name}, cut)
-	s.subject.Arbiter(way)
+	s.subject.SetArbiterFault(way)
 	if now := fmt.Sprint(silent, cut, way); now != s.told { // and not a renewal
 		s.told = now
 		s.log.Warn("DRILL: faults", "silent", silent, "cut off from", cut, "arbiter", way)
@@ -224,7 +224,7 @@ func (s *Service) lapse(faults int) {
 	defer s.mu.Unlock()
 	if s.faults == faults {
 		s.log.Warn("DRILL: the faults have ended by themselves")
-		s.replace(false, nil, Open)
+		s.replace(false, nil, NoFault)
 	}
 }
 
@@ -234,7 +234,7 @@ func (s *Service) mend() {
 	defer s.mu.Unlock()
 	if s.end != nil {
 		s.end.Stop()
-		s.replace(false, nil, Open)
+		s.replace(false, nil, NoFault)
 	}
 }
 
@@ -264,7 +264,7 @@ func (s *Service) restart(down time.Duration) {
 	}
 	s.subject.Kill()
 	ended := s.wait(down)
-	s.subject.Bury()
+	s.subject.Wait()
 	if ended != nil {
 		return
 	}
@@ -291,7 +291,7 @@ func (s *Service) wait(d time.Duration) error {
 // HandOver implements drillv1.DrillServer.
 func (s *Service) HandOver(ctx context.Context, req *drillv1.HandOverRequest) (*drillv1.HandOverResponse, error) {
 	s.spare(ctx)
-	n := s.subject.Now()
+	n := s.subject.Node()
 	if n == nil {
 		return nil, &leases.UnavailableError{Reason: s.config.Name + " is being restarted"}
 	}

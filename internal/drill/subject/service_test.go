@@ -58,7 +58,7 @@ type caller struct {
 
 func call(t *testing.T, s *Service) caller {
 	t.Helper()
-	conn, err := transport.NewClientConn(s.subject.Now().Address(), nil, transport.TCP())
+	conn, err := transport.NewClientConn(s.subject.Node().Address(), nil, transport.TCP())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -143,7 +143,7 @@ func TestRestart(t *testing.T) {
 	s := served(t)
 	c := call(t, s)
 	c.eventually("it serves", serves)
-	before := s.subject.Now().Status().Members
+	before := s.subject.Node().Status().Members
 	if _, err := c.Restart(t.Context(), &drillv1.RestartRequest{DownMs: 300}); err != nil {
 		t.Fatal(err)
 	}
@@ -163,7 +163,7 @@ func TestRestartFromTheFolder(t *testing.T) {
 	s := servedFrom(t, t.TempDir())
 	c := call(t, s)
 	c.eventually("it serves", serves)
-	before := s.subject.Now().Status()
+	before := s.subject.Node().Status()
 	if _, err := c.Restart(t.Context(), &drillv1.RestartRequest{DownMs: 100}); err != nil {
 		t.Fatal(err)
 	}
@@ -172,7 +172,7 @@ func TestRestartFromTheFolder(t *testing.T) {
 		defer s.mu.Unlock()
 		return s.restarts == 1 && c.GetServing()
 	})
-	after := s.subject.Now().Status()
+	after := s.subject.Node().Status()
 	if after.Members[0].ServerID != before.Members[0].ServerID || after.Cluster != before.Cluster || after.Term <= before.Term || after.Revision < before.Revision {
 		t.Errorf("got %+v, want what there was before, in a later term: %+v", after, before)
 	}
@@ -199,7 +199,7 @@ func TestRefusals(t *testing.T) {
 	if _, err := c.Restart(t.Context(), &drillv1.RestartRequest{DownMs: 300_001}); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("got %v, want that it is refused", err)
 	}
-	if s.faults != 0 || s.subject.Now() == nil {
+	if s.faults != 0 || s.subject.Node() == nil {
 		t.Error("something was done")
 	}
 }
@@ -238,7 +238,7 @@ func TestCloseWhileDown(t *testing.T) {
 	if _, err := c.Restart(t.Context(), &drillv1.RestartRequest{DownMs: 300_000}); err != nil {
 		t.Fatal(err)
 	}
-	addr := s.subject.Now().Address()
+	addr := s.subject.Node().Address()
 	deadline, tick := time.After(soon), time.NewTicker(20*time.Millisecond)
 	defer tick.Stop()
 	for conn, err := net.Dial("tcp", addr); err == nil; conn, err = net.Dial("tcp", addr) {

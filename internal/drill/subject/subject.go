@@ -16,16 +16,16 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// Way is what becomes of a node's calls of the arbiter.
-type Way int
+// ArbiterFault is what becomes of a node's calls of the arbiter.
+type ArbiterFault int
 
 var ways = [...]string{"open", "cut", "throttled"}
 
-func (w Way) String() string { return ways[w] }
+func (w ArbiterFault) String() string { return ways[w] }
 
 const (
-	// Open: they are carried out.
-	Open Way = iota
+	// NoFault: they are carried out.
+	NoFault ArbiterFault = iota
 	// Cut: none arrives.
 	Cut
 	// Throttled: nine of ten are refused, and the others are slow.
@@ -50,7 +50,7 @@ type Subject struct {
 	config node.Config // of the next life, but for network and arbiter
 	node   *node.Node  // nil: there is no process
 	faulty *faulty.Store
-	way    Way // in every life
+	way    ArbiterFault // in every life
 	rand   *rand.Rand
 	graves sync.WaitGroup // the closing of nodes that were killed
 }
@@ -86,8 +86,8 @@ func (s *Subject) Start(ctx context.Context) error {
 	return nil
 }
 
-// Now returns the node of the present life; nil: there is none.
-func (s *Subject) Now() *node.Node {
+// Node returns the node of the present life; nil: there is none.
+func (s *Subject) Node() *node.Node {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.node
@@ -108,8 +108,8 @@ func (s *Subject) Kill() {
 	s.graves.Go(func() { bury(n) })
 }
 
-// Bury waits until nothing is left of the nodes that were killed: no port, no lock.
-func (s *Subject) Bury() { s.graves.Wait() }
+// Wait waits until nothing is left of the nodes that were killed: no port, no lock.
+func (s *Subject) Wait() { s.graves.Wait() }
 
 // bury releases what a node that is cut off from everything still has.
 func bury(n *node.Node) {
@@ -118,8 +118,8 @@ func bury(n *node.Node) {
 	_ = n.Close(ctx) // a dead process has nobody to tell
 }
 
-// Arbiter sets what befalls the node's calls of the arbiter from now on.
-func (s *Subject) Arbiter(w Way) {
+// SetArbiterFault sets what befalls the node's calls of the arbiter from now on.
+func (s *Subject) SetArbiterFault(w ArbiterFault) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.way = w
@@ -156,5 +156,5 @@ func (s *Subject) throttled(faulty.Call) faulty.Fault {
 	if c == nil {
 		c = clock.System()
 	}
-	return faulty.Fault{There: faulty.Delay(c, slow)}
+	return faulty.Fault{Before: faulty.Delay(c, slow)}
 }

@@ -69,9 +69,9 @@ func (l *Table) Put(item Item) {
 	}
 }
 
-// Draw draws the next token, as every try of a worker does first. It may be called by any
+// NextToken draws the next token, as every try of a worker does first. It may be called by any
 // goroutine.
-func (l *Table) Draw(ctx context.Context) (uint64, error) {
+func (l *Table) NextToken(ctx context.Context) (uint64, error) {
 	out, err := l.client.UpdateItem(ctx, &sdk.UpdateItemInput{
 		TableName: &l.Name, Key: Item{"LockKey": S("FencingTokenGenerator")},
 		UpdateExpression:          aws.String("ADD TokenValue :inc"),
@@ -84,11 +84,11 @@ func (l *Table) Draw(ctx context.Context) (uint64, error) {
 	return strconv.ParseUint(out.Attributes["TokenValue"].(*types.AttributeValueMemberN).Value, 10, 64)
 }
 
-// Take takes a lock as a worker does, until then in whole seconds: it draws a token, and
+// Acquire takes a lock as a worker does, until then in whole seconds: it draws a token, and
 // puts the lock's item there if it is free. It returns the token, and whether it has it.
-func (l *Table) Take(lock, session string, now, until time.Time) (token uint64, ok bool) {
+func (l *Table) Acquire(lock, session string, now, until time.Time) (token uint64, ok bool) {
 	l.t.Helper()
-	token, err := l.Draw(l.t.Context())
+	token, err := l.NextToken(l.t.Context())
 	if err != nil {
 		l.t.Fatal(err)
 	}

@@ -102,7 +102,7 @@ var adoptionDeaths = []adoptionDeath{
 				if i != leader {
 					c.Way(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
 						if creation(call) {
-							f.There = func(context.Context) { c.releaseLate() }
+							f.Before = func(context.Context) { c.releaseLate() }
 						}
 						return f
 					})
@@ -113,7 +113,7 @@ var adoptionDeaths = []adoptionDeath{
 	},
 	{
 		name: "it is created, which the leader does not know", at: progress{adopt: true, governs: true, root: 1, epoch: 1}, creates: true,
-		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, creation, faulty.LostAnswer) },
+		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, creation, faulty.LostResponse) },
 	},
 	{
 		name: "before Bump is proposed", at: progress{adopt: true, governs: true, root: 1, epoch: 1}, creates: true,
@@ -131,7 +131,7 @@ var adoptionDeaths = []adoptionDeath{
 	},
 	{
 		name: "the first window is written, which the leader does not know", at: progress{adopt: true, governs: true, root: 2, bump: true, epoch: 2}, creates: true,
-		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, update, faulty.LostAnswer) },
+		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, update, faulty.LostResponse) },
 	},
 }
 
@@ -151,7 +151,7 @@ func (c *Cluster) holdRoot(node int, which func(faulty.Call) bool, kind faulty.K
 		if !which(call) || held.Load() {
 			return faulty.Fault{}
 		}
-		return faulty.Fault{Kind: kind, Back: func(ctx context.Context) {
+		return faulty.Fault{Kind: kind, After: func(ctx context.Context) {
 			held.Store(true)
 			<-ctx.Done()
 		}}
@@ -171,7 +171,7 @@ func (c *Cluster) holdAdopt(leader int) (reached func() bool) {
 func (c *Cluster) holdBump(leader int) (reached func() bool) {
 	c.Way(leader).SetPlan(func(call faulty.Call) (f faulty.Fault) {
 		if creation(call) {
-			f.Back = func(context.Context) { c.HoldProposals(leader) }
+			f.After = func(context.Context) { c.HoldProposals(leader) }
 		}
 		return f
 	})

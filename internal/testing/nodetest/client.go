@@ -76,7 +76,7 @@ func (k *Client) Close(ctx context.Context) error {
 // Hold is a lease that a client relies on.
 type Hold struct {
 	*client.Lease
-	belief *history.Holding
+	belief *history.ActiveHold
 }
 
 // Acquire is the client's, with what it believes recorded.
@@ -93,7 +93,7 @@ func (k *Client) hold(l *client.Lease, err error) (*Hold, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := k.cluster.History.Believe(k.Name, l.Name(), l.Token(), func() clock.Instant { return k.Clock.True(l.Deadline()) })
+	b := k.cluster.History.BeginHold(k.Name, l.Name(), l.Token(), func() clock.Instant { return k.Clock.True(l.Deadline()) })
 	context.AfterFunc(l.Context(), b.End)
 	return &Hold{l, b}, nil
 }

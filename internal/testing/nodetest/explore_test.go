@@ -98,18 +98,18 @@ func needs(t *testing.T, s scenario, off ...rules.Rule) {
 }
 
 func short(got, least history.Counts) bool {
-	return got.Events < least.Events || got.Grants < least.Grants || got.Refusals < least.Refusals ||
-		got.Renewals < least.Renewals || got.Releases < least.Releases || got.Unanswered < least.Unanswered ||
+	return got.Events < least.Events || got.Grants < least.Grants || got.Rejections < least.Rejections ||
+		got.Renewals < least.Renewals || got.Releases < least.Releases || got.NoResponse < least.NoResponse ||
 		got.Transfers < least.Transfers || got.Breaks < least.Breaks
 }
 
 func add(sum *history.Counts, c history.Counts) {
 	sum.Events += c.Events
 	sum.Grants += c.Grants
-	sum.Refusals += c.Refusals
+	sum.Rejections += c.Rejections
 	sum.Renewals += c.Renewals
 	sum.Releases += c.Releases
 	sum.Transfers += c.Transfers
 	sum.Breaks += c.Breaks
-	sum.Unanswered += c.Unanswered
+	sum.NoResponse += c.NoResponse
 }

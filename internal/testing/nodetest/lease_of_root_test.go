@@ -22,7 +22,7 @@ type bounds struct {
 }
 
 func (b *bounds) plan(faulty.Call) faulty.Fault {
-	return faulty.Fault{There: func(ctx context.Context) {
+	return faulty.Fault{Before: func(ctx context.Context) {
 		end, bounded := ctx.Deadline()
 		b.mu.Lock()
 		defer b.mu.Unlock()

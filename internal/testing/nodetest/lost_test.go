@@ -41,7 +41,7 @@ func (c *Cluster) lose(step string, kind faulty.Kind, times int) {
 // Every call of the arbiter is lost once, before and after its effect, or takes
 // effect late; a lease is kept through takeover, failback and hand-over all the same.
 func TestLostAnswers(t *testing.T) {
-	for _, kind := range []faulty.Kind{faulty.LostRequest, faulty.LostAnswer, faulty.Late} {
+	for _, kind := range []faulty.Kind{faulty.LostRequest, faulty.LostResponse, faulty.Late} {
 		for _, step := range Steps {
 			if kind == faulty.Late && strings.HasPrefix(step, "read") {
 				continue

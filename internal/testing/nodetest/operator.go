@@ -64,7 +64,7 @@ func (o *Operator) bring(after time.Duration, h leases.Ref, now bool) {
 // copied is the error of a request of which a copy comes later: that may take
 // effect where the first certainly had none.
 func copied(err error) error {
-	if history.OutcomeOf(err) == history.Nothing {
+	if history.OutcomeOf(err) == history.NoEffect {
 		return fmt.Errorf("%w: a copy comes later (%w)", leases.ErrUnknownOutcome, err)
 	}
 	return err

@@ -48,7 +48,7 @@ func TestBirthRace(t *testing.T) {
 // through a takeover, a failback, a hand-over and back; a lease is kept all the same.
 func TestLostAnswers(t *testing.T) {
 	open := table(t)
-	for _, kind := range []faulty.Kind{faulty.LostRequest, faulty.LostAnswer} {
+	for _, kind := range []faulty.Kind{faulty.LostRequest, faulty.LostResponse} {
 		for _, step := range nodetest.Steps {
 			t.Run(fmt.Sprintf("%s/%v", step, kind), func(t *testing.T) {
 				t.Parallel()
