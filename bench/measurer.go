@@ -13,13 +13,14 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"
 )
 
 // Size is what a number of leases needs.
 type Size struct {
 	Leases    int     `json:"leases"`
-	TableEach float64 `json:"table_bytes_each"` // heap of a leases.Table
+	TableEach float64 `json:"table_bytes_each"` // heap of a leasetable.Table
 	NodeEach  float64 `json:"node_bytes_each"`  // heap of a leader with all that it knows of them
 	Encoded   float64 `json:"snapshot_bytes_each"`
 	TakeUS    float64 `json:"take_us"`    // a snapshot, while nothing is applied
@@ -50,15 +51,15 @@ func (*Measurer) Measure(h Holding, s *Size) error {
 var session = leases.NewID()
 
 // acquireOp is the op of the i-th of many leases.
-func acquireOp(i int) leases.Op {
-	return leases.Op{
-		Kind: leases.KindAcquire, Epoch: 1, Name: key(i), Session: session, Attempt: leases.NewID(), TTL: leases.MaxTTL,
+func acquireOp(i int) leasetable.Op {
+	return leasetable.Op{
+		Kind: leasetable.KindAcquire, Epoch: 1, Name: key(i), Session: session, Attempt: leases.NewID(), TTL: leases.MaxTTL,
 		Owner: leases.Owner{Label: "bench", Host: "localhost", PID: 1}, AcquiredAt: time.Now(),
 	}
 }
 
-func birthOp() leases.Op {
-	return leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: session, InitialVoters: 1}
+func birthOp() leasetable.Op {
+	return leasetable.Op{Kind: leasetable.KindBootstrap, Epoch: 1, Cluster: session, InitialVoters: 1}
 }
 
 // heap is what is in use after a collection.
@@ -72,11 +73,11 @@ func heap() float64 {
 
 func tableBytes(n int) float64 {
 	before := heap()
-	t := leases.NewTable()
+	t := leasetable.New(rules.Set{})
 	t.Apply(birthOp())
 	for i := range n {
 		// As it comes out of an entry of the log: its strings are its own.
-		op, _, err := leases.DecodeOp(leases.AppendOp(nil, acquireOp(i)))
+		op, _, err := leasetable.DecodeOp(leasetable.AppendOp(nil, acquireOp(i)))
 		if err != nil {
 			panic(err) // what AppendOp wrote
 		}
@@ -121,7 +122,7 @@ const tries = 5
 
 func (s *Size) snapshots(h Holding) error {
 	f := fsm.New(rules.Set{}, func(err error) { panic(err) }) // of an entry that cannot be read
-	entry := fsm.Entry{Term: 1, Ops: []leases.Op{birthOp()}}
+	entry := fsm.Entry{Term: 1, Ops: []leasetable.Op{birthOp()}}
 	for i := range h.Leases {
 		entry.Ops = append(entry.Ops, acquireOp(i))
 		if len(entry.Ops) == 1000 || i == h.Leases-1 {

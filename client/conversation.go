@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -38,8 +38,7 @@ func backoff(n int, limit time.Duration) time.Duration {
 	if n <= 0 {
 		return 0
 	}
-	d := min(backoffBase<<min(n-1, 16), backoffCap, limit)
-	return rand.N(max(d, 1))
+	return retry.FullJitter(n-1, backoffBase, min(backoffCap, limit))
 }
 
 // certain reports whether err answers a request, rather than saying that

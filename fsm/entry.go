@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Bounds of one entry of the log. A larger one would delay heartbeats.
@@ -23,12 +24,12 @@ const (
 // in order, and the term in which they were decided.
 type Entry struct {
 	Term uint64
-	Ops  []leases.Op
+	Ops  []table.Op
 }
 
 // appendEntryHeader begins an entry; encoded ops follow up to its end.
 func appendEntryHeader(b []byte, term uint64) []byte {
-	b = leases.AppendHeader(b, entryMagic, entryVersion, leases.FirstRelease)
+	b = table.AppendHeader(b, entryMagic, entryVersion, leases.FirstRelease)
 	return binary.AppendUvarint(b, term)
 }
 
@@ -36,7 +37,7 @@ func appendEntryHeader(b []byte, term uint64) []byte {
 func (e Entry) Encode() []byte {
 	b := appendEntryHeader(nil, e.Term)
 	for _, op := range e.Ops {
-		b = leases.AppendOp(b, op)
+		b = table.AppendOp(b, op)
 	}
 	return b
 }
@@ -46,8 +47,8 @@ func (e Entry) Encode() []byte {
 func DecodeEntry(b []byte) (Entry, error) { return decodeEntry(b, nil) }
 
 // decodeEntry is DecodeEntry with memory for the ops.
-func decodeEntry(b []byte, ops []leases.Op) (Entry, error) {
-	version, since, b, err := leases.ReadHeader(b, entryMagic)
+func decodeEntry(b []byte, ops []table.Op) (Entry, error) {
+	version, since, b, err := table.ReadHeader(b, entryMagic)
 	if err != nil {
 		return Entry{}, fmt.Errorf("log entry: %w", err)
 	}
@@ -64,7 +65,7 @@ func decodeEntry(b []byte, ops []leases.Op) (Entry, error) {
 		if len(e.Ops) == MaxOps {
 			return Entry{}, fmt.Errorf("log entry: %w: more than %d ops", leases.ErrCorrupt, MaxOps)
 		}
-		op, rest, err := leases.DecodeOp(b)
+		op, rest, err := table.DecodeOp(b)
 		var unreadable *leases.UnreadableError
 		if errors.As(err, &unreadable) {
 			unreadable.Since = since

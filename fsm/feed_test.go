@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // memory is the feed written down as plainly as can be: every place that the
@@ -48,20 +49,20 @@ func (m *memory) since(prefix string, from leases.Position) (leases.Batch, error
 }
 
 // someOp draws an op that mostly changes something.
-func someOp(t *rapid.T, table *leases.Table) leases.Op {
+func someOp(t *rapid.T, tbl *table.Table) table.Op {
 	op := acquire(rapid.SampledFrom([]string{"a/1", "a/2", "b"}).Draw(t, "name"))
-	op.Epoch = table.Epoch()
-	switch epoch := table.Epoch() + rapid.SampledFrom([]uint32{0, 1, 1, 1024}).Draw(t, "by"); rapid.IntRange(0, 11).Draw(t, "epoch") {
+	op.Epoch = tbl.Epoch()
+	switch epoch := tbl.Epoch() + rapid.SampledFrom([]uint32{0, 1, 1, 1024}).Draw(t, "by"); rapid.IntRange(0, 11).Draw(t, "epoch") {
 	case 0:
-		return leases.Op{Kind: leases.KindBump, Epoch: epoch}
+		return table.Op{Kind: table.KindBump, Epoch: epoch}
 	case 1:
 		return part(epoch, rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a/1", "b"}), 0, 2, rapid.ID[string]).Draw(t, "names")...)
 	case 2:
 		return importAll(epoch, rapid.Uint32Range(0, 2).Draw(t, "count"))
 	}
-	if l, ok := table.Get(op.Name); ok {
-		op.Kind = rapid.SampledFrom([]leases.Kind{
-			leases.KindAcquire, leases.KindRelease, leases.KindExpire, leases.KindWithdraw, leases.KindBreak, leases.KindTransfer,
+	if l, ok := tbl.Get(op.Name); ok {
+		op.Kind = rapid.SampledFrom([]table.Kind{
+			table.KindAcquire, table.KindRelease, table.KindExpire, table.KindWithdraw, table.KindBreak, table.KindTransfer,
 		}).Draw(t, "kind")
 		op.Session, op.Attempt, op.Token, op.Successor, op.Now = l.Session, l.Attempt, l.Token, leases.ID{2}, rapid.Bool().Draw(t, "now")
 	}
@@ -76,14 +77,14 @@ func TestFeedIsWhatHappened(t *testing.T) {
 		f := New(rules.Set{}, func(err error) { t.Fatal(err) })
 		f.feed = newFeed(kept)
 		m := &memory{kept: kept, places: make([]leases.Position, 1), changes: make([]leases.Change, 1)}
-		do := func(op leases.Op) {
+		do := func(op table.Op) {
 			before := f.table.Revision()
 			r := f.apply(op)
 			switch now := f.table.Revision(); {
-			case r.Outcome == leases.Imported:
+			case r.Outcome == table.Imported:
 				m.places, m.changes = []leases.Position{{Epoch: op.Epoch, Revision: before + 1}}, make([]leases.Change, 1)
 			case now != before:
-				c, _ := leases.ChangeOf(r, now)
+				c, _ := table.ChangeOf(r, now)
 				m.places = append(m.places, leases.Position{Epoch: f.table.Epoch(), Revision: now})
 				m.changes = append(m.changes, c)
 			}
@@ -132,7 +133,7 @@ func replica(t testing.TB) *FSM {
 }
 
 // commit applies the ops as one entry of the log.
-func commit(f *FSM, ops ...leases.Op) []leases.Result {
+func commit(f *FSM, ops ...table.Op) []table.Result {
 	return f.Apply(&raft.Log{Term: 1, Data: Entry{Term: 1, Ops: ops}.Encode()}).(Applied).Results
 }
 
@@ -140,10 +141,10 @@ func commit(f *FSM, ops ...leases.Op) []leases.Result {
 func turns(f *FSM, name string, n int) {
 	for range n {
 		var l *leases.Lease
-		f.View(func(table *leases.Table) { l, _ = table.Get(name) })
+		f.View(func(tbl *table.Table) { l, _ = tbl.Get(name) })
 		op := acquire(name)
 		if l != nil {
-			op.Kind, op.Session, op.Token = leases.KindRelease, l.Session, l.Token
+			op.Kind, op.Session, op.Token = table.KindRelease, l.Session, l.Token
 		}
 		op.Epoch = f.Position().Epoch
 		commit(f, op)
@@ -195,7 +196,7 @@ func TestFeedForgetsTheOldest(t *testing.T) {
 func TestFeedForgetsEpochs(t *testing.T) {
 	f := replica(t)
 	for epoch := range uint32(RememberedChanges + 10) {
-		f.apply(leases.Op{Kind: leases.KindBump, Epoch: epoch + 2})
+		f.apply(table.Op{Kind: table.KindBump, Epoch: epoch + 2})
 	}
 	const oldest, newest = 11, RememberedChanges + 11 // the revisions are as many as the epochs
 	if b, err := f.feed.since("", at(oldest, oldest)); err != nil || b.At != at(newest, newest) || len(f.feed.ring) != RememberedChanges {
@@ -214,7 +215,7 @@ func TestFeedKeepsNothingOfTheEntry(t *testing.T) {
 	op := acquire("job")
 	op.Attributes = []byte("v=1")
 	op.Owner = leases.Owner{Label: "billing", Site: "aws", Host: "host7"}
-	data := Entry{Term: 1, Ops: []leases.Op{op}}.Encode()
+	data := Entry{Term: 1, Ops: []table.Op{op}}.Encode()
 	f.Apply(&raft.Log{Term: 1, Data: data})
 	for i := range data {
 		data[i] = 'x'
@@ -264,7 +265,7 @@ func BenchmarkChanges(b *testing.B) {
 			if err != nil {
 				b.Fatal(err)
 			}
-			results := make([]leases.Result, len(entry.Ops))
+			results := make([]table.Result, len(entry.Ops))
 			for i, op := range entry.Ops {
 				results[i] = f.table.Apply(op)
 			}
@@ -278,7 +279,7 @@ func pair(f *FSM, n int) func(i int) []byte {
 	for i := range n {
 		op := acquire(fmt.Sprintf("job-%d", i))
 		grant.Ops = append(grant.Ops, op)
-		op.Kind = leases.KindWithdraw
+		op.Kind = table.KindWithdraw
 		free.Ops = append(free.Ops, op)
 	}
 	data := [2][]byte{grant.Encode(), free.Encode()}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Applied is what the state machine answers for one entry of the log.
@@ -20,7 +21,7 @@ type Applied struct {
 	// got into the log in; then nothing of it was applied.
 	StaleTerm bool
 	// Results has one result per op.
-	Results []leases.Result
+	Results []table.Result
 }
 
 // FSM is the lease table as a raft.FSM. View, Position and Changes are safe for
@@ -30,10 +31,10 @@ type FSM struct {
 	fatal func(error)
 
 	mu     sync.RWMutex // guards what follows
-	table  *leases.Table
+	table  *table.Table
 	feed   *feed
-	broken error       // set once; nothing is applied any more
-	ops    []leases.Op // memory for those of an entry
+	broken error      // set once; nothing is applied any more
+	ops    []table.Op // memory for those of an entry
 }
 
 var _ raft.FSM = (*FSM)(nil)
@@ -42,12 +43,12 @@ var _ raft.FSM = (*FSM)(nil)
 // goroutine, when an entry or a snapshot cannot be read: from then on nothing
 // is applied, and the node has to stop.
 func New(set rules.Set, fatal func(error)) *FSM {
-	return &FSM{rules: set, fatal: fatal, table: leases.NewTableUnder(set), feed: newFeed(RememberedChanges)}
+	return &FSM{rules: set, fatal: fatal, table: table.New(set), feed: newFeed(RememberedChanges)}
 }
 
 // View calls f with the table as of the newest applied entry. f must neither
 // keep the table nor call back into the FSM.
-func (f *FSM) View(look func(*leases.Table)) {
+func (f *FSM) View(look func(*table.Table)) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
 	look(f.table)
@@ -68,7 +69,7 @@ func (f *FSM) Apply(l *raft.Log) any {
 	if f.rules.On(rules.DecidedTerm) && entry.Term != l.Term {
 		return Applied{StaleTerm: true}
 	}
-	a := Applied{Results: make([]leases.Result, len(entry.Ops))}
+	a := Applied{Results: make([]table.Result, len(entry.Ops))}
 	for i, op := range entry.Ops {
 		a.Results[i] = f.apply(op)
 	}
@@ -78,14 +79,14 @@ func (f *FSM) Apply(l *raft.Log) any {
 }
 
 // apply is called with mu held.
-func (f *FSM) apply(op leases.Op) leases.Result {
+func (f *FSM) apply(op table.Op) table.Result {
 	before := f.table.Revision()
 	r := f.table.Apply(op)
 	switch now := f.table.Revision(); {
-	case r.Outcome == leases.Imported: // any lease may be another one, or gone
+	case r.Outcome == table.Imported: // any lease may be another one, or gone
 		f.restart()
 	case now != before:
-		change, _ := leases.ChangeOf(r, now)
+		change, _ := table.ChangeOf(r, now)
 		f.feed.add(revision{f.table.Epoch(), change})
 	}
 	return r
@@ -116,7 +117,7 @@ func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 // Restore replaces the table by a snapshot's.
 func (f *FSM) Restore(r io.ReadCloser) error {
 	defer r.Close()
-	table, err := leases.ReadTableUnder(f.rules, r)
+	table, err := table.Read(f.rules, r)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err != nil {
@@ -129,7 +130,7 @@ func (f *FSM) Restore(r io.ReadCloser) error {
 	return nil
 }
 
-type snapshot struct{ table *leases.Snapshot }
+type snapshot struct{ table *table.Snapshot }
 
 func (s snapshot) Persist(sink raft.SnapshotSink) error {
 	if _, err := s.table.WriteTo(sink); err != nil {

@@ -13,39 +13,40 @@ import (
 
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
 // allKinds has an op of each kind.
-func allKinds() []leases.Op {
+func allKinds() []table.Op {
 	heir := acquire("job")
-	heir.Kind, heir.Successor, heir.Token = leases.KindTransfer, leases.ID{2}, 1
-	return []leases.Op{
+	heir.Kind, heir.Successor, heir.Token = table.KindTransfer, leases.ID{2}, 1
+	return []table.Op{
 		birth(), acquire("job"),
-		{Kind: leases.KindWithdraw, Epoch: 1, Name: "job", Session: leases.ID{1}, Attempt: leases.ID{2}},
-		{Kind: leases.KindRelease, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1},
-		{Kind: leases.KindExpire, Epoch: 1, Name: "job", Token: 1},
-		{Kind: leases.KindBump, Epoch: 2},
-		{Kind: leases.KindBreak, Epoch: 1, Name: "job", Token: 1, Now: true},
+		{Kind: table.KindWithdraw, Epoch: 1, Name: "job", Session: leases.ID{1}, Attempt: leases.ID{2}},
+		{Kind: table.KindRelease, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1},
+		{Kind: table.KindExpire, Epoch: 1, Name: "job", Token: 1},
+		{Kind: table.KindBump, Epoch: 2},
+		{Kind: table.KindBreak, Epoch: 1, Name: "job", Token: 1, Now: true},
 		heir, part(2, "a", "b"),
-		{Kind: leases.KindImport, Epoch: 2, Count: 2},
-		{Kind: leases.KindAdopt, Epoch: 1, Shards: leases.Shards{Count: leases.DefaultShards, Bytes: leases.DefaultShardBytes}},
-		{Kind: leases.KindRenew, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1},
-		{Kind: leases.KindReclaim, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1, TTL: time.Second},
+		{Kind: table.KindImport, Epoch: 2, Count: 2},
+		{Kind: table.KindAdopt, Epoch: 1, Shards: leases.Shards{Count: leases.DefaultShards, Bytes: leases.DefaultShardBytes}},
+		{Kind: table.KindRenew, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1},
+		{Kind: table.KindReclaim, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1, TTL: time.Second},
 	}
 }
 
 // part hands over leases of these names for an import to epoch.
-func part(epoch uint32, names ...string) leases.Op {
-	op := leases.Op{Kind: leases.KindImportPart, Epoch: epoch}
+func part(epoch uint32, names ...string) table.Op {
+	op := table.Op{Kind: table.KindImportPart, Epoch: epoch}
 	for i, name := range names {
 		op.Leases = append(op.Leases, &leases.Lease{Name: name, Session: leases.ID{1}, Token: tokens.Token(i + 1), TTL: 15 * time.Second})
 	}
 	return op
 }
 
-func importAll(epoch, count uint32) leases.Op {
-	return leases.Op{Kind: leases.KindImport, Epoch: epoch, Count: count}
+func importAll(epoch, count uint32) table.Op {
+	return table.Op{Kind: table.KindImport, Epoch: epoch, Count: count}
 }
 
 func TestEntryRoundTrip(t *testing.T) {
@@ -59,14 +60,14 @@ func TestEntryRoundTrip(t *testing.T) {
 // An entry that only a later release can read stops the node, and nothing is
 // applied after it: a table that left an op out would differ from the others'.
 func TestUnreadableEntryStops(t *testing.T) {
-	newer := leases.AppendHeader(nil, entryMagic, entryVersion+1, "9.9.0")
+	newer := table.AppendHeader(nil, entryMagic, entryVersion+1, "9.9.0")
 	unknownOp := appendEntryHeader(nil, 1)
 	unknownOp = append(unknownOp, 200, 3, 1, 2, 3) // kind 200, three bytes
 	for name, data := range map[string][]byte{"newer version": newer, "unknown op": unknownOp, "damage": {1, 2, 3}} {
 		t.Run(name, func(t *testing.T) {
 			var fatal error
 			f := New(rules.Set{}, func(err error) { fatal = err })
-			f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: []leases.Op{birth()}}.Encode()})
+			f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: []table.Op{birth()}}.Encode()})
 			f.Apply(&raft.Log{Index: 2, Term: 1, Data: data})
 			if fatal == nil || !strings.Contains(fatal.Error(), "entry 2") {
 				t.Fatalf("got %v, want an end that names entry 2", fatal)
@@ -78,7 +79,7 @@ func TestUnreadableEntryStops(t *testing.T) {
 				t.Errorf("got %v, want the release that can read it", fatal)
 			}
 			before := f.table.Revision()
-			f.Apply(&raft.Log{Index: 3, Term: 1, Data: Entry{Term: 1, Ops: []leases.Op{acquire("job")}}.Encode()})
+			f.Apply(&raft.Log{Index: 3, Term: 1, Data: Entry{Term: 1, Ops: []table.Op{acquire("job")}}.Encode()})
 			if f.table.Revision() != before {
 				t.Error("an entry was applied after the end")
 			}
@@ -100,7 +101,7 @@ func (*sink) Close() error    { return nil }
 
 func TestSnapshotRestoresTheSameBytes(t *testing.T) {
 	f := New(rules.Set{}, func(err error) { t.Fatal(err) })
-	ops := []leases.Op{birth(), acquire("a"), acquire("b"), acquire("c")}
+	ops := []table.Op{birth(), acquire("a"), acquire("b"), acquire("c")}
 	f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: ops}.Encode()})
 	first := take(t, f)
 	g := New(rules.Set{}, func(err error) { t.Fatal(err) })
@@ -120,7 +121,7 @@ func TestSnapshotHasTheStaging(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, replica := range []*FSM{f, g} {
-		if r := commit(replica, part(3, "c"), importAll(3, 3)); r[1].Outcome != leases.Imported {
+		if r := commit(replica, part(3, "c"), importAll(3, 3)); r[1].Outcome != table.Imported {
 			t.Fatalf("import: got %v", r[1].Outcome)
 		}
 	}
@@ -141,7 +142,7 @@ func TestTableHasTheRules(t *testing.T) {
 		if err := f.Restore(io.NopCloser(bytes.NewReader(take(t, f)))); err != nil {
 			t.Fatal(err)
 		}
-		if r := commit(f, importAll(1, 0))[0]; (r.Outcome == leases.Imported) != off {
+		if r := commit(f, importAll(1, 0))[0]; (r.Outcome == table.Imported) != off {
 			t.Errorf("rule off %v: an import to the table's own epoch got %v", off, r.Outcome)
 		}
 	}
@@ -161,7 +162,7 @@ func take(t rapid.TB, f *FSM) []byte {
 }
 
 func FuzzDecodeEntry(f *testing.F) {
-	f.Add(Entry{Term: 1, Ops: []leases.Op{birth(), acquire("job")}}.Encode())
+	f.Add(Entry{Term: 1, Ops: []table.Op{birth(), acquire("job")}}.Encode())
 	f.Add(Entry{Term: 1, Ops: allKinds()}.Encode())
 	f.Fuzz(func(t *testing.T, data []byte) {
 		entry, err := DecodeEntry(data)
@@ -177,7 +178,7 @@ func FuzzDecodeEntry(f *testing.F) {
 
 func body(t *testing.T, entry []byte) []byte {
 	t.Helper()
-	_, _, rest, err := leases.ReadHeader(entry, entryMagic)
+	_, _, rest, err := table.ReadHeader(entry, entryMagic)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -186,7 +187,7 @@ func body(t *testing.T, entry []byte) []byte {
 
 func BenchmarkApply(b *testing.B) {
 	f := New(rules.Set{}, func(err error) { b.Fatal(err) })
-	f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: []leases.Op{birth()}}.Encode()})
+	f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: []table.Op{birth()}}.Encode()})
 	entry := Entry{Term: 1}
 	for i := range 256 {
 		op := acquire(string(rune('a'+i%26)) + string(rune('a'+i/26)))

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Log is where a Proposer puts its entries: a *raft.Raft.
@@ -22,7 +23,7 @@ type Log interface {
 // Answer receives what became of an op: its result as applied on this node, or
 // an error that matches leases.ErrUnavailable (it certainly was not applied)
 // or leases.ErrUnknownOutcome. It is called once, in the order of the log.
-type Answer func(leases.Result, error)
+type Answer func(table.Result, error)
 
 // Proposer brings the ops of one term into the log: one entry is in flight at a
 // time, and what comes meanwhile forms the next. Propose is safe for
@@ -44,7 +45,7 @@ type Proposer struct {
 }
 
 type proposal struct {
-	op     leases.Op
+	op     table.Op
 	answer Answer
 }
 
@@ -64,7 +65,7 @@ func (p *Proposer) Gate(open func() error) { p.open = open }
 // Propose puts op behind those that wait. It does not block; answer is called
 // from Run's goroutine, unless the term is over: then nothing is taken, and an
 // error is returned that matches leases.ErrUnavailable.
-func (p *Proposer) Propose(op leases.Op, answer Answer) error {
+func (p *Proposer) Propose(op table.Op, answer Answer) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.ended != nil {
@@ -112,7 +113,7 @@ func (p *Proposer) next() ([]proposal, []byte) {
 	data := appendEntryHeader(p.buf[:0], p.term)
 	n := 0
 	for n < len(p.queue) && n < MaxOps {
-		longer := leases.AppendOp(data, p.queue[n].op)
+		longer := table.AppendOp(data, p.queue[n].op)
 		if n > 0 && len(longer) > MaxBytes {
 			break
 		}
@@ -190,7 +191,7 @@ func readable(batch []proposal, version uint32) bool {
 
 func fail(batch []proposal, err error) {
 	for _, b := range batch {
-		b.answer(leases.Result{}, err)
+		b.answer(table.Result{}, err)
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -67,7 +68,7 @@ func (l *heldLog) sizes() (sizes []int) {
 	return sizes
 }
 
-func readsAll() (uint32, string) { return leases.OpVersion, "" }
+func readsAll() (uint32, string) { return table.OpVersion, "" }
 
 // bench is a proposer over a held log with a table that has been born.
 func bench(t *testing.T, proposed, logged uint64, set rules.Set) (*Proposer, *heldLog) {
@@ -83,26 +84,26 @@ func bench(t *testing.T, proposed, logged uint64, set rules.Set) (*Proposer, *he
 	return p, log
 }
 
-func birth() leases.Op {
-	return leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 3}
+func birth() table.Op {
+	return table.Op{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 3}
 }
 
-func acquire(name string) leases.Op {
-	return leases.Op{
-		Kind: leases.KindAcquire, Epoch: 1, Name: name, Session: leases.ID{1}, Attempt: leases.NewID(),
+func acquire(name string) table.Op {
+	return table.Op{
+		Kind: table.KindAcquire, Epoch: 1, Name: name, Session: leases.ID{1}, Attempt: leases.NewID(),
 		TTL: 15 * time.Second,
 	}
 }
 
 type answer struct {
 	name   string
-	result leases.Result
+	result table.Result
 	err    error
 }
 
-func propose(t *testing.T, p *Proposer, answers chan answer, op leases.Op) {
+func propose(t *testing.T, p *Proposer, answers chan answer, op table.Op) {
 	t.Helper()
-	if err := p.Propose(op, func(r leases.Result, err error) { answers <- answer{op.Name, r, err} }); err != nil {
+	if err := p.Propose(op, func(r table.Result, err error) { answers <- answer{op.Name, r, err} }); err != nil {
 		t.Fatalf("Propose: %v", err)
 	}
 }
@@ -118,7 +119,7 @@ func TestOpsThatWaitShareEntries(t *testing.T) {
 	seen := map[string]bool{}
 	for range callers {
 		a := <-answers
-		if a.err != nil || a.result.Outcome != leases.Granted {
+		if a.err != nil || a.result.Outcome != table.Granted {
 			t.Fatalf("%s: got %v, %v, want granted", a.name, a.result.Outcome, a.err)
 		}
 		seen[a.name] = true
@@ -158,7 +159,7 @@ func TestEntriesOfPartsAreBounded(t *testing.T) {
 	answers := make(chan answer, parts)
 	for i := range uint32(parts) {
 		var names []string
-		for n := range leases.MaxPart {
+		for n := range table.MaxPart {
 			names = append(names, strings.Repeat("n", leases.MaxName-8)+fmt.Sprintf("%d/%d", i, n))
 		}
 		op := part(2, names...)
@@ -168,14 +169,14 @@ func TestEntriesOfPartsAreBounded(t *testing.T) {
 		}
 		propose(t, p, answers, op)
 	}
-	propose(t, p, answers, importAll(2, parts*leases.MaxPart))
+	propose(t, p, answers, importAll(2, parts*table.MaxPart))
 	close(log.gate)
 	for range parts {
-		if a := <-answers; a.err != nil || a.result.Outcome != leases.Staged {
+		if a := <-answers; a.err != nil || a.result.Outcome != table.Staged {
 			t.Fatalf("a part: got %v, %v", a.result.Outcome, a.err)
 		}
 	}
-	if a := <-answers; a.err != nil || a.result.Outcome != leases.Imported {
+	if a := <-answers; a.err != nil || a.result.Outcome != table.Imported {
 		t.Errorf("the import: got %v, %v", a.result.Outcome, a.err)
 	}
 	for _, e := range log.entries {
@@ -224,7 +225,7 @@ func TestNothingIsProposedBehindAShutGate(t *testing.T) {
 	var why error = &leases.UnavailableError{Reason: "its window has closed"}
 	shut.Store(&why)
 	log.gate <- nil
-	if a := <-first; a.err != nil || a.result.Outcome != leases.Granted {
+	if a := <-first; a.err != nil || a.result.Outcome != table.Granted {
 		t.Errorf("%s: got %v, %v, want granted", a.name, a.result.Outcome, a.err)
 	}
 	for range waiting {
@@ -238,7 +239,7 @@ func TestNothingIsProposedBehindAShutGate(t *testing.T) {
 	shut.Store(nil)
 	propose(t, p, first, acquire("after"))
 	log.gate <- nil
-	if a := <-first; a.err != nil || a.result.Outcome != leases.Granted {
+	if a := <-first; a.err != nil || a.result.Outcome != table.Granted {
 		t.Errorf("%s: got %v, %v, want granted through the open gate", a.name, a.result.Outcome, a.err)
 	}
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -54,11 +55,11 @@ func silent(t *testing.T, answer <-chan told) {
 func TestChangesComeInOrder(t *testing.T) {
 	f := replica(t)
 	heir := acquire("a/1")
-	heir.Kind, heir.Session, heir.Token, heir.Successor = leases.KindTransfer, leases.ID{1}, tokens.New(1, 1), leases.ID{2}
-	commit(f, acquire("a/1"), acquire("b"), leases.Op{Kind: leases.KindBreak, Epoch: 1, Name: "b", Token: tokens.New(1, 2)}, acquire("b"))
-	commit(f, heir, leases.Op{Kind: leases.KindBump, Epoch: 2},
-		leases.Op{Kind: leases.KindExpire, Epoch: 2, Name: "b", Token: tokens.New(1, 2)},
-		leases.Op{Kind: leases.KindRelease, Epoch: 2, Name: "a/1", Session: leases.ID{2}, Token: tokens.New(1, 3)})
+	heir.Kind, heir.Session, heir.Token, heir.Successor = table.KindTransfer, leases.ID{1}, tokens.New(1, 1), leases.ID{2}
+	commit(f, acquire("a/1"), acquire("b"), table.Op{Kind: table.KindBreak, Epoch: 1, Name: "b", Token: tokens.New(1, 2)}, acquire("b"))
+	commit(f, heir, table.Op{Kind: table.KindBump, Epoch: 2},
+		table.Op{Kind: table.KindExpire, Epoch: 2, Name: "b", Token: tokens.New(1, 2)},
+		table.Op{Kind: table.KindRelease, Epoch: 2, Name: "a/1", Session: leases.ID{2}, Token: tokens.New(1, 3)})
 	all := []string{"2 granted a/1", "3 granted b", "4 broken b", "5 transferred a/1", "7 broken b", "8 released a/1"}
 	for _, c := range []struct {
 		prefix string
@@ -134,7 +135,7 @@ func TestResetEndsWatches(t *testing.T) {
 // What does not fit into one batch comes with the next ones, once each.
 func TestChangesGoOnAfterABatch(t *testing.T) {
 	f := replica(t)
-	var ops []leases.Op
+	var ops []table.Op
 	for i := range 2*MaxBatch + 100 {
 		ops = append(ops, acquire(fmt.Sprintf("a/%04d", i)), acquire(fmt.Sprintf("b/%04d", i)))
 	}
@@ -175,7 +176,7 @@ func TestChangesWait(t *testing.T) {
 		f := replica(t)
 		answer := ask(t, f, "a/", f.Position())
 		silent(t, answer)
-		commit(f, acquire("b"), leases.Op{Kind: leases.KindBump, Epoch: 2})
+		commit(f, acquire("b"), table.Op{Kind: table.KindBump, Epoch: 2})
 		silent(t, answer)
 		turns(f, "b", 3)
 		silent(t, answer)
@@ -216,7 +217,7 @@ func TestChangesAheadAreWaitedFor(t *testing.T) {
 			t.Errorf("a place of another history: got %v, want %v", a.err, leases.ErrMissed)
 		}
 		silent(t, far)
-		commit(f, leases.Op{Kind: leases.KindBump, Epoch: 2})
+		commit(f, table.Op{Kind: table.KindBump, Epoch: 2})
 		if a := <-far; !errors.Is(a.err, leases.ErrMissed) {
 			t.Errorf("a place of an older epoch that never came: got %v, want %v", a.err, leases.ErrMissed)
 		}
@@ -228,7 +229,7 @@ func TestChangesAheadAreWaitedFor(t *testing.T) {
 func TestChangesOfALostFutureAreMissed(t *testing.T) {
 	f := replica(t)
 	turns(f, "job", 4) // up to 1/5
-	commit(f, leases.Op{Kind: leases.KindBump, Epoch: 1025})
+	commit(f, table.Op{Kind: table.KindBump, Epoch: 1025})
 	for _, from := range []leases.Position{at(1, 6), at(1, 7), at(1, 100), at(2, 6), at(1024, 6), at(1025, 5), at(0, 5), at(2, 2)} {
 		_, err := f.Changes(t.Context(), "", from)
 		var missed *leases.MissedError
@@ -367,7 +368,7 @@ func TestChangesWhileApplying(t *testing.T) {
 	}
 	for i := range entries {
 		if i == entries/2 {
-			commit(f, leases.Op{Kind: leases.KindBump, Epoch: 2})
+			commit(f, table.Op{Kind: table.KindBump, Epoch: 2})
 		}
 		turns(f, fmt.Sprintf("job/%d", i%perName), 1)
 	}

@@ -37,7 +37,7 @@ var (
 	ErrExhausted = errors.New("exhausted")
 	// ErrGrace: after a takeover nothing is granted anew for a while, so that holders
 	// can reclaim their leases. See *GraceError.
-	ErrGrace = errors.New("grace after a takeover")
+	ErrGrace = errors.New("grace period after a takeover")
 	// ErrMissed: changes were asked for that are no longer remembered. See *MissedError.
 	ErrMissed = errors.New("changes were missed")
 	// ErrClosed: the client or node was closed.
@@ -93,7 +93,7 @@ func (e *HeldError) Error() string {
 		s += " since " + e.Since.UTC().Format(time.RFC3339)
 	}
 	if e.MaxRemaining > 0 {
-		s += fmt.Sprintf(", for at most %v more unless renewed", e.MaxRemaining.Round(time.Millisecond))
+		s += fmt.Sprintf(", expires within %v unless renewed", e.MaxRemaining.Round(time.Millisecond))
 	}
 	if e.Waiters > 0 {
 		s += fmt.Sprintf("; %d waiting", e.Waiters)
@@ -127,7 +127,7 @@ func (e *NotHeldError) Error() string {
 		s += ": it was " + e.Reason.String()
 	}
 	if e.Next != 0 {
-		s += fmt.Sprintf("; token %v came next", e.Next)
+		s += fmt.Sprintf("; superseded by token %v", e.Next)
 	}
 	return s
 }
@@ -143,9 +143,9 @@ type NotLeaderError struct {
 
 func (e *NotLeaderError) Error() string {
 	if e.Leader == "" {
-		return fmt.Sprintf("node %s is not the leader and knows of none yet", e.Node)
+		return fmt.Sprintf("node %s is not the leader and no leader is known", e.Node)
 	}
-	return fmt.Sprintf("node %s is not the leader; ask %s", e.Node, e.Leader)
+	return fmt.Sprintf("node %s is not the leader; retry at %s", e.Node, e.Leader)
 }
 
 // Is matches ErrNotLeader.
@@ -164,9 +164,9 @@ type WrongClusterError struct{ Want, Got ID }
 
 func (e *WrongClusterError) Error() string {
 	if e.Got.IsZero() {
-		return fmt.Sprintf("wrong cluster: the node belongs to none, not to %v", e.Want)
+		return fmt.Sprintf("wrong cluster: the node has not joined a cluster, expected %v", e.Want)
 	}
-	return fmt.Sprintf("wrong cluster: the node belongs to %v, not to %v", e.Got, e.Want)
+	return fmt.Sprintf("wrong cluster: the node belongs to %v, expected %v", e.Got, e.Want)
 }
 
 // Is matches ErrWrongCluster.
@@ -191,9 +191,9 @@ type ExhaustedError struct {
 }
 
 func (e *ExhaustedError) Error() string {
-	s := fmt.Sprintf("exhausted: %s: the bound is %d", e.Resource, e.Limit)
+	s := fmt.Sprintf("limit of %d reached: %s", e.Limit, e.Resource)
 	if e.Flag != "" {
-		s += " (" + e.Flag + ")"
+		s += "; raise " + e.Flag
 	}
 	return s
 }
@@ -211,11 +211,11 @@ type MissedError struct {
 }
 
 func (e *MissedError) Error() string {
-	why := fmt.Sprintf("this node remembers those since %v", e.Oldest)
+	why := fmt.Sprintf("this node's history starts at %v", e.Oldest)
 	if e.From.Revision >= e.Oldest.Revision {
-		why = "this node's history never came through there"
+		why = "that position is not in this node's history"
 	}
-	return fmt.Sprintf("the changes since %v cannot be told: %s, it is at %v; list the leases anew, and watch from there", e.From, why, e.Newest)
+	return fmt.Sprintf("changes since %v are not available: %s (now at %v); list the leases again and watch from there", e.From, why, e.Newest)
 }
 
 // Is matches ErrMissed.
@@ -230,7 +230,7 @@ type GraceError struct {
 }
 
 func (e *GraceError) Error() string {
-	return fmt.Sprintf("the arbiter has taken over in epoch %d: holders reclaim their leases, fresh grants begin within %v", e.Epoch, e.Remaining.Round(time.Millisecond))
+	return fmt.Sprintf("grace period after the takeover in epoch %d: new grants resume within %v", e.Epoch, e.Remaining.Round(time.Millisecond))
 }
 
 // Is matches ErrGrace.

@@ -7,6 +7,8 @@ import (
 	"time"
 )
 
+var noon = time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
+
 func TestErrors(t *testing.T) {
 	billing := Owner{Label: "billing", Host: "host7"}
 	one, other := ID{0: 1}, ID{0: 2}
@@ -15,39 +17,39 @@ func TestErrors(t *testing.T) {
 		is   error
 		want string
 	}{
-		{&HeldError{Name: "job"}, ErrHeld, `lease "job" is held by somebody`},
+		{&HeldError{Name: "job"}, ErrHeld, `lease "job" is held by an unnamed client`},
 		{
 			&HeldError{Name: "job", Holder: billing, Since: noon.In(time.FixedZone("far", 3600)), MaxRemaining: 4*time.Second + 1, Waiters: 3}, ErrHeld,
-			`lease "job" is held by billing on host7 since 2026-03-01T12:00:00Z, for at most 4s more unless renewed; 3 waiting`,
+			`lease "job" is held by billing on host7 since 2026-03-01T12:00:00Z, expires within 4s unless renewed; 3 waiting`,
 		},
 		{&NotHeldError{Name: "job"}, ErrNotHeld, `lease "job" is not held`},
 		{&NotHeldError{Name: "job", Token: 7}, ErrNotHeld, `lease "job" is not held under token 7`},
 		{&NotHeldError{Name: "job", Token: 7, Reason: ReasonReleased}, ErrNotHeld, `lease "job" is not held under token 7: it was released`},
-		{&NotHeldError{Name: "job", Token: 7, Reason: ReasonExpired, Next: 9}, ErrNotHeld, `lease "job" is not held under token 7: it has expired; token 9 came next`},
+		{&NotHeldError{Name: "job", Token: 7, Reason: ReasonExpired, Next: 9}, ErrNotHeld, `lease "job" is not held under token 7: it has expired; superseded by token 9`},
 		{&NotHeldError{Name: "job", Reason: ReasonWithdrawn}, ErrNotHeld, `lease "job" is not held: it was withdrawn`},
 		{&NotHeldError{Name: "job", Token: 7, Reason: ReasonBroken}, ErrNotHeld, `lease "job" is not held under token 7: an operator has broken it`},
-		{&NotHeldError{Name: "job", Token: 7, Reason: ReasonTransferred, Next: 9}, ErrNotHeld, `lease "job" is not held under token 7: it was transferred; token 9 came next`},
-		{&NotLeaderError{Node: "n1"}, ErrNotLeader, "node n1 is not the leader and knows of none yet"},
-		{&NotLeaderError{Node: "n1", Leader: "10.0.0.2:7420"}, ErrNotLeader, "node n1 is not the leader; ask 10.0.0.2:7420"},
+		{&NotHeldError{Name: "job", Token: 7, Reason: ReasonTransferred, Next: 9}, ErrNotHeld, `lease "job" is not held under token 7: it was transferred; superseded by token 9`},
+		{&NotLeaderError{Node: "n1"}, ErrNotLeader, "node n1 is not the leader and no leader is known"},
+		{&NotLeaderError{Node: "n1", Leader: "10.0.0.2:7420"}, ErrNotLeader, "node n1 is not the leader; retry at 10.0.0.2:7420"},
 		{&UnavailableError{Reason: "the leader is starting"}, ErrUnavailable, "unavailable: the leader is starting"},
-		{&WrongClusterError{Want: one, Got: other}, ErrWrongCluster, "wrong cluster: the node belongs to 02000000000000000000000000000000, not to 01000000000000000000000000000000"},
-		{&WrongClusterError{Want: one}, ErrWrongCluster, "wrong cluster: the node belongs to none, not to 01000000000000000000000000000000"},
+		{&WrongClusterError{Want: one, Got: other}, ErrWrongCluster, "wrong cluster: the node belongs to 02000000000000000000000000000000, expected 01000000000000000000000000000000"},
+		{&WrongClusterError{Want: one}, ErrWrongCluster, "wrong cluster: the node has not joined a cluster, expected 01000000000000000000000000000000"},
 		{&InvalidError{Field: "ttl", Value: "1ms", Want: "from 1s to 5m0s"}, ErrInvalid, `invalid ttl "1ms": want from 1s to 5m0s`},
-		{&ExhaustedError{Resource: "claims in flight", Limit: 4096, Flag: "--max-inflight-acquires"}, ErrExhausted, "exhausted: claims in flight: the bound is 4096 (--max-inflight-acquires)"},
-		{&ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}, ErrExhausted, "exhausted: fencing tokens of this epoch: the bound is 4294967296"},
+		{&ExhaustedError{Resource: "acquires in flight", Limit: 4096, Flag: "--max-inflight-acquires"}, ErrExhausted, "limit of 4096 reached: acquires in flight; raise --max-inflight-acquires"},
+		{&ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}, ErrExhausted, "limit of 4294967296 reached: fencing tokens of this epoch"},
 		{
 			&MissedError{From: Position{1, 20}, Oldest: Position{1, 100}, Newest: Position{2, 10100}}, ErrMissed,
-			"the changes since 1/20 cannot be told: this node remembers those since 1/100, it is at 2/10100; list the leases anew, and watch from there",
+			"changes since 1/20 are not available: this node's history starts at 1/100 (now at 2/10100); list the leases again and watch from there",
 		},
 		{
 			&MissedError{From: Position{1, 200}, Oldest: Position{1, 100}, Newest: Position{1025, 151}}, ErrMissed,
-			"the changes since 1/200 cannot be told: this node's history never came through there, it is at 1025/151; list the leases anew, and watch from there",
+			"changes since 1/200 are not available: that position is not in this node's history (now at 1025/151); list the leases again and watch from there",
 		},
 		{
 			&GraceError{Epoch: 4, Remaining: 9*time.Second + 1}, ErrGrace,
-			"the arbiter has taken over in epoch 4: holders reclaim their leases, fresh grants begin within 9s",
+			"grace period after the takeover in epoch 4: new grants resume within 9s",
 		},
-		{&UnreadableError{Format: "log entry", Version: 2, MaxVersion: 1, Since: "0.4.0"}, ErrUnreadable, "log entry of version 2: this release reads up to 1; release 0.4.0 or later can read it"},
+		{&UnreadableError{Format: "log entry", Version: 2, MaxVersion: 1, Since: "0.4.0"}, ErrUnreadable, "log entry of version 2: this release reads up to 1; upgrade to 0.4.0 or later"},
 	} {
 		if got := c.err.Error(); got != c.want {
 			t.Errorf("%T: got %q, want %q", c.err, got, c.want)
@@ -79,5 +81,28 @@ func TestWhy(t *testing.T) {
 		if int(why) != n {
 			t.Errorf("%v: got number %d, want %d", why, why, n)
 		}
+	}
+}
+
+func TestUnreadableError(t *testing.T) {
+	for _, c := range []struct {
+		err  UnreadableError
+		want string
+	}{
+		{UnreadableError{Format: "log entry", Version: 3, MaxVersion: 1, Since: "0.4.0"}, "log entry of version 3: this release reads up to 1; upgrade to 0.4.0 or later"},
+		{UnreadableError{Format: "log entry", Version: 3, Since: "0.4.0"}, "log entry of version 3: not supported by this release; upgrade to 0.4.0 or later"},
+		{UnreadableError{Format: "op of kind 9", Since: "0.4.0"}, "op of kind 9: not supported by this release; upgrade to 0.4.0 or later"},
+		{UnreadableError{Format: "op of kind 9"}, "op of kind 9: not supported by this release; upgrade coordd"},
+	} {
+		if got := c.err.Error(); got != c.want {
+			t.Errorf("got %q, want %q", got, c.want)
+		}
+	}
+	if err := CheckVersion("lease table", 1, 1, "0.1.0"); err != nil {
+		t.Errorf("version 1 of 1: got %v", err)
+	}
+	err := CheckVersion("lease table", 2, 1, "0.4.0")
+	if want := "lease table of version 2: this release reads up to 1; upgrade to 0.4.0 or later"; err == nil || err.Error() != want {
+		t.Errorf("version 2 of 1: got %v, want %s", err, want)
 	}
 }

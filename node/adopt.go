@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
@@ -55,7 +56,7 @@ func (n *Node) governAnew() {
 // adopted returns how the arbiter shares the leases out; false: the log of this node's
 // cluster has adopted none.
 func (n *Node) adopted() (s leases.Shards, ok bool) {
-	n.fsm.View(func(t *leases.Table) { s = t.Shards() })
+	n.fsm.View(func(t *table.Table) { s = t.Shards() })
 	return s, s != leases.Shards{}
 }
 
@@ -141,16 +142,16 @@ func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange
 	proposing, end := context.WithCancel(ctx)
 	go func() { defer close(run); own.Run(proposing) }()
 	var epoch uint32
-	n.fsm.View(func(t *leases.Table) { epoch = t.Epoch() })
-	r, err := propose(ctx, own, leases.Op{Kind: leases.KindAdopt, Epoch: epoch, Shards: shards})
+	n.fsm.View(func(t *table.Table) { epoch = t.Epoch() })
+	r, err := propose(ctx, own, table.Op{Kind: table.KindAdopt, Epoch: epoch, Shards: shards})
 	end()
 	<-run
 	switch {
 	case err != nil:
 		return AuthorityChange{}, err
-	case r.Outcome == leases.ShardFull:
+	case r.Outcome == table.ShardFull:
 		return AuthorityChange{}, &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of a shard, of %d: the leases that are held do not fit; choose more shards or larger ones", shards.Count), Limit: uint64(shards.Bytes)}
-	case r.Outcome != leases.Adopted && r.Outcome != leases.Repeated:
+	case r.Outcome != table.Adopted && r.Outcome != table.Repeated:
 		return AuthorityChange{}, &leases.UnavailableError{Reason: "the table answered " + r.Outcome.String()}
 	}
 	n.log.Info("the log has adopted the arbiter", "shards", shards.Count)
@@ -219,7 +220,7 @@ func (n *Node) adopts() *authority.Params {
 
 // longestHeld is the longest TTL in the table.
 func (n *Node) longestHeld() (ttl time.Duration) {
-	n.fsm.View(func(t *leases.Table) { ttl = t.MaxTTL() })
+	n.fsm.View(func(t *table.Table) { ttl = t.MaxTTL() })
 	return ttl
 }
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -20,7 +20,7 @@ func (a *arbitration) facts() authority.NodeState {
 	root, known := a.root()
 	f := authority.NodeState{Self: n.asMember(), Now: time.Now()}
 	var counter uint32
-	n.fsm.View(func(t *leases.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
+	n.fsm.View(func(t *table.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
 	f.Alive, f.Heard = n.book.seen(self.Name, root.Group, 2*n.cfg.ElectionTimeout)
 	if g == nil {
 		return f

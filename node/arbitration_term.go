@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
@@ -114,12 +115,12 @@ func (a *arbitration) importLeases(r *ruling, action authority.Import) error {
 	if err != nil {
 		return err
 	}
-	for part := range slices.Chunk(exported, leases.MaxPart) {
-		if err := r.apply(leases.Op{Kind: leases.KindImportPart, Epoch: action.Epoch, Leases: part}, leases.Staged); err != nil {
+	for part := range slices.Chunk(exported, table.MaxPart) {
+		if err := r.apply(table.Op{Kind: table.KindImportPart, Epoch: action.Epoch, Leases: part}, table.Staged); err != nil {
 			return err
 		}
 	}
-	if err := r.apply(leases.Op{Kind: leases.KindImport, Epoch: action.Epoch, Count: uint32(len(exported))}, leases.Imported); err != nil {
+	if err := r.apply(table.Op{Kind: table.KindImport, Epoch: action.Epoch, Count: uint32(len(exported))}, table.Imported); err != nil {
 		return err
 	}
 	n.log.Info("the leases are taken over from the arbiter", "epoch", action.Epoch, "leases", len(exported))
@@ -127,7 +128,7 @@ func (a *arbitration) importLeases(r *ruling, action authority.Import) error {
 }
 
 // apply proposes an op of the node's own, and wants that outcome.
-func (r *ruling) apply(op leases.Op, want leases.Outcome) error {
+func (r *ruling) apply(op table.Op, want table.Outcome) error {
 	result, err := propose(r.ctx, r.proposer, op)
 	if err == nil && result.Outcome != want {
 		err = fmt.Errorf("%v of epoch %d: the table answered %v", op.Kind, op.Epoch, result.Outcome)
@@ -136,7 +137,7 @@ func (r *ruling) apply(op leases.Op, want leases.Outcome) error {
 }
 
 func (a *arbitration) raiseEpoch(r *ruling, action authority.RaiseEpoch) error {
-	return r.apply(leases.Op{Kind: leases.KindBump, Epoch: action.Epoch}, leases.Bumped)
+	return r.apply(table.Op{Kind: table.KindBump, Epoch: action.Epoch}, table.Bumped)
 }
 
 // drain ends the serving of this term's window for a hand-over, and waits for what has
@@ -169,7 +170,7 @@ func (r *ruling) why(err error) error {
 func (a *arbitration) install(r *ruling, action authority.Install) error {
 	root, _ := a.root()
 	var held []*leases.Lease
-	a.node.fsm.View(func(t *leases.Table) { held = slices.Collect(t.All()) })
+	a.node.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
 	ctx, cancel := context.WithTimeoutCause(r.ctx, root.Grace(), fmt.Errorf("the arbiter did not take all within the grace of %v", root.Grace()))
 	defer cancel()
 	return fallback.InstallAll(ctx, a.registers(root), action.Epoch, action.RaftEpoch, held)

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
@@ -183,7 +184,7 @@ func (n *Node) join() error {
 	ctx, cancel := context.WithTimeout(n.ctx, 4*n.cfg.ElectionTimeout)
 	defer cancel()
 	self := n.who()
-	_, err = client.Join(ctx, &peerv1.JoinRequest{Self: n.introduction(), Cluster: self.Cluster[:], Reads: leases.OpVersion, Group: self.Group[:]})
+	_, err = client.Join(ctx, &peerv1.JoinRequest{Self: n.introduction(), Cluster: self.Cluster[:], Reads: table.OpVersion, Group: self.Group[:]})
 	return fromGRPC(err)
 }
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // breakLease ends a lease against its holder's will (W7). It names the token,
@@ -18,8 +19,8 @@ func (t *tenure) breakLease(ctx context.Context, h leases.Ref, now bool) (leases
 		h.Token = l.Token
 	}
 	t.log.Info("an operator breaks a lease", "lease", h.Name, "token", uint64(h.Token), "now", now)
-	r, err := t.decide(ctx, leases.Op{Kind: leases.KindBreak, Name: h.Name, Token: h.Token, Now: now})
-	if err == nil && (r.Outcome == leases.Marked || r.Outcome == leases.Freed && !r.Lease.Broken) {
+	r, err := t.decide(ctx, table.Op{Kind: table.KindBreak, Name: h.Name, Token: h.Token, Now: now})
+	if err == nil && (r.Outcome == table.Marked || r.Outcome == table.Freed && !r.Lease.Broken) {
 		t.metrics.breaks.Inc()
 	}
 	switch {
@@ -27,9 +28,9 @@ func (t *tenure) breakLease(ctx context.Context, h leases.Ref, now bool) (leases
 		return leases.BreakResult{}, &leases.UnavailableError{Reason: err.Error()}
 	case err != nil:
 		return leases.BreakResult{}, err
-	case r.Outcome == leases.Freed:
+	case r.Outcome == table.Freed:
 		return leases.BreakResult{Ended: true}, nil
-	case r.Outcome == leases.Marked, r.Outcome == leases.Repeated:
+	case r.Outcome == table.Marked, r.Outcome == table.Repeated:
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		if l := t.find(h.Name); l != nil && l.Token == h.Token {

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -49,7 +50,7 @@ func (r *raftReplicator) check(ctx context.Context, h leases.Ref) (c leases.Chec
 	if err := r.certain(ctx, h.Name); err != nil {
 		return c, err
 	}
-	r.fsm.View(func(table *leases.Table) { c = table.Check(h.Name, h.Token) })
+	r.fsm.View(func(table *table.Table) { c = table.Check(h.Name, h.Token) })
 	if r.tenure.ctx.Err() != nil {
 		return leases.CheckResult{}, r.over()
 	}

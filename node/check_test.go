@@ -125,7 +125,7 @@ func TestCheckInAGrace(t *testing.T) {
 		uncertain := func(token tokens.Token) {
 			t.Helper()
 			_, err := tn.check(t.Context(), leases.Ref{Name: "x", Token: token})
-			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "the arbiter has taken over in epoch 3: holders reclaim their leases") {
+			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "grace period after the takeover in epoch 3: new grants resume") {
 				t.Errorf("token %v: got %v, want that it may yet be reclaimed", token, err)
 			}
 		}

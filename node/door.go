@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
@@ -64,7 +65,7 @@ func (n *Node) ownWord(lease string, token tokens.Token) (w word) {
 	if root, known := n.authorityRoot(); known && root.Mode == authority.Fallback {
 		return w // the table is that of a former epoch
 	}
-	n.fsm.View(func(table *leases.Table) {
+	n.fsm.View(func(table *table.Table) {
 		if table.Epoch() == 0 || table.Epoch() < n.epochs.newest() {
 			return
 		}
@@ -103,7 +104,7 @@ func (n *Node) askAround(ctx context.Context, lease string, token tokens.Token) 
 // passed reports whether the own table has handed out a token or a later one, so that
 // it refuses every lower one by itself.
 func (n *Node) passed(token tokens.Token) (yes bool) {
-	n.fsm.View(func(table *leases.Table) {
+	n.fsm.View(func(table *table.Table) {
 		yes = table.Epoch() > 0 && table.Epoch() >= n.epochs.newest() && table.Newest() >= token
 	})
 	return yes

@@ -3,7 +3,7 @@ package node
 import (
 	"sync/atomic"
 
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // epochs knows the highest epoch that this node has seen: in its table, in the root
@@ -30,6 +30,6 @@ func (e *epochs) newest() uint32 {
 
 // all is the highest epoch, the own table's included, as others are told it.
 func (e *epochs) all() (newest uint32) {
-	e.node.fsm.View(func(t *leases.Table) { newest = t.Epoch() })
+	e.node.fsm.View(func(t *table.Table) { newest = t.Epoch() })
 	return max(newest, e.newest())
 }

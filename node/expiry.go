@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -106,14 +106,14 @@ const retry = 100 * time.Millisecond
 
 func (r *raftReplicator) proposeExpiry(d due, deadline clock.Instant) {
 	t := r.tenure
-	t.propose(leases.Op{Kind: leases.KindExpire, Name: d.name, Token: d.token}, func(result leases.Result, err error) {
+	t.propose(table.Op{Kind: table.KindExpire, Name: d.name, Token: d.token}, func(result table.Result, err error) {
 		if w := r.leases[d.name]; err != nil && w != nil && w.token == d.token {
 			// Raft refuses entries for moments too, not only when the term is over.
 			w.expiring = false
 			r.expiry.add(d.name, d.token, t.clock.Now().Add(retry))
 			return
 		}
-		if err == nil && result.Outcome == leases.Freed { // else its holder was faster
+		if err == nil && result.Outcome == table.Freed { // else its holder was faster
 			t.metrics.lag.Observe(t.metrics.since(deadline))
 		}
 	})

@@ -11,8 +11,10 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 var writeFixture = flag.Bool("write-fixture", false, "write testdata/0.1.0 anew, if it is missing")
@@ -51,10 +53,10 @@ func shutDown(t *testing.T, n *Node) {
 }
 
 // table is the node's whole table as a snapshot has it.
-func table(t *testing.T, n *Node) []byte {
+func encodedTable(t *testing.T, n *Node) []byte {
 	t.Helper()
 	var b bytes.Buffer
-	n.fsm.View(func(t *leases.Table) { _, _ = t.Snapshot().WriteTo(&b) })
+	n.fsm.View(func(t *table.Table) { _, _ = t.Snapshot().WriteTo(&b) })
 	return b.Bytes()
 }
 
@@ -94,7 +96,7 @@ func TestRestartRestoresTheTable(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
 	n := alone(t, data)
 	fill(t, n)
-	before := table(t, n)
+	before := encodedTable(t, n)
 	shutDown(t, n)
 	snapshots, err := filepath.Glob(filepath.Join(data, "snapshots", "*"))
 	if err != nil || len(snapshots) != 1 {
@@ -102,7 +104,7 @@ func TestRestartRestoresTheTable(t *testing.T) {
 	}
 	n = alone(t, data)
 	defer shutDown(t, n)
-	if after := table(t, n); !bytes.Equal(after, before) {
+	if after := encodedTable(t, n); !bytes.Equal(after, before) {
 		t.Errorf("the table after a restart differs:\n got %x\nwant %x", after, before)
 	}
 }
@@ -112,7 +114,7 @@ func TestFixtureIsRead(t *testing.T) {
 		data := filepath.Join(t.TempDir(), "data")
 		n := alone(t, data)
 		fill(t, n)
-		want := table(t, n)
+		want := encodedTable(t, n)
 		shutDown(t, n)
 		if err := os.Remove(filepath.Join(data, AdminSocketName)); err != nil && !os.IsNotExist(err) {
 			t.Fatal(err)
@@ -134,12 +136,12 @@ func TestFixtureIsRead(t *testing.T) {
 	}
 	n := alone(t, data)
 	defer shutDown(t, n)
-	got := table(t, n)
+	got := encodedTable(t, n)
 	if bytes.Equal(got, want) {
 		return
 	}
 	// A later release may write the table in another way: then its contents count.
-	old, err := leases.ReadTable(bytes.NewReader(want))
+	old, err := table.Read(rules.Set{}, bytes.NewReader(want))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -12,8 +12,8 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/rules"
-	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
@@ -82,7 +82,7 @@ func (n *Node) hello(address string) (*peerv1.HelloResponse, error) {
 	joined := n.joined() // before the question: a node can be taken in while the answer is under way
 	sent := n.clock.Now()
 	resp, err := client.Hello(ctx, &peerv1.HelloRequest{
-		Self: n.introduction(), Cluster: clusterBytes(self.Cluster), Founds: n.founds(self), Reads: leases.OpVersion,
+		Self: n.introduction(), Cluster: clusterBytes(self.Cluster), Founds: n.founds(self), Reads: table.OpVersion,
 	})
 	if err != nil {
 		return nil, fromGRPC(err)

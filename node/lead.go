@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
@@ -143,9 +144,9 @@ func (n *Node) serveNoMore(t *tenure) {
 func (n *Node) give(ctx context.Context, g *group, proposer *fsm.Proposer) error {
 	self := n.who()
 	var born bool
-	n.fsm.View(func(t *leases.Table) { born = !t.Cluster().IsZero() })
+	n.fsm.View(func(t *table.Table) { born = !t.Cluster().IsZero() })
 	if !born {
-		op := leases.Op{Kind: leases.KindBootstrap, Epoch: max(self.FirstEpoch, 1), Cluster: self.Cluster, InitialVoters: max(self.Founders, 1)}
+		op := table.Op{Kind: table.KindBootstrap, Epoch: max(self.FirstEpoch, 1), Cluster: self.Cluster, InitialVoters: max(self.Founders, 1)}
 		if n.governed() {
 			root, _ := n.arbitration.root()
 			op.Shards = root.Params.Shards
@@ -158,7 +159,7 @@ func (n *Node) give(ctx context.Context, g *group, proposer *fsm.Proposer) error
 	}
 	var founders int
 	var virgin bool
-	n.fsm.View(func(t *leases.Table) {
+	n.fsm.View(func(t *table.Table) {
 		founders, virgin = int(t.InitialVoters()), t.Revision() <= 1 && self.Recovered == nil
 	})
 	for virgin && voters(g.servers()) < founders/2+1 {
@@ -171,10 +172,10 @@ func (n *Node) give(ctx context.Context, g *group, proposer *fsm.Proposer) error
 }
 
 // propose brings an op of the node's own into the log and waits for its result.
-func propose(ctx context.Context, p *fsm.Proposer, op leases.Op) (leases.Result, error) {
+func propose(ctx context.Context, p *fsm.Proposer, op table.Op) (table.Result, error) {
 	answer, wait := awaited()
 	if err := p.Propose(op, answer); err != nil {
-		return leases.Result{}, err
+		return table.Result{}, err
 	}
 	return wait(ctx)
 }
@@ -182,7 +183,7 @@ func propose(ctx context.Context, p *fsm.Proposer, op leases.Op) (leases.Result,
 // readBy is the lowest op version that a voter has said that it reads, and which
 // voter that is. Version 1 is read by every release.
 func (n *Node) readBy(g *group) (version uint32, node string) {
-	version = leases.OpVersion
+	version = table.OpVersion
 	for _, s := range g.servers() {
 		if s.Suffrage != raft.Voter || string(s.ID) == n.who().ServerID() {
 			continue

@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // line is who wants one name: the claim that is proposed and those that wait,
@@ -363,15 +364,15 @@ func (t *tenure) advance(name string) {
 // submit proposes a claim whose turn has come. It is called with mu held.
 func (t *tenure) submit(q *line, c *claim) {
 	q.proposed = c
-	t.ask(c.op(leases.KindAcquire), func(r leases.Result, err error) { t.granted(q, r, err) })
+	t.ask(c.op(table.KindAcquire), func(r table.Result, err error) { t.granted(q, r, err) })
 }
 
 // ask proposes a claim's op. It is called with mu held.
-func (t *tenure) ask(op leases.Op, answer fsm.Answer) {
+func (t *tenure) ask(op table.Op, answer fsm.Answer) {
 	t.claims++
 	t.ttls.add(op.TTL)
 	ttl := op.TTL // the closure would keep all of op
-	t.propose(op, func(r leases.Result, err error) {
+	t.propose(op, func(r table.Result, err error) {
 		t.claims--
 		t.ttls.remove(ttl)
 		answer(r, err)
@@ -379,8 +380,8 @@ func (t *tenure) ask(op leases.Op, answer fsm.Answer) {
 }
 
 // op is the op that grants the claim its lease.
-func (c *claim) op(kind leases.Kind) leases.Op {
-	return leases.Op{
+func (c *claim) op(kind table.Kind) table.Op {
+	return table.Op{
 		Kind: kind, Name: c.Name, Session: c.session.id, Attempt: c.Attempt, TTL: c.TTL,
 		Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now(),
 	}
@@ -405,20 +406,20 @@ func (t *tenure) repeat(c *claim) {
 			c.reply(leases.Grant{}, err)
 			return
 		}
-		c.reply(t.grant(c, leases.Result{Outcome: leases.Repeated, Lease: l}), nil)
+		c.reply(t.grant(c, table.Result{Outcome: table.Repeated, Lease: l}), nil)
 	}
 }
 
 // refusal is the error of a claim that was neither granted nor found the name taken.
-func (t *tenure) refusal(name string, r leases.Result, err error) error {
+func (t *tenure) refusal(name string, r table.Result, err error) error {
 	switch {
 	case err != nil:
 		return err
-	case r.Outcome == leases.Mismatch:
+	case r.Outcome == table.Mismatch:
 		return &leases.InvalidError{Field: r.Field, Value: "another", Want: "what the attempt was granted with"}
-	case r.Outcome == leases.TokensExhausted:
+	case r.Outcome == table.TokensExhausted:
 		return &leases.ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}
-	case r.Outcome == leases.ShardFull:
+	case r.Outcome == table.ShardFull:
 		s, _ := t.replicator.shards()
 		return &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of leases in shard %d of the arbiter's registers", s.Of(name)), Limit: uint64(s.Bytes)}
 	default:
@@ -428,13 +429,13 @@ func (t *tenure) refusal(name string, r leases.Result, err error) error {
 
 // granted takes what became of a line's proposed claim. It is called with mu
 // held.
-func (t *tenure) granted(q *line, r leases.Result, err error) {
+func (t *tenure) granted(q *line, r table.Result, err error) {
 	c := q.proposed
 	q.proposed = nil
-	taken := err == nil && r.Outcome == leases.Refused // in between
+	taken := err == nil && r.Outcome == table.Rejected // in between
 	moment := t.momentary(c, err)
 	switch {
-	case err == nil && (r.Outcome == leases.Granted || r.Outcome == leases.Repeated):
+	case err == nil && (r.Outcome == table.Granted || r.Outcome == table.Repeated):
 		c.reply(t.grant(c, r), nil)
 	case (taken || moment) && t.withdrawn(c) != nil:
 		c.reply(leases.Grant{}, t.withdrawn(c))
@@ -476,8 +477,8 @@ func (t *tenure) rest(q *line, name string) {
 
 // grant answers a claim that has been granted. A repeat gets the same token, and no
 // time (S40). It is called with mu held.
-func (t *tenure) grant(c *claim, r leases.Result) leases.Grant {
-	if r.Outcome == leases.Granted || r.Outcome == leases.Transferred {
+func (t *tenure) grant(c *claim, r table.Result) leases.Grant {
+	if r.Outcome == table.Granted || r.Outcome == table.Transferred {
 		t.replicator.granted(r.Lease, c.waited)
 		t.metrics.grants.Inc()
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
@@ -57,7 +58,7 @@ func (p *peer) Hello(ctx context.Context, req *peerv1.HelloRequest) (*peerv1.Hel
 	}
 	resp := &peerv1.HelloResponse{
 		Self: n.introduction(), Cluster: clusterBytes(self.Cluster), Founds: n.founds(self),
-		Reads: leases.OpVersion, Version: version.Release, Unsynced: !n.shared.synced(),
+		Reads: table.OpVersion, Version: version.Release, Unsynced: !n.shared.synced(),
 	}
 	resp.ReachesArbiter = n.arbitration != nil && n.arbitration.reaches()
 	if g != nil {
@@ -173,8 +174,8 @@ func (p *peer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1.JoinR
 func (n *Node) takeIn(ctx context.Context, g *group, req *peerv1.JoinRequest) (voter bool, err error) {
 	joiner := req.GetSelf()
 	id := raft.ServerID(joiner.GetServerId())
-	if req.GetReads() < leases.OpVersion {
-		return false, &leases.InvalidError{Field: "op version", Value: fmt.Sprint(req.GetReads()), Want: fmt.Sprintf("at least %d, which this cluster writes: upgrade %s first", leases.OpVersion, joiner.GetName())}
+	if req.GetReads() < table.OpVersion {
+		return false, &leases.InvalidError{Field: "op version", Value: fmt.Sprint(req.GetReads()), Want: fmt.Sprintf("at least %d, which this cluster writes: upgrade %s first", table.OpVersion, joiner.GetName())}
 	}
 	for _, s := range g.servers() {
 		if s.ID == id {

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -67,7 +68,7 @@ func (r *raftReplicator) begin() {
 	r.leases = map[string]*watched{}
 	r.expiry.wake = make(chan struct{}, 1)
 	var held []*leases.Lease // the hook takes a lock that is not to be taken under the FSM's
-	r.fsm.View(func(table *leases.Table) { held = slices.Collect(table.All()) })
+	r.fsm.View(func(table *table.Table) { held = slices.Collect(table.All()) })
 	for _, l := range held {
 		deadline := began.Add(leases.AddDrift(l.TTL))
 		if r.deadline != nil {
@@ -93,19 +94,19 @@ func (r *raftReplicator) over() error {
 	return &leases.UnavailableError{Reason: fmt.Sprintf("%s no longer leads term %d", r.tenure.node, r.tenure.term)}
 }
 
-func (r *raftReplicator) propose(op leases.Op, answer fsm.Answer) error {
-	r.fsm.View(func(table *leases.Table) { op.Epoch = table.Epoch() })
+func (r *raftReplicator) propose(op table.Op, answer fsm.Answer) error {
+	r.fsm.View(func(table *table.Table) { op.Epoch = table.Epoch() })
 	kind := op.Kind // the closure would keep all of op
-	return r.proposer.Propose(op, func(result leases.Result, err error) {
+	return r.proposer.Propose(op, func(result table.Result, err error) {
 		t := r.tenure
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		switch {
 		case err != nil:
-		case result.Outcome == leases.Freed:
+		case result.Outcome == table.Freed:
 			r.forget(result.Lease.Ref())
 			t.ended(result.Lease, result.End)
-		case result.Outcome == leases.Marked, kind == leases.KindBreak && result.Outcome == leases.Repeated:
+		case result.Outcome == table.Marked, kind == table.KindBreak && result.Outcome == table.Repeated:
 			t.breaking(result.Lease)
 		}
 		answer(result, err)
@@ -135,12 +136,12 @@ func (r *raftReplicator) certain(ctx context.Context, _ string) error {
 func (r *raftReplicator) interest(string, bool) {}
 
 func (r *raftReplicator) find(name string) (l *leases.Lease) {
-	r.fsm.View(func(table *leases.Table) { l, _ = table.Get(name) })
+	r.fsm.View(func(table *table.Table) { l, _ = table.Get(name) })
 	return l
 }
 
 func (r *raftReplicator) look(name string) (l *leases.Lease, last leases.EndRecord) {
-	r.fsm.View(func(table *leases.Table) {
+	r.fsm.View(func(table *table.Table) {
 		l, _ = table.Get(name)
 		last, _ = table.Last(name)
 	})
@@ -151,7 +152,7 @@ func (r *raftReplicator) list(ctx context.Context, prefix, after string, limit i
 	if err := r.certain(ctx, prefix); err != nil {
 		return page{}, err
 	}
-	r.fsm.View(func(table *leases.Table) {
+	r.fsm.View(func(table *table.Table) {
 		p.at = leases.Position{Epoch: table.Epoch(), Revision: table.Revision()}
 		for l := range table.From(prefix, after) {
 			if p.more = len(p.leases) == limit; p.more {
@@ -164,17 +165,17 @@ func (r *raftReplicator) list(ctx context.Context, prefix, after string, limit i
 }
 
 func (r *raftReplicator) longest() (ttl time.Duration) {
-	r.fsm.View(func(table *leases.Table) { ttl = table.MaxTTL() })
+	r.fsm.View(func(table *table.Table) { ttl = table.MaxTTL() })
 	return ttl
 }
 
 func (r *raftReplicator) known() (n int) {
-	r.fsm.View(func(t *leases.Table) { n = t.Len() })
+	r.fsm.View(func(t *table.Table) { n = t.Len() })
 	return n
 }
 
 func (r *raftReplicator) shards() (s leases.Shards, fill []uint32) {
-	r.fsm.View(func(table *leases.Table) { s, fill = table.Shards(), slices.Clone(table.Fill()) })
+	r.fsm.View(func(table *table.Table) { s, fill = table.Shards(), slices.Clone(table.Fill()) })
 	return s, fill
 }
 
@@ -183,7 +184,7 @@ func (r *raftReplicator) shards() (s leases.Shards, fill []uint32) {
 // root register comes first. It is called with mu held.
 func (r *raftReplicator) bump() {
 	var epoch, counter uint32
-	r.fsm.View(func(table *leases.Table) { epoch, counter = table.Epoch(), table.Counter() })
+	r.fsm.View(func(table *table.Table) { epoch, counter = table.Epoch(), table.Counter() })
 	if r.window != nil || counter < tokens.MaxCounter/2 || r.bumped == epoch {
 		return
 	}
@@ -194,7 +195,7 @@ func (r *raftReplicator) bump() {
 		r.bumped = 0 // the next grant tries again
 		t.log.Warn("the epoch could not be raised", "err", err)
 	}
-	err := r.proposer.Propose(leases.Op{Kind: leases.KindBump, Epoch: epoch + 1}, func(_ leases.Result, err error) {
+	err := r.proposer.Propose(table.Op{Kind: table.KindBump, Epoch: epoch + 1}, func(_ table.Result, err error) {
 		if err != nil {
 			t.mu.Lock()
 			defer t.mu.Unlock()

@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
@@ -53,7 +54,7 @@ func (n *Node) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpochResult, err
 
 // newest is the greatest token that the table has handed out, or begins after.
 func (n *Node) newest() (newest tokens.Token) {
-	n.fsm.View(func(t *leases.Table) { newest = t.Newest() })
+	n.fsm.View(func(t *table.Table) { newest = t.Newest() })
 	return newest
 }
 
@@ -71,11 +72,11 @@ func (n *Node) raiseTable(ctx context.Context, to uint32) error {
 	if n.newest().Epoch() >= to {
 		return nil
 	}
-	r, err := propose(ctx, by.proposer, leases.Op{Kind: leases.KindBump, Epoch: to})
+	r, err := propose(ctx, by.proposer, table.Op{Kind: table.KindBump, Epoch: to})
 	switch {
 	case err != nil:
 		return err
-	case r.Outcome != leases.Bumped && r.Outcome != leases.StaleEpoch: // meanwhile another began a greater one
+	case r.Outcome != table.Bumped && r.Outcome != table.StaleEpoch: // meanwhile another began a greater one
 		return &leases.UnavailableError{Reason: "the table answered " + r.Outcome.String()}
 	}
 	return nil

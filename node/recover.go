@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/boltstore"
 	"github.com/coordd/coordd/node/internal/raftlog"
 	"github.com/coordd/coordd/tokens"
@@ -108,7 +109,7 @@ func (r *Recovery) read() error {
 	for _, s := range members.Servers {
 		r.Members = append(r.Members, identity.NameOf(string(s.ID)))
 	}
-	f.View(func(t *leases.Table) { r.Leases, r.Epoch = t.Len(), t.Epoch() })
+	f.View(func(t *table.Table) { r.Leases, r.Epoch = t.Len(), t.Epoch() })
 	r.NewEpoch = r.Epoch + recoveredEpochs
 	if before := r.self.Recovered; before != nil { // not served since
 		r.NewEpoch = max(r.NewEpoch, before.Epoch)
@@ -182,7 +183,7 @@ func (n *Node) raise(ctx context.Context, proposer *fsm.Proposer) error {
 		return nil
 	}
 	var epoch uint32
-	n.fsm.View(func(t *leases.Table) { epoch = t.Epoch() })
+	n.fsm.View(func(t *table.Table) { epoch = t.Epoch() })
 	if epoch < recovered.Epoch {
 		if until := n.started.Add(leases.AddDrift(leases.MaxTTL)); !recovered.HoldersStopped && n.clock.Now().Before(until) {
 			n.say(fmt.Sprintf("leading, not serving yet: the log was recovered, and leases that it does not know may be held for %v from the start on", leases.AddDrift(leases.MaxTTL)))
@@ -190,13 +191,13 @@ func (n *Node) raise(ctx context.Context, proposer *fsm.Proposer) error {
 				return nil
 			}
 		}
-		r, err := propose(ctx, proposer, leases.Op{Kind: leases.KindBump, Epoch: recovered.Epoch})
+		r, err := propose(ctx, proposer, table.Op{Kind: table.KindBump, Epoch: recovered.Epoch})
 		switch {
 		case ctx.Err() != nil:
 			return nil
 		case err != nil:
 			return fmt.Errorf("raise the epoch of a recovered log: %w", err)
-		case r.Outcome != leases.Bumped:
+		case r.Outcome != table.Bumped:
 			return fmt.Errorf("raise the epoch of a recovered log: the table answered %v", r.Outcome)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/fallback"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // registerReplicator is the part of a tenure that belongs to the registers of an arbiter, in one
@@ -50,8 +51,8 @@ func (r *registerReplicator) over() error {
 	return &leases.UnavailableError{Reason: fmt.Sprintf("%s no longer serves by the arbiter's registers in epoch %d", r.tenure.node, r.regime.Epoch)}
 }
 
-func (r *registerReplicator) propose(op leases.Op, answer fsm.Answer) error {
-	return r.replicator.Propose(op, func(result leases.Result, err error) {
+func (r *registerReplicator) propose(op table.Op, answer fsm.Answer) error {
+	return r.replicator.Propose(op, func(result table.Result, err error) {
 		r.stale(err)
 		r.tenure.mu.Lock()
 		defer r.tenure.mu.Unlock()
@@ -132,18 +133,18 @@ func (r *registerReplicator) list(ctx context.Context, prefix, after string, lim
 func (r *registerReplicator) interest(name string, yes bool) { r.replicator.Interest(name, yes) }
 
 func (r *registerReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
-	ops := make([]leases.Op, len(held))
+	ops := make([]table.Op, len(held))
 	for i, h := range held {
-		ops[i] = leases.Op{Kind: leases.KindRenew, Name: h.Name, Session: session, Token: h.Token}
+		ops[i] = table.Op{Kind: table.KindRenew, Name: h.Name, Session: session, Token: h.Token}
 	}
 	return r.each(ctx, ops), nil
 }
 
 func (r *registerReplicator) reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
-	ops := make([]leases.Op, len(held))
+	ops := make([]table.Op, len(held))
 	for i, c := range held {
-		ops[i] = leases.Op{
-			Kind: leases.KindReclaim, Epoch: epoch, Name: c.Name, Session: session, Token: c.Token,
+		ops[i] = table.Op{
+			Kind: table.KindReclaim, Epoch: epoch, Name: c.Name, Session: session, Token: c.Token,
 			TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: c.AcquiredAt,
 		}
 	}
@@ -152,7 +153,7 @@ func (r *registerReplicator) reclaim(ctx context.Context, session leases.ID, epo
 
 // each has ops carried out that keep leases, at the same time, and returns how each was
 // answered: of which there is no answer when ctx ends nothing is known.
-func (r *registerReplicator) each(ctx context.Context, ops []leases.Op) []error {
+func (r *registerReplicator) each(ctx context.Context, ops []table.Op) []error {
 	type kept struct {
 		i   int
 		err error
@@ -160,7 +161,7 @@ func (r *registerReplicator) each(ctx context.Context, ops []leases.Op) []error 
 	answers := make(chan kept, len(ops))
 	for i, op := range ops {
 		h := leases.Ref{Name: op.Name, Token: op.Token}
-		err := r.replicator.Propose(op, func(result leases.Result, err error) {
+		err := r.replicator.Propose(op, func(result table.Result, err error) {
 			r.stale(err)
 			answers <- kept{i, keeps(h, result, err)}
 		})
@@ -186,15 +187,15 @@ func (r *registerReplicator) each(ctx context.Context, ops []leases.Op) []error 
 }
 
 // keeps is how the renewal or reclaim of a lease is answered.
-func keeps(h leases.Ref, result leases.Result, err error) error {
+func keeps(h leases.Ref, result table.Result, err error) error {
 	switch {
 	case err != nil:
 		return err
-	case result.Outcome == leases.Renewed || result.Outcome == leases.Reclaimed:
+	case result.Outcome == table.Renewed || result.Outcome == table.Reclaimed:
 		return nil
-	case result.Outcome == leases.Refused: // somebody has it under a greater token
+	case result.Outcome == table.Rejected: // somebody has it under a greater token
 		return notHeld(h, leases.EndRecord{Next: result.Lease.Token})
-	case result.Outcome == leases.Absent || result.Outcome == leases.Closed:
+	case result.Outcome == table.Absent || result.Outcome == table.Closed:
 		return notHeld(h, result.End)
 	}
 	return &leases.UnavailableError{Reason: "the shard answered " + result.Outcome.String()}

@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/boltstore"
 	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/vclock"
@@ -180,7 +181,7 @@ func wakes(t *testing.T, data string, want identity.Identity, old bool, term uin
 		t.Fatal("it takes part in no group")
 	}
 	var held int
-	n.fsm.View(func(t *leases.Table) { held = t.Len() })
+	n.fsm.View(func(t *table.Table) { held = t.Len() })
 	if (held > 0) != old {
 		t.Errorf("it has %d leases of the former group's log: its own is that one %v", held, old)
 	}

@@ -5,6 +5,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // renew moves the deadlines of leases, in the leader's memory alone. Without an
@@ -100,7 +101,7 @@ func (r *raftReplicator) moveOne(session leases.ID, h leases.Ref, began, now clo
 
 // ending returns what the table remembers of a lease that has ended.
 func (r *raftReplicator) ending(h leases.Ref) (e leases.EndRecord) {
-	r.fsm.View(func(table *leases.Table) { e, _ = table.Ended(h.Name, h.Token) })
+	r.fsm.View(func(table *table.Table) { e, _ = table.Ended(h.Name, h.Token) })
 	return e
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // replicator carries out a tenure's ops and knows of the leases, and of how long they
@@ -29,7 +30,7 @@ type replicator interface {
 	// propose carries out op, under the present epoch. answer is called once, later, in
 	// the order in which the ops of one name were carried out, and with mu held. An
 	// error says that op was not taken. It is called with mu held.
-	propose(op leases.Op, answer fsm.Answer) error
+	propose(op table.Op, answer fsm.Answer) error
 
 	// find returns the lease of a name, as far as is known; nil: it is free.
 	find(name string) *leases.Lease

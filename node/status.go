@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -69,7 +70,7 @@ func (n *Node) Status() Status {
 	s := Status{Cluster: self.Cluster, Node: self.Name, State: n.doing, Serving: n.serving != nil, ElectionTimeout: n.cfg.ElectionTimeout, Drills: n.cfg.Drills != nil}
 	g, t, shared := n.group, n.serving, n.shared
 	n.mu.Unlock()
-	n.fsm.View(func(table *leases.Table) {
+	n.fsm.View(func(table *table.Table) {
 		s.Epoch, s.Revision, s.Leases = table.Epoch(), table.Revision(), table.Len()
 	})
 	if shared != nil { // it is started

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
@@ -42,7 +43,7 @@ func TestStrangersAreNotKept(t *testing.T) {
 		name := fmt.Sprintf("x%d", i)
 		resp, err := stranger.Hello(ctx, &peerv1.HelloRequest{
 			Self:    &peerv1.Node{Name: name, ServerId: name + ".0123456789abcdef", Address: strings.Repeat("a", 290) + ":7420", Starts: 1},
-			Cluster: cluster[:], Reads: leases.OpVersion,
+			Cluster: cluster[:], Reads: table.OpVersion,
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -75,7 +76,7 @@ func TestClientPassesForNoMember(t *testing.T) {
 	before := member(nodes[leader], configs[other].Name)
 	if _, err := client.Hello(ctx, &peerv1.HelloRequest{
 		Self:    &peerv1.Node{Name: before.Name, ServerId: before.ServerID, Address: "127.0.0.2:1", Starts: math.MaxUint64},
-		Cluster: cluster[:], Reads: leases.OpVersion,
+		Cluster: cluster[:], Reads: table.OpVersion,
 	}); err != nil {
 		t.Fatal(err)
 	}
@@ -84,7 +85,7 @@ func TestClientPassesForNoMember(t *testing.T) {
 	}
 	_, err := client.Join(ctx, &peerv1.JoinRequest{
 		Self:    &peerv1.Node{Name: "n9", ServerId: "n9.0123456789abcdef", Address: "127.0.0.2:1", Starts: 1},
-		Cluster: cluster[:], Reads: leases.OpVersion,
+		Cluster: cluster[:], Reads: table.OpVersion,
 	})
 	refused(t, "join as a client", err, "invalid certificate", "127.0.0.2:1")
 	if got := names(nodes[leader].Status().Members); len(got) != 3 {
@@ -104,7 +105,7 @@ func TestMembersAreBounded(t *testing.T) {
 		name := fmt.Sprintf("x%d", i)
 		_, err = stranger.Join(ctx, &peerv1.JoinRequest{
 			Self:    &peerv1.Node{Name: name, ServerId: name + ".0123456789abcdef", Address: "127.0.0.1:1", Starts: 1},
-			Cluster: cluster[:], Reads: leases.OpVersion,
+			Cluster: cluster[:], Reads: table.OpVersion,
 		})
 	}
 	if err := transport.FromGRPC(err); !errors.Is(err, leases.ErrExhausted) {

@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // tenure is a time in which this node serves: a term in which it leads a Raft group
@@ -95,12 +96,12 @@ func (t *tenure) over() error { return t.replicator.over() }
 
 // propose has op carried out, and anew where a new epoch came in between. It and
 // answer are called with mu held.
-func (t *tenure) propose(op leases.Op, answer fsm.Answer) {
+func (t *tenure) propose(op table.Op, answer fsm.Answer) {
 	err := t.serves()
 	if err == nil {
-		err = t.replicator.propose(op, func(r leases.Result, err error) {
+		err = t.replicator.propose(op, func(r table.Result, err error) {
 			t.draining.proposed--
-			if err == nil && r.Outcome == leases.StaleEpoch {
+			if err == nil && r.Outcome == table.StaleEpoch {
 				t.metrics.stale.Inc()
 				t.proposeAnew(op, answer)
 			} else {
@@ -110,27 +111,27 @@ func (t *tenure) propose(op leases.Op, answer fsm.Answer) {
 		})
 	}
 	if err != nil {
-		answer(leases.Result{}, err)
+		answer(table.Result{}, err)
 		return
 	}
 	t.draining.proposed++
 }
 
 // proposeAnew proposes an op of an epoch that has ended. It is called with mu held.
-func (t *tenure) proposeAnew(op leases.Op, answer fsm.Answer) {
+func (t *tenure) proposeAnew(op table.Op, answer fsm.Answer) {
 	switch {
-	case op.Kind == leases.KindAcquire && t.gone.has(drawn{op.Session, op.Attempt}, t.clock):
+	case op.Kind == table.KindAcquire && t.gone.has(drawn{op.Session, op.Attempt}, t.clock):
 		// Its Withdraw may have been carried out already, under the new epoch.
-		answer(leases.Result{}, &leases.NotHeldError{Name: op.Name, Reason: leases.ReasonWithdrawn})
+		answer(table.Result{}, &leases.NotHeldError{Name: op.Name, Reason: leases.ReasonWithdrawn})
 		return
-	case op.Kind == leases.KindTransfer && t.gone.has(drawn{op.Successor, op.Attempt}, t.clock):
-		op.Kind = leases.KindRelease // the same of the heir
+	case op.Kind == table.KindTransfer && t.gone.has(drawn{op.Successor, op.Attempt}, t.clock):
+		op.Kind = table.KindRelease // the same of the heir
 	}
 	t.propose(op, answer)
 }
 
 // decide proposes op and waits for its result.
-func (t *tenure) decide(ctx context.Context, op leases.Op) (leases.Result, error) {
+func (t *tenure) decide(ctx context.Context, op table.Op) (table.Result, error) {
 	answer, wait := awaited()
 	t.mu.Lock()
 	t.propose(op, answer)
@@ -140,19 +141,19 @@ func (t *tenure) decide(ctx context.Context, op leases.Op) (leases.Result, error
 
 // awaited returns what takes the answer to one op, and what waits for it until
 // ctx ends.
-func awaited() (answer fsm.Answer, wait func(context.Context) (leases.Result, error)) {
+func awaited() (answer fsm.Answer, wait func(context.Context) (table.Result, error)) {
 	type outcome struct {
-		result leases.Result
+		result table.Result
 		err    error
 	}
 	done := make(chan outcome, 1)
-	answer = func(r leases.Result, err error) { done <- outcome{r, err} }
-	wait = func(ctx context.Context) (leases.Result, error) {
+	answer = func(r table.Result, err error) { done <- outcome{r, err} }
+	wait = func(ctx context.Context) (table.Result, error) {
 		select {
 		case o := <-done:
 			return o.result, o.err
 		case <-ctx.Done():
-			return leases.Result{}, unknown(ctx)
+			return table.Result{}, unknown(ctx)
 		}
 	}
 	return answer, wait
@@ -208,17 +209,17 @@ func (t *tenure) release(ctx context.Context, session leases.ID, h leases.Ref) e
 	return released(h, r, err)
 }
 
-func releaseOp(session leases.ID, h leases.Ref) leases.Op {
-	return leases.Op{Kind: leases.KindRelease, Name: h.Name, Session: session, Token: h.Token}
+func releaseOp(session leases.ID, h leases.Ref) table.Op {
+	return table.Op{Kind: table.KindRelease, Name: h.Name, Session: session, Token: h.Token}
 }
 
 // released is how a release is answered. In a grace one of a lease that is not known
 // is done: nobody reclaims what it has given back.
-func released(h leases.Ref, r leases.Result, err error) error {
+func released(h leases.Ref, r table.Result, err error) error {
 	switch {
 	case errors.Is(err, leases.ErrGrace):
 		return nil
-	case err == nil && r.Outcome != leases.Freed:
+	case err == nil && r.Outcome != table.Freed:
 		return notHeld(h, r.End)
 	}
 	return err
@@ -232,7 +233,7 @@ func (t *tenure) startRelease(r *request, h leases.Ref) error {
 	if err := t.admit(r, nil); err != nil {
 		return err
 	}
-	t.propose(releaseOp(r.session.id, h), func(result leases.Result, err error) {
+	t.propose(releaseOp(r.session.id, h), func(result table.Result, err error) {
 		r.reply(leases.Grant{}, released(h, result, err))
 	})
 	return nil

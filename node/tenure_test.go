@@ -21,6 +21,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -79,7 +80,7 @@ func (l *ledger) abandon() {
 }
 
 // ops is what the entry proposes.
-func (w *written) ops() []leases.Op {
+func (w *written) ops() []table.Op {
 	e, err := fsm.DecodeEntry(w.data)
 	if err != nil {
 		panic(err)
@@ -133,13 +134,13 @@ func begunUnder(t *testing.T, change func(*tenureConfig, *raftConfig)) (*tenure,
 	t.Helper()
 	f := fsm.New(rules.Set{}, func(err error) { t.Errorf("the state machine has stopped: %v", err) })
 	log := &ledger{fsm: f, entries: make(chan *written, 100)}
-	birth := fsm.Entry{Term: 1, Ops: []leases.Op{{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.NewID(), InitialVoters: 1}}}
+	birth := fsm.Entry{Term: 1, Ops: []table.Op{{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.NewID(), InitialVoters: 1}}}
 	f.Apply(&raft.Log{Term: 1, Data: birth.Encode()})
 	c := testConfig(clock.NewRuntime())
 	c.term = 1
 	r := raftConfig{
 		fsm:      f,
-		proposer: fsm.NewProposer(log, 1, time.Second, func() (uint32, string) { return leases.OpVersion, "" }),
+		proposer: fsm.NewProposer(log, 1, time.Second, func() (uint32, string) { return table.OpVersion, "" }),
 		rounds:   newRounds(c.clock, rules.Set{}, time.Second, func(context.Context) error { return nil }),
 	}
 	change(&c, &r)
@@ -246,9 +247,9 @@ func granted(t *testing.T, log *ledger, s *session, c leases.AcquireRequest) lea
 
 // stray brings an acquire into the log that no line knows of.
 func stray(tn *tenure, s *session, c leases.AcquireRequest) {
-	op := s.claim(c, nil).op(leases.KindAcquire)
-	raftOf(tn).fsm.View(func(table *leases.Table) { op.Epoch = table.Epoch() })
-	if err := raftOf(tn).proposer.Propose(op, func(leases.Result, error) {}); err != nil {
+	op := s.claim(c, nil).op(table.KindAcquire)
+	raftOf(tn).fsm.View(func(table *table.Table) { op.Epoch = table.Epoch() })
+	if err := raftOf(tn).proposer.Propose(op, func(table.Result, error) {}); err != nil {
 		panic(err)
 	}
 }
@@ -389,7 +390,7 @@ func TestExpiryIsProposedUntilItIsLogged(t *testing.T) {
 
 // numbered is the encoding of an empty table that has granted so many tokens.
 func numbered(epoch, counter uint32) io.ReadCloser {
-	b := leases.AppendHeader(nil, 'T', leases.TableVersion, leases.FirstRelease)
+	b := table.AppendHeader(nil, 'T', table.SnapshotVersion, leases.FirstRelease)
 	cluster := leases.NewID()
 	b = append(b, cluster[:]...)
 	for _, n := range []uint32{1, epoch, counter, 1, 0, 0, 0, 0, 0} { // founders, …, revision, shards and their bytes, leases, endings, staging
@@ -427,7 +428,7 @@ func TestEpochsOfALongTerm(t *testing.T) {
 				synctest.Wait()
 			}
 			var now uint32
-			log.fsm.View(func(table *leases.Table) { now = table.Epoch() })
+			log.fsm.View(func(table *table.Table) { now = table.Epoch() })
 			if now != epoch+1 {
 				t.Fatalf("got epoch %d, want %d", now, epoch+1)
 			}
@@ -441,7 +442,7 @@ func TestWithdrawnWhileAnEpochBegins(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		tn, log, _ := begun(t)
 		s, c := opened(t, tn), wanted(0)
-		if err := raftOf(tn).proposer.Propose(leases.Op{Kind: leases.KindBump, Epoch: 2}, func(leases.Result, error) {}); err != nil {
+		if err := raftOf(tn).proposer.Propose(table.Op{Kind: table.KindBump, Epoch: 2}, func(table.Result, error) {}); err != nil {
 			t.Fatal(err)
 		}
 		bump := log.next()

@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // transfer is a release with an heir (W8): one who waits for the name, out of
@@ -23,7 +24,7 @@ func (t *tenure) transfer(ctx context.Context, session leases.ID, h leases.Ref, 
 		return false, t.release(ctx, session, h)
 	}
 	r, err := wait(ctx)
-	if err == nil && r.Outcome == leases.Transferred {
+	if err == nil && r.Outcome == table.Transferred {
 		return true, nil
 	}
 	return false, released(h, r, err)
@@ -44,9 +45,9 @@ func (t *tenure) bequeath(session leases.ID, h leases.Ref, to leases.ID, answer 
 	}
 	heir := t.take(q, place)
 	q.proposed = heir
-	op := heir.op(leases.KindTransfer)
+	op := heir.op(table.KindTransfer)
 	op.Session, op.Successor, op.Token = session, heir.session.id, h.Token
-	t.ask(op, func(r leases.Result, err error) {
+	t.ask(op, func(r table.Result, err error) {
 		t.inherited(q, r, err)
 		answer(r, err)
 	})
@@ -55,11 +56,11 @@ func (t *tenure) bequeath(session leases.ID, h leases.Ref, to leases.ID, answer 
 
 // inherited takes what became of a transfer. An heir that got nothing has its
 // place again. It is called with mu held.
-func (t *tenure) inherited(q *line, r leases.Result, err error) {
+func (t *tenure) inherited(q *line, r table.Result, err error) {
 	heir := q.proposed
 	q.proposed = nil
 	switch {
-	case err == nil && r.Outcome == leases.Transferred:
+	case err == nil && r.Outcome == table.Transferred:
 		t.metrics.endings[leases.ReasonTransferred].Inc()
 		heir.reply(t.grant(heir, r), nil)
 	case errors.Is(err, leases.ErrUnknownOutcome):

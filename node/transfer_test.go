@@ -13,6 +13,7 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -77,7 +78,7 @@ func (q *queue) give(i int) (<-chan given, *written) {
 	q.t.Helper()
 	got := give(q.giver, q.grant.Token, q.claims[i].Attempt)
 	w := q.log.next()
-	if ops := w.ops(); len(ops) != 1 || ops[0].Kind != leases.KindTransfer || ops[0].Attempt != q.claims[i].Attempt {
+	if ops := w.ops(); len(ops) != 1 || ops[0].Kind != table.KindTransfer || ops[0].Attempt != q.claims[i].Attempt {
 		q.t.Fatalf("got entry %v, want the transfer to waiter %d", ops, i)
 	}
 	return got, w
@@ -270,7 +271,7 @@ func TestTransferOfAnothersLease(t *testing.T) {
 				holder := q.tenure.find("x").Token
 				got := give(s, token, q.claims[2].Attempt)
 				w := q.log.next()
-				if op := w.ops()[0]; op.Kind != leases.KindRelease {
+				if op := w.ops()[0]; op.Kind != table.KindRelease {
 					t.Errorf("proposed a %v, want a plain release", op.Kind)
 				}
 				w.land()
@@ -522,7 +523,7 @@ func TestTransferWhileAnEpochBegins(t *testing.T) {
 		t.Run(fmt.Sprintf("withdrawn %v", withdrawn), func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				q := newQueue(t, 2)
-				if err := raftOf(q.tenure).proposer.Propose(leases.Op{Kind: leases.KindBump, Epoch: 2}, func(leases.Result, error) {}); err != nil {
+				if err := raftOf(q.tenure).proposer.Propose(table.Op{Kind: table.KindBump, Epoch: 2}, func(table.Result, error) {}); err != nil {
 					t.Fatal(err)
 				}
 				bump := q.log.next()

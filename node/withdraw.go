@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // withdraw undoes an attempt. As an op it comes after a grant that is already
@@ -26,7 +27,7 @@ func (t *tenure) withdraw(ctx context.Context, session leases.ID, name string, a
 		}
 	}
 	t.mu.Unlock()
-	_, err := t.decide(ctx, leases.Op{Kind: leases.KindWithdraw, Name: name, Session: session, Attempt: attempt})
+	_, err := t.decide(ctx, table.Op{Kind: table.KindWithdraw, Name: name, Session: session, Attempt: attempt})
 	if errors.Is(err, leases.ErrGrace) {
 		return nil // nothing is held under it, and nobody reclaims what it has withdrawn
 	}

@@ -114,7 +114,7 @@ func TestOpenFails(t *testing.T) {
 		{"no quorum", []string{gone, lost, idle}, leases.ErrNoQuorum, []string{gone, lost + ": no quorum", idle}},
 		{"starting", []string{young}, leases.ErrUnavailable, []string{young + ": unavailable: starting"}},
 		{"closing", []string{closed}, leases.ErrUnavailable, []string{"the node is closing"}},
-		{"no leader", []string{idle, young}, leases.ErrNotLeader, []string{"n2 is not the leader and knows of none yet"}},
+		{"no leader", []string{idle, young}, leases.ErrNotLeader, []string{"n2 is not the leader and no leader is known"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()

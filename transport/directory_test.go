@@ -130,7 +130,7 @@ func TestErrorsOfADirectory(t *testing.T) {
 		"dead":            {gone, leases.ErrUnavailable, gone + ": unavailable: connect: connection refused"},
 		"hanging":         {serve(t, hanging).addr, leases.ErrUnavailable, "no answer"},
 		"no quorum":       {serve(t, failing(leases.ErrNoQuorum)).addr, leases.ErrNoQuorum, "no quorum"},
-		"no leader":       {serve(t, failing(&leases.NotLeaderError{Node: "n1"})).addr, leases.ErrNotLeader, "knows of none yet"},
+		"no leader":       {serve(t, failing(&leases.NotLeaderError{Node: "n1"})).addr, leases.ErrNotLeader, "no leader is known"},
 		"unknown outcome": {serve(t, failing(leases.ErrUnknownOutcome)).addr, leases.ErrUnavailable, ""},
 		"closed":          {serve(t, failing(leases.ErrClosed)).addr, leases.ErrUnavailable, "closing"},
 		"internal":        {serve(t, failing(errors.New("boom"))).addr, leases.ErrUnavailable, "boom"},

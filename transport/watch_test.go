@@ -105,7 +105,7 @@ func TestEndOfAWatch(t *testing.T) {
 		{"its context ends", func(_ *node, _ *transport.Conn, cancel func()) { cancel() }, nil, context.Canceled, "given up"},
 		{"the connection is closed", func(_ *node, conn *transport.Conn, _ func()) { go conn.Close() }, nil, leases.ErrClosed, "the connection to the cluster was closed"},
 		{"the server is closed", func(n *node, _ *transport.Conn, _ func()) { n.stop() }, nil, leases.ErrUnavailable, "the node is closing"},
-		{"it falls behind", nil, missed, leases.ErrMissed, "list the leases anew"},
+		{"it falls behind", nil, missed, leases.ErrMissed, "list the leases again"},
 		{"the node is closed", nil, leases.ErrClosed, leases.ErrUnavailable, "the node is closing"},
 		{"the node stops", nil, &leases.UnavailableError{Reason: "n1 is stopping"}, leases.ErrUnavailable, "n1 is stopping"},
 		{"the node has a fault", nil, errors.New("boom"), leases.ErrUnavailable, "boom"},

@@ -4,18 +4,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"net/http"
 	"net/http/httptrace"
 	"sync/atomic"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
-	"github.com/aws/aws-sdk-go-v2/aws/retry"
+	awsretry "github.com/aws/aws-sdk-go-v2/aws/retry"
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 	"github.com/aws/smithy-go"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases/clock"
 )
 
@@ -79,7 +79,7 @@ func (s *Store) tries(ctx context.Context, request func(context.Context) error) 
 
 // backoff is a random time ("full jitter") before try n+1, so that many callers do
 // not come back together.
-func backoff(n int) time.Duration { return rand.N(pause<<(n-1)) + 1 }
+func backoff(n int) time.Duration { return retry.FullJitter(n-1, pause, pause<<maxTries) + 1 }
 
 // leastTry is what one try is given at least, where the call has that much: a store that is
 // merely slow is to answer.
@@ -167,5 +167,5 @@ func passing(err error) bool {
 	if _, ok := errors.AsType[*types.ReplicatedWriteConflictException](err); ok {
 		return true
 	}
-	return retry.IsErrorRetryables(retry.DefaultRetryables).IsErrorRetryable(err) == aws.TrueTernary
+	return awsretry.IsErrorRetryables(awsretry.DefaultRetryables).IsErrorRetryable(err) == aws.TrueTernary
 }

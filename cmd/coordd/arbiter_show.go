@@ -13,7 +13,9 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -138,12 +140,12 @@ func inspectShard(ctx context.Context, store arbiter.Store, name string, root au
 	if err != nil {
 		return shardView{}, err
 	}
-	content, err := leases.DecodeShard(reg.Data)
+	content, err := leasetable.DecodeShard(reg.Data)
 	if err != nil {
 		return shardView{}, unreadable(key, reg, err)
 	}
 	view := shardView{Shard: shard, Version: reg.Version, Epoch: content.Epoch, State: shardState(content, root), Leases: len(content.Leases)}
-	for _, fill := range leases.OpenShard(content, shard, root.Params.Shards, 0).Fill() {
+	for _, fill := range leasetable.OpenShard(rules.Set{}, content, shard, root.Params.Shards, 0).Fill() {
 		view.Bytes = fill
 	}
 	if !all {
@@ -161,7 +163,7 @@ func unreadable(key string, reg arbiter.Register, err error) error {
 }
 
 // shardState says what the leases in a shard count for.
-func shardState(s leases.Shard, root authority.Root) string {
+func shardState(s leasetable.Shard, root authority.Root) string {
 	switch {
 	case s.Epoch <= root.RaftEpoch:
 		return "left over"

@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
+	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -66,9 +67,9 @@ func (r *registers) root(change func(*authority.Root)) {
 }
 
 // shard writes a shard register.
-func (r *registers) shard(index uint32, s leases.Shard) {
+func (r *registers) shard(index uint32, s leasetable.Shard) {
 	r.t.Helper()
-	r.write(authority.ShardKey("billing", r.cluster, index), leases.EncodeShard(s))
+	r.write(authority.ShardKey("billing", r.cluster, index), leasetable.EncodeShard(s))
 }
 
 func heldLease(name string, epoch, n uint32) *leases.Lease {
@@ -82,10 +83,10 @@ func TestArbiterShow(t *testing.T) {
 	broken := heldLease("nightly", 8, 5)
 	broken.Broken = true
 	full := func(r *registers) {
-		r.shard(0, leases.Shard{Epoch: 8, Leases: []*leases.Lease{heldLease("billing/a", 7, 41)}})
-		r.shard(1, leases.Shard{Epoch: 8, Closed: true, Counter: 1, Leases: []*leases.Lease{heldLease("billing/b", 7, 42), broken}})
-		r.shard(2, leases.Shard{Epoch: 8})
-		r.shard(3, leases.Shard{Epoch: 6, Closed: true, Leases: []*leases.Lease{heldLease("weekly", 5, 43)}})
+		r.shard(0, leasetable.Shard{Epoch: 8, Leases: []*leases.Lease{heldLease("billing/a", 7, 41)}})
+		r.shard(1, leasetable.Shard{Epoch: 8, Closed: true, Counter: 1, Leases: []*leases.Lease{heldLease("billing/b", 7, 42), broken}})
+		r.shard(2, leasetable.Shard{Epoch: 8})
+		r.shard(3, leasetable.Shard{Epoch: 6, Closed: true, Leases: []*leases.Lease{heldLease("weekly", 5, 43)}})
 	}
 	for _, c := range []struct {
 		name string

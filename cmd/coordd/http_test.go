@@ -294,7 +294,7 @@ func testHTTPErrors(t *testing.T, urls []string) {
 		eventually(t, 20*time.Second, "it has expired", func() bool { return !leaseAt(t, url, name).Held })
 		post(t, url+"/v1/renew", proof(expiring)).says(404, "NOT_HELD", "it has expired", `"why":"WHY_EXPIRED"`)
 
-		get(t, url+"/v1/watch", "epoch=7", "revision=1").says(410, "MISSED", `"from":{"epoch":7,"revision":"1"}`, `"newest":`, "list the leases anew")
+		get(t, url+"/v1/watch", "epoch=7", "revision=1").says(410, "MISSED", `"from":{"epoch":7,"revision":"1"}`, `"newest":`, "list the leases again")
 	}
 }
 
@@ -384,7 +384,7 @@ func testHTTPMissed(t *testing.T, addrs []string) {
 			curl(t, httpURL(addr)+"/v1/status").into(r)
 			return r.Cluster.Revision >= from.Revision+remembered+2
 		})
-		f := get(t, httpURL(addr)+"/v1/watch", place...).says(410, "MISSED", "cannot be told")
+		f := get(t, httpURL(addr)+"/v1/watch", place...).says(410, "MISSED", "are not available")
 		if got := fmt.Sprint(f.Details["from"]); got != fmt.Sprintf("map[epoch:%d revision:%d]", from.Epoch, from.Revision) {
 			t.Errorf("got the details %v, want where the watch was to begin", f.Details)
 		}

@@ -348,5 +348,5 @@ func TestLeaseWatch(t *testing.T) {
 	if out := again.out.String(); strings.Contains(out, "granted      watch/first") {
 		t.Errorf("got %q, want only what comes after %s", out, lines[2].At)
 	}
-	failed(t, s.lease("watch", "--from", "7/1"), exitMissed, "cannot be told", "coordd lease watch --list")
+	failed(t, s.lease("watch", "--from", "7/1"), exitMissed, "are not available", "coordd lease watch --list")
 }

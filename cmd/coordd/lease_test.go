@@ -186,7 +186,7 @@ func TestAcquire(t *testing.T) {
 			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, Remaining: time.Second})}},
 		},
 		{
-			name: "in a grace", calls: "acquire", code: exitUnavailable, says: "epoch 2: holders reclaim their leases, fresh grants begin within 1m0s",
+			name: "in a grace", calls: "acquire", code: exitUnavailable, says: "epoch 2: new grants resume within 1m0s",
 			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, Remaining: time.Minute})}},
 			change:  func(c *claimant) { c.timeout = 10 * time.Millisecond },
 		},

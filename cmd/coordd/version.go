@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/internal/version"
-	"github.com/coordd/coordd/leases"
+	leasetable "github.com/coordd/coordd/leases/table"
 )
 
 func newVersion() *cobra.Command {
@@ -51,7 +51,7 @@ func newVersionView() versionView {
 		Commit:   version.Commit(),
 		Go:       runtime.Version(),
 		Platform: runtime.GOOS + "/" + runtime.GOARCH,
-		Reads:    formatsView{Op: leases.OpVersion, Snapshot: leases.TableVersion},
+		Reads:    formatsView{Op: leasetable.OpVersion, Snapshot: leasetable.SnapshotVersion},
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // batch carries out what waits, as many ops as fit into one write, and ends the leases
@@ -27,7 +28,7 @@ func (s *Shard) batch(now clock.Instant) Action {
 			s.certain(n)
 			return nil
 		}
-		data := leases.EncodeShard(t.Shard())
+		data := table.EncodeShard(t.Shard())
 		switch {
 		case len(data) <= arbiter.MaxData || n == 0:
 			asks := s.queue[:n:n]
@@ -69,8 +70,8 @@ func (s *Shard) certain(n int) {
 
 // apply carries the asks out on what is known of the register, moved to the regime's
 // epoch by the same write if it is of an earlier one.
-func (s *Shard) apply(asks []*ask, now clock.Instant) (t *leases.Table, changed bool) {
-	t = leases.OpenShardUnder(s.rules, s.view, s.index, s.shards, uint64(s.version)+1)
+func (s *Shard) apply(asks []*ask, now clock.Instant) (t *table.Table, changed bool) {
+	t = table.OpenShard(s.rules, s.view, s.index, s.shards, uint64(s.version)+1)
 	s.expire(t, now)
 	for _, a := range asks {
 		before := t.Revision()
@@ -82,32 +83,32 @@ func (s *Shard) apply(asks []*ask, now clock.Instant) (t *leases.Table, changed 
 
 // carryOut applies one op, under the rules that are not the table's: those of the
 // grace and of the ceiling.
-func (s *Shard) carryOut(t *leases.Table, op leases.Op, now clock.Instant) (leases.Result, error) {
+func (s *Shard) carryOut(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
 	l, held := t.Get(op.Name)
 	inGrace := !s.regime.Fresh && s.rules.On(rules.Grace)
 	beyond := op.TTL > s.regime.Ceiling // by ops without a TTL too: never
 	switch op.Kind {
-	case leases.KindReclaim:
+	case table.KindReclaim:
 		return s.reclaim(t, op, now)
-	case leases.KindAcquire:
+	case table.KindAcquire:
 		switch {
 		case held: // refused, or a repeat
 		case inGrace:
-			return leases.Result{}, s.grace(now)
+			return table.Result{}, s.grace(now)
 		case beyond:
-			return leases.Result{}, s.beyondCeiling(op.TTL)
+			return table.Result{}, s.beyondCeiling(op.TTL)
 		}
-	case leases.KindTransfer:
+	case table.KindTransfer:
 		// Where it cannot be a grant it is a plain release (W8, S49).
 		if inGrace && s.rules.On(rules.TransferFresh) || beyond {
-			op = leases.Op{Kind: leases.KindRelease, Name: op.Name, Session: op.Session, Token: op.Token}
+			op = table.Op{Kind: table.KindRelease, Name: op.Name, Session: op.Session, Token: op.Token}
 		}
 	}
 	op.Epoch = t.Epoch()
 	r := t.Apply(op)
 	// What a holder may still reclaim is not certainly absent.
 	open := !s.regime.Fresh && !s.view.Closed && op.Token.Epoch() < t.Epoch()
-	if r.Outcome == leases.Absent && open && (!held || op.Kind == leases.KindWithdraw || l.Token < op.Token) {
+	if r.Outcome == table.Absent && open && (!held || op.Kind == table.KindWithdraw || l.Token < op.Token) {
 		return r, s.grace(now)
 	}
 	return r, nil
@@ -115,19 +116,19 @@ func (s *Shard) carryOut(t *leases.Table, op leases.Op, now clock.Instant) (leas
 
 // reclaim applies a Reclaim. One that has been carried out before the shard was closed
 // and comes again is a renewal: a lease that is there is not lost.
-func (s *Shard) reclaim(t *leases.Table, op leases.Op, now clock.Instant) (leases.Result, error) {
+func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
 	if op.TTL > s.regime.Ceiling && s.rules.On(rules.ReclaimCeiling) {
-		return leases.Result{}, s.beyondCeiling(op.TTL)
+		return table.Result{}, s.beyondCeiling(op.TTL)
 	}
 	r := t.Apply(op)
 	switch {
-	case r.Outcome == leases.StaleEpoch && op.Epoch > t.Epoch():
+	case r.Outcome == table.StaleEpoch && op.Epoch > t.Epoch():
 		return r, &leases.UnavailableError{Reason: fmt.Sprintf("this node serves epoch %d, and has not heard of epoch %d yet", t.Epoch(), op.Epoch)}
-	case r.Outcome == leases.StaleEpoch:
+	case r.Outcome == table.StaleEpoch:
 		return r, s.grace(now)
-	case r.Outcome == leases.Closed && s.rules.On(rules.ReclaimAgain):
+	case r.Outcome == table.Closed && s.rules.On(rules.ReclaimAgain):
 		if l, held := t.Get(op.Name); held && l.Token == op.Token && l.Session == op.Session {
-			op.Kind, op.Epoch = leases.KindRenew, t.Epoch()
+			op.Kind, op.Epoch = table.KindRenew, t.Epoch()
 			return t.Apply(op), nil
 		}
 	}

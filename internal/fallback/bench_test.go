@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // One write of a shard with 100 leases, all of which are renewed by it: what it costs
@@ -23,8 +24,8 @@ func BenchmarkSwap(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		for _, l := range held {
-			m.Ask(leases.Op{Kind: leases.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token}, func(r leases.Result, err error) {
-				if err != nil || r.Outcome != leases.Renewed {
+			m.Ask(table.Op{Kind: table.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token}, func(r table.Result, err error) {
+				if err != nil || r.Outcome != table.Renewed {
 					b.Fatal(r.Outcome, err)
 				}
 			})

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Check tells what the token of h is worth, as a reading of the arbiter begun after the
@@ -15,5 +16,5 @@ func (r *Replicator) Check(ctx context.Context, h leases.Ref) (leases.CheckResul
 
 // check goes by the counter of this shard: no other hands out tokens of that name.
 func (s *Shard) check(h leases.Ref) leases.CheckResult {
-	return leases.OpenShardUnder(s.rules, s.view, s.index, s.shards, uint64(s.version)).Check(h.Name, h.Token)
+	return table.OpenShard(s.rules, s.view, s.index, s.shards, uint64(s.version)).Check(h.Name, h.Token)
 }

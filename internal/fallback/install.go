@@ -6,6 +6,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // NewInstall returns the machine that writes the leases of a Raft group's table into
@@ -26,15 +27,15 @@ import (
 func NewInstall(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32, held []*leases.Lease) *Rewrite {
 	return &Rewrite{
 		index: index, epoch: epoch, nonce: nonce,
-		change: func(found leases.Shard, stamp uint64) (leases.Shard, bool, []*leases.Lease) {
-			moved := leases.MoveShardUnder(set, found, epoch, raftEpoch)
+		change: func(found table.Shard, stamp uint64) (table.Shard, bool, []*leases.Lease) {
+			moved := table.MoveShard(set, found, epoch, raftEpoch)
 			if !set.On(rules.HandOverReclaims) {
 				return overwritten(moved, held, stamp), true, nil
 			}
 			if moved.Closed {
 				return found, false, nil
 			}
-			t := leases.OpenShardUnder(set, moved, index, shards, stamp)
+			t := table.OpenShard(set, moved, index, shards, stamp)
 			taken := present(t, held)
 			return withAttempts(t.Shard(), taken), t.Revision() != 0, nil
 		},
@@ -42,28 +43,28 @@ func NewInstall(index uint32, shards leases.Shards, set rules.Set, nonce func() 
 }
 
 // present applies reclaims of held to t, and returns the leases that it took, by name.
-func present(t *leases.Table, held []*leases.Lease) map[string]*leases.Lease {
+func present(t *table.Table, held []*leases.Lease) map[string]*leases.Lease {
 	taken := map[string]*leases.Lease{}
 	for _, l := range held {
 		// One that is there has been reclaimed by its holder, after the hand-over.
 		if h, ok := t.Get(l.Name); !ok || h.Token != l.Token {
-			r := t.Apply(leases.Op{
-				Kind: leases.KindReclaim, Epoch: t.Epoch(), Name: l.Name, Session: l.Session, Token: l.Token,
+			r := t.Apply(table.Op{
+				Kind: table.KindReclaim, Epoch: t.Epoch(), Name: l.Name, Session: l.Session, Token: l.Token,
 				TTL: l.TTL, Owner: l.Owner, Attributes: l.Attributes, AcquiredAt: l.AcquiredAt,
 			})
-			if r.Outcome != leases.Reclaimed {
+			if r.Outcome != table.Reclaimed {
 				continue
 			}
 			taken[l.Name] = l
 		}
 		if l.Broken {
-			t.Apply(leases.Op{Kind: leases.KindBreak, Epoch: t.Epoch(), Name: l.Name, Token: l.Token})
+			t.Apply(table.Op{Kind: table.KindBreak, Epoch: t.Epoch(), Name: l.Name, Token: l.Token})
 		}
 	}
 	return taken
 }
 
-func withAttempts(s leases.Shard, taken map[string]*leases.Lease) leases.Shard {
+func withAttempts(s table.Shard, taken map[string]*leases.Lease) table.Shard {
 	for i, l := range s.Leases {
 		if from := taken[l.Name]; from != nil {
 			kept := *l
@@ -75,7 +76,7 @@ func withAttempts(s leases.Shard, taken map[string]*leases.Lease) leases.Shard {
 }
 
 // overwritten is what a hand-over that does not look would write.
-func overwritten(s leases.Shard, held []*leases.Lease, stamp uint64) leases.Shard {
+func overwritten(s table.Shard, held []*leases.Lease, stamp uint64) table.Shard {
 	s.Leases = slices.Clone(held)
 	for i, l := range s.Leases {
 		copied := *l

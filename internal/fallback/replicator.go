@@ -9,12 +9,13 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Answer receives what became of an op; see Shard.Ask for what it is told. It is called
 // once, from a goroutine of the Replicator's with none of its locks held, and must not
 // block: the other answers of its shard wait for it.
-type Answer func(leases.Result, error)
+type Answer func(table.Result, error)
 
 // Replicator serves all shards on one node. It is safe for concurrent use. A shard
 // takes up a goroutine only while something is under way there.
@@ -66,9 +67,9 @@ func (r *Replicator) Superseded() <-chan uint32 { return r.passed }
 
 // Propose puts an op behind those of its shard that wait. It does not block. After
 // Close it takes nothing, and returns an error that matches leases.ErrUnavailable.
-func (r *Replicator) Propose(op leases.Op, answer Answer) error {
+func (r *Replicator) Propose(op table.Op, answer Answer) error {
 	g := r.at(op.Name)
-	if !g.use(func() { g.shard.Ask(op, func(res leases.Result, err error) { g.give(func() { answer(res, err) }) }) }) {
+	if !g.use(func() { g.shard.Ask(op, func(res table.Result, err error) { g.give(func() { answer(res, err) }) }) }) {
 		return errClosed
 	}
 	return nil

@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -28,20 +29,20 @@ func config(store *testStore, shards uint32) Config {
 }
 
 // do carries an op out and waits for its answer.
-func do(r *Replicator, op leases.Op) (leases.Result, error) {
+func do(r *Replicator, op table.Op) (table.Result, error) {
 	type answer struct {
-		leases.Result
+		table.Result
 		error
 	}
 	done := make(chan answer, 1)
-	if err := r.Propose(op, func(res leases.Result, err error) { done <- answer{res, err} }); err != nil {
-		return leases.Result{}, err
+	if err := r.Propose(op, func(res table.Result, err error) { done <- answer{res, err} }); err != nil {
+		return table.Result{}, err
 	}
 	a := <-done
 	return a.Result, a.error
 }
 
-func acquireOf(name string, by leases.ID) leases.Op {
+func acquireOf(name string, by leases.ID) table.Op {
 	op := acquire(by, leases.NewID())
 	op.Name = name
 	return op
@@ -70,7 +71,7 @@ func TestReplicator(t *testing.T) {
 		var names []string
 		for i := range 200 {
 			names = append(names, fmt.Sprintf("job%03d", i))
-			if res, err := do(r, acquireOf(names[i], alice)); err != nil || res.Outcome != leases.Granted {
+			if res, err := do(r, acquireOf(names[i], alice)); err != nil || res.Outcome != table.Granted {
 				t.Fatalf("got %v, %v", res.Outcome, err)
 			}
 		}
@@ -93,7 +94,7 @@ func TestReplicator(t *testing.T) {
 		if store.atOnce > 2*atOnce { // those that poll are among them
 			t.Errorf("%d requests at once, want about %d", store.atOnce, atOnce)
 		}
-		if res, err := do(other, releaseOf(l)); err != nil || res.Outcome != leases.Freed {
+		if res, err := do(other, releaseOf(l)); err != nil || res.Outcome != table.Freed {
 			t.Fatalf("got %v, %v", res.Outcome, err)
 		}
 		if r.Find(l.Name) == nil {
@@ -131,8 +132,8 @@ func TestReplicator(t *testing.T) {
 	})
 }
 
-func releaseOf(l *leases.Lease) leases.Op {
-	return leases.Op{Kind: leases.KindRelease, Name: l.Name, Session: l.Session, Token: l.Token}
+func releaseOf(l *leases.Lease) table.Op {
+	return table.Op{Kind: table.KindRelease, Name: l.Name, Session: l.Session, Token: l.Token}
 }
 
 // Ten thousand leases are renewed with one write for each shard.
@@ -143,12 +144,12 @@ func TestRenewalsShareWrites(t *testing.T) {
 		r := New(cfg)
 		defer r.Close()
 		r.Serve(fresh(2, 1))
-		wave := func(ops []leases.Op, want leases.Outcome) (held []*leases.Lease) {
+		wave := func(ops []table.Op, want table.Outcome) (held []*leases.Lease) {
 			var mu sync.Mutex
 			var answered sync.WaitGroup
 			answered.Add(len(ops))
 			for _, op := range ops {
-				if err := r.Propose(op, func(res leases.Result, err error) {
+				if err := r.Propose(op, func(res table.Result, err error) {
 					defer answered.Done()
 					mu.Lock()
 					defer mu.Unlock()
@@ -164,11 +165,11 @@ func TestRenewalsShareWrites(t *testing.T) {
 			return held
 		}
 		const n = 10_000
-		var ops []leases.Op
+		var ops []table.Op
 		for i := range n {
 			ops = append(ops, acquireOf(fmt.Sprint("job", i), alice))
 		}
-		held := wave(ops, leases.Granted)
+		held := wave(ops, table.Granted)
 		seen := map[tokens.Token]bool{}
 		for _, l := range held {
 			seen[l.Token] = true
@@ -180,9 +181,9 @@ func TestRenewalsShareWrites(t *testing.T) {
 			_, before := store.counts()
 			ops = ops[:0]
 			for _, l := range held {
-				ops = append(ops, leases.Op{Kind: leases.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token})
+				ops = append(ops, table.Op{Kind: table.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token})
 			}
-			held = wave(ops, leases.Renewed)
+			held = wave(ops, table.Renewed)
 			if _, swaps := store.counts(); swaps-before != leases.DefaultShards {
 				t.Errorf("wave %d: %d writes, want one for each of %d shards", i, swaps-before, leases.DefaultShards)
 			}
@@ -239,15 +240,15 @@ type worker struct {
 	rand    *rand.Rand
 }
 
-func (w *worker) ask(kind history.Kind, op leases.Op) (leases.Result, history.Outcome) {
+func (w *worker) ask(kind history.Kind, op table.Op) (table.Result, history.Outcome) {
 	op.Session = w.session
 	end := w.rec.Begin(history.Event{Kind: kind, Client: w.name, Session: w.session, Name: op.Name, Attempt: op.Attempt, Token: op.Token, TTL: op.TTL})
 	res, err := do(w.nodes[w.rand.IntN(len(w.nodes))], op)
 	outcome := history.OutcomeOf(err)
 	if err == nil {
 		switch res.Outcome {
-		case leases.Granted, leases.Repeated, leases.Renewed, leases.Freed:
-		case leases.Refused:
+		case table.Granted, table.Repeated, table.Renewed, table.Freed:
+		case table.Rejected:
 			outcome = history.Held
 		default:
 			outcome = history.NotHeld
@@ -282,7 +283,7 @@ func (w *worker) work(name string) {
 	for range w.rand.IntN(5) {
 		time.Sleep(time.Duration(w.rand.IntN(3000)) * time.Millisecond)
 		sent := w.clock.Now()
-		_, outcome := w.ask(history.Renew, leases.Op{Kind: leases.KindRenew, Name: name, Token: token})
+		_, outcome := w.ask(history.Renew, table.Op{Kind: table.KindRenew, Name: name, Token: token})
 		if w.clock.Now() >= deadline || outcome == history.NotHeld {
 			holding.End()
 			return
@@ -292,7 +293,7 @@ func (w *worker) work(name string) {
 		}
 	}
 	holding.End()
-	w.ask(history.Release, leases.Op{Kind: leases.KindRelease, Name: name, Token: token})
+	w.ask(history.Release, table.Op{Kind: table.KindRelease, Name: name, Token: token})
 }
 
 func TestOutage(t *testing.T) {
@@ -377,8 +378,8 @@ func TestClose(t *testing.T) {
 					asked++
 					n := asked
 					mu.Unlock()
-					err := r.Propose(acquireOf(fmt.Sprint("job", n), alice), func(res leases.Result, err error) {
-						if err == nil && res.Outcome != leases.Granted ||
+					err := r.Propose(acquireOf(fmt.Sprint("job", n), alice), func(res table.Result, err error) {
+						if err == nil && res.Outcome != table.Granted ||
 							err != nil && !errors.Is(err, leases.ErrUnavailable) && !errors.Is(err, leases.ErrUnknownOutcome) {
 							t.Errorf("got %v, %v", res.Outcome, err)
 						}
@@ -434,10 +435,10 @@ func TestAnswersHoldNoLock(t *testing.T) {
 		var mu sync.Mutex
 		done := make(chan struct{})
 		mu.Lock()
-		err := r.Propose(acquire(alice, try1), func(res leases.Result, err error) {
+		err := r.Propose(acquire(alice, try1), func(res table.Result, err error) {
 			mu.Lock()
 			defer mu.Unlock()
-			if err := r.Propose(release(alice, res.Lease.Token), func(leases.Result, error) { close(done) }); err != nil {
+			if err := r.Propose(release(alice, res.Lease.Token), func(table.Result, error) { close(done) }); err != nil {
 				t.Error(err)
 			}
 			r.Find(job)
@@ -495,7 +496,7 @@ func TestSealAllWhileServing(t *testing.T) {
 			asking.Go(func() {
 				for i := range 100 {
 					res, err := do(r, acquireOf(fmt.Sprintf("job%d-%d", c, i), alice))
-					if err == nil && res.Outcome == leases.Granted {
+					if err == nil && res.Outcome == table.Granted {
 						mu.Lock()
 						held[res.Lease.Name] = res.Lease
 						mu.Unlock()

@@ -6,8 +6,10 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Rewrite changes one shard register once: load, change, swap, and again until it is
@@ -20,13 +22,13 @@ type Rewrite struct {
 	nonce        func() arbiter.Nonce
 	// change returns what the register is to hold in the place of found, whether that
 	// is another thing, and the result. stamp is the version that the write makes.
-	change func(found leases.Shard, stamp uint64) (after leases.Shard, write bool, result []*leases.Lease)
+	change func(found table.Shard, stamp uint64) (after table.Shard, write bool, result []*leases.Lease)
 
 	under  bool // an action is under way
 	loaded bool // version and found are those to change
 	// newest was ever seen.
 	version, newest arbiter.Version
-	found           leases.Shard
+	found           table.Shard
 	fails           int // in a row
 	rest            clock.Instant
 	last            error // the newest failure
@@ -63,7 +65,7 @@ func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 		r.end(nil)
 		return nil, never
 	}
-	data := leases.EncodeShard(after)
+	data := table.EncodeShard(after)
 	if len(data) > arbiter.MaxData {
 		r.end(&leases.ExhaustedError{Resource: fmt.Sprintf("bytes of the leases of shard %d, encoded", r.index), Limit: arbiter.MaxData})
 		return nil, never
@@ -120,7 +122,7 @@ func (r *Rewrite) learn(reg arbiter.Register) {
 		r.end(unavailable(r.index, setBack(r.index, r.newest, reg)))
 		return
 	}
-	found, err := leases.DecodeShard(reg.Data)
+	found, err := table.DecodeShard(reg.Data)
 	switch {
 	case err != nil:
 		r.end(unavailable(r.index, unreadable(reg.Version, err)))
@@ -134,13 +136,11 @@ func (r *Rewrite) learn(reg arbiter.Register) {
 // Pauses between tries: after a conflict there is another writer, after a failure
 // perhaps no arbiter.
 func conflictBackoff(n int) time.Duration {
-	return backoff(n, 10*time.Millisecond, 320*time.Millisecond)
+	return retry.Exponential(n-1, 10*time.Millisecond, 320*time.Millisecond)
 }
-func failureBackoff(n int) time.Duration { return backoff(n, 100*time.Millisecond, 2*time.Second) }
 
-// backoff doubles with each of n tries, from first up to most.
-func backoff(n int, first, most time.Duration) time.Duration {
-	return min(first<<min(n-1, 16), most)
+func failureBackoff(n int) time.Duration {
+	return retry.Exponential(n-1, 100*time.Millisecond, 2*time.Second)
 }
 
 // setBack tells of a register whose tokens and stamps may come again: it is not served.

@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -31,7 +32,7 @@ func named(name string, l *leases.Lease) *leases.Lease {
 
 func TestInstall(t *testing.T) {
 	w := newWorld(t, rules.Set{})
-	w.put(leases.Shard{Epoch: 1, Leases: []*leases.Lease{named("stale", raftLease(carol, try3, 1))}})
+	w.put(table.Shard{Epoch: 1, Leases: []*leases.Lease{named("stale", raftLease(carol, try3, 1))}})
 	broken := named("broken", raftLease(bob, try2, 6))
 	broken.Broken = true
 	full := raftLease(alice, try1, 5)
@@ -58,13 +59,13 @@ func TestInstall(t *testing.T) {
 	m := w.serve(w.graceful(2, 1))
 	again := acquire(alice, try1)
 	again.Owner, again.Attributes = full.Owner, full.Attributes
-	if got := m.do(again).want(t, leases.Repeated); got.Token != full.Token {
+	if got := m.do(again).want(t, table.Repeated); got.Token != full.Token {
 		t.Errorf("a repeat of the attempt got %v", got.Token)
 	}
-	m.do(renew(alice, full.Token)).want(t, leases.Renewed)
+	m.do(renew(alice, full.Token)).want(t, table.Renewed)
 	gone := renew(bob, broken.Token)
 	gone.Name = "broken"
-	if r := m.do(gone); r.result.Outcome != leases.Absent || r.result.End.Reason != leases.ReasonBroken || r.err != nil {
+	if r := m.do(gone); r.result.Outcome != table.Absent || r.result.End.Reason != leases.ReasonBroken || r.err != nil {
 		t.Errorf("a renewal of the broken lease: got %+v, %v", r.result, r.err)
 	}
 }
@@ -73,10 +74,10 @@ func TestInstall(t *testing.T) {
 func TestInstallAfterReclaims(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(w.graceful(2, 1))
-	m.do(reclaim(2, alice, raftToken(5))).want(t, leases.Reclaimed)
+	m.do(reclaim(2, alice, raftToken(5))).want(t, table.Reclaimed)
 	higher := reclaim(2, bob, raftToken(9))
 	higher.Name = "other"
-	m.do(higher).want(t, leases.Reclaimed)
+	m.do(higher).want(t, table.Reclaimed)
 	before := w.reg.Version
 	w.install(2, raftLease(alice, try1, 5), named("other", raftLease(carol, try2, 8)))
 	if w.reg.Version != before {
@@ -98,7 +99,7 @@ func TestInstallAfterReclaims(t *testing.T) {
 
 func TestInstallIntoAClosedShard(t *testing.T) {
 	w := newWorld(t, rules.Set{})
-	w.put(leases.Shard{Epoch: 2, Closed: true, Counter: 1})
+	w.put(table.Shard{Epoch: 2, Closed: true, Counter: 1})
 	w.install(2, raftLease(alice, try1, 5))
 	if w.reg.Version != 1 {
 		t.Errorf("it has written %+v", w.shard())
@@ -110,7 +111,7 @@ func TestSeal(t *testing.T) {
 	if found := w.seal(3, 1); len(found) != 0 || w.shard().Epoch != 3 || w.reg.Version != 1 {
 		t.Fatalf("an absent shard: got %v, %+v", found, w.shard())
 	}
-	w.put(leases.Shard{Epoch: 4, Leases: []*leases.Lease{{Name: job, Session: alice, Attempt: try1, Token: tokens.New(4, 1), TTL: ttl, Stamp: 2, Broken: true}}})
+	w.put(table.Shard{Epoch: 4, Leases: []*leases.Lease{{Name: job, Session: alice, Attempt: try1, Token: tokens.New(4, 1), TTL: ttl, Stamp: 2, Broken: true}}})
 	for range 3 { // the answer was lost
 		found := w.seal(5, 1)
 		if len(found) != 1 || found[0].Attempt != try1 || !found[0].Broken || found[0].Stamp != 2 {
@@ -174,7 +175,7 @@ func TestRewriteGoesOn(t *testing.T) {
 					}
 					faults++
 					if c.meddle {
-						w.put(leases.Shard{Epoch: 2, Counter: uint32(faults)})
+						w.put(table.Shard{Epoch: 2, Counter: uint32(faults)})
 					}
 					err := c.err
 					if c.arrives || err == nil {
@@ -211,7 +212,7 @@ func TestRewriteGivesUp(t *testing.T) {
 		"set back": func(w *world) { w.reg = arbiter.Register{} },
 	} {
 		w := newWorld(t, rules.Set{})
-		w.put(leases.Shard{Epoch: 1})
+		w.put(table.Shard{Epoch: 1})
 		r := w.installs(2, raftLease(alice, try1, 5))
 		r.Next(w.now)
 		r.Loaded(w.now, w.load(), nil)

@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -55,7 +56,7 @@ func (l *ledger) take(by leases.ID, sent clock.Instant, r *reply) {
 	case r.times != 1:
 		l.w.t.Fatalf("answered %d times", r.times)
 	case r.err != nil:
-	case r.result.Outcome == leases.Granted, r.result.Outcome == leases.Renewed, r.result.Outcome == leases.Reclaimed:
+	case r.result.Outcome == table.Granted, r.result.Outcome == table.Renewed, r.result.Outcome == table.Reclaimed:
 		l.believe(by, r.result.Lease.Token, sent)
 	case l.alive(by) && l.tokens[by] != 0:
 		l.note("I4: %v was refused while it held the lease: %v", by[0], r.result.Outcome)
@@ -63,7 +64,7 @@ func (l *ledger) take(by leases.ID, sent clock.Instant, r *reply) {
 }
 
 // ask has a client send an op through a node and hear the answer.
-func (l *ledger) ask(by leases.ID, m *serving, op leases.Op) *reply {
+func (l *ledger) ask(by leases.ID, m *serving, op table.Op) *reply {
 	l.w.t.Helper()
 	sent := l.w.now
 	r := m.do(op)
@@ -175,12 +176,12 @@ func s12Move(w *world, l *ledger) {
 	n3 := w.serve(w.graceful(4, 3))
 	other := reclaim(4, carol, tokens.New(3, 2))
 	other.Name = "another"
-	n3.do(other).want(w.t, leases.Reclaimed)
+	n3.do(other).want(w.t, table.Reclaimed)
 	l.back(n3.Find(job))
 	if r := l.ask(bob, n3, renew(bob, byRaft)); !errors.Is(r.err, leases.ErrGrace) {
 		l.note("I4: a renewal got %v, %v", r.result.Outcome, r.err)
 	}
-	l.ask(bob, n3, reclaim(4, bob, byRaft)).want(w.t, leases.Reclaimed)
+	l.ask(bob, n3, reclaim(4, bob, byRaft)).want(w.t, table.Reclaimed)
 }
 
 // As before, but nobody touches the shard until the next failback.
@@ -205,7 +206,7 @@ func s13(w *world, l *ledger) {
 	l.believe(bob, raftToken(6), w.now)
 	n2 := w.serve(w.graceful(2, 1))
 	r := n2.do(reclaim(1, alice, raftToken(5)))
-	if r.err == nil && r.result.Outcome == leases.Reclaimed {
+	if r.err == nil && r.result.Outcome == table.Reclaimed {
 		l.until[alice] = sent.Add(leases.SubDrift(ttl)) // careless: its lease had lapsed
 		if l.alive(bob) && l.alive(alice) {
 			l.note("I2: both believe")
@@ -219,14 +220,14 @@ func s14(w *world, l *ledger) {
 	late := reclaim(2, alice, raftToken(5))
 	l.ask(alice, n2, late)
 	sent := w.now
-	n2.do(release(alice, raftToken(5))).want(w.t, leases.Freed)
+	n2.do(release(alice, raftToken(5))).want(w.t, table.Freed)
 	l.end(alice)
 	n2.Serve(fresh(2, 1))
 	granted := l.ask(bob, n2, acquire(bob, try2)).result.Lease
 	n2.do(release(bob, granted.Token))
 	l.end(bob)
 	r := n2.do(late)
-	if r.result.Outcome == leases.Reclaimed {
+	if r.result.Outcome == table.Reclaimed {
 		l.believe(alice, r.result.Lease.Token, sent)
 	}
 	l.back(w.lease())
@@ -246,7 +247,7 @@ func s14Kept(w *world, l *ledger) {
 	l.end(bob)
 	n3 := w.serve(fresh(4, 1)) // taken over from importing, before the shard was sealed
 	r := n3.do(late)
-	if r.result.Outcome == leases.Reclaimed {
+	if r.result.Outcome == table.Reclaimed {
 		l.believe(alice, r.result.Lease.Token, sent)
 	}
 }
@@ -258,7 +259,7 @@ func s15(w *world, l *ledger) {
 	l.ask(alice, n1, reclaim(2, alice, raftToken(5)))
 	for range 4 {
 		w.pass(ttl/3, n2)
-		if r := l.ask(alice, n1, renew(alice, raftToken(5))); r.err == nil && r.result.Outcome == leases.Renewed && !l.alive(alice) {
+		if r := l.ask(alice, n1, renew(alice, raftToken(5))); r.err == nil && r.result.Outcome == table.Renewed && !l.alive(alice) {
 			w.t.Fatal("the schedule is too slow")
 		}
 	}
@@ -269,23 +270,23 @@ func s15(w *world, l *ledger) {
 // The group's log has the import twice; the second comes after fresh grants.
 func s16(w *world, l *ledger) {
 	l.ask(alice, w.serve(fresh(2, 1)), acquire(alice, try1))
-	table := leases.NewTableUnder(w.set)
-	table.Apply(leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 1, Shards: w.shards})
+	tbl := table.New(w.set)
+	tbl.Apply(table.Op{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 1, Shards: w.shards})
 	found := w.seal(3, 1)
-	imported := []leases.Op{
-		{Kind: leases.KindImportPart, Epoch: 3, Leases: found},
-		{Kind: leases.KindImport, Epoch: 3, Count: uint32(len(found))},
+	imported := []table.Op{
+		{Kind: table.KindImportPart, Epoch: 3, Leases: found},
+		{Kind: table.KindImport, Epoch: 3, Count: uint32(len(found))},
 	}
 	for i, by := range []leases.ID{bob, carol} {
 		for _, op := range imported {
-			if r := table.Apply(op); r.Outcome != leases.Staged && r.Outcome != leases.Imported && i == 0 {
+			if r := tbl.Apply(op); r.Outcome != table.Staged && r.Outcome != table.Imported && i == 0 {
 				w.t.Fatalf("got %v", r.Outcome)
 			}
 		}
 		op := acquire(by, leases.ID{7, byte(i)})
 		op.Name, op.Epoch = fmt.Sprint("new", i), 3
-		r := table.Apply(op)
-		if r.Outcome != leases.Granted {
+		r := tbl.Apply(op)
+		if r.Outcome != table.Granted {
 			w.t.Fatalf("got %v", r.Outcome)
 		}
 		l.end(alice) // another name
@@ -307,7 +308,7 @@ func staleNode(w *world, l *ledger) {
 	op := acquire(carol, try3)
 	op.Name = "another"
 	if w.set.On(rules.Sealing) { // it knows the shard, or not
-		n4.do(op).want(w.t, leases.Granted)
+		n4.do(op).want(w.t, table.Granted)
 	}
 	w.seal(3, 1)
 	l.believe(bob, tokens.New(3, 1), w.now)
@@ -334,7 +335,7 @@ func TestS11(t *testing.T) {
 		case safe != (raftEpoch == 1):
 			t.Errorf("with raftEpoch %d: %q", raftEpoch, l.against)
 		case safe:
-			r.want(t, leases.Refused)
+			r.want(t, table.Rejected)
 		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // NewSeal returns the machine that brings one shard of shards to epoch, that of an
@@ -15,8 +16,8 @@ import (
 func NewSeal(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32) *Rewrite {
 	return &Rewrite{
 		index: index, epoch: epoch, nonce: nonce,
-		change: func(found leases.Shard, _ uint64) (leases.Shard, bool, []*leases.Lease) {
-			sealed := leases.MoveShardUnder(set, found, epoch, raftEpoch)
+		change: func(found table.Shard, _ uint64) (table.Shard, bool, []*leases.Lease) {
+			sealed := table.MoveShard(set, found, epoch, raftEpoch)
 			current := sealed.Leases
 			if !set.On(rules.ExportCurrent) {
 				current = found.Leases

@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 const (
@@ -51,12 +52,12 @@ type Shard struct {
 	lost      bool // the outcome of the last write is unknown
 	version   arbiter.Version
 	newest    arbiter.Version // that was ever seen
-	found     leases.Shard
+	found     table.Shard
 	bad       error         // why version cannot be read; found is of no use then
 	confirmed uint64        // the last action that has shown version
 	began     clock.Instant // when that began
 
-	view  leases.Shard // found, as it is when moved to the regime's epoch
+	view  table.Shard // found, as it is when moved to the regime's epoch
 	known map[string]sighting
 	due   clock.Instant // when the first lease of view has been seen to rest for long enough
 
@@ -77,19 +78,19 @@ type Shard struct {
 
 // ask is an op that waits, or is in a write that is under way.
 type ask struct {
-	op    leases.Op
-	done  func(leases.Result, error)
+	op    table.Op
+	done  func(table.Result, error)
 	after uint64 // the actions begun before it came do not serve it
 
 	// As of the newest try.
-	result  leases.Result
+	result  table.Result
 	err     error
 	changes bool
 }
 
 func (a *ask) answer() { a.done(a.result, a.err) }
 
-func (a *ask) refuse(err error) { a.done(leases.Result{}, err) }
+func (a *ask) refuse(err error) { a.done(table.Result{}, err) }
 
 type read struct {
 	done  func(error)
@@ -105,7 +106,7 @@ type flight struct {
 	from  arbiter.Version
 	nonce arbiter.Nonce
 	asks  []*ask
-	table *leases.Table // as written
+	table *table.Table // as written
 }
 
 // NewShard returns the machine of one shard of shards. nonce draws at random what
@@ -154,7 +155,7 @@ func (s *Shard) Superseded() uint32 { return s.passed }
 
 func (s *Shard) forget() {
 	s.usable, s.lost, s.started = false, false, false
-	s.view, s.known, s.due = leases.Shard{}, nil, never
+	s.view, s.known, s.due = table.Shard{}, nil, never
 	s.rest, s.conflicts, s.failures = 0, 0, 0
 }
 
@@ -169,7 +170,7 @@ func (s *Shard) forget() {
 //
 // Other errors: leases.ErrUnavailable, leases.ErrUnknownOutcome, leases.ErrExhausted,
 // and leases.ErrInvalid for a TTL beyond the regime's ceiling.
-func (s *Shard) Ask(op leases.Op, done func(leases.Result, error)) {
+func (s *Shard) Ask(op table.Op, done func(table.Result, error)) {
 	a := &ask{op: op, done: done, after: s.begun}
 	if err := s.closed(); err != nil {
 		a.refuse(err)

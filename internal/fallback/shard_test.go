@@ -11,33 +11,34 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
 func TestGrantRenewRelease(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
-	l := m.do(acquire(alice, try1)).want(t, leases.Granted)
+	l := m.do(acquire(alice, try1)).want(t, table.Granted)
 	if l.Token.Epoch() != 2 || l.Stamp != 1 || w.reg.Version != 1 {
 		t.Errorf("got %+v in version %d, want a token of epoch 2, stamp 1, version 1", l, w.reg.Version)
 	}
 	if s := w.shard(); s.Epoch != 2 || !s.Closed {
 		t.Errorf("got %+v, want epoch 2, closed", s)
 	}
-	m.do(acquire(bob, try2)).want(t, leases.Refused)
-	if got := m.do(acquire(alice, try1)).want(t, leases.Repeated); got.Token != l.Token {
+	m.do(acquire(bob, try2)).want(t, table.Rejected)
+	if got := m.do(acquire(alice, try1)).want(t, table.Repeated); got.Token != l.Token {
 		t.Errorf("the repeat got token %v, want %v", got.Token, l.Token)
 	}
 	if w.reg.Version != 1 {
 		t.Errorf("refusals have written the register: version %d", w.reg.Version)
 	}
-	if got := m.do(renew(alice, l.Token)).want(t, leases.Renewed); got.Stamp != 2 || got.Token != l.Token {
+	if got := m.do(renew(alice, l.Token)).want(t, table.Renewed); got.Stamp != 2 || got.Token != l.Token {
 		t.Errorf("renewed: got %+v, want stamp 2, token %v", got, l.Token)
 	}
-	m.do(renew(bob, l.Token)).want(t, leases.Absent)
-	m.do(release(alice, l.Token)).want(t, leases.Freed)
-	m.do(release(alice, l.Token)).want(t, leases.Absent)
-	if got := m.do(acquire(bob, try2)).want(t, leases.Granted); got.Token <= l.Token {
+	m.do(renew(bob, l.Token)).want(t, table.Absent)
+	m.do(release(alice, l.Token)).want(t, table.Freed)
+	m.do(release(alice, l.Token)).want(t, table.Absent)
+	if got := m.do(acquire(bob, try2)).want(t, table.Granted); got.Token <= l.Token {
 		t.Errorf("token %v after %v", got.Token, l.Token)
 	}
 }
@@ -47,10 +48,10 @@ func TestGrantRenewRelease(t *testing.T) {
 func TestNothingIsCertainWithoutAsking(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
-	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
-	other.do(release(alice, token)).want(t, leases.Freed)
+	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
+	other.do(release(alice, token)).want(t, table.Freed)
 	loads := w.loads
-	m.do(acquire(bob, try2)).want(t, leases.Granted)
+	m.do(acquire(bob, try2)).want(t, table.Granted)
 	if w.loads != loads+1 {
 		t.Errorf("%d loads before an acquire that the cache would have refused, want one", w.loads-loads)
 	}
@@ -67,7 +68,7 @@ func TestNothingIsCertainWithoutAsking(t *testing.T) {
 		t.Fatalf("answered %d times, read %d, by a load that began before", late.times, read)
 	}
 	m.settle()
-	late.want(t, leases.Absent)
+	late.want(t, table.Absent)
 	if read != 11 {
 		t.Errorf("the second read was not answered once: %d", read)
 	}
@@ -88,7 +89,7 @@ func TestManyOpsOneSwap(t *testing.T) {
 	}
 	seen := map[tokens.Token]bool{}
 	for _, r := range replies {
-		token := r.want(t, leases.Granted).Token
+		token := r.want(t, table.Granted).Token
 		if seen[token] {
 			t.Fatalf("token %v twice", token)
 		}
@@ -103,7 +104,7 @@ func TestManyOpsOneSwap(t *testing.T) {
 
 	// What comes together waits for each other, and no longer.
 	for _, l := range m.Leases() {
-		m.send(leases.Op{Kind: leases.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token})
+		m.send(table.Op{Kind: table.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token})
 		if m.start() {
 			t.Fatal("the first renewal did not wait for the others")
 		}
@@ -133,7 +134,7 @@ func TestBatchIsBounded(t *testing.T) {
 	}
 	m.settle()
 	for i, r := range replies[:MaxQueue] {
-		if r.times != 1 || r.err != nil || r.result.Outcome != leases.Absent {
+		if r.times != 1 || r.err != nil || r.result.Outcome != table.Absent {
 			t.Fatalf("op %d: answered %d times, %v, %v", i, r.times, r.result.Outcome, r.err)
 		}
 	}
@@ -154,7 +155,7 @@ func TestTooLargeForTheRegister(t *testing.T) {
 	taken, refused := 0, 0
 	for _, r := range replies {
 		switch {
-		case r.err == nil && r.result.Outcome == leases.Reclaimed:
+		case r.err == nil && r.result.Outcome == table.Reclaimed:
 			taken++
 		case errors.Is(r.err, leases.ErrExhausted):
 			refused++
@@ -184,8 +185,8 @@ func TestConflict(t *testing.T) {
 		}
 	}
 	b.settle()
-	token := ra.want(t, leases.Granted).Token
-	if l := rb.want(t, leases.Refused); l.Token != token {
+	token := ra.want(t, table.Granted).Token
+	if l := rb.want(t, table.Rejected); l.Token != token {
 		t.Errorf("refused by %v, want by %v", l.Token, token)
 	}
 	if w.reg.Version != 1 {
@@ -212,7 +213,7 @@ func TestConflictsBackOff(t *testing.T) {
 		}
 		if _, ok := m.act.(Swap); ok {
 			tries++
-			w.put(leases.Shard{Epoch: 2, Counter: uint32(tries)})
+			w.put(table.Shard{Epoch: 2, Counter: uint32(tries)})
 		}
 		m.arrive()
 		m.back(nil)
@@ -221,7 +222,7 @@ func TestConflictsBackOff(t *testing.T) {
 		t.Errorf("%d tries in %v", tries, d)
 	}
 	m.settle()
-	r.want(t, leases.Granted)
+	r.want(t, table.Granted)
 }
 
 func lost() error { return &arbiter.UnknownError{Key: "k", Err: errors.New("no answer came")} }
@@ -245,10 +246,10 @@ func TestLostAnswer(t *testing.T) {
 				t.Fatal("an op that has changed nothing was answered by a write that was not")
 			}
 			m.settle()
-			nothing.want(t, leases.Absent)
-			want := leases.Granted
+			nothing.want(t, table.Absent)
+			want := table.Granted
 			if arrives == "before" {
-				want = leases.Repeated
+				want = table.Repeated
 			}
 			m.do(acquire(alice, try1)).want(t, want)
 			if err := w.swap(swap); !errors.Is(err, arbiter.ErrConflict) {
@@ -270,7 +271,7 @@ func TestLostAnswerSettledByTheNonce(t *testing.T) {
 		r := m.send(acquire(alice, try1))
 		m.sending()
 		if !own {
-			w.put(leases.Shard{Epoch: 2})
+			w.put(table.Shard{Epoch: 2})
 		}
 		m.arrive()
 		m.back(&arbiter.UnknownError{Key: "k", Found: w.reg, Err: errors.New("no answer came")})
@@ -278,7 +279,7 @@ func TestLostAnswerSettledByTheNonce(t *testing.T) {
 			t.Error("its own write was not recognised")
 		}
 		m.settle()
-		r.want(t, leases.Granted)
+		r.want(t, table.Granted)
 	}
 }
 
@@ -314,7 +315,7 @@ func TestUnreachable(t *testing.T) {
 			t.Errorf("%s: it tries again at once: %v, %v", stage, act, at.Sub(w.now))
 		}
 		m.settle()
-		later.want(t, leases.Absent)
+		later.want(t, table.Absent)
 		if w.reg.Version != 0 {
 			t.Errorf("%s: version %d", stage, w.reg.Version)
 		}
@@ -324,8 +325,8 @@ func TestUnreachable(t *testing.T) {
 func TestSuperseded(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
-	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
-	sealed := leases.MoveShard(w.shard(), 3, 1)
+	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
+	sealed := table.MoveShard(rules.Set{}, w.shard(), 3, 1)
 	w.put(sealed)
 	first, second := m.send(renew(alice, token)), m.send(renew(bob, 9))
 	m.settle()
@@ -343,12 +344,12 @@ func TestSuperseded(t *testing.T) {
 	}
 
 	m.Serve(fresh(4, 1)) // taken over from importing: the lease is kept, the shard closed
-	m.do(renew(alice, token)).want(t, leases.Renewed)
+	m.do(renew(alice, token)).want(t, table.Renewed)
 	if s := w.shard(); s.Epoch != 4 || !s.Closed {
 		t.Errorf("got %+v", s)
 	}
 	m.Serve(fresh(3, 1)) // an old copy of the root
-	m.do(renew(alice, token)).want(t, leases.Renewed)
+	m.do(renew(alice, token)).want(t, table.Renewed)
 	m.Serve(EpochConfig{})
 	if r := m.send(renew(alice, token)); !errors.Is(r.err, leases.ErrUnavailable) {
 		t.Errorf("not served: got %v", r.err)
@@ -376,10 +377,10 @@ func TestRegimeChangesMeanwhile(t *testing.T) {
 		case "written":
 			m.arrive()
 			m.back(nil)
-			flying.want(t, leases.Granted)
-			nothing.want(t, leases.Absent)
+			flying.want(t, table.Granted)
+			nothing.want(t, table.Absent)
 		case "conflict":
-			w.put(leases.Shard{Epoch: 2})
+			w.put(table.Shard{Epoch: 2})
 			m.arrive()
 			m.back(nil)
 			for _, r := range []*reply{flying, nothing} {
@@ -397,7 +398,7 @@ func TestRegimeChangesMeanwhile(t *testing.T) {
 		m.settle()
 		op := acquire(carol, try3)
 		op.Name = "another"
-		m.do(op).want(t, leases.Granted)
+		m.do(op).want(t, table.Granted)
 		if s := w.shard(); s.Epoch != 4 || (len(s.Leases) == 2) == (outcome == "conflict") {
 			t.Errorf("%s: got %+v", outcome, s)
 		}
@@ -405,10 +406,10 @@ func TestRegimeChangesMeanwhile(t *testing.T) {
 }
 
 func TestUnreadableRegister(t *testing.T) {
-	for _, data := range []string{"rubbish", strings.Replace(string(leases.EncodeShard(leases.Shard{Epoch: 2})), `"format":1`, `"format":99`, 1)} {
+	for _, data := range []string{"rubbish", strings.Replace(string(table.EncodeShard(table.Shard{Epoch: 2})), `"format":1`, `"format":99`, 1)} {
 		w := newWorld(t, rules.Set{})
 		m := w.serve(fresh(2, 1))
-		token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
+		token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
 		good := w.reg.Data
 		w.reg = arbiter.Register{Version: 2, Data: []byte(data)}
 		for range 3 {
@@ -428,7 +429,7 @@ func TestUnreadableRegister(t *testing.T) {
 			t.Fatal("it was overwritten")
 		}
 		w.reg = arbiter.Register{Version: 3, Data: good}
-		m.do(renew(alice, token)).want(t, leases.Renewed)
+		m.do(renew(alice, token)).want(t, table.Renewed)
 	}
 }
 
@@ -436,7 +437,7 @@ func TestRegisterSetBack(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
 	old := w.reg
-	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
+	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
 	w.reg = old
 	for range 3 {
 		if r := m.do(renew(alice, token)); !errors.Is(r.err, leases.ErrUnavailable) || !errors.Is(r.err, arbiter.ErrRolledBack) {
@@ -469,35 +470,35 @@ func TestGrace(t *testing.T) {
 	if r := m.do(reclaim(3, alice, old)); !errors.Is(r.err, leases.ErrUnavailable) || errors.Is(r.err, leases.ErrGrace) {
 		t.Errorf("a reclaim in a later epoch: got %v", r.err)
 	}
-	m.do(renew(alice, tokens.New(2, 9))).want(t, leases.Absent) // of this epoch: it was never there
+	m.do(renew(alice, tokens.New(2, 9))).want(t, table.Absent) // of this epoch: it was never there
 	if w.reg.Version != 0 {
 		t.Fatalf("version %d, want nothing written", w.reg.Version)
 	}
 
-	l := m.do(reclaim(2, alice, old)).want(t, leases.Reclaimed)
+	l := m.do(reclaim(2, alice, old)).want(t, table.Reclaimed)
 	if l.Token != old || !l.Attempt.IsZero() || w.shard().Closed {
 		t.Errorf("got %+v, closed: %v", l, w.shard().Closed)
 	}
-	m.do(renew(alice, old)).want(t, leases.Renewed)
-	m.do(acquire(bob, try2)).want(t, leases.Refused)
-	m.do(renew(bob, raftToken(4))).want(t, leases.Absent) // a lower token cannot be reclaimed
+	m.do(renew(alice, old)).want(t, table.Renewed)
+	m.do(acquire(bob, try2)).want(t, table.Rejected)
+	m.do(renew(bob, raftToken(4))).want(t, table.Absent) // a lower token cannot be reclaimed
 	inGrace("renew of a higher token", m.do(renew(bob, raftToken(6))))
-	if r := m.do(transfer(alice, old, bob, try2)); r.result.Outcome != leases.Freed || r.err != nil {
+	if r := m.do(transfer(alice, old, bob, try2)); r.result.Outcome != table.Freed || r.err != nil {
 		t.Errorf("a transfer in a grace: got %v, %v; want a plain release", r.result.Outcome, r.err)
 	}
-	m.do(reclaim(2, bob, raftToken(6))).want(t, leases.Reclaimed)
+	m.do(reclaim(2, bob, raftToken(6))).want(t, table.Reclaimed)
 
 	m.Serve(fresh(2, 1))
-	m.do(renew(alice, old)).want(t, leases.Absent)
-	m.do(release(alice, old)).want(t, leases.Absent)
-	m.do(acquire(alice, try3)).want(t, leases.Refused)
-	m.do(release(bob, raftToken(6))).want(t, leases.Freed)
-	m.do(acquire(alice, try3)).want(t, leases.Granted)
-	m.do(reclaim(2, carol, raftToken(7))).want(t, leases.Closed)
+	m.do(renew(alice, old)).want(t, table.Absent)
+	m.do(release(alice, old)).want(t, table.Absent)
+	m.do(acquire(alice, try3)).want(t, table.Rejected)
+	m.do(release(bob, raftToken(6))).want(t, table.Freed)
+	m.do(acquire(alice, try3)).want(t, table.Granted)
+	m.do(reclaim(2, carol, raftToken(7))).want(t, table.Closed)
 	m.Serve(w.graceful(2, 1)) // an old copy of the root: the grace does not come back
 	if op := acquire(bob, try2); true {
 		op.Name = "another"
-		m.do(op).want(t, leases.Granted)
+		m.do(op).want(t, table.Granted)
 	}
 }
 
@@ -507,8 +508,8 @@ func TestClosedInGrace(t *testing.T) {
 	m, knows := w.serve(w.graceful(2, 1)), w.serve(fresh(2, 1))
 	op := acquire(bob, try2)
 	op.Name = "another"
-	knows.do(op).want(t, leases.Granted)
-	m.do(renew(alice, raftToken(5))).want(t, leases.Absent)
+	knows.do(op).want(t, table.Granted)
+	m.do(renew(alice, raftToken(5))).want(t, table.Absent)
 	if r := m.do(acquire(alice, try1)); !errors.Is(r.err, leases.ErrGrace) {
 		t.Errorf("got %v, %v", r.result.Outcome, r.err)
 	}
@@ -528,20 +529,20 @@ func TestReadBeforeTheGraceEnded(t *testing.T) {
 	m.Serve(fresh(2, 1))
 	m.back(nil)
 	m.settle()
-	r.want(t, leases.Renewed)
+	r.want(t, table.Renewed)
 }
 
 // A reclaim whose answer was lost is repeated after the shard has closed.
 func TestReclaimAgainAfterClosing(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(w.graceful(2, 1))
-	m.do(reclaim(2, alice, raftToken(5))).want(t, leases.Reclaimed)
+	m.do(reclaim(2, alice, raftToken(5))).want(t, table.Reclaimed)
 	m.Serve(fresh(2, 1))
 	op := acquire(bob, try2)
 	op.Name = "another"
-	m.do(op).want(t, leases.Granted)
-	m.do(reclaim(2, alice, raftToken(5))).want(t, leases.Renewed)
-	m.do(reclaim(2, bob, raftToken(5))).want(t, leases.Closed)
+	m.do(op).want(t, table.Granted)
+	m.do(reclaim(2, alice, raftToken(5))).want(t, table.Renewed)
+	m.do(reclaim(2, bob, raftToken(5))).want(t, table.Closed)
 }
 
 func TestCeiling(t *testing.T) {
@@ -563,29 +564,29 @@ func TestCeiling(t *testing.T) {
 	if w.reg.Version != 0 {
 		t.Fatal("it was written")
 	}
-	token := m.do(acquire(alice, try2)).want(t, leases.Granted).Token
+	token := m.do(acquire(alice, try2)).want(t, table.Granted).Token
 	over := transfer(alice, token, bob, try3)
 	over.TTL = long.TTL
-	m.do(over).want(t, leases.Freed) // a plain release (W8)
-	m.do(acquire(bob, try3)).want(t, leases.Granted)
+	m.do(over).want(t, table.Freed) // a plain release (W8)
+	m.do(acquire(bob, try3)).want(t, table.Granted)
 }
 
 func TestTransferAndBreak(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
-	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
-	next := m.do(transfer(alice, token, bob, try2)).want(t, leases.Transferred)
+	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
+	next := m.do(transfer(alice, token, bob, try2)).want(t, table.Transferred)
 	if next.Session != bob || next.Token <= token {
 		t.Errorf("got %+v", next)
 	}
-	other.do(renew(bob, next.Token)).want(t, leases.Renewed)
-	m.do(breaks(next.Token, false)).want(t, leases.Marked)
-	m.do(breaks(next.Token, false)).want(t, leases.Repeated)
-	if r := other.do(renew(bob, next.Token)); r.result.Outcome != leases.Absent || r.result.End.Reason != leases.ReasonBroken {
+	other.do(renew(bob, next.Token)).want(t, table.Renewed)
+	m.do(breaks(next.Token, false)).want(t, table.Marked)
+	m.do(breaks(next.Token, false)).want(t, table.Repeated)
+	if r := other.do(renew(bob, next.Token)); r.result.Outcome != table.Absent || r.result.End.Reason != leases.ReasonBroken {
 		t.Errorf("a broken lease: got %+v", r.result)
 	}
 	if !slices.ContainsFunc(other.events, func(e Event) bool { b, ok := e.(Broke); return ok && b.Lease.Token == next.Token }) {
 		t.Errorf("the other node was not told of the break: %+v", other.events)
 	}
-	m.do(breaks(next.Token, true)).want(t, leases.Freed)
+	m.do(breaks(next.Token, true)).want(t, table.Freed)
 }

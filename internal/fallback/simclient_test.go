@@ -7,6 +7,7 @@ import (
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -26,28 +27,28 @@ func (s *simulation) clientStep() {
 	case h == nil:
 		h = &simHold{attempt: s.id(), first: s.now}
 		c.holds[name] = h
-		s.send(c, h, history.Acquire, leases.Op{Kind: leases.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
+		s.send(c, h, history.Acquire, table.Op{Kind: table.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
 	case h.token == 0 && s.now < h.first.Add(simTTL) && !s.chance(6): // once more
-		s.send(c, h, history.Acquire, leases.Op{Kind: leases.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
+		s.send(c, h, history.Acquire, table.Op{Kind: table.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
 	case h.token == 0:
 		delete(c.holds, name)
 		s.gone[h.attempt] = true
-		s.send(c, h, history.Withdraw, leases.Op{Kind: leases.KindWithdraw, Name: name, Session: c.session, Attempt: h.attempt})
+		s.send(c, h, history.Withdraw, table.Op{Kind: table.KindWithdraw, Name: name, Session: c.session, Attempt: h.attempt})
 	case s.chance(20):
 		s.end(c, name)
 		if heir, hh := s.heir(c, name); heir != nil && s.chance(2) {
 			// It may have given the attempt up when it is granted it.
 			s.rec.Begin(history.Event{Kind: history.Acquire, Client: heir.name, Session: heir.session, Name: name, Attempt: hh.attempt, TTL: simTTL})
-			s.send(c, h, history.Transfer, leases.Op{
-				Kind: leases.KindTransfer, Name: name, Session: c.session, Token: h.token, Successor: heir.session, Attempt: hh.attempt, TTL: simTTL,
+			s.send(c, h, history.Transfer, table.Op{
+				Kind: table.KindTransfer, Name: name, Session: c.session, Token: h.token, Successor: heir.session, Attempt: hh.attempt, TTL: simTTL,
 			})
 			return
 		}
-		s.send(c, h, history.Release, leases.Op{Kind: leases.KindRelease, Name: name, Session: c.session, Token: h.token})
+		s.send(c, h, history.Release, table.Op{Kind: table.KindRelease, Name: name, Session: c.session, Token: h.token})
 	case h.epoch != 0 && !s.chance(4):
-		s.send(c, h, history.Renew, leases.Op{Kind: leases.KindReclaim, Epoch: h.epoch, Name: name, Session: c.session, Token: h.token, TTL: simTTL})
+		s.send(c, h, history.Renew, table.Op{Kind: table.KindReclaim, Epoch: h.epoch, Name: name, Session: c.session, Token: h.token, TTL: simTTL})
 	default:
-		s.send(c, h, history.Renew, leases.Op{Kind: leases.KindRenew, Name: name, Session: c.session, Token: h.token})
+		s.send(c, h, history.Renew, table.Op{Kind: table.KindRenew, Name: name, Session: c.session, Token: h.token})
 	}
 }
 
@@ -69,14 +70,14 @@ func (s *simulation) heir(giver *simClient, name string) (*simClient, *simHold) 
 	return nil, nil
 }
 
-func (s *simulation) send(c *simClient, h *simHold, kind history.Kind, op leases.Op) {
+func (s *simulation) send(c *simClient, h *simHold, kind history.Kind, op table.Op) {
 	r := &simRequest{c: c, op: op, hold: h, sent: s.now, heard: new(bool)}
 	r.end = s.rec.Begin(history.Event{
 		Kind: kind, Client: c.name, Session: c.session, Name: op.Name, Attempt: op.Attempt, Token: op.Token, TTL: op.TTL,
 	})
 	s.address(r)
 	s.requests = append(s.requests, r)
-	if op.Kind != leases.KindAcquire && s.chance(6) {
+	if op.Kind != table.KindAcquire && s.chance(6) {
 		r.copied = true
 		copied := *r
 		s.address(&copied)
@@ -114,7 +115,7 @@ func (s *simulation) requestStep() {
 	default:
 		r.asked = true
 		k := s.shards.Of(r.op.Name)
-		r.node.shards[k].Ask(r.op, func(result leases.Result, err error) {
+		r.node.shards[k].Ask(r.op, func(result table.Result, err error) {
 			if r.answered {
 				s.wrong("answered twice: %v", r.op.Kind)
 			}
@@ -136,23 +137,23 @@ func (s *simulation) askRaft(r *simRequest) {
 	}
 	for name, at := range s.deadlines {
 		if l, held := s.raft.Get(name); held && s.now >= at {
-			s.raft.Apply(leases.Op{Kind: leases.KindExpire, Epoch: s.raft.Epoch(), Name: name, Token: l.Token})
+			s.raft.Apply(table.Op{Kind: table.KindExpire, Epoch: s.raft.Epoch(), Name: name, Token: l.Token})
 		}
 	}
 	op := r.op
 	op.Epoch = s.raft.Epoch()
 	l, held := s.raft.Get(op.Name)
 	switch op.Kind {
-	case leases.KindReclaim:
+	case table.KindReclaim:
 		r.err = leases.ErrUnavailable
-	case leases.KindRenew:
-		if r.result.Outcome = leases.Absent; held && l.Token == op.Token && l.Session == op.Session {
-			r.result = leases.Result{Outcome: leases.Renewed, Lease: l}
+	case table.KindRenew:
+		if r.result.Outcome = table.Absent; held && l.Token == op.Token && l.Session == op.Session {
+			r.result = table.Result{Outcome: table.Renewed, Lease: l}
 			s.deadlines[op.Name] = s.now.Add(simTTL)
 		}
 	default:
 		r.result = s.raft.Apply(op)
-		if r.result.Outcome == leases.Granted || r.result.Outcome == leases.Transferred {
+		if r.result.Outcome == table.Granted || r.result.Outcome == table.Transferred {
 			s.deadlines[op.Name] = s.now.Add(simTTL)
 			s.newer(r.result.Lease)
 		}
@@ -170,7 +171,7 @@ func (s *simulation) hear(r *simRequest) {
 	alive := mine && r.hold.token != 0 && s.now < r.hold.deadline
 	outcome := s.outcome(r)
 	var token tokens.Token
-	if r.op.Kind == leases.KindAcquire && outcome == history.Done {
+	if r.op.Kind == table.KindAcquire && outcome == history.Done {
 		token = r.result.Lease.Token
 		s.grants(r.result.Lease)
 	}
@@ -182,7 +183,7 @@ func (s *simulation) hear(r *simRequest) {
 		if alive {
 			r.hold.epoch = grace.Epoch
 		}
-	case r.op.Kind == leases.KindAcquire && mine && r.hold.token == 0:
+	case r.op.Kind == table.KindAcquire && mine && r.hold.token == 0:
 		if outcome == history.Held {
 			delete(c.holds, name)
 		}
@@ -191,14 +192,14 @@ func (s *simulation) hear(r *simRequest) {
 			h.token, h.deadline = token, h.first.Add(simTTL)
 			h.holding = s.rec.BeginHold(c.name, name, token, func() clock.Instant { return h.deadline })
 		}
-	case r.op.Kind == leases.KindRenew || r.op.Kind == leases.KindReclaim:
+	case r.op.Kind == table.KindRenew || r.op.Kind == table.KindReclaim:
 		switch {
 		case !alive:
 		case outcome == history.NotHeld:
 			s.wrong("%s lost %s (%v) before its deadline: %v %v", c.name, name, r.hold.token, r.op.Kind, r.result.Outcome)
 		case outcome == history.Done:
 			r.hold.deadline = max(r.hold.deadline, r.sent.Add(simTTL))
-			if r.op.Kind == leases.KindReclaim {
+			if r.op.Kind == table.KindReclaim {
 				r.hold.epoch = 0
 			}
 		}
@@ -218,25 +219,25 @@ func (s *simulation) outcome(r *simRequest) history.Outcome {
 	switch {
 	case errors.Is(r.err, leases.ErrGrace):
 		switch r.op.Kind {
-		case leases.KindRelease, leases.KindWithdraw, leases.KindTransfer:
+		case table.KindRelease, table.KindWithdraw, table.KindTransfer:
 			return history.Unknown // "done", but a reclaim that was sent before may bring it back
 		}
 		return history.NoEffect
-	case r.copied && r.op.Kind != leases.KindRenew && r.op.Kind != leases.KindReclaim: // what the other copy does is not known
+	case r.copied && r.op.Kind != table.KindRenew && r.op.Kind != table.KindReclaim: // what the other copy does is not known
 		return history.Unknown
 	case r.err != nil:
 		return history.OutcomeOf(r.err)
 	}
 	switch r.result.Outcome {
-	case leases.Granted, leases.Repeated, leases.Freed, leases.Transferred, leases.Renewed, leases.Reclaimed:
+	case table.Granted, table.Repeated, table.Freed, table.Transferred, table.Renewed, table.Reclaimed:
 		return history.Done
-	case leases.Absent, leases.Closed:
-		if r.op.Kind == leases.KindWithdraw {
+	case table.Absent, table.Closed:
+		if r.op.Kind == table.KindWithdraw {
 			return history.Done
 		}
 		return history.NotHeld
-	case leases.Refused:
-		if r.op.Kind == leases.KindAcquire {
+	case table.Rejected:
+		if r.op.Kind == table.KindAcquire {
 			if s.over[r.result.Lease.Token] { // by a lease that a late reclaim has brought back (V10)
 				return history.NoEffect
 			}

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -36,7 +37,7 @@ type simulation struct {
 	mode      string // raft, fallback, importing or handing (over)
 	began     clock.Instant
 	nodes     []*simNode
-	raft      *leases.Table
+	raft      *table.Table
 	deadlines map[string]clock.Instant // of the group's leases
 	moving    []*simRewrite            // of the import or hand-over under way
 	sleeping  []*simRewrite            // of earlier ones, which go on some time
@@ -55,7 +56,7 @@ type simulation struct {
 
 type simRegister struct {
 	reg    arbiter.Register
-	shard  leases.Shard
+	shard  table.Shard
 	stamps map[string]clock.Instant // when a lease was last granted, renewed or reclaimed
 }
 
@@ -136,7 +137,7 @@ type simHold struct {
 // simRequest is one copy of a request.
 type simRequest struct {
 	c      *simClient
-	op     leases.Op
+	op     table.Op
 	hold   *simHold
 	sent   clock.Instant
 	node   *simNode // nil: the Raft group
@@ -146,7 +147,7 @@ type simRequest struct {
 
 	asked    bool
 	answered bool
-	result   leases.Result
+	result   table.Result
 	err      error
 }
 
@@ -179,8 +180,8 @@ func newSimulation(draw func(int) int, set rules.Set) *simulation {
 	for k := range s.registers {
 		s.registers[k].stamps = map[string]clock.Instant{}
 	}
-	s.raft = leases.NewTable()
-	s.raft.Apply(leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 1, Shards: s.shards})
+	s.raft = table.New(rules.Set{})
+	s.raft.Apply(table.Op{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 1, Shards: s.shards})
 	return s
 }
 
@@ -316,7 +317,7 @@ func (s *simulation) swap(k int, w Swap) error {
 		s.counts["conflicts"]++
 		return &arbiter.ConflictError{Key: "k", From: w.From, Found: r.reg}
 	}
-	next, err := leases.DecodeShard(w.Write.Data)
+	next, err := table.DecodeShard(w.Write.Data)
 	if err != nil {
 		s.wrong("a register that cannot be read: %v", err)
 		return nil
@@ -327,7 +328,7 @@ func (s *simulation) swap(k int, w Swap) error {
 }
 
 // look finds leases that have ended too early, and tokens that go back.
-func (s *simulation) look(k int, was, now leases.Shard) {
+func (s *simulation) look(k int, was, now table.Shard) {
 	r := &s.registers[k]
 	held := map[string]*leases.Lease{}
 	for _, l := range now.Leases {
@@ -465,15 +466,15 @@ func (s *simulation) move() bool {
 // imported is the import and F3.
 func (s *simulation) imported() {
 	s.counts["failbacks"]++
-	parts := []leases.Op{
-		{Kind: leases.KindImportPart, Epoch: s.root.Epoch, Leases: s.exported},
-		{Kind: leases.KindImport, Epoch: s.root.Epoch, Count: uint32(len(s.exported))},
+	parts := []table.Op{
+		{Kind: table.KindImportPart, Epoch: s.root.Epoch, Leases: s.exported},
+		{Kind: table.KindImport, Epoch: s.root.Epoch, Count: uint32(len(s.exported))},
 	}
 	if len(s.exported) == 0 {
 		parts = parts[1:]
 	}
 	for _, op := range parts {
-		if r := s.raft.Apply(op); r.Outcome != leases.Staged && r.Outcome != leases.Imported {
+		if r := s.raft.Apply(op); r.Outcome != table.Staged && r.Outcome != table.Imported {
 			s.wrong("import: %v", r.Outcome)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Next returns what to do now, or nil, and when to call again at the latest.
@@ -156,7 +157,7 @@ func (s *Shard) learn(began, now clock.Instant, number uint64, reg arbiter.Regis
 	s.confirmed, s.began, s.looked = number, began, now
 	if !s.usable || reg.Version != s.version {
 		s.usable, s.lost, s.version = true, false, reg.Version
-		s.found, s.bad = leases.DecodeShard(reg.Data)
+		s.found, s.bad = table.DecodeShard(reg.Data)
 		switch {
 		case s.bad != nil:
 			s.bad = unavailable(s.index, unreadable(reg.Version, s.bad))
@@ -166,7 +167,7 @@ func (s *Shard) learn(began, now clock.Instant, number uint64, reg arbiter.Regis
 			s.refuseAll(s.superseded())
 			return nil
 		default:
-			events = s.show(now, leases.MoveShardUnder(s.rules, s.found, s.regime.Epoch, s.regime.RaftEpoch), nil)
+			events = s.show(now, table.MoveShard(s.rules, s.found, s.regime.Epoch, s.regime.RaftEpoch), nil)
 		}
 	}
 	s.settleReads(number, s.bad)

@@ -4,6 +4,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // sighting is a lease, and since when its stamp was seen.
@@ -15,7 +16,7 @@ type sighting struct {
 // show takes a new view of the shard, which an action that ended at now has given. t
 // is the table that was written, if this node has written it. It returns what
 // happened to the leases of the view before.
-func (s *Shard) show(now clock.Instant, view leases.Shard, t *leases.Table) []Event {
+func (s *Shard) show(now clock.Instant, view table.Shard, t *table.Table) []Event {
 	known := make(map[string]sighting, len(view.Leases))
 	for _, l := range view.Leases {
 		seen := sighting{l, now}
@@ -44,7 +45,7 @@ func (s *Shard) rests(was, l *leases.Lease) bool {
 }
 
 // ended is how l ended by this node's own doing.
-func ended(t *leases.Table, l *leases.Lease) leases.EndReason {
+func ended(t *table.Table, l *leases.Lease) leases.EndReason {
 	if t == nil {
 		return leases.ReasonUnknown
 	}
@@ -68,18 +69,18 @@ func (s sighting) until() clock.Instant { return s.first.Add(leases.AddDrift(s.l
 // register has held this very version, and so these stamps, from the first sighting
 // until after now. Like a Raft leader's, the decision comes before the requests that
 // are in the same write: from its deadline on a lease is not renewed.
-func (s *Shard) expire(t *leases.Table, now clock.Instant) {
+func (s *Shard) expire(t *table.Table, now clock.Instant) {
 	if now.Before(s.due) {
 		return
 	}
 	for _, l := range s.view.Leases {
 		if !now.Before(s.known[l.Name].until()) {
-			t.Apply(leases.Op{Kind: leases.KindExpire, Epoch: t.Epoch(), Name: l.Name, Token: l.Token, Stamp: l.Stamp})
+			t.Apply(table.Op{Kind: table.KindExpire, Epoch: t.Epoch(), Name: l.Name, Token: l.Token, Stamp: l.Stamp})
 		}
 	}
 }
 
 // Fill is how many bytes the leases that this node knows of take up in the register.
 func (s *Shard) Fill() uint32 {
-	return leases.OpenShard(s.view, s.index, s.shards, 0).Fill()[0]
+	return table.OpenShard(rules.Set{}, s.view, s.index, s.shards, 0).Fill()[0]
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // A lease expires when its stamp has rested for TTL(1+ρ), counted from the end of the
@@ -16,7 +17,7 @@ import (
 func TestExpiry(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
-	l := m.do(acquire(alice, try1)).want(t, leases.Granted)
+	l := m.do(acquire(alice, try1)).want(t, table.Granted)
 	due := w.now.Add(leases.AddDrift(ttl))
 	w.pass(due.Sub(w.now)-1, m)
 	if w.lease() == nil {
@@ -68,10 +69,10 @@ func TestExpiryCountsBetweenReadings(t *testing.T) {
 func TestRenewedElsewhere(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
-	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
+	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
 	for range 20 {
 		w.pass(leases.AddDrift(ttl)-100*time.Millisecond, m, other)
-		other.do(renew(alice, token)).want(t, leases.Renewed)
+		other.do(renew(alice, token)).want(t, table.Renewed)
 	}
 	if len(m.events)+len(other.events) != 0 {
 		t.Errorf("got events %+v, %+v", m.events, other.events)
@@ -91,16 +92,16 @@ func TestRenewedElsewhere(t *testing.T) {
 func TestExpiryComesFirst(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
-	old := m.do(acquire(alice, try1)).want(t, leases.Granted)
+	old := m.do(acquire(alice, try1)).want(t, table.Granted)
 	w.now = w.now.Add(leases.AddDrift(ttl))
 	late, next := m.send(renew(alice, old.Token)), m.send(acquire(bob, try2))
 	swaps := w.swaps
 	m.settle()
-	late.want(t, leases.Absent)
+	late.want(t, table.Absent)
 	if late.result.End.Reason != leases.ReasonExpired {
 		t.Errorf("got %+v", late.result)
 	}
-	l := next.want(t, leases.Granted)
+	l := next.want(t, table.Granted)
 	if w.swaps != swaps+1 {
 		t.Errorf("%d writes, want one", w.swaps-swaps)
 	}
@@ -113,10 +114,10 @@ func TestExpiryComesFirst(t *testing.T) {
 func TestExpiryMeetsRenewal(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
-	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
+	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
 	w.now = w.now.Add(leases.AddDrift(ttl))
 	m.sending()
-	other.do(renew(alice, token)).want(t, leases.Renewed) // it has seen the lease just now
+	other.do(renew(alice, token)).want(t, table.Renewed) // it has seen the lease just now
 	m.arrive()
 	m.back(nil)
 	m.settle()
@@ -132,7 +133,7 @@ func TestExpiryMeetsRenewal(t *testing.T) {
 func TestExpiryIsTriedAgain(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
-	m.do(acquire(alice, try1)).want(t, leases.Granted)
+	m.do(acquire(alice, try1)).want(t, table.Granted)
 	w.now = w.now.Add(leases.AddDrift(ttl))
 	for i := range 6 {
 		for !m.start() {
@@ -172,7 +173,7 @@ func TestPolling(t *testing.T) {
 	if n := loads(w, time.Hour, m); n != 0 {
 		t.Errorf("when the waiter has gone: %d loads", n)
 	}
-	w.put(leases.Shard{Epoch: 2, Closed: true, Leases: []*leases.Lease{{Name: job, Session: alice, Token: raftToken(1), TTL: time.Hour, Stamp: 1}}})
+	w.put(table.Shard{Epoch: 2, Closed: true, Leases: []*leases.Lease{{Name: job, Session: alice, Token: raftToken(1), TTL: time.Hour, Stamp: 1}}})
 	m.Read(func(error) {})
 	if n := loads(w, time.Minute, m); n < 12 || n > 14 {
 		t.Errorf("with a lease: %d loads a minute", n)
@@ -200,15 +201,15 @@ func TestFirstReadingsAreSpread(t *testing.T) {
 func TestEvents(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
-	token := m.do(acquire(alice, try1)).want(t, leases.Granted).Token
-	m.do(release(alice, token)).want(t, leases.Freed)
+	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
+	m.do(release(alice, token)).want(t, table.Freed)
 	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.ReasonReleased || m.events[0].(Gone).Next != nil {
 		t.Errorf("released here: got %+v", m.events)
 	}
 	m.events = nil
-	token = m.do(acquire(alice, try1)).want(t, leases.Granted).Token
-	other.do(release(alice, token)).want(t, leases.Freed)
-	next := other.do(acquire(bob, try2)).want(t, leases.Granted)
+	token = m.do(acquire(alice, try1)).want(t, table.Granted).Token
+	other.do(release(alice, token)).want(t, table.Freed)
+	next := other.do(acquire(bob, try2)).want(t, table.Granted)
 	var read error = errors.New("not called")
 	m.Read(func(err error) { read = err })
 	m.settle()
@@ -232,7 +233,7 @@ func TestForeignLease(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	w.shards.Count = 2
 	w.index = 1 - w.shards.Of(job)
-	w.put(leases.Shard{Epoch: 2, Closed: true, Leases: []*leases.Lease{raftLease(alice, try1, 1)}})
+	w.put(table.Shard{Epoch: 2, Closed: true, Leases: []*leases.Lease{raftLease(alice, try1, 1)}})
 	m := w.serve(fresh(2, 1))
 	w.pass(time.Minute, m)
 	if w.swaps != 0 || w.loads > 30 || w.lease() == nil {

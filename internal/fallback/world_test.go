@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -39,9 +40,9 @@ func (w *world) nonce() (n arbiter.Nonce) {
 }
 
 // shard is what the register holds.
-func (w *world) shard() leases.Shard {
+func (w *world) shard() table.Shard {
 	w.t.Helper()
-	s, err := leases.DecodeShard(w.reg.Data)
+	s, err := table.DecodeShard(w.reg.Data)
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -63,8 +64,8 @@ func (w *world) lease() *leases.Lease {
 }
 
 // put writes the register as another node, which needs no machine.
-func (w *world) put(s leases.Shard) {
-	w.reg = arbiter.Register{Version: w.reg.Version + 1, Nonce: w.nonce(), Data: leases.EncodeShard(s)}
+func (w *world) put(s table.Shard) {
+	w.reg = arbiter.Register{Version: w.reg.Version + 1, Nonce: w.nonce(), Data: table.EncodeShard(s)}
 }
 
 // load and swap are the arbiter's.
@@ -191,13 +192,13 @@ func (m *serving) sending() Swap {
 // reply is what an op was answered.
 type reply struct {
 	times  int
-	result leases.Result
+	result table.Result
 	err    error
 }
 
-func (m *serving) send(op leases.Op) *reply {
+func (m *serving) send(op table.Op) *reply {
 	r := &reply{}
-	m.Ask(op, func(result leases.Result, err error) {
+	m.Ask(op, func(result table.Result, err error) {
 		r.times++
 		r.result, r.err = result, err
 	})
@@ -205,7 +206,7 @@ func (m *serving) send(op leases.Op) *reply {
 }
 
 // do carries an op out.
-func (m *serving) do(op leases.Op) *reply {
+func (m *serving) do(op table.Op) *reply {
 	m.w.t.Helper()
 	r := m.send(op)
 	m.settle()
@@ -216,7 +217,7 @@ func (m *serving) do(op leases.Op) *reply {
 }
 
 // want fails unless an op came to an outcome.
-func (r *reply) want(t testing.TB, o leases.Outcome) *leases.Lease {
+func (r *reply) want(t testing.TB, o table.Outcome) *leases.Lease {
 	t.Helper()
 	if r.times != 1 || r.err != nil || r.result.Outcome != o {
 		t.Fatalf("answered %d times with %v, %v; want once with %v", r.times, r.result.Outcome, r.err, o)
@@ -260,32 +261,32 @@ var (
 
 const job = "job"
 
-func acquire(by, attempt leases.ID) leases.Op {
-	return leases.Op{Kind: leases.KindAcquire, Name: job, Session: by, Attempt: attempt, TTL: ttl}
+func acquire(by, attempt leases.ID) table.Op {
+	return table.Op{Kind: table.KindAcquire, Name: job, Session: by, Attempt: attempt, TTL: ttl}
 }
 
-func renew(by leases.ID, token tokens.Token) leases.Op {
-	return leases.Op{Kind: leases.KindRenew, Name: job, Session: by, Token: token}
+func renew(by leases.ID, token tokens.Token) table.Op {
+	return table.Op{Kind: table.KindRenew, Name: job, Session: by, Token: token}
 }
 
-func release(by leases.ID, token tokens.Token) leases.Op {
-	return leases.Op{Kind: leases.KindRelease, Name: job, Session: by, Token: token}
+func release(by leases.ID, token tokens.Token) table.Op {
+	return table.Op{Kind: table.KindRelease, Name: job, Session: by, Token: token}
 }
 
-func reclaim(epoch uint32, by leases.ID, token tokens.Token) leases.Op {
-	return leases.Op{Kind: leases.KindReclaim, Epoch: epoch, Name: job, Session: by, Token: token, TTL: ttl}
+func reclaim(epoch uint32, by leases.ID, token tokens.Token) table.Op {
+	return table.Op{Kind: table.KindReclaim, Epoch: epoch, Name: job, Session: by, Token: token, TTL: ttl}
 }
 
-func transfer(by leases.ID, token tokens.Token, heir, attempt leases.ID) leases.Op {
-	return leases.Op{Kind: leases.KindTransfer, Name: job, Session: by, Token: token, Successor: heir, Attempt: attempt, TTL: ttl}
+func transfer(by leases.ID, token tokens.Token, heir, attempt leases.ID) table.Op {
+	return table.Op{Kind: table.KindTransfer, Name: job, Session: by, Token: token, Successor: heir, Attempt: attempt, TTL: ttl}
 }
 
-func withdraw(by, attempt leases.ID) leases.Op {
-	return leases.Op{Kind: leases.KindWithdraw, Name: job, Session: by, Attempt: attempt}
+func withdraw(by, attempt leases.ID) table.Op {
+	return table.Op{Kind: table.KindWithdraw, Name: job, Session: by, Attempt: attempt}
 }
 
-func breaks(token tokens.Token, now bool) leases.Op {
-	return leases.Op{Kind: leases.KindBreak, Name: job, Token: token, Now: now}
+func breaks(token tokens.Token, now bool) table.Op {
+	return table.Op{Kind: table.KindBreak, Name: job, Token: token, Now: now}
 }
 
 // raftToken is one that a Raft group has granted in epoch 1.

@@ -8,7 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -20,7 +22,7 @@ import (
 // the true Table.
 type toy struct {
 	mu      sync.Mutex // guards what follows
-	table   *leases.Table
+	table   *table.Table
 	waiting []*waiter // of all names, the first come first
 	changes []leases.Change
 	news    chan struct{} // closed at the next change
@@ -42,8 +44,8 @@ type waiter struct {
 }
 
 func newToy() *toy {
-	t := &toy{table: leases.NewTable(), news: make(chan struct{})}
-	t.table.Apply(leases.Op{Kind: leases.KindBootstrap, Epoch: 1, Cluster: leases.NewID(), InitialVoters: 1})
+	t := &toy{table: table.New(rules.Set{}), news: make(chan struct{})}
+	t.table.Apply(table.Op{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.NewID(), InitialVoters: 1})
 	return t
 }
 
@@ -65,10 +67,10 @@ func serveToy(t testing.TB, b *toy) *server {
 }
 
 // apply is called with t.mu held.
-func (t *toy) apply(op leases.Op) leases.Result {
+func (t *toy) apply(op table.Op) table.Result {
 	op.Epoch = t.table.Epoch()
 	r := t.table.Apply(op)
-	if c, ok := leases.ChangeOf(r, t.table.Revision()); ok {
+	if c, ok := table.ChangeOf(r, t.table.Revision()); ok {
 		t.changes = append(t.changes, c)
 		close(t.news)
 		t.news = make(chan struct{})
@@ -95,8 +97,8 @@ func (t *toy) leave(i int) *waiter {
 	return w
 }
 
-func acquisition(session leases.ID, c leases.AcquireRequest) leases.Op {
-	return leases.Op{Kind: leases.KindAcquire, Name: c.Name, Session: session, Attempt: c.Attempt, TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now()}
+func acquisition(session leases.ID, c leases.AcquireRequest) table.Op {
+	return table.Op{Kind: table.KindAcquire, Name: c.Name, Session: session, Attempt: c.Attempt, TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now()}
 }
 
 func (t *toy) Open(_ context.Context, id leases.ID, _ func(leases.Event)) (leases.Session, error) {
@@ -209,10 +211,10 @@ func (s *toySession) Acquire(ctx context.Context, c leases.AcquireRequest) (leas
 	}
 	r := s.apply(acquisition(s.id, c))
 	switch r.Outcome {
-	case leases.Granted, leases.Repeated:
+	case table.Granted, table.Repeated:
 		s.mu.Unlock()
 		return leases.Grant{Token: r.Lease.Token, AcquiredAt: r.Lease.AcquiredAt}, nil
-	case leases.Refused:
+	case table.Rejected:
 	default:
 		s.mu.Unlock()
 		return leases.Grant{}, fmt.Errorf("outcome %v", r.Outcome)
@@ -245,7 +247,7 @@ func (s *toySession) Acquire(ctx context.Context, c leases.AcquireRequest) (leas
 func (s *toySession) Withdraw(_ context.Context, name string, attempt leases.ID) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.apply(leases.Op{Kind: leases.KindWithdraw, Name: name, Session: s.id, Attempt: attempt})
+	s.apply(table.Op{Kind: table.KindWithdraw, Name: name, Session: s.id, Attempt: attempt})
 	return nil
 }
 
@@ -289,7 +291,7 @@ func (s *toySession) Reclaim(_ context.Context, epoch uint32, held []leases.Recl
 func (s *toySession) Release(_ context.Context, h leases.Ref) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if r := s.apply(leases.Op{Kind: leases.KindRelease, Name: h.Name, Session: s.id, Token: h.Token}); r.Outcome != leases.Freed {
+	if r := s.apply(table.Op{Kind: table.KindRelease, Name: h.Name, Session: s.id, Token: h.Token}); r.Outcome != table.Freed {
 		return r.End.Err()
 	}
 	return nil
@@ -300,14 +302,14 @@ func (s *toySession) Transfer(_ context.Context, h leases.Ref, to leases.ID) (bo
 	defer s.mu.Unlock()
 	i := slices.IndexFunc(s.waiting, func(w *waiter) bool { return w.claim.Name == h.Name && w.claim.Attempt == to })
 	if i < 0 {
-		s.apply(leases.Op{Kind: leases.KindRelease, Name: h.Name, Session: s.id, Token: h.Token})
+		s.apply(table.Op{Kind: table.KindRelease, Name: h.Name, Session: s.id, Token: h.Token})
 		return false, nil
 	}
 	w := s.leave(i)
 	op := acquisition(s.id, w.claim)
-	op.Kind, op.Token, op.Successor = leases.KindTransfer, h.Token, w.session
+	op.Kind, op.Token, op.Successor = table.KindTransfer, h.Token, w.session
 	r := s.apply(op)
-	if r.Outcome != leases.Transferred {
+	if r.Outcome != table.Transferred {
 		return false, r.End.Err()
 	}
 	w.granted <- leases.Grant{Token: r.Lease.Token, AcquiredAt: r.Lease.AcquiredAt, Waited: true}

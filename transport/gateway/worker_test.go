@@ -242,7 +242,7 @@ func TestWorkerWaitsForTheEndOfAGrace(t *testing.T) {
 	b := newToy()
 	s := serveToy(t, b)
 	b.takesOver(2, time.Minute)
-	work(t, s.url, "--wait", "0.2").ends(t, 69, "the arbiter has taken over in epoch 2")
+	work(t, s.url, "--wait", "0.2").ends(t, 69, "grace period after the takeover in epoch 2")
 	b.takesOver(2, 100*time.Millisecond)
 	refused := b.refused
 	w := work(t, s.url, "--wait", "50", "--steps", "1")

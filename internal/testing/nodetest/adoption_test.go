@@ -12,7 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/history"
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // unadopted is a cluster of three nodes that were given an arbiter, which its log has not
@@ -40,11 +40,11 @@ func (c *Cluster) progress(leader int) progress {
 		c.t.Fatal(err)
 	}
 	s := c.Node(leader).Status()
-	return progress{adopt: c.onDisks(leases.KindAdopt), governs: s.Authority != nil, root: reg.Version, bump: c.onDisks(leases.KindBump), epoch: s.Epoch}
+	return progress{adopt: c.onDisks(table.KindAdopt), governs: s.Authority != nil, root: reg.Version, bump: c.onDisks(table.KindBump), epoch: s.Epoch}
 }
 
 // onDisks reports whether a majority has an op of that kind in its log.
-func (c *Cluster) onDisks(kind leases.Kind) bool {
+func (c *Cluster) onDisks(kind table.Kind) bool {
 	count := 0
 	for _, m := range c.members {
 		if m.disk.journal.has(kind) {
@@ -55,7 +55,7 @@ func (c *Cluster) onDisks(kind leases.Kind) bool {
 }
 
 // has reports whether an entry has an op of that kind.
-func (j *journal) has(kind leases.Kind) bool {
+func (j *journal) has(kind table.Kind) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	for _, l := range j.entries {
@@ -87,7 +87,7 @@ var adoptionDeaths = []adoptionDeath{
 	{
 		name: "Adopt is in the log, which the leader does not know", at: progress{adopt: true, epoch: 1},
 		hold: func(c *Cluster, leader int) func() bool {
-			return c.unheard(leader, leases.KindAdopt, c.holdAdopt(leader))
+			return c.unheard(leader, table.KindAdopt, c.holdAdopt(leader))
 		},
 	},
 	{
@@ -122,7 +122,7 @@ var adoptionDeaths = []adoptionDeath{
 	{
 		name: "Bump is in the log, which the leader does not know", at: progress{adopt: true, governs: true, root: 1, bump: true, epoch: 1}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool {
-			return c.unheard(leader, leases.KindBump, c.holdBump(leader))
+			return c.unheard(leader, table.KindBump, c.holdBump(leader))
 		},
 	},
 	{
@@ -183,7 +183,7 @@ func (c *Cluster) holdBump(leader int) (reached func() bool) {
 
 // unheard lets go what is held, once that is reached, and has the leader hear late that the
 // others have it.
-func (c *Cluster) unheard(leader int, kind leases.Kind, held func() bool) (reached func() bool) {
+func (c *Cluster) unheard(leader int, kind table.Kind, held func() bool) (reached func() bool) {
 	released := false
 	return func() bool {
 		if !released && held() {

@@ -140,7 +140,7 @@ func TestCheckThroughTakeover(t *testing.T) {
 		c.Crash(c.Leader())
 		c.Crash(c.Leader())
 		epoch := c.Mode(authority.Fallback).Epoch
-		k.uncertain("in the grace", "lost", "the arbiter has taken over in epoch", lost.Token())
+		k.uncertain("in the grace", "lost", "grace period after the takeover in epoch", lost.Token())
 		k.is("in the grace", "lost", tokens.New(epoch, 1), leases.TokenNeverIssued, 0)
 		k.is("in the grace", "kept", kept.Token(), leases.TokenHeld, kept.Token())
 		k.is("in the grace", "kept", old, leases.TokenSuperseded, kept.Token())

@@ -29,6 +29,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"
 )
 
@@ -293,7 +294,7 @@ func (c *Cluster) proposed(entry []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, op := range e.Ops {
-		if op.Kind == leases.KindAcquire {
+		if op.Kind == table.KindAcquire {
 			c.claims[op.Name]++
 		}
 	}

@@ -7,7 +7,9 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // journal is every entry that was ever written to a node's log: the newest of
@@ -57,8 +59,8 @@ func (c *Cluster) log(i int) (log []*raft.Log) {
 
 // Applied replays node i's log up to a revision, and returns the table as of then
 // and all changes of leases on the way.
-func (c *Cluster) Applied(i int, revision uint64) (*leases.Table, []leases.Change) {
-	table := leases.NewTable()
+func (c *Cluster) Applied(i int, revision uint64) (*table.Table, []leases.Change) {
+	tbl := table.New(rules.Set{})
 	var changes []leases.Change
 	for _, l := range c.log(i) {
 		if l.Type != raft.LogCommand {
@@ -70,13 +72,13 @@ func (c *Cluster) Applied(i int, revision uint64) (*leases.Table, []leases.Chang
 			break
 		}
 		for _, op := range entry.Ops {
-			if entry.Term != l.Term || table.Revision() == revision {
+			if entry.Term != l.Term || tbl.Revision() == revision {
 				break
 			}
-			if change, ok := leases.ChangeOf(table.Apply(op), table.Revision()); ok {
+			if change, ok := table.ChangeOf(tbl.Apply(op), tbl.Revision()); ok {
 				changes = append(changes, change)
 			}
 		}
 	}
-	return table, changes
+	return tbl, changes
 }

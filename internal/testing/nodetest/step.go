@@ -7,7 +7,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Steps are what Step says of the calls that a cluster makes on its way from birth
@@ -36,8 +36,8 @@ func Step(ctx context.Context, store arbiter.Store, call faulty.Call) string {
 }
 
 func stepOfShard(before, after []byte) string {
-	was, err1 := leases.DecodeShard(before)
-	is, err2 := leases.DecodeShard(after)
+	was, err1 := table.DecodeShard(before)
+	is, err2 := table.DecodeShard(after)
 	switch {
 	case err1 != nil || err2 != nil:
 		return "unknown"

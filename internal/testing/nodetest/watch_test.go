@@ -19,6 +19,7 @@ import (
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
 )
@@ -110,7 +111,7 @@ func (m *mirror) place() leases.Position {
 
 // caughtUp reports whether the newest watch has told all changes, and the mirror
 // shows the table.
-func (m *mirror) caughtUp(table *leases.Table, applied []leases.Change) bool {
+func (m *mirror) caughtUp(table *table.Table, applied []leases.Change) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if len(m.watches) == 0 {

@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // soon asks the machine again: something has happened.
@@ -134,8 +135,8 @@ func (n *node) carryOut(a authority.Action) {
 	case authority.Import:
 		n.importLeases(a)
 	case authority.RaiseEpoch:
-		op := &leases.Op{Kind: leases.KindBump, Epoch: a.Epoch}
-		n.own(op, func(_ leases.Result, err error) { n.done(a, err) })
+		op := &table.Op{Kind: table.KindBump, Epoch: a.Epoch}
+		n.own(op, func(_ table.Result, err error) { n.done(a, err) })
 	case authority.Drain:
 		n.drain(a)
 	case authority.Install:
@@ -230,14 +231,14 @@ func (n *node) found(epoch uint32) {
 
 // own proposes an op of the node's own, in the term that it leads now, which needs no
 // window.
-func (n *node) own(op *leases.Op, done func(leases.Result, error)) {
+func (n *node) own(op *table.Op, done func(table.Result, error)) {
 	v := n.server
 	if v == nil || !v.leads {
-		n.after(n.short(), func() { done(leases.Result{}, errNotLeading) })
+		n.after(n.short(), func() { done(table.Result{}, errNotLeading) })
 		return
 	}
 	answered := false
-	once := func(res leases.Result, err error) {
+	once := func(res table.Result, err error) {
 		if !answered {
 			answered = true
 			done(res, err)
@@ -245,5 +246,5 @@ func (n *node) own(op *leases.Op, done func(leases.Result, error)) {
 	}
 	v.propose(op, v.term, internal, nil, once)
 	// An op that is not answered may be applied yet: it is proposed again.
-	n.after(n.s.lease/2, func() { once(leases.Result{}, errDeposed) })
+	n.after(n.s.lease/2, func() { once(table.Result{}, errDeposed) })
 }

@@ -3,7 +3,7 @@ package sim
 import (
 	"slices"
 
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // campaign asks for votes, after having asked whether it would get them.
@@ -74,7 +74,7 @@ func (v *server) stepDown(term uint64) {
 	lost := v.proposals
 	v.proposals = nil
 	for _, p := range lost {
-		v.answer(p, leases.Result{}, errDeposed)
+		v.answer(p, table.Result{}, errDeposed)
 	}
 	v.n.soon()
 }

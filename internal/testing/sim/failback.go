@@ -7,6 +7,7 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/fallback"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // rewrite drives a fallback.Rewrite to its end.
@@ -65,23 +66,23 @@ func (n *node) importLeases(a authority.Import) {
 const part = 2
 
 func (n *node) importParts(a authority.Import, all []*leases.Lease) {
-	end := func(res leases.Result, err error) {
-		if err == nil && res.Outcome != leases.Staged && res.Outcome != leases.Imported {
+	end := func(res table.Result, err error) {
+		if err == nil && res.Outcome != table.Staged && res.Outcome != table.Imported {
 			err = errNoWindow
 		}
-		if err != nil || res.Outcome == leases.Imported {
+		if err != nil || res.Outcome == table.Imported {
 			n.done(a, err)
 		}
 	}
 	var next func(rest []*leases.Lease)
 	next = func(rest []*leases.Lease) {
 		if len(rest) == 0 {
-			n.own(&leases.Op{Kind: leases.KindImport, Epoch: a.Epoch, Count: uint32(len(all))}, end)
+			n.own(&table.Op{Kind: table.KindImport, Epoch: a.Epoch, Count: uint32(len(all))}, end)
 			return
 		}
 		some := rest[:min(part, len(rest))]
-		n.own(&leases.Op{Kind: leases.KindImportPart, Epoch: a.Epoch, Leases: some}, func(res leases.Result, err error) {
-			if err != nil || res.Outcome != leases.Staged {
+		n.own(&table.Op{Kind: table.KindImportPart, Epoch: a.Epoch, Leases: some}, func(res table.Result, err error) {
+			if err != nil || res.Outcome != table.Staged {
 				n.done(a, errNoWindow)
 				return
 			}

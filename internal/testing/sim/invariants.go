@@ -7,6 +7,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -128,7 +129,7 @@ func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
 		}
 		return
 	}
-	sh, err := leases.DecodeShard(reg.Data)
+	sh, err := table.DecodeShard(reg.Data)
 	if err != nil {
 		s.violate("I5", "shard %d: %v", key-1, err)
 		return
@@ -149,11 +150,11 @@ func (s *Sim) comesBack(l *leases.Lease, where string) {
 }
 
 // committed looks at an op of a group's log when it is first applied.
-func (s *Sim) committed(v *server, e *entry, res leases.Result) {
+func (s *Sim) committed(v *server, e *entry, res table.Result) {
 	switch res.Outcome {
-	case leases.Granted:
+	case table.Granted:
 		s.counts.Grants++
-	case leases.Imported:
+	case table.Imported:
 		s.counts.Imports++
 		if s.root.Mode == authority.Importing && s.root.Epoch == v.table.Epoch() {
 			for l := range v.table.All() {
@@ -226,11 +227,11 @@ type Counts struct {
 	LateWrites, BirthsContested                 int
 }
 
-func (c *Counts) reclaimed(res leases.Result, err error) {
+func (c *Counts) reclaimed(res table.Result, err error) {
 	switch {
-	case err == nil && res.Outcome == leases.Reclaimed:
+	case err == nil && res.Outcome == table.Reclaimed:
 		c.Reclaimed++
-	case err == nil || res.Outcome != leases.Ignored:
+	case err == nil || res.Outcome != table.Ignored:
 		c.ReclaimsRefused++
 	}
 }

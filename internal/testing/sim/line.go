@@ -5,6 +5,7 @@ import (
 
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // line is who wants one name.
@@ -143,27 +144,27 @@ func (t *tenure) advance(name int) {
 		q.proposed = c
 		r := c.request
 		t.longer[name] = int(r.ttl / time.Millisecond)
-		t.propose(&leases.Op{
-			Kind: leases.KindAcquire, Name: leaseNames[name], Session: r.session, Attempt: r.attempt, TTL: r.ttl,
-		}, func(res leases.Result, err error) { t.granted(q, name, res, err) })
+		t.propose(&table.Op{
+			Kind: table.KindAcquire, Name: leaseNames[name], Session: r.session, Attempt: r.attempt, TTL: r.ttl,
+		}, func(res table.Result, err error) { t.granted(q, name, res, err) })
 	}
 }
 
 // granted takes what became of the claim that was proposed. It is answered after the
 // window too: its client counts from its own sending (W2).
-func (t *tenure) granted(q *line, name int, res leases.Result, err error) {
+func (t *tenure) granted(q *line, name int, res table.Result, err error) {
 	c := q.proposed
 	q.proposed = nil
 	t.longer[name] = 0
 	switch {
 	case err != nil:
 		t.n.reply(c.request, answer{err: err})
-	case res.Outcome == leases.Granted:
+	case res.Outcome == table.Granted:
 		t.grant(c, res.Lease)
-	case res.Outcome == leases.Repeated:
+	case res.Outcome == table.Repeated:
 		w := &t.watched[name]
 		t.n.reply(c.request, answer{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited || w.waited}})
-	case res.Outcome == leases.Refused && c.request.wait && !t.over && !has(t.gone, c.request.attempt):
+	case res.Outcome == table.Rejected && c.request.wait && !t.over && !has(t.gone, c.request.attempt):
 		c.waited = true
 		q.waiting = append([]*claim{c}, q.waiting...) // it is first again
 	default:

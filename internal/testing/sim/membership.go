@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/coordd/coordd/internal/rules"
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // configuration is who is in a group. Logs share it, and it is never written to.
@@ -119,6 +119,6 @@ func (v *server) takers() uint32 {
 }
 
 // birth is the first op of a group. Its epoch is R's when the group was formed.
-func (g *group) birth() *leases.Op {
-	return &leases.Op{Kind: leases.KindBootstrap, Epoch: g.first, Cluster: g.id, InitialVoters: 1, Shards: g.s.params.Shards}
+func (g *group) birth() *table.Op {
+	return &table.Op{Kind: table.KindBootstrap, Epoch: g.first, Cluster: g.id, InitialVoters: 1, Shards: g.s.params.Shards}
 }

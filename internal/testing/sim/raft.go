@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 
 	"github.com/coordd/coordd/internal/rules"
 )
@@ -36,7 +37,7 @@ type server struct {
 	gone  bool // its memory is lost
 
 	commit, applied int
-	table           *leases.Table
+	table           *table.Table
 	leads           bool
 	leader          int // whom it follows in term; -1: nobody
 	heard           Time
@@ -53,7 +54,7 @@ type server struct {
 type entry struct {
 	term    uint64
 	decided uint64         // the term in which the op was decided
-	op      *leases.Op     // nil: none
+	op      *table.Op      // nil: none
 	of      *proposal      // nil: nobody waits for it
 	changes bool           // the configuration
 	config  *configuration // from here on
@@ -61,7 +62,7 @@ type entry struct {
 
 // proposal waits for an op's result on the leader that has proposed it.
 type proposal struct {
-	done func(leases.Result, error)
+	done func(table.Result, error)
 }
 
 var (
@@ -72,7 +73,7 @@ var (
 
 // newServer makes a server of g on n, with an empty log.
 func (s *Sim) newServer(g *group, n *node) *server {
-	v := &server{s: s, g: g, n: n, id: len(g.servers), voted: -1, leader: -1, heard: s.now, table: leases.NewTableUnder(s.rules)}
+	v := &server{s: s, g: g, n: n, id: len(g.servers), voted: -1, leader: -1, heard: s.now, table: table.New(s.rules)}
 	g.servers = append(g.servers, v)
 	v.patience = v.drawPatience()
 	return v
@@ -84,7 +85,7 @@ func (v *server) drawPatience() time.Duration {
 
 // restart forgets what is not kept.
 func (v *server) restart() {
-	v.commit, v.applied, v.table = 0, 0, leases.NewTableUnder(v.s.rules)
+	v.commit, v.applied, v.table = 0, 0, table.New(v.s.rules)
 	v.leads, v.leader, v.heard, v.proposals = false, -1, v.s.now, nil
 }
 
@@ -214,12 +215,12 @@ func (v *server) apply() {
 		first := v.g.observe(v.applied, e.term)
 		if e.op == nil {
 			if e.of != nil {
-				v.settle(e.of, leases.Result{}, nil)
+				v.settle(e.of, table.Result{}, nil)
 			}
 			continue
 		}
 		if v.s.rules.On(rules.DecidedTerm) && e.decided != e.term {
-			v.settle(e.of, leases.Result{}, errStaleTerm)
+			v.settle(e.of, table.Result{}, errStaleTerm)
 			continue
 		}
 		res := v.table.Apply(*e.op)
@@ -246,7 +247,7 @@ func (g *group) observe(index int, term uint64) (first bool) {
 }
 
 // settle answers a proposal of this server's, of its present term.
-func (v *server) settle(p *proposal, res leases.Result, err error) bool {
+func (v *server) settle(p *proposal, res table.Result, err error) bool {
 	for i, q := range v.proposals {
 		if q == p && p != nil {
 			v.proposals = append(v.proposals[:i], v.proposals[i+1:]...)
@@ -258,27 +259,27 @@ func (v *server) settle(p *proposal, res leases.Result, err error) bool {
 }
 
 // answer tells whoever proposed it, a little later.
-func (v *server) answer(p *proposal, res leases.Result, err error) {
+func (v *server) answer(p *proposal, res table.Result, err error) {
 	v.s.after(v.n.short()/8, &v.n.process, driver, func() { p.done(res, err) })
 }
 
 // propose brings an op that was decided in that term on its way into the log, behind
 // those of its class that are. may is asked when it gets there; nil: it may. done is
 // called once, unless the node's life ends.
-func (v *server) propose(op *leases.Op, decided uint64, of class, may func() error, done func(leases.Result, error)) {
+func (v *server) propose(op *table.Op, decided uint64, of class, may func() error, done func(table.Result, error)) {
 	n := v.n
 	n.batched[of] = max(n.batched[of], v.s.now+n.batching())
 	v.s.at(n.batched[of], &n.process, of, func() {
 		p := &proposal{done}
 		if may != nil {
 			if err := may(); err != nil {
-				v.answer(p, leases.Result{}, err)
+				v.answer(p, table.Result{}, err)
 				return
 			}
 		}
 		v.s.after(0, &n.process, raftLoop, func() {
 			if !v.leads || n.server != v {
-				v.answer(p, leases.Result{}, errNotLeading)
+				v.answer(p, table.Result{}, errNotLeading)
 				return
 			}
 			v.append(entry{op: op, decided: decided, of: p})

@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/internal/fallback"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // registers is how one node serves in a fallback epoch: it drives a fallback.Shard for
@@ -130,10 +131,10 @@ func (k *shard) took(events []fallback.Event) {
 }
 
 // ask puts an op to the shard of its name.
-func (r *registers) ask(op leases.Op, done func(leases.Result, error)) {
+func (r *registers) ask(op table.Op, done func(table.Result, error)) {
 	n := r.n
 	k := r.shards[n.s.shardOf(op.Name)]
-	k.machine.Ask(op, func(res leases.Result, err error) {
+	k.machine.Ask(op, func(res table.Result, err error) {
 		// Not from within the machine.
 		n.after(0, func() { done(res, err) })
 	})
@@ -142,23 +143,23 @@ func (r *registers) ask(op leases.Op, done func(leases.Result, error)) {
 
 // handle answers a client's request.
 func (r *registers) handle(q *request) {
-	op := leases.Op{Name: leaseNames[q.name], Session: q.session, Token: q.token}
+	op := table.Op{Name: leaseNames[q.name], Session: q.session, Token: q.token}
 	switch q.kind {
 	case acquire:
 		r.acquire(q)
 	case renew:
-		op.Kind = leases.KindRenew
+		op.Kind = table.KindRenew
 		r.keep(q, op)
 	case reclaim:
-		op.Kind, op.Epoch, op.TTL = leases.KindReclaim, q.epoch, q.ttl
+		op.Kind, op.Epoch, op.TTL = table.KindReclaim, q.epoch, q.ttl
 		r.keep(q, op)
 	case release:
-		op.Kind = leases.KindRelease
+		op.Kind = table.KindRelease
 		r.finish(q, op)
 	case withdraw:
 		r.gone = append(r.gone, q.attempt)
 		r.lines[q.name].drop(r.n, q.attempt)
-		op.Kind, op.Attempt = leases.KindWithdraw, q.attempt
+		op.Kind, op.Attempt = table.KindWithdraw, q.attempt
 		r.finish(q, op)
 	case transfer:
 		r.transfer(q, op)
@@ -166,15 +167,15 @@ func (r *registers) handle(q *request) {
 }
 
 // keep answers a renewal or a reclaim.
-func (r *registers) keep(q *request, op leases.Op) {
-	r.ask(op, func(res leases.Result, err error) {
-		if op.Kind == leases.KindReclaim {
+func (r *registers) keep(q *request, op table.Op) {
+	r.ask(op, func(res table.Result, err error) {
+		if op.Kind == table.KindReclaim {
 			r.n.s.counts.reclaimed(res, err)
 		}
 		switch {
 		case err != nil:
-		case res.Outcome == leases.Renewed || res.Outcome == leases.Reclaimed:
-		case res.Outcome == leases.Absent || res.Outcome == leases.Closed || res.Outcome == leases.Refused:
+		case res.Outcome == table.Renewed || res.Outcome == table.Reclaimed:
+		case res.Outcome == table.Absent || res.Outcome == table.Closed || res.Outcome == table.Rejected:
 			err = &leases.NotHeldError{Name: op.Name, Token: op.Token}
 		default:
 			err = errNoWindow
@@ -184,8 +185,8 @@ func (r *registers) keep(q *request, op leases.Op) {
 }
 
 // finish answers a release or a withdrawal: as done, whatever is found.
-func (r *registers) finish(q *request, op leases.Op) {
-	r.ask(op, func(res leases.Result, err error) {
+func (r *registers) finish(q *request, op table.Op) {
+	r.ask(op, func(res table.Result, err error) {
 		if isGrace(err) {
 			err = nil
 		}
@@ -246,15 +247,15 @@ func (r *registers) propose(name int) {
 	q.proposed = c
 	epoch := r.regime.Epoch
 	a := c.request
-	r.ask(leases.Op{
-		Kind: leases.KindAcquire, Name: leaseNames[name], Session: a.session, Attempt: a.attempt, TTL: a.ttl,
-	}, func(res leases.Result, err error) {
+	r.ask(table.Op{
+		Kind: table.KindAcquire, Name: leaseNames[name], Session: a.session, Attempt: a.attempt, TTL: a.ttl,
+	}, func(res table.Result, err error) {
 		q.proposed = nil
 		stays := c.request.wait && r.regime.Epoch == epoch && !has(r.gone, c.request.attempt)
 		switch {
-		case err == nil && (res.Outcome == leases.Granted || res.Outcome == leases.Repeated):
+		case err == nil && (res.Outcome == table.Granted || res.Outcome == table.Repeated):
 			r.n.reply(c.request, answer{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited}})
-		case stays && (err == nil && res.Outcome == leases.Refused || isGrace(err)):
+		case stays && (err == nil && res.Outcome == table.Rejected || isGrace(err)):
 			c.waited = true
 			q.waiting = append([]*claim{c}, q.waiting...)
 		case err != nil:
@@ -268,10 +269,10 @@ func (r *registers) propose(name int) {
 }
 
 // transfer is a release with an heir who waits here; without one it is a release.
-func (r *registers) transfer(q *request, op leases.Op) {
+func (r *registers) transfer(q *request, op table.Op) {
 	line := &r.lines[q.name]
 	if line.proposed != nil || len(line.waiting) == 0 {
-		op.Kind = leases.KindRelease
+		op.Kind = table.KindRelease
 		r.finish(q, op)
 		return
 	}
@@ -279,11 +280,11 @@ func (r *registers) transfer(q *request, op leases.Op) {
 	line.waiting = line.waiting[1:]
 	line.proposed = heir
 	h := heir.request
-	op.Kind, op.Successor, op.Attempt, op.TTL = leases.KindTransfer, h.session, h.attempt, h.ttl
-	r.ask(op, func(res leases.Result, err error) {
+	op.Kind, op.Successor, op.Attempt, op.TTL = table.KindTransfer, h.session, h.attempt, h.ttl
+	r.ask(op, func(res table.Result, err error) {
 		line.proposed = nil
 		switch {
-		case err == nil && res.Outcome == leases.Transferred:
+		case err == nil && res.Outcome == table.Transferred:
 			r.n.reply(heir.request, answer{grant: leases.Grant{Token: res.Lease.Token, Waited: true}})
 		case errors.Is(err, leases.ErrUnknownOutcome):
 			r.n.reply(heir.request, answer{err: err})

@@ -8,7 +8,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/holder"
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // The schedules that chance does not find in reasonable time, each of a rule: by that
@@ -559,7 +559,7 @@ func stampUnique(s *Sim) {
 		when("n2 has looked", func() bool { return seen != 0 }),
 		stage{what: "a has renewed, and n2 is about to look again", when: func() bool { return s.now > seen+ttl*9/10 }},
 		do("x is broken at once", func() {
-			n1.registers.ask(leases.Op{Kind: leases.KindBreak, Name: leaseNames[x], Token: at().holder.Token(), Now: true}, func(leases.Result, error) {})
+			n1.registers.ask(table.Op{Kind: table.KindBreak, Name: leaseNames[x], Token: at().holder.Token(), Now: true}, func(table.Result, error) {})
 		}),
 		s.wait(s.lease/20),
 		do("a renews, and reclaims", func() { at().renew() }),
@@ -612,12 +612,12 @@ func bumpGreater(s *Sim) {
 		s.gets(a, x, 0, s.lease),
 		when("R has the next epoch", func() bool { return s.root.Epoch == 2 }),
 		do("n0 proposes the bump again, and the copy does not get on", func() {
-			n0.server.propose(&leases.Op{Kind: leases.KindBump, Epoch: 2}, n0.server.term, internal, nil, func(leases.Result, error) {})
+			n0.server.propose(&table.Op{Kind: table.KindBump, Epoch: 2}, n0.server.term, internal, nil, func(table.Result, error) {})
 		}),
 		when("the table has it too", func() bool { return n0.server.table.Epoch() == 2 }),
 		do("", func() {
 			n0.until[internal] = forever
-			n0.server.propose(&leases.Op{Kind: leases.KindBump, Epoch: 2}, n0.server.term, internal, nil, func(leases.Result, error) {})
+			n0.server.propose(&table.Op{Kind: table.KindBump, Epoch: 2}, n0.server.term, internal, nil, func(table.Result, error) {})
 			s.clients[a].now[x].giveBack(release)
 		}),
 		s.wait(s.lease/10),
@@ -645,7 +645,7 @@ func importGreater(s *Sim) {
 		stage{what: "n0 imports", when: func() bool { s.lead(0); return s.root.Mode == authority.Raft && s.serving(0) }},
 		do("n0's import comes again, late", func() {
 			n0.until[internal] = forever
-			n0.server.propose(&leases.Op{Kind: leases.KindImport, Epoch: s.root.Epoch}, n0.server.term, internal, nil, func(leases.Result, error) {})
+			n0.server.propose(&table.Op{Kind: table.KindImport, Epoch: s.root.Epoch}, n0.server.term, internal, nil, func(table.Result, error) {})
 		}),
 		s.gets(a, x, 0, s.lease),
 		do("it gets on", func() { s.resume(&n0.process, internal) }),

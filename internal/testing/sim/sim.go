@@ -1,5 +1,5 @@
 // Package sim runs the protocol of docs/design/protocol.md in virtual time: the state machines
-// that ship (authority.Machine, fallback.Shard, Rewrite, leases.Table, holder.Holder),
+// that ship (authority.Machine, fallback.Shard, Rewrite, table.Table, holder.Holder),
 // on nodes and clients that crash, pause and lose their memory, over a network and an
 // arbiter that lose, delay and repeat what they carry. Only Raft, the network, the
 // arbiter and the Raft leader's deadlines are simulated. One seed is one run: there is

@@ -7,6 +7,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -150,7 +151,7 @@ func (t *tenure) expire(name int, token tokens.Token) {
 	if n.s.tracing {
 		n.s.trace("%s decides to expire %s under %s", n.name, leaseNames[name], show(token))
 	}
-	t.propose(&leases.Op{Kind: leases.KindExpire, Name: leaseNames[name], Token: token}, func(res leases.Result, err error) {
+	t.propose(&table.Op{Kind: table.KindExpire, Name: leaseNames[name], Token: token}, func(res table.Result, err error) {
 		if w := &t.watched[name]; err != nil && w.token == token {
 			w.expiring = false
 			t.expireAt(name, token, n.clock().Add(retry))
@@ -162,21 +163,21 @@ const retry = 100 * time.Millisecond
 
 // propose brings an op into the log under the present epoch, and anew where a bump came
 // in between.
-func (t *tenure) propose(op *leases.Op, done func(leases.Result, error)) {
+func (t *tenure) propose(op *table.Op, done func(table.Result, error)) {
 	n := t.n
 	op.Epoch = t.v.table.Epoch()
 	t.flying++
-	t.v.propose(op, t.term, batch, t.may(), func(res leases.Result, err error) {
+	t.v.propose(op, t.term, batch, t.may(), func(res table.Result, err error) {
 		t.flying--
 		switch {
-		case err == nil && res.Outcome == leases.StaleEpoch && n.tenure == t && !t.over:
+		case err == nil && res.Outcome == table.StaleEpoch && n.tenure == t && !t.over:
 			again := *op
 			t.propose(&again, done)
 			return
-		case err == nil && res.Outcome == leases.StaleEpoch:
+		case err == nil && res.Outcome == table.StaleEpoch:
 			err = errNoWindow
 		}
-		if err == nil && (res.Outcome == leases.Freed || res.Outcome == leases.Transferred) {
+		if err == nil && (res.Outcome == table.Freed || res.Outcome == table.Transferred) {
 			t.forget(res.End.Name, res.End.Token)
 		}
 		done(res, err)
@@ -210,15 +211,15 @@ func (t *tenure) forget(name string, token tokens.Token) {
 
 // appliedForeign is called for an op that this node's tenure has not proposed. A table
 // that has caught up sees none (S6).
-func (n *node) appliedForeign(v *server, res leases.Result) {
+func (n *node) appliedForeign(v *server, res table.Result) {
 	t := n.tenure
 	if t == nil || t.v != v {
 		return
 	}
 	switch res.Outcome {
-	case leases.Granted, leases.Transferred:
+	case table.Granted, table.Transferred:
 		t.watch(res.Lease, n.clock().Add(leases.AddDrift(res.Lease.TTL)), false)
-	case leases.Freed:
+	case table.Freed:
 		t.forget(res.End.Name, res.End.Token)
 	}
 }
@@ -233,7 +234,7 @@ func (t *tenure) handle(r *request) {
 	case reclaim:
 		t.n.reply(r, answer{err: errNoGrace})
 	case release:
-		t.finish(r, leases.Op{Kind: leases.KindRelease, Token: r.token})
+		t.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 	case withdraw:
 		t.withdraw(r)
 	case transfer:
@@ -278,41 +279,41 @@ func (t *tenure) renewed(r *request) bool {
 }
 
 // finish proposes the end of a lease, and answers as done whatever it finds.
-func (t *tenure) finish(r *request, op leases.Op) {
+func (t *tenure) finish(r *request, op table.Op) {
 	op.Name, op.Session = leaseNames[r.name], r.session
-	t.propose(&op, func(_ leases.Result, err error) { t.n.reply(r, answer{err: err}) })
+	t.propose(&op, func(_ table.Result, err error) { t.n.reply(r, answer{err: err}) })
 }
 
 func (t *tenure) withdraw(r *request) {
 	t.gone = append(t.gone, r.attempt)
 	t.lines[r.name].drop(t.n, r.attempt)
-	t.finish(r, leases.Op{Kind: leases.KindWithdraw, Attempt: r.attempt})
+	t.finish(r, table.Op{Kind: table.KindWithdraw, Attempt: r.attempt})
 }
 
 // transfer is a release with an heir who waits (W8); without one it is a release.
 func (t *tenure) transfer(r *request) {
 	q, l := &t.lines[r.name], t.find(r.name)
 	if q.proposed != nil || l == nil || l.Token != r.token || l.Session != r.session || len(q.waiting) == 0 {
-		t.finish(r, leases.Op{Kind: leases.KindRelease, Token: r.token})
+		t.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 		return
 	}
 	heir := q.waiting[0]
 	if !t.allows(heir.request.ttl) {
-		t.finish(r, leases.Op{Kind: leases.KindRelease, Token: r.token})
+		t.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 		return
 	}
 	q.waiting = q.waiting[1:]
 	q.proposed = heir
 	h := heir.request
 	t.longer[r.name] = int(h.ttl / time.Millisecond)
-	t.propose(&leases.Op{
-		Kind: leases.KindTransfer, Name: leaseNames[r.name], Session: r.session, Token: r.token,
+	t.propose(&table.Op{
+		Kind: table.KindTransfer, Name: leaseNames[r.name], Session: r.session, Token: r.token,
 		Successor: h.session, Attempt: h.attempt, TTL: h.ttl,
-	}, func(res leases.Result, err error) {
+	}, func(res table.Result, err error) {
 		q.proposed = nil
 		t.longer[r.name] = 0
 		switch {
-		case err == nil && res.Outcome == leases.Transferred:
+		case err == nil && res.Outcome == table.Transferred:
 			t.grant(heir, res.Lease)
 		case t.over || err != nil:
 			t.n.reply(heir.request, answer{err: errNoWindow})
@@ -338,7 +339,7 @@ func (n *node) drain(a authority.Drain) {
 			n.after(0, func() { end(errNotLeading) })
 			return
 		}
-		v.append(entry{of: &proposal{func(_ leases.Result, err error) { end(err) }}})
+		v.append(entry{of: &proposal{func(_ table.Result, err error) { end(err) }}})
 		v.soon()
 	}
 	n.after(n.s.lease/2, func() { end(errDeposed) })

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -22,7 +22,7 @@ func show(t tokens.Token) string {
 	return fmt.Sprintf("%d.%d", t.Epoch(), t.Counter())
 }
 
-func showShard(sh leases.Shard) string {
+func showShard(sh table.Shard) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "epoch %d, closed %v:", sh.Epoch, sh.Closed)
 	for _, l := range sh.Leases {
@@ -31,7 +31,7 @@ func showShard(sh leases.Shard) string {
 	return b.String()
 }
 
-func showOp(op *leases.Op, res leases.Result) string {
+func showOp(op *table.Op, res table.Result) string {
 	s := op.Kind.String()
 	if op.Name != "" {
 		s += " of " + op.Name

@@ -3,9 +3,9 @@ package items
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"time"
 
+	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/tokens/guard"
 )
 
@@ -35,7 +35,7 @@ func pause(ctx context.Context, n int, shortest, longest time.Duration, last err
 		}
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, context.Cause(ctx))
 	}
-	timer := time.NewTimer(rand.N(min(longest, shortest<<min(n, 10))))
+	timer := time.NewTimer(retry.FullJitter(n, shortest, longest))
 	defer timer.Stop()
 	select {
 	case <-timer.C:

@@ -3,8 +3,9 @@ package sqlguard
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"time"
+
+	"github.com/coordd/coordd/internal/retry"
 )
 
 const (
@@ -20,11 +21,7 @@ func pause(ctx context.Context, n int, last error) error {
 	if n == 0 {
 		return nil
 	}
-	most := longest
-	if n < 8 {
-		most = min(most, shortest<<n)
-	}
-	timer := time.NewTimer(rand.N(most))
+	timer := time.NewTimer(retry.FullJitter(n, shortest, longest))
 	defer timer.Stop()
 	select {
 	case <-timer.C:

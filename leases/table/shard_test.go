@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"fmt"
@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -20,7 +21,7 @@ const (
 	version  = 9
 )
 
-var one = Shards{1, MinShardBytes}
+var one = leases.Shards{Count: 1, Bytes: leases.MinShardBytes}
 
 // of3 lets ops be of the tests' epoch.
 func of3(ops ...Op) []Op {
@@ -31,9 +32,9 @@ func of3(ops ...Op) []Op {
 }
 
 // reclaimed is alice's lease of token 5, as it comes out of a reclaim.
-func reclaimed(version uint64) *Lease {
-	return &Lease{
-		Name: "job", Session: alice, Token: token(5), TTL: 15 * time.Second, Owner: Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12},
+func reclaimed(version uint64) *leases.Lease {
+	return &leases.Lease{
+		Name: "job", Session: alice, Token: token(5), TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12},
 		Attributes: []byte("v=1"), AcquiredAt: noon, Stamp: version,
 	}
 }
@@ -49,7 +50,7 @@ func TestApplyToAShard(t *testing.T) {
 		op     Op
 		want   Outcome
 		token  tokens.Token // of Result.Lease
-		ending EndRecord
+		ending leases.EndRecord
 		closed bool // afterwards
 	}{
 		{name: "birth", op: birth(4), want: Ignored},
@@ -63,38 +64,38 @@ func TestApplyToAShard(t *testing.T) {
 
 		{name: "acquire", op: asked, want: Granted, token: first, closed: true},
 		{name: "repeat", before: []Op{asked}, op: asked, want: Repeated, token: first, closed: true},
-		{name: "acquire of what is held", before: []Op{five}, op: heir, want: Refused, token: token(5)},
-		{name: "repeat of an attempt that was reclaimed", before: []Op{five}, op: asked, want: Refused, token: token(5)},
-		{name: "withdraw of an attempt that was reclaimed", before: []Op{five}, op: withdraw("job", alice, try1), want: Absent, ending: EndRecord{Name: "job"}},
-		{name: "withdraw", before: []Op{asked}, op: withdraw("job", alice, try1), want: Freed, token: first, ending: EndRecord{"job", first, ReasonWithdrawn, 0}, closed: true},
-		{name: "release", before: []Op{asked}, op: release("job", alice, first), want: Freed, token: first, ending: EndRecord{"job", first, ReasonReleased, 0}, closed: true},
-		{name: "release of a reclaimed lease", before: []Op{five}, op: release("job", alice, token(5)), want: Freed, token: token(5), ending: EndRecord{"job", token(5), ReasonReleased, 0}},
-		{name: "release of an unknown lease", op: release("job", alice, token(5)), want: Absent, ending: EndRecord{Name: "job", Token: token(5)}},
+		{name: "acquire of what is held", before: []Op{five}, op: heir, want: Rejected, token: token(5)},
+		{name: "repeat of an attempt that was reclaimed", before: []Op{five}, op: asked, want: Rejected, token: token(5)},
+		{name: "withdraw of an attempt that was reclaimed", before: []Op{five}, op: withdraw("job", alice, try1), want: Absent, ending: leases.EndRecord{Name: "job"}},
+		{name: "withdraw", before: []Op{asked}, op: withdraw("job", alice, try1), want: Freed, token: first, ending: leases.EndRecord{"job", first, leases.ReasonWithdrawn, 0}, closed: true},
+		{name: "release", before: []Op{asked}, op: release("job", alice, first), want: Freed, token: first, ending: leases.EndRecord{"job", first, leases.ReasonReleased, 0}, closed: true},
+		{name: "release of a reclaimed lease", before: []Op{five}, op: release("job", alice, token(5)), want: Freed, token: token(5), ending: leases.EndRecord{"job", token(5), leases.ReasonReleased, 0}},
+		{name: "release of an unknown lease", op: release("job", alice, token(5)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(5)}},
 		{name: "break", before: []Op{five}, op: breaks("job", token(5)), want: Marked, token: token(5)},
-		{name: "break now", before: []Op{five}, op: breakNow("job", token(5)), want: Freed, token: token(5), ending: EndRecord{"job", token(5), ReasonBroken, 0}},
-		{name: "transfer", before: []Op{five}, op: transfer(alice, token(5), heir), want: Transferred, token: first, ending: EndRecord{"job", token(5), ReasonTransferred, first}, closed: true},
-		{name: "transfer twice", before: []Op{five, transfer(alice, token(5), heir)}, op: transfer(alice, token(5), heir), want: Absent, ending: EndRecord{"job", token(5), ReasonTransferred, first}, closed: true},
-		{name: "expire", before: []Op{five}, op: expire("job", token(5)), want: Freed, token: token(5), ending: EndRecord{"job", token(5), ReasonExpired, 0}},
-		{name: "expire of what rested", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version }), want: Freed, token: token(5), ending: EndRecord{"job", token(5), ReasonExpired, 0}},
-		{name: "expire of what was renewed since", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version - 1 }), want: Refused, token: token(5)},
+		{name: "break now", before: []Op{five}, op: breakNow("job", token(5)), want: Freed, token: token(5), ending: leases.EndRecord{"job", token(5), leases.ReasonBroken, 0}},
+		{name: "transfer", before: []Op{five}, op: transfer(alice, token(5), heir), want: Transferred, token: first, ending: leases.EndRecord{"job", token(5), leases.ReasonTransferred, first}, closed: true},
+		{name: "transfer twice", before: []Op{five, transfer(alice, token(5), heir)}, op: transfer(alice, token(5), heir), want: Absent, ending: leases.EndRecord{"job", token(5), leases.ReasonTransferred, first}, closed: true},
+		{name: "expire", before: []Op{five}, op: expire("job", token(5)), want: Freed, token: token(5), ending: leases.EndRecord{"job", token(5), leases.ReasonExpired, 0}},
+		{name: "expire of what rested", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version }), want: Freed, token: token(5), ending: leases.EndRecord{"job", token(5), leases.ReasonExpired, 0}},
+		{name: "expire of what was renewed since", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version - 1 }), want: Rejected, token: token(5)},
 
 		{name: "renew", before: []Op{asked}, op: renew("job", alice, first), want: Renewed, token: first, closed: true},
 		{name: "renew of a reclaimed lease", before: []Op{five}, op: renew("job", alice, token(5)), want: Renewed, token: token(5)},
-		{name: "renew of another token", before: []Op{asked}, op: renew("job", alice, token(5)), want: Absent, ending: EndRecord{Name: "job", Token: token(5)}, closed: true},
-		{name: "renew by another session", before: []Op{five}, op: renew("job", bob, token(5)), want: Absent, ending: EndRecord{Name: "job", Token: token(5)}},
-		{name: "renew of an unknown lease", op: renew("job", alice, token(5)), want: Absent, ending: EndRecord{Name: "job", Token: token(5)}},
-		{name: "renew after the release", before: []Op{asked, release("job", alice, first)}, op: renew("job", alice, first), want: Absent, ending: EndRecord{"job", first, ReasonReleased, 0}, closed: true},
-		{name: "renew of a broken lease", before: []Op{five, breaks("job", token(5))}, op: renew("job", alice, token(5)), want: Absent, ending: EndRecord{"job", token(5), ReasonBroken, 0}},
+		{name: "renew of another token", before: []Op{asked}, op: renew("job", alice, token(5)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(5)}, closed: true},
+		{name: "renew by another session", before: []Op{five}, op: renew("job", bob, token(5)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(5)}},
+		{name: "renew of an unknown lease", op: renew("job", alice, token(5)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(5)}},
+		{name: "renew after the release", before: []Op{asked, release("job", alice, first)}, op: renew("job", alice, first), want: Absent, ending: leases.EndRecord{"job", first, leases.ReasonReleased, 0}, closed: true},
+		{name: "renew of a broken lease", before: []Op{five, breaks("job", token(5))}, op: renew("job", alice, token(5)), want: Absent, ending: leases.EndRecord{"job", token(5), leases.ReasonBroken, 0}},
 
 		{name: "reclaim", op: five, want: Reclaimed, token: token(5)},
 		{name: "reclaim of a former fallback's lease", op: reclaim(asked, tokens.New(2, 7)), want: Reclaimed, token: tokens.New(2, 7)},
-		{name: "reclaim of this epoch's token", op: reclaim(asked, tokens.New(fallback, 7)), want: Absent, ending: EndRecord{Name: "job", Token: tokens.New(fallback, 7)}},
-		{name: "reclaim of a later epoch's token", op: reclaim(asked, tokens.New(fallback+1, 7)), want: Absent, ending: EndRecord{Name: "job", Token: tokens.New(fallback+1, 7)}},
+		{name: "reclaim of this epoch's token", op: reclaim(asked, tokens.New(fallback, 7)), want: Absent, ending: leases.EndRecord{Name: "job", Token: tokens.New(fallback, 7)}},
+		{name: "reclaim of a later epoch's token", op: reclaim(asked, tokens.New(fallback+1, 7)), want: Absent, ending: leases.EndRecord{Name: "job", Token: tokens.New(fallback+1, 7)}},
 		{name: "reclaim twice", before: []Op{five}, op: five, want: Reclaimed, token: token(5)},
 		{name: "reclaim with another ttl", before: []Op{five}, op: with(five, func(op *Op) { op.TTL = time.Minute }), want: Reclaimed, token: token(5)},
-		{name: "reclaim of a broken lease", before: []Op{five, breaks("job", token(5))}, op: five, want: Absent, ending: EndRecord{"job", token(5), ReasonBroken, 0}},
-		{name: "reclaim of a lesser token", before: []Op{five}, op: reclaim(heir, token(4)), want: Refused, token: token(5)},
-		{name: "reclaim of the same token by another session", before: []Op{five}, op: reclaim(heir, token(5)), want: Refused, token: token(5)},
+		{name: "reclaim of a broken lease", before: []Op{five, breaks("job", token(5))}, op: five, want: Absent, ending: leases.EndRecord{"job", token(5), leases.ReasonBroken, 0}},
+		{name: "reclaim of a lesser token", before: []Op{five}, op: reclaim(heir, token(4)), want: Rejected, token: token(5)},
+		{name: "reclaim of the same token by another session", before: []Op{five}, op: reclaim(heir, token(5)), want: Rejected, token: token(5)},
 		{name: "reclaim of a greater token", before: []Op{five}, op: reclaim(heir, token(6)), want: Reclaimed, token: token(6)},
 		{name: "reclaim of a greater token over a broken lease", before: []Op{five, breaks("job", token(5))}, op: reclaim(heir, token(6)), want: Reclaimed, token: token(6)},
 		{name: "reclaim of a greater token by the same holder", before: []Op{five}, op: reclaim(asked, token(6)), want: Reclaimed, token: token(6)},
@@ -108,7 +109,7 @@ func TestApplyToAShard(t *testing.T) {
 		{name: "reclaim of a reserved name", op: reclaim(acquire("@job", alice, try1), token(5)), want: Ignored},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			table := OpenShard(Shard{Epoch: fallback}, 0, one, version)
+			table := OpenShard(rules.Set{}, Shard{Epoch: fallback}, 0, one, version)
 			apply(table, of3(c.before...)...)
 			revision, before := table.Revision(), table.Shard()
 			op := c.op
@@ -145,8 +146,8 @@ func TestApplyToAShard(t *testing.T) {
 // and of no other; what a node was handed before stays as it was.
 func TestStamps(t *testing.T) {
 	s := Shard{Epoch: fallback}
-	open := func(version uint64, ops ...Op) *Lease {
-		table := OpenShard(s, 0, one, version)
+	open := func(version uint64, ops ...Op) *leases.Lease {
+		table := OpenShard(rules.Set{}, s, 0, one, version)
 		for _, op := range of3(ops...) {
 			if r := table.Apply(op); r.Outcome == Ignored || r.Outcome == Absent {
 				t.Fatalf("%v: got %v", op.Kind, r.Outcome)
@@ -183,7 +184,7 @@ func TestStamps(t *testing.T) {
 
 // A register that was never written is not served.
 func TestShardOfNoEpoch(t *testing.T) {
-	table := OpenShard(Shard{}, 0, one, 1)
+	table := OpenShard(rules.Set{}, Shard{}, 0, one, 1)
 	for _, op := range []Op{acquire("job", alice, try1), reclaim(acquire("job", alice, try1), token(5)), renew("job", alice, token(5))} {
 		op.Epoch = 0
 		if r := table.Apply(op); r.Outcome != NotBootstrapped {
@@ -195,17 +196,17 @@ func TestShardOfNoEpoch(t *testing.T) {
 			t.Errorf("got %v, want the panic %s", got, want)
 		}
 	}()
-	OpenShard(Shard{}, 1, one, 1)
+	OpenShard(rules.Set{}, Shard{}, 1, one, 1)
 }
 
 // Every name belongs to one shard, which alone takes ops for it.
 func TestNamesOfOtherShards(t *testing.T) {
-	shards := Shards{4, MinShardBytes}
+	shards := leases.Shards{Count: 4, Bytes: leases.MinShardBytes}
 	for n := range 40 {
 		name := fmt.Sprintf("job%d", n)
 		var takers []uint32
 		for index := range shards.Count {
-			table := OpenShard(Shard{Epoch: 1}, index, shards, 1)
+			table := OpenShard(rules.Set{}, Shard{Epoch: 1}, index, shards, 1)
 			if r := table.Apply(acquire(name, alice, try1)); r.Outcome == Granted {
 				takers = append(takers, index)
 			} else if r.Outcome != Ignored {
@@ -221,20 +222,20 @@ func TestNamesOfOtherShards(t *testing.T) {
 // Tokens of different shards are different, and each shard's grow up to the end of
 // the counter's range.
 func TestShardCounters(t *testing.T) {
-	name := func(shards Shards, index uint32) string {
+	name := func(shards leases.Shards, index uint32) string {
 		for n := 0; ; n++ {
 			if name := fmt.Sprintf("job%d", n); shards.Of(name) == index {
 				return name
 			}
 		}
 	}
-	for _, count := range []uint32{1, 3, 256, MaxShards} {
-		shards := Shards{count, MinShardBytes}
+	for _, count := range []uint32{1, 3, 256, leases.MaxShards} {
+		shards := leases.Shards{Count: count, Bytes: leases.MinShardBytes}
 		seen := map[tokens.Token]bool{}
 		for _, index := range slices.Compact([]uint32{0, count / 2, count - 1}) {
 			last := (math.MaxUint32 - index) / count // counter of the shard's last grant
 			for _, from := range []uint32{0, last - 3} {
-				table := OpenShard(Shard{Epoch: tokens.MaxEpoch, Counter: from}, index, shards, 1)
+				table := OpenShard(rules.Set{}, Shard{Epoch: tokens.MaxEpoch, Counter: from}, index, shards, 1)
 				job, newest := name(shards, index), table.Newest()
 				for c := from + 1; c <= from+4; c++ {
 					r := table.Apply(with(acquire(job, alice, try1), func(op *Op) { op.Epoch = tokens.MaxEpoch }))
@@ -266,12 +267,12 @@ func TestShardCounters(t *testing.T) {
 // a counter that no grant can have led to grants nothing either.
 func TestShardCounterUsedUp(t *testing.T) {
 	for _, counter := range []uint32{math.MaxUint32 / 2, math.MaxUint32} {
-		table := OpenShard(Shard{Epoch: fallback, Counter: counter, Leases: []*Lease{reclaimed(3)}}, Shards{2, 1024}.Of("job"), Shards{2, 1024}, version)
+		table := OpenShard(rules.Set{}, Shard{Epoch: fallback, Counter: counter, Leases: []*leases.Lease{reclaimed(3)}}, leases.Shards{Count: 2, Bytes: 1024}.Of("job"), leases.Shards{Count: 2, Bytes: 1024}, version)
 		if got := table.Newest(); got.Epoch() != fallback || counter == math.MaxUint32 && got.Counter() != math.MaxUint32 {
 			t.Errorf("counter %d: got newest token %v", counter, got)
 		}
 		r := apply(table, of3(transfer(alice, token(5), acquire("job", bob, try2)))...)
-		if r.Outcome != Freed || r.End.Reason != ReasonReleased || table.Shard().Closed {
+		if r.Outcome != Freed || r.End.Reason != leases.ReasonReleased || table.Shard().Closed {
 			t.Errorf("counter %d: got %v, %+v, closed %v, want a plain release", counter, r.Outcome, r.End, table.Shard().Closed)
 		}
 		if r := apply(table, of3(acquire("job", bob, try2))...); r.Outcome != TokensExhausted {
@@ -286,12 +287,12 @@ func TestRoom(t *testing.T) {
 	names := []string{"a", "b", "c", "d"}
 	full := acquire("job", alice, try1)
 	each := cost("a", full.Owner, full.Attributes)
-	if each*3 > MinShardBytes || each*4 <= MinShardBytes {
-		t.Fatalf("a lease costs %d bytes: the test wants room for three in %d", each, MinShardBytes)
+	if each*3 > leases.MinShardBytes || each*4 <= leases.MinShardBytes {
+		t.Fatalf("a lease costs %d bytes: the test wants room for three in %d", each, leases.MinShardBytes)
 	}
-	raft := NewTable()
+	raft := New(rules.Set{})
 	apply(raft, with(birth(1), func(op *Op) { op.Shards = one }))
-	for what, table := range map[string]*Table{"raft": raft, "shard": OpenShard(Shard{Epoch: 1}, 0, one, 1)} {
+	for what, table := range map[string]*Table{"raft": raft, "shard": OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, one, 1)} {
 		for i, name := range names {
 			want := Granted
 			if i == 3 {
@@ -310,14 +311,14 @@ func TestRoom(t *testing.T) {
 			t.Errorf("%s: a transfer in the giver's room: got %v, %d bytes", what, r.Outcome, table.Fill()[0])
 		}
 		r := table.Apply(transfer(alice, token(2), longer))
-		if r.Outcome != Freed || r.End != (EndRecord{"b", token(2), ReasonReleased, 0}) || table.Fill()[0] != 2*each {
+		if r.Outcome != Freed || r.End != (leases.EndRecord{"b", token(2), leases.ReasonReleased, 0}) || table.Fill()[0] != 2*each {
 			t.Errorf("%s: a transfer that needs more: got %v, %+v, want a plain release", what, r.Outcome, r.End)
 		}
 		if r := table.Apply(acquire("d", alice, try1)); r.Outcome != Granted {
 			t.Errorf("%s: into the room that was given back: got %v", what, r.Outcome)
 		}
 	}
-	table := OpenShard(Shard{Epoch: fallback}, 0, one, 1)
+	table := OpenShard(rules.Set{}, Shard{Epoch: fallback}, 0, one, 1)
 	for i, name := range names {
 		if r := apply(table, of3(reclaim(acquire(name, alice, try1), token(uint32(i+1))))...); r.Outcome != Reclaimed {
 			t.Errorf("reclaim %s: got %v", name, r.Outcome)
@@ -336,12 +337,12 @@ func TestRoom(t *testing.T) {
 // A shard takes as much as it has room for, to the last byte.
 func TestRoomToTheLastByte(t *testing.T) {
 	for _, more := range []int{0, 1} {
-		table := OpenShard(Shard{Epoch: 1}, 0, one, 1)
+		table := OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, one, 1)
 		apply(table, acquire("a", alice, try1), acquire("b", alice, try1))
 		last := acquire("c", alice, try1)
-		left := MinShardBytes - int(table.Fill()[0]+cost(last.Name, last.Owner, last.Attributes))
+		left := leases.MinShardBytes - int(table.Fill()[0]+cost(last.Name, last.Owner, last.Attributes))
 		last.Name += strings.Repeat("c", left+more)
-		want, fill := Granted, uint32(MinShardBytes)
+		want, fill := Granted, uint32(leases.MinShardBytes)
 		if more > 0 {
 			want, fill = ShardFull, table.Fill()[0]
 		}
@@ -353,7 +354,7 @@ func TestRoomToTheLastByte(t *testing.T) {
 
 // Each row is a move of a shard, by which of R's epochs Raft has served last.
 func TestMoveShard(t *testing.T) {
-	job := []*Lease{reclaimed(3)}
+	job := []*leases.Lease{reclaimed(3)}
 	for _, c := range []struct {
 		name        string
 		shard       Shard
@@ -374,7 +375,7 @@ func TestMoveShard(t *testing.T) {
 		{"at that epoch", Shard{4, false, 7, job}, 4, 1, Shard{4, false, 7, job}},
 		{"beyond that epoch", Shard{5, false, 7, job}, 4, 4, Shard{5, false, 7, job}},
 	} {
-		if got := MoveShard(c.shard, c.epoch, c.raft); !reflect.DeepEqual(got, c.want) {
+		if got := MoveShard(rules.Set{}, c.shard, c.epoch, c.raft); !reflect.DeepEqual(got, c.want) {
 			t.Errorf("%s: got %+v, want %+v", c.name, got, c.want)
 		}
 	}
@@ -391,27 +392,27 @@ func TestRulesOff(t *testing.T) {
 		wrong func(set rules.Set) bool
 	}{
 		{rules.ShardCloses, func(set rules.Set) bool { // a lease comes back that was granted anew
-			table := OpenShardUnder(set, Shard{Epoch: fallback}, 0, one, version)
+			table := OpenShard(set, Shard{Epoch: fallback}, 0, one, version)
 			apply(table, grantAndRelease...)
 			return apply(table, of3(five)...).Outcome == Reclaimed
 		}},
 		{rules.KeptShardCloses, func(set rules.Set) bool { // the same, where a node behind the times has granted
-			granted := apply(OpenShardUnder(set, Shard{Epoch: fallback - 1}, 0, one, version), with(bob1, func(op *Op) { op.Epoch = fallback - 1 }))
-			s := Shard{Epoch: fallback - 1, Closed: true, Counter: 1, Leases: []*Lease{granted.Lease}}
-			table := OpenShardUnder(set, MoveShardUnder(set, s, fallback, 1), 0, one, version)
+			granted := apply(OpenShard(set, Shard{Epoch: fallback - 1}, 0, one, version), with(bob1, func(op *Op) { op.Epoch = fallback - 1 }))
+			s := Shard{Epoch: fallback - 1, Closed: true, Counter: 1, Leases: []*leases.Lease{granted.Lease}}
+			table := OpenShard(set, MoveShard(set, s, fallback, 1), 0, one, version)
 			apply(table, of3(release("job", bob, granted.Lease.Token))...)
 			return apply(table, of3(five)...).Outcome == Reclaimed
 		}},
 		{rules.MoveByRaftEpoch, func(set rules.Set) bool { // a lease comes back that Raft has seen end
-			return len(MoveShardUnder(set, Shard{Epoch: 2, Leases: []*Lease{reclaimed(3)}}, 5, 4).Leases) > 0
+			return len(MoveShard(set, Shard{Epoch: 2, Leases: []*leases.Lease{reclaimed(3)}}, 5, 4).Leases) > 0
 		}},
 		{rules.StampUnique, func(set rules.Set) bool { // a lease ends that was renewed since it was seen
-			seen := apply(OpenShardUnder(set, Shard{Epoch: fallback}, 0, one, 5), of3(five)...).Lease.Stamp
-			table := OpenShardUnder(set, Shard{Epoch: fallback}, 0, one, 9) // of a later fallback
+			seen := apply(OpenShard(set, Shard{Epoch: fallback}, 0, one, 5), of3(five)...).Lease.Stamp
+			table := OpenShard(set, Shard{Epoch: fallback}, 0, one, 9) // of a later fallback
 			return apply(table, of3(five, with(expire("job", token(5)), func(op *Op) { op.Stamp = seen }))...).Outcome == Freed
 		}},
 		{rules.ImportGreater, func(set rules.Set) bool { // a token is handed out twice
-			table := NewTableUnder(set)
+			table := New(set)
 			job := with(acquire("job", alice, try1), func(op *Op) { op.Epoch = 2 })
 			twice := []Op{part(2, imported("other", bob, token(1))), importAll(2, 1)}
 			first := apply(table, append([]Op{birth(1)}, append(twice, job)...)...).Lease
@@ -419,13 +420,13 @@ func TestRulesOff(t *testing.T) {
 			return again.Outcome == Granted && again.Lease.Token == first.Token
 		}},
 		{rules.BumpGreater, func(set rules.Set) bool { // the same
-			table := NewTableUnder(set)
+			table := New(set)
 			first := apply(table, birth(1), acquire("a", alice, try1)).Lease
 			again := apply(table, bump(1), acquire("b", bob, try1)).Lease
 			return again.Token == first.Token
 		}},
 		{rules.ReclaimEpoch, func(set rules.Set) bool { // a reclaim from before the takeover is taken for one of a living holder
-			table := OpenShardUnder(set, Shard{Epoch: fallback}, 0, one, version)
+			table := OpenShard(set, Shard{Epoch: fallback}, 0, one, version)
 			return table.Apply(with(five, func(op *Op) { op.Epoch = fallback - 1 })).Outcome == Reclaimed
 		}},
 	} {

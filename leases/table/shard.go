@@ -1,49 +1,11 @@
-package leases
+package table
 
 import (
 	"fmt"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 )
-
-// Shards says how leases are shared out among the registers of an arbiter. It is
-// fixed for the life of a cluster; the zero value is a cluster without an arbiter.
-type Shards struct {
-	Count uint32 `json:"count"` // 1 to MaxShards
-	Bytes uint32 `json:"bytes"` // how much the leases of one shard may take up, encoded
-}
-
-// Bounds and defaults of Shards.
-const (
-	DefaultShards     = 256
-	MaxShards         = 4096
-	DefaultShardBytes = 64 << 10
-	MinShardBytes     = 1 << 10
-	MaxShardBytes     = 256 << 10
-)
-
-// ShardHash names how a name's shard is found, for people and later releases.
-const ShardHash = "fnv-1a-64"
-
-// Of returns the shard of a lease name: its FNV-1a hash of 64 bits, modulo Count.
-func (s Shards) Of(name string) uint32 {
-	const offset, prime = 14695981039346656037, 1099511628211
-	h := uint64(offset)
-	for i := range len(name) {
-		h = (h ^ uint64(name[i])) * prime
-	}
-	return uint32(h % uint64(s.Count))
-}
-
-func (s Shards) invalid() *InvalidError {
-	switch {
-	case s.Count < 1 || s.Count > MaxShards:
-		return &InvalidError{Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", MaxShards)}
-	case s.Bytes < MinShardBytes || s.Bytes > MaxShardBytes:
-		return &InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d", MinShardBytes, MaxShardBytes)}
-	}
-	return nil
-}
 
 // Shard is the content of one shard register.
 type Shard struct {
@@ -56,7 +18,7 @@ type Shard struct {
 	Counter uint32
 	// Leases are in the order of their names. Each one's Stamp is the version of the
 	// register with which it was last granted, renewed or reclaimed.
-	Leases []*Lease
+	Leases []*leases.Lease
 }
 
 // MoveShard brings a shard to a greater epoch, in which it is to be served or sealed.
@@ -65,12 +27,7 @@ type Shard struct {
 // Otherwise its leases are current: they are kept, and the shard is closed, since a
 // node that knows of no greater epoch may have granted there. A shard that is of
 // that epoch already, or beyond it, stays as it is.
-func MoveShard(s Shard, epoch, raftEpoch uint32) Shard {
-	return MoveShardUnder(rules.Set{}, s, epoch, raftEpoch)
-}
-
-// MoveShardUnder is MoveShard for this module's own tests, which switch rules off.
-func MoveShardUnder(set rules.Set, s Shard, epoch, raftEpoch uint32) Shard {
+func MoveShard(set rules.Set, s Shard, epoch, raftEpoch uint32) Shard {
 	if s.Epoch >= epoch {
 		return s
 	}
@@ -95,16 +52,11 @@ type openShard struct {
 // every lease that is granted, renewed or reclaimed. Birth, Bump, ImportPart, Import
 // and Adopt are Ignored by it, as are names of other shards. It remembers the leases
 // that have ended since it was opened. The lease pointers are shared with s.
-func OpenShard(s Shard, index uint32, shards Shards, stamp uint64) *Table {
-	return OpenShardUnder(rules.Set{}, s, index, shards, stamp)
-}
-
-// OpenShardUnder is OpenShard for this module's own tests, which switch rules off.
-func OpenShardUnder(set rules.Set, s Shard, index uint32, shards Shards, stamp uint64) *Table {
+func OpenShard(set rules.Set, s Shard, index uint32, shards leases.Shards, stamp uint64) *Table {
 	if index >= shards.Count {
 		panic(fmt.Sprintf("leases: shard %d of %d", index, shards.Count))
 	}
-	t := NewTableUnder(set)
+	t := New(set)
 	t.epoch, t.counter = s.Epoch, s.Counter
 	t.shard = &openShard{index: index, stamp: stamp, closed: s.Closed}
 	t.held.shards, t.held.fill = shards, make([]uint32, 1)
@@ -143,7 +95,7 @@ func (s *openShard) granted(set rules.Set) {
 
 // stamp is the Stamp of a lease that is changed now; before is what it was, nil for a
 // new one.
-func (t *Table) stamp(before *Lease) uint64 {
+func (t *Table) stamp(before *leases.Lease) uint64 {
 	switch {
 	case t.shard == nil:
 		return t.revision + 1 // the revision that this op makes

@@ -1,10 +1,11 @@
-package leases
+package table
 
 import (
 	"fmt"
 	"math"
 	"time"
 
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -80,10 +81,10 @@ type Op struct {
 	// epoch. For Birth, Bump, ImportPart and Import it is the epoch to begin.
 	Epoch     uint32
 	Name      string       // all but Birth, Bump, ImportPart, Import and Adopt
-	Session   ID           // Acquire, Withdraw, Release, Transfer, Renew, Reclaim: who asks
-	Attempt   ID           // Acquire, Withdraw; Transfer: the heir's
+	Session   leases.ID    // Acquire, Withdraw, Release, Transfer, Renew, Reclaim: who asks
+	Attempt   leases.ID    // Acquire, Withdraw; Transfer: the heir's
 	Token     tokens.Token // Release, Expire, Break, Transfer, Renew, Reclaim: the lease that is meant
-	Successor ID           // Transfer: the heir's session
+	Successor leases.ID    // Transfer: the heir's session
 	Now       bool         // Break: the name is free at once
 	Stamp     uint64       // Expire in a shard: that of the lease that was seen to rest; 0 elsewhere
 
@@ -91,18 +92,18 @@ type Op struct {
 	// AcquiredAt is the proposer's time of day, for people; it decides nothing,
 	// and is kept in UTC and whole milliseconds from 1970 to 9999; zero is none.
 	TTL        time.Duration
-	Owner      Owner
+	Owner      leases.Owner
 	Attributes []byte
 	AcquiredAt time.Time
 
-	Cluster       ID     // Birth: random, the same in all of the cluster's logs
-	InitialVoters uint32 // Birth: how many members the founder was given, itself included
+	Cluster       leases.ID // Birth: random, the same in all of the cluster's logs
+	InitialVoters uint32    // Birth: how many members the founder was given, itself included
 
 	// Birth, Adopt: how the arbiter's registers share the leases out; the zero value
 	// in a Birth: there is no arbiter.
-	Shards Shards
-	Leases []*Lease // ImportPart: at most MaxPart
-	Count  uint32   // Import: how many leases its parts have handed over
+	Shards leases.Shards
+	Leases []*leases.Lease // ImportPart: at most MaxPart
+	Count  uint32          // Import: how many leases its parts have handed over
 }
 
 // MaxPart is how many leases an ImportPart hands over at most: one entry of the
@@ -123,7 +124,7 @@ func (op Op) Validate() error {
 	return nil
 }
 
-func (op *Op) invalid() *InvalidError {
+func (op *Op) invalid() *leases.InvalidError {
 	switch op.Kind {
 	case KindBootstrap:
 		return first(required("cluster", op.Cluster), positive("founders", uint64(op.InitialVoters), math.MaxUint32), op.invalidShards())
@@ -146,34 +147,36 @@ func (op *Op) invalid() *InvalidError {
 	case KindImportPart:
 		return op.invalidPart()
 	case KindAdopt:
-		return op.Shards.invalid()
+		return invalidShards(op.Shards)
 	default:
-		return &InvalidError{Field: "op", Value: op.Kind.String(), Want: "a kind that this release knows"}
+		return &leases.InvalidError{Field: "op", Value: op.Kind.String(), Want: "a kind that this release knows"}
 	}
 }
 
-func (op *Op) invalidTerms() *InvalidError { return invalidTerms(op.TTL, op.Owner, op.Attributes) }
+func (op *Op) invalidTerms() *leases.InvalidError {
+	return invalidTerms(op.TTL, op.Owner, op.Attributes)
+}
 
 // invalidTerms looks at what is kept with a lease.
-func invalidTerms(ttl time.Duration, o Owner, attributes []byte) *InvalidError {
+func invalidTerms(ttl time.Duration, o leases.Owner, attributes []byte) *leases.InvalidError {
 	return first(
-		wholeTTL(ttl), size("owner label", len(o.Label), 0, MaxLabel), size("owner site", len(o.Site), 0, MaxLabel),
-		size("owner host", len(o.Host), 0, MaxLabel), size("attributes", len(attributes), 0, MaxAttributes))
+		wholeTTL(ttl), size("owner label", len(o.Label), 0, leases.MaxLabel), size("owner site", len(o.Site), 0, leases.MaxLabel),
+		size("owner host", len(o.Host), 0, leases.MaxLabel), size("attributes", len(attributes), 0, leases.MaxAttributes))
 }
 
-func (op *Op) invalidShards() *InvalidError {
-	if op.Shards == (Shards{}) {
+func (op *Op) invalidShards() *leases.InvalidError {
+	if op.Shards == (leases.Shards{}) {
 		return nil
 	}
-	return op.Shards.invalid()
+	return invalidShards(op.Shards)
 }
 
-func (op *Op) invalidPart() *InvalidError {
+func (op *Op) invalidPart() *leases.InvalidError {
 	if len(op.Leases) > MaxPart {
-		return &InvalidError{Field: "leases", Value: fmt.Sprint(len(op.Leases)), Want: fmt.Sprintf("at most %d", MaxPart)}
+		return &leases.InvalidError{Field: "leases", Value: fmt.Sprint(len(op.Leases)), Want: fmt.Sprintf("at most %d", MaxPart)}
 	}
 	for _, l := range op.Leases {
-		if err := l.invalid(); err != nil {
+		if err := invalidLease(l); err != nil {
 			return err
 		}
 	}
@@ -181,7 +184,7 @@ func (op *Op) invalidPart() *InvalidError {
 }
 
 // first returns the first error there is, or nil.
-func first(errs ...*InvalidError) *InvalidError {
+func first(errs ...*leases.InvalidError) *leases.InvalidError {
 	for _, err := range errs {
 		if err != nil {
 			return err
@@ -190,36 +193,36 @@ func first(errs ...*InvalidError) *InvalidError {
 	return nil
 }
 
-func nameSize(name string) *InvalidError { return size("name", len(name), 1, MaxName) }
+func nameSize(name string) *leases.InvalidError { return size("name", len(name), 1, leases.MaxName) }
 
-func positiveToken(t tokens.Token) *InvalidError {
+func positiveToken(t tokens.Token) *leases.InvalidError {
 	return positive("token", uint64(t), uint64(tokens.Max))
 }
 
-func required(field string, id ID) *InvalidError {
+func required(field string, id leases.ID) *leases.InvalidError {
 	if id.IsZero() {
-		return &InvalidError{Field: field, Value: "none", Want: "16 bytes that are not all zero"}
+		return &leases.InvalidError{Field: field, Value: "none", Want: "16 bytes that are not all zero"}
 	}
 	return nil
 }
 
-func size(field string, n, least, most int) *InvalidError {
+func size(field string, n, least, most int) *leases.InvalidError {
 	if n < least || n > most {
-		return &InvalidError{Field: field, Value: fmt.Sprintf("%d bytes", n), Want: fmt.Sprintf("%d to %d bytes", least, most)}
+		return &leases.InvalidError{Field: field, Value: fmt.Sprintf("%d bytes", n), Want: fmt.Sprintf("%d to %d bytes", least, most)}
 	}
 	return nil
 }
 
-func positive(field string, n, most uint64) *InvalidError {
+func positive(field string, n, most uint64) *leases.InvalidError {
 	if n == 0 || n > most {
-		return &InvalidError{Field: field, Value: fmt.Sprint(n), Want: fmt.Sprintf("1 to %d", most)}
+		return &leases.InvalidError{Field: field, Value: fmt.Sprint(n), Want: fmt.Sprintf("1 to %d", most)}
 	}
 	return nil
 }
 
-func wholeTTL(d time.Duration) *InvalidError {
+func wholeTTL(d time.Duration) *leases.InvalidError {
 	if d <= 0 || d > maxOpTTL || d%time.Millisecond != 0 {
-		return &InvalidError{Field: "ttl", Value: d.String(), Want: fmt.Sprintf("whole milliseconds up to %v", maxOpTTL)}
+		return &leases.InvalidError{Field: "ttl", Value: d.String(), Want: fmt.Sprintf("whole milliseconds up to %v", maxOpTTL)}
 	}
 	return nil
 }
@@ -241,9 +244,9 @@ const (
 	// Mismatch: like Repeated, but the repeat differs from its first copy in
 	// Result.Field. Of an Import: not as many leases are staged as it counts.
 	Mismatch
-	// Refused: Result.Lease holds the name: it is of another attempt, has another token
+	// Rejected: Result.Lease holds the name: it is of another attempt, has another token
 	// than the one that is reclaimed, or has been renewed since it was seen to rest.
-	Refused
+	Rejected
 	// TokensExhausted: the range of the counter or of the epochs is exhausted.
 	TokensExhausted
 	// Freed: the op ended Result.Lease; Result.Ending tells how.
@@ -281,7 +284,7 @@ const (
 )
 
 var outcomes = [...]string{
-	Ignored: "ignored", Granted: "granted", Repeated: "repeated", Mismatch: "mismatch", Refused: "refused", TokensExhausted: "used up",
+	Ignored: "ignored", Granted: "granted", Repeated: "repeated", Mismatch: "mismatch", Rejected: "refused", TokensExhausted: "used up",
 	Freed: "freed", Absent: "absent", Bootstrapped: "born", Bumped: "bumped", StaleEpoch: "stale epoch", NotBootstrapped: "unborn",
 	Marked: "marked", Transferred: "transferred", Staged: "staged", Imported: "imported", Adopted: "adopted",
 	Renewed: "renewed", Reclaimed: "reclaimed", ShardFull: "no room", Closed: "closed",
@@ -298,7 +301,25 @@ func (o Outcome) String() string {
 // Result answers an Op.
 type Result struct {
 	Outcome Outcome
-	Lease   *Lease    // of all outcomes that name one above
-	End     EndRecord // Freed, Absent, Transferred
-	Field   string    // Mismatch: ttl, owner or attributes; of an Import count, of an Adopt shards
+	Lease   *leases.Lease    // of all outcomes that name one above
+	End     leases.EndRecord // Freed, Absent, Transferred
+	Field   string           // Mismatch: ttl, owner or attributes; of an Import count, of an Adopt shards
+}
+
+// invalid looks for what the encodings cannot carry or the table cannot keep.
+func invalidLease(l *leases.Lease) *leases.InvalidError {
+	if l == nil {
+		return &leases.InvalidError{Field: "lease", Value: "none", Want: "a lease"}
+	}
+	return first(nameSize(l.Name), required("session", l.Session), positiveToken(l.Token), invalidTerms(l.TTL, l.Owner, l.Attributes))
+}
+
+func invalidShards(s leases.Shards) *leases.InvalidError {
+	switch {
+	case s.Count < 1 || s.Count > leases.MaxShards:
+		return &leases.InvalidError{Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", leases.MaxShards)}
+	case s.Bytes < leases.MinShardBytes || s.Bytes > leases.MaxShardBytes:
+		return &leases.InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes)}
+	}
+	return nil
 }

@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bytes"
@@ -10,26 +10,27 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
-// ShardVersion is the format of a shard register, the greatest that this release reads
+// shardVersion is the format of a shard register, the greatest that this release reads
 // and the one that it writes.
-const ShardVersion = 1
+const shardVersion = 1
 
 // EncodeShard returns a shard as its register keeps it: JSON that a person can read, in
 // one form only. It takes up at most what Fill counts, and 96 bytes. It panics if
 // DecodeShard would refuse it, lest a register be lost.
 func EncodeShard(s Shard) []byte {
 	if err := s.invalid(); err != nil {
-		panic("leases: " + err.Error())
+		panic("table: " + err.Error())
 	}
 	return appendShard(nil, s)
 }
 
 func appendShard(b []byte, s Shard) []byte {
 	b = append(b, `{"format":`...)
-	b = strconv.AppendUint(b, ShardVersion, 10)
+	b = strconv.AppendUint(b, shardVersion, 10)
 	b = appendNumber(b, "epoch", uint64(s.Epoch))
 	b = append(b, `,"closed":`...)
 	b = strconv.AppendBool(b, s.Closed)
@@ -45,7 +46,7 @@ func appendShard(b []byte, s Shard) []byte {
 }
 
 // appendRegistered appends a lease as registers keep it.
-func appendRegistered(b []byte, l *Lease) []byte {
+func appendRegistered(b []byte, l *leases.Lease) []byte {
 	b = append(b, `{"name":`...)
 	b = appendText(b, l.Name)
 	b = append(b, `,"holder":"`...)
@@ -60,7 +61,7 @@ func appendRegistered(b []byte, l *Lease) []byte {
 	if l.Broken {
 		b = append(b, `,"broken":true`...)
 	}
-	if l.Owner != (Owner{}) {
+	if l.Owner != (leases.Owner{}) {
 		b = appendOwner(append(b, `,"owner":`...), l.Owner)
 	}
 	if len(l.Attributes) > 0 {
@@ -77,7 +78,7 @@ func appendRegistered(b []byte, l *Lease) []byte {
 // registeredTime is RFC 3339 in UTC, with milliseconds: 24 bytes from 1970 to 9999.
 const registeredTime = "2006-01-02T15:04:05.000Z"
 
-func appendOwner(b []byte, o Owner) []byte {
+func appendOwner(b []byte, o leases.Owner) []byte {
 	b = append(b, '{')
 	for _, f := range [...]struct{ field, value string }{{"label", o.Label}, {"site", o.Site}, {"host", o.Host}} {
 		if f.value != "" {
@@ -128,7 +129,7 @@ const leaseCost = len(`{"name":"","holder":"0123456789abcdef0123456789abcdef","t
 // often it is renewed, or broken, it keeps the room that it was granted with. Every
 // release has to come to the same, since grants are refused by it (W9): a release that
 // encodes leases otherwise goes on counting so, and encodes them no longer than this.
-func cost(name string, o Owner, attributes []byte) uint32 {
+func cost(name string, o leases.Owner, attributes []byte) uint32 {
 	n := leaseCost + textCost(name) + textCost(o.Label) + textCost(o.Site) + textCost(o.Host)
 	return uint32(n + (len(attributes)+2)/3*4)
 }
@@ -157,16 +158,16 @@ type registered struct {
 }
 
 type registeredLease struct {
-	Name       string `json:"name"`
-	Holder     ID     `json:"holder"`
-	Token      uint64 `json:"token"`
-	TTL        uint32 `json:"ttl_ms"`
-	Attempt    ID     `json:"attempt"`
-	Stamp      uint64 `json:"stamp"`
-	Broken     bool   `json:"broken"`
-	Owner      Owner  `json:"owner"`
-	Attributes []byte `json:"attributes"`
-	AcquiredAt string `json:"acquired_at"`
+	Name       string       `json:"name"`
+	Holder     leases.ID    `json:"holder"`
+	Token      uint64       `json:"token"`
+	TTL        uint32       `json:"ttl_ms"`
+	Attempt    leases.ID    `json:"attempt"`
+	Stamp      uint64       `json:"stamp"`
+	Broken     bool         `json:"broken"`
+	Owner      leases.Owner `json:"owner"`
+	Attributes []byte       `json:"attributes"`
+	AcquiredAt string       `json:"acquired_at"`
 }
 
 // DecodeShard reads what EncodeShard has written; no bytes are the zero Shard. A
@@ -183,10 +184,10 @@ func DecodeShard(b []byte) (Shard, error) {
 	var head struct {
 		Format uint32 `json:"format"`
 	}
-	if json.Unmarshal(b, &head) == nil && head.Format > ShardVersion {
-		return Shard{}, &UnreadableError{Format: "shard register", Version: head.Format, MaxVersion: ShardVersion}
+	if json.Unmarshal(b, &head) == nil && head.Format > shardVersion {
+		return Shard{}, &leases.UnreadableError{Format: "shard register", Version: head.Format, MaxVersion: shardVersion}
 	}
-	return Shard{}, fmt.Errorf("shard register: %w: %w", ErrCorrupt, err)
+	return Shard{}, fmt.Errorf("shard register: %w: %w", leases.ErrCorrupt, err)
 }
 
 func decodeShard(b []byte) (Shard, error) {
@@ -221,8 +222,8 @@ func common(a, b []byte) (n int) {
 	return n
 }
 
-func (r *registeredLease) lease() (*Lease, error) {
-	l := &Lease{
+func (r *registeredLease) lease() (*leases.Lease, error) {
+	l := &leases.Lease{
 		Name: r.Name, Session: r.Holder, Attempt: r.Attempt, Token: tokens.Token(r.Token), TTL: time.Duration(r.TTL) * time.Millisecond,
 		Owner: r.Owner, Stamp: r.Stamp, Broken: r.Broken,
 	}
@@ -249,22 +250,22 @@ func (s *Shard) invalid() error {
 	}
 	var last string // names are never empty, so the first is greater
 	for _, l := range s.Leases {
-		if err := l.invalid(); err != nil {
+		if err := invalidLease(l); err != nil {
 			return err
 		}
 		switch {
 		case l.Name <= last:
-			return fmt.Errorf("lease %q follows lease %q", clip(l.Name, 40), clip(last, 40))
+			return fmt.Errorf("lease %.40q follows lease %.40q", l.Name, last)
 		case l.Name[0] == '@':
-			return fmt.Errorf("lease %q has a reserved name", clip(l.Name, 40))
+			return fmt.Errorf("lease %.40q has a reserved name", l.Name)
 		case !isText(l.Name, l.Owner):
-			return fmt.Errorf("lease %q, or its owner, is not UTF-8", clip(l.Name, 40))
+			return fmt.Errorf("lease %.40q, or its owner, is not UTF-8", l.Name)
 		case l.Token.Epoch() > s.Epoch:
-			return fmt.Errorf("lease %q has token %v, of an epoch after %d", clip(l.Name, 40), l.Token, s.Epoch)
+			return fmt.Errorf("lease %.40q has token %v, of an epoch after %d", l.Name, l.Token, s.Epoch)
 		case l.Stamp == 0:
-			return fmt.Errorf("lease %q has no stamp", clip(l.Name, 40))
+			return fmt.Errorf("lease %.40q has no stamp", l.Name)
 		case !l.AcquiredAt.Equal(fromMillis(toMillis(l.AcquiredAt))):
-			return fmt.Errorf("lease %q has a time of day that is not kept", clip(l.Name, 40))
+			return fmt.Errorf("lease %.40q has a time of day that is not kept", l.Name)
 		}
 		last = l.Name
 	}

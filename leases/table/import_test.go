@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bytes"
@@ -9,12 +9,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
 // imported is a lease that an import brings.
-func imported(name string, session ID, token tokens.Token) *Lease {
-	return &Lease{Name: name, Session: session, Attempt: try1, Token: token, TTL: 15 * time.Second, Owner: Owner{Label: "billing"}, Attributes: []byte("v=1"), AcquiredAt: noon}
+func imported(name string, session leases.ID, token tokens.Token) *leases.Lease {
+	return &leases.Lease{Name: name, Session: session, Attempt: try1, Token: token, TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing"}, Attributes: []byte("v=1"), AcquiredAt: noon}
 }
 
 // held tells what a table holds.
@@ -79,11 +81,11 @@ func TestImport(t *testing.T) {
 		{name: "a bump after the import", before: after(part(2, a), importAll(2, 1)), op: bump(2), want: StaleEpoch, held: []string{"a 1.1"}, epoch: 2},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			table := NewTable()
+			table := New(rules.Set{})
 			apply(table, c.before...)
 			revision, encoding := table.Revision(), encoded(t, table)
 			r := table.Apply(c.op)
-			if r.Outcome != c.want || r.Field != c.field || r.Lease != nil || r.End != (EndRecord{}) {
+			if r.Outcome != c.want || r.Field != c.field || r.Lease != nil || r.End != (leases.EndRecord{}) {
 				t.Fatalf("got %+v, want %v %s", r, c.want, c.field)
 			}
 			if got := held(table); !slices.Equal(got, c.held) || table.Epoch() != c.epoch {
@@ -112,7 +114,7 @@ func TestImport(t *testing.T) {
 
 // What an import brings is held as it was exported, and what is granted next comes after all of it.
 func TestImportKeepsLeases(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(1), acquire("job", alice, try1), bump(4))
 	table.counter = 99
 	l := imported("job", bob, tokens.New(4, 7))
@@ -135,26 +137,26 @@ func TestImportKeepsLeases(t *testing.T) {
 	if r := table.Apply(with(acquire("new", bob, try2), of5)); r.Outcome != Granted || r.Lease.Token != tokens.New(5, 1) {
 		t.Errorf("the next grant: got %v of %+v", r.Outcome, r.Lease)
 	}
-	if r := table.Apply(with(expire("job", tokens.New(4, 7)), of5)); r.Outcome != Freed || r.End.Reason != ReasonBroken {
+	if r := table.Apply(with(expire("job", tokens.New(4, 7)), of5)); r.Outcome != Freed || r.End.Reason != leases.ReasonBroken {
 		t.Errorf("its expiry: got %v, %+v, want it broken", r.Outcome, r.End)
 	}
 }
 
 // A lease without an attempt is nobody's to repeat or to withdraw.
 func TestImportOfAReclaimedLease(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	l := imported("job", alice, token(1))
-	l.Attempt = ID{}
+	l.Attempt = leases.ID{}
 	apply(table, birth(1), part(2, l), importAll(2, 1))
 	of2 := func(op *Op) { op.Epoch = 2 }
 	for _, c := range []struct {
 		op   Op
 		want Outcome
 	}{
-		{acquire("job", alice, try1), Refused},
+		{acquire("job", alice, try1), Rejected},
 		{withdraw("job", alice, try1), Absent},
-		{acquire("job", alice, ID{}), Ignored},
-		{withdraw("job", alice, ID{}), Ignored},
+		{acquire("job", alice, leases.ID{}), Ignored},
+		{withdraw("job", alice, leases.ID{}), Ignored},
 		{release("job", alice, token(1)), Freed},
 	} {
 		if r := table.Apply(with(c.op, of2)); r.Outcome != c.want {
@@ -173,13 +175,13 @@ func TestImportAndEndings(t *testing.T) {
 	}
 	apply(table, acquire("other", alice, try1), release("other", alice, token(6)))
 	apply(table, part(3, imported("job", alice, token(4))), importAll(3, 1))
-	want := []EndRecord{{"job", token(3), ReasonReleased, token(4)}, {"other", token(6), ReasonReleased, 0}}
+	want := []leases.EndRecord{{"job", token(3), leases.ReasonReleased, token(4)}, {"other", token(6), leases.ReasonReleased, 0}}
 	if got := table.ended.list(); !slices.Equal(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 	of3 := func(op *Op) { op.Epoch = 3 }
 	apply(table, with(release("job", alice, token(4)), of3), with(acquire("job", bob, try1), of3))
-	want = append(want, EndRecord{"job", token(4), ReasonReleased, tokens.New(3, 1)})
+	want = append(want, leases.EndRecord{"job", token(4), leases.ReasonReleased, tokens.New(3, 1)})
 	if got := table.ended.list(); !slices.Equal(got, want) {
 		t.Errorf("after its end: got %+v, want %+v", got, want)
 	}
@@ -191,13 +193,13 @@ func TestImportAndEndings(t *testing.T) {
 
 // Imports come with whatever room they need; grants are refused then, and no others.
 func TestImportBeyondTheRoom(t *testing.T) {
-	table := NewTable()
-	apply(table, with(birth(1), func(op *Op) { op.Shards = Shards{1, MinShardBytes} }))
+	table := New(rules.Set{})
+	apply(table, with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: 1, Bytes: leases.MinShardBytes} }))
 	op := part(2)
 	for n := range uint32(9) {
 		op.Leases = append(op.Leases, imported(fmt.Sprintf("job%d", n), alice, token(n+1)))
 	}
-	if r := apply(table, op, importAll(2, 9)); r.Outcome != Imported || table.Fill()[0] <= MinShardBytes {
+	if r := apply(table, op, importAll(2, 9)); r.Outcome != Imported || table.Fill()[0] <= leases.MinShardBytes {
 		t.Fatalf("got %v with %d bytes", r.Outcome, table.Fill()[0])
 	}
 	of2 := func(op *Op) { op.Epoch = 2 }
@@ -220,8 +222,8 @@ func TestImportBeyondTheRoom(t *testing.T) {
 
 // An arbiter that is adopted while an import is under way counts what is staged, too.
 func TestAdoptWhileStaging(t *testing.T) {
-	table := NewTable()
-	shards := Shards{2, MinShardBytes}
+	table := New(rules.Set{})
+	shards := leases.Shards{Count: 2, Bytes: leases.MinShardBytes}
 	apply(table, birth(1), part(3, imported("a", alice, token(1)), imported("b", alice, token(2))), adopt(1, shards), part(3, imported("c", alice, token(3))))
 	if r := table.Apply(importAll(3, 3)); r.Outcome != Imported {
 		t.Fatalf("got %v", r.Outcome)
@@ -238,7 +240,7 @@ func TestAdoptWhileStaging(t *testing.T) {
 // A snapshot of the staging is written while the leases in it are put into force, and
 // others with them.
 func TestSnapshotWhileImporting(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(1))
 	var writers sync.WaitGroup
 	for epoch := uint32(2); epoch < 6; epoch++ {

@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bytes"
@@ -13,15 +13,17 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
 // sampleOps are ops of every kind, each at the bounds of its fields.
 func sampleOps() []Op {
-	long := acquire(strings.Repeat("n", MaxName), alice, try1)
+	long := acquire(strings.Repeat("n", leases.MaxName), alice, try1)
 	long.Epoch, long.TTL, long.AcquiredAt = math.MaxUint32, maxOpTTL, time.UnixMilli(maxMillis).UTC()
-	long.Owner = Owner{strings.Repeat("l", MaxLabel), strings.Repeat("s", MaxLabel), strings.Repeat("h", MaxLabel), math.MaxUint32}
-	long.Attributes = bytes.Repeat([]byte{0xff}, MaxAttributes)
+	long.Owner = leases.Owner{strings.Repeat("l", leases.MaxLabel), strings.Repeat("s", leases.MaxLabel), strings.Repeat("h", leases.MaxLabel), math.MaxUint32}
+	long.Attributes = bytes.Repeat([]byte{0xff}, leases.MaxAttributes)
 	return []Op{
 		birth(1), with(birth(math.MaxUint32), func(op *Op) { op.InitialVoters = math.MaxUint32 }), bump(0), bump(tokens.MaxEpoch),
 		acquire("job", alice, try1),
@@ -31,19 +33,19 @@ func sampleOps() []Op {
 		breaks("job", 127), breakNow("job", tokens.Max),
 		transfer(bob, 1, acquire("job", alice, try1)), transfer(bob, tokens.Max, long),
 		{Kind: KindTransfer, Name: "j", Session: alice, Token: 128, Successor: bob, Attempt: try2, TTL: time.Millisecond},
-		with(birth(1), func(op *Op) { op.Shards = Shards{MaxShards, MinShardBytes} }),
-		adopt(1, Shards{1, MaxShardBytes}), importAll(2, 0), importAll(math.MaxUint32, math.MaxUint32),
+		with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: leases.MaxShards, Bytes: leases.MinShardBytes} }),
+		adopt(1, leases.Shards{Count: 1, Bytes: leases.MaxShardBytes}), importAll(2, 0), importAll(math.MaxUint32, math.MaxUint32),
 		part(2), part(3, sampleLeases()...), part(math.MaxUint32, longLease()),
 		with(expire("job", 128), func(op *Op) { op.Stamp = math.MaxUint64 }),
-		renew("job", alice, tokens.Max), reclaim(acquire("job", alice, ID{}), 127), reclaim(with(long, func(op *Op) { op.Attempt = ID{} }), tokens.Max),
+		renew("job", alice, tokens.Max), reclaim(acquire("job", alice, leases.ID{}), 127), reclaim(with(long, func(op *Op) { op.Attempt = leases.ID{} }), tokens.Max),
 	}
 }
 
 // sampleLeases are leases that an import may bring.
-func sampleLeases() []*Lease {
-	return []*Lease{
+func sampleLeases() []*leases.Lease {
+	return []*leases.Lease{
 		{
-			Name: "job", Session: alice, Attempt: try1, Token: token(1), TTL: 15 * time.Second, Owner: Owner{Label: "billing", Host: "host7"},
+			Name: "job", Session: alice, Attempt: try1, Token: token(1), TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Host: "host7"},
 			Attributes: []byte("v=1"), AcquiredAt: noon,
 		},
 		{Name: "reclaimed", Session: bob, Token: token(2), TTL: time.Millisecond},
@@ -52,11 +54,11 @@ func sampleLeases() []*Lease {
 }
 
 // longLease is as long as a lease can be.
-func longLease() *Lease {
-	return &Lease{
-		Name: strings.Repeat("n", MaxName), Session: alice, Attempt: try1, Token: tokens.Max, TTL: maxOpTTL, Broken: true,
-		Owner:      Owner{strings.Repeat("l", MaxLabel), strings.Repeat("s", MaxLabel), strings.Repeat("h", MaxLabel), math.MaxUint32},
-		Attributes: bytes.Repeat([]byte{0xff}, MaxAttributes), AcquiredAt: time.UnixMilli(maxMillis).UTC(),
+func longLease() *leases.Lease {
+	return &leases.Lease{
+		Name: strings.Repeat("n", leases.MaxName), Session: alice, Attempt: try1, Token: tokens.Max, TTL: maxOpTTL, Broken: true,
+		Owner:      leases.Owner{strings.Repeat("l", leases.MaxLabel), strings.Repeat("s", leases.MaxLabel), strings.Repeat("h", leases.MaxLabel), math.MaxUint32},
+		Attributes: bytes.Repeat([]byte{0xff}, leases.MaxAttributes), AcquiredAt: time.UnixMilli(maxMillis).UTC(),
 	}
 }
 
@@ -87,7 +89,7 @@ func TestOpFieldsOfOtherKinds(t *testing.T) {
 	for _, want := range sampleOps() {
 		full := acquire("job", bob, try2)
 		full.Token, full.Successor, full.Now, full.Stamp, full.Cluster, full.InitialVoters = 7, bob, true, 9, cluster, 9
-		full.Shards, full.Leases, full.Count = Shards{7, 2048}, sampleLeases(), 9
+		full.Shards, full.Leases, full.Count = leases.Shards{Count: 7, Bytes: 2048}, sampleLeases(), 9
 		got, wanted := reflect.ValueOf(&full).Elem(), reflect.ValueOf(want)
 		for i := range got.NumField() { // keep the others' fields, as far as this kind's own are unset
 			if f := wanted.Field(i); !f.IsZero() {
@@ -133,7 +135,7 @@ func body(kind Kind, parts ...any) []byte {
 			b = binary.AppendUvarint(b, uint64(p))
 		case string:
 			b = append(b, p...)
-		case ID:
+		case leases.ID:
 			b = append(b, p[:]...)
 		}
 	}
@@ -141,7 +143,7 @@ func body(kind Kind, parts ...any) []byte {
 }
 
 func TestDecodeOpRefuses(t *testing.T) {
-	id := ID{1}
+	id := leases.ID{1}
 	for _, c := range []struct {
 		name string
 		in   []byte
@@ -161,7 +163,7 @@ func TestDecodeOpRefuses(t *testing.T) {
 		{"a length beyond memory", binary.AppendUvarint([]byte{byte(KindBump)}, math.MaxUint64), "bump: corrupt: its body length is 18446744073709551615: at most 4096"},
 		{"more than its fields", body(KindBump, 1, 1), "bump: corrupt: 1 bytes follow its last field"},
 		{"half an id", body(KindBootstrap, 1, "123"), "birth: corrupt: it ends within its cluster"},
-		{"no cluster", body(KindBootstrap, 1, ID{}, 1, 0, 0), `birth: corrupt: invalid cluster "none": want 16 bytes that are not all zero`},
+		{"no cluster", body(KindBootstrap, 1, leases.ID{}, 1, 0, 0), `birth: corrupt: invalid cluster "none": want 16 bytes that are not all zero`},
 		{"too many shards", body(KindBootstrap, 1, id, 1, 4097, 1024), `birth: corrupt: invalid shards "4097": want 1 to 4096`},
 		{"room but no shards", body(KindBootstrap, 1, id, 1, 0, 1024), `birth: corrupt: invalid shards "0": want 1 to 4096`},
 		{"shards that are too small", body(KindAdopt, 1, 1, 1023), `adopt: corrupt: invalid shard bytes "1023": want 1024 to 262144`},
@@ -171,7 +173,7 @@ func TestDecodeOpRefuses(t *testing.T) {
 		{"a part with too much", body(KindImportPart, 2, 129), "import part: corrupt: its number of leases is 129: at most 128"},
 		{"a part with too little", body(KindImportPart, 2, 1), "import part: corrupt: it ends within its name length"},
 		{"a part that is too long", appendRecord([]byte{byte(KindImportPart)}, make([]byte, 256<<10+1)), "import part: corrupt: its body length is 262145: at most 262144"},
-		{"a part with a nobody's lease", body(KindImportPart, 2, 1, 1, "n", ID{}, id, 1, 1, 0, 0, 0, 0, 0, 0, 0), `import part: corrupt: invalid session "none": want 16 bytes that are not all zero`},
+		{"a part with a nobody's lease", body(KindImportPart, 2, 1, 1, "n", leases.ID{}, id, 1, 1, 0, 0, 0, 0, 0, 0, 0), `import part: corrupt: invalid session "none": want 16 bytes that are not all zero`},
 		{"a part with more than leases", body(KindImportPart, 2, 1, 1, "n", id, id, 1, 1, 0, 0, 0, 0, 0, 0, 0, 1), "import part: corrupt: 1 bytes follow its last field"},
 		{"no token to renew", body(KindRenew, 1, 1, "n", id, 0), `renew: corrupt: invalid token "0": want 1 to 9007199254740991`},
 		{"no token to reclaim", body(KindReclaim, 1, 1, "n", id, 0, 1, 0, 0, 0, 0, 0, 0), `reclaim: corrupt: invalid token "0": want 1 to 9007199254740991`},
@@ -181,7 +183,7 @@ func TestDecodeOpRefuses(t *testing.T) {
 		{"a name that is too long", body(KindExpire, 1, 513, strings.Repeat("n", 513), 1), "expire: corrupt: its name length is 513: at most 512"},
 		{"no token", body(KindExpire, 1, 1, "n", 0, 0), `expire: corrupt: invalid token "0": want 1 to 9007199254740991`},
 		{"a token beyond 53 bits", body(KindExpire, 1, 1, "n", 1<<53), "expire: corrupt: its token is 9007199254740992: at most 9007199254740991"},
-		{"no attempt", body(KindWithdraw, 1, 1, "n", id, ID{}), `withdraw: corrupt: invalid attempt "none": want 16 bytes that are not all zero`},
+		{"no attempt", body(KindWithdraw, 1, 1, "n", id, leases.ID{}), `withdraw: corrupt: invalid attempt "none": want 16 bytes that are not all zero`},
 		{"no ttl", body(KindAcquire, 1, 1, "n", id, id, 0, 0, 0, 0, 0, 0, 0), `acquire: corrupt: invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
 		{"a ttl beyond 32 bits", body(KindAcquire, 1, 1, "n", id, id, 1<<32, 0, 0, 0, 0, 0, 0), "acquire: corrupt: its ttl is 4294967296: at most 4294967295"},
 		{"a label that is too long", body(KindAcquire, 1, 1, "n", id, id, 1, 129, strings.Repeat("l", 129), 0, 0, 0, 0, 0), "acquire: corrupt: its owner label length is 129: at most 128"},
@@ -190,13 +192,13 @@ func TestDecodeOpRefuses(t *testing.T) {
 		{"no mark", body(KindBreak, 1, 1, "n", 1), "break: corrupt: it ends within its mark now"},
 		{"a mark behind the mark", body(KindBreak, 1, 1, "n", 1, 1, 1), "break: corrupt: 1 bytes follow its last field"},
 		{"a break of no token", body(KindBreak, 1, 1, "n", 0, 1), `break: corrupt: invalid token "0": want 1 to 9007199254740991`},
-		{"no heir", body(KindTransfer, 1, 1, "n", id, 1, ID{}, id, 1, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid heir "none": want 16 bytes that are not all zero`},
+		{"no heir", body(KindTransfer, 1, 1, "n", id, 1, leases.ID{}, id, 1, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid heir "none": want 16 bytes that are not all zero`},
 		{"half an heir", body(KindTransfer, 1, 1, "n", id, 1, "123"), "transfer: corrupt: it ends within its heir"},
-		{"no attempt of the heir's", body(KindTransfer, 1, 1, "n", id, 1, id, ID{}, 1, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid attempt "none": want 16 bytes that are not all zero`},
+		{"no attempt of the heir's", body(KindTransfer, 1, 1, "n", id, 1, id, leases.ID{}, 1, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid attempt "none": want 16 bytes that are not all zero`},
 		{"no ttl of the heir's", body(KindTransfer, 1, 1, "n", id, 1, id, id, 0, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
 	} {
 		op, rest, err := DecodeOp(c.in)
-		if !errors.Is(err, ErrCorrupt) || errors.Is(err, ErrUnreadable) || !strings.HasSuffix(err.Error(), c.want) {
+		if !errors.Is(err, leases.ErrCorrupt) || errors.Is(err, leases.ErrUnreadable) || !strings.HasSuffix(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, …%s", c.name, err, c.want)
 		}
 		if !reflect.DeepEqual(op, Op{}) || rest != nil {
@@ -208,11 +210,11 @@ func TestDecodeOpRefuses(t *testing.T) {
 func TestDecodeOpOfLaterRelease(t *testing.T) {
 	for _, in := range [][]byte{{0}, {byte(KindReclaim) + 1}, {255, 1, 2, 3}} {
 		_, _, err := DecodeOp(in)
-		var unreadable *UnreadableError
-		if !errors.As(err, &unreadable) || !errors.Is(err, ErrUnreadable) || errors.Is(err, ErrCorrupt) {
+		var unreadable *leases.UnreadableError
+		if !errors.As(err, &unreadable) || !errors.Is(err, leases.ErrUnreadable) || errors.Is(err, leases.ErrCorrupt) {
 			t.Errorf("%x: got %v, want an *UnreadableError", in, err)
 		}
-		if want := fmt.Sprintf("op of kind %d: this release does not know it; a later release can read it", in[0]); err.Error() != want {
+		if want := fmt.Sprintf("op of kind %d: this release does not know it; upgrade coordd", in[0]); err.Error() != want {
 			t.Errorf("%x: got %q, want %q", in, err, want)
 		}
 	}
@@ -223,33 +225,10 @@ func TestDecodeOpTruncated(t *testing.T) {
 	for _, op := range sampleOps() {
 		b := AppendOp(nil, op)
 		for n := range len(b) {
-			if _, _, err := DecodeOp(b[:n]); !errors.Is(err, ErrCorrupt) {
+			if _, _, err := DecodeOp(b[:n]); !errors.Is(err, leases.ErrCorrupt) {
 				t.Fatalf("%v, %d of %d bytes: got %v, want ErrCorrupt", op.Kind, n, len(b), err)
 			}
 		}
-	}
-}
-
-func TestUnreadableError(t *testing.T) {
-	for _, c := range []struct {
-		err  UnreadableError
-		want string
-	}{
-		{UnreadableError{Format: "log entry", Version: 3, MaxVersion: 1, Since: "0.4.0"}, "log entry of version 3: this release reads up to 1; release 0.4.0 or later can read it"},
-		{UnreadableError{Format: "log entry", Version: 3, Since: "0.4.0"}, "log entry of version 3: this release does not know it; release 0.4.0 or later can read it"},
-		{UnreadableError{Format: "op of kind 9", Since: "0.4.0"}, "op of kind 9: this release does not know it; release 0.4.0 or later can read it"},
-		{UnreadableError{Format: "op of kind 9"}, "op of kind 9: this release does not know it; a later release can read it"},
-	} {
-		if got := c.err.Error(); got != c.want {
-			t.Errorf("got %q, want %q", got, c.want)
-		}
-	}
-	if err := CheckVersion("lease table", 1, 1, "0.1.0"); err != nil {
-		t.Errorf("version 1 of 1: got %v", err)
-	}
-	err := CheckVersion("lease table", 2, 1, "0.4.0")
-	if want := "lease table of version 2: this release reads up to 1; release 0.4.0 or later can read it"; err == nil || err.Error() != want {
-		t.Errorf("version 2 of 1: got %v, want %s", err, want)
 	}
 }
 
@@ -257,7 +236,7 @@ func TestHeader(t *testing.T) {
 	for _, c := range []struct {
 		version uint32
 		since   string
-	}{{1, FirstRelease}, {127, "1.0.0-rc.1+build"}, {128, "1"}, {math.MaxUint32, strings.Repeat("9", maxSince)}} {
+	}{{1, leases.FirstRelease}, {127, "1.0.0-rc.1+build"}, {128, "1"}, {math.MaxUint32, strings.Repeat("9", maxSince)}} {
 		b := AppendHeader(nil, 'T', c.version, c.since)
 		if len(b) > maxHeader {
 			t.Errorf("version %d, release %s: got %d bytes, want at most %d", c.version, c.since, len(b), maxHeader)
@@ -267,7 +246,7 @@ func TestHeader(t *testing.T) {
 			t.Errorf("got %d, %q, %q, %v, want %d, %q", version, since, rest, err, c.version, c.since)
 		}
 		for n := range len(b) {
-			if _, _, _, err := ReadHeader(b[:n], 'T'); !errors.Is(err, ErrCorrupt) {
+			if _, _, _, err := ReadHeader(b[:n], 'T'); !errors.Is(err, leases.ErrCorrupt) {
 				t.Errorf("%d of %d bytes: got %v, want ErrCorrupt", n, len(b), err)
 			}
 		}
@@ -283,7 +262,7 @@ func TestHeader(t *testing.T) {
 		"T\x01\xff\xff\xff\xff\xff\xff\xff\xff7": "header: corrupt: its release length is 4035225266123964415: at most 32",
 	} {
 		_, _, _, err := ReadHeader([]byte(in), 'T')
-		if !errors.Is(err, ErrCorrupt) || err.Error() != want {
+		if !errors.Is(err, leases.ErrCorrupt) || err.Error() != want {
 			t.Errorf("%q: got %v, want %s", in, err, want)
 		}
 	}
@@ -314,7 +293,7 @@ func TestOpEncodingIsFixed(t *testing.T) {
 		want string
 	}{
 		{birth(1), "01" + "14" + "01" + "c1" + id + "03" + "0000"},
-		{with(birth(1), func(op *Op) { op.Shards = Shards{256, 65536} }), "01" + "17" + "01" + "c1" + id + "03" + "8002" + "808004"},
+		{with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: 256, Bytes: 65536} }), "01" + "17" + "01" + "c1" + id + "03" + "8002" + "808004"},
 		{acquire("job", alice, try1), "02" + "44" + "01" + "036a6f62" + "a1" + id + id + "01" + "9875" + "0762696c6c696e67" + "03617773" + "05686f737437" + "0c" + "03763d31" + "809494caca33"},
 		{withdraw("job", alice, try1), "03" + "25" + "01" + "036a6f62" + "a1" + id + id + "01"},
 		{release("job", alice, token(1)), "04" + "1a" + "01" + "036a6f62" + "a1" + id + "8180808010"},
@@ -329,7 +308,7 @@ func TestOpEncodingIsFixed(t *testing.T) {
 				"097265636c61696d6564" + "b0" + id + "00" + id + "8280808010" + "01" + "00" + "00" + "00" + "00" + "00" + "00" + "00",
 		},
 		{importAll(2, 300), "0a" + "03" + "02" + "ac02"},
-		{adopt(1, Shards{256, 65536}), "0b" + "06" + "01" + "8002" + "808004"},
+		{adopt(1, leases.Shards{Count: 256, Bytes: 65536}), "0b" + "06" + "01" + "8002" + "808004"},
 		{renew("job", alice, token(1)), "0c" + "1a" + "01" + "036a6f62" + "a1" + id + "8180808010"},
 		{reclaim(acquire("job", alice, try1), token(1)), "0d" + "39" + "01" + "036a6f62" + "a1" + id + "8180808010" + "9875" + "0762696c6c696e67" + "03617773" + "05686f737437" + "0c" + "03763d31" + "809494caca33"},
 	} {
@@ -346,7 +325,7 @@ func FuzzDecodeOp(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		op, rest, err := DecodeOp(b)
 		if err != nil {
-			if errors.Is(err, ErrCorrupt) == errors.Is(err, ErrUnreadable) {
+			if errors.Is(err, leases.ErrCorrupt) == errors.Is(err, leases.ErrUnreadable) {
 				t.Fatalf("got %v, want one of ErrCorrupt and ErrUnreadable", err)
 			}
 			return
@@ -361,7 +340,7 @@ func FuzzDecodeOp(f *testing.F) {
 		if want := outcomeOf(op); r.Outcome != want {
 			t.Fatalf("%+v: got %v, want %v", op, r.Outcome, want)
 		}
-		if _, err := ReadTable(bytes.NewReader(encoded(t, table))); err != nil { // what is in a log can be in a table
+		if _, err := Read(rules.Set{}, bytes.NewReader(encoded(t, table))); err != nil { // what is in a log can be in a table
 			t.Fatalf("a table with %+v cannot be read: %v", op, err)
 		}
 	})
@@ -369,7 +348,7 @@ func FuzzDecodeOp(f *testing.F) {
 
 // effect applies op to a table that holds the lease that op is about.
 func effect(op Op) (*Table, Result) {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(1))
 	if op.Kind != KindAcquire {
 		held := acquire(op.Name, op.Session, op.Attempt)
@@ -424,7 +403,7 @@ func importOf(op Op) Outcome {
 		return Mismatch // nothing is staged
 	case op.Kind == KindImport:
 		return Imported
-	case slices.ContainsFunc(op.Leases, func(l *Lease) bool { return l.Name[0] == '@' || l.Token.Epoch() >= op.Epoch }):
+	case slices.ContainsFunc(op.Leases, func(l *leases.Lease) bool { return l.Name[0] == '@' || l.Token.Epoch() >= op.Epoch }):
 		return Ignored
 	default:
 		return Staged

@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bytes"
@@ -11,15 +11,17 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
 var (
-	cluster = ID{0: 0xc1}
-	alice   = ID{0: 0xa1}
-	bob     = ID{0: 0xb0}
-	try1    = ID{15: 1}
-	try2    = ID{15: 2}
+	cluster = leases.ID{0: 0xc1}
+	alice   = leases.ID{0: 0xa1}
+	bob     = leases.ID{0: 0xb0}
+	try1    = leases.ID{15: 1}
+	try2    = leases.ID{15: 2}
 	noon    = time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
 )
 
@@ -28,18 +30,18 @@ func birth(epoch uint32) Op {
 }
 func bump(epoch uint32) Op { return Op{Kind: KindBump, Epoch: epoch} }
 
-func acquire(name string, session, attempt ID) Op {
+func acquire(name string, session, attempt leases.ID) Op {
 	return Op{
 		Kind: KindAcquire, Epoch: 1, Name: name, Session: session, Attempt: attempt, TTL: 15 * time.Second,
-		Owner: Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12}, Attributes: []byte("v=1"), AcquiredAt: noon,
+		Owner: leases.Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12}, Attributes: []byte("v=1"), AcquiredAt: noon,
 	}
 }
 
-func withdraw(name string, session, attempt ID) Op {
+func withdraw(name string, session, attempt leases.ID) Op {
 	return Op{Kind: KindWithdraw, Epoch: 1, Name: name, Session: session, Attempt: attempt}
 }
 
-func release(name string, session ID, token tokens.Token) Op {
+func release(name string, session leases.ID, token tokens.Token) Op {
 	return Op{Kind: KindRelease, Epoch: 1, Name: name, Session: session, Token: token}
 }
 
@@ -55,19 +57,19 @@ func breakNow(name string, token tokens.Token) Op {
 	return with(breaks(name, token), func(op *Op) { op.Now = true })
 }
 
-func adopt(epoch uint32, shards Shards) Op {
+func adopt(epoch uint32, shards leases.Shards) Op {
 	return Op{Kind: KindAdopt, Epoch: epoch, Shards: shards}
 }
 
-func part(epoch uint32, leases ...*Lease) Op {
-	return Op{Kind: KindImportPart, Epoch: epoch, Leases: leases}
+func part(epoch uint32, list ...*leases.Lease) Op {
+	return Op{Kind: KindImportPart, Epoch: epoch, Leases: list}
 }
 
 func importAll(epoch, count uint32) Op {
 	return Op{Kind: KindImport, Epoch: epoch, Count: count}
 }
 
-func renew(name string, session ID, token tokens.Token) Op {
+func renew(name string, session leases.ID, token tokens.Token) Op {
 	return Op{Kind: KindRenew, Epoch: 1, Name: name, Session: session, Token: token}
 }
 
@@ -77,7 +79,7 @@ func reclaim(of Op, token tokens.Token) Op {
 }
 
 // transfer passes session's lease on to what heir asks for.
-func transfer(session ID, token tokens.Token, heir Op) Op {
+func transfer(session leases.ID, token tokens.Token, heir Op) Op {
 	return with(heir, func(op *Op) {
 		op.Kind, op.Session, op.Token, op.Successor = KindTransfer, session, token, heir.Session
 	})
@@ -118,7 +120,7 @@ func TestApply(t *testing.T) {
 		op     Op
 		want   Outcome
 		token  tokens.Token // of Result.Lease
-		ending EndRecord
+		ending leases.EndRecord
 		field  string
 	}{
 		{name: "birth", op: birth(1), want: Bootstrapped},
@@ -127,7 +129,7 @@ func TestApply(t *testing.T) {
 		{name: "birth in the last epoch", op: birth(tokens.MaxEpoch), want: Bootstrapped},
 		{name: "birth beyond the last epoch", op: birth(tokens.MaxEpoch + 1), want: TokensExhausted},
 		{name: "second birth", before: []Op{birth(1)}, op: birth(2), want: StaleEpoch},
-		{name: "birth into no cluster", op: with(birth(1), func(op *Op) { op.Cluster = ID{} }), want: Ignored},
+		{name: "birth into no cluster", op: with(birth(1), func(op *Op) { op.Cluster = leases.ID{} }), want: Ignored},
 		{name: "birth of nobody", op: with(birth(1), func(op *Op) { op.InitialVoters = 0 }), want: Ignored},
 
 		{name: "acquire before birth", op: held, want: NotBootstrapped},
@@ -156,106 +158,106 @@ func TestApply(t *testing.T) {
 		{name: "repeat with another ttl", before: []Op{birth(1), held}, op: with(held, func(op *Op) { op.TTL = 16 * time.Second }), want: Mismatch, token: token(1), field: "ttl"},
 		{name: "repeat for another owner", before: []Op{birth(1), held}, op: with(held, func(op *Op) { op.Owner.PID = 13 }), want: Mismatch, token: token(1), field: "owner"},
 		{name: "repeat with other attributes", before: []Op{birth(1), held}, op: with(held, func(op *Op) { op.Attributes = nil }), want: Mismatch, token: token(1), field: "attributes"},
-		{name: "another attempt of the holder", before: []Op{birth(1), held}, op: acquire("job", alice, try2), want: Refused, token: token(1)},
-		{name: "the holder's attempt by another session", before: []Op{birth(1), held}, op: acquire("job", bob, try1), want: Refused, token: token(1)},
-		{name: "somebody else", before: []Op{birth(1), held}, op: acquire("job", bob, try2), want: Refused, token: token(1)},
+		{name: "another attempt of the holder", before: []Op{birth(1), held}, op: acquire("job", alice, try2), want: Rejected, token: token(1)},
+		{name: "the holder's attempt by another session", before: []Op{birth(1), held}, op: acquire("job", bob, try1), want: Rejected, token: token(1)},
+		{name: "somebody else", before: []Op{birth(1), held}, op: acquire("job", bob, try2), want: Rejected, token: token(1)},
 		{name: "the attempt again after its release", before: []Op{birth(1), held, release("job", alice, token(1))}, op: held, want: Granted, token: token(2)},
 
-		{name: "withdraw", before: []Op{birth(1), held}, op: withdraw("job", alice, try1), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonWithdrawn, 0}},
-		{name: "withdraw of another attempt", before: []Op{birth(1), held}, op: withdraw("job", alice, try2), want: Absent, ending: EndRecord{Name: "job"}},
-		{name: "withdraw by another session", before: []Op{birth(1), held}, op: withdraw("job", bob, try1), want: Absent, ending: EndRecord{Name: "job"}},
-		{name: "withdraw of a free name", before: []Op{birth(1)}, op: withdraw("job", alice, try1), want: Absent, ending: EndRecord{Name: "job"}},
-		{name: "withdraw twice", before: []Op{birth(1), held, withdraw("job", alice, try1)}, op: withdraw("job", alice, try1), want: Absent, ending: EndRecord{Name: "job"}},
+		{name: "withdraw", before: []Op{birth(1), held}, op: withdraw("job", alice, try1), want: Freed, token: token(1), ending: leases.EndRecord{"job", token(1), leases.ReasonWithdrawn, 0}},
+		{name: "withdraw of another attempt", before: []Op{birth(1), held}, op: withdraw("job", alice, try2), want: Absent, ending: leases.EndRecord{Name: "job"}},
+		{name: "withdraw by another session", before: []Op{birth(1), held}, op: withdraw("job", bob, try1), want: Absent, ending: leases.EndRecord{Name: "job"}},
+		{name: "withdraw of a free name", before: []Op{birth(1)}, op: withdraw("job", alice, try1), want: Absent, ending: leases.EndRecord{Name: "job"}},
+		{name: "withdraw twice", before: []Op{birth(1), held, withdraw("job", alice, try1)}, op: withdraw("job", alice, try1), want: Absent, ending: leases.EndRecord{Name: "job"}},
 		{name: "withdraw from an older epoch", before: []Op{birth(1), held, bump(2)}, op: withdraw("job", alice, try1), want: StaleEpoch},
 
-		{name: "release", before: []Op{birth(1), held}, op: release("job", alice, token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonReleased, 0}},
-		{name: "release of another token", before: []Op{birth(1), held}, op: release("job", alice, token(2)), want: Absent, ending: EndRecord{Name: "job", Token: token(2)}},
-		{name: "release by another session", before: []Op{birth(1), held}, op: release("job", bob, token(1)), want: Absent, ending: EndRecord{Name: "job", Token: token(1)}},
-		{name: "release under another name", before: []Op{birth(1), held, acquire("job2", alice, try2)}, op: release("job2", alice, token(1)), want: Absent, ending: EndRecord{Name: "job2", Token: token(1)}},
-		{name: "release of a free name", before: []Op{birth(1)}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{Name: "job", Token: token(1)}},
-		{name: "release twice", before: []Op{birth(1), held, release("job", alice, token(1))}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonReleased, 0}},
-		{name: "release after the expiry", before: []Op{birth(1), held, expire("job", token(1))}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonExpired, 0}},
-		{name: "release after the next grant", before: []Op{birth(1), held, expire("job", token(1)), acquire("job", bob, try1)}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonExpired, token(2)}},
+		{name: "release", before: []Op{birth(1), held}, op: release("job", alice, token(1)), want: Freed, token: token(1), ending: leases.EndRecord{"job", token(1), leases.ReasonReleased, 0}},
+		{name: "release of another token", before: []Op{birth(1), held}, op: release("job", alice, token(2)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(2)}},
+		{name: "release by another session", before: []Op{birth(1), held}, op: release("job", bob, token(1)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(1)}},
+		{name: "release under another name", before: []Op{birth(1), held, acquire("job2", alice, try2)}, op: release("job2", alice, token(1)), want: Absent, ending: leases.EndRecord{Name: "job2", Token: token(1)}},
+		{name: "release of a free name", before: []Op{birth(1)}, op: release("job", alice, token(1)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(1)}},
+		{name: "release twice", before: []Op{birth(1), held, release("job", alice, token(1))}, op: release("job", alice, token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonReleased, 0}},
+		{name: "release after the expiry", before: []Op{birth(1), held, expire("job", token(1))}, op: release("job", alice, token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonExpired, 0}},
+		{name: "release after the next grant", before: []Op{birth(1), held, expire("job", token(1)), acquire("job", bob, try1)}, op: release("job", alice, token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonExpired, token(2)}},
 		{name: "release from an older epoch", before: []Op{birth(1), held, bump(2)}, op: release("job", alice, token(1)), want: StaleEpoch},
 
-		{name: "expire", before: []Op{birth(1), held}, op: expire("job", token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonExpired, 0}},
-		{name: "expire of another token", before: []Op{birth(1), held}, op: expire("job", token(2)), want: Absent, ending: EndRecord{Name: "job", Token: token(2)}},
-		{name: "expire after the release", before: []Op{birth(1), held, release("job", alice, token(1)), acquire("job", bob, try1)}, op: expire("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonReleased, token(2)}},
+		{name: "expire", before: []Op{birth(1), held}, op: expire("job", token(1)), want: Freed, token: token(1), ending: leases.EndRecord{"job", token(1), leases.ReasonExpired, 0}},
+		{name: "expire of another token", before: []Op{birth(1), held}, op: expire("job", token(2)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(2)}},
+		{name: "expire after the release", before: []Op{birth(1), held, release("job", alice, token(1)), acquire("job", bob, try1)}, op: expire("job", token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonReleased, token(2)}},
 		{name: "expire from an older epoch", before: []Op{birth(1), held, bump(2)}, op: expire("job", token(1)), want: StaleEpoch},
 
 		{name: "break", before: []Op{birth(1), held}, op: breaks("job", token(1)), want: Marked, token: token(1)},
 		{name: "break twice", before: []Op{birth(1), held, breaks("job", token(1))}, op: breaks("job", token(1)), want: Repeated, token: token(1)},
-		{name: "break of an older lease", before: []Op{birth(1), held, release("job", alice, token(1)), heir}, op: breaks("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonReleased, token(2)}},
-		{name: "break of a lease to come", before: []Op{birth(1), held}, op: breaks("job", token(2)), want: Absent, ending: EndRecord{Name: "job", Token: token(2)}},
-		{name: "break under another name", before: []Op{birth(1), held}, op: breaks("job2", token(1)), want: Absent, ending: EndRecord{Name: "job2", Token: token(1)}},
+		{name: "break of an older lease", before: []Op{birth(1), held, release("job", alice, token(1)), heir}, op: breaks("job", token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonReleased, token(2)}},
+		{name: "break of a lease to come", before: []Op{birth(1), held}, op: breaks("job", token(2)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(2)}},
+		{name: "break under another name", before: []Op{birth(1), held}, op: breaks("job2", token(1)), want: Absent, ending: leases.EndRecord{Name: "job2", Token: token(1)}},
 		{name: "break from an older epoch", before: []Op{birth(1), held, bump(2)}, op: breaks("job", token(1)), want: StaleEpoch},
 		{name: "break after a bump", before: []Op{birth(1), held, bump(2)}, op: with(breaks("job", token(1)), func(op *Op) { op.Epoch = 2 }), want: Marked, token: token(1)},
-		{name: "break now", before: []Op{birth(1), held}, op: breakNow("job", token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonBroken, 0}},
-		{name: "break now what was marked", before: []Op{birth(1), held, breaks("job", token(1))}, op: breakNow("job", token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonBroken, 0}},
-		{name: "break now twice", before: []Op{birth(1), held, breakNow("job", token(1))}, op: breakNow("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonBroken, 0}},
-		{name: "break now a late copy", before: []Op{birth(1), held, breakNow("job", token(1)), heir}, op: breakNow("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonBroken, token(2)}},
-		{name: "break now of an older lease", before: []Op{birth(1), held, expire("job", token(1)), heir}, op: breakNow("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonExpired, token(2)}},
-		{name: "a broken lease is still held", before: []Op{birth(1), held, breaks("job", token(1))}, op: heir, want: Refused, token: token(1)},
+		{name: "break now", before: []Op{birth(1), held}, op: breakNow("job", token(1)), want: Freed, token: token(1), ending: leases.EndRecord{"job", token(1), leases.ReasonBroken, 0}},
+		{name: "break now what was marked", before: []Op{birth(1), held, breaks("job", token(1))}, op: breakNow("job", token(1)), want: Freed, token: token(1), ending: leases.EndRecord{"job", token(1), leases.ReasonBroken, 0}},
+		{name: "break now twice", before: []Op{birth(1), held, breakNow("job", token(1))}, op: breakNow("job", token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonBroken, 0}},
+		{name: "break now a late copy", before: []Op{birth(1), held, breakNow("job", token(1)), heir}, op: breakNow("job", token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonBroken, token(2)}},
+		{name: "break now of an older lease", before: []Op{birth(1), held, expire("job", token(1)), heir}, op: breakNow("job", token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonExpired, token(2)}},
+		{name: "a broken lease is still held", before: []Op{birth(1), held, breaks("job", token(1))}, op: heir, want: Rejected, token: token(1)},
 		{name: "repeat of a broken lease's attempt", before: []Op{birth(1), held, breaks("job", token(1))}, op: held, want: Repeated, token: token(1)},
-		{name: "release of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: release("job", alice, token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonReleased, 0}},
-		{name: "withdraw of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: withdraw("job", alice, try1), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonWithdrawn, 0}},
-		{name: "expire of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: expire("job", token(1)), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonBroken, 0}},
-		{name: "transfer of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: transfer(alice, token(1), heir), want: Transferred, token: token(2), ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
+		{name: "release of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: release("job", alice, token(1)), want: Freed, token: token(1), ending: leases.EndRecord{"job", token(1), leases.ReasonReleased, 0}},
+		{name: "withdraw of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: withdraw("job", alice, try1), want: Freed, token: token(1), ending: leases.EndRecord{"job", token(1), leases.ReasonWithdrawn, 0}},
+		{name: "expire of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: expire("job", token(1)), want: Freed, token: token(1), ending: leases.EndRecord{"job", token(1), leases.ReasonBroken, 0}},
+		{name: "transfer of a broken lease", before: []Op{birth(1), held, breaks("job", token(1))}, op: transfer(alice, token(1), heir), want: Transferred, token: token(2), ending: leases.EndRecord{"job", token(1), leases.ReasonTransferred, token(2)}},
 
-		{name: "transfer", before: []Op{birth(1), held}, op: transfer(alice, token(1), heir), want: Transferred, token: token(2), ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
-		{name: "transfer to another attempt of the holder", before: []Op{birth(1), held}, op: transfer(alice, token(1), acquire("job", alice, try2)), want: Transferred, token: token(2), ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
-		{name: "transfer twice", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: transfer(alice, token(1), heir), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
-		{name: "transfer, a late copy", before: []Op{birth(1), held, transfer(alice, token(1), heir), release("job", bob, token(2)), held}, op: transfer(alice, token(1), heir), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
-		{name: "transfer by another session", before: []Op{birth(1), held}, op: transfer(bob, token(1), heir), want: Absent, ending: EndRecord{Name: "job", Token: token(1)}},
-		{name: "transfer of another token", before: []Op{birth(1), held}, op: transfer(alice, token(2), heir), want: Absent, ending: EndRecord{Name: "job", Token: token(2)}},
-		{name: "transfer under another name", before: []Op{birth(1), held}, op: transfer(alice, token(1), acquire("job2", bob, try2)), want: Absent, ending: EndRecord{Name: "job2", Token: token(1)}},
-		{name: "transfer after the expiry", before: []Op{birth(1), held, expire("job", token(1))}, op: transfer(alice, token(1), heir), want: Absent, ending: EndRecord{"job", token(1), ReasonExpired, 0}},
-		{name: "transfer after the release", before: []Op{birth(1), held, release("job", alice, token(1))}, op: transfer(alice, token(1), heir), want: Absent, ending: EndRecord{"job", token(1), ReasonReleased, 0}},
+		{name: "transfer", before: []Op{birth(1), held}, op: transfer(alice, token(1), heir), want: Transferred, token: token(2), ending: leases.EndRecord{"job", token(1), leases.ReasonTransferred, token(2)}},
+		{name: "transfer to another attempt of the holder", before: []Op{birth(1), held}, op: transfer(alice, token(1), acquire("job", alice, try2)), want: Transferred, token: token(2), ending: leases.EndRecord{"job", token(1), leases.ReasonTransferred, token(2)}},
+		{name: "transfer twice", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: transfer(alice, token(1), heir), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonTransferred, token(2)}},
+		{name: "transfer, a late copy", before: []Op{birth(1), held, transfer(alice, token(1), heir), release("job", bob, token(2)), held}, op: transfer(alice, token(1), heir), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonTransferred, token(2)}},
+		{name: "transfer by another session", before: []Op{birth(1), held}, op: transfer(bob, token(1), heir), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(1)}},
+		{name: "transfer of another token", before: []Op{birth(1), held}, op: transfer(alice, token(2), heir), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(2)}},
+		{name: "transfer under another name", before: []Op{birth(1), held}, op: transfer(alice, token(1), acquire("job2", bob, try2)), want: Absent, ending: leases.EndRecord{Name: "job2", Token: token(1)}},
+		{name: "transfer after the expiry", before: []Op{birth(1), held, expire("job", token(1))}, op: transfer(alice, token(1), heir), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonExpired, 0}},
+		{name: "transfer after the release", before: []Op{birth(1), held, release("job", alice, token(1))}, op: transfer(alice, token(1), heir), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonReleased, 0}},
 		{name: "transfer from an older epoch", before: []Op{birth(1), held, bump(2)}, op: transfer(alice, token(1), heir), want: StaleEpoch},
-		{name: "transfer after a bump", before: []Op{birth(1), held, bump(2)}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.Epoch = 2 }), want: Transferred, token: tokens.New(2, 1), ending: EndRecord{"job", token(1), ReasonTransferred, tokens.New(2, 1)}},
+		{name: "transfer after a bump", before: []Op{birth(1), held, bump(2)}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.Epoch = 2 }), want: Transferred, token: tokens.New(2, 1), ending: leases.EndRecord{"job", token(1), leases.ReasonTransferred, tokens.New(2, 1)}},
 		{name: "the heir's repeat", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: heir, want: Repeated, token: token(2)},
-		{name: "the heir's release", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: release("job", bob, token(2)), want: Freed, token: token(2), ending: EndRecord{"job", token(2), ReasonReleased, 0}},
-		{name: "the heir's withdrawal behind the transfer", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: withdraw("job", bob, try2), want: Freed, token: token(2), ending: EndRecord{"job", token(2), ReasonWithdrawn, 0}},
-		{name: "the giver's release", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: release("job", alice, token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
-		{name: "the giver's withdrawal", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: withdraw("job", alice, try1), want: Absent, ending: EndRecord{Name: "job"}},
-		{name: "the giver's expiry", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: expire("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
-		{name: "break of the giver's lease", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: breaks("job", token(1)), want: Absent, ending: EndRecord{"job", token(1), ReasonTransferred, token(2)}},
-		{name: "the giver asks again", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: held, want: Refused, token: token(2)},
+		{name: "the heir's release", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: release("job", bob, token(2)), want: Freed, token: token(2), ending: leases.EndRecord{"job", token(2), leases.ReasonReleased, 0}},
+		{name: "the heir's withdrawal behind the transfer", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: withdraw("job", bob, try2), want: Freed, token: token(2), ending: leases.EndRecord{"job", token(2), leases.ReasonWithdrawn, 0}},
+		{name: "the giver's release", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: release("job", alice, token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonTransferred, token(2)}},
+		{name: "the giver's withdrawal", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: withdraw("job", alice, try1), want: Absent, ending: leases.EndRecord{Name: "job"}},
+		{name: "the giver's expiry", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: expire("job", token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonTransferred, token(2)}},
+		{name: "break of the giver's lease", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: breaks("job", token(1)), want: Absent, ending: leases.EndRecord{"job", token(1), leases.ReasonTransferred, token(2)}},
+		{name: "the giver asks again", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: held, want: Rejected, token: token(2)},
 
 		{name: "no kind", before: []Op{birth(1)}, op: Op{}, want: Ignored},
 		{name: "unknown kind", before: []Op{birth(1)}, op: Op{Kind: KindReclaim + 1, Epoch: 1}, want: Ignored},
 		{name: "renew, without a shard", before: []Op{birth(1), held}, op: renew("job", alice, token(1)), want: Ignored},
 		{name: "reclaim, without a shard", before: []Op{birth(2)}, op: with(reclaim(held, token(1)), func(op *Op) { op.Epoch = 2 }), want: Ignored},
-		{name: "expire of a lease that rested", before: []Op{birth(1), held}, op: with(expire("job", token(1)), func(op *Op) { op.Stamp = 2 }), want: Freed, token: token(1), ending: EndRecord{"job", token(1), ReasonExpired, 0}},
-		{name: "expire of a lease that did not rest", before: []Op{birth(1), held}, op: with(expire("job", token(1)), func(op *Op) { op.Stamp = 1 }), want: Refused, token: token(1)},
+		{name: "expire of a lease that rested", before: []Op{birth(1), held}, op: with(expire("job", token(1)), func(op *Op) { op.Stamp = 2 }), want: Freed, token: token(1), ending: leases.EndRecord{"job", token(1), leases.ReasonExpired, 0}},
+		{name: "expire of a lease that did not rest", before: []Op{birth(1), held}, op: with(expire("job", token(1)), func(op *Op) { op.Stamp = 1 }), want: Rejected, token: token(1)},
 
-		{name: "birth with an arbiter", op: with(birth(1), func(op *Op) { op.Shards = Shards{1, 1024} }), want: Bootstrapped},
-		{name: "birth with shards that are too small", op: with(birth(1), func(op *Op) { op.Shards = Shards{1, 1023} }), want: Ignored},
-		{name: "adopt before birth", op: adopt(1, Shards{1, 1024}), want: NotBootstrapped},
-		{name: "adopt", before: []Op{birth(1), held}, op: adopt(1, Shards{1, 1024}), want: Adopted},
-		{name: "adopt no arbiter", before: []Op{birth(1)}, op: adopt(1, Shards{}), want: Ignored},
-		{name: "adopt from an older epoch", before: []Op{birth(1), bump(2)}, op: adopt(1, Shards{1, 1024}), want: StaleEpoch},
-		{name: "adopt twice", before: []Op{birth(1), adopt(1, Shards{2, 1024})}, op: adopt(1, Shards{2, 1024}), want: Repeated},
-		{name: "adopt with other shards", before: []Op{birth(1), adopt(1, Shards{2, 1024})}, op: adopt(1, Shards{2, 1025}), want: Mismatch, field: "shards"},
-		{name: "adopt what a birth had", before: []Op{with(birth(1), func(op *Op) { op.Shards = Shards{2, 1024} })}, op: adopt(1, Shards{2, 1024}), want: Repeated},
-		{name: "adopt without room", before: []Op{birth(1), acquire("a", alice, try1), acquire("b", alice, try1), acquire("c", alice, try1), acquire("d", alice, try1)}, op: adopt(1, Shards{1, 1024}), want: ShardFull},
-		{name: "adopt with a name that is no text", before: []Op{birth(1), acquire("\xff", alice, try1)}, op: adopt(1, Shards{1, 1024}), want: ShardFull},
+		{name: "birth with an arbiter", op: with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: 1, Bytes: 1024} }), want: Bootstrapped},
+		{name: "birth with shards that are too small", op: with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: 1, Bytes: 1023} }), want: Ignored},
+		{name: "adopt before birth", op: adopt(1, leases.Shards{Count: 1, Bytes: 1024}), want: NotBootstrapped},
+		{name: "adopt", before: []Op{birth(1), held}, op: adopt(1, leases.Shards{Count: 1, Bytes: 1024}), want: Adopted},
+		{name: "adopt no arbiter", before: []Op{birth(1)}, op: adopt(1, leases.Shards{}), want: Ignored},
+		{name: "adopt from an older epoch", before: []Op{birth(1), bump(2)}, op: adopt(1, leases.Shards{Count: 1, Bytes: 1024}), want: StaleEpoch},
+		{name: "adopt twice", before: []Op{birth(1), adopt(1, leases.Shards{Count: 2, Bytes: 1024})}, op: adopt(1, leases.Shards{Count: 2, Bytes: 1024}), want: Repeated},
+		{name: "adopt with other shards", before: []Op{birth(1), adopt(1, leases.Shards{Count: 2, Bytes: 1024})}, op: adopt(1, leases.Shards{Count: 2, Bytes: 1025}), want: Mismatch, field: "shards"},
+		{name: "adopt what a birth had", before: []Op{with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: 2, Bytes: 1024} })}, op: adopt(1, leases.Shards{Count: 2, Bytes: 1024}), want: Repeated},
+		{name: "adopt without room", before: []Op{birth(1), acquire("a", alice, try1), acquire("b", alice, try1), acquire("c", alice, try1), acquire("d", alice, try1)}, op: adopt(1, leases.Shards{Count: 1, Bytes: 1024}), want: ShardFull},
+		{name: "adopt with a name that is no text", before: []Op{birth(1), acquire("\xff", alice, try1)}, op: adopt(1, leases.Shards{Count: 1, Bytes: 1024}), want: ShardFull},
 		{name: "break of a reserved name", before: []Op{birth(1)}, op: breakNow("@domain", token(1)), want: Ignored},
 		{name: "transfer of a reserved name", before: []Op{birth(1)}, op: transfer(alice, token(1), acquire("@domain", bob, try2)), want: Ignored},
-		{name: "transfer to nobody", before: []Op{birth(1), held}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.Successor = ID{} }), want: Ignored},
+		{name: "transfer to nobody", before: []Op{birth(1), held}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.Successor = leases.ID{} }), want: Ignored},
 		{name: "transfer for no time", before: []Op{birth(1), held}, op: with(transfer(alice, token(1), heir), func(op *Op) { op.TTL = 0 }), want: Ignored},
 		{name: "reserved name", before: []Op{birth(1)}, op: acquire("@domain", alice, try1), want: Ignored},
 		{name: "@ within a name", before: []Op{birth(1)}, op: acquire("me@home", alice, try1), want: Granted, token: token(1)},
 		{name: "no name", before: []Op{birth(1)}, op: acquire("", alice, try1), want: Ignored},
 		{name: "longest name", before: []Op{birth(1)}, op: acquire(strings.Repeat("n", 512), alice, try1), want: Granted, token: token(1)},
 		{name: "name too long", before: []Op{birth(1)}, op: acquire(strings.Repeat("n", 513), alice, try1), want: Ignored},
-		{name: "no session", before: []Op{birth(1)}, op: acquire("job", ID{}, try1), want: Ignored},
-		{name: "no attempt", before: []Op{birth(1)}, op: acquire("job", alice, ID{}), want: Ignored},
+		{name: "no session", before: []Op{birth(1)}, op: acquire("job", leases.ID{}, try1), want: Ignored},
+		{name: "no attempt", before: []Op{birth(1)}, op: acquire("job", alice, leases.ID{}), want: Ignored},
 		{name: "no ttl", before: []Op{birth(1)}, op: with(held, func(op *Op) { op.TTL = 0 }), want: Ignored},
 		{name: "no token", before: []Op{birth(1), held}, op: release("job", alice, 0), want: Ignored},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			table := NewTable()
+			table := New(rules.Set{})
 			apply(table, c.before...)
 			revision, before := table.Revision(), encoded(t, table)
 			got := table.Apply(c.op)
@@ -290,19 +292,19 @@ func TestApply(t *testing.T) {
 }
 
 func TestGrantKeepsWhatWasAsked(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	op := acquire("job", alice, try1)
 	op.AcquiredAt = noon.Add(1234567 * time.Nanosecond).In(time.FixedZone("far", 3600))
 	r := apply(table, birth(1), op)
-	want := Lease{
+	want := leases.Lease{
 		Name: "job", Session: alice, Attempt: try1, Token: token(1), TTL: 15 * time.Second,
-		Owner: Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12}, Attributes: []byte("v=1"),
+		Owner: leases.Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12}, Attributes: []byte("v=1"),
 		AcquiredAt: noon.Add(time.Millisecond), Stamp: 2,
 	}
 	if r.Outcome != Granted || !reflect.DeepEqual(*r.Lease, want) {
 		t.Errorf("got %v of %+v, want granted of %+v", r.Outcome, *r.Lease, want)
 	}
-	if got := r.Lease.Ref(); got != (Ref{"job", token(1)}) {
+	if got := r.Lease.Ref(); got != (leases.Ref{"job", token(1)}) {
 		t.Errorf("Held: got %+v", got)
 	}
 	op.Attributes[0] = 'x' // the caller's memory, which it may use again
@@ -319,13 +321,13 @@ func TestGrantKeepsWhatWasAsked(t *testing.T) {
 
 // The heir gets what it asked for, by a lease of its own in the same revision.
 func TestTransferGrantsWhatTheHeirAsked(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	op := transfer(alice, token(1), with(acquire("job", bob, try2), func(op *Op) {
-		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = time.Minute, Owner{Label: "heir"}, []byte("v=2"), noon.Add(time.Hour)
+		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = time.Minute, leases.Owner{Label: "heir"}, []byte("v=2"), noon.Add(time.Hour)
 	}))
 	r := apply(table, birth(1), acquire("job", alice, try1), breaks("job", token(1)), op)
-	want := Lease{
-		Name: "job", Session: bob, Attempt: try2, Token: token(2), TTL: time.Minute, Owner: Owner{Label: "heir"}, Attributes: []byte("v=2"),
+	want := leases.Lease{
+		Name: "job", Session: bob, Attempt: try2, Token: token(2), TTL: time.Minute, Owner: leases.Owner{Label: "heir"}, Attributes: []byte("v=2"),
 		AcquiredAt: noon.Add(time.Hour), Stamp: 4,
 	}
 	if r.Outcome != Transferred || !reflect.DeepEqual(*r.Lease, want) || table.Revision() != 4 || table.Len() != 1 {
@@ -339,7 +341,7 @@ func TestTransferGrantsWhatTheHeirAsked(t *testing.T) {
 
 // Whoever was handed a lease may read it at any time: a break does not write to it.
 func TestBreakMarksACopy(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	granted := apply(table, birth(1), acquire("job", alice, try1)).Lease
 	snapshot := table.Snapshot()
 	marked := apply(table, breaks("job", token(1))).Lease
@@ -354,13 +356,13 @@ func TestBreakMarksACopy(t *testing.T) {
 	if l, _ := snapshot.leases.Get(entry{name: "job"}); l.lease.Broken {
 		t.Error("a snapshot from before has the mark")
 	}
-	if got, _ := table.Last("job"); got != (EndRecord{}) {
+	if got, _ := table.Last("job"); got != (leases.EndRecord{}) {
 		t.Errorf("a marked lease has an ending: %+v", got)
 	}
 }
 
 func TestFrom(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(1))
 	for _, name := range []string{"a", "a/1", "a/2", "a/2/x", "a0", "b", "ä"} {
 		apply(table, acquire(name, alice, try1))
@@ -414,7 +416,7 @@ func TestTimeOfDay(t *testing.T) {
 		{last, last},
 		{last.Add(time.Hour), last},
 	} {
-		r := apply(NewTable(), birth(1), with(acquire("job", alice, try1), func(op *Op) { op.AcquiredAt = c.in }))
+		r := apply(New(rules.Set{}), birth(1), with(acquire("job", alice, try1), func(op *Op) { op.AcquiredAt = c.in }))
 		if r.Outcome != Granted || !r.Lease.AcquiredAt.Equal(c.want) || r.Lease.AcquiredAt.IsZero() != c.want.IsZero() {
 			t.Errorf("%v: got %v, %v, want %v", c.in, r.Outcome, r.Lease.AcquiredAt, c.want)
 		}
@@ -422,8 +424,8 @@ func TestTimeOfDay(t *testing.T) {
 }
 
 func TestAccessors(t *testing.T) {
-	table := NewTable()
-	check := func(step string, cluster ID, founders, epoch, counter uint32, revision uint64, names ...string) {
+	table := New(rules.Set{})
+	check := func(step string, cluster leases.ID, founders, epoch, counter uint32, revision uint64, names ...string) {
 		t.Helper()
 		if table.Cluster() != cluster || table.InitialVoters() != founders || table.Epoch() != epoch || table.Counter() != counter || table.Revision() != revision {
 			t.Errorf("%s: got cluster %v, founders %d, epoch %d, counter %d, revision %d, want %v, %d, %d, %d, %d", step,
@@ -437,7 +439,7 @@ func TestAccessors(t *testing.T) {
 			t.Errorf("%s: got %d leases %q, want %q", step, table.Len(), got, names)
 		}
 	}
-	check("new", ID{}, 0, 0, 0, 0)
+	check("new", leases.ID{}, 0, 0, 0, 0)
 	apply(table, birth(1))
 	check("born", cluster, 3, 1, 0, 1)
 	apply(table, acquire("b", alice, try1), acquire("c", alice, try1), acquire("a", alice, try1), acquire("a", bob, try1))
@@ -452,7 +454,7 @@ func TestAccessors(t *testing.T) {
 }
 
 func TestEndings(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(1),
 		acquire("job", alice, try1), release("job", alice, token(1)),
 		acquire("job", bob, try1), expire("job", token(2)),
@@ -460,13 +462,13 @@ func TestEndings(t *testing.T) {
 		acquire("other", alice, try2), acquire("job", bob, try2),
 		transfer(bob, token(5), acquire("job", alice, try1)), breakNow("job", token(6)),
 		acquire("job", bob, try1), breaks("job", token(7)), expire("job", token(7)))
-	for _, want := range []EndRecord{
-		{"job", token(1), ReasonReleased, token(2)},
-		{"job", token(2), ReasonExpired, token(3)},
-		{"job", token(3), ReasonWithdrawn, token(5)},
-		{"job", token(5), ReasonTransferred, token(6)},
-		{"job", token(6), ReasonBroken, token(7)},
-		{"job", token(7), ReasonBroken, 0},
+	for _, want := range []leases.EndRecord{
+		{"job", token(1), leases.ReasonReleased, token(2)},
+		{"job", token(2), leases.ReasonExpired, token(3)},
+		{"job", token(3), leases.ReasonWithdrawn, token(5)},
+		{"job", token(5), leases.ReasonTransferred, token(6)},
+		{"job", token(6), leases.ReasonBroken, token(7)},
+		{"job", token(7), leases.ReasonBroken, 0},
 	} {
 		if got, ok := table.Ended("job", want.Token); !ok || got != want {
 			t.Errorf("token %v: got %+v, %v, want %+v", want.Token, got, ok, want)
@@ -487,39 +489,39 @@ func TestEndings(t *testing.T) {
 }
 
 func TestEndingErr(t *testing.T) {
-	err := EndRecord{"job", token(1), ReasonExpired, token(2)}.Err()
-	var got *NotHeldError
-	if !errors.As(err, &got) || !errors.Is(err, ErrNotHeld) || *got != (NotHeldError{"job", token(1), ReasonExpired, token(2)}) {
+	err := leases.EndRecord{"job", token(1), leases.ReasonExpired, token(2)}.Err()
+	var got *leases.NotHeldError
+	if !errors.As(err, &got) || !errors.Is(err, leases.ErrNotHeld) || *got != (leases.NotHeldError{"job", token(1), leases.ReasonExpired, token(2)}) {
 		t.Errorf("got %#v", err)
 	}
 }
 
 // The oldest ending is the first to be forgotten, and nothing else is.
 func TestEndedKept(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(1))
 	name := func(n int) string { return fmt.Sprintf("job%d", n%100) }
 	const more = 50
-	for n := 1; n <= MaxEndRecords+more; n++ {
+	for n := 1; n <= maxEndRecords+more; n++ {
 		apply(table, acquire(name(n), alice, try1), release(name(n), alice, token(uint32(n))))
 	}
-	for n := 1; n <= MaxEndRecords+more; n++ {
+	for n := 1; n <= maxEndRecords+more; n++ {
 		got, ok := table.Ended(name(n), token(uint32(n)))
 		if want := n > more; ok != want {
-			t.Fatalf("ending %d of %d: got remembered %v, want %v", n, MaxEndRecords+more, ok, want)
+			t.Fatalf("ending %d of %d: got remembered %v, want %v", n, maxEndRecords+more, ok, want)
 		}
 		var next tokens.Token
-		if n+100 <= MaxEndRecords+more {
+		if n+100 <= maxEndRecords+more {
 			next = token(uint32(n + 100))
 		}
 		if ok && got.Next != next {
 			t.Fatalf("ending %d: got next %v, want %v", n, got.Next, next)
 		}
 	}
-	if got := len(table.Snapshot().ended); got != MaxEndRecords {
-		t.Errorf("got %d endings in a snapshot, want %d", got, MaxEndRecords)
+	if got := len(table.Snapshot().ended); got != maxEndRecords {
+		t.Errorf("got %d endings in a snapshot, want %d", got, maxEndRecords)
 	}
-	if r := table.Apply(release(name(1), alice, token(1))); r.Outcome != Absent || r.End != (EndRecord{Name: name(1), Token: token(1)}) {
+	if r := table.Apply(release(name(1), alice, token(1))); r.Outcome != Absent || r.End != (leases.EndRecord{Name: name(1), Token: token(1)}) {
 		t.Errorf("release of a forgotten lease: got %v, %+v", r.Outcome, r.End)
 	}
 }
@@ -539,14 +541,14 @@ func TestForgottenName(t *testing.T) {
 		t.Errorf("got %+v, want it forgotten", got)
 	}
 	apply(table, acquire("old", alice, try1))
-	want := []EndRecord{{"new", token(2), ReasonReleased, token(3)}, {"new", token(3), ReasonReleased, 0}}
+	want := []leases.EndRecord{{"new", token(2), leases.ReasonReleased, token(3)}, {"new", token(3), leases.ReasonReleased, 0}}
 	if got := table.Snapshot().ended; !slices.Equal(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
 
 func TestCounterUsedUp(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(tokens.MaxEpoch-1))
 	table.counter = tokens.MaxCounter - 1
 	op := func(name string) Op {
@@ -578,13 +580,13 @@ func TestCounterUsedUp(t *testing.T) {
 
 // A transfer for which no token is left is a plain release.
 func TestTransferWithTheCounterUsedUp(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(1), acquire("a", alice, try1), acquire("b", alice, try1))
 	table.counter = tokens.MaxCounter - 1
 	if r := table.Apply(transfer(alice, token(1), acquire("a", bob, try2))); r.Outcome != Transferred || r.Lease.Token != token(tokens.MaxCounter) {
 		t.Errorf("the last counter: got %v", r.Outcome)
 	}
-	want := EndRecord{"b", token(2), ReasonReleased, 0}
+	want := leases.EndRecord{"b", token(2), leases.ReasonReleased, 0}
 	if r := table.Apply(transfer(alice, token(2), acquire("b", bob, try2))); r.Outcome != Freed || r.Lease.Token != token(2) || r.End != want {
 		t.Errorf("beyond the last counter: got %v, %+v, want freed, %+v", r.Outcome, r.End, want)
 	}
@@ -640,19 +642,19 @@ func TestOpValidate(t *testing.T) {
 		{"too many attributes", with(held, func(op *Op) { op.Attributes = make([]byte, 513) }), `invalid attributes "513 bytes": want 0 to 512 bytes`},
 		{"no name", with(held, func(op *Op) { op.Name = "" }), `invalid name "0 bytes": want 1 to 512 bytes`},
 		{"unprintable name", with(held, func(op *Op) { op.Name = "\xff\x00" }), ""},
-		{"no attempt", withdraw("job", alice, ID{}), `invalid attempt "none": want 16 bytes that are not all zero`},
+		{"no attempt", withdraw("job", alice, leases.ID{}), `invalid attempt "none": want 16 bytes that are not all zero`},
 		{"greatest token", expire("job", tokens.Max), ""},
 		{"token too great", expire("job", tokens.Max+1), `invalid token "9007199254740992": want 1 to 9007199254740991`},
-		{"no session", release("job", ID{}, 1), `invalid session "none": want 16 bytes that are not all zero`},
+		{"no session", release("job", leases.ID{}, 1), `invalid session "none": want 16 bytes that are not all zero`},
 		{"break", breaks("job", tokens.Max), ""},
 		{"break of no name", breaks("", 1), `invalid name "0 bytes": want 1 to 512 bytes`},
 		{"break of no token", breakNow("job", 0), `invalid token "0": want 1 to 9007199254740991`},
 		{"transfer", given, ""},
 		{"transfer of no name", with(given, func(op *Op) { op.Name = "" }), `invalid name "0 bytes": want 1 to 512 bytes`},
-		{"transfer by nobody", with(given, func(op *Op) { op.Session = ID{} }), `invalid session "none": want 16 bytes that are not all zero`},
+		{"transfer by nobody", with(given, func(op *Op) { op.Session = leases.ID{} }), `invalid session "none": want 16 bytes that are not all zero`},
 		{"transfer of no token", with(given, func(op *Op) { op.Token = 0 }), `invalid token "0": want 1 to 9007199254740991`},
-		{"transfer to nobody", with(given, func(op *Op) { op.Successor = ID{} }), `invalid heir "none": want 16 bytes that are not all zero`},
-		{"transfer to no attempt", with(given, func(op *Op) { op.Attempt = ID{} }), `invalid attempt "none": want 16 bytes that are not all zero`},
+		{"transfer to nobody", with(given, func(op *Op) { op.Successor = leases.ID{} }), `invalid heir "none": want 16 bytes that are not all zero`},
+		{"transfer to no attempt", with(given, func(op *Op) { op.Attempt = leases.ID{} }), `invalid attempt "none": want 16 bytes that are not all zero`},
 		{"transfer for no time", with(given, func(op *Op) { op.TTL = 0 }), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
 		{"transfer with too many attributes", with(given, func(op *Op) { op.Attributes = make([]byte, 513) }), `invalid attributes "513 bytes": want 0 to 512 bytes`},
 		{"no kind", Op{}, `invalid op "kind 0": want a kind that this release knows`},
@@ -661,12 +663,12 @@ func TestOpValidate(t *testing.T) {
 		{"import", importAll(0, 0), ""},
 		{"an empty part", part(2), ""},
 		{"a part with nothing in it", part(2, nil), `invalid lease "none": want a lease`},
-		{"a part with a token too great", part(2, &Lease{Name: "n", Session: alice, Token: tokens.Max + 1, TTL: time.Second}), `invalid token "9007199254740992": want 1 to 9007199254740991`},
-		{"a part with part of a millisecond", part(2, &Lease{Name: "n", Session: alice, Token: 1, TTL: 1}), `invalid ttl "1ns": want whole milliseconds up to 1193h2m47.295s`},
-		{"no shards adopted", adopt(1, Shards{}), `invalid shards "0": want 1 to 4096`},
-		{"most and largest shards", adopt(1, Shards{MaxShards, MaxShardBytes}), ""},
+		{"a part with a token too great", part(2, &leases.Lease{Name: "n", Session: alice, Token: tokens.Max + 1, TTL: time.Second}), `invalid token "9007199254740992": want 1 to 9007199254740991`},
+		{"a part with part of a millisecond", part(2, &leases.Lease{Name: "n", Session: alice, Token: 1, TTL: 1}), `invalid ttl "1ns": want whole milliseconds up to 1193h2m47.295s`},
+		{"no shards adopted", adopt(1, leases.Shards{}), `invalid shards "0": want 1 to 4096`},
+		{"most and largest shards", adopt(1, leases.Shards{Count: leases.MaxShards, Bytes: leases.MaxShardBytes}), ""},
 		{"renew", renew("job", alice, 1), ""},
-		{"renew for nobody", renew("job", ID{}, 1), `invalid session "none": want 16 bytes that are not all zero`},
+		{"renew for nobody", renew("job", leases.ID{}, 1), `invalid session "none": want 16 bytes that are not all zero`},
 		{"reclaim without an attempt", reclaim(held, 1), ""},
 		{"reclaim for no time", reclaim(with(held, func(op *Op) { op.TTL = 0 }), 1), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
 	} {
@@ -674,7 +676,7 @@ func TestOpValidate(t *testing.T) {
 		switch {
 		case c.want == "" && err != nil:
 			t.Errorf("%s: got %v, want no error", c.name, err)
-		case c.want != "" && (err == nil || err.Error() != c.want || !errors.Is(err, ErrInvalid)):
+		case c.want != "" && (err == nil || err.Error() != c.want || !errors.Is(err, leases.ErrInvalid)):
 			t.Errorf("%s: got %v, want %s", c.name, err, c.want)
 		}
 	}

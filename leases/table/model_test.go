@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bytes"
@@ -7,12 +7,15 @@ import (
 	"math"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 	"unicode/utf8"
 
 	"pgregory.net/rapid"
 
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -20,16 +23,16 @@ import (
 // searched from end to end, and the rules one after the other.
 type model struct {
 	kept      int
-	cluster   ID
+	cluster   leases.ID
 	founders  uint32
 	epoch     uint64
 	counter   uint64
 	revision  uint64
-	shards    Shards
-	held      []Lease
-	ended     []EndRecord
+	shards    leases.Shards
+	held      []leases.Lease
+	ended     []leases.EndRecord
 	staging   uint64 // the epoch of what is staged
-	staged    []Lease
+	staged    []leases.Lease
 	shard     *modelShard // of a shard's table
 	lastToken uint64      // the greatest that was ever granted
 }
@@ -50,26 +53,26 @@ func (m *model) find(name string) (int, bool) {
 }
 
 // known is what is remembered of a token.
-func (m *model) known(name string, token tokens.Token) (EndRecord, bool) {
+func (m *model) known(name string, token tokens.Token) (leases.EndRecord, bool) {
 	for _, e := range m.ended {
 		if e.Name == name && e.Token == token {
 			return e, true
 		}
 	}
-	return EndRecord{Name: name, Token: token}, false
+	return leases.EndRecord{Name: name, Token: token}, false
 }
 
-func (m *model) last(name string) (EndRecord, bool) {
+func (m *model) last(name string) (leases.EndRecord, bool) {
 	for _, e := range slices.Backward(m.ended) {
 		if e.Name == name {
 			return e, true
 		}
 	}
-	return EndRecord{}, false
+	return leases.EndRecord{}, false
 }
 
 // widest is how long a lease can get in a register, with the comma behind it.
-func widest(l Lease) uint32 {
+func widest(l leases.Lease) uint32 {
 	var b bytes.Buffer
 	e := json.NewEncoder(&b)
 	e.SetEscapeHTML(false)
@@ -80,16 +83,16 @@ func widest(l Lease) uint32 {
 		PID   uint32 `json:"pid"`
 	}
 	err := e.Encode(struct {
-		Name       string `json:"name"`
-		Holder     ID     `json:"holder"`
-		Token      uint64 `json:"token"`
-		TTL        uint32 `json:"ttl_ms"`
-		Attempt    ID     `json:"attempt"`
-		Stamp      uint64 `json:"stamp"`
-		Broken     bool   `json:"broken"`
-		Owner      owner  `json:"owner"`
-		Attributes []byte `json:"attributes"`
-		AcquiredAt string `json:"acquired_at"`
+		Name       string    `json:"name"`
+		Holder     leases.ID `json:"holder"`
+		Token      uint64    `json:"token"`
+		TTL        uint32    `json:"ttl_ms"`
+		Attempt    leases.ID `json:"attempt"`
+		Stamp      uint64    `json:"stamp"`
+		Broken     bool      `json:"broken"`
+		Owner      owner     `json:"owner"`
+		Attributes []byte    `json:"attributes"`
+		AcquiredAt string    `json:"acquired_at"`
 	}{
 		l.Name, l.Session, 1<<53 - 1, math.MaxUint32, l.Attempt, math.MaxUint64, true,
 		owner{l.Owner.Label, l.Owner.Site, l.Owner.Host, math.MaxUint32},
@@ -102,7 +105,7 @@ func widest(l Lease) uint32 {
 }
 
 // room is what the leases of a shard take up, without that of the name but.
-func room(held []Lease, shards Shards, shard uint32, but string) (sum uint32) {
+func room(held []leases.Lease, shards leases.Shards, shard uint32, but string) (sum uint32) {
 	for _, l := range held {
 		if l.Name != but && shards.Of(l.Name) == shard {
 			sum += widest(l)
@@ -118,7 +121,7 @@ func (m *model) fits(op Op) bool {
 	if !utf8.ValidString(op.Name + "|" + op.Owner.Label) {
 		return false
 	}
-	l := Lease{Name: op.Name, Owner: op.Owner, Attributes: op.Attributes}
+	l := leases.Lease{Name: op.Name, Owner: op.Owner, Attributes: op.Attributes}
 	return room(m.held, m.shards, m.shards.Of(op.Name), op.Name)+widest(l) <= m.shards.Bytes
 }
 
@@ -130,24 +133,24 @@ func sound(op Op) bool {
 	shards := op.Shards.Count > 0 && op.Shards.Count <= 4096 && op.Shards.Bytes >= 1024 && op.Shards.Bytes <= 256*1024
 	switch op.Kind {
 	case KindBootstrap:
-		return op.Cluster != ID{} && op.InitialVoters > 0 && (shards || op.Shards == Shards{})
+		return op.Cluster != leases.ID{} && op.InitialVoters > 0 && (shards || op.Shards == leases.Shards{})
 	case KindAcquire:
-		return name && terms && op.Session != ID{} && op.Attempt != ID{}
+		return name && terms && op.Session != leases.ID{} && op.Attempt != leases.ID{}
 	case KindWithdraw:
-		return name && op.Session != ID{} && op.Attempt != ID{}
+		return name && op.Session != leases.ID{} && op.Attempt != leases.ID{}
 	case KindRelease, KindRenew:
-		return name && token && op.Session != ID{}
+		return name && token && op.Session != leases.ID{}
 	case KindTransfer:
-		return name && token && terms && op.Session != ID{} && op.Successor != ID{} && op.Attempt != ID{}
+		return name && token && terms && op.Session != leases.ID{} && op.Successor != leases.ID{} && op.Attempt != leases.ID{}
 	case KindReclaim:
-		return name && token && terms && op.Session != ID{}
+		return name && token && terms && op.Session != leases.ID{}
 	case KindExpire, KindBreak:
 		return name && token
 	case KindAdopt:
 		return shards
 	case KindImportPart:
-		return !slices.ContainsFunc(op.Leases, func(l *Lease) bool {
-			return l.Name == "" || l.Session == ID{} || l.Token == 0 || l.Token >= 1<<53 || l.TTL <= 0 || l.TTL%1e6 != 0 || len(l.Attributes) > 512
+		return !slices.ContainsFunc(op.Leases, func(l *leases.Lease) bool {
+			return l.Name == "" || l.Session == leases.ID{} || l.Token == 0 || l.Token >= 1<<53 || l.TTL <= 0 || l.TTL%1e6 != 0 || len(l.Attributes) > 512
 		})
 	}
 	return op.Kind == KindBump || op.Kind == KindImport
@@ -213,7 +216,7 @@ func (m *model) begin(op Op) Result {
 	}
 	r := Result{Outcome: Bumped}
 	if op.Kind == KindImport {
-		var imported []Lease
+		var imported []leases.Lease
 		if epoch == m.staging {
 			imported = m.staged
 		}
@@ -224,7 +227,7 @@ func (m *model) begin(op Op) Result {
 			imported[i].Stamp = m.revision + 1
 		}
 		m.held = imported
-		m.ended = slices.DeleteFunc(m.ended, func(e EndRecord) bool {
+		m.ended = slices.DeleteFunc(m.ended, func(e leases.EndRecord) bool {
 			i, held := m.find(e.Name)
 			return held && e.Token >= m.held[i].Token
 		})
@@ -251,7 +254,7 @@ func (m *model) stage(op Op) Result {
 		m.staging, m.staged = uint64(op.Epoch), nil
 	}
 	for _, l := range op.Leases {
-		m.staged = slices.DeleteFunc(m.staged, func(other Lease) bool { return other.Name == l.Name })
+		m.staged = slices.DeleteFunc(m.staged, func(other leases.Lease) bool { return other.Name == l.Name })
 		kept := *l
 		kept.Stamp = 0
 		m.staged = append(m.staged, kept)
@@ -264,7 +267,7 @@ func (m *model) adopt(op Op) Result {
 	switch {
 	case m.shards == op.Shards:
 		return Result{Outcome: Repeated}
-	case m.shards != Shards{}:
+	case m.shards != leases.Shards{}:
 		return Result{Outcome: Mismatch, Field: "shards"}
 	}
 	for shard := range op.Shards.Count {
@@ -272,7 +275,7 @@ func (m *model) adopt(op Op) Result {
 			return Result{Outcome: ShardFull}
 		}
 	}
-	if slices.ContainsFunc(m.held, func(l Lease) bool { return !utf8.ValidString(l.Name) }) {
+	if slices.ContainsFunc(m.held, func(l leases.Lease) bool { return !utf8.ValidString(l.Name) }) {
 		return Result{Outcome: ShardFull}
 	}
 	m.shards = op.Shards
@@ -281,7 +284,7 @@ func (m *model) adopt(op Op) Result {
 }
 
 func (m *model) reclaim(op Op) Result {
-	l := Lease{
+	l := leases.Lease{
 		Name: op.Name, Session: op.Session, Token: op.Token, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes,
 		AcquiredAt: kept(op.AcquiredAt), Stamp: m.shard.stamp,
 	}
@@ -292,7 +295,7 @@ func (m *model) reclaim(op Op) Result {
 	case m.shard.closed:
 		return Result{Outcome: Closed}
 	case uint64(op.Token)>>32 >= m.epoch:
-		return Result{Outcome: Absent, End: EndRecord{Name: op.Name, Token: op.Token}}
+		return Result{Outcome: Absent, End: leases.EndRecord{Name: op.Name, Token: op.Token}}
 	case !held:
 		m.hold(l)
 	case m.held[at].Token < op.Token:
@@ -300,9 +303,9 @@ func (m *model) reclaim(op Op) Result {
 		m.hold(l)
 	case m.held[at].Token > op.Token || m.held[at].Session != op.Session:
 		l = m.held[at]
-		return Result{Outcome: Refused, Lease: &l}
+		return Result{Outcome: Rejected, Lease: &l}
 	case m.held[at].Broken:
-		return Result{Outcome: Absent, End: EndRecord{Name: op.Name, Token: op.Token, Reason: ReasonBroken}}
+		return Result{Outcome: Absent, End: leases.EndRecord{Name: op.Name, Token: op.Token, Reason: leases.ReasonBroken}}
 	default:
 		m.held[at].Stamp = m.shard.stamp
 		l = m.held[at]
@@ -326,7 +329,7 @@ func (m *model) named(op Op) Result {
 		}
 	}
 	if !ok {
-		e := EndRecord{Name: op.Name}
+		e := leases.EndRecord{Name: op.Name}
 		if op.Kind != KindWithdraw {
 			e, _ = m.known(op.Name, op.Token)
 		}
@@ -335,9 +338,9 @@ func (m *model) named(op Op) Result {
 	l := m.held[at]
 	switch {
 	case op.Kind == KindExpire && op.Stamp != 0 && op.Stamp != l.Stamp:
-		return Result{Outcome: Refused, Lease: &l}
+		return Result{Outcome: Rejected, Lease: &l}
 	case op.Kind == KindRenew && l.Broken:
-		return Result{Outcome: Absent, End: EndRecord{Name: l.Name, Token: l.Token, Reason: ReasonBroken}}
+		return Result{Outcome: Absent, End: leases.EndRecord{Name: l.Name, Token: l.Token, Reason: leases.ReasonBroken}}
 	case op.Kind == KindBreak && !op.Now && l.Broken:
 		return Result{Outcome: Repeated, Lease: &l}
 	}
@@ -371,19 +374,19 @@ func (m *model) number(n uint64) uint64 {
 }
 
 // end takes a lease out and remembers why.
-func (m *model) end(at int, by Kind, transfers bool) (Lease, EndRecord) {
+func (m *model) end(at int, by Kind, transfers bool) (leases.Lease, leases.EndRecord) {
 	l := m.held[at]
 	m.held = slices.Delete(m.held, at, at+1)
-	e := EndRecord{Name: l.Name, Token: l.Token, Reason: ReasonReleased}
+	e := leases.EndRecord{Name: l.Name, Token: l.Token, Reason: leases.ReasonReleased}
 	switch {
 	case transfers:
-		e.Reason = ReasonTransferred
+		e.Reason = leases.ReasonTransferred
 	case by == KindWithdraw:
-		e.Reason = ReasonWithdrawn
+		e.Reason = leases.ReasonWithdrawn
 	case by == KindBreak || by == KindExpire && l.Broken:
-		e.Reason = ReasonBroken
+		e.Reason = leases.ReasonBroken
 	case by == KindExpire:
-		e.Reason = ReasonExpired
+		e.Reason = leases.ReasonExpired
 	}
 	m.ended = append(m.ended, e)
 	m.ended = m.ended[max(0, len(m.ended)-m.kept):]
@@ -395,7 +398,7 @@ func (m *model) acquire(op Op) Result {
 		l := m.held[at]
 		switch {
 		case l.Session != op.Session || l.Attempt != op.Attempt:
-			return Result{Outcome: Refused, Lease: &l}
+			return Result{Outcome: Rejected, Lease: &l}
 		case l.TTL != op.TTL:
 			return Result{Outcome: Mismatch, Lease: &l, Field: "ttl"}
 		case l.Owner != op.Owner:
@@ -417,9 +420,9 @@ func (m *model) acquire(op Op) Result {
 }
 
 // grant is told as of the revision that it is part of.
-func (m *model) grant(op Op, session ID) Lease {
+func (m *model) grant(op Op, session leases.ID) leases.Lease {
 	m.counter++
-	l := Lease{
+	l := leases.Lease{
 		Name: op.Name, Session: session, Attempt: op.Attempt, Token: tokens.Token(m.epoch*(1<<32) + m.number(m.counter)), TTL: op.TTL,
 		Owner: op.Owner, Attributes: op.Attributes, AcquiredAt: kept(op.AcquiredAt), Stamp: m.revision,
 	}
@@ -436,7 +439,7 @@ func (m *model) grant(op Op, session ID) Lease {
 	return l
 }
 
-func (m *model) hold(l Lease) Lease {
+func (m *model) hold(l leases.Lease) leases.Lease {
 	if len(l.Attributes) == 0 {
 		l.Attributes = nil
 	}
@@ -445,7 +448,7 @@ func (m *model) hold(l Lease) Lease {
 	return l
 }
 
-func byName(a, b Lease) int { return cmp.Compare(a.Name, b.Name) }
+func byName(a, b leases.Lease) int { return cmp.Compare(a.Name, b.Name) }
 
 // kept is the time of day as a lease keeps it.
 func kept(at time.Time) time.Time {
@@ -457,9 +460,9 @@ func kept(at time.Time) time.Time {
 
 var (
 	someNames  = mostly([]string{"a", "b"}, []string{"c", "d", "", "@", "@a", "a@", "ä", "\x00", "\xff"})
-	someIDs    = mostly([]ID{{1}}, []ID{{2}, {15: 1}, {}})
+	someIDs    = mostly([]leases.ID{{1}}, []leases.ID{{2}, {15: 1}, {}})
 	someTTLs   = mostly([]time.Duration{5 * time.Second}, []time.Duration{time.Minute, time.Millisecond, 0, -1, 1})
-	someOwners = mostly([]Owner{{Label: "x"}}, []Owner{{}, {Site: "s", Host: "h", PID: 1}})
+	someOwners = mostly([]leases.Owner{{Label: "x"}}, []leases.Owner{{}, {Site: "s", Host: "h", PID: 1}})
 	someBytes  = mostly([][]byte{nil}, [][]byte{{}, {1}, make([]byte, 512), make([]byte, 513)})
 	someTimes  = rapid.SampledFrom([]time.Time{{}, noon, noon.Add(1234567), time.Unix(0, 0), time.Unix(-5, 0)})
 	someKinds  = mostly(
@@ -472,7 +475,7 @@ var (
 		},
 		[]Kind{KindBump, KindAdopt, KindBootstrap, KindImportPart, KindImport, 0, KindReclaim + 1})
 	someFounders = mostly([]uint32{1, 3}, []uint32{0})
-	someShards   = mostly([]Shards{{1, 1024}, {2, 1024}}, []Shards{{2, 1025}, {}, {0, 1024}, {4097, 1024}, {1, 1023}, {1, 256*1024 + 1}})
+	someShards   = mostly([]leases.Shards{{1, 1024}, {2, 1024}}, []leases.Shards{{2, 1025}, {}, {0, 1024}, {4097, 1024}, {1, 1023}, {1, 256*1024 + 1}})
 )
 
 // mostly draws one of often, or now and then one of seldom.
@@ -556,11 +559,11 @@ func stamps(m *model) []uint64 {
 }
 
 // someLease is one that an import may bring.
-func someLease(t *rapid.T, m *model, op Op) *Lease {
+func someLease(t *rapid.T, m *model, op Op) *leases.Lease {
 	op.Name = mostly([]string{"a", "b", "c", "d", "e", "f"}, []string{"@a", ""}).Draw(t, "name")
 	op.Kind = KindImportPart
-	return &Lease{
-		Name: op.Name, Session: mostly([]ID{{1}, {2}}, []ID{{}}).Draw(t, "session"), Attempt: someIDs.Draw(t, "attempt"), Token: someToken(t, m, op),
+	return &leases.Lease{
+		Name: op.Name, Session: mostly([]leases.ID{{1}, {2}}, []leases.ID{{}}).Draw(t, "session"), Attempt: someIDs.Draw(t, "attempt"), Token: someToken(t, m, op),
 		TTL: mostly([]time.Duration{5 * time.Second, time.Minute}, []time.Duration{0}).Draw(t, "ttl"), Owner: op.Owner, Broken: rapid.Bool().Draw(t, "broken"),
 		Stamp: rapid.Uint64().Draw(t, "old stamp"),
 	}
@@ -579,7 +582,7 @@ func compare(t *rapid.T, table *Table, m *model) {
 		t.Fatalf("got cluster %v, founders %d, epoch %d, counter %d, revision %d, %d leases, want %+v",
 			table.Cluster(), table.InitialVoters(), table.Epoch(), table.Counter(), table.Revision(), table.Len(), *m)
 	}
-	var held []Lease
+	var held []leases.Lease
 	for l := range table.All() {
 		held = append(held, *l)
 	}
@@ -678,7 +681,7 @@ func TestModel(t *testing.T) {
 		const kept = 3
 		m, table, twin := &model{kept: kept}, newTable(kept), newTable(kept)
 		if birth := birth(someEpoch(t, KindBootstrap, m)); rapid.IntRange(0, 9).Draw(t, "unborn") > 0 {
-			birth.Shards = rapid.SampledFrom([]Shards{{}, {1, 1024}, {2, 1024}}).Draw(t, "shards")
+			birth.Shards = rapid.SampledFrom([]leases.Shards{{}, {1, 1024}, {2, 1024}}).Draw(t, "shards")
 			table.Apply(birth)
 			twin.Apply(birth)
 			m.apply(birth)
@@ -716,15 +719,15 @@ func TestModel(t *testing.T) {
 // the ops and of the register, and through its moves to later epochs.
 func TestShardModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		shards := rapid.SampledFrom([]Shards{{1, 1024}, {2, 1024}, {3, 2048}}).Draw(t, "shards")
-		m := &model{kept: MaxEndRecords, shards: shards, shard: &modelShard{index: rapid.Uint32Range(0, shards.Count-1).Draw(t, "index"), stamp: 1}}
+		shards := rapid.SampledFrom([]leases.Shards{{1, 1024}, {2, 1024}, {3, 2048}}).Draw(t, "shards")
+		m := &model{kept: maxEndRecords, shards: shards, shard: &modelShard{index: rapid.Uint32Range(0, shards.Count-1).Draw(t, "index"), stamp: 1}}
 		if rapid.Bool().Draw(t, "moved") {
 			m.epoch = 2
 			if rapid.Bool().Draw(t, "late") {
 				m.counter = (1<<32-1)/uint64(shards.Count) - 3
 			}
 		}
-		open := func(s Shard) *Table { return OpenShard(s, m.shard.index, shards, m.shard.stamp) }
+		open := func(s Shard) *Table { return OpenShard(rules.Set{}, s, m.shard.index, shards, m.shard.stamp) }
 		table := open(Shard{Epoch: uint32(m.epoch), Counter: uint32(m.counter)})
 		reopen := func(move func(Shard) Shard) {
 			s := table.Shard()
@@ -753,7 +756,7 @@ func TestShardModel(t *testing.T) {
 					m.held = nil
 				}
 				m.epoch, m.counter = m.epoch+rapid.Uint64Range(1, 3).Draw(t, "epochs"), 0
-				reopen(func(s Shard) Shard { return MoveShard(s, uint32(m.epoch), uint32(raft)) })
+				reopen(func(s Shard) Shard { return MoveShard(rules.Set{}, s, uint32(m.epoch), uint32(raft)) })
 			},
 			"": func(t *rapid.T) {
 				if table.Shard().Closed != m.shard.closed {
@@ -777,7 +780,7 @@ func written(t *rapid.T, table *Table) []byte {
 // all before it, of its own name and of any other.
 func TestTokensStrictlyIncrease(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		table := NewTable()
+		table := New(rules.Set{})
 		table.Apply(birth(rapid.Uint32Range(1, 1000).Draw(t, "first epoch")))
 		var last tokens.Token
 		for _, step := range rapid.SliceOfN(rapid.IntRange(0, 9), 1, 200).Draw(t, "steps") {
@@ -797,4 +800,22 @@ func TestTokensStrictlyIncrease(t *testing.T) {
 			}
 		}
 	})
+}
+
+// What a client may ask for, a log entry can carry.
+func TestValidClaimIsValidOp(t *testing.T) {
+	op := Op{
+		Kind: KindAcquire, Epoch: 1, Name: strings.Repeat("n", leases.MaxName), Session: alice, Attempt: try1, TTL: leases.MaxTTL, Attributes: make([]byte, leases.MaxAttributes),
+		Owner: leases.Owner{strings.Repeat("l", leases.MaxLabel), strings.Repeat("s", leases.MaxLabel), strings.Repeat("h", leases.MaxLabel), math.MaxUint32},
+	}
+	c := leases.AcquireRequest{Name: op.Name, Attempt: op.Attempt, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes}
+	if err := c.Validate(); err != nil {
+		t.Errorf("claim: got %v", err)
+	}
+	if err := op.Validate(); err != nil {
+		t.Errorf("op: got %v", err)
+	}
+	if _, _, err := DecodeOp(AppendOp(nil, op)); err != nil {
+		t.Errorf("decode: got %v", err)
+	}
 }

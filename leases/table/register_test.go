@@ -1,10 +1,9 @@
-package leases
+package table
 
 import (
 	"bytes"
 	"cmp"
 	"errors"
-	"hash/fnv"
 	"math"
 	"reflect"
 	"strings"
@@ -13,6 +12,8 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -20,13 +21,13 @@ import (
 func sampleShard() Shard {
 	long := longLease()
 	long.Token, long.Stamp = token(3), math.MaxUint64
-	return Shard{Epoch: 2, Closed: true, Counter: 7, Leases: []*Lease{
+	return Shard{Epoch: 2, Closed: true, Counter: 7, Leases: []*leases.Lease{
 		{
 			Name: "job", Session: alice, Attempt: try1, Token: tokens.New(2, 15), TTL: 15 * time.Second,
-			Owner: Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12}, Attributes: []byte("v=1"), AcquiredAt: noon.Add(7 * time.Millisecond), Stamp: 9,
+			Owner: leases.Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12}, Attributes: []byte("v=1"), AcquiredAt: noon.Add(7 * time.Millisecond), Stamp: 9,
 		},
 		long,
-		{Name: "reclaimed", Session: bob, Token: token(1), TTL: time.Millisecond, Owner: Owner{PID: 1}, Stamp: 3, Broken: true},
+		{Name: "reclaimed", Session: bob, Token: token(1), TTL: time.Millisecond, Owner: leases.Owner{PID: 1}, Stamp: 3, Broken: true},
 		{Name: "später \"\\\x00\x1f\x7f<&>\u2028", Session: bob, Attempt: try2, Token: token(2), TTL: time.Minute, Stamp: 1},
 	}}
 }
@@ -62,7 +63,7 @@ func TestShardRoundTrip(t *testing.T) {
 }
 
 func TestDecodeShardRefuses(t *testing.T) {
-	good := string(EncodeShard(Shard{Epoch: 2, Leases: []*Lease{{Name: "job", Session: alice, Token: token(1), TTL: time.Second, AcquiredAt: noon, Stamp: 3}}}))
+	good := string(EncodeShard(Shard{Epoch: 2, Leases: []*leases.Lease{{Name: "job", Session: alice, Token: token(1), TTL: time.Second, AcquiredAt: noon, Stamp: 3}}}))
 	change := func(old, new string) string {
 		if !strings.Contains(good, old) {
 			t.Fatalf("%s is not in %s", old, good)
@@ -118,7 +119,7 @@ func TestDecodeShardRefuses(t *testing.T) {
 		"seconds alone":          {change("12:00:00.000Z", "12:00:00Z"), "cannot parse"},
 	} {
 		s, err := DecodeShard([]byte(c.in))
-		if !errors.Is(err, ErrCorrupt) || errors.Is(err, ErrUnreadable) || !strings.HasPrefix(err.Error(), "shard register: corrupt: ") || !strings.Contains(err.Error(), c.want) {
+		if !errors.Is(err, leases.ErrCorrupt) || errors.Is(err, leases.ErrUnreadable) || !strings.HasPrefix(err.Error(), "shard register: corrupt: ") || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, … %s …", name, err, c.want)
 		}
 		if !reflect.DeepEqual(s, Shard{}) {
@@ -131,8 +132,8 @@ func TestDecodeShardRefuses(t *testing.T) {
 func TestDecodeShardOfLaterRelease(t *testing.T) {
 	for _, in := range []string{`{"format":2}`, `{"leases":{"job":[]},"format":2,"sealed":true}`} {
 		_, err := DecodeShard([]byte(in))
-		want := "shard register of version 2: this release reads up to 1; a later release can read it"
-		if !errors.Is(err, ErrUnreadable) || errors.Is(err, ErrCorrupt) || err.Error() != want {
+		want := "shard register of version 2: this release reads up to 1; upgrade coordd"
+		if !errors.Is(err, leases.ErrUnreadable) || errors.Is(err, leases.ErrCorrupt) || err.Error() != want {
 			t.Errorf("%s: got %v, want %s", in, err, want)
 		}
 	}
@@ -140,9 +141,9 @@ func TestDecodeShardOfLaterRelease(t *testing.T) {
 
 func TestEncodeShardRefusesWhatNobodyCouldDecode(t *testing.T) {
 	good := sampleShard().Leases[0]
-	for name, change := range map[string]func(*Lease){
-		"no stamp": func(l *Lease) { l.Stamp = 0 }, "no session": func(l *Lease) { l.Session = ID{} }, "no text": func(l *Lease) { l.Owner.Site = "\xff" },
-		"part of a millisecond": func(l *Lease) { l.AcquiredAt = noon.Add(1) }, "a token to come": func(l *Lease) { l.Token = tokens.New(3, 1) },
+	for name, change := range map[string]func(*leases.Lease){
+		"no stamp": func(l *leases.Lease) { l.Stamp = 0 }, "no session": func(l *leases.Lease) { l.Session = leases.ID{} }, "no text": func(l *leases.Lease) { l.Owner.Site = "\xff" },
+		"part of a millisecond": func(l *leases.Lease) { l.AcquiredAt = noon.Add(1) }, "a token to come": func(l *leases.Lease) { l.Token = tokens.New(3, 1) },
 	} {
 		func() {
 			defer func() {
@@ -152,7 +153,7 @@ func TestEncodeShardRefusesWhatNobodyCouldDecode(t *testing.T) {
 			}()
 			l := *good
 			change(&l)
-			EncodeShard(Shard{Epoch: 2, Leases: []*Lease{&l}})
+			EncodeShard(Shard{Epoch: 2, Leases: []*leases.Lease{&l}})
 		}()
 	}
 }
@@ -169,16 +170,16 @@ func TestCost(t *testing.T) {
 		s := Shard{Epoch: tokens.MaxEpoch, Counter: math.MaxUint32, Closed: rapid.Bool().Draw(t, "closed")}
 		var sum uint32
 		for range rapid.IntRange(0, 3).Draw(t, "leases") {
-			l := &Lease{
-				Name: someTexts(1, MaxName).Draw(t, "name"), Session: alice, Token: tokens.Token(rapid.Uint64Range(1, uint64(tokens.Max)).Draw(t, "token")),
+			l := &leases.Lease{
+				Name: someTexts(1, leases.MaxName).Draw(t, "name"), Session: alice, Token: tokens.Token(rapid.Uint64Range(1, uint64(tokens.Max)).Draw(t, "token")),
 				TTL:   time.Duration(rapid.Uint32Range(1, math.MaxUint32).Draw(t, "ttl")) * time.Millisecond,
-				Owner: Owner{someTexts(0, MaxLabel).Draw(t, "label"), someTexts(0, MaxLabel).Draw(t, "site"), someTexts(0, MaxLabel).Draw(t, "host"), rapid.Uint32().Draw(t, "pid")},
+				Owner: leases.Owner{someTexts(0, leases.MaxLabel).Draw(t, "label"), someTexts(0, leases.MaxLabel).Draw(t, "site"), someTexts(0, leases.MaxLabel).Draw(t, "host"), rapid.Uint32().Draw(t, "pid")},
 				Stamp: rapid.Uint64Range(1, math.MaxUint64).Draw(t, "stamp"), Broken: rapid.Bool().Draw(t, "broken"),
 			}
 			if n := len(s.Leases); l.Name[0] == '@' || n > 0 && l.Name <= s.Leases[n-1].Name {
 				continue
 			}
-			if b := rapid.SliceOfN(rapid.Byte(), 0, MaxAttributes).Draw(t, "attributes"); len(b) > 0 {
+			if b := rapid.SliceOfN(rapid.Byte(), 0, leases.MaxAttributes).Draw(t, "attributes"); len(b) > 0 {
 				l.Attributes = b
 			}
 			if rapid.Bool().Draw(t, "acquired") {
@@ -202,7 +203,7 @@ func TestCost(t *testing.T) {
 }
 
 // widen leaves nothing out, and sets what costs the same however long it is to its longest.
-func widen(l Lease) *Lease {
+func widen(l leases.Lease) *leases.Lease {
 	l.Token, l.TTL, l.Attempt, l.Stamp, l.Broken, l.Owner.PID, l.AcquiredAt = tokens.Max, maxOpTTL, try1, math.MaxUint64, true, math.MaxUint32, noon
 	for _, text := range []*string{&l.Owner.Label, &l.Owner.Site, &l.Owner.Host} {
 		*text = cmp.Or(*text, "x")
@@ -213,18 +214,6 @@ func widen(l Lease) *Lease {
 	return &l
 }
 
-func TestShardOf(t *testing.T) {
-	for _, name := range []string{"", "a", "job/1", "später", "\xff\x00", strings.Repeat("n", MaxName)} {
-		h := fnv.New64a()
-		h.Write([]byte(name))
-		for _, count := range []uint32{1, 2, 3, 256, MaxShards} {
-			if got, want := (Shards{Count: count}).Of(name), uint32(h.Sum64()%uint64(count)); got != want {
-				t.Errorf("%q of %d: got %d, want %d", name, count, got, want)
-			}
-		}
-	}
-}
-
 func FuzzDecodeShard(f *testing.F) {
 	for _, s := range []Shard{{}, {Epoch: 1}, sampleShard()} {
 		f.Add(EncodeShard(s))
@@ -233,7 +222,7 @@ func FuzzDecodeShard(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s, err := DecodeShard(b)
 		if err != nil {
-			if errors.Is(err, ErrCorrupt) == errors.Is(err, ErrUnreadable) {
+			if errors.Is(err, leases.ErrCorrupt) == errors.Is(err, leases.ErrUnreadable) {
 				t.Fatalf("got %v, want one of ErrCorrupt and ErrUnreadable", err)
 			}
 			return
@@ -241,7 +230,7 @@ func FuzzDecodeShard(f *testing.F) {
 		if again := EncodeShard(s); len(b) > 0 && !bytes.Equal(again, b) {
 			t.Fatalf("%s is %+v, whose encoding is %s", b, s, again)
 		}
-		table := OpenShard(s, 0, Shards{1, MaxShardBytes}, math.MaxUint64)
+		table := OpenShard(rules.Set{}, s, 0, leases.Shards{Count: 1, Bytes: leases.MaxShardBytes}, math.MaxUint64)
 		if uint32(len(b)) > table.Fill()[0]+96 {
 			t.Fatalf("%d bytes, but its leases take up %d", len(b), table.Fill()[0])
 		}
@@ -253,7 +242,7 @@ func FuzzDecodeShard(f *testing.F) {
 		for _, l := range s.Leases {
 			table.Apply(Op{Kind: KindRenew, Epoch: s.Epoch, Name: l.Name, Session: l.Session, Token: l.Token})
 		}
-		moved := MoveShard(table.Shard(), tokens.MaxEpoch, 0)
+		moved := MoveShard(rules.Set{}, table.Shard(), tokens.MaxEpoch, 0)
 		if got, err := DecodeShard(EncodeShard(moved)); err != nil || !reflect.DeepEqual(got, moved) {
 			t.Fatalf("after a move: got %+v, %v, want %+v", got, err, moved)
 		}

@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bytes"
@@ -6,13 +6,16 @@ import (
 	"io"
 	"slices"
 	"testing"
+
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 )
 
 // filled is a table with n leases and all the endings that it can have.
 func filled(n int) *Table {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(1))
-	for i := range MaxEndRecords {
+	for i := range maxEndRecords {
 		name := fmt.Sprintf("ended/%d", i)
 		r := table.Apply(acquire(name, bob, try1))
 		table.Apply(release(name, bob, r.Lease.Token))
@@ -42,7 +45,7 @@ func BenchmarkApply(b *testing.B) {
 // What Apply costs where each grant needs room in its shard.
 func BenchmarkApplyWithShards(b *testing.B) {
 	table := filled(manyLeases)
-	if r := table.Apply(adopt(1, Shards{MaxShards, MaxShardBytes})); r.Outcome != Adopted {
+	if r := table.Apply(adopt(1, leases.Shards{Count: leases.MaxShards, Bytes: leases.MaxShardBytes})); r.Outcome != Adopted {
 		b.Fatal(r.Outcome)
 	}
 	ops := make([]Op, 1000)
@@ -75,8 +78,8 @@ func BenchmarkImport(b *testing.B) {
 
 // What a node does to a full shard between its read and its write.
 func BenchmarkShard(b *testing.B) {
-	shards := Shards{1, DefaultShardBytes}
-	table := OpenShard(Shard{Epoch: 1}, 0, shards, 1)
+	shards := leases.Shards{Count: 1, Bytes: leases.DefaultShardBytes}
+	table := OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, shards, 1)
 	for n := 0; table.Apply(acquire(fmt.Sprintf("lease/%d", n), alice, try1)).Outcome == Granted; n++ {
 		continue
 	}
@@ -88,7 +91,7 @@ func BenchmarkShard(b *testing.B) {
 		if err != nil {
 			b.Fatal(err)
 		}
-		table := OpenShard(s, 0, shards, stamp)
+		table := OpenShard(rules.Set{}, s, 0, shards, stamp)
 		for _, l := range s.Leases {
 			table.Apply(renew(l.Name, alice, l.Token))
 		}
@@ -134,7 +137,7 @@ func BenchmarkReadTable(b *testing.B) {
 	b.SetBytes(int64(len(encoding)))
 	b.ReportAllocs()
 	for b.Loop() {
-		if _, err := ReadTable(bytes.NewReader(encoding)); err != nil {
+		if _, err := Read(rules.Set{}, bytes.NewReader(encoding)); err != nil {
 			b.Fatal(err)
 		}
 	}

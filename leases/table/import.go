@@ -1,6 +1,10 @@
-package leases
+package table
 
-import "bytes"
+import (
+	"bytes"
+
+	"github.com/coordd/coordd/leases"
+)
 
 // staging keeps what the parts of an import have handed over until the Import puts
 // it into force: a single op with the whole table would be an entry of the log that
@@ -33,10 +37,12 @@ func (t *Table) importPart(op *Op) Result {
 
 // importable reports whether an import to epoch may bring l: it was granted before,
 // under a name that a table holds.
-func importable(l *Lease, epoch uint32) bool { return l.Name[0] != '@' && l.Token.Epoch() < epoch }
+func importable(l *leases.Lease, epoch uint32) bool {
+	return l.Name[0] != '@' && l.Token.Epoch() < epoch
+}
 
 // staged copies a lease without its stamp, which the Import gives.
-func staged(l *Lease) *Lease {
+func staged(l *leases.Lease) *leases.Lease {
 	s := *l
 	s.Stamp, s.AcquiredAt, s.Attributes = 0, fromMillis(toMillis(l.AcquiredAt)), nil
 	if len(l.Attributes) > 0 {
@@ -67,7 +73,7 @@ func (t *Table) importAll(op *Op) Result {
 	})
 	t.held = now
 	t.advance(op.Epoch)
-	t.ended.drop(func(e EndRecord) bool {
+	t.ended.drop(func(e leases.EndRecord) bool {
 		l, ok := t.held.get(e.Name)
 		return ok && e.Token >= l.Token // it has not ended, nor has one come after it
 	})
@@ -79,7 +85,7 @@ func (t *Table) adopt(op *Op) Result {
 	switch t.held.shards {
 	case op.Shards:
 		return Result{Outcome: Repeated}
-	case Shards{}:
+	case leases.Shards{}:
 	default:
 		return Result{Outcome: Mismatch, Field: "shards"}
 	}

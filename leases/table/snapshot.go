@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bufio"
@@ -14,12 +14,13 @@ import (
 	"github.com/google/btree"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
-// TableVersion is the version of the table's encoding, the greatest that this
+// SnapshotVersion is the version of the table's encoding, the greatest that this
 // release reads and the one that it writes.
-const TableVersion = 1
+const SnapshotVersion = 1
 
 // tableMagic is what a table's header begins with.
 const tableMagic = 'T'
@@ -29,20 +30,20 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // Snapshot is a table as it was at one moment. It never changes, and may be
 // read while the table goes on.
 type Snapshot struct {
-	cluster  ID
+	cluster  leases.ID
 	founders uint32
 	epoch    uint32
 	counter  uint32
 	revision uint64
-	shards   Shards
+	shards   leases.Shards
 	leases   *btree.BTreeG[entry]
-	ended    []EndRecord
+	ended    []leases.EndRecord
 	staging  uint32               // the epoch that what is staged will begin; 0: nothing is
 	staged   *btree.BTreeG[entry] // nil if nothing is
 }
 
 // Snapshot returns the table of a Raft group as it is now. It copies the remembered endings,
-// at most MaxEndRecords, and shares the leases, so that it takes well below a
+// at most maxEndRecords, and shares the leases, so that it takes well below a
 // millisecond however many leases there are.
 func (t *Table) Snapshot() *Snapshot {
 	s := &Snapshot{
@@ -60,7 +61,7 @@ func (t *Table) Snapshot() *Snapshot {
 func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	out := &sumWriter{w: w, sum: crc32.New(castagnoli)}
 	buf := bufio.NewWriterSize(out, 64<<10)
-	b := AppendHeader(nil, tableMagic, TableVersion, FirstRelease)
+	b := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
 	b = append(b, s.cluster[:]...)
 	b = binary.AppendUvarint(b, uint64(s.founders))
 	b = binary.AppendUvarint(b, uint64(s.epoch))
@@ -103,11 +104,11 @@ func (s *sumWriter) Write(b []byte) (int, error) {
 }
 
 // writeLeases writes how many leases there are, and each in a record.
-func writeLeases(w *bufio.Writer, leases *btree.BTreeG[entry], encode func([]byte, *Lease) []byte) {
-	b := binary.AppendUvarint(nil, uint64(leases.Len()))
+func writeLeases(w *bufio.Writer, list *btree.BTreeG[entry], encode func([]byte, *leases.Lease) []byte) {
+	b := binary.AppendUvarint(nil, uint64(list.Len()))
 	w.Write(b)
 	var record []byte
-	leases.Ascend(func(e entry) bool {
+	list.Ascend(func(e entry) bool {
 		record = encode(record[:0], e.lease)
 		b = appendRecord(b[:0], record)
 		_, err := w.Write(b)
@@ -115,12 +116,12 @@ func writeLeases(w *bufio.Writer, leases *btree.BTreeG[entry], encode func([]byt
 	})
 }
 
-func appendLease(b []byte, l *Lease) []byte {
+func appendLease(b []byte, l *leases.Lease) []byte {
 	return binary.AppendUvarint(appendStaged(b, l), l.Stamp)
 }
 
 // appendStaged appends all but the stamp, which an Import gives.
-func appendStaged(b []byte, l *Lease) []byte {
+func appendStaged(b []byte, l *leases.Lease) []byte {
 	b = appendString(b, l.Name)
 	b = append(append(b, l.Session[:]...), l.Attempt[:]...)
 	b = binary.AppendUvarint(b, uint64(l.Token))
@@ -128,47 +129,44 @@ func appendStaged(b []byte, l *Lease) []byte {
 	return appendMark(b, l.Broken)
 }
 
-func (d *decoder) staged() *Lease {
-	l := &Lease{Name: d.string("name", MaxName), Session: d.id("session"), Attempt: d.id("attempt"), Token: d.token("token")}
+func (d *decoder) staged() *leases.Lease {
+	l := &leases.Lease{Name: d.string("name", leases.MaxName), Session: d.id("session"), Attempt: d.id("attempt"), Token: d.token("token")}
 	l.TTL, l.Owner, l.Attributes, l.AcquiredAt = d.terms()
 	l.Attributes = bytes.Clone(l.Attributes)
 	l.Broken = d.mark("mark broken")
 	if d.err == nil {
-		if err := l.invalid(); err != nil {
+		if err := invalidLease(l); err != nil {
 			d.fail("%w", err)
 		}
 	}
 	return l
 }
 
-func appendEnding(b []byte, e EndRecord) []byte {
+func appendEnding(b []byte, e leases.EndRecord) []byte {
 	b = appendString(b, e.Name)
 	b = binary.AppendUvarint(b, uint64(e.Token))
 	b = append(b, byte(e.Reason))
 	return binary.AppendUvarint(b, uint64(e.Next))
 }
 
-func (d *decoder) ending() EndRecord {
-	e := EndRecord{Name: d.string("name", MaxName), Token: d.token("token"), Reason: EndReason(d.byte()), Next: d.token("next token")}
+func (d *decoder) ending() leases.EndRecord {
+	e := leases.EndRecord{Name: d.string("name", leases.MaxName), Token: d.token("token"), Reason: leases.EndReason(d.byte()), Next: d.token("next token")}
 	if d.err == nil {
-		if err := first(nameSize(e.Name), positiveToken(e.Token), positive("why", uint64(e.Reason), uint64(ReasonTransferred))); err != nil {
+		if err := first(nameSize(e.Name), positiveToken(e.Token), positive("why", uint64(e.Reason), uint64(leases.ReasonTransferred))); err != nil {
 			d.fail("%w", err)
 		}
 	}
 	return e
 }
 
-// ReadTable reads a table that Snapshot.WriteTo has written, up to the end of
+// Read reads a table that Snapshot.WriteTo has written, up to the end of
 // r. An encoding of a later release is an *UnreadableError; whatever else
 // WriteTo would not have written, such as a part of a snapshot, matches
 // ErrCorrupt. An error of r's is passed on.
-func ReadTable(r io.Reader) (*Table, error) { return ReadTableUnder(rules.Set{}, r) }
-
-// ReadTableUnder is ReadTable for this module's own tests, which switch rules off.
-func ReadTableUnder(set rules.Set, r io.Reader) (*Table, error) {
-	t := NewTableUnder(set)
+func Read(set rules.Set, r io.Reader) (*Table, error) {
+	t := New(set)
 	switch err := t.read(r); {
-	case errors.Is(err, ErrUnreadable):
+	case errors.Is(err, leases.ErrUnreadable):
 		return nil, err // it names the table itself
 	case err != nil:
 		return nil, fmt.Errorf("lease table: %w", err)
@@ -231,10 +229,10 @@ func (in *tableReader) begin(t *Table) {
 	in.take(maxHeader, func(d *decoder) {
 		version, since, rest, err := ReadHeader(d.b, tableMagic)
 		if err == nil {
-			err = CheckVersion("lease table", version, TableVersion, since)
+			err = leases.CheckVersion("lease table", version, SnapshotVersion, since)
 		}
-		if err == nil && since != FirstRelease {
-			err = fmt.Errorf("%w: version %d came with release %s, not with %s", ErrCorrupt, version, FirstRelease, since)
+		if err == nil && since != leases.FirstRelease {
+			err = fmt.Errorf("%w: version %d came with release %s, not with %s", leases.ErrCorrupt, version, leases.FirstRelease, since)
 		}
 		d.b, d.err = rest, err
 	})
@@ -245,13 +243,13 @@ func (in *tableReader) begin(t *Table) {
 		t.counter = d.uint32("counter")
 		t.revision = d.uvarint("revision", math.MaxUint64)
 		shards := d.shards()
-		if shards != (Shards{}) && d.err == nil {
-			if err := shards.invalid(); err != nil {
+		if shards != (leases.Shards{}) && d.err == nil {
+			if err := invalidShards(shards); err != nil {
 				d.fail("%w", err)
 			}
 		}
 		if born := t.epoch != 0 && t.founders != 0 && t.revision != 0; t.cluster.IsZero() {
-			if t.epoch != 0 || t.founders != 0 || t.counter != 0 || t.revision != 0 || shards != (Shards{}) {
+			if t.epoch != 0 || t.founders != 0 || t.counter != 0 || t.revision != 0 || shards != (leases.Shards{}) {
 				d.fail("it has no cluster, but an epoch, founders, a counter, a revision or shards")
 			}
 		} else if !born {
@@ -264,12 +262,12 @@ func (in *tableReader) begin(t *Table) {
 }
 
 func (in *tableReader) leases(t *Table) {
-	in.each("lease", true, func(l *Lease) error {
+	in.each("lease", true, func(l *leases.Lease) error {
 		switch {
 		case l.Token > t.Newest():
-			return fmt.Errorf("lease %q has token %v, beyond the table's %v", clip(l.Name, 40), l.Token, t.Newest())
+			return fmt.Errorf("lease %.40q has token %v, beyond the table's %v", l.Name, l.Token, t.Newest())
 		case l.Stamp == 0 || l.Stamp > t.revision:
-			return fmt.Errorf("lease %q has stamp %d, outside of the table's revisions 1 to %d", clip(l.Name, 40), l.Stamp, t.revision)
+			return fmt.Errorf("lease %.40q has stamp %d, outside of the table's revisions 1 to %d", l.Name, l.Stamp, t.revision)
 		}
 		t.held.put(l)
 		return nil
@@ -278,7 +276,7 @@ func (in *tableReader) leases(t *Table) {
 
 // each takes leases in the order of their names, with their stamps or without. keep
 // may still refuse each of them.
-func (in *tableReader) each(what string, stamped bool, keep func(*Lease) error) {
+func (in *tableReader) each(what string, stamped bool, keep func(*leases.Lease) error) {
 	var last string // names are never empty, so the first is greater
 	for range in.count(what+"s", math.MaxInt) {
 		in.record(what, func(d *decoder) {
@@ -290,7 +288,7 @@ func (in *tableReader) each(what string, stamped bool, keep func(*Lease) error) 
 				return
 			}
 			if l.Name <= last {
-				d.fail("%s %q follows %s %q", what, clip(l.Name, 40), what, clip(last, 40))
+				d.fail("%s %.40q follows %s %.40q", what, l.Name, what, last)
 			} else if err := keep(l); err != nil {
 				d.fail("%w", err)
 			}
@@ -314,9 +312,9 @@ func (in *tableReader) staging(t *Table) {
 	}
 	t.staged.holding = newHolding()
 	t.staged.share(t.held.shards)
-	in.each("staged lease", false, func(l *Lease) error {
+	in.each("staged lease", false, func(l *leases.Lease) error {
 		if !importable(l, t.staged.epoch) {
-			return fmt.Errorf("lease %q of token %v is staged for epoch %d", clip(l.Name, 40), l.Token, t.staged.epoch)
+			return fmt.Errorf("lease %.40q of token %v is staged for epoch %d", l.Name, l.Token, t.staged.epoch)
 		}
 		t.staged.put(l)
 		return nil
@@ -334,14 +332,14 @@ func (in *tableReader) endings(t *Table) {
 			before, again := t.ended.last(e.Name)
 			switch {
 			case held && l.Token <= e.Token:
-				d.fail("ended lease %q has token %v, but is held under %v", clip(e.Name, 40), e.Token, l.Token)
+				d.fail("ended lease %.40q has token %v, but is held under %v", e.Name, e.Token, l.Token)
 			case e.Token > t.Newest() || e.Next > t.Newest():
-				d.fail("ended lease %q has token %v, then %v, beyond the table's %v", clip(e.Name, 40), e.Token, e.Next, t.Newest())
+				d.fail("ended lease %.40q has token %v, then %v, beyond the table's %v", e.Name, e.Token, e.Next, t.Newest())
 			case e.Next != 0 && e.Next <= e.Token:
-				d.fail("ended lease %q has token %v, then %v", clip(e.Name, 40), e.Token, e.Next)
+				d.fail("ended lease %.40q has token %v, then %v", e.Name, e.Token, e.Next)
 			}
 			if again && e.Token <= before.Token {
-				d.fail("ended lease %q has token %v after %v", clip(e.Name, 40), e.Token, before.Token)
+				d.fail("ended lease %.40q has token %v after %v", e.Name, e.Token, before.Token)
 			}
 			t.ended.add(e)
 		})
@@ -367,7 +365,7 @@ func (in *tableReader) end() {
 		return
 	}
 	if _, err := in.r.Peek(1); err == nil {
-		in.err = fmt.Errorf("%w: something follows its end", ErrCorrupt)
+		in.err = fmt.Errorf("%w: something follows its end", leases.ErrCorrupt)
 	} else if err != io.EOF {
 		in.err = err
 	}

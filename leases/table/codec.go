@@ -1,57 +1,18 @@
-package leases
+package table
 
 import (
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"math"
 	"time"
 
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
 // The encodings of ops and tables are canonical: a value has exactly one, and
 // whatever else is read is refused. Numbers are the shortest unsigned varints,
 // strings and records carry their length before them.
-
-// FirstRelease is the first release that reads what this one writes. It
-// belongs to the versions, OpVersion and TableVersion, and changes with them.
-const FirstRelease = "0.1.0"
-
-var (
-	// ErrUnreadable: a later release wrote this. See *UnreadableError.
-	ErrUnreadable = errors.New("written by a later release")
-	// ErrCorrupt: the bytes are not what any release writes.
-	ErrCorrupt = errors.New("corrupt")
-)
-
-// UnreadableError says which release can read what this one cannot. It matches
-// ErrUnreadable.
-type UnreadableError struct {
-	Format     string // what was to be read, such as "log entry"
-	Version    uint32 // its version; 0: it has none of its own
-	MaxVersion uint32 // the greatest version that this release reads; 0: not said
-	Since      string // the first release that reads it; empty: not known
-}
-
-func (e *UnreadableError) Error() string {
-	s := e.Format
-	if e.Version != 0 {
-		s += fmt.Sprintf(" of version %d", e.Version)
-	}
-	if e.MaxVersion != 0 {
-		s += fmt.Sprintf(": this release reads up to %d", e.MaxVersion)
-	} else {
-		s += ": this release does not know it"
-	}
-	if e.Since == "" {
-		return s + "; a later release can read it"
-	}
-	return s + fmt.Sprintf("; release %s or later can read it", e.Since)
-}
-
-// Is matches ErrUnreadable.
-func (e *UnreadableError) Is(target error) bool { return target == ErrUnreadable }
 
 // maxSince bounds the name of a release in a header, maxHeader the header.
 const (
@@ -90,14 +51,6 @@ func ReadHeader(b []byte, magic byte) (version uint32, since string, rest []byte
 	return version, since, d.b, nil
 }
 
-// CheckVersion returns an *UnreadableError if version exceeds what can be read.
-func CheckVersion(what string, version, reads uint32, since string) error {
-	if version > reads {
-		return &UnreadableError{Format: what, Version: version, MaxVersion: reads, Since: since}
-	}
-	return nil
-}
-
 // validRelease reports whether s can be the name of a release. Whoever reads it puts
 // it into a message, so it is held to harmless letters.
 func validRelease(s string) bool {
@@ -129,7 +82,7 @@ func (k Kind) maxBody() int {
 // decode would stop every node that finds it in its log.
 func AppendOp(b []byte, op Op) []byte {
 	if err := op.invalid(); err != nil {
-		panic("leases: " + err.Error())
+		panic("table: " + err.Error())
 	}
 	var space [512]byte
 	b = append(b, byte(op.Kind))
@@ -193,7 +146,7 @@ func DecodeOp(b []byte) (op Op, rest []byte, err error) {
 	d := decoder{b: b}
 	op.Kind = Kind(d.byte())
 	if d.err == nil && !op.Kind.known() {
-		return Op{}, nil, &UnreadableError{Format: fmt.Sprintf("op of %v", op.Kind)}
+		return Op{}, nil, &leases.UnreadableError{Format: fmt.Sprintf("op of %v", op.Kind)}
 	}
 	body := decoder{b: d.bytes("body", op.Kind.maxBody()), err: d.err}
 	body.op(&op)
@@ -219,32 +172,32 @@ func (d *decoder) op(op *Op) {
 		op.InitialVoters = d.uint32("founders")
 		op.Shards = d.shards()
 	case KindAcquire:
-		op.Name = d.string("name", MaxName)
+		op.Name = d.string("name", leases.MaxName)
 		op.Session, op.Attempt = d.id("session"), d.id("attempt")
 		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.terms()
 	case KindWithdraw:
-		op.Name = d.string("name", MaxName)
+		op.Name = d.string("name", leases.MaxName)
 		op.Session, op.Attempt = d.id("session"), d.id("attempt")
 	case KindRelease, KindRenew:
-		op.Name = d.string("name", MaxName)
+		op.Name = d.string("name", leases.MaxName)
 		op.Session = d.id("session")
 		op.Token = d.token("token")
 	case KindExpire:
-		op.Name = d.string("name", MaxName)
+		op.Name = d.string("name", leases.MaxName)
 		op.Token = d.token("token")
 		op.Stamp = d.uvarint("stamp", math.MaxUint64)
 	case KindBreak:
-		op.Name = d.string("name", MaxName)
+		op.Name = d.string("name", leases.MaxName)
 		op.Token = d.token("token")
 		op.Now = d.mark("mark now")
 	case KindTransfer:
-		op.Name = d.string("name", MaxName)
+		op.Name = d.string("name", leases.MaxName)
 		op.Session = d.id("session")
 		op.Token = d.token("token")
 		op.Successor, op.Attempt = d.id("heir"), d.id("attempt")
 		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.terms()
 	case KindReclaim:
-		op.Name = d.string("name", MaxName)
+		op.Name = d.string("name", leases.MaxName)
 		op.Session = d.id("session")
 		op.Token = d.token("token")
 		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.terms()
@@ -259,17 +212,17 @@ func (d *decoder) op(op *Op) {
 	}
 }
 
-func appendShards(b []byte, s Shards) []byte {
+func appendShards(b []byte, s leases.Shards) []byte {
 	b = binary.AppendUvarint(b, uint64(s.Count))
 	return binary.AppendUvarint(b, uint64(s.Bytes))
 }
 
-func (d *decoder) shards() Shards {
-	return Shards{Count: d.uint32("number of shards"), Bytes: d.uint32("shard bytes")}
+func (d *decoder) shards() leases.Shards {
+	return leases.Shards{Count: d.uint32("number of shards"), Bytes: d.uint32("shard bytes")}
 }
 
 // appendTerms appends what Acquire and the lease that it grants have in common.
-func appendTerms(b []byte, ttl time.Duration, o Owner, attributes []byte, at time.Time) []byte {
+func appendTerms(b []byte, ttl time.Duration, o leases.Owner, attributes []byte, at time.Time) []byte {
 	b = binary.AppendUvarint(b, uint64(ttl/time.Millisecond))
 	b = appendString(b, o.Label)
 	b = appendString(b, o.Site)
@@ -279,13 +232,13 @@ func appendTerms(b []byte, ttl time.Duration, o Owner, attributes []byte, at tim
 	return binary.AppendUvarint(b, toMillis(at))
 }
 
-func (d *decoder) terms() (ttl time.Duration, o Owner, attributes []byte, at time.Time) {
+func (d *decoder) terms() (ttl time.Duration, o leases.Owner, attributes []byte, at time.Time) {
 	ttl = time.Duration(d.uvarint("ttl", math.MaxUint32)) * time.Millisecond
-	o.Label = d.string("owner label", MaxLabel)
-	o.Site = d.string("owner site", MaxLabel)
-	o.Host = d.string("owner host", MaxLabel)
+	o.Label = d.string("owner label", leases.MaxLabel)
+	o.Site = d.string("owner site", leases.MaxLabel)
+	o.Host = d.string("owner host", leases.MaxLabel)
 	o.PID = d.uint32("pid")
-	attributes = d.bytes("attributes", MaxAttributes)
+	attributes = d.bytes("attributes", leases.MaxAttributes)
 	at = fromMillis(d.uvarint("time of day", maxMillis))
 	return ttl, o, attributes, at
 }
@@ -322,7 +275,7 @@ type decoder struct {
 
 func (d *decoder) fail(format string, args ...any) {
 	if d.err == nil {
-		d.err = fmt.Errorf("%w: "+format, append([]any{ErrCorrupt}, args...)...)
+		d.err = fmt.Errorf("%w: "+format, append([]any{leases.ErrCorrupt}, args...)...)
 	}
 	d.b = nil
 }
@@ -395,7 +348,7 @@ func (d *decoder) bytes(field string, most int) []byte {
 
 func (d *decoder) string(field string, most int) string { return string(d.bytes(field, most)) }
 
-func (d *decoder) id(field string) (id ID) {
+func (d *decoder) id(field string) (id leases.ID) {
 	copy(id[:], d.take(field, len(id)))
 	return id
 }

@@ -2,7 +2,6 @@ package leases
 
 import (
 	"errors"
-	"math"
 	"math/big"
 	"strings"
 	"testing"
@@ -14,7 +13,7 @@ import (
 )
 
 func claim(change func(*AcquireRequest)) AcquireRequest {
-	c := AcquireRequest{Name: "job", Attempt: try1, TTL: 15 * time.Second, Owner: Owner{Label: "billing", Host: "host7", PID: 12}}
+	c := AcquireRequest{Name: "job", Attempt: ID{15: 1}, TTL: 15 * time.Second, Owner: Owner{Label: "billing", Host: "host7", PID: 12}}
 	change(&c)
 	return c
 }
@@ -88,32 +87,14 @@ func TestClaimValidate(t *testing.T) {
 	}
 }
 
-// What a client may ask for, a log entry can carry.
-func TestValidClaimIsValidOp(t *testing.T) {
-	op := Op{
-		Kind: KindAcquire, Epoch: 1, Name: strings.Repeat("n", MaxName), Session: alice, Attempt: try1, TTL: MaxTTL, Attributes: make([]byte, MaxAttributes),
-		Owner: Owner{strings.Repeat("l", MaxLabel), strings.Repeat("s", MaxLabel), strings.Repeat("h", MaxLabel), math.MaxUint32},
-	}
-	c := AcquireRequest{Name: op.Name, Attempt: op.Attempt, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes}
-	if err := c.Validate(); err != nil {
-		t.Errorf("claim: got %v", err)
-	}
-	if err := op.Validate(); err != nil {
-		t.Errorf("op: got %v", err)
-	}
-	if _, _, err := DecodeOp(AppendOp(nil, op)); err != nil {
-		t.Errorf("decode: got %v", err)
-	}
-}
-
 func TestOwnerString(t *testing.T) {
 	for _, c := range []struct {
 		owner Owner
 		want  string
 	}{
-		{Owner{}, "somebody"},
+		{Owner{}, "an unnamed client"},
 		{Owner{Label: "billing"}, "billing"},
-		{Owner{Host: "host7"}, "somebody on host7"},
+		{Owner{Host: "host7"}, "an unnamed client on host7"},
 		{Owner{Label: "billing", Host: "host7"}, "billing on host7"},
 		{Owner{Label: "billing", PID: 12}, "billing (pid 12)"},
 		{Owner{Label: "billing", Site: "aws"}, "billing (aws)"},
@@ -187,7 +168,7 @@ func TestHeldValidate(t *testing.T) {
 
 // What a holder can have been granted, it can reclaim; anything else is refused.
 func TestClaimedValidate(t *testing.T) {
-	good := ReclaimRequest{Ref: Ref{Name: "job", Token: token(1)}, TTL: MaxTTL, Owner: Owner{Label: "billing"}, Attributes: make([]byte, MaxAttributes), AcquiredAt: noon}
+	good := ReclaimRequest{Ref: Ref{Name: "job", Token: tokens.New(1, 1)}, TTL: MaxTTL, Owner: Owner{Label: "billing"}, Attributes: make([]byte, MaxAttributes), AcquiredAt: noon}
 	for _, c := range []struct {
 		name   string
 		change func(*ReclaimRequest)

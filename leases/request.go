@@ -59,7 +59,7 @@ type Owner struct {
 func (o Owner) String() string {
 	s := o.Label
 	if s == "" {
-		s = "somebody"
+		s = "an unnamed client"
 	}
 	if o.Host != "" {
 		s += " on " + o.Host

@@ -1,6 +1,9 @@
-package leases
+package table
 
-import "github.com/coordd/coordd/internal/rules"
+import (
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
+)
 
 // renew gives a lease its full TTL again: whoever watches the shard sees another
 // stamp. A broken one is renewed no more (W7).
@@ -25,7 +28,7 @@ func (t *Table) reclaim(op *Op) Result {
 	case t.shard.closed:
 		return Result{Outcome: Closed}
 	case op.Token.Epoch() >= t.epoch && t.rules.On(rules.ReclaimEarlier): // every token of this epoch is granted here, and later ones must exceed it
-		return Result{Outcome: Absent, End: EndRecord{Name: op.Name, Token: op.Token}}
+		return Result{Outcome: Absent, End: leases.EndRecord{Name: op.Name, Token: op.Token}}
 	}
 	l, ok := t.Get(op.Name)
 	switch {
@@ -35,22 +38,22 @@ func (t *Table) reclaim(op *Op) Result {
 		}
 		return Result{Outcome: Reclaimed, Lease: t.touch(l)}
 	case ok && l.Token >= op.Token && t.rules.On(rules.ReclaimHigher):
-		return Result{Outcome: Refused, Lease: l}
+		return Result{Outcome: Rejected, Lease: l}
 	}
 	l = leaseOf(op, op.Session)
-	l.Attempt, l.Token, l.Stamp = ID{}, op.Token, t.stamp(nil)
+	l.Attempt, l.Token, l.Stamp = leases.ID{}, op.Token, t.stamp(nil)
 	t.held.put(l)
 	return Result{Outcome: Reclaimed, Lease: l}
 }
 
 // touch stamps a copy: whoever was handed the lease may still read it.
-func (t *Table) touch(l *Lease) *Lease {
+func (t *Table) touch(l *leases.Lease) *leases.Lease {
 	touched := *l
 	touched.Stamp = t.stamp(l)
 	t.held.replace(&touched)
 	return &touched
 }
 
-func broken(l *Lease) Result {
-	return Result{Outcome: Absent, End: EndRecord{Name: l.Name, Token: l.Token, Reason: ReasonBroken}}
+func broken(l *leases.Lease) Result {
+	return Result{Outcome: Absent, End: leases.EndRecord{Name: l.Name, Token: l.Token, Reason: leases.ReasonBroken}}
 }

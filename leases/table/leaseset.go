@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bytes"
@@ -6,6 +6,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/google/btree"
+
+	"github.com/coordd/coordd/leases"
 )
 
 // holding is a set of leases by their names, with what is asked of all of them
@@ -13,14 +15,14 @@ import (
 type holding struct {
 	leases *btree.BTreeG[entry]
 	ttls   map[time.Duration]int // how many leases have each TTL
-	shards Shards
+	shards leases.Shards
 	fill   []uint32 // how many bytes the leases of each shard take up; in a shard's own table only its own
 }
 
 // entry keeps the name beside the lease, so that a search needs no lease.
 type entry struct {
 	name  string
-	lease *Lease
+	lease *leases.Lease
 }
 
 func newHolding() holding {
@@ -30,13 +32,13 @@ func newHolding() holding {
 	}
 }
 
-func (h *holding) get(name string) (*Lease, bool) {
+func (h *holding) get(name string) (*leases.Lease, bool) {
 	e, ok := h.leases.Get(entry{name: name})
 	return e.lease, ok
 }
 
 // put adds l, in the place of a lease of the same name.
-func (h *holding) put(l *Lease) {
+func (h *holding) put(l *leases.Lease) {
 	before, ok := h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l})
 	h.ttls[l.TTL]++
 	if h.fill != nil {
@@ -47,12 +49,12 @@ func (h *holding) put(l *Lease) {
 	}
 }
 
-func (h *holding) remove(l *Lease) {
+func (h *holding) remove(l *leases.Lease) {
 	h.leases.Delete(entry{name: l.Name})
 	h.uncount(l)
 }
 
-func (h *holding) uncount(l *Lease) {
+func (h *holding) uncount(l *leases.Lease) {
 	if h.ttls[l.TTL]--; h.ttls[l.TTL] == 0 {
 		delete(h.ttls, l.TTL)
 	}
@@ -63,7 +65,7 @@ func (h *holding) uncount(l *Lease) {
 
 // replace puts l, which differs from the held lease of its name neither in its
 // terms nor in its owner, in that one's place.
-func (h *holding) replace(l *Lease) { h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l}) }
+func (h *holding) replace(l *leases.Lease) { h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l}) }
 
 // slot is where in fill a name's shard is.
 func (h *holding) slot(name string) uint32 {
@@ -75,9 +77,9 @@ func (h *holding) slot(name string) uint32 {
 
 // share begins to count what the leases of each shard take up, and reports whether
 // its register can take them.
-func (h *holding) share(shards Shards) bool {
+func (h *holding) share(shards leases.Shards) bool {
 	h.shards = shards
-	if shards == (Shards{}) {
+	if shards == (leases.Shards{}) {
 		return true
 	}
 	h.fill = make([]uint32, shards.Count)
@@ -93,7 +95,7 @@ func (h *holding) share(shards Shards) bool {
 
 // fits reports whether the register of its shard can take the lease that op asks for
 // (W9). instead is the lease of the same name whose room it gets; nil: there is none.
-func (h *holding) fits(op *Op, instead *Lease) bool {
+func (h *holding) fits(op *Op, instead *leases.Lease) bool {
 	if h.fill == nil {
 		return true
 	}
@@ -106,7 +108,7 @@ func (h *holding) fits(op *Op, instead *Lease) bool {
 
 // isText reports whether a register can keep a lease's texts: it keeps UTF-8 alone.
 // What clients ask for always is; the encodings of ops and tables take any bytes.
-func isText(name string, o Owner) bool {
+func isText(name string, o leases.Owner) bool {
 	return utf8.ValidString(name) && utf8.ValidString(o.Label) && utf8.ValidString(o.Site) && utf8.ValidString(o.Host)
 }
 
@@ -118,8 +120,8 @@ func (h *holding) maxTTL() (longest time.Duration) {
 }
 
 // leaseOf makes the lease of an op's terms. It keeps nothing of the op's memory.
-func leaseOf(op *Op, session ID) *Lease {
-	l := &Lease{
+func leaseOf(op *Op, session leases.ID) *leases.Lease {
+	l := &leases.Lease{
 		Name: op.Name, Session: session, Attempt: op.Attempt, TTL: op.TTL, Owner: op.Owner,
 		AcquiredAt: fromMillis(toMillis(op.AcquiredAt)),
 	}

@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bytes"
@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -21,7 +22,7 @@ import (
 // It is either the table of a Raft group or, out of OpenShard, that of one shard.
 type Table struct {
 	rules    rules.Set
-	cluster  ID // zero until Birth, and in a shard
+	cluster  leases.ID // zero until Birth, and in a shard
 	founders uint32
 	epoch    uint32 // 0 until Birth
 	counter  uint32 // of the last token granted in this epoch
@@ -32,12 +33,9 @@ type Table struct {
 	shard    *openShard // nil: the table of a Raft group
 }
 
-// NewTable returns the table of a Raft group before its Birth.
-func NewTable() *Table { return newTable(MaxEndRecords) }
-
-// NewTableUnder is NewTable for this module's own tests, which switch rules off.
-func NewTableUnder(set rules.Set) *Table {
-	t := NewTable()
+// New returns the table of a Raft group before its Birth.
+func New(set rules.Set) *Table {
+	t := newTable(maxEndRecords)
 	t.rules = set
 	return t
 }
@@ -172,7 +170,7 @@ func (t *Table) usedUp() bool {
 
 // grant makes the lease that op asks for, for session. The name must be free,
 // and a token left.
-func (t *Table) grant(op *Op, session ID) *Lease {
+func (t *Table) grant(op *Op, session leases.ID) *leases.Lease {
 	t.counter++
 	l := leaseOf(op, session)
 	l.Token, l.Stamp = t.Newest(), t.stamp(nil)
@@ -185,11 +183,11 @@ func (t *Table) grant(op *Op, session ID) *Lease {
 }
 
 // again answers an acquire of the held lease l.
-func (t *Table) again(l *Lease, op *Op) Result {
+func (t *Table) again(l *leases.Lease, op *Op) Result {
 	r := Result{Outcome: Repeated, Lease: l}
 	switch {
 	case l.Session != op.Session || l.Attempt != op.Attempt && t.rules.On(rules.AttemptNamed):
-		r.Outcome = Refused
+		r.Outcome = Rejected
 	case l.TTL != op.TTL:
 		r.Outcome, r.Field = Mismatch, "ttl"
 	case l.Owner != op.Owner:
@@ -203,9 +201,9 @@ func (t *Table) again(l *Lease, op *Op) Result {
 func (t *Table) withdraw(op *Op) Result {
 	l, ok := t.Get(op.Name)
 	if !ok || l.Session != op.Session || l.Attempt != op.Attempt {
-		return Result{Outcome: Absent, End: EndRecord{Name: op.Name}}
+		return Result{Outcome: Absent, End: leases.EndRecord{Name: op.Name}}
 	}
-	return t.end(l, ReasonWithdrawn)
+	return t.end(l, leases.ReasonWithdrawn)
 }
 
 func (t *Table) release(op *Op) Result {
@@ -213,7 +211,7 @@ func (t *Table) release(op *Op) Result {
 	if !ok || l.Session != op.Session || l.Token != op.Token {
 		return t.absent(op)
 	}
-	return t.end(l, ReasonReleased)
+	return t.end(l, leases.ReasonReleased)
 }
 
 // expire ends a lease that was not renewed; a broken one could not be.
@@ -223,11 +221,11 @@ func (t *Table) expire(op *Op) Result {
 	case !ok || l.Token != op.Token:
 		return t.absent(op)
 	case op.Stamp != 0 && l.Stamp != op.Stamp:
-		return Result{Outcome: Refused, Lease: l}
+		return Result{Outcome: Rejected, Lease: l}
 	case l.Broken:
-		return t.end(l, ReasonBroken)
+		return t.end(l, leases.ReasonBroken)
 	}
-	return t.end(l, ReasonExpired)
+	return t.end(l, leases.ReasonExpired)
 }
 
 // breakLease marks a copy: whoever was handed the lease may still read it.
@@ -237,7 +235,7 @@ func (t *Table) breakLease(op *Op) Result {
 	case !ok || l.Token != op.Token:
 		return t.absent(op)
 	case op.Now:
-		return t.end(l, ReasonBroken)
+		return t.end(l, leases.ReasonBroken)
 	case l.Broken:
 		return Result{Outcome: Repeated, Lease: l}
 	}
@@ -255,17 +253,17 @@ func (t *Table) transfer(op *Op) Result {
 	case !ok || l.Session != op.Session || l.Token != op.Token:
 		return t.absent(op)
 	case t.usedUp() || !t.held.fits(op, l):
-		return t.end(l, ReasonReleased)
+		return t.end(l, leases.ReasonReleased)
 	}
-	r := t.end(l, ReasonTransferred)
+	r := t.end(l, leases.ReasonTransferred)
 	r.Outcome, r.Lease = Transferred, t.grant(op, op.Successor)
 	r.End.Next = r.Lease.Token
 	return r
 }
 
-func (t *Table) end(l *Lease, why EndReason) Result {
+func (t *Table) end(l *leases.Lease, why leases.EndReason) Result {
 	t.held.remove(l)
-	e := EndRecord{Name: l.Name, Token: l.Token, Reason: why}
+	e := leases.EndRecord{Name: l.Name, Token: l.Token, Reason: why}
 	t.ended.add(e)
 	return Result{Outcome: Freed, Lease: l, End: e}
 }
@@ -273,33 +271,33 @@ func (t *Table) end(l *Lease, why EndReason) Result {
 func (t *Table) absent(op *Op) Result {
 	e, ok := t.ended.find(op.Name, op.Token)
 	if !ok {
-		e = EndRecord{Name: op.Name, Token: op.Token}
+		e = leases.EndRecord{Name: op.Name, Token: op.Token}
 	}
 	return Result{Outcome: Absent, End: e}
 }
 
 // Get returns the lease that holds the name.
-func (t *Table) Get(name string) (*Lease, bool) {
+func (t *Table) Get(name string) (*leases.Lease, bool) {
 	return t.held.get(name)
 }
 
 // Last returns the newest ended lease of the name, if it is remembered.
-func (t *Table) Last(name string) (EndRecord, bool) { return t.ended.last(name) }
+func (t *Table) Last(name string) (leases.EndRecord, bool) { return t.ended.last(name) }
 
 // Ended returns how the lease of that name and token ended, if it is remembered.
-func (t *Table) Ended(name string, token tokens.Token) (EndRecord, bool) {
+func (t *Table) Ended(name string, token tokens.Token) (leases.EndRecord, bool) {
 	return t.ended.find(name, token)
 }
 
 // All iterates over the held leases in the order of their names. The table must
 // not change meanwhile.
-func (t *Table) All() iter.Seq[*Lease] { return t.From("", "") }
+func (t *Table) All() iter.Seq[*leases.Lease] { return t.From("", "") }
 
 // From iterates over the held leases whose names begin with prefix and come
 // after the name after, in the order of their names. The table must not change
 // meanwhile.
-func (t *Table) From(prefix, after string) iter.Seq[*Lease] {
-	return func(yield func(*Lease) bool) {
+func (t *Table) From(prefix, after string) iter.Seq[*leases.Lease] {
+	return func(yield func(*leases.Lease) bool) {
 		t.held.leases.AscendGreaterOrEqual(entry{name: max(prefix, after)}, func(e entry) bool {
 			return e.name == after || strings.HasPrefix(e.name, prefix) && yield(e.lease)
 		})
@@ -330,14 +328,14 @@ func (t *Table) Newest() tokens.Token {
 func (t *Table) Revision() uint64 { return t.revision }
 
 // Cluster is the cluster that the table belongs to; zero before Birth, and in a shard.
-func (t *Table) Cluster() ID { return t.cluster }
+func (t *Table) Cluster() leases.ID { return t.cluster }
 
 // InitialVoters is how many members the cluster's founder was given, itself included.
 func (t *Table) InitialVoters() uint32 { return t.founders }
 
 // Shards says how this table's leases are shared out; the zero value: it belongs to a
 // cluster without an arbiter.
-func (t *Table) Shards() Shards { return t.held.shards }
+func (t *Table) Shards() leases.Shards { return t.held.shards }
 
 // Fill is how many bytes the leases of each shard take up at most, encoded; nil
 // without an arbiter; in a shard only its own. It changes with the table, and is not to

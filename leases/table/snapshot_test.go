@@ -1,4 +1,4 @@
-package leases
+package table
 
 import (
 	"bytes"
@@ -17,6 +17,8 @@ import (
 	"testing"
 	"testing/iotest"
 
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -24,8 +26,8 @@ var writeFixtures = flag.Bool("write-fixtures", false, "write the fixtures that 
 
 // sampleTable has something of everything.
 func sampleTable() *Table {
-	table := NewTable()
-	apply(table, with(birth(1), func(op *Op) { op.Shards = Shards{DefaultShards, DefaultShardBytes} }))
+	table := New(rules.Set{})
+	apply(table, with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: leases.DefaultShards, Bytes: leases.DefaultShardBytes} }))
 	for _, op := range sampleOps()[4:8] {
 		op.Epoch = 1
 		apply(table, op)
@@ -46,10 +48,10 @@ func sampleTable() *Table {
 
 func TestTableRoundTrip(t *testing.T) {
 	for name, table := range map[string]*Table{
-		"unborn": NewTable(), "empty": func() *Table { t := NewTable(); apply(t, birth(3)); return t }(), "sample": sampleTable(),
+		"unborn": New(rules.Set{}), "empty": func() *Table { t := New(rules.Set{}); apply(t, birth(3)); return t }(), "sample": sampleTable(),
 	} {
 		b := encoded(t, table)
-		got, err := ReadTable(bytes.NewReader(b))
+		got, err := Read(rules.Set{}, bytes.NewReader(b))
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
 			continue
@@ -96,7 +98,7 @@ func TestTableEncodingIsCanonical(t *testing.T) {
 
 // A snapshot written while the table goes on is the table as it was.
 func TestSnapshotWhileApplying(t *testing.T) {
-	table := NewTable()
+	table := New(rules.Set{})
 	apply(table, birth(1))
 	counter := uint32(0)
 	step := func(n int) {
@@ -138,18 +140,18 @@ func TestSnapshotWhileApplying(t *testing.T) {
 func TestReadTableTruncatedOrDamaged(t *testing.T) {
 	b := encoded(t, sampleTable())
 	for n := range len(b) {
-		if _, err := ReadTable(bytes.NewReader(b[:n])); !errors.Is(err, ErrCorrupt) {
+		if _, err := Read(rules.Set{}, bytes.NewReader(b[:n])); !errors.Is(err, leases.ErrCorrupt) {
 			t.Fatalf("%d of %d bytes: got %v, want ErrCorrupt", n, len(b), err)
 		}
 	}
 	for n := range len(b) {
 		damaged := bytes.Clone(b)
 		damaged[n] ^= 1 << (n % 8)
-		if _, err := ReadTable(bytes.NewReader(damaged)); !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrUnreadable) {
+		if _, err := Read(rules.Set{}, bytes.NewReader(damaged)); !errors.Is(err, leases.ErrCorrupt) && !errors.Is(err, leases.ErrUnreadable) {
 			t.Fatalf("a bit of byte %d flipped: got %v, want ErrCorrupt or ErrUnreadable", n, err)
 		}
 	}
-	if _, err := ReadTable(bytes.NewReader(append(b, 0))); !errors.Is(err, ErrCorrupt) {
+	if _, err := Read(rules.Set{}, bytes.NewReader(append(b, 0))); !errors.Is(err, leases.ErrCorrupt) {
 		t.Errorf("with a byte behind it: got %v, want ErrCorrupt", err)
 	}
 }
@@ -162,26 +164,26 @@ func sealed(b []byte) []byte {
 // What a later release writes is recognised whatever follows its header.
 func TestReadTableOfLaterRelease(t *testing.T) {
 	b := append(AppendHeader(nil, tableMagic, 2, "0.4.0"), "something else"...)
-	_, err := ReadTable(bytes.NewReader(b))
-	want := "lease table of version 2: this release reads up to 1; release 0.4.0 or later can read it"
-	if !errors.Is(err, ErrUnreadable) || err.Error() != want {
+	_, err := Read(rules.Set{}, bytes.NewReader(b))
+	want := "lease table of version 2: this release reads up to 1; upgrade to 0.4.0 or later"
+	if !errors.Is(err, leases.ErrUnreadable) || err.Error() != want {
 		t.Errorf("got %v, want %s", err, want)
 	}
 }
 
 // plain is a table's encoding by hand, with right checksum and counts.
-func plain(epoch, counter, revision uint64, leases []*Lease, ended []EndRecord) []byte {
-	return plainStaging(epoch, counter, revision, leases, ended, 0)
+func plain(epoch, counter, revision uint64, list []*leases.Lease, ended []leases.EndRecord) []byte {
+	return plainStaging(epoch, counter, revision, list, ended, 0)
 }
 
 // plainStaging is plain with leases that are staged for an import to an epoch; 0: nothing is.
-func plainStaging(epoch, counter, revision uint64, leases []*Lease, ended []EndRecord, to uint64, staged ...*Lease) []byte {
-	b := AppendHeader(nil, tableMagic, TableVersion, FirstRelease)
+func plainStaging(epoch, counter, revision uint64, list []*leases.Lease, ended []leases.EndRecord, to uint64, staged ...*leases.Lease) []byte {
+	b := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
 	b = append(b, cluster[:]...)
-	for _, n := range []uint64{3, epoch, counter, revision, 0, 0, uint64(len(leases))} {
+	for _, n := range []uint64{3, epoch, counter, revision, 0, 0, uint64(len(list))} {
 		b = binary.AppendUvarint(b, n)
 	}
-	for _, l := range leases {
+	for _, l := range list {
 		b = appendRecord(b, appendLease(nil, l))
 	}
 	b = binary.AppendUvarint(b, uint64(len(ended)))
@@ -200,29 +202,29 @@ func plainStaging(epoch, counter, revision uint64, leases []*Lease, ended []EndR
 
 // Tables that no ops lead to are refused although their checksum is right.
 func TestReadTableRefusesWhatNoTableIs(t *testing.T) {
-	lease := func(name string, change func(*Lease)) *Lease {
-		r := apply(NewTable(), birth(1), acquire(name, alice, try1))
+	lease := func(name string, change func(*leases.Lease)) *leases.Lease {
+		r := apply(New(rules.Set{}), birth(1), acquire(name, alice, try1))
 		l := *r.Lease
 		if change != nil {
 			change(&l)
 		}
 		return &l
 	}
-	if _, err := ReadTable(bytes.NewReader(plain(1, 9, 9, []*Lease{lease("a", nil), lease("b", nil)}, []EndRecord{{"c", token(2), ReasonReleased, token(3)}}))); err != nil {
+	if _, err := Read(rules.Set{}, bytes.NewReader(plain(1, 9, 9, []*leases.Lease{lease("a", nil), lease("b", nil)}, []leases.EndRecord{{"c", token(2), leases.ReasonReleased, token(3)}}))); err != nil {
 		t.Fatalf("a good one: got %v", err)
 	}
-	if _, err := ReadTable(bytes.NewReader(plainStaging(1, 9, 9, nil, nil, 3, lease("a", nil), lease("b", nil)))); err != nil {
+	if _, err := Read(rules.Set{}, bytes.NewReader(plainStaging(1, 9, 9, nil, nil, 3, lease("a", nil), lease("b", nil)))); err != nil {
 		t.Fatalf("a good one with leases staged: got %v", err)
 	}
-	header := AppendHeader(nil, tableMagic, TableVersion, FirstRelease)
+	header := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
 	nobody := make([]byte, 16)
 	for _, c := range []struct {
 		name string
 		in   []byte
 		want string
 	}{
-		{"another magic", sealed(AppendHeader(nil, 'L', 1, FirstRelease)), "header: corrupt: it begins with 0x4c, not with 0x54"},
-		{"another release", sealed(AppendHeader(nil, tableMagic, TableVersion, "0.1.1")), "version 1 came with release 0.1.0, not with 0.1.1"},
+		{"another magic", sealed(AppendHeader(nil, 'L', 1, leases.FirstRelease)), "header: corrupt: it begins with 0x4c, not with 0x54"},
+		{"another release", sealed(AppendHeader(nil, tableMagic, SnapshotVersion, "0.1.1")), "version 1 came with release 0.1.0, not with 0.1.1"},
 		{"an epoch without a cluster", sealed(append(append(header, nobody...), 0, 1, 0, 0, 0, 0, 0, 0, 0)), "it has no cluster, but an epoch, founders, a counter, a revision or shards"},
 		{"shards without a cluster", sealed(append(append(header, nobody...), 0, 0, 0, 0, 1, 0x80, 8, 0, 0, 0)), "it has no cluster, but an epoch, founders, a counter, a revision or shards"},
 		{"shards that are too small", sealed(append(append(header, cluster[:]...), 3, 1, 0, 1, 1, 0xff, 7, 0, 0, 0)), `invalid shard bytes "1023": want 1024 to 262144`},
@@ -231,48 +233,48 @@ func TestReadTableRefusesWhatNoTableIs(t *testing.T) {
 		{"a cluster without a revision", plain(1, 0, 0, nil, nil), "it has a cluster, but no epoch, founders or revision"},
 		{"an epoch too great", plain(1<<21, 0, 1, nil, nil), "its epoch is 2097152: at most 2097151"},
 		{"a counter too great", plain(1, 1<<32, 1, nil, nil), "its counter is 4294967296: at most 4294967295"},
-		{"wrong order", plain(1, 9, 9, []*Lease{lease("b", nil), lease("a", nil)}, nil), `lease "a" follows lease "b"`},
-		{"a name twice", plain(1, 9, 9, []*Lease{lease("a", nil), lease("a", nil)}, nil), `lease "a" follows lease "a"`},
-		{"no name", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Name = "" })}, nil), `invalid name "0 bytes": want 1 to 512 bytes`},
-		{"no session", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Session = ID{} })}, nil), `invalid session "none": want 16 bytes that are not all zero`},
-		{"no ttl", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.TTL = 0 })}, nil), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
-		{"no token", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Token = 0 })}, nil), `invalid token "0": want 1 to 9007199254740991`},
-		{"a token to come", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Token = token(10) })}, nil), `lease "a" has token 4294967306, beyond the table's 4294967305`},
-		{"no stamp", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Stamp = 0 })}, nil), `lease "a" has stamp 0, outside of the table's revisions 1 to 9`},
-		{"a stamp to come", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Stamp = 10 })}, nil), `lease "a" has stamp 10, outside of the table's revisions 1 to 9`},
-		{"a lease that goes on", plain(1, 9, 9, []*Lease{lease("a", func(l *Lease) { l.Name = strings.Repeat("n", 513) })}, nil), "its name length is 513: at most 512"},
-		{"held and ended", plain(1, 9, 9, []*Lease{lease("a", nil)}, []EndRecord{{"a", token(1), ReasonReleased, 0}}), `ended lease "a" has token 4294967297, but is held under 4294967297`},
-		{"ended after it was granted anew", plain(1, 9, 9, []*Lease{lease("a", nil)}, []EndRecord{{"a", token(2), ReasonReleased, 0}}), `ended lease "a" has token 4294967298, but is held under 4294967297`},
-		{"ended twice", plain(1, 9, 9, nil, []EndRecord{{"a", token(1), ReasonReleased, 0}, {"a", token(1), ReasonReleased, 0}}), `ended lease "a" has token 4294967297 after 4294967297`},
+		{"wrong order", plain(1, 9, 9, []*leases.Lease{lease("b", nil), lease("a", nil)}, nil), `lease "a" follows lease "b"`},
+		{"a name twice", plain(1, 9, 9, []*leases.Lease{lease("a", nil), lease("a", nil)}, nil), `lease "a" follows lease "a"`},
+		{"no name", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Name = "" })}, nil), `invalid name "0 bytes": want 1 to 512 bytes`},
+		{"no session", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })}, nil), `invalid session "none": want 16 bytes that are not all zero`},
+		{"no ttl", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.TTL = 0 })}, nil), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
+		{"no token", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Token = 0 })}, nil), `invalid token "0": want 1 to 9007199254740991`},
+		{"a token to come", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Token = token(10) })}, nil), `lease "a" has token 4294967306, beyond the table's 4294967305`},
+		{"no stamp", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 0 })}, nil), `lease "a" has stamp 0, outside of the table's revisions 1 to 9`},
+		{"a stamp to come", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 10 })}, nil), `lease "a" has stamp 10, outside of the table's revisions 1 to 9`},
+		{"a lease that goes on", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Name = strings.Repeat("n", 513) })}, nil), "its name length is 513: at most 512"},
+		{"held and ended", plain(1, 9, 9, []*leases.Lease{lease("a", nil)}, []leases.EndRecord{{"a", token(1), leases.ReasonReleased, 0}}), `ended lease "a" has token 4294967297, but is held under 4294967297`},
+		{"ended after it was granted anew", plain(1, 9, 9, []*leases.Lease{lease("a", nil)}, []leases.EndRecord{{"a", token(2), leases.ReasonReleased, 0}}), `ended lease "a" has token 4294967298, but is held under 4294967297`},
+		{"ended twice", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(1), leases.ReasonReleased, 0}, {"a", token(1), leases.ReasonReleased, 0}}), `ended lease "a" has token 4294967297 after 4294967297`},
 		{"staged for its own epoch", plainStaging(2, 9, 9, nil, nil, 2), "an import to epoch 2 is staged, but its own is 2"},
 		{"staged for no token's epoch", plainStaging(2, 9, 9, nil, nil, 1<<21), "its staged epoch is 2097152: at most 2097151"},
 		{"staged before its birth", sealed(append(append(header, nobody...), 0, 0, 0, 0, 0, 0, 0, 0, 2, 0)), "an import to epoch 2 is staged, but its own is 0"},
 		{"staged in wrong order", plainStaging(1, 9, 9, nil, nil, 3, lease("b", nil), lease("a", nil)), `staged lease "a" follows staged lease "b"`},
-		{"staged of the epoch to begin", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *Lease) { l.Token = tokens.New(2, 1) })), `lease "a" of token 8589934593 is staged for epoch 2`},
-		{"staged under a reserved name", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *Lease) { l.Name = "@a" })), `lease "@a" of token 4294967297 is staged for epoch 2`},
-		{"staged for nobody", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *Lease) { l.Session = ID{} })), `invalid session "none": want 16 bytes that are not all zero`},
-		{"ended for no reason", plain(1, 9, 9, nil, []EndRecord{{"a", token(1), ReasonUnknown, 0}}), `invalid why "0": want 1 to 5`},
-		{"ended for a later release's reason", plain(1, 9, 9, nil, []EndRecord{{"a", token(1), ReasonTransferred + 1, 0}}), `invalid why "6": want 1 to 5`},
-		{"ended before it was granted", plain(1, 9, 9, nil, []EndRecord{{"a", token(10), ReasonReleased, 0}}), `ended lease "a" has token 4294967306, then 0, beyond the table's 4294967305`},
-		{"a next token to come", plain(1, 9, 9, nil, []EndRecord{{"a", token(1), ReasonReleased, token(10)}}), `ended lease "a" has token 4294967297, then 4294967306, beyond the table's 4294967305`},
-		{"a next token from before", plain(1, 9, 9, nil, []EndRecord{{"a", token(2), ReasonReleased, token(1)}}), `ended lease "a" has token 4294967298, then 4294967297`},
-		{"too many ended", plain(1, MaxEndRecords+1, 9, nil, manyEndings(MaxEndRecords+1)), "its number of ended leases is 10001: at most 10000"},
+		{"staged of the epoch to begin", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Token = tokens.New(2, 1) })), `lease "a" of token 8589934593 is staged for epoch 2`},
+		{"staged under a reserved name", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Name = "@a" })), `lease "@a" of token 4294967297 is staged for epoch 2`},
+		{"staged for nobody", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })), `invalid session "none": want 16 bytes that are not all zero`},
+		{"ended for no reason", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(1), leases.ReasonUnknown, 0}}), `invalid why "0": want 1 to 5`},
+		{"ended for a later release's reason", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(1), leases.ReasonTransferred + 1, 0}}), `invalid why "6": want 1 to 5`},
+		{"ended before it was granted", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(10), leases.ReasonReleased, 0}}), `ended lease "a" has token 4294967306, then 0, beyond the table's 4294967305`},
+		{"a next token to come", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(1), leases.ReasonReleased, token(10)}}), `ended lease "a" has token 4294967297, then 4294967306, beyond the table's 4294967305`},
+		{"a next token from before", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(2), leases.ReasonReleased, token(1)}}), `ended lease "a" has token 4294967298, then 4294967297`},
+		{"too many ended", plain(1, maxEndRecords+1, 9, nil, manyEndings(maxEndRecords+1)), "its number of ended leases is 10001: at most 10000"},
 		{"more leases than memory", sealed(binary.AppendUvarint(plain(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxUint64)), "its number of leases is 18446744073709551615: at most 9223372036854775807"},
 		{"no leases where many are said", sealed(binary.AppendUvarint(plain(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxInt64)), ""},
-		{"a mark that is neither", sealed(markOther(plain(1, 9, 9, []*Lease{lease("a", nil)}, nil))), "its mark broken is 2: at most 1"},
+		{"a mark that is neither", sealed(markOther(plain(1, 9, 9, []*leases.Lease{lease("a", nil)}, nil))), "its mark broken is 2: at most 1"},
 		{"a record that is too long", sealed(withRecord(plain(1, 9, 9, nil, nil), make([]byte, maxRecord+1))), "its lease length is 4097: at most 4096"},
 		{"more than its fields", sealed(withRecord(plain(1, 9, 9, nil, nil), append(appendLease(nil, lease("a", nil)), 0))), "1 bytes follow the last field of a lease"},
 	} {
-		_, err := ReadTable(bytes.NewReader(c.in))
-		if !errors.Is(err, ErrCorrupt) || !strings.HasPrefix(err.Error(), "lease table: ") || !strings.HasSuffix(err.Error(), c.want) {
+		_, err := Read(rules.Set{}, bytes.NewReader(c.in))
+		if !errors.Is(err, leases.ErrCorrupt) || !strings.HasPrefix(err.Error(), "lease table: ") || !strings.HasSuffix(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, …%s", c.name, err, c.want)
 		}
 	}
 }
 
-func manyEndings(n uint32) (l []EndRecord) {
+func manyEndings(n uint32) (l []leases.EndRecord) {
 	for i := range n {
-		l = append(l, EndRecord{"a", token(i + 1), ReasonReleased, 0})
+		l = append(l, leases.EndRecord{"a", token(i + 1), leases.ReasonReleased, 0})
 	}
 	return l
 }
@@ -298,7 +300,7 @@ func TestReadTableFromSlowReaders(t *testing.T) {
 		"halves":           iotest.HalfReader(bytes.NewReader(b)),
 		"data with EOF":    iotest.DataErrReader(bytes.NewReader(b)),
 	} {
-		got, err := ReadTable(r)
+		got, err := Read(rules.Set{}, r)
 		if err != nil || !bytes.Equal(encoded(t, got), b) {
 			t.Errorf("%s: got %v, want the table", name, err)
 		}
@@ -308,8 +310,8 @@ func TestReadTableFromSlowReaders(t *testing.T) {
 func TestReadTablePassesErrorsOn(t *testing.T) {
 	b, failure := encoded(t, sampleTable()), errors.New("the disk is on fire")
 	for n := range len(b) + 1 {
-		_, err := ReadTable(io.MultiReader(bytes.NewReader(b[:n]), iotest.ErrReader(failure)))
-		if !errors.Is(err, failure) || errors.Is(err, ErrCorrupt) {
+		_, err := Read(rules.Set{}, io.MultiReader(bytes.NewReader(b[:n]), iotest.ErrReader(failure)))
+		if !errors.Is(err, failure) || errors.Is(err, leases.ErrCorrupt) {
 			t.Fatalf("after %d of %d bytes: got %v, want %v", n, len(b), err, failure)
 		}
 	}
@@ -333,7 +335,7 @@ func (f *failing) Write(b []byte) (int, error) {
 func TestWriteToPassesErrorsOn(t *testing.T) {
 	table := sampleTable()
 	for n := range 200 { // more than the writer's buffer holds
-		apply(table, with(acquire(fmt.Sprintf("%d", n), alice, try1), func(op *Op) { op.Epoch, op.Attributes = 7, make([]byte, MaxAttributes) }))
+		apply(table, with(acquire(fmt.Sprintf("%d", n), alice, try1), func(op *Op) { op.Epoch, op.Attributes = 7, make([]byte, leases.MaxAttributes) }))
 	}
 	for n := range 200 {
 		l, _ := table.Get(fmt.Sprintf("%d", n))
@@ -372,7 +374,7 @@ func TestFixtures(t *testing.T) {
 		}
 	}
 	b := fixture(t, "testdata/v1-all.table")
-	if table, err := ReadTable(bytes.NewReader(b)); err != nil || table.Len() != sampleTable().Len() || !bytes.Equal(encoded(t, table), b) {
+	if table, err := Read(rules.Set{}, bytes.NewReader(b)); err != nil || table.Len() != sampleTable().Len() || !bytes.Equal(encoded(t, table), b) {
 		t.Errorf("table: got %v, other leases or another encoding", err)
 	}
 	rest := fixture(t, "testdata/v1-all.ops")
@@ -401,16 +403,16 @@ func fixture(t *testing.T, file string) []byte {
 }
 
 func FuzzReadTable(f *testing.F) {
-	for _, table := range []*Table{NewTable(), sampleTable()} {
+	for _, table := range []*Table{New(rules.Set{}), sampleTable()} {
 		b := encoded(f, table)
 		f.Add(b[:len(b)-crc32.Size])
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		// With a right checksum, or it would keep the fuzzer out.
 		b = sealed(bytes.Clone(b))
-		table, err := ReadTable(bytes.NewReader(b))
+		table, err := Read(rules.Set{}, bytes.NewReader(b))
 		if err != nil {
-			if errors.Is(err, ErrCorrupt) == errors.Is(err, ErrUnreadable) {
+			if errors.Is(err, leases.ErrCorrupt) == errors.Is(err, leases.ErrUnreadable) {
 				t.Fatalf("got %v, want one of ErrCorrupt and ErrUnreadable", err)
 			}
 			return
@@ -425,9 +427,9 @@ func FuzzReadTable(f *testing.F) {
 			if r.Lease.Token <= before {
 				t.Fatalf("got token %v after %v", r.Lease.Token, before)
 			}
-		case Refused, Repeated, Mismatch, NotBootstrapped:
+		case Rejected, Repeated, Mismatch, NotBootstrapped:
 		case ShardFull:
-			if table.Shards() == (Shards{}) {
+			if table.Shards() == (leases.Shards{}) {
 				t.Fatalf("got %v without an arbiter", r.Outcome)
 			}
 		case TokensExhausted:
@@ -454,7 +456,7 @@ func importStaged(t *testing.T, table *Table) {
 			t.Fatalf("expiry of %+v: got %v", l, r.Outcome)
 		}
 	}
-	if _, err := ReadTable(bytes.NewReader(encoded(t, table))); err != nil {
+	if _, err := Read(rules.Set{}, bytes.NewReader(encoded(t, table))); err != nil {
 		t.Fatalf("after the import: %v", err)
 	}
 }

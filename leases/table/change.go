@@ -1,0 +1,44 @@
+package table
+
+import (
+	"github.com/coordd/coordd/leases"
+)
+
+// ChangeOf returns what an applied op did to a lease, if it did anything.
+// revision is the table's after it.
+func ChangeOf(r Result, revision uint64) (leases.Change, bool) {
+	l := r.Lease
+	if l == nil {
+		return leases.Change{}, false
+	}
+	c := leases.Change{
+		Revision: revision, Name: l.Name, Token: l.Token,
+		Owner: l.Owner, TTL: l.TTL, Attributes: l.Attributes, AcquiredAt: l.AcquiredAt,
+	}
+	switch r.Outcome {
+	case Granted:
+		c.Kind = leases.ChangeGranted
+	case Marked:
+		c.Kind = leases.ChangeBroken
+	case Transferred:
+		c.Kind, c.Token, c.Next = leases.ChangeTransferred, r.End.Token, l.Token
+	case Freed:
+		c.Kind, c.Free = freedBy(r.End.Reason), true
+	default:
+		return leases.Change{}, false
+	}
+	return c, true
+}
+
+func freedBy(w leases.EndReason) leases.ChangeKind {
+	switch w {
+	case leases.ReasonExpired:
+		return leases.ChangeExpired
+	case leases.ReasonWithdrawn:
+		return leases.ChangeWithdrawn
+	case leases.ReasonBroken:
+		return leases.ChangeBroken
+	default:
+		return leases.ChangeReleased
+	}
+}

@@ -1,0 +1,189 @@
+package table
+
+import (
+	"maps"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+)
+
+func TestCheck(t *testing.T) {
+	grants := func(more ...Op) []Op { return append([]Op{birth(1), acquire("a", alice, try1)}, more...) } // a under token 1
+	for _, tt := range []struct {
+		what  string
+		ops   []Op
+		name  string
+		token tokens.Token
+		want  leases.CheckResult
+	}{
+		{"held", grants(), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1)}},
+		{"held and broken", grants(breaks("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1), Broken: true}},
+		{"held through a bump", grants(bump(2)), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1)}},
+		{"released", grants(release("a", alice, token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonReleased}},
+		{"expired", grants(expire("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonExpired}},
+		{"broken at once", grants(breakNow("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonBroken}},
+		{"withdrawn", grants(withdraw("a", alice, try1)), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonWithdrawn}},
+		{"released, then held by another", grants(release("a", alice, token(1)), acquire("a", bob, try2)), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
+		{"transferred", grants(transfer(alice, token(1), acquire("a", bob, try2))), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonTransferred}},
+		{"superseded by one that has ended", grants(release("a", alice, token(1)), acquire("a", bob, try2), expire("a", token(2))), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
+		{"less than what is held, of another name", []Op{birth(1), acquire("b", bob, try2), acquire("a", alice, try1)}, "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2)}},
+		{"of another name, later", grants(acquire("b", bob, try2)), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{"of another name, later, after the end", grants(release("a", alice, token(1)), acquire("b", bob, try2)), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{"of a name that nobody ever held", grants(), "b", token(1), leases.CheckResult{TokenState: leases.TokenEnded}},
+		{"the next one", grants(), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{"the next one, of a name that nobody holds", grants(), "b", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
+		{"the next epoch's", grants(), "b", tokens.New(2, 0), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
+		{"the greatest there is", grants(), "a", tokens.Max, leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{"the first of a new epoch", grants(bump(2)), "b", tokens.New(2, 1), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
+		{"an epoch before, nothing is known", grants(bump(2)), "b", token(7), leases.CheckResult{TokenState: leases.TokenEnded}},
+		{"an epoch before, more than what is held", grants(bump(2)), "a", token(7), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)}},
+		{"an epoch before, forgotten by an import", grants(release("a", alice, token(1)), importAll(3, 0)), "a", tokens.New(2, 8), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)}},
+		{"superseded by one whose end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
+		{"its end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(2), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(2)}},
+		{"unborn", nil, "a", token(1), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
+	} {
+		table := New(rules.Set{})
+		apply(table, tt.ops...)
+		before := table.Revision()
+		tt.want.Name, tt.want.Token = tt.name, tt.token
+		if got := table.Check(tt.name, tt.token); got != tt.want {
+			t.Errorf("%s: got %+v, want %+v", tt.what, got, tt.want)
+		}
+		if table.Revision() != before {
+			t.Errorf("%s: the table has changed", tt.what)
+		}
+	}
+}
+
+// In a shard only its own tokens count, which are K apart.
+func TestCheckInAShard(t *testing.T) {
+	const epoch = 3
+	shards := leases.Shards{Count: 4, Bytes: leases.MinShardBytes}
+	index := shards.Of("a")
+	old := leaseOf(&Op{Name: "a", Session: alice, TTL: leases.MinTTL}, alice)
+	old.Token = token(5)
+	table := OpenShard(rules.Set{}, Shard{Epoch: epoch, Leases: []*leases.Lease{old}}, index, shards, 1)
+	for n, want := range map[tokens.Token]leases.TokenState{
+		token(5): leases.TokenHeld, token(4): leases.TokenSuperseded, token(6): leases.TokenEnded, tokens.New(2, 1): leases.TokenEnded,
+		tokens.New(epoch, 4+index): leases.TokenNeverIssued, tokens.New(epoch+1, 0): leases.TokenNeverIssued,
+	} {
+		if got := table.Check("a", n); got.TokenState != want {
+			t.Errorf("token %v beside a reclaimed one: got %v, want %v", n, got.TokenState, want)
+		}
+	}
+	apply(table, with(release("a", alice, token(5)), func(op *Op) { op.Epoch = epoch }), with(acquire("a", bob, try2), func(op *Op) { op.Epoch = epoch }))
+	for n, want := range map[tokens.Token]leases.TokenState{
+		token(5): leases.TokenSuperseded, tokens.New(epoch, 4+index): leases.TokenHeld, tokens.New(epoch, 5+index): leases.TokenNeverIssued, tokens.New(epoch, 8+index): leases.TokenNeverIssued,
+	} {
+		if got := table.Check("a", n); got.TokenState != want {
+			t.Errorf("token %v beside a fresh one: got %v, want %v", n, got.TokenState, want)
+		}
+	}
+}
+
+// world is tables of one cluster through changes of authority, and all that they have
+// ever granted.
+type world struct {
+	table   *Table // the Raft group's
+	shard   *Table // where the arbiter has authority; nil: it has not
+	granted map[string]map[tokens.Token]bool
+}
+
+func (w *world) serving() *Table {
+	if w.shard != nil {
+		return w.shard
+	}
+	return w.table
+}
+
+func (w *world) apply(op Op) {
+	table := w.serving()
+	op.Epoch = table.Epoch()
+	r := table.Apply(op)
+	if r.Outcome == Granted || r.Outcome == Transferred {
+		if w.granted[op.Name] == nil {
+			w.granted[op.Name] = map[tokens.Token]bool{}
+		}
+		w.granted[op.Name][r.Lease.Token] = true
+	}
+}
+
+// shift passes authority on: to the one shard, or back to the Raft group.
+func (w *world) shift(kept bool) {
+	shards := leases.Shards{Count: 1, Bytes: leases.MaxShardBytes}
+	if w.shard == nil {
+		s := Shard{Epoch: w.table.Epoch() + 1}
+		if kept { // all holders reclaim
+			s.Leases = slices.Collect(w.table.All())
+		}
+		w.shard = OpenShard(rules.Set{}, s, 0, shards, 1)
+		return
+	}
+	s := w.shard.Shard()
+	w.shard = nil
+	w.table.Apply(part(s.Epoch+1, s.Leases...))
+	w.table.Apply(importAll(s.Epoch+1, uint32(len(s.Leases))))
+}
+
+// Whatever happens, each answer is true of what was ever granted.
+func TestCheckIsTrue(t *testing.T) {
+	names := []string{"a", "b", "c"}
+	rapid.Check(t, func(t *rapid.T) {
+		w := &world{table: newTable(3), granted: map[string]map[tokens.Token]bool{}}
+		w.table.Apply(birth(1))
+		for range rapid.IntRange(1, 60).Draw(t, "steps") {
+			name := rapid.SampledFrom(names).Draw(t, "name")
+			l, held := w.serving().Get(name)
+			switch step := rapid.IntRange(0, 9).Draw(t, "step"); {
+			case step == 0:
+				w.shift(rapid.Bool().Draw(t, "kept"))
+			case step == 1 && w.shard == nil:
+				w.table.Apply(bump(w.table.Epoch() + 1))
+			case !held:
+				w.apply(acquire(name, alice, try1))
+			case step < 5:
+				w.apply(release(name, l.Session, l.Token))
+			case step < 7:
+				w.apply(transfer(l.Session, l.Token, acquire(name, bob, try2)))
+			case step < 8:
+				w.apply(breakNow(name, l.Token))
+			default:
+				w.apply(expire(name, l.Token))
+			}
+			for _, name := range names {
+				w.checkAll(t, name)
+			}
+		}
+	})
+}
+
+// checkAll checks every token near those that were granted, whatever their names.
+func (w *world) checkAll(t *rapid.T, name string) {
+	table := w.serving()
+	l, held := table.Get(name)
+	near := map[tokens.Token]bool{1: true, tokens.Max: true, tokens.New(table.Epoch()+1, 1): true, table.Newest(): true, table.Newest() + 1: true}
+	for _, all := range w.granted {
+		for n := range all {
+			near[n-1], near[n], near[n+1] = true, true, true
+		}
+	}
+	for n := range near {
+		c := table.Check(name, n)
+		newer := slices.ContainsFunc(slices.Collect(maps.Keys(w.granted[name])), func(m tokens.Token) bool { return m > n })
+		holds := held && l.Token == n
+		ok := map[leases.TokenState]bool{
+			leases.TokenHeld: holds, leases.TokenSuperseded: newer && !holds, leases.TokenEnded: !holds, leases.TokenNeverIssued: !w.granted[name][n],
+		}[c.TokenState]
+		if !ok || holds != (c.TokenState == leases.TokenHeld) || c.Newest != 0 && !w.granted[name][c.Newest] || c.Name != name || c.Token != n {
+			t.Fatalf("token %v of %q: got %+v, where %v were granted and %v is held (%v)", n, name, c, w.granted[name], l, held)
+		}
+		if n > table.Newest() && c.TokenState != leases.TokenNeverIssued {
+			t.Fatalf("token %v of the future of %q: got %+v", n, name, c)
+		}
+	}
+}
