@@ -3,7 +3,7 @@ module github.com/coordd/coordd/client/k8slock
 go 1.26.0
 
 require (
-	github.com/coordd/coordd v0.0.0-00010101000000-000000000000
+	github.com/coordd/coordd v0.1.0
 	github.com/go-logr/logr v1.4.4
 	go.uber.org/goleak v1.3.0
 	k8s.io/api v0.37.2

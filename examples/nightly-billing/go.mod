@@ -12,10 +12,10 @@ require (
 	github.com/aws/aws-sdk-go-v2/service/dynamodb v1.74.0
 	github.com/aws/aws-sdk-go-v2/service/s3 v1.114.10
 	github.com/aws/smithy-go v1.28.9
-	github.com/coordd/coordd v0.0.0-00010101000000-000000000000
-	github.com/coordd/coordd/tokens/guard/blob v0.0.0-00010101000000-000000000000
-	github.com/coordd/coordd/tokens/guard/cosmos v0.0.0-00010101000000-000000000000
-	github.com/coordd/coordd/tokens/guard/s3 v0.0.0-00010101000000-000000000000
+	github.com/coordd/coordd v0.1.0
+	github.com/coordd/coordd/tokens/guard/blob v0.1.0
+	github.com/coordd/coordd/tokens/guard/cosmos v0.1.0
+	github.com/coordd/coordd/tokens/guard/s3 v0.1.0
 	github.com/go-sql-driver/mysql v1.10.1
 	github.com/jackc/pgx/v5 v5.13.0
 	github.com/johannesboyne/gofakes3 v1.2.0

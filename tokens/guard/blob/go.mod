@@ -5,7 +5,7 @@ go 1.26.0
 require (
 	github.com/Azure/azure-sdk-for-go/sdk/azcore v1.23.3
 	github.com/Azure/azure-sdk-for-go/sdk/storage/azblob v1.8.3
-	github.com/coordd/coordd v0.0.0-00010101000000-000000000000
+	github.com/coordd/coordd v0.1.0
 	go.uber.org/goleak v1.3.0
 )
 

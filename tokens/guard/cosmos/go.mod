@@ -6,7 +6,7 @@ require (
 	github.com/Azure/azure-sdk-for-go/sdk/azcore v1.21.0
 	github.com/Azure/azure-sdk-for-go/sdk/azidentity v1.13.1
 	github.com/Azure/azure-sdk-for-go/sdk/data/azcosmos v1.5.0
-	github.com/coordd/coordd v0.0.0-00010101000000-000000000000
+	github.com/coordd/coordd v0.1.0
 	go.uber.org/goleak v1.3.0
 )
 

@@ -3,7 +3,7 @@ module github.com/coordd/coordd/tokens/guard/sql/sqltest
 go 1.26.0
 
 require (
-	github.com/coordd/coordd v0.0.0-00010101000000-000000000000
+	github.com/coordd/coordd v0.1.0
 	github.com/go-sql-driver/mysql v1.10.1
 	github.com/jackc/pgx/v5 v5.13.0
 	go.uber.org/goleak v1.3.0
