@@ -102,7 +102,7 @@ func status(err error) int {
 
 func (l *cosmosLedger) next(ctx context.Context) (int, error) {
 	content, err := l.guard.Get(ctx, "cursor") // claims first
-	if errors.Is(err, guard.ErrAbsent) {
+	if errors.Is(err, guard.ErrNotFound) {
 		return 1, nil
 	}
 	if err != nil {

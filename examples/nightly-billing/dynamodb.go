@@ -54,7 +54,7 @@ func (l *dynamoLedger) prepare(ctx context.Context) error {
 
 func (l *dynamoLedger) next(ctx context.Context) (int, error) {
 	cursor, err := l.guard.Get(ctx, l.id("cursor")) // claims first
-	if errors.Is(err, guard.ErrAbsent) {
+	if errors.Is(err, guard.ErrNotFound) {
 		return 1, nil
 	}
 	if err != nil {

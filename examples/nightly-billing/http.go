@@ -57,7 +57,7 @@ func (l *httpLedger) do(ctx context.Context, method, path string, send, receive 
 		return err
 	}
 	defer resp.Body.Close()
-	if err := httpguard.ErrorOf(resp); err != nil { // a *guard.StaleError where the token is stale
+	if err := httpguard.ErrorFromResponse(resp); err != nil { // a *guard.StaleError where the token is stale
 		return err
 	}
 	if resp.StatusCode >= http.StatusMultipleChoices {

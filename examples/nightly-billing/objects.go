@@ -9,7 +9,6 @@ import (
 	"io"
 
 	"github.com/coordd/coordd/tokens/guard"
-	"github.com/coordd/coordd/tokens/guard/objects"
 )
 
 // objectLedger is a publication in an object store: a night's invoices, and the letters that
@@ -25,7 +24,7 @@ type objectLedger struct {
 type publisher interface {
 	guard.Guard
 	Publish(ctx context.Context, key string, files map[string]io.ReadSeeker) error
-	Published(ctx context.Context, key string) (objects.Publication, error)
+	Published(ctx context.Context, key string) (guard.Publication, error)
 }
 
 // invoicesFile is the file that is read again.
@@ -69,7 +68,7 @@ func (l *objectLedger) bill(ctx context.Context, customer int, by string) error 
 
 func (l *objectLedger) invoices(ctx context.Context) (all []invoice, err error) {
 	p, err := l.guard.Published(ctx, l.key)
-	if errors.Is(err, guard.ErrAbsent) {
+	if errors.Is(err, guard.ErrNotFound) {
 		return nil, nil // not billed yet
 	}
 	if err != nil {

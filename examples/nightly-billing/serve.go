@@ -55,7 +55,7 @@ func serve(ctx context.Context, o *options) error {
 // is fenced once more, by the token in the request's context: a request that was let in
 // may still be overtaken on its way to the store.
 func service(l ledger, fence guard.Guard) http.Handler {
-	guarded := httpguard.New(httpguard.Fixed(fence.Scope()),
+	guarded := httpguard.New(httpguard.FixedScope(fence.Scope()),
 		func(string) guard.Guard { return fence },
 		httpguard.AllMethods()) // what a holder reads, it reads to write
 	mux := http.NewServeMux()

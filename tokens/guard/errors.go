@@ -19,12 +19,12 @@ var (
 	ErrUnknown = errors.New("unknown outcome")
 	// ErrBusy: others wrote at the same time, again and again. Nothing was changed.
 	ErrBusy = errors.New("too many concurrent writes")
-	// ErrAbsent: there is nothing under that key.
-	ErrAbsent = errors.New("no such document")
-	// ErrWritten: the guard is write-once per token, and this one has written.
-	ErrWritten = errors.New("already written under this token")
-	// ErrStored: what stands in the token's field is no token. Nothing was changed.
-	ErrStored = errors.New("the stored token is none")
+	// ErrNotFound: there is nothing under that key.
+	ErrNotFound = errors.New("no such document")
+	// ErrAlreadyWritten: the guard is write-once per token, and this one has written.
+	ErrAlreadyWritten = errors.New("already written under this token")
+	// ErrCorruptToken: what stands in the token's field is no token. Nothing was changed.
+	ErrCorruptToken = errors.New("the stored token is none")
 	// ErrFenceLost: the fence is gone, or lower than this process has seen it: it was
 	// deleted by hand, or set back by a backup. Nothing was changed.
 	ErrFenceLost = errors.New("the fence is lost")
@@ -76,23 +76,23 @@ func (e *StaleError) Is(target error) bool {
 	return target == ErrStale || e.Unknown && target == ErrUnknown
 }
 
-// StoredError is a value in the token's field that is no token.
-type StoredError struct {
+// CorruptTokenError is a value in the token's field that is no token.
+type CorruptTokenError struct {
 	Key, Field string
 	// Value is what was found, as text, at most 40 bytes of it; empty: nothing, where the
 	// guard refuses that.
 	Value string
 }
 
-func (e *StoredError) Error() string {
+func (e *CorruptTokenError) Error() string {
 	if e.Value == "" {
-		return fmt.Sprintf("%v: %q has no field %s, and this guard refuses what was written without a token", ErrStored, e.Key, e.Field)
+		return fmt.Sprintf("%v: %q has no field %s, and this guard refuses what was written without a token", ErrCorruptToken, e.Key, e.Field)
 	}
-	return fmt.Sprintf("%v: field %s of %q is %s: want an integer from 1 to %d; repair it by hand", ErrStored, e.Field, e.Key, e.Value, uint64(tokens.Max))
+	return fmt.Sprintf("%v: field %s of %q is %s: want an integer from 1 to %d; repair it by hand", ErrCorruptToken, e.Field, e.Key, e.Value, uint64(tokens.Max))
 }
 
-// Is matches ErrStored.
-func (e *StoredError) Is(target error) bool { return target == ErrStored }
+// Is matches ErrCorruptToken.
+func (e *CorruptTokenError) Is(target error) bool { return target == ErrCorruptToken }
 
 // FenceLostError is a fence that has gone back.
 type FenceLostError struct {
@@ -156,10 +156,10 @@ func (e *NoTokenError) Error() string {
 func (e *NoTokenError) Is(target error) bool { return target == ErrNoToken }
 
 // InvalidError is a key, name or option that is out of bounds.
-type InvalidError struct{ Field, Value, Bounds string }
+type InvalidError struct{ Field, Value, Want string }
 
 func (e *InvalidError) Error() string {
-	return fmt.Sprintf("%v %s %q: want %s", ErrInvalid, e.Field, e.Value, e.Bounds)
+	return fmt.Sprintf("%v %s %q: want %s", ErrInvalid, e.Field, e.Value, e.Want)
 }
 
 // Is matches ErrInvalid.

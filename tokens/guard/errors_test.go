@@ -9,7 +9,7 @@ import (
 )
 
 var sentinels = []error{
-	ErrStale, ErrUnknown, ErrBusy, ErrAbsent, ErrWritten, ErrStored, ErrFenceLost, ErrScope, ErrNoToken, ErrInvalid, ErrNotSent,
+	ErrStale, ErrUnknown, ErrBusy, ErrNotFound, ErrAlreadyWritten, ErrCorruptToken, ErrFenceLost, ErrScope, ErrNoToken, ErrInvalid, ErrNotSent,
 }
 
 func TestErrors(t *testing.T) {
@@ -40,13 +40,13 @@ func TestErrors(t *testing.T) {
 			`stale fencing token 5 of "s": the store has seen 8589934593, of a later epoch: authority has changed since, or this cluster was founded anew with too small a --first-epoch`,
 		},
 		{
-			&StoredError{Key: "k", Field: "t", Value: "17.5"},
-			[]error{ErrStored},
+			&CorruptTokenError{Key: "k", Field: "t", Value: "17.5"},
+			[]error{ErrCorruptToken},
 			`the stored token is none: field t of "k" is 17.5: want an integer from 1 to 9007199254740991; repair it by hand`,
 		},
 		{
-			&StoredError{Key: "k", Field: "t"},
-			[]error{ErrStored},
+			&CorruptTokenError{Key: "k", Field: "t"},
+			[]error{ErrCorruptToken},
 			`the stored token is none: "k" has no field t, and this guard refuses what was written without a token`,
 		},
 		{
@@ -85,7 +85,7 @@ func TestErrors(t *testing.T) {
 			`no fencing token: why`,
 		},
 		{
-			&InvalidError{Field: "key", Value: "x", Bounds: "more"},
+			&InvalidError{Field: "key", Value: "x", Want: "more"},
 			[]error{ErrInvalid},
 			`invalid key "x": want more`,
 		},

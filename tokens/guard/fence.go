@@ -50,20 +50,20 @@ func From(ctx context.Context, scope string) (Fence, error) {
 
 // The variables in which `coordd run` hands the fence to its command.
 const (
-	EnvScope = "COORDD_LEASE"
-	EnvToken = "COORDD_FENCING_TOKEN"
+	envScope = "COORDD_LEASE"
+	envToken = "COORDD_FENCING_TOKEN"
 )
 
-// Environ returns the fence of the command that `coordd run` has started this process
+// FromEnv returns the fence of the command that `coordd run` has started this process
 // for. Without it, or with one that is malformed, it returns a *NoTokenError.
-func Environ() (Fence, error) {
-	scope, text := os.Getenv(EnvScope), os.Getenv(EnvToken)
+func FromEnv() (Fence, error) {
+	scope, text := os.Getenv(envScope), os.Getenv(envToken)
 	if scope == "" || text == "" {
-		return Fence{}, &NoTokenError{Scope: scope, Cause: "the environment has no " + EnvScope + " or no " + EnvToken + ": start this with coordd run"}
+		return Fence{}, &NoTokenError{Scope: scope, Cause: "the environment has no " + envScope + " or no " + envToken + ": start this with coordd run"}
 	}
 	token, err := tokens.Parse(text)
 	if err != nil {
-		return Fence{}, &NoTokenError{Scope: scope, Cause: EnvToken + ": " + err.Error()}
+		return Fence{}, &NoTokenError{Scope: scope, Cause: envToken + ": " + err.Error()}
 	}
 	return Fence{Scope: scope, Token: token}, nil
 }

@@ -91,9 +91,9 @@ func TestEnviron(t *testing.T) {
 		{"nightly", "7.5", Fence{}},
 		{"nightly", "9007199254740992", Fence{}},
 	} {
-		t.Setenv(EnvScope, tt.scope)
-		t.Setenv(EnvToken, tt.token)
-		f, err := Environ()
+		t.Setenv(envScope, tt.scope)
+		t.Setenv(envToken, tt.token)
+		f, err := FromEnv()
 		if f != tt.want || errors.Is(err, ErrNoToken) != (tt.want == Fence{}) {
 			t.Errorf("%q, %q: got %+v, %v, want %+v", tt.scope, tt.token, f, err, tt.want)
 		}

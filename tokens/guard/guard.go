@@ -15,13 +15,13 @@ type Guard interface {
 	// changes anything that the fence covers. Where each document has a token of its own
 	// it raises those of keys, and needs at least one; else keys are ignored. It is done
 	// once per token and fence, so that repeating it costs nothing. Errors: ErrStale,
-	// ErrScope, ErrStored, ErrFenceLost, ErrBusy, ErrNoToken; any other means that it is
+	// ErrScope, ErrCorruptToken, ErrFenceLost, ErrBusy, ErrNoToken; any other means that it is
 	// not known whether the fence was raised, and may be repeated.
 	Claim(ctx context.Context, keys ...string) error
-	// Newest reads the greatest token that the fence has seen, of all keys where each
+	// HighestToken reads the greatest token that the fence has seen, of all keys where each
 	// document has its own; 0: none. It sees every claim, of whatever process, that has
 	// returned before it was called. It needs no token in ctx and changes nothing.
-	Newest(ctx context.Context, keys ...string) (tokens.Token, error)
+	HighestToken(ctx context.Context, keys ...string) (tokens.Token, error)
 }
 
 // Documents are values under keys, guarded. Keys are 1 to 512 bytes of UTF-8; a store
@@ -37,9 +37,9 @@ type Guard interface {
 type Documents interface {
 	Guard
 	// Get claims, then reads: nothing that a lower token still writes follows what it
-	// returns. Errors: those of Claim, and ErrAbsent.
+	// returns. Errors: those of Claim, and ErrNotFound.
 	Get(ctx context.Context, key string) ([]byte, error)
-	// Put writes, whatever was there. Errors: those of Claim, ErrWritten and ErrUnknown.
+	// Put writes, whatever was there. Errors: those of Claim, ErrAlreadyWritten and ErrUnknown.
 	Put(ctx context.Context, key string, data []byte) error
 	// Update writes what f makes of what is there, nil where there is nothing, and loses
 	// no write of the same token either: f is called again for what another has written
@@ -49,4 +49,20 @@ type Documents interface {
 	// Delete removes; that there is nothing is no error. The token stays. Errors: those
 	// of Put.
 	Delete(ctx context.Context, key string) error
+}
+
+// Publication is a set of files in an object store that became visible atomically.
+type Publication struct {
+	// Scope and Token identify the holder that last published or claimed the key.
+	Scope string
+	Token tokens.Token
+	Files []File // sorted by name
+}
+
+// File is one file of a Publication.
+type File struct {
+	Name   string `json:"name"`
+	Object string `json:"object"` // the immutable object that holds the content
+	Size   int64  `json:"size"`   // in bytes
+	SHA256 string `json:"sha256"` // in hexadecimal
 }

@@ -45,7 +45,7 @@ func Main(m interface{ Run() int }) interface{ Run() int } { return localstore.M
 
 // start needs Node.js. Azurite chooses its port, and says it.
 func start() (*localstore.Process, error) {
-	program, err1 := localstore.Fetched(filepath.Join(fmt.Sprintf("azurite-%.8x", sha256.Sum256(lock)), "node_modules/azurite/dist/src/blob/main.js"))
+	program, err1 := localstore.Dependency(filepath.Join(fmt.Sprintf("azurite-%.8x", sha256.Sum256(lock)), "node_modules/azurite/dist/src/blob/main.js"))
 	node, err2 := localstore.LookPath("node")
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, err
@@ -54,5 +54,5 @@ func start() (*localstore.Process, error) {
 		"--blobHost", "127.0.0.1", "--blobPort", "0", "--inMemoryPersistence",
 		"--silent", "--disableTelemetry", "--skipApiVersionCheck")
 	cmd.Dir = os.TempDir()
-	return localstore.Launch(localstore.Program{Command: cmd, Ready: localstore.Said("successfully listens on ")})
+	return localstore.Launch(localstore.Program{Command: cmd, Ready: localstore.AddressAfter("successfully listens on ")})
 }

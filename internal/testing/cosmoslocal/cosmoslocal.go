@@ -50,14 +50,14 @@ func Main(m interface{ Run() int }) interface{ Run() int } { return localstore.M
 
 // start needs Node.js. The emulator chooses its port, and says it.
 func start() (*localstore.Process, error) {
-	modules, err1 := localstore.Fetched(filepath.Join(fmt.Sprintf("cosmos-emulator-%.8x", sha256.Sum256(lock)), "node_modules"))
+	modules, err1 := localstore.Dependency(filepath.Join(fmt.Sprintf("cosmos-emulator-%.8x", sha256.Sum256(lock)), "node_modules"))
 	node, err2 := localstore.LookPath("node")
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, err
 	}
 	cmd := exec.Command(node, "-")
 	cmd.Env, cmd.Stdin = append(os.Environ(), "NODE_PATH="+modules), strings.NewReader(program)
-	p, err := localstore.Launch(localstore.Program{Command: cmd, Ready: localstore.Said("listening ")})
+	p, err := localstore.Launch(localstore.Program{Command: cmd, Ready: localstore.AddressAfter("listening ")})
 	if err != nil {
 		return nil, err
 	}

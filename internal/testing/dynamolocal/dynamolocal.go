@@ -47,7 +47,7 @@ func start() (*localstore.Process, error) {
 	if len(fields) != 3 || len(fields[2]) != 64 {
 		return nil, fmt.Errorf("internal/testing/dynamolocal/pin.txt: got %q, want a package, its version and a SHA-256", pin)
 	}
-	jar, err1 := localstore.Fetched(filepath.Join("dynamodb-local-"+fields[2][:16], "DynamoDBLocal.jar"))
+	jar, err1 := localstore.Dependency(filepath.Join("dynamodb-local-"+fields[2][:16], "DynamoDBLocal.jar"))
 	java, err2 := localstore.LookPath("java")
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, err

@@ -18,9 +18,9 @@ const folderVariable = "COORDD_DEPS"
 // base is as it was when the process began, like stores.
 var base = os.Getenv(folderVariable)
 
-// Fetched returns the path of what make deps has fetched, a file or a folder, which is given
+// Dependency returns the path of what make deps has fetched, a file or a folder, which is given
 // relative to where it fetches to.
-func Fetched(name string) (string, error) {
+func Dependency(name string) (string, error) {
 	folder := base
 	if folder == "" {
 		cache, err := os.UserCacheDir()

@@ -33,7 +33,7 @@ func parent(asNobody bool) {
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
 	}
 	cmd.ExtraFiles = []*os.File{os.Stdout}
-	p, err := Launch(Program{Command: cmd, Ready: Said("listening ")})
+	p, err := Launch(Program{Command: cmd, Ready: AddressAfter("listening ")})
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)

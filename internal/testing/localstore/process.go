@@ -36,8 +36,8 @@ type Program struct {
 	Quit syscall.Signal
 }
 
-// Said is a Ready: the address is what the program says in a line after prefix.
-func Said(prefix string) func(said string) (address string, ok bool) {
+// AddressAfter is a Ready: the address is what the program says in a line after prefix.
+func AddressAfter(prefix string) func(said string) (address string, ok bool) {
 	return func(said string) (string, bool) {
 		_, after, _ := strings.Cut(said, prefix)
 		line, _, ok := strings.Cut(after, "\n")
@@ -48,7 +48,7 @@ func Said(prefix string) func(said string) (address string, ok bool) {
 // Process is a program that runs.
 type Process struct {
 	Address string // where it answers
-	Stopped func() // called by Stop when the process has ended; nil: nothing
+	OnStop  func() // called by Stop when the process has ended; nil: nothing
 
 	program Program
 	log     *os.File      // what it says
@@ -151,8 +151,8 @@ func (p *Process) Stop() {
 	}
 	<-p.ended
 	p.log.Close()
-	if p.Stopped != nil {
-		p.Stopped()
+	if p.OnStop != nil {
+		p.OnStop()
 	}
 }
 

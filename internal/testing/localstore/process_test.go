@@ -73,13 +73,13 @@ func TestStop(t *testing.T) {
 			r, w := pipe(t)
 			cmd := shell(tt.script)
 			cmd.ExtraFiles = []*os.File{w}
-			p, err := Launch(Program{Command: cmd, Ready: Said("listening "), Quit: tt.quit})
+			p, err := Launch(Program{Command: cmd, Ready: AddressAfter("listening "), Quit: tt.quit})
 			w.Close()
 			if err != nil {
 				t.Fatal(err)
 			}
 			stopped := 0
-			p.Stopped = func() { stopped++ }
+			p.OnStop = func() { stopped++ }
 			p.Stop()
 			if said, err := io.ReadAll(r); err != nil || string(said) != tt.want || stopped != 1 {
 				t.Errorf("got %q, %v, and Stopped called %d times; want %q, no process left, and once", said, err, stopped, tt.want)
@@ -118,7 +118,7 @@ func TestLaunchAt(t *testing.T) {
 			if len(used) <= tt.taken {
 				script = "exit 1"
 			}
-			return Program{Command: shell(script), Ready: Said("listening ")}
+			return Program{Command: shell(script), Ready: AddressAfter("listening ")}
 		})
 		if err == nil {
 			p.Stop()
@@ -148,7 +148,7 @@ func TestSaid(t *testing.T) {
 		{"hello\nlistening http://127.0.0.1:8", "", false}, // the line goes on
 		{"hello\nlistening http://127.0.0.1:80 \r\nmore\n", "http://127.0.0.1:80", true},
 	} {
-		if got, ok := Said("listening ")(tt.said); ok != tt.ok || ok && got != tt.want {
+		if got, ok := AddressAfter("listening ")(tt.said); ok != tt.ok || ok && got != tt.want {
 			t.Errorf("%q: got %q, %v, want %q, %v", tt.said, got, ok, tt.want, tt.ok)
 		}
 	}

@@ -9,11 +9,11 @@ import (
 
 var (
 	absent = &Store{Name: "Absent", Start: func() (*Process, error) {
-		_, err := Fetched("absent/program")
+		_, err := Dependency("absent/program")
 		return nil, err
 	}}
 	present = &Store{Name: "Present", Start: func() (*Process, error) {
-		return Launch(Program{Command: shell("echo listening at $$; exec sleep 60"), Ready: Said("listening at ")})
+		return Launch(Program{Command: shell("echo listening at $$; exec sleep 60"), Ready: AddressAfter("listening at ")})
 	}}
 )
 
@@ -62,7 +62,7 @@ func TestMainStops(t *testing.T) {
 		return &Store{Name: name, Start: func() (*Process, error) {
 			p, err := present.Start()
 			if err == nil {
-				p.Stopped = func() { stopped = append(stopped, name) }
+				p.OnStop = func() { stopped = append(stopped, name) }
 			}
 			return p, err
 		}}

@@ -16,14 +16,13 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
-	"github.com/coordd/coordd/tokens/guard/objects"
 )
 
 // Guard is a guard of an object store.
 type Guard interface {
 	guard.Documents
 	Publish(ctx context.Context, key string, files map[string]io.ReadSeeker) error
-	Published(ctx context.Context, key string) (objects.Publication, error)
+	Published(ctx context.Context, key string) (guard.Publication, error)
 }
 
 // Store is a store under test, empty or not: every test uses scopes and keys of its own.
@@ -56,9 +55,9 @@ type trial struct {
 func (c *trial) next() { c.key, c.scope = "key-of-"+rand.Text(), "scope-"+rand.Text() }
 
 // open returns a guard of another process, over a wire that may be nil.
-func (c *trial) open(w *guardtest.Wire, repeats bool) Guard {
+func (c *trial) open(w *guardtest.Injector, repeats bool) Guard {
 	c.Helper()
-	return c.store.Open(c.TB, guardtest.Options{Scope: c.scope, Wire: w, Repeats: repeats})
+	return c.store.Open(c.TB, guardtest.Options{Scope: c.scope, Injector: w, Retries: repeats})
 }
 
 // as is the test's context with a token of the scope.
@@ -87,8 +86,8 @@ func (c *trial) holds(what string, n int) {
 	c.Helper()
 	p, err := c.open(nil, true).Published(c.Context(), c.key)
 	if n == 0 {
-		if !errors.Is(err, guard.ErrAbsent) {
-			c.Errorf("%s: got %+v, %v, want ErrAbsent", what, p, err)
+		if !errors.Is(err, guard.ErrNotFound) {
+			c.Errorf("%s: got %+v, %v, want ErrNotFound", what, p, err)
 		}
 		return
 	}
@@ -145,7 +144,7 @@ func held(c *trial) {
 	for at := range 2 * requests {
 		c.next()
 		c.publish(c.open(nil, true), 7, 1)
-		w := new(guardtest.Wire)
+		w := new(guardtest.Injector)
 		w.Plan(only(at, guardtest.Hold))
 		zombie, answer := c.open(w, true), make(chan error, 1)
 		go func() { answer <- zombie.Publish(c.as(8), c.key, night(2)) }()
@@ -171,8 +170,8 @@ func held(c *trial) {
 }
 
 // only gives one request a fate, all others pass.
-func only(at int, f guardtest.Fate) func(int) guardtest.Fate {
-	return func(n int) guardtest.Fate {
+func only(at int, f guardtest.Fault) func(int) guardtest.Fault {
+	return func(n int) guardtest.Fault {
 		if n == at {
 			return f
 		}
@@ -181,7 +180,7 @@ func only(at int, f guardtest.Fate) func(int) guardtest.Fate {
 }
 
 // arrived waits until n requests have arrived at a wire, or returns false with an answer.
-func (c *trial) arrived(w *guardtest.Wire, n int, answer chan error) bool {
+func (c *trial) arrived(w *guardtest.Injector, n int, answer chan error) bool {
 	c.Helper()
 	come := make(chan error, 1)
 	go func() { come <- w.Await(c.Context(), n) }()
@@ -205,12 +204,12 @@ func crash(c *trial) {
 	for passing := range requests {
 		c.next()
 		c.publish(c.open(nil, true), 7, 1)
-		w, what := new(guardtest.Wire), fmt.Sprintf("crash after %d requests", passing)
-		w.Plan(func(n int) guardtest.Fate {
+		w, what := new(guardtest.Injector), fmt.Sprintf("crash after %d requests", passing)
+		w.Plan(func(n int) guardtest.Fault {
 			if n < passing {
 				return guardtest.Pass
 			}
-			return guardtest.LoseRequest
+			return guardtest.DropRequest
 		})
 		if err := c.open(w, false).Publish(c.as(8), c.key, night(2)); err == nil {
 			c.Errorf("%s: got no error", what)
@@ -226,8 +225,8 @@ func crash(c *trial) {
 func lostAnswers(c *trial) {
 	for at := range requests {
 		c.next()
-		w := new(guardtest.Wire)
-		w.Plan(only(at, guardtest.LoseAnswer))
+		w := new(guardtest.Injector)
+		w.Plan(only(at, guardtest.DropResponse))
 		c.publish(c.open(w, true), 7, 1)
 		c.holds(fmt.Sprintf("answer %d lost", at), 1)
 	}
@@ -255,15 +254,15 @@ func besideDocuments(c *trial) {
 	}
 	once := c.store.Open(c.TB, guardtest.Options{Scope: c.scope, WriteOnce: true})
 	c.publish(once, 8, 1)
-	if err := once.Publish(c.as(8), c.key, night(2)); !errors.Is(err, guard.ErrWritten) {
-		c.Errorf("got %v, want ErrWritten", err)
+	if err := once.Publish(c.as(8), c.key, night(2)); !errors.Is(err, guard.ErrAlreadyWritten) {
+		c.Errorf("got %v, want ErrAlreadyWritten", err)
 	}
 	c.holds("written once", 1)
 	bad := map[string]io.ReadSeeker{"": strings.NewReader("")}
 	if err := once.Publish(c.as(9), c.key, bad); !errors.Is(err, guard.ErrInvalid) {
 		c.Errorf("got %v, want ErrInvalid", err)
 	}
-	if newest, err := once.Newest(c.Context(), c.key); newest != 8 || err != nil {
+	if newest, err := once.HighestToken(c.Context(), c.key); newest != 8 || err != nil {
 		c.Errorf("got %v, %v: the bad file has been noticed too late", newest, err)
 	}
 }

@@ -87,7 +87,7 @@ func start(name string, prepare func(folder string, as *syscall.Credential) erro
 		os.RemoveAll(folder)
 		return nil, err
 	}
-	p.Stopped = func() { os.RemoveAll(folder) }
+	p.OnStop = func() { os.RemoveAll(folder) }
 	return p, nil
 }
 

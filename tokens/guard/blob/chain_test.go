@@ -11,7 +11,7 @@ import (
 // which versions of blobs its answers say were replaced by which.
 type chained struct {
 	base  http.RoundTripper
-	chain *guardtest.Chain
+	chain *guardtest.VersionChain
 	field string // of the token
 }
 
@@ -25,11 +25,11 @@ func (c *chained) RoundTrip(r *http.Request) (*http.Response, error) {
 	blob, etag := r.URL.Path, resp.Header.Get("Etag")
 	switch replaced := r.Header.Get("If-Match"); {
 	case replaced != "":
-		c.chain.Note(blob, replaced, etag, token)
+		c.chain.Record(blob, replaced, etag, token)
 	case r.Header.Get("If-None-Match") == "*":
-		c.chain.Note(blob, "", etag, token)
+		c.chain.Record(blob, "", etag, token)
 	default:
-		c.chain.NoteBlind(blob)
+		c.chain.RecordUnconditional(blob)
 	}
 	return resp, nil
 }

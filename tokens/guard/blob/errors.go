@@ -15,7 +15,7 @@ import (
 // changed makes of a refusal what items wants, where it is for the blob's version.
 func changed(err error) error {
 	if absent(err) || bloberror.HasCode(err, bloberror.ConditionNotMet, bloberror.BlobAlreadyExists) {
-		return fmt.Errorf("%w (%w)", &items.ChangedError{}, err)
+		return fmt.Errorf("%w (%w)", &items.ConflictError{}, err)
 	}
 	return told(err)
 }
@@ -26,14 +26,14 @@ func absent(err error) bool { return bloberror.HasCode(err, bloberror.BlobNotFou
 // told wraps what is certainly without effect as guards say it. Anything else may have been
 // carried out, also what the service answers with 5xx.
 func told(err error) error {
-	if items.Unconnected(err) {
+	if items.IsConnectError(err) {
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, err)
 	}
 	switch code := status(err); {
 	case code == http.StatusTooManyRequests:
 		return fmt.Errorf("%w: %w", guard.ErrBusy, err)
 	case code/100 == 4 && code != http.StatusRequestTimeout:
-		return fmt.Errorf("%w: %w", items.ErrRefused, err)
+		return fmt.Errorf("%w: %w", items.ErrRejected, err)
 	}
 	return err
 }

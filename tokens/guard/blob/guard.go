@@ -26,11 +26,11 @@ type Option func(*items.Config)
 // most 64 bytes in all. Blob Storage does not tell capital letters there from small ones.
 func Field(name string) Option { return func(c *items.Config) { c.Field = name } }
 
-// WriteOnce has the second write of a key under one token refused with ErrWritten.
+// WriteOnce has the second write of a key under one token refused with ErrAlreadyWritten.
 func WriteOnce() Option { return func(c *items.Config) { c.WriteOnce = true } }
 
-// RefuseUnfenced refuses blobs without a token. Else they count as 0, and are adopted.
-func RefuseUnfenced() Option { return func(c *items.Config) { c.RefuseUnfenced = true } }
+// RejectUnfenced refuses blobs without a token. Else they count as 0, and are adopted.
+func RejectUnfenced() Option { return func(c *items.Config) { c.RejectUnfenced = true } }
 
 // maxData bounds a document, which is kept in memory. Blob Storage would take more.
 const maxData = 256 << 20
@@ -44,8 +44,8 @@ func New(client *container.Client, scope string, options ...Option) *Guard {
 	for _, o := range options {
 		o(&c)
 	}
-	if c.Fault = items.ValidateField(c.Field); client == nil {
-		c.Fault = &guard.InvalidError{Field: "client", Value: "nil", Bounds: "a client of a container"}
+	if c.Err = items.ValidateField(c.Field); client == nil {
+		c.Err = &guard.InvalidError{Field: "client", Value: "nil", Want: "a client of a container"}
 	}
 	s := &store{client: client, fields: fieldsBeside(c.Field), most: maxData}
 	c.Store = s

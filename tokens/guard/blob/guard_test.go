@@ -46,7 +46,7 @@ func TestAdoption(t *testing.T) {
 	g := New(connect(t, someRepeats, nil), scope)
 	for token, wanted := range map[string]error{
 		"": nil, "6": nil, "7": nil, "8": guard.ErrStale,
-		"x": guard.ErrStored, "06": guard.ErrStored, "6 ": nil, "+6": guard.ErrStored, "6.5": guard.ErrStored, "0": guard.ErrStored, "9007199254740992": guard.ErrStored,
+		"x": guard.ErrCorruptToken, "06": guard.ErrCorruptToken, "6 ": nil, "+6": guard.ErrCorruptToken, "6.5": guard.ErrCorruptToken, "0": guard.ErrCorruptToken, "9007199254740992": guard.ErrCorruptToken,
 	} {
 		key := fresh("document")
 		m := metadata{"author": &author}
@@ -69,8 +69,8 @@ func TestAdoption(t *testing.T) {
 	scopes := metadata{}
 	scopes.set("last_fencing_scope", "%zz")
 	g.store.plant(t, "bad-scope", "wild", scopes)
-	if err := g.Put(under(t, scope, 7), "bad-scope", nil); !errors.Is(err, guard.ErrStored) {
-		t.Errorf("got %v, want ErrStored", err)
+	if err := g.Put(under(t, scope, 7), "bad-scope", nil); !errors.Is(err, guard.ErrCorruptToken) {
+		t.Errorf("got %v, want ErrCorruptToken", err)
 	}
 }
 
@@ -140,10 +140,10 @@ func TestAnswers(t *testing.T) {
 		{http.StatusServiceUnavailable, "ServerBusy", 1000, guard.ErrUnknown, guard.ErrBusy},
 		{http.StatusInternalServerError, "OperationTimedOut", 3, nil, nil},
 		{http.StatusNotFound, "BlobNotFound", 2, nil, nil}, // somebody has removed it and written it again
-		{http.StatusForbidden, "AuthorizationFailure", 1, items.ErrRefused, guard.ErrUnknown},
-		{http.StatusNotFound, "ContainerNotFound", 1, items.ErrRefused, guard.ErrUnknown},
-		{http.StatusPreconditionFailed, "LeaseIdMissing", 1, items.ErrRefused, guard.ErrUnknown},
-		{http.StatusConflict, "BlobImmutableDueToPolicy", 1, items.ErrRefused, guard.ErrUnknown},
+		{http.StatusForbidden, "AuthorizationFailure", 1, items.ErrRejected, guard.ErrUnknown},
+		{http.StatusNotFound, "ContainerNotFound", 1, items.ErrRejected, guard.ErrUnknown},
+		{http.StatusPreconditionFailed, "LeaseIdMissing", 1, items.ErrRejected, guard.ErrUnknown},
+		{http.StatusConflict, "BlobImmutableDueToPolicy", 1, items.ErrRejected, guard.ErrUnknown},
 		{http.StatusRequestTimeout, "", 1000, guard.ErrUnknown, nil},
 		{http.StatusBadGateway, "", 1000, guard.ErrUnknown, nil},
 	} {

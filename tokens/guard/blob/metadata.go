@@ -39,28 +39,28 @@ type fields struct{ token, scope, write, deleted string }
 
 func fieldsBeside(token string) fields {
 	f := fields{token: token}
-	f.scope, f.write = items.Beside(token)
+	f.scope, f.write = items.MetaFields(token)
 	f.deleted = strings.TrimSuffix(f.write, "_write") + "_deleted"
 	return f
 }
 
 // stamp writes who has written a blob last.
-func (f fields) stamp(m metadata, s items.Stamp) {
+func (f fields) stamp(m metadata, s items.Meta) {
 	m.set(f.token, s.Token.String())
 	m.set(f.scope, url.PathEscape(s.Scope)) // headers are ASCII
-	m.set(f.write, s.Write)
+	m.set(f.write, s.WriteID)
 }
 
 // item reads what metadata tell of a blob that is there.
 func (f fields) item(key string, m metadata) (items.Item, error) {
 	scope, err := url.PathUnescape(m.get(f.scope))
 	if err != nil {
-		return items.Item{}, &guard.StoredError{Key: key, Field: f.scope, Value: clip(m.get(f.scope))}
+		return items.Item{}, &guard.CorruptTokenError{Key: key, Field: f.scope, Value: clip(m.get(f.scope))}
 	}
-	i := items.Item{Stamp: items.Stamp{Scope: scope, Write: m.get(f.write)}, Exists: true, Deleted: m.get(f.deleted) != ""}
+	i := items.Item{Meta: items.Meta{Scope: scope, WriteID: m.get(f.write)}, Exists: true, Deleted: m.get(f.deleted) != ""}
 	if text := m.get(f.token); text != "" {
 		if i.Token, err = tokens.Parse(text); err != nil {
-			return items.Item{}, &guard.StoredError{Key: key, Field: f.token, Value: clip(text)}
+			return items.Item{}, &guard.CorruptTokenError{Key: key, Field: f.token, Value: clip(text)}
 		}
 	}
 	return i, nil

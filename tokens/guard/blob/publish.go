@@ -9,7 +9,7 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blockblob"
 
 	"github.com/coordd/coordd/tokens/guard"
-	"github.com/coordd/coordd/tokens/guard/objects"
+	"github.com/coordd/coordd/tokens/guard/internal/objects"
 )
 
 // Publish makes files visible together, in place of what was published under key before. It
@@ -47,18 +47,18 @@ func (s *store) upload(ctx context.Context, object string, file io.ReadSeeker) e
 
 // Published returns what was last published under key. It claims nothing and needs no token
 // in ctx: the files stay as they are, but a newer publication may follow at once. Errors:
-// ErrAbsent, ErrStored, and ErrInvalid where a document is there.
-func (g *Guard) Published(ctx context.Context, key string) (objects.Publication, error) {
-	if g.Fault != nil {
-		return objects.Publication{}, g.Fault
+// ErrNotFound, ErrCorruptToken, and ErrInvalid where a document is there.
+func (g *Guard) Published(ctx context.Context, key string) (guard.Publication, error) {
+	if g.Err != nil {
+		return guard.Publication{}, g.Err
 	}
 	now, err := g.store.Load(ctx, key)
 	switch {
 	case err != nil:
-		return objects.Publication{}, err
+		return guard.Publication{}, err
 	case !now.Exists || now.Deleted:
-		return objects.Publication{}, fmt.Errorf("%w: %q", guard.ErrAbsent, key)
+		return guard.Publication{}, fmt.Errorf("%w: %q", guard.ErrNotFound, key)
 	}
 	list, err := objects.Decode(key, now.Data)
-	return objects.Publication{Scope: now.Scope, Token: now.Token, Files: list}, err
+	return guard.Publication{Scope: now.Scope, Token: now.Token, Files: list}, err
 }

@@ -11,7 +11,9 @@ import (
 func TestPublications(t *testing.T) {
 	client := connect(t, someRepeats, nil)
 	objectstest.Run(t, objectstest.Store{
-		Open: func(t testing.TB, o guardtest.Options) objectstest.Guard { return open(t, o, new(guardtest.Chain)) },
+		Open: func(t testing.TB, o guardtest.Options) objectstest.Guard {
+			return open(t, o, new(guardtest.VersionChain))
+		},
 		Read: func(t testing.TB, object string) []byte {
 			r, err := client.NewBlobClient(object).DownloadStream(t.Context(), nil)
 			if err != nil {

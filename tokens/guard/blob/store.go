@@ -12,8 +12,8 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blockblob"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 
+	"github.com/coordd/coordd/tokens/guard/internal/objects"
 	"github.com/coordd/coordd/tokens/guard/items"
-	"github.com/coordd/coordd/tokens/guard/objects"
 )
 
 // store is a container, as items wants it.
@@ -82,14 +82,14 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 // Swap implements items.Store.
 func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	if w.Prev.Exists && w.Prev.Version == "" { // it was not told, so it has to be read
-		return "", &items.ChangedError{}
+		return "", &items.ConflictError{}
 	}
 	m := metadata{}
-	s.fields.stamp(m, w.Next.Stamp)
+	s.fields.stamp(m, w.Next.Meta)
 	if w.Next.Deleted {
 		m.set(s.fields.deleted, "true")
 	}
-	ctx, attempts := items.Count(ctx, conditions...)
+	ctx, attempts := items.CountAttempts(ctx, conditions...)
 	r, err := s.blob(w.Key).Upload(ctx, content(bytes.NewReader(w.Next.Data)), &blockblob.UploadOptions{
 		Metadata: m, AccessConditions: replaces(w.Prev.Version),
 	})
@@ -97,7 +97,7 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 }
 
 // Raise implements items.Raiser. It leaves the body as it is, and all other metadata.
-func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Stamp) (string, error) {
+func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
 	there, err := s.blob(key).GetProperties(ctx, &blob.GetPropertiesOptions{AccessConditions: replaces(prev.Version)})
 	if err != nil {
 		return "", changed(err)
@@ -107,7 +107,7 @@ func (s *store) Raise(ctx context.Context, key string, prev items.Item, next ite
 		m = metadata{}
 	}
 	s.fields.stamp(m, next)
-	ctx, attempts := items.Count(ctx, conditions...)
+	ctx, attempts := items.CountAttempts(ctx, conditions...)
 	r, err := s.blob(key).SetMetadata(ctx, m, &blob.SetMetadataOptions{AccessConditions: replaces(prev.Version)})
 	return text(r.ETag), attempts.Mark(changed(err))
 }

@@ -22,7 +22,7 @@ func TestConformance(t *testing.T) { guardtest.Run(t, suiteStore(t)) }
 func TestMutants(t *testing.T) { guardtest.RunMutants(t, suiteStore(t)) }
 
 func suiteStore(t *testing.T) guardtest.Store {
-	raw := &raw{New(connect(t, noRepeats, nil), "raw").store, new(guardtest.Chain)}
+	raw := &raw{New(connect(t, noRepeats, nil), "raw").store, new(guardtest.VersionChain)}
 	return guardtest.Store{
 		Name: "blob", Raw: raw,
 		Open:    func(t testing.TB, o guardtest.Options) guard.Documents { return open(t, o, raw.chain) },
@@ -32,7 +32,7 @@ func suiteStore(t *testing.T) guardtest.Store {
 }
 
 // open returns a guard over a client of its own, whose writes are taken down in a chain.
-func open(t testing.TB, o guardtest.Options, chain *guardtest.Chain) *Guard {
+func open(t testing.TB, o guardtest.Options, chain *guardtest.VersionChain) *Guard {
 	t.Helper()
 	var options []Option
 	if o.Field != "" {
@@ -41,11 +41,11 @@ func open(t testing.TB, o guardtest.Options, chain *guardtest.Chain) *Guard {
 	if o.WriteOnce {
 		options = append(options, WriteOnce())
 	}
-	if o.RefuseUnfenced {
-		options = append(options, RefuseUnfenced())
+	if o.RejectUnfenced {
+		options = append(options, RejectUnfenced())
 	}
 	retries := int32(noRepeats)
-	if o.Repeats {
+	if o.Retries {
 		retries = someRepeats
 	}
 	if o.Down {
@@ -53,8 +53,8 @@ func open(t testing.TB, o guardtest.Options, chain *guardtest.Chain) *Guard {
 	}
 	return New(connect(t, retries, func(base http.RoundTripper) http.RoundTripper {
 		base = &chained{base, chain, items.DefaultField}
-		if o.Wire != nil {
-			base = o.Wire.Transport(base, writes)
+		if o.Injector != nil {
+			base = o.Injector.Transport(base, writes)
 		}
 		if o.Mutant != guardtest.NoMutant {
 			base = &mutant{base: base, kind: o.Mutant, fields: fieldsBeside(items.DefaultField)}
@@ -71,11 +71,11 @@ func writes(r *http.Request) bool { return r.Method == http.MethodPut }
 // raw is the container past any guard.
 type raw struct {
 	store *store
-	chain *guardtest.Chain
+	chain *guardtest.VersionChain
 }
 
-// Plant implements guardtest.Raw.
-func (r *raw) Plant(t testing.TB, key string, data []byte, token any) {
+// Seed implements guardtest.Raw.
+func (r *raw) Seed(t testing.TB, key string, data []byte, token any) {
 	t.Helper()
 	m := metadata{}
 	switch v := token.(type) {
@@ -90,11 +90,11 @@ func (r *raw) Plant(t testing.TB, key string, data []byte, token any) {
 	}
 }
 
-// Look implements guardtest.Raw.
-func (r *raw) Look(t testing.TB, _, key string) (tokens.Token, []byte) {
+// Inspect implements guardtest.Raw.
+func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	t.Helper()
 	now, err := r.store.Load(t.Context(), key)
-	if errors.Is(err, guard.ErrStored) {
+	if errors.Is(err, guard.ErrCorruptToken) {
 		anyField := *r.store
 		anyField.fields = fieldsBeside("unused")
 		now, err = anyField.Load(t.Context(), key)

@@ -62,7 +62,7 @@ func told(err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case items.Unconnected(err):
+	case items.IsConnectError(err):
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, err)
 	case strings.HasPrefix(err.Error(), unwritable):
 		return fmt.Errorf("%w: an operation is no JSON: %w", guard.ErrNotSent, err)
@@ -72,12 +72,12 @@ func told(err error) error {
 		return fmt.Errorf("%w: %w", guard.ErrBusy, err)
 	case http.StatusNotFound:
 		if substatus(err) == "1003" { // there is no such container
-			return fmt.Errorf("%w: %w", items.ErrRefused, err)
+			return fmt.Errorf("%w: %w", items.ErrRejected, err)
 		}
 	case http.StatusRequestTimeout, http.StatusConflict, http.StatusGone, http.StatusPreconditionFailed:
 	default:
 		if code/100 == 4 {
-			return fmt.Errorf("%w: %w", items.ErrRefused, err)
+			return fmt.Errorf("%w: %w", items.ErrRejected, err)
 		}
 	}
 	return err

@@ -30,7 +30,7 @@ func refusal(status int, sub string) error {
 
 // Only what is certainly without effect is told as such.
 func TestTold(t *testing.T) {
-	kinds := []error{guard.ErrNotSent, guard.ErrBusy, items.ErrRefused}
+	kinds := []error{guard.ErrNotSent, guard.ErrBusy, items.ErrRejected}
 	for _, tt := range []struct {
 		name string
 		err  error
@@ -40,17 +40,17 @@ func TestTold(t *testing.T) {
 		{"unknown host", &net.DNSError{Err: "no such host"}, guard.ErrNotSent},
 		{"reset connection", &net.OpError{Op: "read", Err: syscall.ECONNRESET}, nil},
 		{"cut", io.ErrUnexpectedEOF, nil},
-		{"400", refusal(400, ""), items.ErrRefused},
-		{"401", refusal(401, ""), items.ErrRefused},
-		{"403", refusal(403, "3"), items.ErrRefused},
+		{"400", refusal(400, ""), items.ErrRejected},
+		{"401", refusal(401, ""), items.ErrRejected},
+		{"403", refusal(403, "3"), items.ErrRejected},
 		{"404", refusal(404, ""), nil},
 		{"404 of a replica that lags", refusal(404, "1002"), nil},
-		{"404 of the container", refusal(404, "1003"), items.ErrRefused},
+		{"404 of the container", refusal(404, "1003"), items.ErrRejected},
 		{"408", refusal(408, ""), nil},
 		{"409", refusal(409, ""), nil},
 		{"410", refusal(410, ""), nil},
 		{"412", refusal(412, ""), nil},
-		{"413", refusal(413, ""), items.ErrRefused},
+		{"413", refusal(413, ""), items.ErrRejected},
 		{"429", refusal(429, ""), guard.ErrBusy},
 		{"449", refusal(449, ""), guard.ErrBusy},
 		{"500", refusal(500, ""), nil},
@@ -87,7 +87,7 @@ func TestFailure(t *testing.T) {
 	}{
 		{[]int32{412, 424}, errMoved},
 		{[]int32{404, 424}, errMoved},
-		{[]int32{400, 424}, items.ErrRefused},
+		{[]int32{400, 424}, items.ErrRejected},
 		{[]int32{424, 429}, guard.ErrBusy},
 		{[]int32{449, 424}, guard.ErrBusy},
 	} {
@@ -198,7 +198,7 @@ func TestReadsShowTheSession(t *testing.T) {
 		return seen
 	}), fresh("scope"), Partition(onePartition))
 	for token := range tokens.Token(3) {
-		if _, err := g.Get(under(t, g.Scope(), token+1), "absent"); !errors.Is(err, guard.ErrAbsent) {
+		if _, err := g.Get(under(t, g.Scope(), token+1), "absent"); !errors.Is(err, guard.ErrNotFound) {
 			t.Fatal(err)
 		}
 		if seen.shown == "" || seen.shown != seen.told {
@@ -290,7 +290,7 @@ func TestNoReadBeforeTheNextWrite(t *testing.T) {
 	for container, mode := range map[string]Option{byMonth: Partition(onePartition), byID: PerDocument()} {
 		reads := 0
 		scope, key := fresh("scope"), fresh("key")
-		g := New(connect(t, container, noRepeats, nil), scope, mode, Charge(func(op string, _ float32) {
+		g := New(connect(t, container, noRepeats, nil), scope, mode, OnCharge(func(op string, _ float32) {
 			if op == opRead {
 				reads++
 			}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
@@ -56,8 +57,8 @@ func (e *OperationError) status() int {
 // tell how many were added. Unless it is ErrUnknown nothing was written. There is no Batch
 // with PerDocument.
 func (g *Guard) Batch(ctx context.Context, fill func(*azcosmos.TransactionalBatch)) error {
-	if g.Fault == nil && g.store.fence == nil {
-		return &guard.InvalidError{Field: "option", Value: "PerDocument", Bounds: "Partition: a batch is of one partition, with the fence in it"}
+	if g.Err == nil && g.store.fence == nil {
+		return &guard.InvalidError{Field: "option", Value: "PerDocument", Want: "Partition: a batch is of one partition, with the fence in it"}
 	}
 	if err := g.Claim(ctx); err != nil {
 		return err
@@ -72,15 +73,15 @@ func (g *Guard) Batch(ctx context.Context, fill func(*azcosmos.TransactionalBatc
 	}
 	defer release()
 	var last error
-	for n := range items.Races {
-		if err := items.Pause(ctx, n, last); err != nil {
+	for n := range backoff.MaxConflicts {
+		if err := backoff.Conflict(ctx, n, last); err != nil {
 			return err
 		}
 		if last = g.store.fence.attempt(ctx, f.Token, fill); !errors.Is(last, errOvertaken) {
 			return last
 		}
 	}
-	return fmt.Errorf("%w: other batches of %q, %d attempts", guard.ErrBusy, g.Scope(), items.Races)
+	return fmt.Errorf("%w: other batches of %q, %d attempts", guard.ErrBusy, g.Scope(), backoff.MaxConflicts)
 }
 
 // errOvertaken: another batch of the same token came before, and nothing was written.
@@ -109,8 +110,8 @@ func (f *fence) attempt(ctx context.Context, t tokens.Token, fill func(*azcosmos
 	}
 	b.request = f.request(f.condition(prev, !f.parallel), b.write, fill)
 	var last error
-	for n := range items.Sends {
-		if err := items.PauseToResend(ctx, n, last); err != nil {
+	for n := range backoff.MaxSends {
+		if err := backoff.Resend(ctx, n, last); err != nil {
 			return b.unknown(err)
 		}
 		var again bool
@@ -118,7 +119,7 @@ func (f *fence) attempt(ctx context.Context, t tokens.Token, fill func(*azcosmos
 			return last
 		}
 	}
-	return b.unknown(fmt.Errorf("%d requests: %w", items.Sends, last))
+	return b.unknown(fmt.Errorf("%d requests: %w", backoff.MaxSends, last))
 }
 
 // send sends once, and says whether to do so again.
@@ -126,8 +127,8 @@ func (b *batch) send(ctx context.Context) (again bool, err error) {
 	_, err = b.fence.try(ctx, opBatch, state{b.prev.token, b.write}, b.request)
 	_, failed := errors.AsType[*OperationError](err)
 	passing := errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) && b.doubtful
-	settled := failed || errors.Is(err, items.ErrRefused) || errors.Is(err, guard.ErrNotSent)
-	repeated := errors.Is(err, items.ErrRepeated)
+	settled := failed || errors.Is(err, items.ErrRejected) || errors.Is(err, guard.ErrNotSent)
+	repeated := errors.Is(err, items.ErrRetried)
 	switch {
 	case err == nil:
 		return false, nil
@@ -175,7 +176,7 @@ func (b *batch) unknown(err error) error {
 	if !b.doubtful {
 		return err
 	}
-	if errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) || errors.Is(err, items.ErrRefused) {
+	if errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) || errors.Is(err, items.ErrRejected) {
 		err = errors.New(err.Error())
 	}
 	return fmt.Errorf("%w: a batch of %q: %w", guard.ErrUnknown, b.fence.store.scope, err)

@@ -28,17 +28,17 @@ type rig struct {
 }
 
 func newRig(t testing.TB) *rig {
-	raw := &raw{store: New(connect(t, byMonth, noRepeats, nil), "raw", Partition(onePartition)).store, chain: new(guardtest.Chain)}
+	raw := &raw{store: New(connect(t, byMonth, noRepeats, nil), "raw", Partition(onePartition)).store, chain: new(guardtest.VersionChain)}
 	return &rig{TB: t, scope: fresh("scope"), raw: raw}
 }
 
 func (r *rig) as(token tokens.Token) context.Context { return under(r.TB, r.scope, token) }
 
 // guard opens a guard as another process would, over a wire that may be nil.
-func (r *rig) guard(w *guardtest.Wire, repeats bool, options ...Option) *Guard {
+func (r *rig) guard(w *guardtest.Injector, repeats bool, options ...Option) *Guard {
 	r.Helper()
 	mode := append([]Option{Partition(onePartition)}, options...)
-	return open(r.TB, byMonth, mode, guardtest.Options{Scope: r.scope, Wire: w, Repeats: repeats}, r.raw.chain)
+	return open(r.TB, byMonth, mode, guardtest.Options{Scope: r.scope, Injector: w, Retries: repeats}, r.raw.chain)
 }
 
 // key is the id of one of this rig's documents.
@@ -61,7 +61,7 @@ func (r *rig) notes(text string) func(*azcosmos.TransactionalBatch) {
 func (r *rig) says(want string) {
 	r.Helper()
 	for _, name := range []string{"a", "b"} {
-		_, data := r.raw.Look(r.TB, r.scope, r.key(name))
+		_, data := r.raw.Inspect(r.TB, r.scope, r.key(name))
 		var doc struct{ Says string }
 		if data != nil {
 			if err := json.Unmarshal(data, &doc); err != nil {
@@ -160,7 +160,7 @@ func TestBatchBounds(t *testing.T) {
 			}
 		}
 	}
-	r.is(g.Batch(r.as(5), many(100)), "Batch of 100 operations", items.ErrRefused)
+	r.is(g.Batch(r.as(5), many(100)), "Batch of 100 operations", items.ErrRejected)
 	r.says("")
 	r.is(g.Batch(r.as(5), many(99)), "Batch of 99 operations")
 	r.says("many")
@@ -168,7 +168,7 @@ func TestBatchBounds(t *testing.T) {
 	r.is(g.Batch(r.as(5), func(b *azcosmos.TransactionalBatch) { b.UpsertItem([]byte(`{"id":`), nil) }), "Batch that is no JSON", guard.ErrNotSent)
 	r.is(g.Batch(r.as(5), func(b *azcosmos.TransactionalBatch) {
 		b.UpsertItem([]byte(`{"id":"x","billing":{"month":"other"}}`), nil)
-	}), "Batch of another partition", items.ErrRefused)
+	}), "Batch of another partition", items.ErrRejected)
 	each := New(connect(t, byID, noRepeats, nil), r.scope, PerDocument())
 	r.is(each.Batch(r.as(5), many(1)), "Batch with PerDocument", guard.ErrInvalid)
 }
@@ -184,10 +184,10 @@ func TestLateBatch(t *testing.T) {
 			"by a Put":                func(r *rig, g *Guard) error { return errors.Join(r.put(g, "a"), r.put(g, "b")) },
 		} {
 			t.Run(fmt.Sprintf("%s, repeats %v", name, repeats), func(t *testing.T) {
-				r, w := newRig(t), new(guardtest.Wire)
+				r, w := newRig(t), new(guardtest.Injector)
 				g := r.guard(w, repeats)
 				r.is(g.Claim(r.as(5)), "Claim")
-				r.lose(w, guardtest.Late, func(ctx context.Context) error { return g.Batch(ctx, r.notes("late")) })
+				r.lose(w, guardtest.Delay, func(ctx context.Context) error { return g.Batch(ctx, r.notes("late")) })
 				r.is(later(r, g), "the later write")
 				w.Release()
 				r.says("later")
@@ -195,10 +195,10 @@ func TestLateBatch(t *testing.T) {
 		}
 	}
 	t.Run("parallel", func(t *testing.T) {
-		r, w := newRig(t), new(guardtest.Wire)
+		r, w := newRig(t), new(guardtest.Injector)
 		g := r.guard(w, false, Parallel())
 		r.is(g.Claim(r.as(5)), "Claim")
-		w.Plan(first(guardtest.Late))
+		w.Plan(first(guardtest.Delay))
 		r.is(g.Batch(r.as(5), r.notes("late")), "a batch without an answer", guard.ErrUnknown)
 		r.is(g.Batch(r.as(5), r.notes("later")), "the later batch")
 		w.Release()
@@ -208,14 +208,14 @@ func TestLateBatch(t *testing.T) {
 
 // A late creation does not bring back what a batch has deleted since.
 func TestLateCreation(t *testing.T) {
-	r, w := newRig(t), new(guardtest.Wire)
+	r, w := newRig(t), new(guardtest.Injector)
 	g := r.guard(w, false)
 	r.is(g.Claim(r.as(5)), "Claim")
-	r.lose(w, guardtest.Late, func(ctx context.Context) error { return g.Put(ctx, r.key("a"), []byte("late")) })
+	r.lose(w, guardtest.Delay, func(ctx context.Context) error { return g.Put(ctx, r.key("a"), []byte("late")) })
 	r.is(g.Put(r.as(5), r.key("a"), []byte("later")), "Put")
 	r.is(g.Batch(r.as(5), func(b *azcosmos.TransactionalBatch) { b.DeleteItem(r.key("a"), nil) }), "deletion")
 	w.Release()
-	if _, data := r.raw.Look(t, r.scope, r.key("a")); data != nil {
+	if _, data := r.raw.Inspect(t, r.scope, r.key("a")); data != nil {
 		t.Errorf("a late creation has brought back %q", data)
 	}
 }
@@ -223,22 +223,22 @@ func TestLateCreation(t *testing.T) {
 // A creation that is sent again is the same one: a batch that came after its first copy, and
 // deleted what that had made, keeps the second out.
 func TestCreationSentAgain(t *testing.T) {
-	r, w := newRig(t), new(guardtest.Wire)
+	r, w := newRig(t), new(guardtest.Injector)
 	g := r.guard(w, false)
 	r.is(g.Claim(r.as(5)), "Claim")
 	creation := items.Swap{Key: r.key("a"), Next: items.Item{
-		Stamp: items.Stamp{Scope: r.scope, Token: 5, Write: "w1"}, Exists: true, Data: []byte("once"),
+		Meta: items.Meta{Scope: r.scope, Token: 5, WriteID: "w1"}, Exists: true, Data: []byte("once"),
 	}}
-	w.Plan(first(guardtest.LoseAnswer))
-	if _, err := g.store.Swap(r.as(5), creation); !errors.Is(err, guardtest.ErrCut) {
+	w.Plan(first(guardtest.DropResponse))
+	if _, err := g.store.Swap(r.as(5), creation); !errors.Is(err, guardtest.ErrDisconnected) {
 		t.Fatalf("got %v, want no answer", err)
 	}
 	r.is(g.Batch(r.as(5), func(b *azcosmos.TransactionalBatch) { b.DeleteItem(r.key("a"), nil) }), "deletion")
 	_, err := g.store.Swap(r.as(5), creation)
-	if _, refused := errors.AsType[*items.ChangedError](err); !refused {
+	if _, refused := errors.AsType[*items.ConflictError](err); !refused {
 		t.Errorf("got %v, want that the document is not as it was", err)
 	}
-	if _, data := r.raw.Look(t, r.scope, r.key("a")); data != nil {
+	if _, data := r.raw.Inspect(t, r.scope, r.key("a")); data != nil {
 		t.Errorf("the creation has come twice: %q", data)
 	}
 }
@@ -250,13 +250,13 @@ func (r *rig) put(g *Guard, name string) error {
 
 // lose makes a call of which no request is answered, and the first has a fate. What has come
 // of it is unknown.
-func (r *rig) lose(w *guardtest.Wire, fate guardtest.Fate, call func(context.Context) error) {
+func (r *rig) lose(w *guardtest.Injector, fate guardtest.Fault, call func(context.Context) error) {
 	r.Helper()
-	w.Plan(func(n int) guardtest.Fate {
+	w.Plan(func(n int) guardtest.Fault {
 		if n == 0 {
 			return fate
 		}
-		return guardtest.LoseRequest
+		return guardtest.DropRequest
 	})
 	ctx, cancel := context.WithCancel(r.as(5))
 	defer cancel()
@@ -274,8 +274,8 @@ func (r *rig) lose(w *guardtest.Wire, fate guardtest.Fate, call func(context.Con
 }
 
 // first gives the first request a fate; all others pass.
-func first(fate guardtest.Fate) func(int) guardtest.Fate {
-	return func(n int) guardtest.Fate {
+func first(fate guardtest.Fault) func(int) guardtest.Fault {
+	return func(n int) guardtest.Fault {
 		if n == 0 {
 			return fate
 		}
@@ -287,11 +287,11 @@ func first(fate guardtest.Fate) func(int) guardtest.Fate {
 // not carried out is sent again.
 func TestLostAnswerOfABatch(t *testing.T) {
 	for _, repeats := range []bool{false, true} {
-		for name, fate := range map[string]guardtest.Fate{"answer": guardtest.LoseAnswer, "request": guardtest.LoseRequest, "late": guardtest.Late} {
+		for name, fate := range map[string]guardtest.Fault{"answer": guardtest.DropResponse, "request": guardtest.DropRequest, "late": guardtest.Delay} {
 			t.Run(fmt.Sprintf("%s lost, repeats %v", name, repeats), func(t *testing.T) {
-				r, w := newRig(t), new(guardtest.Wire)
+				r, w := newRig(t), new(guardtest.Injector)
 				var looks int
-				g := r.guard(w, repeats, Charge(func(op string, _ float32) {
+				g := r.guard(w, repeats, OnCharge(func(op string, _ float32) {
 					if op == opRead {
 						looks++
 					}
@@ -356,7 +356,7 @@ func (a *afterBatch) RoundTrip(r *http.Request) (*http.Response, error) {
 	a.once.Do(func() { lost = true; a.do() })
 	if lost {
 		resp.Body.Close()
-		return nil, guardtest.ErrCut
+		return nil, guardtest.ErrDisconnected
 	}
 	return resp, nil
 }
@@ -366,8 +366,8 @@ func TestBatchRace(t *testing.T) {
 	const holders, atOnce = 64, 16
 	r, seed := newRig(t), rand.Uint64()
 	t.Logf("seed %d", seed)
-	w := new(guardtest.Wire)
-	w.Plan(func(n int) guardtest.Fate {
+	w := new(guardtest.Injector)
+	w.Plan(func(n int) guardtest.Fault {
 		if n < atOnce {
 			return guardtest.Hold
 		}
@@ -391,8 +391,8 @@ func TestBatchRace(t *testing.T) {
 	w.Release()
 	all.Wait()
 	r.says(tokens.Token(holders).String())
-	if w.Most() < atOnce {
-		t.Errorf("%d requests were on their way at once, want %d", w.Most(), atOnce)
+	if w.MaxInFlight() < atOnce {
+		t.Errorf("%d requests were on their way at once, want %d", w.MaxInFlight(), atOnce)
 	}
 }
 
@@ -412,7 +412,7 @@ func TestBatchesOfOneHolder(t *testing.T) {
 						if err := g.Batch(r.as(5), func(b *azcosmos.TransactionalBatch) { r.note(b, name, "there") }); err != nil {
 							t.Errorf("Batch %s: %v", name, err)
 						}
-						if _, data := r.raw.Look(t, r.scope, r.key(name)); data == nil {
+						if _, data := r.raw.Inspect(t, r.scope, r.key(name)); data == nil {
 							t.Errorf("Batch %s was answered, and is not there", name)
 						}
 					}
@@ -443,8 +443,8 @@ func TestBatchFenceLost(t *testing.T) {
 // of a zombie that is held on its way is carried out.
 func TestBatchMutants(t *testing.T) {
 	held := func(t *testing.T, kind guardtest.Mutant) string {
-		r, w := newRig(t), new(guardtest.Wire)
-		older := open(t, byMonth, []Option{Partition(onePartition)}, guardtest.Options{Scope: r.scope, Wire: w, Mutant: kind}, r.raw.chain)
+		r, w := newRig(t), new(guardtest.Injector)
+		older := open(t, byMonth, []Option{Partition(onePartition)}, guardtest.Options{Scope: r.scope, Injector: w, Mutant: kind}, r.raw.chain)
 		r.is(older.Batch(r.as(5), r.notes("before")), "Batch")
 		w.Plan(first(guardtest.Hold))
 		answer := make(chan error)
@@ -455,10 +455,10 @@ func TestBatchMutants(t *testing.T) {
 		r.is(r.guard(nil, false).Claim(r.as(6)), "Claim of the newer")
 		w.Release()
 		<-answer
-		_, data := r.raw.Look(t, r.scope, r.key("a"))
+		_, data := r.raw.Inspect(t, r.scope, r.key("a"))
 		return string(data)
 	}
-	for _, kind := range []guardtest.Mutant{guardtest.NoMutant, guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.PlainFence} {
+	for _, kind := range []guardtest.Mutant{guardtest.NoMutant, guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.UnlockedFence} {
 		got := held(t, kind)
 		if zombie := strings.Contains(got, "zombie"); zombie != (kind != guardtest.NoMutant) {
 			t.Errorf("mutant %q: the document is %s", kind, got)
@@ -471,7 +471,7 @@ func TestCharge(t *testing.T) {
 	r := newRig(t)
 	var mu sync.Mutex // guards ops
 	var ops []string
-	g := r.guard(nil, false, Charge(func(op string, ru float32) {
+	g := r.guard(nil, false, OnCharge(func(op string, ru float32) {
 		mu.Lock()
 		defer mu.Unlock()
 		if ru <= 0 {
@@ -493,7 +493,7 @@ func TestCharge(t *testing.T) {
 func TestNewestCreationsAreRemembered(t *testing.T) {
 	f := newFence(testStore(false), false)
 	rests := func(n int) string {
-		prev, err := f.beforeCreation(t.Context(), items.Stamp{Token: 5, Write: fmt.Sprint(n)})
+		prev, err := f.beforeCreation(t.Context(), items.Meta{Token: 5, WriteID: fmt.Sprint(n)})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -17,7 +17,7 @@ import (
 // versions of documents its answers say were replaced by which.
 type chained struct {
 	base  http.RoundTripper
-	chain *guardtest.Chain
+	chain *guardtest.VersionChain
 	field string // of the token
 }
 
@@ -101,9 +101,9 @@ func (c *chained) note(w written, version string) {
 	switch {
 	case strings.HasPrefix(id, fencePrefix):
 	case w.OperationType == "Create" || w.IfMatch != "":
-		c.chain.Note(id, w.IfMatch, version, c.token(w.ResourceBody))
+		c.chain.Record(id, w.IfMatch, version, c.token(w.ResourceBody))
 	default:
-		c.chain.NoteBlind(id)
+		c.chain.RecordUnconditional(id)
 	}
 }
 

@@ -6,7 +6,7 @@
 //	FROM c WHERE c.last_fencing_token <= 17 AND c.last_fencing_token >= 1
 //	  AND FLOOR(c.last_fencing_token) = c.last_fencing_token
 //
-// so that what is no token stays as it is, for ErrStored. The patch sets the time to live too,
+// so that what is no token stays as it is, for ErrCorruptToken. The patch sets the time to live too,
 // whoever has made the fence; where there is none the claim creates it. From the claim's
 // return on no lower token changes anything in that partition by a guard of that scope: every
 // write is a transactional batch, whose first operation patches the fence on the condition
@@ -53,7 +53,7 @@
 // that a claim covers the guard's partition only. Under a default consistency of the account
 // below Session, reads are not certain to be of the newest state, though writes are guarded; under
 // Session (the store's default) a Get sees what lower tokens wrote and what this guard did, and
-// what another process of the same holder wrote perhaps not yet. Newest asks a partition's
+// what another process of the same holder wrote perhaps not yet. HighestToken asks a partition's
 // fence by a write, and is always right; with PerDocument it is a read like the others, so
 // that such a guard is no state for httpguard. After a failover to
 // another region without Strong consistency the newest writes may be lost, a claim among

@@ -21,7 +21,7 @@ type fields struct{ token, scope, write, deleted, data string }
 
 func fieldsBeside(token string) fields {
 	f := fields{token: token}
-	f.scope, f.write = items.Beside(token)
+	f.scope, f.write = items.MetaFields(token)
 	stem := strings.TrimSuffix(f.write, "_write")
 	f.deleted, f.data = stem+"_deleted", stem+"_data"
 	return f
@@ -56,13 +56,13 @@ func (s *store) encode(key string, path []string, it items.Item) ([]byte, error)
 	}
 	if s.perDocument {
 		if ttl, ok := doc[ttlField]; ok && string(ttl) != strconv.Itoa(forever) {
-			return nil, &guard.InvalidError{Field: "data", Value: "ttl " + string(ttl), Bounds: "none: the token would expire with the document"}
+			return nil, &guard.InvalidError{Field: "data", Value: "ttl " + string(ttl), Want: "none: the token would expire with the document"}
 		}
 		doc.set(ttlField, forever)
 	}
 	doc.set(s.fields.token, uint64(it.Token)) // tokens are texts in JSON, conditions want a number
 	doc.set(s.fields.scope, it.Scope)
-	doc.set(s.fields.write, it.Write)
+	doc.set(s.fields.write, it.WriteID)
 	return s.place(doc, id, path)
 }
 
@@ -117,7 +117,7 @@ func (d document) place(path []string, text string) error {
 }
 
 func misplaced(field string, there json.RawMessage, want string) error {
-	return &guard.InvalidError{Field: "data", Value: fmt.Sprintf("%s: %.40s", field, there), Bounds: field + " to be " + want}
+	return &guard.InvalidError{Field: "data", Value: fmt.Sprintf("%s: %.40s", field, there), Want: field + " to be " + want}
 }
 
 // decode makes the item of a document.
@@ -128,7 +128,7 @@ func (s *store) decode(key string, text []byte, etag string) (items.Item, error)
 	}
 	it := items.Item{Exists: true, Version: etag}
 	var err error
-	if it.Stamp, err = s.fields.stamp(key, doc); err != nil {
+	if it.Meta, err = s.fields.stamp(key, doc); err != nil {
 		return items.Item{}, err
 	}
 	if it.Deleted = string(doc[s.fields.deleted]) == "true"; it.Deleted {
@@ -151,11 +151,11 @@ func (s *store) decode(key string, text []byte, etag string) (items.Item, error)
 }
 
 // stamp reads who has written a document last.
-func (f fields) stamp(key string, doc document) (items.Stamp, error) {
-	var st items.Stamp
-	for field, to := range map[string]*string{f.scope: &st.Scope, f.write: &st.Write} {
+func (f fields) stamp(key string, doc document) (items.Meta, error) {
+	var st items.Meta
+	for field, to := range map[string]*string{f.scope: &st.Scope, f.write: &st.WriteID} {
 		if text, ok := doc[field]; ok && json.Unmarshal(text, to) != nil {
-			return items.Stamp{}, stored(key, field, text)
+			return items.Meta{}, stored(key, field, text)
 		}
 	}
 	text := string(doc[f.token])
@@ -164,12 +164,12 @@ func (f fields) stamp(key string, doc document) (items.Stamp, error) {
 	}
 	n, err := strconv.ParseFloat(text, 64)
 	if err != nil || n != math.Trunc(n) || n < 1 || n > float64(tokens.Max) {
-		return items.Stamp{}, stored(key, f.token, doc[f.token])
+		return items.Meta{}, stored(key, f.token, doc[f.token])
 	}
 	st.Token = tokens.Token(n)
 	return st, nil
 }
 
 func stored(key, field string, value json.RawMessage) error {
-	return &guard.StoredError{Key: key, Field: field, Value: fmt.Sprintf("%.40s", value)}
+	return &guard.CorruptTokenError{Key: key, Field: field, Value: fmt.Sprintf("%.40s", value)}
 }

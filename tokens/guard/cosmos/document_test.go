@@ -47,7 +47,7 @@ func testStore(perDocument bool) *store {
 }
 
 func TestDocuments(t *testing.T) {
-	stamp := items.Stamp{Scope: "nightly", Token: tokens.Max, Write: "W1"}
+	stamp := items.Meta{Scope: "nightly", Token: tokens.Max, WriteID: "W1"}
 	for _, tt := range []struct {
 		name, data, document, back string
 	}{
@@ -83,13 +83,13 @@ func TestDocuments(t *testing.T) {
 		},
 	} {
 		s := testStore(false)
-		got, err := s.encode("k", testPath, items.Item{Stamp: stamp, Exists: true, Data: []byte(tt.data)})
+		got, err := s.encode("k", testPath, items.Item{Meta: stamp, Exists: true, Data: []byte(tt.data)})
 		if err != nil || string(got) != tt.document {
 			t.Errorf("%s: got %s %v, want %s", tt.name, got, err, tt.document)
 			continue
 		}
 		back, err := s.decode("k", got, "v")
-		want := items.Item{Stamp: stamp, Exists: true, Version: "v", Data: []byte(tt.back)}
+		want := items.Item{Meta: stamp, Exists: true, Version: "v", Data: []byte(tt.back)}
 		if err != nil || !reflect.DeepEqual(back, want) {
 			t.Errorf("%s: came back as %+v %v, want %+v", tt.name, back, err, want)
 		}
@@ -98,7 +98,7 @@ func TestDocuments(t *testing.T) {
 
 func TestTombstones(t *testing.T) {
 	s := testStore(false)
-	dead := items.Item{Stamp: items.Stamp{Scope: "nightly", Token: 7, Write: "W"}, Exists: true, Deleted: true}
+	dead := items.Item{Meta: items.Meta{Scope: "nightly", Token: 7, WriteID: "W"}, Exists: true, Deleted: true}
 	got, err := s.encode("k", testPath, dead)
 	want := `{"billing":{"month":"2026-11"},"id":"k","last_fencing_deleted":true,"last_fencing_scope":"nightly","last_fencing_token":7,"last_fencing_write":"W","ttl":-1}`
 	if err != nil || string(got) != want {
@@ -112,7 +112,7 @@ func TestTombstones(t *testing.T) {
 // A document that has its own token never expires.
 func TestPerDocumentTimeToLive(t *testing.T) {
 	s := testStore(true)
-	got, err := s.encode("k", []string{"id"}, items.Item{Stamp: items.Stamp{Token: 7}, Data: []byte(`{"id":"k","a":1}`)})
+	got, err := s.encode("k", []string{"id"}, items.Item{Meta: items.Meta{Token: 7}, Data: []byte(`{"id":"k","a":1}`)})
 	if want := `{"a":1,"id":"k","last_fencing_scope":"","last_fencing_token":7,"last_fencing_write":"","ttl":-1}`; err != nil || string(got) != want {
 		t.Errorf("got %s %v, want %s", got, err, want)
 	}
@@ -145,10 +145,10 @@ func TestStoredTokens(t *testing.T) {
 		}
 	}
 	for _, text := range []string{`0`, `-1`, `1.5`, `9007199254740992`, `1e300`, `"5"`, `true`, `{}`, `[1]`} {
-		var bad *guard.StoredError
+		var bad *guard.CorruptTokenError
 		_, err := testStore(false).fields.stamp("k", document{"last_fencing_token": json.RawMessage(text)})
 		if !errors.As(err, &bad) || bad.Key != "k" || bad.Field != "last_fencing_token" || bad.Value != text {
-			t.Errorf("%s: got %#v, want a StoredError that has it", text, err)
+			t.Errorf("%s: got %#v, want a CorruptTokenError that has it", text, err)
 		}
 	}
 }
@@ -173,10 +173,10 @@ func TestConditions(t *testing.T) {
 // What stands in a fence goes into conditions, so it is looked at before.
 func TestForeignFences(t *testing.T) {
 	for text, want := range map[string]error{
-		`{"last_fencing_token":5,"last_fencing_write":"' OR true"}`:   guard.ErrStored,
-		`{"last_fencing_token":5,"last_fencing_write":7}`:             guard.ErrStored,
-		`{"last_fencing_token":"5"}`:                                  guard.ErrStored,
-		`{}`:                                                          guard.ErrStored,
+		`{"last_fencing_token":5,"last_fencing_write":"' OR true"}`:   guard.ErrCorruptToken,
+		`{"last_fencing_token":5,"last_fencing_write":7}`:             guard.ErrCorruptToken,
+		`{"last_fencing_token":"5"}`:                                  guard.ErrCorruptToken,
+		`{}`:                                                          guard.ErrCorruptToken,
 		`{"last_fencing_token":5,"last_fencing_scope":"another"}`:     guard.ErrScope,
 		`{"last_fencing_token":5,"last_fencing_scope":"nightly"}`:     nil,
 		`{"last_fencing_token":5,"last_fencing_write":"claim-ABC-1"}`: nil,

@@ -40,7 +40,7 @@ func Example() {
 	g := cosmos.New(container, "nightly-billing", cosmos.Partition("2026-11"))
 	err = c.Run(context.Background(), "nightly-billing", func(ctx context.Context) error {
 		cursor, err := g.Get(ctx, "cursor") // claims first
-		if err != nil && !errors.Is(err, guard.ErrAbsent) {
+		if err != nil && !errors.Is(err, guard.ErrNotFound) {
 			return err
 		}
 		return g.Batch(ctx, func(b *azcosmos.TransactionalBatch) {

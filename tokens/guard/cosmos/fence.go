@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
@@ -128,8 +129,8 @@ func (f *fence) Read(ctx context.Context) (tokens.Token, error) {
 	p.SetCondition(f.notAbove(tokens.Max))
 	p.AppendSet("/"+ttlField, forever)
 	var last error
-	for n := range items.Sends {
-		if err := items.PauseToResend(ctx, n, last); err != nil {
+	for n := range backoff.MaxSends {
+		if err := backoff.Resend(ctx, n, last); err != nil {
 			return 0, err
 		}
 		now, err := f.change(ctx, opRead, p)
@@ -151,7 +152,7 @@ func (f *fence) Read(ctx context.Context) (tokens.Token, error) {
 
 // final reports whether another attempt to read would end in the same way.
 func final(err error) bool {
-	for _, e := range []error{items.ErrRefused, guard.ErrNotSent, guard.ErrStored, guard.ErrScope} {
+	for _, e := range []error{items.ErrRejected, guard.ErrNotSent, guard.ErrCorruptToken, guard.ErrScope} {
 		if errors.Is(err, e) {
 			return true
 		}
@@ -205,10 +206,10 @@ func (f *fence) decode(text []byte) (state, error) {
 		return state{}, &guard.ScopeError{Key: f.id, Scope: s.scope, Stored: stamp.Scope}
 	case stamp.Token == 0:
 		return state{}, stored(f.id, s.fields.token, json.RawMessage("absent"))
-	case !writeIDs.MatchString(stamp.Write):
+	case !writeIDs.MatchString(stamp.WriteID):
 		return state{}, stored(f.id, s.fields.write, doc[s.fields.write])
 	}
-	return state{token: stamp.Token, write: stamp.Write}, nil
+	return state{token: stamp.Token, write: stamp.WriteID}, nil
 }
 
 // note takes down how the fence was seen. Of one token the newest sight counts; an outdated one
@@ -265,7 +266,7 @@ func (f *fence) request(condition, write string, fill func(*azcosmos.Transaction
 // operations behind the patch.
 // errMoved and an *OperationError say that nothing was written.
 func (f *fence) try(ctx context.Context, op string, next state, b azcosmos.TransactionalBatch) ([]azcosmos.TransactionalBatchResult, error) {
-	ctx, attempts := items.Count(ctx, headerPartition)
+	ctx, attempts := items.CountAttempts(ctx, headerPartition)
 	r, err := f.store.container.ExecuteTransactionalBatch(ctx, b, nil)
 	if err = f.store.note(op, r.RawResponse, err); err == nil {
 		err = failure(r)
@@ -298,7 +299,7 @@ func failure(r azcosmos.TransactionalBatchResponse) error {
 		case code == http.StatusNotFound || code == http.StatusPreconditionFailed:
 			return errMoved
 		default:
-			return fmt.Errorf("%w: the patch of the fence: %d", items.ErrRefused, code)
+			return fmt.Errorf("%w: the patch of the fence: %d", items.ErrRejected, code)
 		}
 	}
 	return errors.New("the batch was answered with 207 and without a cause")
@@ -321,7 +322,7 @@ func (f *fence) take(ctx context.Context) (func(), error) {
 // condition on the document's version lets at most one of its copies take effect. Only a
 // creation is in the chain as well: a late one would find nothing again after a deletion
 // by Batch.
-func (f *fence) swap(ctx context.Context, next items.Stamp, creates bool, fill func(*azcosmos.TransactionalBatch)) (string, error) {
+func (f *fence) swap(ctx context.Context, next items.Meta, creates bool, fill func(*azcosmos.TransactionalBatch)) (string, error) {
 	release, err := f.take(ctx)
 	if err != nil {
 		return "", err
@@ -334,13 +335,13 @@ func (f *fence) swap(ctx context.Context, next items.Stamp, creates bool, fill f
 		}
 	}
 	if prev.token != next.Token {
-		return "", fmt.Errorf("%w: it is at %v", items.ErrFence, prev.token)
+		return "", fmt.Errorf("%w: it is at %v", items.ErrFenceMismatch, prev.token)
 	}
-	request := f.request(f.condition(prev, chained), next.Write, fill)
-	results, err := f.try(ctx, opWrite, state{next.Token, next.Write}, request)
+	request := f.request(f.condition(prev, chained), next.WriteID, fill)
+	results, err := f.try(ctx, opWrite, state{next.Token, next.WriteID}, request)
 	switch {
 	case err == nil:
-		f.created(next.Write)
+		f.created(next.WriteID)
 		return versionOf(results), nil
 	case errors.Is(err, errMoved):
 		return "", f.refused(ctx, next.Token, err)
@@ -351,8 +352,8 @@ func (f *fence) swap(ctx context.Context, next items.Stamp, creates bool, fill f
 
 // beforeCreation is what the fence has to be for a creation, and for all copies of it: a
 // later copy under a newer condition would make anew what a batch has deleted since.
-func (f *fence) beforeCreation(ctx context.Context, next items.Stamp) (state, error) {
-	if prev, again := f.creating(next.Write); again {
+func (f *fence) beforeCreation(ctx context.Context, next items.Meta) (state, error) {
+	if prev, again := f.creating(next.WriteID); again {
 		return prev, nil
 	}
 	prev, err := f.previous(ctx, next.Token)
@@ -364,7 +365,7 @@ func (f *fence) beforeCreation(ctx context.Context, next items.Stamp) (state, er
 	if len(f.creations) == maxCreations {
 		f.creations = f.creations[1:]
 	}
-	f.creations = append(f.creations, creation{next.Write, prev})
+	f.creations = append(f.creations, creation{next.WriteID, prev})
 	return prev, nil
 }
 
@@ -393,9 +394,9 @@ func (f *fence) refused(ctx context.Context, t tokens.Token, refusal error) erro
 	case err != nil:
 		return errors.Join(refusal, err)
 	case now.token != t:
-		return fmt.Errorf("%w: it is at %v (%w)", items.ErrFence, now.token, refusal)
+		return fmt.Errorf("%w: it is at %v (%w)", items.ErrFenceMismatch, now.token, refusal)
 	}
-	return fmt.Errorf("%w (%w)", &items.ChangedError{}, refusal)
+	return fmt.Errorf("%w (%w)", &items.ConflictError{}, refusal)
 }
 
 // versionOf is the document's, of a batch of one operation; empty if it was not told.

@@ -43,7 +43,7 @@ func (l *lagging) RoundTrip(r *http.Request) (*http.Response, error) {
 	return resp, nil
 }
 
-// What another process has claimed Newest sees, also where reads lag behind: an HTTP service
+// What another process has claimed HighestToken sees, also where reads lag behind: an HTTP service
 // admits by it.
 func TestNewestDoesNotLag(t *testing.T) {
 	const scope = "nightly-billing"
@@ -68,7 +68,7 @@ func TestNewestDoesNotLag(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got, err := two.Newest(t.Context()); err != nil || got != 8 {
+	if got, err := two.HighestToken(t.Context()); err != nil || got != 8 {
 		t.Errorf("got %v, %v, want 8", got, err)
 	}
 }
@@ -82,15 +82,15 @@ func TestStoredFences(t *testing.T) {
 			"Claim": func(g *Guard) error { return g.Claim(r.as(20)) },
 			"Put":   func(g *Guard) error { return g.Put(r.as(20), r.key("a"), nil) },
 			"Batch": func(g *Guard) error { return g.Batch(r.as(20), r.notes("new")) },
-			"Newest": func(g *Guard) error {
-				_, err := g.Newest(r.Context())
+			"HighestToken": func(g *Guard) error {
+				_, err := g.HighestToken(r.Context())
 				return err
 			},
 		} {
 			err := call(r.guard(nil, false))
-			stored, ok := errors.AsType[*guard.StoredError](err)
+			stored, ok := errors.AsType[*guard.CorruptTokenError](err)
 			if !ok || stored.Key != fenceID(r.scope) || stored.Field != "last_fencing_token" || stored.Value == "" || errors.Is(err, guard.ErrUnknown) {
-				t.Errorf("token %v: %s: got %v, want ErrStored", token, what, err)
+				t.Errorf("token %v: %s: got %v, want ErrCorruptToken", token, what, err)
 			}
 			if now := r.fence(); now != before {
 				t.Errorf("token %v: %s has written: the fence is %s, and was %s", token, what, now, before)

@@ -62,18 +62,20 @@ func Parallel() Option { return func(c *config) { c.parallel = true } }
 // digits and _, at most 64 bytes in all. It is not to be a keyword of Cosmos DB's queries.
 func Field(name string) Option { return func(c *config) { c.field = name } }
 
-// WriteOnce has the second write of a key under one token refused with ErrWritten. A Batch
+// WriteOnce has the second write of a key under one token refused with ErrAlreadyWritten. A Batch
 // is not looked into.
 func WriteOnce() Option { return func(c *config) { c.writeOnce = true } }
 
-// RefuseUnfenced refuses documents without a token. Else they count as 0, and are adopted.
-func RefuseUnfenced() Option { return func(c *config) { c.refuse = true } }
+// RejectUnfenced refuses documents without a token. Else they count as 0, and are adopted.
+func RejectUnfenced() Option { return func(c *config) { c.refuse = true } }
 
-// Charge has the request charge of each request reported, in request units, those of
+// OnCharge has the request charge of each request reported, in request units, those of
 // refusals too. op is "container" (the first look at it), "claim", "read", "write" or
 // "batch". It is called by whoever calls the guard, from several goroutines if they are
 // several, and must not call the guard.
-func Charge(report func(op string, ru float32)) Option { return func(c *config) { c.charge = report } }
+func OnCharge(report func(op string, ru float32)) Option {
+	return func(c *config) { c.charge = report }
+}
 
 // New returns the guard of a scope, a lease's name, in a container. It takes Partition or
 // PerDocument. The container's client stays the caller's. Nothing is sent; a bad option is
@@ -89,7 +91,7 @@ func New(container *azcosmos.ContainerClient, scope string, options ...Option) *
 	}
 	config := items.Config{
 		Scope: scope, Store: s, Field: c.field,
-		WriteOnce: c.writeOnce, RefuseUnfenced: c.refuse, Fault: c.fault(container),
+		WriteOnce: c.writeOnce, RejectUnfenced: c.refuse, Err: c.fault(container),
 	}
 	if !c.perDocument {
 		s.fence = newFence(s, c.parallel)
@@ -105,20 +107,20 @@ const maxPartition = 2048
 func (c *config) fault(container *azcosmos.ContainerClient) error {
 	switch {
 	case container == nil:
-		return &guard.InvalidError{Field: "container", Value: "nil", Bounds: "a client of a container"}
+		return &guard.InvalidError{Field: "container", Value: "nil", Want: "a client of a container"}
 	case c.partitioned == c.perDocument:
-		return &guard.InvalidError{Field: "options", Bounds: "either Partition or PerDocument"}
+		return &guard.InvalidError{Field: "options", Want: "either Partition or PerDocument"}
 	case c.partitioned && !validPartition(c.partition):
 		return &guard.InvalidError{
 			Field: "partition", Value: fmt.Sprintf("%.40s", c.partition),
-			Bounds: fmt.Sprintf("1 to %d bytes of UTF-8 without control characters and characters above U+FFFF", maxPartition),
+			Want: fmt.Sprintf("1 to %d bytes of UTF-8 without control characters and characters above U+FFFF", maxPartition),
 		}
 	case c.perDocument && c.parallel:
-		return &guard.InvalidError{Field: "option", Value: "Parallel", Bounds: "no PerDocument beside it, where writes of several documents are parallel anyway"}
+		return &guard.InvalidError{Field: "option", Value: "Parallel", Want: "no PerDocument beside it, where writes of several documents are parallel anyway"}
 	case c.field == idField || c.field == ttlField:
-		return &guard.InvalidError{Field: "field", Value: c.field, Bounds: "another name than the store's own fields " + idField + " and " + ttlField}
+		return &guard.InvalidError{Field: "field", Value: c.field, Want: "another name than the store's own fields " + idField + " and " + ttlField}
 	case strings.HasPrefix(c.field, "_"):
-		return &guard.InvalidError{Field: "field", Value: c.field, Bounds: "a letter first: names that begin with _ are the store's own"}
+		return &guard.InvalidError{Field: "field", Value: c.field, Want: "a letter first: names that begin with _ are the store's own"}
 	}
 	return items.ValidateField(c.field)
 }

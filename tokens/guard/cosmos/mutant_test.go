@@ -113,7 +113,7 @@ func (m *mutant) batch(r *http.Request, text []byte) (*http.Response, error) {
 	patch := all[0]["resourceBody"].(map[string]any)
 	is := compared.FindStringSubmatch(patch["condition"].(string))
 	token, _ := strconv.ParseUint(is[3], 10, 64)
-	if m.kind == guardtest.ReadThenWrite || m.kind == guardtest.PlainFence {
+	if m.kind == guardtest.ReadThenWrite || m.kind == guardtest.UnlockedFence {
 		now, _, err := m.look(r, all[0]["id"].(string))
 		if err != nil {
 			return nil, err
@@ -132,7 +132,7 @@ func (m *mutant) batch(r *http.Request, text []byte) (*http.Response, error) {
 	case guardtest.NoWriteID:
 		patch["condition"] = is[0]
 		unconditional(all[1:])
-	case guardtest.PlainFence:
+	case guardtest.UnlockedFence:
 		return m.withoutFence(r, all[1:])
 	}
 	return m.send(r, all)

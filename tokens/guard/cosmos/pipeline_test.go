@@ -79,7 +79,7 @@ func (s *service) guard(t *testing.T) *Guard {
 
 // createAgain writes a document that is there already.
 func createAgain(t *testing.T, g *Guard) error {
-	_, err := g.store.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Stamp: items.Stamp{Scope: "nightly", Token: 7, Write: "w"}, Exists: true}})
+	_, err := g.store.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Meta: items.Meta{Scope: "nightly", Token: 7, WriteID: "w"}, Exists: true}})
 	return err
 }
 
@@ -95,7 +95,7 @@ func TestRepeats(t *testing.T) {
 			return http.StatusConflict
 		}
 		err := createAgain(t, s.guard(t))
-		if _, changed := errors.AsType[*items.ChangedError](err); !changed || errors.Is(err, items.ErrRepeated) != (busy > 0) {
+		if _, changed := errors.AsType[*items.ConflictError](err); !changed || errors.Is(err, items.ErrRetried) != (busy > 0) {
 			t.Errorf("%d times busy: got %v, want that the document has changed, repeated: %v", busy, err, busy > 0)
 		}
 		if n := s.tokens.Load(); n < 3 || sent.Load() != busy+1 {

@@ -45,7 +45,7 @@ func (s *store) look(ctx context.Context) ([]string, error) {
 		return nil, fmt.Errorf("read container %q, for its partition key: %w", s.container.ID(), err)
 	}
 	if q := r.RawResponse.Request; q != nil && q.Header.Get(headerTentative) != "" {
-		return nil, &guard.InvalidError{Field: "account of container", Value: s.container.ID(), Bounds: "one region for writes: conditions of several hold in each of them only"}
+		return nil, &guard.InvalidError{Field: "account of container", Value: s.container.ID(), Want: "one region for writes: conditions of several hold in each of them only"}
 	}
 	var properties azcosmos.ContainerProperties
 	if r.ContainerProperties != nil {
@@ -70,7 +70,7 @@ func (s *store) fit(p azcosmos.ContainerProperties) ([]string, error) {
 	default:
 		return strings.Split(strings.TrimPrefix(paths[0], "/"), "/"), s.unique(p.UniqueKeyPolicy)
 	}
-	return nil, &guard.InvalidError{Field: "partition key of container " + s.container.ID(), Value: strings.Join(paths, " "), Bounds: bounds}
+	return nil, &guard.InvalidError{Field: "partition key of container " + s.container.ID(), Value: strings.Join(paths, " "), Want: bounds}
 }
 
 // unique refuses a policy of unique keys: of the documents without such a path a partition
@@ -86,7 +86,7 @@ func (s *store) unique(p *azcosmos.UniqueKeyPolicy) error {
 	}
 	return &guard.InvalidError{
 		Field: "unique keys of container " + s.container.ID(), Value: strings.Join(keys, " "),
-		Bounds: "none: fences, tombstones and data that are no JSON object lack them, and a partition takes one such document",
+		Want: "none: fences, tombstones and data that are no JSON object lack them, and a partition takes one such document",
 	}
 }
 
@@ -99,7 +99,7 @@ func (s *store) partitionOf(id string) azcosmos.PartitionKey {
 
 // send sends a request that concerns one document.
 func (s *store) send(ctx context.Context, op string, request func(context.Context) (azcosmos.ItemResponse, error)) (azcosmos.ItemResponse, error) {
-	ctx, attempts := items.Count(ctx, headerPartition)
+	ctx, attempts := items.CountAttempts(ctx, headerPartition)
 	r, err := request(ctx)
 	return r, attempts.Mark(s.note(op, r.RawResponse, err))
 }
@@ -140,9 +140,9 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	id, prev := documentID(w.Key), azcore.ETag(w.Prev.Version)
 	switch {
 	case w.Prev.Exists && prev == "": // it was not told, so it has to be read
-		return "", &items.ChangedError{}
+		return "", &items.ConflictError{}
 	case s.fence != nil:
-		return s.fence.swap(ctx, w.Next.Stamp, !w.Prev.Exists, func(b *azcosmos.TransactionalBatch) {
+		return s.fence.swap(ctx, w.Next.Meta, !w.Prev.Exists, func(b *azcosmos.TransactionalBatch) {
 			if w.Prev.Exists {
 				b.ReplaceItem(id, text, &azcosmos.TransactionalBatchItemOptions{IfMatchETag: &prev})
 			} else {
@@ -160,14 +160,14 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 }
 
 // Raise implements items.Raiser. It leaves all other fields as they are.
-func (s *store) Raise(ctx context.Context, key string, now items.Item, next items.Stamp) (string, error) {
+func (s *store) Raise(ctx context.Context, key string, now items.Item, next items.Meta) (string, error) {
 	if _, err := s.look(ctx); err != nil {
 		return "", err
 	}
 	var p azcosmos.PatchOperations
 	p.AppendSet("/"+s.fields.token, uint64(next.Token))
 	p.AppendSet("/"+s.fields.scope, next.Scope)
-	p.AppendSet("/"+s.fields.write, next.Write)
+	p.AppendSet("/"+s.fields.write, next.WriteID)
 	id, prev := documentID(key), azcore.ETag(now.Version)
 	if s.fence != nil {
 		return s.fence.swap(ctx, next, false, func(b *azcosmos.TransactionalBatch) {
@@ -184,8 +184,8 @@ func (s *store) Raise(ctx context.Context, key string, now items.Item, next item
 // changed makes of a refusal what items wants, where it is for the document's version.
 func changed(status int, err error) error {
 	versions := []int{http.StatusNotFound, http.StatusConflict, http.StatusPreconditionFailed}
-	if err == nil || !slices.Contains(versions, status) || errors.Is(err, items.ErrRefused) {
+	if err == nil || !slices.Contains(versions, status) || errors.Is(err, items.ErrRejected) {
 		return err
 	}
-	return fmt.Errorf("%w (%w)", &items.ChangedError{}, err)
+	return fmt.Errorf("%w (%w)", &items.ConflictError{}, err)
 }

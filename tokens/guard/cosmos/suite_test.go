@@ -29,16 +29,16 @@ func TestMutants(t *testing.T) {
 func suiteStores(t *testing.T) []guardtest.Store {
 	shared := []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID}
 	return []guardtest.Store{
-		suiteStore(t, "cosmos", byMonth, append(shared[:4:4], guardtest.PlainFence), Partition(onePartition)),
+		suiteStore(t, "cosmos", byMonth, append(shared[:4:4], guardtest.UnlockedFence), Partition(onePartition)),
 		suiteStore(t, "cosmos-parallel", byMonth, nil, Partition(onePartition), Parallel()),
 		suiteStore(t, "cosmos-per-document", byID, shared, PerDocument()),
 	}
 }
 
 func suiteStore(t *testing.T, name, container string, mutants []guardtest.Mutant, mode ...Option) guardtest.Store {
-	raw := &raw{store: New(connect(t, container, noRepeats, nil), "raw", mode...).store, chain: new(guardtest.Chain)}
+	raw := &raw{store: New(connect(t, container, noRepeats, nil), "raw", mode...).store, chain: new(guardtest.VersionChain)}
 	return guardtest.Store{
-		Name: name, Fenced: container == byMonth, Raw: raw, Mutants: mutants,
+		Name: name, SharedFence: container == byMonth, Raw: raw, Mutants: mutants,
 		Open: func(t testing.TB, o guardtest.Options) guard.Documents {
 			return open(t, container, mode, o, raw.chain)
 		},
@@ -46,7 +46,7 @@ func suiteStore(t *testing.T, name, container string, mutants []guardtest.Mutant
 }
 
 // open returns a guard over a client of its own, whose writes are taken down in a chain.
-func open(t testing.TB, container string, mode []Option, o guardtest.Options, chain *guardtest.Chain) *Guard {
+func open(t testing.TB, container string, mode []Option, o guardtest.Options, chain *guardtest.VersionChain) *Guard {
 	t.Helper()
 	options := append([]Option{}, mode...)
 	if o.Field != "" {
@@ -55,11 +55,11 @@ func open(t testing.TB, container string, mode []Option, o guardtest.Options, ch
 	if o.WriteOnce {
 		options = append(options, WriteOnce())
 	}
-	if o.RefuseUnfenced {
-		options = append(options, RefuseUnfenced())
+	if o.RejectUnfenced {
+		options = append(options, RejectUnfenced())
 	}
 	retries := int32(noRepeats)
-	if o.Repeats {
+	if o.Retries {
 		retries = someRepeats
 	}
 	if o.Down {
@@ -67,8 +67,8 @@ func open(t testing.TB, container string, mode []Option, o guardtest.Options, ch
 	}
 	return New(connect(t, container, retries, func(base http.RoundTripper) http.RoundTripper {
 		base = &chained{base, chain, items.DefaultField}
-		if o.Wire != nil {
-			base = o.Wire.Transport(base, writesDocument)
+		if o.Injector != nil {
+			base = o.Injector.Transport(base, writesDocument)
 		}
 		if o.Mutant != guardtest.NoMutant {
 			base = &mutant{base: base, kind: o.Mutant, fields: fieldsBeside(items.DefaultField)}
@@ -86,11 +86,11 @@ func writesDocument(r *http.Request) bool { return r.Method != http.MethodGet }
 // raw is the container past any guard.
 type raw struct {
 	store *store
-	chain *guardtest.Chain
+	chain *guardtest.VersionChain
 }
 
-// Plant implements guardtest.Raw.
-func (r *raw) Plant(t testing.TB, key string, data []byte, token any) {
+// Seed implements guardtest.Raw.
+func (r *raw) Seed(t testing.TB, key string, data []byte, token any) {
 	t.Helper()
 	doc := document{}
 	doc.set(r.store.fields.data, data)
@@ -115,8 +115,8 @@ func (r *raw) upsert(t testing.TB, id string, doc document) {
 	}
 }
 
-// Look implements guardtest.Raw.
-func (r *raw) Look(t testing.TB, _, key string) (tokens.Token, []byte) {
+// Inspect implements guardtest.Raw.
+func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	t.Helper()
 	id := documentID(key)
 	text, _, err := r.store.read(t.Context(), id)
@@ -127,7 +127,7 @@ func (r *raw) Look(t testing.TB, _, key string) (tokens.Token, []byte) {
 		return 0, nil
 	}
 	now, err := r.store.decode(key, text, "")
-	var bad *guard.StoredError
+	var bad *guard.CorruptTokenError
 	if errors.As(err, &bad) {
 		var doc document
 		if err := json.Unmarshal(text, &doc); err != nil {

@@ -86,7 +86,7 @@ func judge(err error, sent bool) fate {
 	switch {
 	case err == nil:
 		return done
-	case !sent || items.Unconnected(err):
+	case !sent || items.IsConnectError(err):
 		return unsent
 	}
 	response, ok := errors.AsType[interface {
@@ -131,7 +131,7 @@ func (a answer) told() error {
 	case a.fate == busy:
 		return a.mark(fmt.Errorf("%w: %w", guard.ErrBusy, a.err))
 	}
-	return a.mark(fmt.Errorf("%w: %w", items.ErrRefused, a.err))
+	return a.mark(fmt.Errorf("%w: %w", items.ErrRejected, a.err))
 }
 
 // mark joins to err, which tells of the last attempt, that there were others.
@@ -139,5 +139,5 @@ func (a answer) mark(err error) error {
 	if !a.repeated {
 		return err
 	}
-	return fmt.Errorf("%w (%w)", err, items.ErrRepeated)
+	return fmt.Errorf("%w (%w)", err, items.ErrRetried)
 }

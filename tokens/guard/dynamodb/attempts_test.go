@@ -44,22 +44,22 @@ func TestRefusals(t *testing.T) {
 	for _, tt := range []struct {
 		name     string
 		answers  []roundTrip // one for each attempt
-		want     error       // nil: a ChangedError; errCut: nothing is certain
+		want     error       // nil: a ConflictError; errCut: nothing is certain
 		repeated bool
 	}{
 		{"condition", []roundTrip{changed}, nil, false},
 		{"condition without item", []roundTrip{answer("ConditionalCheckFailedException", none)}, nil, false},
 		{"condition on what is no token", []roundTrip{answer("ConditionalCheckFailedException", func() object {
 			return object{"Item": object{"id": object{"S": "k"}, "last_fencing_token": object{"S": "9"}}}
-		})}, guard.ErrStored, false},
+		})}, guard.ErrCorruptToken, false},
 		{"cut, then condition", []roundTrip{cut, changed}, nil, true},
 		{"throttled", []roundTrip{throttled, throttled, throttled}, guard.ErrBusy, false},
 		{"throttled, then condition", []roundTrip{throttled, changed}, nil, false},
 		{"cut, then throttled", []roundTrip{cut, throttled, throttled}, guard.ErrBusy, true},
 		{"transaction on the item", []roundTrip{answer("TransactionConflictException", none)}, guard.ErrBusy, false},
-		{"no permission", []roundTrip{answer("AccessDeniedException", none)}, items.ErrRefused, false},
-		{"too large", []roundTrip{answer("ValidationException", none)}, items.ErrRefused, false},
-		{"cut, then no permission", []roundTrip{cut, answer("AccessDeniedException", none)}, items.ErrRefused, true},
+		{"no permission", []roundTrip{answer("AccessDeniedException", none)}, items.ErrRejected, false},
+		{"too large", []roundTrip{answer("ValidationException", none)}, items.ErrRejected, false},
+		{"cut, then no permission", []roundTrip{cut, answer("AccessDeniedException", none)}, items.ErrRejected, true},
 		{"no connection", []roundTrip{dial, dial, dial}, guard.ErrNotSent, false},
 		{"cut, then no connection", []roundTrip{cut, dial, dial}, guard.ErrNotSent, true},
 		{"cut for ever", []roundTrip{cut, cut, cut}, errCut, false},
@@ -74,13 +74,13 @@ func TestRefusals(t *testing.T) {
 				return tt.answers[n-1](r)
 			}), true), "documents", scope, PerItem()).store
 			s.looked.Store(true)
-			_, err := s.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Stamp: items.Stamp{Scope: scope, Token: 7, Write: "w"}, Exists: true}})
+			_, err := s.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Meta: items.Meta{Scope: scope, Token: 7, WriteID: "w"}, Exists: true}})
 			if n != len(tt.answers) {
 				t.Errorf("%s: %d attempts, want %d", tt.name, n, len(tt.answers))
 			}
-			_, isChanged := errors.AsType[*items.ChangedError](err)
+			_, isChanged := errors.AsType[*items.ConflictError](err)
 			certain := isChanged
-			for _, e := range []error{guard.ErrBusy, guard.ErrNotSent, guard.ErrStored, items.ErrRefused} {
+			for _, e := range []error{guard.ErrBusy, guard.ErrNotSent, guard.ErrCorruptToken, items.ErrRejected} {
 				certain = certain || errors.Is(err, e)
 			}
 			switch {
@@ -88,7 +88,7 @@ func TestRefusals(t *testing.T) {
 				t.Errorf("%s: got %v", tt.name, err)
 			case tt.want != nil && tt.want != errCut && !errors.Is(err, tt.want):
 				t.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
-			case errors.Is(err, items.ErrRepeated) != tt.repeated:
+			case errors.Is(err, items.ErrRetried) != tt.repeated:
 				t.Errorf("%s: got %v, repeated: want %v", tt.name, err, tt.repeated)
 			}
 		})
@@ -101,25 +101,25 @@ func TestCancellations(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
 		reasons []object
-		want    error // nil: a ChangedError
+		want    error // nil: a ConflictError
 	}{
-		{"fence", []object{{"Code": failed, "Item": stamped("9", "x")}, {"Code": "None"}}, items.ErrFence},
-		{"no fence", []object{{"Code": failed}, {"Code": "None"}}, items.ErrFence},
-		{"fence that is none", []object{{"Code": failed, "Item": object{"last_fencing_token": object{"S": "7"}}}, {"Code": "None"}}, guard.ErrStored},
+		{"fence", []object{{"Code": failed, "Item": stamped("9", "x")}, {"Code": "None"}}, items.ErrFenceMismatch},
+		{"no fence", []object{{"Code": failed}, {"Code": "None"}}, items.ErrFenceMismatch},
+		{"fence that is none", []object{{"Code": failed, "Item": object{"last_fencing_token": object{"S": "7"}}}, {"Code": "None"}}, guard.ErrCorruptToken},
 		{"item", []object{{"Code": "None"}, {"Code": failed, "Item": stamped("9", "x")}}, nil},
-		{"both", []object{{"Code": failed, "Item": stamped("9", "x")}, {"Code": failed, "Item": stamped("9", "x")}}, items.ErrFence},
+		{"both", []object{{"Code": failed, "Item": stamped("9", "x")}, {"Code": failed, "Item": stamped("9", "x")}}, items.ErrFenceMismatch},
 		{"item and a conflict", []object{{"Code": "TransactionConflict"}, {"Code": failed, "Item": stamped("9", "x")}}, nil},
 		{"conflict", []object{{"Code": "TransactionConflict"}, {"Code": "None"}}, guard.ErrBusy},
 		{"throttled", []object{{"Code": "None"}, {"Code": "ThrottlingError"}}, guard.ErrBusy},
-		{"too large", []object{{"Code": "None"}, {"Code": "ValidationError"}}, items.ErrRefused},
+		{"too large", []object{{"Code": "None"}, {"Code": "ValidationError"}}, items.ErrRejected},
 	} {
 		s := New(newClient("http://127.0.0.1:1", roundTrip(func(r *http.Request) (*http.Response, error) {
 			return exception(r, "TransactionCanceledException", object{"CancellationReasons": tt.reasons})
 		}), false), "documents", scope).store
 		s.looked.Store(true)
-		_, err := s.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Stamp: items.Stamp{Scope: scope, Token: 7, Write: "w"}, Exists: true}})
-		changed, ok := errors.AsType[*items.ChangedError](err)
-		if ok != (tt.want == nil) || !ok && !errors.Is(err, tt.want) || ok && changed.Now.Token != 9 {
+		_, err := s.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Meta: items.Meta{Scope: scope, Token: 7, WriteID: "w"}, Exists: true}})
+		changed, ok := errors.AsType[*items.ConflictError](err)
+		if ok != (tt.want == nil) || !ok && !errors.Is(err, tt.want) || ok && changed.Current.Token != 9 {
 			t.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
 		}
 	}
@@ -164,7 +164,7 @@ func TestReads(t *testing.T) {
 		}, nil, 2},
 		{"cut for ever", reads, nil, errCut, reads},
 		{"throttled for ever", 0, func(r *http.Request) (*http.Response, error) { return exception(r, "ThrottlingException", nil) }, guard.ErrBusy, reads},
-		{"no permission", 0, func(r *http.Request) (*http.Response, error) { return exception(r, "AccessDeniedException", nil) }, items.ErrRefused, 1},
+		{"no permission", 0, func(r *http.Request) (*http.Response, error) { return exception(r, "AccessDeniedException", nil) }, items.ErrRejected, 1},
 		{"no connection", 0, func(*http.Request) (*http.Response, error) { return nil, errDial }, guard.ErrNotSent, 1},
 	} {
 		bubble.Test(t, func(t *testing.T) {

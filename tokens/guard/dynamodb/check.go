@@ -24,8 +24,8 @@ import (
 // What neither can see: a copy that was restored from a backup, a stream or a program that
 // writes into the table past the guard.
 func (g *Guard) Check(ctx context.Context) error {
-	if g.Fault != nil {
-		return g.Fault
+	if g.Err != nil {
+		return g.Err
 	}
 	return g.store.check(ctx)
 }
@@ -110,5 +110,5 @@ func (s *store) checkTimeToLive(d *types.TimeToLiveDescription) error {
 }
 
 func (s *store) unfit(want string) error {
-	return &guard.InvalidError{Field: "table", Value: s.table, Bounds: want}
+	return &guard.InvalidError{Field: "table", Value: s.table, Want: want}
 }

@@ -36,11 +36,11 @@ func TestMutants(t *testing.T) {
 func conformance(t *testing.T, fenced bool) guardtest.Store {
 	l := newLocal(t)
 	s := guardtest.Store{
-		Name: "dynamodb, one fence", Fenced: fenced, Raw: raw{l, fenced, l.newStream()},
+		Name: "dynamodb, one fence", SharedFence: fenced, Raw: raw{l, fenced, l.newStream()},
 		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
 	}
 	if fenced {
-		s.Mutants = append(s.Mutants, guardtest.PlainFence)
+		s.Mutants = append(s.Mutants, guardtest.UnlockedFence)
 	} else {
 		s.Name = "dynamodb, a token in each item"
 	}
@@ -55,21 +55,21 @@ func conformance(t *testing.T, fenced bool) guardtest.Store {
 		if o.WriteOnce {
 			options = append(options, WriteOnce())
 		}
-		if o.RefuseUnfenced {
-			options = append(options, RefuseUnfenced())
+		if o.RejectUnfenced {
+			options = append(options, RejectUnfenced())
 		}
 		endpoint := l.endpoint
 		if o.Down {
 			endpoint = nowhere(t)
 		}
 		var rt http.RoundTripper = newTransport(t)
-		if o.Wire != nil {
-			rt = o.Wire.Transport(rt, writes)
+		if o.Injector != nil {
+			rt = o.Injector.Transport(rt, writes)
 		}
 		if o.Mutant != guardtest.NoMutant {
 			rt = &mutant{kind: o.Mutant, next: rt, fence: fencePrefix + o.Scope, field: items.DefaultField}
 		}
-		return New(newClient(endpoint, rt, o.Repeats), l.table, o.Scope, options...)
+		return New(newClient(endpoint, rt, o.Retries), l.table, o.Scope, options...)
 	}
 	return s
 }
@@ -105,7 +105,7 @@ type raw struct {
 	stream *stream
 }
 
-func (r raw) Plant(t testing.TB, key string, data []byte, token any) {
+func (r raw) Seed(t testing.TB, key string, data []byte, token any) {
 	t.Helper()
 	item := attributes{"id": text(key), "data": &types.AttributeValueMemberB{Value: data}}
 	switch v := token.(type) {
@@ -122,7 +122,7 @@ func (r raw) Plant(t testing.TB, key string, data []byte, token any) {
 	r.put(item)
 }
 
-func (r raw) Look(t testing.TB, _, key string) (tokens.Token, []byte) {
+func (r raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	t.Helper()
 	item := r.get(key)
 	var token tokens.Token

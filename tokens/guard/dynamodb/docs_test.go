@@ -137,8 +137,8 @@ func TestDocsItem(t *testing.T) {
 	docs["item-claim-unsigned"] = docs["item-claim"].without(t, "#t = :found AND attribute_not_exists(#w)", ":previous")
 	docs["item-claim-absent"] = docs["item-claim-fresh"].deleting()
 	l.take(t, docs, step{"claim of nothing", "item-claim-absent", 5, 0, "0", "", true})
-	if _, err := l.guard("nightly-billing", PerItem()).Get(holding(t, "nightly-billing", 5), "cursor"); !errors.Is(err, guard.ErrAbsent) {
-		t.Errorf("the guard after a claim of nothing: got %v, want guard.ErrAbsent", err)
+	if _, err := l.guard("nightly-billing", PerItem()).Get(holding(t, "nightly-billing", 5), "cursor"); !errors.Is(err, guard.ErrNotFound) {
+		t.Errorf("the guard after a claim of nothing: got %v, want guard.ErrNotFound", err)
 	}
 	steps := []step{
 		{"a late copy of it", "item-claim-absent", 5, 0, "0", "", false},

@@ -18,7 +18,7 @@ func Example() {
 	bill := func(ctx context.Context, client *sdk.Client) error {
 		g := dynamodb.New(client, "billing", "nightly-billing")
 		night, err := g.Get(ctx, "cursor") // claims first
-		if err != nil && !errors.Is(err, guard.ErrAbsent) {
+		if err != nil && !errors.Is(err, guard.ErrNotFound) {
 			return err
 		}
 		invoice := types.Put{
@@ -47,7 +47,7 @@ func Example() {
 // Without a lease's context, as in a command that coordd run has started.
 func Example_environ() {
 	save := func(ctx context.Context, client *sdk.Client, data []byte) error {
-		f, err := guard.Environ()
+		f, err := guard.FromEnv()
 		if err != nil {
 			return err
 		}

@@ -79,7 +79,7 @@ func (f *fence) Read(ctx context.Context) (tokens.Token, error) {
 
 func (f *fence) decode(a attributes) (tokens.Token, error) {
 	if _, null := a[f.names.token].(*types.AttributeValueMemberNULL); null {
-		return 0, &guard.StoredError{Key: f.key(), Field: f.names.token, Value: "NULL"}
+		return 0, &guard.CorruptTokenError{Key: f.key(), Field: f.names.token, Value: "NULL"}
 	}
 	return f.names.decodeToken(f.key(), a)
 }
@@ -103,5 +103,5 @@ func (s *store) moved(found attributes) error {
 	if err != nil {
 		return err
 	}
-	return fmt.Errorf("%w: it is at %v", items.ErrFence, now)
+	return fmt.Errorf("%w: it is at %v", items.ErrFenceMismatch, now)
 }

@@ -54,11 +54,11 @@ func Data(name string) Option { return func(c *config) { c.names.data = name } }
 // no others; and there is no Transact.
 func PerItem() Option { return func(c *config) { c.perItem = true } }
 
-// WriteOnce has the second write of a key under one token refused with ErrWritten.
+// WriteOnce has the second write of a key under one token refused with ErrAlreadyWritten.
 func WriteOnce() Option { return func(c *config) { c.writeOnce = true } }
 
-// RefuseUnfenced refuses items without a token. Else they count as 0, and are adopted.
-func RefuseUnfenced() Option { return func(c *config) { c.refuse = true } }
+// RejectUnfenced refuses items without a token. Else they count as 0, and are adopted.
+func RejectUnfenced() Option { return func(c *config) { c.refuse = true } }
 
 // minKeep is well above the time for which DynamoDB takes a signed request, so that no late
 // copy of a write finds the tombstone gone.
@@ -85,9 +85,9 @@ func New(client *sdk.Client, table, scope string, options ...Option) *Guard {
 	}
 	s := &store{client: client, table: table, names: c.names, scope: scope, fenced: !c.perItem, keep: c.keep}
 	config := items.Config{
-		Scope: scope, Store: s, Blind: true,
-		WriteOnce: c.writeOnce, RefuseUnfenced: c.refuse, Field: c.names.token,
-		MaxData: maxData, Fault: c.fault(table),
+		Scope: scope, Store: s, Optimistic: true,
+		WriteOnce: c.writeOnce, RejectUnfenced: c.refuse, Field: c.names.token,
+		MaxData: maxData, Err: c.fault(table),
 	}
 	if s.fenced {
 		config.Fence = (*fence)(s)
@@ -100,7 +100,7 @@ var tables = regexp.MustCompile(`^[A-Za-z0-9_.:/-]{3,1000}$`) // a name or an AR
 // fault says what is wrong with the options.
 func (c *config) fault(table string) error {
 	if !tables.MatchString(table) {
-		return &guard.InvalidError{Field: "table", Value: table, Bounds: "the name or the ARN of a table"}
+		return &guard.InvalidError{Field: "table", Value: table, Want: "the name or the ARN of a table"}
 	}
 	if err := items.ValidateField(c.names.token); err != nil {
 		return err
@@ -111,19 +111,19 @@ func (c *config) fault(table string) error {
 	}
 	for _, n := range given {
 		if n == "" || len(n) > 255 || !utf8.ValidString(n) {
-			return &guard.InvalidError{Field: "attribute", Value: n, Bounds: "1 to 255 bytes of UTF-8"}
+			return &guard.InvalidError{Field: "attribute", Value: n, Want: "1 to 255 bytes of UTF-8"}
 		}
 	}
 	all := c.names.all()
 	slices.Sort(all)
 	if unique := slices.Compact(slices.Clone(all)); len(unique) < len(all) {
-		return &guard.InvalidError{Field: "attributes", Value: strings.Join(all, " "), Bounds: "each a name of its own: key, data, token, scope, write id, tombstone and expiry"}
+		return &guard.InvalidError{Field: "attributes", Value: strings.Join(all, " "), Want: "each a name of its own: key, data, token, scope, write id, tombstone and expiry"}
 	}
 	switch {
 	case c.expiring && c.perItem:
-		return &guard.InvalidError{Field: "option", Value: "ExpireTombstones", Bounds: "no PerItem beside it: there the tombstone keeps the token, and must never be deleted"}
+		return &guard.InvalidError{Field: "option", Value: "ExpireTombstones", Want: "no PerItem beside it: there the tombstone keeps the token, and must never be deleted"}
 	case c.expiring && c.keep < minKeep:
-		return &guard.InvalidError{Field: "keep", Value: c.keep.String(), Bounds: fmt.Sprintf("at least %v", minKeep)}
+		return &guard.InvalidError{Field: "keep", Value: c.keep.String(), Want: fmt.Sprintf("at least %v", minKeep)}
 	}
 	return nil
 }
@@ -134,7 +134,7 @@ type names struct{ key, data, token, scope, write, deleted, expires string }
 // stamp names what stands beside the data by the name of the token's attribute.
 func (n *names) stamp(token string) {
 	n.token = token
-	n.scope, n.write = items.Beside(token)
+	n.scope, n.write = items.MetaFields(token)
 	n.deleted = strings.TrimSuffix(n.write, "_write") + "_deleted"
 }
 

@@ -35,8 +35,8 @@ func TestDocuments(t *testing.T) {
 			l := newLocal(t)
 			g := l.guard(scope, m.options...)
 			seven, eight := holding(t, scope, 7), holding(t, scope, 8)
-			if _, err := g.Get(seven, "k"); !errors.Is(err, guard.ErrAbsent) {
-				t.Errorf("got %v, want ErrAbsent", err)
+			if _, err := g.Get(seven, "k"); !errors.Is(err, guard.ErrNotFound) {
+				t.Errorf("got %v, want ErrNotFound", err)
 			}
 			for _, data := range []string{"a", "", "c"} {
 				if err := g.Put(seven, "k", []byte(data)); err != nil {
@@ -49,8 +49,8 @@ func TestDocuments(t *testing.T) {
 			if err := g.Delete(seven, "k"); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := g.Get(seven, "k"); !errors.Is(err, guard.ErrAbsent) {
-				t.Errorf("got %v, want ErrAbsent", err)
+			if _, err := g.Get(seven, "k"); !errors.Is(err, guard.ErrNotFound) {
+				t.Errorf("got %v, want ErrNotFound", err)
 			}
 			if err := g.Update(seven, "k", func(old []byte) ([]byte, error) {
 				if old != nil {
@@ -68,7 +68,7 @@ func TestDocuments(t *testing.T) {
 			if err := g.Put(seven, "k", []byte("e")); !errors.As(err, &stale) || stale.Seen != 8 {
 				t.Errorf("got %v, want a stale one that has seen 8", err)
 			}
-			if now, err := newer.Newest(t.Context(), "k"); now != 8 || err != nil {
+			if now, err := newer.HighestToken(t.Context(), "k"); now != 8 || err != nil {
 				t.Errorf("got %v, %v, want 8", now, err)
 			}
 		})
@@ -131,9 +131,9 @@ func (l *local) refusesStored(scope, key, of string, v types.AttributeValue, opt
 		"put": l.guard(scope, options...).Put(holding(l.t, scope, 7), key, []byte("new")),
 		"get": second(l.guard(scope, options...).Get(holding(l.t, scope, 7), key)),
 	} {
-		stored, ok := errors.AsType[*guard.StoredError](err)
+		stored, ok := errors.AsType[*guard.CorruptTokenError](err)
 		if !ok || stored.Key != of || stored.Field != "last_fencing_token" || stored.Value == "" {
-			l.t.Errorf("%s of %q: got %v, want ErrStored for %s", what, key, err, describe(v))
+			l.t.Errorf("%s of %q: got %v, want ErrCorruptToken for %s", what, key, err, describe(v))
 		}
 	}
 	if now := l.get(of); !reflect.DeepEqual(now, before) {
@@ -180,21 +180,21 @@ func TestLostAnswers(t *testing.T) {
 		for _, repeats := range []bool{true, false} {
 			t.Run(m.name+", repeats "+strconv.FormatBool(repeats), func(t *testing.T) {
 				l := newLocal(t)
-				w := new(guardtest.Wire)
+				w := new(guardtest.Injector)
 				g := l.wired(scope, w, repeats, m.options...)
 				ctx := holding(t, scope, 7)
 				if err := g.Claim(ctx, "k"); err != nil {
 					t.Fatal(err)
 				}
-				w.Plan(first(guardtest.LoseAnswer))
+				w.Plan(first(guardtest.DropResponse))
 				if err := g.Put(ctx, "k", []byte("a")); err != nil {
 					t.Error(err)
 				}
-				w.Plan(first(guardtest.LoseRequest))
+				w.Plan(first(guardtest.DropRequest))
 				if err := g.Put(ctx, "k", []byte("b")); err != nil {
 					t.Error(err)
 				}
-				w.Plan(first(guardtest.Late))
+				w.Plan(first(guardtest.Delay))
 				if err := g.Put(ctx, "k", []byte("c")); err != nil {
 					t.Error(err)
 				}
@@ -212,8 +212,8 @@ func TestLostAnswers(t *testing.T) {
 }
 
 // first gives the first request a fate, all others pass.
-func first(f guardtest.Fate) func(int) guardtest.Fate {
-	return func(n int) guardtest.Fate {
+func first(f guardtest.Fault) func(int) guardtest.Fault {
+	return func(n int) guardtest.Fault {
 		if n == 0 {
 			return f
 		}
@@ -266,7 +266,7 @@ func TestFaultyOptions(t *testing.T) {
 		g := New(newClient("http://127.0.0.1:1", nil, false), tt.table, scope, tt.options...)
 		ctx := holding(t, scope, 7)
 		for what, err := range map[string]error{
-			"put": g.Put(ctx, "k", nil), "transact": g.Transact(ctx), "check": g.Check(ctx), "newest": second(g.Newest(ctx, "k")),
+			"put": g.Put(ctx, "k", nil), "transact": g.Transact(ctx), "check": g.Check(ctx), "newest": second(g.HighestToken(ctx, "k")),
 		} {
 			if !errors.Is(err, guard.ErrInvalid) {
 				t.Errorf("%s: %s: got %v, want ErrInvalid", tt.name, what, err)

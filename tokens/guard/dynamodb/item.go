@@ -31,7 +31,7 @@ func (n names) encode(key string, i items.Item, expires time.Time) attributes {
 		n.key:   text(key),
 		n.token: number(i.Token),
 		n.scope: text(i.Scope),
-		n.write: text(i.Write),
+		n.write: text(i.WriteID),
 	}
 	if !i.Deleted {
 		a[n.data] = &types.AttributeValueMemberB{Value: append([]byte{}, i.Data...)} // nil would be no value
@@ -45,7 +45,7 @@ func (n names) encode(key string, i items.Item, expires time.Time) attributes {
 }
 
 // decode reads an item; no attributes: there is none. Where a field of the stamp is none
-// it returns a *guard.StoredError.
+// it returns a *guard.CorruptTokenError.
 func (n names) decode(key string, a attributes) (i items.Item, err error) {
 	if len(a) == 0 {
 		return items.Item{}, nil
@@ -54,13 +54,13 @@ func (n names) decode(key string, a attributes) (i items.Item, err error) {
 	if i.Token, err = n.decodeToken(key, a); err != nil {
 		return items.Item{}, err
 	}
-	for field, to := range map[string]*string{n.scope: &i.Scope, n.write: &i.Write} {
+	for field, to := range map[string]*string{n.scope: &i.Scope, n.write: &i.WriteID} {
 		switch v := a[field].(type) {
 		case nil:
 		case *types.AttributeValueMemberS:
 			*to = v.Value
 		default:
-			return items.Item{}, &guard.StoredError{Key: key, Field: field, Value: describe(v)}
+			return items.Item{}, &guard.CorruptTokenError{Key: key, Field: field, Value: describe(v)}
 		}
 	}
 	if d, ok := a[n.deleted].(*types.AttributeValueMemberBOOL); ok && d.Value {
@@ -75,7 +75,7 @@ func (n names) decode(key string, a attributes) (i items.Item, err error) {
 	case *types.AttributeValueMemberS:
 		i.Data = []byte(v.Value)
 	default:
-		return items.Item{}, &guard.InvalidError{Field: "attribute " + n.data + " of item", Value: key, Bounds: "binary or a string, and it is " + describe(v)}
+		return items.Item{}, &guard.InvalidError{Field: "attribute " + n.data + " of item", Value: key, Want: "binary or a string, and it is " + describe(v)}
 	}
 	return i, nil
 }
@@ -90,7 +90,7 @@ func (n names) decodeToken(key string, a attributes) (tokens.Token, error) {
 			return t, nil
 		}
 	}
-	return 0, &guard.StoredError{Key: key, Field: n.token, Value: describe(a[n.token])}
+	return 0, &guard.CorruptTokenError{Key: key, Field: n.token, Value: describe(a[n.token])}
 }
 
 // describe says what an attribute is, in at most 40 bytes.
@@ -116,7 +116,7 @@ func (n names) replaces(prev items.Item) condition {
 	if !prev.Exists {
 		return condition{expression: "attribute_not_exists(#k)", names: map[string]string{"#k": n.key}}
 	}
-	return n.is(prev.Stamp)
+	return n.is(prev.Meta)
 }
 
 // holds adds to c that the item has data, in any form that decode reads so.
@@ -134,16 +134,16 @@ func (n names) holds(c *condition, data []byte) {
 }
 
 // is the condition that an item exists and has a stamp.
-func (n names) is(s items.Stamp) condition {
+func (n names) is(s items.Meta) condition {
 	c := condition{names: map[string]string{"#t": n.token, "#w": n.write}, values: attributes{}}
 	if s.Token != 0 {
 		c.expression, c.values[":pt"] = "#t = :pt", number(s.Token)
 	} else {
 		c.expression, c.values[":null"] = "(attribute_not_exists(#t) OR attribute_type(#t, :null))", text("NULL")
 	}
-	if s.Write != "" {
+	if s.WriteID != "" {
 		c.expression += " AND #w = :pw"
-		c.values[":pw"] = text(s.Write)
+		c.values[":pw"] = text(s.WriteID)
 	} else {
 		c.expression += " AND attribute_exists(#k) AND attribute_not_exists(#w)"
 		c.names["#k"] = n.key

@@ -15,15 +15,15 @@ import (
 var plain = New(nil, "documents", scope).store.names
 
 func TestConditions(t *testing.T) {
-	there := func(s items.Stamp) items.Item { return items.Item{Stamp: s, Exists: true} }
+	there := func(s items.Meta) items.Item { return items.Item{Meta: s, Exists: true} }
 	for _, tt := range []struct {
 		name, want string
 		prev       items.Item
 	}{
 		{"nothing there", "attribute_not_exists(#k)", items.Item{}},
-		{"a known write", "#t = :pt AND #w = :pw", there(items.Stamp{Scope: scope, Token: 5, Write: "old"})},
-		{"a token alone", "#t = :pt AND attribute_exists(#k) AND attribute_not_exists(#w)", there(items.Stamp{Token: 5})},
-		{"no stamp", "(attribute_not_exists(#t) OR attribute_type(#t, :null)) AND attribute_exists(#k) AND attribute_not_exists(#w)", there(items.Stamp{})},
+		{"a known write", "#t = :pt AND #w = :pw", there(items.Meta{Scope: scope, Token: 5, WriteID: "old"})},
+		{"a token alone", "#t = :pt AND attribute_exists(#k) AND attribute_not_exists(#w)", there(items.Meta{Token: 5})},
+		{"no stamp", "(attribute_not_exists(#t) OR attribute_type(#t, :null)) AND attribute_exists(#k) AND attribute_not_exists(#w)", there(items.Meta{})},
 	} {
 		if got := plain.replaces(tt.prev); got.expression != tt.want {
 			t.Errorf("%s: got %s, want %s", tt.name, got.expression, tt.want)
@@ -32,11 +32,11 @@ func TestConditions(t *testing.T) {
 }
 
 func TestCodec(t *testing.T) {
-	stamp := items.Stamp{Scope: scope, Token: 1<<53 - 1, Write: "w"}
+	stamp := items.Meta{Scope: scope, Token: 1<<53 - 1, WriteID: "w"}
 	for _, want := range []items.Item{
-		{Stamp: stamp, Exists: true, Data: []byte("data")},
-		{Stamp: stamp, Exists: true, Data: []byte{}},
-		{Stamp: stamp, Exists: true, Deleted: true},
+		{Meta: stamp, Exists: true, Data: []byte("data")},
+		{Meta: stamp, Exists: true, Data: []byte{}},
+		{Meta: stamp, Exists: true, Deleted: true},
 	} {
 		got, err := plain.decode("k", plain.encode("k", want, time.Time{}))
 		if err != nil || !reflect.DeepEqual(got, want) {
@@ -50,9 +50,9 @@ func TestCodec(t *testing.T) {
 		plain.token: &types.AttributeValueMemberB{}, plain.scope: number(1), plain.write: &types.AttributeValueMemberL{},
 	} {
 		_, err := plain.decode("k", attributes{"id": text("k"), field: a})
-		stored, ok := errors.AsType[*guard.StoredError](err)
+		stored, ok := errors.AsType[*guard.CorruptTokenError](err)
 		if !ok || stored.Field != field || stored.Key != "k" {
-			t.Errorf("%s: got %v, want ErrStored", field, err)
+			t.Errorf("%s: got %v, want ErrCorruptToken", field, err)
 		}
 	}
 }

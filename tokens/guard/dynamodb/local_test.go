@@ -75,7 +75,7 @@ func (l *local) guard(scope string, options ...Option) *Guard {
 }
 
 // wired is a guard whose requests that write go through a wire.
-func (l *local) wired(scope string, w *guardtest.Wire, repeats bool, options ...Option) *Guard {
+func (l *local) wired(scope string, w *guardtest.Injector, repeats bool, options ...Option) *Guard {
 	return New(newClient(l.endpoint, w.Transport(newTransport(l.t), writes), repeats), l.table, scope, options...)
 }
 

@@ -52,8 +52,8 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 			c = strings.ReplaceAll(c, "#d = :pb", "#d = :pb OR NOT #d = :pb") // else the data would stand in for it
 			p["ConditionExpression"] = strings.ReplaceAll(c, "#w = :pw", "(#w = :pw OR NOT #w = :pw)")
 		}
-	case guardtest.ReadThenWrite, guardtest.PlainFence:
-		if m.kind == guardtest.PlainFence && len(parts) == 1 {
+	case guardtest.ReadThenWrite, guardtest.UnlockedFence:
+		if m.kind == guardtest.UnlockedFence && len(parts) == 1 {
 			break
 		}
 		refusal, err := m.read(r, parts[0], len(parts))
@@ -162,7 +162,7 @@ func isClaim(p object) bool {
 }
 
 // read reads the item of a request of n parts, and refuses the request if that has a
-// greater token (or for PlainFence another one).
+// greater token (or for UnlockedFence another one).
 func (m *mutant) read(r *http.Request, p object, n int) (refusal *http.Response, err error) {
 	item, _ := p["Item"].(object)
 	values, _ := p["ExpressionAttributeValues"].(object)

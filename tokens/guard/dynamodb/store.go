@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
@@ -60,8 +61,8 @@ const reads = 3
 func (s *store) get(ctx context.Context, key string, read func(context.Context, string) (attributes, answer)) (attributes, error) {
 	var last error
 	failures := 0
-	for n := range items.Races {
-		if err := items.Pause(ctx, n, last); err != nil {
+	for n := range backoff.MaxConflicts {
+		if err := backoff.Conflict(ctx, n, last); err != nil {
 			return nil, err
 		}
 		item, a := read(ctx, key)
@@ -104,7 +105,7 @@ func (s *store) transactGetItem(ctx context.Context, key string) (attributes, an
 // Swap implements items.Store.
 func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	var expires time.Time
-	request := w.Next.Write
+	request := w.Next.WriteID
 	if w.Next.Deleted && s.keep > 0 {
 		expires = time.Now().Add(s.keep) // no guard decides by it
 		request = fmt.Sprintf("%s-%x", request, expires.Unix())
@@ -124,11 +125,11 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 }
 
 // Raise implements items.Raiser. It leaves all other attributes as they are.
-func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Stamp) (string, error) {
-	c := s.names.is(prev.Stamp)
+func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
+	c := s.names.is(prev.Meta)
 	c.names["#s"] = s.names.scope
-	c.values[":t"], c.values[":s"], c.values[":w"] = number(next.Token), text(next.Scope), text(next.Write)
-	return "", s.write(ctx, key, next.Token, next.Write, types.TransactWriteItem{Update: &types.Update{
+	c.values[":t"], c.values[":s"], c.values[":w"] = number(next.Token), text(next.Scope), text(next.WriteID)
+	return "", s.write(ctx, key, next.Token, next.WriteID, types.TransactWriteItem{Update: &types.Update{
 		TableName:                           &s.table,
 		Key:                                 s.keyOf(key),
 		UpdateExpression:                    aws.String("SET #t = :t, #s = :s, #w = :w"),
@@ -186,13 +187,13 @@ func (s *store) refusal(key string, a answer) error {
 // changed is the refusal of a write since another item is there.
 func (s *store) changed(key string, now attributes) error {
 	if len(now) == 0 {
-		return &items.ChangedError{} // nothing is there, or it was not told
+		return &items.ConflictError{} // nothing is there, or it was not told
 	}
 	found, err := s.names.decode(key, now)
 	if err != nil {
 		return err
 	}
-	return &items.ChangedError{Now: &found}
+	return &items.ConflictError{Current: &found}
 }
 
 func failed(r types.CancellationReason) bool { return aws.ToString(r.Code) == "ConditionalCheckFailed" }
@@ -211,7 +212,7 @@ func anyBusy(reasons []types.CancellationReason) bool {
 // reserved refuses keys that fences have.
 func reserved(key string) error {
 	if strings.HasPrefix(key, fencePrefix) {
-		return &guard.InvalidError{Field: "key", Value: key, Bounds: "one that does not begin with " + fencePrefix + ", as those of fences do"}
+		return &guard.InvalidError{Field: "key", Value: key, Want: "one that does not begin with " + fencePrefix + ", as those of fences do"}
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
@@ -83,12 +84,12 @@ func (g *Guard) Transact(ctx context.Context, operations ...types.TransactWriteI
 
 func (g *Guard) transactable(n int) error {
 	switch {
-	case g.Fault != nil:
-		return g.Fault
+	case g.Err != nil:
+		return g.Err
 	case !g.store.fenced:
-		return &guard.InvalidError{Field: "option", Value: "PerItem", Bounds: "a guard without it: Transact checks the scope's fence"}
+		return &guard.InvalidError{Field: "option", Value: "PerItem", Want: "a guard without it: Transact checks the scope's fence"}
 	case n == 0 || n > maxItems:
-		return &guard.InvalidError{Field: "number of operations", Value: strconv.Itoa(n), Bounds: fmt.Sprintf("1 to %d", maxItems)}
+		return &guard.InvalidError{Field: "number of operations", Value: strconv.Itoa(n), Want: fmt.Sprintf("1 to %d", maxItems)}
 	}
 	return nil
 }
@@ -104,17 +105,17 @@ type transaction struct {
 // run sends until it is certain what has come of it, always the same.
 func (t *transaction) run(ctx context.Context) error {
 	var last error
-	for n := range items.Races {
-		if err := items.Pause(ctx, n, last); err != nil {
+	for n := range backoff.MaxConflicts {
+		if err := backoff.Conflict(ctx, n, last); err != nil {
 			return t.unknown(err)
 		}
 		again, err := t.send(ctx)
-		if !again || t.lost == items.Sends {
+		if !again || t.lost == backoff.MaxSends {
 			return t.unknown(err)
 		}
 		last = errors.New(err.Error()) // that ctx ends while others are in the way is not their being in the way
 	}
-	return t.unknown(fmt.Errorf("%w: a transaction of %q, %d attempts, the last: %w", guard.ErrBusy, t.guard.Scope(), items.Races, last))
+	return t.unknown(fmt.Errorf("%w: a transaction of %q, %d attempts, the last: %w", guard.ErrBusy, t.guard.Scope(), backoff.MaxConflicts, last))
 }
 
 // send sends once, and says whether to do so again.
@@ -147,13 +148,13 @@ func (t *transaction) send(ctx context.Context) (again bool, err error) {
 // moved says where the fence is that a transaction was refused for. No copy of it was carried
 // out: DynamoDB would have told so; and none will be any more.
 func (t *transaction) moved(ctx context.Context, found attributes) (again bool, err error) {
-	if err := t.guard.store.moved(found); !errors.Is(err, items.ErrFence) {
+	if err := t.guard.store.moved(found); !errors.Is(err, items.ErrFenceMismatch) {
 		return false, err
 	}
 	scope := t.guard.Scope()
-	now, err := t.guard.Newest(ctx)
+	now, err := t.guard.HighestToken(ctx)
 	switch {
-	case errors.Is(err, guard.ErrFenceLost) || errors.Is(err, guard.ErrStored):
+	case errors.Is(err, guard.ErrFenceLost) || errors.Is(err, guard.ErrCorruptToken):
 		return false, err
 	case err == nil && now == t.token:
 		return true, fmt.Errorf("%w: the fence of %q moved and came back", guard.ErrBusy, scope)
@@ -168,7 +169,7 @@ func (t *transaction) unknown(err error) error {
 	if t.lost == 0 || err == nil {
 		return err
 	}
-	if errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) || errors.Is(err, items.ErrRefused) {
+	if errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) || errors.Is(err, items.ErrRejected) {
 		err = errors.New(err.Error())
 	}
 	return fmt.Errorf("%w: %d answers to a transaction of %q were lost: %w", guard.ErrUnknown, t.lost, t.guard.Scope(), err)

@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
@@ -83,13 +84,13 @@ func TestTransactAllOrNone(t *testing.T) {
 func TestTransactLostAnswers(t *testing.T) {
 	for _, repeats := range []bool{true, false} {
 		l := newLocal(t)
-		w := new(guardtest.Wire)
+		w := new(guardtest.Injector)
 		g := l.wired(scope, w, repeats)
 		ctx := holding(t, scope, 7)
 		if err := g.Claim(ctx); err != nil {
 			t.Fatal(err)
 		}
-		for key, fate := range map[string]guardtest.Fate{"answer": guardtest.LoseAnswer, "request": guardtest.LoseRequest, "late": guardtest.Late} {
+		for key, fate := range map[string]guardtest.Fault{"answer": guardtest.DropResponse, "request": guardtest.DropRequest, "late": guardtest.Delay} {
 			w.Plan(first(fate))
 			if err := g.Transact(ctx, l.add(key), l.add(key+"2")); err != nil {
 				t.Errorf("%s: %v", key, err)
@@ -100,14 +101,14 @@ func TestTransactLostAnswers(t *testing.T) {
 			l.want(key+"2", "1")
 		}
 
-		w.Plan(func(int) guardtest.Fate { return guardtest.LoseAnswer })
+		w.Plan(func(int) guardtest.Fault { return guardtest.DropResponse })
 		if err := g.Transact(ctx, l.add("never")); !errors.Is(err, guard.ErrUnknown) {
 			t.Errorf("repeats %v: got %v, want ErrUnknown", repeats, err)
 		}
 		l.want("never", "1")
 
 		// An item's condition fails, and a copy is still under way.
-		w.Plan(first(guardtest.Late))
+		w.Plan(first(guardtest.Delay))
 		err := g.Transact(ctx, l.absent("never"), l.add("b"))
 		if _, ok := errors.AsType[*ConditionError](err); !ok || !errors.Is(err, guard.ErrUnknown) {
 			t.Errorf("repeats %v: got %v, want a ConditionError that is ErrUnknown", repeats, err)
@@ -122,15 +123,15 @@ func TestTransactLostAnswers(t *testing.T) {
 // before that is told.
 func TestTransactLostThenStale(t *testing.T) {
 	for _, repeats := range []bool{true, false} {
-		for _, fate := range []guardtest.Fate{guardtest.LoseAnswer, guardtest.LoseRequest} {
+		for _, fate := range []guardtest.Fault{guardtest.DropResponse, guardtest.DropRequest} {
 			l := newLocal(t)
-			w := new(guardtest.Wire)
+			w := new(guardtest.Injector)
 			g, newer := l.wired(scope, w, repeats), l.guard(scope)
 			ctx := holding(t, scope, 7)
 			if err := g.Claim(ctx); err != nil {
 				t.Fatal(err)
 			}
-			w.Plan(func(n int) guardtest.Fate {
+			w.Plan(func(n int) guardtest.Fault {
 				switch n {
 				case 0:
 					return fate
@@ -149,7 +150,7 @@ func TestTransactLostThenStale(t *testing.T) {
 			}
 			w.Release()
 			switch err := <-answer; {
-			case fate == guardtest.LoseAnswer:
+			case fate == guardtest.DropResponse:
 				if err != nil {
 					t.Errorf("repeats %v: got %v, and it was carried out", repeats, err)
 				}
@@ -175,16 +176,16 @@ func TestTransactFence(t *testing.T) {
 	l.put(attributes{"id": text(key), "last_fencing_token": text("7")})
 	for what, err := range map[string]error{
 		"transact": g.Transact(ctx, l.add("k")), "put": g.Put(ctx, "d", nil),
-		"claim": l.guard(scope).Claim(ctx), "newest": second(g.Newest(ctx)),
+		"claim": l.guard(scope).Claim(ctx), "newest": second(g.HighestToken(ctx)),
 	} {
-		stored, ok := errors.AsType[*guard.StoredError](err)
+		stored, ok := errors.AsType[*guard.CorruptTokenError](err)
 		if !ok || stored.Key != key || stored.Value != `"7"` {
-			t.Errorf("%s: got %v, want ErrStored", what, err)
+			t.Errorf("%s: got %v, want ErrCorruptToken", what, err)
 		}
 	}
 	l.put(attributes{"id": text(key), "last_fencing_token": &types.AttributeValueMemberNULL{Value: true}})
-	if err := l.guard(scope).Claim(ctx); !errors.Is(err, guard.ErrStored) {
-		t.Errorf("got %v, want ErrStored", err)
+	if err := l.guard(scope).Claim(ctx); !errors.Is(err, guard.ErrCorruptToken) {
+		t.Errorf("got %v, want ErrCorruptToken", err)
 	}
 	l.put(attributes{"id": text(key), "last_fencing_token": number(3)})
 	if err := g.Transact(ctx, l.add("k")); !errors.Is(err, guard.ErrFenceLost) {
@@ -200,7 +201,7 @@ func TestTransactFence(t *testing.T) {
 // What is out of bounds is refused before anything is sent.
 func TestTransactBounds(t *testing.T) {
 	l := newLocal(t)
-	w := new(guardtest.Wire)
+	w := new(guardtest.Injector)
 	ctx := holding(t, scope, 7)
 	g := l.wired(scope, w, false)
 	many := make([]types.TransactWriteItem, 100)
@@ -223,8 +224,8 @@ func TestTransactBounds(t *testing.T) {
 	if err := g.Transact(ctx, many[:99]...); err != nil {
 		t.Error(err)
 	}
-	if err := g.Transact(ctx, l.add("k"), l.add("k")); !errors.Is(err, items.ErrRefused) || errors.Is(err, guard.ErrUnknown) {
-		t.Errorf("one item twice: got %v, want ErrRefused", err)
+	if err := g.Transact(ctx, l.add("k"), l.add("k")); !errors.Is(err, items.ErrRejected) || errors.Is(err, guard.ErrUnknown) {
+		t.Errorf("one item twice: got %v, want ErrRejected", err)
 	}
 }
 
@@ -232,12 +233,12 @@ func TestTransactBounds(t *testing.T) {
 // to be carried out was, once.
 func TestTransactCounts(t *testing.T) {
 	l := newLocal(t)
-	w := new(guardtest.Wire)
+	w := new(guardtest.Injector)
 	g := l.wired(scope, w, true)
 	ctx := holding(t, scope, 7)
-	w.Plan(func(n int) guardtest.Fate {
+	w.Plan(func(n int) guardtest.Fault {
 		if n%4 == 3 {
-			return guardtest.LoseAnswer
+			return guardtest.DropResponse
 		}
 		return guardtest.Pass
 	})
@@ -334,26 +335,26 @@ func TestTransactConflicts(t *testing.T) {
 		}, nil, 4},
 		{"conflicts for ever", func(_ int, r *http.Request) (*http.Response, error) {
 			return canceled(r, "None", "TransactionConflict")
-		}, guard.ErrBusy, items.Races},
+		}, guard.ErrBusy, backoff.MaxConflicts},
 		{"an earlier copy is under way", func(n int, r *http.Request) (*http.Response, error) {
 			if n < 3 {
 				return exception(r, "TransactionInProgressException", nil)
 			}
 			return answerTo(r, 200, object{})
 		}, nil, 4},
-		{"never an answer", func(_ int, r *http.Request) (*http.Response, error) { return answerTo(r, 500, object{}) }, guard.ErrUnknown, items.Sends},
+		{"never an answer", func(_ int, r *http.Request) (*http.Response, error) { return answerTo(r, 500, object{}) }, guard.ErrUnknown, backoff.MaxSends},
 		{"lost, then conflicts for ever", func(n int, r *http.Request) (*http.Response, error) {
 			if n == 0 {
 				return nil, errors.New("cut")
 			}
 			return canceled(r, "TransactionConflict", "None")
-		}, guard.ErrUnknown, items.Races},
+		}, guard.ErrUnknown, backoff.MaxConflicts},
 		{"refused", func(_ int, r *http.Request) (*http.Response, error) {
 			return exception(r, "AccessDeniedException", nil)
-		}, items.ErrRefused, 1},
+		}, items.ErrRejected, 1},
 		{"too large", func(_ int, r *http.Request) (*http.Response, error) {
 			return canceled(r, "None", "ItemCollectionSizeLimitExceeded")
-		}, items.ErrRefused, 1},
+		}, items.ErrRejected, 1},
 		{"lost, then refused", func(n int, r *http.Request) (*http.Response, error) {
 			if n == 0 {
 				return nil, errors.New("cut")
@@ -368,7 +369,7 @@ func TestTransactConflicts(t *testing.T) {
 			if !errors.Is(err, tt.want) || s.n != tt.sends || len(s.tokens) != 1 {
 				t.Errorf("%s: got %v after %d requests of %d tokens, want %v after %d of one", tt.name, err, s.n, len(s.tokens), tt.want, tt.sends)
 			}
-			if errors.Is(err, guard.ErrUnknown) && (errors.Is(err, guard.ErrBusy) || errors.Is(err, items.ErrRefused)) {
+			if errors.Is(err, guard.ErrUnknown) && (errors.Is(err, guard.ErrBusy) || errors.Is(err, items.ErrRejected)) {
 				t.Errorf("%s: %v says that nothing was changed", tt.name, err)
 			}
 		})

@@ -7,10 +7,10 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Chain finds out the order in which a store has taken writes, for one that tells none but gives
+// VersionChain finds out the order in which a store has taken writes, for one that tells none but gives
 // each write of a key a version: a write under a condition names the version that it replaces,
 // and is answered with its own. The zero Chain is empty. It is safe for concurrent use.
-type Chain struct {
+type VersionChain struct {
 	mu   sync.Mutex // guards what follows
 	keys map[string]*links
 }
@@ -27,9 +27,9 @@ type link struct {
 	token   tokens.Token
 }
 
-// Note takes down a write that the store has answered to have taken: its token, the version that
+// Record takes down a write that the store has answered to have taken: its token, the version that
 // it names as replaced (empty: it wants nothing to be there), and its own.
-func (c *Chain) Note(key, replaced, version string, t tokens.Token) {
+func (c *VersionChain) Record(key, replaced, version string, t tokens.Token) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	of := c.of(key)
@@ -37,15 +37,15 @@ func (c *Chain) Note(key, replaced, version string, t tokens.Token) {
 	of.all++
 }
 
-// NoteBlind takes down one without a condition: the order of the key's writes is not known then.
-func (c *Chain) NoteBlind(key string) {
+// RecordUnconditional takes down one without a condition: the order of the key's writes is not known then.
+func (c *VersionChain) RecordUnconditional(key string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.of(key).blind = true
 }
 
 // of are a key's writes. The caller holds mu.
-func (c *Chain) of(key string) *links {
+func (c *VersionChain) of(key string) *links {
 	if c.keys == nil {
 		c.keys = map[string]*links{}
 	}
@@ -57,7 +57,7 @@ func (c *Chain) of(key string) *links {
 
 // Tokens returns the tokens of a key's writes in their order, as History wants them; nil: it is
 // not known. It is an error of t's where one write is missing, or two replaced the same version.
-func (c *Chain) Tokens(t testing.TB, key string) (all []tokens.Token) {
+func (c *VersionChain) Tokens(t testing.TB, key string) (all []tokens.Token) {
 	t.Helper()
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -19,7 +19,7 @@ func fenceCases() []testCase {
 func fenceLost(c *trial, to tokens.Token) {
 	for _, op := range operations() {
 		for name, t := range map[string]tokens.Token{"the same": base + 5, "a higher": base + 6} {
-			if t == base+5 && (op.name == claim.name || c.store.Fenced && op.name == read.name) {
+			if t == base+5 && (op.name == claim.name || c.store.SharedFence && op.name == read.name) {
 				continue // done once, and not looked at again
 			}
 			c.key += "x"
@@ -27,14 +27,14 @@ func fenceLost(c *trial, to tokens.Token) {
 			ctx := c.under(g.Scope(), base+5)
 			c.ok(g.Put(ctx, c.key, []byte("a")), "Put")
 			c.store.Raw.SetFence(c.TB, g.Scope(), c.key, to)
-			_, before := c.store.Raw.Look(c.TB, g.Scope(), c.key)
+			_, before := c.store.Raw.Inspect(c.TB, g.Scope(), c.key)
 			err := op.do(c.under(g.Scope(), t), g, c.key)
 			c.is(err, op.name+" under "+name+" token", guard.ErrFenceLost)
 			c.isNot(err, op.name+" under "+name+" token", guard.ErrUnknown, guard.ErrStale)
 			if lost, ok := errors.AsType[*guard.FenceLostError](err); ok && (lost.Scope != g.Scope() || lost.Claimed != base+5 || lost.Found != to) {
 				c.Errorf("%s under %s token: got %+v, want claimed %v, found %v", op.name, name, lost, base+5, to)
 			}
-			if _, after := c.store.Raw.Look(c.TB, g.Scope(), c.key); string(after) != string(before) {
+			if _, after := c.store.Raw.Inspect(c.TB, g.Scope(), c.key); string(after) != string(before) {
 				c.Errorf("%s under %s token has changed %q to %q", op.name, name, before, after)
 			}
 		}

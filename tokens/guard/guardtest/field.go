@@ -32,7 +32,7 @@ func fieldCases() []testCase {
 }
 
 func adopt(c *trial) {
-	c.store.Raw.Plant(c.TB, c.key, []byte("wild"), nil)
+	c.store.Raw.Seed(c.TB, c.key, []byte("wild"), nil)
 	g := c.plain()
 	c.get(g, base+1, "wild")
 	c.ok(g.Update(c.as(base+1), c.key, func(old []byte) ([]byte, error) { return append(old, " no more"...), nil }), "Update")
@@ -40,17 +40,17 @@ func adopt(c *trial) {
 	c.is(writes[0].do(c.as(base), c.plain(), c.key), "Put under a lower token", guard.ErrStale)
 	for _, op := range writes { // without a read before
 		key := c.key + op.name
-		c.store.Raw.Plant(c.TB, key, []byte("wild"), nil)
+		c.store.Raw.Seed(c.TB, key, []byte("wild"), nil)
 		c.ok(op.do(c.as(base+1), c.plain(), key), op.name)
 		c.is(op.do(c.as(base), c.plain(), key), op.name+" under a lower token", guard.ErrStale)
 	}
 }
 
 func refuseUnfenced(c *trial) {
-	c.store.Raw.Plant(c.TB, c.key, []byte("wild"), nil)
-	g := c.open(Options{RefuseUnfenced: true})
+	c.store.Raw.Seed(c.TB, c.key, []byte("wild"), nil)
+	g := c.open(Options{RejectUnfenced: true})
 	for _, op := range c.touching() {
-		c.is(op.do(c.as(base+1), g, c.key), op.name, guard.ErrStored)
+		c.is(op.do(c.as(base+1), g, c.key), op.name, guard.ErrCorruptToken)
 	}
 	if c.data() != "wild" {
 		c.Errorf("the store has %q, want what was there", c.data())
@@ -62,7 +62,7 @@ func refuseUnfenced(c *trial) {
 // touching are the operations that look at the document: where one fence stands for all, a
 // claim does not.
 func (c *trial) touching() []operation {
-	if c.store.Fenced {
+	if c.store.SharedFence {
 		return operations()[:len(operations())-1]
 	}
 	return operations()
@@ -75,11 +75,11 @@ func adoptToken(c *trial) {
 		for _, by := range []tokens.Token{base + 5, base + 6} {
 			key := fmt.Sprint(c.key, op.name, by)
 			c.scope += "x"
-			c.store.Raw.Plant(c.TB, key, []byte("wild"), int64(base+5))
+			c.store.Raw.Seed(c.TB, key, []byte("wild"), int64(base+5))
 			for _, op := range c.touching() {
 				c.is(op.do(c.as(base+4), c.plain(), key), op.name+" under a lower token", guard.ErrStale)
 			}
-			if _, data := c.store.Raw.Look(c.TB, c.scope, key); string(data) != "wild" {
+			if _, data := c.store.Raw.Inspect(c.TB, c.scope, key); string(data) != "wild" {
 				c.Errorf("the store has %q, want what was there", data)
 			}
 			c.ok(op.do(c.as(by), c.plain(), key), op.name)
@@ -89,13 +89,13 @@ func adoptToken(c *trial) {
 }
 
 func stored(c *trial, planted any) {
-	c.store.Raw.Plant(c.TB, c.key, []byte("wild"), planted)
+	c.store.Raw.Seed(c.TB, c.key, []byte("wild"), planted)
 	g := c.plain()
 	for _, op := range c.touching() {
 		err := op.do(c.as(base+1), g, c.key)
-		c.is(err, op.name, guard.ErrStored)
+		c.is(err, op.name, guard.ErrCorruptToken)
 		c.isNot(err, op.name, guard.ErrUnknown)
-		if bad, ok := errors.AsType[*guard.StoredError](err); ok && (bad.Key != c.key || bad.Field == "" || bad.Value == "") {
+		if bad, ok := errors.AsType[*guard.CorruptTokenError](err); ok && (bad.Key != c.key || bad.Field == "" || bad.Value == "") {
 			c.Errorf("%s: got %+v, want key %q, the field and its value", op.name, bad, c.key)
 		}
 		if c.data() != "wild" {

@@ -33,15 +33,15 @@ func holderCases() []testCase {
 
 func fresh(c *trial) {
 	g := c.plain()
-	if newest, err := g.Newest(c.ctx, c.key); newest != 0 || err != nil {
-		c.Errorf("Newest of nothing: got %v (%v), want 0", newest, err)
+	if newest, err := g.HighestToken(c.ctx, c.key); newest != 0 || err != nil {
+		c.Errorf("HighestToken of nothing: got %v (%v), want 0", newest, err)
 	}
-	c.is(read.do(c.as(base+1), g, c.key), "Get of nothing", guard.ErrAbsent)
+	c.is(read.do(c.as(base+1), g, c.key), "Get of nothing", guard.ErrNotFound)
 	c.put(g, base+1, "a")
 	c.get(g, base+1, "a")
 	c.holds(base+1, "a")
-	if newest, err := g.Newest(c.ctx, c.key); newest != base+1 || err != nil {
-		c.Errorf("Newest: got %v (%v), want %v", newest, err, base+1)
+	if newest, err := g.HighestToken(c.ctx, c.key); newest != base+1 || err != nil {
+		c.Errorf("HighestToken: got %v (%v), want %v", newest, err, base+1)
 	}
 	err := g.Update(c.as(base+1), c.key+"-2", func(old []byte) ([]byte, error) {
 		if old != nil {
@@ -108,7 +108,7 @@ func greatestTokens(c *trial) {
 	c.put(g, tokens.Max-1, "a")
 	c.put(g, tokens.Max, "b")
 	c.stale(writes[0].do(c.as(tokens.Max-1), c.plain(), c.key), "Put", tokens.Max-1, tokens.Max)
-	if token, data := c.store.Raw.Look(c.TB, c.scope, c.key); token != tokens.Max || string(data) != "b" {
+	if token, data := c.store.Raw.Inspect(c.TB, c.scope, c.key); token != tokens.Max || string(data) != "b" {
 		c.Errorf("the store has %q under %v, want %q under %v", data, token, "b", tokens.Max)
 	}
 }
@@ -128,19 +128,19 @@ func badTokens(c *trial) {
 
 func writeOnce(c *trial) {
 	w := c.wire()
-	g, other := c.open(Options{WriteOnce: true, Wire: w}), c.open(Options{WriteOnce: true})
-	c.is(read.do(c.as(base+1), g, c.key), "Get of nothing", guard.ErrAbsent) // a claim is no write
-	w.Plan(func(n int) Fate { return []Fate{LoseAnswer, Pass}[min(n, 1)] })
+	g, other := c.open(Options{WriteOnce: true, Injector: w}), c.open(Options{WriteOnce: true})
+	c.is(read.do(c.as(base+1), g, c.key), "Get of nothing", guard.ErrNotFound) // a claim is no write
+	w.Plan(func(n int) Fault { return []Fault{DropResponse, Pass}[min(n, 1)] })
 	c.put(g, base+1, "once") // and the repeat of a write without an answer no second one
 	w.Plan(nil)
 	for _, op := range writes {
-		c.is(op.do(c.as(base+1), g, c.key), op.name+" again", guard.ErrWritten)
-		c.is(op.do(c.as(base+1), other, c.key), op.name+" again, by another guard", guard.ErrWritten)
+		c.is(op.do(c.as(base+1), g, c.key), op.name+" again", guard.ErrAlreadyWritten)
+		c.is(op.do(c.as(base+1), other, c.key), op.name+" again, by another guard", guard.ErrAlreadyWritten)
 	}
 	c.get(other, base+1, "once")
 	c.get(other, base+2, "once")
 	c.put(other, base+2, "twice")
-	c.is(writes[0].do(c.as(base+2), c.open(Options{WriteOnce: true}), c.key), "Put again", guard.ErrWritten)
+	c.is(writes[0].do(c.as(base+2), c.open(Options{WriteOnce: true}), c.key), "Put again", guard.ErrAlreadyWritten)
 	c.holds(base+2, "twice")
 }
 
@@ -149,7 +149,7 @@ func deleted(c *trial) {
 	c.put(knows, base+1, "a")
 	c.put(g, base+2, "b")
 	c.ok(g.Delete(c.as(base+2), c.key), "Delete")
-	c.is(read.do(c.as(base+2), g, c.key), "Get of what was deleted", guard.ErrAbsent)
+	c.is(read.do(c.as(base+2), g, c.key), "Get of what was deleted", guard.ErrNotFound)
 	c.holds(base+2, "")
 	for _, op := range operations() {
 		c.stale(op.do(c.as(base+1), c.plain(), c.key), op.name+" after the deletion", base+1, base+2)
@@ -187,13 +187,13 @@ func several(c *trial) {
 			c.Errorf("Get %q: got %q (%v), want its own data", k, got, err)
 		}
 	}
-	if newest, err := g.Newest(c.ctx, all...); newest != base+2 || err != nil {
-		c.Errorf("Newest: got %v (%v), want %v", newest, err, base+2)
+	if newest, err := g.HighestToken(c.ctx, all...); newest != base+2 || err != nil {
+		c.Errorf("HighestToken: got %v (%v), want %v", newest, err, base+2)
 	}
-	if !c.store.Fenced {
+	if !c.store.SharedFence {
 		c.is(g.Claim(c.as(base+2)), "Claim of no key", guard.ErrInvalid)
-		_, err := g.Newest(c.ctx)
-		c.is(err, "Newest of no key", guard.ErrInvalid)
+		_, err := g.HighestToken(c.ctx)
+		c.is(err, "HighestToken of no key", guard.ErrInvalid)
 	}
 }
 

@@ -54,7 +54,7 @@ func writers(c *trial, existing bool) {
 	seed := rand.Uint64()
 	c.Logf("seed %d", seed)
 	w, many := c.wire(), cmp.Or(c.store.MinInFlight, 16)
-	w.Plan(func(n int) Fate {
+	w.Plan(func(n int) Fault {
 		if n < many {
 			return Hold
 		}
@@ -64,21 +64,21 @@ func writers(c *trial, existing bool) {
 	var all sync.WaitGroup
 	r := new(record)
 	for _, i := range rand.New(rand.NewPCG(seed, 0)).Perm(crowd) {
-		g := c.open(Options{Wire: w})
+		g := c.open(Options{Injector: w})
 		all.Go(func() { c.writeTwice(g, base+1+tokens.Token(i), r) })
 	}
 	c.gate(w, many)
 	all.Wait()
 	watch()
 	c.holds(base+crowd, fmt.Sprintf("%v again", base+crowd))
-	if w.Most() < many {
-		c.Errorf("%d requests were on their way at once, want %d", w.Most(), many)
+	if w.MaxInFlight() < many {
+		c.Errorf("%d requests were on their way at once, want %d", w.MaxInFlight(), many)
 	}
 	c.checkHistory()
 }
 
 // gate lets many requests go at once when they are there.
-func (c *trial) gate(w *Wire, many int) {
+func (c *trial) gate(w *Injector, many int) {
 	ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
 	defer cancel()
 	if err := w.Await(ctx, many); err != nil {
@@ -113,7 +113,7 @@ func (c *trial) watch() (end func()) {
 	done := c.start(func() error {
 		var last tokens.Token
 		for !ended.Load() && c.ctx.Err() == nil {
-			now, _ := c.store.Raw.Look(c.TB, c.scope, c.key)
+			now, _ := c.store.Raw.Inspect(c.TB, c.scope, c.key)
 			if now < last {
 				return fmt.Errorf("a reader saw the token fall from %v to %v", last, now)
 			}
@@ -159,9 +159,9 @@ func updates(c *trial) {
 
 func lossyUpdates(c *trial, repeats bool) {
 	w := c.wire()
-	w.Plan(func(n int) Fate {
+	w.Plan(func(n int) Fault {
 		if n%4 == 3 {
-			return LoseAnswer
+			return DropResponse
 		}
 		return Pass
 	})
@@ -174,11 +174,11 @@ func lossyUpdates(c *trial, repeats bool) {
 
 // incrementAll makes 64 increments under one token, by 8 guards, and returns how many were
 // saved, and of how many that is not known.
-func (c *trial) incrementAll(w *Wire, repeats bool) (saved, unknown int) {
+func (c *trial) incrementAll(w *Injector, repeats bool) (saved, unknown int) {
 	var mu sync.Mutex // guards saved and unknown
 	var all sync.WaitGroup
 	for range 8 {
-		g := c.open(Options{Wire: w, Repeats: repeats})
+		g := c.open(Options{Injector: w, Retries: repeats})
 		for range crowd / 8 {
 			all.Go(func() {
 				err := increment(c.as(base+1), g, c.key)

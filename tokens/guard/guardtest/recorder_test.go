@@ -43,7 +43,7 @@ func TestCaseNames(t *testing.T) {
 		}
 		seen[c.name] = true
 	}
-	for _, m := range []Mutant{NoCondition, ReadThenWrite, PlainFence, NoClaim, NoWriteID} {
+	for _, m := range []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim, NoWriteID} {
 		if !slices.ContainsFunc(cases(), func(c testCase) bool { return slices.Contains(c.finds, m) }) {
 			t.Errorf("no case is there to find %q", m)
 		}

@@ -10,9 +10,9 @@ import (
 // Store is a store under test, empty or not: every case uses scopes and keys of its own.
 type Store struct {
 	Name string
-	// Fenced says that one fence stands for all documents of a scope; else each has a
+	// SharedFence says that one fence stands for all documents of a scope; else each has a
 	// token of its own.
-	Fenced bool
+	SharedFence bool
 	// Open returns a guard with a connection and a memory of its own, as another process
 	// would have them. It is closed when t ends.
 	Open func(t testing.TB, o Options) guard.Documents
@@ -31,12 +31,12 @@ type Store struct {
 type Options struct {
 	Scope                     string
 	Field                     string // of the token; empty: the default
-	WriteOnce, RefuseUnfenced bool
-	// Wire stands between the guard and the store; nil: nothing does.
-	Wire *Wire
-	// Repeats says that the client library repeats what got no answer, as it does by
+	WriteOnce, RejectUnfenced bool
+	// Injector stands between the guard and the store; nil: nothing does.
+	Injector *Injector
+	// Retries says that the client library repeats what got no answer, as it does by
 	// default; else it does not.
-	Repeats bool
+	Retries bool
 	// Down has the guard connect to an address at which nobody listens.
 	Down bool
 	// Mutant is a fault that is planted in the requests, after the guard has made them.
@@ -54,8 +54,8 @@ const (
 	// ReadThenWrite removes it too, but has a read of the token before each write refuse a
 	// lower one: the recipe that most people use.
 	ReadThenWrite Mutant = "read, then write"
-	// PlainFence reads the fence without its lock.
-	PlainFence Mutant = "fence without lock"
+	// UnlockedFence reads the fence without its lock.
+	UnlockedFence Mutant = "fence without lock"
 	// NoClaim answers claims without doing anything. What a claim would have left is left by
 	// the first write: a guard that cannot write shows nothing.
 	NoClaim Mutant = "no claim"
@@ -65,13 +65,13 @@ const (
 
 // Raw reads and writes a store past any guard, as people and old programs do.
 type Raw interface {
-	// Plant makes key a document of data, with token in the token's field: nil (no such
+	// Seed makes key a document of data, with token in the token's field: nil (no such
 	// field), an int64, a float64 or a string. There is neither a scope nor a write id.
 	// A store that cannot hold such a value skips t.
-	Plant(t testing.TB, key string, data []byte, token any)
-	// Look returns what a key has; token is 0 where there is none or what is none, data is nil
+	Seed(t testing.TB, key string, data []byte, token any)
+	// Inspect returns what a key has; token is 0 where there is none or what is none, data is nil
 	// where there is nothing or a tombstone. It may be called by any goroutine.
-	Look(t testing.TB, scope, key string) (token tokens.Token, data []byte)
+	Inspect(t testing.TB, scope, key string) (token tokens.Token, data []byte)
 	// SetFence sets the fence of a scope, of key where each document has its own token, to a
 	// token; 0 deletes it.
 	SetFence(t testing.TB, scope, key string, token tokens.Token)

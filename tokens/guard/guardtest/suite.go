@@ -67,7 +67,7 @@ func skipped(s Store, c testCase) string {
 	if reason := s.Skips[c.name]; reason != "" {
 		return reason
 	}
-	if c.fenced && !s.Fenced {
+	if c.fenced && !s.SharedFence {
 		return "each document has a token of its own"
 	}
 	return ""

@@ -13,13 +13,13 @@ import (
 // past is a memory.Store past any guard.
 type past struct{ *memory.Store }
 
-func (past) Plant(t testing.TB, _ string, _ []byte, _ any) { t.Skip("not in these tests") }
+func (past) Seed(t testing.TB, _ string, _ []byte, _ any) { t.Skip("not in these tests") }
 
 func (past) SetFence(t testing.TB, _, _ string, _ tokens.Token) { t.Skip("not in these tests") }
 
-func (p past) Look(t testing.TB, scope, key string) (tokens.Token, []byte) {
+func (p past) Inspect(t testing.TB, scope, key string) (tokens.Token, []byte) {
 	g := memory.New(p.Store, scope)
-	newest, err := g.Newest(t.Context())
+	newest, err := g.HighestToken(t.Context())
 	if newest == 0 || err != nil {
 		return 0, nil
 	}
@@ -50,7 +50,7 @@ func TestHunt(t *testing.T) {
 		"no mutant":                   {good, "was not found in 5 rounds"},
 		"a guard that does not write": {func(t testing.TB, o Options) guard.Documents { return unable{good(t, o)} }, "does not serve a single holder any more: Put "},
 	} {
-		how, err := hunt(t, Store{Name: name, Fenced: true, Open: tt.open, Raw: past{store}}, planted)
+		how, err := hunt(t, Store{Name: name, SharedFence: true, Open: tt.open, Raw: past{store}}, planted)
 		if err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("%s: got %q, %v, want that it %s", name, how, err, tt.want)
 		}

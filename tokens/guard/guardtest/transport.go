@@ -11,12 +11,12 @@ import (
 // Transport is a Wire in the place of an HTTP client's transport: requests of which writes
 // says so get their fates, all others go to base as they are. Bodies are kept in memory,
 // so that a request can be carried out when its caller is gone.
-func (w *Wire) Transport(base http.RoundTripper, writes func(*http.Request) bool) http.RoundTripper {
+func (w *Injector) Transport(base http.RoundTripper, writes func(*http.Request) bool) http.RoundTripper {
 	return &wireTransport{wire: w, base: base, writes: writes}
 }
 
 type wireTransport struct {
-	wire   *Wire
+	wire   *Injector
 	base   http.RoundTripper
 	writes func(*http.Request) bool
 }

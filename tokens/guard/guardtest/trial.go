@@ -30,7 +30,7 @@ type trial struct {
 	mutant     Mutant
 	ctx        context.Context
 	scope, key string
-	wires      []*Wire
+	wires      []*Injector
 	group      sync.WaitGroup
 }
 
@@ -59,16 +59,16 @@ func (c *trial) open(o Options) guard.Documents {
 func (c *trial) plain() guard.Documents { return c.open(Options{}) }
 
 // wire returns a wire that is released when the trial ends.
-func (c *trial) wire() *Wire {
-	w := new(Wire)
+func (c *trial) wire() *Injector {
+	w := new(Injector)
 	c.wires = append(c.wires, w)
 	return w
 }
 
 // wired returns a guard over a wire.
-func (c *trial) wired(repeats bool) (guard.Documents, *Wire) {
+func (c *trial) wired(repeats bool) (guard.Documents, *Injector) {
 	w := c.wire()
-	return c.open(Options{Wire: w, Repeats: repeats}), w
+	return c.open(Options{Injector: w, Retries: repeats}), w
 }
 
 // as returns the context of a holder.
@@ -80,7 +80,7 @@ func (c *trial) as(t tokens.Token) context.Context {
 // the document is there and has its own. An absent document is not touched.
 func (c *trial) claim(g guard.Documents, t tokens.Token) {
 	c.Helper()
-	if c.store.Fenced {
+	if c.store.SharedFence {
 		c.ok(g.Claim(c.as(t)), "Claim")
 	}
 }
@@ -106,7 +106,7 @@ func (c *trial) get(g guard.Documents, t tokens.Token, data string) {
 // greater claim, and data; "": nothing.
 func (c *trial) holds(t tokens.Token, data string) {
 	c.Helper()
-	token, got := c.store.Raw.Look(c.TB, c.scope, c.key)
+	token, got := c.store.Raw.Inspect(c.TB, c.scope, c.key)
 	if token < t || string(got) != data {
 		c.Errorf("the store has %q under %v, want %q under %v", got, token, data, t)
 	}
@@ -115,7 +115,7 @@ func (c *trial) holds(t tokens.Token, data string) {
 // data is what the store has under the trial's key.
 func (c *trial) data() string {
 	c.Helper()
-	_, data := c.store.Raw.Look(c.TB, c.scope, c.key)
+	_, data := c.store.Raw.Inspect(c.TB, c.scope, c.key)
 	return string(data)
 }
 

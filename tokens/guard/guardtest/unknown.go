@@ -12,25 +12,25 @@ import (
 // unknownCases are about requests without an answer.
 func unknownCases() []testCase {
 	return slices.Concat(
-		bothRepeats(testCase{name: "lost request"}, func(c *trial, repeats bool) { lost(c, repeats, LoseRequest) }),
-		bothRepeats(testCase{name: "lost answer"}, func(c *trial, repeats bool) { lost(c, repeats, LoseAnswer) }),
+		bothRepeats(testCase{name: "lost request"}, func(c *trial, repeats bool) { lost(c, repeats, DropRequest) }),
+		bothRepeats(testCase{name: "lost answer"}, func(c *trial, repeats bool) { lost(c, repeats, DropResponse) }),
 		bothRepeats(testCase{name: "late write, then one of the same token", finds: []Mutant{NoWriteID, NoCondition, ReadThenWrite}}, lateThenSame),
 		bothRepeats(testCase{name: "late write, then a newer claim", finds: []Mutant{NoCondition, ReadThenWrite, NoClaim}}, lateThenNewer),
 		bothRepeats(testCase{name: "late claim"}, lateClaim),
 		bothRepeats(testCase{name: "unknown update, then another", finds: []Mutant{NoWriteID}}, unknownUpdate),
-		bothRepeats(testCase{name: "unknown write, then a newer claim"}, func(c *trial, repeats bool) { unknownThenNewer(c, repeats, Late) }),
-		bothRepeats(testCase{name: "saved without an answer, then a newer write"}, func(c *trial, repeats bool) { unknownThenNewer(c, repeats, LoseAnswer) }),
+		bothRepeats(testCase{name: "unknown write, then a newer claim"}, func(c *trial, repeats bool) { unknownThenNewer(c, repeats, Delay) }),
+		bothRepeats(testCase{name: "saved without an answer, then a newer write"}, func(c *trial, repeats bool) { unknownThenNewer(c, repeats, DropResponse) }),
 		[]testCase{{name: "context ends on the way", run: endsOnTheWay}},
 	)
 }
 
 // only gives the first requests these fates, and the last of them to all that follow.
-func only(fates ...Fate) func(int) Fate {
-	return func(n int) Fate { return fates[min(n, len(fates)-1)] }
+func only(fates ...Fault) func(int) Fault {
+	return func(n int) Fault { return fates[min(n, len(fates)-1)] }
 }
 
 // lost has the first request of each call get no answer.
-func lost(c *trial, repeats bool, fate Fate) {
+func lost(c *trial, repeats bool, fate Fault) {
 	g, w := c.wired(repeats)
 	for _, t := range []tokens.Token{base + 1, base + 2} { // a document that is absent, and one that is there
 		for i, do := range []func() error{
@@ -38,7 +38,7 @@ func lost(c *trial, repeats bool, fate Fate) {
 			func() error { return g.Put(c.as(t), c.key, []byte("1")) },
 			func() error { return g.Put(c.as(t), c.key, []byte("5")) },
 			func() error { return increment(c.as(t), g, c.key) },
-			func() error { return increment(c.as(t), c.open(Options{Wire: w, Repeats: repeats}), c.key) },
+			func() error { return increment(c.as(t), c.open(Options{Injector: w, Retries: repeats}), c.key) },
 		} {
 			w.Plan(only(fate, Pass))
 			c.ok(do(), fmt.Sprintf("call %d under %v", i, t))
@@ -52,9 +52,9 @@ func lost(c *trial, repeats bool, fate Fate) {
 
 // unanswered makes a call whose first request has a fate and whose others are all lost,
 // until its context ends. What has come of it must be unknown.
-func (c *trial) unanswered(w *Wire, fate Fate, ctx context.Context, call func(context.Context) error) {
+func (c *trial) unanswered(w *Injector, fate Fault, ctx context.Context, call func(context.Context) error) {
 	c.Helper()
-	w.Plan(only(fate, LoseRequest))
+	w.Plan(only(fate, DropRequest))
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c.group.Go(func() {
@@ -79,7 +79,7 @@ func lateThenSame(c *trial, repeats bool) {
 				}
 				g, w := c.wired(repeats)
 				c.claim(g, base+1)
-				c.unanswered(w, Late, c.as(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
+				c.unanswered(w, Delay, c.as(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
 				later := g
 				if !sameGuard {
 					later = c.plain()
@@ -109,13 +109,13 @@ func lateThenNewer(c *trial, repeats bool) {
 			}
 			g, w := c.wired(repeats)
 			c.claim(g, base+1)
-			c.unanswered(w, Late, c.as(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
+			c.unanswered(w, Delay, c.as(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
 			newer := c.plain()
 			got, err := newer.Get(c.as(base+2), c.key)
 			if existing {
 				c.ok(err, "Get of the newer")
 			} else {
-				c.is(err, "Get of the newer", guard.ErrAbsent)
+				c.is(err, "Get of the newer", guard.ErrNotFound)
 			}
 			w.Release()
 			if c.data() != want || string(got) != want {
@@ -132,7 +132,7 @@ func lateThenNewer(c *trial, repeats bool) {
 func lateClaim(c *trial, repeats bool) {
 	c.put(c.plain(), base+1, "a")
 	g, w := c.wired(repeats)
-	w.Plan(only(Late, LoseRequest))
+	w.Plan(only(Delay, DropRequest))
 	ctx, cancel := context.WithCancel(c.as(base + 2))
 	defer cancel()
 	c.group.Go(func() {
@@ -147,8 +147,8 @@ func lateClaim(c *trial, repeats bool) {
 	c.ok(newer.Claim(c.as(base+3), c.key), "Claim of the newer")
 	w.Plan(nil)
 	w.Release()
-	if newest, err := c.plain().Newest(c.ctx, c.key); newest != base+3 || err != nil {
-		c.Errorf("Newest after a late claim: got %v (%v), want %v", newest, err, base+3)
+	if newest, err := c.plain().HighestToken(c.ctx, c.key); newest != base+3 || err != nil {
+		c.Errorf("HighestToken after a late claim: got %v (%v), want %v", newest, err, base+3)
 	}
 	c.is(read.do(c.as(base+2), g, c.key), "Get of the older", guard.ErrStale)
 	c.get(newer, base+3, "a")
@@ -156,7 +156,7 @@ func lateClaim(c *trial, repeats bool) {
 
 // unknownUpdate has an increment land late or not at all, beside one that is saved.
 func unknownUpdate(c *trial, repeats bool) {
-	for _, fate := range []Fate{Late, LoseAnswer, LoseRequest} {
+	for _, fate := range []Fault{Delay, DropResponse, DropRequest} {
 		c.key += "x"
 		c.ok(increment(c.as(base+1), c.plain(), c.key), "Update")
 		g, w := c.wired(repeats)
@@ -173,7 +173,7 @@ func unknownUpdate(c *trial, repeats bool) {
 }
 
 // unknownThenNewer has a newer holder come while it is not known what has come of a write.
-func unknownThenNewer(c *trial, repeats bool, fate Fate) {
+func unknownThenNewer(c *trial, repeats bool, fate Fault) {
 	for _, op := range writes {
 		c.key, c.scope = c.key+"x", c.scope+"x"
 		c.put(c.plain(), base+1, "before")
@@ -186,14 +186,14 @@ func unknownThenNewer(c *trial, repeats bool, fate Fate) {
 		}
 		newer := c.plain()
 		c.ok(newer.Claim(c.as(base+2), c.key), "Claim of the newer")
-		if fate == LoseAnswer {
+		if fate == DropResponse {
 			c.put(newer, base+2, "newer")
 		}
 		before := c.data()
 		w.Release()
 		err := <-answer
 		// A store that knows again what it has carried out may tell that it was.
-		if fate != LoseAnswer || err != nil {
+		if fate != DropResponse || err != nil {
 			c.is(err, op.name+" that may have been saved before the newer one came", guard.ErrStale, guard.ErrUnknown)
 		}
 		if c.data() != before {

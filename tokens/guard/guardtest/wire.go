@@ -9,35 +9,35 @@ import (
 	"time"
 )
 
-// Fate is what happens to one request that writes.
-type Fate int
+// Fault is what happens to one request that writes.
+type Fault int
 
 // The fates.
 const (
-	Pass Fate = iota
-	// LoseRequest: it does not come to the store, and the caller gets an error.
-	LoseRequest
-	// LoseAnswer: it is carried out, and the caller gets an error.
-	LoseAnswer
-	// Late: the caller gets an error; the request is carried out when Release is called.
-	Late
+	Pass Fault = iota
+	// DropRequest: it does not come to the store, and the caller gets an error.
+	DropRequest
+	// DropResponse: it is carried out, and the caller gets an error.
+	DropResponse
+	// Delay: the caller gets an error; the request is carried out when Release is called.
+	Delay
 	// Hold: the request is carried out when Release is called, and the caller waits for its
 	// answer. If its context ends before that, the request has become a late one.
 	Hold
 )
 
-// ErrCut is what a caller gets instead of an answer. It does not tell whether the request
+// ErrDisconnected is what a caller gets instead of an answer. It does not tell whether the request
 // was carried out.
-var ErrCut = errors.New("the connection was cut")
+var ErrDisconnected = errors.New("the connection was cut")
 
 // patience bounds how long a request may take that nobody waits for any more.
 const patience = 30 * time.Second
 
-// Wire stands between a guard and its store, and gives the requests that write their
+// Injector stands between a guard and its store, and gives the requests that write their
 // fates. The zero Wire lets all pass. It is safe for concurrent use.
-type Wire struct {
+type Injector struct {
 	mu       sync.Mutex // guards what follows
-	plan     func(n int) Fate
+	plan     func(n int) Fault
 	n        int // requests since Plan
 	inFlight int
 	most     int
@@ -48,7 +48,7 @@ type Wire struct {
 
 // Plan gives the n-th request from now on (from 0) its fate; nil: all pass. What is held
 // or late already remains so.
-func (w *Wire) Plan(plan func(n int) Fate) {
+func (w *Injector) Plan(plan func(n int) Fault) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.plan, w.n = plan, 0
@@ -57,21 +57,21 @@ func (w *Wire) Plan(plan func(n int) Fate) {
 // Do carries out a request that writes, by send, which may be called later, by another
 // goroutine and with another context. An adapter calls it for each attempt, those that the
 // client library makes by itself too. What send sets may be read only after Do has
-// returned nil, or what is no ErrCut while ctx lasts.
-func (w *Wire) Do(ctx context.Context, send func(context.Context) error) error {
+// returned nil, or what is no ErrDisconnected while ctx lasts.
+func (w *Injector) Do(ctx context.Context, send func(context.Context) error) error {
 	fate, released := w.arrive(ctx, send)
 	defer w.leave()
 	switch fate {
-	case LoseRequest:
-		return ErrCut
-	case LoseAnswer:
+	case DropRequest:
+		return ErrDisconnected
+	case DropResponse:
 		w.later(ctx, send)()
-		return ErrCut
-	case Late:
-		return ErrCut
+		return ErrDisconnected
+	case Delay:
+		return ErrDisconnected
 	case Hold:
 		if !w.wait(ctx, released, send) {
-			return fmt.Errorf("%w: %w", ErrCut, context.Cause(ctx))
+			return fmt.Errorf("%w: %w", ErrDisconnected, context.Cause(ctx))
 		}
 	}
 	return send(ctx)
@@ -79,14 +79,14 @@ func (w *Wire) Do(ctx context.Context, send func(context.Context) error) error {
 
 // arrive counts a request in, and returns its fate; if that is Hold, with the channel that
 // Release closes.
-func (w *Wire) arrive(ctx context.Context, send func(context.Context) error) (fate Fate, released chan struct{}) {
+func (w *Injector) arrive(ctx context.Context, send func(context.Context) error) (fate Fault, released chan struct{}) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.plan != nil {
 		fate = w.plan(w.n)
 	}
 	switch fate {
-	case Late:
+	case Delay:
 		w.late = append(w.late, w.later(ctx, send))
 	case Hold:
 		released = make(chan struct{})
@@ -102,14 +102,14 @@ func (w *Wire) arrive(ctx context.Context, send func(context.Context) error) (fa
 	return fate, released
 }
 
-func (w *Wire) leave() {
+func (w *Injector) leave() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.inFlight--
 }
 
 // later returns a function that carries a request out when its caller is gone.
-func (w *Wire) later(ctx context.Context, send func(context.Context) error) func() {
+func (w *Injector) later(ctx context.Context, send func(context.Context) error) func() {
 	return func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
 		defer cancel()
@@ -119,7 +119,7 @@ func (w *Wire) later(ctx context.Context, send func(context.Context) error) func
 
 // wait returns true when a held request is released. If ctx ends first, it makes it a late
 // one, and returns false.
-func (w *Wire) wait(ctx context.Context, released chan struct{}, send func(context.Context) error) bool {
+func (w *Injector) wait(ctx context.Context, released chan struct{}, send func(context.Context) error) bool {
 	select {
 	case <-released:
 		return true
@@ -138,7 +138,7 @@ func (w *Wire) wait(ctx context.Context, released chan struct{}, send func(conte
 
 // Release carries out all late requests, one after the other, and lets go those that are
 // held, all at once. It does not wait for those.
-func (w *Wire) Release() {
+func (w *Injector) Release() {
 	w.mu.Lock()
 	late, held := w.late, w.held
 	w.late, w.held = nil, nil
@@ -152,7 +152,7 @@ func (w *Wire) Release() {
 }
 
 // Await returns when n requests have arrived since Plan, or with an error when ctx ends.
-func (w *Wire) Await(ctx context.Context, n int) error {
+func (w *Injector) Await(ctx context.Context, n int) error {
 	for {
 		w.mu.Lock()
 		seen := w.n
@@ -173,14 +173,14 @@ func (w *Wire) Await(ctx context.Context, n int) error {
 }
 
 // Count is how many requests have arrived since Plan.
-func (w *Wire) Count() int {
+func (w *Injector) Count() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.n
 }
 
-// Most is how many requests were on their way at the same time at most.
-func (w *Wire) Most() int {
+// MaxInFlight is how many requests were on their way at the same time at most.
+func (w *Injector) MaxInFlight() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.most

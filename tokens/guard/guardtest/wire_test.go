@@ -18,19 +18,19 @@ import (
 
 func TestFates(t *testing.T) {
 	for _, c := range []struct {
-		fate             Fate
+		fate             Fault
 		sent, after      int // before and after Release
 		wantErr, waiting bool
 	}{
 		{fate: Pass, sent: 1, after: 1},
-		{fate: LoseRequest, wantErr: true},
-		{fate: LoseAnswer, sent: 1, after: 1, wantErr: true},
-		{fate: Late, after: 1, wantErr: true},
+		{fate: DropRequest, wantErr: true},
+		{fate: DropResponse, sent: 1, after: 1, wantErr: true},
+		{fate: Delay, after: 1, wantErr: true},
 		{fate: Hold, after: 1, waiting: true},
 	} {
 		bubble.Test(t, func(t *testing.T) {
-			var w Wire
-			w.Plan(func(int) Fate { return c.fate })
+			var w Injector
+			w.Plan(func(int) Fault { return c.fate })
 			sent := 0
 			answer := make(chan error, 1)
 			go func() { answer <- w.Do(t.Context(), func(context.Context) error { sent++; return nil }) }()
@@ -46,7 +46,7 @@ func TestFates(t *testing.T) {
 			if sent != c.after {
 				t.Errorf("fate %d: sent %d times after Release, want %d", c.fate, sent, c.after)
 			}
-			if err := <-answer; errors.Is(err, ErrCut) != c.wantErr {
+			if err := <-answer; errors.Is(err, ErrDisconnected) != c.wantErr {
 				t.Errorf("fate %d: got %v, cut: want %v", c.fate, err, c.wantErr)
 			}
 		})
@@ -54,8 +54,8 @@ func TestFates(t *testing.T) {
 }
 
 func TestHeldRequestOfEndedContextIsCarriedOutLater(t *testing.T) {
-	var w Wire
-	w.Plan(func(int) Fate { return Hold })
+	var w Injector
+	w.Plan(func(int) Fault { return Hold })
 	ctx, cancel := context.WithCancel(t.Context())
 	answer, sent := make(chan error), 0
 	go func() {
@@ -65,8 +65,8 @@ func TestHeldRequestOfEndedContextIsCarriedOutLater(t *testing.T) {
 		t.Fatal(err)
 	}
 	cancel()
-	if err := <-answer; !errors.Is(err, ErrCut) || !errors.Is(err, context.Canceled) {
-		t.Errorf("got %v, want both ErrCut and the context's", err)
+	if err := <-answer; !errors.Is(err, ErrDisconnected) || !errors.Is(err, context.Canceled) {
+		t.Errorf("got %v, want both ErrDisconnected and the context's", err)
 	}
 	if w.Release(); sent != 1 {
 		t.Errorf("sent %d times, want once", sent)
@@ -74,8 +74,8 @@ func TestHeldRequestOfEndedContextIsCarriedOutLater(t *testing.T) {
 }
 
 func TestMostCountsWhatIsHeld(t *testing.T) {
-	var w Wire
-	w.Plan(func(int) Fate { return Hold })
+	var w Injector
+	w.Plan(func(int) Fault { return Hold })
 	var group sync.WaitGroup
 	for range 16 {
 		group.Go(func() { _ = w.Do(t.Context(), func(context.Context) error { return nil }) })
@@ -85,8 +85,8 @@ func TestMostCountsWhatIsHeld(t *testing.T) {
 	}
 	w.Release()
 	group.Wait()
-	if w.Most() != 16 || w.Count() != 16 {
-		t.Errorf("got most %d, count %d, want 16", w.Most(), w.Count())
+	if w.MaxInFlight() != 16 || w.Count() != 16 {
+		t.Errorf("got most %d, count %d, want 16", w.MaxInFlight(), w.Count())
 	}
 }
 
@@ -101,9 +101,9 @@ func TestTransport(t *testing.T) {
 		fmt.Fprintf(w, "answer %d", len(got))
 	}))
 	defer server.Close()
-	var w Wire
-	fates := []Fate{Pass, LoseAnswer, Late, LoseRequest}
-	w.Plan(func(n int) Fate { return fates[n] })
+	var w Injector
+	fates := []Fault{Pass, DropResponse, Delay, DropRequest}
+	w.Plan(func(n int) Fault { return fates[n] })
 	client := &http.Client{Transport: w.Transport(server.Client().Transport, func(r *http.Request) bool { return r.Method == http.MethodPut })}
 	put := func(body string) error {
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodPut, server.URL, strings.NewReader(body))
@@ -121,7 +121,7 @@ func TestTransport(t *testing.T) {
 		return nil
 	}
 	for i, fate := range fates {
-		if err := put(fmt.Sprint(i)); errors.Is(err, ErrCut) != (fate != Pass) {
+		if err := put(fmt.Sprint(i)); errors.Is(err, ErrDisconnected) != (fate != Pass) {
 			t.Errorf("fate %d: got %v", fate, err)
 		}
 	}

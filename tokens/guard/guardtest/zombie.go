@@ -15,8 +15,8 @@ func zombieCases() []testCase {
 		{name: "claim before read", run: claimBeforeRead, finds: []Mutant{NoClaim, NoCondition}},
 		{name: "claim before read of nothing", run: claimBeforeReadOfNothing, finds: []Mutant{NoClaim, NoCondition}},
 		{name: "claim covers all documents", run: claimCovers, fenced: true, finds: []Mutant{NoClaim, NoCondition}},
-		{name: "write held on its way", run: func(c *trial) { held(c, false) }, finds: []Mutant{NoCondition, ReadThenWrite, PlainFence, NoClaim}},
-		{name: "first write held on its way", run: func(c *trial) { held(c, true) }, finds: []Mutant{NoCondition, ReadThenWrite, PlainFence, NoClaim}},
+		{name: "write held on its way", run: func(c *trial) { held(c, false) }, finds: []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim}},
+		{name: "first write held on its way", run: func(c *trial) { held(c, true) }, finds: []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim}},
 	}
 }
 
@@ -39,12 +39,12 @@ func claimBeforeRead(c *trial) {
 
 func claimBeforeReadOfNothing(c *trial) {
 	newer := c.plain()
-	c.is(read.do(c.as(base+2), newer, c.key), "Get of nothing", guard.ErrAbsent)
+	c.is(read.do(c.as(base+2), newer, c.key), "Get of nothing", guard.ErrNotFound)
 	for _, op := range writes {
 		c.is(op.do(c.as(base+1), c.plain(), c.key), op.name+" by a zombie", guard.ErrStale)
 	}
 	c.holds(0, "")
-	c.is(read.do(c.as(base+2), newer, c.key), "Get of nothing", guard.ErrAbsent)
+	c.is(read.do(c.as(base+2), newer, c.key), "Get of nothing", guard.ErrNotFound)
 }
 
 // claimCovers also what the newer holder has not touched.
@@ -71,7 +71,7 @@ func held(c *trial, first bool) {
 			c.get(older, base+1, "a")
 			c.put(older, base+1, "a")
 		}
-		w.Plan(func(n int) Fate {
+		w.Plan(func(n int) Fault {
 			if n == at {
 				return Hold
 			}
@@ -89,7 +89,7 @@ func held(c *trial, first bool) {
 }
 
 // meet has a newer holder read while the older one's request is held, and lets that go then.
-func (c *trial) meet(w *Wire, wrote <-chan error) {
+func (c *trial) meet(w *Injector, wrote <-chan error) {
 	newer := c.plain()
 	var got []byte
 	readIt := c.start(func() (err error) {
@@ -127,7 +127,7 @@ func (c *trial) start(f func() error) <-chan error {
 
 // arrived waits until n requests have arrived at a wire, or until all is answered without.
 // Then it returns false.
-func (c *trial) arrived(w *Wire, n int, answer <-chan error) bool {
+func (c *trial) arrived(w *Injector, n int, answer <-chan error) bool {
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
 	come := c.start(func() error { return w.Await(ctx, n) })

@@ -36,7 +36,7 @@
 //
 //	fence := sqlguard.New(db, sqlguard.PostgreSQL, "nightly-billing") // or any other guard, shared by all replicas
 //	guarded := httpguard.New(
-//		httpguard.Fixed("nightly-billing"),
+//		httpguard.FixedScope("nightly-billing"),
 //		func(string) guard.Guard { return fence })
 //	http.Handle("/invoices/", guarded(invoices))
 //
@@ -50,7 +50,7 @@
 //		resp, err := api.Do(req) // with the token of ctx
 //		...
 //		defer resp.Body.Close()
-//		if err := httpguard.ErrorOf(resp); err != nil {
+//		if err := httpguard.ErrorFromResponse(resp); err != nil {
 //			return err // *guard.StaleError: somebody else holds the lease
 //		}
 //		... // any other status, a 500 say, is the service's own

@@ -43,7 +43,7 @@ func TestDocsCurl(t *testing.T) {
 	}
 	g := memory.New(memory.NewStore(), "nightly-billing")
 	var saved []string
-	guarded := httpguard.New(httpguard.Fixed(g.Scope()), func(string) guard.Guard { return g }, httpguard.Key("fence"))
+	guarded := httpguard.New(httpguard.FixedScope(g.Scope()), func(string) guard.Guard { return g }, httpguard.Key("fence"))
 	s := httptest.NewServer(guarded(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		saved = append(saved, r.Method+" "+r.URL.Path+" "+string(body))
@@ -86,7 +86,7 @@ func runCurl(t *testing.T, command, token string) (code int, out []byte) {
 	}
 	cmd := exec.CommandContext(t.Context(), "sh", "-c", command)
 	cmd.Dir = folder
-	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), guard.EnvToken + "=" + token}
+	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "COORDD_FENCING_TOKEN=" + token}
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	out, err := cmd.Output()

@@ -151,14 +151,14 @@ func TestDrainWaits(t *testing.T) {
 	claimed := make(chan tokens.Token, 8)
 	g := shared.replica()
 	state := always(&hooked{Guard: g, newest: func(ctx context.Context) (tokens.Token, error) {
-		now, err := g.Newest(ctx)
+		now, err := g.HighestToken(ctx)
 		claimed <- now
 		return now, err
 	}})
 	impatient, giveUp := context.WithCancel(t.Context())
 	defer giveUp()
 	answered := make(chan error, 8)
-	guarded := httpguard.New(fixed(), state, httpguard.Drain(), httpguard.Refused(func(_ *http.Request, err error) { answered <- err }))(h)
+	guarded := httpguard.New(fixed(), state, httpguard.Drain(), httpguard.OnReject(func(_ *http.Request, err error) { answered <- err }))(h)
 	s := serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/impatient" {
 			r = r.WithContext(impatient)
@@ -211,7 +211,7 @@ func TestDrainKnowsWhoAsks(t *testing.T) {
 	g := shared.replica()
 	read := make(chan struct{})
 	state := always(&hooked{Guard: g, newest: func(ctx context.Context) (tokens.Token, error) {
-		now, err := g.Newest(ctx)
+		now, err := g.HighestToken(ctx)
 		if now == 5 {
 			close(read)
 			<-ctx.Done()
@@ -237,7 +237,7 @@ func TestDrainWakesBodies(t *testing.T) {
 		t.Run(fmt.Sprint("HTTP/", version), func(t *testing.T) {
 			reading := make(chan struct{}, 1)
 			readErr := make(chan error, 1)
-			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.Forgetful(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if r.Header.Get(httpguard.HeaderToken) != "5" {
 					io.Copy(w, r.Body)
 					return
@@ -284,7 +284,7 @@ func TestDrainWakesBodies(t *testing.T) {
 // closed: the deadline may have ended the context of all its later requests.
 func TestDrainSpoiltConnection(t *testing.T) {
 	atEnd, set := make(chan struct{}), make(chan struct{})
-	guarded := httpguard.New(fixed(), httpguard.Forgetful(), httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+	guarded := httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		io.Copy(io.Discard, r.Body)
 	}))
 	s := serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -340,7 +340,7 @@ func TestDrainWakesClose(t *testing.T) {
 	for _, version := range []int{1, 2} {
 		t.Run(fmt.Sprint("HTTP/", version), func(t *testing.T) {
 			started, closed := make(chan struct{}), make(chan error, 1)
-			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.Forgetful(), httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 				if r.Header.Get(httpguard.HeaderToken) == "5" {
 					close(started)
 					<-r.Context().Done()
@@ -375,7 +375,7 @@ func TestDrainWakesClose(t *testing.T) {
 // The rest of a body whose Close was cut short is not taken for a request.
 func TestDrainClosedConnection(t *testing.T) {
 	started := make(chan struct{})
-	s := serve(t, httpguard.New(fixed(), httpguard.Forgetful(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	s := serve(t, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != "/closes" {
 			return
 		}
@@ -406,7 +406,7 @@ func TestDrainClosedConnection(t *testing.T) {
 // One that was read to its end is closed without more, and the answer arrives.
 func TestDrainClosesWhatWasRead(t *testing.T) {
 	started := make(chan struct{})
-	s := serve(t, httpguard.New(fixed(), httpguard.Forgetful(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	s := serve(t, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		defer r.Body.Close()
 		io.Copy(io.Discard, r.Body)
 		if r.Header.Get(httpguard.HeaderToken) == "5" {

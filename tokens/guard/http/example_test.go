@@ -16,7 +16,7 @@ import (
 // A service whose handler writes by a guard of the same scope.
 func Example() {
 	g := memory.New(memory.NewStore(), "nightly-billing") // a service has one that its replicas share
-	guarded := httpguard.New(httpguard.Fixed(g.Scope()), func(string) guard.Guard { return g })
+	guarded := httpguard.New(httpguard.FixedScope(g.Scope()), func(string) guard.Guard { return g })
 	mux := http.NewServeMux()
 	mux.Handle("/invoices/", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := g.Put(r.Context(), r.URL.Path, []byte("paid")); err != nil {
@@ -39,7 +39,7 @@ func Example() {
 			return err
 		}
 		defer resp.Body.Close()
-		return httpguard.ErrorOf(resp)
+		return httpguard.ErrorFromResponse(resp)
 	}
 	fmt.Println(pay(guard.Fence{Scope: "nightly-billing", Token: 8}))
 	err := pay(guard.Fence{Scope: "nightly-billing", Token: 7})
@@ -54,11 +54,11 @@ func ExampleNew() {
 	scope := func(r *http.Request) (string, error) {
 		id := r.PathValue("id")
 		if id == "" || strings.Trim(id, "0123456789") != "" {
-			return "", &guard.InvalidError{Field: "account", Value: id, Bounds: "a number"} // 400
+			return "", &guard.InvalidError{Field: "account", Value: id, Want: "a number"} // 400
 		}
 		return "accounts/" + id, nil
 	}
-	guarded := httpguard.New(scope, httpguard.Forgetful(), httpguard.Drain())
+	guarded := httpguard.New(scope, httpguard.InMemory(), httpguard.Drain())
 	mux := http.NewServeMux()
 	mux.Handle("/accounts/{id}", guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })))
 

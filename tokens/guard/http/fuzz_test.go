@@ -27,7 +27,7 @@ func FuzzHeaders(f *testing.F) {
 	f.Add("5", "a b/c%\u00e9\x00\xff\"")
 	f.Fuzz(func(t *testing.T, token, name string) {
 		var got guard.Fence
-		h := httpguard.New(func(*http.Request) (string, error) { return name, nil }, httpguard.Forgetful())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		h := httpguard.New(func(*http.Request) (string, error) { return name, nil }, httpguard.InMemory())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 			var err error
 			if got, err = guard.From(r.Context(), name); err != nil {
 				t.Error(err)
@@ -64,7 +64,7 @@ func FuzzScope(f *testing.F) {
 	for _, value := range []string{"", "nightly-billing", "nightly%2Dbilling", "%", "%z", "%00", "nightly-billing, a", "é", "%C3"} {
 		f.Add(value)
 	}
-	h := httpguard.New(fixed(), httpguard.Forgetful())(ok)
+	h := httpguard.New(fixed(), httpguard.InMemory())(ok)
 	f.Fuzz(func(t *testing.T, value string) {
 		r := httptest.NewRequestWithContext(t.Context(), "PUT", "/", nil)
 		r.Header = http.Header{httpguard.HeaderToken: {"5"}, httpguard.HeaderScope: {value}}

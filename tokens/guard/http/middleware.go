@@ -17,8 +17,8 @@ import (
 // lease, and is told to the caller (400); any other that the name is not known now (503).
 type Scope func(*http.Request) (string, error)
 
-// Fixed is the Scope of a service with one lease.
-func Fixed(name string) Scope {
+// FixedScope is the Scope of a service with one lease.
+func FixedScope(name string) Scope {
 	return func(*http.Request) (string, error) { return name, nil }
 }
 
@@ -36,10 +36,10 @@ func Key(key string) Option { return func(m *middleware) { m.keys = []string{key
 // StateTimeout bounds how long the state may take to answer; default 5 s.
 func StateTimeout(d time.Duration) Option { return func(m *middleware) { m.timeout = d } }
 
-// Refused is told each refusal, with its cause: a *guard.StaleError, a *Problem, or what the
+// OnReject is told each refusal, with its cause: a *guard.StaleError, a *Problem, or what the
 // state or the Scope returned, which the caller is not told. It is called before the
 // answer is written, by many goroutines at the same time.
-func Refused(f func(*http.Request, error)) Option { return func(m *middleware) { m.refused = f } }
+func OnReject(f func(*http.Request, error)) Option { return func(m *middleware) { m.refused = f } }
 
 // Drain has the requests of a newer token wait, before their handlers start, for those of
 // older tokens in this process, whose contexts they end with a *guard.StaleError as the
@@ -70,7 +70,7 @@ type middleware struct {
 // in its request's context (guard.From). It panics without a scope or a state.
 func New(scope Scope, state State, opts ...Option) func(http.Handler) http.Handler {
 	if scope == nil || state == nil {
-		panic("httpguard: New needs a scope and a state: that of a guard which all replicas share, or Forgetful()")
+		panic("httpguard: New needs a scope and a state: that of a guard which all replicas share, or InMemory()")
 	}
 	m := &middleware{scope: scope, state: state, timeout: 5 * time.Second, refused: func(*http.Request, error) {}}
 	for _, o := range opts {
@@ -154,7 +154,7 @@ func (m *middleware) admit(ctx context.Context, f guard.Fence) error {
 	if err == nil {
 		// The claim may have been remembered in this process: what the fence is now only the
 		// store knows. Before the claim this would prove nothing.
-		now, err = g.Newest(ctx, m.keys...)
+		now, err = g.HighestToken(ctx, m.keys...)
 	}
 	switch {
 	case err != nil && ctx.Err() != nil:

@@ -98,7 +98,7 @@ func codeTable() (rows []row) {
 		{name: "the state is of another scope", token: at("101"), named: is("other", nil), status: 503, kind: httpguard.TypeState, offered: "101"},
 		{name: "no lease is known", token: at("101"), named: is("", nil), status: 503, kind: httpguard.TypeState},
 		{name: "the lease cannot be found out", token: at("101"), named: is("", errDown), status: 503, kind: httpguard.TypeState},
-		{name: "a path without a lease", token: at("101"), named: is("", &guard.InvalidError{Field: "path", Value: "/x", Bounds: "an invoice"}), status: 400, kind: httpguard.TypeScope},
+		{name: "a path without a lease", token: at("101"), named: is("", &guard.InvalidError{Field: "path", Value: "/x", Want: "an invoice"}), status: 400, kind: httpguard.TypeScope},
 	}...)
 }
 
@@ -121,7 +121,7 @@ func (tt *row) check(t *testing.T) {
 	}
 	var refusals []error
 	called := false
-	options := append(tt.options, httpguard.Refused(func(_ *http.Request, err error) { refusals = append(refusals, err) }))
+	options := append(tt.options, httpguard.OnReject(func(_ *http.Request, err error) { refusals = append(refusals, err) }))
 	s := serve(t, httpguard.New(tt.named, tt.state, options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		called = true
 		ok(w, r)
@@ -135,7 +135,7 @@ func (tt *row) check(t *testing.T) {
 		t.Errorf("got %d %s, want %d", got.status, got.body, tt.status)
 	}
 	if admitted := tt.kind == ""; called != admitted || (len(refusals) == 0) != admitted || (got.err == nil) != admitted {
-		t.Errorf("the handler was called: %v; refusals told: %v; ErrorOf: %v", called, refusals, got.err)
+		t.Errorf("the handler was called: %v; refusals told: %v; ErrorFromResponse: %v", called, refusals, got.err)
 	}
 	if tt.kind != "" {
 		tt.checkProblem(t, got)
@@ -160,7 +160,7 @@ func (tt *row) checkProblem(t *testing.T, got answer) {
 
 // White space around a value is not part of it (RFC 9110, section 5.5).
 func TestSpacesAround(t *testing.T) {
-	s := serve(t, httpguard.New(fixed(), httpguard.Forgetful())(ok))
+	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(ok))
 	for _, tt := range []struct {
 		line string
 		want int
@@ -190,7 +190,7 @@ func TestSpacesAround(t *testing.T) {
 }
 
 func TestTheHandlerHasTheFence(t *testing.T) {
-	s := serve(t, httpguard.New(fixed(), httpguard.Forgetful())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		f, err := guard.From(r.Context(), scope)
 		fmt.Fprint(w, f.Token, err)
 	})))
@@ -201,7 +201,7 @@ func TestTheHandlerHasTheFence(t *testing.T) {
 
 // A 412 of the handler's is no stale token, and If-Match is the handler's only.
 func TestIfMatch(t *testing.T) {
-	s := serve(t, httpguard.New(fixed(), httpguard.Forgetful())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get("If-Match") != `"b"` {
 			w.Header().Set("Content-Type", "application/problem+json")
 			w.WriteHeader(http.StatusPreconditionFailed)
@@ -226,7 +226,7 @@ func TestFenceLost(t *testing.T) {
 	for _, left := range []tokens.Token{0, 4} {
 		shared := &store{}
 		var told error
-		s := serve(t, httpguard.New(fixed(), always(shared.replica()), httpguard.Refused(func(_ *http.Request, err error) { told = err }))(ok))
+		s := serve(t, httpguard.New(fixed(), always(shared.replica()), httpguard.OnReject(func(_ *http.Request, err error) { told = err }))(ok))
 		if got := s.put("5"); got.status != 200 {
 			t.Fatalf("got %d", got.status)
 		}
@@ -243,7 +243,7 @@ func TestFenceLost(t *testing.T) {
 func TestFenceLostAfterTheClaim(t *testing.T) {
 	g := &hooked{Guard: (&store{}).replica(), newest: func(context.Context) (tokens.Token, error) { return 4, nil }}
 	var told error
-	s := serve(t, httpguard.New(fixed(), always(g), httpguard.Refused(func(_ *http.Request, err error) { told = err }))(ok))
+	s := serve(t, httpguard.New(fixed(), always(g), httpguard.OnReject(func(_ *http.Request, err error) { told = err }))(ok))
 	if got := s.put("5"); got.status != 503 || !errors.Is(told, guard.ErrFenceLost) {
 		t.Errorf("got %d %s (%v), want 503 and ErrFenceLost", got.status, got.body, told)
 	}
@@ -257,7 +257,7 @@ func TestStateTimeout(t *testing.T) {
 			{Guard: (&store{}).replica(), newest: func(ctx context.Context) (tokens.Token, error) { <-ctx.Done(); return 0, ctx.Err() }},
 		} {
 			var told error
-			h := httpguard.New(fixed(), always(hang), httpguard.StateTimeout(2*time.Second), httpguard.Refused(func(_ *http.Request, err error) { told = err }))(ok)
+			h := httpguard.New(fixed(), always(hang), httpguard.StateTimeout(2*time.Second), httpguard.OnReject(func(_ *http.Request, err error) { told = err }))(ok)
 			w := httptest.NewRecorder()
 			r := httptest.NewRequestWithContext(t.Context(), "PUT", "/", nil)
 			r.Header.Set(httpguard.HeaderToken, "5")
@@ -273,7 +273,7 @@ func TestStateTimeout(t *testing.T) {
 // One middleware wraps several handlers; scopes have nothing to do with one another.
 func TestSeveralScopes(t *testing.T) {
 	byPath := func(r *http.Request) (string, error) { return strings.TrimPrefix(r.URL.Path, "/"), nil }
-	guarded := httpguard.New(byPath, httpguard.Forgetful())
+	guarded := httpguard.New(byPath, httpguard.InMemory())
 	mux := http.NewServeMux()
 	mux.Handle("/a", guarded(ok))
 	mux.Handle("/b", guarded(ok))

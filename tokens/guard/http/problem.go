@@ -152,23 +152,23 @@ func refusedUnder(ctx context.Context, err error) (f guard.Fence, ok bool) {
 		f, err = guard.From(ctx, other.Scope)
 		return f, err == nil
 	}
-	for _, known := range []error{guard.ErrStored, guard.ErrBusy, guard.ErrNotSent} {
+	for _, known := range []error{guard.ErrCorruptToken, guard.ErrBusy, guard.ErrNotSent} {
 		ok = ok || errors.Is(err, known)
 	}
 	return f, ok
 }
 
-// maxProblem bounds what ErrorOf reads of a body, in bytes.
+// maxProblem bounds what ErrorFromResponse reads of a body, in bytes.
 const maxProblem = 64 << 10
 
-// ErrorOf returns the refusal that a response is, and nil if it is none of this package's: a
+// ErrorFromResponse returns the refusal that a response is, and nil if it is none of this package's: a
 // 412 of If-Match too is left to the caller. A stale token is a *guard.StaleError, all
 // else a *Problem; nothing was carried out, unless it is guard.ErrUnknown. The answer to HEAD
 // has no body, so its status is all there is.
 //
 // It reads at most 64 KiB of the body, and puts back what it has read. Closing it remains
 // the caller's.
-func ErrorOf(resp *http.Response) error {
+func ErrorFromResponse(resp *http.Response) error {
 	media, _, err := mime.ParseMediaType(resp.Header.Get("Content-Type"))
 	if err != nil || media != problemJSON || resp.Body == nil {
 		return nil

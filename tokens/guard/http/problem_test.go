@@ -44,7 +44,7 @@ func TestErrorOf(t *testing.T) {
 	} {
 		want, _ := io.ReadAll(tt.resp.Body)
 		tt.resp.Body = io.NopCloser(strings.NewReader(string(want)))
-		err := httpguard.ErrorOf(tt.resp)
+		err := httpguard.ErrorFromResponse(tt.resp)
 		if !errors.Is(err, tt.want) {
 			t.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
 		}
@@ -57,7 +57,7 @@ func TestErrorOf(t *testing.T) {
 func TestErrorOfState(t *testing.T) {
 	for _, kind := range []string{httpguard.TypeState, httpguard.TypeDraining} {
 		var p *httpguard.Problem
-		err := httpguard.ErrorOf(response(503, "application/problem+json", fmt.Sprintf(`{"type":%q,"status":503,"title":"T","detail":"d"}`, kind)))
+		err := httpguard.ErrorFromResponse(response(503, "application/problem+json", fmt.Sprintf(`{"type":%q,"status":503,"title":"T","detail":"d"}`, kind)))
 		if !errors.As(err, &p) || p.Type != kind || err.Error() != "503 T: d" {
 			t.Errorf("%s: got %v", kind, err)
 		}
@@ -72,7 +72,7 @@ func TestErrorOfState(t *testing.T) {
 // What is said of tokens in a refusal is not trusted to be tokens.
 func TestErrorOfNumbers(t *testing.T) {
 	var stale *guard.StaleError
-	err := httpguard.ErrorOf(response(412, "application/problem+json", fmt.Sprintf(`{"type":%q,"scope":"a","offered":"05","seen":"9007199254740992"}`, httpguard.TypeStale)))
+	err := httpguard.ErrorFromResponse(response(412, "application/problem+json", fmt.Sprintf(`{"type":%q,"scope":"a","offered":"05","seen":"9007199254740992"}`, httpguard.TypeStale)))
 	if !errors.As(err, &stale) || *stale != (guard.StaleError{Scope: "a"}) {
 		t.Errorf("got %#v", err)
 	}
@@ -96,11 +96,11 @@ func TestWriteError(t *testing.T) {
 		{&guard.FenceLostError{Scope: scope, Claimed: 5}, httpguard.TypeState, guard.StaleError{}},
 		{&guard.FenceLostError{Scope: "another", Claimed: 5}, "", guard.StaleError{}},
 		{&guard.ScopeError{Scope: scope, Stored: "another"}, httpguard.TypeState, guard.StaleError{}},
-		{&guard.StoredError{Key: "invoice"}, httpguard.TypeState, guard.StaleError{}},
+		{&guard.CorruptTokenError{Key: "invoice"}, httpguard.TypeState, guard.StaleError{}},
 		{fmt.Errorf("%w: secret", guard.ErrBusy), httpguard.TypeState, guard.StaleError{}},
 		{fmt.Errorf("%w: secret", guard.ErrNotSent), httpguard.TypeState, guard.StaleError{}},
 		{errors.Join(guard.ErrUnknown, guard.ErrBusy), "", guard.StaleError{}},
-		{guard.ErrAbsent, "", guard.StaleError{}},
+		{guard.ErrNotFound, "", guard.StaleError{}},
 		{errDown, "", guard.StaleError{}},
 		{nil, "", guard.StaleError{}},
 	} {
@@ -108,12 +108,12 @@ func TestWriteError(t *testing.T) {
 		r := httptest.NewRequestWithContext(fenced(t.Context(), scope, 5), "PUT", "/", nil)
 		wrote := httpguard.WriteError(w, r, tt.err)
 		resp := w.Result()
-		err := httpguard.ErrorOf(resp)
+		err := httpguard.ErrorFromResponse(resp)
 		if wrote != (tt.kind != "") || wrote != (err != nil) || wrote != strings.Contains(w.Body.String(), tt.kind+`"`) || strings.Contains(w.Body.String(), "secret") {
 			t.Errorf("%v: it wrote: %v; %d %s, want %q", tt.err, wrote, resp.StatusCode, w.Body, tt.kind)
 		}
 		if got, ok := errors.AsType[*guard.StaleError](err); ok != (tt.kind == httpguard.TypeStale) || ok && *got != tt.want {
-			t.Errorf("%v: ErrorOf: got %#v, want %+v", tt.err, err, tt.want)
+			t.Errorf("%v: ErrorFromResponse: got %#v, want %+v", tt.err, err, tt.want)
 		}
 	}
 }

@@ -35,7 +35,7 @@ var (
 			g := shared.replica()
 			return &hooked{Guard: g, newest: func(ctx context.Context) (tokens.Token, error) {
 				between()
-				return g.Newest(ctx)
+				return g.HighestToken(ctx)
 			}}
 		},
 	}
@@ -55,7 +55,7 @@ var (
 			g := shared.replica()
 			return &hooked{Guard: g, newest: offered, claim: func(ctx context.Context) error {
 				f, _ := guard.From(ctx, scope)
-				now, err := g.Newest(ctx)
+				now, err := g.HighestToken(ctx)
 				if err != nil || now > f.Token {
 					return errors.Join(err, &guard.StaleError{Scope: scope, Offered: f.Token, Seen: now})
 				}
@@ -138,8 +138,8 @@ func TestTwoReplicasFindMutants(t *testing.T) {
 
 // A state that forgets is told from one that does not by the same story.
 func TestForgetful(t *testing.T) {
-	s := serve(t, httpguard.New(fixed(), httpguard.Forgetful())(ok))
-	again := serve(t, httpguard.New(fixed(), httpguard.Forgetful())(ok))
+	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(ok))
+	again := serve(t, httpguard.New(fixed(), httpguard.InMemory())(ok))
 	for _, tt := range []struct {
 		s     *server
 		token string

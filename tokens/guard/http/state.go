@@ -9,15 +9,15 @@ import (
 )
 
 // State returns the guard whose fence decides about the requests of a scope; its own scope is
-// the same. Its Newest has to see every claim that was answered before, to whichever
+// the same. Its HighestToken has to see every claim that was answered before, to whichever
 // replica. A guard remembers what it has claimed, so it is best made once for each scope. nil
 // means that there is none (503).
 type State func(scope string) guard.Guard
 
-// Forgetful is a State in the memory of this process: a restart forgets it, and another
+// InMemory is a State in the memory of this process: a restart forgets it, and another
 // replica knows nothing of it, so that a stale request may be admitted then. It keeps one
 // number for each scope.
-func Forgetful() State {
+func InMemory() State {
 	m := &memory{newest: map[string]tokens.Token{}}
 	return func(scope string) guard.Guard { return &cell{m, scope} }
 }
@@ -49,7 +49,7 @@ func (c *cell) Claim(ctx context.Context, _ ...string) error {
 	return nil
 }
 
-func (c *cell) Newest(context.Context, ...string) (tokens.Token, error) {
+func (c *cell) HighestToken(context.Context, ...string) (tokens.Token, error) {
 	c.memory.mu.Lock()
 	defer c.memory.mu.Unlock()
 	return c.memory.newest[c.scope], nil

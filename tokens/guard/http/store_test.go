@@ -72,9 +72,9 @@ func (s *store) Swap(_ context.Context, w items.Swap) (version string, err error
 	err = s.locked(func() {
 		switch now := s.items[w.Key]; {
 		case s.fence != w.Next.Token:
-			refused = items.ErrFence
-		case now.Exists != w.Prev.Exists || now.Write != w.Prev.Write:
-			refused = &items.ChangedError{}
+			refused = items.ErrFenceMismatch
+		case now.Exists != w.Prev.Exists || now.WriteID != w.Prev.WriteID:
+			refused = &items.ConflictError{}
 		default:
 			if s.items == nil {
 				s.items = map[string]items.Item{}
@@ -102,9 +102,9 @@ func (h *hooked) Claim(ctx context.Context, keys ...string) error {
 	return h.claim(ctx)
 }
 
-func (h *hooked) Newest(ctx context.Context, keys ...string) (tokens.Token, error) {
+func (h *hooked) HighestToken(ctx context.Context, keys ...string) (tokens.Token, error) {
 	if h.newest == nil {
-		return h.Guard.Newest(ctx, keys...)
+		return h.Guard.HighestToken(ctx, keys...)
 	}
 	return h.newest(ctx)
 }
@@ -125,7 +125,7 @@ func serve(t testing.TB, h http.Handler) *server {
 type answer struct {
 	status int
 	body   string
-	err    error // as ErrorOf has it
+	err    error // as ErrorFromResponse has it
 }
 
 func do(t testing.TB, c *http.Client, r *http.Request) answer {
@@ -136,7 +136,7 @@ func do(t testing.TB, c *http.Client, r *http.Request) answer {
 		return answer{err: err}
 	}
 	defer resp.Body.Close()
-	a := answer{status: resp.StatusCode, err: httpguard.ErrorOf(resp)}
+	a := answer{status: resp.StatusCode, err: httpguard.ErrorFromResponse(resp)}
 	body, err := io.ReadAll(resp.Body)
 	if err != nil {
 		t.Errorf("%s %s: the body: %v", r.Method, r.URL, err)
@@ -163,7 +163,7 @@ func request(t testing.TB, method, url string, h http.Header) *http.Request {
 
 var ok = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { io.WriteString(w, "done") })
 
-func fixed() httpguard.Scope { return httpguard.Fixed(scope) }
+func fixed() httpguard.Scope { return httpguard.FixedScope(scope) }
 
 // wantStale checks a refusal.
 func wantStale(t testing.TB, what string, a answer, offered, seen tokens.Token) {
@@ -177,6 +177,6 @@ func wantStale(t testing.TB, what string, a answer, offered, seen tokens.Token) 
 		t.Errorf("%s: got %+v, want %+v", what, *stale, want)
 	}
 	if !strings.Contains(a.body, httpguard.TypeStale) {
-		t.Errorf("%s: ErrorOf has not put back the body: %q", what, a.body)
+		t.Errorf("%s: ErrorFromResponse has not put back the body: %q", what, a.body)
 	}
 }

@@ -29,7 +29,7 @@ func TestStreaming(t *testing.T) {
 	for _, version := range []int{1, 2} {
 		for _, options := range [][]httpguard.Option{nil, {httpguard.Drain()}} {
 			goOn := make(chan struct{})
-			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.Forgetful(), options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.InMemory(), options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if r.ProtoMajor != version {
 					t.Errorf("got HTTP/%d, want %d", r.ProtoMajor, version)
 				}
@@ -70,7 +70,7 @@ func TestStreaming(t *testing.T) {
 
 func TestHijack(t *testing.T) {
 	for _, options := range [][]httpguard.Option{nil, {httpguard.Drain()}} {
-		s := serve(t, httpguard.New(fixed(), httpguard.Forgetful(), options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		s := serve(t, httpguard.New(fixed(), httpguard.InMemory(), options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			conn, rw, err := http.NewResponseController(w).Hijack()
 			if err != nil {
 				t.Error(err)
@@ -102,7 +102,7 @@ func TestHijack(t *testing.T) {
 }
 
 func TestHTTP2(t *testing.T) {
-	s := serveVersion(t, 2, httpguard.New(fixed(), httpguard.Forgetful(), httpguard.Drain())(ok))
+	s := serveVersion(t, 2, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(ok))
 	if got := s.put("6"); got.status != 200 {
 		t.Errorf("6: got %d %s", got.status, got.body)
 	}

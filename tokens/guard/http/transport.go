@@ -39,11 +39,11 @@ func NewTransport(base http.RoundTripper, origins Origins) *Transport {
 	for o, scope := range origins {
 		u, err := url.Parse(o)
 		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || *u != (url.URL{Scheme: u.Scheme, Host: u.Host}) {
-			t.fault = &guard.InvalidError{Field: "origin", Value: clip(o), Bounds: "http://host:port or https://host:port, and nothing else"}
+			t.fault = &guard.InvalidError{Field: "origin", Value: clip(o), Want: "http://host:port or https://host:port, and nothing else"}
 			continue
 		}
 		if before, ok := t.scopes[originOf(u)]; ok && before != scope {
-			t.fault = &guard.InvalidError{Field: "origin", Value: clip(o), Bounds: "one scope for an origin"}
+			t.fault = &guard.InvalidError{Field: "origin", Value: clip(o), Want: "one scope for an origin"}
 		}
 		t.scopes[originOf(u)] = scope
 	}

@@ -258,7 +258,7 @@ func TestTransportRefuses(t *testing.T) {
 
 // The caller's side and the server's understand one another.
 func TestTransportToMiddleware(t *testing.T) {
-	s := serve(t, httpguard.New(httpguard.Fixed("nightly billing/é%"), httpguard.Forgetful())(ok))
+	s := serve(t, httpguard.New(httpguard.FixedScope("nightly billing/é%"), httpguard.InMemory())(ok))
 	c := client(t, httpguard.Origins{s.URL: "nightly billing/é%"})
 	for _, tt := range []struct {
 		token tokens.Token

@@ -14,19 +14,19 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// ErrRepeated is joined to the error of a swap that a client library had sent before by
+// ErrRetried is joined to the error of a swap that a client library had sent before by
 // itself, without an answer: the error tells what came of the last copy, an earlier one
 // may have been saved.
-var ErrRepeated = errors.New("sent before, without an answer")
+var ErrRetried = errors.New("sent before, without an answer")
 
 // Attempts counts how often a request is sent under one context, by any client that is made
 // of net/http. It is how a store learns of the repeats that an SDK makes silently.
 type Attempts struct{ n atomic.Int64 }
 
-// Count returns a context to make one call with, and the counter of what is sent under it:
+// CountAttempts returns a context to make one call with, and the counter of what is sent under it:
 // of the requests that have one of headers, and none has two. Whatever else an SDK sends
 // under that context is not counted: it fetches credentials, or asks where the store is.
-func Count(ctx context.Context, headers ...string) (context.Context, *Attempts) {
+func CountAttempts(ctx context.Context, headers ...string) (context.Context, *Attempts) {
 	a := new(Attempts)
 	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		WroteHeaderField: func(name string, _ []string) {
@@ -37,7 +37,7 @@ func Count(ctx context.Context, headers ...string) (context.Context, *Attempts) 
 	}), a
 }
 
-// Mark joins ErrRepeated to err, unless it is certain that only one copy was sent, the one
+// Mark joins ErrRetried to err, unless it is certain that only one copy was sent, the one
 // that err tells of. A transport of the caller's that hides what it sends leaves that
 // uncertain.
 func (a *Attempts) Mark(err error) error {
@@ -48,12 +48,12 @@ func (a *Attempts) Mark(err error) error {
 	if err == nil || sent == told {
 		return err
 	}
-	return fmt.Errorf("%w (%w)", err, ErrRepeated)
+	return fmt.Errorf("%w (%w)", err, ErrRetried)
 }
 
-// Unconnected reports whether err, of a client that is made of net/http, says that there was
+// IsConnectError reports whether err, of a client that is made of net/http, says that there was
 // no connection to send a request on: a store tells it as guard.ErrNotSent.
-func Unconnected(err error) bool {
+func IsConnectError(err error) bool {
 	if op, ok := errors.AsType[*net.OpError](err); ok && (op.Op == "dial" || op.Op == "proxyconnect") {
 		return true
 	}

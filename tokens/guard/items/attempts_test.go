@@ -20,20 +20,20 @@ func TestAttempts(t *testing.T) {
 	}{
 		{1, nil, false},
 		{2, nil, false}, // what was saved was saved
-		{1, items.ErrRefused, false},
-		{2, items.ErrRefused, true},
-		{0, items.ErrRefused, true}, // a transport that hides what it sends
+		{1, items.ErrRejected, false},
+		{2, items.ErrRejected, true},
+		{0, items.ErrRejected, true}, // a transport that hides what it sends
 		{0, guard.ErrNotSent, false},
 		{1, guard.ErrNotSent, true},
 	} {
 		for _, server := range both {
-			ctx, attempts := items.Count(t.Context(), "x-One", "X-Condition")
+			ctx, attempts := items.CountAttempts(t.Context(), "x-One", "X-Condition")
 			for range tt.sent {
 				send(t, ctx, server, "token") // which the client needs first
 				send(t, ctx, server, "x-condition")
 			}
 			err := attempts.Mark(tt.err)
-			if errors.Is(err, items.ErrRepeated) != tt.repeated || !errors.Is(err, tt.err) {
+			if errors.Is(err, items.ErrRetried) != tt.repeated || !errors.Is(err, tt.err) {
 				t.Errorf("%v after %d attempts: got %v, repeated: want %v", tt.err, tt.sent, err, tt.repeated)
 			}
 		}
@@ -77,7 +77,7 @@ func TestFieldNames(t *testing.T) {
 		items.DefaultField: {"last_fencing_scope", "last_fencing_write"},
 		"fence":            {"fence_scope", "fence_write"},
 	} {
-		if scope, write := items.Beside(name); scope != want[0] || write != want[1] {
+		if scope, write := items.MetaFields(name); scope != want[0] || write != want[1] {
 			t.Errorf("Beside(%q): got %q and %q, want %q", name, scope, write, want)
 		}
 	}

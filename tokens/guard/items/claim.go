@@ -8,6 +8,7 @@ import (
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 )
 
 // Claim implements guard.Guard.
@@ -17,7 +18,7 @@ func (d *Documents) Claim(ctx context.Context, keys ...string) error {
 	case err != nil || d.Fence != nil:
 		return err
 	case len(keys) == 0:
-		return &guard.InvalidError{Field: "keys", Bounds: "at least one: each document of this guard has a token of its own"}
+		return &guard.InvalidError{Field: "keys", Want: "at least one: each document of this guard has a token of its own"}
 	}
 	for _, k := range keys {
 		if d.seen(k).Token == f.Token {
@@ -35,8 +36,8 @@ func (d *Documents) Claim(ctx context.Context, keys ...string) error {
 func persist(ctx context.Context, what string, step func() error) error {
 	var last error
 	unanswered := 0
-	for n := range Races {
-		if err := Pause(ctx, n, last); err != nil {
+	for n := range backoff.MaxConflicts {
+		if err := backoff.Conflict(ctx, n, last); err != nil {
 			return err
 		}
 		last = step()
@@ -46,11 +47,11 @@ func persist(ctx context.Context, what string, step func() error) error {
 		case !certain(last):
 			unanswered++
 		}
-		if unanswered == Sends {
-			return fmt.Errorf("no answer to %d requests to claim %s: %w", Sends, what, last)
+		if unanswered == backoff.MaxSends {
+			return fmt.Errorf("no answer to %d requests to claim %s: %w", backoff.MaxSends, what, last)
 		}
 	}
-	return fmt.Errorf("%w: %s could not be claimed in %d attempts (%w)", guard.ErrBusy, what, Races, last)
+	return fmt.Errorf("%w: %s could not be claimed in %d attempts (%w)", guard.ErrBusy, what, backoff.MaxConflicts, last)
 }
 
 // raise makes an item's token f's, and returns the item. Where there is nothing it leaves a
@@ -70,12 +71,12 @@ func (d *Documents) raise(ctx context.Context, key string, f guard.Fence) (now I
 
 func (d *Documents) raiseFrom(ctx context.Context, key string, now Item, f guard.Fence) (_ Item, err error) {
 	next := now
-	next.Stamp = Stamp{Scope: f.Scope, Token: f.Token, Write: claimID()}
+	next.Meta = Meta{Scope: f.Scope, Token: f.Token, WriteID: claimID()}
 	if !now.Exists {
 		next.Exists, next.Deleted = true, true
 	}
 	if r, ok := d.Store.(Raiser); ok && now.Exists {
-		next.Version, err = r.Raise(ctx, key, now, next.Stamp)
+		next.Version, err = r.Raise(ctx, key, now, next.Meta)
 	} else {
 		next.Version, err = d.Store.Swap(ctx, Swap{Key: key, Prev: now, Next: next})
 	}
@@ -84,7 +85,7 @@ func (d *Documents) raiseFrom(ctx context.Context, key string, now Item, f guard
 
 // final reports whether nothing would come of another attempt.
 func final(err error) bool {
-	var changed *ChangedError
+	var changed *ConflictError
 	return !errors.As(err, &changed) && certain(err) && !errors.Is(err, guard.ErrBusy)
 }
 
@@ -137,8 +138,8 @@ func (d *Documents) fenceAt(now, seen, t tokens.Token) error {
 	return nil
 }
 
-// Newest implements guard.Guard.
-func (d *Documents) Newest(ctx context.Context, keys ...string) (newest tokens.Token, err error) {
+// HighestToken implements guard.Guard.
+func (d *Documents) HighestToken(ctx context.Context, keys ...string) (newest tokens.Token, err error) {
 	if err := d.validate(keys); err != nil {
 		return 0, err
 	}
@@ -151,7 +152,7 @@ func (d *Documents) Newest(ctx context.Context, keys ...string) (newest tokens.T
 		return now, d.fenceAt(now, seen, now)
 	}
 	if len(keys) == 0 {
-		return 0, &guard.InvalidError{Field: "keys", Bounds: "at least one: each document of this guard has a token of its own"}
+		return 0, &guard.InvalidError{Field: "keys", Want: "at least one: each document of this guard has a token of its own"}
 	}
 	for _, k := range keys {
 		now, err := d.load(ctx, k, guard.Fence{Scope: d.Config.Scope, Token: tokens.Max})
@@ -199,7 +200,7 @@ func (d *Documents) rescope(ctx context.Context, from, key string, f guard.Fence
 			return nil
 		}
 		doubtful = doubtful || inDoubt(err)
-		if errors.Is(err, ErrFence) {
+		if errors.Is(err, ErrFenceMismatch) {
 			return d.fenceMoved(ctx, f)
 		}
 		return err

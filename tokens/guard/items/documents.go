@@ -17,19 +17,19 @@ type Config struct {
 	Store Store
 	// Fence is the scope's; nil: each item has a token of its own.
 	Fence Fence
-	// Blind has a key that was not seen written as if nothing were there. It is for stores
-	// that tell with a refusal what is there (ChangedError.Now): then that costs no read.
-	Blind bool
+	// Optimistic has a key that was not seen written as if nothing were there. It is for stores
+	// that tell with a refusal what is there (ConflictError.Now): then that costs no read.
+	Optimistic bool
 	// WriteOnce has the second write of a key under one token refused.
 	WriteOnce bool
-	// RefuseUnfenced refuses items without a token. Else they count as 0, and are adopted.
-	RefuseUnfenced bool
+	// RejectUnfenced refuses items without a token. Else they count as 0, and are adopted.
+	RejectUnfenced bool
 	// Field is the name of the token's field, for errors.
 	Field string
 	// MaxKey and MaxData bound keys and data, in bytes (default 512, and no bound).
 	MaxKey, MaxData int
-	// Fault, of the options, is returned by every call.
-	Fault error
+	// Err, of the options, is returned by every call.
+	Err error
 }
 
 // Documents is a guard of one scope. It implements guard.Documents; its methods are safe
@@ -51,16 +51,16 @@ var _ guard.Documents = (*Documents)(nil)
 // New returns a guard. Nothing is sent.
 func New(c Config) *Documents {
 	c.MaxKey = cmp.Or(c.MaxKey, maxKey)
-	if err := ValidateScope(c.Scope); err != nil {
-		c.Fault = cmp.Or(c.Fault, err)
+	if err := validateScope(c.Scope); err != nil {
+		c.Err = cmp.Or(c.Err, err)
 	}
 	return &Documents{Config: c, memory: &memory{last: map[string]Item{}}}
 }
 
-// Over returns a guard of the same items over another Store, one that keeps their data in
+// WithStore returns a guard of the same items over another Store, one that keeps their data in
 // another way and gives them the same versions. Both know what either has seen: a fence that
 // is lost between a call of one and a call of the other is noticed.
-func (d *Documents) Over(s Store) *Documents {
+func (d *Documents) WithStore(s Store) *Documents {
 	over := *d
 	over.Store = s
 	return &over
@@ -74,10 +74,10 @@ const (
 	maxLast = 1 << 16
 )
 
-// ValidateScope checks a scope: 1 to 512 bytes of UTF-8.
-func ValidateScope(s string) error {
+// validateScope checks a scope: 1 to 512 bytes of UTF-8.
+func validateScope(s string) error {
 	if s == "" || len(s) > maxScope || !utf8.ValidString(s) {
-		return &guard.InvalidError{Field: "scope", Value: clip(s), Bounds: fmt.Sprintf("a lease's name, 1 to %d bytes of UTF-8", maxScope)}
+		return &guard.InvalidError{Field: "scope", Value: clip(s), Want: fmt.Sprintf("a lease's name, 1 to %d bytes of UTF-8", maxScope)}
 	}
 	return nil
 }
@@ -109,12 +109,12 @@ func (d *Documents) enter(ctx context.Context, keys ...string) (guard.Fence, err
 }
 
 func (d *Documents) validate(keys []string) error {
-	if d.Fault != nil {
-		return d.Fault
+	if d.Err != nil {
+		return d.Err
 	}
 	for _, k := range keys {
 		if k == "" || len(k) > d.MaxKey || !utf8.ValidString(k) {
-			return &guard.InvalidError{Field: "key", Value: clip(k), Bounds: fmt.Sprintf("1 to %d bytes of UTF-8", d.MaxKey)}
+			return &guard.InvalidError{Field: "key", Value: clip(k), Want: fmt.Sprintf("1 to %d bytes of UTF-8", d.MaxKey)}
 		}
 	}
 	return nil
@@ -136,7 +136,7 @@ func (d *Documents) Get(ctx context.Context, key string) ([]byte, error) {
 	case err != nil:
 		return nil, err
 	case !found.Exists || found.Deleted:
-		return nil, fmt.Errorf("%w: %q", guard.ErrAbsent, key)
+		return nil, fmt.Errorf("%w: %q", guard.ErrNotFound, key)
 	}
 	return content(found), nil
 }
@@ -168,8 +168,8 @@ func (d *Documents) judge(key string, now Item, seen tokens.Token, f guard.Fence
 		return &guard.ScopeError{Key: key, Scope: f.Scope, Stored: now.Scope}
 	case d.Fence == nil && now.Token < seen:
 		return &guard.FenceLostError{Scope: f.Scope, Key: key, Claimed: seen, Found: now.Token}
-	case now.Exists && now.Token == 0 && d.RefuseUnfenced:
-		return &guard.StoredError{Key: key, Field: d.Field}
+	case now.Exists && now.Token == 0 && d.RejectUnfenced:
+		return &guard.CorruptTokenError{Key: key, Field: d.Field}
 	case now.Token > f.Token:
 		d.remember(key, now)
 		return &guard.StaleError{Scope: f.Scope, Key: key, Offered: f.Token, Seen: now.Token}

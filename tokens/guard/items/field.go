@@ -20,15 +20,15 @@ func ValidateField(name string) error {
 	if len(name) > maxField || !fieldName.MatchString(name) {
 		return &guard.InvalidError{
 			Field: "field", Value: clip(name),
-			Bounds: fmt.Sprintf("a letter or _, then letters, digits and _, at most %d bytes", maxField),
+			Want: fmt.Sprintf("a letter or _, then letters, digits and _, at most %d bytes", maxField),
 		}
 	}
 	return nil
 }
 
-// Beside returns the names of the fields for scope and write id that stand beside field:
+// MetaFields returns the names of the fields for scope and write id that stand beside field:
 // last_fencing_scope and last_fencing_write, or field with _scope and _write after it.
-func Beside(field string) (scope, write string) {
+func MetaFields(field string) (scope, write string) {
 	if field == DefaultField {
 		field = "last_fencing"
 	}

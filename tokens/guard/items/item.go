@@ -7,16 +7,16 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Stamp is what stands beside the data of an item: who wrote it last.
-type Stamp struct {
-	Scope string       // the lease's name; empty: written without a guard
-	Token tokens.Token // 0: the same
-	Write string       // random id of the write, at most 64 bytes; empty: the same
+// Meta is what stands beside the data of an item: who wrote it last.
+type Meta struct {
+	Scope   string       // the lease's name; empty: written without a guard
+	Token   tokens.Token // 0: the same
+	WriteID string       // random id of the write, at most 64 bytes; empty: the same
 }
 
 // Item is the state of one key.
 type Item struct {
-	Stamp
+	Meta
 	// Exists is false where the store has nothing under the key.
 	Exists bool
 	// Version is the store's own (an ETag), where it has one.
@@ -46,25 +46,25 @@ type Store interface {
 	// sees every swap that was answered before, all that another Load has seen, and beside a
 	// Fence each swap that was let through before the fence was raised, answered or not: one
 	// that is still being carried out then is waited for, or is an error. What stands in the
-	// fields of the stamp and is none is a *guard.StoredError.
+	// fields of the stamp and is none is a *guard.CorruptTokenError.
 	Load(ctx context.Context, key string) (Item, error)
 	// Swap replaces an item in one atomic step and returns its new version. These errors
 	// say that it certainly has no effect, now or later:
 	//
-	//   - a *ChangedError: the item is not the one that was to be replaced;
-	//   - ErrFence: the scope's fence is not at Next.Token;
+	//   - a *ConflictError: the item is not the one that was to be replaced;
+	//   - ErrFenceMismatch: the scope's fence is not at Next.Token;
 	//   - what matches guard.ErrBusy: others were in the way, try again;
-	//   - what matches guard.ErrNotSent, ErrRefused, or is a typed error of guard's.
+	//   - what matches guard.ErrNotSent, ErrRejected, or is a typed error of guard's.
 	//
 	// With any other error the request may have taken effect, or still may; and so may an
-	// earlier copy of it with one that matches ErrRepeated as well.
+	// earlier copy of it with one that matches ErrRetried as well.
 	Swap(ctx context.Context, s Swap) (version string, err error)
 }
 
 // Raiser is a Store that changes the stamp of an item that exists without its data. Raise
 // is as Swap says, with Prev's data in place of Next's.
 type Raiser interface {
-	Raise(ctx context.Context, key string, prev Item, next Stamp) (version string, err error)
+	Raise(ctx context.Context, key string, prev Item, next Meta) (version string, err error)
 }
 
 // Fence is the one token of a scope, in stores with transactions. Each Swap of the store
@@ -73,7 +73,7 @@ type Raiser interface {
 type Fence interface {
 	// Raise makes the fence's token t, unless it is greater, in one atomic step, and
 	// returns the one that it has then. It may be repeated, and is where others were in the
-	// way (guard.ErrBusy). What is there and no token is a *guard.StoredError, and stays.
+	// way (guard.ErrBusy). What is there and no token is a *guard.CorruptTokenError, and stays.
 	Raise(ctx context.Context, t tokens.Token) (tokens.Token, error)
 	// Read returns the token as every Raise that was answered before has left it; 0: there
 	// is no fence.
@@ -81,19 +81,19 @@ type Fence interface {
 }
 
 var (
-	// ErrFence: the fence of the scope is not at the token of the swap.
-	ErrFence = errors.New("the fence is not at this token")
-	// ErrRefused: the store has answered that it did nothing, and would not the next time
+	// ErrFenceMismatch: the fence of the scope is not at the token of the swap.
+	ErrFenceMismatch = errors.New("the fence is not at this token")
+	// ErrRejected: the store has answered that it did nothing, and would not the next time
 	// (no permission, too large, malformed). It is wrapped around the store's own error.
-	ErrRefused = errors.New("refused by the store")
+	ErrRejected = errors.New("refused by the store")
 )
 
-// ChangedError is the refusal of a swap whose Prev is not there any more.
-type ChangedError struct {
-	// Now is what is there, where the store has told it with the refusal, else nil. It is
+// ConflictError is the refusal of a swap whose Prev is not there any more.
+type ConflictError struct {
+	// Current is what is there, where the store has told it with the refusal, else nil. It is
 	// as new as what a Load after the refusal finds: from an older snapshot it would look
 	// as if the item had gone back.
-	Now *Item
+	Current *Item
 }
 
-func (e *ChangedError) Error() string { return "the item has changed" }
+func (e *ConflictError) Error() string { return "the item has changed" }

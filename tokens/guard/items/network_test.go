@@ -44,13 +44,13 @@ func (n *network) Swap(ctx context.Context, s items.Swap) (string, error) {
 type raiser struct{ *network }
 
 // Raise implements items.Raiser.
-func (r raiser) Raise(ctx context.Context, key string, prev items.Item, next items.Stamp) (string, error) {
+func (r raiser) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
 	w := r.world()
 	return w.request(ctx, func(ctx context.Context) (string, error) {
 		w.mu.Lock()
 		now := clone(w.items[key])
 		w.mu.Unlock()
-		return w.land(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Stamp: next, Exists: true, Deleted: now.Deleted, Data: now.Data}})
+		return w.land(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Meta: next, Exists: true, Deleted: now.Deleted, Data: now.Data}})
 	})
 }
 
@@ -120,7 +120,7 @@ func (w *world) request(ctx context.Context, carry func(context.Context) (string
 		}
 		time.Sleep(w.span(10 * time.Millisecond))
 		if err != nil && repeated && !w.hides {
-			err = fmt.Errorf("%w (%w)", err, items.ErrRepeated)
+			err = fmt.Errorf("%w (%w)", err, items.ErrRetried)
 		}
 		return version, err
 	}
@@ -140,16 +140,16 @@ func (w *world) land(ctx context.Context, s items.Swap) (string, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.fenced && w.fence != s.Next.Token {
-		return "", items.ErrFence
+		return "", items.ErrFenceMismatch
 	}
 	now := w.items[s.Key]
 	fits := now.Exists == s.Prev.Exists && now.Version == s.Prev.Version
 	if !fits {
 		if !w.told {
-			return "", &items.ChangedError{}
+			return "", &items.ConflictError{}
 		}
 		found := clone(now)
-		return "", &items.ChangedError{Now: &found}
+		return "", &items.ConflictError{Current: &found}
 	}
 	w.now++
 	w.check(ctx.Value(callKey{}).(*call), now, s)
@@ -164,7 +164,7 @@ func (w *world) check(c *call, now items.Item, s items.Swap) {
 	if s.Next.Token < now.Token {
 		w.fault("event %d: token %v replaces %v", w.now, s.Next.Token, now.Token)
 	}
-	if string(now.Data) == string(s.Next.Data) && now.Deleted == s.Next.Deleted && len(s.Next.Write) > 6 && s.Next.Write[:6] == "claim-" {
+	if string(now.Data) == string(s.Next.Data) && now.Deleted == s.Next.Deleted && len(s.Next.WriteID) > 6 && s.Next.WriteID[:6] == "claim-" {
 		return // a claim, which changes no data
 	}
 	if promised := w.promised[s.Key]; s.Next.Token < promised {

@@ -127,7 +127,7 @@ func schedule(t *testing.T, s shape, seed uint64) (faults []string) {
 
 // open returns a guard of another process.
 func (w *world) open() *items.Documents {
-	c := items.Config{Scope: "s", Store: (*network)(w), Blind: w.blind, Field: "t"}
+	c := items.Config{Scope: "s", Store: (*network)(w), Optimistic: w.blind, Field: "t"}
 	if w.raise {
 		c.Store = raiser{(*network)(w)}
 	}
@@ -185,7 +185,7 @@ func (w *world) answered(c *call) {
 	defer w.mu.Unlock()
 	w.now++
 	c.ended = w.now
-	if c.err == nil || errors.Is(c.err, guard.ErrAbsent) {
+	if c.err == nil || errors.Is(c.err, guard.ErrNotFound) {
 		w.promised[c.key] = max(w.promised[c.key], c.token)
 		if w.fenced {
 			w.promised["a"] = max(w.promised["a"], c.token)
@@ -229,7 +229,7 @@ func (w *world) judge(calls []*call) {
 		case c.op == "get" && c.err == nil && !w.was(c):
 			w.fault("%s: got %q, which was not there then", what, c.got)
 		}
-		for _, never := range []error{guard.ErrFenceLost, guard.ErrScope, guard.ErrStored, guard.ErrWritten, guard.ErrInvalid} {
+		for _, never := range []error{guard.ErrFenceLost, guard.ErrScope, guard.ErrCorruptToken, guard.ErrAlreadyWritten, guard.ErrInvalid} {
 			if errors.Is(c.err, never) {
 				w.fault("%s: nobody has touched the fence", what)
 			}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 )
 
 // change is what one call writes.
@@ -49,8 +50,8 @@ func (d *Documents) write(ctx context.Context, c change) (err error) {
 	prev, known := d.known(c)
 	doubtful := false // an attempt may have been saved
 	var last error
-	for n := range Races {
-		if err := Pause(ctx, n, last); err != nil {
+	for n := range backoff.MaxConflicts {
+		if err := backoff.Conflict(ctx, n, last); err != nil {
 			return unknownIf(doubtful, err)
 		}
 		if !known {
@@ -70,7 +71,7 @@ func (d *Documents) write(ctx context.Context, c change) (err error) {
 			return nil
 		case o.err != nil && (doubtful || !errors.Is(o.err, guard.ErrBusy)):
 			return d.afterDoubt(doubtful, o.err)
-		case doubtful && c.exact && (o.now.Token == c.fence.Token || d.Fence != nil) && !isClaim(o.now.Write):
+		case doubtful && c.exact && (o.now.Token == c.fence.Token || d.Fence != nil) && !isClaim(o.now.WriteID):
 			// Another write of this token is there: ours may have come before it. (It did not
 			// if a claim is there, which replaces lower tokens only.) Beside a fence whatever
 			// came between is of this token, also what has no stamp, or has removed the item.
@@ -78,7 +79,7 @@ func (d *Documents) write(ctx context.Context, c change) (err error) {
 		}
 		last, prev, known = o.err, o.now, o.err == nil && !c.exact
 	}
-	return unknownIf(doubtful, fmt.Errorf("%w: %q, %d attempts", guard.ErrBusy, c.key, Races))
+	return unknownIf(doubtful, fmt.Errorf("%w: %q, %d attempts", guard.ErrBusy, c.key, backoff.MaxConflicts))
 }
 
 // known is what a change goes on from without a read, if it can.
@@ -90,25 +91,25 @@ func (d *Documents) known(c change) (Item, bool) {
 	if last.Exists && last.Token == c.fence.Token {
 		return last, true
 	}
-	return Item{}, d.Blind && !last.Exists // what was seen is looked at: it may have gone back
+	return Item{}, d.Optimistic && !last.Exists // what was seen is looked at: it may have gone back
 }
 
 // prepare makes the swap of a change.
 func (d *Documents) prepare(c change, prev Item) (Swap, error) {
-	if d.WriteOnce && prev.Token == c.fence.Token && !isClaim(prev.Write) {
-		return Swap{}, fmt.Errorf("%w: %q under %v", guard.ErrWritten, c.key, c.fence.Token)
+	if d.WriteOnce && prev.Token == c.fence.Token && !isClaim(prev.WriteID) {
+		return Swap{}, fmt.Errorf("%w: %q under %v", guard.ErrAlreadyWritten, c.key, c.fence.Token)
 	}
 	data, err := c.data(prev)
 	switch {
 	case err != nil:
 		return Swap{}, err
 	case d.MaxData > 0 && len(data) > d.MaxData:
-		return Swap{}, &guard.InvalidError{Field: "data", Value: fmt.Sprintf("%d bytes", len(data)), Bounds: fmt.Sprintf("at most %d", d.MaxData)}
+		return Swap{}, &guard.InvalidError{Field: "data", Value: fmt.Sprintf("%d bytes", len(data)), Want: fmt.Sprintf("at most %d", d.MaxData)}
 	}
 	return Swap{
 		Key: c.key, Prev: prev,
 		Next: Item{
-			Stamp:  Stamp{Scope: c.fence.Scope, Token: c.fence.Token, Write: writeID()},
+			Meta:   Meta{Scope: c.fence.Scope, Token: c.fence.Token, WriteID: writeID()},
 			Exists: true, Deleted: c.deleted, Data: data,
 		},
 	}, nil
@@ -127,8 +128,8 @@ type outcome struct {
 func (d *Documents) send(ctx context.Context, s Swap) (o outcome) {
 	seen := d.seen(s.Key).Token
 	var last error
-	for n := range Sends {
-		if err := PauseToResend(ctx, n, last); err != nil {
+	for n := range backoff.MaxSends {
+		if err := backoff.Resend(ctx, n, last); err != nil {
 			return outcome{doubtful: o.doubtful, err: err}
 		}
 		version, err := d.Store.Swap(ctx, s)
@@ -147,7 +148,7 @@ func (d *Documents) send(ctx context.Context, s Swap) (o outcome) {
 		}
 		return d.refused(ctx, s, err, seen, o.doubtful)
 	}
-	return outcome{doubtful: true, err: fmt.Errorf("%w: no answer to %d requests to write %q: %w", guard.ErrUnknown, Sends, s.Key, last)}
+	return outcome{doubtful: true, err: fmt.Errorf("%w: no answer to %d requests to write %q: %w", guard.ErrUnknown, backoff.MaxSends, s.Key, last)}
 }
 
 // passing reports whether a refusal says nothing of the item: the store may take the
@@ -159,22 +160,22 @@ func passing(err error) bool {
 // refused finds out what stands where a swap was refused.
 func (d *Documents) refused(ctx context.Context, s Swap, refusal error, seen tokens.Token, doubtful bool) outcome {
 	f := guard.Fence{Scope: s.Next.Scope, Token: s.Next.Token}
-	var changed *ChangedError
+	var changed *ConflictError
 	isChanged := errors.As(refusal, &changed)
 	switch {
-	case errors.Is(refusal, ErrFence) && !doubtful:
+	case errors.Is(refusal, ErrFenceMismatch) && !doubtful:
 		return outcome{err: d.fenceMoved(ctx, f)}
-	case !isChanged && !errors.Is(refusal, ErrFence):
+	case !isChanged && !errors.Is(refusal, ErrFenceMismatch):
 		return outcome{doubtful: doubtful, err: refusal}
 	}
 	var now Item
 	var err error
-	if isChanged && changed.Now != nil {
-		now = *changed.Now
+	if isChanged && changed.Current != nil {
+		now = *changed.Current
 	} else if now, err = d.Store.Load(ctx, s.Key); err != nil {
 		return outcome{doubtful: doubtful, err: fmt.Errorf("the write of %q was refused, and what is there could not be read: %w", s.Key, err)}
 	}
-	if now.Write == s.Next.Write { // a copy was saved, perhaps one that a client library sent
+	if now.WriteID == s.Next.WriteID { // a copy was saved, perhaps one that a client library sent
 		return outcome{saved: true, now: now}
 	}
 	if !isChanged {
@@ -198,9 +199,9 @@ func (d *Documents) fenceMoved(ctx context.Context, f guard.Fence) error {
 
 // certain reports whether an error of a swap's says that it has no effect.
 func certain(err error) bool {
-	var changed *ChangedError
+	var changed *ConflictError
 	for _, e := range []error{
-		ErrFence, ErrRefused, guard.ErrBusy, guard.ErrNotSent, guard.ErrStale, guard.ErrStored, guard.ErrScope,
+		ErrFenceMismatch, ErrRejected, guard.ErrBusy, guard.ErrNotSent, guard.ErrStale, guard.ErrCorruptToken, guard.ErrScope,
 		guard.ErrFenceLost, guard.ErrInvalid, guard.ErrNoToken,
 	} {
 		if errors.Is(err, e) {
@@ -211,7 +212,7 @@ func certain(err error) bool {
 }
 
 // inDoubt reports whether a swap that ended with err may have taken effect, or a copy of it.
-func inDoubt(err error) bool { return !certain(err) || errors.Is(err, ErrRepeated) }
+func inDoubt(err error) bool { return !certain(err) || errors.Is(err, ErrRetried) }
 
 // afterDoubt is how a write ends with err, after attempts of which one may have been saved.
 func (d *Documents) afterDoubt(doubtful bool, err error) error {

@@ -61,31 +61,31 @@ var errLost = errors.New("no answer")
 
 func saved(items.Swap) error       { return nil }
 func unanswered(items.Swap) error  { return errLost }
-func fenceAway(items.Swap) error   { return items.ErrFence }
-func refusal(items.Swap) error     { return fmt.Errorf("%w: too large", items.ErrRefused) }
+func fenceAway(items.Swap) error   { return items.ErrFenceMismatch }
+func refusal(items.Swap) error     { return fmt.Errorf("%w: too large", items.ErrRejected) }
 func throttled(items.Swap) error   { return errBusy }
 func unreachable(items.Swap) error { return errDial }
 
 // changedTo refuses, since now is there; an item that names no write has that of the swap.
 func changedTo(now items.Item) func(items.Swap) error {
 	return func(s items.Swap) error {
-		if now.Exists && now.Write == "" {
-			now.Write = s.Next.Write
+		if now.Exists && now.WriteID == "" {
+			now.WriteID = s.Next.WriteID
 		}
-		return &items.ChangedError{Now: &now}
+		return &items.ConflictError{Current: &now}
 	}
 }
 
 // untold refuses without saying what is there.
-func untold(items.Swap) error { return &items.ChangedError{} }
+func untold(items.Swap) error { return &items.ConflictError{} }
 
 // repeated is an answer to a request that the client library has sent before.
 func repeated(answer func(items.Swap) error) func(items.Swap) error {
-	return func(s items.Swap) error { return fmt.Errorf("%w (%w)", answer(s), items.ErrRepeated) }
+	return func(s items.Swap) error { return fmt.Errorf("%w (%w)", answer(s), items.ErrRetried) }
 }
 
 func there(t tokens.Token, write string) items.Item {
-	return items.Item{Stamp: items.Stamp{Scope: "s", Token: t, Write: write}, Exists: true, Version: "v-" + write, Data: []byte(write)}
+	return items.Item{Meta: items.Meta{Scope: "s", Token: t, WriteID: write}, Exists: true, Version: "v-" + write, Data: []byte(write)}
 }
 
 func holder(t *testing.T) context.Context {
@@ -135,8 +135,8 @@ func TestOutcomes(t *testing.T) {
 		{name: "throttled in doubt", call: update, swaps: answers{unanswered, throttled, saved}, sent: 3, resent: true},
 		{name: "unreachable", call: put, swaps: answers{unreachable}, want: []error{guard.ErrNotSent}, not: []error{guard.ErrUnknown}, sent: 1},
 		{name: "unreachable in doubt", call: put, swaps: answers{unanswered, unreachable, saved}, sent: 3, resent: true},
-		{name: "refused", call: put, swaps: answers{refusal}, want: []error{items.ErrRefused}, not: []error{guard.ErrUnknown}, sent: 1},
-		{name: "refused in doubt", call: put, swaps: answers{unanswered, refusal}, want: []error{items.ErrRefused, guard.ErrUnknown}, sent: 2, resent: true},
+		{name: "refused", call: put, swaps: answers{refusal}, want: []error{items.ErrRejected}, not: []error{guard.ErrUnknown}, sent: 1},
+		{name: "refused in doubt", call: put, swaps: answers{unanswered, refusal}, want: []error{items.ErrRejected, guard.ErrUnknown}, sent: 2, resent: true},
 		{name: "refused after silent repeats", call: put, swaps: answers{repeated(refusal)}, want: []error{guard.ErrUnknown}, sent: 1},
 		{name: "changed after silent repeats", call: update, swaps: answers{repeated(changedTo(other))}, want: []error{guard.ErrUnknown}, sent: 1},
 		{name: "one's own id after silent repeats", call: update, swaps: answers{repeated(changedTo(there(mine, "")))}, sent: 1},
@@ -146,14 +146,14 @@ func TestOutcomes(t *testing.T) {
 		{name: "refused in doubt, and no look", call: put, swaps: answers{unanswered, untold}, loadErr: errLost, want: []error{errLost, guard.ErrUnknown}, sent: 2, resent: true},
 		{name: "always another", call: put, swaps: answers{changedTo(there(6, "racer"))}, want: []error{guard.ErrBusy}, not: []error{guard.ErrUnknown}, sent: 100},
 		{name: "write-once in doubt", call: put, writeOnce: true, swaps: answers{unanswered, changedTo(there(mine, ""))}, sent: 2, resent: true},
-		{name: "write-once, another has written", call: put, writeOnce: true, swaps: answers{changedTo(other)}, want: []error{guard.ErrWritten}, not: []error{guard.ErrUnknown}, sent: 1},
+		{name: "write-once, another has written", call: put, writeOnce: true, swaps: answers{changedTo(other)}, want: []error{guard.ErrAlreadyWritten}, not: []error{guard.ErrUnknown}, sent: 1},
 		{name: "item went back", call: put, swaps: answers{changedTo(there(4, "back"))}, sent: 100, want: []error{guard.ErrBusy}}, // not known to have been higher
 		{name: "fence moved", call: put, fenced: true, fence: 9, swaps: answers{fenceAway}, want: []error{guard.ErrStale}, not: []error{guard.ErrUnknown}, sent: 1},
 		{name: "fence moved in doubt", call: put, fenced: true, fence: 9, swaps: answers{unanswered, fenceAway}, loads: []items.Item{newer}, want: []error{guard.ErrStale, guard.ErrUnknown}, sent: 2, resent: true},
 		{name: "fence moved, unreadable", call: put, fenced: true, readErr: errLost, swaps: answers{fenceAway}, want: []error{guard.ErrStale}, sent: 1},
 		{name: "fence gone", call: put, fenced: true, fence: 0, swaps: answers{fenceAway}, want: []error{guard.ErrFenceLost}, not: []error{guard.ErrStale}, sent: 1},
 		{name: "fence set back", call: put, fenced: true, fence: 6, swaps: answers{fenceAway}, want: []error{guard.ErrFenceLost}, sent: 1},
-		{name: "no answer, then what has no stamp beside a fence", call: update, fenced: true, fence: mine, swaps: answers{unanswered, changedTo(items.Item{Exists: true, Stamp: items.Stamp{Write: "theirs"}})}, want: []error{guard.ErrUnknown}, sent: 2, resent: true},
+		{name: "no answer, then what has no stamp beside a fence", call: update, fenced: true, fence: mine, swaps: answers{unanswered, changedTo(items.Item{Exists: true, Meta: items.Meta{WriteID: "theirs"}})}, want: []error{guard.ErrUnknown}, sent: 2, resent: true},
 		{name: "no answer, then nothing beside a fence", call: update, fenced: true, fence: mine, swaps: answers{unanswered, changedTo(items.Item{})}, want: []error{guard.ErrUnknown}, sent: 2, resent: true},
 		{name: "fence came back in doubt", call: update, fenced: true, fence: mine, swaps: answers{unanswered, fenceAway}, loads: []items.Item{other}, want: []error{guard.ErrUnknown}, sent: 2, resent: true},
 	} {
@@ -255,13 +255,13 @@ func TestPausesAreBounded(t *testing.T) {
 
 func TestBlind(t *testing.T) {
 	s := &script{swaps: []func(items.Swap) error{saved}}
-	g := items.New(items.Config{Scope: "s", Store: s, Blind: true})
+	g := items.New(items.Config{Scope: "s", Store: s, Optimistic: true})
 	for range 2 {
 		if err := put(holder(t), g); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if s.loaded != 0 || s.asked[0].Prev.Exists || s.asked[1].Prev.Write != s.asked[0].Next.Write {
+	if s.loaded != 0 || s.asked[0].Prev.Exists || s.asked[1].Prev.WriteID != s.asked[0].Next.WriteID {
 		t.Errorf("%d loads and swaps %+v; want none, one of nothing and one that replaces that", s.loaded, s.asked)
 	}
 	s.item = s.asked[1].Next
@@ -270,7 +270,7 @@ func TestBlind(t *testing.T) {
 		t.Errorf("under a higher token: %v, %d loads; want a look at what is known", err, s.loaded)
 	}
 	s = &script{swaps: []func(items.Swap) error{saved}}
-	if err := update(holder(t), items.New(items.Config{Scope: "s", Store: s, Blind: true})); err != nil || s.loaded != 1 {
+	if err := update(holder(t), items.New(items.Config{Scope: "s", Store: s, Optimistic: true})); err != nil || s.loaded != 1 {
 		t.Errorf("update: %v, %d loads; want a look at what it is made of", err, s.loaded)
 	}
 }
@@ -281,16 +281,16 @@ func TestBlindRefused(t *testing.T) {
 		now  items.Item
 		want error
 	}{
-		"without a token": {there(0, "wild"), guard.ErrStored},
+		"without a token": {there(0, "wild"), guard.ErrCorruptToken},
 		"a lower token":   {there(5, "before"), nil},
 		"a higher token":  {there(9, "newer"), guard.ErrStale},
 	} {
 		s := &script{swaps: []func(items.Swap) error{changedTo(tt.now), saved}}
-		g := items.New(items.Config{Scope: "s", Store: s, Blind: true, RefuseUnfenced: true})
+		g := items.New(items.Config{Scope: "s", Store: s, Optimistic: true, RejectUnfenced: true})
 		if err := put(holder(t), g); !errors.Is(err, tt.want) || s.loaded != 0 {
 			t.Errorf("%s: got %v after %d loads, want %v after none", name, err, s.loaded, tt.want)
 		}
-		if tt.want == nil && s.asked[1].Prev.Write != tt.now.Write {
+		if tt.want == nil && s.asked[1].Prev.WriteID != tt.now.WriteID {
 			t.Errorf("%s: %+v was replaced, want %+v", name, s.asked[1].Prev, tt.now)
 		}
 	}
@@ -304,7 +304,7 @@ func TestKnownItemNeedsNoRead(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if s.loaded != 1 || s.asked[2].Prev.Version != "v" || s.asked[2].Prev.Write != s.asked[1].Next.Write {
+	if s.loaded != 1 || s.asked[2].Prev.Version != "v" || s.asked[2].Prev.WriteID != s.asked[1].Next.WriteID {
 		t.Errorf("%d loads, the last swap replaces %+v; want 1 and the write before", s.loaded, s.asked[2].Prev)
 	}
 }
@@ -324,7 +324,7 @@ func TestItemWentBack(t *testing.T) {
 }
 
 func newestOf(t *testing.T, g *items.Documents) error {
-	_, err := g.Newest(t.Context(), "k")
+	_, err := g.HighestToken(t.Context(), "k")
 	return err
 }
 
@@ -358,7 +358,7 @@ func TestRaiseIsRepeated(t *testing.T) {
 }
 
 func TestRescopeUnderMovedFence(t *testing.T) {
-	s := &script{item: items.Item{Stamp: items.Stamp{Scope: "old", Token: 50, Write: "w"}, Exists: true}, fence: 9, swaps: []func(items.Swap) error{fenceAway}}
+	s := &script{item: items.Item{Meta: items.Meta{Scope: "old", Token: 50, WriteID: "w"}, Exists: true}, fence: 9, swaps: []func(items.Swap) error{fenceAway}}
 	g := items.New(items.Config{Scope: "s", Store: s, Fence: s})
 	if err := g.Rescope(holder(t), "old", "k"); !errors.Is(err, guard.ErrStale) {
 		t.Errorf("got %v, want ErrStale", err)
@@ -371,7 +371,7 @@ func TestRescopeInDoubt(t *testing.T) {
 		for name, swaps := range map[string][]func(items.Swap) error{
 			"sent again": {unanswered, fenceAway}, "repeated by the client": {repeated(fenceAway)},
 		} {
-			s := &script{item: items.Item{Stamp: items.Stamp{Scope: "old", Token: 50, Write: "w"}, Exists: true}, fence: 9, swaps: swaps}
+			s := &script{item: items.Item{Meta: items.Meta{Scope: "old", Token: 50, WriteID: "w"}, Exists: true}, fence: 9, swaps: swaps}
 			g := items.New(items.Config{Scope: "s", Store: s, Fence: s})
 			err := g.Rescope(holder(t), "old", "k")
 			if !errors.Is(err, guard.ErrStale) || !errors.Is(err, guard.ErrUnknown) {
@@ -383,7 +383,7 @@ func TestRescopeInDoubt(t *testing.T) {
 
 // What this guard itself has moved to a lower token has not gone back.
 func TestRescopeLowersWhatWasSeen(t *testing.T) {
-	s := &script{item: items.Item{Stamp: items.Stamp{Token: 50}, Exists: true}, swaps: []func(items.Swap) error{saved}}
+	s := &script{item: items.Item{Meta: items.Meta{Token: 50}, Exists: true}, swaps: []func(items.Swap) error{saved}}
 	g := items.New(items.Config{Scope: "s", Store: s})
 	if err := put(holder(t), g); !errors.Is(err, guard.ErrStale) {
 		t.Fatalf("got %v, want ErrStale", err)
@@ -400,9 +400,9 @@ func TestRescopeLowersWhatWasSeen(t *testing.T) {
 // Data that are empty are told from nothing, also by a store that keeps both as nil.
 func TestEmptyDataAreNotNothing(t *testing.T) {
 	for name, i := range map[string]items.Item{"empty": {Exists: true}, "nothing": {}, "deleted": {Exists: true, Deleted: true}} {
-		i.Stamp = items.Stamp{Scope: "s", Token: mine, Write: "w"}
+		i.Meta = items.Meta{Scope: "s", Token: mine, WriteID: "w"}
 		if !i.Exists {
-			i.Stamp = items.Stamp{}
+			i.Meta = items.Meta{}
 		}
 		s := &script{item: i, swaps: []func(items.Swap) error{saved}}
 		g := items.New(items.Config{Scope: "s", Store: s})
@@ -426,13 +426,13 @@ func TestConfigIsValidated(t *testing.T) {
 	fault := errors.New("a bad option")
 	s := &script{swaps: []func(items.Swap) error{saved}}
 	for name, c := range map[string]items.Config{
-		"no scope": {}, "long scope": {Scope: strings.Repeat("s", 513)}, "scope of bytes": {Scope: "\xff"}, "fault": {Scope: "s", Fault: fault},
+		"no scope": {}, "long scope": {Scope: strings.Repeat("s", 513)}, "scope of bytes": {Scope: "\xff"}, "fault": {Scope: "s", Err: fault},
 	} {
 		c.Store = s
 		g := items.New(c)
 		_, err := g.Get(t.Context(), "k")
 		for _, err := range []error{put(t.Context(), g), err, g.Claim(t.Context(), "k"), newestOf(t, g), g.Rescope(t.Context(), "old", "k")} {
-			if c.Fault == nil && !errors.Is(err, guard.ErrInvalid) || c.Fault != nil && err != fault {
+			if c.Err == nil && !errors.Is(err, guard.ErrInvalid) || c.Err != nil && err != fault {
 				t.Errorf("%s: got %v, want ErrInvalid, or the fault", name, err)
 			}
 		}
@@ -473,15 +473,15 @@ func TestOver(t *testing.T) {
 	first := &script{swaps: []func(items.Swap) error{saved}}
 	second := &script{item: there(5, "before"), swaps: []func(items.Swap) error{saved}}
 	g := items.New(items.Config{Scope: "s", Store: first, WriteOnce: true})
-	over := g.Over(second)
+	over := g.WithStore(second)
 	if err := put(holder(t), g); err != nil {
 		t.Fatal(err)
 	}
 	if err := newestOf(t, over); !errors.Is(err, guard.ErrFenceLost) {
 		t.Errorf("got %v, want ErrFenceLost", err)
 	}
-	if err := put(holder(t), over); !errors.Is(err, guard.ErrWritten) || len(second.asked) > 0 {
-		t.Errorf("got %v, want ErrWritten as the configuration says", err)
+	if err := put(holder(t), over); !errors.Is(err, guard.ErrAlreadyWritten) || len(second.asked) > 0 {
+		t.Errorf("got %v, want ErrAlreadyWritten as the configuration says", err)
 	}
 	newer := guard.With(t.Context(), guard.Fence{Scope: "s", Token: mine + 1})
 	second.item = there(mine, "mine")

@@ -25,12 +25,12 @@ type options struct {
 // one fence stands for all documents of the scope.
 func PerDocument() Option { return func(o *options) { o.perDocument = true } }
 
-// WriteOnce has the second write of a key under one token refused with guard.ErrWritten.
+// WriteOnce has the second write of a key under one token refused with guard.ErrAlreadyWritten.
 func WriteOnce() Option { return func(o *options) { o.writeOnce = true } }
 
-// RefuseUnfenced refuses documents without a token with guard.ErrStored. Else they are
+// RejectUnfenced refuses documents without a token with guard.ErrCorruptToken. Else they are
 // adopted by the first write.
-func RefuseUnfenced() Option { return func(o *options) { o.refuseUnfenced = true } }
+func RejectUnfenced() Option { return func(o *options) { o.refuseUnfenced = true } }
 
 // Field names the token's field (default last_fencing_token), which errors tell.
 func Field(name string) Option {
@@ -48,8 +48,8 @@ func New(s *Store, scope string, opts ...Option) *Guard {
 	}
 	v := &view{store: s, scope: scope, field: o.field, fenced: !o.perDocument}
 	c := items.Config{
-		Scope: scope, Store: v, Field: o.field, Fault: o.fault,
-		WriteOnce: o.writeOnce, RefuseUnfenced: o.refuseUnfenced,
+		Scope: scope, Store: v, Field: o.field, Err: o.fault,
+		WriteOnce: o.writeOnce, RejectUnfenced: o.refuseUnfenced,
 	}
 	if v.fenced {
 		c.Fence = v

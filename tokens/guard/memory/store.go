@@ -62,10 +62,10 @@ func (v *view) item(key string) (items.Item, error) {
 	}
 	token, ok := d.token.(tokens.Token)
 	if d.token != nil && (!ok || token == 0 || token > tokens.Max) {
-		return items.Item{}, &guard.StoredError{Key: key, Field: v.field, Value: fmt.Sprintf("%.40v", d.token)}
+		return items.Item{}, &guard.CorruptTokenError{Key: key, Field: v.field, Value: fmt.Sprintf("%.40v", d.token)}
 	}
 	return items.Item{
-		Stamp:  items.Stamp{Scope: d.scope, Token: token, Write: d.write},
+		Meta:   items.Meta{Scope: d.scope, Token: token, WriteID: d.write},
 		Exists: true, Version: d.version, Deleted: d.deleted, Data: bytes.Clone(d.data),
 	}, nil
 }
@@ -78,18 +78,18 @@ func (v *view) Swap(ctx context.Context, s items.Swap) (version string, err erro
 	v.store.mu.Lock()
 	defer v.store.mu.Unlock()
 	if v.fenced && v.store.fences[v.scope] != s.Next.Token {
-		return "", items.ErrFence
+		return "", items.ErrFenceMismatch
 	}
 	now, err := v.item(s.Key)
 	if err != nil {
 		return "", err
 	}
 	if now.Exists != s.Prev.Exists || now.Version != s.Prev.Version {
-		return "", &items.ChangedError{Now: &now}
+		return "", &items.ConflictError{Current: &now}
 	}
 	version = rand.Text()
 	v.store.documents[s.Key] = document{
-		token: s.Next.Token, scope: s.Next.Scope, write: s.Next.Write,
+		token: s.Next.Token, scope: s.Next.Scope, write: s.Next.WriteID,
 		version: version, deleted: s.Next.Deleted, data: bytes.Clone(s.Next.Data),
 	}
 	return version, nil

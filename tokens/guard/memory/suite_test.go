@@ -45,14 +45,14 @@ func TestMutants(t *testing.T) {
 func newSuiteStore(v variant) guardtest.Store {
 	raw := &raw{store: NewStore(), perDocument: v.perDocument, history: map[string][]tokens.Token{}}
 	s := guardtest.Store{
-		Name: v.name, Fenced: !v.perDocument, Raw: raw,
+		Name: v.name, SharedFence: !v.perDocument, Raw: raw,
 		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
 		Open: func(_ testing.TB, o guardtest.Options) guard.Documents {
 			return open(v, raw, o)
 		},
 	}
-	if s.Fenced {
-		s.Mutants = append(s.Mutants, guardtest.PlainFence)
+	if s.SharedFence {
+		s.Mutants = append(s.Mutants, guardtest.UnlockedFence)
 	}
 	return s
 }
@@ -66,18 +66,18 @@ func open(v variant, r *raw, o guardtest.Options) guard.Documents {
 	if o.WriteOnce {
 		opts = append(opts, WriteOnce())
 	}
-	if o.RefuseUnfenced {
-		opts = append(opts, RefuseUnfenced())
+	if o.RejectUnfenced {
+		opts = append(opts, RejectUnfenced())
 	}
 	if o.Field != "" {
 		opts = append(opts, Field(o.Field))
 	}
 	g := New(r.store, o.Scope, opts...)
-	if o.Wire == nil {
-		o.Wire = new(guardtest.Wire)
+	if o.Injector == nil {
+		o.Injector = new(guardtest.Injector)
 	}
 	c := &connection{view: g.Store.(*view), raw: r, o: o}
-	g.Store, g.Blind = c, v.blind
+	g.Store, g.Optimistic = c, v.blind
 	if v.raise {
 		g.Store = &raising{c}
 	}
@@ -106,12 +106,12 @@ func (c *connection) mutant(m guardtest.Mutant) bool { return c.o.Mutant == m }
 // send is one call of the client library's: with repeats it makes three attempts.
 func (c *connection) send(ctx context.Context, request func(context.Context) error) error {
 	for attempt := 1; ; attempt++ {
-		err := c.o.Wire.Do(ctx, request)
+		err := c.o.Injector.Do(ctx, request)
 		switch {
-		case errors.Is(err, guardtest.ErrCut) && c.o.Repeats && attempt < 3 && ctx.Err() == nil:
+		case errors.Is(err, guardtest.ErrDisconnected) && c.o.Retries && attempt < 3 && ctx.Err() == nil:
 			continue
 		case err != nil && attempt > 1:
-			return fmt.Errorf("%w (%w)", err, items.ErrRepeated)
+			return fmt.Errorf("%w (%w)", err, items.ErrRetried)
 		}
 		return err
 	}
@@ -130,7 +130,7 @@ func (c *connection) Swap(ctx context.Context, s items.Swap) (string, error) {
 	if c.o.Down {
 		return "", errRefused
 	}
-	if c.mutant(guardtest.NoClaim) && strings.HasPrefix(s.Next.Write, "claim-") {
+	if c.mutant(guardtest.NoClaim) && strings.HasPrefix(s.Next.WriteID, "claim-") {
 		return rand.Text(), nil
 	}
 	s.Next.Data = bytes.Clone(s.Next.Data)
@@ -153,7 +153,7 @@ func (c *connection) Swap(ctx context.Context, s items.Swap) (string, error) {
 
 // readBefore is the read of those mutants that read before they write.
 func (c *connection) readBefore(ctx context.Context, s items.Swap) error {
-	if !c.mutant(guardtest.ReadThenWrite) && !c.mutant(guardtest.PlainFence) {
+	if !c.mutant(guardtest.ReadThenWrite) && !c.mutant(guardtest.UnlockedFence) {
 		return nil
 	}
 	now, err := c.view.Load(ctx, s.Key)
@@ -162,10 +162,10 @@ func (c *connection) readBefore(ctx context.Context, s items.Swap) error {
 	}
 	at, _ := c.view.Read(ctx)
 	if c.fenced && at != s.Next.Token {
-		return items.ErrFence
+		return items.ErrFenceMismatch
 	}
 	if c.mutant(guardtest.ReadThenWrite) && now.Token > s.Next.Token {
-		return &items.ChangedError{Now: &now}
+		return &items.ConflictError{Current: &now}
 	}
 	return nil
 }
@@ -182,7 +182,7 @@ func (c *connection) swap(ctx context.Context, s items.Swap) (version string, er
 	switch c.o.Mutant {
 	case guardtest.NoCondition, guardtest.ReadThenWrite:
 		v.fenced, s.Prev = false, now
-	case guardtest.PlainFence:
+	case guardtest.UnlockedFence:
 		v.fenced = false
 	case guardtest.NoClaim:
 		if v.fenced {
@@ -201,8 +201,8 @@ func (c *connection) swap(ctx context.Context, s items.Swap) (version string, er
 }
 
 // Raise implements items.Raiser.
-func (r *raising) Raise(ctx context.Context, key string, prev items.Item, next items.Stamp) (string, error) {
-	return r.Swap(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Stamp: next, Exists: true, Deleted: prev.Deleted, Data: prev.Data}})
+func (r *raising) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
+	return r.Swap(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Meta: next, Exists: true, Deleted: prev.Deleted, Data: prev.Data}})
 }
 
 // Raise implements items.Fence.
@@ -243,8 +243,8 @@ type raw struct {
 	history map[string][]tokens.Token
 }
 
-// Plant implements guardtest.Raw.
-func (r *raw) Plant(_ testing.TB, key string, data []byte, token any) {
+// Seed implements guardtest.Raw.
+func (r *raw) Seed(_ testing.TB, key string, data []byte, token any) {
 	r.store.mu.Lock()
 	defer r.store.mu.Unlock()
 	if n, ok := token.(int64); ok && n > 0 {
@@ -253,8 +253,8 @@ func (r *raw) Plant(_ testing.TB, key string, data []byte, token any) {
 	r.store.documents[key] = document{token: token, version: rand.Text(), data: bytes.Clone(data)}
 }
 
-// Look implements guardtest.Raw.
-func (r *raw) Look(_ testing.TB, _, key string) (tokens.Token, []byte) {
+// Inspect implements guardtest.Raw.
+func (r *raw) Inspect(_ testing.TB, _, key string) (tokens.Token, []byte) {
 	r.store.mu.Lock()
 	defer r.store.mu.Unlock()
 	d := r.store.documents[key]

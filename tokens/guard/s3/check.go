@@ -10,17 +10,17 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 
 	"github.com/coordd/coordd/tokens/guard"
-	"github.com/coordd/coordd/tokens/guard/objects"
+	"github.com/coordd/coordd/tokens/guard/internal/objects"
 )
 
 // Check sees whether the bucket's store keeps the conditions that a guard rests on, with an
 // object that it removes afterwards: some stores that are like S3 ignore them. One that does
 // is an *guard.InvalidError. It is for whoever sets a store up; no call of a guard makes it.
 func (g *Guard) Check(ctx context.Context) error {
-	if g.Fault != nil {
-		return g.Fault
+	if g.Err != nil {
+		return g.Err
 	}
-	s, object := g.store, objects.Folder("coordd-check")+rand.Text()
+	s, object := g.store, objects.DataPrefix("coordd-check")+rand.Text()
 	if err := s.create(ctx, object, strings.NewReader("check")); err != nil {
 		return fmt.Errorf("check bucket %q: %w", s.bucket, err)
 	}
@@ -35,7 +35,7 @@ func (g *Guard) Check(ctx context.Context) error {
 		in.Bucket, in.Key, in.Body = &s.bucket, &object, strings.NewReader("check again")
 		switch _, err := s.client.PutObject(ctx, &in); {
 		case err == nil:
-			return &guard.InvalidError{Field: "bucket", Value: s.bucket, Bounds: "one whose store keeps the condition " + condition + " of PutObject"}
+			return &guard.InvalidError{Field: "bucket", Value: s.bucket, Want: "one whose store keeps the condition " + condition + " of PutObject"}
 		case !there(err):
 			return fmt.Errorf("check bucket %q for the condition %s: %w", s.bucket, condition, told(err))
 		}

@@ -94,7 +94,7 @@ func TestDocs(t *testing.T) {
 	if status, _ = send(t, endpoint, manifest, match, "If-Match: "+etag, "RANDOM", "d", "…", sum); status != http.StatusPreconditionFailed {
 		t.Errorf("after a claim: got %d, want 412", status)
 	}
-	if newest, err := g.Newest(t.Context(), "cursor"); newest != 8 || err != nil {
+	if newest, err := g.HighestToken(t.Context(), "cursor"); newest != 8 || err != nil {
 		t.Errorf("got %v, %v", newest, err)
 	}
 }

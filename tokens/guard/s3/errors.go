@@ -25,7 +25,7 @@ var passing = []string{"ConditionalRequestConflict", "OperationAborted", "SlowDo
 // changed makes of a refusal what items wants, where it is for the manifest's version.
 func changed(err error) error {
 	if absent(err) || there(err) {
-		return fmt.Errorf("%w (%w)", &items.ChangedError{}, err)
+		return fmt.Errorf("%w (%w)", &items.ConflictError{}, err)
 	}
 	return told(err)
 }
@@ -50,7 +50,7 @@ func told(err error) error {
 	if err == nil {
 		return nil
 	}
-	if items.Unconnected(err) || unsigned(err) {
+	if items.IsConnectError(err) || unsigned(err) {
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, err)
 	}
 	switch s := status(err); {
@@ -58,7 +58,7 @@ func told(err error) error {
 	case slices.Contains(passing, code(err)):
 		return fmt.Errorf("%w: %w", guard.ErrBusy, err)
 	case s/100 == 4 || s == http.StatusNotImplemented:
-		return fmt.Errorf("%w: %w", items.ErrRefused, err)
+		return fmt.Errorf("%w: %w", items.ErrRejected, err)
 	}
 	return err
 }

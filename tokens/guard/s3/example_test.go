@@ -18,7 +18,7 @@ func Example() {
 	bill := func(ctx context.Context, client *s3.Client) error {
 		g := s3guard.New(client, "billing", "nightly-billing")
 		night, err := g.Get(ctx, "cursor") // claims first
-		if err != nil && !errors.Is(err, guard.ErrAbsent) {
+		if err != nil && !errors.Is(err, guard.ErrNotFound) {
 			return err
 		}
 		invoices, totals := fmt.Appendf(nil, "invoices of %s", night), fmt.Appendf(nil, "totals of %s", night)

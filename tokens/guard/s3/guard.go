@@ -27,11 +27,11 @@ type Option func(*items.Config)
 // a letter or _, then come letters, digits and _, at most 64 bytes in all.
 func Field(name string) Option { return func(c *items.Config) { c.Field = name } }
 
-// WriteOnce has the second write of a key under one token refused with ErrWritten.
+// WriteOnce has the second write of a key under one token refused with ErrAlreadyWritten.
 func WriteOnce() Option { return func(c *items.Config) { c.WriteOnce = true } }
 
-// RefuseUnfenced refuses objects without a token. Else they count as 0, and are adopted.
-func RefuseUnfenced() Option { return func(c *items.Config) { c.RefuseUnfenced = true } }
+// RejectUnfenced refuses objects without a token. Else they count as 0, and are adopted.
+func RejectUnfenced() Option { return func(c *items.Config) { c.RejectUnfenced = true } }
 
 // maxData bounds a document, which is kept in memory. S3 would take more.
 const maxData = 256 << 20
@@ -48,14 +48,14 @@ func New(client *s3.Client, bucket, scope string, options ...Option) *Guard {
 	for _, o := range options {
 		o(&c)
 	}
-	switch c.Fault = items.ValidateField(c.Field); {
+	switch c.Err = items.ValidateField(c.Field); {
 	case client == nil:
-		c.Fault = &guard.InvalidError{Field: "client", Value: "nil", Bounds: "a client of S3"}
+		c.Err = &guard.InvalidError{Field: "client", Value: "nil", Want: "a client of S3"}
 	case bucket == "":
-		c.Fault = &guard.InvalidError{Field: "bucket", Value: bucket, Bounds: "the name of a bucket"}
+		c.Err = &guard.InvalidError{Field: "bucket", Value: bucket, Want: "the name of a bucket"}
 	}
 	s := &store{client: client, bucket: bucket, fields: fieldsBeside(c.Field), most: maxObject}
 	c.Store = s
 	documents := items.New(c)
-	return &Guard{Documents: documents, publications: documents.Over(inline{s}), store: s}
+	return &Guard{Documents: documents, publications: documents.WithStore(inline{s}), store: s}
 }

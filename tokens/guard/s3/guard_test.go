@@ -14,14 +14,14 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/objects"
 	"github.com/coordd/coordd/tokens/guard/items"
-	"github.com/coordd/coordd/tokens/guard/objects"
 )
 
 // beside are the objects that belong to a key.
 func (s *store) beside(t testing.TB, key string) (all []string) {
 	t.Helper()
-	out, err := s.client.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: &s.bucket, Prefix: aws.String(objects.Folder(key))})
+	out, err := s.client.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: &s.bucket, Prefix: aws.String(objects.DataPrefix(key))})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -124,7 +124,7 @@ func TestDataThatAreGone(t *testing.T) {
 		}
 		object := g.store.beside(t, name)[0]
 		spoil(object)
-		if _, err := g.Get(ctx, name); err == nil || !strings.Contains(err.Error(), object) || errors.Is(err, guard.ErrAbsent) || !errors.Is(err, items.ErrRefused) {
+		if _, err := g.Get(ctx, name); err == nil || !strings.Contains(err.Error(), object) || errors.Is(err, guard.ErrNotFound) || !errors.Is(err, items.ErrRejected) {
 			t.Errorf("%s: got %v, want an error that names %s", name, err, object)
 		}
 	}
@@ -142,11 +142,11 @@ func TestAdoptedJSON(t *testing.T) {
 		`[{"last_fencing_token": 9}]`:           nil,
 		``:                                      nil,
 		`{"total": 3, "last_fencing_token": 8}`: guard.ErrStale,
-		`{"total": 3, "last_fencing_token": "6"}`:   guard.ErrStored,
-		`{"total": 3, "last_fencing_token": 6.5}`:   guard.ErrStored,
-		`{"last_fencing_scope": 3}`:                 guard.ErrStored,
-		`{"last_fencing_data": "x"}`:                guard.ErrStored,
-		`{"last_fencing_data": {"sha256": "x"}}`:    guard.ErrStored,
+		`{"total": 3, "last_fencing_token": "6"}`:   guard.ErrCorruptToken,
+		`{"total": 3, "last_fencing_token": 6.5}`:   guard.ErrCorruptToken,
+		`{"last_fencing_scope": 3}`:                 guard.ErrCorruptToken,
+		`{"last_fencing_data": "x"}`:                guard.ErrCorruptToken,
+		`{"last_fencing_data": {"sha256": "x"}}`:    guard.ErrCorruptToken,
 		`{"x": 1, "last_fencing_scope": "another"}`: guard.ErrScope,
 	} {
 		key := fresh("key")
@@ -205,9 +205,9 @@ func TestAnswers(t *testing.T) {
 		{http.StatusInternalServerError, "InternalError", 3, nil, nil},
 		{http.StatusInternalServerError, "InternalError", 1000, guard.ErrUnknown, guard.ErrBusy},
 		{http.StatusNotFound, "NoSuchKey", 2, nil, nil}, // If-Match where another has deleted the object
-		{http.StatusForbidden, "AccessDenied", 1, items.ErrRefused, guard.ErrUnknown},
-		{http.StatusNotFound, "NoSuchBucket", 1, items.ErrRefused, guard.ErrUnknown},
-		{http.StatusNotImplemented, "NotImplemented", 1, items.ErrRefused, guard.ErrUnknown},
+		{http.StatusForbidden, "AccessDenied", 1, items.ErrRejected, guard.ErrUnknown},
+		{http.StatusNotFound, "NoSuchBucket", 1, items.ErrRejected, guard.ErrUnknown},
+		{http.StatusNotImplemented, "NotImplemented", 1, items.ErrRejected, guard.ErrUnknown},
 		{http.StatusBadGateway, "", 1000, guard.ErrUnknown, nil},
 		{http.StatusRequestTimeout, "", 1000, guard.ErrUnknown, nil},
 	} {

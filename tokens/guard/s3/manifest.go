@@ -17,7 +17,7 @@ type fields struct{ token, scope, write, deleted, data, files string }
 
 func fieldsBeside(token string) fields {
 	f := fields{token: token}
-	f.scope, f.write = items.Beside(token)
+	f.scope, f.write = items.MetaFields(token)
 	stem := strings.TrimSuffix(f.write, "_write")
 	f.deleted, f.data, f.files = stem+"_deleted", stem+"_data", stem+"_files"
 	return f
@@ -60,24 +60,24 @@ func (m manifest) set(field string, value any) {
 }
 
 // sign writes who has written a manifest last.
-func (f fields) sign(m manifest, s items.Stamp) {
+func (f fields) sign(m manifest, s items.Meta) {
 	m.set(f.token, uint64(s.Token)) // tokens are texts in JSON, people expect a number
 	m.set(f.scope, s.Scope)
-	m.set(f.write, s.Write)
+	m.set(f.write, s.WriteID)
 }
 
 // stamp reads it.
-func (f fields) stamp(key string, m manifest) (items.Stamp, error) {
-	var s items.Stamp
-	for field, to := range map[string]*string{f.scope: &s.Scope, f.write: &s.Write} {
+func (f fields) stamp(key string, m manifest) (items.Meta, error) {
+	var s items.Meta
+	for field, to := range map[string]*string{f.scope: &s.Scope, f.write: &s.WriteID} {
 		if text, ok := m[field]; ok && json.Unmarshal(text, to) != nil {
-			return items.Stamp{}, stored(key, field, text)
+			return items.Meta{}, stored(key, field, text)
 		}
 	}
 	if text := string(m[f.token]); text != "" && text != "null" {
 		var err error
 		if s.Token, err = tokens.Parse(text); err != nil {
-			return items.Stamp{}, stored(key, f.token, m[f.token])
+			return items.Meta{}, stored(key, f.token, m[f.token])
 		}
 	}
 	return s, nil
@@ -92,5 +92,5 @@ func (f fields) dataOf(key string, m manifest) (d data, err error) {
 }
 
 func stored(key, field string, value json.RawMessage) error {
-	return &guard.StoredError{Key: key, Field: field, Value: fmt.Sprintf("%.40s", value)}
+	return &guard.CorruptTokenError{Key: key, Field: field, Value: fmt.Sprintf("%.40s", value)}
 }

@@ -65,7 +65,7 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 func (m *mutant) read(text []byte) (token tokens.Token, claim bool) {
 	found, _ := m.fields.parse(text)
 	stamp, _ := m.fields.stamp("", found)
-	return stamp.Token, strings.HasPrefix(stamp.Write, "claim-")
+	return stamp.Token, strings.HasPrefix(stamp.WriteID, "claim-")
 }
 
 // look reads token and ETag of the object that a request writes; empty: there is none.

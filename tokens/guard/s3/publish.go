@@ -6,7 +6,7 @@ import (
 	"io"
 
 	"github.com/coordd/coordd/tokens/guard"
-	"github.com/coordd/coordd/tokens/guard/objects"
+	"github.com/coordd/coordd/tokens/guard/internal/objects"
 )
 
 // Publish makes files visible together, in place of what was published under key before. It
@@ -32,23 +32,23 @@ func (g *Guard) Publish(ctx context.Context, key string, files map[string]io.Rea
 
 // Published returns what was last published under key. It claims nothing and needs no token
 // in ctx: the files stay as they are, but a newer publication may follow at once. Errors:
-// ErrAbsent, ErrStored, and ErrInvalid where a document is there.
-func (g *Guard) Published(ctx context.Context, key string) (objects.Publication, error) {
-	if g.Fault != nil {
-		return objects.Publication{}, g.Fault
+// ErrNotFound, ErrCorruptToken, and ErrInvalid where a document is there.
+func (g *Guard) Published(ctx context.Context, key string) (guard.Publication, error) {
+	if g.Err != nil {
+		return guard.Publication{}, g.Err
 	}
 	text, etag, err := g.store.get(ctx, objects.Name(key))
 	if err != nil {
-		return objects.Publication{}, err
+		return guard.Publication{}, err
 	}
 	m, _ := g.store.fields.parse(text)
 	stamp, err := g.store.fields.stamp(key, m)
 	switch {
 	case err != nil:
-		return objects.Publication{}, err
+		return guard.Publication{}, err
 	case etag == "" || m[g.store.fields.deleted] != nil:
-		return objects.Publication{}, fmt.Errorf("%w: %q", guard.ErrAbsent, key)
+		return guard.Publication{}, fmt.Errorf("%w: %q", guard.ErrNotFound, key)
 	}
 	list, err := objects.Decode(key, m[g.store.fields.files])
-	return objects.Publication{Scope: stamp.Scope, Token: stamp.Token, Files: list}, err
+	return guard.Publication{Scope: stamp.Scope, Token: stamp.Token, Files: list}, err
 }

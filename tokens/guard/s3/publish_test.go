@@ -15,7 +15,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
-	"github.com/coordd/coordd/tokens/guard/objects"
+	"github.com/coordd/coordd/tokens/guard/internal/objects"
 )
 
 func TestPublications(t *testing.T) {
@@ -43,7 +43,7 @@ func TestFenceLostBetween(t *testing.T) {
 	publish := func(g *Guard, ctx context.Context, key string) error {
 		return g.Publish(ctx, key, map[string]io.ReadSeeker{"a": strings.NewReader("a")})
 	}
-	newest := func(g *Guard, ctx context.Context, key string) error { _, err := g.Newest(ctx, key); return err }
+	newest := func(g *Guard, ctx context.Context, key string) error { _, err := g.HighestToken(ctx, key); return err }
 	type call func(*Guard, context.Context, string) error
 	for name, tt := range map[string]struct {
 		first, second call
@@ -54,7 +54,7 @@ func TestFenceLostBetween(t *testing.T) {
 		"Claim, Publish of a former one": {claim, publish, 8},
 		"Publish, Put":                   {publish, put, 9},
 		"Publish, Put of a newer one":    {publish, put, 10},
-		"Publish, Newest":                {publish, newest, 9},
+		"Publish, HighestToken":          {publish, newest, 9},
 	} {
 		key, scope := fresh("key"), fresh("scope")
 		g := New(newClient(endpoint, newTransport(t), true), bucket, scope)

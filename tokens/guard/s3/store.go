@@ -12,8 +12,9 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
+	"github.com/coordd/coordd/tokens/guard/internal/objects"
 	"github.com/coordd/coordd/tokens/guard/items"
-	"github.com/coordd/coordd/tokens/guard/objects"
 )
 
 // store is a bucket, as items wants it.
@@ -61,8 +62,8 @@ func parseVersion(v string) (etag, object string) {
 // Load implements items.Store.
 func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 	before := ""
-	for n := range items.Races {
-		if err := items.Pause(ctx, n, nil); err != nil {
+	for n := range backoff.MaxConflicts {
+		if err := backoff.Conflict(ctx, n, nil); err != nil {
 			return items.Item{}, err
 		}
 		text, etag, err := s.get(ctx, objects.Name(key))
@@ -81,18 +82,18 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 			now.Data = content
 			return now, nil
 		case found != "" || etag == before:
-			return items.Item{}, fmt.Errorf("%w: the object of %q names %q as its data, which is gone or is not what was written: restore it, or write the manifest anew by hand", items.ErrRefused, key, d.Object)
+			return items.Item{}, fmt.Errorf("%w: the object of %q names %q as its data, which is gone or is not what was written: restore it, or write the manifest anew by hand", items.ErrRejected, key, d.Object)
 		}
 		before = etag
 	}
-	return items.Item{}, fmt.Errorf("%w: %q was replaced while it was read, %d times", guard.ErrBusy, key, items.Races)
+	return items.Item{}, fmt.Errorf("%w: %q was replaced while it was read, %d times", guard.ErrBusy, key, backoff.MaxConflicts)
 }
 
 // read makes an item of the object of a key; d has no Object where the data are in it.
 func (s *store) read(key string, text []byte, etag string) (now items.Item, d data, err error) {
 	m, whole := s.fields.parse(text)
 	now = items.Item{Exists: true, Version: version(etag, "")}
-	if now.Stamp, err = s.fields.stamp(key, m); err != nil {
+	if now.Meta, err = s.fields.stamp(key, m); err != nil {
 		return items.Item{}, data{}, err
 	}
 	switch {
@@ -117,13 +118,13 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	if w.Next.Deleted {
 		m.set(s.fields.deleted, true)
 	} else {
-		object = objects.Folder(w.Key) + w.Next.Write
+		object = objects.DataPrefix(w.Key) + w.Next.WriteID
 		if err := s.create(ctx, object, bytes.NewReader(w.Next.Data)); err != nil {
 			return "", fmt.Errorf("write the data of %q: %w", w.Key, err)
 		}
 		m.set(s.fields.data, describe(object, w.Next.Data))
 	}
-	etag, err := s.swap(ctx, w.Key, m, w.Prev, w.Next.Stamp)
+	etag, err := s.swap(ctx, w.Key, m, w.Prev, w.Next.Meta)
 	if err != nil {
 		return "", err
 	}
@@ -134,7 +135,7 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 // remove removes the data of what a write has replaced: nothing names them any more. If
 // that fails they stay, as an orphan.
 func (s *store) remove(ctx context.Context, w items.Swap) {
-	if _, old := parseVersion(w.Prev.Version); strings.HasPrefix(old, objects.Folder(w.Key)) {
+	if _, old := parseVersion(w.Prev.Version); strings.HasPrefix(old, objects.DataPrefix(w.Key)) {
 		_, _ = s.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &s.bucket, Key: &old})
 	}
 }
@@ -144,7 +145,7 @@ func (s inline) Swap(ctx context.Context, w items.Swap) (string, error) {
 	if w.Next.Deleted {
 		return s.store.Swap(ctx, w)
 	}
-	etag, err := s.swap(ctx, w.Key, manifest{s.fields.files: w.Next.Data}, w.Prev, w.Next.Stamp)
+	etag, err := s.swap(ctx, w.Key, manifest{s.fields.files: w.Next.Data}, w.Prev, w.Next.Meta)
 	if err != nil {
 		return "", err
 	}
@@ -154,25 +155,25 @@ func (s inline) Swap(ctx context.Context, w items.Swap) (string, error) {
 
 // Raise implements items.Raiser. It leaves the rest of a manifest as it is; what is none it
 // replaces by one.
-func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Stamp) (string, error) {
+func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
 	text, etag, err := s.get(ctx, objects.Name(key))
 	if err != nil {
 		return "", err
 	}
 	was, object := parseVersion(prev.Version)
 	if etag != was {
-		return "", &items.ChangedError{}
+		return "", &items.ConflictError{}
 	}
 	m, whole := s.fields.parse(text)
 	if whole {
-		return s.Swap(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Stamp: next, Exists: true, Data: text}})
+		return s.Swap(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Meta: next, Exists: true, Data: text}})
 	}
 	etag, err = s.swap(ctx, key, m, prev, next)
 	return version(etag, object), err
 }
 
 // swap writes the manifest of a key where that of prev is.
-func (s *store) swap(ctx context.Context, key string, m manifest, prev items.Item, next items.Stamp) (etag string, err error) {
+func (s *store) swap(ctx context.Context, key string, m manifest, prev items.Item, next items.Meta) (etag string, err error) {
 	s.fields.sign(m, next)
 	text, err := json.Marshal(m)
 	if err != nil {
@@ -186,11 +187,11 @@ func (s *store) swap(ctx context.Context, key string, m manifest, prev items.Ite
 	case !prev.Exists:
 		in.IfNoneMatch = aws.String("*")
 	case was == "": // it was not told, so it has to be read
-		return "", &items.ChangedError{}
+		return "", &items.ConflictError{}
 	default:
 		in.IfMatch = &was
 	}
-	ctx, attempts := items.Count(ctx, "If-Match", "If-None-Match")
+	ctx, attempts := items.CountAttempts(ctx, "If-Match", "If-None-Match")
 	out, err := s.client.PutObject(ctx, in)
 	if err != nil {
 		return "", attempts.Mark(changed(err))

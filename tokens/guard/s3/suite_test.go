@@ -16,8 +16,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
+	"github.com/coordd/coordd/tokens/guard/internal/objects"
 	"github.com/coordd/coordd/tokens/guard/items"
-	"github.com/coordd/coordd/tokens/guard/objects"
 )
 
 func TestConformance(t *testing.T) {
@@ -73,20 +73,20 @@ func open(t testing.TB, endpoint string, writes func(*http.Request) bool, o guar
 	if o.WriteOnce {
 		options = append(options, WriteOnce())
 	}
-	if o.RefuseUnfenced {
-		options = append(options, RefuseUnfenced())
+	if o.RejectUnfenced {
+		options = append(options, RejectUnfenced())
 	}
 	if o.Down {
 		endpoint = nobody
 	}
 	var rt http.RoundTripper = newTransport(t)
-	if o.Wire != nil {
-		rt = o.Wire.Transport(rt, writes)
+	if o.Injector != nil {
+		rt = o.Injector.Transport(rt, writes)
 	}
 	if o.Mutant != guardtest.NoMutant {
 		rt = &mutant{base: rt, kind: o.Mutant, fields: fieldsBeside(items.DefaultField)}
 	}
-	return New(newClient(endpoint, rt, o.Repeats), bucket, o.Scope, options...)
+	return New(newClient(endpoint, rt, o.Retries), bucket, o.Scope, options...)
 }
 
 // nobody is an address at which nobody listens: the kernel gives its port to no test.
@@ -121,14 +121,14 @@ func (r *raw) manifest(t testing.TB, key string) manifest {
 	return m
 }
 
-// Plant implements guardtest.Raw.
-func (r *raw) Plant(t testing.TB, key string, content []byte, token any) {
+// Seed implements guardtest.Raw.
+func (r *raw) Seed(t testing.TB, key string, content []byte, token any) {
 	t.Helper()
 	if token == nil {
 		r.put(t, objects.Name(key), content) // as most programs do
 		return
 	}
-	object := objects.Folder(key) + "planted"
+	object := objects.DataPrefix(key) + "planted"
 	r.put(t, object, content)
 	m := manifest{}
 	m.set(r.store.fields.token, token)
@@ -136,8 +136,8 @@ func (r *raw) Plant(t testing.TB, key string, content []byte, token any) {
 	r.putManifest(t, key, m)
 }
 
-// Look implements guardtest.Raw.
-func (r *raw) Look(t testing.TB, _, key string) (tokens.Token, []byte) {
+// Inspect implements guardtest.Raw.
+func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	t.Helper()
 	m := r.manifest(t, key)
 	stamp, _ := r.store.fields.stamp(key, m)
@@ -147,8 +147,8 @@ func (r *raw) Look(t testing.TB, _, key string) (tokens.Token, []byte) {
 	if err != nil {
 		t.Error(err)
 	}
-	if stamp.Write != now.Write { // replaced between the two
-		return r.Look(t, "", key)
+	if stamp.WriteID != now.WriteID { // replaced between the two
+		return r.Inspect(t, "", key)
 	}
 	return stamp.Token, now.Data
 }

@@ -34,7 +34,7 @@ func (d Dialect) String() string {
 
 func (d Dialect) validate() error {
 	if d < PostgreSQL || d > SQLite {
-		return &guard.InvalidError{Field: "dialect", Value: d.String(), Bounds: "PostgreSQL, MySQL or SQLite"}
+		return &guard.InvalidError{Field: "dialect", Value: d.String(), Want: "PostgreSQL, MySQL or SQLite"}
 	}
 	return nil
 }

@@ -31,7 +31,7 @@ func (s documents) load(ctx context.Context, key string) (items.Item, error) {
 	case err != nil:
 		return items.Item{}, err
 	}
-	found.Scope, found.Write = scope.String, write.String
+	found.Scope, found.WriteID = scope.String, write.String
 	if token == nil { // written without a guard
 		return found, nil
 	}
@@ -47,7 +47,7 @@ func (s documents) Swap(ctx context.Context, w items.Swap) (string, error) {
 	}
 	tx, err := s.begin(ctx, nil, w.Next.Token)
 	if moved := (*movedError)(nil); errors.As(err, &moved) {
-		return "", items.ErrFence
+		return "", items.ErrFenceMismatch
 	} else if err != nil {
 		return "", s.dialect.uncommitted(err)
 	}
@@ -57,7 +57,7 @@ func (s documents) Swap(ctx context.Context, w items.Swap) (string, error) {
 	case err != nil:
 		return "", s.dialect.uncommitted(err)
 	case !written:
-		return "", &items.ChangedError{}
+		return "", &items.ConflictError{}
 	case ctx.Err() != nil:
 		return "", s.dialect.uncommitted(context.Cause(ctx))
 	}
@@ -74,10 +74,10 @@ func (s documents) write(ctx context.Context, tx *transaction, w items.Swap) (bo
 	if !w.Next.Deleted {
 		data = append([]byte{}, w.Next.Data...)
 	}
-	args := []any{data, int64(w.Next.Token), s.dialect.text(w.Next.Scope), s.dialect.text(w.Next.Write), s.dialect.text(w.Key)}
+	args := []any{data, int64(w.Next.Token), s.dialect.text(w.Next.Scope), s.dialect.text(w.Next.WriteID), s.dialect.text(w.Key)}
 	switch {
-	case w.Prev.Write != "":
-		return changed(tx.ExecContext(ctx, s.sql.replace, append(args, s.dialect.text(w.Prev.Write))...))
+	case w.Prev.WriteID != "":
+		return changed(tx.ExecContext(ctx, s.sql.replace, append(args, s.dialect.text(w.Prev.WriteID))...))
 	case w.Prev.Exists:
 		return changed(tx.ExecContext(ctx, s.sql.adopt, append(args, int64(w.Prev.Token))...))
 	}

@@ -140,7 +140,7 @@ func (d Dialect) failure(err error) error {
 	case busy:
 		return fmt.Errorf("%w: %w", guard.ErrBusy, err)
 	case refused:
-		return fmt.Errorf("%w: %w", items.ErrRefused, err)
+		return fmt.Errorf("%w: %w", items.ErrRejected, err)
 	case unsent:
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, err)
 	}

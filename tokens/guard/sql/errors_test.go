@@ -125,7 +125,7 @@ func TestFailure(t *testing.T) {
 		uncommitted error
 	}{
 		{"40001", guard.ErrBusy, guard.ErrBusy},
-		{"42501", items.ErrRefused, items.ErrRefused},
+		{"42501", items.ErrRejected, items.ErrRejected},
 		{"57P03", guard.ErrNotSent, guard.ErrNotSent},
 		{"57P01", nil, guard.ErrNotSent},
 	} {
@@ -190,9 +190,9 @@ func TestParseToken(t *testing.T) {
 	}
 	for _, bad := range []any{int64(0), int64(-1), int64(1 << 53), "17", 17.0, 17.5, 17e15, []byte("x"), []byte(""), true, nil} {
 		got, err := parseToken("k", "f", bad)
-		stored, ok := errors.AsType[*guard.StoredError](err)
+		stored, ok := errors.AsType[*guard.CorruptTokenError](err)
 		if !ok || got != 0 || stored.Key != "k" || stored.Field != "f" {
-			t.Errorf("%v: got %v, %#v, want a *guard.StoredError", bad, got, err)
+			t.Errorf("%v: got %v, %#v, want a *guard.CorruptTokenError", bad, got, err)
 		}
 	}
 }

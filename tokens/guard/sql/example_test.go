@@ -13,7 +13,7 @@ import (
 // In a child of `coordd run` the environment has the token.
 func Example() {
 	var db *sql.DB // of the program's own driver
-	fence, err := guard.Environ()
+	fence, err := guard.FromEnv()
 	if err != nil {
 		log.Print(err)
 		return

@@ -48,7 +48,7 @@ func (f fence) commits(ctx context.Context, conn *sql.Conn) error {
 		return f.dialect.failure(err)
 	}
 	if !on {
-		return &guard.InvalidError{Field: "autocommit", Value: "0", Bounds: "1 on each connection of the pool (see its DSN, init_connect, and SET): else no claim is committed"}
+		return &guard.InvalidError{Field: "autocommit", Value: "0", Want: "1 on each connection of the pool (see its DSN, init_connect, and SET): else no claim is committed"}
 	}
 	return nil
 }
@@ -116,7 +116,7 @@ func parseToken(key, field string, v any) (tokens.Token, error) {
 	}
 	n, err := strconv.ParseInt(text, 10, 64)
 	if !whole || err != nil || n < 1 || n > int64(tokens.Max) {
-		return 0, &guard.StoredError{Key: key, Field: field, Value: text[:min(len(text), 40)]}
+		return 0, &guard.CorruptTokenError{Key: key, Field: field, Value: text[:min(len(text), 40)]}
 	}
 	return tokens.Token(n), nil
 }

@@ -31,7 +31,7 @@ type Option func(*items.Config, *table)
 func Table(name string) Option {
 	return func(c *items.Config, t *table) {
 		t.name = name
-		c.Fault = cmp.Or(c.Fault, items.ValidateField(name))
+		c.Err = cmp.Or(c.Err, items.ValidateField(name))
 	}
 }
 
@@ -41,18 +41,18 @@ func Table(name string) Option {
 func Field(name string) Option {
 	return func(c *items.Config, t *table) {
 		c.Field, t.token = name, name
-		t.scope, t.write = items.Beside(name)
-		c.Fault = cmp.Or(c.Fault, items.ValidateField(name))
+		t.scope, t.write = items.MetaFields(name)
+		c.Err = cmp.Or(c.Err, items.ValidateField(name))
 	}
 }
 
 // WriteOnce has the second write of a document under one token refused with
-// guard.ErrWritten.
+// guard.ErrAlreadyWritten.
 func WriteOnce() Option { return func(c *items.Config, _ *table) { c.WriteOnce = true } }
 
-// RefuseUnfenced has documents without a token refused with guard.ErrStored. Else they are
+// RejectUnfenced has documents without a token refused with guard.ErrCorruptToken. Else they are
 // adopted by the first write.
-func RefuseUnfenced() Option { return func(c *items.Config, _ *table) { c.RefuseUnfenced = true } }
+func RejectUnfenced() Option { return func(c *items.Config, _ *table) { c.RejectUnfenced = true } }
 
 func configure(opts []Option) (c items.Config, t table) {
 	t.name = "coordd_document"
@@ -70,7 +70,7 @@ func New(db *sql.DB, dialect Dialect, scope string, opts ...Option) *Guard {
 	c, t := configure(opts)
 	g := &Guard{db: db, dialect: dialect, sql: dialect.statements(t), schema: Schema(dialect, opts...)}
 	c.Scope, c.Store, c.Fence = scope, documents{g}, fence{g}
-	c.Fault = cmp.Or(c.Fault, dialect.validate())
+	c.Err = cmp.Or(c.Err, dialect.validate())
 	g.Documents = items.New(c)
 	return g
 }

@@ -10,7 +10,7 @@ import (
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
-	"github.com/coordd/coordd/tokens/guard/items"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 )
 
 // mark is what a transaction leaves in coordd_fence_write: by it one tells whether the
@@ -92,10 +92,10 @@ func (g *Guard) leaveInside(ctx context.Context, tx *transaction, w mark) error 
 // reports whether it may be made again.
 func (g *Guard) resolve(ctx context.Context, w mark, lost error) (again bool, err error) {
 	last := lost
-	for n := range items.Races {
+	for n := range backoff.MaxConflicts {
 		why := context.Cause(ctx) // not Pause's guard.ErrNotSent: COMMIT was sent
 		if why == nil && n > 0 {
-			why = items.Pause(ctx, n, last)
+			why = backoff.Conflict(ctx, n, last)
 		}
 		if why != nil {
 			return false, g.unresolved(lost, why)

@@ -85,8 +85,8 @@ func Schema(d Dialect, opts ...Option) string {
 // CreateTables creates the tables that are not there. It needs no token, and may be called
 // by several programs at once.
 func (g *Guard) CreateTables(ctx context.Context) error {
-	if g.Fault != nil {
-		return g.Fault
+	if g.Err != nil {
+		return g.Err
 	}
 	for statement := range strings.SplitSeq(strings.TrimSpace(g.schema), ";\n") {
 		if err := g.createTable(ctx, strings.TrimSuffix(statement, ";")); err != nil {

@@ -9,7 +9,7 @@ import (
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
-	"github.com/coordd/coordd/tokens/guard/items"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 )
 
 // WithinTx claims, and calls f with a transaction that shares the fence until its end: it
@@ -40,7 +40,7 @@ import (
 // ErrUnknown nothing was saved.
 func (g *Guard) WithinTx(ctx context.Context, opts *sql.TxOptions, f func(context.Context, *sql.Tx) error) error {
 	if opts != nil && opts.ReadOnly {
-		return &guard.InvalidError{Field: "opts.ReadOnly", Value: "true", Bounds: "false: a guarded transaction locks the fence"}
+		return &guard.InvalidError{Field: "opts.ReadOnly", Value: "true", Want: "false: a guarded transaction locks the fence"}
 	}
 	if err := g.outside(ctx); err != nil {
 		return err
@@ -53,8 +53,8 @@ func (g *Guard) WithinTx(ctx context.Context, opts *sql.TxOptions, f func(contex
 		return err
 	}
 	var last error
-	for n := range items.Races {
-		if err := items.Pause(ctx, n, last); err != nil {
+	for n := range backoff.MaxConflicts {
+		if err := backoff.Conflict(ctx, n, last); err != nil {
 			return err
 		}
 		again, err := g.attempt(ctx, opts, holder.Token, f)
@@ -63,7 +63,7 @@ func (g *Guard) WithinTx(ctx context.Context, opts *sql.TxOptions, f func(contex
 		}
 		last = err
 	}
-	return fmt.Errorf("%w: a transaction under %q, %d attempts (the last: %w)", guard.ErrBusy, g.Scope(), items.Races, last)
+	return fmt.Errorf("%w: a transaction under %q, %d attempts (the last: %w)", guard.ErrBusy, g.Scope(), backoff.MaxConflicts, last)
 }
 
 // Exec carries out one statement, as WithinTx does: none that commits implicitly.
@@ -92,7 +92,7 @@ func (g *Guard) outside(ctx context.Context) error {
 	if ctx.Value(inside{g.db, g.Scope()}) == nil {
 		return nil
 	}
-	return &guard.InvalidError{Field: "context", Value: "of WithinTx's function", Bounds: "no call of the guard there: inside the function use its tx only"}
+	return &guard.InvalidError{Field: "context", Value: "of WithinTx's function", Want: "no call of the guard there: inside the function use its tx only"}
 }
 
 // movedError: the fence is not at the token of a transaction.

@@ -103,11 +103,11 @@ func TestReadsAreRepeated(t *testing.T) {
 			return pgError("40001")
 		}
 		g := f.open(t)
-		if newest, err := g.Newest(t.Context()); newest != 5 || err != nil {
+		if newest, err := g.HighestToken(t.Context()); newest != 5 || err != nil {
 			t.Errorf("got %v (%v), want 5", newest, err)
 		}
 		times = 1000
-		if _, err := g.Newest(t.Context()); !errors.Is(err, guard.ErrBusy) {
+		if _, err := g.HighestToken(t.Context()); !errors.Is(err, guard.ErrBusy) {
 			t.Errorf("again and again: got %v, want guard.ErrBusy", err)
 		}
 	})
@@ -204,13 +204,13 @@ func TestGuardInsideTheFunction(t *testing.T) {
 	g := f.open(t)
 	again := New(g.db, PostgreSQL, "s")
 	for name, call := range map[string]func(context.Context) error{
-		"Get":      func(ctx context.Context) error { _, err := g.Get(ctx, "k"); return err },
-		"Put":      func(ctx context.Context) error { return g.Put(ctx, "k", nil) },
-		"Swap":     func(ctx context.Context) error { _, err := documents{g}.Swap(ctx, items.Swap{}); return err },
-		"Newest":   func(ctx context.Context) error { _, err := g.Newest(ctx); return err },
-		"WithinTx": func(ctx context.Context) error { return g.WithinTx(ctx, nil, statement) },
-		"Exec":     func(ctx context.Context) error { _, err := g.Exec(ctx, "UPDATE account SET n = 1"); return err },
-		"Claim":    func(ctx context.Context) error { return again.Claim(ctx) },
+		"Get":          func(ctx context.Context) error { _, err := g.Get(ctx, "k"); return err },
+		"Put":          func(ctx context.Context) error { return g.Put(ctx, "k", nil) },
+		"Swap":         func(ctx context.Context) error { _, err := documents{g}.Swap(ctx, items.Swap{}); return err },
+		"HighestToken": func(ctx context.Context) error { _, err := g.HighestToken(ctx); return err },
+		"WithinTx":     func(ctx context.Context) error { return g.WithinTx(ctx, nil, statement) },
+		"Exec":         func(ctx context.Context) error { _, err := g.Exec(ctx, "UPDATE account SET n = 1"); return err },
+		"Claim":        func(ctx context.Context) error { return again.Claim(ctx) },
 	} {
 		began := f.sentTimes("BEGIN")
 		err := g.WithinTx(as(t.Context(), 5), nil, func(ctx context.Context, _ *sql.Tx) error { return call(ctx) })

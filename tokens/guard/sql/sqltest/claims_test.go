@@ -86,7 +86,7 @@ func TestClaimWaitsFindsPlainFence(t *testing.T) {
 		if b.serial && b.dialect != sqlguard.PostgreSQL {
 			t.Skip("the database locks what is read by itself")
 		}
-		b.found(t, func() error { return b.claimWaits(t, b.mutated(t, guardtest.PlainFence), b.guard(t)) })
+		b.found(t, func() error { return b.claimWaits(t, b.mutated(t, guardtest.UnlockedFence), b.guard(t)) })
 	})
 }
 
@@ -161,7 +161,7 @@ func (b *bench) overtaken(t *testing.T, older, newer *sqlguard.Guard) int64 {
 	for begun.Load() < 16 && ctx.Err() == nil {
 		<-time.After(time.Millisecond)
 	}
-	if _, err := newer.Newest(ctx); err != nil { // connects
+	if _, err := newer.HighestToken(ctx); err != nil { // connects
 		t.Error(err)
 	}
 	before := begun.Load()
@@ -215,7 +215,7 @@ func TestAutocommit(t *testing.T) {
 		if err := b.guard(t).Claim(b.as(t.Context(), base+1)); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("got %v, want guard.ErrInvalid", err)
 		}
-		if token, err := sqlguard.New(b.db, b.dialect, b.scope).Newest(t.Context()); token != 0 || err != nil {
+		if token, err := sqlguard.New(b.db, b.dialect, b.scope).HighestToken(t.Context()); token != 0 || err != nil {
 			t.Errorf("the fence is at %v (%v), want none", token, err)
 		}
 	})

@@ -20,15 +20,15 @@ import (
 // not saved is.
 func TestLostCommit(t *testing.T) {
 	onEach(t, func(t *testing.T, b *bench) {
-		for fate, want := range map[guardtest.Fate]int{guardtest.LoseAnswer: 1, guardtest.LoseRequest: 2} {
+		for fate, want := range map[guardtest.Fault]int{guardtest.DropResponse: 1, guardtest.DropRequest: 2} {
 			b.scope = "scope-" + rand.Text()
-			w := new(guardtest.Wire)
+			w := new(guardtest.Injector)
 			g := b.over(t, &connector{wire: w})
 			ctx := b.as(t.Context(), base+1)
 			if err := g.Claim(ctx); err != nil {
 				t.Fatal(err)
 			}
-			w.Plan(func(n int) guardtest.Fate {
+			w.Plan(func(n int) guardtest.Fault {
 				if n == 0 {
 					return fate
 				}

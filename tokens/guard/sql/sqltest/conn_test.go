@@ -18,7 +18,7 @@ import (
 // planted in them.
 type connector struct {
 	driver.Connector
-	wire    *guardtest.Wire // nil: all pass
+	wire    *guardtest.Injector // nil: all pass
 	repeats bool
 	rewrite func(context.Context, *statement) // nil: nothing is changed
 	// late takes the COMMIT of the first transaction, whose caller gets no answer: it may be
@@ -130,7 +130,7 @@ func (c *conn) ExecContext(ctx context.Context, query string, args []driver.Name
 		}
 		return err
 	})
-	if errors.Is(err, guardtest.ErrCut) {
+	if errors.Is(err, guardtest.ErrDisconnected) {
 		c.isCut = true
 		if c.from.repeats { // database/sql sends it again on another connection
 			err = driver.ErrBadConn
@@ -214,7 +214,7 @@ func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, e
 	if c.from.wire != nil && c.from.cut.Load() {
 		t.start()
 		if err := t.wait(); err != nil {
-			c.isCut = errors.Is(err, guardtest.ErrCut)
+			c.isCut = errors.Is(err, guardtest.ErrDisconnected)
 			return nil, err
 		}
 	}
@@ -295,7 +295,7 @@ func (t *tx) Commit() error {
 	if t.conn.from.late != nil && t.conn.from.isLate.CompareAndSwap(false, true) {
 		t.conn.inTx, t.conn.isCut = false, true
 		t.conn.from.late <- t.base
-		return guardtest.ErrCut
+		return guardtest.ErrDisconnected
 	}
 	return t.ended(t.finish(t.base.Commit))
 }
@@ -313,7 +313,7 @@ func (t *tx) Rollback() error {
 func (t *tx) ended(err error) error {
 	c := t.conn
 	c.inTx = false
-	c.from.cut.Store(errors.Is(err, guardtest.ErrCut))
+	c.from.cut.Store(errors.Is(err, guardtest.ErrDisconnected))
 	if c.from.cut.Load() {
 		_ = c.Conn.Close()
 		c.Conn, c.isCut = closed{c.Conn}, true

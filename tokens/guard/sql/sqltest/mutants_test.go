@@ -52,7 +52,7 @@ func (m mutant) rewrite(ctx context.Context, s *statement) {
 			s.query, s.args = m.selectToken(m.read(m.scope)), nil
 			<-time.After(rand.N(3 * time.Millisecond)) // the way of the answer, and of the next request
 		}
-	case guardtest.PlainFence:
+	case guardtest.UnlockedFence:
 		m.withoutLock(s)
 	case plainLook:
 		s.query = strings.TrimSuffix(strings.TrimSuffix(s.query, " FOR UPDATE"), " FOR UPDATE OF f")

@@ -31,12 +31,12 @@ func (d database) store(t *testing.T) guardtest.Store {
 	r := &raw{database: d, db: pool(t, d.connector(t, dsn), 4)}
 	r.create(t)
 	s := guardtest.Store{
-		Name: d.name, Fenced: true, Raw: r,
+		Name: d.name, SharedFence: true, Raw: r,
 		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
 		Open:    func(t testing.TB, o guardtest.Options) guard.Documents { return r.open(t, dsn, o) },
 	}
 	if !d.serial {
-		s.Mutants = append(s.Mutants, guardtest.PlainFence)
+		s.Mutants = append(s.Mutants, guardtest.UnlockedFence)
 	}
 	return s
 }
@@ -46,8 +46,8 @@ func (r *raw) open(t testing.TB, dsn string, o guardtest.Options) guard.Document
 	if o.WriteOnce {
 		opts = append(opts, sqlguard.WriteOnce())
 	}
-	if o.RefuseUnfenced {
-		opts = append(opts, sqlguard.RefuseUnfenced())
+	if o.RejectUnfenced {
+		opts = append(opts, sqlguard.RejectUnfenced())
 	}
 	if o.Field != "" {
 		opts = append(opts, sqlguard.Table("suite_field"), sqlguard.Field(o.Field))
@@ -55,7 +55,7 @@ func (r *raw) open(t testing.TB, dsn string, o guardtest.Options) guard.Document
 	if o.Down {
 		return sqlguard.New(pool(t, r.connector(t, r.nowhere), 1), r.dialect, o.Scope, opts...)
 	}
-	c := &connector{Connector: r.connector(t, dsn), wire: o.Wire, repeats: o.Repeats}
+	c := &connector{Connector: r.connector(t, dsn), wire: o.Injector, repeats: o.Retries}
 	if o.Mutant != guardtest.NoMutant {
 		c.rewrite = mutant{Mutant: o.Mutant, dialect: r.dialect, scope: o.Scope, read: func(scope string) tokens.Token { return r.fence(t, scope) }}.rewrite
 	}
@@ -114,8 +114,8 @@ func (r *raw) create(t testing.TB) {
 	}
 }
 
-// Plant implements guardtest.Raw.
-func (r *raw) Plant(t testing.TB, key string, data []byte, token any) {
+// Seed implements guardtest.Raw.
+func (r *raw) Seed(t testing.TB, key string, data []byte, token any) {
 	switch token.(type) {
 	case string, float64:
 		if r.dialect != sqlguard.SQLite {
@@ -125,8 +125,8 @@ func (r *raw) Plant(t testing.TB, key string, data []byte, token any) {
 	exec(t, r.db, r.numbered("INSERT INTO suite_document (id, data, last_fencing_token) VALUES (?, ?, ?)"), key, data, token)
 }
 
-// Look implements guardtest.Raw.
-func (r *raw) Look(t testing.TB, _, key string) (tokens.Token, []byte) {
+// Inspect implements guardtest.Raw.
+func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	var token any
 	var data []byte
 	query := r.numbered("SELECT last_fencing_token, data FROM suite_document WHERE id = ?")

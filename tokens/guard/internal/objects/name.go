@@ -28,6 +28,6 @@ func Name(key string) string {
 	return encoded + base64.RawURLEncoding.EncodeToString([]byte(key))
 }
 
-// Folder is where objects are that belong to the one of key: no key's own name is in it. It
+// DataPrefix is where objects are that belong to the one of key: no key's own name is in it. It
 // ends with /.
-func Folder(key string) string { return Name(key) + beside + "/" }
+func DataPrefix(key string) string { return Name(key) + beside + "/" }

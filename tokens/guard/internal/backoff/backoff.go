@@ -1,4 +1,4 @@
-package items
+package backoff
 
 import (
 	"context"
@@ -10,25 +10,25 @@ import (
 )
 
 const (
-	// Races bounds how often what lost a race is made anew.
-	Races = 100
-	// Sends bounds how often what got no answer is sent, always the same.
-	Sends = 6
+	// MaxConflicts bounds how often what lost a race is made anew.
+	MaxConflicts = 100
+	// MaxSends bounds how often what got no answer is sent, always the same.
+	MaxSends = 6
 )
 
-// Pause waits before attempt n of what loses races, none before the first: a random time of
+// Conflict waits before attempt n of what loses races, none before the first: a random time of
 // at most 1 ms·2ⁿ or 200 ms (full jitter). It returns why ctx has ended, beside the last
 // attempt's error, nil if it has none.
-func Pause(ctx context.Context, n int, last error) error {
-	return pause(ctx, n, time.Millisecond, 200*time.Millisecond, last)
+func Conflict(ctx context.Context, n int, last error) error {
+	return sleep(ctx, n, time.Millisecond, 200*time.Millisecond, last)
 }
 
-// PauseToResend is Pause for what got no answer: 20 ms·2ⁿ or 1 s.
-func PauseToResend(ctx context.Context, n int, last error) error {
-	return pause(ctx, n, 20*time.Millisecond, time.Second, last)
+// Resend is Conflict for what got no answer: 20 ms·2ⁿ or 1 s.
+func Resend(ctx context.Context, n int, last error) error {
+	return sleep(ctx, n, 20*time.Millisecond, time.Second, last)
 }
 
-func pause(ctx context.Context, n int, shortest, longest time.Duration, last error) error {
+func sleep(ctx context.Context, n int, shortest, longest time.Duration, last error) error {
 	if n == 0 {
 		if ctx.Err() == nil {
 			return nil

@@ -11,7 +11,7 @@ import (
 // more than most bytes is not read at all, and of any other not more than that: it is an
 // *guard.InvalidError.
 func Read(object string, r io.Reader, size *int64, most int64) ([]byte, error) {
-	tooLarge := &guard.InvalidError{Field: "object", Value: object, Bounds: fmt.Sprintf("at most %d bytes: it is read as a whole", most)}
+	tooLarge := &guard.InvalidError{Field: "object", Value: object, Want: fmt.Sprintf("at most %d bytes: it is read as a whole", most)}
 	if size != nil && *size > most {
 		return nil, tooLarge
 	}

@@ -31,7 +31,7 @@ func TestNames(t *testing.T) {
 		}
 		seen[got] = key
 	}
-	if got := Folder("a/b"); got != "a/b.data/" || Name(got+"x") == got+"x" {
+	if got := DataPrefix("a/b"); got != "a/b.data/" || Name(got+"x") == got+"x" {
 		t.Errorf("got %q, a key can be in it", got)
 	}
 }
@@ -54,7 +54,7 @@ func TestList(t *testing.T) {
 	if err != nil || len(again) != 2 || again[0] != a || again[1] != b {
 		t.Errorf("got %v, %v, want %v", again, err, list)
 	}
-	if none, err := Decode("night", Encode([]File{})); none == nil || err != nil {
+	if none, err := Decode("night", Encode([]guard.File{})); none == nil || err != nil {
 		t.Errorf("no files: got %v, %v", none, err)
 	}
 	other, err := List("night", map[string]io.ReadSeeker{"a": read})
@@ -122,7 +122,7 @@ func TestRead(t *testing.T) {
 // Both guards say how to remove files, and neither forgets those that are about to be
 // published, or are being read.
 func TestRemovalInDocs(t *testing.T) {
-	for _, file := range []string{"../blob/doc.go", "../s3/doc.go"} {
+	for _, file := range []string{"../../blob/doc.go", "../../s3/doc.go"} {
 		source, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
