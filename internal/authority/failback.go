@@ -8,18 +8,18 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// importing reports whether this node, in its present term, is the one that imports.
+// importing reports whether this node owns the current import in its current term.
 func (m *Machine) importing() bool {
 	root, l := &m.r.root, m.lead
 	return root.Mode == Importing && l != nil && l.group == root.Group && root.Owner == Owner{Node: m.cfg.Name, Term: l.term}
 }
 
-// failback brings authority back to a Raft group (section 6): F1, F2 and F3.
+// failback takes the next step in returning authority to a Raft group (F1 to F3).
 func (m *Machine) failback(now clock.Instant) Action {
 	root := &m.r.root
 	switch {
 	case m.facts.Epoch == 0 && root.Mode != Fallback:
-		return nil // the table is not born: it would take the epoch of an import that it has not
+		return nil // an uninitialized table would get the import's epoch without its leases
 	case root.Mode == Fallback:
 		return m.begin(now)
 	case root.Mode != Importing || m.lead == nil || m.lead.group != root.Group || m.lead.since == 0:
@@ -35,7 +35,8 @@ func (m *Machine) failback(now clock.Instant) Action {
 	return nil
 }
 
-// begin is F1, once fresh grants have begun and no operator keeps authority here.
+// startFailback applies a pending Pin or Unpin. Otherwise it starts an import, provided that the
+// grace period has ended and the cluster is not pinned.
 func (m *Machine) begin(now clock.Instant) Action {
 	root, l := &m.r.root, m.lead
 	if m.back && root.Pinned {
@@ -55,10 +56,10 @@ func (m *Machine) begin(now clock.Instant) Action {
 	return m.import1(now)
 }
 
-// import1 is F1: from fallback, or again from an import that an earlier leader of the group has begun.
+// startImport starts an import in a new epoch, or restarts that of an earlier leader (F1).
 func (m *Machine) import1(now clock.Instant) Action {
 	root, l := &m.r.root, m.lead
-	epoch := max(root.Epoch, m.facts.Epoch) // a log that was recovered may have begun a greater one
+	epoch := max(root.Epoch, m.facts.Epoch) // a recovered log may have a higher epoch
 	if epoch >= tokens.MaxEpoch {
 		return nil
 	}
@@ -66,14 +67,14 @@ func (m *Machine) import1(now clock.Instant) Action {
 	next.Epoch = epoch + 1
 	next.Mode, next.Group, next.GraceDone = Importing, l.group, true
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
-	// The voters, and the nodes that it sees: they may have to go on without it (W6).
+	// Include all live nodes, because they may have to take over if this one fails (W6).
 	next.Candidates = slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.facts.Candidates, m.facts.Alive, []string{m.cfg.Name}))))
 	next.changed(m.cfg.Name, Failback, m.facts.Now)
 	return m.act(now, forFailback, next)
 }
 
-// goOn is F2 and F3, by the owner. Meanwhile it writes R, so that nobody takes a slow
-// import over.
+// continueImport runs the import (F2). It keeps writing the root register so that a slow import
+// does not cause a takeover.
 func (m *Machine) goOn(now clock.Instant) Action {
 	root, l := &m.r.root, m.lead
 	switch {
@@ -93,7 +94,7 @@ func (m *Machine) goOn(now clock.Instant) Action {
 	return a
 }
 
-// imported is F3: the table has the leases, and from now on its group serves.
+// finishImport switches to Raft mode once the table contains the imported leases (F3).
 func (m *Machine) imported(now clock.Instant) Action {
 	next := m.r.root.clone()
 	next.Mode, next.RaftEpoch = Raft, next.Epoch
@@ -111,13 +112,13 @@ func (m *Machine) imported(now clock.Instant) Action {
 	return m.act(now, forImported, next)
 }
 
-// Unpin lets a Raft group take over again, where an operator has kept authority with
-// the registers: now, not the next time that one does. It reports whether that was new.
+// Unpin allows failback if the cluster is pinned now. It does not affect later pins. It reports
+// whether this call started the unpinning.
 func (m *Machine) Unpin() bool {
 	before := m.back
 	m.back, m.keep = m.r.root.Mode == Fallback && m.r.root.Pinned, false
 	return m.back && !before
 }
 
-// Pin keeps authority with the registers, which have it, until Release.
+// Pin keeps the cluster in fallback mode until Unpin. It has no effect in other modes.
 func (m *Machine) Pin() { m.keep, m.back = m.r.root.Mode == Fallback && !m.r.root.Pinned, false }

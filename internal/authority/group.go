@@ -12,14 +12,13 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// birth brings a cluster forth, where R is absent (section 7). Exactly one node
-// succeeds; the others find what it has written.
+// bootstrap creates the root register. If several nodes try, the CAS picks one (section 7).
 func (m *Machine) birth(now clock.Instant) Action {
 	if m.facts.Adopts != nil && m.lead != nil && m.lead.since != 0 && m.facts.Epoch < tokens.MaxEpoch {
 		return m.adopt(now)
 	}
 	if !m.cfg.Cluster.IsZero() || !m.facts.Group.IsZero() {
-		return nil // a member of a cluster whose root is gone, or that has not adopted the arbiter yet
+		return nil // this node's cluster lost its root register or has not adopted the arbiter yet
 	}
 	root := Root{
 		Cluster: m.cfg.Nonce(), Params: m.cfg.Params, Epoch: 1, Mode: Importing, GraceDone: true, Group: m.cfg.Nonce(),
@@ -29,8 +28,7 @@ func (m *Machine) birth(now clock.Instant) Action {
 	return m.act(now, forBirth, root)
 }
 
-// adopt is birth for a cluster that has had no arbiter: by the leader whose log has
-// adopted it (N9).
+// adopt creates the root register for a running cluster that has committed an adoption (N9).
 func (m *Machine) adopt(now clock.Instant) Action {
 	root := Root{
 		Cluster: m.cfg.Cluster, Params: *m.facts.Adopts, Epoch: m.facts.Epoch + 1, RaftEpoch: m.facts.Epoch + 1, Mode: Raft, GraceDone: true,
@@ -41,7 +39,7 @@ func (m *Machine) adopt(now clock.Instant) Action {
 	return m.act(now, forAdoption, root)
 }
 
-// move brings the node into the group that may act, or lets it form another.
+// reconcileGroup joins the Raft group recorded in the root register, or forms a new one.
 func (m *Machine) move(now clock.Instant) Action {
 	root := &m.r.root
 	deserted := m.deserted(now)
@@ -50,18 +48,18 @@ func (m *Machine) move(now clock.Instant) Action {
 	}
 	own := m.facts.Group
 	switch {
-	case m.forms == root.Group && own != m.forms && m.born(): // it has just brought the cluster forth
+	case m.forms == root.Group && own != m.forms && m.born(): // just bootstrapped
 		return m.form(m.forms)
 	case own == root.Group:
 		if m.cfg.Rules.On(rules.FormedNamed) {
-			m.forms = leases.ID{} // which R names: a later one that it does not name is joined (S60)
+			m.forms = leases.ID{} // no longer pending, so a replacement is joined (S60)
 		}
 		if deserted {
 			return m.reform()
 		}
 		return nil
 	case root.Mode == Fallback && own == m.forms && !own.IsZero() && (!m.facts.Heard || m.naming()):
-		return nil // it has formed a group, which R is to name next
+		return nil // wait for failback to record the new group
 	case deserted:
 		return m.reform()
 	}
@@ -69,13 +67,12 @@ func (m *Machine) move(now clock.Instant) Action {
 	return JoinGroup{Cluster: root.Cluster, Group: root.Group}
 }
 
-// born reports whether R still is as this node has brought it forth.
+// justBootstrapped reports whether the root register still holds this node's bootstrap write.
 func (m *Machine) born() bool {
 	return m.r.root.Mode == Importing && m.r.root.Owner == Owner{Node: m.cfg.Name} && m.r.root.Epoch == 1
 }
 
-// naming reports whether R may yet come to name the group that this node has formed: by a
-// write of its own, of which it does not know what became.
+// failbackPending reports whether an unresolved write may still record this node's new group.
 func (m *Machine) naming() bool {
 	return m.mayTakeEffect(func(s *Swap) bool { return s.why == forFailback }) && m.cfg.Rules.On(rules.FormedKept)
 }
@@ -85,9 +82,8 @@ func (m *Machine) form(group leases.ID) Action {
 	return FormGroup{Cluster: m.r.root.Cluster, Group: group}
 }
 
-// deserted reports whether the root's group has had no leader for long, as far as this
-// node can tell: for a time of waiting of each node that is heard and whose turn to form
-// another comes first, since those may not reach the arbiter.
+// groupAbandoned reports whether the group has been leaderless long enough for this node to replace
+// it. Live nodes take turns in name order, because the first may not reach the arbiter.
 func (m *Machine) deserted(now clock.Instant) bool {
 	if m.facts.Heard || m.r.root.Mode != Fallback {
 		m.lonely = math.MaxInt64
@@ -108,8 +104,7 @@ func (m *Machine) deserted(now clock.Instant) bool {
 	return now.Sub(m.lonely) >= time.Duration(turn)*m.cfg.RebootstrapAfter
 }
 
-// reform forms a new group in place of a deserted one where enough nodes see each other:
-// two, or the only taker.
+// rebootstrap forms a new group if this node sees a peer or is the only takeover candidate.
 func (m *Machine) reform() Action {
 	root := &m.r.root
 	enough := len(m.facts.Alive) >= 2 || len(root.Candidates) == 1 && root.Candidates[0] == m.cfg.Name
@@ -119,7 +114,7 @@ func (m *Machine) reform() Action {
 	return m.form(m.cfg.Nonce())
 }
 
-// Moved takes the answer to a Form or Join.
+// GroupChanged reports the result of a FormGroup or JoinGroup action.
 func (m *Machine) Moved(now clock.Instant, a Action, err error) {
 	m.moving = false
 	if _, ok := a.(FormGroup); ok && err == nil {
@@ -127,15 +122,15 @@ func (m *Machine) Moved(now clock.Instant, a Action, err error) {
 	}
 }
 
-// enlist writes where this node is, in a fallback epoch: there is no leader who would,
-// and after the loss of all memory the nodes have to find each other.
+// advertise records this node's address in the root register in fallback mode. No leader does so in
+// that mode, and nodes that lost their data need the addresses to find each other.
 func (m *Machine) enlist(now clock.Instant) Action {
 	root, self := &m.r.root, m.facts.Self
 	i := slices.IndexFunc(root.Members, func(o Member) bool { return o.Name == m.cfg.Name })
 	if root.Mode != Fallback && m.cfg.Rules.On(rules.OwnerWrites) || self.Address == "" || i >= 0 && root.Members[i] == self {
 		return nil
 	}
-	if i < 0 && len(root.Members) >= maxMembers { // in the place of one that is not heard
+	if i < 0 && len(root.Members) >= maxMembers { // replace a disconnected member
 		i = slices.IndexFunc(root.Members, func(o Member) bool { return !slices.Contains(m.facts.Alive, o.Name) })
 		if i < 0 {
 			return nil

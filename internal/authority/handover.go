@@ -9,33 +9,32 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// hand is a planned hand-over from Raft to the registers (section 8), by its stages.
+// handover tracks a planned switch from Raft to fallback mode (section 8).
 type hand struct {
 	stage stage
-	sent  uint32 // the fallback epoch that is to begin
-	asked bool   // for the Install
+	sent  uint32 // the new fallback epoch; 0 before stageWrite
+	asked bool   // Install has been issued
 	done  func(error)
 }
 
 type stage uint8
 
 const (
-	waits    stage = iota // until L(1+ρ) has passed since the term's first window (S8)
-	drains                // the window is closed; what was proposed finishes (S9)
-	writes                // the write of R
-	installs              // the leases into the shards
-	ends                  // the grace
+	waits    stage = iota // wait until any previous leader's window has expired (S8)
+	drains                // close the window and finish pending proposals (S9)
+	writes                // write the root register
+	installs              // copy the leases to the shards
+	ends                  // end the grace period
 )
 
-// HandOver begins a planned hand-over to the registers, where an operator keeps
-// authority until Release. done is called once, when fresh grants have begun
-// there or it has failed; it must not call the machine.
+// HandOver starts a handover. The cluster then stays in fallback mode until Unpin. done is called
+// once, when the grace period has ended or the handover has failed. It must not call the Machine.
 func (m *Machine) HandOver(now clock.Instant, done func(error)) {
 	switch {
 	case m.hand != nil:
-		done(&leases.UnavailableError{Reason: "a hand-over is under way"})
+		done(&leases.UnavailableError{Reason: "a handover is already in progress"})
 	case m.r.root.Mode != Raft || !m.ready() || m.lead.opened == 0 || !now.Before(m.lead.until):
-		done(&leases.UnavailableError{Reason: "this node does not lead with an open window"})
+		done(&leases.UnavailableError{Reason: "this node is not the leader or its authority lease has expired"})
 	case m.r.root.Epoch >= tokens.MaxEpoch:
 		done(&leases.ExhaustedError{Resource: "epochs", Limit: uint64(tokens.MaxEpoch)})
 	default:
@@ -43,7 +42,6 @@ func (m *Machine) HandOver(now clock.Instant, done func(error)) {
 	}
 }
 
-// endHand ends the hand-over, with what is to be said of it.
 func (m *Machine) endHand(err error) {
 	if h := m.hand; h != nil {
 		m.hand = nil
@@ -51,24 +49,23 @@ func (m *Machine) endHand(err error) {
 	}
 }
 
-// breakOff ends the hand-over, if there is one, before its time. It is "unavailable" only
-// where its write does not hold authority with the registers, and cannot come to.
+// abortHandover fails the current handover, if any. The error matches leases.ErrUnknownOutcome if
+// the write took effect or still can, and leases.ErrUnavailable otherwise.
 func (m *Machine) breakOff(reason string) {
 	h, root := m.hand, &m.r.root
 	if h != nil && h.sent != 0 && (m.doubt() != 0 || root.Mode == Fallback && root.Epoch == h.sent && root.Pinned) {
-		m.endHand(fmt.Errorf("%w: authority may have been handed over, and then stays with the registers until it is handed back: %s", leases.ErrUnknownOutcome, reason))
+		m.endHand(fmt.Errorf("%w: the cluster may now be pinned in fallback mode: %s", leases.ErrUnknownOutcome, reason))
 		return
 	}
 	m.endHand(&leases.UnavailableError{Reason: reason})
 }
 
-// handOver takes the next step of a hand-over.
 func (m *Machine) handOver(now clock.Instant) Action {
 	h, l := m.hand, m.lead
 	if h == nil || l == nil {
 		return nil
 	}
-	// Only the leader that wrote R last may: another one may have a window (S8).
+	// If another leader has written the root register since, it may have an open window (S8).
 	owns := m.r.root.Owner == Owner{Node: m.cfg.Name, Term: l.term} || !m.cfg.Rules.On(rules.HandOverOwner)
 	lasts := m.r.root.Mode == Raft && owns
 	if h.stage > writes {
@@ -76,7 +73,7 @@ func (m *Machine) handOver(now clock.Instant) Action {
 	}
 	if !lasts {
 		l.shut = false
-		m.breakOff("the authority has changed meanwhile")
+		m.breakOff("authority changed during the handover")
 		return nil
 	}
 	switch h.stage {
@@ -120,46 +117,44 @@ func (m *Machine) drained(err error) {
 	h := m.hand
 	switch {
 	case h == nil || h.stage != drains:
-	case err != nil: // certainly nothing was written: this leader goes on
+	case err != nil: // nothing was written, so this leader can resume serving
 		if m.lead != nil {
 			m.lead.shut = false
 		}
-		m.endHand(&leases.UnavailableError{Reason: fmt.Sprintf("nothing was handed over: the leader could not finish what it had begun: %v", err)})
+		m.endHand(&leases.UnavailableError{Reason: fmt.Sprintf("handover aborted: cannot finish pending proposals: %v", err)})
 	default:
 		h.stage = writes
 	}
 }
 
-// handed takes the success of the write.
 func (m *Machine) handed() {
 	if h := m.hand; h != nil && h.stage == writes && m.r.root.Epoch == h.sent {
 		h.stage = installs
 	}
 }
 
-// handFailed takes note that the write of R was not, or may not have been, done.
-// While it may take effect this node pledges to nobody (S2).
+// handoverWriteFailed handles a write of the root register that failed or has an unknown outcome.
+// This node makes no promises while the write can still take effect (S2).
 func (m *Machine) handFailed() {
 	h, l := m.hand, m.lead
 	if h == nil || l == nil || h.stage != writes || m.doubt() != 0 {
-		return // a read will show
+		return // the next read resolves an unknown outcome
 	}
 	l.shut = false
-	m.breakOff("the root register could not be written, or it is not known to have been: its status tells who has authority")
+	m.breakOff("cannot confirm the write to the root register; check coordd status")
 }
 
-// installed goes on to the end of the grace; where the leases could not be written it
-// comes by itself.
+// installed handles the result of Install. After a failure the grace period runs its full length.
 func (m *Machine) installed(a Install, err error) {
 	h := m.hand
 	switch {
 	case h == nil || h.stage != installs || h.sent != a.Epoch:
 	case err != nil:
-		m.endHand(fmt.Errorf("authority was handed over, and stays with the registers until it is handed back, but not all leases were: holders reclaim them in a grace: %w", err))
+		m.endHand(fmt.Errorf("the cluster is pinned in fallback mode, but some leases were not copied and their holders must reclaim them: %w", err))
 	default:
 		h.stage = ends
 	}
 }
 
-// HandingOver reports whether a hand-over has closed this leader's window, and is not done.
+// HandingOver reports whether a handover in progress has closed this leader's window.
 func (m *Machine) HandingOver() bool { return m.hand != nil && m.hand.stage >= drains }

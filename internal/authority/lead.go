@@ -10,57 +10,57 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// lead is what this node knows as the leader of one term. It goes with the term (S7).
+// leaderState is the state of one term as leader. It is discarded when the term ends (S7).
 type lead struct {
 	group leases.ID
 	term  uint64
-	since clock.Instant // when its table had caught up; 0: it has not
-	ceded clock.Instant // when leadership was to be handed on last
+	since clock.Instant // when the table caught up; 0 until then
+	ceded clock.Instant // last attempt to transfer leadership
 
-	// Of its window. They go when the mode is no longer raft.
-	wrote  arbiter.Version     // R's after its last write by W1; 0: none in this term
-	takers map[string]struct{} // that unanimity needs: in R as written, or on their way into it (S5)
-	opened clock.Instant       // when the first window was obtained; 0: there was none
-	until  clock.Instant       // of the window
-	by     WindowSource        // what until rests on
-	shut   bool                // for a hand-over
+	// Window state, reset when the cluster leaves Raft mode.
+	wrote  arbiter.Version     // version of this term's last write; 0 if none
+	takers map[string]struct{} // needed for unanimity, including those being added (S5)
+	opened clock.Instant       // when the first window opened; 0 if none
+	until  clock.Instant       // when the window closes
+	by     WindowSource        // what last extended the window
+	shut   bool                // closed by a handover
 
 	nextWrite, nextRound clock.Instant
-	lacking              clock.Instant // since when there is no window
+	lacking              clock.Instant // 0 while the window is open
 	rounds               uint64
 	round                *round
 
-	import_  *task         // F2
-	nextBeat clock.Instant // of R, while it imports
+	import_  *task
+	nextBeat clock.Instant // next write of the root register during an import
 	raising  *task
-	reaching map[string]uint64 // by name: the newest round in which it said that it reaches the arbiter
+	reaching map[string]uint64 // by node: the last poll in which it reached the arbiter
 }
 
-// task is something for an epoch that the driver does, and answers.
+// task tracks an action that the driver performs for one epoch.
 type task struct {
 	epoch uint32
 	busy  bool
-	again clock.Instant // not before, once it is answered
+	again clock.Instant
 }
 
-// due reports whether the task for epoch is to be begun. t may be nil.
+// due reports whether the task should start for epoch. t may be nil.
 func (t *task) due(epoch uint32, now clock.Instant) bool {
 	return t == nil || t.epoch != epoch || !t.busy && !now.Before(t.again)
 }
 
-// answered notes that the task for epoch is. t may be nil.
+// finish records that the driver completed the task for epoch. t may be nil.
 func (t *task) answered(epoch uint32, again clock.Instant) {
 	if t != nil && t.epoch == epoch {
 		t.busy, t.again = false, again
 	}
 }
 
-// follow notes whether and what this node leads.
+// trackLeadership updates m.leader from the node's Raft state.
 func (m *Machine) follow(now clock.Instant) {
 	f := m.facts
 	if l := m.lead; l != nil && (!f.Leading || l.group != f.Group || l.term != f.Term && m.cfg.Rules.On(rules.WindowTerm)) {
 		m.lead = nil
-		m.breakOff("this node no longer leads")
+		m.breakOff("leadership lost")
 	}
 	if !f.Leading {
 		return
@@ -81,18 +81,17 @@ func (m *Machine) follow(now clock.Instant) {
 	}
 }
 
-// ready reports whether this node leads the group that the root names, and its table has
-// applied an entry of its term (S6).
+// ready reports whether this node leads the current group and its table has caught up (S6).
 func (m *Machine) ready() bool {
 	l := m.lead
 	return l != nil && l.group == m.r.root.Group && (l.since != 0 || !m.cfg.Rules.On(rules.WindowBarrier))
 }
 
-// raise finishes a bump that R shows and the table does not.
+// raise applies an epoch bump that is in the root register but not yet in the table.
 func (m *Machine) raise(now clock.Instant) Action {
 	l, epoch := m.lead, m.r.root.Epoch
 	if m.facts.Epoch < m.lastImport() {
-		return nil // no bump is missing but an import: this table is not the group's
+		return nil // the table is missing an import, which a bump would hide
 	}
 	if m.facts.Epoch >= epoch || !l.raising.due(epoch, now) {
 		return nil
@@ -101,7 +100,7 @@ func (m *Machine) raise(now clock.Instant) Action {
 	return RaiseEpoch{Epoch: epoch}
 }
 
-// lastImport is the epoch of the newest import that R remembers.
+// lastImport returns the epoch of the latest import in the history, or 0.
 func (m *Machine) lastImport() uint32 {
 	h := m.r.root.History
 	for i := len(h) - 1; i >= 0; i-- {
@@ -112,11 +111,11 @@ func (m *Machine) lastImport() uint32 {
 	return 0
 }
 
-// bump is the greater epoch that a leader is to begin, and why; 0: none.
+// bump returns the epoch that the leader should move to, or 0 if no bump is needed.
 func (m *Machine) bump() (epoch uint32, why Reason) {
 	present := m.r.root.Epoch
 	switch {
-	case m.facts.Epoch > present: // a log that was recovered began a greater one
+	case m.facts.Epoch > present: // a recovered log has a higher epoch
 		return m.facts.Epoch, Bump
 	case m.facts.Raise > present:
 		return m.facts.Raise, Raised
@@ -126,10 +125,10 @@ func (m *Machine) bump() (epoch uint32, why Reason) {
 	return 0, ""
 }
 
-// Began reports whether R and this node's table have that epoch, or a greater one.
+// ReachedEpoch reports whether both the root register and the table have reached epoch.
 func (m *Machine) Began(epoch uint32) bool { return m.r.root.Epoch >= epoch && m.facts.Epoch >= epoch }
 
-// cede hands leadership on where there has been no window for L/2 (V2).
+// transferLeadership gives up leadership after half an authority lease without a window (V2).
 func (m *Machine) cede(now clock.Instant) Action {
 	l := m.lead
 	patience := m.lease() / 2
@@ -139,7 +138,7 @@ func (m *Machine) cede(now clock.Instant) Action {
 	l.ceded = now
 	var reaching []string
 	for n, nonce := range l.reaching {
-		if nonce+1 >= l.rounds { // this round may have begun just now
+		if nonce+1 >= l.rounds { // the current poll may have only just started
 			reaching = append(reaching, n)
 		}
 	}
@@ -147,7 +146,7 @@ func (m *Machine) cede(now clock.Instant) Action {
 	return TransferLeadership{Reaching: reaching}
 }
 
-// leadWake is when a leader's next duties come.
+// leaderDeadlines returns the times at which a leader has work to do.
 func (m *Machine) leadWake() []clock.Instant {
 	l := m.lead
 	if l == nil {
@@ -156,10 +155,10 @@ func (m *Machine) leadWake() []clock.Instant {
 	return []clock.Instant{l.nextWrite, l.nextRound, l.nextBeat, l.until}
 }
 
-// Done takes the answer to an Import, a RaiseEpoch, a Drain or an Install. A nil err is its
-// success; after another one it is tried again, or given up where that is said.
+// Done reports the result of an Import, RaiseEpoch, Drain or Install action. A failed Import or
+// RaiseEpoch is retried. A failed Drain or Install ends the handover.
 func (m *Machine) Done(now clock.Instant, a Action, err error) {
-	again := now.Add(m.lease() / 10) // whatever the answer: facts will show its success
+	again := now.Add(m.lease() / 10) // err does not matter: NodeState.Epoch shows success
 	switch a := a.(type) {
 	case Import:
 		if m.lead != nil {

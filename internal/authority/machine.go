@@ -14,127 +14,123 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Config is what a Machine is made with.
+// Config configures a Machine.
 type Config struct {
-	Name             string          // the node's
-	Cluster          leases.ID       // that the node belongs to; zero: to none yet, so it may bring one forth
-	Params           Params          // of a cluster that this node brings forth
-	RebootstrapAfter time.Duration   // for how long a group has no leader before another is formed
-	Rules            rules.Set       // those in force
-	Nonce            func() [16]byte // draws at random what tells writes and groups apart
+	Name             string          // node name
+	Cluster          leases.ID       // zero if the node has no cluster yet and may bootstrap one
+	Params           Params          // used if this node bootstraps the cluster
+	RebootstrapAfter time.Duration   // how long a group may be leaderless before it is replaced
+	Rules            rules.Set       // enabled protocol rules
+	Nonce            func() [16]byte // returns a random ID for a write, group or cluster
 }
 
-// Machine is one node's part in the authority protocol. Its driver tells it what
-// happens, then asks Next what to do, and tells it what came of that. It is not
-// safe for concurrent use: the lock that its driver holds over each call is the
-// one under which pledging and taking over exclude each other (W1).
+// Machine runs the authority protocol for one node. A driver calls Next, performs the returned
+// actions and reports their results. A Machine is not safe for concurrent use. The driver's lock is
+// also what keeps a promise from racing with a takeover (W1).
 type Machine struct {
 	cfg   Config
 	facts NodeState
 
 	r       register
-	known   bool // R has been read
+	known   bool // the root register has been read
 	refused error
-	first   arbiter.Version // of R when this node read it first since its start (S3)
-	// R has rested since the end of the first read that showed its version, up to the
-	// beginning of the newest one (T2).
+	first   arbiter.Version // first version read since startup (S3)
+	// The interval in which the root register is known to be unchanged: from the end of the first
+	// read of this version to the start of the latest (T2).
 	restFrom, restTo clock.Instant
-	epochFrom        clock.Instant // the end of the first read that showed R's epoch
-	answered         clock.Instant // the newest answer of the arbiter
+	epochFrom        clock.Instant // end of the first read of the current epoch
+	answered         clock.Instant // last response from the arbiter
 
 	reading  bool
-	asked    clock.Instant // the beginning of the newest read
+	asked    clock.Instant // start of the latest read
 	nextRead clock.Instant
-	flight   *Swap         // the own write that is under way
-	nextTry  clock.Instant // of a write that was not answered, or refused
-	lost     []*Swap       // own writes whose answers were lost
-	pledged  clock.Instant // no takeover before
+	flight   *Swap
+	nextTry  clock.Instant // earliest retry of a failed write
+	lost     []*Swap       // writes whose responses were lost
+	pledged  clock.Instant // no takeover before this time
 
-	lead   *lead  // nil unless this node leads a group
-	hand   *hand  // the planned hand-over that is under way
-	force  *force // an operator makes this node take over; nil: nobody does
-	back   bool   // an operator lets the Raft group take over again
-	keep   bool   // an operator keeps authority with the registers
+	lead   *lead  // nil unless this node is the leader
+	hand   *hand  // nil unless a handover is in progress
+	force  *force // nil unless an operator is forcing a takeover
+	back   bool
+	keep   bool
 	lonely clock.Instant
-	forms  leases.ID // the group that this node forms, or has formed and that R is yet to name
-	moving bool      // the driver is changing the node's group
+	forms  leases.ID // formed by this node but not yet in the root register
+	moving bool      // a FormGroup or JoinGroup is in progress
 }
 
-// NodeState are what the driver knows of its node, each time anew.
+// NodeState is the node's current state, which the driver passes to each call of Next.
 type NodeState struct {
-	Self       Member    // where this node is
-	Group      leases.ID // that the node takes part in; zero: none
-	Leading    bool      // the node leads Group, by what Raft says
-	Term       uint64    // of Group
-	Ready      bool      // leading, and its table has applied an entry of Term
-	Epoch      uint32    // of its table
-	Heard      bool      // a leader of the root's group is heard, by this node or one that it hears; or this node is it
-	Alive      []string  // names of the nodes that are heard, this one included
-	Alone      bool      // leading: nobody else votes in Group
-	Candidates []string  // leading: the voters, those about to be, and those that may still be; sorted
-	Members    []Member  // leading: all that are known, sorted by name
-	// Leading: the longest TTL that is to be granted; 0: as it is. It may be lower than R's
-	// only when no longer lease is held, in flight, or taken in any more (W5).
+	Self       Member    // this node
+	Group      leases.ID // the node's Raft group; zero if none
+	Leading    bool      // the node is the leader of Group
+	Term       uint64    // current Raft term
+	Ready      bool      // leader only: the table has applied an entry of Term
+	Epoch      uint32    // epoch of the node's lease table
+	Heard      bool      // this node or a live peer sees a leader of the root register's group
+	Alive      []string  // names of the connected nodes, including this one
+	Alone      bool      // leader only: there is no other voter
+	Candidates []string  // leader only: voters, including those being added or removed; sorted
+	Members    []Member  // leader only: all known members, sorted by name
+	// Ceiling is the TTL ceiling that the leader wants, or 0 for no change. It may drop only when
+	// no lease with a longer TTL is held, in flight or still being accepted (W5).
 	Ceiling time.Duration
-	Adopts  *Params   // leading: the log has adopted the arbiter, which knows nothing of the cluster yet
-	Bump    bool      // leading: half of the epoch's tokens are used
-	Raise   uint32    // leading: the epoch that an operator asks for, at most tokens.MaxEpoch; 0: none
-	Now     time.Time // for people
+	Adopts  *Params   // leader only: set if an adoption is committed but not yet in the arbiter
+	Bump    bool      // leader only: half of the epoch's tokens are used
+	Raise   uint32    // leader only: epoch requested by an operator, up to tokens.MaxEpoch, or 0
+	Now     time.Time // wall time, used only for the history
 }
 
-// New returns the machine of a node that has just been started.
+// New returns a Machine for a node that has just started.
 func New(cfg Config) *Machine {
 	return &Machine{cfg: cfg, lonely: math.MaxInt64}
 }
 
-// Action is something that the driver is to do now: a Load, *Swap, Ask, Cede,
-// Import, RaiseEpoch, Drain, Install, Form or Join.
+// Action is work for the driver: Load, *Swap, RequestPromises, TransferLeadership, Import,
+// RaiseEpoch, Drain, Install, FormGroup or JoinGroup.
 type Action interface{ action() }
 
-// Load reads R; Loaded takes the answer.
+// Load reads the root register. Report the result to Loaded.
 type Load struct{}
 
-// Swap writes R; Swapped takes the answer.
+// Swap writes the root register by CAS. Report the result to Swapped.
 type Swap struct {
 	From  arbiter.Version
 	Write arbiter.Write
 	root  Root
 	why   writing
 	sent  clock.Instant
-	term  uint64 // of a leader's
+	term  uint64 // 0 unless sent by a leader
 }
 
-// RequestPromises asks each node for a pledge; Pledged takes the answers.
+// RequestPromises requests a promise from each named node. Report each response to Promised.
 type RequestPromises struct {
 	Names   []string
 	Promise Promise
 }
 
-// TransferLeadership hands leadership to a voter that reaches the arbiter; where none says so, nothing
-// happens (V2).
+// TransferLeadership transfers leadership to one of the listed nodes, which can reach the arbiter.
+// If none is a voter, the driver does nothing (V2).
 type TransferLeadership struct{ Reaching []string }
 
-// Import moves every shard to Epoch and takes the leases that are current into the
-// log of the node's group (F2); Done takes the answer.
+// Import seals every shard at Epoch and appends the current leases to the Raft log (F2). Report the
+// result to Done.
 type Import struct{ Epoch, RaftEpoch uint32 }
 
-// RaiseEpoch proposes a Bump to Epoch, which R has already; Done takes the answer.
+// RaiseEpoch proposes a bump to the root register's Epoch. Report the result to Done.
 type RaiseEpoch struct{ Epoch uint32 }
 
-// Drain ends the serving of the term's window, lets what has been proposed finish
-// and passes a Barrier; Done takes the answer.
+// Drain stops serving and waits for pending proposals and a barrier. Report the result to Done.
 type Drain struct{}
 
-// Install writes the leases of the node's table into the shards, for fallback epoch
-// Epoch, by the rule of reclaim; Done takes the answer.
+// Install copies the table's leases to the shards as reclaims in Epoch. Report the result to Done.
 type Install struct{ Epoch, RaftEpoch uint32 }
 
-// FormGroup leaves the node's group, if it has one, and begins another with the node as
-// its only voter; Moved takes the answer.
+// FormGroup leaves the current Raft group, if any, and starts a new one with this node as its only
+// voter. Report the result to GroupChanged.
 type FormGroup struct{ Cluster, Group leases.ID }
 
-// JoinGroup leaves the node's group, if it has one, and takes part in another; Moved
-// takes the answer.
+// JoinGroup leaves the current Raft group, if any, for Group. Report the result to GroupChanged.
 type JoinGroup struct{ Cluster, Group leases.ID }
 
 func (Load) action()               {}
@@ -148,7 +144,7 @@ func (Install) action()            {}
 func (FormGroup) action()          {}
 func (JoinGroup) action()          {}
 
-// Next returns what to do now, and when to ask again at the latest.
+// Next returns the actions to perform now and the latest time to call Next again.
 func (m *Machine) Next(now clock.Instant, f NodeState) (todo []Action, wake clock.Instant) {
 	m.facts = f
 	m.force = m.force.at(now)
@@ -159,7 +155,7 @@ func (m *Machine) Next(now clock.Instant, f NodeState) (todo []Action, wake cloc
 	return todo, m.wake(now)
 }
 
-// step returns one action, or nil. Each notes that it is under way.
+// step returns the next action, or nil. It marks the action as started so that it is returned once.
 func (m *Machine) step(now clock.Instant) Action {
 	if a := m.read(now); a != nil {
 		return a
@@ -178,7 +174,7 @@ func (m *Machine) step(now clock.Instant) Action {
 	return nil
 }
 
-// lease is L.
+// lease returns the duration of the authority lease.
 func (m *Machine) lease() time.Duration {
 	if m.r.version == 0 || !m.cfg.Rules.On(rules.ParamsOfRoot) {
 		return m.cfg.Params.Lease()
@@ -186,7 +182,7 @@ func (m *Machine) lease() time.Duration {
 	return m.r.root.Params.Lease()
 }
 
-// wake is when Next is to be asked again though nothing has happened.
+// wake returns when to call Next if no event arrives first.
 func (m *Machine) wake(now clock.Instant) clock.Instant {
 	at := now.Add(m.lease() / 10)
 	for _, t := range append(m.leadWake(), m.nextRead, m.nextTry, m.restFrom.Add(leases.AddDrift(m.lease())), m.graceEnd(), m.pledged) {
@@ -197,12 +193,12 @@ func (m *Machine) wake(now clock.Instant) clock.Instant {
 	return at
 }
 
-// read reads R every L/10, and when it has rested for long enough to take over.
+// read polls the root register ten times per authority lease, and once when a takeover is due.
 func (m *Machine) read(now clock.Instant) Action {
 	due := m.nextRead
 	if m.known && m.mayTake(now) {
 		if rested := m.restFrom.Add(leases.AddDrift(m.lease())); m.asked.Before(rested) && rested < due {
-			due = rested // once: where it fails, the next one comes in its time
+			due = rested // if this read fails, regular polling resumes
 		}
 	}
 	if m.reading || now.Before(due) {
@@ -212,7 +208,7 @@ func (m *Machine) read(now clock.Instant) Action {
 	return Load{}
 }
 
-// Loaded takes the answer to a Load that was sent at sent.
+// Loaded reports the result of a Load that started at sent.
 func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err error) {
 	m.reading = false
 	m.nextRead = now.Add(m.lease() / 10)
@@ -222,19 +218,18 @@ func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err erro
 	m.learn(sent, now, reg)
 }
 
-// learn takes what R was seen to hold, by a read or a refused write that was sent at
-// sent.
+// observe processes the register returned by a read or failed CAS that started at sent.
 func (m *Machine) learn(sent, now clock.Instant, reg arbiter.Register) {
 	m.answered = now
 	m.force = m.force.after(sent, reg.Version)
 	if m.known && reg.Version < m.r.version {
-		if sent >= m.restFrom { // asked for after a later version had been seen
-			m.refused = fmt.Errorf("%w: it holds version %d, and held version %d before: registers are never set back", ErrForeign, reg.Version, m.r.version)
+		if sent >= m.restFrom { // sent after a later version was seen
+			m.refused = fmt.Errorf("%w: it was rolled back to version %d from version %d", ErrForeign, reg.Version, m.r.version)
 		}
-		return // else an old answer
+		return // an older request's response is merely stale
 	}
 	if reg.Version == m.r.version && m.known {
-		m.refused = nil // what was refused stood in a later version, which never was
+		m.refused = nil // the rejected version no longer exists
 		if m.restTo < sent {
 			m.restTo = sent
 		}
@@ -246,7 +241,7 @@ func (m *Machine) learn(sent, now clock.Instant, reg arbiter.Register) {
 	}
 	root := m.r.root
 	m.refused = nil
-	if reg.Version > 0 && (m.r.data == nil || !bytes.Equal(reg.Data, m.r.data)) { // most writes change nothing
+	if reg.Version > 0 && (m.r.data == nil || !bytes.Equal(reg.Data, m.r.data)) { // often unchanged
 		var err error
 		if root, err = DecodeRoot(reg.Data); err == nil {
 			err = m.belongs(root)
@@ -260,16 +255,15 @@ func (m *Machine) learn(sent, now clock.Instant, reg arbiter.Register) {
 	m.resolve(reg, now)
 }
 
-// belongs refuses another cluster's root.
 func (m *Machine) belongs(root Root) error {
 	if !m.cfg.Cluster.IsZero() && root.Cluster != m.cfg.Cluster {
-		return fmt.Errorf("%w: it is of cluster %v, this node belongs to %v; give the node its own cluster's name and table in the arbiter, or, to take part in the other, an empty data folder",
+		return fmt.Errorf("%w: it has cluster ID %v, but this node has %v; check the cluster name and arbiter table, or use an empty data directory to join that cluster",
 			ErrForeign, root.Cluster, m.cfg.Cluster)
 	}
 	return nil
 }
 
-// hold makes r the newest that is known.
+// setRegister records r as the latest known state of the root register.
 func (m *Machine) hold(now clock.Instant, r register) {
 	if r.root.Epoch != m.r.root.Epoch {
 		m.epochFrom = now
@@ -284,31 +278,30 @@ func (m *Machine) hold(now clock.Instant, r register) {
 	m.heed()
 }
 
-// writing is what a write of R is for.
+// writePurpose is the reason for a write of the root register.
 type writing uint8
 
 const (
 	forBirth    writing = iota
-	forAdoption         // by a cluster that has had no arbiter (N9)
+	forAdoption         // add an arbiter to a running cluster (N9)
 	forWindow
-	forTakeover // T3
-	forHandOver // as T3, by a leader
-	forGrace    // its end
-	forRelease  // an operator lets the group take over again
-	forHold     // an operator keeps authority with the registers
-	forFailback // F1
-	forBeat     // of a long import
-	forImported // F3
-	forMember   // where this node is, in a fallback epoch
+	forTakeover // enter fallback mode (T3)
+	forHandOver // enter fallback mode as the leader
+	forGrace    // end the grace period
+	forRelease
+	forHold
+	forFailback // start an import (F1)
+	forBeat     // show that an import is still running
+	forImported // finish an import (F3)
+	forMember   // advertise this node's address
 )
 
-// takes reports whether a write takes authority from a Raft leader.
 func (w writing) takes() bool { return w == forTakeover || w == forHandOver }
 
-// needsNonce reports whether what a write begins goes on only where it is known to be the own.
+// needsNonce reports whether the node can continue only after it identifies the write as its own.
 func (w writing) needsNonce() bool { return w == forBirth || w == forHandOver }
 
-// write sends a write of R, unless one is under way.
+// write starts a write of the root register. It returns nil during another write or a backoff.
 func (m *Machine) write(now clock.Instant, why writing, root Root) *Swap {
 	if m.flight != nil || now.Before(m.nextTry) {
 		return nil
@@ -323,7 +316,7 @@ func (m *Machine) write(now clock.Instant, why writing, root Root) *Swap {
 	return m.flight
 }
 
-// act is write as an Action: a nil *Swap must not become one.
+// writeAction wraps write so that a nil *Swap becomes a nil Action.
 func (m *Machine) act(now clock.Instant, why writing, root Root) Action {
 	if s := m.write(now, why, root); s != nil {
 		return s
@@ -331,10 +324,10 @@ func (m *Machine) act(now clock.Instant, why writing, root Root) Action {
 	return nil
 }
 
-// Swapped takes the answer to a Swap.
+// Swapped reports the result of a Swap.
 func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 	if m.flight != s {
-		return // a read has shown it, or it is another machine's: the node has begun to take part anew
+		return // already resolved by a read, or issued by a Machine that this one replaced
 	}
 	var conflict *arbiter.ConflictError
 	var unknown *arbiter.UnknownError
@@ -348,11 +341,10 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 		m.flight = nil
 		m.learn(s.sent, now, conflict.Found)
 	case errors.As(err, &unknown) && unknown.Found.Version > s.From+1:
-		m.flight = nil // whether it had an effect is not known, and it has none to come
+		m.flight = nil // the outcome is unknown, but the write can no longer take effect
 		m.learn(s.sent, now, unknown.Found)
 	case errors.Is(err, arbiter.ErrUnknown):
-		// It stays in flight, as it were, until a read shows what became of it; a later
-		// write from the same version makes it void.
+		// The write can take effect at any time until the register's version changes.
 		m.flight = nil
 		m.lose(s)
 		m.nextRead, m.nextTry = now, now.Add(m.lease()/20)
@@ -365,10 +357,9 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 	}
 }
 
-// lose keeps a write whose answer was lost. Of those with one purpose and one ceiling (W5) the
-// newest is enough, however long that goes on: should an earlier one take effect, R says what
-// is to be done, and one more write opens the window. A birth and a hand-over go on only where
-// their nonce is found, so all of those are kept.
+// addUnresolved remembers a write whose response was lost. To limit memory use it keeps only the
+// latest write per purpose and TTL ceiling (W5). If an earlier one takes effect, the machine
+// continues from the register's contents. Writes that need their nonce are all kept.
 func (m *Machine) lose(s *Swap) {
 	if !s.why.needsNonce() {
 		m.lost = slices.DeleteFunc(m.lost, func(o *Swap) bool {
@@ -378,8 +369,7 @@ func (m *Machine) lose(s *Swap) {
 	m.lost = append(m.lost, s)
 }
 
-// doubt is the version from which an own takeover was sent that may take effect yet; 0:
-// there is none.
+// pendingTakeover returns the base version of this node's unresolved takeover or handover, or 0.
 func (m *Machine) doubt() arbiter.Version {
 	if m.mayTakeEffect(func(s *Swap) bool { return s.why.takes() }) {
 		return m.r.version
@@ -387,17 +377,17 @@ func (m *Machine) doubt() arbiter.Version {
 	return 0
 }
 
-// mayTakeEffect reports whether one of those own writes may yet: it was sent from the
-// version that R had when it was read last.
+// mayTakeEffect reports whether a matching write is based on the latest known version, so that its
+// CAS can still succeed.
 func (m *Machine) mayTakeEffect(which func(*Swap) bool) bool {
 	may := func(s *Swap) bool { return s.From == m.r.version && which(s) }
 	return m.flight != nil && may(m.flight) || slices.ContainsFunc(m.lost, may)
 }
 
-// resolve looks whether R holds an own write whose answer was lost, or is still to come.
+// resolve checks whether reg holds one of this node's unacknowledged writes.
 func (m *Machine) resolve(reg arbiter.Register, now clock.Instant) {
 	if s := m.flight; s != nil && s.why.needsNonce() && reg.Version == s.From+1 && reg.Nonce == s.Write.Nonce {
-		m.flight = nil // until its answer it would be taken for another's
+		m.flight = nil // otherwise it would look like another node's write until the response
 		m.lose(s)
 	}
 	for _, s := range m.lost {
@@ -408,7 +398,6 @@ func (m *Machine) resolve(reg arbiter.Register, now clock.Instant) {
 	m.lost = slices.DeleteFunc(m.lost, func(s *Swap) bool { return reg.Version > s.From })
 }
 
-// done takes the success of a write: R holds it.
 func (m *Machine) done(s *Swap, now clock.Instant) {
 	if s.From+1 > m.r.version {
 		m.hold(now, register{s.From + 1, s.root, s.Write.Data})
@@ -427,31 +416,30 @@ func (m *Machine) done(s *Swap, now clock.Instant) {
 	}
 }
 
-// Root returns what is known of R; version 0: it is absent. known is false before
-// the first read.
+// Root returns a copy of the latest known root register. version is 0 if the register does not
+// exist. known is false before the first read.
 func (m *Machine) Root() (root Root, version arbiter.Version, known bool) {
 	return m.r.root.clone(), m.r.version, m.known
 }
 
-// Version is that of R as it is known; 0: R is absent, or was not read yet.
+// Version returns the root register's latest known version, or 0 if it is absent or unread.
 func (m *Machine) Version() arbiter.Version { return m.r.version }
 
-// Err says why this node takes no part: what R holds is not its cluster's. It matches
-// ErrForeign or leases.ErrUnreadable.
+// Err returns an error matching ErrForeign or leases.ErrUnreadable while this node cannot use the
+// root register. In that state the machine only reads.
 func (m *Machine) Err() error { return m.refused }
 
-// Reaches reports whether the arbiter has answered lately.
+// ArbiterReachable reports whether the arbiter responded within half an authority lease.
 func (m *Machine) Reaches(now clock.Instant) bool {
 	return m.known && now.Sub(m.answered) <= m.lease()/2
 }
 
-// Serves returns the fallback epoch in which this node may serve.
+// FallbackEpoch returns the current epoch and whether the cluster is in fallback mode.
 func (m *Machine) Serves() (epoch uint32, ok bool) {
 	return m.r.root.Epoch, m.known && m.r.version > 0 && m.r.root.Mode == Fallback
 }
 
-// GraceRemaining is how long nothing is granted anew; 0 if no grace is under way. It is
-// the longest that this node can tell: another may end it before.
+// GraceRemaining returns the time left in the grace period, or 0. Another node may end it sooner.
 func (m *Machine) GraceRemaining(now clock.Instant) time.Duration {
 	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
 		return 0
@@ -459,7 +447,7 @@ func (m *Machine) GraceRemaining(now clock.Instant) time.Duration {
 	return max(m.graceEnd().Sub(now), 1)
 }
 
-// graceEnd is when this node may end the grace.
+// graceEnd returns when this node may end the grace period, or 0 if there is none.
 func (m *Machine) graceEnd() clock.Instant {
 	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
 		return 0
@@ -470,7 +458,6 @@ func (m *Machine) graceEnd() clock.Instant {
 	return m.epochFrom.Add(m.r.root.Grace())
 }
 
-// endGrace lets fresh grants begin.
 func (m *Machine) endGrace(now clock.Instant) Action {
 	if end := m.graceEnd(); end == 0 || now.Before(end) {
 		return nil
@@ -480,8 +467,8 @@ func (m *Machine) endGrace(now clock.Instant) Action {
 	return m.act(now, forGrace, next)
 }
 
-// Ceiling is the longest TTL that may be granted: R's, or a lower one that an own write
-// may yet make it (W5).
+// Ceiling returns the longest TTL that may be granted. It allows for unresolved writes that would
+// lower the TTL ceiling (W5).
 func (m *Machine) Ceiling() time.Duration {
 	c := m.r.root.Ceiling()
 	if f := m.flight; f != nil && f.From == m.r.version {
@@ -495,5 +482,5 @@ func (m *Machine) Ceiling() time.Duration {
 	return c
 }
 
-// Reread lets R be read now: something says that it has changed.
+// Reread schedules an immediate read of the root register.
 func (m *Machine) Reread(now clock.Instant) { m.nextRead = now }

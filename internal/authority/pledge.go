@@ -7,17 +7,17 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Promise asks a node to start no takeover for L(1+ρ) (W1).
+// Promise is a leader's request not to take over for one authority lease plus clock drift (W1).
 type Promise struct {
 	Cluster, Group leases.ID
 	Epoch          uint32
 	Term           uint64
-	Seq            arbiter.Version // R's after the leader's last write of this term
-	Nonce          uint64          // tells this round from others
+	Seq            arbiter.Version // root register version of the leader's last write in Term
+	Nonce          uint64          // matches responses to this request
 }
 
-// Promise answers a request for one. follows says that this node follows the asking
-// leader in Raft, or is it, at exactly that term.
+// Promise reports whether this node makes the requested promise. follows must be true only if the
+// sender, which may be this node, is its Raft leader in exactly p.Term.
 func (m *Machine) Promise(now clock.Instant, p Promise, follows bool) bool {
 	on := m.cfg.Rules.On
 	root := &m.r.root

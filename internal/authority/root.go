@@ -1,7 +1,6 @@
-// Package authority decides who may grant and renew leases: a Raft leader within
-// an open window, or, in a fallback epoch, every node by the arbiter's registers. It is
-// sections 3 to 8 of docs/design/protocol.md as a pure state machine: events and clock
-// readings in, actions out; no goroutine, no I/O, no clock and no chance of its own.
+// Package authority decides who may grant and renew leases: the Raft leader while its window is
+// open, or every node in fallback mode. It implements sections 3 to 8 of docs/design/protocol.md as
+// a deterministic state machine. The caller supplies time, randomness and I/O.
 package authority
 
 import (
@@ -17,45 +16,45 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Mode says which replicator has authority.
+// Mode determines which nodes may serve leases.
 type Mode string
 
 // The modes of the root register.
 const (
-	Raft      Mode = "raft"      // the leader of the root's group, within its window
-	Fallback  Mode = "fallback"  // every node, by the shard registers
-	Importing Mode = "importing" // nobody: a group takes the leases over from the registers
+	Raft      Mode = "raft"      // the leader serves while its window is open
+	Fallback  Mode = "fallback"  // every node serves from the shards
+	Importing Mode = "importing" // no node serves while the leader imports the shards
 )
 
-// Root is the root register R: one per cluster, written as JSON that a person can
-// read. What the protocol calls seq is the version of its register.
+// Root is the content of a cluster's root register, stored as JSON. The protocol's seq is the
+// register's version.
 type Root struct {
 	Format     int          `json:"format"`
 	Cluster    leases.ID    `json:"cluster"`
 	Params     Params       `json:"params"`
 	Epoch      uint32       `json:"epoch"`
-	RaftEpoch  uint32       `json:"raft_epoch"` // the last epoch in which the mode was raft
+	RaftEpoch  uint32       `json:"raft_epoch"` // last epoch in Raft mode
 	Mode       Mode         `json:"mode"`
-	Group      leases.ID    `json:"group"` // the one Raft group that may act
+	Group      leases.ID    `json:"group"` // the only Raft group that may serve
 	Owner      Owner        `json:"owner"`
-	Candidates []string     `json:"takers"` // names of the nodes that may start a takeover
+	Candidates []string     `json:"takers"` // node names
 	CeilingMs  int64        `json:"ttl_ceiling_ms"`
 	GraceDone  bool         `json:"grace_done"`
-	Pinned     bool         `json:"held,omitempty"` // an operator keeps it in fallback
-	Members    []Member     `json:"members"`        // where the nodes are, for those that look for them
-	History    []Transition `json:"history"`        // the newest changes of authority, the oldest first
+	Pinned     bool         `json:"held,omitempty"` // failback is disabled
+	Members    []Member     `json:"members"`        // for peer discovery
+	History    []Transition `json:"history"`        // recent transitions, oldest first
 }
 
-// Params are fixed at a cluster's birth, for all of its nodes.
+// Params are cluster-wide settings that are fixed at bootstrap.
 type Params struct {
-	LeaseMs       int64         `json:"lease_ms"` // L, the authority lease
+	LeaseMs       int64         `json:"lease_ms"` // authority lease
 	MaxClockDrift float64       `json:"rho"`
 	Hash          string        `json:"hash"`
 	Shards        leases.Shards `json:"shards"`
 	FloorMs       int64         `json:"ttl_ceiling_floor_ms"`
 }
 
-// Defaults and bounds of Params.
+// Defaults and limits for Params.
 const (
 	DefaultLease   = 10 * time.Second
 	MinLease       = time.Second
@@ -63,23 +62,23 @@ const (
 	DefaultCeiling = 30 * time.Second
 )
 
-// CallTimeout bounds one call of the arbiter under an authority lease of that length: it
-// ends well before the next write of R, which comes each L/4.
+// CallTimeout returns the timeout for one arbiter request. It is shorter than the interval between
+// the leader's writes, which is a quarter of the authority lease.
 func CallTimeout(lease time.Duration) time.Duration { return lease / 5 }
 
-// Lease is L.
+// Lease returns the duration of the authority lease.
 func (p Params) Lease() time.Duration { return time.Duration(p.LeaseMs) * time.Millisecond }
 
-// Floor is the lowest that the ceiling of TTLs gets.
+// MinGrace returns the minimum grace period, which is the lower limit of the TTL ceiling.
 func (p Params) Floor() time.Duration { return time.Duration(p.FloorMs) * time.Millisecond }
 
-// Owner is the leader that wrote R last, or the node that took over.
+// Owner is the leader that last wrote the root register, or the node that took over.
 type Owner struct {
 	Node string `json:"node"`
 	Term uint64 `json:"term,omitempty"`
 }
 
-// Member is a node and where it is.
+// Member is a node's identity and location.
 type Member struct {
 	Name     string `json:"name"`
 	ServerID string `json:"server_id"`
@@ -93,29 +92,29 @@ type Transition struct {
 	Mode   Mode      `json:"mode"`
 	Node   string    `json:"node"`
 	Reason Reason    `json:"why"`
-	At     time.Time `json:"at"` // by that node's clock, for people only
+	At     time.Time `json:"at"` // by Node's clock; informational
 }
 
-// Reason says what changed the authority.
+// Reason is the cause of a Transition.
 type Reason string
 
-// The reasons of a Transferral.
+// The reasons for a Transition.
 const (
-	Bootstrap Reason = "birth"    // the cluster was born
-	Takeover  Reason = "takeover" // a node took over, since nobody wrote R for long
-	Forced    Reason = "forced"   // an operator made a node do so that is no taker
-	HandOver  Reason = "handover" // a leader passed authority on, as planned
-	Failback  Reason = "failback" // a Raft group begins to take the leases over from the registers
-	Imported  Reason = "imported" // it has taken them over, and serves
+	Bootstrap Reason = "birth"    // the cluster was created
+	Takeover  Reason = "takeover" // the leader stopped renewing its authority lease
+	Forced    Reason = "forced"   // an operator forced a takeover
+	HandOver  Reason = "handover" // the leader made a planned switch to fallback mode
+	Failback  Reason = "failback" // the leader started to import the shards
+	Imported  Reason = "imported" // the import finished and Raft has authority
 	Bump      Reason = "bump"     // half of the epoch's tokens were used
-	Raised    Reason = "raised"   // an operator began a greater epoch
-	Adopted   Reason = "adopted"  // a running cluster got an arbiter
+	Raised    Reason = "raised"   // an operator raised the epoch
+	Adopted   Reason = "adopted"  // an arbiter was added to a running cluster
 )
 
-// Ceiling is the longest TTL that is granted.
+// Ceiling returns the TTL ceiling.
 func (r *Root) Ceiling() time.Duration { return time.Duration(r.CeilingMs) * time.Millisecond }
 
-// Grace is how long after a takeover nothing is granted anew.
+// Grace returns the length of the grace period after a takeover.
 func (r *Root) Grace() time.Duration { return leases.AddDrift(r.Ceiling()) }
 
 const (
@@ -124,37 +123,36 @@ const (
 	maxMembers  = 64
 )
 
-// changed notes a change of authority.
+// recordTransition appends the current epoch and mode to the history.
 func (r *Root) changed(node string, why Reason, at time.Time) {
 	h := append(slices.Clone(r.History), Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: why, At: at.UTC().Truncate(time.Millisecond)})
 	r.History = h[max(len(h)-historyKept, 0):]
 }
 
-// clone shares nothing that is written to.
+// clone returns a deep copy.
 func (r Root) clone() Root {
 	r.Candidates, r.Members, r.History = slices.Clone(r.Candidates), slices.Clone(r.Members), slices.Clone(r.History)
 	return r
 }
 
-// ErrForeign: the root register holds what no release of coordd writes, or what belongs
-// to another cluster. It is never overwritten.
-var ErrForeign = errors.New("the arbiter's root register is not this cluster's")
+// ErrForeign means that the root register is invalid, was rolled back or belongs to another
+// cluster. Such a register is never overwritten.
+var ErrForeign = errors.New("the arbiter's root register does not belong to this cluster")
 
-// elsewhere is what to do about a root register that is in the way: it is left as it is.
-const elsewhere = "give this cluster another name in the arbiter, or another table"
+const elsewhere = "use a different cluster name or arbiter table"
 
-// Encode returns the root as its register keeps it.
+// Encode returns the JSON to store in the root register.
 func (r Root) Encode() []byte {
 	r.Format = rootFormat
 	b, err := json.Marshal(r)
-	if err != nil { // it has no value that could not be encoded
+	if err != nil { // every field is encodable
 		panic("authority: " + err.Error())
 	}
 	return b
 }
 
-// DecodeRoot reads what Encode has written. Errors match leases.ErrUnreadable, for one of a
-// later release, or ErrForeign.
+// DecodeRoot parses and validates the output of Encode. Its error matches leases.ErrUnreadable if a
+// later release wrote the data, and ErrForeign otherwise.
 func DecodeRoot(b []byte) (Root, error) {
 	var r Root
 	d := json.NewDecoder(bytes.NewReader(b))
@@ -171,11 +169,11 @@ func DecodeRoot(b []byte) (Root, error) {
 	}
 	switch {
 	case json.Unmarshal(b, &head) != nil:
-		return Root{}, fmt.Errorf("%w: it holds %q, which is no JSON of coordd's; %s", ErrForeign, clip(b), elsewhere)
+		return Root{}, fmt.Errorf("%w: cannot parse %.80q; %s", ErrForeign, b, elsewhere)
 	case head.Format > rootFormat:
-		return Root{}, fmt.Errorf("%w; run one, or %s", &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, elsewhere)
+		return Root{}, fmt.Errorf("%w; alternatively, %s", &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, elsewhere)
 	}
-	return Root{}, fmt.Errorf("%w: it holds %q: %w; %s", ErrForeign, clip(b), err, elsewhere)
+	return Root{}, fmt.Errorf("%w: cannot parse %.80q: %w; %s", ErrForeign, b, err, elsewhere)
 }
 
 func (r *Root) validate() error {
@@ -187,11 +185,11 @@ func (r *Root) validate() error {
 	case r.Format != rootFormat:
 		return invalid("format", r.Format, fmt.Sprint(rootFormat))
 	case r.Cluster.IsZero() || r.Group.IsZero():
-		return invalid("cluster or group", "none", "16 bytes that are not all zero")
+		return invalid("cluster or group", "none", "a nonzero 16-byte ID")
 	case p.Lease() < MinLease || p.Lease() > MaxLease:
 		return invalid("lease_ms", p.LeaseMs, fmt.Sprintf("%d to %d", MinLease.Milliseconds(), MaxLease.Milliseconds()))
 	case p.MaxClockDrift != leases.MaxClockDrift:
-		return invalid("rho", p.MaxClockDrift, fmt.Sprintf("%v, which this release counts with", leases.MaxClockDrift))
+		return invalid("rho", p.MaxClockDrift, fmt.Sprintf("exactly %v", leases.MaxClockDrift))
 	case p.Hash != leases.ShardHash:
 		return invalid("hash", p.Hash, leases.ShardHash)
 	case p.Shards.Count < 1 || p.Shards.Count > leases.MaxShards:
@@ -210,21 +208,18 @@ func (r *Root) validate() error {
 	return nil
 }
 
-func clip(b []byte) []byte { return b[:min(len(b), 80)] }
-
-// RootKey is where the root register of a cluster is: name tells the clusters of one
-// store apart.
+// RootKey returns the key of the root register for the named cluster.
 func RootKey(name string) string { return name + "/root" }
 
-// ShardKey is where a shard register is. The cluster's random id is part of it: a cluster that is
-// born after the root was lost never reads its predecessor's.
+// ShardKey returns the key of a shard. It includes the cluster ID so that a new cluster with the
+// same name never reads the old one's shards.
 func ShardKey(name string, cluster leases.ID, shard uint32) string {
 	return fmt.Sprintf("%s/%v/shard/%04d", name, cluster, shard)
 }
 
-// register is what is known of R.
+// register is a cached copy of the root register.
 type register struct {
 	version arbiter.Version
 	root    Root
-	data    []byte // of which root was decoded; nil: it was not
+	data    []byte // encoded root; nil if absent
 }

@@ -10,15 +10,14 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// mayTake reports whether this node is one that may take over at all (section 5).
+// mayTakeOver reports whether this node is eligible to take over, timing aside (section 5).
 func (m *Machine) mayTake(now clock.Instant) bool {
 	root := &m.r.root
 	switch {
 	case m.r.version == 0 || m.refused != nil || root.Epoch >= tokens.MaxEpoch:
 		return false
 	case root.Mode == Raft:
-		// That no leader is heard is for liveness alone: one that has no window hands
-		// leadership on (V2).
+		// Safety does not need this check. It lets a live leader transfer leadership instead (V2).
 		heard := m.facts.Heard && !m.stranded(now)
 		return m.force != nil && m.cfg.Rules.On(rules.Forced) || !heard && slices.Contains(root.Candidates, m.cfg.Name)
 	case root.Mode == Importing:
@@ -27,15 +26,15 @@ func (m *Machine) mayTake(now clock.Instant) bool {
 	return false
 }
 
-// stranded reports whether this node leads a group in which nobody else votes, and got no
-// window for 2 L: a log that was recovered may be of an older term than the root's owner
-// (V11). It can hand leadership to nobody, and the others hear it.
+// stranded reports whether this node is the only voter and has had no window for two authority
+// leases. That happens if a recovered log has a lower term than the root register's owner. The node
+// cannot transfer leadership, and its peers do not take over because they see a leader (V11).
 func (m *Machine) stranded(now clock.Instant) bool {
 	l := m.lead
 	return l != nil && m.facts.Alone && l.lacking != 0 && now.Sub(l.lacking) >= 2*m.lease()
 }
 
-// takeOver begins a fallback epoch, where nobody has written R for long (T1 to T3).
+// takeOver enters fallback mode once the root register has been unchanged long enough (T1 to T3).
 func (m *Machine) takeOver(now clock.Instant) Action {
 	rested := m.restTo.Sub(m.restFrom) >= leases.AddDrift(m.lease()) || !m.cfg.Rules.On(rules.TakeoverWait)
 	pledged := now.Before(m.pledged) && m.cfg.Rules.On(rules.TakeoverPromise)
@@ -44,8 +43,7 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	}
 	next := m.r.root.clone()
 	next.Epoch++
-	// From importing no grace is needed: it is reached only with graceDone, and nothing
-	// has been granted since (V6).
+	// An import starts after the grace period and grants nothing, so no new one is needed (V6).
 	next.Mode, next.Owner, next.GraceDone = Fallback, Owner{Node: m.cfg.Name}, m.r.root.Mode == Importing
 	why := Takeover
 	if m.force != nil {
@@ -55,10 +53,10 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	return m.act(now, forTakeover, next)
 }
 
-// Force lets this node take over although it is no taker, and hears a leader: an operator
-// says that every taker is gone for good. It waits like any takeover (V4), until it is
-// done or no longer wanted, until R is written, since then somebody is not gone, and for
-// four times L at most: what was true of the takers then need not be later.
+// Force requests or cancels a takeover that ignores the candidate list and any live leader. The
+// operator asserts that all candidates are permanently gone. The usual wait still applies (V4). The
+// request is dropped if the root register changes, which disproves the assertion, or after four
+// authority leases, when it may be out of date.
 func (m *Machine) Force(now clock.Instant, wanted bool) {
 	m.force = nil
 	if wanted {
@@ -66,16 +64,16 @@ func (m *Machine) Force(now clock.Instant, wanted bool) {
 	}
 }
 
-// Forcing reports whether this node is still to take over by force.
+// Forcing reports whether a forced takeover is pending.
 func (m *Machine) Forcing() bool { return m.force != nil }
 
-// force is what an operator has said of the takers, and when.
+// forceRequest is an operator's pending request for a forced takeover.
 type force struct {
 	wanted, until clock.Instant
-	seen          arbiter.Version // R's as it was known then, else by the first read after that; 0: there was none
+	seen          arbiter.Version // version at the request or the first read after it
 }
 
-// at returns f, or nil where its time is over.
+// unlessExpired returns f, or nil if it has expired.
 func (f *force) at(now clock.Instant) *force {
 	if f == nil || f.until < now {
 		return nil
@@ -83,7 +81,7 @@ func (f *force) at(now clock.Instant) *force {
 	return f
 }
 
-// after returns f, or nil where a read that was begun at sent shows that R was written since.
+// unlessWritten returns f, or nil if a read started at sent shows a write since the request.
 func (f *force) after(sent clock.Instant, version arbiter.Version) *force {
 	switch {
 	case f == nil || sent < f.wanted:

@@ -9,24 +9,23 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// WindowSource is what a window rests on.
+// WindowSource identifies what last extended a window.
 type WindowSource string
 
-// The two ways to a window (W1).
+// A write to the arbiter or promises from all takeover candidates extend a window (W1).
 const (
 	ByArbiter   WindowSource = "arbiter"
 	ByUnanimity WindowSource = "unanimity"
 )
 
-// round is one question for pledges to all takers.
+// promisePoll collects the responses to one RequestPromises action.
 type round struct {
 	nonce uint64
-	sent  clock.Instant // of the earliest request
+	sent  clock.Instant // no later than the first request
 	yes   map[string]bool
 }
 
-// heed drops the window when R shows that the mode is no longer raft, or another
-// group's.
+// dropStaleWindow discards the window if this leader's group no longer has authority.
 func (m *Machine) heed() {
 	l := m.lead
 	if l == nil || m.r.root.Mode == Raft && m.r.root.Group == l.group {
@@ -36,8 +35,8 @@ func (m *Machine) heed() {
 	l.nextWrite, l.nextRound = 0, 0
 }
 
-// Window is how long this node, as the leader of term, may still grant and renew, and
-// what that rests on; 0: not at all.
+// Window returns how much longer this node may grant and renew leases as the leader of term, and
+// what last extended the window. It returns 0 if the window is closed.
 func (m *Machine) Window(now clock.Instant, term uint64) (left time.Duration, by WindowSource) {
 	l := m.lead
 	if l == nil || l.term != term && m.cfg.Rules.On(rules.WindowTerm) || l.shut || l.opened == 0 || !now.Before(l.until) {
@@ -46,8 +45,7 @@ func (m *Machine) Window(now clock.Instant, term uint64) (left time.Duration, by
 	return l.until.Sub(now), l.by
 }
 
-// WindowSince is how long the window lasts that goes back to the one which was opened
-// then; 0: it is closed, or goes back to another.
+// WindowSince is like Window, but returns 0 if Opened(term) no longer equals opened.
 func (m *Machine) WindowSince(now clock.Instant, term uint64, opened clock.Instant) time.Duration {
 	if m.Opened(term) != opened {
 		return 0
@@ -56,8 +54,8 @@ func (m *Machine) WindowSince(now clock.Instant, term uint64, opened clock.Insta
 	return left
 }
 
-// Opened is when the first window of that term was obtained in this raft epoch, or
-// those that bumps have made of it; 0: none was.
+// Opened returns when the term's first window opened since the cluster last entered Raft mode, or
+// 0. Epoch bumps do not reset it.
 func (m *Machine) Opened(term uint64) clock.Instant {
 	if l := m.lead; l != nil && l.term == term {
 		return l.opened
@@ -65,8 +63,8 @@ func (m *Machine) Opened(term uint64) clock.Instant {
 	return 0
 }
 
-// Deadline is when a lease that a leader finds in its table at its first window may be
-// expired: the leader before may have renewed it for L more (W4).
+// Deadline returns the earliest expiry of a lease that a new leader inherits. The previous leader
+// may keep renewing it for one authority lease after opened (W4).
 func (m *Machine) Deadline(opened clock.Instant, ttl time.Duration) clock.Instant {
 	if !m.cfg.Rules.On(rules.WindowDeadlines) {
 		return opened.Add(leases.AddDrift(ttl))
@@ -86,12 +84,12 @@ func (m *Machine) extend(until, now clock.Instant, by WindowSource) {
 	}
 }
 
-// serve keeps the window of a leader open, in both ways (W1).
+// maintainWindow keeps the leader's window open with both writes and promises (W1).
 func (m *Machine) serve(now clock.Instant) Action {
 	switch {
 	case m.r.root.Mode != Raft || !m.ready():
 		return nil
-	case m.hand != nil && m.hand.stage != waits: // where it cannot be done, another leader goes on
+	case m.hand != nil && m.hand.stage != waits: // if it stalls, change leaders
 		return m.cede(now)
 	}
 	for _, part := range []func(clock.Instant) Action{m.raise, m.writeWindow, m.ask, m.cede} {
@@ -102,7 +100,7 @@ func (m *Machine) serve(now clock.Instant) Action {
 	return nil
 }
 
-// writeWindow writes R as its owner.
+// writeWindow renews the authority lease and publishes the leader's changes to the root register.
 func (m *Machine) writeWindow(now clock.Instant) Action {
 	l, root := m.lead, &m.r.root
 	if root.Owner.Term > l.term && m.cfg.Rules.On(rules.OwnerTerm) || m.facts.Epoch < root.Epoch || m.flight != nil || now.Before(m.nextTry) {
@@ -136,18 +134,18 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	return s
 }
 
-// need adds names to those that unanimity needs (S5).
+// requirePromises adds names to the candidates needed for unanimity (S5).
 func (m *Machine) need(names []string) {
 	l := m.lead
 	if l.takers == nil || !m.cfg.Rules.On(rules.CandidatesSent) {
-		return // there is no unanimity before the first write is done
+		return // unanimity does not count before the first successful write
 	}
 	for _, n := range names {
 		l.takers[n] = struct{}{}
 	}
 }
 
-// wrote takes the success of a write by W1 or F3.
+// windowWritten extends the window after a successful write (W1, F3).
 func (m *Machine) wrote(s *Swap, now clock.Instant) {
 	l := m.lead
 	if l == nil || l.term != s.term || l.group != s.root.Group || m.r.root.Mode != Raft || m.r.root.Group != l.group {
@@ -164,14 +162,12 @@ func (m *Machine) wrote(s *Swap, now clock.Instant) {
 	m.extend(s.sent.Add(leases.SubDrift(m.lease())), now, ByArbiter)
 }
 
-// IsCandidate reports whether R has that node among its takers, as this leader has written
-// it in its term.
+// IsCandidate reports whether this leader has recorded name as a takeover candidate in its term.
 func (m *Machine) IsCandidate(name string) bool {
 	l := m.lead
 	return l != nil && l.wrote != 0 && m.r.root.Owner == (Owner{Node: m.cfg.Name, Term: l.term}) && slices.Contains(m.r.root.Candidates, name)
 }
 
-// ask begins a round of pledges.
 func (m *Machine) ask(now clock.Instant) Action {
 	l := m.lead
 	if l.wrote == 0 && m.cfg.Rules.On(rules.CandidatesWritten) || now.Before(l.nextRound) {
@@ -188,7 +184,7 @@ func (m *Machine) ask(now clock.Instant) Action {
 	l.round = &round{nonce: l.rounds, sent: now, yes: map[string]bool{}}
 	seq := l.wrote
 	if seq == 0 {
-		seq = m.r.version // only where the rule is off
+		seq = m.r.version // reached only if CandidatesWritten is disabled
 	}
 	a := RequestPromises{Promise: Promise{
 		Cluster: m.r.root.Cluster, Group: l.group, Epoch: m.r.root.Epoch, Term: l.term, Seq: seq, Nonce: l.rounds,
@@ -200,7 +196,8 @@ func (m *Machine) ask(now clock.Instant) Action {
 	return a
 }
 
-// Promised takes one node's answer to an Ask. reaches says that it reaches the arbiter.
+// Promised reports one node's response to RequestPromises: whether it made the promise, and whether
+// it can reach the arbiter.
 func (m *Machine) Promised(now clock.Instant, p Promise, name string, yes, reaches bool) {
 	l := m.lead
 	if l == nil || l.term != p.Term || l.group != p.Group || l.round == nil || m.r.root.Mode != Raft || l.round.nonce != p.Nonce && m.cfg.Rules.On(rules.PromiseRound) {

@@ -13,16 +13,14 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// atOnce is how many shards are dealt with at a time.
+// maxConcurrentShards limits how many shards are processed at once.
 const atOnce = 16
 
-// SealAll brings every shard to epoch, that of an import into a Raft group, and returns
-// the leases that the group takes over, in the order of their names; see NewSeal. It
-// tries until ctx ends. progress is called as often as a shard is done, from several
-// goroutines; nil: nobody is told.
+// SealAll seals every shard at epoch (see NewSeal) and returns the leases to import, sorted by
+// name. It is idempotent and retries until ctx is done. If progress is not nil, it is called after
+// each shard, possibly concurrently.
 //
-// Errors are those of Rewrite.Result; when ctx ends first, one that matches
-// leases.ErrUnavailable. It can be repeated.
+// It returns the errors of Rewrite.Result, or one matching leases.ErrUnavailable if ctx is done.
 func SealAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, progress func(done, of int)) ([]*leases.Lease, error) {
 	cfg = cfg.withDefaults()
 	var sealed atomic.Int64
@@ -40,9 +38,8 @@ func SealAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, progress 
 	return sorted(found), nil
 }
 
-// InstallAll writes the leases of a Raft group's table into their shards, for fallback
-// epoch epoch; see NewInstall. It tries until ctx ends; its errors are like SealAll's.
-// Shards without leases in the table are left to whoever serves them.
+// InstallAll copies the held leases to their shards for a handover (see NewInstall). It leaves
+// other shards untouched. Retries and errors are as for SealAll.
 func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held []*leases.Lease) error {
 	cfg = cfg.withDefaults()
 	byShard := map[uint32][]*leases.Lease{}
@@ -61,7 +58,7 @@ func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held [
 	})
 }
 
-// rewrite drives r to its end.
+// rewrite runs r to completion.
 func (c *Config) rewrite(ctx context.Context, r *Rewrite) ([]*leases.Lease, error) {
 	for {
 		act, at := r.Next(c.Clock.Now())
@@ -82,14 +79,14 @@ func (c *Config) rewrite(ctx context.Context, r *Rewrite) ([]*leases.Lease, erro
 		if clock.Wait(ctx, c.Clock, at) != nil {
 			err := arbiter.ContextErr(ctx)
 			if r.Last() != nil {
-				err = fmt.Errorf("%w; the newest failure: %w", err, r.Last())
+				err = fmt.Errorf("%w; last error: %w", err, r.Last())
 			}
 			return nil, unavailable(r.index, err)
 		}
 	}
 }
 
-// each calls do for 0 to n-1, for atOnce at a time. The first error ends all.
+// forEach calls do for 0 to n-1 with limited concurrency. The first error cancels the other calls.
 func each(ctx context.Context, n int, do func(ctx context.Context, i int) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)

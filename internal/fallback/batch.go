@@ -11,9 +11,8 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// batch carries out what waits, as many ops as fit into one write, and ends the leases
-// that are due. It returns the write, or nil where nothing is to be written: then it
-// has answered those ops that what is known of the register answers for certain.
+// batch expires overdue leases, applies as many queued ops as fit in one write and returns that
+// write. If nothing changed, it responds to the ops whose results are confirmed and returns nil.
 func (s *Shard) batch(now clock.Instant) Action {
 	if s.bad != nil {
 		for _, a := range s.take(s.confirmed) {
@@ -39,17 +38,17 @@ func (s *Shard) batch(now clock.Instant) Action {
 		case n > 1:
 			n /= 2
 		default:
-			// Grants are refused long before: only reclaims come here.
-			s.queue[0].refuse(&leases.ExhaustedError{Resource: fmt.Sprintf("bytes of the leases of shard %d, encoded", s.index), Limit: arbiter.MaxData})
+			// Only reclaims get here, because grants have a much lower limit.
+			s.queue[0].refuse(&leases.ExhaustedError{Resource: fmt.Sprintf("encoded bytes in shard %d", s.index), Limit: arbiter.MaxData})
 			s.queue = s.queue[1:]
-			n = min(len(s.queue), 1) // the next one will hardly fit either
+			n = min(len(s.queue), 1) // the next op probably does not fit either
 		}
 	}
 }
 
-// certain answers those of the first n asks that came before the version was
-// confirmed that their results, which change nothing, are true of. A reading made before
-// the end of the grace was known proves no lease absent: it may have been reclaimed since.
+// respondConfirmed responds to those of the first n requests that arrived before the last read
+// started. Their ops must have changed nothing. A read from the grace period does not count once
+// the period has ended, because a missing lease may have been reclaimed since (S56).
 func (s *Shard) certain(n int) {
 	if s.confirmed <= s.fresh && s.rules.On(rules.FreshReading) {
 		return
@@ -68,8 +67,7 @@ func (s *Shard) certain(n int) {
 	}
 }
 
-// apply carries the asks out on what is known of the register, moved to the regime's
-// epoch by the same write if it is of an earlier one.
+// apply applies the requests to a copy of the cached shard, moved to the current epoch.
 func (s *Shard) apply(asks []*ask, now clock.Instant) (t *table.Table, changed bool) {
 	t = table.OpenShard(s.rules, s.view, s.index, s.shards, uint64(s.version)+1)
 	s.expire(t, now)
@@ -81,32 +79,31 @@ func (s *Shard) apply(asks []*ask, now clock.Instant) (t *table.Table, changed b
 	return t, t.Revision() != 0
 }
 
-// carryOut applies one op, under the rules that are not the table's: those of the
-// grace and of the ceiling.
+// applyOp applies one op and enforces the grace period and TTL ceiling, which the table does not.
 func (s *Shard) carryOut(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
 	l, held := t.Get(op.Name)
 	inGrace := !s.regime.Fresh && s.rules.On(rules.Grace)
-	beyond := op.TTL > s.regime.Ceiling // by ops without a TTL too: never
+	beyond := op.TTL > s.regime.Ceiling // false for ops without a TTL
 	switch op.Kind {
 	case table.KindReclaim:
 		return s.reclaim(t, op, now)
 	case table.KindAcquire:
 		switch {
-		case held: // refused, or a repeat
+		case held: // the table rejects it or recognizes a retry
 		case inGrace:
 			return table.Result{}, s.grace(now)
 		case beyond:
 			return table.Result{}, s.beyondCeiling(op.TTL)
 		}
 	case table.KindTransfer:
-		// Where it cannot be a grant it is a plain release (W8, S49).
+		// If the successor cannot be granted the lease, only release it (W8, S49).
 		if inGrace && s.rules.On(rules.TransferFresh) || beyond {
 			op = table.Op{Kind: table.KindRelease, Name: op.Name, Session: op.Session, Token: op.Token}
 		}
 	}
 	op.Epoch = t.Epoch()
 	r := t.Apply(op)
-	// What a holder may still reclaim is not certainly absent.
+	// A missing lease may still be reclaimed, so its absence is not final.
 	open := !s.regime.Fresh && !s.view.Closed && op.Token.Epoch() < t.Epoch()
 	if r.Outcome == table.Absent && open && (!held || op.Kind == table.KindWithdraw || l.Token < op.Token) {
 		return r, s.grace(now)
@@ -114,8 +111,8 @@ func (s *Shard) carryOut(t *table.Table, op table.Op, now clock.Instant) (table.
 	return r, nil
 }
 
-// reclaim applies a Reclaim. One that has been carried out before the shard was closed
-// and comes again is a renewal: a lease that is there is not lost.
+// reclaim applies a reclaim op. If a successful reclaim is retried after the shard has closed, it
+// counts as a renewal so that the holder keeps its lease (S57).
 func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
 	if op.TTL > s.regime.Ceiling && s.rules.On(rules.ReclaimCeiling) {
 		return table.Result{}, s.beyondCeiling(op.TTL)
@@ -123,7 +120,7 @@ func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.R
 	r := t.Apply(op)
 	switch {
 	case r.Outcome == table.StaleEpoch && op.Epoch > t.Epoch():
-		return r, &leases.UnavailableError{Reason: fmt.Sprintf("this node serves epoch %d, and has not heard of epoch %d yet", t.Epoch(), op.Epoch)}
+		return r, &leases.UnavailableError{Reason: fmt.Sprintf("this node is in epoch %d and has not seen epoch %d yet", t.Epoch(), op.Epoch)}
 	case r.Outcome == table.StaleEpoch:
 		return r, s.grace(now)
 	case r.Outcome == table.Closed && s.rules.On(rules.ReclaimAgain):
@@ -146,6 +143,6 @@ func (s *Shard) grace(now clock.Instant) error {
 func (s *Shard) beyondCeiling(ttl time.Duration) error {
 	return &leases.InvalidError{
 		Field: "ttl", Value: ttl.String(),
-		Want: fmt.Sprintf("at most %v, the cluster's ceiling: it is not raised while the arbiter has authority", s.regime.Ceiling),
+		Want: fmt.Sprintf("at most %v (the TTL ceiling cannot be raised in fallback mode)", s.regime.Ceiling),
 	}
 }

@@ -7,14 +7,14 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// Check tells what the token of h is worth, as a reading of the arbiter begun after the
-// call has shown; else its error matches leases.ErrUnavailable. It knows nothing of a
-// grace: in one, what is not there may yet be reclaimed.
+// Check returns the state of h's token, using a linearizable read. Errors match
+// leases.ErrUnavailable. The caller must allow for the grace period, in which a missing lease can
+// still be reclaimed.
 func (r *Replicator) Check(ctx context.Context, h leases.Ref) (leases.CheckResult, error) {
 	return confirmed(ctx, r.at(h.Name), func(s *Shard) leases.CheckResult { return s.check(h) })
 }
 
-// check goes by the counter of this shard: no other hands out tokens of that name.
+// check needs only this shard's counter, because no other shard issues tokens for the name.
 func (s *Shard) check(h leases.Ref) leases.CheckResult {
 	return table.OpenShard(s.rules, s.view, s.index, s.shards, uint64(s.version)).Check(h.Name, h.Token)
 }

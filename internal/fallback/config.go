@@ -12,23 +12,22 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Config says where the registers are, and who writes them.
+// Config configures access to the shards.
 type Config struct {
 	Store   arbiter.Store
 	Key     func(shard uint32) string
 	Shards  leases.Shards
 	Clock   clock.Clock
-	By      string        // who writes, for people
-	Timeout time.Duration // of one request to the store; 0: DefaultTimeout
+	By      string        // writer's name; informational
+	Timeout time.Duration // per store request; 0 means 3s
 	Rules   rules.Set
-	Log     *slog.Logger // nil: nothing is logged
-	// Changed is told what happened to leases that this node knew of; nil: nobody is.
-	// It is called from a goroutine of the Replicator's, with none of its locks held,
-	// in order for each shard, and must not block.
+	Log     *slog.Logger // nil disables logging
+	// Changed, if not nil, receives events for cached leases, in order within each shard. It is
+	// called from a Replicator goroutine with no locks held and must not block.
 	Changed func([]Event)
 }
 
-// DefaultTimeout is long enough for a busy arbiter in another region.
+// defaultTimeout allows for a busy arbiter in another region.
 const DefaultTimeout = 3 * time.Second
 
 func (c Config) withDefaults() Config {
@@ -41,9 +40,8 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// call bounds one call of the store.
 func (c *Config) call(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, c.Timeout, fmt.Errorf("the arbiter did not answer within %v", c.Timeout))
+	return context.WithTimeoutCause(ctx, c.Timeout, fmt.Errorf("the arbiter did not respond within %v", c.Timeout))
 }
 
 func (c *Config) load(ctx context.Context, shard uint32) (arbiter.Register, error) {

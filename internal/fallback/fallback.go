@@ -1,10 +1,9 @@
-// Package fallback is the register replicator: it applies the ops of package leases
-// to tables that are cut into shards, each in one linearizable register of an
-// arbiter. An op is a load, a change and a compare-and-swap; many ops share one swap.
+// Package fallback stores leases in the arbiter while the cluster is in fallback mode. The lease
+// table is split into shards, each in one linearizable register. A node reads a shard, applies a
+// batch of ops and writes it back by compare-and-swap.
 //
-// Shard, Seal and Install are pure state machines: a driver tells them the time and
-// the arbiter's answers, and does what their Next says. Replicator, SealAll and
-// InstallAll drive them.
+// Shard and Rewrite are deterministic state machines without I/O. Replicator, SealAll and
+// InstallAll drive them against a store.
 package fallback
 
 import (
@@ -16,27 +15,25 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// EpochConfig is what a node knows of the root register while the registers have authority:
-// under what the shards are served.
+// EpochConfig is the part of the root register that a node needs to serve the shards.
 type EpochConfig struct {
-	Epoch     uint32 // of this fallback; 0: the registers are not served
-	RaftEpoch uint32 // the last epoch in which the mode was raft
-	Fresh     bool   // the grace is over: leases are granted anew
-	// FreshAt is when the grace is over at the latest, by the node's own clock. It is
-	// for people: only Fresh decides.
+	Epoch     uint32 // current fallback epoch; 0 means not serving
+	RaftEpoch uint32 // last epoch in Raft mode
+	Fresh     bool   // the grace period has ended, so new leases can be granted
+	// GraceEnd is the latest end of the grace period on this node's clock. It is informational.
 	FreshAt clock.Instant
-	// Ceiling is the longest TTL that is granted or reclaimed: how long the grace is.
+	// Ceiling is the longest TTL that can be granted or reclaimed.
 	Ceiling time.Duration
 }
 
-// Action is something that the driver of a machine is to do now: a Load or a Swap.
-// Its answer goes to Loaded or Swapped. One is under way at a time.
+// Action is a Load or Swap for the driver to perform. The driver reports the result to Loaded or
+// Swapped. At most one action is in flight.
 type Action interface{ action() }
 
 // Load reads the register.
 type Load struct{}
 
-// Swap writes the register. The driver adds who writes.
+// Swap writes the register. The driver sets Write.By.
 type Swap struct {
 	From  arbiter.Version
 	Write arbiter.Write
@@ -45,37 +42,36 @@ type Swap struct {
 func (Load) action() {}
 func (Swap) action() {}
 
-// Event is a change in what a node knows of the leases of a shard: a Gone or a Broke.
+// Event is an observed change to a lease: Gone or Broken.
 type Event interface{ event() }
 
-// Gone tells that a lease that was there is there no more.
+// Gone reports that a lease has ended.
 type Gone struct {
 	Lease *leases.Lease
-	Why   leases.EndReason // ReasonUnknown: another node ended it
-	Next  *leases.Lease    // that holds the name now; nil: it is free
+	Why   leases.EndReason // ReasonUnknown if another node ended it
+	Next  *leases.Lease    // the name's new lease; nil if the name is free
 }
 
-// Broke tells that an operator has broken a lease: it is held, but renewed no more.
+// Broken reports that an operator broke a lease. It is still held but cannot be renewed.
 type Broke struct{ Lease *leases.Lease }
 
 func (Gone) event()  {}
 func (Broke) event() {}
 
-// SupersededError says that a shard register has been moved to a later epoch: the
-// authority has passed on. It matches leases.ErrUnavailable.
+// SupersededError means that a shard has moved to a later epoch. It matches leases.ErrUnavailable.
 type SupersededError struct {
-	Shard, Epoch uint32 // the epoch that was served or is to be written
+	Shard, Epoch uint32 // Epoch is the one that this node expected
 	Found        uint32
 }
 
 func (e *SupersededError) Error() string {
-	return fmt.Sprintf("unavailable: the authority has passed on from epoch %d: shard %d is at epoch %d", e.Epoch, e.Shard, e.Found)
+	return fmt.Sprintf("unavailable: epoch %d has ended: shard %d is at epoch %d", e.Epoch, e.Shard, e.Found)
 }
 
 // Is matches leases.ErrUnavailable.
 func (e *SupersededError) Is(target error) bool { return target == leases.ErrUnavailable }
 
-// unavailable tells of a failure of the arbiter, or of a register: nothing was changed.
+// unavailable wraps a failure that is known to have changed nothing.
 func unavailable(shard uint32, err error) error {
 	return fmt.Errorf("%w: shard %d: %w", leases.ErrUnavailable, shard, err)
 }

@@ -9,21 +9,15 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// NewInstall returns the machine that writes the leases of a Raft group's table into
-// one shard of shards, for fallback epoch epoch (section 8). It moves the shard there
-// first, in the same write; a shard that is closed is left alone (S10), since this
-// node may have slept while others have ended the grace and granted anew.
+// NewInstall returns a Rewrite that moves one shard to epoch and adds the held leases to it for a
+// handover (section 8). It leaves a closed shard unchanged, because other nodes may have ended the
+// grace period and granted new leases while this one was paused (S10).
 //
-// It presents the leases as their holders would: by the rule of reclaim. What differs
-// is what the group's table knows and a holder does not, or would not say:
-//
-//   - A broken lease stays broken (S51).
-//   - A lease keeps its attempt, so that a holder whose answer was lost in the
-//     hand-over gets its token by a repeat instead of blocking its own name for a TTL.
-//     That is as safe as a repeat to the group: a repeat moves no deadline, its sender
-//     counts from the first sending, before the grant, and the lease stays in the
-//     register for TTL(1+ρ) from now at least; that token was granted to nobody else,
-//     and an attempt that was withdrawn or released is repeated by nobody (S47).
+// The leases are applied as reclaims, with two differences. A broken lease stays broken (S51). Each
+// lease also keeps its attempt ID, so a client that missed its grant can retry instead of waiting
+// for a TTL. This is safe because a retry extends no deadline, the client measures the TTL from its
+// first request, and the shard keeps the lease for a full TTL from now. Clients never retry an
+// attempt that they withdrew or released (S47).
 func NewInstall(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32, held []*leases.Lease) *Rewrite {
 	return &Rewrite{
 		index: index, epoch: epoch, nonce: nonce,
@@ -42,11 +36,11 @@ func NewInstall(index uint32, shards leases.Shards, set rules.Set, nonce func() 
 	}
 }
 
-// present applies reclaims of held to t, and returns the leases that it took, by name.
+// reclaimAll reclaims the held leases in t and returns those that were accepted, by name.
 func present(t *table.Table, held []*leases.Lease) map[string]*leases.Lease {
 	taken := map[string]*leases.Lease{}
 	for _, l := range held {
-		// One that is there has been reclaimed by its holder, after the hand-over.
+		// The holder may have reclaimed the lease already.
 		if h, ok := t.Get(l.Name); !ok || h.Token != l.Token {
 			r := t.Apply(table.Op{
 				Kind: table.KindReclaim, Epoch: t.Epoch(), Name: l.Name, Session: l.Session, Token: l.Token,
@@ -75,7 +69,7 @@ func withAttempts(s table.Shard, taken map[string]*leases.Lease) table.Shard {
 	return s
 }
 
-// overwritten is what a hand-over that does not look would write.
+// overwritten replaces the shard's leases. It is used only if HandoverReclaims is disabled.
 func overwritten(s table.Shard, held []*leases.Lease, stamp uint64) table.Shard {
 	s.Leases = slices.Clone(held)
 	for i, l := range s.Leases {

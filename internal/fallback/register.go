@@ -9,28 +9,27 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// register drives the machine of one shard.
+// shardDriver performs the I/O and runs the timer for one Shard.
 type register struct {
 	r     *Replicator
 	index uint32
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	shard   *Shard
-	waits   int      // who wait for names of the shard
-	out     []func() // answers to be given, in order
-	running bool     // run is
+	waits   int      // clients waiting for a name in this shard
+	out     []func() // responses to deliver, in order
+	running bool     // the run goroutine is active
 	ended   bool
-	timer   *clock.Timer // calls turn; nil: there is nothing to wait for
+	timer   *clock.Timer // calls advance; nil if nothing is scheduled
 	wake    clock.Instant
-	bad     bool // it was logged that the register cannot be read
+	bad     bool
 }
 
 func newRegister(r *Replicator, index uint32) *register {
 	return &register{r: r, index: index, shard: NewShard(index, r.cfg.Shards, r.cfg.Rules, arbiter.NewNonce)}
 }
 
-// use calls do with the machine and goes on with what it says then, unless the
-// register is closed: then it returns false.
+// update calls do with mu held and then advances the shard. It returns false if d is closed.
 func (g *register) use(do func()) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -42,17 +41,17 @@ func (g *register) use(do func()) bool {
 	return true
 }
 
-// look calls do, which changes nothing in the machine.
+// inspect calls do with mu held. do must not modify the shard.
 func (g *register) look(do func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	do()
 }
 
-// give has do called with no lock held. It is called with mu held.
+// deliver queues do to run with no lock held. The caller must hold mu.
 func (g *register) give(do func()) { g.out = append(g.out, do) }
 
-// turn asks the machine what to do now. It is called with mu held.
+// advance starts the run goroutine if there is work, or sets the timer. The caller must hold mu.
 func (g *register) turn() {
 	if g.running {
 		return
@@ -66,8 +65,7 @@ func (g *register) turn() {
 	g.r.running.Go(func() { g.run(act) })
 }
 
-// run does what the machine says, and gives the answers, until there is nothing more
-// of either.
+// run performs actions and delivers responses until none are left.
 func (g *register) run(act Action) {
 	for {
 		var events []Event
@@ -95,7 +93,6 @@ func (g *register) run(act Action) {
 	}
 }
 
-// do carries one action out.
 func (g *register) do(act Action) (events []Event) {
 	cfg := &g.r.cfg
 	began := cfg.Clock.Now()
@@ -121,16 +118,16 @@ func (g *register) do(act Action) (events []Event) {
 	return events
 }
 
-// complain logs once that the register cannot be read. It is called with mu held.
+// logUnreadable logs when the shard becomes unreadable. The caller must hold mu.
 func (g *register) complain() {
 	err, bad := g.shard.Unreadable(), g.bad
 	g.bad = err != nil
 	if err != nil && !bad {
-		g.r.cfg.Log.Error("a shard cannot be served", "key", g.r.cfg.Key(g.index), "err", err)
+		g.r.cfg.Log.Error("cannot serve shard", "key", g.r.cfg.Key(g.index), "err", err)
 	}
 }
 
-// wait has turn called at an instant. It is called with mu held.
+// setTimer schedules a call of advance. The caller must hold mu.
 func (g *register) wait(at clock.Instant) {
 	switch {
 	case g.timer != nil && g.wake == at:
@@ -154,7 +151,7 @@ func (g *register) wait(at clock.Instant) {
 	g.wake = at
 }
 
-// stop is called with mu held.
+// stopTimer cancels the timer. The caller must hold mu.
 func (g *register) stop() {
 	if g.timer != nil {
 		g.timer.Stop()
@@ -162,8 +159,7 @@ func (g *register) stop() {
 	}
 }
 
-// confirmed waits for a reading of a register begun after the call, and returns what look
-// makes of what it showed.
+// linearizableRead waits for a read that starts after the call, then returns the result of get.
 func confirmed[T any](ctx context.Context, g *register, look func(*Shard) T) (seen T, err error) {
 	type shown struct {
 		seen T
@@ -177,13 +173,13 @@ func confirmed[T any](ctx context.Context, g *register, look func(*Shard) T) (se
 	case s := <-done:
 		return s.seen, s.err
 	case <-ctx.Done():
-		return seen, unavailable(g.index, fmt.Errorf("the arbiter has not answered so far: %w", context.Cause(ctx)))
+		return seen, unavailable(g.index, fmt.Errorf("no response from the arbiter: %w", context.Cause(ctx)))
 	}
 }
 
-// close refuses what waits, and takes nothing more.
+// close rejects queued and future requests.
 func (g *register) close() {
-	g.use(func() { g.shard.Serve(EpochConfig{}) }) // answers, in a goroutine
+	g.use(func() { g.shard.Serve(EpochConfig{}) }) // responds asynchronously
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.ended = true

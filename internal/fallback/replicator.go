@@ -12,28 +12,27 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// Answer receives what became of an op; see Shard.Ask for what it is told. It is called
-// once, from a goroutine of the Replicator's with none of its locks held, and must not
-// block: the other answers of its shard wait for it.
+// Callback receives the result of an op (see Shard.Propose). It is called once, from a Replicator
+// goroutine with no locks held. It must not block, because that delays the whole shard.
 type Answer func(table.Result, error)
 
-// Replicator serves all shards on one node. It is safe for concurrent use. A shard
-// takes up a goroutine only while something is under way there.
+// Replicator serves all shards on one node. It is safe for concurrent use. Idle shards use no
+// goroutine.
 type Replicator struct {
 	cfg       Config
 	registers []*register
-	ctx       context.Context // of every request to the store
+	ctx       context.Context // parent of all store requests
 	cancel    context.CancelFunc
 	running   sync.WaitGroup
 	passed    chan uint32
 
-	mu     sync.Mutex // guards what follows; it is taken after a register's
-	newest uint32     // epoch that was seen to supersede ours
-	down   bool       // it was said that the arbiter does not answer
+	mu     sync.Mutex // guards the fields below; acquired after shardDriver.mu
+	newest uint32     // highest epoch sent on superseded
+	down   bool       // an outage was logged and has not ended
 	said   clock.Instant
 }
 
-// New returns a replicator that serves nothing yet.
+// New returns a Replicator. It rejects requests until Serve is called.
 func New(cfg Config) *Replicator {
 	ctx, cancel := context.WithCancel(context.Background())
 	r := &Replicator{cfg: cfg.withDefaults(), ctx: ctx, cancel: cancel, passed: make(chan uint32, 1)}
@@ -43,8 +42,8 @@ func New(cfg Config) *Replicator {
 	return r
 }
 
-// Close stops serving: what waits is answered as unavailable, what is being written
-// as of unknown outcome. It returns when nothing of it runs any more.
+// Close stops serving and waits for all goroutines. Queued ops fail with leases.ErrUnavailable, and
+// ops being written fail with leases.ErrUnknownOutcome.
 func (r *Replicator) Close() {
 	for _, g := range r.registers {
 		g.close()
@@ -53,20 +52,19 @@ func (r *Replicator) Close() {
 	r.running.Wait()
 }
 
-// Serve tells under what the shards are served from now on; the zero Regime: they are
-// not served. See Shard.Serve.
+// Serve calls Shard.Serve on every shard. The zero EpochConfig stops serving.
 func (r *Replicator) Serve(regime EpochConfig) {
 	for _, g := range r.registers {
 		g.use(func() { g.shard.Serve(regime) })
 	}
 }
 
-// Superseded tells of a greater epoch than the regime's, to which somebody has moved a
-// shard: the root register is to be read. Only the newest is kept.
+// Superseded returns a channel that receives any later epoch found in a shard. The receiver should
+// reread the root register. Only the highest epoch is buffered.
 func (r *Replicator) Superseded() <-chan uint32 { return r.passed }
 
-// Propose puts an op behind those of its shard that wait. It does not block. After
-// Close it takes nothing, and returns an error that matches leases.ErrUnavailable.
+// Propose queues op without blocking. After Close it returns an error matching
+// leases.ErrUnavailable and does not call done.
 func (r *Replicator) Propose(op table.Op, answer Answer) error {
 	g := r.at(op.Name)
 	if !g.use(func() { g.shard.Ask(op, func(res table.Result, err error) { g.give(func() { answer(res, err) }) }) }) {
@@ -75,24 +73,24 @@ func (r *Replicator) Propose(op table.Op, answer Answer) error {
 	return nil
 }
 
-var errClosed = &leases.UnavailableError{Reason: "this node is closing"}
+var errClosed = &leases.UnavailableError{Reason: "this node is shutting down"}
 
-// Find returns the lease of a name as far as this node knows, or nil.
+// Find returns the cached lease for name, or nil. The result may be stale.
 func (r *Replicator) Find(name string) (l *leases.Lease) {
 	g := r.at(name)
 	g.look(func() { l = g.shard.Find(name) })
 	return l
 }
 
-// Confirm returns nil once a reading of the arbiter begun after the call has shown
-// what Find tells of a name; else an error that matches leases.ErrUnavailable.
+// Confirm refreshes the cache for name with a read that starts after the call. Errors match
+// leases.ErrUnavailable.
 func (r *Replicator) Confirm(ctx context.Context, name string) error {
 	_, err := confirmed(ctx, r.at(name), (*Shard).Leases)
 	return err
 }
 
-// ConfirmAll returns all leases, in the order of their names, each shard's as of a
-// moment after the call. Its error matches leases.ErrUnavailable.
+// ConfirmAll returns all leases, sorted by name. The read is linearizable within each shard, but is
+// not a snapshot across shards. Errors match leases.ErrUnavailable.
 func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 	found := make([][]*leases.Lease, len(r.registers))
 	err := each(ctx, len(r.registers), func(ctx context.Context, i int) (err error) {
@@ -105,8 +103,7 @@ func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 	return sorted(found), nil
 }
 
-// Interest tells that one more waits for a name, or one less: its shard is read more
-// often as long as anybody waits.
+// Interest adds or removes one waiter for name. A shard with waiters is polled more often.
 func (r *Replicator) Interest(name string, waits bool) {
 	g := r.at(name)
 	g.use(func() {
@@ -119,7 +116,7 @@ func (r *Replicator) Interest(name string, waits bool) {
 	})
 }
 
-// Fill is how many bytes the leases of each shard take up, as far as this node knows.
+// Fill returns the size in bytes of the cached leases in each shard.
 func (r *Replicator) Fill() []uint32 {
 	fill := make([]uint32, len(r.registers))
 	for i, g := range r.registers {
@@ -128,7 +125,7 @@ func (r *Replicator) Fill() []uint32 {
 	return fill
 }
 
-// Len is how many leases there are, as far as this node knows.
+// Len returns the number of cached leases.
 func (r *Replicator) Len() (n int) {
 	for _, g := range r.registers {
 		g.look(func() { n += len(g.shard.Leases()) })
@@ -136,7 +133,7 @@ func (r *Replicator) Len() (n int) {
 	return n
 }
 
-// Queued is how many ops wait, in all shards.
+// Queued returns the number of queued and in-flight ops in all shards.
 func (r *Replicator) Queued() (n int) {
 	for _, g := range r.registers {
 		g.look(func() { n += g.shard.Queued() })
@@ -146,7 +143,6 @@ func (r *Replicator) Queued() (n int) {
 
 func (r *Replicator) at(name string) *register { return r.registers[r.cfg.Shards.Of(name)] }
 
-// tell passes on to which epoch a shard has been moved.
 func (r *Replicator) tell(epoch uint32) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -161,10 +157,10 @@ func (r *Replicator) tell(epoch uint32) {
 	r.passed <- epoch
 }
 
-// quiet is how long nothing more is said of an arbiter that comes and goes.
+// warnInterval limits how often a flapping arbiter is logged.
 const quiet = time.Minute
 
-// reached notes whether the arbiter has answered a request.
+// logReachability logs when the arbiter becomes unreachable or recovers.
 func (r *Replicator) reached(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -177,9 +173,9 @@ func (r *Replicator) reached(err error) {
 	case down == r.down, down && r.said != 0 && now.Before(r.said.Add(quiet)):
 	case down:
 		r.down, r.said = true, now
-		r.cfg.Log.Warn("the arbiter does not answer: its registers cannot be served meanwhile", "err", err)
+		r.cfg.Log.Warn("arbiter is unreachable; cannot serve leases in fallback mode", "err", err)
 	default:
 		r.down = false
-		r.cfg.Log.Info("the arbiter answers again")
+		r.cfg.Log.Info("arbiter is reachable again")
 	}
 }

@@ -12,43 +12,40 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// Rewrite changes one shard register once: load, change, swap, and again until it is
-// done. It is a pure state machine like Shard. Whatever fails is tried again, for as
-// long as its driver likes. After a write of unknown outcome it loads and looks: what
-// it does shows in the register, and a copy of the write that comes late finds
-// another version.
+// Rewrite makes one read-modify-write change to a shard, retrying for as long as it is driven. Like
+// Shard, it is a deterministic state machine. After a write with an unknown outcome it reads the
+// shard again. This is safe because the change is idempotent and a late duplicate fails its CAS.
 type Rewrite struct {
 	index, epoch uint32
 	nonce        func() arbiter.Nonce
-	// change returns what the register is to hold in the place of found, whether that
-	// is another thing, and the result. stamp is the version that the write makes.
+	// change returns the new shard, whether it needs writing, and the result. stamp is the version
+	// that the write will create.
 	change func(found table.Shard, stamp uint64) (after table.Shard, write bool, result []*leases.Lease)
 
-	under  bool // an action is under way
-	loaded bool // version and found are those to change
-	// newest was ever seen.
+	under  bool
+	loaded bool // version and found are valid
+	// newest is the highest version seen.
 	version, newest arbiter.Version
 	found           table.Shard
-	fails           int // in a row
+	fails           int // consecutive
 	rest            clock.Instant
-	last            error // the newest failure
+	last            error
 	done            bool
-	result          []*leases.Lease // of the newest change
+	result          []*leases.Lease // from the last call of change
 	err             error
 }
 
-// Done reports whether there is nothing left to do.
+// Done reports whether the rewrite has finished.
 func (r *Rewrite) Done() bool { return r.done }
 
-// Result is what a rewrite that is done has come to. Errors: a *SupersededError,
-// leases.ErrExhausted, and that the register cannot be read or was set back, which
-// matches leases.ErrUnavailable.
+// Result returns the outcome once Done is true. The error is a *SupersededError, or matches
+// leases.ErrExhausted (shard full) or leases.ErrUnavailable (shard unreadable or rolled back).
 func (r *Rewrite) Result() ([]*leases.Lease, error) { return r.result, r.err }
 
-// Last is the newest failure of a request to the arbiter, nil if there was none.
+// LastErr returns the error of the last failed arbiter request, or nil.
 func (r *Rewrite) Last() error { return r.last }
 
-// Next returns what to do now, or nil, and when to call again at the latest.
+// Next returns the action to perform now, if any, and the latest time to call Next again.
 func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 	switch {
 	case r.done || r.under:
@@ -67,7 +64,7 @@ func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 	}
 	data := table.EncodeShard(after)
 	if len(data) > arbiter.MaxData {
-		r.end(&leases.ExhaustedError{Resource: fmt.Sprintf("bytes of the leases of shard %d, encoded", r.index), Limit: arbiter.MaxData})
+		r.end(&leases.ExhaustedError{Resource: fmt.Sprintf("encoded bytes in shard %d", r.index), Limit: arbiter.MaxData})
 		return nil, never
 	}
 	r.under = true
@@ -81,7 +78,7 @@ func (r *Rewrite) end(err error) {
 	}
 }
 
-// Loaded takes the answer to a Load.
+// Loaded reports the result of a Load.
 func (r *Rewrite) Loaded(now clock.Instant, reg arbiter.Register, err error) {
 	r.under = false
 	if err != nil {
@@ -91,7 +88,7 @@ func (r *Rewrite) Loaded(now clock.Instant, reg arbiter.Register, err error) {
 	r.learn(reg)
 }
 
-// Swapped takes the answer to a Swap.
+// Swapped reports the result of a Swap.
 func (r *Rewrite) Swapped(now clock.Instant, err error) {
 	r.under = false
 	var conflict *arbiter.ConflictError
@@ -116,7 +113,7 @@ func (r *Rewrite) fail(now clock.Instant, err error) {
 	r.rest = now.Add(d/2 + random(r.nonce(), d/2))
 }
 
-// learn takes what the register holds.
+// observe processes the register returned by a read or failed CAS.
 func (r *Rewrite) learn(reg arbiter.Register) {
 	if reg.Version < r.newest {
 		r.end(unavailable(r.index, setBack(r.index, r.newest, reg)))
@@ -133,8 +130,7 @@ func (r *Rewrite) learn(reg arbiter.Register) {
 	}
 }
 
-// Pauses between tries: after a conflict there is another writer, after a failure
-// perhaps no arbiter.
+// conflictBackoff is shorter than failureBackoff because a conflict shows that the arbiter is up.
 func conflictBackoff(n int) time.Duration {
 	return retry.Exponential(n-1, 10*time.Millisecond, 320*time.Millisecond)
 }
@@ -143,11 +139,11 @@ func failureBackoff(n int) time.Duration {
 	return retry.Exponential(n-1, 100*time.Millisecond, 2*time.Second)
 }
 
-// setBack tells of a register whose tokens and stamps may come again: it is not served.
+// rolledBack returns the error for a shard whose version decreased. Its tokens could repeat.
 func setBack(shard uint32, seen arbiter.Version, reg arbiter.Register) error {
 	return arbiter.RolledBack(fmt.Sprintf("of shard %d", shard), seen, reg.Version)
 }
 
 func unreadable(v arbiter.Version, err error) error {
-	return fmt.Errorf("the register, as its version %d has it, cannot be read: %w", v, err)
+	return fmt.Errorf("cannot decode register version %d: %w", v, err)
 }

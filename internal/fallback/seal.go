@@ -7,12 +7,10 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// NewSeal returns the machine that brings one shard of shards to epoch, that of an
-// import into a Raft group (F2). Its result is the leases that the group takes over:
-// those that no Raft group has served since raftEpoch or an earlier one (S12). They
-// stay in the register, in case this import comes to nothing. From then on no node
-// can write the shard in an earlier epoch. One that is at epoch already has been
-// sealed by this import, whose answer was lost.
+// NewSeal returns a Rewrite that moves one shard to the epoch of an import, which blocks writes
+// from earlier epochs (F2). Its result is the leases to import, or none if Raft has served since
+// the shard was written (S12). The leases stay in the shard in case the import fails. A shard that
+// is already at epoch was sealed by an earlier try and is not written again.
 func NewSeal(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32) *Rewrite {
 	return &Rewrite{
 		index: index, epoch: epoch, nonce: nonce,

@@ -13,30 +13,27 @@ import (
 )
 
 const (
-	// MaxQueue is how many ops wait for one shard at most.
+	// maxQueue limits the pending ops per shard.
 	MaxQueue = 16384
-	// maxBatch is how many ops one swap carries out at most.
+	// maxBatch limits the ops per write.
 	maxBatch = 1024
-	// gather is how long an op that finds nothing under way waits for others, so
-	// that those which come together are one write.
+	// batchDelay is how long an op on an idle shard waits for others to share its write.
 	gather = 2 * time.Millisecond
-	// How often a shard is read in which somebody waits for a name, and one in which
-	// leases are held: other nodes write it too.
+	// Other nodes write the shard too, so it is polled while it has waiters or leases.
 	pollWaited = 2 * time.Second
 	pollHeld   = 5 * time.Second
 )
 
-// never is when a machine is to be asked again that waits for an answer or an op.
+// never is the wake time of a machine that needs no timer.
 const never = clock.Instant(math.MaxInt64)
 
-// Shard serves one shard register on one node, as other nodes may at the same time.
-// It is a pure state machine: after each call of another method its driver calls
-// Next, and does what that says. It is not safe for concurrent use.
+// Shard serves one shard on one node. Other nodes may serve it at the same time. It is a
+// deterministic state machine: after calling any other method, the driver calls Next and performs
+// the returned action. It is not safe for concurrent use.
 //
-// Every answer is certain (N5): either a swap that carries it has succeeded, or a
-// load begun after the op was asked has shown the very version that it is true of.
-// A swap proves as much as a load: had the register changed since the version that
-// it was sent from, it would not have succeeded.
+// Responses are linearizable (N5). An op completes when the CAS that contains it succeeds, or, if
+// it changes nothing, when a read started after its arrival confirms the cached version. A
+// successful CAS counts as such a read.
 type Shard struct {
 	index  uint32
 	shards leases.Shards
@@ -44,45 +41,45 @@ type Shard struct {
 	nonce  func() arbiter.Nonce
 
 	regime EpochConfig
-	passed uint32 // a greater epoch than the regime's, which the register was seen at; 0: none
-	fresh  uint64 // the last action begun before the end of the grace was known
+	passed uint32 // later epoch found in the register; 0 if none
+	fresh  uint64 // last action started before the end of the grace period was known
 
-	// What the register holds, as far as this node knows.
-	usable    bool // a write may go from version
+	// Cached state of the register.
+	usable    bool // version can be the base of a CAS
 	lost      bool // the outcome of the last write is unknown
 	version   arbiter.Version
-	newest    arbiter.Version // that was ever seen
+	newest    arbiter.Version // highest version seen
 	found     table.Shard
-	bad       error         // why version cannot be read; found is of no use then
-	confirmed uint64        // the last action that has shown version
-	began     clock.Instant // when that began
+	bad       error         // if not nil, found is invalid
+	confirmed uint64        // last action that confirmed version
+	began     clock.Instant // when that action started
 
-	view  table.Shard // found, as it is when moved to the regime's epoch
+	view  table.Shard // found, moved to the current epoch
 	known map[string]sighting
-	due   clock.Instant // when the first lease of view has been seen to rest for long enough
+	due   clock.Instant // earliest expiry of a lease in view
 
 	queue    []*ask
 	reads    []read
 	interest bool
-	flight   *flight // nil: nothing is under way
-	begun    uint64  // how many actions were
+	flight   *flight // nil if idle
+	begun    uint64  // number of actions started
 
 	gathering bool
-	gathered  clock.Instant // when the queue need wait no longer
-	started   bool          // looked counts
-	looked    clock.Instant // when version was shown last
-	rest      clock.Instant // nothing is begun before
-	conflicts int           // in a row
-	failures  int           // in a row
+	gathered  clock.Instant // when the current batch stops waiting for more ops
+	started   bool          // lastRead is set
+	looked    clock.Instant // when version was last confirmed
+	rest      clock.Instant // no action starts before this time
+	conflicts int           // consecutive
+	failures  int           // consecutive
 }
 
-// ask is an op that waits, or is in a write that is under way.
+// request is a queued or in-flight op.
 type ask struct {
 	op    table.Op
 	done  func(table.Result, error)
-	after uint64 // the actions begun before it came do not serve it
+	after uint64 // only actions with a higher number can complete it
 
-	// As of the newest try.
+	// Outcome of the latest try.
 	result  table.Result
 	err     error
 	changes bool
@@ -97,27 +94,25 @@ type read struct {
 	after uint64
 }
 
-// flight is the action that is under way.
+// pendingAction is a Load or Swap in flight.
 type flight struct {
 	number uint64
 	epoch  uint32
 
-	// Of a swap.
+	// Set only for a Swap.
 	from  arbiter.Version
 	nonce arbiter.Nonce
 	asks  []*ask
 	table *table.Table // as written
 }
 
-// NewShard returns the machine of one shard of shards. nonce draws at random what
-// tells writes apart, and how long to wait before another try.
+// NewShard returns the Shard with the given index. nonce supplies random write IDs and jitter.
 func NewShard(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce) *Shard {
 	return &Shard{index: index, shards: shards, rules: set, nonce: nonce, due: never}
 }
 
-// Serve tells under what the shard is served from now on; the zero Regime: it is not
-// served. Of a regime earlier than the present one nothing is taken. With another
-// epoch all that was known is forgotten, and what waits is answered as unavailable.
+// Serve sets the epoch to serve. The zero EpochConfig stops serving, and other earlier epochs are
+// ignored. A change of epoch clears the cache and fails queued requests with leases.ErrUnavailable.
 func (s *Shard) Serve(r EpochConfig) {
 	switch {
 	case r.Epoch == s.regime.Epoch:
@@ -139,7 +134,7 @@ func (s *Shard) Serve(r EpochConfig) {
 	s.refuseAll(s.over(old))
 }
 
-// over is what is said of an op that was asked for under a regime of epoch old.
+// epochEndedError returns the error for a request that was queued in epoch old.
 func (s *Shard) over(old uint32) error {
 	if s.regime.Epoch == 0 {
 		return errNotServed
@@ -147,10 +142,9 @@ func (s *Shard) over(old uint32) error {
 	return &SupersededError{Shard: s.index, Epoch: old, Found: s.regime.Epoch}
 }
 
-var errNotServed = &leases.UnavailableError{Reason: "the arbiter's registers are not served here"}
+var errNotServed = &leases.UnavailableError{Reason: "this node is not serving in fallback mode"}
 
-// Superseded returns the epoch to which somebody has moved the register beyond the
-// regime's, or 0.
+// Superseded returns the register's epoch if it is later than the one being served, or 0.
 func (s *Shard) Superseded() uint32 { return s.passed }
 
 func (s *Shard) forget() {
@@ -159,17 +153,16 @@ func (s *Shard) forget() {
 	s.rest, s.conflicts, s.failures = 0, 0, 0
 }
 
-// Ask puts op behind those that wait. done is called once, from within this or a later
-// call of the machine; those of one write in the order of their asks. The op's epoch
-// is the regime's; that of a Reclaim is what its holder named. Expire is the machine's own.
+// Propose queues op. done is called once, during this or a later method call. Ops in one write
+// complete in order. op.Epoch is ignored except in a reclaim. Callers must not propose expiries.
 //
-// In a grace an op whose lease is not there is answered with a *leases.GraceError
-// beside its Absent: its holder may yet reclaim it. To an Acquire that says "not
-// yet", to a Renew or a Break "reclaim it first", and to a Release, Withdraw or
-// Transfer "done". So is a Reclaim that names an earlier epoch: present it in this one.
+// During the grace period, an op on a missing lease gets a *leases.GraceError because the holder
+// may still reclaim it. An acquire should then wait. A renew or break needs a reclaim first. A
+// release, withdraw or transfer is complete. A reclaim for an earlier epoch gets the same error and
+// should be retried with the current epoch.
 //
-// Other errors: leases.ErrUnavailable, leases.ErrUnknownOutcome, leases.ErrExhausted,
-// and leases.ErrInvalid for a TTL beyond the regime's ceiling.
+// Other errors match leases.ErrUnavailable, leases.ErrUnknownOutcome, leases.ErrExhausted or, for a
+// TTL above the ceiling, leases.ErrInvalid.
 func (s *Shard) Ask(op table.Op, done func(table.Result, error)) {
 	a := &ask{op: op, done: done, after: s.begun}
 	if err := s.closed(); err != nil {
@@ -177,14 +170,13 @@ func (s *Shard) Ask(op table.Op, done func(table.Result, error)) {
 		return
 	}
 	if s.Queued() >= MaxQueue {
-		a.refuse(&leases.ExhaustedError{Resource: "ops that wait for one shard of the arbiter", Limit: MaxQueue})
+		a.refuse(&leases.ExhaustedError{Resource: "queued ops per shard", Limit: MaxQueue})
 		return
 	}
 	s.queue = append(s.queue, a)
 }
 
-// Read calls done once a load or swap that began after this call has confirmed what
-// Find and Leases tell, or has failed.
+// Read calls done when an action started after this call has refreshed the cache or has failed.
 func (s *Shard) Read(done func(error)) {
 	if err := s.closed(); err != nil {
 		done(err)
@@ -193,7 +185,7 @@ func (s *Shard) Read(done func(error)) {
 	s.reads = append(s.reads, read{done, s.begun})
 }
 
-// closed says why nothing is taken.
+// checkServing returns an error if the shard does not accept requests.
 func (s *Shard) closed() error {
 	switch {
 	case s.regime.Epoch == 0:
@@ -215,23 +207,22 @@ func (s *Shard) underWay() int {
 	return len(s.flight.asks)
 }
 
-// Interest says whether anybody waits for a name of the shard: then it is read more often.
+// Interest sets whether any client is waiting for a name in the shard, which speeds up polling.
 func (s *Shard) Interest(waits bool) { s.interest = waits }
 
-// Unreadable says why the register cannot be read, or is nil.
+// Unreadable returns the error from decoding the register, or nil.
 func (s *Shard) Unreadable() error { return s.bad }
 
-// Queued is how many ops wait.
+// Queued returns the number of queued and in-flight ops.
 func (s *Shard) Queued() int { return len(s.queue) + s.underWay() }
 
-// Find returns the lease of a name as far as this node knows, or nil.
+// Find returns the cached lease for name, or nil.
 func (s *Shard) Find(name string) *leases.Lease { return s.known[name].lease }
 
-// Leases returns the leases that this node knows of, in the order of their names. The
-// slice is not to be written to.
+// Leases returns the cached leases, sorted by name. The caller must not modify the slice.
 func (s *Shard) Leases() []*leases.Lease { return s.view.Leases }
 
-// refuseAll answers all that is not under way.
+// rejectAll fails all reads and all ops that are not in flight.
 func (s *Shard) refuseAll(err error) {
 	queue, reads := s.queue, s.reads
 	s.queue, s.reads = nil, nil
@@ -243,7 +234,7 @@ func (s *Shard) refuseAll(err error) {
 	}
 }
 
-// random draws a part of d.
+// jitter maps nonce to a duration in [0, d).
 func random(nonce arbiter.Nonce, d time.Duration) time.Duration {
 	return time.Duration(float64(d) * float64(binary.BigEndian.Uint32(nonce[:4])) / (1 << 32))
 }

@@ -11,13 +11,13 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// Next returns what to do now, or nil, and when to call again at the latest.
+// Next returns the action to perform now, if any, and the latest time to call Next again.
 func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 	if s.flight != nil || s.closed() != nil {
 		return nil, never
 	}
 	s.gathering = s.gathering && len(s.queue) > 0
-	if !s.started { // not all shards of all nodes at once
+	if !s.started { // stagger the first poll across shards and nodes
 		s.started, s.looked = true, now.Add(-random(s.nonce(), pollHeld))
 	}
 	if now.Before(s.rest) {
@@ -41,19 +41,19 @@ func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 		return s.load(), never
 	}
 	if !now.Before(s.due) {
-		// A read is cheaper than a write that fails because somebody has renewed.
+		// Read first: that is cheaper than a CAS that conflicts with a renewal on another node.
 		if s.began.Before(s.due) {
 			return s.load(), never
 		}
 		if a := s.batch(now); a != nil {
 			return a, never
 		}
-		s.due = now.Add(pollHeld) // nothing came of it
+		s.due = now.Add(pollHeld) // nothing expired
 	}
 	return nil, min(s.poll(), s.due)
 }
 
-// gather returns until when the first of the queue waits for others.
+// batchDeadline starts the batch delay if necessary and returns when it ends.
 func (s *Shard) gather(now clock.Instant) clock.Instant {
 	if !s.gathering {
 		s.gathering, s.gathered = true, now.Add(gather)
@@ -61,7 +61,7 @@ func (s *Shard) gather(now clock.Instant) clock.Instant {
 	return s.gathered
 }
 
-// poll is when the register is to be read though nobody asks.
+// nextPoll returns the time of the next background read.
 func (s *Shard) poll() clock.Instant {
 	switch {
 	case s.interest:
@@ -83,7 +83,7 @@ func (s *Shard) begin(f flight) {
 	s.flight = &f
 }
 
-// end returns the action that is over. What has come meanwhile has waited long enough.
+// end clears and returns the in-flight action. Ops that queued behind it skip the batch delay.
 func (s *Shard) end(now clock.Instant) *flight {
 	f := s.flight
 	s.flight = nil
@@ -91,8 +91,8 @@ func (s *Shard) end(now clock.Instant) *flight {
 	return f
 }
 
-// Loaded takes the answer to a Load. began is a reading of the clock between the Next
-// that returned it and its sending, now one after its answer.
+// Loaded reports the result of a Load. began must be a time between the call of Next and sending
+// the request, and now a time after the response.
 func (s *Shard) Loaded(began, now clock.Instant, reg arbiter.Register, err error) []Event {
 	f := s.end(now)
 	if err == nil && reg.Version < s.newest {
@@ -106,13 +106,13 @@ func (s *Shard) Loaded(began, now clock.Instant, reg arbiter.Register, err error
 	return s.learn(began, now, f.number, reg)
 }
 
-// Swapped takes the answer to a Swap; began and now are as with Loaded.
+// Swapped reports the result of a Swap. began and now are as for Loaded.
 func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 	f := s.end(now)
 	var conflict *arbiter.ConflictError
 	var unknown *arbiter.UnknownError
 	if errors.As(err, &unknown) && unknown.Found.Version == f.from+1 {
-		// Who wrote that version is the only one who has written from ours.
+		// Only one CAS from our base version can succeed, so the nonce decides the outcome.
 		if err = nil; unknown.Found.Nonce != f.nonce {
 			err = &arbiter.ConflictError{Key: unknown.Key, From: f.from, Found: unknown.Found}
 		}
@@ -132,11 +132,11 @@ func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 	return nil
 }
 
-// written takes note that a write has succeeded.
+// written handles a successful write.
 func (s *Shard) written(began, now clock.Instant, f *flight) (events []Event) {
 	s.conflicts, s.failures = 0, 0
 	s.newest = f.from + 1
-	if f.epoch == s.regime.Epoch { // else all has been forgotten
+	if f.epoch == s.regime.Epoch { // otherwise the cache was cleared
 		s.version, s.found, s.bad = s.newest, f.table.Shard(), nil
 		s.confirmed, s.began, s.looked = f.number, began, now
 		events = s.show(now, s.found, f.table)
@@ -148,7 +148,7 @@ func (s *Shard) written(began, now clock.Instant, f *flight) (events []Event) {
 	return events
 }
 
-// learn takes what the register was seen to hold by action number.
+// observe processes the register returned by the action with the given number.
 func (s *Shard) learn(began, now clock.Instant, number uint64, reg arbiter.Register) (events []Event) {
 	s.newest = reg.Version
 	if s.closed() != nil {
@@ -174,7 +174,7 @@ func (s *Shard) learn(began, now clock.Instant, number uint64, reg arbiter.Regis
 	return events
 }
 
-// retry puts a batch that certainly was not written back before what waits.
+// retry returns a batch to the front of the queue after a conflict.
 func (s *Shard) retry(now clock.Instant, f *flight) {
 	if s.conflicts++; s.conflicts > 1 {
 		s.rest = now.Add(random(s.nonce(), conflictBackoff(s.conflicts-1)))
@@ -192,8 +192,7 @@ func (s *Shard) requeue(f *flight, asks []*ask) {
 	}
 }
 
-// outcomeUnknown answers the ops that may have been carried out, or may yet be. The
-// others have changed nothing either way: they are tried anew.
+// outcomeUnknown fails the ops that may take effect, and retries those that changed nothing.
 func (s *Shard) outcomeUnknown(now clock.Instant, f *flight, err error) {
 	s.usable, s.lost = false, f.epoch == s.regime.Epoch
 	var again, changed []*ask
@@ -211,7 +210,7 @@ func (s *Shard) outcomeUnknown(now clock.Instant, f *flight, err error) {
 	}
 }
 
-// failed answers what an action was to serve that has certainly changed nothing.
+// failed rejects the requests that depended on an action that failed without effect.
 func (s *Shard) failed(now clock.Instant, f *flight, err error) {
 	err = unavailable(s.index, err)
 	s.fail(now)
@@ -230,7 +229,7 @@ func (s *Shard) fail(now clock.Instant) {
 	s.rest = now.Add(d/2 + random(s.nonce(), d/2))
 }
 
-// take takes those out of the queue that action number has served.
+// dequeueBefore removes and returns the requests that arrived before the given action started.
 func (s *Shard) take(number uint64) (served []*ask) {
 	var left []*ask
 	for _, a := range s.queue {
@@ -244,7 +243,7 @@ func (s *Shard) take(number uint64) (served []*ask) {
 	return served
 }
 
-// settleReads answers the reads that action number has served.
+// completeReads completes the reads that arrived before the given action started.
 func (s *Shard) settleReads(number uint64, err error) {
 	var served, left []read
 	for _, r := range s.reads {

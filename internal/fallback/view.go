@@ -7,15 +7,14 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// sighting is a lease, and since when its stamp was seen.
+// observation records when this node first saw a lease's current stamp.
 type sighting struct {
 	lease *leases.Lease
-	first clock.Instant // the end of the first action that showed the stamp
+	first clock.Instant // end of the first action that returned the stamp
 }
 
-// show takes a new view of the shard, which an action that ended at now has given. t
-// is the table that was written, if this node has written it. It returns what
-// happened to the leases of the view before.
+// setView replaces the cached view and returns events for the leases in the old one. t is the table
+// that this node wrote, or nil after a read.
 func (s *Shard) show(now clock.Instant, view table.Shard, t *table.Table) []Event {
 	known := make(map[string]sighting, len(view.Leases))
 	for _, l := range view.Leases {
@@ -39,12 +38,12 @@ func (s *Shard) show(now clock.Instant, view table.Shard, t *table.Table) []Even
 	return events
 }
 
-// rests reports whether a lease has not been granted, renewed or reclaimed since.
+// unchanged reports whether l is the same lease as was, with no renewal or reclaim in between.
 func (s *Shard) rests(was, l *leases.Lease) bool {
 	return was.Token == l.Token && (was.Stamp == l.Stamp || !s.rules.On(rules.Observation))
 }
 
-// ended is how l ended by this node's own doing.
+// endReason returns why l ended. The reason is known only if this node ended it.
 func ended(t *table.Table, l *leases.Lease) leases.EndReason {
 	if t == nil {
 		return leases.ReasonUnknown
@@ -60,15 +59,12 @@ func (s *Shard) setDue() {
 	}
 }
 
-// until is when a lease that nobody renews may be expired: its stamp was then seen for
-// TTL(1+ρ), from the end of the first reading to the beginning of the last.
+// expiry returns when the stamp will have been unchanged for the TTL plus clock drift.
 func (s sighting) until() clock.Instant { return s.first.Add(leases.AddDrift(s.lease.TTL)) }
 
-// expire ends the leases in t that have been seen to rest for long enough by now. The
-// last reading is the write itself, which begins after now: if it succeeds, the
-// register has held this very version, and so these stamps, from the first sighting
-// until after now. Like a Raft leader's, the decision comes before the requests that
-// are in the same write: from its deadline on a lease is not renewed.
+// expire removes overdue leases from t. No final read is needed: the CAS starts after now and
+// succeeds only if the stamps are still unchanged. As in Raft mode, expiry precedes the other ops
+// in the batch, so a lease is never renewed after its deadline.
 func (s *Shard) expire(t *table.Table, now clock.Instant) {
 	if now.Before(s.due) {
 		return
@@ -80,7 +76,7 @@ func (s *Shard) expire(t *table.Table, now clock.Instant) {
 	}
 }
 
-// Fill is how many bytes the leases that this node knows of take up in the register.
+// Fill returns the size in bytes of the cached leases.
 func (s *Shard) Fill() uint32 {
 	return table.OpenShard(rules.Set{}, s.view, s.index, s.shards, 0).Fill()[0]
 }

@@ -1,169 +1,168 @@
-// Package rules lets this module's own tests switch a rule of the protocol off,
-// to show that the rule is needed: with it off, the test that guards it fails.
-// Nothing outside of the module can name a Set other than the zero one.
+// Package rules lets tests disable one protocol rule at a time, to show that they detect its
+// absence. Production code always uses the zero Set, which enables every rule.
 package rules
 
-// Rule is one rule of docs/design/protocol.md.
+// Rule identifies a rule of docs/design/protocol.md. R is the root register, L the authority lease
+// and ρ the maximum clock drift.
 type Rule uint
 
 const (
-	// Identity: a Raft connection is refused by anyone but its addressee (section 7, S18).
+	// Identity: a node accepts only Raft connections addressed to it (section 7, S18).
 	Identity Rule = iota
-	// DecidedTerm: an entry applies only in the term in which it was decided (section 2, S41).
+	// DecidedTerm: an entry applies only in the term in which it was proposed (section 2, S41).
 	DecidedTerm
-	// QuorumCheckFreshness: a request is served only by a round begun after it came in (N4, S19).
+	// QuorumCheckFreshness: a quorum check covers only requests that preceded it (N4, S19).
 	QuorumCheckFreshness
-	// QuorumCheckVoters: only the answers of voters count in a round (N4, S43).
+	// QuorumCheckVoters: only voters count in a quorum check (N4, S43).
 	QuorumCheckVoters
-	// QuorumCheck: a renewal needs a round of the voters at all (W3).
+	// QuorumCheck: every renewal needs a quorum check (W3).
 	QuorumCheck
-	// NewTermDeadlines: a new leader gives every lease a full TTL from its barrier on (W4, N3).
+	// NewTermDeadlines: a new leader gives every lease a full TTL after its barrier (W4, N3).
 	NewTermDeadlines
-	// FirstSend: a grant counts from the first sending of its attempt (section 3, S40).
+	// FirstSend: a client measures the TTL from when it first sent the attempt (section 3, S40).
 	FirstSend
-	// Confirm: a grant that waited is confirmed before it is believed (section 3, S45).
+	// Confirm: a client renews a queued grant once before using it (section 3, S45).
 	Confirm
-	// WaitedRepeats: every answer before the first renewal says that the request waited (S45).
+	// WaitedRepeats: until the first renewal, retries also report that the grant was queued (S45).
 	WaitedRepeats
-	// AttemptOver: what was withdrawn or released is over once that was sent (section 3, S47).
+	// AttemptFinal: a client never reuses an attempt it withdrew or released (section 3, S47).
 	AttemptOver
-	// AttemptRandom: an attempt id is drawn at random for one Acquire (section 2, S52).
+	// AttemptRandom: each acquire uses a new random attempt ID (section 2, S52).
 	AttemptRandom
-	// Bootstrap: a node founds only where no member belongs to a cluster (N1, S42).
+	// Bootstrap: a node bootstraps only if no member belongs to a cluster (N1, S42).
 	Bootstrap
-	// ClusterPin: a client refuses the answers of another cluster than its first (N1).
+	// ClusterPin: a client accepts responses only from the first cluster it reached (N1).
 	ClusterPin
-	// FIFO: whoever asks while others wait stands behind them (W2, S55).
+	// FIFO: a new acquire request queues behind those already waiting (W2, S55).
 	FIFO
-	// FirstDeadline: the first deadline of a grant that waited is short (section 3, S45).
+	// FirstDeadline: a queued grant starts with a short deadline (section 3, S45).
 	FirstDeadline
-	// BreakToken: a break names the token of the lease that is meant (W7, S51).
+	// BreakToken: a break identifies the lease by its token (W7, S51).
 	BreakToken
-	// TakeoverPromise: nobody takes over before its pledge has run out (T1).
+	// TakeoverPromise: a node does not take over until its promise expires (T1).
 	TakeoverPromise
-	// TakeoverWait: nobody takes over before it has seen R rest for L(1+ρ) (T2).
+	// TakeoverWait: a node takes over only after R was unchanged for L(1+ρ) (T2).
 	TakeoverWait
-	// PromiseTerm: a node pledges only to the leader that it follows at exactly that term (W1 a).
+	// PromiseTerm: a node promises only to its leader in its current term (W1 a).
 	PromiseTerm
-	// PromiseAware: a node that knows of another mode, group or epoch does not pledge (W1 b, S1).
+	// PromiseRootMatches: no promise if R shows another mode, group or a later epoch (W1 b, S1).
 	PromiseAware
-	// PromisePendingTakeover: nor does one whose own takeover may still take effect (W1 c, S2).
+	// PromisePendingTakeover: no promise while the node's takeover may take effect (W1 c, S2).
 	PromisePendingTakeover
-	// PromiseFirstRead: nor one that has read R for the first time since (W1 d, S3).
+	// PromiseFirstRead: no promise unless the leader wrote R after the node first read it (S3).
 	PromiseFirstRead
-	// PromiseRound: an answer counts in the round of pledges that it answers only (W1, S25).
+	// PromiseNonce: a promise counts only for the request that it responds to (W1, S25).
 	PromiseRound
-	// CandidatesWritten: unanimity counts only after a write of R in the same term (W1, S4).
+	// CandidatesWritten: unanimity counts only after the leader wrote R in its term (W1, S4).
 	CandidatesWritten
-	// CandidatesSent: a taker counts from the sending of the write that adds it (W1, S5).
+	// CandidatesSent: a candidate counts as soon as the write that adds it is sent (W1, S5).
 	CandidatesSent
-	// CandidatesVoters: a node is a taker before it is a voter (W6).
+	// CandidatesVoters: a node becomes a takeover candidate before it becomes a voter (W6).
 	CandidatesVoters
-	// OwnerTerm: a leader writes R only as long as no leader of a later term has (W1).
+	// OwnerTerm: a leader stops writing R once a leader of a later term has written it (W1).
 	OwnerTerm
-	// ParamsOfRoot: L is what R says, not what the node was started with (section 2, S20).
+	// ParamsOfRoot: L comes from R, not from the node's configuration (section 2, S20).
 	ParamsOfRoot
-	// WindowBarrier: the first window of a term needs a table that has caught up (W1, S6).
+	// WindowBarrier: a term's first window opens only after the table has caught up (W1, S6).
 	WindowBarrier
-	// WindowTerm: a window belongs to its term (W1, S7).
+	// WindowTerm: a window is valid only in the term that opened it (W1, S7).
 	WindowTerm
-	// WindowDeadlines: a new leader allows for the last window of the one before (W4).
+	// WindowDeadlines: a new leader's deadlines allow for its predecessor's last window (W4).
 	WindowDeadlines
-	// WindowPropose: what waits when the window closes is not proposed (W2, S39).
+	// WindowPropose: requests still queued when the window closes are not proposed (W2, S39).
 	WindowPropose
-	// WindowAgain: a window that opens again in its term is served once what the serving
-	// before has proposed is applied (W1, S59).
+	// WindowAgain: after a window reopens, serving waits for earlier proposals to apply (W1, S59).
 	WindowAgain
-	// HandOverWait: no hand-over within L(1+ρ) of the term's first window (section 8, S8).
+	// HandoverWait: no handover within L(1+ρ) of the term's first window (section 8, S8).
 	HandOverWait
-	// HandOverDrain: a hand-over waits for what has been proposed (section 8, S9).
+	// HandoverDrain: a handover waits for pending proposals (section 8, S9).
 	HandOverDrain
-	// HandOverOwner: only the leader that wrote R last hands over (section 8, S58).
+	// HandoverOwner: only the leader that last wrote R may hand over (section 8, S58).
 	HandOverOwner
-	// FailbackGrace: failback begins only after the grace (F1).
+	// FailbackGrace: failback starts only after the grace period (F1).
 	FailbackGrace
-	// GraceWait: after a takeover nothing is granted anew for as long as the longest TTL (section 5).
+	// GraceWait: the grace period lasts at least as long as the TTL ceiling (section 5).
 	GraceWait
-	// CeilingRaised: a longer TTL is granted only under a ceiling that was raised before (W5).
+	// CeilingRaised: the TTL ceiling is raised before a longer TTL is granted (W5).
 	CeilingRaised
-	// CeilingLowered: the ceiling is lowered only when no longer lease is left (W5).
+	// CeilingLowered: the TTL ceiling is never lowered below the TTL of a current lease (W5).
 	CeilingLowered
-	// TransferLeadership: a leader without a window hands leadership on (V2).
+	// TransferLeadership: a leader without a window transfers leadership (V2).
 	TransferLeadership
-	// ImportingTakeover: in mode importing any node may take over (V3).
+	// ImportingTakeover: any node may take over from a stalled import (V3).
 	ImportingTakeover
-	// Forced: an operator can make a node take over that is no taker (section 7, V4).
+	// Forced: an operator can force a takeover by a node that is not a candidate (section 7, V4).
 	Forced
-	// OwnerWrites: in mode raft only the owner writes R (section 2, V5).
+	// OwnerWrites: in Raft mode only the leader writes R (section 2, V5).
 	OwnerWrites
-	// CeilingFollows: the ceiling is lowered once no longer lease is left (W5, V8).
+	// CeilingFollows: the TTL ceiling drops after the long leases have ended (W5, V8).
 	CeilingFollows
-	// ImportingBeat: the owner of a long import writes R meanwhile (F2, V2).
+	// ImportHeartbeat: the leader keeps writing R during a long import (F2, V2).
 	ImportingBeat
-	// Resume: a later leader of the group goes on with an import (section 6, V7).
+	// Resume: a new leader resumes its predecessor's import (section 6, V7).
 	Resume
-	// Recognise: an owner that lost the answer to its write recognises it by its nonce (section 6).
+	// RecognizeWrite: after a lost response, a node recognizes its write by the nonce (section 6).
 	Recognise
-	// FormedNamed: a group that R has named is no longer one that its former waits for (section 7, S60).
+	// PendingGroupCleared: a new group stops being pending once R records it (section 7, S60).
 	FormedNamed
-	// RebootstrapOrder: where the smallest node forms no new group the next one does (section 7, S62).
+	// RebootstrapOrder: if the first node by name does not rebootstrap, the next one does (S62).
 	RebootstrapOrder
-	// FormedKept: nobody leaves the group that it formed while its F1 may take effect (section 7, S61).
+	// PendingGroupKept: a node stays in its new group while its failback may take effect (S61).
 	FormedKept
-	// ReclaimBelieved: only what is believed in is reclaimed (section 3, S46).
+	// ReclaimValid: a client reclaims only leases that it still considers valid (section 3, S46).
 	ReclaimBelieved
-	// LateResponse: an answer after the lease has lapsed never revives it (section 3, S13).
+	// LateResponse: a late response never revives an expired lease (section 3, S13).
 	LateResponse
-	// AttemptNamed: only the attempt under which a lease is held gets its token again (section 2, S21).
+	// AttemptMatches: only a retry of the granted attempt returns the same token (section 2, S21).
 	AttemptNamed
-	// ShardCloses: the first fresh grant of an epoch closes its shard to reclaims (section 5, S14).
+	// ShardCloses: an epoch's first new grant closes its shard to reclaims (section 5, S14).
 	ShardCloses
-	// KeptShardCloses: a shard that is moved with its leases is closed to reclaims (section 2, S14).
+	// KeptShardCloses: a shard that keeps its leases in a new epoch is closed to reclaims (S14).
 	KeptShardCloses
-	// MoveByRaftEpoch: a shard that Raft has served since is emptied when it is moved (section 2, S11, S12).
+	// MoveByRaftEpoch: moving a shard to a new epoch empties it if Raft served since (S11, S12).
 	MoveByRaftEpoch
-	// MoveKeeps: any other keeps its leases (section 2, S11).
+	// MoveKeeps: moving a shard keeps its leases if Raft has not served since (section 2, S11).
 	MoveKeeps
 	// StampUnique: a lease's stamp in a shard never repeats (section 5, S15).
 	StampUnique
-	// ImportGreater: an import applies only if it begins a greater epoch (section 2, S16).
+	// ImportGreater: an import applies only if it increases the epoch (section 2, S16).
 	ImportGreater
-	// BumpGreater: so does a bump (section 2, S17).
+	// BumpGreater: an epoch bump applies only if it increases the epoch (section 2, S17).
 	BumpGreater
-	// ReclaimEpoch: a reclaim applies only in the epoch that it names (section 5, S13).
+	// ReclaimEpoch: a reclaim applies only in the epoch that it specifies (section 5, S13).
 	ReclaimEpoch
-	// ReclaimEarlier: what is reclaimed was granted in an earlier epoch (section 5, S14).
+	// ReclaimEarlier: only leases from an earlier epoch can be reclaimed (section 5, S14).
 	ReclaimEarlier
-	// ReclaimCeiling: no lease is reclaimed with a TTL beyond the ceiling (section 5, S14).
+	// ReclaimCeiling: a reclaimed lease's TTL must not exceed the TTL ceiling (section 5, S14).
 	ReclaimCeiling
-	// ReclaimHigher: a reclaim displaces nothing but a lease with a lower token (section 5).
+	// ReclaimHigher: a reclaim replaces only a lease with a lower token (section 5).
 	ReclaimHigher
-	// ReclaimAgain: a reclaim that comes again to a shard closed since renews its lease (section 5, S57).
+	// ReclaimAgain: a reclaim retried after its shard closed renews the lease (section 5, S57).
 	ReclaimAgain
-	// OpEpoch: a shard is served in its own epoch only (section 2).
+	// OpEpoch: a node does not serve a shard that is in a later epoch (section 2).
 	OpEpoch
-	// Observation: a lease in a register expires once its stamp was seen to rest for its TTL (section 5, S15).
+	// Observation: a lease in a shard expires only if its stamp is unchanged for a TTL (S15).
 	Observation
-	// Grace: nothing is granted anew before every holder could reclaim its lease (section 5).
+	// Grace: no new lease is granted during the grace period (section 5).
 	Grace
-	// TransferFresh: in a grace a transfer is a plain release (W8, S49).
+	// TransferInGrace: during the grace period a transfer only releases the lease (W8, S49).
 	TransferFresh
-	// FreshReading: a reading from before the end of the grace was known refuses nobody (section 5, S56).
+	// ReadAfterGrace: a read from the grace period does not prove that a lease is absent (S56).
 	FreshReading
-	// Sealing: failback writes every shard before it takes the leases over (F2).
+	// Sealing: failback seals every shard before it imports the leases (F2).
 	Sealing
-	// ExportCurrent: failback takes over only what no Raft group has served since (F2, S12).
+	// ExportCurrent: failback imports only shards written since Raft last served (F2, S12).
 	ExportCurrent
-	// HandOverReclaims: a hand-over writes leases by the rule of reclaim (section 8, S10).
+	// HandoverReclaims: a handover writes leases to the shards as reclaims (section 8, S10).
 	HandOverReclaims
 
-	count // how many there are
+	count // number of rules
 )
 
-// Set says which rules are in force. Its zero value is all of them.
+// Set is a set of enabled rules. The zero value enables all of them.
 type Set struct{ off [(count + 63) / 64]uint64 }
 
-// Without returns the set of all rules but those given.
+// Without returns a Set with the given rules disabled.
 func Without(rules ...Rule) Set {
 	var s Set
 	for _, r := range rules {
@@ -172,5 +171,5 @@ func Without(rules ...Rule) Set {
 	return s
 }
 
-// On reports whether r is in force.
+// On reports whether r is enabled.
 func (s Set) On(r Rule) bool { return s.off[r/64]&(1<<(r%64)) == 0 }

@@ -19,12 +19,12 @@ func TestWithout(t *testing.T) {
 		}
 	}
 	if Without() != (Set{}) {
-		t.Error("without nothing: got another set than the zero one")
+		t.Error("Without() is not the zero Set")
 	}
 	if last := Without(count - 1); last.On(count-1) || !last.On(Identity) {
-		t.Error("without the last rule: got it, or the first one off")
+		t.Error("disabling the last rule left it enabled or disabled the first rule")
 	}
 	if Without(QuorumCheck, QuorumCheck) != Without(QuorumCheck) {
-		t.Error("the same rule twice: got another set than once")
+		t.Error("disabling a rule twice differs from disabling it once")
 	}
 }
