@@ -39,6 +39,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/holder"
+	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
@@ -78,10 +79,11 @@ type Client struct {
 // Errors: leases.ErrInvalid, if addrs is empty or has one that is no address.
 func Dial(addrs []string, opts ...Option) (*Client, error) {
 	o := newOptions(opts)
-	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: o.tls, Network: o.network, Log: o.log, Rules: o.rules})
+	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: o.tls, Network: o.network, Log: o.log})
 	if err != nil {
 		return nil, err
 	}
+	transporthook.SetRules(conn, o.rules)
 	c := newClient(conn, o)
 	c.conn = conn
 	return c, nil

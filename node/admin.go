@@ -15,13 +15,13 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/keepalive"
 
+	"github.com/coordd/coordd/internal/gossip"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
-	"github.com/coordd/coordd/transport/gossip"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // AdminSocketName is the Unix socket for operators, in a node's data folder. Who may
@@ -52,11 +52,9 @@ func (n *Node) listenAdmin() error {
 	if err := os.Chmod(path, 0o600); err != nil {
 		return errors.Join(fmt.Errorf("admin socket: %w", err), listener.Close())
 	}
-	n.admin = grpc.NewServer(
+	n.admin = server.NewGRPC(n.log,
 		grpc.MaxRecvMsgSize(1<<16),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
-		grpc.WaitForHandlers(true),
-		grpc.UnaryInterceptor(transport.UnaryInterceptor(n.log)),
 	)
 	adminv1.RegisterAdminServer(n.admin, &admin{node: n})
 	n.loops.Go(func() {
@@ -102,7 +100,7 @@ func (a *admin) Break(ctx context.Context, req *adminv1.BreakRequest) (*adminv1.
 	n := a.node
 	if t := n.leads(); t != nil {
 		b, err := t.breakLease(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
-		return &adminv1.BreakResponse{Ended: b.Ended, AtMostMs: transport.MillisUp(b.MaxRemaining)}, err
+		return &adminv1.BreakResponse{Ended: b.Ended, AtMostMs: server.MillisUp(b.MaxRemaining)}, err
 	}
 	leader, err := n.leader()
 	if err != nil {
@@ -122,7 +120,7 @@ func (p *peer) Break(ctx context.Context, req *peerv1.BreakRequest) (*peerv1.Bre
 		return nil, err
 	}
 	b, err := t.breakLease(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
-	return &peerv1.BreakResponse{Ended: b.Ended, AtMostMs: transport.MillisUp(b.MaxRemaining)}, err
+	return &peerv1.BreakResponse{Ended: b.Ended, AtMostMs: server.MillisUp(b.MaxRemaining)}, err
 }
 
 // Remove is an operator's call that another member has passed on.

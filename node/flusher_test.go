@@ -15,7 +15,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/node/internal/savefile"
-	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
@@ -233,7 +233,7 @@ func TestLinksHoldBack(t *testing.T) {
 		f := memnet.New(1)
 		var stored chan struct{} // guarded by the links' mu
 		a := linkUp(t, f, "a.1", func(cfg *linksConfig) {
-			cfg.stored = map[transport.Channel]func() <-chan struct{}{transport.Checkpoints: func() <-chan struct{} { return stored }}
+			cfg.stored = map[server.Channel]func() <-chan struct{}{server.Checkpoints: func() <-chan struct{} { return stored }}
 		})
 		b := linkUp(t, f, "b.1")
 		defer func() { a.stop(); b.stop() }()

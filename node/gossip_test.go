@@ -10,11 +10,11 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/gossip"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport/gossip"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 )

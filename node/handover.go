@@ -10,9 +10,9 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // AuthorityChange tells of a change of authority that an operator asked for.
@@ -105,7 +105,7 @@ func (a *admin) HandOver(ctx context.Context, req *adminv1.HandOverRequest) (*ad
 	n := a.node
 	if g := n.member(); g != nil && g.raft.State() == raft.Leader || n.leads() != nil {
 		c, err := n.HandOver(ctx, req.GetTo())
-		return &adminv1.HandOverResponse{Epoch: c.Epoch, TookMs: transport.MillisUp(c.Took)}, err
+		return &adminv1.HandOverResponse{Epoch: c.Epoch, TookMs: server.MillisUp(c.Took)}, err
 	}
 	leader, err := n.leader()
 	if err != nil {
@@ -121,5 +121,5 @@ func (p *peer) HandOver(ctx context.Context, req *peerv1.HandOverRequest) (*peer
 		return nil, err
 	}
 	c, err := p.node.HandOver(ctx, req.GetTo())
-	return &peerv1.HandOverResponse{Epoch: c.Epoch, TookMs: transport.MillisUp(c.Took)}, err
+	return &peerv1.HandOverResponse{Epoch: c.Epoch, TookMs: server.MillisUp(c.Took)}, err
 }

@@ -12,9 +12,9 @@ import (
 
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/gateway"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock/peers"
 )
 
@@ -29,7 +29,7 @@ func (n *Node) listenHTTP(ctx context.Context) error {
 		return fmt.Errorf("listen for HTTP on %s: %w", n.cfg.HTTP, err)
 	}
 	n.httpAddress = listener.Addr().String()
-	n.service = transport.NewService(transport.ServiceConfig{Backend: n, Status: n.statusAnywhere, Log: n.log})
+	n.service = server.NewService(server.ServiceConfig{Backend: n, Status: n.statusAnywhere, Log: n.log})
 	config := gateway.Config{
 		Listener: listener, Cluster: n.service, Checkpoints: n.service.Checkpoints(n.Checkpoints()), Topics: n.service.Topics(n.Topics()), Ready: n.ready, Log: n.log,
 	}

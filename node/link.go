@@ -8,7 +8,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // A member is called again after a pause, which doubles from minRedial to maxRedial
@@ -25,9 +25,9 @@ var errReplaced = &leases.UnavailableError{Reason: "the other member has opened 
 // channel that sends. It counts while it is its partner's.
 type link struct {
 	partner *partner
-	stream  *transport.PeerStream
-	wakes   map[transport.Channel]chan struct{} // each holds an element where there may be something to send
-	told    uint32                              // the highest epoch that the member was told of; guarded by the links' mu
+	stream  *server.PeerStream
+	wakes   map[server.Channel]chan struct{} // each holds an element where there may be something to send
+	told    uint32                           // the highest epoch that the member was told of; guarded by the links' mu
 }
 
 func (k *link) wake() {
@@ -70,7 +70,7 @@ func (l *links) call(p *partner) error {
 		return err
 	}
 	defer conn.Close()
-	s, err := transport.OpenPeerStream(p.ctx, conn, l.opening(p.id))
+	s, err := server.OpenPeerStream(p.ctx, conn, l.opening(p.id))
 	if err != nil {
 		return err
 	}
@@ -78,7 +78,7 @@ func (l *links) call(p *partner) error {
 }
 
 // run serves a stream until it ends, and returns why it has.
-func (l *links) run(p *partner, s *transport.PeerStream) error {
+func (l *links) run(p *partner, s *server.PeerStream) error {
 	l.hear(s.Peer().Epoch) // before the machines hear of anything
 	k, err := l.attach(p, s)
 	if err != nil {
@@ -97,14 +97,14 @@ func (l *links) run(p *partner, s *transport.PeerStream) error {
 }
 
 // attach lets a stream count, instead of the one before.
-func (l *links) attach(p *partner, s *transport.PeerStream) (*link, error) {
+func (l *links) attach(p *partner, s *server.PeerStream) (*link, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.ctx.Err() != nil || l.partners[p.id] != p {
 		return nil, notMember(p.id)
 	}
 	l.drop(p, errReplaced)
-	k := &link{partner: p, stream: s, wakes: map[transport.Channel]chan struct{}{}}
+	k := &link{partner: p, stream: s, wakes: map[server.Channel]chan struct{}{}}
 	p.link = k
 	l.counts.opened++
 	for _, c := range l.channels {
@@ -158,7 +158,7 @@ func (l *links) receive(k *link) {
 }
 
 // deliver hands a message to its machine. What it fails with ends the stream.
-func (l *links) deliver(k *link, c transport.Channel, message []byte) error {
+func (l *links) deliver(k *link, c server.Channel, message []byte) error {
 	err, refused := l.take(k, c, message)
 	if refused {
 		l.cfg.log.Warn("ending a stream whose message was refused", "member", k.partner.id, "channel", c, "bytes", len(message), "err", err)
@@ -166,7 +166,7 @@ func (l *links) deliver(k *link, c transport.Channel, message []byte) error {
 	return err
 }
 
-func (l *links) take(k *link, c transport.Channel, message []byte) (err error, refused bool) {
+func (l *links) take(k *link, c server.Channel, message []byte) (err error, refused bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if !l.current(k) {
@@ -186,7 +186,7 @@ func (l *links) take(k *link, c transport.Channel, message []byte) (err error, r
 
 // send sends what a machine has to say, as fast as the stream takes it: at most one
 // message of a channel waits in it, or those that were held back together.
-func (l *links) send(k *link, c transport.Channel, wake <-chan struct{}) {
+func (l *links) send(k *link, c server.Channel, wake <-chan struct{}) {
 	for {
 		b := l.next(k, c)
 		for b.isEmpty() {
@@ -218,7 +218,7 @@ func (k *link) await(what <-chan struct{}) bool {
 	}
 }
 
-func (k *link) send(c transport.Channel, b outbound) error {
+func (k *link) send(c server.Channel, b outbound) error {
 	if b.epoch > 0 {
 		return k.stream.SendEpoch(b.epoch)
 	}
@@ -243,7 +243,7 @@ func (b outbound) isEmpty() bool { return b.epoch == 0 && len(b.messages) == 0 }
 // least, in bytes. One after the other, each would wait for a write of its own.
 const maxHeld = 256 << 10
 
-func (l *links) next(k *link, c transport.Channel) (b outbound) {
+func (l *links) next(k *link, c server.Channel) (b outbound) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if !l.current(k) {

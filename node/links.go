@@ -12,8 +12,8 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 )
 
@@ -29,7 +29,7 @@ type machine interface {
 	// error ends the stream, and another is opened after a while.
 	Receive(from string, message []byte) error
 	// Next yields the next message for a connected member, of 1 to
-	// transport.MaxPeerMessage bytes; false: there is none now. It must not be changed
+	// server.MaxPeerMessage bytes; false: there is none now. It must not be changed
 	// afterwards.
 	Next(to string) ([]byte, bool)
 }
@@ -37,7 +37,7 @@ type machine interface {
 // linksConfig is what links needs; heard and stored may be left out.
 type linksConfig struct {
 	actor    vclock.Actor // this start of the process
-	machines map[transport.Channel]machine
+	machines map[server.Channel]machine
 	// address is where a member is; empty: that is not known.
 	address func(id string) string
 	// dial makes a connection for one stream, which is the links' to close. It does no I/O.
@@ -49,7 +49,7 @@ type linksConfig struct {
 	// stored, of a channel whose machine is kept on disk, returns what is closed once all
 	// that the machine has taken so far is there; nil: it is. Until then what it says is held
 	// back. It is called with mu held. May be left out.
-	stored map[transport.Channel]func() <-chan struct{}
+	stored map[server.Channel]func() <-chan struct{}
 	clock  clock.Clock
 	log    *slog.Logger
 
@@ -63,8 +63,8 @@ type linksConfig struct {
 // the one before. Its methods are safe for concurrent use; none but close blocks.
 type links struct {
 	cfg      linksConfig
-	channels []transport.Channel // the machines', in order
-	ctx      context.Context     // ends with the links
+	channels []server.Channel // the machines', in order
+	ctx      context.Context  // ends with the links
 	cancel   context.CancelCauseFunc
 	running  sync.WaitGroup // begun with mu held, and only while ctx has not ended
 
@@ -232,10 +232,10 @@ func (l *links) counted() linkCounts {
 }
 
 // opening is how the node introduces itself to a member.
-func (l *links) opening(to string) transport.PeerOpening {
+func (l *links) opening(to string) server.PeerHandshake {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return transport.PeerOpening{Cluster: l.cluster, From: l.self, To: to, Actor: l.cfg.actor, Epoch: l.epoch}
+	return server.PeerHandshake{Cluster: l.cluster, From: l.self, To: to, Actor: l.cfg.actor, Epoch: l.epoch}
 }
 
 // accept serves the call of another member: it is the handler of coordd.peer.v1's
@@ -246,7 +246,7 @@ func (l *links) accept(stream peerv1.Peer_StreamServer) error {
 		return &leases.UnavailableError{Reason: "this node belongs to no cluster yet"}
 	}
 	var p *partner
-	s, err := transport.AcceptPeerStream(stream, mine, func(theirs transport.PeerOpening) (err error) {
+	s, err := server.AcceptPeerStream(stream, mine, func(theirs server.PeerHandshake) (err error) {
 		p, err = l.admit(stream.Context(), theirs)
 		return err
 	})
@@ -261,7 +261,7 @@ func (l *links) accept(stream peerv1.Peer_StreamServer) error {
 }
 
 // admit returns the member that introduces itself. It changes nothing.
-func (l *links) admit(ctx context.Context, theirs transport.PeerOpening) (*partner, error) {
+func (l *links) admit(ctx context.Context, theirs server.PeerHandshake) (*partner, error) {
 	l.mu.Lock()
 	p, self := l.partners[theirs.From], l.self
 	if p == nil && l.cfg.strangers && l.ctx.Err() == nil {

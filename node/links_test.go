@@ -16,13 +16,14 @@ import (
 	"google.golang.org/grpc"
 	grpcpeer "google.golang.org/grpc/peer"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
-	"github.com/coordd/coordd/transport/mux"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 )
 
@@ -103,7 +104,7 @@ type linked struct {
 	channels [2]*numbers
 	heard    chan uint32
 	t        *testing.T
-	server   *transport.Server
+	server   *server.Server
 }
 
 var linkedCluster = leases.ID{7}
@@ -117,7 +118,7 @@ func linkUp(t *testing.T, f *memnet.Fabric, id string, changes ...func(*linksCon
 	k := &linked{id: id, actor: vclock.NewActor(), channels: [2]*numbers{newNumbers(), newNumbers()}, heard: make(chan uint32, 100), t: t}
 	cfg := linksConfig{
 		actor:    k.actor,
-		machines: map[transport.Channel]machine{transport.Checkpoints: k.channels[0], transport.Topics: k.channels[1]},
+		machines: map[server.Channel]machine{server.Checkpoints: k.channels[0], server.Topics: k.channels[1]},
 		address:  func(id string) string { return hostOf(id) + ":7420" },
 		dial:     func(address string) (*grpc.ClientConn, error) { return transport.NewClientConn(address, nil, h) },
 		vouch:    vouched,
@@ -132,7 +133,7 @@ func linkUp(t *testing.T, f *memnet.Fabric, id string, changes ...func(*linksCon
 	if err != nil {
 		t.Fatal(err)
 	}
-	k.server = transport.NewServer(transport.ServerConfig{
+	k.server = server.New(server.Config{
 		Listener: listener, Peer: &streamPeer{links: k.links}, AcceptRaft: func(mux.Hello) error { return errors.New("none here") },
 	})
 	k.server.Start()
@@ -244,18 +245,18 @@ func three(t *testing.T, f *memnet.Fabric) (a, b, c *linked) {
 }
 
 // callAs opens a stream by hand.
-func callAs(t *testing.T, f *memnet.Fabric, from *transport.PeerOpening, to *linked) (*transport.PeerStream, error) {
+func callAs(t *testing.T, f *memnet.Fabric, from *server.PeerHandshake, to *linked) (*server.PeerStream, error) {
 	t.Helper()
 	conn, err := transport.NewClientConn(hostOf(to.id)+":7420", nil, f.Host(hostOf(from.From)))
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
-	return transport.OpenPeerStream(t.Context(), conn, *from)
+	return server.OpenPeerStream(t.Context(), conn, *from)
 }
 
-func opens(from string, to *linked) *transport.PeerOpening {
-	return &transport.PeerOpening{Cluster: linkedCluster, From: from, To: to.id, Actor: vclock.NewActor()}
+func opens(from string, to *linked) *server.PeerHandshake {
+	return &server.PeerHandshake{Cluster: linkedCluster, From: from, To: to.id, Actor: vclock.NewActor()}
 }
 
 func TestLinksConnectMembers(t *testing.T) {
@@ -320,7 +321,7 @@ func TestLinksReplace(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := first.Send(transport.Topics, numberedMessage(1, 8)); err != nil {
+			if err := first.Send(server.Topics, numberedMessage(1, 8)); err != nil {
 				t.Fatal(err)
 			}
 			synctest.Wait()
@@ -344,7 +345,7 @@ func TestLinksReplace(t *testing.T) {
 					t.Errorf("got the actor %v, want the new one %v", got, again.Actor)
 				}
 			})
-			if err := b.deliver(old, transport.Topics, numberedMessage(2, 8)); (err == nil) != stale {
+			if err := b.deliver(old, server.Topics, numberedMessage(2, 8)); (err == nil) != stale {
 				t.Errorf("a message of the stream before: got %v", err)
 			}
 			b.with(func() {

@@ -31,6 +31,7 @@ import (
 	"github.com/coordd/coordd/node/internal/stall"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/transport/gateway"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // Fatal ends of a node, as Err tells them.
@@ -56,10 +57,10 @@ type Node struct {
 	folder      nodehook.IdentityStore // keeps who the node is
 	locked      io.Closer              // the data folder; nil without one
 	saves       sync.Mutex             // held while self is changed and saved
-	server      *transport.Server
+	server      *server.Server
 	metrics     *metrics
-	service     *transport.Service // behind http
-	http        *gateway.Server    // nil: there is none
+	service     *server.Service // behind http
+	http        *gateway.Server // nil: there is none
 	httpAddress string
 	admin       *grpc.Server // on the Unix socket; nil without a data folder
 	blank       bool         // its folder held no identity: it may found a cluster
@@ -240,9 +241,9 @@ func (n *Node) listen(ctx context.Context) error {
 	if n.cfg.Advertise == "" {
 		n.cfg.Advertise = listener.Addr().String()
 	}
-	n.server = transport.NewServer(transport.ServerConfig{
+	n.server = server.New(server.Config{
 		Listener: listener, TLS: n.cfg.TLS, Log: n.log,
-		Sessions: local{n}, Anywhere: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Reflection: n.cfg.Reflection, Status: n.answerStatus, Peer: &peer{node: n}, Drill: n.drills(), AcceptRaft: n.acceptRaft,
+		Sessions: local{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Reflection: n.cfg.Reflection, Status: n.answerStatus, Peer: &peer{node: n}, Drill: n.drills(), AcceptRaft: n.acceptRaft,
 	})
 	n.server.Start()
 	return nil

@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -69,14 +70,14 @@ func newShared(n *Node) *shared {
 	s.gossip = newGossiper(n, actor)
 	s.links = newLinks(n.ctx, linksConfig{
 		actor: actor, clock: n.clock, log: n.log,
-		machines: map[transport.Channel]machine{transport.Checkpoints: s.checkpoints, transport.Topics: s.topics},
+		machines: map[server.Channel]machine{server.Checkpoints: s.checkpoints, server.Topics: s.topics},
 		address:  n.addressOf,
 		dial: func(address string) (*grpc.ClientConn, error) {
 			return transport.NewClientConn(address, n.cfg.TLS, n.cfg.Network)
 		},
 		vouch:  vouched,
 		heard:  n.epochs.tell,
-		stored: map[transport.Channel]func() <-chan struct{}{transport.Checkpoints: s.flusher.stored},
+		stored: map[server.Channel]func() <-chan struct{}{server.Checkpoints: s.flusher.stored},
 	})
 	s.flusher.lock, s.flusher.state = s.links.quietly, s.checkpoints.Store().State
 	return s

@@ -12,8 +12,8 @@ import (
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
@@ -141,7 +141,7 @@ func (n *Node) answerStatus(ctx context.Context, req *coorddv1.StatusRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	resp.Lease = transport.ToLeaseStatus(lease)
+	resp.Lease = server.ToLeaseStatus(lease)
 	return resp, nil
 }
 

@@ -12,9 +12,9 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport/mux"
 )
 
 // streams is Raft's network: its addresses are server ids, which are looked up

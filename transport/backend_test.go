@@ -12,12 +12,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/mux"
+	"github.com/coordd/coordd/transport/server"
 )
 
 var cluster = leases.ID{1, 2, 3}
@@ -194,7 +195,7 @@ func (peers) Hello(context.Context, *peerv1.HelloRequest) (*peerv1.HelloResponse
 
 // node is a server on a port of its own.
 type node struct {
-	*transport.Server
+	*server.Server
 	addr string
 	log  *bytes.Buffer
 	stop func()
@@ -202,21 +203,21 @@ type node struct {
 
 // serve runs a server for b until the test ends. Each change is applied to its
 // configuration before.
-func serve(t testing.TB, b *backend, changes ...func(*transport.ServerConfig)) *node {
+func serve(t testing.TB, b *backend, changes ...func(*server.Config)) *node {
 	t.Helper()
 	n := launch(t, b, changes...)
 	n.Start()
 	return n
 }
 
-func launch(t testing.TB, b *backend, changes ...func(*transport.ServerConfig)) *node {
+func launch(t testing.TB, b *backend, changes ...func(*server.Config)) *node {
 	t.Helper()
 	l, err := transport.TCP().Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	log := new(lockedBuffer)
-	cfg := transport.ServerConfig{
+	cfg := server.Config{
 		Listener: l, Sessions: b, Peer: peers{}, Log: slog.New(slog.NewTextHandler(log, nil)),
 		Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: cluster.String(), Node: "n1", Serving: true}}, nil
@@ -226,7 +227,7 @@ func launch(t testing.TB, b *backend, changes ...func(*transport.ServerConfig)) 
 	for _, change := range changes {
 		change(&cfg)
 	}
-	n := &node{Server: transport.NewServer(cfg), addr: l.Addr().String(), log: &log.Buffer}
+	n := &node{Server: server.New(cfg), addr: l.Addr().String(), log: &log.Buffer}
 	n.stop = sync.OnceFunc(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 		defer cancel()
@@ -336,4 +337,8 @@ func dead(t testing.TB) string {
 	}
 	t.Fatal("no free port found")
 	return ""
+}
+
+func withLimits(l server.Limits) func(*server.Config) {
+	return func(cfg *server.Config) { cfg.Limits = l }
 }

@@ -11,8 +11,10 @@ import (
 	"sync"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // maxAddrs bounds the addresses of one Conn.
@@ -24,29 +26,31 @@ type DialConfig struct {
 	TLS     *TLS     // nil: plaintext
 	Network Network  // nil: TCP
 	Log     *slog.Logger
-	Rules   rules.Set
 }
 
 // Conn is a connection to a cluster through any of its addresses. It is a
 // leases.Backend and safe for concurrent use. It accepts the answers of one
 // cluster only, the first that it was connected to.
 type Conn struct {
-	cfg    DialConfig
-	ctx    context.Context // ends with Close
-	cancel context.CancelCauseFunc
-	run    sync.WaitGroup // what Close waits for: searches, and the sessions' goroutines
+	cfg     DialConfig
+	rules   rules.Set
+	ctx     context.Context // ends with Close
+	cancel  context.CancelCauseFunc
+	running sync.WaitGroup // what Close waits for: searches, and the sessions' goroutines
 
-	mu     sync.Mutex       // guards what follows
-	pinned leases.ID        // zero: no cluster yet
-	links  map[string]*link // by address, in use and spare ones; those that are spoiled are not here
-	start  int              // the index in Addrs that a search starts with
-	first  string           // an address that comes before it; empty: none
-	avoid  string           // where the last conversation broke; empty: none did
-	mute   string           // where the last watch broke; empty: none did
-	turn   int              // the index in Addrs that a search for any node starts with
+	mu           sync.Mutex       // guards what follows
+	pinned       leases.ID        // zero: no cluster yet
+	links        map[string]*link // by address, in use and spare ones; those that are spoiled are not here
+	start        int              // the index in Addrs that a search starts with
+	first        string           // an address that comes before it; empty: none
+	avoid        string           // where the last conversation broke; empty: none did
+	watchAvoid   string           // where the last watch broke; empty: none did
+	anyNodeStart int              // the index in Addrs that a search for any node starts with
 }
 
 var _ leases.Backend = (*Conn)(nil)
+
+func init() { transporthook.SetRules = func(c any, set rules.Set) { c.(*Conn).rules = set } }
 
 var errConnClosed = fmt.Errorf("%w: the connection to the cluster was closed", leases.ErrClosed)
 
@@ -78,7 +82,7 @@ func (c *Conn) Close() error {
 	c.mu.Lock()
 	c.cancel(errConnClosed)
 	c.mu.Unlock()
-	c.run.Wait()
+	c.running.Wait()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, l := range c.links { // spare ones: there is nobody left to use them
@@ -96,7 +100,7 @@ func (c *Conn) enter() bool {
 	if c.ctx.Err() != nil {
 		return false
 	}
-	c.run.Add(1)
+	c.running.Add(1)
 	return true
 }
 
@@ -135,11 +139,11 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 		}
 	}
 	err := c.search(ctx, func(ctx context.Context, l *link, s *search) error {
-		r, err := c.ask(ctx, l, name)
+		r, err := c.nodeStatus(ctx, l, name)
 		if err != nil {
 			// A node that cannot tell about the lease may still know the cluster.
 			if name != "" {
-				if view, err := c.ask(ctx, l, ""); err == nil {
+				if view, err := c.nodeStatus(ctx, l, ""); err == nil {
 					look(view)
 				}
 			}
@@ -159,22 +163,22 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 	return nil, err
 }
 
-// ask is one node's Status.
-func (c *Conn) ask(ctx context.Context, l *link, name string) (*coorddv1.StatusResponse, error) {
+// nodeStatus is one node's Status.
+func (c *Conn) nodeStatus(ctx context.Context, l *link, name string) (*coorddv1.StatusResponse, error) {
 	r, err := coorddv1.NewCoorddClient(l.cc).Status(ctx, &coorddv1.StatusRequest{Name: name})
 	if err != nil {
-		return nil, nothingTold(err)
+		return nil, wire.ReadError(err)
 	}
 	if id, err := leases.ParseID(r.GetCluster().GetCluster()); err == nil {
-		return r, c.admit(id, false)
+		return r, c.checkCluster(id, false)
 	}
 	return r, nil // it belongs to none yet
 }
 
-// admit returns a *leases.WrongClusterError unless cluster is the pinned one.
+// checkCluster returns a *leases.WrongClusterError unless cluster is the pinned one.
 // If none is yet and pin says so, it becomes that.
-func (c *Conn) admit(cluster leases.ID, pin bool) error {
-	if !c.cfg.Rules.On(rules.ClusterPin) {
+func (c *Conn) checkCluster(cluster leases.ID, pin bool) error {
+	if !c.rules.On(rules.ClusterPin) {
 		return nil
 	}
 	c.mu.Lock()
@@ -191,8 +195,8 @@ func (c *Conn) admit(cluster leases.ID, pin bool) error {
 	return nil
 }
 
-// pin is the pinned cluster as an Open names it.
-func (c *Conn) pin() []byte {
+// pinnedCluster is the pinned cluster as an Open names it.
+func (c *Conn) pinnedCluster() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.pinned.IsZero() {
@@ -201,23 +205,23 @@ func (c *Conn) pin() []byte {
 	return bytes.Clone(c.pinned[:])
 }
 
-// launch starts a conversation's goroutines, unless c is closed.
-func (c *Conn) launch(s *session) bool {
+// startSession starts a conversation's goroutines, unless c is closed.
+func (c *Conn) startSession(s *session) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.ctx.Err() != nil {
 		return false
 	}
 	c.avoid = ""
-	s.link.users++
-	c.run.Go(s.send)
-	c.run.Go(s.receive)
+	s.link.refs++
+	c.running.Go(s.send)
+	c.running.Go(s.receive)
 	c.cfg.Log.Debug("conversation began", "node", s.info.Node, "addr", s.link.addr)
 	return true
 }
 
-// ended notes that a conversation has ended for the reason err.
-func (c *Conn) ended(s *session, err error) {
+// sessionEnded notes that a conversation has ended for the reason err.
+func (c *Conn) sessionEnded(s *session, err error) {
 	c.mu.Lock()
 	c.avoid, c.first = s.link.addr, ""
 	var other *leases.NotLeaderError
@@ -226,5 +230,5 @@ func (c *Conn) ended(s *session, err error) {
 	}
 	c.mu.Unlock()
 	c.cfg.Log.Debug("conversation ended", "node", s.info.Node, "addr", s.link.addr, "err", err)
-	c.giveBack(s.link, s.link.spoiled(errors.Is(err, leases.ErrClosed)))
+	c.releaseLink(s.link, s.link.needsRedial(errors.Is(err, leases.ErrClosed)))
 }

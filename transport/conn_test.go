@@ -15,9 +15,12 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 func TestDialChecksItsAddresses(t *testing.T) {
@@ -266,7 +269,8 @@ func TestClusterIsPinned(t *testing.T) {
 	n := newNetwork()
 	for name, set := range map[string]rules.Set{"on": {}, "off": rules.Without(rules.ClusterPin)} {
 		n.point("coordd:1", mine.addr)
-		c := dial(t, transport.DialConfig{Addrs: []string{"coordd:1"}, Network: n, Rules: set})
+		c := dial(t, transport.DialConfig{Addrs: []string{"coordd:1"}, Network: n})
+		transporthook.SetRules(c, set)
 		s, err := c.Open(ctx, leases.NewID(), nil)
 		if err != nil {
 			t.Fatal(err)
@@ -325,8 +329,8 @@ func TestCloseOfTheConn(t *testing.T) {
 	}
 }
 
-func statusOf(serving bool, state, leader, leaderAddr string) func(*transport.ServerConfig) {
-	return func(cfg *transport.ServerConfig) {
+func statusOf(serving bool, state, leader, leaderAddr string) func(*server.Config) {
+	return func(cfg *server.Config) {
 		cfg.Status = func(_ context.Context, r *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			resp := &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: cluster.String(), Node: state, Serving: serving, State: state, Leader: leader, LeaderAddress: leaderAddr}}
 			switch {
@@ -473,7 +477,7 @@ func TestUnsentCallsAreUnavailable(t *testing.T) {
 	b := &backend{}
 	s := open(t, nil, serve(t, b).addr)
 	// The node stops reading when so many renewals wait; then the window fills.
-	const few, many = transport.MaxRenews, 300
+	const few, many = wire.MaxRenews, 300
 	arrived := make(chan struct{}, few+many)
 	b.renew = func(ctx context.Context, held []leases.Ref) ([]error, error) {
 		arrived <- struct{}{}

@@ -20,8 +20,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	memberpeers "github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
@@ -104,7 +104,7 @@ func parse(t *testing.T, dir string) (files []*ast.File) {
 // and as a gRPC status that has been serialized.
 func overTheWire(t *testing.T, err error) map[string]error {
 	t.Helper()
-	b, failed := proto.Marshal(transport.ToStatus(err))
+	b, failed := proto.Marshal(wire.ToStatus(err))
 	if failed != nil {
 		t.Fatalf("the status of %q cannot be encoded: %v", err, failed)
 	}
@@ -112,12 +112,12 @@ func overTheWire(t *testing.T, err error) map[string]error {
 	if failed := proto.Unmarshal(b, s); failed != nil {
 		t.Fatal(failed)
 	}
-	st := status.Convert(transport.ToGRPC(err))
+	st := status.Convert(wire.ToGRPC(err))
 	return map[string]error{
-		"status":         transport.FromStatus(s),
-		"gRPC":           transport.FromGRPC(st.Err()),
-		"gRPC, wrapped":  transport.FromGRPC(fmt.Errorf("asked n1: %w", st.Err())),
-		"back and forth": transport.FromStatus(transport.ToStatus(transport.FromStatus(s))),
+		"status":         wire.FromStatus(s),
+		"gRPC":           wire.FromGRPC(st.Err()),
+		"gRPC, wrapped":  wire.FromGRPC(fmt.Errorf("asked n1: %w", st.Err())),
+		"back and forth": wire.FromStatus(wire.ToStatus(wire.FromStatus(s))),
 	}
 }
 
@@ -128,7 +128,7 @@ func TestSentinelsCrossTheWire(t *testing.T) {
 			"wrapped": fmt.Errorf("lease %q: %w", "a", sentinel),
 			"joined":  errors.Join(sentinel, context.DeadlineExceeded),
 		} {
-			if code := status.Code(transport.ToGRPC(err)); code == codes.OK || code == codes.Unknown || code == codes.Internal {
+			if code := status.Code(wire.ToGRPC(err)); code == codes.OK || code == codes.Unknown || code == codes.Internal {
 				t.Errorf("%s of %s: gRPC code %v, want one of its own", how, name, code)
 			}
 			for way, got := range overTheWire(t, err) {
@@ -172,7 +172,7 @@ func TestTypedErrorsCrossTheWire(t *testing.T) {
 		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Confirmed: memberpeers.TwoSites}}, // of what makes no version
 		&memberpeers.BehindError{Missing: []string{"n2", "n3"}},
 		&memberpeers.BehindError{},
-		&transport.InternalError{Reason: "what nobody thought of"},
+		&wire.InternalError{Reason: "what nobody thought of"},
 	} {
 		for way, got := range overTheWire(t, err) {
 			if !reflect.DeepEqual(got, err) {
@@ -185,7 +185,7 @@ func TestTypedErrorsCrossTheWire(t *testing.T) {
 			if !errors.As(got, typed.Interface()) {
 				t.Errorf("%T, wrapped, as %s: got %#v, which has none in its tree", err, way, got)
 			}
-			if _, internal := err.(*transport.InternalError); !internal && got.Error() != wrapped.Error() {
+			if _, internal := err.(*wire.InternalError); !internal && got.Error() != wrapped.Error() {
 				t.Errorf("%T, wrapped, as %s: got the text %q, want %q", err, way, got, wrapped)
 			}
 		}
@@ -194,7 +194,7 @@ func TestTypedErrorsCrossTheWire(t *testing.T) {
 
 func TestEveryWhyCrossesTheWire(t *testing.T) {
 	for why := leases.ReasonUnknown; why <= leases.ReasonTransferred; why++ {
-		got := transport.FromStatus(transport.ToStatus(&leases.NotHeldError{Name: "a", Reason: why}))
+		got := wire.FromStatus(wire.ToStatus(&leases.NotHeldError{Name: "a", Reason: why}))
 		var e *leases.NotHeldError
 		if !errors.As(got, &e) || e.Reason != why {
 			t.Errorf("got %v, want why %v", got, why)
@@ -211,20 +211,20 @@ func TestErrorsWithoutARowKeepTheirText(t *testing.T) {
 			t.Errorf("as %s: got %q, want an unknown outcome that says boom", way, got)
 		}
 	}
-	if s := transport.ToStatus(errors.New("boom")); s.Code != coorddv1.Code_CODE_INTERNAL {
+	if s := wire.ToStatus(errors.New("boom")); s.Code != coorddv1.Code_CODE_INTERNAL {
 		t.Errorf("got code %v, want CODE_INTERNAL", s.Code)
 	}
-	got := transport.FromStatus(&coorddv1.Status{Code: 4711, Reason: "of tomorrow"})
+	got := wire.FromStatus(&coorddv1.Status{Code: 4711, Reason: "of tomorrow"})
 	if !errors.Is(got, leases.ErrUnknownOutcome) || !strings.Contains(got.Error(), "4711") || !strings.Contains(got.Error(), "of tomorrow") {
 		t.Errorf("of a code that is not known: got %q, want an unknown outcome with code and reason", got)
 	}
 }
 
 func TestNoErrorIsNone(t *testing.T) {
-	if s := transport.ToStatus(nil); s != nil {
+	if s := wire.ToStatus(nil); s != nil {
 		t.Errorf("ToStatus(nil): got %v, want nil", s)
 	}
-	for _, err := range []error{transport.FromStatus(nil), transport.FromStatus(&coorddv1.Status{}), transport.ToGRPC(nil), transport.FromGRPC(nil)} {
+	for _, err := range []error{wire.FromStatus(nil), wire.FromStatus(&coorddv1.Status{}), wire.ToGRPC(nil), wire.FromGRPC(nil)} {
 		if err != nil {
 			t.Errorf("got %v, want nil", err)
 		}
@@ -243,7 +243,7 @@ func TestContextErrorsAreUnknownOutcomes(t *testing.T) {
 		}
 	}
 	for _, err := range []error{context.Canceled, status.FromContextError(context.DeadlineExceeded).Err(), status.Error(codes.Unavailable, "EOF")} {
-		if got := transport.FromGRPC(err); !errors.Is(got, leases.ErrUnknownOutcome) || strings.Contains(got.Error(), "context ") {
+		if got := wire.FromGRPC(err); !errors.Is(got, leases.ErrUnknownOutcome) || strings.Contains(got.Error(), "context ") {
 			t.Errorf("%v: got %q, want an unknown outcome, in words", err, got)
 		}
 	}
@@ -254,13 +254,13 @@ func TestGRPCsOwnErrorsKeepTheirText(t *testing.T) {
 		codes.ResourceExhausted: leases.ErrExhausted, codes.InvalidArgument: leases.ErrInvalid, codes.Unimplemented: leases.ErrUnavailable,
 		codes.Internal: leases.ErrUnknownOutcome, codes.PermissionDenied: leases.ErrUnknownOutcome,
 	} {
-		got := transport.FromGRPC(status.Error(code, "such and such"))
+		got := wire.FromGRPC(status.Error(code, "such and such"))
 		if !errors.Is(got, want) || !strings.Contains(got.Error(), "such and such") {
 			t.Errorf("%v: got %q, want %v with the text", code, got, want)
 		}
 	}
 	mine := status.Error(codes.NotFound, "no such method")
-	if got := transport.ToGRPC(mine); status.Code(got) != codes.NotFound {
+	if got := wire.ToGRPC(mine); status.Code(got) != codes.NotFound {
 		t.Errorf("ToGRPC of a gRPC status: got %v, want it unchanged", got)
 	}
 }
@@ -280,14 +280,14 @@ func TestStatusesAreValidUTF8AndBounded(t *testing.T) {
 		&memberpeers.BehindError{Missing: slices.Repeat([]string{bad}, 100)},
 		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(1, 5), Context: wide(1000), Missing: slices.Repeat([]string{bad}, 100)}},
 	} {
-		b, failed := proto.Marshal(transport.ToStatus(err))
+		b, failed := proto.Marshal(wire.ToStatus(err))
 		if failed != nil {
 			t.Errorf("%T: %v", err, failed)
 		}
 		if len(b) > 4500 {
 			t.Errorf("%T: got a status of %d bytes, want at most 4500", err, len(b))
 		}
-		if got := transport.FromStatus(transport.ToStatus(err)); !utf8.ValidString(got.Error()) {
+		if got := wire.FromStatus(wire.ToStatus(err)); !utf8.ValidString(got.Error()) {
 			t.Errorf("%T: got a text that is not UTF-8", err)
 		}
 	}
@@ -302,7 +302,7 @@ func TestFreshInIsNeverShortened(t *testing.T) {
 		{-time.Second, 0},
 		{leases.Forever, (1<<32 - 1) * time.Millisecond},
 	} {
-		got := transport.FromStatus(transport.ToStatus(&leases.GraceError{Epoch: 2, Remaining: want.from}))
+		got := wire.FromStatus(wire.ToStatus(&leases.GraceError{Epoch: 2, Remaining: want.from}))
 		var grace *leases.GraceError
 		if !errors.As(got, &grace) || grace.Remaining != want.to || grace.Epoch != 2 {
 			t.Errorf("%v: got %+v, want %v", want.from, grace, want.to)
@@ -311,7 +311,7 @@ func TestFreshInIsNeverShortened(t *testing.T) {
 }
 
 func TestAtMostIsNeverShortened(t *testing.T) {
-	got := transport.FromStatus(transport.ToStatus(&leases.HeldError{Name: "a", MaxRemaining: time.Second + time.Nanosecond}))
+	got := wire.FromStatus(wire.ToStatus(&leases.HeldError{Name: "a", MaxRemaining: time.Second + time.Nanosecond}))
 	var held *leases.HeldError
 	if !errors.As(got, &held) || held.MaxRemaining < time.Second+time.Nanosecond {
 		t.Errorf("got %v, want at least 1s and 1ns", held)

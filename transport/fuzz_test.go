@@ -13,11 +13,13 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/mux"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // FuzzPort throws bytes at a node's port. The node stays up.
@@ -91,7 +93,7 @@ func FuzzSession(f *testing.F) {
 	f.Add([]byte("\xff\xff\xff\xff"), true)
 	n := serve(f, &backend{})
 	cc := clientConn(f, n.addr, nil)
-	opening, err := proto.Marshal(opening())
+	opening, err := proto.Marshal(streamOpener())
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -126,7 +128,7 @@ func FuzzSession(f *testing.F) {
 // FuzzUnary makes any call with any bytes for its request. It is answered, with
 // the answer or an error of the table, and nothing panics.
 func FuzzUnary(f *testing.F) {
-	service := transport.NewService(transport.ServiceConfig{
+	service := server.NewService(server.ServiceConfig{
 		Backend: &backend{get: func(_ context.Context, name string) (leases.State, error) { return leases.State{Name: name}, nil }},
 		Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			return &coorddv1.StatusResponse{}, nil
@@ -171,7 +173,7 @@ func FuzzUnary(f *testing.F) {
 		case err == undecodable:
 		case err == nil && resp == nil:
 			t.Errorf("%s: neither answer nor error", m.MethodName)
-		case err != nil && !errors.Is(transport.FromGRPC(err), leases.ErrInvalid):
+		case err != nil && !errors.Is(wire.FromGRPC(err), leases.ErrInvalid):
 			t.Errorf("%s: got %v, want the answer, or what is invalid", m.MethodName, err)
 		}
 	})
@@ -265,11 +267,11 @@ func (a *answers) handle(_ any, stream grpc.ServerStream) error {
 // and that one a status again.
 func FuzzStatus(f *testing.F) {
 	for _, err := range sentinels {
-		b, _ := proto.Marshal(transport.ToStatus(err))
+		b, _ := proto.Marshal(wire.ToStatus(err))
 		f.Add(b)
 	}
 	for _, err := range []error{&leases.HeldError{Name: "a", Holder: leases.Owner{Label: "b"}, Waiters: 3}, &leases.GraceError{Epoch: 2, Remaining: time.Minute}} {
-		b, _ := proto.Marshal(transport.ToStatus(err))
+		b, _ := proto.Marshal(wire.ToStatus(err))
 		f.Add(b)
 	}
 	f.Add(binary.AppendUvarint([]byte{8}, 1<<40))
@@ -278,14 +280,14 @@ func FuzzStatus(f *testing.F) {
 		if proto.Unmarshal(b, s) != nil {
 			return
 		}
-		err := transport.FromStatus(s)
+		err := wire.FromStatus(s)
 		if (err == nil) != (s.Code == coorddv1.Code_CODE_UNSPECIFIED) {
 			t.Fatalf("%v: got the error %v", s, err)
 		}
 		if err == nil {
 			return
 		}
-		if _, failed := proto.Marshal(transport.ToStatus(err)); failed != nil {
+		if _, failed := proto.Marshal(wire.ToStatus(err)); failed != nil {
 			t.Fatalf("%v: its error has no status: %v", s, failed)
 		}
 	})

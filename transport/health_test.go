@@ -14,7 +14,8 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // stock is a connection as any program makes it.
@@ -68,7 +69,7 @@ func TestHealth(t *testing.T) {
 		if r, err := w.Recv(); err != nil || r.Status != healthv1.HealthCheckResponse_NOT_SERVING {
 			t.Errorf("watching %q: got %v, %v after the closing has begun, want it not to be serving", services[i], r, err)
 		}
-		if _, err := w.Recv(); !errors.Is(transport.FromGRPC(err), leases.ErrUnavailable) {
+		if _, err := w.Recv(); !errors.Is(wire.FromGRPC(err), leases.ErrUnavailable) {
 			t.Errorf("watching %q: got %v at the end, want unavailable", services[i], err)
 		}
 	}
@@ -87,7 +88,7 @@ func TestReflection(t *testing.T) {
 	if _, err := ask(serve(t, &backend{})); grpcstatus.Code(err) != codes.Unimplemented {
 		t.Errorf("not asked for: got %v, want Unimplemented", err)
 	}
-	r, err := ask(serve(t, &backend{}, func(cfg *transport.ServerConfig) { cfg.Reflection = true }))
+	r, err := ask(serve(t, &backend{}, func(cfg *server.Config) { cfg.Reflection = true }))
 	if err != nil {
 		t.Fatal(err)
 	}

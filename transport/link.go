@@ -19,17 +19,17 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/mux"
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// connectTimeout bounds one attempt to connect, backoffLimit the pause between
-// two. spareTime is how long a Conn keeps a connection that nobody uses.
+// wire.ConnectTimeout bounds one attempt to connect, backoffLimit the pause between
+// two. idleTimeout is how long a Conn keeps a connection that nobody uses.
 const (
-	connectTimeout = 5 * time.Second
-	backoffLimit   = 3 * time.Second
-	spareTime      = time.Minute
+	backoffLimit = 3 * time.Second
+	idleTimeout  = time.Minute
 )
 
 // NewClientConn returns a gRPC connection to the node at addr over n. It does
@@ -47,13 +47,13 @@ func NewClientConn(addr string, t *TLS, n Network) (*grpc.ClientConn, error) {
 // link is a gRPC connection that remembers why it last could not be made:
 // gRPC's own message buries that.
 type link struct {
-	addr   string
-	cc     *grpc.ClientConn
-	failed atomic.Pointer[error]
-	dials  atomic.Uint64
-	known  atomic.Uint64 // the dial whose connection leads to the pinned cluster; 0: none
+	addr         string
+	cc           *grpc.ClientConn
+	lastErr      atomic.Pointer[error]
+	dials        atomic.Uint64
+	verifiedDial atomic.Uint64 // the dial whose connection leads to the pinned cluster; 0: none
 
-	users int // guarded by the mu of the Conn that it belongs to
+	refs int // guarded by the mu of the Conn that it belongs to
 }
 
 // newLink returns a link that disconnects when it was not used for the time of
@@ -64,10 +64,10 @@ func newLink(addr string, t *TLS, n Network, spare time.Duration) (*link, error)
 		l.dials.Add(1)
 		conn, err := mux.Dial(ctx, n.Dial, addr, t.client(), mux.ProtoGRPC)
 		if err != nil {
-			l.failed.Store(&err)
+			l.lastErr.Store(&err)
 			return nil, err
 		}
-		return &watched{Conn: conn, link: l}, nil
+		return &firstReadConn{Conn: conn, link: l}, nil
 	}
 	cc, err := grpc.NewClient("passthrough:///"+addr,
 		grpc.WithContextDialer(dial),
@@ -75,15 +75,15 @@ func newLink(addr string, t *TLS, n Network, spare time.Duration) (*link, error)
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: backoffLimit},
-			MinConnectTimeout: connectTimeout,
+			MinConnectTimeout: wire.ConnectTimeout,
 		}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: clientPing, Timeout: pingTimeout, PermitWithoutStream: true}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: wire.ClientPing, Timeout: wire.PingTimeout, PermitWithoutStream: true}),
 		grpc.WithIdleTimeout(spare),
 		grpc.WithDisableServiceConfig(),
-		grpc.WithMaxHeaderListSize(maxHeaders),
-		grpc.WithStaticStreamWindowSize(streamWindow),
-		grpc.WithStaticConnWindowSize(connWindow),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponse), grpc.MaxCallSendMsgSize(maxRequest)),
+		grpc.WithMaxHeaderListSize(wire.MaxHeaders),
+		grpc.WithStaticStreamWindowSize(wire.StreamWindow),
+		grpc.WithStaticConnWindowSize(wire.ConnWindow),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(wire.MaxResponse), grpc.MaxCallSendMsgSize(wire.MaxRequest)),
 		grpc.WithChainUnaryInterceptor(l.unary),
 	)
 	if err != nil {
@@ -100,35 +100,35 @@ func (l *link) unary(ctx context.Context, method string, req, reply any, cc *grp
 	case err == nil:
 		return nil
 	case to.Addr == nil:
-		return l.unreached(ctx, err)
+		return l.connectError(ctx, err)
 	}
-	if st := status.Convert(err); over(ctx) && len(st.Details()) == 0 && (st.Code() == codes.DeadlineExceeded || st.Code() == codes.Canceled) {
-		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, gaveUp(context.Cause(ctx))) // which knows the bound
+	if st := status.Convert(err); contextDone(ctx) && len(st.Details()) == 0 && (st.Code() == codes.DeadlineExceeded || st.Code() == codes.Canceled) {
+		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, wire.DescribeCause(context.Cause(ctx))) // which knows the bound
 	}
-	return FromGRPC(err)
+	return wire.FromGRPC(err)
 }
 
-// unreached returns what err says about a request that changed nothing: the
+// connectError returns what err says about a request that changed nothing: the
 // node's own words, or why there were none as an *UnavailableError.
-func (l *link) unreached(ctx context.Context, err error) error {
+func (l *link) connectError(ctx context.Context, err error) error {
 	st := status.Convert(err)
 	for _, d := range st.Details() {
 		if _, ok := d.(*coorddv1.Status); ok {
-			return FromGRPC(err)
+			return wire.FromGRPC(err)
 		}
 	}
-	reason := connecting(st.Message())
-	if failed := l.failed.Load(); failed != nil {
-		reason = plain(*failed)
-	} else if over(ctx) {
-		reason = gaveUp(context.Cause(ctx))
+	reason := trimConnectError(st.Message())
+	if failed := l.lastErr.Load(); failed != nil {
+		reason = describeNetError(*failed)
+	} else if contextDone(ctx) {
+		reason = wire.DescribeCause(context.Cause(ctx))
 	}
-	return &leases.UnavailableError{Reason: text(reason, maxReason)}
+	return &leases.UnavailableError{Reason: wire.Truncate(reason, wire.MaxReason)}
 }
 
-// connecting is what gRPC's message says of a connection that could not be made,
+// trimConnectError is what gRPC's message says of a connection that could not be made,
 // without gRPC's own words around it.
-func connecting(message string) string {
+func trimConnectError(message string) string {
 	message = strings.TrimSuffix(strings.TrimPrefix(message, `connection error: desc = "`), `"`)
 	message = strings.TrimPrefix(message, "transport: Error while dialing: ")
 	if why, ok := strings.CutPrefix(message, "error reading server preface: "); ok {
@@ -137,28 +137,17 @@ func connecting(message string) string {
 	return message
 }
 
-// over reports whether ctx has ended. A node may notice the deadline before ctx's timer has
+// contextDone reports whether ctx has ended. A node may notice the deadline before ctx's timer has
 // fired: then that is waited for, so that ctx has its cause and no other node is blamed.
-func over(ctx context.Context) bool {
+func contextDone(ctx context.Context) bool {
 	if end, bounded := ctx.Deadline(); bounded && time.Until(end) <= 0 {
 		<-ctx.Done()
 	}
 	return ctx.Err() != nil
 }
 
-// gaveUp says in words that a context ended for cause.
-func gaveUp(cause error) string {
-	switch cause {
-	case context.DeadlineExceeded:
-		return "no answer in time"
-	case context.Canceled:
-		return "given up before there was an answer"
-	}
-	return cause.Error()
-}
-
-// plain leaves the addresses out of a network's error: the one is said anyway.
-func plain(err error) string {
+// describeNetError leaves the addresses out of a network's error: the one is said anyway.
+func describeNetError(err error) string {
 	if op, ok := err.(*net.OpError); ok {
 		err = op.Err
 	}
@@ -168,51 +157,51 @@ func plain(err error) string {
 	return err.Error()
 }
 
-// watched tells its link what its first read came to: a server refuses a
+// firstReadConn tells its link what its first read came to: a server refuses a
 // client's certificate, or plaintext, only after the client's handshake.
-type watched struct {
+type firstReadConn struct {
 	net.Conn
 	link *link
 	read atomic.Bool
 }
 
-func (c *watched) Read(p []byte) (int, error) {
+func (c *firstReadConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if !c.read.Load() && (n > 0 || err != nil) {
 		c.read.Store(true)
 		if err != nil {
-			c.link.failed.Store(&err)
+			c.link.lastErr.Store(&err)
 		} else {
-			c.link.failed.Store(nil)
+			c.link.lastErr.Store(nil)
 		}
 	}
 	return n, err
 }
 
-// borrow returns the link to addr for use until giveBack.
-func (c *Conn) borrow(addr string) (*link, error) {
+// acquireLink returns the link to addr for use until releaseLink.
+func (c *Conn) acquireLink(addr string) (*link, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l := c.links[addr]
 	if l == nil {
 		var err error
-		if l, err = newLink(addr, c.cfg.TLS, c.cfg.Network, spareTime); err != nil {
+		if l, err = newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout); err != nil {
 			return nil, &leases.UnavailableError{Reason: err.Error()}
 		}
 		c.links[addr] = l
 	}
-	l.users++
+	l.refs++
 	return l, nil
 }
 
-// giveBack ends a use of l. Without users it is kept for the next if its address
+// releaseLink ends a use of l. Without users it is kept for the next if its address
 // is one of the configuration's: connecting costs both ends a handshake, and
 // when a leader has gone all of its clients search at once, again and again,
 // until there is another. A spoiled one gets no new users.
-func (c *Conn) giveBack(l *link, spoiled bool) {
+func (c *Conn) releaseLink(l *link, spoiled bool) {
 	c.mu.Lock()
-	l.users--
-	unused := l.users == 0
+	l.refs--
+	unused := l.refs == 0
 	current := c.links[l.addr] == l
 	if current && (spoiled || unused && !slices.Contains(c.cfg.Addrs, l.addr)) {
 		delete(c.links, l.addr)
@@ -224,10 +213,10 @@ func (c *Conn) giveBack(l *link, spoiled bool) {
 	}
 }
 
-// spoiled reports whether whoever comes next had better connect anew, which
+// needsRedial reports whether whoever comes next had better connect anew, which
 // looks the name up again and does not wait for gRPC's backoff. silent says that
 // there was no answer over l: the node hangs, or is no longer there.
-func (l *link) spoiled(silent bool) bool {
+func (l *link) needsRedial(silent bool) bool {
 	state := l.cc.GetState()
 	return silent || state != connectivity.Ready && state != connectivity.Idle
 }

@@ -21,31 +21,33 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 )
 
 var (
-	callerOpens   = transport.PeerOpening{Cluster: cluster, From: "a.1", To: "b.2", Actor: vclock.Actor{1}, Epoch: 3}
-	acceptorOpens = transport.PeerOpening{Cluster: cluster, From: "b.2", Actor: vclock.Actor{2}, Epoch: 4}
+	callerOpens   = server.PeerHandshake{Cluster: cluster, From: "a.1", To: "b.2", Actor: vclock.Actor{1}, Epoch: 3}
+	acceptorOpens = server.PeerHandshake{Cluster: cluster, From: "b.2", Actor: vclock.Actor{2}, Epoch: 4}
 )
 
 // acceptor is a member that accepts streams, or answers them by a function.
 type acceptor struct {
 	peerv1.UnimplementedPeerServer
-	admit    func(transport.PeerOpening) error
-	accepted chan *transport.PeerStream
+	admit    func(server.PeerHandshake) error
+	accepted chan *server.PeerStream
 	answer   func(peerv1.Peer_StreamServer) error // instead; nil: none
 }
 
 func newAcceptor() *acceptor {
-	return &acceptor{admit: func(transport.PeerOpening) error { return nil }, accepted: make(chan *transport.PeerStream, 1)}
+	return &acceptor{admit: func(server.PeerHandshake) error { return nil }, accepted: make(chan *server.PeerStream, 1)}
 }
 
 func (a *acceptor) Stream(stream peerv1.Peer_StreamServer) error {
 	if a.answer != nil {
 		return a.answer(stream)
 	}
-	s, err := transport.AcceptPeerStream(stream, acceptorOpens, a.admit)
+	s, err := server.AcceptPeerStream(stream, acceptorOpens, a.admit)
 	if err != nil {
 		return err
 	}
@@ -60,7 +62,7 @@ func virtually(t *testing.T, a *acceptor, test func(t *testing.T, f *memnet.Fabr
 	t.Helper()
 	bubble.Test(t, func(t *testing.T) {
 		f := memnet.New(1)
-		defer serveOn(t, f.Host("b"), &backend{}, func(cfg *transport.ServerConfig) { cfg.Peer = a })()
+		defer serveOn(t, f.Host("b"), &backend{}, func(cfg *server.Config) { cfg.Peer = a })()
 		conn, err := transport.NewClientConn("b:7420", nil, f.Host("a"))
 		if err != nil {
 			t.Fatal(err)
@@ -71,9 +73,9 @@ func virtually(t *testing.T, a *acceptor, test func(t *testing.T, f *memnet.Fabr
 }
 
 // joined opens a stream and returns both its ends.
-func joined(t *testing.T, conn *grpc.ClientConn, a *acceptor) (calling, accepting *transport.PeerStream) {
+func joined(t *testing.T, conn *grpc.ClientConn, a *acceptor) (calling, accepting *server.PeerStream) {
 	t.Helper()
-	calling, err := transport.OpenPeerStream(t.Context(), conn, callerOpens)
+	calling, err := server.OpenPeerStream(t.Context(), conn, callerOpens)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -100,7 +102,7 @@ func TestPeerStreamIntroduces(t *testing.T) {
 // both ways at once.
 func TestPeerStreamKeepsOrder(t *testing.T) {
 	const messages = 60
-	message := func(c transport.Channel, i int) []byte {
+	message := func(c server.Channel, i int) []byte {
 		r := rand.New(rand.NewPCG(uint64(c), uint64(i)))
 		return bytes.Repeat([]byte{byte(c), byte(i)}, 1+r.IntN(1+r.IntN(200_000)))
 	}
@@ -109,8 +111,8 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 		calling, accepting := joined(t, conn, a)
 		defer calling.Close(nil)
 		var talking sync.WaitGroup
-		for _, end := range []*transport.PeerStream{calling, accepting} {
-			for _, c := range []transport.Channel{transport.Checkpoints, transport.Topics} {
+		for _, end := range []*server.PeerStream{calling, accepting} {
+			for _, c := range []server.Channel{server.Checkpoints, server.Topics} {
 				talking.Go(func() {
 					for i := range messages {
 						if err := end.Send(c, message(c, i)); err != nil {
@@ -120,7 +122,7 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 				})
 			}
 			talking.Go(func() {
-				next := map[transport.Channel]int{}
+				next := map[server.Channel]int{}
 				for range 2 * messages {
 					c, got, err := end.Receive(func(uint32) {})
 					if err != nil {
@@ -146,7 +148,7 @@ func TestPeerStreamIsFair(t *testing.T) {
 		calling, accepting := joined(t, conn, a)
 		defer calling.Close(nil)
 		var sending sync.WaitGroup
-		send := func(c transport.Channel, size int) {
+		send := func(c server.Channel, size int) {
 			sending.Go(func() {
 				if err := calling.Send(c, make([]byte, size)); err != nil {
 					t.Errorf("channel %d: %v", c, err)
@@ -154,9 +156,9 @@ func TestPeerStreamIsFair(t *testing.T) {
 			})
 			synctest.Wait() // it is on its way as far as it gets
 		}
-		send(transport.Checkpoints, 17<<20)
-		send(transport.Topics, 100)
-		for i, want := range []transport.Channel{transport.Topics, transport.Checkpoints} {
+		send(server.Checkpoints, 17<<20)
+		send(server.Topics, 100)
+		for i, want := range []server.Channel{server.Topics, server.Checkpoints} {
 			if c, m, err := accepting.Receive(func(uint32) {}); err != nil || c != want {
 				t.Errorf("message %d: got %d bytes of channel %d, %v, want channel %d", i, len(m), c, err, want)
 			}
@@ -171,11 +173,11 @@ func TestPeerStreamHoldsBack(t *testing.T) {
 	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		calling, accepting := joined(t, conn, a)
 		ended := make(chan error, 2)
-		for _, end := range []*transport.PeerStream{calling, accepting} {
+		for _, end := range []*server.PeerStream{calling, accepting} {
 			sent := 0
 			go func() {
 				for {
-					if err := end.Send(transport.Topics, make([]byte, 128<<10)); err != nil {
+					if err := end.Send(server.Topics, make([]byte, 128<<10)); err != nil {
 						ended <- err
 						return
 					}
@@ -204,13 +206,13 @@ func TestPeerStreamHoldsBack(t *testing.T) {
 func TestPeerStreamCloses(t *testing.T) {
 	a := newAcceptor()
 	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		ended := func(what string, s *transport.PeerStream, want error) {
+		ended := func(what string, s *server.PeerStream, want error) {
 			t.Helper()
 			if _, _, err := s.Receive(func(uint32) {}); !errors.Is(err, want) || !errors.Is(s.Err(), want) {
 				t.Errorf("%s: got %v and %v, want %v", what, err, s.Err(), want)
 			}
 			<-s.Done()
-			if err := s.Send(transport.Topics, []byte("x")); !errors.Is(err, want) {
+			if err := s.Send(server.Topics, []byte("x")); !errors.Is(err, want) {
 				t.Errorf("%s: Send: got %v, want %v", what, err, want)
 			}
 		}
@@ -240,12 +242,12 @@ func TestPeerStreamTellsEpochs(t *testing.T) {
 		if err := calling.SendEpoch(tokens.MaxEpoch + 1); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("an epoch beyond the greatest: got %v, want %v", err, leases.ErrInvalid)
 		}
-		if err := calling.Send(transport.Topics, []byte("x")); err != nil {
+		if err := calling.Send(server.Topics, []byte("x")); err != nil {
 			t.Fatal(err)
 		}
 		var heard []uint32
 		c, m, err := accepting.Receive(func(epoch uint32) { heard = append(heard, epoch) })
-		if err != nil || c != transport.Topics || string(m) != "x" || fmt.Sprint(heard) != fmt.Sprint([]uint32{5, tokens.MaxEpoch}) {
+		if err != nil || c != server.Topics || string(m) != "x" || fmt.Sprint(heard) != fmt.Sprint([]uint32{5, tokens.MaxEpoch}) {
 			t.Errorf("got %q of channel %d, %v after the epochs %d", m, c, err, heard)
 		}
 	})
@@ -259,16 +261,16 @@ func TestPeerStreamSendBounds(t *testing.T) {
 		defer calling.Close(nil)
 		for name, err := range map[string]error{
 			"no channel":         calling.Send(0, []byte("x")),
-			"an unknown channel": calling.Send(transport.Topics+1, []byte("x")),
-			"nothing":            calling.Send(transport.Topics, nil),
-			"too much":           calling.Send(transport.Topics, make([]byte, transport.MaxPeerMessage+1)),
+			"an unknown channel": calling.Send(server.Topics+1, []byte("x")),
+			"nothing":            calling.Send(server.Topics, nil),
+			"too much":           calling.Send(server.Topics, make([]byte, server.MaxPeerMessage+1)),
 		} {
 			if !errors.Is(err, leases.ErrInvalid) {
 				t.Errorf("%s: got %v, want %v", name, err, leases.ErrInvalid)
 			}
 		}
-		go calling.Send(transport.Topics, make([]byte, transport.MaxPeerMessage))
-		if _, m, err := accepting.Receive(func(uint32) {}); err != nil || len(m) != transport.MaxPeerMessage {
+		go calling.Send(server.Topics, make([]byte, server.MaxPeerMessage))
+		if _, m, err := accepting.Receive(func(uint32) {}); err != nil || len(m) != server.MaxPeerMessage {
 			t.Errorf("the longest message: got %d bytes, %v", len(m), err)
 		}
 	})
@@ -311,7 +313,7 @@ var badOpenings = []struct {
 // A bad opening is refused before anybody is asked about it.
 func TestPeerStreamRefusesOpenings(t *testing.T) {
 	a := newAcceptor()
-	a.admit = func(o transport.PeerOpening) error {
+	a.admit = func(o server.PeerHandshake) error {
 		t.Errorf("asked about %+v", o)
 		return nil
 	}
@@ -323,7 +325,7 @@ func TestPeerStreamRefusesOpenings(t *testing.T) {
 			}
 			stream.Send(tt.frame)
 			_, err = stream.Recv()
-			if err = transport.FromGRPC(err); !errors.Is(err, tt.want) || !strings.Contains(err.Error(), tt.says) || len(err.Error()) > 500 {
+			if err = wire.FromGRPC(err); !errors.Is(err, tt.want) || !strings.Contains(err.Error(), tt.says) || len(err.Error()) > 500 {
 				t.Errorf("%s: got %.600v, want %v that names the %s", tt.name, err, tt.want, tt.says)
 			}
 		}
@@ -347,19 +349,19 @@ func TestPeerStreamRefusesAnswers(t *testing.T) {
 				<-stream.Context().Done()
 				return nil
 			}
-			if s, err := transport.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, tt.want) || s != nil {
+			if s, err := server.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, tt.want) || s != nil {
 				t.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
 			}
 		}
 		a.answer = func(stream peerv1.Peer_StreamServer) error { return stream.Send(answered) }
-		s, err := transport.OpenPeerStream(t.Context(), conn, callerOpens)
+		s, err := server.OpenPeerStream(t.Context(), conn, callerOpens)
 		if err != nil {
 			t.Fatalf("the right answer: %v", err)
 		}
 		s.Close(nil)
 		bad := callerOpens
 		bad.Actor = vclock.Actor{}
-		if _, err := transport.OpenPeerStream(t.Context(), conn, bad); !errors.Is(err, leases.ErrInvalid) {
+		if _, err := server.OpenPeerStream(t.Context(), conn, bad); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("without an actor: got %v, want %v", err, leases.ErrInvalid)
 		}
 	})
@@ -367,9 +369,9 @@ func TestPeerStreamRefusesAnswers(t *testing.T) {
 
 func TestPeerStreamTellsWhyItIsRefused(t *testing.T) {
 	a := newAcceptor()
-	a.admit = func(transport.PeerOpening) error { return &leases.UnavailableError{Reason: "a.1 is no member yet"} }
+	a.admit = func(server.PeerHandshake) error { return &leases.UnavailableError{Reason: "a.1 is no member yet"} }
 	virtually(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
-		_, err := transport.OpenPeerStream(t.Context(), conn, callerOpens)
+		_, err := server.OpenPeerStream(t.Context(), conn, callerOpens)
 		var unavailable *leases.UnavailableError
 		if !errors.As(err, &unavailable) || unavailable.Reason != "a.1 is no member yet" {
 			t.Errorf("got %v, want the other's reason", err)
@@ -377,7 +379,7 @@ func TestPeerStreamTellsWhyItIsRefused(t *testing.T) {
 		f.Refuse("a", "b")
 		f.Break("a", "b")
 		synctest.Wait()
-		if _, err := transport.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "connection refused") {
+		if _, err := server.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "connection refused") {
 			t.Errorf("where nobody is: got %v, want it to say so", err)
 		}
 	})
@@ -393,7 +395,7 @@ func TestPeerStreamOpensSoon(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = stream.Recv()
-		if err = transport.FromGRPC(err); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) != 5*time.Second {
+		if err = wire.FromGRPC(err); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) != 5*time.Second {
 			t.Errorf("no opening: got %v after %v, want an end after 5s", err, time.Since(start))
 		}
 		a.answer = func(stream peerv1.Peer_StreamServer) error {
@@ -401,14 +403,14 @@ func TestPeerStreamOpensSoon(t *testing.T) {
 			return nil
 		}
 		start = time.Now()
-		if _, err := transport.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) != 5*time.Second {
+		if _, err := server.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) != 5*time.Second {
 			t.Errorf("no answer: got %v after %v, want an end after 5s", err, time.Since(start))
 		}
 		f.Partition([]string{"a"}, []string{"b"})
 		f.Break("a", "b")
 		synctest.Wait()
 		start = time.Now()
-		if _, err := transport.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) > 5*time.Second {
+		if _, err := server.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) > 5*time.Second {
 			t.Errorf("no connection: got %v after %v, want an end after 5s", err, time.Since(start))
 		}
 	})
@@ -446,7 +448,7 @@ func TestPeerStreamRefusesFrames(t *testing.T) {
 					t.Errorf("got the message %q, %v, want one that is invalid and names the %s", m, err, tt.says)
 				}
 				_, err = stream.Recv()
-				if err = transport.FromGRPC(err); !errors.Is(err, leases.ErrInvalid) {
+				if err = wire.FromGRPC(err); !errors.Is(err, leases.ErrInvalid) {
 					t.Errorf("the sender is told %v, want %v", err, leases.ErrInvalid)
 				}
 			})
@@ -477,7 +479,7 @@ func TestPeerStreamIsCut(t *testing.T) {
 				tt.cut(f)
 				start := time.Now()
 				var ending sync.WaitGroup
-				for _, s := range []*transport.PeerStream{calling, accepting} {
+				for _, s := range []*server.PeerStream{calling, accepting} {
 					ending.Go(func() {
 						if _, _, err := s.Receive(func(uint32) {}); !errors.Is(err, leases.ErrUnavailable) {
 							t.Errorf("got %v, want %v", err, leases.ErrUnavailable)
@@ -514,7 +516,7 @@ func FuzzPeerStream(f *testing.F) {
 	add(&peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Epoch{Epoch: 7}})
 	a := newAcceptor()
 	a.answer = func(stream peerv1.Peer_StreamServer) error {
-		s, err := transport.AcceptPeerStream(stream, acceptorOpens, func(transport.PeerOpening) error { return nil })
+		s, err := server.AcceptPeerStream(stream, acceptorOpens, func(server.PeerHandshake) error { return nil })
 		for err == nil {
 			var m []byte
 			if _, m, err = s.Receive(func(uint32) {}); err == nil && len(m) == 0 {
@@ -523,7 +525,7 @@ func FuzzPeerStream(f *testing.F) {
 		}
 		return err
 	}
-	n := serve(f, &backend{}, func(cfg *transport.ServerConfig) { cfg.Peer = a })
+	n := serve(f, &backend{}, func(cfg *server.Config) { cfg.Peer = a })
 	cc := clientConn(f, n.addr, nil)
 	opening, err := proto.Marshal(opens(func(*peerv1.StreamOpening) {}))
 	if err != nil {

@@ -2,123 +2,116 @@ package transport
 
 import (
 	"context"
-	"time"
-
-	"google.golang.org/grpc"
+	"errors"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// read makes one call of the backend that changes nothing.
-func (s *Service) read(ctx context.Context, call func(context.Context) error) error {
-	if err := s.enter(); err != nil {
+// Get is described at leases.Directory. Like Open it asks each address at most
+// once, and follows what they say of the leader.
+func (c *Conn) Get(ctx context.Context, name string) (s leases.State, err error) {
+	if err := leases.ValidateName(name); err != nil {
+		return leases.State{}, err
+	}
+	err = c.callServingNode(ctx, func(ctx context.Context, node coorddv1.CoorddClient) error {
+		r, err := node.Get(ctx, &coorddv1.GetRequest{Name: name})
+		if err == nil {
+			s, err = wire.FromLeaseStatus(r.Lease)
+		}
+		return err
+	})
+	return s, err
+}
+
+// List is described at leases.Directory.
+func (c *Conn) List(ctx context.Context, prefix, after string, limit int) (p leases.Page, err error) {
+	if err := leases.ValidateList(prefix, after, limit); err != nil {
+		return leases.Page{}, err
+	}
+	err = c.callServingNode(ctx, func(ctx context.Context, node coorddv1.CoorddClient) error {
+		r, err := node.List(ctx, &coorddv1.ListRequest{Prefix: prefix, After: after, Limit: uint32(limit)})
+		if err == nil {
+			p, err = wire.FromListResponse(r)
+		}
+		return err
+	})
+	return p, err
+}
+
+// Queue is described at leases.Directory. It tells at most the first 8192 who wait.
+func (c *Conn) Queue(ctx context.Context, name string) (waiters []leases.Waiter, err error) {
+	if err := leases.ValidateName(name); err != nil {
+		return nil, err
+	}
+	err = c.callServingNode(ctx, func(ctx context.Context, node coorddv1.CoorddClient) error {
+		r, err := node.Queue(ctx, &coorddv1.QueueRequest{Name: name})
+		if err == nil {
+			waiters, err = wire.FromQueueResponse(r)
+		}
+		return err
+	})
+	return waiters, err
+}
+
+// callServingNode asks the serving node for something. What it certainly refuses is not
+// asked for elsewhere.
+func (c *Conn) callServingNode(ctx context.Context, ask func(context.Context, coorddv1.CoorddClient) error) error {
+	var refused error
+	err := c.search(ctx, func(ctx context.Context, l *link, _ *search) error {
+		err := ask(ctx, coorddv1.NewCoorddClient(l.cc))
+		if err == nil {
+			err = c.verifyCluster(ctx, l)
+		}
+		if errors.Is(err, leases.ErrInvalid) {
+			refused = err
+			return nil
+		}
+		return wire.ReadError(err)
+	})
+	if err == nil {
+		err = refused
+	}
+	return err
+}
+
+// verifyCluster makes sure that an answer which has come over l is the pinned
+// cluster's, and pins it if none is yet: those of a Directory do not say whose
+// they are, and a place in one cluster's history means nothing in another's.
+func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
+	dial := l.dials.Load()
+	if l.verifiedDial.Load() == dial && c.pinnedCluster() != nil {
+		return nil
+	}
+	r, err := c.nodeStatus(ctx, l, "")
+	if err != nil {
 		return err
 	}
-	defer s.running.Done()
-	ctx, done := s.bound(ctx, partingTime)
-	defer done()
-	return untouched(call(ctx))
-}
-
-// Get tells about one name.
-func (s *Service) Get(ctx context.Context, r *coorddv1.GetRequest) (*coorddv1.GetResponse, error) {
-	resp := &coorddv1.GetResponse{}
-	err := leases.ValidateName(r.Name)
-	if err == nil {
-		err = s.read(ctx, func(ctx context.Context) error {
-			state, err := s.backend.Get(ctx, r.Name)
-			resp.Lease = ToLeaseStatus(state)
-			return err
-		})
-	}
-	return respond(resp, err)
-}
-
-// List tells which names are held.
-func (s *Service) List(ctx context.Context, r *coorddv1.ListRequest) (*coorddv1.ListResponse, error) {
-	var resp *coorddv1.ListResponse
-	l, err := fromListRequest(r)
-	if err == nil {
-		err = s.read(ctx, func(ctx context.Context) error {
-			page, err := s.backend.List(ctx, l.prefix, l.after, l.limit)
-			resp = toListResponse(page)
-			return err
-		})
-	}
-	return respond(resp, err)
-}
-
-// Queue tells who waits for a name: the first maxQueue of them.
-func (s *Service) Queue(ctx context.Context, r *coorddv1.QueueRequest) (*coorddv1.QueueResponse, error) {
-	var resp *coorddv1.QueueResponse
-	err := leases.ValidateName(r.Name)
-	if err == nil {
-		err = s.read(ctx, func(ctx context.Context) error {
-			waiters, err := s.backend.Queue(ctx, r.Name)
-			resp = toQueueResponse(waiters)
-			return err
-		})
-	}
-	return respond(resp, err)
-}
-
-// Watch tells changes until the client hangs up, falls too far behind, or the
-// closing begins.
-func (s *Service) Watch(r *coorddv1.WatchRequest, stream grpc.ServerStreamingServer[coorddv1.WatchResponse]) error {
-	w, err := fromWatchRequest(r)
+	cluster, err := leases.ParseID(r.GetCluster().GetCluster())
 	if err != nil {
-		return ToGRPC(err)
+		return &leases.UnavailableError{Reason: "the node does not say which cluster it belongs to"}
 	}
-	return s.stream(stream.Context(), "Watch", func(ctx context.Context) error {
-		return s.backend.Watch(ctx, w.prefix, w.from, func(b leases.Batch) error {
-			return stream.Send(toWatchResponse(b))
-		})
-	})
+	if err := c.checkCluster(cluster, true); err != nil {
+		return err
+	}
+	l.verifiedDial.Store(dial)
+	return nil
 }
 
-// stream serves one call that tells until ctx ends or the closing begins. Its Send
-// blocks while the client does not read, and the backend is asked for nothing more.
-func (s *Service) stream(ctx context.Context, method string, tell func(context.Context) error) error {
-	if err := s.enter(); err != nil {
-		return ToGRPC(err)
+// Check is described at leases.Directory. Like Get it asks each address at most once.
+func (c *Conn) Check(ctx context.Context, name string, token tokens.Token) (check leases.CheckResult, err error) {
+	h := leases.Ref{Name: name, Token: token}
+	if err := h.Validate(); err != nil {
+		return leases.CheckResult{}, err
 	}
-	defer s.running.Done()
-	select {
-	case s.watches <- struct{}{}:
-	default:
-		return ToGRPC(occupied("watches", s.watches))
-	}
-	ctx, done := s.bound(ctx, 0)
-	defer done()
-	ended := make(chan error, 1)
-	s.running.Go(func() {
-		defer func() { <-s.watches }()
-		ended <- s.tell(ctx, method, tell)
-	})
-	return ToGRPC(s.awaitWatch(ctx, ended))
-}
-
-func (s *Service) tell(ctx context.Context, method string, tell func(context.Context) error) (err error) {
-	defer func() {
-		if p := recover(); p != nil {
-			err = panicked(s.log, method, p)
+	err = c.callServingNode(ctx, func(ctx context.Context, node coorddv1.CoorddClient) error {
+		r, err := node.Check(ctx, &coorddv1.CheckRequest{Name: name, Token: uint64(token)})
+		if err == nil {
+			check, err = wire.FromCheckResponse(h, r)
 		}
-	}()
-	return tell(ctx)
-}
-
-// awaitWatch returns why a watch has ended. It waits little for a client that
-// does not read: only the end of its stream ends a Send.
-func (s *Service) awaitWatch(ctx context.Context, ended <-chan error) error {
-	select {
-	case err := <-ended:
-		return untouched(err)
-	case <-ctx.Done():
-	}
-	select {
-	case <-ended:
-	case <-time.After(partingTime):
-	}
-	return context.Cause(ctx)
+		return err
+	})
+	return check, err
 }

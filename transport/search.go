@@ -9,31 +9,32 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // Bounds of one search for the serving node.
 const (
 	maxHints = 3
-	// tryTime is what one address is given, so that a node that hangs does not
-	// use up the time for the others; lastTime is for the last one left.
-	tryTime  = time.Second
-	lastTime = 3 * time.Second
+	// tryTimeout is what one address is given, so that a node that hangs does not
+	// use up the time for the others; lastTryTimeout is for the last one left.
+	tryTimeout     = time.Second
+	lastTryTimeout = 3 * time.Second
 )
 
 // search is one walk over the addresses at which the serving node may be
 // found, each at most once, and what they said.
 type search struct {
-	wanted   string        // for people
-	patience time.Duration // with each address; 0: tryTime, and lastTime for the last
-	alone    bool          // an address may use up the time of those after it
-	queue    []string      // to be tried, in this order, each once
-	avoid    string        // where the last conversation broke: tried last
-	tried    map[string]bool
-	hints    int
-	said     []said
+	wanted       string        // for people
+	timeout      time.Duration // with each address; 0: tryTimeout, and lastTryTimeout for the last
+	fullDeadline bool          // an address may use up the time of those after it
+	queue        []string      // to be tried, in this order, each once
+	avoid        string        // where the last conversation broke: tried last
+	tried        map[string]bool
+	hints        int
+	failures     []failure
 }
 
-type said struct {
+type failure struct {
 	addr string
 	err  error
 }
@@ -75,18 +76,18 @@ func (s *search) next() (addr string, limit time.Duration, ok bool) {
 	}
 	addr, s.queue = s.queue[0], s.queue[1:]
 	s.tried[addr] = true
-	if s.patience > 0 {
-		return addr, s.patience, true
+	if s.timeout > 0 {
+		return addr, s.timeout, true
 	}
 	if len(s.queue) == 0 && (addr != s.avoid || len(s.tried) == 1) {
-		return addr, lastTime, true
+		return addr, lastTryTimeout, true
 	}
-	return addr, tryTime, true
+	return addr, tryTimeout, true
 }
 
-// failed notes what addr said, and follows it.
-func (s *search) failed(addr string, err error) {
-	s.said = append(s.said, said{addr, err})
+// recordFailure notes what addr said, and follows it.
+func (s *search) recordFailure(addr string, err error) {
+	s.failures = append(s.failures, failure{addr, err})
 	s.follow(err)
 }
 
@@ -109,21 +110,21 @@ func (s *search) hint(leader string) {
 // err is what all addresses said, in one line, around the answer that decides
 // what to do: the wrong cluster only if nobody said anything else.
 func (s *search) err() error {
-	if len(s.said) == 0 {
+	if len(s.failures) == 0 {
 		return &leases.UnavailableError{Reason: "no node was asked in time"}
 	}
-	decisive := s.said[0].err
-	lines := make([]string, len(s.said))
-	for i, a := range s.said {
+	decisive := s.failures[0].err
+	lines := make([]string, len(s.failures))
+	for i, a := range s.failures {
 		lines[i] = a.addr + ": " + a.err.Error()
-		if weight(a.err) > weight(decisive) {
+		if relevance(a.err) > relevance(decisive) {
 			decisive = a.err
 		}
 	}
-	return &told{"no " + s.wanted + " found: " + strings.Join(lines, "; "), decisive}
+	return wire.WithMessage("no "+s.wanted+" found: "+strings.Join(lines, "; "), decisive)
 }
 
-func weight(err error) int {
+func relevance(err error) int {
 	switch {
 	case errors.Is(err, leases.ErrWrongCluster):
 		return 0
@@ -142,9 +143,9 @@ func (c *Conn) search(ctx context.Context, visit func(context.Context, *link, *s
 	addr, err := c.walk(ctx, s, visit)
 	switch {
 	case err == nil:
-		c.found(addr)
+		c.preferAddr(addr)
 	case c.ctx.Err() == nil:
-		c.lost()
+		c.rotateAddrs()
 	}
 	return err
 }
@@ -155,31 +156,31 @@ func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, 
 	if !c.enter() {
 		return "", errConnClosed
 	}
-	defer c.run.Done()
+	defer c.running.Done()
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })()
-	for !over(ctx) {
+	for !contextDone(ctx) {
 		addr, limit, ok := s.next()
 		if !ok {
 			break
 		}
-		l, err := c.borrow(addr)
+		l, err := c.acquireLink(addr)
 		if err != nil {
-			s.failed(addr, err)
+			s.recordFailure(addr, err)
 			continue
 		}
-		if end, bounded := ctx.Deadline(); bounded && !s.alone { // the others are to be asked too, where this one is silent
+		if end, bounded := ctx.Deadline(); bounded && !s.fullDeadline { // the others are to be asked too, where this one is silent
 			limit = min(limit, time.Until(end)/time.Duration(len(s.queue)+1))
 		}
 		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("no answer within %v", limit))
 		err = visit(try, l, s)
-		c.giveBack(l, err != nil && l.spoiled(over(try)))
+		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))
 		done()
 		if err == nil {
 			return addr, nil
 		}
-		s.failed(addr, err)
+		s.recordFailure(addr, err)
 	}
 	if c.ctx.Err() != nil {
 		return "", errConnClosed
@@ -197,13 +198,13 @@ func (c *Conn) newSearch() *search {
 	return newSearch(slices.Concat(c.cfg.Addrs[c.start:], c.cfg.Addrs[:c.start]), first, c.avoid)
 }
 
-func (c *Conn) found(addr string) {
+func (c *Conn) preferAddr(addr string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.first = addr
 }
 
-func (c *Conn) lost() {
+func (c *Conn) rotateAddrs() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.start = (c.start + 1) % len(c.cfg.Addrs)

@@ -17,12 +17,14 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/mux"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 func clientConn(t testing.TB, addr string, tls *transport.TLS) *grpc.ClientConn {
@@ -47,7 +49,7 @@ func rawSession(t testing.TB, addr string) rawStream {
 	return stream
 }
 
-func opening() *coorddv1.SessionRequest {
+func streamOpener() *coorddv1.SessionRequest {
 	id := leases.NewID()
 	return &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}}
 }
@@ -67,14 +69,14 @@ func ending(t *testing.T, stream rawStream) error {
 		r, err := stream.Recv()
 		if err != nil {
 			if last == nil && !errors.Is(err, io.EOF) {
-				return transport.FromGRPC(err)
+				return wire.FromGRPC(err)
 			}
-			if got := transport.FromGRPC(err); last == nil || got.Error() != last.Error() {
+			if got := wire.FromGRPC(err); last == nil || got.Error() != last.Error() {
 				t.Errorf("the stream's gRPC status is %v, its last message's %v", got, last)
 			}
 			return last
 		}
-		if last = transport.FromStatus(r.Status); last != nil && (len(r.Replies) > 0 || r.Opened != nil) {
+		if last = wire.FromStatus(r.Status); last != nil && (len(r.Replies) > 0 || r.Opened != nil) {
 			t.Errorf("the last message is %v, want a status alone", r)
 		}
 	}
@@ -82,7 +84,7 @@ func ending(t *testing.T, stream rawStream) error {
 
 func TestBrokenRulesEndTheStream(t *testing.T) {
 	n := serve(t, &backend{})
-	many := make([]*coorddv1.Call, transport.MaxCalls+1)
+	many := make([]*coorddv1.Call, wire.MaxCalls+1)
 	for i := range many {
 		many[i] = renewal(uint64(i + 1))
 	}
@@ -90,15 +92,15 @@ func TestBrokenRulesEndTheStream(t *testing.T) {
 	long.GetRenew().Held[0].Name = strings.Repeat("n", 2<<20)
 	longish := renewal(1)
 	longish.GetRenew().Held[0].Name = strings.Repeat("n", 1<<20)
-	zeros := opening()
+	zeros := streamOpener()
 	zeros.Open.Session = make([]byte, 16)
-	short := opening()
+	short := streamOpener()
 	short.Open.Session = short.Open.Session[:15]
-	foreign := opening()
+	foreign := streamOpener()
 	foreign.Open.Cluster = bytes.Repeat([]byte{9}, 16)
-	halfPinned := opening()
+	halfPinned := streamOpener()
 	halfPinned.Open.Cluster = []byte{9}
-	both := opening()
+	both := streamOpener()
 	both.Calls = []*coorddv1.Call{renewal(1)}
 	for _, c := range []struct {
 		name string
@@ -109,17 +111,17 @@ func TestBrokenRulesEndTheStream(t *testing.T) {
 		{"no Open", []*coorddv1.SessionRequest{calls(renewal(1))}, leases.ErrInvalid, "an Open and nothing else"},
 		{"an empty first message", []*coorddv1.SessionRequest{{}}, leases.ErrInvalid, "an Open and nothing else"},
 		{"calls beside the Open", []*coorddv1.SessionRequest{both}, leases.ErrInvalid, "an Open and nothing else"},
-		{"a second Open", []*coorddv1.SessionRequest{opening(), opening()}, leases.ErrInvalid, "a second Open"},
+		{"a second Open", []*coorddv1.SessionRequest{streamOpener(), streamOpener()}, leases.ErrInvalid, "a second Open"},
 		{"no session id", []*coorddv1.SessionRequest{zeros}, leases.ErrInvalid, "session"},
 		{"a short session id", []*coorddv1.SessionRequest{short}, leases.ErrInvalid, "15 bytes"},
 		{"a short cluster id", []*coorddv1.SessionRequest{halfPinned}, leases.ErrInvalid, "cluster"},
 		{"another cluster", []*coorddv1.SessionRequest{foreign}, leases.ErrWrongCluster, cluster.String()},
-		{"an id of zero", []*coorddv1.SessionRequest{opening(), calls(renewal(0))}, leases.ErrInvalid, "call id"},
-		{"an id twice", []*coorddv1.SessionRequest{opening(), calls(renewal(5)), calls(renewal(5))}, leases.ErrInvalid, "greater than 5"},
-		{"an id that goes back", []*coorddv1.SessionRequest{opening(), calls(renewal(5), renewal(4))}, leases.ErrInvalid, "greater than 5"},
-		{"too many calls", []*coorddv1.SessionRequest{opening(), calls(many...)}, leases.ErrInvalid, "at most 512 calls"},
-		{"a message that is too long", []*coorddv1.SessionRequest{opening(), calls(longish)}, leases.ErrUnknownOutcome, "want at most 1048576"},
-		{"a message that is too long for a checkpoint too", []*coorddv1.SessionRequest{opening(), calls(long)}, leases.ErrExhausted, "2097152"},
+		{"an id of zero", []*coorddv1.SessionRequest{streamOpener(), calls(renewal(0))}, leases.ErrInvalid, "call id"},
+		{"an id twice", []*coorddv1.SessionRequest{streamOpener(), calls(renewal(5)), calls(renewal(5))}, leases.ErrInvalid, "greater than 5"},
+		{"an id that goes back", []*coorddv1.SessionRequest{streamOpener(), calls(renewal(5), renewal(4))}, leases.ErrInvalid, "greater than 5"},
+		{"too many calls", []*coorddv1.SessionRequest{streamOpener(), calls(many...)}, leases.ErrInvalid, "at most 512 calls"},
+		{"a message that is too long", []*coorddv1.SessionRequest{streamOpener(), calls(longish)}, leases.ErrUnknownOutcome, "want at most 1048576"},
+		{"a message that is too long for a checkpoint too", []*coorddv1.SessionRequest{streamOpener(), calls(long)}, leases.ErrExhausted, "2097152"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			// Without the client's own bound on what it sends.
@@ -165,7 +167,7 @@ func TestUndecodableMessagesEndTheStream(t *testing.T) {
 		for err == nil {
 			err = stream.RecvMsg(nil)
 		}
-		if got := transport.FromGRPC(err); !strings.Contains(got.Error(), "failed to unmarshal the received message") {
+		if got := wire.FromGRPC(err); !strings.Contains(got.Error(), "failed to unmarshal the received message") {
 			t.Errorf("%s: got %v, want it to say so", name, got)
 		}
 	}
@@ -226,12 +228,12 @@ func TestBadCallsAreAnswered(t *testing.T) {
 		{"a long label", "owner label", acquire(func(a *coorddv1.Acquire) { a.Owner = &coorddv1.Owner{Label: strings.Repeat("l", 129)} })},
 		{"long attributes", "attributes", acquire(func(a *coorddv1.Acquire) { a.Attributes = make([]byte, 513) })},
 		{"nothing to renew", "held", renew()},
-		{"too much to renew", "held", renew(make([]*coorddv1.Held, transport.MaxHeld+1)...)},
+		{"too much to renew", "held", renew(make([]*coorddv1.Held, wire.MaxRenewLeases+1)...)},
 		{"a renewal without a name", "name", renew(&coorddv1.Held{Token: 1})},
 		{"a renewal without a token", "token", renew(&coorddv1.Held{Name: "a"})},
 		{"a token out of range", "token", renew(&coorddv1.Held{Name: "a", Token: uint64(tokens.Max) + 1})},
 		{"nothing to reclaim", "claimed", reclaim(2, 0)},
-		{"too much to reclaim", "claimed", reclaim(2, transport.MaxClaimed+1)},
+		{"too much to reclaim", "claimed", reclaim(2, wire.MaxReclaimLeases+1)},
 		{"a reclaim without an epoch", "epoch", reclaim(0, 1)},
 		{"a reclaim in an epoch out of range", "epoch", reclaim(tokens.MaxEpoch+1, 1)},
 		{"a reclaim of nothing in particular", "name", claimed(func(c *coorddv1.Claimed) { c.Held = nil })},
@@ -261,7 +263,7 @@ func TestBadCallsAreAnswered(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	send(opening())
+	send(streamOpener())
 	if r, err := stream.Recv(); err != nil || r.Opened == nil {
 		t.Fatalf("got %v, %v, want Opened", r, err)
 	}
@@ -273,12 +275,12 @@ func TestBadCallsAreAnswered(t *testing.T) {
 			t.Fatalf("%s: got %v, %v, want one reply", c.name, r, err)
 		}
 		var invalid *leases.InvalidError
-		if err := transport.FromStatus(r.Replies[0].Status); !errors.As(err, &invalid) || invalid.Field != c.field || invalid.Want == "" {
+		if err := wire.FromStatus(r.Replies[0].Status); !errors.As(err, &invalid) || invalid.Field != c.field || invalid.Want == "" {
 			t.Errorf("%s: got %v, want it to say that %s is invalid, and the bounds", c.name, err, c.field)
 		}
 	}
 	send(calls(renewal(1000)))
-	if r, err := stream.Recv(); err != nil || transport.FromStatus(r.Replies[0].Status) != nil {
+	if r, err := stream.Recv(); err != nil || wire.FromStatus(r.Replies[0].Status) != nil {
 		t.Errorf("a good call afterwards: got %v, %v", r, err)
 	}
 }
@@ -286,7 +288,7 @@ func TestBadCallsAreAnswered(t *testing.T) {
 func TestUnaryCallsHaveTypedErrors(t *testing.T) {
 	ctx := timeout(t, 10*time.Second)
 	want := &leases.NotLeaderError{Node: "n1", Leader: "127.0.0.1:1"}
-	n := serve(t, &backend{}, func(cfg *transport.ServerConfig) {
+	n := serve(t, &backend{}, func(cfg *server.Config) {
 		cfg.Status = func(_ context.Context, r *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			if r.Name == "panic" {
 				panic("ouch")
@@ -303,7 +305,7 @@ func TestUnaryCallsHaveTypedErrors(t *testing.T) {
 	if _, err := client.Status(ctx, &coorddv1.StatusRequest{Name: "@a"}); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("a bad name: got %v, want invalid", err)
 	}
-	var internal *transport.InternalError
+	var internal *wire.InternalError
 	if _, err := client.Status(ctx, &coorddv1.StatusRequest{Name: "panic"}); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
 		t.Errorf("a panic: got %v, want an internal error that says ouch", err)
 	}
@@ -317,7 +319,7 @@ func TestUnaryCallsHaveTypedErrors(t *testing.T) {
 
 func TestUnaryCallsSayWhetherTheyLeft(t *testing.T) {
 	entered := make(chan struct{}, 1)
-	n := serve(t, &backend{}, func(cfg *transport.ServerConfig) {
+	n := serve(t, &backend{}, func(cfg *server.Config) {
 		cfg.Status = func(ctx context.Context, _ *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			entered <- struct{}{}
 			<-ctx.Done()
@@ -342,7 +344,7 @@ func TestUnaryCallsSayWhetherTheyLeft(t *testing.T) {
 }
 
 func TestStockClientsGetAStatus(t *testing.T) {
-	n := serve(t, &backend{}, func(cfg *transport.ServerConfig) {
+	n := serve(t, &backend{}, func(cfg *server.Config) {
 		cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			return nil, leases.ErrNoQuorum
 		}
@@ -351,7 +353,7 @@ func TestStockClientsGetAStatus(t *testing.T) {
 	if !errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("an unknown method: got %v, want unavailable", err)
 	}
-	if code := grpcstatus.Code(transport.ToGRPC(leases.ErrNoQuorum)); code != codes.Unavailable {
+	if code := grpcstatus.Code(wire.ToGRPC(leases.ErrNoQuorum)); code != codes.Unavailable {
 		t.Errorf("no quorum: got %v, want Unavailable", code)
 	}
 }
@@ -393,7 +395,7 @@ func TestServerCloseIsBounded(t *testing.T) {
 func TestServerCloseWithIdleAndDeafClients(t *testing.T) {
 	n := serve(t, &backend{})
 	deaf := rawSession(t, n.addr)
-	if err := deaf.Send(opening()); err != nil {
+	if err := deaf.Send(streamOpener()); err != nil {
 		t.Fatal(err)
 	}
 	mute := rawSession(t, n.addr) // never opens its session
@@ -409,7 +411,7 @@ func TestServerCloseWithIdleAndDeafClients(t *testing.T) {
 }
 
 func TestRaftConnections(t *testing.T) {
-	n := serve(t, &backend{}, func(cfg *transport.ServerConfig) {
+	n := serve(t, &backend{}, func(cfg *server.Config) {
 		cfg.AcceptRaft = func(h mux.Hello) error {
 			if h.To != "n1.1" {
 				return errors.New("this is n1.1")

@@ -15,19 +15,20 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // embed serves b on a gRPC server in memory, as a gateway does, whose service
 // the test closes.
-func embed(t *testing.T, b *backend) (*transport.Service, coorddv1.CoorddClient) {
+func embed(t *testing.T, b *backend) (*server.Service, coorddv1.CoorddClient) {
 	t.Helper()
-	service := transport.NewService(transport.ServiceConfig{Backend: b, Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+	service := server.NewService(server.ServiceConfig{Backend: b, Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 		return &coorddv1.StatusResponse{}, nil
 	}})
 	log := slog.New(slog.DiscardHandler)
-	s := grpc.NewServer(grpc.UnaryInterceptor(transport.UnaryInterceptor(log)), grpc.StreamInterceptor(transport.StreamInterceptor(log)))
+	s := server.NewGRPC(log)
 	coorddv1.RegisterCoorddServer(s, service)
 	l := bufconn.Listen(1 << 16)
 	var serving sync.WaitGroup
@@ -86,11 +87,11 @@ func TestServiceClose(t *testing.T) {
 	acquired, released := make(chan error, 1), make(chan error, 1)
 	go func() {
 		_, err := c.Acquire(ctx, &coorddv1.AcquireRequest{Name: "a", Session: id, Attempt: id, TtlMs: 5000})
-		acquired <- transport.FromGRPC(err)
+		acquired <- wire.FromGRPC(err)
 	}()
 	go func() {
 		_, err := c.Release(ctx, &coorddv1.ReleaseRequest{Name: "a", Session: id, Token: 1})
-		released <- transport.FromGRPC(err)
+		released <- wire.FromGRPC(err)
 	}()
 	within(t, "the acquire", waitingThere)
 	within(t, "the release", slow)
@@ -110,7 +111,7 @@ func TestServiceClose(t *testing.T) {
 		t.Errorf("the conversation: got %v, want that the node is closing", err)
 	}
 	_, err = c.Get(ctx, &coorddv1.GetRequest{Name: "a"})
-	if err := transport.FromGRPC(err); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "the node is closing") {
+	if err := wire.FromGRPC(err); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "the node is closing") {
 		t.Errorf("a call afterwards: got %v, want that the node is closing", err)
 	}
 	late, err := c.Session(ctx)

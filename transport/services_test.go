@@ -16,6 +16,8 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	memberpeers "github.com/coordd/coordd/vclock/peers"
@@ -65,7 +67,7 @@ func badSaving() []bad {
 		add("PutCheckpoint", "writer", "32 hexadecimal digits", put(func(r *coorddv1.PutCheckpointRequest) { r.Writer = x }))
 		add("Publish", "publisher", "32 hexadecimal digits", publish(func(r *coorddv1.PublishRequest) { r.Publisher = x }))
 	}
-	for _, c := range []string{"1", "1.", "2.AA", "1.!", shown.String() + "AA", strings.ToUpper(shown.String()), wide(transport.MaxPosition + 1).String(), strings.Repeat("1", 500_000)} {
+	for _, c := range []string{"1", "1.", "2.AA", "1.!", shown.String() + "AA", strings.ToUpper(shown.String()), wide(wire.MaxPosition + 1).String(), strings.Repeat("1", 500_000)} {
 		add("PutCheckpoint", "context", "intervals", put(func(r *coorddv1.PutCheckpointRequest) { r.Context = c }))
 		add("Publish", "after", "intervals", publish(func(r *coorddv1.PublishRequest) { r.After = c }))
 		add("Subscribe", "from", "intervals", &coorddv1.SubscribeRequest{Topic: "stock", From: c})
@@ -161,7 +163,7 @@ func invoke(ctx context.Context, cc *grpc.ClientConn, method string, req proto.M
 	if err := stream.CloseSend(); err != nil {
 		return err
 	}
-	return transport.FromGRPC(stream.RecvMsg(answerOf(service, method)))
+	return wire.FromGRPC(stream.RecvMsg(answerOf(service, method)))
 }
 
 func answerOf(service, method string) proto.Message {
@@ -260,9 +262,7 @@ func TestEverySavingCallIsServed(t *testing.T) {
 // Watches and subscriptions share a bound with the watches of leases.
 func TestStreamsAreBounded(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	n := launch(t, &backend{}, saving(&store{}), telling(&board{}))
-	n.LimitUnary(1, 1)
-	n.Start()
+	n := serve(t, &backend{}, saving(&store{}), telling(&board{}), withLimits(server.Limits{UnaryAcquires: 1, Watches: 1}))
 	c := dial(t, transport.DialConfig{Addrs: []string{n.addr}})
 	begun, ended := make(chan struct{}), make(chan error, 1)
 	watching, stop := context.WithCancel(ctx)

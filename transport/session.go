@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // maxUnsent bounds the calls that wait for their sending.
@@ -44,21 +45,21 @@ var _ leases.Session = (*session)(nil)
 
 // call is one request, and where its caller waits or what is called with its answer.
 type call struct {
-	msg    *coorddv1.Call // its id is set when it is sent
-	answer chan answer    // takes one element
-	done   func(answer)   // instead of answer; it must not block
-	gone   bool           // nobody waits any more; guarded by the session's mu
+	msg       *coorddv1.Call   // its id is set when it is sent
+	result    chan callResult  // takes one element
+	done      func(callResult) // instead of answer; it must not block
+	abandoned bool             // nobody waits any more; guarded by the session's mu
 }
 
-func (c *call) tell(a answer) {
+func (c *call) complete(a callResult) {
 	if c.done != nil {
 		c.done(a)
 		return
 	}
-	c.answer <- a
+	c.result <- a
 }
 
-type answer struct {
+type callResult struct {
 	reply *coorddv1.Reply
 	err   error // of the conversation
 }
@@ -68,52 +69,52 @@ func (c *Conn) open(ctx context.Context, l *link, id leases.ID, on func(leases.E
 	// The stream outlives ctx, which bounds its beginning only.
 	streamCtx, cancel := context.WithCancelCause(c.ctx)
 	stop := context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })
-	stream, opened, err := c.begin(streamCtx, l, id)
+	stream, opened, err := c.openStream(streamCtx, l, id)
 	if !stop() || err != nil {
 		cancel(nil)
-		return nil, l.unopened(ctx, err)
+		return nil, l.openError(ctx, err)
 	}
 	s := &session{
 		conn: c, link: l, stream: stream, cancel: cancel, on: on,
 		wake: make(chan struct{}, 1), done: make(chan struct{}), inFlight: make(map[uint64]*call),
 	}
-	if s.info, err = fromOpened(opened); err == nil {
-		err = c.admit(s.info.Cluster, true)
+	if s.info, err = wire.FromOpened(opened); err == nil {
+		err = c.checkCluster(s.info.Cluster, true)
 	}
 	if err != nil {
 		cancel(nil)
 		return nil, err
 	}
-	if !c.launch(s) {
+	if !c.startSession(s) {
 		cancel(nil)
 		return nil, errConnClosed
 	}
 	return s, nil
 }
 
-// begin opens the stream and reads the first answer.
-func (c *Conn) begin(ctx context.Context, l *link, id leases.ID) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.Opened, error) {
+// openStream opens the stream and reads the first answer.
+func (c *Conn) openStream(ctx context.Context, l *link, id leases.ID) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.Opened, error) {
 	stream, err := coorddv1.NewCoorddClient(l.cc).Session(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
 	// A failed Send says EOF; what it was is for Recv to say.
-	stream.Send(&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: c.pin()}})
+	stream.Send(&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: c.pinnedCluster()}})
 	first, err := stream.Recv()
 	switch {
 	case err != nil:
 		return nil, nil, err
 	case first.GetStatus().GetCode() != coorddv1.Code_CODE_UNSPECIFIED:
-		return nil, nil, FromStatus(first.Status)
+		return nil, nil, wire.FromStatus(first.Status)
 	case first.Opened == nil:
 		return nil, nil, &leases.UnavailableError{Reason: "the node's first answer does not open the conversation"}
 	}
 	return stream, first.Opened, nil
 }
 
-// unopened returns what an error in opening a conversation means; nil means
+// openError returns what an error in opening a conversation means; nil means
 // that ctx ended first.
-func (l *link) unopened(ctx context.Context, err error) error {
+func (l *link) openError(ctx context.Context, err error) error {
 	if errors.Is(err, leases.ErrClosed) || errors.Is(err, leases.ErrUnknownOutcome) {
 		// It is not this side that is closed, and there was nothing to carry out.
 		return &leases.UnavailableError{Reason: err.Error()}
@@ -121,7 +122,7 @@ func (l *link) unopened(ctx context.Context, err error) error {
 	if _, fromGRPC := status.FromError(err); err != nil && !fromGRPC {
 		return err // the node's own word
 	}
-	return l.unreached(ctx, err)
+	return l.connectError(ctx, err)
 }
 
 // Info is what the node told when the conversation began.
@@ -145,7 +146,7 @@ func (s *session) Close() error {
 
 // Acquire is described at leases.Session.
 func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
-	a, err := toAcquire(c)
+	a, err := wire.ToAcquire(c)
 	if err != nil {
 		return leases.Grant{}, err
 	}
@@ -153,7 +154,7 @@ func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.
 	if err != nil {
 		return leases.Grant{}, err
 	}
-	return fromGranted(r.Granted)
+	return wire.FromGranted(r.Granted)
 }
 
 // StartAcquire is Acquire without a goroutine that waits in it. After true, done
@@ -161,26 +162,26 @@ func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.
 // called by the goroutine that receives, or that ends the conversation, and must
 // not block. After false nothing has begun, and Acquire tells why.
 func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
-	a, err := toAcquire(c)
+	a, err := wire.ToAcquire(c)
 	if err != nil {
 		return false
 	}
-	return s.start(&coorddv1.Call{Call: &coorddv1.Call_Acquire{Acquire: a}}, func(a answer) {
+	return s.start(&coorddv1.Call{Call: &coorddv1.Call_Acquire{Acquire: a}}, func(a callResult) {
 		if a.err != nil {
 			done(leases.Grant{}, a.err)
 			return
 		}
-		done(fromGranted(a.reply.Granted))
+		done(wire.FromGranted(a.reply.Granted))
 	})
 }
 
-func (s *session) start(msg *coorddv1.Call, done func(answer)) bool {
-	return s.queue(context.Background(), &call{msg: msg, done: done}) == nil
+func (s *session) start(msg *coorddv1.Call, done func(callResult)) bool {
+	return s.enqueue(context.Background(), &call{msg: msg, done: done}) == nil
 }
 
 // Withdraw is described at leases.Session.
 func (s *session) Withdraw(ctx context.Context, name string, id leases.ID) error {
-	if err := attempt(name, id); err != nil {
+	if err := wire.ValidateAttempt(name, id); err != nil {
 		return err
 	}
 	_, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: name, Attempt: id[:]}}})
@@ -192,7 +193,7 @@ func (s *session) Release(ctx context.Context, h leases.Ref) error {
 	if err := h.Validate(); err != nil {
 		return err
 	}
-	_, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{Held: toHeld(h)}}})
+	_, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{Held: wire.ToRef(h)}}})
 	return err
 }
 
@@ -201,10 +202,10 @@ func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (boo
 	if err := h.Validate(); err != nil {
 		return false, err
 	}
-	if err := heir(to); err != nil {
+	if err := wire.ValidateSuccessor(to); err != nil {
 		return false, err
 	}
-	r, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Transfer{Transfer: toTransfer(h, to)}})
+	r, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Transfer{Transfer: wire.ToTransfer(h, to)}})
 	if err != nil {
 		return false, err
 	}
@@ -215,46 +216,46 @@ func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (boo
 // several, and if one of these fails nothing is known of any.
 func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	var msgs []*coorddv1.Call
-	for part := range slices.Chunk(held, maxHeld) {
+	for part := range slices.Chunk(held, wire.MaxRenewLeases) {
 		renew := &coorddv1.Renew{Held: make([]*coorddv1.Held, len(part))}
 		for i, h := range part {
 			if err := h.Validate(); err != nil {
 				return nil, err
 			}
-			renew.Held[i] = toHeld(h)
+			renew.Held[i] = wire.ToRef(h)
 		}
 		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: renew}})
 	}
-	return s.each(ctx, msgs)
+	return s.doBatch(ctx, msgs)
 }
 
 // Reclaim is described at leases.Session. It goes in calls as Renew does.
 func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
-	if err := reclaimEpoch(epoch); err != nil {
+	if err := wire.ValidateReclaimEpoch(epoch); err != nil {
 		return nil, err
 	}
 	var msgs []*coorddv1.Call
-	for part := range slices.Chunk(held, maxClaimed) {
+	for part := range slices.Chunk(held, wire.MaxReclaimLeases) {
 		reclaim := &coorddv1.Reclaim{Epoch: epoch, Claimed: make([]*coorddv1.Claimed, len(part))}
 		for i, c := range part {
-			if err := claimed(c); err != nil {
+			if err := wire.ValidateReclaim(c); err != nil {
 				return nil, err
 			}
-			reclaim.Claimed[i] = toClaimed(c)
+			reclaim.Claimed[i] = wire.ToReclaimLease(c)
 		}
 		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Reclaim{Reclaim: reclaim}})
 	}
-	return s.each(ctx, msgs)
+	return s.doBatch(ctx, msgs)
 }
 
-// each makes calls that have a result for each of their leases, and returns all
+// doBatch makes calls that have a result for each of their leases, and returns all
 // results in the leases' order, or the first error of a call.
-func (s *session) each(ctx context.Context, msgs []*coorddv1.Call) ([]error, error) {
+func (s *session) doBatch(ctx context.Context, msgs []*coorddv1.Call) ([]error, error) {
 	calls := make([]*call, len(msgs))
 	for i, msg := range msgs {
 		calls[i] = newCall(msg)
 	}
-	if err := s.queue(ctx, calls...); err != nil {
+	if err := s.enqueue(ctx, calls...); err != nil {
 		return nil, err
 	}
 	var each []error
@@ -262,35 +263,35 @@ func (s *session) each(ctx context.Context, msgs []*coorddv1.Call) ([]error, err
 		r, err := s.wait(ctx, c)
 		if err != nil {
 			for _, c := range calls[i:] {
-				s.forget(c)
+				s.abandon(c)
 			}
 			return nil, err
 		}
 		want := len(c.msg.GetRenew().GetHeld()) + len(c.msg.GetReclaim().GetClaimed())
 		if len(r.Renewed) != want {
-			return nil, &InternalError{fmt.Sprintf("node %s gave %d results for %d leases", s.info.Node, len(r.Renewed), want)}
+			return nil, &wire.InternalError{Reason: fmt.Sprintf("node %s gave %d results for %d leases", s.info.Node, len(r.Renewed), want)}
 		}
 		for _, st := range r.Renewed {
-			each = append(each, FromStatus(st))
+			each = append(each, wire.FromStatus(st))
 		}
 	}
 	return each, nil
 }
 
-func newCall(msg *coorddv1.Call) *call { return &call{msg: msg, answer: make(chan answer, 1)} }
+func newCall(msg *coorddv1.Call) *call { return &call{msg: msg, result: make(chan callResult, 1)} }
 
 func (s *session) do(ctx context.Context, msg *coorddv1.Call) (*coorddv1.Reply, error) {
 	c := newCall(msg)
-	if err := s.queue(ctx, c); err != nil {
+	if err := s.enqueue(ctx, c); err != nil {
 		return nil, err
 	}
 	return s.wait(ctx, c)
 }
 
-// queue hands calls to the sender, all or none.
-func (s *session) queue(ctx context.Context, calls ...*call) error {
+// enqueue hands calls to the sender, all or none.
+func (s *session) enqueue(ctx context.Context, calls ...*call) error {
 	if ctx.Err() != nil {
-		return unanswered(ctx, s.info.Node)
+		return noResponseError(ctx, s.info.Node)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -316,29 +317,29 @@ func (s *session) queue(ctx context.Context, calls ...*call) error {
 
 func (s *session) wait(ctx context.Context, c *call) (*coorddv1.Reply, error) {
 	select {
-	case a := <-c.answer:
+	case a := <-c.result:
 		return a.reply, a.err
 	case <-ctx.Done():
-		s.forget(c)
-		return nil, unanswered(ctx, s.info.Node)
+		s.abandon(c)
+		return nil, noResponseError(ctx, s.info.Node)
 	}
 }
 
-func unanswered(ctx context.Context, node string) error {
+func noResponseError(ctx context.Context, node string) error {
 	return fmt.Errorf("%w: no answer from node %s so far: %w", leases.ErrUnknownOutcome, node, context.Cause(ctx))
 }
 
-// forget lets the answer to c, if one comes, be ignored; unsent, c stays so.
-func (s *session) forget(c *call) {
+// abandon lets the answer to c, if one comes, be ignored; unsent, c stays so.
+func (s *session) abandon(c *call) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c.gone = true
+	c.abandoned = true
 	delete(s.inFlight, c.msg.Id)
 }
 
 func (s *session) send() {
 	for {
-		msg := s.take()
+		msg := s.nextMessage()
 		if msg == nil {
 			select {
 			case <-s.wake:
@@ -356,20 +357,20 @@ func (s *session) send() {
 	}
 }
 
-// take makes a message of what is queued, and counts it as in flight; nil: nothing is.
-func (s *session) take() *coorddv1.SessionRequest {
+// nextMessage makes a message of what is queued, and counts it as in flight; nil: nothing is.
+func (s *session) nextMessage() *coorddv1.SessionRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	queued := len(s.urgent) + len(s.unsent)
 	if queued == 0 {
 		return nil
 	}
-	msg, size := &coorddv1.SessionRequest{Calls: make([]*coorddv1.Call, 0, min(queued, maxCalls))}, 0
+	msg, size := &coorddv1.SessionRequest{Calls: make([]*coorddv1.Call, 0, min(queued, wire.MaxCalls))}, 0
 	for _, queue := range []*[]*call{&s.urgent, &s.unsent} {
-		for len(*queue) > 0 && len(msg.Calls) < maxCalls && size < fullMessage {
+		for len(*queue) > 0 && len(msg.Calls) < wire.MaxCalls && size < wire.FullMessage {
 			c := (*queue)[0]
 			(*queue)[0], *queue = nil, (*queue)[1:]
-			if c.gone {
+			if c.abandoned {
 				continue
 			}
 			s.lastID++
@@ -390,16 +391,16 @@ func (s *session) receive() {
 		msg, err := s.stream.Recv()
 		if err == nil {
 			for _, e := range msg.Events {
-				if e := fromEvent(e); e != nil && s.on != nil {
+				if e := wire.FromEvent(e); e != nil && s.on != nil {
 					s.on(e)
 				}
 			}
 			for _, r := range msg.Replies {
 				s.deliver(r)
 			}
-			err = FromStatus(msg.Status)
+			err = wire.FromStatus(msg.Status)
 		} else {
-			err = s.broken(err)
+			err = s.streamError(err)
 		}
 		if err != nil {
 			s.end(err)
@@ -414,12 +415,12 @@ func (s *session) deliver(r *coorddv1.Reply) {
 	delete(s.inFlight, r.Id)
 	s.mu.Unlock()
 	if c != nil {
-		c.tell(answer{r, FromStatus(r.Status)})
+		c.complete(callResult{r, wire.FromStatus(r.Status)})
 	}
 }
 
-// broken says why the stream ended without a word of the node's.
-func (s *session) broken(err error) error {
+// streamError says why the stream ended without a word of the node's.
+func (s *session) streamError(err error) error {
 	if s.conn.ctx.Err() != nil {
 		return errConnClosed
 	}
@@ -444,11 +445,11 @@ func (s *session) end(err error) {
 
 	s.cancel(err)
 	for _, c := range sent {
-		c.tell(answer{err: fmt.Errorf("%w: %v", leases.ErrUnknownOutcome, err)})
+		c.complete(callResult{err: fmt.Errorf("%w: %v", leases.ErrUnknownOutcome, err)})
 	}
 	for _, c := range unsent {
-		c.tell(answer{err: &leases.UnavailableError{Reason: err.Error()}})
+		c.complete(callResult{err: &leases.UnavailableError{Reason: err.Error()}})
 	}
 	close(s.done)
-	s.conn.ended(s, err)
+	s.conn.sessionEnded(s, err)
 }

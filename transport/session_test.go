@@ -15,6 +15,8 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 func TestConversation(t *testing.T) {
@@ -233,9 +235,7 @@ func TestAThousandWaitingAcquiresHoldNothingUp(t *testing.T) {
 func TestUnansweredAcquiresAreBounded(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	b := &backend{}
-	n := launch(t, b)
-	n.LimitAcquires(10)
-	n.Start()
+	n := serve(t, b, withLimits(server.Limits{SessionAcquires: 10}))
 	s := open(t, nil, n.addr)
 	waitFor(t, 10, b, s)
 	_, err := s.Acquire(ctx, claim("a"))
@@ -261,7 +261,7 @@ func TestRenewsOfAnyLength(t *testing.T) {
 	}}
 	s := open(t, nil, serve(t, b).addr)
 	longest := strings.Repeat("n", leases.MaxName)
-	for n, name := range map[int]string{0: "a", 1: "a", transport.MaxHeld: longest, transport.MaxHeld + 1: "a", 3*transport.MaxHeld + 7: "a"} {
+	for n, name := range map[int]string{0: "a", 1: "a", wire.MaxRenewLeases: longest, wire.MaxRenewLeases + 1: "a", 3*wire.MaxRenewLeases + 7: "a"} {
 		held := make([]leases.Ref, n)
 		for i := range held {
 			held[i] = leases.Ref{Name: name, Token: tokens.Token(i + 1)}
@@ -307,7 +307,7 @@ func TestReclaimsOfAnyLength(t *testing.T) {
 		return each, nil
 	}}
 	s := open(t, nil, serve(t, b).addr)
-	for n, lease := range map[int]leases.ReclaimRequest{0: least, 1: least, transport.MaxClaimed: full, transport.MaxClaimed + 1: least, 3*transport.MaxClaimed + 7: full} {
+	for n, lease := range map[int]leases.ReclaimRequest{0: least, 1: least, wire.MaxReclaimLeases: full, wire.MaxReclaimLeases + 1: least, 3*wire.MaxReclaimLeases + 7: full} {
 		held := make([]leases.ReclaimRequest, n)
 		for i := range held {
 			held[i] = lease
@@ -323,8 +323,8 @@ func TestReclaimsOfAnyLength(t *testing.T) {
 			}
 		}
 	}
-	if most.Load() != transport.MaxClaimed {
-		t.Errorf("the greatest call had %d leases, want %d", most.Load(), transport.MaxClaimed)
+	if most.Load() != wire.MaxReclaimLeases {
+		t.Errorf("the greatest call had %d leases, want %d", most.Load(), wire.MaxReclaimLeases)
 	}
 }
 
@@ -537,7 +537,7 @@ func TestPanicsAreAnswers(t *testing.T) {
 	b := &backend{acquire: func(context.Context, leases.AcquireRequest) (leases.Grant, error) { panic("ouch") }}
 	n := serve(t, b)
 	s := open(t, nil, n.addr)
-	var internal *transport.InternalError
+	var internal *wire.InternalError
 	if _, err := s.Acquire(ctx, claim("a")); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
 		t.Errorf("Acquire: got %v, want an internal error that says ouch", err)
 	}

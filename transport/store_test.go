@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	memberpeers "github.com/coordd/coordd/vclock/peers"
@@ -146,12 +147,12 @@ func (b *board) Topics(ctx context.Context, prefix string) ([]topics.Topic, erro
 }
 
 // saving and telling let a server serve them.
-func saving(s *store) func(*transport.ServerConfig) {
-	return func(cfg *transport.ServerConfig) { cfg.Checkpoints = s }
+func saving(s *store) func(*server.Config) {
+	return func(cfg *server.Config) { cfg.Checkpoints = s }
 }
 
-func telling(b *board) func(*transport.ServerConfig) {
-	return func(cfg *transport.ServerConfig) { cfg.Topics = b }
+func telling(b *board) func(*server.Config) {
+	return func(cfg *server.Config) { cfg.Topics = b }
 }
 
 // dialStores is a connection to a node for each of some stores, in this order.

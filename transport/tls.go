@@ -20,15 +20,7 @@ type TLS struct {
 	Client *tls.Config
 }
 
-// server and client are nil for plaintext only: where a half is missing the
-// handshakes fail, and nobody who asked for TLS goes without it.
-func (t *TLS) server() *tls.Config {
-	if t == nil {
-		return nil
-	}
-	return cmp.Or(t.Server, new(tls.Config))
-}
-
+// client returns nil only for plaintext. A missing Client config makes handshakes fail.
 func (t *TLS) client() *tls.Config {
 	if t == nil {
 		return nil
@@ -91,7 +83,7 @@ func readCA(file string) (*x509.CertPool, error) {
 		if err != nil {
 			return nil, fmt.Errorf("CA file %s: %w", file, err)
 		}
-		if err := inForce(cert); err != nil {
+		if err := checkValidity(cert); err != nil {
 			expired = err
 			continue
 		}
@@ -107,8 +99,8 @@ func readCA(file string) (*x509.CertPool, error) {
 	return nil, fmt.Errorf("CA file %s: it has no certificate in PEM form", file)
 }
 
-// inForce judges by the time of day, as certificates do.
-func inForce(cert *x509.Certificate) error {
+// checkValidity judges by the time of day, as certificates do.
+func checkValidity(cert *x509.Certificate) error {
 	switch now := time.Now(); {
 	case now.After(cert.NotAfter):
 		return fmt.Errorf("the certificate of %q expired on %s", cert.Subject, cert.NotAfter.UTC().Format(time.RFC3339))
@@ -122,10 +114,10 @@ func inForce(cert *x509.Certificate) error {
 type keyPair struct {
 	certFile, keyFile string
 
-	mu     sync.Mutex // guards what follows
-	loaded *tls.Certificate
-	read   [2]os.FileInfo // of the files when they were last read, whatever came of it; nil: there was none
-	failed error          // of that reading
+	mu      sync.Mutex // guards what follows
+	loaded  *tls.Certificate
+	read    [2]os.FileInfo // of the files when they were last read, whatever came of it; nil: there was none
+	readErr error          // of that reading
 }
 
 // current returns the files' certificate, or the last good one.
@@ -136,16 +128,16 @@ func (k *keyPair) current() (*tls.Certificate, error) {
 	if !unchanged(k.read[0], now[0]) || !unchanged(k.read[1], now[1]) || k.loaded == nil {
 		k.read = now
 		var cert *tls.Certificate
-		if cert, k.failed = readKeyPair(k.certFile, k.keyFile); k.failed == nil {
+		if cert, k.readErr = readKeyPair(k.certFile, k.keyFile); k.readErr == nil {
 			k.loaded = cert
 		}
 	}
 	if k.loaded == nil {
-		return nil, k.failed
+		return nil, k.readErr
 	}
-	if err := inForce(k.loaded.Leaf); err != nil {
-		if k.failed != nil {
-			return nil, fmt.Errorf("certificate file %s: %w, and reading it anew failed: %w", k.certFile, err, k.failed)
+	if err := checkValidity(k.loaded.Leaf); err != nil {
+		if k.readErr != nil {
+			return nil, fmt.Errorf("certificate file %s: %w, and reading it anew failed: %w", k.certFile, err, k.readErr)
 		}
 		return nil, fmt.Errorf("certificate file %s: %w", k.certFile, err)
 	}

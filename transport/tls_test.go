@@ -14,10 +14,11 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/mux"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // load loads a certificate that a issues.
@@ -31,15 +32,15 @@ func (a *authority) load(name string, changes ...func(*x509.Certificate)) *trans
 	return t
 }
 
-func withTLS(t *transport.TLS) func(*transport.ServerConfig) {
-	return func(cfg *transport.ServerConfig) { cfg.TLS = t }
+func withTLS(t *transport.TLS) func(*server.Config) {
+	return func(cfg *server.Config) { cfg.TLS = t }
 }
 
 func TestMutualTLS(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	ca := newAuthority(t)
 	caller := make(chan string, 1)
-	n := serve(t, &backend{}, withTLS(ca.load("n1")), func(cfg *transport.ServerConfig) {
+	n := serve(t, &backend{}, withTLS(ca.load("n1")), func(cfg *server.Config) {
 		cfg.Status = func(ctx context.Context, _ *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			p, _ := peer.FromContext(ctx)
 			caller <- p.AuthInfo.(credentials.TLSInfo).State.PeerCertificates[0].Subject.CommonName

@@ -15,6 +15,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // book notes which attempts a backend has granted, and which were withdrawn.
@@ -205,7 +207,7 @@ func TestPanicsOfAcquiresAreWithdrawn(t *testing.T) {
 	k := keep(b, func(context.Context) error { panic("ouch") })
 	n := serve(t, b)
 	_, err := client(t, n).Acquire(timeout(t, 20*time.Second), &coorddv1.AcquireRequest{Name: "a", TtlMs: 5000})
-	var internal *transport.InternalError
+	var internal *wire.InternalError
 	if !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
 		t.Errorf("got %v, want an internal error that says ouch", err)
 	}
@@ -248,7 +250,7 @@ func TestWithdrawalsFollowTheLeader(t *testing.T) {
 		done <- attempt
 		return nil
 	}
-	n := serve(t, here, func(cfg *transport.ServerConfig) { cfg.Anywhere = elsewhere })
+	n := serve(t, here, func(cfg *server.Config) { cfg.Cluster = elsewhere })
 	r := &coorddv1.AcquireRequest{Name: "a", Session: leases.NewID().String(), TtlMs: 5000}
 	if _, err := client(t, n).Acquire(timeout(t, 20*time.Second), r); !errors.Is(err, leases.ErrUnknownOutcome) {
 		t.Errorf("got %v, want an unknown outcome", err)
@@ -354,9 +356,7 @@ func TestSilentCallersAreWithdrawn(t *testing.T) {
 func TestUnaryAcquiresAreBounded(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	b := &backend{}
-	n := launch(t, b)
-	n.LimitUnary(3, 1)
-	n.Start()
+	n := serve(t, b, withLimits(server.Limits{UnaryAcquires: 3, Watches: 1}))
 	arrived := make(chan struct{})
 	withdrawing, release := make(chan struct{}, 3), make(chan struct{})
 	b.acquire = func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {

@@ -19,8 +19,8 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // client is a plain gRPC client of n.
@@ -204,7 +204,7 @@ func TestErrorsOfUnaryCalls(t *testing.T) {
 			t.Errorf("%s, nothing opened: got %v, want unavailable", name, err)
 		}
 	}
-	if code := grpcstatus.Code(transport.ToGRPC(&leases.MissedError{})); code != codes.OutOfRange {
+	if code := grpcstatus.Code(wire.ToGRPC(&leases.MissedError{})); code != codes.OutOfRange {
 		t.Errorf("missed: got %v, want OutOfRange", code)
 	}
 }
@@ -420,7 +420,7 @@ func ask(ctx context.Context, cc *grpc.ClientConn, method string, req proto.Mess
 			return nil, err
 		}
 		r, err := stream.Recv()
-		return r, transport.FromGRPC(err)
+		return r, wire.FromGRPC(err)
 	}
 	resp := map[string]proto.Message{
 		"Acquire": &coorddv1.AcquireResponse{}, "Withdraw": &coorddv1.WithdrawResponse{}, "Renew": &coorddv1.RenewResponse{},
@@ -462,7 +462,7 @@ func TestPanicsOfUnaryCalls(t *testing.T) {
 		"Get": &coorddv1.GetRequest{Name: "a"}, "Watch": &coorddv1.WatchRequest{},
 		"Renew": &coorddv1.RenewRequest{Name: "a", Session: leases.NewID().String(), Token: 1},
 	} {
-		var internal *transport.InternalError
+		var internal *wire.InternalError
 		if _, err := ask(ctx, cc, method, r); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
 			t.Errorf("%s: got %v, want an internal error that says ouch", method, err)
 		}

@@ -12,12 +12,14 @@ import (
 
 	"golang.org/x/net/http2"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/mux"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // In virtual time, over a network in memory: a client that is cut off in
@@ -89,7 +91,7 @@ func TestSilenceEndsTheStream(t *testing.T) {
 // A client that asks as often as Conn does whether the node is still there is
 // not sent away, with a stream or without one; one that asks all the time is.
 func TestPingsAreTolerated(t *testing.T) {
-	for every, want := range map[time.Duration]bool{transport.ClientPing: true, 100 * time.Millisecond: false} {
+	for every, want := range map[time.Duration]bool{wire.ClientPing: true, 100 * time.Millisecond: false} {
 		bubble.Test(t, func(t *testing.T) {
 			f := memnet.New(1)
 			defer serveOn(t, f.Host("n1"), &backend{})()
@@ -132,13 +134,13 @@ func TestPingsAreTolerated(t *testing.T) {
 
 // serveOn runs a server on a host until the returned function is called.
 // Each change is applied to its configuration before.
-func serveOn(t *testing.T, h *memnet.Host, b *backend, changes ...func(*transport.ServerConfig)) (stop func()) {
+func serveOn(t *testing.T, h *memnet.Host, b *backend, changes ...func(*server.Config)) (stop func()) {
 	t.Helper()
 	l, err := h.Listen(t.Context(), h.Name()+":7420")
 	if err != nil {
 		t.Fatal(err)
 	}
-	cfg := transport.ServerConfig{
+	cfg := server.Config{
 		Listener: l, Sessions: b, Peer: peers{}, AcceptRaft: func(mux.Hello) error { return nil },
 		Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: cluster.String()}}, nil
@@ -147,7 +149,7 @@ func serveOn(t *testing.T, h *memnet.Host, b *backend, changes ...func(*transpor
 	for _, change := range changes {
 		change(&cfg)
 	}
-	s := transport.NewServer(cfg)
+	s := server.New(cfg)
 	s.Start()
 	return func() {
 		if err := s.Close(t.Context()); err != nil {
@@ -156,6 +158,6 @@ func serveOn(t *testing.T, h *memnet.Host, b *backend, changes ...func(*transpor
 	}
 }
 
-func logTo(log *lockedBuffer) func(*transport.ServerConfig) {
-	return func(cfg *transport.ServerConfig) { cfg.Log = slog.New(slog.NewTextHandler(log, nil)) }
+func logTo(log *lockedBuffer) func(*server.Config) {
+	return func(cfg *server.Config) { cfg.Log = slog.New(slog.NewTextHandler(log, nil)) }
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // Watch is described at leases.Directory. Any node will do; each address is asked
@@ -16,7 +17,7 @@ import (
 // ends with leases.ErrUnavailable: the next Watch asks another one. It ends with
 // leases.ErrMissed where none of the nodes that answered remembers enough.
 func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
-	if err := (watching{prefix, from}).validate(); err != nil {
+	if err := wire.ValidateWatch(prefix, from); err != nil {
 		return err
 	}
 	open := func(ctx context.Context, cc grpc.ClientConnInterface) (grpc.ServerStreamingClient[coorddv1.WatchResponse], error) {
@@ -24,8 +25,8 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 	}
 	w := &watch{conn: c}
 	left := false
-	err := tail(ctx, c, w.find, open, func(r *coorddv1.WatchResponse) error {
-		b, err := fromWatchResponse(r)
+	err := readStream(ctx, c, w.find, open, func(r *coorddv1.WatchResponse) error {
+		b, err := wire.FromWatchResponse(r)
 		if err == nil {
 			err = on(b)
 			left = err != nil
@@ -36,7 +37,7 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 		err = &leases.UnavailableError{Reason: fmt.Sprintf("the node at %s ended the watch", w.addr)}
 	}
 	if !left && ctx.Err() == nil && !errors.Is(err, leases.ErrMissed) {
-		w.broke()
+		w.avoidNode()
 	}
 	return err
 }
@@ -51,14 +52,14 @@ type watch struct {
 func (w *watch) find(ctx context.Context, begin func(context.Context, *link) error) error {
 	c := w.conn
 	c.mu.Lock()
-	s := newSearch(c.cfg.Addrs, "", c.mute)
+	s := newSearch(c.cfg.Addrs, "", c.watchAvoid)
 	c.mu.Unlock()
 	s.wanted = "node that tells changes"
 	var refused error
 	addr, err := c.walk(ctx, s, func(try context.Context, l *link, _ *search) error {
 		err := begin(try, l)
 		if err == nil {
-			err = c.recognize(try, l)
+			err = c.verifyCluster(try, l)
 		}
 		if errors.Is(err, leases.ErrMissed) || errors.Is(err, leases.ErrInvalid) {
 			refused = err // by the last one that did
@@ -72,11 +73,11 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 	return err
 }
 
-// broke lets the next watch ask another node first.
-func (w *watch) broke() {
+// avoidNode lets the next watch ask another node first.
+func (w *watch) avoidNode() {
 	if w.addr != "" {
 		w.conn.mu.Lock()
 		defer w.conn.mu.Unlock()
-		w.conn.mute = w.addr
+		w.conn.watchAvoid = w.addr
 	}
 }

@@ -18,6 +18,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // errEnough is how a test ends a watch.
@@ -299,9 +301,7 @@ func TestSlowWatcher(t *testing.T) {
 
 func TestWatchesAreBounded(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	n := launch(t, &backend{})
-	n.LimitUnary(1, 2)
-	n.Start()
+	n := serve(t, &backend{}, withLimits(server.Limits{UnaryAcquires: 1, Watches: 2}))
 	conn := dial(t, transport.DialConfig{Addrs: []string{n.addr}})
 	watching, stop := context.WithCancel(ctx)
 	begun, ended := make(chan struct{}), make(chan error, 2)
@@ -424,7 +424,7 @@ func TestServerCloseWithManyWaiting(t *testing.T) {
 			for err == nil {
 				_, err = stream.Recv()
 			}
-			idle <- transport.FromGRPC(err)
+			idle <- wire.FromGRPC(err)
 		}()
 		go func() {
 			_, err := c.Acquire(ctx, &coorddv1.AcquireRequest{Name: fmt.Sprint(i), TtlMs: 5000, WaitMs: 1<<32 - 1})

@@ -12,7 +12,7 @@ plugins:
   # The HTTP face has a package of its own, so that who speaks gRPC alone does
   # not build it. gateway.yaml says which call has which path.
   - local: [scripts/tool, protoc-gen-grpc-gateway]
-    out: transport/gateway
+    out: transport/gateway/internal
     strategy: all
     opt:
       - paths=source_relative

@@ -9,8 +9,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // client is how grpc-gateway calls the cluster: over the connection in memory,
@@ -22,7 +23,7 @@ type client struct {
 }
 
 func newClient(conn *grpc.ClientConn, cfg Config) client {
-	return client{coorddv1.NewCoorddClient(conn), cfg.Cluster, transport.UnaryInterceptor(cfg.Log)}
+	return client{coorddv1.NewCoorddClient(conn), cfg.Cluster, server.UnaryInterceptor(cfg.Log)}
 }
 
 // Acquire is served in place. Over a connection a grant could get lost on its
@@ -70,7 +71,7 @@ func begin[R any](stream grpc.ServerStreamingClient[R], err error) (grpc.ServerS
 	}
 	first, err := stream.Recv()
 	if errors.Is(err, io.EOF) {
-		return nil, transport.ToGRPC(&leases.UnavailableError{Reason: "the watch ended before it began"})
+		return nil, wire.ToGRPC(&leases.UnavailableError{Reason: "the watch ended before it began"})
 	}
 	if err != nil {
 		return nil, err

@@ -161,7 +161,7 @@ func flow[Q, R any](f func(*Q, grpc.ServerStreamingServer[R]) error, r *Q, strea
 }
 
 // server is a gateway on a port of its own, and a client of it.
-type server struct {
+type testServer struct {
 	*gateway.Server
 	url    string
 	addr   string
@@ -172,7 +172,7 @@ type server struct {
 
 // serve runs a gateway for c until the test ends. Each change is applied to its
 // configuration before.
-func serve(t testing.TB, c coorddv1.CoorddServer, changes ...func(*gateway.Config)) *server {
+func serve(t testing.TB, c coorddv1.CoorddServer, changes ...func(*gateway.Config)) *testServer {
 	t.Helper()
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
@@ -184,7 +184,7 @@ func serve(t testing.TB, c coorddv1.CoorddServer, changes ...func(*gateway.Confi
 }
 
 // serveOn makes a gateway and a client of it.
-func serveOn(t testing.TB, l net.Listener, c coorddv1.CoorddServer, changes ...func(*gateway.Config)) *server {
+func serveOn(t testing.TB, l net.Listener, c coorddv1.CoorddServer, changes ...func(*gateway.Config)) *testServer {
 	t.Helper()
 	log := new(lockedBuffer)
 	cfg := gateway.Config{Listener: l, Cluster: c, Ready: func(context.Context) error { return nil }, Log: slog.New(slog.NewTextHandler(log, nil))}
@@ -202,7 +202,7 @@ func serveOn(t testing.TB, l net.Listener, c coorddv1.CoorddServer, changes ...f
 		t.Fatal(err)
 	}
 	transport := new(http.Transport)
-	s := &server{Server: g, addr: l.Addr().String(), url: "http://" + l.Addr().String(), client: &http.Client{Transport: transport}, log: log}
+	s := &testServer{Server: g, addr: l.Addr().String(), url: "http://" + l.Addr().String(), client: &http.Client{Transport: transport}, log: log}
 	var once sync.Once
 	s.stop = func() {
 		once.Do(func() {
@@ -220,7 +220,7 @@ func serveOn(t testing.TB, l net.Listener, c coorddv1.CoorddServer, changes ...f
 }
 
 // request returns a request to s; a body is JSON.
-func (s *server) request(t testing.TB, method, path, body string) *http.Request {
+func (s *testServer) request(t testing.TB, method, path, body string) *http.Request {
 	t.Helper()
 	var content io.Reader
 	if body != "" || method == http.MethodPost {
@@ -237,7 +237,7 @@ func (s *server) request(t testing.TB, method, path, body string) *http.Request 
 }
 
 // do sends r and returns the answer's status and body.
-func (s *server) do(t testing.TB, r *http.Request) (*http.Response, string) {
+func (s *testServer) do(t testing.TB, r *http.Request) (*http.Response, string) {
 	t.Helper()
 	resp, err := s.client.Do(r)
 	if err != nil {
@@ -251,13 +251,13 @@ func (s *server) do(t testing.TB, r *http.Request) (*http.Response, string) {
 	return resp, string(b)
 }
 
-func (s *server) get(t testing.TB, path string) (int, string) {
+func (s *testServer) get(t testing.TB, path string) (int, string) {
 	t.Helper()
 	resp, body := s.do(t, s.request(t, http.MethodGet, path, ""))
 	return resp.StatusCode, body
 }
 
-func (s *server) post(t testing.TB, path, body string) (int, string) {
+func (s *testServer) post(t testing.TB, path, body string) (int, string) {
 	t.Helper()
 	resp, answer := s.do(t, s.request(t, http.MethodPost, path, body))
 	return resp.StatusCode, answer

@@ -17,8 +17,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // statuses has the HTTP status of every code. What is wrong with a request as
@@ -84,7 +85,7 @@ func details(s *coorddv1.Status) proto.Message {
 
 // refuse answers with err under an HTTP status of its own.
 func refuse(w http.ResponseWriter, status int, err error) {
-	writeJSON(w, status, failure(transport.ToStatus(err)))
+	writeJSON(w, status, failure(wire.ToStatus(err)))
 }
 
 // handleError answers with the error of a call, or of grpc-gateway's own.
@@ -124,13 +125,13 @@ func handleStreamError(ctx context.Context, err error) *status.Status {
 // cutOff is err, unless Close has ended the call: then who has asked for a
 // change does not know what became of it.
 func cutOff(ctx context.Context, method string, err error) error {
-	if status.Code(err) != codes.Canceled || !errors.Is(context.Cause(ctx), transport.ErrClosing) {
+	if status.Code(err) != codes.Canceled || !errors.Is(context.Cause(ctx), server.ErrClosing) {
 		return err
 	}
 	if method == http.MethodGet {
-		return transport.ToGRPC(transport.ErrClosing)
+		return wire.ToGRPC(server.ErrClosing)
 	}
-	return transport.ToGRPC(fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, transport.ErrClosing))
+	return wire.ToGRPC(fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, server.ErrClosing))
 }
 
 // toStatus is the status that st carries, or what it comes to where it is of
@@ -141,7 +142,7 @@ func toStatus(st *status.Status) *coorddv1.Status {
 			return s
 		}
 	}
-	return transport.ToStatus(transport.FromGRPC(st.Err()))
+	return wire.ToStatus(wire.FromGRPC(st.Err()))
 }
 
 // unreadable is the status of a request that cannot be read as the call's.
@@ -150,7 +151,7 @@ func unreadable(method, why string) *coorddv1.Status {
 	if method == http.MethodGet {
 		where = "query"
 	}
-	s := transport.ToStatus(fmt.Errorf("%w %s: %s", leases.ErrInvalid, where, why))
+	s := wire.ToStatus(fmt.Errorf("%w %s: %s", leases.ErrInvalid, where, why))
 	s.Details = &coorddv1.Status_Invalid{Invalid: &coorddv1.Invalid{Field: where}}
 	return s
 }

@@ -18,9 +18,9 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/gateway"
+	"github.com/coordd/coordd/transport/internal/wire"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -67,7 +67,7 @@ var everyCall = []string{
 }
 
 // send makes one of everyCall.
-func (s *server) send(t testing.TB, call string) (*http.Response, string) {
+func (s *testServer) send(t testing.TB, call string) (*http.Response, string) {
 	t.Helper()
 	method, path, _ := strings.Cut(call, " ")
 	body := ""
@@ -83,7 +83,7 @@ func (s *server) send(t testing.TB, call string) (*http.Response, string) {
 }
 
 // ask makes one of everyCall.
-func (s *server) ask(t testing.TB, call string) (int, string) {
+func (s *testServer) ask(t testing.TB, call string) (int, string) {
 	t.Helper()
 	resp, answer := s.send(t, call)
 	if kind := resp.Header.Get("Content-Type"); kind != "application/json" {
@@ -209,7 +209,7 @@ func TestRetryAfter(t *testing.T) {
 		{leases.ErrGrace, ""}, // it does not say
 		{&leases.UnavailableError{Reason: "starting"}, ""},
 	} {
-		s := serve(t, refusing(func() error { return transport.ToGRPC(tt.err) }))
+		s := serve(t, refusing(func() error { return wire.ToGRPC(tt.err) }))
 		for _, call := range everyCall {
 			want := ""
 			if call == "POST /v1/acquire" {

@@ -36,7 +36,7 @@ func (w *lines) event(t testing.TB) (e event) {
 }
 
 // eventSource begins to read events as a browser does.
-func (s *server) eventSource(t testing.TB, path, last string) *lines {
+func (s *testServer) eventSource(t testing.TB, path, last string) *lines {
 	t.Helper()
 	return s.watch(t, path, func(r *http.Request) {
 		r.Header.Set("Accept", "text/event-stream")

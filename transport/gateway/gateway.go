@@ -24,8 +24,8 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/server"
 )
 
 const (
@@ -77,7 +77,7 @@ type Server struct {
 	grpc *grpc.Server
 	conn *grpc.ClientConn
 
-	streams, calls       context.Context // end during Close, with transport.ErrClosing
+	streams, calls       context.Context // end during Close, with server.ErrClosing
 	endStreams, endCalls context.CancelCauseFunc
 	serving              sync.WaitGroup // the goroutines of Start
 	running              sync.WaitGroup // requests
@@ -102,11 +102,7 @@ func New(cfg Config) (*Server, error) {
 	s := &Server{cfg: cfg, local: onLoopback(cfg.Listener.Addr()), pipe: bufconn.Listen(pipe), closed: make(chan struct{})}
 	s.streams, s.endStreams = context.WithCancelCause(context.Background())
 	s.calls, s.endCalls = context.WithCancelCause(context.Background())
-	s.grpc = grpc.NewServer(
-		grpc.WaitForHandlers(true),
-		grpc.UnaryInterceptor(transport.UnaryInterceptor(cfg.Log)),
-		grpc.StreamInterceptor(transport.StreamInterceptor(cfg.Log)),
-	)
+	s.grpc = server.NewGRPC(cfg.Log)
 	coorddv1.RegisterCoorddServer(s.grpc, cfg.Cluster)
 	if cfg.Checkpoints != nil {
 		coorddv1.RegisterCheckpointsServer(s.grpc, cfg.Checkpoints)
@@ -163,7 +159,7 @@ func (s *Server) Close(ctx context.Context) error {
 		s.mu.Lock()
 		s.shut = true
 		s.mu.Unlock()
-		s.endStreams(transport.ErrClosing)
+		s.endStreams(server.ErrClosing)
 		go func() {
 			defer close(s.closed)
 			s.close()
@@ -179,7 +175,7 @@ func (s *Server) Close(ctx context.Context) error {
 
 func (s *Server) close() {
 	s.shutdown()
-	s.endCalls(transport.ErrClosing)
+	s.endCalls(server.ErrClosing)
 	s.shutdown()
 	s.http.Close()
 	s.cfg.Listener.Close() // where it was never served
@@ -198,12 +194,12 @@ func (s *Server) shutdown() {
 }
 
 // enter counts in a request that Close waits for until running.Done. Its error
-// is transport.ErrClosing.
+// is server.ErrClosing.
 func (s *Server) enter() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.shut {
-		return transport.ErrClosing
+		return server.ErrClosing
 	}
 	s.running.Add(1)
 	return nil

@@ -69,7 +69,7 @@ func hang[Q, R any](name string, come, gone chan<- string) func(context.Context,
 }
 
 // raw begins a request on a connection of its own.
-func (s *server) raw(t testing.TB, method, path, body string) *net.TCPConn {
+func (s *testServer) raw(t testing.TB, method, path, body string) *net.TCPConn {
 	t.Helper()
 	conn, err := net.Dial("tcp", s.addr)
 	if err != nil {

@@ -246,7 +246,7 @@ func TestBadRequests(t *testing.T) {
 }
 
 // say sends bytes and returns the first answer's status and body.
-func (s *server) say(t testing.TB, request string) (int, string) {
+func (s *testServer) say(t testing.TB, request string) (int, string) {
 	t.Helper()
 	conn, err := net.Dial("tcp", s.addr)
 	if err != nil {

@@ -11,8 +11,8 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 const manual = "../../docs/reference/http.md"
@@ -49,7 +49,7 @@ func TestManualOfAGrace(t *testing.T) {
 		t.Errorf("the cluster was asked\n%v, want\n%v", got, want)
 	}
 	grace := &leases.GraceError{Epoch: 2, Remaining: leases.AddDrift(leases.DefaultTTL)}
-	status, answer := serve(t, refusing(func() error { return transport.ToGRPC(grace) })).post(t, "/v1/renew", "{}")
+	status, answer := serve(t, refusing(func() error { return wire.ToGRPC(grace) })).post(t, "/v1/renew", "{}")
 	if says := block(`{"error":{"code":"GRACE"`); status != http.StatusServiceUnavailable || strings.TrimSpace(answer) != says {
 		t.Errorf("a renewal in a grace: got %d\n%s, and the manual says\n%s", status, answer, says)
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	gatewayv1 "github.com/coordd/coordd/transport/gateway/coordd/v1"
+	gatewayv1 "github.com/coordd/coordd/transport/gateway/internal/coordd/v1"
 )
 
 //go:embed openapi.swagger.json

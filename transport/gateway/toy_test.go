@@ -12,9 +12,9 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/gateway"
+	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 )
 
@@ -50,9 +50,9 @@ func newToy() *toy {
 }
 
 // serveToy runs a gateway for a toy, over the true service.
-func serveToy(t testing.TB, b *toy) *server {
+func serveToy(t testing.TB, b *toy) *testServer {
 	t.Helper()
-	service := transport.NewService(transport.ServiceConfig{Backend: b, Status: b.status})
+	service := server.NewService(server.ServiceConfig{Backend: b, Status: b.status})
 	s := serve(t, service, func(cfg *gateway.Config) {
 		cfg.Checkpoints, cfg.Topics = service.Checkpoints(newToySaved()), service.Topics(&toyTold{actor: vclock.NewActor()})
 	})

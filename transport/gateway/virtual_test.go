@@ -16,7 +16,7 @@ import (
 )
 
 // virtual runs f in virtual time, with a gateway that is reached by dial.
-func virtual(t *testing.T, c coorddv1.CoorddServer, f func(t *testing.T, s *server, dial func() net.Conn)) {
+func virtual(t *testing.T, c coorddv1.CoorddServer, f func(t *testing.T, s *testServer, dial func() net.Conn)) {
 	t.Helper()
 	bubble.Test(t, func(t *testing.T) {
 		network := memnet.New(1)
@@ -65,7 +65,7 @@ func TestSlowClientsAreSentAway(t *testing.T) {
 		{"no second request", "GET /v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n", "HTTP/1.1 200 ", 2 * time.Minute},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			virtual(t, &cluster{}, func(t *testing.T, _ *server, dial func() net.Conn) {
+			virtual(t, &cluster{}, func(t *testing.T, _ *testServer, dial func() net.Conn) {
 				conn := dial()
 				defer conn.Close()
 				io.WriteString(conn, tt.says)
@@ -82,7 +82,7 @@ func TestSlowClientsAreSentAway(t *testing.T) {
 // ended.
 func TestPatientAndDeafWatchers(t *testing.T) {
 	c := new(cluster)
-	virtual(t, c, func(t *testing.T, s *server, dial func() net.Conn) {
+	virtual(t, c, func(t *testing.T, s *testServer, dial func() net.Conn) {
 		batches, ended := make(chan *coorddv1.WatchResponse), make(chan struct{}) // of the bubble
 		watch := watching(batches, nil).watch
 		c.watch = func(r *coorddv1.WatchRequest, stream watchStream) error {
@@ -124,7 +124,7 @@ func TestLongCalls(t *testing.T) {
 			return nil, ctx.Err()
 		}
 	}}
-	virtual(t, c, func(t *testing.T, s *server, dial func() net.Conn) {
+	virtual(t, c, func(t *testing.T, s *testServer, dial func() net.Conn) {
 		conn := dial()
 		defer conn.Close()
 		for range 2 { // over one connection
@@ -150,7 +150,7 @@ func TestRequestsDuringClose(t *testing.T) {
 			return nil, nil
 		},
 	}
-	virtual(t, c, func(t *testing.T, s *server, dial func() net.Conn) {
+	virtual(t, c, func(t *testing.T, s *testServer, dial func() net.Conn) {
 		busy, late := dial(), dial()
 		defer busy.Close()
 		defer late.Close()

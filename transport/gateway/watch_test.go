@@ -23,7 +23,7 @@ type lines struct {
 }
 
 // watch begins to read path until the test ends.
-func (s *server) watch(t testing.TB, path string, changes ...func(*http.Request)) *lines {
+func (s *testServer) watch(t testing.TB, path string, changes ...func(*http.Request)) *lines {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	r := s.request(t, "GET", path, "").WithContext(ctx)

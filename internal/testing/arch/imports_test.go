@@ -70,14 +70,14 @@ var arrows = map[string][]string{
 	"vclock":        {},
 	"vclock/causal": {"vclock"},
 
-	"transport":               {"leases", "tokens", "vclock", "peers", "checkpoints", "topics", "internal/rules", "transport/api/...", "transport/mux", grpc, protobuf, status, sync},
-	"transport/mux":           {"leases"},
+	"transport":               {"leases", "tokens", "vclock", "peers", "checkpoints", "topics", "internal/rules", "transport/api/...", "internal/mux", grpc, protobuf, status, sync},
+	"internal/mux":            {"leases"},
 	"internal/testing/memnet": {"transport"},
-	"transport/gossip":        {"leases", memberlist},
+	"internal/gossip":         {"leases", memberlist},
 
-	"transport/gateway":            {"leases", "transport", "transport/api/coordd/v1", "transport/gateway/...", gateway, grpc, protobuf, status},
-	"transport/gateway/coordd/v1":  {"transport/api/coordd/v1", gateway, grpc, protobuf},
-	"internal/testing/gatewaytest": {},
+	"transport/gateway":                    {"leases", "transport", "transport/api/coordd/v1", "transport/gateway/...", gateway, grpc, protobuf, status},
+	"transport/gateway/internal/coordd/v1": {"transport/api/coordd/v1", gateway, grpc, protobuf},
+	"internal/testing/gatewaytest":         {},
 
 	"transport/api/coordd/v1":       {grpc, protobuf},
 	"transport/api/coordd/peer/v1":  {grpc, protobuf},
@@ -87,7 +87,7 @@ var arrows = map[string][]string{
 	"client": {"leases", "tokens", "tokens/guard", "clock", "vclock", "peers", "checkpoints", "topics", "transport", "internal/holder", "internal/rules", sync},
 
 	"node": {
-		"tokens", "clock", "vclock", "leases", "fsm", "arbiter", "authority", "fallback", "peers", "checkpoints", "topics", "transport", "transport/api/...", "transport/mux", "transport/gateway", "transport/gossip", "node/internal/...",
+		"tokens", "clock", "vclock", "leases", "fsm", "arbiter", "authority", "fallback", "peers", "checkpoints", "topics", "transport", "transport/api/...", "internal/mux", "transport/gateway", "internal/gossip", "node/internal/...",
 		"internal/rules", "internal/version", raft, hclog, grpc, protobuf, sync, metrics,
 	},
 	"node/internal/boltstore":    {"internal/identity", raft, hclog, boltdb, bbolt},
@@ -144,7 +144,7 @@ var confined = map[string][]string{
 	raft:       {"fsm", "node", "node/...", "bench"},
 	boltdb:     {"node/internal/boltstore"},
 	aws:        {"arbiter/dynamodb", "tokens/guard/dynamodb", "internal/locktable/..."},
-	memberlist: {"transport/gossip"},
+	memberlist: {"internal/gossip"},
 }
 
 type listed struct {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/history"
+	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
@@ -43,10 +44,11 @@ func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 			addrs = append(addrs, c.Addr(i))
 		}
 	}
-	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, Network: c.Net.Host(name), Rules: c.cfg.Rules})
+	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, Network: c.Net.Host(name)})
 	if err != nil {
 		c.t.Fatal(err)
 	}
+	transporthook.SetRules(conn, c.cfg.Rules)
 	var backend leases.Backend = conn
 	if cfg.Backend != nil {
 		backend = cfg.Backend(backend)

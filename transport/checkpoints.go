@@ -1,0 +1,144 @@
+package transport
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/grpc"
+
+	"github.com/coordd/coordd/leases"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// checkpointBackend is a Conn as a checkpoints.Backend: any node will do.
+type checkpointBackend struct{ *Conn }
+
+var _ checkpoints.Backend = checkpointBackend{}
+
+// Checkpoints returns what saves over c, and ends with c.
+func (c *Conn) Checkpoints() checkpoints.Backend { return checkpointBackend{c} }
+
+// largeMessages lets the messages of a call be as long as checkpoints make them.
+var largeMessages = []grpc.CallOption{grpc.MaxCallSendMsgSize(wire.MaxPutRequest), grpc.MaxCallRecvMsgSize(wire.MaxCheckpointResponse)}
+
+// Put is described at checkpoints.Backend. A Put whose answer is lost is repeated at
+// the next node, as the same Put: an error of that one does not say what the one before
+// has done.
+func (c checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
+	request := wire.ToPutRequest(p, want)
+	r, err := c.write(ctx, isFinalForWrite, func(ctx context.Context, l *link) (peers.Receipt, error) {
+		resp, err := coorddv1.NewCheckpointsClient(l.cc).PutCheckpoint(ctx, request, largeMessages...)
+		if err != nil {
+			return peers.Receipt{}, err
+		}
+		return wire.FromReceipt(resp.GetReceipt())
+	})
+	return r, restoreContext(err, p.Next)
+}
+
+// write has any node change something. ask returns the error of the node, or of an
+// answer that makes no sense.
+func (c *Conn) write(ctx context.Context, final func(error) bool, ask func(context.Context, *link) (peers.Receipt, error)) (r peers.Receipt, err error) {
+	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, fullDeadline: true, final: final, call: func(ctx context.Context, l *link) (err error) {
+		r, err = ask(ctx, l)
+		return err
+	}})
+	return r, err
+}
+
+// restoreContext gives a receipt that came without its context, which was too long for an
+// error, one that is as good: what the writer has read, and this change.
+func restoreContext(err error, next func(vclock.Dot) vclock.Context) error {
+	var stored *peers.UnconfirmedError
+	if errors.As(err, &stored) && stored.Receipt.Context.IsEmpty() && !stored.Receipt.Dot.IsZero() {
+		stored.Receipt.Context = next(stored.Receipt.Dot)
+	}
+	return err
+}
+
+// Drop is described at checkpoints.Backend.
+func (c checkpointBackend) Drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error) {
+	request := &coorddv1.ResolveCheckpointRequest{Lease: k.Lease, Key: k.Name, Confirm: wire.ToConfirmation(want)}
+	for _, d := range dots {
+		request.Drop = append(request.Drop, d.String())
+	}
+	return c.write(ctx, isFinalForWrite, func(ctx context.Context, l *link) (peers.Receipt, error) {
+		resp, err := coorddv1.NewCheckpointsClient(l.cc).ResolveCheckpoint(ctx, request)
+		if err != nil {
+			return peers.Receipt{}, err
+		}
+		return wire.FromReceipt(resp.GetReceipt())
+	})
+}
+
+// Get is described at checkpoints.Backend. What is not complete at one node may be so at
+// another, which hears more of the members.
+func (c checkpointBackend) Get(ctx context.Context, k checkpoints.Key, reading checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+	timeout := nodeTimeout
+	if reading.Complete {
+		timeout = completeReadTimeout
+	}
+	request := &coorddv1.GetCheckpointRequest{Lease: k.Lease, Key: k.Name, Complete: reading.Complete, Seen: wire.ToContext(reading.Seen)}
+	var found *checkpoints.ReadResult
+	err := c.callAnyNode(ctx, anyNodeCall{timeout: timeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
+		resp, err := coorddv1.NewCheckpointsClient(l.cc).GetCheckpoint(ctx, request, largeMessages...)
+		if err != nil {
+			return wire.ReadError(err)
+		}
+		v, err := wire.FromView(resp.Checkpoint)
+		if err != nil {
+			return wire.BadResponse(err)
+		}
+		found = &checkpoints.ReadResult{View: v, Complete: resp.Complete, Missing: resp.Missing}
+		if reading.Complete && !resp.Complete {
+			return &checkpoints.IncompleteError{Missing: resp.Missing}
+		}
+		return nil
+	}})
+	if found != nil && !isFinalForRead(err) {
+		return *found, nil
+	}
+	return checkpoints.ReadResult{}, err
+}
+
+// List is described at checkpoints.Backend.
+func (c checkpointBackend) List(ctx context.Context, listing checkpoints.ListRequest) (p checkpoints.Page, err error) {
+	if err := listing.Validate(); err != nil {
+		return p, err
+	}
+	request := &coorddv1.ListCheckpointsRequest{Prefix: listing.Prefix, AfterLease: listing.After.Lease, AfterKey: listing.After.Name, Limit: uint32(listing.Limit), Deleted: listing.Deleted}
+	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
+		resp, err := coorddv1.NewCheckpointsClient(l.cc).ListCheckpoints(ctx, request, largeMessages...)
+		if err != nil {
+			return wire.ReadError(err)
+		}
+		p, err = wire.FromPage(resp)
+		return err
+	}})
+	return p, err
+}
+
+// Watch is described at checkpoints.Backend. When the node breaks it ends with
+// leases.ErrUnavailable: the next Watch asks another one.
+func (c checkpointBackend) Watch(ctx context.Context, prefix string, on func(*checkpoints.View) error) error {
+	if err := leases.ValidateList(prefix, "", 1); err != nil {
+		return err
+	}
+	open := func(ctx context.Context, cc grpc.ClientConnInterface) (grpc.ServerStreamingClient[coorddv1.WatchCheckpointsResponse], error) {
+		return coorddv1.NewCheckpointsClient(cc).WatchCheckpoints(ctx, &coorddv1.WatchCheckpointsRequest{Prefix: prefix}, largeMessages...)
+	}
+	return readStream(ctx, c.Conn, c.findAnyNode, open, func(r *coorddv1.WatchCheckpointsResponse) error {
+		if r.Checkpoint == nil {
+			return on(nil)
+		}
+		v, err := wire.FromView(r.Checkpoint)
+		if err != nil {
+			return wire.BadResponse(err)
+		}
+		return on(&v)
+	})
+}

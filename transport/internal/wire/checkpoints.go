@@ -1,0 +1,210 @@
+package wire
+
+import (
+	"fmt"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// MaxPosition bounds the intervals of a context on the wire, maxPositionText the bytes
+// that write so many: each 16 of an actor and two numbers, in base64.
+const (
+	MaxPosition     = checkpoints.MaxContext
+	maxPositionText = 16 + MaxPosition*(16+8+8)*4/3
+)
+
+var confirmations = map[peers.Confirmation]coorddv1.Confirmation{
+	peers.Local:    coorddv1.Confirmation_CONFIRMATION_LOCAL,
+	peers.TwoSites: coorddv1.Confirmation_CONFIRMATION_TWO_SITES,
+	peers.All:      coorddv1.Confirmation_CONFIRMATION_ALL,
+}
+
+func ToConfirmation(c peers.Confirmation) coorddv1.Confirmation { return confirmations[c] }
+
+func FromConfirmation(c coorddv1.Confirmation) (peers.Confirmation, error) {
+	if c == coorddv1.Confirmation_CONFIRMATION_UNSPECIFIED {
+		return peers.TwoSites, nil
+	}
+	for mine, theirs := range confirmations {
+		if theirs == c {
+			return mine, nil
+		}
+	}
+	return 0, &leases.InvalidError{Field: "confirm", Value: c.String(), Want: "local, two sites or all"}
+}
+
+// ToContext writes the empty context as the empty text.
+func ToContext(c vclock.Context) string {
+	if c.IsEmpty() {
+		return ""
+	}
+	return c.String()
+}
+
+func FromContext(field, s string) (vclock.Context, error) {
+	if s == "" {
+		return vclock.Context{}, nil
+	}
+	c, err := vclock.ParseContext(s, maxPositionText)
+	if err == nil && c.Len() > MaxPosition {
+		err = fmt.Errorf("it has %d", c.Len())
+	}
+	if err != nil {
+		return vclock.Context{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 40)], Want: fmt.Sprintf("what an answer has told, of at most %d intervals (%v)", MaxPosition, err)}
+	}
+	return c, nil
+}
+
+func FromDot(field, s string) (vclock.Dot, error) {
+	d, err := vclock.ParseDot(s)
+	if err != nil {
+		return vclock.Dot{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 60)], Want: "actor:counter, as an answer has told"}
+	}
+	return d, nil
+}
+
+func toVersion(v checkpoints.Version) *coorddv1.CheckpointVersion {
+	return &coorddv1.CheckpointVersion{
+		Dot: v.Dot.String(), Token: uint64(v.Value.Token), Writer: leases.ID(v.Value.Writer).String(), N: v.Value.N, Deleted: v.Value.Deleted,
+		Data: v.Value.Data, Bytes: uint32(len(v.Value.Data)), Node: v.Value.Node, Site: v.Value.Site, AtUnixMs: v.Value.At,
+	}
+}
+
+func fromVersion(v *coorddv1.CheckpointVersion) (checkpoints.Version, error) {
+	d, err := FromDot("dot", v.GetDot())
+	if err != nil {
+		return checkpoints.Version{}, err
+	}
+	w, err := ParseID("writer", v.GetWriter())
+	if err != nil {
+		return checkpoints.Version{}, err
+	}
+	return checkpoints.Version{Dot: d, Value: checkpoints.Value{
+		Token: tokens.Token(v.Token), Writer: checkpoints.Writer(w), N: v.N, Deleted: v.Deleted, Data: v.Data, Node: v.Node, Site: v.Site, At: v.AtUnixMs,
+	}}, nil
+}
+
+func ToView(v checkpoints.View) *coorddv1.Checkpoint {
+	c := &coorddv1.Checkpoint{Lease: v.Key.Lease, Key: v.Key.Name, Context: ToContext(v.Context), N: v.N}
+	if v.Winner != nil {
+		c.Winner = toVersion(*v.Winner)
+	}
+	for _, o := range v.Others {
+		c.Others = append(c.Others, toVersion(o))
+	}
+	return c
+}
+
+func FromView(c *coorddv1.Checkpoint) (v checkpoints.View, err error) {
+	v.Key = checkpoints.Key{Lease: c.GetLease(), Name: c.GetKey()}
+	v.N = c.GetN()
+	if v.Context, err = FromContext("context", c.GetContext()); err != nil {
+		return v, err
+	}
+	if c.GetWinner() != nil {
+		w, err := fromVersion(c.Winner)
+		if err != nil {
+			return v, err
+		}
+		v.Winner = &w
+	}
+	for _, o := range c.GetOthers() {
+		other, err := fromVersion(o)
+		if err != nil {
+			return v, err
+		}
+		v.Others = append(v.Others, other)
+	}
+	return v, nil
+}
+
+// toDot writes the zero dot, of a change that makes no version, as the empty text.
+func toDot(d vclock.Dot) string {
+	if d.IsZero() {
+		return ""
+	}
+	return d.String()
+}
+
+func ToReceipt(r peers.Receipt) *coorddv1.Receipt {
+	return &coorddv1.Receipt{Dot: toDot(r.Dot), Context: ToContext(r.Context), Confirmed: ToConfirmation(r.Confirmed), Missing: r.Missing}
+}
+
+// FromReceipt reads what an answer tells of a change: if that makes no sense, the change
+// may have been made nonetheless.
+func FromReceipt(t *coorddv1.Receipt) (peers.Receipt, error) {
+	r, err := parseReceipt(t)
+	if err != nil {
+		return peers.Receipt{}, &InternalError{Reason: Truncate("the node's answer makes no sense: "+err.Error(), MaxReason)}
+	}
+	return r, nil
+}
+
+func parseReceipt(t *coorddv1.Receipt) (r peers.Receipt, err error) {
+	if t.GetDot() != "" {
+		if r.Dot, err = FromDot("dot", t.Dot); err != nil {
+			return r, err
+		}
+	}
+	if r.Context, err = FromContext("context", t.GetContext()); err != nil {
+		return r, err
+	}
+	r.Confirmed, err = FromConfirmation(t.GetConfirmed())
+	r.Missing = t.GetMissing()
+	return r, err
+}
+
+func ToPutRequest(p checkpoints.Put, want peers.Confirmation) *coorddv1.PutCheckpointRequest {
+	return &coorddv1.PutCheckpointRequest{
+		Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Writer: leases.ID(p.Writer).String(), N: p.N, Delete: p.Delete, Data: p.Data,
+		Context: ToContext(p.Context), Confirm: ToConfirmation(want), Read: uint64(p.Read),
+	}
+}
+
+func FromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want peers.Confirmation, err error) {
+	p = checkpoints.Put{Key: checkpoints.Key{Lease: r.Lease, Name: r.Key}, Token: tokens.Token(r.Token), N: r.N, Delete: r.Delete, Data: r.Data, Read: tokens.Token(r.Read)}
+	if err = checkpoints.ValidateKey(p.Key); err != nil {
+		return p, want, err
+	}
+	writer, err := ParseID("writer", r.Writer)
+	if err != nil {
+		return p, want, err
+	}
+	p.Writer = checkpoints.Writer(writer)
+	if p.Context, err = FromContext("context", r.Context); err != nil {
+		return p, want, err
+	}
+	want, err = FromConfirmation(r.Confirm)
+	return p, want, err
+}
+
+// ToListEntry leaves the data out.
+func ToListEntry(l checkpoints.ListEntry) *coorddv1.Checkpoint {
+	c := ToView(l.View)
+	for _, v := range append(c.Others, c.Winner) {
+		if v != nil {
+			v.Data = nil
+		}
+	}
+	if c.Winner != nil {
+		c.Winner.Bytes = uint32(l.Bytes)
+	}
+	return c
+}
+
+func FromPage(r *coorddv1.ListCheckpointsResponse) (checkpoints.Page, error) {
+	p := checkpoints.Page{Next: checkpoints.Key{Lease: r.NextLease, Name: r.NextKey}}
+	for _, c := range r.Checkpoints {
+		v, err := FromView(c)
+		if err != nil {
+			return checkpoints.Page{}, BadResponse(err)
+		}
+		p.Listed = append(p.Listed, checkpoints.ListEntry{View: v, Bytes: int(c.GetWinner().GetBytes())})
+	}
+	return p, nil
+}

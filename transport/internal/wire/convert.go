@@ -1,0 +1,238 @@
+package wire
+
+import (
+	"fmt"
+	"math"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// MaxRenewLeases is how many leases one Renew carries.
+const MaxRenewLeases = 1024
+
+// waitForever is a wait of leases.Forever on the wire.
+const waitForever = math.MaxUint32
+
+func toOwner(o leases.Owner) *coorddv1.Owner {
+	if o == (leases.Owner{}) {
+		return nil
+	}
+	return &coorddv1.Owner{Label: Truncate(o.Label, leases.MaxLabel), Site: Truncate(o.Site, leases.MaxLabel), Host: Truncate(o.Host, leases.MaxLabel), Pid: o.PID}
+}
+
+func fromOwner(o *coorddv1.Owner) leases.Owner {
+	return leases.Owner{Label: o.GetLabel(), Site: o.GetSite(), Host: o.GetHost(), PID: o.GetPid()}
+}
+
+// ToAcquire returns c for the wire, or an *InvalidError. A wait is rounded up
+// to whole milliseconds.
+func ToAcquire(c leases.AcquireRequest) (*coorddv1.Acquire, error) {
+	if err := c.Validate(); err != nil {
+		return nil, err
+	}
+	a := &coorddv1.Acquire{Name: c.Name, Attempt: c.Attempt[:], TtlMs: MillisUp(c.TTL), WaitMs: waitForever, Owner: toOwner(c.Owner), Attributes: c.Attributes}
+	if c.Wait != leases.Forever {
+		if a.WaitMs = MillisUp(c.Wait); a.WaitMs == waitForever {
+			return nil, &leases.InvalidError{Field: "wait", Value: c.Wait.String(), Want: fmt.Sprintf("0 to %v, or without limit", fromMillis(waitForever-1))}
+		}
+	}
+	return a, nil
+}
+
+func FromAcquire(a *coorddv1.Acquire) (leases.AcquireRequest, error) {
+	attempt, err := leases.IDFromBytes("attempt", a.Attempt)
+	if err != nil {
+		return leases.AcquireRequest{}, err
+	}
+	c := leases.AcquireRequest{Name: a.Name, Attempt: attempt, TTL: fromMillis(a.TtlMs), Wait: fromMillis(a.WaitMs), Owner: fromOwner(a.Owner), Attributes: a.Attributes}
+	if a.WaitMs == waitForever {
+		c.Wait = leases.Forever
+	}
+	return c, c.Validate()
+}
+
+// ValidateAttempt checks what names an attempt in a Withdraw.
+func ValidateAttempt(name string, id leases.ID) error {
+	if err := leases.ValidateName(name); err != nil {
+		return err
+	}
+	if id.IsZero() {
+		return &leases.InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
+	}
+	return nil
+}
+
+func FromWithdraw(w *coorddv1.Withdraw) (string, leases.ID, error) {
+	id, err := leases.IDFromBytes("attempt", w.Attempt)
+	if err != nil {
+		return "", leases.ID{}, err
+	}
+	return w.Name, id, ValidateAttempt(w.Name, id)
+}
+
+func ToRef(h leases.Ref) *coorddv1.Held {
+	return &coorddv1.Held{Name: Truncate(h.Name, MaxDetail), Token: uint64(h.Token)}
+}
+
+func FromRef(h *coorddv1.Held) (leases.Ref, error) {
+	held := leases.Ref{Name: h.GetName(), Token: tokens.Token(h.GetToken())}
+	return held, held.Validate()
+}
+
+func FromRenew(r *coorddv1.Renew) ([]leases.Ref, error) {
+	if len(r.Held) == 0 || len(r.Held) > MaxRenewLeases {
+		return nil, &leases.InvalidError{Field: "held", Value: fmt.Sprintf("%d leases", len(r.Held)), Want: fmt.Sprintf("1 to %d leases", MaxRenewLeases)}
+	}
+	held := make([]leases.Ref, len(r.Held))
+	for i, h := range r.Held {
+		var err error
+		if held[i], err = FromRef(h); err != nil {
+			return nil, err
+		}
+	}
+	return held, nil
+}
+
+func ToTransfer(h leases.Ref, to leases.ID) *coorddv1.Transfer {
+	return &coorddv1.Transfer{Held: ToRef(h), To: to[:]}
+}
+
+func FromTransfer(t *coorddv1.Transfer) (leases.Ref, leases.ID, error) {
+	held, err := FromRef(t.Held)
+	if err != nil {
+		return held, leases.ID{}, err
+	}
+	to, err := leases.IDFromBytes("to", t.To)
+	if err != nil {
+		return held, to, err
+	}
+	return held, to, ValidateSuccessor(to)
+}
+
+// ValidateSuccessor checks what names the waiter in a Transfer.
+func ValidateSuccessor(to leases.ID) error {
+	if to.IsZero() {
+		return &leases.InvalidError{Field: "to", Value: "none", Want: "the waiter's attempt"}
+	}
+	return nil
+}
+
+func ToGranted(g leases.Grant) *coorddv1.Granted {
+	return &coorddv1.Granted{Token: uint64(g.Token), AcquiredAtUnixMs: ToUnixMillis(g.AcquiredAt), Waited: g.Waited}
+}
+
+func FromGranted(g *coorddv1.Granted) (leases.Grant, error) {
+	if g.GetToken() == 0 || g.GetToken() > uint64(tokens.Max) {
+		return leases.Grant{}, fmt.Errorf("%w: the answer to an acquire has no valid token", leases.ErrUnknownOutcome)
+	}
+	return leases.Grant{Token: tokens.Token(g.Token), AcquiredAt: fromUnixMillis(g.AcquiredAtUnixMs), Waited: g.Waited}, nil
+}
+
+func ToOpened(i leases.Info) *coorddv1.Opened {
+	return &coorddv1.Opened{Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), Rho: i.MaxClockDrift, MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout)}
+}
+
+func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
+	cluster, err := leases.IDFromBytes("cluster", o.Cluster)
+	if err != nil {
+		return leases.Info{}, err
+	}
+	if !(o.Rho >= 0 && o.Rho <= 0.5) {
+		return leases.Info{}, &leases.InvalidError{Field: "rho", Value: fmt.Sprint(o.Rho), Want: "from 0 to 0.5"}
+	}
+	return leases.Info{Cluster: cluster, Node: o.Node, MaxClockDrift: o.Rho, MaxTTL: fromMillis(o.MaxTtlMs), ElectionTimeout: fromMillis(o.ElectionTimeoutMs)}, nil
+}
+
+func ToEvent(e leases.Event) *coorddv1.Event {
+	switch e := e.(type) {
+	case leases.Queued:
+		return &coorddv1.Event{Event: &coorddv1.Event_Queued{Queued: &coorddv1.Queued{Name: Truncate(e.Name, MaxDetail), Attempt: e.Attempt[:], Position: uint32(max(e.Position, 0))}}}
+	case leases.Ended:
+		return &coorddv1.Event{Event: &coorddv1.Event_Ended{Ended: &coorddv1.Ended{Held: ToRef(e.Ref), Status: ToStatus(e.Err)}}}
+	case leases.Breaking:
+		return &coorddv1.Event{Event: &coorddv1.Event_Breaking{Breaking: ToRef(e.Ref)}}
+	}
+	return nil
+}
+
+// FromEvent returns nil for an event that this release does not know.
+func FromEvent(e *coorddv1.Event) leases.Event {
+	switch {
+	case e.GetQueued() != nil:
+		q := e.GetQueued()
+		id, err := leases.IDFromBytes("attempt", q.Attempt)
+		if err != nil {
+			return nil
+		}
+		return leases.Queued{Name: q.Name, Attempt: id, Position: int(q.Position)}
+	case e.GetEnded() != nil:
+		held, err := FromRef(e.GetEnded().Held)
+		if err != nil {
+			return nil
+		}
+		return leases.Ended{Ref: held, Err: FromStatus(e.GetEnded().Status)}
+	case e.GetBreaking() != nil:
+		held, err := FromRef(e.GetBreaking())
+		if err != nil {
+			return nil
+		}
+		return leases.Breaking{Ref: held}
+	}
+	return nil
+}
+
+// ToUnixMillis and fromUnixMillis keep "not known", the zero time, as zero.
+func ToUnixMillis(t time.Time) int64 {
+	if t.IsZero() {
+		return 0
+	}
+	return t.UnixMilli()
+}
+
+func fromUnixMillis(ms int64) time.Time {
+	if ms == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(ms)
+}
+
+// MillisUp is d in milliseconds, rounded up, within what 32 bits hold.
+func MillisUp(d time.Duration) uint32 {
+	if d <= 0 {
+		return 0
+	}
+	return uint32(min((uint64(d)+uint64(time.Millisecond)-1)/uint64(time.Millisecond), math.MaxUint32))
+}
+
+func fromMillis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }
+
+// Truncate makes s fit for a protobuf string: valid UTF-8 of at most n bytes.
+func Truncate(s string, n int) string {
+	if len(s) <= n && utf8.ValidString(s) {
+		return s
+	}
+	s = strings.ToValidUTF8(s[:min(len(s), n)], "\uFFFD")
+	for len(s) > n {
+		_, last := utf8.DecodeLastRuneInString(s)
+		s = s[:len(s)-last]
+	}
+	return s
+}
+
+// ParseID reads an id that must be there.
+func ParseID(field, s string) (leases.ID, error) {
+	id, err := leases.ParseID(s)
+	if invalid, ok := err.(*leases.InvalidError); ok {
+		invalid.Field = field
+		return leases.ID{}, invalid
+	}
+	if id.IsZero() {
+		return leases.ID{}, &leases.InvalidError{Field: field, Value: "zeros", Want: "32 hexadecimal digits that were drawn at random"}
+	}
+	return id, nil
+}

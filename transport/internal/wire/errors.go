@@ -1,0 +1,469 @@
+package wire
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// MaxReason and MaxDetail bound the texts of a status, in bytes.
+const (
+	MaxReason = 2048
+	MaxDetail = leases.MaxName
+)
+
+// errorMapping is one kind of error: its sentinel, its code on the wire and as a gRPC
+// status, and, where a typed error goes with it, how that travels.
+type errorMapping struct {
+	sentinel error
+	code     coorddv1.Code
+	grpc     codes.Code
+	// encode puts the typed error in err's tree, if there is one, into s.
+	encode func(err error, s *coorddv1.Status)
+	// decode returns the typed error that s carries, or nil.
+	decode func(s *coorddv1.Status) error
+}
+
+// errorMappings is the one table of errors. An error that matches several sentinels is
+// the first of them, so what promises least comes first.
+var errorMappings = []errorMapping{
+	{leases.ErrUnknownOutcome, coorddv1.Code_CODE_UNKNOWN_OUTCOME, codes.DeadlineExceeded, nil, nil},
+	{peers.ErrUnconfirmed, coorddv1.Code_CODE_UNCONFIRMED, codes.DeadlineExceeded, encodeUnconfirmed, decodeUnconfirmed},
+	{checkpoints.ErrStale, coorddv1.Code_CODE_STALE, codes.FailedPrecondition, encodeStale, decodeStale},
+	{checkpoints.ErrIncomplete, coorddv1.Code_CODE_INCOMPLETE, codes.Unavailable, encodeIncomplete, decodeIncomplete},
+	{peers.ErrBehind, coorddv1.Code_CODE_BEHIND, codes.Unavailable, encodeBehind, decodeBehind},
+	{leases.ErrGrace, coorddv1.Code_CODE_GRACE, codes.Unavailable, encodeGrace, decodeGrace},
+	{leases.ErrHeld, coorddv1.Code_CODE_HELD, codes.FailedPrecondition, encodeHeld, decodeHeld},
+	{leases.ErrNotHeld, coorddv1.Code_CODE_NOT_HELD, codes.NotFound, encodeNotHeld, decodeNotHeld},
+	{leases.ErrWrongCluster, coorddv1.Code_CODE_WRONG_CLUSTER, codes.FailedPrecondition, encodeWrongCluster, decodeWrongCluster},
+	{leases.ErrInvalid, coorddv1.Code_CODE_INVALID, codes.InvalidArgument, encodeInvalid, decodeInvalid},
+	{leases.ErrMissed, coorddv1.Code_CODE_MISSED, codes.OutOfRange, encodeMissed, decodeMissed},
+	{leases.ErrExhausted, coorddv1.Code_CODE_EXHAUSTED, codes.ResourceExhausted, encodeExhausted, decodeExhausted},
+	{leases.ErrNotLeader, coorddv1.Code_CODE_NOT_LEADER, codes.FailedPrecondition, encodeNotLeader, decodeNotLeader},
+	{leases.ErrNoQuorum, coorddv1.Code_CODE_NO_QUORUM, codes.Unavailable, nil, nil},
+	{leases.ErrExpired, coorddv1.Code_CODE_EXPIRED, codes.Aborted, nil, nil},
+	{leases.ErrReleased, coorddv1.Code_CODE_RELEASED, codes.Aborted, nil, nil},
+	{leases.ErrLost, coorddv1.Code_CODE_LOST, codes.Aborted, nil, nil},
+	{leases.ErrClosed, coorddv1.Code_CODE_CLOSED, codes.Unavailable, nil, nil},
+	{leases.ErrUnavailable, coorddv1.Code_CODE_UNAVAILABLE, codes.Unavailable, nil, decodeUnavailable},
+}
+
+// InternalError is an error of the other side that has no row in the table: a
+// fault of the program's, or a code of a later release. What was asked for may
+// have been carried out, so it matches leases.ErrUnknownOutcome.
+type InternalError struct{ Reason string }
+
+func (e *InternalError) Error() string { return "internal error: " + e.Reason }
+
+// Is matches leases.ErrUnknownOutcome.
+func (e *InternalError) Is(target error) bool { return target == leases.ErrUnknownOutcome }
+
+// messageError is an error as the other side worded it, around the one that it is.
+type messageError struct {
+	text string
+	err  error
+}
+
+// WithMessage returns an error that wraps err and has msg as its whole text.
+func WithMessage(msg string, err error) error { return &messageError{msg, err} }
+
+func (e *messageError) Error() string { return e.text }
+func (e *messageError) Unwrap() error { return e.err }
+
+// ToStatus returns the status that carries err over the wire, nil for nil. The
+// text of an error that matches no sentinel is kept under CODE_INTERNAL; a
+// context's end by itself is an unknown outcome.
+func ToStatus(err error) *coorddv1.Status {
+	if err == nil {
+		return nil
+	}
+	var internal *InternalError
+	if errors.As(err, &internal) {
+		return &coorddv1.Status{Code: coorddv1.Code_CODE_INTERNAL, Reason: Truncate(reasonOf(err, internal, internal.Reason), MaxReason)}
+	}
+	for _, r := range errorMappings {
+		if errors.Is(err, r.sentinel) {
+			s := &coorddv1.Status{Code: r.code}
+			if r.encode != nil {
+				r.encode(err, s)
+			}
+			s.Reason = Truncate(err.Error(), MaxReason)
+			return s
+		}
+	}
+	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
+		return &coorddv1.Status{Code: coorddv1.Code_CODE_UNKNOWN_OUTCOME, Reason: Truncate(fmt.Sprintf("%v: %s", leases.ErrUnknownOutcome, describeNoResponse(err)), MaxReason)}
+	}
+	return &coorddv1.Status{Code: coorddv1.Code_CODE_INTERNAL, Reason: Truncate(err.Error(), MaxReason)}
+}
+
+// reasonOf is bare where err is inner itself, and all of err's text where it
+// says more.
+func reasonOf(err, inner error, bare string) string {
+	if err == inner {
+		return bare
+	}
+	return err.Error()
+}
+
+// FromStatus returns the error that s carries, nil for nil and for OK. It
+// matches the same sentinel as on the other side, has the same typed error in
+// its tree and the same text.
+func FromStatus(s *coorddv1.Status) error {
+	if s.GetCode() == coorddv1.Code_CODE_UNSPECIFIED {
+		return nil
+	}
+	reason := Truncate(s.Reason, MaxReason)
+	for _, r := range errorMappings {
+		if s.Code != r.code {
+			continue
+		}
+		err := r.sentinel
+		if r.decode != nil {
+			if typed := r.decode(s); typed != nil {
+				err = typed
+			}
+		}
+		if reason == "" || reason == err.Error() {
+			return err
+		}
+		return WithMessage(reason, err)
+	}
+	if s.Code != coorddv1.Code_CODE_INTERNAL {
+		reason = fmt.Sprintf("code %d, which this release does not know: %s", s.Code, reason)
+	}
+	return &InternalError{Reason: reason}
+}
+
+// ToGRPC returns err as a gRPC status error whose one detail is ToStatus(err),
+// nil for nil. A gRPC status that matches no sentinel is returned as it is.
+func ToGRPC(err error) error {
+	if err == nil {
+		return nil
+	}
+	s := ToStatus(err)
+	if s.Code == coorddv1.Code_CODE_INTERNAL {
+		if st, ok := status.FromError(err); ok {
+			return st.Err()
+		}
+	}
+	st := status.New(codes.Internal, s.Reason)
+	for _, r := range errorMappings {
+		if r.code == s.Code {
+			st = status.New(r.grpc, s.Reason)
+		}
+	}
+	detailed, failed := st.WithDetails(s)
+	if failed != nil {
+		return st.Err()
+	}
+	return detailed.Err()
+}
+
+// FromGRPC returns the error that ToGRPC was given on the other side. What gRPC
+// itself has to say, about a connection that broke for instance, is an unknown
+// outcome; an error that is no gRPC status is returned as it is.
+func FromGRPC(err error) error {
+	st, ok := status.FromError(err)
+	switch {
+	case err == nil:
+		return nil
+	case !ok && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)) && !errors.Is(err, leases.ErrUnknownOutcome):
+		return WithMessage(fmt.Sprintf("%v: %s", leases.ErrUnknownOutcome, describeNoResponse(err)), errors.Join(leases.ErrUnknownOutcome, err))
+	case !ok:
+		return err
+	}
+	for _, d := range st.Details() {
+		if s, ok := d.(*coorddv1.Status); ok {
+			if err := FromStatus(s); err != nil {
+				return err
+			}
+		}
+	}
+	msg := Truncate(st.Message(), MaxReason)
+	switch st.Code() {
+	case codes.OK:
+		return nil
+	case codes.DeadlineExceeded, codes.Canceled:
+		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, describeNoResponse(errors.New(msg)))
+	case codes.Unavailable:
+		return fmt.Errorf("%w: the connection broke (%s)", leases.ErrUnknownOutcome, msg)
+	case codes.ResourceExhausted:
+		return fmt.Errorf("%w: %s", leases.ErrExhausted, msg)
+	case codes.InvalidArgument:
+		return fmt.Errorf("%w: %s", leases.ErrInvalid, msg)
+	case codes.Unimplemented:
+		return &leases.UnavailableError{Reason: "the node does not know this call; it may run another release (" + msg + ")"}
+	}
+	return &InternalError{Reason: msg}
+}
+
+// describeNoResponse says in words that err, a context's end, has kept an answer away.
+func describeNoResponse(err error) string {
+	for _, end := range []error{context.DeadlineExceeded, context.Canceled} {
+		if err.Error() == end.Error() {
+			return DescribeCause(end)
+		}
+	}
+	return fmt.Sprintf("no answer (%v)", err)
+}
+
+func encodeHeld(err error, s *coorddv1.Status) {
+	var e *leases.HeldError
+	if !errors.As(err, &e) {
+		return
+	}
+	s.Details = &coorddv1.Status_HeldBy{HeldBy: &coorddv1.HeldBy{
+		Name:        Truncate(e.Name, MaxDetail),
+		Owner:       toOwner(e.Holder),
+		SinceUnixMs: ToUnixMillis(e.Since),
+		AtMostMs:    MillisUp(e.MaxRemaining),
+		Waiters:     toCount(e.Waiters),
+	}}
+}
+
+func decodeHeld(s *coorddv1.Status) error {
+	d := s.GetHeldBy()
+	if d == nil {
+		return nil
+	}
+	return &leases.HeldError{Name: d.Name, Holder: fromOwner(d.Owner), Since: fromUnixMillis(d.SinceUnixMs), MaxRemaining: fromMillis(d.AtMostMs), Waiters: int(d.Waiters)}
+}
+
+func encodeNotHeld(err error, s *coorddv1.Status) {
+	var e *leases.NotHeldError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_NotHeld{NotHeld: &coorddv1.NotHeld{
+			Name: Truncate(e.Name, MaxDetail), Token: uint64(e.Token), Why: coorddv1.Why(e.Reason), NextToken: uint64(e.Next),
+		}}
+	}
+}
+
+func decodeNotHeld(s *coorddv1.Status) error {
+	d := s.GetNotHeld()
+	if d == nil {
+		return nil
+	}
+	return &leases.NotHeldError{Name: d.Name, Token: tokens.Token(d.Token), Reason: fromEndReason(d.Why), Next: tokens.Token(d.NextToken)}
+}
+
+func encodeNotLeader(err error, s *coorddv1.Status) {
+	var e *leases.NotLeaderError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_NotLeader{NotLeader: &coorddv1.NotLeader{Node: Truncate(e.Node, MaxDetail), Leader: Truncate(e.Leader, MaxDetail)}}
+	}
+}
+
+func decodeNotLeader(s *coorddv1.Status) error {
+	d := s.GetNotLeader()
+	if d == nil {
+		return nil
+	}
+	return &leases.NotLeaderError{Node: d.Node, Leader: d.Leader}
+}
+
+func encodeWrongCluster(err error, s *coorddv1.Status) {
+	var e *leases.WrongClusterError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_WrongCluster{WrongCluster: &coorddv1.WrongCluster{Want: e.Want[:], Got: e.Got[:]}}
+	}
+}
+
+func decodeWrongCluster(s *coorddv1.Status) error {
+	want, err1 := leases.IDFromBytes("wanted cluster", s.GetWrongCluster().GetWant())
+	got, err2 := leases.IDFromBytes("cluster", s.GetWrongCluster().GetGot())
+	if err1 != nil || err2 != nil {
+		return nil
+	}
+	return &leases.WrongClusterError{Want: want, Got: got}
+}
+
+func encodeInvalid(err error, s *coorddv1.Status) {
+	var e *leases.InvalidError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_Invalid{Invalid: &coorddv1.Invalid{Field: Truncate(e.Field, MaxDetail), Value: Truncate(e.Value, MaxDetail), Bounds: Truncate(e.Want, MaxDetail)}}
+	}
+}
+
+func decodeInvalid(s *coorddv1.Status) error {
+	d := s.GetInvalid()
+	if d == nil {
+		return nil
+	}
+	return &leases.InvalidError{Field: d.Field, Value: d.Value, Want: d.Bounds}
+}
+
+func encodeExhausted(err error, s *coorddv1.Status) {
+	var e *leases.ExhaustedError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_Exhausted{Exhausted: &coorddv1.Exhausted{What: Truncate(e.Resource, MaxDetail), Bound: e.Limit, Flag: Truncate(e.Flag, MaxDetail)}}
+	}
+}
+
+func decodeExhausted(s *coorddv1.Status) error {
+	d := s.GetExhausted()
+	if d == nil {
+		return nil
+	}
+	return &leases.ExhaustedError{Resource: d.What, Limit: d.Bound, Flag: d.Flag}
+}
+
+func encodeGrace(err error, s *coorddv1.Status) {
+	var e *leases.GraceError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_Grace{Grace: &coorddv1.Grace{Epoch: e.Epoch, FreshInMs: MillisUp(e.Remaining)}}
+	}
+}
+
+func decodeGrace(s *coorddv1.Status) error {
+	d := s.GetGrace()
+	if d == nil {
+		return nil
+	}
+	return &leases.GraceError{Epoch: d.Epoch, Remaining: fromMillis(d.FreshInMs)}
+}
+
+func encodeMissed(err error, s *coorddv1.Status) {
+	var e *leases.MissedError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_Missed{Missed: &coorddv1.Missed{From: toPosition(e.From), Oldest: toPosition(e.Oldest), Newest: toPosition(e.Newest)}}
+	}
+}
+
+func decodeMissed(s *coorddv1.Status) error {
+	d := s.GetMissed()
+	if d == nil {
+		return nil
+	}
+	return &leases.MissedError{From: fromPosition(d.From), Oldest: fromPosition(d.Oldest), Newest: fromPosition(d.Newest)}
+}
+
+func encodeStale(err error, s *coorddv1.Status) {
+	var e *checkpoints.StaleError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_Stale{Stale: &coorddv1.Stale{Lease: Truncate(e.Lease, MaxDetail), Token: uint64(e.Token), Known: uint64(e.Known)}}
+	}
+}
+
+func decodeStale(s *coorddv1.Status) error {
+	d := s.GetStale()
+	if d == nil {
+		return nil
+	}
+	return &checkpoints.StaleError{Lease: d.Lease, Token: tokens.Token(d.Token), Known: tokens.Token(d.Known)}
+}
+
+// maxNames and maxErrorContext bound what an error has of a cluster, in bytes: a status
+// travels in a header, which is short. A context that is longer is left out, see
+// restoreContext.
+const (
+	maxNames        = 1024
+	maxErrorContext = 3072
+)
+
+// truncateNames are as many as fit.
+func truncateNames(all []string) (some []string) {
+	n := 0
+	for _, name := range all {
+		name = Truncate(name, MaxDetail)
+		if n += len(name); n > maxNames {
+			break
+		}
+		some = append(some, name)
+	}
+	return some
+}
+
+func encodeUnconfirmed(err error, s *coorddv1.Status) {
+	var e *peers.UnconfirmedError
+	if errors.As(err, &e) {
+		r := ToReceipt(e.Receipt)
+		if len(r.Context) > maxErrorContext {
+			r.Context = ""
+		}
+		s.Details = &coorddv1.Status_Unconfirmed{Unconfirmed: &coorddv1.Unconfirmed{Dot: r.Dot, Context: r.Context, Confirmed: uint32(r.Confirmed), Missing: truncateNames(r.Missing)}}
+	}
+}
+
+func decodeUnconfirmed(s *coorddv1.Status) error {
+	d := s.GetUnconfirmed()
+	if d == nil {
+		return nil
+	}
+	r, err := parseReceipt(&coorddv1.Receipt{Dot: d.Dot, Context: d.Context, Confirmed: coorddv1.Confirmation(d.Confirmed), Missing: d.Missing})
+	if err != nil {
+		return nil
+	}
+	return &peers.UnconfirmedError{Receipt: r}
+}
+
+func encodeIncomplete(err error, s *coorddv1.Status) {
+	var e *checkpoints.IncompleteError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_Incomplete{Incomplete: &coorddv1.Incomplete{Missing: truncateNames(e.Missing)}}
+	}
+}
+
+func decodeIncomplete(s *coorddv1.Status) error {
+	if s.GetIncomplete() == nil {
+		return nil
+	}
+	return &checkpoints.IncompleteError{Missing: s.GetIncomplete().Missing}
+}
+
+func encodeBehind(err error, s *coorddv1.Status) {
+	var e *peers.BehindError
+	if errors.As(err, &e) {
+		s.Details = &coorddv1.Status_Behind{Behind: &coorddv1.Behind{Missing: truncateNames(e.Missing)}}
+	}
+}
+
+func decodeBehind(s *coorddv1.Status) error {
+	if s.GetBehind() == nil {
+		return nil
+	}
+	return &peers.BehindError{Missing: s.GetBehind().Missing}
+}
+
+// decodeUnavailable needs no detail: an *UnavailableError is its text.
+func decodeUnavailable(s *coorddv1.Status) error {
+	_, reason, ok := strings.Cut(Truncate(s.Reason, MaxReason), leases.ErrUnavailable.Error()+": ")
+	if !ok {
+		return nil
+	}
+	return &leases.UnavailableError{Reason: reason}
+}
+
+// DescribeCause says in words that a context ended for cause.
+func DescribeCause(cause error) string {
+	switch cause {
+	case context.DeadlineExceeded:
+		return "no answer in time"
+	case context.Canceled:
+		return "given up before there was an answer"
+	}
+	return cause.Error()
+}
+
+// ReadError is err of a request that changes nothing: where there is no
+// answer, it is unavailable, and its outcome not unknown.
+func ReadError(err error) error {
+	if !errors.Is(err, leases.ErrUnknownOutcome) && !errors.Is(err, leases.ErrClosed) {
+		return err
+	}
+	reason := strings.TrimPrefix(err.Error(), leases.ErrUnknownOutcome.Error())
+	if reason = strings.TrimPrefix(reason, ": "); reason == "" {
+		reason = "no answer"
+	}
+	return &leases.UnavailableError{Reason: reason}
+}

@@ -1,0 +1,66 @@
+package wire
+
+import (
+	"fmt"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// MaxReclaimLeases is how many leases one Reclaim carries: each is there in full, and
+// so 256 of them have up to 0.4 MB.
+const MaxReclaimLeases = 256
+
+// maxMillis is the end of the year 9999, the last that RFC 3339 can write.
+const maxMillis = 253402300799999
+
+// ValidateReclaim checks a lease that is presented to be reclaimed.
+func ValidateReclaim(c leases.ReclaimRequest) error {
+	if err := c.Validate(); err != nil {
+		return err
+	}
+	if ms := ToUnixMillis(c.AcquiredAt); ms < 0 || ms > maxMillis {
+		return &leases.InvalidError{Field: "acquired at", Value: fmt.Sprint(ms), Want: fmt.Sprintf("milliseconds since 1970, at most %d", int64(maxMillis))}
+	}
+	return nil
+}
+
+// ValidateReclaimEpoch checks the epoch in which leases are presented.
+func ValidateReclaimEpoch(epoch uint32) error {
+	if epoch == 0 || epoch > tokens.MaxEpoch {
+		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("from 1 to %d, as the answer to the renewal told it", tokens.MaxEpoch)}
+	}
+	return nil
+}
+
+func ToReclaimLease(c leases.ReclaimRequest) *coorddv1.Claimed {
+	return &coorddv1.Claimed{
+		Held: ToRef(c.Ref), TtlMs: MillisUp(c.TTL), Owner: toOwner(c.Owner), Attributes: c.Attributes, AcquiredAtUnixMs: ToUnixMillis(c.AcquiredAt),
+	}
+}
+
+func FromReclaimLease(c *coorddv1.Claimed) (leases.ReclaimRequest, error) {
+	lease := leases.ReclaimRequest{
+		Ref: leases.Ref{Name: c.GetHeld().GetName(), Token: tokens.Token(c.GetHeld().GetToken())},
+		TTL: fromMillis(c.GetTtlMs()), Owner: fromOwner(c.GetOwner()), Attributes: c.GetAttributes(), AcquiredAt: fromUnixMillis(c.GetAcquiredAtUnixMs()),
+	}
+	return lease, ValidateReclaim(lease)
+}
+
+func FromReclaim(r *coorddv1.Reclaim) ([]leases.ReclaimRequest, error) {
+	if err := ValidateReclaimEpoch(r.Epoch); err != nil {
+		return nil, err
+	}
+	if len(r.Claimed) == 0 || len(r.Claimed) > MaxReclaimLeases {
+		return nil, &leases.InvalidError{Field: "claimed", Value: fmt.Sprintf("%d leases", len(r.Claimed)), Want: fmt.Sprintf("1 to %d leases", MaxReclaimLeases)}
+	}
+	all := make([]leases.ReclaimRequest, len(r.Claimed))
+	for i, c := range r.Claimed {
+		var err error
+		if all[i], err = FromReclaimLease(c); err != nil {
+			return nil, err
+		}
+	}
+	return all, nil
+}

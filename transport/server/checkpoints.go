@@ -1,0 +1,161 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/coordd/coordd/leases"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// checkpointService serves coordd.v1's Checkpoints over a backend. It is closed with
+// the Service whose calls it counts among its own.
+type checkpointService struct {
+	coorddv1.UnimplementedCheckpointsServer
+	*Service
+	backend checkpoints.Backend
+}
+
+// Checkpoints serves coordd.v1's Checkpoints over b. Its calls are s's: Close ends them.
+func (s *Service) Checkpoints(b checkpoints.Backend) coorddv1.CheckpointsServer {
+	return &checkpointService{Service: s, backend: b}
+}
+
+// withResponseMargin is ctx, ended a little before its deadline.
+func withResponseMargin(ctx context.Context) (context.Context, context.CancelFunc) {
+	end, bounded := ctx.Deadline()
+	if !bounded {
+		return context.WithCancel(ctx)
+	}
+	return context.WithDeadlineCause(ctx, end.Add(-min(wire.ResponseMargin, time.Until(end)/10)), errDeadlineNear)
+}
+
+// errDeadlineNear ends what early bounds, with words for the caller.
+var errDeadlineNear = wire.WithMessage("not within the caller's time", context.DeadlineExceeded)
+
+// write makes one call that changes something.
+func (s *Service) write(ctx context.Context, call func(context.Context) error) error {
+	if err := s.enter(); err != nil {
+		return err
+	}
+	defer s.running.Done()
+	ctx, done := s.untilClosed(ctx, shutdownTimeout/2) // the answer tells how far it has come: it is to leave before the server stops
+	defer done()
+	ctx, cancel := withResponseMargin(ctx)
+	defer cancel()
+	return writeError(call(ctx))
+}
+
+// redirectIfClosing is err of a change that is the same change at any other node. What a node that
+// is closing has stored alone is to be confirmed by others, so it sends the caller there.
+func (s *Service) redirectIfClosing(err error) error {
+	if s.closing.Err() != nil && errors.Is(err, peers.ErrUnconfirmed) {
+		return fmt.Errorf("%w: the node is closing: repeat it at another one (%v)", leases.ErrUnknownOutcome, err)
+	}
+	return err
+}
+
+func (s *checkpointService) PutCheckpoint(ctx context.Context, r *coorddv1.PutCheckpointRequest) (*coorddv1.PutCheckpointResponse, error) {
+	resp := &coorddv1.PutCheckpointResponse{}
+	p, want, err := wire.FromPutRequest(r)
+	if err == nil {
+		err = s.write(ctx, func(ctx context.Context) error {
+			r, err := s.backend.Put(ctx, p, want)
+			resp.Receipt = wire.ToReceipt(r)
+			return s.redirectIfClosing(err)
+		})
+	}
+	return respond(resp, err)
+}
+
+func (s *checkpointService) ResolveCheckpoint(ctx context.Context, r *coorddv1.ResolveCheckpointRequest) (*coorddv1.ResolveCheckpointResponse, error) {
+	resp := &coorddv1.ResolveCheckpointResponse{}
+	k := checkpoints.Key{Lease: r.Lease, Name: r.Key}
+	err := checkpoints.ValidateKey(k)
+	var dots []vclock.Dot
+	for _, text := range r.Drop {
+		d, failed := wire.FromDot("drop", text)
+		if failed != nil && err == nil {
+			err = failed
+		}
+		dots = append(dots, d)
+	}
+	want, failed := wire.FromConfirmation(r.Confirm)
+	if err == nil {
+		err = failed
+	}
+	if err == nil && len(dots) == 0 {
+		err = &leases.InvalidError{Field: "drop", Value: "none", Want: "the dots of versions in conflict with the winner"}
+	}
+	if err == nil {
+		err = s.write(ctx, func(ctx context.Context) error {
+			r, err := s.backend.Drop(ctx, k, dots, want)
+			resp.Receipt = wire.ToReceipt(r)
+			return s.redirectIfClosing(err)
+		})
+	}
+	return respond(resp, err)
+}
+
+func (s *checkpointService) GetCheckpoint(ctx context.Context, r *coorddv1.GetCheckpointRequest) (*coorddv1.GetCheckpointResponse, error) {
+	resp := &coorddv1.GetCheckpointResponse{}
+	k := checkpoints.Key{Lease: r.Lease, Name: r.Key}
+	err := checkpoints.ValidateKey(k)
+	seen, failed := wire.FromContext("seen", r.Seen)
+	if err == nil {
+		err = failed
+	}
+	if err == nil {
+		err = s.read(ctx, func(ctx context.Context) error {
+			ctx, cancel := withResponseMargin(ctx)
+			defer cancel()
+			f, err := s.backend.Get(ctx, k, checkpoints.ReadRequest{Complete: r.Complete, Seen: seen})
+			resp.Checkpoint, resp.Complete, resp.Missing = wire.ToView(f.View), f.Complete, f.Missing
+			return err
+		})
+	}
+	return respond(resp, err)
+}
+
+func (s *checkpointService) ListCheckpoints(ctx context.Context, r *coorddv1.ListCheckpointsRequest) (*coorddv1.ListCheckpointsResponse, error) {
+	resp := &coorddv1.ListCheckpointsResponse{}
+	l := checkpoints.ListRequest{Prefix: r.Prefix, After: checkpoints.Key{Lease: r.AfterLease, Name: r.AfterKey}, Limit: int(r.Limit), Deleted: r.Deleted}
+	if l.Limit == 0 {
+		l.Limit = defaultPage
+	}
+	err := l.Validate()
+	if err == nil {
+		err = s.read(ctx, func(ctx context.Context) error {
+			page, err := s.backend.List(ctx, l)
+			for _, l := range page.Listed {
+				resp.Checkpoints = append(resp.Checkpoints, wire.ToListEntry(l))
+			}
+			resp.NextLease, resp.NextKey = page.Next.Lease, page.Next.Name
+			return err
+		})
+	}
+	return respond(resp, err)
+}
+
+func (s *checkpointService) WatchCheckpoints(r *coorddv1.WatchCheckpointsRequest, stream grpc.ServerStreamingServer[coorddv1.WatchCheckpointsResponse]) error {
+	if err := leases.ValidateList(r.Prefix, "", 1); err != nil {
+		return wire.ToGRPC(err)
+	}
+	return s.stream(stream.Context(), "WatchCheckpoints", func(ctx context.Context) error {
+		return s.backend.Watch(ctx, r.Prefix, func(v *checkpoints.View) error {
+			resp := &coorddv1.WatchCheckpointsResponse{}
+			if v != nil {
+				resp.Checkpoint = wire.ToView(*v)
+			}
+			return stream.Send(resp)
+		})
+	})
+}

@@ -1,0 +1,122 @@
+package server
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+)
+
+// defaultPage is how many leases a List without a limit tells at most.
+const defaultPage = 100
+
+// requestFields has the fields that the messages of unary calls name otherwise
+// than package leases.
+var requestFields = map[string]string{
+	"owner label": "owner.label", "owner site": "owner.site", "owner host": "owner.host", "acquired at": "acquired_at_unix_ms",
+}
+
+// withRequestField is err with the field that it is about named as the message names it.
+func withRequestField(err error) error {
+	invalid, ok := err.(*leases.InvalidError)
+	if !ok {
+		return err
+	}
+	if field, other := requestFields[invalid.Field]; other {
+		return &leases.InvalidError{Field: field, Value: invalid.Value, Want: invalid.Want}
+	}
+	return err
+}
+
+// fromAcquireRequest draws the ids that are left out. An attempt without a
+// session is refused: under another one its repeat would wait for the lease
+// that the first copy was granted.
+func fromAcquireRequest(r *coorddv1.AcquireRequest) (a unaryAcquire, err error) {
+	id := leases.NewID()
+	a.session, a.generated = leases.NewID(), r.Attempt == ""
+	if !a.generated {
+		if id, err = wire.ParseID("attempt", r.Attempt); err != nil {
+			return a, err
+		}
+	}
+	if !a.generated || r.Session != "" {
+		if a.session, err = wire.ParseID("session", r.Session); err != nil {
+			return a, err
+		}
+	}
+	ttl := r.TtlMs
+	if ttl == 0 {
+		ttl = uint32(leases.DefaultTTL.Milliseconds())
+	}
+	a.request, err = wire.FromAcquire(&coorddv1.Acquire{
+		Name: r.Name, Attempt: id[:], TtlMs: ttl, WaitMs: r.WaitMs, Owner: r.Owner, Attributes: r.Attributes,
+	})
+	return a, ttlErrorInMillis(err, r.TtlMs, fmt.Sprintf("or 0 for %d", leases.DefaultTTL.Milliseconds()))
+}
+
+// ttlErrorInMillis is err; what is wrong with a TTL is told in milliseconds.
+func ttlErrorInMillis(err error, ttl uint32, more string) error {
+	if invalid, ok := err.(*leases.InvalidError); ok && invalid.Field == "ttl" {
+		return &leases.InvalidError{Field: "ttl_ms", Value: fmt.Sprint(ttl), Want: fmt.Sprintf("from %d to %d, %s", leases.MinTTL.Milliseconds(), leases.MaxTTL.Milliseconds(), more)}
+	}
+	return err
+}
+
+func toAcquireResponse(a unaryAcquire, g leases.Grant) *coorddv1.AcquireResponse {
+	return &coorddv1.AcquireResponse{
+		Name: a.request.Name, Session: a.session.String(), Attempt: a.request.Attempt.String(), Token: uint64(g.Token), TtlMs: wire.MillisUp(a.request.TTL),
+		AcquiredAtUnixMs: wire.ToUnixMillis(g.AcquiredAt), Waited: g.Waited,
+	}
+}
+
+// withdrawal is what a Withdraw names.
+type withdrawal struct {
+	name             string
+	session, attempt leases.ID
+}
+
+func fromWithdrawRequest(r *coorddv1.WithdrawRequest) (w withdrawal, err error) {
+	w.name = r.Name
+	if err = leases.ValidateName(r.Name); err != nil {
+		return w, err
+	}
+	if w.session, err = wire.ParseID("session", r.Session); err != nil {
+		return w, err
+	}
+	w.attempt, err = wire.ParseID("attempt", r.Attempt)
+	return w, err
+}
+
+// parseHolder reads the fields that name a lease and who holds it.
+func parseHolder(session, name string, token uint64) (leases.ID, leases.Ref, error) {
+	held := leases.Ref{Name: name, Token: tokens.Token(token)}
+	if err := held.Validate(); err != nil {
+		return leases.ID{}, held, err
+	}
+	id, err := wire.ParseID("session", session)
+	return id, held, err
+}
+
+// fromReclaimRequest reads whose lease is presented, and as what it was granted.
+func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.ReclaimRequest, error) {
+	session, _, err := parseHolder(r.Session, r.Name, r.Token)
+	if err != nil {
+		return session, leases.ReclaimRequest{}, err
+	}
+	if err := wire.ValidateReclaimEpoch(r.Epoch); err != nil {
+		return session, leases.ReclaimRequest{}, err
+	}
+	lease, err := wire.FromReclaimLease(&coorddv1.Claimed{
+		Held: &coorddv1.Held{Name: r.Name, Token: r.Token}, TtlMs: r.TtlMs, Owner: r.Owner, Attributes: r.Attributes, AcquiredAtUnixMs: r.AcquiredAtUnixMs,
+	})
+	return session, lease, ttlErrorInMillis(err, r.TtlMs, "as the answer to the acquire said")
+}
+
+// ToLeaseStatus converts s for a Status response.
+func ToLeaseStatus(s leases.State) *coorddv1.LeaseStatus { return wire.ToLeaseStatus(s) }
+
+// MillisUp returns d in milliseconds, rounded up and clamped to the range of uint32.
+func MillisUp(d time.Duration) uint32 { return wire.MillisUp(d) }

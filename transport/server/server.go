@@ -1,0 +1,258 @@
+// Package server is the serving side of coordd's gRPC API. It exposes a leases.Backend, checkpoints
+// and topics to clients, and carries the streams between members. To run a node, use package node.
+package server
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"runtime/debug"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/encoding/proto"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/reflection"
+
+	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport"
+	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/topics"
+)
+
+// maxStreams bounds the streams of one connection, gracefulTimeout how long Close
+// waits for clients to hang up after their conversations have ended.
+const (
+	maxStreams      = 1024
+	gracefulTimeout = time.Second
+)
+
+// Config is what a Server needs; TLS, Log, Anywhere and Reflection may be
+// left out.
+type Config struct {
+	Listener net.Listener   // owned by the Server from New on
+	TLS      *transport.TLS // nil: plaintext
+	Log      *slog.Logger   // nil: silent
+	// Sessions serves the conversations. Its Open fails where this node does not serve.
+	Sessions leases.Backend
+	// Cluster is the Service's: see ServiceConfig.
+	Cluster leases.Backend
+	// Status answers coordd.v1's Status; a name, if there is one, is valid.
+	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
+	Peer   peerv1.PeerServer
+	// Checkpoints and Topics serve coordd.v1's services of those names; nil: they are not known.
+	Checkpoints checkpoints.Backend
+	Topics      topics.Backend
+	Drill       drillv1.DrillServer // nil: there is no such service
+	// AcceptRaft decides on a Raft connection; its error's text is the reason
+	// that the dialer gets. It is called concurrently and must not block.
+	AcceptRaft func(mux.Hello) error
+	Limits     Limits
+	Reflection bool // lets tools ask which services and messages there are
+}
+
+// Server serves clients, peers and Raft on one port.
+type Server struct {
+	mux     *mux.Mux
+	grpc    *grpc.Server
+	service *Service
+	log     *slog.Logger
+
+	serving sync.WaitGroup // the goroutine of grpc.Server.Serve
+}
+
+// New returns a Server that does nothing until Start.
+func New(cfg Config) *Server {
+	if cfg.Log == nil {
+		cfg.Log = slog.New(slog.DiscardHandler)
+	}
+	creds := insecure.NewCredentials()
+	var tlsConfig *tls.Config
+	if cfg.TLS != nil {
+		creds, tlsConfig = muxCredentials{}, cmp.Or(cfg.TLS.Server, new(tls.Config)) // never plaintext
+	}
+	s := &Server{
+		mux:     mux.New(mux.Config{Listener: cfg.Listener, TLS: tlsConfig, AcceptRaft: cfg.AcceptRaft, Log: cfg.Log}),
+		service: NewService(ServiceConfig{Backend: cfg.Sessions, Cluster: cfg.Cluster, Status: cfg.Status, Limits: cfg.Limits, Log: cfg.Log}),
+		log:     cfg.Log,
+		grpc: NewGRPC(cfg.Log,
+			grpc.Creds(creds),
+			grpc.ConnectionTimeout(wire.ConnectTimeout),
+			grpc.MaxConcurrentStreams(maxStreams),
+			grpc.MaxRecvMsgSize(wire.MaxPutRequest),
+			grpc.MaxSendMsgSize(wire.MaxCheckpointResponse),
+			grpc.ForceServerCodecV2(limitCodec{encoding.GetCodecV2(proto.Name)}),
+			grpc.MaxHeaderListSize(wire.MaxHeaders),
+			grpc.StaticStreamWindowSize(wire.StreamWindow),
+			grpc.StaticConnWindowSize(wire.ConnWindow),
+			grpc.KeepaliveParams(keepalive.ServerParameters{Time: wire.ServerPing, Timeout: wire.PingTimeout}),
+			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: wire.MinPingInterval, PermitWithoutStream: true}),
+		),
+	}
+	coorddv1.RegisterCoorddServer(s.grpc, s.service)
+	if cfg.Checkpoints != nil {
+		coorddv1.RegisterCheckpointsServer(s.grpc, s.service.Checkpoints(cfg.Checkpoints))
+	}
+	if cfg.Topics != nil {
+		coorddv1.RegisterTopicsServer(s.grpc, s.service.Topics(cfg.Topics))
+	}
+	peerv1.RegisterPeerServer(s.grpc, cfg.Peer)
+	if cfg.Drill != nil {
+		drillv1.RegisterDrillServer(s.grpc, cfg.Drill)
+	}
+	healthv1.RegisterHealthServer(s.grpc, health{closing: s.service.closing})
+	if cfg.Reflection {
+		reflection.Register(s.grpc)
+	}
+	return s
+}
+
+// Start begins to serve. It must be called at most once, and not after Close.
+func (s *Server) Start() {
+	s.serving.Go(func() {
+		if err := s.grpc.Serve(s.mux.GRPC()); err != nil && !errors.Is(err, grpc.ErrServerStopped) && !errors.Is(err, net.ErrClosed) {
+			s.log.Error("the gRPC server has ended", "err", err)
+		}
+	})
+	s.mux.Start()
+}
+
+// Raft yields the Raft connections that AcceptRaft took, past their Hello.
+// Close closes them.
+func (s *Server) Raft() net.Listener { return s.mux.Raft() }
+
+// Close stops accepting, closes the Raft connections, ends conversations,
+// watches and waiting acquires with a status that sends the client to another
+// node, and waits for all that runs, until ctx ends. It is idempotent, also on a Server that was never
+// started. The error tells what had not ended.
+func (s *Server) Close(ctx context.Context) error {
+	err := s.mux.Close()
+	s.service.stop()
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		s.stop(ctx)
+		s.serving.Wait()
+		s.service.running.Wait()
+	}()
+	select {
+	case <-ended:
+		return err
+	case <-ctx.Done():
+		return errors.Join(err, fmt.Errorf("the server's calls did not end in time: %w", context.Cause(ctx)))
+	}
+}
+
+// stop ends gRPC's part gracefully if the clients let it.
+func (s *Server) stop(ctx context.Context) {
+	graceful := make(chan struct{})
+	go func() {
+		defer close(graceful)
+		s.grpc.GracefulStop()
+	}()
+	select {
+	case <-graceful:
+		return
+	case <-time.After(gracefulTimeout):
+	case <-ctx.Done():
+	}
+	s.grpc.Stop()
+	<-graceful
+}
+
+// NewGRPC returns a gRPC server that encodes errors as coordd statuses, recovers from panics in
+// handlers, and waits for its handlers when it stops.
+func NewGRPC(log *slog.Logger, opts ...grpc.ServerOption) *grpc.Server {
+	return grpc.NewServer(append([]grpc.ServerOption{
+		grpc.WaitForHandlers(true),
+		grpc.UnaryInterceptor(UnaryInterceptor(log)),
+		grpc.StreamInterceptor(streamInterceptor(log)),
+	}, opts...)...)
+}
+
+// UnaryInterceptor gives a gRPC server's unary calls the errors of this
+// package's table, and turns a handler's panic into an error and a log line.
+func UnaryInterceptor(log *slog.Logger) grpc.UnaryServerInterceptor {
+	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (resp any, err error) {
+		defer func() {
+			if p := recover(); p != nil {
+				err = panicError(log, info.FullMethod, p)
+			}
+			if err != nil {
+				resp, err = nil, wire.ToGRPC(err)
+			}
+		}()
+		return handle(ctx, req)
+	}
+}
+
+// StreamInterceptor is UnaryInterceptor for streams.
+func streamInterceptor(log *slog.Logger) grpc.StreamServerInterceptor {
+	return func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) (err error) {
+		defer func() {
+			if p := recover(); p != nil {
+				err = panicError(log, info.FullMethod, p)
+			}
+			err = wire.ToGRPC(err)
+		}()
+		return handle(srv, stream)
+	}
+}
+
+// panicError logs p, which a deferred function has recovered, and returns what
+// the caller is told.
+func panicError(log *slog.Logger, method string, p any) error {
+	log.Error("a call panicked", "method", method, "panic", p, "stack", string(debug.Stack()))
+	return &wire.InternalError{Reason: fmt.Sprintf("%s panicked: %v", method, p)}
+}
+
+// muxCredentials lets gRPC take over a connection that the mux has already secured,
+// so that the client's certificate reaches peer.FromContext.
+type muxCredentials struct{}
+
+func (muxCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	c, ok := conn.(interface{ ConnectionState() tls.ConnectionState })
+	if !ok {
+		return nil, nil, errors.New("not a TLS connection")
+	}
+	return conn, credentials.TLSInfo{State: c.ConnectionState(), CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}}, nil
+}
+
+func (muxCredentials) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return nil, nil, errors.New("only for servers")
+}
+
+func (muxCredentials) Info() credentials.ProtocolInfo {
+	return credentials.ProtocolInfo{SecurityProtocol: "tls"}
+}
+
+func (a muxCredentials) Clone() credentials.TransportCredentials { return a }
+
+func (muxCredentials) OverrideServerName(string) error { return nil }
+
+// limitCodec refuses to decode a message that is longer than those of its kind: gRPC knows
+// one bound for all that a server receives.
+type limitCodec struct{ encoding.CodecV2 }
+
+// Unmarshal implements encoding.CodecV2.
+func (c limitCodec) Unmarshal(b mem.BufferSlice, v any) error {
+	if _, long := v.(*coorddv1.PutCheckpointRequest); !long && b.Len() > wire.MaxRequest {
+		return fmt.Errorf("a message of %d bytes: want at most %d", b.Len(), wire.MaxRequest)
+	}
+	return c.CodecV2.Unmarshal(b, v)
+}

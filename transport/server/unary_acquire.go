@@ -1,0 +1,138 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// How long the withdrawal of an attempt that the node drew may take, one try of
+// it, and the waits between two.
+const (
+	undoTimeout    = 5 * time.Second
+	undoTryTimeout = 2 * time.Second
+	undoPause      = 50 * time.Millisecond
+	maxUndoPause   = time.Second
+)
+
+// unaryAcquire is an Acquire without a conversation.
+type unaryAcquire struct {
+	session   leases.ID
+	request   leases.AcquireRequest
+	generated bool // the node drew the attempt: nobody else can repeat or withdraw it
+}
+
+// Acquire asks for a lease. Whether its caller is still there is not known any
+// more once the answer is on its way: one that gets lost leaves a lease that
+// ends at its deadline.
+func (s *Service) Acquire(ctx context.Context, r *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
+	a, err := fromAcquireRequest(r)
+	var g leases.Grant
+	if err == nil {
+		g, err = s.acquireOrUndo(ctx, a)
+	}
+	return respond(toAcquireResponse(a, g), err)
+}
+
+// acquireOrUndo makes the attempt. Where it may have come to a grant that nobody hears
+// of, and the node drew it, it is withdrawn.
+func (s *Service) acquireOrUndo(ctx context.Context, a unaryAcquire) (leases.Grant, error) {
+	if err := s.enter(); err != nil {
+		return leases.Grant{}, err
+	}
+	defer s.running.Done()
+	select {
+	case s.acquires <- struct{}{}:
+	default:
+		return leases.Grant{}, limitError("unanswered acquires outside of conversations", s.acquires)
+	}
+	g, err := s.acquire(ctx, a)
+	if err == nil && ctx.Err() != nil {
+		err = fmt.Errorf("%w: the caller was gone before its answer", leases.ErrUnknownOutcome)
+	}
+	if !a.generated || err == nil || definitelyNotGranted(err) {
+		<-s.acquires
+		return g, err
+	}
+	s.running.Go(func() {
+		defer func() { <-s.acquires }()
+		s.undo(a)
+	})
+	return leases.Grant{}, err
+}
+
+func (s *Service) acquire(ctx context.Context, a unaryAcquire) (g leases.Grant, err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			err = panicError(s.log, "Acquire", p)
+		}
+	}()
+	ctx, done := s.untilClosed(ctx, 0)
+	defer done()
+	err = withSession(ctx, s.backend, a.session, func(ctx context.Context, b leases.Session) (err error) {
+		g, err = b.Acquire(ctx, a.request)
+		return err
+	})
+	return g, err
+}
+
+// definitelyNotGranted reports whether an acquire that ended with err was certainly
+// granted nothing, and will not be.
+func definitelyNotGranted(err error) bool {
+	if errors.Is(err, leases.ErrUnknownOutcome) {
+		return false
+	}
+	for _, certain := range []error{
+		leases.ErrHeld, leases.ErrNotHeld, leases.ErrInvalid, leases.ErrExhausted,
+		leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrUnavailable, leases.ErrGrace,
+	} {
+		if errors.Is(err, certain) {
+			return true
+		}
+	}
+	return false
+}
+
+// undo withdraws an attempt that the node drew, at whichever node serves now.
+// It gives up after undoTimeout, or soon after the closing has begun.
+func (s *Service) undo(a unaryAcquire) {
+	ctx, done := s.untilClosed(context.Background(), shutdownTimeout)
+	defer done()
+	ctx, cancel := context.WithTimeout(ctx, undoTimeout)
+	defer cancel()
+	for pause := undoPause; ; pause = min(2*pause, maxUndoPause) {
+		err := s.tryUndo(ctx, a)
+		switch {
+		case err == nil:
+			return
+		case errors.Is(err, leases.ErrInvalid), errors.Is(err, leases.ErrClosed), ctx.Err() != nil:
+			s.log.Warn("a lease may have been granted to a caller that is gone, and could not be withdrawn: it ends at its deadline",
+				"name", a.request.Name, "attempt", a.request.Attempt, "ttl", a.request.TTL, "err", err)
+			return
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+		}
+	}
+}
+
+func (s *Service) tryUndo(ctx context.Context, a unaryAcquire) (err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			err = panicError(s.log, "Withdraw", p)
+		}
+	}()
+	ctx, cancel := context.WithTimeout(ctx, undoTryTimeout)
+	defer cancel()
+	session, err := s.cluster.Open(ctx, a.session, func(leases.Event) {})
+	if err != nil {
+		return err
+	}
+	defer session.Close()
+	return session.Withdraw(ctx, a.request.Name, a.request.Attempt)
+}

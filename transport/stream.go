@@ -1,0 +1,121 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport/internal/wire"
+)
+
+// streamOpener begins a stream of answers.
+type streamOpener[R any] func(context.Context, grpc.ClientConnInterface) (grpc.ServerStreamingClient[R], error)
+
+// nodeFinder asks one node after another until begin returns nil for one.
+type nodeFinder func(ctx context.Context, begin func(try context.Context, l *link) error) error
+
+// findAnyNode finds a node as for every question that any node can answer.
+func (c *Conn) findAnyNode(ctx context.Context, begin func(context.Context, *link) error) error {
+	return c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: begin})
+}
+
+// readStream reads a stream of answers, and calls on for each, until ctx ends, on returns an
+// error, or the node ends the stream, which is nil then. It finds a node that begins to
+// answer; when that breaks it ends with leases.ErrUnavailable, and the next question is
+// another node's.
+func readStream[R any](ctx context.Context, c *Conn, find nodeFinder, open streamOpener[R], on func(*R) error) error {
+	if !c.enter() {
+		return errConnClosed
+	}
+	defer c.running.Done()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })()
+	t := &responseStream[R]{conn: c}
+	defer t.end()
+	if err := find(ctx, func(try context.Context, l *link) error { return t.begin(ctx, try, l, open) }); err != nil {
+		return streamEndError(ctx, err)
+	}
+	for r := t.first; ; {
+		if err := on(r); err != nil {
+			return err
+		}
+		var err error
+		switch r, err = t.stream.Recv(); {
+		case errors.Is(err, io.EOF):
+			return nil
+		case err != nil && ctx.Err() == nil:
+			c.recordAnyNodeResult(t.link.addr, false)
+			return t.streamError(err)
+		case err != nil:
+			return streamEndError(ctx, err)
+		}
+	}
+}
+
+// streamEndError is err, or that ctx has ended.
+func streamEndError(ctx context.Context, err error) error {
+	switch cause := context.Cause(ctx); cause {
+	case nil:
+		return err
+	case errConnClosed:
+		return cause
+	default:
+		return fmt.Errorf("the watch was given up: %w", cause)
+	}
+}
+
+// responseStream is a stream whose first answer has been read.
+type responseStream[R any] struct {
+	conn   *Conn
+	link   *link // borrowed; nil: there is no stream
+	stream grpc.ServerStreamingClient[R]
+	first  *R
+	cancel context.CancelCauseFunc
+}
+
+// begin opens the stream, which ends with ctx, and reads its first answer within try.
+func (t *responseStream[R]) begin(ctx, try context.Context, l *link, open streamOpener[R]) error {
+	t.end() // one that began, but in another cluster
+	ctx, cancel := context.WithCancelCause(ctx)
+	stop := context.AfterFunc(try, func() { cancel(context.Cause(try)) })
+	stream, err := open(ctx, l.cc)
+	var first *R
+	if err == nil {
+		first, err = stream.Recv()
+	}
+	if errors.Is(err, io.EOF) {
+		err = &leases.UnavailableError{Reason: "the node ended its answers at once"}
+	}
+	if !stop() || err != nil {
+		cancel(nil)
+		return wire.ReadError(l.openError(try, err))
+	}
+	t.conn.mu.Lock()
+	l.refs++
+	t.conn.mu.Unlock()
+	t.link, t.stream, t.first, t.cancel = l, stream, first, cancel
+	return nil
+}
+
+// end lets go of the stream, if there is one.
+func (t *responseStream[R]) end() {
+	if t.link != nil {
+		t.cancel(nil)
+		t.conn.releaseLink(t.link, t.link.needsRedial(false))
+		t.link = nil
+	}
+}
+
+// streamError says why the stream has ended.
+func (t *responseStream[R]) streamError(err error) error {
+	if word := wire.FromGRPC(err); !errors.Is(word, leases.ErrUnknownOutcome) {
+		return wire.ReadError(word)
+	}
+	return &leases.UnavailableError{Reason: fmt.Sprintf("the answers of the node at %s broke off: %s", t.link.addr, status.Convert(err).Message())}
+}
