@@ -93,7 +93,7 @@ func newMetrics(c clock.Clock, status func() Status) *metrics {
 	m.snapshot = histogram("snapshot_seconds", "How long a snapshot took to be written.", prometheus.ExponentialBuckets(1e-3, 4, 9))
 	m.arbiterErrors = counters("arbiter_errors_total", "call", "Calls of the arbiter that were not answered, by call: load or swap of the root register.")
 	m.arbiterCall = histogram("arbiter_seconds", "How long the arbiter took to answer about the root register.", seconds)
-	m.changes = counters("authority_changes_total", "reason", "Changes of authority that this node has seen in the root register, by why: birth, takeover, forced, handover, failback, imported, bump, adopted.")
+	m.changes = counters("authority_changes_total", "reason", "Changes of authority that this node has seen in the root register, by why: bootstrap, takeover, forced, handover, failback, imported, bump, adopted.")
 	m.stalePuts = counter("checkpoints_stale_total", "Checkpoints that were refused since their fencing token was not the newest of its lease.")
 	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "coordd", Name: "watchers", Help: "Watches that this node serves."})
 	m.dropped = counter("watchers_dropped_total", "Watches that ended since they fell too far behind, or asked for changes that were forgotten.")

@@ -38,7 +38,7 @@ func newAuthorityHistory() *cobra.Command {
 		Long: `Shows the last 32 changes of authority, the newest last, as the arbiter's root register
 remembers them. The times are by the clock of the node that made the change. Why is
 
-  birth     the cluster was born
+  bootstrap the cluster was created
   adopted   a running cluster got its arbiter
   takeover  a node began a fallback, since nobody had led for the authority lease
   forced    an operator made a node do so (coordd takeover)

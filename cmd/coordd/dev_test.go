@@ -127,7 +127,7 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	for _, c := range history.Changes {
 		why = append(why, string(c.Reason))
 	}
-	if want := "birth imported handover failback imported"; strings.Join(why, " ") != want || history.Epoch != handed.Epoch {
+	if want := "bootstrap imported handover failback imported"; strings.Join(why, " ") != want || history.Epoch != handed.Epoch {
 		t.Errorf("got %v in epoch %d, want %s in epoch %d", why, history.Epoch, want, handed.Epoch)
 	}
 }

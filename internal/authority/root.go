@@ -37,21 +37,21 @@ type Root struct {
 	Mode       Mode         `json:"mode"`
 	Group      leases.ID    `json:"group"` // the only Raft group that may serve
 	Owner      Owner        `json:"owner"`
-	Candidates []string     `json:"takers"` // node names
+	Candidates []string     `json:"takeover_candidates"` // node names
 	CeilingMs  int64        `json:"ttl_ceiling_ms"`
 	GraceDone  bool         `json:"grace_done"`
-	Pinned     bool         `json:"held,omitempty"` // failback is disabled
-	Members    []Member     `json:"members"`        // for peer discovery
-	History    []Transition `json:"history"`        // recent transitions, oldest first
+	Pinned     bool         `json:"pinned,omitempty"` // failback is disabled
+	Members    []Member     `json:"members"`          // for peer discovery
+	History    []Transition `json:"history"`          // recent transitions, oldest first
 }
 
 // Params are cluster-wide settings that are fixed at bootstrap.
 type Params struct {
 	LeaseMs       int64         `json:"lease_ms"` // authority lease
-	MaxClockDrift float64       `json:"rho"`
+	MaxClockDrift float64       `json:"max_clock_drift"`
 	Hash          string        `json:"hash"`
 	Shards        leases.Shards `json:"shards"`
-	FloorMs       int64         `json:"ttl_ceiling_floor_ms"`
+	FloorMs       int64         `json:"min_grace_period_ms"`
 }
 
 // Defaults and limits for Params.
@@ -91,7 +91,7 @@ type Transition struct {
 	Epoch  uint32    `json:"epoch"`
 	Mode   Mode      `json:"mode"`
 	Node   string    `json:"node"`
-	Reason Reason    `json:"why"`
+	Reason Reason    `json:"reason"`
 	At     time.Time `json:"at"` // by Node's clock; informational
 }
 
@@ -100,15 +100,15 @@ type Reason string
 
 // The reasons for a Transition.
 const (
-	Bootstrap Reason = "birth"    // the cluster was created
-	Takeover  Reason = "takeover" // the leader stopped renewing its authority lease
-	Forced    Reason = "forced"   // an operator forced a takeover
-	HandOver  Reason = "handover" // the leader made a planned switch to fallback mode
-	Failback  Reason = "failback" // the leader started to import the shards
-	Imported  Reason = "imported" // the import finished and Raft has authority
-	Bump      Reason = "bump"     // half of the epoch's tokens were used
-	Raised    Reason = "raised"   // an operator raised the epoch
-	Adopted   Reason = "adopted"  // an arbiter was added to a running cluster
+	Bootstrap Reason = "bootstrap" // the cluster was created
+	Takeover  Reason = "takeover"  // the leader stopped renewing its authority lease
+	Forced    Reason = "forced"    // an operator forced a takeover
+	HandOver  Reason = "handover"  // the leader made a planned switch to fallback mode
+	Failback  Reason = "failback"  // the leader started to import the shards
+	Imported  Reason = "imported"  // the import finished and Raft has authority
+	Bump      Reason = "bump"      // half of the epoch's tokens were used
+	Raised    Reason = "raised"    // an operator raised the epoch
+	Adopted   Reason = "adopted"   // an arbiter was added to a running cluster
 )
 
 // Ceiling returns the TTL ceiling.
@@ -189,7 +189,7 @@ func (r *Root) validate() error {
 	case p.Lease() < MinLease || p.Lease() > MaxLease:
 		return invalid("lease_ms", p.LeaseMs, fmt.Sprintf("%d to %d", MinLease.Milliseconds(), MaxLease.Milliseconds()))
 	case p.MaxClockDrift != leases.MaxClockDrift:
-		return invalid("rho", p.MaxClockDrift, fmt.Sprintf("exactly %v", leases.MaxClockDrift))
+		return invalid("max_clock_drift", p.MaxClockDrift, fmt.Sprintf("exactly %v", leases.MaxClockDrift))
 	case p.Hash != leases.ShardHash:
 		return invalid("hash", p.Hash, leases.ShardHash)
 	case p.Shards.Count < 1 || p.Shards.Count > leases.MaxShards:

@@ -4769,7 +4769,7 @@ type AuthorityChange struct {
 	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	Mode          string                 `protobuf:"bytes,2,opt,name=mode,proto3" json:"mode,omitempty"`
 	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                            // who made it
-	Why           string                 `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`                              // birth, takeover, failback, imported, bump, handover, forced, adopted
+	Why           string                 `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`                              // bootstrap, takeover, failback, imported, bump, handover, forced, adopted
 	AtUnixMs      int64                  `protobuf:"varint,5,opt,name=at_unix_ms,json=atUnixMs,proto3" json:"at_unix_ms,omitempty"` // by that node's clock, for people only
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
