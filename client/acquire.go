@@ -347,7 +347,7 @@ func (a *attempt) quit(err error) error {
 	l := a.lease
 	if held, sent := l.withdraw(a.unsure > 0); held {
 		return nil
-	} else if sent && !l.client.rules.On(rules.AttemptOver) {
+	} else if sent && !l.client.rules.On(rules.AttemptFinal) {
 		return a.linger(err)
 	}
 	return err

@@ -40,7 +40,7 @@ func (n *naive) attempt(name string, session leases.ID) leases.ID {
 // copies returns the context of the copies of a claim, which ends when ctx does,
 // and what ends it where it does not.
 func (n *naive) copies(ctx, client context.Context) (context.Context, context.CancelFunc) {
-	if n.rules.On(rules.AttemptOver) {
+	if n.rules.On(rules.AttemptFinal) {
 		return ctx, func() {}
 	}
 	return context.WithCancel(client)
@@ -48,7 +48,7 @@ func (n *naive) copies(ctx, client context.Context) (context.Context, context.Ca
 
 // releasing notes that the release of l is being sent.
 func (n *naive) releasing(l *Lease) {
-	if n.rules.On(rules.AttemptOver) {
+	if n.rules.On(rules.AttemptFinal) {
 		return
 	}
 	n.mu.Lock()

@@ -93,7 +93,7 @@ func (l *Lease) release(heir leases.ID) (request, error) {
 
 // released takes what became of the release.
 func (l *Lease) released(err error) {
-	if !l.client.rules.On(rules.AttemptOver) {
+	if !l.client.rules.On(rules.AttemptFinal) {
 		l.client.naive.released(l)
 		l.step(func(h *holder.Holder, _ clock.Instant) holder.Verdict { return h.Released() })
 	}

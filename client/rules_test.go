@@ -21,10 +21,10 @@ func TestRulesAreNeeded(t *testing.T) {
 	}{
 		{"a grant counts from the first sending (S40)", rules.FirstSend, countedFromTheRepeat},
 		{"a grant that waited is confirmed (S45)", rules.Confirm, believedUnconfirmed},
-		{"a withdrawn attempt is over (S47 a)", rules.AttemptOver, takenAfterWithdraw},
-		{"a released attempt is over (S47 b)", rules.AttemptOver, repeatedAfterRelease},
-		{"a transferred lease is over (S47 c, S48)", rules.AttemptOver, goneOnAfterTransfer},
-		{"only what is believed in is reclaimed (S46)", rules.ReclaimBelieved, reclaimedUnconfirmed},
+		{"a withdrawn attempt is over (S47 a)", rules.AttemptFinal, takenAfterWithdraw},
+		{"a released attempt is over (S47 b)", rules.AttemptFinal, repeatedAfterRelease},
+		{"a transferred lease is over (S47 c, S48)", rules.AttemptFinal, goneOnAfterTransfer},
+		{"only what is believed in is reclaimed (S46)", rules.ReclaimValid, reclaimedUnconfirmed},
 		{"a late answer revives nothing (S13)", rules.LateResponse, revivedByLateReclaim},
 		{"an attempt is drawn at random (S52)", rules.AttemptRandom, sharedSession},
 	}

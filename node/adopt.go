@@ -114,7 +114,7 @@ func (a *arbitration) reaches() (yes bool) {
 		last := clock.Instant(a.probed.Load())
 		return last != 0 && a.node.clock.Now().Sub(last) < 5*a.node.cfg.ElectionTimeout
 	}
-	a.with(func(m *authority.Machine, now clock.Instant) { yes = m.Reaches(now) })
+	a.with(func(m *authority.Machine, now clock.Instant) { yes = m.ArbiterReachable(now) })
 	return yes
 }
 

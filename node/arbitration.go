@@ -94,7 +94,7 @@ func (n *Node) newMachine() *authority.Machine {
 // params are a cluster's, with those shards.
 func (a AuthorityConfig) params(shards leases.Shards) authority.Params {
 	return authority.Params{
-		LeaseMs: a.Lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: shards, FloorMs: a.MinGracePeriod.Milliseconds(),
+		LeaseMs: a.Lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: shards, MinGraceMs: a.MinGracePeriod.Milliseconds(),
 	}
 }
 
@@ -298,7 +298,7 @@ func (a *arbitration) moved(action authority.Action, err error) {
 		a.node.log.Error("the Raft group could not be changed", "err", err)
 		a.node.pause(a.node.cfg.ElectionTimeout)
 	}
-	a.take(func(m *authority.Machine, now clock.Instant) { m.Moved(now, action, err) })
+	a.take(func(m *authority.Machine, now clock.Instant) { m.GroupChanged(now, action, err) })
 }
 
 func (a *arbitration) done(action authority.Action, err error) {

@@ -21,13 +21,13 @@ func (a *arbitration) facts() authority.NodeState {
 	f := authority.NodeState{Self: n.asMember(), Now: time.Now()}
 	var counter uint32
 	n.fsm.View(func(t *table.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
-	f.Alive, f.Heard = n.book.seen(self.Name, root.Group, 2*n.cfg.ElectionTimeout)
+	f.Alive, f.HasLeader = n.book.seen(self.Name, root.Group, 2*n.cfg.ElectionTimeout)
 	if g == nil {
 		return f
 	}
 	f.Group = self.Group
 	if _, id := g.raft.LeaderWithID(); id != "" && self.Group == root.Group {
-		f.Heard = true
+		f.HasLeader = true
 	}
 	f.Leading, f.Term = g.raft.State() == raft.Leader, g.raft.CurrentTerm()
 	if !f.Leading {
@@ -36,11 +36,11 @@ func (a *arbitration) facts() authority.NodeState {
 	r := a.rules()
 	f.Ready = r != nil && r.group == g && r.term == f.Term
 	f.Bump, f.Raise = counter >= tokens.MaxCounter/2, a.raise.Load()
-	f.Alone = g.oneVoter()
+	f.SoleVoter = g.oneVoter()
 	f.Candidates, f.Members = n.takers(g, root), n.everybody(g, root)
 	if known {
 		f.Ceiling = a.ceilingFor(root, r)
-	} else if f.Adopts = n.adopts(); f.Adopts != nil {
+	} else if f.Adoption = n.adopts(); f.Adoption != nil {
 		f.Ceiling = n.longestHeld()
 	}
 	return f

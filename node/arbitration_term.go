@@ -85,7 +85,7 @@ func (a *arbitration) cede(action authority.TransferLeadership) {
 	ctx, cancel := context.WithTimeout(n.ctx, 2*n.cfg.ElectionTimeout)
 	defer cancel()
 	for _, s := range g.servers() {
-		if s.Suffrage != raft.Voter || !slices.Contains(action.Reaching, identity.NameOf(string(s.ID))) {
+		if s.Suffrage != raft.Voter || !slices.Contains(action.Targets, identity.NameOf(string(s.ID))) {
 			continue
 		}
 		n.log.Warn("this leader has no window, and hands leadership to a member that reaches the arbiter", "to", s.ID)

@@ -49,7 +49,7 @@ func (a *arbitration) status(term uint64, t *tenure) *AuthorityStatus {
 		s.Root, s.Sequence = root, uint64(version)
 		s.WindowRemaining, s.WindowSource = m.Window(now, term)
 		s.GraceRemaining = m.GraceRemaining(now)
-		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.Reaches(now)}
+		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.ArbiterReachable(now)}
 	})
 	if h, ok := a.store.(interface{ Health() arbiter.Health }); ok {
 		s.Arbiter = h.Health()

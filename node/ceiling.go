@@ -36,7 +36,7 @@ func (a *arbitration) ceilingFor(root authority.Root, r *ruling) time.Duration {
 	if t == nil {
 		return 0
 	}
-	inUse := max(t.longestTTL(), root.Params.Floor())
+	inUse := max(t.longestTTL(), root.Params.MinGrace())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	// The limit goes only here: by the time of the next call the machine has seen what

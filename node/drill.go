@@ -41,7 +41,7 @@ func (d noDrills) Restart(context.Context, *drillv1.RestartRequest) (*drillv1.Re
 	return nil, d.refuse()
 }
 
-// HandOver implements drillv1.DrillServer.
+// Handover implements drillv1.DrillServer.
 func (d noDrills) HandOver(context.Context, *drillv1.HandOverRequest) (*drillv1.HandOverResponse, error) {
 	return nil, d.refuse()
 }

@@ -21,7 +21,7 @@ type AuthorityChange struct {
 	Took  time.Duration // how long nothing was granted, as this node saw it
 }
 
-// HandOver passes authority to the registers, or lets a Raft group take over again.
+// Handover passes authority to the registers, or lets a Raft group take over again.
 func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error) {
 	a := n.arbitration
 	if !n.governed() {
@@ -100,7 +100,7 @@ func errNoArbiter() error {
 	return &leases.InvalidError{Field: "arbiter", Value: "none", Want: "a cluster that has one: see coordd arbiter adopt"}
 }
 
-// HandOver implements adminv1.AdminServer.
+// Handover implements adminv1.AdminServer.
 func (a *admin) HandOver(ctx context.Context, req *adminv1.HandOverRequest) (*adminv1.HandOverResponse, error) {
 	n := a.node
 	if g := n.member(); g != nil && g.raft.State() == raft.Leader || n.leads() != nil {
@@ -115,7 +115,7 @@ func (a *admin) HandOver(ctx context.Context, req *adminv1.HandOverRequest) (*ad
 	return &adminv1.HandOverResponse{Epoch: resp.GetEpoch(), TookMs: resp.GetTookMs()}, fromGRPC(err)
 }
 
-// HandOver is an operator's call that another member has passed on.
+// Handover is an operator's call that another member has passed on.
 func (p *peer) HandOver(ctx context.Context, req *peerv1.HandOverRequest) (*peerv1.HandOverResponse, error) {
 	if _, err := p.passedOn(ctx, req.GetBy()); err != nil {
 		return nil, err

@@ -23,7 +23,7 @@ func TestJournalChanges(t *testing.T) {
 		{Epoch: 2, Mode: authority.Fallback, Node: "n2", Reason: authority.Takeover},
 		{Epoch: 3, Mode: authority.Importing, Node: "n3", Reason: authority.Failback},
 		{Epoch: 3, Mode: authority.Raft, Node: "n3", Reason: authority.Imported},
-		{Epoch: 4, Mode: authority.Fallback, Node: "n1", Reason: authority.HandOver},
+		{Epoch: 4, Mode: authority.Fallback, Node: "n1", Reason: authority.Handover},
 	}
 	var j journal
 	var got []string

@@ -98,7 +98,7 @@ func (a *arbitration) raiseTo(ctx context.Context, to uint32) error {
 		return err
 	}
 	var began bool
-	a.with(func(m *authority.Machine, _ clock.Instant) { began = m.Began(to) })
+	a.with(func(m *authority.Machine, _ clock.Instant) { began = m.ReachedEpoch(to) })
 	switch {
 	case began:
 		return nil
@@ -110,7 +110,7 @@ func (a *arbitration) raiseTo(ctx context.Context, to uint32) error {
 	a.poke()
 	err := a.until(ctx, func(m *authority.Machine, _ clock.Instant) bool {
 		root, _, _ := m.Root()
-		began = m.Began(to)
+		began = m.ReachedEpoch(to)
 		return began || root.Mode != authority.Raft || !leads()
 	})
 	switch {

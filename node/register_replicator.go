@@ -35,8 +35,8 @@ var _ replicator = (*registerReplicator)(nil)
 func newRegistersTenure(c tenureConfig, config fallback.Config, regime fallback.EpochConfig) (*tenure, *fallback.Replicator) {
 	r := &registerReplicator{config: config, regime: regime}
 	r.tenure = &tenure{tenureConfig: c, replicator: r}
-	if !regime.Fresh {
-		r.tenure.grace = grace{epoch: regime.Epoch, until: regime.FreshAt}
+	if !regime.GraceDone {
+		r.tenure.grace = grace{epoch: regime.Epoch, until: regime.GraceEnd}
 	}
 	config.Changed = r.changed
 	r.replicator = fallback.New(config)
@@ -74,7 +74,7 @@ func (r *registerReplicator) changed(events []fallback.Event) {
 	defer r.tenure.mu.Unlock()
 	for _, e := range events {
 		switch e := e.(type) {
-		case fallback.Broke:
+		case fallback.Broken:
 			r.tenure.breaking(e.Lease)
 		case fallback.Gone:
 			r.gone(e)
@@ -84,11 +84,11 @@ func (r *registerReplicator) changed(events []fallback.Event) {
 
 // gone is called with mu held.
 func (r *registerReplicator) gone(e fallback.Gone) {
-	if e.Why == leases.ReasonUnknown || e.Why == leases.ReasonTransferred {
+	if e.Reason == leases.ReasonUnknown || e.Reason == leases.ReasonTransferred {
 		r.tenure.advance(e.Lease.Name) // the node that has done it counts it, and tells the holder
 		return
 	}
-	ending := leases.EndRecord{Name: e.Lease.Name, Token: e.Lease.Token, Reason: e.Why}
+	ending := leases.EndRecord{Name: e.Lease.Name, Token: e.Lease.Token, Reason: e.Reason}
 	if e.Next != nil {
 		ending.Next = e.Next.Token
 	}

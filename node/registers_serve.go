@@ -17,11 +17,11 @@ func (a *arbitration) regime(epoch uint32) (r fallback.EpochConfig, ok bool) {
 	a.with(func(m *authority.Machine, now clock.Instant) {
 		root, _, _ := m.Root()
 		var present uint32
-		if present, ok = m.Serves(); present != epoch {
+		if present, ok = m.FallbackEpoch(); present != epoch {
 			ok = false
 			return
 		}
-		r = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, Fresh: root.GraceDone, FreshAt: now.Add(m.GraceRemaining(now)), Ceiling: root.Ceiling()}
+		r = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, GraceEnd: now.Add(m.GraceRemaining(now)), Ceiling: root.Ceiling()}
 	})
 	return r, ok
 }
@@ -40,7 +40,7 @@ func (n *Node) serveEpoch(epoch uint32) {
 	defer registers.Close()
 	end := n.serveWhile(ctx, t)
 	defer func() { cancel(nil); end() }()
-	n.log.Warn("the arbiter has authority: leases are served by its registers", "epoch", epoch, "grace", !regime.Fresh)
+	n.log.Warn("the arbiter has authority: leases are served by its registers", "epoch", epoch, "grace", !regime.GraceDone)
 	for ctx.Err() == nil {
 		a.mu.Lock()
 		changed := a.changed
@@ -50,7 +50,7 @@ func (n *Node) serveEpoch(epoch uint32) {
 			cancel(errPassedOn(n.cfg.Name, epoch))
 			return
 		}
-		if next.Fresh && !regime.Fresh {
+		if next.GraceDone && !regime.GraceDone {
 			n.log.Info("the grace is over: leases are granted anew", "epoch", epoch)
 			registers.Serve(next)
 			t.begun()

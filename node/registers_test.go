@@ -54,7 +54,7 @@ func (f *fallbacks) CompareAndSwap(ctx context.Context, key string, from arbiter
 const takenOver = 3 // the epoch that they serve
 
 func regime(fresh bool) fallback.EpochConfig {
-	return fallback.EpochConfig{Epoch: takenOver, RaftEpoch: takenOver - 1, Fresh: fresh, Ceiling: time.Minute}
+	return fallback.EpochConfig{Epoch: takenOver, RaftEpoch: takenOver - 1, GraceDone: fresh, Ceiling: time.Minute}
 }
 
 func newFallbacks(t *testing.T, nodes int, fresh bool) *fallbacks {
@@ -66,7 +66,7 @@ func newFallbacks(t *testing.T, nodes int, fresh bool) *fallbacks {
 		Key: func(shard uint32) string { return fmt.Sprint("shard/", shard) },
 	}
 	r := regime(fresh)
-	r.FreshAt = machine.Now().Add(time.Minute)
+	r.GraceEnd = machine.Now().Add(time.Minute)
 	for i := range nodes {
 		c := testConfig(machine)
 		c.node = fmt.Sprint("n", i+1)

@@ -129,7 +129,7 @@ func (n *Node) serveRegisters() {
 	for n.ctx.Err() == nil {
 		var epoch uint32
 		err := a.until(n.ctx, func(m *authority.Machine, _ clock.Instant) (ok bool) {
-			epoch, ok = m.Serves()
+			epoch, ok = m.FallbackEpoch()
 			return ok
 		})
 		if err == nil {

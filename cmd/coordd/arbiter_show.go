@@ -215,7 +215,7 @@ func (v registersView) writeRoot(w io.Writer) {
 		"group", r.Group.String(),
 		"grace", grace,
 		"may take over", orNone(strings.Join(r.Candidates, ", ")),
-		"longest TTL", fmt.Sprintf("%v, never under %v", r.Ceiling(), r.Params.Floor()),
+		"longest TTL", fmt.Sprintf("%v, never under %v", r.Ceiling(), r.Params.MinGrace()),
 		"authority lease", fmt.Sprintf("%v, for clocks that differ by at most %g%%", r.Params.Lease(), r.Params.MaxClockDrift*100),
 		"shards", fmt.Sprintf("%d of %d bytes each, by %s", r.Params.Shards.Count, r.Params.Shards.Bytes, r.Params.Hash))
 }

@@ -10,7 +10,7 @@ import (
 
 // importing reports whether this node owns the current import in its current term.
 func (m *Machine) importing() bool {
-	root, l := &m.r.root, m.lead
+	root, l := &m.r.root, m.leader
 	return root.Mode == Importing && l != nil && l.group == root.Group && root.Owner == Owner{Node: m.cfg.Name, Term: l.term}
 }
 
@@ -18,48 +18,48 @@ func (m *Machine) importing() bool {
 func (m *Machine) failback(now clock.Instant) Action {
 	root := &m.r.root
 	switch {
-	case m.facts.Epoch == 0 && root.Mode != Fallback:
+	case m.node.Epoch == 0 && root.Mode != Fallback:
 		return nil // an uninitialized table would get the import's epoch without its leases
 	case root.Mode == Fallback:
-		return m.begin(now)
-	case root.Mode != Importing || m.lead == nil || m.lead.group != root.Group || m.lead.since == 0:
+		return m.startFailback(now)
+	case root.Mode != Importing || m.leader == nil || m.leader.group != root.Group || m.leader.readyAt == 0:
 		return nil
 	case m.importing():
-		return m.goOn(now)
-	case m.lead.term > root.Owner.Term && m.cfg.Rules.On(rules.Resume):
-		if m.facts.Epoch == root.Epoch {
-			return m.imported(now)
+		return m.continueImport(now)
+	case m.leader.term > root.Owner.Term && m.cfg.Rules.On(rules.Resume):
+		if m.node.Epoch == root.Epoch {
+			return m.finishImport(now)
 		}
-		return m.import1(now)
+		return m.startImport(now)
 	}
 	return nil
 }
 
 // startFailback applies a pending Pin or Unpin. Otherwise it starts an import, provided that the
 // grace period has ended and the cluster is not pinned.
-func (m *Machine) begin(now clock.Instant) Action {
-	root, l := &m.r.root, m.lead
-	if m.back && root.Pinned {
+func (m *Machine) startFailback(now clock.Instant) Action {
+	root, l := &m.r.root, m.leader
+	if m.wantUnpin && root.Pinned {
 		next := root.clone()
 		next.Pinned = false
-		return m.act(now, forRelease, next)
+		return m.writeAction(now, forUnpin, next)
 	}
-	if m.keep && !root.Pinned {
+	if m.wantPin && !root.Pinned {
 		next := root.clone()
 		next.Pinned = true
-		return m.act(now, forHold, next)
+		return m.writeAction(now, forPin, next)
 	}
-	mine := l != nil && (l.group == root.Group || l.group == m.forms)
-	if !mine || l.since == 0 || m.facts.Epoch == 0 || root.Pinned || !root.GraceDone && m.cfg.Rules.On(rules.FailbackGrace) {
+	eligible := l != nil && (l.group == root.Group || l.group == m.pendingGroup)
+	if !eligible || l.readyAt == 0 || m.node.Epoch == 0 || root.Pinned || !root.GraceDone && m.cfg.Rules.On(rules.FailbackGrace) {
 		return nil
 	}
-	return m.import1(now)
+	return m.startImport(now)
 }
 
 // startImport starts an import in a new epoch, or restarts that of an earlier leader (F1).
-func (m *Machine) import1(now clock.Instant) Action {
-	root, l := &m.r.root, m.lead
-	epoch := max(root.Epoch, m.facts.Epoch) // a recovered log may have a higher epoch
+func (m *Machine) startImport(now clock.Instant) Action {
+	root, l := &m.r.root, m.leader
+	epoch := max(root.Epoch, m.node.Epoch) // a recovered log may have a higher epoch
 	if epoch >= tokens.MaxEpoch {
 		return nil
 	}
@@ -68,57 +68,59 @@ func (m *Machine) import1(now clock.Instant) Action {
 	next.Mode, next.Group, next.GraceDone = Importing, l.group, true
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 	// Include all live nodes, because they may have to take over if this one fails (W6).
-	next.Candidates = slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.facts.Candidates, m.facts.Alive, []string{m.cfg.Name}))))
-	next.changed(m.cfg.Name, Failback, m.facts.Now)
-	return m.act(now, forFailback, next)
+	next.Candidates = slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.node.Candidates, m.node.Alive, []string{m.cfg.Name}))))
+	next.recordTransition(m.cfg.Name, Failback, m.node.Now)
+	return m.writeAction(now, forFailback, next)
 }
 
 // continueImport runs the import (F2). It keeps writing the root register so that a slow import
 // does not cause a takeover.
-func (m *Machine) goOn(now clock.Instant) Action {
-	root, l := &m.r.root, m.lead
+func (m *Machine) continueImport(now clock.Instant) Action {
+	root, l := &m.r.root, m.leader
 	switch {
-	case m.facts.Epoch == root.Epoch:
-		return m.imported(now)
-	case l.import_.due(root.Epoch, now):
-		l.import_ = &task{epoch: root.Epoch, busy: true}
-		l.nextBeat = now.Add(m.lease() / 4)
+	case m.node.Epoch == root.Epoch:
+		return m.finishImport(now)
+	case l.importTask.due(root.Epoch, now):
+		l.importTask = &task{epoch: root.Epoch, busy: true}
+		l.nextHeartbeat = now.Add(m.lease() / 4)
 		return Import{Epoch: root.Epoch, RaftEpoch: root.RaftEpoch}
-	case now.Before(l.nextBeat) || !m.cfg.Rules.On(rules.ImportingBeat):
+	case now.Before(l.nextHeartbeat) || !m.cfg.Rules.On(rules.ImportHeartbeat):
 		return nil
 	}
-	a := m.act(now, forBeat, root.clone())
+	a := m.writeAction(now, forHeartbeat, root.clone())
 	if a != nil {
-		l.nextBeat = now.Add(m.lease() / 4)
+		l.nextHeartbeat = now.Add(m.lease() / 4)
 	}
 	return a
 }
 
 // finishImport switches to Raft mode once the table contains the imported leases (F3).
-func (m *Machine) imported(now clock.Instant) Action {
+func (m *Machine) finishImport(now clock.Instant) Action {
 	next := m.r.root.clone()
 	next.Mode, next.RaftEpoch = Raft, next.Epoch
-	next.Owner = Owner{Node: m.cfg.Name, Term: m.lead.term}
-	if t := m.facts.Candidates; len(t) > 0 {
+	next.Owner = Owner{Node: m.cfg.Name, Term: m.leader.term}
+	if t := m.node.Candidates; len(t) > 0 {
 		next.Candidates = t
 	}
-	if c := m.facts.Ceiling; c > next.Ceiling() {
+	if c := m.node.Ceiling; c > next.Ceiling() {
 		next.CeilingMs = c.Milliseconds()
 	}
-	if len(m.facts.Members) > 0 {
-		next.Members = m.facts.Members
+	if len(m.node.Members) > 0 {
+		next.Members = m.node.Members
 	}
-	next.changed(m.cfg.Name, Imported, m.facts.Now)
-	return m.act(now, forImported, next)
+	next.recordTransition(m.cfg.Name, Imported, m.node.Now)
+	return m.writeAction(now, forImported, next)
 }
 
 // Unpin allows failback if the cluster is pinned now. It does not affect later pins. It reports
 // whether this call started the unpinning.
 func (m *Machine) Unpin() bool {
-	before := m.back
-	m.back, m.keep = m.r.root.Mode == Fallback && m.r.root.Pinned, false
-	return m.back && !before
+	before := m.wantUnpin
+	m.wantUnpin, m.wantPin = m.r.root.Mode == Fallback && m.r.root.Pinned, false
+	return m.wantUnpin && !before
 }
 
 // Pin keeps the cluster in fallback mode until Unpin. It has no effect in other modes.
-func (m *Machine) Pin() { m.keep, m.back = m.r.root.Mode == Fallback && !m.r.root.Pinned, false }
+func (m *Machine) Pin() {
+	m.wantPin, m.wantUnpin = m.r.root.Mode == Fallback && !m.r.root.Pinned, false
+}

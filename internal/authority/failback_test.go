@@ -82,7 +82,7 @@ func TestRelease(t *testing.T) {
 	w.fallbackRoot()
 	w.put(func(r *Root) { r.Pinned = true })
 	b := w.node("b").member()
-	b.facts.Heard = true
+	b.facts.HasLeader = true
 	b.do()
 	b.Unpin()
 	w.pass(time.Second)
@@ -173,7 +173,7 @@ func TestRecoveredEpoch(t *testing.T) {
 
 // While one imports another node takes over only where R rests.
 func TestBeatKeepsImport(t *testing.T) {
-	for _, off := range [][]rules.Rule{nil, {rules.ImportingBeat}} {
+	for _, off := range [][]rules.Rule{nil, {rules.ImportHeartbeat}} {
 		w := newWorld(t)
 		w.fallbackRoot()
 		a, b := w.node("a", off...).leads(2), w.node("b").member()

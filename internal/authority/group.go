@@ -13,87 +13,87 @@ import (
 )
 
 // bootstrap creates the root register. If several nodes try, the CAS picks one (section 7).
-func (m *Machine) birth(now clock.Instant) Action {
-	if m.facts.Adopts != nil && m.lead != nil && m.lead.since != 0 && m.facts.Epoch < tokens.MaxEpoch {
+func (m *Machine) bootstrap(now clock.Instant) Action {
+	if m.node.Adoption != nil && m.leader != nil && m.leader.readyAt != 0 && m.node.Epoch < tokens.MaxEpoch {
 		return m.adopt(now)
 	}
-	if !m.cfg.Cluster.IsZero() || !m.facts.Group.IsZero() {
+	if !m.cfg.Cluster.IsZero() || !m.node.Group.IsZero() {
 		return nil // this node's cluster lost its root register or has not adopted the arbiter yet
 	}
 	root := Root{
 		Cluster: m.cfg.Nonce(), Params: m.cfg.Params, Epoch: 1, Mode: Importing, GraceDone: true, Group: m.cfg.Nonce(),
-		Owner: Owner{Node: m.cfg.Name}, Candidates: []string{m.cfg.Name}, CeilingMs: m.cfg.Params.FloorMs,
+		Owner: Owner{Node: m.cfg.Name}, Candidates: []string{m.cfg.Name}, CeilingMs: m.cfg.Params.MinGraceMs,
 	}
-	root.changed(m.cfg.Name, Bootstrap, m.facts.Now)
-	return m.act(now, forBirth, root)
+	root.recordTransition(m.cfg.Name, Bootstrap, m.node.Now)
+	return m.writeAction(now, forBootstrap, root)
 }
 
 // adopt creates the root register for a running cluster that has committed an adoption (N9).
 func (m *Machine) adopt(now clock.Instant) Action {
 	root := Root{
-		Cluster: m.cfg.Cluster, Params: *m.facts.Adopts, Epoch: m.facts.Epoch + 1, RaftEpoch: m.facts.Epoch + 1, Mode: Raft, GraceDone: true,
-		Group: m.lead.group, Owner: Owner{Node: m.cfg.Name, Term: m.lead.term}, Candidates: m.facts.Candidates, Members: m.facts.Members,
-		CeilingMs: max(m.facts.Adopts.FloorMs, m.facts.Ceiling.Milliseconds()),
+		Cluster: m.cfg.Cluster, Params: *m.node.Adoption, Epoch: m.node.Epoch + 1, RaftEpoch: m.node.Epoch + 1, Mode: Raft, GraceDone: true,
+		Group: m.leader.group, Owner: Owner{Node: m.cfg.Name, Term: m.leader.term}, Candidates: m.node.Candidates, Members: m.node.Members,
+		CeilingMs: max(m.node.Adoption.MinGraceMs, m.node.Ceiling.Milliseconds()),
 	}
-	root.changed(m.cfg.Name, Adopted, m.facts.Now)
-	return m.act(now, forAdoption, root)
+	root.recordTransition(m.cfg.Name, Adopted, m.node.Now)
+	return m.writeAction(now, forAdoption, root)
 }
 
 // reconcileGroup joins the Raft group recorded in the root register, or forms a new one.
-func (m *Machine) move(now clock.Instant) Action {
+func (m *Machine) reconcileGroup(now clock.Instant) Action {
 	root := &m.r.root
-	deserted := m.deserted(now)
-	if m.moving {
+	abandoned := m.groupAbandoned(now)
+	if m.changingGroup {
 		return nil
 	}
-	own := m.facts.Group
+	own := m.node.Group
 	switch {
-	case m.forms == root.Group && own != m.forms && m.born(): // just bootstrapped
-		return m.form(m.forms)
+	case m.pendingGroup == root.Group && own != m.pendingGroup && m.justBootstrapped(): // just bootstrapped
+		return m.formGroup(m.pendingGroup)
 	case own == root.Group:
-		if m.cfg.Rules.On(rules.FormedNamed) {
-			m.forms = leases.ID{} // no longer pending, so a replacement is joined (S60)
+		if m.cfg.Rules.On(rules.PendingGroupCleared) {
+			m.pendingGroup = leases.ID{} // no longer pending, so a replacement is joined (S60)
 		}
-		if deserted {
-			return m.reform()
+		if abandoned {
+			return m.rebootstrap()
 		}
 		return nil
-	case root.Mode == Fallback && own == m.forms && !own.IsZero() && (!m.facts.Heard || m.naming()):
+	case root.Mode == Fallback && own == m.pendingGroup && !own.IsZero() && (!m.node.HasLeader || m.failbackPending()):
 		return nil // wait for failback to record the new group
-	case deserted:
-		return m.reform()
+	case abandoned:
+		return m.rebootstrap()
 	}
-	m.moving = true
+	m.changingGroup = true
 	return JoinGroup{Cluster: root.Cluster, Group: root.Group}
 }
 
 // justBootstrapped reports whether the root register still holds this node's bootstrap write.
-func (m *Machine) born() bool {
+func (m *Machine) justBootstrapped() bool {
 	return m.r.root.Mode == Importing && m.r.root.Owner == Owner{Node: m.cfg.Name} && m.r.root.Epoch == 1
 }
 
 // failbackPending reports whether an unresolved write may still record this node's new group.
-func (m *Machine) naming() bool {
-	return m.mayTakeEffect(func(s *Swap) bool { return s.why == forFailback }) && m.cfg.Rules.On(rules.FormedKept)
+func (m *Machine) failbackPending() bool {
+	return m.mayTakeEffect(func(s *Swap) bool { return s.purpose == forFailback }) && m.cfg.Rules.On(rules.PendingGroupKept)
 }
 
-func (m *Machine) form(group leases.ID) Action {
-	m.moving, m.forms = true, group
+func (m *Machine) formGroup(group leases.ID) Action {
+	m.changingGroup, m.pendingGroup = true, group
 	return FormGroup{Cluster: m.r.root.Cluster, Group: group}
 }
 
 // groupAbandoned reports whether the group has been leaderless long enough for this node to replace
 // it. Live nodes take turns in name order, because the first may not reach the arbiter.
-func (m *Machine) deserted(now clock.Instant) bool {
-	if m.facts.Heard || m.r.root.Mode != Fallback {
-		m.lonely = math.MaxInt64
+func (m *Machine) groupAbandoned(now clock.Instant) bool {
+	if m.node.HasLeader || m.r.root.Mode != Fallback {
+		m.leaderlessSince = math.MaxInt64
 		return false
 	}
-	if m.lonely > now {
-		m.lonely = now
+	if m.leaderlessSince > now {
+		m.leaderlessSince = now
 	}
 	turn := 1
-	for _, name := range m.facts.Alive {
+	for _, name := range m.node.Alive {
 		if name < m.cfg.Name {
 			turn++
 		}
@@ -101,37 +101,37 @@ func (m *Machine) deserted(now clock.Instant) bool {
 	if turn > 1 && !m.cfg.Rules.On(rules.RebootstrapOrder) {
 		return false
 	}
-	return now.Sub(m.lonely) >= time.Duration(turn)*m.cfg.RebootstrapAfter
+	return now.Sub(m.leaderlessSince) >= time.Duration(turn)*m.cfg.RebootstrapAfter
 }
 
 // rebootstrap forms a new group if this node sees a peer or is the only takeover candidate.
-func (m *Machine) reform() Action {
+func (m *Machine) rebootstrap() Action {
 	root := &m.r.root
-	enough := len(m.facts.Alive) >= 2 || len(root.Candidates) == 1 && root.Candidates[0] == m.cfg.Name
+	enough := len(m.node.Alive) >= 2 || len(root.Candidates) == 1 && root.Candidates[0] == m.cfg.Name
 	if !root.GraceDone || root.Pinned || !enough {
 		return nil
 	}
-	return m.form(m.cfg.Nonce())
+	return m.formGroup(m.cfg.Nonce())
 }
 
 // GroupChanged reports the result of a FormGroup or JoinGroup action.
-func (m *Machine) Moved(now clock.Instant, a Action, err error) {
-	m.moving = false
+func (m *Machine) GroupChanged(now clock.Instant, a Action, err error) {
+	m.changingGroup = false
 	if _, ok := a.(FormGroup); ok && err == nil {
-		m.lonely = now
+		m.leaderlessSince = now
 	}
 }
 
 // advertise records this node's address in the root register in fallback mode. No leader does so in
 // that mode, and nodes that lost their data need the addresses to find each other.
-func (m *Machine) enlist(now clock.Instant) Action {
-	root, self := &m.r.root, m.facts.Self
+func (m *Machine) advertise(now clock.Instant) Action {
+	root, self := &m.r.root, m.node.Self
 	i := slices.IndexFunc(root.Members, func(o Member) bool { return o.Name == m.cfg.Name })
 	if root.Mode != Fallback && m.cfg.Rules.On(rules.OwnerWrites) || self.Address == "" || i >= 0 && root.Members[i] == self {
 		return nil
 	}
 	if i < 0 && len(root.Members) >= maxMembers { // replace a disconnected member
-		i = slices.IndexFunc(root.Members, func(o Member) bool { return !slices.Contains(m.facts.Alive, o.Name) })
+		i = slices.IndexFunc(root.Members, func(o Member) bool { return !slices.Contains(m.node.Alive, o.Name) })
 		if i < 0 {
 			return nil
 		}
@@ -143,5 +143,5 @@ func (m *Machine) enlist(now clock.Instant) Action {
 		next.Members = append(next.Members, self)
 	}
 	slices.SortFunc(next.Members, func(a, b Member) int { return strings.Compare(a.Name, b.Name) })
-	return m.act(now, forMember, next)
+	return m.writeAction(now, forMember, next)
 }

@@ -32,13 +32,13 @@ func TestBirth(t *testing.T) {
 		t.Errorf("got %+v and %+v, want those of %+v", form, join, r)
 	}
 	b.facts = NodeState{Alive: []string{"b"}, Group: r.Group, Leading: true, Term: 2, Ready: true, Epoch: 1, Candidates: []string{"b"}}
-	b.Moved(w.now, form, nil)
+	b.GroupChanged(w.now, form, nil)
 	b.do()
 	w.wantMode(Raft, 1)
 	if b.left() != window {
 		t.Errorf("got a window of %v, want %v", b.left(), window)
 	}
-	a.Moved(w.now, join, errors.New("nobody there"))
+	a.GroupChanged(w.now, join, errors.New("nobody there"))
 	w.pass(lease)
 	find[JoinGroup](t, a.do())
 }
@@ -58,11 +58,11 @@ func TestBirthReadBeforeAnswered(t *testing.T) {
 	a.swap = unanswered
 	a.do()
 	w.pass(lease / 10)
-	todo := a.do()
+	actions := a.do()
 	a.Swapped(a.swaps[0], w.now, nil)
-	todo = append(todo, a.do()...)
-	none[JoinGroup](t, todo)
-	find[FormGroup](t, todo)
+	actions = append(actions, a.do()...)
+	none[JoinGroup](t, actions)
+	find[FormGroup](t, actions)
 }
 
 // A node that belongs to a cluster brings no other forth where R is gone.
@@ -89,7 +89,7 @@ func TestBirthDies(t *testing.T) {
 	b.facts.Alive = []string{"b", "c"}
 	for w.now < start.Add(2*lease) {
 		for _, a := range b.do() {
-			b.Moved(w.now, a, errCut)
+			b.GroupChanged(w.now, a, errCut)
 		}
 		w.now = b.wake
 	}
@@ -99,7 +99,7 @@ func TestBirthDies(t *testing.T) {
 			if f, ok := a.(FormGroup); ok && f.Group != w.root().Group {
 				return
 			}
-			b.Moved(w.now, a, errCut)
+			b.GroupChanged(w.now, a, errCut)
 		}
 		w.now = b.wake
 	}
@@ -115,7 +115,7 @@ func TestReform(t *testing.T) {
 		want  time.Duration // 0: never
 	}{
 		{"all is well", func(*world, *node) {}, reform},
-		{"a leader is heard", func(_ *world, n *node) { n.facts.Heard = true }, 0},
+		{"a leader is heard", func(_ *world, n *node) { n.facts.HasLeader = true }, 0},
 		{"a smaller one is there", func(_ *world, n *node) { n.facts.Alive = []string{"a", "b", "c"} }, 2 * reform},
 		{"two smaller ones are there", func(_ *world, n *node) { n.facts.Alive = []string{"A", "a", "b", "c"} }, 3 * reform},
 		{"nobody is there", func(_ *world, n *node) { n.facts.Alive = []string{"b"} }, 0},
@@ -157,7 +157,7 @@ func TestReformPatience(t *testing.T) {
 	b.facts.Alive = []string{"b", "c"}
 	heard := start.Add(reform - lease)
 	for w.now < heard.Add(reform) {
-		b.facts.Heard = w.now >= heard && w.now < heard.Add(lease/5)
+		b.facts.HasLeader = w.now >= heard && w.now < heard.Add(lease/5)
 		none[FormGroup](t, b.do())
 		w.now = b.wake
 	}
@@ -188,7 +188,7 @@ func TestReformed(t *testing.T) {
 	for _, n := range []*node{b, c} {
 		n.facts.Group, n.facts.Leading, n.facts.Term, n.facts.Ready, n.facts.Epoch = forms[n].Group, true, 1, true, 4
 		n.facts.Candidates = []string{n.cfg.Name}
-		n.Moved(w.now, forms[n], nil)
+		n.GroupChanged(w.now, forms[n], nil)
 	}
 	w.pass(lease)
 	find[Import](t, c.do())
@@ -204,23 +204,23 @@ func TestReformed(t *testing.T) {
 // Who has formed the group that R named, and finds another one deserted there, takes part in that
 // one, and then forms the next (S60).
 func TestFormedNamed(t *testing.T) {
-	for _, off := range [][]rules.Rule{nil, {rules.FormedNamed}} {
+	for _, off := range [][]rules.Rule{nil, {rules.PendingGroupCleared}} {
 		w := newWorld(t)
 		a := w.node("a", off...)
 		form := find[FormGroup](t, a.do())
 		a.facts = NodeState{Alive: []string{"a", "b"}, Group: form.Group, Epoch: 1}
-		a.Moved(w.now, form, nil)
+		a.GroupChanged(w.now, form, nil)
 		a.do()
 		w.put(func(r *Root) { r.Epoch, r.Mode, r.Group = 4, Fallback, otherGroup })
 		w.pass(lease)
-		if todo := a.do(); off != nil {
-			none[JoinGroup](t, todo)
+		if actions := a.do(); off != nil {
+			none[JoinGroup](t, actions)
 			continue
-		} else if join := find[JoinGroup](t, todo); join.Group != otherGroup {
+		} else if join := find[JoinGroup](t, actions); join.Group != otherGroup {
 			t.Errorf("got %+v, want it to join the group that R names", join)
 		} else {
 			a.facts.Group = otherGroup
-			a.Moved(w.now, join, nil)
+			a.GroupChanged(w.now, join, nil)
 		}
 		a.do()
 		w.pass(reform)
@@ -231,7 +231,7 @@ func TestFormedNamed(t *testing.T) {
 // Who has formed a group stays in it, though a leader of R's is heard, until it is known what
 // became of the F1 that names it (S61).
 func TestFormedKept(t *testing.T) {
-	for _, off := range [][]rules.Rule{nil, {rules.FormedKept}} {
+	for _, off := range [][]rules.Rule{nil, {rules.PendingGroupKept}} {
 		w := newWorld(t)
 		w.fallbackRoot()
 		b := w.node("b", off...).member()
@@ -241,13 +241,13 @@ func TestFormedKept(t *testing.T) {
 		form := find[FormGroup](t, b.do())
 		b.facts.Group, b.facts.Leading, b.facts.Term, b.facts.Ready, b.facts.Epoch = form.Group, true, 1, true, 4
 		b.facts.Candidates, b.swap = []string{"b"}, hang
-		b.Moved(w.now, form, nil)
+		b.GroupChanged(w.now, form, nil)
 		none[JoinGroup](t, b.do())
 		if len(b.swaps) != 1 {
 			t.Fatalf("got %d writes, want F1", len(b.swaps))
 		}
 		f1 := b.swaps[0]
-		b.facts.Heard = true
+		b.facts.HasLeader = true
 		if off != nil {
 			find[JoinGroup](t, b.do())
 			continue

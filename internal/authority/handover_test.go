@@ -29,8 +29,8 @@ func (w *world) handing() *handing {
 func until[A Action](n *node) A {
 	n.t.Helper()
 	for range 100 {
-		todo := n.do()
-		for _, a := range todo {
+		actions := n.do()
+		for _, a := range actions {
 			if a, ok := a.(A); ok {
 				return a
 			}
@@ -237,9 +237,9 @@ func TestHandOverReadBeforeAnswered(t *testing.T) {
 	a.do()
 	a.swap = nil
 	w.pass(lease / 10)
-	todo := a.do()
+	actions := a.do()
 	a.Swapped(a.swaps[len(a.swaps)-1], w.now, nil)
-	a.Done(w.now, find[Install](t, append(todo, a.do()...)), nil)
+	a.Done(w.now, find[Install](t, append(actions, a.do()...)), nil)
 	a.do()
 	if r := w.wantMode(Fallback, 4); !r.GraceDone || a.called != 1 || a.err != nil {
 		t.Errorf("got grace done %v, done %d times, %v, want no grace, once without error", r.GraceDone, a.called, a.err)

@@ -23,7 +23,7 @@ func TestCede(t *testing.T) {
 				a.Promised(w.now, action.Promise, "b", false, true)
 				a.Promised(w.now, action.Promise, "c", true, false)
 			case TransferLeadership:
-				ceded, reaching = append(ceded, w.now.Sub(start)), action.Reaching
+				ceded, reaching = append(ceded, w.now.Sub(start)), action.Targets
 			}
 		}
 	}
@@ -91,12 +91,12 @@ func TestRaise(t *testing.T) {
 	}
 	a.facts.Raise, a.facts.Bump = 500, true
 	w.pass(time.Second)
-	if a.Began(500) {
+	if a.ReachedEpoch(500) {
 		t.Error("got that epoch 500 has begun before anything was written")
 	}
 	raise := find[RaiseEpoch](t, a.do())
-	if raise.Epoch != 500 || a.Began(500) {
-		t.Errorf("got epoch %d, begun %v, want 500, not yet in the table", raise.Epoch, a.Began(500))
+	if raise.Epoch != 500 || a.ReachedEpoch(500) {
+		t.Errorf("got epoch %d, begun %v, want 500, not yet in the table", raise.Epoch, a.ReachedEpoch(500))
 	}
 	r := w.wantMode(Raft, 500)
 	if last := r.History[len(r.History)-1]; r.RaftEpoch != 500 || last.Reason != Raised || last.Epoch != 500 {
@@ -109,8 +109,8 @@ func TestRaise(t *testing.T) {
 	a.facts.Epoch, a.facts.Bump = 500, false
 	a.Done(w.now, raise, nil)
 	none[RaiseEpoch](t, a.do())
-	if !a.Began(500) || a.Began(501) || len(a.swaps) > writes+1 {
-		t.Errorf("got begun %v and %v, %d writes, want the one epoch, and one more write as its owner at most", a.Began(500), a.Began(501), len(a.swaps)-writes)
+	if !a.ReachedEpoch(500) || a.ReachedEpoch(501) || len(a.swaps) > writes+1 {
+		t.Errorf("got begun %v and %v, %d writes, want the one epoch, and one more write as its owner at most", a.ReachedEpoch(500), a.ReachedEpoch(501), len(a.swaps)-writes)
 	}
 	// The takeover after it begins the next one, and its shards know what is stale.
 	b := w.node("b").member()

@@ -28,35 +28,35 @@ type Config struct {
 // actions and reports their results. A Machine is not safe for concurrent use. The driver's lock is
 // also what keeps a promise from racing with a takeover (W1).
 type Machine struct {
-	cfg   Config
-	facts NodeState
+	cfg  Config
+	node NodeState
 
-	r       register
-	known   bool // the root register has been read
-	refused error
-	first   arbiter.Version // first version read since startup (S3)
+	r            register
+	known        bool // the root register has been read
+	rootErr      error
+	firstVersion arbiter.Version // first version read since startup (S3)
 	// The interval in which the root register is known to be unchanged: from the end of the first
 	// read of this version to the start of the latest (T2).
-	restFrom, restTo clock.Instant
-	epochFrom        clock.Instant // end of the first read of the current epoch
-	answered         clock.Instant // last response from the arbiter
+	unchangedFrom, unchangedTo clock.Instant
+	epochFrom                  clock.Instant // end of the first read of the current epoch
+	lastResponse               clock.Instant // last response from the arbiter
 
-	reading  bool
-	asked    clock.Instant // start of the latest read
-	nextRead clock.Instant
-	flight   *Swap
-	nextTry  clock.Instant // earliest retry of a failed write
-	lost     []*Swap       // writes whose responses were lost
-	pledged  clock.Instant // no takeover before this time
+	reading       bool
+	readStart     clock.Instant // start of the latest read
+	nextRead      clock.Instant
+	inflight      *Swap
+	nextTry       clock.Instant // earliest retry of a failed write
+	unresolved    []*Swap       // writes whose responses were lost
+	promisedUntil clock.Instant // no takeover before this time
 
-	lead   *lead  // nil unless this node is the leader
-	hand   *hand  // nil unless a handover is in progress
-	force  *force // nil unless an operator is forcing a takeover
-	back   bool
-	keep   bool
-	lonely clock.Instant
-	forms  leases.ID // formed by this node but not yet in the root register
-	moving bool      // a FormGroup or JoinGroup is in progress
+	leader          *leaderState  // nil unless this node is the leader
+	handover        *handover     // nil unless a handover is in progress
+	force           *forceRequest // nil unless an operator is forcing a takeover
+	wantUnpin       bool
+	wantPin         bool
+	leaderlessSince clock.Instant
+	pendingGroup    leases.ID // formed by this node but not yet in the root register
+	changingGroup   bool      // a FormGroup or JoinGroup is in progress
 }
 
 // NodeState is the node's current state, which the driver passes to each call of Next.
@@ -67,23 +67,23 @@ type NodeState struct {
 	Term       uint64    // current Raft term
 	Ready      bool      // leader only: the table has applied an entry of Term
 	Epoch      uint32    // epoch of the node's lease table
-	Heard      bool      // this node or a live peer sees a leader of the root register's group
+	HasLeader  bool      // this node or a live peer sees a leader of the root register's group
 	Alive      []string  // names of the connected nodes, including this one
-	Alone      bool      // leader only: there is no other voter
+	SoleVoter  bool      // leader only: there is no other voter
 	Candidates []string  // leader only: voters, including those being added or removed; sorted
 	Members    []Member  // leader only: all known members, sorted by name
 	// Ceiling is the TTL ceiling that the leader wants, or 0 for no change. It may drop only when
 	// no lease with a longer TTL is held, in flight or still being accepted (W5).
-	Ceiling time.Duration
-	Adopts  *Params   // leader only: set if an adoption is committed but not yet in the arbiter
-	Bump    bool      // leader only: half of the epoch's tokens are used
-	Raise   uint32    // leader only: epoch requested by an operator, up to tokens.MaxEpoch, or 0
-	Now     time.Time // wall time, used only for the history
+	Ceiling  time.Duration
+	Adoption *Params   // leader only: set if an adoption is committed but not yet in the arbiter
+	Bump     bool      // leader only: half of the epoch's tokens are used
+	Raise    uint32    // leader only: epoch requested by an operator, up to tokens.MaxEpoch, or 0
+	Now      time.Time // wall time, used only for the history
 }
 
 // New returns a Machine for a node that has just started.
 func New(cfg Config) *Machine {
-	return &Machine{cfg: cfg, lonely: math.MaxInt64}
+	return &Machine{cfg: cfg, leaderlessSince: math.MaxInt64}
 }
 
 // Action is work for the driver: Load, *Swap, RequestPromises, TransferLeadership, Import,
@@ -95,12 +95,12 @@ type Load struct{}
 
 // Swap writes the root register by CAS. Report the result to Swapped.
 type Swap struct {
-	From  arbiter.Version
-	Write arbiter.Write
-	root  Root
-	why   writing
-	sent  clock.Instant
-	term  uint64 // 0 unless sent by a leader
+	From    arbiter.Version
+	Write   arbiter.Write
+	root    Root
+	purpose writePurpose
+	sent    clock.Instant
+	term    uint64 // 0 unless sent by a leader
 }
 
 // RequestPromises requests a promise from each named node. Report each response to Promised.
@@ -111,7 +111,7 @@ type RequestPromises struct {
 
 // TransferLeadership transfers leadership to one of the listed nodes, which can reach the arbiter.
 // If none is a voter, the driver does nothing (V2).
-type TransferLeadership struct{ Reaching []string }
+type TransferLeadership struct{ Targets []string }
 
 // Import seals every shard at Epoch and appends the current leases to the Raft log (F2). Report the
 // result to Done.
@@ -145,14 +145,14 @@ func (FormGroup) action()          {}
 func (JoinGroup) action()          {}
 
 // Next returns the actions to perform now and the latest time to call Next again.
-func (m *Machine) Next(now clock.Instant, f NodeState) (todo []Action, wake clock.Instant) {
-	m.facts = f
-	m.force = m.force.at(now)
-	m.follow(now)
+func (m *Machine) Next(now clock.Instant, f NodeState) (actions []Action, wake clock.Instant) {
+	m.node = f
+	m.force = m.force.unlessExpired(now)
+	m.trackLeadership(now)
 	for a := m.step(now); a != nil; a = m.step(now) {
-		todo = append(todo, a)
+		actions = append(actions, a)
 	}
-	return todo, m.wake(now)
+	return actions, m.wake(now)
 }
 
 // step returns the next action, or nil. It marks the action as started so that it is returned once.
@@ -160,14 +160,14 @@ func (m *Machine) step(now clock.Instant) Action {
 	if a := m.read(now); a != nil {
 		return a
 	}
-	if !m.known || m.refused != nil {
+	if !m.known || m.rootErr != nil {
 		return nil
 	}
 	if m.r.version == 0 {
-		return m.birth(now)
+		return m.bootstrap(now)
 	}
-	for _, part := range []func(clock.Instant) Action{m.move, m.serve, m.failback, m.handOver, m.endGrace, m.takeOver, m.enlist} {
-		if a := part(now); a != nil {
+	for _, step := range []func(clock.Instant) Action{m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.endGrace, m.takeOver, m.advertise} {
+		if a := step(now); a != nil {
 			return a
 		}
 	}
@@ -185,7 +185,7 @@ func (m *Machine) lease() time.Duration {
 // wake returns when to call Next if no event arrives first.
 func (m *Machine) wake(now clock.Instant) clock.Instant {
 	at := now.Add(m.lease() / 10)
-	for _, t := range append(m.leadWake(), m.nextRead, m.nextTry, m.restFrom.Add(leases.AddDrift(m.lease())), m.graceEnd(), m.pledged) {
+	for _, t := range append(m.leaderDeadlines(), m.nextRead, m.nextTry, m.unchangedFrom.Add(leases.AddDrift(m.lease())), m.graceEnd(), m.promisedUntil) {
 		if now.Before(t) && t.Before(at) {
 			at = t
 		}
@@ -196,15 +196,15 @@ func (m *Machine) wake(now clock.Instant) clock.Instant {
 // read polls the root register ten times per authority lease, and once when a takeover is due.
 func (m *Machine) read(now clock.Instant) Action {
 	due := m.nextRead
-	if m.known && m.mayTake(now) {
-		if rested := m.restFrom.Add(leases.AddDrift(m.lease())); m.asked.Before(rested) && rested < due {
-			due = rested // if this read fails, regular polling resumes
+	if m.known && m.mayTakeOver(now) {
+		if takeoverAt := m.unchangedFrom.Add(leases.AddDrift(m.lease())); m.readStart.Before(takeoverAt) && takeoverAt < due {
+			due = takeoverAt // if this read fails, regular polling resumes
 		}
 	}
 	if m.reading || now.Before(due) {
 		return nil
 	}
-	m.reading, m.asked = true, now
+	m.reading, m.readStart = true, now
 	return Load{}
 }
 
@@ -215,47 +215,47 @@ func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err erro
 	if err != nil {
 		return
 	}
-	m.learn(sent, now, reg)
+	m.observe(sent, now, reg)
 }
 
 // observe processes the register returned by a read or failed CAS that started at sent.
-func (m *Machine) learn(sent, now clock.Instant, reg arbiter.Register) {
-	m.answered = now
-	m.force = m.force.after(sent, reg.Version)
+func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
+	m.lastResponse = now
+	m.force = m.force.unlessWritten(sent, reg.Version)
 	if m.known && reg.Version < m.r.version {
-		if sent >= m.restFrom { // sent after a later version was seen
-			m.refused = fmt.Errorf("%w: it was rolled back to version %d from version %d", ErrForeign, reg.Version, m.r.version)
+		if sent >= m.unchangedFrom { // sent after a later version was seen
+			m.rootErr = fmt.Errorf("%w: it was rolled back to version %d from version %d", ErrForeign, reg.Version, m.r.version)
 		}
 		return // an older request's response is merely stale
 	}
 	if reg.Version == m.r.version && m.known {
-		m.refused = nil // the rejected version no longer exists
-		if m.restTo < sent {
-			m.restTo = sent
+		m.rootErr = nil // the rejected version no longer exists
+		if m.unchangedTo < sent {
+			m.unchangedTo = sent
 		}
 		m.resolve(reg, now)
 		return
 	}
 	if !m.known {
-		m.known, m.first = true, reg.Version
+		m.known, m.firstVersion = true, reg.Version
 	}
 	root := m.r.root
-	m.refused = nil
+	m.rootErr = nil
 	if reg.Version > 0 && (m.r.data == nil || !bytes.Equal(reg.Data, m.r.data)) { // often unchanged
 		var err error
 		if root, err = DecodeRoot(reg.Data); err == nil {
-			err = m.belongs(root)
+			err = m.checkCluster(root)
 		}
 		if err != nil {
-			m.refused = err
+			m.rootErr = err
 			return
 		}
 	}
-	m.hold(now, register{reg.Version, root, reg.Data})
+	m.setRegister(now, register{reg.Version, root, reg.Data})
 	m.resolve(reg, now)
 }
 
-func (m *Machine) belongs(root Root) error {
+func (m *Machine) checkCluster(root Root) error {
 	if !m.cfg.Cluster.IsZero() && root.Cluster != m.cfg.Cluster {
 		return fmt.Errorf("%w: it has cluster ID %v, but this node has %v; check the cluster name and arbiter table, or use an empty data directory to join that cluster",
 			ErrForeign, root.Cluster, m.cfg.Cluster)
@@ -264,61 +264,61 @@ func (m *Machine) belongs(root Root) error {
 }
 
 // setRegister records r as the latest known state of the root register.
-func (m *Machine) hold(now clock.Instant, r register) {
+func (m *Machine) setRegister(now clock.Instant, r register) {
 	if r.root.Epoch != m.r.root.Epoch {
 		m.epochFrom = now
 	}
 	m.r = r
-	m.restFrom, m.restTo = now, now
+	m.unchangedFrom, m.unchangedTo = now, now
 	if r.version > 0 {
 		m.cfg.Cluster = r.root.Cluster
 	}
-	m.back = m.back && r.root.Mode == Fallback && r.root.Pinned
-	m.keep = m.keep && r.root.Mode == Fallback && !r.root.Pinned
-	m.heed()
+	m.wantUnpin = m.wantUnpin && r.root.Mode == Fallback && r.root.Pinned
+	m.wantPin = m.wantPin && r.root.Mode == Fallback && !r.root.Pinned
+	m.dropStaleWindow()
 }
 
 // writePurpose is the reason for a write of the root register.
-type writing uint8
+type writePurpose uint8
 
 const (
-	forBirth    writing = iota
-	forAdoption         // add an arbiter to a running cluster (N9)
+	forBootstrap writePurpose = iota
+	forAdoption               // add an arbiter to a running cluster (N9)
 	forWindow
 	forTakeover // enter fallback mode (T3)
-	forHandOver // enter fallback mode as the leader
+	forHandover // enter fallback mode as the leader
 	forGrace    // end the grace period
-	forRelease
-	forHold
-	forFailback // start an import (F1)
-	forBeat     // show that an import is still running
-	forImported // finish an import (F3)
-	forMember   // advertise this node's address
+	forUnpin
+	forPin
+	forFailback  // start an import (F1)
+	forHeartbeat // show that an import is still running
+	forImported  // finish an import (F3)
+	forMember    // advertise this node's address
 )
 
-func (w writing) takes() bool { return w == forTakeover || w == forHandOver }
+func (w writePurpose) entersFallback() bool { return w == forTakeover || w == forHandover }
 
 // needsNonce reports whether the node can continue only after it identifies the write as its own.
-func (w writing) needsNonce() bool { return w == forBirth || w == forHandOver }
+func (w writePurpose) needsNonce() bool { return w == forBootstrap || w == forHandover }
 
 // write starts a write of the root register. It returns nil during another write or a backoff.
-func (m *Machine) write(now clock.Instant, why writing, root Root) *Swap {
-	if m.flight != nil || now.Before(m.nextTry) {
+func (m *Machine) write(now clock.Instant, purpose writePurpose, root Root) *Swap {
+	if m.inflight != nil || now.Before(m.nextTry) {
 		return nil
 	}
-	m.flight = &Swap{
-		From: m.r.version, root: root, why: why, sent: now,
+	m.inflight = &Swap{
+		From: m.r.version, root: root, purpose: purpose, sent: now,
 		Write: arbiter.Write{Nonce: m.cfg.Nonce(), Data: root.Encode(), By: m.cfg.Name},
 	}
-	if m.lead != nil {
-		m.flight.term = m.lead.term
+	if m.leader != nil {
+		m.inflight.term = m.leader.term
 	}
-	return m.flight
+	return m.inflight
 }
 
 // writeAction wraps write so that a nil *Swap becomes a nil Action.
-func (m *Machine) act(now clock.Instant, why writing, root Root) Action {
-	if s := m.write(now, why, root); s != nil {
+func (m *Machine) writeAction(now clock.Instant, purpose writePurpose, root Root) Action {
+	if s := m.write(now, purpose, root); s != nil {
 		return s
 	}
 	return nil
@@ -326,52 +326,52 @@ func (m *Machine) act(now clock.Instant, why writing, root Root) Action {
 
 // Swapped reports the result of a Swap.
 func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
-	if m.flight != s {
+	if m.inflight != s {
 		return // already resolved by a read, or issued by a Machine that this one replaced
 	}
 	var conflict *arbiter.ConflictError
 	var unknown *arbiter.UnknownError
 	switch {
 	case err == nil:
-		m.flight = nil
-		m.answered = now
-		m.done(s, now)
+		m.inflight = nil
+		m.lastResponse = now
+		m.writeSucceeded(s, now)
 		return
 	case errors.As(err, &conflict):
-		m.flight = nil
-		m.learn(s.sent, now, conflict.Found)
+		m.inflight = nil
+		m.observe(s.sent, now, conflict.Found)
 	case errors.As(err, &unknown) && unknown.Found.Version > s.From+1:
-		m.flight = nil // the outcome is unknown, but the write can no longer take effect
-		m.learn(s.sent, now, unknown.Found)
+		m.inflight = nil // the outcome is unknown, but the write can no longer take effect
+		m.observe(s.sent, now, unknown.Found)
 	case errors.Is(err, arbiter.ErrUnknown):
 		// The write can take effect at any time until the register's version changes.
-		m.flight = nil
-		m.lose(s)
+		m.inflight = nil
+		m.addUnresolved(s)
 		m.nextRead, m.nextTry = now, now.Add(m.lease()/20)
 	default:
-		m.flight = nil
+		m.inflight = nil
 		m.nextTry = now.Add(m.lease() / 10)
 	}
-	if s.why == forHandOver {
-		m.handFailed()
+	if s.purpose == forHandover {
+		m.handoverWriteFailed()
 	}
 }
 
 // addUnresolved remembers a write whose response was lost. To limit memory use it keeps only the
 // latest write per purpose and TTL ceiling (W5). If an earlier one takes effect, the machine
 // continues from the register's contents. Writes that need their nonce are all kept.
-func (m *Machine) lose(s *Swap) {
-	if !s.why.needsNonce() {
-		m.lost = slices.DeleteFunc(m.lost, func(o *Swap) bool {
-			return o.why == s.why && o.From == s.From && o.root.CeilingMs == s.root.CeilingMs
+func (m *Machine) addUnresolved(s *Swap) {
+	if !s.purpose.needsNonce() {
+		m.unresolved = slices.DeleteFunc(m.unresolved, func(o *Swap) bool {
+			return o.purpose == s.purpose && o.From == s.From && o.root.CeilingMs == s.root.CeilingMs
 		})
 	}
-	m.lost = append(m.lost, s)
+	m.unresolved = append(m.unresolved, s)
 }
 
 // pendingTakeover returns the base version of this node's unresolved takeover or handover, or 0.
-func (m *Machine) doubt() arbiter.Version {
-	if m.mayTakeEffect(func(s *Swap) bool { return s.why.takes() }) {
+func (m *Machine) pendingTakeover() arbiter.Version {
+	if m.mayTakeEffect(func(s *Swap) bool { return s.purpose.entersFallback() }) {
 		return m.r.version
 	}
 	return 0
@@ -379,40 +379,40 @@ func (m *Machine) doubt() arbiter.Version {
 
 // mayTakeEffect reports whether a matching write is based on the latest known version, so that its
 // CAS can still succeed.
-func (m *Machine) mayTakeEffect(which func(*Swap) bool) bool {
-	may := func(s *Swap) bool { return s.From == m.r.version && which(s) }
-	return m.flight != nil && may(m.flight) || slices.ContainsFunc(m.lost, may)
+func (m *Machine) mayTakeEffect(match func(*Swap) bool) bool {
+	may := func(s *Swap) bool { return s.From == m.r.version && match(s) }
+	return m.inflight != nil && may(m.inflight) || slices.ContainsFunc(m.unresolved, may)
 }
 
 // resolve checks whether reg holds one of this node's unacknowledged writes.
 func (m *Machine) resolve(reg arbiter.Register, now clock.Instant) {
-	if s := m.flight; s != nil && s.why.needsNonce() && reg.Version == s.From+1 && reg.Nonce == s.Write.Nonce {
-		m.flight = nil // otherwise it would look like another node's write until the response
-		m.lose(s)
+	if s := m.inflight; s != nil && s.purpose.needsNonce() && reg.Version == s.From+1 && reg.Nonce == s.Write.Nonce {
+		m.inflight = nil // otherwise it would look like another node's write until the response
+		m.addUnresolved(s)
 	}
-	for _, s := range m.lost {
-		if reg.Version == s.From+1 && reg.Nonce == s.Write.Nonce && (m.cfg.Rules.On(rules.Recognise) || s.why == forBirth) {
-			m.done(s, now)
+	for _, s := range m.unresolved {
+		if reg.Version == s.From+1 && reg.Nonce == s.Write.Nonce && (m.cfg.Rules.On(rules.RecognizeWrite) || s.purpose == forBootstrap) {
+			m.writeSucceeded(s, now)
 		}
 	}
-	m.lost = slices.DeleteFunc(m.lost, func(s *Swap) bool { return reg.Version > s.From })
+	m.unresolved = slices.DeleteFunc(m.unresolved, func(s *Swap) bool { return reg.Version > s.From })
 }
 
-func (m *Machine) done(s *Swap, now clock.Instant) {
+func (m *Machine) writeSucceeded(s *Swap, now clock.Instant) {
 	if s.From+1 > m.r.version {
-		m.hold(now, register{s.From + 1, s.root, s.Write.Data})
+		m.setRegister(now, register{s.From + 1, s.root, s.Write.Data})
 	}
-	switch s.why {
-	case forBirth:
-		m.forms = s.root.Group
+	switch s.purpose {
+	case forBootstrap:
+		m.pendingGroup = s.root.Group
 	case forWindow, forImported:
-		m.wrote(s, now)
+		m.windowWritten(s, now)
 	case forTakeover:
 		m.force = nil
-	case forHandOver:
-		m.handed()
-	case forRelease:
-		m.back = false
+	case forHandover:
+		m.handoverWritten()
+	case forUnpin:
+		m.wantUnpin = false
 	}
 }
 
@@ -427,15 +427,15 @@ func (m *Machine) Version() arbiter.Version { return m.r.version }
 
 // Err returns an error matching ErrForeign or leases.ErrUnreadable while this node cannot use the
 // root register. In that state the machine only reads.
-func (m *Machine) Err() error { return m.refused }
+func (m *Machine) Err() error { return m.rootErr }
 
 // ArbiterReachable reports whether the arbiter responded within half an authority lease.
-func (m *Machine) Reaches(now clock.Instant) bool {
-	return m.known && now.Sub(m.answered) <= m.lease()/2
+func (m *Machine) ArbiterReachable(now clock.Instant) bool {
+	return m.known && now.Sub(m.lastResponse) <= m.lease()/2
 }
 
 // FallbackEpoch returns the current epoch and whether the cluster is in fallback mode.
-func (m *Machine) Serves() (epoch uint32, ok bool) {
+func (m *Machine) FallbackEpoch() (epoch uint32, ok bool) {
 	return m.r.root.Epoch, m.known && m.r.version > 0 && m.r.root.Mode == Fallback
 }
 
@@ -464,17 +464,17 @@ func (m *Machine) endGrace(now clock.Instant) Action {
 	}
 	next := m.r.root.clone()
 	next.GraceDone = true
-	return m.act(now, forGrace, next)
+	return m.writeAction(now, forGrace, next)
 }
 
 // Ceiling returns the longest TTL that may be granted. It allows for unresolved writes that would
 // lower the TTL ceiling (W5).
 func (m *Machine) Ceiling() time.Duration {
 	c := m.r.root.Ceiling()
-	if f := m.flight; f != nil && f.From == m.r.version {
+	if f := m.inflight; f != nil && f.From == m.r.version {
 		c = min(c, f.root.Ceiling())
 	}
-	for _, s := range m.lost {
+	for _, s := range m.unresolved {
 		if s.From == m.r.version {
 			c = min(c, s.root.Ceiling())
 		}

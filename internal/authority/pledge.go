@@ -22,19 +22,19 @@ func (m *Machine) Promise(now clock.Instant, p Promise, follows bool) bool {
 	on := m.cfg.Rules.On
 	root := &m.r.root
 	switch {
-	case !m.known || m.refused != nil || m.r.version == 0 || p.Cluster != root.Cluster:
+	case !m.known || m.rootErr != nil || m.r.version == 0 || p.Cluster != root.Cluster:
 		return false
 	case !follows && on(rules.PromiseTerm):
 		return false
-	case (root.Mode != Raft || root.Group != p.Group || root.Epoch > p.Epoch) && on(rules.PromiseAware):
+	case (root.Mode != Raft || root.Group != p.Group || root.Epoch > p.Epoch) && on(rules.PromiseRootMatches):
 		return false
-	case on(rules.PromisePendingTakeover) && m.doubt() != 0 && m.doubt() >= p.Seq:
+	case on(rules.PromisePendingTakeover) && m.pendingTakeover() != 0 && m.pendingTakeover() >= p.Seq:
 		return false
-	case p.Seq <= m.first && on(rules.PromiseFirstRead):
+	case p.Seq <= m.firstVersion && on(rules.PromiseFirstRead):
 		return false
 	}
-	if until := now.Add(leases.AddDrift(m.lease())); m.pledged < until {
-		m.pledged = until
+	if until := now.Add(leases.AddDrift(m.lease())); m.promisedUntil < until {
+		m.promisedUntil = until
 	}
 	return true
 }

@@ -18,9 +18,9 @@ func TestPledge(t *testing.T) {
 	}{
 		{"all is well", 0, func(*node, *Promise) {}, true, true},
 		{"another leader", rules.PromiseTerm, func(*node, *Promise) {}, false, false},
-		{"another mode", rules.PromiseAware, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Mode = Importing }); n.look() }, true, false},
-		{"another group", rules.PromiseAware, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Group = otherGroup }); n.look() }, true, false},
-		{"a higher epoch", rules.PromiseAware, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Epoch = 4 }); n.look() }, true, false},
+		{"another mode", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Mode = Importing }); n.look() }, true, false},
+		{"another group", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Group = otherGroup }); n.look() }, true, false},
+		{"a higher epoch", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Epoch = 4 }); n.look() }, true, false},
 		{"an epoch that it has not heard of", 0, func(_ *node, p *Promise) { p.Epoch = 4 }, true, true},
 		{"as old as its first read", rules.PromiseFirstRead, func(_ *node, p *Promise) { p.Seq = 7 }, true, false},
 		{"own takeover under way", rules.PromisePendingTakeover, func(n *node, _ *Promise) { n.takesOver(hang) }, true, false},

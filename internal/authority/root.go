@@ -51,7 +51,7 @@ type Params struct {
 	MaxClockDrift float64       `json:"max_clock_drift"`
 	Hash          string        `json:"hash"`
 	Shards        leases.Shards `json:"shards"`
-	FloorMs       int64         `json:"min_grace_period_ms"`
+	MinGraceMs    int64         `json:"min_grace_period_ms"`
 }
 
 // Defaults and limits for Params.
@@ -70,7 +70,7 @@ func CallTimeout(lease time.Duration) time.Duration { return lease / 5 }
 func (p Params) Lease() time.Duration { return time.Duration(p.LeaseMs) * time.Millisecond }
 
 // MinGrace returns the minimum grace period, which is the lower limit of the TTL ceiling.
-func (p Params) Floor() time.Duration { return time.Duration(p.FloorMs) * time.Millisecond }
+func (p Params) MinGrace() time.Duration { return time.Duration(p.MinGraceMs) * time.Millisecond }
 
 // Owner is the leader that last wrote the root register, or the node that took over.
 type Owner struct {
@@ -103,7 +103,7 @@ const (
 	Bootstrap Reason = "bootstrap" // the cluster was created
 	Takeover  Reason = "takeover"  // the leader stopped renewing its authority lease
 	Forced    Reason = "forced"    // an operator forced a takeover
-	HandOver  Reason = "handover"  // the leader made a planned switch to fallback mode
+	Handover  Reason = "handover"  // the leader made a planned switch to fallback mode
 	Failback  Reason = "failback"  // the leader started to import the shards
 	Imported  Reason = "imported"  // the import finished and Raft has authority
 	Bump      Reason = "bump"      // half of the epoch's tokens were used
@@ -118,15 +118,15 @@ func (r *Root) Ceiling() time.Duration { return time.Duration(r.CeilingMs) * tim
 func (r *Root) Grace() time.Duration { return leases.AddDrift(r.Ceiling()) }
 
 const (
-	rootFormat  = 1
-	historyKept = 32
-	maxMembers  = 64
+	rootFormat = 1
+	maxHistory = 32
+	maxMembers = 64
 )
 
 // recordTransition appends the current epoch and mode to the history.
-func (r *Root) changed(node string, why Reason, at time.Time) {
-	h := append(slices.Clone(r.History), Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: why, At: at.UTC().Truncate(time.Millisecond)})
-	r.History = h[max(len(h)-historyKept, 0):]
+func (r *Root) recordTransition(node string, reason Reason, at time.Time) {
+	h := append(slices.Clone(r.History), Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: reason, At: at.UTC().Truncate(time.Millisecond)})
+	r.History = h[max(len(h)-maxHistory, 0):]
 }
 
 // clone returns a deep copy.
@@ -139,7 +139,7 @@ func (r Root) clone() Root {
 // cluster. Such a register is never overwritten.
 var ErrForeign = errors.New("the arbiter's root register does not belong to this cluster")
 
-const elsewhere = "use a different cluster name or arbiter table"
+const foreignRootHint = "use a different cluster name or arbiter table"
 
 // Encode returns the JSON to store in the root register.
 func (r Root) Encode() []byte {
@@ -169,16 +169,16 @@ func DecodeRoot(b []byte) (Root, error) {
 	}
 	switch {
 	case json.Unmarshal(b, &head) != nil:
-		return Root{}, fmt.Errorf("%w: cannot parse %.80q; %s", ErrForeign, b, elsewhere)
+		return Root{}, fmt.Errorf("%w: cannot parse %.80q; %s", ErrForeign, b, foreignRootHint)
 	case head.Format > rootFormat:
-		return Root{}, fmt.Errorf("%w; alternatively, %s", &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, elsewhere)
+		return Root{}, fmt.Errorf("%w; alternatively, %s", &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, foreignRootHint)
 	}
-	return Root{}, fmt.Errorf("%w: cannot parse %.80q: %w; %s", ErrForeign, b, err, elsewhere)
+	return Root{}, fmt.Errorf("%w: cannot parse %.80q: %w; %s", ErrForeign, b, err, foreignRootHint)
 }
 
 func (r *Root) validate() error {
-	invalid := func(field string, value any, bounds string) error {
-		return &leases.InvalidError{Field: field, Value: fmt.Sprint(value), Want: bounds}
+	invalid := func(field string, value any, want string) error {
+		return &leases.InvalidError{Field: field, Value: fmt.Sprint(value), Want: want}
 	}
 	p := r.Params
 	switch {
@@ -196,13 +196,13 @@ func (r *Root) validate() error {
 		return invalid("shards", p.Shards.Count, fmt.Sprintf("1 to %d", leases.MaxShards))
 	case p.Shards.Bytes < leases.MinShardBytes || p.Shards.Bytes > leases.MaxShardBytes:
 		return invalid("shard bytes", p.Shards.Bytes, fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
-	case r.Ceiling() < leases.MinTTL || r.Ceiling() > leases.MaxTTL || p.Floor() < leases.MinTTL || p.Floor() > leases.MaxTTL:
+	case r.Ceiling() < leases.MinTTL || r.Ceiling() > leases.MaxTTL || p.MinGrace() < leases.MinTTL || p.MinGrace() > leases.MaxTTL:
 		return invalid("ttl ceiling", r.Ceiling(), fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL))
 	case r.Epoch == 0 || r.Epoch > tokens.MaxEpoch || r.RaftEpoch > r.Epoch:
 		return invalid("epoch", r.Epoch, fmt.Sprintf("1 to %d, and at least the raft epoch", tokens.MaxEpoch))
 	case r.Mode != Raft && r.Mode != Fallback && r.Mode != Importing:
 		return invalid("mode", r.Mode, "raft, fallback or importing")
-	case len(r.Members) > maxMembers || len(r.Candidates) > maxMembers || len(r.History) > historyKept:
+	case len(r.Members) > maxMembers || len(r.Candidates) > maxMembers || len(r.History) > maxHistory:
 		return invalid("members", len(r.Members), fmt.Sprintf("at most %d", maxMembers))
 	}
 	return nil

@@ -29,7 +29,7 @@ func TestForeignSaysWhatToDo(t *testing.T) {
 		}
 	}
 	m := New(Config{Cluster: someCluster})
-	err := m.belongs(Root{Cluster: leases.ID{9}})
+	err := m.checkCluster(Root{Cluster: leases.ID{9}})
 	for _, words := range []string{leases.ID{9}.String(), someCluster.String(), "its own cluster's name and table", "an empty data folder"} {
 		if !errors.Is(err, ErrForeign) || !strings.Contains(err.Error(), words) {
 			t.Errorf("another cluster's: got %v, want %q in it", err, words)

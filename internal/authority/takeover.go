@@ -11,15 +11,15 @@ import (
 )
 
 // mayTakeOver reports whether this node is eligible to take over, timing aside (section 5).
-func (m *Machine) mayTake(now clock.Instant) bool {
+func (m *Machine) mayTakeOver(now clock.Instant) bool {
 	root := &m.r.root
 	switch {
-	case m.r.version == 0 || m.refused != nil || root.Epoch >= tokens.MaxEpoch:
+	case m.r.version == 0 || m.rootErr != nil || root.Epoch >= tokens.MaxEpoch:
 		return false
 	case root.Mode == Raft:
 		// Safety does not need this check. It lets a live leader transfer leadership instead (V2).
-		heard := m.facts.Heard && !m.stranded(now)
-		return m.force != nil && m.cfg.Rules.On(rules.Forced) || !heard && slices.Contains(root.Candidates, m.cfg.Name)
+		hasLeader := m.node.HasLeader && !m.stranded(now)
+		return m.force != nil && m.cfg.Rules.On(rules.Forced) || !hasLeader && slices.Contains(root.Candidates, m.cfg.Name)
 	case root.Mode == Importing:
 		return !m.importing() && (m.cfg.Rules.On(rules.ImportingTakeover) || slices.Contains(root.Candidates, m.cfg.Name))
 	}
@@ -30,27 +30,27 @@ func (m *Machine) mayTake(now clock.Instant) bool {
 // leases. That happens if a recovered log has a lower term than the root register's owner. The node
 // cannot transfer leadership, and its peers do not take over because they see a leader (V11).
 func (m *Machine) stranded(now clock.Instant) bool {
-	l := m.lead
-	return l != nil && m.facts.Alone && l.lacking != 0 && now.Sub(l.lacking) >= 2*m.lease()
+	l := m.leader
+	return l != nil && m.node.SoleVoter && l.closedSince != 0 && now.Sub(l.closedSince) >= 2*m.lease()
 }
 
 // takeOver enters fallback mode once the root register has been unchanged long enough (T1 to T3).
 func (m *Machine) takeOver(now clock.Instant) Action {
-	rested := m.restTo.Sub(m.restFrom) >= leases.AddDrift(m.lease()) || !m.cfg.Rules.On(rules.TakeoverWait)
-	pledged := now.Before(m.pledged) && m.cfg.Rules.On(rules.TakeoverPromise)
-	if !m.mayTake(now) || !rested || pledged {
+	expired := m.unchangedTo.Sub(m.unchangedFrom) >= leases.AddDrift(m.lease()) || !m.cfg.Rules.On(rules.TakeoverWait)
+	promised := now.Before(m.promisedUntil) && m.cfg.Rules.On(rules.TakeoverPromise)
+	if !m.mayTakeOver(now) || !expired || promised {
 		return nil
 	}
 	next := m.r.root.clone()
 	next.Epoch++
 	// An import starts after the grace period and grants nothing, so no new one is needed (V6).
 	next.Mode, next.Owner, next.GraceDone = Fallback, Owner{Node: m.cfg.Name}, m.r.root.Mode == Importing
-	why := Takeover
+	reason := Takeover
 	if m.force != nil {
-		why = Forced
+		reason = Forced
 	}
-	next.changed(m.cfg.Name, why, m.facts.Now)
-	return m.act(now, forTakeover, next)
+	next.recordTransition(m.cfg.Name, reason, m.node.Now)
+	return m.writeAction(now, forTakeover, next)
 }
 
 // Force requests or cancels a takeover that ignores the candidate list and any live leader. The
@@ -60,7 +60,7 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 func (m *Machine) Force(now clock.Instant, wanted bool) {
 	m.force = nil
 	if wanted {
-		m.force = &force{wanted: now, until: now.Add(4 * m.lease()), seen: m.r.version}
+		m.force = &forceRequest{requested: now, until: now.Add(4 * m.lease()), seen: m.r.version}
 	}
 }
 
@@ -68,13 +68,13 @@ func (m *Machine) Force(now clock.Instant, wanted bool) {
 func (m *Machine) Forcing() bool { return m.force != nil }
 
 // forceRequest is an operator's pending request for a forced takeover.
-type force struct {
-	wanted, until clock.Instant
-	seen          arbiter.Version // version at the request or the first read after it
+type forceRequest struct {
+	requested, until clock.Instant
+	seen             arbiter.Version // version at the request or the first read after it
 }
 
 // unlessExpired returns f, or nil if it has expired.
-func (f *force) at(now clock.Instant) *force {
+func (f *forceRequest) unlessExpired(now clock.Instant) *forceRequest {
 	if f == nil || f.until < now {
 		return nil
 	}
@@ -82,9 +82,9 @@ func (f *force) at(now clock.Instant) *force {
 }
 
 // unlessWritten returns f, or nil if a read started at sent shows a write since the request.
-func (f *force) after(sent clock.Instant, version arbiter.Version) *force {
+func (f *forceRequest) unlessWritten(sent clock.Instant, version arbiter.Version) *forceRequest {
 	switch {
-	case f == nil || sent < f.wanted:
+	case f == nil || sent < f.requested:
 		return f
 	case f.seen == 0:
 		f.seen = version

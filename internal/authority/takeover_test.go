@@ -32,7 +32,7 @@ func TestTakeover(t *testing.T) {
 	if h := r.History[len(r.History)-1]; h.Reason != Takeover || h.Epoch != 4 || h.Node != "b" {
 		t.Errorf("got %+v in the history", h)
 	}
-	if epoch, ok := b.Serves(); !ok || epoch != 4 {
+	if epoch, ok := b.FallbackEpoch(); !ok || epoch != 4 {
 		t.Errorf("got epoch %d, %v, want 4", epoch, ok)
 	}
 }
@@ -47,7 +47,7 @@ func TestStrandedLeader(t *testing.T) {
 	}{
 		{"the log is recovered, of an older term", func(*world, *node) {}, true},
 		{"the table is not ready", func(_ *world, a *node) { a.facts.Ready = false }, true},
-		{"others vote", func(_ *world, a *node) { a.facts.Alone = false }, false},
+		{"others vote", func(_ *world, a *node) { a.facts.SoleVoter = false }, false},
 		{"it is no taker", func(w *world, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"b", "c"} }) }, false},
 		{"it gets a window", func(w *world, _ *node) { w.put(func(r *Root) { r.Owner.Term = 4 }) }, false},
 	} {
@@ -56,7 +56,7 @@ func TestStrandedLeader(t *testing.T) {
 			w.raftRoot()
 			w.put(func(r *Root) { r.Owner.Term = 9 })
 			a := w.node("a").leads(5)
-			a.facts.Alone = true
+			a.facts.SoleVoter = true
 			tt.spoil(w, a)
 			for end := w.now.Add(3 * lease); w.now < end && w.root().Mode == Raft; w.now = min(a.wake, end) {
 				a.do()
@@ -109,8 +109,8 @@ func TestTakeoverSlowRead(t *testing.T) {
 
 // next asks what to do, and does nothing.
 func (n *node) next() []Action {
-	todo, _ := n.Next(n.now, n.facts)
-	return todo
+	actions, _ := n.Next(n.now, n.facts)
+	return actions
 }
 
 func TestTakeoverBy(t *testing.T) {
@@ -121,12 +121,12 @@ func TestTakeoverBy(t *testing.T) {
 	}{
 		{"taker", func(*world, *node) {}, true},
 		{"no taker", func(w *world, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"a", "c"} }) }, false},
-		{"one that hears a leader", func(_ *world, n *node) { n.facts.Heard = true }, false},
+		{"one that hears a leader", func(_ *world, n *node) { n.facts.HasLeader = true }, false},
 		{"no taker, forced", func(w *world, n *node) {
 			w.put(func(r *Root) { r.Candidates = []string{"a", "c"} })
 			n.Force(n.now, true)
 		}, true},
-		{"one that hears a leader, forced", func(_ *world, n *node) { n.facts.Heard = true; n.Force(n.now, true) }, true},
+		{"one that hears a leader, forced", func(_ *world, n *node) { n.facts.HasLeader = true; n.Force(n.now, true) }, true},
 		{"no taker, importing", func(w *world, _ *node) {
 			w.put(func(r *Root) { r.Candidates, r.Mode, r.Epoch, r.Owner.Term = []string{"a", "c"}, Importing, 3, 9 })
 		}, true},
@@ -173,7 +173,7 @@ func TestGrace(t *testing.T) {
 		w.raftRoot()
 		w.put(func(r *Root) { r.Mode, r.Epoch, r.GraceDone = Fallback, 4, false })
 		c := w.node("c", off...).member()
-		c.facts.Heard = true
+		c.facts.HasLeader = true
 		c.do()
 		if off != nil {
 			if !w.root().GraceDone {
@@ -186,7 +186,7 @@ func TestGrace(t *testing.T) {
 		}
 		w.pass(time.Second)
 		d := w.node("d").member() // comes later, and waits longer
-		d.facts.Heard = true
+		d.facts.HasLeader = true
 		d.do()
 		w.pass(grace - time.Second - 1)
 		c.do()
@@ -234,12 +234,12 @@ func TestRootRoundTrip(t *testing.T) {
 	w := newWorld(t)
 	w.raftRoot()
 	r := w.root()
-	for range 2 * historyKept {
-		r.changed("a", Bump, time.Unix(1, 1))
+	for range 2 * maxHistory {
+		r.recordTransition("a", Bump, time.Unix(1, 1))
 	}
 	r.Members = []Member{{Name: "a", ServerID: "a.1", Address: "10.0.0.1:7000", Site: "eu-1"}}
 	got, err := DecodeRoot(r.Encode())
-	if err != nil || len(got.History) != historyKept || !slices.Equal(got.Members, r.Members) || got.Epoch != 3 || got.Group != someGroup {
+	if err != nil || len(got.History) != maxHistory || !slices.Equal(got.Members, r.Members) || got.Epoch != 3 || got.Group != someGroup {
 		t.Errorf("got %+v, %v", got, err)
 	}
 }

@@ -142,8 +142,8 @@ func TestWindowUnknownForLong(t *testing.T) {
 		a.do()
 		w.now = a.wake
 	}
-	if len(a.lost) != 1 {
-		t.Fatalf("got %d writes kept of %d, want one", len(a.lost), len(a.swaps))
+	if len(a.unresolved) != 1 {
+		t.Fatalf("got %d writes kept of %d, want one", len(a.unresolved), len(a.swaps))
 	}
 	if err := w.cas(a.swaps[0]); err != nil {
 		t.Fatal(err)
@@ -215,12 +215,12 @@ func TestUnanimity(t *testing.T) {
 	a.cut = true
 	none[RequestPromises](t, a.do()) // it has not read R
 	a.cut = false
-	todo := a.do()
-	if len(todo) == 0 {
+	actions := a.do()
+	if len(actions) == 0 {
 		w.pass(lease / 10)
-		todo = a.do()
+		actions = a.do()
 	}
-	ask := find[RequestPromises](t, todo)
+	ask := find[RequestPromises](t, actions)
 	if want := []string{"a", "b", "c"}; !slices.Equal(ask.Names, want) || ask.Promise.Seq != 8 || ask.Promise.Epoch != 3 || ask.Promise.Term != 2 {
 		t.Errorf("got %+v, want it of %q with seq 8, epoch 3, term 2", ask, want)
 	}
@@ -300,11 +300,11 @@ func TestTakersShrink(t *testing.T) {
 	a.do()
 	a.facts.Candidates = []string{"a", "b"}
 	w.pass(lease / 4)
-	todo := a.do()
+	actions := a.do()
 	if r := w.root(); !slices.Equal(r.Candidates, []string{"a", "b"}) {
 		t.Fatalf("got takers %q", r.Candidates)
 	}
-	if ask := find[RequestPromises](t, todo); !slices.Equal(ask.Names, []string{"a", "b"}) && !slices.Equal(ask.Names, []string{"a", "b", "c"}) {
+	if ask := find[RequestPromises](t, actions); !slices.Equal(ask.Names, []string{"a", "b"}) && !slices.Equal(ask.Names, []string{"a", "b", "c"}) {
 		t.Errorf("got %q asked", ask.Names)
 	}
 	w.pass(lease / 4)
@@ -326,8 +326,8 @@ func TestOtherWritesUnknownForLong(t *testing.T) {
 				a.do()
 				w.now, a.facts.Now = a.wake, a.facts.Now.Add(time.Second)
 			}
-			if len(a.lost) != 1 || len(a.swaps) < 100 {
-				t.Fatalf("got %d writes kept of %d, want one of at least 100", len(a.lost), len(a.swaps))
+			if len(a.unresolved) != 1 || len(a.swaps) < 100 {
+				t.Fatalf("got %d writes kept of %d, want one of at least 100", len(a.unresolved), len(a.swaps))
 			}
 			if err := w.cas(a.swaps[0]); err != nil {
 				t.Fatal(err)

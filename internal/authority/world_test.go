@@ -25,7 +25,7 @@ const (
 
 var params = Params{
 	LeaseMs: lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
-	Shards: leases.Shards{Count: 4, Bytes: leases.MinShardBytes}, FloorMs: ceiling.Milliseconds(),
+	Shards: leases.Shards{Count: 4, Bytes: leases.MinShardBytes}, MinGraceMs: ceiling.Milliseconds(),
 }
 
 // world is the root register and the machines of some nodes, all by one clock that
@@ -68,15 +68,15 @@ var errCut = fmt.Errorf("%w: cut off", arbiter.ErrUnreachable)
 func (n *node) do() (others []Action) {
 	n.t.Helper()
 	for range 20 {
-		todo, wake := n.Next(n.now, n.facts)
+		actions, wake := n.Next(n.now, n.facts)
 		n.wake = wake
 		if wake <= n.now {
 			n.t.Fatalf("got wake %v, want it later than now, %v", wake, n.now)
 		}
-		if len(todo) == 0 {
+		if len(actions) == 0 {
 			return others
 		}
-		for _, a := range todo {
+		for _, a := range actions {
 			switch a := a.(type) {
 			case Load:
 				if n.cut {
@@ -171,7 +171,7 @@ func (w *world) raftRoot() {
 
 // leads makes n the leader of someGroup in that term, whose table has caught up.
 func (n *node) leads(term uint64) *node {
-	n.facts.Group, n.facts.Leading, n.facts.Term, n.facts.Ready, n.facts.Heard = someGroup, true, term, true, true
+	n.facts.Group, n.facts.Leading, n.facts.Term, n.facts.Ready, n.facts.HasLeader = someGroup, true, term, true, true
 	n.facts.Epoch, n.facts.Candidates = 3, []string{"a", "b", "c"}
 	return n
 }
@@ -189,25 +189,25 @@ func (n *node) left() time.Duration {
 }
 
 // find returns the only action of type A among those.
-func find[A Action](t *testing.T, todo []Action) A {
+func find[A Action](t *testing.T, actions []Action) A {
 	t.Helper()
 	var found []A
-	for _, a := range todo {
+	for _, a := range actions {
 		if a, ok := a.(A); ok {
 			found = append(found, a)
 		}
 	}
 	if len(found) != 1 {
-		t.Fatalf("got %d of %T in %v, want one", len(found), *new(A), todo)
+		t.Fatalf("got %d of %T in %v, want one", len(found), *new(A), actions)
 	}
 	return found[0]
 }
 
 // none fails if there is an action of type A among those.
-func none[A Action](t *testing.T, todo []Action) {
+func none[A Action](t *testing.T, actions []Action) {
 	t.Helper()
-	if slices.ContainsFunc(todo, func(a Action) bool { _, ok := a.(A); return ok }) {
-		t.Fatalf("got %v, want no %T", todo, *new(A))
+	if slices.ContainsFunc(actions, func(a Action) bool { _, ok := a.(A); return ok }) {
+		t.Fatalf("got %v, want no %T", actions, *new(A))
 	}
 }
 

@@ -14,18 +14,18 @@ import (
 )
 
 // maxConcurrentShards limits how many shards are processed at once.
-const atOnce = 16
+const maxConcurrentShards = 16
 
 // SealAll seals every shard at epoch (see NewSeal) and returns the leases to import, sorted by
 // name. It is idempotent and retries until ctx is done. If progress is not nil, it is called after
 // each shard, possibly concurrently.
 //
 // It returns the errors of Rewrite.Result, or one matching leases.ErrUnavailable if ctx is done.
-func SealAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, progress func(done, of int)) ([]*leases.Lease, error) {
+func SealAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, progress func(done, total int)) ([]*leases.Lease, error) {
 	cfg = cfg.withDefaults()
 	var sealed atomic.Int64
 	found := make([][]*leases.Lease, cfg.Shards.Count)
-	err := each(ctx, len(found), func(ctx context.Context, i int) (err error) {
+	err := forEach(ctx, len(found), func(ctx context.Context, i int) (err error) {
 		found[i], err = cfg.rewrite(ctx, NewSeal(uint32(i), cfg.Shards, cfg.Rules, arbiter.NewNonce, epoch, raftEpoch))
 		if err == nil && progress != nil {
 			progress(int(sealed.Add(1)), len(found))
@@ -51,7 +51,7 @@ func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held [
 		}
 		byShard[k] = append(byShard[k], l)
 	}
-	return each(ctx, len(shards), func(ctx context.Context, i int) error {
+	return forEach(ctx, len(shards), func(ctx context.Context, i int) error {
 		k := shards[i]
 		_, err := cfg.rewrite(ctx, NewInstall(k, cfg.Shards, cfg.Rules, arbiter.NewNonce, epoch, raftEpoch, byShard[k]))
 		return err
@@ -78,8 +78,8 @@ func (c *Config) rewrite(ctx context.Context, r *Rewrite) ([]*leases.Lease, erro
 		}
 		if clock.Wait(ctx, c.Clock, at) != nil {
 			err := arbiter.ContextErr(ctx)
-			if r.Last() != nil {
-				err = fmt.Errorf("%w; last error: %w", err, r.Last())
+			if r.LastErr() != nil {
+				err = fmt.Errorf("%w; last error: %w", err, r.LastErr())
 			}
 			return nil, unavailable(r.index, err)
 		}
@@ -87,13 +87,13 @@ func (c *Config) rewrite(ctx context.Context, r *Rewrite) ([]*leases.Lease, erro
 }
 
 // forEach calls do for 0 to n-1 with limited concurrency. The first error cancels the other calls.
-func each(ctx context.Context, n int, do func(ctx context.Context, i int) error) error {
+func forEach(ctx context.Context, n int, do func(ctx context.Context, i int) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var next atomic.Int64
 	var running sync.WaitGroup
-	errs := make(chan error, atOnce)
-	for range min(n, atOnce) {
+	errs := make(chan error, maxConcurrentShards)
+	for range min(n, maxConcurrentShards) {
 		running.Go(func() {
 			for i := int(next.Add(1)) - 1; i < n; i = int(next.Add(1)) - 1 {
 				err := do(ctx, i)

@@ -14,9 +14,9 @@ import (
 // batch expires overdue leases, applies as many queued ops as fit in one write and returns that
 // write. If nothing changed, it responds to the ops whose results are confirmed and returns nil.
 func (s *Shard) batch(now clock.Instant) Action {
-	if s.bad != nil {
-		for _, a := range s.take(s.confirmed) {
-			a.refuse(s.bad)
+	if s.decodeErr != nil {
+		for _, req := range s.dequeueBefore(s.confirmed) {
+			req.reject(s.decodeErr)
 		}
 		return nil
 	}
@@ -24,22 +24,22 @@ func (s *Shard) batch(now clock.Instant) Action {
 	for {
 		t, changed := s.apply(s.queue[:n], now)
 		if !changed {
-			s.certain(n)
+			s.respondConfirmed(n)
 			return nil
 		}
 		data := table.EncodeShard(t.Shard())
 		switch {
 		case len(data) <= arbiter.MaxData || n == 0:
-			asks := s.queue[:n:n]
+			requests := s.queue[:n:n]
 			s.queue = s.queue[n:]
 			nonce := s.nonce()
-			s.begin(flight{from: s.version, nonce: nonce, asks: asks, table: t})
+			s.begin(pendingAction{from: s.version, nonce: nonce, requests: requests, table: t})
 			return Swap{From: s.version, Write: arbiter.Write{Nonce: nonce, Data: data}}
 		case n > 1:
 			n /= 2
 		default:
 			// Only reclaims get here, because grants have a much lower limit.
-			s.queue[0].refuse(&leases.ExhaustedError{Resource: fmt.Sprintf("encoded bytes in shard %d", s.index), Limit: arbiter.MaxData})
+			s.queue[0].reject(&leases.ExhaustedError{Resource: fmt.Sprintf("encoded bytes in shard %d", s.index), Limit: arbiter.MaxData})
 			s.queue = s.queue[1:]
 			n = min(len(s.queue), 1) // the next op probably does not fit either
 		}
@@ -49,41 +49,41 @@ func (s *Shard) batch(now clock.Instant) Action {
 // respondConfirmed responds to those of the first n requests that arrived before the last read
 // started. Their ops must have changed nothing. A read from the grace period does not count once
 // the period has ended, because a missing lease may have been reclaimed since (S56).
-func (s *Shard) certain(n int) {
-	if s.confirmed <= s.fresh && s.rules.On(rules.FreshReading) {
+func (s *Shard) respondConfirmed(n int) {
+	if s.confirmed <= s.lastGraceAction && s.rules.On(rules.ReadAfterGrace) {
 		return
 	}
-	var served, left []*ask
-	for i, a := range s.queue {
-		if i < n && a.after < s.confirmed {
-			served = append(served, a)
+	var served, left []*request
+	for i, req := range s.queue {
+		if i < n && req.after < s.confirmed {
+			served = append(served, req)
 		} else {
-			left = append(left, a)
+			left = append(left, req)
 		}
 	}
 	s.queue = left
-	for _, a := range served {
-		a.answer()
+	for _, req := range served {
+		req.respond()
 	}
 }
 
 // apply applies the requests to a copy of the cached shard, moved to the current epoch.
-func (s *Shard) apply(asks []*ask, now clock.Instant) (t *table.Table, changed bool) {
+func (s *Shard) apply(requests []*request, now clock.Instant) (t *table.Table, changed bool) {
 	t = table.OpenShard(s.rules, s.view, s.index, s.shards, uint64(s.version)+1)
 	s.expire(t, now)
-	for _, a := range asks {
+	for _, req := range requests {
 		before := t.Revision()
-		a.result, a.err = s.carryOut(t, a.op, now)
-		a.changes = t.Revision() != before
+		req.result, req.err = s.applyOp(t, req.op, now)
+		req.changes = t.Revision() != before
 	}
 	return t, t.Revision() != 0
 }
 
 // applyOp applies one op and enforces the grace period and TTL ceiling, which the table does not.
-func (s *Shard) carryOut(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
+func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
 	l, held := t.Get(op.Name)
-	inGrace := !s.regime.Fresh && s.rules.On(rules.Grace)
-	beyond := op.TTL > s.regime.Ceiling // false for ops without a TTL
+	inGrace := !s.cfg.GraceDone && s.rules.On(rules.Grace)
+	aboveCeiling := op.TTL > s.cfg.Ceiling // false for ops without a TTL
 	switch op.Kind {
 	case table.KindReclaim:
 		return s.reclaim(t, op, now)
@@ -91,22 +91,22 @@ func (s *Shard) carryOut(t *table.Table, op table.Op, now clock.Instant) (table.
 		switch {
 		case held: // the table rejects it or recognizes a retry
 		case inGrace:
-			return table.Result{}, s.grace(now)
-		case beyond:
-			return table.Result{}, s.beyondCeiling(op.TTL)
+			return table.Result{}, s.graceError(now)
+		case aboveCeiling:
+			return table.Result{}, s.ceilingError(op.TTL)
 		}
 	case table.KindTransfer:
 		// If the successor cannot be granted the lease, only release it (W8, S49).
-		if inGrace && s.rules.On(rules.TransferFresh) || beyond {
+		if inGrace && s.rules.On(rules.TransferInGrace) || aboveCeiling {
 			op = table.Op{Kind: table.KindRelease, Name: op.Name, Session: op.Session, Token: op.Token}
 		}
 	}
 	op.Epoch = t.Epoch()
 	r := t.Apply(op)
 	// A missing lease may still be reclaimed, so its absence is not final.
-	open := !s.regime.Fresh && !s.view.Closed && op.Token.Epoch() < t.Epoch()
-	if r.Outcome == table.Absent && open && (!held || op.Kind == table.KindWithdraw || l.Token < op.Token) {
-		return r, s.grace(now)
+	reclaimable := !s.cfg.GraceDone && !s.view.Closed && op.Token.Epoch() < t.Epoch()
+	if r.Outcome == table.Absent && reclaimable && (!held || op.Kind == table.KindWithdraw || l.Token < op.Token) {
+		return r, s.graceError(now)
 	}
 	return r, nil
 }
@@ -114,15 +114,15 @@ func (s *Shard) carryOut(t *table.Table, op table.Op, now clock.Instant) (table.
 // reclaim applies a reclaim op. If a successful reclaim is retried after the shard has closed, it
 // counts as a renewal so that the holder keeps its lease (S57).
 func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
-	if op.TTL > s.regime.Ceiling && s.rules.On(rules.ReclaimCeiling) {
-		return table.Result{}, s.beyondCeiling(op.TTL)
+	if op.TTL > s.cfg.Ceiling && s.rules.On(rules.ReclaimCeiling) {
+		return table.Result{}, s.ceilingError(op.TTL)
 	}
 	r := t.Apply(op)
 	switch {
 	case r.Outcome == table.StaleEpoch && op.Epoch > t.Epoch():
 		return r, &leases.UnavailableError{Reason: fmt.Sprintf("this node is in epoch %d and has not seen epoch %d yet", t.Epoch(), op.Epoch)}
 	case r.Outcome == table.StaleEpoch:
-		return r, s.grace(now)
+		return r, s.graceError(now)
 	case r.Outcome == table.Closed && s.rules.On(rules.ReclaimAgain):
 		if l, held := t.Get(op.Name); held && l.Token == op.Token && l.Session == op.Session {
 			op.Kind, op.Epoch = table.KindRenew, t.Epoch()
@@ -132,17 +132,17 @@ func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.R
 	return r, nil
 }
 
-func (s *Shard) grace(now clock.Instant) error {
-	e := &leases.GraceError{Epoch: s.regime.Epoch}
-	if !s.regime.Fresh {
-		e.Remaining = max(s.regime.FreshAt.Sub(now), 0)
+func (s *Shard) graceError(now clock.Instant) error {
+	e := &leases.GraceError{Epoch: s.cfg.Epoch}
+	if !s.cfg.GraceDone {
+		e.Remaining = max(s.cfg.GraceEnd.Sub(now), 0)
 	}
 	return e
 }
 
-func (s *Shard) beyondCeiling(ttl time.Duration) error {
+func (s *Shard) ceilingError(ttl time.Duration) error {
 	return &leases.InvalidError{
 		Field: "ttl", Value: ttl.String(),
-		Want: fmt.Sprintf("at most %v (the TTL ceiling cannot be raised in fallback mode)", s.regime.Ceiling),
+		Want: fmt.Sprintf("at most %v (the TTL ceiling cannot be raised in fallback mode)", s.cfg.Ceiling),
 	}
 }

@@ -24,7 +24,7 @@ func BenchmarkSwap(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		for _, l := range held {
-			m.Ask(table.Op{Kind: table.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token}, func(r table.Result, err error) {
+			m.Propose(table.Op{Kind: table.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token}, func(r table.Result, err error) {
 				if err != nil || r.Outcome != table.Renewed {
 					b.Fatal(r.Outcome, err)
 				}

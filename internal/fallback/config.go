@@ -28,11 +28,11 @@ type Config struct {
 }
 
 // defaultTimeout allows for a busy arbiter in another region.
-const DefaultTimeout = 3 * time.Second
+const defaultTimeout = 3 * time.Second
 
 func (c Config) withDefaults() Config {
 	if c.Timeout == 0 {
-		c.Timeout = DefaultTimeout
+		c.Timeout = defaultTimeout
 	}
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
@@ -40,18 +40,18 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-func (c *Config) call(ctx context.Context) (context.Context, context.CancelFunc) {
+func (c *Config) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(ctx, c.Timeout, fmt.Errorf("the arbiter did not respond within %v", c.Timeout))
 }
 
 func (c *Config) load(ctx context.Context, shard uint32) (arbiter.Register, error) {
-	ctx, cancel := c.call(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	return c.Store.Load(ctx, c.Key(shard))
 }
 
 func (c *Config) swap(ctx context.Context, shard uint32, s Swap) error {
-	ctx, cancel := c.call(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	s.Write.By = c.By
 	return c.Store.CompareAndSwap(ctx, c.Key(shard), s.From, s.Write)

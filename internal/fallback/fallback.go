@@ -19,9 +19,9 @@ import (
 type EpochConfig struct {
 	Epoch     uint32 // current fallback epoch; 0 means not serving
 	RaftEpoch uint32 // last epoch in Raft mode
-	Fresh     bool   // the grace period has ended, so new leases can be granted
+	GraceDone bool   // the grace period has ended, so new leases can be granted
 	// GraceEnd is the latest end of the grace period on this node's clock. It is informational.
-	FreshAt clock.Instant
+	GraceEnd clock.Instant
 	// Ceiling is the longest TTL that can be granted or reclaimed.
 	Ceiling time.Duration
 }
@@ -47,16 +47,16 @@ type Event interface{ event() }
 
 // Gone reports that a lease has ended.
 type Gone struct {
-	Lease *leases.Lease
-	Why   leases.EndReason // ReasonUnknown if another node ended it
-	Next  *leases.Lease    // the name's new lease; nil if the name is free
+	Lease  *leases.Lease
+	Reason leases.EndReason // ReasonUnknown if another node ended it
+	Next   *leases.Lease    // the name's new lease; nil if the name is free
 }
 
 // Broken reports that an operator broke a lease. It is still held but cannot be renewed.
-type Broke struct{ Lease *leases.Lease }
+type Broken struct{ Lease *leases.Lease }
 
-func (Gone) event()  {}
-func (Broke) event() {}
+func (Gone) event()   {}
+func (Broken) event() {}
 
 // SupersededError means that a shard has moved to a later epoch. It matches leases.ErrUnavailable.
 type SupersededError struct {

@@ -23,22 +23,22 @@ func NewInstall(index uint32, shards leases.Shards, set rules.Set, nonce func() 
 		index: index, epoch: epoch, nonce: nonce,
 		change: func(found table.Shard, stamp uint64) (table.Shard, bool, []*leases.Lease) {
 			moved := table.MoveShard(set, found, epoch, raftEpoch)
-			if !set.On(rules.HandOverReclaims) {
+			if !set.On(rules.HandoverReclaims) {
 				return overwritten(moved, held, stamp), true, nil
 			}
 			if moved.Closed {
 				return found, false, nil
 			}
 			t := table.OpenShard(set, moved, index, shards, stamp)
-			taken := present(t, held)
-			return withAttempts(t.Shard(), taken), t.Revision() != 0, nil
+			reclaimed := reclaimAll(t, held)
+			return withAttempts(t.Shard(), reclaimed), t.Revision() != 0, nil
 		},
 	}
 }
 
 // reclaimAll reclaims the held leases in t and returns those that were accepted, by name.
-func present(t *table.Table, held []*leases.Lease) map[string]*leases.Lease {
-	taken := map[string]*leases.Lease{}
+func reclaimAll(t *table.Table, held []*leases.Lease) map[string]*leases.Lease {
+	reclaimed := map[string]*leases.Lease{}
 	for _, l := range held {
 		// The holder may have reclaimed the lease already.
 		if h, ok := t.Get(l.Name); !ok || h.Token != l.Token {
@@ -49,18 +49,18 @@ func present(t *table.Table, held []*leases.Lease) map[string]*leases.Lease {
 			if r.Outcome != table.Reclaimed {
 				continue
 			}
-			taken[l.Name] = l
+			reclaimed[l.Name] = l
 		}
 		if l.Broken {
 			t.Apply(table.Op{Kind: table.KindBreak, Epoch: t.Epoch(), Name: l.Name, Token: l.Token})
 		}
 	}
-	return taken
+	return reclaimed
 }
 
-func withAttempts(s table.Shard, taken map[string]*leases.Lease) table.Shard {
+func withAttempts(s table.Shard, reclaimed map[string]*leases.Lease) table.Shard {
 	for i, l := range s.Leases {
-		if from := taken[l.Name]; from != nil {
+		if from := reclaimed[l.Name]; from != nil {
 			kept := *l
 			kept.Attempt = from.Attempt
 			s.Leases[i] = &kept

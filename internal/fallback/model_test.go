@@ -69,7 +69,7 @@ func TestSimulationSeeds(t *testing.T) {
 func TestSimulationNeedsRules(t *testing.T) {
 	for name, rule := range map[string]rules.Rule{
 		"OpEpoch": rules.OpEpoch, "Observation": rules.Observation, "Grace": rules.Grace, "Sealing": rules.Sealing, "ExportCurrent": rules.ExportCurrent,
-		"HandOverReclaims": rules.HandOverReclaims, "ShardCloses": rules.ShardCloses, "MoveByRaftEpoch": rules.MoveByRaftEpoch, "StampUnique": rules.StampUnique,
+		"HandOverReclaims": rules.HandoverReclaims, "ShardCloses": rules.ShardCloses, "MoveByRaftEpoch": rules.MoveByRaftEpoch, "StampUnique": rules.StampUnique,
 	} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(500) {

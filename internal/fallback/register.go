@@ -10,178 +10,178 @@ import (
 )
 
 // shardDriver performs the I/O and runs the timer for one Shard.
-type register struct {
+type shardDriver struct {
 	r     *Replicator
 	index uint32
 
-	mu      sync.Mutex // guards the fields below
-	shard   *Shard
-	waits   int      // clients waiting for a name in this shard
-	out     []func() // responses to deliver, in order
-	running bool     // the run goroutine is active
-	ended   bool
-	timer   *clock.Timer // calls advance; nil if nothing is scheduled
-	wake    clock.Instant
-	bad     bool
+	mu               sync.Mutex // guards the fields below
+	shard            *Shard
+	waiters          int      // clients waiting for a name in this shard
+	callbacks        []func() // responses to deliver, in order
+	running          bool     // the run goroutine is active
+	closed           bool
+	timer            *clock.Timer // calls advance; nil if nothing is scheduled
+	wake             clock.Instant
+	loggedUnreadable bool
 }
 
-func newRegister(r *Replicator, index uint32) *register {
-	return &register{r: r, index: index, shard: NewShard(index, r.cfg.Shards, r.cfg.Rules, arbiter.NewNonce)}
+func newShardDriver(r *Replicator, index uint32) *shardDriver {
+	return &shardDriver{r: r, index: index, shard: NewShard(index, r.cfg.Shards, r.cfg.Rules, arbiter.NewNonce)}
 }
 
 // update calls do with mu held and then advances the shard. It returns false if d is closed.
-func (g *register) use(do func()) bool {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.ended {
+func (d *shardDriver) update(do func()) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.closed {
 		return false
 	}
 	do()
-	g.turn()
+	d.advance()
 	return true
 }
 
 // inspect calls do with mu held. do must not modify the shard.
-func (g *register) look(do func()) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
+func (d *shardDriver) inspect(do func()) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	do()
 }
 
 // deliver queues do to run with no lock held. The caller must hold mu.
-func (g *register) give(do func()) { g.out = append(g.out, do) }
+func (d *shardDriver) deliver(do func()) { d.callbacks = append(d.callbacks, do) }
 
 // advance starts the run goroutine if there is work, or sets the timer. The caller must hold mu.
-func (g *register) turn() {
-	if g.running {
+func (d *shardDriver) advance() {
+	if d.running {
 		return
 	}
-	act, at := g.shard.Next(g.r.cfg.Clock.Now())
-	if act == nil && len(g.out) == 0 {
-		g.wait(at)
+	act, at := d.shard.Next(d.r.cfg.Clock.Now())
+	if act == nil && len(d.callbacks) == 0 {
+		d.setTimer(at)
 		return
 	}
-	g.running = true
-	g.r.running.Go(func() { g.run(act) })
+	d.running = true
+	d.r.running.Go(func() { d.run(act) })
 }
 
 // run performs actions and delivers responses until none are left.
-func (g *register) run(act Action) {
+func (d *shardDriver) run(act Action) {
 	for {
 		var events []Event
 		if act != nil {
-			events = g.do(act)
+			events = d.perform(act)
 		}
-		g.mu.Lock()
-		next, at := g.shard.Next(g.r.cfg.Clock.Now())
+		d.mu.Lock()
+		next, at := d.shard.Next(d.r.cfg.Clock.Now())
 		act = next
-		out := g.out
-		g.out = nil
+		out := d.callbacks
+		d.callbacks = nil
 		if act == nil && len(out) == 0 && len(events) == 0 {
-			g.running = false
-			g.wait(at)
-			g.mu.Unlock()
+			d.running = false
+			d.setTimer(at)
+			d.mu.Unlock()
 			return
 		}
-		g.mu.Unlock()
-		for _, give := range out {
-			give()
+		d.mu.Unlock()
+		for _, callback := range out {
+			callback()
 		}
-		if len(events) > 0 && g.r.cfg.Changed != nil {
-			g.r.cfg.Changed(events)
+		if len(events) > 0 && d.r.cfg.Changed != nil {
+			d.r.cfg.Changed(events)
 		}
 	}
 }
 
-func (g *register) do(act Action) (events []Event) {
-	cfg := &g.r.cfg
+func (d *shardDriver) perform(act Action) (events []Event) {
+	cfg := &d.r.cfg
 	began := cfg.Clock.Now()
-	var take func(now clock.Instant) []Event
+	var report func(now clock.Instant) []Event
 	var err error
 	switch act := act.(type) {
 	case Load:
 		var reg arbiter.Register
-		reg, err = cfg.load(g.r.ctx, g.index)
-		take = func(now clock.Instant) []Event { return g.shard.Loaded(began, now, reg, err) }
+		reg, err = cfg.load(d.r.ctx, d.index)
+		report = func(now clock.Instant) []Event { return d.shard.Loaded(began, now, reg, err) }
 	case Swap:
-		err = cfg.swap(g.r.ctx, g.index, act)
-		take = func(now clock.Instant) []Event { return g.shard.Swapped(began, now, err) }
+		err = cfg.swap(d.r.ctx, d.index, act)
+		report = func(now clock.Instant) []Event { return d.shard.Swapped(began, now, err) }
 	}
-	g.r.reached(err)
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	events = take(cfg.Clock.Now())
-	if epoch := g.shard.Superseded(); epoch != 0 {
-		g.r.tell(epoch)
+	d.r.logReachability(err)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	events = report(cfg.Clock.Now())
+	if epoch := d.shard.Superseded(); epoch != 0 {
+		d.r.notifySuperseded(epoch)
 	}
-	g.complain()
+	d.logUnreadable()
 	return events
 }
 
 // logUnreadable logs when the shard becomes unreadable. The caller must hold mu.
-func (g *register) complain() {
-	err, bad := g.shard.Unreadable(), g.bad
-	g.bad = err != nil
-	if err != nil && !bad {
-		g.r.cfg.Log.Error("cannot serve shard", "key", g.r.cfg.Key(g.index), "err", err)
+func (d *shardDriver) logUnreadable() {
+	err, logged := d.shard.Unreadable(), d.loggedUnreadable
+	d.loggedUnreadable = err != nil
+	if err != nil && !logged {
+		d.r.cfg.Log.Error("cannot serve shard", "key", d.r.cfg.Key(d.index), "err", err)
 	}
 }
 
 // setTimer schedules a call of advance. The caller must hold mu.
-func (g *register) wait(at clock.Instant) {
+func (d *shardDriver) setTimer(at clock.Instant) {
 	switch {
-	case g.timer != nil && g.wake == at:
+	case d.timer != nil && d.wake == at:
 		return
-	case g.timer != nil && at != never && g.timer.Reset(at):
+	case d.timer != nil && at != never && d.timer.Reset(at):
 	default:
-		g.stop()
-		if at == never || g.ended {
+		d.stopTimer()
+		if at == never || d.closed {
 			return
 		}
 		var t *clock.Timer
-		t = clock.AfterFunc(g.r.cfg.Clock, at, func() {
-			g.use(func() {
-				if g.timer == t {
-					g.timer = nil
+		t = clock.AfterFunc(d.r.cfg.Clock, at, func() {
+			d.update(func() {
+				if d.timer == t {
+					d.timer = nil
 				}
 			})
 		})
-		g.timer = t
+		d.timer = t
 	}
-	g.wake = at
+	d.wake = at
 }
 
 // stopTimer cancels the timer. The caller must hold mu.
-func (g *register) stop() {
-	if g.timer != nil {
-		g.timer.Stop()
-		g.timer = nil
+func (d *shardDriver) stopTimer() {
+	if d.timer != nil {
+		d.timer.Stop()
+		d.timer = nil
 	}
 }
 
 // linearizableRead waits for a read that starts after the call, then returns the result of get.
-func confirmed[T any](ctx context.Context, g *register, look func(*Shard) T) (seen T, err error) {
+func linearizableRead[T any](ctx context.Context, d *shardDriver, get func(*Shard) T) (seen T, err error) {
 	type shown struct {
 		seen T
 		err  error
 	}
 	done := make(chan shown, 1)
-	if !g.use(func() { g.shard.Read(func(err error) { done <- shown{look(g.shard), err} }) }) {
+	if !d.update(func() { d.shard.Read(func(err error) { done <- shown{get(d.shard), err} }) }) {
 		return seen, errClosed
 	}
 	select {
 	case s := <-done:
 		return s.seen, s.err
 	case <-ctx.Done():
-		return seen, unavailable(g.index, fmt.Errorf("no response from the arbiter: %w", context.Cause(ctx)))
+		return seen, unavailable(d.index, fmt.Errorf("no response from the arbiter: %w", context.Cause(ctx)))
 	}
 }
 
 // close rejects queued and future requests.
-func (g *register) close() {
-	g.use(func() { g.shard.Serve(EpochConfig{}) }) // responds asynchronously
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.ended = true
-	g.stop()
+func (d *shardDriver) close() {
+	d.update(func() { d.shard.Serve(EpochConfig{}) }) // responds asynchronously
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.closed = true
+	d.stopTimer()
 }

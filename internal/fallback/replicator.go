@@ -14,30 +14,30 @@ import (
 
 // Callback receives the result of an op (see Shard.Propose). It is called once, from a Replicator
 // goroutine with no locks held. It must not block, because that delays the whole shard.
-type Answer func(table.Result, error)
+type Callback func(table.Result, error)
 
 // Replicator serves all shards on one node. It is safe for concurrent use. Idle shards use no
 // goroutine.
 type Replicator struct {
-	cfg       Config
-	registers []*register
-	ctx       context.Context // parent of all store requests
-	cancel    context.CancelFunc
-	running   sync.WaitGroup
-	passed    chan uint32
+	cfg        Config
+	drivers    []*shardDriver
+	ctx        context.Context // parent of all store requests
+	cancel     context.CancelFunc
+	running    sync.WaitGroup
+	superseded chan uint32
 
-	mu     sync.Mutex // guards the fields below; acquired after shardDriver.mu
-	newest uint32     // highest epoch sent on superseded
-	down   bool       // an outage was logged and has not ended
-	said   clock.Instant
+	mu          sync.Mutex // guards the fields below; acquired after shardDriver.mu
+	newest      uint32     // highest epoch sent on superseded
+	down        bool       // an outage was logged and has not ended
+	lastWarning clock.Instant
 }
 
 // New returns a Replicator. It rejects requests until Serve is called.
 func New(cfg Config) *Replicator {
 	ctx, cancel := context.WithCancel(context.Background())
-	r := &Replicator{cfg: cfg.withDefaults(), ctx: ctx, cancel: cancel, passed: make(chan uint32, 1)}
+	r := &Replicator{cfg: cfg.withDefaults(), ctx: ctx, cancel: cancel, superseded: make(chan uint32, 1)}
 	for k := range r.cfg.Shards.Count {
-		r.registers = append(r.registers, newRegister(r, k))
+		r.drivers = append(r.drivers, newShardDriver(r, k))
 	}
 	return r
 }
@@ -45,29 +45,31 @@ func New(cfg Config) *Replicator {
 // Close stops serving and waits for all goroutines. Queued ops fail with leases.ErrUnavailable, and
 // ops being written fail with leases.ErrUnknownOutcome.
 func (r *Replicator) Close() {
-	for _, g := range r.registers {
-		g.close()
+	for _, d := range r.drivers {
+		d.close()
 	}
 	r.cancel()
 	r.running.Wait()
 }
 
 // Serve calls Shard.Serve on every shard. The zero EpochConfig stops serving.
-func (r *Replicator) Serve(regime EpochConfig) {
-	for _, g := range r.registers {
-		g.use(func() { g.shard.Serve(regime) })
+func (r *Replicator) Serve(cfg EpochConfig) {
+	for _, d := range r.drivers {
+		d.update(func() { d.shard.Serve(cfg) })
 	}
 }
 
 // Superseded returns a channel that receives any later epoch found in a shard. The receiver should
 // reread the root register. Only the highest epoch is buffered.
-func (r *Replicator) Superseded() <-chan uint32 { return r.passed }
+func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 
 // Propose queues op without blocking. After Close it returns an error matching
 // leases.ErrUnavailable and does not call done.
-func (r *Replicator) Propose(op table.Op, answer Answer) error {
-	g := r.at(op.Name)
-	if !g.use(func() { g.shard.Ask(op, func(res table.Result, err error) { g.give(func() { answer(res, err) }) }) }) {
+func (r *Replicator) Propose(op table.Op, done Callback) error {
+	d := r.driverFor(op.Name)
+	if !d.update(func() {
+		d.shard.Propose(op, func(res table.Result, err error) { d.deliver(func() { done(res, err) }) })
+	}) {
 		return errClosed
 	}
 	return nil
@@ -77,24 +79,24 @@ var errClosed = &leases.UnavailableError{Reason: "this node is shutting down"}
 
 // Find returns the cached lease for name, or nil. The result may be stale.
 func (r *Replicator) Find(name string) (l *leases.Lease) {
-	g := r.at(name)
-	g.look(func() { l = g.shard.Find(name) })
+	d := r.driverFor(name)
+	d.inspect(func() { l = d.shard.Find(name) })
 	return l
 }
 
 // Confirm refreshes the cache for name with a read that starts after the call. Errors match
 // leases.ErrUnavailable.
 func (r *Replicator) Confirm(ctx context.Context, name string) error {
-	_, err := confirmed(ctx, r.at(name), (*Shard).Leases)
+	_, err := linearizableRead(ctx, r.driverFor(name), (*Shard).Leases)
 	return err
 }
 
 // ConfirmAll returns all leases, sorted by name. The read is linearizable within each shard, but is
 // not a snapshot across shards. Errors match leases.ErrUnavailable.
 func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
-	found := make([][]*leases.Lease, len(r.registers))
-	err := each(ctx, len(r.registers), func(ctx context.Context, i int) (err error) {
-		found[i], err = confirmed(ctx, r.registers[i], (*Shard).Leases)
+	found := make([][]*leases.Lease, len(r.drivers))
+	err := forEach(ctx, len(r.drivers), func(ctx context.Context, i int) (err error) {
+		found[i], err = linearizableRead(ctx, r.drivers[i], (*Shard).Leases)
 		return err
 	})
 	if err != nil {
@@ -104,46 +106,46 @@ func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 }
 
 // Interest adds or removes one waiter for name. A shard with waiters is polled more often.
-func (r *Replicator) Interest(name string, waits bool) {
-	g := r.at(name)
-	g.use(func() {
-		if waits {
-			g.waits++
+func (r *Replicator) Interest(name string, waiting bool) {
+	d := r.driverFor(name)
+	d.update(func() {
+		if waiting {
+			d.waiters++
 		} else {
-			g.waits--
+			d.waiters--
 		}
-		g.shard.Interest(g.waits > 0)
+		d.shard.Interest(d.waiters > 0)
 	})
 }
 
 // Fill returns the size in bytes of the cached leases in each shard.
 func (r *Replicator) Fill() []uint32 {
-	fill := make([]uint32, len(r.registers))
-	for i, g := range r.registers {
-		g.look(func() { fill[i] = g.shard.Fill() })
+	fill := make([]uint32, len(r.drivers))
+	for i, d := range r.drivers {
+		d.inspect(func() { fill[i] = d.shard.Fill() })
 	}
 	return fill
 }
 
 // Len returns the number of cached leases.
 func (r *Replicator) Len() (n int) {
-	for _, g := range r.registers {
-		g.look(func() { n += len(g.shard.Leases()) })
+	for _, d := range r.drivers {
+		d.inspect(func() { n += len(d.shard.Leases()) })
 	}
 	return n
 }
 
 // Queued returns the number of queued and in-flight ops in all shards.
 func (r *Replicator) Queued() (n int) {
-	for _, g := range r.registers {
-		g.look(func() { n += g.shard.Queued() })
+	for _, d := range r.drivers {
+		d.inspect(func() { n += d.shard.Queued() })
 	}
 	return n
 }
 
-func (r *Replicator) at(name string) *register { return r.registers[r.cfg.Shards.Of(name)] }
+func (r *Replicator) driverFor(name string) *shardDriver { return r.drivers[r.cfg.Shards.Of(name)] }
 
-func (r *Replicator) tell(epoch uint32) {
+func (r *Replicator) notifySuperseded(epoch uint32) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if epoch <= r.newest {
@@ -151,17 +153,17 @@ func (r *Replicator) tell(epoch uint32) {
 	}
 	r.newest = epoch
 	select {
-	case <-r.passed:
+	case <-r.superseded:
 	default:
 	}
-	r.passed <- epoch
+	r.superseded <- epoch
 }
 
 // warnInterval limits how often a flapping arbiter is logged.
-const quiet = time.Minute
+const warnInterval = time.Minute
 
 // logReachability logs when the arbiter becomes unreachable or recovers.
-func (r *Replicator) reached(err error) {
+func (r *Replicator) logReachability(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	now := r.cfg.Clock.Now()
@@ -170,9 +172,9 @@ func (r *Replicator) reached(err error) {
 	}
 	down := err != nil && !errors.Is(err, arbiter.ErrConflict) && !errors.Is(err, arbiter.ErrTooLarge)
 	switch {
-	case down == r.down, down && r.said != 0 && now.Before(r.said.Add(quiet)):
+	case down == r.down, down && r.lastWarning != 0 && now.Before(r.lastWarning.Add(warnInterval)):
 	case down:
-		r.down, r.said = true, now
+		r.down, r.lastWarning = true, now
 		r.cfg.Log.Warn("arbiter is unreachable; cannot serve leases in fallback mode", "err", err)
 	default:
 		r.down = false

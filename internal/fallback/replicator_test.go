@@ -91,8 +91,8 @@ func TestReplicator(t *testing.T) {
 				t.Fatalf("lease %d is %q", i, l.Name)
 			}
 		}
-		if store.atOnce > 2*atOnce { // those that poll are among them
-			t.Errorf("%d requests at once, want about %d", store.atOnce, atOnce)
+		if store.atOnce > 2*maxConcurrentShards { // those that poll are among them
+			t.Errorf("%d requests at once, want about %d", store.atOnce, maxConcurrentShards)
 		}
 		if res, err := do(other, releaseOf(l)); err != nil || res.Outcome != table.Freed {
 			t.Fatalf("got %v, %v", res.Outcome, err)
@@ -118,7 +118,7 @@ func TestReplicator(t *testing.T) {
 		mu.Lock()
 		expired := map[string]bool{}
 		for _, e := range events {
-			if g, ok := e.(Gone); ok && g.Why == leases.ReasonExpired {
+			if g, ok := e.(Gone); ok && g.Reason == leases.ReasonExpired {
 				expired[g.Lease.Name] = true
 			}
 		}
@@ -458,7 +458,7 @@ func TestInterest(t *testing.T) {
 		r := New(config(store, 4))
 		defer r.Close()
 		r.Serve(fresh(2, 1))
-		time.Sleep(pollHeld + time.Second)
+		time.Sleep(pollWithLeases + time.Second)
 		loads := func(d time.Duration) int {
 			before, _ := store.counts()
 			time.Sleep(d)
@@ -573,7 +573,7 @@ func TestInstallAll(t *testing.T) {
 			t.Fatal(err)
 		}
 		reclaiming.Wait()
-		if store.atOnce > 64+atOnce {
+		if store.atOnce > 64+maxConcurrentShards {
 			t.Errorf("%d requests at once", store.atOnce)
 		}
 		store.set(func() { store.lose = 0 })

@@ -22,14 +22,14 @@ type Rewrite struct {
 	// that the write will create.
 	change func(found table.Shard, stamp uint64) (after table.Shard, write bool, result []*leases.Lease)
 
-	under  bool
-	loaded bool // version and found are valid
+	inflight bool
+	loaded   bool // version and found are valid
 	// newest is the highest version seen.
 	version, newest arbiter.Version
 	found           table.Shard
-	fails           int // consecutive
-	rest            clock.Instant
-	last            error
+	failures        int // consecutive
+	retryAt         clock.Instant
+	lastErr         error
 	done            bool
 	result          []*leases.Lease // from the last call of change
 	err             error
@@ -43,17 +43,17 @@ func (r *Rewrite) Done() bool { return r.done }
 func (r *Rewrite) Result() ([]*leases.Lease, error) { return r.result, r.err }
 
 // LastErr returns the error of the last failed arbiter request, or nil.
-func (r *Rewrite) Last() error { return r.last }
+func (r *Rewrite) LastErr() error { return r.lastErr }
 
 // Next returns the action to perform now, if any, and the latest time to call Next again.
 func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 	switch {
-	case r.done || r.under:
+	case r.done || r.inflight:
 		return nil, never
-	case now.Before(r.rest):
-		return nil, r.rest
+	case now.Before(r.retryAt):
+		return nil, r.retryAt
 	case !r.loaded:
-		r.under = true
+		r.inflight = true
 		return Load{}, never
 	}
 	after, write, result := r.change(r.found, uint64(r.version)+1)
@@ -67,7 +67,7 @@ func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 		r.end(&leases.ExhaustedError{Resource: fmt.Sprintf("encoded bytes in shard %d", r.index), Limit: arbiter.MaxData})
 		return nil, never
 	}
-	r.under = true
+	r.inflight = true
 	return Swap{From: r.version, Write: arbiter.Write{Nonce: r.nonce(), Data: data}}, never
 }
 
@@ -80,26 +80,26 @@ func (r *Rewrite) end(err error) {
 
 // Loaded reports the result of a Load.
 func (r *Rewrite) Loaded(now clock.Instant, reg arbiter.Register, err error) {
-	r.under = false
+	r.inflight = false
 	if err != nil {
 		r.fail(now, err)
 		return
 	}
-	r.learn(reg)
+	r.observe(reg)
 }
 
 // Swapped reports the result of a Swap.
 func (r *Rewrite) Swapped(now clock.Instant, err error) {
-	r.under = false
+	r.inflight = false
 	var conflict *arbiter.ConflictError
 	switch {
 	case err == nil:
 		r.end(nil)
 	case errors.As(err, &conflict):
-		if r.fails++; r.fails > 1 {
-			r.rest = now.Add(random(r.nonce(), conflictBackoff(r.fails-1)))
+		if r.failures++; r.failures > 1 {
+			r.retryAt = now.Add(jitter(r.nonce(), conflictBackoff(r.failures-1)))
 		}
-		r.learn(conflict.Found)
+		r.observe(conflict.Found)
 	default:
 		r.loaded = false
 		r.fail(now, err)
@@ -107,16 +107,16 @@ func (r *Rewrite) Swapped(now clock.Instant, err error) {
 }
 
 func (r *Rewrite) fail(now clock.Instant, err error) {
-	r.last = err
-	r.fails++
-	d := failureBackoff(r.fails)
-	r.rest = now.Add(d/2 + random(r.nonce(), d/2))
+	r.lastErr = err
+	r.failures++
+	d := failureBackoff(r.failures)
+	r.retryAt = now.Add(d/2 + jitter(r.nonce(), d/2))
 }
 
 // observe processes the register returned by a read or failed CAS.
-func (r *Rewrite) learn(reg arbiter.Register) {
+func (r *Rewrite) observe(reg arbiter.Register) {
 	if reg.Version < r.newest {
-		r.end(unavailable(r.index, setBack(r.index, r.newest, reg)))
+		r.end(unavailable(r.index, rolledBack(r.index, r.newest, reg)))
 		return
 	}
 	found, err := table.DecodeShard(reg.Data)
@@ -140,7 +140,7 @@ func failureBackoff(n int) time.Duration {
 }
 
 // rolledBack returns the error for a shard whose version decreased. Its tokens could repeat.
-func setBack(shard uint32, seen arbiter.Version, reg arbiter.Register) error {
+func rolledBack(shard uint32, seen arbiter.Version, reg arbiter.Register) error {
 	return arbiter.RolledBack(fmt.Sprintf("of shard %d", shard), seen, reg.Version)
 }
 

@@ -118,7 +118,7 @@ var schedules = []struct {
 	off   rules.Rule
 	wants string
 }{
-	{"S10: a hand-over writes over what the fallback has done meanwhile", s10, rules.HandOverReclaims, "I5"},
+	{"S10: a hand-over writes over what the fallback has done meanwhile", s10, rules.HandoverReclaims, "I5"},
 	{"S12: what Raft has served since comes back in a shard", s12Move, rules.MoveByRaftEpoch, "I5"},
 	{"S12: what Raft has served since is exported", s12Export, rules.ExportCurrent, "I5"},
 	{"S13: a reclaim from before the takeover", s13, rules.ReclaimEpoch, "I2"},

@@ -14,14 +14,14 @@ import (
 
 const (
 	// maxQueue limits the pending ops per shard.
-	MaxQueue = 16384
+	maxQueue = 16384
 	// maxBatch limits the ops per write.
 	maxBatch = 1024
 	// batchDelay is how long an op on an idle shard waits for others to share its write.
-	gather = 2 * time.Millisecond
+	batchDelay = 2 * time.Millisecond
 	// Other nodes write the shard too, so it is polled while it has waiters or leases.
-	pollWaited = 2 * time.Second
-	pollHeld   = 5 * time.Second
+	pollWithWaiters = 2 * time.Second
+	pollWithLeases  = 5 * time.Second
 )
 
 // never is the wake time of a machine that needs no timer.
@@ -40,41 +40,41 @@ type Shard struct {
 	rules  rules.Set
 	nonce  func() arbiter.Nonce
 
-	regime EpochConfig
-	passed uint32 // later epoch found in the register; 0 if none
-	fresh  uint64 // last action started before the end of the grace period was known
+	cfg             EpochConfig
+	supersededBy    uint32 // later epoch found in the register; 0 if none
+	lastGraceAction uint64 // last action started before the end of the grace period was known
 
 	// Cached state of the register.
-	usable    bool // version can be the base of a CAS
-	lost      bool // the outcome of the last write is unknown
-	version   arbiter.Version
-	newest    arbiter.Version // highest version seen
-	found     table.Shard
-	bad       error         // if not nil, found is invalid
-	confirmed uint64        // last action that confirmed version
-	began     clock.Instant // when that action started
+	usable      bool // version can be the base of a CAS
+	lost        bool // the outcome of the last write is unknown
+	version     arbiter.Version
+	newest      arbiter.Version // highest version seen
+	found       table.Shard
+	decodeErr   error         // if not nil, found is invalid
+	confirmed   uint64        // last action that confirmed version
+	confirmedAt clock.Instant // when that action started
 
-	view  table.Shard // found, moved to the current epoch
-	known map[string]sighting
-	due   clock.Instant // earliest expiry of a lease in view
+	view       table.Shard // found, moved to the current epoch
+	known      map[string]observation
+	nextExpiry clock.Instant // earliest expiry of a lease in view
 
-	queue    []*ask
-	reads    []read
-	interest bool
-	flight   *flight // nil if idle
-	begun    uint64  // number of actions started
+	queue      []*request
+	reads      []read
+	hasWaiters bool
+	inflight   *pendingAction // nil if idle
+	actions    uint64         // number of actions started
 
-	gathering bool
-	gathered  clock.Instant // when the current batch stops waiting for more ops
-	started   bool          // lastRead is set
-	looked    clock.Instant // when version was last confirmed
-	rest      clock.Instant // no action starts before this time
-	conflicts int           // consecutive
-	failures  int           // consecutive
+	batching   bool
+	batchUntil clock.Instant // when the current batch stops waiting for more ops
+	started    bool          // lastRead is set
+	lastRead   clock.Instant // when version was last confirmed
+	retryAt    clock.Instant // no action starts before this time
+	conflicts  int           // consecutive
+	failures   int           // consecutive
 }
 
 // request is a queued or in-flight op.
-type ask struct {
+type request struct {
 	op    table.Op
 	done  func(table.Result, error)
 	after uint64 // only actions with a higher number can complete it
@@ -85,9 +85,9 @@ type ask struct {
 	changes bool
 }
 
-func (a *ask) answer() { a.done(a.result, a.err) }
+func (req *request) respond() { req.done(req.result, req.err) }
 
-func (a *ask) refuse(err error) { a.done(table.Result{}, err) }
+func (req *request) reject(err error) { req.done(table.Result{}, err) }
 
 type read struct {
 	done  func(error)
@@ -95,62 +95,62 @@ type read struct {
 }
 
 // pendingAction is a Load or Swap in flight.
-type flight struct {
+type pendingAction struct {
 	number uint64
 	epoch  uint32
 
 	// Set only for a Swap.
-	from  arbiter.Version
-	nonce arbiter.Nonce
-	asks  []*ask
-	table *table.Table // as written
+	from     arbiter.Version
+	nonce    arbiter.Nonce
+	requests []*request
+	table    *table.Table // as written
 }
 
 // NewShard returns the Shard with the given index. nonce supplies random write IDs and jitter.
 func NewShard(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce) *Shard {
-	return &Shard{index: index, shards: shards, rules: set, nonce: nonce, due: never}
+	return &Shard{index: index, shards: shards, rules: set, nonce: nonce, nextExpiry: never}
 }
 
 // Serve sets the epoch to serve. The zero EpochConfig stops serving, and other earlier epochs are
 // ignored. A change of epoch clears the cache and fails queued requests with leases.ErrUnavailable.
 func (s *Shard) Serve(r EpochConfig) {
 	switch {
-	case r.Epoch == s.regime.Epoch:
-		if r.Fresh && !s.regime.Fresh {
-			s.fresh = s.begun
+	case r.Epoch == s.cfg.Epoch:
+		if r.GraceDone && !s.cfg.GraceDone {
+			s.lastGraceAction = s.actions
 		}
-		r.Fresh = r.Fresh || s.regime.Fresh
-		s.regime = r
+		r.GraceDone = r.GraceDone || s.cfg.GraceDone
+		s.cfg = r
 		return
-	case r.Epoch != 0 && r.Epoch < s.regime.Epoch:
+	case r.Epoch != 0 && r.Epoch < s.cfg.Epoch:
 		return
 	}
-	old := s.regime.Epoch
-	s.regime, s.fresh = r, s.begun
-	if s.passed <= r.Epoch {
-		s.passed = 0
+	old := s.cfg.Epoch
+	s.cfg, s.lastGraceAction = r, s.actions
+	if s.supersededBy <= r.Epoch {
+		s.supersededBy = 0
 	}
-	s.forget()
-	s.refuseAll(s.over(old))
+	s.clearCache()
+	s.rejectAll(s.epochEndedError(old))
 }
 
 // epochEndedError returns the error for a request that was queued in epoch old.
-func (s *Shard) over(old uint32) error {
-	if s.regime.Epoch == 0 {
+func (s *Shard) epochEndedError(old uint32) error {
+	if s.cfg.Epoch == 0 {
 		return errNotServed
 	}
-	return &SupersededError{Shard: s.index, Epoch: old, Found: s.regime.Epoch}
+	return &SupersededError{Shard: s.index, Epoch: old, Found: s.cfg.Epoch}
 }
 
 var errNotServed = &leases.UnavailableError{Reason: "this node is not serving in fallback mode"}
 
 // Superseded returns the register's epoch if it is later than the one being served, or 0.
-func (s *Shard) Superseded() uint32 { return s.passed }
+func (s *Shard) Superseded() uint32 { return s.supersededBy }
 
-func (s *Shard) forget() {
+func (s *Shard) clearCache() {
 	s.usable, s.lost, s.started = false, false, false
-	s.view, s.known, s.due = table.Shard{}, nil, never
-	s.rest, s.conflicts, s.failures = 0, 0, 0
+	s.view, s.known, s.nextExpiry = table.Shard{}, nil, never
+	s.retryAt, s.conflicts, s.failures = 0, 0, 0
 }
 
 // Propose queues op. done is called once, during this or a later method call. Ops in one write
@@ -163,58 +163,58 @@ func (s *Shard) forget() {
 //
 // Other errors match leases.ErrUnavailable, leases.ErrUnknownOutcome, leases.ErrExhausted or, for a
 // TTL above the ceiling, leases.ErrInvalid.
-func (s *Shard) Ask(op table.Op, done func(table.Result, error)) {
-	a := &ask{op: op, done: done, after: s.begun}
-	if err := s.closed(); err != nil {
-		a.refuse(err)
+func (s *Shard) Propose(op table.Op, done func(table.Result, error)) {
+	req := &request{op: op, done: done, after: s.actions}
+	if err := s.checkServing(); err != nil {
+		req.reject(err)
 		return
 	}
-	if s.Queued() >= MaxQueue {
-		a.refuse(&leases.ExhaustedError{Resource: "queued ops per shard", Limit: MaxQueue})
+	if s.Queued() >= maxQueue {
+		req.reject(&leases.ExhaustedError{Resource: "queued ops per shard", Limit: maxQueue})
 		return
 	}
-	s.queue = append(s.queue, a)
+	s.queue = append(s.queue, req)
 }
 
 // Read calls done when an action started after this call has refreshed the cache or has failed.
 func (s *Shard) Read(done func(error)) {
-	if err := s.closed(); err != nil {
+	if err := s.checkServing(); err != nil {
 		done(err)
 		return
 	}
-	s.reads = append(s.reads, read{done, s.begun})
+	s.reads = append(s.reads, read{done, s.actions})
 }
 
 // checkServing returns an error if the shard does not accept requests.
-func (s *Shard) closed() error {
+func (s *Shard) checkServing() error {
 	switch {
-	case s.regime.Epoch == 0:
+	case s.cfg.Epoch == 0:
 		return errNotServed
-	case s.passed != 0:
-		return s.superseded()
+	case s.supersededBy != 0:
+		return s.supersededError()
 	}
 	return nil
 }
 
-func (s *Shard) superseded() error {
-	return &SupersededError{Shard: s.index, Epoch: s.regime.Epoch, Found: s.passed}
+func (s *Shard) supersededError() error {
+	return &SupersededError{Shard: s.index, Epoch: s.cfg.Epoch, Found: s.supersededBy}
 }
 
-func (s *Shard) underWay() int {
-	if s.flight == nil {
+func (s *Shard) inflightOps() int {
+	if s.inflight == nil {
 		return 0
 	}
-	return len(s.flight.asks)
+	return len(s.inflight.requests)
 }
 
 // Interest sets whether any client is waiting for a name in the shard, which speeds up polling.
-func (s *Shard) Interest(waits bool) { s.interest = waits }
+func (s *Shard) Interest(waiting bool) { s.hasWaiters = waiting }
 
 // Unreadable returns the error from decoding the register, or nil.
-func (s *Shard) Unreadable() error { return s.bad }
+func (s *Shard) Unreadable() error { return s.decodeErr }
 
 // Queued returns the number of queued and in-flight ops.
-func (s *Shard) Queued() int { return len(s.queue) + s.underWay() }
+func (s *Shard) Queued() int { return len(s.queue) + s.inflightOps() }
 
 // Find returns the cached lease for name, or nil.
 func (s *Shard) Find(name string) *leases.Lease { return s.known[name].lease }
@@ -223,11 +223,11 @@ func (s *Shard) Find(name string) *leases.Lease { return s.known[name].lease }
 func (s *Shard) Leases() []*leases.Lease { return s.view.Leases }
 
 // rejectAll fails all reads and all ops that are not in flight.
-func (s *Shard) refuseAll(err error) {
+func (s *Shard) rejectAll(err error) {
 	queue, reads := s.queue, s.reads
 	s.queue, s.reads = nil, nil
-	for _, a := range queue {
-		a.refuse(err)
+	for _, req := range queue {
+		req.reject(err)
 	}
 	for _, r := range reads {
 		r.done(err)
@@ -235,6 +235,6 @@ func (s *Shard) refuseAll(err error) {
 }
 
 // jitter maps nonce to a duration in [0, d).
-func random(nonce arbiter.Nonce, d time.Duration) time.Duration {
+func jitter(nonce arbiter.Nonce, d time.Duration) time.Duration {
 	return time.Duration(float64(d) * float64(binary.BigEndian.Uint32(nonce[:4])) / (1 << 32))
 }

@@ -119,21 +119,21 @@ func TestBatchIsBounded(t *testing.T) {
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
 	var replies []*reply
-	for i := range MaxQueue + 1 {
+	for i := range maxQueue + 1 {
 		op := withdraw(alice, try1)
 		op.Name = fmt.Sprintf("job%05d", i)
 		replies = append(replies, m.send(op))
 	}
 	var full *leases.ExhaustedError
-	if !errors.As(replies[MaxQueue].err, &full) || full.Limit != MaxQueue {
-		t.Fatalf("beyond the bound: got %v", replies[MaxQueue].err)
+	if !errors.As(replies[maxQueue].err, &full) || full.Limit != maxQueue {
+		t.Fatalf("beyond the bound: got %v", replies[maxQueue].err)
 	}
 	grant := m.send(acquire(alice, try1))
 	if grant.times != 1 {
 		t.Error("one more was taken beyond the bound")
 	}
 	m.settle()
-	for i, r := range replies[:MaxQueue] {
+	for i, r := range replies[:maxQueue] {
 		if r.times != 1 || r.err != nil || r.result.Outcome != table.Absent {
 			t.Fatalf("op %d: answered %d times, %v, %v", i, r.times, r.result.Outcome, r.err)
 		}
@@ -585,7 +585,7 @@ func TestTransferAndBreak(t *testing.T) {
 	if r := other.do(renew(bob, next.Token)); r.result.Outcome != table.Absent || r.result.End.Reason != leases.ReasonBroken {
 		t.Errorf("a broken lease: got %+v", r.result)
 	}
-	if !slices.ContainsFunc(other.events, func(e Event) bool { b, ok := e.(Broke); return ok && b.Lease.Token == next.Token }) {
+	if !slices.ContainsFunc(other.events, func(e Event) bool { b, ok := e.(Broken); return ok && b.Lease.Token == next.Token }) {
 		t.Errorf("the other node was not told of the break: %+v", other.events)
 	}
 	m.do(breaks(next.Token, true)).want(t, table.Freed)

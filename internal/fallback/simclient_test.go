@@ -115,7 +115,7 @@ func (s *simulation) requestStep() {
 	default:
 		r.asked = true
 		k := s.shards.Of(r.op.Name)
-		r.node.shards[k].Ask(r.op, func(result table.Result, err error) {
+		r.node.shards[k].Propose(r.op, func(result table.Result, err error) {
 			if r.answered {
 				s.wrong("answered twice: %v", r.op.Kind)
 			}

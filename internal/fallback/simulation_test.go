@@ -364,7 +364,7 @@ func (s *simulation) learn(n *simNode) {
 	r := EpochConfig{}
 	if s.mode == "fallback" || s.mode == "handing" {
 		r = s.root
-		r.FreshAt = s.fast().Add(simTTL)
+		r.GraceEnd = s.fast().Add(simTTL)
 	}
 	n.serves = r.Epoch != 0
 	for _, sh := range n.shards {
@@ -396,9 +396,9 @@ func (s *simulation) authority() {
 		}
 	case "fallback":
 		switch {
-		case !s.root.Fresh && s.now >= s.began.Add(simTTL):
-			s.root.Fresh = true
-		case s.root.Fresh && s.chance(20): // F1
+		case !s.root.GraceDone && s.now >= s.began.Add(simTTL):
+			s.root.GraceDone = true
+		case s.root.GraceDone && s.chance(20): // F1
 			s.mode, s.exported = "importing", nil
 			s.root.Epoch++
 			for k := range s.registers {
@@ -408,10 +408,10 @@ func (s *simulation) authority() {
 	case "handing":
 		switch {
 		case s.move():
-			s.mode, s.root.Fresh = "fallback", true
+			s.mode, s.root.GraceDone = "fallback", true
 		case s.now >= s.began.Add(simTTL): // the ordinary grace; the hand-over may go on
 			s.mode = "fallback"
-			s.root.Fresh = true
+			s.root.GraceDone = true
 			s.sleep()
 		}
 	case "importing":
@@ -427,7 +427,7 @@ func (s *simulation) authority() {
 func (s *simulation) takeOver(kept bool) {
 	s.counts["takeovers"]++
 	s.mode, s.began = "fallback", s.now
-	s.root = EpochConfig{Epoch: s.root.Epoch + 1, RaftEpoch: s.root.RaftEpoch, Fresh: kept, Ceiling: simTTL}
+	s.root = EpochConfig{Epoch: s.root.Epoch + 1, RaftEpoch: s.root.RaftEpoch, GraceDone: kept, Ceiling: simTTL}
 	s.sleep()
 }
 

@@ -13,81 +13,81 @@ import (
 
 // Next returns the action to perform now, if any, and the latest time to call Next again.
 func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
-	if s.flight != nil || s.closed() != nil {
+	if s.inflight != nil || s.checkServing() != nil {
 		return nil, never
 	}
-	s.gathering = s.gathering && len(s.queue) > 0
+	s.batching = s.batching && len(s.queue) > 0
 	if !s.started { // stagger the first poll across shards and nodes
-		s.started, s.looked = true, now.Add(-random(s.nonce(), pollHeld))
+		s.started, s.lastRead = true, now.Add(-jitter(s.nonce(), pollWithLeases))
 	}
-	if now.Before(s.rest) {
-		return nil, s.rest
+	if now.Before(s.retryAt) {
+		return nil, s.retryAt
 	}
 	if !s.usable {
-		if len(s.queue) > 0 || len(s.reads) > 0 || s.lost || !now.Before(s.poll()) {
+		if len(s.queue) > 0 || len(s.reads) > 0 || s.lost || !now.Before(s.nextPoll()) {
 			return s.load(), never
 		}
-		return nil, s.poll()
+		return nil, s.nextPoll()
 	}
 	if len(s.queue) > 0 {
-		if at := s.gather(now); now.Before(at) && len(s.queue) < maxBatch {
+		if at := s.batchDeadline(now); now.Before(at) && len(s.queue) < maxBatch {
 			return nil, at
 		}
 		if a := s.batch(now); a != nil {
 			return a, never
 		}
 	}
-	if len(s.queue) > 0 || len(s.reads) > 0 || !now.Before(s.poll()) {
+	if len(s.queue) > 0 || len(s.reads) > 0 || !now.Before(s.nextPoll()) {
 		return s.load(), never
 	}
-	if !now.Before(s.due) {
+	if !now.Before(s.nextExpiry) {
 		// Read first: that is cheaper than a CAS that conflicts with a renewal on another node.
-		if s.began.Before(s.due) {
+		if s.confirmedAt.Before(s.nextExpiry) {
 			return s.load(), never
 		}
 		if a := s.batch(now); a != nil {
 			return a, never
 		}
-		s.due = now.Add(pollHeld) // nothing expired
+		s.nextExpiry = now.Add(pollWithLeases) // nothing expired
 	}
-	return nil, min(s.poll(), s.due)
+	return nil, min(s.nextPoll(), s.nextExpiry)
 }
 
 // batchDeadline starts the batch delay if necessary and returns when it ends.
-func (s *Shard) gather(now clock.Instant) clock.Instant {
-	if !s.gathering {
-		s.gathering, s.gathered = true, now.Add(gather)
+func (s *Shard) batchDeadline(now clock.Instant) clock.Instant {
+	if !s.batching {
+		s.batching, s.batchUntil = true, now.Add(batchDelay)
 	}
-	return s.gathered
+	return s.batchUntil
 }
 
 // nextPoll returns the time of the next background read.
-func (s *Shard) poll() clock.Instant {
+func (s *Shard) nextPoll() clock.Instant {
 	switch {
-	case s.interest:
-		return s.looked.Add(pollWaited)
+	case s.hasWaiters:
+		return s.lastRead.Add(pollWithWaiters)
 	case len(s.view.Leases) > 0 || !s.usable:
-		return s.looked.Add(pollHeld)
+		return s.lastRead.Add(pollWithLeases)
 	}
 	return never
 }
 
 func (s *Shard) load() Action {
-	s.begin(flight{})
+	s.begin(pendingAction{})
 	return Load{}
 }
 
-func (s *Shard) begin(f flight) {
-	s.begun++
-	f.number, f.epoch = s.begun, s.regime.Epoch
-	s.flight = &f
+func (s *Shard) begin(f pendingAction) {
+	s.actions++
+	f.number, f.epoch = s.actions, s.cfg.Epoch
+	s.inflight = &f
 }
 
 // end clears and returns the in-flight action. Ops that queued behind it skip the batch delay.
-func (s *Shard) end(now clock.Instant) *flight {
-	f := s.flight
-	s.flight = nil
-	s.gathering, s.gathered = len(s.queue) > 0, now
+func (s *Shard) end(now clock.Instant) *pendingAction {
+	f := s.inflight
+	s.inflight = nil
+	s.batching, s.batchUntil = len(s.queue) > 0, now
 	return f
 }
 
@@ -96,14 +96,14 @@ func (s *Shard) end(now clock.Instant) *flight {
 func (s *Shard) Loaded(began, now clock.Instant, reg arbiter.Register, err error) []Event {
 	f := s.end(now)
 	if err == nil && reg.Version < s.newest {
-		err = setBack(s.index, s.newest, reg)
+		err = rolledBack(s.index, s.newest, reg)
 	}
 	if err != nil {
 		s.failed(now, f, err)
 		return nil
 	}
 	s.failures = 0
-	return s.learn(began, now, f.number, reg)
+	return s.observe(began, now, f.number, reg)
 }
 
 // Swapped reports the result of a Swap. began and now are as for Loaded.
@@ -122,7 +122,7 @@ func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 		return s.written(began, now, f)
 	case errors.As(err, &conflict) && conflict.Found.Version >= s.newest:
 		s.retry(now, f)
-		return s.learn(began, now, f.number, conflict.Found)
+		return s.observe(began, now, f.number, conflict.Found)
 	case errors.Is(err, arbiter.ErrConflict), errors.Is(err, arbiter.ErrUnreachable),
 		errors.Is(err, arbiter.ErrTooLarge), errors.Is(err, arbiter.ErrInvalid):
 		s.failed(now, f, err)
@@ -133,105 +133,105 @@ func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 }
 
 // written handles a successful write.
-func (s *Shard) written(began, now clock.Instant, f *flight) (events []Event) {
+func (s *Shard) written(began, now clock.Instant, f *pendingAction) (events []Event) {
 	s.conflicts, s.failures = 0, 0
 	s.newest = f.from + 1
-	if f.epoch == s.regime.Epoch { // otherwise the cache was cleared
-		s.version, s.found, s.bad = s.newest, f.table.Shard(), nil
-		s.confirmed, s.began, s.looked = f.number, began, now
-		events = s.show(now, s.found, f.table)
+	if f.epoch == s.cfg.Epoch { // otherwise the cache was cleared
+		s.version, s.found, s.decodeErr = s.newest, f.table.Shard(), nil
+		s.confirmed, s.confirmedAt, s.lastRead = f.number, began, now
+		events = s.setView(now, s.found, f.table)
 	}
-	for _, a := range f.asks {
-		a.answer()
+	for _, a := range f.requests {
+		a.respond()
 	}
-	s.settleReads(f.number, nil)
+	s.completeReads(f.number, nil)
 	return events
 }
 
 // observe processes the register returned by the action with the given number.
-func (s *Shard) learn(began, now clock.Instant, number uint64, reg arbiter.Register) (events []Event) {
+func (s *Shard) observe(began, now clock.Instant, number uint64, reg arbiter.Register) (events []Event) {
 	s.newest = reg.Version
-	if s.closed() != nil {
+	if s.checkServing() != nil {
 		return nil
 	}
-	s.confirmed, s.began, s.looked = number, began, now
+	s.confirmed, s.confirmedAt, s.lastRead = number, began, now
 	if !s.usable || reg.Version != s.version {
 		s.usable, s.lost, s.version = true, false, reg.Version
-		s.found, s.bad = table.DecodeShard(reg.Data)
+		s.found, s.decodeErr = table.DecodeShard(reg.Data)
 		switch {
-		case s.bad != nil:
-			s.bad = unavailable(s.index, unreadable(reg.Version, s.bad))
-			s.due = never
-		case s.found.Epoch > s.regime.Epoch && s.rules.On(rules.OpEpoch):
-			s.passed = s.found.Epoch
-			s.refuseAll(s.superseded())
+		case s.decodeErr != nil:
+			s.decodeErr = unavailable(s.index, unreadable(reg.Version, s.decodeErr))
+			s.nextExpiry = never
+		case s.found.Epoch > s.cfg.Epoch && s.rules.On(rules.OpEpoch):
+			s.supersededBy = s.found.Epoch
+			s.rejectAll(s.supersededError())
 			return nil
 		default:
-			events = s.show(now, table.MoveShard(s.rules, s.found, s.regime.Epoch, s.regime.RaftEpoch), nil)
+			events = s.setView(now, table.MoveShard(s.rules, s.found, s.cfg.Epoch, s.cfg.RaftEpoch), nil)
 		}
 	}
-	s.settleReads(number, s.bad)
+	s.completeReads(number, s.decodeErr)
 	return events
 }
 
 // retry returns a batch to the front of the queue after a conflict.
-func (s *Shard) retry(now clock.Instant, f *flight) {
+func (s *Shard) retry(now clock.Instant, f *pendingAction) {
 	if s.conflicts++; s.conflicts > 1 {
-		s.rest = now.Add(random(s.nonce(), conflictBackoff(s.conflicts-1)))
+		s.retryAt = now.Add(jitter(s.nonce(), conflictBackoff(s.conflicts-1)))
 	}
-	s.requeue(f, f.asks)
+	s.requeue(f, f.requests)
 }
 
-func (s *Shard) requeue(f *flight, asks []*ask) {
-	if f.epoch == s.regime.Epoch {
-		s.queue = append(asks, s.queue...)
+func (s *Shard) requeue(f *pendingAction, requests []*request) {
+	if f.epoch == s.cfg.Epoch {
+		s.queue = append(requests, s.queue...)
 		return
 	}
-	for _, a := range asks {
-		a.refuse(s.over(f.epoch))
+	for _, a := range requests {
+		a.reject(s.epochEndedError(f.epoch))
 	}
 }
 
 // outcomeUnknown fails the ops that may take effect, and retries those that changed nothing.
-func (s *Shard) outcomeUnknown(now clock.Instant, f *flight, err error) {
-	s.usable, s.lost = false, f.epoch == s.regime.Epoch
-	var again, changed []*ask
-	for _, a := range f.asks {
+func (s *Shard) outcomeUnknown(now clock.Instant, f *pendingAction, err error) {
+	s.usable, s.lost = false, f.epoch == s.cfg.Epoch
+	var unchanged, changed []*request
+	for _, a := range f.requests {
 		if a.changes {
 			changed = append(changed, a)
 		} else {
-			again = append(again, a)
+			unchanged = append(unchanged, a)
 		}
 	}
-	s.fail(now)
-	s.requeue(f, again)
+	s.backOff(now)
+	s.requeue(f, unchanged)
 	for _, a := range changed {
-		a.refuse(fmt.Errorf("%w: shard %d: %w", leases.ErrUnknownOutcome, s.index, err))
+		a.reject(fmt.Errorf("%w: shard %d: %w", leases.ErrUnknownOutcome, s.index, err))
 	}
 }
 
 // failed rejects the requests that depended on an action that failed without effect.
-func (s *Shard) failed(now clock.Instant, f *flight, err error) {
+func (s *Shard) failed(now clock.Instant, f *pendingAction, err error) {
 	err = unavailable(s.index, err)
-	s.fail(now)
-	for _, a := range f.asks {
-		a.refuse(err)
+	s.backOff(now)
+	for _, a := range f.requests {
+		a.reject(err)
 	}
-	for _, a := range s.take(f.number) {
-		a.refuse(err)
+	for _, a := range s.dequeueBefore(f.number) {
+		a.reject(err)
 	}
-	s.settleReads(f.number, err)
+	s.completeReads(f.number, err)
 }
 
-func (s *Shard) fail(now clock.Instant) {
+func (s *Shard) backOff(now clock.Instant) {
 	s.failures++
 	d := failureBackoff(s.failures)
-	s.rest = now.Add(d/2 + random(s.nonce(), d/2))
+	s.retryAt = now.Add(d/2 + jitter(s.nonce(), d/2))
 }
 
 // dequeueBefore removes and returns the requests that arrived before the given action started.
-func (s *Shard) take(number uint64) (served []*ask) {
-	var left []*ask
+func (s *Shard) dequeueBefore(number uint64) (served []*request) {
+	var left []*request
 	for _, a := range s.queue {
 		if a.after < number {
 			served = append(served, a)
@@ -244,7 +244,7 @@ func (s *Shard) take(number uint64) (served []*ask) {
 }
 
 // completeReads completes the reads that arrived before the given action started.
-func (s *Shard) settleReads(number uint64, err error) {
+func (s *Shard) completeReads(number uint64, err error) {
 	var served, left []read
 	for _, r := range s.reads {
 		if r.after < number {

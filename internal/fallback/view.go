@@ -8,18 +8,18 @@ import (
 )
 
 // observation records when this node first saw a lease's current stamp.
-type sighting struct {
+type observation struct {
 	lease *leases.Lease
 	first clock.Instant // end of the first action that returned the stamp
 }
 
 // setView replaces the cached view and returns events for the leases in the old one. t is the table
 // that this node wrote, or nil after a read.
-func (s *Shard) show(now clock.Instant, view table.Shard, t *table.Table) []Event {
-	known := make(map[string]sighting, len(view.Leases))
+func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []Event {
+	known := make(map[string]observation, len(view.Leases))
 	for _, l := range view.Leases {
-		seen := sighting{l, now}
-		if was, ok := s.known[l.Name]; ok && s.rests(was.lease, l) {
+		seen := observation{l, now}
+		if was, ok := s.known[l.Name]; ok && s.unchanged(was.lease, l) {
 			seen.first = was.first
 		}
 		known[l.Name] = seen
@@ -28,23 +28,23 @@ func (s *Shard) show(now clock.Instant, view table.Shard, t *table.Table) []Even
 	for _, l := range s.view.Leases {
 		switch next := known[l.Name].lease; {
 		case next == nil || next.Token != l.Token:
-			events = append(events, Gone{Lease: l, Why: ended(t, l), Next: next})
+			events = append(events, Gone{Lease: l, Reason: endReason(t, l), Next: next})
 		case next.Broken && !l.Broken:
-			events = append(events, Broke{next})
+			events = append(events, Broken{next})
 		}
 	}
 	s.view, s.known = view, known
-	s.setDue()
+	s.updateNextExpiry()
 	return events
 }
 
 // unchanged reports whether l is the same lease as was, with no renewal or reclaim in between.
-func (s *Shard) rests(was, l *leases.Lease) bool {
+func (s *Shard) unchanged(was, l *leases.Lease) bool {
 	return was.Token == l.Token && (was.Stamp == l.Stamp || !s.rules.On(rules.Observation))
 }
 
 // endReason returns why l ended. The reason is known only if this node ended it.
-func ended(t *table.Table, l *leases.Lease) leases.EndReason {
+func endReason(t *table.Table, l *leases.Lease) leases.EndReason {
 	if t == nil {
 		return leases.ReasonUnknown
 	}
@@ -52,25 +52,25 @@ func ended(t *table.Table, l *leases.Lease) leases.EndReason {
 	return e.Reason
 }
 
-func (s *Shard) setDue() {
-	s.due = never
+func (s *Shard) updateNextExpiry() {
+	s.nextExpiry = never
 	for _, seen := range s.known {
-		s.due = min(s.due, seen.until())
+		s.nextExpiry = min(s.nextExpiry, seen.expiry())
 	}
 }
 
 // expiry returns when the stamp will have been unchanged for the TTL plus clock drift.
-func (s sighting) until() clock.Instant { return s.first.Add(leases.AddDrift(s.lease.TTL)) }
+func (s observation) expiry() clock.Instant { return s.first.Add(leases.AddDrift(s.lease.TTL)) }
 
 // expire removes overdue leases from t. No final read is needed: the CAS starts after now and
 // succeeds only if the stamps are still unchanged. As in Raft mode, expiry precedes the other ops
 // in the batch, so a lease is never renewed after its deadline.
 func (s *Shard) expire(t *table.Table, now clock.Instant) {
-	if now.Before(s.due) {
+	if now.Before(s.nextExpiry) {
 		return
 	}
 	for _, l := range s.view.Leases {
-		if !now.Before(s.known[l.Name].until()) {
+		if !now.Before(s.known[l.Name].expiry()) {
 			t.Apply(table.Op{Kind: table.KindExpire, Epoch: t.Epoch(), Name: l.Name, Token: l.Token, Stamp: l.Stamp})
 		}
 	}

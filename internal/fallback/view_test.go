@@ -27,7 +27,7 @@ func TestExpiry(t *testing.T) {
 	if w.lease() != nil {
 		t.Fatal("it has not expired")
 	}
-	if len(m.events) != 1 || m.events[0] != (Gone{Lease: m.events[0].(Gone).Lease, Why: leases.ReasonExpired}) || m.events[0].(Gone).Lease.Token != l.Token {
+	if len(m.events) != 1 || m.events[0] != (Gone{Lease: m.events[0].(Gone).Lease, Reason: leases.ReasonExpired}) || m.events[0].(Gone).Lease.Token != l.Token {
 		t.Errorf("got events %+v", m.events)
 	}
 }
@@ -81,8 +81,8 @@ func TestRenewedElsewhere(t *testing.T) {
 	if w.lease() != nil {
 		t.Fatal("it has not expired")
 	}
-	w.pass(pollHeld, m)
-	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.ReasonUnknown {
+	w.pass(pollWithLeases, m)
+	if len(m.events) != 1 || m.events[0].(Gone).Reason != leases.ReasonUnknown {
 		t.Errorf("of an expiry by another node it tells %+v", m.events)
 	}
 }
@@ -105,7 +105,7 @@ func TestExpiryComesFirst(t *testing.T) {
 	if w.swaps != swaps+1 {
 		t.Errorf("%d writes, want one", w.swaps-swaps)
 	}
-	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.ReasonExpired || m.events[0].(Gone).Next.Token != l.Token {
+	if len(m.events) != 1 || m.events[0].(Gone).Reason != leases.ReasonExpired || m.events[0].(Gone).Next.Token != l.Token {
 		t.Errorf("got events %+v", m.events)
 	}
 }
@@ -159,7 +159,7 @@ func TestPolling(t *testing.T) {
 	}
 	w := newWorld(t, rules.Set{})
 	m := w.serve(fresh(2, 1))
-	if n := loads(w, pollHeld, m); n != 1 {
+	if n := loads(w, pollWithLeases, m); n != 1 {
 		t.Errorf("a new regime: %d loads, want one", n)
 	}
 	if n := loads(w, time.Hour, m); n != 0 {
@@ -189,7 +189,7 @@ func TestFirstReadingsAreSpread(t *testing.T) {
 	early := 0
 	for range 200 {
 		m := w.serve(fresh(2, 1))
-		if _, at := m.Next(w.now); at.Sub(w.now) < pollHeld/2 {
+		if _, at := m.Next(w.now); at.Sub(w.now) < pollWithLeases/2 {
 			early++
 		}
 	}
@@ -203,7 +203,7 @@ func TestEvents(t *testing.T) {
 	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
 	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
 	m.do(release(alice, token)).want(t, table.Freed)
-	if len(m.events) != 1 || m.events[0].(Gone).Why != leases.ReasonReleased || m.events[0].(Gone).Next != nil {
+	if len(m.events) != 1 || m.events[0].(Gone).Reason != leases.ReasonReleased || m.events[0].(Gone).Next != nil {
 		t.Errorf("released here: got %+v", m.events)
 	}
 	m.events = nil
@@ -216,7 +216,7 @@ func TestEvents(t *testing.T) {
 	if read != nil || m.Find(job).Token != next.Token {
 		t.Fatalf("read: %v; it knows of %+v", read, m.Find(job))
 	}
-	if g := m.events[0].(Gone); len(m.events) != 1 || g.Why != leases.ReasonUnknown || g.Lease.Token != token || g.Next.Token != next.Token {
+	if g := m.events[0].(Gone); len(m.events) != 1 || g.Reason != leases.ReasonUnknown || g.Lease.Token != token || g.Next.Token != next.Token {
 		t.Errorf("replaced elsewhere: got %+v", m.events)
 	}
 	m.events = nil

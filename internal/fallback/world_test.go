@@ -106,11 +106,11 @@ func (w *world) serve(r EpochConfig) *serving {
 
 // fresh is the regime of fallback epoch e after its grace, graceful the one before.
 func fresh(e, raftEpoch uint32) EpochConfig {
-	return EpochConfig{Epoch: e, RaftEpoch: raftEpoch, Fresh: true, Ceiling: ttl}
+	return EpochConfig{Epoch: e, RaftEpoch: raftEpoch, GraceDone: true, Ceiling: ttl}
 }
 
 func (w *world) graceful(e, raftEpoch uint32) EpochConfig {
-	return EpochConfig{Epoch: e, RaftEpoch: raftEpoch, FreshAt: w.now.Add(leases.AddDrift(ttl)), Ceiling: ttl}
+	return EpochConfig{Epoch: e, RaftEpoch: raftEpoch, GraceEnd: w.now.Add(leases.AddDrift(ttl)), Ceiling: ttl}
 }
 
 // start begins the next action, if there is one by now.
@@ -198,7 +198,7 @@ type reply struct {
 
 func (m *serving) send(op table.Op) *reply {
 	r := &reply{}
-	m.Ask(op, func(result table.Result, err error) {
+	m.Propose(op, func(result table.Result, err error) {
 		r.times++
 		r.result, r.err = result, err
 	})

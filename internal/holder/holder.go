@@ -169,7 +169,7 @@ func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Verdict {
 		return Ignore
 	}
 	h.epoch = epoch
-	if h.stage == Held || !h.rules.On(rules.ReclaimBelieved) && now.Before(h.since.Add(leases.SubDrift(h.ttl))) {
+	if h.stage == Held || !h.rules.On(rules.ReclaimValid) && now.Before(h.since.Add(leases.SubDrift(h.ttl))) {
 		return SendReclaim
 	}
 	h.stage, h.owed = Over, true // a planned takeover may yet hand the grant over
@@ -234,7 +234,7 @@ func (h *Holder) Withdraw(why error) bool {
 	if h.stage == Held {
 		return false
 	}
-	if h.stage != Over && h.rules.On(rules.AttemptOver) {
+	if h.stage != Over && h.rules.On(rules.AttemptFinal) {
 		h.stage, h.why = Over, why
 	}
 	h.owed = false
@@ -249,7 +249,7 @@ func (h *Holder) Release(now clock.Instant) bool {
 	switch {
 	case h.stage == Over:
 		return h.forgive() == Settle
-	case h.rules.On(rules.AttemptOver):
+	case h.rules.On(rules.AttemptFinal):
 		h.Released()
 	}
 	return true

@@ -302,13 +302,13 @@ func TestHolder(t *testing.T) {
 			{"confirmed", renewed(1*s, 2*s), Ignore, Over, 0},
 			{"withdrawn", withdrawn, End, Over, 0},
 		}, why: []error{leases.ErrLost}},
-		{name: "without that rule it is reclaimed", rules: rules.Without(rules.ReclaimBelieved), steps: []step{
+		{name: "without that rule it is reclaimed", rules: rules.Without(rules.ReclaimValid), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
 			{"taken over", reclaimed(2, 2*s), SendReclaim, Confirming, 0},
 			{"reclaimed", renewed(2*s, 3*s), Believe, Held, 11*s + 9*s/10},
 		}},
-		{name: "without that rule too it counts from its sending", rules: rules.Without(rules.ReclaimBelieved), steps: []step{
+		{name: "without that rule too it counts from its sending", rules: rules.Without(rules.ReclaimValid), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
 			{"taken over", reclaimed(2, 9*s+9*s/10), End, Over, 0},

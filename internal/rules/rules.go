@@ -26,7 +26,7 @@ const (
 	// WaitedRepeats: until the first renewal, retries also report that the grant was queued (S45).
 	WaitedRepeats
 	// AttemptFinal: a client never reuses an attempt it withdrew or released (section 3, S47).
-	AttemptOver
+	AttemptFinal
 	// AttemptRandom: each acquire uses a new random attempt ID (section 2, S52).
 	AttemptRandom
 	// Bootstrap: a node bootstraps only if no member belongs to a cluster (N1, S42).
@@ -46,13 +46,13 @@ const (
 	// PromiseTerm: a node promises only to its leader in its current term (W1 a).
 	PromiseTerm
 	// PromiseRootMatches: no promise if R shows another mode, group or a later epoch (W1 b, S1).
-	PromiseAware
+	PromiseRootMatches
 	// PromisePendingTakeover: no promise while the node's takeover may take effect (W1 c, S2).
 	PromisePendingTakeover
 	// PromiseFirstRead: no promise unless the leader wrote R after the node first read it (S3).
 	PromiseFirstRead
 	// PromiseNonce: a promise counts only for the request that it responds to (W1, S25).
-	PromiseRound
+	PromiseNonce
 	// CandidatesWritten: unanimity counts only after the leader wrote R in its term (W1, S4).
 	CandidatesWritten
 	// CandidatesSent: a candidate counts as soon as the write that adds it is sent (W1, S5).
@@ -74,11 +74,11 @@ const (
 	// WindowAgain: after a window reopens, serving waits for earlier proposals to apply (W1, S59).
 	WindowAgain
 	// HandoverWait: no handover within L(1+ρ) of the term's first window (section 8, S8).
-	HandOverWait
+	HandoverWait
 	// HandoverDrain: a handover waits for pending proposals (section 8, S9).
-	HandOverDrain
+	HandoverDrain
 	// HandoverOwner: only the leader that last wrote R may hand over (section 8, S58).
-	HandOverOwner
+	HandoverOwner
 	// FailbackGrace: failback starts only after the grace period (F1).
 	FailbackGrace
 	// GraceWait: the grace period lasts at least as long as the TTL ceiling (section 5).
@@ -98,23 +98,23 @@ const (
 	// CeilingFollows: the TTL ceiling drops after the long leases have ended (W5, V8).
 	CeilingFollows
 	// ImportHeartbeat: the leader keeps writing R during a long import (F2, V2).
-	ImportingBeat
+	ImportHeartbeat
 	// Resume: a new leader resumes its predecessor's import (section 6, V7).
 	Resume
 	// RecognizeWrite: after a lost response, a node recognizes its write by the nonce (section 6).
-	Recognise
+	RecognizeWrite
 	// PendingGroupCleared: a new group stops being pending once R records it (section 7, S60).
-	FormedNamed
+	PendingGroupCleared
 	// RebootstrapOrder: if the first node by name does not rebootstrap, the next one does (S62).
 	RebootstrapOrder
 	// PendingGroupKept: a node stays in its new group while its failback may take effect (S61).
-	FormedKept
+	PendingGroupKept
 	// ReclaimValid: a client reclaims only leases that it still considers valid (section 3, S46).
-	ReclaimBelieved
+	ReclaimValid
 	// LateResponse: a late response never revives an expired lease (section 3, S13).
 	LateResponse
 	// AttemptMatches: only a retry of the granted attempt returns the same token (section 2, S21).
-	AttemptNamed
+	AttemptMatches
 	// ShardCloses: an epoch's first new grant closes its shard to reclaims (section 5, S14).
 	ShardCloses
 	// KeptShardCloses: a shard that keeps its leases in a new epoch is closed to reclaims (S14).
@@ -146,15 +146,15 @@ const (
 	// Grace: no new lease is granted during the grace period (section 5).
 	Grace
 	// TransferInGrace: during the grace period a transfer only releases the lease (W8, S49).
-	TransferFresh
+	TransferInGrace
 	// ReadAfterGrace: a read from the grace period does not prove that a lease is absent (S56).
-	FreshReading
+	ReadAfterGrace
 	// Sealing: failback seals every shard before it imports the leases (F2).
 	Sealing
 	// ExportCurrent: failback imports only shards written since Raft last served (F2, S12).
 	ExportCurrent
 	// HandoverReclaims: a handover writes leases to the shards as reclaims (section 8, S10).
-	HandOverReclaims
+	HandoverReclaims
 
 	count // number of rules
 )

@@ -11,7 +11,7 @@ func TestZeroSetHasAllRules(t *testing.T) {
 	}
 }
 
-func TestWithout(t *testing.T) {
+func TestWithoutDisablesOnlyGivenRules(t *testing.T) {
 	s := Without(QuorumCheck, Bootstrap)
 	for r := Identity; r < count; r++ {
 		if got, want := s.On(r), r != QuorumCheck && r != Bootstrap; got != want {

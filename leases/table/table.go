@@ -186,7 +186,7 @@ func (t *Table) grant(op *Op, session leases.ID) *leases.Lease {
 func (t *Table) again(l *leases.Lease, op *Op) Result {
 	r := Result{Outcome: Repeated, Lease: l}
 	switch {
-	case l.Session != op.Session || l.Attempt != op.Attempt && t.rules.On(rules.AttemptNamed):
+	case l.Session != op.Session || l.Attempt != op.Attempt && t.rules.On(rules.AttemptMatches):
 		r.Outcome = Rejected
 	case l.TTL != op.TTL:
 		r.Outcome, r.Field = Mismatch, "ttl"

@@ -256,4 +256,4 @@ var transferredLate = scenario{
 }
 
 func TestTransferredLate(t *testing.T)                 { explore(t, transferredLate) }
-func TestTransferredLateNeedsAttemptOver(t *testing.T) { needs(t, transferredLate, rules.AttemptOver) }
+func TestTransferredLateNeedsAttemptOver(t *testing.T) { needs(t, transferredLate, rules.AttemptFinal) }

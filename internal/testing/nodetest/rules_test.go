@@ -278,7 +278,7 @@ var withdrawn = scenario{
 }
 
 func TestWithdrawn(t *testing.T)                 { explore(t, withdrawn) }
-func TestWithdrawnNeedsAttemptOver(t *testing.T) { needs(t, withdrawn, rules.AttemptOver) }
+func TestWithdrawnNeedsAttemptOver(t *testing.T) { needs(t, withdrawn, rules.AttemptFinal) }
 
 // S47, released. The release hangs in the network while its client wants the
 // lease again.
@@ -310,7 +310,7 @@ var releasedLate = scenario{
 }
 
 func TestReleasedLate(t *testing.T)                 { explore(t, releasedLate) }
-func TestReleasedLateNeedsAttemptOver(t *testing.T) { needs(t, releasedLate, rules.AttemptOver) }
+func TestReleasedLateNeedsAttemptOver(t *testing.T) { needs(t, releasedLate, rules.AttemptFinal) }
 
 // S52. Two processes use one session id.
 var reusedSession = scenario{

@@ -23,7 +23,7 @@ func (t *tenure) allows(ttl time.Duration) bool {
 // after a while.
 func (t *tenure) ceiling() time.Duration {
 	s, root := t.n.s, &t.n.root
-	floor := s.params.Floor()
+	floor := s.params.MinGrace()
 	use := floor
 	if s.rules.On(rules.CeilingLowered) {
 		use = max(t.v.table.MaxTTL(), floor)

@@ -48,7 +48,7 @@ func (n *node) facts() authority.NodeState {
 	for _, m := range s.nodes {
 		if m.up && m.until[driver] <= s.now && s.linked(m, n) {
 			alive |= 1 << m.id
-			f.Heard = f.Heard || m.hears(n.root.Group)
+			f.HasLeader = f.HasLeader || m.hears(n.root.Group)
 		}
 	}
 	f.Alive = s.names(alive)
@@ -63,7 +63,7 @@ func (n *node) facts() authority.NodeState {
 	if !v.leads {
 		return f
 	}
-	f.Leading, f.Ready, f.Alone = true, v.caughtUp(), len(v.last().config.voters) == 1
+	f.Leading, f.Ready, f.SoleVoter = true, v.caughtUp(), len(v.last().config.voters) == 1
 	f.Candidates = s.names(v.takers())
 	f.Bump = v.table.Counter() >= s.p.Bump
 	if f.Bump && s.p.Raise > 0 {
@@ -158,7 +158,7 @@ func (n *node) ask(m *node, p authority.Promise) {
 		}
 		v := m.server
 		follows := v != nil && v.g.id == p.Group && v.term == p.Term && v.leader >= 0
-		yes, reaches := m.machine.Promise(m.clock(), p, follows), m.machine.Reaches(m.clock())
+		yes, reaches := m.machine.Promise(m.clock(), p, follows), m.machine.ArbiterReachable(m.clock())
 		if !s.linked(m, n) {
 			return
 		}
@@ -180,7 +180,7 @@ func (n *node) cede(a authority.TransferLeadership) {
 	if v == nil || !v.leads {
 		return
 	}
-	for _, name := range a.Reaching {
+	for _, name := range a.Targets {
 		w := n.s.nodes[slices.Index(nodeNames[:], name)].server
 		if w == nil || w.g != v.g || !w.voter() || !v.reaches(w) || !w.reaches(v) {
 			continue
@@ -212,7 +212,7 @@ func (n *node) regroup(id leases.ID, a authority.Action) {
 		n.found(max(n.root.Epoch, 1))
 	}
 	s.after(n.short(), &n.process, driver, func() {
-		n.machine.Moved(n.clock(), a, nil)
+		n.machine.GroupChanged(n.clock(), a, nil)
 		n.drive()
 	})
 }

@@ -65,7 +65,7 @@ func TestNeeds(t *testing.T) {
 		found[n.rule] = true
 		closed(n.name, n.of)
 	}
-	for r := rules.TakeoverPromise; r <= rules.HandOverReclaims; r++ {
+	for r := rules.TakeoverPromise; r <= rules.HandoverReclaims; r++ {
 		if !found[r] {
 			t.Errorf("rule %d is not there", r)
 		}

@@ -187,7 +187,7 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 		case authority.Forced:
 			c.Takeovers++
 			c.Forced++
-		case authority.HandOver:
+		case authority.Handover:
 			c.HandOvers++
 		case authority.Bump, authority.Raised:
 			c.Bumps++

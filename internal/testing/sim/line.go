@@ -98,7 +98,7 @@ var errDisplaced = &leases.UnavailableError{Reason: "the same attempt was sent a
 
 // under reports whether the lease is held under the attempt of r (S21).
 func (t *tenure) under(l *leases.Lease, r *request) bool {
-	return l.Session == r.session && (l.Attempt == r.attempt || !t.n.s.rules.On(rules.AttemptNamed))
+	return l.Session == r.session && (l.Attempt == r.attempt || !t.n.s.rules.On(rules.AttemptMatches))
 }
 
 // repeat answers a repeat of an attempt that was granted: the same token, no time (S40).

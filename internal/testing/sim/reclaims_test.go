@@ -61,7 +61,7 @@ func reclaimCeiling(s *Sim) {
 			for i := range s.nodes {
 				s.hold(i, rootKey, func(data []byte) bool {
 					root, err := authority.DecodeRoot(data)
-					return err == nil && root.CeilingMs > s.params.FloorMs
+					return err == nil && root.CeilingMs > s.params.MinGraceMs
 				})
 			}
 			s.unite()
@@ -175,7 +175,7 @@ func freshReading(s *Sim) {
 		}),
 		when("n2 has read it, and n0 has tried to write it", func() bool { return tell != nil && s.kept > 0 }),
 		do("n0's write takes effect", func() { free() }),
-		when("n2 knows that the grace is over", func() bool { return n2.registers.regime.Fresh }),
+		when("n2 knows that the grace is over", func() bool { return n2.registers.regime.GraceDone }),
 		do("n2 hears what it has read", func() { tell() }),
 		s.wait(s.lease/10),
 	)...)

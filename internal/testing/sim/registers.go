@@ -46,15 +46,15 @@ func (s *Sim) newShard(n *node, index int) *fallback.Shard {
 func (r *registers) serve() {
 	n := r.n
 	regime := fallback.EpochConfig{}
-	if epoch, ok := n.machine.Serves(); ok {
+	if epoch, ok := n.machine.FallbackEpoch(); ok {
 		root := &n.root
-		regime = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, Fresh: root.GraceDone, Ceiling: root.Ceiling()}
+		regime = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, Ceiling: root.Ceiling()}
 	}
 	if regime == r.regime {
 		return
 	}
 	if n.s.tracing {
-		n.s.trace("%s serves the registers: epoch %d, raft epoch %d, fresh %v", n.name, regime.Epoch, regime.RaftEpoch, regime.Fresh)
+		n.s.trace("%s serves the registers: epoch %d, raft epoch %d, fresh %v", n.name, regime.Epoch, regime.RaftEpoch, regime.GraceDone)
 	}
 	if regime.Epoch != r.regime.Epoch {
 		for i := range r.lines {
@@ -117,7 +117,7 @@ func (k *shard) wakeAt(i clock.Instant) {
 func (k *shard) took(events []fallback.Event) {
 	for _, e := range events {
 		if gone, ok := e.(fallback.Gone); ok {
-			if gone.Why == leases.ReasonExpired {
+			if gone.Reason == leases.ReasonExpired {
 				k.r.n.s.counts.Expired++
 			}
 			k.r.advance(nameIndex(gone.Lease.Name))
@@ -134,7 +134,7 @@ func (k *shard) took(events []fallback.Event) {
 func (r *registers) ask(op table.Op, done func(table.Result, error)) {
 	n := r.n
 	k := r.shards[n.s.shardOf(op.Name)]
-	k.machine.Ask(op, func(res table.Result, err error) {
+	k.machine.Propose(op, func(res table.Result, err error) {
 		// Not from within the machine.
 		n.after(0, func() { done(res, err) })
 	})
@@ -230,7 +230,7 @@ func (r *registers) interest(name int) {
 // advance proposes the first in line, if the name is free as far as this node knows.
 func (r *registers) advance(name int) {
 	q := &r.lines[name]
-	if q.proposed != nil || len(q.waiting) == 0 || !r.regime.Fresh {
+	if q.proposed != nil || len(q.waiting) == 0 || !r.regime.GraceDone {
 		return
 	}
 	if r.shards[r.n.s.shardOf(leaseNames[name])].machine.Find(leaseNames[name]) != nil {

@@ -34,10 +34,10 @@ var needs = []need{
 	{"TakeoverPledge", "T1", rules.TakeoverPromise, "I1", drawn("mixed"), nil},
 	{"TakeoverRest", "T2", rules.TakeoverWait, "I1", drawn("mixed"), nil},
 	{"PledgeTerm", "W1", rules.PromiseTerm, "I2", by(pledgeTerm), nil},
-	{"PledgeAware", "S1", rules.PromiseAware, "I1", drawn("lonely"), nil},
+	{"PledgeAware", "S1", rules.PromiseRootMatches, "I1", drawn("lonely"), nil},
 	{"PledgeDoubt", "S2", rules.PromisePendingTakeover, "I1", by(pledgeDoubt), nil},
 	{"PledgeFirstRead", "S3", rules.PromiseFirstRead, "I1", by(pledgeFirstRead), nil},
-	{"PledgeRound", "S25", rules.PromiseRound, "I1", by(pledgeRound), nil},
+	{"PledgeRound", "S25", rules.PromiseNonce, "I1", by(pledgeRound), nil},
 	{"TakersWritten", "S4", rules.CandidatesWritten, "I1", schedule{script: takersWritten, spare: true}, nil},
 	{"TakersSent", "S5", rules.CandidatesSent, "I1", drawn("births"), nil},
 	{"TakersVoters", "W6", rules.CandidatesVoters, "I2", by(takersVoters), nil},
@@ -52,17 +52,17 @@ var needs = []need{
 	{"DecidedTerm", "S41", rules.DecidedTerm, "I2", by(decidedTerm), nil},
 	{"NewTermDeadlines", "W4", rules.NewTermDeadlines, "I2", drawn("mixed"), nil},
 	{"Round", "V1", rules.QuorumCheck, "I4", drawn("leaders"), nil},
-	{"HandOverWait", "S8", rules.HandOverWait, "I1", by(handOverWait), nil},
-	{"HandOverDrain", "S9", rules.HandOverDrain, "I2", by(handOverDrain), nil},
-	{"HandOverOwner", "S58", rules.HandOverOwner, "I1", by(handOverOwner), nil},
+	{"HandOverWait", "S8", rules.HandoverWait, "I1", by(handOverWait), nil},
+	{"HandOverDrain", "S9", rules.HandoverDrain, "I2", by(handOverDrain), nil},
+	{"HandOverOwner", "S58", rules.HandoverOwner, "I1", by(handOverOwner), nil},
 
 	// What is handed on.
-	{"HandOverReclaims", "S10", rules.HandOverReclaims, "I5", by(handOverReclaims), nil},
+	{"HandOverReclaims", "S10", rules.HandoverReclaims, "I5", by(handOverReclaims), nil},
 	{"FailbackGrace", "F1", rules.FailbackGrace, "I2", drawn("mixed"), nil},
 	{"GraceWait", "section 5", rules.GraceWait, "I2", drawn("mixed"), nil},
 	{"Grace", "section 5", rules.Grace, "I2", drawn("mixed"), nil},
-	{"TransferFresh", "S49", rules.TransferFresh, "I4", by(transferFresh), nil},
-	{"FreshReading", "S56", rules.FreshReading, "I4", by(freshReading), nil},
+	{"TransferFresh", "S49", rules.TransferInGrace, "I4", by(transferFresh), nil},
+	{"FreshReading", "S56", rules.ReadAfterGrace, "I4", by(freshReading), nil},
 	{"CeilingRaised", "W5", rules.CeilingRaised, "I2", by(ceilingRaised), nil},
 	{"CeilingLowered", "W5", rules.CeilingLowered, "I2", by(ceilingLowered), nil},
 	{"ShardCloses", "S14", rules.ShardCloses, "I5", by(shardCloses), nil},
@@ -84,10 +84,10 @@ var needs = []need{
 
 	// What a client believes.
 	{"FirstSending", "S40", rules.FirstSend, "I2", drawn("slow"), nil},
-	{"AttemptNamed", "S21", rules.AttemptNamed, "I2", by(attemptNamed), nil},
+	{"AttemptNamed", "S21", rules.AttemptMatches, "I2", by(attemptNamed), nil},
 	{"Confirm", "S45", rules.Confirm, "I2", drawn("slow"), nil},
-	{"AttemptOver", "S47", rules.AttemptOver, "I2", drawn("slow"), nil},
-	{"ReclaimBelieved", "S46", rules.ReclaimBelieved, "I2", schedule{script: reclaimBelieved, lease: 2 * time.Second}, nil},
+	{"AttemptOver", "S47", rules.AttemptFinal, "I2", drawn("slow"), nil},
+	{"ReclaimBelieved", "S46", rules.ReclaimValid, "I2", schedule{script: reclaimBelieved, lease: 2 * time.Second}, nil},
 	// The shard refuses what is of another epoch, so that no answer comes.
 	{"LateAnswer", "S13", rules.LateResponse, "I2", by(lateAnswer), []rules.Rule{rules.ReclaimEpoch}},
 
@@ -97,12 +97,12 @@ var needs = []need{
 	{"Forced", "V4", rules.Forced, "live", schedule{script: forcedTakeover, spare: true}, nil},
 	{"OwnerWrites", "V5", rules.OwnerWrites, "live", by(ownerWrites), nil},
 	{"CeilingFollows", "V8", rules.CeilingFollows, "live", by(ceilingFollows), nil},
-	{"ImportingBeat", "V2", rules.ImportingBeat, "live", by(importingBeat), nil},
+	{"ImportingBeat", "V2", rules.ImportHeartbeat, "live", by(importingBeat), nil},
 	{"Resume", "V7", rules.Resume, "live", by(resume), nil},
-	{"Recognise", "V7", rules.Recognise, "live", by(recognise), nil},
-	{"FormedNamed", "S60", rules.FormedNamed, "live", by(formedNamed), nil},
+	{"Recognise", "V7", rules.RecognizeWrite, "live", by(recognise), nil},
+	{"FormedNamed", "S60", rules.PendingGroupCleared, "live", by(formedNamed), nil},
 	{"ReformTurns", "S62", rules.RebootstrapOrder, "live", by(reformTurns), nil},
-	{"FormedKept", "S61", rules.FormedKept, "live", by(formedKept), nil},
+	{"FormedKept", "S61", rules.PendingGroupKept, "live", by(formedKept), nil},
 }
 
 func (n *need) config(set rules.Set, seed uint64) Config {

@@ -503,7 +503,7 @@ func keptShardCloses(s *Sim) {
 		s.takeover(),
 		s.reclaims(a, x, 2),
 		when("the grace is over", func() bool { return s.root.GraceDone }),
-		when("n2 knows", func() bool { return n2.registers.regime.Fresh }),
+		when("n2 knows", func() bool { return n2.registers.regime.GraceDone }),
 		do("n0 comes back and cannot seal the shards; n2 does not hear of R", func() {
 			s.arbiter.blind = 2
 			for k := range s.params.Shards.Count {

@@ -142,7 +142,7 @@ func New(cfg Config) *Sim {
 	p.LateBy = time.Duration(p.Lateness * float64(s.lease))
 	s.params = authority.Params{
 		LeaseMs: s.lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
-		FloorMs: (s.lease * 3 / 2).Milliseconds(),
+		MinGraceMs: (s.lease * 3 / 2).Milliseconds(),
 	}
 	s.arbiter = store{s: s, regs: make([]arbiter.Register, 1+s.params.Shards.Count)}
 	within := pick(rng, []time.Duration{10 * time.Millisecond, s.lease / 4})

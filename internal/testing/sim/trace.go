@@ -58,7 +58,7 @@ func (s *Sim) state() {
 			continue
 		}
 		f := n.facts()
-		s.trace("%s: heard %v, alive %v, err %v", n.name, f.Heard, f.Alive, n.machine.Err())
+		s.trace("%s: heard %v, alive %v, err %v", n.name, f.HasLeader, f.Alive, n.machine.Err())
 		if v := n.server; v == nil {
 			s.trace("%s: up %v, in no group", n.name, n.up)
 		} else {
