@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/coordd/coordd/internal/checkpointsync"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -17,7 +18,7 @@ import (
 // topics. What c.mu guards is guarded by it here too.
 type sharing struct {
 	*cluster
-	store *checkpoints.Store
+	store *checkpointsync.Store
 	actor vclock.Actor
 
 	puts        []checkpoints.Put // that have arrived, in order
@@ -36,7 +37,7 @@ func shareInBubble(t *testing.T, f func(t *testing.T, s *sharing, a *Client)) {
 	t.Helper()
 	inBubble(t, func(t *testing.T, c *cluster) {
 		actor := vclock.Actor{1}
-		s := &sharing{cluster: c, store: checkpoints.NewStore(actor, checkpoints.DefaultBounds(), nil), actor: actor, more: make(chan struct{}), severed: make(chan struct{})}
+		s := &sharing{cluster: c, store: checkpointsync.NewStore(actor, checkpoints.DefaultLimits(), nil), actor: actor, more: make(chan struct{}), severed: make(chan struct{})}
 		a := New(s, WithClock(clock.NewRuntime()))
 		defer closing(t, a)
 		f(t, s, a)
@@ -85,7 +86,7 @@ func (s *sharing) confirm(r peers.Receipt, want peers.Confirmation) (peers.Recei
 
 func (s savingOf) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	return served(s.sharing, ctx, "read", func() (checkpoints.ReadResult, error) {
-		v := checkpoints.Look(k, s.store.State(k))
+		v := checkpoints.NewView(k, s.store.State(k))
 		if !r.Complete || !s.store.State(k).Context.Covers(r.Seen) {
 			return checkpoints.ReadResult{}, errors.New("a read that is not as it is to be")
 		}
@@ -110,7 +111,7 @@ func (s savingOf) Watch(ctx context.Context, _ string, _ func(*checkpoints.View)
 func (s *sharing) winner(k *Checkpoint) checkpoints.Value {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return checkpoints.Look(k.key, s.store.State(k.key)).Winner.Value
+	return checkpoints.NewView(k.key, s.store.State(k.key)).Winner.Value
 }
 
 type tellingOf struct{ *sharing }

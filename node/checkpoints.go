@@ -144,7 +144,7 @@ func (s saved) List(_ context.Context, l checkpoints.ListRequest) (page checkpoi
 		if v.Winner != nil {
 			listed.Bytes = len(v.Winner.Value.Data)
 		}
-		page.Listed = append(page.Listed, listed)
+		page.Entries = append(page.Entries, listed)
 	}
 	return page, nil
 }
@@ -176,7 +176,7 @@ func (s *shared) look(keys []checkpoints.Key) []checkpoints.View {
 	views := make([]checkpoints.View, len(keys))
 	s.links.quietly(func() {
 		for i, k := range keys {
-			views[i] = checkpoints.Look(k, s.checkpoints.Store().State(k))
+			views[i] = checkpoints.NewView(k, s.checkpoints.Store().State(k))
 		}
 	})
 	return views

@@ -280,8 +280,8 @@ func (c *Config) setDefaults() {
 	if c.FirstEpoch == 0 {
 		c.FirstEpoch = 1
 	}
-	c.Checkpoints = cmp.Or(c.Checkpoints, checkpoints.DefaultBounds())
-	c.Topics, c.Journal = cmp.Or(c.Topics, topics.DefaultBounds()), cmp.Or(c.Journal, topics.DefaultBounds())
+	c.Checkpoints = cmp.Or(c.Checkpoints, checkpoints.DefaultLimits())
+	c.Topics, c.Journal = cmp.Or(c.Topics, topics.DefaultLimits()), cmp.Or(c.Journal, topics.DefaultLimits())
 	c.MaxTopics, c.MaxTopicBytes = cmp.Or(c.MaxTopics, topics.DefaultTopics), cmp.Or(c.MaxTopicBytes, topics.DefaultTotal)
 	if c.ElectionTimeout == 0 {
 		c.ElectionTimeout = DefaultElectionTimeout

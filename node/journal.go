@@ -101,7 +101,7 @@ func (n *Node) note(e Event) {
 		return
 	}
 	n.shared.links.with(func() {
-		_, err = n.shared.topics.Note(topics.Journal, payload, time.Now().UnixMilli())
+		_, err = n.shared.topics.PublishReserved(topics.Journal, payload, time.Now().UnixMilli())
 	})
 	if err != nil {
 		n.log.Warn("an event could not be noted in the journal", "kind", e.Kind, "err", err)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -104,14 +105,14 @@ func TestJournalRefusals(t *testing.T) {
 // it, such as a change of authority, too. The names are as long as they can be.
 func TestJournalIsNotFlooded(t *testing.T) {
 	const members = 9
-	r := topics.New(topics.Config{Self: peers.Member{ID: "n1"}, Journal: journalBounds(topics.DefaultBounds())})
+	r := topicsync.New(topicsync.Config{Self: peers.Member{ID: "n1"}, Journal: journalBounds(topics.DefaultLimits())})
 	var now clock.Instant
 	noted := 0
 	note := func(e Event) {
 		noted++
 		payload, err := json.Marshal(e)
 		if err == nil {
-			_, err = r.Note(topics.Journal, payload, 0)
+			_, err = r.PublishReserved(topics.Journal, payload, 0)
 		}
 		if err != nil {
 			t.Fatal(err)

@@ -12,7 +12,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/checkpointsync"
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -31,9 +33,9 @@ type shared struct {
 	node  *Node
 	links *links // whose with guards what follows
 
-	checkpoints *checkpoints.Replica
+	checkpoints *checkpointsync.Replica
 	flusher     *flusher // of the checkpoints' store
-	topics      *topics.Replica
+	topics      *topicsync.Replica
 	members     []peers.Member // as the machines were told
 	self        string         // the server id, the same
 	refreshes   sync.Mutex     // held while the members are looked at; nothing waits under it
@@ -57,14 +59,14 @@ func newShared(n *Node) *shared {
 	s := &shared{node: n, saved: newAudience[checkpoints.Key](), told: newAudience[string](), flusher: newFlusher(n.die)}
 	self := peers.Member{ID: n.who().ServerID(), Name: n.cfg.Name, Site: n.cfg.Site}
 	actor := vclock.NewActor()
-	s.checkpoints = checkpoints.NewReplica(checkpoints.ReplicaConfig{
-		Self: self, Actor: actor, Bounds: n.cfg.Checkpoints,
-		Passed:  func(_ string, t tokens.Token) bool { return n.passed(t) },
-		Changed: func(k checkpoints.Key) { s.saved.changed(k); s.flusher.changed(k) },
-		Dropped: s.flusher.changed,
+	s.checkpoints = checkpointsync.NewReplica(checkpointsync.ReplicaConfig{
+		Self: self, Actor: actor, Limits: n.cfg.Checkpoints,
+		TokenIssued: func(_ string, t tokens.Token) bool { return n.passed(t) },
+		Changed:     func(k checkpoints.Key) { s.saved.changed(k); s.flusher.changed(k) },
+		Dropped:     s.flusher.changed,
 	})
-	s.topics = topics.New(topics.Config{
-		Self: self, Actor: actor, Bounds: n.cfg.Topics, Journal: journalBounds(n.cfg.Journal), Topics: n.cfg.MaxTopics, Total: n.cfg.MaxTopicBytes,
+	s.topics = topicsync.New(topicsync.Config{
+		Self: self, Actor: actor, Limits: n.cfg.Topics, Journal: journalBounds(n.cfg.Journal), Topics: n.cfg.MaxTopics, Total: n.cfg.MaxTopicBytes,
 		Changed: s.told.changed,
 	})
 	s.gossip = newGossiper(n, actor)
@@ -144,10 +146,10 @@ func (s *shared) take(self string, all []peers.Member) {
 	}
 	s.members, s.self = all, self
 	s.flusher.own(self)
-	s.checkpoints.Rename(self)
-	s.checkpoints.Members(all)
-	s.topics.Rename(self)
-	s.topics.Members(all)
+	s.checkpoints.SetID(self)
+	s.checkpoints.SetMembers(all)
+	s.topics.SetID(self)
+	s.topics.SetMembers(all)
 }
 
 // ids is the server ids of the members to which there may be a stream: those whose site is
@@ -215,9 +217,9 @@ func (s *shared) depart(ctx context.Context) {
 	s.leaving.Store(true)
 	now := s.node.clock.Now()
 	s.links.with(func() {
-		s.checkpoints.Depart(func() { done <- struct{}{} })
+		s.checkpoints.Drain(func() { done <- struct{}{} })
 		s.checkpoints.Tick(now)
-		s.topics.Depart(func() { done <- struct{}{} })
+		s.topics.Drain(func() { done <- struct{}{} })
 		s.topics.Tick(now)
 	})
 	ctx, cancel := context.WithCancel(ctx)

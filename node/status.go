@@ -170,7 +170,7 @@ func (s StateSyncStatus) proto() *coorddv1.Shared {
 		return nil
 	}
 	p := &coorddv1.Shared{
-		Checkpoints: uint64(c.Keys), CheckpointBytes: c.Bytes, Synced: s.Synced, Unsynced: s.Unsynced, Unheard: c.Unheard,
+		Checkpoints: uint64(c.Keys), CheckpointBytes: c.Bytes, Synced: s.Synced, Unsynced: s.Unsynced, Unheard: c.Disconnected,
 		Droppable: uint64(c.Droppable), Waiting: c.Waiting, Topics: uint64(s.Topics), Messages: uint64(s.Messages), TopicBytes: s.TopicBytes,
 	}
 	if s.Gossip.Enabled {

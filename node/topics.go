@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -61,7 +62,7 @@ func (s published) Subscribe(ctx context.Context, topic string, from vclock.Cont
 	if err := s.await(ctx, topic, from); err != nil {
 		return err
 	}
-	var reader *topics.Reader
+	var reader *topicsync.Reader
 	s.links.quietly(func() { reader = s.topics.Reader(topic, from) })
 	for {
 		b, err := s.tell(reader, on)
@@ -69,7 +70,7 @@ func (s published) Subscribe(ctx context.Context, topic string, from vclock.Cont
 		case err != nil:
 			return err
 		case b.More:
-		case !follow && !b.Waits:
+		case !follow && !b.Blocked:
 			return nil
 		default:
 			if _, err := s.shared.told.take(ctx, f); err != nil {
@@ -101,7 +102,7 @@ func (s published) await(ctx context.Context, topic string, from vclock.Context)
 }
 
 // tell reads on, and tells what was read.
-func (s published) tell(reader *topics.Reader, on func(topics.Event) error) (b topics.Batch, err error) {
+func (s published) tell(reader *topicsync.Reader, on func(topics.Event) error) (b topicsync.Batch, err error) {
 	var before vclock.Context
 	s.links.with(func() {
 		before = reader.Position()

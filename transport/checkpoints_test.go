@@ -106,9 +106,9 @@ func TestCheckpointCalls(t *testing.T) {
 		if l != listing {
 			t.Errorf("the backend was asked to list %+v", l)
 		}
-		return checkpoints.Page{Listed: []checkpoints.ListEntry{{View: full, Bytes: 4}}, Next: next}, nil
+		return checkpoints.Page{Entries: []checkpoints.ListEntry{{View: full, Bytes: 4}}, Next: next}, nil
 	}
-	want := checkpoints.Page{Listed: []checkpoints.ListEntry{{View: bare, Bytes: 4}}, Next: next}
+	want := checkpoints.Page{Entries: []checkpoints.ListEntry{{View: bare, Bytes: 4}}, Next: next}
 	if got, err := c.List(ctx, listing); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("List: got %+v, %v, want %+v, without data", got, err, want)
 	}
@@ -309,10 +309,10 @@ func TestLongListOfCheckpoints(t *testing.T) {
 		listed[i].Context = wide(150)
 	}
 	c := dialStores(t, &store{list: func(context.Context, checkpoints.ListRequest) (checkpoints.Page, error) {
-		return checkpoints.Page{Listed: listed}, nil
+		return checkpoints.Page{Entries: listed}, nil
 	}}).Checkpoints()
-	if p, err := c.List(timeout(t, 60*time.Second), checkpoints.ListRequest{Limit: checkpoints.MaxPage}); err != nil || len(p.Listed) != checkpoints.MaxPage {
-		t.Errorf("got %d keys, %v", len(p.Listed), err)
+	if p, err := c.List(timeout(t, 60*time.Second), checkpoints.ListRequest{Limit: checkpoints.MaxPage}); err != nil || len(p.Entries) != checkpoints.MaxPage {
+		t.Errorf("got %d keys, %v", len(p.Entries), err)
 	}
 }
 

@@ -19,12 +19,12 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	memberpeers "github.com/coordd/coordd/vclock/peers"
-	"github.com/coordd/coordd/vclock/topics"
 )
 
 // sentinels are all that the packages of clients have; TestEverySentinelIsListed keeps it so.
@@ -40,12 +40,12 @@ var sentinels = map[string]error{
 // local are the sentinels that end a node, whose clients see it gone.
 var local = map[string]error{
 	"ErrUnreadable": leases.ErrUnreadable, "ErrCorrupt": leases.ErrCorrupt,
-	"ErrMalformed": topics.ErrMalformed, // what members say to each other
+	"ErrMalformed": topicsync.ErrMalformed, // what members say to each other
 }
 
 // unavailable are the sentinels that cross the wire as leases.ErrUnavailable:
 // clients do the same for all of them, they ask another node.
-var unavailable = map[string]error{"ErrNoMember": memberpeers.ErrNoMember}
+var unavailable = map[string]error{"ErrNoMember": memberpeers.ErrNotMember}
 
 func TestEverySentinelIsListed(t *testing.T) {
 	var declared []string

@@ -11,7 +11,7 @@ import (
 // registerBounds has the flags for how much a member takes in of checkpoints and
 // topics. What others have taken in it keeps whatever its size.
 func registerBounds(fs *pflag.FlagSet, c *node.Config) {
-	saved, told := checkpoints.DefaultBounds(), topics.DefaultBounds()
+	saved, told := checkpoints.DefaultLimits(), topics.DefaultLimits()
 	fs.IntVar(&c.Checkpoints.Value, "checkpoint-value-bytes", saved.Value, "how long one checkpoint may be")
 	fs.Uint64Var(&c.Checkpoints.Lease, "checkpoint-lease-bytes", saved.Lease, "how many bytes the checkpoints of one lease may take up")
 	fs.Uint64Var(&c.Checkpoints.Total, "checkpoint-total-bytes", saved.Total, "how many bytes all checkpoints may take up")
@@ -26,7 +26,7 @@ func registerBounds(fs *pflag.FlagSet, c *node.Config) {
 // boundJournal lets the journal keep as much as one topic, and no less than by default:
 // who keeps few messages still wants to know what has happened.
 func boundJournal(c *node.Config) {
-	least := topics.DefaultBounds()
+	least := topics.DefaultLimits()
 	c.Journal = topics.Limits{
 		Messages: max(c.Topics.Messages, least.Messages), Bytes: max(c.Topics.Bytes, least.Bytes), Age: max(c.Topics.Age, least.Age),
 	}

@@ -38,7 +38,7 @@ With -o json the field is checkpoints [{lease, key, winner, others}], without da
 					if err != nil {
 						return err
 					}
-					for _, found := range page.Listed {
+					for _, found := range page.Entries {
 						v := viewCheckpoint(found.View, false)
 						v.withoutData(found.Bytes)
 						view.Checkpoints = append(view.Checkpoints, v)

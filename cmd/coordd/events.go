@@ -140,7 +140,7 @@ func (e *events) conflicts(ctx context.Context) (all []eventView, err error) {
 		if err != nil {
 			return nil, err
 		}
-		for _, found := range page.Listed {
+		for _, found := range page.Entries {
 			if len(found.View.Others) > 0 {
 				all = append(all, viewConflict(found.View, found.Bytes))
 			}

@@ -117,7 +117,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 		j.release(ctx, lease)
 	}
 	code, _ := j.verdict(result)
-	failed := (code != 0 || unsaved != nil) && !result.Lost && !result.Overtime
+	failed := (code != 0 || unsaved != nil) && !result.Lost && !result.TimedOut
 	return term{err: j.orUnsaved(j.ended(result, lost), unsaved), last: j.told, failed: failed, ran: ran}
 }
 
@@ -246,7 +246,7 @@ func (j *job) work(lease *client.Lease) (result supervisor.Result, began clock.I
 			tree.Extend(lease.Deadline())
 		case <-over:
 			if broken(lease.Err()) {
-				tree.End()
+				tree.Terminate()
 			} else {
 				tree.Kill()
 			}
@@ -403,7 +403,7 @@ func (j *job) ended(r supervisor.Result, lost error) error {
 		return nil
 	case r.Lost && lost != nil:
 		return &exit{code, fmt.Errorf("%w: %w", err, lost)}
-	case r.Lost, r.Overtime, r.Deserted:
+	case r.Lost, r.TimedOut, r.SupervisorKilled:
 		return &exit{code, err}
 	}
 	return j.ordinary(code, err)
@@ -425,9 +425,9 @@ func (j *job) verdict(r supervisor.Result) (code int, why string) {
 	switch {
 	case r.Lost:
 		return exitLost, "the lease was lost, or not renewed in time, while the command ran, which has been ended"
-	case r.Overtime:
+	case r.TimedOut:
 		return exitLost, fmt.Sprintf("the command ran longer than --at-most %v, and has been ended", j.atMost)
-	case r.Deserted:
+	case r.SupervisorKilled:
 		return 128 + int(unix.SIGKILL), "the warden process was killed from outside, so the command was killed"
 	case r.Status.Signaled():
 		return 128 + int(r.Status.Signal()), fmt.Sprintf("the command was ended by %s", unix.SignalName(r.Status.Signal()))

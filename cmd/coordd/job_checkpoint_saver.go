@@ -36,10 +36,10 @@ type saver struct {
 		Put(ctx context.Context, data []byte) error
 	}
 
-	saved  []byte        // what is saved, and confirmed; nil: not known, or nothing
-	read   savedir.Look  // of which it is known that it is saved
-	seen   savedir.Look  // what the directory showed last,
-	seenAt clock.Instant // and since when
+	saved  []byte          // what is saved, and confirmed; nil: not known, or nothing
+	read   savedir.Listing // of which it is known that it is saved
+	seen   savedir.Listing // what the directory showed last,
+	seenAt clock.Instant   // and since when
 
 	told    trouble       // that goes on
 	changes clock.Instant // since when there was no moment to read; 0: there was one
@@ -88,7 +88,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 		s.job.say("run %s: %d other states of %s are in conflict with the one that is restored: coordd checkpoint get %s --name %s tells which", s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key)
 	}
 	if view.Winner == nil || !saved.Complete() { // what was saved may be lost, and this its last copy
-		if err := s.dir.Saved(nil); err != nil {
+		if err := s.dir.RecordSaved(nil); err != nil {
 			return err
 		}
 	}
@@ -170,7 +170,7 @@ func (s *saver) close() {
 // save saves the directory, unless it is saved already. Errors: those of savedir, and a
 // *putError.
 func (s *saver) save(ctx context.Context) error {
-	look, err := s.dir.Look()
+	look, err := s.dir.List()
 	if err != nil {
 		return err
 	}
@@ -181,7 +181,7 @@ func (s *saver) save(ctx context.Context) error {
 	if s.saved != nil && look.Equal(s.read) {
 		return nil
 	}
-	var settled savedir.Look
+	var settled savedir.Listing
 	if now.Sub(s.seenAt) >= saveEvery {
 		settled = s.seen
 	}
@@ -198,7 +198,7 @@ func (s *saver) save(ctx context.Context) error {
 			s.saved = nil // it may have got somewhere
 			return &putError{err}
 		}
-		_ = s.dir.Saved(files) // or more than is needed will be kept at the next restore
+		_ = s.dir.RecordSaved(files) // or more than is needed will be kept at the next restore
 	}
 	s.saved, s.read = data, read
 	return nil
@@ -248,7 +248,7 @@ func troubleOf(err error) trouble {
 // last saves the directory once nobody writes to it any more. It tries until ctx ends,
 // unless that would not help.
 func (s *saver) last(ctx context.Context) error {
-	s.read = savedir.Look{} // attributes do not show every write: not those through a mapping
+	s.read = savedir.Listing{} // attributes do not show every write: not those through a mapping
 	for said := error(nil); ; {
 		err := s.save(ctx)
 		if said == nil || err == nil || ctx.Err() == nil { // else it was cut short

@@ -44,7 +44,7 @@ func (s stored) Get(_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequ
 	for i, v := range s.values {
 		state.Versions = append(state.Versions, checkpoints.Version{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: uint64(i + 1)}, Value: v})
 	}
-	return checkpoints.ReadResult{View: checkpoints.Look(k, state), Complete: s.missing == nil, Missing: s.missing}, nil
+	return checkpoints.ReadResult{View: checkpoints.NewView(k, state), Complete: s.missing == nil, Missing: s.missing}, nil
 }
 
 // saving is a job of a test with a folder, and what it has said.
@@ -146,7 +146,7 @@ func TestSaverKeepsLastCopy(t *testing.T) {
 		"deleted":             {values: []checkpoints.Value{deleted}},
 	} {
 		s, said := saving(t, map[string]string{"a": "1"})
-		if err := s.dir.Saved(savedir.Files{file("a", "1")}); err != nil {
+		if err := s.dir.RecordSaved(savedir.Files{file("a", "1")}); err != nil {
 			t.Fatal(err)
 		}
 		s.job.dir.restore = newChoice(restoreAny)

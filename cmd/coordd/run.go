@@ -208,7 +208,7 @@ func (o *runOptions) limit(graceGiven bool) error {
 	case o.atMost > 0 && o.atLeast > o.atMost:
 		return usagef("invalid --at-least %v: want at most what --at-most says, %v", o.atLeast, o.atMost)
 	}
-	o.limits.AtMost = o.atMost
+	o.limits.MaxRuntime = o.atMost
 	return nil
 }
 

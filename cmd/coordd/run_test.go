@@ -128,11 +128,11 @@ func TestVerdict(t *testing.T) {
 		{"a signal", supervisor.Result{Status: syscall.WaitStatus(unix.SIGTERM)}, 143},
 		{"lost", supervisor.Result{Status: syscall.WaitStatus(unix.SIGKILL), Lost: true}, exitLost},
 		{"lost, and ended well when told", supervisor.Result{Status: exited(0), Lost: true}, exitLost},
-		{"deserted", supervisor.Result{Deserted: true}, 137},
-		{"deserted and lost", supervisor.Result{Deserted: true, Lost: true}, exitLost},
-		{"overtime", supervisor.Result{Status: syscall.WaitStatus(unix.SIGTERM), Overtime: true}, exitLost},
-		{"overtime, and ended well when told", supervisor.Result{Status: exited(0), Overtime: true}, exitLost},
-		{"overtime, and the warden did not see to it", supervisor.Result{Deserted: true, Overtime: true}, exitLost},
+		{"deserted", supervisor.Result{SupervisorKilled: true}, 137},
+		{"deserted and lost", supervisor.Result{SupervisorKilled: true, Lost: true}, exitLost},
+		{"overtime", supervisor.Result{Status: syscall.WaitStatus(unix.SIGTERM), TimedOut: true}, exitLost},
+		{"overtime, and ended well when told", supervisor.Result{Status: exited(0), TimedOut: true}, exitLost},
+		{"overtime, and the warden did not see to it", supervisor.Result{SupervisorKilled: true, TimedOut: true}, exitLost},
 	} {
 		if got, _ := new(job).verdict(c.result); got != c.want {
 			t.Errorf("%s: got %d, want %d", c.name, got, c.want)
@@ -156,8 +156,8 @@ func TestEnded(t *testing.T) {
 		{name: "a signal, quietly", quiet: true, result: supervisor.Result{Status: 15}, code: 143},
 		{name: "lost", quiet: true, result: supervisor.Result{Lost: true}, lost: leases.ErrExpired, code: exitLost, says: "expired"},
 		{name: "given up in time", quiet: true, result: supervisor.Result{Lost: true}, code: exitLost, says: "not renewed"},
-		{name: "deserted", quiet: true, result: supervisor.Result{Deserted: true}, code: 137, says: "warden"},
-		{name: "overtime", quiet: true, result: supervisor.Result{Overtime: true}, code: exitLost, says: "ran longer than --at-most 2h0m0s"},
+		{name: "deserted", quiet: true, result: supervisor.Result{SupervisorKilled: true}, code: 137, says: "warden"},
+		{name: "overtime", quiet: true, result: supervisor.Result{TimedOut: true}, code: exitLost, says: "ran longer than --at-most 2h0m0s"},
 	} {
 		j := &job{name: "job", runOptions: runOptions{quiet: c.quiet, atMost: 2 * time.Hour}}
 		err := j.ended(c.result, c.lost)

@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 
+	"github.com/coordd/coordd/internal/checkpointsync"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -14,7 +15,7 @@ import (
 type member struct {
 	peers.Member
 	actor   vclock.Actor
-	replica *checkpoints.Replica
+	replica *checkpointsync.Replica
 }
 
 // cluster is a member in each of two sites, and the stream between them.
@@ -32,8 +33,8 @@ func newCluster() *cluster {
 		is peers.Member
 	}{{&c.east, east}, {&c.west, west}} {
 		actor := vclock.NewActor()
-		r := checkpoints.NewReplica(checkpoints.ReplicaConfig{Self: m.is, Actor: actor, Bounds: checkpoints.DefaultBounds()})
-		r.Members([]peers.Member{east, west})
+		r := checkpointsync.NewReplica(checkpointsync.ReplicaConfig{Self: m.is, Actor: actor, Limits: checkpoints.DefaultLimits()})
+		r.SetMembers([]peers.Member{east, west})
 		*m.at = &member{m.is, actor, r}
 	}
 	return c
@@ -43,7 +44,7 @@ func newCluster() *cluster {
 func (c *cluster) connect() error {
 	c.east.replica.Connected(c.west.ID, c.west.actor)
 	c.west.replica.Connected(c.east.ID, c.east.actor)
-	c.now = c.now.Add(checkpoints.DefaultInterval)
+	c.now = c.now.Add(checkpointsync.DefaultInterval)
 	c.east.replica.Tick(c.now)
 	c.west.replica.Tick(c.now)
 	return c.settle()
@@ -72,10 +73,10 @@ func (c *cluster) settle() error {
 }
 
 // confirmed lets a change travel as far as it comes now, and says how far that is.
-func (c *cluster) confirmed(change func(done func(checkpoints.Receipt, error)) (cancel func())) (checkpoints.Receipt, error) {
-	var receipt checkpoints.Receipt
+func (c *cluster) confirmed(change func(done func(peers.Receipt, error)) (cancel func())) (peers.Receipt, error) {
+	var receipt peers.Receipt
 	var err error
-	cancel := change(func(r checkpoints.Receipt, e error) { receipt, err = r, e })
+	cancel := change(func(r peers.Receipt, e error) { receipt, err = r, e })
 	if e := c.settle(); e != nil {
 		return receipt, e
 	}
@@ -88,5 +89,5 @@ func (c *cluster) confirmed(change func(done func(checkpoints.Receipt, error)) (
 
 // read is what a member shows of a key.
 func (m *member) read(k checkpoints.Key) checkpoints.View {
-	return checkpoints.Look(k, m.replica.Store().State(k))
+	return checkpoints.NewView(k, m.replica.Store().State(k))
 }

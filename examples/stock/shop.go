@@ -6,6 +6,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // shop sells from the stock at one site, as the holder of the lease under a token. It is
@@ -45,14 +46,14 @@ func (s *shop) stock() stock {
 
 // put saves the stock in place of what the shop has read or put last. What it has not
 // read stays.
-func (s *shop) put(is stock) (checkpoints.Receipt, error) {
+func (s *shop) put(is stock) (peers.Receipt, error) {
 	s.view.N++
 	p := checkpoints.Put{Key: key, Token: s.token, Writer: s.writer, N: s.view.N, Data: is.encode(), Context: s.view.Context}
 	if s.view.Winner != nil {
 		p.Read = s.view.Winner.Value.Token
 	}
-	r, err := s.cluster.confirmed(func(done func(checkpoints.Receipt, error)) func() {
-		return s.at.replica.Put(p, 0, checkpoints.TwoSites, done)
+	r, err := s.cluster.confirmed(func(done func(peers.Receipt, error)) func() {
+		return s.at.replica.Put(p, 0, peers.TwoSites, done)
 	})
 	if !r.Dot.IsZero() {
 		s.view.Context = r.Context
@@ -67,8 +68,8 @@ func (s *shop) drop(versions []checkpoints.Version) error {
 	for i, v := range versions {
 		dots[i] = v.Dot
 	}
-	_, err := s.cluster.confirmed(func(done func(checkpoints.Receipt, error)) func() {
-		return s.at.replica.Drop(key, dots, checkpoints.TwoSites, done)
+	_, err := s.cluster.confirmed(func(done func(peers.Receipt, error)) func() {
+		return s.at.replica.Drop(key, dots, peers.TwoSites, done)
 	})
 	return err
 }

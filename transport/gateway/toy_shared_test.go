@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/coordd/coordd/internal/checkpointsync"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -16,11 +17,11 @@ import (
 // true Store, and messages in a list. All is confirmed at once.
 type toySaved struct {
 	mu    sync.Mutex // guards store
-	store *checkpoints.Store
+	store *checkpointsync.Store
 }
 
 func newToySaved() *toySaved {
-	return &toySaved{store: checkpoints.NewStore(vclock.NewActor(), checkpoints.DefaultBounds(), nil)}
+	return &toySaved{store: checkpointsync.NewStore(vclock.NewActor(), checkpoints.DefaultLimits(), nil)}
 }
 
 func (t *toySaved) Put(_ context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
@@ -36,22 +37,22 @@ func (t *toySaved) Put(_ context.Context, p checkpoints.Put, want peers.Confirma
 func (t *toySaved) Drop(_ context.Context, k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return peers.Receipt{Context: checkpoints.Look(k, t.store.State(k)).Context, Confirmed: want}, t.store.Drop(k, dots...)
+	return peers.Receipt{Context: checkpoints.NewView(k, t.store.State(k)).Context, Confirmed: want}, t.store.Drop(k, dots...)
 }
 
 func (t *toySaved) Get(_ context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return checkpoints.ReadResult{View: checkpoints.Look(k, t.store.State(k)), Complete: r.Complete}, nil
+	return checkpoints.ReadResult{View: checkpoints.NewView(k, t.store.State(k)), Complete: r.Complete}, nil
 }
 
 func (t *toySaved) List(_ context.Context, l checkpoints.ListRequest) (p checkpoints.Page, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for k, state := range t.store.Keys() {
-		if strings.HasPrefix(k.Lease, l.Prefix) && k.Compare(l.After) > 0 && len(p.Listed) < l.Limit {
-			v := checkpoints.Look(k, state)
-			p.Listed = append(p.Listed, checkpoints.ListEntry{View: v, Bytes: len(v.Winner.Value.Data)})
+		if strings.HasPrefix(k.Lease, l.Prefix) && k.Compare(l.After) > 0 && len(p.Entries) < l.Limit {
+			v := checkpoints.NewView(k, state)
+			p.Entries = append(p.Entries, checkpoints.ListEntry{View: v, Bytes: len(v.Winner.Value.Data)})
 		}
 	}
 	return p, nil
@@ -59,7 +60,7 @@ func (t *toySaved) List(_ context.Context, l checkpoints.ListRequest) (p checkpo
 
 func (t *toySaved) Watch(ctx context.Context, prefix string, on func(*checkpoints.View) error) error {
 	p, _ := t.List(ctx, checkpoints.ListRequest{Prefix: prefix, Limit: checkpoints.MaxPage})
-	for _, l := range p.Listed {
+	for _, l := range p.Entries {
 		if err := on(&l.View); err != nil {
 			return err
 		}

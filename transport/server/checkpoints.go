@@ -135,7 +135,7 @@ func (s *checkpointService) ListCheckpoints(ctx context.Context, r *coorddv1.Lis
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
 			page, err := s.backend.List(ctx, l)
-			for _, l := range page.Listed {
+			for _, l := range page.Entries {
 				resp.Checkpoints = append(resp.Checkpoints, wire.ToListEntry(l))
 			}
 			resp.NextLease, resp.NextKey = page.Next.Lease, page.Next.Name

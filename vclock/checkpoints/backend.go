@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // Backend is whatever a client saves to: a connection to a cluster, or a node in the
@@ -16,7 +17,7 @@ type Backend interface {
 	// Errors: ErrStale, ErrInvalid, ErrExhausted and ErrUnavailable, where nothing was
 	// changed (nobody can be asked about the token, say); ErrUnconfirmed, where it is
 	// stored at one member; ErrUnknownOutcome.
-	Put(ctx context.Context, p Put, want Confirmation) (Receipt, error)
+	Put(ctx context.Context, p Put, want peers.Confirmation) (peers.Receipt, error)
 	// Get reads a key. A complete read waits for the others until ctx ends, and then
 	// returns what there is, with Complete false and no error. ErrBehind: the member lacks
 	// dots of seen, and could not get them.
@@ -31,7 +32,7 @@ type Backend interface {
 	// the newest state is told.
 	Watch(ctx context.Context, prefix string, on func(*View) error) error
 	// Drop removes versions that are in conflict with the winner.
-	Drop(ctx context.Context, k Key, dots []vclock.Dot, want Confirmation) (Receipt, error)
+	Drop(ctx context.Context, k Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error)
 }
 
 // ReadRequest is how a key is to be read.
@@ -67,8 +68,8 @@ func (l ListRequest) Validate() error {
 
 // Page is a part of a list, by key.
 type Page struct {
-	Listed []ListEntry
-	Next   Key // the zero Key: this is the last page
+	Entries []ListEntry
+	Next    Key // the zero Key: this is the last page
 }
 
 // ListEntry is a key as a List tells it. Its versions' data need not be there.

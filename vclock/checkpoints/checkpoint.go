@@ -6,7 +6,6 @@ import (
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
-	"github.com/coordd/coordd/vclock/peers"
 )
 
 // Key names a checkpoint: a lease's name, and a name among those of the lease.
@@ -40,8 +39,8 @@ type Version = vclock.Version[Value]
 // State is all that a member knows of a key.
 type State = vclock.State[Value]
 
-// compare orders versions by token, n, writer, dot: the greatest wins.
-func compare(a, b Version) int {
+// Compare orders versions by token, n, writer, dot: the greatest wins.
+func Compare(a, b Version) int {
 	return cmp.Or(
 		cmp.Compare(a.Value.Token, b.Value.Token),
 		cmp.Compare(a.Value.N, b.Value.N),
@@ -50,8 +49,8 @@ func compare(a, b Version) int {
 	)
 }
 
-// same reports whether two versions are of one Put.
-func same(a, b Value) bool { return a.Token == b.Token && a.Writer == b.Writer && a.N == b.N }
+// SamePut reports whether two versions are of one Put.
+func SamePut(a, b Value) bool { return a.Token == b.Token && a.Writer == b.Writer && a.N == b.N }
 
 // View is what a reader is told of a key. It owns nothing: the data are shared and
 // not to be changed.
@@ -63,15 +62,13 @@ type View struct {
 	N       uint64         // the winner's, the greatest under its token: that of a Put under the same token exceeds it, under a greater one it may begin again
 }
 
-// Look is a state as a reader is told of it.
-func Look(k Key, s State) View { return look(k, s, lifted{}) }
-
-func look(k Key, s State, without lifted) View {
+// NewView is a state as a reader is told of it.
+func NewView(k Key, s State) View {
 	v := View{Key: k, Context: s.Context}
 	if len(s.Versions) == 0 {
 		return v
 	}
-	all := slices.SortedFunc(slices.Values(s.Versions), func(a, b Version) int { return compare(b, a) })
+	all := slices.SortedFunc(slices.Values(s.Versions), func(a, b Version) int { return Compare(b, a) })
 	v.Winner, v.N = &all[0], all[0].Value.N
 	var others []vclock.Dot // repeats included
 	for _, o := range all {
@@ -79,13 +76,11 @@ func look(k Key, s State, without lifted) View {
 			continue
 		}
 		others = append(others, o.Dot)
-		if !slices.ContainsFunc(v.Others, func(p Version) bool { return same(p.Value, o.Value) }) {
+		if !slices.ContainsFunc(v.Others, func(p Version) bool { return SamePut(p.Value, o.Value) }) {
 			v.Others = append(v.Others, o)
 		}
 	}
-	if !without.apart {
-		v.Context = v.Context.Minus(vclock.Dots(others...))
-	}
+	v.Context = v.Context.Minus(vclock.Dots(others...))
 	return v
 }
 
@@ -104,19 +99,6 @@ type Put struct {
 // Next is the context of the writer's next Put, once this one was taken as a dot. It has
 // nothing that the writer has not read.
 func (p Put) Next(taken vclock.Dot) vclock.Context { return p.Context.Union(vclock.Dots(taken)) }
-
-// Confirmation and Receipt are how far a change has to come, and has come.
-type (
-	Confirmation = peers.Confirmation
-	Receipt      = peers.Receipt
-)
-
-// The confirmations; see package peers.
-const (
-	TwoSites = peers.TwoSites
-	Local    = peers.Local
-	All      = peers.All
-)
 
 // ReadResult is what a read is answered with.
 type ReadResult struct {

@@ -21,13 +21,13 @@ func (v View) Choose(p Policy) []Version {
 
 // HighestToken takes the winner: the greatest of token, n, writer, dot. It is the
 // default, and what every View says.
-func HighestToken() Policy { return vclock.Greatest(compare) }
+func HighestToken() Policy { return vclock.Greatest(Compare) }
 
 // PreferSites takes what was taken in the first of some sites that any version is from,
 // of several the greatest as HighestToken does; where no version is from any of them,
 // the greatest of all. A lower token may win: use it only for what a zombie may write.
 func PreferSites(sites ...string) Policy {
-	return ofWriters(vclock.Preferred(func(v Version) string { return v.Value.Site }, sites, compare))
+	return ofWriters(vclock.Preferred(func(v Version) string { return v.Value.Site }, sites, Compare))
 }
 
 // Merge makes one of the data of all versions. merge has to be commutative, associative
@@ -36,14 +36,14 @@ func PreferSites(sites ...string) Policy {
 // put. Deletes are left out, unless the winner is one: then that is the result.
 func Merge(merge func(a, b []byte) []byte) Policy {
 	merged := vclock.Merged(func(a, b Value) Value {
-		if compare(Version{Value: a}, Version{Value: b}) < 0 {
+		if Compare(Version{Value: a}, Version{Value: b}) < 0 {
 			a, b = b, a
 		}
 		a.Data = merge(a.Data, b.Data)
 		return a
 	})
 	return ofWriters(func(all []Version) []Version {
-		winner := vclock.Greatest(compare)(all)
+		winner := vclock.Greatest(Compare)(all)
 		if len(winner) == 0 || winner[0].Value.Deleted {
 			return winner
 		}
@@ -54,7 +54,7 @@ func Merge(merge func(a, b []byte) []byte) Policy {
 // KeepAll takes every writer's last version, the greatest first: the reader asks.
 func KeepAll() Policy {
 	return ofWriters(func(all []Version) []Version {
-		return slices.SortedFunc(slices.Values(all), func(a, b Version) int { return compare(b, a) })
+		return slices.SortedFunc(slices.Values(all), func(a, b Version) int { return Compare(b, a) })
 	})
 }
 
@@ -63,7 +63,7 @@ func ofWriters(p Policy) Policy {
 	return func(siblings []Version) []Version {
 		last := map[Writer]Version{}
 		for _, v := range siblings {
-			if had, ok := last[v.Value.Writer]; !ok || compare(v, had) > 0 {
+			if had, ok := last[v.Value.Writer]; !ok || Compare(v, had) > 0 {
 				last[v.Value.Writer] = v
 			}
 		}

@@ -2,6 +2,7 @@ package checkpoints
 
 import (
 	"bytes"
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -50,19 +51,17 @@ func TestPoliciesChooseOneValue(t *testing.T) {
 }
 
 func equalVersions(a, b Version) bool {
-	return a.Dot == b.Dot && same(a.Value, b.Value) && a.Value.Deleted == b.Value.Deleted && a.Value.Site == b.Value.Site && bytes.Equal(a.Value.Data, b.Value.Data)
+	return a.Dot == b.Dot && SamePut(a.Value, b.Value) && a.Value.Deleted == b.Value.Deleted && a.Value.Site == b.Value.Site && bytes.Equal(a.Value.Data, b.Value.Data)
 }
 
 // The default is what every View says, and the others choose from what it tells.
 func TestChoose(t *testing.T) {
-	m := newMesh(3, DefaultBounds())
-	elder := newHand(job, 5, 1)
-	m.put(t, 1, elder, "b5")
-	elder.context = vclock.Context{}
-	m.put(t, 2, elder, "c5") // of the same writer: the last counts
-	m.put(t, 0, newHand(job, 7, 2), "a7")
-	m.put(t, 1, newHand(job, 7, 3), "b7")
-	m.heal(m.ways())
+	state := siblings(
+		Value{Token: 5, Writer: Writer{1}, N: 1, Site: "b", Data: []byte("b5")},
+		Value{Token: 5, Writer: Writer{1}, N: 2, Site: "c", Data: []byte("c5")}, // of the same writer: the last counts
+		Value{Token: 7, Writer: Writer{2}, N: 1, Site: "a", Data: []byte("a7")},
+		Value{Token: 7, Writer: Writer{3}, N: 1, Site: "b", Data: []byte("b7")},
+	)
 	for _, tt := range []struct {
 		name   string
 		policy Policy
@@ -76,7 +75,7 @@ func TestChoose(t *testing.T) {
 		{"merge", Merge(union), "7 57abc"},
 		{"keep all", KeepAll(), "7 b7, 7 a7, 5 c5"},
 	} {
-		v := Look(job, m[0].State(job))
+		v := NewView(Key{}, state)
 		var got []string
 		for _, c := range v.Choose(tt.policy) {
 			got = append(got, text(c.Value))
@@ -84,7 +83,7 @@ func TestChoose(t *testing.T) {
 		if s := strings.Join(got, ", "); s != tt.want {
 			t.Errorf("%s: got %q, want %q", tt.name, s, tt.want)
 		}
-		whole := tt.policy(m[0].State(job).Versions)
+		whole := tt.policy(state.Versions)
 		if !slices.EqualFunc(whole, v.Choose(tt.policy), equalVersions) {
 			t.Errorf("%s: chooses otherwise from all versions", tt.name)
 		}
@@ -96,18 +95,29 @@ func TestChoose(t *testing.T) {
 
 // A Delete is merged with nothing, and only the winner's counts.
 func TestMergeDeletes(t *testing.T) {
-	m := newMesh(2, DefaultBounds())
-	m.put(t, 0, newHand(job, 5, 1), "old")
-	m.put(t, 1, newHand(job, 7, 2), "")
-	m.heal(m.ways())
-	v := Look(job, m[0].State(job))
+	old := Value{Token: 5, Writer: Writer{1}, N: 1, Data: []byte("old")}
+	deleted := Value{Token: 7, Writer: Writer{2}, N: 1, Deleted: true}
+	v := NewView(Key{}, siblings(old, deleted))
 	if got := v.Choose(Merge(union)); len(got) != 1 || text(got[0].Value) != "7 deleted" {
 		t.Errorf("got %+v", got)
 	}
-	h := newHand(job, 9, 3)
-	m.put(t, 0, h, "x")
-	v = Look(job, m[0].State(job))
+	v = NewView(Key{}, siblings(old, deleted, Value{Token: 9, Writer: Writer{3}, N: 1, Data: []byte("x")}))
 	if got := v.Choose(Merge(union)); len(got) != 1 || text(got[0].Value) != "9 dlox" {
 		t.Errorf("got %+v", got)
 	}
+}
+
+// siblings returns a state in which all the values are concurrent.
+func siblings(values ...Value) (s State) {
+	for i, v := range values {
+		s = s.Write(vclock.Context{}, vclock.Dot{Actor: vclock.Actor{byte(i + 1)}, Counter: 1}, v)
+	}
+	return s
+}
+
+func text(v Value) string {
+	if v.Deleted {
+		return fmt.Sprintf("%v deleted", v.Token)
+	}
+	return fmt.Sprintf("%v %s", v.Token, v.Data)
 }

@@ -72,8 +72,8 @@ var (
 	ErrBehind = errors.New("behind")
 )
 
-// ErrNoMember: a change at a node that is no member. Nothing was changed.
-var ErrNoMember error = &leases.UnavailableError{Reason: "this node is not a member by the newest configuration that it has applied: ask another one"}
+// ErrNotMember: a change at a node that is no member. Nothing was changed.
+var ErrNotMember error = &leases.UnavailableError{Reason: "this node is not a member by the newest configuration that it has applied: ask another one"}
 
 // UnconfirmedError says how far a change has come.
 type UnconfirmedError struct{ Receipt Receipt }

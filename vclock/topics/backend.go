@@ -30,3 +30,28 @@ type Event struct {
 	Message  *Message       // nil: Missed is not empty
 	Missed   vclock.Context // exactly what no member in reach keeps and the position had not
 }
+
+// Publish is a request to publish one message.
+type Publish struct {
+	Topic   string
+	Payload []byte
+
+	// After is the publisher's read position plus the dot of its previous message. Omit its earlier
+	// messages: ID already orders them, and each could add an interval.
+	After vclock.Context
+
+	// ID makes retries idempotent. A publisher must wait for each response before it sends the next
+	// message. If it gives up on a message with an unknown outcome, it needs a new ID.Publisher.
+	ID ID
+
+	At int64 // Unix milliseconds, for display only
+}
+
+// Topic describes one member's copy of a topic.
+type Topic struct {
+	Name     string
+	Messages int
+	Bytes    uint64
+	Has      vclock.Context // position after the newest message
+	Floor    vclock.Context // messages that have been discarded
+}

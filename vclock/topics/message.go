@@ -10,22 +10,19 @@ import (
 
 // Bounds that are fixed.
 const (
-	MaxTopic   = 128       // bytes of a topic's name
-	MaxPayload = 64 << 10  // bytes
-	MaxContext = 2048      // intervals of a position
-	MaxBatch   = 256 << 10 // bytes between members at a time
-	maxName    = 255       // bytes of a member's name or site
-	// maxNames bounds the topics of which there was ever a message, at the door: what was
+	MaxTopic   = 128      // bytes of a topic's name
+	MaxPayload = 64 << 10 // bytes
+	MaxContext = 2048     // intervals of a position
+	// MaxTopicNames bounds the topics of which there was ever a message, at the door: what was
 	// dropped of each has to be told as long as members live.
-	maxNames  = 1 << 15
-	maxTopics = 8 * maxNames // that one member tells another of: several may each take maxNames, apart
+	MaxTopicNames = 1 << 15
 )
 
 // Journal is the topic in which each member tells what it saw itself. Names that begin
 // like it are reserved.
 const (
-	Journal  = reserved + "journal"
-	reserved = "coordd/"
+	Journal        = ReservedPrefix + "journal"
+	ReservedPrefix = "coordd/"
 )
 
 // ID is a message's identity, whoever took it: which handle of a client published it,
@@ -51,59 +48,49 @@ type Message struct {
 	At         int64 // Unix milliseconds by that member's clock
 }
 
-// before reports whether m's publisher knew s, one of whose copies have those dots. Of
-// its own messages a publisher names only the last in After: it sends none before the
-// one before it was answered.
-func (m *Message) before(s *Message, copies []vclock.Dot) bool {
-	if !s.ID.IsZero() && s.ID.Publisher == m.ID.Publisher {
-		return s.ID.Count < m.ID.Count
-	}
-	for _, d := range copies {
-		if m.After.Has(d) {
-			return true
-		}
-	}
-	return m.After.Has(s.Dot)
-}
-
 // Order tells how m lies to another message of its topic: Before, if m's dot is in what
 // o is after. Equal: they are the same, or one is the other published again. Where a
 // message was published twice, Replica.Order knows its other dots.
-func (m *Message) Order(o *Message) vclock.Order { return order(m, o, nil, nil) }
-
-// Concurrent reports whether neither of two messages of a topic knew of the other.
-func (m *Message) Concurrent(with *Message) bool { return m.Order(with) == vclock.Concurrent }
-
-func order(m, o *Message, copiesM, copiesO []vclock.Dot) vclock.Order {
+func (m *Message) Order(o *Message) vclock.Order {
 	switch {
 	case m.Dot == o.Dot || !m.ID.IsZero() && m.ID == o.ID:
 		return vclock.Equal
-	case o.before(m, copiesM):
+	case o.follows(m):
 		return vclock.Before
-	case m.before(o, copiesO):
+	case m.follows(o):
 		return vclock.After
 	}
 	return vclock.Concurrent
 }
 
-// ValidateTopic refuses a name that no client may publish to.
-func ValidateTopic(name string) error {
-	if strings.HasPrefix(name, reserved) {
-		return &leases.InvalidError{Field: "topic", Value: clip(name), Want: fmt.Sprintf("a name that does not begin with %q: members alone write there", reserved)}
+// follows reports whether m's publisher had seen o. After lists only the publisher's latest
+// message, so messages from one publisher are ordered by count.
+func (m *Message) follows(o *Message) bool {
+	if !o.ID.IsZero() && o.ID.Publisher == m.ID.Publisher {
+		return o.ID.Count < m.ID.Count
 	}
-	return validateTopic(name)
+	return m.After.Has(o.Dot)
 }
 
-func validateTopic(name string) error {
+// Concurrent reports whether neither of two messages of a topic knew of the other.
+func (m *Message) Concurrent(with *Message) bool { return m.Order(with) == vclock.Concurrent }
+
+// ValidateTopic refuses a name that no client may publish to.
+func ValidateTopic(name string) error {
+	if strings.HasPrefix(name, ReservedPrefix) {
+		return &leases.InvalidError{Field: "topic", Value: fmt.Sprintf("%.40s", name), Want: fmt.Sprintf("a name that does not begin with %q: members alone write there", ReservedPrefix)}
+	}
+	return ValidateName(name)
+}
+
+func ValidateName(name string) error {
 	if len(name) < 1 || len(name) > MaxTopic {
-		return &leases.InvalidError{Field: "topic", Value: clip(name), Want: fmt.Sprintf("1 to %d bytes", MaxTopic)}
+		return &leases.InvalidError{Field: "topic", Value: fmt.Sprintf("%.40s", name), Want: fmt.Sprintf("1 to %d bytes", MaxTopic)}
 	}
 	for _, c := range []byte(name) {
 		if c <= ' ' || c > '~' {
-			return &leases.InvalidError{Field: "topic", Value: clip(name), Want: "printable ASCII without spaces"}
+			return &leases.InvalidError{Field: "topic", Value: fmt.Sprintf("%.40s", name), Want: "printable ASCII without spaces"}
 		}
 	}
 	return nil
 }
-
-func clip(s string) string { return s[:min(len(s), 40)] }

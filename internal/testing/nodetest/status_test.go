@@ -26,7 +26,7 @@ func TestUnsyncedIsTold(t *testing.T) {
 		c.eventually("n1 is told of as not synced", func() bool { return c.unsyncedAt(0) == "n1" && c.unsyncedAt(1) == "n1" })
 		c.eventually("n1 misses n4 alone", func() bool {
 			own := c.Node(0).Status().StateSync
-			return !own.Synced && strings.Join(own.Unsynced, " ") == "n4" && strings.Join(own.Checkpoints.Unheard, " ") == "n4" && own.Connected == 2
+			return !own.Synced && strings.Join(own.Unsynced, " ") == "n4" && strings.Join(own.Checkpoints.Disconnected, " ") == "n4" && own.Connected == 2
 		})
 		if other := c.Node(1).Status().StateSync; !other.Synced || other.Checkpoints.Keys != 1 || other.Checkpoints.Bytes == 0 || other.Opened == 0 {
 			c.Broken("n2 says of itself %+v", other)

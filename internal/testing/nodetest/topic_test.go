@@ -125,7 +125,7 @@ func TestTopicDroppedApart(t *testing.T) {
 		c.synced()
 		c.Partition([]string{"n1", "n2"}, []string{"n3"})
 		const each = topics.MaxPayload
-		count := int(topics.DefaultBounds().Bytes) / each
+		count := int(topics.DefaultLimits().Bytes) / each
 		for range count {
 			for _, at := range []int{0, 2} {
 				m := topics.Publish{Topic: "stock", Payload: fmt.Appendf(nil, "%*d", each, 1)}

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
 
+	"github.com/coordd/coordd/internal/checkpointsync"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
@@ -140,7 +141,7 @@ func (f *File) Write(owner string, records []Record) error {
 			return err
 		}
 		for _, r := range records {
-			key := checkpoints.AppendKey(nil, r.Key)
+			key := checkpointsync.AppendKey(nil, r.Key)
 			if r.State.IsZero() {
 				err = all.Delete(key)
 			} else {

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/internal/checkpointsync"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
@@ -80,7 +81,7 @@ func TestLargeState(t *testing.T) {
 	dir := t.TempDir()
 	f, _, err := Open(dir)
 	must(t, err)
-	large := Record{key("large"), state(checkpoints.DefaultLimits().Versions+1, 1)}
+	large := Record{key("large"), state(checkpointsync.DefaultDecodeLimits().Versions+1, 1)}
 	must(t, f.Write("n1.1", []Record{large}))
 	must(t, f.Close())
 	holds(t, dir, Content{Owner: "n1.1", Records: []Record{large}})

@@ -6,6 +6,7 @@ import (
 	"hash/crc32"
 	"math"
 
+	"github.com/coordd/coordd/internal/checkpointsync"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
@@ -22,12 +23,12 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // unbounded limits admit whatever a member has joined, which may be more than any message
 // carries. What is allocated is bounded by the record's own length.
-var unbounded = checkpoints.ValueLimits{Value: checkpoints.MaxValue, Versions: math.MaxInt, Intervals: math.MaxInt}
+var unbounded = checkpointsync.DecodeLimits{Value: checkpoints.MaxValue, Versions: math.MaxInt, Intervals: math.MaxInt}
 
 func encode(key []byte, s checkpoints.State) []byte {
 	b := make([]byte, headSize, headSize+64)
 	b[0] = version
-	b = checkpoints.AppendState(b, s)
+	b = checkpointsync.AppendState(b, s)
 	binary.BigEndian.PutUint32(b[1:], sum(key, b))
 	return b
 }
@@ -53,11 +54,11 @@ func decode(key, value []byte) (Record, error) {
 	case value[0] == 0:
 		return fail("it has no version")
 	}
-	k, rest, err := checkpoints.ReadKey(key)
+	k, rest, err := checkpointsync.ReadKey(key)
 	if err != nil || len(rest) > 0 {
 		return fail("it is not a key")
 	}
-	s, rest, err := checkpoints.ReadState(value[headSize:], unbounded)
+	s, rest, err := checkpointsync.ReadState(value[headSize:], unbounded)
 	switch {
 	case err != nil:
 		return fail(err.Error())

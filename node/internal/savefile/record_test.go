@@ -7,11 +7,11 @@ import (
 	"reflect"
 	"testing"
 
-	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/internal/checkpointsync"
 )
 
 func encoded(r Record) (key, value []byte) {
-	key = checkpoints.AppendKey(nil, r.Key)
+	key = checkpointsync.AppendKey(nil, r.Key)
 	return key, encode(key, r.State)
 }
 

@@ -204,7 +204,7 @@ func FromPage(r *coorddv1.ListCheckpointsResponse) (checkpoints.Page, error) {
 		if err != nil {
 			return checkpoints.Page{}, BadResponse(err)
 		}
-		p.Listed = append(p.Listed, checkpoints.ListEntry{View: v, Bytes: int(c.GetWinner().GetBytes())})
+		p.Entries = append(p.Entries, checkpoints.ListEntry{View: v, Bytes: int(c.GetWinner().GetBytes())})
 	}
 	return p, nil
 }

@@ -140,7 +140,7 @@ func (d *Dir) names(most int) (names []string, err error) {
 		return nil, err
 	}
 	for {
-		part, err := d.self.Readdirnames(MaxFiles)
+		part, err := d.self.Readdirnames(maxFiles)
 		names = append(names, slices.DeleteFunc(part, passedOver)...)
 		switch {
 		case most > 0 && len(names) > most:

@@ -10,9 +10,9 @@ import (
 
 // What a directory that is saved may have.
 const (
-	MaxFiles = 256     // files directly in it
+	maxFiles = 256     // files directly in it
 	MaxBytes = 1 << 20 // of all files, with their names, encoded
-	MaxName  = 255     // bytes of a file's name
+	maxName  = 255     // bytes of a file's name
 )
 
 // ErrMalformed: a value is not what Encode makes.
@@ -38,7 +38,7 @@ type Files []File
 // permission bits, and what is in it. Numbers are the shortest varints; names and contents
 // carry their length before them.
 func (f Files) Encode() ([]byte, error) {
-	if len(f) > MaxFiles {
+	if len(f) > maxFiles {
 		return nil, tooMany()
 	}
 	b := binary.AppendUvarint([]byte{version}, uint64(len(f)))
@@ -59,7 +59,7 @@ func (f Files) Encode() ([]byte, error) {
 }
 
 func tooMany() error {
-	return fmt.Errorf("there are more than %d files: leave what is not needed to go on elsewhere", MaxFiles)
+	return fmt.Errorf("there are more than %d files: leave what is not needed to go on elsewhere", maxFiles)
 }
 
 func tooLarge() error {
@@ -70,7 +70,7 @@ func tooLarge() error {
 // follow on the name before.
 func validate(name string, mode uint64, before string) error {
 	switch {
-	case name == "" || len(name) > MaxName || strings.ContainsAny(name, "/\x00") || passedOver(name):
+	case name == "" || len(name) > maxName || strings.ContainsAny(name, "/\x00") || passedOver(name):
 		return fmt.Errorf("%w: a file cannot be named %q", ErrMalformed, name[:min(len(name), 40)])
 	case name <= before:
 		return fmt.Errorf("%w: %q after %q", ErrMalformed, name, before)
@@ -94,7 +94,7 @@ func Decode(b []byte) (Files, error) {
 	if b[0] != version {
 		return nil, fmt.Errorf("%w: version %d, this release reads %d", ErrMalformed, b[0], version)
 	}
-	n, b, err := readNumber(b[1:], MaxFiles)
+	n, b, err := readNumber(b[1:], maxFiles)
 	if err != nil {
 		return nil, err
 	}
@@ -113,7 +113,7 @@ func Decode(b []byte) (Files, error) {
 }
 
 func readFile(b []byte, before string) (f File, rest []byte, err error) {
-	name, b, err := readBytes(b, MaxName)
+	name, b, err := readBytes(b, maxName)
 	if err != nil {
 		return f, nil, err
 	}

@@ -85,12 +85,12 @@ func TestDecodeRefuses(t *testing.T) {
 
 func TestEncodeRefuses(t *testing.T) {
 	for name, f := range map[string]Files{
-		"too many":     make(Files, MaxFiles+1),
+		"too many":     make(Files, maxFiles+1),
 		"too large":    {{Name: "a", Data: make([]byte, MaxBytes)}},
 		"in parent":    {{Name: "../x"}},
 		"hidden":       {{Name: ".x"}},
 		"out of order": {{Name: "b"}, {Name: "a"}},
-		"a long name":  {{Name: strings.Repeat("a", MaxName+1)}},
+		"a long name":  {{Name: strings.Repeat("a", maxName+1)}},
 		"a large mode": {{Name: "a", Mode: 0o1000}},
 	} {
 		if _, err := f.Encode(); err == nil {

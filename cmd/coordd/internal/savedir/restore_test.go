@@ -67,7 +67,7 @@ func TestRestore(t *testing.T) {
 		for _, f := range value(c.saved) {
 			fill(t, d.path, map[string]string{f.Name: string(f.Data)})
 		}
-		if err := d.Saved(value(c.saved)); err != nil {
+		if err := d.RecordSaved(value(c.saved)); err != nil {
 			t.Fatal(err)
 		}
 		for _, f := range value(c.then) {
@@ -107,7 +107,7 @@ func TestRestoreModes(t *testing.T) {
 
 // A value that no Encode makes changes nothing.
 func TestRestoreRefuses(t *testing.T) {
-	for _, bad := range []Files{{{Name: "../x"}}, {{Name: "/x"}}, {{Name: "b"}, {Name: "a"}}, {{Name: savedName}}, make(Files, MaxFiles+1)} {
+	for _, bad := range []Files{{{Name: "../x"}}, {{Name: "/x"}}, {{Name: "b"}, {Name: "a"}}, {{Name: savedName}}, make(Files, maxFiles+1)} {
 		d := opened(t, map[string]string{"a": "1"})
 		if _, err := d.Restore(t.Context(), bad, "7"); err == nil {
 			t.Errorf("%v was restored", bad)
@@ -199,7 +199,7 @@ func testRestoreKilled(t testing.TB, at int, later string, without rules) (done 
 		t.Fatal(err)
 	}
 	fillFiles(t, path, value("a=1 b=1 gone=1"))
-	if err := d.Saved(value("a=1 b=1 gone=1")); err != nil {
+	if err := d.RecordSaved(value("a=1 b=1 gone=1")); err != nil {
 		t.Fatal(err)
 	}
 	fillFiles(t, path, value("b=never x=never"))
@@ -322,7 +322,7 @@ func TestRestoreChecks(t *testing.T) {
 // A note that is cut off, or is none, makes more files count as never saved.
 func TestNoted(t *testing.T) {
 	d := opened(t, nil)
-	if err := d.Saved(value("a=1 b=1")); err != nil {
+	if err := d.RecordSaved(value("a=1 b=1")); err != nil {
 		t.Fatal(err)
 	}
 	if got := d.noted(); !slices.Equal(got, value("a=1 b=1").digests()) {

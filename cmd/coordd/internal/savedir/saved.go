@@ -43,11 +43,11 @@ func (f Files) digests() (all []digest) {
 
 // maxSaved is how many digests are kept: those of the last save, and of restores that
 // were cut off.
-const maxSaved = 4 * MaxFiles
+const maxSaved = 4 * maxFiles
 
-// Saved notes that the files have been saved. What of the directory was saved need not be
+// RecordSaved notes that the files have been saved. What of the directory was saved need not be
 // kept when another state is restored. A note that is lost only keeps more than is needed.
-func (d *Dir) Saved(f Files) error { return d.note(f.digests()) }
+func (d *Dir) RecordSaved(f Files) error { return d.note(f.digests()) }
 
 // note is not synced: what a crash of the machine leaves of it is either whole lines, or
 // matches nothing.

@@ -12,9 +12,9 @@ const linger = time.Second
 
 // Limits say when a command has to end.
 type Limits struct {
-	Margin time.Duration // everything is killed so long before the lease's deadline
-	Grace  time.Duration // the command is told to end (TERM) so long before everything is killed
-	AtMost time.Duration // the command is told to end when it has run so long; 0: it may run on
+	Margin     time.Duration // everything is killed so long before the lease's deadline
+	Grace      time.Duration // the command is told to end (TERM) so long before everything is killed
+	MaxRuntime time.Duration // the command is told to end when it has run so long; 0: it may run on
 }
 
 // LimitsFor returns the limits that go with a lease's TTL: a margin that lets
@@ -36,10 +36,10 @@ func (l Limits) backstop(deadline clock.Instant) clock.Instant { return deadline
 
 // end is when a command that started then has run for long enough.
 func (l Limits) end(started clock.Instant) clock.Instant {
-	if l.AtMost == 0 {
+	if l.MaxRuntime == 0 {
 		return math.MaxInt64
 	}
-	return started.Add(l.AtMost)
+	return started.Add(l.MaxRuntime)
 }
 
 // step is what there is to do now.

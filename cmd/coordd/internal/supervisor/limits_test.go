@@ -86,7 +86,7 @@ func TestLimitsEnd(t *testing.T) {
 		{7, 5, 12},
 		{math.MaxInt64, 5, math.MaxInt64},
 	} {
-		if got := (Limits{AtMost: c.atMost}).end(c.started); got != c.want {
+		if got := (Limits{MaxRuntime: c.atMost}).end(c.started); got != c.want {
 			t.Errorf("at most %v from %d: got %d, want %d", c.atMost, c.started, got, c.want)
 		}
 	}

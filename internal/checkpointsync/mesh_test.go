@@ -1,0 +1,177 @@
+package checkpointsync
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+)
+
+// mesh is the stores of a few members, each in a site of its own, that are joined by hand.
+type mesh []*Store
+
+func newMesh(members int, bounds checkpoints.Limits) mesh {
+	var m mesh
+	for i := range members {
+		m = append(m, NewStore(vclock.Actor{byte(i + 1)}, bounds, nil))
+	}
+	return m
+}
+
+func site(member int) string { return string(rune('a' + member)) }
+
+// join gives one member all that another has.
+func (m mesh) join(to, from int) (changed bool) {
+	for k, s := range m[from].Keys() {
+		changed = m[to].Join(k, s) || changed
+	}
+	return changed
+}
+
+// heal joins along some ways, again and again, until all have the same.
+func (m mesh) heal(ways [][2]int) {
+	for changed := true; changed; {
+		changed = false
+		for _, w := range ways {
+			changed = m.join(w[0], w[1]) || changed
+		}
+	}
+}
+
+func (m mesh) clone() mesh {
+	var out mesh
+	for _, s := range m {
+		c := NewStore(s.actor, s.bounds, nil)
+		c.counter = s.counter
+		for k, state := range s.Keys() {
+			c.Replace(k, state)
+		}
+		out = append(out, c)
+	}
+	return out
+}
+
+// ways are those between all pairs, both ways.
+func (m mesh) ways() (all [][2]int) {
+	for to := range m {
+		for from := range m {
+			if to != from {
+				all = append(all, [2]int{to, from})
+			}
+		}
+	}
+	return all
+}
+
+// inEveryOrder calls f with each permutation of all.
+func inEveryOrder[T any](all []T, f func([]T)) {
+	var next func(done int)
+	next = func(done int) {
+		if done == len(all) {
+			f(all)
+			return
+		}
+		for i := done; i < len(all); i++ {
+			all[done], all[i] = all[i], all[done]
+			next(done + 1)
+			all[done], all[i] = all[i], all[done]
+		}
+	}
+	next(0)
+}
+
+// agree checks that all members show the same of a key, in the form of show.
+func (m mesh) agree(t *testing.T, k checkpoints.Key, want string) {
+	t.Helper()
+	for i, s := range m {
+		if got := show(checkpoints.NewView(k, s.State(k))); got != want {
+			t.Fatalf("member %s: got %q, want %q", site(i), got, want)
+		}
+		if first := AppendState(nil, m[0].State(k)); string(first) != string(AppendState(nil, s.State(k))) {
+			t.Fatalf("member %s has another state than a", site(i))
+		}
+	}
+}
+
+// show is a view in short: the winner, then the others.
+func show(v checkpoints.View) string {
+	if v.Winner == nil {
+		return "nothing"
+	}
+	s := text(v.Winner.Value)
+	for _, o := range v.Others {
+		s += " | " + text(o.Value)
+	}
+	return s
+}
+
+func text(v checkpoints.Value) string {
+	if v.Deleted {
+		return fmt.Sprintf("%v deleted", v.Token)
+	}
+	return fmt.Sprintf("%v %s", v.Token, v.Data)
+}
+
+// hand is a client's handle of one key: what it has read of it, and where it is.
+type hand struct {
+	key     checkpoints.Key
+	writer  checkpoints.Writer
+	token   tokens.Token
+	n       uint64
+	read    tokens.Token
+	context vclock.Context
+}
+
+func newHand(k checkpoints.Key, token tokens.Token, writer byte) *hand {
+	return &hand{key: k, token: token, writer: checkpoints.Writer{writer}}
+}
+
+// see takes in what a member shows.
+func (h *hand) see(s *Store) checkpoints.View {
+	v := checkpoints.NewView(h.key, s.State(h.key))
+	h.n, h.context = max(h.n, v.N), h.context.Union(v.Context)
+	if v.Winner != nil {
+		h.read = max(h.read, v.Winner.Value.Token)
+	}
+	return v
+}
+
+// next is the handle's next Put; without data it is a Delete.
+func (h *hand) next(data string) checkpoints.Put {
+	h.n++
+	return checkpoints.Put{Key: h.key, Token: h.token, Writer: h.writer, N: h.n, Delete: data == "", Data: []byte(data), Context: h.context, Read: h.read}
+}
+
+// took takes in what became of a Put.
+func (h *hand) took(p checkpoints.Put, v checkpoints.Version) {
+	h.context, h.read = p.Next(v.Dot), max(h.read, p.Token)
+}
+
+// put puts at a member that has to take it.
+func (m mesh) put(t *testing.T, member int, h *hand, data string) checkpoints.Put {
+	t.Helper()
+	p := h.next(data)
+	h.took(p, m.repeat(t, member, p))
+	return p
+}
+
+func (m mesh) repeat(t *testing.T, member int, p checkpoints.Put) checkpoints.Version {
+	t.Helper()
+	v, err := m[member].Put(p, "node-"+site(member), site(member), 1)
+	if err != nil {
+		t.Fatalf("member %s: put of %.20q, token %v, n %d: %.300s", site(member), p.Data, p.Token, p.N, err.Error())
+	}
+	return v
+}
+
+// others are the dots of what a member lists beside the winner.
+func (m mesh) others(member int, k checkpoints.Key) []vclock.Dot {
+	var dots []vclock.Dot
+	for _, o := range checkpoints.NewView(k, m[member].State(k)).Others {
+		dots = append(dots, o.Dot)
+	}
+	return slices.Clip(dots)
+}

@@ -1,0 +1,74 @@
+package topicsync
+
+import (
+	"testing"
+
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
+)
+
+var payload = make([]byte, 100)
+
+// BenchmarkPublish publishes into a full topic at one of five members that are all connected.
+func BenchmarkPublish(b *testing.B) {
+	w := newWorld(1, breach{}, testBounds, twoSites...)
+	w.flow()
+	var own vclock.Context
+	for n := uint64(1); b.Loop(); n++ {
+		r, err, _ := w.nodes[n%5].publish(topics.Publish{Topic: "t", Payload: payload, After: own, ID: topics.ID{Publisher: [16]byte{1}, Count: n}}, peers.Local)
+		if err != nil {
+			b.Fatal(err)
+		}
+		own = vclock.Dots(r.Dot)
+		w.flow()
+	}
+}
+
+// BenchmarkPull lets a member that starts empty get 10,000 messages of five others.
+func BenchmarkPull(b *testing.B) {
+	sites := append([]string{"west"}, twoSites...)
+	w := newWorld(1, breach{}, testBounds, sites...)
+	w.part(func(n *node) bool { return n == w.nodes[0] })
+	for i := range 10_000 {
+		n := w.nodes[1+i%5]
+		n.must("t", string(payload), n.log("t").has)
+		if i%10 == 0 {
+			w.flow()
+		}
+	}
+	w.rest()
+	for b.Loop() {
+		w.restart(w.nodes[0], breach{})
+		w.bytes = 0
+		w.heal(func(n *node) bool { return n == w.nodes[0] })
+		w.flow()
+		if got := len(w.nodes[0].contents("t")); got != 10_000 {
+			b.Fatalf("got %d messages, want 10000", got)
+		}
+		b.ReportMetric(float64(w.bytes)/10_000-float64(len(payload)), "overhead-B/msg")
+		w.part(func(n *node) bool { return n == w.nodes[0] })
+	}
+}
+
+// BenchmarkRead reads 10,000 messages by a hundred.
+func BenchmarkRead(b *testing.B) {
+	w := newWorld(1, breach{}, testBounds, "east")
+	n := w.nodes[0]
+	for range 10_000 {
+		n.must("t", string(payload), none)
+	}
+	for b.Loop() {
+		count := 0
+		for r := n.Reader("t", none); ; {
+			batch := r.Read(100)
+			count += len(batch.Deliveries)
+			if !batch.More {
+				break
+			}
+		}
+		if count != 10_000 {
+			b.Fatalf("got %d messages, want 10000", count)
+		}
+	}
+}
