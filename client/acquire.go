@@ -8,56 +8,48 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/holder"
-	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
 
 const (
-	// quiet is how long a place in the queue is trusted without a word; then the
-	// claim is sent again, which keeps the place and shows whether the node
-	// still answers. A random part of up to as much again is added.
+	// resendInterval is how long a queued request waits, plus up to 100% jitter, before it is
+	// resent. Resending keeps the queue position and checks that the node still responds.
 	quiet = 4 * time.Second
-	// lastWord is how much before the end of its wait a claim is answered who
-	// holds the lease, so that Acquire can say it when ctx ends.
+	// responseMargin makes the server's wait end just before the caller's deadline, so that Acquire
+	// can report who holds the lease.
 	lastWord = 100 * time.Millisecond
-	// longest is the longest wait that is put into a claim as a number.
+	// Waits longer than maxFiniteWait are sent as leases.Forever.
 	longest = 1000 * time.Hour
-	// graceRest is the longest rest between two claims in the grace after a takeover.
+	// maxGraceBackoff limits the retry delay during a grace period.
 	graceRest = time.Second
 )
 
 var (
-	errClosed    = fmt.Errorf("%w: the client is closed", leases.ErrClosed)
-	errWithdrawn = errors.New("the attempt was withdrawn")
-	// errQuiet: nothing was heard for a while, which is no failure yet.
-	errQuiet = errors.New("nothing was heard of the claim for a while")
-	// errEnded: the caller waits no longer.
-	errEnded = errors.New("the wait is over")
-	// errAttemptOver: another attempt may be made.
-	errAttemptOver = errors.New("the attempt is over")
+	errClosed    = fmt.Errorf("client is %w", leases.ErrClosed)
+	errWithdrawn = errors.New("attempt withdrawn")
+	// These errors control the acquire loop and never reach the caller.
+	errQuiet       = errors.New("queued request must be resent")
+	errEnded       = errors.New("caller stopped waiting")
+	errAttemptOver = errors.New("attempt failed")
 )
 
-// Acquire waits for the lease until ctx ends. Then the error, joined with ctx's
-// cause, matches leases.ErrHeld (and is a *leases.HeldError) if somebody holds
-// the lease, else it is what the last node that was asked, or looked for, said:
-// one of leases.ErrUnavailable, ErrUnknownOutcome, ErrNotLeader, ErrNoQuorum,
-// ErrWrongCluster, ErrGrace. At once it fails with leases.ErrInvalid, leases.ErrExhausted
-// and leases.ErrClosed.
+// Acquire blocks until it holds the named lease or ctx ends. Waiting clients queue in FIFO order.
+// Leases are not reentrant: a client that already holds the lease queues like any other.
 //
-// An Acquire that fails leaves nothing behind: what it may have been granted
-// meanwhile is withdrawn, also after it has returned.
+// If ctx ends, the error wraps its cause and the last failure. That is a *leases.HeldError if the
+// lease is held, or else one of leases.ErrUnavailable, ErrUnknownOutcome, ErrNotLeader,
+// ErrNoQuorum, ErrWrongCluster and ErrGrace. Acquire fails immediately with leases.ErrInvalid,
+// ErrExhausted or ErrClosed.
 //
-// A client that holds a lease and acquires it once more waits like anybody else.
+// After a failure, the client withdraws the attempt in the background in case it was granted.
 func (c *Client) Acquire(ctx context.Context, name string, opts ...LeaseOption) (*Lease, error) {
 	return c.acquire(ctx, name, true, opts)
 }
 
-// TryAcquire is Acquire without a wait: if somebody holds the lease, this client
-// included, it fails with a *leases.HeldError at once. As long as no node can
-// say that, it goes on trying until ctx ends. So it does while, after a takeover
-// by the arbiter, nothing is granted anew; an error that matches leases.ErrGrace
-// then says how long that still takes.
+// TryAcquire is like Acquire, but returns a *leases.HeldError instead of queuing. It still retries
+// until ctx ends if no node is available or the cluster is in a grace period. In the latter case
+// the error wraps a *leases.GraceError with the time remaining.
 func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOption) (*Lease, error) {
 	return c.acquire(ctx, name, false, opts)
 }
@@ -69,7 +61,12 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 	}
 	for n := 0; ; n++ {
 		c.rest(ctx, backoff(n, patience(w.ttl)))
-		claim := leases.AcquireRequest{Name: name, Attempt: c.naive.attempt(name, c.session), TTL: w.ttl, Owner: w.owner, Attributes: w.attributes}
+		// Attempt IDs are random and never reused, so that a delayed request or response cannot match a
+		// later attempt (S47, S52).
+		claim := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: w.ttl, Owner: w.owner, Attributes: w.attributes}
+		if c.hooks != nil {
+			claim.Attempt = c.hooks.AttemptID(name, c.session)
+		}
 		if err := claim.Validate(); err != nil {
 			return nil, err
 		}
@@ -81,11 +78,11 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 		case !errors.Is(err, errAttemptOver):
 			return nil, err
 		}
-		c.log.Info("the lease is asked for anew", "lease", name, "error", err)
+		c.log.Info("retrying acquire with a new attempt", "lease", name, "error", err)
 	}
 }
 
-// rest sleeps for d, or until ctx ends or Close begins.
+// pause sleeps for d, or until ctx ends or Close is called.
 func (c *Client) rest(ctx context.Context, d time.Duration) {
 	if d > 0 {
 		ctx, cancel := bound(ctx, c.waits)
@@ -94,23 +91,23 @@ func (c *Client) rest(ctx context.Context, d time.Duration) {
 	}
 }
 
-// attempt is one attempt at a lease, under an id of its own. All that is sent
-// for it before it is granted are copies of one claim. One goroutine has it.
+// attempt sends one acquire request, and resends it under the same attempt ID until it gets a
+// definite response. It is not safe for concurrent use.
 type attempt struct {
 	lease    *Lease
 	queue    bool
 	onQueued func(place int)
 
-	copies int             // sent so far
-	ctx    context.Context // theirs
-	sent   clock.Instant   // when the newest was
-	unsure int             // how many may have been granted, or may yet be
-	place  int             // in the queue, the last one told; 0: in none
-	word   error           // the newest word on why there is no lease
-	fresh  clock.Instant   // when fresh grants begin, where word tells of a grace
+	copies int             // requests sent so far
+	ctx    context.Context // context for those requests
+	sent   clock.Instant   // when the latest request was sent
+	unsure int             // requests that may have been granted, or may still be
+	place  int             // last reported queue position, or 0
+	word   error           // most recent failure
+	fresh  clock.Instant   // valid if lastErr is a GraceError
 }
 
-// run returns nil once the lease is held. Else it leaves nothing behind.
+// run returns nil once the lease is held. On failure it withdraws the attempt.
 func (a *attempt) run(ctx context.Context) error {
 	c := a.lease.client
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -119,9 +116,12 @@ func (a *attempt) run(ctx context.Context) error {
 	if err := c.enter(a.lease); err != nil {
 		return err
 	}
-	copies, end := c.naive.copies(ctx, c.ctx)
-	defer end()
-	a.ctx = copies
+	a.ctx = ctx
+	if c.hooks != nil && c.hooks.AcceptLateGrants() {
+		detached, stop := context.WithCancel(c.ctx)
+		defer stop()
+		a.ctx = detached
+	}
 	for tries := 0; ctx.Err() == nil; {
 		rest := patience(a.lease.claim.TTL)
 		s, err := c.conversation.with(ctx)
@@ -139,7 +139,7 @@ func (a *attempt) run(ctx context.Context) error {
 			continue
 		case errors.Is(err, leases.ErrGrace):
 			rest = a.grace(err)
-		case errors.Is(err, leases.ErrHeld) && a.queue: // the wait that was asked for is over
+		case errors.Is(err, leases.ErrHeld) && a.queue: // the server's wait timed out
 			tries = 0
 		case errors.Is(err, errAttemptOver), certain(err):
 			return a.quit(err)
@@ -153,7 +153,7 @@ func (a *attempt) run(ctx context.Context) error {
 	return a.quit(a.failure(ctx))
 }
 
-// send sends one more copy of the claim.
+// send sends the request and posts the response to the lease's inbox.
 func (a *attempt) send(ctx context.Context, s leases.Session) {
 	claim := a.lease.claim
 	if a.queue {
@@ -172,17 +172,15 @@ func (a *attempt) send(ctx context.Context, s leases.Session) {
 	a.lease.client.spawn(func() { answered(s.Acquire(a.ctx, claim)) })
 }
 
-// starter is a leases.Session whose Acquire can be begun without a goroutine
-// that waits in it: over a connection, and with a node in the same process.
+// asyncSession is an optional extension of leases.Session that saves a goroutine per acquire.
 type starter interface {
-	// StartAcquire begins an Acquire, unless it returns false: then Acquire tells
-	// why not, or may do. done gets the answer, once, at the latest when the
-	// session has ended; it must not block, nor call the session.
+	// StartAcquire starts an acquire. If it returns false, the caller must use Acquire instead.
+	// Otherwise done is called exactly once, at the latest when the session ends. done must not
+	// block or call the session.
 	StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool
 }
 
-// wait is how long a claim may stand in the queue: until ctx's deadline, less
-// what a last word takes.
+// serverWait returns how long the server should keep the request queued.
 func wait(ctx context.Context) time.Duration {
 	d := left(ctx)
 	switch {
@@ -194,7 +192,7 @@ func wait(ctx context.Context) time.Duration {
 	return max(d.Truncate(time.Millisecond), time.Millisecond)
 }
 
-// left is the time until ctx's deadline.
+// timeLeft returns the time until ctx's deadline, or leases.Forever.
 func left(ctx context.Context) time.Duration {
 	if end, ok := ctx.Deadline(); ok {
 		return time.Until(end)
@@ -202,12 +200,11 @@ func left(ctx context.Context) time.Duration {
 	return leases.Forever
 }
 
-// await waits for what becomes of the newest copy, sent over s. A grant counts
-// whichever copy it answers.
+// await waits for the response to the latest request, or for a grant in response to any request.
 func (a *attempt) await(ctx context.Context, s leases.Session) error {
 	l, c, usual := a.lease, a.lease.client, patience(a.lease.claim.TTL)
 	talk, began, queued := c.conversation, time.Now(), false
-	// That is by Go's clock, as in ask: it costs little to read.
+	// Request timeouts use Go's clock, which is cheaper to read than c.clock.
 	inTime := func() bool { return queued || time.Since(began) <= usual }
 	limit := talk.stretched(usual)
 	until := a.sent.Add(limit)
@@ -223,7 +220,7 @@ func (a *attempt) await(ctx context.Context, s leases.Session) error {
 		r, answered := a.count(in.answers)
 		switch {
 		case answered && ctx.Err() != nil && !certain(r.err):
-			return errEnded // which is all that it says
+			return errEnded // r.err only reports the cancellation
 		case answered:
 			talk.answered(s, r.err, inTime())
 			return a.answered(ctx, r)
@@ -236,15 +233,15 @@ func (a *attempt) await(ctx context.Context, s leases.Session) error {
 		case !in.silent || c.clock.Now().Before(until):
 		case !queued:
 			talk.unanswered(s, limit)
-			return fmt.Errorf("%w: no answer within %v", leases.ErrUnknownOutcome, limit)
-		case left(ctx) > 2*lastWord: // else the last word is under way
+			return fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, limit)
+		case left(ctx) > 2*lastWord: // otherwise the final response is about to arrive
 			return errQuiet
 		}
 	}
 }
 
-// count takes note of answers. It returns the one that counts, if there is one:
-// the others are displaced by the newest, or of a conversation that is over.
+// collect updates the unresolved count and returns the response to act on, if any. It ignores
+// errors in response to superseded requests.
 func (a *attempt) count(all []answer) (counts answer, ok bool) {
 	for _, r := range all {
 		if r.err == nil || harmless(r.err) {
@@ -257,7 +254,6 @@ func (a *attempt) count(all []answer) (counts answer, ok bool) {
 	return counts, ok
 }
 
-// answered takes the answer that counts.
 func (a *attempt) answered(ctx context.Context, r answer) error {
 	switch {
 	case r.err == nil:
@@ -268,8 +264,7 @@ func (a *attempt) answered(ctx context.Context, r answer) error {
 	return r.err
 }
 
-// grace notes how long nothing is granted anew, and returns the longest rest before
-// the next claim.
+// noteGrace records when the grace period ends and returns the backoff limit for the next retry.
 func (a *attempt) grace(err error) time.Duration {
 	var left time.Duration
 	var grace *leases.GraceError
@@ -280,12 +275,12 @@ func (a *attempt) grace(err error) time.Duration {
 	return min(max(left, backoffBase), graceRest)
 }
 
-// inGrace reports whether the newest word is of a grace that is not over yet.
+// inGrace reports whether the last failure was a grace period that is still running.
 func (a *attempt) inGrace() bool {
 	return errors.Is(a.word, leases.ErrGrace) && a.lease.client.clock.Now().Before(a.fresh)
 }
 
-// stands takes the place in the queue.
+// setPosition records the queue position and calls onQueued if it changed.
 func (a *attempt) stands(place int) {
 	if !errors.Is(a.word, leases.ErrHeld) && !a.inGrace() {
 		a.word = &leases.HeldError{Name: a.lease.Name(), Waiters: place}
@@ -296,7 +291,7 @@ func (a *attempt) stands(place int) {
 	a.place = place
 }
 
-// granted takes a grant, and waits until it is believed in or over.
+// granted records a grant and waits for the renewal that confirms it, if one is needed.
 func (a *attempt) granted(ctx context.Context, g leases.Grant) error {
 	l := a.lease
 	l.step(func(h *holder.Holder, now clock.Instant) holder.Verdict {
@@ -315,7 +310,7 @@ func (a *attempt) granted(ctx context.Context, g leases.Grant) error {
 		case holder.Held:
 			return nil
 		case holder.Over:
-			return fmt.Errorf("%w: its grant was not confirmed: %w", errAttemptOver, why)
+			return fmt.Errorf("%w: grant was not confirmed: %w", errAttemptOver, why)
 		}
 		select {
 		case <-l.wake:
@@ -325,7 +320,7 @@ func (a *attempt) granted(ctx context.Context, g leases.Grant) error {
 	}
 }
 
-// failure is the error of an attempt whose ctx has ended.
+// failure returns the error to report after ctx has ended.
 func (a *attempt) failure(ctx context.Context) error {
 	cause := context.Cause(ctx)
 	if errors.Is(cause, leases.ErrClosed) {
@@ -334,26 +329,27 @@ func (a *attempt) failure(ctx context.Context) error {
 	var grace *leases.GraceError
 	switch {
 	case a.word == nil:
-		a.word = fmt.Errorf("%w: no answer yet", leases.ErrUnknownOutcome)
+		a.word = fmt.Errorf("%w: no response yet", leases.ErrUnknownOutcome)
 	case errors.As(a.word, &grace):
 		a.word = &leases.GraceError{Epoch: grace.Epoch, Remaining: max(0, a.fresh.Sub(a.lease.client.clock.Now()))}
 	}
-	return fmt.Errorf("acquire lease %q: %w: %w", a.lease.Name(), a.word, cause)
+	return fmt.Errorf("acquire lease %q: %w (%w)", a.lease.Name(), a.word, cause)
 }
 
-// quit ends the attempt and withdraws it, if it may have been granted. It
-// returns err, unless the lease has come to be held meanwhile.
+// quit ends the attempt, and withdraws it if it may have been granted. It returns err, or nil if
+// the lease became held in the meantime.
 func (a *attempt) quit(err error) error {
 	l := a.lease
 	if held, sent := l.withdraw(a.unsure > 0); held {
 		return nil
-	} else if sent && !l.client.rules.On(rules.AttemptFinal) {
+	} else if h := l.client.hooks; sent && h != nil && h.AcceptLateGrants() {
 		return a.linger(err)
 	}
 	return err
 }
 
-// linger takes a grant that comes before the answer to the Withdraw.
+// awaitLateGrant accepts a grant that arrives before the response to Withdraw. That is unsafe, and
+// is reachable only through test hooks.
 func (a *attempt) linger(err error) error {
 	for {
 		select {

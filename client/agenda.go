@@ -6,27 +6,26 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// agenda is what is due some time, the earliest first. One timer does for all of
-// it, which reads the clock twice a second, as deadlines need it. Its user's
-// mutex guards it and the turns in it.
+// timerQueue is a min-heap of deadlines that share one clock.Timer, because each such timer polls
+// the clock twice a second. The owner's mutex guards the queue and its entries.
 type agenda struct {
 	clock clock.Clock
-	look  func() // what the alarm calls; it notes that with rang
+	look  func() // called by the timer; must call rearm
 
 	turns turns
 	alarm *clock.Timer
-	set   bool          // the alarm is
-	rings clock.Instant // and when it does
+	set   bool          // whether the timer is pending
+	rings clock.Instant // valid if armed
 }
 
-// turn is when something is due for a lease.
+// timerEntry is one deadline of a lease.
 type turn struct {
 	lease *Lease
 	at    clock.Instant
-	place int // in the agenda, from 1; 0: it is in none
+	place int // 1-based heap index; 0 if not queued
 }
 
-// put sets t's instant, and the alarm if need be.
+// schedule adds t to the queue, or moves it.
 func (a *agenda) put(t *turn, at clock.Instant) {
 	t.at = at
 	if t.place == 0 {
@@ -37,14 +36,14 @@ func (a *agenda) put(t *turn, at clock.Instant) {
 	a.wind()
 }
 
-// drop takes t out, if it is in.
+// remove does nothing if t is not queued.
 func (a *agenda) drop(t *turn) {
 	if t.place != 0 {
 		heap.Remove(&a.turns, t.place-1)
 	}
 }
 
-// take takes out the first turn if it is due by then; else it returns nil.
+// popDue removes and returns the earliest entry if it is due by cutoff. Otherwise it returns nil.
 func (a *agenda) take(then clock.Instant) *turn {
 	if len(a.turns) == 0 || then.Before(a.turns[0].at) {
 		return nil
@@ -52,8 +51,7 @@ func (a *agenda) take(then clock.Instant) *turn {
 	return heap.Pop(&a.turns).(*turn)
 }
 
-// wind sets the alarm to the first turn. Where a turn was dropped it may ring
-// for nothing.
+// arm makes the timer fire no later than the earliest entry. It may fire early after a removal.
 func (a *agenda) wind() {
 	if len(a.turns) == 0 || a.set && a.rings <= a.turns[0].at {
 		return
@@ -64,20 +62,19 @@ func (a *agenda) wind() {
 	}
 }
 
-// rang notes that the alarm has rung, and sets it anew.
+// rearm restarts the timer after it has fired.
 func (a *agenda) rang() {
 	a.set = false
 	a.wind()
 }
 
-// stop ends the alarm.
 func (a *agenda) stop() {
 	if a.alarm != nil {
 		a.alarm.Stop()
 	}
 }
 
-// turns is a heap.Interface.
+// timerHeap implements heap.Interface.
 type turns []*turn
 
 func (t turns) Len() int           { return len(t) }

@@ -16,11 +16,10 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// Checkpoint is what a lease's holder saves of its work, so that the next holder goes
-// on from there: one value under the lease's name and a key. Each value saved replaces
-// the one before. What another holder had saved meanwhile without knowing of it, on the
-// other side of a partition say, is in View().Others until somebody resolves it.
-// It is safe for concurrent use.
+// Checkpoint stores a job's progress so that the next lease holder can resume from it. It is one
+// value, identified by the lease name and a key. Each Put replaces the previous value. Concurrent
+// versions, such as one written across a partition, stay in View().Others until they are resolved.
+// A Checkpoint is safe for concurrent use.
 type Checkpoint struct {
 	client  *Client
 	backend checkpoints.Backend
@@ -29,10 +28,10 @@ type Checkpoint struct {
 	writer  checkpoints.Writer
 	options checkpointOptions
 
-	mu        sync.Mutex // guards what follows; held while a value is read or saved
+	mu        sync.Mutex // guards the fields below; held during reads and writes
 	view      checkpoints.View
-	complete  bool   // the last read was
-	data      []byte // of the winner
+	complete  bool   // whether the last read was complete
+	data      []byte // from the winning version
 	positions map[string]Position
 }
 
@@ -45,37 +44,30 @@ type checkpointOptions struct {
 	any     bool
 }
 
-// DefaultCheckpoint is the key of a lease's checkpoint unless WithKey says otherwise.
+// DefaultCheckpoint is the default checkpoint key.
 const DefaultCheckpoint = "checkpoint"
 
-// WithKey names the checkpoint among those of its lease.
+// WithKey selects one of several checkpoints of the same lease.
 func WithKey(key string) CheckpointOption { return func(o *checkpointOptions) { o.key = key } }
 
-// WithConfirmation sets how far a value must have come before Put returns; by default a
-// member of another site has it (where there is one site, another member).
+// WithConfirmation sets which members must store a value before Put returns. The default is a
+// member at another site, or any other member if there is only one site.
 func WithConfirmation(c peers.Confirmation) CheckpointOption {
 	return func(o *checkpointOptions) { o.confirm = c }
 }
 
-// WithAnyRead takes what the first node knows, where the read cannot be complete before
-// its context ends; Complete tells. What another member confirmed may be missing in it.
-// Give such a read a context of its own: nothing is left of it for the Put.
+// WithAnyRead accepts an incomplete read if no complete read succeeds before the context ends. The
+// result may miss confirmed writes; see Complete. Such a read uses up its context, so give Put a
+// separate one.
 func WithAnyRead() CheckpointOption { return func(o *checkpointOptions) { o.any = true } }
 
-// Checkpoint reads the checkpoint of a lease that is held, completely: every version
-// that was ever confirmed is in it, unless a later one has replaced it. It waits for that
-// until ctx ends, and then fails with checkpoints.ErrIncomplete, which names who was not
-// heard. Its other errors are Read's.
+// Checkpoint opens and reads the checkpoint of a held lease. The read is complete: it reflects
+// every confirmed write. See Checkpoint.Read for errors.
 func (c *Client) Checkpoint(ctx context.Context, l *Lease, opts ...CheckpointOption) (*Checkpoint, error) {
-	k, err := c.checkpoint(checkpoints.Key{Lease: l.Name()}, l.Token(), opts)
-	if err != nil {
-		return nil, err
-	}
-	return k, k.Read(ctx)
+	return c.CheckpointOf(ctx, l.Name(), l.Token(), opts...)
 }
 
-// CheckpointOf is Checkpoint under the name and token of a lease that another process
-// holds, such as the one that started this one.
+// CheckpointOf is like Checkpoint for a lease held by another process, such as this one's parent.
 func (c *Client) CheckpointOf(ctx context.Context, lease string, token tokens.Token, opts ...CheckpointOption) (*Checkpoint, error) {
 	k, err := c.checkpoint(checkpoints.Key{Lease: lease}, token, opts)
 	if err != nil {
@@ -102,22 +94,22 @@ func (c *Client) checkpoint(key checkpoints.Key, token tokens.Token, opts []Chec
 	return k, nil
 }
 
-// Checkpoints is what the client saves to, for those who need more than a Checkpoint:
-// lists, watches, versions in conflict. It fails where the backend that New was given
-// keeps none.
+// Checkpoints returns the low-level checkpoint API, which can also list, watch and resolve
+// siblings. It fails if the backend passed to New does not support checkpoints.
 func (c *Client) Checkpoints() (checkpoints.Backend, error) {
 	b, ok := c.directory.(interface {
 		Checkpoints() checkpoints.Backend
 	})
 	if !ok {
-		return nil, &leases.UnavailableError{Reason: "the backend that this client was given keeps no checkpoints"}
+		return nil, &leases.UnavailableError{Reason: "the client's backend does not support checkpoints"}
 	}
 	return b.Checkpoints(), nil
 }
 
-// Read reads the checkpoint again. Errors: checkpoints.ErrIncomplete and, at ctx's end,
-// what was said last, joined with its cause; leases.ErrInvalid, for positions that are none;
-// leases.ErrClosed.
+// Read reloads the checkpoint, retrying until the read is complete or ctx ends. The error then
+// wraps ctx's cause and the last failure, such as checkpoints.ErrIncomplete with the missing
+// members. Read also returns leases.ErrClosed, or leases.ErrInvalid if the stored positions are
+// malformed.
 func (k *Checkpoint) Read(ctx context.Context) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -139,25 +131,25 @@ func (k *Checkpoint) Read(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	n := k.view.N // it counts within one token
+	n := k.view.N // sequence numbers are per token
 	if w := found.View.Winner; w != nil && w.Value.Token == k.token {
 		n = max(n, found.View.N)
 	}
 	k.view, k.complete = found.View, found.Complete
 	k.view.N = n
-	return k.look()
+	return k.decodeWinner()
 }
 
-// Complete reports whether the last read had every version that was ever confirmed, or a
-// later one. Only WithAnyRead makes do with less.
+// Complete reports whether the last read reflected every confirmed write. It can be false only with
+// WithAnyRead.
 func (k *Checkpoint) Complete() bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.complete
 }
 
-// look reads what the winner has. It is called with mu held.
-func (k *Checkpoint) look() (err error) {
+// decodeWinner updates data and positions from the winning version. The caller must hold mu.
+func (k *Checkpoint) decodeWinner() (err error) {
 	k.data, k.positions = nil, nil
 	if w := k.view.Winner; w != nil && !w.Value.Deleted {
 		k.data, k.positions, err = SplitValue(w.Value.Data)
@@ -165,43 +157,43 @@ func (k *Checkpoint) look() (err error) {
 	return err
 }
 
-// View is what was read and put last. Its values are as they are stored: see SplitValue.
+// View returns the versions known after the last read or write. Decode their values with
+// SplitValue.
 func (k *Checkpoint) View() checkpoints.View {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.view
 }
 
-// Data is the value that was read or put last; nil: there is none.
+// Data returns the value last read or written, or nil if there is none.
 func (k *Checkpoint) Data() []byte {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.data
 }
 
-// Put saves a value of at most 1 MiB in place of what was read or put last. It is
-// repeated, at any node, until it is answered or ctx ends; a repeat changes nothing.
+// Put replaces the value last read or written with data, which can be up to 1 MiB. It retries
+// across nodes until it gets a response or ctx ends. Retries are idempotent.
 //
-// Errors: checkpoints.ErrStale, if the lease has been granted to another since;
-// peers.ErrUnconfirmed, if it is stored at one member only; leases.ErrInvalid and
-// leases.ErrExhausted; at ctx's end what was said last, joined with ctx's cause: the
-// value may then be saved, or be saved later. A refusal is of the last try: one before it
-// whose answer was lost may have been stored.
+// Put returns checkpoints.ErrStale if the lease has a newer holder, peers.ErrUnconfirmed if the
+// value was stored but not confirmed, leases.ErrInvalid or leases.ErrExhausted. If ctx ends, the
+// error wraps its cause and the last failure, and the outcome is unknown. A rejection applies only
+// to the last try: an earlier try whose response was lost may have been stored.
 func (k *Checkpoint) Put(ctx context.Context, data []byte) error { return k.PutWith(ctx, data, nil) }
 
-// Delete removes the checkpoint. Its errors are Put's.
+// Delete removes the checkpoint. It returns the same errors as Put.
 func (k *Checkpoint) Delete(ctx context.Context) error {
 	return k.put(ctx, checkpoints.Value{Deleted: true})
 }
 
-// Take puts the value of a version that View lists in conflict in place of it, and of
-// what was read or put last. Its errors are Put's.
+// Take resolves a conflict in favor of a sibling in View().Others. It writes that sibling's value,
+// replacing both the sibling and the current value. It returns the same errors as Put.
 func (k *Checkpoint) Take(ctx context.Context, version vclock.Dot) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	i := slices.IndexFunc(k.view.Others, func(o checkpoints.Version) bool { return o.Dot == version })
 	if i < 0 {
-		return &leases.InvalidError{Field: "version", Value: version.String(), Want: "one that the checkpoint lists in conflict"}
+		return &leases.InvalidError{Field: "version", Value: version.String(), Want: "one of the checkpoint's siblings"}
 	}
 	taken := k.view.Others[i].Value
 	saved, err := k.save(ctx, checkpoints.Value{Deleted: taken.Deleted, Data: taken.Data}, k.view.Context.Union(vclock.Dots(version)))
@@ -218,8 +210,8 @@ func (k *Checkpoint) put(ctx context.Context, value checkpoints.Value) error {
 	return err
 }
 
-// save puts a value in place of what is in seen, and reports whether it is stored for
-// certain. It is called with mu held.
+// save replaces the versions in seen with value, and reports whether it is known to be stored. The
+// caller must hold mu.
 func (k *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vclock.Context) (saved bool, err error) {
 	k.view.N++
 	value.Token, value.Writer, value.N = k.token, k.writer, k.view.N
@@ -241,5 +233,5 @@ func (k *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	}
 	k.view.Context = receipt.Context
 	k.view.Winner = &checkpoints.Version{Dot: receipt.Dot, Value: value}
-	return true, cmp.Or(err, k.look())
+	return true, cmp.Or(err, k.decodeWinner())
 }

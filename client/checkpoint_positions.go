@@ -12,17 +12,16 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// A value that has positions begins with one line: envelope, its version, a space, the
-// positions by topic as a JSON object, a line break. What follows is the data as they are.
-// People see the line, and a value without positions is nothing but its data.
+// A value with topic positions starts with a readable header line, followed by the raw data:
+//
+//	coordd-positions/1 {"topic":<position>,...}
 const (
 	envelope        = "coordd-positions/"
 	envelopeVersion = "1"
 )
 
-// PutWith is Put of data together with the positions, by topic, of one who has made them:
-// after a crash both are those of one moment. A later Put without positions saves none. The
-// value may have 1 MiB with them.
+// PutWith is like Put, but atomically saves the given position of each topic with the data. The
+// positions count toward the 1 MiB limit. A later Put clears them.
 func (k *Checkpoint) PutWith(ctx context.Context, data []byte, positions map[string]Position) error {
 	value, err := enclose(data, positions)
 	if err != nil {
@@ -31,17 +30,15 @@ func (k *Checkpoint) PutWith(ctx context.Context, data []byte, positions map[str
 	return k.put(ctx, checkpoints.Value{Data: value})
 }
 
-// Positions are those that were saved with Data, by topic. A topic that is not there was
-// not read.
+// Positions returns a copy of the positions saved with Data, keyed by topic.
 func (k *Checkpoint) Positions() map[string]Position {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return maps.Clone(k.positions)
 }
 
-// SplitValue returns the data of a value as View has it, and the positions that were saved
-// with them; nil: none were. The error matches leases.ErrInvalid, for a value that says
-// that it has positions, and has none that this release can read.
+// SplitValue splits a stored value, as found in View, into its data and positions. The positions
+// are nil if none were saved. It returns leases.ErrInvalid for a malformed or unsupported header.
 func SplitValue(value []byte) (data []byte, positions map[string]Position, err error) {
 	rest, enclosed := bytes.CutPrefix(value, []byte(envelope))
 	if !enclosed {
@@ -51,13 +48,13 @@ func SplitValue(value []byte) (data []byte, positions map[string]Position, err e
 	version, text, _ := strings.Cut(string(line), " ")
 	if err = json.Unmarshal([]byte(text), &positions); err != nil || !whole || version != envelopeVersion || positions == nil {
 		return nil, nil, &leases.InvalidError{
-			Field: "positions", Value: string(value[:min(len(value), 60)]), Want: fmt.Sprintf("a line of %q, %q, a space and positions by topic as JSON, before the data (%v)", envelope, envelopeVersion, err),
+			Field: "positions", Value: string(value[:min(len(value), 60)]), Want: fmt.Sprintf("a header line of \"%s%s\", a space and a JSON object of positions (%v)", envelope, envelopeVersion, err),
 		}
 	}
 	return data, positions, nil
 }
 
-// enclose makes a value. Data that look like one with positions are enclosed too.
+// joinValue is the inverse of SplitValue. Data that starts like a header always gets a real one.
 func enclose(data []byte, positions map[string]Position) ([]byte, error) {
 	if len(positions) == 0 && !bytes.HasPrefix(data, []byte(envelope)) {
 		return bytes.Clone(data), nil
@@ -67,7 +64,7 @@ func enclose(data []byte, positions map[string]Position) ([]byte, error) {
 	}
 	text, err := json.Marshal(positions)
 	if err != nil {
-		return nil, &leases.InvalidError{Field: "positions", Value: fmt.Sprint(len(positions)), Want: fmt.Sprintf("positions of topics (%v)", err)}
+		return nil, &leases.InvalidError{Field: "positions", Value: fmt.Sprint(len(positions)), Want: fmt.Sprintf("valid topic positions (%v)", err)}
 	}
 	return fmt.Appendf(nil, "%s%s %s\n%s", envelope, envelopeVersion, text, data), nil
 }

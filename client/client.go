@@ -1,6 +1,5 @@
-// Package client holds leases: it acquires them from a cluster, or from a node
-// in the same process, keeps them renewed, and tells their holder at once when
-// they end.
+// Package client acquires leases from a coordd cluster or an embedded node, renews them in the
+// background, and cancels a context when one ends.
 //
 //	c, err := client.Dial([]string{"127.0.0.1:7420"})
 //	...
@@ -10,24 +9,17 @@
 //		return report(ctx, lease.Token()) // ctx ends when the lease does
 //	})
 //
-// A lease is believed in for as long as its holder's own clock says, counted
-// from before the request that was granted; so it ends in time with no network
-// at all. No answer, "unavailable" and a lost connection are never a loss: the
-// client looks for another node and goes on. After a takeover by the arbiter,
-// which may know nothing of the lease, it reclaims it. What lies beyond that, such
-// as a process that is paused between a look at the clock and a write, only the
-// fencing token can stop: pass it to the store and let the store refuse an older
-// one.
+// The client times each lease on its own clock, starting before it sends the request, so the lease
+// ends on time even without a network. Timeouts and broken connections do not end a lease: the
+// client retries at another node, and reclaims the lease after a takeover. A process can still
+// pause between checking its lease and writing. Pass the fencing token to your data store so that
+// it can reject such writes.
 //
-// Elect stands for a lease again and again. Get, List, Queue and Watch tell about
-// all leases, whoever holds them.
+// Elect runs a leader election. Get, List, Queue and Watch inspect the leases of all clients.
+// Checkpoint saves a job's progress, and Publish and Subscribe exchange messages between workers.
 //
-// A Checkpoint is what a holder saves of its work, so that the next holder goes on from
-// there. Publish and Subscribe tell workers what others have done, also what they have
-// missed: a position says how far one has read, and PutWith saves it with the work.
-//
-// The errors are those of package leases and, of what is saved and told, those of packages
-// checkpoints and peers.
+// Errors are defined in packages leases, checkpoints and peers. Runnable examples are in the
+// examples/goclient directory of the repository.
 package client
 
 import (
@@ -35,106 +27,108 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/clientopt"
 	"github.com/coordd/coordd/internal/holder"
-	"github.com/coordd/coordd/internal/transporthook"
+	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
 )
 
-// Client acquires leases and keeps them. It is safe for concurrent use.
+// Client acquires and renews leases. It is safe for concurrent use.
 type Client struct {
-	options
+	clock   clock.Clock
+	log     *slog.Logger
+	owner   leases.Owner
+	session leases.ID
+	rules   rules.Set
+	hooks   clientopt.Hooks // nil in production
+
 	directory    leases.Reader
 	conversation *conversation
 	renewer      *renewer
-	deadlines    *watcher // of the leases believed in
-	silences     *watcher // of the attempts that wait for a word
-	naive        naive
-	conn         io.Closer // what Dial made; nil: the backend is not ours to close
+	deadlines    *watcher  // expiry of held leases
+	silences     *watcher  // response timeouts of pending acquires
+	conn         io.Closer // set by Dial; nil if the caller owns the backend
 
-	ctx     context.Context // ends when nothing may be sent any more
+	ctx     context.Context // canceled when no more requests may be sent
 	stop    context.CancelCauseFunc
-	waits   context.Context // ends when Close begins
+	waits   context.Context // canceled when Close starts
 	endWait context.CancelCauseFunc
-	running sync.WaitGroup // every goroutine of the client's, but for alarms that ring
+	running sync.WaitGroup // all goroutines except timer callbacks
 
-	// mu guards what follows. It may be taken under a lease's, not around one.
+	// mu guards the fields below. Lock order: Lease.mu, then mu.
 	mu      sync.Mutex
 	closing bool
 	stopped bool
-	unended map[leases.ID]*Lease // by attempt, all but the settled ones
+	unended map[leases.ID]*Lease // unsettled leases by attempt ID
 
-	closed   chan struct{} // closed when Close has done its work
-	closeErr error         // of that, once closed
+	closed   chan struct{} // closed when Close finishes
+	closeErr error         // valid once closed is closed
 }
 
-// Dial returns a client of the cluster that the nodes at addrs belong to; any
-// one of them that can be reached will do. It does no I/O: a cluster that
-// cannot be reached shows when a lease is acquired. Close ends the client.
+// Dial returns a client for the cluster at addrs. One reachable address is enough. Dial does no
+// I/O, so connection errors appear on first use. The caller must Close the client.
 //
-// Errors: leases.ErrInvalid, if addrs is empty or has one that is no address.
+// It returns leases.ErrInvalid if addrs is empty or contains a malformed address.
 func Dial(addrs []string, opts ...Option) (*Client, error) {
 	o := newOptions(opts)
-	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: o.tls, Network: o.network, Log: o.log})
+	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: o.TLS, Network: o.Network, Log: o.Logger})
 	if err != nil {
 		return nil, err
 	}
-	transporthook.SetRules(conn, o.rules)
 	c := newClient(conn, o)
 	c.conn = conn
 	return c, nil
 }
 
-// New returns a client over b, such as an embedded node. b stays the caller's,
-// who closes the client before it.
+// New returns a client that uses b, such as an embedded node. The caller still owns b, and must
+// close the client before closing b.
 func New(b leases.Backend, opts ...Option) *Client { return newClient(b, newOptions(opts)) }
 
-func newClient(b leases.Backend, o options) *Client {
+func newClient(b leases.Backend, o clientopt.Options) *Client {
 	c := &Client{
-		options:   o,
+		clock: o.Clock, log: o.Logger, owner: o.Owner, session: o.Session, rules: o.Rules, hooks: o.Hooks,
 		directory: b,
 		unended:   map[leases.ID]*Lease{},
-		naive:     naive{rules: o.rules},
 		closed:    make(chan struct{}),
 	}
 	c.ctx, c.stop = context.WithCancelCause(context.Background())
 	c.waits, c.endWait = context.WithCancelCause(c.ctx)
 	c.conversation = newConversation(c, b)
 	c.renewer = newRenewer(c)
-	c.deadlines = newWatcher(c.clock, func(l *Lease) { l.step((*holder.Holder).Lapse) }) // which looks whether it is so
+	c.deadlines = newWatcher(c.clock, func(l *Lease) { l.step((*holder.Holder).Lapse) })
 	c.silences = newWatcher(c.clock, func(l *Lease) { l.post(func(in *inbox) { in.silent = true }) })
 	return c
 }
 
-// Info finds a node that serves leases, unless a conversation with one goes on,
-// and returns what it told about itself and its cluster. It tries until ctx
-// ends; the error then is what the last try said, joined with ctx's cause.
+// Info describes the serving node and its cluster, connecting first if necessary. It retries until
+// ctx ends, and then returns the last failure together with ctx's cause.
 func (c *Client) Info(ctx context.Context) (leases.Info, error) {
 	ctx, cancel := bound(ctx, c.waits)
 	defer cancel()
 	s, err := c.conversation.with(ctx)
 	if err != nil {
 		if ctx.Err() != nil {
-			err = fmt.Errorf("%w: %w", err, context.Cause(ctx))
+			err = fmt.Errorf("%w (%w)", err, context.Cause(ctx))
 		}
 		return leases.Info{}, err
 	}
 	return s.Info(), nil
 }
 
-// bound returns ctx, ended also when other does, with its cause.
+// mergeCancel returns a child of ctx that is also canceled when other is, with the same cause.
 func bound(ctx, other context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(other, func() { cancel(context.Cause(other)) })
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-// spawn runs f in a goroutine that Close waits for. false: the client has
-// stopped, and f does not run.
+// spawn runs f in a goroutine that Close waits for. It returns false if the client has stopped.
 func (c *Client) spawn(f func()) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -145,15 +139,15 @@ func (c *Client) spawn(f func()) bool {
 	return true
 }
 
-// part lets the last request about l be made over and over until it is answered,
-// or nothing can be left of the lease, and then done be called. It may be called
-// with l's mutex held; done is not.
+// finalize sends l's last request (a release, transfer or withdrawal) in the background. It retries
+// until the response is final or the lease must have expired, and then calls done. The caller may
+// hold l.mu; done runs without it.
 func (c *Client) part(l *Lease, r request, done func(error)) {
 	c.partLater(l, r, done, leases.AddDrift(l.claim.TTL), 0)
 }
 
-// partNow is part, but makes the request once itself, until ctx ends: mostly
-// nothing is left to do then. It is called without l's mutex.
+// finalizeInline is like finalize, but makes the first try in the calling goroutine, which is
+// usually enough. The caller must not hold l.mu.
 func (c *Client) partNow(ctx context.Context, l *Lease, r request, done func(error)) {
 	began, tries := time.Now(), 0
 	if ctx.Err() == nil {
@@ -167,7 +161,7 @@ func (c *Client) partNow(ctx context.Context, l *Lease, r request, done func(err
 	c.partLater(l, r, done, leases.AddDrift(l.claim.TTL)-time.Since(began), tries)
 }
 
-// partLater is part for d at most, where the request was made tries times.
+// finalizeAsync retries r for up to d. tries is the number of tries already made.
 func (c *Client) partLater(l *Lease, r request, done func(error), d time.Duration, tries int) {
 	if !c.spawn(func() {
 		ctx, cancel := atMost(c.ctx, d)
@@ -178,7 +172,7 @@ func (c *Client) partLater(l *Lease, r request, done func(error), d time.Duratio
 	}
 }
 
-// enter makes the lease of an attempt known to Close and to hear.
+// register tracks l so that Close and handleEvent can find it.
 func (c *Client) enter(l *Lease) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -189,7 +183,7 @@ func (c *Client) enter(l *Lease) error {
 	return nil
 }
 
-// settle notes that the cluster need not be told anything more of l.
+// settle marks l as settled, which means that the client has no more requests to send for it.
 func (c *Client) settle(l *Lease, outcome error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -205,7 +199,7 @@ func (c *Client) settle(l *Lease, outcome error) {
 	close(l.settled)
 }
 
-// hear takes an event of the conversation's. It does not block.
+// handleEvent processes a notification from the serving node. It does not block.
 func (c *Client) hear(e leases.Event) {
 	switch e := e.(type) {
 	case leases.Queued:
@@ -217,7 +211,7 @@ func (c *Client) hear(e leases.Event) {
 		}
 	case leases.Ended:
 		if !errors.Is(e.Err, leases.ErrNotHeld) {
-			return // only a certain refusal is a loss
+			return // only a definite rejection ends a lease
 		}
 		c.tell(news(e.Ref, e.Err, (*holder.Holder).Gone))
 	case leases.Breaking:
@@ -232,7 +226,7 @@ func (c *Client) tell(event func(*holder.Holder, clock.Instant) holder.Verdict) 
 	}
 }
 
-// all returns the leases that have not settled.
+// activeLeases returns the leases that have not settled.
 func (c *Client) all() []*Lease {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -243,7 +237,7 @@ func (c *Client) all() []*Lease {
 	return all
 }
 
-// urgency is how long the most pressing lease can wait for an answer.
+// shortestTimeout returns the shortest request timeout of all active leases.
 func (c *Client) urgency() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -9,15 +9,15 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Close ends the client. It ends what waits for a lease, asks or watches, with
-// leases.ErrClosed, and the contexts of all leases. While their work goes on it
-// keeps renewing them; the work of a lease ends when Run's function returns or
-// Release is called. It waits until all that was held is released, and all that
-// may have been granted is withdrawn, or until ctx ends: what is left then
-// lapses, and the error, joined with ctx's cause, names it.
+// Close shuts the client down. It cancels pending calls and all lease contexts with
+// leases.ErrClosed. Held leases are still renewed until Release is called or Run's function
+// returns.
 //
-// When Close returns, no goroutine of the client's is left. Another Close waits
-// for the first and returns the same.
+// Close waits until every lease is released and every pending attempt is withdrawn. If ctx ends
+// first, the remaining leases are left to expire, and the error lists them and wraps ctx's cause.
+//
+// All of the client's goroutines have exited when Close returns. Later calls wait for the first and
+// return its result.
 func (c *Client) Close(ctx context.Context) error {
 	c.mu.Lock()
 	first := !c.closing
@@ -28,12 +28,12 @@ func (c *Client) Close(ctx context.Context) error {
 		case <-c.closed:
 			return c.closeErr
 		case <-ctx.Done():
-			return fmt.Errorf("the client is still being closed: %w", context.Cause(ctx))
+			return fmt.Errorf("client is still closing: %w", context.Cause(ctx))
 		}
 	}
 	defer close(c.closed)
 	c.endWait(errClosed)
-	all := c.all() // no other will come
+	all := c.all() // register rejects new leases from now on
 	for _, l := range all {
 		l.endWait(errClosed)
 		l.closing()
@@ -43,14 +43,14 @@ func (c *Client) Close(ctx context.Context) error {
 	return c.closeErr
 }
 
-// closing ends the lease's context: it is to be released.
+// notifyClosing cancels the lease's context so that the application releases it.
 func (l *Lease) closing() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.end(fmt.Errorf("%w: the lease is to be released", errClosed))
+	l.end(fmt.Errorf("%w: release the lease", errClosed))
 }
 
-// drain waits until all of the leases have settled.
+// drain waits until the leases have settled or ctx ends.
 func drain(ctx context.Context, all []*Lease) error {
 	var left error
 	for _, l := range all {
@@ -72,24 +72,24 @@ func drain(ctx context.Context, all []*Lease) error {
 	if left == nil {
 		return nil
 	}
-	return fmt.Errorf("close: %w: %w", left, context.Cause(ctx))
+	return fmt.Errorf("close: %w (%w)", left, context.Cause(ctx))
 }
 
-// left says what is left of a lease that the client can do nothing more for.
+// unsettledError describes a lease that Close leaves to expire.
 func (l *Lease) left() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	why := "its release is not answered"
+	why := "no response to its release"
 	switch {
 	case (l.holder.Stage() == holder.Held || l.holder.Owed()) && !l.releasing:
-		why = "its work has not ended"
+		why = "the application has not released it"
 	case l.holder.Deadline() == 0:
-		why = "its withdrawal is not answered"
+		why = "no response to its withdrawal"
 	}
-	return fmt.Errorf("lease %q, token %v, lapses within %v: %s", l.Name(), l.holder.Token(), leases.AddDrift(l.claim.TTL), why)
+	return fmt.Errorf("lease %q (token %v) expires within %v: %s", l.Name(), l.holder.Token(), leases.AddDrift(l.claim.TTL), why)
 }
 
-// shut stops everything.
+// shutdown abandons the remaining leases and stops all goroutines and timers.
 func (c *Client) shut() {
 	for _, l := range c.all() {
 		l.step(func(h *holder.Holder, _ clock.Instant) holder.Verdict { return h.Abandon(errClosed) })
@@ -105,7 +105,7 @@ func (c *Client) shut() {
 	c.conversation.close()
 	if c.conn != nil {
 		if err := c.conn.Close(); err != nil {
-			c.log.Warn("the connection was not closed cleanly", "error", err)
+			c.log.Warn("failed to close connection", "error", err)
 		}
 	}
 }

@@ -14,26 +14,24 @@ import (
 )
 
 const (
-	// maxPatience is the longest time that a request may go unanswered before
-	// it is repeated at another node: a hung leader is not a closed connection.
+	// maxRequestTimeout limits the wait for a response before the client tries another node. A hung
+	// leader does not close its connections.
 	maxPatience = 2 * time.Second
-	// minPatience is the shortest for the opening of a conversation, which
-	// takes several round trips.
+	// minOpenTimeout leaves time for the several round trips needed to open a session.
 	minPatience = 250 * time.Millisecond
 
 	backoffBase = 20 * time.Millisecond
 	backoffCap  = time.Second
 
-	// maxStrikes is how many requests in a row may be answered with nothing
-	// known before another node is asked.
+	// maxStrikes is the number of consecutive transient errors after which the client switches
+	// nodes.
 	maxStrikes = 2
 )
 
-// patience is how long a request about a lease of that TTL may go unanswered.
+// requestTimeout returns the timeout for one request about a lease with the given TTL.
 func patience(ttl time.Duration) time.Duration { return min(maxPatience, ttl/8) }
 
-// backoff is the wait before try n, the second being 1: exponential, with full
-// jitter, and at most limit.
+// backoff returns the delay after n failed tries, up to limit.
 func backoff(n int, limit time.Duration) time.Duration {
 	if n <= 0 {
 		return 0
@@ -41,19 +39,17 @@ func backoff(n int, limit time.Duration) time.Duration {
 	return retry.FullJitter(n-1, backoffBase, min(backoffCap, limit))
 }
 
-// certain reports whether err answers a request, rather than saying that
-// nothing is known.
+// isDefinite reports whether err is the server's decision, as opposed to a transient failure.
 func certain(err error) bool {
 	return final(err) || !errors.Is(err, leases.ErrUnknownOutcome) && matches(err, leases.ErrHeld, leases.ErrExhausted, leases.ErrGrace)
 }
 
-// final reports whether err answers a request for good: a repeat would be
-// answered in the same way.
+// isFinal reports whether a retry would get the same response.
 func final(err error) bool {
 	return err == nil || !errors.Is(err, leases.ErrUnknownOutcome) && matches(err, leases.ErrNotHeld, leases.ErrInvalid)
 }
 
-// harmless reports whether a request that err answers certainly did nothing.
+// hadNoEffect reports whether err proves that the request changed nothing.
 func harmless(err error) bool {
 	return err != nil && !errors.Is(err, leases.ErrUnknownOutcome) &&
 		(certain(err) || matches(err, leases.ErrUnavailable, leases.ErrNotLeader, leases.ErrNoQuorum))
@@ -68,33 +64,33 @@ func matches(err error, targets ...error) bool {
 	return false
 }
 
-// errLate is the end of a request that was not answered soon enough; it costs no object.
-var errLate = errors.New("not in time")
+// errTimeout is preallocated because every request needs a timeout cause.
+var errLate = errors.New("request timed out")
 
-// request is one request over a session.
+// request makes one call on a session.
 type request func(ctx context.Context, s leases.Session) error
 
-// conversation keeps a session with whichever node serves leases.
+// sessionKeeper keeps a session open to the serving node, and replaces it after failures.
 type conversation struct {
 	client  *Client
 	backend leases.Backend
 
-	mu      sync.Mutex     // guards what follows
-	session leases.Session // the newest; nil after it was given up
-	opening chan struct{}  // closed when the try to open one is over; nil: there is none
-	failed  int            // tries since the last success
-	err     error          // why there is none, or was none
-	closed  bool           // the newest try found the backend closed
-	strikes int            // answers in a row that said nothing
-	late    int            // sessions in a row that did not answer in time
+	mu      sync.Mutex     // guards the fields below
+	session leases.Session // nil while disconnected
+	opening chan struct{}  // closed when the pending open finishes; nil if there is none
+	failed  int            // consecutive failed opens
+	err     error          // why the last session ended or failed to open
+	closed  bool           // the last open found the backend closed
+	strikes int            // consecutive transient errors
+	late    int            // consecutive sessions that timed out
 }
 
 func newConversation(c *Client, b leases.Backend) *conversation {
-	return &conversation{client: c, backend: b, err: &leases.UnavailableError{Reason: "no node has answered yet"}}
+	return &conversation{client: c, backend: b, err: &leases.UnavailableError{Reason: "no node has responded yet"}}
 }
 
-// with returns a session that has not broken, opening one if need be, until ctx
-// ends or the backend is closed. Its error says why there is none.
+// get returns a live session, opening one if necessary. It retries until ctx ends or the backend is
+// closed, and then returns the last failure.
 func (c *conversation) with(ctx context.Context) (leases.Session, error) {
 	for {
 		s, tried, err := c.current()
@@ -113,15 +109,15 @@ func (c *conversation) with(ctx context.Context) (leases.Session, error) {
 	}
 }
 
-// without says why there is no session, and whether the backend is closed.
+// lastFailure returns why there is no session, and whether the backend is closed.
 func (c *conversation) without() (why error, closed bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.err, c.closed
 }
 
-// current returns the session or, if there is none, the end of the try to open
-// one that is under way.
+// current returns the live session. If there is none, it starts opening one and returns a channel
+// that is closed when that try finishes.
 func (c *conversation) current() (leases.Session, <-chan struct{}, error) {
 	c.mu.Lock()
 	s := c.session
@@ -149,13 +145,12 @@ func (c *conversation) current() (leases.Session, <-chan struct{}, error) {
 	return nil, c.opening, nil
 }
 
-// open makes one try. It is shared by all who wait, so it does not end with
-// any one of them.
+// open tries once to open a session. All waiters share the try, so it uses none of their contexts.
 func (c *conversation) open(tried chan struct{}, failed int) {
 	defer close(tried)
 	urgency := c.client.urgency()
 	sleep(c.client.ctx, c.client.clock, backoff(failed, urgency))
-	// The longer it fails, the longer a try may take: the way may just be slow.
+	// Raise the timeout after each failure, in case the network is just slow.
 	limit := min(maxPatience, max(urgency, minPatience)<<min(failed, 4))
 	ctx, cancel := atMost(c.client.ctx, limit)
 	defer cancel()
@@ -165,8 +160,9 @@ func (c *conversation) open(tried chan struct{}, failed int) {
 	defer c.mu.Unlock()
 	c.opening = nil
 	if err != nil {
-		if ctx.Err() != nil {
-			err = fmt.Errorf("%w: %w", &leases.UnavailableError{Reason: fmt.Sprintf("no node that serves leases was found within %v", limit)}, err)
+		// A typed error from the backend already explains the failure.
+		if ctx.Err() != nil && !matches(err, leases.ErrUnavailable, leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrWrongCluster) {
+			err = fmt.Errorf("%w: %w", &leases.UnavailableError{Reason: fmt.Sprintf("cannot reach a serving node within %v", limit)}, err)
 		}
 		c.failed++
 		c.err, c.closed = err, errors.Is(err, leases.ErrClosed)
@@ -174,16 +170,16 @@ func (c *conversation) open(tried chan struct{}, failed int) {
 		if c.failed == 1 {
 			level = slog.LevelInfo
 		}
-		c.client.log.Log(ctx, level, "no node that serves leases was found", "try", c.failed, "error", err)
+		c.client.log.Log(ctx, level, "failed to connect to a serving node", "try", c.failed, "error", err)
 		return
 	}
 	c.session, c.failed, c.closed = s, 0, false
-	c.client.log.Info("the conversation has begun", "node", s.Info().Node)
+	c.client.log.Info("connected", "node", s.Info().Node)
 }
 
-// ask makes a request once. It fails if no session is found within 2d, and with
-// leases.ErrUnknownOutcome if there is no answer within d; then, as after an
-// answer that calls for it, the next request goes over a new session.
+// call makes one request. It waits up to 2*d for a session, and fails with leases.ErrUnknownOutcome
+// if no response arrives within d (see adjustTimeout). A timeout or repeated transient errors
+// discard the session.
 func (c *conversation) ask(ctx context.Context, d time.Duration, r request) error {
 	s, err := c.find(ctx, 2*d)
 	if err != nil {
@@ -191,7 +187,7 @@ func (c *conversation) ask(ctx context.Context, d time.Duration, r request) erro
 	}
 	limited, cancel := context.WithTimeoutCause(ctx, c.stretched(d), errLate)
 	defer cancel()
-	began := time.Now() // by the clock that the limit goes by
+	began := time.Now() // same clock as the timeout
 	err = r(limited, s)
 	took := time.Since(began)
 	switch {
@@ -203,7 +199,7 @@ func (c *conversation) ask(ctx context.Context, d time.Duration, r request) erro
 	return err
 }
 
-// find is with, for d at most.
+// getWithin is get with a timeout.
 func (c *conversation) find(ctx context.Context, d time.Duration) (leases.Session, error) {
 	if s, _, err := c.current(); s != nil || err != nil {
 		return s, err
@@ -213,8 +209,8 @@ func (c *conversation) find(ctx context.Context, d time.Duration) (leases.Sessio
 	return c.with(ctx)
 }
 
-// until makes a request, which was made tries times, until it is answered for
-// good, ctx ends or the backend is closed.
+// callUntilFinal retries r until the response is final, ctx ends or the backend is closed. tries is
+// the number of tries already made.
 func (c *conversation) until(ctx context.Context, d time.Duration, r request, tries int) error {
 	for {
 		sleep(ctx, c.client.clock, backoff(tries, d))
@@ -229,28 +225,27 @@ func (c *conversation) until(ctx context.Context, d time.Duration, r request, tr
 	}
 }
 
-// stretched is d, or more if the last requests were not answered in so little:
-// a slow way must not be taken for a hung node forever.
+// adjustTimeout doubles d for each recent timeout, so that a slow network is not mistaken for a
+// hung node forever.
 func (c *conversation) stretched(d time.Duration) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return min(maxPatience, d<<min(c.late, 4))
 }
 
-// answered takes an answer of s's. One that says that nothing is known calls for
-// another node, at once or when it is repeated.
+// onResponse records a response from s, and discards s if another node should be tried.
 func (c *conversation) answered(s leases.Session, err error, inTime bool) {
 	if c.count(s, err, inTime) {
 		c.give(s, err)
 	}
 }
 
-// count reports whether s is to be given up.
+// countStrike updates the failure counters and reports whether to discard s.
 func (c *conversation) count(s leases.Session, err error, inTime bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case c.session != s: // a late answer says nothing of the present one
+	case c.session != s: // late response from an earlier session
 		return false
 	case inTime:
 		c.late = 0
@@ -263,15 +258,15 @@ func (c *conversation) count(s leases.Session, err error, inTime bool) bool {
 	return c.strikes >= maxStrikes || matches(err, leases.ErrNotLeader, leases.ErrNoQuorum)
 }
 
-// unanswered gives s up: its node may hang.
+// onTimeout discards s because its node may be hung.
 func (c *conversation) unanswered(s leases.Session, after time.Duration) {
-	c.end(s, fmt.Errorf("%w: no answer within %v", leases.ErrUnknownOutcome, after), 1)
+	c.end(s, fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, after), 1)
 }
 
-// give gives s up, so that the next request goes over a new session.
+// discard closes s, so that the next request opens a new session.
 func (c *conversation) give(s leases.Session, why error) { c.end(s, why, 0) }
 
-// end ends s, if it is the present session; of many that want that one counts.
+// end closes s if it is still the current session. Concurrent failures therefore count only once.
 func (c *conversation) end(s leases.Session, why error, late int) {
 	c.mu.Lock()
 	present := c.session == s
@@ -281,12 +276,12 @@ func (c *conversation) end(s leases.Session, why error, late int) {
 	}
 	c.mu.Unlock()
 	if present {
-		c.client.log.Info("the conversation is over", "node", s.Info().Node, "error", why)
+		c.client.log.Info("disconnected", "node", s.Info().Node, "error", why)
 		s.Close()
 	}
 }
 
-// close ends the conversation for good. Nothing is asked any more.
+// close closes the current session. No requests may follow.
 func (c *conversation) close() {
 	c.mu.Lock()
 	s := c.session

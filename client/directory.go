@@ -2,23 +2,18 @@ package client
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"iter"
-	"time"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/vclock/checkpoints"
-	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/tokens"
 )
 
-// Get tells about a name, as of a moment after the call: who holds it or, if it
-// is free, how its last lease ended.
+// Get returns the holder of a lease or, if it is free, how it last ended. It is linearizable.
 //
-// As long as nothing is known, Get, List, Pages and Queue ask on until ctx ends;
-// the error then is what the last node that was asked, or looked for, said,
-// joined with ctx's cause: see Acquire. At once they fail with
-// leases.ErrInvalid, leases.ErrExhausted and leases.ErrClosed.
+// Get, List, Pages and Queue retry transient failures until ctx ends, and then return the last
+// failure together with ctx's cause. They fail immediately with leases.ErrInvalid, ErrExhausted or
+// ErrClosed.
 func (c *Client) Get(ctx context.Context, name string) (leases.State, error) {
 	if err := leases.ValidateName(name); err != nil {
 		return leases.State{}, err
@@ -28,7 +23,7 @@ func (c *Client) Get(ctx context.Context, name string) (leases.State, error) {
 	})
 }
 
-// Queue tells who waits for a name, the next in turn first.
+// Queue returns the clients waiting for a lease, in queue order.
 func (c *Client) Queue(ctx context.Context, name string) ([]leases.Waiter, error) {
 	if err := leases.ValidateName(name); err != nil {
 		return nil, err
@@ -38,8 +33,8 @@ func (c *Client) Queue(ctx context.Context, name string) ([]leases.Waiter, error
 	})
 }
 
-// List tells which leases are held whose names begin with prefix, in the order
-// of their names. An error comes last.
+// List iterates over the held leases whose names start with prefix, sorted by name. An error ends
+// the iteration.
 func (c *Client) List(ctx context.Context, prefix string) iter.Seq2[leases.State, error] {
 	return func(yield func(leases.State, error) bool) {
 		for page, err := range c.Pages(ctx, prefix) {
@@ -56,7 +51,7 @@ func (c *Client) List(ctx context.Context, prefix string) iter.Seq2[leases.State
 	}
 }
 
-// Pages is List, with the moment that each page is of; see Watch.
+// Pages is like List, but yields whole pages. Each has a position that Watch can start from.
 func (c *Client) Pages(ctx context.Context, prefix string) iter.Seq2[leases.Page, error] {
 	return func(yield func(leases.Page, error) bool) {
 		for after := ""; ; {
@@ -71,35 +66,15 @@ func (c *Client) Pages(ctx context.Context, prefix string) iter.Seq2[leases.Page
 	}
 }
 
-// consult asks until something is known, or ctx ends.
-func consult[T any](ctx context.Context, c *Client, what string, ask func(context.Context) (T, error)) (answer T, err error) {
-	ctx, cancel := bound(ctx, c.waits)
-	defer cancel()
-	t := &tries{client: c, what: what, word: &leases.UnavailableError{Reason: "no node has answered yet"}}
-	err = t.run(ctx, func(limit time.Duration) (over bool, err error) {
-		limited, cancel := atMost(ctx, limit)
-		defer cancel()
-		answer, err = ask(limited)
-		return err == nil || beyondHelp(err, leases.ErrExhausted), err
-	})
-	return answer, err
-}
-
-// beyondHelp reports whether another try would fail in the same way.
-func beyondHelp(err error, also ...error) bool {
-	return matches(err, leases.ErrInvalid, leases.ErrClosed, leases.ErrMissed, checkpoints.ErrStale, peers.ErrUnconfirmed) || matches(err, also...)
-}
-
-// ended is the error of what was tried until ctx ended; word is the last one
-// that was told, or nil.
-func ended(ctx context.Context, what string, word error) error {
-	cause := context.Cause(ctx)
-	switch {
-	case errors.Is(cause, leases.ErrClosed):
-		return cause
-	case word == nil:
-		return fmt.Errorf("%s: %w", what, cause)
-	default:
-		return fmt.Errorf("%s: %w: %w", what, word, cause)
+// Check returns the state of a fencing token. It is linearizable and retries like Get.
+//
+// The result is advisory, because the token can be superseded right afterwards. To protect data,
+// have the store check the token atomically with each write (see package tokens/guard).
+func (c *Client) Check(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
+	if err := (leases.Ref{Name: name, Token: token}).Validate(); err != nil {
+		return leases.CheckResult{}, err
 	}
+	return consult(ctx, c, fmt.Sprintf("check token %v of lease %q", token, name), func(ctx context.Context) (leases.CheckResult, error) {
+		return c.directory.Check(ctx, name, token)
+	})
 }

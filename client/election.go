@@ -10,8 +10,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Election lets this client stand for a lease again and again: whoever holds it
-// leads. It is one goroutine's.
+// Election campaigns for a lease repeatedly. The holder is the leader. An Election is not safe for
+// concurrent use.
 type Election struct {
 	client *Client
 	ctx    context.Context
@@ -20,7 +20,7 @@ type Election struct {
 	err    error
 }
 
-// Elect returns an election for the lease of that name, which ctx ends.
+// Elect returns an election for the named lease that lasts until ctx ends.
 //
 //	e := c.Elect(ctx, "scheduler")
 //	for term := range e.Terms() {
@@ -28,20 +28,17 @@ type Election struct {
 //	}
 //	return e.Err()
 //
-// Who leads now Get tells anybody, and Watch how that changes.
+// Use Get to find the current leader and Watch to follow changes.
 func (c *Client) Elect(ctx context.Context, name string, opts ...LeaseOption) *Election {
 	return &Election{client: c, ctx: ctx, name: name, opts: opts}
 }
 
-// Terms waits for the lease, as Acquire does, and has the body of the loop run
-// as long as it leads. When the body is left the lease is released, if it is
-// still held, and waited for anew, behind all others who wait; a body that is
-// left at once is run no more than a few times a second. Leaving the loop
-// resigns too, also by a panic. Like Run it waits 10 s at most for the release
-// to be answered.
+// Terms yields once each time this client becomes the leader. When the loop body finishes, the
+// client releases the lease and rejoins the back of the queue, with a backoff after very short
+// terms. A break or panic also releases the lease. Each release waits up to 10s for a response.
 //
-// The loop ends when the election's context does, and where Acquire fails at
-// once, except with leases.ErrExhausted, which passes; Err then tells why.
+// The iteration ends when the election's context ends or Acquire fails; see Err.
+// leases.ErrExhausted is retried.
 func (e *Election) Terms() iter.Seq[*Term] {
 	return func(yield func(*Term) bool) {
 		c := e.client
@@ -59,7 +56,7 @@ func (e *Election) Terms() iter.Seq[*Term] {
 					short = 0
 				}
 			case errors.Is(err, leases.ErrExhausted) && e.ctx.Err() == nil:
-				c.log.Warn("the election is stood for again later", "lease", e.name, "error", err)
+				c.log.Warn("failed to campaign, will retry", "lease", e.name, "error", err)
 			default:
 				e.err = err
 				return
@@ -69,7 +66,7 @@ func (e *Election) Terms() iter.Seq[*Term] {
 	}
 }
 
-// lead runs the body of the loop for one term. false: the loop was left.
+// lead runs the loop body for one term and reports whether to continue.
 func (e *Election) lead(l *Lease, yield func(*Term) bool) bool {
 	ctx, cancel := bound(l.Context(), e.ctx)
 	defer cancel()
@@ -77,30 +74,25 @@ func (e *Election) lead(l *Lease, yield func(*Term) bool) bool {
 	return yield(&Term{lease: l, ctx: ctx})
 }
 
-// Err says why Terms ended by itself: an error that matches the cause of the
-// election's context, leases.ErrClosed or leases.ErrInvalid. It is nil while the
-// loop goes on, and after it was left.
+// Err returns why Terms stopped: the context's cause, leases.ErrClosed or leases.ErrInvalid. It
+// returns nil while the loop runs and after the caller breaks out of it.
 func (e *Election) Err() error { return e.err }
 
-// Term is a time of leadership. It is safe for concurrent use.
+// Term is one period of leadership. It is safe for concurrent use.
 type Term struct {
 	lease *Lease
 	ctx   context.Context
 }
 
-// Context ends as soon as the leadership does, or the election's context. It has
-// the values of the latter, and the lease for FromContext. The body of the loop
-// must not go on after that, nor leave anything behind that does.
+// Context returns a context that ends with the term or the election. It carries the values of the
+// election's context and works with FromContext. All of the leader's work must stop when it ends.
 func (t *Term) Context() context.Context { return t.ctx }
 
-// Token is the lease's fencing token, by which a store tells this term from
-// older ones.
+// Token returns the term's fencing token.
 func (t *Term) Token() tokens.Token { return t.lease.Token() }
 
-// Lease is the lease that is led by. To lay the leadership in a certain
-// candidate's hands, Transfer it.
+// Lease returns the term's lease. Transfer it to pass leadership to a specific candidate.
 func (t *Term) Lease() *Lease { return t.lease }
 
-// Resign ends the term at once, before the body of the loop is left: see
-// Lease.Release.
+// Resign ends the term without waiting for the loop body to finish. See Lease.Release.
 func (t *Term) Resign(ctx context.Context) error { return t.lease.Release(ctx) }

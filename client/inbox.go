@@ -2,21 +2,21 @@ package client
 
 import "github.com/coordd/coordd/leases"
 
-// inbox is what an attempt has been told of and has not read yet.
+// inbox holds the events that an attempt has not processed yet.
 type inbox struct {
-	answers []answer // to copies of its claim
-	place   int      // in the queue, the newest one; 0: nothing new
-	silent  bool     // nothing was heard for as long as it wanted to wait
+	answers []answer
+	place   int  // latest queue position; 0 if none arrived
+	silent  bool // the response timeout or resend interval elapsed
 }
 
-// answer is what became of one copy.
+// response is the result of an attempt's request number seq.
 type answer struct {
 	copy  int
 	grant leases.Grant
 	err   error
 }
 
-// post lets put fill the inbox, and wakes the attempt.
+// post updates the inbox and wakes the attempt.
 func (l *Lease) post(put func(*inbox)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -24,7 +24,7 @@ func (l *Lease) post(put func(*inbox)) {
 	signal(l.wake)
 }
 
-// read empties the inbox.
+// takeInbox returns the inbox and clears it.
 func (l *Lease) read() (in inbox) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -32,7 +32,7 @@ func (l *Lease) read() (in inbox) {
 	return in
 }
 
-// signal puts a value into c, unless there is one.
+// signal sends on c without blocking.
 func signal(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:

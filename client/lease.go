@@ -12,32 +12,32 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// Lease is a lease that is held, or was. It renews itself until it is released
-// or its client is closed. It is safe for concurrent use.
+// Lease is an acquired lease. The client renews it until it is released or lost. It is safe for
+// concurrent use.
 type Lease struct {
 	client   *Client
 	claim    leases.AcquireRequest
-	values   context.Context         // ctx has them
-	endWait  context.CancelCauseFunc // ends its attempt's wait
-	wake     chan struct{}           // has a value where the inbox or the stage may have changed
+	values   context.Context         // supplies the values of ctx
+	endWait  context.CancelCauseFunc // cancels the pending acquire
+	wake     chan struct{}           // signaled when the inbox or stage may have changed
 	renewed  chan struct{}           // see Renewed
-	settled  chan struct{}           // closed once the cluster need not be told anything more
-	outcome  error                   // of the release, once settled
-	passedOn bool                    // by it to an heir, once settled
+	settled  chan struct{}           // closed when no more requests need to be sent
+	outcome  error                   // result of the release; valid once settled
+	passedOn bool                    // a successor got the lease; valid once settled
 
-	// mu guards what follows. Whether an answer counts is decided under it, and
-	// so is the end of the lease before a Withdraw, Release or Transfer is sent.
+	// mu guards the fields below. Responses are accepted under mu, and the lease is ended under mu
+	// before a Withdraw, Release or Transfer is sent, so a late response cannot revive it.
 	mu         sync.Mutex
 	holder     holder.Holder
-	acquiredAt time.Time // as the grant told it, for people
-	inbox      inbox     // of its attempt
-	loose      bool      // of a lease that is held: some copy of its claim was not answered
+	acquiredAt time.Time // informational
+	inbox      inbox
+	loose      bool // an acquire request was still unresolved at the time of the grant
 	releasing  bool
-	ctx        context.Context // nil until it is asked for
+	ctx        context.Context // created on first use
 	cancel     context.CancelCauseFunc
-	cause      error // of ctx's end, asked for or not
+	cause      error // why ctx ended; set even if ctx is nil
 
-	// Each is guarded by its watcher, or the renewer.
+	// These are guarded by the mutexes of Client.deadlines, timeouts and renewer, respectively.
 	lapse   turn
 	silence turn
 	renewal renewal
@@ -45,15 +45,13 @@ type Lease struct {
 
 type leaseKey struct{}
 
-// FromContext returns the lease whose Context ctx comes from; so the function
-// that Run calls finds its lease.
+// FromContext returns the lease if ctx derives from Lease.Context, as it does inside Run.
 func FromContext(ctx context.Context) (*Lease, bool) {
 	l, ok := ctx.Value(leaseKey{}).(*Lease)
 	return l, ok
 }
 
-// newLease returns the lease of an attempt that has not been sent yet. values
-// are those that its context has.
+// newLease returns the state for a new attempt. The lease's context inherits values.
 func newLease(values context.Context, c *Client, claim leases.AcquireRequest) *Lease {
 	l := &Lease{
 		client:  c,
@@ -68,39 +66,37 @@ func newLease(values context.Context, c *Client, claim leases.AcquireRequest) *L
 	return l
 }
 
-// Name is the lease's name.
+// Name returns the lease's name.
 func (l *Lease) Name() string { return l.claim.Name }
 
-// Token is the fencing token. It is the same as long as the lease is held, also
-// across changes of the cluster's leader, and takeovers by its arbiter.
+// Token returns the fencing token. It stays the same across leader changes and takeovers.
 func (l *Lease) Token() tokens.Token {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.holder.Token()
 }
 
-// Deadline is the instant, of the client's clock, at which the lease is no
-// longer believed in unless it is renewed before. Each renewal moves it.
+// Deadline returns when the lease expires unless it is renewed, on the client's clock.
 func (l *Lease) Deadline() clock.Instant {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.holder.Deadline()
 }
 
-// Renewed has a value whenever the deadline has moved since the last receive;
-// Deadline then tells the newest one. It is meant for one receiver and is never
-// closed: select on Done beside it.
+// Renewed returns a channel that is signaled when Deadline advances. It supports one receiver and
+// is never closed, so also select on Done.
 func (l *Lease) Renewed() <-chan struct{} { return l.renewed }
 
-// Context has the values of the context given to Acquire, but not its end, and the
-// lease's fence for guards of its name (guard.From). It ends when the lease does, with a cause that matches leases.ErrLost (the
-// cluster said so), leases.ErrExpired (the deadline came; no network is needed
-// for that, and after a suspend it takes at most 500 ms) or leases.ErrReleased.
-// With leases.ErrClosed it ends when the client is being closed: the lease is
-// still held, and Release is expected soon. So it is when an operator has broken
-// the lease: then there is a *leases.NotHeldError with leases.ReasonBroken in a
-// cause that matches leases.ErrLost, and nobody else gets the name before it is
-// released, or its deadline has passed.
+// Context returns a context that is canceled when the holder must stop working. It carries the
+// values of the context passed to Acquire, and the lease's fence (see guard.From).
+//
+// The cause matches leases.ErrLost if the cluster ended the lease, ErrReleased after Release, and
+// ErrExpired if the deadline passed. Expiry needs no network, and is detected within 500ms of
+// resuming from suspend.
+//
+// In two cases the name is still reserved, so call Release once the work has stopped: the client is
+// closing (ErrClosed), or an operator broke the lease (ErrLost, wrapping a *leases.NotHeldError
+// with ReasonBroken).
 func (l *Lease) Context() context.Context {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -115,7 +111,7 @@ func (l *Lease) Context() context.Context {
 	return l.ctx
 }
 
-// end ends the context. It is called with mu held.
+// end cancels the context. The caller must hold mu.
 func (l *Lease) end(cause error) {
 	if l.cause != nil {
 		return
@@ -126,11 +122,11 @@ func (l *Lease) end(cause error) {
 	}
 }
 
-// Done is closed when Context ends.
+// Done is shorthand for Context().Done().
 func (l *Lease) Done() <-chan struct{} { return l.Context().Done() }
 
-// Err is nil until Context has ended, and then its cause. It reads the clock:
-// it is not nil after the deadline even if Done has not been closed yet.
+// Err returns the cause of Context, or nil if it has not ended. It reads the clock, so it reports
+// expiry even if the timer has not fired yet.
 func (l *Lease) Err() error {
 	l.step((*holder.Holder).Lapse)
 	l.mu.Lock()
@@ -138,15 +134,17 @@ func (l *Lease) Err() error {
 	return l.cause
 }
 
-// step lets an event happen and does what the holder then asks for; a renewal
-// or reclaim is the caller's to send.
+// step feeds an event to the holder and performs the resulting action. Sending renewals and
+// reclaims is left to the caller.
 func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Verdict) holder.Verdict {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	v := event(&l.holder, l.client.clock.Now())
 	switch v {
 	case holder.Believe:
-		l.client.naive.believed(l)
+		if h := l.client.hooks; h != nil && h.Revive(l.cause) {
+			l.ctx, l.cause = nil, nil
+		}
 		l.arm()
 	case holder.End:
 		l.finish()
@@ -156,14 +154,14 @@ func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Verdict) h
 	return v
 }
 
-// arm sets a new deadline. It is called with mu held.
+// arm schedules expiry at the new deadline. The caller must hold mu.
 func (l *Lease) arm() {
 	l.client.deadlines.watch(&l.lapse, l.holder.Deadline())
 	signal(l.wake)
 	signal(l.renewed)
 }
 
-// finish does what the end of the lease asks for. It is called with mu held.
+// finish cancels the context and stops renewals. The caller must hold mu.
 func (l *Lease) finish() {
 	signal(l.wake)
 	l.end(l.holder.Why())
@@ -173,9 +171,8 @@ func (l *Lease) finish() {
 	}
 }
 
-// settle does what there is to do once nothing is left to give back; the lease
-// of an attempt that was never believed in is the attempt's. It is called with
-// mu held.
+// settle cleans up once nothing is left to release. If the lease was never held, attempt.quit
+// cleans up instead. The caller must hold mu.
 func (l *Lease) settle() {
 	if l.holder.Deadline() == 0 {
 		return
@@ -186,25 +183,24 @@ func (l *Lease) settle() {
 	}
 }
 
-// attempted notes that a copy of the claim is about to be sent, and when.
+// attempted records and returns the send time of an acquire request.
 func (l *Lease) attempted() (sent clock.Instant) {
 	l.step(func(h *holder.Holder, now clock.Instant) holder.Verdict {
 		sent = now
-		l.inbox.place, l.inbox.silent = 0, false // of an earlier copy
+		l.inbox.place, l.inbox.silent = 0, false // these refer to an earlier request
 		return h.Attempted(now)
 	})
 	return sent
 }
 
-// unanswered notes that nothing is known of a renewal or a reclaim.
+// renewFailed records a transient renewal or reclaim error.
 func (l *Lease) unanswered(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.holder.Unanswered(err)
 }
 
-// news returns the event of what the cluster tells of a lease without having
-// been asked, for the holder that it is about.
+// eventFor wraps a server notification so that only the holder of ref acts on it.
 func news(of leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Verdict) func(*holder.Holder, clock.Instant) holder.Verdict {
 	return func(h *holder.Holder, now clock.Instant) holder.Verdict {
 		if h.Held() != of {
@@ -214,14 +210,13 @@ func news(of leases.Ref, err error, event func(*holder.Holder, error, clock.Inst
 	}
 }
 
-// stage is how far it has come and, once it is over, why.
+// stage returns the holder's stage and, if it has ended, the reason.
 func (l *Lease) stage() (holder.Stage, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.holder.Stage(), l.holder.Why()
 }
 
-// claimed is the lease as it is presented to be reclaimed.
 func (l *Lease) claimed() leases.ReclaimRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()

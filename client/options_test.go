@@ -7,31 +7,32 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/clienttest"
 	"github.com/coordd/coordd/leases"
 )
 
 func TestDefaultOwner(t *testing.T) {
-	if o := newOptions(nil).owner; o.Label != "client.test" || o.PID != uint32(os.Getpid()) {
+	if o := newOptions(nil).Owner; o.Label != "client.test" || o.PID != uint32(os.Getpid()) {
 		t.Errorf("got %+v, want the program's name and this process's id", o)
 	}
 	program := os.Args[0]
 	defer func() { os.Args[0] = program }()
 	os.Args[0] = strings.Repeat("long", 100)
-	if got, want := newOptions(nil).owner, (leases.Owner{PID: uint32(os.Getpid())}); got != want {
+	if got, want := newOptions(nil).Owner, (leases.Owner{PID: uint32(os.Getpid())}); got != want {
 		t.Errorf("with a name that cannot be shown: got %+v, want %+v", got, want)
 	}
 }
 
 func TestOptions(t *testing.T) {
 	id := leases.NewID()
-	o := newOptions([]Option{WithSession(id), WithLogger(nil), WithOwner(leases.Owner{Label: "me"})})
-	if o.session != id || o.owner.Label != "me" || o.log == nil {
+	o := newOptions([]Option{clienttest.WithSession(id), WithLogger(nil), WithOwner(leases.Owner{Label: "me"})})
+	if o.Session != id || o.Owner.Label != "me" || o.Logger == nil {
 		t.Errorf("got %+v", o)
 	}
-	if a, b := newOptions(nil).session, newOptions(nil).session; a == b || a.IsZero() {
+	if a, b := newOptions(nil).Session, newOptions(nil).Session; a == b || a.IsZero() {
 		t.Errorf("got sessions %v and %v, want two drawn at random", a, b)
 	}
-	if l := slog.Default(); newOptions([]Option{WithLogger(l)}).log != l {
+	if l := slog.Default(); newOptions([]Option{WithLogger(l)}).Logger != l {
 		t.Error("the log is not the one that was set")
 	}
 }

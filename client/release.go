@@ -6,37 +6,32 @@ import (
 	"fmt"
 
 	"github.com/coordd/coordd/internal/holder"
-	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Release gives the lease back. As soon as it is called the lease is over, and
-// never used again. The request is repeated until it is answered, also beyond
-// the end of ctx, as long as there is something to give back; ctx, which must
-// outlive the work's, bounds only how long Release waits for that. Whoever
-// calls it again waits for the same answer.
+// Release ends the lease immediately and notifies the cluster. ctx limits only the wait for the
+// response: the client keeps retrying in the background until the lease would have expired. Do not
+// pass the lease's own context. Repeated calls wait for the same result.
 //
-// Errors: leases.ErrNotHeld, joined with leases.ErrLost or leases.ErrExpired
-// where the lease is known to have ended before; leases.ErrUnknownOutcome,
-// joined with ctx's cause, where no answer came. A lease that an operator has
-// broken is given back all the same; the error still says that it was lost.
+// If the lease had already ended, the error matches leases.ErrNotHeld and either ErrLost or
+// ErrExpired. If ctx ends first, it matches ErrUnknownOutcome and ctx's cause. A broken lease is
+// released normally, but the error still matches ErrLost.
 func (l *Lease) Release(ctx context.Context) error {
 	_, err := l.giveBack(ctx, leases.ID{})
 	return err
 }
 
-// Transfer is Release, and passes the lease on to the one who waits for it
-// under the attempt to, as Client.Queue tells it, past all the others. It
-// reports whether that one is known to have been granted it. Where nobody waits
-// under that attempt any more it is a plain Release. As soon as it is called the
-// lease is over, whatever the answer. Of several calls of Transfer and Release
-// the first one counts.
+// Transfer is like Release, but passes the lease to the waiter whose attempt ID is to (see
+// Client.Queue), ahead of the queue. It reports whether that waiter is known to have received it.
+// If the waiter has left, the lease is simply released. Only the first call to Transfer or Release
+// takes effect.
 //
-// Errors: those of Release; leases.ErrInvalid, and the lease goes on, if to is zero.
+// If to is zero, Transfer returns leases.ErrInvalid and the lease remains held. In all other cases
+// the lease ends immediately, and the errors are those of Release.
 func (l *Lease) Transfer(ctx context.Context, to leases.ID) (bool, error) {
 	if to.IsZero() {
-		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "the attempt of a waiter"}
+		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "a waiter's attempt ID"}
 	}
 	return l.giveBack(ctx, to)
 }
@@ -58,13 +53,13 @@ func (l *Lease) giveBack(ctx context.Context, to leases.ID) (passedOn bool, err 
 	case <-l.settled:
 		return l.passedOn, l.outcome
 	case <-ctx.Done():
-		return false, l.ifBroken(fmt.Errorf("release of lease %q: %w: no answer yet; it is repeated until the lease lapses, within %v: %w",
+		return false, l.ifBroken(fmt.Errorf("release lease %q: %w: no response yet; retrying until it expires within %v (%w)",
 			l.Name(), leases.ErrUnknownOutcome, leases.AddDrift(l.claim.TTL), context.Cause(ctx)))
 	}
 }
 
-// release ends the lease and returns the request that tells the cluster; nil: that
-// is under way. A heir of zero is none.
+// release ends the lease locally and returns the request to send, or nil if a release has already
+// started. successor is zero for a plain release.
 func (l *Lease) release(heir leases.ID) (request, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -87,26 +82,28 @@ func (l *Lease) release(heir leases.ID) (request, error) {
 		}
 		return nil, err
 	}
-	l.client.naive.releasing(l)
+	if hooks := l.client.hooks; hooks != nil {
+		hooks.Releasing(l.Name(), l.claim.Attempt)
+	}
 	return l.sendRelease(heir), nil
 }
 
-// released takes what became of the release.
+// released records the result of the release.
 func (l *Lease) released(err error) {
-	if !l.client.rules.On(rules.AttemptFinal) {
-		l.client.naive.released(l)
+	if hooks := l.client.hooks; hooks != nil {
+		hooks.Released(l.Name())
 		l.step(func(h *holder.Holder, _ clock.Instant) holder.Verdict { return h.Released() })
 	}
 	switch {
 	case errors.Is(err, leases.ErrNotHeld):
 		err = fmt.Errorf("release: %w: %w", leases.ErrLost, err)
 	case !final(err):
-		err = fmt.Errorf("release of lease %q: %w: it was never answered, and lapses: %w", l.Name(), leases.ErrUnknownOutcome, err)
+		err = fmt.Errorf("release lease %q: %w: the lease is left to expire: %w", l.Name(), leases.ErrUnknownOutcome, err)
 	}
 	l.client.settle(l, l.ifBroken(err))
 }
 
-// ifBroken adds to what became of the release that the lease was broken before.
+// withBreakError adds ErrLost to the result of a release if the lease had been broken.
 func (l *Lease) ifBroken(err error) error {
 	l.mu.Lock()
 	why := l.holder.Why()
@@ -117,17 +114,16 @@ func (l *Lease) ifBroken(err error) error {
 	case err == nil || errors.Is(err, leases.ErrNotHeld):
 		return fmt.Errorf("release: %w", why)
 	default:
-		return fmt.Errorf("%w; before that: %w", err, why)
+		return fmt.Errorf("%w; earlier: %w", err, why)
 	}
 }
 
-// sendRelease returns the request that gives the lease back, to the heir if
-// there is one. A copy of its claim that has not been answered may yet arrive
-// and be granted anew, so then the attempt is withdrawn too. It is called with
-// mu held.
+// releaseRequest returns the request that releases or transfers the lease. An unresolved acquire
+// request could still arrive and be granted again, so in that case it also withdraws the attempt.
+// The caller must hold mu.
 func (l *Lease) sendRelease(heir leases.ID) request {
 	h, loose := l.holder.Held(), l.loose
-	maybe, done := false, false // an earlier copy may have been, was carried out
+	maybe, done := false, false
 	return func(ctx context.Context, s leases.Session) error {
 		if !done {
 			var err error
@@ -156,9 +152,9 @@ func (l *Lease) sendRelease(heir leases.ID) request {
 	}
 }
 
-// withdraw ends an attempt and begins to tell the cluster, if that may know of
-// it; loose says that some copy of its claim may have been granted. held: it is
-// believed in, and goes on.
+// withdraw ends the attempt, unless the lease is already held. It sends a Withdraw in the
+// background if the cluster may have granted the lease. unresolved means that an acquire request
+// has an unknown outcome.
 func (l *Lease) withdraw(loose bool) (held, sent bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

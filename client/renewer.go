@@ -14,25 +14,24 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// maxBatch is how many leases go into one request.
+// maxBatch is the maximum number of leases per request.
 const maxBatch = 1024
 
-// renewer sends the renewals of all of a client's leases, those due at about
-// the same time in one request, and reclaims them after a takeover. A request
-// without an answer holds up no other.
+// renewer renews a client's leases in batches, and reclaims them after a takeover. Batches run
+// concurrently, so a slow request does not delay the others.
 type renewer struct {
 	client *Client
 
-	mu    sync.Mutex // guards what follows; nothing is called with it held. It may be taken under a lease's
-	due   agenda     // those that are not being asked for
-	epoch uint32     // of the last takeover that was noticed
+	mu    sync.Mutex // guards the fields below; innermost lock, may be taken under Lease.mu
+	due   agenda     // leases with no request in flight
+	epoch uint32     // latest takeover logged
 }
 
-// renewal is a lease's next renewal.
+// renewal is a lease's renewal schedule.
 type renewal struct {
 	turn
 	kept  bool
-	tries int // since its last answer
+	tries int // consecutive failures
 }
 
 func newRenewer(c *Client) *renewer {
@@ -41,12 +40,10 @@ func newRenewer(c *Client) *renewer {
 	return r
 }
 
-// period is when a lease of that TTL is to be renewed, after the sending that
-// it counts from.
+// renewInterval returns the delay between sending a successful request and the next renewal.
 func period(ttl time.Duration) time.Duration { return ttl/3 - rand.N(ttl/30) }
 
-// keep begins to renew l, at once if it is to be confirmed. It is called with l's
-// mutex held.
+// add starts renewing l at the given time. The caller must hold l.mu.
 func (r *renewer) keep(l *Lease, at clock.Instant) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -54,7 +51,7 @@ func (r *renewer) keep(l *Lease, at clock.Instant) {
 	r.due.put(&l.renewal.turn, at)
 }
 
-// drop ends the renewals of l.
+// remove stops renewing l.
 func (r *renewer) drop(l *Lease) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -68,15 +65,14 @@ func (r *renewer) stop() {
 	r.due.stop()
 }
 
-// look is what the alarm calls.
 func (r *renewer) look() {
 	for part := range slices.Chunk(r.take(r.client.clock.Now()), maxBatch) {
 		r.client.spawn(func() { r.renew(part) })
 	}
 }
 
-// take returns the leases to renew now. As soon as one is due, those that come
-// next go with it: all that are due within a twelfth of its TTL.
+// popDue returns the leases to renew now. To form larger batches, it includes those due within a
+// twelfth of the first lease's TTL.
 func (r *renewer) take(now clock.Instant) (batch []*Lease) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -91,7 +87,7 @@ func (r *renewer) take(now clock.Instant) (batch []*Lease) {
 	return batch
 }
 
-// renew renews a batch, and reclaims at once what a takeover calls for.
+// renew renews a batch, and immediately reclaims any leases affected by a takeover.
 func (r *renewer) renew(batch []*Lease) {
 	todo := []round{{leases: batch}}
 	for len(todo) > 0 {
@@ -100,28 +96,27 @@ func (r *renewer) renew(batch []*Lease) {
 	}
 }
 
-// round is one request for a batch: the leases are renewed or, in an epoch other
-// than zero, reclaimed.
+// renewBatch is one request: a renewal if epoch is zero, and otherwise a reclaim in that epoch.
 type round struct {
 	epoch  uint32
 	leases []*Lease
 }
 
-// ask makes the request, passes the answers on and returns what is to be reclaimed.
+// call sends a batch, applies the results and returns the leases that must be reclaimed.
 func (r *renewer) ask(n round) []round {
 	c := r.client
 	first, last := n.leases[0].claim.TTL, n.leases[0].claim.TTL
 	for _, l := range n.leases {
 		first, last = min(first, l.claim.TTL), max(last, l.claim.TTL)
 	}
-	// After the longest TTL only what is not yet believed in is still there.
+	// After the longest TTL, every held lease in the batch has expired anyway.
 	ctx, cancel := atMost(c.ctx, last)
 	defer cancel()
 	var sent clock.Instant
 	var asked []*Lease
 	var answers []error
 	err := c.conversation.ask(ctx, patience(first), func(ctx context.Context, s leases.Session) error {
-		sent = c.clock.Now() // before the sending, and after any search for a node
+		sent = c.clock.Now() // after connecting, but before sending
 		if asked = r.ready(n); len(asked) == 0 {
 			return nil
 		}
@@ -141,8 +136,7 @@ func (r *renewer) ask(n round) []round {
 	return r.answer(n.epoch, sent, asked, answers)
 }
 
-// ready returns the leases that may be asked for now. What has ended meanwhile has
-// no turn any more.
+// ready returns the leases that may be sent now, and reschedules the rest unless they have ended.
 func (r *renewer) ready(n round) (asked []*Lease) {
 	for _, l := range n.leases {
 		event, want := (*holder.Holder).Renew, holder.Send
@@ -158,12 +152,12 @@ func (r *renewer) ready(n round) (asked []*Lease) {
 	return asked
 }
 
-// reclaim is the event that a takeover calls for.
+// reclaim returns the holder event for a takeover in epoch.
 func reclaim(epoch uint32) func(*holder.Holder, clock.Instant) holder.Verdict {
 	return func(h *holder.Holder, now clock.Instant) holder.Verdict { return h.Reclaim(epoch, now) }
 }
 
-// send returns one answer for each lease.
+// send returns one result per lease.
 func (n round) send(ctx context.Context, s leases.Session, asked []*Lease) (answers []error, err error) {
 	if n.epoch == 0 {
 		held := make([]leases.Ref, len(asked))
@@ -179,13 +173,13 @@ func (n round) send(ctx context.Context, s leases.Session, asked []*Lease) (answ
 		answers, err = s.Reclaim(ctx, n.epoch, claimed)
 	}
 	if err == nil && len(answers) != len(asked) {
-		err = &leases.UnavailableError{Reason: fmt.Sprintf("%d leases were renewed or reclaimed with %d answers", len(asked), len(answers))}
+		err = &leases.UnavailableError{Reason: fmt.Sprintf("sent %d leases to renew or reclaim but received %d results", len(asked), len(answers))}
 	}
 	return answers, err
 }
 
-// nothingKnown returns the first of the answers if none of them says anything: a
-// node that is cut off from the arbiter answers for each lease that nothing is known.
+// allTransient returns the first error if every result is a transient failure. This detects a node
+// that cannot reach the arbiter, which fails each lease separately.
 func nothingKnown(answers []error) error {
 	if slices.ContainsFunc(answers, certain) {
 		return nil
@@ -193,8 +187,7 @@ func nothingKnown(answers []error) error {
 	return answers[0]
 }
 
-// answer passes the answers on and returns what is to be reclaimed: that in each
-// epoch in one round, mostly one.
+// applyResults updates each lease and returns those that must be reclaimed, grouped by epoch.
 func (r *renewer) answer(epoch uint32, sent clock.Instant, asked []*Lease, answers []error) (todo []round) {
 	lost := map[uint32][]*Lease{}
 	for i, l := range asked {
@@ -220,44 +213,43 @@ func (r *renewer) answer(epoch uint32, sent clock.Instant, asked []*Lease, answe
 	return todo
 }
 
-// lostIn returns the epoch, after the one that was asked in, in which err says that
-// l is to be reclaimed; 0: in none, or that cannot be any more.
-func (l *Lease) lostIn(err error, asked uint32) uint32 {
+// reclaimEpoch returns the epoch in which to reclaim l. It returns 0 unless err reports a takeover
+// later than sentEpoch and l can still be reclaimed.
+func (l *Lease) lostIn(err error, sentEpoch uint32) uint32 {
 	var grace *leases.GraceError
-	if !errors.As(err, &grace) || grace.Epoch <= asked || l.step(reclaim(grace.Epoch)) != holder.SendReclaim {
+	if !errors.As(err, &grace) || grace.Epoch <= sentEpoch || l.step(reclaim(grace.Epoch)) != holder.SendReclaim {
 		return 0
 	}
 	return grace.Epoch
 }
 
-// notice tells of a takeover, once.
+// logTakeover logs each takeover once.
 func (r *renewer) notice(n round) {
 	r.mu.Lock()
 	news := n.epoch > r.epoch
 	r.epoch = max(r.epoch, n.epoch)
 	r.mu.Unlock()
 	if news {
-		r.client.log.Info("the arbiter has taken over: reclaiming leases", "epoch", n.epoch, "leases", len(n.leases))
+		r.client.log.Info("reclaiming leases after a takeover", "epoch", n.epoch, "leases", len(n.leases))
 	}
 }
 
-// renewed takes a positive answer to what was sent at sent.
+// renewed handles a successful renewal or reclaim.
 func (r *renewer) renewed(l *Lease, sent clock.Instant) {
 	v := l.step(func(h *holder.Holder, now clock.Instant) holder.Verdict { return h.Renewed(sent, now) })
 	if v == holder.Send {
-		r.again(l) // an answer that came too late to count
+		r.again(l) // the response was too late to confirm the grant
 		return
 	}
 	r.next(l, sent)
 }
 
-// unanswered notes that nothing is known, and lets l be renewed again.
+// renewFailed records a transient error and schedules a retry.
 func (r *renewer) unanswered(l *Lease, err error) {
 	l.unanswered(err)
 	r.again(l)
 }
 
-// next sets the turn of a lease whose renewal, sent at sent, was answered.
 func (r *renewer) next(l *Lease, sent clock.Instant) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -265,7 +257,6 @@ func (r *renewer) next(l *Lease, sent clock.Instant) {
 	r.turn(l, sent.Add(period(l.claim.TTL)))
 }
 
-// again sets the turn of a lease whose renewal was not.
 func (r *renewer) again(l *Lease) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -273,9 +264,9 @@ func (r *renewer) again(l *Lease) {
 	r.turn(l, r.client.clock.Now().Add(backoff(l.renewal.tries, patience(l.claim.TTL))))
 }
 
-// turn is called with mu held.
+// schedule requires mu to be held.
 func (r *renewer) turn(l *Lease, at clock.Instant) {
-	if l.renewal.kept { // it may have been dropped meanwhile
+	if l.renewal.kept { // false if l was removed while its request was in flight
 		r.due.put(&l.renewal.turn, at)
 	}
 }

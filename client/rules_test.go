@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/clienttest"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -66,7 +67,7 @@ func next(t *testing.T, b *Client, f func(*Lease)) (done chan struct{}) {
 }
 
 func countedFromTheRepeat(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b := c.client(WithRules(r)), c.client()
+	a, b := c.client(clienttest.WithRules(r)), c.client()
 	defer closing(t, b)
 	defer closing(t, a)
 	c.set(first(1, "acquire", fault{mute: true}))
@@ -78,7 +79,7 @@ func countedFromTheRepeat(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 func believedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b, third := c.client(), c.client(WithRules(r)), c.client()
+	a, b, third := c.client(), c.client(clienttest.WithRules(r)), c.client()
 	defer closing(t, third)
 	defer closing(t, b)
 	defer closing(t, a)
@@ -93,7 +94,7 @@ func believedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 func takenAfterWithdraw(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b := c.client(WithRules(r)), c.client()
+	a, b := c.client(clienttest.WithRules(r)), c.client()
 	defer closing(t, b)
 	defer closing(t, a)
 	c.set(func(k call) fault {
@@ -116,7 +117,7 @@ func takenAfterWithdraw(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 func repeatedAfterRelease(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b := c.client(WithRules(r)), c.client()
+	a, b := c.client(clienttest.WithRules(r)), c.client()
 	defer closing(t, b)
 	defer closing(t, a)
 	l := acquire(t, a, "x")
@@ -140,7 +141,7 @@ func repeatedAfterRelease(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 func goneOnAfterTransfer(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b := c.client(WithRules(r)), c.client()
+	a, b := c.client(clienttest.WithRules(r)), c.client()
 	defer closing(t, b)
 	defer closing(t, a)
 	l := acquire(t, a, "x")
@@ -157,8 +158,8 @@ func goneOnAfterTransfer(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 func sharedSession(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	session := WithSession(leases.NewID())
-	a, b := c.client(session, WithRules(r)), c.client(session, WithRules(r))
+	session := clienttest.WithSession(leases.NewID())
+	a, b := c.client(session, clienttest.WithRules(r)), c.client(session, clienttest.WithRules(r))
 	defer closing(t, b)
 	defer closing(t, a)
 	l := acquire(t, a, "x")
@@ -174,7 +175,7 @@ func sharedSession(t *testing.T, c *cluster, r rules.Set) (two bool) {
 // b's grant is not confirmed, expires and goes to the third; then the arbiter takes
 // over, and b asks first.
 func reclaimedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b, third := c.client(), c.client(WithRules(r)), c.client()
+	a, b, third := c.client(), c.client(clienttest.WithRules(r)), c.client()
 	defer closing(t, third)
 	defer closing(t, b)
 	defer closing(t, a)
@@ -210,7 +211,7 @@ func reclaimedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 // lease, and the arbiter takes over once more and, being lax, accepts the reclaim.
 func revivedByLateReclaim(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	const ttl = 16 * time.Second
-	a, b := c.client(WithRules(r)), c.client()
+	a, b := c.client(clienttest.WithRules(r)), c.client()
 	defer closing(t, b)
 	defer closing(t, a)
 	c.arbiter.lax = true

@@ -9,19 +9,16 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// lastPatience bounds how long Run waits for its release to be answered.
+// releaseTimeout limits how long Run and Election wait for the response to a release.
 const lastPatience = 10 * time.Second
 
-// Run acquires the lease, as Acquire does, calls f and releases the lease. The
-// context of f is the lease's, with the values of ctx: it ends as soon as the
-// lease does, or ctx; FromContext finds the lease in it. f must not go on after
-// that, nor leave anything behind that does.
+// Run acquires the lease, calls f and releases the lease, even if f panics. The context passed to f
+// carries ctx's values and the lease (see FromContext), and ends when either ends. All work started
+// by f must stop at that point.
 //
-// Run returns f's error. If the lease ended before f returned, the error also
-// matches leases.ErrLost: what f did last may not have been alone. A release
-// that stays unanswered, for which Run waits 10 s at most, is not an error of
-// the work's: the lease lapses. If f panics, the lease is released and the
-// panic goes on.
+// Run returns the error from Acquire or f. If the lease ended before f returned, the error also
+// matches leases.ErrLost, because f may have overlapped with the next holder. Run waits up to 10s
+// for the release. If that fails, it logs a warning and leaves the lease to expire.
 func (c *Client) Run(ctx context.Context, name string, f func(context.Context) error, opts ...LeaseOption) (err error) {
 	l, err := c.Acquire(ctx, name, opts...)
 	if err != nil {
@@ -29,13 +26,13 @@ func (c *Client) Run(ctx context.Context, name string, f func(context.Context) e
 	}
 	work, cancel := bound(l.Context(), ctx)
 	defer cancel()
-	defer func() { // in a panic and in a Goexit too
+	defer func() { // also runs on panic and Goexit
 		err = c.after(ctx, l, err)
 	}()
 	return f(work)
 }
 
-// after releases the lease when the work, which returned err, is done.
+// releaseAfterWork releases l and combines the result with err, the work's error.
 func (c *Client) after(ctx context.Context, l *Lease, err error) error {
 	ctx, cancel := atMost(context.WithoutCancel(ctx), lastPatience)
 	defer cancel()
@@ -44,13 +41,13 @@ func (c *Client) after(ctx context.Context, l *Lease, err error) error {
 	case released == nil:
 		return err
 	case !matches(released, leases.ErrLost, leases.ErrExpired):
-		c.log.Warn("the lease could not be released", "lease", l.Name(), "token", l.Token(), "error", released)
+		c.log.Warn("failed to release lease", "lease", l.Name(), "token", l.Token(), "error", released)
 		return err
 	case errors.Is(err, leases.ErrLost):
 		return err
 	case err == nil:
-		return fmt.Errorf("%w before the work was done: %w", leases.ErrLost, released)
+		return fmt.Errorf("%w before the work finished: %w", leases.ErrLost, released)
 	default:
-		return fmt.Errorf("%w; %w before that: %w", err, leases.ErrLost, released)
+		return fmt.Errorf("%w; %w earlier: %w", err, leases.ErrLost, released)
 	}
 }

@@ -15,22 +15,22 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// Position is what an application has been delivered of a topic, or has published. It is
-// the application's to save, together with what it has made of the messages: then each
-// counts once. It is good at any node. Its text and JSON forms are for that.
+// Position is the set of a topic's messages that an application has received or published. Save it
+// atomically with your results to process each message exactly once. It is valid on any node and
+// can be marshaled as text or JSON.
 type Position = vclock.Context
 
-// Message is one message of a topic, or what is kept no longer.
+// Message is a message from a topic, or a notice of discarded messages if Missed is not empty.
 type Message struct {
 	ID       vclock.Dot
-	Position Position // of who has handled it
+	Position Position // the position to save after handling this message
 	Payload  []byte
-	Node     string // where it was published, and its site
+	Node     string // where it was published
 	Site     string
-	At       time.Time // by that node's clock, for people only
+	At       time.Time // by the publishing node's clock; informational
 
-	// Missed is exactly the messages that were dropped, no node in reach keeps, and the
-	// position had not; they count as handled. It is empty, but where there is no message.
+	// Missed is the set of unread messages that every reachable node has discarded. Position
+	// includes them.
 	Missed Position
 
 	message *topics.Message
@@ -41,17 +41,17 @@ func (m Message) Concurrent(with Message) bool {
 	return m.message != nil && with.message != nil && m.message.Concurrent(with.message)
 }
 
-// Publisher publishes to one topic. Its messages are in the order in which it published
-// them, and after all that it was told of by After. It is safe for concurrent use.
+// Publisher publishes to one topic. Its messages are delivered in the order of publication. It is
+// safe for concurrent use.
 type Publisher struct {
 	client  *Client
 	backend topics.Backend
 	topic   string
 	err     error
 
-	mu   sync.Mutex // guards what follows; held while a message is published
-	id   topics.ID  // of the last message
-	last vclock.Dot // the same; zero: there is none
+	mu   sync.Mutex // guards the fields below; held during Publish
+	id   topics.ID  // idempotency key of the last message
+	last vclock.Dot // last message published, or zero
 }
 
 // PublishOption configures a Publish.
@@ -62,16 +62,16 @@ type publishing struct {
 	confirm peers.Confirmation
 }
 
-// After says what the publisher had read. What is not in there is concurrent.
+// After orders the message after all messages in p.
 func After(p Position) PublishOption { return func(o *publishing) { o.after = p } }
 
-// ConfirmedBy sets how far a message must have come before Publish returns; by default a
-// member of another site has it (where there is one site, another member).
+// ConfirmedBy sets which members must store a message before Publish returns. The default is a
+// member at another site, or any other member if there is only one site.
 func ConfirmedBy(c peers.Confirmation) PublishOption {
 	return func(o *publishing) { o.confirm = c }
 }
 
-// Publisher returns one that has published nothing yet.
+// Publisher returns a new publisher for topic.
 func (c *Client) Publisher(topic string) *Publisher {
 	p := &Publisher{client: c, topic: topic}
 	p.backend, p.err = c.Topics()
@@ -79,34 +79,34 @@ func (c *Client) Publisher(topic string) *Publisher {
 	return p
 }
 
-// renew goes on as another publisher.
+// resetID switches to a new random publisher ID.
 func (p *Publisher) renew() {
 	p.id = topics.ID{}
 	rand.Read(p.id.Publisher[:])
 }
 
-// Topics is what the client publishes to. It fails where the backend that New was given
-// has none.
+// Topics returns the low-level topic API. It fails if the backend passed to New does not support
+// topics.
 func (c *Client) Topics() (topics.Backend, error) {
 	b, ok := c.directory.(interface{ Topics() topics.Backend })
 	if !ok {
-		return nil, &leases.UnavailableError{Reason: "the backend that this client was given has no topics"}
+		return nil, &leases.UnavailableError{Reason: "the client's backend does not support topics"}
 	}
 	return b.Topics(), nil
 }
 
-// Publish is that of a publisher that publishes once.
+// Publish publishes a single message with a new Publisher.
 func (c *Client) Publish(ctx context.Context, topic string, payload []byte, opts ...PublishOption) (Position, error) {
 	return c.Publisher(topic).Publish(ctx, payload, opts...)
 }
 
-// Publish tells a message of at most 64 KiB, and returns the position of who has read it
-// and what it is after. It is repeated, at any node, until it is answered or ctx ends; a
-// repeat is the same message.
+// Publish sends a message of up to 64 KiB, and returns a position that includes the message and its
+// dependencies. It retries across nodes until it gets a response or ctx ends. Retries are
+// idempotent.
 //
-// Errors: peers.ErrUnconfirmed, if it is known to one member only, with the position that
-// it returns; leases.ErrInvalid and leases.ErrExhausted; at ctx's end what was said last,
-// joined with ctx's cause: then it may have been published, or be so later.
+// If the message was stored but not confirmed, Publish returns both the position and
+// peers.ErrUnconfirmed. It can also return leases.ErrInvalid or leases.ErrExhausted. If ctx ends,
+// the error wraps its cause and the last failure, and the outcome is unknown.
 func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...PublishOption) (Position, error) {
 	var o publishing
 	for _, opt := range opts {
@@ -129,7 +129,7 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 	if errors.As(err, &stored) {
 		receipt = stored.Receipt
 	}
-	if receipt.Dot.IsZero() { // it may come later, and must not come between those that follow
+	if receipt.Dot.IsZero() { // it may still arrive, so later messages need a separate sequence
 		p.renew()
 		return Position{}, err
 	}
@@ -147,18 +147,16 @@ type subscription struct {
 	once   bool
 }
 
-// FromPosition begins after what is in a saved position; without it a subscription begins
-// with the oldest message that is kept.
+// FromPosition skips the messages in p. By default a subscription starts at the oldest retained
+// message.
 func FromPosition(p Position) SubscribeOption { return func(s *subscription) { s.at = p } }
 
-// UntilNewest ends the subscription when all that was published has been told.
+// UntilNewest ends the subscription once it has delivered all existing messages.
 func UntilNewest() SubscribeOption { return func(s *subscription) { s.once = true } }
 
-// Subscribe tells the messages of a topic, each once and none before one that its
-// publisher had read; messages that knew nothing of each other come in any order. It goes
-// on over failures of nodes until ctx ends, and then yields an error. A Message with
-// Missed tells what can be told no more. A body of the loop that takes its time delays
-// nobody else.
+// Subscribe yields each message of a topic once, in causal order. Concurrent messages arrive in any
+// order, and gaps are reported in Message.Missed. It resumes after node failures, and yields a
+// final error when ctx ends. A slow consumer does not delay other calls or subscribers.
 func (c *Client) Subscribe(ctx context.Context, topic string, opts ...SubscribeOption) iter.Seq2[Message, error] {
 	s := subscription{client: c, topic: topic}
 	for _, opt := range opts {
@@ -167,7 +165,7 @@ func (c *Client) Subscribe(ctx context.Context, topic string, opts ...SubscribeO
 	return func(yield func(Message, error) bool) {
 		ctx, cancel := bound(ctx, c.waits)
 		defer cancel()
-		s := s // each loop over it begins in the same place
+		s := s // copy, so that the iterator can be reused
 		if err := s.run(ctx, yield); err != nil {
 			yield(Message{}, err)
 		}
@@ -182,7 +180,7 @@ func (s *subscription) run(ctx context.Context, yield func(Message, error) bool)
 	t := &tries{client: s.client, what: fmt.Sprintf("subscribe to topic %q", s.topic)}
 	return t.run(ctx, func(time.Duration) (over bool, err error) {
 		from := s.at
-		err = hear(ctx, t, 0, func(ctx context.Context, on func(topics.Event) error) error { // a topic may be silent
+		err = hear(ctx, t, 0, func(ctx context.Context, on func(topics.Event) error) error { // no timeout: a topic may be idle
 			return b.Subscribe(ctx, s.topic, from, !s.once, on)
 		}, func(e topics.Event) bool {
 			s.at = e.Position

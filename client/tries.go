@@ -7,22 +7,23 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
-// tries is what is tried at one node after the other, until it is over or a context ends.
-// One goroutine has it.
+// retrier retries a call across nodes until it completes or its context ends. It is not safe for
+// concurrent use.
 type tries struct {
 	client *Client
-	what   string // for people
-	word   error  // why it is not over, by the last try that had the time to find out; nil: nothing is wrong
-	heard  bool   // the present try was told something
+	what   string // describes the call in errors and logs
+	word   error  // last failure that was not caused by the caller's deadline
+	heard  bool   // the current try has received data
 }
 
-// errLeft ends tries without an error: the body of a loop has left it.
-var errLeft = errors.New("the loop was left")
+// errStopped means that the caller broke out of an iterator. run converts it to nil.
+var errLeft = errors.New("iteration stopped")
 
-// run makes one try after the other. Each is told how long a node may be silent, and
-// reports whether another one would be of no use.
+// run calls try with a response timeout, backing off between calls, until it reports done.
 func (t *tries) run(ctx context.Context, try func(limit time.Duration) (over bool, err error)) error {
 	c := t.client
 	for n := 0; ; n++ {
@@ -41,33 +42,31 @@ func (t *tries) run(ctx context.Context, try func(limit time.Duration) (over boo
 		case ctx.Err() == nil && (n == 0 || t.word == nil || !hurried):
 			t.word = err
 		}
-		c.log.Debug("it is tried again", "what", t.what, "try", n, "error", err)
+		c.log.Debug("retrying", "op", t.what, "try", n, "error", err)
 		if t.heard && c.clock.Now().Sub(began) > maxPatience {
 			n = 0
 		}
 	}
 }
 
-// slower is how long try n may take, the first being 0: the longer it fails, the
-// longer, since the way may just be slow.
+// tryTimeout returns the timeout after n failures. It grows in case the network is just slow.
 func slower(n int) time.Duration { return maxPatience << min(n, 3) }
 
-// hurried reports whether so little is left until ctx ends that a try now may fail for
-// that alone, and says less of what is wrong than one before.
+// nearDeadline reports whether a try could fail merely because ctx is about to end. Its error would
+// be less useful than the previous one.
 func hurried(ctx context.Context) bool {
 	end, bounded := ctx.Deadline()
 	return bounded && time.Until(end) < minPatience
 }
 
-// atMost bounds what one node is asked for.
+// withTimeout is context.WithTimeout with a descriptive cause.
 func atMost(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, d, fmt.Errorf("no answer within %v", d))
+	return context.WithTimeoutCause(ctx, d, fmt.Errorf("no response within %v", d))
 }
 
-// hear has one node asked, and passes on what it tells, until either ends that: tell by
-// false, for errLeft. It gives up after limit without a word, unless that is 0: a node
-// that hangs is not a closed connection. The node is not asked in the loop's own
-// goroutine, so that nothing waits for the body but what it loops over.
+// stream runs a streaming call and passes each item to deliver. It returns errStopped if deliver
+// returns false. A nonzero limit is the timeout for the first item, which detects hung nodes. The
+// call runs in its own goroutine, so that Close never waits for the caller's loop body.
 func hear[T any](ctx context.Context, t *tries, limit time.Duration, ask func(context.Context, func(T) error) error, tell func(T) bool) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -98,9 +97,41 @@ func hear[T any](ctx context.Context, t *tries, limit time.Duration, ask func(co
 		case err := <-ended:
 			return err
 		case <-silence:
-			return &leases.UnavailableError{Reason: fmt.Sprintf("no answer within %v", limit)}
+			return &leases.UnavailableError{Reason: fmt.Sprintf("no response within %v", limit)}
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
+	}
+}
+
+// withRetry repeats call until it succeeds, fails permanently or ctx ends. op prefixes the error.
+func consult[T any](ctx context.Context, c *Client, what string, ask func(context.Context) (T, error)) (answer T, err error) {
+	ctx, cancel := bound(ctx, c.waits)
+	defer cancel()
+	t := &tries{client: c, what: what, word: &leases.UnavailableError{Reason: "no node has responded yet"}}
+	err = t.run(ctx, func(limit time.Duration) (over bool, err error) {
+		limited, cancel := atMost(ctx, limit)
+		defer cancel()
+		answer, err = ask(limited)
+		return err == nil || beyondHelp(err, leases.ErrExhausted), err
+	})
+	return answer, err
+}
+
+// isPermanent reports whether a retry would fail in the same way.
+func beyondHelp(err error, also ...error) bool {
+	return matches(err, leases.ErrInvalid, leases.ErrClosed, leases.ErrMissed, checkpoints.ErrStale, peers.ErrUnconfirmed) || matches(err, also...)
+}
+
+// canceledError returns the error for an operation whose context ended. lastErr may be nil.
+func ended(ctx context.Context, what string, word error) error {
+	cause := context.Cause(ctx)
+	switch {
+	case errors.Is(cause, leases.ErrClosed):
+		return cause
+	case word == nil:
+		return fmt.Errorf("%s: %w", what, cause)
+	default:
+		return fmt.Errorf("%s: %w (%w)", what, word, cause)
 	}
 }

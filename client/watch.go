@@ -12,28 +12,22 @@ import (
 // WatchOption configures one watch.
 type WatchOption func(*watch)
 
-// From lets a watch begin after p: the At of a batch of an earlier watch, or of
-// a page of a list. Without it a watch begins now.
+// From starts a watch after p, which is the At field of an earlier batch or page. By default a
+// watch starts at the current position.
 func From(p leases.Position) WatchOption { return func(w *watch) { w.from = p } }
 
-// Watch tells every change to the leases whose names begin with prefix, each
-// once and in order. Its first batch comes as soon as a node answers, without
-// changes, and says where the watch begins; later ones may have none either. It
-// goes on by itself over broken connections and other nodes. What a node tells
-// may lag behind, and a body of the loop that takes its time delays nobody else.
+// Watch yields every change to leases whose names start with prefix, once and in order. The first
+// batch is empty and gives the starting position. Later batches may also be empty. The watch
+// resumes after connection and node failures. It may lag behind the leader, and a slow consumer
+// does not delay other calls or watchers.
 //
-// It ends with an error, its last: ctx's cause; leases.ErrClosed;
-// leases.ErrInvalid; leases.ErrMissed, where the loop, or the watch, was away
-// for so long that no node remembers all changes since; and, before its first
-// batch only, leases.ErrExhausted.
+// The iteration ends with an error: ctx's cause, leases.ErrClosed, ErrInvalid, ErrMissed if the
+// changes are no longer retained, or ErrExhausted (only before the first batch).
 //
-// For a mirror of the leases, list them by Pages and keep what is listed, then
-// watch From the first page's At and apply each change: after one that is Free
-// the name is not held, after a leases.ChangeGranted it is held under Token, after a
-// leases.ChangeTransferred under Next; after any other it is broken, and still
-// held. What was listed after that place is told once more, so the mirror may
-// show an older state until it has caught up. After leases.ErrMissed, begin
-// anew. The example does all of that.
+// To mirror the leases, load them with Pages and watch From the first page's At. Delete a name when
+// a change is Free. Store Token on ChangeGranted and Next on ChangeTransferred. Any other change
+// means that the lease is broken but still held. Changes made during the listing are replayed, so
+// the mirror can briefly go back in time. Start over after ErrMissed.
 func (c *Client) Watch(ctx context.Context, prefix string, opts ...WatchOption) iter.Seq2[leases.Batch, error] {
 	w := watch{client: c, prefix: prefix}
 	for _, opt := range opts {
@@ -42,19 +36,19 @@ func (c *Client) Watch(ctx context.Context, prefix string, opts ...WatchOption) 
 	return func(yield func(leases.Batch, error) bool) {
 		ctx, cancel := bound(ctx, c.waits)
 		defer cancel()
-		w := w // each loop over it begins in the same place
+		w := w // copy, so that the iterator can be reused
 		if err := w.run(ctx, yield); err != nil {
 			yield(leases.Batch{}, err)
 		}
 	}
 }
 
-// watch is one loop over a Watch.
+// watch is the state of one iteration over Watch.
 type watch struct {
 	client *Client
 	prefix string
-	from   leases.Position // everything up to it has been told
-	begun  bool            // a batch has been told
+	from   leases.Position // position of the last delivered batch
+	begun  bool            // a batch has been delivered
 }
 
 func (w *watch) run(ctx context.Context, yield func(leases.Batch, error) bool) error {
@@ -69,10 +63,10 @@ func (w *watch) run(ctx context.Context, yield func(leases.Batch, error) bool) e
 	})
 }
 
-// tell reports whether the loop goes on.
+// deliver yields b and reports whether to continue.
 func (w *watch) tell(b leases.Batch, yield func(leases.Batch, error) bool) bool {
 	if w.begun && len(b.Changes) == 0 && b.At == w.from {
-		return true // the watch was taken up again where it had broken
+		return true // skip the initial batch of a resumed stream
 	}
 	w.from, w.begun = b.At, true
 	return yield(b, nil)

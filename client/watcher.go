@@ -6,12 +6,12 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// watcher calls ring for the leases whose turn has come.
+// scheduler calls onDue for each lease whose timer entry is due. It is safe for concurrent use.
 type watcher struct {
 	clock clock.Clock
 	ring  func(*Lease)
 
-	mu    sync.Mutex // guards what follows; nothing is called with it held. It may be taken under a lease's
+	mu    sync.Mutex // guards queue; innermost lock, may be taken under Lease.mu
 	turns agenda
 }
 
@@ -21,21 +21,20 @@ func newWatcher(c clock.Clock, ring func(*Lease)) *watcher {
 	return w
 }
 
-// watch sets the turn, or moves it.
+// schedule adds t, or moves it.
 func (w *watcher) watch(t *turn, at clock.Instant) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.turns.put(t, at)
 }
 
-// forget ends the watch. A ring that has begun may still come.
+// cancel removes t. A callback that is already due may still run.
 func (w *watcher) forget(t *turn) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.turns.drop(t)
 }
 
-// look is what the alarm calls.
 func (w *watcher) look() {
 	for _, l := range w.take(w.clock.Now()) {
 		w.ring(l)

@@ -9,7 +9,7 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// Bounds of one entry of the log. A larger one would delay heartbeats.
+// Size limits for one log entry. Larger entries would delay heartbeats.
 const (
 	MaxOps   = 4096
 	MaxBytes = 512 << 10
@@ -20,20 +20,20 @@ const (
 	entryVersion = 1
 )
 
-// Entry is what one entry of the Raft log holds: the ops of one group commit,
-// in order, and the term in which they were decided.
+// Entry is the payload of a Raft log entry: the ops of one group commit and the term in which they
+// were proposed.
 type Entry struct {
 	Term uint64
 	Ops  []table.Op
 }
 
-// appendEntryHeader begins an entry; encoded ops follow up to its end.
+// appendEntryHeader starts an entry. The rest of the entry is a sequence of encoded ops.
 func appendEntryHeader(b []byte, term uint64) []byte {
 	b = table.AppendHeader(b, entryMagic, entryVersion, leases.FirstRelease)
 	return binary.AppendUvarint(b, term)
 }
 
-// Encode returns the entry as the log keeps it.
+// Encode returns the entry's binary encoding.
 func (e Entry) Encode() []byte {
 	b := appendEntryHeader(nil, e.Term)
 	for _, op := range e.Ops {
@@ -42,11 +42,11 @@ func (e Entry) Encode() []byte {
 	return b
 }
 
-// DecodeEntry reads what Encode wrote. An error that matches
-// leases.ErrUnreadable comes from a newer release; any other is damage.
+// DecodeEntry is the inverse of Encode. It returns leases.ErrUnreadable for an entry from a newer
+// release and leases.ErrCorrupt for invalid data.
 func DecodeEntry(b []byte) (Entry, error) { return decodeEntry(b, nil) }
 
-// decodeEntry is DecodeEntry with memory for the ops.
+// decodeEntry is like DecodeEntry, but reuses ops as a buffer.
 func decodeEntry(b []byte, ops []table.Op) (Entry, error) {
 	version, since, b, err := table.ReadHeader(b, entryMagic)
 	if err != nil {
@@ -58,7 +58,7 @@ func decodeEntry(b []byte, ops []table.Op) (Entry, error) {
 	e := Entry{Ops: ops[:0]}
 	term, n := binary.Uvarint(b)
 	if n <= 0 || n != len(binary.AppendUvarint(nil, term)) {
-		return Entry{}, fmt.Errorf("log entry: %w: no term", leases.ErrCorrupt)
+		return Entry{}, fmt.Errorf("log entry: %w: invalid term", leases.ErrCorrupt)
 	}
 	e.Term, b = term, b[n:]
 	for len(b) > 0 {

@@ -7,44 +7,42 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// RememberedChanges is how many changes of its table a node remembers.
+// RetainedChanges is the number of table revisions that a node keeps for watchers.
 const RememberedChanges = 10_000
 
-// MaxBatch is how many changes one batch has at most.
+// maxBatch is the maximum number of changes per batch.
 const MaxBatch = 512
 
-// feed remembers what made the table's last revisions. The FSM's mutex guards
-// it. Whoever watches reads from it at its own pace: so nobody waits for a slow
-// watcher, who finds at last that changes were forgotten.
+// feed is a ring buffer of recent table revisions, guarded by FSM.mu. Watchers read at their own
+// pace and never block the FSM. One that falls too far behind gets a MissedError.
 type feed struct {
-	kept   int             // how many revisions at most
-	floor  leases.Position // everything after it is remembered
-	ring   []revision      // those after floor, one by one; grows up to kept
-	oldest int             // where in ring; 0 until the ring is full
+	kept   int             // maximum length of ring
+	floor  leases.Position // all later revisions are retained
+	ring   []revision      // consecutive revisions after floor
+	oldest int             // index in ring; 0 until it is full
 
-	more    chan struct{} // closed at the next revision, if it is awaited
-	awaited atomic.Bool   // set by readers, who share the mutex
+	more    chan struct{} // closed at the next revision if awaited is set
+	awaited atomic.Bool   // atomic because watchers hold only the read lock
 }
 
-// revision is what made one revision of the table.
+// revision records one update of the table.
 type revision struct {
-	epoch  uint32        // the table's from then on
-	change leases.Change // without a kind: no lease has changed, as by a bump
+	epoch  uint32        // the table's epoch after the update
+	change leases.Change // zero if no lease changed, as in an epoch bump
 }
 
 func newFeed(kept int) *feed { return &feed{kept: kept, more: make(chan struct{})} }
 
-// restart forgets everything: the table has become another one, which stands there.
+// restart discards all revisions after the table has been replaced by one at pos.
 func (f *feed) restart(there leases.Position) {
 	f.floor, f.ring, f.oldest = there, nil, 0
 	f.notify()
 }
 
-// add remembers what made the next revision, and forgets the oldest one if
-// there are too many.
+// add appends the next revision, evicting the oldest if the ring is full.
 func (f *feed) add(r revision) {
 	if n := len(f.ring); n < f.kept {
-		if n == cap(f.ring) { // append would make room for more than are kept
+		if n == cap(f.ring) { // append alone would grow beyond the capacity
 			f.ring = append(make([]revision, 0, min(2*n+64, f.kept)), f.ring...)
 		}
 		f.ring = append(f.ring, r)
@@ -56,13 +54,13 @@ func (f *feed) add(r revision) {
 	f.notify()
 }
 
-// at is what made the n-th revision, which must be remembered.
+// at returns revision n, which must be retained.
 func (f *feed) at(n uint64) *revision {
 	i := uint64(f.oldest) + n - f.floor.Revision - 1
 	return &f.ring[i%uint64(len(f.ring))]
 }
 
-// position is the place of the n-th revision, which must be remembered or floor's.
+// position returns the position of revision n, which must be retained or be the floor.
 func (f *feed) position(n uint64) leases.Position {
 	if n == f.floor.Revision {
 		return f.floor
@@ -74,21 +72,19 @@ func (f *feed) newest() leases.Position {
 	return f.position(f.floor.Revision + uint64(len(f.ring)))
 }
 
-// missed returns a *leases.MissedError unless everything after from is
-// remembered or still to come.
+// missed returns a *leases.MissedError if from is too old or is not part of this table's history.
 func (f *feed) missed(from leases.Position) error {
 	now := f.newest()
 	switch {
-	case from.Revision >= now.Revision && from.Epoch >= now.Epoch: // the table may still come there
+	case from.Revision >= now.Revision && from.Epoch >= now.Epoch: // this node may still catch up
 	case from.Revision < f.floor.Revision, from.Revision > now.Revision, f.position(from.Revision) != from:
 		return &leases.MissedError{From: from, Oldest: f.floor, Newest: now}
 	}
 	return nil
 }
 
-// since returns the changes after from of the names that begin with prefix, at
-// most MaxBatch, and none after a place that the table may still come to. The
-// error is a *leases.MissedError.
+// since returns up to maxBatch changes after from to names that start with prefix. The batch is
+// empty if from is in the future. Any error is a *leases.MissedError.
 func (f *feed) since(prefix string, from leases.Position) (leases.Batch, error) {
 	if err := f.missed(from); err != nil {
 		return leases.Batch{}, err
@@ -104,7 +100,7 @@ func (f *feed) since(prefix string, from leases.Position) (leases.Batch, error) 
 	return b, nil
 }
 
-// wait is closed at the next revision.
+// wait returns a channel that is closed at the next revision.
 func (f *feed) wait() <-chan struct{} {
 	f.awaited.Store(true)
 	return f.more

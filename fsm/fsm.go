@@ -1,6 +1,5 @@
-// Package fsm is the Raft replicator: it runs the lease table as the state
-// machine of a hashicorp/raft group, and groups the ops that wait while a round
-// of Raft is in flight into the next entry of the log.
+// Package fsm replicates the lease table with hashicorp/raft. FSM applies log entries, and Proposer
+// batches ops into them (group commit). Applications use packages client and node instead.
 package fsm
 
 import (
@@ -15,39 +14,37 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// Applied is what the state machine answers for one entry of the log.
+// Applied is the result of applying one log entry.
 type Applied struct {
-	// StaleTerm says that the entry was decided in another term than the one it
-	// got into the log in; then nothing of it was applied.
+	// StaleTerm means that the entry was skipped because it was proposed in one term and appended
+	// in another.
 	StaleTerm bool
 	// Results has one result per op.
 	Results []table.Result
 }
 
-// FSM is the lease table as a raft.FSM. View, Position and Changes are safe for
-// concurrent use; the rest is called by Raft.
+// FSM implements raft.FSM for the lease table. View, Position, WatchStart and Changes are safe for
+// concurrent use.
 type FSM struct {
 	rules rules.Set
 	fatal func(error)
 
-	mu     sync.RWMutex // guards what follows
+	mu     sync.RWMutex // guards the fields below
 	table  *table.Table
 	feed   *feed
-	broken error      // set once; nothing is applied any more
-	ops    []table.Op // memory for those of an entry
+	broken error      // once set, no more entries are applied
+	ops    []table.Op // reused decode buffer
 }
 
 var _ raft.FSM = (*FSM)(nil)
 
-// New returns an empty state machine. fatal is called once, from Raft's
-// goroutine, when an entry or a snapshot cannot be read: from then on nothing
-// is applied, and the node has to stop.
+// New returns an empty state machine. If an entry or snapshot cannot be read, the FSM calls fatal
+// from Raft's goroutine and applies nothing further. The node must then stop.
 func New(set rules.Set, fatal func(error)) *FSM {
 	return &FSM{rules: set, fatal: fatal, table: table.New(set), feed: newFeed(RememberedChanges)}
 }
 
-// View calls f with the table as of the newest applied entry. f must neither
-// keep the table nor call back into the FSM.
+// View calls read with the current table. read must not retain the table or call the FSM.
 func (f *FSM) View(look func(*table.Table)) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
@@ -63,7 +60,7 @@ func (f *FSM) Apply(l *raft.Log) any {
 	}
 	entry, err := decodeEntry(l.Data, f.ops)
 	if err != nil {
-		f.halt(fmt.Errorf("entry %d of the log cannot be applied: %w", l.Index, err))
+		f.halt(fmt.Errorf("cannot apply log entry %d: %w", l.Index, err))
 		return Applied{}
 	}
 	if f.rules.On(rules.DecidedTerm) && entry.Term != l.Term {
@@ -78,12 +75,12 @@ func (f *FSM) Apply(l *raft.Log) any {
 	return a
 }
 
-// apply is called with mu held.
+// apply requires mu to be held.
 func (f *FSM) apply(op table.Op) table.Result {
 	before := f.table.Revision()
 	r := f.table.Apply(op)
 	switch now := f.table.Revision(); {
-	case r.Outcome == table.Imported: // any lease may be another one, or gone
+	case r.Outcome == table.Imported: // an import replaces all leases
 		f.restart()
 	case now != before:
 		change, _ := table.ChangeOf(r, now)
@@ -92,19 +89,19 @@ func (f *FSM) apply(op table.Op) table.Result {
 	return r
 }
 
-// restart lets watchers find that they have missed what made the table what it is. It
-// is called with mu held.
+// restart makes watchers fail with a MissedError after the table is replaced. The caller must hold
+// mu.
 func (f *FSM) restart() {
 	f.feed.restart(leases.Position{Epoch: f.table.Epoch(), Revision: f.table.Revision()})
 }
 
-// halt is called with mu held.
+// halt requires mu to be held.
 func (f *FSM) halt(err error) {
 	f.broken = err
 	f.fatal(err)
 }
 
-// Snapshot captures the table; it is written while entries go on being applied.
+// Snapshot captures the table. Persisting the snapshot does not block Apply.
 func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -114,14 +111,14 @@ func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 	return snapshot{f.table.Snapshot()}, nil
 }
 
-// Restore replaces the table by a snapshot's.
+// Restore replaces the table with the contents of a snapshot.
 func (f *FSM) Restore(r io.ReadCloser) error {
 	defer r.Close()
 	table, err := table.Read(f.rules, r)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err != nil {
-		err = fmt.Errorf("a snapshot cannot be restored: %w", err)
+		err = fmt.Errorf("cannot restore snapshot: %w", err)
 		f.halt(err)
 		return err
 	}
@@ -141,3 +138,11 @@ func (s snapshot) Persist(sink raft.SnapshotSink) error {
 }
 
 func (snapshot) Release() {}
+
+// Reset empties the FSM for use by a new Raft group. The old group must have shut down.
+func (f *FSM) Reset() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.table = table.New(f.rules)
+	f.feed.restart(leases.Position{})
+}

@@ -14,34 +14,32 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// Log is where a Proposer puts its entries: a *raft.Raft.
+// Log is the part of *raft.Raft that a Proposer uses.
 type Log interface {
-	// Apply hands an entry to Raft. timeout bounds the handing over alone.
+	// Apply submits an entry. The timeout covers only enqueuing it.
 	Apply(entry []byte, timeout time.Duration) raft.ApplyFuture
 }
 
-// Answer receives what became of an op: its result as applied on this node, or
-// an error that matches leases.ErrUnavailable (it certainly was not applied)
-// or leases.ErrUnknownOutcome. It is called once, in the order of the log.
+// Callback receives an op's result, or an error that matches leases.ErrUnavailable (not applied) or
+// leases.ErrUnknownOutcome. It is called exactly once per op, in log order.
 type Answer func(table.Result, error)
 
-// Proposer brings the ops of one term into the log: one entry is in flight at a
-// time, and what comes meanwhile forms the next. Propose is safe for
-// concurrent use.
+// Proposer appends ops to the log during one term. One entry is in flight at a time, and ops that
+// arrive in the meantime form the next entry. Propose is safe for concurrent use.
 type Proposer struct {
 	log     Log
 	term    uint64
 	enqueue time.Duration
 	reads   func() (version uint32, node string)
-	open    func() error // nil: always
+	open    func() error // may be nil
 
 	mu    sync.Mutex // guards queue, spare and ended
 	queue []proposal
-	spare []proposal // empty: the memory of a batch that has been answered
-	ended error      // the reason why nothing is taken any more
+	spare []proposal // empty buffer from a completed batch
+	ended error      // set when Run returns
 	wake  chan struct{}
 
-	buf []byte // of the entry that is being made; Run's
+	buf []byte // encode buffer, used only by Run
 }
 
 type proposal struct {
@@ -49,22 +47,20 @@ type proposal struct {
 	answer Answer
 }
 
-// NewProposer returns the proposer of a term; Run does its work. enqueue bounds
-// how long Raft may take to accept an entry. reads tells the lowest op version
-// that all voters read, and which node reads no more.
+// NewProposer returns a proposer for term. The caller must call Run. enqueueTimeout limits how long
+// Raft may take to accept an entry. maxOpVersion returns the highest op version that all voters
+// support, and the name of a voter that supports no higher one.
 func NewProposer(log Log, term uint64, enqueue time.Duration, reads func() (uint32, string)) *Proposer {
 	return &Proposer{log: log, term: term, enqueue: enqueue, reads: reads, wake: make(chan struct{}, 1)}
 }
 
-// Gate has open asked just before each entry is handed to Raft, since an op that was
-// accepted while this leader might grant must not be proposed when it no longer may
-// (W2). Where it returns an error, which matches leases.ErrUnavailable, every op of
-// the entry is answered with that, and nothing is proposed. It is called before Run.
+// SetPrecheck sets a function to call just before each entry is submitted, because the leader's
+// window can close while ops are queued (W2). Its error must match leases.ErrUnavailable, and fails
+// all ops in the entry. Call SetPrecheck before Run.
 func (p *Proposer) Gate(open func() error) { p.open = open }
 
-// Propose puts op behind those that wait. It does not block; answer is called
-// from Run's goroutine, unless the term is over: then nothing is taken, and an
-// error is returned that matches leases.ErrUnavailable.
+// Propose queues op without blocking. The callback runs on Run's goroutine. After Run has returned,
+// Propose returns leases.ErrUnavailable and never calls it.
 func (p *Proposer) Propose(op table.Op, answer Answer) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -79,10 +75,10 @@ func (p *Proposer) Propose(op table.Op, answer Answer) error {
 	return nil
 }
 
-// Run proposes until ctx ends; what has not been proposed by then is answered
-// as unavailable, what is in flight as of unknown outcome.
+// Run proposes ops until ctx ends. Queued ops then fail with leases.ErrUnavailable, and ops in
+// flight with leases.ErrUnknownOutcome.
 func (p *Proposer) Run(ctx context.Context) {
-	defer p.end(&leases.UnavailableError{Reason: fmt.Sprintf("term %d of this leader is over", p.term)})
+	defer p.end(&leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)})
 	for {
 		batch, data := p.next()
 		if len(batch) > 0 {
@@ -103,7 +99,7 @@ func (p *Proposer) Run(ctx context.Context) {
 	}
 }
 
-// next takes as many waiting ops as fit into one entry.
+// next dequeues and encodes as many ops as fit in one entry.
 func (p *Proposer) next() ([]proposal, []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -126,10 +122,10 @@ func (p *Proposer) next() ([]proposal, []byte) {
 	} else {
 		batch, p.queue, p.spare = p.queue, p.spare, nil
 	}
-	return batch, bytes.Clone(data) // the log keeps it
+	return batch, bytes.Clone(data) // Raft retains the slice
 }
 
-// reuse takes back the memory of a batch, unless it is much.
+// reuse keeps the batch's buffer unless it is oversized.
 func (p *Proposer) reuse(batch []proposal) {
 	clear(batch)
 	p.mu.Lock()
@@ -141,11 +137,11 @@ func (p *Proposer) reuse(batch []proposal) {
 
 func (p *Proposer) commit(ctx context.Context, batch []proposal, data []byte) {
 	if version, node := p.reads(); !readable(batch, version) {
-		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("node %s reads ops up to version %d; upgrade it first", node, version)})
+		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("node %s supports ops only up to version %d; upgrade it first", node, version)})
 		return
 	}
 	if ctx.Err() != nil {
-		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("term %d of this leader is over", p.term)})
+		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)})
 		return
 	}
 	if p.open != nil {
@@ -164,15 +160,15 @@ func (p *Proposer) commit(ctx context.Context, batch []proposal, data []byte) {
 			return
 		}
 	case <-ctx.Done():
-		fail(batch, fmt.Errorf("%w: the leader lost its term while the request was in the log", leases.ErrUnknownOutcome))
+		fail(batch, fmt.Errorf("%w: leadership lost while committing the request", leases.ErrUnknownOutcome))
 		return
 	}
 	applied := future.Response().(Applied)
 	switch {
 	case applied.StaleTerm:
-		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("term %d of this leader is over", p.term)})
+		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)})
 	case len(applied.Results) != len(batch):
-		fail(batch, fmt.Errorf("%w: the entry could not be applied here", leases.ErrUnknownOutcome))
+		fail(batch, fmt.Errorf("%w: this node could not apply the log entry", leases.ErrUnknownOutcome))
 	default:
 		for i, b := range batch {
 			b.answer(applied.Results[i], nil)
@@ -195,8 +191,8 @@ func fail(batch []proposal, err error) {
 	}
 }
 
-// outcome sorts Raft's errors: only those that it gives before it dispatches an
-// entry say that the entry will never be applied.
+// mapRaftError classifies a Raft error. Only errors returned before dispatch guarantee that the
+// entry will never be applied.
 func outcome(err error) error {
 	if errors.Is(err, raft.ErrEnqueueTimeout) || errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress) {
 		return &leases.UnavailableError{Reason: err.Error()}

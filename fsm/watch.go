@@ -6,19 +6,19 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// quiet is how many revisions without a change of its names a watcher is spared.
-// After so many it is told how far it has come, lest its place be forgotten.
+// progressInterval is the number of unrelated revisions after which a watcher gets an empty batch.
+// This keeps its resume position within the retained history.
 const quiet = RememberedChanges / 10
 
-// Position is where the history of the table stands now.
+// Position returns the table's current position.
 func (f *FSM) Position() leases.Position {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
 	return f.feed.newest()
 }
 
-// Begin is the place where a watch from from begins: there, or with the zero
-// Position where the history stands now. The error is a *leases.MissedError.
+// WatchStart returns where a watch starts: from, or the current position if from is zero. Any error
+// is a *leases.MissedError.
 func (f *FSM) Begin(from leases.Position) (leases.Position, error) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
@@ -28,10 +28,9 @@ func (f *FSM) Begin(from leases.Position) (leases.Position, error) {
 	return from, f.feed.missed(from)
 }
 
-// Changes waits until there is a change after from of a name that begins with
-// prefix, and returns what there is of them, at most MaxBatch. The batch may be
-// empty: then only its place has moved on. A place that this node has not come
-// to yet is waited for. The errors are a *leases.MissedError, and ctx's cause.
+// Changes waits for changes after from to names that start with prefix, and returns up to 512 of
+// them. It may return an empty batch to report progress. If from is ahead of this node, it waits
+// for the node to catch up. The error is a *leases.MissedError or ctx's cause.
 func (f *FSM) Changes(ctx context.Context, prefix string, from leases.Position) (leases.Batch, error) {
 	for at := from; ; {
 		batch, more, err := f.since(prefix, at)
@@ -50,7 +49,7 @@ func (f *FSM) Changes(ctx context.Context, prefix string, from leases.Position) 
 	}
 }
 
-// since returns what there is now. more is closed when there is something else.
+// since returns the available changes and a channel that is closed at the next revision.
 func (f *FSM) since(prefix string, from leases.Position) (b leases.Batch, more <-chan struct{}, err error) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()

@@ -1,7 +1,5 @@
-// Package k8slock elects the leader of a Kubernetes controller by a coordd
-// lease, so that its candidates may be spread over several Kubernetes clusters.
-// A Lock stands in for the Lease object in client-go's leaderelection. One line
-// changes, in which c is a client.Client, closed after the election:
+// Package k8slock runs client-go's leader election on a coordd lease, so that a controller's
+// replicas can span several Kubernetes clusters. Only the line that creates the lock changes:
 //
 //	lock, err := k8slock.New(c, "my-controller", k8slock.Identity(id)) // was resourcelock.New(...)
 //	...
@@ -14,61 +12,45 @@
 //		Callbacks:       callbacks,
 //	})
 //
-// With controller-runtime the lock is the manager's
-// LeaderElectionResourceLockInterface.
+// Here c is a *client.Client. Close it after the election. With controller-runtime, pass the lock
+// as the manager's LeaderElectionResourceLockInterface.
 //
-// # What keeps two from leading
+// # Mutual exclusion
 //
-// The lease does, not the times in the record: a lock leads only while it holds
-// a coordd lease by its own clock, and nobody else is granted that lease before
-// then. leaderelection does not ask all the time, but it tells the leader to stop
-// RenewDeadline plus RetryPeriod after its last renewal at the latest. So a
-// renewal succeeds only if the lease outlasts that; for this, keep the two
-// together within 90 % of LeaseDuration, as the usual 10, 2 and 15 s are.
+// The coordd lease provides mutual exclusion; the timestamps in the record do not. leaderelection
+// can keep leading for RenewDeadline plus RetryPeriod after its last renewal, so a renewal succeeds
+// only if the lease lasts that long. Keep their sum within 90% of LeaseDuration, as above.
 //
-// leaderelection counts by timers that stand still while the machine is
-// suspended, and does not know that an operator breaks a lease. Bind lets the
-// lease itself end the election, at its deadline by a clock that counts suspend,
-// or when it is broken; then other times than those above are safe too:
+// leaderelection's timers stop while the machine is suspended, and it is not notified when an
+// operator breaks the lease. Bind covers both cases by canceling the election when the lease ends.
+// It also makes other timing settings safe:
 //
 //	ctx, cancel := lock.Bind(ctx)
 //	defer cancel()
 //	leaderelection.RunOrDie(ctx, config)
 //
-// Neither helps a process that is stopped between a look at its context and a
-// write. For that there is the fencing token, which leaderelection lacks: pass
-// lock.Token(), read once where OnStartedLeading begins, to the stores that are
-// written to, and let them refuse an older one.
+// A process can still pause between checking its context and writing. Read lock.Token() once at the
+// start of OnStartedLeading, and pass it to your data stores so that they can reject stale writes.
+// Each term has its own token: after a lease is lost, renewals fail until the leader has stopped.
 //
-// A lease that was lost is never taken anew within the same Run: until
-// leaderelection has stopped leading every renewal fails. So each term has a
-// lease and a token of its own.
+// # Failover time
 //
-// # How soon another one leads
+// Candidates do not queue. They poll every 1 to 2.2 times RetryPeriod. A released lease is free
+// immediately. If the holder dies, the lease expires 1.01 times LeaseDuration after its last
+// renewal. That period restarts if the coordd cluster changes its leader.
 //
-// A lease that is given back is free at once, and is taken by the first candidate
-// that looks: they do so every RetryPeriod or, with client-go's jitter, up to 2.2
-// times that. They do not queue. If its holder dies, its lease lapses at the
-// latest 1.01 times LeaseDuration after its last renewal; if the leader of the
-// coordd cluster dies too, after the next one has begun to serve.
+// # Differences from a Lease object
 //
-// # How it differs from a Lease object
+// LeaseDuration is the TTL. Use whole seconds from leases.MinTTL to leases.MaxTTL.
 //
-// LeaseDuration is the lease's TTL, from leases.MinTTL to leases.MaxTTL.
-// leaderelection hands it over in whole seconds, so do not use fractions.
+// ReleaseOnCancel releases the lease when Run's context is canceled, so stop the leader's work
+// first. It does not release after a renewal timeout, because client-go would do so before it stops
+// the leader. An unreleased lease becomes free at its deadline, or earlier if the client is closed
+// after Run or the candidate campaigns again. Closing the client does not release a broken lease.
 //
-// ReleaseOnCancel gives the lease back if Run's context is cancelled; as with any
-// lock, the leader's work must have ended before. It does not if the lease could
-// not be renewed in time: client-go would do it before it tells the leader to
-// stop. Then, and without ReleaseOnCancel, the lease is free when its deadline
-// has passed or, if that is sooner, when the client is closed after the Run, or
-// its candidate stands again. A lease that an operator has broken lapses, unless
-// its candidate stands again before.
+// A candidate that restarts with the same identity waits for its old lease to expire.
+// LeaderTransitions is stored with the lease, so only running candidates remember it while the
+// lease is free. Coordinated leader election is not supported.
 //
-// A candidate that is restarted under its old identity waits for its old lease
-// to lapse, like anybody else. LeaderTransitions are kept with the lease; while
-// it is free only candidates remember them. Coordinated elections are not
-// supported.
-//
-// The command coordd lease get shows who leads, as the owner's label.
+// "coordd lease get" shows the leader's identity as the owner label.
 package k8slock

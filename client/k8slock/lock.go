@@ -17,31 +17,29 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// patience bounds each request of a candidate, so that leaderelection can log
-// that no answer came, and try again.
+// requestTimeout limits each request, so that leaderelection can log the failure and retry.
 const patience = 5 * time.Second
 
-// stoppedLeading is what leaderelection records at the end of each term, before
-// it calls OnStoppedLeading. Nothing else tells it from a failed renewal.
+// stoppedLeading is the event that leaderelection records before it calls OnStoppedLeading. It is
+// the only way to distinguish the end of a term from a failed renewal.
 const stoppedLeading = "stopped leading"
 
-// Lock is a resourcelock.Interface over a coordd lease. It stands for one
-// candidate, and is one LeaderElector's at a time: that calls Get, Create,
-// Update and RecordEvent. The other methods are safe for concurrent use.
+// Lock implements resourcelock.Interface for one candidate. Only one LeaderElector at a time may
+// call Get, Create, Update and RecordEvent. The other methods are safe for concurrent use.
 type Lock struct {
 	client         *client.Client
 	name, identity string
-	events         resourcelock.EventRecorder // nil: nobody is told
+	events         resourcelock.EventRecorder // may be nil
 	about          runtime.Object
-	clock          clock.Clock // the client's
+	clock          clock.Clock // must match the client's clock
 
-	mu          sync.Mutex    // guards what follows
-	term        *term         // that leaderelection is in; nil: none
-	newest      *client.Lease // the newest term's; nil: there was none
-	lingering   *client.Lease // of a term that is over, and not given back then; nil: none
-	transitions int           // of leaders, the most that this lock has heard of
+	mu          sync.Mutex    // guards the fields below
+	term        *term         // nil unless leading
+	newest      *client.Lease // nil before the first term
+	lingering   *client.Lease // the previous term's lease, which may still need a release
+	transitions int           // highest LeaderTransitions seen
 	loss        context.Context
-	lose        context.CancelCauseFunc // ends loss, when the lease of this or the next term ends
+	lose        context.CancelCauseFunc // cancels loss when the current or next term's lease ends
 }
 
 var _ resourcelock.Interface = (*Lock)(nil)
@@ -49,24 +47,19 @@ var _ resourcelock.Interface = (*Lock)(nil)
 // Option configures a Lock.
 type Option func(*Lock)
 
-// Identity sets what the candidate is called, such as its pod's name: 1 to
-// leases.MaxLabel bytes of printable UTF-8. It is shown as the owner of the
-// lease. By default it is the host's name and a random id. Unlike with a Lease
-// object, two candidates of the same identity never lead at once: each lease is
-// held by the one that was granted it.
+// Identity sets the candidate's name, such as its pod name: 1 to leases.MaxLabel bytes of printable
+// UTF-8. The default is the hostname plus a random ID. Unlike with a Lease object, two candidates
+// with the same identity never lead at the same time.
 func Identity(id string) Option { return func(l *Lock) { l.identity = id } }
 
-// Events tells r when the candidate begins and stops to lead, as events about
-// the object: its pod, say.
+// Events records leadership changes with r as events on object, such as the candidate's pod.
 func Events(r resourcelock.EventRecorder, about runtime.Object) Option {
 	return func(l *Lock) { l.events, l.about = r, about }
 }
 
-// New returns the lock of one candidate for the lease of that name; all of its
-// candidates name the same one. c stays the caller's, who closes it after the
-// election. It must count in clock.System, as it does by default.
-//
-// Errors: leases.ErrInvalid, if the name or the identity is outside of its bounds.
+// New returns one candidate's lock on the named lease. The client must use the default clock, and
+// the caller must close it after the election. New returns leases.ErrInvalid for an invalid name or
+// identity.
 func New(c *client.Client, name string, opts ...Option) (*Lock, error) {
 	l := &Lock{client: c, name: name, identity: anyIdentity(), clock: clock.System()}
 	for _, opt := range opts {
@@ -83,15 +76,13 @@ func New(c *client.Client, name string, opts ...Option) (*Lock, error) {
 	return l, nil
 }
 
-// anyIdentity is one that nobody else has.
 func anyIdentity() string {
-	host, _ := os.Hostname() // for people: the id alone tells it from others
+	host, _ := os.Hostname() // optional: the ID alone is unique
 	return fmt.Sprintf("%s_%v", host, leases.NewID())
 }
 
-// Get returns what leaderelection is to believe about the leader. While the lock
-// leads that is what it wrote last. Once it has lost its lease that is an error,
-// until leaderelection has stopped leading. Else it is what the cluster tells.
+// Get returns the election record. While this candidate leads, that is the record it last wrote.
+// After it loses the lease, Get fails until the term ends. Otherwise Get queries the cluster.
 func (l *Lock) Get(ctx context.Context) (*resourcelock.LeaderElectionRecord, []byte, error) {
 	if t := l.current(); t != nil {
 		if err := t.err(); err != nil {
@@ -112,27 +103,26 @@ func (l *Lock) Get(ctx context.Context) (*resourcelock.LeaderElectionRecord, []b
 	return encode(r)
 }
 
-// Create is Update.
+// Create is the same as Update.
 func (l *Lock) Create(ctx context.Context, r resourcelock.LeaderElectionRecord) error {
 	return l.Update(ctx, r)
 }
 
-// Update tries to take the lease for the record's LeaseDurationSeconds, if the
-// lock does not lead. If it leads, Update waits until the lease is renewed for
-// long enough for leaderelection to give up before it ends, which may take a
-// third of the LeaseDuration; it fails at once if the lease is lost. With an
-// empty HolderIdentity it gives the lease back.
+// Update acquires, renews or releases the lease. If this candidate is not leading, it tries to
+// acquire the lease for LeaseDurationSeconds. If it is, Update waits until the lease will outlast
+// leaderelection's next deadline, which can take a third of LeaseDuration. An empty HolderIdentity
+// releases the lease.
 //
-// The error matches leases.ErrHeld, and is a conflict to client-go, if somebody
-// else holds the lease; leases.ErrLost, ErrExpired, ErrReleased or ErrClosed if
-// this lock no longer does; else it is TryAcquire's, Release's or ctx's.
+// If another candidate holds the lease, the error matches both leases.ErrHeld and
+// apierrors.IsConflict. If this candidate's lease has ended, it matches leases.ErrLost, ErrExpired,
+// ErrReleased or ErrClosed. Other errors come from TryAcquire, Release or ctx.
 func (l *Lock) Update(ctx context.Context, r resourcelock.LeaderElectionRecord) error {
 	t := l.current()
 	switch {
 	case r.HolderIdentity == "":
 		return t.release(ctx)
 	case r.HolderIdentity != l.identity:
-		return &leases.InvalidError{Field: "holder identity", Value: r.HolderIdentity, Want: "that of the lock, " + l.identity}
+		return &leases.InvalidError{Field: "holder identity", Value: r.HolderIdentity, Want: "the lock's identity, " + l.identity}
 	case t == nil:
 		return l.acquire(ctx, r)
 	default:
@@ -140,7 +130,7 @@ func (l *Lock) Update(ctx context.Context, r resourcelock.LeaderElectionRecord) 
 	}
 }
 
-// RecordEvent takes note of what leaderelection does.
+// RecordEvent records a leadership change.
 func (l *Lock) RecordEvent(event string) {
 	if event == stoppedLeading {
 		l.stop()
@@ -150,15 +140,14 @@ func (l *Lock) RecordEvent(event string) {
 	}
 }
 
-// Identity is what the candidate is called.
+// Identity returns the candidate's name.
 func (l *Lock) Identity() string { return l.identity }
 
-// Describe names the lock in logs.
+// Describe returns the lock's name for logs.
 func (l *Lock) Describe() string { return "coordd/" + l.name }
 
-// Token is the fencing token of the newest lease that the lock was granted; 0 if
-// there was none. Read it once, where OnStartedLeading begins, and pass it to
-// every store that is written to: a later term has another one.
+// Token returns the fencing token of the latest term, or 0 before the first. Read it once at the
+// start of OnStartedLeading, because a later call may return a later term's token.
 func (l *Lock) Token() tokens.Token {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -168,10 +157,9 @@ func (l *Lock) Token() tokens.Token {
 	return l.newest.Token()
 }
 
-// Context is that of the newest lease that the lock was granted: it ends when
-// the lease does, with the causes of client.Lease.Context, mostly before
-// leaderelection notices. client.FromContext finds the lease in it. If there was
-// none it has ended, with leases.ErrNotHeld.
+// Context returns the latest lease's context (see client.Lease.Context). It usually ends before
+// leaderelection notices the loss. Before the first term it is already canceled, with
+// leases.ErrNotHeld.
 func (l *Lock) Context() context.Context {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -183,10 +171,8 @@ func (l *Lock) Context() context.Context {
 	return l.newest.Context()
 }
 
-// Bind returns ctx for one Run of leaderelection. It ends also as soon as the
-// lease that was granted in this Run ends, with the cause of that: so Run returns
-// and the leader's own context has ended. The caller calls the function that is
-// returned when Run has.
+// Bind returns a context for one call of leaderelection's Run. It is canceled as soon as the lease
+// acquired in that call ends, with the same cause. Call the cancel function after Run returns.
 func (l *Lock) Bind(ctx context.Context) (context.Context, context.CancelFunc) {
 	l.mu.Lock()
 	loss := l.loss
@@ -196,7 +182,7 @@ func (l *Lock) Bind(ctx context.Context) (context.Context, context.CancelFunc) {
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-// current is the term that leaderelection is in; nil: none.
+// current returns the current term, or nil.
 func (l *Lock) current() *term {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -12,23 +12,21 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// resource is what client-go's errors call a lease.
+// resource identifies coordd leases in client-go errors.
 var resource = schema.GroupResource{Group: "coordd", Resource: "leases"}
 
-// attributes are kept with a lease, as JSON. Those of a lease that was not taken
-// by a Lock are others.
+// attributes is the JSON that a Lock stores with its lease. Other holders may store anything.
 type attributes struct {
 	LeaderTransitions *int `json:"leaderTransitions"`
 }
 
 func attributesOf(r resourcelock.LeaderElectionRecord) []byte {
-	b, _ := json.Marshal(attributes{&r.LeaderTransitions}) // a number can be marshalled
+	b, _ := json.Marshal(attributes{&r.LeaderTransitions}) // cannot fail
 	return b
 }
 
-// observe returns what others are to believe about the leader: whoever holds the
-// lease leads, and if nobody does it can be taken at once. A name that was never
-// held is not found, as a missing object.
+// observe converts a lease's state to an election record. It returns NotFound for a lease with no
+// known history, as the API server does for a missing object.
 func (l *Lock) observe(s leases.State) (resourcelock.LeaderElectionRecord, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -53,8 +51,7 @@ func (l *Lock) observe(s leases.State) (resourcelock.LeaderElectionRecord, error
 	return r, nil
 }
 
-// encode returns the record, and the bytes by which leaderelection sees whether
-// it has changed.
+// encode returns the record and its raw form, which leaderelection compares to detect changes.
 func encode(r resourcelock.LeaderElectionRecord) (*resourcelock.LeaderElectionRecord, []byte, error) {
 	raw, err := json.Marshal(r)
 	if err != nil {

@@ -14,42 +14,38 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// over is a context that has ended: a release is only sent with it, not waited for.
+// noWait is a canceled context. It makes Release return without waiting for the response.
 var over = func() context.Context {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	return ctx
 }()
 
-// errUnwarned refuses to give a lease back while the leader may be at work.
-var errUnwarned = errors.New("the lease is not given back but lapses: it was not renewed in time, so the leader has yet to be told to stop")
+var errUnwarned = errors.New("not releasing the lease: renewal timed out and the leader may still be working; it will expire")
 
-// term is a time of leadership under one lease, from its grant until
-// leaderelection says that it has stopped leading. In between nothing takes the
-// lease anew, so whoever leads again was stopped before, and has a new token.
-// leaderelection's goroutine has it.
+// term is one period of leadership, from the grant until leaderelection reports that it has stopped
+// leading. The lease is never reacquired within a term. Only leaderelection's goroutine uses it.
 type term struct {
 	lease  *client.Lease
-	record resourcelock.LeaderElectionRecord // the newest that leaderelection wrote
-	failed bool                              // a renewal was not confirmed in time
+	record resourcelock.LeaderElectionRecord // last written by leaderelection
+	failed bool                              // a renewal timed out
 }
 
-// err says why the term's lease is not held any more; nil: it is.
+// err returns why the lease ended, or nil if it is held.
 func (t *term) err() error {
 	if err := t.lease.Err(); err != nil {
-		return fmt.Errorf("the leader's lease %q, token %v, has ended: %w", t.lease.Name(), t.lease.Token(), err)
+		return fmt.Errorf("leader lease %q (token %v) has ended: %w", t.lease.Name(), t.lease.Token(), err)
 	}
 	return nil
 }
 
-// ttl is the lease's.
 func (t *term) ttl() time.Duration { return ttl(t.record) }
 
 func ttl(r resourcelock.LeaderElectionRecord) time.Duration {
 	return time.Duration(r.LeaseDurationSeconds) * time.Second
 }
 
-// conflict is that somebody else holds the lease, to client-go too.
+// conflict matches both leases.ErrHeld and apierrors.IsConflict.
 type conflict struct {
 	*apierrors.StatusError
 	held error
@@ -57,7 +53,7 @@ type conflict struct {
 
 func (c conflict) Unwrap() error { return c.held }
 
-// acquire tries to begin a term.
+// acquire tries to start a term.
 func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord) error {
 	limited, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
@@ -73,7 +69,7 @@ func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord)
 	}
 	t := &term{lease: lease, record: r}
 	if err := l.outlast(ctx, t); err != nil {
-		_ = lease.Release(over) // nobody has led under it
+		_ = lease.Release(over) // safe, because the term never started
 		return err
 	}
 	l.begin(t)
@@ -89,7 +85,7 @@ func (l *Lock) begin(t *term) {
 	context.AfterFunc(t.lease.Context(), func() { lose(context.Cause(t.lease.Context())) })
 }
 
-// renew lets leaderelection go on as the leader.
+// renew succeeds if leaderelection may keep leading.
 func (l *Lock) renew(ctx context.Context, t *term, r resourcelock.LeaderElectionRecord) error {
 	if err := l.outlast(ctx, t); err != nil {
 		t.failed = t.failed || errors.Is(ctx.Err(), context.DeadlineExceeded)
@@ -99,10 +95,9 @@ func (l *Lock) renew(ctx context.Context, t *term, r resourcelock.LeaderElection
 	return nil
 }
 
-// outlast waits until the lease, which its client renews, lasts for longer than
-// leaderelection may lead without asking again. That is RetryPeriod plus
-// RenewDeadline. The lock knows neither, but the latter is what ctx has left
-// where leaderelection renews, and the former is less.
+// awaitRenewal waits until the lease has at least RetryPeriod plus RenewDeadline left, which is how
+// long leaderelection can lead without another renewal. The lock knows neither setting. But ctx's
+// timeout is RenewDeadline and RetryPeriod is shorter, so twice the timeout is enough.
 func (l *Lock) outlast(ctx context.Context, t *term) error {
 	enough := t.ttl() / 10 * 9
 	if end, ok := ctx.Deadline(); ok {
@@ -112,8 +107,8 @@ func (l *Lock) outlast(ctx context.Context, t *term) error {
 		switch err := t.err(); {
 		case err != nil:
 			return err
-		case ctx.Err() != nil: // leaderelection asks twice
-			return fmt.Errorf("lease %q, token %v, was not renewed in time: %w", l.name, t.lease.Token(), context.Cause(ctx))
+		case ctx.Err() != nil: // leaderelection calls Update again after a timeout
+			return fmt.Errorf("lease %q (token %v) was not renewed in time: %w", l.name, t.lease.Token(), context.Cause(ctx))
 		case t.lease.Deadline().Sub(l.clock.Now()) >= enough:
 			return nil
 		}
@@ -125,9 +120,8 @@ func (l *Lock) outlast(ctx context.Context, t *term) error {
 	}
 }
 
-// release gives the lease back, since ReleaseOnCancel says so. leaderelection
-// calls for it before it ends the leader's context, unless that is what ended
-// the term.
+// release implements ReleaseOnCancel. After a renewal timeout, leaderelection calls it before
+// canceling the leader's context, so releasing would be unsafe.
 func (t *term) release(ctx context.Context) error {
 	switch {
 	case t == nil:
@@ -138,9 +132,8 @@ func (t *term) release(ctx context.Context) error {
 	return t.lease.Release(ctx)
 }
 
-// stop ends the term. A lease that was not given back is as good as renewed no
-// more: others get it when its deadline, as it is now, has passed; until then
-// the leader may wind up its work. Closing the client after that says that it has.
+// stop ends the term. An unreleased lease is kept until its current deadline, so that the leader
+// can finish its work. Closing the client releases it earlier.
 func (l *Lock) stop() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -159,9 +152,8 @@ func (l *Lock) stop() {
 	}
 }
 
-// yield gives the lease of the last term back, if it is still there: the next
-// term needs one of its own. One that an operator has broken is an error, once:
-// so others have a chance to take it.
+// releasePrevious releases the previous term's lease, because each term needs a new token. It fails
+// once if an operator broke that lease, which gives other candidates a chance to acquire it.
 func (l *Lock) yield(ctx context.Context) error {
 	l.mu.Lock()
 	lease := l.lingering

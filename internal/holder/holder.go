@@ -1,6 +1,6 @@
-// Package holder decides what a client may believe about a lease (section 3 of
-// docs/design/protocol.md). It is pure: events and readings of a clock come in, verdicts
-// go out. The client drives it over a network, a simulation without one.
+// Package holder is the state machine that decides when a client may consider a lease valid
+// (section 3 of docs/design/protocol.md). It takes events and clock readings, returns actions and
+// does no I/O, so the client and the simulator can share it.
 package holder
 
 import (
@@ -14,34 +14,33 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Stage is how far one attempt at a lease has come.
+// Stage is the state of one attempt to acquire a lease.
 type Stage uint8
 
-// The stages, in their order.
+// The stages, in order.
 const (
-	Waiting    Stage = iota // no grant has counted yet
-	Confirming              // granted; a renewal must confirm it before it is believed in
-	Held                    // believed in until its deadline
-	Over                    // neither token nor attempt is used any more, but in copies of their last request
+	Waiting    Stage = iota // not granted yet
+	Confirming              // granted, but not valid until a renewal succeeds
+	Held                    // valid until the deadline
+	Over                    // only the final release or withdrawal may still be sent
 )
 
-// Verdict is what an event asks of the holder's driver.
+// Action is what the caller must do after an event.
 type Verdict uint8
 
-// The verdicts.
+// The actions.
 const (
-	Ignore      Verdict = iota // nothing
-	Send                       // the claim or renewal in question is to be sent now
-	SendReclaim                // the lease is to be reclaimed now, in the epoch in question
-	Believe                    // the lease is held, until a new deadline
-	End                        // it is over, and Why says how
-	Settle                     // it was over, and now nothing is left to give back
+	Ignore      Verdict = iota // do nothing
+	Send                       // send the acquire request or renewal now
+	SendReclaim                // send a reclaim now
+	Believe                    // the lease is valid until a new deadline
+	End                        // the lease has ended; see Err
+	Settle                     // the lease ended earlier and no longer needs a release
 )
 
-// Holder is what a client may believe about one attempt at a lease. Every instant
-// that it is given is a reading of the client's own clock. It is not safe for
-// concurrent use: its driver calls it under one lock, so that of a late answer and
-// the request that makes it void one is certainly first (S47).
+// Holder tracks one attempt and the resulting lease. All instants are from the client's clock.
+// Callers must serialize access, so that a late response is ordered either before or after the
+// request that invalidates it (S47).
 type Holder struct {
 	name  string
 	ttl   time.Duration
@@ -49,45 +48,44 @@ type Holder struct {
 
 	stage    Stage
 	sent     bool
-	since    clock.Instant // the sending that a grant counts from
-	token    tokens.Token  // from the grant on
-	epoch    uint32        // the greatest in which the lease was to be reclaimed
-	deadline clock.Instant // of a lease that is held: the first instant at which it is not believed in
-	trouble  error         // why the newest renewal was not answered
-	why      error         // once it is over
-	owed     bool          // see Owed
+	since    clock.Instant // when the first acquire request was sent
+	token    tokens.Token  // zero until granted
+	epoch    uint32        // highest epoch that required a reclaim
+	deadline clock.Instant // first instant at which the lease is invalid
+	trouble  error         // last transient renewal error
+	why      error         // why it ended
+	owed     bool
 }
 
-// New returns the holder of an attempt that has not been sent yet.
+// New returns a Holder in the Waiting stage.
 func New(name string, ttl time.Duration, r rules.Set) Holder {
 	return Holder{name: name, ttl: ttl, rules: r}
 }
 
-// Stage is how far the attempt has come, as of the last event.
+// Stage returns the stage as of the last event.
 func (h *Holder) Stage() Stage { return h.stage }
 
-// Token is that of the grant; zero before.
+// Token returns the granted token, or zero.
 func (h *Holder) Token() tokens.Token { return h.token }
 
-// Held names the lease; its token is zero before the grant.
+// Ref returns the lease's name and token.
 func (h *Holder) Held() leases.Ref { return leases.Ref{Name: h.name, Token: h.token} }
 
-// Since is the sending that a grant counts from; zero before the first.
+// SentAt returns when the first acquire request was sent, or zero.
 func (h *Holder) Since() clock.Instant { return h.since }
 
-// Deadline is the first instant at which the lease is not believed in, or was not
-// to be; zero: it never was.
+// Deadline returns the first instant at which the lease is invalid, or zero if it was never held.
 func (h *Holder) Deadline() clock.Instant { return h.deadline }
 
-// Why says how it ended; nil before.
+// Err returns why the attempt or lease ended, or nil.
 func (h *Holder) Why() error { return h.why }
 
-// Owed reports whether it is over, but the cluster may keep the name taken until
-// it is given back, or its deadline.
+// NeedsRelease reports whether the lease has ended locally but may still be reserved in the
+// cluster.
 func (h *Holder) Owed() bool { return h.owed }
 
-// Attempted notes that a copy of the Acquire is about to be sent. A grant counts
-// from the first of them: a repeat gets the same token and no time (S40).
+// Attempted records that an acquire request is about to be sent. The TTL counts from the first
+// request, because a retry returns the same token without extending the lease (S40).
 func (h *Holder) Attempted(now clock.Instant) Verdict {
 	if h.stage != Waiting {
 		return Ignore
@@ -98,9 +96,9 @@ func (h *Holder) Attempted(now clock.Instant) Verdict {
 	return Send
 }
 
-// Granted takes the answer to any copy of the Acquire. A grant that waited may
-// have a shorter first deadline than its TTL, so it is not believed in before a
-// renewal has confirmed it (S45); nor is one whose time is half used up.
+// Granted handles a grant. A grant from the queue may have an initial deadline shorter than its
+// TTL, so a renewal must confirm it first (S45). The same applies if half the TTL has already
+// passed.
 func (h *Holder) Granted(g leases.Grant, now clock.Instant) Verdict {
 	if h.stage != Waiting {
 		return Ignore
@@ -115,7 +113,7 @@ func (h *Holder) Granted(g leases.Grant, now clock.Instant) Verdict {
 	return Believe
 }
 
-// Renew says whether a renewal may be sent now.
+// Renew returns Send if a renewal may be sent now.
 func (h *Holder) Renew(now clock.Instant) Verdict {
 	if v := h.Lapse(now); v != Ignore {
 		return v
@@ -126,8 +124,7 @@ func (h *Holder) Renew(now clock.Instant) Verdict {
 	return Send
 }
 
-// Renewed takes the positive answer to a renewal, or to a reclaim, that was sent
-// at sent.
+// Renewed handles a successful renewal or reclaim. sent is when the request was sent.
 func (h *Holder) Renewed(sent, now clock.Instant) Verdict {
 	deadline := sent.Add(leases.SubDrift(h.ttl))
 	if h.revives(deadline, now) {
@@ -135,12 +132,12 @@ func (h *Holder) Renewed(sent, now clock.Instant) Verdict {
 		return Believe
 	}
 	if v := h.Renew(now); v != Send {
-		return v // over before the answer came: it counts no more (S13, S47)
+		return v // a late response must not revive an ended lease (S13, S47)
 	}
 	h.trouble = nil
 	switch {
 	case h.stage == Confirming && !now.Before(deadline):
-		return Send // it took longer than it is good for
+		return Send // the response took longer than the TTL
 	case h.stage == Held && deadline <= h.deadline:
 		return Ignore
 	}
@@ -148,19 +145,16 @@ func (h *Holder) Renewed(sent, now clock.Instant) Verdict {
 	return Believe
 }
 
-// revives reports whether an answer brings a lease back that has lapsed. With the
-// rule in force none does.
+// revives reports whether a response restores an expired lease. That happens only when a test
+// disables the rule.
 func (h *Holder) revives(deadline, now clock.Instant) bool {
 	return !h.rules.On(rules.LateResponse) && h.deadline != 0 && !now.Before(h.deadline) && now.Before(deadline) &&
 		(h.stage == Held || errors.Is(h.why, leases.ErrExpired))
 }
 
-// Reclaim takes the answer to a renewal, or to a reclaim, that the arbiter has
-// taken over in that epoch, and that the lease is not known there: it says whether
-// a reclaim may be sent now. That is so only while the lease is believed in. What
-// was still to be confirmed may have been granted to somebody else meanwhile, who
-// reclaims it too (S46), and nobody will ever confirm it: the attempt is over. An
-// answer from an epoch before the last one, or before the token's next, is no news.
+// Reclaim handles a response that reports a takeover in epoch. It returns SendReclaim only if the
+// lease is valid. An unconfirmed grant ends instead, because the name may since have been granted
+// to another client that also reclaims it (S46). Responses from outdated epochs are ignored.
 func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Verdict {
 	if v := h.Renew(now); v != Send {
 		return v
@@ -172,13 +166,13 @@ func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Verdict {
 	if h.stage == Held || !h.rules.On(rules.ReclaimValid) && now.Before(h.since.Add(leases.SubDrift(h.ttl))) {
 		return SendReclaim
 	}
-	h.stage, h.owed = Over, true // a planned takeover may yet hand the grant over
-	h.why = fmt.Errorf("%w: %q under token %v was not confirmed before the arbiter took over in epoch %d", leases.ErrLost, h.name, h.token, epoch)
+	h.stage, h.owed = Over, true // a handover may still carry the grant over
+	h.why = fmt.Errorf("%w: %q (token %v) was not confirmed before the takeover in epoch %d", leases.ErrLost, h.name, h.token, epoch)
 	return End
 }
 
-// Refused takes the certain answer that the lease is not held, or the news that
-// it is broken: then it is over for its holder alone, who may still give it back.
+// Rejected handles a definite response that the lease is not held. A broken lease ends locally but
+// still needs a release.
 func (h *Holder) Refused(err error, now clock.Instant) Verdict {
 	if v := h.Renew(now); v != Send {
 		return v
@@ -189,7 +183,7 @@ func (h *Holder) Refused(err error, now clock.Instant) Verdict {
 	return End
 }
 
-// Gone takes the news that the lease has ended in the cluster too.
+// Gone handles a notification that the cluster has freed the lease.
 func (h *Holder) Gone(err error, now clock.Instant) Verdict {
 	v := h.Refused(err, now)
 	if v == Ignore {
@@ -199,7 +193,7 @@ func (h *Holder) Gone(err error, now clock.Instant) Verdict {
 	return v
 }
 
-// forgive notes that nothing is left to give back.
+// settle records that no release is needed.
 func (h *Holder) forgive() Verdict {
 	if !h.owed {
 		return Ignore
@@ -208,11 +202,10 @@ func (h *Holder) forgive() Verdict {
 	return Settle
 }
 
-// Unanswered notes that nothing is known of a renewal or a reclaim. That is never
-// a loss.
+// RenewFailed records a transient renewal or reclaim error. It never ends the lease.
 func (h *Holder) Unanswered(err error) { h.trouble = err }
 
-// Lapse ends a lease whose deadline has come.
+// CheckExpiry ends the lease if its deadline has passed.
 func (h *Holder) Lapse(now clock.Instant) Verdict {
 	switch {
 	case h.deadline == 0 || now.Before(h.deadline):
@@ -221,15 +214,15 @@ func (h *Holder) Lapse(now clock.Instant) Verdict {
 		return h.forgive()
 	}
 	h.stage = Over
-	h.why = fmt.Errorf("%w: %q under token %v was not renewed in time", leases.ErrExpired, h.name, h.token)
+	h.why = fmt.Errorf("%w: %q (token %v) was not renewed in time", leases.ErrExpired, h.name, h.token)
 	if h.trouble != nil {
 		h.why = fmt.Errorf("%w: %w", h.why, h.trouble)
 	}
 	return End
 }
 
-// Withdraw ends an attempt that is about to be withdrawn, unless its lease is
-// believed in already: then it returns false, and the lease is the caller's.
+// Withdraw ends the attempt before a withdrawal is sent. It returns false and changes nothing if
+// the lease is already held.
 func (h *Holder) Withdraw(why error) bool {
 	if h.stage == Held {
 		return false
@@ -241,9 +234,8 @@ func (h *Holder) Withdraw(why error) bool {
 	return true
 }
 
-// Release ends a lease that is about to be given back, be it to an heir (S47,
-// S48). It returns false if nothing is left to give back; Why then says how the
-// lease ended.
+// Release ends the lease before a release or transfer is sent (S47, S48). It returns false if there
+// is nothing to release; Err then gives the reason.
 func (h *Holder) Release(now clock.Instant) bool {
 	h.Lapse(now)
 	switch {
@@ -255,7 +247,7 @@ func (h *Holder) Release(now clock.Instant) bool {
 	return true
 }
 
-// Released ends a lease that was given back.
+// Released ends the lease with leases.ErrReleased.
 func (h *Holder) Released() Verdict {
 	if h.stage == Over {
 		return Ignore
@@ -264,7 +256,7 @@ func (h *Holder) Released() Verdict {
 	return End
 }
 
-// Abandon ends whatever there is, without a word to anybody.
+// Abandon ends the attempt or lease without notifying the cluster.
 func (h *Holder) Abandon(why error) Verdict {
 	if h.stage == Over {
 		return h.forgive()

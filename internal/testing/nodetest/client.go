@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/history"
+	"github.com/coordd/coordd/internal/testing/clienttest"
 	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -57,9 +58,9 @@ func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 	if cfg.Rate != 0 {
 		machine.setRate(cfg.Rate)
 	}
-	opts := []client.Option{client.WithClock(machine), client.WithRules(c.cfg.Rules), client.WithOwner(leases.Owner{Label: cmp.Or(cfg.Owner, name)})}
+	opts := []client.Option{client.WithClock(machine), clienttest.WithRules(c.cfg.Rules), client.WithOwner(leases.Owner{Label: cmp.Or(cfg.Owner, name)})}
 	if !cfg.Session.IsZero() {
-		opts = append(opts, client.WithSession(cfg.Session))
+		opts = append(opts, clienttest.WithSession(cfg.Session))
 	}
 	k := &Client{Client: client.New(c.History.Backend(name, backend), opts...), Name: name, Clock: machine, cluster: c, conn: conn}
 	c.mu.Lock()
