@@ -15,23 +15,23 @@ import (
 const (
 	// resendInterval is how long a queued request waits, plus up to 100% jitter, before it is
 	// resent. Resending keeps the queue position and checks that the node still responds.
-	quiet = 4 * time.Second
+	resendInterval = 4 * time.Second
 	// responseMargin makes the server's wait end just before the caller's deadline, so that Acquire
 	// can report who holds the lease.
-	lastWord = 100 * time.Millisecond
+	responseMargin = 100 * time.Millisecond
 	// Waits longer than maxFiniteWait are sent as leases.Forever.
-	longest = 1000 * time.Hour
+	maxFiniteWait = 1000 * time.Hour
 	// maxGraceBackoff limits the retry delay during a grace period.
-	graceRest = time.Second
+	maxGraceBackoff = time.Second
 )
 
 var (
 	errClosed    = fmt.Errorf("client is %w", leases.ErrClosed)
 	errWithdrawn = errors.New("attempt withdrawn")
 	// These errors control the acquire loop and never reach the caller.
-	errQuiet       = errors.New("queued request must be resent")
-	errEnded       = errors.New("caller stopped waiting")
-	errAttemptOver = errors.New("attempt failed")
+	errResend        = errors.New("queued request must be resent")
+	errWaitEnded     = errors.New("caller stopped waiting")
+	errAttemptFailed = errors.New("attempt failed")
 )
 
 // Acquire blocks until it holds the named lease or ctx ends. Waiting clients queue in FIFO order.
@@ -55,27 +55,27 @@ func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOptio
 }
 
 func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []LeaseOption) (*Lease, error) {
-	w := wish{ttl: DefaultTTL, owner: c.owner}
+	o := leaseOptions{ttl: DefaultTTL, owner: c.owner}
 	for _, opt := range opts {
-		opt(&w)
+		opt(&o)
 	}
 	for n := 0; ; n++ {
-		c.rest(ctx, backoff(n, patience(w.ttl)))
+		c.pause(ctx, backoff(n, requestTimeout(o.ttl)))
 		// Attempt IDs are random and never reused, so that a delayed request or response cannot match a
 		// later attempt (S47, S52).
-		claim := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: w.ttl, Owner: w.owner, Attributes: w.attributes}
+		req := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: o.ttl, Owner: o.owner, Attributes: o.attributes}
 		if c.hooks != nil {
-			claim.Attempt = c.hooks.AttemptID(name, c.session)
+			req.Attempt = c.hooks.AttemptID(name, c.session)
 		}
-		if err := claim.Validate(); err != nil {
+		if err := req.Validate(); err != nil {
 			return nil, err
 		}
-		a := &attempt{lease: newLease(ctx, c, claim), queue: queue, onQueued: w.onQueued}
+		a := &attempt{lease: newLease(ctx, c, req), queue: queue, onQueued: o.onQueued}
 		err := a.run(ctx)
 		switch {
 		case err == nil:
 			return a.lease, nil
-		case !errors.Is(err, errAttemptOver):
+		case !errors.Is(err, errAttemptFailed):
 			return nil, err
 		}
 		c.log.Info("retrying acquire with a new attempt", "lease", name, "error", err)
@@ -83,9 +83,9 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 }
 
 // pause sleeps for d, or until ctx ends or Close is called.
-func (c *Client) rest(ctx context.Context, d time.Duration) {
+func (c *Client) pause(ctx context.Context, d time.Duration) {
 	if d > 0 {
-		ctx, cancel := bound(ctx, c.waits)
+		ctx, cancel := mergeCancel(ctx, c.callsCtx)
 		defer cancel()
 		sleep(ctx, c.clock, d)
 	}
@@ -96,15 +96,15 @@ func (c *Client) rest(ctx context.Context, d time.Duration) {
 type attempt struct {
 	lease    *Lease
 	queue    bool
-	onQueued func(place int)
+	onQueued func(position int)
 
-	copies int             // requests sent so far
-	ctx    context.Context // context for those requests
-	sent   clock.Instant   // when the latest request was sent
-	unsure int             // requests that may have been granted, or may still be
-	place  int             // last reported queue position, or 0
-	word   error           // most recent failure
-	fresh  clock.Instant   // valid if lastErr is a GraceError
+	sends      int             // requests sent so far
+	ctx        context.Context // context for those requests
+	sent       clock.Instant   // when the latest request was sent
+	unresolved int             // requests that may have been granted, or may still be
+	position   int             // last reported queue position, or 0
+	lastErr    error           // most recent failure
+	graceEnd   clock.Instant   // valid if lastErr is a GraceError
 }
 
 // run returns nil once the lease is held. On failure it withdraws the attempt.
@@ -112,8 +112,8 @@ func (a *attempt) run(ctx context.Context) error {
 	c := a.lease.client
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	a.lease.endWait = cancel
-	if err := c.enter(a.lease); err != nil {
+	a.lease.cancelAcquire = cancel
+	if err := c.register(a.lease); err != nil {
 		return err
 	}
 	a.ctx = ctx
@@ -123,8 +123,8 @@ func (a *attempt) run(ctx context.Context) error {
 		a.ctx = detached
 	}
 	for tries := 0; ctx.Err() == nil; {
-		rest := patience(a.lease.claim.TTL)
-		s, err := c.conversation.with(ctx)
+		maxDelay := requestTimeout(a.lease.req.TTL)
+		s, err := c.sessions.get(ctx)
 		if err == nil {
 			a.send(ctx, s)
 			err = a.await(ctx, s)
@@ -134,46 +134,46 @@ func (a *attempt) run(ctx context.Context) error {
 		switch {
 		case err == nil:
 			return nil
-		case errors.Is(err, errQuiet):
+		case errors.Is(err, errResend):
 			tries = 0
 			continue
 		case errors.Is(err, leases.ErrGrace):
-			rest = a.grace(err)
+			maxDelay = a.noteGrace(err)
 		case errors.Is(err, leases.ErrHeld) && a.queue: // the server's wait timed out
 			tries = 0
-		case errors.Is(err, errAttemptOver), certain(err):
+		case errors.Is(err, errAttemptFailed), isDefinite(err):
 			return a.quit(err)
 		}
-		if !errors.Is(err, errEnded) {
-			a.word = err
+		if !errors.Is(err, errWaitEnded) {
+			a.lastErr = err
 		}
 		tries++
-		sleep(ctx, c.clock, backoff(tries, rest))
+		sleep(ctx, c.clock, backoff(tries, maxDelay))
 	}
 	return a.quit(a.failure(ctx))
 }
 
 // send sends the request and posts the response to the lease's inbox.
 func (a *attempt) send(ctx context.Context, s leases.Session) {
-	claim := a.lease.claim
+	req := a.lease.req
 	if a.queue {
-		claim.Wait = wait(ctx)
+		req.Wait = serverWait(ctx)
 	}
-	a.copies++
-	a.unsure++
-	n := a.copies
+	a.sends++
+	a.unresolved++
+	n := a.sends
 	a.sent = a.lease.attempted()
-	answered := func(g leases.Grant, err error) {
-		a.lease.post(func(in *inbox) { in.answers = append(in.answers, answer{n, g, err}) })
+	responded := func(g leases.Grant, err error) {
+		a.lease.post(func(in *inbox) { in.responses = append(in.responses, response{n, g, err}) })
 	}
-	if s, ok := s.(starter); ok && s.StartAcquire(claim, answered) {
+	if s, ok := s.(asyncSession); ok && s.StartAcquire(req, responded) {
 		return
 	}
-	a.lease.client.spawn(func() { answered(s.Acquire(a.ctx, claim)) })
+	a.lease.client.spawn(func() { responded(s.Acquire(a.ctx, req)) })
 }
 
 // asyncSession is an optional extension of leases.Session that saves a goroutine per acquire.
-type starter interface {
+type asyncSession interface {
 	// StartAcquire starts an acquire. If it returns false, the caller must use Acquire instead.
 	// Otherwise done is called exactly once, at the latest when the session ends. done must not
 	// block or call the session.
@@ -181,19 +181,19 @@ type starter interface {
 }
 
 // serverWait returns how long the server should keep the request queued.
-func wait(ctx context.Context) time.Duration {
-	d := left(ctx)
+func serverWait(ctx context.Context) time.Duration {
+	d := timeLeft(ctx)
 	switch {
-	case d > longest:
+	case d > maxFiniteWait:
 		return leases.Forever
-	case d > 2*lastWord:
-		d -= lastWord
+	case d > 2*responseMargin:
+		d -= responseMargin
 	}
 	return max(d.Truncate(time.Millisecond), time.Millisecond)
 }
 
 // timeLeft returns the time until ctx's deadline, or leases.Forever.
-func left(ctx context.Context) time.Duration {
+func timeLeft(ctx context.Context) time.Duration {
 	if end, ok := ctx.Deadline(); ok {
 		return time.Until(end)
 	}
@@ -202,120 +202,120 @@ func left(ctx context.Context) time.Duration {
 
 // await waits for the response to the latest request, or for a grant in response to any request.
 func (a *attempt) await(ctx context.Context, s leases.Session) error {
-	l, c, usual := a.lease, a.lease.client, patience(a.lease.claim.TTL)
-	talk, began, queued := c.conversation, time.Now(), false
+	l, c, timeout := a.lease, a.lease.client, requestTimeout(a.lease.req.TTL)
+	sessions, start, queued := c.sessions, time.Now(), false
 	// Request timeouts use Go's clock, which is cheaper to read than c.clock.
-	inTime := func() bool { return queued || time.Since(began) <= usual }
-	limit := talk.stretched(usual)
+	inTime := func() bool { return queued || time.Since(start) <= timeout }
+	limit := sessions.adjustTimeout(timeout)
 	until := a.sent.Add(limit)
-	c.silences.watch(&l.silence, until)
-	defer c.silences.forget(&l.silence)
+	c.timeouts.schedule(&l.timeout, until)
+	defer c.timeouts.cancel(&l.timeout)
 	for {
 		select {
 		case <-l.wake:
 		case <-ctx.Done():
-			return errEnded
+			return errWaitEnded
 		}
-		in := l.read()
-		r, answered := a.count(in.answers)
+		in := l.takeInbox()
+		r, responded := a.collect(in.responses)
 		switch {
-		case answered && ctx.Err() != nil && !certain(r.err):
-			return errEnded // r.err only reports the cancellation
-		case answered:
-			talk.answered(s, r.err, inTime())
-			return a.answered(ctx, r)
-		case in.place != 0:
-			talk.answered(s, nil, inTime())
+		case responded && ctx.Err() != nil && !isDefinite(r.err):
+			return errWaitEnded // r.err only reports the cancellation
+		case responded:
+			sessions.onResponse(s, r.err, inTime())
+			return a.handleResponse(ctx, r)
+		case in.position != 0:
+			sessions.onResponse(s, nil, inTime())
 			queued = true
-			until = c.clock.Now().Add(quiet + rand.N(quiet))
-			c.silences.watch(&l.silence, until)
-			a.stands(in.place)
-		case !in.silent || c.clock.Now().Before(until):
+			until = c.clock.Now().Add(resendInterval + rand.N(resendInterval))
+			c.timeouts.schedule(&l.timeout, until)
+			a.setPosition(in.position)
+		case !in.timedOut || c.clock.Now().Before(until):
 		case !queued:
-			talk.unanswered(s, limit)
+			sessions.onTimeout(s, limit)
 			return fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, limit)
-		case left(ctx) > 2*lastWord: // otherwise the final response is about to arrive
-			return errQuiet
+		case timeLeft(ctx) > 2*responseMargin: // otherwise the final response is about to arrive
+			return errResend
 		}
 	}
 }
 
 // collect updates the unresolved count and returns the response to act on, if any. It ignores
 // errors in response to superseded requests.
-func (a *attempt) count(all []answer) (counts answer, ok bool) {
+func (a *attempt) collect(all []response) (chosen response, ok bool) {
 	for _, r := range all {
-		if r.err == nil || harmless(r.err) {
-			a.unsure--
+		if r.err == nil || hadNoEffect(r.err) {
+			a.unresolved--
 		}
-		if r.err == nil || r.copy == a.copies && !ok {
-			counts, ok = r, true
+		if r.err == nil || r.seq == a.sends && !ok {
+			chosen, ok = r, true
 		}
 	}
-	return counts, ok
+	return chosen, ok
 }
 
-func (a *attempt) answered(ctx context.Context, r answer) error {
+func (a *attempt) handleResponse(ctx context.Context, r response) error {
 	switch {
 	case r.err == nil:
 		return a.granted(ctx, r.grant)
 	case errors.Is(r.err, leases.ErrNotHeld):
-		return fmt.Errorf("%w: %w", errAttemptOver, r.err)
+		return fmt.Errorf("%w: %w", errAttemptFailed, r.err)
 	}
 	return r.err
 }
 
 // noteGrace records when the grace period ends and returns the backoff limit for the next retry.
-func (a *attempt) grace(err error) time.Duration {
-	var left time.Duration
+func (a *attempt) noteGrace(err error) time.Duration {
+	var remaining time.Duration
 	var grace *leases.GraceError
 	if errors.As(err, &grace) {
-		left = grace.Remaining
+		remaining = grace.Remaining
 	}
-	a.fresh = a.lease.client.clock.Now().Add(left)
-	return min(max(left, backoffBase), graceRest)
+	a.graceEnd = a.lease.client.clock.Now().Add(remaining)
+	return min(max(remaining, backoffBase), maxGraceBackoff)
 }
 
 // inGrace reports whether the last failure was a grace period that is still running.
 func (a *attempt) inGrace() bool {
-	return errors.Is(a.word, leases.ErrGrace) && a.lease.client.clock.Now().Before(a.fresh)
+	return errors.Is(a.lastErr, leases.ErrGrace) && a.lease.client.clock.Now().Before(a.graceEnd)
 }
 
 // setPosition records the queue position and calls onQueued if it changed.
-func (a *attempt) stands(place int) {
-	if !errors.Is(a.word, leases.ErrHeld) && !a.inGrace() {
-		a.word = &leases.HeldError{Name: a.lease.Name(), Waiters: place}
+func (a *attempt) setPosition(position int) {
+	if !errors.Is(a.lastErr, leases.ErrHeld) && !a.inGrace() {
+		a.lastErr = &leases.HeldError{Name: a.lease.Name(), Waiters: position}
 	}
-	if place != a.place && a.onQueued != nil {
-		a.onQueued(place)
+	if position != a.position && a.onQueued != nil {
+		a.onQueued(position)
 	}
-	a.place = place
+	a.position = position
 }
 
 // granted records a grant and waits for the renewal that confirms it, if one is needed.
 func (a *attempt) granted(ctx context.Context, g leases.Grant) error {
 	l := a.lease
-	l.step(func(h *holder.Holder, now clock.Instant) holder.Verdict {
-		l.loose, l.acquiredAt = a.unsure > 0, g.AcquiredAt
+	l.step(func(h *holder.Holder, now clock.Instant) holder.Action {
+		l.unresolved, l.acquiredAt = a.unresolved > 0, g.AcquiredAt
 		v := h.Granted(g, now)
 		switch v {
-		case holder.Believe:
-			l.client.renewer.keep(l, h.Since().Add(period(l.claim.TTL)))
+		case holder.Extend:
+			l.client.renewer.add(l, h.SentAt().Add(renewInterval(l.req.TTL)))
 		case holder.Send:
-			l.client.renewer.keep(l, now)
+			l.client.renewer.add(l, now)
 		}
 		return v
 	})
 	for {
-		switch stage, why := l.stage(); stage {
+		switch stage, reason := l.stage(); stage {
 		case holder.Held:
 			return nil
-		case holder.Over:
-			return fmt.Errorf("%w: grant was not confirmed: %w", errAttemptOver, why)
+		case holder.Ended:
+			return fmt.Errorf("%w: grant was not confirmed: %w", errAttemptFailed, reason)
 		}
 		select {
 		case <-l.wake:
 		case <-ctx.Done():
-			return errEnded
+			return errWaitEnded
 		}
 	}
 }
@@ -328,36 +328,36 @@ func (a *attempt) failure(ctx context.Context) error {
 	}
 	var grace *leases.GraceError
 	switch {
-	case a.word == nil:
-		a.word = fmt.Errorf("%w: no response yet", leases.ErrUnknownOutcome)
-	case errors.As(a.word, &grace):
-		a.word = &leases.GraceError{Epoch: grace.Epoch, Remaining: max(0, a.fresh.Sub(a.lease.client.clock.Now()))}
+	case a.lastErr == nil:
+		a.lastErr = fmt.Errorf("%w: no response yet", leases.ErrUnknownOutcome)
+	case errors.As(a.lastErr, &grace):
+		a.lastErr = &leases.GraceError{Epoch: grace.Epoch, Remaining: max(0, a.graceEnd.Sub(a.lease.client.clock.Now()))}
 	}
-	return fmt.Errorf("acquire lease %q: %w (%w)", a.lease.Name(), a.word, cause)
+	return fmt.Errorf("acquire lease %q: %w (%w)", a.lease.Name(), a.lastErr, cause)
 }
 
 // quit ends the attempt, and withdraws it if it may have been granted. It returns err, or nil if
 // the lease became held in the meantime.
 func (a *attempt) quit(err error) error {
 	l := a.lease
-	if held, sent := l.withdraw(a.unsure > 0); held {
+	if held, sent := l.withdraw(a.unresolved > 0); held {
 		return nil
 	} else if h := l.client.hooks; sent && h != nil && h.AcceptLateGrants() {
-		return a.linger(err)
+		return a.awaitLateGrant(err)
 	}
 	return err
 }
 
 // awaitLateGrant accepts a grant that arrives before the response to Withdraw. That is unsafe, and
 // is reachable only through test hooks.
-func (a *attempt) linger(err error) error {
+func (a *attempt) awaitLateGrant(err error) error {
 	for {
 		select {
 		case <-a.lease.wake:
 		case <-a.lease.settled:
 			return err
 		}
-		if r, ok := a.count(a.lease.read().answers); ok && r.err == nil {
+		if r, ok := a.collect(a.lease.takeInbox().responses); ok && r.err == nil {
 			return a.granted(a.ctx, r.grant)
 		}
 	}

@@ -19,9 +19,9 @@ func TestAcquire(t *testing.T) {
 		a := c.client()
 		defer closing(t, a)
 		c.set(on("acquire", fault{slow: time.Second}))
-		began := a.clock.Now()
+		start := a.clock.Now()
 		l := acquire(t, a, "x", WithTTL(20*time.Second), WithAttributes([]byte("blue")), WithLeaseOwner(leases.Owner{Label: "me"}))
-		if got, want := l.Deadline(), began.Add(leases.SubDrift(20*time.Second)); got != want {
+		if got, want := l.Deadline(), start.Add(leases.SubDrift(20*time.Second)); got != want {
 			t.Errorf("Deadline: got %d, want %d, counted from before the sending", got, want)
 		}
 		if l.Name() != "x" || l.Token() != c.holder("x") {
@@ -89,13 +89,13 @@ func TestTryAcquire(t *testing.T) {
 		defer closing(t, b)
 		l := acquire(t, a, "x")
 		for _, other := range []*Client{b, a} {
-			began := time.Now()
+			start := time.Now()
 			_, err := other.TryAcquire(t.Context(), "x")
 			var by *leases.HeldError
 			if !errors.As(err, &by) || by.Holder.Label != "first" {
 				t.Errorf("TryAcquire: got %v, want a *HeldError that names the holder", err)
 			}
-			if d := time.Since(began); d != 0 {
+			if d := time.Since(start); d != 0 {
 				t.Errorf("TryAcquire took %v, want it at once", d)
 			}
 		}
@@ -223,10 +223,10 @@ func TestAcquireGivesUp(t *testing.T) {
 				}
 				ctx, cancel := test.ctx(t.Context())
 				defer cancel()
-				began := time.Now()
+				start := time.Now()
 				_, err := a.Acquire(ctx, "x")
 				mustBe(t, "Acquire", err, test.want...)
-				if d := time.Since(began); d != 10*time.Second {
+				if d := time.Since(start); d != 10*time.Second {
 					t.Errorf("it waited for %v, want 10 s", d)
 				}
 				if err != nil && strings.HasPrefix(err.Error(), "context") {
@@ -327,7 +327,7 @@ func TestLostAnswer(t *testing.T) {
 				a := c.client()
 				defer closing(t, a)
 				c.set(first(2, "acquire", f))
-				began := a.clock.Now()
+				start := a.clock.Now()
 				l := acquire(t, a, "x", WithTTL(20*time.Second))
 				made := c.made("acquire")
 				if len(made) != 3 || made[0].attempt != made[1].attempt || made[0].attempt != made[2].attempt {
@@ -339,7 +339,7 @@ func TestLostAnswer(t *testing.T) {
 				if name == "mute" && made[1].at.Sub(made[0].at) < 2*time.Second {
 					t.Errorf("the first copy was repeated after %v, want 2 s or more", made[1].at.Sub(made[0].at))
 				}
-				if got, want := l.Deadline(), began.Add(leases.SubDrift(20*time.Second)); got != want {
+				if got, want := l.Deadline(), start.Add(leases.SubDrift(20*time.Second)); got != want {
 					t.Errorf("Deadline: got %v, want %v from the first sending", got, want)
 				}
 				if n := c.grants; n != 1 {
@@ -450,7 +450,7 @@ func TestHungNodeOfAWaiter(t *testing.T) {
 		time.Sleep(time.Second)
 		hung := c.made("acquire")[1].link
 		c.set(func(k call) fault { return fault{lost: k.link == hung} })
-		time.Sleep(quiet + quiet + 3*time.Second)
+		time.Sleep(resendInterval + resendInterval + 3*time.Second)
 		if n := c.waiters("x"); n != 1 {
 			t.Errorf("%d waiters, want 1", n)
 		}

@@ -90,9 +90,9 @@ func TestBreakAndNoRelease(t *testing.T) {
 		l := acquire(t, a, "x", WithTTL(10*time.Second))
 		c.breakLease("x", true)
 		<-l.Done()
-		began := time.Now()
+		start := time.Now()
 		closing(t, a)
-		if got, want := time.Since(began), leases.SubDrift(10*time.Second); got > want || got == 0 {
+		if got, want := time.Since(start), leases.SubDrift(10*time.Second); got > want || got == 0 {
 			t.Errorf("Close waited for %v, want until the lease's deadline, at most %v", got, want)
 		}
 		mustBeBroken(t, "Release", l.Release(t.Context()))
@@ -129,9 +129,9 @@ func TestBreakNow(t *testing.T) {
 		c.breakLease("x", true)
 		<-l.Done()
 		c.endLease("x")
-		began := time.Now()
+		start := time.Now()
 		closing(t, a)
-		if d := time.Since(began); d != 0 {
+		if d := time.Since(start); d != 0 {
 			t.Errorf("Close waited for %v, want not at all: nothing is left to release", d)
 		}
 		mustBeBroken(t, "Release", l.Release(t.Context()))
@@ -171,9 +171,9 @@ func TestBreakAndTransfer(t *testing.T) {
 		w := queueUp(t, a, b)
 		c.breakLease("x", true)
 		<-w.lease.Done()
-		passedOn, err := w.lease.Transfer(t.Context(), w.heirs[1])
+		transferred, err := w.lease.Transfer(t.Context(), w.heirs[1])
 		mustBeBroken(t, "Transfer", err)
-		if !passedOn {
+		if !transferred {
 			t.Error("Transfer: got false, want true: it was passed on all the same")
 		}
 		release(t, <-w.leases[1])

@@ -39,9 +39,9 @@ type Checkpoint struct {
 type CheckpointOption func(*checkpointOptions)
 
 type checkpointOptions struct {
-	key     string
-	confirm peers.Confirmation
-	any     bool
+	key             string
+	confirm         peers.Confirmation
+	allowIncomplete bool
 }
 
 // DefaultCheckpoint is the default checkpoint key.
@@ -59,7 +59,7 @@ func WithConfirmation(c peers.Confirmation) CheckpointOption {
 // WithAnyRead accepts an incomplete read if no complete read succeeds before the context ends. The
 // result may miss confirmed writes; see Complete. Such a read uses up its context, so give Put a
 // separate one.
-func WithAnyRead() CheckpointOption { return func(o *checkpointOptions) { o.any = true } }
+func WithAnyRead() CheckpointOption { return func(o *checkpointOptions) { o.allowIncomplete = true } }
 
 // Checkpoint opens and reads the checkpoint of a held lease. The read is complete: it reflects
 // every confirmed write. See Checkpoint.Read for errors.
@@ -97,7 +97,7 @@ func (c *Client) checkpoint(key checkpoints.Key, token tokens.Token, opts []Chec
 // Checkpoints returns the low-level checkpoint API, which can also list, watch and resolve
 // siblings. It fails if the backend passed to New does not support checkpoints.
 func (c *Client) Checkpoints() (checkpoints.Backend, error) {
-	b, ok := c.directory.(interface {
+	b, ok := c.reader.(interface {
 		Checkpoints() checkpoints.Backend
 	})
 	if !ok {
@@ -114,7 +114,7 @@ func (k *Checkpoint) Read(ctx context.Context) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	var found checkpoints.ReadResult
-	_, err := consult(ctx, k.client, fmt.Sprintf("read checkpoint %q of lease %q", k.key.Name, k.key.Lease), func(try context.Context) (struct{}, error) {
+	_, err := withRetry(ctx, k.client, fmt.Sprintf("read checkpoint %q of lease %q", k.key.Name, k.key.Lease), func(try context.Context) (struct{}, error) {
 		f, err := k.backend.Get(try, k.key, checkpoints.ReadRequest{Complete: true, Seen: k.view.Context})
 		if err != nil {
 			return struct{}{}, err
@@ -125,7 +125,7 @@ func (k *Checkpoint) Read(ctx context.Context) error {
 		}
 		return struct{}{}, err
 	})
-	if k.options.any && !beyondHelp(err) && found.View.Key == k.key {
+	if k.options.allowIncomplete && !isPermanent(err) && found.View.Key == k.key {
 		err = nil
 	}
 	if err != nil {
@@ -221,7 +221,7 @@ func (k *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	if k.view.Winner != nil {
 		p.Read = k.view.Winner.Value.Token
 	}
-	receipt, err := consult(ctx, k.client, fmt.Sprintf("put checkpoint %q of lease %q", k.key.Name, k.key.Lease), func(try context.Context) (peers.Receipt, error) {
+	receipt, err := withRetry(ctx, k.client, fmt.Sprintf("put checkpoint %q of lease %q", k.key.Name, k.key.Lease), func(try context.Context) (peers.Receipt, error) {
 		return k.backend.Put(try, p, k.options.confirm)
 	})
 	var stored *peers.UnconfirmedError

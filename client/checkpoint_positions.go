@@ -23,7 +23,7 @@ const (
 // PutWith is like Put, but atomically saves the given position of each topic with the data. The
 // positions count toward the 1 MiB limit. A later Put clears them.
 func (k *Checkpoint) PutWith(ctx context.Context, data []byte, positions map[string]Position) error {
-	value, err := enclose(data, positions)
+	value, err := joinValue(data, positions)
 	if err != nil {
 		return err
 	}
@@ -40,13 +40,13 @@ func (k *Checkpoint) Positions() map[string]Position {
 // SplitValue splits a stored value, as found in View, into its data and positions. The positions
 // are nil if none were saved. It returns leases.ErrInvalid for a malformed or unsupported header.
 func SplitValue(value []byte) (data []byte, positions map[string]Position, err error) {
-	rest, enclosed := bytes.CutPrefix(value, []byte(envelope))
-	if !enclosed {
+	rest, hasHeader := bytes.CutPrefix(value, []byte(envelope))
+	if !hasHeader {
 		return value, nil, nil
 	}
-	line, data, whole := bytes.Cut(rest, []byte("\n"))
+	line, data, terminated := bytes.Cut(rest, []byte("\n"))
 	version, text, _ := strings.Cut(string(line), " ")
-	if err = json.Unmarshal([]byte(text), &positions); err != nil || !whole || version != envelopeVersion || positions == nil {
+	if err = json.Unmarshal([]byte(text), &positions); err != nil || !terminated || version != envelopeVersion || positions == nil {
 		return nil, nil, &leases.InvalidError{
 			Field: "positions", Value: string(value[:min(len(value), 60)]), Want: fmt.Sprintf("a header line of \"%s%s\", a space and a JSON object of positions (%v)", envelope, envelopeVersion, err),
 		}
@@ -55,7 +55,7 @@ func SplitValue(value []byte) (data []byte, positions map[string]Position, err e
 }
 
 // joinValue is the inverse of SplitValue. Data that starts like a header always gets a real one.
-func enclose(data []byte, positions map[string]Position) ([]byte, error) {
+func joinValue(data []byte, positions map[string]Position) ([]byte, error) {
 	if len(positions) == 0 && !bytes.HasPrefix(data, []byte(envelope)) {
 		return bytes.Clone(data), nil
 	}

@@ -130,9 +130,9 @@ func TestEndsOfPuts(t *testing.T) {
 			}
 		}
 		s.set(on("put", fault{err: &leases.UnavailableError{Reason: "starting"}}))
-		began := time.Now()
+		start := time.Now()
 		mustBe(t, "unavailable", k.Put(within(t, time.Minute), []byte("half")), leases.ErrUnavailable, context.DeadlineExceeded)
-		if took := time.Since(began); took != time.Minute {
+		if took := time.Since(start); took != time.Minute {
 			t.Errorf("it took %v, want a minute", took)
 		}
 		s.set(nil)
@@ -171,11 +171,11 @@ func TestCompleteReads(t *testing.T) {
 		l := acquire(t, a, "x")
 		put(t, checkpoint(t, a, l), "half")
 		s.missing = []string{"n2", "n3"}
-		began := time.Now()
+		start := time.Now()
 		_, err := a.Checkpoint(within(t, time.Minute), l)
 		var incomplete *checkpoints.IncompleteError
-		if !errors.As(err, &incomplete) || !slices.Equal(incomplete.Missing, s.missing) || !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != time.Minute {
-			t.Errorf("got %v after %v, want who is missing, after a minute", err, time.Since(began))
+		if !errors.As(err, &incomplete) || !slices.Equal(incomplete.Missing, s.missing) || !errors.Is(err, context.DeadlineExceeded) || time.Since(start) != time.Minute {
+			t.Errorf("got %v after %v, want who is missing, after a minute", err, time.Since(start))
 		}
 		k, err := a.Checkpoint(within(t, time.Minute), l, WithAnyRead())
 		if err != nil || string(k.Data()) != "half" || k.Complete() {
@@ -191,9 +191,9 @@ func TestCompleteReads(t *testing.T) {
 			s.missing = nil
 			s.mu.Unlock()
 		}()
-		began = time.Now()
-		if k := checkpoint(t, a, l, WithAnyRead()); !k.Complete() || time.Since(began) < 20*time.Second || time.Since(began) > 25*time.Second {
-			t.Errorf("it took %v, complete %t, want it soon after all were heard", time.Since(began), k.Complete())
+		start = time.Now()
+		if k := checkpoint(t, a, l, WithAnyRead()); !k.Complete() || time.Since(start) < 20*time.Second || time.Since(start) > 25*time.Second {
+			t.Errorf("it took %v, complete %t, want it soon after all were heard", time.Since(start), k.Complete())
 		}
 		release(t, l)
 	})

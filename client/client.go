@@ -48,24 +48,24 @@ type Client struct {
 	rules   rules.Set
 	hooks   clientopt.Hooks // nil in production
 
-	directory    leases.Reader
-	conversation *conversation
-	renewer      *renewer
-	deadlines    *watcher  // expiry of held leases
-	silences     *watcher  // response timeouts of pending acquires
-	conn         io.Closer // set by Dial; nil if the caller owns the backend
+	reader    leases.Reader
+	sessions  *sessionKeeper
+	renewer   *renewer
+	deadlines *scheduler // expiry of held leases
+	timeouts  *scheduler // response timeouts of pending acquires
+	conn      io.Closer  // set by Dial; nil if the caller owns the backend
 
-	ctx     context.Context // canceled when no more requests may be sent
-	stop    context.CancelCauseFunc
-	waits   context.Context // canceled when Close starts
-	endWait context.CancelCauseFunc
-	running sync.WaitGroup // all goroutines except timer callbacks
+	ctx         context.Context // canceled when no more requests may be sent
+	stop        context.CancelCauseFunc
+	callsCtx    context.Context // canceled when Close starts
+	cancelCalls context.CancelCauseFunc
+	running     sync.WaitGroup // all goroutines except timer callbacks
 
 	// mu guards the fields below. Lock order: Lease.mu, then mu.
 	mu      sync.Mutex
 	closing bool
 	stopped bool
-	unended map[leases.ID]*Lease // unsettled leases by attempt ID
+	active  map[leases.ID]*Lease // unsettled leases by attempt ID
 
 	closed   chan struct{} // closed when Close finishes
 	closeErr error         // valid once closed is closed
@@ -93,25 +93,25 @@ func New(b leases.Backend, opts ...Option) *Client { return newClient(b, newOpti
 func newClient(b leases.Backend, o clientopt.Options) *Client {
 	c := &Client{
 		clock: o.Clock, log: o.Logger, owner: o.Owner, session: o.Session, rules: o.Rules, hooks: o.Hooks,
-		directory: b,
-		unended:   map[leases.ID]*Lease{},
-		closed:    make(chan struct{}),
+		reader: b,
+		active: map[leases.ID]*Lease{},
+		closed: make(chan struct{}),
 	}
 	c.ctx, c.stop = context.WithCancelCause(context.Background())
-	c.waits, c.endWait = context.WithCancelCause(c.ctx)
-	c.conversation = newConversation(c, b)
+	c.callsCtx, c.cancelCalls = context.WithCancelCause(c.ctx)
+	c.sessions = newSessionKeeper(c, b)
 	c.renewer = newRenewer(c)
-	c.deadlines = newWatcher(c.clock, func(l *Lease) { l.step((*holder.Holder).Lapse) })
-	c.silences = newWatcher(c.clock, func(l *Lease) { l.post(func(in *inbox) { in.silent = true }) })
+	c.deadlines = newScheduler(c.clock, func(l *Lease) { l.step((*holder.Holder).CheckExpiry) })
+	c.timeouts = newScheduler(c.clock, func(l *Lease) { l.post(func(in *inbox) { in.timedOut = true }) })
 	return c
 }
 
 // Info describes the serving node and its cluster, connecting first if necessary. It retries until
 // ctx ends, and then returns the last failure together with ctx's cause.
 func (c *Client) Info(ctx context.Context) (leases.Info, error) {
-	ctx, cancel := bound(ctx, c.waits)
+	ctx, cancel := mergeCancel(ctx, c.callsCtx)
 	defer cancel()
-	s, err := c.conversation.with(ctx)
+	s, err := c.sessions.get(ctx)
 	if err != nil {
 		if ctx.Err() != nil {
 			err = fmt.Errorf("%w (%w)", err, context.Cause(ctx))
@@ -122,7 +122,7 @@ func (c *Client) Info(ctx context.Context) (leases.Info, error) {
 }
 
 // mergeCancel returns a child of ctx that is also canceled when other is, with the same cause.
-func bound(ctx, other context.Context) (context.Context, func()) {
+func mergeCancel(ctx, other context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(other, func() { cancel(context.Cause(other)) })
 	return ctx, func() { stop(); cancel(nil) }
@@ -142,44 +142,44 @@ func (c *Client) spawn(f func()) bool {
 // finalize sends l's last request (a release, transfer or withdrawal) in the background. It retries
 // until the response is final or the lease must have expired, and then calls done. The caller may
 // hold l.mu; done runs without it.
-func (c *Client) part(l *Lease, r request, done func(error)) {
-	c.partLater(l, r, done, leases.AddDrift(l.claim.TTL), 0)
+func (c *Client) finalize(l *Lease, r request, done func(error)) {
+	c.finalizeAsync(l, r, done, leases.AddDrift(l.req.TTL), 0)
 }
 
 // finalizeInline is like finalize, but makes the first try in the calling goroutine, which is
 // usually enough. The caller must not hold l.mu.
-func (c *Client) partNow(ctx context.Context, l *Lease, r request, done func(error)) {
-	began, tries := time.Now(), 0
+func (c *Client) finalizeInline(ctx context.Context, l *Lease, r request, done func(error)) {
+	start, tries := time.Now(), 0
 	if ctx.Err() == nil {
-		if err := c.conversation.ask(ctx, patience(l.claim.TTL), r); final(err) {
+		if err := c.sessions.call(ctx, requestTimeout(l.req.TTL), r); isFinal(err) {
 			done(err)
 			return
 		} else if ctx.Err() == nil {
 			tries++
 		}
 	}
-	c.partLater(l, r, done, leases.AddDrift(l.claim.TTL)-time.Since(began), tries)
+	c.finalizeAsync(l, r, done, leases.AddDrift(l.req.TTL)-time.Since(start), tries)
 }
 
 // finalizeAsync retries r for up to d. tries is the number of tries already made.
-func (c *Client) partLater(l *Lease, r request, done func(error), d time.Duration, tries int) {
+func (c *Client) finalizeAsync(l *Lease, r request, done func(error), d time.Duration, tries int) {
 	if !c.spawn(func() {
-		ctx, cancel := atMost(c.ctx, d)
+		ctx, cancel := withTimeout(c.ctx, d)
 		defer cancel()
-		done(c.conversation.until(ctx, patience(l.claim.TTL), r, tries))
+		done(c.sessions.callUntilFinal(ctx, requestTimeout(l.req.TTL), r, tries))
 	}) {
 		c.settle(l, errClosed)
 	}
 }
 
 // register tracks l so that Close and handleEvent can find it.
-func (c *Client) enter(l *Lease) error {
+func (c *Client) register(l *Lease) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closing {
 		return errClosed
 	}
-	c.unended[l.claim.Attempt] = l
+	c.active[l.req.Attempt] = l
 	return nil
 }
 
@@ -192,58 +192,58 @@ func (c *Client) settle(l *Lease, outcome error) {
 		return
 	default:
 	}
-	if c.unended[l.claim.Attempt] == l {
-		delete(c.unended, l.claim.Attempt)
+	if c.active[l.req.Attempt] == l {
+		delete(c.active, l.req.Attempt)
 	}
 	l.outcome = outcome
 	close(l.settled)
 }
 
 // handleEvent processes a notification from the serving node. It does not block.
-func (c *Client) hear(e leases.Event) {
+func (c *Client) handleEvent(e leases.Event) {
 	switch e := e.(type) {
 	case leases.Queued:
 		c.mu.Lock()
-		l := c.unended[e.Attempt]
+		l := c.active[e.Attempt]
 		c.mu.Unlock()
 		if l != nil {
-			l.post(func(in *inbox) { in.place = e.Position })
+			l.post(func(in *inbox) { in.position = e.Position })
 		}
 	case leases.Ended:
 		if !errors.Is(e.Err, leases.ErrNotHeld) {
 			return // only a definite rejection ends a lease
 		}
-		c.tell(news(e.Ref, e.Err, (*holder.Holder).Gone))
+		c.broadcast(eventFor(e.Ref, e.Err, (*holder.Holder).Gone))
 	case leases.Breaking:
 		broken := &leases.NotHeldError{Name: e.Ref.Name, Token: e.Ref.Token, Reason: leases.ReasonBroken}
-		c.tell(news(e.Ref, broken, (*holder.Holder).Refused))
+		c.broadcast(eventFor(e.Ref, broken, (*holder.Holder).Rejected))
 	}
 }
 
-func (c *Client) tell(event func(*holder.Holder, clock.Instant) holder.Verdict) {
-	for _, l := range c.all() {
+func (c *Client) broadcast(event func(*holder.Holder, clock.Instant) holder.Action) {
+	for _, l := range c.activeLeases() {
 		l.step(event)
 	}
 }
 
 // activeLeases returns the leases that have not settled.
-func (c *Client) all() []*Lease {
+func (c *Client) activeLeases() []*Lease {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	all := make([]*Lease, 0, len(c.unended))
-	for _, l := range c.unended {
+	all := make([]*Lease, 0, len(c.active))
+	for _, l := range c.active {
 		all = append(all, l)
 	}
 	return all
 }
 
 // shortestTimeout returns the shortest request timeout of all active leases.
-func (c *Client) urgency() time.Duration {
+func (c *Client) shortestTimeout() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	d := maxPatience
-	for _, l := range c.unended {
-		d = min(d, patience(l.claim.TTL))
+	d := maxRequestTimeout
+	for _, l := range c.active {
+		d = min(d, requestTimeout(l.req.TTL))
 	}
 	return d
 }

@@ -32,19 +32,19 @@ func (c *Client) Close(ctx context.Context) error {
 		}
 	}
 	defer close(c.closed)
-	c.endWait(errClosed)
-	all := c.all() // register rejects new leases from now on
+	c.cancelCalls(errClosed)
+	all := c.activeLeases() // register rejects new leases from now on
 	for _, l := range all {
-		l.endWait(errClosed)
-		l.closing()
+		l.cancelAcquire(errClosed)
+		l.notifyClosing()
 	}
 	c.closeErr = drain(ctx, all)
-	c.shut()
+	c.shutdown()
 	return c.closeErr
 }
 
 // notifyClosing cancels the lease's context so that the application releases it.
-func (l *Lease) closing() {
+func (l *Lease) notifyClosing() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.end(fmt.Errorf("%w: release the lease", errClosed))
@@ -52,7 +52,7 @@ func (l *Lease) closing() {
 
 // drain waits until the leases have settled or ctx ends.
 func drain(ctx context.Context, all []*Lease) error {
-	var left error
+	var unsettled error
 	for _, l := range all {
 		select {
 		case <-l.settled:
@@ -62,37 +62,37 @@ func drain(ctx context.Context, all []*Lease) error {
 		select {
 		case <-l.settled:
 		case <-ctx.Done():
-			if left == nil {
-				left = l.left()
+			if unsettled == nil {
+				unsettled = l.unsettledError()
 			} else {
-				left = fmt.Errorf("%w; %w", left, l.left())
+				unsettled = fmt.Errorf("%w; %w", unsettled, l.unsettledError())
 			}
 		}
 	}
-	if left == nil {
+	if unsettled == nil {
 		return nil
 	}
-	return fmt.Errorf("close: %w (%w)", left, context.Cause(ctx))
+	return fmt.Errorf("close: %w (%w)", unsettled, context.Cause(ctx))
 }
 
 // unsettledError describes a lease that Close leaves to expire.
-func (l *Lease) left() error {
+func (l *Lease) unsettledError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	why := "no response to its release"
+	reason := "no response to its release"
 	switch {
-	case (l.holder.Stage() == holder.Held || l.holder.Owed()) && !l.releasing:
-		why = "the application has not released it"
+	case (l.holder.Stage() == holder.Held || l.holder.NeedsRelease()) && !l.releasing:
+		reason = "the application has not released it"
 	case l.holder.Deadline() == 0:
-		why = "no response to its withdrawal"
+		reason = "no response to its withdrawal"
 	}
-	return fmt.Errorf("lease %q (token %v) expires within %v: %s", l.Name(), l.holder.Token(), leases.AddDrift(l.claim.TTL), why)
+	return fmt.Errorf("lease %q (token %v) expires within %v: %s", l.Name(), l.holder.Token(), leases.AddDrift(l.req.TTL), reason)
 }
 
 // shutdown abandons the remaining leases and stops all goroutines and timers.
-func (c *Client) shut() {
-	for _, l := range c.all() {
-		l.step(func(h *holder.Holder, _ clock.Instant) holder.Verdict { return h.Abandon(errClosed) })
+func (c *Client) shutdown() {
+	for _, l := range c.activeLeases() {
+		l.step(func(h *holder.Holder, _ clock.Instant) holder.Action { return h.Abandon(errClosed) })
 	}
 	c.mu.Lock()
 	c.stopped = true
@@ -100,9 +100,9 @@ func (c *Client) shut() {
 	c.stop(errClosed)
 	c.running.Wait()
 	c.deadlines.stop()
-	c.silences.stop()
+	c.timeouts.stop()
 	c.renewer.stop()
-	c.conversation.close()
+	c.sessions.close()
 	if c.conn != nil {
 		if err := c.conn.Close(); err != nil {
 			c.log.Warn("failed to close connection", "error", err)

@@ -85,11 +85,11 @@ func TestCloseWaitsForTheWork(t *testing.T) {
 			time.Sleep(30 * time.Second)
 			release(t, l)
 		}()
-		began := time.Now()
+		start := time.Now()
 		if err := a.Close(within(t, time.Hour)); err != nil {
 			t.Errorf("Close: got %v, want nil", err)
 		}
-		if d := time.Since(began); d != time.Minute {
+		if d := time.Since(start); d != time.Minute {
 			t.Errorf("Close took %v, want as long as the work, 1 min", d)
 		}
 		if err := <-run; err != nil {
@@ -110,9 +110,9 @@ func TestCloseNamesWhatIsLeft(t *testing.T) {
 		go asked.Release(context.Background())
 		go a.Acquire(context.Background(), "waiting")
 		time.Sleep(time.Second)
-		began := time.Now()
+		start := time.Now()
 		err := a.Close(within(t, 5*time.Second))
-		if d := time.Since(began); d != 5*time.Second {
+		if d := time.Since(start); d != 5*time.Second {
 			t.Errorf("Close took %v, want 5 s", d)
 		}
 		mustBe(t, "Close", err, context.DeadlineExceeded)
@@ -128,7 +128,7 @@ func TestCloseNamesWhatIsLeft(t *testing.T) {
 		if again := a.Close(t.Context()); again != err {
 			t.Errorf("another Close: got %v, want the same error", again)
 		}
-		if endless.Err() == nil || endless.holder.Stage() != holder.Over {
+		if endless.Err() == nil || endless.holder.Stage() != holder.Ended {
 			t.Error("the lease is not over, though nobody renews it")
 		}
 		before := len(c.calls)

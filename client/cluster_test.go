@@ -490,13 +490,13 @@ func (c *cluster) transfer(session leases.ID, h leases.Ref, to leases.ID) (bool,
 		c.free(g)
 		return false, nil
 	}
-	heir := q[i]
+	successor := q[i]
 	c.queues[h.Name] = slices.Delete(q, i, i+1)
 	g.timer.Stop()
-	next := c.insert(heir.link.session, heir.AcquireRequest, true)
+	next := c.insert(successor.link.session, successor.AcquireRequest, true)
 	c.passed[g.token] = next.token
 	c.record(next, leases.Change{Kind: leases.ChangeTransferred, Token: g.token, Next: next.token})
-	heir.answer <- reply{grant: leases.Grant{Token: next.token, Waited: true}}
+	successor.answer <- reply{grant: leases.Grant{Token: next.token, Waited: true}}
 	return true, nil
 }
 
@@ -639,7 +639,7 @@ func closing(t *testing.T, c *Client) {
 	if err := c.Close(ctx); err != nil {
 		t.Errorf("Close: got %v, want nil", err)
 	}
-	if n := len(c.renewer.due.turns); n != 0 {
+	if n := len(c.renewer.due.entries); n != 0 {
 		t.Errorf("%d leases are still to be renewed after Close, want none", n)
 	}
 }

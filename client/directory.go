@@ -18,8 +18,8 @@ func (c *Client) Get(ctx context.Context, name string) (leases.State, error) {
 	if err := leases.ValidateName(name); err != nil {
 		return leases.State{}, err
 	}
-	return consult(ctx, c, fmt.Sprintf("get lease %q", name), func(ctx context.Context) (leases.State, error) {
-		return c.directory.Get(ctx, name)
+	return withRetry(ctx, c, fmt.Sprintf("get lease %q", name), func(ctx context.Context) (leases.State, error) {
+		return c.reader.Get(ctx, name)
 	})
 }
 
@@ -28,8 +28,8 @@ func (c *Client) Queue(ctx context.Context, name string) ([]leases.Waiter, error
 	if err := leases.ValidateName(name); err != nil {
 		return nil, err
 	}
-	return consult(ctx, c, fmt.Sprintf("queue for lease %q", name), func(ctx context.Context) ([]leases.Waiter, error) {
-		return c.directory.Queue(ctx, name)
+	return withRetry(ctx, c, fmt.Sprintf("queue for lease %q", name), func(ctx context.Context) ([]leases.Waiter, error) {
+		return c.reader.Queue(ctx, name)
 	})
 }
 
@@ -55,8 +55,8 @@ func (c *Client) List(ctx context.Context, prefix string) iter.Seq2[leases.State
 func (c *Client) Pages(ctx context.Context, prefix string) iter.Seq2[leases.Page, error] {
 	return func(yield func(leases.Page, error) bool) {
 		for after := ""; ; {
-			page, err := consult(ctx, c, fmt.Sprintf("list leases %q", prefix), func(ctx context.Context) (leases.Page, error) {
-				return c.directory.List(ctx, prefix, after, leases.MaxPage)
+			page, err := withRetry(ctx, c, fmt.Sprintf("list leases %q", prefix), func(ctx context.Context) (leases.Page, error) {
+				return c.reader.List(ctx, prefix, after, leases.MaxPage)
 			})
 			if !yield(page, err) || err != nil || page.Next == "" {
 				return
@@ -74,7 +74,7 @@ func (c *Client) Check(ctx context.Context, name string, token tokens.Token) (le
 	if err := (leases.Ref{Name: name, Token: token}).Validate(); err != nil {
 		return leases.CheckResult{}, err
 	}
-	return consult(ctx, c, fmt.Sprintf("check token %v of lease %q", token, name), func(ctx context.Context) (leases.CheckResult, error) {
-		return c.directory.Check(ctx, name, token)
+	return withRetry(ctx, c, fmt.Sprintf("check token %v of lease %q", token, name), func(ctx context.Context) (leases.CheckResult, error) {
+		return c.reader.Check(ctx, name, token)
 	})
 }

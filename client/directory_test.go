@@ -169,9 +169,9 @@ func TestQuestionsEnd(t *testing.T) {
 					a := c.client()
 					defer closing(t, a)
 					c.set(on(op, test.f))
-					began := time.Now()
+					start := time.Now()
 					mustBe(t, op, ask(within(t, time.Minute), a), test.want...)
-					if d := time.Since(began); d != test.took {
+					if d := time.Since(start); d != test.took {
 						t.Errorf("it took %v, want %v", d, test.took)
 					}
 					if n := len(c.made(op)); n > 150 {

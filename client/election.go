@@ -43,17 +43,17 @@ func (e *Election) Terms() iter.Seq[*Term] {
 	return func(yield func(*Term) bool) {
 		c := e.client
 		e.err = nil
-		for short := 0; e.ctx.Err() == nil; short++ {
-			sleep(e.ctx, c.clock, backoff(short, backoffCap))
+		for shortTerms := 0; e.ctx.Err() == nil; shortTerms++ {
+			sleep(e.ctx, c.clock, backoff(shortTerms, backoffCap))
 			l, err := c.Acquire(e.ctx, e.name, e.opts...)
 			switch {
 			case err == nil:
-				began := c.clock.Now()
+				start := c.clock.Now()
 				if !e.lead(l, yield) {
 					return
 				}
-				if c.clock.Now().Sub(began) > backoffCap {
-					short = 0
+				if c.clock.Now().Sub(start) > backoffCap {
+					shortTerms = 0
 				}
 			case errors.Is(err, leases.ErrExhausted) && e.ctx.Err() == nil:
 				c.log.Warn("failed to campaign, will retry", "lease", e.name, "error", err)
@@ -68,9 +68,9 @@ func (e *Election) Terms() iter.Seq[*Term] {
 
 // lead runs the loop body for one term and reports whether to continue.
 func (e *Election) lead(l *Lease, yield func(*Term) bool) bool {
-	ctx, cancel := bound(l.Context(), e.ctx)
+	ctx, cancel := mergeCancel(l.Context(), e.ctx)
 	defer cancel()
-	defer e.client.after(e.ctx, l, nil)
+	defer e.client.releaseAfterWork(e.ctx, l, nil)
 	return yield(&Term{lease: l, ctx: ctx})
 }
 

@@ -265,13 +265,13 @@ func TestElectionAndAnUnansweredRelease(t *testing.T) {
 		var left time.Time
 		for range a.Elect(t.Context(), "x", WithTTL(time.Minute)).Terms() {
 			if !left.IsZero() {
-				if d := time.Since(left); d < lastPatience || d > lastPatience+5*time.Second {
-					t.Errorf("the next term began after %v, want it soon after %v", d, lastPatience)
+				if d := time.Since(left); d < releaseTimeout || d > releaseTimeout+5*time.Second {
+					t.Errorf("the next term began after %v, want it soon after %v", d, releaseTimeout)
 				}
 				break
 			}
 			left = time.Now()
-			c.set(func(k call) fault { return fault{lost: k.op == "release" && time.Since(left) < lastPatience} })
+			c.set(func(k call) fault { return fault{lost: k.op == "release" && time.Since(left) < releaseTimeout} })
 		}
 	})
 }

@@ -127,9 +127,9 @@ func ExampleLease_Transfer() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	queued, heir := make(chan int, 1), make(chan *client.Lease)
+	queued, successor := make(chan int, 1), make(chan *client.Lease)
 	go func() {
-		defer close(heir)
+		defer close(successor)
 		defer close(queued)
 		l, err := young.Acquire(ctx, "primary", client.WithLabel("young"), client.OnQueued(func(position int) {
 			select {
@@ -141,7 +141,7 @@ func ExampleLease_Transfer() {
 			log.Print(err)
 			return
 		}
-		heir <- l
+		successor <- l
 	}()
 	fmt.Println("place in the queue:", <-queued)
 
@@ -153,11 +153,11 @@ func ExampleLease_Transfer() {
 		if w.Owner.Label != "young" {
 			continue
 		}
-		passedOn, err := lease.Transfer(ctx, w.Attempt) // from here on the lease is over
-		fmt.Println("passed on:", passedOn, err)
+		transferred, err := lease.Transfer(ctx, w.Attempt) // from here on the lease is over
+		fmt.Println("passed on:", transferred, err)
 		break
 	}
-	if l := <-heir; l != nil {
+	if l := <-successor; l != nil {
 		fmt.Println("the heir has a greater token:", l.Token() > lease.Token())
 		if err := l.Release(ctx); err != nil {
 			log.Print(err)

@@ -4,14 +4,14 @@ import "github.com/coordd/coordd/leases"
 
 // inbox holds the events that an attempt has not processed yet.
 type inbox struct {
-	answers []answer
-	place   int  // latest queue position; 0 if none arrived
-	silent  bool // the response timeout or resend interval elapsed
+	responses []response
+	position  int  // latest queue position; 0 if none arrived
+	timedOut  bool // the response timeout or resend interval elapsed
 }
 
 // response is the result of an attempt's request number seq.
-type answer struct {
-	copy  int
+type response struct {
+	seq   int
 	grant leases.Grant
 	err   error
 }
@@ -25,7 +25,7 @@ func (l *Lease) post(put func(*inbox)) {
 }
 
 // takeInbox returns the inbox and clears it.
-func (l *Lease) read() (in inbox) {
+func (l *Lease) takeInbox() (in inbox) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	in, l.inbox = l.inbox, in

@@ -15,15 +15,15 @@ import (
 // Lease is an acquired lease. The client renews it until it is released or lost. It is safe for
 // concurrent use.
 type Lease struct {
-	client   *Client
-	claim    leases.AcquireRequest
-	values   context.Context         // supplies the values of ctx
-	endWait  context.CancelCauseFunc // cancels the pending acquire
-	wake     chan struct{}           // signaled when the inbox or stage may have changed
-	renewed  chan struct{}           // see Renewed
-	settled  chan struct{}           // closed when no more requests need to be sent
-	outcome  error                   // result of the release; valid once settled
-	passedOn bool                    // a successor got the lease; valid once settled
+	client        *Client
+	req           leases.AcquireRequest
+	values        context.Context         // supplies the values of ctx
+	cancelAcquire context.CancelCauseFunc // cancels the pending acquire
+	wake          chan struct{}           // signaled when the inbox or stage may have changed
+	renewed       chan struct{}           // see Renewed
+	settled       chan struct{}           // closed when no more requests need to be sent
+	outcome       error                   // result of the release; valid once settled
+	transferred   bool                    // a successor got the lease; valid once settled
 
 	// mu guards the fields below. Responses are accepted under mu, and the lease is ended under mu
 	// before a Withdraw, Release or Transfer is sent, so a late response cannot revive it.
@@ -31,15 +31,15 @@ type Lease struct {
 	holder     holder.Holder
 	acquiredAt time.Time // informational
 	inbox      inbox
-	loose      bool // an acquire request was still unresolved at the time of the grant
+	unresolved bool // an acquire request was still unresolved at the time of the grant
 	releasing  bool
 	ctx        context.Context // created on first use
 	cancel     context.CancelCauseFunc
 	cause      error // why ctx ended; set even if ctx is nil
 
 	// These are guarded by the mutexes of Client.deadlines, timeouts and renewer, respectively.
-	lapse   turn
-	silence turn
+	expiry  timerEntry
+	timeout timerEntry
 	renewal renewal
 }
 
@@ -52,22 +52,22 @@ func FromContext(ctx context.Context) (*Lease, bool) {
 }
 
 // newLease returns the state for a new attempt. The lease's context inherits values.
-func newLease(values context.Context, c *Client, claim leases.AcquireRequest) *Lease {
+func newLease(values context.Context, c *Client, req leases.AcquireRequest) *Lease {
 	l := &Lease{
 		client:  c,
-		claim:   claim,
+		req:     req,
 		values:  values,
 		wake:    make(chan struct{}, 1),
 		renewed: make(chan struct{}, 1),
 		settled: make(chan struct{}),
-		holder:  holder.New(claim.Name, claim.TTL, c.rules),
+		holder:  holder.New(req.Name, req.TTL, c.rules),
 	}
-	l.lapse.lease, l.silence.lease, l.renewal.lease = l, l, l
+	l.expiry.lease, l.timeout.lease, l.renewal.lease = l, l, l
 	return l
 }
 
 // Name returns the lease's name.
-func (l *Lease) Name() string { return l.claim.Name }
+func (l *Lease) Name() string { return l.req.Name }
 
 // Token returns the fencing token. It stays the same across leader changes and takeovers.
 func (l *Lease) Token() tokens.Token {
@@ -102,7 +102,7 @@ func (l *Lease) Context() context.Context {
 	defer l.mu.Unlock()
 	if l.ctx == nil {
 		values := context.WithValue(context.WithoutCancel(l.values), leaseKey{}, l)
-		values = guard.With(values, guard.Fence{Scope: l.claim.Name, Token: l.holder.Token()})
+		values = guard.With(values, guard.Fence{Scope: l.req.Name, Token: l.holder.Token()})
 		l.ctx, l.cancel = context.WithCancelCause(values)
 		if l.cause != nil {
 			l.cancel(l.cause)
@@ -128,7 +128,7 @@ func (l *Lease) Done() <-chan struct{} { return l.Context().Done() }
 // Err returns the cause of Context, or nil if it has not ended. It reads the clock, so it reports
 // expiry even if the timer has not fired yet.
 func (l *Lease) Err() error {
-	l.step((*holder.Holder).Lapse)
+	l.step((*holder.Holder).CheckExpiry)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.cause
@@ -136,12 +136,12 @@ func (l *Lease) Err() error {
 
 // step feeds an event to the holder and performs the resulting action. Sending renewals and
 // reclaims is left to the caller.
-func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Verdict) holder.Verdict {
+func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Action) holder.Action {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	v := event(&l.holder, l.client.clock.Now())
 	switch v {
-	case holder.Believe:
+	case holder.Extend:
 		if h := l.client.hooks; h != nil && h.Revive(l.cause) {
 			l.ctx, l.cause = nil, nil
 		}
@@ -156,7 +156,7 @@ func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Verdict) h
 
 // arm schedules expiry at the new deadline. The caller must hold mu.
 func (l *Lease) arm() {
-	l.client.deadlines.watch(&l.lapse, l.holder.Deadline())
+	l.client.deadlines.schedule(&l.expiry, l.holder.Deadline())
 	signal(l.wake)
 	signal(l.renewed)
 }
@@ -164,9 +164,9 @@ func (l *Lease) arm() {
 // finish cancels the context and stops renewals. The caller must hold mu.
 func (l *Lease) finish() {
 	signal(l.wake)
-	l.end(l.holder.Why())
-	l.client.renewer.drop(l)
-	if !l.holder.Owed() {
+	l.end(l.holder.Err())
+	l.client.renewer.remove(l)
+	if !l.holder.NeedsRelease() {
 		l.settle()
 	}
 }
@@ -177,7 +177,7 @@ func (l *Lease) settle() {
 	if l.holder.Deadline() == 0 {
 		return
 	}
-	l.client.deadlines.forget(&l.lapse)
+	l.client.deadlines.cancel(&l.expiry)
 	if !l.releasing {
 		l.client.settle(l, nil)
 	}
@@ -185,25 +185,25 @@ func (l *Lease) settle() {
 
 // attempted records and returns the send time of an acquire request.
 func (l *Lease) attempted() (sent clock.Instant) {
-	l.step(func(h *holder.Holder, now clock.Instant) holder.Verdict {
+	l.step(func(h *holder.Holder, now clock.Instant) holder.Action {
 		sent = now
-		l.inbox.place, l.inbox.silent = 0, false // these refer to an earlier request
+		l.inbox.position, l.inbox.timedOut = 0, false // these refer to an earlier request
 		return h.Attempted(now)
 	})
 	return sent
 }
 
 // renewFailed records a transient renewal or reclaim error.
-func (l *Lease) unanswered(err error) {
+func (l *Lease) renewFailed(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.holder.Unanswered(err)
+	l.holder.RenewFailed(err)
 }
 
 // eventFor wraps a server notification so that only the holder of ref acts on it.
-func news(of leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Verdict) func(*holder.Holder, clock.Instant) holder.Verdict {
-	return func(h *holder.Holder, now clock.Instant) holder.Verdict {
-		if h.Held() != of {
+func eventFor(ref leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Action) func(*holder.Holder, clock.Instant) holder.Action {
+	return func(h *holder.Holder, now clock.Instant) holder.Action {
+		if h.Ref() != ref {
 			return holder.Ignore
 		}
 		return event(h, err, now)
@@ -214,11 +214,11 @@ func news(of leases.Ref, err error, event func(*holder.Holder, error, clock.Inst
 func (l *Lease) stage() (holder.Stage, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.holder.Stage(), l.holder.Why()
+	return l.holder.Stage(), l.holder.Err()
 }
 
-func (l *Lease) claimed() leases.ReclaimRequest {
+func (l *Lease) reclaimRequest() leases.ReclaimRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return leases.ReclaimRequest{Ref: l.holder.Held(), TTL: l.claim.TTL, Owner: l.claim.Owner, Attributes: l.claim.Attributes, AcquiredAt: l.acquiredAt}
+	return leases.ReclaimRequest{Ref: l.holder.Ref(), TTL: l.req.TTL, Owner: l.req.Owner, Attributes: l.req.Attributes, AcquiredAt: l.acquiredAt}
 }

@@ -38,7 +38,7 @@ func WithOwner(owner leases.Owner) Option { return func(o *clientopt.Options) { 
 func newOptions(opts []Option) clientopt.Options {
 	o := clientopt.Options{
 		Clock:   clock.System(),
-		Owner:   process(),
+		Owner:   processOwner(),
 		Session: leases.NewID(),
 	}
 	for _, opt := range opts {
@@ -51,7 +51,7 @@ func newOptions(opts []Option) clientopt.Options {
 }
 
 // processOwner describes this process. It falls back to the PID if the names are not valid labels.
-func process() leases.Owner {
+func processOwner() leases.Owner {
 	host, _ := os.Hostname() // informational, so it may stay empty
 	o := leases.Owner{Label: filepath.Base(os.Args[0]), Host: host, PID: uint32(os.Getpid())}
 	c := leases.AcquireRequest{Name: "any", Attempt: leases.NewID(), TTL: DefaultTTL, Owner: o}
@@ -62,9 +62,9 @@ func process() leases.Owner {
 }
 
 // LeaseOption configures one lease.
-type LeaseOption func(*wish)
+type LeaseOption func(*leaseOptions)
 
-type wish struct {
+type leaseOptions struct {
 	ttl        time.Duration
 	attributes []byte
 	owner      leases.Owner
@@ -74,20 +74,20 @@ type wish struct {
 // WithTTL sets how long the lease lasts after its last renewal: whole milliseconds from
 // leases.MinTTL to leases.MaxTTL. A shorter TTL frees a dead holder's lease sooner, but survives
 // only shorter outages. It should span several election timeouts.
-func WithTTL(d time.Duration) LeaseOption { return func(w *wish) { w.ttl = d } }
+func WithTTL(d time.Duration) LeaseOption { return func(lo *leaseOptions) { lo.ttl = d } }
 
 // WithAttributes stores a copy of b, up to leases.MaxAttributes bytes, as metadata on the lease.
 func WithAttributes(b []byte) LeaseOption {
 	b = bytes.Clone(b)
-	return func(w *wish) { w.attributes = b }
+	return func(lo *leaseOptions) { lo.attributes = b }
 }
 
 // WithLeaseOwner overrides the client's owner for this lease.
-func WithLeaseOwner(o leases.Owner) LeaseOption { return func(w *wish) { w.owner = o } }
+func WithLeaseOwner(o leases.Owner) LeaseOption { return func(lo *leaseOptions) { lo.owner = o } }
 
 // WithLabel overrides only the owner's label for this lease.
-func WithLabel(s string) LeaseOption { return func(w *wish) { w.owner.Label = s } }
+func WithLabel(s string) LeaseOption { return func(lo *leaseOptions) { lo.owner.Label = s } }
 
 // OnQueued calls f with the queue position, starting at 1, whenever it changes. f runs on the
 // goroutine that called Acquire.
-func OnQueued(f func(position int)) LeaseOption { return func(w *wish) { w.onQueued = f } }
+func OnQueued(f func(position int)) LeaseOption { return func(lo *leaseOptions) { lo.onQueued = f } }

@@ -41,14 +41,14 @@ func TestAttributesAreCopied(t *testing.T) {
 	b := []byte("before")
 	option := WithAttributes(b)
 	copy(b, "after!")
-	var w wish
+	var w leaseOptions
 	if option(&w); string(w.attributes) != "before" {
 		t.Errorf("got %q, want %q", w.attributes, "before")
 	}
 }
 
 func TestLabelKeepsTheRest(t *testing.T) {
-	w := wish{owner: leases.Owner{Label: "program", Host: "host7", PID: 12}}
+	w := leaseOptions{owner: leases.Owner{Label: "program", Host: "host7", PID: 12}}
 	WithLabel("billing")(&w)
 	if want := (leases.Owner{Label: "billing", Host: "host7", PID: 12}); w.owner != want {
 		t.Errorf("got %+v, want %+v", w.owner, want)
@@ -58,10 +58,10 @@ func TestLabelKeepsTheRest(t *testing.T) {
 func TestDial(t *testing.T) {
 	_, err := Dial(nil)
 	mustBe(t, "Dial without addresses", err, leases.ErrInvalid)
-	began := time.Now()
+	start := time.Now()
 	c, err := Dial([]string{"192.0.2.1:7420"})
-	if err != nil || time.Since(began) > 5*time.Second {
-		t.Fatalf("Dial: got %v after %v, want no error and no I/O", err, time.Since(began))
+	if err != nil || time.Since(start) > 5*time.Second {
+		t.Fatalf("Dial: got %v after %v, want no error and no I/O", err, time.Since(start))
 	}
 	closing(t, c)
 }

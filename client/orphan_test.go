@@ -145,7 +145,7 @@ func chaos(t *testing.T, c *cluster, seed uint64) {
 				}
 				ctx, cancel = context.WithTimeout(t.Context(), random(4*time.Second))
 				if queue, _ := a.Queue(ctx, name); len(queue) > 0 && random(2) == 0 {
-					if passedOn, _ := l.Transfer(ctx, queue[random(time.Duration(len(queue)))].Attempt); passedOn {
+					if transferred, _ := l.Transfer(ctx, queue[random(time.Duration(len(queue)))].Attempt); transferred {
 						passed.Add(1)
 					}
 				} else {

@@ -285,13 +285,13 @@ func TestToldOfTheEnd(t *testing.T) {
 		c.endLease("x")
 		synctest.Wait()
 		mustBe(t, "Err", l.Err(), leases.ErrLost, leases.ErrNotHeld)
-		var why *leases.NotHeldError
-		if err := l.Err(); !errors.As(err, &why) || why.Reason != leases.ReasonBroken {
+		var reason *leases.NotHeldError
+		if err := l.Err(); !errors.As(err, &reason) || reason.Reason != leases.ReasonBroken {
 			t.Errorf("Err: got %v, want it to say why", err)
 		}
 		// News of another token, or without certainty, is none.
-		a.hear(leases.Ended{Ref: leases.Ref{Name: "y", Token: other.Token() - 1}, Err: &leases.NotHeldError{Name: "y", Reason: leases.ReasonExpired}})
-		a.hear(leases.Ended{Ref: leases.Ref{Name: "y", Token: other.Token()}, Err: leases.ErrUnavailable})
+		a.handleEvent(leases.Ended{Ref: leases.Ref{Name: "y", Token: other.Token() - 1}, Err: &leases.NotHeldError{Name: "y", Reason: leases.ReasonExpired}})
+		a.handleEvent(leases.Ended{Ref: leases.Ref{Name: "y", Token: other.Token()}, Err: leases.ErrUnavailable})
 		if other.Err() != nil {
 			t.Errorf("the other lease: got %v, want nil", other.Err())
 		}
@@ -379,22 +379,22 @@ func TestLateAnswersOfAnotherConversation(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		talk := a.conversation
-		old, err := talk.with(t.Context())
+		talk := a.sessions
+		old, err := talk.get(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		talk.unanswered(old, time.Second)
-		present, err := talk.with(t.Context())
+		talk.onTimeout(old, time.Second)
+		isCurrent, err := talk.get(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
 		for range maxStrikes {
-			talk.answered(old, leases.ErrUnavailable, true)
-			talk.unanswered(old, time.Second)
+			talk.onResponse(old, leases.ErrUnavailable, true)
+			talk.onTimeout(old, time.Second)
 		}
-		if s, _ := talk.with(t.Context()); s != present || talk.late != 1 || talk.strikes != 0 {
-			t.Errorf("got session %v, late %d, strikes %d, want the present one, 1, 0", s, talk.late, talk.strikes)
+		if s, _ := talk.get(t.Context()); s != isCurrent || talk.timeouts != 1 || talk.strikes != 0 {
+			t.Errorf("got session %v, late %d, strikes %d, want the present one, 1, 0", s, talk.timeouts, talk.strikes)
 		}
 	})
 }

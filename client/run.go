@@ -10,7 +10,7 @@ import (
 )
 
 // releaseTimeout limits how long Run and Election wait for the response to a release.
-const lastPatience = 10 * time.Second
+const releaseTimeout = 10 * time.Second
 
 // Run acquires the lease, calls f and releases the lease, even if f panics. The context passed to f
 // carries ctx's values and the lease (see FromContext), and ends when either ends. All work started
@@ -24,17 +24,17 @@ func (c *Client) Run(ctx context.Context, name string, f func(context.Context) e
 	if err != nil {
 		return err
 	}
-	work, cancel := bound(l.Context(), ctx)
+	work, cancel := mergeCancel(l.Context(), ctx)
 	defer cancel()
 	defer func() { // also runs on panic and Goexit
-		err = c.after(ctx, l, err)
+		err = c.releaseAfterWork(ctx, l, err)
 	}()
 	return f(work)
 }
 
 // releaseAfterWork releases l and combines the result with err, the work's error.
-func (c *Client) after(ctx context.Context, l *Lease, err error) error {
-	ctx, cancel := atMost(context.WithoutCancel(ctx), lastPatience)
+func (c *Client) releaseAfterWork(ctx context.Context, l *Lease, err error) error {
+	ctx, cancel := withTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
 	released := l.Release(ctx)
 	switch {

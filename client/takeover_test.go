@@ -190,10 +190,10 @@ func TestTryAcquireInGrace(t *testing.T) {
 			t.Errorf("%d conversations were opened, want 2: a node in a grace is a good one", n)
 		}
 		// The other one is reclaimed by now.
-		began := time.Now()
+		start := time.Now()
 		_, err = b.TryAcquire(t.Context(), "held")
 		mustBe(t, "TryAcquire of what was reclaimed", err, leases.ErrHeld)
-		if d := time.Since(began); d != 0 {
+		if d := time.Since(start); d != 0 {
 			t.Errorf("TryAcquire of what was reclaimed took %v, want it at once", d)
 		}
 		l, err := b.TryAcquire(t.Context(), "x")
@@ -562,7 +562,7 @@ func TestSomeUnknownAreNoStrike(t *testing.T) {
 		{[]error{unknown, refused}, nil},
 		{[]error{unknown, &leases.GraceError{Epoch: 2}}, nil},
 	} {
-		if got := nothingKnown(test.answers); got != test.want {
+		if got := allTransient(test.answers); got != test.want {
 			t.Errorf("%v: got %v, want %v", test.answers, got, test.want)
 		}
 	}

@@ -55,32 +55,32 @@ type Publisher struct {
 }
 
 // PublishOption configures a Publish.
-type PublishOption func(*publishing)
+type PublishOption func(*publishOptions)
 
-type publishing struct {
+type publishOptions struct {
 	after   Position
 	confirm peers.Confirmation
 }
 
 // After orders the message after all messages in p.
-func After(p Position) PublishOption { return func(o *publishing) { o.after = p } }
+func After(p Position) PublishOption { return func(o *publishOptions) { o.after = p } }
 
 // ConfirmedBy sets which members must store a message before Publish returns. The default is a
 // member at another site, or any other member if there is only one site.
 func ConfirmedBy(c peers.Confirmation) PublishOption {
-	return func(o *publishing) { o.confirm = c }
+	return func(o *publishOptions) { o.confirm = c }
 }
 
 // Publisher returns a new publisher for topic.
 func (c *Client) Publisher(topic string) *Publisher {
 	p := &Publisher{client: c, topic: topic}
 	p.backend, p.err = c.Topics()
-	p.renew()
+	p.resetID()
 	return p
 }
 
 // resetID switches to a new random publisher ID.
-func (p *Publisher) renew() {
+func (p *Publisher) resetID() {
 	p.id = topics.ID{}
 	rand.Read(p.id.Publisher[:])
 }
@@ -88,7 +88,7 @@ func (p *Publisher) renew() {
 // Topics returns the low-level topic API. It fails if the backend passed to New does not support
 // topics.
 func (c *Client) Topics() (topics.Backend, error) {
-	b, ok := c.directory.(interface{ Topics() topics.Backend })
+	b, ok := c.reader.(interface{ Topics() topics.Backend })
 	if !ok {
 		return nil, &leases.UnavailableError{Reason: "the client's backend does not support topics"}
 	}
@@ -108,7 +108,7 @@ func (c *Client) Publish(ctx context.Context, topic string, payload []byte, opts
 // peers.ErrUnconfirmed. It can also return leases.ErrInvalid or leases.ErrExhausted. If ctx ends,
 // the error wraps its cause and the last failure, and the outcome is unknown.
 func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...PublishOption) (Position, error) {
-	var o publishing
+	var o publishOptions
 	for _, opt := range opts {
 		opt(&o)
 	}
@@ -122,7 +122,7 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 	if !p.last.IsZero() {
 		message.After = message.After.Union(vclock.Dots(p.last))
 	}
-	receipt, err := consult(ctx, p.client, fmt.Sprintf("publish to topic %q", p.topic), func(try context.Context) (peers.Receipt, error) {
+	receipt, err := withRetry(ctx, p.client, fmt.Sprintf("publish to topic %q", p.topic), func(try context.Context) (peers.Receipt, error) {
 		return p.backend.Publish(try, message, o.confirm)
 	})
 	var stored *peers.UnconfirmedError
@@ -130,7 +130,7 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 		receipt = stored.Receipt
 	}
 	if receipt.Dot.IsZero() { // it may still arrive, so later messages need a separate sequence
-		p.renew()
+		p.resetID()
 		return Position{}, err
 	}
 	p.last = receipt.Dot
@@ -163,7 +163,7 @@ func (c *Client) Subscribe(ctx context.Context, topic string, opts ...SubscribeO
 		opt(&s)
 	}
 	return func(yield func(Message, error) bool) {
-		ctx, cancel := bound(ctx, c.waits)
+		ctx, cancel := mergeCancel(ctx, c.callsCtx)
 		defer cancel()
 		s := s // copy, so that the iterator can be reused
 		if err := s.run(ctx, yield); err != nil {
@@ -177,20 +177,20 @@ func (s *subscription) run(ctx context.Context, yield func(Message, error) bool)
 	if err != nil {
 		return err
 	}
-	t := &tries{client: s.client, what: fmt.Sprintf("subscribe to topic %q", s.topic)}
-	return t.run(ctx, func(time.Duration) (over bool, err error) {
+	t := &retrier{client: s.client, op: fmt.Sprintf("subscribe to topic %q", s.topic)}
+	return t.run(ctx, func(time.Duration) (done bool, err error) {
 		from := s.at
-		err = hear(ctx, t, 0, func(ctx context.Context, on func(topics.Event) error) error { // no timeout: a topic may be idle
+		err = stream(ctx, t, 0, func(ctx context.Context, on func(topics.Event) error) error { // no timeout: a topic may be idle
 			return b.Subscribe(ctx, s.topic, from, !s.once, on)
 		}, func(e topics.Event) bool {
 			s.at = e.Position
-			return yield(told(e), nil)
+			return yield(messageOf(e), nil)
 		})
-		return err == nil && s.once || beyondHelp(err), err
+		return err == nil && s.once || isPermanent(err), err
 	})
 }
 
-func told(e topics.Event) Message {
+func messageOf(e topics.Event) Message {
 	m := Message{Position: e.Position, Missed: e.Missed, message: e.Message}
 	if e.Message != nil {
 		m.ID, m.Payload, m.Node, m.Site, m.At = e.Message.Dot, e.Message.Payload, e.Message.Node, e.Message.Site, time.UnixMilli(e.Message.At)

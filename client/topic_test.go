@@ -224,9 +224,9 @@ func TestSubscribeEnds(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
 				s.set(on("subscribe", test.f))
-				began := time.Now()
+				start := time.Now()
 				mustBe(t, name, ends(a, within(t, time.Minute), "stock"), test.want...)
-				if took := time.Since(began); took != test.took || len(s.made("subscribe")) > 150 {
+				if took := time.Since(start); took != test.took || len(s.made("subscribe")) > 150 {
 					t.Errorf("it took %v and %d requests, want %v and that they back off", took, len(s.made("subscribe")), test.took)
 				}
 			})

@@ -38,25 +38,25 @@ func TestTransfer(t *testing.T) {
 		defer closing(t, b)
 		defer closing(t, a)
 		w := queueUp(t, a, b)
-		passedOn, err := w.lease.Transfer(t.Context(), w.heirs[1])
-		if !passedOn || err != nil {
-			t.Errorf("Transfer: got %v, %v, want true, nil", passedOn, err)
+		transferred, err := w.lease.Transfer(t.Context(), w.heirs[1])
+		if !transferred || err != nil {
+			t.Errorf("Transfer: got %v, %v, want true, nil", transferred, err)
 		}
 		mustBe(t, "Err", w.lease.Err(), leases.ErrReleased)
-		heir := <-w.leases[1]
-		if heir.Token() != c.holder("x") || heir.Token() <= w.lease.Token() {
-			t.Errorf("the heir has token %v, x is held under %v, want the same, greater than %v", heir.Token(), c.holder("x"), w.lease.Token())
+		successor := <-w.leases[1]
+		if successor.Token() != c.holder("x") || successor.Token() <= w.lease.Token() {
+			t.Errorf("the heir has token %v, x is held under %v, want the same, greater than %v", successor.Token(), c.holder("x"), w.lease.Token())
 		}
 		for range 2 {
-			if passedOn, err := w.lease.Transfer(t.Context(), w.heirs[0]); !passedOn || err != nil {
-				t.Errorf("another Transfer: got %v, %v, want the first one's answer", passedOn, err)
+			if transferred, err := w.lease.Transfer(t.Context(), w.heirs[0]); !transferred || err != nil {
+				t.Errorf("another Transfer: got %v, %v, want the first one's answer", transferred, err)
 			}
 			release(t, w.lease)
 		}
 		if n := len(c.made("transfer")) + len(c.made("release")); n != 1 {
 			t.Errorf("%d requests, want 1", n)
 		}
-		release(t, heir)
+		release(t, successor)
 		release(t, <-w.leases[0])
 	})
 }
@@ -71,9 +71,9 @@ func TestTransferToNobody(t *testing.T) {
 		if l.Err() != nil {
 			t.Errorf("Err after a Transfer that was refused here: got %v, want nil", l.Err())
 		}
-		passedOn, err := l.Transfer(t.Context(), leases.NewID())
-		if passedOn || err != nil {
-			t.Errorf("Transfer to one who does not wait: got %v, %v, want false, nil", passedOn, err)
+		transferred, err := l.Transfer(t.Context(), leases.NewID())
+		if transferred || err != nil {
+			t.Errorf("Transfer to one who does not wait: got %v, %v, want false, nil", transferred, err)
 		}
 		mustBe(t, "Err", l.Err(), leases.ErrReleased)
 		if c.holder("x") != 0 {
@@ -89,8 +89,8 @@ func TestTransferAfterRelease(t *testing.T) {
 		defer closing(t, a)
 		w := queueUp(t, a, b)
 		release(t, w.lease)
-		if passedOn, err := w.lease.Transfer(t.Context(), w.heirs[1]); passedOn || err != nil {
-			t.Errorf("Transfer: got %v, %v, want the answer to the Release, false, nil", passedOn, err)
+		if transferred, err := w.lease.Transfer(t.Context(), w.heirs[1]); transferred || err != nil {
+			t.Errorf("Transfer: got %v, %v, want the answer to the Release, false, nil", transferred, err)
 		}
 		for i := range w.leases {
 			release(t, <-w.leases[i])
@@ -114,9 +114,9 @@ func TestTransferIsRepeated(t *testing.T) {
 				defer closing(t, a)
 				w := queueUp(t, a, b)
 				c.set(first(2, "transfer", f))
-				passedOn, err := w.lease.Transfer(t.Context(), w.heirs[1])
-				if !passedOn || err != nil {
-					t.Errorf("Transfer: got %v, %v, want true, nil", passedOn, err)
+				transferred, err := w.lease.Transfer(t.Context(), w.heirs[1])
+				if !transferred || err != nil {
+					t.Errorf("Transfer: got %v, %v, want true, nil", transferred, err)
 				}
 				made := c.made("transfer")
 				for _, k := range made {
@@ -147,8 +147,8 @@ func TestTransferNeverGoesOn(t *testing.T) {
 		go func() {
 			ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 			defer cancel()
-			passedOn, err := w.lease.Transfer(ctx, w.heirs[0])
-			if passedOn {
+			transferred, err := w.lease.Transfer(ctx, w.heirs[0])
+			if transferred {
 				t.Error("Transfer: got true, before there was an answer")
 			}
 			done <- err
@@ -156,16 +156,16 @@ func TestTransferNeverGoesOn(t *testing.T) {
 		synctest.Wait()
 		mustBe(t, "Err while the transfer is under way", w.lease.Err(), leases.ErrReleased)
 		mustBe(t, "Transfer", <-done, leases.ErrUnknownOutcome, context.DeadlineExceeded)
-		heir := <-w.leases[0]
-		if passedOn, err := w.lease.Transfer(t.Context(), w.heirs[0]); !passedOn || err != nil {
-			t.Errorf("Transfer after the answer: got %v, %v, want true, nil", passedOn, err)
+		successor := <-w.leases[0]
+		if transferred, err := w.lease.Transfer(t.Context(), w.heirs[0]); !transferred || err != nil {
+			t.Errorf("Transfer after the answer: got %v, %v, want true, nil", transferred, err)
 		}
 		for _, k := range c.made("renew")[before:] {
 			if k.token == w.lease.Token() {
 				t.Error("the lease was renewed after the transfer was sent")
 			}
 		}
-		release(t, heir)
+		release(t, successor)
 		release(t, <-w.leases[1])
 	})
 }
@@ -177,10 +177,10 @@ func TestTransferTooLate(t *testing.T) {
 		l := acquire(t, a, "x")
 		c.set(everything(fault{lost: true}))
 		time.Sleep(time.Minute)
-		passedOn, err := l.Transfer(t.Context(), leases.NewID())
+		transferred, err := l.Transfer(t.Context(), leases.NewID())
 		mustBe(t, "Transfer", err, leases.ErrNotHeld, leases.ErrExpired)
-		if passedOn || len(c.made("transfer")) != 0 {
-			t.Errorf("got %v, %d requests, want false, none", passedOn, len(c.made("transfer")))
+		if transferred || len(c.made("transfer")) != 0 {
+			t.Errorf("got %v, %d requests, want false, none", transferred, len(c.made("transfer")))
 		}
 	})
 }

@@ -34,7 +34,7 @@ func (c *Client) Watch(ctx context.Context, prefix string, opts ...WatchOption) 
 		opt(&w)
 	}
 	return func(yield func(leases.Batch, error) bool) {
-		ctx, cancel := bound(ctx, c.waits)
+		ctx, cancel := mergeCancel(ctx, c.callsCtx)
 		defer cancel()
 		w := w // copy, so that the iterator can be reused
 		if err := w.run(ctx, yield); err != nil {
@@ -45,29 +45,29 @@ func (c *Client) Watch(ctx context.Context, prefix string, opts ...WatchOption) 
 
 // watch is the state of one iteration over Watch.
 type watch struct {
-	client *Client
-	prefix string
-	from   leases.Position // position of the last delivered batch
-	begun  bool            // a batch has been delivered
+	client  *Client
+	prefix  string
+	from    leases.Position // position of the last delivered batch
+	started bool            // a batch has been delivered
 }
 
 func (w *watch) run(ctx context.Context, yield func(leases.Batch, error) bool) error {
 	c := w.client
-	t := &tries{client: c, what: fmt.Sprintf("watch leases %q", w.prefix)}
-	return t.run(ctx, func(limit time.Duration) (over bool, err error) {
+	t := &retrier{client: c, op: fmt.Sprintf("watch leases %q", w.prefix)}
+	return t.run(ctx, func(limit time.Duration) (done bool, err error) {
 		from := w.from
-		err = hear(ctx, t, limit, func(ctx context.Context, on func(leases.Batch) error) error {
-			return c.directory.Watch(ctx, w.prefix, from, on)
-		}, func(b leases.Batch) bool { return w.tell(b, yield) })
-		return beyondHelp(err) || !w.begun && matches(err, leases.ErrExhausted), err
+		err = stream(ctx, t, limit, func(ctx context.Context, on func(leases.Batch) error) error {
+			return c.reader.Watch(ctx, w.prefix, from, on)
+		}, func(b leases.Batch) bool { return w.deliver(b, yield) })
+		return isPermanent(err) || !w.started && matches(err, leases.ErrExhausted), err
 	})
 }
 
 // deliver yields b and reports whether to continue.
-func (w *watch) tell(b leases.Batch, yield func(leases.Batch, error) bool) bool {
-	if w.begun && len(b.Changes) == 0 && b.At == w.from {
+func (w *watch) deliver(b leases.Batch, yield func(leases.Batch, error) bool) bool {
+	if w.started && len(b.Changes) == 0 && b.At == w.from {
 		return true // skip the initial batch of a resumed stream
 	}
-	w.from, w.begun = b.At, true
+	w.from, w.started = b.At, true
 	return yield(b, nil)
 }

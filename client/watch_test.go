@@ -77,7 +77,7 @@ func TestWatch(t *testing.T) {
 		c.breakLease("x", true)
 		<-ends.lease.Done()
 		ends.lease.Transfer(t.Context(), ends.heirs[1])
-		heir := <-ends.leases[1]
+		successor := <-ends.leases[1]
 		c.endLease("x")
 		last := <-ends.leases[0]
 		changes, at, err := w.now()
@@ -88,7 +88,7 @@ func TestWatch(t *testing.T) {
 		if at.Revision != changes[len(changes)-1].Revision {
 			t.Errorf("got position %v after revision %d", at, changes[len(changes)-1].Revision)
 		}
-		if handedOver := changes[3]; handedOver.Token != ends.lease.Token() || handedOver.Next != heir.Token() {
+		if handedOver := changes[3]; handedOver.Token != ends.lease.Token() || handedOver.Next != successor.Token() {
 			t.Errorf("got %+v, want it to name both tokens", handedOver)
 		}
 		cancel(errWork)
@@ -259,7 +259,7 @@ func TestWatchBacksOff(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closing(t, a)
-		a.directory = brief{c}
+		a.reader = brief{c}
 		for _, err := range a.Watch(within(t, time.Minute), "") {
 			if err != nil {
 				mustBe(t, "Watch", err, leases.ErrUnavailable, context.DeadlineExceeded)

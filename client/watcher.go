@@ -7,52 +7,52 @@ import (
 )
 
 // scheduler calls onDue for each lease whose timer entry is due. It is safe for concurrent use.
-type watcher struct {
+type scheduler struct {
 	clock clock.Clock
-	ring  func(*Lease)
+	onDue func(*Lease)
 
 	mu    sync.Mutex // guards queue; innermost lock, may be taken under Lease.mu
-	turns agenda
+	queue timerQueue
 }
 
-func newWatcher(c clock.Clock, ring func(*Lease)) *watcher {
-	w := &watcher{clock: c, ring: ring}
-	w.turns = agenda{clock: c, look: w.look}
+func newScheduler(c clock.Clock, onDue func(*Lease)) *scheduler {
+	w := &scheduler{clock: c, onDue: onDue}
+	w.queue = timerQueue{clock: c, onTimer: w.onTimer}
 	return w
 }
 
 // schedule adds t, or moves it.
-func (w *watcher) watch(t *turn, at clock.Instant) {
+func (w *scheduler) schedule(t *timerEntry, at clock.Instant) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.turns.put(t, at)
+	w.queue.schedule(t, at)
 }
 
 // cancel removes t. A callback that is already due may still run.
-func (w *watcher) forget(t *turn) {
+func (w *scheduler) cancel(t *timerEntry) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.turns.drop(t)
+	w.queue.remove(t)
 }
 
-func (w *watcher) look() {
-	for _, l := range w.take(w.clock.Now()) {
-		w.ring(l)
+func (w *scheduler) onTimer() {
+	for _, l := range w.popDue(w.clock.Now()) {
+		w.onDue(l)
 	}
 }
 
-func (w *watcher) take(now clock.Instant) (due []*Lease) {
+func (w *scheduler) popDue(now clock.Instant) (due []*Lease) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for t := w.turns.take(now); t != nil; t = w.turns.take(now) {
+	for t := w.queue.popDue(now); t != nil; t = w.queue.popDue(now) {
 		due = append(due, t.lease)
 	}
-	w.turns.rang()
+	w.queue.rearm()
 	return due
 }
 
-func (w *watcher) stop() {
+func (w *scheduler) stop() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.turns.stop()
+	w.queue.stop()
 }

@@ -19,26 +19,26 @@ import (
 // first, and its alarm is never later than the first.
 func TestAgenda(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		a := agenda{clock: clock.NewRuntime(), look: func() {}}
+		a := timerQueue{clock: clock.NewRuntime(), onTimer: func() {}}
 		defer a.stop()
-		all := make([]turn, 20)
-		due := map[*turn]clock.Instant{}
+		all := make([]timerEntry, 20)
+		due := map[*timerEntry]clock.Instant{}
 		far := clock.Instant(time.Hour) // the alarm does not ring meanwhile
 		instant := rapid.Int64Range(0, 100)
 		t.Repeat(map[string]func(*rapid.T){
 			"put": func(t *rapid.T) {
 				one, at := &all[rapid.IntRange(0, len(all)-1).Draw(t, "turn")], far+clock.Instant(instant.Draw(t, "at"))
-				a.put(one, at)
+				a.schedule(one, at)
 				due[one] = at
 			},
 			"drop": func(t *rapid.T) {
 				one := &all[rapid.IntRange(0, len(all)-1).Draw(t, "turn")]
-				a.drop(one)
+				a.remove(one)
 				delete(due, one)
 			},
 			"take": func(t *rapid.T) {
 				then, last := far+clock.Instant(instant.Draw(t, "then")), clock.Instant(0)
-				for one := a.take(then); one != nil; one = a.take(then) {
+				for one := a.popDue(then); one != nil; one = a.popDue(then) {
 					at, ok := due[one]
 					if !ok || at != one.at || at > then || at < last {
 						t.Fatalf("by %d got a turn at %d after one at %d, want one of %v", then, one.at, last, due)
@@ -51,18 +51,18 @@ func TestAgenda(t *testing.T) {
 						t.Fatalf("a turn at %d is left by %d", at, then)
 					}
 				}
-				a.rang()
+				a.rearm()
 			},
 			"": func(t *rapid.T) {
-				if len(a.turns) != len(due) {
-					t.Fatalf("%d turns, want %d", len(a.turns), len(due))
+				if len(a.entries) != len(due) {
+					t.Fatalf("%d turns, want %d", len(a.entries), len(due))
 				}
 				for one, at := range due {
-					if one.place == 0 || a.turns[one.place-1] != one {
+					if one.position == 0 || a.entries[one.position-1] != one {
 						t.Fatalf("the turn at %d is not where it says", at)
 					}
-					if !a.set || a.rings > at {
-						t.Fatalf("the alarm is set: %v, to %d; want %d or before", a.set, a.rings, at)
+					if !a.armed || a.firesAt > at {
+						t.Fatalf("the alarm is set: %v, to %d; want %d or before", a.armed, a.firesAt, at)
 					}
 				}
 			},
@@ -79,7 +79,7 @@ func TestWatcherIsPunctual(t *testing.T) {
 		now := clock.NewRuntime()
 		want := map[*Lease]clock.Instant{} // of those that are watched
 		var mu sync.Mutex
-		w := newWatcher(now, func(l *Lease) {
+		w := newScheduler(now, func(l *Lease) {
 			mu.Lock()
 			defer mu.Unlock()
 			if at, ok := want[l]; !ok || at != now.Now() {
@@ -89,17 +89,17 @@ func TestWatcherIsPunctual(t *testing.T) {
 		})
 		all := make([]Lease, 50)
 		for i := range all {
-			all[i].lapse.lease = &all[i]
+			all[i].expiry.lease = &all[i]
 		}
 		for range 2000 {
 			l := &all[rnd.IntN(len(all))]
 			mu.Lock()
 			if rnd.IntN(4) == 0 {
 				delete(want, l)
-				w.forget(&l.lapse)
+				w.cancel(&l.expiry)
 			} else {
 				want[l] = now.Now().Add(time.Duration(rnd.Int64N(int64(3*time.Second)) + 1))
-				w.watch(&l.lapse, want[l])
+				w.schedule(&l.expiry, want[l])
 			}
 			mu.Unlock()
 			time.Sleep(time.Duration(rnd.Int64N(int64(100 * time.Millisecond))))

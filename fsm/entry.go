@@ -11,8 +11,8 @@ import (
 
 // Size limits for one log entry. Larger entries would delay heartbeats.
 const (
-	MaxOps   = 4096
-	MaxBytes = 512 << 10
+	maxOps   = 4096
+	maxBytes = 512 << 10
 )
 
 const (
@@ -62,8 +62,8 @@ func decodeEntry(b []byte, ops []table.Op) (Entry, error) {
 	}
 	e.Term, b = term, b[n:]
 	for len(b) > 0 {
-		if len(e.Ops) == MaxOps {
-			return Entry{}, fmt.Errorf("log entry: %w: more than %d ops", leases.ErrCorrupt, MaxOps)
+		if len(e.Ops) == maxOps {
+			return Entry{}, fmt.Errorf("log entry: %w: more than %d ops", leases.ErrCorrupt, maxOps)
 		}
 		op, rest, err := table.DecodeOp(b)
 		var unreadable *leases.UnreadableError

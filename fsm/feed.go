@@ -8,18 +8,18 @@ import (
 )
 
 // RetainedChanges is the number of table revisions that a node keeps for watchers.
-const RememberedChanges = 10_000
+const RetainedChanges = 10_000
 
 // maxBatch is the maximum number of changes per batch.
-const MaxBatch = 512
+const maxBatch = 512
 
 // feed is a ring buffer of recent table revisions, guarded by FSM.mu. Watchers read at their own
 // pace and never block the FSM. One that falls too far behind gets a MissedError.
 type feed struct {
-	kept   int             // maximum length of ring
-	floor  leases.Position // all later revisions are retained
-	ring   []revision      // consecutive revisions after floor
-	oldest int             // index in ring; 0 until it is full
+	capacity int             // maximum length of ring
+	floor    leases.Position // all later revisions are retained
+	ring     []revision      // consecutive revisions after floor
+	oldest   int             // index in ring; 0 until it is full
 
 	more    chan struct{} // closed at the next revision if awaited is set
 	awaited atomic.Bool   // atomic because watchers hold only the read lock
@@ -31,25 +31,25 @@ type revision struct {
 	change leases.Change // zero if no lease changed, as in an epoch bump
 }
 
-func newFeed(kept int) *feed { return &feed{kept: kept, more: make(chan struct{})} }
+func newFeed(capacity int) *feed { return &feed{capacity: capacity, more: make(chan struct{})} }
 
 // restart discards all revisions after the table has been replaced by one at pos.
-func (f *feed) restart(there leases.Position) {
-	f.floor, f.ring, f.oldest = there, nil, 0
+func (f *feed) restart(pos leases.Position) {
+	f.floor, f.ring, f.oldest = pos, nil, 0
 	f.notify()
 }
 
 // add appends the next revision, evicting the oldest if the ring is full.
 func (f *feed) add(r revision) {
-	if n := len(f.ring); n < f.kept {
+	if n := len(f.ring); n < f.capacity {
 		if n == cap(f.ring) { // append alone would grow beyond the capacity
-			f.ring = append(make([]revision, 0, min(2*n+64, f.kept)), f.ring...)
+			f.ring = append(make([]revision, 0, min(2*n+64, f.capacity)), f.ring...)
 		}
 		f.ring = append(f.ring, r)
 	} else {
 		f.floor = f.position(f.floor.Revision + 1)
 		f.ring[f.oldest] = r
-		f.oldest = (f.oldest + 1) % f.kept
+		f.oldest = (f.oldest + 1) % f.capacity
 	}
 	f.notify()
 }
@@ -90,7 +90,7 @@ func (f *feed) since(prefix string, from leases.Position) (leases.Batch, error) 
 		return leases.Batch{}, err
 	}
 	b, newest := leases.Batch{At: from}, f.newest().Revision
-	for at := from.Revision; at < newest && len(b.Changes) < MaxBatch; {
+	for at := from.Revision; at < newest && len(b.Changes) < maxBatch; {
 		at++
 		if c := &f.at(at).change; c.Kind != 0 && strings.HasPrefix(c.Name, prefix) {
 			b.Changes = append(b.Changes, *c)

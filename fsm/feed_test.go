@@ -73,10 +73,10 @@ func someOp(t *rapid.T, tbl *table.Table) table.Op {
 // step all late places, those that were and those that never were, are asked for.
 func TestFeedIsWhatHappened(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		const kept = 7
+		const capacity = 7
 		f := New(rules.Set{}, func(err error) { t.Fatal(err) })
-		f.feed = newFeed(kept)
-		m := &memory{kept: kept, places: make([]leases.Position, 1), changes: make([]leases.Change, 1)}
+		f.feed = newFeed(capacity)
+		m := &memory{kept: capacity, places: make([]leases.Position, 1), changes: make([]leases.Change, 1)}
 		do := func(op table.Op) {
 			before := f.table.Revision()
 			r := f.apply(op)
@@ -104,11 +104,11 @@ func TestFeedIsWhatHappened(t *testing.T) {
 			},
 			"": func(t *rapid.T) {
 				now := f.Position()
-				if now != m.newest() || len(f.feed.ring) > kept || cap(f.feed.ring) > kept {
-					t.Fatalf("at %v with room for %d, want %v and at most %d", now, cap(f.feed.ring), m.newest(), kept)
+				if now != m.newest() || len(f.feed.ring) > capacity || cap(f.feed.ring) > capacity {
+					t.Fatalf("at %v with room for %d, want %v and at most %d", now, cap(f.feed.ring), m.newest(), capacity)
 				}
 				places := slices.Clone(m.remembered())
-				for revision := now.Revision - min(now.Revision, kept+3); revision < now.Revision+3; revision++ {
+				for revision := now.Revision - min(now.Revision, capacity+3); revision < now.Revision+3; revision++ {
 					places = append(places, at(now.Epoch-1, revision), at(now.Epoch, revision), at(now.Epoch+1, revision))
 				}
 				for _, from := range places {
@@ -159,14 +159,14 @@ func at(epoch uint32, revision uint64) leases.Position {
 func TestFeedForgetsTheOldest(t *testing.T) {
 	const more = 5
 	f := replica(t)
-	turns(f, "job", RememberedChanges-1) // with the birth it is full
-	if b, err := f.feed.since("", at(0, 0)); err != nil || len(b.Changes) != MaxBatch || b.Changes[0].Revision != 2 {
+	turns(f, "job", RetainedChanges-1) // with the birth it is full
+	if b, err := f.feed.since("", at(0, 0)); err != nil || len(b.Changes) != maxBatch || b.Changes[0].Revision != 2 {
 		t.Fatalf("a feed that is just full: got %d changes, %v", len(b.Changes), err)
 	}
 	turns(f, "job", more)
 	_, err := f.feed.since("", at(1, more-1))
 	var missed *leases.MissedError
-	want := leases.MissedError{From: at(1, more-1), Oldest: at(1, more), Newest: at(1, RememberedChanges+more)}
+	want := leases.MissedError{From: at(1, more-1), Oldest: at(1, more), Newest: at(1, RetainedChanges+more)}
 	if !errors.As(err, &missed) || *missed != want || !errors.Is(err, leases.ErrMissed) {
 		t.Errorf("got %v, want %v", err, &want)
 	}
@@ -183,11 +183,11 @@ func TestFeedForgetsTheOldest(t *testing.T) {
 		}
 		from = b.At
 	}
-	if told != RememberedChanges+more {
-		t.Errorf("told up to revision %d, want %d", told, RememberedChanges+more)
+	if told != RetainedChanges+more {
+		t.Errorf("told up to revision %d, want %d", told, RetainedChanges+more)
 	}
-	if room := cap(f.feed.ring); room != RememberedChanges {
-		t.Errorf("a full feed has room for %d, want %d", room, RememberedChanges)
+	if room := cap(f.feed.ring); room != RetainedChanges {
+		t.Errorf("a full feed has room for %d, want %d", room, RetainedChanges)
 	}
 }
 
@@ -195,11 +195,11 @@ func TestFeedForgetsTheOldest(t *testing.T) {
 // forgotten, and that place is still one to watch from.
 func TestFeedForgetsEpochs(t *testing.T) {
 	f := replica(t)
-	for epoch := range uint32(RememberedChanges + 10) {
+	for epoch := range uint32(RetainedChanges + 10) {
 		f.apply(table.Op{Kind: table.KindBump, Epoch: epoch + 2})
 	}
-	const oldest, newest = 11, RememberedChanges + 11 // the revisions are as many as the epochs
-	if b, err := f.feed.since("", at(oldest, oldest)); err != nil || b.At != at(newest, newest) || len(f.feed.ring) != RememberedChanges {
+	const oldest, newest = 11, RetainedChanges + 11 // the revisions are as many as the epochs
+	if b, err := f.feed.since("", at(oldest, oldest)); err != nil || b.At != at(newest, newest) || len(f.feed.ring) != RetainedChanges {
 		t.Errorf("since %v: got %v, %v with %d remembered", at(oldest, oldest), b.At, err, len(f.feed.ring))
 	}
 	for _, from := range []leases.Position{at(oldest-1, oldest-1), at(oldest-1, oldest), at(oldest+1, oldest)} {

@@ -29,11 +29,11 @@ type FSM struct {
 	rules rules.Set
 	fatal func(error)
 
-	mu     sync.RWMutex // guards the fields below
-	table  *table.Table
-	feed   *feed
-	broken error      // once set, no more entries are applied
-	ops    []table.Op // reused decode buffer
+	mu      sync.RWMutex // guards the fields below
+	table   *table.Table
+	feed    *feed
+	haltErr error      // once set, no more entries are applied
+	ops     []table.Op // reused decode buffer
 }
 
 var _ raft.FSM = (*FSM)(nil)
@@ -41,21 +41,21 @@ var _ raft.FSM = (*FSM)(nil)
 // New returns an empty state machine. If an entry or snapshot cannot be read, the FSM calls fatal
 // from Raft's goroutine and applies nothing further. The node must then stop.
 func New(set rules.Set, fatal func(error)) *FSM {
-	return &FSM{rules: set, fatal: fatal, table: table.New(set), feed: newFeed(RememberedChanges)}
+	return &FSM{rules: set, fatal: fatal, table: table.New(set), feed: newFeed(RetainedChanges)}
 }
 
 // View calls read with the current table. read must not retain the table or call the FSM.
-func (f *FSM) View(look func(*table.Table)) {
+func (f *FSM) View(read func(*table.Table)) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
-	look(f.table)
+	read(f.table)
 }
 
 // Apply applies one entry and returns an Applied.
 func (f *FSM) Apply(l *raft.Log) any {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.broken != nil {
+	if f.haltErr != nil {
 		return Applied{}
 	}
 	entry, err := decodeEntry(l.Data, f.ops)
@@ -97,7 +97,7 @@ func (f *FSM) restart() {
 
 // halt requires mu to be held.
 func (f *FSM) halt(err error) {
-	f.broken = err
+	f.haltErr = err
 	f.fatal(err)
 }
 
@@ -105,8 +105,8 @@ func (f *FSM) halt(err error) {
 func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.broken != nil {
-		return nil, f.broken
+	if f.haltErr != nil {
+		return nil, f.haltErr
 	}
 	return snapshot{f.table.Snapshot()}, nil
 }
@@ -114,7 +114,7 @@ func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 // Restore replaces the table with the contents of a snapshot.
 func (f *FSM) Restore(r io.ReadCloser) error {
 	defer r.Close()
-	table, err := table.Read(f.rules, r)
+	restored, err := table.Read(f.rules, r)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err != nil {
@@ -122,7 +122,7 @@ func (f *FSM) Restore(r io.ReadCloser) error {
 		f.halt(err)
 		return err
 	}
-	f.table = table
+	f.table = restored
 	f.restart()
 	return nil
 }

@@ -22,16 +22,16 @@ type Log interface {
 
 // Callback receives an op's result, or an error that matches leases.ErrUnavailable (not applied) or
 // leases.ErrUnknownOutcome. It is called exactly once per op, in log order.
-type Answer func(table.Result, error)
+type Callback func(table.Result, error)
 
 // Proposer appends ops to the log during one term. One entry is in flight at a time, and ops that
 // arrive in the meantime form the next entry. Propose is safe for concurrent use.
 type Proposer struct {
-	log     Log
-	term    uint64
-	enqueue time.Duration
-	reads   func() (version uint32, node string)
-	open    func() error // may be nil
+	log            Log
+	term           uint64
+	enqueueTimeout time.Duration
+	maxOpVersion   func() (version uint32, node string)
+	precheck       func() error // may be nil
 
 	mu    sync.Mutex // guards queue, spare and ended
 	queue []proposal
@@ -43,31 +43,31 @@ type Proposer struct {
 }
 
 type proposal struct {
-	op     table.Op
-	answer Answer
+	op       table.Op
+	callback Callback
 }
 
 // NewProposer returns a proposer for term. The caller must call Run. enqueueTimeout limits how long
 // Raft may take to accept an entry. maxOpVersion returns the highest op version that all voters
 // support, and the name of a voter that supports no higher one.
-func NewProposer(log Log, term uint64, enqueue time.Duration, reads func() (uint32, string)) *Proposer {
-	return &Proposer{log: log, term: term, enqueue: enqueue, reads: reads, wake: make(chan struct{}, 1)}
+func NewProposer(log Log, term uint64, enqueueTimeout time.Duration, maxOpVersion func() (uint32, string)) *Proposer {
+	return &Proposer{log: log, term: term, enqueueTimeout: enqueueTimeout, maxOpVersion: maxOpVersion, wake: make(chan struct{}, 1)}
 }
 
 // SetPrecheck sets a function to call just before each entry is submitted, because the leader's
 // window can close while ops are queued (W2). Its error must match leases.ErrUnavailable, and fails
 // all ops in the entry. Call SetPrecheck before Run.
-func (p *Proposer) Gate(open func() error) { p.open = open }
+func (p *Proposer) SetPrecheck(check func() error) { p.precheck = check }
 
 // Propose queues op without blocking. The callback runs on Run's goroutine. After Run has returned,
 // Propose returns leases.ErrUnavailable and never calls it.
-func (p *Proposer) Propose(op table.Op, answer Answer) error {
+func (p *Proposer) Propose(op table.Op, callback Callback) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.ended != nil {
 		return p.ended
 	}
-	p.queue = append(p.queue, proposal{op, answer})
+	p.queue = append(p.queue, proposal{op, callback})
 	select {
 	case p.wake <- struct{}{}:
 	default:
@@ -108,9 +108,9 @@ func (p *Proposer) next() ([]proposal, []byte) {
 	}
 	data := appendEntryHeader(p.buf[:0], p.term)
 	n := 0
-	for n < len(p.queue) && n < MaxOps {
+	for n < len(p.queue) && n < maxOps {
 		longer := table.AppendOp(data, p.queue[n].op)
-		if n > 0 && len(longer) > MaxBytes {
+		if n > 0 && len(longer) > maxBytes {
 			break
 		}
 		data, n = longer, n+1
@@ -130,13 +130,13 @@ func (p *Proposer) reuse(batch []proposal) {
 	clear(batch)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if cap(batch) <= MaxOps {
+	if cap(batch) <= maxOps {
 		p.spare = batch[:0]
 	}
 }
 
 func (p *Proposer) commit(ctx context.Context, batch []proposal, data []byte) {
-	if version, node := p.reads(); !readable(batch, version) {
+	if version, node := p.maxOpVersion(); !supported(batch, version) {
 		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("node %s supports ops only up to version %d; upgrade it first", node, version)})
 		return
 	}
@@ -144,19 +144,19 @@ func (p *Proposer) commit(ctx context.Context, batch []proposal, data []byte) {
 		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)})
 		return
 	}
-	if p.open != nil {
-		if err := p.open(); err != nil {
+	if p.precheck != nil {
+		if err := p.precheck(); err != nil {
 			fail(batch, err)
 			return
 		}
 	}
-	future := p.log.Apply(data, p.enqueue)
+	future := p.log.Apply(data, p.enqueueTimeout)
 	done := make(chan error, 1)
 	go func() { done <- future.Error() }()
 	select {
 	case err := <-done:
 		if err != nil {
-			fail(batch, outcome(err))
+			fail(batch, mapRaftError(err))
 			return
 		}
 	case <-ctx.Done():
@@ -171,12 +171,12 @@ func (p *Proposer) commit(ctx context.Context, batch []proposal, data []byte) {
 		fail(batch, fmt.Errorf("%w: this node could not apply the log entry", leases.ErrUnknownOutcome))
 	default:
 		for i, b := range batch {
-			b.answer(applied.Results[i], nil)
+			b.callback(applied.Results[i], nil)
 		}
 	}
 }
 
-func readable(batch []proposal, version uint32) bool {
+func supported(batch []proposal, version uint32) bool {
 	for _, b := range batch {
 		if b.op.Kind.Version() > version {
 			return false
@@ -187,23 +187,23 @@ func readable(batch []proposal, version uint32) bool {
 
 func fail(batch []proposal, err error) {
 	for _, b := range batch {
-		b.answer(table.Result{}, err)
+		b.callback(table.Result{}, err)
 	}
 }
 
 // mapRaftError classifies a Raft error. Only errors returned before dispatch guarantee that the
 // entry will never be applied.
-func outcome(err error) error {
+func mapRaftError(err error) error {
 	if errors.Is(err, raft.ErrEnqueueTimeout) || errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress) {
 		return &leases.UnavailableError{Reason: err.Error()}
 	}
 	return fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, err)
 }
 
-func (p *Proposer) end(why error) {
+func (p *Proposer) end(cause error) {
 	p.mu.Lock()
 	queue := p.queue
-	p.queue, p.ended = nil, why
+	p.queue, p.ended = nil, cause
 	p.mu.Unlock()
-	fail(queue, why)
+	fail(queue, cause)
 }

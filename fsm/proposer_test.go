@@ -146,8 +146,8 @@ func TestEntriesAreBounded(t *testing.T) {
 		<-answers
 	}
 	for _, e := range log.entries {
-		if n := len(e.Encode()); len(e.Ops) > MaxOps || n > MaxBytes {
-			t.Errorf("an entry has %d ops in %d bytes, want at most %d in %d", len(e.Ops), n, MaxOps, MaxBytes)
+		if n := len(e.Encode()); len(e.Ops) > maxOps || n > maxBytes {
+			t.Errorf("an entry has %d ops in %d bytes, want at most %d in %d", len(e.Ops), n, maxOps, maxBytes)
 		}
 	}
 }
@@ -180,8 +180,8 @@ func TestEntriesOfPartsAreBounded(t *testing.T) {
 		t.Errorf("the import: got %v, %v", a.result.Outcome, a.err)
 	}
 	for _, e := range log.entries {
-		if n := len(e.Encode()); n > MaxBytes {
-			t.Errorf("an entry has %d ops in %d bytes, want at most %d", len(e.Ops), n, MaxBytes)
+		if n := len(e.Encode()); n > maxBytes {
+			t.Errorf("an entry has %d ops in %d bytes, want at most %d", len(e.Ops), n, maxBytes)
 		}
 	}
 }
@@ -193,7 +193,7 @@ func gated(t *testing.T, shut *atomic.Pointer[error], asked *atomic.Int32) (*Pro
 	f.apply(birth())
 	log := &heldLog{fsm: f, term: 1, gate: make(chan error)}
 	p := NewProposer(log, 1, time.Second, readsAll)
-	p.Gate(func() error {
+	p.SetPrecheck(func() error {
 		asked.Add(1)
 		if err := shut.Load(); err != nil {
 			return *err
@@ -222,15 +222,15 @@ func TestNothingIsProposedBehindAShutGate(t *testing.T) {
 	for i := range waiting {
 		propose(t, p, rest, acquire(fmt.Sprintf("waiting-%d", i)))
 	}
-	var why error = &leases.UnavailableError{Reason: "its window has closed"}
-	shut.Store(&why)
+	var cause error = &leases.UnavailableError{Reason: "its window has closed"}
+	shut.Store(&cause)
 	log.gate <- nil
 	if a := <-first; a.err != nil || a.result.Outcome != table.Granted {
 		t.Errorf("%s: got %v, %v, want granted", a.name, a.result.Outcome, a.err)
 	}
 	for range waiting {
-		if a := <-rest; !errors.Is(a.err, leases.ErrUnavailable) || a.err != why {
-			t.Errorf("%s: got %v, want %v", a.name, a.err, why)
+		if a := <-rest; !errors.Is(a.err, leases.ErrUnavailable) || a.err != cause {
+			t.Errorf("%s: got %v, want %v", a.name, a.err, cause)
 		}
 	}
 	if n := asked.Load(); len(log.sizes()) != 1 || n != 2 {

@@ -8,7 +8,7 @@ import (
 
 // progressInterval is the number of unrelated revisions after which a watcher gets an empty batch.
 // This keeps its resume position within the retained history.
-const quiet = RememberedChanges / 10
+const progressInterval = RetainedChanges / 10
 
 // Position returns the table's current position.
 func (f *FSM) Position() leases.Position {
@@ -19,7 +19,7 @@ func (f *FSM) Position() leases.Position {
 
 // WatchStart returns where a watch starts: from, or the current position if from is zero. Any error
 // is a *leases.MissedError.
-func (f *FSM) Begin(from leases.Position) (leases.Position, error) {
+func (f *FSM) WatchStart(from leases.Position) (leases.Position, error) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
 	if from == (leases.Position{}) {
@@ -37,7 +37,7 @@ func (f *FSM) Changes(ctx context.Context, prefix string, from leases.Position) 
 		switch {
 		case err != nil:
 			return leases.Batch{}, err
-		case len(batch.Changes) > 0 || batch.At.Revision-from.Revision >= quiet:
+		case len(batch.Changes) > 0 || batch.At.Revision-from.Revision >= progressInterval:
 			return batch, nil
 		}
 		at = batch.At

@@ -136,7 +136,7 @@ func TestResetEndsWatches(t *testing.T) {
 func TestChangesGoOnAfterABatch(t *testing.T) {
 	f := replica(t)
 	var ops []table.Op
-	for i := range 2*MaxBatch + 100 {
+	for i := range 2*maxBatch + 100 {
 		ops = append(ops, acquire(fmt.Sprintf("a/%04d", i)), acquire(fmt.Sprintf("b/%04d", i)))
 	}
 	commit(f, ops...)
@@ -145,9 +145,9 @@ func TestChangesGoOnAfterABatch(t *testing.T) {
 		prefix string
 		want   []int
 	}{
-		{"a/", []int{MaxBatch, MaxBatch, 100}},
-		{"", []int{MaxBatch, MaxBatch, MaxBatch, MaxBatch, 200}},
-		{"a/0", []int{MaxBatch, 1000 - MaxBatch}},
+		{"a/", []int{maxBatch, maxBatch, 100}},
+		{"", []int{maxBatch, maxBatch, maxBatch, maxBatch, 200}},
+		{"a/0", []int{maxBatch, 1000 - maxBatch}},
 	} {
 		var got []int
 		revision := uint64(0)
@@ -285,10 +285,10 @@ func TestChangesOfQuietNames(t *testing.T) {
 		answer := ask(t, f, "quiet/", at(1, 1))
 		for range 3 {
 			from := f.Position()
-			turns(f, "job", quiet-1)
+			turns(f, "job", progressInterval-1)
 			silent(t, answer)
 			turns(f, "job", 1)
-			want := at(1, from.Revision+quiet)
+			want := at(1, from.Revision+progressInterval)
 			if a := <-answer; a.err != nil || len(a.Changes) != 0 || a.At != want {
 				t.Fatalf("got %+v, %v, want no changes up to %v", a.Batch, a.err, want)
 			}
@@ -304,12 +304,12 @@ func TestBegin(t *testing.T) {
 	for from, want := range map[leases.Position]leases.Position{
 		{}: at(1, 4), at(1, 1): at(1, 1), at(1, 4): at(1, 4), at(1, 9): at(1, 9), at(2, 9): at(2, 9),
 	} {
-		if got, err := f.Begin(from); got != want || err != nil {
+		if got, err := f.WatchStart(from); got != want || err != nil {
 			t.Errorf("from %v: got %v, %v, want %v", from, got, err, want)
 		}
 	}
 	for _, from := range []leases.Position{at(2, 3), at(0, 3)} {
-		if _, err := f.Begin(from); !errors.Is(err, leases.ErrMissed) {
+		if _, err := f.WatchStart(from); !errors.Is(err, leases.ErrMissed) {
 			t.Errorf("from %v: got %v, want %v", from, err, leases.ErrMissed)
 		}
 	}
@@ -318,12 +318,12 @@ func TestBegin(t *testing.T) {
 func TestChangesEndWithTheContext(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := replica(t)
-		why := errors.New("the watcher has gone")
+		cause := errors.New("the watcher has gone")
 		for _, from := range []leases.Position{at(1, 1), at(1, math.MaxUint64), at(9, 9)} {
 			ctx, cancel := context.WithCancelCause(t.Context())
-			time.AfterFunc(time.Hour, func() { cancel(why) })
-			if b, err := f.Changes(ctx, "", from); !errors.Is(err, why) || len(b.Changes) != 0 {
-				t.Errorf("since %v: got %+v, %v, want %v", from, b, err, why)
+			time.AfterFunc(time.Hour, func() { cancel(cause) })
+			if b, err := f.Changes(ctx, "", from); !errors.Is(err, cause) || len(b.Changes) != 0 {
+				t.Errorf("since %v: got %+v, %v, want %v", from, b, err, cause)
 			}
 		}
 	})

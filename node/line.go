@@ -368,7 +368,7 @@ func (t *tenure) submit(q *line, c *claim) {
 }
 
 // ask proposes a claim's op. It is called with mu held.
-func (t *tenure) ask(op table.Op, answer fsm.Answer) {
+func (t *tenure) ask(op table.Op, answer fsm.Callback) {
 	t.claims++
 	t.ttls.add(op.TTL)
 	ttl := op.TTL // the closure would keep all of op

@@ -55,7 +55,7 @@ var _ replicator = (*raftReplicator)(nil)
 func newRaftTenure(c tenureConfig, r raftConfig) *tenure {
 	raft := &raftReplicator{raftConfig: r}
 	if r.window != nil && c.rules.On(rules.WindowPropose) {
-		r.proposer.Gate(r.window)
+		r.proposer.SetPrecheck(r.window)
 	}
 	raft.tenure = &tenure{tenureConfig: c, replicator: raft}
 	return raft.tenure
@@ -94,7 +94,7 @@ func (r *raftReplicator) over() error {
 	return &leases.UnavailableError{Reason: fmt.Sprintf("%s no longer leads term %d", r.tenure.node, r.tenure.term)}
 }
 
-func (r *raftReplicator) propose(op table.Op, answer fsm.Answer) error {
+func (r *raftReplicator) propose(op table.Op, answer fsm.Callback) error {
 	r.fsm.View(func(table *table.Table) { op.Epoch = table.Epoch() })
 	kind := op.Kind // the closure would keep all of op
 	return r.proposer.Propose(op, func(result table.Result, err error) {

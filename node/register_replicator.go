@@ -51,7 +51,7 @@ func (r *registerReplicator) over() error {
 	return &leases.UnavailableError{Reason: fmt.Sprintf("%s no longer serves by the arbiter's registers in epoch %d", r.tenure.node, r.regime.Epoch)}
 }
 
-func (r *registerReplicator) propose(op table.Op, answer fsm.Answer) error {
+func (r *registerReplicator) propose(op table.Op, answer fsm.Callback) error {
 	return r.replicator.Propose(op, func(result table.Result, err error) {
 		r.stale(err)
 		r.tenure.mu.Lock()

@@ -30,7 +30,7 @@ type replicator interface {
 	// propose carries out op, under the present epoch. answer is called once, later, in
 	// the order in which the ops of one name were carried out, and with mu held. An
 	// error says that op was not taken. It is called with mu held.
-	propose(op table.Op, answer fsm.Answer) error
+	propose(op table.Op, answer fsm.Callback) error
 
 	// find returns the lease of a name, as far as is known; nil: it is free.
 	find(name string) *leases.Lease

@@ -96,7 +96,7 @@ func (t *tenure) over() error { return t.replicator.over() }
 
 // propose has op carried out, and anew where a new epoch came in between. It and
 // answer are called with mu held.
-func (t *tenure) propose(op table.Op, answer fsm.Answer) {
+func (t *tenure) propose(op table.Op, answer fsm.Callback) {
 	err := t.serves()
 	if err == nil {
 		err = t.replicator.propose(op, func(r table.Result, err error) {
@@ -118,7 +118,7 @@ func (t *tenure) propose(op table.Op, answer fsm.Answer) {
 }
 
 // proposeAnew proposes an op of an epoch that has ended. It is called with mu held.
-func (t *tenure) proposeAnew(op table.Op, answer fsm.Answer) {
+func (t *tenure) proposeAnew(op table.Op, answer fsm.Callback) {
 	switch {
 	case op.Kind == table.KindAcquire && t.gone.has(drawn{op.Session, op.Attempt}, t.clock):
 		// Its Withdraw may have been carried out already, under the new epoch.
@@ -141,7 +141,7 @@ func (t *tenure) decide(ctx context.Context, op table.Op) (table.Result, error) 
 
 // awaited returns what takes the answer to one op, and what waits for it until
 // ctx ends.
-func awaited() (answer fsm.Answer, wait func(context.Context) (table.Result, error)) {
+func awaited() (answer fsm.Callback, wait func(context.Context) (table.Result, error)) {
 	type outcome struct {
 		result table.Result
 		err    error

@@ -32,7 +32,7 @@ func (t *tenure) transfer(ctx context.Context, session leases.ID, h leases.Ref, 
 
 // bequeath proposes the transfer, if anybody waits under that attempt. The heir
 // leaves its place for as long as that takes; answer is called with mu held.
-func (t *tenure) bequeath(session leases.ID, h leases.Ref, to leases.ID, answer fsm.Answer) bool {
+func (t *tenure) bequeath(session leases.ID, h leases.Ref, to leases.ID, answer fsm.Callback) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	q, l := t.lines[h.Name], t.find(h.Name)

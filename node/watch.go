@@ -33,7 +33,7 @@ func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, o
 	default:
 		return fmt.Errorf("%w: %s hears no leader", leases.ErrNoQuorum, n.cfg.Name)
 	}
-	at, err := n.fsm.Begin(from)
+	at, err := n.fsm.WatchStart(from)
 	if err != nil {
 		n.metrics.missed(err)
 		return err

@@ -18,7 +18,7 @@ import (
 )
 
 // requestTimeout limits each request, so that leaderelection can log the failure and retry.
-const patience = 5 * time.Second
+const requestTimeout = 5 * time.Second
 
 // stoppedLeading is the event that leaderelection records before it calls OnStoppedLeading. It is
 // the only way to distinguish the end of a term from a failed renewal.
@@ -30,16 +30,16 @@ type Lock struct {
 	client         *client.Client
 	name, identity string
 	events         resourcelock.EventRecorder // may be nil
-	about          runtime.Object
+	object         runtime.Object
 	clock          clock.Clock // must match the client's clock
 
 	mu          sync.Mutex    // guards the fields below
 	term        *term         // nil unless leading
-	newest      *client.Lease // nil before the first term
-	lingering   *client.Lease // the previous term's lease, which may still need a release
+	latest      *client.Lease // nil before the first term
+	previous    *client.Lease // the previous term's lease, which may still need a release
 	transitions int           // highest LeaderTransitions seen
 	loss        context.Context
-	lose        context.CancelCauseFunc // cancels loss when the current or next term's lease ends
+	cancelLoss  context.CancelCauseFunc // cancels loss when the current or next term's lease ends
 }
 
 var _ resourcelock.Interface = (*Lock)(nil)
@@ -53,30 +53,30 @@ type Option func(*Lock)
 func Identity(id string) Option { return func(l *Lock) { l.identity = id } }
 
 // Events records leadership changes with r as events on object, such as the candidate's pod.
-func Events(r resourcelock.EventRecorder, about runtime.Object) Option {
-	return func(l *Lock) { l.events, l.about = r, about }
+func Events(r resourcelock.EventRecorder, object runtime.Object) Option {
+	return func(l *Lock) { l.events, l.object = r, object }
 }
 
 // New returns one candidate's lock on the named lease. The client must use the default clock, and
 // the caller must close it after the election. New returns leases.ErrInvalid for an invalid name or
 // identity.
 func New(c *client.Client, name string, opts ...Option) (*Lock, error) {
-	l := &Lock{client: c, name: name, identity: anyIdentity(), clock: clock.System()}
+	l := &Lock{client: c, name: name, identity: defaultIdentity(), clock: clock.System()}
 	for _, opt := range opts {
 		opt(l)
 	}
 	if l.identity == "" {
 		return nil, &leases.InvalidError{Field: "identity", Value: "", Want: fmt.Sprintf("1 to %d bytes of printable UTF-8", leases.MaxLabel)}
 	}
-	claim := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: client.DefaultTTL, Owner: leases.Owner{Label: l.identity}}
-	if err := claim.Validate(); err != nil {
+	req := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: client.DefaultTTL, Owner: leases.Owner{Label: l.identity}}
+	if err := req.Validate(); err != nil {
 		return nil, err
 	}
-	l.loss, l.lose = context.WithCancelCause(context.Background())
+	l.loss, l.cancelLoss = context.WithCancelCause(context.Background())
 	return l, nil
 }
 
-func anyIdentity() string {
+func defaultIdentity() string {
 	host, _ := os.Hostname() // optional: the ID alone is unique
 	return fmt.Sprintf("%s_%v", host, leases.NewID())
 }
@@ -90,7 +90,7 @@ func (l *Lock) Get(ctx context.Context) (*resourcelock.LeaderElectionRecord, []b
 		}
 		return encode(t.record)
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	s, err := l.client.Get(ctx, l.name)
 	if err != nil {
@@ -136,7 +136,7 @@ func (l *Lock) RecordEvent(event string) {
 		l.stop()
 	}
 	if l.events != nil {
-		l.events.Eventf(l.about, corev1.EventTypeNormal, "LeaderElection", "%s %s", l.identity, event)
+		l.events.Eventf(l.object, corev1.EventTypeNormal, "LeaderElection", "%s %s", l.identity, event)
 	}
 }
 
@@ -151,10 +151,10 @@ func (l *Lock) Describe() string { return "coordd/" + l.name }
 func (l *Lock) Token() tokens.Token {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.newest == nil {
+	if l.latest == nil {
 		return 0
 	}
-	return l.newest.Token()
+	return l.latest.Token()
 }
 
 // Context returns the latest lease's context (see client.Lease.Context). It usually ends before
@@ -163,12 +163,12 @@ func (l *Lock) Token() tokens.Token {
 func (l *Lock) Context() context.Context {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.newest == nil {
+	if l.latest == nil {
 		ctx, cancel := context.WithCancelCause(context.Background())
 		cancel(&leases.NotHeldError{Name: l.name})
 		return ctx
 	}
-	return l.newest.Context()
+	return l.latest.Context()
 }
 
 // Bind returns a context for one call of leaderelection's Run. It is canceled as soon as the lease

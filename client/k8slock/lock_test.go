@@ -64,7 +64,7 @@ func (k *candidate) sees() (*resourcelock.LeaderElectionRecord, []byte) {
 }
 
 // left is how long the candidate's newest lease lasts.
-func (k *candidate) left() time.Duration { return k.newest.Deadline().Sub(k.clock.Now()) }
+func (k *candidate) left() time.Duration { return k.latest.Deadline().Sub(k.clock.Now()) }
 
 // isFree reports whether a name is.
 func (c *cluster) isFree(name string) bool {
@@ -172,8 +172,8 @@ func TestGetWithoutAnswer(t *testing.T) {
 		if _, _, err := a.Get(t.Context()); err == nil || apierrors.IsNotFound(err) {
 			t.Errorf("got %v, want an error that does not say it is free", err)
 		}
-		if took := time.Since(began); took != patience {
-			t.Errorf("it took %v, want %v", took, patience)
+		if took := time.Since(began); took != requestTimeout {
+			t.Errorf("it took %v, want %v", took, requestTimeout)
 		}
 		if err := a.Create(t.Context(), a.write(0)); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("create: got %v, want the deadline", err)
@@ -277,7 +277,7 @@ func TestUpdateWithoutAnswer(t *testing.T) {
 			t.Fatal("the lease has ended, so the test shows nothing")
 		}
 		a.site.set(false)
-		if err := a.update(resourcelock.LeaderElectionRecord{}); !errors.Is(err, errUnwarned) || c.isFree("x") {
+		if err := a.update(resourcelock.LeaderElectionRecord{}); !errors.Is(err, errUnsafeRelease) || c.isFree("x") {
 			t.Errorf("it is given back: %v", err)
 		}
 		a.RecordEvent(stoppedLeading)
@@ -309,13 +309,13 @@ var loses = map[string]func(*cluster, *candidate){
 
 // A lease that was lost is not taken anew as if nothing had happened.
 func TestUpdateAfterALoss(t *testing.T) {
-	for how, lose := range loses {
+	for how, cancelLoss := range loses {
 		t.Run(how, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.candidate(t, "a")
 				a.lead(0)
 				before := a.Token()
-				lose(c, a)
+				cancelLoss(c, a)
 				time.Sleep(2 * leaseDuration)
 				synctest.Wait()
 				if !c.isFree("x") || a.Context().Err() == nil {
@@ -479,7 +479,7 @@ func TestEachTermHasATokenOfItsOwn(t *testing.T) {
 }
 
 func TestBind(t *testing.T) {
-	for how, lose := range loses {
+	for how, cancelLoss := range loses {
 		t.Run(how, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.candidate(t, "a")
@@ -495,7 +495,7 @@ func TestBind(t *testing.T) {
 						t.Errorf("it ended %v after the deadline", -a.left())
 					}
 				})
-				lose(c, a)
+				cancelLoss(c, a)
 				synctest.Wait()
 				if cause, want := context.Cause(ctx), context.Cause(a.Context()); want == nil || !errors.Is(cause, want) {
 					t.Errorf("it has ended with %v, want the lease's %v", cause, want)
@@ -533,8 +533,8 @@ func TestBindEndsWithItsContext(t *testing.T) {
 // recorder is an EventRecorder.
 type recorder struct{ events []string }
 
-func (r *recorder) Eventf(about runtime.Object, kind, reason, format string, args ...any) {
-	pod, _ := about.(*corev1.Pod)
+func (r *recorder) Eventf(object runtime.Object, kind, reason, format string, args ...any) {
+	pod, _ := object.(*corev1.Pod)
 	r.events = append(r.events, fmt.Sprintf("%s %s %s: "+format, append([]any{pod.Name, kind, reason}, args...)...))
 }
 

@@ -15,13 +15,13 @@ import (
 )
 
 // noWait is a canceled context. It makes Release return without waiting for the response.
-var over = func() context.Context {
+var noWait = func() context.Context {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	return ctx
 }()
 
-var errUnwarned = errors.New("not releasing the lease: renewal timed out and the leader may still be working; it will expire")
+var errUnsafeRelease = errors.New("not releasing the lease: renewal timed out and the leader may still be working; it will expire")
 
 // term is one period of leadership, from the grant until leaderelection reports that it has stopped
 // leading. The lease is never reacquired within a term. Only leaderelection's goroutine uses it.
@@ -55,9 +55,9 @@ func (c conflict) Unwrap() error { return c.held }
 
 // acquire tries to start a term.
 func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord) error {
-	limited, cancel := context.WithTimeout(ctx, patience)
+	limited, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	if err := l.yield(limited); err != nil {
+	if err := l.releasePrevious(limited); err != nil {
 		return err
 	}
 	lease, err := l.client.TryAcquire(limited, l.name, client.WithTTL(ttl(r)), client.WithLabel(l.identity), client.WithAttributes(attributesOf(r)))
@@ -68,8 +68,8 @@ func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord)
 		return err
 	}
 	t := &term{lease: lease, record: r}
-	if err := l.outlast(ctx, t); err != nil {
-		_ = lease.Release(over) // safe, because the term never started
+	if err := l.awaitRenewal(ctx, t); err != nil {
+		_ = lease.Release(noWait) // safe, because the term never started
 		return err
 	}
 	l.begin(t)
@@ -79,15 +79,15 @@ func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord)
 func (l *Lock) begin(t *term) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.term, l.newest = t, t.lease
+	l.term, l.latest = t, t.lease
 	l.transitions = max(l.transitions, t.record.LeaderTransitions)
-	lose := l.lose
-	context.AfterFunc(t.lease.Context(), func() { lose(context.Cause(t.lease.Context())) })
+	cancelLoss := l.cancelLoss
+	context.AfterFunc(t.lease.Context(), func() { cancelLoss(context.Cause(t.lease.Context())) })
 }
 
 // renew succeeds if leaderelection may keep leading.
 func (l *Lock) renew(ctx context.Context, t *term, r resourcelock.LeaderElectionRecord) error {
-	if err := l.outlast(ctx, t); err != nil {
+	if err := l.awaitRenewal(ctx, t); err != nil {
 		t.failed = t.failed || errors.Is(ctx.Err(), context.DeadlineExceeded)
 		return err
 	}
@@ -98,10 +98,10 @@ func (l *Lock) renew(ctx context.Context, t *term, r resourcelock.LeaderElection
 // awaitRenewal waits until the lease has at least RetryPeriod plus RenewDeadline left, which is how
 // long leaderelection can lead without another renewal. The lock knows neither setting. But ctx's
 // timeout is RenewDeadline and RetryPeriod is shorter, so twice the timeout is enough.
-func (l *Lock) outlast(ctx context.Context, t *term) error {
-	enough := t.ttl() / 10 * 9
+func (l *Lock) awaitRenewal(ctx context.Context, t *term) error {
+	required := t.ttl() / 10 * 9
 	if end, ok := ctx.Deadline(); ok {
-		enough = min(enough, 2*time.Until(end))
+		required = min(required, 2*time.Until(end))
 	}
 	for {
 		switch err := t.err(); {
@@ -109,7 +109,7 @@ func (l *Lock) outlast(ctx context.Context, t *term) error {
 			return err
 		case ctx.Err() != nil: // leaderelection calls Update again after a timeout
 			return fmt.Errorf("lease %q (token %v) was not renewed in time: %w", l.name, t.lease.Token(), context.Cause(ctx))
-		case t.lease.Deadline().Sub(l.clock.Now()) >= enough:
+		case t.lease.Deadline().Sub(l.clock.Now()) >= required:
 			return nil
 		}
 		select {
@@ -127,7 +127,7 @@ func (t *term) release(ctx context.Context) error {
 	case t == nil:
 		return nil
 	case t.failed:
-		return errUnwarned
+		return errUnsafeRelease
 	}
 	return t.lease.Release(ctx)
 }
@@ -141,23 +141,23 @@ func (l *Lock) stop() {
 		return
 	}
 	lease := l.term.lease
-	l.term, l.lingering = nil, lease
-	l.loss, l.lose = context.WithCancelCause(context.Background())
-	timer := clock.AfterFunc(l.clock, lease.Deadline(), func() { _ = lease.Release(over) })
+	l.term, l.previous = nil, lease
+	l.loss, l.cancelLoss = context.WithCancelCause(context.Background())
+	timer := clock.AfterFunc(l.clock, lease.Deadline(), func() { _ = lease.Release(noWait) })
 	if lease.Err() == nil {
 		context.AfterFunc(lease.Context(), func() {
 			timer.Stop()
-			_ = lease.Release(over)
+			_ = lease.Release(noWait)
 		})
 	}
 }
 
 // releasePrevious releases the previous term's lease, because each term needs a new token. It fails
 // once if an operator broke that lease, which gives other candidates a chance to acquire it.
-func (l *Lock) yield(ctx context.Context) error {
+func (l *Lock) releasePrevious(ctx context.Context) error {
 	l.mu.Lock()
-	lease := l.lingering
-	l.lingering = nil
+	lease := l.previous
+	l.previous = nil
 	l.mu.Unlock()
 	if lease == nil {
 		return nil

@@ -22,20 +22,20 @@ const (
 	Waiting    Stage = iota // not granted yet
 	Confirming              // granted, but not valid until a renewal succeeds
 	Held                    // valid until the deadline
-	Over                    // only the final release or withdrawal may still be sent
+	Ended                   // only the final release or withdrawal may still be sent
 )
 
 // Action is what the caller must do after an event.
-type Verdict uint8
+type Action uint8
 
 // The actions.
 const (
-	Ignore      Verdict = iota // do nothing
-	Send                       // send the acquire request or renewal now
-	SendReclaim                // send a reclaim now
-	Believe                    // the lease is valid until a new deadline
-	End                        // the lease has ended; see Err
-	Settle                     // the lease ended earlier and no longer needs a release
+	Ignore      Action = iota // do nothing
+	Send                      // send the acquire request or renewal now
+	SendReclaim               // send a reclaim now
+	Extend                    // the lease is valid until a new deadline
+	End                       // the lease has ended; see Err
+	Settle                    // the lease ended earlier and no longer needs a release
 )
 
 // Holder tracks one attempt and the resulting lease. All instants are from the client's clock.
@@ -46,15 +46,15 @@ type Holder struct {
 	ttl   time.Duration
 	rules rules.Set
 
-	stage    Stage
-	sent     bool
-	since    clock.Instant // when the first acquire request was sent
-	token    tokens.Token  // zero until granted
-	epoch    uint32        // highest epoch that required a reclaim
-	deadline clock.Instant // first instant at which the lease is invalid
-	trouble  error         // last transient renewal error
-	why      error         // why it ended
-	owed     bool
+	stage        Stage
+	sent         bool
+	sentAt       clock.Instant // when the first acquire request was sent
+	token        tokens.Token  // zero until granted
+	epoch        uint32        // highest epoch that required a reclaim
+	deadline     clock.Instant // first instant at which the lease is invalid
+	renewErr     error         // last transient renewal error
+	err          error         // why it ended
+	needsRelease bool
 }
 
 // New returns a Holder in the Waiting stage.
@@ -69,29 +69,29 @@ func (h *Holder) Stage() Stage { return h.stage }
 func (h *Holder) Token() tokens.Token { return h.token }
 
 // Ref returns the lease's name and token.
-func (h *Holder) Held() leases.Ref { return leases.Ref{Name: h.name, Token: h.token} }
+func (h *Holder) Ref() leases.Ref { return leases.Ref{Name: h.name, Token: h.token} }
 
 // SentAt returns when the first acquire request was sent, or zero.
-func (h *Holder) Since() clock.Instant { return h.since }
+func (h *Holder) SentAt() clock.Instant { return h.sentAt }
 
 // Deadline returns the first instant at which the lease is invalid, or zero if it was never held.
 func (h *Holder) Deadline() clock.Instant { return h.deadline }
 
 // Err returns why the attempt or lease ended, or nil.
-func (h *Holder) Why() error { return h.why }
+func (h *Holder) Err() error { return h.err }
 
 // NeedsRelease reports whether the lease has ended locally but may still be reserved in the
 // cluster.
-func (h *Holder) Owed() bool { return h.owed }
+func (h *Holder) NeedsRelease() bool { return h.needsRelease }
 
 // Attempted records that an acquire request is about to be sent. The TTL counts from the first
 // request, because a retry returns the same token without extending the lease (S40).
-func (h *Holder) Attempted(now clock.Instant) Verdict {
+func (h *Holder) Attempted(now clock.Instant) Action {
 	if h.stage != Waiting {
 		return Ignore
 	}
 	if !h.sent || !h.rules.On(rules.FirstSend) {
-		h.sent, h.since = true, now
+		h.sent, h.sentAt = true, now
 	}
 	return Send
 }
@@ -99,23 +99,23 @@ func (h *Holder) Attempted(now clock.Instant) Verdict {
 // Granted handles a grant. A grant from the queue may have an initial deadline shorter than its
 // TTL, so a renewal must confirm it first (S45). The same applies if half the TTL has already
 // passed.
-func (h *Holder) Granted(g leases.Grant, now clock.Instant) Verdict {
+func (h *Holder) Granted(g leases.Grant, now clock.Instant) Action {
 	if h.stage != Waiting {
 		return Ignore
 	}
 	h.token = g.Token
-	deadline := h.since.Add(leases.SubDrift(h.ttl))
+	deadline := h.sentAt.Add(leases.SubDrift(h.ttl))
 	if g.Waited && h.rules.On(rules.Confirm) || deadline.Sub(now) < h.ttl/2 {
 		h.stage = Confirming
 		return Send
 	}
 	h.stage, h.deadline = Held, deadline
-	return Believe
+	return Extend
 }
 
 // Renew returns Send if a renewal may be sent now.
-func (h *Holder) Renew(now clock.Instant) Verdict {
-	if v := h.Lapse(now); v != Ignore {
+func (h *Holder) Renew(now clock.Instant) Action {
+	if v := h.CheckExpiry(now); v != Ignore {
 		return v
 	}
 	if h.stage != Confirming && h.stage != Held {
@@ -125,16 +125,16 @@ func (h *Holder) Renew(now clock.Instant) Verdict {
 }
 
 // Renewed handles a successful renewal or reclaim. sent is when the request was sent.
-func (h *Holder) Renewed(sent, now clock.Instant) Verdict {
+func (h *Holder) Renewed(sent, now clock.Instant) Action {
 	deadline := sent.Add(leases.SubDrift(h.ttl))
 	if h.revives(deadline, now) {
-		h.stage, h.deadline, h.why = Held, deadline, nil
-		return Believe
+		h.stage, h.deadline, h.err = Held, deadline, nil
+		return Extend
 	}
 	if v := h.Renew(now); v != Send {
 		return v // a late response must not revive an ended lease (S13, S47)
 	}
-	h.trouble = nil
+	h.renewErr = nil
 	switch {
 	case h.stage == Confirming && !now.Before(deadline):
 		return Send // the response took longer than the TTL
@@ -142,20 +142,20 @@ func (h *Holder) Renewed(sent, now clock.Instant) Verdict {
 		return Ignore
 	}
 	h.stage, h.deadline = Held, deadline
-	return Believe
+	return Extend
 }
 
 // revives reports whether a response restores an expired lease. That happens only when a test
 // disables the rule.
 func (h *Holder) revives(deadline, now clock.Instant) bool {
 	return !h.rules.On(rules.LateResponse) && h.deadline != 0 && !now.Before(h.deadline) && now.Before(deadline) &&
-		(h.stage == Held || errors.Is(h.why, leases.ErrExpired))
+		(h.stage == Held || errors.Is(h.err, leases.ErrExpired))
 }
 
 // Reclaim handles a response that reports a takeover in epoch. It returns SendReclaim only if the
 // lease is valid. An unconfirmed grant ends instead, because the name may since have been granted
 // to another client that also reclaims it (S46). Responses from outdated epochs are ignored.
-func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Verdict {
+func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Action {
 	if v := h.Renew(now); v != Send {
 		return v
 	}
@@ -163,84 +163,84 @@ func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Verdict {
 		return Ignore
 	}
 	h.epoch = epoch
-	if h.stage == Held || !h.rules.On(rules.ReclaimValid) && now.Before(h.since.Add(leases.SubDrift(h.ttl))) {
+	if h.stage == Held || !h.rules.On(rules.ReclaimValid) && now.Before(h.sentAt.Add(leases.SubDrift(h.ttl))) {
 		return SendReclaim
 	}
-	h.stage, h.owed = Over, true // a handover may still carry the grant over
-	h.why = fmt.Errorf("%w: %q (token %v) was not confirmed before the takeover in epoch %d", leases.ErrLost, h.name, h.token, epoch)
+	h.stage, h.needsRelease = Ended, true // a handover may still carry the grant over
+	h.err = fmt.Errorf("%w: %q (token %v) was not confirmed before the takeover in epoch %d", leases.ErrLost, h.name, h.token, epoch)
 	return End
 }
 
 // Rejected handles a definite response that the lease is not held. A broken lease ends locally but
 // still needs a release.
-func (h *Holder) Refused(err error, now clock.Instant) Verdict {
+func (h *Holder) Rejected(err error, now clock.Instant) Action {
 	if v := h.Renew(now); v != Send {
 		return v
 	}
-	h.stage, h.why = Over, fmt.Errorf("%w: %w", leases.ErrLost, err)
-	var gone *leases.NotHeldError
-	h.owed = errors.As(err, &gone) && gone.Reason == leases.ReasonBroken
+	h.stage, h.err = Ended, fmt.Errorf("%w: %w", leases.ErrLost, err)
+	var notHeld *leases.NotHeldError
+	h.needsRelease = errors.As(err, &notHeld) && notHeld.Reason == leases.ReasonBroken
 	return End
 }
 
 // Gone handles a notification that the cluster has freed the lease.
-func (h *Holder) Gone(err error, now clock.Instant) Verdict {
-	v := h.Refused(err, now)
+func (h *Holder) Gone(err error, now clock.Instant) Action {
+	v := h.Rejected(err, now)
 	if v == Ignore {
-		return h.forgive()
+		return h.settle()
 	}
-	h.owed = false
+	h.needsRelease = false
 	return v
 }
 
 // settle records that no release is needed.
-func (h *Holder) forgive() Verdict {
-	if !h.owed {
+func (h *Holder) settle() Action {
+	if !h.needsRelease {
 		return Ignore
 	}
-	h.owed = false
+	h.needsRelease = false
 	return Settle
 }
 
 // RenewFailed records a transient renewal or reclaim error. It never ends the lease.
-func (h *Holder) Unanswered(err error) { h.trouble = err }
+func (h *Holder) RenewFailed(err error) { h.renewErr = err }
 
 // CheckExpiry ends the lease if its deadline has passed.
-func (h *Holder) Lapse(now clock.Instant) Verdict {
+func (h *Holder) CheckExpiry(now clock.Instant) Action {
 	switch {
 	case h.deadline == 0 || now.Before(h.deadline):
 		return Ignore
 	case h.stage != Held:
-		return h.forgive()
+		return h.settle()
 	}
-	h.stage = Over
-	h.why = fmt.Errorf("%w: %q (token %v) was not renewed in time", leases.ErrExpired, h.name, h.token)
-	if h.trouble != nil {
-		h.why = fmt.Errorf("%w: %w", h.why, h.trouble)
+	h.stage = Ended
+	h.err = fmt.Errorf("%w: %q (token %v) was not renewed in time", leases.ErrExpired, h.name, h.token)
+	if h.renewErr != nil {
+		h.err = fmt.Errorf("%w: %w", h.err, h.renewErr)
 	}
 	return End
 }
 
 // Withdraw ends the attempt before a withdrawal is sent. It returns false and changes nothing if
 // the lease is already held.
-func (h *Holder) Withdraw(why error) bool {
+func (h *Holder) Withdraw(cause error) bool {
 	if h.stage == Held {
 		return false
 	}
-	if h.stage != Over && h.rules.On(rules.AttemptFinal) {
-		h.stage, h.why = Over, why
+	if h.stage != Ended && h.rules.On(rules.AttemptFinal) {
+		h.stage, h.err = Ended, cause
 	}
-	h.owed = false
+	h.needsRelease = false
 	return true
 }
 
 // Release ends the lease before a release or transfer is sent (S47, S48). It returns false if there
 // is nothing to release; Err then gives the reason.
 func (h *Holder) Release(now clock.Instant) bool {
-	h.Lapse(now)
+	h.CheckExpiry(now)
 	switch {
-	case h.stage == Over:
-		return h.forgive() == Settle
+	case h.stage == Ended:
+		return h.settle() == Settle
 	case h.rules.On(rules.AttemptFinal):
 		h.Released()
 	}
@@ -248,19 +248,19 @@ func (h *Holder) Release(now clock.Instant) bool {
 }
 
 // Released ends the lease with leases.ErrReleased.
-func (h *Holder) Released() Verdict {
-	if h.stage == Over {
+func (h *Holder) Released() Action {
+	if h.stage == Ended {
 		return Ignore
 	}
-	h.stage, h.why = Over, leases.ErrReleased
+	h.stage, h.err = Ended, leases.ErrReleased
 	return End
 }
 
 // Abandon ends the attempt or lease without notifying the cluster.
-func (h *Holder) Abandon(why error) Verdict {
-	if h.stage == Over {
-		return h.forgive()
+func (h *Holder) Abandon(cause error) Action {
+	if h.stage == Ended {
+		return h.settle()
 	}
-	h.stage, h.why = Over, why
+	h.stage, h.err = Ended, cause
 	return End
 }

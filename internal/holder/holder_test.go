@@ -32,53 +32,53 @@ func newHolder(r rules.Set) *Holder {
 // A step is one event and what must come of it.
 type step struct {
 	what  string
-	do    func(h *Holder) Verdict
-	want  Verdict
+	do    func(h *Holder) Action
+	want  Action
 	stage Stage
 	until clock.Instant // the deadline, where the lease is held
 }
 
-func sent(at clock.Instant) func(*Holder) Verdict {
-	return func(h *Holder) Verdict { return h.Attempted(at) }
+func sent(at clock.Instant) func(*Holder) Action {
+	return func(h *Holder) Action { return h.Attempted(at) }
 }
 
-func granted(waited bool, at clock.Instant) func(*Holder) Verdict {
-	return func(h *Holder) Verdict { return h.Granted(leases.Grant{Token: 7, Waited: waited}, at) }
+func granted(waited bool, at clock.Instant) func(*Holder) Action {
+	return func(h *Holder) Action { return h.Granted(leases.Grant{Token: 7, Waited: waited}, at) }
 }
 
-func renewed(sent, at clock.Instant) func(*Holder) Verdict {
-	return func(h *Holder) Verdict { return h.Renewed(sent, at) }
+func renewed(sent, at clock.Instant) func(*Holder) Action {
+	return func(h *Holder) Action { return h.Renewed(sent, at) }
 }
 
-func reclaimed(epoch uint32, at clock.Instant) func(*Holder) Verdict {
-	return func(h *Holder) Verdict { return h.Reclaim(epoch, at) }
+func reclaimed(epoch uint32, at clock.Instant) func(*Holder) Action {
+	return func(h *Holder) Action { return h.Reclaim(epoch, at) }
 }
 
-func refused(at clock.Instant) func(*Holder) Verdict {
-	return func(h *Holder) Verdict { return h.Refused(errRefused, at) }
+func refused(at clock.Instant) func(*Holder) Action {
+	return func(h *Holder) Action { return h.Rejected(errRefused, at) }
 }
 
-func broken(at clock.Instant) func(*Holder) Verdict {
-	return func(h *Holder) Verdict { return h.Refused(errBroken, at) }
+func broken(at clock.Instant) func(*Holder) Action {
+	return func(h *Holder) Action { return h.Rejected(errBroken, at) }
 }
 
-func gone(at clock.Instant) func(*Holder) Verdict {
-	return func(h *Holder) Verdict { return h.Gone(errBroken, at) }
+func gone(at clock.Instant) func(*Holder) Action {
+	return func(h *Holder) Action { return h.Gone(errBroken, at) }
 }
 
-func lapsed(at clock.Instant) func(*Holder) Verdict {
-	return func(h *Holder) Verdict { return h.Lapse(at) }
+func lapsed(at clock.Instant) func(*Holder) Action {
+	return func(h *Holder) Action { return h.CheckExpiry(at) }
 }
 
-func withdrawn(h *Holder) Verdict {
+func withdrawn(h *Holder) Action {
 	if h.Withdraw(errWithdrawn) {
 		return End
 	}
 	return Ignore
 }
 
-func released(at clock.Instant) func(*Holder) Verdict {
-	return func(h *Holder) Verdict {
+func released(at clock.Instant) func(*Holder) Action {
+	return func(h *Holder) Action {
 		if h.Release(at) {
 			return End
 		}
@@ -96,164 +96,164 @@ func TestHolder(t *testing.T) {
 	}{
 		{name: "a grant counts from before its sending", steps: []step{
 			{"sent", sent(1 * s), Send, Waiting, 0},
-			{"granted", granted(false, 3*s), Believe, Held, 10*s + 9*s/10},
+			{"granted", granted(false, 3*s), Extend, Held, 10*s + 9*s/10},
 		}},
 		{name: "a grant counts from the first sending (S40)", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"sent again", sent(3 * s), Send, Waiting, 0},
-			{"granted", granted(false, 4*s), Believe, Held, 9*s + 9*s/10},
+			{"granted", granted(false, 4*s), Extend, Held, 9*s + 9*s/10},
 		}},
 		{name: "without that rule it counts from the last", rules: rules.Without(rules.FirstSend), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"sent again", sent(3 * s), Send, Waiting, 0},
-			{"granted", granted(false, 4*s), Believe, Held, 12*s + 9*s/10},
+			{"granted", granted(false, 4*s), Extend, Held, 12*s + 9*s/10},
 		}},
 		{name: "with less than half of its time left it is confirmed first", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(false, 5*s), Send, Confirming, 0},
-			{"confirmed", renewed(5*s, 6*s), Believe, Held, 14*s + 9*s/10},
+			{"confirmed", renewed(5*s, 6*s), Extend, Held, 14*s + 9*s/10},
 		}},
 		{name: "a grant that waited is confirmed first (S45)", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
-			{"confirmed", renewed(1*s, 2*s), Believe, Held, 10*s + 9*s/10},
+			{"confirmed", renewed(1*s, 2*s), Extend, Held, 10*s + 9*s/10},
 		}},
 		{name: "without that rule it is not", rules: rules.Without(rules.Confirm), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(true, 1*s), Believe, Held, 9*s + 9*s/10},
+			{"granted", granted(true, 1*s), Extend, Held, 9*s + 9*s/10},
 		}},
 		{name: "a confirmation that comes too late confirms nothing", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
 			{"late", renewed(1*s, 12*s), Send, Confirming, 0},
-			{"in time", renewed(12*s, 13*s), Believe, Held, 21*s + 9*s/10},
+			{"in time", renewed(12*s, 13*s), Extend, Held, 21*s + 9*s/10},
 		}},
 		{name: "a confirmation refused ends the attempt", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
-			{"refused", refused(2 * s), End, Over, 0},
-			{"granted by a copy", granted(false, 3*s), Ignore, Over, 0},
+			{"refused", refused(2 * s), End, Ended, 0},
+			{"granted by a copy", granted(false, 3*s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrLost, leases.ErrNotHeld}},
 		{name: "renewals move the deadline, and never back", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"renewed", renewed(3*s, 4*s), Believe, Held, 12*s + 9*s/10},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"renewed", renewed(3*s, 4*s), Extend, Held, 12*s + 9*s/10},
 			{"an older one", renewed(2*s, 5*s), Ignore, Held, 12*s + 9*s/10},
 		}},
 		{name: "the deadline ends it, and no late answer revives it (S13)", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"just before", func(h *Holder) Verdict { return h.Lapse(9*s + 9*s/10 - 1) }, Ignore, Held, 9*s + 9*s/10},
-			{"renewed too late", renewed(9*s, 9*s+9*s/10), End, Over, 0},
-			{"again", renewed(9*s, 10*s), Ignore, Over, 0},
-			{"to be renewed", func(h *Holder) Verdict { return h.Renew(10 * s) }, Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"just before", func(h *Holder) Action { return h.CheckExpiry(9*s + 9*s/10 - 1) }, Ignore, Held, 9*s + 9*s/10},
+			{"renewed too late", renewed(9*s, 9*s+9*s/10), End, Ended, 0},
+			{"again", renewed(9*s, 10*s), Ignore, Ended, 0},
+			{"to be renewed", func(h *Holder) Action { return h.Renew(10 * s) }, Ignore, Ended, 0},
 		}, why: []error{leases.ErrExpired}},
 		{name: "a refusal ends it", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"refused", refused(1 * s), End, Over, 0},
-			{"renewed", renewed(0, 2*s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"refused", refused(1 * s), End, Ended, 0},
+			{"renewed", renewed(0, 2*s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrLost, leases.ErrNotHeld}},
 		{name: "withdrawn, no grant counts (S47)", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"withdrawn", withdrawn, End, Over, 0},
-			{"granted", granted(false, 1*s), Ignore, Over, 0},
-			{"sent again", sent(2 * s), Ignore, Over, 0},
+			{"withdrawn", withdrawn, End, Ended, 0},
+			{"granted", granted(false, 1*s), Ignore, Ended, 0},
+			{"sent again", sent(2 * s), Ignore, Ended, 0},
 		}, why: []error{errWithdrawn}},
 		{name: "withdrawn while it is confirmed", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
-			{"withdrawn", withdrawn, End, Over, 0},
-			{"confirmed", renewed(1*s, 2*s), Ignore, Over, 0},
+			{"withdrawn", withdrawn, End, Ended, 0},
+			{"confirmed", renewed(1*s, 2*s), Ignore, Ended, 0},
 		}},
 		{name: "what is believed in is not withdrawn", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
 			{"withdrawn", withdrawn, Ignore, Held, 9*s + 9*s/10},
 		}},
 		{name: "released, no renewal counts (S47)", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"released", released(1 * s), End, Over, 0},
-			{"renewed", renewed(0, 2*s), Ignore, Over, 0},
-			{"released again", released(2 * s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"released", released(1 * s), End, Ended, 0},
+			{"renewed", renewed(0, 2*s), Ignore, Ended, 0},
+			{"released again", released(2 * s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrReleased}},
 		{name: "released too late", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"released", released(10 * s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"released", released(10 * s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrExpired}},
 		{name: "broken, it is over, and still to be given back", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"broken", broken(1 * s), End, Over, 0},
-			{"told again", broken(2 * s), Ignore, Over, 0},
-			{"renewed", renewed(0, 2*s), Ignore, Over, 0},
-			{"to be renewed", func(h *Holder) Verdict { return h.Renew(2 * s) }, Ignore, Over, 0},
-			{"released", released(3 * s), End, Over, 0},
-			{"released again", released(4 * s), Ignore, Over, 0},
-			{"at its deadline", lapsed(10 * s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"broken", broken(1 * s), End, Ended, 0},
+			{"told again", broken(2 * s), Ignore, Ended, 0},
+			{"renewed", renewed(0, 2*s), Ignore, Ended, 0},
+			{"to be renewed", func(h *Holder) Action { return h.Renew(2 * s) }, Ignore, Ended, 0},
+			{"released", released(3 * s), End, Ended, 0},
+			{"released again", released(4 * s), Ignore, Ended, 0},
+			{"at its deadline", lapsed(10 * s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrLost, leases.ErrNotHeld}},
 		{name: "broken, it is given back until its deadline", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"broken", broken(1 * s), End, Over, 0},
-			{"just before", lapsed(9*s + 9*s/10 - 1), Ignore, Over, 0},
-			{"at its deadline", lapsed(9*s + 9*s/10), Settle, Over, 0},
-			{"later", lapsed(10 * s), Ignore, Over, 0},
-			{"released", released(10 * s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"broken", broken(1 * s), End, Ended, 0},
+			{"just before", lapsed(9*s + 9*s/10 - 1), Ignore, Ended, 0},
+			{"at its deadline", lapsed(9*s + 9*s/10), Settle, Ended, 0},
+			{"later", lapsed(10 * s), Ignore, Ended, 0},
+			{"released", released(10 * s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrLost}},
 		{name: "broken, its deadline is read when it is released", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"broken", broken(1 * s), End, Over, 0},
-			{"released", released(9*s + 9*s/10), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"broken", broken(1 * s), End, Ended, 0},
+			{"released", released(9*s + 9*s/10), Ignore, Ended, 0},
 		}, why: []error{leases.ErrLost}},
 		{name: "broken and then ended, nothing is left to give back", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"broken", broken(1 * s), End, Over, 0},
-			{"ended", gone(2 * s), Settle, Over, 0},
-			{"told again", gone(2 * s), Ignore, Over, 0},
-			{"released", released(3 * s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"broken", broken(1 * s), End, Ended, 0},
+			{"ended", gone(2 * s), Settle, Ended, 0},
+			{"told again", gone(2 * s), Ignore, Ended, 0},
+			{"released", released(3 * s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrLost}},
 		{name: "ended at once by an operator", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"ended", gone(1 * s), End, Over, 0},
-			{"released", released(2 * s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"ended", gone(1 * s), End, Ended, 0},
+			{"released", released(2 * s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrLost, leases.ErrNotHeld}},
 		{name: "broken too late", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"broken", broken(10 * s), End, Over, 0},
-			{"released", released(10 * s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"broken", broken(10 * s), End, Ended, 0},
+			{"released", released(10 * s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrExpired}},
 		{name: "broken before it is confirmed, it is withdrawn", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
-			{"broken", broken(2 * s), End, Over, 0},
-			{"confirmed", renewed(1*s, 2*s), Ignore, Over, 0},
-			{"later", lapsed(20 * s), Ignore, Over, 0},
-			{"withdrawn", withdrawn, End, Over, 0},
+			{"broken", broken(2 * s), End, Ended, 0},
+			{"confirmed", renewed(1*s, 2*s), Ignore, Ended, 0},
+			{"later", lapsed(20 * s), Ignore, Ended, 0},
+			{"withdrawn", withdrawn, End, Ended, 0},
 		}, why: []error{leases.ErrLost}},
 		{name: "broken and abandoned", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"broken", broken(1 * s), End, Over, 0},
-			{"abandoned", func(h *Holder) Verdict { return h.Abandon(leases.ErrClosed) }, Settle, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"broken", broken(1 * s), End, Ended, 0},
+			{"abandoned", func(h *Holder) Action { return h.Abandon(leases.ErrClosed) }, Settle, Ended, 0},
 		}, why: []error{leases.ErrLost}},
 		{name: "reclaimed, it counts like a renewal", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
 			{"taken over", reclaimed(2, 3*s), SendReclaim, Held, 9*s + 9*s/10},
-			{"reclaimed", renewed(3*s, 4*s), Believe, Held, 12*s + 9*s/10},
+			{"reclaimed", renewed(3*s, 4*s), Extend, Held, 12*s + 9*s/10},
 			{"a copy that is answered later", renewed(2*s, 5*s), Ignore, Held, 12*s + 9*s/10},
 			{"asked for again", reclaimed(2, 6*s), SendReclaim, Held, 12*s + 9*s/10},
 		}},
 		{name: "an answer from an epoch before the last is no news", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
 			{"taken over twice", reclaimed(4, 3*s), SendReclaim, Held, 9*s + 9*s/10},
 			{"the first takeover", reclaimed(2, 4*s), Ignore, Held, 9*s + 9*s/10},
 			{"the second again", reclaimed(4, 5*s), SendReclaim, Held, 9*s + 9*s/10},
@@ -261,76 +261,76 @@ func TestHolder(t *testing.T) {
 		}},
 		{name: "nor is one from the token's epoch, or before", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", func(h *Holder) Verdict { return h.Granted(leases.Grant{Token: tokens.New(3, 1)}, 0) }, Believe, Held, 9*s + 9*s/10},
+			{"granted", func(h *Holder) Action { return h.Granted(leases.Grant{Token: tokens.New(3, 1)}, 0) }, Extend, Held, 9*s + 9*s/10},
 			{"before", reclaimed(2, 1*s), Ignore, Held, 9*s + 9*s/10},
 			{"the same", reclaimed(3, 1*s), Ignore, Held, 9*s + 9*s/10},
 			{"after", reclaimed(4, 1*s), SendReclaim, Held, 9*s + 9*s/10},
 		}},
 		{name: "what lapses before the reclaim is answered is over (S13)", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
 			{"taken over", reclaimed(2, 9*s), SendReclaim, Held, 9*s + 9*s/10},
-			{"reclaimed too late", renewed(9*s, 10*s), End, Over, 0},
-			{"asked for again", reclaimed(2, 10*s), Ignore, Over, 0},
+			{"reclaimed too late", renewed(9*s, 10*s), End, Ended, 0},
+			{"asked for again", reclaimed(2, 10*s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrExpired}},
 		{name: "what has lapsed is not reclaimed", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"taken over", reclaimed(2, 9*s+9*s/10), End, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"taken over", reclaimed(2, 9*s+9*s/10), End, Ended, 0},
 		}, why: []error{leases.ErrExpired}},
 		{name: "without that rule a late answer revives it", rules: rules.Without(rules.LateResponse), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"renewed too late", renewed(5*s, 10*s), Believe, Held, 14*s + 9*s/10},
-			{"lapsed", lapsed(15 * s), End, Over, 0},
-			{"renewed too late again", renewed(9*s, 16*s), Believe, Held, 18*s + 9*s/10},
-			{"lapsed again", lapsed(19 * s), End, Over, 0},
-			{"an answer that is good for nothing", renewed(9*s, 19*s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"renewed too late", renewed(5*s, 10*s), Extend, Held, 14*s + 9*s/10},
+			{"lapsed", lapsed(15 * s), End, Ended, 0},
+			{"renewed too late again", renewed(9*s, 16*s), Extend, Held, 18*s + 9*s/10},
+			{"lapsed again", lapsed(19 * s), End, Ended, 0},
+			{"an answer that is good for nothing", renewed(9*s, 19*s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrExpired}},
 		{name: "but not what was released", rules: rules.Without(rules.LateResponse), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"released", released(9 * s), End, Over, 0},
-			{"renewed too late", renewed(5*s, 10*s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"released", released(9 * s), End, Ended, 0},
+			{"renewed too late", renewed(5*s, 10*s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrReleased}},
 		{name: "what is not confirmed is not reclaimed, and over (S46)", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
 			{"of the token's epoch", reclaimed(0, 2*s), Ignore, Confirming, 0},
-			{"taken over", reclaimed(2, 2*s), End, Over, 0},
-			{"asked for again", reclaimed(2, 2*s), Ignore, Over, 0},
-			{"confirmed", renewed(1*s, 2*s), Ignore, Over, 0},
-			{"withdrawn", withdrawn, End, Over, 0},
+			{"taken over", reclaimed(2, 2*s), End, Ended, 0},
+			{"asked for again", reclaimed(2, 2*s), Ignore, Ended, 0},
+			{"confirmed", renewed(1*s, 2*s), Ignore, Ended, 0},
+			{"withdrawn", withdrawn, End, Ended, 0},
 		}, why: []error{leases.ErrLost}},
 		{name: "without that rule it is reclaimed", rules: rules.Without(rules.ReclaimValid), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
 			{"taken over", reclaimed(2, 2*s), SendReclaim, Confirming, 0},
-			{"reclaimed", renewed(2*s, 3*s), Believe, Held, 11*s + 9*s/10},
+			{"reclaimed", renewed(2*s, 3*s), Extend, Held, 11*s + 9*s/10},
 		}},
 		{name: "without that rule too it counts from its sending", rules: rules.Without(rules.ReclaimValid), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
-			{"taken over", reclaimed(2, 9*s+9*s/10), End, Over, 0},
+			{"taken over", reclaimed(2, 9*s+9*s/10), End, Ended, 0},
 		}, why: []error{leases.ErrLost}},
 		{name: "what is not granted is not reclaimed", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"taken over", reclaimed(2, 1*s), Ignore, Waiting, 0},
-			{"granted", granted(false, 2*s), Believe, Held, 9*s + 9*s/10},
+			{"granted", granted(false, 2*s), Extend, Held, 9*s + 9*s/10},
 		}},
 		{name: "released, it is not reclaimed (S47)", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
 			{"taken over", reclaimed(2, 1*s), SendReclaim, Held, 9*s + 9*s/10},
-			{"released", released(2 * s), End, Over, 0},
-			{"asked for again", reclaimed(2, 2*s), Ignore, Over, 0},
-			{"reclaimed", renewed(1*s, 3*s), Ignore, Over, 0},
+			{"released", released(2 * s), End, Ended, 0},
+			{"asked for again", reclaimed(2, 2*s), Ignore, Ended, 0},
+			{"reclaimed", renewed(1*s, 3*s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrReleased}},
 		{name: "broken, it is not reclaimed", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", granted(false, 0), Believe, Held, 9*s + 9*s/10},
-			{"broken", broken(1 * s), End, Over, 0},
-			{"taken over", reclaimed(2, 2*s), Ignore, Over, 0},
+			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
+			{"broken", broken(1 * s), End, Ended, 0},
+			{"taken over", reclaimed(2, 2*s), Ignore, Ended, 0},
 		}, why: []error{leases.ErrLost}},
 	}
 	for _, test := range tests {
@@ -343,8 +343,8 @@ func TestHolder(t *testing.T) {
 				}
 			}
 			for _, want := range test.why {
-				if !errors.Is(h.why, want) {
-					t.Errorf("why: got %v, want one that matches %v", h.why, want)
+				if !errors.Is(h.err, want) {
+					t.Errorf("why: got %v, want one that matches %v", h.err, want)
 				}
 			}
 		})
@@ -357,11 +357,11 @@ func TestUnconfirmedIsOwed(t *testing.T) {
 	h := newHolder(rules.Set{})
 	h.Attempted(0)
 	h.Granted(leases.Grant{Token: 7, Waited: true}, 1)
-	if h.Reclaim(2, 2); !h.Owed() {
+	if h.Reclaim(2, 2); !h.NeedsRelease() {
 		t.Error("after the takeover: got nothing owed, want the grant")
 	}
-	if !h.Withdraw(errWithdrawn) || h.Owed() {
-		t.Errorf("withdrawn: got owed %v, want false", h.Owed())
+	if !h.Withdraw(errWithdrawn) || h.NeedsRelease() {
+		t.Errorf("withdrawn: got owed %v, want false", h.NeedsRelease())
 	}
 }
 
@@ -421,7 +421,7 @@ func TestHolderAgainstModel(t *testing.T) {
 			"time": func(t *rapid.T) {
 				now += clock.Instant(rapid.Int64Range(0, int64(4*second)).Draw(t, "passes"))
 				m.passes(now)
-				h.Lapse(now)
+				h.CheckExpiry(now)
 			},
 			"attempt": func(t *rapid.T) {
 				if h.Attempted(now) == Send && !attempted {
@@ -445,7 +445,7 @@ func TestHolderAgainstModel(t *testing.T) {
 				if got, want := h.Renew(now) == Send, m.granted && !m.ended; got != want {
 					t.Fatalf("renew: got %v, want %v", got, want)
 				}
-				if h.stage != Over && m.granted {
+				if h.stage != Ended && m.granted {
 					inFlight = append(inFlight, now)
 				}
 			},
@@ -473,7 +473,7 @@ func TestHolderAgainstModel(t *testing.T) {
 			"refused": func(t *rapid.T) {
 				pick(t)
 				m.ended = true
-				h.Refused(errRefused, now)
+				h.Rejected(errRefused, now)
 			},
 			"broken": func(t *rapid.T) {
 				if !m.granted {
@@ -481,7 +481,7 @@ func TestHolderAgainstModel(t *testing.T) {
 				}
 				m.owed = m.owed || !m.ended
 				m.ended = true
-				h.Refused(errBroken, now)
+				h.Rejected(errBroken, now)
 			},
 			"gone": func(t *rapid.T) {
 				if !m.granted {
@@ -490,7 +490,7 @@ func TestHolderAgainstModel(t *testing.T) {
 				m.ended, m.owed = true, false
 				h.Gone(errBroken, now)
 			},
-			"unanswered": func(t *rapid.T) { h.Unanswered(leases.ErrUnavailable) },
+			"unanswered": func(t *rapid.T) { h.RenewFailed(leases.ErrUnavailable) },
 			"withdraw": func(t *rapid.T) {
 				if got, want := h.Withdraw(errWithdrawn), !m.valid(now); got != want {
 					t.Fatalf("withdraw: got %v, want %v", got, want)
@@ -504,7 +504,7 @@ func TestHolderAgainstModel(t *testing.T) {
 					t.Skip("no lease was ever had")
 				}
 				if got, want := h.Release(now), m.valid(now) || m.owed; got != want {
-					t.Fatalf("release: got %v (%v), want %v", got, h.why, want)
+					t.Fatalf("release: got %v (%v), want %v", got, h.err, want)
 				}
 				m.ended, m.owed = true, false
 			},
@@ -512,13 +512,13 @@ func TestHolderAgainstModel(t *testing.T) {
 				if got, want := h.stage == Held, m.valid(now); got != want {
 					t.Fatalf("held at %d: got %v, want %v", now, got, want)
 				}
-				if got := h.stage == Over; got != m.ended {
+				if got := h.stage == Ended; got != m.ended {
 					t.Fatalf("over: got %v, want %v", got, m.ended)
 				}
-				if h.owed != m.owed {
-					t.Fatalf("owed: got %v, want %v", h.owed, m.owed)
+				if h.needsRelease != m.owed {
+					t.Fatalf("owed: got %v, want %v", h.needsRelease, m.owed)
 				}
-				if h.stage == Over && h.why == nil {
+				if h.stage == Ended && h.err == nil {
 					t.Fatal("it is over without a reason")
 				}
 				if h.deadline < deadline {

@@ -463,7 +463,7 @@ var slowReader = scenario{
 		c.eventually("all have begun", func() bool {
 			return !slices.ContainsFunc(w.all, func(one *mirror) bool { return one.place() == leases.Position{} })
 		})
-		c.write(8 * fsm.RememberedChanges / 10)
+		c.write(8 * fsm.RetainedChanges / 10)
 		_, applied := c.Applied(c.Leader(), c.Node(c.Leader()).Status().Revision)
 		c.eventually("all but the slow ones are told", func() bool {
 			for _, one := range w.all {

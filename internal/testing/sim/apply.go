@@ -75,7 +75,7 @@ func (s *Sim) act(t Step, a *node, c *client) {
 	case Acquire:
 		switch {
 		case c.until[driver] > s.now:
-		case now == nil || now.ended || now.holder.Why() != nil:
+		case now == nil || now.ended || now.holder.Err() != nil:
 			c.begin(t.X, t.TTL, t.Waiting)
 		default:
 			now.ask() // a repeat

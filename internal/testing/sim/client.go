@@ -215,7 +215,7 @@ func (a *attempt) acquired(ans answer, now clock.Instant) {
 	case ans.err == nil:
 		a.verdict(a.holder.Granted(ans.grant, now), 0)
 		if a.holder.Stage() == holder.Held {
-			a.renewAt(a.holder.Since().Add(a.ttl / 3))
+			a.renewAt(a.holder.SentAt().Add(a.ttl / 3))
 		}
 	case a.holder.Stage() != holder.Waiting || a.ended:
 	case errors.Is(ans.err, leases.ErrHeld) && !a.wait, errors.Is(ans.err, leases.ErrNotHeld):
@@ -239,12 +239,12 @@ func (a *attempt) kept(r *request, ans answer, now clock.Instant) {
 	case ans.err == nil:
 		v := h.Renewed(r.sent, now)
 		a.verdict(v, 0)
-		if v == holder.Believe {
+		if v == holder.Extend {
 			a.renewAt(r.sent.Add(a.ttl / 3))
 		}
 		return
 	case errors.Is(ans.err, leases.ErrNotHeld):
-		a.verdict(h.Refused(ans.err, now), 0)
+		a.verdict(h.Rejected(ans.err, now), 0)
 		return
 	case errors.As(ans.err, &grace) && (r.kind == renew || grace.Epoch > r.epoch):
 		v := h.Reclaim(grace.Epoch, now)
@@ -254,7 +254,7 @@ func (a *attempt) kept(r *request, ans answer, now clock.Instant) {
 		}
 		return
 	}
-	h.Unanswered(ans.err)
+	h.RenewFailed(ans.err)
 	if h.Stage() == holder.Held || h.Stage() == holder.Confirming {
 		a.c.elsewhere()
 		a.renewAt(now.Add(a.patience() / 2))
@@ -262,20 +262,20 @@ func (a *attempt) kept(r *request, ans answer, now clock.Instant) {
 }
 
 // verdict does what the holder says.
-func (a *attempt) verdict(v holder.Verdict, epoch uint32) {
+func (a *attempt) verdict(v holder.Action, epoch uint32) {
 	s := a.c.s
 	switch v {
 	case holder.Send:
 		a.renew()
 	case holder.SendReclaim:
 		a.send(reclaim, epoch)
-	case holder.Believe:
+	case holder.Extend:
 		s.believed(a)
 	case holder.End:
 		if s.tracing {
-			s.trace("%s has lost %s %s: %v", a.c.name, leaseNames[a.name], show(a.holder.Token()), a.holder.Why())
+			s.trace("%s has lost %s %s: %v", a.c.name, leaseNames[a.name], show(a.holder.Token()), a.holder.Err())
 		}
-		if a.holder.Owed() && a.holder.Release(a.c.clock()) {
+		if a.holder.NeedsRelease() && a.holder.Release(a.c.clock()) {
 			a.send(release, 0)
 		}
 	}

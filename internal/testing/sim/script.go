@@ -169,7 +169,7 @@ func (s *Sim) again(c, name int, ttl time.Duration) stage {
 		switch {
 		case a != nil && a.believes():
 			return true
-		case s.now >= next && (a == nil || a.ended || a.holder.Why() != nil):
+		case s.now >= next && (a == nil || a.ended || a.holder.Err() != nil):
 			next = s.now + s.lease/20
 			s.take(c, name, ttl, false)
 		}

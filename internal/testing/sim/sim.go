@@ -236,7 +236,7 @@ func (s *Sim) probe() {
 			return
 		}
 		a.giveBack(release)
-	case a == nil || a.ended || a.holder.Why() != nil:
+	case a == nil || a.ended || a.holder.Err() != nil:
 		c.begin(names-1, s.lease, false)
 	}
 	s.after(s.lease/4, nil, driver, s.probe)
