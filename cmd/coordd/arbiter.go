@@ -16,16 +16,9 @@ import (
 func newArbiter() *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "arbiter COMMAND",
-		Short: "Make, check and look at the arbiter's registers",
-		Long: `The arbiter decides who has authority over the leases of a cluster: its registers,
-in one DynamoDB table, say which Raft group may act, and take the leases over when
-that group has lost its majority. Several clusters may share a table, each under a name
-of its own (coordd serve --arbiter-name).
-
-The flags --table, --region, --endpoint, --profile and --name are those of coordd serve
-that begin with --arbiter-, and come from the same environment variables:
-COORDD_ARBITER_TABLE and so on. Credentials are found as AWS's own tools find them; an
-emulator takes any, such as AWS_ACCESS_KEY_ID=local AWS_SECRET_ACCESS_KEY=local.`,
+		Short: "Set up and inspect the arbiter",
+		Long: `The arbiter is a DynamoDB table that records who may grant leases. It also stores
+the leases while Raft has no quorum. Clusters with different names can share it.`,
 		Example: `  coordd arbiter create-table --table coordd --region eu-central-1
   coordd arbiter check --table coordd --region eu-central-1
   coordd arbiter show`,
@@ -41,20 +34,9 @@ func newArbiterCreateTable() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "create-table",
-		Short: "Make the table that the arbiter's registers are in",
-		Long: `Makes the table, paid by the request, with point-in-time recovery and protection from
-deletion, and waits until it is ready: up to three minutes. Where it is there already
-its key is looked at, and the other two are switched on if they are off. So it may be
-called again. The exit code is
-
-   0  the table is as it should be
-  69  DynamoDB was not reached, or refuses; what was done until then is printed
-
-It needs the permissions dynamodb:CreateTable, DescribeTable, UpdateTable,
-DescribeContinuousBackups and UpdateContinuousBackups on the table. Members need no
-more than GetItem and PutItem.
-
-With -o json the fields are table, steps [{what, result, detail}].`,
+		Short: "Create the arbiter's DynamoDB table",
+		Long: `Creates an on-demand table with point-in-time recovery and deletion protection,
+and waits up to three minutes for it. It is safe to run this again.`,
 		Example: `  coordd arbiter create-table --table coordd --region eu-central-1
   coordd arbiter create-table --endpoint http://127.0.0.1:8000 --region local --emulator`,
 		Args: cobra.NoArgs,
@@ -77,12 +59,12 @@ With -o json the fields are table, steps [{what, result, detail}].`,
 		},
 	}
 	store.registerBare(cmd.Flags())
-	cmd.Flags().BoolVar(&emulator, "emulator", false, "the store is an emulator of DynamoDB: pass over what it does not know")
+	cmd.Flags().BoolVar(&emulator, "emulator", false, "skip features that a DynamoDB emulator does not support")
 	out.register(cmd)
 	return cmd
 }
 
-// createdView is what arbiter create-table prints.
+// createdView is the output of arbiter create-table.
 type createdView struct {
 	Table string        `json:"table"`
 	Steps []findingView `json:"steps"`
@@ -93,7 +75,7 @@ func (v createdView) writeText(w io.Writer) {
 	writeFindings(w, "STEP", v.Steps)
 }
 
-// findingView is what one call, or one property of the table, has shown.
+// findingView is the result of one step or check.
 type findingView struct {
 	What   string         `json:"what"`
 	Result dynamodb.Grade `json:"result"`
@@ -122,22 +104,9 @@ func newArbiterCheck() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "check",
-		Short: "Say whether this machine can use the table as an arbiter",
-		Long: `Looks whether the table is fit to be an arbiter, and makes each kind of call that a member
-makes, ` + "from this machine and with these credentials, on the register " + dynamodb.ScratchKey + `:
-reads, whose round trips are measured, a write under a condition, and a second one that
-has to be refused. No cluster's register is touched. Call it on every machine that is to
-run a member, and with the --authority-lease of the cluster: the shorter that is, the
-sooner a call has to end. The exit code is
-
-   0  it can; a warning tells what should be mended
-  69  it cannot, or DynamoDB was not reached
-
-Members need the permissions dynamodb:GetItem and dynamodb:PutItem. Where others are
-missing, what they let one look at is not looked at, and a warning says so.
-
-With -o json the fields are table, result (ok, warning or failed), checks [{what, result,
-detail}], reads, min_us, median_us, max_us (the round trips of so many reads).`,
+		Short: "Check that this machine can use the table",
+		Long: `Checks the table's settings, then tests reads and conditional writes on a
+` + "scratch register (" + dynamodb.ScratchKey + `). Run it on every member's machine.`,
 		Example: `  coordd arbiter check --table coordd --region eu-central-1
   coordd arbiter check -o json | jq -r .result`,
 		Args: cobra.NoArgs,
@@ -155,12 +124,12 @@ detail}], reads, min_us, median_us, max_us (the round trips of so many reads).`,
 		},
 	}
 	store.registerBare(cmd.Flags())
-	cmd.Flags().DurationVar(&lease, "authority-lease", authority.DefaultLease, "the one that the cluster has, or is to have")
+	cmd.Flags().DurationVar(&lease, "authority-lease", authority.DefaultLease, "the cluster's authority lease, which sets the request timeout")
 	out.register(cmd)
 	return cmd
 }
 
-// printReport prints what was found, and returns an error if the table cannot be used.
+// printReport prints r and returns an error if the table is unusable.
 func printReport(w io.Writer, out output, r dynamodb.Report) error {
 	view := reportView{
 		Table: r.Table, Result: r.Grade(), Checks: viewFindings(r.Findings), Reads: r.Reads,
@@ -178,10 +147,10 @@ func printReport(w io.Writer, out output, r dynamodb.Report) error {
 			failed = append(failed, c.What)
 		}
 	}
-	return &exit{exitUnavailable, errors.New("this machine cannot use the table as an arbiter: " + strings.Join(failed, ", "))}
+	return &exit{exitUnavailable, errors.New("this machine cannot use the table as an arbiter; fix the failed checks: " + strings.Join(failed, ", "))}
 }
 
-// reportView is what arbiter check prints.
+// reportView is the output of arbiter check.
 type reportView struct {
 	Table    string         `json:"table"`
 	Result   dynamodb.Grade `json:"result"`

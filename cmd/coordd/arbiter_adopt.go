@@ -22,20 +22,10 @@ func newArbiterAdopt() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "adopt",
-		Short: "Give a running cluster an arbiter",
-		Long: `Gives a cluster that was founded by --bootstrap an arbiter, for good, while it runs.
-Leases and their tokens stay, and a greater epoch begins. First restart its members one
-by one, with --arbiter and the flags that go with it and without --bootstrap; until it
-is adopted they ignore the arbiter and say so. Then call this once, on any of them.
-
-It is refused unless every voter has reported that it can write to the table, if the
-leases do not fit the shards, and if a cluster of that name is there already. If no
-answer comes it may be done all the same: coordd status shows it.
-
-It speaks to a node on this machine over the socket in its data folder, which only
-that node's user and root may open. The node passes the call on to the leader.
-
-With -o json the field is epoch.`,
+		Short: "Add an arbiter to a running cluster",
+		Long: `Permanently adds an arbiter to a cluster that was started with --bootstrap.
+Holders keep their leases and tokens. First restart the members one at a time
+with --arbiter and without --bootstrap. Then run this once, on any member.`,
 		Example: `  coordd arbiter check                        # on every member's machine
   coordd arbiter adopt --data-dir /var/lib/coordd`,
 		Args: cobra.NoArgs,
@@ -58,15 +48,14 @@ With -o json the field is epoch.`,
 		},
 	}
 	fs := cmd.Flags()
-	fs.Uint32Var(&shards.Count, "shards", 0, "how many registers the leases are shared out among; 0: as the node was started with")
-	fs.Uint32Var(&shards.Bytes, "shard-bytes", 0, "how many bytes the leases of one register may take up; 0: as the node was started with")
-	fs.DurationVar(&lease, "authority-lease", 0, "the one that the nodes were started with, to be sure")
+	fs.Uint32Var(&shards.Count, "shards", 0, "number of shards (default: the node's setting)")
+	fs.Uint32Var(&shards.Bytes, "shard-bytes", 0, "maximum size of a shard (default: the node's setting)")
+	fs.DurationVar(&lease, "authority-lease", 0, "fail unless the nodes use this authority lease")
 	op.register(fs, operationTimeout)
 	out.register(cmd)
 	return cmd
 }
 
-// validateAdoption says what is wrong with the flags, before anybody is asked.
 func validateAdoption(shards leases.Shards, lease time.Duration) error {
 	switch {
 	case shards.Count > leases.MaxShards:
@@ -79,7 +68,6 @@ func validateAdoption(shards leases.Shards, lease time.Duration) error {
 	return nil
 }
 
-// validateLease says what is wrong with an authority lease.
 func validateLease(lease time.Duration) error {
 	if lease < authority.MinLease || lease > authority.MaxLease || lease%time.Millisecond != 0 {
 		return usagef("invalid --authority-lease %v: want %v to %v, in whole milliseconds", lease, authority.MinLease, authority.MaxLease)
@@ -87,11 +75,11 @@ func validateLease(lease time.Duration) error {
 	return nil
 }
 
-// adoptedView is what arbiter adopt prints.
+// adoptedView is the output of arbiter adopt.
 type adoptedView struct {
 	Epoch uint32 `json:"epoch"`
 }
 
 func (v adoptedView) writeText(w io.Writer) {
-	fmt.Fprintf(w, "the cluster has its arbiter: epoch %d has begun\n", v.Epoch)
+	fmt.Fprintf(w, "arbiter adopted in epoch %d\n", v.Epoch)
 }

@@ -19,7 +19,6 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// shownAtATime is how many registers arbiter show reads at a time.
 const shownAtATime = 16
 
 func newArbiterShow() *cobra.Command {
@@ -30,24 +29,9 @@ func newArbiterShow() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "show",
-		Short: "Show what the arbiter's registers hold",
-		Long: `Reads the registers of the cluster --name itself, without asking a member: the root
-register, which says who has authority, and the shards, in which the leases are while
-the arbiter has taken over. It changes nothing. The exit code is
-
-   0  they are shown, or there is no such cluster, which is said
-  65  a register holds what this release of coordd cannot read, which is said too:
-      another program's data, or a later release's
-  69  the store was not reached, or refuses
-
-Of the shards, those are shown that hold anything. Their state is open (holders may
-reclaim leases), closed (no more), or left over: in mode raft what is in them is of an
-earlier takeover, and counts no more. --leases shows each lease in them. Only members
-know when a lease ends: see coordd lease list.
-
-With -o json the fields are name, key, version, root (as the register holds it; left
-out where there is no cluster), shards [{shard, version, epoch, state, leases, bytes,
-held (with --leases) [{name, token, owner, ttl_ms, broken, stamp}]}].`,
+		Short: "Show a cluster's registers",
+		Long: `Reads a cluster's root register and its non-empty shards directly from the
+arbiter. It changes nothing, and works while all members are down.`,
 		Example: `  coordd arbiter show --table coordd --region eu-central-1
   coordd arbiter show --name billing --leases
   coordd arbiter show -o json | jq .root.mode`,
@@ -72,16 +56,15 @@ held (with --leases) [{name, token, owner, ttl_ms, broken, stamp}]}].`,
 	return cmd
 }
 
-// registersView is what arbiter show prints.
+// registersView is the output of arbiter show.
 type registersView struct {
 	Name    string          `json:"name"`
 	Key     string          `json:"key"`
 	Version arbiter.Version `json:"version"`
-	Root    *authority.Root `json:"root,omitempty"` // nil: there is no such cluster
+	Root    *authority.Root `json:"root,omitempty"` // nil if the cluster does not exist
 	Shards  []shardView     `json:"shards"`
 }
 
-// shardView is what one shard register holds.
 type shardView struct {
 	Shard   uint32          `json:"shard"`
 	Version arbiter.Version `json:"version"`
@@ -92,7 +75,6 @@ type shardView struct {
 	Held    []heldView      `json:"held,omitempty"`
 }
 
-// heldView is a lease in a shard.
 type heldView struct {
 	Name   string       `json:"name"`
 	Token  tokens.Token `json:"token"`
@@ -102,7 +84,7 @@ type heldView struct {
 	Stamp  uint64       `json:"stamp"`
 }
 
-// inspect reads the registers of the cluster of that name; all: each lease too.
+// inspect reads the registers of the named cluster. If all is set, it includes each lease.
 func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (registersView, error) {
 	view := registersView{Name: name, Key: authority.RootKey(name), Shards: []shardView{}}
 	reg, err := store.Load(ctx, view.Key)
@@ -157,16 +139,14 @@ func inspectShard(ctx context.Context, store arbiter.Store, name string, root au
 	return view, nil
 }
 
-// unreadable says that a register holds what is not this release's.
 func unreadable(key string, reg arbiter.Register, err error) error {
-	return &exit{exitForeign, fmt.Errorf("register %s, at version %d, cannot be read: %w", key, reg.Version, err)}
+	return &exit{exitForeign, fmt.Errorf("cannot decode register %s (version %d): %w", key, reg.Version, err)}
 }
 
-// shardState says what the leases in a shard count for.
 func shardState(s leasetable.Shard, root authority.Root) string {
 	switch {
 	case s.Epoch <= root.RaftEpoch:
-		return "left over"
+		return "obsolete"
 	case s.Closed:
 		return "closed"
 	}
@@ -175,7 +155,7 @@ func shardState(s leasetable.Shard, root authority.Root) string {
 
 func (v registersView) writeText(w io.Writer) {
 	if v.Root == nil {
-		fmt.Fprintf(w, "there is no cluster %s: register %s was never written\n", v.Name, v.Key)
+		fmt.Fprintf(w, "cluster %s not found: register %s does not exist\n", v.Name, v.Key)
 		return
 	}
 	v.writeRoot(w)
@@ -198,11 +178,11 @@ func (v registersView) writeRoot(w io.Writer) {
 	r := v.Root
 	epoch := strconv.FormatUint(uint64(r.Epoch), 10)
 	if r.RaftEpoch < r.Epoch {
-		epoch += fmt.Sprintf("; the last of Raft was %d", r.RaftEpoch)
+		epoch += fmt.Sprintf(" (last Raft epoch %d)", r.RaftEpoch)
 	}
 	grace := "over"
 	if !r.GraceDone {
-		grace = fmt.Sprintf("not over: it ends %v after the takeover", r.Grace())
+		grace = fmt.Sprintf("ends %v after the takeover", r.Grace())
 	}
 	if r.Mode == authority.Raft {
 		grace = ""
@@ -214,13 +194,12 @@ func (v registersView) writeRoot(w io.Writer) {
 		"epoch", epoch,
 		"group", r.Group.String(),
 		"grace", grace,
-		"may take over", orNone(strings.Join(r.Candidates, ", ")),
-		"longest TTL", fmt.Sprintf("%v, never under %v", r.Ceiling(), r.Params.MinGrace()),
-		"authority lease", fmt.Sprintf("%v, for clocks that differ by at most %g%%", r.Params.Lease(), r.Params.MaxClockDrift*100),
-		"shards", fmt.Sprintf("%d of %d bytes each, by %s", r.Params.Shards.Count, r.Params.Shards.Bytes, r.Params.Hash))
+		"candidates", orNone(strings.Join(r.Candidates, ", ")),
+		"TTL ceiling", fmt.Sprintf("%v (minimum %v)", r.Ceiling(), r.Params.MinGrace()),
+		"authority lease", fmt.Sprintf("%v (maximum clock drift %g%%)", r.Params.Lease(), r.Params.MaxClockDrift*100),
+		"shards", fmt.Sprintf("%d of %d bytes each, hash %s", r.Params.Shards.Count, r.Params.Shards.Bytes, r.Params.Hash))
 }
 
-// viewTransferrals are the changes that a root register remembers.
 func viewTransferrals(all []authority.Transition) (views []transitionView) {
 	for _, t := range all {
 		views = append(views, transitionView(t))

@@ -16,11 +16,9 @@ import (
 func newAuthority() *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "authority COMMAND",
-		Short: "Look at who had authority, or begin a greater epoch",
-		Long: `Who may grant leases: the leader of a Raft group, within a window that it renews, or,
-after a takeover, every member by the arbiter's registers. Each change begins a
-greater epoch, and every later token is greater than all before. coordd status shows
-who has authority now; coordd failover passes it on.`,
+		Short: "Show authority changes or raise the epoch",
+		Long: `Authority is the right to grant leases. The Raft leader has it normally, and the
+arbiter has it in fallback mode. Each move starts a new epoch with higher tokens.`,
 		Example: `  coordd authority history
   coordd authority raise-epoch --to 500 --data-dir /var/lib/coordd`,
 		DisableFlagsInUseLine: true,
@@ -34,25 +32,11 @@ func newAuthorityHistory() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "history",
-		Short: "Show the last changes of authority",
-		Long: `Shows the last 32 changes of authority, the newest last, as the arbiter's root register
-remembers them. The times are by the clock of the node that made the change. Why is
-
-  bootstrap the cluster was created
-  adopted   a running cluster got its arbiter
-  takeover  a node began a fallback, since nobody had led for the authority lease
-  forced    an operator made a node do so (coordd takeover)
-  handover  a leader passed authority to the registers, as planned (coordd failover)
-  failback  a Raft group began to take the leases over from the registers
-  imported  it has taken them over, and serves
-  bump      half of an epoch's tokens were used
-  raised    an operator began a greater epoch (coordd authority raise-epoch)
-
-Of a cluster without an arbiter there is nothing to show.
-
-With -o json the fields are epoch, history [{epoch, mode, node, why, at}].`,
+		Short: "Show recent authority changes",
+		Long: `Shows the last 32 authority changes, oldest first. Only a cluster with an arbiter
+records them.`,
 		Example: `  coordd authority history
-  coordd authority history -o json | jq -r '.history[-1].why'`,
+  coordd authority history -o json | jq -r '.history[-1].reason'`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			answer, err := conn.status(cmd.Context(), knowsRoot)
@@ -67,7 +51,7 @@ With -o json the fields are epoch, history [{epoch, mode, node, why, at}].`,
 	return cmd
 }
 
-// knowsRoot reports whether a node has read its cluster's root register, if there is one.
+// knowsRoot reports whether the node has read the root register, or has no arbiter.
 func knowsRoot(r *coorddv1.StatusResponse) bool {
 	a := r.GetCluster().GetAuthority()
 	return a == nil || a.GetMode() != ""
@@ -86,12 +70,12 @@ func printHistory(w io.Writer, out output, answer *coorddv1.StatusResponse) erro
 	return out.print(w, view)
 }
 
-// historyView is what authority history prints.
+// historyView is the output of authority history.
 type historyView struct {
 	Epoch   uint32           `json:"epoch"`
 	Changes []transitionView `json:"history"`
 
-	arbiter bool // there is one
+	arbiter bool // the cluster has an arbiter
 }
 
 // transitionView is one change of mode or epoch.
@@ -116,7 +100,7 @@ func viewChanges(changes []*coorddv1.AuthorityChange) []transitionView {
 
 func (v historyView) writeText(w io.Writer) {
 	if !v.arbiter {
-		fmt.Fprintf(w, "the cluster has no arbiter: authority is with its Raft group, in epoch %d\n", v.Epoch)
+		fmt.Fprintf(w, "the cluster has no arbiter; Raft has authority in epoch %d\n", v.Epoch)
 		return
 	}
 	writeChanges(w, v.Changes)
@@ -129,10 +113,9 @@ func writeChanges(w io.Writer, changes []transitionView) {
 	})
 }
 
-// authorityView is what status prints about a cluster that has an arbiter: what the
-// answering node knows of the root register, and of its own right to act.
+// authorityView describes the root register and the window as the responding node sees them.
 type authorityView struct {
-	Mode         authority.Mode   `json:"mode,omitempty"` // empty: the register was not read yet
+	Mode         authority.Mode   `json:"mode,omitempty"` // empty until the root register has been read
 	Epoch        uint32           `json:"epoch"`
 	RaftEpoch    uint32           `json:"raft_epoch"`
 	Group        string           `json:"group,omitempty"`
@@ -153,7 +136,7 @@ type authorityView struct {
 	History      []transitionView `json:"history"`
 }
 
-// healthView is the arbiter's store as the answering node sees it.
+// healthView describes the responding node's connection to the arbiter.
 type healthView struct {
 	Store       string `json:"store"`
 	Reachable   bool   `json:"reachable"`
@@ -162,7 +145,6 @@ type healthView struct {
 	Error       string `json:"error,omitempty"`
 }
 
-// shardsView is how the leases are shared out among registers.
 type shardsView struct {
 	Count        uint32 `json:"count"`
 	Bytes        uint32 `json:"bytes"`
@@ -196,34 +178,33 @@ func viewHealth(h *coorddv1.ArbiterHealth) healthView {
 	}
 }
 
-// grace reports whether the arbiter has taken over, and nothing is granted anew yet.
+// inGracePeriod reports whether new grants are paused after a takeover.
 func (v *authorityView) grace() bool {
 	return v != nil && v.Mode == authority.Fallback && !v.GraceDone
 }
 
-// granting says who grants the leases, where it is not the leader.
+// modeSuffix annotates the status line in fallback mode.
 func (v *authorityView) granting() string {
 	if v != nil && v.Mode == authority.Fallback {
-		return " (by the arbiter)"
+		return " (fallback mode)"
 	}
 	return ""
 }
 
-// why says why nothing is granted, as far as the reason lies with the arbiter. leads:
-// the answering node is the leader.
+// reason returns the arbiter-related reason why no leases are granted, if there is one.
 func (v *authorityView) why(leads bool) string {
 	var why string
 	switch {
 	case v == nil:
 		return ""
 	case v.Mode == "":
-		why = "the root register was not read yet"
+		why = "the root register has not been read yet"
 	case v.grace():
-		why = "the arbiter has taken over: " + v.graceText()
+		why = "grace period after a takeover: " + v.graceText()
 	case v.Mode == authority.Importing:
-		why = v.Owner + " takes the leases over from the arbiter's registers"
+		why = v.Owner + " is importing the leases from the arbiter"
 	case v.Mode == authority.Raft && leads && v.WindowLeftMS == 0:
-		why = "the leader has no window: it needs an answer of the arbiter, or of all of " + strings.Join(v.Takers, ", ")
+		why = "the leader's authority lease expired; it must reach the arbiter or all of " + strings.Join(v.Takers, ", ")
 	}
 	if !v.Arbiter.Reachable || v.Arbiter.Error != "" {
 		why = strings.TrimPrefix(why+"; arbiter: "+v.Arbiter.String(), "; ")
@@ -231,13 +212,11 @@ func (v *authorityView) why(leads bool) string {
 	return why
 }
 
-// graceText says when the grace ends.
 func (v *authorityView) graceText() string {
-	return fmt.Sprintf("fresh grants begin within %v, until then holders renew and reclaim their leases", milliseconds(v.GraceLeftMS))
+	return fmt.Sprintf("new grants resume within %v; holders can renew and reclaim their leases", milliseconds(v.GraceLeftMS))
 }
 
-// fields are the lines of status about the authority. leads: the answering node is
-// the leader.
+// fields returns the status output as alternating labels and values.
 func (v *authorityView) fields(leads bool) []string {
 	if v == nil {
 		return nil
@@ -254,15 +233,15 @@ func (v *authorityView) fields(leads bool) []string {
 	}
 	return append(pairs,
 		"root register", fmt.Sprintf("written %d times, last by %s", v.Sequence, owner(v.Owner, v.OwnerTerm)),
-		"may take over", orNone(strings.Join(v.Takers, ", ")),
-		"longest TTL", milliseconds(v.TTLCeilingMS).String(),
+		"candidates", orNone(strings.Join(v.Takers, ", ")),
+		"TTL ceiling", milliseconds(v.TTLCeilingMS).String(),
 		"arbiter", v.Arbiter.String(),
 		"shards", v.Shards.String())
 }
 
 func (v *authorityView) text() string {
 	if v.Mode == "" {
-		return "not known: the root register was not read yet"
+		return "unknown (root register not read yet)"
 	}
 	s := fmt.Sprintf("%s, epoch %d", v.Mode, v.Epoch)
 	if n := len(v.History); n > 0 {
@@ -272,24 +251,22 @@ func (v *authorityView) text() string {
 	return s + kept(v.Held)
 }
 
-// window says how long the leader may still grant, and by whose answers.
 func (v *authorityView) window() string {
 	if v.WindowLeftMS == 0 {
 		return "closed"
 	}
-	by := map[string]string{"arbiter": "by the arbiter", "unanimity": "by unanimity of those that may take over"}[v.WindowBy]
-	return fmt.Sprintf("open for %v more, %s", milliseconds(v.WindowLeftMS), by)
+	by := map[string]string{"arbiter": "renewed by the arbiter", "unanimity": "promised by all takeover candidates"}[v.WindowBy]
+	return fmt.Sprintf("open for %v, %s", milliseconds(v.WindowLeftMS), by)
 }
 
-// kept says that an operator keeps authority in a fallback.
 func kept(held bool) string {
 	if !held {
 		return ""
 	}
-	return ", kept there by an operator (coordd failover --to raft)"
+	return ", pinned by an operator (coordd failover --to raft)"
 }
 
-// owner is who has written the root register last.
+// formatOwner describes the last writer of the root register.
 func owner(node string, term uint64) string {
 	if term == 0 {
 		return node
@@ -300,28 +277,27 @@ func owner(node string, term uint64) string {
 func (v healthView) String() string {
 	s := v.Store + ", reachable"
 	if !v.Reachable {
-		s = v.Store + ", not reachable"
+		s = v.Store + ", unreachable"
 	} else if v.RoundTripUS != 0 {
 		s += fmt.Sprintf(", round trip %.1fms", float64(v.RoundTripUS)/1000)
 	}
-	if v.Error != "" { // one that is reachable may hold what is not the cluster's
+	if v.Error != "" { // a reachable arbiter can still hold another cluster's data
 		s += ": " + v.Error
 	}
 	if v.Errors > 0 {
-		s += fmt.Sprintf(", %d errors since the node's start", v.Errors)
+		s += fmt.Sprintf(", %d errors since startup", v.Errors)
 	}
 	return s
 }
 
 func (v shardsView) String() string {
 	s := fmt.Sprintf("%d of %d bytes each", v.Count, v.Bytes)
-	if v.FullestBytes == 0 { // the node does not know, or there are no leases
+	if v.FullestBytes == 0 { // unknown, or no leases
 		return s
 	}
-	return fmt.Sprintf("%s, the fullest (%d) has %s", s, v.Fullest, fill(v.FullestBytes, v.Bytes))
+	return fmt.Sprintf("%s, largest (shard %d) uses %s", s, v.Fullest, fill(v.FullestBytes, v.Bytes))
 }
 
-// fill is how much of its bound a shard takes up.
 func fill(bytes, bound uint32) string {
 	return fmt.Sprintf("%d (%d%%)", bytes, uint64(bytes)*100/uint64(max(bound, 1)))
 }

@@ -8,23 +8,23 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// registerBounds has the flags for how much a member takes in of checkpoints and
-// topics. What others have taken in it keeps whatever its size.
+// registerLimits adds the checkpoint and topic limits. They apply to writes from clients, not to
+// data replicated from other members.
 func registerBounds(fs *pflag.FlagSet, c *node.Config) {
 	saved, told := checkpoints.DefaultLimits(), topics.DefaultLimits()
-	fs.IntVar(&c.Checkpoints.Value, "checkpoint-value-bytes", saved.Value, "how long one checkpoint may be")
-	fs.Uint64Var(&c.Checkpoints.Lease, "checkpoint-lease-bytes", saved.Lease, "how many bytes the checkpoints of one lease may take up")
-	fs.Uint64Var(&c.Checkpoints.Total, "checkpoint-total-bytes", saved.Total, "how many bytes all checkpoints may take up")
-	fs.IntVar(&c.Checkpoints.Siblings, "checkpoint-siblings", saved.Siblings, "how many versions of one checkpoint may be in conflict")
-	fs.IntVar(&c.Topics.Messages, "topic-messages", told.Messages, "how many messages are kept of one topic; of the journal no less than the default")
-	fs.Uint64Var(&c.Topics.Bytes, "topic-bytes", told.Bytes, "how many bytes of messages are kept of one topic; of the journal no less than the default")
-	fs.DurationVar(&c.Topics.Age, "topic-age", told.Age, "how long a message is kept, in the journal no less than the default")
-	fs.IntVar(&c.MaxTopics, "max-topics", topics.DefaultTopics, "how many topics clients may begin")
-	fs.Uint64Var(&c.MaxTopicBytes, "topic-total-bytes", topics.DefaultTotal, "how many bytes the messages of all topics may take up")
+	fs.IntVar(&c.Checkpoints.Value, "checkpoint-value-bytes", saved.Value, "maximum size of one checkpoint")
+	fs.Uint64Var(&c.Checkpoints.Lease, "checkpoint-lease-bytes", saved.Lease, "maximum size of one lease's checkpoints")
+	fs.Uint64Var(&c.Checkpoints.Total, "checkpoint-total-bytes", saved.Total, "maximum size of all checkpoints")
+	fs.IntVar(&c.Checkpoints.Siblings, "checkpoint-siblings", saved.Siblings, "maximum conflicting versions of a checkpoint")
+	fs.IntVar(&c.Topics.Messages, "topic-messages", told.Messages, "messages to retain per topic")
+	fs.Uint64Var(&c.Topics.Bytes, "topic-bytes", told.Bytes, "bytes to retain per topic")
+	fs.DurationVar(&c.Topics.Age, "topic-age", told.Age, "how long to retain a message")
+	fs.IntVar(&c.MaxTopics, "max-topics", topics.DefaultTopics, "maximum number of topics")
+	fs.Uint64Var(&c.MaxTopicBytes, "topic-total-bytes", topics.DefaultTotal, "maximum size of all topics")
 }
 
-// boundJournal lets the journal keep as much as one topic, and no less than by default:
-// who keeps few messages still wants to know what has happened.
+// setJournalLimits applies the topic limits to the journal, but never goes below the defaults.
+// Small topics should not cost the operator the event history.
 func boundJournal(c *node.Config) {
 	least := topics.DefaultLimits()
 	c.Journal = topics.Limits{
@@ -32,7 +32,7 @@ func boundJournal(c *node.Config) {
 	}
 }
 
-// zeroBounds are those that a Config would take for its defaults.
+// nonZeroLimits lists the limits for which node.Config would treat 0 as the default.
 func zeroBounds(c node.Config) []zeroFlag {
 	return []zeroFlag{
 		{"checkpoint-value-bytes", c.Checkpoints.Value == 0, 1},

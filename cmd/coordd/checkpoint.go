@@ -21,16 +21,10 @@ import (
 func newCheckpoint() *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "checkpoint COMMAND",
-		Short: "Save and read how far a job has come",
-		Long: `What the holder of a lease saves, so that the next holder goes on from there: values
-of at most 1 MiB under the lease's name and a --name. Any node takes them, with or
-without a quorum, and the nodes pass them on to each other.
-
-A value is taken only under the lease's newest fencing token. Where two holders have
-saved without knowing of each other, in a partition say, the one with the greater
-token wins everywhere, and the other is listed until it is resolved.
-
-To save a directory while a command runs use coordd run --checkpoint-dir.`,
+		Short: "Save and read a job's progress",
+		Long: `A checkpoint is a value of up to 1 MiB that a lease holder saves for the next
+holder. Members replicate it outside Raft and reject writes with a stale token.
+To save a whole directory, use coordd run --checkpoint-dir.`,
 		Example: `  coordd run nightly -- sh -c 'echo 37 | coordd checkpoint put nightly'
   coordd checkpoint get nightly --complete
   coordd checkpoint list`,
@@ -38,11 +32,11 @@ To save a directory while a command runs use coordd run --checkpoint-dir.`,
 	}, newCheckpointPut(), newCheckpointGet(), newCheckpointList(), newCheckpointWatch(), newCheckpointDelete(), newCheckpointResolve())
 }
 
-// keyFlag is the name of a checkpoint among those of its lease.
+// keyFlag selects one of a lease's checkpoints.
 type keyFlag string
 
 func (k *keyFlag) register(fs *pflag.FlagSet) {
-	fs.StringVar((*string)(k), "name", client.DefaultCheckpoint, "`name` of the checkpoint among those of the lease")
+	fs.StringVar((*string)(k), "name", client.DefaultCheckpoint, "checkpoint `name` within the lease")
 }
 
 func (k keyFlag) of(lease string) (checkpoints.Key, error) {
@@ -50,20 +44,20 @@ func (k keyFlag) of(lease string) (checkpoints.Key, error) {
 	return key, checkpoints.ValidateKey(key)
 }
 
-// confirmFlag says how far a change has to have come.
+// confirmFlag selects the members that must store a write before it is acknowledged.
 type confirmFlag struct{ choice }
 
 func (c *confirmFlag) register(fs *pflag.FlagSet) {
 	c.choice = newChoice(peers.TwoSites.String(), peers.Local.String(), peers.All.String())
-	fs.Var(&c.choice, "confirm", "who must have it: a node of another site too (where there is one site, another node), the node that is asked, or all")
+	fs.Var(&c.choice, "confirm", "members that must store the write")
 }
 
 func (c *confirmFlag) confirmation() peers.Confirmation {
-	confirmation, _ := peers.ParseConfirmation(c.value) // it is one of the choices
+	confirmation, _ := peers.ParseConfirmation(c.value) // Set has validated it
 	return confirmation
 }
 
-// put saves a value in place of what it reads first.
+// putCheckpoint reads the checkpoint and replaces the version that it read.
 func (c *connection) put(ctx context.Context, key checkpoints.Key, token tokens.Token, confirm peers.Confirmation, data []byte) (view checkpointView, err error) {
 	err = c.consult(ctx, func(ctx context.Context, asked *client.Client) error {
 		k, err := readFirst(ctx, asked, min(anyTimeout, c.timeout/3), key, token, client.WithConfirmation(confirm))
@@ -79,8 +73,8 @@ func (c *connection) put(ctx context.Context, key checkpoints.Key, token tokens.
 	return view, err
 }
 
-// putValue saves a value as get prints it: a line of positions at its beginning stays one,
-// and does not become part of the data.
+// putValue saves a value in the format that get prints. A leading line of topic positions is stored
+// as positions, not as data.
 func putValue(ctx context.Context, k *client.Checkpoint, value []byte) error {
 	data, positions, err := client.SplitValue(value)
 	if err != nil {
@@ -89,8 +83,8 @@ func putValue(ctx context.Context, k *client.Checkpoint, value []byte) error {
 	return k.PutWith(ctx, data, positions)
 }
 
-// readFirst reads what a put is to replace: completely, or what there is after some time.
-// While no node answers it goes on until ctx ends.
+// readFirst reads the version that a put will replace. After wait it settles for an incomplete
+// read. While no node responds, it retries until ctx is done.
 func readFirst(ctx context.Context, c *client.Client, wait time.Duration, key checkpoints.Key, token tokens.Token, opts ...client.CheckpointOption) (*client.Checkpoint, error) {
 	opts = append(opts, client.WithKey(key.Name), client.WithAnyRead())
 	for {
@@ -113,23 +107,9 @@ func newCheckpointPut() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "put LEASE [FILE]",
-		Short: "Save a value under a lease",
-		Long: `Saves what is in FILE, or comes from the standard input, as the checkpoint of LEASE.
-It reads the checkpoint first, completely, or after 3 s (at most a third of --timeout)
-what there is: what it goes on from is replaced, what was in conflict with that, or
-not read, stays listed, and of what was not read one that was put under the same token
-may win. The token is that of the lease's holder; coordd run and coordd lease acquire
-hand it out. The exit code is
-
-   0  it is saved, and confirmed
-  64  the value is too large, or a name is wrong
-  69  it could not be saved, or the token could not be checked, or it is stored at one
-      node only, which is said: put it again
-  76  the lease has been granted to another since, or never under that token
-
-With -o json the fields are lease, key, winner {version, token, n, deleted, bytes,
-node, site, at}, others [the same], complete (whether the read before it was). Where
-and when a value was taken is not told of the one that is put here: get tells it.`,
+		Short: "Save a checkpoint",
+		Long: `Saves FILE, or standard input, as a checkpoint of LEASE. It needs the holder's
+fencing token, which coordd run provides in the environment.`,
 		Example: `  coordd run nightly -- sh -c 'echo 37 | coordd checkpoint put nightly'
   coordd checkpoint put nightly state.json --name progress --confirm all`,
 		Args: cobra.RangeArgs(1, 2),
@@ -139,7 +119,7 @@ and when a value was taken is not told of the one that is put here: get tells it
 				return err
 			}
 			if token == 0 {
-				return usagef("--token (or %s) is missing: want the lease's, as its holder was told", envName("token"))
+				return usagef("--token (or %s) is required: pass the holder's fencing token", envName("token"))
 			}
 			data, err := readAll(cmd.InOrStdin(), args[1:], checkpoints.MaxValue)
 			if err != nil {
@@ -150,7 +130,7 @@ and when a value was taken is not told of the one that is put here: get tells it
 				return err
 			}
 			if !v.Complete {
-				fmt.Fprintln(cmd.ErrOrStderr(), "coordd: put in place of what there is: too few nodes were heard for a complete read; one that was put before under the same token and was not read may win over it (coordd checkpoint get --complete tells)")
+				fmt.Fprintln(cmd.ErrOrStderr(), "coordd: saved after an incomplete read, so an earlier write with the same token may win; verify with coordd checkpoint get --complete")
 			}
 			return out.print(cmd.OutOrStdout(), v)
 		},
@@ -164,7 +144,7 @@ and when a value was taken is not told of the one that is put here: get tells it
 	return cmd
 }
 
-// readAll reads a file, or the standard input, of at most so many bytes.
+// readInput reads the optional file argument or standard input, up to limit bytes.
 func readAll(stdin io.Reader, file []string, most int) ([]byte, error) {
 	from := stdin
 	if len(file) > 0 && file[0] != "-" {
@@ -178,9 +158,9 @@ func readAll(stdin io.Reader, file []string, most int) ([]byte, error) {
 	data, err := io.ReadAll(io.LimitReader(from, int64(most)+1))
 	switch {
 	case err != nil:
-		return nil, &exit{exitUsage, fmt.Errorf("read what is to be sent: %w", err)}
+		return nil, &exit{exitUsage, fmt.Errorf("read input: %w", err)}
 	case len(data) > most:
-		return nil, usagef("what is to be sent is longer than %d bytes: send what is needed to go on, and leave the rest where it is", most)
+		return nil, usagef("input is longer than %d bytes; store large data elsewhere and send a reference", most)
 	}
 	return data, nil
 }
@@ -194,18 +174,9 @@ func newCheckpointGet() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "get LEASE",
-		Short: "Print a saved value",
-		Long: `Prints the checkpoint of LEASE as it was saved. What is in conflict with it is said on
-the standard error. Whoever takes a job over reads with --complete: then every value
-that was ever confirmed is seen, or a later one. The exit code is
-
-   0  it is printed
-  66  nothing is saved there
-  69  it could not be read, or with --complete not completely within --timeout: who was
-      not heard is said
-
-With -o json the fields are those of coordd checkpoint put, with data (base64) in each
-version, and context (what a put by HTTP replaces).`,
+		Short: "Print a checkpoint",
+		Long: `Prints the checkpoint of LEASE, and lists conflicting versions on standard error.
+Use --complete when you resume a job, so that no confirmed write is missed.`,
 		Example: `  coordd checkpoint get nightly --complete > state.json
   coordd checkpoint get nightly -o json | jq -r '.others[].version'`,
 		Args: cobra.ExactArgs(1),
@@ -223,10 +194,10 @@ version, and context (what a put by HTTP replaces).`,
 				return out.print(cmd.OutOrStdout(), v)
 			}
 			for _, o := range v.Others {
-				fmt.Fprintf(cmd.ErrOrStderr(), "coordd: in conflict with what is printed: %s\n", o.text())
+				fmt.Fprintf(cmd.ErrOrStderr(), "coordd: in conflict with another version: %s\n", o.text())
 			}
 			if v.Winner == nil || v.Winner.Deleted {
-				return &exit{exitMissed, fmt.Errorf("nothing is saved as checkpoint %q of lease %q", k.Name, k.Lease)}
+				return &exit{exitMissed, fmt.Errorf("checkpoint %q of lease %q not found", k.Name, k.Lease)}
 			}
 			_, err = cmd.OutOrStdout().Write(f.View.Winner.Value.Data)
 			return err
@@ -234,13 +205,12 @@ version, and context (what a put by HTTP replaces).`,
 		ValidArgsFunction: completeLease,
 	}
 	key.register(cmd.Flags())
-	cmd.Flags().BoolVar(&complete, "complete", false, "hear all nodes of all sites but one, and fail otherwise")
+	cmd.Flags().BoolVar(&complete, "complete", false, "fail unless the read sees every confirmed write")
 	conn.register(cmd.Flags())
 	out.register(cmd)
 	return cmd
 }
 
-// readCheckpoint reads within --timeout.
 func readCheckpoint(ctx context.Context, conn *connection, k checkpoints.Key, complete bool) (f checkpoints.ReadResult, err error) {
 	err = conn.consult(ctx, func(ctx context.Context, c *client.Client) error {
 		b, err := c.Checkpoints()
@@ -267,13 +237,9 @@ func newCheckpointDelete() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "delete LEASE",
-		Short: "Remove a saved value",
-		Long: `Acquires LEASE, removes its checkpoint, and releases the lease: nobody works under it
-meanwhile. What is in conflict stays listed. The exit code is 0 also where there was
-nothing, 75 where somebody holds the lease, also after --wait, and 69 where it could
-not be removed, or that is known to one node only, which is said.
-
-With -o json the fields are those of coordd checkpoint put.`,
+		Short: "Delete a checkpoint",
+		Long: `Acquires LEASE, deletes its checkpoint and releases the lease. Conflicting
+versions remain until you resolve them.`,
 		Example: `  coordd checkpoint delete nightly
   coordd checkpoint delete nightly --name progress --wait 1m`,
 		Args: cobra.ExactArgs(1),
@@ -297,18 +263,18 @@ With -o json the fields are those of coordd checkpoint put.`,
 	return cmd
 }
 
-// underLease has the flags of what is done under a lease that is acquired for it.
+// checkpointEditor holds the flags of commands that acquire a lease to change its checkpoint.
 type underLease struct {
 	conn connection
 	wait waitFlag
 }
 
 func (h *underLease) register(fs *pflag.FlagSet) {
-	fs.Var(&h.wait, "wait", "how long to wait for the lease if somebody holds it, or forever")
+	fs.Var(&h.wait, "wait", "how long to wait if the lease is held")
 	h.conn.register(fs)
 }
 
-// write acquires the lease, has its checkpoint written to, and releases the lease.
+// write calls the given function while it holds the lease.
 func (h *underLease) write(ctx context.Context, key checkpoints.Key, confirm peers.Confirmation, write func(*client.Checkpoint, context.Context) error) (v checkpoints.View, err error) {
 	err = h.conn.consult(ctx, func(ctx context.Context, c *client.Client) error {
 		lease, err := h.acquire(ctx, c, key.Lease)
@@ -318,7 +284,7 @@ func (h *underLease) write(ctx context.Context, key checkpoints.Key, confirm pee
 		defer func() {
 			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
 			defer cancel()
-			_ = lease.Release(ctx) // or it lapses
+			_ = lease.Release(ctx) // on failure the lease expires
 		}()
 		k, err := c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm))
 		if err != nil {
@@ -356,14 +322,10 @@ func newCheckpointResolve() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "resolve LEASE (--drop VERSION... | --take VERSION)",
-		Short: "Settle what is in conflict",
-		Long: `A version by another writer than the one that is shown stays listed until somebody
-says what is to become of it. --drop removes it, which disturbs no holder at work.
---take makes it the value: that acquires LEASE, and puts it in the place of what is shown.
-coordd checkpoint get -o json shows the versions.
-
-It is the same on all nodes then. Settled differently on both sides of a partition, it
-is listed again.`,
+		Short: "Resolve conflicting versions",
+		Long: `--drop discards a conflicting version without disturbing the holder. --take
+acquires LEASE and makes that version the current value. To list the versions,
+run coordd checkpoint get -o json.`,
 		Example: `  coordd checkpoint resolve nightly --drop 5f0c6a3e9d1b4c7a8e2f90b1c3d4e5f6:12
   coordd checkpoint resolve nightly --take 5f0c6a3e9d1b4c7a8e2f90b1c3d4e5f6:12`,
 		Args: cobra.ExactArgs(1),
@@ -373,7 +335,7 @@ is listed again.`,
 				return err
 			}
 			if (len(drop) > 0) == (take != "") {
-				return usagef("want either --drop or --take with a VERSION that coordd checkpoint get -o json lists")
+				return usagef("pass either --drop or --take; coordd checkpoint get -o json lists the versions")
 			}
 			dots, err := parseDots(append(drop, take))
 			if err != nil {
@@ -392,8 +354,8 @@ is listed again.`,
 		},
 		ValidArgsFunction: completeLease,
 	}
-	cmd.Flags().StringArrayVar(&drop, "drop", nil, "remove this `version`; may be given several times")
-	cmd.Flags().StringVar(&take, "take", "", "make this `version` the value, under the lease, which is acquired for it")
+	cmd.Flags().StringArrayVar(&drop, "drop", nil, "discard this `version` (repeatable)")
+	cmd.Flags().StringVar(&take, "take", "", "make this `version` the current value")
 	key.register(cmd.Flags())
 	confirm.register(cmd.Flags())
 	h.register(cmd.Flags())
@@ -415,7 +377,7 @@ func parseDots(texts []string) (dots []vclock.Dot, err error) {
 	return dots, nil
 }
 
-// drop removes versions, whoever holds the lease.
+// drop discards versions. It does not need the lease.
 func (h *underLease) drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, confirm peers.Confirmation) (v checkpoints.View, err error) {
 	err = h.conn.consult(ctx, func(ctx context.Context, c *client.Client) error {
 		b, err := c.Checkpoints()
@@ -435,7 +397,7 @@ func (h *underLease) drop(ctx context.Context, k checkpoints.Key, dots []vclock.
 	return v, err
 }
 
-// take puts the value of a listed version in place of it and of the winner.
+// take replaces both the winner and version d with the value of d.
 func (h *underLease) take(ctx context.Context, k checkpoints.Key, d vclock.Dot, confirm peers.Confirmation) (checkpoints.View, error) {
 	return h.write(ctx, k, confirm, func(c *client.Checkpoint, ctx context.Context) error {
 		return c.Take(ctx, d)

@@ -17,12 +17,8 @@ func newCheckpointList() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "list [PREFIX]",
-		Short: "Show what is saved",
-		Long: `Shows the checkpoints of the leases whose names begin with PREFIX, or all, as one node
-knows them. CONFLICTS is how many versions by other writers are in conflict with the
-one that is shown.
-
-With -o json the field is checkpoints [{lease, key, winner, others}], without data.`,
+		Short: "List checkpoints",
+		Long:  `Lists one node's checkpoints for the leases whose names start with PREFIX.`,
 		Example: `  coordd checkpoint list
   coordd checkpoint list billing/ -o json`,
 		Args: cobra.MaximumNArgs(1),
@@ -55,7 +51,7 @@ With -o json the field is checkpoints [{lease, key, winner, others}], without da
 		},
 		ValidArgsFunction: completeLease,
 	}
-	cmd.Flags().BoolVar(&deleted, "deleted", false, "show those too that are deleted and not forgotten yet")
+	cmd.Flags().BoolVar(&deleted, "deleted", false, "include deleted checkpoints that are not compacted yet")
 	conn.register(cmd.Flags())
 	out.register(cmd)
 	return cmd
@@ -68,12 +64,9 @@ func newCheckpointWatch() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "watch [PREFIX]",
-		Short: "Follow what is saved",
-		Long: `Prints the checkpoints of the leases whose names begin with PREFIX, or all, and then
-each change, one line each, until it is stopped. Of one that changes fast only the
-newest state is told. It goes on over failures of nodes, and then tells all again.
-
-With -o json each line is an object with the fields of coordd checkpoint put.`,
+		Short: "Stream checkpoint changes",
+		Long: `Prints the checkpoints of the leases whose names start with PREFIX, then one line
+per change. Rapid changes are coalesced. After a reconnect it prints all again.`,
 		Example: `  coordd checkpoint watch
   coordd checkpoint watch billing/ -o json`,
 		Args: cobra.MaximumNArgs(1),

@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// checkpointView is what the checkpoint commands print.
+// checkpointView is the output of the checkpoint commands.
 type checkpointView struct {
 	Lease    string      `json:"lease"`
 	Key      string      `json:"key"`
@@ -52,13 +52,13 @@ func viewSaved(v checkpoints.Version) savedView {
 		Version: v.Dot.String(), Token: v.Value.Token, N: v.Value.N, Deleted: v.Value.Deleted, Bytes: len(v.Value.Data), Data: v.Value.Data,
 		Node: v.Value.Node, Site: v.Value.Site,
 	}
-	if v.Value.At != 0 { // else this process has put it, and knows no more
+	if v.Value.At != 0 { // zero for a version that this process has just written
 		view.At = timeOfDay(time.UnixMilli(v.Value.At))
 	}
 	return view
 }
 
-// withoutData leaves the data out; bytes, unless it is negative, is the length of the winner's.
+// omitData removes the values from v. If bytes is not negative, it is the size of the winner.
 func (v *checkpointView) withoutData(bytes int) {
 	v.Context = ""
 	if v.Winner != nil {
@@ -88,13 +88,13 @@ func (v savedView) text() string {
 	if v.At != nil {
 		when = ", " + v.At.Format(time.DateTime)
 	}
-	return fmt.Sprintf("%s under token %v%s%s, version %s", what, v.Token, where, when, v.Version)
+	return fmt.Sprintf("%s with token %v%s%s, version %s", what, v.Token, where, when, v.Version)
 }
 
 func (v checkpointView) writeText(w io.Writer) {
 	fmt.Fprintf(w, "checkpoint %s of lease %s: ", quoted(v.Key), quoted(v.Lease))
 	if v.Winner == nil {
-		fmt.Fprintln(w, "nothing is saved")
+		fmt.Fprintln(w, "not found")
 	} else {
 		fmt.Fprintln(w, v.Winner.text())
 	}
@@ -103,14 +103,13 @@ func (v checkpointView) writeText(w io.Writer) {
 	}
 }
 
-// checkpointsView is what checkpoint list prints.
 type checkpointsView struct {
 	Checkpoints []checkpointView `json:"checkpoints"`
 }
 
 func (v checkpointsView) writeText(w io.Writer) {
 	if len(v.Checkpoints) == 0 {
-		fmt.Fprintln(w, "nothing is saved")
+		fmt.Fprintln(w, "no checkpoints")
 		return
 	}
 	writeTable(w, "LEASE\tKEY\tTOKEN\tBYTES\tSAVED AT\tNODE\tCONFLICTS", len(v.Checkpoints), func(i int) []string {

@@ -12,13 +12,12 @@ import (
 )
 
 const (
-	// completionTimeout bounds how long somebody who has pressed Tab waits for the
-	// cluster.
+	// completionTimeout limits how long the Tab key waits for the cluster.
 	completionTimeout = time.Second
 	completedNames    = 200
 )
 
-// addCompletion adds cobra's command, which prints to where root prints now.
+// addCompletion adds cobra's completion command. Call it after SetOut: it captures the writer.
 func addCompletion(root *cobra.Command) {
 	root.InitDefaultCompletionCmd()
 	if cmd, _, err := root.Find([]string{"completion"}); err == nil {
@@ -26,8 +25,8 @@ func addCompletion(root *cobra.Command) {
 	}
 }
 
-// completeValues tells the shell which values the flags of cmd take, and that its
-// arguments are no files unless it says otherwise.
+// completeValues registers a completion for each flag of cmd. Arguments do not complete to file
+// names unless cmd asks for that.
 func completeValues(cmd *cobra.Command) {
 	if cmd.ValidArgsFunction == nil {
 		cmd.ValidArgsFunction = cobra.NoFileCompletions
@@ -35,7 +34,7 @@ func completeValues(cmd *cobra.Command) {
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		words := strings.Split(f.Value.Type(), "|")
 		if _, ok := f.Value.(*choice); !ok {
-			words = words[1:] // the first names a kind of values
+			words = words[1:] // the first word is a type, as in duration|forever
 		}
 		complete := cobra.FixedCompletions(words, cobra.ShellCompDirectiveNoFileComp)
 		switch kind, _ := pflag.UnquoteUsage(f); kind {
@@ -44,13 +43,12 @@ func completeValues(cmd *cobra.Command) {
 		case "file":
 			complete = cobra.FixedCompletions(nil, cobra.ShellCompDirectiveDefault)
 		}
-		// It fails only for a flag that does not exist, or that has a completion already.
+		// This fails only if the flag is unknown or already has a completion.
 		_ = cmd.RegisterFlagCompletionFunc(f.Name, complete)
 	})
 }
 
-// completeLease completes the first argument with the names that are held, as far
-// as the cluster tells them at once.
+// completeLease completes the first argument with the names of held leases.
 func completeLease(cmd *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
@@ -58,7 +56,7 @@ func completeLease(cmd *cobra.Command, args []string, prefix string) ([]string, 
 	return heldNames(cmd, prefix), cobra.ShellCompDirectiveNoFileComp
 }
 
-// completeRun completes the name of a lease, and then the words of a command.
+// completeRun completes a lease name and then the command.
 func completeRun(cmd *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveDefault
@@ -66,7 +64,6 @@ func completeRun(cmd *cobra.Command, args []string, prefix string) ([]string, co
 	return completeLease(cmd, args, prefix)
 }
 
-// heldNames are those that begin with prefix.
 func heldNames(cmd *cobra.Command, prefix string) (names []string) {
 	atOnce(cmd, func(ctx context.Context, c *transport.Conn) {
 		page, _ := c.List(ctx, prefix, "", completedNames)
@@ -77,7 +74,7 @@ func heldNames(cmd *cobra.Command, prefix string) (names []string) {
 	return names
 }
 
-// completePublish completes the name of a topic, and then of a file.
+// completePublish completes a topic name and then a file name.
 func completePublish(cmd *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveDefault
@@ -85,7 +82,7 @@ func completePublish(cmd *cobra.Command, args []string, prefix string) ([]string
 	return completeTopic(cmd, args, prefix)
 }
 
-// completeTopic completes the first argument with the names of topics.
+// completeTopic completes the first argument with topic names.
 func completeTopic(cmd *cobra.Command, args []string, prefix string) (names []string, _ cobra.ShellCompDirective) {
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
@@ -99,8 +96,8 @@ func completeTopic(cmd *cobra.Command, args []string, prefix string) (names []st
 	return names, cobra.ShellCompDirectiveNoFileComp
 }
 
-// atOnce asks the cluster that cmd's flags and the environment name. A command line that
-// is not complete yet may be wrong in other ways: there are no errors.
+// queryForCompletion connects to the cluster selected by cmd's flags and the environment. It
+// ignores errors, because the command line is still being typed.
 func atOnce(cmd *cobra.Command, ask func(context.Context, *transport.Conn)) {
 	var conn connection
 	fs := pflag.NewFlagSet(cmd.Name(), pflag.ContinueOnError)

@@ -14,18 +14,16 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// configFlag is the flag that names a configuration file: a YAML mapping whose
-// keys are the names of the other flags.
+// configFlag names the configuration file, a YAML mapping from flag names to values.
 const configFlag = "config"
 
-// maxConfig bounds a configuration file, in bytes.
 const maxConfig = 1 << 20
 
-// notKeys are the flags that are no keys of a configuration file.
+// flagOnly lists the flags that a configuration file cannot set.
 var notKeys = map[string]bool{configFlag: true, "check": true, "help": true}
 
-// applyConfig sets every flag that neither the command line nor the environment
-// sets from the file. All of the file is checked, also what does not count.
+// applyConfig sets flags from the file, unless the command line or the environment has set them. It
+// validates overridden values too.
 func applyConfig(flags *pflag.FlagSet, file string) error {
 	root, err := readConfig(file)
 	if err != nil {
@@ -35,12 +33,12 @@ func applyConfig(flags *pflag.FlagSet, file string) error {
 		return nil
 	}
 	var problems []error
-	lines := map[string]int{} // of the keys so far
+	lines := map[string]int{} // line number by key
 	for i := 0; i < len(root.Content); i += 2 {
 		key, value := root.Content[i], root.Content[i+1]
 		err := setKey(flags, file, key, value)
 		if first := lines[key.Value]; first != 0 {
-			err = fmt.Errorf("%s is there twice: it is in line %d already", key.Value, first)
+			err = fmt.Errorf("duplicate key %s (first on line %d)", key.Value, first)
 		}
 		lines[key.Value] = key.Line
 		if err != nil {
@@ -53,7 +51,7 @@ func applyConfig(flags *pflag.FlagSet, file string) error {
 	return nil
 }
 
-// readConfig returns the file's mapping; nil: it is empty.
+// readConfig returns the file's mapping, or nil if the file is empty.
 func readConfig(file string) (*yaml.Node, error) {
 	f, err := os.Open(file)
 	if err != nil {
@@ -65,7 +63,7 @@ func readConfig(file string) (*yaml.Node, error) {
 	case err != nil:
 		return nil, withoutPath(err)
 	case len(text) > maxConfig:
-		return nil, fmt.Errorf("it is longer than %d bytes", maxConfig)
+		return nil, fmt.Errorf("file is longer than %d bytes", maxConfig)
 	}
 	documents := yaml.NewDecoder(bytes.NewReader(text))
 	var document, second yaml.Node
@@ -75,7 +73,7 @@ func readConfig(file string) (*yaml.Node, error) {
 	case err != nil:
 		return nil, errors.New(strings.TrimPrefix(err.Error(), "yaml: "))
 	case documents.Decode(&second) == nil:
-		return nil, fmt.Errorf("line %d: a second document begins: want one", second.Line)
+		return nil, fmt.Errorf("line %d: unexpected second YAML document", second.Line)
 	}
 	root := document.Content[0]
 	switch {
@@ -87,7 +85,7 @@ func readConfig(file string) (*yaml.Node, error) {
 	return root, nil
 }
 
-// withoutPath is what went wrong with a file that is named elsewhere.
+// withoutPath strips the path from a file error, for messages that already name the file.
 func withoutPath(err error) error {
 	if path, ok := errors.AsType[*fs.PathError](err); ok {
 		return path.Err
@@ -95,7 +93,7 @@ func withoutPath(err error) error {
 	return err
 }
 
-// setKey sets a key's flag, unless it was set before.
+// setKey validates a value and sets its flag, unless the flag is already set.
 func setKey(flags *pflag.FlagSet, file string, key, value *yaml.Node) error {
 	f := flags.Lookup(key.Value)
 	if f == nil || notKeys[f.Name] {
@@ -119,7 +117,7 @@ func setKey(flags *pflag.FlagSet, file string, key, value *yaml.Node) error {
 	return nil
 }
 
-// scalar is a value in the form in which the flag reads it.
+// scalar converts a YAML value to the flag's command-line syntax.
 func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
 	if _, list := f.Value.(*addresses); list && value.Kind == yaml.SequenceNode {
 		var items []string
@@ -131,7 +129,7 @@ func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
 		}
 		return strings.Join(items, ","), nil
 	}
-	tag, want := "!!str", "want text, in quotes where it looks like something else"
+	tag, want := "!!str", "want a quoted string"
 	switch f.Value.Type() {
 	case "bool":
 		tag, want = "!!bool", wanted(f, nil)
@@ -144,7 +142,7 @@ func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
 	case tag:
 		return value.Value, nil
 	case "!!null":
-		return "", errors.New("it has no value: give it one, or leave the line out")
+		return "", errors.New("missing value; set one or remove the line")
 	case "!!seq", "!!map":
 		return "", fmt.Errorf("%s, not a list or a mapping", want)
 	}

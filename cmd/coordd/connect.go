@@ -17,21 +17,21 @@ import (
 
 const defaultAddr = "127.0.0.1:7420"
 
-// connection has the flags of every command that talks to a cluster.
+// clientFlags holds the flags of commands that connect to a cluster.
 type connection struct {
 	addrs   addresses
-	timeout time.Duration // bounds the search for a node that serves
+	timeout time.Duration // limits the search for a serving node
 	tls     tlsFiles
 }
 
 func (c *connection) register(fs *pflag.FlagSet) {
 	c.addrs = addresses{defaultAddr}
-	fs.Var(&c.addrs, "addr", "nodes of the cluster; any that answers will do")
-	fs.DurationVar(&c.timeout, "timeout", 15*time.Second, "how long to look for a node that serves leases")
+	fs.Var(&c.addrs, "addr", "addresses of one or more members")
+	fs.DurationVar(&c.timeout, "timeout", 15*time.Second, "time limit for reaching the cluster")
 	c.tls.register(fs)
 }
 
-// dial makes a connection to the cluster, without any I/O yet.
+// dial returns a connection to the cluster. It connects on first use.
 func (c *connection) dial() (*transport.Conn, error) {
 	if c.timeout <= 0 {
 		return nil, usagef("invalid --timeout %v: want more than 0s", c.timeout)
@@ -44,14 +44,14 @@ func (c *connection) dial() (*transport.Conn, error) {
 }
 
 const (
-	// Bounds of the pause between two questions to the cluster.
+	// The delay between retries doubles from minRetryDelay to maxRetryDelay.
 	minPause = 50 * time.Millisecond
 	maxPause = time.Second
-	// hurry is how little time lets a try fail for that alone.
+	// A try that starts with less than minTryTime left may fail for lack of time alone.
 	hurry = 250 * time.Millisecond
 )
 
-// consult has a client of the cluster asked, for at most the time of --timeout.
+// withClient calls fn with a new client and a context limited by --timeout.
 func (c *connection) consult(ctx context.Context, ask func(context.Context, *client.Client) error) error {
 	conn, err := c.dial()
 	if err != nil {
@@ -65,8 +65,7 @@ func (c *connection) consult(ctx context.Context, ask func(context.Context, *cli
 	return ask(ctx, asked)
 }
 
-// giveUp bounds ctx by the value of a flag. Unless somebody holds the lease,
-// no node that serves was found then.
+// withFlagTimeout limits ctx by the value of a flag. The context's cause names the flag.
 func giveUp(ctx context.Context, after time.Duration, flag string) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(ctx, after, gaveUp(after, flag))
 }
@@ -75,8 +74,7 @@ func gaveUp(after time.Duration, flag string) error {
 	return &exit{exitUnavailable, fmt.Errorf("gave up after %v (%s)", after, flag)}
 }
 
-// untilFound is giveUp by --timeout for what goes on once something is found: the
-// timer is stopped then, or begins anew.
+// withIdleTimeout limits ctx by --timeout. The caller stops or resets the timer on progress.
 func untilFound(ctx context.Context, timeout time.Duration) (context.Context, *time.Timer, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(timeout, func() { cancel(gaveUp(timeout, "--timeout")) })
@@ -86,9 +84,8 @@ func untilFound(ctx context.Context, timeout time.Duration) (context.Context, *t
 	}
 }
 
-// status asks the cluster about itself until the answer is enough, and at most for
-// the time of --timeout. Where that ends first the last answer is returned, or an
-// error if there was none.
+// status polls the cluster status until done accepts it. After --timeout it returns the last
+// response, or an error if there was none.
 func (c *connection) status(ctx context.Context, enough func(*coorddv1.StatusResponse) bool) (*coorddv1.StatusResponse, error) {
 	var last *coorddv1.StatusResponse
 	err := c.ask(ctx, func(ctx context.Context, conn *transport.Conn) error {
@@ -107,8 +104,7 @@ func (c *connection) status(ctx context.Context, enough func(*coorddv1.StatusRes
 	return nil, err
 }
 
-// ask makes a call that the client has none for until it is answered for good,
-// and at most for the time of --timeout.
+// call connects to the cluster and retries call until --timeout.
 func (c *connection) ask(ctx context.Context, call func(context.Context, *transport.Conn) error) error {
 	conn, err := c.dial()
 	if err != nil {
@@ -118,17 +114,16 @@ func (c *connection) ask(ctx context.Context, call func(context.Context, *transp
 	return untilAnswered(ctx, c.timeout, "--timeout", func(ctx context.Context) error { return call(ctx, conn) })
 }
 
-// converse is ask for a call that belongs to a session.
+// callInSession connects to the cluster and retries call in the given session until --timeout.
 func (c *connection) converse(ctx context.Context, session leases.ID, call func(context.Context, leases.Session) error) error {
 	return c.ask(ctx, func(ctx context.Context, conn *transport.Conn) error { return converse(ctx, conn, session, call) })
 }
 
-// patience is how long one call may go unanswered before it is made to another
-// node: one that hangs may still hold its connections.
+// requestTimeout limits one request before another node is tried. A hung node may keep its
+// connections open.
 const patience = 2 * time.Second
 
-// converse makes one call in a conversation of its own with the node that serves
-// now. Its leases outlive it.
+// inSession makes one call on a new stream to the serving node. Leases outlive the stream.
 func converse(ctx context.Context, b leases.Backend, session leases.ID, call func(context.Context, leases.Session) error) error {
 	s, err := b.Open(ctx, session, func(leases.Event) {})
 	if err != nil {
@@ -140,22 +135,22 @@ func converse(ctx context.Context, b leases.Backend, session leases.ID, call fun
 	return call(ctx, s)
 }
 
-// patiently bounds one call.
+// withRequestTimeout limits ctx to the time allowed for one request.
 func patiently(ctx context.Context) (context.Context, context.CancelFunc) {
 	return atMost(ctx, patience)
 }
 
-// atMost bounds ctx by a time that is said to whoever it cuts short.
+// withTimeout is like context.WithTimeout, with a cause that can be shown to the user.
 func atMost(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, d, &exit{exitUnavailable, fmt.Errorf("no answer within %v", d)})
+	return context.WithTimeoutCause(ctx, d, &exit{exitUnavailable, fmt.Errorf("no response within %v", d)})
 }
 
-// untilAnswered makes a call until it is answered for good, and at most for that
-// time, which is the flag's. The call must be one that may be repeated.
+// retry repeats call until it succeeds, fails permanently or times out. The call must be
+// idempotent. The flag is the one that set the timeout, for the error message.
 func untilAnswered(ctx context.Context, timeout time.Duration, flag string, call func(context.Context) error) error {
 	ctx, cancel := atMost(ctx, timeout)
 	defer cancel()
-	var said error // why there was no answer, by the last try that had the time for one
+	var said error // from the last try that had enough time
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
 		end, _ := ctx.Deadline()
 		hurried := time.Until(end) < hurry
@@ -172,19 +167,19 @@ func untilAnswered(ctx context.Context, timeout time.Duration, flag string, call
 	}
 }
 
-// again reports whether err says that nothing is known so far.
+// retryable reports whether a request that failed with err may succeed later.
 func again(err error) bool {
 	return exitCode(err) == exitUnavailable && !errors.Is(err, leases.ErrExhausted)
 }
 
-// silence is how long nothing has been known.
+// outage tracks how long the cluster has been unavailable. The zero value is ready to use.
 type silence struct {
-	since clock.Instant // 0: something is
+	since clock.Instant // 0 while the cluster is available
 	told  bool
 }
 
-// breaks takes what became of a try and reports, once, that nothing has been
-// known for long enough to say so: longer than an election takes.
+// shouldWarn records the result of a try. It returns true once per outage, when the outage has
+// lasted longer than an election normally does.
 func (s *silence) breaks(err error) bool {
 	now := clock.System().Now()
 	switch {
@@ -199,28 +194,28 @@ func (s *silence) breaks(err error) bool {
 	return false
 }
 
-// sleep reports whether ctx lasted so long.
+// sleep waits for d. It returns false if ctx is done first.
 func sleep(ctx context.Context, d time.Duration) bool {
 	c := clock.System()
 	return clock.Wait(ctx, c, c.Now().Add(d)) == nil
 }
 
-// tlsFiles has the flags for mutual TLS.
+// tlsFlags holds the flags for mutual TLS.
 type tlsFiles struct{ cert, key, ca string }
 
 func (f *tlsFiles) register(fs *pflag.FlagSet) {
-	fs.StringVar(&f.cert, "cert", "", "own certificate, a PEM `file`; with --key and --ca for TLS on both sides")
-	fs.StringVar(&f.key, "key", "", "own certificate's key, a PEM `file`")
-	fs.StringVar(&f.ca, "ca", "", "certificate authority that the other side's certificate must come from, a PEM `file`")
+	fs.StringVar(&f.cert, "cert", "", "PEM `file` with the certificate for mutual TLS")
+	fs.StringVar(&f.key, "key", "", "PEM `file` with the certificate's private key")
+	fs.StringVar(&f.ca, "ca", "", "PEM `file` with the trusted certificate authority")
 }
 
-// load returns nil where no file was given: plaintext.
+// load reads the files. It returns nil, for plaintext, if none of the flags is set.
 func (f *tlsFiles) load() (*transport.TLS, error) {
 	if *f == (tlsFiles{}) {
 		return nil, nil
 	}
 	if f.cert == "" || f.key == "" || f.ca == "" {
-		return nil, usagef("--cert, --key and --ca belong together: give all three, or none for plaintext")
+		return nil, usagef("--cert, --key and --ca must be used together; omit all three for plaintext")
 	}
 	tls, err := transport.LoadTLS(f.cert, f.key, f.ca)
 	if err != nil {

@@ -17,17 +17,12 @@ func newCopyTo() *cobra.Command {
 	var out output
 	cmd := &cobra.Command{
 		Use:   "copy-to DIR",
-		Short: "Copy this program into a folder",
-		Long: `Copies this program into the folder DIR under the name coordd, for everybody to
-execute. It is written aside and renamed: whoever looks sees the old program, if
-there was one, or the whole new one.
-
-It is for an init container that shares a volume with the container of a job,
-which then runs under coordd run without having coordd in its image.
-
-With -o json the fields are path, bytes, release.`,
-		Example: `  coordd copy-to /shared        # the job's command is then: /shared/coordd run nightly -- ./backup.sh`,
-		Args:    cobra.ExactArgs(1),
+		Short: "Copy this binary into a directory",
+		Long: `Atomically copies this binary to DIR/coordd. Run it in an init container, so that
+a job can use coordd run without having coordd in its image.`,
+		Example: `  coordd copy-to /shared
+  /shared/coordd run nightly -- ./backup.sh`,
+		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			view, err := copyTo(args[0])
 			if err != nil {
@@ -51,19 +46,19 @@ func (v copiedView) writeText(w io.Writer) {
 	fmt.Fprintf(w, "copied coordd %s to %s (%d bytes)\n", v.Release, v.Path, v.Bytes)
 }
 
-// copyTo copies this program into a folder that is there.
+// copyTo copies the running binary into an existing directory.
 func copyTo(dir string) (copiedView, error) {
 	switch info, err := os.Stat(dir); {
 	case errors.Is(err, fs.ErrNotExist):
-		return copiedView{}, usagef("folder %s is not there: make it, or mount the volume, first", dir)
+		return copiedView{}, usagef("directory %s does not exist; create it or mount the volume", dir)
 	case err != nil:
 		return copiedView{}, fmt.Errorf("copy coordd: %w", err)
 	case !info.IsDir():
-		return copiedView{}, usagef("%s is not a folder", dir)
+		return copiedView{}, usagef("%s is not a directory", dir)
 	}
 	self, err := os.Executable()
 	if err != nil {
-		return copiedView{}, fmt.Errorf("copy coordd: where this program is cannot be told: %w", err)
+		return copiedView{}, fmt.Errorf("cannot locate the coordd binary: %w", err)
 	}
 	view := copiedView{Path: filepath.Join(dir, "coordd"), Release: version.Release}
 	if view.Bytes, err = copyProgram(self, view.Path); err != nil {
@@ -72,7 +67,7 @@ func copyTo(dir string) (copiedView, error) {
 	return view, nil
 }
 
-// copyProgram makes to an executable copy of the file from, or leaves it as it is.
+// copyProgram atomically replaces to with an executable copy of from.
 func copyProgram(from, to string) (bytes int64, err error) {
 	program, err := os.Open(from)
 	if err != nil {
@@ -107,7 +102,7 @@ func copyProgram(from, to string) (bytes int64, err error) {
 	return bytes, syncFolder(filepath.Dir(to))
 }
 
-// syncFolder makes a rename in dir last.
+// syncDir makes a rename in dir durable.
 func syncFolder(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {

@@ -25,9 +25,8 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// The shape of the cluster of coordd dev. The port after each node's is for HTTP,
-// the one after that is reserved for gossip. Its times are short, so that what they
-// bound can be seen.
+// Settings of the development cluster. The timeouts are short, so that failovers are quick to
+// watch. The two ports after each node's own are for HTTP and gossip.
 const (
 	devNodes           = 3
 	devPortStep        = 10
@@ -37,7 +36,7 @@ const (
 	devReformAfter     = 5 * time.Second
 	devStartTimeout    = 15 * time.Second
 	devStopTimeout     = 5 * time.Second
-	devPrefix          = "dev-" // of its name in a store
+	devPrefix          = "dev-" // of the cluster's name in the arbiter
 )
 
 func newDev() *cobra.Command {
@@ -49,21 +48,9 @@ func newDev() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "dev",
-		Short: "Run a whole cluster in this process, to play with",
-		Long: `Runs three members in one process, which speak to each other and to clients over
-real sockets on loopback: 127.0.0.1:7420, 7430 and 7440, or from the port of
---listen on. The port after each is for HTTP (docs/reference/http.md), the one after that is
-reserved for gossip.
-
-Everything is in memory and gone at the end (Ctrl-C). Leader elections take 0.3 s.
-
-The cluster has an arbiter, in memory too, so that a hand-over to it and back can be
-tried: the commands are printed. --arbiter dynamodb keeps its registers in a DynamoDB
-table, or in an emulator of it (--arbiter-endpoint), made by coordd arbiter create-table;
-the cluster gets a name of its own there, unless --arbiter-name gives it one: started
-again with that name, soon, it goes on, and holders reclaim their leases. The
-authority lease is 2 s, nothing is granted anew for at least 5 s after a takeover,
-and a new group forms when nobody has led for 5 s. --arbiter none does without.`,
+		Short: "Run a local three-member cluster for development",
+		Long: `Runs three members and an arbiter in this process, on 127.0.0.1:7420, 7430 and
+7440. The port after each serves HTTP. All data is in memory and is lost on exit.`,
 		Example: `  coordd dev
   coordd dev --listen 127.0.0.1:9420 -v
   coordd dev --arbiter dynamodb --arbiter-endpoint http://127.0.0.1:8000 --arbiter-region local`,
@@ -80,15 +67,15 @@ and a new group forms when nobody has led for 5 s. --arbiter none does without.`
 				store.name = devPrefix + strings.ToLower(rand.Text()[:8])
 			}
 			if !strings.HasPrefix(store.name, devPrefix) {
-				return usagef("invalid --arbiter-name %q: want one that begins with %s, so that this cluster takes no part in one that matters", store.name, devPrefix)
+				return usagef("invalid --arbiter-name %q: it must start with %s to avoid joining a production cluster", store.name, devPrefix)
 			}
-			level := new(slog.LevelVar) // at first Info
+			level := new(slog.LevelVar) // defaults to Info
 			var handler slog.Handler = slog.NewTextHandler(cmd.ErrOrStderr(), &slog.HandlerOptions{Level: level})
 			ending := func() {}
 			if !verbose {
 				level.Set(slog.LevelWarn)
 				handler = withoutRaft{handler}
-				// Those that are left have nobody to hand leadership to.
+				// During shutdown the last members would warn that they cannot transfer leadership.
 				ending = func() { level.Set(slog.LevelError) }
 			}
 			log := slog.New(handler)
@@ -97,9 +84,9 @@ and a new group forms when nobody has led for 5 s. --arbiter none does without.`
 				return err
 			}
 			defer closeStore(registers)
-			sockets, err := os.MkdirTemp("", "coordd-dev-") // of mode 0700
+			sockets, err := os.MkdirTemp("", "coordd-dev-") // mode 0700
 			if err != nil {
-				return fmt.Errorf("folder for the members' sockets: %w", err)
+				return fmt.Errorf("create admin socket directory: %w", err)
 			}
 			defer os.RemoveAll(sockets)
 			members := devMembers(addrs, sockets, registers, store.name, log)
@@ -114,26 +101,26 @@ and a new group forms when nobody has led for 5 s. --arbiter none does without.`
 			return dev(cmd.Context(), members, greet, ending)
 		},
 	}
-	cmd.Flags().Var(&listen, "listen", "address of the first member; the others listen 10 and 20 ports above")
+	cmd.Flags().Var(&listen, "listen", "address of the first member; the others add 10 and 20 to the port")
 	store.register(cmd.Flags(), "", memoryArbiter, noArbiter, dynamoDBArbiter)
 	registerBounds(cmd.Flags(), &bounds)
-	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "log what the members do, not only what goes wrong")
+	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "log at info level")
 	return cmd
 }
 
-// devAddresses are the addresses of the members, the first of which is given.
+// devAddresses derives all members' addresses from the first.
 func devAddresses(first string) ([]string, error) {
 	host, portText, err := net.SplitHostPort(first)
 	if err != nil {
 		return nil, usagef("invalid --listen %q: %w", first, err)
 	}
 	if !onLoopback(host) {
-		return nil, usagef("invalid --listen %q: want a loopback address: this cluster is for this machine alone, see coordd serve", first)
+		return nil, usagef("invalid --listen %q: want a loopback address; use coordd serve for remote access", first)
 	}
 	port, err := strconv.Atoi(portText)
 	const most = 1<<16 - 1 - devNodes*devPortStep
 	if err != nil || port < 1 || port > most {
-		return nil, usagef("invalid --listen %q: want a port from 1 to %d, since the members listen on three, %d apart", first, most, devPortStep)
+		return nil, usagef("invalid --listen %q: want a port from 1 to %d (the members use three ports, %d apart)", first, most, devPortStep)
 	}
 	var addrs []string
 	for i := range devNodes {
@@ -142,15 +129,14 @@ func devAddresses(first string) ([]string, error) {
 	return addrs, nil
 }
 
-// dev runs the members until a signal or the fatal end of one. It calls greet when they
-// are ready, and ending before it closes them.
+// runDev runs the members until a signal arrives or one of them fails.
 func dev(ctx context.Context, members []node.Config, greet func(who string, took time.Duration), ending func()) (err error) {
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	began := time.Now() // for people only
+	began := time.Now() // for display only
 	var nodes []*node.Node
 	defer func() {
-		stop() // a second signal ends the process at once
+		stop() // let a second signal kill the process
 		ending()
 		err = errors.Join(err, closeAll(nodes))
 	}()
@@ -165,14 +151,14 @@ func dev(ctx context.Context, members []node.Config, greet func(who string, took
 		nodes = append(nodes, n)
 		if err := n.Start(ctx); err != nil {
 			if ctx.Err() != nil {
-				return nil // a signal came first
+				return nil // interrupted by a signal
 			}
 			return startError(err, "--listen")
 		}
 	}
 	who, err := devReady(ctx, members)
 	if ctx.Err() != nil {
-		return nil // the signal came before the cluster was there
+		return nil // interrupted by a signal
 	}
 	if err != nil {
 		return err
@@ -181,8 +167,8 @@ func dev(ctx context.Context, members []node.Config, greet func(who string, took
 	return watch(ctx, nodes)
 }
 
-// devMembers are the configs of the members at addrs. Their sockets are in a folder of
-// that name; store is nil where they have no arbiter.
+// devMembers returns the members' configurations, with their admin sockets in the directory
+// sockets. A nil store means no arbiter.
 func devMembers(addrs []string, sockets string, store arbiter.Store, cluster string, log *slog.Logger) (members []node.Config) {
 	for i, addr := range addrs {
 		name := fmt.Sprintf("n%d", i+1)
@@ -200,7 +186,7 @@ func devMembers(addrs []string, sockets string, store arbiter.Store, cluster str
 			AdminSocket:      filepath.Join(sockets, name+".sock"),
 			Log:              log,
 		}
-		if store == nil { // otherwise they find each other by it
+		if store == nil { // otherwise they discover each other through the arbiter
 			config.Join, config.Bootstrap = addrs, true
 		}
 		withMetrics(&config)
@@ -209,7 +195,7 @@ func devMembers(addrs []string, sockets string, store arbiter.Store, cluster str
 	return members
 }
 
-// watch waits until ctx ends, which is as it should be, or a node does.
+// waitForFailure returns the error of the first node that fails, or nil when ctx is done.
 func watch(ctx context.Context, nodes []*node.Node) error {
 	ended := make(chan error, len(nodes))
 	for _, n := range nodes {
@@ -229,10 +215,9 @@ func watch(ctx context.Context, nodes []*node.Node) error {
 	}
 }
 
-// closeAll closes one node after the other, so that each that leads finds
-// another to hand leadership to.
+// closeAll closes the nodes one at a time, so that a leader can transfer its leadership.
 func closeAll(nodes []*node.Node) error {
-	ctx, cancel := context.WithTimeoutCause(context.Background(), devStopTimeout, fmt.Errorf("not done after %v", devStopTimeout))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), devStopTimeout, fmt.Errorf("timed out after %v", devStopTimeout))
 	defer cancel()
 	var errs []error
 	for _, n := range nodes {
@@ -241,7 +226,6 @@ func closeAll(nodes []*node.Node) error {
 	return errors.Join(errs...)
 }
 
-// listening is where the members listen.
 func listening(members []node.Config) (addrs []string) {
 	for _, m := range members {
 		addrs = append(addrs, m.Listen)
@@ -249,8 +233,8 @@ func listening(members []node.Config) (addrs []string) {
 	return addrs
 }
 
-// devReady waits until leases are granted and all members share checkpoints, or the arbiter
-// has taken over from a former cluster of that name, and says who serves.
+// devReady waits until the cluster serves and all members are synced, or until it has taken over
+// from an earlier run with the same name. It returns the state for the banner.
 func devReady(ctx context.Context, members []node.Config) (who string, err error) {
 	c := connection{addrs: listening(members), timeout: devStartTimeout}
 	fallback := func(c *coorddv1.ClusterStatus) bool { return c.GetAuthority().GetMode() == string(authority.Fallback) }
@@ -262,41 +246,41 @@ func devReady(ctx context.Context, members []node.Config) (who string, err error
 	}
 	answer, err := c.status(ctx, whole)
 	if err == nil && !ready(answer) {
-		err = fmt.Errorf("the members chose no leader within %v; -v shows what they do", devStartTimeout)
+		err = fmt.Errorf("no leader elected within %v; run with -v to see the logs", devStartTimeout)
 	}
 	switch {
 	case err != nil:
 		return "", &exit{code: exitInternal, err: err}
 	case fallback(answer.GetCluster()):
-		return "the arbiter has taken over from an earlier run", nil
+		return "resumed an earlier run in fallback mode", nil
 	}
 	return answer.GetCluster().GetLeader() + " leads", nil
 }
 
-// devGreeting tells what there is and what to type next. self is how coordd was
-// called; look is the command that shows the registers, where another process can.
+// devBanner describes the cluster and suggests commands. self is the program's name. showCmd is the
+// subcommand that shows the arbiter's registers, or empty if they are in memory.
 func devGreeting(self string, members []node.Config, look, who string, took time.Duration) string {
 	var b strings.Builder
 	addrs := listening(members)
-	fmt.Fprintf(&b, "Three members on %s; %s, ready after %.1f s.\n", strings.Join(addrs, ", "), who, took.Seconds())
+	fmt.Fprintf(&b, "Three members on %s; %s, ready after %.1fs.\n", strings.Join(addrs, ", "), who, took.Seconds())
 	if look == "" {
-		fmt.Fprintf(&b, "Everything is in memory and gone when this process ends (Ctrl-C).\n\n")
+		fmt.Fprintf(&b, "All data is in memory and is lost on exit (Ctrl-C).\n\n")
 	} else {
-		fmt.Fprintf(&b, "They keep everything in memory; the arbiter's registers outlive this process (Ctrl-C).\n\n")
+		fmt.Fprintf(&b, "Only the arbiter's data is kept on exit (Ctrl-C).\n\n")
 	}
 	fmt.Fprintf(&b, "Type this in two other terminals; the second waits until the first is done:\n\n")
 	if addrs[0] != defaultAddr {
 		fmt.Fprintf(&b, "  export COORDD_ADDR=%s\n", strings.Join(addrs, ","))
 	}
 	fmt.Fprintf(&b, "  %s run nightly --wait forever -- sh -c 'echo \"my token is $COORDD_FENCING_TOKEN\"; sleep 10'\n\n", self)
-	fmt.Fprintf(&b, "And look at it meanwhile:\n\n")
+	fmt.Fprintf(&b, "Inspect the cluster and the lease:\n\n")
 	fmt.Fprintf(&b, "  %s status\n", self)
 	fmt.Fprintf(&b, "  %s status nightly\n", self)
 	fmt.Fprintf(&b, "  curl '%s/v1/lease?name=nightly'\n", besides(addrs[0]))
 	if members[0].Arbiter == nil {
 		return b.String()
 	}
-	fmt.Fprintf(&b, "\nHand the leases over to the arbiter, and back; whoever holds one keeps it:\n\n")
+	fmt.Fprintf(&b, "\nFail over to the arbiter and back; holders keep their leases:\n\n")
 	for _, to := range []string{toFallback, toRaft} {
 		fmt.Fprintf(&b, "  %s failover --to %s --admin-socket %s\n", self, to, members[0].AdminSocket)
 	}
@@ -307,8 +291,8 @@ func devGreeting(self string, members []node.Config, look, who string, took time
 	return b.String()
 }
 
-// startError says why a node did not start, in words of the command line. flags
-// are those that say where it listens.
+// startError rewrites a node's startup error in terms of flags. The flags argument names those that
+// set its listen addresses.
 func startError(err error, flags string) error {
 	if errors.Is(err, leases.ErrInvalid) {
 		return usagef("%s", inFlags(err))
@@ -316,16 +300,16 @@ func startError(err error, flags string) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "listen" {
 		switch {
 		case errors.Is(err, syscall.EADDRINUSE):
-			err = fmt.Errorf("%v is in use by another process: end that one, or choose another address by %s", op.Addr, flags)
+			err = fmt.Errorf("%v is in use; stop the other process or change %s", op.Addr, flags)
 		case errors.Is(err, syscall.EADDRNOTAVAIL):
-			err = fmt.Errorf("%v is no address of this machine: give one that is by %s, and the one that others reach by --advertise", op.Addr, flags)
+			err = fmt.Errorf("%v is not a local address; change %s, and set the public address with --advertise", op.Addr, flags)
 		}
 	}
 	return &exit{code: exitInternal, err: err}
 }
 
-// withoutRaft leaves out what the Raft library itself logs: it warns of each
-// election and of each connection that ends, which here is the order of things.
+// withoutRaft drops the Raft library's logs. It warns about every election and closed connection,
+// which are routine here.
 type withoutRaft struct{ slog.Handler }
 
 func (h withoutRaft) Handle(ctx context.Context, r slog.Record) error {

@@ -8,31 +8,30 @@ import (
 	"github.com/coordd/coordd/internal/drill"
 )
 
-// timelineWidth is how many characters a timeline has for the whole drill.
+// timelineWidth is the number of columns that span a drill.
 const timelineWidth = 72
 
-// symbols are the letters of a timeline.
 var symbols = map[drill.SpanKind]byte{
 	drill.SpanRaft: 'R', drill.SpanFallback: 'F', drill.SpanGrace: 'g', drill.SpanImporting: 'i',
 	drill.SpanDown: 'x', drill.SpanNoLeader: '?', drill.SpanFollower: '.', drill.SpanLeader: 'l', drill.SpanWindow: 'L', drill.SpanRegisters: 'F',
 	drill.SpanFault: '#', drill.SpanGap: '!', "": '+',
 }
 
-const timelineKey = `R mode raft, F fallback, g grace, i importing; # a fault; + something is granted anew, ! nothing
-nodes: L leads with a window, l without one, . follows, ? knows no leader, F g serve by the registers, x down
-clients: the first letter of the lease that they rely on; * a write that the register refused`
+const timelineKey = `authority: R Raft, F fallback, g grace period, i importing; # fault; + granting, ! paused
+nodes: L serving leader, l leader without a window, . follower, ? no leader, F g as above, x down
+clients: first letter of the held lease; * stale write rejected`
 
-// writeTimeline draws a result with letters, a lane to a line.
+// writeTimeline draws a result as text, one lane per line.
 func writeTimeline(w io.Writer, r drill.Result) {
 	t := timeline{r: r}
 	for _, l := range append(r.Timeline.Nodes, r.Timeline.Holders...) {
 		t.names = max(t.names, len(laneName(l)))
 	}
-	t.names = max(t.names, len("fresh grants"))
+	t.names = max(t.names, len("lease grants"))
 	t.line(w, "", t.scale())
 	t.spans(w, "faults", r.Timeline.Faults, kindSymbol)
 	t.spans(w, "authority", r.Timeline.Authority, kindSymbol)
-	t.spans(w, "fresh grants", append(t.measured(), r.Timeline.Gaps...), kindSymbol)
+	t.spans(w, "lease grants", append(t.measured(), r.Timeline.Gaps...), kindSymbol)
 	for _, n := range r.Timeline.Nodes {
 		t.spans(w, laneName(n), n.Spans, kindSymbol)
 	}
@@ -52,7 +51,7 @@ func kindSymbol(s drill.Span) byte { return symbols[s.Kind] }
 // timeline draws one result.
 type timeline struct {
 	r     drill.Result
-	names int // the width of the longest name
+	names int // width of the longest lane name
 }
 
 func (t *timeline) line(w io.Writer, name, cells string) {
@@ -63,7 +62,7 @@ func (t *timeline) spans(w io.Writer, name string, spans []drill.Span, symbol fu
 	t.line(w, name, string(t.fill(spans, symbol)))
 }
 
-// measured is the time in which something is to be granted anew.
+// measured returns the periods in which grants were monitored.
 func (t *timeline) measured() (spans []drill.Span) {
 	for _, p := range t.r.Phases {
 		spans = append(spans, drill.Span{FromMS: p.FromMS, ToMS: p.ToMS})
@@ -71,7 +70,7 @@ func (t *timeline) measured() (spans []drill.Span) {
 	return spans
 }
 
-// cell is where a time is.
+// cell returns the column for a time.
 func (t *timeline) cell(ms int64) int {
 	return int(min(max(ms*timelineWidth/max(t.r.TookMS, 1), 0), timelineWidth-1))
 }
@@ -87,7 +86,7 @@ func (t *timeline) fill(spans []drill.Span, symbol func(drill.Span) byte) []byte
 	return cells
 }
 
-// scale has the seconds, as many as there is room for.
+// scale returns the time axis, with as many labels as fit.
 func (t *timeline) scale() string {
 	step := int64(1)
 	for _, step = range []int64{1, 2, 5, 10, 20, 60} {

@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/drill"
 )
 
-// drillsView is what drill list prints.
+// drillsView is the output of drill list.
 type drillsView struct {
 	Drills []drill.Scenario `json:"drills"`
 }
@@ -21,21 +21,20 @@ func (v drillsView) writeText(w io.Writer) {
 			fmt.Fprintln(w)
 		}
 		fmt.Fprintln(w, d.Name)
-		fmt.Fprintf(w, "  %s\n  %s\n  Without fresh grants: %s.\n", d.Description, d.Expected, d.Limit)
+		fmt.Fprintf(w, "  %s\n  %s\n  Expected pause in grants: %s.\n", d.Description, d.Expected, d.Limit)
 	}
 }
 
-// drillView is what drill run prints.
+// drillView is the output of drill run.
 type drillView struct {
 	OK bool `json:"ok"`
-	// LeftOut has the drills of all that cannot be run in a staging cluster.
+	// Skipped lists the drills that the staging cluster does not support.
 	LeftOut []leftOut       `json:"left_out,omitempty"`
 	Drills  []drill.Summary `json:"drills"`
 
-	told bool // what happened has been told while it did
+	told bool // the events were already printed as progress
 }
 
-// leftOut is a drill that was not run, and why.
 type leftOut struct {
 	Name string `json:"name"`
 	Why  string `json:"why"`
@@ -57,12 +56,12 @@ func (v drillView) writeText(w io.Writer) {
 		v.writeOverview(w)
 	}
 	for _, l := range v.LeftOut {
-		fmt.Fprintf(w, "\nleft out: %s: %s\n", l.Name, l.Why)
+		fmt.Fprintf(w, "\nskipped %s: %s\n", l.Name, l.Why)
 	}
 }
 
-// writeDrill writes about one drill, with the timeline of its worst round, and, with key,
-// what its letters mean.
+// writeDrill prints one drill with the timeline of its worst round. If key is set, it adds the
+// legend.
 func (v drillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 	shown := worst(s.Rounds)
 	fmt.Fprintf(w, "%s, seed %d", s.Name, shown.Seed)
@@ -86,16 +85,15 @@ func (v drillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 	writeVerdicts(w, s.Verdicts)
 	for _, r := range s.Rounds {
 		if r.Failure != "" {
-			fmt.Fprintf(w, "\nseed %d did not get to its end: %s\n", r.Seed, r.Failure)
+			fmt.Fprintf(w, "\nseed %d did not finish: %s\n", r.Seed, r.Failure)
 		}
 	}
 	if shown.Stalled() {
-		fmt.Fprintf(w, "\nThis machine kept the drill from running for up to %d ms: that alone may cost a leader its term.\n", shown.StallMS)
+		fmt.Fprintf(w, "\nThis machine stalled for up to %d ms, which can cause an extra election.\n", shown.StallMS)
 	}
 }
 
-// worst is the round to show: one that is bad, else that with the longest time without
-// fresh grants.
+// worst returns a failed round if there is one, and otherwise the one with the longest pause.
 func worst(rounds []drill.Result) drill.Result {
 	return slices.MaxFunc(rounds, func(a, b drill.Result) int {
 		switch {
@@ -109,16 +107,15 @@ func worst(rounds []drill.Result) drill.Result {
 	})
 }
 
-// inSeconds is how times are told.
-func inSeconds(ms int64) string { return fmt.Sprintf("%.2f s", float64(ms)/1000) }
+func inSeconds(ms int64) string { return fmt.Sprintf("%.2fs", float64(ms)/1000) }
 
 func writePhases(w io.Writer, s drill.Summary) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	defer t.Flush()
 	many := len(s.Rounds) > 1
-	head := "PART\tWITHOUT FRESH GRANTS\t"
+	head := "PHASE\tGRANT PAUSE\t"
 	if many {
-		head = "PART\tWITHOUT FRESH GRANTS, AT MOST\tMEDIAN\t"
+		head = "PHASE\tMAX GRANT PAUSE\tMEDIAN\t"
 	}
 	fmt.Fprintln(t, head+"BOUND\tWHY")
 	for _, p := range s.Phases {
@@ -130,7 +127,7 @@ func writePhases(w io.Writer, s drill.Summary) {
 	}
 }
 
-// boundCells are the bound of a phase, and how it is reckoned.
+// limitCells returns a phase's limit and the reason for it.
 func boundCells(p drill.PhaseSummary) []string {
 	switch {
 	case p.Limit == nil:
@@ -158,7 +155,7 @@ func writeVerdicts(w io.Writer, verdicts []drill.Verdict) {
 func (v drillView) writeOverview(w io.Writer) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	defer t.Flush()
-	fmt.Fprintln(t, "DRILL\tI1\tI2\tI3\tI4\tWITHOUT FRESH GRANTS\tBOUND")
+	fmt.Fprintln(t, "DRILL\tAUTHORITY\tEXCLUSION\tTOKENS\tCONTINUITY\tGRANT PAUSE\tLIMIT")
 	for _, s := range v.Drills {
 		cells := []string{s.Name}
 		for _, verdict := range s.Verdicts {

@@ -9,14 +9,13 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Bounds of the pause between two terms.
+// Limits of the delay between two terms.
 const (
 	minBackoff = time.Second
 	maxBackoff = 30 * time.Second
 )
 
-// campaign has the command run in term after term, until a signal ends it all
-// or something does that another try would not change.
+// campaign runs the command term after term, until a signal or a permanent error.
 func (j *job) campaign(ctx context.Context, c *client.Client) error {
 	for pause := minBackoff; ; {
 		t := j.term(ctx, c)
@@ -33,9 +32,8 @@ func (j *job) campaign(ctx context.Context, c *client.Client) error {
 	}
 }
 
-// backoff returns the pause after a term, and the one that follows on it if the
-// command fails again. Each is twice the one before; a command that has run for
-// long, or has not failed by itself, begins anew.
+// backoff returns the delay after term t, and the delay to use if the command fails again. The
+// delay doubles with each quick failure and resets otherwise.
 func backoff(pause time.Duration, t term) (now, next time.Duration) {
 	if !t.failed || t.ran >= maxBackoff {
 		return minBackoff, minBackoff
@@ -43,12 +41,12 @@ func backoff(pause time.Duration, t term) (now, next time.Duration) {
 	return pause, min(2*pause, maxBackoff)
 }
 
-// pauses says how a term has ended that others follow on.
+// logTermEnd reports the end of a term that is not the last.
 func (j *job) pauses(t term, wait time.Duration) {
 	e, _ := errors.AsType[*exit](t.err)
 	switch {
 	case e == nil:
-		j.note("run %s: the command ended with code 0; campaigning again in %v", j.name, wait)
+		j.note("run %s: command exited with code 0; campaigning again in %v", j.name, wait)
 	case e.err != nil:
 		j.say("%s; campaigning again in %v", oneLine(e.err), wait)
 	}

@@ -26,29 +26,9 @@ func newEvents() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "events",
-		Short: "Show what has happened in the cluster, on all sides",
-		Long: `Prints what nodes have noted in the topic coordd/journal (changes of authority, grants
-by the arbiter's registers, checkpoints refused since their token was stale), the changes
-of leases that one node remembers, and the checkpoints that are in conflict; one line
-each. Each node notes a change of authority as it sees it, so there is a line for each.
-With --follow it prints what happens from now on, until it is stopped.
-
-The order is causal where it is known: nothing in the journal comes before what its node
-had read there, and the changes of leases are in their own order. What knew nothing of
-each other, and the three among each other, are by the clocks of the nodes, which is for
-people only: a clock may be wrong. A change of a lease but its grant has no time: it
-comes after the one before it. With --follow lines come as they are told.
-
-With --concurrent a line says with which of the lines before it, from other sites, it is
-concurrent: neither side had heard of the other. In a --follow for longer than messages
-are kept it may name too many. What a node did not pass on before it died is missing; the
-changes of leases are missing too, which is said, where no node hears a leader.
-
-With -o json each line is an object with the fields source (journal, lease or checkpoint),
-kind, id (in the journal publisher:count, of a lease the revision, of a conflict its
-version), at, node, site, and one of noted (as its node has written it), change (as
-coordd lease watch), conflict (as coordd checkpoint list) and missed (how many were
-forgotten); with --concurrent also concurrent [{node, site, from, to}].`,
+		Short: "Show cluster events from all sites",
+		Long: `Prints authority changes, lease changes, rejected checkpoints and checkpoint
+conflicts. Events are in causal order where it is known, and otherwise by time.`,
 		Example: `  coordd events
   coordd events --concurrent
   coordd events --follow -o json`,
@@ -69,25 +49,24 @@ forgotten); with --concurrent also concurrent [{node, site, from, to}].`,
 			return e.history(cmd.Context())
 		},
 	}
-	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "print what happens from now on")
-	cmd.Flags().BoolVar(&concurrent, "concurrent", false, "say what is concurrent with what, across sites")
+	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "stream new events")
+	cmd.Flags().BoolVar(&concurrent, "concurrent", false, "mark events that were concurrent at different sites")
 	conn.register(cmd.Flags())
 	out.register(cmd)
 	return cmd
 }
 
-// events prints what has happened, or happens.
+// eventPrinter prints past or live events.
 type events struct {
 	conn    *transport.Conn
-	timeout time.Duration // of --timeout
+	timeout time.Duration // from --timeout
 	stderr  io.Writer
 
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	print func(eventView) error
-	seen  seen // nil: nobody asks what is concurrent
+	seen  seen // nil without --concurrent
 }
 
-// tell prints one event.
 func (e *events) tell(v eventView) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -97,7 +76,7 @@ func (e *events) tell(v eventView) error {
 	return e.print(v)
 }
 
-// history prints what is remembered.
+// history prints the events that the cluster retains.
 func (e *events) history(ctx context.Context) error {
 	journal, err := e.journal(ctx)
 	if err != nil {
@@ -109,7 +88,7 @@ func (e *events) history(ctx context.Context) error {
 	}
 	changes, err := e.changes(ctx)
 	if err != nil {
-		fmt.Fprintf(e.stderr, "coordd: the changes of leases are not told: %s\n", oneLine(err))
+		fmt.Fprintf(e.stderr, "coordd: skipping lease changes: %s\n", oneLine(err))
 	}
 	for _, v := range byTime(causally(journal), changes, conflicts) {
 		if err := e.tell(v); err != nil {
@@ -119,7 +98,7 @@ func (e *events) history(ctx context.Context) error {
 	return nil
 }
 
-// journal is what nodes have noted, as one of them has it.
+// journal reads one node's copy of the journal.
 func (e *events) journal(ctx context.Context) (all []eventView, err error) {
 	s := subscriber{topic: topics.Journal, timeout: e.timeout, stderr: e.stderr}
 	err = s.run(ctx, e.conn, func(m topics.Event) error {
@@ -129,7 +108,7 @@ func (e *events) journal(ctx context.Context) (all []eventView, err error) {
 	return all, err
 }
 
-// conflicts is the checkpoints that are in conflict, as one node knows them.
+// conflicts lists one node's checkpoints that have siblings.
 func (e *events) conflicts(ctx context.Context) (all []eventView, err error) {
 	for l := (checkpoints.ListRequest{Limit: checkpoints.MaxPage}); ; {
 		var page checkpoints.Page
@@ -151,11 +130,11 @@ func (e *events) conflicts(ctx context.Context) (all []eventView, err error) {
 	}
 }
 
-// errEnough ends a watch that has told all that was asked for.
+// errWatchDone stops a watch that has delivered all that is needed.
 var errEnough = errors.New("enough")
 
-// changes is the changes of leases that a node remembers. Where none hears a leader there
-// is nothing to wait for: the registers keep no history.
+// changes returns the lease changes that a node retains. It does not wait for a leader, because
+// fallback mode keeps no history.
 func (e *events) changes(ctx context.Context) (all []eventView, err error) {
 	ctx, cancel := patiently(ctx)
 	defer cancel()
@@ -167,10 +146,10 @@ func (e *events) changes(ctx context.Context) (all []eventView, err error) {
 	if !errors.Is(err, errEnough) {
 		return nil, err
 	}
-	first := leases.Position{Epoch: 1, Revision: 1} // by which nothing was granted yet
+	first := leases.Position{Epoch: 1, Revision: 1} // before the first grant
 	all, err = e.changesBetween(ctx, first, newest)
 	if missed, ok := errors.AsType[*leases.MissedError](err); ok {
-		if first = missed.Oldest; first.Epoch == 0 { // all is remembered, from a later epoch on
+		if first = missed.Oldest; first.Epoch == 0 { // the history is complete but starts in a later epoch
 			first = leases.Position{Epoch: newest.Epoch, Revision: 1}
 		}
 		all, err = e.changesBetween(ctx, first, newest)
@@ -198,7 +177,7 @@ func before(p, q leases.Position) bool {
 	return p.Epoch < q.Epoch || p.Epoch == q.Epoch && p.Revision < q.Revision
 }
 
-// follow prints what happens, as it is told. It never returns nil.
+// follow prints events as they arrive. It never returns nil.
 func (e *events) follow(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -243,13 +222,13 @@ func (e *events) followChanges(ctx context.Context) error {
 		if !errors.Is(err, leases.ErrMissed) {
 			return err
 		}
-		fmt.Fprintln(e.stderr, "coordd: changes of leases were missed; going on from now")
+		fmt.Fprintln(e.stderr, "coordd: some lease changes were missed; continuing from now")
 	}
 }
 
 func (e *events) followConflicts(ctx context.Context) error {
-	known := map[checkpoints.Key]string{} // the versions that are in conflict
-	told := false                         // what there was at the beginning
+	known := map[checkpoints.Key]string{} // conflicting versions by key
+	told := false                         // the initial state has arrived
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
 		err := e.conn.Checkpoints().Watch(ctx, "", func(v *checkpoints.View) error {
 			pause = minPause

@@ -9,11 +9,11 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// causally puts what one topic told into an order that causality allows, and that is by
-// the clocks of the nodes where it leaves a choice. What was missed stays at the beginning.
+// sortCausally orders a topic's events causally and breaks ties by time. Notices of missed messages
+// come first.
 func causally(all []eventView) []eventView {
 	ordered := make([]eventView, 0, len(all))
-	left := map[vclock.Actor][]eventView{} // in the order of their publisher
+	left := map[vclock.Actor][]eventView{} // in publish order
 	for _, v := range all {
 		if v.message == nil {
 			ordered = append(ordered, v)
@@ -32,7 +32,7 @@ func causally(all []eventView) []eventView {
 	return ordered
 }
 
-// publisherNext is whose message may come next, and was the first by the clocks.
+// nextPublisher returns the publisher of the earliest message with no pending dependency.
 func publisherNext(left map[vclock.Actor][]eventView) vclock.Actor {
 	free := func(v eventView) bool {
 		for actor, others := range left {
@@ -55,8 +55,8 @@ func publisherNext(left map[vclock.Actor][]eventView) vclock.Actor {
 	})
 }
 
-// byTime merges what is in order each by the clocks. What has no time, or an earlier one
-// than what comes before it, comes after that.
+// mergeByTime merges sources by time and preserves the order within each. An event with no time, or
+// an earlier time than its predecessor, directly follows the predecessor.
 func byTime(sources ...[]eventView) (all []eventView) {
 	type placed struct {
 		eventView
@@ -79,9 +79,9 @@ func byTime(sources ...[]eventView) (all []eventView) {
 	return all
 }
 
-// seen is what was printed of the journal, by publisher. Its messages are told in its
-// order, and each knows all before one that it knows: so those that are concurrent with a
-// new one are a range at the end.
+// printedSpans records the printed journal messages by publisher. A message that depends on another
+// also depends on that publisher's earlier ones, so the messages concurrent with a new one always
+// form a suffix.
 type seen map[vclock.Actor]*publisherSpan
 
 type publisherSpan struct {
@@ -89,8 +89,7 @@ type publisherSpan struct {
 	first, last uint64
 }
 
-// concurrent tells which of what was printed, from other sites, an event is concurrent
-// with, and takes it in.
+// concurrent records v and returns the printed events of other sites that are concurrent with it.
 func (s seen) concurrent(v eventView) (all []rangeView) {
 	if v.Conflict != nil {
 		return v.rivals()

@@ -22,7 +22,7 @@ const (
 	fromCheckpoints = "checkpoint"
 )
 
-// eventView is a line of events.
+// eventView is one line of coordd events.
 type eventView struct {
 	Source     string          `json:"source"`
 	Kind       string          `json:"kind"`
@@ -30,16 +30,16 @@ type eventView struct {
 	At         *time.Time      `json:"at,omitempty"`
 	Node       string          `json:"node,omitempty"`
 	Site       string          `json:"site,omitempty"`
-	Noted      json.RawMessage `json:"noted,omitempty"` // as it was published
+	Noted      json.RawMessage `json:"noted,omitempty"` // the journal entry as published
 	Change     *changeView     `json:"change,omitempty"`
 	Conflict   *checkpointView `json:"conflict,omitempty"`
 	Missed     uint64          `json:"missed,omitempty"`
 	Concurrent []rangeView     `json:"concurrent,omitempty"`
 
-	message *topics.Message // of the journal; nil: there is none
+	message *topics.Message // nil unless the event is a journal message
 }
 
-// rangeView is versions, or messages of one publisher in their order.
+// rangeView is a range of versions, or of one publisher's messages.
 type rangeView struct {
 	Node string `json:"node"`
 	Site string `json:"site"`
@@ -72,8 +72,8 @@ func viewLease(c leases.Change) eventView {
 	return v
 }
 
-// viewConflict is a conflict at the time of its newest version. bytes, unless it is
-// negative, is the length of the winner.
+// viewConflict returns a conflict event, dated by its newest version. If bytes is not negative, it
+// is the size of the winner.
 func viewConflict(c checkpoints.View, bytes int) eventView {
 	shown := viewCheckpoint(c, false)
 	shown.withoutData(bytes)
@@ -91,8 +91,8 @@ func viewConflict(c checkpoints.View, bytes int) eventView {
 	return v
 }
 
-// rivals is the versions of a conflict that were saved at other sites than the winner: they
-// did not know of each other, or they would not be in conflict.
+// remoteSiblings returns the conflicting versions from sites other than the winner's. Siblings are
+// concurrent by definition.
 func (v eventView) rivals() (all []rangeView) {
 	for _, o := range v.Conflict.Others {
 		if o.Site != v.Site {
@@ -103,7 +103,7 @@ func (v eventView) rivals() (all []rangeView) {
 }
 
 func (v eventView) writeText(w io.Writer) {
-	at, where := "-", "the log"
+	at, where := "-", "Raft log"
 	if v.At != nil {
 		at = v.At.Format("2006-01-02T15:04:05.000Z")
 	}
@@ -127,9 +127,9 @@ func (v eventView) writeText(w io.Writer) {
 	}
 }
 
-// short is an id by which a person finds it again.
+// shortID abbreviates a dot for display.
 func short(id string) string {
-	if len(id) < 33 { // a publisher's 32 digits, and a colon
+	if len(id) < 33 { // 32 hex digits and a colon
 		return id
 	}
 	return id[:6] + id[32:]
@@ -142,37 +142,37 @@ func (v eventView) what() string {
 	case v.Change != nil:
 		return v.Change.text()
 	case v.Missed > 0:
-		return fmt.Sprintf("%d entries of the journal are kept no longer", v.Missed)
+		return fmt.Sprintf("%d journal entries were discarded", v.Missed)
 	}
 	var n node.Event
 	if json.Unmarshal(v.Noted, &n) != nil {
-		return "an entry that this release cannot read"
+		return "unreadable journal entry"
 	}
 	switch n.Kind {
 	case node.EventAuthority:
-		return fmt.Sprintf("authority is with %s in epoch %d: %s by %s", printable(n.Mode), n.Epoch, printable(n.Reason), printable(n.By))
+		return fmt.Sprintf("mode %s in epoch %d: %s by %s", printable(n.Mode), n.Epoch, printable(n.Reason), printable(n.By))
 	case node.EventStale:
 		if n.Known == 0 {
-			return fmt.Sprintf("refused a checkpoint %s of %s: it was never granted token %d", quoted(n.Key), quoted(n.Lease), n.Token)
+			return fmt.Sprintf("rejected checkpoint %s of %s: token %d was never issued", quoted(n.Key), quoted(n.Lease), n.Token)
 		}
-		return fmt.Sprintf("refused a stale checkpoint %s of %s: token %d, and %d is known", quoted(n.Key), quoted(n.Lease), n.Token, n.Known)
+		return fmt.Sprintf("rejected stale checkpoint %s of %s: token %d, newest %d", quoted(n.Key), quoted(n.Lease), n.Token, n.Known)
 	case node.EventGrant:
 		if n.More > 0 {
-			return fmt.Sprintf("granted %d leases more by the registers", n.More)
+			return fmt.Sprintf("granted %d more leases in fallback mode", n.More)
 		}
-		return fmt.Sprintf("granted %s by the registers: token %v, %v", quoted(n.Lease), tokens.Token(n.Token), n.Owner)
+		return fmt.Sprintf("granted %s in fallback mode: token %v, %v", quoted(n.Lease), tokens.Token(n.Token), n.Owner)
 	}
 	return printable(string(v.Noted))
 }
 
-// conflict says who wins over whom.
+// conflict describes the winner and its siblings.
 func (v checkpointView) conflict() string {
 	s := fmt.Sprintf("checkpoint %s of %s is in conflict: ", quoted(v.Key), quoted(v.Lease))
 	if v.Winner != nil {
 		s += v.Winner.text()
 	}
 	for _, o := range v.Others {
-		s += "; not " + o.text()
+		s += "; wins over " + o.text()
 	}
 	return s
 }

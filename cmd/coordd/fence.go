@@ -15,11 +15,9 @@ import (
 func newFence() *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "fence COMMAND",
-		Short: "Ask what a fencing token is worth",
-		Long: `Every grant of a lease carries a fencing token, greater than all before. A store
-that remembers the greatest token it has seen refuses the late write of a former
-holder, whatever clocks and networks do. That check is made by the store, with the
-write. What is asked here is for people and scripts, who want to know more.`,
+		Short: "Check a fencing token",
+		Long: `Every grant has a higher fencing token than the one before. A data store uses the
+token to reject late writes from a former holder.`,
 		Example: `  coordd fence check nightly 4294967297
   coordd fence check nightly "$COORDD_FENCING_TOKEN" || exit`,
 		DisableFlagsInUseLine: true,
@@ -33,31 +31,12 @@ func newFenceCheck() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "check NAME TOKEN",
-		Short: "Show whether a token is its lease's newest, and held",
-		Long: `Asks the cluster what TOKEN is worth for the lease NAME. It says only what is
-certain, as of a moment after the call. The exit code is
-
-   0  it is the newest, and the lease is held under it
-  65  this cluster never handed it out for that lease: it is greater than all that it did
-  69  nothing certain is known within --timeout: no quorum, or the arbiter has taken
-      over and the lease may yet be reclaimed, which is said
-  76  it is superseded by a greater one, which is printed where it is known; or its
-      lease has ended
-
-How a lease ended is remembered for the last 10,000 alone. Where it is not, nobody
-holds the lease under that token, and it has ended or was never handed out for that
-lease: which of the two is not known.
-
-The answer is advice. A token may be superseded right after it, while the script goes
-on: so it guards no write. The check that counts is the store's own, which compares
-the token with the greatest it has seen in the same step that writes.
-
-With -o json the fields are name, token, standing (held, superseded, ended, never),
-newest (the greatest known token of the lease), why (how the token's lease ended:
-released, expired, withdrawn, broken, transferred), broken (true: it is held, and an
-operator has broken it). What is not known is left out.`,
+		Short: "Show whether a token is current",
+		Long: `Exits with 0 if lease NAME is held with TOKEN, 76 if the token is stale and 65 if
+it was never issued. The result can be out of date immediately, so it cannot
+protect a write. The data store must check the token as part of the write.`,
 		Example: `  coordd fence check nightly 4294967297
-  coordd fence check nightly "$COORDD_FENCING_TOKEN" -o json | jq -r .standing`,
+  coordd fence check nightly "$COORDD_FENCING_TOKEN" -o json | jq -r .token_state`,
 		Args: cobra.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := leases.ValidateName(args[0]); err != nil {
@@ -76,7 +55,7 @@ operator has broken it). What is not known is left out.`,
 	return cmd
 }
 
-// checkToken prints what a token is worth. Its error is the exit code for that.
+// checkToken prints a token's state and returns the matching exit error.
 func checkToken(cmd *cobra.Command, conn *connection, out output, name string, token tokens.Token) error {
 	var check leases.CheckResult
 	err := conn.consult(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
@@ -99,7 +78,7 @@ func checkToken(cmd *cobra.Command, conn *connection, out output, name string, t
 	}
 }
 
-// checkView is what fence check prints.
+// checkView is the output of fence check.
 type checkView struct {
 	Name     string            `json:"name"`
 	Token    tokens.Token      `json:"token"`
@@ -121,15 +100,14 @@ func (v checkView) writeText(w io.Writer) {
 	fmt.Fprintf(w, "token %v of lease %q %s%s\n", v.Token, v.Name, v.worth(), v.beside())
 }
 
-// worth is what the token is worth, in words.
 func (v checkView) worth() string {
 	switch {
 	case v.Broken:
-		return "is the newest, and held, but an operator has broken it: it is renewed no more"
+		return "is current, but an operator broke the lease and it cannot be renewed"
 	case v.Standing == leases.TokenHeld:
-		return "is the newest, and held"
+		return "is current"
 	case v.Standing == leases.TokenNeverIssued:
-		return "was never handed out for it by this cluster"
+		return "was never issued by this cluster"
 	case v.Standing == leases.TokenSuperseded && v.Why != "":
 		return fmt.Sprintf("is superseded (%s)", v.Why)
 	case v.Standing == leases.TokenSuperseded:
@@ -137,11 +115,10 @@ func (v checkView) worth() string {
 	case v.Why != "":
 		return fmt.Sprintf("has ended (%s)", v.Why)
 	default:
-		return "is not held: it has ended, or was never handed out for this lease"
+		return "is not held: it has ended or was never issued"
 	}
 }
 
-// beside names the lease's newest token, where that is another one.
 func (v checkView) beside() string {
 	if v.Newest == 0 || v.Newest == v.Token {
 		return ""

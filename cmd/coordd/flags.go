@@ -15,19 +15,17 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// envAnnotation marks a flag with the environment variable that it is read from.
+// envAnnotation holds the name of a flag's environment variable.
 const envAnnotation = "env"
 
-// fromAnnotation marks a flag that was not set on the command line with where
-// its value comes from.
+// sourceAnnotation records the variable or file that set a flag.
 const fromAnnotation = "from"
 
-// typedOnly are the flags that let a command do what it would ask about or
-// refuse: they are said aloud each time.
+// commandLineOnly lists the flags that override a safety check. They have no environment variable,
+// so that they cannot be set by accident.
 var typedOnly = []string{"yes", "now", "force", "holders-stopped"}
 
-// bindEnv gives every flag of fs an environment variable and says so in its
-// help: --max-inflight-acquires is COORDD_MAX_INFLIGHT_ACQUIRES. One that has a variable keeps it.
+// bindEnv assigns each flag an environment variable, unless it has one, and adds it to the help.
 func bindEnv(fs *pflag.FlagSet) {
 	fs.VisitAll(func(f *pflag.Flag) {
 		if slices.Contains(typedOnly, f.Name) {
@@ -40,8 +38,7 @@ func bindEnv(fs *pflag.FlagSet) {
 	})
 }
 
-// envName is a flag's environment variable. A token's is the one under which it
-// is handed out.
+// envName returns a flag's environment variable. --token uses the one that coordd run exports.
 func envName(flag string) string {
 	if flag == "token" {
 		flag = "fencing-token"
@@ -49,8 +46,7 @@ func envName(flag string) string {
 	return "COORDD_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
 
-// applyEnv sets every flag that the command line does not set from its
-// environment variable. One that is empty counts as not set.
+// applyEnv sets flags from non-empty environment variables, unless the command line has set them.
 func applyEnv(fs *pflag.FlagSet) error {
 	var problems []error
 	fs.VisitAll(func(f *pflag.Flag) {
@@ -72,8 +68,8 @@ func applyEnv(fs *pflag.FlagSet) error {
 	return errors.Join(problems...)
 }
 
-// withSource adds to an error that names flags which of them come from the
-// environment or a file: whoever reads it may not have typed them.
+// withSource appends the source of each flag in err that came from the environment or a file. The
+// user may not know that it was set.
 func withSource(fs *pflag.FlagSet, err error) error {
 	named := strings.FieldsFunc(err.Error(), func(r rune) bool { return r != '-' && (r < 'a' || r > 'z') })
 	var from []string
@@ -88,8 +84,8 @@ func withSource(fs *pflag.FlagSet, err error) error {
 	return fmt.Errorf("%w (%s)", err, strings.Join(from, ", "))
 }
 
-// wanted says what values a flag takes that refused one with err. Where the
-// flag's type is pflag's own, err speaks of Go.
+// expectedValue describes the values that f accepts. It replaces pflag's errors, which mention Go
+// functions.
 func wanted(f *pflag.Flag, err error) string {
 	switch kind := f.Value.Type(); {
 	case kind == "duration":
@@ -97,16 +93,16 @@ func wanted(f *pflag.Flag, err error) string {
 	case kind == "bool":
 		return "want true or false"
 	case (kind == "int" || kind == "uint32" || kind == "uint64") && errors.Is(err, strconv.ErrRange):
-		return "want a number that is not so large"
+		return "number is out of range"
 	case kind == "int":
-		return "want a whole number"
+		return "want an integer"
 	case kind == "uint32" || kind == "uint64":
-		return "want a whole number that is not negative"
+		return "want a non-negative integer"
 	}
 	return err.Error()
 }
 
-// address is a flag's host:port.
+// address is a host:port flag value.
 type address string
 
 func (a *address) String() string { return string(*a) }
@@ -120,8 +116,8 @@ func (a *address) Set(s string) error {
 	return nil
 }
 
-// addresses is a flag's list of host:port, separated by commas. A later one on
-// the command line replaces it. Somebody is to be found at each of them.
+// addresses is a flag value with comma-separated addresses to dial. Repeating the flag replaces the
+// list.
 type addresses []string
 
 func (a *addresses) String() string { return strings.Join(*a, ",") }
@@ -136,7 +132,7 @@ func (a *addresses) Set(s string) error {
 			err = errAddress
 		}
 		switch {
-		case err != nil && field != s: // one of several
+		case err != nil && field != s: // name the invalid list element
 			return fmt.Errorf("%q: %w", field, err)
 		case err != nil:
 			return err
@@ -160,7 +156,7 @@ func splitAddress(s string) (host string, port uint64, err error) {
 	return host, port, nil
 }
 
-// choice is a flag with a few words as its values.
+// choice is a flag value restricted to a fixed set of words.
 type choice struct {
 	value string
 	among []string
@@ -179,7 +175,7 @@ func (c *choice) Set(s string) error {
 	return nil
 }
 
-// idFlag is a flag's session or attempt; zero: none.
+// idFlag is a session or attempt ID. Zero means unset.
 type idFlag leases.ID
 
 func (i *idFlag) Type() string { return "id" }
@@ -200,7 +196,7 @@ func (i *idFlag) Set(s string) error {
 	return nil
 }
 
-// tokenFlag is a flag's fencing token; zero: none.
+// tokenFlag is a fencing token. Zero means unset.
 type tokenFlag tokens.Token
 
 func (t *tokenFlag) Type() string { return "token" }
@@ -221,7 +217,7 @@ func (t *tokenFlag) Set(s string) error {
 	return nil
 }
 
-// positionFlag is a flag's place in the history of all leases; zero: none.
+// positionFlag is a position in the lease history. Zero means unset.
 type positionFlag leases.Position
 
 func (p *positionFlag) Type() string { return "epoch/revision" }
@@ -238,7 +234,7 @@ func (p *positionFlag) Set(s string) error {
 	epoch, err1 := strconv.ParseUint(first, 10, 32)
 	revision, err2 := strconv.ParseUint(second, 10, 64)
 	if err1 != nil || err2 != nil || epoch == 0 {
-		return errors.New("want EPOCH/REVISION, such as 1/1234, as lease list and lease watch print it")
+		return errors.New("want EPOCH/REVISION from lease list or lease watch, such as 1/1234")
 	}
 	*p = positionFlag{Epoch: uint32(epoch), Revision: revision}
 	return nil

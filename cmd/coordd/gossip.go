@@ -16,29 +16,27 @@ import (
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
-// gossipFlags say whether and where a member gossips.
 type gossipFlags struct{ listen, advertise address }
 
 func (f *gossipFlags) register(fs *pflag.FlagSet, c *node.Config) {
-	fs.Var(&f.listen, "gossip", "IP address and port, UDP and TCP, for hints among the members (default: none)")
-	fs.Var(&f.advertise, "gossip-advertise", "the address of --gossip that the others are told (default: --gossip)")
-	fs.StringVar(&c.GossipKeyring, "gossip-keyring", "", "`file` with the keys that encrypt the gossip, the same on all members; beyond loopback it is required")
-	fs.BoolVar(&c.GossipWAN, "gossip-wan", false, "longer times for the gossip of members in more than one site; the same on all members")
+	fs.Var(&f.listen, "gossip", "IP address and port for gossip over UDP and TCP (default: off)")
+	fs.Var(&f.advertise, "gossip-advertise", "gossip address announced to other members (default: --gossip)")
+	fs.StringVar(&c.GossipKeyring, "gossip-keyring", "", "`file` with the gossip keys; required on non-loopback addresses")
+	fs.BoolVar(&c.GossipWAN, "gossip-wan", false, "use timeouts suited to several sites; set it on all members")
 }
 
 func (f *gossipFlags) apply(c *node.Config) {
 	c.Gossip, c.GossipAdvertise = string(f.listen), string(f.advertise)
 }
 
-// inGossipFlags says what is wrong with the gossip's fields in words of the command line.
+// gossipFlagNames replaces configuration fields with flags in validation errors.
 var inGossipFlags = strings.NewReplacer("a keyring, or", "--gossip-keyring, or", "Insecure said aloud", "--insecure", "a keyring anybody", "one anybody")
 
 func newGossip() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "gossip",
-		Short: "Change the keys that a member's gossip is encrypted with",
-		Long: `What the members of coordd serve --gossip tell each other is encrypted with keys that
-all of them have. These commands change them while the members run.`,
+		Use:     "gossip",
+		Short:   "Manage gossip encryption keys",
+		Long:    `Members encrypt gossip with shared keys. You can rotate them without a restart.`,
 		Example: `  coordd gossip key list --data-dir /var/lib/coordd`,
 	}
 	return group(cmd, newGossipKey())
@@ -47,25 +45,21 @@ all of them have. These commands change them while the members run.`,
 func newGossipKey() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "key",
-		Short: "List or change the keys of one member's gossip",
-		Long: `A member of coordd serve --gossip reads what is encrypted with any of its keys, and
-writes with the first. These commands change one member's, at once and in the file of
-its --gossip-keyring; that member runs on this machine. For a change of the key, take
-each step on every member before the next begins anywhere:
+		Short: "List or rotate a member's gossip keys",
+		Long: `A member encrypts with its primary key and decrypts with any of its keys. These
+commands update the local member and its --gossip-keyring file. To rotate a key,
+finish each step on all members before you start the next:
 
-  1. coordd gossip key add FILE            everybody can read the new key
-  2. coordd gossip key use FINGERPRINT     everybody writes with it
-  3. coordd gossip key remove FINGERPRINT  nobody reads the old one any more
-
-coordd gossip key list tells the fingerprints; they are the same on all members.`,
+  1. coordd gossip key add FILE
+  2. coordd gossip key use NEW_FINGERPRINT
+  3. coordd gossip key remove OLD_FINGERPRINT`,
 		Example: `  coordd gossip key list --data-dir /var/lib/coordd
   coordd gossip key add new.key --data-dir /var/lib/coordd`,
 	}
 	return group(cmd,
 		newKeyChange(keyChange{
-			use: "add FILE", short: "Let a member read what is encrypted with a new key",
-			long: `Reads a key of 16, 24 or 32 bytes in base64 from FILE, or from standard input where
-FILE is -, and gives it to the member. All members have to have it before one uses it.`,
+			use: "add FILE", short: "Add a key",
+			long: `Adds a base64 key of 16, 24 or 32 bytes from FILE (- for standard input).`,
 			example: `  head -c 32 /dev/urandom | base64 > new.key
   coordd gossip key add new.key --data-dir /var/lib/coordd`,
 			request: func(in io.Reader, file string) (*adminv1.GossipKeysRequest, error) {
@@ -74,34 +68,34 @@ FILE is -, and gives it to the member. All members have to have it before one us
 			},
 		}),
 		newKeyChange(keyChange{
-			use: "use FINGERPRINT", short: "Let a member write with another of its keys",
-			long:    `The key has to be among those of every member: one without it hears nothing any more.`,
+			use: "use FINGERPRINT", short: "Make a key the primary key",
+			long:    `Encrypts with this key from now on. Add it to every member first.`,
 			example: `  coordd gossip key use 0123456789abcdef --data-dir /var/lib/coordd`,
 			request: func(_ io.Reader, name string) (*adminv1.GossipKeysRequest, error) {
 				return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Use{Use: name}}, nil
 			},
 		}),
 		newKeyChange(keyChange{
-			use: "remove FINGERPRINT", short: "Let a member read no more what is encrypted with an old key",
-			long:    `The key must be in use on no member. The one that this member writes with is refused.`,
+			use: "remove FINGERPRINT", short: "Remove a key",
+			long:    `Removes a key. No member may still use it as its primary key.`,
 			example: `  coordd gossip key remove 0123456789abcdef --data-dir /var/lib/coordd`,
 			request: func(_ io.Reader, name string) (*adminv1.GossipKeysRequest, error) {
 				return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Remove{Remove: name}}, nil
 			},
 		}),
 		newKeyChange(keyChange{
-			use: "list", short: "List the keys of a member by their fingerprints",
-			long:    `The first is the one that it writes with.`,
+			use: "list", short: "List the key fingerprints",
+			long:    `Lists the fingerprints of the member's keys, primary key first.`,
 			example: `  coordd gossip key list --data-dir /var/lib/coordd`,
 			request: func(io.Reader, string) (*adminv1.GossipKeysRequest, error) { return &adminv1.GossipKeysRequest{}, nil },
 		}),
 	)
 }
 
-// keyChange is what the commands below gossip key differ in.
+// keyChange describes one subcommand of gossip key.
 type keyChange struct {
 	use, short, long, example string
-	// request makes one of the argument, if there is one.
+	// request builds the request. arg is empty if the command takes no argument.
 	request func(in io.Reader, arg string) (*adminv1.GossipKeysRequest, error)
 }
 
@@ -116,12 +110,7 @@ func newKeyChange(k keyChange) *cobra.Command {
 	}
 	cmd := &cobra.Command{
 		Use: k.use, Short: k.short, Example: k.example, Args: args,
-		Long: k.long + `
-
-It speaks to a member on this machine over the socket in its data folder, which only
-that member's user and root may open.
-
-With -o json the field is keys, the fingerprints; the first is written with.`,
+		Long: k.long + ``,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req, err := k.request(cmd.InOrStdin(), strings.Join(args, ""))
 			if err != nil {
@@ -158,8 +147,7 @@ func (v keysView) writeText(w io.Writer) {
 	}
 }
 
-// readKey reads a key in base64 from a file, or from in where that is -. The member looks
-// at its length.
+// readKey reads a base64 key from file, or from in if file is "-". The member checks its length.
 func readKey(in io.Reader, file string) ([]byte, error) {
 	const most = 1 << 10
 	if file != "-" {

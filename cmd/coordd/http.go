@@ -10,8 +10,7 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// httpFlag is where a member answers HTTP: an address, off, or by default the
-// port after its own on loopback.
+// httpFlag is the HTTP listen address, "off", or empty for the default.
 type httpFlag string
 
 const httpOff = "off"
@@ -29,7 +28,7 @@ func (h *httpFlag) Set(s string) error {
 	return nil
 }
 
-// address is what the flag comes to for a member that listens on listen.
+// address returns the HTTP address of a member that listens on listen, or "" if HTTP is off.
 func (h httpFlag) address(listen string) string {
 	switch h {
 	case httpOff:
@@ -40,7 +39,7 @@ func (h httpFlag) address(listen string) string {
 	return string(h)
 }
 
-// besides is the port after one on loopback; empty: there is none.
+// defaultHTTPAddr returns the loopback address with the port after listen's, or "" if none exists.
 func besides(listen string) string {
 	host, port, err := splitAddress(listen)
 	if err != nil || port == 0 || port == 1<<16-1 {
@@ -52,14 +51,12 @@ func besides(listen string) string {
 	return net.JoinHostPort(host, strconv.FormatUint(port+1, 10))
 }
 
-// onLoopback reports whether what listens on host can be reached from this
-// machine alone.
 func onLoopback(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip.IsLoopback()
 }
 
-// withMetrics lets a node that answers HTTP show its metrics and the process's.
+// enableMetrics gives a node that serves HTTP a registry with the Go and process collectors.
 func withMetrics(config *node.Config) {
 	if config.HTTP == "" {
 		return

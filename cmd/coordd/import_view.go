@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/locktable"
 )
 
-// importedView is what import dynamodb-locks prints.
+// importedView is the output of import dynamodb-locks.
 type importedView struct {
 	Table      string      `json:"table"`
 	DryRun     bool        `json:"dry_run"`
@@ -29,7 +29,7 @@ type importedView struct {
 	Raised     bool        `json:"raised"`
 }
 
-// lockView is a lock that is held.
+// lockView is a held lock.
 type lockView struct {
 	Key     string     `json:"key"`
 	Session string     `json:"session"`
@@ -37,13 +37,12 @@ type lockView struct {
 	Until   *time.Time `json:"until,omitempty"`
 }
 
-// unfitView is a key that no lease can have as its name.
+// invalidKeyView is a key that is not a valid lease name.
 type unfitView struct {
 	Key string `json:"key"`
 	Why string `json:"why"`
 }
 
-// fill takes what the table was found to hold.
 func (v *importedView) fill(i *lockImport, f locktable.Findings) {
 	v.Table, v.DryRun = i.table.Table, i.dryRun
 	v.Locks, v.Greatest, v.GreatestOf, v.Counter, v.Drawn = f.Locks, f.MaxToken, f.MaxTokenKey, f.Counter, f.IssuedDuringScan
@@ -69,24 +68,24 @@ func (v *importedView) fill(i *lockImport, f locktable.Findings) {
 func (v importedView) writeText(w io.Writer) {
 	greatest := strconv.FormatUint(v.Greatest, 10)
 	if v.GreatestOf != "" {
-		greatest += ", of " + v.GreatestOf
+		greatest += ", in " + v.GreatestOf
 	}
 	drawn := ""
 	if v.Drawn > 0 {
-		drawn = fmt.Sprintf("%d tokens while this was read: old workers run", v.Drawn)
+		drawn = fmt.Sprintf("%d tokens during the scan", v.Drawn)
 	}
 	writeFields(w,
 		"table", v.Table,
-		"locks", fmt.Sprintf("%d, of which %d are held", v.Locks, v.Live),
-		"times in", strings.Join(v.Units, " and "),
-		"greatest token", greatest,
+		"locks", fmt.Sprintf("%d (%d held)", v.Locks, v.Live),
+		"time unit", strings.Join(v.Units, " and "),
+		"highest token", greatest,
 		"drawn", drawn,
 		"needs", fmt.Sprintf("epoch %d", v.Needs))
 	if len(v.LiveLocks) > 0 {
 		fmt.Fprintln(w)
 		writeTable(w, "HELD LOCK\tBY\tTOKEN\tUNTIL", len(v.LiveLocks), func(i int) []string {
 			l := v.LiveLocks[i]
-			until := "for ever"
+			until := "forever"
 			if l.Until != nil {
 				until = l.Until.Format(time.RFC3339)
 			}
@@ -95,25 +94,25 @@ func (v importedView) writeText(w io.Writer) {
 	}
 	if len(v.UnfitKeys) > 0 {
 		fmt.Fprintln(w)
-		writeTable(w, "NO NAME OF A LEASE\tSINCE", len(v.UnfitKeys), func(i int) []string { return []string{v.UnfitKeys[i].Key, v.UnfitKeys[i].Why} })
+		writeTable(w, "INVALID LEASE NAME\tREASON", len(v.UnfitKeys), func(i int) []string { return []string{v.UnfitKeys[i].Key, v.UnfitKeys[i].Why} })
 	}
 	fmt.Fprintf(w, "\n%s\n", v.outcome())
 	if v.Drawn > 0 {
-		fmt.Fprintln(w, "old workers drew tokens meanwhile: stop them, and run this again")
+		fmt.Fprintln(w, "old workers are still running; stop them and run this again")
 	}
 }
 
-// outcome says what was done, or is to be done.
+// outcome describes what was done, or the next step.
 func (v *importedView) outcome() string {
 	switch {
 	case v.Raised:
-		return fmt.Sprintf("epoch %d has begun, after %d: every token from now on is %v or greater", v.Cluster.Epoch, v.Cluster.Before, v.Cluster.Next)
+		return fmt.Sprintf("epoch raised to %d (was %d); the next token is at least %v", v.Cluster.Epoch, v.Cluster.Before, v.Cluster.Next)
 	case v.Live > 0:
-		return "nothing was raised, since locks are held"
+		return "epoch unchanged because locks are held"
 	case v.enough():
-		return fmt.Sprintf("nothing to do: the cluster is in epoch %d, and its next token is %v or greater", v.Cluster.Epoch, v.Cluster.Next)
+		return fmt.Sprintf("nothing to do: the epoch is already %d; the next token is at least %v", v.Cluster.Epoch, v.Cluster.Next)
 	case v.Cluster == nil:
-		return fmt.Sprintf("to be done where the cluster's epoch is below %d: coordd authority raise-epoch --to %d", v.Needs, v.Needs)
+		return fmt.Sprintf("if the cluster's epoch is below %d, run coordd authority raise-epoch --to %d", v.Needs, v.Needs)
 	}
-	return fmt.Sprintf("to be done: epoch %d is to begin; the cluster is in epoch %d", v.Needs, v.Cluster.Epoch)
+	return fmt.Sprintf("would raise the epoch to %d (now %d)", v.Needs, v.Cluster.Epoch)
 }

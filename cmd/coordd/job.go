@@ -22,43 +22,41 @@ import (
 )
 
 const (
-	// releaseTimeout bounds the release of a lease, which lapses anyhow.
+	// releaseTimeout limits a release. If the release fails, the lease expires.
 	releaseTimeout = 5 * time.Second
-	// withdrawTimeout bounds the withdrawal of an attempt, whose waiter is gone
-	// with the connection anyhow.
+	// withdrawTimeout is short because closing the connection also removes the waiter.
 	withdrawTimeout = time.Second
-	// lookEvery is how often a job that has no lease yet looks whether the cluster
-	// is heard. Twice in a row not is worth a word: an election takes less.
+	// probeInterval is how often a waiting command checks that the cluster is available. It warns
+	// after two intervals, which is longer than a normal election.
 	lookEvery = 3 * time.Second
-	// safeElections is how many election timeouts a TTL should be at least, so
-	// that a lease is likely to outlive a change of leader.
+	// safeElections is the minimum TTL, in election timeouts, for a lease to be likely to survive a
+	// leader change.
 	safeElections = 8
 )
 
-// job is a command that runs under a lease: once, or in each term of --elect.
+// job runs a command under a lease, either once or in each term of --elect.
 type job struct {
 	runOptions
 	name    string
 	argv    []string
 	stderr  io.Writer
-	path    string // of the command's file
+	path    string // the command's executable
 	signals chan os.Signal
 
-	found       bool // a node that serves has been
-	told        bool // by a signal to end
+	found       bool // a serving node has been found
+	told        bool // a signal asked the job to stop
 	interrupted bool // by Ctrl-C
-	lapses      bool // the lease, which is not given back
+	lapses      bool // the lease is left to expire instead of being released
 }
 
-// term is how the time under one lease has ended.
+// term is the result of holding the lease once.
 type term struct {
-	err    error         // what the process ends with, if it does now
-	last   bool          // it has to
-	failed bool          // the command has ended by itself, and not well
-	ran    time.Duration // how long the command did
+	err    error         // the process's error if this is the last term
+	last   bool          // no further term may follow
+	failed bool          // the command failed without being terminated
+	ran    time.Duration // the command's running time
 }
 
-// run looks the command up, and has it run in its term, or its terms.
 func (j *job) run(ctx context.Context) (err error) {
 	j.path, err = lookUp(j.argv[0])
 	if err != nil {
@@ -83,9 +81,8 @@ func (j *job) run(ctx context.Context) (err error) {
 	return j.term(ctx, c).err
 }
 
-// term acquires the lease, has the command run under it, and releases it once
-// none of the command's processes is left, what it has left is saved, and
-// --at-least is over.
+// term acquires the lease and runs the command. It releases the lease after all of the command's
+// processes have exited, the checkpoint is saved and --at-least has elapsed.
 func (j *job) term(ctx context.Context, c *client.Client) term {
 	lease, err := j.acquire(ctx, c)
 	if err != nil {
@@ -93,7 +90,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 		return term{err: j.refused(err), last: true}
 	}
 	if j.elect {
-		j.note("run %s: elected, under token %v", j.name, lease.Token())
+		j.note("run %s: elected with token %v", j.name, lease.Token())
 	}
 	s, err := j.restore(c, lease)
 	if err != nil {
@@ -109,7 +106,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 		return term{err: j.notStarted(err), last: !errors.Is(err, supervisor.ErrTooLate)}
 	}
 	ran, lost := clock.System().Now().Sub(began), lease.Err()
-	if result.Lost && lost == nil { // the command was ended before the lease was
+	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
 		lost = unheard(c)
 	}
 	unsaved := j.saveLast(s)
@@ -121,18 +118,18 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	return term{err: j.orUnsaved(j.ended(result, lost), unsaved), last: j.told, failed: failed, ran: ran}
 }
 
-// owner is whom others see as the lease's holder.
+// owner describes this process to other clients.
 func (j *job) owner() leases.Owner {
 	owner := leases.Owner{Label: filepath.Base(j.argv[0]), PID: uint32(os.Getpid())}
-	owner.Host, _ = os.Hostname() // for people only
+	owner.Host, _ = os.Hostname() // for display only
 	if (leases.AcquireRequest{Name: j.name, Attempt: leases.NewID(), TTL: j.ttl, Owner: owner}).Validate() != nil {
 		owner.Label, owner.Host = "", ""
 	}
 	return owner
 }
 
-// acquire looks for a node that serves, and acquires the lease from it, while
-// it takes care of signals. A lease that comes with an error is not wanted.
+// acquire acquires the lease while it handles signals. It can return both a lease and an error, in
+// which case the caller must release the lease.
 func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -154,10 +151,10 @@ func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, err
 			if why == nil {
 				silent = 0
 			} else if silent++; silent == 2 {
-				j.note("%v; trying on", why)
+				j.note("%v; retrying", why)
 			}
 		case a := <-answers:
-			if ctx.Err() != nil { // a signal, perhaps too late to keep the lease from being granted
+			if ctx.Err() != nil { // a signal arrived, possibly after the grant
 				a.err = context.Cause(ctx)
 			}
 			return a.lease, a.err
@@ -172,16 +169,15 @@ func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, err
 	}
 }
 
-// unheard says why no node that serves leases is heard, as far as is known by
-// now; nil if one is.
+// connectionError returns the reason why c has no serving node, or nil if it has one.
 func unheard(c *client.Client) error {
 	ctx, cancel := context.WithCancel(context.Background())
-	cancel() // it is not waited for
+	cancel() // do not block
 	_, err := c.Info(ctx)
 	if err == nil {
 		return nil
 	}
-	return allOf(err)[0] // without the context's end
+	return allOf(err)[0] // drop the cancellation error
 }
 
 func (j *job) ask(ctx context.Context, c *client.Client) (*client.Lease, error) {
@@ -200,13 +196,13 @@ func (j *job) ask(ctx context.Context, c *client.Client) (*client.Lease, error) 
 	told := false
 	return c.Acquire(ctx, j.name, client.WithTTL(j.ttl), client.OnQueued(func(place int) {
 		if !told {
-			j.note("waiting for lease %q, at place %d in the queue", j.name, place)
+			j.note("waiting for lease %q at position %d in the queue", j.name, place)
 		}
 		told = true
 	}))
 }
 
-// find looks for a node that serves, before the first lease is asked for.
+// connect waits for a serving node before the first acquire, and warns about a short TTL.
 func (j *job) find(ctx context.Context, c *client.Client) error {
 	if j.found {
 		return nil
@@ -217,13 +213,12 @@ func (j *job) find(ctx context.Context, c *client.Client) error {
 	}
 	j.found = true
 	if safe := safeElections * info.ElectionTimeout; j.ttl < safe {
-		j.note("--ttl %v is short: a change of leader may cost the lease; %v (%d election timeouts) or more is safe", j.ttl, safe, safeElections)
+		j.note("--ttl %v is short and may not survive a leader change; use at least %v (%d election timeouts)", j.ttl, safe, safeElections)
 	}
 	return nil
 }
 
-// work runs the command and returns when none of its processes is left: how it
-// ended, and when it began.
+// execute runs the command until all of its processes have exited.
 func (j *job) work(lease *client.Lease) (result supervisor.Result, began clock.Instant, err error) {
 	tree, err := supervisor.Start(supervisor.Command{
 		Path: j.path, Args: j.argv,
@@ -272,40 +267,39 @@ func (j *job) work(lease *client.Lease) (result supervisor.Result, began clock.I
 	}
 }
 
-// broken tells whether an operator has ended the lease that is lost. It is its
-// holder's to give back, within its deadline.
+// isBroken reports whether an operator broke the lease. The holder then has until its deadline to
+// stop gracefully.
 func broken(lost error) bool {
 	gone, ok := errors.AsType[*leases.NotHeldError](lost)
 	return ok && gone.Reason == leases.ReasonBroken
 }
 
-// keep holds the lease until then, although the command has ended, and tells
-// whether it may be released. Where nobody stays to hold it, only its TTL keeps
-// the name.
+// holdUntil keeps the lease after the command has exited, and reports whether to release it. If a
+// signal ends the wait early, the lease is left to expire.
 func (j *job) keep(lease *client.Lease, until clock.Instant) (free bool) {
 	left := until.Sub(clock.System().Now())
 	if left <= 0 || lease.Err() != nil {
 		return true
 	}
 	if !j.told {
-		j.note("run %s: the command has ended; keeping the lease for %v more (--at-least %v)", j.name, left.Round(time.Millisecond), j.atLeast)
+		j.note("run %s: command exited; keeping the lease for %v (--at-least %v)", j.name, left.Round(time.Millisecond), j.atLeast)
 		sig := j.idle(until, lease.Done())
 		j.told, j.interrupted = sig != 0, sig == unix.SIGINT
 		lost := lease.Err()
 		if lost != nil {
-			j.say("run %s: the lease was lost before --at-least %v was over: %s", j.name, j.atLeast, oneLine(lost))
+			j.say("run %s: lease lost before --at-least %v elapsed: %s", j.name, j.atLeast, oneLine(lost))
 		}
 		if !j.told || lost != nil {
 			return true
 		}
 	}
 	j.lapses = true
-	j.note("lease %q is not released, as --at-least %v is not over: it is free after %v at the latest", j.name, j.atLeast, j.ttl)
+	j.note("not releasing lease %q before --at-least %v; it expires within %v", j.name, j.atLeast, j.ttl)
 	return false
 }
 
-// idle waits until then, or over is closed, and returns the signal that has
-// ended it before.
+// idle waits until the given time or until stop is closed. It returns the signal that interrupted
+// the wait, or 0.
 func (j *job) idle(until clock.Instant, over <-chan struct{}) (sig syscall.Signal) {
 	done := make(chan struct{})
 	timer := clock.AfterFunc(clock.System(), until, func() { close(done) })
@@ -327,25 +321,24 @@ func (j *job) idle(until clock.Instant, over <-chan struct{}) (sig syscall.Signa
 	}
 }
 
-// release gives the lease back, if there is one. Signals change nothing any
-// more: it does not take long.
+// release releases the lease, which may be nil. It is brief, so it ignores signals.
 func (j *job) release(ctx context.Context, lease *client.Lease) {
 	if lease == nil {
 		return
 	}
-	// At its deadline there is nothing left to give back.
+	// After the deadline there is nothing to release.
 	timeout := min(releaseTimeout, lease.Deadline().Sub(clock.System().Now()))
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	if err := lease.Release(ctx); errors.Is(err, leases.ErrUnknownOutcome) {
-		j.note("lease %q could not be released, it is free after %v at the latest", j.name, j.ttl)
+		j.note("cannot release lease %q; it expires within %v", j.name, j.ttl)
 	}
 }
 
-// leave ends the client. What could not be told to the cluster lapses.
+// closeClient closes c. Anything that it fails to withdraw or release expires.
 func (j *job) leave(ctx context.Context, c *client.Client) {
 	timeout := withdrawTimeout
-	if j.lapses { // nobody waits for its release
+	if j.lapses { // do not let Close release the lease
 		timeout = 0
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
@@ -353,7 +346,7 @@ func (j *job) leave(ctx context.Context, c *client.Client) {
 	_ = c.Close(ctx)
 }
 
-// note says something that nobody needs to act on.
+// infof prints a message unless --quiet is set.
 func (j *job) note(format string, args ...any) {
 	if !j.quiet {
 		j.say(format, args...)
@@ -362,11 +355,11 @@ func (j *job) note(format string, args ...any) {
 
 func (j *job) say(format string, args ...any) { fmt.Fprintf(j.stderr, "coordd: "+format+"\n", args...) }
 
-// refused is the end of a job that did not get its lease.
+// acquireError returns the exit error for a failed acquire.
 func (j *job) refused(err error) error {
 	if sig, ok := errors.AsType[*signalled](err); ok {
 		j.interrupted = sig.Signal == unix.SIGINT
-		return j.ordinary(128+int(sig.Signal), fmt.Errorf("ended by %s before lease %q was acquired", unix.SignalName(sig.Signal), j.name))
+		return j.ordinary(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), j.name))
 	}
 	if errors.Is(err, leases.ErrHeld) {
 		return j.ordinary(j.heldExit, err)
@@ -374,30 +367,30 @@ func (j *job) refused(err error) error {
 	return err
 }
 
-// notStarted is the end of a job whose command could not be started.
+// startError returns the exit error for a command that could not start.
 func (j *job) notStarted(err error) error {
 	code, hint := exitInternal, ""
 	switch execution, _ := errors.AsType[*exec.Error](err); {
 	case errors.Is(err, supervisor.ErrTooLate):
 		code = exitLost
-	case execution != nil && errors.Is(err, unix.ENOENT): // a script's interpreter
-		code, hint = exitNotFound, ": what is missing is the interpreter that its first line names, or its loader"
+	case execution != nil && errors.Is(err, unix.ENOENT): // lookPath found the file itself
+		code, hint = exitNotFound, "; check the interpreter in its #! line, or its dynamic loader"
 	case execution != nil:
 		code = exitNotExecutable
 		if errors.Is(err, unix.ENOEXEC) {
-			hint = ": it is no program for this machine; a script needs a first line such as #!/bin/sh"
+			hint = "; check the binary's platform, or start the script with a line such as #!/bin/sh"
 		}
 	}
 	return &exit{code, fmt.Errorf("run %s: %w%s", j.name, err, hint)}
 }
 
-// ended is the end of a job whose command has run. lost tells why the lease
-// was over before the command was, if it was.
+// resultError returns the exit error for a command that has run. If the lease ended before the
+// command did, lost is the reason.
 func (j *job) ended(r supervisor.Result, lost error) error {
 	code, why := j.verdict(r)
 	err := fmt.Errorf("run %s: %s", j.name, why)
 	switch {
-	case code == 0 && j.interrupted: // while the lease was kept
+	case code == 0 && j.interrupted: // during --at-least
 		return j.ordinary(code, nil)
 	case code == 0:
 		return nil
@@ -409,7 +402,7 @@ func (j *job) ended(r supervisor.Result, lost error) error {
 	return j.ordinary(code, err)
 }
 
-// ordinary is an end that -q does not speak of.
+// routineExit returns an exit error whose message --quiet suppresses.
 func (j *job) ordinary(code int, err error) error {
 	if j.quiet {
 		err = nil
@@ -420,27 +413,27 @@ func (j *job) ordinary(code int, err error) error {
 	return &exit{code, err}
 }
 
-// verdict is the exit code that a command's end comes to, and why.
+// classify returns the exit code and the message for a command's result.
 func (j *job) verdict(r supervisor.Result) (code int, why string) {
 	switch {
 	case r.Lost:
-		return exitLost, "the lease was lost, or not renewed in time, while the command ran, which has been ended"
+		return exitLost, "command terminated: lease lost or not renewed in time"
 	case r.TimedOut:
-		return exitLost, fmt.Sprintf("the command ran longer than --at-most %v, and has been ended", j.atMost)
+		return exitLost, fmt.Sprintf("command terminated: ran longer than --at-most %v", j.atMost)
 	case r.SupervisorKilled:
-		return 128 + int(unix.SIGKILL), "the warden process was killed from outside, so the command was killed"
+		return 128 + int(unix.SIGKILL), "command terminated: its supervisor process was killed"
 	case r.Status.Signaled():
-		return 128 + int(r.Status.Signal()), fmt.Sprintf("the command was ended by %s", unix.SignalName(r.Status.Signal()))
+		return 128 + int(r.Status.Signal()), fmt.Sprintf("command killed by %s", unix.SignalName(r.Status.Signal()))
 	case r.Status.ExitStatus() != 0:
-		return r.Status.ExitStatus(), fmt.Sprintf("the command ended with code %d", r.Status.ExitStatus())
+		return r.Status.ExitStatus(), fmt.Sprintf("command exited with code %d", r.Status.ExitStatus())
 	}
 	return 0, ""
 }
 
-// lookUp finds the command's file as a shell would.
+// lookPath finds the command's executable as a shell would.
 func lookUp(command string) (path string, err error) {
 	path, err = exec.LookPath(command)
-	if err == nil || errors.Is(err, exec.ErrDot) { // whoever has . in PATH wants it
+	if err == nil || errors.Is(err, exec.ErrDot) { // respect a "." in PATH
 		return path, nil
 	}
 	if !strings.ContainsRune(command, filepath.Separator) {
@@ -449,10 +442,10 @@ func lookUp(command string) (path string, err error) {
 				return "", &exit{exitNotExecutable, fmt.Errorf("command %s is not executable", filepath.Join(dir, command))}
 			}
 		}
-		return "", &exit{exitNotFound, fmt.Errorf("command %q was not found in PATH", command)}
+		return "", &exit{exitNotFound, fmt.Errorf("command %q not found in PATH", command)}
 	}
 	if errors.Is(err, os.ErrNotExist) || errors.Is(err, unix.ENOTDIR) {
-		return "", &exit{exitNotFound, fmt.Errorf("command %s was not found", command)}
+		return "", &exit{exitNotFound, fmt.Errorf("command %s not found", command)}
 	}
 	return "", &exit{exitNotExecutable, fmt.Errorf("command %s is not executable: %w", command, errors.Unwrap(err))}
 }

@@ -17,18 +17,18 @@ import (
 )
 
 const (
-	// dirKey is the name of a directory's checkpoint among those of its lease.
+	// dirKey is the default checkpoint name for --checkpoint-dir.
 	dirKey = "dir"
-	// lastTimeout bounds all tries to save what the command has left.
+	// finalSaveTimeout limits the save after the command exits, including retries.
 	lastTimeout = 10 * time.Second
 )
 
-// A directory that can be saved is a value that nodes take.
+// Compile-time check that the largest directory fits in a checkpoint.
 const _ = uint(checkpoints.MaxValue - savedir.MaxBytes)
 
-// dirFlags are those of --checkpoint-dir.
+// dirFlags holds --checkpoint-dir and its related flags.
 type dirFlags struct {
-	path    string // "": nothing is saved
+	path    string // empty if checkpointing is off
 	key     keyFlag
 	restore choice
 	wait    time.Duration
@@ -41,18 +41,18 @@ const (
 )
 
 func (f *dirFlags) register(fs *pflag.FlagSet) {
-	fs.StringVar(&f.path, "checkpoint-dir", "", "a `folder` that is restored before the command starts, and saved while it runs and when it has ended")
-	fs.StringVar((*string)(&f.key), "checkpoint-key", dirKey, "`name` of the folder's checkpoint among those of the lease")
+	fs.StringVar(&f.path, "checkpoint-dir", "", "`directory` to restore before the command starts and save while it runs")
+	fs.StringVar((*string)(&f.key), "checkpoint-key", dirKey, "checkpoint `name` for --checkpoint-dir")
 	f.restore = newChoice(restoreComplete, restoreAny)
-	fs.Var(&f.restore, "restore", "what to restore: a state that is certain to be the newest confirmed one, or after --restore-wait what there is")
-	fs.DurationVar(&f.wait, "restore-wait", 10*time.Second, "how long to wait for a complete read before the command starts")
+	fs.Var(&f.restore, "restore", "require a complete read, or accept any state after --restore-wait")
+	fs.DurationVar(&f.wait, "restore-wait", 10*time.Second, "how long to wait for a complete read")
 	f.confirm.register(fs)
 }
 
 func (f *dirFlags) validate(lease string, given func(flag string) bool) error {
 	if f.path == "" {
 		if given("checkpoint-key") || given("restore") || given("restore-wait") {
-			return usagef("--checkpoint-key, --restore and --restore-wait are of --checkpoint-dir: give that too")
+			return usagef("--checkpoint-key, --restore and --restore-wait require --checkpoint-dir")
 		}
 		return nil
 	}
@@ -63,7 +63,7 @@ func (f *dirFlags) validate(lease string, given func(flag string) bool) error {
 	return err
 }
 
-// check looks at the directory before the lease is asked for: nobody is there to ask.
+// check validates the directory, to fail before the lease is acquired.
 func (f *dirFlags) check() error {
 	if f.path == "" {
 		return nil
@@ -74,8 +74,8 @@ func (f *dirFlags) check() error {
 	return nil
 }
 
-// restore makes the directory what was saved last, and returns who saves it from then on;
-// nil if nothing is to be saved. It ends with the lease.
+// restore restores the directory and returns its saver, or nil without --checkpoint-dir. It stops
+// if the lease is lost.
 func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err error) {
 	if j.dir.path == "" {
 		return nil, nil
@@ -88,7 +88,7 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 	case sig != 0:
 		s.close()
 		j.interrupted = sig == unix.SIGINT
-		return nil, j.ordinary(128+int(sig), fmt.Errorf("ended by %s before the command of lease %q was started", unix.SignalName(sig), j.name))
+		return nil, j.ordinary(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started", unix.SignalName(sig), j.name))
 	case err != nil:
 		return nil, &exit{exitCode(err), fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err)}
 	}
@@ -111,30 +111,28 @@ func (j *job) restored(ctx context.Context, c *client.Client, token tokens.Token
 	return s, nil
 }
 
-// campaigns reports whether another term may go better than one whose directory was not
-// restored.
+// retryRestore reports whether a failed restore may succeed in another term.
 func campaigns(err error) bool { return exitCode(err) == exitUnavailable || exitCode(err) == exitLost }
 
-// saveLast saves what the command has left, while the lease is still held, and returns why
-// that could not be done.
+// saveFinal saves the directory after the command has exited, before the lease is released.
 func (j *job) saveLast(s *saver) error {
 	if s == nil {
 		return nil
 	}
 	defer s.close()
-	ctx, cancel := context.WithTimeoutCause(context.Background(), lastTimeout, fmt.Errorf("gave up after %v", lastTimeout))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), lastTimeout, fmt.Errorf("timed out after %v", lastTimeout))
 	defer cancel()
 	sig, err := j.heed(ctx, s.last)
 	j.told = j.told || sig != 0
 	j.interrupted = j.interrupted || sig == unix.SIGINT
 	if err != nil {
-		err = fmt.Errorf("run %s: what the command left in %s is not saved: %w", j.name, j.dir.path, err)
+		err = fmt.Errorf("run %s: final state of %s is not saved: %w", j.name, j.dir.path, err)
 	}
 	return err
 }
 
-// orUnsaved is the end of a job whose directory was not saved, for that reason if there
-// is one.
+// withSaveError combines the command's error with that of the final save. The command's exit code
+// takes precedence.
 func (j *job) orUnsaved(err, unsaved error) error {
 	switch {
 	case unsaved == nil:
@@ -150,8 +148,7 @@ func (j *job) orUnsaved(err, unsaved error) error {
 	return err
 }
 
-// heed does something that signals end, as they do a wait for the lease. It returns the
-// one that has.
+// interruptible runs do and cancels it on a termination signal. It returns that signal, or 0.
 func (j *job) heed(ctx context.Context, do func(context.Context) error) (ended syscall.Signal, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)

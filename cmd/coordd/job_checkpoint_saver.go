@@ -15,19 +15,19 @@ import (
 )
 
 const (
-	// saveEvery is the least time between two saves, and saveAgain after one that failed.
+	// saveInterval is the minimum time between saves. saveRetryDelay applies after a failure.
 	saveEvery = 100 * time.Millisecond
 	saveAgain = time.Second
-	// saveTimeout bounds a save while the command runs, so that a newer state gets its turn.
+	// saveTimeout limits a background save, so that it does not hold up newer state.
 	saveTimeout = 5 * time.Second
-	// calmWithin is how long a directory may change all the time without a word.
+	// settleTimeout is how long the directory may change continuously before a warning.
 	calmWithin = 10 * time.Second
-	// anyTimeout bounds the read of what there is, once a complete one has failed.
+	// anyReadTimeout limits a checkpoint read that may be incomplete.
 	anyTimeout = 3 * time.Second
 )
 
-// saver restores a directory, and saves it in the checkpoint of the lease. It belongs to
-// one goroutine at a time: its own from begin to end. A nil one does nothing.
+// saver restores a directory and saves it as a checkpoint. It is not safe for concurrent use, and
+// its own goroutine owns it between start and stop. The start, stop and close methods accept nil.
 type saver struct {
 	job   *job
 	dir   *savedir.Dir
@@ -36,29 +36,29 @@ type saver struct {
 		Put(ctx context.Context, data []byte) error
 	}
 
-	saved  []byte          // what is saved, and confirmed; nil: not known, or nothing
-	read   savedir.Listing // of which it is known that it is saved
-	seen   savedir.Listing // what the directory showed last,
-	seenAt clock.Instant   // and since when
+	saved  []byte          // the last confirmed value, or nil if unknown
+	read   savedir.Listing // the directory state that saved corresponds to
+	seen   savedir.Listing // the latest directory state
+	seenAt clock.Instant   // when that state was first seen
 
-	told    trouble       // that goes on
-	changes clock.Instant // since when there was no moment to read; 0: there was one
+	told    trouble       // the ongoing problem that was last reported
+	changes clock.Instant // start of the continuous changes, or 0
 
 	cancel context.CancelFunc
 	ended  chan struct{}
 }
 
-// trouble is what keeps a directory from being saved.
+// saveProblem classifies a failed save.
 type trouble int
 
 const (
 	none     trouble = iota
-	changing         // it has not stood still
-	unfit            // what is in it cannot be saved
-	unsaved          // no node has taken it
+	changing         // the directory changed while it was read
+	unfit            // its contents cannot be saved
+	unsaved          // the cluster did not confirm the write
 )
 
-// putError is why no node has taken a value.
+// putError marks an error from the cluster, as opposed to the file system.
 type putError struct{ error }
 
 func (e *putError) Unwrap() error { return e.error }
@@ -69,8 +69,8 @@ func (s *saver) lock(ctx context.Context) error {
 	return s.dir.Lock(ctx)
 }
 
-// restore reads the checkpoint and makes the directory what it has. Nothing is changed
-// before all of that is known to be in order.
+// restore replaces the directory's contents with the checkpoint. It validates the whole checkpoint
+// before it changes anything.
 func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Token) error {
 	saved, err := s.open(ctx, c, token)
 	if err != nil {
@@ -81,20 +81,20 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	if view.Winner != nil && !view.Winner.Value.Deleted {
 		s.saved = view.Winner.Value.Data
 		if files, err = savedir.Decode(s.saved); err != nil {
-			return &exit{exitInternal, fmt.Errorf("version %v of checkpoint %q is not a folder that this release can restore: %w", view.Winner.Dot, s.job.dir.key, err)}
+			return &exit{exitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w", view.Winner.Dot, s.job.dir.key, err)}
 		}
 	}
 	if n := len(view.Others); n > 0 {
-		s.job.say("run %s: %d other states of %s are in conflict with the one that is restored: coordd checkpoint get %s --name %s tells which", s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key)
+		s.job.say("run %s: %d other versions of %s conflict with the restored one; see coordd checkpoint get %s --name %s", s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key)
 	}
-	if view.Winner == nil || !saved.Complete() { // what was saved may be lost, and this its last copy
+	if view.Winner == nil || !saved.Complete() { // the local files may be the last copy
 		if err := s.dir.RecordSaved(nil); err != nil {
 			return err
 		}
 	}
 	kept, err := s.dir.Restore(ctx, files, token.String())
 	if kept != "" {
-		s.job.say("run %s: what was in %s and never saved, or is saved no longer, is in %s now", s.job.name, s.job.dir.path, kept)
+		s.job.say("run %s: moved unsaved files from %s to %s", s.job.name, s.job.dir.path, kept)
 	}
 	if _, odd := errors.AsType[*savedir.EntryError](err); odd {
 		return &exit{exitUsage, err}
@@ -102,7 +102,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	return err
 }
 
-// open reads the checkpoint, completely unless what there is will do.
+// open reads the checkpoint. With --restore any, it falls back to an incomplete read.
 func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token) (*client.Checkpoint, error) {
 	f := s.job.dir
 	opts := []client.CheckpointOption{client.WithKey(string(f.key)), client.WithConfirmation(f.confirm.confirmation())}
@@ -113,19 +113,19 @@ func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token) 
 	case err == nil || ctx.Err() != nil || !again(err):
 		return saved, err
 	case f.restore.value != restoreAny:
-		return nil, fmt.Errorf("%w; --restore any takes what there is", err)
+		return nil, fmt.Errorf("%w; use --restore any to accept possibly older state", err)
 	}
 	some, cancel := atMost(ctx, anyTimeout)
 	defer cancel()
 	saved, incomplete := c.CheckpointOf(some, s.job.name, token, append(opts, client.WithAnyRead())...)
-	if incomplete != nil { // no node has told anything
+	if incomplete != nil { // no node responded
 		return nil, err
 	}
-	s.job.say("run %s: %s is restored from what there is, which may be older than what was saved last: %s", s.job.name, f.path, oneLine(err))
+	s.job.say("run %s: restored %s, but it may be older than the last save: %s", s.job.name, f.path, oneLine(err))
 	return saved, nil
 }
 
-// begin saves the directory over and over, until end.
+// start saves the directory periodically until stop is called.
 func (s *saver) begin() {
 	if s == nil {
 		return
@@ -136,7 +136,7 @@ func (s *saver) begin() {
 		defer close(s.ended)
 		for pause := saveEvery; sleep(ctx, pause); {
 			err := s.once(ctx)
-			if ctx.Err() != nil || errors.Is(err, checkpoints.ErrStale) { // the lease is gone
+			if ctx.Err() != nil || errors.Is(err, checkpoints.ErrStale) { // the lease is lost
 				return
 			}
 			pause = saveEvery
@@ -148,12 +148,12 @@ func (s *saver) begin() {
 }
 
 func (s *saver) once(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, saveTimeout, fmt.Errorf("not within %v", saveTimeout))
+	ctx, cancel := context.WithTimeoutCause(ctx, saveTimeout, fmt.Errorf("timed out after %v", saveTimeout))
 	defer cancel()
 	return s.save(ctx)
 }
 
-// end ends what begin has begun. A save that is under way is given up.
+// stop cancels any save in progress and waits for the goroutine.
 func (s *saver) end() {
 	if s != nil {
 		s.cancel()
@@ -167,8 +167,7 @@ func (s *saver) close() {
 	}
 }
 
-// save saves the directory, unless it is saved already. Errors: those of savedir, and a
-// *putError.
+// save saves the directory if it has changed. It returns a savedir error or a *putError.
 func (s *saver) save(ctx context.Context) error {
 	look, err := s.dir.List()
 	if err != nil {
@@ -195,16 +194,16 @@ func (s *saver) save(ctx context.Context) error {
 	}
 	if s.saved == nil || !bytes.Equal(data, s.saved) {
 		if err := s.to.Put(ctx, data); err != nil {
-			s.saved = nil // it may have got somewhere
+			s.saved = nil // the write may have reached a node
 			return &putError{err}
 		}
-		_ = s.dir.RecordSaved(files) // or more than is needed will be kept at the next restore
+		_ = s.dir.RecordSaved(files) // on failure, the next restore just keeps extra backups
 	}
 	s.saved, s.read = data, read
 	return nil
 }
 
-// complain says, once as long as it goes on, what keeps the directory from being saved.
+// report classifies the result of a save and prints each ongoing problem once.
 func (s *saver) complain(err error) trouble {
 	now := s.clock.Now()
 	is := troubleOf(err)
@@ -223,7 +222,7 @@ func (s *saver) complain(err error) trouble {
 	case now.Sub(s.changes) < calmWithin:
 		return is
 	default:
-		err = fmt.Errorf("it has not stood still for a moment in %v: files should be written aside, as NAME.tmp, and renamed", calmWithin)
+		err = fmt.Errorf("it changed continuously for %v; write each file as NAME.tmp and rename it", calmWithin)
 	}
 	if s.told != is {
 		s.told = is
@@ -245,13 +244,13 @@ func troubleOf(err error) trouble {
 	return unfit
 }
 
-// last saves the directory once nobody writes to it any more. It tries until ctx ends,
-// unless that would not help.
+// saveFinal saves the directory after all writers have exited. It retries temporary errors until
+// ctx is done.
 func (s *saver) last(ctx context.Context) error {
-	s.read = savedir.Listing{} // attributes do not show every write: not those through a mapping
+	s.read = savedir.Listing{} // force a read: writes through mmap may not change file attributes
 	for said := error(nil); ; {
 		err := s.save(ctx)
-		if said == nil || err == nil || ctx.Err() == nil { // else it was cut short
+		if said == nil || err == nil || ctx.Err() == nil { // ignore a canceled try
 			said = err
 		}
 		if is := troubleOf(err); is == none || is == unfit || is == unsaved && !again(err) || !sleep(ctx, saveEvery) {

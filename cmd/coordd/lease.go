@@ -17,12 +17,9 @@ import (
 func newLease() *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "lease COMMAND",
-		Short: "Acquire, renew and look at leases, from scripts",
-		Long: `The single steps of a lease, for scripts and for people. Each is one process: what
-it acquires outlives it, and nobody renews it but you. To run a command under a
-lease use coordd run, which renews it, and ends the command when it is lost.
-
-Whoever holds a lease proves it by its session and its token.`,
+		Short: "Acquire, renew, release and inspect leases",
+		Long: `Manages leases step by step, for scripts. You must renew a lease yourself, using
+its session and token. To run one command under a lease, use coordd run instead.`,
 		Example: `  vars=$(coordd lease acquire nightly --ttl 1m -o shell) || exit
   eval "$vars"                                # COORDD_SESSION, COORDD_FENCING_TOKEN
   ./first-step && coordd lease renew nightly && ./second-step
@@ -32,7 +29,7 @@ Whoever holds a lease proves it by its session and its token.`,
 		newLeaseGet(), newLeaseList(), newLeaseQueue(), newLeaseWatch(), newLeaseBreak())
 }
 
-// holder has the flags of one who holds a lease.
+// holderFlags holds the flags that identify a lease holder.
 type holder struct {
 	conn    connection
 	session idFlag
@@ -40,21 +37,21 @@ type holder struct {
 }
 
 func (h *holder) register(fs *pflag.FlagSet) {
-	fs.Var(&h.session, "session", "the holder's session, as lease acquire printed it (required)")
-	fs.Var(&h.token, "token", "the lease's fencing token, as lease acquire printed it (required)")
+	fs.Var(&h.session, "session", "session from lease acquire (required)")
+	fs.Var(&h.token, "token", "fencing token from lease acquire (required)")
 	h.conn.register(fs)
 }
 
-// held is the lease of that name, if all that is needed was given.
+// ref validates the flags and returns a reference to the named lease.
 func (h *holder) held(name string) (leases.Ref, error) {
 	if err := leases.ValidateName(name); err != nil {
 		return leases.Ref{}, err
 	}
 	if h.session.String() == "" {
-		return leases.Ref{}, usagef("--session (or %s) is missing: want the one that coordd lease acquire printed", envName("session"))
+		return leases.Ref{}, usagef("--session (or %s) is required: pass the value that coordd lease acquire printed", envName("session"))
 	}
 	if h.token == 0 {
-		return leases.Ref{}, usagef("--token (or %s) is missing: want the one that coordd lease acquire printed", envName("token"))
+		return leases.Ref{}, usagef("--token (or %s) is required: pass the value that coordd lease acquire printed", envName("token"))
 	}
 	return leases.Ref{Name: name, Token: tokens.Token(h.token)}, nil
 }
@@ -69,27 +66,14 @@ func newLeaseRenew() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "renew NAME",
-		Short: "Give a lease its full TTL again",
-		Long: `Renews the lease NAME, so that it lasts for its full TTL again, counted from before
-this call. Renew it whenever a third of the TTL has passed. The exit code is
+		Short: "Renew a lease",
+		Long: `Renews lease NAME for its full TTL. Run it every third of the TTL. Retry on exit
+code 69. On exit code 76 the lease is lost: stop working.
 
-   0  it is held, and was renewed, or reclaimed
-  69  nothing is known: it may have been renewed or not; try again; or the arbiter has
-      taken over, and it would have to be reclaimed, which is said
-  76  it is not held any more: stop the work
-
-Code 76 also says that an operator has broken the lease. Then stop, and release it.
-
-When the arbiter of a cluster has taken over it knows no leases: each holder has to
-reclaim its own, before its deadline. --reclaim does so where it is needed, with the
-TTL, the --label and the --attributes that the lease was acquired with. Give it only
-while you rely on the lease: never when the TTL has passed since the last renewal
-that succeeded was begun, since somebody else may have had it meanwhile.
-
-With -o json the fields are name, token, reclaimed (true, or left out).`,
-		Example: `  coordd lease renew nightly --session "$COORDD_SESSION" --token "$COORDD_FENCING_TOKEN"
-  coordd lease renew nightly                  # they are taken from the environment
-  coordd lease renew nightly --reclaim 1m     # it was acquired with --ttl 1m`,
+After a takeover, a renewal needs --reclaim. Never pass it once a full TTL has
+elapsed since your last successful renewal began.`,
+		Example: `  coordd lease renew nightly                 # session and token from the environment
+  coordd lease renew nightly --reclaim 1m    # acquired with --ttl 1m`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			held, err := h.held(args[0])
@@ -105,27 +89,26 @@ With -o json the fields are name, token, reclaimed (true, or left out).`,
 			}
 			err = h.conn.converse(cmd.Context(), leases.ID(h.session), r.call)
 			if gone, ok := errors.AsType[*leases.NotHeldError](err); ok && gone.Reason == leases.ReasonBroken {
-				err = fmt.Errorf("%w: stop the work, then release it, so that the name is free at once", err)
+				err = fmt.Errorf("%w; stop working, then release the lease", err)
 			}
 			if err != nil {
 				return err
 			}
 			if r.grace != nil {
-				return fmt.Errorf("lease %q was not renewed: %w; --reclaim with the TTL that it was acquired with does that", held.Name, r.grace)
+				return fmt.Errorf("cannot renew lease %q: %w; pass its original TTL as --reclaim", held.Name, r.grace)
 			}
 			return out.print(cmd.OutOrStdout(), renewedView{held, r.reclaimed})
 		},
 		ValidArgsFunction: completeLease,
 	}
-	cmd.Flags().DurationVar(&reclaim, "reclaim", 0, "reclaim the lease, which you rely on and which has this TTL, if the arbiter has taken over")
-	cmd.Flags().StringVar(&label, "label", defaultLabel, "`text` that says who holds it, for people; for --reclaim")
-	cmd.Flags().StringVar(&attributes, "attributes", "", "`text` to keep with the lease, for people and tools; for --reclaim")
+	cmd.Flags().DurationVar(&reclaim, "reclaim", 0, "after a takeover, reclaim the lease with this original TTL")
+	cmd.Flags().StringVar(&label, "label", defaultLabel, "original label `text`, for --reclaim")
+	cmd.Flags().StringVar(&attributes, "attributes", "", "original attributes `text`, for --reclaim")
 	h.register(cmd.Flags())
 	out.register(cmd)
 	return cmd
 }
 
-// renew renews one lease.
 func renew(ctx context.Context, s leases.Session, held leases.Ref) error {
 	each, err := s.Renew(ctx, []leases.Ref{held})
 	if err != nil {
@@ -134,23 +117,22 @@ func renew(ctx context.Context, s leases.Session, held leases.Ref) error {
 	return each[0]
 }
 
-// renewal gives one lease its full TTL again.
+// renewal renews one lease, and reclaims it if that is necessary and allowed.
 type renewal struct {
 	held    leases.Ref
-	claimed *leases.ReclaimRequest // to reclaim it with; nil: its holder may not rely on it
+	claimed *leases.ReclaimRequest // nil without --reclaim
 
 	reclaimed bool
-	grace     *leases.GraceError // it was not renewed, and would have to be reclaimed
+	grace     *leases.GraceError // set if a reclaim was necessary but not allowed
 }
 
-// call makes it, in one conversation.
 func (r *renewal) call(ctx context.Context, s leases.Session) error {
 	err := renew(ctx, s, r.held)
 	grace, ok := errors.AsType[*leases.GraceError](err)
 	if !ok {
 		return err
 	}
-	if r.claimed == nil { // nor will it be, however often it is tried
+	if r.claimed == nil { // retrying would not help
 		r.grace = grace
 		return nil
 	}
@@ -170,9 +152,9 @@ type renewedView struct {
 func (v renewedView) writeText(w io.Writer) {
 	how := "renewed"
 	if v.Reclaimed {
-		how = "reclaimed, since the arbiter has taken over"
+		how = "reclaimed after a takeover"
 	}
-	fmt.Fprintf(w, "lease %q is %s (token %v)\n", v.Name, how, v.Token)
+	fmt.Fprintf(w, "lease %q %s (token %v)\n", v.Name, how, v.Token)
 }
 
 func newLeaseRelease() *cobra.Command {
@@ -182,19 +164,11 @@ func newLeaseRelease() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "release NAME",
-		Short: "Give a lease back",
-		Long: `Gives the lease NAME back; the next in its queue gets it. The exit code is
-
-   0  it is released, by this call or by one before
-  69  nothing is known: it may have been released or not; try again, or let it lapse
-  76  it had ended before in another way, which is said
-
-Whatever the code, it is not yours any more.
-
-With -o json the fields are name, token.`,
-		Example: `  coordd lease release nightly --session "$COORDD_SESSION" --token "$COORDD_FENCING_TOKEN"
-  coordd lease release nightly                # they are taken from the environment`,
-		Args: cobra.ExactArgs(1),
+		Short: "Release a lease",
+		Long: `Releases lease NAME to the next waiter. It is safe to repeat. Whatever the exit
+code, you no longer hold the lease.`,
+		Example: `  coordd lease release nightly    # session and token from the environment`,
+		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			held, err := h.held(args[0])
 			if err != nil {
@@ -218,11 +192,11 @@ With -o json the fields are name, token.`,
 type releasedView struct{ leases.Ref }
 
 func (v releasedView) writeText(w io.Writer) {
-	fmt.Fprintf(w, "lease %q is released (token %v)\n", v.Name, v.Token)
+	fmt.Fprintf(w, "lease %q released (token %v)\n", v.Name, v.Token)
 }
 
-// endedBy is how a lease that is not held has ended: where its holder asks for
-// an end again, its first request may have been what did it.
+// endReason returns the reason in a NotHeldError. A retried request uses it to detect that an
+// earlier try succeeded.
 func endedBy(err error) leases.EndReason {
 	if gone, ok := errors.AsType[*leases.NotHeldError](err); ok {
 		return gone.Reason
@@ -238,19 +212,9 @@ func newLeaseTransfer() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "transfer NAME --to ATTEMPT",
-		Short: "Pass a lease on to one who waits for it",
-		Long: `Gives the lease NAME back and passes it on to the waiter of that attempt, past all
-who stand before it; coordd lease queue shows the attempts. The waiter gets a new
-token. Where nobody waits under that attempt, or nothing can be granted just then,
-it is a plain release, and the answer says so. The exit code is
-
-   0  it was passed on, or else released
-  69  nothing is known: it may have been passed on or not; try again, or let it lapse
-  76  it had ended before in another way, which is said
-
-Whatever the code, it is not yours any more.
-
-With -o json the fields are name, token, transferred (false: it was released).`,
+		Short: "Transfer a lease to a waiter",
+		Long: `Transfers lease NAME to a waiter, ahead of the queue and with a new token. If that
+is not possible, it releases the lease. Either way, you no longer hold it.`,
 		Example: `  coordd lease queue nightly
   coordd lease transfer nightly --to 6b0f7a5c0d1e4f2a9b8c7d6e5f4a3b2c \
     --session "$COORDD_SESSION" --token "$COORDD_FENCING_TOKEN"`,
@@ -261,7 +225,7 @@ With -o json the fields are name, token, transferred (false: it was released).`,
 				return err
 			}
 			if to.String() == "" {
-				return usagef("--to (or %s) is missing: want the attempt of a waiter, as coordd lease queue %s shows it", envName("to"), args[0])
+				return usagef("--to (or %s) is required: pass an attempt from coordd lease queue %s", envName("to"), args[0])
 			}
 			view := transferredView{Ref: held}
 			err = h.conn.converse(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
@@ -279,7 +243,7 @@ With -o json the fields are name, token, transferred (false: it was released).`,
 		},
 		ValidArgsFunction: completeLease,
 	}
-	cmd.Flags().Var(&to, "to", "attempt of the waiter who is to get it (required)")
+	cmd.Flags().Var(&to, "to", "the successor's attempt, from lease queue (required)")
 	h.register(cmd.Flags())
 	out.register(cmd)
 	return cmd
@@ -292,8 +256,8 @@ type transferredView struct {
 
 func (v transferredView) writeText(w io.Writer) {
 	if v.Transferred {
-		fmt.Fprintf(w, "lease %q is passed on (token %v is over)\n", v.Name, v.Token)
+		fmt.Fprintf(w, "lease %q transferred (token %v is now stale)\n", v.Name, v.Token)
 		return
 	}
-	fmt.Fprintf(w, "lease %q is released (token %v): it could not be passed on\n", v.Name, v.Token)
+	fmt.Fprintf(w, "lease %q released (token %v) because it could not be transferred\n", v.Name, v.Token)
 }

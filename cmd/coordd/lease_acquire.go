@@ -18,14 +18,12 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// defaultLabel says of a script's lease who holds it.
 const defaultLabel = "a script"
 
 const (
-	// lastWord is how long after its wait a claim's answer is waited for: it says
-	// who holds the lease.
+	// responseMargin extends --wait, to receive the rejection that names the holder.
 	lastWord = time.Second
-	// undoTimeout bounds the withdrawal of an attempt, which lapses anyhow.
+	// undoTimeout limits a withdrawal. If the withdrawal fails, the lease expires.
 	undoTimeout = 5 * time.Second
 )
 
@@ -42,39 +40,17 @@ func newLeaseAcquire() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "acquire NAME",
-		Short: "Acquire a lease, and print what renews and releases it",
-		Long: `Acquires the lease NAME and prints the session and the token with which later
-calls renew and release it. It lasts for --ttl, counted from before this call,
-unless coordd lease renew prolongs it; valid_ms is how much of that is left. The
-exit code is
-
-   0  it is held
-  69  no node that serves leases was reached, it did not answer, or it is at a bound,
-      such as --max-waiters; or the arbiter has taken over, and grants nothing anew yet
-  75  somebody else holds it, also after --wait
-  76  that --attempt was withdrawn, or its lease is over: draw another one
-  128+n  signal n came first: INT (this process then ends by it), TERM, HUP or QUIT
-
-With any other code than 0 nothing is held: an attempt whose answer is not known,
-because of a timeout or a signal, is withdrawn (where that fails too it is said:
-what may be held then lapses). Only one that --attempt names is not: repeated on
-the same host with the same flags it gets the same token, so that a caller who has
-crashed can go on. Draw 16 random bytes for each attempt, and use them for no other.
-
---timeout bounds the search for a node that serves leases. With --wait the claim
-then stands in the queue for so long, also while no node is heard.
-
-With -o shell it prints lines for eval that export COORDD_LEASE, COORDD_SESSION
-and COORDD_FENCING_TOKEN, from which the other lease commands take --session and
---token. With -o json the fields are name, session, attempt, token, ttl_ms,
-valid_ms, waited, acquired_at.`,
+		Short: "Acquire a lease",
+		Long: `Acquires lease NAME and prints the session and token that renew and release it.
+The lease expires after --ttl unless you run coordd lease renew. If another client
+holds it, the exit code is 75.`,
 		Example: `  vars=$(coordd lease acquire nightly --ttl 1m --wait 10m -o shell) || exit
   eval "$vars"
   coordd lease acquire nightly --label backup -o json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			owner := caller(label)
-			if attempt.String() != "" { // a repeat, by whichever process, has to say the same
+			if attempt.String() != "" { // a retry from another process must send the same request
 				owner.PID = 0
 			}
 			c := &claimant{
@@ -96,51 +72,51 @@ valid_ms, waited, acquired_at.`,
 		ValidArgsFunction: completeLease,
 	}
 	fs := cmd.Flags()
-	fs.DurationVar(&ttl, "ttl", client.DefaultTTL, "how long the lease outlives its last renewal, from 1s to 5m")
-	fs.Var(&wait, "wait", "how long to wait for the lease if somebody holds it, or forever")
-	fs.Var(&session, "session", "acquire it for this session (default: a new one)")
-	fs.Var(&attempt, "attempt", "acquire it under this attempt, and do not withdraw it (default: a new one)")
-	fs.StringVar(&label, "label", defaultLabel, "`text` that says who holds it, for people")
-	fs.StringVar(&attributes, "attributes", "", "`text` to keep with the lease, for people and tools, at most 512 bytes")
+	fs.DurationVar(&ttl, "ttl", client.DefaultTTL, "lease lifetime without a renewal, from 1s to 5m")
+	fs.Var(&wait, "wait", "how long to wait if the lease is held")
+	fs.Var(&session, "session", "session to use (default: random)")
+	fs.Var(&attempt, "attempt", "attempt to use or resume; it is never withdrawn (default: random)")
+	fs.StringVar(&label, "label", defaultLabel, "`text` that describes the holder")
+	fs.StringVar(&attributes, "attributes", "", "`text` to store with the lease, up to 512 bytes")
 	conn.register(fs)
 	out.registerForms(cmd, "text", "json", "shell")
 	return cmd
 }
 
-// caller is whom others see as the lease's holder: the process that runs this one.
+// parentOwner describes the parent process, which is the real holder.
 func caller(label string) leases.Owner {
 	owner := leases.Owner{Label: label, PID: uint32(os.Getppid())}
-	owner.Host, _ = os.Hostname() // for people only
+	owner.Host, _ = os.Hostname() // for display only
 	if len(owner.Host) > leases.MaxLabel {
 		owner.Host = ""
 	}
 	return owner
 }
 
-// claimant acquires one lease. One goroutine has it, but for hear.
+// acquirer acquires one lease. Only onEvent may be called concurrently.
 type claimant struct {
 	backend leases.Backend
 	session leases.ID
-	attempt leases.ID             // that the caller has drawn; zero: this process draws them
-	claim   leases.AcquireRequest // under the present attempt
-	timeout time.Duration         // bounds the search for a node that serves
+	attempt leases.ID             // from --attempt; if zero, attempts are generated
+	claim   leases.AcquireRequest // for the current attempt
+	timeout time.Duration         // limits the search for a serving node
 	wait    time.Duration
 
-	talk     leases.Session // with the node that serves; nil: none
-	unsure   bool           // a copy of the claim may have been granted, or may yet be
-	sent     clock.Instant  // the first copy; 0: none was
-	deadline clock.Instant  // of the lease, as its holder may count it
+	talk     leases.Session // nil while disconnected
+	unsure   bool           // the attempt may have been granted, or may still be
+	sent     clock.Instant  // when the attempt was first sent, or 0
+	deadline clock.Instant  // until when the holder may consider the lease valid
 	silence  silence
 
 	mu     sync.Mutex // guards stderr and queued
 	stderr io.Writer
-	queued bool // the caller was told so
+	queued bool // the queue position has been printed
 }
 
-// validate checks the claim and completes the ids.
+// validate generates the missing IDs and validates the request.
 func (c *claimant) validate() error {
 	if !c.attempt.IsZero() && c.session.IsZero() {
-		return usagef("--session (or %s) is missing: an --attempt belongs to the session that it was drawn for", envName("session"))
+		return usagef("--session (or %s) is required with --attempt", envName("session"))
 	}
 	if c.session.IsZero() {
 		c.session = leases.NewID()
@@ -149,7 +125,6 @@ func (c *claimant) validate() error {
 	return c.claim.Validate()
 }
 
-// begin begins an attempt.
 func (c *claimant) begin() {
 	c.claim.Attempt, c.sent, c.unsure = c.attempt, 0, false
 	if c.attempt.IsZero() {
@@ -157,13 +132,13 @@ func (c *claimant) begin() {
 	}
 }
 
-// run acquires the lease and prints it. Unless both succeed nothing is left behind.
+// run acquires the lease and prints it. If either step fails, it withdraws the attempt.
 func (c *claimant) run(ctx context.Context, print func(acquiredView) error) error {
 	ctx, stop := untilSignalled(ctx)
 	defer stop()
 	defer c.hangUp()
 	grant, err := c.acquire(ctx)
-	if ctx.Err() != nil { // perhaps too late to keep the lease from being granted
+	if ctx.Err() != nil { // possibly after the grant
 		err = context.Cause(ctx)
 	}
 	if err == nil {
@@ -174,7 +149,7 @@ func (c *claimant) run(ctx context.Context, print func(acquiredView) error) erro
 	}
 	sig, signal := errors.AsType[*signalled](err)
 	if signal {
-		err = &exit{128 + int(sig.Signal), fmt.Errorf("ended by %s before lease %q was acquired", unix.SignalName(sig.Signal), c.claim.Name)}
+		err = &exit{128 + int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), c.claim.Name)}
 	}
 	if left := c.undo(ctx); left != nil {
 		err = fmt.Errorf("%w; %w", err, left)
@@ -185,8 +160,7 @@ func (c *claimant) run(ctx context.Context, print func(acquiredView) error) erro
 	return err
 }
 
-// acquire looks for a node that serves, and then claims the lease, again as long
-// as nothing is known.
+// acquire finds a serving node and sends the request until its outcome is known.
 func (c *claimant) acquire(ctx context.Context) (grant leases.Grant, err error) {
 	search, cancel := atMost(ctx, c.timeout)
 	defer cancel()
@@ -203,7 +177,7 @@ func (c *claimant) acquire(ctx context.Context) (grant leases.Grant, err error) 
 	limit, flag, end := c.timeout, "--timeout", clock.System().Now()
 	if c.wait > 0 {
 		limit, flag, end = c.wait, "--wait", end.Add(c.wait)
-		limit = max(limit, limit+lastWord) // unless there is no limit
+		limit = max(limit, limit+lastWord) // Forever would overflow
 	}
 	err = untilAnswered(ctx, limit, flag, func(ctx context.Context) error {
 		s, err := c.conversation(ctx)
@@ -211,17 +185,17 @@ func (c *claimant) acquire(ctx context.Context) (grant leases.Grant, err error) 
 			grant, err = c.ask(ctx, s, end)
 		}
 		if again(err) {
-			c.hangUp() // the next try is made in another conversation
+			c.hangUp() // the next try may pick another node
 		}
 		if c.silence.breaks(err) {
-			c.note("%v; trying on", err)
+			c.note("%v; retrying", err)
 		}
 		return err
 	})
 	return grant, err
 }
 
-// conversation is the present one, or another one.
+// connect returns the open stream, or opens one.
 func (c *claimant) conversation(ctx context.Context) (s leases.Session, err error) {
 	if c.talk == nil {
 		c.talk, err = c.backend.Open(ctx, c.session, c.hear)
@@ -236,7 +210,7 @@ func (c *claimant) hangUp() {
 	}
 }
 
-// ask sends a copy of the claim, to wait until end at most.
+// send sends the request once. It may wait in the queue until end.
 func (c *claimant) ask(ctx context.Context, s leases.Session, end clock.Instant) (leases.Grant, error) {
 	now := clock.System().Now()
 	if c.sent == 0 {
@@ -261,9 +235,8 @@ func (c *claimant) ask(ctx context.Context, s leases.Session, end clock.Instant)
 	return grant, c.confirm(ctx, s, grant)
 }
 
-// confirm returns nil if the lease is held for at least half of its TTL, and
-// renews it before where that is not certain. It counts from the first copy of
-// the claim, and nobody knows when the caller sent that of its own attempt.
+// confirm ensures that at least half of the TTL remains, and renews the lease if that is in doubt.
+// The TTL counts from the attempt's first request, whose time is unknown with --attempt.
 func (c *claimant) confirm(ctx context.Context, s leases.Session, grant leases.Grant) error {
 	valid, now := leases.SubDrift(c.claim.TTL), clock.System().Now()
 	c.deadline = c.sent.Add(valid)
@@ -276,16 +249,16 @@ func (c *claimant) confirm(ctx context.Context, s leases.Session, grant leases.G
 	c.deadline = now.Add(valid)
 	switch {
 	case errors.Is(err, leases.ErrNotHeld) && c.attempt.IsZero():
-		_ = s.Withdraw(ctx, c.claim.Name, c.claim.Attempt) // in case an early copy of the claim is still under way
+		_ = s.Withdraw(ctx, c.claim.Name, c.claim.Attempt) // an earlier request may still be in flight
 		c.begin()
-		return &leases.UnavailableError{Reason: fmt.Sprintf("the lease was granted and has ended before it was confirmed: %v", err)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("the lease ended before it was confirmed: %v", err)}
 	case err == nil && !clock.System().Now().Before(c.deadline):
 		return fmt.Errorf("%w: the lease was confirmed too late", leases.ErrUnknownOutcome)
 	}
 	return err
 }
 
-// hear takes what the cluster tells of the claim.
+// onEvent prints the queue position once.
 func (c *claimant) hear(e leases.Event) {
 	q, ok := e.(leases.Queued)
 	if !ok {
@@ -296,7 +269,7 @@ func (c *claimant) hear(e leases.Event) {
 	c.queued = true
 	c.mu.Unlock()
 	if !told {
-		c.note("waiting for lease %q, at place %d in the queue", q.Name, q.Position)
+		c.note("waiting for lease %q at position %d in the queue", q.Name, q.Position)
 	}
 }
 
@@ -306,14 +279,14 @@ func (c *claimant) note(format string, args ...any) {
 	fmt.Fprintf(c.stderr, "coordd: "+format+"\n", args...)
 }
 
-// undo withdraws the attempt, if it may have been granted and is this process's
-// own. The error says what may be left.
+// withdraw cancels a generated attempt that may have been granted. It returns an error if the lease
+// may still be held.
 func (c *claimant) undo(ctx context.Context) error {
 	switch {
 	case !c.unsure:
 		return nil
 	case !c.attempt.IsZero():
-		return errors.New("it may be held under --attempt: repeat it with the same --session to learn that, or let it lapse")
+		return errors.New("the attempt may have been granted: repeat it with the same --session and --attempt, or let it expire")
 	}
 	err := untilAnswered(context.WithoutCancel(ctx), undoTimeout, "", func(ctx context.Context) error {
 		s, err := c.conversation(ctx)
@@ -328,7 +301,7 @@ func (c *claimant) undo(ctx context.Context) error {
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("it could not be withdrawn: it may be held, until it lapses after %v at most", leases.AddDrift(c.claim.TTL))
+		return fmt.Errorf("cannot withdraw the attempt, so the lease may stay held for up to %v", leases.AddDrift(c.claim.TTL))
 	}
 	return nil
 }
@@ -345,7 +318,7 @@ func (c *claimant) view(g leases.Grant) acquiredView {
 	}
 }
 
-// acquiredView is what lease acquire prints.
+// acquiredView is the output of lease acquire.
 type acquiredView struct {
 	leases.Ref
 	Session    leases.ID  `json:"session"`
@@ -365,13 +338,12 @@ func (v acquiredView) writeText(w io.Writer) {
 		"valid for", fmt.Sprintf("%v unless renewed (TTL %v)", time.Duration(v.ValidMS)*time.Millisecond, milliseconds(v.TTLMS)))
 }
 
-// writeShell leaves the attempt out: from the environment the next acquire would
-// take it for its own.
+// writeShell omits the attempt, because the next acquire would reuse it from the environment.
 func (v acquiredView) writeShell(w io.Writer) {
 	fmt.Fprintf(w, "export COORDD_LEASE=%s\n", quoted(v.Name))
 	fmt.Fprintf(w, "export %s=%v\n", envName("session"), v.Session)
 	fmt.Fprintf(w, "export %s=%v\n", envName("token"), v.Token)
 }
 
-// quoted is s as one word of a POSIX shell.
+// shellQuote quotes s as one POSIX shell word.
 func quoted(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }

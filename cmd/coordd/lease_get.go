@@ -22,13 +22,9 @@ func newLeaseGet() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "get NAME",
-		Short: "Show who holds a lease, or how the last one ended",
-		Long: `Shows who holds the lease NAME, under which token, for how long at most, and how
-many wait for it; of a free one how the last lease of that name ended, if that is
-remembered. The exit code is 0 in both cases, and 69 where nothing certain is
-known within --timeout.
-
-With -o json the fields are those of coordd status NAME.`,
+		Short: "Show a lease",
+		Long: `Shows the holder, token, remaining time and number of waiters of lease NAME, and
+how the previous lease ended. The exit code is 0 whether or not it is held.`,
 		Example: `  coordd lease get nightly
   coordd lease get nightly -o json | jq -r .token`,
 		Args: cobra.ExactArgs(1),
@@ -42,7 +38,7 @@ With -o json the fields are those of coordd status NAME.`,
 	return cmd
 }
 
-// printLease prints who holds a lease, or how the last one ended.
+// printLease fetches and prints the state of the named lease.
 func printLease(cmd *cobra.Command, conn *connection, out output, name string) error {
 	var state leases.State
 	err := conn.consult(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
@@ -64,17 +60,9 @@ func newLeaseList() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "list [PREFIX]",
-		Short: "Show which leases are held",
-		Long: `Shows the leases that are held and whose names begin with PREFIX, or all, in the
-order of their names. They are read in pages of 1000, each of its own moment. The
-last line tells the place in the history of all leases, EPOCH/REVISION, from which
-coordd lease watch tells all that comes after.
-
---limit 0 shows all; over HTTP limit is that of one page, and 0 means 100.
-
-With -o json the fields are at (that place), leases (each with the fields of coordd
-status NAME but waiters and last), next (where --limit has cut the list: what to go
-on --after).`,
+		Short: "List held leases",
+		Long: `Lists the held leases whose names start with PREFIX, sorted by name. The last line
+gives the position from which coordd lease watch continues.`,
 		Example: `  coordd lease list
   coordd lease list billing/ --limit 10 -o json`,
 		Args: cobra.MaximumNArgs(1),
@@ -100,14 +88,14 @@ on --after).`,
 		},
 		ValidArgsFunction: completeLease,
 	}
-	cmd.Flags().IntVar(&limit, "limit", 0, "show at most so many; 0: all")
-	cmd.Flags().StringVar(&after, "after", "", "show those whose names come after this `name`")
+	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of leases (default: all)")
+	cmd.Flags().StringVar(&after, "after", "", "start after this `name`")
 	conn.register(cmd.Flags())
 	out.register(cmd)
 	return cmd
 }
 
-// prefixOf is the one argument; without it all names are meant.
+// prefixArg returns the optional PREFIX argument.
 func prefixOf(args []string) string {
 	if len(args) == 0 {
 		return ""
@@ -115,8 +103,8 @@ func prefixOf(args []string) string {
 	return args[0]
 }
 
-// list reads page after page, up to limit leases that come after after; 0: all.
-// At is the first page's. The timeout is that of each page.
+// list returns up to limit leases (0 for all) with names greater than after. The result has the
+// position of the first page. The timeout applies to each page.
 func list(ctx context.Context, c *client.Client, timeout time.Duration, prefix, after string, limit int) (all leases.Page, err error) {
 	ctx, search, end := untilFound(ctx, timeout)
 	defer end()
@@ -142,14 +130,14 @@ func list(ctx context.Context, c *client.Client, timeout time.Duration, prefix, 
 	return all, nil
 }
 
-// pageView is what lease list prints.
+// pageView is the output of lease list.
 type pageView struct {
 	At     string       `json:"at"`
 	Leases []listedView `json:"leases"`
 	Next   string       `json:"next,omitempty"`
 }
 
-// listedView is a lease of which the waiters and the lease before are not told.
+// listedView hides the fields that a list response does not fill in.
 type listedView struct {
 	leaseView
 	Waiters *uint32  `json:"waiters,omitempty"`
@@ -166,21 +154,21 @@ func viewPage(p leases.Page) pageView {
 
 func (v pageView) writeText(w io.Writer) {
 	if len(v.Leases) == 0 {
-		fmt.Fprintln(w, "no such lease is held")
+		fmt.Fprintln(w, "no leases found")
 	} else {
-		writeTable(w, "LEASE\tTOKEN\tHELD BY\tENDS IN AT MOST", len(v.Leases), func(i int) []string {
+		writeTable(w, "LEASE\tTOKEN\tHELD BY\tEXPIRES WITHIN", len(v.Leases), func(i int) []string {
 			l := v.Leases[i]
 			return []string{l.Name, l.Token.String(), l.Owner.String(), l.ends()}
 		})
 	}
 	fmt.Fprintln(w)
 	if v.Next != "" {
-		fmt.Fprintf(w, "There are more: --after %s\n", quoted(v.Next))
+		fmt.Fprintf(w, "Next page: --after %s\n", quoted(v.Next))
 	}
-	fmt.Fprintf(w, "As of %s: coordd lease watch --from %[1]s tells what follows\n", v.At)
+	fmt.Fprintf(w, "Follow changes with coordd lease watch --from %s\n", v.At)
 }
 
-// writeTable writes n rows under a head. Cells that are not for a terminal are quoted.
+// writeTable writes a tab-separated header and n rows. It quotes unprintable cells.
 func writeTable(w io.Writer, head string, n int, row func(i int) []string) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	defer t.Flush()
@@ -201,13 +189,9 @@ func newLeaseQueue() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "queue NAME",
-		Short: "Show who waits for a lease",
-		Long: `Shows who waits for the lease NAME, the next in turn first. The attempt is what
-coordd lease transfer passes a lease on to. "waiting" is the time in the queue of
-the present leader, which begins anew when another one leads.
-
-With -o json the fields are name, waiters [{position, attempt, owner {label, site,
-host, pid}, waiting_ms}].`,
+		Short: "List the waiters for a lease",
+		Long: `Lists the waiters for lease NAME in queue order. Waiting times restart when the
+leader changes.`,
 		Example: `  coordd lease queue nightly
   coordd lease queue nightly -o json | jq -r '.waiters[0].attempt'`,
 		Args: cobra.ExactArgs(1),
@@ -229,7 +213,7 @@ host, pid}, waiting_ms}].`,
 	return cmd
 }
 
-// queueView is what lease queue prints.
+// queueView is the output of lease queue.
 type queueView struct {
 	Name    string       `json:"name"`
 	Waiters []waiterView `json:"waiters"`
@@ -252,7 +236,7 @@ func viewQueue(name string, waiters []leases.Waiter) queueView {
 
 func (v queueView) writeText(w io.Writer) {
 	if len(v.Waiters) == 0 {
-		fmt.Fprintf(w, "nobody waits for lease %q\n", v.Name)
+		fmt.Fprintf(w, "no waiters for lease %q\n", v.Name)
 		return
 	}
 	writeTable(w, "PLACE\tWAITER\tWAITING\tATTEMPT", len(v.Waiters), func(i int) []string {

@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// leaseView is what is printed about one lease.
+// leaseView is the output of lease get.
 type leaseView struct {
 	Name       string        `json:"name"`
 	Held       bool          `json:"held"`
@@ -25,7 +25,7 @@ type leaseView struct {
 	Last       *endView      `json:"last,omitempty"`
 }
 
-// endView tells how a lease ended.
+// endView describes how a lease ended.
 type endView struct {
 	Token     tokens.Token `json:"token"`
 	Why       string       `json:"why"`
@@ -52,7 +52,7 @@ func (v leaseView) writeText(w io.Writer) {
 		if v.AcquiredAt != nil {
 			pairs = append(pairs, "since", v.AcquiredAt.Format(time.RFC3339))
 		}
-		pairs = append(pairs, "ends in at most", v.ends(), "attributes", string(v.Attributes))
+		pairs = append(pairs, "expires within", v.ends(), "attributes", string(v.Attributes))
 	} else {
 		pairs = append(pairs, "held by", "nobody")
 	}
@@ -63,16 +63,15 @@ func (v leaseView) writeText(w io.Writer) {
 	writeFields(w, pairs...)
 }
 
-// ends says in how much time the lease ends at the latest.
 func (v leaseView) ends() string {
 	unless := "unless renewed"
 	if v.Broken {
-		unless = "since an operator has broken it"
+		unless = "and cannot be renewed: broken by an operator"
 	}
 	return fmt.Sprintf("%v %s (TTL %v)", milliseconds(*v.AtMostMS), unless, milliseconds(v.TTLMS))
 }
 
-// timeOfDay is t as it is printed; nil: not known.
+// optionalTime returns t in UTC, or nil if t is zero.
 func timeOfDay(t time.Time) *time.Time {
 	if t.IsZero() {
 		return nil

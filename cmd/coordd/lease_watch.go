@@ -26,37 +26,17 @@ func newLeaseWatch() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "watch [PREFIX]",
-		Short: "Follow every change of leases",
-		Long: `Prints every change to a lease whose name begins with PREFIX, or to all, one line
-each, in order, from now on or from a place in their history, until it is stopped.
-With --list it prints the leases that are held first, and follows from there on.
-
-It goes on over failures of nodes, and misses nothing: any node tells the changes.
-Each remembers at most the last 10,000, fewer after a restart; where none remembers
-all after --from, or after the last line, it ends with code 66. Then list the leases
-anew, and follow from there: start it with --list. --timeout bounds the search for a
-node at the beginning; later it tries on. From a node that is cut off from the others
-it goes on to another.
-
---from takes a place that lease list or this command has printed. One that the
-history has not reached yet is not refused: after "watching from" nothing is printed
-until it has been, which may be never.
-
-The kinds are granted, released, expired, withdrawn, broken (by an operator; the
-name is free when the line says so) and transferred; with --list at first held;
-and once watching, when it begins to follow.
-
-With -o json each line is an object with the fields at (EPOCH/REVISION, with which
---from goes on after this line; some lines may come once more), kind, revision,
-name, token, next_token (of the new lease, where it was transferred), free, owner
-{label, site, host, pid}, acquired_at, ttl_ms, attributes (base64).`,
+		Short: "Stream lease changes",
+		Long: `Prints each change to the leases whose names start with PREFIX, in order. It
+resumes after node failures without gaps. If the changes it needs have been
+discarded, it exits with 66. Restart it with --list in that case.`,
 		Example: `  coordd lease watch
   coordd lease watch billing/ --list -o json
   coordd lease watch --from 1/1234 -o json`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if listed && from != (positionFlag{}) {
-				return usagef("--list and --from exclude each other: a list tells where to go on from")
+				return usagef("--list and --from are mutually exclusive")
 			}
 			backend, err := conn.dial()
 			if err != nil {
@@ -73,21 +53,21 @@ name, token, next_token (of the new lease, where it was transferred), free, owne
 		},
 		ValidArgsFunction: completeLease,
 	}
-	cmd.Flags().BoolVar(&listed, "list", false, "print the leases that are held first")
-	cmd.Flags().Var(&from, "from", "where in the history to begin (default: now)")
+	cmd.Flags().BoolVar(&listed, "list", false, "first print the held leases")
+	cmd.Flags().Var(&from, "from", "position to start from (default: now)")
 	conn.register(cmd.Flags())
 	out.register(cmd)
 	return cmd
 }
 
-// follower prints the changes of leases. One goroutine has it.
+// watcher prints lease changes. It is not safe for concurrent use.
 type follower struct {
-	timeout time.Duration // bounds the search for a node at the beginning
+	timeout time.Duration // limits the initial search for a node
 	prefix  string
-	at      leases.Position // everything up to here has been printed; zero: begin now
+	at      leases.Position // the last printed position; zero starts now
 	print   func(changeView) error
 
-	begun bool // a node has told where the watch begins
+	begun bool // the first batch has arrived
 }
 
 // run never returns nil.
@@ -114,7 +94,7 @@ func (f *follower) run(ctx context.Context, c *client.Client, listed bool) error
 	return context.Cause(ctx)
 }
 
-// list prints what is held, and lets the watch begin there.
+// list prints the held leases and sets the watch's starting position.
 func (f *follower) list(ctx context.Context, c *client.Client) error {
 	page, err := list(ctx, c, f.timeout, f.prefix, "", 0)
 	if err != nil {
@@ -133,7 +113,6 @@ func (f *follower) list(ctx context.Context, c *client.Client) error {
 	return nil
 }
 
-// take prints a batch.
 func (f *follower) take(b leases.Batch) error {
 	if !f.begun {
 		f.begun = true
@@ -143,7 +122,7 @@ func (f *follower) take(b leases.Batch) error {
 		f.at = b.At
 	}
 	for i, c := range b.Changes {
-		at := f.at // the epoch of a place within the batch is not told
+		at := f.at // the epoch of positions within a batch is unknown
 		if i == len(b.Changes)-1 {
 			at = b.At
 		}
@@ -155,41 +134,39 @@ func (f *follower) take(b leases.Batch) error {
 	return nil
 }
 
-// watched is a backend that says once how long nothing has been heard of a watch
-// that has begun.
+// warningBackend prints a warning when an established watch stays disconnected.
 type watched struct {
 	leases.Backend
 	stderr io.Writer
 
-	mu      sync.Mutex // guards what follows: a watch that is given up may end beside the next one
+	mu      sync.Mutex // guards the fields below; a canceled watch can overlap the next one
 	begun   bool
 	silence silence
 }
 
-// Watch implements leases.Directory.
 func (w *watched) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 	err := w.Backend.Watch(ctx, prefix, from, func(b leases.Batch) error {
 		w.heard(nil)
 		return on(b)
 	})
 	if ctx.Err() != nil {
-		err = &leases.UnavailableError{Reason: "no node has told changes in time"}
+		err = &leases.UnavailableError{Reason: "the watch timed out"}
 	}
 	w.heard(err)
 	return err
 }
 
-// heard takes what was heard of a watch; nil: a batch.
+// observe records a watch error, or nil for a batch.
 func (w *watched) heard(err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.begun = w.begun || err == nil
 	if w.silence.breaks(err) && w.begun {
-		fmt.Fprintf(w.stderr, "coordd: %v; trying on\n", err)
+		fmt.Fprintf(w.stderr, "coordd: %v; retrying\n", err)
 	}
 }
 
-// changeView is a line of lease watch.
+// changeView is one line of lease watch.
 type changeView struct {
 	At         string        `json:"at,omitempty"`
 	Kind       string        `json:"kind"`
@@ -213,7 +190,7 @@ func viewChange(c leases.Change, at leases.Position) changeView {
 
 func (v changeView) writeText(w io.Writer) {
 	if v.Name == "" {
-		fmt.Fprintf(w, "%s from %s on\n", v.Kind, v.At)
+		fmt.Fprintf(w, "%s from %s\n", v.Kind, v.At)
 		return
 	}
 	fmt.Fprintln(w, v.text())
@@ -231,7 +208,7 @@ func (v changeView) text() string {
 	return fmt.Sprintf("%-11s  %s  token %s  %v%s", v.Kind, v.Name, token, v.Owner, free)
 }
 
-// printLines prints each line as soon as it is there.
+// printLines returns a function that prints documents unbuffered, as text or JSON Lines.
 func printLines[D document](w io.Writer, asJSON bool) func(D) error {
 	enc := json.NewEncoder(w)
 	enc.SetEscapeHTML(false)

@@ -1,5 +1,5 @@
-// Command coordd is the one binary: a node of a cluster that grants leases, and
-// the tools of those who work under them. See coordd help.
+// Command coordd is the server and the command-line client of a lease cluster. Run coordd help for
+// usage.
 package main
 
 import (

@@ -14,26 +14,24 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// document is what a command prints: to people by writeText, to programs by
-// its JSON fields, whose names are stable.
+// document is a command's output. It prints as text or as JSON with stable field names.
 type document interface{ writeText(w io.Writer) }
 
-// script is a document that a shell can read too.
+// shellDocument is a document that also supports -o shell.
 type script interface {
 	document
 	writeShell(w io.Writer)
 }
 
-// output has the flag that says in which form a command prints.
+// output holds the --output flag.
 type output struct{ format choice }
 
 func (o *output) register(cmd *cobra.Command) { o.registerForms(cmd, "text", "json") }
 
-// registerForms is register for a command that prints in other forms too. With
-// shell among them, its document is a script.
+// registerFormats adds --output with the given formats. The first is the default.
 func (o *output) registerForms(cmd *cobra.Command, forms ...string) {
 	o.format = newChoice(forms...)
-	cmd.Flags().VarP(&o.format, "output", "o", "in which form to print")
+	cmd.Flags().VarP(&o.format, "output", "o", "output format")
 }
 
 func (o *output) json() bool { return o.format.value == "json" }
@@ -59,8 +57,8 @@ func (o *output) print(w io.Writer, d document) error {
 	return nil
 }
 
-// writeFields writes names and values in two aligned columns. Pairs without a
-// value are left out; values that are not for a terminal are quoted.
+// writeFields writes alternating labels and values in two columns. It omits empty values and quotes
+// unprintable ones.
 func writeFields(w io.Writer, pairs ...string) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	defer t.Flush()
@@ -71,8 +69,8 @@ func writeFields(w io.Writer, pairs ...string) {
 	}
 }
 
-// printable is s where it is text, and quoted otherwise: it may come from whoever holds
-// a lease, or writes a register, and goes to a terminal.
+// printable quotes s if it has unprintable characters, so that text from other clients cannot
+// control the terminal.
 func printable(s string) string {
 	if !utf8.ValidString(s) || strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) {
 		return strconv.Quote(s)

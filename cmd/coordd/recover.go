@@ -21,37 +21,24 @@ func newRecover() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "recover",
-		Short: "Go on with one member when a majority of the logs is lost for good",
-		Long: `Makes the member with that data folder the only one of its cluster, with what its
-log holds. It is the last resort, for when a majority of the members is lost for
-good: as long as they may come back, wait for them. Where several logs are left,
-look at each with --check and recover the one that ends with the greatest term,
-then the greatest index.
+		Short: "Rebuild a cluster from one member after losing quorum",
+		Long: `Makes a stopped member the only member of its cluster. This is the last resort
+after a majority is permanently lost. If several members survive, compare them
+with --check and pick the highest term, then the highest index.
 
-Stop the node first. What the lost members had granted last may be missing in this
-log. So the node, started again, serves only when every lease that it does not
-know must have ended (just over 5 minutes after its start; at once with
---holders-stopped), and every token that it hands out is greater than all before:
-the epoch is raised by 1024. Only what this log does not know of can be greater: if
-this cluster has been recovered before, from another log, or an operator has raised its
-epoch (coordd authority raise-epoch, coordd import), give --epoch, greater than any
-that coordd status has ever shown.
-
-The other members must never start again with their old data: empty their folders,
-start them, and they join as new members.
-
-With -o json, which needs --check or --yes, the fields are cluster, member,
-last_term, last_index, leases, members, epoch, new_epoch, holders_stopped.`,
+After its restart the member waits about 5 minutes for unknown leases to expire.
+Never restart the other members with their old data. Pass --epoch if this log may
+have missed an earlier recovery, import or raise-epoch.`,
 		Example: `  coordd recover --data-dir /var/lib/coordd --check
   coordd recover --data-dir /var/lib/coordd
   coordd recover --data-dir /var/lib/coordd --holders-stopped --yes -o json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if data == "" {
-				return usagef("--data-dir (or %s) is missing: want the data folder of the member to go on with", envName("data-dir"))
+				return usagef("--data-dir (or %s) is required: pass the data directory of the member to recover", envName("data-dir"))
 			}
 			if out.format.value == "json" && !yes && !check {
-				return usagef("-o json needs --check or --yes: nobody can be asked")
+				return usagef("-o json requires --check or --yes")
 			}
 			r, err := node.OpenRecovery(data, nil)
 			if err != nil {
@@ -67,29 +54,29 @@ last_term, last_index, leases, members, epoch, new_epoch, holders_stopped.`,
 			if err := out.print(cmd.OutOrStdout(), view); err != nil || check {
 				return err
 			}
-			if !yes && !confirmed(cmd.InOrStdin(), cmd.ErrOrStderr(), "Type the member's name to go on: ", r.Name) {
-				return usagef("nothing was changed: the name was not typed")
+			if !yes && !confirmed(cmd.InOrStdin(), cmd.ErrOrStderr(), "Type the member's name to continue: ", r.Name) {
+				return usagef("canceled: the name did not match")
 			}
 			if err := r.Apply(stopped); err != nil {
 				return err
 			}
-			fmt.Fprintf(cmd.ErrOrStderr(), "Done. Start %s, then the others with empty data folders.\n", r.Name)
+			fmt.Fprintf(cmd.ErrOrStderr(), "Done. Start %s, then start the others with empty data directories.\n", r.Name)
 			return nil
 		},
 	}
-	cmd.Flags().StringVar(&data, "data-dir", "", "data `folder` of the member to go on with")
-	cmd.Flags().Uint32Var(&epoch, "epoch", 0, "the epoch to begin (default: 1024 after the log's)")
-	cmd.Flags().BoolVar(&check, "check", false, "only look: change nothing")
-	cmd.Flags().BoolVar(&stopped, "holders-stopped", false, "every process that held a lease has stopped: serve without waiting")
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")
+	cmd.Flags().StringVar(&data, "data-dir", "", "data `directory` of the member to recover")
+	cmd.Flags().Uint32Var(&epoch, "epoch", 0, "new epoch, above any used before (default: the log's plus 1024)")
+	cmd.Flags().BoolVar(&check, "check", false, "show the plan without changing anything")
+	cmd.Flags().BoolVar(&stopped, "holders-stopped", false, "confirm that all holders have stopped, and skip the wait")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
 	out.register(cmd)
 	return cmd
 }
 
-// confirmed asks for a word, typed as it is.
+// promptFor prints a question and reports whether the user typed word.
 func confirmed(in io.Reader, out io.Writer, question, word string) bool {
 	fmt.Fprint(out, question)
-	line, _ := bufio.NewReader(in).ReadString('\n') // whatever ends it, it is not the word
+	line, _ := bufio.NewReader(in).ReadString('\n') // a read error shows up as a mismatch
 	return strings.TrimSpace(line) == word
 }
 
@@ -115,15 +102,15 @@ func newRecoveryView(r *node.Recovery, stopped bool) recoveryView {
 func (v recoveryView) writeText(w io.Writer) {
 	wait := "after " + leases.AddDrift(leases.MaxTTL).String()
 	if v.HoldersStopped {
-		wait = "at once (--holders-stopped)"
+		wait = "immediately (--holders-stopped)"
 	}
 	writeFields(w,
 		"cluster", v.Cluster.String(),
 		"member", v.Member,
-		"its log ends at", fmt.Sprintf("term %d, index %d", v.LastTerm, v.LastIndex),
-		"leases in it", fmt.Sprint(v.Leases),
-		"members so far", strings.Join(v.Members, ", "),
-		"members then", v.Member+" alone",
+		"last log entry", fmt.Sprintf("term %d, index %d", v.LastTerm, v.LastIndex),
+		"leases", fmt.Sprint(v.Leases),
+		"old members", strings.Join(v.Members, ", "),
+		"new members", v.Member+" alone",
 		"epoch", fmt.Sprintf("%d, then %d", v.Epoch, v.NewEpoch),
 		"serves", wait)
 }

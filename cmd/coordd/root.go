@@ -13,7 +13,7 @@ import (
 	"github.com/coordd/coordd/internal/version"
 )
 
-// run carries out one command line and returns the process's exit code.
+// run executes a command line and returns the exit code.
 func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	running := false
 	root := newRoot()
@@ -31,7 +31,7 @@ func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.
 	if err == nil {
 		return 0
 	}
-	if !running { // whatever goes wrong before a command runs lies in how it was called
+	if !running { // any error before the command runs is a usage error
 		err = usagef("%w (see '%s --help')", err, cmd.CommandPath())
 	}
 	code := exitCode(err)
@@ -88,7 +88,7 @@ Only what is dangerous has to be typed: --yes, --now, --force, --holders-stopped
 	return root
 }
 
-// below is every command under cmd.
+// subcommands returns all descendants of cmd.
 func below(cmd *cobra.Command) (all []*cobra.Command) {
 	for _, c := range cmd.Commands() {
 		all = append(append(all, c), below(c)...)
@@ -96,7 +96,7 @@ func below(cmd *cobra.Command) (all []*cobra.Command) {
 	return all
 }
 
-// group makes cmd one that only has others below it.
+// group adds subcommands to cmd, which itself only prints its help.
 func group(cmd *cobra.Command, commands ...*cobra.Command) *cobra.Command {
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {
@@ -113,13 +113,13 @@ func group(cmd *cobra.Command, commands ...*cobra.Command) *cobra.Command {
 func newHelp(root *cobra.Command) *cobra.Command {
 	return &cobra.Command{
 		Use:   "help [COMMAND]",
-		Short: "Show what a command does, and its flags",
+		Short: "Show help for a command or topic",
 		RunE: func(_ *cobra.Command, args []string) error {
 			cmd, rest, err := root.Find(args)
 			if err != nil || len(rest) > 0 {
 				return usagef("%w (see '%s --help')", unknownCommand(cmd, rest[0]), cmd.CommandPath())
 			}
-			cmd.InitDefaultHelpFlag() // so that the help shows them
+			cmd.InitDefaultHelpFlag() // list --help and --version too
 			cmd.InitDefaultVersionFlag()
 			return cmd.Help()
 		},
@@ -130,21 +130,20 @@ func unknownCommand(root *cobra.Command, name string) error {
 	return fmt.Errorf("unknown command %q%s", name, didYouMean(root.SuggestionsFor(name)))
 }
 
-// inUsage says in a command's own words that it takes other arguments.
+// withUsage replaces cobra's argument errors with ones that show the usage line.
 func inUsage(check cobra.PositionalArgs) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch {
 		case check(cmd, args) == nil:
 			return nil
 		case len(args) == 0:
-			return fmt.Errorf("an argument is missing: want %s", cmd.UseLine())
+			return fmt.Errorf("missing argument; usage: %s", cmd.UseLine())
 		}
-		return fmt.Errorf("wrong arguments %q: want %s", args, cmd.UseLine())
+		return fmt.Errorf("unexpected arguments %q; usage: %s", args, cmd.UseLine())
 	}
 }
 
-// flagError says what is wrong with a flag in words of the command line, and
-// which one was meant where it is unknown.
+// flagError rewrites a flag parsing error for users, and suggests similar flags.
 func flagError(cmd *cobra.Command, err error) error {
 	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
 		return fmt.Errorf("invalid --%s %q: %s", invalid.GetFlag().Name, invalid.GetValue(), wanted(invalid.GetFlag(), invalid.Unwrap()))
@@ -160,9 +159,9 @@ func flagError(cmd *cobra.Command, err error) error {
 	return fmt.Errorf("%w%s", err, didYouMean(suggestions))
 }
 
-// nearest is the names of the flags that are much like name.
+// similarFlags returns the flag names that are close to name.
 func nearest(fs *pflag.FlagSet, name string) []string {
-	// Cobra measures how far words are apart for commands only: the flags pose as such.
+	// Cobra only suggests commands, so present the flags as commands.
 	flags := &cobra.Command{SuggestionsMinimumDistance: 2}
 	fs.VisitAll(func(f *pflag.Flag) {
 		flags.AddCommand(&cobra.Command{Use: f.Name, Run: func(*cobra.Command, []string) {}})

@@ -23,68 +23,22 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// stopTimeout bounds the orderly end of a node, so that a whole process is gone
-// within 10 s of a SIGTERM.
+// stopTimeout limits graceful shutdown, so that the process exits within 10s of SIGTERM.
 const stopTimeout = 8 * time.Second
 
 func newServe() *cobra.Command {
 	var o serveOptions
 	cmd := &cobra.Command{
 		Use:   "serve",
-		Short: "Run one member of a cluster",
-		Long: `Runs one member, with its log in the folder that --data-dir names.
+		Short: "Run a cluster member",
+		Long: `Runs one member. To create a cluster, start every member with --bootstrap and the
+same --join list. With --arbiter dynamodb, the members find each other through the
+arbiter instead, and keep serving after a loss of quorum.
 
-To found a cluster, start all members with --bootstrap and with all addresses in
---join; the same flags but --name, --data-dir and --listen on each are fine. Exactly
-one of them founds, the others join it. A member that comes back with its data
-needs no --bootstrap; one that has lost its data joins anew. No two processes
-may run under one name at the same time.
-
-With --arbiter dynamodb the registers in one DynamoDB table decide who has
-authority: a majority of the members, or, when it is lost, the registers themselves,
-from which every member that is left then grants leases. The members find each
-other, and the one that begins the cluster, by it: --bootstrap is refused, --data-dir is
-not needed, since a cluster survives the loss of all memory, and neither is --join,
-with which a member that has no data waits for a cluster that has no arbiter yet, see
-coordd arbiter adopt. coordd arbiter create-table makes the table, and coordd arbiter
-check tells whether this machine may use it. --authority-lease, --shards, --shard-bytes
-and --min-grace-period are fixed at a cluster's birth.
-
-A takeover begins when nobody has led for --authority-lease and a little; then
-nothing is granted anew for the longest TTL that was granted, at least
---min-grace-period, while holders keep what they have.
-
-On SIGTERM or SIGINT a leader hands leadership over, and the process ends in
-under 10 s; it stays a member. A second signal ends it at once. It ends with
-code 70 where its disk stalls or it was removed from the cluster.
-
---config names a file in YAML, whose keys are the names of the other flags:
-"election-timeout: 500ms", and for --join a list too. The command line comes first,
-then the environment, then the file. A key that is not known is refused. --check
-only says whether all of that is right. A file with every key and its default is in
-the source: deploy/coordd.yaml.
-
-Clients and members use the one TCP port of --listen. The next port, on loopback,
-is for HTTP: the same calls as JSON, metrics and health; another address by --http,
-beyond loopback only with --insecure, since it asks nobody who they are. The port
-after that is the usual one for gossip. Without TLS anybody who reaches the port
-can take every lease: plaintext is refused beyond loopback unless --insecure is
-given.
-
-With --gossip the members tell each other hints, over UDP and TCP at that address: who
-seems alive, where, and a hash of the checkpoints that it has, so that what is missing
-is asked for sooner than every 5 s. Nothing is decided by it, and some members may do
-without. Beyond loopback it needs --gossip-keyring, a file of mode 0600 with a key in
-base64 a line (head -c 32 /dev/urandom | base64), or --insecure; coordd gossip key
-changes the keys of a member that runs.
-
---enable-drills is for a staging cluster: coordd drill run --cluster may then cut the member
-off and restart it, so that failovers are rehearsed where they are to work.`,
-		Example: `  coordd serve --name n1 --data-dir /var/lib/coordd --listen 10.0.0.1:7420 --bootstrap \
-    --join 10.0.0.1:7420,10.0.0.2:7420,10.0.0.3:7420 \
-    --cert node.pem --key node.key --ca ca.pem
-  coordd serve --config /etc/coordd/coordd.yaml
-  coordd serve --name n1 --listen 10.0.0.1:7420 --arbiter dynamodb --arbiter-region eu-central-1 \
+Flags override environment variables, which override the --config file.`,
+		Example: `  coordd serve --config /etc/coordd/coordd.yaml
+  coordd serve --name n1 --data-dir /var/lib/coordd --listen 10.0.0.1:7420 \
+    --bootstrap --join 10.0.0.1:7420,10.0.0.2:7420,10.0.0.3:7420 \
     --cert node.pem --key node.key --ca ca.pem`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -100,9 +54,9 @@ off and restart it, so that failovers are rehearsed where they are to work.`,
 	return cmd
 }
 
-// serveOptions has the flags.
+// serveOptions holds the flags of coordd serve.
 type serveOptions struct {
-	node              node.Config // what its fields and the flags have in common
+	node              node.Config // fields that map directly to flags
 	file              string
 	check             bool
 	drills            bool
@@ -118,41 +72,40 @@ type serveOptions struct {
 func (o *serveOptions) register(fs *pflag.FlagSet) {
 	c := &o.node
 	o.listen = address(defaultAddr)
-	fs.StringVar(&o.file, configFlag, "", "YAML `file` with the values of the other flags")
-	fs.BoolVar(&o.check, "check", false, "do not run: only check the flags, the environment, the file and the certificates")
-	fs.StringVar(&c.Name, "name", "", "the member's `name`, unlike all others (required)")
-	fs.StringVar(&c.Site, "site", "", "where it runs, for people, such as aws or azure-west")
-	fs.StringVar(&c.DataDir, "data-dir", "", "`folder` for its log and checkpoints, made if it is missing (required, unless there is an arbiter)")
-	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory, which needs an arbiter (default: with one, and without --data-dir)")
-	fs.Var(&o.listen, "listen", "where it listens for clients and members")
-	fs.Var(&o.advertise, "advertise", "the address that the others are told (default: where it listens)")
-	fs.Var(&o.http, "http", "address for HTTP, or off (default: the port after --listen's, on loopback)")
-	fs.BoolVar(&c.Reflection, "reflection", false, "let gRPC clients such as grpcurl ask which calls there are")
-	fs.Var(&o.join, "join", "addresses of the members; its own may be among them")
-	fs.BoolVar(&c.Bootstrap, "bootstrap", false, "found a cluster if there is none yet")
-	fs.Uint32Var(&c.FirstEpoch, "first-epoch", 1, "epoch of a cluster founded anew, greater than any of an earlier one's")
-	fs.DurationVar(&c.ElectionTimeout, "election-timeout", node.DefaultElectionTimeout, "how long without a leader until an election; the same on all members")
+	fs.StringVar(&o.file, configFlag, "", "YAML `file` with flag names as keys")
+	fs.BoolVar(&o.check, "check", false, "validate the configuration and certificates, then exit")
+	fs.StringVar(&c.Name, "name", "", "unique member `name` (required)")
+	fs.StringVar(&c.Site, "site", "", "failure domain, such as aws or azure-west")
+	fs.StringVar(&c.DataDir, "data-dir", "", "`directory` for the log and checkpoints (required without an arbiter)")
+	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory (default with an arbiter and no --data-dir)")
+	fs.Var(&o.listen, "listen", "listen address for clients and members")
+	fs.Var(&o.advertise, "advertise", "address announced to others (default: --listen)")
+	fs.Var(&o.http, "http", "HTTP address (default: the next port, on loopback)")
+	fs.BoolVar(&c.Reflection, "reflection", false, "enable gRPC server reflection")
+	fs.Var(&o.join, "join", "member addresses; may include this member")
+	fs.BoolVar(&c.Bootstrap, "bootstrap", false, "create the cluster if it does not exist")
+	fs.Uint32Var(&c.FirstEpoch, "first-epoch", 1, "initial epoch; set it above that of a cluster you replace")
+	fs.DurationVar(&c.ElectionTimeout, "election-timeout", node.DefaultElectionTimeout, "Raft election timeout; use the same on all members")
 	o.arbiter.register(fs, defaultCluster, noArbiter, dynamoDBArbiter)
 	a := &c.Authority
-	fs.DurationVar(&a.Lease, "authority-lease", authority.DefaultLease, "how long a leader that reaches nobody may go on: most of what a takeover takes")
-	fs.Uint32Var(&a.Shards.Count, "shards", leases.DefaultShards, "how many registers the leases are shared out among")
-	fs.Uint32Var(&a.Shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "how many bytes the leases of one register may take up")
-	fs.DurationVar(&a.MinGracePeriod, "min-grace-period", authority.DefaultCeiling, "how long nothing is granted anew after a takeover, at least; longer where a longer TTL was granted")
-	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter, "how long nobody leads, after a takeover, until the members that are left form another group")
-	fs.StringVar(&c.AdminSocket, "admin-socket", "", "socket for operators, a `file` (default: "+node.AdminSocketName+" in --data-dir, or none)")
+	fs.DurationVar(&a.Lease, "authority-lease", authority.DefaultLease, "how long an isolated leader keeps authority")
+	fs.Uint32Var(&a.Shards.Count, "shards", leases.DefaultShards, "number of shards for fallback mode")
+	fs.Uint32Var(&a.Shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "maximum size of a shard")
+	fs.DurationVar(&a.MinGracePeriod, "min-grace-period", authority.DefaultCeiling, "minimum pause in new grants after a takeover")
+	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter, "time without a leader in fallback mode before a new Raft group forms")
+	fs.StringVar(&c.AdminSocket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
 	o.gossip.register(fs, c)
 	o.tls.register(fs)
-	fs.BoolVar(&c.Insecure, "insecure", false, "speak plaintext beyond loopback: anybody who reaches the port can take every lease")
-	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill cut this member off, and restart it: for staging clusters alone")
-	fs.IntVar(&c.MaxInflightAcquires, "max-inflight-acquires", node.DefaultMaxInflightAcquires, "how many claims are dealt with at a time")
-	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "how many claims wait for names that are held")
-	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName, "how many claims wait for one name")
+	fs.BoolVar(&c.Insecure, "insecure", false, "allow plaintext on non-loopback addresses; anyone who can connect can take any lease")
+	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill partition and restart this member (staging only)")
+	fs.IntVar(&c.MaxInflightAcquires, "max-inflight-acquires", node.DefaultMaxInflightAcquires, "maximum acquires in progress")
+	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "maximum queued acquires")
+	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName, "maximum queued acquires per lease")
 	registerBounds(fs, c)
 	o.log.register(fs)
 }
 
-// config is what the flags, and the file if there is one, come to. It is valid,
-// and logs to stderr. Its arbiter, if it has one, is to be closed.
+// config builds and validates the node's configuration. The caller must close its Arbiter.
 func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr io.Writer) (c node.Config, err error) {
 	if o.file != "" {
 		if err := applyConfig(fs, o.file); err != nil {
@@ -179,26 +132,26 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr io.
 		return c, err
 	}
 	if host, _, _ := splitAddress(c.Listen); o.drills && c.TLS == nil && !onLoopback(host) {
-		return c, usagef("--enable-drills beyond loopback needs TLS, also with --insecure: anybody who reaches %s could stop this member again and again: give --cert, --key and --ca", c.Listen)
+		return c, usagef("--enable-drills requires TLS on non-loopback address %s, even with --insecure; set --cert, --key and --ca", c.Listen)
 	}
 	return c, nil
 }
 
-// arbitrate gives c its arbiter, and looks at the flags that go, or do not go, with one.
+// openArbiter checks the arbiter-related flags and sets c.Arbiter.
 func (o *serveOptions) arbitrate(ctx context.Context, fs *pflag.FlagSet, c *node.Config) (err error) {
 	if strays := o.arbiter.strays(fs); len(strays) > 0 {
-		return usagef("%s without --arbiter: say --arbiter %s, or --arbiter %s", strings.Join(strays, ", "), dynamoDBArbiter, noArbiter)
+		return usagef("%s set without --arbiter; add --arbiter %s or --arbiter %s", strings.Join(strays, ", "), dynamoDBArbiter, noArbiter)
 	}
 	arbiter := o.arbiter.given()
 	switch {
 	case c.InMemory && !arbiter:
-		return usagef("--memory needs --arbiter %s: without one a member that forgets its log must never come back under its name; give --data-dir", dynamoDBArbiter)
+		return usagef("--memory requires --arbiter %s; without an arbiter, use --data-dir", dynamoDBArbiter)
 	case c.InMemory && c.DataDir != "":
-		return usagef("--memory and --data-dir exclude each other")
+		return usagef("--memory and --data-dir are mutually exclusive")
 	case arbiter && c.Bootstrap:
-		return usagef("--bootstrap and --arbiter exclude each other: by the arbiter's root register the members find out who begins the cluster")
+		return usagef("--bootstrap and --arbiter are mutually exclusive; remove --bootstrap, since the members bootstrap through the arbiter")
 	case arbiter && c.FirstEpoch != 1:
-		return usagef("--first-epoch and --arbiter exclude each other: a cluster that an arbiter brings forth begins with epoch 1; one with greater tokens gets it by coordd arbiter adopt")
+		return usagef("--first-epoch and --arbiter are mutually exclusive; bootstrap without an arbiter, then run coordd arbiter adopt")
 	case !arbiter:
 		return nil
 	}
@@ -208,7 +161,7 @@ func (o *serveOptions) arbitrate(ctx context.Context, fs *pflag.FlagSet, c *node
 	return err
 }
 
-// served is what serve runs: a *node.Node, or one that takes part in drills.
+// service is a *node.Node, or a wrapper that lets drills control it.
 type served interface {
 	Start(context.Context) error
 	Done() <-chan struct{}
@@ -216,27 +169,26 @@ type served interface {
 	Close(context.Context) error
 }
 
-// newServed returns a node that is not started.
 func newServed(config node.Config, drills bool) (served, error) {
 	if !drills {
 		return node.New(config)
 	}
-	config.Log.Warn("DRILLS: this member takes the calls of coordd drill, by --enable-drills: whoever reaches its port can cut it off, restart it and pass authority on; never use this in production",
+	config.Log.Warn("DRILLS: any client can partition or restart this member and trigger a failover; never use --enable-drills in production",
 		"listen", config.Listen)
 	return subject.NewService(config)
 }
 
-// serve runs a node until a signal or its own fatal end.
+// serve runs a node until a signal arrives or the node fails.
 func serve(ctx context.Context, config node.Config, drills bool) error {
 	if config.TLS == nil && config.Insecure {
-		config.Log.Warn("INSECURE: no TLS, by --insecure: anybody who reaches this port can take every lease; use --cert, --key and --ca",
+		config.Log.Warn("INSECURE: TLS is off, so anyone who can connect can take any lease; set --cert, --key and --ca",
 			"listen", config.Listen)
 	}
 	if host, _, err := splitAddress(config.HTTP); err == nil && !onLoopback(host) {
-		config.Log.Warn("INSECURE: HTTP beyond loopback, by --insecure: anybody who reaches this port can take every lease", "http", config.HTTP)
+		config.Log.Warn("INSECURE: HTTP is exposed without authentication, so anyone who can connect can take any lease", "http", config.HTTP)
 	}
 	if host, _, err := splitAddress(config.Gossip); err == nil && !onLoopback(host) && config.GossipKeyring == "" {
-		config.Log.Warn("INSECURE: gossip beyond loopback without keys, by --insecure: anybody who reaches this port can pretend to be a member; use --gossip-keyring", "gossip", config.Gossip)
+		config.Log.Warn("INSECURE: gossip is unencrypted, so anyone who can connect can impersonate a member; set --gossip-keyring", "gossip", config.Gossip)
 	}
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -247,7 +199,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	config.Log.Info("coordd "+version.String(), "node", config.Name, "listen", config.Listen, "http", cmp.Or(config.HTTP, httpOff), "data", cmp.Or(config.DataDir, "in memory"))
 	if err := n.Start(ctx); err != nil {
 		if ctx.Err() != nil {
-			return nil // a signal came first
+			return nil // interrupted by a signal
 		}
 		return startError(err, "--listen or --http")
 	}
@@ -255,14 +207,14 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	case <-n.Done():
 	case <-ctx.Done():
 	}
-	stop() // from here on a signal does what it does by default
+	stop() // let a second signal kill the process
 	if err = n.Err(); err == nil {
-		config.Log.Info("stopping; a second signal ends this process at once", "why", context.Cause(ctx))
+		config.Log.Info("stopping; signal again to exit immediately", "why", context.Cause(ctx))
 	}
-	closing, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), stopTimeout, fmt.Errorf("not done after %v", stopTimeout))
+	closing, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), stopTimeout, fmt.Errorf("timed out after %v", stopTimeout))
 	defer cancel()
 	if closed := n.Close(closing); err == nil && closed != nil {
-		err = fmt.Errorf("not stopped in order: %w", closed)
+		err = fmt.Errorf("graceful shutdown failed: %w", closed)
 	}
 	if err != nil {
 		return &exit{code: exitInternal, err: err}
@@ -271,7 +223,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	return nil
 }
 
-// validate is the config's own check, in words of the command line.
+// validate checks the configuration and reports its problems in terms of flags.
 func validate(config *node.Config) error {
 	var problems []string
 	for _, problem := range allOf(config.Validate()) {
@@ -283,7 +235,7 @@ func validate(config *node.Config) error {
 	return nil
 }
 
-// nonZero refuses the zeros that a Config takes for its defaults.
+// checkNonZero rejects explicit zeros, which node.Config would replace with defaults.
 func nonZero(config node.Config) error {
 	return refuseZeros(append([]zeroFlag{
 		{"first-epoch", config.FirstEpoch == 0, 1},
@@ -299,7 +251,6 @@ func nonZero(config node.Config) error {
 	}, zeroBounds(config)...))
 }
 
-// zeroFlag is a flag that may not be zero.
 type zeroFlag struct {
 	flag  string
 	zero  bool
@@ -315,7 +266,7 @@ func refuseZeros(all []zeroFlag) error {
 	return nil
 }
 
-// inFlags says what is wrong with a field of a config in terms of its flag.
+// describeProblem rewrites an error about a configuration field in terms of its flag.
 func inFlags(problem error) string {
 	invalid, ok := errors.AsType[*leases.InvalidError](problem)
 	if !ok {
@@ -323,32 +274,32 @@ func inFlags(problem error) string {
 	}
 	switch invalid.Field {
 	case "listen address":
-		return fmt.Sprintf("--listen %s can be reached from other machines, and without TLS anybody who reaches it can take every lease: "+
-			"give --cert, --key and --ca, or say --insecure", invalid.Value)
+		return fmt.Sprintf("--listen %s is not a loopback address and TLS is off; "+
+			"set --cert, --key and --ca, or pass --insecure", invalid.Value)
 	case "http":
-		return fmt.Sprintf("--http %s can be reached from other machines, and it asks nobody who they are: anybody who reaches it can take every lease: "+
-			"give an address of loopback, or say --insecure", invalid.Value)
+		return fmt.Sprintf("--http %s is not a loopback address and HTTP has no authentication; "+
+			"use a loopback address or pass --insecure", invalid.Value)
 	case "gossip address":
 		invalid = &leases.InvalidError{Field: "gossip", Value: invalid.Value, Want: inGossipFlags.Replace(invalid.Want)}
 	case "advertised gossip address":
 		invalid = &leases.InvalidError{Field: "gossip advertise", Value: invalid.Value, Want: invalid.Want}
 	case "advertised address":
-		return fmt.Sprintf("--advertise (or %s) is missing: want %s", envName("advertise"), invalid.Want)
+		return fmt.Sprintf("--advertise (or %s) is required: want %s", envName("advertise"), invalid.Want)
 	case "data":
-		return fmt.Sprintf("--data-dir (or %s) is missing: want a folder, which is made where it is not there", envName("data-dir"))
+		return fmt.Sprintf("--data-dir (or %s) is required without an arbiter", envName("data-dir"))
 	case "join":
 		if invalid.Value == "no addresses" {
-			return fmt.Sprintf("--join (or %s) is missing: want the addresses of other members, or --bootstrap for a cluster that begins with this one", envName("join"))
+			return fmt.Sprintf("--join (or %s) is required: list the other members, or pass --bootstrap to create a cluster", envName("join"))
 		}
 	}
 	flag := strings.ReplaceAll(strings.TrimPrefix(invalid.Field, "--"), " ", "-")
 	if invalid.Value == "" {
-		return fmt.Sprintf("--%s (or %s) is missing: want %s", flag, envName(flag), invalid.Want)
+		return fmt.Sprintf("--%s (or %s) is required: want %s", flag, envName(flag), invalid.Want)
 	}
 	return fmt.Sprintf("invalid --%s %q: want %s", flag, invalid.Value, invalid.Want)
 }
 
-// allOf is every error that errors.Join made one of.
+// splitErrors undoes errors.Join.
 func allOf(err error) []error {
 	if err == nil {
 		return nil
@@ -359,19 +310,18 @@ func allOf(err error) []error {
 	return []error{err}
 }
 
-// logFlags say what is logged, and how.
 type logFlags struct{ format, level choice }
 
 func (l *logFlags) register(fs *pflag.FlagSet) {
 	l.format = newChoice("text", "json")
 	l.level = choice{value: "info", among: []string{"debug", "info", "warn", "error"}}
-	fs.Var(&l.format, "log-format", "in which form to log to stderr")
-	fs.Var(&l.level, "log-level", "what to log at least")
+	fs.Var(&l.format, "log-format", "format of the log on stderr")
+	fs.Var(&l.level, "log-level", "minimum log level")
 }
 
 func (l *logFlags) logger(w io.Writer) *slog.Logger {
 	var level slog.Level
-	// The flag takes no word that a level does not read.
+	// The flag accepts only valid levels.
 	_ = level.UnmarshalText([]byte(l.level.value))
 	options := &slog.HandlerOptions{Level: level}
 	if l.format.value == "json" {

@@ -10,13 +10,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// signalled is the cause of a wait's end.
+// signalError is the cause of a context that a signal canceled.
 type signalled struct{ syscall.Signal }
 
-func (s *signalled) Error() string { return "ended by " + unix.SignalName(s.Signal) }
+func (s *signalled) Error() string { return "interrupted by " + unix.SignalName(s.Signal) }
 
-// catch receives those of the signals that are not ignored (nohup): they stay so,
-// also for a command that is started.
+// notify is like signal.Notify, but leaves ignored signals ignored. That keeps nohup effective for
+// child processes.
 func catch(c chan<- os.Signal, signals ...os.Signal) {
 	for _, sig := range signals {
 		if !signal.Ignored(sig) {
@@ -25,8 +25,8 @@ func catch(c chan<- os.Signal, signals ...os.Signal) {
 	}
 }
 
-// catchSignals receives what a command's process group is to get. PIPE is caught
-// so that a closed stderr does not end this process and thereby the command.
+// catchSignals receives the signals to forward to the command. It also catches SIGPIPE, so that a
+// closed stderr does not kill this process and the command with it.
 func catchSignals() chan os.Signal {
 	c := make(chan os.Signal, 16)
 	catch(c, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2,
@@ -34,8 +34,8 @@ func catchSignals() chan os.Signal {
 	return c
 }
 
-// untilSignalled ends ctx at a signal, which is its cause then. PIPE is caught
-// so that a lease that nobody reads of can be given back.
+// cancelOnSignal cancels ctx with a signalError on a termination signal. It also catches SIGPIPE,
+// so that the lease can be withdrawn if stdout is closed.
 func untilSignalled(ctx context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	signals := make(chan os.Signal, 1)
@@ -58,26 +58,24 @@ func untilSignalled(ctx context.Context) (context.Context, func()) {
 	}
 }
 
-// endsWait tells whether sig ends what waits for a lease, or between two of them.
+// isTermination reports whether sig interrupts a wait.
 func endsWait(sig os.Signal) bool {
 	return sig == unix.SIGINT || sig == unix.SIGTERM || sig == unix.SIGHUP || sig == unix.SIGQUIT
 }
 
-// endsJob tells whether nothing follows on a command that has ended with that
-// status, and that those signals were forwarded to. HUP and others may only have
-// told it something, unless it ended by them.
+// endsJob reports whether the forwarded signals rule out another term. SIGHUP and the others may
+// just request a reload, so they count only if they killed the command.
 func endsJob(forwarded map[syscall.Signal]bool, status syscall.WaitStatus) bool {
 	return forwarded[unix.SIGINT] || forwarded[unix.SIGTERM] || forwarded[unix.SIGQUIT] ||
 		status.Signaled() && forwarded[status.Signal()]
 }
 
-// interruptSelf ends this process by SIGINT, unless that was ignored from the
-// beginning.
+// interruptSelf kills this process with SIGINT, unless SIGINT was ignored at startup.
 func interruptSelf() {
 	signal.Reset(unix.SIGINT)
 	unix.Kill(unix.Getpid(), unix.SIGINT)
-	time.Sleep(time.Second) // another thread may be the one that gets it
+	time.Sleep(time.Second) // the signal may be delivered to another thread
 }
 
-// stopSelf stops this process until somebody continues it.
+// stopSelf suspends this process until it receives SIGCONT.
 func stopSelf() { unix.Kill(unix.Getpid(), unix.SIGSTOP) }

@@ -21,44 +21,9 @@ func newStatus() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "status [NAME]",
-		Short: "Show the cluster, or who holds a lease",
-		Long: `Without NAME: who leads, and every member of the cluster, as it is now. The exit
-code is 0 when leases are granted, else 69 with the reason.
-
-Where the cluster has an arbiter it shows too who has authority: in mode raft the
-leader, as long as its window is open, by the arbiter's answers or by those of all
-members that may take over; in mode fallback every member, by the arbiter's registers;
-in mode importing, which is short, nobody. In the grace after a takeover holders renew
-and reclaim their leases, but nothing is granted anew: the exit code is 69 then, and
-the reason says when fresh grants begin.
-
-Then it shows what the answering node has of what the members share without a quorum,
-checkpoints and topics. A node is synced when it has heard, since its start, what had
-been confirmed before: restart or remove one only while all others are. What is deleted
-is forgotten once all members have said that they know: one that stays down stops that
-until coordd remove.
-
-With NAME, as coordd lease get NAME: who holds that lease, since when, at most how
-long still, how many wait for it, and how the lease before it ended. The exit code
-is 0 when that is certain, else, after --timeout, 69. "since" is the granting node's
-time of day.
-
-With -o json the fields are, for the cluster: serving, cluster, leader,
-leader_address, term, epoch, revision, leases, waiters, election_timeout_ms,
-members [{name, server_id, address, site, voter, leader, reachable,
-round_trip_us, note, unsynced}], answered_by, release, state, drills (true: the answering
-node was started with --enable-drills), shared {checkpoints, checkpoint_bytes, synced,
-unsynced, unheard, droppable, waiting, topics, messages, topic_bytes, gossip_members}
-(gossip_members: how many seem alive by gossip, where the node has it; unsynced, unheard
-and waiting are names: whom it has to hear yet, to whom there is no stream, whom what is
-droppable waits for), and with an arbiter authority
-{mode, epoch, raft_epoch, group, owner, owner_term, sequence, takers, ttl_ceiling_ms,
-grace_done, grace_left_ms, held, lease_ms, rho, window_left_ms, window_by, arbiter
-{store, reachable, round_trip_us, errors, error}, shards {count, bytes, fullest,
-fullest_bytes}, history [{epoch, mode, node, why, at}]}; for a lease: name, held,
-token, owner {label, site, host, pid}, acquired_at, ttl_ms, at_most_ms, broken,
-waiters, attributes (base64), last {token, why, next_token}. Tokens are decimal strings.
-What is not known or does not apply is left out; later releases may add fields.`,
+		Short: "Show the cluster's status, or a lease",
+		Long: `Shows the leader, the members and the arbiter. If the cluster cannot grant leases,
+it prints the reason and exits with 69. With NAME, it acts as coordd lease get.`,
 		Example: `  coordd status
   coordd status nightly
   coordd status --addr 10.0.0.1:7420,10.0.0.2:7420 -o json`,
@@ -86,12 +51,12 @@ func printCluster(w io.Writer, out output, answer *coorddv1.StatusResponse) erro
 		return err
 	}
 	if !view.Serving {
-		return &exit{code: exitUnavailable, err: errors.New("no leases are granted: " + view.why())}
+		return &exit{code: exitUnavailable, err: errors.New("cannot grant leases: " + view.why())}
 	}
 	return nil
 }
 
-// clusterView is what status prints about a cluster.
+// clusterView is the output of coordd status.
 type clusterView struct {
 	Serving           bool         `json:"serving"`
 	Cluster           string       `json:"cluster,omitempty"`
@@ -101,16 +66,16 @@ type clusterView struct {
 	Epoch             uint32       `json:"epoch"`
 	Revision          uint64       `json:"revision"`
 	Leases            uint64       `json:"leases"`
-	Waiters           *uint64      `json:"waiters,omitempty"` // known to the leader alone
+	Waiters           *uint64      `json:"waiters,omitempty"` // known only to a serving node
 	ElectionTimeoutMS uint32       `json:"election_timeout_ms"`
 	Members           []memberView `json:"members"`
 	AnsweredBy        string       `json:"answered_by"`
 	Release           string       `json:"release"`
 	State             string       `json:"state,omitempty"`
-	Drills            bool         `json:"drills,omitempty"` // the answering node takes part in them
+	Drills            bool         `json:"drills,omitempty"` // the responding node has --enable-drills
 
-	Authority *authorityView `json:"authority,omitempty"` // nil: there is no arbiter
-	Shared    *sharedView    `json:"shared,omitempty"`    // nil: the answering node is no member yet
+	Authority *authorityView `json:"authority,omitempty"` // nil without an arbiter
+	Shared    *sharedView    `json:"shared,omitempty"`    // nil until the responding node has joined
 }
 
 type memberView struct {
@@ -145,7 +110,7 @@ func viewCluster(c *coorddv1.ClusterStatus) clusterView {
 		Authority:         viewAuthority(c.GetAuthority()),
 		Shared:            viewShared(c.GetShared()),
 	}
-	view.Serving = view.Serving && !view.Authority.grace() // renewals alone are served in one
+	view.Serving = view.Serving && !view.Authority.grace() // no new grants in a grace period
 	if view.Serving {
 		view.Waiters = new(c.GetWaiters())
 	}
@@ -167,29 +132,29 @@ func viewCluster(c *coorddv1.ClusterStatus) clusterView {
 	return view
 }
 
-// why says for what reason no leases are granted, as far as it is known.
+// reason explains why the cluster cannot grant leases.
 func (v clusterView) why() string {
 	var why string
 	arbiter := v.Authority.why(v.leads())
 	switch {
 	case v.AnsweredBy == "":
-		return "no node answered"
+		return "no node responded"
 	case arbiter != "":
 		why = arbiter
 	case v.Leader == "":
-		why = "no leader is known" + v.quorum()
+		why = "no leader" + v.quorum()
 	case v.leads():
-		why = "the leader does not serve yet"
+		why = "the leader is not serving yet"
 	default:
-		why = v.Leader + " at " + v.LeaderAddress + " leads, but it does not answer"
+		why = v.Leader + " at " + v.LeaderAddress + " is the leader but does not respond"
 	}
 	return fmt.Sprintf("%s; node %s: %s", why, v.AnsweredBy, orNone(v.State))
 }
 
-// leads reports whether the answering node is the leader.
+// isLeader reports whether the responding node is the leader.
 func (v clusterView) leads() bool { return v.Leader != "" && v.Leader == v.AnsweredBy }
 
-// quorum says how many voters are reachable where they are too few.
+// quorum describes a missing quorum. It returns "" if enough voters are reachable.
 func (v clusterView) quorum() string {
 	voters, reachable := 0, 0
 	for _, m := range v.Members {
@@ -203,7 +168,7 @@ func (v clusterView) quorum() string {
 	if reachable > voters/2 || voters == 0 {
 		return ""
 	}
-	return fmt.Sprintf(", and %d of %d voters can be reached where %d are needed", reachable, voters, voters/2+1)
+	return fmt.Sprintf(" (%d of %d voters reachable, %d needed)", reachable, voters, voters/2+1)
 }
 
 func (v clusterView) writeText(w io.Writer) {
@@ -228,9 +193,9 @@ func (v clusterView) writeText(w io.Writer) {
 	pairs = append(pairs,
 		"cluster", orNone(v.Cluster),
 		"election timeout", milliseconds(v.ElectionTimeoutMS).String(),
-		"answered by", answered)
+		"reported by", answered)
 	if v.Drills {
-		pairs = append(pairs, "DRILLS", "enabled on "+v.AnsweredBy+" (--enable-drills): whoever reaches it can cut it off and restart it")
+		pairs = append(pairs, "DRILLS", "enabled on "+v.AnsweredBy+" (--enable-drills): any client can partition or restart it")
 	}
 	writeFields(w, pairs...)
 	v.writeMembers(w)
@@ -262,7 +227,7 @@ func (m memberView) role() string {
 	}
 }
 
-// note leaves out what a member said that is not heard now.
+// note omits the sync state of an unreachable member, which may be outdated.
 func (m memberView) note() string {
 	if !m.Unsynced || !m.Reachable {
 		return m.Note
@@ -271,7 +236,7 @@ func (m memberView) note() string {
 }
 
 func (m memberView) roundTrip() string {
-	if m.RoundTripUS == 0 || !m.Reachable { // it is the last one measured
+	if m.RoundTripUS == 0 || !m.Reachable { // the last measurement is outdated
 		return "-"
 	}
 	return fmt.Sprintf("%.1fms", float64(m.RoundTripUS)/1000)

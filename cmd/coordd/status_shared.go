@@ -9,7 +9,7 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// sharedView is what status prints of what the members share.
+// jobStateView summarizes a node's checkpoints and topics.
 type sharedView struct {
 	Checkpoints     uint64   `json:"checkpoints"`
 	CheckpointBytes uint64   `json:"checkpoint_bytes"`
@@ -21,7 +21,7 @@ type sharedView struct {
 	Topics          uint64   `json:"topics"`
 	Messages        uint64   `json:"messages"`
 	TopicBytes      uint64   `json:"topic_bytes"`
-	GossipMembers   *uint32  `json:"gossip_members,omitempty"` // nil: it does without gossip
+	GossipMembers   *uint32  `json:"gossip_members,omitempty"` // nil without gossip
 }
 
 func viewShared(s *coorddv1.Shared) *sharedView {
@@ -44,25 +44,25 @@ func (v *sharedView) writeText(w io.Writer) {
 	}
 	synced := yesNo(v.Synced)
 	if !v.Synced && len(v.Unsynced) > 0 {
-		synced += ": has not heard since its start what is with " + strings.Join(v.Unsynced, ", ")
+		synced += ": waiting for " + strings.Join(v.Unsynced, ", ")
 	}
 	compaction := ""
 	if len(v.Waiting) > 0 {
-		compaction = fmt.Sprintf("%d checkpoints wait for %s", v.Droppable, strings.Join(v.Waiting, ", "))
+		compaction = fmt.Sprintf("%d checkpoints waiting for %s", v.Droppable, strings.Join(v.Waiting, ", "))
 		if slices.ContainsFunc(v.Waiting, func(name string) bool { return slices.Contains(v.Unheard, name) }) {
-			compaction += "; coordd remove a member that is gone for good"
+			compaction += "; run coordd remove if a member is permanently lost"
 		}
 	}
 	gossip := ""
 	if v.GossipMembers != nil {
-		gossip = fmt.Sprintf("members that seem alive: %d", *v.GossipMembers)
+		gossip = fmt.Sprintf("%d live members", *v.GossipMembers)
 	}
 	fmt.Fprintln(w)
 	writeFields(w,
 		"checkpoints", fmt.Sprintf("%d, %d bytes", v.Checkpoints, v.CheckpointBytes),
 		"topics", fmt.Sprintf("%d, %d messages, %d bytes", v.Topics, v.Messages, v.TopicBytes),
 		"synced", synced,
-		"not heard", strings.Join(v.Unheard, ", "),
+		"disconnected", strings.Join(v.Unheard, ", "),
 		"compaction", compaction,
 		"gossip", gossip)
 }

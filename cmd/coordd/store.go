@@ -11,41 +11,40 @@ import (
 	"github.com/coordd/coordd/arbiter/dynamodb"
 )
 
-// The kinds of arbiter.
+// Values of --arbiter.
 const (
 	noArbiter       = "none"
-	memoryArbiter   = "memory" // it goes with the process
+	memoryArbiter   = "memory" // lost when the process exits
 	dynamoDBArbiter = "dynamodb"
 )
 
 const (
 	defaultTable   = "coordd"
-	defaultCluster = "coordd" // its name in the arbiter's store
+	defaultCluster = "coordd" // the cluster's name in the arbiter
 )
 
-// storeFlags name an arbiter's store, and the cluster in it.
+// arbiterFlags selects an arbiter and a cluster in it.
 type storeFlags struct {
 	kind                      choice
 	table, name               string
 	region, endpoint, profile string
 
-	timeout time.Duration // of a call; 0: the store's own
+	timeout time.Duration // per request; 0 uses the store's default
 }
 
-// arbiterPrefix begins the names of these flags where a command has others too.
+// arbiterPrefix starts the names of these flags outside coordd arbiter.
 const arbiterPrefix = "arbiter-"
 
-// register registers the flags of a command that runs nodes. kinds are those of
-// --arbiter, the default first; name is the cluster's by default.
+// register adds the flags for a command that runs nodes. name is the default cluster name. kinds
+// lists the values of --arbiter, default first.
 func (s *storeFlags) register(fs *pflag.FlagSet, name string, kinds ...string) {
 	s.kind = newChoice(kinds...)
-	fs.Var(&s.kind, "arbiter", "the store whose registers decide who has authority")
+	fs.Var(&s.kind, "arbiter", "arbiter type")
 	s.registerName(fs, arbiterPrefix, name)
 	s.registerStore(fs, arbiterPrefix)
 }
 
-// registerBare registers the flags of a command that is about the store itself,
-// without the prefix. Their environment variables are those of the others.
+// registerBare adds the flags without their prefix. They keep the prefixed environment variables.
 func (s *storeFlags) registerBare(fs *pflag.FlagSet) {
 	s.kind = newChoice(dynamoDBArbiter)
 	s.registerStore(fs, "")
@@ -54,34 +53,33 @@ func (s *storeFlags) registerBare(fs *pflag.FlagSet) {
 	}
 }
 
-// registerBareName registers the flag for the cluster's name, as registerBare does.
+// registerBareName adds --name in the same way as registerBare.
 func (s *storeFlags) registerBareName(fs *pflag.FlagSet) {
 	s.registerName(fs, "", defaultCluster)
 	shareEnv(fs, "name")
 }
 
-// shareEnv gives a flag the environment variable of the one with the prefix.
+// shareEnv binds a flag to the environment variable of its prefixed form.
 func shareEnv(fs *pflag.FlagSet, name string) {
 	fs.Lookup(name).Annotations = map[string][]string{envAnnotation: {envName(arbiterPrefix + name)}}
 }
 
 func (s *storeFlags) registerName(fs *pflag.FlagSet, prefix, byDefault string) {
-	usage := "`name` of the cluster, which tells it from others in the table"
+	usage := "cluster `name` within the table"
 	if byDefault == "" {
-		usage += " (default: a new one)"
+		usage += " (default: random)"
 	}
 	fs.StringVar(&s.name, prefix+"name", byDefault, usage)
 }
 
 func (s *storeFlags) registerStore(fs *pflag.FlagSet, prefix string) {
-	fs.StringVar(&s.table, prefix+"table", defaultTable, "DynamoDB `table` with the registers")
-	fs.StringVar(&s.region, prefix+"region", "", "AWS `region` of the table (default: as AWS's own tools find it)")
-	fs.StringVar(&s.endpoint, prefix+"endpoint", "", "`URL` of DynamoDB, such as an emulator's (default: the region's)")
-	fs.StringVar(&s.profile, prefix+"profile", "", "`profile` in AWS's configuration files (default: as AWS's own tools find it)")
+	fs.StringVar(&s.table, prefix+"table", defaultTable, "DynamoDB `table`")
+	fs.StringVar(&s.region, prefix+"region", "", "AWS `region` (default: from the AWS configuration)")
+	fs.StringVar(&s.endpoint, prefix+"endpoint", "", "custom DynamoDB `URL`, such as an emulator's")
+	fs.StringVar(&s.profile, prefix+"profile", "", "AWS configuration `profile`")
 }
 
-// strays are the names of the flags that say something of a store, although none is
-// meant: --arbiter was not given.
+// unused returns the arbiter flags that are set although --arbiter is not.
 func (s *storeFlags) strays(fs *pflag.FlagSet) (names []string) {
 	if s.given() || fs.Changed("arbiter") {
 		return nil
@@ -94,10 +92,10 @@ func (s *storeFlags) strays(fs *pflag.FlagSet) (names []string) {
 	return names
 }
 
-// given reports whether there is an arbiter.
+// enabled reports whether an arbiter is selected.
 func (s *storeFlags) given() bool { return s.kind.value != noArbiter }
 
-// open returns the store; nil: there is none. Whoever gets it hands it to closeStore.
+// open returns the selected store, or nil for none. Close it with closeStore.
 func (s *storeFlags) open(ctx context.Context, log *slog.Logger) (arbiter.Store, error) {
 	switch s.kind.value {
 	case noArbiter:
@@ -112,19 +110,18 @@ func (s *storeFlags) open(ctx context.Context, log *slog.Logger) (arbiter.Store,
 	return table, nil
 }
 
-// dynamoDB returns the table's registers, which nobody has asked for anything yet.
+// dynamoDB returns the DynamoDB store without sending a request.
 func (s *storeFlags) dynamoDB(ctx context.Context, log *slog.Logger) (*dynamodb.Store, error) {
 	table, err := dynamodb.Open(ctx, dynamodb.Config{
 		Table: s.table, Endpoint: s.endpoint, Region: s.region, Profile: s.profile, Timeout: s.timeout, Log: log,
 	})
 	if err != nil {
-		return nil, usagef("the arbiter's store cannot be used: %w", err)
+		return nil, usagef("invalid arbiter configuration: %w", err)
 	}
 	return table, nil
 }
 
-// look is the command line that shows the registers, but for coordd itself; empty: no
-// other process can.
+// showCommand returns the coordd arguments that show this arbiter, or "" unless it is DynamoDB.
 func (s *storeFlags) look() string {
 	if s.kind.value != dynamoDBArbiter {
 		return ""
@@ -140,7 +137,7 @@ func (s *storeFlags) look() string {
 	return line
 }
 
-// closeStore lets go of the connections of a store that has any.
+// closeStore closes a store's connections, if it has any. The store may be nil.
 func closeStore(s arbiter.Store) {
 	if c, ok := s.(interface{ Close() }); ok {
 		c.Close()

@@ -10,18 +10,17 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 )
 
-// terminal is this process's controlling terminal. If this process's group is
-// in its foreground, the command's group takes that place while it runs, so
-// that it can read from the terminal and gets Ctrl-C and Ctrl-Z. nil, without
-// a terminal, does nothing.
+// terminal is the controlling terminal. If this process is in the foreground, the command's process
+// group takes its place, so that it can read input and receive Ctrl-C and Ctrl-Z. A nil terminal
+// does nothing.
 type terminal struct {
 	file     *os.File
 	own      int  // this process's group
 	onDemand bool // see openTerminal
 }
 
-// openTerminal returns the terminal. onDemand: the command gets it when it asks,
-// so that until then Ctrl-C reaches this process, which passes it on.
+// openTerminal returns the controlling terminal, or nil. With onDemand, the command moves to the
+// foreground only when it uses the terminal. Until then Ctrl-C reaches this process.
 func openTerminal(onDemand bool) *terminal {
 	file, err := os.OpenFile("/dev/tty", os.O_RDWR, 0)
 	if err != nil {
@@ -30,7 +29,7 @@ func openTerminal(onDemand bool) *terminal {
 	return &terminal{file: file, own: unix.Getpgrp(), onDemand: onDemand}
 }
 
-// foreground is the group in the foreground; 0 if that cannot be told.
+// foreground returns the foreground process group, or 0 on error.
 func (t *terminal) foreground() int {
 	group, err := unix.IoctlGetInt(int(t.file.Fd()), unix.TIOCGPGRP)
 	if err != nil {
@@ -39,15 +38,14 @@ func (t *terminal) foreground() int {
 	return group
 }
 
-// offer gives the command's group the foreground, unless it has to ask for it.
+// offer moves group to the foreground, unless the terminal is in on-demand mode.
 func (t *terminal) offer(group int) {
 	if t != nil && !t.onDemand {
 		t.give(group)
 	}
 }
 
-// give puts the command's group in this process's place in the foreground, and
-// tells whether it is there now.
+// setForeground passes the foreground from this process to group, and reports whether group has it.
 func (t *terminal) give(group int) bool {
 	if t == nil || group == 0 {
 		return false
@@ -58,21 +56,19 @@ func (t *terminal) give(group int) bool {
 	return t.foreground() == group
 }
 
-// take puts this process's group back in the command's place in the
-// foreground, and tells whether that was there.
+// restoreForeground takes the foreground back from group, and reports whether it did.
 func (t *terminal) take(group int) bool {
 	if t == nil || group == 0 || t.foreground() != group {
 		return false
 	}
-	// Whoever is not in the foreground is stopped by TTOU for changing that. It
-	// is ignored from here on; a later command is spared that by its warden, which
-	// catches it.
+	// A background process gets SIGTTOU for this call, so ignore the signal from now on. Later
+	// commands do not inherit that, because their supervisor catches it.
 	signal.Ignore(unix.SIGTTOU)
 	return unix.IoctlSetPointerInt(int(t.file.Fd()), unix.TIOCSPGRP, t.own) == nil
 }
 
-// stopped follows a command that sig has stopped. The shell that waits for this
-// process's group can only see, and continue, that one.
+// onStop handles a command that sig has suspended. This process's group must stop too, because it
+// is the only one that the shell can see and resume.
 func (t *terminal) stopped(tree *supervisor.Tree, sig syscall.Signal) {
 	if t == nil {
 		return
@@ -80,15 +76,14 @@ func (t *terminal) stopped(tree *supervisor.Tree, sig syscall.Signal) {
 	wants := sig == unix.SIGTTIN || sig == unix.SIGTTOU
 	switch {
 	case wants && t.give(tree.Group()):
-		tree.Signal(unix.SIGCONT) // it asked for the terminal before it had it
+		tree.Signal(unix.SIGCONT) // it used the terminal from the background
 	case wants, t.take(tree.Group()), t.foreground() == t.own:
 		unix.Kill(0, unix.SIGSTOP)
 	}
 }
 
-// close takes the terminal back from a command that has ended as r tells, and
-// returns the signal that it ended by if that was typed (Ctrl-C, Ctrl-\), else 0.
-// forwarded are the signals that this process has sent it.
+// close takes the terminal back after the command has exited. If a key (Ctrl-C, Ctrl-\) killed the
+// command, it returns that signal. forwarded lists the signals that this process sent.
 func (t *terminal) close(group int, r supervisor.Result, forwarded map[syscall.Signal]bool) (typed syscall.Signal) {
 	if t == nil {
 		return 0
@@ -98,8 +93,8 @@ func (t *terminal) close(group int, r supervisor.Result, forwarded map[syscall.S
 	if !took || (sig != unix.SIGINT && sig != unix.SIGQUIT) || forwarded[sig] {
 		return 0
 	}
-	// It came from the terminal, and would have reached this group too: a script
-	// of which this process is one line may end by it. Here it is caught.
+	// Without the foreground change, this process's group would have received the signal too. Send
+	// it now, so that an enclosing script stops. This process catches it.
 	unix.Kill(0, sig)
 	return sig
 }

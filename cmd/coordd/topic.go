@@ -18,15 +18,9 @@ import (
 func newTopic() *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "topic COMMAND",
-		Short: "Tell other workers something, and read what they tell",
-		Long: `Messages of at most 64 KiB, each in a topic. Any node takes them, with or without a
-quorum, and the nodes pass them on to each other; they are kept for a while
-(coordd serve --topic-age, --topic-messages, --topic-bytes). Nobody is told one before
-one that its publisher had read. Messages whose publishers knew nothing of each other
-come in any order.
-
-Where a reader is, its position, is its own to save: it is good at any node. From one
-position each message comes once.`,
+		Short: "Publish and read messages",
+		Long: `A topic is a stream of messages of up to 64 KiB, delivered in causal order. It
+works without a quorum. Readers save their own position and can resume at any node.`,
 		Example: `  echo 'batch 7 is closed' | coordd topic publish stock
   coordd topic tail stock --follow
   coordd topic list`,
@@ -34,7 +28,7 @@ position each message comes once.`,
 	}, newTopicPublish(), newTopicTail(), newTopicList())
 }
 
-// placeFlag is a flag's position in a topic.
+// topicPositionFlag is a position in a topic.
 type placeFlag vclock.Context
 
 func (p *placeFlag) Type() string   { return "position" }
@@ -43,7 +37,7 @@ func (p *placeFlag) String() string { return vclock.Context(*p).String() }
 func (p *placeFlag) Set(s string) error {
 	c, err := vclock.ParseContext(s, topics.MaxContext)
 	if err != nil {
-		return errors.New("want a position as coordd topic publish, or coordd topic tail -o json, has printed it")
+		return errors.New("want a position from coordd topic publish or coordd topic tail -o json")
 	}
 	*p = placeFlag(c)
 	return nil
@@ -58,19 +52,9 @@ func newTopicPublish() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "publish TOPIC [FILE]",
-		Short: "Tell a message",
-		Long: `Publishes what is in FILE, or comes from the standard input, as one message of TOPIC.
---after says what its publisher had read: nobody is told the message before that. It
-prints the message's id, and the position of who has read all that and the message;
-give that to the next one as --after, so that they stay in order. The exit code is
-
-   0  it is published, and confirmed
-  64  the message is too long, or the topic's name or the position is wrong
-  69  it was not published, or it is known to one node only, which is said: then its id
-      and position are printed, and published again it would be told twice
-
-With -o json the fields are topic, id, position, confirmed (two-sites, local or all)
-and missing (names of nodes that were not heard to have it).`,
+		Short: "Publish a message",
+		Long: `Publishes FILE, or standard input, as one message and prints its ID and position.
+To keep two messages in order, pass the first one's position as --after.`,
 		Example: `  echo 'batch 7 is closed' | coordd topic publish stock
   at=$(coordd topic publish stock first.json -o json | jq -r .position)
   coordd topic publish stock second.json --after "$at"`,
@@ -85,7 +69,7 @@ and missing (names of nodes that were not heard to have it).`,
 			}
 			p := topics.Publish{Topic: args[0], Payload: payload, After: vclock.Context(after)}
 			rand.Read(p.ID.Publisher[:])
-			p.ID.Count = 1 // so that it is told once, however often it is sent
+			p.ID.Count = 1 // the ID makes retries idempotent
 			r, err := publish(cmd.Context(), &conn, p, confirm.confirmation())
 			if r.Dot.IsZero() {
 				return err
@@ -97,15 +81,15 @@ and missing (names of nodes that were not heard to have it).`,
 		},
 		ValidArgsFunction: completePublish,
 	}
-	cmd.Flags().Var(&after, "after", "what the publisher had read (default: nothing)")
+	cmd.Flags().Var(&after, "after", "deliver the message only after this position")
 	confirm.register(cmd.Flags())
 	conn.register(cmd.Flags())
 	out.register(cmd)
 	return cmd
 }
 
-// publish tells a message until it is confirmed, within --timeout. With a receipt an
-// error says that it is known to one node only.
+// publish retries until the message is confirmed or --timeout elapses. If it returns both a receipt
+// and an error, the message is stored but not confirmed.
 func publish(ctx context.Context, conn *connection, p topics.Publish, confirm peers.Confirmation) (r peers.Receipt, err error) {
 	err = conn.ask(ctx, func(ctx context.Context, c *transport.Conn) (err error) {
 		got, err := c.Topics().Publish(ctx, p, confirm)
@@ -140,20 +124,8 @@ func newTopicTail() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "tail TOPIC",
 		Short: "Print the messages of a topic",
-		Long: `Prints the messages of TOPIC that are kept and not in --from, each once and none before
-one that its publisher had read, and ends; with --follow it goes on with those that
-come, over failures of nodes, until it is stopped. --timeout bounds how long nothing is
-heard; with --follow at the beginning alone.
-
-As text each is its payload as it was published, with a newline where it does not end
-with one: what it does to a terminal is its publisher's. Messages that no node in reach
-of the one that answers keeps any more, and --from had not, are said on the standard
-error, and it goes on. What nodes have seen of the cluster itself is in the topic
-coordd/journal: see coordd events.
-
-With -o json each line is an object with the fields id, position (give it to --from when
-the message has been handled), payload (base64), node, site, at (by that node's clock,
-for people only); or position and missed {messages, range}.`,
+		Long: `Prints the retained messages of TOPIC in causal order. Text output is the raw
+payload. JSON output includes the position to resume from.`,
 		Example: `  coordd topic tail stock
   coordd topic tail stock --follow -o json | jq -r '.payload | @base64d'
   coordd topic tail stock --from "$(cat position)" --follow -o json`,
@@ -171,7 +143,7 @@ for people only); or position and missed {messages, range}.`,
 			print := printLines[messageView](cmd.OutOrStdout(), out.json())
 			return s.run(cmd.Context(), c, func(e topics.Event) error {
 				if e.Message == nil && !out.json() {
-					fmt.Fprintf(cmd.ErrOrStderr(), "coordd: %d messages were missed: no node in reach keeps them any more\n", e.Missed.Count())
+					fmt.Fprintf(cmd.ErrOrStderr(), "coordd: %d messages were missed because no reachable node retains them\n", e.Missed.Count())
 					return nil
 				}
 				return print(viewMessage(e))
@@ -179,14 +151,14 @@ for people only); or position and missed {messages, range}.`,
 		},
 		ValidArgsFunction: completeTopic,
 	}
-	cmd.Flags().Var(&from, "from", "what was read already (default: nothing)")
-	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "go on with the messages that come")
+	cmd.Flags().Var(&from, "from", "resume after this position (default: the beginning)")
+	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "keep streaming new messages")
 	conn.register(cmd.Flags())
 	out.register(cmd)
 	return cmd
 }
 
-// validateReadable lets the journal be read too.
+// validateReadable accepts valid topic names and the journal.
 func validateReadable(topic string) error {
 	if topic == topics.Journal {
 		return nil
@@ -201,12 +173,8 @@ func newTopicList() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "list [PREFIX]",
-		Short: "Show which topics there are",
-		Long: `Shows the topics whose names begin with PREFIX, or all, as one node has them. It goes on
-being shown when its messages are kept no longer: then it has none.
-
-With -o json the field is topics [{topic, messages, bytes, position}], with the position
-of who has read all.`,
+		Short: "List topics",
+		Long:  `Lists one node's topics whose names start with PREFIX, including empty ones.`,
 		Example: `  coordd topic list
   coordd topic list stock/ -o json`,
 		Args: cobra.MaximumNArgs(1),

@@ -12,18 +12,18 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// subscriber reads a topic over failures of nodes. One goroutine has it.
+// subscriber reads a topic and resumes after node failures. It is not safe for concurrent use.
 type subscriber struct {
 	topic   string
-	at      vclock.Context // what was read
+	at      vclock.Context // position of the last delivered event
 	follow  bool
-	timeout time.Duration // of --timeout
+	timeout time.Duration // from --timeout
 	stderr  io.Writer
 }
 
-// run tells what there is, each once. With follow it never returns nil.
+// run delivers each event once. With follow set, it never returns nil.
 func (s *subscriber) run(ctx context.Context, conn *transport.Conn, on func(topics.Event) error) error {
-	if s.follow { // a topic may be silent for long: it is enough that a node answers
+	if s.follow { // the topic may be idle, so --timeout only covers reaching a node
 		err := untilAnswered(ctx, s.timeout, "--timeout", func(ctx context.Context) error {
 			_, err := conn.Topics().Topics(ctx, s.topic)
 			return err
@@ -54,7 +54,7 @@ func (s *subscriber) run(ctx context.Context, conn *transport.Conn, on func(topi
 			said = err
 		}
 		if s.follow && silence.breaks(err) {
-			fmt.Fprintf(s.stderr, "coordd: %v; trying on\n", err)
+			fmt.Fprintf(s.stderr, "coordd: %v; retrying\n", err)
 		}
 		if !sleep(ctx, pause) {
 			return s.stopped(ctx, said)
@@ -62,13 +62,13 @@ func (s *subscriber) run(ctx context.Context, conn *transport.Conn, on func(topi
 	}
 }
 
-// stopped is why nothing more is told: what a node said last, and that ctx has ended.
+// stopError combines the last error from a node with the cause of ctx.
 func (s *subscriber) stopped(ctx context.Context, said error) error {
 	switch {
-	case said == nil && s.follow: // nothing is wrong
+	case said == nil && s.follow: // an idle topic is not an error
 		return context.Cause(ctx)
 	case said == nil:
-		said = &leases.UnavailableError{Reason: fmt.Sprintf("no node has told topic %q to its end", s.topic)}
+		said = &leases.UnavailableError{Reason: fmt.Sprintf("cannot read topic %q to its end", s.topic)}
 	}
 	return fmt.Errorf("%w: %w", said, context.Cause(ctx))
 }

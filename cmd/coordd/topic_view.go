@@ -10,11 +10,11 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// messageView is a line of topic tail.
+// messageView is one line of topic tail.
 type messageView struct {
 	ID       string      `json:"id,omitempty"`
 	Position string      `json:"position"`
-	Payload  *[]byte     `json:"payload,omitempty"` // nil: there is no message
+	Payload  *[]byte     `json:"payload,omitempty"` // nil for missed messages
 	Node     string      `json:"node,omitempty"`
 	Site     string      `json:"site,omitempty"`
 	At       *time.Time  `json:"at,omitempty"`
@@ -38,7 +38,7 @@ func viewMessage(e topics.Event) messageView {
 	return v
 }
 
-// writeText writes the payload as it is, as a line.
+// writeText writes the raw payload, and a newline if it lacks one.
 func (v messageView) writeText(w io.Writer) {
 	if v.Payload == nil {
 		return
@@ -49,7 +49,7 @@ func (v messageView) writeText(w io.Writer) {
 	}
 }
 
-// topicsView is what topic list prints.
+// topicsView is the output of topic list.
 type topicsView struct {
 	Topics []topicView `json:"topics"`
 }
@@ -63,7 +63,7 @@ type topicView struct {
 
 func (v topicsView) writeText(w io.Writer) {
 	if len(v.Topics) == 0 {
-		fmt.Fprintln(w, "there are no topics")
+		fmt.Fprintln(w, "no topics")
 		return
 	}
 	writeTable(w, "TOPIC\tMESSAGES\tBYTES", len(v.Topics), func(i int) []string {

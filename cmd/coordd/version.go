@@ -15,12 +15,8 @@ func newVersion() *cobra.Command {
 	var out output
 	cmd := &cobra.Command{
 		Use:   "version",
-		Short: "Show the release and the formats that it reads",
-		Long: `The release, the commit that it was built from, and the newest formats of log
-entries and snapshots that it reads. A member with a newer format in its log
-than it reads stops, and says which release can read it.
-
-With -o json the fields are release, commit, go, platform, reads {op, snapshot}.`,
+		Short: "Show the version",
+		Long:  `Shows the release, its commit and the newest log and snapshot formats it supports.`,
 		Example: `  coordd version
   coordd version -o json`,
 		Args: cobra.NoArgs,
