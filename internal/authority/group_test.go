@@ -10,15 +10,14 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// One of several nodes brings the cluster forth; the others join it.
-func TestBirth(t *testing.T) {
-	w := newWorld(t)
+func TestConcurrentBootstrapHasOneWinner(t *testing.T) {
+	w := newHarness(t)
 	a, b := w.node("a"), w.node("b")
 	a.swap, b.swap = hang, hang
-	a.do()
-	b.do()
+	a.run()
+	b.run()
 	if len(a.swaps) != 1 || len(b.swaps) != 1 {
-		t.Fatal("one has not tried")
+		t.Fatal("want one bootstrap write from each node")
 	}
 	a.swap, b.swap = nil, nil
 	b.Swapped(b.swaps[0], w.now, w.cas(b.swaps[0]))
@@ -27,115 +26,113 @@ func TestBirth(t *testing.T) {
 	if r.Owner != (Owner{Node: "b"}) || r.RaftEpoch != 0 || !r.GraceDone || r.Ceiling() != ceiling || r.Params != params {
 		t.Errorf("got %+v", r)
 	}
-	form, join := find[FormGroup](t, b.do()), find[JoinGroup](t, a.do())
+	form, join := find[FormGroup](t, b.run()), find[JoinGroup](t, a.run())
 	if form.Group != r.Group || form.Cluster != r.Cluster || join != (JoinGroup{r.Cluster, r.Group}) {
-		t.Errorf("got %+v and %+v, want those of %+v", form, join, r)
+		t.Errorf("got %+v and %+v, want the cluster and group of %+v", form, join, r)
 	}
-	b.facts = NodeState{Alive: []string{"b"}, Group: r.Group, Leading: true, Term: 2, Ready: true, Epoch: 1, Candidates: []string{"b"}}
+	b.state = NodeState{Alive: []string{"b"}, Group: r.Group, Leading: true, Term: 2, Ready: true, Epoch: 1, Candidates: []string{"b"}}
 	b.GroupChanged(w.now, form, nil)
-	b.do()
+	b.run()
 	w.wantMode(Raft, 1)
-	if b.left() != window {
-		t.Errorf("got a window of %v, want %v", b.left(), window)
+	if b.remaining() != window {
+		t.Errorf("got a window of %v, want %v", b.remaining(), window)
 	}
-	a.GroupChanged(w.now, join, errors.New("nobody there"))
-	w.pass(lease)
-	find[JoinGroup](t, a.do())
+	a.GroupChanged(w.now, join, errors.New("no peer reachable"))
+	w.advance(lease)
+	find[JoinGroup](t, a.run())
 }
 
-func TestBirthRecognised(t *testing.T) {
-	w := newWorld(t)
+func TestBootstrapSurvivesLostResponse(t *testing.T) {
+	w := newHarness(t)
 	a := w.node("a")
-	a.swap = lost
-	find[FormGroup](t, a.do())
+	a.swap = loseResponse
+	find[FormGroup](t, a.run())
 	w.wantMode(Importing, 1)
 }
 
-// The winner does not join its own group, which nobody would form then.
-func TestBirthReadBeforeAnswered(t *testing.T) {
-	w := newWorld(t)
+// The winner must form its group. If it tried to join instead, the group would never exist.
+func TestBootstrapRecognizesWriteBeforeResponse(t *testing.T) {
+	w := newHarness(t)
 	a := w.node("a")
-	a.swap = unanswered
-	a.do()
-	w.pass(lease / 10)
-	actions := a.do()
+	a.swap = delayResponse
+	a.run()
+	w.advance(lease / 10)
+	actions := a.run()
 	a.Swapped(a.swaps[0], w.now, nil)
-	actions = append(actions, a.do()...)
+	actions = append(actions, a.run()...)
 	none[JoinGroup](t, actions)
 	find[FormGroup](t, actions)
 }
 
-// A node that belongs to a cluster brings no other forth where R is gone.
-func TestNoSecondBirth(t *testing.T) {
-	w := newWorld(t)
+func TestMemberDoesNotRecreateMissingRoot(t *testing.T) {
+	w := newHarness(t)
 	for _, set := range []func(*node){
-		func(n *node) { n.facts.Group = someGroup },
+		func(n *node) { n.state.Group = someGroup },
 		func(n *node) { n.cfg.Cluster = someCluster },
 	} {
 		a := w.node("a")
 		set(a)
-		a.do()
+		a.run()
 		if len(a.swaps) != 0 {
-			t.Error("it has written R")
+			t.Error("node wrote the root register")
 		}
 	}
 }
 
-// The winner of the birth dies for good: anybody may take over, and form another group (V3).
-func TestBirthDies(t *testing.T) {
-	w := newWorld(t)
-	w.node("a").do()
+// If the bootstrapping node dies, any other node may take over and form a new group (V3).
+func TestInterruptedBootstrapIsTakenOver(t *testing.T) {
+	w := newHarness(t)
+	w.node("a").run()
 	b := w.node("b")
-	b.facts.Alive = []string{"b", "c"}
+	b.state.Alive = []string{"b", "c"}
 	for w.now < start.Add(2*lease) {
-		for _, a := range b.do() {
-			b.GroupChanged(w.now, a, errCut)
+		for _, a := range b.run() {
+			b.GroupChanged(w.now, a, errDisconnected)
 		}
 		w.now = b.wake
 	}
 	w.wantMode(Fallback, 2)
-	for w.now < start.Add(2*lease+2*reform) {
-		for _, a := range b.do() {
+	for w.now < start.Add(2*lease+2*rebootstrapAfter) {
+		for _, a := range b.run() {
 			if f, ok := a.(FormGroup); ok && f.Group != w.root().Group {
 				return
 			}
-			b.GroupChanged(w.now, a, errCut)
+			b.GroupChanged(w.now, a, errDisconnected)
 		}
 		w.now = b.wake
 	}
-	t.Error("no new group is formed")
+	t.Error("no new group was formed")
 }
 
-// A new group is formed only when R's has had no leader for long, by the smallest of
-// those who see each other first, and by the next where that one does nothing (S62).
-func TestReform(t *testing.T) {
+// Live nodes take turns, in name order, to replace a group that has long been leaderless (S62).
+func TestRebootstrapTiming(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
-		spoil func(*world, *node)
-		want  time.Duration // 0: never
+		setup func(*harness, *node)
+		want  time.Duration // 0 means never
 	}{
-		{"all is well", func(*world, *node) {}, reform},
-		{"a leader is heard", func(_ *world, n *node) { n.facts.HasLeader = true }, 0},
-		{"a smaller one is there", func(_ *world, n *node) { n.facts.Alive = []string{"a", "b", "c"} }, 2 * reform},
-		{"two smaller ones are there", func(_ *world, n *node) { n.facts.Alive = []string{"A", "a", "b", "c"} }, 3 * reform},
-		{"nobody is there", func(_ *world, n *node) { n.facts.Alive = []string{"b"} }, 0},
-		{"nobody is there, the only taker", func(w *world, n *node) {
-			n.facts.Alive = []string{"b"}
+		{"first by name", func(*harness, *node) {}, rebootstrapAfter},
+		{"leader is alive", func(_ *harness, n *node) { n.state.HasLeader = true }, 0},
+		{"second by name", func(_ *harness, n *node) { n.state.Alive = []string{"a", "b", "c"} }, 2 * rebootstrapAfter},
+		{"third by name", func(_ *harness, n *node) { n.state.Alive = []string{"A", "a", "b", "c"} }, 3 * rebootstrapAfter},
+		{"no peers", func(_ *harness, n *node) { n.state.Alive = []string{"b"} }, 0},
+		{"no peers but sole candidate", func(w *harness, n *node) {
+			n.state.Alive = []string{"b"}
 			w.put(func(r *Root) { r.Candidates = []string{"b"} })
-		}, reform},
-		{"the grace lasts", func(w *world, _ *node) { w.put(func(r *Root) { r.GraceDone, r.CeilingMs = false, 300_000 }) }, 0},
-		{"an operator keeps it", func(w *world, _ *node) { w.put(func(r *Root) { r.Pinned = true }) }, 0},
-		{"mode raft", func(w *world, _ *node) { w.put(func(r *Root) { r.Mode, r.Candidates = Raft, []string{"x"} }) }, 0},
+		}, rebootstrapAfter},
+		{"during the grace period", func(w *harness, _ *node) { w.put(func(r *Root) { r.GraceDone, r.CeilingMs = false, 300_000 }) }, 0},
+		{"pinned", func(w *harness, _ *node) { w.put(func(r *Root) { r.Pinned = true }) }, 0},
+		{"Raft mode", func(w *harness, _ *node) { w.put(func(r *Root) { r.Mode, r.Candidates = Raft, []string{"x"} }) }, 0},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newHarness(t)
 			w.fallbackRoot()
-			b := w.node("b").member()
-			b.facts.Alive = []string{"b", "c"}
-			tt.spoil(w, b)
+			b := w.node("b").asFollower()
+			b.state.Alive = []string{"b", "c"}
+			tt.setup(w, b)
 			got := time.Duration(0)
-			for w.now < start.Add(5*reform) && got == 0 {
-				for _, a := range b.do() {
+			for w.now < start.Add(5*rebootstrapAfter) && got == 0 {
+				for _, a := range b.run() {
 					if f, ok := a.(FormGroup); ok && f.Group != someGroup {
 						got = w.now.Sub(start)
 					}
@@ -143,128 +140,125 @@ func TestReform(t *testing.T) {
 				w.now = b.wake
 			}
 			if got < tt.want || got > tt.want+lease || tt.want == 0 && got != 0 {
-				t.Errorf("got it formed after %v, want %v", got, tt.want)
+				t.Errorf("formed a group after %v, want %v", got, tt.want)
 			}
 		})
 	}
 }
 
-// A leader that comes back in between starts the time anew.
-func TestReformPatience(t *testing.T) {
-	w := newWorld(t)
+func TestLeaderResetsRebootstrapTimer(t *testing.T) {
+	w := newHarness(t)
 	w.fallbackRoot()
-	b := w.node("b").member()
-	b.facts.Alive = []string{"b", "c"}
-	heard := start.Add(reform - lease)
-	for w.now < heard.Add(reform) {
-		b.facts.HasLeader = w.now >= heard && w.now < heard.Add(lease/5)
-		none[FormGroup](t, b.do())
+	b := w.node("b").asFollower()
+	b.state.Alive = []string{"b", "c"}
+	leaderSeen := start.Add(rebootstrapAfter - lease)
+	for w.now < leaderSeen.Add(rebootstrapAfter) {
+		b.state.HasLeader = w.now >= leaderSeen && w.now < leaderSeen.Add(lease/5)
+		none[FormGroup](t, b.run())
 		w.now = b.wake
 	}
 }
 
-// A formed group gets R by F1; whoever formed another one in vain joins it.
-func TestReformed(t *testing.T) {
-	w := newWorld(t)
+// If two nodes form groups, the first to start failback wins and the other joins it.
+func TestConcurrentRebootstrapHasOneWinner(t *testing.T) {
+	w := newHarness(t)
 	w.fallbackRoot()
-	b, c := w.node("b").member(), w.node("c").member()
+	b, c := w.node("b").asFollower(), w.node("c").asFollower()
 	forms := map[*node]FormGroup{}
 	for _, n := range []*node{b, c} {
-		n.facts.Alive = []string{"b", "c"}
+		n.state.Alive = []string{"b", "c"}
 		if n == c {
-			n.facts.Alive = []string{"c", "d"} // they do not see each other
+			n.state.Alive = []string{"c", "d"} // c does not see b
 		}
 	}
-	for w.now < start.Add(2*reform) {
+	for w.now < start.Add(2*rebootstrapAfter) {
 		for _, n := range []*node{b, c} {
 			if forms[n].Group.IsZero() {
-				for _, a := range n.do() {
+				for _, a := range n.run() {
 					forms[n] = a.(FormGroup)
 				}
 			}
 		}
-		w.pass(lease / 10)
+		w.advance(lease / 10)
 	}
 	for _, n := range []*node{b, c} {
-		n.facts.Group, n.facts.Leading, n.facts.Term, n.facts.Ready, n.facts.Epoch = forms[n].Group, true, 1, true, 4
-		n.facts.Candidates = []string{n.cfg.Name}
+		n.state.Group, n.state.Leading, n.state.Term, n.state.Ready, n.state.Epoch = forms[n].Group, true, 1, true, 4
+		n.state.Candidates = []string{n.cfg.Name}
 		n.GroupChanged(w.now, forms[n], nil)
 	}
-	w.pass(lease)
-	find[Import](t, c.do())
+	w.advance(lease)
+	find[Import](t, c.run())
 	if r := w.wantMode(Importing, 5); r.Group != forms[c].Group || r.Group == someGroup {
 		t.Errorf("got group %v", r.Group)
 	}
-	w.pass(lease / 10)
-	if join := find[JoinGroup](t, b.do()); join.Group != forms[c].Group {
-		t.Errorf("got %+v, want it to join c's group", join)
+	w.advance(lease / 10)
+	if join := find[JoinGroup](t, b.run()); join.Group != forms[c].Group {
+		t.Errorf("got %+v, want c's group", join)
 	}
 }
 
-// Who has formed the group that R named, and finds another one deserted there, takes part in that
-// one, and then forms the next (S60).
-func TestFormedNamed(t *testing.T) {
+// A node whose own group was replaced joins the replacement and can rebootstrap again later (S60).
+func TestNodeLeavesItsReplacedGroup(t *testing.T) {
 	for _, off := range [][]rules.Rule{nil, {rules.PendingGroupCleared}} {
-		w := newWorld(t)
+		w := newHarness(t)
 		a := w.node("a", off...)
-		form := find[FormGroup](t, a.do())
-		a.facts = NodeState{Alive: []string{"a", "b"}, Group: form.Group, Epoch: 1}
+		form := find[FormGroup](t, a.run())
+		a.state = NodeState{Alive: []string{"a", "b"}, Group: form.Group, Epoch: 1}
 		a.GroupChanged(w.now, form, nil)
-		a.do()
+		a.run()
 		w.put(func(r *Root) { r.Epoch, r.Mode, r.Group = 4, Fallback, otherGroup })
-		w.pass(lease)
-		if actions := a.do(); off != nil {
+		w.advance(lease)
+		if actions := a.run(); off != nil {
 			none[JoinGroup](t, actions)
 			continue
 		} else if join := find[JoinGroup](t, actions); join.Group != otherGroup {
-			t.Errorf("got %+v, want it to join the group that R names", join)
+			t.Errorf("got %+v, want the root register's group", join)
 		} else {
-			a.facts.Group = otherGroup
+			a.state.Group = otherGroup
 			a.GroupChanged(w.now, join, nil)
 		}
-		a.do()
-		w.pass(reform)
-		find[FormGroup](t, a.do())
+		a.run()
+		w.advance(rebootstrapAfter)
+		find[FormGroup](t, a.run())
 	}
 }
 
-// Who has formed a group stays in it, though a leader of R's is heard, until it is known what
-// became of the F1 that names it (S61).
-func TestFormedKept(t *testing.T) {
+// A node stays in its new group until its failback write resolves, even if the old group elects a
+// leader (S61).
+func TestNodeKeepsGroupWhileFailbackIsPending(t *testing.T) {
 	for _, off := range [][]rules.Rule{nil, {rules.PendingGroupKept}} {
-		w := newWorld(t)
+		w := newHarness(t)
 		w.fallbackRoot()
-		b := w.node("b", off...).member()
-		b.facts.Alive = []string{"b", "c"}
-		b.do()
-		w.pass(reform)
-		form := find[FormGroup](t, b.do())
-		b.facts.Group, b.facts.Leading, b.facts.Term, b.facts.Ready, b.facts.Epoch = form.Group, true, 1, true, 4
-		b.facts.Candidates, b.swap = []string{"b"}, hang
+		b := w.node("b", off...).asFollower()
+		b.state.Alive = []string{"b", "c"}
+		b.run()
+		w.advance(rebootstrapAfter)
+		form := find[FormGroup](t, b.run())
+		b.state.Group, b.state.Leading, b.state.Term, b.state.Ready, b.state.Epoch = form.Group, true, 1, true, 4
+		b.state.Candidates, b.swap = []string{"b"}, hang
 		b.GroupChanged(w.now, form, nil)
-		none[JoinGroup](t, b.do())
+		none[JoinGroup](t, b.run())
 		if len(b.swaps) != 1 {
-			t.Fatalf("got %d writes, want F1", len(b.swaps))
+			t.Fatalf("got %d writes, want only the failback write", len(b.swaps))
 		}
 		f1 := b.swaps[0]
-		b.facts.HasLeader = true
+		b.state.HasLeader = true
 		if off != nil {
-			find[JoinGroup](t, b.do())
+			find[JoinGroup](t, b.run())
 			continue
 		}
-		none[JoinGroup](t, b.do())
-		b.Swapped(f1, w.now, &arbiter.UnknownError{Err: errors.New("no answer in time")})
-		none[JoinGroup](t, b.do())
-		w.put(func(r *Root) { r.Pinned = true }) // the F1 is void
-		w.pass(lease)
-		if join := find[JoinGroup](t, b.do()); join.Group != someGroup {
-			t.Errorf("got %+v, want it to join the group that R names", join)
+		none[JoinGroup](t, b.run())
+		b.Swapped(f1, w.now, &arbiter.UnknownError{Err: errors.New("timed out")})
+		none[JoinGroup](t, b.run())
+		w.put(func(r *Root) { r.Pinned = true }) // the failback write can no longer succeed
+		w.advance(lease)
+		if join := find[JoinGroup](t, b.run()); join.Group != someGroup {
+			t.Errorf("got %+v, want the root register's group", join)
 		}
 	}
 }
 
-// What another program, another cluster or a later release has written is never written over.
-func TestForeign(t *testing.T) {
+func TestForeignRootIsNeverOverwritten(t *testing.T) {
 	r := Root{
 		Cluster: leases.ID{9}, Params: params, Epoch: 3, RaftEpoch: 3, Mode: Raft, Group: someGroup, Candidates: []string{"a"},
 		CeilingMs: ceiling.Milliseconds(), GraceDone: true,
@@ -274,26 +268,26 @@ func TestForeign(t *testing.T) {
 		data []byte
 		want error
 	}{
-		{"another program", []byte("hello"), ErrForeign},
-		{"another JSON", []byte(`{"format":1,"x":2}`), ErrForeign},
-		{"nothing", []byte(`{}`), ErrForeign},
+		{"not JSON", []byte("hello"), ErrForeign},
+		{"unknown field", []byte(`{"format":1,"x":2}`), ErrForeign},
+		{"empty object", []byte(`{}`), ErrForeign},
 		{"another cluster", r.Encode(), ErrForeign},
 		{"a later release", []byte(`{"format":2,"x":2}`), leases.ErrUnreadable},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newHarness(t)
 			w.reg = arbiter.Register{Version: 1, Data: tt.data}
 			a := w.node("a")
 			a.cfg.Cluster = someCluster
 			for range 50 {
-				a.do()
+				a.run()
 				w.now = a.wake
 			}
 			if len(a.swaps) != 0 || !errors.Is(a.Err(), tt.want) {
 				t.Errorf("got %d writes and %v, want none and %v", len(a.swaps), a.Err(), tt.want)
 			}
 			if a.Promise(w.now, Promise{}, true) {
-				t.Error("it pledged")
+				t.Error("node made a promise")
 			}
 		})
 	}

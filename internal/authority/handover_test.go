@@ -11,25 +11,25 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// handing is a leader with a window that has been asked to hand over.
-type handing struct {
+// handoverNode is a leader on which HandOver has been called.
+type handoverNode struct {
 	*node
 	called int
 	err    error
 }
 
-func (w *world) handing() *handing {
-	h := &handing{node: w.node("a").leads(2)}
-	h.do()
+func (w *harness) startHandover() *handoverNode {
+	h := &handoverNode{node: w.node("a").asLeader(2)}
+	h.run()
 	h.HandOver(w.now, func(err error) { h.called, h.err = h.called+1, err })
 	return h
 }
 
-// until goes on until there is an action of type A.
-func until[A Action](n *node) A {
+// runUntil advances time until n returns an action of type A.
+func runUntil[A Action](n *node) A {
 	n.t.Helper()
 	for range 100 {
-		actions := n.do()
+		actions := n.run()
 		for _, a := range actions {
 			if a, ok := a.(A); ok {
 				return a
@@ -41,22 +41,22 @@ func until[A Action](n *node) A {
 	return *new(A)
 }
 
-func TestHandOver(t *testing.T) {
-	w := newWorld(t)
+func TestHandoverDrainsInstallsAndPins(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
-	a := w.handing()
-	drain := until[Drain](a.node)
-	if w.now < start.Add(rest) || w.now > start.Add(rest+lease/10) {
-		t.Errorf("got it drained %v after the first window, want L(1+ρ)", w.now.Sub(start))
+	a := w.startHandover()
+	drain := runUntil[Drain](a.node)
+	if w.now < start.Add(takeoverDelay) || w.now > start.Add(takeoverDelay+lease/10) {
+		t.Errorf("drained %v after the first window, want one authority lease plus drift", w.now.Sub(start))
 	}
-	if a.left() != 0 {
+	if a.remaining() != 0 {
 		t.Error("the window is not closed")
 	}
-	w.pass(time.Second)
-	none[RequestPromises](t, a.do())
+	w.advance(time.Second)
+	none[RequestPromises](t, a.run())
 	w.wantMode(Raft, 3)
 	a.Done(w.now, drain, nil)
-	install := find[Install](t, a.do())
+	install := find[Install](t, a.run())
 	if install != (Install{Epoch: 4, RaftEpoch: 3}) {
 		t.Errorf("got %+v", install)
 	}
@@ -64,152 +64,151 @@ func TestHandOver(t *testing.T) {
 		t.Errorf("got %+v", r)
 	}
 	if a.called != 0 {
-		t.Error("it is said to be done")
+		t.Error("done was called before Install finished")
 	}
 	a.Done(w.now, install, nil)
-	a.do()
+	a.run()
 	if r := w.wantMode(Fallback, 4); !r.GraceDone {
-		t.Error("the grace goes on")
+		t.Error("grace period did not end")
 	}
-	w.pass(time.Second)
-	a.do()
+	w.advance(time.Second)
+	a.run()
 	if a.called != 1 || a.err != nil {
-		t.Errorf("got done %d times, %v, want once without error", a.called, a.err)
+		t.Errorf("done called %d times with %v, want once with nil", a.called, a.err)
 	}
-	w.pass(time.Minute)
-	a.do()
-	w.wantMode(Fallback, 4) // it is kept there
+	w.advance(time.Minute)
+	a.run()
+	w.wantMode(Fallback, 4) // still pinned
 }
 
-func TestHandOverRecognised(t *testing.T) {
-	w := newWorld(t)
+func TestHandoverSurvivesLostResponse(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
-	a := w.handing()
-	drain := until[Drain](a.node)
-	a.swap = lost
+	a := w.startHandover()
+	drain := runUntil[Drain](a.node)
+	a.swap = loseResponse
 	a.Done(w.now, drain, nil)
-	find[Install](t, a.do())
+	find[Install](t, a.run())
 	w.wantMode(Fallback, 4)
 }
 
-// While its write may take effect the leader pledges to nobody, itself included (S2).
-func TestHandOverInDoubt(t *testing.T) {
-	w := newWorld(t)
+// The leader makes no promise, even to itself, while its handover write may take effect (S2).
+func TestUnresolvedHandoverBlocksPromises(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
-	a := w.handing()
-	drain := until[Drain](a.node)
+	a := w.startHandover()
+	drain := runUntil[Drain](a.node)
 	p := Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: w.reg.Version}
 	if !a.Promise(w.now, p, true) {
-		t.Fatal("no pledge before it is sent")
+		t.Fatal("no promise before the write was sent")
 	}
-	a.swap = func(*Swap, func() error) error { return lost(nil, func() error { return nil }) }
+	a.swap = func(*Swap, func() error) error { return loseResponse(nil, func() error { return nil }) }
 	a.Done(w.now, drain, nil)
-	a.do()
+	a.run()
 	if a.Promise(w.now, p, true) {
-		t.Error("it pledged while its write may take effect")
+		t.Error("promised while the write could still take effect")
 	}
-	if a.left() != 0 {
-		t.Error("it opened its window again")
+	if a.remaining() != 0 {
+		t.Error("window reopened")
 	}
 	if a.called != 0 {
-		t.Errorf("it was given up: %v", a.err)
+		t.Errorf("handover ended early: %v", a.err)
 	}
-	// Another leader's write kills it.
+	// After another leader's write, the handover's CAS cannot succeed.
 	w.put(func(r *Root) { r.Owner = Owner{"b", 3} })
-	w.pass(lease / 10)
-	a.do()
+	w.advance(lease / 10)
+	a.run()
 	if a.called != 1 || !errors.Is(a.err, leases.ErrUnavailable) {
-		t.Errorf("got done %d times, %v, want once with ErrUnavailable", a.called, a.err)
+		t.Errorf("done called %d times with %v, want once with ErrUnavailable", a.called, a.err)
 	}
 	p.Seq = w.reg.Version
 	if !a.Promise(w.now, p, true) {
-		t.Error("no pledge afterwards")
+		t.Error("no promise after the write was resolved")
 	}
 }
 
-func TestHandOverFails(t *testing.T) {
+func TestHandoverReportsFailureOnce(t *testing.T) {
 	for _, tt := range []struct {
 		name string
-		fail func(*handing)
+		fail func(*handoverNode)
 		mode Mode
 	}{
-		{"the drain", func(h *handing) { h.Done(h.now, until[Drain](h.node), errCut) }, Raft},
-		{"the term", func(h *handing) { until[Drain](h.node); h.facts.Leading = false }, Raft},
-		{"the write", func(h *handing) {
-			d := until[Drain](h.node)
-			h.cut = true
+		{"drain fails", func(h *handoverNode) { h.Done(h.now, runUntil[Drain](h.node), errDisconnected) }, Raft},
+		{"leadership lost", func(h *handoverNode) { runUntil[Drain](h.node); h.state.Leading = false }, Raft},
+		{"write fails", func(h *handoverNode) {
+			d := runUntil[Drain](h.node)
+			h.disconnected = true
 			h.Done(h.now, d, nil)
 		}, Raft},
-		{"another owner", func(h *handing) { h.put(func(r *Root) { r.Owner = Owner{"b", 3} }) }, Raft},
-		{"the install", func(h *handing) {
-			h.Done(h.now, until[Drain](h.node), nil)
-			h.Done(h.now, until[Install](h.node), errCut)
+		{"another owner", func(h *handoverNode) { h.put(func(r *Root) { r.Owner = Owner{"b", 3} }) }, Raft},
+		{"install fails", func(h *handoverNode) {
+			h.Done(h.now, runUntil[Drain](h.node), nil)
+			h.Done(h.now, runUntil[Install](h.node), errDisconnected)
 		}, Fallback},
-		{"a takeover", func(h *handing) {
-			h.Done(h.now, until[Drain](h.node), nil)
-			install := until[Install](h.node)
+		{"epoch changes", func(h *handoverNode) {
+			h.Done(h.now, runUntil[Drain](h.node), nil)
+			install := runUntil[Install](h.node)
 			h.put(func(r *Root) { r.Mode, r.Epoch = Importing, 5 })
-			h.pass(lease / 10)
-			h.do()
+			h.advance(lease / 10)
+			h.run()
 			h.Done(h.now, install, nil)
 		}, Importing},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newHarness(t)
 			w.raftRoot()
-			a := w.handing()
+			a := w.startHandover()
 			tt.fail(a)
 			for range 10 {
-				a.do()
+				a.run()
 				w.now = a.wake
 			}
 			if a.called != 1 || a.err == nil {
-				t.Errorf("got done %d times, %v, want once with an error", a.called, a.err)
+				t.Errorf("done called %d times with %v, want once with an error", a.called, a.err)
 			}
 			if tt.mode != Fallback && !errors.Is(a.err, leases.ErrUnavailable) {
-				t.Errorf("got %v, want ErrUnavailable: certainly nothing was handed over", a.err)
+				t.Errorf("got %v, want ErrUnavailable", a.err)
 			}
 			if r := w.root(); r.Mode != tt.mode || r.Mode == Fallback && r.GraceDone {
-				t.Errorf("got %+v, want mode %v, and no early end of a grace", r, tt.mode)
+				t.Errorf("got %+v, want mode %v and no shortened grace period", r, tt.mode)
 			}
 		})
 	}
 }
 
-// Whatever keeps a leader from draining, certainly nothing was written: an operator is not
-// told that the outcome is unknown.
-func TestHandOverNotDrained(t *testing.T) {
-	for _, why := range []error{context.DeadlineExceeded, errors.New("leadership lost while committing log")} {
-		w := newWorld(t)
+// A failed drain precedes any write, so its error must not suggest an unknown outcome.
+func TestFailedDrainReportsUnavailable(t *testing.T) {
+	for _, cause := range []error{context.DeadlineExceeded, errors.New("leadership lost while committing log")} {
+		w := newHarness(t)
 		w.raftRoot()
-		a := w.handing()
-		a.Done(w.now, until[Drain](a.node), why)
-		if !errors.Is(a.err, leases.ErrUnavailable) || errors.Is(a.err, why) {
-			t.Errorf("got %v, want ErrUnavailable alone", a.err)
+		a := w.startHandover()
+		a.Done(w.now, runUntil[Drain](a.node), cause)
+		if !errors.Is(a.err, leases.ErrUnavailable) || errors.Is(a.err, cause) {
+			t.Errorf("got %v, want only ErrUnavailable", a.err)
 		}
-		for _, words := range []string{"nothing was handed over", why.Error()} {
-			if !strings.Contains(a.err.Error(), words) {
-				t.Errorf("got %v, want %q in it", a.err, words)
+		for _, want := range []string{"handover aborted", cause.Error()} {
+			if !strings.Contains(a.err.Error(), want) {
+				t.Errorf("got %v, want %q in it", a.err, want)
 			}
 		}
 	}
 }
 
-func TestHandOverNeeds(t *testing.T) {
+func TestHandoverPreconditions(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
-		spoil func(*world, *node)
+		setup func(*harness, *node)
 	}{
-		{"an open window", func(_ *world, n *node) { n.cut = true }},
-		{"mode raft", func(w *world, _ *node) { w.put(func(r *Root) { r.Mode, r.Epoch = Fallback, 4; r.Pinned = true }) }},
-		{"to lead", func(_ *world, n *node) { n.facts.Leading = false }},
+		{"window closed", func(_ *harness, n *node) { n.disconnected = true }},
+		{"fallback mode", func(w *harness, _ *node) { w.put(func(r *Root) { r.Mode, r.Epoch = Fallback, 4; r.Pinned = true }) }},
+		{"not leader", func(_ *harness, n *node) { n.state.Leading = false }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newHarness(t)
 			w.raftRoot()
-			a := w.node("a").leads(2)
-			tt.spoil(w, a)
-			a.do()
+			a := w.node("a").asLeader(2)
+			tt.setup(w, a)
+			a.run()
 			var got error
 			a.HandOver(w.now, func(err error) { got = err })
 			if !errors.Is(got, leases.ErrUnavailable) {
@@ -217,65 +216,63 @@ func TestHandOverNeeds(t *testing.T) {
 			}
 		})
 	}
-	w := newWorld(t)
+	w := newHarness(t)
 	w.raftRoot()
-	a := w.handing()
+	a := w.startHandover()
 	a.HandOver(w.now, func(err error) { a.err = err })
 	if !errors.Is(a.err, leases.ErrUnavailable) {
-		t.Errorf("a second one: got %v, want ErrUnavailable", a.err)
+		t.Errorf("second handover: got %v, want ErrUnavailable", a.err)
 	}
 }
 
-// A read may show the write before its answer comes: it does whenever that is lost on the way.
-func TestHandOverReadBeforeAnswered(t *testing.T) {
-	w := newWorld(t)
+func TestHandoverRecognizesWriteBeforeResponse(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
-	a := w.handing()
-	drain := until[Drain](a.node)
-	a.swap = unanswered
+	a := w.startHandover()
+	drain := runUntil[Drain](a.node)
+	a.swap = delayResponse
 	a.Done(w.now, drain, nil)
-	a.do()
+	a.run()
 	a.swap = nil
-	w.pass(lease / 10)
-	actions := a.do()
+	w.advance(lease / 10)
+	actions := a.run()
 	a.Swapped(a.swaps[len(a.swaps)-1], w.now, nil)
-	a.Done(w.now, find[Install](t, append(actions, a.do()...)), nil)
-	a.do()
+	a.Done(w.now, find[Install](t, append(actions, a.run()...)), nil)
+	a.run()
 	if r := w.wantMode(Fallback, 4); !r.GraceDone || a.called != 1 || a.err != nil {
-		t.Errorf("got grace done %v, done %d times, %v, want no grace, once without error", r.GraceDone, a.called, a.err)
+		t.Errorf("GraceDone = %v, done called %d times with %v; want true, once with nil", r.GraceDone, a.called, a.err)
 	}
 }
 
-// An operator is not told that nothing has changed where authority is, or may come to be,
-// held with the registers.
-func TestHandOverBrokenOff(t *testing.T) {
-	deposed := func(h *handing) { h.facts.Leading = false }
+// If the cluster is or may become pinned, the error must not claim that nothing changed.
+func TestInterruptedHandoverReportsUnknownOutcome(t *testing.T) {
+	deposed := func(h *handoverNode) { h.state.Leading = false }
 	for _, tt := range []struct {
 		name string
 		swap func(*Swap, func() error) error
-		then func(*handing)
+		then func(*handoverNode)
 	}{
-		{"deposed while it writes", hang, deposed},
-		{"deposed while it installs", nil, deposed},
-		{"a read shows a later version", unanswered, func(h *handing) { h.put(func(*Root) {}) }},
-		{"the answer shows a later version", unanswered, func(h *handing) {
+		{"leadership lost during write", hang, deposed},
+		{"leadership lost during install", nil, deposed},
+		{"a read shows a later version", delayResponse, func(h *handoverNode) { h.put(func(*Root) {}) }},
+		{"the response shows a later version", delayResponse, func(h *handoverNode) {
 			h.put(func(*Root) {})
 			h.Swapped(h.swaps[len(h.swaps)-1], h.now, &arbiter.UnknownError{Found: h.reg})
 		}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newHarness(t)
 			w.raftRoot()
-			a := w.handing()
-			drain := until[Drain](a.node)
+			a := w.startHandover()
+			drain := runUntil[Drain](a.node)
 			a.swap = tt.swap
 			a.Done(w.now, drain, nil)
-			a.do()
+			a.run()
 			tt.then(a)
-			w.pass(lease / 10)
-			a.do()
+			w.advance(lease / 10)
+			a.run()
 			if a.called != 1 || !errors.Is(a.err, leases.ErrUnknownOutcome) || errors.Is(a.err, leases.ErrUnavailable) {
-				t.Errorf("got done %d times, %v, want once with ErrUnknownOutcome alone", a.called, a.err)
+				t.Errorf("done called %d times with %v, want once with only ErrUnknownOutcome", a.called, a.err)
 			}
 		})
 	}

@@ -14,13 +14,13 @@ import (
 )
 
 const (
-	lease   = 10 * time.Second // L
-	ceiling = 20 * time.Second
-	reform  = 30 * time.Second
-	window  = 9900 * time.Millisecond  // L(1−ρ)
-	rest    = 10100 * time.Millisecond // L(1+ρ)
-	grace   = 20200 * time.Millisecond // the ceiling, stretched
-	start   = clock.Instant(time.Hour)
+	lease            = 10 * time.Second // authority lease
+	ceiling          = 20 * time.Second
+	rebootstrapAfter = 30 * time.Second
+	window           = 9900 * time.Millisecond  // lease minus drift
+	takeoverDelay    = 10100 * time.Millisecond // lease plus drift
+	grace            = 20200 * time.Millisecond // ceiling plus drift
+	start            = clock.Instant(time.Hour)
 )
 
 var params = Params{
@@ -28,47 +28,45 @@ var params = Params{
 	Shards: leases.Shards{Count: 4, Bytes: leases.MinShardBytes}, MinGraceMs: ceiling.Milliseconds(),
 }
 
-// world is the root register and the machines of some nodes, all by one clock that
-// stands still but for pass.
-type world struct {
+// harness holds the root register and the manual clock that a test's nodes share.
+type harness struct {
 	t      *testing.T
 	now    clock.Instant
 	reg    arbiter.Register
 	nonces byte
 }
 
-func newWorld(t *testing.T) *world { return &world{t: t, now: start} }
+func newHarness(t *testing.T) *harness { return &harness{t: t, now: start} }
 
-// node is a machine and what its driver would know. It answers reads and writes of R at
-// once, unless it is cut off, and keeps all other actions for the test to look at.
+// node drives a Machine. It performs reads and writes immediately and returns all other actions to
+// the test.
 type node struct {
-	*world
+	*harness
 	*Machine
-	facts NodeState
+	state NodeState
 	wake  clock.Instant
-	swaps []*Swap // those that were sent
+	swaps []*Swap // all writes sent
 
-	cut  bool                                    // from the arbiter
-	swap func(s *Swap, write func() error) error // in the way of a write; nil: nothing is
+	disconnected bool                                    // the arbiter is unreachable
+	swap         func(s *Swap, write func() error) error // intercepts writes if not nil
 }
 
-func (w *world) node(name string, off ...rules.Rule) *node {
-	return &node{world: w, facts: NodeState{Alive: []string{name}}, Machine: New(Config{
-		Name: name, Params: params, RebootstrapAfter: reform, Rules: rules.Without(off...),
+func (w *harness) node(name string, off ...rules.Rule) *node {
+	return &node{harness: w, state: NodeState{Alive: []string{name}}, Machine: New(Config{
+		Name: name, Params: params, RebootstrapAfter: rebootstrapAfter, Rules: rules.Without(off...),
 		Nonce: func() [16]byte { w.nonces++; return [16]byte{w.nonces} },
 	})}
 }
 
-// pass lets time pass for all.
-func (w *world) pass(d time.Duration) { w.now = w.now.Add(d) }
+func (w *harness) advance(d time.Duration) { w.now = w.now.Add(d) }
 
-var errCut = fmt.Errorf("%w: cut off", arbiter.ErrUnreachable)
+var errDisconnected = fmt.Errorf("%w: cut off", arbiter.ErrUnreachable)
 
-// do asks what to do until only others than reads and writes are left, which it returns.
-func (n *node) do() (others []Action) {
+// run performs reads and writes until the machine is idle, and returns the other actions.
+func (n *node) run() (others []Action) {
 	n.t.Helper()
 	for range 20 {
-		actions, wake := n.Next(n.now, n.facts)
+		actions, wake := n.Next(n.now, n.state)
 		n.wake = wake
 		if wake <= n.now {
 			n.t.Fatalf("got wake %v, want it later than now, %v", wake, n.now)
@@ -79,8 +77,8 @@ func (n *node) do() (others []Action) {
 		for _, a := range actions {
 			switch a := a.(type) {
 			case Load:
-				if n.cut {
-					n.Loaded(n.now, n.now, arbiter.Register{}, errCut)
+				if n.disconnected {
+					n.Loaded(n.now, n.now, arbiter.Register{}, errDisconnected)
 				} else {
 					n.Loaded(n.now, n.now, n.reg, nil)
 				}
@@ -92,7 +90,7 @@ func (n *node) do() (others []Action) {
 			}
 		}
 	}
-	n.t.Fatal("it does not come to rest")
+	n.t.Fatal("machine did not become idle")
 	return nil
 }
 
@@ -100,35 +98,34 @@ func (n *node) send(s *Swap) {
 	write := func() error { return n.cas(s) }
 	switch {
 	case n.swap != nil:
-		if err := n.swap(s, write); err != errHangs {
+		if err := n.swap(s, write); err != errPending {
 			n.Swapped(s, n.now, err)
 		}
-	case n.cut:
-		n.Swapped(s, n.now, errCut)
+	case n.disconnected:
+		n.Swapped(s, n.now, errDisconnected)
 	default:
 		n.Swapped(s, n.now, write())
 	}
 }
 
-// errHangs, from a node's swap: there is no answer yet.
-var errHangs = errors.New("it hangs")
+// errPending is returned by a swap hook to withhold the response.
+var errPending = errors.New("response pending")
 
-// hang keeps a write under way, and lost loses its answer though it took effect.
-func hang(*Swap, func() error) error { return errHangs }
+// hang leaves a write in flight without applying it.
+func hang(*Swap, func() error) error { return errPending }
 
-func lost(_ *Swap, write func() error) error {
+func loseResponse(_ *Swap, write func() error) error {
 	_ = write()
 	return &arbiter.UnknownError{Err: errors.New("lost")}
 }
 
-// unanswered lets a write take effect, and keeps its answer under way.
-func unanswered(_ *Swap, write func() error) error {
+// delayResponse applies a write but withholds the response.
+func delayResponse(_ *Swap, write func() error) error {
 	_ = write()
-	return errHangs
+	return errPending
 }
 
-// cas is the register's side of a CompareAndSwap.
-func (w *world) cas(s *Swap) error {
+func (w *harness) cas(s *Swap) error {
 	if w.reg.Version != s.From {
 		return &arbiter.ConflictError{From: s.From, Found: w.reg}
 	}
@@ -136,8 +133,7 @@ func (w *world) cas(s *Swap) error {
 	return nil
 }
 
-// root is what R holds.
-func (w *world) root() Root {
+func (w *harness) root() Root {
 	w.t.Helper()
 	r, err := DecodeRoot(w.reg.Data)
 	if err != nil {
@@ -146,8 +142,8 @@ func (w *world) root() Root {
 	return r
 }
 
-// put makes R hold another root, as if somebody else had written it.
-func (w *world) put(change func(*Root)) {
+// put modifies the root register as another node would.
+func (w *harness) put(change func(*Root)) {
 	r := w.root()
 	change(&r)
 	w.nonces++
@@ -160,8 +156,8 @@ var (
 	otherGroup  = leases.ID{0: 0x92}
 )
 
-// raftRoot puts R into mode raft, epoch 3, of someGroup, whose leader of term 1 is gone.
-func (w *world) raftRoot() {
+// raftRoot sets the root register to Raft mode in epoch 3. Its owner, of term 1, is dead.
+func (w *harness) raftRoot() {
 	r := Root{
 		Cluster: someCluster, Params: params, Epoch: 3, RaftEpoch: 3, Mode: Raft, Group: someGroup, GraceDone: true,
 		Owner: Owner{"gone", 1}, Candidates: []string{"a", "b", "c"}, CeilingMs: ceiling.Milliseconds(),
@@ -169,26 +165,25 @@ func (w *world) raftRoot() {
 	w.reg = arbiter.Register{Version: 7, Nonce: arbiter.Nonce{0xff}, Data: r.Encode()}
 }
 
-// leads makes n the leader of someGroup in that term, whose table has caught up.
-func (n *node) leads(term uint64) *node {
-	n.facts.Group, n.facts.Leading, n.facts.Term, n.facts.Ready, n.facts.HasLeader = someGroup, true, term, true, true
-	n.facts.Epoch, n.facts.Candidates = 3, []string{"a", "b", "c"}
+// asLeader makes n the caught-up leader of someGroup.
+func (n *node) asLeader(term uint64) *node {
+	n.state.Group, n.state.Leading, n.state.Term, n.state.Ready, n.state.HasLeader = someGroup, true, term, true, true
+	n.state.Epoch, n.state.Candidates = 3, []string{"a", "b", "c"}
 	return n
 }
 
-// member makes n a follower in someGroup.
-func (n *node) member() *node {
-	n.facts.Group, n.facts.Epoch = someGroup, 3
+func (n *node) asFollower() *node {
+	n.state.Group, n.state.Epoch = someGroup, 3
 	return n
 }
 
-// left is n's window now, in the term that it leads.
-func (n *node) left() time.Duration {
-	d, _ := n.Window(n.now, n.facts.Term)
+// remaining returns the time left in n's window.
+func (n *node) remaining() time.Duration {
+	d, _ := n.Window(n.now, n.state.Term)
 	return d
 }
 
-// find returns the only action of type A among those.
+// find returns the only action of type A.
 func find[A Action](t *testing.T, actions []Action) A {
 	t.Helper()
 	var found []A
@@ -203,7 +198,7 @@ func find[A Action](t *testing.T, actions []Action) A {
 	return found[0]
 }
 
-// none fails if there is an action of type A among those.
+// none fails the test if there is an action of type A.
 func none[A Action](t *testing.T, actions []Action) {
 	t.Helper()
 	if slices.ContainsFunc(actions, func(a Action) bool { _, ok := a.(A); return ok }) {
@@ -211,17 +206,17 @@ func none[A Action](t *testing.T, actions []Action) {
 	}
 }
 
-func (w *world) wantMode(mode Mode, epoch uint32) Root {
+func (w *harness) wantMode(mode Mode, epoch uint32) Root {
 	w.t.Helper()
 	r := w.root()
 	if r.Mode != mode || r.Epoch != epoch {
-		w.t.Fatalf("got R in mode %v, epoch %d, want %v, %d", r.Mode, r.Epoch, mode, epoch)
+		w.t.Fatalf("got mode %v in epoch %d, want %v in %d", r.Mode, r.Epoch, mode, epoch)
 	}
 	return r
 }
 
-// answer gives the answers to an Ask, yes by all that are named.
-func (n *node) answer(a RequestPromises, yes ...string) {
+// respond delivers all responses to a. Only the nodes listed in yes promise.
+func (n *node) respond(a RequestPromises, yes ...string) {
 	for _, name := range a.Names {
 		n.Promised(n.now, a.Promise, name, slices.Contains(yes, name), false)
 	}

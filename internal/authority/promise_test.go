@@ -7,130 +7,130 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-func TestPledge(t *testing.T) {
+func TestPromisePreconditions(t *testing.T) {
 	good := Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}
 	for _, tt := range []struct {
 		name    string
-		rule    rules.Rule // that refuses
-		spoil   func(*node, *Promise)
+		rule    rules.Rule // the rule that causes the rejection
+		setup   func(*node, *Promise)
 		follows bool
 		want    bool
 	}{
-		{"all is well", 0, func(*node, *Promise) {}, true, true},
+		{"valid request", 0, func(*node, *Promise) {}, true, true},
 		{"another leader", rules.PromiseTerm, func(*node, *Promise) {}, false, false},
-		{"another mode", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Mode = Importing }); n.look() }, true, false},
-		{"another group", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Group = otherGroup }); n.look() }, true, false},
-		{"a higher epoch", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Epoch = 4 }); n.look() }, true, false},
-		{"an epoch that it has not heard of", 0, func(_ *node, p *Promise) { p.Epoch = 4 }, true, true},
-		{"as old as its first read", rules.PromiseFirstRead, func(_ *node, p *Promise) { p.Seq = 7 }, true, false},
-		{"own takeover under way", rules.PromisePendingTakeover, func(n *node, _ *Promise) { n.takesOver(hang) }, true, false},
-		{"own takeover given up", rules.PromisePendingTakeover, func(n *node, _ *Promise) {
-			n.takesOver(func(*Swap, func() error) error { return lost(nil, func() error { return nil }) })
+		{"another mode", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Mode = Importing }); n.poll() }, true, false},
+		{"another group", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Group = otherGroup }); n.poll() }, true, false},
+		{"a higher epoch", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Epoch = 4 }); n.poll() }, true, false},
+		{"epoch not seen yet", 0, func(_ *node, p *Promise) { p.Epoch = 4 }, true, true},
+		{"no write since the first read", rules.PromiseFirstRead, func(_ *node, p *Promise) { p.Seq = 7 }, true, false},
+		{"takeover in flight", rules.PromisePendingTakeover, func(n *node, _ *Promise) { n.startTakeover(hang) }, true, false},
+		{"takeover with unknown outcome", rules.PromisePendingTakeover, func(n *node, _ *Promise) {
+			n.startTakeover(func(*Swap, func() error) error { return loseResponse(nil, func() error { return nil }) })
 		}, true, false},
-		{"own takeover given up, and another one that certainly was none", rules.PromisePendingTakeover, func(n *node, _ *Promise) {
-			n.takesOver(func(*Swap, func() error) error { return lost(nil, func() error { return nil }) })
-			n.swap = func(*Swap, func() error) error { return errCut }
-			n.look()
+		{"takeover with unknown outcome, then a failed retry", rules.PromisePendingTakeover, func(n *node, _ *Promise) {
+			n.startTakeover(func(*Swap, func() error) error { return loseResponse(nil, func() error { return nil }) })
+			n.swap = func(*Swap, func() error) error { return errDisconnected }
+			n.poll()
 			if len(n.swaps) < 2 {
-				n.t.Fatal("it has not tried again")
+				n.t.Fatal("takeover was not retried")
 			}
 		}, true, false},
-		{"own takeover that certainly was none", 0, func(n *node, _ *Promise) {
-			n.takesOver(func(*Swap, func() error) error { return errCut })
+		{"failed takeover", 0, func(n *node, _ *Promise) {
+			n.startTakeover(func(*Swap, func() error) error { return errDisconnected })
 		}, true, true},
-		{"own takeover void since R was written", 0, func(n *node, p *Promise) {
-			n.takesOver(hang)
+		{"takeover superseded by an unseen write", 0, func(n *node, p *Promise) {
+			n.startTakeover(hang)
 			n.put(func(*Root) {})
 			p.Seq = n.reg.Version
 		}, true, true},
-		{"the same, as the node has seen", 0, func(n *node, p *Promise) {
-			n.takesOver(func(*Swap, func() error) error { return lost(nil, func() error { return nil }) })
+		{"takeover superseded by an observed write", 0, func(n *node, p *Promise) {
+			n.startTakeover(func(*Swap, func() error) error { return loseResponse(nil, func() error { return nil }) })
 			n.put(func(*Root) {})
-			n.look()
+			n.poll()
 			p.Seq = n.reg.Version
 		}, true, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			try := func(off ...rules.Rule) bool {
-				w := newWorld(t)
+				w := newHarness(t)
 				w.raftRoot()
-				n := w.node("b", off...).member()
-				n.do()
-				w.put(func(r *Root) { r.Owner = Owner{"a", 2} }) // the leader's write of its term
+				n := w.node("b", off...).asFollower()
+				n.run()
+				w.put(func(r *Root) { r.Owner = Owner{"a", 2} }) // the leader's first write
 				p := good
-				tt.spoil(n, &p)
+				tt.setup(n, &p)
 				return n.Promise(w.now, p, tt.follows)
 			}
 			if got := try(); got != tt.want {
 				t.Errorf("got %v, want %v", got, tt.want)
 			}
 			if !tt.want && !try(tt.rule) {
-				t.Error("got no without the rule too: something else refuses")
+				t.Error("request is rejected even with the rule disabled")
 			}
 		})
 	}
 }
 
-// look lets n read R again.
-func (n *node) look() {
-	n.pass(lease / 10)
-	n.do()
+// poll advances to n's next read of the root register.
+func (n *node) poll() {
+	n.advance(lease / 10)
+	n.run()
 }
 
-// takesOver lets n see R rest, and send a T3.
-func (n *node) takesOver(swap func(*Swap, func() error) error) {
+// startTakeover advances until n sends a takeover write, which swap intercepts.
+func (n *node) startTakeover(swap func(*Swap, func() error) error) {
 	n.t.Helper()
-	n.look()
-	n.pass(rest)
+	n.poll()
+	n.advance(takeoverDelay)
 	n.swap = swap
-	n.do()
+	n.run()
 	if len(n.swaps) == 0 {
-		n.t.Fatal("it takes nothing over")
+		n.t.Fatal("node did not start a takeover")
 	}
 }
 
-func TestPledgeOfStrangers(t *testing.T) {
-	w := newWorld(t)
+func TestNoPromiseToUnknownCluster(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
-	n := w.node("b").member()
+	n := w.node("b").asFollower()
 	p := Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}
 	if n.Promise(w.now, p, true) {
-		t.Error("it pledged before it had read R")
+		t.Error("promised before reading the root register")
 	}
-	n.do()
+	n.run()
 	p.Cluster = leases.ID{1}
 	if n.Promise(w.now, p, true) {
-		t.Error("it pledged to another cluster's leader")
+		t.Error("promised to another cluster's leader")
 	}
 }
 
-// T1: no takeover before the pledge has run out, to the nanosecond.
-func TestPledgeKeepsFromTakingOver(t *testing.T) {
+// A promise blocks a takeover until the exact instant at which it expires (T1).
+func TestPromiseDelaysTakeover(t *testing.T) {
 	for _, off := range [][]rules.Rule{nil, {rules.TakeoverPromise}} {
-		w := newWorld(t)
+		w := newHarness(t)
 		w.raftRoot()
-		b := w.node("b", off...).member()
-		b.do()
+		b := w.node("b", off...).asFollower()
+		b.run()
 		w.put(func(r *Root) { r.Owner = Owner{"a", 2} })
-		b.look()
+		b.poll()
 		seen := w.now
-		w.pass(rest / 2)
+		w.advance(takeoverDelay / 2)
 		if !b.Promise(w.now, Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}, true) {
-			t.Fatal("no pledge")
+			t.Fatal("no promise")
 		}
-		pledged := w.now
-		w.now = seen.Add(rest)
-		b.do()
+		promised := w.now
+		w.now = seen.Add(takeoverDelay)
+		b.run()
 		if took := w.root().Mode == Fallback; took != (off != nil) {
-			t.Errorf("without rules %v: got taken over %v in spite of the pledge", off, took)
+			t.Errorf("disabled rules %v: took over during the promise = %v", off, took)
 		}
-		w.now = pledged.Add(rest - 1)
-		b.do()
+		w.now = promised.Add(takeoverDelay - 1)
+		b.run()
 		if took := w.root().Mode == Fallback; took != (off != nil) {
-			t.Errorf("without rules %v: got taken over %v just before its end", off, took)
+			t.Errorf("disabled rules %v: took over just before the promise expired = %v", off, took)
 		}
-		w.pass(1)
-		b.do()
+		w.advance(1)
+		b.run()
 		w.wantMode(Fallback, 4)
 	}
 }

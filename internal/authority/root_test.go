@@ -9,39 +9,37 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Who finds a root register in the way is told what was found, and what to do.
-func TestForeignSaysWhatToDo(t *testing.T) {
-	const elsewhere = "give this cluster another name in the arbiter, or another table"
-	for data, says := range map[string][]string{
-		"hello":                 {`it holds "hello"`, elsewhere},
-		"{}":                    {`it holds "{}"`, "invalid format", elsewhere},
-		`{"lock":"nightly"}`:    {`unknown field`, elsewhere},
-		`{"format":2,"new":{}}`: {"root register of version 2: this release reads up to 1", "run one, or " + elsewhere},
+func TestForeignRootErrorGivesCauseAndRemedy(t *testing.T) {
+	const hint = "use a different cluster name or arbiter table"
+	for data, wants := range map[string][]string{
+		"hello":                 {`cannot parse "hello"`, hint},
+		"{}":                    {`cannot parse "{}"`, "invalid format", hint},
+		`{"lock":"nightly"}`:    {`unknown field`, hint},
+		`{"format":2,"new":{}}`: {"root register of version 2: this release reads up to 1", "alternatively, " + hint},
 	} {
 		_, err := DecodeRoot([]byte(data))
 		if later := strings.Contains(data, "new"); errors.Is(err, leases.ErrUnreadable) != later || errors.Is(err, ErrForeign) == later {
 			t.Errorf("%s: got %v", data, err)
 		}
-		for _, words := range says {
-			if err == nil || !strings.Contains(err.Error(), words) {
-				t.Errorf("%s: got %v, want %q in it", data, err, words)
+		for _, want := range wants {
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("%s: got %v, want %q in it", data, err, want)
 			}
 		}
 	}
 	m := New(Config{Cluster: someCluster})
 	err := m.checkCluster(Root{Cluster: leases.ID{9}})
-	for _, words := range []string{leases.ID{9}.String(), someCluster.String(), "its own cluster's name and table", "an empty data folder"} {
-		if !errors.Is(err, ErrForeign) || !strings.Contains(err.Error(), words) {
-			t.Errorf("another cluster's: got %v, want %q in it", err, words)
+	for _, want := range []string{leases.ID{9}.String(), someCluster.String(), "check the cluster name and arbiter table", "an empty data directory"} {
+		if !errors.Is(err, ErrForeign) || !strings.Contains(err.Error(), want) {
+			t.Errorf("different cluster: got %v, want it to contain %q", err, want)
 		}
 	}
 }
 
-// A call has ended before the next write of R is due.
-func TestCallTimeout(t *testing.T) {
+func TestCallTimesOutBeforeNextWrite(t *testing.T) {
 	for _, lease := range []time.Duration{MinLease, DefaultLease, MaxLease} {
 		if got := CallTimeout(lease); got <= lease/10 || got >= lease/4 {
-			t.Errorf("L = %v: got %v, want less than L/4, by some", lease, got)
+			t.Errorf("CallTimeout(%v) = %v, want between a tenth and a quarter of the lease", lease, got)
 		}
 	}
 }

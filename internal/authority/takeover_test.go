@@ -8,23 +8,23 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 )
 
-// T2: R has to rest for L(1+ρ), from the end of the first read to the beginning of the last.
-func TestTakeover(t *testing.T) {
-	w := newWorld(t)
+// The root register must be unchanged for one authority lease plus clock drift (T2).
+func TestTakeoverWaitsForAuthorityLease(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
-	b := w.node("b").member()
-	b.do()
-	for w.now < start.Add(rest) {
+	b := w.node("b").asFollower()
+	b.run()
+	for w.now < start.Add(takeoverDelay) {
 		w.wantMode(Raft, 3)
-		w.now = min(b.wake, start.Add(rest))
-		if w.now < start.Add(rest) {
-			b.do()
+		w.now = min(b.wake, start.Add(takeoverDelay))
+		if w.now < start.Add(takeoverDelay) {
+			b.run()
 		}
 	}
-	if b.wake != start.Add(rest) {
-		t.Errorf("got wake %v, want %v, when R has rested", b.wake, start.Add(rest))
+	if b.wake != start.Add(takeoverDelay) {
+		t.Errorf("got wake time %v, want %v", b.wake, start.Add(takeoverDelay))
 	}
-	b.do()
+	b.run()
 	r := w.wantMode(Fallback, 4)
 	if r.GraceDone || r.RaftEpoch != 3 || r.Owner != (Owner{Node: "b"}) || r.Group != someGroup {
 		t.Errorf("got %+v", r)
@@ -37,201 +37,198 @@ func TestTakeover(t *testing.T) {
 	}
 }
 
-// A leader whose term is older than that of R's owner gets no window: where nobody else
-// votes it takes over itself, and with others it leaves that to them (V11).
-func TestStrandedLeader(t *testing.T) {
+// A leader with a lower term than the root register's owner gets no window. It takes over itself
+// only if it is the sole voter (V11).
+func TestSoleVoterWithoutWindowTakesOver(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
-		spoil  func(*world, *node)
+		setup  func(*harness, *node)
 		wanted bool
 	}{
-		{"the log is recovered, of an older term", func(*world, *node) {}, true},
-		{"the table is not ready", func(_ *world, a *node) { a.facts.Ready = false }, true},
-		{"others vote", func(_ *world, a *node) { a.facts.SoleVoter = false }, false},
-		{"it is no taker", func(w *world, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"b", "c"} }) }, false},
-		{"it gets a window", func(w *world, _ *node) { w.put(func(r *Root) { r.Owner.Term = 4 }) }, false},
+		{"recovered log with a lower term", func(*harness, *node) {}, true},
+		{"the table is not ready", func(_ *harness, a *node) { a.state.Ready = false }, true},
+		{"other voters exist", func(_ *harness, a *node) { a.state.SoleVoter = false }, false},
+		{"not a candidate", func(w *harness, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"b", "c"} }) }, false},
+		{"window opens", func(w *harness, _ *node) { w.put(func(r *Root) { r.Owner.Term = 4 }) }, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newHarness(t)
 			w.raftRoot()
 			w.put(func(r *Root) { r.Owner.Term = 9 })
-			a := w.node("a").leads(5)
-			a.facts.SoleVoter = true
-			tt.spoil(w, a)
+			a := w.node("a").asLeader(5)
+			a.state.SoleVoter = true
+			tt.setup(w, a)
 			for end := w.now.Add(3 * lease); w.now < end && w.root().Mode == Raft; w.now = min(a.wake, end) {
-				a.do()
+				a.run()
 			}
 			took := w.root().Mode == Fallback
 			if took != tt.wanted || took && w.now < start.Add(2*lease) {
-				t.Errorf("got %v after %v, want it taken over: %v, after 2 L", w.root().Mode, w.now.Sub(start), tt.wanted)
+				t.Errorf("got mode %v after %v; want takeover = %v, no sooner than two authority leases", w.root().Mode, w.now.Sub(start), tt.wanted)
 			}
 		})
 	}
 }
 
-// A write of anybody's, and a slow read, put the takeover off.
-func TestTakeoverWaits(t *testing.T) {
-	w := newWorld(t)
+func TestWritesAndFailedReadsDelayTakeover(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
-	b := w.node("b").member()
-	b.do()
-	w.pass(rest - time.Second)
+	b := w.node("b").asFollower()
+	b.run()
+	w.advance(takeoverDelay - time.Second)
 	w.put(func(*Root) {})
-	b.do() // sees it now
-	w.pass(rest - 1)
-	b.do()
+	b.run() // observes the write
+	w.advance(takeoverDelay - 1)
+	b.run()
 	w.wantMode(Raft, 3)
-	b.cut = true
-	w.pass(time.Second)
-	b.do()
+	b.disconnected = true
+	w.advance(time.Second)
+	b.run()
 	w.wantMode(Raft, 3)
-	b.cut = false
-	w.pass(lease / 10)
-	b.do()
+	b.disconnected = false
+	w.advance(lease / 10)
+	b.run()
 	w.wantMode(Fallback, 4)
 }
 
-// A read that was begun too early shows too little, however late its answer.
-func TestTakeoverSlowRead(t *testing.T) {
-	w := newWorld(t)
+// A read counts from when it was sent, however late its response arrives.
+func TestSlowReadDoesNotAllowTakeover(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
-	b := w.node("b").member()
-	b.do()
-	w.pass(rest - 1)
+	b := w.node("b").asFollower()
+	b.run()
+	w.advance(takeoverDelay - 1)
 	sent := w.now
 	find[Load](t, b.next())
-	w.pass(time.Second)
+	w.advance(time.Second)
 	b.Loaded(sent, w.now, w.reg, nil)
 	none[*Swap](t, b.next())
 	b.Loaded(w.now, w.now, w.reg, nil)
 	find[*Swap](t, b.next())
 }
 
-// next asks what to do, and does nothing.
+// next returns the machine's actions without performing them.
 func (n *node) next() []Action {
-	actions, _ := n.Next(n.now, n.facts)
+	actions, _ := n.Next(n.now, n.state)
 	return actions
 }
 
-func TestTakeoverBy(t *testing.T) {
+func TestTakeoverEligibility(t *testing.T) {
 	for _, tt := range []struct {
 		name string
-		set  func(*world, *node)
+		set  func(*harness, *node)
 		want bool
 	}{
-		{"taker", func(*world, *node) {}, true},
-		{"no taker", func(w *world, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"a", "c"} }) }, false},
-		{"one that hears a leader", func(_ *world, n *node) { n.facts.HasLeader = true }, false},
-		{"no taker, forced", func(w *world, n *node) {
+		{"candidate", func(*harness, *node) {}, true},
+		{"not a candidate", func(w *harness, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"a", "c"} }) }, false},
+		{"leader is alive", func(_ *harness, n *node) { n.state.HasLeader = true }, false},
+		{"not a candidate, forced", func(w *harness, n *node) {
 			w.put(func(r *Root) { r.Candidates = []string{"a", "c"} })
 			n.Force(n.now, true)
 		}, true},
-		{"one that hears a leader, forced", func(_ *world, n *node) { n.facts.HasLeader = true; n.Force(n.now, true) }, true},
-		{"no taker, importing", func(w *world, _ *node) {
+		{"leader is alive, forced", func(_ *harness, n *node) { n.state.HasLeader = true; n.Force(n.now, true) }, true},
+		{"not a candidate, importing", func(w *harness, _ *node) {
 			w.put(func(r *Root) { r.Candidates, r.Mode, r.Epoch, r.Owner.Term = []string{"a", "c"}, Importing, 3, 9 })
 		}, true},
-		{"one in fallback", func(w *world, _ *node) { w.put(func(r *Root) { r.Mode = Fallback; r.Pinned = true }) }, false},
+		{"already in fallback", func(w *harness, _ *node) { w.put(func(r *Root) { r.Mode = Fallback; r.Pinned = true }) }, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newHarness(t)
 			w.raftRoot()
-			b := w.node("b").member()
+			b := w.node("b").asFollower()
 			tt.set(w, b)
-			b.do()
-			w.pass(rest)
-			b.do()
+			b.run()
+			w.advance(takeoverDelay)
+			b.run()
 			if got := w.root().Epoch == 4; got != tt.want {
-				t.Errorf("got taken over %v, want %v", got, tt.want)
+				t.Errorf("took over = %v, want %v", got, tt.want)
 			}
 		})
 	}
 }
 
-// From importing nothing was granted since the last grace: another is not needed (V6).
-func TestTakeoverFromImporting(t *testing.T) {
-	w := newWorld(t)
+// An import grants nothing, so a takeover from it needs no grace period (V6).
+func TestTakeoverFromImportSkipsGracePeriod(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
 	w.put(func(r *Root) { r.Mode, r.Epoch = Importing, 5 })
 	b := w.node("b")
-	b.facts.Group = someGroup
-	b.do()
-	w.pass(rest)
-	b.do()
+	b.state.Group = someGroup
+	b.run()
+	w.advance(takeoverDelay)
+	b.run()
 	if r := w.wantMode(Fallback, 6); !r.GraceDone || r.RaftEpoch != 3 {
-		t.Errorf("got %+v, want no grace and raft epoch 3", r)
+		t.Errorf("got %+v, want GraceDone and Raft epoch 3", r)
 	}
 	if b.GraceRemaining(w.now) != 0 {
-		t.Errorf("got a grace of %v left", b.GraceRemaining(w.now))
+		t.Errorf("GraceRemaining = %v, want 0", b.GraceRemaining(w.now))
 	}
 }
 
-// The grace is as long as the ceiling, on the clock of whoever ends it, from when it has
-// seen the epoch.
-func TestGrace(t *testing.T) {
+// Each node measures the grace period on its own clock, from when it first saw the epoch.
+func TestGracePeriodLastsForTTLCeiling(t *testing.T) {
 	for _, off := range [][]rules.Rule{nil, {rules.GraceWait}} {
-		w := newWorld(t)
+		w := newHarness(t)
 		w.raftRoot()
 		w.put(func(r *Root) { r.Mode, r.Epoch, r.GraceDone = Fallback, 4, false })
-		c := w.node("c", off...).member()
-		c.facts.HasLeader = true
-		c.do()
+		c := w.node("c", off...).asFollower()
+		c.state.HasLeader = true
+		c.run()
 		if off != nil {
 			if !w.root().GraceDone {
-				t.Error("without the rule: got a grace")
+				t.Error("grace period is enforced with the rule disabled")
 			}
 			continue
 		}
 		if left := c.GraceRemaining(w.now); left != grace {
 			t.Errorf("got %v left, want %v", left, grace)
 		}
-		w.pass(time.Second)
-		d := w.node("d").member() // comes later, and waits longer
-		d.facts.HasLeader = true
-		d.do()
-		w.pass(grace - time.Second - 1)
-		c.do()
-		d.do()
+		w.advance(time.Second)
+		d := w.node("d").asFollower() // sees the epoch a second later
+		d.state.HasLeader = true
+		d.run()
+		w.advance(grace - time.Second - 1)
+		c.run()
+		d.run()
 		if w.root().GraceDone {
-			t.Fatal("it is over too early")
+			t.Fatal("grace period ended early")
 		}
-		w.pass(1)
-		d.do()
+		w.advance(1)
+		d.run()
 		if w.root().GraceDone {
-			t.Fatal("the later one ended it")
+			t.Fatal("d ended the grace period before its own deadline")
 		}
-		c.do()
+		c.run()
 		if !w.root().GraceDone {
-			t.Fatal("it is not over")
+			t.Fatal("grace period did not end")
 		}
-		if w.pass(lease / 10); d.GraceRemaining(w.now) == 0 {
-			t.Error("d does not know that it is over")
+		if w.advance(lease / 10); d.GraceRemaining(w.now) == 0 {
+			t.Error("d reports the end of the grace period before reading it")
 		}
-		d.do()
+		d.run()
 		if d.GraceRemaining(w.now) != 0 || w.root().Epoch != 4 {
-			t.Error("d does not know that it is over, or the epoch has changed")
+			t.Error("d missed the end of the grace period, or the epoch changed")
 		}
 	}
 }
 
-// A T3 that took effect though its answer was lost is no reason for another.
-func TestTakeoverRecognised(t *testing.T) {
-	w := newWorld(t)
+func TestTakeoverIsNotRepeatedAfterLostResponse(t *testing.T) {
+	w := newHarness(t)
 	w.raftRoot()
-	b := w.node("b").member()
-	b.do()
-	w.pass(rest)
-	b.swap = lost
-	b.do()
+	b := w.node("b").asFollower()
+	b.run()
+	w.advance(takeoverDelay)
+	b.swap = loseResponse
+	b.run()
 	w.wantMode(Fallback, 4)
 	for range 50 {
 		w.now = b.wake
-		b.do()
+		b.run()
 	}
 	w.wantMode(Fallback, 4)
 }
 
 func TestRootRoundTrip(t *testing.T) {
-	w := newWorld(t)
+	w := newHarness(t)
 	w.raftRoot()
 	r := w.root()
 	for range 2 * maxHistory {
@@ -244,60 +241,60 @@ func TestRootRoundTrip(t *testing.T) {
 	}
 }
 
-// An operator's word counts for 4 L, also where no read succeeds meanwhile: the takers may
-// be back by then, and serve by unanimity without a write of R.
-func TestForceLapsesWhileTheArbiterIsOut(t *testing.T) {
+// A force request expires even if no read succeeds. The candidates may have returned and be serving
+// by unanimity, which leaves the root register unchanged.
+func TestForceExpiresDuringArbiterOutage(t *testing.T) {
 	for _, tt := range []struct {
 		out  time.Duration
 		want Mode
 	}{{3 * lease, Fallback}, {5 * lease, Raft}} {
-		w := newWorld(t)
+		w := newHarness(t)
 		w.raftRoot()
-		d := w.node("d").member()
-		d.do()
-		w.pass(rest)
-		d.do()
-		d.cut = true
+		d := w.node("d").asFollower()
+		d.run()
+		w.advance(takeoverDelay)
+		d.run()
+		d.disconnected = true
 		d.Force(w.now, true)
 		for end := w.now.Add(tt.out); w.now < end; w.now = d.wake {
-			d.do()
+			d.run()
 		}
 		if got, want := d.Forcing(), tt.want == Fallback; got != want {
-			t.Errorf("out for %v: got forcing %v, want %v", tt.out, got, want)
+			t.Errorf("outage of %v: Forcing = %v, want %v", tt.out, got, want)
 		}
-		d.cut = false
-		d.do()
+		d.disconnected = false
+		d.run()
 		if got := w.root().Mode; got != tt.want {
-			t.Errorf("out for %v: got mode %v, want %v", tt.out, got, tt.want)
+			t.Errorf("outage of %v: got mode %v, want %v", tt.out, got, tt.want)
 		}
 	}
 }
 
 func TestForceEndsWhenTheRootIsWritten(t *testing.T) {
-	w := newWorld(t)
+	w := newHarness(t)
 	w.raftRoot()
-	d := w.node("d").member()
+	d := w.node("d").asFollower()
 	d.Force(w.now, true)
-	d.do()
+	d.run()
 	w.put(func(*Root) {})
 	for range 2 {
-		w.pass(rest)
-		d.do()
+		w.advance(takeoverDelay)
+		d.run()
 	}
 	w.wantMode(Raft, 3)
 }
 
-// Also a write that comes before the next read shows that somebody is not gone.
+// A write between Force and the next read also shows that a candidate is alive.
 func TestForceEndsAtTheFirstWrite(t *testing.T) {
-	w := newWorld(t)
+	w := newHarness(t)
 	w.raftRoot()
-	d := w.node("d").member()
-	d.do()
+	d := w.node("d").asFollower()
+	d.run()
 	d.Force(w.now, true)
 	w.put(func(*Root) {})
 	for range 2 {
-		w.pass(rest)
-		d.do()
+		w.advance(takeoverDelay)
+		d.run()
 	}
 	w.wantMode(Raft, 3)
 }

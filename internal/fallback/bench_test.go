@@ -9,11 +9,10 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// One write of a shard with 100 leases, all of which are renewed by it: what it costs
-// beside the arbiter's time.
+// BenchmarkSwap measures the CPU cost of one write that renews 100 leases.
 func BenchmarkSwap(b *testing.B) {
-	w := newWorld(b, rules.Set{})
-	m := w.serve(fresh(2, 1))
+	w := newHarness(b, rules.Set{})
+	m := w.serve(afterGrace(2, 1))
 	for i := range 100 {
 		op := acquire(alice, leases.NewID())
 		op.Name, op.Owner = fmt.Sprintf("billing/invoices/%03d", i), leases.Owner{Label: "billing", Host: "host7", PID: 4711, Site: "eu"}
@@ -35,10 +34,10 @@ func BenchmarkSwap(b *testing.B) {
 	b.ReportMetric(float64(len(w.reg.Data)), "bytes")
 }
 
-// One reading of such a shard, which somebody else has written.
+// BenchmarkLoad measures the CPU cost of reading a changed shard with 100 leases.
 func BenchmarkLoad(b *testing.B) {
-	w := newWorld(b, rules.Set{})
-	writer, m := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
+	w := newHarness(b, rules.Set{})
+	writer, m := w.serve(afterGrace(2, 1)), w.serve(afterGrace(2, 1))
 	for i := range 100 {
 		op := acquire(alice, leases.NewID())
 		op.Name = fmt.Sprintf("billing/invoices/%03d", i)

@@ -13,11 +13,11 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// ttl is that of every lease in the scripts, and the ceiling.
+// ttl is the TTL of all test leases and also the TTL ceiling.
 const ttl = 10 * time.Second
 
-// world is one shard register that a script moves by hand, and the time.
-type world struct {
+// harness holds one shard register and a manual clock.
+type harness struct {
 	t      testing.TB
 	set    rules.Set
 	shards leases.Shards
@@ -26,21 +26,20 @@ type world struct {
 	reg    arbiter.Register
 	nonces uint64
 	loads  int
-	swaps  int // that were sent
+	swaps  int // including failed ones
 }
 
-func newWorld(t testing.TB, set rules.Set) *world {
-	return &world{t: t, set: set, shards: leases.Shards{Count: 1, Bytes: leases.DefaultShardBytes}, now: clock.Instant(time.Hour)}
+func newHarness(t testing.TB, set rules.Set) *harness {
+	return &harness{t: t, set: set, shards: leases.Shards{Count: 1, Bytes: leases.DefaultShardBytes}, now: clock.Instant(time.Hour)}
 }
 
-func (w *world) nonce() (n arbiter.Nonce) {
+func (w *harness) nonce() (n arbiter.Nonce) {
 	w.nonces++
 	binary.BigEndian.PutUint64(n[:], w.nonces*0x9e3779b97f4a7c15)
 	return n
 }
 
-// shard is what the register holds.
-func (w *world) shard() table.Shard {
+func (w *harness) shard() table.Shard {
 	w.t.Helper()
 	s, err := table.DecodeShard(w.reg.Data)
 	if err != nil {
@@ -49,8 +48,8 @@ func (w *world) shard() table.Shard {
 	return s
 }
 
-// lease returns the only lease of the register, nil if there is none.
-func (w *world) lease() *leases.Lease {
+// lease returns the register's only lease, or nil.
+func (w *harness) lease() *leases.Lease {
 	w.t.Helper()
 	switch s := w.shard(); len(s.Leases) {
 	case 0:
@@ -63,18 +62,17 @@ func (w *world) lease() *leases.Lease {
 	}
 }
 
-// put writes the register as another node, which needs no machine.
-func (w *world) put(s table.Shard) {
+// put writes the register as another node would.
+func (w *harness) put(s table.Shard) {
 	w.reg = arbiter.Register{Version: w.reg.Version + 1, Nonce: w.nonce(), Data: table.EncodeShard(s)}
 }
 
-// load and swap are the arbiter's.
-func (w *world) load() arbiter.Register {
+func (w *harness) load() arbiter.Register {
 	w.loads++
 	return w.reg
 }
 
-func (w *world) swap(s Swap) error {
+func (w *harness) swap(s Swap) error {
 	w.swaps++
 	if w.reg.Version != s.From {
 		return &arbiter.ConflictError{Key: "k", From: s.From, Found: w.reg}
@@ -83,10 +81,10 @@ func (w *world) swap(s Swap) error {
 	return nil
 }
 
-// serving is a machine, and the action that it has under way.
-type serving struct {
+// testNode drives a Shard one step at a time.
+type testNode struct {
 	*Shard
-	w      *world
+	w      *harness
 	act    Action
 	began  clock.Instant
 	reg    arbiter.Register
@@ -94,27 +92,26 @@ type serving struct {
 	events []Event
 }
 
-// serve returns a node's machine.
-func (w *world) serve(r EpochConfig) *serving {
+func (w *harness) serve(r EpochConfig) *testNode {
 	if r.Ceiling == 0 {
 		r.Ceiling = ttl
 	}
-	m := &serving{Shard: NewShard(w.index, w.shards, w.set, w.nonce), w: w}
+	m := &testNode{Shard: NewShard(w.index, w.shards, w.set, w.nonce), w: w}
 	m.Serve(r)
 	return m
 }
 
-// fresh is the regime of fallback epoch e after its grace, graceful the one before.
-func fresh(e, raftEpoch uint32) EpochConfig {
+// afterGrace returns the configuration of fallback epoch e after its grace period.
+func afterGrace(e, raftEpoch uint32) EpochConfig {
 	return EpochConfig{Epoch: e, RaftEpoch: raftEpoch, GraceDone: true, Ceiling: ttl}
 }
 
-func (w *world) graceful(e, raftEpoch uint32) EpochConfig {
+func (w *harness) duringGrace(e, raftEpoch uint32) EpochConfig {
 	return EpochConfig{Epoch: e, RaftEpoch: raftEpoch, GraceEnd: w.now.Add(leases.AddDrift(ttl)), Ceiling: ttl}
 }
 
-// start begins the next action, if there is one by now.
-func (m *serving) start() bool {
+// start fetches the next action if necessary, and reports whether one is in flight.
+func (m *testNode) start() bool {
 	if m.act == nil {
 		m.act, _ = m.Next(m.w.now)
 		m.began = m.w.now
@@ -122,8 +119,8 @@ func (m *serving) start() bool {
 	return m.act != nil
 }
 
-// arrive has the action that is under way reach the arbiter.
-func (m *serving) arrive() {
+// arrive applies the in-flight action to the register.
+func (m *testNode) arrive() {
 	switch act := m.act.(type) {
 	case Load:
 		m.reg, m.err = m.w.load(), nil
@@ -132,8 +129,8 @@ func (m *serving) arrive() {
 	}
 }
 
-// back gives the machine the answer that has come, or err instead.
-func (m *serving) back(err error) {
+// respond delivers the action's response, or err if it is not nil.
+func (m *testNode) respond(err error) {
 	if err != nil {
 		m.reg, m.err = arbiter.Register{}, err
 	}
@@ -148,14 +145,13 @@ func (m *serving) back(err error) {
 	m.events = append(m.events, events...)
 }
 
-// settle does all that the machine wants to do, without letting more time pass than
-// ops wait for each other and conflicts for their next try.
-func (m *serving) settle() {
+// settle runs the shard until it is idle. It advances time only for batch delays and backoff.
+func (m *testNode) settle() {
 	m.w.t.Helper()
 	for range 1000 {
 		if m.start() {
 			m.arrive()
-			m.back(nil)
+			m.respond(nil)
 			continue
 		}
 		_, at := m.Next(m.w.now)
@@ -164,11 +160,11 @@ func (m *serving) settle() {
 		}
 		m.w.now = max(m.w.now, at)
 	}
-	m.w.t.Fatal("the machine does not come to rest")
+	m.w.t.Fatal("shard did not become idle")
 }
 
-// sending lets the machine go on until it has a Swap under way.
-func (m *serving) sending() Swap {
+// runUntilSwap runs the shard until a Swap is in flight.
+func (m *testNode) runUntilSwap() Swap {
 	m.w.t.Helper()
 	for range 100 {
 		if m.start() {
@@ -176,7 +172,7 @@ func (m *serving) sending() Swap {
 				return swap
 			}
 			m.arrive()
-			m.back(nil)
+			m.respond(nil)
 			continue
 		}
 		_, at := m.Next(m.w.now)
@@ -185,18 +181,18 @@ func (m *serving) sending() Swap {
 		}
 		m.w.now = max(m.w.now, at)
 	}
-	m.w.t.Fatal("the machine does not write")
+	m.w.t.Fatal("shard did not write")
 	return Swap{}
 }
 
-// reply is what an op was answered.
+// reply records the responses to one op.
 type reply struct {
 	times  int
 	result table.Result
 	err    error
 }
 
-func (m *serving) send(op table.Op) *reply {
+func (m *testNode) send(op table.Op) *reply {
 	r := &reply{}
 	m.Propose(op, func(result table.Result, err error) {
 		r.times++
@@ -205,28 +201,28 @@ func (m *serving) send(op table.Op) *reply {
 	return r
 }
 
-// do carries an op out.
-func (m *serving) do(op table.Op) *reply {
+// do runs op to completion.
+func (m *testNode) do(op table.Op) *reply {
 	m.w.t.Helper()
 	r := m.send(op)
 	m.settle()
 	if r.times != 1 {
-		m.w.t.Fatalf("%v was answered %d times", op.Kind, r.times)
+		m.w.t.Fatalf("%v got %d responses, want 1", op.Kind, r.times)
 	}
 	return r
 }
 
-// want fails unless an op came to an outcome.
+// want checks that the op completed once with outcome o.
 func (r *reply) want(t testing.TB, o table.Outcome) *leases.Lease {
 	t.Helper()
 	if r.times != 1 || r.err != nil || r.result.Outcome != o {
-		t.Fatalf("answered %d times with %v, %v; want once with %v", r.times, r.result.Outcome, r.err, o)
+		t.Fatalf("got %d responses with %v, %v; want one with %v", r.times, r.result.Outcome, r.err, o)
 	}
 	return r.result.Lease
 }
 
-// pass lets time go by, in which the machines do what they want, at their time.
-func (w *world) pass(d time.Duration, ms ...*serving) {
+// advance moves the clock forward by d while running the given nodes.
+func (w *harness) advance(d time.Duration, ms ...*testNode) {
 	w.t.Helper()
 	until := w.now.Add(d)
 	for range 10_000 {
@@ -234,7 +230,7 @@ func (w *world) pass(d time.Duration, ms ...*serving) {
 		for _, m := range ms {
 			if m.start() {
 				m.arrive()
-				m.back(nil)
+				m.respond(nil)
 				busy = true
 				continue
 			}
@@ -250,10 +246,10 @@ func (w *world) pass(d time.Duration, ms ...*serving) {
 			w.now = max(w.now, wake)
 		}
 	}
-	w.t.Fatal("the machines do not come to rest")
+	w.t.Fatal("shards did not become idle")
 }
 
-// Clients, and ops of theirs on the name "job".
+// Session and attempt IDs.
 var (
 	alice, bob, carol = leases.ID{0xa}, leases.ID{0xb}, leases.ID{0xc}
 	try1, try2, try3  = leases.ID{1}, leases.ID{2}, leases.ID{3}
@@ -277,22 +273,22 @@ func reclaim(epoch uint32, by leases.ID, token tokens.Token) table.Op {
 	return table.Op{Kind: table.KindReclaim, Epoch: epoch, Name: job, Session: by, Token: token, TTL: ttl}
 }
 
-func transfer(by leases.ID, token tokens.Token, heir, attempt leases.ID) table.Op {
-	return table.Op{Kind: table.KindTransfer, Name: job, Session: by, Token: token, Successor: heir, Attempt: attempt, TTL: ttl}
+func transfer(by leases.ID, token tokens.Token, successor, attempt leases.ID) table.Op {
+	return table.Op{Kind: table.KindTransfer, Name: job, Session: by, Token: token, Successor: successor, Attempt: attempt, TTL: ttl}
 }
 
 func withdraw(by, attempt leases.ID) table.Op {
 	return table.Op{Kind: table.KindWithdraw, Name: job, Session: by, Attempt: attempt}
 }
 
-func breaks(token tokens.Token, now bool) table.Op {
+func breakLease(token tokens.Token, now bool) table.Op {
 	return table.Op{Kind: table.KindBreak, Name: job, Token: token, Now: now}
 }
 
-// raftToken is one that a Raft group has granted in epoch 1.
+// raftToken returns a token granted by Raft in epoch 1.
 func raftToken(n uint32) tokens.Token { return tokens.New(1, n) }
 
-// raftLease is a lease that a Raft group has granted in epoch 1.
+// raftLease returns a lease granted by Raft in epoch 1.
 func raftLease(by, attempt leases.ID, n uint32) *leases.Lease {
 	return &leases.Lease{Name: job, Session: by, Attempt: attempt, Token: raftToken(n), TTL: ttl, Stamp: 1}
 }

@@ -8,29 +8,31 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 )
 
-// checkTimeout bounds the search for a linearization.
+// checkTimeout limits the search for a linearization.
 const checkTimeout = 20 * time.Second
 
-// check returns what is wrong with what has happened.
+// check returns the violations in the run.
 func (s *simulation) check() []string {
-	against := s.against
+	violations := s.violations
 	if err := s.rec.History().Check(checkTimeout); err != nil {
-		against = append(against, err.Error())
+		violations = append(violations, err.Error())
 	}
-	return against
+	return violations
 }
 
-// Several nodes at random, and what fails is made small.
-func TestSimulation(t *testing.T) {
+// These runs are short so that rapid can shrink a failure.
+func TestRandomSchedulesKeepInvariants(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		choice := rapid.IntRange(0, 1<<20)
 		s := newSimulation(func(n int) int { return choice.Draw(t, "") % n }, rules.Set{})
 		s.run(rapid.IntRange(100, 600).Draw(t, "steps"))
-		if against := s.check(); len(against) > 0 {
-			t.Fatal(strings.Join(against, "\n"))
+		if violations := s.check(); len(violations) > 0 {
+			t.Fatal(strings.Join(violations, "\n"))
 		}
 	})
 }
@@ -42,43 +44,49 @@ func seeded(seed uint64, set rules.Set) *simulation {
 	return s
 }
 
-// Longer runs, which must have shown enough.
-func TestSimulationSeeds(t *testing.T) {
+// These longer runs must also exercise every kind of event.
+func TestLongSchedulesKeepInvariants(t *testing.T) {
+	if race.Enabled {
+		t.Skip("single goroutine; runs without the race detector")
+	}
 	total := map[string]int{}
 	for seed := range uint64(100) {
 		s := seeded(seed, rules.Set{})
-		if against := s.check(); len(against) > 0 {
-			t.Fatalf("seed %d: %s", seed, strings.Join(against, "\n"))
+		if violations := s.check(); len(violations) > 0 {
+			t.Fatalf("seed %d: %s", seed, strings.Join(violations, "\n"))
 		}
-		for what, n := range s.counts {
-			total[what] += n
+		for label, n := range s.counts {
+			total[label] += n
 		}
 	}
-	for _, what := range []string{
-		"acquire done", "acquire held by another", "acquire no answer", "renew done", "reclaim done", "release done", "transfer done", "withdraw done",
-		"conflicts", "late writes", "takeovers", "failbacks", "hand-overs",
+	for _, label := range []string{
+		"acquire done", "acquire " + history.Held.String(), "acquire " + history.Unknown.String(),
+		"renew done", "reclaim done", "release done", "transfer done", "withdraw done",
+		"conflicts", "late writes", "takeovers", "failbacks", "handovers",
 	} {
-		if total[what] < 20 {
-			t.Errorf("%s: %d times, want more: %v", what, total[what], total)
+		if total[label] < 20 {
+			t.Errorf("%s: %d times, want more: %v", label, total[label], total)
 		}
 	}
 }
 
-// Without any of these rules the simulation finds something wrong. KeptShardCloses and
-// ReclaimEpoch take too long to be found by chance: see the schedules.
-func TestSimulationNeedsRules(t *testing.T) {
+// Random runs rarely need KeptShardCloses or ReclaimEpoch, so schedules_test.go covers those.
+func TestSimulationDetectsDisabledRules(t *testing.T) {
+	if race.Enabled {
+		t.Skip("single goroutine; runs without the race detector")
+	}
 	for name, rule := range map[string]rules.Rule{
 		"OpEpoch": rules.OpEpoch, "Observation": rules.Observation, "Grace": rules.Grace, "Sealing": rules.Sealing, "ExportCurrent": rules.ExportCurrent,
-		"HandOverReclaims": rules.HandoverReclaims, "ShardCloses": rules.ShardCloses, "MoveByRaftEpoch": rules.MoveByRaftEpoch, "StampUnique": rules.StampUnique,
+		"HandoverReclaims": rules.HandoverReclaims, "ShardCloses": rules.ShardCloses, "MoveByRaftEpoch": rules.MoveByRaftEpoch, "StampUnique": rules.StampUnique,
 	} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(500) {
-				if against := seeded(seed, rules.Without(rule)).check(); len(against) > 0 {
-					t.Logf("seed %d: %.300s", seed, against[0])
+				if violations := seeded(seed, rules.Without(rule)).check(); len(violations) > 0 {
+					t.Logf("seed %d: %.300s", seed, violations[0])
 					return
 				}
 			}
-			t.Error("nothing wrong was found")
+			t.Error("no violation with the rule disabled")
 		})
 	}
 }

@@ -28,14 +28,14 @@ func config(store *testStore, shards uint32) Config {
 	}
 }
 
-// do carries an op out and waits for its answer.
+// do proposes op and waits for its result.
 func do(r *Replicator, op table.Op) (table.Result, error) {
-	type answer struct {
+	type response struct {
 		table.Result
 		error
 	}
-	done := make(chan answer, 1)
-	if err := r.Propose(op, func(res table.Result, err error) { done <- answer{res, err} }); err != nil {
+	done := make(chan response, 1)
+	if err := r.Propose(op, func(res table.Result, err error) { done <- response{res, err} }); err != nil {
 		return table.Result{}, err
 	}
 	a := <-done
@@ -48,7 +48,7 @@ func acquireOf(name string, by leases.ID) table.Op {
 	return op
 }
 
-func TestReplicator(t *testing.T) {
+func TestReplicatorsShareAndExpireLeases(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(5 * time.Millisecond)
 		cfg := config(store, 64)
@@ -67,7 +67,7 @@ func TestReplicator(t *testing.T) {
 		if err := r.Confirm(t.Context(), "a"); !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("not serving: got %v", err)
 		}
-		r.Serve(fresh(2, 1))
+		r.Serve(afterGrace(2, 1))
 		var names []string
 		for i := range 200 {
 			names = append(names, fmt.Sprintf("job%03d", i))
@@ -81,7 +81,7 @@ func TestReplicator(t *testing.T) {
 		}
 		other := New(cfg)
 		defer other.Close()
-		other.Serve(fresh(2, 1))
+		other.Serve(afterGrace(2, 1))
 		all, err := other.ConfirmAll(t.Context())
 		if err != nil || len(all) != len(names) {
 			t.Fatalf("got %d leases, %v", len(all), err)
@@ -91,20 +91,20 @@ func TestReplicator(t *testing.T) {
 				t.Fatalf("lease %d is %q", i, l.Name)
 			}
 		}
-		if store.atOnce > 2*maxConcurrentShards { // those that poll are among them
-			t.Errorf("%d requests at once, want about %d", store.atOnce, maxConcurrentShards)
+		if store.maxInflight > 2*maxConcurrentShards { // allow for background polls
+			t.Errorf("%d concurrent requests, want about %d", store.maxInflight, maxConcurrentShards)
 		}
 		if res, err := do(other, releaseOf(l)); err != nil || res.Outcome != table.Freed {
 			t.Fatalf("got %v, %v", res.Outcome, err)
 		}
 		if r.Find(l.Name) == nil {
-			t.Error("it knows what it cannot know")
+			t.Error("cache changed without a read")
 		}
 		if err := r.Confirm(t.Context(), l.Name); err != nil || r.Find(l.Name) != nil {
 			t.Errorf("got %v, %v", err, r.Find(l.Name))
 		}
 		if r.Len() != 199 {
-			t.Errorf("it knows of %d leases", r.Len())
+			t.Errorf("Len = %d, want 199", r.Len())
 		}
 		sum := uint32(0)
 		for _, n := range r.Fill() {
@@ -136,21 +136,20 @@ func releaseOf(l *leases.Lease) table.Op {
 	return table.Op{Kind: table.KindRelease, Name: l.Name, Session: l.Session, Token: l.Token}
 }
 
-// Ten thousand leases are renewed with one write for each shard.
 func TestRenewalsShareWrites(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(5 * time.Millisecond)
 		cfg := config(store, leases.DefaultShards)
 		r := New(cfg)
 		defer r.Close()
-		r.Serve(fresh(2, 1))
-		wave := func(ops []table.Op, want table.Outcome) (held []*leases.Lease) {
+		r.Serve(afterGrace(2, 1))
+		proposeAll := func(ops []table.Op, want table.Outcome) (held []*leases.Lease) {
 			var mu sync.Mutex
-			var answered sync.WaitGroup
-			answered.Add(len(ops))
+			var responses sync.WaitGroup
+			responses.Add(len(ops))
 			for _, op := range ops {
 				if err := r.Propose(op, func(res table.Result, err error) {
-					defer answered.Done()
+					defer responses.Done()
 					mu.Lock()
 					defer mu.Unlock()
 					if err != nil || res.Outcome != want {
@@ -161,7 +160,7 @@ func TestRenewalsShareWrites(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			answered.Wait()
+			responses.Wait()
 			return held
 		}
 		const n = 10_000
@@ -169,7 +168,7 @@ func TestRenewalsShareWrites(t *testing.T) {
 		for i := range n {
 			ops = append(ops, acquireOf(fmt.Sprint("job", i), alice))
 		}
-		held := wave(ops, table.Granted)
+		held := proposeAll(ops, table.Granted)
 		seen := map[tokens.Token]bool{}
 		for _, l := range held {
 			seen[l.Token] = true
@@ -183,7 +182,7 @@ func TestRenewalsShareWrites(t *testing.T) {
 			for _, l := range held {
 				ops = append(ops, table.Op{Kind: table.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token})
 			}
-			held = wave(ops, table.Renewed)
+			held = proposeAll(ops, table.Renewed)
 			if _, swaps := store.counts(); swaps-before != leases.DefaultShards {
 				t.Errorf("wave %d: %d writes, want one for each of %d shards", i, swaps-before, leases.DefaultShards)
 			}
@@ -192,19 +191,19 @@ func TestRenewalsShareWrites(t *testing.T) {
 	})
 }
 
-// Clients of three nodes compete for a few names, while requests and answers are lost.
-func TestReplicatorsWithFaults(t *testing.T) {
+// Clients of three nodes compete for two names while the store drops requests and responses.
+func TestReplicatorsAreLinearizableUnderFaults(t *testing.T) {
 	var h history.History
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(20 * time.Millisecond)
-		store.lose = 0.1
+		store.lossRate = 0.1
 		cfg := config(store, 2)
 		rec := history.NewRecorder(cfg.Clock)
 		var nodes []*Replicator
 		for range 3 {
 			r := New(cfg)
 			defer r.Close()
-			r.Serve(fresh(2, 1))
+			r.Serve(afterGrace(2, 1))
 			nodes = append(nodes, r)
 		}
 		var working sync.WaitGroup
@@ -226,11 +225,11 @@ func TestReplicatorsWithFaults(t *testing.T) {
 		t.Fatal(err)
 	}
 	if n := h.Counts(); n.Grants < 20 || n.Renewals < 20 || n.Rejections < 20 {
-		t.Errorf("too little has happened: %+v", n)
+		t.Errorf("too few events: %+v", n)
 	}
 }
 
-// worker is a client that asks any node.
+// worker is a client that sends each request to a random node.
 type worker struct {
 	name    string
 	session leases.ID
@@ -240,7 +239,7 @@ type worker struct {
 	rand    *rand.Rand
 }
 
-func (w *worker) ask(kind history.Kind, op table.Op) (table.Result, history.Outcome) {
+func (w *worker) call(kind history.Kind, op table.Op) (table.Result, history.Outcome) {
 	op.Session = w.session
 	end := w.rec.Begin(history.Event{Kind: kind, Client: w.name, Session: w.session, Name: op.Name, Attempt: op.Attempt, Token: op.Token, TTL: op.TTL})
 	res, err := do(w.nodes[w.rand.IntN(len(w.nodes))], op)
@@ -267,7 +266,7 @@ func (w *worker) work(name string) {
 	op, first := acquireOf(name, w.session), w.clock.Now()
 	var token tokens.Token
 	for token == 0 {
-		res, outcome := w.ask(history.Acquire, op)
+		res, outcome := w.call(history.Acquire, op)
 		switch {
 		case outcome == history.Held:
 			time.Sleep(time.Duration(w.rand.IntN(2000)) * time.Millisecond)
@@ -283,7 +282,7 @@ func (w *worker) work(name string) {
 	for range w.rand.IntN(5) {
 		time.Sleep(time.Duration(w.rand.IntN(3000)) * time.Millisecond)
 		sent := w.clock.Now()
-		_, outcome := w.ask(history.Renew, table.Op{Kind: table.KindRenew, Name: name, Token: token})
+		_, outcome := w.call(history.Renew, table.Op{Kind: table.KindRenew, Name: name, Token: token})
 		if w.clock.Now() >= deadline || outcome == history.NotHeld {
 			holding.End()
 			return
@@ -293,10 +292,10 @@ func (w *worker) work(name string) {
 		}
 	}
 	holding.End()
-	w.ask(history.Release, table.Op{Kind: table.KindRelease, Name: name, Token: token})
+	w.call(history.Release, table.Op{Kind: table.KindRelease, Name: name, Token: token})
 }
 
-func TestOutage(t *testing.T) {
+func TestOutageFailsRequestsAndIsLoggedOnce(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(5 * time.Millisecond)
 		cfg := config(store, 4)
@@ -309,7 +308,7 @@ func TestOutage(t *testing.T) {
 		}), nil))
 		r := New(cfg)
 		defer r.Close()
-		r.Serve(fresh(2, 1))
+		r.Serve(afterGrace(2, 1))
 		res, err := do(r, acquireOf(job, alice))
 		if err != nil {
 			t.Fatal(err)
@@ -317,13 +316,13 @@ func TestOutage(t *testing.T) {
 		store.set(func() { store.hang = true })
 		start := time.Now()
 		if _, err := do(r, renew(alice, res.Lease.Token)); !errors.Is(err, leases.ErrUnknownOutcome) {
-			t.Errorf("a write that is not answered: got %v", err)
+			t.Errorf("timed-out write: got %v, want ErrUnknownOutcome", err)
 		}
 		if _, err := do(r, renew(alice, res.Lease.Token)); !errors.Is(err, leases.ErrUnavailable) {
-			t.Errorf("a load that is not answered: got %v", err)
+			t.Errorf("timed-out read: got %v, want ErrUnavailable", err)
 		}
 		if d := time.Since(start); d > 3*cfg.Timeout {
-			t.Errorf("answered after %v", d)
+			t.Errorf("responses took %v", d)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
@@ -345,8 +344,8 @@ func TestOutage(t *testing.T) {
 		}
 		mu.Lock()
 		defer mu.Unlock()
-		if strings.Count(log.String(), "does not answer") != 1 || strings.Count(log.String(), "answers again") != 1 {
-			t.Errorf("it logged %s", &log)
+		if strings.Count(log.String(), "arbiter is unreachable;") != 1 || strings.Count(log.String(), "reachable again") != 1 {
+			t.Errorf("want one outage and one recovery in the log:\n%s", &log)
 		}
 	})
 }
@@ -355,19 +354,18 @@ type writerFunc func([]byte) (int, error)
 
 func (f writerFunc) Write(p []byte) (int, error) { return f(p) }
 
-// Whatever is under way when it is closed is answered, once.
-func TestClose(t *testing.T) {
+func TestCloseCompletesEachOpOnce(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(50 * time.Millisecond)
 		cfg := config(store, 8)
 		r := New(cfg)
-		r.Serve(fresh(2, 1))
+		r.Serve(afterGrace(2, 1))
 		var mu sync.Mutex
-		asked, answered := 0, map[int]int{}
-		var asking sync.WaitGroup
+		sent, responses := 0, map[int]int{}
+		var wg sync.WaitGroup
 		stop := make(chan struct{})
 		for range 4 {
-			asking.Go(func() {
+			wg.Go(func() {
 				for {
 					select {
 					case <-stop:
@@ -375,8 +373,8 @@ func TestClose(t *testing.T) {
 					case <-time.After(7 * time.Millisecond):
 					}
 					mu.Lock()
-					asked++
-					n := asked
+					sent++
+					n := sent
 					mu.Unlock()
 					err := r.Propose(acquireOf(fmt.Sprint("job", n), alice), func(res table.Result, err error) {
 						if err == nil && res.Outcome != table.Granted ||
@@ -385,14 +383,14 @@ func TestClose(t *testing.T) {
 						}
 						mu.Lock()
 						defer mu.Unlock()
-						answered[n]++
+						responses[n]++
 					})
 					if err != nil {
 						if !errors.Is(err, leases.ErrUnavailable) {
 							t.Errorf("got %v", err)
 						}
 						mu.Lock()
-						answered[n]++
+						responses[n]++
 						mu.Unlock()
 					}
 				}
@@ -402,36 +400,36 @@ func TestClose(t *testing.T) {
 		r.Close()
 		r.Close()
 		mu.Lock()
-		if store.under != 0 {
-			t.Errorf("%d requests are under way", store.under)
+		if store.inflight != 0 {
+			t.Errorf("%d store requests in flight after Close", store.inflight)
 		}
 		mu.Unlock()
 		close(stop)
-		asking.Wait()
+		wg.Wait()
 		r.Interest(job, true)
-		r.Serve(fresh(4, 1))
+		r.Serve(afterGrace(4, 1))
 		if err := r.Confirm(t.Context(), job); !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("closed: got %v", err)
 		}
-		for n := 1; n <= asked; n++ {
-			if answered[n] != 1 {
-				t.Errorf("op %d was answered %d times", n, answered[n])
+		for n := 1; n <= sent; n++ {
+			if responses[n] != 1 {
+				t.Errorf("op %d got %d responses, want 1", n, responses[n])
 			}
 		}
 		loads, swaps := store.counts()
 		time.Sleep(time.Minute)
 		if l, s := store.counts(); l != loads || s != swaps {
-			t.Error("it goes on after Close")
+			t.Error("store was accessed after Close")
 		}
 	})
 }
 
-// An answer may ask for more, and be given while the asker holds a lock of its own.
-func TestAnswersHoldNoLock(t *testing.T) {
+// A callback may call the Replicator and take a lock that the caller of Propose holds.
+func TestCallbacksRunWithoutLocks(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := New(config(newTestStore(time.Millisecond), 1))
 		defer r.Close()
-		r.Serve(fresh(2, 1))
+		r.Serve(afterGrace(2, 1))
 		var mu sync.Mutex
 		done := make(chan struct{})
 		mu.Lock()
@@ -452,12 +450,12 @@ func TestAnswersHoldNoLock(t *testing.T) {
 	})
 }
 
-func TestInterest(t *testing.T) {
+func TestShardIsPolledWhileClientsWait(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(time.Millisecond)
 		r := New(config(store, 4))
 		defer r.Close()
-		r.Serve(fresh(2, 1))
+		r.Serve(afterGrace(2, 1))
 		time.Sleep(pollWithLeases + time.Second)
 		loads := func(d time.Duration) int {
 			before, _ := store.counts()
@@ -466,17 +464,17 @@ func TestInterest(t *testing.T) {
 			return after - before
 		}
 		if n := loads(time.Hour); n != 0 {
-			t.Errorf("nobody waits: %d loads", n)
+			t.Errorf("no waiters: %d loads", n)
 		}
 		r.Interest("a", true)
 		r.Interest("a", true)
 		r.Interest("a", false)
 		if n := loads(time.Minute); n < 29 || n > 31 {
-			t.Errorf("one waits: %d loads a minute", n)
+			t.Errorf("one waiter: %d loads per minute", n)
 		}
 		r.Interest("a", false)
 		if n := loads(time.Hour); n != 0 {
-			t.Errorf("nobody waits any more: %d loads", n)
+			t.Errorf("after the last waiter left: %d loads", n)
 		}
 	})
 }
@@ -484,16 +482,16 @@ func TestInterest(t *testing.T) {
 func TestSealAllWhileServing(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(10 * time.Millisecond)
-		store.lose = 0.1
+		store.lossRate = 0.1
 		cfg := config(store, 32)
 		r := New(cfg)
 		defer r.Close()
-		r.Serve(fresh(2, 1))
-		var asking sync.WaitGroup
+		r.Serve(afterGrace(2, 1))
+		var wg sync.WaitGroup
 		var mu sync.Mutex
 		held := map[string]*leases.Lease{}
 		for c := range 8 {
-			asking.Go(func() {
+			wg.Go(func() {
 				for i := range 100 {
 					res, err := do(r, acquireOf(fmt.Sprintf("job%d-%d", c, i), alice))
 					if err == nil && res.Outcome == table.Granted {
@@ -505,13 +503,13 @@ func TestSealAllWhileServing(t *testing.T) {
 			})
 		}
 		time.Sleep(500 * time.Millisecond)
-		var told []int
-		found, err := SealAll(t.Context(), cfg, 3, 1, func(done, of int) {
+		var progress []int
+		found, err := SealAll(t.Context(), cfg, 3, 1, func(done, total int) {
 			mu.Lock()
 			defer mu.Unlock()
-			told = append(told, done)
-			if of != 32 {
-				t.Errorf("of %d", of)
+			progress = append(progress, done)
+			if total != 32 {
+				t.Errorf("total = %d, want 32", total)
 			}
 		})
 		if err != nil {
@@ -520,9 +518,9 @@ func TestSealAllWhileServing(t *testing.T) {
 		if epoch := <-r.Superseded(); epoch != 3 {
 			t.Errorf("superseded by %d", epoch)
 		}
-		asking.Wait()
-		if len(told) != 32 {
-			t.Errorf("progress was told %d times", len(told))
+		wg.Wait()
+		if len(progress) != 32 {
+			t.Errorf("progress called %d times, want 32", len(progress))
 		}
 		exported := map[string]*leases.Lease{}
 		for i, l := range found {
@@ -534,25 +532,25 @@ func TestSealAllWhileServing(t *testing.T) {
 		if len(held) < 100 {
 			t.Errorf("only %d grants", len(held))
 		}
-		for name, l := range held { // each grant that was answered came before the seal
+		for name, l := range held { // every acknowledged grant preceded the seal
 			if e := exported[name]; e == nil || e.Token != l.Token {
 				t.Errorf("%s was granted, and exported as %+v", name, e)
 			}
 		}
 		again, err := SealAll(t.Context(), cfg, 3, 1, nil)
 		if err != nil || len(again) != len(found) {
-			t.Errorf("a repeat exports %d of %d, %v", len(again), len(found), err)
+			t.Errorf("second SealAll returned %d of %d leases, %v", len(again), len(found), err)
 		}
 		if _, err := SealAll(t.Context(), cfg, 2, 1, nil); !errors.As(err, new(*SupersededError)) {
-			t.Errorf("an older one: got %v", err)
+			t.Errorf("earlier epoch: got %v, want SupersededError", err)
 		}
 	})
 }
 
-func TestInstallAll(t *testing.T) {
+func TestInstallAllToleratesFaultsAndReclaims(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(10 * time.Millisecond)
-		store.lose = 0.1
+		store.lossRate = 0.1
 		cfg := config(store, 64)
 		var held []*leases.Lease
 		for i := range 1000 {
@@ -562,7 +560,7 @@ func TestInstallAll(t *testing.T) {
 		defer r.Close()
 		r.Serve(EpochConfig{Epoch: 2, RaftEpoch: 1, Ceiling: ttl})
 		var reclaiming sync.WaitGroup
-		for i := range 100 { // holders that are faster
+		for i := range 100 { // these holders race with InstallAll
 			reclaiming.Go(func() {
 				op := reclaim(2, alice, held[10*i].Token)
 				op.Name = held[10*i].Name
@@ -573,11 +571,11 @@ func TestInstallAll(t *testing.T) {
 			t.Fatal(err)
 		}
 		reclaiming.Wait()
-		if store.atOnce > 64+maxConcurrentShards {
-			t.Errorf("%d requests at once", store.atOnce)
+		if store.maxInflight > 64+maxConcurrentShards {
+			t.Errorf("%d concurrent requests", store.maxInflight)
 		}
-		store.set(func() { store.lose = 0 })
-		r.Serve(fresh(2, 1))
+		store.set(func() { store.lossRate = 0 })
+		r.Serve(afterGrace(2, 1))
 		all, err := r.ConfirmAll(t.Context())
 		if err != nil || len(all) != len(held) {
 			t.Fatalf("got %d leases, %v", len(all), err)
@@ -590,12 +588,12 @@ func TestInstallAll(t *testing.T) {
 	})
 }
 
-func TestAllShardsEndWithTheirContext(t *testing.T) {
+func TestSealAllAndInstallAllHonorContext(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(time.Millisecond)
 		store.down = true
 		cfg := config(store, 64)
-		gone := errors.New("the term is over")
+		gone := errors.New("term ended")
 		ctx, cancel := context.WithTimeoutCause(t.Context(), 5*time.Second, gone)
 		defer cancel()
 		if _, err := SealAll(ctx, cfg, 3, 1, nil); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, gone) || !errors.Is(err, errLost) {
@@ -611,7 +609,7 @@ func TestAllShardsEndWithTheirContext(t *testing.T) {
 		defer cancel()
 		err := InstallAll(bare, cfg, 2, 1, []*leases.Lease{raftLease(alice, try1, 1)})
 		if !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) || strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
-			t.Errorf("got %v, want ErrUnavailable, and not Go's words", err)
+			t.Errorf("got %v, want ErrUnavailable wrapping DeadlineExceeded without its text", err)
 		}
 	})
 }
@@ -623,8 +621,8 @@ func TestUnreadableIsLogged(t *testing.T) {
 		var log bytes.Buffer
 		cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 		r := New(cfg)
-		r.Serve(fresh(2, 1))
-		if err := store.Memory.CompareAndSwap(t.Context(), "shard/0", 0, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("rubbish")}); err != nil {
+		r.Serve(afterGrace(2, 1))
+		if err := store.Memory.CompareAndSwap(t.Context(), "shard/0", 0, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("garbage")}); err != nil {
 			t.Fatal(err)
 		}
 		for range 3 {
@@ -634,7 +632,7 @@ func TestUnreadableIsLogged(t *testing.T) {
 		}
 		r.Close()
 		if strings.Count(log.String(), "level=ERROR") != 1 || !strings.Contains(log.String(), "shard/0") {
-			t.Errorf("it logged %s", &log)
+			t.Errorf("want one error for shard/0 in the log:\n%s", &log)
 		}
 	})
 }

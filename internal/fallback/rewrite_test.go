@@ -13,13 +13,13 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func (w *world) installs(epoch uint32, held ...*leases.Lease) *Rewrite {
+func (w *harness) newInstall(epoch uint32, held ...*leases.Lease) *Rewrite {
 	return NewInstall(w.index, w.shards, w.set, w.nonce, epoch, epoch-1, held)
 }
 
-func (w *world) install(epoch uint32, held ...*leases.Lease) {
+func (w *harness) install(epoch uint32, held ...*leases.Lease) {
 	w.t.Helper()
-	if _, err := w.rewrite(w.installs(epoch, held...)); err != nil {
+	if _, err := w.rewrite(w.newInstall(epoch, held...)); err != nil {
 		w.t.Fatal(err)
 	}
 }
@@ -30,8 +30,8 @@ func named(name string, l *leases.Lease) *leases.Lease {
 	return &copied
 }
 
-func TestInstall(t *testing.T) {
-	w := newWorld(t, rules.Set{})
+func TestInstallPreservesLeaseFields(t *testing.T) {
+	w := newHarness(t, rules.Set{})
 	w.put(table.Shard{Epoch: 1, Leases: []*leases.Lease{named("stale", raftLease(carol, try3, 1))}})
 	broken := named("broken", raftLease(bob, try2, 6))
 	broken.Broken = true
@@ -52,15 +52,15 @@ func TestInstall(t *testing.T) {
 		t.Errorf("got %+v", l)
 	}
 
-	w.install(2, broken, full) // again: nothing is left to do
+	w.install(2, broken, full) // idempotent
 	if w.reg.Version != 2 {
-		t.Errorf("a repeat has written version %d", w.reg.Version)
+		t.Errorf("second install wrote version %d", w.reg.Version)
 	}
-	m := w.serve(w.graceful(2, 1))
+	m := w.serve(w.duringGrace(2, 1))
 	again := acquire(alice, try1)
 	again.Owner, again.Attributes = full.Owner, full.Attributes
 	if got := m.do(again).want(t, table.Repeated); got.Token != full.Token {
-		t.Errorf("a repeat of the attempt got %v", got.Token)
+		t.Errorf("retried attempt got token %v", got.Token)
 	}
 	m.do(renew(alice, full.Token)).want(t, table.Renewed)
 	gone := renew(bob, broken.Token)
@@ -70,10 +70,9 @@ func TestInstall(t *testing.T) {
 	}
 }
 
-// Holders reclaim before the leader that hands over gets to their shard.
-func TestInstallAfterReclaims(t *testing.T) {
-	w := newWorld(t, rules.Set{})
-	m := w.serve(w.graceful(2, 1))
+func TestInstallKeepsReclaimedLeases(t *testing.T) {
+	w := newHarness(t, rules.Set{})
+	m := w.serve(w.duringGrace(2, 1))
 	m.do(reclaim(2, alice, raftToken(5))).want(t, table.Reclaimed)
 	higher := reclaim(2, bob, raftToken(9))
 	higher.Name = "other"
@@ -81,7 +80,7 @@ func TestInstallAfterReclaims(t *testing.T) {
 	before := w.reg.Version
 	w.install(2, raftLease(alice, try1, 5), named("other", raftLease(carol, try2, 8)))
 	if w.reg.Version != before {
-		t.Errorf("it has written over what is there: %+v", w.shard())
+		t.Errorf("install overwrote reclaimed leases: %+v", w.shard())
 	}
 	marked := raftLease(alice, try1, 5)
 	marked.Broken = true
@@ -91,28 +90,28 @@ func TestInstallAfterReclaims(t *testing.T) {
 			t.Errorf("got %+v", l)
 		}
 	}
-	w.install(2, named("other", raftLease(alice, try1, 10))) // the greater token has the name
+	w.install(2, named("other", raftLease(alice, try1, 10))) // the higher token wins
 	if l := w.shard().Leases[1]; l.Session != alice || l.Token != raftToken(10) {
 		t.Errorf("got %+v", l)
 	}
 }
 
-func TestInstallIntoAClosedShard(t *testing.T) {
-	w := newWorld(t, rules.Set{})
+func TestInstallSkipsClosedShard(t *testing.T) {
+	w := newHarness(t, rules.Set{})
 	w.put(table.Shard{Epoch: 2, Closed: true, Counter: 1})
 	w.install(2, raftLease(alice, try1, 5))
 	if w.reg.Version != 1 {
-		t.Errorf("it has written %+v", w.shard())
+		t.Errorf("install wrote %+v", w.shard())
 	}
 }
 
-func TestSeal(t *testing.T) {
-	w := newWorld(t, rules.Set{})
+func TestSealReturnsOnlyCurrentLeases(t *testing.T) {
+	w := newHarness(t, rules.Set{})
 	if found := w.seal(3, 1); len(found) != 0 || w.shard().Epoch != 3 || w.reg.Version != 1 {
 		t.Fatalf("an absent shard: got %v, %+v", found, w.shard())
 	}
 	w.put(table.Shard{Epoch: 4, Leases: []*leases.Lease{{Name: job, Session: alice, Attempt: try1, Token: tokens.New(4, 1), TTL: ttl, Stamp: 2, Broken: true}}})
-	for range 3 { // the answer was lost
+	for range 3 { // retries after a lost response
 		found := w.seal(5, 1)
 		if len(found) != 1 || found[0].Attempt != try1 || !found[0].Broken || found[0].Stamp != 2 {
 			t.Fatalf("got %+v", found)
@@ -125,30 +124,29 @@ func TestSeal(t *testing.T) {
 		t.Errorf("served by Raft since: got %v, %+v", found, w.shard())
 	}
 	_, err := w.rewrite(NewSeal(0, w.shards, w.set, w.nonce, 6, 1))
-	var passed *SupersededError
-	if !errors.As(err, &passed) || passed.Found != 7 || passed.Epoch != 6 || !errors.Is(err, leases.ErrUnavailable) {
+	var superseded *SupersededError
+	if !errors.As(err, &superseded) || superseded.Found != 7 || superseded.Epoch != 6 || !errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("got %v", err)
 	}
 }
 
-// Whatever becomes of its requests, a rewrite comes to the same.
-func TestRewriteGoesOn(t *testing.T) {
+func TestRewriteRetriesTransientFailures(t *testing.T) {
 	unreachable := fmt.Errorf("%w", arbiter.ErrUnreachable)
 	for _, c := range []struct {
-		name    string
-		arrives bool
-		err     error
-		meddle  bool // somebody else writes in between
+		name      string
+		arrives   bool
+		err       error
+		interfere bool // another node writes concurrently
 	}{
-		{"the answer is lost", true, lost(), false},
-		{"the request is lost", false, lost(), false},
+		{"response lost", true, unknownOutcome(), false},
+		{"request lost", false, unknownOutcome(), false},
 		{"unreachable", false, unreachable, false},
 		{"conflict", false, nil, true},
-		{"lost, and a conflict", false, lost(), true},
+		{"request lost and conflict", false, unknownOutcome(), true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			w := newWorld(t, rules.Set{})
-			r, faults := w.installs(2, raftLease(alice, try1, 5)), 0
+			w := newHarness(t, rules.Set{})
+			r, faults := w.newInstall(2, raftLease(alice, try1, 5)), 0
 			var late []Swap
 			for !r.Done() {
 				act, at := r.Next(w.now)
@@ -158,7 +156,7 @@ func TestRewriteGoesOn(t *testing.T) {
 						break
 					}
 					if d := at.Sub(w.now); d <= 0 || d > 2*time.Second {
-						t.Fatalf("it waits %v", d)
+						t.Fatalf("backoff is %v, want up to 2s", d)
 					}
 					w.now = at
 				case Load:
@@ -174,7 +172,7 @@ func TestRewriteGoesOn(t *testing.T) {
 						continue
 					}
 					faults++
-					if c.meddle {
+					if c.interfere {
 						w.put(table.Shard{Epoch: 2, Counter: uint32(faults)})
 					}
 					err := c.err
@@ -188,7 +186,7 @@ func TestRewriteGoesOn(t *testing.T) {
 					r.Swapped(w.now, err)
 				}
 				if w.now.Sub(0) > 2*time.Hour {
-					t.Fatal("it does not come to an end")
+					t.Fatal("rewrite did not finish")
 				}
 			}
 			if _, err := r.Result(); err != nil {
@@ -196,7 +194,7 @@ func TestRewriteGoesOn(t *testing.T) {
 			}
 			for _, s := range late {
 				if err := w.swap(s); !errors.Is(err, arbiter.ErrConflict) {
-					t.Errorf("a late copy: got %v, want a conflict", err)
+					t.Errorf("delayed write: got %v, want a conflict", err)
 				}
 			}
 			if l := w.lease(); l == nil || l.Session != alice || l.Attempt != try1 {
@@ -206,35 +204,35 @@ func TestRewriteGoesOn(t *testing.T) {
 	}
 }
 
-func TestRewriteGivesUp(t *testing.T) {
-	for name, end := range map[string]func(*world){
-		"rubbish":  func(w *world) { w.reg = arbiter.Register{Version: 1, Data: []byte("rubbish")} },
-		"set back": func(w *world) { w.reg = arbiter.Register{} },
+func TestRewriteStopsOnPermanentFailures(t *testing.T) {
+	for name, end := range map[string]func(*harness){
+		"garbage":     func(w *harness) { w.reg = arbiter.Register{Version: 1, Data: []byte("garbage")} },
+		"rolled back": func(w *harness) { w.reg = arbiter.Register{} },
 	} {
-		w := newWorld(t, rules.Set{})
+		w := newHarness(t, rules.Set{})
 		w.put(table.Shard{Epoch: 1})
-		r := w.installs(2, raftLease(alice, try1, 5))
+		r := w.newInstall(2, raftLease(alice, try1, 5))
 		r.Next(w.now)
 		r.Loaded(w.now, w.load(), nil)
 		r.Next(w.now)
-		r.Swapped(w.now, lost())
+		r.Swapped(w.now, unknownOutcome())
 		end(w)
 		version := w.reg.Version
 		if _, err := w.rewrite(r); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, leases.ErrCorrupt) && !errors.Is(err, arbiter.ErrRolledBack) {
 			t.Errorf("%s: got %v", name, err)
 		}
 		if w.reg.Version != version {
-			t.Errorf("%s: it was overwritten", name)
+			t.Errorf("%s: register was overwritten", name)
 		}
 	}
-	w := newWorld(t, rules.Set{})
+	w := newHarness(t, rules.Set{})
 	var held []*leases.Lease
 	for i := range 600 {
 		l := named(fmt.Sprintf("job%03d", i), raftLease(alice, try1, uint32(i+1)))
 		l.Attributes = make([]byte, leases.MaxAttributes)
 		held = append(held, l)
 	}
-	if _, err := w.rewrite(w.installs(2, held...)); !errors.Is(err, leases.ErrExhausted) {
-		t.Errorf("too many: got %v", err)
+	if _, err := w.rewrite(w.newInstall(2, held...)); !errors.Is(err, leases.ErrExhausted) {
+		t.Errorf("oversized shard: got %v, want ErrExhausted", err)
 	}
 }

@@ -14,73 +14,73 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// ledger is what clients believe of the name, and what contradicts the promises.
-type ledger struct {
-	w       *world
-	until   map[leases.ID]clock.Instant
-	tokens  map[leases.ID]tokens.Token
-	newest  tokens.Token // that anybody has believed in
-	holder  leases.ID    // of newest
-	against []string
+// checker tracks which clients consider their lease valid and records invariant violations.
+type checker struct {
+	w          *harness
+	until      map[leases.ID]clock.Instant
+	tokens     map[leases.ID]tokens.Token
+	newest     tokens.Token // highest token that any client has held
+	holder     leases.ID    // holder of newest
+	violations []string
 }
 
-func (w *world) ledger() *ledger {
-	return &ledger{w: w, until: map[leases.ID]clock.Instant{}, tokens: map[leases.ID]tokens.Token{}}
+func (w *harness) newChecker() *checker {
+	return &checker{w: w, until: map[leases.ID]clock.Instant{}, tokens: map[leases.ID]tokens.Token{}}
 }
 
-func (l *ledger) note(format string, args ...any) {
-	l.against = append(l.against, fmt.Sprintf(format, args...))
+func (l *checker) violate(format string, args ...any) {
+	l.violations = append(l.violations, fmt.Sprintf(format, args...))
 }
 
-// believe has a client count a lease from the sending of its request.
-func (l *ledger) believe(by leases.ID, token tokens.Token, sent clock.Instant) {
+// hold records that a client holds token for a TTL from sent.
+func (l *checker) hold(by leases.ID, token tokens.Token, sent clock.Instant) {
 	l.until[by], l.tokens[by] = sent.Add(leases.SubDrift(ttl)), token
 	for _, other := range []leases.ID{alice, bob, carol} {
 		if other != by && l.alive(other) && l.alive(by) {
-			l.note("I2: %v and %v believe at once", other[0], by[0])
+			l.violate("I2: %v and %v hold the lease at the same time", other[0], by[0])
 		}
 	}
 	if token < l.newest || token == l.newest && by != l.holder {
-		l.note("I3: token %v after %v", token, l.newest)
+		l.violate("I3: token %v after %v", token, l.newest)
 	}
 	l.newest, l.holder = max(l.newest, token), by
 }
 
-func (l *ledger) alive(by leases.ID) bool { return l.w.now < l.until[by] }
+func (l *checker) alive(by leases.ID) bool { return l.w.now < l.until[by] }
 
-func (l *ledger) end(by leases.ID) { delete(l.until, by) }
+func (l *checker) end(by leases.ID) { delete(l.until, by) }
 
-// take has a client hear the answer to what it sent.
-func (l *ledger) take(by leases.ID, sent clock.Instant, r *reply) {
+// receive delivers a response to a client.
+func (l *checker) receive(by leases.ID, sent clock.Instant, r *reply) {
 	switch {
 	case r.times != 1:
-		l.w.t.Fatalf("answered %d times", r.times)
+		l.w.t.Fatalf("got %d responses, want 1", r.times)
 	case r.err != nil:
 	case r.result.Outcome == table.Granted, r.result.Outcome == table.Renewed, r.result.Outcome == table.Reclaimed:
-		l.believe(by, r.result.Lease.Token, sent)
+		l.hold(by, r.result.Lease.Token, sent)
 	case l.alive(by) && l.tokens[by] != 0:
-		l.note("I4: %v was refused while it held the lease: %v", by[0], r.result.Outcome)
+		l.violate("I4: %v was rejected while it held the lease: %v", by[0], r.result.Outcome)
 	}
 }
 
-// ask has a client send an op through a node and hear the answer.
-func (l *ledger) ask(by leases.ID, m *serving, op table.Op) *reply {
+// call sends a client's op through m and delivers the response.
+func (l *checker) call(by leases.ID, m *testNode, op table.Op) *reply {
 	l.w.t.Helper()
 	sent := l.w.now
 	r := m.do(op)
-	l.take(by, sent, r)
+	l.receive(by, sent, r)
 	return r
 }
 
-// back looks for a lease that was granted anew since.
-func (l *ledger) back(found *leases.Lease) {
+// checkNotStale records a violation if found has been superseded by a later grant.
+func (l *checker) checkNotStale(found *leases.Lease) {
 	if found != nil && found.Token < l.newest {
-		l.note("I5: token %v is back after %v", found.Token, l.newest)
+		l.violate("I5: token %v reappeared after %v", found.Token, l.newest)
 	}
 }
 
-// seal brings the register to an importing epoch and returns what the group takes over.
-func (w *world) seal(epoch, raftEpoch uint32) []*leases.Lease {
+// seal seals the shard and returns the leases to import.
+func (w *harness) seal(epoch, raftEpoch uint32) []*leases.Lease {
 	w.t.Helper()
 	found, err := w.rewrite(NewSeal(w.index, w.shards, w.set, w.nonce, epoch, raftEpoch))
 	if err != nil {
@@ -89,8 +89,8 @@ func (w *world) seal(epoch, raftEpoch uint32) []*leases.Lease {
 	return found
 }
 
-// rewrite drives r to its end.
-func (w *world) rewrite(r *Rewrite) ([]*leases.Lease, error) {
+// rewrite runs r to completion.
+func (w *harness) rewrite(r *Rewrite) ([]*leases.Lease, error) {
 	w.t.Helper()
 	for range 100 {
 		act, at := r.Next(w.now)
@@ -106,170 +106,170 @@ func (w *world) rewrite(r *Rewrite) ([]*leases.Lease, error) {
 			w.now = at
 		}
 	}
-	w.t.Fatal("it does not come to an end")
+	w.t.Fatal("rewrite did not finish")
 	return nil, nil
 }
 
-// schedules are those of the protocol's rationale that concern the registers, and what
-// each breaks without its rule.
+// schedules lists the rationale's counterexamples for shards, each with the rule that prevents it
+// and the invariant that fails without the rule.
 var schedules = []struct {
 	name  string
-	run   func(*world, *ledger)
+	run   func(*harness, *checker)
 	off   rules.Rule
 	wants string
 }{
-	{"S10: a hand-over writes over what the fallback has done meanwhile", s10, rules.HandoverReclaims, "I5"},
-	{"S12: what Raft has served since comes back in a shard", s12Move, rules.MoveByRaftEpoch, "I5"},
-	{"S12: what Raft has served since is exported", s12Export, rules.ExportCurrent, "I5"},
-	{"S13: a reclaim from before the takeover", s13, rules.ReclaimEpoch, "I2"},
-	{"S14: a reclaim after a fresh grant", s14, rules.ShardCloses, "I3"},
-	{"S14: a reclaim into a shard that was moved", s14Kept, rules.KeptShardCloses, "I3"},
-	{"S15: renewed through another node", s15, rules.Observation, "I2"},
-	{"S16: an import is applied twice", s16, rules.ImportGreater, "I3"},
-	{"a fresh grant in a grace", inGrace, rules.Grace, "I2"},
-	{"a node that missed the failback, the shard is sealed", staleNode, rules.OpEpoch, "I2"},
-	{"a node that missed the failback, the shard is not sealed", staleNode, rules.Sealing, "I2"},
+	{"delayed handover overwrites a grant (S10)", delayedHandover, rules.HandoverReclaims, "I5"},
+	{"stale lease reappears in a shard (S12)", staleLeaseMoved, rules.MoveByRaftEpoch, "I5"},
+	{"stale lease is imported (S12)", staleLeaseImported, rules.ExportCurrent, "I5"},
+	{"reclaim sent before the takeover (S13)", reclaimBeforeTakeover, rules.ReclaimEpoch, "I2"},
+	{"reclaim after a new grant (S14)", reclaimAfterGrant, rules.ShardCloses, "I3"},
+	{"reclaim into a moved shard (S14)", reclaimIntoMovedShard, rules.KeptShardCloses, "I3"},
+	{"renewal through another node (S15)", renewalElsewhere, rules.Observation, "I2"},
+	{"import applied twice (S16)", duplicateImport, rules.ImportGreater, "I3"},
+	{"grant during the grace period", grantDuringGrace, rules.Grace, "I2"},
+	{"stale node writes a sealed shard", staleNode, rules.OpEpoch, "I2"},
+	{"stale node writes an unsealed shard", staleNode, rules.Sealing, "I2"},
 }
 
-func TestSchedules(t *testing.T) {
-	run := func(t *testing.T, do func(*world, *ledger), set rules.Set) []string {
-		w := newWorld(t, set)
-		l := w.ledger()
+func TestSchedulesDetectDisabledRules(t *testing.T) {
+	run := func(t *testing.T, do func(*harness, *checker), set rules.Set) []string {
+		w := newHarness(t, set)
+		l := w.newChecker()
 		do(w, l)
-		return l.against
+		return l.violations
 	}
 	for _, s := range schedules {
 		t.Run(s.name, func(t *testing.T) {
-			if against := run(t, s.run, rules.Set{}); len(against) > 0 {
-				t.Errorf("under all rules: %q", against)
+			if violations := run(t, s.run, rules.Set{}); len(violations) > 0 {
+				t.Errorf("violations with all rules enabled: %q", violations)
 			}
-			against := strings.Join(run(t, s.run, rules.Without(s.off)), "; ")
-			if !strings.Contains(against, s.wants) {
-				t.Errorf("without the rule: got %q, want %s broken", against, s.wants)
+			violations := strings.Join(run(t, s.run, rules.Without(s.off)), "; ")
+			if !strings.Contains(violations, s.wants) {
+				t.Errorf("rule disabled: got %q, want a violation of %s", violations, s.wants)
 			}
 		})
 	}
 }
 
-// N1 begins a hand-over of X(A) and sleeps. The grace ends, B is granted X, N1 wakes.
-func s10(w *world, l *ledger) {
+// n1 starts to hand over Alice's lease and pauses. It resumes after Bob was granted the name.
+func delayedHandover(w *harness, l *checker) {
 	n1 := NewInstall(0, w.shards, w.set, w.nonce, 2, 1, []*leases.Lease{raftLease(alice, try1, 5)})
-	n2 := w.serve(w.graceful(2, 1))
-	w.pass(leases.AddDrift(ttl), n2)
-	n2.Serve(fresh(2, 1))
-	granted := l.ask(bob, n2, acquire(bob, try2)).result.Lease
+	n2 := w.serve(w.duringGrace(2, 1))
+	w.advance(leases.AddDrift(ttl), n2)
+	n2.Serve(afterGrace(2, 1))
+	granted := l.call(bob, n2, acquire(bob, try2)).result.Lease
 	if _, err := w.rewrite(n1); err != nil {
 		w.t.Fatal(err)
 	}
-	l.back(w.lease())
-	l.ask(bob, n2, renew(bob, granted.Token))
+	l.checkNotStale(w.lease())
+	l.call(bob, n2, renew(bob, granted.Token))
 }
 
-// X(A) is sealed in a failback; in raft A releases it and B is granted it. Takeover.
-func s12Move(w *world, l *ledger) {
-	n2 := w.serve(fresh(2, 1))
-	l.ask(alice, n2, acquire(alice, try1))
+// Failback seals Alice's lease. Raft then grants the name to Bob, and another takeover follows.
+func staleLeaseMoved(w *harness, l *checker) {
+	n2 := w.serve(afterGrace(2, 1))
+	l.call(alice, n2, acquire(alice, try1))
 	w.seal(3, 1)
 	l.end(alice)
 	byRaft := tokens.New(3, 1)
-	l.believe(bob, byRaft, w.now)
-	n3 := w.serve(w.graceful(4, 3))
+	l.hold(bob, byRaft, w.now)
+	n3 := w.serve(w.duringGrace(4, 3))
 	other := reclaim(4, carol, tokens.New(3, 2))
 	other.Name = "another"
 	n3.do(other).want(w.t, table.Reclaimed)
-	l.back(n3.Find(job))
-	if r := l.ask(bob, n3, renew(bob, byRaft)); !errors.Is(r.err, leases.ErrGrace) {
-		l.note("I4: a renewal got %v, %v", r.result.Outcome, r.err)
+	l.checkNotStale(n3.Find(job))
+	if r := l.call(bob, n3, renew(bob, byRaft)); !errors.Is(r.err, leases.ErrGrace) {
+		l.violate("I4: a renewal got %v, %v", r.result.Outcome, r.err)
 	}
-	l.ask(bob, n3, reclaim(4, bob, byRaft)).want(w.t, table.Reclaimed)
+	l.call(bob, n3, reclaim(4, bob, byRaft)).want(w.t, table.Reclaimed)
 }
 
-// As before, but nobody touches the shard until the next failback.
-func s12Export(w *world, l *ledger) {
-	n2 := w.serve(fresh(2, 1))
-	l.ask(alice, n2, acquire(alice, try1))
+// Like staleLeaseMoved, but the shard is not written again until the next failback.
+func staleLeaseImported(w *harness, l *checker) {
+	n2 := w.serve(afterGrace(2, 1))
+	l.call(alice, n2, acquire(alice, try1))
 	w.seal(3, 1)
 	l.end(alice)
-	l.believe(bob, tokens.New(3, 1), w.now)
+	l.hold(bob, tokens.New(3, 1), w.now)
 	for _, found := range w.seal(5, 3) {
-		l.back(found)
+		l.checkNotStale(found)
 	}
 }
 
-// A's reclaim from before the takeover arrives after B was granted X by Raft.
-func s13(w *world, l *ledger) {
+// Alice's reclaim from before the takeover arrives after Raft has granted the name to Bob.
+func reclaimBeforeTakeover(w *harness, l *checker) {
 	start := w.now
-	l.believe(alice, raftToken(5), start)
+	l.hold(alice, raftToken(5), start)
 	w.now = start.Add(9800 * time.Millisecond)
-	sent := w.now // to a leader that is gone
+	sent := w.now // to a dead leader
 	w.now = start.Add(10200 * time.Millisecond)
-	l.believe(bob, raftToken(6), w.now)
-	n2 := w.serve(w.graceful(2, 1))
+	l.hold(bob, raftToken(6), w.now)
+	n2 := w.serve(w.duringGrace(2, 1))
 	r := n2.do(reclaim(1, alice, raftToken(5)))
 	if r.err == nil && r.result.Outcome == table.Reclaimed {
-		l.until[alice] = sent.Add(leases.SubDrift(ttl)) // careless: its lease had lapsed
+		l.until[alice] = sent.Add(leases.SubDrift(ttl)) // ignores that her lease had expired
 		if l.alive(bob) && l.alive(alice) {
-			l.note("I2: both believe")
+			l.violate("I2: both clients hold the lease")
 		}
 	}
 }
 
-// A reclaims X; a copy hangs. The grace ends, A has released, B is granted X and releases.
-func s14(w *world, l *ledger) {
-	n2 := w.serve(w.graceful(2, 1))
+// A duplicate of Alice's reclaim arrives after she and then Bob have released the name.
+func reclaimAfterGrant(w *harness, l *checker) {
+	n2 := w.serve(w.duringGrace(2, 1))
 	late := reclaim(2, alice, raftToken(5))
-	l.ask(alice, n2, late)
+	l.call(alice, n2, late)
 	sent := w.now
 	n2.do(release(alice, raftToken(5))).want(w.t, table.Freed)
 	l.end(alice)
-	n2.Serve(fresh(2, 1))
-	granted := l.ask(bob, n2, acquire(bob, try2)).result.Lease
+	n2.Serve(afterGrace(2, 1))
+	granted := l.call(bob, n2, acquire(bob, try2)).result.Lease
 	n2.do(release(bob, granted.Token))
 	l.end(bob)
 	r := n2.do(late)
 	if r.result.Outcome == table.Reclaimed {
-		l.believe(alice, r.result.Lease.Token, sent)
+		l.hold(alice, r.result.Lease.Token, sent)
 	}
-	l.back(w.lease())
+	l.checkNotStale(w.lease())
 }
 
-// A reclaims X for f@4; the request hangs. N4 has missed all since f@2: through it A
-// releases X, B is granted it and releases. Then the shard is moved.
-func s14Kept(w *world, l *ledger) {
-	n4 := w.serve(w.graceful(2, 1))
-	l.ask(alice, n4, reclaim(2, alice, raftToken(5)))
-	n4.Serve(fresh(2, 1))
+// Alice's reclaim for epoch 4 is delayed. Through n4, which is still in epoch 2, she releases the
+// name and Bob acquires and releases it. The reclaim then moves the shard to epoch 4.
+func reclaimIntoMovedShard(w *harness, l *checker) {
+	n4 := w.serve(w.duringGrace(2, 1))
+	l.call(alice, n4, reclaim(2, alice, raftToken(5)))
+	n4.Serve(afterGrace(2, 1))
 	late, sent := reclaim(4, alice, raftToken(5)), w.now
 	n4.do(release(alice, raftToken(5)))
 	l.end(alice)
-	granted := l.ask(bob, n4, acquire(bob, try2)).result.Lease
+	granted := l.call(bob, n4, acquire(bob, try2)).result.Lease
 	n4.do(release(bob, granted.Token))
 	l.end(bob)
-	n3 := w.serve(fresh(4, 1)) // taken over from importing, before the shard was sealed
+	n3 := w.serve(afterGrace(4, 1)) // took over from an import that had not sealed the shard
 	r := n3.do(late)
 	if r.result.Outcome == table.Reclaimed {
-		l.believe(alice, r.result.Lease.Token, sent)
+		l.hold(alice, r.result.Lease.Token, sent)
 	}
 }
 
-// A renews through N1, N2 watches.
-func s15(w *world, l *ledger) {
-	n1, n2 := w.serve(w.graceful(2, 1)), w.serve(w.graceful(2, 1))
+// Alice renews through n1 while n2 only polls.
+func renewalElsewhere(w *harness, l *checker) {
+	n1, n2 := w.serve(w.duringGrace(2, 1)), w.serve(w.duringGrace(2, 1))
 	n2.Interest(true)
-	l.ask(alice, n1, reclaim(2, alice, raftToken(5)))
+	l.call(alice, n1, reclaim(2, alice, raftToken(5)))
 	for range 4 {
-		w.pass(ttl/3, n2)
-		if r := l.ask(alice, n1, renew(alice, raftToken(5))); r.err == nil && r.result.Outcome == table.Renewed && !l.alive(alice) {
+		w.advance(ttl/3, n2)
+		if r := l.call(alice, n1, renew(alice, raftToken(5))); r.err == nil && r.result.Outcome == table.Renewed && !l.alive(alice) {
 			w.t.Fatal("the schedule is too slow")
 		}
 	}
-	n2.Serve(fresh(2, 1))
-	l.ask(bob, n2, acquire(bob, try2))
+	n2.Serve(afterGrace(2, 1))
+	l.call(bob, n2, acquire(bob, try2))
 }
 
-// The group's log has the import twice; the second comes after fresh grants.
-func s16(w *world, l *ledger) {
-	l.ask(alice, w.serve(fresh(2, 1)), acquire(alice, try1))
+// The log contains the same import twice, with a new grant in between.
+func duplicateImport(w *harness, l *checker) {
+	l.call(alice, w.serve(afterGrace(2, 1)), acquire(alice, try1))
 	tbl := table.New(w.set)
 	tbl.Apply(table.Op{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 1, Shards: w.shards})
 	found := w.seal(3, 1)
@@ -289,51 +289,52 @@ func s16(w *world, l *ledger) {
 		if r.Outcome != table.Granted {
 			w.t.Fatalf("got %v", r.Outcome)
 		}
-		l.end(alice) // another name
+		l.end(alice) // they hold different names
 		l.end(bob)
-		l.believe(by, r.Lease.Token, w.now)
+		l.hold(by, r.Lease.Token, w.now)
 	}
 }
 
-// A holds X, granted by Raft; B asks for it at once after the takeover.
-func inGrace(w *world, l *ledger) {
-	l.believe(alice, raftToken(5), w.now)
-	n2 := w.serve(w.graceful(2, 1))
-	l.ask(bob, n2, acquire(bob, try2))
+// Alice holds a lease from Raft. Bob requests it immediately after the takeover.
+func grantDuringGrace(w *harness, l *checker) {
+	l.hold(alice, raftToken(5), w.now)
+	n2 := w.serve(w.duringGrace(2, 1))
+	l.call(bob, n2, acquire(bob, try2))
 }
 
-// Failback, Raft grants X to B. N4 has missed it, and A asks N4 for X.
-func staleNode(w *world, l *ledger) {
-	n4 := w.serve(fresh(2, 1))
+// After failback, Raft grants the name to Bob. Alice requests it from n4, which missed the
+// failback.
+func staleNode(w *harness, l *checker) {
+	n4 := w.serve(afterGrace(2, 1))
 	op := acquire(carol, try3)
 	op.Name = "another"
-	if w.set.On(rules.Sealing) { // it knows the shard, or not
+	if w.set.On(rules.Sealing) { // n4 has a cached shard in only one of the two schedules
 		n4.do(op).want(w.t, table.Granted)
 	}
 	w.seal(3, 1)
-	l.believe(bob, tokens.New(3, 1), w.now)
-	l.ask(alice, n4, acquire(alice, try1))
+	l.hold(bob, tokens.New(3, 1), w.now)
+	l.call(alice, n4, acquire(alice, try1))
 }
 
-// S11: X(A) in f@2; N1 is to seal for i@3 and sleeps; N3 takes over, f@4; through N4,
-// which has missed it, A goes on. N1 wakes and seals. Then B asks N3 for X. What goes
-// wrong is that a sealed shard would be taken for stale: the root's raftEpoch tells.
-func TestS11(t *testing.T) {
+// Alice holds a lease in epoch 2. An import for epoch 3 stalls, n3 takes over in epoch 4, and then
+// the import seals the shard. n3 must keep the lease, because the root register's Raft epoch shows
+// that the import never finished (S11).
+func TestAbandonedImportKeepsSealedLeases(t *testing.T) {
 	for _, raftEpoch := range []uint32{1, 3} {
-		w := newWorld(t, rules.Set{})
-		l := w.ledger()
-		n4, n3 := w.serve(fresh(2, 1)), w.serve(fresh(4, raftEpoch))
-		token := l.ask(alice, n4, acquire(alice, try1)).result.Lease.Token
-		w.pass(ttl/2, n4)
-		l.ask(alice, n4, renew(alice, token))
+		w := newHarness(t, rules.Set{})
+		l := w.newChecker()
+		n4, n3 := w.serve(afterGrace(2, 1)), w.serve(afterGrace(4, raftEpoch))
+		token := l.call(alice, n4, acquire(alice, try1)).result.Lease.Token
+		w.advance(ttl/2, n4)
+		l.call(alice, n4, renew(alice, token))
 		if found := w.seal(3, 1); len(found) != 1 {
 			t.Fatalf("exported %v", found)
 		}
-		r := l.ask(bob, n3, acquire(bob, try2))
-		l.ask(alice, n3, renew(alice, token))
-		switch safe := len(l.against) == 0; {
+		r := l.call(bob, n3, acquire(bob, try2))
+		l.call(alice, n3, renew(alice, token))
+		switch safe := len(l.violations) == 0; {
 		case safe != (raftEpoch == 1):
-			t.Errorf("with raftEpoch %d: %q", raftEpoch, l.against)
+			t.Errorf("with raftEpoch %d: %q", raftEpoch, l.violations)
 		case safe:
 			r.want(t, table.Rejected)
 		}

@@ -11,10 +11,10 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// clientStep has a client send something, by the rules of section 3.
+// clientStep makes a random client send a request that the protocol allows (section 3).
 func (s *simulation) clientStep() {
 	c, name := pick(s, s.clients), pick(s, s.names)
-	if n := pick(s, s.names); c.holds[name] == nil || c.holds[name].token == 0 { // holders more often
+	if n := pick(s, s.names); c.holds[name] == nil || c.holds[name].token == 0 { // prefer names that the client holds
 		name = n
 	}
 	h := c.holds[name]
@@ -28,19 +28,19 @@ func (s *simulation) clientStep() {
 		h = &simHold{attempt: s.id(), first: s.now}
 		c.holds[name] = h
 		s.send(c, h, history.Acquire, table.Op{Kind: table.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
-	case h.token == 0 && s.now < h.first.Add(simTTL) && !s.chance(6): // once more
+	case h.token == 0 && s.now < h.first.Add(simTTL) && !s.chance(6): // retry
 		s.send(c, h, history.Acquire, table.Op{Kind: table.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
 	case h.token == 0:
 		delete(c.holds, name)
-		s.gone[h.attempt] = true
+		s.withdrawn[h.attempt] = true
 		s.send(c, h, history.Withdraw, table.Op{Kind: table.KindWithdraw, Name: name, Session: c.session, Attempt: h.attempt})
 	case s.chance(20):
-		s.end(c, name)
-		if heir, hh := s.heir(c, name); heir != nil && s.chance(2) {
-			// It may have given the attempt up when it is granted it.
-			s.rec.Begin(history.Event{Kind: history.Acquire, Client: heir.name, Session: heir.session, Name: name, Attempt: hh.attempt, TTL: simTTL})
+		s.stopHolding(c, name)
+		if successor, hh := s.successor(c, name); successor != nil && s.chance(2) {
+			// The successor may have abandoned its attempt by the time of the grant.
+			s.rec.Begin(history.Event{Kind: history.Acquire, Client: successor.name, Session: successor.session, Name: name, Attempt: hh.attempt, TTL: simTTL})
 			s.send(c, h, history.Transfer, table.Op{
-				Kind: table.KindTransfer, Name: name, Session: c.session, Token: h.token, Successor: heir.session, Attempt: hh.attempt, TTL: simTTL,
+				Kind: table.KindTransfer, Name: name, Session: c.session, Token: h.token, Successor: successor.session, Attempt: hh.attempt, TTL: simTTL,
 			})
 			return
 		}
@@ -52,18 +52,18 @@ func (s *simulation) clientStep() {
 	}
 }
 
-// end is what comes before a client sends a lease's end.
-func (s *simulation) end(c *simClient, name string) {
+// stopHolding ends a client's use of a lease before it releases or transfers it.
+func (s *simulation) stopHolding(c *simClient, name string) {
 	h := c.holds[name]
 	h.holding.End()
-	s.over[h.token] = true
+	s.released[h.token] = true
 	delete(c.holds, name)
 }
 
-// heir finds another client that asks for the name.
-func (s *simulation) heir(giver *simClient, name string) (*simClient, *simHold) {
+// successor returns another client that is acquiring the name.
+func (s *simulation) successor(holder *simClient, name string) (*simClient, *simHold) {
 	for _, c := range s.clients {
-		if h := c.holds[name]; c != giver && h != nil && h.token == 0 {
+		if h := c.holds[name]; c != holder && h != nil && h.token == 0 {
 			return c, h
 		}
 	}
@@ -71,22 +71,22 @@ func (s *simulation) heir(giver *simClient, name string) (*simClient, *simHold) 
 }
 
 func (s *simulation) send(c *simClient, h *simHold, kind history.Kind, op table.Op) {
-	r := &simRequest{c: c, op: op, hold: h, sent: s.now, heard: new(bool)}
+	r := &simRequest{c: c, op: op, hold: h, sent: s.now, received: new(bool)}
 	r.end = s.rec.Begin(history.Event{
 		Kind: kind, Client: c.name, Session: c.session, Name: op.Name, Attempt: op.Attempt, Token: op.Token, TTL: op.TTL,
 	})
-	s.address(r)
+	s.route(r)
 	s.requests = append(s.requests, r)
 	if op.Kind != table.KindAcquire && s.chance(6) {
 		r.copied = true
 		copied := *r
-		s.address(&copied)
+		s.route(&copied)
 		s.requests = append(s.requests, &copied)
 	}
 }
 
-// address chooses who is asked: mostly somebody who serves.
-func (s *simulation) address(r *simRequest) {
+// route picks the request's destination, usually a serving node.
+func (s *simulation) route(r *simRequest) {
 	r.node = pick(s, s.nodes)
 	if n := pick(s, s.nodes); !r.node.serves {
 		r.node = n
@@ -96,30 +96,30 @@ func (s *simulation) address(r *simRequest) {
 	}
 }
 
-// requestStep has a request or an answer arrive, or get lost.
+// requestStep delivers or drops one request or response.
 func (s *simulation) requestStep() {
-	waiting := slices.DeleteFunc(slices.Clone(s.requests), func(r *simRequest) bool { return r.asked && !r.answered })
+	waiting := slices.DeleteFunc(slices.Clone(s.requests), func(r *simRequest) bool { return r.delivered && !r.completed })
 	if len(waiting) == 0 {
 		return
 	}
-	r := waiting[s.draw(min(len(waiting), 1+s.draw(len(waiting))))] // the older ones more often
+	r := waiting[s.draw(min(len(waiting), 1+s.draw(len(waiting))))] // prefer older requests
 	switch {
 	case s.chance(25):
 		s.drop(r)
-	case r.answered:
+	case r.completed:
 		s.drop(r)
-		s.hear(r)
+		s.receive(r)
 	case r.node == nil:
-		r.asked = true
-		s.askRaft(r)
+		r.delivered = true
+		s.callRaft(r)
 	default:
-		r.asked = true
+		r.delivered = true
 		k := s.shards.Of(r.op.Name)
 		r.node.shards[k].Propose(r.op, func(result table.Result, err error) {
-			if r.answered {
-				s.wrong("answered twice: %v", r.op.Kind)
+			if r.completed {
+				s.violate("two responses to %v", r.op.Kind)
 			}
-			r.answered, r.result, r.err = true, result, err
+			r.completed, r.result, r.err = true, result, err
 		})
 	}
 }
@@ -128,9 +128,9 @@ func (s *simulation) drop(r *simRequest) {
 	s.requests = slices.DeleteFunc(s.requests, func(o *simRequest) bool { return o == r })
 }
 
-// askRaft is the Raft group.
-func (s *simulation) askRaft(r *simRequest) {
-	r.answered = true
+// callRaft handles a request as the Raft group would.
+func (s *simulation) callRaft(r *simRequest) {
+	r.completed = true
 	if s.mode != "raft" {
 		r.err = leases.ErrUnavailable
 		return
@@ -155,17 +155,17 @@ func (s *simulation) askRaft(r *simRequest) {
 		r.result = s.raft.Apply(op)
 		if r.result.Outcome == table.Granted || r.result.Outcome == table.Transferred {
 			s.deadlines[op.Name] = s.now.Add(simTTL)
-			s.newer(r.result.Lease)
+			s.checkToken(r.result.Lease)
 		}
 	}
 }
 
-// hear has a client take an answer.
-func (s *simulation) hear(r *simRequest) {
-	if *r.heard {
+// receive delivers a response to its client.
+func (s *simulation) receive(r *simRequest) {
+	if *r.received {
 		return
 	}
-	*r.heard = true
+	*r.received = true
 	c, name := r.c, r.op.Name
 	mine := c.holds[name] == r.hold
 	alive := mine && r.hold.token != 0 && s.now < r.hold.deadline
@@ -173,7 +173,7 @@ func (s *simulation) hear(r *simRequest) {
 	var token tokens.Token
 	if r.op.Kind == table.KindAcquire && outcome == history.Done {
 		token = r.result.Lease.Token
-		s.grants(r.result.Lease)
+		s.recordGrant(r.result.Lease)
 	}
 	r.end(outcome, token, r.err)
 	s.counts[r.op.Kind.String()+" "+outcome.String()]++
@@ -196,7 +196,7 @@ func (s *simulation) hear(r *simRequest) {
 		switch {
 		case !alive:
 		case outcome == history.NotHeld:
-			s.wrong("%s lost %s (%v) before its deadline: %v %v", c.name, name, r.hold.token, r.op.Kind, r.result.Outcome)
+			s.violate("%s lost %s (%v) before its deadline: %v %v", c.name, name, r.hold.token, r.op.Kind, r.result.Outcome)
 		case outcome == history.Done:
 			r.hold.deadline = max(r.hold.deadline, r.sent.Add(simTTL))
 			if r.op.Kind == table.KindReclaim {
@@ -206,24 +206,24 @@ func (s *simulation) hear(r *simRequest) {
 	}
 }
 
-// grants notes that a client has heard of a grant.
-func (s *simulation) grants(l *leases.Lease) {
+// recordGrant checks that no token is granted for two names.
+func (s *simulation) recordGrant(l *leases.Lease) {
 	if name, ok := s.granted[l.Token]; ok && name != l.Name {
-		s.wrong("token %v was granted for %s and for %s", l.Token, name, l.Name)
+		s.violate("token %v was granted for %s and for %s", l.Token, name, l.Name)
 	}
 	s.granted[l.Token] = l.Name
 }
 
-// outcome says what an answer means, as a node tells it to a client.
+// outcome converts a response to the outcome that a client would see.
 func (s *simulation) outcome(r *simRequest) history.Outcome {
 	switch {
 	case errors.Is(r.err, leases.ErrGrace):
 		switch r.op.Kind {
 		case table.KindRelease, table.KindWithdraw, table.KindTransfer:
-			return history.Unknown // "done", but a reclaim that was sent before may bring it back
+			return history.Unknown // an earlier reclaim may still restore the lease
 		}
 		return history.NoEffect
-	case r.copied && r.op.Kind != table.KindRenew && r.op.Kind != table.KindReclaim: // what the other copy does is not known
+	case r.copied && r.op.Kind != table.KindRenew && r.op.Kind != table.KindReclaim: // the duplicate may take effect
 		return history.Unknown
 	case r.err != nil:
 		return history.OutcomeOf(r.err)
@@ -238,13 +238,13 @@ func (s *simulation) outcome(r *simRequest) history.Outcome {
 		return history.NotHeld
 	case table.Rejected:
 		if r.op.Kind == table.KindAcquire {
-			if s.over[r.result.Lease.Token] { // by a lease that a late reclaim has brought back (V10)
+			if s.released[r.result.Lease.Token] { // a delayed reclaim restored a released lease (V10)
 				return history.NoEffect
 			}
 			return history.Held
 		}
 		return history.NotHeld
 	}
-	s.wrong("%v came to %v", r.op.Kind, r.result.Outcome)
+	s.violate("%v had unexpected outcome %v", r.op.Kind, r.result.Outcome)
 	return history.Unknown
 }

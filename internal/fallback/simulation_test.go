@@ -15,43 +15,41 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// simulation runs several nodes' machines over the registers of two shards, with
-// clients, and authority that goes to and fro between the registers and a Raft group.
-// The group is one table whose ops take no time: what is simulated is what the registers
-// take over from it, and hand back. Requests, answers and writes are lost, copied and
-// late; nodes crash, and know of the authority what they were last told.
+// simulation runs three nodes and three clients on two shards while authority moves between the
+// arbiter and Raft. Raft is modeled as one table that applies ops instantly. Messages and writes
+// are dropped, duplicated and delayed. Nodes crash and act on stale copies of the root register.
 //
-// Clocks: the nodes' run as fast as can be and the clients' as slow, so that a node's
-// TTL(1+ρ) and a client's TTL(1−ρ) are both one TTL of true time.
+// Drift is at its worst case: node clocks are fast and client clocks slow, so both sides' deadlines
+// fall exactly one TTL after the start in true time.
 type simulation struct {
-	draw    func(n int) int // 0 to n-1
-	set     rules.Set
-	shards  leases.Shards
-	now     clock.Instant // true time
-	rec     *history.Recorder
-	nonces  uint64
-	against []string // what contradicts the promises, beside what rec shows
+	draw       func(n int) int // returns 0 to n-1
+	set        rules.Set
+	shards     leases.Shards
+	now        clock.Instant // true time
+	rec        *history.Recorder
+	nonces     uint64
+	violations []string // in addition to those found in rec
 
 	registers [2]simRegister
 	root      EpochConfig
-	mode      string // raft, fallback, importing or handing (over)
+	mode      string // raft, fallback, importing or handover
 	began     clock.Instant
 	nodes     []*simNode
 	raft      *table.Table
-	deadlines map[string]clock.Instant // of the group's leases
-	moving    []*simRewrite            // of the import or hand-over under way
-	sleeping  []*simRewrite            // of earlier ones, which go on some time
+	deadlines map[string]clock.Instant // of the leases in raft
+	rewrites  []*simRewrite            // of the current import or handover
+	paused    []*simRewrite            // of earlier imports and handovers; they may resume
 	exported  []*leases.Lease
-	landing   []simSwap // writes that are late
+	delayed   []simSwap // writes that may still take effect
 
-	names    []string
-	clients  []*simClient
-	requests []*simRequest
-	granted  map[tokens.Token]string
-	over     map[tokens.Token]bool   // their holders have sent their end
-	newest   map[string]tokens.Token // that was held, by name
-	gone     map[leases.ID]bool      // attempts that were withdrawn
-	counts   map[string]int
+	names     []string
+	clients   []*simClient
+	requests  []*simRequest
+	granted   map[tokens.Token]string
+	released  map[tokens.Token]bool   // released or transferred by their holders
+	newest    map[string]tokens.Token // highest token held, by name
+	withdrawn map[leases.ID]bool      // by attempt
+	counts    map[string]int
 }
 
 type simRegister struct {
@@ -65,8 +63,8 @@ type simSwap struct {
 	swap  Swap
 }
 
-// driven is a machine with at most one action under way.
-type driven interface {
+// machine is a Shard or a Rewrite.
+type machine interface {
 	next(now clock.Instant) Action
 	loaded(began, now clock.Instant, reg arbiter.Register, err error)
 	swapped(began, now clock.Instant, err error)
@@ -124,39 +122,39 @@ type simClient struct {
 	holds   map[string]*simHold // by lease name
 }
 
-// simHold is what a client knows of one name: an attempt, or a lease.
+// simHold is a client's attempt or lease for one name.
 type simHold struct {
 	attempt  leases.ID
-	first    clock.Instant // sending of the attempt
-	token    tokens.Token  // 0: not granted so far
+	first    clock.Instant // when the attempt was first sent
+	token    tokens.Token  // 0 until granted
 	deadline clock.Instant
 	holding  *history.ActiveHold
-	epoch    uint32 // to reclaim it in; 0: nobody has asked for that
+	epoch    uint32 // epoch to reclaim in; 0 if no reclaim is needed
 }
 
 // simRequest is one copy of a request.
 type simRequest struct {
-	c      *simClient
-	op     table.Op
-	hold   *simHold
-	sent   clock.Instant
-	node   *simNode // nil: the Raft group
-	end    func(history.Outcome, tokens.Token, error)
-	heard  *bool // one copy was answered
-	copied bool
+	c        *simClient
+	op       table.Op
+	hold     *simHold
+	sent     clock.Instant
+	node     *simNode // nil means the Raft group
+	end      func(history.Outcome, tokens.Token, error)
+	received *bool // the client has received a response to some copy
+	copied   bool
 
-	asked    bool
-	answered bool
-	result   table.Result
-	err      error
+	delivered bool
+	completed bool
+	result    table.Result
+	err       error
 }
 
 const simTTL = 10 * time.Second
 
 func (s *simulation) Now() clock.Instant { return s.now }
 
-// fast is what the nodes' clocks show.
-func (s *simulation) fast() clock.Instant {
+// nodeTime returns the time on the nodes' clocks.
+func (s *simulation) nodeTime() clock.Instant {
 	return clock.Instant(float64(s.now)*(1+leases.MaxClockDrift)) + clock.Instant(time.Microsecond)
 }
 
@@ -164,7 +162,7 @@ func newSimulation(draw func(int) int, set rules.Set) *simulation {
 	s := &simulation{
 		draw: draw, set: set, shards: leases.Shards{Count: 2, Bytes: leases.DefaultShardBytes}, now: clock.Instant(time.Hour),
 		mode: "raft", root: EpochConfig{Epoch: 1, RaftEpoch: 1}, deadlines: map[string]clock.Instant{},
-		granted: map[tokens.Token]string{}, over: map[tokens.Token]bool{}, gone: map[leases.ID]bool{}, newest: map[string]tokens.Token{}, counts: map[string]int{},
+		granted: map[tokens.Token]string{}, released: map[tokens.Token]bool{}, withdrawn: map[leases.ID]bool{}, newest: map[string]tokens.Token{}, counts: map[string]int{},
 	}
 	s.rec = history.NewRecorder(s)
 	for i := 0; len(s.names) < 3; i++ { // two names in shard 0, one in shard 1
@@ -204,19 +202,18 @@ func (s *simulation) nonce() (n arbiter.Nonce) {
 
 func (s *simulation) id() (id leases.ID) { return leases.ID(s.nonce()) }
 
-func (s *simulation) chance(of int) bool { return s.draw(of) == 0 }
+func (s *simulation) chance(n int) bool { return s.draw(n) == 0 }
 
 func pick[T any](s *simulation, from []T) T { return from[s.draw(len(from))] }
 
-func (s *simulation) wrong(format string, args ...any) {
-	s.against = append(s.against, fmt.Sprintf("%v: ", time.Duration(s.now)-time.Hour)+fmt.Sprintf(format, args...))
+func (s *simulation) violate(format string, args ...any) {
+	s.violations = append(s.violations, fmt.Sprintf("%v: ", time.Duration(s.now)-time.Hour)+fmt.Sprintf(format, args...))
 }
 
-// run takes so many steps.
 func (s *simulation) run(steps int) {
 	for range steps {
 		s.step()
-		if len(s.against) > 0 {
+		if len(s.violations) > 0 {
 			return
 		}
 	}
@@ -239,9 +236,9 @@ func (s *simulation) step() {
 			s.drive(k, node.shards[k], &node.shards[k].simAction)
 		}
 	case n < 89:
-		s.land()
+		s.deliverDelayed()
 	case n < 96:
-		s.learn(pick(s, s.nodes))
+		s.readRoot(pick(s, s.nodes))
 	case n < 97:
 		if s.chance(3) {
 			s.crash()
@@ -251,20 +248,20 @@ func (s *simulation) step() {
 	}
 }
 
-// crash has a node lose its memory; what it has sent may arrive yet.
+// crash resets a random node. Its in-flight writes may still take effect.
 func (s *simulation) crash() {
 	i := s.draw(len(s.nodes))
 	for k, sh := range s.nodes[i].shards {
 		if swap, ok := sh.act.(Swap); ok && !sh.arrived {
-			s.landing = append(s.landing, simSwap{k, swap})
+			s.delayed = append(s.delayed, simSwap{k, swap})
 		}
 	}
 	s.nodes[i] = s.newNode()
 }
 
-// drive begins an action of a machine, or has one arrive, or answered, or lost.
-func (s *simulation) drive(k int, m driven, a *simAction) {
-	now := s.fast()
+// drive advances m's action by one stage: start, reach the arbiter or fail, and respond.
+func (s *simulation) drive(k int, m machine, a *simAction) {
+	now := s.nodeTime()
 	switch {
 	case a.act == nil:
 		*a = simAction{act: m.next(now), began: now}
@@ -276,14 +273,14 @@ func (s *simulation) drive(k int, m driven, a *simAction) {
 		case n == 0:
 			a.err = arbiter.ErrUnreachable
 		case n == 1 && !load:
-			s.landing = append(s.landing, simSwap{k, a.act.(Swap)})
+			s.delayed = append(s.delayed, simSwap{k, a.act.(Swap)})
 			a.err = &arbiter.UnknownError{Key: "k", Err: errors.New("late")}
 		case load:
 			a.reg = s.registers[k].reg
 		default:
 			a.err = s.swap(k, a.act.(Swap))
 			if n == 2 && a.err == nil {
-				a.err = &arbiter.UnknownError{Key: "k", Err: errors.New("the answer was lost")}
+				a.err = &arbiter.UnknownError{Key: "k", Err: errors.New("response lost")}
 			}
 		}
 		return
@@ -297,20 +294,20 @@ func (s *simulation) drive(k int, m driven, a *simAction) {
 	}
 }
 
-// land has a late write take effect, or get lost for good.
-func (s *simulation) land() {
-	if len(s.landing) == 0 {
+// deliverDelayed attempts one delayed write.
+func (s *simulation) deliverDelayed() {
+	if len(s.delayed) == 0 {
 		return
 	}
-	i := s.draw(len(s.landing))
-	late := s.landing[i]
-	s.landing = slices.Delete(s.landing, i, i+1)
+	i := s.draw(len(s.delayed))
+	late := s.delayed[i]
+	s.delayed = slices.Delete(s.delayed, i, i+1)
 	if s.swap(late.shard, late.swap) == nil {
 		s.counts["late writes"]++
 	}
 }
 
-// swap is the arbiter's, and looks at each write.
+// swap performs a CAS and checks the written shard.
 func (s *simulation) swap(k int, w Swap) error {
 	r := &s.registers[k]
 	if r.reg.Version != w.From {
@@ -319,27 +316,27 @@ func (s *simulation) swap(k int, w Swap) error {
 	}
 	next, err := table.DecodeShard(w.Write.Data)
 	if err != nil {
-		s.wrong("a register that cannot be read: %v", err)
+		s.violate("cannot decode register: %v", err)
 		return nil
 	}
-	s.look(k, r.shard, next)
+	s.checkWrite(k, r.shard, next)
 	r.reg, r.shard = arbiter.Register{Version: w.From + 1, Nonce: w.Write.Nonce, Data: w.Write.Data}, next
 	return nil
 }
 
-// look finds leases that have ended too early, and tokens that go back.
-func (s *simulation) look(k int, was, now table.Shard) {
+// checkWrite detects leases that ended early and tokens that decreased.
+func (s *simulation) checkWrite(k int, was, now table.Shard) {
 	r := &s.registers[k]
 	held := map[string]*leases.Lease{}
 	for _, l := range now.Leases {
 		held[l.Name] = l
 	}
-	if was.Epoch == now.Epoch { // else what is stale goes
+	if was.Epoch == now.Epoch { // a change of epoch may drop stale leases
 		for _, l := range was.Leases {
 			h := held[l.Name]
 			ended := h == nil || h.Token != l.Token && h.Token.Epoch() == now.Epoch
-			if ended && !s.over[l.Token] && !s.gone[l.Attempt] && s.now < r.stamps[l.Name].Add(l.TTL) {
-				s.wrong("%s (%v) ended %v after it was renewed, TTL %v", l.Name, l.Token, s.now.Sub(r.stamps[l.Name]), l.TTL)
+			if ended && !s.released[l.Token] && !s.withdrawn[l.Attempt] && s.now < r.stamps[l.Name].Add(l.TTL) {
+				s.violate("%s (%v) ended %v after it was renewed, TTL %v", l.Name, l.Token, s.now.Sub(r.stamps[l.Name]), l.TTL)
 			}
 		}
 	}
@@ -347,24 +344,23 @@ func (s *simulation) look(k int, was, now table.Shard) {
 		if l.Stamp == uint64(r.reg.Version)+1 {
 			r.stamps[l.Name] = s.now
 		}
-		s.newer(l)
+		s.checkToken(l)
 	}
 }
 
-// newer notes that a lease is held somewhere; none comes back after a greater token (I5).
-func (s *simulation) newer(l *leases.Lease) {
+// checkToken checks that a lease does not reappear after one with a higher token (I5).
+func (s *simulation) checkToken(l *leases.Lease) {
 	if l.Token < s.newest[l.Name] {
-		s.wrong("%s: token %v is back after %v", l.Name, l.Token, s.newest[l.Name])
+		s.violate("%s: token %v reappeared after %v", l.Name, l.Token, s.newest[l.Name])
 	}
 	s.newest[l.Name] = max(s.newest[l.Name], l.Token)
 }
 
-// learn has a node read the root register.
-func (s *simulation) learn(n *simNode) {
+func (s *simulation) readRoot(n *simNode) {
 	r := EpochConfig{}
-	if s.mode == "fallback" || s.mode == "handing" {
+	if s.mode == "fallback" || s.mode == "handover" {
 		r = s.root
-		r.GraceEnd = s.fast().Add(simTTL)
+		r.GraceEnd = s.nodeTime().Add(simTTL)
 	}
 	n.serves = r.Epoch != 0
 	for _, sh := range n.shards {
@@ -374,8 +370,8 @@ func (s *simulation) learn(n *simNode) {
 
 // authority takes a step of the authority protocol.
 func (s *simulation) authority() {
-	if len(s.sleeping) > 0 && s.chance(3) {
-		if r := pick(s, s.sleeping); !r.Done() {
+	if len(s.paused) > 0 && s.chance(3) {
+		if r := pick(s, s.paused); !r.Done() {
 			s.drive(r.shard, r, &r.simAction)
 		}
 		return
@@ -384,40 +380,40 @@ func (s *simulation) authority() {
 	case "raft":
 		if s.chance(15) {
 			s.takeOver(false)
-			if s.chance(2) { // a planned one
-				s.mode = "handing"
+			if s.chance(2) { // a handover
+				s.mode = "handover"
 				held := slices.Collect(s.raft.All())
 				for k := range s.registers {
-					of := slices.DeleteFunc(slices.Clone(held), func(l *leases.Lease) bool { return s.shards.Of(l.Name) != uint32(k) })
-					s.moving = append(s.moving, &simRewrite{shard: k, Rewrite: NewInstall(uint32(k), s.shards, s.set, s.nonce, s.root.Epoch, s.root.RaftEpoch, of)})
+					n := slices.DeleteFunc(slices.Clone(held), func(l *leases.Lease) bool { return s.shards.Of(l.Name) != uint32(k) })
+					s.rewrites = append(s.rewrites, &simRewrite{shard: k, Rewrite: NewInstall(uint32(k), s.shards, s.set, s.nonce, s.root.Epoch, s.root.RaftEpoch, n)})
 				}
-				s.counts["hand-overs"]++
+				s.counts["handovers"]++
 			}
 		}
 	case "fallback":
 		switch {
 		case !s.root.GraceDone && s.now >= s.began.Add(simTTL):
 			s.root.GraceDone = true
-		case s.root.GraceDone && s.chance(20): // F1
+		case s.root.GraceDone && s.chance(20): // start failback
 			s.mode, s.exported = "importing", nil
 			s.root.Epoch++
 			for k := range s.registers {
-				s.moving = append(s.moving, &simRewrite{shard: k, Rewrite: NewSeal(uint32(k), s.shards, s.set, s.nonce, s.root.Epoch, s.root.RaftEpoch)})
+				s.rewrites = append(s.rewrites, &simRewrite{shard: k, Rewrite: NewSeal(uint32(k), s.shards, s.set, s.nonce, s.root.Epoch, s.root.RaftEpoch)})
 			}
 		}
-	case "handing":
+	case "handover":
 		switch {
-		case s.move():
+		case s.driveRewrites():
 			s.mode, s.root.GraceDone = "fallback", true
-		case s.now >= s.began.Add(simTTL): // the ordinary grace; the hand-over may go on
+		case s.now >= s.began.Add(simTTL): // the grace period ends before the handover does
 			s.mode = "fallback"
 			s.root.GraceDone = true
-			s.sleep()
+			s.pauseRewrites()
 		}
 	case "importing":
 		switch {
-		case s.move():
-			s.imported()
+		case s.driveRewrites():
+			s.finishImport()
 		case s.chance(20):
 			s.takeOver(true)
 		}
@@ -428,23 +424,23 @@ func (s *simulation) takeOver(kept bool) {
 	s.counts["takeovers"]++
 	s.mode, s.began = "fallback", s.now
 	s.root = EpochConfig{Epoch: s.root.Epoch + 1, RaftEpoch: s.root.RaftEpoch, GraceDone: kept, Ceiling: simTTL}
-	s.sleep()
+	s.pauseRewrites()
 }
 
-// sleep has a node fall asleep over what it is doing.
-func (s *simulation) sleep() { s.sleeping, s.moving = append(s.sleeping, s.moving...), nil }
+// pauseRewrites simulates a pause of the node that runs the current rewrites.
+func (s *simulation) pauseRewrites() { s.paused, s.rewrites = append(s.paused, s.rewrites...), nil }
 
-// move drives the rewrites of the shards, and reports whether they are done.
-func (s *simulation) move() bool {
+// driveRewrites advances the current rewrites and reports whether all are done.
+func (s *simulation) driveRewrites() bool {
 	left := 0
 	for range 2 {
-		for _, m := range s.moving {
+		for _, m := range s.rewrites {
 			if !m.Done() {
 				s.drive(m.shard, m, &m.simAction)
 			}
 		}
 	}
-	for _, m := range s.moving {
+	for _, m := range s.rewrites {
 		if !m.Done() {
 			left++
 		}
@@ -452,19 +448,19 @@ func (s *simulation) move() bool {
 	if left > 0 {
 		return false
 	}
-	for _, m := range s.moving {
+	for _, m := range s.rewrites {
 		found, err := m.Result()
 		if err != nil {
-			s.wrong("rewrite: %v", err)
+			s.violate("rewrite: %v", err)
 		}
 		s.exported = append(s.exported, found...)
 	}
-	s.moving = nil
+	s.rewrites = nil
 	return true
 }
 
-// imported is the import and F3.
-func (s *simulation) imported() {
+// finishImport applies the import and returns to Raft mode.
+func (s *simulation) finishImport() {
 	s.counts["failbacks"]++
 	parts := []table.Op{
 		{Kind: table.KindImportPart, Epoch: s.root.Epoch, Leases: s.exported},
@@ -475,13 +471,13 @@ func (s *simulation) imported() {
 	}
 	for _, op := range parts {
 		if r := s.raft.Apply(op); r.Outcome != table.Staged && r.Outcome != table.Imported {
-			s.wrong("import: %v", r.Outcome)
+			s.violate("import: %v", r.Outcome)
 		}
 	}
 	s.mode, s.root.RaftEpoch = "raft", s.root.Epoch
 	clear(s.deadlines)
 	for l := range s.raft.All() {
-		s.newer(l)
+		s.checkToken(l)
 		s.deadlines[l.Name] = s.now.Add(l.TTL)
 	}
 }

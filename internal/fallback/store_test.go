@@ -10,20 +10,19 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// testStore is a Memory with a latency, whose requests and answers may be lost, and
-// that counts.
+// testStore adds latency, faults and counters to arbiter.Memory.
 type testStore struct {
 	*arbiter.Memory
 	latency time.Duration
 
-	mu            sync.Mutex // guards what follows
-	rand          *rand.Rand
-	lose          float64 // the part of requests that are lost, and of answers
-	down          bool    // nothing gets through, and the caller knows
-	hang          bool    // nothing is answered
-	loads, swaps  int
-	conflicts     int
-	under, atOnce int // requests under way, and the most of them
+	mu                    sync.Mutex // guards the fields below
+	rand                  *rand.Rand
+	lossRate              float64 // probability of dropping each request and each response
+	down                  bool    // requests fail without effect
+	hang                  bool    // requests block until canceled
+	loads, swaps          int
+	conflicts             int
+	inflight, maxInflight int
 }
 
 func newTestStore(latency time.Duration) *testStore {
@@ -44,20 +43,20 @@ func (s *testStore) counts() (loads, swaps int) {
 
 var errLost = errors.New("lost")
 
-// way has a request under way, and tells what befalls it.
-func (s *testStore) way(ctx context.Context, swap bool) (request, answer, down bool) {
+// transit counts and delays a request, and returns the faults to inject.
+func (s *testStore) transit(ctx context.Context, swap bool) (request, response, down bool) {
 	s.mu.Lock()
 	if swap {
 		s.swaps++
 	} else {
 		s.loads++
 	}
-	s.under++
-	s.atOnce = max(s.atOnce, s.under)
-	request, answer, down = s.rand.Float64() < s.lose, s.rand.Float64() < s.lose, s.down
+	s.inflight++
+	s.maxInflight = max(s.maxInflight, s.inflight)
+	request, response, down = s.rand.Float64() < s.lossRate, s.rand.Float64() < s.lossRate, s.down
 	hang := s.hang
 	s.mu.Unlock()
-	defer s.set(func() { s.under-- })
+	defer s.set(func() { s.inflight-- })
 	if hang {
 		<-ctx.Done()
 		return true, true, false
@@ -67,19 +66,19 @@ func (s *testStore) way(ctx context.Context, swap bool) (request, answer, down b
 	case <-ctx.Done():
 		return true, true, false
 	}
-	return request, answer, down
+	return request, response, down
 }
 
 func (s *testStore) Load(ctx context.Context, key string) (arbiter.Register, error) {
-	request, answer, down := s.way(ctx, false)
-	if request || answer || down {
+	request, response, down := s.transit(ctx, false)
+	if request || response || down {
 		return arbiter.Register{}, errors.Join(arbiter.ErrUnreachable, errLost)
 	}
 	return s.Memory.Load(ctx, key)
 }
 
 func (s *testStore) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
-	request, answer, down := s.way(ctx, true)
+	request, response, down := s.transit(ctx, true)
 	if down {
 		return errors.Join(arbiter.ErrUnreachable, errLost)
 	}
@@ -90,7 +89,7 @@ func (s *testStore) CompareAndSwap(ctx context.Context, key string, from arbiter
 	if errors.Is(err, arbiter.ErrConflict) {
 		s.set(func() { s.conflicts++ })
 	}
-	if answer {
+	if response {
 		return &arbiter.UnknownError{Key: key, Err: errLost}
 	}
 	return err

@@ -12,86 +12,82 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// A lease expires when its stamp has rested for TTL(1+ρ), counted from the end of the
-// reading that showed it first, and not before.
-func TestExpiry(t *testing.T) {
-	w := newWorld(t, rules.Set{})
-	m := w.serve(fresh(2, 1))
+func TestLeaseExpiresAfterTTLPlusDrift(t *testing.T) {
+	w := newHarness(t, rules.Set{})
+	m := w.serve(afterGrace(2, 1))
 	l := m.do(acquire(alice, try1)).want(t, table.Granted)
 	due := w.now.Add(leases.AddDrift(ttl))
-	w.pass(due.Sub(w.now)-1, m)
+	w.advance(due.Sub(w.now)-1, m)
 	if w.lease() == nil {
-		t.Fatal("it expired too early")
+		t.Fatal("lease expired early")
 	}
-	w.pass(1, m)
+	w.advance(1, m)
 	if w.lease() != nil {
-		t.Fatal("it has not expired")
+		t.Fatal("lease did not expire")
 	}
 	if len(m.events) != 1 || m.events[0] != (Gone{Lease: m.events[0].(Gone).Lease, Reason: leases.ReasonExpired}) || m.events[0].(Gone).Lease.Token != l.Token {
 		t.Errorf("got events %+v", m.events)
 	}
 }
 
-// The first reading counts from its end, the last from its beginning.
-func TestExpiryCountsBetweenReadings(t *testing.T) {
-	w := newWorld(t, rules.Set{})
-	w.serve(fresh(2, 1)).do(acquire(alice, try1))
-	m := w.serve(fresh(2, 1))
+// The TTL runs from the end of the first read to the start of the last.
+func TestExpiryIsMeasuredBetweenReads(t *testing.T) {
+	w := newHarness(t, rules.Set{})
+	w.serve(afterGrace(2, 1)).do(acquire(alice, try1))
+	m := w.serve(afterGrace(2, 1))
 	m.Interest(true)
 	for !m.start() {
 		_, w.now = m.Next(w.now)
 	}
 	m.arrive()
-	w.now = w.now.Add(3 * time.Second) // the answer takes its time
-	m.back(nil)
+	w.now = w.now.Add(3 * time.Second) // slow response
+	m.respond(nil)
 	seen := w.now
-	w.pass(leases.AddDrift(ttl)-time.Second, m)
+	w.advance(leases.AddDrift(ttl)-time.Second, m)
 
-	// One that began before and ends after the instant is not the last.
+	// A read that starts before the deadline does not count, even if it ends after it.
 	m.Read(func(error) {})
 	m.start()
 	m.arrive()
 	w.now = seen.Add(leases.AddDrift(ttl) + time.Second)
-	m.back(nil)
+	m.respond(nil)
 	m.start()
 	if _, ok := m.act.(Load); !ok {
-		t.Fatalf("after a reading that began too early it does %#v, want another load", m.act)
+		t.Fatalf("got %#v after an early read, want another Load", m.act)
 	}
 	m.arrive()
-	m.back(nil)
+	m.respond(nil)
 	m.settle()
 	if w.lease() != nil {
-		t.Error("it has not expired")
+		t.Error("lease did not expire")
 	}
 }
 
-// Whoever renews through another node is seen by the stamp.
-func TestRenewedElsewhere(t *testing.T) {
-	w := newWorld(t, rules.Set{})
-	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
+func TestRenewalOnAnotherNodePreventsExpiry(t *testing.T) {
+	w := newHarness(t, rules.Set{})
+	m, other := w.serve(afterGrace(2, 1)), w.serve(afterGrace(2, 1))
 	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
 	for range 20 {
-		w.pass(leases.AddDrift(ttl)-100*time.Millisecond, m, other)
+		w.advance(leases.AddDrift(ttl)-100*time.Millisecond, m, other)
 		other.do(renew(alice, token)).want(t, table.Renewed)
 	}
 	if len(m.events)+len(other.events) != 0 {
 		t.Errorf("got events %+v, %+v", m.events, other.events)
 	}
-	w.pass(leases.AddDrift(ttl), other)
+	w.advance(leases.AddDrift(ttl), other)
 	if w.lease() != nil {
-		t.Fatal("it has not expired")
+		t.Fatal("lease did not expire")
 	}
-	w.pass(pollWithLeases, m)
+	w.advance(pollWithLeases, m)
 	if len(m.events) != 1 || m.events[0].(Gone).Reason != leases.ReasonUnknown {
-		t.Errorf("of an expiry by another node it tells %+v", m.events)
+		t.Errorf("expiry by another node: got events %+v", m.events)
 	}
 }
 
-// In one write the expiry comes before the requests that came with it: a renewal that
-// is too late is refused, and somebody else can have the name at once.
-func TestExpiryComesFirst(t *testing.T) {
-	w := newWorld(t, rules.Set{})
-	m := w.serve(fresh(2, 1))
+// Within one write, a late renewal is rejected and another client can acquire the name.
+func TestExpiryPrecedesOtherOpsInBatch(t *testing.T) {
+	w := newHarness(t, rules.Set{})
+	m := w.serve(afterGrace(2, 1))
 	old := m.do(acquire(alice, try1)).want(t, table.Granted)
 	w.now = w.now.Add(leases.AddDrift(ttl))
 	late, next := m.send(renew(alice, old.Token)), m.send(acquire(bob, try2))
@@ -110,16 +106,16 @@ func TestExpiryComesFirst(t *testing.T) {
 	}
 }
 
-// An expiry in flight does not end a lease that is renewed before it arrives.
-func TestExpiryMeetsRenewal(t *testing.T) {
-	w := newWorld(t, rules.Set{})
-	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
+// An in-flight expiry does not end a lease that is renewed first.
+func TestExpiryLosesRaceWithRenewal(t *testing.T) {
+	w := newHarness(t, rules.Set{})
+	m, other := w.serve(afterGrace(2, 1)), w.serve(afterGrace(2, 1))
 	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
 	w.now = w.now.Add(leases.AddDrift(ttl))
-	m.sending()
-	other.do(renew(alice, token)).want(t, table.Renewed) // it has seen the lease just now
+	m.runUntilSwap()
+	other.do(renew(alice, token)).want(t, table.Renewed) // this node sees the stamp for the first time
 	m.arrive()
-	m.back(nil)
+	m.respond(nil)
 	m.settle()
 	if l := w.lease(); l == nil || l.Token != token {
 		t.Errorf("the register has %+v", l)
@@ -129,10 +125,9 @@ func TestExpiryMeetsRenewal(t *testing.T) {
 	}
 }
 
-// It goes on to expire while the arbiter fails now and then.
-func TestExpiryIsTriedAgain(t *testing.T) {
-	w := newWorld(t, rules.Set{})
-	m := w.serve(fresh(2, 1))
+func TestExpiryIsRetried(t *testing.T) {
+	w := newHarness(t, rules.Set{})
+	m := w.serve(afterGrace(2, 1))
 	m.do(acquire(alice, try1)).want(t, table.Granted)
 	w.now = w.now.Add(leases.AddDrift(ttl))
 	for i := range 6 {
@@ -140,27 +135,27 @@ func TestExpiryIsTriedAgain(t *testing.T) {
 			_, w.now = m.Next(w.now)
 		}
 		if _, swaps := m.act.(Swap); swaps && i%2 == 0 {
-			m.back(lost())
+			m.respond(unknownOutcome())
 		} else {
-			m.back(fmt.Errorf("%w", arbiter.ErrUnreachable))
+			m.respond(fmt.Errorf("%w", arbiter.ErrUnreachable))
 		}
 	}
-	w.pass(5*time.Second, m)
+	w.advance(5*time.Second, m)
 	if w.lease() != nil {
-		t.Error("it has not expired")
+		t.Error("lease did not expire")
 	}
 }
 
-func TestPolling(t *testing.T) {
-	loads := func(w *world, d time.Duration, m *serving) int {
+func TestPollRateDependsOnLeasesAndWaiters(t *testing.T) {
+	loads := func(w *harness, d time.Duration, m *testNode) int {
 		before := w.loads
-		w.pass(d, m)
+		w.advance(d, m)
 		return w.loads - before
 	}
-	w := newWorld(t, rules.Set{})
-	m := w.serve(fresh(2, 1))
+	w := newHarness(t, rules.Set{})
+	m := w.serve(afterGrace(2, 1))
 	if n := loads(w, pollWithLeases, m); n != 1 {
-		t.Errorf("a new regime: %d loads, want one", n)
+		t.Errorf("new epoch: got %d loads, want 1", n)
 	}
 	if n := loads(w, time.Hour, m); n != 0 {
 		t.Errorf("without leases and waiters: %d loads", n)
@@ -179,16 +174,15 @@ func TestPolling(t *testing.T) {
 		t.Errorf("with a lease: %d loads a minute", n)
 	}
 	if w.swaps != 0 {
-		t.Error("it has written")
+		t.Error("polling wrote the register")
 	}
 }
 
-// The first readings after a takeover are spread out.
-func TestFirstReadingsAreSpread(t *testing.T) {
-	w := newWorld(t, rules.Set{})
+func TestFirstPollsAreStaggered(t *testing.T) {
+	w := newHarness(t, rules.Set{})
 	early := 0
 	for range 200 {
-		m := w.serve(fresh(2, 1))
+		m := w.serve(afterGrace(2, 1))
 		if _, at := m.Next(w.now); at.Sub(w.now) < pollWithLeases/2 {
 			early++
 		}
@@ -198,9 +192,9 @@ func TestFirstReadingsAreSpread(t *testing.T) {
 	}
 }
 
-func TestEvents(t *testing.T) {
-	w := newWorld(t, rules.Set{})
-	m, other := w.serve(fresh(2, 1)), w.serve(fresh(2, 1))
+func TestGoneReportsReasonAndNextLease(t *testing.T) {
+	w := newHarness(t, rules.Set{})
+	m, other := w.serve(afterGrace(2, 1)), w.serve(afterGrace(2, 1))
 	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
 	m.do(release(alice, token)).want(t, table.Freed)
 	if len(m.events) != 1 || m.events[0].(Gone).Reason != leases.ReasonReleased || m.events[0].(Gone).Next != nil {
@@ -214,28 +208,27 @@ func TestEvents(t *testing.T) {
 	m.Read(func(err error) { read = err })
 	m.settle()
 	if read != nil || m.Find(job).Token != next.Token {
-		t.Fatalf("read: %v; it knows of %+v", read, m.Find(job))
+		t.Fatalf("read: %v; cached lease: %+v", read, m.Find(job))
 	}
 	if g := m.events[0].(Gone); len(m.events) != 1 || g.Reason != leases.ReasonUnknown || g.Lease.Token != token || g.Next.Token != next.Token {
 		t.Errorf("replaced elsewhere: got %+v", m.events)
 	}
 	m.events = nil
-	m.Serve(fresh(4, 3)) // a Raft group has served meanwhile: nobody knows what became of the lease
+	m.Serve(afterGrace(4, 3)) // Raft has served since, so the lease's state is unknown
 	m.settle()
 	if len(m.events) != 0 {
-		t.Errorf("of an earlier regime: got %+v", m.events)
+		t.Errorf("got events from an earlier epoch: %+v", m.events)
 	}
 }
 
-// A lease that does not belong into the shard was put there by nobody that keeps the
-// rules. It is left alone, and costs no more than any other.
-func TestForeignLease(t *testing.T) {
-	w := newWorld(t, rules.Set{})
+// A lease stored in the wrong shard is left alone and causes no extra requests.
+func TestLeaseInWrongShardIsIgnored(t *testing.T) {
+	w := newHarness(t, rules.Set{})
 	w.shards.Count = 2
 	w.index = 1 - w.shards.Of(job)
 	w.put(table.Shard{Epoch: 2, Closed: true, Leases: []*leases.Lease{raftLease(alice, try1, 1)}})
-	m := w.serve(fresh(2, 1))
-	w.pass(time.Minute, m)
+	m := w.serve(afterGrace(2, 1))
+	w.advance(time.Minute, m)
 	if w.swaps != 0 || w.loads > 30 || w.lease() == nil {
 		t.Errorf("%d writes, %d loads in a minute", w.swaps, w.loads)
 	}
