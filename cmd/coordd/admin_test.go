@@ -18,8 +18,7 @@ import (
 func (s *serving) name(i int) string { return fmt.Sprintf("n%d", i+1) }
 func (s *serving) data(i int) string { return filepath.Join(s.dir, s.name(i)) }
 
-// failed checks that a command ended with the code, and one line that says all
-// that it should.
+// wantFailure checks the exit code, and that stderr is one line that contains all of the texts.
 func failed(t *testing.T, got result, code int, says ...string) {
 	t.Helper()
 	if got.code != code || got.stdout != "" || strings.Count(got.stderr, "\n") != 1 || strings.Contains(got.stderr, "context deadline") {
@@ -27,13 +26,12 @@ func failed(t *testing.T, got result, code int, says ...string) {
 	}
 	for _, want := range says {
 		if !strings.Contains(got.stderr, want) {
-			t.Errorf("got %q, want it to say %q", got.stderr, want)
+			t.Errorf("got %q, want it to contain %q", got.stderr, want)
 		}
 	}
 }
 
-// An operator moves the leadership to where it should be, and takes out a
-// member that has died, over the socket of any member.
+// Admin commands work through any member's socket, not only the leader's.
 func TestOperators(t *testing.T) {
 	s := newServing(t)
 	for i := range s.members {
@@ -46,12 +44,12 @@ func TestOperators(t *testing.T) {
 		got result
 		led leaderView
 	)
-	eventually(t, 20*time.Second, "the leadership is transferred", func() bool { // a busy machine is too slow for it now and then
+	eventually(t, 20*time.Second, "the leadership is transferred", func() bool { // a transfer can time out on a loaded machine
 		got = command(t, "transfer-leadership", s.name(next), "--data-dir", s.data(gone), "-o", "json")
 		return got.code != exitUnavailable
 	})
 	if err := json.Unmarshal([]byte(got.stdout), &led); got.code != 0 || err != nil || led.Leader != s.name(next) {
-		t.Fatalf("got %+v (%v), want that %s leads", got, err, s.name(next))
+		t.Fatalf("got %+v (%v), want leader %s", got, err, s.name(next))
 	}
 	eventually(t, 10*time.Second, "the new leader serves", func() bool {
 		view, ok := cluster(t, s.all())
@@ -64,21 +62,21 @@ func TestOperators(t *testing.T) {
 
 	s.members[gone].signal(syscall.SIGKILL)
 	s.members[gone].wait(5 * time.Second)
-	failed(t, command(t, "remove", s.name(gone), "--data-dir", s.data(gone)), exitUnavailable, "nobody listens on "+s.data(gone))
+	failed(t, command(t, "remove", s.name(gone), "--data-dir", s.data(gone)), exitUnavailable, "nothing is listening on "+s.data(gone))
 	t.Setenv("COORDD_DATA_DIR", s.data(leader))
-	eventually(t, 10*time.Second, "the member that has died is removed", func() bool {
+	eventually(t, 10*time.Second, "the dead member is removed", func() bool {
 		got = command(t, "remove", s.name(gone))
 		return got.code == 0
 	})
-	if want := s.name(gone) + " is no member any more (server id " + s.name(gone) + "."; !strings.HasPrefix(got.stdout, want) {
+	if want := "removed " + s.name(gone) + " (server ID " + s.name(gone) + "."; !strings.HasPrefix(got.stdout, want) {
 		t.Errorf("got %q, want %q", got.stdout, want)
 	}
 	if view, ok := cluster(t, s.all()); !ok || len(view.Members) != 2 || view.voters() != 2 {
 		t.Errorf("got %+v, want a cluster of two", view)
 	}
-	eventually(t, 20*time.Second, "the only other leads", func() bool {
+	eventually(t, 20*time.Second, "the remaining member is the leader", func() bool {
 		got = command(t, "transfer-leadership")
-		return got.code == 0 && got.stdout == s.name(leader)+" leads\n"
+		return got.code == 0 && got.stdout == s.name(leader)+" is the leader\n"
 	})
 
 	s.start(gone)
@@ -94,7 +92,6 @@ func TestOperators(t *testing.T) {
 	s.ready(20 * time.Second)
 }
 
-// A call that finds no leader waits for one.
 func TestOperatorsWaitForALeader(t *testing.T) {
 	s := newServing(t)
 	for i := range s.members {
@@ -108,7 +105,7 @@ func TestOperatorsWaitForALeader(t *testing.T) {
 			s.members[i].wait(5 * time.Second)
 		}
 	}
-	eventually(t, 10*time.Second, "it misses its leader", func() bool {
+	eventually(t, 10*time.Second, "the member has no leader", func() bool {
 		view, _ := cluster(t, s.addrs[by])
 		return view.AnsweredBy == s.name(by) && view.Leader == ""
 	})
@@ -126,36 +123,36 @@ func TestOperatorsWithoutNode(t *testing.T) {
 	} {
 		failed(t, inProcess(t, args...), exitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
 		failed(t, inProcess(t, append(args, "--data-dir", dir)...), exitUnavailable,
-			filepath.Join(dir, node.AdminSocketName), "is a node running with that data folder?")
+			filepath.Join(dir, node.AdminSocketName), "check --data-dir and that the node is running")
 		failed(t, inProcess(t, append(args, "--data-dir", dir, "--timeout", "0s")...), exitUsage, "--timeout")
 	}
-	failed(t, inProcess(t, "remove"), exitUsage, "an argument is missing: want coordd remove NAME")
+	failed(t, inProcess(t, "remove"), exitUsage, "missing argument; usage: coordd remove NAME")
 	if os.Geteuid() == 0 {
-		return // whom no folder is closed to
+		return // root ignores directory permissions
 	}
 	if err := os.Chmod(dir, 0); err != nil {
 		t.Fatal(err)
 	}
-	failed(t, inProcess(t, "remove", "n3", "--data-dir", dir), exitUnavailable, "no permission for "+dir, "as root")
+	failed(t, inProcess(t, "remove", "n3", "--data-dir", dir), exitUnavailable, "permission denied for "+dir, "as root")
 }
 
 func TestCopyTo(t *testing.T) {
 	dir := t.TempDir()
 	target := filepath.Join(dir, "coordd")
-	for range 2 { // the second time over the first
+	for range 2 { // the second copy overwrites the first
 		got := command(t, "copy-to", dir)
 		if got.code != 0 || !strings.HasPrefix(got.stdout, "copied coordd 0.1.0 to "+target+" (") {
-			t.Fatalf("got %+v, want it to say what was copied where", got)
+			t.Fatalf("got %+v, want the version and the path", got)
 		}
 		info, err := os.Stat(target)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if got := info.Mode(); got != 0o755 {
-			t.Errorf("got mode %v, want a file for everybody to execute", got)
+			t.Errorf("got mode %v, want 0755", got)
 		}
 		if entries, err := os.ReadDir(dir); err != nil || len(entries) != 1 {
-			t.Errorf("got %v (%v) in the folder, want the program alone", entries, err)
+			t.Errorf("got directory entries %v (%v), want only the binary", entries, err)
 		}
 	}
 	want, err := os.ReadFile(binary(t))
@@ -172,9 +169,9 @@ func TestCopyTo(t *testing.T) {
 	}
 
 	missing := filepath.Join(dir, "missing")
-	failed(t, command(t, "copy-to", missing), exitUsage, missing+" is not there", "mount the volume")
+	failed(t, command(t, "copy-to", missing), exitUsage, missing+" does not exist", "mount the volume")
 	if _, err := os.Stat(missing); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("got %v, want that the folder is not made", err)
+		t.Errorf("got %v, want no directory", err)
 	}
-	failed(t, command(t, "copy-to", target), exitUsage, target+" is not a folder")
+	failed(t, command(t, "copy-to", target), exitUsage, target+" is not a directory")
 }

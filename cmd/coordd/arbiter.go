@@ -77,7 +77,7 @@ func (v createdView) writeText(w io.Writer) {
 
 // findingView is the result of one step or check.
 type findingView struct {
-	What   string         `json:"what"`
+	What   string         `json:"name"`
 	Result dynamodb.Grade `json:"result"`
 	Detail string         `json:"detail"`
 }
@@ -91,7 +91,7 @@ func viewFindings(all []dynamodb.Finding) []findingView {
 }
 
 func writeFindings(w io.Writer, what string, all []findingView) {
-	writeTable(w, what+"\tRESULT\tFOUND", len(all), func(i int) []string {
+	writeTable(w, what+"\tRESULT\tDETAIL", len(all), func(i int) []string {
 		return []string{all[i].What, string(all[i].Result), all[i].Detail}
 	})
 }

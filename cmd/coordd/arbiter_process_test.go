@@ -14,7 +14,8 @@ import (
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
 )
 
-// withTable lets this test's processes find an empty DynamoDB Local of their own table.
+// useDynamoDBLocal points the test's processes at their own, not yet created, table in DynamoDB
+// Local.
 func withTable(t *testing.T) {
 	t.Helper()
 	t.Setenv("COORDD_ARBITER_ENDPOINT", dynamolocal.Endpoint(t))
@@ -29,28 +30,28 @@ func withTable(t *testing.T) {
 func TestArbiterTable(t *testing.T) {
 	withTable(t)
 	got := command(t, "arbiter", "check")
-	if got.code != exitUnavailable || !strings.Contains(got.stderr, "this machine cannot use the table as an arbiter: table") {
-		t.Errorf("got %+v, want that there is no table", got)
+	if got.code != exitUnavailable || !strings.Contains(got.stderr, "fix the failed checks: table") {
+		t.Errorf("got %+v, want a missing table", got)
 	}
 	got = command(t, "arbiter", "create-table")
 	if got.code != exitUnavailable || !strings.Contains(got.stderr, "point-in-time recovery") || !strings.Contains(got.stdout, "created") {
-		t.Errorf("got %+v, want what was done, and what this emulator cannot", got)
+		t.Errorf("got %+v, want the completed steps and the unsupported one", got)
 	}
 	for range 2 {
 		var made createdView
 		got = command(t, "arbiter", "create-table", "--emulator", "-o", "json")
 		if err := json.Unmarshal([]byte(got.stdout), &made); got.code != 0 || err != nil || len(made.Steps) < 4 {
-			t.Errorf("got %+v (%v), want that all was done", got, err)
+			t.Errorf("got %+v (%v), want all steps", got, err)
 		}
 	}
 	var report reportView
 	got = command(t, "arbiter", "check", "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &report); got.code != 0 || err != nil || report.Result == "failed" || report.Reads == 0 || report.MedianUS == 0 {
-		t.Errorf("got %+v (%v), want that the table can be used, and the round trips", got, err)
+		t.Errorf("got %+v (%v), want a usable table and round-trip times", got, err)
 	}
 	got = command(t, "arbiter", "show")
-	if got.code != 0 || got.stdout != "there is no cluster coordd: register coordd/root was never written\n" {
-		t.Errorf("got %+v, want that there is no cluster", got)
+	if got.code != 0 || got.stdout != "cluster coordd not found: register coordd/root does not exist\n" {
+		t.Errorf("got %+v, want no cluster", got)
 	}
 	t.Setenv("COORDD_ARBITER_ENDPOINT", "http://"+nowhere)
 	for _, cmd := range []string{"check", "create-table", "show"} {
@@ -60,8 +61,8 @@ func TestArbiterTable(t *testing.T) {
 	}
 }
 
-// A cluster without any disk loses its majority: the member that is left takes over,
-// and a job goes on under its token. When the others come back a group forms anew.
+// An in-memory cluster loses its quorum. The survivor takes over, and the cluster rebootstraps when
+// the others return.
 func TestServeByArbiter(t *testing.T) {
 	withTable(t)
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
@@ -89,18 +90,18 @@ func TestServeByArbiter(t *testing.T) {
 			m.wait(5 * time.Second)
 		}
 	}
-	eventually(t, 60*time.Second, "the member that is left grants leases", func() bool {
+	eventually(t, 60*time.Second, "the survivor grants leases", func() bool {
 		view, ok := cluster(t, s.all())
 		return ok && view.Authority.Mode == authority.Fallback
 	})
-	if got := command(t, "status", "--addr", s.all()); !strings.Contains(got.stdout, "yes (by the arbiter)") {
-		t.Errorf("got %+v, want that the arbiter grants leases", got)
+	if got := command(t, "status", "--addr", s.all()); !strings.Contains(got.stdout, "yes (fallback mode)") {
+		t.Errorf("got %+v, want fallback mode", got)
 	}
 	var shown registersView
 	got := command(t, "arbiter", "show", "--name", "billing", "--leases", "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &shown); got.code != 0 || err != nil || shown.Root.Mode != authority.Fallback ||
 		len(shown.Shards) != 1 || shown.Shards[0].Held[0].Name != "nightly" || !strings.Contains(job.out.String(), shown.Shards[0].Held[0].Token.String()) {
-		t.Errorf("got %+v (%v), want the job's lease in the registers, under the token that it was given", got, err)
+		t.Errorf("got %+v (%v), want the job's lease and token in a shard", got, err)
 	}
 
 	for i := range s.members {
@@ -108,7 +109,7 @@ func TestServeByArbiter(t *testing.T) {
 			s.start(i)
 		}
 	}
-	eventually(t, 60*time.Second, "a group of those that are there leads", func() bool {
+	eventually(t, 60*time.Second, "the cluster fails back to Raft", func() bool {
 		view, ok := cluster(t, s.all())
 		return ok && view.Authority.Mode == authority.Raft
 	})
@@ -116,12 +117,10 @@ func TestServeByArbiter(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := job.wait(10 * time.Second); got != 0 {
-		t.Errorf("the job: got code %d, want 0: it held its lease all the time", got)
+		t.Errorf("job exited with %d, want 0", got)
 	}
 }
 
-// A cluster that was founded without an arbiter gets one. Its members are restarted
-// one by one before, and a job goes on under its token.
 func TestAdopt(t *testing.T) {
 	withTable(t)
 	s := newServing(t)
@@ -146,14 +145,14 @@ func TestAdopt(t *testing.T) {
 		s.ready(30 * time.Second)
 	}
 	if view, _ := cluster(t, s.all()); view.Authority != nil {
-		t.Errorf("got %+v, want no authority of an arbiter that is not adopted", view.Authority)
+		t.Errorf("got authority %+v before adoption, want none", view.Authority)
 	}
 	var adopted adoptedView
 	eventually(t, 30*time.Second, "the arbiter is adopted", func() bool {
 		got := command(t, "arbiter", "adopt", "--data-dir", s.data(0), "-o", "json")
 		return got.code == 0 && json.Unmarshal([]byte(got.stdout), &adopted) == nil
 	})
-	eventually(t, 20*time.Second, "a leader serves by its window", func() bool {
+	eventually(t, 20*time.Second, "a leader serves in the new epoch", func() bool {
 		view, ok := cluster(t, s.all())
 		return ok && view.Authority != nil && view.Authority.Mode == authority.Raft && view.Epoch == adopted.Epoch
 	})
@@ -166,6 +165,6 @@ func TestAdopt(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := job.wait(10 * time.Second); got != 0 {
-		t.Errorf("the job: got code %d, want 0: it held its lease all the time", got)
+		t.Errorf("job exited with %d, want 0", got)
 	}
 }

@@ -180,7 +180,7 @@ func (v registersView) writeRoot(w io.Writer) {
 	if r.RaftEpoch < r.Epoch {
 		epoch += fmt.Sprintf(" (last Raft epoch %d)", r.RaftEpoch)
 	}
-	grace := "over"
+	grace := "ended"
 	if !r.GraceDone {
 		grace = fmt.Sprintf("ends %v after the takeover", r.Grace())
 	}
@@ -193,7 +193,7 @@ func (v registersView) writeRoot(w io.Writer) {
 		"mode", string(r.Mode)+kept(r.Pinned),
 		"epoch", epoch,
 		"group", r.Group.String(),
-		"grace", grace,
+		"grace period", grace,
 		"candidates", orNone(strings.Join(r.Candidates, ", ")),
 		"TTL ceiling", fmt.Sprintf("%v (minimum %v)", r.Ceiling(), r.Params.MinGrace()),
 		"authority lease", fmt.Sprintf("%v (maximum clock drift %g%%)", r.Params.Lease(), r.Params.MaxClockDrift*100),

@@ -20,7 +20,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// registers is a store of a cluster named billing.
+// registers is an arbiter that holds a cluster named billing.
 type registers struct {
 	t       *testing.T
 	store   *arbiter.Memory
@@ -31,7 +31,6 @@ func newRegisters(t *testing.T) *registers {
 	return &registers{t: t, store: arbiter.NewMemory(), cluster: leases.ID{0: 1, 15: 2}}
 }
 
-// write writes a register once.
 func (r *registers) write(key string, data []byte) {
 	r.t.Helper()
 	reg, err := r.store.Load(r.t.Context(), key)
@@ -43,7 +42,7 @@ func (r *registers) write(key string, data []byte) {
 	}
 }
 
-// root writes a root register in fallback, changed.
+// root writes a root register in fallback mode, after applying change if it is not nil.
 func (r *registers) root(change func(*authority.Root)) {
 	r.t.Helper()
 	at := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
@@ -66,7 +65,6 @@ func (r *registers) root(change func(*authority.Root)) {
 	r.write(authority.RootKey("billing"), root.Encode())
 }
 
-// shard writes a shard register.
 func (r *registers) shard(index uint32, s leasetable.Shard) {
 	r.t.Helper()
 	r.write(authority.ShardKey("billing", r.cluster, index), leasetable.EncodeShard(s))
@@ -131,7 +129,6 @@ func TestArbiterShow(t *testing.T) {
 	}
 }
 
-// A store that does not answer is not reached, also in the midst of the shards.
 func TestArbiterShowUnreachable(t *testing.T) {
 	r := newRegisters(t)
 	r.root(nil)
@@ -145,7 +142,7 @@ func TestArbiterShowUnreachable(t *testing.T) {
 	}
 }
 
-// failing is a store that answers so often.
+// failingStore fails all reads after the first few.
 type failing struct {
 	arbiter.Store
 	left atomic.Int64
@@ -180,10 +177,9 @@ func TestArbiterCheckOutput(t *testing.T) {
 	}
 }
 
-// A call of arbiter check ends when a member's would.
 func TestArbiterCheckEndsInTime(t *testing.T) {
 	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		_, _ = io.Copy(io.Discard, r.Body) // only then does the server notice that the client goes
+		_, _ = io.Copy(io.Discard, r.Body) // the server detects a disconnect only after reading the body
 		if strings.HasSuffix(r.Header.Get("X-Amz-Target"), ".GetItem") {
 			<-r.Context().Done()
 		}
@@ -199,7 +195,6 @@ func TestArbiterCheckEndsInTime(t *testing.T) {
 	}
 }
 
-// The flags are read from the environment of coordd serve.
 func TestArbiterEnvironment(t *testing.T) {
 	t.Setenv("COORDD_ARBITER_REGION", "local")
 	t.Setenv("COORDD_ARBITER_ENDPOINT", "nowhere")

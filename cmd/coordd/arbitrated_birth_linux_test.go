@@ -7,8 +7,6 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// Four nodes that start at the same time, and know nothing of each other, bring one
-// cluster forth.
 func TestArbitratedBirth(t *testing.T) {
 	eachStore(t, func(t *testing.T, at table) {
 		for _, name := range []string{"a", "b", "c", "d", "e"} {
@@ -21,7 +19,7 @@ func TestArbitratedBirth(t *testing.T) {
 				})
 				q.changed(authority.Bootstrap, authority.Imported)
 				if got := command(t, "run", "--addr", q.doors[0], "job", "true"); got != (result{}) {
-					t.Errorf("got %+v, want that leases are granted", got)
+					t.Errorf("got %+v, want success", got)
 				}
 				q.unharmed()
 			})

@@ -16,40 +16,39 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// The times of the clusters of these tests.
+// Timing of the test clusters that have an arbiter.
 const (
 	arbitratedLease    = 2 * time.Second
 	arbitratedFloor    = 3 * time.Second
 	arbitratedReform   = 3 * time.Second
 	arbitratedElection = 300 * time.Millisecond
-	// arbitratedWithin is how long any change of theirs may take on a busy machine.
+	// changeTimeout limits the wait for any state change, with room for a loaded machine.
 	arbitratedWithin = 40 * time.Second
 )
 
-// quartet is a cluster of four nodes, two at each of two sites, that keep everything
-// in memory. Each reaches the others, and its arbiter, through a network that can be cut.
+// twoSites is an in-memory cluster with two nodes at each of two sites. The nodes reach each other
+// and the arbiter through a network that can be partitioned.
 type quartet struct {
 	t       *testing.T
 	at      table
-	reform  time.Duration // for how long nobody leads until a group forms anew
-	elect   time.Duration // for how long nobody leads until an election
-	raced   bool          // the nodes have the race detector in them if the test has, and are slow
+	reform  time.Duration
+	elect   time.Duration
+	raced   bool // run the nodes from the test binary, so that -race covers them
 	network *network
-	nodes   []string // their names
-	listen  []string // where they listen
-	doors   []string // where everybody reaches them
-	arbiter []string // where each reaches its arbiter
+	nodes   []string // names
+	listen  []string // listen addresses
+	doors   []string // advertised addresses
+	arbiter []string // each node's arbiter endpoint
 	members []*member
 	http    http.Client
 }
 
-// atEast and atWest are the nodes of the two sites.
 var (
 	atEast = []string{"n1", "n2"}
 	atWest = []string{"n3", "n4"}
 )
 
-// newQuartet returns one whose nodes are not started.
+// newTwoSites returns a cluster whose nodes are not started yet.
 func newQuartet(t *testing.T, at table) *quartet {
 	t.Helper()
 	q := &quartet{
@@ -65,15 +64,14 @@ func newQuartet(t *testing.T, at table) *quartet {
 	return q
 }
 
-// begin starts all nodes, and waits until they vote and grant leases.
+// startAll starts all nodes and waits until the cluster is healthy.
 func (q *quartet) begin() *quartet {
 	q.t.Helper()
 	q.start(0, 1, 2, 3)
-	q.whole("the cluster is born")
+	q.whole("bootstrap")
 	return q
 }
 
-// start begins a life of some nodes.
 func (q *quartet) start(nodes ...int) {
 	q.t.Helper()
 	for _, i := range nodes {
@@ -86,7 +84,6 @@ func (q *quartet) start(nodes ...int) {
 	}
 }
 
-// line is a node's command line.
 func (q *quartet) line(i int) []string {
 	site := "east"
 	if slices.Contains(atWest, q.nodes[i]) {
@@ -100,7 +97,6 @@ func (q *quartet) line(i int) []string {
 	}
 }
 
-// kill ends the processes of some nodes, with all that they know.
 func (q *quartet) kill(nodes ...int) {
 	q.t.Helper()
 	for _, i := range nodes {
@@ -111,20 +107,19 @@ func (q *quartet) kill(nodes ...int) {
 	}
 }
 
-// unharmed reports processes that have ended by themselves.
+// checkAlive fails the test if a node has exited.
 func (q *quartet) unharmed() {
 	q.t.Helper()
 	for _, m := range q.members {
 		select {
 		case <-m.ended:
-			q.t.Errorf("coordd %v has ended: %v", m.args, m.cmd.ProcessState)
+			q.t.Errorf("coordd %v exited: %v", m.args, m.cmd.ProcessState)
 		default:
 		}
 	}
 }
 
-// view is what one node says of the cluster and of itself; nil: it does not answer.
-// It is asked without regard to the network.
+// view returns a node's status, or nil if it does not respond. It bypasses partitions.
 func (q *quartet) view(i int) *coorddv1.ClusterStatus {
 	q.t.Helper()
 	resp, err := q.http.Get(httpURL(q.listen[i]) + "/v1/status")
@@ -143,7 +138,7 @@ func (q *quartet) view(i int) *coorddv1.ClusterStatus {
 	return status.GetCluster()
 }
 
-// until waits until some nodes' views, all of which answer, have what is wanted.
+// waitFor waits until the status of each of the nodes satisfies the condition.
 func (q *quartet) until(what string, nodes []string, wanted func(*coorddv1.ClusterStatus) bool) {
 	q.t.Helper()
 	began := time.Now()
@@ -159,8 +154,7 @@ func (q *quartet) until(what string, nodes []string, wanted func(*coorddv1.Clust
 	q.t.Logf("%5.1f s: %s", time.Since(began).Seconds(), what)
 }
 
-// leader is the node that grants leases by Raft, by its own account, and its view; -1:
-// none does.
+// leader returns the index and status of the serving Raft leader, or -1.
 func (q *quartet) leader() (int, *coorddv1.ClusterStatus) {
 	q.t.Helper()
 	for i := range q.nodes {
@@ -171,7 +165,7 @@ func (q *quartet) leader() (int, *coorddv1.ClusterStatus) {
 	return -1, nil
 }
 
-// leads waits until a node leads that is none of those, and returns it.
+// waitLeader waits for a leader other than the excluded nodes.
 func (q *quartet) leads(what string, but ...int) (leader int, c *coorddv1.ClusterStatus) {
 	q.t.Helper()
 	began := time.Now()
@@ -183,12 +177,12 @@ func (q *quartet) leads(what string, but ...int) (leader int, c *coorddv1.Cluste
 	return leader, c
 }
 
-// whole waits until a leader grants leases and hears three other voters, and there is
-// no other member.
+// waitHealthy waits until a leader serves and the members are exactly the nodes, all reachable
+// voters.
 func (q *quartet) whole(what string) (leader int, c *coorddv1.ClusterStatus) {
 	q.t.Helper()
 	began := time.Now()
-	eventually(q.t, arbitratedWithin, what+": four vote, and one of them grants leases", func() bool {
+	eventually(q.t, arbitratedWithin, what+": all nodes vote and one serves", func() bool {
 		leader, c = q.leader()
 		return leader >= 0 && len(c.GetMembers()) == len(q.nodes) && !slices.ContainsFunc(c.GetMembers(), func(m *coorddv1.Member) bool {
 			return !m.GetVoter() || !m.GetReachable()
@@ -198,25 +192,22 @@ func (q *quartet) whole(what string) (leader int, c *coorddv1.ClusterStatus) {
 	return leader, c
 }
 
-// fallsBack waits until the arbiter has taken over, by the account of some nodes.
 func (q *quartet) fallsBack(nodes ...string) {
 	q.t.Helper()
-	q.until(fmt.Sprintf("the arbiter has taken over, say %v", nodes), nodes, func(c *coorddv1.ClusterStatus) bool {
+	q.until(fmt.Sprintf("%v serve in fallback mode", nodes), nodes, func(c *coorddv1.ClusterStatus) bool {
 		return c.GetServing() && c.GetAuthority().GetMode() == string(authority.Fallback)
 	})
 }
 
-// graceEnds waits until, by the account of some nodes, leases are granted anew.
 func (q *quartet) graceEnds(nodes ...string) {
 	q.t.Helper()
-	q.until(fmt.Sprintf("the grace is over, say %v", nodes), nodes, func(c *coorddv1.ClusterStatus) bool {
+	q.until(fmt.Sprintf("the grace period has ended on %v", nodes), nodes, func(c *coorddv1.ClusterStatus) bool {
 		a := c.GetAuthority()
 		return c.GetServing() && a.GetMode() == string(authority.Fallback) && a.GetGraceDone()
 	})
 }
 
-// changes are the changes of authority so far, as the root register tells them; of those
-// with the same reason one after the other there is one.
+// changes returns the reasons in the authority history, without consecutive duplicates.
 func (q *quartet) changes() (whys []string) {
 	q.t.Helper()
 	for i := range q.nodes {
@@ -227,6 +218,6 @@ func (q *quartet) changes() (whys []string) {
 			return slices.Compact(whys)
 		}
 	}
-	q.t.Fatal("no node answers")
+	q.t.Fatal("no node responds")
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// ticking is a clock that goes on by one with each reading.
+// tickingClock advances by one on each read.
 type ticking struct{ now clock.Instant }
 
 func (c *ticking) Now() clock.Instant {
@@ -17,24 +17,22 @@ func (c *ticking) Now() clock.Instant {
 	return c.now
 }
 
-// tokenOf is the first of an epoch.
 func tokenOf(epoch uint32) tokens.Token { return tokens.Token(uint64(epoch)<<32 + 1) }
 
-// What these tests look for is found: an earlier epoch that goes on granting. A repeat that
-// is answered late is none.
+// A late response to a retry is not a violation.
 func TestOvertaken(t *testing.T) {
 	type copied struct {
 		attempt byte
-		epoch   uint32 // of the answer; 0: there was none
+		epoch   uint32 // of the response, or 0 if it was lost
 	}
 	for name, c := range map[string]struct {
 		copies []copied
 		want   int
 	}{
-		"in order":                  {[]copied{{1, 2}, {2, 2}, {3, 3}, {4, 3}}, 0},
-		"a repeat":                  {[]copied{{1, 0}, {2, 3}, {1, 2}}, 0},
-		"an attempt that comes new": {[]copied{{1, 2}, {2, 3}, {3, 2}}, 1},
-		"its repeat":                {[]copied{{2, 3}, {3, 0}, {3, 2}}, 1},
+		"in order":               {[]copied{{1, 2}, {2, 2}, {3, 3}, {4, 3}}, 0},
+		"retry":                  {[]copied{{1, 0}, {2, 3}, {1, 2}}, 0},
+		"new attempt":            {[]copied{{1, 2}, {2, 3}, {3, 2}}, 1},
+		"retry of a new attempt": {[]copied{{2, 3}, {3, 0}, {3, 2}}, 1},
 	} {
 		r := history.NewRecorder(&ticking{})
 		for _, one := range c.copies {
@@ -51,8 +49,6 @@ func TestOvertaken(t *testing.T) {
 	}
 }
 
-// A register that is written to under a token refuses lower ones from then on, and tells of
-// a token that two use.
 func TestGuarded(t *testing.T) {
 	g := guarded{greatest: map[string]tokens.Token{}, users: map[tokens.Token]string{}}
 	for _, w := range []struct {
@@ -65,9 +61,9 @@ func TestGuarded(t *testing.T) {
 		}
 	}
 	if g.refused != 1 || len(g.wrong) != 0 {
-		t.Errorf("got %d refused and %q, want one and none", g.refused, g.wrong)
+		t.Errorf("got %d rejections and violations %q, want one and none", g.refused, g.wrong)
 	}
 	if g.write("c", "x", 7); len(g.wrong) != 1 {
-		t.Errorf("got %q, want that two use token 7", g.wrong)
+		t.Errorf("got %q, want a violation for token 7", g.wrong)
 	}
 }

@@ -22,21 +22,20 @@ const (
 	arbitratedClients = 32
 	arbitratedNames   = 12
 	arbitratedTTL     = 3 * time.Second
-	keptTTL           = 8 * time.Second // of the lease that is to outlive everything
-	leastArbitrated   = 50              // grants that a history must hold to show anything
+	keptTTL           = 8 * time.Second // TTL of the lease that must survive every fault
+	leastArbitrated   = 50              // a history with fewer grants proves too little
 )
 
-// guarded is a resource with a register for each name, which remembers the greatest token
-// that it was written to under and refuses lower ones.
+// fencedStore keeps one fence per name and rejects writes with a stale token.
 type guarded struct {
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	greatest map[string]tokens.Token
 	users    map[tokens.Token]string
 	refused  int
 	wrong    []string
 }
 
-// write reports whether the register took it.
+// write reports whether the write was accepted.
 func (g *guarded) write(by, name string, token tokens.Token) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -53,8 +52,8 @@ func (g *guarded) write(by, name string, token tokens.Token) bool {
 	return true
 }
 
-// busy is many clients that want a few names and write to what these protect, one that
-// keeps a lease throughout, and the record of all that they were told.
+// fencedWorkload is a workload whose clients write to a fenced store. One extra client holds a
+// lease throughout.
 type busy struct {
 	*crowd
 	resource guarded
@@ -62,7 +61,6 @@ type busy struct {
 	keeper   *keeper
 }
 
-// newBusy lets them come.
 func newBusy(q *quartet) *busy {
 	t := q.t
 	t.Helper()
@@ -89,7 +87,7 @@ func newBusy(q *quartet) *busy {
 	return b
 }
 
-// work is one client after the other.
+// work runs a client, and replaces it whenever it crashes.
 func (b *busy) work(ctx context.Context, i int, r *rand.Rand) {
 	w := &writer{busy: b, stale: func() {}}
 	for life := 0; ctx.Err() == nil; life++ {
@@ -104,14 +102,15 @@ func (b *busy) work(ctx context.Context, i int, r *rand.Rand) {
 	}
 }
 
-// writer is a client that works, under one name after the other.
+// writer is a client that writes to the store under its leases.
 type writer struct {
 	*guest
 	busy  *busy
-	stale func() // writes once more under the lease before, which is over
+	stale func() // writes with the previous lease's token
 }
 
-// visit wants a lease once, and writes under it for a while. false: the client has died.
+// cycle acquires a lease, writes for a while and releases it. It returns false if the client
+// crashed.
 func (w *writer) visit(ctx context.Context, r *rand.Rand) bool {
 	sleep(ctx, upTo(r, rest))
 	w.stale()
@@ -124,7 +123,7 @@ func (w *writer) visit(ctx context.Context, r *rand.Rand) bool {
 	}
 	while := upTo(r, 60*time.Millisecond)
 	if w.crowd.stays.due() {
-		while += w.crowd.ttl / 2 // longer than until the first renewal
+		while += w.crowd.ttl / 2 // long enough to need a renewal
 	}
 	for end := time.Now().Add(while); l.Err() == nil; sleep(l.Context(), upTo(r, 20*time.Millisecond)) {
 		if w.write(l); time.Now().After(end) {
@@ -141,16 +140,16 @@ func (w *writer) visit(ctx context.Context, r *rand.Rand) bool {
 	held.End()
 	soon, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	_ = l.Release(soon) // whatever it says, it is in the history
+	_ = l.Release(soon) // the history records the result
 	return true
 }
 
-// write writes under a lease. It is refused only where the client has lost it.
+// write writes with l's token. The store must accept it while the client considers l valid.
 func (w *writer) write(l *client.Lease) {
 	believed := w.busy.believes(l)
 	taken := w.busy.resource.write(w.name, l.Name(), l.Token())
 	if believed && !taken && w.busy.believes(l) {
-		w.crowd.t.Errorf("%s relies on %q under token %v, and yet somebody has used a greater one", w.name, l.Name(), l.Token())
+		w.crowd.t.Errorf("%s considers %q valid with token %v, but a higher token was used", w.name, l.Name(), l.Token())
 	}
 	w.busy.writes.Add(1)
 }
@@ -159,14 +158,14 @@ func (b *busy) believes(l *client.Lease) bool {
 	return l.Err() == nil && clock.System().Now().Before(l.Deadline())
 }
 
-// expect fails the test for an error that says nothing, or something wrong.
+// expect fails the test on an unexpected acquire error.
 func (w *writer) expect(err error) {
 	if !errors.Is(err, leases.ErrGrace) {
 		w.guest.expect(err)
 	}
 }
 
-// pause is the longest time without a grant from an instant on.
+// pause returns the longest interval without a grant since the given time.
 func (b *busy) pause(since clock.Instant) (longest time.Duration) {
 	at := []clock.Instant{clock.System().Now()}
 	for _, e := range granted(b.history.History()) {
@@ -181,7 +180,7 @@ func (b *busy) pause(since clock.Instant) (longest time.Duration) {
 	return longest
 }
 
-// grantsBetween are the grants that were asked for, and answered, between two instants.
+// grantsBetween returns the grants that both started and finished in the interval.
 func (b *busy) grantsBetween(from, to clock.Instant) (all []*history.Event) {
 	for _, e := range granted(b.history.History()) {
 		if from.Before(e.Invoke) && e.Return.Before(to) {
@@ -191,7 +190,6 @@ func (b *busy) grantsBetween(from, to clock.Instant) (all []*history.Event) {
 	return all
 }
 
-// granted are the grants of a history.
 func granted(h history.History) (all []*history.Event) {
 	for _, e := range h.Events {
 		if e.Kind == history.Acquire && e.Outcome == history.Done {
@@ -201,7 +199,6 @@ func granted(h history.History) (all []*history.Event) {
 	return all
 }
 
-// grantsAnew waits until leases are granted anew.
 func (b *busy) grantsAnew(what string) {
 	b.t.Helper()
 	const some = 20
@@ -209,11 +206,9 @@ func (b *busy) grantsAnew(what string) {
 	eventually(b.t, arbitratedWithin, what, func() bool { return b.crowd.grants.Load() > before+some })
 }
 
-// goOn lets the clients work for a while.
 func (b *busy) goOn(d time.Duration) { sleep(b.t.Context(), d) }
 
-// home lets all clients leave, and looks at what they were told: the keeper has its lease,
-// and no promise is broken.
+// finish stops the clients and checks the long-lived lease and the history.
 func (b *busy) home(q *quartet) {
 	t := b.t
 	t.Helper()
@@ -230,20 +225,20 @@ func (b *busy) home(q *quartet) {
 		t.Error(err)
 	}
 	counts := h.Counts()
-	t.Logf("checked in %v: %+v; %d writes, of which %d under an old token were refused", time.Since(began).Round(time.Millisecond), counts, b.writes.Load(), b.resource.refused)
+	t.Logf("checked in %v: %+v; %d writes, %d rejected as stale", time.Since(began).Round(time.Millisecond), counts, b.writes.Load(), b.resource.refused)
 	for _, wrong := range b.resource.wrong {
 		t.Error(wrong)
 	}
 	if b.resource.refused == 0 || counts.Grants < leastArbitrated {
-		t.Errorf("got %d grants, and %d old tokens that were refused: that shows too little", counts.Grants, b.resource.refused)
+		t.Errorf("workload too small: %d grants, %d rejected writes", counts.Grants, b.resource.refused)
 	}
 }
 
-// overtaken finds grants of an epoch whose attempt was first sent after a grant of a later
-// epoch had been answered: whoever gave them had no authority any more. A repeat may be
-// answered later: what its first copy was granted is taken over with its token.
+// staleEpochGrants finds grants whose attempt started after a later epoch had already granted a
+// lease. The granting node had no authority. Retries are exempt, because a new epoch inherits the
+// original grant and token.
 func overtaken(h history.History) (errs []error) {
-	sent := map[leases.ID]clock.Instant{} // the first copy
+	sent := map[leases.ID]clock.Instant{} // time of the first request
 	for _, e := range h.Events {
 		if _, ok := sent[e.Attempt]; !ok && e.Kind == history.Acquire {
 			sent[e.Attempt] = e.Invoke
@@ -251,7 +246,7 @@ func overtaken(h history.History) (errs []error) {
 	}
 	grants := granted(h)
 	slices.SortFunc(grants, func(a, b *history.Event) int { return cmp.Compare(a.Return, b.Return) })
-	first := map[uint32]*history.Event{} // of an epoch, the one that was answered first
+	first := map[uint32]*history.Event{} // earliest response by epoch
 	for _, e := range grants {
 		if first[e.Token.Epoch()] == nil {
 			first[e.Token.Epoch()] = e
@@ -267,12 +262,12 @@ func overtaken(h history.History) (errs []error) {
 	return errs
 }
 
-// checkKeeper lets the keeper give its lease back, which is the same as it was.
+// checkKeeper checks that the long-lived lease still has its token, and releases it.
 func (b *busy) checkKeeper() {
 	k := b.keeper
 	b.t.Helper()
 	if err := k.lease.Err(); err != nil {
-		b.t.Errorf("a lease that was renewed all the time has ended: %v", err)
+		b.t.Errorf("a continuously renewed lease ended: %v", err)
 		b.tellKeeper()
 	}
 	ctx, cancel := context.WithTimeout(b.t.Context(), 10*time.Second)
@@ -290,7 +285,6 @@ func (b *busy) checkKeeper() {
 	k.leave()
 }
 
-// keeps fails the test if the keeper has lost its lease.
 func (b *busy) keeps(what string) {
 	b.t.Helper()
 	if err := b.keeper.lease.Err(); err != nil {
@@ -299,7 +293,7 @@ func (b *busy) keeps(what string) {
 	}
 }
 
-// tellKeeper logs what the keeper was told last.
+// logKeeper logs the keeper's most recent requests.
 func (b *busy) tellKeeper() {
 	const last = 20
 	var told []*history.Event

@@ -15,7 +15,6 @@ import (
 	fake "github.com/coordd/coordd/internal/testing/fakedynamo"
 )
 
-// rootOf is the root register's item of a table.
 func rootOf(table *fake.Table) fake.Item { return table.Get(authority.RootKey(defaultCluster)) }
 
 func rootItem(data string) fake.Item {
@@ -27,7 +26,6 @@ func rootItem(data string) fake.Item {
 	}
 }
 
-// alone starts one node whose flags a test adds to.
 func alone(t *testing.T, at table, more ...string) (m *member, addr string) {
 	t.Helper()
 	addr = loopbackAddr(freePorts(t, 1))
@@ -37,8 +35,7 @@ func alone(t *testing.T, at table, more ...string) (m *member, addr string) {
 	}, more...)...), addr
 }
 
-// What is in the root register, and is not what this cluster has put there, is not
-// touched: the node does not serve, and says what it has found.
+// The node must not overwrite the register. It does not serve, and reports what it found.
 func TestArbitratedGarbage(t *testing.T) {
 	another := rootItem("{}")
 	another["Version"] = fake.Value{"S": "seven"}
@@ -46,11 +43,11 @@ func TestArbitratedGarbage(t *testing.T) {
 		item fake.Item
 		says []string
 	}{
-		"no JSON":         {rootItem("<xml/>"), []string{`it holds "<xml/>"`}},
+		"not JSON":        {rootItem("<xml/>"), []string{`it holds "<xml/>"`}},
 		"other JSON":      {rootItem(`{"owner":"me"}`), []string{`it holds "{\"owner\":\"me\"}"`}},
 		"empty":           {rootItem(""), []string{`it holds ""`}},
 		"a later release": {rootItem(`{"format":2,"new":true}`), []string{"root register of version 2: this release reads up to 1"}},
-		"no register":     {another, []string{"attribute Version is", "something else has written it"}},
+		"not a register":  {another, []string{"attribute Version is", "something else has written it"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			at, table := emptyTable(t)
@@ -59,7 +56,7 @@ func TestArbitratedGarbage(t *testing.T) {
 			m.says("the arbiter cannot be used", 20*time.Second)
 			refuses(t, addr, append(c.says, "another table"))
 			if got := rootOf(table); !reflect.DeepEqual(got, c.item) || len(table.Keys()) != 1 {
-				t.Errorf("got %v and the keys %q, want %v alone, as it was", got, table.Keys(), c.item)
+				t.Errorf("got %v and keys %q, want only the unchanged %v", got, table.Keys(), c.item)
 			}
 			m.signal(syscall.SIGTERM)
 			if got := m.wait(10 * time.Second); got != 0 {
@@ -69,7 +66,7 @@ func TestArbitratedGarbage(t *testing.T) {
 	}
 }
 
-// refuses checks that the node at addr grants nothing, and says why.
+// wantNotServing checks that the node at addr grants nothing and that status explains why.
 func refuses(t *testing.T, addr string, says []string) {
 	t.Helper()
 	got := command(t, "status", "--addr", addr)
@@ -83,9 +80,7 @@ func refuses(t *testing.T, addr string, says []string) {
 	}
 }
 
-// The root register of another cluster of the same name, which somebody has put in the
-// place of a cluster's own, ends what the cluster does; so it does for a member that comes
-// back with its data, and finds it.
+// This applies both to a running member and to one that restarts with its data.
 func TestArbitratedForeignCluster(t *testing.T) {
 	data := []string{"--data-dir", filepath.Join(t.TempDir(), "n1")}
 	at, table := emptyTable(t)
@@ -115,7 +110,7 @@ func TestArbitratedForeignCluster(t *testing.T) {
 	again.says(says[2], 20*time.Second)
 	refuses(t, addr, says)
 	if got := rootOf(table); !reflect.DeepEqual(got, foreign) {
-		t.Errorf("got %v, want %v, as it was", got, foreign)
+		t.Errorf("got %v, want the unchanged %v", got, foreign)
 	}
 	if keys := table.Keys(); slices.ContainsFunc(keys, func(k string) bool { return strings.Contains(k, root.Cluster.String()) }) {
 		t.Errorf("got the keys %q, want none of the other cluster's", keys)

@@ -14,29 +14,27 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// network carries every TCP connection among the nodes of a test, and from each of
-// them to the arbiter, through this process, so that it can be cut without any
-// privilege. Where it is cut nothing comes through and nobody is told, as where
-// packets are lost; what was sent arrives once it is mended, late, and whether or not
-// its sender is still there.
+// network proxies the TCP connections between nodes, and from nodes to the arbiter, so that a test
+// can partition them without privileges. A partition silently holds data back. The data arrives
+// after healing, even if its sender has exited.
 type network struct {
 	t   *testing.T
 	ctx context.Context // ends with the test
 
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards the fields below
 	processes map[string]int
 	cut       map[way]bool
-	changed   chan struct{} // closed, and replaced, when cut has changed
+	changed   chan struct{} // closed and replaced when cut changes
 
 	running sync.WaitGroup
 }
 
-// way is between two ends, in the order of their names.
+// link is a pair of endpoints, sorted by name.
 type way struct{ one, other string }
 
 func wayOf(a, b string) way { return way{min(a, b), max(a, b)} }
 
-// anybody is whoever is no node: clients. Their ways are never cut.
+// anyClient is the endpoint of all clients. It is never partitioned.
 const anybody = ""
 
 func newNetwork(t *testing.T) *network {
@@ -50,17 +48,16 @@ func newNetwork(t *testing.T) *network {
 	return n
 }
 
-// lives says which process a node is from now on.
 func (n *network) lives(node string, pid int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.processes[node] = pid
 }
 
-// part cuts every end of one group off from every end of the other.
+// partition cuts all links between the two groups.
 func (n *network) part(group []string, from ...string) { n.set(true, group, from) }
 
-// join undoes part.
+// join undoes partition.
 func (n *network) join(group []string, with ...string) { n.set(false, group, with) }
 
 func (n *network) set(cut bool, group, other []string) {
@@ -77,7 +74,7 @@ func (n *network) set(cut bool, group, other []string) {
 	n.changed = make(chan struct{})
 }
 
-// mend lets everything through.
+// heal removes all partitions.
 func (n *network) mend() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -86,7 +83,7 @@ func (n *network) mend() {
 	n.changed = make(chan struct{})
 }
 
-// passes waits until a way is open. false: the test is over.
+// waitOpen blocks while the link is cut. It returns false when the test ends.
 func (n *network) passes(w way) bool {
 	for n.ctx.Err() == nil {
 		n.mu.Lock()
@@ -103,8 +100,8 @@ func (n *network) passes(w way) bool {
 	return false
 }
 
-// door returns an address that leads to one end, which listens at addr. who tells from
-// which end a connection comes.
+// proxy returns an address that forwards to endpoint end at addr. source identifies the endpoint
+// that opened a connection.
 func (n *network) door(end, addr string, who func(net.Conn) (string, error)) string {
 	n.t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -120,7 +117,7 @@ func (n *network) door(end, addr string, who func(net.Conn) (string, error)) str
 			}
 			n.running.Go(func() {
 				if from, err := who(conn); err != nil {
-					conn.Close() // who has made it is gone
+					conn.Close() // the sender has exited
 				} else {
 					n.carry(conn, addr, wayOf(from, end))
 				}
@@ -130,17 +127,16 @@ func (n *network) door(end, addr string, who func(net.Conn) (string, error)) str
 	return l.Addr().String()
 }
 
-// arbiterDoor is a door to the arbiter for one node alone.
+// arbiterProxy returns one node's private address for the arbiter.
 func (n *network) arbiterDoor(node, addr string) string {
 	return n.door(theArbiter, addr, func(net.Conn) (string, error) { return node, nil })
 }
 
 const theArbiter = "arbiter"
 
-// nodeDoor is a door to a node for everybody.
+// nodeProxy returns a node's public address.
 func (n *network) nodeDoor(node, addr string) string { return n.door(node, addr, n.who) }
 
-// carry connects a connection with who listens at addr.
 func (n *network) carry(from net.Conn, addr string, w way) {
 	defer from.Close()
 	if !n.passes(w) {
@@ -148,7 +144,7 @@ func (n *network) carry(from net.Conn, addr string, w way) {
 	}
 	to, err := net.Dial("tcp", addr)
 	if err != nil {
-		_ = from.(*net.TCPConn).SetLinger(0) // whom it was for is gone, and so resets it
+		_ = from.(*net.TCPConn).SetLinger(0) // reset, as the dead target would
 		return
 	}
 	defer to.Close()
@@ -159,7 +155,7 @@ func (n *network) carry(from net.Conn, addr string, w way) {
 	both.Wait()
 }
 
-// pump copies until from ends, which to is told too.
+// pump copies data and then forwards the EOF.
 func (n *network) pump(to *net.TCPConn, from net.Conn, w way) {
 	buffer := make([]byte, 32<<10)
 	for {
@@ -174,8 +170,7 @@ func (n *network) pump(to *net.TCPConn, from net.Conn, w way) {
 	}
 }
 
-// who tells which node has made a connection: its process has the socket at the other
-// end. A connection that is closed already is nobody's.
+// source returns the node whose process owns the other end of conn. It fails if that end is closed.
 func (n *network) who(conn net.Conn) (string, error) {
 	inode, err := socketOf(conn.RemoteAddr().(*net.TCPAddr), conn.LocalAddr().(*net.TCPAddr))
 	if err != nil {
@@ -192,8 +187,7 @@ func (n *network) who(conn net.Conn) (string, error) {
 	return anybody, nil
 }
 
-// socketOf asks the kernel for the inode of the socket at one end of a connection:
-// sock_diag(7).
+// socketOf returns the inode of a connection's socket, using sock_diag(7).
 func socketOf(local, remote *net.TCPAddr) (inode uint32, err error) {
 	const (
 		header, request, inodeAt = 16, 56, 16 + 68 // bytes
@@ -226,16 +220,15 @@ func socketOf(local, remote *net.TCPAddr) (inode uint32, err error) {
 		inode = order.NativeEndian.Uint32(answer[inodeAt:])
 	}
 	if inode == 0 {
-		return 0, fmt.Errorf("nobody has the end %v of a connection", local)
+		return 0, fmt.Errorf("no socket has local address %v", local)
 	}
 	return inode, nil
 }
 
-// has reports whether a process has a socket.
 func has(pid int, inode uint32) bool {
 	folder, err := os.Open(fmt.Sprintf("/proc/%d/fd", pid))
 	if err != nil {
-		return false // it is gone
+		return false // the process has exited
 	}
 	defer folder.Close()
 	files, _ := folder.Readdirnames(-1)

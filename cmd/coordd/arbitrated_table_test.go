@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-// table is where the nodes of a test find their registers: its endpoint.
+// table locates a test's arbiter.
 type table struct{ endpoint string }
 
 // eachStore runs a test with a table of internal/testing/fakedynamo and with one of DynamoDB

@@ -11,7 +11,7 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// changed checks which changes of authority there were since the cluster's birth.
+// wantChanges checks the authority history.
 func (q *quartet) changed(want ...authority.Reason) {
 	q.t.Helper()
 	got := q.changes()
@@ -20,33 +20,32 @@ func (q *quartet) changed(want ...authority.Reason) {
 		text[i] = string(w)
 	}
 	if !slices.Equal(got, text) {
-		q.t.Errorf("got the changes of authority %q, want %q", got, text)
+		q.t.Errorf("got authority changes %q, want %q", got, text)
 	}
 }
 
-// Two sites of two nodes are cut off from each other: neither has a majority. As long
-// as neither reaches the arbiter nothing is granted; then those that do reach it take
-// over, and when the sites hear each other again the old group goes on.
+// Neither site has a quorum. Nothing is granted until one reaches the arbiter and takes over. After
+// healing, the original Raft group resumes.
 func TestArbitratedSplit(t *testing.T) {
 	eachStore(t, func(t *testing.T, at table) {
 		q := newQuartet(t, at)
-		q.reform = time.Minute // not in this test
+		q.reform = time.Minute // never, in this test
 		q.begin()
 		_, before := q.leader()
 		b := newBusy(q)
-		b.grantsAnew("all is well")
+		b.grantsAnew("the cluster serves")
 
 		q.network.part(atEast, atWest...)
 		q.network.part(q.nodes, theArbiter)
 		cut := clock.System().Now()
 		b.goOn(time.Second)
 		if granted := b.grantsBetween(cut, clock.System().Now()); len(granted) > 0 {
-			t.Errorf("by two voters of four, without the arbiter: got the grant %v, want none", granted[0])
+			t.Errorf("got grant %v without a quorum or the arbiter", granted[0])
 		}
 		q.network.mend()
-		q.whole("nothing but time was lost")
+		q.whole("after healing")
 		b.grantsAnew("leases are granted as before")
-		b.keeps("after a moment without anybody")
+		b.keeps("after a short total partition")
 
 		q.network.part(atEast, atWest...)
 		q.network.part(atWest, theArbiter)
@@ -55,7 +54,7 @@ func TestArbitratedSplit(t *testing.T) {
 		b.grantsAnew("the site that reaches the arbiter grants leases")
 		for i, name := range q.nodes {
 			if c := q.view(i); slices.Contains(atWest, name) && c.GetServing() {
-				t.Errorf("%s serves, and reaches nobody: %v", name, c)
+				t.Errorf("isolated node %s serves: %v", name, c)
 			}
 		}
 		q.network.join(atWest, theArbiter)
@@ -64,7 +63,7 @@ func TestArbitratedSplit(t *testing.T) {
 		b.keeps("in fallback")
 
 		q.network.mend()
-		if _, after := q.whole("the sites hear each other"); after.GetAuthority().GetGroup() != before.GetAuthority().GetGroup() {
+		if _, after := q.whole("after healing"); after.GetAuthority().GetGroup() != before.GetAuthority().GetGroup() {
 			t.Errorf("got group %v, want still %v", after.GetAuthority(), before.GetAuthority())
 		}
 		b.grantsAnew("the leader grants leases")
@@ -75,16 +74,15 @@ func TestArbitratedSplit(t *testing.T) {
 	})
 }
 
-// Where the sites do not hear each other for long, two nodes form a group of their own,
-// although the other site reaches the arbiter too. It serves no more then, and joins
-// that group when it can.
+// One site forms a new Raft group. The other stops serving although it reaches the arbiter, and
+// joins the group after healing.
 func TestArbitratedLongSplit(t *testing.T) {
 	eachStore(t, func(t *testing.T, at table) {
 		q := newQuartet(t, at)
 		q.raced = true
 		q.begin()
 		b := newBusy(q)
-		b.grantsAnew("all is well")
+		b.grantsAnew("the cluster serves")
 
 		q.network.part(atEast, atWest...)
 		q.fallsBack(q.nodes...)
@@ -95,17 +93,17 @@ func TestArbitratedLongSplit(t *testing.T) {
 		if slices.Contains(atWest, q.nodes[leader]) {
 			site, other = atWest, atEast
 		}
-		q.until("the leader has the vote of its site", []string{q.nodes[leader]}, func(c *coorddv1.ClusterStatus) bool {
+		q.until("the leader's site has joined", []string{q.nodes[leader]}, func(c *coorddv1.ClusterStatus) bool {
 			return len(c.GetMembers()) == len(site)
 		})
 		for _, name := range other {
 			if c := q.view(slices.Index(q.nodes, name)); c.GetServing() {
-				t.Errorf("%s serves, and does not hear the leader: %v", name, c)
+				t.Errorf("%s serves while disconnected from the leader: %v", name, c)
 			}
 		}
 
 		q.network.mend()
-		q.whole("the sites hear each other")
+		q.whole("after healing")
 		b.grantsAnew("the leader grants leases")
 		b.goOn(time.Second)
 		q.unharmed()
@@ -114,25 +112,24 @@ func TestArbitratedLongSplit(t *testing.T) {
 	})
 }
 
-// Three nodes of four are lost, with all that they knew. The one that is left takes over;
-// when the others come back a group forms anew, since the old one has no majority any more.
+// Three of four nodes lose their state. When they return, the cluster must rebootstrap.
 func TestArbitratedMajorityLost(t *testing.T) {
 	eachStore(t, func(t *testing.T, at table) {
 		q := newQuartet(t, at).begin()
 		b := newBusy(q)
-		b.grantsAnew("all is well")
+		b.grantsAnew("the cluster serves")
 
-		leader, _ := q.leads("all is well")
+		leader, _ := q.leads("the cluster serves")
 		left := (leader + 1) % len(q.nodes)
 		lost := slices.DeleteFunc([]int{0, 1, 2, 3}, func(i int) bool { return i == left })
 		q.kill(lost...)
 		q.fallsBack(q.nodes[left])
 		b.keeps("after the takeover")
 		q.graceEnds(q.nodes[left])
-		b.grantsAnew("the node that is left grants leases")
+		b.grantsAnew("the survivor grants leases")
 
 		q.start(lost...)
-		q.whole("a group has formed anew")
+		q.whole("after the rebootstrap")
 		b.grantsAnew("the leader grants leases")
 		b.goOn(time.Second)
 		q.unharmed()
@@ -141,18 +138,17 @@ func TestArbitratedMajorityLost(t *testing.T) {
 	})
 }
 
-// All four are lost at once, and nobody has a disk.
 func TestArbitratedAllLost(t *testing.T) {
 	eachStore(t, func(t *testing.T, at table) {
 		q := newQuartet(t, at).begin()
 		b := newBusy(q)
-		b.grantsAnew("all is well")
+		b.grantsAnew("the cluster serves")
 
 		q.kill(0, 1, 2, 3)
 		q.start(0, 1, 2, 3)
 		q.fallsBack(q.nodes...)
 		b.keeps("after the takeover")
-		q.whole("a group has formed anew")
+		q.whole("after the rebootstrap")
 		b.grantsAnew("the leader grants leases")
 		b.goOn(time.Second)
 		q.unharmed()
@@ -161,22 +157,21 @@ func TestArbitratedAllLost(t *testing.T) {
 	})
 }
 
-// Nobody reaches the arbiter: the leader goes on by the pledges of all.
 func TestArbitratedArbiterLost(t *testing.T) {
 	eachStore(t, func(t *testing.T, at table) {
 		q := newQuartet(t, at)
-		q.elect = time.Second // another leader would have to reach the arbiter first
+		q.elect = time.Second // avoid elections: a new leader would need the arbiter
 		q.begin()
 		b := newBusy(q)
-		b.grantsAnew("all is well")
-		_, before := q.leads("all is well")
+		b.grantsAnew("the cluster serves")
+		_, before := q.leads("the cluster serves")
 		calm := clock.System().Now()
 		b.goOn(2 * time.Second)
 		usual := b.pause(calm)
 
 		cut := clock.System().Now()
 		q.network.part(q.nodes, theArbiter)
-		q.until("the leader goes on by unanimity", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
+		q.until("promises keep the window open", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
 			return c.GetServing() && c.GetAuthority().GetWindowBy() == string(authority.ByUnanimity)
 		})
 		b.goOn(3 * arbitratedLease)
@@ -185,13 +180,13 @@ func TestArbitratedArbiterLost(t *testing.T) {
 			t.Errorf("got %v, want the leader of term %d by unanimity", during, before.GetTerm())
 		}
 		q.network.mend()
-		q.until("the leader goes on by the arbiter", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
+		q.until("the arbiter keeps the window open", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
 			return c.GetServing() && c.GetAuthority().GetWindowBy() == string(authority.ByArbiter)
 		})
 		paused := b.pause(cut)
 		t.Logf("the longest time without a grant: %v without the arbiter, %v before", paused, usual)
 		if paused > max(time.Second, 3*usual) {
-			t.Errorf("got %v without a grant, want at most 1s: the loss of the arbiter alone interrupts nobody", paused)
+			t.Errorf("grants paused for %v, want at most 1s", paused)
 		}
 		b.goOn(time.Second)
 		if _, after := q.whole("the arbiter is back"); after.GetTerm() != before.GetTerm() {
@@ -203,15 +198,15 @@ func TestArbitratedArbiterLost(t *testing.T) {
 	})
 }
 
-// The leader's process is killed, and that of the next is stopped for longer than any
-// window lasts: where it wakes up it must not take itself for the leader.
+// One leader is killed. The next is suspended beyond its window and must not act as leader when it
+// resumes.
 func TestArbitratedLeaderLost(t *testing.T) {
 	eachStore(t, func(t *testing.T, at table) {
 		q := newQuartet(t, at).begin()
 		b := newBusy(q)
-		b.grantsAnew("all is well")
+		b.grantsAnew("the cluster serves")
 
-		killed, _ := q.leads("all is well")
+		killed, _ := q.leads("the cluster serves")
 		q.kill(killed)
 		q.leads("after the leader was killed", killed)
 		b.grantsAnew("the next leader grants leases")
@@ -220,17 +215,17 @@ func TestArbitratedLeaderLost(t *testing.T) {
 
 		q.members[stopped].signal(syscall.SIGSTOP)
 		_, after := q.leads("after the leader was stopped", stopped)
-		b.grantsAnew("the one after it grants leases")
+		b.grantsAnew("the third leader grants leases")
 		b.goOn(2 * arbitratedLease)
 		q.members[stopped].signal(syscall.SIGCONT)
 		if c := q.view(stopped); c.GetTerm() <= before.GetTerm() && c.GetAuthority().GetWindowLeftMs() > 0 {
-			t.Errorf("got %v, want that the window of who was stopped is over", c)
+			t.Errorf("got %v, want a closed window on the resumed node", c)
 		}
 		if after.GetTerm() <= before.GetTerm() {
 			t.Errorf("got term %d after %d", after.GetTerm(), before.GetTerm())
 		}
 		q.whole("the stopped one is back")
-		b.grantsAnew("all is well again")
+		b.grantsAnew("grants resume")
 		q.unharmed()
 		b.home(q)
 		q.changed(authority.Bootstrap, authority.Imported)

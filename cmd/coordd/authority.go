@@ -83,7 +83,7 @@ type transitionView struct {
 	Epoch  uint32           `json:"epoch"`
 	Mode   authority.Mode   `json:"mode"`
 	Node   string           `json:"node"`
-	Reason authority.Reason `json:"why"`
+	Reason authority.Reason `json:"reason"`
 	At     time.Time        `json:"at"`
 }
 
@@ -107,7 +107,7 @@ func (v historyView) writeText(w io.Writer) {
 }
 
 func writeChanges(w io.Writer, changes []transitionView) {
-	writeTable(w, "EPOCH\tMODE\tWHY\tBY\tAT", len(changes), func(i int) []string {
+	writeTable(w, "EPOCH\tMODE\tREASON\tBY\tAT", len(changes), func(i int) []string {
 		c := changes[i]
 		return []string{strconv.FormatUint(uint64(c.Epoch), 10), string(c.Mode), string(c.Reason), c.Node, c.At.Format(time.RFC3339)}
 	})
@@ -122,14 +122,14 @@ type authorityView struct {
 	Owner        string           `json:"owner,omitempty"`
 	OwnerTerm    uint64           `json:"owner_term,omitempty"`
 	Sequence     uint64           `json:"sequence"`
-	Takers       []string         `json:"takers"`
+	Takers       []string         `json:"takeover_candidates"`
 	TTLCeilingMS uint32           `json:"ttl_ceiling_ms"`
 	GraceDone    bool             `json:"grace_done"`
-	GraceLeftMS  uint32           `json:"grace_left_ms"`
-	Held         bool             `json:"held"`
+	GraceLeftMS  uint32           `json:"grace_remaining_ms"`
+	Held         bool             `json:"pinned"`
 	LeaseMS      uint32           `json:"lease_ms"`
-	Rho          float64          `json:"rho"`
-	WindowLeftMS uint32           `json:"window_left_ms"`
+	Rho          float64          `json:"max_clock_drift"`
+	WindowLeftMS uint32           `json:"window_remaining_ms"`
 	WindowBy     string           `json:"window_by,omitempty"`
 	Arbiter      healthView       `json:"arbiter"`
 	Shards       shardsView       `json:"shards"`
@@ -227,7 +227,7 @@ func (v *authorityView) fields(leads bool) []string {
 	}
 	switch {
 	case v.grace():
-		pairs = append(pairs, "grace", v.graceText())
+		pairs = append(pairs, "grace period", v.graceText())
 	case v.Mode == authority.Raft && (leads || v.WindowLeftMS > 0):
 		pairs = append(pairs, "window", v.window())
 	}

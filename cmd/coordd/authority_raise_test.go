@@ -8,7 +8,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// single is a cluster of one member that serves.
+// startSingle starts a one-member cluster and waits until it serves.
 func single(t *testing.T, flags ...string) *serving {
 	t.Helper()
 	s := newServing(t)
@@ -18,7 +18,7 @@ func single(t *testing.T, flags ...string) *serving {
 	return s
 }
 
-// grant is the token of a lease that is granted now, and given back.
+// grant acquires and releases a lease, and returns its token.
 func (s *serving) grant(name string) tokens.Token {
 	s.t.Helper()
 	var g struct {
@@ -31,7 +31,7 @@ func (s *serving) grant(name string) tokens.Token {
 	}
 	got = command(s.t, "lease", "release", name, "--addr", s.all(), "--token", g.Token.String(), "--session", g.Session)
 	if got.code != 0 {
-		s.t.Fatalf("got %+v, want the lease given back", got)
+		s.t.Fatalf("release: got %+v", got)
 	}
 	return g.Token
 }
@@ -42,21 +42,21 @@ func TestAuthorityRaiseEpoch(t *testing.T) {
 	for _, to := range []string{"0", "1048576"} {
 		failed(t, command(t, append(raise, "--to", to)...), exitUsage, "--to "+to, "1 to 1048575")
 	}
-	failed(t, command(t, raise...), exitUsage, "--to (or COORDD_TO) is missing")
-	failed(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), exitUnavailable, "is a node running with that data folder?")
+	failed(t, command(t, raise...), exitUsage, "--to (or COORDD_TO) is required")
+	failed(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), exitUnavailable, "check --data-dir and that the node is running")
 
 	var view raisedView
 	got := command(t, append(raise, "--to", "700", "-o", "json")...)
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view != (raisedView{700, 1, tokens.New(700, 1)}) {
 		t.Errorf("got %+v (%v), want epoch 700 after 1", got, err)
 	}
-	if got := command(t, append(raise, "--to", "700")...); got.code != 0 || got.stdout != "nothing to do: the cluster is in epoch 700 already, and its next token is 3006477107201 or greater\n" {
-		t.Errorf("got %+v, want that there was nothing to do", got)
+	if got := command(t, append(raise, "--to", "700")...); got.code != 0 || got.stdout != "nothing to do: the epoch is already 700; the next token is at least 3006477107201\n" {
+		t.Errorf("got %+v, want no change", got)
 	}
 	if got := s.grant("x"); got != tokens.New(700, 1) {
 		t.Errorf("got token %v, want the first of epoch 700", got)
 	}
-	if got := command(t, append(raise, "--to", "701")...); got.code != 0 || got.stdout != "epoch 701 has begun, after 700: every token from now on is 3010772074497 or greater\n" {
+	if got := command(t, append(raise, "--to", "701")...); got.code != 0 || got.stdout != "epoch raised to 701 (was 700); the next token is at least 3010772074497\n" {
 		t.Errorf("got %+v, want epoch 701", got)
 	}
 }

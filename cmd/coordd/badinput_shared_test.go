@@ -20,7 +20,7 @@ import (
 
 var someDot = someID + ":1"
 
-// sharedCalls are all of coordd.v1's Checkpoints and Topics.
+// stateCalls lists the methods of the Checkpoints and Topics services.
 var sharedCalls = []ref{
 	{"Checkpoints/PutCheckpoint", "POST", "/v1/checkpoint/put", &coorddv1.PutCheckpointRequest{Lease: "a", Key: "k", Token: 1, Writer: someID, N: 1, Data: []byte("x")}},
 	{"Checkpoints/GetCheckpoint", "GET", "/v1/checkpoint", &coorddv1.GetCheckpointRequest{Lease: "a", Key: "k"}},
@@ -32,7 +32,8 @@ var sharedCalls = []ref{
 	{"Topics/ListTopics", "GET", "/v1/topics", &coorddv1.ListTopicsRequest{Prefix: "t"}},
 }
 
-// wrongShared is wrongValue for them. Where the error names the field otherwise, as is.
+// invalidStateValues lists their invalid values by field. as is set if errors use another name for
+// the field.
 var (
 	wrongContexts = wrong{"what an answer has told", []any{"soon", "1.x", "2.AA", strings.Repeat("A", 50_000)}}
 	wrongShared   = map[string]struct {
@@ -58,15 +59,14 @@ var (
 		"publisher":                {wrong{wrongIDs.bounds, append([]any{""}, wrongIDs.values...)}, ""},
 		"count":                    {wrong{"16 random bytes and a count of 1 to ", []any{uint64(0), uint64(1<<64 - 1)}}, "id"},
 	}
-	// anyShared are the fields that have no wrong values: a token that is not the newest, and
-	// too much data, are other errors.
+	// uncheckedStateFields have no invalid values. Stale tokens and oversized data are different
+	// errors.
 	anyShared = []string{"token", "delete", "data", "complete", "after_key", "deleted", "payload", "follow"}
 )
 
-// sharedValues sends every value that is out of bounds to every call about checkpoints and
-// topics, as gRPC and as JSON. None is stored.
+// stateValues sends each invalid value to each method, over gRPC and HTTP. Nothing may be stored.
 func (b *badInput) sharedValues(t *testing.T) {
-	held := acquired(t, b.url, fields{"name": "a"}) // so that the door lets the token in
+	held := acquired(t, b.url, fields{"name": "a"}) // for a valid token
 	defer func() { post(t, b.url+"/v1/release", proof(held)).ok() }()
 	for _, c := range sharedCalls {
 		if _, put := c.request.(*coorddv1.PutCheckpointRequest); put {
@@ -85,7 +85,7 @@ func (b *badInput) sharedValues(t *testing.T) {
 				w, known = wrongShared[field]
 			}
 			if known == slices.Contains(anyShared, field) {
-				t.Errorf("%s: nothing is known of the field %s: say which of its values are wrong", c.name, field)
+				t.Errorf("%s: add invalid values for field %s to this test", c.name, field)
 			}
 			for _, value := range w.values {
 				b.sharedRefused(t, fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value)), ref{c.name, c.method, c.path, with(c.request, field, value)}, cmp.Or(w.as, field), w.bounds)
@@ -94,11 +94,11 @@ func (b *badInput) sharedValues(t *testing.T) {
 	}
 	long := ref{"Topics/Publish", "POST", "/v1/publish", &coorddv1.PublishRequest{Topic: "t", Payload: bytes.Repeat([]byte("x"), topics.MaxPayload+1)}}
 	if err := b.call(t, long.name, long.request); !errors.Is(err, leases.ErrExhausted) {
-		t.Errorf("a long message: got %v, want that it is too long", err)
+		t.Errorf("oversized message: got %v, want ErrExhausted", err)
 	}
 	for _, path := range []string{"/v1/topics", "/v1/checkpoints?deleted=true"} {
 		if a := b.request(t, "GET", path, ""); a.status != 200 || strings.Contains(a.body, `"t"`) || strings.Contains(a.body, `"lease"`) {
-			t.Errorf("%s: got %d %s, want that nothing was stored", path, a.status, a.body)
+			t.Errorf("%s: got %d %s, want nothing stored", path, a.status, a.body)
 		}
 	}
 }
@@ -114,7 +114,7 @@ func (b *badInput) sharedRefused(t *testing.T, what string, c ref, field, bounds
 	t.Helper()
 	invalid, ok := errors.AsType[*leases.InvalidError](b.call(t, c.name, c.request))
 	if !ok || invalid.Field != field || !strings.Contains(invalid.Want, bounds) || len(invalid.Error()) > 1000 {
-		t.Errorf("%s over gRPC: got %v, want that %s must be %s", what, invalid, field, bounds)
+		t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, bounds)
 	}
 	b.refused(t, what, b.ask(t, c, c.request), 400, field, bounds)
 }

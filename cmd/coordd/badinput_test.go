@@ -34,8 +34,7 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// Bad input of every kind, to every call, over all that a member listens on: each
-// is refused by a clear error, and the member serves on.
+// Every method and port rejects invalid input with a clear error, and the member keeps serving.
 func TestBadInput(t *testing.T) {
 	s := calm(t)
 	urls := led(t, s.addrs)
@@ -48,8 +47,8 @@ func TestBadInput(t *testing.T) {
 		{"values at a follower", other.values},
 		{"values of checkpoints and topics", b.sharedValues},
 		{"wire", b.wire},
-		{"conversations", b.conversations},
-		{"broken conversations", b.brokenConversations},
+		{"stream calls", b.conversations},
+		{"stream protocol violations", b.brokenConversations},
 		{"JSON", b.json},
 		{"requests", b.requests},
 		{"connections", b.connections},
@@ -62,7 +61,7 @@ func TestBadInput(t *testing.T) {
 		for _, m := range s.members {
 			select {
 			case <-m.ended:
-				t.Fatalf("after %s: coordd %v has ended", part.name, m.args)
+				t.Fatalf("after %s: coordd %v exited", part.name, m.args)
 			default:
 			}
 			if said := m.out.String(); strings.Contains(said, "panic") {
@@ -72,19 +71,19 @@ func TestBadInput(t *testing.T) {
 	}
 	r := new(coorddv1.ListResponse)
 	if told(t, r, urls[0]+"/v1/leases"); len(r.Leases) > 0 {
-		t.Errorf("got %v, want that nothing was granted", r.Leases)
+		t.Errorf("got %v, want no leases", r.Leases)
 	}
 }
 
-// badInput is a member that is sent what is wrong.
+// badInput sends invalid input to one member.
 type badInput struct {
 	conn   *grpc.ClientConn
-	addr   string // where it listens for clients
+	addr   string // gRPC address
 	url    string
 	client *http.Client
 }
 
-// newBadInput is the member that answers HTTP at url.
+// newBadInput connects to the member that serves HTTP at url.
 func newBadInput(t *testing.T, s *serving, url string) *badInput {
 	t.Helper()
 	b := &badInput{
@@ -102,15 +101,15 @@ func newBadInput(t *testing.T, s *serving, url string) *badInput {
 	return b
 }
 
-// ref is what a call is named by: its path over HTTP, and its name.
+// apiMethod identifies a method in gRPC and HTTP.
 type ref struct {
 	name, method, path string
-	request            proto.Message // one in which nothing is wrong
+	request            proto.Message // a valid request
 }
 
 var someID = strings.Repeat("0f", 16)
 
-// calls are all of coordd.v1.Coordd but Session; see sharedCalls.
+// calls lists the methods of the Coordd service, except Session.
 var calls = []ref{
 	{"Acquire", "POST", "/v1/acquire", &coorddv1.AcquireRequest{Name: "a", Session: someID, Attempt: someID, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "l"}}},
 	{"Withdraw", "POST", "/v1/withdraw", &coorddv1.WithdrawRequest{Name: "a", Session: someID, Attempt: someID}},
@@ -126,8 +125,7 @@ var calls = []ref{
 	{"Status", "GET", "/v1/status", &coorddv1.StatusRequest{Name: "a"}},
 }
 
-// wrong has the values that are out of bounds, by the name of their field, and
-// what the error says is wanted.
+// invalidSet holds a field's invalid values and the valid range that errors must name.
 type wrong struct {
 	bounds string
 	values []any
@@ -152,11 +150,11 @@ var (
 		"limit":               {"1 to 1000", []any{uint32(1001), uint32(1<<32 - 1)}},
 		"epoch":               {"1 to 2097151", []any{uint32(0), tokens.MaxEpoch + 1, uint32(1<<32 - 1)}},
 	}
-	// anyValue are the fields that have no wrong ones.
+	// uncheckedFields have no invalid values.
 	anyValue = []string{"wait_ms", "owner.pid", "revision"}
 )
 
-// each calls f for every field of a message, and of those in it.
+// eachField calls f for each scalar field of m, recursively.
 func each(m protoreflect.Message, prefix string, f func(name string, m protoreflect.Message, fd protoreflect.FieldDescriptor)) {
 	all := m.Descriptor().Fields()
 	for i := range all.Len() {
@@ -169,7 +167,7 @@ func each(m protoreflect.Message, prefix string, f func(name string, m protorefl
 	}
 }
 
-// with is a copy of a message in which one field is another.
+// withField returns a copy of m with one field changed.
 func with(m proto.Message, field string, value any) proto.Message {
 	m = proto.Clone(m)
 	each(m.ProtoReflect(), "", func(name string, m protoreflect.Message, fd protoreflect.FieldDescriptor) {
@@ -180,32 +178,32 @@ func with(m proto.Message, field string, value any) proto.Message {
 	return m
 }
 
-// values sends every value that is out of bounds to every call, as gRPC and as JSON.
+// values sends each invalid value to each method, over gRPC and HTTP.
 func (b *badInput) values(t *testing.T) {
 	sent := 0
 	for _, c := range calls {
 		each(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
 			w, known := wrongValue[field]
 			if known == slices.Contains(anyValue, field) {
-				t.Errorf("%s: nothing is known of the field %s: say which of its values are wrong", c.name, field)
+				t.Errorf("%s: add invalid values for field %s to this test", c.name, field)
 			}
 			for _, value := range w.values {
 				if c.name == "Status" && value == "" {
-					continue // it asks for the cluster
+					continue // an empty name selects the cluster status
 				}
 				sent++
 				r := with(c.request, field, value)
 				what := fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value))
 				invalid, ok := errors.AsType[*leases.InvalidError](b.call(t, c.name, r))
 				if !ok || invalid.Field != field || !strings.Contains(invalid.Want, w.bounds) || len(invalid.Error()) > 1000 {
-					t.Errorf("%s over gRPC: got %v, want that %s must be %s", what, invalid, field, w.bounds)
+					t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, w.bounds)
 				}
 				b.refused(t, what, b.ask(t, c, r), 400, field, w.bounds)
 			}
 		})
 	}
 	if sent < 150 {
-		t.Errorf("%d wrong values were sent, want all that there are", sent)
+		t.Errorf("sent only %d invalid values", sent)
 	}
 }
 
@@ -231,7 +229,7 @@ func (b *badInput) call(t *testing.T, name string, r proto.Message) error {
 	return transport.FromGRPC(stream.RecvMsg(new(coorddv1.WatchResponse)))
 }
 
-// unread sends messages, or bytes as they are, and does not look at what comes back.
+// rawCodec sends messages or raw bytes, and discards responses.
 type unread struct{}
 
 var _ encoding.Codec = unread{}
@@ -247,7 +245,6 @@ func (unread) Marshal(v any) ([]byte, error) {
 
 func (unread) Unmarshal([]byte, any) error { return nil }
 
-// ask makes a call over HTTP.
 func (b *badInput) ask(t *testing.T, c ref, m proto.Message) answer {
 	t.Helper()
 	content, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: c.method == "GET"}.Marshal(m)
@@ -270,7 +267,7 @@ func (b *badInput) ask(t *testing.T, c ref, m proto.Message) answer {
 	return b.request(t, c.method, c.path+"?"+query.Encode(), "")
 }
 
-// request sends an HTTP request; a body is said to be JSON. Each change is made to it before.
+// request sends an HTTP request after applying the changes. A body is labeled as JSON.
 func (b *badInput) request(t *testing.T, method, path, body string, changes ...func(*http.Request)) answer {
 	t.Helper()
 	var content io.Reader
@@ -299,7 +296,7 @@ func (b *badInput) request(t *testing.T, method, path, body string, changes ...f
 	return answer{t, resp.StatusCode, string(all)}
 }
 
-// refused checks an error that names the field and its bounds.
+// wantInvalid checks for an error that names the field and its valid range.
 func (b *badInput) refused(t *testing.T, what string, a answer, status int, field, bounds string) {
 	t.Helper()
 	f := a.fault()
@@ -309,10 +306,10 @@ func (b *badInput) refused(t *testing.T, what string, a answer, status int, fiel
 	}
 }
 
-// wire sends what is no message, or too long for one.
+// wire sends malformed and oversized protobuf messages.
 func (b *badInput) wire(t *testing.T) {
 	for _, c := range calls {
-		// The fields of a string that is not UTF-8.
+		// Invalid UTF-8 in each string field.
 		each(proto.Clone(c.request).ProtoReflect(), "", func(field string, m protoreflect.Message, fd protoreflect.FieldDescriptor) {
 			if fd.Kind() != protoreflect.StringKind {
 				return
@@ -323,7 +320,7 @@ func (b *badInput) wire(t *testing.T) {
 				raw = protowire.AppendBytes(protowire.AppendTag(nil, number, protowire.BytesType), raw)
 			}
 			if err := b.raw(t, c.name, raw); err == nil || !strings.Contains(err.Error(), "UTF-8") {
-				t.Errorf("%s with a %s that is not UTF-8: got %v, want it refused, and why", c.name, field, err)
+				t.Errorf("%s with invalid UTF-8 in %s: got %v, want a UTF-8 error", c.name, field, err)
 			}
 		})
 		good, err := proto.Marshal(c.request)
@@ -331,18 +328,18 @@ func (b *badInput) wire(t *testing.T) {
 			t.Fatal(err)
 		}
 		for what, raw := range map[string][]byte{
-			"garbage":            []byte("\xff\xfe\xfd nonsense"),
-			"a message cut off":  good[:len(good)-1],
-			"a length too large": {0x0a, 0xff, 0xff, 0xff, 0xff, 0x7f, 'a'},
-			"a group":            {0x0b},
-			"field 0":            {0x00, 0x00},
+			"garbage":             []byte("\xff\xfe\xfd nonsense"),
+			"a truncated message": good[:len(good)-1],
+			"a length too large":  {0x0a, 0xff, 0xff, 0xff, 0xff, 0x7f, 'a'},
+			"a group":             {0x0b},
+			"field 0":             {0x00, 0x00},
 		} {
 			if err := b.raw(t, c.name, raw); err == nil || !strings.Contains(err.Error(), "unmarshal") && !strings.Contains(err.Error(), "invalid") {
-				t.Errorf("%s with %s: got %v, want it refused, and why", c.name, what, err)
+				t.Errorf("%s with %s: got %v, want a decoding error", c.name, what, err)
 			}
 		}
 		if err := b.raw(t, c.name, make([]byte, 10<<20)); status.Code(err) != codes.ResourceExhausted && !errors.Is(err, leases.ErrExhausted) {
-			t.Errorf("%s with 10 MB: got %v, want that it is too long", c.name, err)
+			t.Errorf("%s with 10 MB: got %v, want a size error", c.name, err)
 		}
 	}
 	later := protowire.AppendVarint(protowire.AppendTag([]byte("\x0a\x01a"), 999, protowire.VarintType), 7)
@@ -350,7 +347,7 @@ func (b *badInput) wire(t *testing.T) {
 		t.Errorf("a field of a later release: got %v, want it ignored", err)
 	}
 	if err := b.raw(t, "Nonsense", nil); !errors.Is(err, leases.ErrUnavailable) {
-		t.Errorf("an unknown call: got %v, want that the node does not know it", err)
+		t.Errorf("unknown method: got %v, want ErrUnavailable", err)
 	}
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "x", strings.Repeat("x", 1<<20))
 	if err := b.conn.Invoke(ctx, "/coordd.v1.Coordd/Get", &coorddv1.GetRequest{Name: "a"}, &coorddv1.GetResponse{}); err == nil {
@@ -358,7 +355,7 @@ func (b *badInput) wire(t *testing.T) {
 	}
 }
 
-// raw sends bytes as a call's message, and returns the error as gRPC has it.
+// raw sends bytes as a method's request and returns the error.
 func (b *badInput) raw(t *testing.T, name string, raw []byte) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -367,12 +364,12 @@ func (b *badInput) raw(t *testing.T, name string, raw []byte) error {
 	if err != nil {
 		return transport.FromGRPC(err)
 	}
-	_ = stream.SendMsg(raw) // what became of it is for RecvMsg to say
+	_ = stream.SendMsg(raw) // RecvMsg reports the error
 	_ = stream.CloseSend()
 	return transport.FromGRPC(stream.RecvMsg(nil))
 }
 
-// converse opens a conversation.
+// openStream opens a session stream and sends first, unless it is nil.
 func (b *badInput) converse(t *testing.T, first *coorddv1.SessionRequest) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.SessionResponse) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -384,10 +381,10 @@ func (b *badInput) converse(t *testing.T, first *coorddv1.SessionRequest) (grpc.
 	if first == nil {
 		return stream, nil
 	}
-	_ = stream.Send(first) // what became of it is for Recv to say
+	_ = stream.Send(first) // Recv reports the error
 	answer, err := stream.Recv()
 	if err != nil {
-		t.Fatalf("%v: got %v, want an answer first", first, err)
+		t.Fatalf("%v: got %v, want a response first", first, err)
 	}
 	return stream, answer
 }
@@ -397,8 +394,7 @@ func opening() *coorddv1.SessionRequest {
 	return &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}}
 }
 
-// conversations makes calls in which something is wrong, each of which is
-// answered, and the conversation goes on.
+// streamCalls sends invalid calls on one stream. Each gets an error, and the stream stays open.
 func (b *badInput) conversations(t *testing.T) {
 	stream, first := b.converse(t, opening())
 	if first.GetOpened() == nil {
@@ -488,18 +484,18 @@ func (b *badInput) conversations(t *testing.T) {
 		reply := answer.Replies[0]
 		invalid, ok := errors.AsType[*leases.InvalidError](transport.FromStatus(reply.Status))
 		if !ok || reply.Id != c.call.Id || invalid.Field != c.field || invalid.Want == "" || !strings.Contains(invalid.Want, c.bounds) || len(reply.Status.Reason) > 1000 {
-			t.Errorf("%.100v: got %v, want that %s must be %s", c.call, reply, c.field, c.bounds)
+			t.Errorf("%.100v: got %v, want invalid %s with range %s", c.call, reply, c.field, c.bounds)
 		}
 	}
 	if err := stream.Send(&coorddv1.SessionRequest{Calls: []*coorddv1.Call{{Id: 1000, Call: withdraw("a", id[:]).Call}}}); err != nil {
 		t.Fatal(err)
 	}
 	if answer, err := stream.Recv(); err != nil || answer.GetReplies()[0].GetStatus().GetCode() != coorddv1.Code_CODE_UNSPECIFIED {
-		t.Errorf("a call in which nothing is wrong: got %v and %v, want it done", answer, err)
+		t.Errorf("valid call: got %v and %v, want success", answer, err)
 	}
 }
 
-// brokenConversations breaks the rules of a conversation, which ends it.
+// streamViolations violates the stream protocol, which must close the stream.
 func (b *badInput) brokenConversations(t *testing.T) {
 	id, other := leases.NewID(), leases.NewID()
 	for _, c := range []struct {
@@ -507,8 +503,8 @@ func (b *badInput) brokenConversations(t *testing.T) {
 		first       *coorddv1.SessionRequest
 	}{
 		{"nothing", "first message", &coorddv1.SessionRequest{}},
-		{"calls before it is open", "first message", &coorddv1.SessionRequest{Calls: []*coorddv1.Call{{Id: 1}}}},
-		{"calls beside the opening", "first message", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}, Calls: []*coorddv1.Call{{Id: 1}}}},
+		{"calls before Open", "first message", &coorddv1.SessionRequest{Calls: []*coorddv1.Call{{Id: 1}}}},
+		{"calls together with Open", "first message", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}, Calls: []*coorddv1.Call{{Id: 1}}}},
 		{"no session", "session", &coorddv1.SessionRequest{Open: &coorddv1.Open{}}},
 		{"a short session", "session", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:15]}}},
 		{"a long session", "session", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: make([]byte, 100_000)}}},
@@ -518,45 +514,45 @@ func (b *badInput) brokenConversations(t *testing.T) {
 		stream, first := b.converse(t, c.first)
 		invalid, ok := errors.AsType[*leases.InvalidError](transport.FromStatus(first.GetStatus()))
 		if !ok || invalid.Field != c.field || invalid.Want == "" {
-			t.Errorf("%s: got %v, want that the %s is wrong", c.what, first, c.field)
+			t.Errorf("%s: got %v, want invalid %s", c.what, first, c.field)
 		}
 		if _, err := stream.Recv(); !errors.Is(transport.FromGRPC(err), leases.ErrInvalid) {
-			t.Errorf("%s: got %v, want the end, and why", c.what, err)
+			t.Errorf("%s: got %v, want ErrInvalid", c.what, err)
 		}
 	}
 	_, first := b.converse(t, &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: other[:]}})
 	if err := transport.FromStatus(first.GetStatus()); !errors.Is(err, leases.ErrWrongCluster) || !strings.Contains(err.Error(), other.String()) {
-		t.Errorf("another cluster: got %v, want that it is the wrong one", first)
+		t.Errorf("another cluster: got %v, want ErrWrongCluster", first)
 	}
 
 	for what, c := range map[string]struct {
 		field    string
 		messages []*coorddv1.SessionRequest
 	}{
-		"a second opening": {"message", []*coorddv1.SessionRequest{opening()}},
-		"too many calls":   {"message", []*coorddv1.SessionRequest{{Calls: slices.Repeat([]*coorddv1.Call{{Id: 1}}, 513)}}},
-		"a call 0":         {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{}}}}},
-		"a call twice":     {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{Id: 7}, {Id: 7}}}}},
-		"a call before":    {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{Id: 7}}}, {Calls: []*coorddv1.Call{{Id: 6}}}}},
+		"second Open":        {"message", []*coorddv1.SessionRequest{opening()}},
+		"too many calls":     {"message", []*coorddv1.SessionRequest{{Calls: slices.Repeat([]*coorddv1.Call{{Id: 1}}, 513)}}},
+		"call ID 0":          {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{}}}}},
+		"duplicate call ID":  {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{Id: 7}, {Id: 7}}}}},
+		"decreasing call ID": {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{Id: 7}}}, {Calls: []*coorddv1.Call{{Id: 6}}}}},
 	} {
 		stream, _ := b.converse(t, opening())
 		for _, m := range c.messages {
-			_ = stream.Send(m) // what became of it is for Recv to say
+			_ = stream.Send(m) // Recv reports the error
 		}
 		var err error
 		for err == nil {
 			_, err = stream.Recv()
 		}
 		if invalid, ok := errors.AsType[*leases.InvalidError](transport.FromGRPC(err)); !ok || invalid.Field != c.field || invalid.Want == "" {
-			t.Errorf("%s: got %v, want the end, since the %s is wrong", what, err, c.field)
+			t.Errorf("%s: got %v, want invalid %s", what, err, c.field)
 		}
 	}
 	for what, raw := range map[string][]byte{"garbage": []byte("\xff\xfe nonsense"), "10 MB": make([]byte, 10<<20)} {
 		if err := b.raw(t, "Session", raw); err == nil || errors.Is(err, io.EOF) {
-			t.Errorf("%s: got %v, want the end, and why", what, err)
+			t.Errorf("%s: got %v, want an error status", what, err)
 		}
 	}
-	for range 50 { // and those that say nothing at all
+	for range 50 { // streams that send nothing
 		ctx, cancel := context.WithCancel(t.Context())
 		if _, err := coorddv1.NewCoorddClient(b.conn).Session(ctx); err != nil {
 			t.Fatal(err)
@@ -565,14 +561,14 @@ func (b *badInput) brokenConversations(t *testing.T) {
 	}
 }
 
-// json sends bodies that are not the call's.
+// json sends malformed request bodies.
 func (b *badInput) json(t *testing.T) {
 	for _, c := range calls {
 		if c.method == "GET" {
 			b.queries(t, c)
 			continue
 		}
-		bodies := map[string]string{ // with what the error has to say
+		bodies := map[string]string{ // body to expected error text
 			`null`: "unexpected token", `[]`: "unexpected token", `"a"`: "unexpected token", `7`: "unexpected token", `name=a`: "invalid value",
 			`{`: "unexpected EOF", `{}{}`: "unexpected token", `{"name":"a"`: "unexpected EOF", `{"name":"a",}`: "unexpected token", "\xff": "invalid",
 			`{"nonsense":1}`: `unknown field "nonsense"`, `{"NAME":"a"}`: `unknown field "NAME"`, `{"name":"a","name":"a"}`: `duplicate field "name"`,
@@ -602,7 +598,7 @@ func (b *badInput) json(t *testing.T) {
 			a := b.request(t, c.method, c.path, body)
 			f := a.fault()
 			if a.status != 400 || f.Code != "INVALID" || f.Details["field"] != "body" || !strings.HasPrefix(f.Message, "invalid body: ") || !strings.Contains(f.Message, bodies[body]) {
-				t.Errorf("%s %.100q: got %d %s, want 400 INVALID that says %q", c.path, body, a.status, a.body, bodies[body])
+				t.Errorf("%s %.100q: got %d %s, want 400 INVALID containing %q", c.path, body, a.status, a.body, bodies[body])
 			}
 		}
 		b.refused(t, c.path+" with an empty body", b.request(t, "POST", c.path, ""), 415, "content-type", "application/json")
@@ -618,7 +614,7 @@ func (b *badInput) json(t *testing.T) {
 	}
 }
 
-// queries sends queries that are not the call's.
+// queries sends malformed query strings.
 func (b *badInput) queries(t *testing.T, c ref) {
 	for query, field := range map[string]string{
 		"nonsense=1": "query parameter", "NAME=a": "query parameter", "a;b": "query", "%zz": "query", "&&&x": "query parameter",
@@ -642,7 +638,7 @@ func (b *badInput) queries(t *testing.T, c ref) {
 	b.refused(t, c.path+" with a body", b.request(t, "GET", c.path, `{"name":"a"}`), 400, "body", "none with GET")
 }
 
-// requests sends what is no request for any call.
+// requests sends unknown methods, paths and hosts.
 func (b *badInput) requests(t *testing.T) {
 	pages := []ref{{method: "GET", path: "/healthz"}, {method: "GET", path: "/readyz"}, {method: "GET", path: "/metrics"}, {method: "GET", path: "/v1/openapi.json"}}
 	for _, c := range slices.Concat(calls, pages) {
@@ -661,41 +657,41 @@ func (b *badInput) requests(t *testing.T) {
 	}
 }
 
-// connections opens connections over which no request comes that can be read.
+// connections sends data that is not a valid HTTP request.
 func (b *badInput) connections(t *testing.T) {
 	port := strings.TrimPrefix(b.url, "http://")
 	for what, c := range map[string]struct {
 		sent   string
-		status int // 0: hung up on
+		status int // 0 if the connection is closed
 	}{
-		"a long header":        {"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 1<<20) + "\r\n\r\n", 431},
-		"many headers":         {"GET / HTTP/1.1\r\nHost: localhost\r\n" + strings.Repeat("X: y\r\n", 100_000) + "\r\n", 431},
-		"a long line":          {"GET /v1/lease?name=" + strings.Repeat("n", 1<<20) + " HTTP/1.1\r\nHost: localhost\r\n\r\n", 431},
-		"nonsense":             {"nonsense\r\n\r\n", 400},
-		"bytes":                {"\x00\x01\x02\x03\r\n\r\n", 400},
-		"TLS":                  {"\x16\x03\x01\x00\x05hello\r\n\r\n", 400},
-		"no Host":              {"GET /healthz HTTP/1.1\r\n\r\n", 400},
-		"a control character":  {"GET /v1/lease?name=\x00 HTTP/1.1\r\nHost: localhost\r\n\r\n", 400},
-		"a length below 0":     {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Length: -1\r\n\r\n", 400},
-		"two lengths":          {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n{}", 400},
-		"a length and chunks":  {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\nzzz\r\n", 400},
-		"chunks without sense": {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\nzzz\r\n", 400},
-		"gRPC without HTTP/2":  {"POST /coordd.v1.Coordd/Get HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/grpc\r\n\r\n", 404},
-		"HTTP/2":               {"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 403},
-		"HTTP/1.0":             {"GET /healthz HTTP/1.0\r\nHost: localhost\r\n\r\n", 200},
+		"a long header":       {"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 1<<20) + "\r\n\r\n", 431},
+		"many headers":        {"GET / HTTP/1.1\r\nHost: localhost\r\n" + strings.Repeat("X: y\r\n", 100_000) + "\r\n", 431},
+		"a long line":         {"GET /v1/lease?name=" + strings.Repeat("n", 1<<20) + " HTTP/1.1\r\nHost: localhost\r\n\r\n", 431},
+		"nonsense":            {"nonsense\r\n\r\n", 400},
+		"bytes":               {"\x00\x01\x02\x03\r\n\r\n", 400},
+		"TLS":                 {"\x16\x03\x01\x00\x05hello\r\n\r\n", 400},
+		"no Host":             {"GET /healthz HTTP/1.1\r\n\r\n", 400},
+		"a control character": {"GET /v1/lease?name=\x00 HTTP/1.1\r\nHost: localhost\r\n\r\n", 400},
+		"a length below 0":    {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Length: -1\r\n\r\n", 400},
+		"two lengths":         {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n{}", 400},
+		"a length and chunks": {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\nzzz\r\n", 400},
+		"malformed chunks":    {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\nzzz\r\n", 400},
+		"gRPC without HTTP/2": {"POST /coordd.v1.Coordd/Get HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/grpc\r\n\r\n", 404},
+		"HTTP/2":              {"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 403},
+		"HTTP/1.0":            {"GET /healthz HTTP/1.0\r\nHost: localhost\r\n\r\n", 200},
 	} {
 		if got := say(t, port, c.sent); got != c.status {
 			t.Errorf("%s: got %d, want %d", what, got, c.status)
 		}
 	}
-	// What is sent to the port of clients and members that is for neither.
+	// The gRPC and Raft port must reject other protocols.
 	for _, sent := range []string{"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n", "nonsense\r\n\r\n", strings.Repeat("\x00", 1<<16), "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nnonsense", "\x16\x03\x01\x00\x05hello"} {
 		if got := say(t, b.addr, sent); got == 200 {
 			t.Errorf("%.20q to the clients' port: got %d", sent, got)
 		}
 	}
 	for _, addr := range []string{port, b.addr} {
-		for range 300 { // that say nothing, or not all
+		for range 300 { // connections that stall mid-request
 			c, err := net.Dial("tcp", addr)
 			if err != nil {
 				t.Fatal(err)
@@ -705,11 +701,11 @@ func (b *badInput) connections(t *testing.T) {
 		}
 	}
 	if a := b.request(t, "GET", "/v1/leases", ""); a.status != 200 {
-		t.Errorf("beside connections that say nothing: got %d %s, want 200", a.status, a.body)
+		t.Errorf("with stalled connections: got %d %s, want 200", a.status, a.body)
 	}
 }
 
-// say sends bytes and returns the status that comes back; 0: none does.
+// sendRaw sends bytes and returns the HTTP status, or 0 if there is no response.
 func say(t *testing.T, addr, sent string) (status int) {
 	t.Helper()
 	c, err := net.Dial("tcp", addr)
@@ -717,7 +713,7 @@ func say(t *testing.T, addr, sent string) (status int) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	go func() { // it may be hung up on while it is sending
+	go func() { // the server may close the connection before the write ends
 		_, _ = io.WriteString(c, sent)
 		_ = c.(*net.TCPConn).CloseWrite()
 	}()

@@ -11,8 +11,7 @@ import (
 	"github.com/coordd/coordd/client"
 )
 
-// A job saves numbers, and all members are killed at once. With data folders the last number
-// that was confirmed is there when they are back, or one that was on its way.
+// After all members are killed, they recover the last confirmed value or the one in flight.
 func TestCheckpointsSurviveAllMembers(t *testing.T) {
 	s := newServing(t)
 	begin := func() {
@@ -64,7 +63,7 @@ func TestCheckpointsSurviveAllMembers(t *testing.T) {
 	select {
 	case <-begun:
 	case n := <-last:
-		t.Fatalf("saving has ended after %d", n)
+		t.Fatalf("Put failed after %d values", n)
 	}
 	for _, m := range s.members {
 		m.signal(syscall.SIGKILL)
@@ -83,7 +82,7 @@ func TestCheckpointsSurviveAllMembers(t *testing.T) {
 		got := command(t, "checkpoint", "get", "nightly", "--complete", "--addr", addr, "-o", "json")
 		var v checkpointView
 		if err := json.Unmarshal([]byte(got.stdout), &v); got.code != 0 || err != nil || v.Winner == nil {
-			t.Fatalf("%s: got %+v (%v), want what was saved", addr, got, err)
+			t.Fatalf("%s: got %+v (%v), want a checkpoint", addr, got, err)
 		}
 		if n, err := strconv.Atoi(string(v.Winner.Data)); err != nil || n != confirmed && n != confirmed+1 {
 			t.Errorf("%s: got %q, and %d was confirmed last", addr, v.Winner.Data, confirmed)

@@ -13,7 +13,6 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// Where too few are heard a put goes on from what there is, and has time left for itself.
 func TestReadFirst(t *testing.T) {
 	const wait = 50 * time.Millisecond
 	key := checkpoints.Key{Lease: "job", Name: "checkpoint"}
@@ -29,7 +28,7 @@ func TestReadFirst(t *testing.T) {
 		case err != nil:
 			t.Errorf("%s: %v", name, err)
 		case string(k.Data()) != "37" || k.Complete() != (of.missing == nil) || ctx.Err() != nil:
-			t.Errorf("%s: got %q, complete %t, and %v of the time that is left for the put", name, k.Data(), k.Complete(), ctx.Err())
+			t.Errorf("%s: got data %q, complete %t, context error %v", name, k.Data(), k.Complete(), ctx.Err())
 		}
 		c.Close(ctx)
 		cancel()
@@ -39,18 +38,17 @@ func TestReadFirst(t *testing.T) {
 	c := client.New(library{of: stored{silent: true}})
 	defer c.Close(t.Context())
 	if _, err := readFirst(ctx, c, wait, key, 5); !errors.Is(err, leases.ErrUnavailable) || exitCode(err) != exitUnavailable || ctx.Err() == nil {
-		t.Errorf("got %v, want that it goes on until the end while nobody answers", err)
+		t.Errorf("got %v, want ErrUnavailable after the full timeout", err)
 	}
 }
 
-// willing takes every Put.
+// acceptingBackend accepts every Put.
 type willing struct{ checkpoints.Backend }
 
 func (willing) Put(context.Context, checkpoints.Put, peers.Confirmation) (peers.Receipt, error) {
 	return peers.Receipt{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: 1}}, nil
 }
 
-// What get has printed can be put back, with its positions.
 func TestPutValue(t *testing.T) {
 	c := client.New(library{of: stored{Backend: willing{}}})
 	defer c.Close(t.Context())
@@ -71,7 +69,7 @@ func TestPutValue(t *testing.T) {
 		}
 	}
 	if err := putValue(t.Context(), k, []byte("coordd-positions/1 x\n37")); exitCode(err) != exitUsage {
-		t.Errorf("of positions that are none: got %v, want code %d", err, exitUsage)
+		t.Errorf("malformed positions: got %v, want code %d", err, exitUsage)
 	}
 }
 

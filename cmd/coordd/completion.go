@@ -38,7 +38,7 @@ func completeValues(cmd *cobra.Command) {
 		}
 		complete := cobra.FixedCompletions(words, cobra.ShellCompDirectiveNoFileComp)
 		switch kind, _ := pflag.UnquoteUsage(f); kind {
-		case "folder":
+		case "directory":
 			complete = cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs)
 		case "file":
 			complete = cobra.FixedCompletions(nil, cobra.ShellCompDirectiveDefault)

@@ -8,8 +8,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// completions is what the shell is offered for the last word; the last line of
-// it is how it goes on.
+// completions returns the candidates for the last word, followed by cobra's directive.
 func completions(t *testing.T, words ...string) string {
 	t.Helper()
 	got := inProcess(t, append([]string{"__complete"}, words...)...)
@@ -28,7 +27,6 @@ func TestCompletionScripts(t *testing.T) {
 	failed(t, inProcess(t, "completion", "tcsh"), exitUsage, `unknown command "tcsh"; did you mean bash`, "coordd completion --help")
 }
 
-// The script is one that a shell can read, and offers what coordd does.
 func TestBashCompletion(t *testing.T) {
 	if _, err := exec.LookPath("bash"); err != nil {
 		t.Skip("no bash")
@@ -68,7 +66,7 @@ func TestCompletions(t *testing.T) {
 		{"remove ", noFiles},
 		{"copy-to ", folders},
 		{"lease get job ", noFiles},
-		{"lease get --addr " + nowhere + " ", noFiles}, // nobody can be asked
+		{"lease get --addr " + nowhere + " ", noFiles}, // unreachable cluster
 	} {
 		words := strings.Split(c.line, " ")
 		if got := completions(t, words...); got != c.want {
@@ -82,7 +80,7 @@ func TestCompletions(t *testing.T) {
 	}
 }
 
-// Every flag says what it takes: the shell offers no files where none belong.
+// Without a completion, the shell would offer file names.
 func TestEveryFlagCompletes(t *testing.T) {
 	for _, cmd := range below(newRoot()) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {

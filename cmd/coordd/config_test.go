@@ -15,7 +15,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// written is a file with that text.
+// tempFile writes text to a new file and returns its path.
 func written(t *testing.T, text string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "coordd.yaml")
@@ -25,7 +25,7 @@ func written(t *testing.T, text string) string {
 	return file
 }
 
-// serveFlags is serve as coordd knows it.
+// serveCommand returns coordd serve with its environment variables bound.
 func serveFlags(t *testing.T) *cobra.Command {
 	t.Helper()
 	cmd, _, err := newRoot().Find([]string{"serve"})
@@ -35,7 +35,7 @@ func serveFlags(t *testing.T) *cobra.Command {
 	return cmd
 }
 
-// example is a value that a flag takes and that is not its default.
+// example returns a valid, non-default value for f.
 func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
 	t.Helper()
 	switch f.Value.Type() {
@@ -58,11 +58,10 @@ func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
 		last := c.among[len(c.among)-1]
 		return last, last
 	}
-	t.Fatalf("serve has a flag --%s of a type that this test does not know, %s: give it an example", f.Name, f.Value.Type())
+	t.Fatalf("add an example for --%s (type %s) to this test", f.Name, f.Value.Type())
 	return "", ""
 }
 
-// Every flag of serve is a key, and a file may have them all.
 func TestEveryFlagIsAKey(t *testing.T) {
 	var (
 		text strings.Builder
@@ -109,7 +108,7 @@ func TestConfigPrecedence(t *testing.T) {
 		"max-inflight-acquires": "3",                           // the environment
 		"listen":                "127.0.0.1:4",                 // the file
 		"join":                  "10.0.0.4:4,10.0.0.5:5",       // the file
-		"max-waiters":           "100000", "log-level": "info", // nobody
+		"max-waiters":           "100000", "log-level": "info", // defaults
 	} {
 		if got := fs.Lookup(name).Value.String(); got != want {
 			t.Errorf("%s: got %s, want %s", name, got, want)
@@ -123,33 +122,33 @@ func TestConfigErrors(t *testing.T) {
 		want       []string
 	}{
 		{"unknown key", "name: n1\n\nelection_timeout: 1s\n", []string{`line 3: unknown key "election_timeout"; did you mean election-timeout?`}},
-		{"unknown key unlike any", "zzzzzzzz: 1\n", []string{`line 1: unknown key "zzzzzzzz"`}},
-		{"a flag that is no key", "config: other.yaml\n", []string{`unknown key "config"`}},
-		{"the same key twice", "name: n1\nsite: a\nname: n2\n", []string{"line 3: name is there twice: it is in line 1 already"}},
-		{"two problems", "nme: n1\nfirst-epoch: x\n", []string{"line 1", "did you mean name?", "; line 2", `first-epoch: invalid value "x": want a whole number that is not negative`}},
-		{"number for text", "name: 7\n", []string{`line 1: name: invalid value "7": want text, in quotes`}},
-		{"truth value for text", "site: true\n", []string{`invalid value "true": want text`}},
+		{"unknown key without a suggestion", "zzzzzzzz: 1\n", []string{`line 1: unknown key "zzzzzzzz"`}},
+		{"flag-only key", "config: other.yaml\n", []string{`unknown key "config"`}},
+		{"the same key twice", "name: n1\nsite: a\nname: n2\n", []string{"line 3: duplicate key name (first on line 1)"}},
+		{"two problems", "nme: n1\nfirst-epoch: x\n", []string{"line 1", "did you mean name?", "; line 2", `first-epoch: invalid value "x": want a non-negative integer`}},
+		{"number for text", "name: 7\n", []string{`line 1: name: invalid value "7": want a quoted string`}},
+		{"boolean for text", "site: true\n", []string{`invalid value "true": want a quoted string`}},
 		{"number for a duration", "election-timeout: 5\n", []string{`invalid value "5": want a duration such as`}},
 		{"bad duration", "election-timeout: soon\n", []string{`invalid election-timeout "soon": want a duration such as`}},
-		{"text for a truth value", "bootstrap: yes please\n", []string{"bootstrap: invalid value \"yes please\": want true or false"}},
-		{"fraction for a number", "max-inflight-acquires: 1.5\n", []string{`invalid value "1.5": want a whole number`}},
-		{"too large a number", "first-epoch: 5000000000\n", []string{`invalid first-epoch "5000000000": want a number that is not so large`}},
+		{"text for a boolean", "bootstrap: yes please\n", []string{"bootstrap: invalid value \"yes please\": want true or false"}},
+		{"fraction for a number", "max-inflight-acquires: 1.5\n", []string{`invalid value "1.5": want an integer`}},
+		{"too large a number", "first-epoch: 5000000000\n", []string{`invalid first-epoch "5000000000": number is out of range`}},
 		{"bad address", "listen: nowhere\n", []string{`invalid listen "nowhere": want host:port`}},
 		{"bad address in a list", "join:\n- 10.0.0.1:1\n- x\n", []string{`line 1: invalid join "10.0.0.1:1,x": "x": want host:port`}},
 		{"number in a list", "join: [7420]\n", []string{`join: want a list of host:port, not "7420"`}},
-		{"list for text", "name: [a]\n", []string{"line 1: name: want text, in quotes where it looks like something else, not a list or a mapping"}},
+		{"list for text", "name: [a]\n", []string{"line 1: name: want a quoted string, not a list or a mapping"}},
 		{"mapping for text", "name:\n  x: 1\n", []string{"not a list or a mapping"}},
-		{"no value", "site:\n", []string{"line 1: site: it has no value: give it one, or leave the line out"}},
+		{"no value", "site:\n", []string{"line 1: site: missing value; set one or remove the line"}},
 		{"bad word", "log-level: loud\n", []string{`invalid log-level "loud": want debug or info or warn or error`}},
-		{"no mapping", "- name\n", []string{"line 1: want lines of the form key: value"}},
-		{"no YAML", "name: n1\n\tsite: x\n", []string{"line 2"}},
-		{"two documents", "name: n1\n---\nname: n2\n", []string{"a second document begins"}},
+		{"not a mapping", "- name\n", []string{"line 1: want lines of the form key: value"}},
+		{"not YAML", "name: n1\n\tsite: x\n", []string{"line 2"}},
+		{"two documents", "name: n1\n---\nname: n2\n", []string{"unexpected second YAML document"}},
 		{"too long", "# " + strings.Repeat("x", maxConfig), []string{"longer than 1048576 bytes"}},
 		{"out of bounds", "name: a b\ndata-dir: d\n", []string{`invalid --name "a b"`, "(--name is from ", ", line 1)"}},
 		{"a zero", "name: n1\ndata-dir: d\nmax-inflight-acquires: 0\n", []string{"invalid --max-inflight-acquires 0: want at least 1", "line 3)"}},
-		{"half of TLS", "name: n1\ndata-dir: d\ncert: c.pem\n", []string{"--cert, --key and --ca belong together", "(--cert is from"}},
-		{"empty", "", []string{"--name (or COORDD_NAME) is missing"}},
-		{"comments alone", "# nothing\n", []string{"--name (or COORDD_NAME) is missing"}},
+		{"incomplete TLS", "name: n1\ndata-dir: d\ncert: c.pem\n", []string{"--cert, --key and --ca must be used together", "(--cert is from"}},
+		{"empty", "", []string{"--name (or COORDD_NAME) is required"}},
+		{"only comments", "# nothing\n", []string{"--name (or COORDD_NAME) is required"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			got := inProcess(t, "serve", "--config", written(t, c.text))
@@ -161,7 +160,6 @@ func TestConfigErrors(t *testing.T) {
 	failed(t, inProcess(t, "serve", "--config", filepath.Dir(missing)), exitUsage, filepath.Dir(missing)+": is a directory")
 }
 
-// What does not count is checked all the same.
 func TestConfigIsCheckedWhereItDoesNotCount(t *testing.T) {
 	file := written(t, "name: n1\ndata-dir: d\nelection-timeout: soon\n")
 	failed(t, inProcess(t, "serve", "--config", file, "--election-timeout", "1s"), exitUsage, "line 3", `"soon"`)
@@ -171,22 +169,21 @@ func TestCheck(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
 	file := written(t, "name: n1\nbootstrap: true\nlisten: 127.0.0.1:1\ndata-dir: "+data+"\n")
 	if got := inProcess(t, "serve", "--config", file, "--check"); got != (result{}) {
-		t.Errorf("got %+v, want that all is right", got)
+		t.Errorf("got %+v, want success", got)
 	}
 	if _, err := os.Stat(data); !os.IsNotExist(err) {
-		t.Errorf("got %v, want that nothing was made", err)
+		t.Errorf("got %v, want no data directory", err)
 	}
 	failed(t, inProcess(t, "serve", "--config", file, "--check", "--name", "a b"), exitUsage, `invalid --name "a b"`)
 	failed(t, inProcess(t, "serve", "--config", file, "--check", "--listen", "0.0.0.0:1", "--advertise", "10.0.0.1:1"), exitUsage, "--insecure")
 }
 
-// The sample is right, and has every key: those that are commented out with
-// their defaults, where there are any.
+// Commented-out keys must show the default, if there is one.
 func TestSampleConfig(t *testing.T) {
 	const sample = "../../deploy/coordd.yaml"
 	tls := newCertAuthority(t).issue("node")
 	if got := inProcess(t, "serve", "--config", sample, "--check", "--cert", tls.cert, "--key", tls.key, "--ca", tls.ca); got != (result{}) {
-		t.Errorf("got %+v, want that all is right", got)
+		t.Errorf("got %+v, want success", got)
 	}
 	text, err := os.ReadFile(sample)
 	if err != nil {
@@ -201,7 +198,7 @@ func TestSampleConfig(t *testing.T) {
 		switch {
 		case notKeys[f.Name]:
 		case !f.Changed:
-			t.Errorf("%s is not there", f.Name)
+			t.Errorf("key %s is missing from the sample", f.Name)
 		case !given.Changed(f.Name) && f.DefValue != "" && f.Value.String() != f.DefValue:
 			t.Errorf("%s: got %s, want the default, %s", f.Name, f.Value, f.DefValue)
 		}
@@ -212,7 +209,7 @@ func TestServeByConfig(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, 1))
 	file := written(t, "name: n1\nbootstrap: true\nlisten: "+addr+"\nelection-timeout: 300ms\nlog-format: json\ndata-dir: "+filepath.Join(t.TempDir(), "data")+"\n")
 	m := launch(t, "serve", "--config", file, "--name", "n7")
-	eventually(t, 20*time.Second, "it serves under the name of the command line", func() bool {
+	eventually(t, 20*time.Second, "the node serves with the name from the command line", func() bool {
 		view, ok := cluster(t, addr)
 		return ok && view.Leader == "n7" && view.ElectionTimeoutMS == 300
 	})

@@ -12,8 +12,7 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// What is told at the end is what was wrong, with the bound: not that a last try had no
-// time left, and never a context's own words.
+// A last try that only ran out of time must not hide the real cause.
 func TestUntilAnsweredSaysWhatWasWrong(t *testing.T) {
 	const timeout = 400 * time.Millisecond
 	incomplete := &checkpoints.IncompleteError{Missing: []string{"n2", "n3"}}
@@ -22,17 +21,17 @@ func TestUntilAnsweredSaysWhatWasWrong(t *testing.T) {
 		call func(context.Context) error
 		says string
 	}{
-		{"the last tries are hurried", func(ctx context.Context) error {
+		{"last tries have too little time", func(ctx context.Context) error {
 			if end, _ := ctx.Deadline(); time.Until(end) < 100*time.Millisecond {
 				return &leases.UnavailableError{Reason: "no time is left"}
 			}
 			return incomplete
 		}, incomplete.Error()},
-		{"nobody answers", func(ctx context.Context) error {
+		{"no response", func(ctx context.Context) error {
 			<-ctx.Done()
-			return fmt.Errorf("%w: no answer from node n1 so far: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
+			return fmt.Errorf("%w: node n1: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
 		}, "outcome unknown: no answer from node n1 so far: no answer within 400ms"},
-		{"a bare end", func(ctx context.Context) error {
+		{"bare timeout", func(ctx context.Context) error {
 			<-ctx.Done()
 			return context.Cause(ctx)
 		}, "no answer within 400ms"},
@@ -47,17 +46,16 @@ func TestUntilAnsweredSaysWhatWasWrong(t *testing.T) {
 	}
 }
 
-// A node that says nothing at all is said to have done so.
 func TestSubscriberOfSilence(t *testing.T) {
 	s := subscriber{topic: "stock"}
 	over := errors.New("over")
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancel(over)
 	if err := s.stopped(ctx, nil); !errors.Is(err, over) || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), `topic "stock"`) {
-		t.Errorf("got %v, want that nobody has told it", err)
+		t.Errorf("got %v, want ErrUnavailable with the topic's name", err)
 	}
 	s.follow = true
 	if err := s.stopped(ctx, nil); err != over {
-		t.Errorf("of a topic that may be silent: got %v, want %v", err, over)
+		t.Errorf("with follow: got %v, want %v", err, over)
 	}
 }

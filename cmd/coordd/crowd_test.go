@@ -16,8 +16,8 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-// crowd is many clients that want a few names again and again: they wait, try,
-// renew, cancel, release, and now and then die with what they hold.
+// workload runs many clients that compete for a few names. They wait, try, renew, cancel, release
+// and sometimes crash while holding a lease.
 type crowd struct {
 	t       *testing.T
 	conns   []*transport.Conn
@@ -26,20 +26,18 @@ type crowd struct {
 	ttl     time.Duration
 	seed    uint64
 
-	// Both keep a name from the others for seconds, so there is a limit to them.
+	// Both block a name for seconds, so they are rate-limited.
 	stays, deaths pace
 
 	workers sync.WaitGroup
 	stop    context.CancelFunc
-	grants  atomic.Int32 // that reached their clients
+	grants  atomic.Int32 // grants that clients received
 }
 
-// perConn is how many clients share a connection. The race detector makes a TLS
-// handshake so dear that with one for each a busy machine of two cores is late
-// with heartbeats whenever all of them look for a new leader.
+// perConn is the number of clients per connection. TLS handshakes are so slow under the race
+// detector that one per client would delay heartbeats after every leader change.
 const perConn = 4
 
-// connect makes the connections of so many clients.
 func (c *crowd) connect(clients int, addrs []string, tls *transport.TLS) {
 	c.t.Helper()
 	for range (clients + perConn - 1) / perConn {
@@ -52,10 +50,8 @@ func (c *crowd) connect(clients int, addrs []string, tls *transport.TLS) {
 	}
 }
 
-// name is the crowd's i-th one.
 func (c *crowd) name(i int) string { return fmt.Sprintf("x%d", i) }
 
-// start lets so many clients come.
 func (c *crowd) start(clients int) {
 	ctx, stop := context.WithCancel(c.t.Context())
 	c.stop = stop
@@ -66,7 +62,7 @@ func (c *crowd) start(clients int) {
 	c.t.Cleanup(c.end)
 }
 
-// end waits until all have left. They release what they hold.
+// end stops the clients and waits until they have released their leases.
 func (c *crowd) end() {
 	c.stop()
 	c.workers.Wait()
@@ -84,20 +80,18 @@ func (c *crowd) work(ctx context.Context, i int, r *rand.Rand) {
 	}
 }
 
-// guest is one client, all of whose requests are recorded.
+// recordedClient is a client whose requests go into the history.
 type guest struct {
 	*client.Client
 	crowd *crowd
 	name  string
 }
 
-// enter makes a client that uses one of the connections.
 func (c *crowd) enter(conn int, name string) *guest {
 	b := c.history.Backend(name, c.conns[conn%len(c.conns)])
 	return &guest{client.New(b, client.WithOwner(leases.Owner{Label: name})), c, name}
 }
 
-// leave closes the client, with nothing left of it.
 func (g *guest) leave() {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
@@ -106,14 +100,14 @@ func (g *guest) leave() {
 	}
 }
 
-// die closes the client without a word to anybody, as if its process were killed.
+// crash closes the client without notifying the cluster.
 func (g *guest) die() {
 	now, cancel := context.WithCancel(context.Background())
 	cancel()
-	_ = g.Close(now) // it names what lapses
+	_ = g.Close(now) // reports the abandoned leases
 }
 
-// hold acquires a lease and records that the client relies on it.
+// hold acquires a lease and records that the client considers it valid.
 func (g *guest) hold(ctx context.Context, name string, queue bool) (*client.Lease, *history.ActiveHold, error) {
 	acquire := g.TryAcquire
 	if queue {
@@ -127,11 +121,10 @@ func (g *guest) hold(ctx context.Context, name string, queue bool) (*client.Leas
 	return l, g.crowd.history.BeginHold(g.name, name, l.Token(), l.Deadline), nil
 }
 
-// rest is how long at most a client wants nothing, so that the machine has time
-// for all.
+// maxIdle is a client's longest pause between acquires. It limits the CPU load.
 const rest = 500 * time.Millisecond
 
-// visit wants a lease once, for a while. false: the client has died.
+// cycle acquires, holds and releases one lease. It returns false if the client crashed.
 func (g *guest) visit(ctx context.Context, r *rand.Rand) bool {
 	sleep(ctx, upTo(r, rest))
 	patience, cancel := g.patience(ctx, r)
@@ -148,17 +141,17 @@ func (g *guest) visit(ctx context.Context, r *rand.Rand) bool {
 		held.End()
 		return false
 	case g.crowd.stays.due():
-		while += g.crowd.ttl / 2 // longer than until the first renewal
+		while += g.crowd.ttl / 2 // long enough to need a renewal
 	}
 	sleep(l.Context(), while)
 	held.End()
 	soon, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	_ = l.Release(soon) // whatever it says, it is in the history
+	_ = l.Release(soon) // the history records the result
 	return true
 }
 
-// patience ends after a while that was told, or without notice.
+// acquireContext returns a context that has a random deadline or is canceled at a random time.
 func (g *guest) patience(ctx context.Context, r *rand.Rand) (context.Context, context.CancelFunc) {
 	if r.IntN(5) > 0 {
 		return context.WithTimeout(ctx, 100*time.Millisecond+upTo(r, 3*time.Second))
@@ -170,17 +163,17 @@ func (g *guest) patience(ctx context.Context, r *rand.Rand) (context.Context, co
 
 func upTo(r *rand.Rand, d time.Duration) time.Duration { return time.Duration(r.Int64N(int64(d))) }
 
-// expect fails the test for an error that says nothing, or something wrong.
+// expect fails the test on an unexpected acquire error.
 func (g *guest) expect(err error) {
 	for _, may := range []error{leases.ErrHeld, leases.ErrUnavailable, leases.ErrUnknownOutcome, leases.ErrNotLeader, leases.ErrNoQuorum} {
 		if errors.Is(err, may) {
 			return
 		}
 	}
-	g.crowd.t.Errorf("%s: got %v, want that the lease is held or that nothing is known", g.name, err)
+	g.crowd.t.Errorf("%s: unexpected error: %v", g.name, err)
 }
 
-// pace lets something happen at most once in an interval.
+// rateLimit allows one event per interval.
 type pace struct {
 	every time.Duration
 

@@ -254,7 +254,7 @@ func devReady(ctx context.Context, members []node.Config) (who string, err error
 	case fallback(answer.GetCluster()):
 		return "resumed an earlier run in fallback mode", nil
 	}
-	return answer.GetCluster().GetLeader() + " leads", nil
+	return answer.GetCluster().GetLeader() + " is the leader", nil
 }
 
 // devBanner describes the cluster and suggests commands. self is the program's name. showCmd is the

@@ -20,7 +20,7 @@ import (
 func TestDev(t *testing.T) {
 	port := freePorts(t, devNodes)
 	addr := loopbackAddr(port)
-	binary(t) // which takes its time, too
+	binary(t) // keep the build out of the measurement
 	began := time.Now()
 	dev := launch(t, "dev", "--listen", addr)
 	dev.says("Type this in two other terminals", 10*time.Second)
@@ -31,13 +31,13 @@ func TestDev(t *testing.T) {
 	}
 	for _, want := range []string{"export COORDD_ADDR=" + addr + ",", " run nightly ", " status nightly\n"} {
 		if got := dev.out.String(); !strings.Contains(got, want) {
-			t.Errorf("got %q, want it to say %q", got, want)
+			t.Errorf("got %q, want it to contain %q", got, want)
 		}
 	}
 
 	t.Run("status", func(t *testing.T) {
 		if got := command(t, "status", "--addr", addr); got.code != 0 || !strings.Contains(got.stdout, "grants leases     yes\n") {
-			t.Errorf("got %+v, want that leases are granted", got)
+			t.Errorf("got %+v, want a serving cluster", got)
 		}
 		eventually(t, 10*time.Second, "all three vote", func() bool {
 			view, ok := cluster(t, addr)
@@ -52,7 +52,7 @@ func TestDev(t *testing.T) {
 			t.Errorf("got code %d, want %d", got, exitInternal)
 		}
 		if got, want := second.out.String(), loopbackAddr(port+devPortStep)+" is in use"; !strings.Contains(got, want) || strings.Count(got, "\n") != 1 {
-			t.Errorf("got %q, want one line that says %q", got, want)
+			t.Errorf("got %q, want one line containing %q", got, want)
 		}
 	})
 
@@ -61,25 +61,24 @@ func TestDev(t *testing.T) {
 		t.Errorf("got code %d at SIGINT, want 0", got)
 	}
 	if _, err := os.Stat(filepath.Dir(socketIn(dev.out.String()))); !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("got %v, want that the folder of the sockets is gone", err)
+		t.Errorf("got %v, want the socket directory removed", err)
 	}
 	if got := dev.out.String(); strings.Contains(got, "coordd: ") || strings.Contains(got, "level=ERROR") || strings.Contains(got, "handed over") {
-		t.Errorf("got %q, want no error, and no complaint that the last member is alone", got)
+		t.Errorf("got %q, want no error or warning at shutdown", got)
 	}
 }
 
-// socketIn is the socket that coordd dev tells of.
+// socketIn returns the admin socket in the banner of coordd dev.
 func socketIn(greeting string) string {
 	_, after, _ := strings.Cut(greeting, "--admin-socket ")
 	path, _, _ := strings.Cut(after, "\n")
 	return path
 }
 
-// testDevFailover passes authority to the arbiter and back. A holder keeps its lease,
-// and its token.
+// A holder keeps its lease and token through a handover and a failback.
 func testDevFailover(t *testing.T, addr, socket string) {
 	if info, err := os.Stat(filepath.Dir(socket)); err != nil || info.Mode() != fs.ModeDir|0o700 {
-		t.Fatalf("got %v (%v), want a folder that nobody else may open", info, err)
+		t.Fatalf("got %v (%v), want a directory with mode 0700", info, err)
 	}
 	t.Setenv("COORDD_ADMIN_SOCKET", socket)
 	t.Setenv("COORDD_ADDR", addr)
@@ -107,15 +106,15 @@ func testDevFailover(t *testing.T, addr, socket string) {
 		}
 	}
 	handOver(toFallback)
-	if got := command(t, "status"); got.code != 0 || !strings.Contains(got.stdout, "yes (by the arbiter)") || !strings.Contains(got.stdout, "(coordd failover --to raft)") {
-		t.Errorf("got %+v, want that the arbiter grants leases", got)
+	if got := command(t, "status"); got.code != 0 || !strings.Contains(got.stdout, "yes (fallback mode)") || !strings.Contains(got.stdout, "(coordd failover --to raft)") {
+		t.Errorf("got %+v, want fallback mode", got)
 	}
 	handOver(toRaft)
-	if got := command(t, "status"); got.code != 0 || strings.Contains(got.stdout, "(by the arbiter)") || !strings.Contains(got.stdout, "window ") {
-		t.Errorf("got %+v, want that a leader grants leases", got)
+	if got := command(t, "status"); got.code != 0 || strings.Contains(got.stdout, "(fallback mode)") || !strings.Contains(got.stdout, "window ") {
+		t.Errorf("got %+v, want a serving leader", got)
 	}
 	if err := lease.Release(t.Context()); err != nil {
-		t.Errorf("release: got %v, want that it was held all the time", err)
+		t.Errorf("release: %v", err)
 	}
 
 	var history historyView
@@ -132,7 +131,6 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	}
 }
 
-// testStatusOfLease follows one lease through its life.
 func testStatusOfLease(t *testing.T, addr string) {
 	status := func() (view leaseView) {
 		t.Helper()
@@ -143,7 +141,7 @@ func testStatusOfLease(t *testing.T, addr string) {
 		return view
 	}
 	if got := status(); got.Held || got.Last != nil {
-		t.Errorf("got %+v, want a lease that nobody has held", got)
+		t.Errorf("got %+v, want a lease that was never held", got)
 	}
 
 	c, err := client.Dial([]string{addr}, client.WithOwner(leases.Owner{Label: "backup", Host: "host7", PID: 12}))
@@ -173,7 +171,7 @@ func testStatusOfLease(t *testing.T, addr string) {
 		t.Fatal(err)
 	}
 	if got := status(); got.Held || got.Last == nil || got.Last.Token != lease.Token() || got.Last.Why != "released" {
-		t.Errorf("got %+v, want that token %v was released", got, lease.Token())
+		t.Errorf("got %+v, want token %v released", got, lease.Token())
 	}
 }
 
@@ -188,28 +186,28 @@ func TestDevEndsAtSIGTERM(t *testing.T) {
 
 func TestDevGreeting(t *testing.T) {
 	addrs := []string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}
-	const plain = `Three members on 127.0.0.1:7420, 127.0.0.1:7430, 127.0.0.1:7440; n1 leads, ready after 0.8 s.
-Everything is in memory and gone when this process ends (Ctrl-C).
+	const plain = `Three members on 127.0.0.1:7420, 127.0.0.1:7430, 127.0.0.1:7440; n1 is the leader, ready after 0.8s.
+All data is in memory and is lost on exit (Ctrl-C).
 
 Type this in two other terminals; the second waits until the first is done:
 
   bin/coordd run nightly --wait forever -- sh -c 'echo "my token is $COORDD_FENCING_TOKEN"; sleep 10'
 
-And look at it meanwhile:
+Inspect the cluster and the lease:
 
   bin/coordd status
   bin/coordd status nightly
   curl '127.0.0.1:7421/v1/lease?name=nightly'
 `
 	const arbitrated = plain + `
-Hand the leases over to the arbiter, and back; whoever holds one keeps it:
+Fail over to the arbiter and back; holders keep their leases:
 
   bin/coordd failover --to fallback --admin-socket /tmp/d/n1.sock
   bin/coordd failover --to raft --admin-socket /tmp/d/n1.sock
   bin/coordd authority history
 `
-	table := strings.Replace(arbitrated, "Everything is in memory and gone when this process ends",
-		"They keep everything in memory; the arbiter's registers outlive this process", 1) +
+	table := strings.Replace(arbitrated, "All data is in memory and is lost on exit",
+		"Only the arbiter's data is kept on exit", 1) +
 		"  bin/coordd arbiter show --name dev-x --region local --endpoint http://127.0.0.1:8000\n"
 	local := storeFlags{kind: choice{value: dynamoDBArbiter}, table: "coordd", name: "dev-x", region: "local", endpoint: "http://127.0.0.1:8000"}
 	for _, c := range []struct {
@@ -223,21 +221,20 @@ Hand the leases over to the arbiter, and back; whoever holds one keeps it:
 		{"dynamodb", arbiter.NewMemory(), local.look(), table},
 	} {
 		members := devMembers(addrs, "/tmp/d", c.store, "dev-x", nil)
-		if got := devGreeting("bin/coordd", members, c.look, "n1 leads", 850*time.Millisecond); got != c.want {
+		if got := devGreeting("bin/coordd", members, c.look, "n1 is the leader", 850*time.Millisecond); got != c.want {
 			t.Errorf("%s: got %s\nwant %s", c.name, got, c.want)
 		}
 	}
 }
 
-// The members of a cluster with an arbiter find each other by it.
 func TestDevMembers(t *testing.T) {
 	for _, store := range []arbiter.Store{nil, arbiter.NewMemory()} {
 		for _, m := range devMembers([]string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}, "/tmp/d", store, "dev-x", nil) {
 			if err := validate(&m); err != nil {
-				t.Errorf("%s: got %v, want a config that is right", m.Name, err)
+				t.Errorf("%s: invalid configuration: %v", m.Name, err)
 			}
 			if alone := store == nil; m.Bootstrap != alone || len(m.Join) > 0 != alone {
-				t.Errorf("%s: got bootstrap %v and join %v, want them without an arbiter alone", m.Name, m.Bootstrap, m.Join)
+				t.Errorf("%s: got bootstrap %v and join %v, want them only without an arbiter", m.Name, m.Bootstrap, m.Join)
 			}
 		}
 	}

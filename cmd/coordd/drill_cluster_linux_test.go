@@ -8,8 +8,7 @@ import (
 	"time"
 )
 
-// trio is a staging cluster of three members that keep everything in memory; those of the
-// names take part in drills.
+// startStaging starts an in-memory cluster of three, with --enable-drills on the named members.
 func trio(t *testing.T, drilled ...string) (addrs []string, members []*member) {
 	t.Helper()
 	at, _ := emptyTable(t)
@@ -32,18 +31,17 @@ func trio(t *testing.T, drilled ...string) (addrs []string, members []*member) {
 	return addrs, members
 }
 
-// whole waits until all three vote and leases are granted, say all of them.
+// waitAllServing waits until every address reports a serving cluster with three voters.
 func whole(t *testing.T, addrs []string) {
 	t.Helper()
 	for _, addr := range addrs {
-		eventually(t, arbitratedWithin, addr+" says that three vote and that leases are granted", func() bool {
+		eventually(t, arbitratedWithin, addr+" reports a serving cluster with three voters", func() bool {
 			view, ok := cluster(t, addr)
 			return ok && view.voters() == 3
 		})
 	}
 }
 
-// drilled runs drills against a cluster.
 func drilled(t *testing.T, addr string, names ...string) (view drillView, got result) {
 	t.Helper()
 	got = command(t, append([]string{"drill", "run", "--cluster", addr, "--seed", "1", "-o", "json"}, names...)...)
@@ -55,28 +53,26 @@ func drilled(t *testing.T, addr string, names ...string) (view drillView, got re
 	return view, got
 }
 
-// Without TLS nobody beyond this machine may be let do drills, not even by --insecure.
 func TestEnableDrillsNeedsTLS(t *testing.T) {
 	line := []string{"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--enable-drills", "--insecure", "--listen"}
 	if got := inProcess(t, append(line, "127.0.0.1:1")...); got != (result{}) {
-		t.Errorf("got %+v, want that all is right on loopback", got)
+		t.Errorf("on loopback: got %+v, want success", got)
 	}
-	failed(t, inProcess(t, append(line, "10.0.0.1:1")...), exitUsage, "--enable-drills beyond loopback needs TLS")
+	failed(t, inProcess(t, append(line, "10.0.0.1:1")...), exitUsage, "--enable-drills requires TLS")
 	pki := newCertAuthority(t).issue("node")
 	if got := inProcess(t, append(line, "10.0.0.1:1", "--cert", pki.cert, "--key", pki.key, "--ca", pki.ca)...); got != (result{}) {
-		t.Errorf("got %+v, want that all is right with TLS", got)
+		t.Errorf("with TLS: got %+v, want success", got)
 	}
 }
 
-// A staging cluster is drilled by its own members, and is as it was afterwards.
 func TestDrillCluster(t *testing.T) {
 	addrs, members := trio(t, "n1", "n2", "n3")
-	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") || !strings.Contains(members[0].out.String(), "DRILLS: this member takes the calls") {
-		t.Errorf("got %+v, want that drills are said to be enabled", text)
+	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") || !strings.Contains(members[0].out.String(), "DRILLS: any client can") {
+		t.Errorf("got %+v, want a warning that drills are enabled", text)
 	}
 	view, got := drilled(t, addrs[0], "leader-killed", "arbiter-out", "partition-arbiter-majority", "planned")
 	if got.code != 0 || !view.OK || len(view.Drills) != 4 || view.LeftOut != nil {
-		t.Errorf("got code %d and %q, want that every promise was kept", got.code, got.stderr)
+		t.Errorf("got code %d and %q, want all drills to pass", got.code, got.stderr)
 	}
 	for _, s := range view.Drills {
 		checkDrill(t, s)
@@ -90,29 +86,27 @@ func TestDrillCluster(t *testing.T) {
 	}
 }
 
-// Where one member takes no part nothing is done to any; nor where a drill cannot be run.
 func TestDrillClusterRefuses(t *testing.T) {
 	addrs, members := trio(t, "n1", "n2")
 	if _, got := drilled(t, addrs[0], "arbiter-out"); got.code != exitUsage || !strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
-		t.Errorf("got %+v, want code %d, and that n3 takes no part in drills", got, exitUsage)
+		t.Errorf("got %+v, want code %d because n3 has drills disabled", got, exitUsage)
 	}
 	members[2].signal(syscall.SIGKILL)
 	if _, got := drilled(t, addrs[0], "arbiter-out"); got.code != exitUnavailable || !strings.Contains(got.stderr, "n3 at "+addrs[2]) {
-		t.Errorf("got %+v, want code %d, and that n3 does not answer", got, exitUnavailable)
+		t.Errorf("got %+v, want code %d because n3 is down", got, exitUnavailable)
 	}
 	for _, m := range members[:2] {
 		if text := m.out.String(); strings.Contains(text, "DRILL: ") {
-			t.Errorf("something was done to a member:\n%s", text)
+			t.Errorf("a fault was injected:\n%s", text)
 		}
 	}
 }
 
-// An end of the drill's process ends what it has done.
 func TestDrillClusterAbandoned(t *testing.T) {
 	addrs, members := trio(t, "n1", "n2", "n3")
 	for _, name := range []string{"quorum-lost", "clock-drift"} {
-		if _, got := drilled(t, addrs[0], name); got.code != exitUsage || !strings.Contains(got.stderr, "drill "+name+" cannot be run in that cluster: ") {
-			t.Errorf("got %+v, want code %d, and why not", got, exitUsage)
+		if _, got := drilled(t, addrs[0], name); got.code != exitUsage || !strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {
+			t.Errorf("got %+v, want code %d and the reason", got, exitUsage)
 		}
 	}
 	drill := begin(t, itself(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0], "--seed", "1"))

@@ -28,7 +28,7 @@ func TestDrillList(t *testing.T) {
 	}
 	for _, d := range view.Drills {
 		if d.Description == "" || d.Limit == "" || !strings.Contains(text.stdout, d.Name+"\n  "+d.Description+"\n") {
-			t.Errorf("%+v is not told in full", d)
+			t.Errorf("incomplete description of %+v", d)
 		}
 	}
 }
@@ -51,13 +51,13 @@ func TestDrillRefuses(t *testing.T) {
 		args []string
 		says string
 	}{
-		{nil, "an argument is missing"},
+		{nil, "missing argument"},
 		{[]string{"nosuch"}, "want leader-killed, "},
 		{[]string{"planned", "--rounds", "0"}, "want 1 to 1000"},
-		{[]string{"planned", "--report", filepath.Join(t.TempDir(), "no", "such.html")}, "--report cannot be written"},
+		{[]string{"planned", "--report", filepath.Join(t.TempDir(), "no", "such.html")}, "cannot write --report"},
 		{[]string{"planned", "--arbiter", "none"}, "want memory or dynamodb"},
 		{[]string{"planned", "--seed", "-1"}, "--seed"},
-		{[]string{"planned", "--cluster", "127.0.0.1:1", "--arbiter", "memory"}, "--cluster and --arbiter exclude each other"},
+		{[]string{"planned", "--cluster", "127.0.0.1:1", "--arbiter", "memory"}, "--cluster and --arbiter are mutually exclusive"},
 	} {
 		got := inProcess(t, append([]string{"drill", "run"}, tt.args...)...)
 		if got.code != exitUsage || !strings.Contains(got.stderr, tt.says) {
@@ -66,7 +66,6 @@ func TestDrillRefuses(t *testing.T) {
 	}
 }
 
-// A drill whose arbiter is not there does not begin.
 func TestDrillWithoutArbiter(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "x")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "y")
@@ -76,7 +75,7 @@ func TestDrillWithoutArbiter(t *testing.T) {
 	}
 }
 
-// plantedDrill is a round of 10 s: a fault, a time without grants, a refused write.
+// sampleResult returns a 10s round with a fault, a pause in grants and a rejected write.
 func plantedDrill(o drill.Outcome) drill.Result {
 	return drill.Result{
 		Scenario: "zombie-worker", Seed: 7, TookMS: 10_000, WithoutGrantsMS: 2500, StallMS: 400,
@@ -86,7 +85,7 @@ func plantedDrill(o drill.Outcome) drill.Result {
 			{Invariant: drill.Tokens, Name: "tokens only grow", Outcome: drill.Passed},
 			{Invariant: drill.Continuity, Name: "a lease that is renewed is kept", Outcome: drill.Passed},
 		},
-		Phases: []drill.Phase{{Name: "all is well", FromMS: 0, ToMS: 10_000, WithoutGrantsMS: 2500, Limit: &drill.Limit{MaxMS: 1000, Reason: "a reason"}}},
+		Phases: []drill.Phase{{Name: "first phase", FromMS: 0, ToMS: 10_000, WithoutGrantsMS: 2500, Limit: &drill.Limit{MaxMS: 1000, Reason: "a reason"}}},
 		Events: []drill.Event{{AtMS: 4000, Kind: drill.FaultEvent, Text: "something happens"}},
 		Timeline: drill.Timeline{
 			Authority: []drill.Span{{FromMS: 0, ToMS: 5000, Kind: drill.SpanRaft}, {FromMS: 5000, ToMS: 10_000, Kind: drill.SpanGrace}},
@@ -106,21 +105,20 @@ func TestDrillText(t *testing.T) {
 		"zombie-worker, seed 7\n", "   4.0 s  something happens\n",
 		"      faults  " + half(" ", 18) + "#\n",
 		"   authority  " + half("R", 36) + half("g", 36) + "\n",
-		"fresh grants  " + half("+", 36) + half("!", 18) + half("+", 18) + "\n",
+		"lease grants  " + half("+", 36) + half("!", 18) + half("+", 18) + "\n",
 		"     n1 east  " + half("L", 72) + "\n",
 		"          w1  " + half("j", 36) + half(" ", 35) + "*\n",
-		"all is well  2.50 s                1.00 s  exceeded: a reason\n",
+		"first phase  2.50s        1.00s  exceeded: a reason\n",
 		"I1  kept          one authority at a time: looked\n",
 		"I2  broken        one holder at a time: a detail\n      a\n      \tb\n",
 		"for up to 400 ms",
 	} {
 		if !strings.Contains(b.String(), want) {
-			t.Errorf("it does not say %q:\n%s", want, b.String())
+			t.Errorf("output lacks %q:\n%s", want, b.String())
 		}
 	}
 }
 
-// Of several rounds the worst is shown: one that is bad, else the longest.
 func TestDrillRounds(t *testing.T) {
 	short, long, bad := plantedDrill(drill.Passed), plantedDrill(drill.Passed), plantedDrill(drill.Inconclusive)
 	short.WithoutGrantsMS, short.Seed, long.Seed, bad.Seed, bad.WithoutGrantsMS = 10, 1, 2, 3, 5
@@ -128,18 +126,18 @@ func TestDrillRounds(t *testing.T) {
 		t.Errorf("got seed %d, want the longest", got)
 	}
 	if got := worst([]drill.Result{short, bad, long}).Seed; got != 3 {
-		t.Errorf("got seed %d, want the one that is bad", got)
+		t.Errorf("got seed %d, want the failed round", got)
 	}
 	var b strings.Builder
 	drillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{short, long})}}.writeText(&b)
-	for _, want := range []string{"zombie-worker, seed 2, the worst of 2 rounds\n", "AT MOST  MEDIAN"} {
+	for _, want := range []string{"zombie-worker, seed 2, the worst of 2 rounds\n", "MAX GRANT PAUSE  MEDIAN"} {
 		if !strings.Contains(b.String(), want) {
-			t.Errorf("it does not say %q:\n%s", want, b.String())
+			t.Errorf("output lacks %q:\n%s", want, b.String())
 		}
 	}
 }
 
-// What was found decides about the exit code; the report is written in any case.
+// The report must be written for every outcome.
 func TestDrillConclusion(t *testing.T) {
 	for _, tt := range []struct {
 		outcome drill.Outcome
@@ -166,19 +164,17 @@ func TestDrillConclusion(t *testing.T) {
 	}
 }
 
-// SIGINT ends a drill, and the process by that signal.
 func TestDrillInterrupted(t *testing.T) {
 	m := begin(t, itself(t, "drill", "run", "arbiter-out", "-v"))
 	m.says("serving", 20*time.Second)
 	m.signal(syscall.SIGINT)
 	m.wait(20 * time.Second)
 	if status := m.cmd.ProcessState.Sys().(syscall.WaitStatus); !status.Signaled() || status.Signal() != syscall.SIGINT {
-		t.Errorf("got %v, want the end by SIGINT", status)
+		t.Errorf("got %v, want death by SIGINT", status)
 	}
 }
 
-// Every drill, once, as a user runs it. A time over its bound is told, and fails nothing:
-// this machine may be busy.
+// A pause above its limit is only logged, because the machine may be loaded.
 func TestDrills(t *testing.T) {
 	if testing.Short() {
 		t.Skip("takes minutes")
@@ -186,7 +182,6 @@ func TestDrills(t *testing.T) {
 	runAllDrills(t)
 }
 
-// The same with the real store.
 func TestDrillsOnDynamoDB(t *testing.T) {
 	tier.Require(t, tier.Integration)
 	withTable(t)
@@ -215,7 +210,7 @@ func runAllDrills(t *testing.T, more ...string) {
 		t.Fatalf("got %v, %q and %q", err, stdout.String(), stderr.String())
 	}
 	if err != nil || stderr.Len() > 0 || !view.OK {
-		t.Errorf("got %v, ok %v and %q, want that every promise was kept", err, view.OK, stderr.String())
+		t.Errorf("got %v, ok %v and %q, want all drills to pass", err, view.OK, stderr.String())
 	}
 	if len(view.Drills) != len(drill.Scenarios()) {
 		t.Errorf("got %d drills, want all", len(view.Drills))
@@ -225,11 +220,11 @@ func runAllDrills(t *testing.T, more ...string) {
 	}
 	written, err := os.ReadFile(page)
 	if err != nil || strings.Count(string(written), "<svg") != len(view.Drills) {
-		t.Errorf("got %d bytes (%v), want a picture of each drill", len(written), err)
+		t.Errorf("got %d bytes (%v), want a chart for each drill", len(written), err)
 	}
 }
 
-// checkDrill looks whether a drill has shown what it is there for.
+// checkDrill checks that a drill passed and that its fault had the intended effect.
 func checkDrill(t *testing.T, s drill.Summary) {
 	t.Helper()
 	r := s.Rounds[0]
@@ -237,17 +232,17 @@ func checkDrill(t *testing.T, s drill.Summary) {
 		t.Errorf("%s: %q, %+v\n%+v", s.Name, r.Failure, r.Verdicts, r.Events)
 	}
 	for _, p := range s.Phases {
-		t.Logf("%s, %s: %d ms without fresh grants, bound %+v, within it %v (late by %d ms)", s.Name, p.Name, p.WithoutGrants.MaxMS, p.Limit, p.WithinLimit, r.StallMS)
+		t.Logf("%s, %s: grants paused for %d ms, limit %+v, within it %v (stalled for %d ms)", s.Name, p.Name, p.WithoutGrants.MaxMS, p.Limit, p.WithinLimit, r.StallMS)
 	}
 	if least := int64(drill.MinGracePeriod / time.Millisecond); strings.Contains(s.Limit, "ceiling") && s.WithoutGrants.MaxMS < least {
-		t.Errorf("%s: %d ms without fresh grants: a takeover has a grace of %d ms at least", s.Name, s.WithoutGrants.MaxMS, least)
+		t.Errorf("%s: grants paused for %d ms, want at least the grace period of %d ms", s.Name, s.WithoutGrants.MaxMS, least)
 	}
 	if drifts := s.Name == "clock-drift"; (drifts || s.Name == "zombie-worker") && r.Counts.Rejected == 0 {
-		t.Errorf("%s: the register has refused nothing", s.Name)
+		t.Errorf("%s: no stale write was rejected", s.Name)
 	} else if drifts && !slices.ContainsFunc(r.Verdicts, func(v drill.Verdict) bool { return v.Invariant == drill.Exclusion && len(v.Evidence) > 0 }) {
-		t.Errorf("%s: %+v: two never held the lease at a time, so nothing was shown", s.Name, r.Verdicts)
+		t.Errorf("%s: got %+v, want overlapping holders", s.Name, r.Verdicts)
 	}
 	if r.Counts.Grants < 50 {
-		t.Errorf("%s: got %+v: so little shows nothing", s.Name, r.Counts)
+		t.Errorf("%s: workload too small: %+v", s.Name, r.Counts)
 	}
 }

@@ -29,7 +29,7 @@ func (v drillsView) writeText(w io.Writer) {
 type drillView struct {
 	OK bool `json:"ok"`
 	// Skipped lists the drills that the staging cluster does not support.
-	LeftOut []leftOut       `json:"left_out,omitempty"`
+	LeftOut []leftOut       `json:"skipped,omitempty"`
 	Drills  []drill.Summary `json:"drills"`
 
 	told bool // the events were already printed as progress
@@ -37,7 +37,7 @@ type drillView struct {
 
 type leftOut struct {
 	Name string `json:"name"`
-	Why  string `json:"why"`
+	Why  string `json:"reason"`
 }
 
 func (v drillView) bad() bool {
@@ -117,7 +117,7 @@ func writePhases(w io.Writer, s drill.Summary) {
 	if many {
 		head = "PHASE\tMAX GRANT PAUSE\tMEDIAN\t"
 	}
-	fmt.Fprintln(t, head+"BOUND\tWHY")
+	fmt.Fprintln(t, head+"LIMIT\tREASON")
 	for _, p := range s.Phases {
 		cells := []string{p.Name, inSeconds(p.WithoutGrants.MaxMS)}
 		if many {

@@ -16,9 +16,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Candidates whose command writes its token into one journal, over and over.
-// Whoever goes down, a member of the cluster, a command or a candidate, the
-// next writes on, and nobody after the next has begun to.
+// Each candidate's command appends its token to a shared file. Whether a member, a command or a
+// candidate fails, a successor takes over and the writes never interleave.
 func TestElect(t *testing.T) {
 	s := newServing(t)
 	s.dir = memoryDir(t)
@@ -31,7 +30,7 @@ func TestElect(t *testing.T) {
 
 	leader := slices.Index(s.addrs, s.ready(30*time.Second).LeaderAddress)
 	if leader < 0 {
-		t.Fatal("the cluster's leader is none of its members")
+		t.Fatal("the leader is not a member")
 	}
 	s.members[leader].signal(unix.SIGKILL)
 	s.members[leader].wait(20 * time.Second)
@@ -40,50 +39,50 @@ func TestElect(t *testing.T) {
 		return ok && view.LeaderAddress != s.addrs[leader]
 	})
 	s.start(leader)
-	second := e.led("one works after the leading member was killed", 0)
-	t.Logf("token %v before the leading member was killed, %v after that", first.token, second.token)
+	second := e.led("a command runs after the Raft leader was killed", 0)
+	t.Logf("token %v before the Raft leader was killed, %v after", first.token, second.token)
 
 	command := child(t, child(t, e.candidates[second.by].Process.Pid))
 	unix.Kill(command, unix.SIGKILL)
-	third := e.led("the next works after the command was killed", second.token)
+	third := e.led("a successor runs after the command was killed", second.token)
 	if third.by == second.by {
-		t.Error("whose command has ended by itself works again, want one that has waited")
+		t.Error("the failed candidate was reelected ahead of the waiters")
 	}
 
 	stopped := e.candidates[third.by]
 	stopped.signal(unix.SIGSTOP)
-	fourth := e.led("the next works after the candidate was stopped", third.token)
+	fourth := e.led("a successor runs after the candidate was stopped", third.token)
 	stopped.signal(unix.SIGCONT)
-	eventually(t, 20*time.Second, "who was stopped campaigns again", func() bool {
-		return strings.Contains(stopped.stderr.String(), "has been ended: lease expired") && strings.Contains(stopped.stderr.String(), "; campaigning again in 1s\n")
+	eventually(t, 20*time.Second, "the stopped candidate campaigns again", func() bool {
+		return strings.Contains(stopped.stderr.String(), "not renewed in time: lease expired") && strings.Contains(stopped.stderr.String(), "; campaigning again in 1s\n")
 	})
 
 	for _, m := range s.members {
 		m.signal(unix.SIGKILL)
 		m.wait(20 * time.Second)
 	}
-	eventually(t, 60*time.Second, "the lease is lost with the cluster, which is looked for beyond --timeout", func() bool {
-		_, since, lost := strings.Cut(e.candidates[fourth.by].stderr.String(), "the lease was lost, or not renewed in time")
-		return lost && strings.Contains(since, "; trying on\n")
+	eventually(t, 60*time.Second, "the candidate loses the lease and retries beyond --timeout", func() bool {
+		_, since, lost := strings.Cut(e.candidates[fourth.by].stderr.String(), "lease lost or not renewed in time")
+		return lost && strings.Contains(since, "; retrying\n")
 	})
 	for i := range s.members {
 		s.start(i)
 	}
-	fifth := e.led("one works when the cluster is back", fourth.token)
+	fifth := e.led("a command runs when the cluster is back", fourth.token)
 
 	e.candidates[fifth.by].signal(unix.SIGKILL)
-	e.led("the next works after the candidate was killed", fifth.token)
+	e.led("a successor runs after the candidate was killed", fifth.token)
 	e.end(fifth.by)
 }
 
-// election is some candidates for one lease.
+// election is a set of candidates for one lease.
 type election struct {
 	t          *testing.T
 	candidates []*wrapper
 	journal    string
 }
 
-// mandate is a candidate's line in the journal.
+// logLine is one write by a candidate.
 type mandate struct {
 	token tokens.Token
 	by    int
@@ -116,8 +115,7 @@ func (e *election) mandates() (all []mandate) {
 	return all
 }
 
-// led waits until somebody writes, from now on, under a token greater than
-// after, and returns who does.
+// waitElected waits for a new write with a token above after.
 func (e *election) led(what string, after tokens.Token) (m mandate) {
 	e.t.Helper()
 	before := len(e.mandates())
@@ -132,7 +130,7 @@ func (e *election) led(what string, after tokens.Token) (m mandate) {
 	return m
 }
 
-// end ends all candidates but one, and checks what they have written.
+// end stops all candidates except one and checks the order of their writes.
 func (e *election) end(but int) {
 	e.t.Helper()
 	for i, c := range e.candidates {
@@ -141,7 +139,7 @@ func (e *election) end(but int) {
 		}
 		c.signal(unix.SIGTERM)
 		if got := c.code(); got != 128+15 {
-			e.t.Errorf("candidate %d ended with %d, want %d", i, got, 128+15)
+			e.t.Errorf("candidate %d exited with %d, want %d", i, got, 128+15)
 		}
 	}
 	all := e.mandates()
@@ -183,8 +181,7 @@ func TestRunElect(t *testing.T) {
 	}
 }
 
-// A command that has failed runs again, under a new token, later each time; in
-// between the lease is anybody's, and a signal ends the campaign.
+// A failing command restarts with a new token and a growing delay. The lease is free in between.
 func testElectAgain(t *testing.T, addr string) {
 	h := hold(t, addr, "--elect", "again", "--", "sh", "-c", `read up rest < /proc/uptime; echo "$COORDD_FENCING_TOKEN $up"; exit 3`)
 	var (
@@ -197,28 +194,28 @@ func testElectAgain(t *testing.T, addr string) {
 			t.Fatal(err)
 		}
 		if token <= before {
-			t.Errorf("got token %v after %v, want a greater one", token, before)
+			t.Errorf("got token %v after %v, want a higher one", token, before)
 		}
-		if uptime-began < pause-0.02 { // its steps are 0.01
+		if uptime-began < pause-0.02 { // uptime has a resolution of 0.01s
 			t.Errorf("it runs again after %v s, want %v s at least", uptime-began, pause)
 		}
 	}
-	eventually(t, 20*time.Second, "it says when it campaigns again", func() bool { return strings.Contains(h.stderr.String(), "campaigning again in 4s\n") })
+	eventually(t, 20*time.Second, "the third delay is reported", func() bool { return strings.Contains(h.stderr.String(), "campaigning again in 4s\n") })
 	if got := command(t, "run", "--addr", addr, "again", "true"); got != (result{}) {
-		t.Errorf("between two terms: got %+v, want that another can have the lease", got)
+		t.Errorf("between terms: got %+v, want a free lease", got)
 	}
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 128+15 {
 		t.Errorf("got code %d, want %d", got, 128+15)
 	}
 	for _, want := range []string{
-		"run again: elected, under token " + token.String() + "\n",
-		"run again: the command ended with code 3; campaigning again in 1s\n",
-		"run again: the command ended with code 3; campaigning again in 2s\n",
-		`ended by SIGTERM before lease "again" was acquired` + "\n",
+		"run again: elected with token " + token.String() + "\n",
+		"run again: command exited with code 3; campaigning again in 1s\n",
+		"run again: command exited with code 3; campaigning again in 2s\n",
+		`interrupted by SIGTERM before lease "again" was acquired` + "\n",
 	} {
 		if got := h.stderr.String(); !strings.Contains(got, want) {
-			t.Errorf("got %q, want it to say %q", got, want)
+			t.Errorf("got %q, want it to contain %q", got, want)
 		}
 	}
 }
@@ -232,12 +229,11 @@ func testElectQuiet(t *testing.T, addr string) {
 		t.Errorf("got code %d, want %d", got, 128+2)
 	}
 	if got := h.stderr.String(); got != "" {
-		t.Errorf("got %q, want no word", got)
+		t.Errorf("got %q, want no output", got)
 	}
 }
 
-// A signal that is forwarded ends the command, and with it the campaign, even
-// if the command ends well.
+// A forwarded signal ends the campaign, even if the command exits with 0.
 func testElectSignals(t *testing.T, addr string) {
 	const (
 		dies     = `echo ready; exec sleep 300`
@@ -269,7 +265,7 @@ func testElectSignals(t *testing.T, addr string) {
 	}
 }
 
-// So does one to a candidate that waits, and leaves no waiter.
+// A signal to a waiting candidate ends the campaign and removes the waiter.
 func testElectWaiting(t *testing.T, addr string) {
 	_, held := untilRemoved(t)
 	hold(t, addr, append([]string{"elect-waiting"}, held...)...).line()
@@ -286,8 +282,7 @@ func testElectWaiting(t *testing.T, addr string) {
 	}
 }
 
-// A command that HUP tells something goes on, and so does the campaign when it
-// later ends by itself.
+// A command that handles SIGHUP keeps running, and the campaign continues after it exits.
 func testElectHangup(t *testing.T, addr string) {
 	file := filepath.Join(t.TempDir(), "running")
 	if err := os.WriteFile(file, nil, 0o600); err != nil {
@@ -298,7 +293,7 @@ func testElectHangup(t *testing.T, addr string) {
 	first := h.line()
 	h.signal(unix.SIGHUP)
 	if got := h.line(); got != "reloaded" {
-		t.Errorf("the command says %q, want that it has got the signal", got)
+		t.Errorf("command printed %q, want reloaded", got)
 	}
 	if err := os.Remove(file); err != nil {
 		t.Fatal(err)
@@ -319,12 +314,12 @@ func testElectAtMost(t *testing.T, addr string) {
 	if got := h.code(); got != 128+15 && got != exitLost {
 		t.Errorf("got code %d, want %d", got, 128+15)
 	}
-	if got, want := h.stderr.String(), "the command ran longer than --at-most 1s, and has been ended; campaigning again in 1s\n"; !strings.Contains(got, want) {
-		t.Errorf("got %q, want it to say %q, in spite of -q", got, want)
+	if got, want := h.stderr.String(), "ran longer than --at-most 1s; campaigning again in 1s\n"; !strings.Contains(got, want) {
+		t.Errorf("got %q, want it to contain %q despite -q", got, want)
 	}
 }
 
-// A signal while the lease is only kept ends the campaign too.
+// A signal during --at-least ends the campaign too.
 func testElectAtLeast(t *testing.T, addr string) {
 	h := hold(t, addr, "--elect", "--at-least", "5m", "elect-at-least", "sh", "-c", "exit 3")
 	eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keeps) })
@@ -333,6 +328,6 @@ func testElectAtLeast(t *testing.T, addr string) {
 		t.Errorf("got code %d, want the command's, 3", got)
 	}
 	if got := leaseStatus(t, addr, "elect-at-least"); !got.Held {
-		t.Error("the lease is free, want that it lapses")
+		t.Error("the lease was released, want it left to expire")
 	}
 }

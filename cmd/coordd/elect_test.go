@@ -23,7 +23,7 @@ func TestBackoff(t *testing.T) {
 		{term{failed: true, ran: maxBackoff}, time.Second},
 		{failed, time.Second},
 		{failed, 2 * time.Second},
-		{term{ran: time.Second}, time.Second}, // it has ended well, or its lease was lost
+		{term{ran: time.Second}, time.Second}, // success or a lost lease
 		{failed, time.Second},
 	} {
 		var got time.Duration

@@ -16,7 +16,7 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// publisher is a node that notes what it sees, after all that it has read.
+// publisher simulates a node that writes to the journal.
 type publisher struct {
 	node, site string
 	actor      vclock.Actor
@@ -32,7 +32,7 @@ func newPublisher(node, site string) *publisher {
 
 var noon = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 
-// notes is what p notes, when it is so late by its own clock.
+// record publishes an event at the given offset from noon on p's clock.
 func (p *publisher) notes(t *testing.T, after time.Duration, n node.Event) eventView {
 	t.Helper()
 	n.Node = p.node
@@ -62,7 +62,6 @@ func ids(all []eventView) (s []string) {
 	return s
 }
 
-// The order is causal though the clocks say otherwise, and by the clocks where it is free.
 func TestEventsOrder(t *testing.T) {
 	a, b := newPublisher("n1", "aws"), newPublisher("n2", "azure")
 	a1 := a.notes(t, 9*time.Minute, node.Event{Kind: "x"}) // its clock is fast
@@ -76,7 +75,7 @@ func TestEventsOrder(t *testing.T) {
 	want := []string{"n2:1", "n1:1", "n2:2", "n2:3", "n1:2", "n1:3"}
 	for _, told := range [][]eventView{{a1, b1, b2, a2, b3, a3}, {b1, a1, a2, b2, a3, b3}} {
 		if got := ids(causally(told)); !slices.Equal(got, want) {
-			t.Errorf("told as %v: got %v, want %v", ids(told), got, want)
+			t.Errorf("input %v: got %v, want %v", ids(told), got, want)
 		}
 	}
 }
@@ -87,8 +86,8 @@ func TestEventsConcurrent(t *testing.T) {
 	b.reads(a1)
 	a2 := a.notes(t, 0, node.Event{Kind: "x"})
 	a3 := a.notes(t, 0, node.Event{Kind: "x"})
-	b1 := b.notes(t, 0, node.Event{Kind: "x"}) // knows a1 alone
-	c1 := c.notes(t, 0, node.Event{Kind: "x"}) // knows nothing
+	b1 := b.notes(t, 0, node.Event{Kind: "x"}) // has seen only a1
+	c1 := c.notes(t, 0, node.Event{Kind: "x"}) // has seen nothing
 	b.reads(a2, a3)
 	b2 := b.notes(t, 0, node.Event{Kind: "x"})
 	c.reads(a1, a2, a3, b1, b2)
@@ -102,7 +101,7 @@ func TestEventsConcurrent(t *testing.T) {
 		{a2, ""},
 		{a3, ""},
 		{b1, "n1 2-3"},
-		{c1, "n2 1-1"}, // and not with n1, which is at the same site
+		{c1, "n2 1-1"}, // n1 is at the same site
 		{b2, "n3 1-1"},
 		{c2, ""},
 	} {
@@ -118,7 +117,6 @@ func TestEventsConcurrent(t *testing.T) {
 	}
 }
 
-// Events of all sources, as text and as JSON.
 func TestEventsOutput(t *testing.T) {
 	token := func(n uint64) tokens.Token { return tokens.Token(2<<32 | n) }
 	owner := leases.Owner{Label: "backup", Host: "host7", PID: 12}
@@ -129,7 +127,7 @@ func TestEventsOutput(t *testing.T) {
 		a.notes(t, 2*time.Second, node.Event{Kind: node.EventGrant, Lease: "nightly", Token: uint64(token(1)), Epoch: 2, Owner: &owner}),
 		a.notes(t, 62*time.Second, node.Event{Kind: node.EventGrant, More: 7}),
 		b.notes(t, 3*time.Second, node.Event{Kind: node.EventStale, Lease: "nightly", Key: "checkpoint", Token: 5, Known: uint64(token(1))}),
-		b.notes(t, 4*time.Second, node.Event{Kind: "of a later release", Lease: "nightly"}),
+		b.notes(t, 4*time.Second, node.Event{Kind: "future kind", Lease: "nightly"}),
 	}
 	granted := leases.Change{Revision: 41, Kind: leases.ChangeGranted, Name: "nightly", Token: token(2), Owner: owner, TTL: 15 * time.Second, AcquiredAt: noon.Add(70 * time.Second)}
 	released := granted

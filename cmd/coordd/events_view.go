@@ -30,7 +30,7 @@ type eventView struct {
 	At         *time.Time      `json:"at,omitempty"`
 	Node       string          `json:"node,omitempty"`
 	Site       string          `json:"site,omitempty"`
-	Noted      json.RawMessage `json:"noted,omitempty"` // the journal entry as published
+	Noted      json.RawMessage `json:"entry,omitempty"` // the journal entry as published
 	Change     *changeView     `json:"change,omitempty"`
 	Conflict   *checkpointView `json:"conflict,omitempty"`
 	Missed     uint64          `json:"missed,omitempty"`

@@ -8,19 +8,17 @@ import (
 	"time"
 )
 
-// At a terminal failover and takeover say what they wait for, and for how long they have;
-// what they end with stands in a line of its own.
 func TestFailoverProgress(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "admin.sock")
-	silent, err := net.Listen("unix", path) // where nobody ever answers
+	silent, err := net.Listen("unix", path) // never responds
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer silent.Close()
 	for says, args := range map[string][]string{
-		"authority passes to the arbiter's registers: 1s of at most 3s":                             {"failover", "--to", "fallback"},
-		"authority passes to Raft: 1s of at most 3s":                                                {"failover", "--to", "raft"},
-		"waiting until nobody has written the root register for the authority lease: 1s of at most": {"takeover", "--force"},
+		"switching to fallback mode: 1s of at most 3s":             {"failover", "--to", "fallback"},
+		"switching to Raft: 1s of at most 3s":                      {"failover", "--to", "raft"},
+		"waiting for the authority lease to expire: 1s of at most": {"takeover", "--force"},
 	} {
 		p := sitDown(t, append(append([]string{binary(t)}, args...), "--admin-socket", path, "--timeout", "3s")...)
 		p.sees(says)

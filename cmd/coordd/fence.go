@@ -82,9 +82,9 @@ func checkToken(cmd *cobra.Command, conn *connection, out output, name string, t
 type checkView struct {
 	Name     string            `json:"name"`
 	Token    tokens.Token      `json:"token"`
-	Standing leases.TokenState `json:"standing"`
+	Standing leases.TokenState `json:"token_state"`
 	Newest   tokens.Token      `json:"newest,omitzero"`
-	Why      string            `json:"why,omitempty"`
+	Why      string            `json:"reason,omitempty"`
 	Broken   bool              `json:"broken,omitempty"`
 }
 

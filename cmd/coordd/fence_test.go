@@ -20,43 +20,43 @@ func TestFenceCheckSays(t *testing.T) {
 	}{
 		{
 			leases.CheckResult{TokenState: leases.TokenHeld, Newest: token},
-			`token 4294967303 of lease "a b" is the newest, and held`,
-			`{"name":"a b","token":"4294967303","standing":"held","newest":"4294967303"}`,
+			`token 4294967303 of lease "a b" is current`,
+			`{"name":"a b","token":"4294967303","token_state":"held","newest":"4294967303"}`,
 		},
 		{
 			leases.CheckResult{TokenState: leases.TokenHeld, Newest: token, Broken: true},
-			`token 4294967303 of lease "a b" is the newest, and held, but an operator has broken it: it is renewed no more`,
-			`{"name":"a b","token":"4294967303","standing":"held","newest":"4294967303","broken":true}`,
+			`token 4294967303 of lease "a b" is current, but an operator broke the lease and it cannot be renewed`,
+			`{"name":"a b","token":"4294967303","token_state":"held","newest":"4294967303","broken":true}`,
 		},
 		{
 			leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: newer, Reason: leases.ReasonTransferred},
 			`token 4294967303 of lease "a b" is superseded (transferred); the newest known is 4294967305`,
-			`{"name":"a b","token":"4294967303","standing":"superseded","newest":"4294967305","why":"transferred"}`,
+			`{"name":"a b","token":"4294967303","token_state":"superseded","newest":"4294967305","reason":"transferred"}`,
 		},
 		{
 			leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: newer},
 			`token 4294967303 of lease "a b" is superseded; the newest known is 4294967305`,
-			`{"name":"a b","token":"4294967303","standing":"superseded","newest":"4294967305"}`,
+			`{"name":"a b","token":"4294967303","token_state":"superseded","newest":"4294967305"}`,
 		},
 		{
 			leases.CheckResult{TokenState: leases.TokenEnded, Newest: token, Reason: leases.ReasonExpired},
 			`token 4294967303 of lease "a b" has ended (expired)`,
-			`{"name":"a b","token":"4294967303","standing":"ended","newest":"4294967303","why":"expired"}`,
+			`{"name":"a b","token":"4294967303","token_state":"ended","newest":"4294967303","reason":"expired"}`,
 		},
 		{
 			leases.CheckResult{TokenState: leases.TokenEnded},
-			`token 4294967303 of lease "a b" is not held: it has ended, or was never handed out for this lease`,
-			`{"name":"a b","token":"4294967303","standing":"ended"}`,
+			`token 4294967303 of lease "a b" is not held: it has ended or was never issued`,
+			`{"name":"a b","token":"4294967303","token_state":"ended"}`,
 		},
 		{
 			leases.CheckResult{TokenState: leases.TokenEnded, Newest: 5},
-			`token 4294967303 of lease "a b" is not held: it has ended, or was never handed out for this lease; the newest known is 5`,
-			`{"name":"a b","token":"4294967303","standing":"ended","newest":"5"}`,
+			`token 4294967303 of lease "a b" is not held: it has ended or was never issued; the newest known is 5`,
+			`{"name":"a b","token":"4294967303","token_state":"ended","newest":"5"}`,
 		},
 		{
 			leases.CheckResult{TokenState: leases.TokenNeverIssued},
-			`token 4294967303 of lease "a b" was never handed out for it by this cluster`,
-			`{"name":"a b","token":"4294967303","standing":"never"}`,
+			`token 4294967303 of lease "a b" was never issued by this cluster`,
+			`{"name":"a b","token":"4294967303","token_state":"never"}`,
 		},
 	} {
 		tt.check.Name, tt.check.Token = "a b", token
@@ -75,15 +75,14 @@ func TestFenceCheckSays(t *testing.T) {
 	}
 }
 
-// What is wrong with the name or the token is said before anybody is asked.
 func TestFenceCheckUsage(t *testing.T) {
 	for _, tt := range []struct {
 		args []string
 		says string
 	}{
-		{nil, "an argument is missing: want coordd fence check NAME TOKEN"},
-		{[]string{"a"}, "want coordd fence check NAME TOKEN"},
-		{[]string{"a", "1", "2"}, "want coordd fence check NAME TOKEN"},
+		{nil, "missing argument; usage: coordd fence check NAME TOKEN"},
+		{[]string{"a"}, "usage: coordd fence check NAME TOKEN"},
+		{[]string{"a", "1", "2"}, "usage: coordd fence check NAME TOKEN"},
 		{[]string{"@a", "1"}, `invalid name "@a"`},
 		{[]string{"", "1"}, `invalid name ""`},
 		{[]string{"a\n", "1"}, "invalid name"},
@@ -103,13 +102,12 @@ func TestFenceCheckUsage(t *testing.T) {
 	} {
 		got := inProcess(t, append(append([]string{"fence", "check"}, tt.args...), "--addr", nowhere)...)
 		if got.code != exitUsage || !strings.Contains(got.stderr, tt.says) || got.stdout != "" || len(got.stderr) > 1000 {
-			t.Errorf("%.100q: got %+v, want code %d that says %q", tt.args, got, exitUsage, tt.says)
+			t.Errorf("%.100q: got %+v, want code %d containing %q", tt.args, got, exitUsage, tt.says)
 		}
 	}
 }
 
-// Over real processes: by a follower, through the end of a lease and of a leader, and
-// without a quorum.
+// The checks go through a follower, across a release, a leader change and a loss of quorum.
 func TestFenceCheck(t *testing.T) {
 	s, leader := started(t)
 	follower, third := (leader+1)%3, (leader+2)%3
@@ -121,14 +119,14 @@ func TestFenceCheck(t *testing.T) {
 			t.Errorf("fence check %s: got %+v, want code %d, and %q", token, got, code, says)
 		}
 		if (got.stdout == "") != (code == exitUnavailable) || (got.stderr == "") == (code == exitUnavailable) {
-			t.Errorf("fence check %s: got %+v, want an answer on stdout, or an error on stderr", token, got)
+			t.Errorf("fence check %s: got %+v, want a response on stdout, or an error on stderr", token, got)
 		}
 	}
-	check(exitLost, "1", "is not held: it has ended, or was never handed out for this lease")
+	check(exitLost, "1", "is not held: it has ended or was never issued")
 	first := read[acquiredView](s, "acquire", "guarded", "--ttl", "5m")
-	check(0, first.Token.String(), "is the newest, and held")
-	check(exitNever, (first.Token + 1).String(), "was never handed out for it by this cluster; the newest known is "+first.Token.String())
-	check(exitNever, tokens.Max.String(), `"standing": "never"`, "-o", "json")
+	check(0, first.Token.String(), "is current")
+	check(exitNever, (first.Token + 1).String(), "was never issued by this cluster; the newest known is "+first.Token.String())
+	check(exitNever, tokens.Max.String(), `"token_state": "never"`, "-o", "json")
 	if got := s.lease(append([]string{"release"}, first.proof()...)...); got.code != 0 {
 		t.Fatalf("release: got %+v", got)
 	}
@@ -138,7 +136,7 @@ func TestFenceCheck(t *testing.T) {
 
 	s.members[leader].signal(syscall.SIGKILL)
 	s.members[leader].wait(5 * time.Second)
-	check(0, second.Token.String(), "is the newest, and held", "--timeout", "30s")
+	check(0, second.Token.String(), "is current", "--timeout", "30s")
 	check(exitLost, first.Token.String(), `"newest": "`+second.Token.String()+`"`, "-o", "json", "--timeout", "30s")
 
 	s.members[third].signal(syscall.SIGKILL)

@@ -24,9 +24,9 @@ func TestApplyEnv(t *testing.T) {
 		{name: "default", want: time.Second},
 		{name: "environment", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "3s"}, want: 3 * time.Second},
 		{name: "empty is not set", env: map[string]string{"COORDD_ELECTION_TIMEOUT": ""}, want: time.Second},
-		{name: "the flag comes first", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "3s"}, args: []string{"--election-timeout", "2s"}, want: 2 * time.Second},
-		{name: "a wrong one does not matter beside a flag", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "x"}, args: []string{"--election-timeout", "2s"}, want: 2 * time.Second},
-		{name: "a wrong one is named", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "soon"}, err: `COORDD_ELECTION_TIMEOUT="soon"`},
+		{name: "flag overrides variable", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "3s"}, args: []string{"--election-timeout", "2s"}, want: 2 * time.Second},
+		{name: "flag overrides invalid variable", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "x"}, args: []string{"--election-timeout", "2s"}, want: 2 * time.Second},
+		{name: "invalid variable", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "soon"}, err: `COORDD_ELECTION_TIMEOUT="soon"`},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for k, v := range c.env {
@@ -52,9 +52,8 @@ func TestApplyEnv(t *testing.T) {
 	}
 }
 
-// Every flag of every command of ours has an environment variable, but those that
-// have to be typed. What is serve's --arbiter-table is coordd arbiter's --table: it is
-// the same variable.
+// Safety overrides are the exception. The flags of coordd arbiter share the variables of serve's
+// --arbiter-* flags.
 func TestEveryFlagHasEnv(t *testing.T) {
 	serve := serveFlags(t).Flags()
 	for _, cmd := range below(newRoot()) {
@@ -68,7 +67,7 @@ func TestEveryFlagHasEnv(t *testing.T) {
 			}
 			if slices.Contains(typedOnly, f.Name) {
 				if len(f.Annotations[envAnnotation]) > 0 || strings.Contains(f.Usage, name) {
-					t.Errorf("%s --%s: got %v and %q, want that it has to be typed", cmd.CommandPath(), f.Name, f.Annotations, f.Usage)
+					t.Errorf("%s --%s: got %v and %q, want no variable", cmd.CommandPath(), f.Name, f.Annotations, f.Usage)
 				}
 				return
 			}
@@ -140,12 +139,12 @@ func TestValidate(t *testing.T) {
 		want   string
 	}{
 		{"good", func(*node.Config) {}, ""},
-		{"no name", func(c *node.Config) { c.Name = "" }, "--name (or COORDD_NAME) is missing"},
+		{"no name", func(c *node.Config) { c.Name = "" }, "--name (or COORDD_NAME) is required"},
 		{"bad name", func(c *node.Config) { c.Name = "a b" }, `invalid --name "a b"`},
-		{"no data", func(c *node.Config) { c.DataDir = "" }, "--data-dir (or COORDD_DATA_DIR) is missing"},
+		{"no data", func(c *node.Config) { c.DataDir = "" }, "--data-dir (or COORDD_DATA_DIR) is required"},
 		{"timeout", func(c *node.Config) { c.ElectionTimeout = time.Hour }, `invalid --election-timeout "1h0m0s"`},
 		{"claims", func(c *node.Config) { c.MaxInflightAcquires = -1 }, `invalid --max-inflight-acquires "-1"`},
-		{"plaintext", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420" }, "give --cert, --key and --ca, or say --insecure"},
+		{"plaintext", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420" }, "set --cert, --key and --ca, or pass --insecure"},
 		{"insecure", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420"; c.Insecure = true }, ""},
 		{"two at once", func(c *node.Config) { c.Name, c.DataDir = "", "" }, "; --data-dir"},
 	} {
@@ -160,7 +159,7 @@ func TestValidate(t *testing.T) {
 				return
 			}
 			if exitCode(err) != exitUsage || !strings.Contains(err.Error(), c.want) {
-				t.Errorf("got %v, want a usage error that says %s", err, c.want)
+				t.Errorf("got %v, want a usage error containing %s", err, c.want)
 			}
 		})
 	}

@@ -110,7 +110,7 @@ func newKeyChange(k keyChange) *cobra.Command {
 	}
 	cmd := &cobra.Command{
 		Use: k.use, Short: k.short, Example: k.example, Args: args,
-		Long: k.long + ``,
+		Long: k.long,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req, err := k.request(cmd.InOrStdin(), strings.Join(args, ""))
 			if err != nil {

@@ -35,22 +35,22 @@ func TestGossipFlags(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		flags []string
-		says  string // empty: it is taken
+		says  string // empty if the flags are valid
 	}{
 		{"on loopback", []string{"--gossip", "127.0.0.1:7422"}, ""},
 		{"with keys", []string{"--gossip", "0.0.0.0:7422", "--gossip-advertise", "n1.example:7422", "--gossip-keyring", ring, "--gossip-wan"}, ""},
 		{"insecure", []string{"--gossip", "10.0.0.1:7422", "--insecure"}, ""},
 		{"without keys", []string{"--gossip", "10.0.0.1:7422"}, `invalid --gossip "10.0.0.1:7422": want a loopback address, or --gossip-keyring, or --insecure: without one anybody`},
-		{"not said where", []string{"--gossip", "0.0.0.0:7422", "--insecure"}, "--gossip-advertise (or COORDD_GOSSIP_ADVERTISE) is missing"},
-		{"keys for nothing", []string{"--gossip-keyring", ring}, "--gossip (or COORDD_GOSSIP) is missing"},
-		{"keys that all may read", []string{"--gossip", "127.0.0.1:7422", "--gossip-keyring", wide}, "0600"},
+		{"no advertised address", []string{"--gossip", "0.0.0.0:7422", "--insecure"}, "--gossip-advertise (or COORDD_GOSSIP_ADVERTISE) is required"},
+		{"keyring without gossip", []string{"--gossip-keyring", ring}, "--gossip (or COORDD_GOSSIP) is required"},
+		{"world-readable keyring", []string{"--gossip", "127.0.0.1:7422", "--gossip-keyring", wide}, "0600"},
 		{"no file", []string{"--gossip", "127.0.0.1:7422", "--gossip-keyring", ring + ".none"}, "invalid --gossip-keyring"},
 		{"a host name", []string{"--gossip", "localhost:7422"}, "an IP address"},
 	} {
 		got := command(t, append(base, c.flags...)...)
 		if c.says == "" {
 			if got.code != 0 {
-				t.Errorf("%s: got %+v, want it taken", c.name, got)
+				t.Errorf("%s: got %+v, want success", c.name, got)
 			}
 			continue
 		}
@@ -60,7 +60,6 @@ func TestGossipFlags(t *testing.T) {
 	}
 }
 
-// An operator changes the key of a member that runs, in three steps, and its file with it.
 func TestGossipKey(t *testing.T) {
 	data, ring := filepath.Join(t.TempDir(), "data"), gossipKey(t, "keys", 1)
 	port := freePorts(t, 1)
@@ -94,16 +93,16 @@ func TestGossipKey(t *testing.T) {
 		t.Errorf("got keys %v, want %s in use", used, both[1])
 	}
 	if left := key("remove", old[0]); len(left) != 1 || left[0] != both[1] {
-		t.Errorf("got keys %v, want %s alone", left, both[1])
+		t.Errorf("got keys %v, want only %s", left, both[1])
 	}
 	m.signal(syscall.SIGTERM)
 	if got := m.wait(10 * time.Second); got != 0 {
 		t.Errorf("got code %d, want 0", got)
 	}
-	m = launch(t, line...) // with the file as the changes have left it
+	m = launch(t, line...) // reads the updated keyring
 	m.says("gossiping", 20*time.Second)
 	if now := key("list"); len(now) != 1 || now[0] != both[1] {
-		t.Errorf("after a restart: got keys %v, want %s alone", now, both[1])
+		t.Errorf("after a restart: got keys %v, want only %s", now, both[1])
 	}
 }
 
@@ -117,6 +116,6 @@ func TestGossipKeyOfAMemberWithout(t *testing.T) {
 		return err
 	})
 	if err == nil || !strings.Contains(err.Error(), "keyring") {
-		t.Errorf("got %v, want that there is no keyring", err)
+		t.Errorf("got %v, want an error about the keyring", err)
 	}
 }

@@ -20,13 +20,13 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// waitForever is a wait without limit.
+// waitForever is the wait_ms value for no limit.
 const waitForever = uint32(1<<32 - 1)
 
-// longest is a TTL that no test outlasts: what is free sooner was not left to expire.
+// longTTLMS outlasts every test, so a free lease cannot have expired.
 const longest = 300_000
 
-// Callers are killed, in every phase of an acquire, at the leader and elsewhere.
+// Clients are killed in every phase of an acquire, at the leader and at followers.
 func TestHTTPHangUps(t *testing.T) {
 	s := calm(t)
 	h := &hangUps{t: t, addrs: s.addrs, urls: led(t, s.addrs), random: rand.New(rand.NewPCG(seeded(t), 1))}
@@ -36,11 +36,11 @@ func TestHTTPHangUps(t *testing.T) {
 	}
 	t.Cleanup(func() { conn.Close() })
 	h.backend = conn
-	t.Run("in line", h.inLine)
-	t.Run("many in line", h.manyInLine)
-	t.Run("while it is granted", h.whileGranted)
-	t.Run("while it is granted in its turn", h.whileGrantedInTurn)
-	t.Run("after the answer", h.afterTheAnswer)
+	t.Run("while queued", h.inLine)
+	t.Run("many queued", h.manyInLine)
+	t.Run("during a grant", h.whileGranted)
+	t.Run("during a grant from the queue", h.whileGrantedInTurn)
+	t.Run("after the response", h.afterTheAnswer)
 
 	list := new(coorddv1.ListResponse)
 	get(t, h.urls[0]+"/v1/leases").into(list)
@@ -62,7 +62,7 @@ func seeded(t *testing.T) uint64 {
 	return seed
 }
 
-// hangUps is a cluster and callers that are killed.
+// disconnects is a cluster whose HTTP clients get killed.
 type hangUps struct {
 	t           *testing.T
 	addrs, urls []string // of the members; the leader's URL is the first
@@ -76,7 +76,7 @@ func (h *hangUps) name() string {
 	return fmt.Sprint("hangup/", h.names)
 }
 
-// hold takes a lease, which the function that is returned gives back.
+// hold acquires a lease and returns a function that releases it.
 func (h *hangUps) hold(t *testing.T, name string) (release func()) {
 	t.Helper()
 	s, err := h.backend.Open(t.Context(), leases.NewID(), func(leases.Event) {})
@@ -95,24 +95,23 @@ func (h *hangUps) hold(t *testing.T, name string) (release func()) {
 	}
 }
 
-// claims are a name's with an attempt of the node's, and of the client's.
+// acquireBodies returns two requests: one lets the node generate the attempt, and one supplies it.
 func claims(name string, wait uint32) map[string]fields {
 	return map[string]fields{
-		"drawn by the node":   {"name": name, "ttl_ms": longest, "wait_ms": wait},
-		"drawn by the client": {"name": name, "ttl_ms": longest, "wait_ms": wait, "session": leases.NewID().String(), "attempt": leases.NewID().String()},
+		"node's attempt":   {"name": name, "ttl_ms": longest, "wait_ms": wait},
+		"client's attempt": {"name": name, "ttl_ms": longest, "wait_ms": wait, "session": leases.NewID().String(), "attempt": leases.NewID().String()},
 	}
 }
 
-// kill ends curl, by its process id, and waits for its end.
 func kill(t *testing.T, cmd *exec.Cmd) {
 	t.Helper()
 	if err := cmd.Process.Kill(); err != nil && cmd.ProcessState == nil {
-		t.Logf("kill %d: %v", cmd.Process.Pid, err) // it had just ended
+		t.Logf("kill %d: %v", cmd.Process.Pid, err) // it has already exited
 	}
 	_ = cmd.Wait() // it was killed
 }
 
-// Who waits in line leaves it, and the name goes to nobody.
+// A killed waiter leaves the queue and is not granted the lease.
 func (h *hangUps) inLine(t *testing.T) {
 	for i, url := range h.urls[:2] {
 		for who, claim := range claims(h.name(), waitForever) {
@@ -124,16 +123,16 @@ func (h *hangUps) inLine(t *testing.T) {
 			}
 			eventually(t, 20*time.Second, "it waits", func() bool { return len(queueAt(t, h.urls[0], name)) == 1 })
 			kill(t, cmd)
-			eventually(t, 20*time.Second, "it waits no more", func() bool { return len(queueAt(t, h.urls[0], name)) == 0 })
+			eventually(t, 20*time.Second, "the queue is empty", func() bool { return len(queueAt(t, h.urls[0], name)) == 0 })
 			release()
 			if l := leaseAt(t, h.urls[0], name); l.Held || l.Last.GetNextToken() != 0 || l.Last.Why != coorddv1.Why_WHY_RELEASED {
-				t.Errorf("%s, at member %d: got %v, want that nobody has got it", who, i, l)
+				t.Errorf("%s, at member %d: got %v, want no successor", who, i, l)
 			}
 		}
 	}
 }
 
-// Of many who wait the one that is left gets it.
+// The only surviving waiter gets the lease.
 func (h *hangUps) manyInLine(t *testing.T) {
 	const many = 24
 	name := h.name()
@@ -157,22 +156,22 @@ func (h *hangUps) manyInLine(t *testing.T) {
 	eventually(t, 20*time.Second, "one waits", func() bool { return len(queueAt(t, h.urls[0], name)) == 1 })
 	release()
 	if err := all[many/2].Wait(); err != nil {
-		t.Fatalf("curl: %v, want that it was answered", err)
+		t.Fatalf("curl: %v", err)
 	}
 	g := new(coorddv1.AcquireResponse)
 	answer{t, 200, left.String()}.into(g)
 	post(t, h.urls[0]+"/v1/release", proof(g)).ok()
 }
 
-// killed is how an acquire ended whose caller was killed at some moment.
+// killed describes an acquire whose client was killed.
 type killed struct {
 	name     string
-	attempt  fields                    // that the client has drawn; nil: the node has
-	answered *coorddv1.AcquireResponse // on its way when the caller was killed; nil: no lease
+	attempt  fields                    // nil if the node generated it
+	answered *coorddv1.AcquireResponse // the grant that the node sent, or nil
 }
 
-// through has curl make a call by way of this process, kills curl, and returns
-// what the node has answered all the same. meanwhile comes before the kill.
+// killDuring sends a request through a proxy, calls meanwhile and kills curl. It returns the grant
+// that the node sent, if any.
 func (h *hangUps) through(t *testing.T, url string, claim fields, meanwhile func()) (answered *coorddv1.AcquireResponse) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -188,8 +187,7 @@ func (h *hangUps) through(t *testing.T, url string, claim fields, meanwhile func
 	}
 	meanwhile()
 	kill(t, cmd)
-	// Where curl was killed before it has connected this is the first connection,
-	// over which nothing is asked, else nobody takes it.
+	// Unblock the proxy's Accept in case curl was killed before it connected.
 	if c, err := net.Dial("tcp", l.Addr().String()); err == nil {
 		c.Close()
 	}
@@ -197,14 +195,14 @@ func (h *hangUps) through(t *testing.T, url string, claim fields, meanwhile func
 	select {
 	case heard = <-said:
 	case <-time.After(20 * time.Second):
-		t.Fatal("the node has not ended a call whose caller has hung up")
+		t.Fatal("the node did not finish a request whose client disconnected")
 	}
 	if len(heard) == 0 {
 		return nil
 	}
 	resp, err := http.ReadResponse(bufio.NewReader(bytes.NewReader(heard)), nil)
 	if err != nil {
-		t.Fatalf("the node has answered %q: %v", heard, err)
+		t.Fatalf("invalid response %q: %v", heard, err)
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
@@ -227,9 +225,8 @@ func (h *hangUps) through(t *testing.T, url string, claim fields, meanwhile func
 	return answered
 }
 
-// relay passes one connection on to a node and returns what the node has said.
-// When the client hangs up it does so too, in that direction alone, so that it
-// hears what was on its way.
+// relay proxies one connection and returns what the node sent. It forwards the client's disconnect
+// as a half-close, so that it still receives a response in flight.
 func relay(l net.Listener, to string) (heard []byte) {
 	client, err := l.Accept()
 	if err != nil {
@@ -242,7 +239,7 @@ func relay(l net.Listener, to string) (heard []byte) {
 	}
 	defer node.Close()
 	go func() {
-		_, _ = io.Copy(node, client) // until the client hangs up
+		_, _ = io.Copy(node, client) // until the client disconnects
 		_ = node.(*net.TCPConn).CloseWrite()
 	}()
 	var all bytes.Buffer
@@ -256,36 +253,36 @@ func relay(l net.Listener, to string) (heard []byte) {
 	}
 }
 
-// fates counts what became of the leases that killed callers had asked for.
+// outcomes counts the results of the killed clients' acquires.
 type fates struct {
 	ungranted, undone, kept, answered int
 }
 
-// settle checks what is left after a caller was killed, and cleans up.
+// settle checks the lease's state after a kill, and frees the lease.
 func (h *hangUps) settle(t *testing.T, k killed, f *fates) {
 	t.Helper()
 	url := h.urls[0]
 	switch {
-	case k.answered != nil: // the node cannot know that nobody has heard it
+	case k.answered != nil: // the node cannot know that the response was lost
 		f.answered++
 		if l := leaseAt(t, url, k.name); !l.Held || l.Token != k.answered.Token {
-			t.Errorf("got %v, want it held as it was answered, under %d", l, k.answered.Token)
+			t.Errorf("got %v, want it held with token %d", l, k.answered.Token)
 		}
 		post(t, url+"/v1/release", proof(k.answered)).ok()
 	case k.attempt == nil:
 		var l *coorddv1.LeaseStatus
-		eventually(t, 20*time.Second, "what nobody knows of is free", func() bool { l = leaseAt(t, url, k.name); return !l.Held })
+		eventually(t, 20*time.Second, "the orphan is withdrawn", func() bool { l = leaseAt(t, url, k.name); return !l.Held })
 		if l.Last.GetWhy() == coorddv1.Why_WHY_WITHDRAWN {
 			f.undone++
 		} else {
 			f.ungranted++
 		}
-	default: // S54: its client may still repeat it
+	default: // the client may still retry its own attempt (S54)
 		before, g := leaseAt(t, url, k.name), new(coorddv1.AcquireResponse)
 		post(t, url+"/v1/acquire", k.attempt).into(g)
 		switch {
 		case before.Held && before.Token != g.Token:
-			t.Errorf("got token %d for a repeat, want that of the attempt's lease, %d", g.Token, before.Token)
+			t.Errorf("retry got token %d, want %d", g.Token, before.Token)
 		case before.Held:
 			f.kept++
 		default:
@@ -299,14 +296,13 @@ func (h *hangUps) settle(t *testing.T, k killed, f *fates) {
 	}
 }
 
-// enough reports whether the callers were killed in all phases that count.
+// enough reports whether the kills have hit every relevant phase.
 func (f fates) enough() bool { return f.undone >= 2 && f.kept >= 2 && f.ungranted >= 2 }
 
-// mostKills bounds how many callers are killed to see all phases.
 const mostKills = 600
 
-// rounds kills callers until all phases were seen: each by try, which lets some
-// time pass before it kills. That is about aim, drawn anew for each.
+// rounds calls try until the kills have hit every phase. try calls pass before it kills, which
+// sleeps for a random time around aim.
 func (h *hangUps) rounds(t *testing.T, aim time.Duration, try func(i int, claim fields, pass func()) (answered *coorddv1.AcquireResponse)) {
 	var f fates
 	for i := 0; i < mostKills && !f.enough() && !t.Failed(); i++ {
@@ -317,7 +313,7 @@ func (h *hangUps) rounds(t *testing.T, aim time.Duration, try func(i int, claim 
 			}
 			k.answered = try(i, claim, func() { sleep(t.Context(), time.Duration((0.5+h.random.Float64())*float64(aim))) })
 			h.settle(t, k, &f)
-			switch { // most of what there is to see lies between these two
+			switch { // steer towards the interval between request and response
 			case f.answered > before.answered:
 				aim -= aim / 8
 			case f.ungranted > before.ungranted:
@@ -331,14 +327,12 @@ func (h *hangUps) rounds(t *testing.T, aim time.Duration, try func(i int, claim 
 	}
 }
 
-// A caller is killed at some moment of an acquire that does not wait.
 func (h *hangUps) whileGranted(t *testing.T) {
 	h.rounds(t, 10*time.Millisecond, func(i int, claim fields, pass func()) *coorddv1.AcquireResponse {
 		return h.through(t, h.urls[i%len(h.urls)], claim, pass)
 	})
 }
 
-// A caller who waits is killed at about the moment in which its turn comes.
 func (h *hangUps) whileGrantedInTurn(t *testing.T) {
 	h.rounds(t, time.Millisecond, func(i int, claim fields, pass func()) *coorddv1.AcquireResponse {
 		name, released := claim["name"].(string), make(chan struct{})
@@ -354,7 +348,7 @@ func (h *hangUps) whileGrantedInTurn(t *testing.T) {
 	})
 }
 
-// Who has its answer has the lease, however its connection ends.
+// A client that received its grant keeps the lease after it disconnects.
 func (h *hangUps) afterTheAnswer(t *testing.T) {
 	for i, url := range h.urls {
 		for who, claim := range claims(h.name(), 0) {
@@ -370,7 +364,7 @@ func (h *hangUps) afterTheAnswer(t *testing.T) {
 			text, _, _ := strings.Cut(said.String(), "\n")
 			g := new(coorddv1.AcquireResponse)
 			answer{t, 200, text}.into(g)
-			eventually(t, 20*time.Second, "nobody watches", func() bool { return metrics(t, h.addrs)["coordd_watchers"] == 0 })
+			eventually(t, 20*time.Second, "the watch ends", func() bool { return metrics(t, h.addrs)["coordd_watchers"] == 0 })
 			if l := leaseAt(t, h.urls[0], name); !l.Held || l.Token != g.Token {
 				t.Errorf("%s, at member %d: got %v, want it held under %d", who, i, l, g.Token)
 			}

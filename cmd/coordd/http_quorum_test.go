@@ -13,13 +13,13 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// startHTTP starts member i, one of those that let one wait for a name.
+// startHTTP starts member i with a limit of one waiter per name.
 func (s *serving) startHTTP(i int) {
 	s.t.Helper()
 	s.members[i] = launch(s.t, append(s.line(i), "--max-waiters-per-name", "1", "--election-timeout", "1s")...)
 }
 
-// settles waits until three members vote and each of them is ready.
+// waitAllReady waits until all members vote and pass /readyz.
 func (s *serving) settles() {
 	s.t.Helper()
 	s.ready(30 * time.Second)
@@ -35,7 +35,7 @@ func (s *serving) settles() {
 
 func (s *serving) url(i int) string { return httpURL(s.addrs[i]) }
 
-// leads waits until a member leads that is not among but, and returns which.
+// waitLeader waits for a leader other than the excluded members.
 func (s *serving) leads(but ...int) (leader int) {
 	s.t.Helper()
 	eventually(s.t, 30*time.Second, "a member leads", func() bool {
@@ -56,7 +56,6 @@ func (s *serving) leads(but ...int) (leader int) {
 	return leader
 }
 
-// signals sends a signal to every member but one.
 func (s *serving) signals(sig syscall.Signal, but int) {
 	s.t.Helper()
 	for i, m := range s.members {
@@ -66,9 +65,8 @@ func (s *serving) signals(sig syscall.Signal, but int) {
 	}
 }
 
-// What members answer while there is no cluster, no leader, and no majority.
 func TestHTTPWithoutMajority(t *testing.T) {
-	t.Parallel() // it waits, mostly
+	t.Parallel()
 	s := newServing(t)
 	s.dir = memoryDir(t)
 	s.startHTTP(0)
@@ -84,7 +82,7 @@ func TestHTTPWithoutMajority(t *testing.T) {
 	t.Run("closing", func(t *testing.T) { testHTTPClosing(t, s) })
 }
 
-// pagesWork are those that hold whether or not there is a leader.
+// wantPagesOK checks the endpoints that work without a leader.
 func pagesWork(t *testing.T, url string) {
 	t.Helper()
 	for _, path := range []string{"/healthz", "/metrics", "/v1/status", "/v1/openapi.json"} {
@@ -94,7 +92,7 @@ func pagesWork(t *testing.T, url string) {
 	}
 }
 
-// everywhere asks for everything, which all has to be refused with one of the codes.
+// wantAllUnavailable checks that every other endpoint fails with one of the codes.
 func everywhere(t *testing.T, url string, codes ...string) {
 	t.Helper()
 	id := leases.NewID().String()
@@ -125,7 +123,7 @@ func testWithoutCluster(t *testing.T, url string) {
 	pagesWork(t, url)
 	everywhere(t, url, "UNAVAILABLE")
 	curl(t, url+"/readyz").says(503, "UNAVAILABLE", "waiting to found a cluster")
-	post(t, url+"/v1/acquire", fields{"name": ""}).says(400, "INVALID") // it is wrong anyhow
+	post(t, url+"/v1/acquire", fields{"name": ""}).says(400, "INVALID") // validation comes first
 }
 
 func testHTTPExhausted(t *testing.T, s *serving) {
@@ -145,7 +143,7 @@ func testHTTPExhausted(t *testing.T, s *serving) {
 	post(t, s.url(0)+"/v1/release", proof(heir)).ok()
 }
 
-// While the members elect another leader they live, and say if they are not ready.
+// During an election /healthz passes, and /readyz reports why it fails.
 func testHTTPElection(t *testing.T, s *serving) {
 	leader := s.leads()
 	g := acquired(t, s.url(leader), fields{"name": "election"})
@@ -156,7 +154,7 @@ func testHTTPElection(t *testing.T, s *serving) {
 		if i == leader {
 			continue
 		}
-		eventually(t, 30*time.Second, "it serves the lease that the leader before has granted", func() bool {
+		eventually(t, 30*time.Second, "the member renews the old leader's lease", func() bool {
 			if a := curl(t, s.url(i)+"/healthz"); a.status != 200 {
 				t.Errorf("/healthz: got %d %s, want 200", a.status, a.body)
 			}
@@ -167,11 +165,11 @@ func testHTTPElection(t *testing.T, s *serving) {
 			}
 			said[code]++
 			if ready.status != 200 && (ready.status != 503 || !slices.Contains([]string{"NO_QUORUM", "UNAVAILABLE", "NOT_LEADER"}, code)) {
-				t.Errorf("/readyz: got %d %s, want 200, or 503 and why", ready.status, ready.body)
+				t.Errorf("/readyz: got %d %s, want 200, or 503 and the cause", ready.status, ready.body)
 			}
 			renewed := post(t, s.url(i)+"/v1/renew", proof(g))
 			if renewed.status != 200 && renewed.status != 503 && renewed.status != 504 {
-				t.Errorf("renew: got %d %s, want 200, or that it is not known", renewed.status, renewed.body)
+				t.Errorf("renew: got %d %s, want 200, 503 or 504", renewed.status, renewed.body)
 			}
 			return ready.status == 200 && renewed.status == 200
 		})
@@ -182,8 +180,8 @@ func testHTTPElection(t *testing.T, s *serving) {
 	post(t, s.url(leader)+"/v1/release", proof(g)).ok()
 }
 
-// A leader stops while somebody waits for it at another member: what becomes of
-// the call is not known, and a repeat has the lease.
+// The leader is suspended while a client waits at a follower. The outcome is unknown, and a retry
+// gets the lease.
 func testHTTPLeaderStopped(t *testing.T, s *serving) {
 	leader := s.leads()
 	follower := (leader + 1) % 3
@@ -209,15 +207,13 @@ func testHTTPLeaderStopped(t *testing.T, s *serving) {
 	post(t, s.url(follower)+"/v1/release", proof(heir)).ok()
 }
 
-// Without a majority what became of the first proposal is not known, those that
-// waited for it have certainly changed nothing, and all that is asked for
-// afterwards is refused. With one again nothing stays of what the node had drawn
-// the attempt of.
+// Without a quorum, the first proposal has an unknown outcome, those queued behind it have no
+// effect, and later requests are rejected. After recovery, no node-generated attempt holds a lease.
 func testHTTPNoMajority(t *testing.T, s *serving) {
 	leader := s.leads()
 	url := s.url(leader)
 	g := acquired(t, url, fields{"name": "majority"})
-	drawn := fields{"name": "majority/drawn", "ttl_ms": 5000} // for so long it stays where the node has given up to withdraw it
+	drawn := fields{"name": "majority/generated", "ttl_ms": 5000} // short, in case the node gives up withdrawing it
 	mine := fields{"name": "majority/mine", "session": leases.NewID().String(), "attempt": leases.NewID().String(), "ttl_ms": 300_000}
 	s.signals(syscall.SIGSTOP, leader)
 	answers := make([]answer, 3)
@@ -239,12 +235,12 @@ func testHTTPNoMajority(t *testing.T, s *serving) {
 	if len(unknown) == 0 {
 		t.Error("got no unknown outcome, want at least that of the first proposal")
 	}
-	eventually(t, 20*time.Second, "it hears no leader", func() bool {
+	eventually(t, 20*time.Second, "the member reports no quorum", func() bool {
 		a := curl(t, url+"/readyz")
 		return a.status == 503 && a.fault().Code == "NO_QUORUM"
 	})
 	pagesWork(t, url)
-	eventually(t, 20*time.Second, "it tells no changes", func() bool {
+	eventually(t, 20*time.Second, "watches fail", func() bool {
 		a := curl(t, "-N", url+"/v1/watch", "--max-time", "1")
 		return a.status == 503 && a.fault().Code == "NO_QUORUM"
 	})
@@ -252,9 +248,9 @@ func testHTTPNoMajority(t *testing.T, s *serving) {
 
 	s.signals(syscall.SIGCONT, leader)
 	s.settles()
-	eventually(t, 20*time.Second, "what the node has drawn is gone", func() bool { return !leaseAt(t, url, "majority/drawn").Held })
+	eventually(t, 20*time.Second, "the node-generated attempt holds no lease", func() bool { return !leaseAt(t, url, "majority/generated").Held })
 	if slices.Contains(unchanged, 1) && leaseAt(t, url, "majority/mine").Held {
-		t.Error("a lease was granted to whom it was said that nothing was changed")
+		t.Error("a rejected acquire was granted")
 	}
 	heir := new(coorddv1.AcquireResponse)
 	post(t, url+"/v1/acquire", mine).into(heir)
@@ -266,7 +262,7 @@ func testHTTPNoMajority(t *testing.T, s *serving) {
 	}
 }
 
-// A member that is told to end tells those who wait at it to look for another.
+// A member that shuts down fails its waiters and watches, so that they can move to another.
 func testHTTPClosing(t *testing.T, s *serving) {
 	leader := s.leads()
 	ending := (leader + 1) % 3
@@ -286,10 +282,10 @@ func testHTTPClosing(t *testing.T, s *serving) {
 
 	s.members[ending].signal(syscall.SIGTERM)
 	if err := watch.Wait(); err != nil {
-		t.Errorf("curl: %v, want that the watch ends in order", err)
+		t.Errorf("curl: %v, want a clean end of the watch", err)
 	}
 	if got := watched.String(); !strings.Contains(got, `{"error":{"code":"UNAVAILABLE"`) {
-		t.Errorf("got %s, want a last line that says that the member is closing", got)
+		t.Errorf("got %s, want a final UNAVAILABLE line", got)
 	}
 	if a := <-waiting; a.status != 503 && a.status != 504 {
 		t.Errorf("got %d %s, want 503 or 504", a.status, a.body)
@@ -298,11 +294,11 @@ func testHTTPClosing(t *testing.T, s *serving) {
 		t.Errorf("got code %d, want 0", code)
 	}
 	if said := s.members[ending].out.String(); strings.Contains(said, "could not be withdrawn") {
-		t.Errorf("got %s, want that it has withdrawn what it had drawn the attempt of", said)
+		t.Errorf("got %s, want no failed withdrawal", said)
 	}
-	eventually(t, 20*time.Second, "nobody waits", func() bool { return len(queueAt(t, s.url(leader), "closing")) == 0 })
+	eventually(t, 20*time.Second, "the queue is empty", func() bool { return len(queueAt(t, s.url(leader), "closing")) == 0 })
 	post(t, s.url(leader)+"/v1/release", proof(g)).ok()
 	if l := leaseAt(t, s.url(leader), "closing"); l.Held {
-		t.Errorf("got %v, want that nobody has got it", l)
+		t.Errorf("got %v, want a free lease", l)
 	}
 }

@@ -25,21 +25,18 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// answer is what curl has got.
 type answer struct {
 	t      *testing.T
-	status int // 0: none
+	status int // 0 if there was no response
 	body   string
 }
 
-// curling is curl with flags that a test needs.
 func curling(t *testing.T, args ...string) *exec.Cmd {
 	t.Helper()
 	gatewaytest.Need(t, "curl")
 	return exec.CommandContext(t.Context(), "curl", append([]string{"-sS", "--noproxy", "*"}, args...)...)
 }
 
-// curl makes a request.
 func curl(t *testing.T, args ...string) answer {
 	t.Helper()
 	cmd := curling(t, append(args, "--max-time", "60", "-w", "\n%{http_code}")...)
@@ -55,18 +52,17 @@ func curl(t *testing.T, args ...string) answer {
 	return answer{t, status, strings.TrimSpace(string(out[:code]))}
 }
 
-// fields is the body of a call.
+// fields is a JSON request body.
 type fields map[string]any
 
 func (f fields) String() string {
 	b, err := json.Marshal(f)
 	if err != nil {
-		panic(err) // it has texts and numbers alone
+		panic(err) // it holds only strings and numbers
 	}
 	return string(b)
 }
 
-// posting is the command line of a call with a body.
 func posting(url string, body fields) []string {
 	return []string{url, "-H", "Content-Type: application/json", "-d", body.String()}
 }
@@ -76,7 +72,7 @@ func post(t *testing.T, url string, body fields) answer {
 	return curl(t, posting(url, body)...)
 }
 
-// get is the answer to a question; args are name=value pairs.
+// get sends a GET request. args are name=value pairs.
 func get(t *testing.T, url string, args ...string) answer {
 	t.Helper()
 	line := []string{"-G", url}
@@ -86,7 +82,7 @@ func get(t *testing.T, url string, args ...string) answer {
 	return curl(t, line...)
 }
 
-// into reads an answer that has to be good.
+// into decodes a successful response.
 func (a answer) into(m proto.Message) {
 	a.t.Helper()
 	if err := protojson.Unmarshal([]byte(a.body), m); a.status != 200 || err != nil {
@@ -94,7 +90,7 @@ func (a answer) into(m proto.Message) {
 	}
 }
 
-// ok is an answer that has to be good and says no more.
+// ok checks for an empty successful response.
 func (a answer) ok() {
 	a.t.Helper()
 	if a.status != 200 || a.body != "{}" {
@@ -102,7 +98,6 @@ func (a answer) ok() {
 	}
 }
 
-// fault is the error of an answer.
 type fault struct {
 	Code, Message string
 	Details       map[string]any
@@ -112,12 +107,12 @@ func (a answer) fault() fault {
 	a.t.Helper()
 	var body struct{ Error fault }
 	if err := json.Unmarshal([]byte(a.body), &body); err != nil || body.Error.Code == "" || body.Error.Message == "" || body.Error.Details == nil {
-		a.t.Fatalf("got %d %q (%v), want an error of the form that all have", a.status, a.body, err)
+		a.t.Fatalf("got %d %q (%v), want a standard error body", a.status, a.body, err)
 	}
 	return body.Error
 }
 
-// says checks that the answer is an error, which says all of that.
+// wantError checks the status, the error code and that the body contains all of the words.
 func (a answer) says(status int, code string, words ...string) fault {
 	a.t.Helper()
 	f := a.fault()
@@ -126,13 +121,12 @@ func (a answer) says(status int, code string, words ...string) fault {
 	}
 	for _, word := range words {
 		if !strings.Contains(a.body, word) {
-			a.t.Errorf("got %s, want it to say %s", a.body, word)
+			a.t.Errorf("got %s, want it to contain %s", a.body, word)
 		}
 	}
 	return f
 }
 
-// acquired is a lease that was granted at url.
 func acquired(t *testing.T, url string, body fields) *coorddv1.AcquireResponse {
 	t.Helper()
 	if body["ttl_ms"] == nil {
@@ -143,12 +137,12 @@ func acquired(t *testing.T, url string, body fields) *coorddv1.AcquireResponse {
 	return g
 }
 
-// proof is what a holder proves a lease with.
+// holderFields returns the fields that identify a holder.
 func proof(g *coorddv1.AcquireResponse) fields {
 	return fields{"name": g.Name, "session": g.Session, "token": g.Token}
 }
 
-// told reads the answer to a question, asked again while there is no leader.
+// getWithRetry decodes the response to a GET request. It retries while there is no leader.
 func told(t *testing.T, into proto.Message, url string, args ...string) {
 	t.Helper()
 	var a answer
@@ -173,10 +167,10 @@ func queueAt(t *testing.T, url, name string) []*coorddv1.Waiter {
 	return r.Waiters
 }
 
-// httpURL is where the member that listens on addr answers HTTP.
+// httpURL returns the HTTP URL of the member that listens on addr.
 func httpURL(addr string) string { return "http://" + besides(addr) }
 
-// onDev is a cluster of coordd dev, with the URLs of its members.
+// startDevHTTP starts coordd dev and returns its members' URLs.
 func onDev(t *testing.T) (dev *member, urls []string) {
 	t.Helper()
 	first := freePorts(t, devNodes)
@@ -188,7 +182,7 @@ func onDev(t *testing.T) (dev *member, urls []string) {
 	return dev, urls
 }
 
-// led is the members' URLs, the leader's first.
+// urlsLeaderFirst waits for a leader and returns the members' URLs.
 func led(t *testing.T, addrs []string) (urls []string) {
 	t.Helper()
 	r := new(coorddv1.StatusResponse)
@@ -212,7 +206,7 @@ func led(t *testing.T, addrs []string) (urls []string) {
 	return urls
 }
 
-// calm is a cluster of three members that keep their leader on a busy machine too.
+// startStable starts three members with an election timeout that tolerates a loaded machine.
 func calm(t *testing.T, flags ...string) *serving {
 	t.Helper()
 	s := newServing(t)
@@ -224,11 +218,10 @@ func calm(t *testing.T, flags ...string) *serving {
 	return s
 }
 
-// What the manual shows is what a new user sees.
 func TestHTTPManual(t *testing.T) {
 	dev, urls := onDev(t)
 	gatewaytest.Manual(t, "../../docs/reference/http.md", urls[0])
-	t.Run("as greeted", func(t *testing.T) { testGreetedCurl(t, dev) })
+	t.Run("dev banner", func(t *testing.T) { testGreetedCurl(t, dev) })
 }
 
 func TestHTTP(t *testing.T) {
@@ -240,7 +233,6 @@ func TestHTTP(t *testing.T) {
 	t.Run("metrics", func(t *testing.T) { testHTTPMetrics(t, s.addrs) })
 }
 
-// The last line of what coordd dev says works as it stands there.
 func testGreetedCurl(t *testing.T, dev *member) {
 	line := regexp.MustCompile(`(?m)^  (curl .*)$`).FindStringSubmatch(dev.out.String())
 	if line == nil {
@@ -248,11 +240,11 @@ func testGreetedCurl(t *testing.T, dev *member) {
 	}
 	out, err := exec.CommandContext(t.Context(), "sh", "-c", line[1]).Output()
 	if err != nil || !strings.HasPrefix(string(out), `{"lease":{"name":"nightly","held":false,`) {
-		t.Errorf("%s: got %s (%v), want that nobody holds it", line[1], out, err)
+		t.Errorf("%s: got %s (%v), want a free lease", line[1], out, err)
 	}
 }
 
-// The errors that a healthy cluster answers with, the same at each member.
+// Every member of a healthy cluster returns the same errors.
 func testHTTPErrors(t *testing.T, urls []string) {
 	for i, url := range urls {
 		name := fmt.Sprint("errors/", i)
@@ -264,7 +256,7 @@ func testHTTPErrors(t *testing.T, urls []string) {
 		for _, wait := range []int{0, 50} {
 			f := post(t, acquire, fields{"name": name, "ttl_ms": 5000, "wait_ms": wait}).says(409, "HELD", `is held by errors on host7 (pid 7)`, "for at most ")
 			if ms, ok := f.Details["at_most_ms"].(float64); !ok || ms <= 0 || ms > 60_600 || f.Details["name"] != name || f.Details["waiters"] != 0.0 || f.Details["since_unix_ms"] == "0" {
-				t.Errorf("got %v, want who holds it and for how long", f.Details)
+				t.Errorf("got %v, want the holder and the remaining time", f.Details)
 			}
 		}
 		other := proof(g)
@@ -276,11 +268,11 @@ func testHTTPErrors(t *testing.T, urls []string) {
 		strange["session"] = leases.NewID().String()
 		post(t, url+"/v1/renew", strange).says(404, "NOT_HELD", fmt.Sprintf(`"token":"%d"`, g.Token))
 
-		claim["ttl_ms"] = 30_000 // another wish under the same attempt
+		claim["ttl_ms"] = 30_000 // a different request with the same attempt
 		post(t, acquire, claim).says(400, "INVALID", "ttl", "the attempt")
 
 		post(t, url+"/v1/release", proof(g)).ok()
-		post(t, url+"/v1/release", proof(g)).says(404, "NOT_HELD", "it was released", `"why":"WHY_RELEASED"`)
+		post(t, url+"/v1/release", proof(g)).says(404, "NOT_HELD", "it was released", `"reason":"WHY_RELEASED"`)
 		post(t, url+"/v1/renew", proof(g)).says(404, "NOT_HELD", "it was released")
 		transfer := proof(g)
 		transfer["to"] = attempt
@@ -288,17 +280,17 @@ func testHTTPErrors(t *testing.T, urls []string) {
 
 		post(t, url+"/v1/withdraw", fields{"name": name, "session": session, "attempt": attempt}).ok()
 		claim["ttl_ms"] = 60_000
-		post(t, acquire, claim).says(404, "NOT_HELD", "it was withdrawn", `"why":"WHY_WITHDRAWN"`)
+		post(t, acquire, claim).says(404, "NOT_HELD", "it was withdrawn", `"reason":"WHY_WITHDRAWN"`)
 
 		expiring := acquired(t, url, fields{"name": name, "ttl_ms": 1000})
 		eventually(t, 20*time.Second, "it has expired", func() bool { return !leaseAt(t, url, name).Held })
-		post(t, url+"/v1/renew", proof(expiring)).says(404, "NOT_HELD", "it has expired", `"why":"WHY_EXPIRED"`)
+		post(t, url+"/v1/renew", proof(expiring)).says(404, "NOT_HELD", "it has expired", `"reason":"WHY_EXPIRED"`)
 
 		get(t, url+"/v1/watch", "epoch=7", "revision=1").says(410, "MISSED", `"from":{"epoch":7,"revision":"1"}`, `"newest":`, "list the leases again")
 	}
 }
 
-// Members that do not lead pass everything on.
+// Followers forward every request.
 func testHTTPAnyMember(t *testing.T, urls []string) {
 	const name = "any: member/é 1"
 	leader, one, other := urls[0], urls[1], urls[2]
@@ -329,7 +321,7 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 	transfer, r := proof(g), new(coorddv1.TransferResponse)
 	transfer["to"] = attempt
 	if post(t, one+"/v1/transfer", transfer).into(r); !r.Transferred {
-		t.Error("it was released, want it passed on")
+		t.Error("the lease was released, want a transfer")
 	}
 	heir := new(coorddv1.AcquireResponse)
 	if (<-waiting).into(heir); !heir.Waited || heir.Token <= g.Token {
@@ -338,7 +330,7 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 	post(t, leader+"/v1/release", proof(heir)).ok()
 }
 
-// churn has many leases acquired and released, which is two changes each.
+// churn acquires and releases many leases, which makes two changes each.
 func churn(t *testing.T, addrs []string, leasesInAll int, name func(int) string) {
 	t.Helper()
 	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs})
@@ -370,7 +362,7 @@ func churn(t *testing.T, addrs []string, leasesInAll int, name func(int) string)
 	all.Wait()
 }
 
-// A watcher that comes too late, or reads too slowly, is told so by each member.
+// Every member reports MISSED to a watch that starts too far back or reads too slowly.
 func testHTTPMissed(t *testing.T, addrs []string) {
 	const remembered = 10_000
 	from := new(coorddv1.ListResponse)
@@ -379,26 +371,25 @@ func testHTTPMissed(t *testing.T, addrs []string) {
 	place := []string{fmt.Sprint("epoch=", from.Epoch), fmt.Sprint("revision=", from.Revision)}
 	churn(t, addrs, remembered/2+1, func(i int) string { return fmt.Sprint("missed/", i) })
 	for _, addr := range addrs {
-		eventually(t, 20*time.Second, addr+" has applied all", func() bool {
+		eventually(t, 20*time.Second, addr+" has caught up", func() bool {
 			r := new(coorddv1.StatusResponse)
 			curl(t, httpURL(addr)+"/v1/status").into(r)
 			return r.Cluster.Revision >= from.Revision+remembered+2
 		})
 		f := get(t, httpURL(addr)+"/v1/watch", place...).says(410, "MISSED", "are not available")
 		if got := fmt.Sprint(f.Details["from"]); got != fmt.Sprintf("map[epoch:%d revision:%d]", from.Epoch, from.Revision) {
-			t.Errorf("got the details %v, want where the watch was to begin", f.Details)
+			t.Errorf("got details %v, want the requested position", f.Details)
 		}
 	}
 	testHTTPSlowWatcher(t, addrs)
-	get(t, url+"/v1/leases").into(from) // as the manual says
+	get(t, url+"/v1/leases").into(from) // the documented way to recover
 	out, err := curling(t, "-N", "--max-time", "1", "-G", url+"/v1/watch", "-d", fmt.Sprint("epoch=", from.Epoch), "-d", fmt.Sprint("revision=", from.Revision)).Output()
 	if err == nil || !strings.HasPrefix(string(out), fmt.Sprintf(`{"result":{"epoch":%d,"revision":"%d","changes":[]}}`, from.Epoch, from.Revision)) {
-		t.Errorf("got %s (%v), want a watch from there until it is ended", out, err)
+		t.Errorf("got %s (%v), want an open watch from that position", out, err)
 	}
 }
 
-// One that takes nothing for a while slows nobody down, and is told what it has
-// missed when it reads on.
+// A stalled watcher does not block writes, and gets MISSED when it resumes.
 func testHTTPSlowWatcher(t *testing.T, addrs []string) {
 	watch, told := curling(t, "-N", httpURL(addrs[1])+"/v1/watch"), new(lines)
 	watch.Stdout = told
@@ -414,20 +405,20 @@ func testHTTPSlowWatcher(t *testing.T, addrs []string) {
 		t.Fatal(err)
 	}
 	if err := watch.Wait(); err != nil {
-		t.Errorf("curl: %v, want that the watch ends in order", err)
+		t.Errorf("curl: %v, want a clean end of the watch", err)
 	}
 	all := strings.TrimSpace(told.String())
 	last := all[strings.LastIndexByte(all, '\n')+1:]
 	if !strings.HasPrefix(last, `{"error":{"code":"MISSED","message":"the changes since `) || !strings.HasPrefix(all, `{"result":`) {
-		t.Errorf("got %d bytes that end in %.300s, want what there was room for, and that the rest was missed", len(all), last)
+		t.Errorf("got %d bytes ending in %.300s, want results followed by MISSED", len(all), last)
 	}
 }
 
-// sums are the counters and gauges of all members, summed up.
+// sums holds each metric summed over all members.
 type sums map[string]float64
 
-// labels are what the metrics are divided by: nothing that grows with the leases.
-var labels = regexp.MustCompile(`^[a-z_]+(\{(why|outcome|reason|le|version|quantile)="[^"{},]*"\})?$`)
+// labels matches the allowed labels. None has a cardinality that grows with the leases.
+var labels = regexp.MustCompile(`^[a-z_]+(\{(outcome|reason|le|version|quantile)="[^"{},]*"\})?$`)
 
 // metrics reads the metrics of all members.
 func metrics(t *testing.T, addrs []string) sums {
@@ -445,7 +436,7 @@ func metrics(t *testing.T, addrs []string) sums {
 			name, text, _ := strings.Cut(line, " ")
 			value, err := strconv.ParseFloat(text, 64)
 			if err != nil || !labels.MatchString(name) {
-				t.Errorf("/metrics has %q (%v), want a name, one label that does not grow, and a number", line, err)
+				t.Errorf("/metrics has %q (%v), want a name, at most one allowed label and a number", line, err)
 			}
 			s[name] += value
 		}
@@ -453,7 +444,7 @@ func metrics(t *testing.T, addrs []string) sums {
 	return s
 }
 
-// since is what was counted since before; what has not changed is left out.
+// since returns the non-zero differences from before.
 func (s sums) since(before sums, prefixes ...string) map[string]float64 {
 	grown := map[string]float64{}
 	for name, value := range s {
@@ -474,7 +465,6 @@ func (s sums) total(name string) (sum float64) {
 	return sum
 }
 
-// The counters say what was done, under load too, and nothing of whose leases.
 func testHTTPMetrics(t *testing.T, addrs []string) {
 	loaded := make(chan struct{})
 	go func() {
@@ -496,7 +486,7 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 	}
 
 	urls := led(t, addrs)
-	settled := func() (s sums) { // when every member has applied all
+	settled := func() (s sums) { // wait until all members have caught up
 		eventually(t, 20*time.Second, "no member has a lease", func() bool {
 			s = metrics(t, addrs)
 			return s["coordd_leases"] == 0 && s["coordd_waiters"] == 0
@@ -507,7 +497,7 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 	done := countedWork(t, urls)
 	after := settled()
 	if before["coordd_term"] != after["coordd_term"] {
-		t.Skip("the leader has changed meanwhile: what was under way then may be counted twice or not at all")
+		t.Skip("the leader changed, so the counts may be inexact")
 	}
 	got := after.since(before, "coordd_grants_total", "coordd_leases_ended_total", "coordd_acquire_failures_total", "coordd_renewals_total", "coordd_watchers", "coordd_breaks_total")
 	if !maps.Equal(got, done) {
@@ -518,11 +508,11 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 	}
 	if after["coordd_serving"] != 1 || after["coordd_voters"] != devNodes*devNodes || after["coordd_quorum_checks_total{outcome=\"confirmed\"}"] == 0 ||
 		after["coordd_commit_seconds_count"] == 0 || after["go_goroutines"] == 0 {
-		t.Errorf("got %v, want one leader of three voters, and all there is to measure", after)
+		t.Errorf("got %v, want one serving node, three voters and non-zero measurements", after)
 	}
 }
 
-// countedWork does a little of everything, and returns what has to be counted.
+// countedWork sends one of each kind of request and returns the expected counter increases.
 func countedWork(t *testing.T, urls []string) map[string]float64 {
 	url := func(i int) string { return urls[i%len(urls)] }
 	for i := range 9 { // released
@@ -532,10 +522,10 @@ func countedWork(t *testing.T, urls []string) map[string]float64 {
 		post(t, url(i)+"/v1/renew", proof(g)).says(404, "NOT_HELD")
 	}
 	g := acquired(t, url(0), fields{"name": "counted"})
-	for i := range 6 { // refused
+	for i := range 6 { // rejected
 		post(t, url(i)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 5000, "wait_ms": i % 2}).says(409, "HELD")
 	}
-	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 1}).says(400, "INVALID") // which no leader is asked
+	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 1}).says(400, "INVALID") // never reaches the leader
 	undone := fields{"name": "counted", "session": g.Session, "attempt": g.Attempt}
 	post(t, url(1)+"/v1/withdraw", undone).ok()
 	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "session": g.Session, "attempt": g.Attempt, "ttl_ms": 60_000}).says(404, "NOT_HELD")
@@ -554,19 +544,18 @@ func countedWork(t *testing.T, urls []string) map[string]float64 {
 	}
 }
 
-// What serve says of an address for HTTP.
 func TestServeHTTPFlag(t *testing.T) {
 	port := freePorts(t, 1)
 	line := func(http string, more ...string) []string {
 		return append([]string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", loopbackAddr(port), "--bootstrap", "--http", http}, more...)
 	}
 	got := command(t, line("0.0.0.0:80")...)
-	if got.code != exitUsage || !strings.Contains(got.stderr, "--http 0.0.0.0:80 can be reached from other machines") || !strings.Contains(got.stderr, "--insecure") {
-		t.Errorf("got %+v, want a refusal that names --insecure", got)
+	if got.code != exitUsage || !strings.Contains(got.stderr, "--http 0.0.0.0:80 is not a loopback address") || !strings.Contains(got.stderr, "--insecure") {
+		t.Errorf("got %+v, want an error that names --insecure", got)
 	}
 	for _, bad := range []string{"", "nonsense", "80", "127.0.0.1", "127.0.0.1:x", "127.0.0.1:70000"} {
 		if got := command(t, line(bad)...); got.code != exitUsage || !strings.Contains(got.stderr, fmt.Sprintf("invalid --http %q", bad)) {
-			t.Errorf("--http %q: got %+v, want a refusal that names it", bad, got)
+			t.Errorf("--http %q: got %+v, want an error that names it", bad, got)
 		}
 	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -575,7 +564,7 @@ func TestServeHTTPFlag(t *testing.T) {
 	}
 	defer l.Close()
 	got = command(t, line(l.Addr().String())...)
-	if want := l.Addr().String() + " is in use by another process: end that one, or choose another address by --listen or --http"; got.code != exitInternal || !strings.Contains(got.stderr, want) {
+	if want := l.Addr().String() + " is in use; stop the other process or change --listen or --http"; got.code != exitInternal || !strings.Contains(got.stderr, want) {
 		t.Errorf("got %+v, want %q", got, want)
 	}
 
@@ -589,8 +578,8 @@ func TestServeHTTPFlag(t *testing.T) {
 	off.wait(20 * time.Second)
 
 	open := launch(t, line(fmt.Sprintf("0.0.0.0:%d", port+1), "--insecure")...)
-	open.says("INSECURE: HTTP beyond loopback", 20*time.Second)
-	eventually(t, 20*time.Second, "it is ready, under any name", func() bool {
+	open.says("INSECURE: HTTP is exposed", 20*time.Second)
+	eventually(t, 20*time.Second, "/readyz passes with any Host header", func() bool {
 		return curl(t, httpURL(loopbackAddr(port))+"/readyz", "-H", "Host: coordd.example.com").status == 200
 	})
 }

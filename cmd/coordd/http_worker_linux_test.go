@@ -8,9 +8,8 @@ import (
 	"time"
 )
 
-// All nodes are lost at once, with all that they knew. The manual's worker reclaims its
-// lease when they are back and the arbiter has taken over: it goes on under its token,
-// in the grace and when a group has formed anew.
+// All nodes lose their state. The example worker reclaims its lease and keeps its token through the
+// grace period and the rebootstrap.
 func TestHTTPWorkerThroughATakeover(t *testing.T) {
 	at, _ := emptyTable(t)
 	q := newQuartet(t, at).begin()
@@ -26,7 +25,7 @@ func TestHTTPWorkerThroughATakeover(t *testing.T) {
 	q.start(0, 1, 2, 3)
 	q.fallsBack(q.nodes...)
 	eventually(t, arbitratedWithin, "the lease is reclaimed", func() bool { return leaseAt(t, urls[0], "kept").Held })
-	q.whole("a group has formed anew")
+	q.whole("after the rebootstrap")
 	eventually(t, arbitratedWithin, "the worker has worked for longer than its lease", func() bool {
 		all := spans(t, journal)
 		return time.Duration(all[0].last-all[0].first) > 15*time.Second

@@ -20,9 +20,8 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// journaling is the manual's worker whose steps write into a journal when they
-// begin and end, by the clock that it counts its deadlines with. It keeps a
-// second in hand: a machine may be so busy that a step takes longer than it says.
+// workerScript wraps the example worker and logs the start and end of each step on the worker's
+// clock. It keeps a margin of one second, because a step can overrun on a loaded machine.
 const journaling = `
 import sys, time
 sys.path.insert(0, "../../examples/http-worker")
@@ -42,7 +41,7 @@ worker.work = work
 sys.exit(worker.main())
 `
 
-// worker is a run of it.
+// worker is a process that runs workerScript.
 type worker struct {
 	*exec.Cmd
 	t     *testing.T
@@ -50,7 +49,7 @@ type worker struct {
 	ended chan struct{} // closed when it has ended
 }
 
-// works starts a worker for a lease of 4 s, unless the flags say otherwise.
+// startWorker starts a worker, by default with a TTL of 4s.
 func works(t *testing.T, journal, urls, name string, flags ...string) *worker {
 	t.Helper()
 	gatewaytest.Need(t, "python3")
@@ -66,13 +65,12 @@ func works(t *testing.T, journal, urls, name string, flags ...string) *worker {
 		close(w.ended)
 	}()
 	t.Cleanup(func() {
-		_ = w.Process.Kill() // it has ended already, mostly
+		_ = w.Process.Kill() // it may have exited already
 		<-w.ended
 	})
 	return w
 }
 
-// ends waits for the worker's end and checks its exit code.
 func (w *worker) ends(code int) {
 	w.t.Helper()
 	select {
@@ -81,11 +79,11 @@ func (w *worker) ends(code int) {
 		w.t.Fatal("a worker has not ended within a minute")
 	}
 	if got := w.ProcessState.ExitCode(); got != code {
-		w.t.Errorf("a worker ended with %d, want %d; it said %q", got, code, w.said.String())
+		w.t.Errorf("worker exited with %d, want %d; output: %q", got, code, w.said.String())
 	}
 }
 
-// runsOut waits until the worker works no more, by its own clock.
+// waitExpired waits until the worker stops working because of its own deadline.
 func (w *worker) runsOut() {
 	w.t.Helper()
 	eventually(w.t, 60*time.Second, "a worker runs out of time", func() bool {
@@ -101,7 +99,7 @@ func (w *worker) signal(sig syscall.Signal) {
 	}
 }
 
-// span is the time in which one token was worked under.
+// span is the period in which a token was in use.
 type span struct {
 	token       tokens.Token
 	steps       int
@@ -119,7 +117,7 @@ func spans(t *testing.T, journal string) (all []span) {
 	for line := range strings.Lines(string(text)) {
 		words := strings.Fields(line)
 		if len(words) != 3 || !strings.HasSuffix(line, "\n") {
-			break // it is being written
+			break // incomplete last line
 		}
 		token, err := tokens.Parse(words[0])
 		now, err2 := strconv.ParseInt(words[2], 10, 64)
@@ -143,7 +141,7 @@ func spans(t *testing.T, journal string) (all []span) {
 	return all
 }
 
-// exclusive returns which two of the spans overlap, or come in the wrong order.
+// exclusive returns an error if two spans overlap or their tokens decrease.
 func exclusive(all []span) error {
 	for i, s := range all[:max(len(all)-1, 0)] {
 		next := all[i+1]
@@ -154,7 +152,6 @@ func exclusive(all []span) error {
 	return nil
 }
 
-// Journals that must not be are told from those that may.
 func TestExclusive(t *testing.T) {
 	for _, c := range []struct {
 		what, journal string
@@ -181,14 +178,13 @@ func TestExclusive(t *testing.T) {
 			steps = append(steps, s.steps)
 		}
 		if err := exclusive(all); (err == nil) != c.ok || !slices.Equal(steps, c.steps) {
-			t.Errorf("%s: got %v and %v steps, want it right: %v, and %v", c.what, err, steps, c.ok, c.steps)
+			t.Errorf("%s: got %v and %v steps, want ok %v and %v steps", c.what, err, steps, c.ok, c.steps)
 		}
 	}
 }
 
-// The manual's worker on a real cluster.
 func TestHTTPWorker(t *testing.T) {
-	t.Parallel() // it waits, mostly
+	t.Parallel()
 	dev, urls := onDev(t)
 	t.Run("with a cluster", func(t *testing.T) {
 		for name, f := range map[string]func(*testing.T, []string){"works": testWorkerWorks, "cut off": testWorkerCutOff, "stopped": testWorkerStopped} {
@@ -201,10 +197,10 @@ func TestHTTPWorker(t *testing.T) {
 	t.Run("without one", func(t *testing.T) { testWorkerAlone(t, dev, urls) })
 }
 
-// working waits until somebody works under a token greater than after.
+// waitWorking waits for a step with a token above after.
 func working(t *testing.T, journal string, after tokens.Token) (token tokens.Token) {
 	t.Helper()
-	eventually(t, 60*time.Second, fmt.Sprintf("somebody works after %v", after), func() bool {
+	eventually(t, 60*time.Second, fmt.Sprintf("a worker uses a token above %v", after), func() bool {
 		if all := spans(t, journal); len(all) > 0 {
 			token = all[len(all)-1].token
 		}
@@ -213,7 +209,7 @@ func working(t *testing.T, journal string, after tokens.Token) (token tokens.Tok
 	return token
 }
 
-// It holds on for longer than its TTL, and leaves the name free.
+// A worker renews its lease beyond the TTL and then releases it.
 func testWorkerWorks(t *testing.T, urls []string) {
 	journal := filepath.Join(t.TempDir(), "journal")
 	works(t, journal, strings.Join(urls, ","), "works", "--ttl", "3", "--steps", "40").ends(0)
@@ -226,7 +222,7 @@ func testWorkerWorks(t *testing.T, urls []string) {
 	}
 }
 
-// One that hears nobody any more stops before another is granted its lease.
+// A partitioned worker stops before its successor starts.
 func testWorkerCutOff(t *testing.T, urls []string) {
 	url := urls[0]
 	journal := filepath.Join(t.TempDir(), "journal")
@@ -247,8 +243,7 @@ func testWorkerCutOff(t *testing.T, urls []string) {
 	}
 }
 
-// severable is a way to a node that can be cut: then whatever is sent over it is
-// lost, without a word.
+// cuttableProxy forwards connections to a node. After cut it silently drops all data.
 func severable(t *testing.T, to string) (url string, cut func()) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -306,7 +301,7 @@ func severable(t *testing.T, to string) (url string, cut func()) {
 	return "http://" + l.Addr().String(), func() { close(severed) }
 }
 
-// One that stands still meanwhile begins nothing afterwards.
+// A worker that was suspended beyond its deadline starts no further step.
 func testWorkerStopped(t *testing.T, urls []string) {
 	url := urls[0]
 	journal, other := filepath.Join(t.TempDir(), "journal"), filepath.Join(t.TempDir(), "other")
@@ -326,7 +321,7 @@ func testWorkerStopped(t *testing.T, urls []string) {
 	}
 }
 
-// While the cluster stands still, and when it is gone, the clock alone decides.
+// A worker stops at its deadline when the cluster hangs or is down.
 func testWorkerAlone(t *testing.T, dev *member, urls []string) {
 	journal, all := filepath.Join(t.TempDir(), "journal"), strings.Join(urls, ",")
 	first := works(t, journal, all, "alone", "--steps", "100000")
@@ -347,10 +342,8 @@ func testWorkerAlone(t *testing.T, dev *member, urls []string) {
 	works(t, journal, all, "alone", "--wait", "1").ends(69)
 }
 
-// Workers that want one name all the time, while the member that leads is
-// killed, and one of them too: never do two work at once.
 func TestHTTPWorkersSurviveTheLeader(t *testing.T) {
-	t.Parallel() // it waits, mostly
+	t.Parallel()
 	s := newServing(t)
 	s.dir = memoryDir(t)
 	var urls []string
@@ -392,7 +385,7 @@ func TestHTTPWorkersSurviveTheLeader(t *testing.T) {
 		s.start(leader)
 		s.ready(30 * time.Second)
 	}
-	// A worker that is killed is followed when its lease has expired.
+	// A killed worker's successor starts when the lease expires.
 	killed := works(t, journal, urls[0], "crew", "--ttl", "5", "--steps", "100000")
 	eventually(t, 60*time.Second, "it works", func() bool { all := spans(t, journal); return all[len(all)-1].steps > 10 })
 	token = working(t, journal, 0)
@@ -410,7 +403,7 @@ func TestHTTPWorkersSurviveTheLeader(t *testing.T) {
 	}
 	for code := range codes {
 		if code != 0 && code != 76 {
-			t.Errorf("a worker ended with %d, want 0, or 76 where its lease was lost", code)
+			t.Errorf("a worker exited with %d, want 0, or 76 where its lease was lost", code)
 		}
 	}
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// locks is a table of locks with a cluster that is to take over from it.
+// locks is a lock table and the cluster that replaces it.
 type locks struct {
 	*locktabletest.Table
 	t       *testing.T
@@ -27,14 +27,13 @@ func newLocks(t *testing.T, s *serving, name string) *locks {
 	return &locks{locktabletest.New(t, dynamolocal.Endpoint(t), name, ""), t, s}
 }
 
-// importing calls the command for the table.
 func (l *locks) importing(flags ...string) result {
 	l.t.Helper()
 	line := []string{"import", "dynamodb-locks", "--table", l.Name, "--endpoint", dynamolocal.Endpoint(l.t), "--region", "local"}
 	return command(l.t, append(line, flags...)...)
 }
 
-// imported is importing into the cluster. The table may not change by it.
+// importJSON imports into the cluster and checks that the table is unchanged.
 func (l *locks) imported(code int, flags ...string) (view importedView) {
 	l.t.Helper()
 	before := l.Content()
@@ -48,28 +47,26 @@ func (l *locks) imported(code int, flags ...string) (view importedView) {
 	return view
 }
 
-// passed checks that the next grant's token is greater than that, and that the import is
-// not done twice.
+// wantTokensAbove checks the next grant's token, and that a second import does nothing.
 func (l *locks) passed(greatest uint64) {
 	l.t.Helper()
 	if again := l.imported(0); again.Raised || again.Cluster.Epoch != again.Cluster.Before {
 		l.t.Errorf("the second time: got %+v, want nothing done", again)
 	}
 	if got := l.importing("--data-dir", l.cluster.data(0)); !strings.Contains(got.stdout, "\nnothing to do: ") {
-		l.t.Errorf("the second time: got %+v, want that it says so", got)
+		l.t.Errorf("second import: got %+v, want nothing to do", got)
 	}
 	if got := l.cluster.grant("x"); uint64(got) <= greatest {
-		l.t.Errorf("got token %v, want a greater one than %d", got, greatest)
+		l.t.Errorf("got token %v, want a higher one than %d", got, greatest)
 	}
 }
 
-// count sets the generator.
 func (l *locks) count(to uint64) {
 	l.t.Helper()
 	l.Put(locktabletest.Item{"LockKey": locktabletest.S("FencingTokenGenerator"), "TokenValue": locktabletest.N(strconv.FormatUint(to, 10))})
 }
 
-// old puts a lock whose time was over an hour ago.
+// putExpired adds a lock that expired an hour ago.
 func (l *locks) old(key, token string) {
 	l.t.Helper()
 	over := strconv.FormatInt(time.Now().Add(-time.Hour).UnixMilli(), 10)
@@ -95,7 +92,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		}
 		l.passed(last)
 	})
-	t.Run("a worker that has no lock, and draws", func(t *testing.T) {
+	t.Run("tokens issued during the scan", func(t *testing.T) {
 		l := newLocks(t, s, "drawing")
 		l.count(2<<32 + 7)
 		for range 3 {
@@ -103,7 +100,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		}
 		last, err := l.NextToken(t.Context())
 		stop, stopped := make(chan struct{}), make(chan error)
-		go func() { // it draws until it is stopped
+		go func() {
 			for err == nil {
 				select {
 				case <-stop:
@@ -131,10 +128,10 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		next := uint64(s.grant("x")) + 1
 		l.count(next - 10)
 		if view := l.imported(0, "--dry-run"); view.Raised || view.Needs != tokens.Token(next).Epoch()+1 || !view.DryRun {
-			t.Errorf("got %+v, want that it only tells", view)
+			t.Errorf("got %+v, want only a report", view)
 		}
 		if view := l.imported(0); !view.Raised || view.Cluster.Epoch != tokens.Token(next).Epoch()+1 {
-			t.Errorf("got %+v, want the next epoch, as old workers may draw past %d", view, next)
+			t.Errorf("got %+v, want the next epoch, because old workers may pass %d", view, next)
 		}
 		l.passed(next + locktable.Margin)
 	})
@@ -145,31 +142,31 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		if _, ok := l.Acquire("nightly", "worker 7", now, now.Add(10*time.Minute)); !ok {
 			t.Fatal("the lock was not free")
 		}
-		l.Acquire("nightly", "worker 8", now, now.Add(10*time.Minute)) // which fails, and has drawn
+		l.Acquire("nightly", "worker 8", now, now.Add(10*time.Minute)) // fails, but consumes a token
 		view := l.imported(exitHeld)
 		if view.Raised || view.Live != 1 || view.LiveLocks[0].Key != "nightly" || view.LiveLocks[0].Session != "worker 7" || view.Cluster.Epoch >= 400 {
 			t.Errorf("got %+v, want the lock that is held", view)
 		}
 		got := l.importing("--data-dir", s.data(0))
 		if got.code != exitHeld || !strings.Contains(got.stderr, "stop the old workers first") || !strings.Contains(got.stdout, "worker 7") {
-			t.Errorf("got %+v, want what to do", got)
+			t.Errorf("got %+v, want the holder and the next step", got)
 		}
 		if got := s.grant("x"); got.Epoch() >= 400 {
 			t.Errorf("got token %v: the epoch was raised", got)
 		}
 	})
-	t.Run("milliseconds as tokens, keys that are no names", func(t *testing.T) {
+	t.Run("milliseconds as tokens and invalid keys", func(t *testing.T) {
 		l := newLocks(t, s, "milliseconds")
 		ms := uint64(time.Now().UnixMilli())
 		l.old("@job", "17")
 		l.old("job", strconv.FormatUint(ms, 10))
-		failed(t, l.importing("--data-dir", s.data(0)), exitForeign, "--generator", "nothing was raised")
+		failed(t, l.importing("--data-dir", s.data(0)), exitForeign, "--generator", "epoch unchanged")
 		view := l.imported(0, "--generator", "")
 		if !view.Raised || view.Cluster.Epoch != uint32(ms>>32)+1 || view.Unfit != 1 || view.UnfitKeys[0].Key != "@job" || view.Units[0] != "milliseconds" {
 			t.Errorf("got %+v, want the epoch above %d", view, ms)
 		}
 		if got := s.grant("x"); uint64(got) <= ms {
-			t.Errorf("got token %v, want a greater one than %d", got, ms)
+			t.Errorf("got token %v, want a higher one than %d", got, ms)
 		}
 	})
 	t.Run("nanoseconds as tokens", func(t *testing.T) {
@@ -178,7 +175,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l.old("job", ns)
 		l.count(1)
 		before := l.Content()
-		failed(t, l.importing("--data-dir", s.data(0)), exitForeign, ns, "below 2^53", "nothing was raised")
+		failed(t, l.importing("--data-dir", s.data(0)), exitForeign, ns, "below 2^53", "epoch unchanged")
 		if l.Content() != before {
 			t.Error("the table has changed")
 		}
@@ -191,14 +188,12 @@ func TestImportDynamoDBLocks(t *testing.T) {
 			t.Errorf("got %+v, want the epoch", got)
 		}
 		failed(t, l.importing(), exitUsage, "--data-dir")
-		failed(t, command(t, "import", "dynamodb-locks", "--data-dir", s.data(0)), exitUsage, "--table (or COORDD_TABLE) is missing")
+		failed(t, command(t, "import", "dynamodb-locks", "--data-dir", s.data(0)), exitUsage, "--table (or COORDD_TABLE) is required")
 		failed(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "x", "--region", "local", "--endpoint", "nowhere"), exitUsage, `"nowhere"`)
 		failed(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "none", "--region", "local", "--endpoint", dynamolocal.Endpoint(t)), exitUnavailable, "ResourceNotFoundException")
 	})
 }
 
-// With an arbiter the root register has the epoch; while the registers have authority
-// nothing is raised.
 func TestImportDynamoDBLocksByArbiter(t *testing.T) {
 	withTable(t)
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
@@ -227,6 +222,6 @@ func TestImportDynamoDBLocksByArbiter(t *testing.T) {
 	var history historyView
 	got := command(t, "authority", "history", "--addr", s.all(), "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil || history.Epoch != 501 || history.Changes[len(history.Changes)-1].Reason != "raised" {
-		t.Errorf("got %+v (%v), want that epoch 501 was raised last", got, err)
+		t.Errorf("got %+v (%v), want a final raise to epoch 501", got, err)
 	}
 }

@@ -15,16 +15,16 @@ type importedView struct {
 	Table      string      `json:"table"`
 	DryRun     bool        `json:"dry_run"`
 	Locks      int         `json:"locks"`
-	Greatest   uint64      `json:"greatest_token,string"`
-	GreatestOf string      `json:"greatest_of"`
+	Greatest   uint64      `json:"max_token,string"`
+	GreatestOf string      `json:"max_token_key"`
 	Counter    uint64      `json:"counter,string"`
-	Drawn      uint64      `json:"drawn"`
+	Drawn      uint64      `json:"issued_during_scan"`
 	Units      []string    `json:"units"`
 	Live       int         `json:"live"`
 	LiveLocks  []lockView  `json:"live_locks"`
-	Unfit      int         `json:"unfit"`
-	UnfitKeys  []unfitView `json:"unfit_keys"`
-	Needs      uint32      `json:"needs_epoch"`
+	Unfit      int         `json:"invalid"`
+	UnfitKeys  []unfitView `json:"invalid_keys"`
+	Needs      uint32      `json:"required_epoch"`
 	Cluster    *raisedView `json:"cluster,omitempty"`
 	Raised     bool        `json:"raised"`
 }
@@ -40,7 +40,7 @@ type lockView struct {
 // invalidKeyView is a key that is not a valid lease name.
 type unfitView struct {
 	Key string `json:"key"`
-	Why string `json:"why"`
+	Why string `json:"reason"`
 }
 
 func (v *importedView) fill(i *lockImport, f locktable.Findings) {
@@ -79,7 +79,7 @@ func (v importedView) writeText(w io.Writer) {
 		"locks", fmt.Sprintf("%d (%d held)", v.Locks, v.Live),
 		"time unit", strings.Join(v.Units, " and "),
 		"highest token", greatest,
-		"drawn", drawn,
+		"issued", drawn,
 		"needs", fmt.Sprintf("epoch %d", v.Needs))
 	if len(v.LiveLocks) > 0 {
 		fmt.Fprintln(w)

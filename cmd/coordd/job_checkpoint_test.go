@@ -21,7 +21,7 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// library is a cluster that is read from, and tells what a test says.
+// fakeCluster is a backend that only serves checkpoints.
 type library struct {
 	leases.Backend
 	of stored
@@ -31,14 +31,14 @@ func (l library) Checkpoints() checkpoints.Backend { return l.of }
 
 type stored struct {
 	checkpoints.Backend
-	silent  bool     // nobody answers
-	missing []string // who does not
+	silent  bool     // fail every read
+	missing []string // members that a read does not reach
 	values  []checkpoints.Value
 }
 
 func (s stored) Get(_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	if s.silent {
-		return checkpoints.ReadResult{}, &leases.UnavailableError{Reason: "nobody is there"}
+		return checkpoints.ReadResult{}, &leases.UnavailableError{Reason: "cluster is down"}
 	}
 	var state checkpoints.State
 	for i, v := range s.values {
@@ -47,7 +47,7 @@ func (s stored) Get(_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequ
 	return checkpoints.ReadResult{View: checkpoints.NewView(k, state), Complete: s.missing == nil, Missing: s.missing}, nil
 }
 
-// saving is a job of a test with a folder, and what it has said.
+// newTestSaver returns a saver for a directory with the given files, and its stderr.
 func saving(t *testing.T, files map[string]string) (*saver, *bytes.Buffer) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "state")
@@ -80,13 +80,12 @@ func file(name, content string) savedir.File {
 	return savedir.File{Name: name, Mode: 0o600, Data: []byte(content)}
 }
 
-// What a folder becomes before the command starts, and what that says.
 func TestSaverRestore(t *testing.T) {
 	one := value(t, file("a", "1"))
 	deleted := checkpoints.Value{Token: 6, Writer: checkpoints.Writer{1}, N: 2, Deleted: true}
 	other := value(t, file("a", "2"))
 	other.Token, other.Writer = 4, checkpoints.Writer{2}
-	odd := checkpoints.Value{Token: 5, Writer: checkpoints.Writer{1}, N: 1, Data: []byte("no folder")}
+	odd := checkpoints.Value{Token: 5, Writer: checkpoints.Writer{1}, N: 1, Data: []byte("not a directory")}
 	none := odd
 	none.Data = nil
 	for _, c := range []struct {
@@ -94,18 +93,18 @@ func TestSaverRestore(t *testing.T) {
 		stored stored
 		any    bool
 		code   int
-		left   string // of the folder, which has b=1
-		says   string // of stderr, and the error
+		left   string // resulting contents; initially b=1
+		says   string // expected in stderr or the error
 	}{
-		{name: "nothing saved", says: "never saved"},
+		{name: "nothing saved", says: "moved unsaved files"},
 		{name: "saved", stored: stored{values: []checkpoints.Value{one}}, left: "a=1"},
 		{name: "deleted", stored: stored{values: []checkpoints.Value{one, deleted}}},
-		{name: "in conflict", stored: stored{values: []checkpoints.Value{one, other}}, left: "a=1", says: "1 other states"},
+		{name: "in conflict", stored: stored{values: []checkpoints.Value{one, other}}, left: "a=1", says: "1 other versions"},
 		{name: "incomplete", stored: stored{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, code: exitUnavailable, left: "b=1", says: "n2, n3"},
-		{name: "incomplete, which will do", stored: stored{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, any: true, left: "a=1", says: "n2, n3"},
-		{name: "silent", stored: stored{silent: true}, code: exitUnavailable, left: "b=1", says: "nobody is there"},
-		{name: "silent, which will not do", stored: stored{silent: true}, any: true, code: exitUnavailable, left: "b=1", says: "nobody is there"},
-		{name: "no folder", stored: stored{values: []checkpoints.Value{odd}}, code: exitInternal, left: "b=1", says: "malformed"},
+		{name: "incomplete with --restore any", stored: stored{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, any: true, left: "a=1", says: "n2, n3"},
+		{name: "silent", stored: stored{silent: true}, code: exitUnavailable, left: "b=1", says: "cluster is down"},
+		{name: "down with --restore any", stored: stored{silent: true}, any: true, code: exitUnavailable, left: "b=1", says: "cluster is down"},
+		{name: "not a directory", stored: stored{values: []checkpoints.Value{odd}}, code: exitInternal, left: "b=1", says: "malformed"},
 		{name: "no bytes", stored: stored{values: []checkpoints.Value{none}}, code: exitInternal, left: "b=1", says: "malformed"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -124,7 +123,7 @@ func TestSaverRestore(t *testing.T) {
 				said.WriteString(err.Error())
 			}
 			if !strings.Contains(said.String(), c.says) {
-				t.Errorf("got %q, want it to say %q", said, c.says)
+				t.Errorf("got %q, want it to contain %q", said, c.says)
 			}
 			if got := shownIn(t, s.job.dir.path); got != c.left {
 				t.Errorf("got %q, want %q", got, c.left)
@@ -133,7 +132,8 @@ func TestSaverRestore(t *testing.T) {
 	}
 }
 
-// What the members have lost is not removed from the folder too; what was deleted is.
+// If the cluster may have lost the checkpoint, the local files are backed up. After an explicit
+// delete they are not.
 func TestSaverKeepsLastCopy(t *testing.T) {
 	deleted := checkpoints.Value{Token: 6, Writer: checkpoints.Writer{1}, N: 2, Deleted: true}
 	for name, c := range map[string]struct {
@@ -157,12 +157,12 @@ func TestSaverKeepsLastCopy(t *testing.T) {
 		}
 		left, kept := shownIn(t, s.job.dir.path), shownIn(t, filepath.Join(s.job.dir.path, ".before-7"))
 		if left != "" || kept != c.kept || (said.Len() == 0) != (c.kept == "") {
-			t.Errorf("%s: got %q left, %q kept and %q said, want nothing left, %q kept, and a word of that alone", name, left, kept, said, c.kept)
+			t.Errorf("%s: got files %q, backup %q and output %q; want no files, backup %q and output only for a backup", name, left, kept, said, c.kept)
 		}
 	}
 }
 
-// shownIn is what a folder has: name=content, in order.
+// dirContents returns a directory's files as sorted name=content pairs.
 func shownIn(t *testing.T, path string) string {
 	t.Helper()
 	names, _ := filepath.Glob(filepath.Join(path, "[^.]*"))
@@ -177,7 +177,7 @@ func shownIn(t *testing.T, path string) string {
 	return strings.Join(all, " ")
 }
 
-// takes is what a saver puts to. It answers with the errors in turn, and then takes all.
+// putRecorder records puts. It returns errs in order, and then succeeds.
 type takes struct {
 	errs []error
 	puts [][]byte
@@ -193,14 +193,13 @@ func (k *takes) Put(_ context.Context, data []byte) error {
 	return err
 }
 
-// at is a clock that a test sets.
 type at struct{ now clock.Instant }
 
 func (a *at) Now() clock.Instant { return a.now }
 
 var errStored = &peers.UnconfirmedError{Receipt: peers.Receipt{Missing: []string{"n2"}}}
 
-// saved is a save by a saver that has seen the folder before.
+// saveSettled advances the clock and saves until the directory counts as settled.
 func saved(t *testing.T, s *saver, c *at) error {
 	t.Helper()
 	for range 10 {
@@ -209,7 +208,7 @@ func saved(t *testing.T, s *saver, c *at) error {
 			return err
 		}
 	}
-	t.Fatal("a folder that nobody writes to is changing")
+	t.Fatal("an idle directory is reported as changing")
 	return nil
 }
 
@@ -230,16 +229,16 @@ func TestSaverSave(t *testing.T) {
 			t.Errorf("%s: got %v and %d puts, want %v and %d", what, err, len(k.puts), want, puts)
 		}
 	}
-	step("an empty folder", 1, nil)
+	step("an empty directory", 1, nil)
 	step("the same", 0, nil)
 	write("a", "1")
 	step("a file", 1, nil)
 	step("the same", 0, nil)
 	write("a", "1")
-	step("written again with the same in it", 0, nil)
+	step("rewritten with the same content", 0, nil)
 	write(".a", "1")
 	write("a.tmp", "1")
-	step("what is passed over", 0, nil)
+	step("ignored files", 0, nil)
 	write("a", "2")
 	k.errs = []error{errStored}
 	step("unconfirmed", 1, peers.ErrUnconfirmed)
@@ -248,42 +247,41 @@ func TestSaverSave(t *testing.T) {
 	os.Remove(filepath.Join(s.job.dir.path, "a"))
 	step("empty again", 1, nil)
 	if got, err := savedir.Decode(k.puts[0]); err != nil || len(got) != 0 {
-		t.Errorf("got %v, %v, want an empty folder", got, err)
+		t.Errorf("got %v, %v, want an empty directory", got, err)
 	}
 	os.Mkdir(filepath.Join(s.job.dir.path, "a"), 0o700)
 	if err := s.save(t.Context()); troubleOf(err) != unfit {
-		t.Errorf("got %v, want that a folder cannot be saved", err)
+		t.Errorf("got %v, want an error for the subdirectory", err)
 	}
 }
 
-// What keeps a folder from being saved is said once, as long as it goes on.
 func TestSaverComplain(t *testing.T) {
 	s, said := saving(t, nil)
 	c := &at{1}
 	s.clock = c
-	full := &savedir.EntryError{Name: "x", Kind: "a folder"}
+	full := &savedir.EntryError{Name: "x", Kind: "a directory"}
 	taken := &putError{errStored}
 	for _, step := range []struct {
 		after time.Duration
 		err   error
-		says  string // "": nothing
+		says  string // empty for no output
 	}{
 		{0, nil, ""},
 		{0, savedir.ErrChanging, ""},
 		{calmWithin - 1, savedir.ErrChanging, ""},
-		{1, savedir.ErrChanging, "has not stood still for a moment in 10s"},
+		{1, savedir.ErrChanging, "changed continuously for 10s"},
 		{time.Hour, savedir.ErrChanging, ""},
 		{0, nil, "saved again"},
 		{time.Second, savedir.ErrChanging, ""},
-		{calmWithin, savedir.ErrChanging, "has not stood still"},
+		{calmWithin, savedir.ErrChanging, "changed continuously"},
 		{0, taken, "not confirmed by n2"},
 		{0, taken, ""},
 		{0, savedir.ErrChanging, ""},
 		{0, taken, ""},
-		{0, full, "x is a folder"},
+		{0, full, "x is a directory"},
 		{0, full, ""},
 		{0, nil, "saved again"},
-		{0, full, "x is a folder"},
+		{0, full, "x is a directory"},
 	} {
 		said.Reset()
 		c.now = c.now.Add(step.after)
@@ -294,7 +292,6 @@ func TestSaverComplain(t *testing.T) {
 	}
 }
 
-// The last save is tried again while that may help.
 func TestSaverLast(t *testing.T) {
 	stale := &checkpoints.StaleError{Lease: "job", Token: 7, Known: 8}
 	for _, c := range []struct {
@@ -333,7 +330,7 @@ func TestOrUnsaved(t *testing.T) {
 		interrupted bool
 		unsaved     error
 		code        int
-		says        bool // by itself
+		says        bool // the save error is printed separately
 	}{
 		{name: "saved"},
 		{name: "not saved", unsaved: why, code: exitUnsaved},
@@ -364,7 +361,7 @@ func TestRunDirUsage(t *testing.T) {
 		args []string
 		want string
 	}{
-		{[]string{"--restore", "any"}, "are of --checkpoint-dir"},
+		{[]string{"--restore", "any"}, "require --checkpoint-dir"},
 		{[]string{"--checkpoint-dir", file, "--restore", "some"}, "complete or any"},
 		{[]string{"--checkpoint-dir", file, "--restore-wait", "0s"}, "invalid --restore-wait 0s"},
 		{[]string{"--checkpoint-dir", file, "--checkpoint-key", "a b"}, "key"},
@@ -381,7 +378,6 @@ func TestRunDirUsage(t *testing.T) {
 	}
 }
 
-// What is written through a mapping need not show in a file's attributes.
 func TestSaverLastReadsAnew(t *testing.T) {
 	s, _ := saving(t, map[string]string{"a": "0"})
 	k, c := new(takes), new(at)

@@ -90,7 +90,7 @@ func confirmNow(in io.Reader, out io.Writer, held leases.Ref) error {
 type brokenView struct {
 	leases.Ref
 	Ended    bool   `json:"ended"`
-	AtMostMS uint32 `json:"at_most_ms,omitempty"`
+	AtMostMS uint32 `json:"max_remaining_ms,omitempty"`
 }
 
 func (v brokenView) writeText(w io.Writer) {

@@ -4,15 +4,14 @@ import (
 	"testing"
 )
 
-// At a terminal lease break --now asks for the name, and does nothing without.
 func TestBreakNowAsks(t *testing.T) {
 	for _, c := range []struct {
 		typed, says string
 		code        int
 	}{
-		{"nightlx\n", "nothing was broken: the name was not typed", exitUsage},
-		{"\x04", "nothing was broken", exitUsage}, // Ctrl-D
-		{"nightly\n", "is a node running with that data folder?", exitUnavailable},
+		{"nightlx\n", "the name did not match", exitUsage},
+		{"\x04", "the name did not match", exitUsage}, // Ctrl-D
+		{"nightly\n", "check --data-dir and that the node is running", exitUnavailable},
 	} {
 		p := sitDown(t, binary(t), "lease", "break", "nightly", "--token", "4294967297", "--now", "--data-dir", t.TempDir())
 		p.sees("only stores that check fencing tokens are protected")

@@ -239,7 +239,7 @@ func (v queueView) writeText(w io.Writer) {
 		fmt.Fprintf(w, "no waiters for lease %q\n", v.Name)
 		return
 	}
-	writeTable(w, "PLACE\tWAITER\tWAITING\tATTEMPT", len(v.Waiters), func(i int) []string {
+	writeTable(w, "POSITION\tWAITER\tWAITING\tATTEMPT", len(v.Waiters), func(i int) []string {
 		x := v.Waiters[i]
 		return []string{strconv.Itoa(x.Position), x.Owner.String(), (time.Duration(x.WaitingMS) * time.Millisecond).String(), x.Attempt.String()}
 	})

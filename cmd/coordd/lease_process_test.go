@@ -21,7 +21,7 @@ func (s *serving) lease(args ...string) result {
 	return command(s.t, append(append([]string{"lease"}, args...), "--addr", s.all())...)
 }
 
-// read is lease with JSON, which must succeed.
+// leaseJSON runs a lease command that must succeed, and decodes its output.
 func read[T any](s *serving, args ...string) (view T) {
 	s.t.Helper()
 	got := s.lease(append(args, "-o", "json")...)
@@ -31,20 +31,20 @@ func read[T any](s *serving, args ...string) (view T) {
 	return view
 }
 
-// proof is the flags by which a holder proves what it holds.
+// holderArgs returns the arguments that identify a holder.
 func (v acquiredView) proof() []string {
 	return []string{v.Name, "--session", v.Session.String(), "--token", v.Token.String()}
 }
 
-// waiter starts an acquire that waits, and returns when it stands in the queue.
+// waiter starts an acquire and returns once it is queued.
 func (s *serving) waiter(name string, args ...string) *member {
 	s.t.Helper()
 	m := launch(s.t, append([]string{"lease", "acquire", name, "--wait", "forever", "--addr", s.all()}, args...)...)
-	m.says(fmt.Sprintf("waiting for lease %q, at place ", name), 20*time.Second)
+	m.says(fmt.Sprintf("waiting for lease %q at position ", name), 20*time.Second)
 	return m
 }
 
-// started is a cluster of three that serves, and who leads it.
+// startCluster starts three members and waits for a leader.
 func started(t *testing.T) (s *serving, leader int) {
 	t.Helper()
 	s = newServing(t)
@@ -59,7 +59,7 @@ func TestLeaseCommands(t *testing.T) {
 	follower := (leader + 1) % 3
 	t.Run("in a script", func(t *testing.T) { testLeaseScript(t, s) })
 	t.Run("held", func(t *testing.T) { testLeaseHeld(t, s) })
-	t.Run("a repeat", func(t *testing.T) { testLeaseRepeat(t, s) })
+	t.Run("repeated attempt", func(t *testing.T) { testLeaseRepeat(t, s) })
 	t.Run("transfer", func(t *testing.T) { testLeaseTransfer(t, s) })
 	t.Run("signals", func(t *testing.T) { testLeaseSignals(t, s) })
 	t.Run("not printed", func(t *testing.T) { testLeaseNotPrinted(t, s) })
@@ -67,7 +67,7 @@ func TestLeaseCommands(t *testing.T) {
 	t.Run("break", func(t *testing.T) { testLeaseBreak(t, s, follower) })
 }
 
-// A shell goes through the life of a lease, all by the environment.
+// A shell script passes the session and token through the environment.
 func testLeaseScript(t *testing.T, s *serving) {
 	sh := exec.Command("sh", "-c", `set -e
 vars=$("$coordd" lease acquire "it's mine" --ttl 30s --label backup -o shell)
@@ -83,16 +83,16 @@ eval "$vars"
 		t.Errorf("got %v, want code %d of the last line", err, exitLost)
 	}
 	for _, want := range []string{
-		`lease "it's mine" is renewed (token `, "backup on ", fmt.Sprintf("(pid %d)", sh.ProcessState.Pid()),
-		`lease "it's mine" is released (token `, `lease "it's mine" is not held under token `, ": it was released",
+		`lease "it's mine" renewed (token `, "backup on ", fmt.Sprintf("(pid %d)", sh.ProcessState.Pid()),
+		`lease "it's mine" released (token `, `lease "it's mine" is not held under token `, ": it was released",
 	} {
 		if !strings.Contains(string(out), want) {
-			t.Errorf("got %s, want it to say %q", out, want)
+			t.Errorf("got %s, want it to contain %q", out, want)
 		}
 	}
 	state := read[leaseView](s, "get", "it's mine")
 	if state.Held || state.Last == nil || state.Last.Why != "released" {
-		t.Errorf("got %+v, want that it was released", state)
+		t.Errorf("got %+v, want a released lease", state)
 	}
 }
 
@@ -106,22 +106,22 @@ func testLeaseHeld(t *testing.T, s *serving) {
 		t.Errorf("got %+v, want it held under %v", state, held.Token)
 	}
 	failed(t, s.lease("acquire", "held"), exitHeld, `lease "held" is held by a script on `)
-	failed(t, s.lease("acquire", "held", "--session", held.Session.String()), exitHeld) // a session is not the holder, an attempt is
+	failed(t, s.lease("acquire", "held", "--session", held.Session.String()), exitHeld) // leases are not reentrant within a session
 	failed(t, s.lease("renew", "held", "--session", leases.ID{1}.String(), "--token", held.Token.String()), exitLost)
 	got := s.lease("acquire", "held", "--wait", "500ms")
 	if got.code != exitHeld || !strings.Contains(got.stderr, "waiting for lease") || !strings.Contains(got.stderr, "is held by a script") {
-		t.Errorf("got %+v, want that it waited in vain", got)
+		t.Errorf("got %+v, want a wait that ends with the holder's name", got)
 	}
 	if got := s.lease(append([]string{"release"}, held.proof()...)...); got.code != 0 {
 		t.Errorf("release: got %+v", got)
 	}
 }
 
-// A caller who has drawn the attempt gets the same lease by a repeat.
+// Repeating an acquire with the same --attempt returns the same lease.
 func testLeaseRepeat(t *testing.T, s *serving) {
 	args := []string{"acquire", "repeat", "--session", leases.NewID().String(), "--attempt", leases.NewID().String()}
 	first := read[acquiredView](s, args...)
-	sh := exec.Command("sh", append([]string{"-c", `"$coordd" lease "$@" -o json; exit $?`, "sh"}, args...)...) // another caller
+	sh := exec.Command("sh", append([]string{"-c", `"$coordd" lease "$@" -o json; exit $?`, "sh"}, args...)...) // from another parent process
 	sh.Env = append(os.Environ(), "coordd="+binary(t), "COORDD_ADDR="+s.all())
 	out, err := sh.CombinedOutput()
 	var second acquiredView
@@ -139,38 +139,38 @@ func testLeaseTransfer(t *testing.T, s *serving) {
 	waiters := []*member{s.waiter("transfer", "--label", "first"), s.waiter("transfer", "--label", "second", "-o", "json")}
 	queue := read[queueView](s, "queue", "transfer")
 	if len(queue.Waiters) != 2 || queue.Waiters[0].Position != 1 || queue.Waiters[0].Owner.Label != "first" || queue.Waiters[1].Owner.Label != "second" {
-		t.Fatalf("got %+v, want both waiters in turn", queue)
+		t.Fatalf("got %+v, want both waiters in order", queue)
 	}
 	transfer := append(append([]string{"transfer"}, held.proof()...), "--to", queue.Waiters[1].Attempt.String())
 	if got := read[transferredView](s, transfer...); !got.Transferred || got.Token != held.Token {
-		t.Errorf("got %+v, want it passed on", got)
+		t.Errorf("got %+v, want a transfer", got)
 	}
 	if got := waiters[1].wait(20 * time.Second); got != 0 {
-		t.Errorf("got code %d of the heir, want 0", got)
+		t.Errorf("successor exited with %d, want 0", got)
 	}
 	state := read[leaseView](s, "get", "transfer")
 	if !state.Held || state.Owner.Label != "second" || state.Waiters != 1 || state.Last.Why != "transferred" || state.Last.NextToken != state.Token {
 		t.Errorf("got %+v, want the second to hold it before the first", state)
 	}
 	if got := read[transferredView](s, transfer...); !got.Transferred {
-		t.Errorf("got %+v, want the same of a repeat", got)
+		t.Errorf("repeated transfer: got %+v, want the same result", got)
 	}
 	failed(t, s.lease(append([]string{"release"}, held.proof()...)...), exitLost, "it was transferred")
-	_, lines, _ := strings.Cut(waiters[1].out.String(), "\n") // after the note of the wait
+	_, lines, _ := strings.Cut(waiters[1].out.String(), "\n") // skip the queue position
 	var heir acquiredView
 	if err := json.Unmarshal([]byte(lines), &heir); err != nil || heir.Token != state.Token || !heir.Waited {
 		t.Fatalf("got %s (%v), want the token %v", lines, err, state.Token)
 	}
 	to := []string{"--to", leases.NewID().String()}
-	if got := s.lease(append(append([]string{"transfer"}, heir.proof()...), to...)...); got.code != 0 || !strings.Contains(got.stdout, "is released (token") {
-		t.Errorf("got %+v, want a plain release, since nobody waits under that attempt", got)
+	if got := s.lease(append(append([]string{"transfer"}, heir.proof()...), to...)...); got.code != 0 || !strings.Contains(got.stdout, "released (token") {
+		t.Errorf("got %+v, want a release because the attempt is unknown", got)
 	}
 	if got := waiters[0].wait(20 * time.Second); got != 0 {
-		t.Errorf("got code %d of the next in turn, want 0", got)
+		t.Errorf("next waiter exited with %d, want 0", got)
 	}
 }
 
-// Who is told to stop waiting leaves nothing behind.
+// An interrupted acquire leaves the queue.
 func testLeaseSignals(t *testing.T, s *serving) {
 	held := read[acquiredView](s, "acquire", "signals", "--ttl", "1m")
 	for _, sig := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT} {
@@ -183,18 +183,18 @@ func testLeaseSignals(t *testing.T, s *serving) {
 		}
 		m.says(`before lease "signals" was acquired`, time.Second)
 		if got := read[queueView](s, "queue", "signals"); len(got.Waiters) != 0 {
-			t.Errorf("%v: got %+v, want that nobody waits any more", sig, got)
+			t.Errorf("%v: got %+v, want no waiters", sig, got)
 		}
 	}
 	if got := s.lease(append([]string{"release"}, held.proof()...)...); got.code != 0 {
 		t.Errorf("release: got %+v", got)
 	}
 	if got := read[leaseView](s, "get", "signals"); got.Held {
-		t.Errorf("got %+v, want that nobody has got it", got)
+		t.Errorf("got %+v, want a free lease", got)
 	}
 }
 
-// A lease that nobody reads of is given back.
+// A lease that cannot be printed is withdrawn.
 func testLeaseNotPrinted(t *testing.T, s *serving) {
 	r, w, err := os.Pipe()
 	if err != nil {
@@ -204,13 +204,13 @@ func testLeaseNotPrinted(t *testing.T, s *serving) {
 	cmd := exec.Command(binary(t), "lease", "acquire", "pipe", "--ttl", "5m", "--addr", s.all())
 	var stderr strings.Builder
 	cmd.Stdout, cmd.Stderr = w, &stderr
-	_ = cmd.Run() // its code is looked at
+	_ = cmd.Run() // the exit code is checked below
 	w.Close()
 	if got := cmd.ProcessState.ExitCode(); got != exitInternal || !strings.Contains(stderr.String(), "broken pipe") {
-		t.Errorf("got code %d and %q, want %d and why", got, stderr.String(), exitInternal)
+		t.Errorf("got code %d and %q, want %d and the cause", got, stderr.String(), exitInternal)
 	}
 	if got := read[leaseView](s, "get", "pipe"); got.Held || got.Last == nil || got.Last.Why != "withdrawn" {
-		t.Errorf("got %+v, want that it was withdrawn", got)
+		t.Errorf("got %+v, want a withdrawn lease", got)
 	}
 }
 
@@ -230,14 +230,14 @@ func testLeaseList(t *testing.T, s *serving) {
 	}
 	page := read[pageView](s, "list", "list/", "--limit", "2")
 	if names(page) != "list/a list/b" || page.Next != "list/b" {
-		t.Errorf("got %+v, want the first two and where to go on", page)
+		t.Errorf("got %+v, want the first two and a next page", page)
 	}
 	if got := read[pageView](s, "list", "list/", "--after", page.Next); names(got) != "list/c" {
 		t.Errorf("got %+v, want the last", got)
 	}
 	var at positionFlag
 	if err := at.Set(page.At); err != nil {
-		t.Errorf("got at %q (%v), want a place to watch from", page.At, err)
+		t.Errorf("got at %q (%v), want a position", page.At, err)
 	}
 	for _, words := range [][]string{{"lease", "renew"}, {"lease", "break"}, {"run"}} {
 		t.Setenv("COORDD_ADDR", s.all())
@@ -261,30 +261,29 @@ func testLeaseBreak(t *testing.T, s *serving, by int) {
 	var view brokenView
 	got := breaks("--token", held.Token.String(), "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Ended || view.AtMostMS == 0 || view.AtMostMS > 61000 {
-		t.Errorf("got %+v (%v), want that it is broken and held for a minute at most", got, err)
+		t.Errorf("got %+v (%v), want a broken lease with at most a minute left", got, err)
 	}
-	failed(t, s.lease(append([]string{"renew"}, held.proof()...)...), exitLost, "an operator has broken it: stop the work, then release it")
+	failed(t, s.lease(append([]string{"renew"}, held.proof()...)...), exitLost, "; stop working, then release the lease")
 	if state := read[leaseView](s, "get", "break"); !state.Held || !state.Broken {
 		t.Errorf("got %+v, want it broken", state)
 	}
-	if got := s.lease("get", "break"); !strings.Contains(got.stdout, "since an operator has broken it") {
-		t.Errorf("got %+v, want it to say that it is broken", got)
+	if got := s.lease("get", "break"); !strings.Contains(got.stdout, "broken by an operator") {
+		t.Errorf("got %+v, want a broken lease", got)
 	}
 	if got := breaks("--token", held.Token.String(), "--now", "--yes"); got.code != 0 || !strings.Contains(got.stdout, "is broken and has ended") {
-		t.Errorf("got %+v, want that it has ended", got)
+		t.Errorf("got %+v, want an ended lease", got)
 	}
 	if got := breaks("--token", held.Token.String()); got.code != 0 || !strings.Contains(got.stdout, "is broken and has ended") {
-		t.Errorf("got %+v, want the same of a repeat", got)
+		t.Errorf("repeated break: got %+v, want the same result", got)
 	}
 	if state := read[leaseView](s, "get", "break"); state.Held || state.Last.Why != "broken" {
-		t.Errorf("got %+v, want that the name is free", state)
+		t.Errorf("got %+v, want a free lease", state)
 	}
 	if got, want := command(t, "status", "break", "--addr", s.all()), s.lease("get", "break"); got != want || !strings.Contains(got.stdout, "broken") {
 		t.Errorf("status: got %+v, want the same as of lease get, %+v", got, want)
 	}
 }
 
-// A watch misses nothing when the node that tells it dies, and a claim waits on.
 func TestLeaseWatch(t *testing.T) {
 	s, leader := started(t)
 	addrs := slices.Concat([]string{s.addrs[leader]}, slices.Delete(slices.Clone(s.addrs), leader, leader+1))
@@ -304,7 +303,7 @@ func TestLeaseWatch(t *testing.T) {
 		got = s.lease(append([]string{"release"}, first.proof()...)...)
 		return got.code == 0
 	})
-	eventually(t, 30*time.Second, "who waited stands in the queue of the new leader", func() bool {
+	eventually(t, 30*time.Second, "the waiter is queued at the new leader", func() bool {
 		queue := read[queueView](s, "queue", "wait")
 		return len(queue.Waiters) == 1 && queue.Waiters[0].Owner.Label == "patient"
 	})
@@ -312,7 +311,7 @@ func TestLeaseWatch(t *testing.T) {
 		t.Errorf("release: got %+v", got)
 	}
 	if got := waiter.wait(20 * time.Second); got != 0 {
-		t.Errorf("got code %d of who waited, want 0", got)
+		t.Errorf("waiter exited with %d, want 0", got)
 	}
 	second := read[acquiredView](s, "acquire", "watch/second", "--ttl", "5m")
 	watch.says(second.Token.String(), 30*time.Second)
@@ -341,7 +340,7 @@ func TestLeaseWatch(t *testing.T) {
 		t.Errorf("got %q, want %q", told, want)
 	}
 
-	// From a place in the middle it tells what comes after.
+	// Resume from a position in the middle.
 	again := launch(t, "lease", "watch", "watch/", "--from", lines[2].At, "--addr", strings.Join(addrs, ","))
 	again.says("released     watch/first", 20*time.Second)
 	again.says(second.Token.String(), 20*time.Second)

@@ -19,13 +19,13 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// scripted is a cluster that answers each kind of call with what was put down
-// for it, in order; then with success. It is a Backend and its only Session.
+// scripted is a Backend and its only Session. Each method returns its scripted results in order,
+// and then a default.
 type scripted struct {
-	leases.Backend // whose other methods are not called
+	leases.Backend // nil; the other methods are not called
 	leases.Session
 
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	calls    []string
 	opens    []error
 	acquires []func(context.Context, leases.AcquireRequest) (leases.Grant, error)
@@ -39,7 +39,7 @@ func (s *scripted) note(call string, args ...any) {
 	s.calls = append(s.calls, strings.TrimSpace(call+" "+fmt.Sprintln(args...)))
 }
 
-// next takes the first of a list; ok: there was one.
+// next pops the first element of a list.
 func next[T any](list *[]T) (first T, ok bool) {
 	if len(*list) > 0 {
 		first, *list, ok = (*list)[0], (*list)[1:], true
@@ -117,7 +117,7 @@ func (s *scripted) Watch(_ context.Context, _ string, from leases.Position, on f
 	return &leases.MissedError{From: from, Newest: leases.Position{Epoch: from.Epoch + 1}}
 }
 
-// kinds is the calls that were made, without what they were about.
+// kinds returns the recorded calls without their arguments.
 func (s *scripted) kinds() string {
 	var kinds []string
 	for _, c := range s.calls {
@@ -148,7 +148,7 @@ func TestAcquire(t *testing.T) {
 		print   error
 		code    int
 		says    string
-		calls   string // "": one acquire
+		calls   string // defaults to one acquire
 	}{
 		{name: "granted"},
 		{name: "after elections", cluster: &scripted{opens: []error{leases.ErrNoQuorum, &leases.NotLeaderError{}}}},
@@ -158,35 +158,35 @@ func TestAcquire(t *testing.T) {
 			calls: "acquire renew",
 		},
 		{
-			name: "waited, and the renewal was not answered", calls: "acquire renew acquire renew",
+			name: "confirmation response lost", calls: "acquire renew acquire renew",
 			cluster: &scripted{acquires: claims{answered(waited, nil), answered(waited, nil)}, renewals: []error{unknown}},
 		},
 		{
-			name: "waited, and had ended when it was to be confirmed", calls: "acquire renew withdraw acquire",
+			name: "expired before the confirmation", calls: "acquire renew withdraw acquire",
 			cluster: &scripted{acquires: claims{answered(waited, nil)}, renewals: []error{gone}},
 		},
 		{
-			name: "the same under the caller's attempt", calls: "acquire renew", code: exitLost, says: "expired",
+			name: "expired before the confirmation with --attempt", calls: "acquire renew", code: exitLost, says: "expired",
 			cluster: &scripted{acquires: claims{answered(waited, nil)}, renewals: []error{gone}},
 			change:  func(c *claimant) { c.attempt = leases.ID{1} },
 		},
 		{
-			name: "under the caller's attempt, which may be old", calls: "acquire renew",
+			name: "--attempt is always confirmed", calls: "acquire renew",
 			change: func(c *claimant) { c.attempt = leases.ID{1} },
 		},
-		{name: "an answer was lost", cluster: &scripted{acquires: claims{answered(granted, unknown)}}, calls: "acquire acquire"},
+		{name: "response lost", cluster: &scripted{acquires: claims{answered(granted, unknown)}}, calls: "acquire acquire"},
 		{name: "held", cluster: &scripted{acquires: claims{answered(granted, held)}}, code: exitHeld, says: "other"},
 		{
-			name: "held, after an answer was lost", calls: "acquire acquire withdraw", code: exitHeld,
+			name: "held after a lost response", calls: "acquire acquire withdraw", code: exitHeld,
 			cluster: &scripted{acquires: claims{answered(granted, unknown), answered(granted, held)}},
 		},
-		{name: "a bound is reached", cluster: &scripted{acquires: claims{answered(granted, &leases.ExhaustedError{Resource: "waiters"})}}, code: exitUnavailable, says: "waiters"},
+		{name: "limit reached", cluster: &scripted{acquires: claims{answered(granted, &leases.ExhaustedError{Resource: "waiters"})}}, code: exitUnavailable, says: "waiters"},
 		{
-			name: "in a grace that ends", calls: "acquire acquire",
+			name: "grace period ends", calls: "acquire acquire",
 			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, Remaining: time.Second})}},
 		},
 		{
-			name: "in a grace", calls: "acquire", code: exitUnavailable, says: "epoch 2: new grants resume within 1m0s",
+			name: "grace period outlasts the timeout", calls: "acquire", code: exitUnavailable, says: "epoch 2: new grants resume within 1m0s",
 			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, Remaining: time.Minute})}},
 			change:  func(c *claimant) { c.timeout = 10 * time.Millisecond },
 		},
@@ -195,7 +195,7 @@ func TestAcquire(t *testing.T) {
 			calls: "acquire withdraw", code: exitInternal, says: "no space left",
 		},
 		{
-			name: "not printed, under the caller's attempt", print: failedIO, code: exitInternal, says: "repeat it with the same --session",
+			name: "not printed with --attempt", print: failedIO, code: exitInternal, says: "repeat it with the same --session",
 			calls: "acquire renew", change: func(c *claimant) { c.attempt = leases.ID{1} },
 		},
 	} {
@@ -214,7 +214,7 @@ func TestAcquire(t *testing.T) {
 			var view acquiredView
 			err := claimant.run(t.Context(), func(v acquiredView) error { view = v; return c.print })
 			if got := exitCode(err); got != c.code || err != nil && !strings.Contains(err.Error(), c.says) {
-				t.Errorf("got code %d (%v), want %d and that it says %q", got, err, c.code, c.says)
+				t.Errorf("got code %d (%v), want %d and %q", got, err, c.code, c.says)
 			}
 			if c.calls == "" {
 				c.calls = "acquire"
@@ -230,8 +230,6 @@ func TestAcquire(t *testing.T) {
 	}
 }
 
-// A lease that the arbiter does not know is reclaimed by those alone who say that they
-// rely on it.
 func TestRenewal(t *testing.T) {
 	grace := func(epoch uint32) error { return &leases.GraceError{Epoch: epoch, Remaining: time.Minute} }
 	held := leases.Ref{Name: "job", Token: 7}
@@ -246,7 +244,7 @@ func TestRenewal(t *testing.T) {
 	}{
 		{name: "renewed", claimed: claimed, calls: "renew 7"},
 		{name: "lost", claimed: claimed, cluster: &scripted{renewals: []error{&leases.NotHeldError{}}}, want: leases.ErrNotHeld, calls: "renew 7"},
-		{name: "not relied on", cluster: &scripted{renewals: []error{grace(2)}}, grace: true, calls: "renew 7"},
+		{name: "without --reclaim", cluster: &scripted{renewals: []error{grace(2)}}, grace: true, calls: "renew 7"},
 		{name: "reclaimed", claimed: claimed, cluster: &scripted{renewals: []error{grace(2)}}, calls: "renew 7, reclaim 2 7 1m0s"},
 		{
 			name: "lost in the takeover", claimed: claimed, want: leases.ErrNotHeld, calls: "renew 7, reclaim 2 7 1m0s",
@@ -272,7 +270,7 @@ func TestRenewal(t *testing.T) {
 	}
 }
 
-// All copies of a claim have one attempt; a claim that begins anew has another.
+// Retries share an attempt. An acquire that starts over uses a new one.
 func TestAcquireAttempts(t *testing.T) {
 	cluster := &scripted{acquires: []func(context.Context, leases.AcquireRequest) (leases.Grant, error){
 		answered(leases.Grant{}, leases.ErrUnknownOutcome), answered(leases.Grant{Token: 7, Waited: true}, nil),
@@ -289,11 +287,10 @@ func TestAcquireAttempts(t *testing.T) {
 		t.Fatalf("got %q, want %q", got, want)
 	}
 	if attempt(0) != attempt(1) || attempt(1) != attempt(3) || attempt(3) == attempt(4) {
-		t.Errorf("got %q, want that the attempt which has ended is withdrawn and used no more", cluster.calls)
+		t.Errorf("got %q, want the ended attempt withdrawn and replaced", cluster.calls)
 	}
 }
 
-// Whatever ends an acquire before it is answered, its attempt is withdrawn.
 func TestAcquireGivenUp(t *testing.T) {
 	hang := func(ctx context.Context, _ leases.AcquireRequest) (leases.Grant, error) {
 		<-ctx.Done()
@@ -301,7 +298,7 @@ func TestAcquireGivenUp(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name string
-		sig  syscall.Signal // 0: it takes too long
+		sig  syscall.Signal // 0 for a timeout
 		wait time.Duration
 		code int
 		says string
@@ -317,7 +314,7 @@ func TestAcquireGivenUp(t *testing.T) {
 			cluster := &scripted{}
 			cluster.acquires = append(cluster.acquires, func(ctx context.Context, claim leases.AcquireRequest) (leases.Grant, error) {
 				if claim.Wait > c.wait || (claim.Wait == leases.Forever) != (c.wait == leases.Forever) {
-					t.Errorf("got a claim that waits for %v, want at most %v", claim.Wait, c.wait)
+					t.Errorf("got a request that waits for %v, want at most %v", claim.Wait, c.wait)
 				}
 				if c.sig != 0 {
 					cancel(&signalled{c.sig})
@@ -330,10 +327,10 @@ func TestAcquireGivenUp(t *testing.T) {
 			}
 			err := claimant.run(ctx, func(acquiredView) error { t.Error("it was printed"); return nil })
 			if got := exitCode(err); got != c.code || !strings.Contains(fmt.Sprint(err), c.says) {
-				t.Errorf("got code %d (%v), want %d and that it says %q", got, err, c.code, c.says)
+				t.Errorf("got code %d (%v), want %d and %q", got, err, c.code, c.says)
 			}
 			if _, ok := errors.AsType[*interrupted](err); ok != (c.sig == syscall.SIGINT) {
-				t.Errorf("got %T, want that this process ends by SIGINT after SIGINT alone", err)
+				t.Errorf("got %T, want an interrupted error only after SIGINT", err)
 			}
 			if got := cluster.kinds(); !strings.HasSuffix(got, " withdraw") {
 				t.Errorf("got %q, want a withdrawal at the end", got)
@@ -372,20 +369,19 @@ func TestList(t *testing.T) {
 	cluster := pages()
 	two, err := read(cluster, time.Minute, "", 2)
 	if err != nil || len(two.Leases) != 2 || two.Next != "b" || cluster.calls[0] != "list p  1000" {
-		t.Errorf("got %+v, %v by %q, want two leases and where to go on", two, err, cluster.calls)
+		t.Errorf("got %+v, %v from %q, want two leases and a next page", two, err, cluster.calls)
 	}
 	last, err := read(pages(), time.Minute, "a", 2)
 	if err != nil || len(last.Leases) != 2 || last.Leases[0].Name != "b" || last.Next != "" {
-		t.Errorf("got %+v, %v, want the two leases after a, and that there are no more", last, err)
+		t.Errorf("got %+v, %v, want the two leases after a and no next page", last, err)
 	}
 	cut := pages()
 	cut.pages = cut.pages[:1]
 	if _, err = read(cut, 100*time.Millisecond, "", 0); exitCode(err) != exitUnavailable || !strings.Contains(err.Error(), "no quorum: gave up after 100ms (--timeout)") {
-		t.Errorf("got %v, want that there is no quorum", err)
+		t.Errorf("got %v, want no quorum", err)
 	}
 }
 
-// asking is a client over the cluster.
 func asking(t *testing.T, b leases.Backend) *client.Client {
 	c := client.New(b)
 	t.Cleanup(func() { _ = c.Close(context.Background()) }) // it holds nothing
@@ -419,7 +415,7 @@ func TestWatch(t *testing.T) {
 	f := &follower{timeout: time.Minute, print: func(v changeView) error { lines = append(lines, v); return nil }}
 	err := f.run(t.Context(), asking(t, cluster), true)
 	if exitCode(err) != exitMissed || !strings.Contains(fmt.Sprint(err), "coordd lease watch --list") {
-		t.Errorf("got %v, want that changes were missed and what to do", err)
+		t.Errorf("got %v, want missed changes and the next step", err)
 	}
 	want := []string{"held 3 ", "watching 0 1/3", "granted 4 1/3", "granted 5 1/5"}
 	var got []string
@@ -434,7 +430,6 @@ func TestWatch(t *testing.T) {
 	}
 }
 
-// Where no node is found the watch ends; where it cannot print it does too.
 func TestWatchEnds(t *testing.T) {
 	nowhere := &scripted{}
 	for range 100 {
@@ -443,18 +438,17 @@ func TestWatchEnds(t *testing.T) {
 	f := &follower{timeout: 100 * time.Millisecond, print: func(changeView) error { return nil }}
 	err := f.run(t.Context(), asking(t, nowhere), false)
 	if exitCode(err) != exitUnavailable || !strings.Contains(fmt.Sprint(err), "no quorum: gave up after 100ms (--timeout)") {
-		t.Errorf("got %v, want that no node was found", err)
+		t.Errorf("got %v, want no quorum", err)
 	}
 	f = &follower{timeout: time.Minute, print: printLines[changeView](full{}, true)}
 	err = f.run(t.Context(), asking(t, &scripted{watches: []func(leases.Position, func(leases.Batch) error) error{
 		func(_ leases.Position, on func(leases.Batch) error) error { return on(leases.Batch{}) },
 	}}), false)
 	if exitCode(err) != exitInternal || !strings.Contains(fmt.Sprint(err), "no space left") {
-		t.Errorf("got %v, want why nothing is printed", err)
+		t.Errorf("got %v, want the write error", err)
 	}
 }
 
-// A watch that has begun says once that nothing is heard, and again after it was.
 func TestWatchSilence(t *testing.T) {
 	var (
 		stderr  bytes.Buffer
@@ -466,18 +460,18 @@ func TestWatchSilence(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		err  error // nil: a batch
-		late bool  // nothing was heard for long before
+		late bool  // the outage started long ago
 		want string
 	}{
-		{"not begun", leases.ErrNoQuorum, false, ""},
-		{"not begun, for long", leases.ErrNoQuorum, true, ""},
+		{"before the first batch", leases.ErrNoQuorum, false, ""},
+		{"long outage before the first batch", leases.ErrNoQuorum, true, ""},
 		{"begun", nil, false, ""},
 		{"broken", leases.ErrNoQuorum, false, ""},
-		{"broken for long", leases.ErrNoQuorum, true, "coordd: no quorum; trying on\n"},
-		{"said already", leases.ErrNoQuorum, true, ""},
-		{"heard again", nil, false, ""},
-		{"given up", context.Canceled, false, ""},
-		{"given up for long", context.Canceled, true, "coordd: unavailable: no node has told changes in time; trying on\n"},
+		{"long outage", leases.ErrNoQuorum, true, "coordd: no quorum; retrying\n"},
+		{"already warned", leases.ErrNoQuorum, true, ""},
+		{"reconnected", nil, false, ""},
+		{"canceled", context.Canceled, false, ""},
+		{"canceled after a long outage", context.Canceled, true, "coordd: unavailable: the watch timed out; retrying\n"},
 	} {
 		if c.late {
 			w.silence.since = clock.System().Now().Add(-time.Minute)
@@ -492,7 +486,7 @@ func TestWatchSilence(t *testing.T) {
 			}
 			return on(leases.Batch{})
 		})
-		_ = w.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { return nil }) // what it says is looked at
+		_ = w.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { return nil }) // only stderr matters
 		if got := stderr.String(); got != c.want {
 			t.Errorf("%s: got %q, want %q", c.name, got, c.want)
 		}
@@ -554,26 +548,26 @@ func TestLeaseUsage(t *testing.T) {
 	const session, token = "01000000000000000000000000000000", "4294967297"
 	for _, c := range []struct{ args, want string }{
 		{"lease aquire", "did you mean acquire?"},
-		{"lease acquire", "an argument is missing: want coordd lease acquire NAME"},
+		{"lease acquire", "missing argument; usage: coordd lease acquire NAME"},
 		{"lease acquire @eu", `invalid name "@eu"`},
 		{"lease acquire job --ttl 500ms", `invalid ttl "500ms": want from 1s to 5m0s`},
-		{"lease acquire job --attempt " + session, "--session (or COORDD_SESSION) is missing"},
+		{"lease acquire job --attempt " + session, "--session (or COORDD_SESSION) is required"},
 		{"lease acquire job --session 12", `invalid --session "12": want 32 hexadecimal digits`},
 		{"lease acquire job --attributes " + strings.Repeat("x", 513), "at most 512 bytes"},
 		{"lease acquire job --label " + strings.Repeat("x", 129), "invalid owner label"},
 		{"lease acquire job -o xml", "want text or json or shell"},
-		{"lease renew job --token " + token, "--session (or COORDD_SESSION) is missing"},
-		{"lease release job --session " + session, "--token (or COORDD_FENCING_TOKEN) is missing"},
+		{"lease renew job --token " + token, "--session (or COORDD_SESSION) is required"},
+		{"lease release job --session " + session, "--token (or COORDD_FENCING_TOKEN) is required"},
 		{"lease renew job --session " + session + " --token 0", `invalid --token "0": want a decimal number from 1 to`},
 		{"lease renew job -o shell", "want text or json"},
-		{"lease transfer job --session " + session + " --token " + token, "--to (or COORDD_TO) is missing"},
-		{"lease get", "an argument is missing: want coordd lease get NAME"},
+		{"lease transfer job --session " + session + " --token " + token, "--to (or COORDD_TO) is required"},
+		{"lease get", "missing argument; usage: coordd lease get NAME"},
 		{"lease list --limit -1", "invalid --limit -1"},
 		{"lease watch --from 12", `invalid --from "12": want EPOCH/REVISION`},
-		{"lease watch --from 1/2 --list", "--list and --from exclude each other"},
-		{"lease break job", "--token (or COORDD_FENCING_TOKEN) is missing: want that of the lease that is meant; coordd lease get job shows it"},
-		{"lease break job --token " + token, "--data-dir (or COORDD_DATA_DIR) is missing"},
-		{"lease break job --token " + token + " --now --data-dir x", "say --yes too"},
+		{"lease watch --from 1/2 --list", "--list and --from are mutually exclusive"},
+		{"lease break job", "--token (or COORDD_FENCING_TOKEN) is required: coordd lease get job shows it"},
+		{"lease break job --token " + token, "--data-dir (or COORDD_DATA_DIR) is required"},
+		{"lease break job --token " + token + " --now --data-dir x", "pass --yes"},
 	} {
 		got := inProcess(t, strings.Fields(c.args)...)
 		if got.code != exitUsage || !strings.Contains(got.stderr, c.want) || strings.Count(got.stderr, "\n") != 1 || got.stdout != "" {
@@ -585,7 +579,6 @@ func TestLeaseUsage(t *testing.T) {
 	}
 }
 
-// What coordd run and lease acquire hand out is where --token comes from.
 func TestTokenFromEnvironment(t *testing.T) {
 	t.Setenv("COORDD_FENCING_TOKEN", "0x1")
 	t.Setenv("COORDD_SESSION", "01000000000000000000000000000000")

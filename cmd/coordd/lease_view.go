@@ -18,7 +18,7 @@ type leaseView struct {
 	Owner      *leases.Owner `json:"owner,omitempty"`
 	AcquiredAt *time.Time    `json:"acquired_at,omitempty"`
 	TTLMS      uint32        `json:"ttl_ms,omitempty"`
-	AtMostMS   *uint32       `json:"at_most_ms,omitempty"`
+	AtMostMS   *uint32       `json:"max_remaining_ms,omitempty"`
 	Broken     bool          `json:"broken,omitempty"`
 	Waiters    uint32        `json:"waiters"`
 	Attributes []byte        `json:"attributes,omitempty"`
@@ -28,7 +28,7 @@ type leaseView struct {
 // endView describes how a lease ended.
 type endView struct {
 	Token     tokens.Token `json:"token"`
-	Why       string       `json:"why"`
+	Why       string       `json:"reason"`
 	NextToken tokens.Token `json:"next_token,omitzero"`
 }
 
@@ -58,7 +58,7 @@ func (v leaseView) writeText(w io.Writer) {
 	}
 	pairs = append(pairs, "waiting", strconv.FormatUint(uint64(v.Waiters), 10))
 	if v.Last != nil {
-		pairs = append(pairs, "before", fmt.Sprintf("token %v, %s", v.Last.Token, v.Last.Why))
+		pairs = append(pairs, "previous", fmt.Sprintf("token %v, %s", v.Last.Token, v.Last.Why))
 	}
 	writeFields(w, pairs...)
 }

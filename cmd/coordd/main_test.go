@@ -15,18 +15,18 @@ import (
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
 )
 
-// asCoordd lets the test's own binary be coordd. Unlike the one that binary
-// builds it has the race detector in it whenever the test has.
+// asCoordd makes the test binary act as coordd. Unlike a separate build, it then includes the race
+// detector whenever the test does.
 const asCoordd = "TEST_RUNS_AS_COORDD"
 
 func TestMain(m *testing.M) {
 	if os.Getenv(asCoordd) != "" {
 		main()
 	}
-	if signal.Ignored(syscall.SIGHUP) { // as under nohup: what the tests start would ignore it too
+	if signal.Ignored(syscall.SIGHUP) { // under nohup, child processes would inherit that
 		signal.Notify(make(chan os.Signal, 1), syscall.SIGHUP)
 	}
-	for _, v := range os.Environ() { // the tests' own, and none of the caller's
+	for _, v := range os.Environ() { // isolate the tests from the caller's settings
 		if name, _, _ := strings.Cut(v, "="); strings.HasPrefix(name, "COORDD_") {
 			os.Unsetenv(name)
 		}
@@ -63,7 +63,7 @@ func binary(t testing.TB) string {
 	return filepath.Join(built.dir, "coordd")
 }
 
-// itself is this test's binary as coordd.
+// selfCommand returns a command that runs the test binary as coordd.
 func itself(t testing.TB, args ...string) *exec.Cmd {
 	t.Helper()
 	path, err := os.Executable()
@@ -75,13 +75,12 @@ func itself(t testing.TB, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// result is what a command line came to.
 type result struct {
 	code           int
 	stdout, stderr string
 }
 
-// inProcess carries a command line out in this process.
+// inProcess runs a command line in this process.
 func inProcess(t *testing.T, args ...string) result {
 	t.Helper()
 	var stdout, stderr bytes.Buffer

@@ -17,7 +17,7 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-// certAuthority issues certificates for 127.0.0.1 into a folder of its own.
+// certAuthority issues certificates for 127.0.0.1 into a temporary directory.
 type certAuthority struct {
 	t    *testing.T
 	dir  string
@@ -41,10 +41,10 @@ func certificate(name string) *x509.Certificate {
 	}
 }
 
-// files has a certificate, its key and that of its authority, as flags name them.
+// certFiles holds the paths for --cert, --key and --ca.
 type files struct{ cert, key, ca string }
 
-// issue writes a certificate that is good for both ends.
+// issue writes a certificate for both client and server use.
 func (a *certAuthority) issue(name string) files {
 	a.t.Helper()
 	cert := certificate(name)
@@ -65,8 +65,7 @@ func (f files) load(t *testing.T) *transport.TLS {
 
 func (f files) flags() []string { return []string{"--cert", f.cert, "--key", f.key, "--ca", f.ca} }
 
-// write signs a certificate and writes it and its new key. The authority's own
-// it signs with that key.
+// write signs cert and writes it with a new key. The first certificate is self-signed.
 func (a *certAuthority) write(cert *x509.Certificate, name string) *ecdsa.PrivateKey {
 	a.t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)

@@ -15,16 +15,16 @@ import (
 	"time"
 )
 
-// member is a coordd process of a test, ended with it.
+// process is a coordd process that is killed when its test ends.
 type member struct {
 	t     *testing.T
-	args  []string // of the command line
+	args  []string
 	cmd   *exec.Cmd
 	out   lines         // stdout and stderr
 	ended chan struct{} // closed when the process has ended
 }
 
-// lines is what a process has written so far.
+// syncBuffer collects output. It is safe for concurrent use.
 type lines struct {
 	mu sync.Mutex // guards b
 	b  strings.Builder
@@ -46,7 +46,7 @@ func (l *lines) String() string {
 func launch(t *testing.T, args ...string) *member {
 	t.Helper()
 	cmd := exec.Command(binary(t), args...)
-	if args[0] == "dev" { // killed, it leaves the folder of its sockets behind
+	if args[0] == "dev" { // a killed coordd dev leaves its socket directory behind
 		dir, err := os.MkdirTemp("", "coordd-") // a socket's path must be short
 		if err != nil {
 			t.Fatal(err)
@@ -57,7 +57,6 @@ func launch(t *testing.T, args ...string) *member {
 	return begin(t, cmd)
 }
 
-// begin starts a command that is coordd.
 func begin(t *testing.T, cmd *exec.Cmd) *member {
 	t.Helper()
 	m := &member{t: t, args: cmd.Args[1:], cmd: cmd, ended: make(chan struct{})}
@@ -70,7 +69,7 @@ func begin(t *testing.T, cmd *exec.Cmd) *member {
 		close(m.ended)
 	}()
 	t.Cleanup(func() {
-		_ = m.cmd.Process.Kill() // it has ended already, mostly
+		_ = m.cmd.Process.Kill() // it may have exited already
 		<-m.ended
 		if strings.Contains(m.out.String(), "WARNING: DATA RACE") {
 			t.Error("a process found a data race")
@@ -101,15 +100,15 @@ func (m *member) wait(atMost time.Duration) int {
 	}
 }
 
-// says waits until the process has written the text.
+// waitOutput waits until the process has printed text.
 func (m *member) says(text string, atMost time.Duration) {
 	m.t.Helper()
-	eventually(m.t, atMost, fmt.Sprintf("coordd %v says %q", m.args, text), func() bool {
+	eventually(m.t, atMost, fmt.Sprintf("coordd %v prints %q", m.args, text), func() bool {
 		return strings.Contains(m.out.String(), text)
 	})
 }
 
-// eventually looks again and again until what has come true.
+// eventually polls a condition and fails the test on timeout.
 func eventually(t *testing.T, atMost time.Duration, what string, isTrue func() bool) {
 	t.Helper()
 	deadline := time.After(atMost)
@@ -119,12 +118,12 @@ func eventually(t *testing.T, atMost time.Duration, what string, isTrue func() b
 		select {
 		case <-tick.C:
 		case <-deadline:
-			t.Fatalf("not within %v: %s", atMost, what)
+			t.Fatalf("timed out after %v waiting until %s", atMost, what)
 		}
 	}
 }
 
-// command runs the built binary to its end.
+// command runs the built binary and waits for it to exit.
 func command(t *testing.T, args ...string) result {
 	t.Helper()
 	var stdout, stderr strings.Builder
@@ -136,8 +135,7 @@ func command(t *testing.T, args ...string) result {
 	return result{cmd.ProcessState.ExitCode(), stdout.String(), stderr.String()}
 }
 
-// cluster is what status tells about the cluster at addr; ok says that leases
-// are granted.
+// clusterStatus runs coordd status. ok reports whether the cluster grants leases.
 func cluster(t *testing.T, addr string) (view clusterView, ok bool) {
 	t.Helper()
 	got := command(t, "status", "--addr", addr, "--timeout", "2s", "-o", "json")
@@ -159,8 +157,7 @@ func (v clusterView) voters() int {
 	return n
 }
 
-// freePorts returns the first of n free ports of loopback, devPortStep apart,
-// below the range from which the system takes ports by itself.
+// freePorts reserves the ports of n members, portStep apart, and returns the first.
 func freePorts(t *testing.T, n int) int {
 	t.Helper()
 	for range 100 {

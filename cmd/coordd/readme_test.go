@@ -7,7 +7,6 @@ import (
 	"testing"
 )
 
-// The commands in the README's blocks, and their flags, are ours.
 func TestREADME(t *testing.T) {
 	b, err := os.ReadFile("../../README.md")
 	if err != nil {

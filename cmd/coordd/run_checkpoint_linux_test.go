@@ -13,9 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// counting is a command that counts on from what is in the folder $1: it writes the
-// number into the files a and b in it, one after the other, and tells each. It ends with
-// a code when it has counted $2 more.
+// counterScript resumes counting from directory $1. It writes each number to file a, then to file
+// b, and prints it. After $2 numbers it exits with code $3.
 const counting = `cd "$1" || exit 9
 n=$(cat a 2>/dev/null || echo 0)
 m=$(cat b 2>/dev/null || echo 0)
@@ -30,23 +29,23 @@ while [ "$n" -lt "$end" ]; do
 done
 exit "$3"`
 
-// counter is a run of counting in a folder.
 func counter(t *testing.T, addr, lease, folder string, more, code int, flags ...string) *wrapper {
 	t.Helper()
 	args := append([]string{lease, "--ttl", "3s", "--checkpoint-dir", folder}, flags...)
 	return hold(t, addr, append(args, "--", "sh", "-c", counting, "sh", folder, strconv.Itoa(more), strconv.Itoa(code))...)
 }
 
-// from is where a counter goes on from. Its files were saved at one moment: b follows a.
+// resumedFrom returns the counter's starting value. In a consistent snapshot, b is at most one
+// behind a.
 func (h *wrapper) from() (n int) {
 	h.t.Helper()
 	var m int
 	line := h.line()
 	if _, err := fmt.Sscanf(line, "from %d %d", &n, &m); err != nil {
-		h.t.Fatalf("the command says %q: %v", line, err)
+		h.t.Fatalf("command printed %q: %v", line, err)
 	}
 	if n != m && n != m+1 {
-		h.t.Errorf("it goes on from a=%d and b=%d, which were never so at one moment", n, m)
+		h.t.Errorf("restored inconsistent state a=%d, b=%d", n, m)
 	}
 	return n
 }
@@ -54,19 +53,19 @@ func (h *wrapper) from() (n int) {
 func TestRunCheckpoint(t *testing.T) {
 	addr := devCluster(t)
 	for name, f := range map[string]func(*testing.T, string){
-		"goes on":      testCheckpointGoesOn,
-		"elect":        testCheckpointElect,
-		"at the end":   testCheckpointEnd,
-		"emptied":      testCheckpointEmptied,
-		"never saved":  testCheckpointNeverSaved,
-		"odd":          testCheckpointOdd,
-		"too large":    testCheckpointTooLarge,
-		"replaced":     testCheckpointReplaced,
-		"no folder":    testCheckpointNoFolder,
-		"in use":       testCheckpointInUse,
-		"cut off":      testCheckpointCutOff,
-		"signalled":    testCheckpointSignalled,
-		"another code": testCheckpointOtherCode,
+		"resumes":        testCheckpointGoesOn,
+		"elect":          testCheckpointElect,
+		"final save":     testCheckpointEnd,
+		"emptied":        testCheckpointEmptied,
+		"never saved":    testCheckpointNeverSaved,
+		"odd":            testCheckpointOdd,
+		"too large":      testCheckpointTooLarge,
+		"replaced":       testCheckpointReplaced,
+		"malformed":      testCheckpointNoFolder,
+		"in use":         testCheckpointInUse,
+		"restore killed": testCheckpointCutOff,
+		"signalled":      testCheckpointSignalled,
+		"another code":   testCheckpointOtherCode,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -75,15 +74,14 @@ func TestRunCheckpoint(t *testing.T) {
 	}
 }
 
-// A wrapper that is killed, again and again: the next, in another folder as on another
-// machine, goes on from what was saved, at most a little behind.
+// After coordd run is killed, a run in a new directory resumes from nearly the last value.
 func testCheckpointGoesOn(t *testing.T, addr string) {
 	last := 0
 	for round := range 3 {
 		h := counter(t, addr, "goes-on", filepath.Join(t.TempDir(), "state"), 1000000, 0, "--wait", "1m")
 		begin := h.from()
 		if begin > last || round > 0 && begin < last-40 {
-			t.Errorf("round %d goes on from %d, want that to be a little behind %d", round, begin, last)
+			t.Errorf("round %d resumed from %d, want slightly below %d", round, begin, last)
 		}
 		for last = begin; last < begin+30; {
 			n, err := strconv.Atoi(h.line())
@@ -95,17 +93,17 @@ func testCheckpointGoesOn(t *testing.T, addr string) {
 		h.signal(unix.SIGKILL)
 		h.code()
 		for rest, _ := h.out.ReadString('\n'); rest != ""; rest, _ = h.out.ReadString('\n') {
-			last, _ = strconv.Atoi(strings.TrimSpace(rest)) // until the warden has killed it
+			last, _ = strconv.Atoi(strings.TrimSpace(rest)) // until the supervisor kills the command
 		}
 	}
 }
 
-// In each term what the one before has left is restored.
+// Each term restores the state of the previous one.
 func testCheckpointElect(t *testing.T, addr string) {
 	h := counter(t, addr, "elect", filepath.Join(t.TempDir(), "state"), 3, 0, "--elect")
 	for want := 0; want < 9; want += 3 {
 		if got := h.from(); got != want {
-			t.Errorf("a term goes on from %d, want %d", got, want)
+			t.Errorf("term resumed from %d, want %d", got, want)
 		}
 		for range 3 {
 			h.line()
@@ -115,12 +113,12 @@ func testCheckpointElect(t *testing.T, addr string) {
 	h.code()
 }
 
-// What a command leaves is saved before the lease is free, with whatever code it ends.
+// The final state is saved before the release, whatever the exit code.
 func testCheckpointEnd(t *testing.T, addr string) {
 	for i, want := range []int{0, 5, 10} {
 		h := counter(t, addr, "at-the-end", filepath.Join(t.TempDir(), "state"), 5, i)
 		if got := h.from(); got != want {
-			t.Errorf("got %d, want that it goes on from %d", got, want)
+			t.Errorf("resumed from %d, want %d", got, want)
 		}
 		if got := h.code(); got != i {
 			t.Errorf("got code %d, want the command's, %d", got, i)
@@ -129,16 +127,16 @@ func testCheckpointEnd(t *testing.T, addr string) {
 	folder := filepath.Join(t.TempDir(), "state")
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "at-the-end", "--", "sh", "-c", `cd "$1"; chmod 750 a; (trap "echo late > late; exit" TERM; echo up; sleep 5 & wait) > up & while [ ! -s up ]; do :; done`, "sh", folder)
 	if got != (result{}) {
-		t.Errorf("got %+v, want success without a word", got)
+		t.Errorf("got %+v, want success without output", got)
 	}
 	folder = filepath.Join(t.TempDir(), "state")
 	got = command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "at-the-end", "--", "sh", "-c", `cd "$1"; cat a b late; stat -c %a a`, "sh", folder)
 	if got.code != 0 || got.stdout != "15\n15\nlate\n750\n" {
-		t.Errorf("got %+v, want what the command, and what it had started, have left", got)
+		t.Errorf("got %+v, want the files of the command and its child", got)
 	}
 }
 
-// A folder that was emptied is empty at the next start, and also one that was deleted.
+// An emptied directory and a deleted checkpoint both restore as empty.
 func testCheckpointEmptied(t *testing.T, addr string) {
 	folder := filepath.Join(t.TempDir(), "state")
 	run := func(script string) result {
@@ -147,7 +145,7 @@ func testCheckpointEmptied(t *testing.T, addr string) {
 	}
 	for i, script := range []string{`echo 1 > "$1/a"`, `rm "$1/a"`, `[ ! -e "$1/a" ]`} {
 		if got := run(script); got != (result{}) {
-			t.Errorf("run %d: got %+v, want success without a word", i, got)
+			t.Errorf("run %d: got %+v, want success without output", i, got)
 		}
 		if i == 1 { // as on another machine
 			folder = filepath.Join(t.TempDir(), "state")
@@ -157,12 +155,12 @@ func testCheckpointEmptied(t *testing.T, addr string) {
 	if got := command(t, "checkpoint", "delete", "--addr", addr, "emptied", "--name", "k"); got.code != 0 {
 		t.Fatalf("got %+v, want it deleted", got)
 	}
-	if got := run(`[ ! -e "$1/a" ]`); got.code != 0 { // the file is moved aside if the tombstone is forgotten already
-		t.Errorf("deleted: got %+v, want an empty folder", got)
+	if got := run(`[ ! -e "$1/a" ]`); got.code != 0 { // prints a backup notice if the tombstone is already compacted
+		t.Errorf("deleted: got %+v, want an empty directory", got)
 	}
 }
 
-// What is in a folder and was never saved is not lost.
+// Unsaved files are backed up before a restore.
 func testCheckpointNeverSaved(t *testing.T, addr string) {
 	folder := t.TempDir()
 	if err := os.WriteFile(filepath.Join(folder, "mine"), []byte("mine"), 0o600); err != nil {
@@ -171,11 +169,11 @@ func testCheckpointNeverSaved(t *testing.T, addr string) {
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "never-saved", "--", "sh", "-c", `ls "$1"; echo $COORDD_FENCING_TOKEN`, "sh", folder)
 	kept := filepath.Join(folder, ".before-"+strings.TrimSpace(got.stdout))
 	if text, err := os.ReadFile(filepath.Join(kept, "mine")); err != nil || string(text) != "mine" || got.code != 0 || !strings.Contains(got.stderr, kept) {
-		t.Errorf("got %+v, and %q, %v, want an empty folder, and to be told where its file is", got, text, err)
+		t.Errorf("got %+v and %q, %v, want an empty directory and the backup's path", got, text, err)
 	}
 }
 
-// A link is refused before the lease is asked for, and one that comes later while it is held.
+// Special files are rejected both before and after the acquire.
 func testCheckpointOdd(t *testing.T, addr string) {
 	folder := t.TempDir()
 	if err := os.Symlink("/etc/passwd", filepath.Join(folder, "way")); err != nil {
@@ -208,14 +206,13 @@ func testCheckpointOdd(t *testing.T, addr string) {
 	}
 }
 
-// More than can be saved is said once while the command runs, and is saved when it fits
-// again. At the end it costs code 74.
+// An oversized directory is reported once and saved when it fits again. At exit it causes code 74.
 func testCheckpointTooLarge(t *testing.T, addr string) {
 	folder := filepath.Join(t.TempDir(), "state")
 	h := hold(t, addr, "--checkpoint-dir", folder, "too-large", "--", "sh", "-c",
 		`cd "$1"; head -c 2000000 /dev/zero > big.tmp; mv big.tmp big; echo large; while [ ! -e .go ]; do sleep 0.05; done; echo 1 > big.tmp; mv big.tmp big; echo small; sleep 300`, "sh", folder)
 	h.line()
-	eventually(t, 20*time.Second, "it is said", func() bool { return strings.Contains(h.stderr.String(), "more than 1048576 bytes") })
+	eventually(t, 20*time.Second, "the size is reported", func() bool { return strings.Contains(h.stderr.String(), "more than 1048576 bytes") })
 	if err := os.WriteFile(filepath.Join(folder, ".go"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -223,15 +220,15 @@ func testCheckpointTooLarge(t *testing.T, addr string) {
 	eventually(t, 20*time.Second, "it is saved", func() bool { return strings.Contains(h.stderr.String(), "is saved again") })
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 128+15 || strings.Count(h.stderr.String(), "more than 1048576 bytes") != 1 {
-		t.Errorf("got code %d, want %d and one word", got, 128+15)
+		t.Errorf("got code %d, want %d and one warning", got, 128+15)
 	}
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "too-large", "--", "sh", "-c", `cat "$1/big"; head -c 2000000 /dev/zero > "$1/big"`, "sh", folder)
-	if got.code != exitUnsaved || got.stdout != "1\n" || !strings.Contains(got.stderr, "what the command left in "+folder+" is not saved") {
-		t.Errorf("got %+v, want code %d and a word", got, exitUnsaved)
+	if got.code != exitUnsaved || got.stdout != "1\n" || !strings.Contains(got.stderr, "final state of "+folder+" is not saved") {
+		t.Errorf("got %+v, want code %d and a message", got, exitUnsaved)
 	}
 }
 
-// A folder that the command has removed is not one that is empty.
+// A directory that the command replaced is not saved as empty.
 func testCheckpointReplaced(t *testing.T, addr string) {
 	folder := filepath.Join(t.TempDir(), "state")
 	if got := counter(t, addr, "replaced", folder, 2, 0).code(); got != 0 {
@@ -239,16 +236,16 @@ func testCheckpointReplaced(t *testing.T, addr string) {
 	}
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "replaced", "--", "sh", "-c", `rm -r "$1"; mkdir "$1"`, "sh", folder)
 	if got.code != exitUnsaved || !strings.Contains(got.stderr, "another directory") {
-		t.Errorf("got %+v, want code %d and why", got, exitUnsaved)
+		t.Errorf("got %+v, want code %d and the cause", got, exitUnsaved)
 	}
 	h := counter(t, addr, "replaced", folder, 1, 0)
 	if got := h.from(); got != 2 {
-		t.Errorf("the next goes on from %d, want 2", got)
+		t.Errorf("resumed from %d, want 2", got)
 	}
 	h.code()
 }
 
-// What somebody has put there by hand is not unpacked.
+// A malformed checkpoint is not unpacked.
 func testCheckpointNoFolder(t *testing.T, addr string) {
 	folder := t.TempDir()
 	forged := filepath.Join(t.TempDir(), "forged")
@@ -261,28 +258,28 @@ func testCheckpointNoFolder(t *testing.T, addr string) {
 	}
 	got = command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "no-folder", "--", "true")
 	if got.code != exitInternal || !strings.Contains(got.stderr, "../x") || strings.Count(got.stderr, "\n") != 1 {
-		t.Errorf("got %+v, want code %d and what is wrong", got, exitInternal)
+		t.Errorf("got %+v, want code %d and the invalid name", got, exitInternal)
 	}
 	if all, _ := os.ReadDir(folder); len(all) > 0 {
 		t.Errorf("%v was written", all)
 	}
 }
 
-// Two runs of one machine do not share a folder.
+// Two runs cannot share a directory.
 func testCheckpointInUse(t *testing.T, addr string) {
 	folder := t.TempDir()
 	h := counter(t, addr, "in-use", folder, 1000000, 0)
 	h.from()
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "--restore-wait", "300ms", "another", "true")
 	if got.code != exitUnavailable || !strings.Contains(got.stderr, "another process uses") {
-		t.Errorf("got %+v, want code %d and that it is in use", got, exitUnavailable)
+		t.Errorf("got %+v, want code %d for a directory in use", got, exitUnavailable)
 	}
 	h.signal(unix.SIGTERM)
 	h.code()
 }
 
-// A restore that is killed in the middle leaves files of two moments. No command sees them:
-// the next run does it over.
+// A killed restore leaves files of two versions. The next run restores again before its command
+// starts.
 func testCheckpointCutOff(t *testing.T, addr string) {
 	run := func(folder, script string) result {
 		t.Helper()
@@ -292,7 +289,7 @@ func testCheckpointCutOff(t *testing.T, addr string) {
 		}
 		return got
 	}
-	saves := func(folder string, number int) { // in so many files that a restore takes its time
+	saves := func(folder string, number int) { // many files, to slow the restore down
 		t.Helper()
 		run(folder, fmt.Sprintf(`cd "$1"; for i in $(seq 100 349); do echo %d > $i; done`, number))
 	}
@@ -309,16 +306,16 @@ func testCheckpointCutOff(t *testing.T, addr string) {
 		moments, marked := momentsOf(t, folder)
 		if moments == 2 && marked {
 			if line := h.line(); line != "" {
-				t.Errorf("the command was started, and says %q", line)
+				t.Errorf("the command started and printed %q", line)
 			}
 			break
 		}
 		if number == 10 {
-			t.Fatalf("it was never killed in the middle: files of %d moments, marked: %t", moments, marked)
+			t.Fatalf("never killed during the restore: %d versions, marker %t", moments, marked)
 		}
 	}
 	if got := run(folder, `cat "$1"/* | sort -u`); got.stdout != fmt.Sprintln(number) {
-		t.Errorf("the next command sees %q, want %d alone", got.stdout, number)
+		t.Errorf("the next command sees %q, want only %d", got.stdout, number)
 	}
 	left, err := filepath.Glob(filepath.Join(folder, ".coordd-[ra]*"))
 	before, _ := filepath.Glob(filepath.Join(folder, ".before-*"))
@@ -327,7 +324,7 @@ func testCheckpointCutOff(t *testing.T, addr string) {
 	}
 }
 
-// renaming watches a folder, and returns what waits until a file has got its name there.
+// watchRename returns a function that waits until a file in the directory is renamed to name.
 func renaming(t *testing.T, folder, name string) (wait func()) {
 	t.Helper()
 	fd, err := unix.InotifyInit1(unix.IN_CLOEXEC | unix.IN_NONBLOCK)
@@ -353,7 +350,8 @@ func renaming(t *testing.T, folder, name string) (wait func()) {
 	}
 }
 
-// momentsOf is of how many moments the files of a folder are, and whether that is marked.
+// countVersions returns the number of distinct file contents, and whether the restore marker
+// exists.
 func momentsOf(t *testing.T, folder string) (n int, marked bool) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(folder, "[0-9]*"))
@@ -372,7 +370,7 @@ func momentsOf(t *testing.T, folder string) (n int, marked bool) {
 	return len(seen), err == nil
 }
 
-// A signal ends the wait for a restore, and gives the lease back.
+// A signal interrupts a restore and releases the lease.
 func testCheckpointSignalled(t *testing.T, addr string) {
 	folder := t.TempDir()
 	first := counter(t, addr, "signalled", folder, 1000000, 0)
@@ -387,7 +385,7 @@ func testCheckpointSignalled(t *testing.T, addr string) {
 	first.code()
 }
 
-// What was not saved is said beside the command's own code.
+// A failed save is reported without replacing the command's exit code.
 func testCheckpointOtherCode(t *testing.T, addr string) {
 	folder := filepath.Join(t.TempDir(), "state")
 	got := command(t, "run", "--addr", addr, "-q", "--checkpoint-dir", folder, "other-code", "--", "sh", "-c", `mkdir "$1/x"; exit 3`, "sh", folder)
@@ -396,9 +394,8 @@ func testCheckpointOtherCode(t *testing.T, addr string) {
 	}
 }
 
-// With a cluster that is gone the folder stays as the command has left it, and that it is
-// not saved is said beside the loss of the lease. The next run moves nothing away before it
-// knows what was saved.
+// The failed save is reported along with the lost lease. The next run leaves the files alone until
+// it can read the checkpoint.
 func TestRunCheckpointLosesCluster(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, devNodes))
 	dev := launch(t, "dev", "--listen", addr)
@@ -411,12 +408,12 @@ func TestRunCheckpointLosesCluster(t *testing.T) {
 	if got := h.code(); got != exitLost {
 		t.Errorf("got code %d, want %d", got, exitLost)
 	}
-	if got := h.stderr.String(); strings.Count(got, "what the command left in "+folder+" is not saved") != 1 || !strings.Contains(got, "the lease was lost") {
-		t.Errorf("got %q, want one line that says that it is not saved", got)
+	if got := h.stderr.String(); strings.Count(got, "final state of "+folder+" is not saved") != 1 || !strings.Contains(got, "lease lost") {
+		t.Errorf("got %q, want one line about the failed save", got)
 	}
 	left, err := os.ReadFile(filepath.Join(folder, "a"))
 	if err != nil || len(left) == 0 {
-		t.Errorf("got %q, %v, want what the command has left", left, err)
+		t.Errorf("got %q, %v, want the command's file", left, err)
 	}
 	if got := command(t, "run", "--addr", addr, "--timeout", "500ms", "--checkpoint-dir", folder, "lost", "true"); got.code != exitUnavailable {
 		t.Errorf("got %+v, want code %d", got, exitUnavailable)

@@ -18,23 +18,23 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// wrapper is a coordd run of a test.
+// wrapper is a coordd run process.
 type wrapper struct {
 	*exec.Cmd
 	t      *testing.T
-	out    *bufio.Reader // the command's
+	out    *bufio.Reader // the command's stdout
 	stderr *lines
 	ended  chan struct{}
 }
 
-// hold starts coordd run. What it runs ends with the test: as this process's
-// child, or by the warden's hand.
+// startRun starts coordd run. When the test ends it is killed, and its supervisor kills the
+// command.
 func hold(t *testing.T, addr string, args ...string) *wrapper {
 	t.Helper()
 	h := &wrapper{t: t, stderr: new(lines), ended: make(chan struct{})}
 	h.Cmd = exec.Command(binary(t), append([]string{"run"}, args...)...)
 	h.Env = append(os.Environ(), "COORDD_ADDR="+addr)
-	h.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // away from the terminal that the tests have
+	h.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // detach from the test's terminal
 	r, w, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
@@ -50,7 +50,7 @@ func hold(t *testing.T, addr string, args ...string) *wrapper {
 		close(h.ended)
 	}()
 	t.Cleanup(func() {
-		_ = h.Process.Kill() // it has ended already, mostly
+		_ = h.Process.Kill() // it may have exited already
 		<-h.ended
 		r.Close()
 		if t.Failed() {
@@ -60,7 +60,7 @@ func hold(t *testing.T, addr string, args ...string) *wrapper {
 	return h
 }
 
-// line is the next line that the command writes.
+// line returns the command's next line of output.
 func (h *wrapper) line() string {
 	h.t.Helper()
 	got := make(chan string, 1)
@@ -77,7 +77,7 @@ func (h *wrapper) line() string {
 	}
 }
 
-// code is what the wrapper ends with, as a shell counts it.
+// code waits for the exit and returns the code as a shell reports it.
 func (h *wrapper) code() int {
 	h.t.Helper()
 	select {
@@ -94,7 +94,7 @@ func (h *wrapper) code() int {
 
 func (h *wrapper) signal(sig syscall.Signal) { _ = h.Process.Signal(sig) }
 
-// child is the oldest child process of pid's; there has to be one.
+// child returns the oldest child of pid, which must have one.
 func child(t *testing.T, pid int) int {
 	t.Helper()
 	tasks, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid))
@@ -117,8 +117,7 @@ func devCluster(t *testing.T) string {
 	return addr
 }
 
-// untilRemoved is a command that runs until its file is removed, or for some
-// minutes at most.
+// untilRemoved returns a command that runs until file is removed, for a few minutes at most.
 func untilRemoved(t *testing.T) (file string, command []string) {
 	t.Helper()
 	file = filepath.Join(t.TempDir(), "running")
@@ -145,7 +144,7 @@ func TestRun(t *testing.T) {
 	}
 }
 
-// The command's environment, files, arguments and exit code.
+// The environment, standard streams, arguments and exit code pass through.
 func testRunCommand(t *testing.T, addr string) {
 	cmd := exec.Command(binary(t), "run", "--addr", addr, "command", "--", "sh", "-c",
 		`echo "$COORDD_LEASE $COORDD_FENCING_TOKEN $COORDD_ADDR $1"; cat; echo oops >&2; exit 7`, "sh", "--an argument")
@@ -168,21 +167,21 @@ func testRunCommand(t *testing.T, addr string) {
 		t.Errorf("got %q, want the command's line and ours", got)
 	}
 	if got := command(t, "run", "--addr", addr, "command", "true"); got != (result{}) {
-		t.Errorf("got %+v, want success without a word", got)
+		t.Errorf("got %+v, want success without output", got)
 	}
 	if got := command(t, "run", "--addr", addr, "-q", "command", "false"); got != (result{code: 1}) {
-		t.Errorf("got %+v, want code 1 without a word", got)
+		t.Errorf("got %+v, want code 1 without output", got)
 	}
 }
 
-// Two at once without a wait: one runs, the other leaves.
+// Without --wait, a second run exits.
 func testRunHeld(t *testing.T, addr string) {
 	file, held := untilRemoved(t)
 	h := hold(t, addr, append([]string{"held"}, held...)...)
 	h.line()
 	got := command(t, "run", "--addr", addr, "--wait", "0", "held", "true")
 	if got.code != exitHeld || !strings.Contains(got.stderr, `lease "held" is held by sh on `) || strings.Count(got.stderr, "\n") != 1 {
-		t.Errorf("got %+v, want code %d and one line that says who holds it", got, exitHeld)
+		t.Errorf("got %+v, want code %d and one line that names the holder", got, exitHeld)
 	}
 	if got := command(t, "run", "--addr", addr, "--held-exit", "0", "held", "-q", "false"); got != (result{}) {
 		t.Errorf("with --held-exit 0 -q: got %+v, want nothing", got)
@@ -192,11 +191,11 @@ func testRunHeld(t *testing.T, addr string) {
 	}
 	os.Remove(file)
 	if got := h.code(); got != 0 {
-		t.Errorf("the holder ended with %d, want 0", got)
+		t.Errorf("the holder exited with %d, want 0", got)
 	}
 }
 
-// With a wait one runs after the other, under a greater token.
+// With --wait, the second run follows the first and has a higher token.
 func testRunQueue(t *testing.T, addr string) {
 	file, held := untilRemoved(t)
 	first := hold(t, addr, append([]string{"queue"}, held...)...)
@@ -212,7 +211,7 @@ func testRunQueue(t *testing.T, addr string) {
 		t.Fatal(err)
 	}
 	if after <= before {
-		t.Errorf("got token %v after %v, want a greater one", after, before)
+		t.Errorf("got token %v after %v, want a higher one", after, before)
 	}
 	for _, h := range []*wrapper{first, second} {
 		if got := h.code(); got != 0 {
@@ -251,7 +250,7 @@ func testRunSignalsWhileWaiting(t *testing.T, addr string) {
 	for _, sig := range []syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT} {
 		h := hold(t, addr, "--wait", "forever", "waiting", "false")
 		eventually(t, 20*time.Second, "it waits", func() bool { return strings.Contains(h.stderr.String(), "waiting for lease") })
-		h.signal(unix.SIGUSR1) // for a command that does not run yet
+		h.signal(unix.SIGUSR1) // ignored before the command starts
 		h.signal(sig)
 		if got := h.code(); got != 128+int(sig) {
 			t.Errorf("%v: got code %d, want %d", sig, got, 128+int(sig))
@@ -262,7 +261,6 @@ func testRunSignalsWhileWaiting(t *testing.T, addr string) {
 	}
 }
 
-// leaseStatus is what status tells of a lease.
 func leaseStatus(t *testing.T, addr, name string) (view leaseView) {
 	t.Helper()
 	got := command(t, "status", name, "--addr", addr, "-o", "json")
@@ -272,7 +270,7 @@ func leaseStatus(t *testing.T, addr, name string) (view leaseView) {
 	return view
 }
 
-// What only the attempt to execute it shows: the lease is released.
+// The lease is released if exec fails.
 func testRunNoInterpreter(t *testing.T, addr string) {
 	script := filepath.Join(t.TempDir(), "script")
 	for text, want := range map[string]int{"#!/no/such/interpreter\n": exitNotFound, "neither script nor program": exitNotExecutable} {
@@ -295,17 +293,16 @@ func TestRunWithoutCluster(t *testing.T) {
 	got := command(t, "run", "--addr", nowhere, "--timeout", "500ms", "--wait", "forever", "job", "true")
 	if got.code != exitUnavailable || strings.Count(got.stderr, "\n") != 1 ||
 		!strings.Contains(got.stderr, nowhere) || !strings.Contains(got.stderr, "--timeout") {
-		t.Errorf("got %+v, want code %d and one line that says where it looked, and for how long", got, exitUnavailable)
+		t.Errorf("got %+v, want code %d and one line with the address and the timeout", got, exitUnavailable)
 	}
 	h := hold(t, nowhere, "--timeout", "60s", "job", "true")
-	eventually(t, 30*time.Second, "it says that it looks on", func() bool { return strings.Contains(h.stderr.String(), "connection refused; trying on\n") })
+	eventually(t, 30*time.Second, "the retry is reported", func() bool { return strings.Contains(h.stderr.String(), "connection refused; retrying\n") })
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 128+15 {
-		t.Errorf("ended while it looks for a node: got code %d, want %d", got, 128+15)
+		t.Errorf("interrupted while connecting: got code %d, want %d", got, 128+15)
 	}
 }
 
-// A TTL that is short for the cluster's elections is said to be.
 func TestRunShortTTL(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, 1))
 	launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap", "--election-timeout", "400ms")
@@ -314,65 +311,61 @@ func TestRunShortTTL(t *testing.T) {
 		t.Errorf("got %+v, want success and a warning that names 3.2s", got)
 	}
 	if got := command(t, "run", "--addr", addr, "-q", "--ttl", "3s", "job", "true"); got != (result{}) {
-		t.Errorf("with -q: got %+v, want no word", got)
+		t.Errorf("with -q: got %+v, want no output", got)
 	}
 	if got := command(t, "run", "--addr", addr, "--ttl", "4s", "job", "true"); got != (result{}) {
-		t.Errorf("with --ttl 4s: got %+v, want no word", got)
+		t.Errorf("with --ttl 4s: got %+v, want no output", got)
 	}
 }
 
-// A cluster that is gone: the command is told to end, and has, before the
-// lease's deadline.
 func TestRunLosesCluster(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, devNodes))
 	dev := launch(t, "dev", "--listen", addr)
 	dev.says("Type this", 30*time.Second)
-	h := hold(t, addr, "lost", "--ttl", "5s", "-q", "--", "sh", "-c", `trap "echo told; exit 0" TERM; echo ready; while :; do sleep 0.05; done`)
+	h := hold(t, addr, "lost", "--ttl", "5s", "-q", "--", "sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`)
 	if got := h.line(); got != "ready" {
-		t.Fatalf("the command says %q", got)
+		t.Fatalf("command printed %q", got)
 	}
 	dev.signal(unix.SIGKILL)
-	if got := h.line(); got != "told" {
-		t.Errorf("the command says %q, want that it was told to end", got)
+	if got := h.line(); got != "terminated" {
+		t.Errorf("command printed %q, want its SIGTERM message", got)
 	}
 	if got := h.code(); got != exitLost {
 		t.Errorf("got code %d, want %d", got, exitLost)
 	}
-	if got := h.stderr.String(); !strings.Contains(got, `run lost: the lease was lost`) || !strings.Contains(got, "connection refused") || strings.Count(got, "coordd: ") != 1 {
-		t.Errorf("got %q, want one line of ours that says so and why, in spite of -q", got)
+	if got := h.stderr.String(); !strings.Contains(got, `run lost: command terminated: lease lost`) || !strings.Contains(got, "connection refused") || strings.Count(got, "coordd: ") != 1 {
+		t.Errorf("got %q, want one line with the loss and its cause despite -q", got)
 	}
 }
 
-// A lease that an operator breaks: the command is told to end, and the next has
-// the lease as soon as it has.
 func TestRunBroken(t *testing.T) {
 	addr, data := loopbackAddr(freePorts(t, 1)), t.TempDir()
 	launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", addr, "--bootstrap", "--election-timeout", "300ms")
 	h := hold(t, addr, "--timeout", "60s", "--ttl", "5m", "broken", "-q", "--", "sh", "-c",
-		`trap "echo told; exit 0" TERM; echo $COORDD_FENCING_TOKEN; while :; do sleep 0.05; done`)
+		`trap "echo terminated; exit 0" TERM; echo $COORDD_FENCING_TOKEN; while :; do sleep 0.05; done`)
 	token := h.line()
 	if got := command(t, "lease", "break", "broken", "--token", token, "--data-dir", data); got.code != 0 {
 		t.Fatalf("got %+v, want it broken", got)
 	}
-	if got := h.line(); got != "told" {
-		t.Errorf("the command says %q, want that it was told to end", got)
+	if got := h.line(); got != "terminated" {
+		t.Errorf("command printed %q, want its SIGTERM message", got)
 	}
 	if got := h.code(); got != exitLost {
 		t.Errorf("got code %d, want %d", got, exitLost)
 	}
 	if got := h.stderr.String(); !strings.Contains(got, "an operator has broken it") {
-		t.Errorf("got %q, want it to say who has ended the lease", got)
+		t.Errorf("got %q, want the break as the cause", got)
 	}
 	if got := command(t, "run", "--addr", addr, "broken", "true"); got != (result{}) {
-		t.Errorf("got %+v, want that the lease is free", got)
+		t.Errorf("got %+v, want a free lease", got)
 	}
 }
 
-// A tree with a daemon that writes the time into a file, over and over: however
-// its holder goes down, the last write comes before the next holder's start.
+// A daemonized child keeps writing timestamps. However its holder fails, the last write must
+// precede the next holder's start.
 func TestRunLeavesNoWriter(t *testing.T) {
 	victim := filepath.Join(t.TempDir(), "victim")
-	if out, err := exec.Command("gcc", "-O1", "-o", victim, "internal/warden/testdata/victim.c").CombinedOutput(); err != nil {
+	if out, err := exec.Command("gcc", "-O1", "-o", victim, "internal/supervisor/testdata/victim.c").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	addr := devCluster(t)
@@ -383,7 +376,7 @@ func TestRunLeavesNoWriter(t *testing.T) {
 		lines int // on stderr
 	}{
 		"wrapper killed": {"5s", func(t *testing.T, h *wrapper) { h.signal(unix.SIGKILL) }, 128 + 9, 0},
-		"warden killed": {"15s", func(t *testing.T, h *wrapper) {
+		"supervisor killed": {"15s", func(t *testing.T, h *wrapper) {
 			unix.Kill(child(t, h.Process.Pid), unix.SIGKILL)
 		}, 128 + 9, 1},
 		"wrapper and command stopped": {"15s", func(t *testing.T, h *wrapper) {
@@ -397,7 +390,7 @@ func TestRunLeavesNoWriter(t *testing.T) {
 			written, started := filepath.Join(t.TempDir(), "written"), filepath.Join(t.TempDir(), "started")
 			first := hold(t, addr, "--ttl", c.ttl, name, victim, "writer", written)
 			if got := first.line(); got != "ready" {
-				t.Fatalf("the writer says %q", got)
+				t.Fatalf("writer printed %q", got)
 			}
 			second := hold(t, addr, "--wait", "80s", name, victim, "stamp", started)
 			eventually(t, 20*time.Second, "the second waits", func() bool { return strings.Contains(second.stderr.String(), "waiting for lease") })
@@ -405,7 +398,7 @@ func TestRunLeavesNoWriter(t *testing.T) {
 			eventually(t, 20*time.Second, "the writer writes", func() bool { return instant(t, written) > before })
 			c.harm(t, first)
 			if got := second.code(); got != 0 {
-				t.Fatalf("the second ended with %d", got)
+				t.Fatalf("the second exited with %d", got)
 			}
 			if last, start := instant(t, written), instant(t, started); last >= start {
 				t.Errorf("the last write came %v after the second's start", last-start)
@@ -414,7 +407,7 @@ func TestRunLeavesNoWriter(t *testing.T) {
 			}
 			first.signal(unix.SIGCONT)
 			if got := first.code(); got != c.code {
-				t.Errorf("the first ended with %d, want %d", got, c.code)
+				t.Errorf("the first exited with %d, want %d", got, c.code)
 			}
 			if got := first.stderr.String(); strings.Count(got, "\n") != c.lines {
 				t.Errorf("got %q, want %d lines", got, c.lines)
@@ -423,7 +416,7 @@ func TestRunLeavesNoWriter(t *testing.T) {
 	}
 }
 
-// instant is the time that the victim wrote.
+// instant returns the timestamp that the victim program wrote.
 func instant(t *testing.T, file string) time.Duration {
 	t.Helper()
 	text, err := os.ReadFile(file)

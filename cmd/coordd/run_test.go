@@ -18,7 +18,7 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// nowhere is an address at which nobody listens.
+// nowhere is an address with no listener.
 const nowhere = "127.0.0.1:1"
 
 func TestSplitArgs(t *testing.T) {
@@ -82,10 +82,10 @@ func TestRunUsage(t *testing.T) {
 		{"run --held-exit 256 job true", "want from 0 to 255"},
 		{"run --at-least -1s job true", "invalid --at-least -1s: want more than 0s"},
 		{"run --at-most -1s job true", "invalid --at-most -1s: want more than 0s"},
-		{"run --at-least 2h --at-most 1h job true", "invalid --at-least 2h0m0s: want at most what --at-most says, 1h0m0s"},
-		{"run --elect --wait 0 job true", "leave out --wait and --held-exit"},
-		{"run job --elect --wait forever true", "leave out --wait and --held-exit"},
-		{"run --elect --held-exit 75 job true", "leave out --wait and --held-exit"},
+		{"run --at-least 2h --at-most 1h job true", "invalid --at-least 2h0m0s: it exceeds --at-most 1h0m0s"},
+		{"run --elect --wait 0 job true", "remove --wait and --held-exit"},
+		{"run job --elect --wait forever true", "remove --wait and --held-exit"},
+		{"run --elect --held-exit 75 job true", "remove --wait and --held-exit"},
 		{"run --timeout 0s job true", "--timeout"},
 		{"run --addr nowhere job true", "host:port"},
 	} {
@@ -97,7 +97,7 @@ func TestRunUsage(t *testing.T) {
 	got := inProcess(t, "run", "job", "--help")
 	for _, want := range []string{"COORDD_FENCING_TOKEN", "--at-least", "--at-most", "--elect", "COORDD_AT_LEAST", "[COORDD_ELECT]"} {
 		if got.code != 0 || !strings.Contains(got.stdout, want) {
-			t.Errorf("--help: got %+v, want it to say %s", got, want)
+			t.Errorf("--help: got %+v, want it to contain %s", got, want)
 		}
 	}
 	t.Setenv("COORDD_WAIT", "1m")
@@ -127,12 +127,12 @@ func TestVerdict(t *testing.T) {
 		{"the command's code, like one of ours", supervisor.Result{Status: exited(76)}, 76},
 		{"a signal", supervisor.Result{Status: syscall.WaitStatus(unix.SIGTERM)}, 143},
 		{"lost", supervisor.Result{Status: syscall.WaitStatus(unix.SIGKILL), Lost: true}, exitLost},
-		{"lost, and ended well when told", supervisor.Result{Status: exited(0), Lost: true}, exitLost},
-		{"deserted", supervisor.Result{SupervisorKilled: true}, 137},
-		{"deserted and lost", supervisor.Result{SupervisorKilled: true, Lost: true}, exitLost},
-		{"overtime", supervisor.Result{Status: syscall.WaitStatus(unix.SIGTERM), TimedOut: true}, exitLost},
-		{"overtime, and ended well when told", supervisor.Result{Status: exited(0), TimedOut: true}, exitLost},
-		{"overtime, and the warden did not see to it", supervisor.Result{SupervisorKilled: true, TimedOut: true}, exitLost},
+		{"lost with a clean exit", supervisor.Result{Status: exited(0), Lost: true}, exitLost},
+		{"supervisor killed", supervisor.Result{SupervisorKilled: true}, 137},
+		{"supervisor killed and lost", supervisor.Result{SupervisorKilled: true, Lost: true}, exitLost},
+		{"timed out", supervisor.Result{Status: syscall.WaitStatus(unix.SIGTERM), TimedOut: true}, exitLost},
+		{"timed out with a clean exit", supervisor.Result{Status: exited(0), TimedOut: true}, exitLost},
+		{"supervisor killed and timed out", supervisor.Result{SupervisorKilled: true, TimedOut: true}, exitLost},
 	} {
 		if got, _ := new(job).verdict(c.result); got != c.want {
 			t.Errorf("%s: got %d, want %d", c.name, got, c.want)
@@ -147,7 +147,7 @@ func TestEnded(t *testing.T) {
 		result supervisor.Result
 		lost   error
 		code   int
-		says   string // "": nothing
+		says   string // empty for no message
 	}{
 		{name: "success"},
 		{name: "a code", result: supervisor.Result{Status: 3 << 8}, code: 3, says: "code 3"},
@@ -155,9 +155,9 @@ func TestEnded(t *testing.T) {
 		{name: "a signal", result: supervisor.Result{Status: 15}, code: 143, says: "SIGTERM"},
 		{name: "a signal, quietly", quiet: true, result: supervisor.Result{Status: 15}, code: 143},
 		{name: "lost", quiet: true, result: supervisor.Result{Lost: true}, lost: leases.ErrExpired, code: exitLost, says: "expired"},
-		{name: "given up in time", quiet: true, result: supervisor.Result{Lost: true}, code: exitLost, says: "not renewed"},
-		{name: "deserted", quiet: true, result: supervisor.Result{SupervisorKilled: true}, code: 137, says: "warden"},
-		{name: "overtime", quiet: true, result: supervisor.Result{TimedOut: true}, code: exitLost, says: "ran longer than --at-most 2h0m0s"},
+		{name: "terminated before the deadline", quiet: true, result: supervisor.Result{Lost: true}, code: exitLost, says: "not renewed"},
+		{name: "supervisor killed", quiet: true, result: supervisor.Result{SupervisorKilled: true}, code: 137, says: "supervisor"},
+		{name: "timed out", quiet: true, result: supervisor.Result{TimedOut: true}, code: exitLost, says: "ran longer than --at-most 2h0m0s"},
 	} {
 		j := &job{name: "job", runOptions: runOptions{quiet: c.quiet, atMost: 2 * time.Hour}}
 		err := j.ended(c.result, c.lost)
@@ -167,14 +167,14 @@ func TestEnded(t *testing.T) {
 		e, _ := errors.AsType[*exit](err)
 		switch says := e != nil && e.err != nil; {
 		case says != (c.says != ""):
-			t.Errorf("%s: got %v, want it to say %q", c.name, err, c.says)
+			t.Errorf("%s: got %v, want it to contain %q", c.name, err, c.says)
 		case says && !strings.Contains(e.Error(), c.says):
-			t.Errorf("%s: got %q, want it to say %q", c.name, e, c.says)
+			t.Errorf("%s: got %q, want it to contain %q", c.name, e, c.says)
 		}
 	}
 }
 
-// The command is looked up before the lease is asked for: nobody is there to ask.
+// The cluster is unreachable, so these exit codes show that the lookup comes first.
 func TestLookUp(t *testing.T) {
 	dir := t.TempDir()
 	plain := filepath.Join(dir, "plain")
@@ -211,11 +211,11 @@ func TestNotStarted(t *testing.T) {
 		{&exec.Error{Name: "/x", Err: unix.ENOENT}, exitNotFound, "the interpreter"},
 		{&exec.Error{Name: "/x", Err: unix.ENOEXEC}, exitNotExecutable, "#!/bin/sh"},
 		{&exec.Error{Name: "/x", Err: unix.E2BIG}, exitNotExecutable, "too long"},
-		{fmt.Errorf("start the warden: %w", &os.PathError{Op: "fork/exec", Path: "/x", Err: unix.ENOENT}), exitInternal, "start the warden"},
+		{fmt.Errorf("start the supervisor: %w", &os.PathError{Op: "fork/exec", Path: "/x", Err: unix.ENOENT}), exitInternal, "start the supervisor"},
 	} {
 		err := j.notStarted(c.err)
 		if got := exitCode(err); got != c.want || !strings.Contains(err.Error(), c.says) {
-			t.Errorf("%v: got code %d and %q, want %d and that it says %q", c.err, got, err, c.want, c.says)
+			t.Errorf("%v: got code %d and %q, want %d and %q", c.err, got, err, c.want, c.says)
 		}
 	}
 }

@@ -209,7 +209,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	}
 	stop() // let a second signal kill the process
 	if err = n.Err(); err == nil {
-		config.Log.Info("stopping; signal again to exit immediately", "why", context.Cause(ctx))
+		config.Log.Info("stopping; signal again to exit immediately", "reason", context.Cause(ctx))
 	}
 	closing, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), stopTimeout, fmt.Errorf("timed out after %v", stopTimeout))
 	defer cancel()

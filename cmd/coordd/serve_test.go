@@ -11,13 +11,13 @@ import (
 	"time"
 )
 
-// serving is a cluster of three processes on loopback.
+// testCluster is a cluster of three processes on loopback.
 type serving struct {
 	t       *testing.T
 	addrs   []string
 	dir     string
 	members []*member
-	flags   []string // that all have in common; nil: those that found a cluster with its data in dir
+	flags   []string // common flags; nil bootstraps a cluster with its data in dir
 }
 
 func newServing(t *testing.T) *serving {
@@ -30,13 +30,11 @@ func newServing(t *testing.T) *serving {
 	return s
 }
 
-// start starts member i, with the flags that all have in common.
 func (s *serving) start(i int) {
 	s.t.Helper()
 	s.members[i] = launch(s.t, s.line(i)...)
 }
 
-// line is member i's command line.
 func (s *serving) line(i int) []string {
 	name := fmt.Sprintf("n%d", i+1)
 	if s.flags != nil {
@@ -85,7 +83,7 @@ func TestServe(t *testing.T) {
 		t.Errorf("got code %d, want 0", got)
 	}
 	if got, want := after.voters(), len(s.members); got != want || after.Cluster != before.Cluster {
-		t.Errorf("got %d voters of cluster %s, want the one that ended to stay one of %d of %s", got, after.Cluster, want, before.Cluster)
+		t.Errorf("got %d voters in cluster %s, want still %d in %s", got, after.Cluster, want, before.Cluster)
 	}
 
 	s.start(leader)
@@ -96,8 +94,7 @@ func TestServe(t *testing.T) {
 	})
 }
 
-// With nobody left to hand leadership to, a leader still ends in time; and at
-// once at the second signal.
+// A leader with no reachable successor still exits in time, and immediately on a second signal.
 func TestServeEndsAlone(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -120,7 +117,7 @@ func TestServeEndsAlone(t *testing.T) {
 				m.wait(10 * time.Second)
 				return
 			}
-			m.says("a second signal ends this process at once", time.Second)
+			m.says("signal again to exit immediately", time.Second)
 			m.signal(syscall.SIGTERM)
 			m.wait(time.Second)
 			if status := m.cmd.ProcessState.Sys().(syscall.WaitStatus); !status.Signaled() {
@@ -169,10 +166,10 @@ func TestServePlaintextBeyondLoopback(t *testing.T) {
 		"--listen", fmt.Sprintf("0.0.0.0:%d", port), "--advertise", loopbackAddr(port),
 	}
 	if got := command(t, args...); got.code != exitUsage || !strings.Contains(got.stderr, "--insecure") {
-		t.Errorf("got %+v, want a refusal that names --insecure", got)
+		t.Errorf("got %+v, want an error that names --insecure", got)
 	}
 	insecure := launch(t, append(args, "--insecure")...)
-	insecure.says(`"level":"WARN","msg":"INSECURE: no TLS, by --insecure`, 10*time.Second)
+	insecure.says(`"level":"WARN","msg":"INSECURE: TLS is off`, 10*time.Second)
 	eventually(t, 10*time.Second, "a cluster of one serves", func() bool {
 		_, ok := cluster(t, loopbackAddr(port))
 		return ok

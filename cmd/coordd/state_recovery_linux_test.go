@@ -22,10 +22,10 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// nightly is the lease of the job that these tests save and restore.
+// nightly is the lease name in these tests.
 const nightly = "nightly"
 
-// newTrio is a quartet without its fourth node: n1 and n2 are east, n3 is west.
+// startThreeNodes starts n1 and n2 in the east and n3 in the west.
 func newTrio(t *testing.T) *quartet {
 	t.Helper()
 	at, _ := emptyTable(t)
@@ -33,12 +33,12 @@ func newTrio(t *testing.T) *quartet {
 	q.raced = true
 	q.nodes, q.members = q.nodes[:3], q.members[:3]
 	q.start(0, 1, 2)
-	q.whole("the cluster is born")
+	q.whole("bootstrap")
 	q.ready(0, 1, 2)
 	return q
 }
 
-// ready waits until some nodes say so.
+// ready waits until the nodes pass /readyz.
 func (q *quartet) ready(nodes ...int) {
 	q.t.Helper()
 	for _, i := range nodes {
@@ -53,7 +53,7 @@ func (q *quartet) ready(nodes ...int) {
 	}
 }
 
-// checkpoint is what one node has of a checkpoint of the job.
+// checkpoint reads a checkpoint from node i.
 func (q *quartet) checkpoint(i int, key string, flags ...string) (v checkpointView) {
 	q.t.Helper()
 	args := append([]string{"checkpoint", "get", nightly, "--name", key, "--addr", q.doors[i], "-o", "json"}, flags...)
@@ -67,7 +67,6 @@ func (q *quartet) checkpoint(i int, key string, flags ...string) (v checkpointVi
 	return v
 }
 
-// put saves a value through one node, or several, under a token.
 func (q *quartet) put(addr, token, key, value string, flags ...string) result {
 	q.t.Helper()
 	file := filepath.Join(q.t.TempDir(), "value")
@@ -77,7 +76,7 @@ func (q *quartet) put(addr, token, key, value string, flags ...string) result {
 	return command(q.t, append([]string{"checkpoint", "put", nightly, file, "--name", key, "--token", token, "--addr", addr}, flags...)...)
 }
 
-// acquire takes the job's lease through one node, and does not renew it.
+// acquire acquires the lease through node i, without renewing it.
 func (q *quartet) acquire(i int, flags ...string) (token string) {
 	q.t.Helper()
 	var view acquiredView
@@ -88,9 +87,8 @@ func (q *quartet) acquire(i int, flags ...string) (token string) {
 	return view.Token.String()
 }
 
-// hundred is a command that counts to 100 from what is in the folder $1: it writes each
-// number into the files a and b in it, both aside before one is renamed, and then tells
-// it. It does not count to a number while there is a file of that name in the folder $2.
+// countTo100 resumes counting from directory $1. It writes each number to files a and b and prints
+// it. It pauses before a number while directory $2 has a file with that name.
 const hundred = `cd "$1" || exit 9
 n=$(cat a 2>/dev/null || echo 0)
 m=$(cat b 2>/dev/null || echo 0)
@@ -105,29 +103,29 @@ while [ "$n" -lt 100 ]; do
 	sleep 0.05
 done`
 
-// counts runs hundred through one node, in a new folder as on another machine.
+// startCounting runs countTo100 through node i, in a new directory.
 func (q *quartet) counts(i int, gates string) *wrapper {
 	q.t.Helper()
 	folder := filepath.Join(q.t.TempDir(), "state")
 	return hold(q.t, q.doors[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", folder, nightly, "--", "sh", "-c", hundred, "sh", folder, gates)
 }
 
-// begins is from where hundred goes on, and under which token. Its files were saved at one
-// moment: b follows a.
+// startState returns the starting value and the token. In a consistent snapshot, b is at most one
+// behind a.
 func (h *wrapper) begins() (n int, token tokens.Token) {
 	h.t.Helper()
 	var m int
 	line := h.line()
 	if _, err := fmt.Sscanf(line, "from %d %d under %d", &n, &m, &token); err != nil {
-		h.t.Fatalf("the command says %q: %v", line, err)
+		h.t.Fatalf("command printed %q: %v", line, err)
 	}
 	if n != m && n != m+1 {
-		h.t.Errorf("it goes on from a=%d and b=%d, which were never so at one moment", n, m)
+		h.t.Errorf("restored inconsistent state a=%d, b=%d", n, m)
 	}
 	return n, token
 }
 
-// reaches waits until hundred has told a number.
+// waitCount waits until the command prints n.
 func (h *wrapper) reaches(n int) {
 	h.t.Helper()
 	for line := h.line(); line != strconv.Itoa(n); line = h.line() {
@@ -137,8 +135,8 @@ func (h *wrapper) reaches(n int) {
 	}
 }
 
-// ends kills the wrapper, the warden and the command's process group at once, and returns
-// the last number that was told, or the one that was heard before.
+// killTree kills coordd run, its supervisor and the command. It returns the last number printed,
+// which defaults to its argument.
 func (h *wrapper) ends(heard int) (last int) {
 	h.t.Helper()
 	warden := child(h.t, h.Process.Pid)
@@ -156,7 +154,7 @@ func (h *wrapper) ends(heard int) (last int) {
 	return last
 }
 
-// counted is what is saved of the files of hundred.
+// savedCounts returns files a and b from a checkpoint.
 func counted(t *testing.T, v checkpointView) (a, b string) {
 	t.Helper()
 	if v.Winner == nil {
@@ -173,10 +171,9 @@ func counted(t *testing.T, v checkpointView) (a, b string) {
 	return text["a"], text["b"]
 }
 
-// A job counts, and the whole site of two nodes that it runs at is lost at 37, and with it
-// the quorum. The next holder at the other site goes on from what was confirmed last, and
-// what the first still wants to save is refused. When the lost site is back, empty, what
-// the job leaves is saved at both.
+// The job's site, and with it the quorum, is lost at 37. A holder at the other site resumes from
+// the last confirmed state, and the old token is rejected. When the lost site returns empty, both
+// sites get the final state.
 func TestStateRecovery(t *testing.T) {
 	q := newTrio(t)
 	gates := t.TempDir()
@@ -188,10 +185,10 @@ func TestStateRecovery(t *testing.T) {
 	first := q.counts(0, gates)
 	begin, old := first.begins()
 	if begin != 0 {
-		t.Errorf("the first goes on from %d, want 0", begin)
+		t.Errorf("first job resumed from %d, want 0", begin)
 	}
 	first.reaches(36)
-	eventually(t, 20*time.Second, "36 has come to the other site", func() bool {
+	eventually(t, 20*time.Second, "36 reaches the other site", func() bool {
 		got := inProcess(t, "checkpoint", "get", nightly, "--name", dirKey, "--addr", q.doors[2])
 		if got.code != 0 {
 			return false
@@ -202,7 +199,7 @@ func TestStateRecovery(t *testing.T) {
 	os.Remove(filepath.Join(gates, "37"))
 	first.reaches(37)
 	if got := first.stderr.String(); strings.Contains(got, "not saved") {
-		t.Fatalf("%q: what was saved was not confirmed", got)
+		t.Fatalf("a save was not confirmed: %q", got)
 	}
 	q.kill(0, 1)
 	if last := first.ends(37); last != 37 {
@@ -213,7 +210,7 @@ func TestStateRecovery(t *testing.T) {
 	second := q.counts(2, gates)
 	begin, token := second.begins()
 	if begin != 36 && begin != 37 {
-		t.Errorf("the next goes on from %d, want 36, which was confirmed, or 37", begin)
+		t.Errorf("second job resumed from %d, want 36 (confirmed) or 37", begin)
 	}
 	if token <= old {
 		t.Errorf("got token %v after %v", token, old)
@@ -230,7 +227,7 @@ func TestStateRecovery(t *testing.T) {
 		t.Errorf("got code %d: %s", got, second.stderr)
 	}
 	for i, name := range q.nodes {
-		eventually(t, arbitratedWithin, name+" has all of it", func() bool {
+		eventually(t, arbitratedWithin, name+" has the final state", func() bool {
 			v := q.checkpoint(i, dirKey)
 			a, b := counted(t, v)
 			return a == "100" && b == "100" && len(v.Others) == 0
@@ -245,7 +242,7 @@ func TestStateRecovery(t *testing.T) {
 	q.unharmed()
 }
 
-// shown are the winner's value and, in conflict with it, the others.
+// siblingValues returns the winner's value, followed by the conflicting ones.
 func (v checkpointView) shown() (all []string) {
 	if v.Winner != nil {
 		all = append(all, string(v.Winner.Data))
@@ -256,8 +253,8 @@ func (v checkpointView) shown() (all []string) {
 	return all
 }
 
-// agree waits until all nodes show that, and fails if one of some shows another winner on
-// the way.
+// waitAgreement waits until all nodes show want. It fails if a node in by ever shows never as the
+// winner.
 func (q *quartet) agree(never string, by []int, want ...string) {
 	q.t.Helper()
 	eventually(q.t, arbitratedWithin, fmt.Sprintf("all show %q", want), func() bool {
@@ -273,9 +270,8 @@ func (q *quartet) agree(never string, by []int, want ...string) {
 	})
 }
 
-// A node that is cut off cannot know of the next holder: what the former one saves there is
-// stored there only, which it is told. Once it is heard again it is listed as in
-// conflict by all, until somebody drops it.
+// A partitioned node accepts a former holder's write but cannot confirm it. After healing, all
+// nodes list it as a conflict until it is dropped.
 func TestStateRecoveryOfZombie(t *testing.T) {
 	q := newTrio(t)
 	old := q.acquire(2, "--ttl", "3s")
@@ -283,7 +279,7 @@ func TestStateRecoveryOfZombie(t *testing.T) {
 		t.Fatalf("got %+v, want it saved", got)
 	}
 	_, leading := q.leads("the lease is granted")
-	q.until("n3 knows that", []string{"n3"}, func(c *coorddv1.ClusterStatus) bool { return c.GetRevision() >= leading.GetRevision() })
+	q.until("n3 has applied the grant", []string{"n3"}, func(c *coorddv1.ClusterStatus) bool { return c.GetRevision() >= leading.GetRevision() })
 
 	q.network.part([]string{"n3"}, "n1", "n2", theArbiter)
 	q.leads("n3 is cut off", 2)
@@ -292,10 +288,10 @@ func TestStateRecoveryOfZombie(t *testing.T) {
 		t.Errorf("the next holder: got %+v, want it saved", got)
 	}
 	if got := q.put(q.doors[2], old, "value", "zombie"); got.code != exitUnavailable || !strings.Contains(got.stderr, "stored here only") {
-		t.Errorf("the former holder: got %+v, want code %d, and that it is stored there only", got, exitUnavailable)
+		t.Errorf("former holder: got %+v, want code %d for an unconfirmed write", got, exitUnavailable)
 	}
 	if got := q.put(q.doors[1], old, "value", "late"); got.code != exitLost {
-		t.Errorf("the former holder, at a node that knows the next: got %+v, want code %d", got, exitLost)
+		t.Errorf("former holder at an up-to-date node: got %+v, want code %d", got, exitLost)
 	}
 
 	q.network.mend()
@@ -304,7 +300,7 @@ func TestStateRecoveryOfZombie(t *testing.T) {
 	for i, name := range q.nodes {
 		got := command(t, "checkpoint", "get", nightly, "--name", "value", "--complete", "--addr", q.doors[i])
 		if got.code != 0 || got.stdout != "two" || !strings.Contains(got.stderr, "in conflict") || !strings.Contains(got.stderr, old) {
-			t.Errorf("%s: got %+v, want two, and that token %s has saved another", name, got, old)
+			t.Errorf("%s: got %+v, want two and a conflict with token %s", name, got, old)
 		}
 		if got := q.put(q.doors[i], old, "value", "late"); got.code != exitLost {
 			t.Errorf("late, at %s: got %+v, want code %d", name, got, exitLost)
@@ -319,8 +315,8 @@ func TestStateRecoveryOfZombie(t *testing.T) {
 	q.unharmed()
 }
 
-// Nodes of both sites are missing: what was confirmed last may be with them alone. The
-// job is not started, unless what there is will do.
+// With nodes down at both sites, the last confirmed write may be unreadable. The job starts only
+// with --restore any.
 func TestStateRecoveryIncomplete(t *testing.T) {
 	q := newTrio(t)
 	run := func(script string, flags ...string) (got result, folder string) {
@@ -338,7 +334,7 @@ func TestStateRecoveryIncomplete(t *testing.T) {
 	q.kill(1, 2)
 	got, folder := run(`echo started`, "--restore-wait", "4s")
 	if got.code != exitUnavailable || got.stdout != "" || !strings.Contains(got.stderr, "n2, n3") || !strings.Contains(got.stderr, "--restore any") {
-		t.Errorf("got %+v, want code %d, and that n2 and n3 are missing", got, exitUnavailable)
+		t.Errorf("got %+v, want code %d with n2 and n3 missing", got, exitUnavailable)
 	}
 	if all, _ := filepath.Glob(filepath.Join(folder, "[^.]*")); len(all) > 0 {
 		t.Errorf("%v was restored", all)
@@ -348,29 +344,29 @@ func TestStateRecoveryIncomplete(t *testing.T) {
 	}
 	got, _ = run(`cat "$1/a"`, "--restore-wait", "2s", "--restore", "any")
 	if got.code != 0 || got.stdout != "37\n" || !strings.Contains(got.stderr, "may be older") {
-		t.Errorf("got %+v, want that it goes on from 37, and to be told that this may be old", got)
+		t.Errorf("got %+v, want 37 and a warning", got)
 	}
 	got = command(t, "run", nightly, "--addr", q.doors[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--",
 		binary(t), "checkpoint", "put", nightly, written(t, "38"), "--addr", q.doors[0], "--confirm", "local", "-o", "json")
 	var put checkpointView
 	if err := json.Unmarshal([]byte(got.stdout), &put); err != nil || got.code != 0 || put.Complete || string(put.Winner.Data) != "38" {
-		t.Errorf("put: got %+v, want it saved, and that it was not read completely before", got)
+		t.Errorf("put: got %+v, want success after an incomplete read", got)
 	}
 	if left := q.members[0]; left.cmd.ProcessState != nil {
 		t.Errorf("n1 has ended: %v", left.cmd.ProcessState)
 	}
 }
 
-// puts saves one value after the other, each under a name of its own.
+// putLoop saves values continuously, each with its own key.
 type puts struct {
 	q         *quartet
 	token     string
-	end       func() // once all that was begun is answered
+	end       func() // stops the loop and waits for it
 	confirmed []string
-	others    []string // that were not, and why
+	others    []string // unconfirmed keys with their errors
 }
 
-// saves begins to put, through any node. What that has come to may be read after end.
+// startPuts starts a putLoop. Read its results only after calling end.
 func (q *quartet) saves(token string) *puts {
 	ctx, stop := context.WithCancel(context.Background())
 	p := &puts{q: q, token: token}
@@ -396,10 +392,8 @@ func (p *puts) put(key string) {
 	}
 }
 
-// A cluster that keeps all in memory is restarted node by node while a job saves: every
-// value that was confirmed is there at the end. Where each is waited for until it votes
-// again nobody but the clients of that node notices. As soon as it is ready the next may
-// be restarted too, as far as what is saved is concerned: that costs a takeover at most.
+// Waiting for /readyz between restarts preserves all confirmed values, but may cause a takeover.
+// Waiting until each node votes avoids that too.
 func TestStateRecoveryOfRollingRestart(t *testing.T) {
 	t.Run("each is ready", func(t *testing.T) {
 		q := newTrio(t)
@@ -415,8 +409,7 @@ func TestStateRecoveryOfRollingRestart(t *testing.T) {
 	})
 }
 
-// restarts ends node after node as an operator does, starts it again, and waits until it is
-// back, while a job saves; and looks for what was confirmed.
+// rollingRestart restarts each node while a job saves, and then checks all confirmed values.
 func (q *quartet) restarts(isBack func(i int)) {
 	t := q.t
 	t.Helper()
@@ -426,15 +419,15 @@ func (q *quartet) restarts(isBack func(i int)) {
 	for i, m := range q.members {
 		m.signal(unix.SIGTERM)
 		if got := m.wait(arbitratedWithin); got != 0 {
-			t.Errorf("%s ended with code %d", q.nodes[i], got)
+			t.Errorf("%s exited with code %d", q.nodes[i], got)
 		}
 		q.start(i)
 		isBack(i)
 	}
 	p.end()
-	t.Logf("%d values were confirmed, and not %q", len(p.confirmed), p.others)
+	t.Logf("%d values confirmed; unconfirmed: %q", len(p.confirmed), p.others)
 	if len(p.confirmed) < 10 {
-		t.Errorf("got %d confirmed values: that shows too little", len(p.confirmed))
+		t.Errorf("workload too small: %d confirmed values", len(p.confirmed))
 	}
 	for _, key := range p.confirmed {
 		for i, name := range q.nodes {
@@ -445,7 +438,7 @@ func (q *quartet) restarts(isBack func(i int)) {
 	}
 	os.Remove(file)
 	if got := holder.code(); got != 0 {
-		t.Errorf("the holder ended with code %d", got)
+		t.Errorf("the holder exited with code %d", got)
 	}
 	q.unharmed()
 }

@@ -69,13 +69,13 @@ type clusterView struct {
 	Waiters           *uint64      `json:"waiters,omitempty"` // known only to a serving node
 	ElectionTimeoutMS uint32       `json:"election_timeout_ms"`
 	Members           []memberView `json:"members"`
-	AnsweredBy        string       `json:"answered_by"`
+	AnsweredBy        string       `json:"reported_by"`
 	Release           string       `json:"release"`
 	State             string       `json:"state,omitempty"`
 	Drills            bool         `json:"drills,omitempty"` // the responding node has --enable-drills
 
 	Authority *authorityView `json:"authority,omitempty"` // nil without an arbiter
-	Shared    *sharedView    `json:"shared,omitempty"`    // nil until the responding node has joined
+	Shared    *sharedView    `json:"job_state,omitempty"` // nil until the responding node has joined
 }
 
 type memberView struct {

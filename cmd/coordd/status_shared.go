@@ -15,7 +15,7 @@ type sharedView struct {
 	CheckpointBytes uint64   `json:"checkpoint_bytes"`
 	Synced          bool     `json:"synced"`
 	Unsynced        []string `json:"unsynced"`
-	Unheard         []string `json:"unheard"`
+	Unheard         []string `json:"disconnected"`
 	Droppable       uint64   `json:"droppable"`
 	Waiting         []string `json:"waiting"`
 	Topics          uint64   `json:"topics"`

@@ -11,7 +11,7 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-var update = flag.Bool("update", false, "write the golden files anew")
+var update = flag.Bool("update", false, "rewrite the golden files")
 
 func TestStatusOutput(t *testing.T) {
 	serving := &coorddv1.ClusterStatus{
@@ -39,8 +39,8 @@ func TestStatusOutput(t *testing.T) {
 				{Name: "n4", ServerId: "n4.1011", Address: "10.1.0.2:7420", Reachable: true},
 			},
 		}}},
-		{name: "cluster-not-founded", code: exitUnavailable, answer: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{
-			Node: "n1", Version: "0.1.0", State: "waiting for n2 at 10.0.0.2:7420 to answer", ElectionTimeoutMs: 1000,
+		{name: "cluster-not-bootstrapped", code: exitUnavailable, answer: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{
+			Node: "n1", Version: "0.1.0", State: "waiting for n2 at 10.0.0.2:7420", ElectionTimeoutMs: 1000,
 		}}},
 		{name: "raft-window", answer: arbitrated(nil)},
 		{name: "drills", answer: arbitrated(func(c *coorddv1.ClusterStatus) { c.Drills = true })},
@@ -74,14 +74,14 @@ func TestStatusOutput(t *testing.T) {
 			fallback(c)
 			c.Authority.GraceDone = true
 		})},
-		{name: "fallback-held", answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "fallback-pinned", answer: arbitrated(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
 			c.Authority.GraceDone, c.Authority.Held = true, true
 			c.Authority.History[1].Why = "handover"
 		})},
 		{name: "importing", code: exitUnavailable, answer: arbitrated(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
-			c.Serving, c.State = false, "taking the leases over"
+			c.Serving, c.State = false, "importing leases"
 			c.Leader, c.LeaderAddress = "n3", "10.1.0.1:7420"
 			c.Authority.Mode, c.Authority.Epoch, c.Authority.GraceDone, c.Authority.Owner, c.Authority.OwnerTerm = "importing", 9, true, "n3", 5
 		})},
@@ -100,7 +100,7 @@ func TestStatusOutput(t *testing.T) {
 	}
 }
 
-// arbitrated is the answer of a leader with a window by its arbiter, changed.
+// arbiterStatus returns the status of a leader with an open window, after applying change.
 func arbitrated(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusResponse {
 	c := &coorddv1.ClusterStatus{
 		Cluster: "000102030405060708090a0b0c0d0e0f", Node: "n2", Version: "0.1.0",
@@ -130,7 +130,7 @@ func arbitrated(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusResponse {
 // fallback changes a status to that of a node that has taken over.
 func fallback(c *coorddv1.ClusterStatus) {
 	a := c.Authority
-	c.Node, c.Leader, c.LeaderAddress, c.State = "n1", "", "", "serving from the registers"
+	c.Node, c.Leader, c.LeaderAddress, c.State = "n1", "", "", "serving in fallback mode"
 	c.Members[1].Leader, c.Members[1].Reachable = false, false
 	c.Epoch, a.Epoch, a.Mode, a.Owner, a.OwnerTerm = 8, 8, "fallback", "n1", 0
 	a.WindowBy, a.WindowLeftMs = "", 0
@@ -157,8 +157,7 @@ func TestHistoryOutput(t *testing.T) {
 	}
 }
 
-// compare compares what a command prints, in text and as JSON, with the golden files
-// of that name, and its exit code.
+// compare checks print's exit code, and compares its text and JSON output with golden files.
 func compare(t *testing.T, file string, code int, print func(io.Writer, output) error) {
 	t.Helper()
 	for _, form := range []string{"text", "json"} {

@@ -23,9 +23,8 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// Leases outlive the leader that granted them: three processes whose leader is
-// killed three times and stopped once, under many clients, keep every promise.
-// That bad histories are rejected is shown in internal/history.
+// The leader is killed three times and suspended once under load, and the history must stay
+// correct. The tests of internal/history show that incorrect histories are rejected.
 func TestLeasesSurviveTheirLeader(t *testing.T) {
 	const (
 		clients = 64
@@ -71,15 +70,15 @@ func TestLeasesSurviveTheirLeader(t *testing.T) {
 	checkSurvival(t, c.history.History(), len(s.terms)-1)
 }
 
-// What the history must hold at least to show anything.
+// Minimum counts for a history to be meaningful.
 const (
-	leastChanges    = 4 // of term
+	leastChanges    = 4 // term changes
 	leastGrants     = 1000
 	leastExpiries   = 10
-	leastUnanswered = 20 // attempts whose first copy got no answer
+	leastUnanswered = 20 // attempts whose first request got no response
 )
 
-// checkSurvival checks the history, and that it shows something.
+// checkSurvival checks that the history is correct and meaningful.
 func checkSurvival(t *testing.T, h history.History, changes int) {
 	t.Helper()
 	began := time.Now()
@@ -91,20 +90,19 @@ func checkSurvival(t *testing.T, h history.History, changes int) {
 		what       string
 		got, least int
 	}{
-		{"changes of term", changes, leastChanges},
+		{"term changes", changes, leastChanges},
 		{"grants", h.Counts().Grants, leastGrants},
 		{"expiries", expiries(h), leastExpiries},
-		{"attempts whose first copy got no answer", unanswered(h), leastUnanswered},
+		{"lost responses", unanswered(h), leastUnanswered},
 	} {
 		t.Logf("%d %s", c.got, c.what)
 		if c.got < c.least {
-			t.Errorf("the history shows too little: got %d %s, want at least %d", c.got, c.what, c.least)
+			t.Errorf("workload too small: got %d %s, want at least %d", c.got, c.what, c.least)
 		}
 	}
 }
 
-// expiries counts the leases whose name was granted anew although nobody had
-// asked for their end.
+// expiries counts the leases that had a successor without being released or withdrawn.
 func expiries(h history.History) (n int) {
 	withdrawn, ended, granted := map[leases.ID]bool{}, map[tokens.Token]bool{}, map[string][]tokens.Token{}
 	for _, e := range h.Events {
@@ -133,8 +131,8 @@ func expiries(h history.History) (n int) {
 	return n
 }
 
-// unanswered counts the attempts whose first copy got no answer, without those
-// whose client stopped waiting for one.
+// lostResponses counts the attempts whose first request had an unknown outcome, unless the client
+// canceled it.
 func unanswered(h history.History) (n int) {
 	tried := map[leases.ID]bool{}
 	for _, e := range h.Events {
@@ -169,12 +167,12 @@ func newKeeper(c *crowd, name string) *keeper {
 	return &keeper{g, l, held, l.Token()}
 }
 
-// end gives the lease back, which is the same as it was.
+// end checks that the lease still has its token, and releases it.
 func (k *keeper) end(s *survivors) {
 	t := k.crowd.t
 	t.Helper()
 	if err := k.lease.Err(); err != nil {
-		t.Errorf("a lease that was renewed all the time has ended: %v", err)
+		t.Errorf("a continuously renewed lease ended: %v", err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
@@ -191,11 +189,10 @@ func (k *keeper) end(s *survivors) {
 	k.leave()
 }
 
-// takeAll shows that nothing is left of the crowd: all names but the keeper's
-// can be had.
+// acquireAll checks that every name except the keeper's becomes free.
 func takeAll(c *crowd) {
 	c.t.Helper()
-	g := c.enter(0, "heir")
+	g := c.enter(0, "successor")
 	ctx, cancel := context.WithTimeout(c.t.Context(), 20*time.Second)
 	defer cancel()
 	var all sync.WaitGroup
@@ -216,13 +213,13 @@ func takeAll(c *crowd) {
 	g.leave()
 }
 
-// survivors is a cluster of three processes that speak TLS, built with -race
-// if the test is.
+// tlsCluster is a cluster of three processes with TLS, and with the race detector if the test has
+// it.
 type survivors struct {
 	*serving
 	tls   []string // flags
 	conn  *transport.Conn
-	terms map[uint64]bool // those in which some leader was seen to serve
+	terms map[uint64]bool // terms in which a leader was seen serving
 	term  uint64          // the last of them
 }
 
@@ -243,9 +240,8 @@ func newSurvivors(t *testing.T, ca *certAuthority, mine *transport.TLS) *survivo
 	return s
 }
 
-// memoryDir is a folder in memory where there is one: a node takes a write that
-// lasts two election timeouts for a disk that has stalled, and ends, and the
-// disk of a busy machine is now and then that slow.
+// memoryDir returns a directory on tmpfs if possible. A node exits when a write takes two election
+// timeouts, which happens on the disk of a loaded machine.
 func memoryDir(t *testing.T) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("/dev/shm", "coordd-test-")
@@ -261,8 +257,8 @@ func (s *survivors) start(i int) {
 	s.members[i] = begin(s.t, itself(s.t, slices.Concat(s.line(i), s.tls)...))
 }
 
-// serves waits until a leader serves, of the last term seen or a later one, that
-// has what is wanted, and returns what it tells of the cluster.
+// waitServing waits for a serving leader, in the last seen term or later, whose status satisfies
+// the condition.
 func (s *survivors) serves(what string, wanted func(*coorddv1.ClusterStatus) bool) (c *coorddv1.ClusterStatus) {
 	s.t.Helper()
 	eventually(s.t, 15*time.Second, what, func() bool {
@@ -279,10 +275,9 @@ func (s *survivors) serves(what string, wanted func(*coorddv1.ClusterStatus) boo
 	return c
 }
 
-// whole waits until three voters hear each other and one of them serves.
 func (s *survivors) whole() *coorddv1.ClusterStatus {
 	s.t.Helper()
-	return s.serves("one of three voters serves and hears the others", func(c *coorddv1.ClusterStatus) bool {
+	return s.serves("a leader serves and reaches all voters", func(c *coorddv1.ClusterStatus) bool {
 		there := 0
 		for _, m := range c.GetMembers() {
 			if m.GetVoter() && m.GetReachable() {
@@ -293,8 +288,7 @@ func (s *survivors) whole() *coorddv1.ClusterStatus {
 	})
 }
 
-// strike sends a signal to the leader's process, waits until another leader
-// serves, and returns whom it has struck.
+// signalLeader signals the leader, waits for a new one and returns the old one's index.
 func (s *survivors) strike(sig syscall.Signal) (i int) {
 	s.t.Helper()
 	before, at := s.whole(), time.Now()
@@ -310,8 +304,7 @@ func (s *survivors) strike(sig syscall.Signal) (i int) {
 	return i
 }
 
-// kill kills the leader's process and, once another leads, starts it again with
-// its data.
+// kill kills the leader, waits for a new one and restarts the old one.
 func (s *survivors) kill() {
 	s.t.Helper()
 	i := s.strike(syscall.SIGKILL)
@@ -319,20 +312,19 @@ func (s *survivors) kill() {
 	s.start(i)
 }
 
-// unharmed reports processes that have ended by themselves.
+// checkAlive fails the test if a member has exited.
 func (s *survivors) unharmed() {
 	s.t.Helper()
 	for _, m := range s.members {
 		select {
 		case <-m.ended:
-			s.t.Errorf("coordd %v has ended: %v", m.args, m.cmd.ProcessState)
+			s.t.Errorf("coordd %v exited: %v", m.args, m.cmd.ProcessState)
 		default:
 		}
 	}
 }
 
-// testStrangers has clients asked for a lease that must not get one, each of
-// whom is told why.
+// testUntrustedClients checks that each kind of TLS mismatch is rejected with a specific error.
 func testStrangers(t *testing.T, ca *certAuthority, mine *transport.TLS, addrs []string) {
 	t.Helper()
 	other := newCertAuthority(t)
@@ -352,14 +344,13 @@ func testStrangers(t *testing.T, ca *certAuthority, mine *transport.TLS, addrs [
 	} {
 		all.Go(func() {
 			if err := stranger(t.Context(), addrs, c.tls); err == nil || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), c.says) {
-				t.Errorf("%s: got %v, want that it is unavailable, and %q", c.who, err, c.says)
+				t.Errorf("%s: got %v, want ErrUnavailable with %q", c.who, err, c.says)
 			}
 		})
 	}
 	all.Wait()
 }
 
-// stranger asks for a lease.
 func stranger(ctx context.Context, addrs []string, tls *transport.TLS) (err error) {
 	c, err := client.Dial(addrs, client.WithTLS(tls))
 	if err != nil {

@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// person sits at a terminal, in front of a program.
+// ptySession is a program on a pseudo-terminal.
 type person struct {
 	t      *testing.T
 	cmd    *exec.Cmd
@@ -24,7 +24,7 @@ type person struct {
 	ended  chan struct{}
 }
 
-// sitDown starts a program that leads the session of a terminal of its own.
+// startOnPTY starts a program as the session leader of a new terminal.
 func sitDown(t *testing.T, args ...string) *person {
 	t.Helper()
 	p := &person{t: t, cmd: exec.Command(args[0], args[1:]...), ended: make(chan struct{})}
@@ -37,12 +37,12 @@ func sitDown(t *testing.T, args ...string) *person {
 	}
 	tty.Close()
 	go func() {
-		_, _ = io.Copy(&p.shown, p.screen) // until nobody has the terminal open
+		_, _ = io.Copy(&p.shown, p.screen) // until all processes have closed the terminal
 		_ = p.cmd.Wait()
 		close(p.ended)
 	}()
 	t.Cleanup(func() {
-		_ = p.cmd.Process.Kill() // it has ended already, mostly
+		_ = p.cmd.Process.Kill() // it may have exited already
 		<-p.ended
 		if t.Failed() {
 			t.Logf("the terminal shows:\n%s", &p.shown)
@@ -58,7 +58,6 @@ func (p *person) sees(text string) {
 	eventually(p.t, 20*time.Second, "the terminal shows "+text, func() bool { return strings.Contains(p.shown.String(), text) })
 }
 
-// foreground is the process group in the terminal's foreground.
 func (p *person) foreground() int {
 	p.t.Helper()
 	group, err := unix.IoctlGetInt(int(p.screen.Fd()), unix.TIOCGPGRP)
@@ -68,13 +67,11 @@ func (p *person) foreground() int {
 	return group
 }
 
-// finds waits until that group is in the foreground.
 func (p *person) finds(group int) {
 	p.t.Helper()
 	eventually(p.t, 20*time.Second, fmt.Sprintf("group %d is in the foreground", group), func() bool { return p.foreground() == group })
 }
 
-// suspended waits until the program is stopped.
 func (p *person) suspended() {
 	p.t.Helper()
 	eventually(p.t, 20*time.Second, "the program is stopped", func() bool {
@@ -83,7 +80,6 @@ func (p *person) suspended() {
 	})
 }
 
-// leaves waits for the program's end.
 func (p *person) leaves() syscall.WaitStatus {
 	p.t.Helper()
 	select {
@@ -112,8 +108,8 @@ func TestTerminal(t *testing.T) {
 	}
 }
 
-// The command has the terminal while it runs: it reads from it, Ctrl-C and
-// Ctrl-Z reach it, and a shell sees this process stop with it.
+// The command can read from the terminal and receives Ctrl-C and Ctrl-Z. coordd stops along with
+// it.
 func testTerminalCommand(t *testing.T, addr string) {
 	p := sitDown(t, binary(t), "run", "--addr", addr, "terminal", "--", "sh", "-c",
 		`echo ready; read x; echo "got $x"; read x; echo "got $x"; exec sleep 300`)
@@ -131,13 +127,13 @@ func testTerminalCommand(t *testing.T, addr string) {
 	}
 }
 
-// The foreground goes to the command, and back to a script that goes on.
+// The foreground passes to the command and then back to the enclosing script.
 func testTerminalForeground(t *testing.T, addr string) {
 	p := sitDown(t, "sh", "-c", `"$0" run --addr "$1" foreground -- sh -c 'echo "command $$"; read x; echo "got $x"; exit 3'
 		echo "code $?"; read y; echo "the script got $y"`, binary(t), addr)
 	p.sees("command ")
 	var command int
-	eventually(t, 20*time.Second, "the command's number is there", func() bool {
+	eventually(t, 20*time.Second, "the command prints its PID", func() bool {
 		_, text, _ := strings.Cut(p.shown.String(), "command ")
 		n, _ := fmt.Sscanf(text, "%d\r\n", &command)
 		return n == 1
@@ -150,11 +146,11 @@ func testTerminalForeground(t *testing.T, addr string) {
 	p.types("two\n")
 	p.sees("the script got two")
 	if got := p.leaves(); got != 0 {
-		t.Errorf("the script ended with %v, want 0", p.cmd.ProcessState)
+		t.Errorf("the script exited with %v, want 0", p.cmd.ProcessState)
 	}
 }
 
-// Ctrl-C ends what only keeps the lease, and the script that it is a line of.
+// Ctrl-C during --at-least kills coordd with SIGINT, so that an enclosing script stops.
 func testTerminalAtLeast(t *testing.T, addr string) {
 	p := sitDown(t, binary(t), "run", "--addr", addr, "--at-least", "5m", "kept", "true")
 	p.sees("keeping the lease")
@@ -164,12 +160,12 @@ func testTerminalAtLeast(t *testing.T, addr string) {
 		t.Errorf("got %v, want the wrapper ended by SIGINT", p.cmd.ProcessState)
 	}
 	if got := leaseStatus(t, addr, "kept"); !got.Held {
-		t.Error("the lease is free, want that it lapses")
+		t.Error("the lease was released, want it left to expire")
 	}
 }
 
-// An elected command does not get the terminal by itself, so Ctrl-C ends the
-// campaign with it, even if it ends well.
+// With --elect, coordd stays in the foreground, so Ctrl-C ends the campaign even if the command
+// exits with 0.
 func testTerminalElected(t *testing.T, addr string) {
 	p := sitDown(t, binary(t), "run", "--addr", addr, "--elect", "elected", "--", "sh", "-c",
 		`trap "echo bye; exit 0" INT; echo ready; while :; do sleep 0.05; done`)
@@ -182,8 +178,7 @@ func testTerminalElected(t *testing.T, addr string) {
 	}
 }
 
-// It gets the terminal when it reads from it, in each term, and its signals are
-// at their defaults in each.
+// In each term the command gets the terminal when it reads, and starts with no ignored signals.
 func testTerminalElectedReads(t *testing.T, addr string) {
 	p := sitDown(t, binary(t), "run", "--addr", addr, "--elect", "elected-reads", "--", "sh", "-c",
 		`grep SigIgn: /proc/self/status; read x; echo "got $x"; exit 1`)
@@ -203,14 +198,14 @@ func testTerminalElectedReads(t *testing.T, addr string) {
 		t.Errorf("got %d terms, want two", len(masks))
 	}
 	for _, m := range masks {
-		// What is ignored of the C library's own signals, 32 and 33, it inherits.
+		// The C library's internal signals 32 and 33 may be inherited as ignored.
 		if mask, err := strconv.ParseUint(m[1], 16, 64); err != nil || mask&(1<<31-1) != 0 {
 			t.Errorf("the signals %s are ignored, want none", m[1])
 		}
 	}
 }
 
-// Ctrl-Z stops an elected command and its wrapper, and both go on.
+// Ctrl-Z suspends both coordd and the elected command, and SIGCONT resumes both.
 func testTerminalElectedStops(t *testing.T, addr string) {
 	p := sitDown(t, binary(t), "run", "--addr", addr, "--elect", "elected-stops", "--", "sh", "-c",
 		`trap "echo again" USR1; echo ready; while :; do sleep 0.05; done`)
@@ -226,8 +221,7 @@ func testTerminalElectedStops(t *testing.T, addr string) {
 	}
 }
 
-// openPTY returns a pseudo terminal: what a person sees and types, and what
-// programs have.
+// openPTY returns the user's side and the program's side of a new pseudo-terminal.
 func openPTY(t *testing.T) (screen, tty *os.File) {
 	t.Helper()
 	screen, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)

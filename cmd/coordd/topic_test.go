@@ -41,14 +41,13 @@ func TestTopicUsage(t *testing.T) {
 		})
 	}
 	if got := inProcess(t, "topic", "tail", "stock", "--addr", nowhere, "--timeout", "300ms"); got.code != exitUnavailable || !strings.Contains(got.stderr, "gave up after 300ms (--timeout)") {
-		t.Errorf("got %+v, want that no node was found", got)
+		t.Errorf("got %+v, want a timeout", got)
 	}
 	if got := inProcess(t, "topic", "tail", "stock", "--follow", "--addr", nowhere, "--timeout", "300ms"); got.code != exitUnavailable || !strings.Contains(got.stderr, "gave up after 300ms (--timeout)") {
-		t.Errorf("got %+v, want that no node was found", got)
+		t.Errorf("got %+v, want a timeout", got)
 	}
 }
 
-// Messages, and what has happened, over the nodes of one cluster.
 func TestDevTopics(t *testing.T) {
 	port := freePorts(t, devNodes)
 	dev := launch(t, "dev", "--listen", loopbackAddr(port), "--topic-messages", "3")
@@ -80,7 +79,7 @@ func TestDevTopics(t *testing.T) {
 		two = publish(1, "more", "--after", two.Position, "--confirm", "all")
 	}
 	if got := command(t, "topic", "tail", "stock"); got.code != 0 || got.stdout != "more\nmore\nmore\n" || !strings.Contains(got.stderr, "2 messages were missed") {
-		t.Errorf("got %+v, want the three that are kept, and how many are not", got)
+		t.Errorf("got %+v, want three messages and the missed count", got)
 	}
 	var list topicsView
 	got = command(t, "topic", "list", "st", "-o", "json")
@@ -88,7 +87,7 @@ func TestDevTopics(t *testing.T) {
 		t.Errorf("got %+v (%v), want the one topic, with its position %s", got, err, two.Position)
 	}
 	if got := command(t, "status"); !strings.Contains(got.stdout, "topics       1, 3 messages, ") || !strings.Contains(got.stdout, "synced       yes\n") {
-		t.Errorf("got %+v, want the topic, and that the node is synced", got)
+		t.Errorf("got %+v, want the topic and a synced node", got)
 	}
 	t.Run("events", func(t *testing.T) { testDevEvents(t, socketIn(dev.out.String())) })
 	dev.signal(syscall.SIGINT)
@@ -97,7 +96,7 @@ func TestDevTopics(t *testing.T) {
 	}
 }
 
-// testDevEvents lets leases change, authority pass on, and a checkpoint be refused.
+// testDevEvents checks the events for lease changes, a handover and a rejected checkpoint.
 func testDevEvents(t *testing.T, socket string) {
 	if got := command(t, "run", "nightly", "--", "true"); got.code != 0 {
 		t.Fatalf("got %+v", got)
@@ -117,30 +116,30 @@ func testDevEvents(t *testing.T, socket string) {
 	})
 	follower := launch(t, "events", "--follow")
 	if got := command(t, "checkpoint", "put", "nightly", written(t, "37"), "--token", "7"); got.code != exitLost {
-		t.Errorf("got %+v, want it refused", got)
+		t.Errorf("got %+v, want it rejected", got)
 	}
 	if got := command(t, "failover", "--to", "fallback", "--admin-socket", socket); got.code != 0 {
-		t.Fatalf("got %+v, want a hand-over", got)
+		t.Fatalf("failover: got %+v", got)
 	}
 	if got := command(t, "run", "weekly", "--", "true"); got.code != 0 {
-		t.Errorf("got %+v, want it granted by the registers", got)
+		t.Errorf("got %+v, want a grant in fallback mode", got)
 	}
-	want := []string{"refused a stale checkpoint 'checkpoint' of 'nightly': token 7, and ", "granted 'weekly' by the registers: token "}
+	want := []string{"rejected stale checkpoint 'checkpoint' of 'nightly': token 7, newest ", "granted 'weekly' in fallback mode: token "}
 	for _, name := range []string{"n1", "n2", "n3"} {
-		want = append(want, name+" (dev)          authority is with fallback in epoch 2: handover by ")
+		want = append(want, name+" (dev)          mode fallback in epoch 2: handover by ")
 	}
-	eventually(t, 15*time.Second, "all is noted, once", func() bool {
-		all := said("--concurrent") // of one site: nothing is marked
+	eventually(t, 15*time.Second, "each event appears once", func() bool {
+		all := said("--concurrent") // a single site has no concurrent events
 		for _, w := range want {
 			if n := strings.Count(all, w); n > 1 {
-				t.Fatalf("%q is there %d times in %s", w, n, all)
+				t.Fatalf("%q appears %d times in %s", w, n, all)
 			} else if n == 0 {
 				return false
 			}
 		}
 		return !strings.Contains(all, "concurrent with")
 	})
-	for _, w := range want[1:] { // the first may have come before it began
+	for _, w := range want[1:] { // the first may precede the start of --follow
 		follower.says(w, 10*time.Second)
 	}
 	for _, line := range strings.Split(strings.TrimSpace(said("-o", "json")), "\n") {

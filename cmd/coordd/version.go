@@ -33,7 +33,7 @@ type versionView struct {
 	Commit   string      `json:"commit,omitempty"`
 	Go       string      `json:"go"`
 	Platform string      `json:"platform"`
-	Reads    formatsView `json:"reads"`
+	Reads    formatsView `json:"max_versions"`
 }
 
 type formatsView struct {
