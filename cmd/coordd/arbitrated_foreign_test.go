@@ -97,7 +97,7 @@ func TestArbitratedForeignCluster(t *testing.T) {
 	root.Epoch += 5
 	foreign["Value"], foreign["Version"] = fake.Value{"S": string(root.Encode())}, fake.Value{"N": "1000"}
 	table.Put(foreign)
-	says := []string{"DynamoDB table registers in local", "not this cluster's", "it is of cluster " + root.Cluster.String(), "this node belongs to " + own.String(), "give the node its own cluster's name and table"}
+	says := []string{"DynamoDB table registers in local", "does not belong to this cluster", "it has cluster ID " + root.Cluster.String(), "this node has " + own.String(), "check the cluster name and arbiter table"}
 	m.says(says[2], 20*time.Second)
 	eventually(t, 20*time.Second, "nothing is granted", func() bool { _, ok := cluster(t, addr); return !ok })
 	refuses(t, addr, says)

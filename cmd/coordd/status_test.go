@@ -91,7 +91,7 @@ func TestStatusOutput(t *testing.T) {
 		})},
 		{name: "arbiter-foreign", code: exitUnavailable, answer: arbitrated(func(c *coorddv1.ClusterStatus) {
 			c.Cluster, c.Leader, c.LeaderAddress, c.Serving, c.State, c.Members = "", "", "", false, "looking for the cluster", nil
-			c.Authority = &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100, Error: "the arbiter's root register is not this cluster's"}}
+			c.Authority = &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100, Error: "the arbiter's root register does not belong to this cluster"}}
 		})},
 	} {
 		compare(t, filepath.Join("testdata", "status", c.name), c.code, func(w io.Writer, out output) error {

@@ -92,7 +92,7 @@ func TestHandOverNotDrained(t *testing.T) {
 		if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) || errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("got %v, want ErrUnavailable alone", err)
 		}
-		for _, words := range []string{"nothing was handed over", "within 1s"} {
+		for _, words := range []string{"handover aborted", "within 1s"} {
 			if err == nil || !strings.Contains(err.Error(), words) {
 				t.Errorf("got %v, want %q in it", err, words)
 			}

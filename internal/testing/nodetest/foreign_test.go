@@ -40,7 +40,7 @@ func TestForeignRoot(t *testing.T) {
 				if s.Serving || !strings.Contains(s.State, tt.want) {
 					t.Errorf("serving %v, doing %q, want %q in it", s.Serving, s.State, tt.want)
 				}
-				if advice := "give this cluster another name in the arbiter, or another table"; !strings.Contains(s.State, advice) {
+				if advice := "use a different cluster name or arbiter table"; !strings.Contains(s.State, advice) {
 					t.Errorf("doing %q, want %q in it", s.State, advice)
 				}
 				if s.Authority == nil || !errors.Is(s.Authority.Err, tt.kind) {
