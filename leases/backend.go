@@ -1,3 +1,5 @@
+// Package leases defines the requests, responses, errors and interfaces shared by coordd clients and
+// nodes. Use package client to acquire a lease.
 package leases
 
 import (
@@ -7,87 +9,75 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Backend is whatever a client talks to: a connection to a cluster, or a node
-// in the same process. It is safe for concurrent use.
+// Backend is the service that a client uses: a connection to a cluster, or an embedded node. It is
+// safe for concurrent use.
 type Backend interface {
 	Reader
-	// Open begins a conversation with the node that serves leases now, for the
-	// client that session names. It makes one try, bounded by ctx, and prefers
-	// another node than the one that the last conversation broke with; the
-	// caller repeats it with a backoff. on is called for each event, one at a
-	// time, from a goroutine of the session's; it must not block.
+	// Open tries once to start a session with the serving node; the caller retries with backoff. It
+	// avoids the node on which the previous session failed, if possible. on is called serially for
+	// each event and must not block.
 	//
-	// Errors: ErrNotLeader, ErrNoQuorum or ErrUnavailable (try again, nothing
-	// is known of any lease), ErrWrongCluster, ErrClosed.
+	// ErrNotLeader, ErrNoQuorum and ErrUnavailable are retryable and imply nothing about any lease.
+	// Open can also return ErrWrongCluster or ErrClosed.
 	Open(ctx context.Context, session ID, on func(Event)) (Session, error)
 }
 
-// Reader tells about leases. It is safe for concurrent use. Every error is
-// typed; ErrNotLeader, ErrNoQuorum, ErrUnavailable and ErrUnknownOutcome all
-// mean that nothing is known: ask again.
+// Reader provides read access to leases. It is safe for concurrent use. ErrNotLeader, ErrNoQuorum,
+// ErrUnavailable and ErrUnknownOutcome are retryable.
 type Reader interface {
-	// Get tells about a name as of a moment after the call.
+	// Get returns the state of a lease. It is linearizable.
 	Get(ctx context.Context, name string) (State, error)
-	// List tells which names are held that begin with prefix and come after
-	// after; at most limit of them, from 1 to MaxPage.
+	// List returns up to limit (1 to MaxPage) held leases whose names start with prefix and are
+	// greater than after.
 	List(ctx context.Context, prefix, after string, limit int) (Page, error)
-	// Queue tells who waits for a name, the next in turn first.
+	// Queue returns the clients waiting for a lease, in queue order.
 	Queue(ctx context.Context, name string) ([]Waiter, error)
-	// Check tells what a token of a name is worth as of a moment after the call. It may
-	// be superseded right after the answer.
+	// Check returns the state of a token. It is linearizable.
 	Check(ctx context.Context, name string, token tokens.Token) (CheckResult, error)
-	// Watch calls on for every change to a name that begins with prefix, after
-	// from (the zero Position: from now on), in order, until ctx ends, on
-	// returns an error, or the changes can no longer be told: it never returns
-	// nil. The first call comes at once, without changes, to tell where the
-	// watch begins. A slow on slows nobody else down: who falls too far behind
-	// gets ErrMissed. ErrUnavailable, or ErrNoQuorum from a node that has been cut
-	// off from the others for long: go on with another, from the last batch's At.
+	// Watch calls on, in order, for all changes after from to names that start with prefix. A zero
+	// from means now. The first call has no changes and gives the starting position.
+	//
+	// Watch runs until ctx ends or an error occurs, including one from on, and never returns nil. A
+	// slow watcher blocks no one, but eventually gets ErrMissed. After ErrUnavailable or
+	// ErrNoQuorum, resume at another node from the last batch's At.
 	Watch(ctx context.Context, prefix string, from Position, on func(Batch) error) error
 }
 
-// Session is one client's conversation with the serving node. It is safe for
-// concurrent use. Each call's error is typed (see the sentinels) and, unless
-// said otherwise, ErrUnavailable means that the call certainly changed
-// nothing, ErrUnknownOutcome that it may have been carried out, or still be.
-// When ctx ends first a call returns ErrUnknownOutcome joined with ctx's cause.
+// Session is one client's connection to the serving node. It is safe for concurrent use.
+//
+// ErrUnavailable means that a call had no effect. ErrUnknownOutcome means that it may have taken
+// effect, or still may. If ctx ends first, the error matches ErrUnknownOutcome and ctx's cause.
 type Session interface {
-	// Info is what the node told when the conversation began.
+	// Info returns what the node reported when the session was opened.
 	Info() Info
-	// Acquire asks for a lease and, if the claim says so, queues for it. A
-	// repeat under the same attempt gets the same token. It does not withdraw
-	// the attempt when ctx ends: the caller does.
-	// Errors: ErrHeld, ErrNotHeld (the attempt was withdrawn), ErrInvalid,
-	// ErrExhausted, ErrUnavailable, ErrUnknownOutcome.
+	// Acquire requests a lease and queues for up to req.Wait. A retry with the same attempt ID
+	// returns the same token. If ctx ends, the caller must withdraw the attempt. Errors are
+	// ErrHeld, ErrNotHeld (withdrawn), ErrInvalid, ErrExhausted, ErrUnavailable and
+	// ErrUnknownOutcome.
 	Acquire(ctx context.Context, c AcquireRequest) (Grant, error)
-	// Withdraw undoes an attempt whose answer is not known: its waiter goes, or
-	// the lease held under it is released. nil: nothing is held under it.
+	// Withdraw cancels an attempt. It removes the waiter, or releases the lease if it was granted.
 	Withdraw(ctx context.Context, name string, attempt ID) error
-	// Renew gives each lease its full TTL again, counted by its holder from
-	// before this call. The first result has one error per lease: nil, ErrNotHeld,
-	// or ErrGrace, which says that the lease is to be reclaimed, or another one that
-	// says that nothing is known of it. The second says that of all of them.
+	// Renew resets the TTL of each lease. The holder must count it from before the call. The slice
+	// has one result per lease: nil, ErrNotHeld, ErrGrace (reclaim the lease) or a transient error.
+	// The second result is a transient error that affects all leases.
 	Renew(ctx context.Context, held []Ref) ([]error, error)
-	// Reclaim presents leases that their holder believes in, after a renewal was
-	// answered with a *GraceError of that epoch. What it answers is like Renew's,
-	// and counts like that.
+	// Reclaim restores leases that are still valid after Renew returned a *GraceError for epoch.
+	// Its results have the same meaning as those of Renew.
 	Reclaim(ctx context.Context, epoch uint32, held []ReclaimRequest) ([]error, error)
-	// Release gives a lease back. ErrNotHeld: it had ended before.
+	// Release ends a lease. It returns ErrNotHeld if the lease had already ended.
 	Release(ctx context.Context, h Ref) error
-	// Transfer gives a lease back and passes it on to the waiter of that attempt.
-	// Where that is not possible, or nobody waits under it, it is a plain Release,
-	// and the first result is false. Once it was sent the giver must not go on,
-	// whatever the answer. ErrNotHeld: the lease had ended before.
+	// Transfer passes a lease to the waiter with the given attempt ID. If that is not possible, it
+	// releases the lease and returns false. The holder must stop working before it calls Transfer.
+	// It returns ErrNotHeld if the lease had already ended.
 	Transfer(ctx context.Context, h Ref, to ID) (bool, error)
-	// Done is closed when the conversation has broken; Err then tells why.
+	// Done is closed when the session ends. Err then returns the reason.
 	Done() <-chan struct{}
 	Err() error
-	// Close ends the conversation: its waiters go, its leases stay until they
-	// are released or their deadlines pass.
+	// Close ends the session and dequeues its waiters. Its leases remain until released or expired.
 	Close() error
 }
 
-// Info is what a serving node tells at the beginning of a conversation.
+// Info describes the serving node and its cluster.
 type Info struct {
 	Cluster         ID
 	Node            string // the serving node's name
@@ -96,24 +86,24 @@ type Info struct {
 	ElectionTimeout time.Duration
 }
 
-// Event is something that a client is told without having asked.
+// Event is a notification from the serving node: Queued, Ended or Breaking.
 type Event interface{ event() }
 
-// Queued tells how many are before a waiting attempt; 1 is the next in turn.
+// Queued reports an attempt's queue position. Position 1 is the front.
 type Queued struct {
 	Name     string
 	Attempt  ID
 	Position int
 }
 
-// Ended tells a holder that its lease has ended without its doing.
+// Ended notifies a holder that the cluster has ended its lease.
 type Ended struct {
 	Ref Ref
 	Err error // a *NotHeldError
 }
 
-// Breaking tells a holder that an operator has broken its lease: it is renewed
-// no more, and the holder should stop its work and release it.
+// Breaking notifies a holder that an operator broke its lease. Renewals will fail, so the holder
+// should stop working and release it.
 type Breaking struct{ Ref Ref }
 
 func (Queued) event()   {}

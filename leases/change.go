@@ -7,27 +7,26 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Position is a place in the history of a cluster's leases: how many ops had
-// been applied, in which epoch. Zero is no place.
+// Position identifies a point in the history of the lease table. The zero value means unset.
 type Position struct {
 	Epoch    uint32 `json:"epoch"`
 	Revision uint64 `json:"revision"`
 }
 
-// String is "epoch/revision".
+// String returns "epoch/revision".
 func (p Position) String() string { return fmt.Sprintf("%d/%d", p.Epoch, p.Revision) }
 
-// ChangeKind says what happened to a lease.
+// ChangeKind is the type of a Change.
 type ChangeKind uint8
 
-// The kinds of changes.
+// Change kinds.
 const (
-	ChangeGranted     ChangeKind = iota + 1 // the name is held from now on
-	ChangeReleased                          // its holder gave it back
-	ChangeExpired                           // its deadline passed without a renewal
-	ChangeWithdrawn                         // its holder withdrew the attempt
-	ChangeBroken                            // an operator has ended it; not Free: its holder may believe in it for a while
-	ChangeTransferred                       // its holder passed it on: the name is held under Next from now on
+	ChangeGranted     ChangeKind = iota + 1 // a client acquired the lease
+	ChangeReleased                          // the holder released it
+	ChangeExpired                           // it was not renewed in time
+	ChangeWithdrawn                         // the holder withdrew the attempt
+	ChangeBroken                            // an operator broke it; it is still held unless Free is set
+	ChangeTransferred                       // a successor now holds it with token Next
 )
 
 var changeKinds = [...]string{
@@ -35,7 +34,7 @@ var changeKinds = [...]string{
 	ChangeBroken: "broken", ChangeTransferred: "transferred",
 }
 
-// String is one word.
+// String returns the kind's lowercase name.
 func (k ChangeKind) String() string {
 	if int(k) < len(changeKinds) && changeKinds[k] != "" {
 		return changeKinds[k]
@@ -43,28 +42,27 @@ func (k ChangeKind) String() string {
 	return fmt.Sprintf("change %d", uint8(k))
 }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler.
 func (k ChangeKind) MarshalText() ([]byte, error) { return []byte(k.String()), nil }
 
-// Change is one thing that happened to a lease.
+// Change describes one update to a lease.
 type Change struct {
-	Revision uint64 // of the table, as this change made it
+	Revision uint64 // the table's revision after the change
 	Kind     ChangeKind
 	Name     string
-	Token    tokens.Token // of the lease that was granted, broken or has ended
-	Next     tokens.Token // Transferred: of the new lease
-	Free     bool         // the name is free now
+	Token    tokens.Token // the affected lease
+	Next     tokens.Token // the successor's token, for ChangeTransferred
+	Free     bool         // the name is now free
 
-	// Of the lease of Token; Transferred: of the new one. Attributes are shared,
-	// and not to be written to.
+	// These describe the affected lease or, after a transfer, the new one. Attributes is read-only.
 	Owner      Owner
 	TTL        time.Duration
 	Attributes []byte
 	AcquiredAt time.Time
 }
 
-// Batch is the changes that a watch tells at once, in the order of their revisions.
+// Batch is a group of changes delivered by a watch, in revision order.
 type Batch struct {
-	At      Position // where to go on from: everything up to here has been told
-	Changes []Change // may be empty: At has moved on
+	At      Position // where to resume the watch
+	Changes []Change // empty if the batch only reports progress
 }

@@ -6,43 +6,41 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// TokenState says what a fencing token is worth.
+// TokenState is the status of a fencing token.
 type TokenState uint8
 
-// The standings. Their numbers are those of the wire.
+// Token states. The values are part of the wire protocol.
 const (
-	TokenHeld        TokenState = iota + 1 // the lease is held under it
-	TokenSuperseded                        // a greater token was handed out for the name
-	TokenEnded                             // its lease has ended; see Check.Why
-	TokenNeverIssued                       // it was certainly never handed out for the name
+	TokenHeld        TokenState = iota + 1 // it is the current holder's token
+	TokenSuperseded                        // a higher token was issued for the name
+	TokenEnded                             // its lease has ended; see CheckResult.Reason
+	TokenNeverIssued                       // it was never issued for the name
 )
 
 var standings = [...]string{TokenHeld: "held", TokenSuperseded: "superseded", TokenEnded: "ended", TokenNeverIssued: "never"}
 
-// String is one word.
+// String returns the state's lowercase name.
 func (s TokenState) String() string {
 	if int(s) < len(standings) && standings[s] != "" {
 		return standings[s]
 	}
-	return fmt.Sprintf("standing %d", uint8(s))
+	return fmt.Sprintf("token state %d", uint8(s))
 }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler.
 func (s TokenState) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// CheckResult is what a cluster tells of a fencing token: what was certain at one moment.
-// It is advice. The token may be superseded right after, so what counts is the check
-// of the store that is written to, which remembers the greatest token it has seen.
+// CheckResult is the status of a fencing token at one moment. It is advisory, because the token can
+// be superseded right afterwards. Only a guard at the data store can reject stale writes.
 type CheckResult struct {
 	Name       string
 	Token      tokens.Token
 	TokenState TokenState
-	// Newest is the greatest token that is known to have been handed out for the name;
-	// zero: none is.
+	// Newest is the highest token known for the name, or zero.
 	Newest tokens.Token
-	// Reason is how the token's own lease ended. Where it is ReasonUnknown, a token whose
-	// standing is TokenEnded may never have been handed out for this name.
+	// Reason is how the token's lease ended. With TokenEnded and ReasonUnknown, the token may never
+	// have been issued for this name.
 	Reason EndReason
-	// Broken: the lease is held, and an operator has broken it: it is renewed no more.
+	// Broken means that the lease is still held but can no longer be renewed.
 	Broken bool
 }

@@ -8,56 +8,54 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Every error of this module that a caller may want to tell apart matches one
-// of these by errors.Is, the same out of a client as out of an embedded node.
+// Sentinel errors, for use with errors.Is. They are the same for remote and embedded nodes.
 var (
-	// ErrHeld: somebody else holds the lease. See *HeldError.
+	// ErrHeld means that the lease already has a holder. See HeldError.
 	ErrHeld = errors.New("lease is held")
-	// ErrNotHeld: the lease is certainly not held under that token or attempt. See *NotHeldError.
+	// ErrNotHeld means that the given token or attempt does not hold the lease. See NotHeldError.
 	ErrNotHeld = errors.New("lease is not held")
-	// ErrLost: the lease ended while its holder still relied on it.
+	// ErrLost means that the lease ended while its holder was using it.
 	ErrLost = errors.New("lease lost")
-	// ErrExpired: the lease's deadline passed, by its holder's own clock.
+	// ErrExpired means that the deadline passed on the holder's clock.
 	ErrExpired = errors.New("lease expired")
-	// ErrReleased: the lease was given back by its holder.
+	// ErrReleased means that the holder released the lease.
 	ErrReleased = errors.New("lease released")
-	// ErrNotLeader: the node does not serve; another does. See *NotLeaderError.
+	// ErrNotLeader means that this node is not serving leases. See NotLeaderError.
 	ErrNotLeader = errors.New("not the leader")
-	// ErrNoQuorum: no majority of the voters can be reached.
+	// ErrNoQuorum means that a majority of voters cannot be reached.
 	ErrNoQuorum = errors.New("no quorum")
-	// ErrUnavailable: certainly nothing was changed, and nothing is known; try again.
+	// ErrUnavailable means that the request had no effect and can be retried.
 	ErrUnavailable = errors.New("unavailable")
-	// ErrUnknownOutcome: the request may have been carried out, or still be.
+	// ErrUnknownOutcome means that the request may have taken effect, or still may.
 	ErrUnknownOutcome = errors.New("outcome unknown")
-	// ErrWrongCluster: the node belongs to another cluster. See *WrongClusterError.
+	// ErrWrongCluster means that the node belongs to another cluster. See WrongClusterError.
 	ErrWrongCluster = errors.New("wrong cluster")
-	// ErrInvalid: a value is outside of its bounds. See *InvalidError.
+	// ErrInvalid means that an argument is invalid. See InvalidError.
 	ErrInvalid = errors.New("invalid")
-	// ErrExhausted: a bound is reached. See *ExhaustedError.
+	// ErrExhausted means that a resource limit was reached. See ExhaustedError.
 	ErrExhausted = errors.New("exhausted")
-	// ErrGrace: after a takeover nothing is granted anew for a while, so that holders
-	// can reclaim their leases. See *GraceError.
+	// ErrGrace means that new grants are paused while holders reclaim leases. See GraceError.
 	ErrGrace = errors.New("grace period after a takeover")
-	// ErrMissed: changes were asked for that are no longer remembered. See *MissedError.
+	// ErrMissed means that the requested changes are no longer retained. See MissedError.
 	ErrMissed = errors.New("changes were missed")
-	// ErrClosed: the client or node was closed.
+	// ErrClosed means that the client or node is closed.
 	ErrClosed = errors.New("closed")
 )
 
-// EndReason says how a lease ended.
+// EndReason is how a lease ended.
 type EndReason uint8
 
-// The ends of a lease. Their numbers are part of the snapshot format.
+// End reasons. The values are part of the snapshot format.
 const (
-	ReasonUnknown     EndReason = iota // too long ago to be remembered, or never granted
-	ReasonReleased                     // its holder gave it back
-	ReasonExpired                      // its deadline passed without a renewal
-	ReasonWithdrawn                    // its holder withdrew the attempt
-	ReasonBroken                       // an operator ended it
-	ReasonTransferred                  // its holder passed it on
+	ReasonUnknown     EndReason = iota // never granted, or no longer in the history
+	ReasonReleased                     // the holder released it
+	ReasonExpired                      // it was not renewed in time
+	ReasonWithdrawn                    // the holder withdrew the attempt
+	ReasonBroken                       // an operator broke it
+	ReasonTransferred                  // the holder passed it to a successor
 )
 
-// String is one word for people.
+// String returns the reason's lowercase name.
 func (w EndReason) String() string {
 	switch w {
 	case ReasonReleased:
@@ -75,16 +73,16 @@ func (w EndReason) String() string {
 	}
 }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler.
 func (w EndReason) MarshalText() ([]byte, error) { return []byte(w.String()), nil }
 
-// HeldError tells who holds a lease. It matches ErrHeld.
+// HeldError describes a lease's current holder. It matches ErrHeld.
 type HeldError struct {
 	Name         string
 	Holder       Owner
-	Since        time.Time     // by the granting node's clock, for people; zero if not known
-	MaxRemaining time.Duration // the lease ends at the latest so long after this answer, unless it is renewed
-	Waiters      int           // who queue for it
+	Since        time.Time     // by the granting node's clock; zero if unknown
+	MaxRemaining time.Duration // see State
+	Waiters      int           // queue length
 }
 
 func (e *HeldError) Error() string {
@@ -104,12 +102,12 @@ func (e *HeldError) Error() string {
 // Is matches ErrHeld.
 func (e *HeldError) Is(target error) bool { return target == ErrHeld }
 
-// NotHeldError tells how a lease ended. It matches ErrNotHeld.
+// NotHeldError describes how a lease ended. It matches ErrNotHeld.
 type NotHeldError struct {
 	Name   string
-	Token  tokens.Token // zero where an attempt, not a token, was asked for
+	Token  tokens.Token // zero if the request identified an attempt
 	Reason EndReason
-	Next   tokens.Token // the token that the name was granted under next; zero: none yet, or not known
+	Next   tokens.Token // the next token granted for the name; zero if none is known
 }
 
 func (e *NotHeldError) Error() string {
@@ -135,10 +133,10 @@ func (e *NotHeldError) Error() string {
 // Is matches ErrNotHeld.
 func (e *NotHeldError) Is(target error) bool { return target == ErrNotHeld }
 
-// NotLeaderError tells where the leader is. It matches ErrNotLeader.
+// NotLeaderError redirects a request to the leader. It matches ErrNotLeader.
 type NotLeaderError struct {
-	Node   string // who answered
-	Leader string // the leader's address; empty if not known
+	Node   string // the responding node
+	Leader string // the leader's address; empty if unknown
 }
 
 func (e *NotLeaderError) Error() string {
@@ -151,7 +149,8 @@ func (e *NotLeaderError) Error() string {
 // Is matches ErrNotLeader.
 func (e *NotLeaderError) Is(target error) bool { return target == ErrNotLeader }
 
-// UnavailableError says why nothing can be answered now. It matches ErrUnavailable.
+// UnavailableError is a transient failure of a request that had no effect. It matches
+// ErrUnavailable.
 type UnavailableError struct{ Reason string }
 
 func (e *UnavailableError) Error() string { return "unavailable: " + e.Reason }
@@ -172,7 +171,7 @@ func (e *WrongClusterError) Error() string {
 // Is matches ErrWrongCluster.
 func (e *WrongClusterError) Is(target error) bool { return target == ErrWrongCluster }
 
-// InvalidError names a value that is outside of its bounds. It matches ErrInvalid.
+// InvalidError describes an invalid argument. It matches ErrInvalid.
 type InvalidError struct{ Field, Value, Want string }
 
 func (e *InvalidError) Error() string {
@@ -182,12 +181,11 @@ func (e *InvalidError) Error() string {
 // Is matches ErrInvalid.
 func (e *InvalidError) Is(target error) bool { return target == ErrInvalid }
 
-// ExhaustedError names a bound that is reached, and the flag that moves it. It
-// matches ErrExhausted.
+// ExhaustedError describes a limit that was reached. It matches ErrExhausted.
 type ExhaustedError struct {
 	Resource string
 	Limit    uint64
-	Flag     string // empty: the bound is fixed
+	Flag     string // the server flag that sets the limit; empty if it is fixed
 }
 
 func (e *ExhaustedError) Error() string {
@@ -201,12 +199,11 @@ func (e *ExhaustedError) Error() string {
 // Is matches ErrExhausted.
 func (e *ExhaustedError) Is(target error) bool { return target == ErrExhausted }
 
-// MissedError says why a node cannot tell the changes after a place: it does
-// not remember them any more, or its history never came through that place. It
-// matches ErrMissed. What helps is to list the leases anew, and to watch from there.
+// MissedError means that a watch position is too old, or is not in the node's history. List the
+// leases again and watch from the list's position. It matches ErrMissed.
 type MissedError struct {
-	From   Position // what was asked for
-	Oldest Position // the oldest place that this node can tell all changes after
+	From   Position // the requested position
+	Oldest Position // the oldest position that a watch can start from
 	Newest Position
 }
 
@@ -221,12 +218,11 @@ func (e *MissedError) Error() string {
 // Is matches ErrMissed.
 func (e *MissedError) Is(target error) bool { return target == ErrMissed }
 
-// GraceError says that the arbiter has taken over, and that holders are to reclaim
-// their leases in Epoch before anything is granted anew. It matches ErrGrace. As
-// the answer to a renewal it says: reclaim that lease, nobody else has it.
+// GraceError reports the grace period after a takeover in Epoch. In response to a renewal, it means
+// that the holder must reclaim the lease. It matches ErrGrace.
 type GraceError struct {
 	Epoch     uint32
-	Remaining time.Duration // how long until fresh grants begin, at most, as the answering node counts
+	Remaining time.Duration // maximum time until new grants resume, by the responding node's clock
 }
 
 func (e *GraceError) Error() string {

@@ -5,24 +5,23 @@ import (
 	"fmt"
 )
 
-// FirstRelease is the first release that reads what this one writes. It
-// belongs to the versions, OpVersion and TableVersion, and changes with them.
+// FirstRelease is the oldest release that can read what this one writes. Update it together with
+// table.OpVersion and table.SnapshotVersion.
 const FirstRelease = "0.1.0"
 
 var (
-	// ErrUnreadable: a later release wrote this. See *UnreadableError.
+	// ErrUnreadable means that the data requires a newer release. See UnreadableError.
 	ErrUnreadable = errors.New("written by a later release")
-	// ErrCorrupt: the bytes are not what any release writes.
+	// ErrCorrupt means that the data is not a valid encoding.
 	ErrCorrupt = errors.New("corrupt")
 )
 
-// UnreadableError says which release can read what this one cannot. It matches
-// ErrUnreadable.
+// UnreadableError describes data that requires a newer release. It matches ErrUnreadable.
 type UnreadableError struct {
-	Format     string // what was to be read, such as "log entry"
-	Version    uint32 // its version; 0: it has none of its own
-	MaxVersion uint32 // the greatest version that this release reads; 0: not said
-	Since      string // the first release that reads it; empty: not known
+	Format     string // such as "log entry"
+	Version    uint32 // 0 if the format is not versioned
+	MaxVersion uint32 // highest supported version; 0 if unspecified
+	Since      string // oldest release that can read the data; empty if unknown
 }
 
 func (e *UnreadableError) Error() string {
@@ -44,7 +43,7 @@ func (e *UnreadableError) Error() string {
 // Is matches ErrUnreadable.
 func (e *UnreadableError) Is(target error) bool { return target == ErrUnreadable }
 
-// CheckVersion returns an *UnreadableError if version exceeds what can be read.
+// CheckVersion returns an *UnreadableError if version exceeds maxVersion.
 func CheckVersion(what string, version, reads uint32, since string) error {
 	if version > reads {
 		return &UnreadableError{Format: what, Version: version, MaxVersion: reads, Since: since}

@@ -7,17 +7,17 @@ import (
 	"unicode/utf8"
 )
 
-// ID is 128 random bits: a session, an attempt or a cluster. Zero is no id.
+// ID is a random 128-bit identifier for a session, attempt or cluster. The zero value means unset.
 type ID [16]byte
 
-// NewID draws an id.
+// NewID returns a random ID.
 func NewID() ID {
 	var id ID
 	rand.Read(id[:])
 	return id
 }
 
-// ParseID reads the hexadecimal form that String gives.
+// ParseID parses 32 hexadecimal digits. Any error is an *InvalidError.
 func ParseID(s string) (ID, error) {
 	var id ID
 	if len(s) == hex.EncodedLen(len(id)) {
@@ -28,7 +28,7 @@ func ParseID(s string) (ID, error) {
 	return ID{}, &InvalidError{Field: "id", Value: clip(s, 40), Want: "32 hexadecimal digits"}
 }
 
-// IDFromBytes reads the 16 bytes of an id.
+// IDFromBytes converts 16 bytes to an ID. For other lengths it returns an *InvalidError for field.
 func IDFromBytes(field string, b []byte) (ID, error) {
 	var id ID
 	if len(b) != len(id) {
@@ -38,16 +38,16 @@ func IDFromBytes(field string, b []byte) (ID, error) {
 	return id, nil
 }
 
-// IsZero reports whether id is no id.
+// IsZero reports whether id is unset.
 func (id ID) IsZero() bool { return id == ID{} }
 
-// String is the hexadecimal form.
+// String returns id in hexadecimal.
 func (id ID) String() string { return hex.EncodeToString(id[:]) }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler.
 func (id ID) MarshalText() ([]byte, error) { return []byte(id.String()), nil }
 
-// UnmarshalText reads what MarshalText writes.
+// UnmarshalText implements encoding.TextUnmarshaler.
 func (id *ID) UnmarshalText(b []byte) error {
 	v, err := ParseID(string(b))
 	if err == nil {
@@ -56,7 +56,8 @@ func (id *ID) UnmarshalText(b []byte) error {
 	return err
 }
 
-// clip cuts s to at most n bytes, and says so, lest a message grows with bad input.
+// truncate shortens s to n bytes and appends its full length, to keep errors about huge inputs
+// small.
 func clip(s string, n int) string {
 	if len(s) <= n {
 		return s

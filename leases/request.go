@@ -11,25 +11,22 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Bounds of what a client may ask for. A value outside of them is refused with
-// an *InvalidError, never silently changed.
+// Request limits. Values outside them are rejected with an *InvalidError, never adjusted.
 const (
-	MinTTL        = time.Second // over the API
+	MinTTL        = time.Second
 	DefaultTTL    = 15 * time.Second
-	MinCommandTTL = 3 * time.Second // of coordd run
+	MinCommandTTL = 3 * time.Second // minimum for coordd run
 	MaxTTL        = 5 * time.Minute
 	MaxName       = 512 // bytes
 	MaxAttributes = 512 // bytes
-	MaxLabel      = 128 // bytes of each of an owner's label, site and host
+	MaxLabel      = 128 // bytes, for each of Owner's Label, Site and Host
 )
 
-// MaxClockDrift is the greatest fraction by which two machines' clocks may differ in
-// rate. Whoever waits, waits (1+Rho) times as long; whoever relies on a
-// validity, takes it for (1-Rho) times as long.
+// MaxClockDrift is the largest allowed relative difference between the rates of two clocks.
 const MaxClockDrift = 0.01
 
-// AddDrift is d·(1+Rho), rounded up: how long one waits for another's d. It is
-// at most Forever.
+// AddDrift returns how long to wait to be sure that d has passed on another machine's clock:
+// d*(1+MaxClockDrift), rounded up and capped at Forever.
 func AddDrift(d time.Duration) time.Duration {
 	if s := math.Ceil(float64(d) * (1 + MaxClockDrift)); s < math.MaxInt64 {
 		return time.Duration(s)
@@ -37,17 +34,18 @@ func AddDrift(d time.Duration) time.Duration {
 	return Forever
 }
 
-// SubDrift is d·(1−Rho), rounded down: how long one may rely on a promised d.
+// SubDrift returns how long it is safe to rely on a period d that another machine measures:
+// d*(1-MaxClockDrift), rounded down.
 func SubDrift(d time.Duration) time.Duration { return time.Duration(float64(d) * (1 - MaxClockDrift)) }
 
-// FirstDeadline bounds the first deadline of a grant that waited: a waiter that
-// died or sleeps blocks the name no longer than that.
+// FirstDeadline limits the initial lifetime of a lease granted from the queue, so that a dead
+// waiter blocks the name only briefly.
 const FirstDeadline = 5 * time.Second
 
-// Forever is a wait without limit.
+// Forever is an unlimited wait.
 const Forever = time.Duration(math.MaxInt64)
 
-// Owner tells people who holds a lease. It decides nothing.
+// Owner describes a lease's holder. It is informational and grants no rights.
 type Owner struct {
 	Label string `json:"label,omitempty"`
 	Site  string `json:"site,omitempty"`
@@ -55,7 +53,7 @@ type Owner struct {
 	PID   uint32 `json:"pid,omitempty"`
 }
 
-// String is a short form for messages, such as "billing on host7 (pid 12, aws)".
+// String returns a short description, such as "billing on host7 (pid 12, aws)".
 func (o Owner) String() string {
 	s := o.Label
 	if s == "" {
@@ -77,17 +75,17 @@ func (o Owner) String() string {
 	return s
 }
 
-// AcquireRequest asks for a lease.
+// AcquireRequest is a request for a lease.
 type AcquireRequest struct {
 	Name       string
-	Attempt    ID // drawn at random for this one Acquire and its repeats
+	Attempt    ID // random; the same for all retries of this request
 	TTL        time.Duration
-	Wait       time.Duration // how long to queue for the name; 0: not at all; Forever
+	Wait       time.Duration // how long to queue, from 0 to Forever
 	Owner      Owner
-	Attributes []byte // kept with the lease, for people and tools
+	Attributes []byte // opaque metadata stored with the lease
 }
 
-// Validate returns nil or an *InvalidError that names field, value and bounds.
+// Validate returns an *InvalidError if a field is outside its limits.
 func (c AcquireRequest) Validate() error {
 	if err := ValidateName(c.Name); err != nil {
 		return err
@@ -110,7 +108,8 @@ func (c AcquireRequest) Validate() error {
 	return nil
 }
 
-// ValidateName returns nil or an *InvalidError.
+// ValidateName returns an *InvalidError unless name is 1 to MaxName bytes of printable UTF-8
+// without a leading "@".
 func ValidateName(name string) error {
 	if name == "" || len(name) > MaxName || !printable(name) || name[0] == '@' {
 		return &InvalidError{Field: "name", Value: clip(name, 40), Want: fmt.Sprintf("1 to %d bytes of printable UTF-8 without a leading @", MaxName)}
@@ -118,8 +117,7 @@ func ValidateName(name string) error {
 	return nil
 }
 
-// ValidatePart checks what is compared with names without being one, such as
-// the beginning of names. It may be empty. It returns nil or an *InvalidError.
+// ValidatePart is like ValidateName for a prefix or page cursor, which may be empty.
 func ValidatePart(field, s string) error {
 	if s == "" || ValidateName(s) == nil {
 		return nil
@@ -132,7 +130,7 @@ func printable(s string) bool {
 	for _, c := range []byte(s) {
 		ascii = ascii && ' ' <= c && c <= '~'
 	}
-	if ascii { // which is nearly always so
+	if ascii { // fast path
 		return true
 	}
 	if !utf8.ValidString(s) {
@@ -146,22 +144,23 @@ func printable(s string) bool {
 	return true
 }
 
-// Grant answers a Claim. It counts from the first sending of its attempt.
+// Grant is the response to a successful acquire. The holder must count the TTL from when it first
+// sent the attempt.
 type Grant struct {
 	Token      tokens.Token
-	AcquiredAt time.Time // by the granting node's clock, for people only
-	// Waited says that the lease must be confirmed by a renewal before it is
-	// believed in: its first deadline may be shorter than its TTL.
+	AcquiredAt time.Time // by the granting node's clock; informational
+	// Waited means that the initial deadline may be shorter than the TTL (see FirstDeadline). The
+	// holder must renew the lease once before relying on it.
 	Waited bool
 }
 
-// Ref names a lease by the token under which it was granted.
+// Ref identifies one grant of a lease.
 type Ref struct {
 	Name  string       `json:"name"`
 	Token tokens.Token `json:"token"`
 }
 
-// Validate returns nil or an *InvalidError.
+// Validate returns an *InvalidError if the name or token is invalid.
 func (h Ref) Validate() error {
 	if err := ValidateName(h.Name); err != nil {
 		return err
@@ -172,8 +171,8 @@ func (h Ref) Validate() error {
 	return nil
 }
 
-// ReclaimRequest is a lease as its holder presents it to reclaim it: what was granted,
-// in full, since whoever takes over may know nothing of it.
+// ReclaimRequest restores a lease after a takeover. It describes the whole lease, because the
+// serving node may have no record of it.
 type ReclaimRequest struct {
 	Ref
 	TTL        time.Duration
@@ -182,7 +181,7 @@ type ReclaimRequest struct {
 	AcquiredAt time.Time
 }
 
-// Validate returns nil or an *InvalidError.
+// Validate returns an *InvalidError if a field is outside its limits.
 func (c ReclaimRequest) Validate() error {
 	if err := c.Ref.Validate(); err != nil {
 		return err

@@ -1,13 +1,13 @@
 package leases
 
-// Shards says how leases are shared out among the registers of an arbiter. It is
-// fixed for the life of a cluster; the zero value is a cluster without an arbiter.
+// Shards configures how leases are partitioned across the arbiter's registers. It cannot change
+// once set. The zero value means that the cluster has no arbiter.
 type Shards struct {
 	Count uint32 `json:"count"` // 1 to MaxShards
-	Bytes uint32 `json:"bytes"` // how much the leases of one shard may take up, encoded
+	Bytes uint32 `json:"bytes"` // maximum encoded size of one shard's leases
 }
 
-// Bounds and defaults of Shards.
+// Limits and defaults for Shards.
 const (
 	DefaultShards     = 256
 	MaxShards         = 4096
@@ -16,10 +16,10 @@ const (
 	MaxShardBytes     = 256 << 10
 )
 
-// ShardHash names how a name's shard is found, for people and later releases.
+// ShardHash identifies the hash function used by Shards.Of.
 const ShardHash = "fnv-1a-64"
 
-// Of returns the shard of a lease name: its FNV-1a hash of 64 bits, modulo Count.
+// Of returns the shard index for a lease name: its 64-bit FNV-1a hash modulo Count.
 func (s Shards) Of(name string) uint32 {
 	const offset, prime = 14695981039346656037, 1099511628211
 	h := uint64(offset)

@@ -7,11 +7,11 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// State is what a cluster tells about a name. What follows Held is that
-// lease's; of a free name it is zero.
+// State is the status of a lease name. If Held is false, the fields that describe the lease are
+// zero.
 //
-// MaxRemaining, here and in other answers, is as this leader counts: after a change of
-// leader a lease has its whole TTL again, and without one it is not ended.
+// MaxRemaining assumes that the leader stays the same. Leases do not expire on the server while
+// there is no leader, and a new leader restarts their TTLs.
 type State struct {
 	Name         string
 	Held         bool
@@ -19,17 +19,17 @@ type State struct {
 	Owner        Owner
 	Attributes   []byte
 	TTL          time.Duration
-	AcquiredAt   time.Time     // by the granting node's clock, for people only
-	MaxRemaining time.Duration // it ends at the latest so long after this answer, unless it is renewed
-	Broken       bool          // an operator has ended it: it is renewed no more
-	Waiters      int           // who queue for the name
-	Last         EndRecord     // of the newest lease of the name that has ended; Token zero: none is remembered
+	AcquiredAt   time.Time     // by the granting node's clock; informational
+	MaxRemaining time.Duration // maximum time until expiry, unless renewed
+	Broken       bool          // an operator broke it, so it cannot be renewed
+	Waiters      int           // queue length
+	Last         EndRecord     // the most recently ended lease; zero Token if unknown
 }
 
-// MaxPage is how many leases a Page has at most.
+// MaxPage is the maximum number of leases in a Page.
 const MaxPage = 1000
 
-// ValidateList checks what a List is asked. It returns nil or an *InvalidError.
+// ValidateList returns an *InvalidError if the arguments to Reader.List are invalid.
 func ValidateList(prefix, after string, limit int) error {
 	if err := ValidatePart("prefix", prefix); err != nil {
 		return err
@@ -43,27 +43,27 @@ func ValidateList(prefix, after string, limit int) error {
 	return nil
 }
 
-// Page is a part of a list of held leases, in the order of their names. Each
-// page is of its own moment, At. To follow all changes from a list on, watch
-// from the first page's At: what is told twice then is told in order. Where so
-// much happens that the first page's At is forgotten before the last page is
-// there, begin the watch first, and keep what it tells until the list is done.
+// Page is part of a list of held leases, sorted by name. Each page is read at its own position, At.
+//
+// To follow changes after a list, watch from the first page's At. Changes that later pages already
+// reflect are replayed in order. If that position may leave the history before the list completes,
+// start the watch first and buffer its changes.
 type Page struct {
 	At     Position
-	Leases []State // Waiters and Last are left out
-	Next   string  // what to list after for the next page; empty: this is the last
+	Leases []State // without Waiters and Last
+	Next   string  // cursor for the next page; empty on the last
 }
 
-// Waiter is one who queues for a name.
+// Waiter is a client queued for a lease.
 type Waiter struct {
-	Position int // 1 is the next in turn
-	Attempt  ID  // names it in a Transfer
+	Position int // 1 is the front of the queue
+	Attempt  ID  // identifies the waiter to Transfer
 	Owner    Owner
-	Waiting  time.Duration // for how long it has been in this leader's queue
+	Waiting  time.Duration // time spent in this leader's queue
 }
 
-// BreakResult answers a Break.
+// BreakResult is the result of breaking a lease.
 type BreakResult struct {
-	Ended        bool          // the lease has ended
-	MaxRemaining time.Duration // else: it ends so long after this answer at the latest
+	Ended        bool          // the name is already free
+	MaxRemaining time.Duration // otherwise, the maximum time until it is
 }

@@ -1,7 +1,5 @@
-// Package clock is the time that every deadline in coordd is counted in: a
-// clock that never goes back, that nobody can set, and that goes on while the
-// machine is suspended. Go's own monotonic clock stands still in suspend, so a
-// lease timed by it would look alive after the lid opens again.
+// Package clock provides monotonic time that keeps running while the machine is suspended. Go's own
+// monotonic clock stops during suspend, so an expired lease would look valid after a resume.
 package clock
 
 import (
@@ -11,11 +9,11 @@ import (
 	"time"
 )
 
-// Instant is a reading of a Clock: nanoseconds since an origin of the clock's
-// own. Instants of two machines, or of two clocks, cannot be compared.
+// Instant is a Clock reading in nanoseconds since an arbitrary origin. Instants from different
+// clocks are not comparable.
 type Instant int64
 
-// Add returns the instant d later, or the last one that there is.
+// Add returns i+d, saturating at the maximum Instant.
 func (i Instant) Add(d time.Duration) Instant {
 	sum := i + Instant(d)
 	if d > 0 && sum < i {
@@ -24,25 +22,23 @@ func (i Instant) Add(d time.Duration) Instant {
 	return sum
 }
 
-// Sub returns the time from j to i.
+// Sub returns i-j.
 func (i Instant) Sub(j Instant) time.Duration { return time.Duration(i - j) }
 
 // Before reports whether i is earlier than j.
 func (i Instant) Before(j Instant) bool { return i < j }
 
-// Clock tells the time. Implementations are safe for concurrent use, never go
-// back, and count time spent in suspend.
+// Clock is a time source. Implementations must be monotonic, count time spent in suspend and be
+// safe for concurrent use.
 type Clock interface {
 	Now() Instant
 }
 
-// maxSleep bounds how long a timer trusts Go's runtime, whose timers stop in
-// suspend, before it reads the clock again.
+// maxSleep is the interval at which timers reread the clock, because Go's timers stop in suspend.
 const maxSleep = 500 * time.Millisecond
 
-// Timer runs a function once at an instant of a Clock. The instant is judged
-// by reading the clock, at least every 500 ms, so it is noticed that soon
-// after a resume from suspend.
+// Timer calls a function once when a Clock reaches a deadline. If the deadline passes during
+// suspend, it fires within 500ms of the resume.
 type Timer struct {
 	clock Clock
 	f     func()
@@ -53,7 +49,7 @@ type Timer struct {
 	done  bool
 }
 
-// AfterFunc calls f in a goroutine of its own as soon as c shows at or later.
+// AfterFunc calls f in its own goroutine once c reaches at.
 func AfterFunc(c Clock, at Instant, f func()) *Timer {
 	t := &Timer{clock: c, f: f, at: at}
 	t.mu.Lock()
@@ -62,7 +58,7 @@ func AfterFunc(c Clock, at Instant, f func()) *Timer {
 	return t
 }
 
-// sleep is called with mu held.
+// sleep returns the delay until the next poll. The caller must hold mu.
 func (t *Timer) sleep() time.Duration {
 	return min(max(t.at.Sub(t.clock.Now()), 0), maxSleep)
 }
@@ -83,8 +79,8 @@ func (t *Timer) look() {
 	t.f()
 }
 
-// Reset moves the instant and reports whether the timer was still waiting; if
-// it was not, nothing changes: a timer that has fired or was stopped stays so.
+// Reset changes the deadline. Unlike time.Timer.Reset, it does nothing and returns false if the
+// timer has fired or been stopped.
 func (t *Timer) Reset(at Instant) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -96,8 +92,8 @@ func (t *Timer) Reset(at Instant) bool {
 	return true
 }
 
-// Stop reports whether it kept f from being called. It does not wait for an f
-// that is running.
+// Stop cancels the timer and reports whether it was pending. It does not wait for a running
+// callback.
 func (t *Timer) Stop() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -109,7 +105,7 @@ func (t *Timer) Stop() bool {
 	return true
 }
 
-// Wait returns nil as soon as c shows at or later, or the cause of ctx's end.
+// Wait blocks until c reaches at. It returns ctx's cause if ctx ends first.
 func Wait(ctx context.Context, c Clock, at Instant) error {
 	for {
 		left := at.Sub(c.Now())
@@ -126,12 +122,11 @@ func Wait(ctx context.Context, c Clock, at Instant) error {
 	}
 }
 
-// Runtime is Go's own monotonic clock. It stops in suspend: it is for tests in
-// virtual time (testing/synctest) and for systems without a better one.
+// Runtime is Go's monotonic clock, which stops during suspend. It is meant for testing/synctest.
 type Runtime struct{ start time.Time }
 
 // NewRuntime returns a clock whose origin is now.
 func NewRuntime() *Runtime { return &Runtime{start: time.Now()} }
 
-// Now is the time since the clock was made.
+// Now returns the time since the clock was created.
 func (r *Runtime) Now() Instant { return Instant(time.Since(r.start)) }

@@ -4,8 +4,8 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// ChangeOf returns what an applied op did to a lease, if it did anything.
-// revision is the table's after it.
+// ChangeOf converts an op's result to a watch event. It returns false if there is none. revision is
+// the table's revision after the op.
 func ChangeOf(r Result, revision uint64) (leases.Change, bool) {
 	l := r.Lease
 	if l == nil {

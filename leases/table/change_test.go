@@ -13,7 +13,7 @@ import (
 // Each row is what the last op did to a lease, if anything.
 func TestChangeOf(t *testing.T) {
 	held, heir := acquire("job", alice, try1), acquire("job", bob, try2)
-	heir.TTL, heir.Owner, heir.Attributes, heir.AcquiredAt = time.Minute, leases.Owner{Label: "heir"}, []byte("v=2"), noon.Add(time.Hour)
+	heir.TTL, heir.Owner, heir.Attributes, heir.AcquiredAt = time.Minute, leases.Owner{Label: "successor"}, []byte("v=2"), noon.Add(time.Hour)
 	for _, c := range []struct {
 		name   string
 		before []Op
@@ -24,12 +24,12 @@ func TestChangeOf(t *testing.T) {
 		free   bool
 		of     Op // what the lease that is told of was asked for with
 	}{
-		{name: "birth", op: birth(1)},
+		{name: "bootstrap", op: birth(1)},
 		{name: "bump", before: []Op{birth(1), held}, op: bump(2)},
 		{name: "ignored", before: []Op{birth(1)}, op: acquire("@job", alice, try1)},
-		{name: "unborn", op: held},
+		{name: "not bootstrapped", op: held},
 		{name: "stale epoch", before: []Op{birth(2)}, op: held},
-		{name: "refused", before: []Op{birth(1), held}, op: heir},
+		{name: "rejected", before: []Op{birth(1), held}, op: heir},
 		{name: "repeated", before: []Op{birth(1), held}, op: held},
 		{name: "mismatch", before: []Op{birth(1), held}, op: with(held, func(op *Op) { op.TTL++ })},
 		{name: "absent", before: []Op{birth(1)}, op: release("job", alice, token(1))},

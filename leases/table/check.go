@@ -5,8 +5,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Check tells what a token of a name is worth by this table, and by this table alone:
-// whether the table is the newest is for its owner to find out.
+// Check returns the state of a token according to this table. The caller must ensure that the table
+// is up to date.
 func (t *Table) Check(name string, token tokens.Token) leases.CheckResult {
 	c := leases.CheckResult{Name: name, Token: token}
 	l, held := t.Get(name)
@@ -14,7 +14,7 @@ func (t *Table) Check(name string, token tokens.Token) leases.CheckResult {
 		c.Newest = l.Token
 	} else {
 		last, _ := t.Last(name)
-		c.Newest = max(last.Token, last.Next) // how Next has ended is not remembered where an arbiter saw it
+		c.Newest = max(last.Token, last.Next) // Next has no end record if it ended in fallback mode
 	}
 	if own, ok := t.Ended(name, token); ok {
 		c.Reason = own.Reason
@@ -27,8 +27,8 @@ func (t *Table) Check(name string, token tokens.Token) leases.CheckResult {
 	case token > t.Newest():
 		c.TokenState = leases.TokenNeverIssued
 	case token > c.Newest && c.Newest != 0 && token.Epoch() == t.epoch:
-		// Under this epoch the table has seen all grants of the name, and remembers the
-		// last: this one is another name's. Of earlier epochs an arbiter may know more.
+		// The table has seen every grant in this epoch, so the token belongs to another name.
+		// Earlier epochs may include fallback grants that the table never saw.
 		c.TokenState = leases.TokenNeverIssued
 	default:
 		c.TokenState = leases.TokenEnded

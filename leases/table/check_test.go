@@ -45,7 +45,7 @@ func TestCheck(t *testing.T) {
 		{"an epoch before, forgotten by an import", grants(release("a", alice, token(1)), importAll(3, 0)), "a", tokens.New(2, 8), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)}},
 		{"superseded by one whose end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
 		{"its end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(2), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(2)}},
-		{"unborn", nil, "a", token(1), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
+		{"not bootstrapped", nil, "a", token(1), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
 	} {
 		table := New(rules.Set{})
 		apply(table, tt.ops...)

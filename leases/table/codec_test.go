@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/binenc"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
@@ -139,7 +140,7 @@ func body(kind Kind, parts ...any) []byte {
 			b = append(b, p[:]...)
 		}
 	}
-	return appendRecord([]byte{byte(kind)}, b)
+	return binenc.AppendBytes([]byte{byte(kind)}, b)
 }
 
 func TestDecodeOpRefuses(t *testing.T) {
@@ -159,7 +160,7 @@ func TestDecodeOpRefuses(t *testing.T) {
 		{"an endless number", body(KindBump, strings.Repeat("\xff", 20)), "bump: corrupt: its epoch is no shortest varint"},
 		{"an epoch beyond 32 bits", body(KindBump, math.MaxUint32+1), "bump: corrupt: its epoch is 4294967296: at most 4294967295"},
 		{"a longer length than need be", []byte{byte(KindBump), 0x81, 0, 1}, "bump: corrupt: its body length is no shortest varint"},
-		{"a body that is too long", appendRecord([]byte{byte(KindBump)}, make([]byte, 4097)), "bump: corrupt: its body length is 4097: at most 4096"},
+		{"a body that is too long", binenc.AppendBytes([]byte{byte(KindBump)}, make([]byte, 4097)), "bump: corrupt: its body length is 4097: at most 4096"},
 		{"a length beyond memory", binary.AppendUvarint([]byte{byte(KindBump)}, math.MaxUint64), "bump: corrupt: its body length is 18446744073709551615: at most 4096"},
 		{"more than its fields", body(KindBump, 1, 1), "bump: corrupt: 1 bytes follow its last field"},
 		{"half an id", body(KindBootstrap, 1, "123"), "birth: corrupt: it ends within its cluster"},
@@ -172,7 +173,7 @@ func TestDecodeOpRefuses(t *testing.T) {
 		{"no count", body(KindImport, 1), "import: corrupt: it ends within its count"},
 		{"a part with too much", body(KindImportPart, 2, 129), "import part: corrupt: its number of leases is 129: at most 128"},
 		{"a part with too little", body(KindImportPart, 2, 1), "import part: corrupt: it ends within its name length"},
-		{"a part that is too long", appendRecord([]byte{byte(KindImportPart)}, make([]byte, 256<<10+1)), "import part: corrupt: its body length is 262145: at most 262144"},
+		{"a part that is too long", binenc.AppendBytes([]byte{byte(KindImportPart)}, make([]byte, 256<<10+1)), "import part: corrupt: its body length is 262145: at most 262144"},
 		{"a part with a nobody's lease", body(KindImportPart, 2, 1, 1, "n", leases.ID{}, id, 1, 1, 0, 0, 0, 0, 0, 0, 0), `import part: corrupt: invalid session "none": want 16 bytes that are not all zero`},
 		{"a part with more than leases", body(KindImportPart, 2, 1, 1, "n", id, id, 1, 1, 0, 0, 0, 0, 0, 0, 0, 1), "import part: corrupt: 1 bytes follow its last field"},
 		{"no token to renew", body(KindRenew, 1, 1, "n", id, 0), `renew: corrupt: invalid token "0": want 1 to 9007199254740991`},

@@ -7,27 +7,26 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// maxEndRecords is how many ended leases a table remembers.
+// maxEndRecords is the number of ended leases that a table retains.
 const maxEndRecords = 10_000
 
-// memory keeps the last endings, and finds each by its name.
+// history is a ring buffer of recently ended leases, indexed by name.
 type memory struct {
-	kept   int              // how many at most
-	ring   []remembered     // grows up to kept
-	oldest int              // where in ring; 0 until the ring is full
-	byName map[string]int32 // the newest of each name
+	kept   int
+	ring   []remembered     // grows up to capacity
+	oldest int              // index in ring; 0 until it is full
+	byName map[string]int32 // index of each name's newest record
 }
 
-// remembered is an ending and where the one before it of the same name was.
+// historyEntry links a record to the previous one with the same name.
 type remembered struct {
 	leases.EndRecord
-	before int32 // where in ring, if it has not been overwritten; -1: there was none
+	before int32 // index in ring, or -1; the slot may have been reused
 }
 
 func newMemory(kept int) memory { return memory{kept: kept, byName: make(map[string]int32)} }
 
-// add remembers e, and forgets the oldest ending if there are too many. The
-// tokens of a name grow from ending to ending.
+// add appends e, evicting the oldest record if the ring is full. Tokens must increase per name.
 func (m *memory) add(e leases.EndRecord) {
 	at := len(m.ring)
 	if at < m.kept {
@@ -51,7 +50,7 @@ func (m *memory) forget(at int) {
 	}
 }
 
-// granted notes under which token the name was granted next.
+// granted records t as the next token after the name's last ended lease.
 func (m *memory) granted(name string, t tokens.Token) {
 	if at, ok := m.byName[name]; ok {
 		m.ring[at].Next = t
@@ -66,7 +65,7 @@ func (m *memory) last(name string) (leases.EndRecord, bool) {
 	return m.ring[at].EndRecord, true
 }
 
-// find goes back from the newest ending of the name: most who ask mean that one.
+// find searches from newest to oldest, because most lookups are for the newest record.
 func (m *memory) find(name string, t tokens.Token) (leases.EndRecord, bool) {
 	at, ok := m.byName[name]
 	for ok {
@@ -78,12 +77,12 @@ func (m *memory) find(name string, t tokens.Token) (leases.EndRecord, bool) {
 			break
 		}
 		at = e.before
-		ok = m.ring[at].Name == name && m.ring[at].Token < e.Token // else it was overwritten
+		ok = m.ring[at].Name == name && m.ring[at].Token < e.Token // false if the slot was reused
 	}
 	return leases.EndRecord{}, false
 }
 
-// drop forgets the endings for which f says so.
+// drop removes the records for which f returns true.
 func (m *memory) drop(f func(leases.EndRecord) bool) {
 	kept := slices.DeleteFunc(m.list(), f)
 	if len(kept) == len(m.ring) {
@@ -95,7 +94,7 @@ func (m *memory) drop(f func(leases.EndRecord) bool) {
 	}
 }
 
-// list copies the endings, the oldest first.
+// list returns a copy of the records, oldest first.
 func (m *memory) list() []leases.EndRecord {
 	l := make([]leases.EndRecord, 0, len(m.ring))
 	for i := range m.ring {

@@ -6,16 +6,14 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// staging keeps what the parts of an import have handed over until the Import puts
-// it into force: a single op with the whole table would be an entry of the log that
-// outlasts heartbeats (V9).
+// staging collects ImportPart ops until an Import commits them. Importing the whole table in one
+// log entry would delay heartbeats (V9).
 type staging struct {
-	epoch uint32 // that the Import will begin; 0: nothing is staged
+	epoch uint32 // epoch of the pending import, or 0
 	holding
 }
 
-// importPart stages a part. Parts of a greater epoch replace what is there, since the
-// owner of the lesser one has been overtaken.
+// importPart stages leases. A higher epoch discards what a superseded leader had staged.
 func (t *Table) importPart(op *Op) Result {
 	for _, l := range op.Leases {
 		if !importable(l, op.Epoch) {
@@ -35,13 +33,12 @@ func (t *Table) importPart(op *Op) Result {
 	return Result{Outcome: Staged}
 }
 
-// importable reports whether an import to epoch may bring l: it was granted before,
-// under a name that a table holds.
+// importable reports whether l has an unreserved name and a token from before epoch.
 func importable(l *leases.Lease, epoch uint32) bool {
 	return l.Name[0] != '@' && l.Token.Epoch() < epoch
 }
 
-// staged copies a lease without its stamp, which the Import gives.
+// staged returns a deep copy of l without its stamp, which Import assigns.
 func staged(l *leases.Lease) *leases.Lease {
 	s := *l
 	s.Stamp, s.AcquiredAt, s.Attributes = 0, fromMillis(toMillis(l.AcquiredAt)), nil
@@ -51,7 +48,7 @@ func staged(l *leases.Lease) *leases.Lease {
 	return &s
 }
 
-// importAll puts what is staged into force, in the place of all leases.
+// importAll replaces all leases with the staged ones.
 func (t *Table) importAll(op *Op) Result {
 	if op.Epoch < t.staged.epoch {
 		return Result{Outcome: StaleEpoch}
@@ -65,8 +62,8 @@ func (t *Table) importAll(op *Op) Result {
 	if uint64(now.leases.Len()) != uint64(op.Count) {
 		return Result{Outcome: Mismatch, Field: "count"}
 	}
-	// Nobody has been handed a staged lease, and whoever writes a snapshot of the
-	// staging reads no stamps: so they can still be set.
+	// Mutating the leases is safe here: callers have not seen them, and snapshots do not read the
+	// stamps of staged leases.
 	now.leases.Ascend(func(e entry) bool {
 		e.lease.Stamp = t.stamp(nil)
 		return true
@@ -75,12 +72,12 @@ func (t *Table) importAll(op *Op) Result {
 	t.advance(op.Epoch)
 	t.ended.drop(func(e leases.EndRecord) bool {
 		l, ok := t.held.get(e.Name)
-		return ok && e.Token >= l.Token // it has not ended, nor has one come after it
+		return ok && e.Token >= l.Token // the record contradicts the imported lease
 	})
 	return Result{Outcome: Imported}
 }
 
-// adopt notes how an arbiter's registers share the leases out (N9).
+// adopt sets the shard configuration of a cluster that had no arbiter (N9).
 func (t *Table) adopt(op *Op) Result {
 	switch t.held.shards {
 	case op.Shards:

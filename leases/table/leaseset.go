@@ -10,16 +10,15 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// holding is a set of leases by their names, with what is asked of all of them
-// together, so that no answer takes a walk through a million leases.
+// leaseSet is a set of leases sorted by name. It maintains totals so that no query needs a scan.
 type holding struct {
 	leases *btree.BTreeG[entry]
-	ttls   map[time.Duration]int // how many leases have each TTL
+	ttls   map[time.Duration]int // number of leases per TTL
 	shards leases.Shards
-	fill   []uint32 // how many bytes the leases of each shard take up; in a shard's own table only its own
+	fill   []uint32 // see Table.Fill
 }
 
-// entry keeps the name beside the lease, so that a search needs no lease.
+// entry repeats the name so that lookups need not allocate a Lease.
 type entry struct {
 	name  string
 	lease *leases.Lease
@@ -37,7 +36,7 @@ func (h *holding) get(name string) (*leases.Lease, bool) {
 	return e.lease, ok
 }
 
-// put adds l, in the place of a lease of the same name.
+// put adds l, replacing any lease with the same name.
 func (h *holding) put(l *leases.Lease) {
 	before, ok := h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l})
 	h.ttls[l.TTL]++
@@ -63,11 +62,10 @@ func (h *holding) uncount(l *leases.Lease) {
 	}
 }
 
-// replace puts l, which differs from the held lease of its name neither in its
-// terms nor in its owner, in that one's place.
+// replace is like put, but skips the totals. l's TTL, owner and attributes must be unchanged.
 func (h *holding) replace(l *leases.Lease) { h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l}) }
 
-// slot is where in fill a name's shard is.
+// slot returns the index in fill for name.
 func (h *holding) slot(name string) uint32 {
 	if len(h.fill) == 1 {
 		return 0
@@ -75,8 +73,7 @@ func (h *holding) slot(name string) uint32 {
 	return h.shards.Of(name)
 }
 
-// share begins to count what the leases of each shard take up, and reports whether
-// its register can take them.
+// setShards starts tracking shard sizes and reports whether all current leases fit.
 func (h *holding) share(shards leases.Shards) bool {
 	h.shards = shards
 	if shards == (leases.Shards{}) {
@@ -93,8 +90,8 @@ func (h *holding) share(shards leases.Shards) bool {
 	return fits
 }
 
-// fits reports whether the register of its shard can take the lease that op asks for
-// (W9). instead is the lease of the same name whose room it gets; nil: there is none.
+// fits reports whether the lease requested by op fits in its shard (W9). replaced is the lease that
+// it replaces, or nil.
 func (h *holding) fits(op *Op, instead *leases.Lease) bool {
 	if h.fill == nil {
 		return true
@@ -106,20 +103,20 @@ func (h *holding) fits(op *Op, instead *leases.Lease) bool {
 	return sum <= uint64(h.shards.Bytes) && isText(op.Name, op.Owner)
 }
 
-// isText reports whether a register can keep a lease's texts: it keeps UTF-8 alone.
-// What clients ask for always is; the encodings of ops and tables take any bytes.
+// isText reports whether the strings are valid UTF-8, as registers require. Validated requests
+// always are, but the binary encodings accept any bytes.
 func isText(name string, o leases.Owner) bool {
 	return utf8.ValidString(name) && utf8.ValidString(o.Label) && utf8.ValidString(o.Site) && utf8.ValidString(o.Host)
 }
 
 func (h *holding) maxTTL() (longest time.Duration) {
-	for d := range h.ttls { //arch:any-order it looks for the greatest
+	for d := range h.ttls { //arch:any-order the maximum does not depend on order
 		longest = max(longest, d)
 	}
 	return longest
 }
 
-// leaseOf makes the lease of an op's terms. It keeps nothing of the op's memory.
+// leaseOf builds a lease from op, copying its attributes.
 func leaseOf(op *Op, session leases.ID) *leases.Lease {
 	l := &leases.Lease{
 		Name: op.Name, Session: session, Attempt: op.Attempt, TTL: op.TTL, Owner: op.Owner,

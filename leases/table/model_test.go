@@ -511,7 +511,7 @@ func someOp(t *rapid.T, m *model) Op {
 	op := Op{
 		Kind: kinds.Draw(t, "kind"), Name: someNames.Draw(t, "name"), Session: someIDs.Draw(t, "session"), Attempt: someIDs.Draw(t, "attempt"),
 		TTL: someTTLs.Draw(t, "ttl"), Owner: someOwners.Draw(t, "owner"), Attributes: someBytes.Draw(t, "attributes"), AcquiredAt: someTimes.Draw(t, "time of day"),
-		Successor: someIDs.Draw(t, "heir"), Now: rapid.Bool().Draw(t, "now"), Cluster: someIDs.Draw(t, "cluster"), InitialVoters: someFounders.Draw(t, "founders"),
+		Successor: someIDs.Draw(t, "successor"), Now: rapid.Bool().Draw(t, "now"), Cluster: someIDs.Draw(t, "cluster"), InitialVoters: someFounders.Draw(t, "initial voters"),
 		Shards: someShards.Draw(t, "shards"),
 	}
 	op.Epoch = someEpoch(t, op.Kind, m)
@@ -680,7 +680,7 @@ func TestModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const kept = 3
 		m, table, twin := &model{kept: kept}, newTable(kept), newTable(kept)
-		if birth := birth(someEpoch(t, KindBootstrap, m)); rapid.IntRange(0, 9).Draw(t, "unborn") > 0 {
+		if birth := birth(someEpoch(t, KindBootstrap, m)); rapid.IntRange(0, 9).Draw(t, "not bootstrapped") > 0 {
 			birth.Shards = rapid.SampledFrom([]leases.Shards{{}, {1, 1024}, {2, 1024}}).Draw(t, "shards")
 			table.Apply(birth)
 			twin.Apply(birth)

@@ -9,34 +9,34 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Kind says what an Op does. Its numbers are part of the log format.
+// Kind is the type of an Op. The values are part of the log format.
 type Kind uint8
 
-// The kinds of ops.
+// Op kinds.
 const (
-	KindBootstrap  Kind = iota + 1 // gives the table its cluster and its first epoch
+	KindBootstrap  Kind = iota + 1 // sets the cluster ID and first epoch
 	KindAcquire                    // grants a lease if its name is free
-	KindWithdraw                   // undoes an attempt: ends the lease held under it
-	KindRelease                    // ends a lease for its holder
+	KindWithdraw                   // ends the lease held by an attempt
+	KindRelease                    // ends a lease at its holder's request
 	KindExpire                     // ends a lease whose deadline has passed
-	KindBump                       // begins a greater epoch
-	KindBreak                      // an operator's: lets a lease be renewed no more, or ends it now
-	KindTransfer                   // ends a lease for its holder and grants the name to an heir
-	KindImportPart                 // hands over a part of the leases that an Import then puts into force
-	KindImport                     // replaces all leases by those handed over, and begins a greater epoch
-	KindAdopt                      // lets every later leader need the arbiter
-	KindRenew                      // in a shard only: gives a lease its full TTL again
-	KindReclaim                    // in a shard only: a lease of an earlier epoch is presented by its holder
+	KindBump                       // starts a higher epoch
+	KindBreak                      // blocks renewals of a lease, or ends it immediately
+	KindTransfer                   // ends a lease and grants the name to a successor
+	KindImportPart                 // stages leases for an import
+	KindImport                     // replaces all leases with the staged ones in a higher epoch
+	KindAdopt                      // adds an arbiter, which all later leaders must use
+	KindRenew                      // shards only: resets a lease's TTL
+	KindReclaim                    // shards only: restores a lease from an earlier epoch
 )
 
-// OpVersion is the greatest version of ops that this release reads.
+// OpVersion is the highest op version that this release supports.
 const OpVersion = 1
 
-// String is one word for people.
+// String returns the kind's lowercase name.
 func (k Kind) String() string {
 	switch k {
 	case KindBootstrap:
-		return "birth"
+		return "bootstrap"
 	case KindAcquire:
 		return "acquire"
 	case KindWithdraw:
@@ -66,60 +66,56 @@ func (k Kind) String() string {
 	}
 }
 
-// known reports whether this release reads ops of kind k.
 func (k Kind) known() bool { return KindBootstrap <= k && k <= KindReclaim }
 
-// Version is the version of ops that a node must read to apply one of kind k.
-// Nobody proposes an op of a version that a voter does not read.
+// Version returns the op version needed to apply kind k. A leader proposes an op only if all voters
+// support its version.
 func (k Kind) Version() uint32 { return 1 }
 
-// Op is one change of a Table. Each kind uses the fields that are said for it;
-// the others are neither looked at nor encoded.
+// Op is a command to a Table. The comments list the kinds that use each field. Other kinds ignore
+// the field and do not encode it.
 type Op struct {
 	Kind Kind
-	// Epoch is the one under which the op was proposed: it applies only in that
-	// epoch. For Birth, Bump, ImportPart and Import it is the epoch to begin.
+	// Epoch must match the table's epoch. For Bootstrap, Bump, ImportPart and Import, it is the
+	// epoch to start.
 	Epoch     uint32
-	Name      string       // all but Birth, Bump, ImportPart, Import and Adopt
-	Session   leases.ID    // Acquire, Withdraw, Release, Transfer, Renew, Reclaim: who asks
-	Attempt   leases.ID    // Acquire, Withdraw; Transfer: the heir's
-	Token     tokens.Token // Release, Expire, Break, Transfer, Renew, Reclaim: the lease that is meant
-	Successor leases.ID    // Transfer: the heir's session
-	Now       bool         // Break: the name is free at once
-	Stamp     uint64       // Expire in a shard: that of the lease that was seen to rest; 0 elsewhere
+	Name      string       // all except Bootstrap, Bump, ImportPart, Import and Adopt
+	Session   leases.ID    // Acquire, Withdraw, Release, Transfer, Renew, Reclaim
+	Attempt   leases.ID    // Acquire, Withdraw; for Transfer, the successor's attempt
+	Token     tokens.Token // Release, Expire, Break, Transfer, Renew, Reclaim
+	Successor leases.ID    // Transfer: the successor's session
+	Now       bool         // Break: free the name immediately
+	Stamp     uint64       // Expire: in a shard, the stamp observed for a full TTL; otherwise 0
 
-	// Acquire, Transfer, Reclaim: what is kept with the lease. TTL is in whole milliseconds.
-	// AcquiredAt is the proposer's time of day, for people; it decides nothing,
-	// and is kept in UTC and whole milliseconds from 1970 to 9999; zero is none.
+	// Acquire, Transfer and Reclaim store these in the lease. TTL is in whole milliseconds.
+	// AcquiredAt is the proposer's wall-clock time. It is optional and informational, and is stored
+	// as UTC milliseconds between 1970 and 9999.
 	TTL        time.Duration
 	Owner      leases.Owner
 	Attributes []byte
 	AcquiredAt time.Time
 
-	Cluster       leases.ID // Birth: random, the same in all of the cluster's logs
-	InitialVoters uint32    // Birth: how many members the founder was given, itself included
+	Cluster       leases.ID // Bootstrap
+	InitialVoters uint32    // Bootstrap: number of initial members
 
-	// Birth, Adopt: how the arbiter's registers share the leases out; the zero value
-	// in a Birth: there is no arbiter.
+	// Bootstrap (zero without an arbiter), Adopt
 	Shards leases.Shards
 	Leases []*leases.Lease // ImportPart: at most MaxPart
-	Count  uint32          // Import: how many leases its parts have handed over
+	Count  uint32          // Import: expected number of staged leases
 }
 
-// MaxPart is how many leases an ImportPart hands over at most: one entry of the
-// log must not outlast heartbeats.
+// MaxPart is the maximum number of leases per ImportPart. Larger entries would delay heartbeats.
 const MaxPart = 128
 
-// maxOpTTL is what the encoding can carry; MaxTTL is what a client may ask for.
+// maxOpTTL is the encoding's limit. Clients are limited to leases.MaxTTL.
 const maxOpTTL = math.MaxUint32 * time.Millisecond
 
-// Validate returns nil or an *InvalidError. It asks for what the encoding can
-// carry and the table can keep, not for the narrower bounds of Claim.Validate,
-// whose idea of printable text may differ from release to release: two nodes
-// must never differ about an op in the log.
+// Validate returns a *leases.InvalidError if op cannot be encoded or stored. It is looser than
+// request validation, whose definition of printable text can change between releases. All nodes
+// must agree on whether an op in the log is valid.
 func (op Op) Validate() error {
 	if err := op.invalid(); err != nil {
-		return err // an interface must not hold a nil *InvalidError
+		return err
 	}
 	return nil
 }
@@ -127,7 +123,7 @@ func (op Op) Validate() error {
 func (op *Op) invalid() *leases.InvalidError {
 	switch op.Kind {
 	case KindBootstrap:
-		return first(required("cluster", op.Cluster), positive("founders", uint64(op.InitialVoters), math.MaxUint32), op.invalidShards())
+		return first(required("cluster", op.Cluster), positive("initial voters", uint64(op.InitialVoters), math.MaxUint32), op.invalidShards())
 	case KindBump, KindImport:
 		return nil
 	case KindAcquire:
@@ -141,7 +137,7 @@ func (op *Op) invalid() *leases.InvalidError {
 	case KindTransfer:
 		return first(
 			nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
-			required("heir", op.Successor), required("attempt", op.Attempt), op.invalidTerms())
+			required("successor", op.Successor), required("attempt", op.Attempt), op.invalidTerms())
 	case KindReclaim:
 		return first(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token), op.invalidTerms())
 	case KindImportPart:
@@ -149,7 +145,7 @@ func (op *Op) invalid() *leases.InvalidError {
 	case KindAdopt:
 		return invalidShards(op.Shards)
 	default:
-		return &leases.InvalidError{Field: "op", Value: op.Kind.String(), Want: "a kind that this release knows"}
+		return &leases.InvalidError{Field: "op", Value: op.Kind.String(), Want: "a supported kind"}
 	}
 }
 
@@ -157,7 +153,6 @@ func (op *Op) invalidTerms() *leases.InvalidError {
 	return invalidTerms(op.TTL, op.Owner, op.Attributes)
 }
 
-// invalidTerms looks at what is kept with a lease.
 func invalidTerms(ttl time.Duration, o leases.Owner, attributes []byte) *leases.InvalidError {
 	return first(
 		wholeTTL(ttl), size("owner label", len(o.Label), 0, leases.MaxLabel), size("owner site", len(o.Site), 0, leases.MaxLabel),
@@ -183,7 +178,7 @@ func (op *Op) invalidPart() *leases.InvalidError {
 	return nil
 }
 
-// first returns the first error there is, or nil.
+// firstError returns the first non-nil error.
 func first(errs ...*leases.InvalidError) *leases.InvalidError {
 	for _, err := range errs {
 		if err != nil {
@@ -227,70 +222,66 @@ func wholeTTL(d time.Duration) *leases.InvalidError {
 	return nil
 }
 
-// Outcome says what an Op did.
+// Outcome is the effect of an Op.
 type Outcome uint8
 
-// The outcomes of ops. Granted, Freed, Marked, Transferred, Born, Bumped, Imported,
-// Adopted, Renewed and Reclaimed changed what the table shows; Staged changed what
-// an import will bring; the others changed nothing.
+// Outcomes. Granted, Freed, Marked, Transferred, Bootstrapped, Bumped, Imported, Adopted, Renewed
+// and Reclaimed increment the revision. Staged changes only the pending import. The others change
+// nothing.
 const (
-	// Ignored: the op is not valid, not for such a table or shard, or its name is reserved.
+	// Ignored means that the op is invalid, does not apply to this table, or uses a reserved name.
 	Ignored Outcome = iota
-	// Granted: Result.Lease is new.
+	// Granted means that Result.Lease is a new lease.
 	Granted
-	// Repeated: Result.Lease had been granted to this very attempt before, or had been
-	// marked broken before; or the table had adopted the same arbiter before.
+	// Repeated means that an identical Acquire, Break or Adopt was already applied.
 	Repeated
-	// Mismatch: like Repeated, but the repeat differs from its first copy in
-	// Result.Field. Of an Import: not as many leases are staged as it counts.
+	// Mismatch means that a retry differs from the original in Result.Field, or that an Import has
+	// the wrong count.
 	Mismatch
-	// Rejected: Result.Lease holds the name: it is of another attempt, has another token
-	// than the one that is reclaimed, or has been renewed since it was seen to rest.
+	// Rejected means that Result.Lease holds the name with a different attempt, token or stamp.
 	Rejected
-	// TokensExhausted: the range of the counter or of the epochs is exhausted.
+	// TokensExhausted means that the token counter or the epoch has reached its maximum.
 	TokensExhausted
-	// Freed: the op ended Result.Lease; Result.Ending tells how.
+	// Freed means that the op ended Result.Lease, as described by Result.End.
 	Freed
-	// Absent: nothing such is held; Result.Ending is what is remembered of it.
+	// Absent means that the lease is not held. Result.End has its history, if any.
 	Absent
-	// Bootstrapped: the table belongs to a cluster now.
+	// Bootstrapped means that the table now belongs to a cluster.
 	Bootstrapped
-	// Bumped: a greater epoch has begun.
+	// Bumped means that a higher epoch has started.
 	Bumped
-	// StaleEpoch: the op's epoch is not the table's, or where it has to be greater than
-	// that it is not, or a greater one is staged.
+	// StaleEpoch means that the op's epoch does not match, or is too low to start.
 	StaleEpoch
-	// NotBootstrapped: the table belongs to no cluster yet.
+	// NotBootstrapped means that the table does not belong to a cluster yet.
 	NotBootstrapped
-	// Marked: Result.Lease is broken from now on; it is still held.
+	// Marked means that Result.Lease is now broken but still held.
 	Marked
-	// Transferred: Result.Lease is new, and followed on the one of Result.Ending.
+	// Transferred means that Result.Lease replaced the lease in Result.End.
 	Transferred
-	// Staged: a part of an import has been taken; nothing that anybody sees has changed.
+	// Staged means that the leases were added to the pending import.
 	Staged
-	// Imported: the leases of an import are in force.
+	// Imported means that the staged leases replaced the table's leases.
 	Imported
-	// Adopted: every later leader needs the arbiter.
+	// Adopted means that the cluster now has an arbiter.
 	Adopted
-	// Renewed: Result.Lease, in a shard, has its full TTL again.
+	// Renewed means that Result.Lease has a new stamp.
 	Renewed
-	// Reclaimed: Result.Lease, in a shard, is held as in the epoch before, with its full TTL.
+	// Reclaimed means that Result.Lease was restored with its old token and a new stamp.
 	Reclaimed
-	// ShardFull: the leases of the shard that the name belongs to, or of any shard of an
-	// arbiter that is adopted, would exceed its register.
+	// ShardFull means that a shard would exceed its size limit.
 	ShardFull
-	// Closed: a lease is reclaimed too late: the shard has granted anew.
+	// Closed means that the shard no longer accepts reclaims.
 	Closed
 )
 
 var outcomes = [...]string{
-	Ignored: "ignored", Granted: "granted", Repeated: "repeated", Mismatch: "mismatch", Rejected: "refused", TokensExhausted: "used up",
-	Freed: "freed", Absent: "absent", Bootstrapped: "born", Bumped: "bumped", StaleEpoch: "stale epoch", NotBootstrapped: "unborn",
+	Ignored: "ignored", Granted: "granted", Repeated: "repeated", Mismatch: "mismatch", Rejected: "rejected", TokensExhausted: "tokens exhausted",
+	Freed: "freed", Absent: "absent", Bootstrapped: "bootstrapped", Bumped: "bumped", StaleEpoch: "stale epoch", NotBootstrapped: "not bootstrapped",
 	Marked: "marked", Transferred: "transferred", Staged: "staged", Imported: "imported", Adopted: "adopted",
-	Renewed: "renewed", Reclaimed: "reclaimed", ShardFull: "no room", Closed: "closed",
+	Renewed: "renewed", Reclaimed: "reclaimed", ShardFull: "shard full", Closed: "closed",
 }
 
-// String is a word or two for people.
+// String returns the outcome's lowercase name.
 func (o Outcome) String() string {
 	if int(o) < len(outcomes) {
 		return outcomes[o]
@@ -298,15 +289,15 @@ func (o Outcome) String() string {
 	return fmt.Sprintf("outcome %d", uint8(o))
 }
 
-// Result answers an Op.
+// Result is the result of applying an Op.
 type Result struct {
 	Outcome Outcome
-	Lease   *leases.Lease    // of all outcomes that name one above
+	Lease   *leases.Lease    // see Outcome
 	End     leases.EndRecord // Freed, Absent, Transferred
-	Field   string           // Mismatch: ttl, owner or attributes; of an Import count, of an Adopt shards
+	Field   string           // Mismatch: "ttl", "owner", "attributes", "count" or "shards"
 }
 
-// invalid looks for what the encodings cannot carry or the table cannot keep.
+// invalidLease returns an error if l cannot be encoded or stored.
 func invalidLease(l *leases.Lease) *leases.InvalidError {
 	if l == nil {
 		return &leases.InvalidError{Field: "lease", Value: "none", Want: "a lease"}

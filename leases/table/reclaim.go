@@ -5,8 +5,8 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// renew gives a lease its full TTL again: whoever watches the shard sees another
-// stamp. A broken one is renewed no more (W7).
+// renew changes the lease's stamp, which restarts its TTL on every node that watches the shard.
+// Broken leases cannot be renewed (W7).
 func (t *Table) renew(op *Op) Result {
 	l, ok := t.Get(op.Name)
 	switch {
@@ -18,16 +18,15 @@ func (t *Table) renew(op *Op) Result {
 	return Result{Outcome: Renewed, Lease: t.touch(l)}
 }
 
-// reclaim takes a lease of an earlier epoch back in as its holder presents it, which
-// keeps its token. It has no attempt: none gets it again. Room is no reason to refuse
-// it (W9).
+// reclaim restores a lease from an earlier epoch with its token. It clears the attempt ID, so that
+// no acquire retry can match. Reclaims are exempt from the shard's size limit (W9).
 func (t *Table) reclaim(op *Op) Result {
 	switch {
 	case !isText(op.Name, op.Owner):
 		return Result{Outcome: Ignored}
 	case t.shard.closed:
 		return Result{Outcome: Closed}
-	case op.Token.Epoch() >= t.epoch && t.rules.On(rules.ReclaimEarlier): // every token of this epoch is granted here, and later ones must exceed it
+	case op.Token.Epoch() >= t.epoch && t.rules.On(rules.ReclaimEarlier): // only the shard itself issues this epoch's tokens
 		return Result{Outcome: Absent, End: leases.EndRecord{Name: op.Name, Token: op.Token}}
 	}
 	l, ok := t.Get(op.Name)
@@ -46,7 +45,7 @@ func (t *Table) reclaim(op *Op) Result {
 	return Result{Outcome: Reclaimed, Lease: l}
 }
 
-// touch stamps a copy: whoever was handed the lease may still read it.
+// touch restamps a copy, because leases are immutable.
 func (t *Table) touch(l *leases.Lease) *leases.Lease {
 	touched := *l
 	touched.Stamp = t.stamp(l)

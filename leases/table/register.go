@@ -14,13 +14,11 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// shardVersion is the format of a shard register, the greatest that this release reads
-// and the one that it writes.
+// shardVersion is the register format that this release writes, and the highest it reads.
 const shardVersion = 1
 
-// EncodeShard returns a shard as its register keeps it: JSON that a person can read, in
-// one form only. It takes up at most what Fill counts, and 96 bytes. It panics if
-// DecodeShard would refuse it, lest a register be lost.
+// EncodeShard returns s as canonical JSON, at most 96 bytes larger than Table.Fill reports. It
+// panics if s is invalid, because writing it would corrupt the register.
 func EncodeShard(s Shard) []byte {
 	if err := s.invalid(); err != nil {
 		panic("table: " + err.Error())
@@ -45,7 +43,6 @@ func appendShard(b []byte, s Shard) []byte {
 	return append(b, "]}"...)
 }
 
-// appendRegistered appends a lease as registers keep it.
 func appendRegistered(b []byte, l *leases.Lease) []byte {
 	b = append(b, `{"name":`...)
 	b = appendText(b, l.Name)
@@ -75,7 +72,7 @@ func appendRegistered(b []byte, l *leases.Lease) []byte {
 	return append(b, '}')
 }
 
-// registeredTime is RFC 3339 in UTC, with milliseconds: 24 bytes from 1970 to 9999.
+// timeLayout is RFC 3339 in UTC with milliseconds. It always takes 24 bytes.
 const registeredTime = "2006-01-02T15:04:05.000Z"
 
 func appendOwner(b []byte, o leases.Owner) []byte {
@@ -91,7 +88,7 @@ func appendOwner(b []byte, o leases.Owner) []byte {
 		b = append(b, `"pid":`...)
 		b = append(strconv.AppendUint(b, uint64(o.PID), 10), ',')
 	}
-	b[len(b)-1] = '}' // in the place of the last comma
+	b[len(b)-1] = '}' // overwrite the trailing comma
 	return b
 }
 
@@ -101,8 +98,8 @@ func appendNumber(b []byte, field string, n uint64) []byte {
 	return strconv.AppendUint(b, n, 10)
 }
 
-// appendText appends s, which is UTF-8, as a JSON string. Only what has to be is
-// escaped, always in the same way: how much it takes up must never change.
+// appendText appends the UTF-8 string s as JSON with minimal escaping. It avoids encoding/json
+// because the encoded size must never change.
 func appendText(b []byte, s string) []byte {
 	const digits = "0123456789abcdef"
 	b = append(b, '"')
@@ -119,22 +116,20 @@ func appendText(b []byte, s string) []byte {
 	return append(b, '"')
 }
 
-// leaseCost is what a lease takes up in a register, with the comma behind it, where its
-// name, its owner's texts and its attributes are empty, and all else as long as can be.
+// leaseCost is the encoded size of a lease with empty strings and maximal numbers, plus a comma.
 const leaseCost = len(`{"name":"","holder":"0123456789abcdef0123456789abcdef","token":9007199254740991,"ttl_ms":4294967295,` +
 	`"attempt":"0123456789abcdef0123456789abcdef","stamp":18446744073709551615,"broken":true,` +
 	`"owner":{"label":"","site":"","host":"","pid":4294967295},"attributes":"","acquired_at":"2006-01-02T15:04:05.000Z"},`)
 
-// cost is how many bytes a lease takes up in its shard's register at most: however
-// often it is renewed, or broken, it keeps the room that it was granted with. Every
-// release has to come to the same, since grants are refused by it (W9): a release that
-// encodes leases otherwise goes on counting so, and encodes them no longer than this.
+// cost returns the maximum encoded size of a lease, which renewing or breaking it never exceeds.
+// The result decides whether a grant succeeds, so it must be the same in every release (W9). Any
+// future encoding must fit within it.
 func cost(name string, o leases.Owner, attributes []byte) uint32 {
 	n := leaseCost + textCost(name) + textCost(o.Label) + textCost(o.Site) + textCost(o.Host)
 	return uint32(n + (len(attributes)+2)/3*4)
 }
 
-// textCost is what appendText appends, without the quotes.
+// textCost returns the size of appendText's output without the quotes.
 func textCost(s string) int {
 	n := len(s)
 	for i := range len(s) {
@@ -148,7 +143,7 @@ func textCost(s string) int {
 	return n
 }
 
-// registered is a shard as JSON says it.
+// shardJSON is the decoded form of a register.
 type registered struct {
 	Format  uint32            `json:"format"`
 	Epoch   uint32            `json:"epoch"`
@@ -170,9 +165,8 @@ type registeredLease struct {
 	AcquiredAt string       `json:"acquired_at"`
 }
 
-// DecodeShard reads what EncodeShard has written; no bytes are the zero Shard. A
-// later release's is an *UnreadableError, everything else that EncodeShard would not
-// have written matches ErrCorrupt.
+// DecodeShard is the inverse of EncodeShard. Empty input yields the zero Shard. A newer format
+// yields a *leases.UnreadableError. Other errors match leases.ErrCorrupt.
 func DecodeShard(b []byte) (Shard, error) {
 	if len(b) == 0 {
 		return Shard{}, nil
@@ -209,12 +203,11 @@ func decodeShard(b []byte) (Shard, error) {
 		return Shard{}, err
 	}
 	if again := appendShard(make([]byte, 0, len(b)), s); !bytes.Equal(again, b) {
-		return Shard{}, fmt.Errorf("byte %d is not as this release writes it", 1+common(again, b))
+		return Shard{}, fmt.Errorf("non-canonical encoding at byte %d", 1+common(again, b))
 	}
 	return s, nil
 }
 
-// common is how many bytes a and b begin with alike.
 func common(a, b []byte) (n int) {
 	for n < min(len(a), len(b)) && a[n] == b[n] {
 		n++
@@ -240,32 +233,32 @@ func (r *registeredLease) lease() (*leases.Lease, error) {
 	return l, nil
 }
 
-// invalid looks for what no table of a shard comes to.
+// invalid returns an error if s violates an invariant of Table.
 func (s *Shard) invalid() error {
 	switch {
 	case s.Epoch > tokens.MaxEpoch:
-		return fmt.Errorf("its epoch is %d: at most %d", s.Epoch, tokens.MaxEpoch)
+		return fmt.Errorf("epoch %d exceeds the limit of %d", s.Epoch, tokens.MaxEpoch)
 	case s.Epoch == 0 && (s.Closed || s.Counter != 0 || len(s.Leases) > 0):
-		return errors.New("it has no epoch, but a mark, a counter or leases")
+		return errors.New("non-empty shard has no epoch")
 	}
-	var last string // names are never empty, so the first is greater
+	var last string // sorts before every valid name
 	for _, l := range s.Leases {
 		if err := invalidLease(l); err != nil {
 			return err
 		}
 		switch {
 		case l.Name <= last:
-			return fmt.Errorf("lease %.40q follows lease %.40q", l.Name, last)
+			return fmt.Errorf("lease %.40q is out of order after lease %.40q", l.Name, last)
 		case l.Name[0] == '@':
 			return fmt.Errorf("lease %.40q has a reserved name", l.Name)
 		case !isText(l.Name, l.Owner):
-			return fmt.Errorf("lease %.40q, or its owner, is not UTF-8", l.Name)
+			return fmt.Errorf("lease %.40q has a name or owner that is not UTF-8", l.Name)
 		case l.Token.Epoch() > s.Epoch:
-			return fmt.Errorf("lease %.40q has token %v, of an epoch after %d", l.Name, l.Token, s.Epoch)
+			return fmt.Errorf("lease %.40q has token %v from an epoch after %d", l.Name, l.Token, s.Epoch)
 		case l.Stamp == 0:
 			return fmt.Errorf("lease %.40q has no stamp", l.Name)
 		case !l.AcquiredAt.Equal(fromMillis(toMillis(l.AcquiredAt))):
-			return fmt.Errorf("lease %.40q has a time of day that is not kept", l.Name)
+			return fmt.Errorf("lease %.40q has an invalid timestamp", l.Name)
 		}
 		last = l.Name
 	}

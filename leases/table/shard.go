@@ -9,24 +9,23 @@ import (
 
 // Shard is the content of one shard register.
 type Shard struct {
-	// Epoch is the one in which it is served; 0: the register was never written.
+	// Epoch is the epoch in which the shard is served, or 0 if it was never written.
 	Epoch uint32
-	// Closed says that no lease of an earlier epoch can be reclaimed any more.
+	// Closed means that leases from earlier epochs can no longer be reclaimed.
 	Closed bool
-	// Counter is that of the last grant in this epoch: its token is of counter
-	// Counter·Count + index. 0: nothing was granted in it.
+	// Counter is the number of grants in this epoch. The last token's counter is
+	// Counter*Shards.Count + the shard's index.
 	Counter uint32
-	// Leases are in the order of their names. Each one's Stamp is the version of the
-	// register with which it was last granted, renewed or reclaimed.
+	// Leases is sorted by name.
 	Leases []*leases.Lease
 }
 
-// MoveShard brings a shard to a greater epoch, in which it is to be served or sealed.
-// One whose epoch is at most raftEpoch, the last epoch in which the mode was raft, is
-// emptied, since a Raft group has served its leases since, and open to reclaims.
-// Otherwise its leases are current: they are kept, and the shard is closed, since a
-// node that knows of no greater epoch may have granted there. A shard that is of
-// that epoch already, or beyond it, stays as it is.
+// MoveShard advances s to epoch, to be served or sealed. It returns s unchanged if s is already at
+// that epoch or a later one. raftEpoch is the last epoch served by Raft.
+//
+// If s.Epoch <= raftEpoch, its leases are outdated, so the result is empty and open to reclaims.
+// Otherwise the leases are kept and the shard is closed, because a node still in the old epoch may
+// have made new grants.
 func MoveShard(set rules.Set, s Shard, epoch, raftEpoch uint32) Shard {
 	if s.Epoch >= epoch {
 		return s
@@ -39,22 +38,21 @@ func MoveShard(set rules.Set, s Shard, epoch, raftEpoch uint32) Shard {
 	return moved
 }
 
-// openShard is what the table of a shard has beside those of a Raft group.
+// openShard is the additional state of a Table that represents a shard.
 type openShard struct {
 	index  uint32
 	stamp  uint64
 	closed bool
 }
 
-// OpenShard returns the table of one shard's leases, to which ops are applied
-// before it is written back; it has changed if its Revision is not 0. index is the
-// shard's, of shards. stamp is the version that the write will make: the Stamp of
-// every lease that is granted, renewed or reclaimed. Birth, Bump, ImportPart, Import
-// and Adopt are Ignored by it, as are names of other shards. It remembers the leases
-// that have ended since it was opened. The lease pointers are shared with s.
+// OpenShard returns a Table for applying ops to shard number index. The caller writes it back if
+// Revision is not 0. stamp is the register version that this write will create.
+//
+// The table ignores Bootstrap, Bump, ImportPart, Import, Adopt and names in other shards. It shares
+// its leases with s, and starts with an empty history.
 func OpenShard(set rules.Set, s Shard, index uint32, shards leases.Shards, stamp uint64) *Table {
 	if index >= shards.Count {
-		panic(fmt.Sprintf("leases: shard %d of %d", index, shards.Count))
+		panic(fmt.Sprintf("table: shard index %d out of range for %d shards", index, shards.Count))
 	}
 	t := New(set)
 	t.epoch, t.counter = s.Epoch, s.Counter
@@ -78,8 +76,8 @@ func (t *Table) Shard() Shard {
 	return s
 }
 
-// number is the counter of the token of the n-th grant in this epoch; 0 of none. It
-// grows with n, and no two shards have an equal one.
+// tokenCounter returns the token counter for the nth grant in this epoch, or 0 if n is 0. Shards
+// interleave their counters, so tokens are unique across the cluster.
 func (t *Table) number(n uint64) uint64 {
 	if t.shard == nil || n == 0 {
 		return n
@@ -87,22 +85,20 @@ func (t *Table) number(n uint64) uint64 {
 	return n*uint64(t.held.shards.Count) + uint64(t.shard.index)
 }
 
-// granted notes a fresh grant: what is reclaimed after it could bring back a lease
-// that has been granted anew (S14).
+// granted closes the shard, because a later reclaim could restore a superseded lease (S14).
 func (s *openShard) granted(set rules.Set) {
 	s.closed = s.closed || set.On(rules.ShardCloses)
 }
 
-// stamp is the Stamp of a lease that is changed now; before is what it was, nil for a
-// new one.
+// stamp returns the stamp for a lease being written. before is its previous value, or nil.
 func (t *Table) stamp(before *leases.Lease) uint64 {
 	switch {
 	case t.shard == nil:
-		return t.revision + 1 // the revision that this op makes
+		return t.revision + 1 // the revision after this op
 	case t.rules.On(rules.StampUnique):
 		return t.shard.stamp
 	case before == nil:
 		return 1
 	}
-	return before.Stamp + 1 // how often it was renewed, which may come again
+	return before.Stamp + 1 // rule disabled: stamps can repeat
 }

@@ -53,7 +53,7 @@ func TestApplyToAShard(t *testing.T) {
 		ending leases.EndRecord
 		closed bool // afterwards
 	}{
-		{name: "birth", op: birth(4), want: Ignored},
+		{name: "bootstrap", op: birth(4), want: Ignored},
 		{name: "bump", op: bump(4), want: Ignored},
 		{name: "part", op: part(4), want: Ignored},
 		{name: "import", op: importAll(4, 0), want: Ignored},

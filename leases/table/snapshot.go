@@ -3,6 +3,7 @@ package table
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -13,22 +14,21 @@ import (
 
 	"github.com/google/btree"
 
+	"github.com/coordd/coordd/internal/binenc"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
-// SnapshotVersion is the version of the table's encoding, the greatest that this
-// release reads and the one that it writes.
+// SnapshotVersion is the snapshot format that this release writes, and the highest it reads.
 const SnapshotVersion = 1
 
-// tableMagic is what a table's header begins with.
+// tableMagic is the first byte of a snapshot.
 const tableMagic = 'T'
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Snapshot is a table as it was at one moment. It never changes, and may be
-// read while the table goes on.
+// Snapshot is an immutable copy of a Table. It can be read while the table changes.
 type Snapshot struct {
 	cluster  leases.ID
 	founders uint32
@@ -38,13 +38,12 @@ type Snapshot struct {
 	shards   leases.Shards
 	leases   *btree.BTreeG[entry]
 	ended    []leases.EndRecord
-	staging  uint32               // the epoch that what is staged will begin; 0: nothing is
-	staged   *btree.BTreeG[entry] // nil if nothing is
+	staging  uint32               // epoch of the pending import, or 0
+	staged   *btree.BTreeG[entry] // nil without a pending import
 }
 
-// Snapshot returns the table of a Raft group as it is now. It copies the remembered endings,
-// at most maxEndRecords, and shares the leases, so that it takes well below a
-// millisecond however many leases there are.
+// Snapshot captures a Raft table. Leases are shared copy-on-write and only the fixed-size history
+// is copied, so it takes under a millisecond for any number of leases.
 func (t *Table) Snapshot() *Snapshot {
 	s := &Snapshot{
 		cluster: t.cluster, founders: t.founders, epoch: t.epoch, counter: t.counter, revision: t.revision,
@@ -56,8 +55,7 @@ func (t *Table) Snapshot() *Snapshot {
 	return s
 }
 
-// WriteTo writes the snapshot's encoding, in pieces: its need of memory does
-// not grow with the table.
+// WriteTo streams the encoded snapshot to w in constant memory.
 func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	out := &sumWriter{w: w, sum: crc32.New(castagnoli)}
 	buf := bufio.NewWriterSize(out, 64<<10)
@@ -68,14 +66,14 @@ func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	b = binary.AppendUvarint(b, uint64(s.counter))
 	b = binary.AppendUvarint(b, s.revision)
 	b = appendShards(b, s.shards)
-	buf.Write(b) // an error stays until Flush returns it
+	buf.Write(b) // Flush reports any error
 	writeLeases(buf, s.leases, appendLease)
 	b = binary.AppendUvarint(b[:0], uint64(len(s.ended)))
 	buf.Write(b)
 	var record []byte
 	for _, e := range s.ended {
 		record = appendEnding(record[:0], e)
-		b = appendRecord(b[:0], record)
+		b = binenc.AppendBytes(b[:0], record)
 		buf.Write(b)
 	}
 	buf.Write(binary.AppendUvarint(b[:0], uint64(s.staging)))
@@ -89,7 +87,7 @@ func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	return out.n, err
 }
 
-// sumWriter counts and sums up what it passes on.
+// sumWriter counts and checksums the bytes written.
 type sumWriter struct {
 	w   io.Writer
 	sum hash.Hash32
@@ -103,14 +101,14 @@ func (s *sumWriter) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// writeLeases writes how many leases there are, and each in a record.
+// writeLeases writes a count followed by one record per lease.
 func writeLeases(w *bufio.Writer, list *btree.BTreeG[entry], encode func([]byte, *leases.Lease) []byte) {
 	b := binary.AppendUvarint(nil, uint64(list.Len()))
 	w.Write(b)
 	var record []byte
 	list.Ascend(func(e entry) bool {
 		record = encode(record[:0], e.lease)
-		b = appendRecord(b[:0], record)
+		b = binenc.AppendBytes(b[:0], record)
 		_, err := w.Write(b)
 		return err == nil
 	})
@@ -120,61 +118,59 @@ func appendLease(b []byte, l *leases.Lease) []byte {
 	return binary.AppendUvarint(appendStaged(b, l), l.Stamp)
 }
 
-// appendStaged appends all but the stamp, which an Import gives.
+// appendStaged appends a lease without its stamp, which Import assigns.
 func appendStaged(b []byte, l *leases.Lease) []byte {
-	b = appendString(b, l.Name)
+	b = binenc.AppendBytes(b, l.Name)
 	b = append(append(b, l.Session[:]...), l.Attempt[:]...)
 	b = binary.AppendUvarint(b, uint64(l.Token))
 	b = appendTerms(b, l.TTL, l.Owner, l.Attributes, l.AcquiredAt)
-	return appendMark(b, l.Broken)
+	return binenc.AppendBool(b, l.Broken)
 }
 
 func (d *decoder) staged() *leases.Lease {
-	l := &leases.Lease{Name: d.string("name", leases.MaxName), Session: d.id("session"), Attempt: d.id("attempt"), Token: d.token("token")}
+	l := &leases.Lease{Name: d.String("name", leases.MaxName), Session: d.id("session"), Attempt: d.id("attempt"), Token: d.token("token")}
 	l.TTL, l.Owner, l.Attributes, l.AcquiredAt = d.terms()
 	l.Attributes = bytes.Clone(l.Attributes)
-	l.Broken = d.mark("mark broken")
-	if d.err == nil {
+	l.Broken = d.Bool("broken flag")
+	if d.Err() == nil {
 		if err := invalidLease(l); err != nil {
-			d.fail("%w", err)
+			d.Failf("%w", err)
 		}
 	}
 	return l
 }
 
 func appendEnding(b []byte, e leases.EndRecord) []byte {
-	b = appendString(b, e.Name)
+	b = binenc.AppendBytes(b, e.Name)
 	b = binary.AppendUvarint(b, uint64(e.Token))
 	b = append(b, byte(e.Reason))
 	return binary.AppendUvarint(b, uint64(e.Next))
 }
 
 func (d *decoder) ending() leases.EndRecord {
-	e := leases.EndRecord{Name: d.string("name", leases.MaxName), Token: d.token("token"), Reason: leases.EndReason(d.byte()), Next: d.token("next token")}
-	if d.err == nil {
-		if err := first(nameSize(e.Name), positiveToken(e.Token), positive("why", uint64(e.Reason), uint64(leases.ReasonTransferred))); err != nil {
-			d.fail("%w", err)
+	e := leases.EndRecord{Name: d.String("name", leases.MaxName), Token: d.token("token"), Reason: leases.EndReason(d.Byte("end reason")), Next: d.token("next token")}
+	if d.Err() == nil {
+		if err := first(nameSize(e.Name), positiveToken(e.Token), positive("end reason", uint64(e.Reason), uint64(leases.ReasonTransferred))); err != nil {
+			d.Failf("%w", err)
 		}
 	}
 	return e
 }
 
-// Read reads a table that Snapshot.WriteTo has written, up to the end of
-// r. An encoding of a later release is an *UnreadableError; whatever else
-// WriteTo would not have written, such as a part of a snapshot, matches
-// ErrCorrupt. An error of r's is passed on.
+// Read decodes a snapshot, which must be all of r. It returns a *leases.UnreadableError for a newer
+// format, leases.ErrCorrupt for invalid or truncated data, or an error from r.
 func Read(set rules.Set, r io.Reader) (*Table, error) {
 	t := New(set)
 	switch err := t.read(r); {
 	case errors.Is(err, leases.ErrUnreadable):
-		return nil, err // it names the table itself
+		return nil, err // already mentions the lease table
 	case err != nil:
 		return nil, fmt.Errorf("lease table: %w", err)
 	}
 	return t, nil
 }
 
-// read fills the new table t.
+// read decodes r into t, which must be empty.
 func (t *Table) read(r io.Reader) error {
 	in := &tableReader{r: bufio.NewReaderSize(r, 64<<10)}
 	in.begin(t)
@@ -185,77 +181,73 @@ func (t *Table) read(r io.Reader) error {
 	return in.err
 }
 
-// tableReader takes a table off a stream. After the first error it does nothing.
+// tableReader decodes a snapshot from a stream. It does nothing after the first error.
 type tableReader struct {
 	r   *bufio.Reader
-	sum uint32 // of what was taken
+	sum uint32 // CRC of the bytes consumed
 	err error
 }
 
-// take lets f decode a value of at most size bytes. The decoder's bytes are
-// only good until f returns.
+// take calls f to decode a value of at most size bytes. f must not retain the decoder's bytes.
 func (in *tableReader) take(size int, f func(*decoder)) {
 	if in.err != nil {
 		return
 	}
 	b, err := in.r.Peek(size)
-	if err != nil && err != io.EOF { // at the end there are fewer bytes; the decoder notices if they are too few
+	if err != nil && err != io.EOF { // the decoder detects truncation
 		in.err = err
 		return
 	}
-	d := decoder{b: b}
+	d := newDecoder(b)
 	f(&d)
-	if in.err = d.err; in.err != nil {
+	if in.err = cmp.Or(in.err, d.Err()); in.err != nil {
 		return
 	}
-	n := len(b) - len(d.b)
+	n := len(b) - d.Len()
 	in.sum = crc32.Update(in.sum, castagnoli, b[:n])
 	_, in.err = in.r.Discard(n)
 }
 
-// record lets f decode a length-prefixed record of what.
+// record calls f to decode a length-prefixed record.
 func (in *tableReader) record(what string, f func(*decoder)) {
 	in.take(binary.MaxVarintLen64+maxRecord, func(d *decoder) {
-		body := decoder{b: d.bytes(what, maxRecord), err: d.err}
+		body := decoder{d.Record(what, maxRecord)}
 		f(&body)
-		if body.err == nil && len(body.b) > 0 {
-			body.fail("%d bytes follow the last field of a %s", len(body.b), what)
-		}
-		d.err = body.err
+		in.err = body.Finish()
 	})
 }
 
 func (in *tableReader) begin(t *Table) {
 	in.take(maxHeader, func(d *decoder) {
-		version, since, rest, err := ReadHeader(d.b, tableMagic)
+		version, since, rest, err := ReadHeader(d.Rest(), tableMagic)
 		if err == nil {
 			err = leases.CheckVersion("lease table", version, SnapshotVersion, since)
 		}
 		if err == nil && since != leases.FirstRelease {
-			err = fmt.Errorf("%w: version %d came with release %s, not with %s", leases.ErrCorrupt, version, leases.FirstRelease, since)
+			err = fmt.Errorf("%w: version %d was introduced in release %s, not %s", leases.ErrCorrupt, version, leases.FirstRelease, since)
 		}
-		d.b, d.err = rest, err
+		*d, in.err = newDecoder(rest), err
 	})
 	in.take(len(t.cluster)+6*binary.MaxVarintLen64, func(d *decoder) {
 		t.cluster = d.id("cluster")
-		t.founders = d.uint32("founders")
-		t.epoch = uint32(d.uvarint("epoch", uint64(tokens.MaxEpoch)))
-		t.counter = d.uint32("counter")
-		t.revision = d.uvarint("revision", math.MaxUint64)
+		t.founders = d.Uint32("initial voters")
+		t.epoch = uint32(d.Uvarint("epoch", uint64(tokens.MaxEpoch)))
+		t.counter = d.Uint32("counter")
+		t.revision = d.Uvarint("revision", math.MaxUint64)
 		shards := d.shards()
-		if shards != (leases.Shards{}) && d.err == nil {
+		if shards != (leases.Shards{}) && d.Err() == nil {
 			if err := invalidShards(shards); err != nil {
-				d.fail("%w", err)
+				d.Failf("%w", err)
 			}
 		}
 		if born := t.epoch != 0 && t.founders != 0 && t.revision != 0; t.cluster.IsZero() {
 			if t.epoch != 0 || t.founders != 0 || t.counter != 0 || t.revision != 0 || shards != (leases.Shards{}) {
-				d.fail("it has no cluster, but an epoch, founders, a counter, a revision or shards")
+				d.Failf("non-empty table has no cluster ID")
 			}
 		} else if !born {
-			d.fail("it has a cluster, but no epoch, founders or revision")
+			d.Failf("bootstrapped table has no epoch, initial voters or revision")
 		}
-		if d.err == nil {
+		if d.Err() == nil {
 			t.held.share(shards)
 		}
 	})
@@ -265,32 +257,31 @@ func (in *tableReader) leases(t *Table) {
 	in.each("lease", true, func(l *leases.Lease) error {
 		switch {
 		case l.Token > t.Newest():
-			return fmt.Errorf("lease %.40q has token %v, beyond the table's %v", l.Name, l.Token, t.Newest())
+			return fmt.Errorf("lease %.40q has token %v, above the newest token %v", l.Name, l.Token, t.Newest())
 		case l.Stamp == 0 || l.Stamp > t.revision:
-			return fmt.Errorf("lease %.40q has stamp %d, outside of the table's revisions 1 to %d", l.Name, l.Stamp, t.revision)
+			return fmt.Errorf("lease %.40q has stamp %d, outside revisions 1 to %d", l.Name, l.Stamp, t.revision)
 		}
 		t.held.put(l)
 		return nil
 	})
 }
 
-// each takes leases in the order of their names, with their stamps or without. keep
-// may still refuse each of them.
+// each decodes a sorted list of leases and calls add for each.
 func (in *tableReader) each(what string, stamped bool, keep func(*leases.Lease) error) {
-	var last string // names are never empty, so the first is greater
+	var last string // sorts before every valid name
 	for range in.count(what+"s", math.MaxInt) {
 		in.record(what, func(d *decoder) {
 			l := d.staged()
 			if stamped {
-				l.Stamp = d.uvarint("stamp", math.MaxUint64)
+				l.Stamp = d.Uvarint("stamp", math.MaxUint64)
 			}
-			if d.err != nil {
+			if d.Err() != nil {
 				return
 			}
 			if l.Name <= last {
-				d.fail("%s %.40q follows %s %.40q", what, l.Name, what, last)
+				d.Failf("%s %.40q is out of order after %s %.40q", what, l.Name, what, last)
 			} else if err := keep(l); err != nil {
-				d.fail("%w", err)
+				d.Failf("%w", err)
 			}
 			last = l.Name
 		})
@@ -302,9 +293,9 @@ func (in *tableReader) each(what string, stamped bool, keep func(*leases.Lease) 
 
 func (in *tableReader) staging(t *Table) {
 	in.take(binary.MaxVarintLen64, func(d *decoder) {
-		t.staged.epoch = uint32(d.uvarint("staged epoch", uint64(tokens.MaxEpoch)))
+		t.staged.epoch = uint32(d.Uvarint("staged epoch", uint64(tokens.MaxEpoch)))
 		if t.staged.epoch != 0 && (t.staged.epoch <= t.epoch || t.epoch == 0) && t.rules.On(rules.ImportGreater) {
-			d.fail("an import to epoch %d is staged, but its own is %d", t.staged.epoch, t.epoch)
+			d.Failf("invalid staged epoch %d for a table in epoch %d", t.staged.epoch, t.epoch)
 		}
 	})
 	if in.err != nil || t.staged.epoch == 0 {
@@ -314,7 +305,7 @@ func (in *tableReader) staging(t *Table) {
 	t.staged.share(t.held.shards)
 	in.each("staged lease", false, func(l *leases.Lease) error {
 		if !importable(l, t.staged.epoch) {
-			return fmt.Errorf("lease %.40q of token %v is staged for epoch %d", l.Name, l.Token, t.staged.epoch)
+			return fmt.Errorf("lease %.40q with token %v cannot be imported in epoch %d", l.Name, l.Token, t.staged.epoch)
 		}
 		t.staged.put(l)
 		return nil
@@ -325,21 +316,21 @@ func (in *tableReader) endings(t *Table) {
 	for range in.count("ended leases", uint64(t.ended.kept)) {
 		in.record("ended lease", func(d *decoder) {
 			e := d.ending()
-			if d.err != nil {
+			if d.Err() != nil {
 				return
 			}
 			l, held := t.Get(e.Name)
 			before, again := t.ended.last(e.Name)
 			switch {
 			case held && l.Token <= e.Token:
-				d.fail("ended lease %.40q has token %v, but is held under %v", e.Name, e.Token, l.Token)
+				d.Failf("ended lease %.40q has token %v, but is held under %v", e.Name, e.Token, l.Token)
 			case e.Token > t.Newest() || e.Next > t.Newest():
-				d.fail("ended lease %.40q has token %v, then %v, beyond the table's %v", e.Name, e.Token, e.Next, t.Newest())
+				d.Failf("ended lease %.40q has token %v and next token %v, above the newest token %v", e.Name, e.Token, e.Next, t.Newest())
 			case e.Next != 0 && e.Next <= e.Token:
-				d.fail("ended lease %.40q has token %v, then %v", e.Name, e.Token, e.Next)
+				d.Failf("ended lease %.40q has token %v, not below its next token %v", e.Name, e.Token, e.Next)
 			}
 			if again && e.Token <= before.Token {
-				d.fail("ended lease %.40q has token %v after %v", e.Name, e.Token, before.Token)
+				d.Failf("ended lease %.40q has token %v after %v", e.Name, e.Token, before.Token)
 			}
 			t.ended.add(e)
 		})
@@ -350,22 +341,22 @@ func (in *tableReader) endings(t *Table) {
 }
 
 func (in *tableReader) count(what string, most uint64) (n uint64) {
-	in.take(binary.MaxVarintLen64, func(d *decoder) { n = d.uvarint("number of "+what, most) })
+	in.take(binary.MaxVarintLen64, func(d *decoder) { n = d.Uvarint("number of "+what, most) })
 	return n
 }
 
 func (in *tableReader) end() {
 	want := in.sum
 	in.take(crc32.Size, func(d *decoder) {
-		if b := d.take("checksum", crc32.Size); b != nil && binary.BigEndian.Uint32(b) != want {
-			d.fail("its checksum is %#08x, the content's %#08x", binary.BigEndian.Uint32(b), want)
+		if b := d.Fixed("checksum", crc32.Size); b != nil && binary.BigEndian.Uint32(b) != want {
+			d.Failf("checksum mismatch: stored %#08x, computed %#08x", binary.BigEndian.Uint32(b), want)
 		}
 	})
 	if in.err != nil {
 		return
 	}
 	if _, err := in.r.Peek(1); err == nil {
-		in.err = fmt.Errorf("%w: something follows its end", leases.ErrCorrupt)
+		in.err = fmt.Errorf("%w: trailing bytes after the checksum", leases.ErrCorrupt)
 	} else if err != io.EOF {
 		in.err = err
 	}

@@ -17,6 +17,7 @@ import (
 	"testing"
 	"testing/iotest"
 
+	"github.com/coordd/coordd/internal/binenc"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
@@ -48,7 +49,7 @@ func sampleTable() *Table {
 
 func TestTableRoundTrip(t *testing.T) {
 	for name, table := range map[string]*Table{
-		"unborn": New(rules.Set{}), "empty": func() *Table { t := New(rules.Set{}); apply(t, birth(3)); return t }(), "sample": sampleTable(),
+		"not bootstrapped": New(rules.Set{}), "empty": func() *Table { t := New(rules.Set{}); apply(t, birth(3)); return t }(), "sample": sampleTable(),
 	} {
 		b := encoded(t, table)
 		got, err := Read(rules.Set{}, bytes.NewReader(b))
@@ -184,18 +185,18 @@ func plainStaging(epoch, counter, revision uint64, list []*leases.Lease, ended [
 		b = binary.AppendUvarint(b, n)
 	}
 	for _, l := range list {
-		b = appendRecord(b, appendLease(nil, l))
+		b = binenc.AppendBytes(b, appendLease(nil, l))
 	}
 	b = binary.AppendUvarint(b, uint64(len(ended)))
 	for _, e := range ended {
-		b = appendRecord(b, appendEnding(nil, e))
+		b = binenc.AppendBytes(b, appendEnding(nil, e))
 	}
 	b = binary.AppendUvarint(b, to)
 	if to != 0 {
 		b = binary.AppendUvarint(b, uint64(len(staged)))
 	}
 	for _, l := range staged {
-		b = appendRecord(b, appendStaged(nil, l))
+		b = binenc.AppendBytes(b, appendStaged(nil, l))
 	}
 	return sealed(b)
 }
@@ -290,7 +291,7 @@ func markOther(b []byte) []byte {
 func withRecord(b, record []byte) []byte {
 	b = b[:len(b)-crc32.Size-3]
 	b = append(b, 1)
-	return append(appendRecord(b, record), 0, 0)
+	return append(binenc.AppendBytes(b, record), 0, 0)
 }
 
 func TestReadTableFromSlowReaders(t *testing.T) {

@@ -1,3 +1,5 @@
+// Package table implements the deterministic state machine that stores leases, and its encodings for
+// the Raft log, snapshots and arbiter registers. Applications use packages client and node instead.
 package table
 
 import (
@@ -11,29 +13,25 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Table is the deterministic state machine of all leases: the same ops, in the
-// same order, make the same table with the same results everywhere. It reads no
-// clock, draws nothing at random, does no I/O and has no lock: its owner lets
-// nothing else touch it while Apply or Snapshot runs.
+// Table holds the leases of a Raft group (see New) or of one shard (see OpenShard). The same
+// sequence of ops always produces the same state and results. It uses no clock, randomness or I/O:
+// the caller decides when a lease expires and applies an Expire op.
 //
-// Who a lease's name is free for is decided here alone; when a lease's time is
-// over is decided by others, and comes in as an op.
-//
-// It is either the table of a Raft group or, out of OpenShard, that of one shard.
+// Apply and Snapshot require exclusive access. The other methods may run concurrently.
 type Table struct {
 	rules    rules.Set
-	cluster  leases.ID // zero until Birth, and in a shard
+	cluster  leases.ID // zero before bootstrap and in a shard
 	founders uint32
-	epoch    uint32 // 0 until Birth
-	counter  uint32 // of the last token granted in this epoch
+	epoch    uint32 // 0 before bootstrap
+	counter  uint32 // number of grants in this epoch
 	revision uint64
 	held     holding
 	staged   staging
 	ended    memory
-	shard    *openShard // nil: the table of a Raft group
+	shard    *openShard // nil for a Raft table
 }
 
-// New returns the table of a Raft group before its Birth.
+// New returns an empty Raft table that awaits a Bootstrap op. The zero rules.Set enables all rules.
 func New(set rules.Set) *Table {
 	t := newTable(maxEndRecords)
 	t.rules = set
@@ -42,8 +40,7 @@ func New(set rules.Set) *Table {
 
 func newTable(endedKept int) *Table { return &Table{held: newHolding(), ended: newMemory(endedKept)} }
 
-// Apply carries out op, or leaves the table as it is and says why. It keeps
-// nothing of op's memory that its owner could change later.
+// Apply executes op and returns the result. It does not retain op's slices or pointers.
 func (t *Table) Apply(op Op) Result {
 	r := t.apply(&op)
 	switch r.Outcome {
@@ -93,7 +90,7 @@ func (t *Table) apply(op *Op) Result {
 	}
 }
 
-// takes reports whether ops of kind k are for such a table.
+// accepts reports whether kind k applies to this type of table.
 func (t *Table) takes(k Kind) bool {
 	switch k {
 	case KindBootstrap, KindBump, KindImportPart, KindImport, KindAdopt:
@@ -117,7 +114,7 @@ func (t *Table) birth(op *Op) Result {
 	return Result{Outcome: Bootstrapped}
 }
 
-// begin is of the ops that begin a greater epoch, at once or with another op.
+// applyEpochOp applies an op that starts or prepares a higher epoch.
 func (t *Table) begin(op *Op) Result {
 	rule := rules.ImportGreater
 	if op.Kind == KindBump {
@@ -142,7 +139,7 @@ func (t *Table) begin(op *Op) Result {
 	}
 }
 
-// advance begins an epoch, for which no import of an earlier one comes in time.
+// advance starts an epoch and discards any pending import that it makes obsolete.
 func (t *Table) advance(epoch uint32) {
 	t.epoch, t.counter = epoch, 0
 	if t.staged.epoch <= epoch {
@@ -163,13 +160,11 @@ func (t *Table) acquire(op *Op) Result {
 	return Result{Outcome: Granted, Lease: t.grant(op, op.Session)}
 }
 
-// usedUp reports whether no token is left in this epoch.
 func (t *Table) usedUp() bool {
 	return t.number(uint64(t.counter)+1) > uint64(tokens.MaxCounter)
 }
 
-// grant makes the lease that op asks for, for session. The name must be free,
-// and a token left.
+// grant creates the lease for session. The name must be free and a token must be available.
 func (t *Table) grant(op *Op, session leases.ID) *leases.Lease {
 	t.counter++
 	l := leaseOf(op, session)
@@ -182,7 +177,7 @@ func (t *Table) grant(op *Op, session leases.ID) *leases.Lease {
 	return l
 }
 
-// again answers an acquire of the held lease l.
+// acquireHeld handles an acquire of the held lease l, which may be a retry by its holder.
 func (t *Table) again(l *leases.Lease, op *Op) Result {
 	r := Result{Outcome: Repeated, Lease: l}
 	switch {
@@ -214,7 +209,7 @@ func (t *Table) release(op *Op) Result {
 	return t.end(l, leases.ReasonReleased)
 }
 
-// expire ends a lease that was not renewed; a broken one could not be.
+// expire ends a lease, unless its stamp shows that it has been renewed.
 func (t *Table) expire(op *Op) Result {
 	l, ok := t.Get(op.Name)
 	switch {
@@ -228,7 +223,7 @@ func (t *Table) expire(op *Op) Result {
 	return t.end(l, leases.ReasonExpired)
 }
 
-// breakLease marks a copy: whoever was handed the lease may still read it.
+// breakLease marks a copy, because leases are immutable.
 func (t *Table) breakLease(op *Op) Result {
 	l, ok := t.Get(op.Name)
 	switch {
@@ -245,8 +240,8 @@ func (t *Table) breakLease(op *Op) Result {
 	return Result{Outcome: Marked, Lease: &marked}
 }
 
-// transfer ends the giver's lease, and grants the name to the heir unless no
-// token is left for it, or no room: then it is a plain release (W8).
+// transfer ends the lease and grants the name to the successor. If tokens or shard space are
+// exhausted, it only releases the lease (W8).
 func (t *Table) transfer(op *Op) Result {
 	l, ok := t.Get(op.Name)
 	switch {
@@ -276,26 +271,23 @@ func (t *Table) absent(op *Op) Result {
 	return Result{Outcome: Absent, End: e}
 }
 
-// Get returns the lease that holds the name.
+// Get returns the held lease with the given name.
 func (t *Table) Get(name string) (*leases.Lease, bool) {
 	return t.held.get(name)
 }
 
-// Last returns the newest ended lease of the name, if it is remembered.
+// Last returns the name's most recently ended lease, if it is in the history.
 func (t *Table) Last(name string) (leases.EndRecord, bool) { return t.ended.last(name) }
 
-// Ended returns how the lease of that name and token ended, if it is remembered.
+// Ended returns the end record for a name and token, if it is in the history.
 func (t *Table) Ended(name string, token tokens.Token) (leases.EndRecord, bool) {
 	return t.ended.find(name, token)
 }
 
-// All iterates over the held leases in the order of their names. The table must
-// not change meanwhile.
+// All iterates over the held leases, sorted by name. The table must not change during iteration.
 func (t *Table) All() iter.Seq[*leases.Lease] { return t.From("", "") }
 
-// From iterates over the held leases whose names begin with prefix and come
-// after the name after, in the order of their names. The table must not change
-// meanwhile.
+// From is like All, for the names that start with prefix and are greater than after.
 func (t *Table) From(prefix, after string) iter.Seq[*leases.Lease] {
 	return func(yield func(*leases.Lease) bool) {
 		t.held.leases.AscendGreaterOrEqual(entry{name: max(prefix, after)}, func(e entry) bool {
@@ -304,40 +296,36 @@ func (t *Table) From(prefix, after string) iter.Seq[*leases.Lease] {
 	}
 }
 
-// Len is how many leases are held.
+// Len returns the number of held leases.
 func (t *Table) Len() int { return t.held.leases.Len() }
 
-// MaxTTL is the longest TTL of a held lease; 0 if there is none.
+// MaxTTL returns the longest TTL of any held lease, or 0.
 func (t *Table) MaxTTL() time.Duration { return t.held.maxTTL() }
 
-// Epoch is the epoch of the tokens granted now; 0 before Birth.
+// Epoch returns the current epoch, or 0 before bootstrap.
 func (t *Table) Epoch() uint32 { return t.epoch }
 
-// Counter is the counter of the last token granted in this epoch; 0 if none was. In
-// a shard it counts the shard's own grants.
+// Counter returns the number of grants that this table has made in the current epoch.
 func (t *Table) Counter() uint32 { return t.counter }
 
-// Newest is the last token that the table has granted in this epoch; of the epoch
-// alone if none was.
+// Newest returns the last token granted in this epoch. Its counter is 0 if there was none.
 func (t *Table) Newest() tokens.Token {
 	n := min(t.number(uint64(t.counter)), uint64(tokens.MaxCounter))
 	return tokens.New(t.epoch, uint32(n))
 }
 
-// Revision is how many ops have changed the table; a shard's since it was opened.
+// Revision returns the number of ops that have changed the table. A shard counts from OpenShard.
 func (t *Table) Revision() uint64 { return t.revision }
 
-// Cluster is the cluster that the table belongs to; zero before Birth, and in a shard.
+// Cluster returns the cluster ID. It is zero before bootstrap and in a shard.
 func (t *Table) Cluster() leases.ID { return t.cluster }
 
-// InitialVoters is how many members the cluster's founder was given, itself included.
+// InitialVoters returns the number of members that the cluster was bootstrapped with.
 func (t *Table) InitialVoters() uint32 { return t.founders }
 
-// Shards says how this table's leases are shared out; the zero value: it belongs to a
-// cluster without an arbiter.
+// Shards returns the shard configuration, which is zero without an arbiter.
 func (t *Table) Shards() leases.Shards { return t.held.shards }
 
-// Fill is how many bytes the leases of each shard take up at most, encoded; nil
-// without an arbiter; in a shard only its own. It changes with the table, and is not to
-// be written to.
+// Fill returns the bytes reserved in each shard, or nil without an arbiter. For a shard's table it
+// has one element. The slice is read-only and changes with the table.
 func (t *Table) Fill() []uint32 { return t.held.fill }

@@ -123,7 +123,7 @@ func TestApply(t *testing.T) {
 		ending leases.EndRecord
 		field  string
 	}{
-		{name: "birth", op: birth(1), want: Bootstrapped},
+		{name: "bootstrap", op: birth(1), want: Bootstrapped},
 		{name: "birth in a chosen epoch", op: birth(1025), want: Bootstrapped},
 		{name: "birth in epoch 0", op: birth(0), want: StaleEpoch},
 		{name: "birth in the last epoch", op: birth(tokens.MaxEpoch), want: Bootstrapped},
@@ -323,11 +323,11 @@ func TestGrantKeepsWhatWasAsked(t *testing.T) {
 func TestTransferGrantsWhatTheHeirAsked(t *testing.T) {
 	table := New(rules.Set{})
 	op := transfer(alice, token(1), with(acquire("job", bob, try2), func(op *Op) {
-		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = time.Minute, leases.Owner{Label: "heir"}, []byte("v=2"), noon.Add(time.Hour)
+		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = time.Minute, leases.Owner{Label: "successor"}, []byte("v=2"), noon.Add(time.Hour)
 	}))
 	r := apply(table, birth(1), acquire("job", alice, try1), breaks("job", token(1)), op)
 	want := leases.Lease{
-		Name: "job", Session: bob, Attempt: try2, Token: token(2), TTL: time.Minute, Owner: leases.Owner{Label: "heir"}, Attributes: []byte("v=2"),
+		Name: "job", Session: bob, Attempt: try2, Token: token(2), TTL: time.Minute, Owner: leases.Owner{Label: "successor"}, Attributes: []byte("v=2"),
 		AcquiredAt: noon.Add(time.Hour), Stamp: 4,
 	}
 	if r.Outcome != Transferred || !reflect.DeepEqual(*r.Lease, want) || table.Revision() != 4 || table.Len() != 1 {
@@ -441,7 +441,7 @@ func TestAccessors(t *testing.T) {
 	}
 	check("new", leases.ID{}, 0, 0, 0, 0)
 	apply(table, birth(1))
-	check("born", cluster, 3, 1, 0, 1)
+	check("bootstrapped", cluster, 3, 1, 0, 1)
 	apply(table, acquire("b", alice, try1), acquire("c", alice, try1), acquire("a", alice, try1), acquire("a", bob, try1))
 	check("acquired", cluster, 3, 1, 3, 4, "a", "b", "c")
 	apply(table, bump(5))
@@ -597,7 +597,7 @@ func TestTransferWithTheCounterUsedUp(t *testing.T) {
 
 func TestNames(t *testing.T) {
 	for k, want := range map[Kind]string{
-		KindBootstrap: "birth", KindAcquire: "acquire", KindWithdraw: "withdraw", KindRelease: "release", KindExpire: "expire",
+		KindBootstrap: "bootstrap", KindAcquire: "acquire", KindWithdraw: "withdraw", KindRelease: "release", KindExpire: "expire",
 		KindBump: "bump", KindBreak: "break", KindTransfer: "transfer", KindImportPart: "import part", KindImport: "import", KindAdopt: "adopt",
 		KindRenew: "renew", KindReclaim: "reclaim", 0: "kind 0", 99: "kind 99",
 	} {
