@@ -54,22 +54,22 @@ type Session interface {
 	// returns the same token. If ctx ends, the caller must withdraw the attempt. Errors are
 	// ErrHeld, ErrNotHeld (withdrawn), ErrInvalid, ErrExhausted, ErrUnavailable and
 	// ErrUnknownOutcome.
-	Acquire(ctx context.Context, c AcquireRequest) (Grant, error)
+	Acquire(ctx context.Context, req AcquireRequest) (Grant, error)
 	// Withdraw cancels an attempt. It removes the waiter, or releases the lease if it was granted.
 	Withdraw(ctx context.Context, name string, attempt ID) error
 	// Renew resets the TTL of each lease. The holder must count it from before the call. The slice
 	// has one result per lease: nil, ErrNotHeld, ErrGrace (reclaim the lease) or a transient error.
 	// The second result is a transient error that affects all leases.
-	Renew(ctx context.Context, held []Ref) ([]error, error)
+	Renew(ctx context.Context, batch []Ref) ([]error, error)
 	// Reclaim restores leases that are still valid after Renew returned a *GraceError for epoch.
 	// Its results have the same meaning as those of Renew.
-	Reclaim(ctx context.Context, epoch uint32, held []ReclaimRequest) ([]error, error)
+	Reclaim(ctx context.Context, epoch uint32, batch []ReclaimRequest) ([]error, error)
 	// Release ends a lease. It returns ErrNotHeld if the lease had already ended.
-	Release(ctx context.Context, h Ref) error
+	Release(ctx context.Context, ref Ref) error
 	// Transfer passes a lease to the waiter with the given attempt ID. If that is not possible, it
 	// releases the lease and returns false. The holder must stop working before it calls Transfer.
 	// It returns ErrNotHeld if the lease had already ended.
-	Transfer(ctx context.Context, h Ref, to ID) (bool, error)
+	Transfer(ctx context.Context, ref Ref, to ID) (bool, error)
 	// Done is closed when the session ends. Err then returns the reason.
 	Done() <-chan struct{}
 	Err() error

@@ -17,12 +17,12 @@ const (
 	TokenNeverIssued                       // it was never issued for the name
 )
 
-var standings = [...]string{TokenHeld: "held", TokenSuperseded: "superseded", TokenEnded: "ended", TokenNeverIssued: "never"}
+var tokenStates = [...]string{TokenHeld: "held", TokenSuperseded: "superseded", TokenEnded: "ended", TokenNeverIssued: "never"}
 
 // String returns the state's lowercase name.
 func (s TokenState) String() string {
-	if int(s) < len(standings) && standings[s] != "" {
-		return standings[s]
+	if int(s) < len(tokenStates) && tokenStates[s] != "" {
+		return tokenStates[s]
 	}
 	return fmt.Sprintf("token state %d", uint8(s))
 }

@@ -56,8 +56,8 @@ const (
 )
 
 // String returns the reason's lowercase name.
-func (w EndReason) String() string {
-	switch w {
+func (r EndReason) String() string {
+	switch r {
 	case ReasonReleased:
 		return "released"
 	case ReasonExpired:
@@ -74,7 +74,7 @@ func (w EndReason) String() string {
 }
 
 // MarshalText implements encoding.TextMarshaler.
-func (w EndReason) MarshalText() ([]byte, error) { return []byte(w.String()), nil }
+func (r EndReason) MarshalText() ([]byte, error) { return []byte(r.String()), nil }
 
 // HeldError describes a lease's current holder. It matches ErrHeld.
 type HeldError struct {
@@ -208,11 +208,11 @@ type MissedError struct {
 }
 
 func (e *MissedError) Error() string {
-	why := fmt.Sprintf("this node's history starts at %v", e.Oldest)
+	reason := fmt.Sprintf("this node's history starts at %v", e.Oldest)
 	if e.From.Revision >= e.Oldest.Revision {
-		why = "that position is not in this node's history"
+		reason = "that position is not in this node's history"
 	}
-	return fmt.Sprintf("changes since %v are not available: %s (now at %v); list the leases again and watch from there", e.From, why, e.Newest)
+	return fmt.Sprintf("changes since %v are not available: %s (now at %v); list the leases again and watch from there", e.From, reason, e.Newest)
 }
 
 // Is matches ErrMissed.

@@ -67,19 +67,19 @@ func TestErrors(t *testing.T) {
 }
 
 func TestWhy(t *testing.T) {
-	for why, want := range map[EndReason]string{
+	for reason, want := range map[EndReason]string{
 		ReasonUnknown: "unknown", ReasonReleased: "released", ReasonExpired: "expired", ReasonWithdrawn: "withdrawn", ReasonBroken: "broken",
 		ReasonTransferred: "transferred", 99: "unknown",
 	} {
-		text, err := why.MarshalText()
-		if why.String() != want || string(text) != want || err != nil {
-			t.Errorf("%d: got %v, %s, %v, want %s", uint8(why), why, text, err, want)
+		text, err := reason.MarshalText()
+		if reason.String() != want || string(text) != want || err != nil {
+			t.Errorf("%d: got %v, %s, %v, want %s", uint8(reason), reason, text, err, want)
 		}
 	}
 	// These numbers are in snapshots.
-	for n, why := range []EndReason{ReasonUnknown, ReasonReleased, ReasonExpired, ReasonWithdrawn, ReasonBroken, ReasonTransferred} {
-		if int(why) != n {
-			t.Errorf("%v: got number %d, want %d", why, why, n)
+	for n, reason := range []EndReason{ReasonUnknown, ReasonReleased, ReasonExpired, ReasonWithdrawn, ReasonBroken, ReasonTransferred} {
+		if int(reason) != n {
+			t.Errorf("%v: got number %d, want %d", reason, reason, n)
 		}
 	}
 }

@@ -44,9 +44,9 @@ func (e *UnreadableError) Error() string {
 func (e *UnreadableError) Is(target error) bool { return target == ErrUnreadable }
 
 // CheckVersion returns an *UnreadableError if version exceeds maxVersion.
-func CheckVersion(what string, version, reads uint32, since string) error {
-	if version > reads {
-		return &UnreadableError{Format: what, Version: version, MaxVersion: reads, Since: since}
+func CheckVersion(format string, version, maxVersion uint32, since string) error {
+	if version > maxVersion {
+		return &UnreadableError{Format: format, Version: version, MaxVersion: maxVersion, Since: since}
 	}
 	return nil
 }

@@ -25,7 +25,7 @@ func ParseID(s string) (ID, error) {
 			return id, nil
 		}
 	}
-	return ID{}, &InvalidError{Field: "id", Value: clip(s, 40), Want: "32 hexadecimal digits"}
+	return ID{}, &InvalidError{Field: "id", Value: truncate(s, 40), Want: "32 hexadecimal digits"}
 }
 
 // IDFromBytes converts 16 bytes to an ID. For other lengths it returns an *InvalidError for field.
@@ -58,7 +58,7 @@ func (id *ID) UnmarshalText(b []byte) error {
 
 // truncate shortens s to n bytes and appends its full length, to keep errors about huge inputs
 // small.
-func clip(s string, n int) string {
+func truncate(s string, n int) string {
 	if len(s) <= n {
 		return s
 	}

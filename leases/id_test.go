@@ -68,7 +68,7 @@ func TestClip(t *testing.T) {
 		{"日本語", "日… (9 bytes)"},
 		{"\x80\x80\x80\x80\x80", "… (5 bytes)"},
 	} {
-		got := clip(c.in, 4)
+		got := truncate(c.in, 4)
 		if got != c.want || utf8.ValidString(c.in) && !utf8.ValidString(got) {
 			t.Errorf("%q: got %q, want %q", c.in, got, c.want)
 		}

@@ -102,7 +102,7 @@ func (c AcquireRequest) Validate() error {
 	}
 	for _, f := range []struct{ field, value string }{{"owner label", c.Owner.Label}, {"owner site", c.Owner.Site}, {"owner host", c.Owner.Host}} {
 		if len(f.value) > MaxLabel || !printable(f.value) {
-			return &InvalidError{Field: f.field, Value: clip(f.value, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", MaxLabel)}
+			return &InvalidError{Field: f.field, Value: truncate(f.value, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", MaxLabel)}
 		}
 	}
 	return nil
@@ -112,7 +112,7 @@ func (c AcquireRequest) Validate() error {
 // without a leading "@".
 func ValidateName(name string) error {
 	if name == "" || len(name) > MaxName || !printable(name) || name[0] == '@' {
-		return &InvalidError{Field: "name", Value: clip(name, 40), Want: fmt.Sprintf("1 to %d bytes of printable UTF-8 without a leading @", MaxName)}
+		return &InvalidError{Field: "name", Value: truncate(name, 40), Want: fmt.Sprintf("1 to %d bytes of printable UTF-8 without a leading @", MaxName)}
 	}
 	return nil
 }
@@ -122,7 +122,7 @@ func ValidatePart(field, s string) error {
 	if s == "" || ValidateName(s) == nil {
 		return nil
 	}
-	return &InvalidError{Field: field, Value: clip(s, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8 without a leading @", MaxName)}
+	return &InvalidError{Field: field, Value: truncate(s, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8 without a leading @", MaxName)}
 }
 
 func printable(s string) bool {
@@ -161,12 +161,12 @@ type Ref struct {
 }
 
 // Validate returns an *InvalidError if the name or token is invalid.
-func (h Ref) Validate() error {
-	if err := ValidateName(h.Name); err != nil {
+func (r Ref) Validate() error {
+	if err := ValidateName(r.Name); err != nil {
 		return err
 	}
-	if h.Token == 0 || h.Token > tokens.Max {
-		return &InvalidError{Field: "token", Value: fmt.Sprint(uint64(h.Token)), Want: fmt.Sprintf("1 to %d", uint64(tokens.Max))}
+	if r.Token == 0 || r.Token > tokens.Max {
+		return &InvalidError{Field: "token", Value: fmt.Sprint(uint64(r.Token)), Want: fmt.Sprintf("1 to %d", uint64(tokens.Max))}
 	}
 	return nil
 }

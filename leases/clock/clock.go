@@ -54,7 +54,7 @@ func AfterFunc(c Clock, at Instant, f func()) *Timer {
 	t := &Timer{clock: c, f: f, at: at}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.timer = time.AfterFunc(t.sleep(), t.look)
+	t.timer = time.AfterFunc(t.sleep(), t.poll)
 	return t
 }
 
@@ -63,7 +63,7 @@ func (t *Timer) sleep() time.Duration {
 	return min(max(t.at.Sub(t.clock.Now()), 0), maxSleep)
 }
 
-func (t *Timer) look() {
+func (t *Timer) poll() {
 	t.mu.Lock()
 	if t.done {
 		t.mu.Unlock()
@@ -108,11 +108,11 @@ func (t *Timer) Stop() bool {
 // Wait blocks until c reaches at. It returns ctx's cause if ctx ends first.
 func Wait(ctx context.Context, c Clock, at Instant) error {
 	for {
-		left := at.Sub(c.Now())
-		if left <= 0 {
+		remaining := at.Sub(c.Now())
+		if remaining <= 0 {
 			return nil
 		}
-		timer := time.NewTimer(min(left, maxSleep))
+		timer := time.NewTimer(min(remaining, maxSleep))
 		select {
 		case <-ctx.Done():
 			timer.Stop()

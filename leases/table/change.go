@@ -30,8 +30,8 @@ func ChangeOf(r Result, revision uint64) (leases.Change, bool) {
 	return c, true
 }
 
-func freedBy(w leases.EndReason) leases.ChangeKind {
-	switch w {
+func freedBy(reason leases.EndReason) leases.ChangeKind {
+	switch reason {
 	case leases.ReasonExpired:
 		return leases.ChangeExpired
 	case leases.ReasonWithdrawn:

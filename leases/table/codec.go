@@ -95,7 +95,7 @@ func appendBody(b []byte, op *Op) []byte {
 	case KindAcquire:
 		b = binenc.AppendBytes(b, op.Name)
 		b = append(append(b, op.Session[:]...), op.Attempt[:]...)
-		b = appendTerms(b, op.TTL, op.Owner, op.Attributes, op.AcquiredAt)
+		b = appendLeaseFields(b, op.TTL, op.Owner, op.Attributes, op.AcquiredAt)
 	case KindWithdraw:
 		b = binenc.AppendBytes(b, op.Name)
 		b = append(append(b, op.Session[:]...), op.Attempt[:]...)
@@ -116,12 +116,12 @@ func appendBody(b []byte, op *Op) []byte {
 		b = append(b, op.Session[:]...)
 		b = binary.AppendUvarint(b, uint64(op.Token))
 		b = append(append(b, op.Successor[:]...), op.Attempt[:]...)
-		b = appendTerms(b, op.TTL, op.Owner, op.Attributes, op.AcquiredAt)
+		b = appendLeaseFields(b, op.TTL, op.Owner, op.Attributes, op.AcquiredAt)
 	case KindReclaim:
 		b = binenc.AppendBytes(b, op.Name)
 		b = append(b, op.Session[:]...)
 		b = binary.AppendUvarint(b, uint64(op.Token))
-		b = appendTerms(b, op.TTL, op.Owner, op.Attributes, op.AcquiredAt)
+		b = appendLeaseFields(b, op.TTL, op.Owner, op.Attributes, op.AcquiredAt)
 	case KindImportPart:
 		b = binary.AppendUvarint(b, uint64(len(op.Leases)))
 		for _, l := range op.Leases {
@@ -166,7 +166,7 @@ func (d *decoder) op(op *Op) {
 	case KindAcquire:
 		op.Name = d.String("name", leases.MaxName)
 		op.Session, op.Attempt = d.id("session"), d.id("attempt")
-		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.terms()
+		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.leaseFields()
 	case KindWithdraw:
 		op.Name = d.String("name", leases.MaxName)
 		op.Session, op.Attempt = d.id("session"), d.id("attempt")
@@ -187,12 +187,12 @@ func (d *decoder) op(op *Op) {
 		op.Session = d.id("session")
 		op.Token = d.token("token")
 		op.Successor, op.Attempt = d.id("successor"), d.id("attempt")
-		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.terms()
+		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.leaseFields()
 	case KindReclaim:
 		op.Name = d.String("name", leases.MaxName)
 		op.Session = d.id("session")
 		op.Token = d.token("token")
-		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.terms()
+		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.leaseFields()
 	case KindImportPart:
 		for range d.Uvarint("number of leases", MaxPart) {
 			op.Leases = append(op.Leases, d.staged())
@@ -214,7 +214,7 @@ func (d *decoder) shards() leases.Shards {
 }
 
 // appendLeaseFields appends the fields shared by an acquire op and the resulting lease.
-func appendTerms(b []byte, ttl time.Duration, o leases.Owner, attributes []byte, at time.Time) []byte {
+func appendLeaseFields(b []byte, ttl time.Duration, o leases.Owner, attributes []byte, at time.Time) []byte {
 	b = binary.AppendUvarint(b, uint64(ttl/time.Millisecond))
 	b = binenc.AppendBytes(b, o.Label)
 	b = binenc.AppendBytes(b, o.Site)
@@ -224,7 +224,7 @@ func appendTerms(b []byte, ttl time.Duration, o leases.Owner, attributes []byte,
 	return binary.AppendUvarint(b, toMillis(at))
 }
 
-func (d *decoder) terms() (ttl time.Duration, o leases.Owner, attributes []byte, at time.Time) {
+func (d *decoder) leaseFields() (ttl time.Duration, o leases.Owner, attributes []byte, at time.Time) {
 	ttl = time.Duration(d.Uvarint("ttl", math.MaxUint32)) * time.Millisecond
 	o.Label = d.String("owner label", leases.MaxLabel)
 	o.Site = d.String("owner site", leases.MaxLabel)

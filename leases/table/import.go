@@ -10,7 +10,7 @@ import (
 // log entry would delay heartbeats (V9).
 type staging struct {
 	epoch uint32 // epoch of the pending import, or 0
-	holding
+	leaseSet
 }
 
 // importPart stages leases. A higher epoch discards what a superseded leader had staged.
@@ -24,8 +24,8 @@ func (t *Table) importPart(op *Op) Result {
 	case op.Epoch < t.staged.epoch:
 		return Result{Outcome: StaleEpoch}
 	case op.Epoch > t.staged.epoch:
-		t.staged = staging{epoch: op.Epoch, holding: newHolding()}
-		t.staged.share(t.held.shards)
+		t.staged = staging{epoch: op.Epoch, leaseSet: newLeaseSet()}
+		t.staged.setShards(t.held.shards)
 	}
 	for _, l := range op.Leases {
 		t.staged.put(staged(l))
@@ -53,22 +53,22 @@ func (t *Table) importAll(op *Op) Result {
 	if op.Epoch < t.staged.epoch {
 		return Result{Outcome: StaleEpoch}
 	}
-	now := newHolding()
+	next := newLeaseSet()
 	if op.Epoch == t.staged.epoch {
-		now = t.staged.holding
+		next = t.staged.leaseSet
 	} else {
-		now.share(t.held.shards)
+		next.setShards(t.held.shards)
 	}
-	if uint64(now.leases.Len()) != uint64(op.Count) {
+	if uint64(next.leases.Len()) != uint64(op.Count) {
 		return Result{Outcome: Mismatch, Field: "count"}
 	}
 	// Mutating the leases is safe here: callers have not seen them, and snapshots do not read the
 	// stamps of staged leases.
-	now.leases.Ascend(func(e entry) bool {
+	next.leases.Ascend(func(e entry) bool {
 		e.lease.Stamp = t.stamp(nil)
 		return true
 	})
-	t.held = now
+	t.held = next
 	t.advance(op.Epoch)
 	t.ended.drop(func(e leases.EndRecord) bool {
 		l, ok := t.held.get(e.Name)
@@ -86,13 +86,13 @@ func (t *Table) adopt(op *Op) Result {
 	default:
 		return Result{Outcome: Mismatch, Field: "shards"}
 	}
-	shared := t.held
-	if !shared.share(op.Shards) {
+	sharded := t.held
+	if !sharded.setShards(op.Shards) {
 		return Result{Outcome: ShardFull}
 	}
-	t.held = shared
+	t.held = sharded
 	if t.staged.epoch != 0 {
-		t.staged.share(op.Shards)
+		t.staged.setShards(op.Shards)
 	}
 	return Result{Outcome: Adopted}
 }

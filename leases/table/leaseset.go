@@ -11,7 +11,7 @@ import (
 )
 
 // leaseSet is a set of leases sorted by name. It maintains totals so that no query needs a scan.
-type holding struct {
+type leaseSet struct {
 	leases *btree.BTreeG[entry]
 	ttls   map[time.Duration]int // number of leases per TTL
 	shards leases.Shards
@@ -24,20 +24,20 @@ type entry struct {
 	lease *leases.Lease
 }
 
-func newHolding() holding {
-	return holding{
+func newLeaseSet() leaseSet {
+	return leaseSet{
 		leases: btree.NewG(32, func(a, b entry) bool { return a.name < b.name }),
 		ttls:   map[time.Duration]int{},
 	}
 }
 
-func (h *holding) get(name string) (*leases.Lease, bool) {
+func (h *leaseSet) get(name string) (*leases.Lease, bool) {
 	e, ok := h.leases.Get(entry{name: name})
 	return e.lease, ok
 }
 
 // put adds l, replacing any lease with the same name.
-func (h *holding) put(l *leases.Lease) {
+func (h *leaseSet) put(l *leases.Lease) {
 	before, ok := h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l})
 	h.ttls[l.TTL]++
 	if h.fill != nil {
@@ -48,12 +48,12 @@ func (h *holding) put(l *leases.Lease) {
 	}
 }
 
-func (h *holding) remove(l *leases.Lease) {
+func (h *leaseSet) remove(l *leases.Lease) {
 	h.leases.Delete(entry{name: l.Name})
 	h.uncount(l)
 }
 
-func (h *holding) uncount(l *leases.Lease) {
+func (h *leaseSet) uncount(l *leases.Lease) {
 	if h.ttls[l.TTL]--; h.ttls[l.TTL] == 0 {
 		delete(h.ttls, l.TTL)
 	}
@@ -63,10 +63,10 @@ func (h *holding) uncount(l *leases.Lease) {
 }
 
 // replace is like put, but skips the totals. l's TTL, owner and attributes must be unchanged.
-func (h *holding) replace(l *leases.Lease) { h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l}) }
+func (h *leaseSet) replace(l *leases.Lease) { h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l}) }
 
 // slot returns the index in fill for name.
-func (h *holding) slot(name string) uint32 {
+func (h *leaseSet) slot(name string) uint32 {
 	if len(h.fill) == 1 {
 		return 0
 	}
@@ -74,7 +74,7 @@ func (h *holding) slot(name string) uint32 {
 }
 
 // setShards starts tracking shard sizes and reports whether all current leases fit.
-func (h *holding) share(shards leases.Shards) bool {
+func (h *leaseSet) setShards(shards leases.Shards) bool {
 	h.shards = shards
 	if shards == (leases.Shards{}) {
 		return true
@@ -92,13 +92,13 @@ func (h *holding) share(shards leases.Shards) bool {
 
 // fits reports whether the lease requested by op fits in its shard (W9). replaced is the lease that
 // it replaces, or nil.
-func (h *holding) fits(op *Op, instead *leases.Lease) bool {
+func (h *leaseSet) fits(op *Op, replaced *leases.Lease) bool {
 	if h.fill == nil {
 		return true
 	}
 	sum := uint64(h.fill[h.slot(op.Name)]) + uint64(cost(op.Name, op.Owner, op.Attributes))
-	if instead != nil {
-		sum -= uint64(cost(instead.Name, instead.Owner, instead.Attributes))
+	if replaced != nil {
+		sum -= uint64(cost(replaced.Name, replaced.Owner, replaced.Attributes))
 	}
 	return sum <= uint64(h.shards.Bytes) && isText(op.Name, op.Owner)
 }
@@ -109,7 +109,7 @@ func isText(name string, o leases.Owner) bool {
 	return utf8.ValidString(name) && utf8.ValidString(o.Label) && utf8.ValidString(o.Site) && utf8.ValidString(o.Host)
 }
 
-func (h *holding) maxTTL() (longest time.Duration) {
+func (h *leaseSet) maxTTL() (longest time.Duration) {
 	for d := range h.ttls { //arch:any-order the maximum does not depend on order
 		longest = max(longest, d)
 	}

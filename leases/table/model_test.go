@@ -22,19 +22,19 @@ import (
 // model is the lease table written down as plainly as can be: slices that are
 // searched from end to end, and the rules one after the other.
 type model struct {
-	kept      int
-	cluster   leases.ID
-	founders  uint32
-	epoch     uint64
-	counter   uint64
-	revision  uint64
-	shards    leases.Shards
-	held      []leases.Lease
-	ended     []leases.EndRecord
-	staging   uint64 // the epoch of what is staged
-	staged    []leases.Lease
-	shard     *modelShard // of a shard's table
-	lastToken uint64      // the greatest that was ever granted
+	kept          int
+	cluster       leases.ID
+	initialVoters uint32
+	epoch         uint64
+	counter       uint64
+	revision      uint64
+	shards        leases.Shards
+	held          []leases.Lease
+	ended         []leases.EndRecord
+	staging       uint64 // the epoch of what is staged
+	staged        []leases.Lease
+	shard         *modelShard // of a shard's table
+	lastToken     uint64      // the greatest that was ever granted
 }
 
 type modelShard struct {
@@ -171,11 +171,11 @@ func (m *model) apply(op Op) Result {
 	case !sound(op) || slices.Contains(other, op.Kind):
 		return Result{Outcome: Ignored}
 	case op.Kind == KindBootstrap:
-		return m.birth(op)
+		return m.bootstrap(op)
 	case m.epoch == 0:
 		return Result{Outcome: NotBootstrapped}
 	case op.Kind == KindBump || op.Kind == KindImportPart || op.Kind == KindImport:
-		return m.begin(op)
+		return m.applyEpochOp(op)
 	case uint64(op.Epoch) != m.epoch:
 		return Result{Outcome: StaleEpoch}
 	case op.Kind == KindAdopt:
@@ -190,19 +190,19 @@ func (m *model) apply(op Op) Result {
 	return m.named(op)
 }
 
-func (m *model) birth(op Op) Result {
+func (m *model) bootstrap(op Op) Result {
 	switch {
 	case m.epoch > 0 || op.Epoch == 0:
 		return Result{Outcome: StaleEpoch}
 	case op.Epoch >= 1<<21:
 		return Result{Outcome: TokensExhausted}
 	}
-	m.cluster, m.founders, m.epoch, m.shards = op.Cluster, op.InitialVoters, uint64(op.Epoch), op.Shards
+	m.cluster, m.initialVoters, m.epoch, m.shards = op.Cluster, op.InitialVoters, uint64(op.Epoch), op.Shards
 	m.revision++
 	return Result{Outcome: Bootstrapped}
 }
 
-func (m *model) begin(op Op) Result {
+func (m *model) applyEpochOp(op Op) Result {
 	epoch := uint64(op.Epoch)
 	switch {
 	case epoch <= m.epoch:
@@ -577,7 +577,7 @@ func equalResults(got, want Result) bool {
 }
 
 func compare(t *rapid.T, table *Table, m *model) {
-	if table.Cluster() != m.cluster || table.InitialVoters() != m.founders || uint64(table.Epoch()) != m.epoch ||
+	if table.Cluster() != m.cluster || table.InitialVoters() != m.initialVoters || uint64(table.Epoch()) != m.epoch ||
 		uint64(table.Counter()) != m.counter || table.Revision() != m.revision || table.Len() != len(m.held) {
 		t.Fatalf("got cluster %v, founders %d, epoch %d, counter %d, revision %d, %d leases, want %+v",
 			table.Cluster(), table.InitialVoters(), table.Epoch(), table.Counter(), table.Revision(), table.Len(), *m)
@@ -736,8 +736,8 @@ func TestShardModel(t *testing.T) {
 			if err != nil || !reflect.DeepEqual(decoded, s) {
 				t.Fatalf("%s: got %+v, %v, want %+v", b, decoded, err, s)
 			}
-			if most := table.Fill()[0] + 96; uint32(len(b)) > most {
-				t.Fatalf("%s: %d bytes, want at most %d", b, len(b), most)
+			if limit := table.Fill()[0] + 96; uint32(len(b)) > limit {
+				t.Fatalf("%s: %d bytes, want at most %d", b, len(b), limit)
 			}
 			m.shard.stamp++
 			m.revision, m.ended = 0, nil

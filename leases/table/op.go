@@ -123,23 +123,23 @@ func (op Op) Validate() error {
 func (op *Op) invalid() *leases.InvalidError {
 	switch op.Kind {
 	case KindBootstrap:
-		return first(required("cluster", op.Cluster), positive("initial voters", uint64(op.InitialVoters), math.MaxUint32), op.invalidShards())
+		return firstError(required("cluster", op.Cluster), positive("initial voters", uint64(op.InitialVoters), math.MaxUint32), op.invalidShards())
 	case KindBump, KindImport:
 		return nil
 	case KindAcquire:
-		return first(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt), op.invalidTerms())
+		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt), op.invalidLeaseFields())
 	case KindWithdraw:
-		return first(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt))
+		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt))
 	case KindRelease, KindRenew:
-		return first(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token))
+		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token))
 	case KindExpire, KindBreak:
-		return first(nameSize(op.Name), positiveToken(op.Token))
+		return firstError(nameSize(op.Name), positiveToken(op.Token))
 	case KindTransfer:
-		return first(
+		return firstError(
 			nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
-			required("successor", op.Successor), required("attempt", op.Attempt), op.invalidTerms())
+			required("successor", op.Successor), required("attempt", op.Attempt), op.invalidLeaseFields())
 	case KindReclaim:
-		return first(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token), op.invalidTerms())
+		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token), op.invalidLeaseFields())
 	case KindImportPart:
 		return op.invalidPart()
 	case KindAdopt:
@@ -149,12 +149,12 @@ func (op *Op) invalid() *leases.InvalidError {
 	}
 }
 
-func (op *Op) invalidTerms() *leases.InvalidError {
-	return invalidTerms(op.TTL, op.Owner, op.Attributes)
+func (op *Op) invalidLeaseFields() *leases.InvalidError {
+	return invalidLeaseFields(op.TTL, op.Owner, op.Attributes)
 }
 
-func invalidTerms(ttl time.Duration, o leases.Owner, attributes []byte) *leases.InvalidError {
-	return first(
+func invalidLeaseFields(ttl time.Duration, o leases.Owner, attributes []byte) *leases.InvalidError {
+	return firstError(
 		wholeTTL(ttl), size("owner label", len(o.Label), 0, leases.MaxLabel), size("owner site", len(o.Site), 0, leases.MaxLabel),
 		size("owner host", len(o.Host), 0, leases.MaxLabel), size("attributes", len(attributes), 0, leases.MaxAttributes))
 }
@@ -179,7 +179,7 @@ func (op *Op) invalidPart() *leases.InvalidError {
 }
 
 // firstError returns the first non-nil error.
-func first(errs ...*leases.InvalidError) *leases.InvalidError {
+func firstError(errs ...*leases.InvalidError) *leases.InvalidError {
 	for _, err := range errs {
 		if err != nil {
 			return err
@@ -201,16 +201,16 @@ func required(field string, id leases.ID) *leases.InvalidError {
 	return nil
 }
 
-func size(field string, n, least, most int) *leases.InvalidError {
-	if n < least || n > most {
-		return &leases.InvalidError{Field: field, Value: fmt.Sprintf("%d bytes", n), Want: fmt.Sprintf("%d to %d bytes", least, most)}
+func size(field string, n, minimum, limit int) *leases.InvalidError {
+	if n < minimum || n > limit {
+		return &leases.InvalidError{Field: field, Value: fmt.Sprintf("%d bytes", n), Want: fmt.Sprintf("%d to %d bytes", minimum, limit)}
 	}
 	return nil
 }
 
-func positive(field string, n, most uint64) *leases.InvalidError {
-	if n == 0 || n > most {
-		return &leases.InvalidError{Field: field, Value: fmt.Sprint(n), Want: fmt.Sprintf("1 to %d", most)}
+func positive(field string, n, limit uint64) *leases.InvalidError {
+	if n == 0 || n > limit {
+		return &leases.InvalidError{Field: field, Value: fmt.Sprint(n), Want: fmt.Sprintf("1 to %d", limit)}
 	}
 	return nil
 }
@@ -302,7 +302,7 @@ func invalidLease(l *leases.Lease) *leases.InvalidError {
 	if l == nil {
 		return &leases.InvalidError{Field: "lease", Value: "none", Want: "a lease"}
 	}
-	return first(nameSize(l.Name), required("session", l.Session), positiveToken(l.Token), invalidTerms(l.TTL, l.Owner, l.Attributes))
+	return firstError(nameSize(l.Name), required("session", l.Session), positiveToken(l.Token), invalidLeaseFields(l.TTL, l.Owner, l.Attributes))
 }
 
 func invalidShards(s leases.Shards) *leases.InvalidError {

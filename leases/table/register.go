@@ -38,12 +38,12 @@ func appendShard(b []byte, s Shard) []byte {
 		if i > 0 {
 			b = append(b, ',')
 		}
-		b = appendRegistered(b, l)
+		b = appendLeaseJSON(b, l)
 	}
 	return append(b, "]}"...)
 }
 
-func appendRegistered(b []byte, l *leases.Lease) []byte {
+func appendLeaseJSON(b []byte, l *leases.Lease) []byte {
 	b = append(b, `{"name":`...)
 	b = appendText(b, l.Name)
 	b = append(b, `,"holder":"`...)
@@ -67,13 +67,13 @@ func appendRegistered(b []byte, l *leases.Lease) []byte {
 	}
 	if !l.AcquiredAt.IsZero() {
 		b = append(b, `,"acquired_at":"`...)
-		b = append(l.AcquiredAt.UTC().AppendFormat(b, registeredTime), '"')
+		b = append(l.AcquiredAt.UTC().AppendFormat(b, timeLayout), '"')
 	}
 	return append(b, '}')
 }
 
 // timeLayout is RFC 3339 in UTC with milliseconds. It always takes 24 bytes.
-const registeredTime = "2006-01-02T15:04:05.000Z"
+const timeLayout = "2006-01-02T15:04:05.000Z"
 
 func appendOwner(b []byte, o leases.Owner) []byte {
 	b = append(b, '{')
@@ -144,15 +144,15 @@ func textCost(s string) int {
 }
 
 // shardJSON is the decoded form of a register.
-type registered struct {
-	Format  uint32            `json:"format"`
-	Epoch   uint32            `json:"epoch"`
-	Closed  bool              `json:"closed"`
-	Counter uint32            `json:"counter"`
-	Leases  []registeredLease `json:"leases"`
+type shardJSON struct {
+	Format  uint32      `json:"format"`
+	Epoch   uint32      `json:"epoch"`
+	Closed  bool        `json:"closed"`
+	Counter uint32      `json:"counter"`
+	Leases  []leaseJSON `json:"leases"`
 }
 
-type registeredLease struct {
+type leaseJSON struct {
 	Name       string       `json:"name"`
 	Holder     leases.ID    `json:"holder"`
 	Token      uint64       `json:"token"`
@@ -185,7 +185,7 @@ func DecodeShard(b []byte) (Shard, error) {
 }
 
 func decodeShard(b []byte) (Shard, error) {
-	var r registered
+	var r shardJSON
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
 	if err := d.Decode(&r); err != nil {
@@ -202,20 +202,20 @@ func decodeShard(b []byte) (Shard, error) {
 	if err := s.invalid(); err != nil {
 		return Shard{}, err
 	}
-	if again := appendShard(make([]byte, 0, len(b)), s); !bytes.Equal(again, b) {
-		return Shard{}, fmt.Errorf("non-canonical encoding at byte %d", 1+common(again, b))
+	if canonical := appendShard(make([]byte, 0, len(b)), s); !bytes.Equal(canonical, b) {
+		return Shard{}, fmt.Errorf("non-canonical encoding at byte %d", 1+commonPrefixLen(canonical, b))
 	}
 	return s, nil
 }
 
-func common(a, b []byte) (n int) {
+func commonPrefixLen(a, b []byte) (n int) {
 	for n < min(len(a), len(b)) && a[n] == b[n] {
 		n++
 	}
 	return n
 }
 
-func (r *registeredLease) lease() (*leases.Lease, error) {
+func (r *leaseJSON) lease() (*leases.Lease, error) {
 	l := &leases.Lease{
 		Name: r.Name, Session: r.Holder, Attempt: r.Attempt, Token: tokens.Token(r.Token), TTL: time.Duration(r.TTL) * time.Millisecond,
 		Owner: r.Owner, Stamp: r.Stamp, Broken: r.Broken,
@@ -224,7 +224,7 @@ func (r *registeredLease) lease() (*leases.Lease, error) {
 		l.Attributes = r.Attributes
 	}
 	if r.AcquiredAt != "" {
-		at, err := time.Parse(registeredTime, r.AcquiredAt)
+		at, err := time.Parse(timeLayout, r.AcquiredAt)
 		if err != nil {
 			return nil, err
 		}

@@ -159,8 +159,8 @@ func TestEncodeShardRefusesWhatNobodyCouldDecode(t *testing.T) {
 }
 
 // someTexts draws texts of all the lengths that escapes can give them.
-func someTexts(least, most int) *rapid.Generator[string] {
-	return rapid.StringOfN(rapid.OneOf(rapid.Rune(), rapid.RuneFrom([]rune("\"\\\x00\x1f\n/<\u2028\x7f"))), least, -1, most)
+func someTexts(minimum, limit int) *rapid.Generator[string] {
+	return rapid.StringOfN(rapid.OneOf(rapid.Rune(), rapid.RuneFrom([]rune("\"\\\x00\x1f\n/<\u2028\x7f"))), minimum, -1, limit)
 }
 
 // No lease takes up more than its cost, which no renewal and no break changes, and
@@ -188,7 +188,7 @@ func TestCost(t *testing.T) {
 			s.Leases = append(s.Leases, l)
 			sum += cost(l.Name, l.Owner, l.Attributes)
 			w := widen(*l)
-			if b := appendRegistered(nil, w); uint32(len(b))+1 != cost(w.Name, w.Owner, w.Attributes) {
+			if b := appendLeaseJSON(nil, w); uint32(len(b))+1 != cost(w.Name, w.Owner, w.Attributes) {
 				t.Fatalf("%s,: %d bytes, but it costs %d", b, len(b)+1, cost(w.Name, w.Owner, w.Attributes))
 			}
 		}

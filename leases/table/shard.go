@@ -78,7 +78,7 @@ func (t *Table) Shard() Shard {
 
 // tokenCounter returns the token counter for the nth grant in this epoch, or 0 if n is 0. Shards
 // interleave their counters, so tokens are unique across the cluster.
-func (t *Table) number(n uint64) uint64 {
+func (t *Table) tokenCounter(n uint64) uint64 {
 	if t.shard == nil || n == 0 {
 		return n
 	}

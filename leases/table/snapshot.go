@@ -30,23 +30,23 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // Snapshot is an immutable copy of a Table. It can be read while the table changes.
 type Snapshot struct {
-	cluster  leases.ID
-	founders uint32
-	epoch    uint32
-	counter  uint32
-	revision uint64
-	shards   leases.Shards
-	leases   *btree.BTreeG[entry]
-	ended    []leases.EndRecord
-	staging  uint32               // epoch of the pending import, or 0
-	staged   *btree.BTreeG[entry] // nil without a pending import
+	cluster       leases.ID
+	initialVoters uint32
+	epoch         uint32
+	counter       uint32
+	revision      uint64
+	shards        leases.Shards
+	leases        *btree.BTreeG[entry]
+	ended         []leases.EndRecord
+	staging       uint32               // epoch of the pending import, or 0
+	staged        *btree.BTreeG[entry] // nil without a pending import
 }
 
 // Snapshot captures a Raft table. Leases are shared copy-on-write and only the fixed-size history
 // is copied, so it takes under a millisecond for any number of leases.
 func (t *Table) Snapshot() *Snapshot {
 	s := &Snapshot{
-		cluster: t.cluster, founders: t.founders, epoch: t.epoch, counter: t.counter, revision: t.revision,
+		cluster: t.cluster, initialVoters: t.initialVoters, epoch: t.epoch, counter: t.counter, revision: t.revision,
 		shards: t.held.shards, leases: t.held.leases.Clone(), ended: t.ended.list(), staging: t.staged.epoch,
 	}
 	if t.staged.epoch != 0 {
@@ -61,7 +61,7 @@ func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	buf := bufio.NewWriterSize(out, 64<<10)
 	b := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
 	b = append(b, s.cluster[:]...)
-	b = binary.AppendUvarint(b, uint64(s.founders))
+	b = binary.AppendUvarint(b, uint64(s.initialVoters))
 	b = binary.AppendUvarint(b, uint64(s.epoch))
 	b = binary.AppendUvarint(b, uint64(s.counter))
 	b = binary.AppendUvarint(b, s.revision)
@@ -72,7 +72,7 @@ func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	buf.Write(b)
 	var record []byte
 	for _, e := range s.ended {
-		record = appendEnding(record[:0], e)
+		record = appendEndRecord(record[:0], e)
 		b = binenc.AppendBytes(b[:0], record)
 		buf.Write(b)
 	}
@@ -123,13 +123,13 @@ func appendStaged(b []byte, l *leases.Lease) []byte {
 	b = binenc.AppendBytes(b, l.Name)
 	b = append(append(b, l.Session[:]...), l.Attempt[:]...)
 	b = binary.AppendUvarint(b, uint64(l.Token))
-	b = appendTerms(b, l.TTL, l.Owner, l.Attributes, l.AcquiredAt)
+	b = appendLeaseFields(b, l.TTL, l.Owner, l.Attributes, l.AcquiredAt)
 	return binenc.AppendBool(b, l.Broken)
 }
 
 func (d *decoder) staged() *leases.Lease {
 	l := &leases.Lease{Name: d.String("name", leases.MaxName), Session: d.id("session"), Attempt: d.id("attempt"), Token: d.token("token")}
-	l.TTL, l.Owner, l.Attributes, l.AcquiredAt = d.terms()
+	l.TTL, l.Owner, l.Attributes, l.AcquiredAt = d.leaseFields()
 	l.Attributes = bytes.Clone(l.Attributes)
 	l.Broken = d.Bool("broken flag")
 	if d.Err() == nil {
@@ -140,17 +140,17 @@ func (d *decoder) staged() *leases.Lease {
 	return l
 }
 
-func appendEnding(b []byte, e leases.EndRecord) []byte {
+func appendEndRecord(b []byte, e leases.EndRecord) []byte {
 	b = binenc.AppendBytes(b, e.Name)
 	b = binary.AppendUvarint(b, uint64(e.Token))
 	b = append(b, byte(e.Reason))
 	return binary.AppendUvarint(b, uint64(e.Next))
 }
 
-func (d *decoder) ending() leases.EndRecord {
+func (d *decoder) endRecord() leases.EndRecord {
 	e := leases.EndRecord{Name: d.String("name", leases.MaxName), Token: d.token("token"), Reason: leases.EndReason(d.Byte("end reason")), Next: d.token("next token")}
 	if d.Err() == nil {
-		if err := first(nameSize(e.Name), positiveToken(e.Token), positive("end reason", uint64(e.Reason), uint64(leases.ReasonTransferred))); err != nil {
+		if err := firstError(nameSize(e.Name), positiveToken(e.Token), positive("end reason", uint64(e.Reason), uint64(leases.ReasonTransferred))); err != nil {
 			d.Failf("%w", err)
 		}
 	}
@@ -173,9 +173,9 @@ func Read(set rules.Set, r io.Reader) (*Table, error) {
 // read decodes r into t, which must be empty.
 func (t *Table) read(r io.Reader) error {
 	in := &tableReader{r: bufio.NewReaderSize(r, 64<<10)}
-	in.begin(t)
+	in.header(t)
 	in.leases(t)
-	in.endings(t)
+	in.endRecords(t)
 	in.staging(t)
 	in.end()
 	return in.err
@@ -209,15 +209,15 @@ func (in *tableReader) take(size int, f func(*decoder)) {
 }
 
 // record calls f to decode a length-prefixed record.
-func (in *tableReader) record(what string, f func(*decoder)) {
+func (in *tableReader) record(label string, f func(*decoder)) {
 	in.take(binary.MaxVarintLen64+maxRecord, func(d *decoder) {
-		body := decoder{d.Record(what, maxRecord)}
+		body := decoder{d.Record(label, maxRecord)}
 		f(&body)
 		in.err = body.Finish()
 	})
 }
 
-func (in *tableReader) begin(t *Table) {
+func (in *tableReader) header(t *Table) {
 	in.take(maxHeader, func(d *decoder) {
 		version, since, rest, err := ReadHeader(d.Rest(), tableMagic)
 		if err == nil {
@@ -230,7 +230,7 @@ func (in *tableReader) begin(t *Table) {
 	})
 	in.take(len(t.cluster)+6*binary.MaxVarintLen64, func(d *decoder) {
 		t.cluster = d.id("cluster")
-		t.founders = d.Uint32("initial voters")
+		t.initialVoters = d.Uint32("initial voters")
 		t.epoch = uint32(d.Uvarint("epoch", uint64(tokens.MaxEpoch)))
 		t.counter = d.Uint32("counter")
 		t.revision = d.Uvarint("revision", math.MaxUint64)
@@ -240,15 +240,15 @@ func (in *tableReader) begin(t *Table) {
 				d.Failf("%w", err)
 			}
 		}
-		if born := t.epoch != 0 && t.founders != 0 && t.revision != 0; t.cluster.IsZero() {
-			if t.epoch != 0 || t.founders != 0 || t.counter != 0 || t.revision != 0 || shards != (leases.Shards{}) {
+		if bootstrapped := t.epoch != 0 && t.initialVoters != 0 && t.revision != 0; t.cluster.IsZero() {
+			if t.epoch != 0 || t.initialVoters != 0 || t.counter != 0 || t.revision != 0 || shards != (leases.Shards{}) {
 				d.Failf("non-empty table has no cluster ID")
 			}
-		} else if !born {
+		} else if !bootstrapped {
 			d.Failf("bootstrapped table has no epoch, initial voters or revision")
 		}
 		if d.Err() == nil {
-			t.held.share(shards)
+			t.held.setShards(shards)
 		}
 	})
 }
@@ -267,10 +267,10 @@ func (in *tableReader) leases(t *Table) {
 }
 
 // each decodes a sorted list of leases and calls add for each.
-func (in *tableReader) each(what string, stamped bool, keep func(*leases.Lease) error) {
+func (in *tableReader) each(label string, stamped bool, add func(*leases.Lease) error) {
 	var last string // sorts before every valid name
-	for range in.count(what+"s", math.MaxInt) {
-		in.record(what, func(d *decoder) {
+	for range in.count(label+"s", math.MaxInt) {
+		in.record(label, func(d *decoder) {
 			l := d.staged()
 			if stamped {
 				l.Stamp = d.Uvarint("stamp", math.MaxUint64)
@@ -279,8 +279,8 @@ func (in *tableReader) each(what string, stamped bool, keep func(*leases.Lease) 
 				return
 			}
 			if l.Name <= last {
-				d.Failf("%s %.40q is out of order after %s %.40q", what, l.Name, what, last)
-			} else if err := keep(l); err != nil {
+				d.Failf("%s %.40q is out of order after %s %.40q", label, l.Name, label, last)
+			} else if err := add(l); err != nil {
 				d.Failf("%w", err)
 			}
 			last = l.Name
@@ -301,8 +301,8 @@ func (in *tableReader) staging(t *Table) {
 	if in.err != nil || t.staged.epoch == 0 {
 		return
 	}
-	t.staged.holding = newHolding()
-	t.staged.share(t.held.shards)
+	t.staged.leaseSet = newLeaseSet()
+	t.staged.setShards(t.held.shards)
 	in.each("staged lease", false, func(l *leases.Lease) error {
 		if !importable(l, t.staged.epoch) {
 			return fmt.Errorf("lease %.40q with token %v cannot be imported in epoch %d", l.Name, l.Token, t.staged.epoch)
@@ -312,15 +312,15 @@ func (in *tableReader) staging(t *Table) {
 	})
 }
 
-func (in *tableReader) endings(t *Table) {
-	for range in.count("ended leases", uint64(t.ended.kept)) {
+func (in *tableReader) endRecords(t *Table) {
+	for range in.count("ended leases", uint64(t.ended.capacity)) {
 		in.record("ended lease", func(d *decoder) {
-			e := d.ending()
+			e := d.endRecord()
 			if d.Err() != nil {
 				return
 			}
 			l, held := t.Get(e.Name)
-			before, again := t.ended.last(e.Name)
+			before, hasPrev := t.ended.last(e.Name)
 			switch {
 			case held && l.Token <= e.Token:
 				d.Failf("ended lease %.40q has token %v, but is held under %v", e.Name, e.Token, l.Token)
@@ -329,7 +329,7 @@ func (in *tableReader) endings(t *Table) {
 			case e.Next != 0 && e.Next <= e.Token:
 				d.Failf("ended lease %.40q has token %v, not below its next token %v", e.Name, e.Token, e.Next)
 			}
-			if again && e.Token <= before.Token {
+			if hasPrev && e.Token <= before.Token {
 				d.Failf("ended lease %.40q has token %v after %v", e.Name, e.Token, before.Token)
 			}
 			t.ended.add(e)
@@ -340,8 +340,8 @@ func (in *tableReader) endings(t *Table) {
 	}
 }
 
-func (in *tableReader) count(what string, most uint64) (n uint64) {
-	in.take(binary.MaxVarintLen64, func(d *decoder) { n = d.Uvarint("number of "+what, most) })
+func (in *tableReader) count(label string, limit uint64) (n uint64) {
+	in.take(binary.MaxVarintLen64, func(d *decoder) { n = d.Uvarint("number of "+label, limit) })
 	return n
 }
 

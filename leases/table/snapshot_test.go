@@ -69,7 +69,7 @@ func TestTableRoundTrip(t *testing.T) {
 		if got.held.shards != table.held.shards || !slices.Equal(got.Fill(), table.Fill()) || got.MaxTTL() != table.MaxTTL() {
 			t.Errorf("%s: got shards %v, filled %v, longest ttl %v", name, got.Shards(), got.Fill(), got.MaxTTL())
 		}
-		if got.cluster != table.cluster || got.founders != table.founders || got.epoch != table.epoch || got.counter != table.counter || got.revision != table.revision {
+		if got.cluster != table.cluster || got.initialVoters != table.initialVoters || got.epoch != table.epoch || got.counter != table.counter || got.revision != table.revision {
 			t.Errorf("%s: got %+v, want %+v", name, got, table)
 		}
 	}
@@ -189,7 +189,7 @@ func plainStaging(epoch, counter, revision uint64, list []*leases.Lease, ended [
 	}
 	b = binary.AppendUvarint(b, uint64(len(ended)))
 	for _, e := range ended {
-		b = binenc.AppendBytes(b, appendEnding(nil, e))
+		b = binenc.AppendBytes(b, appendEndRecord(nil, e))
 	}
 	b = binary.AppendUvarint(b, to)
 	if to != 0 {

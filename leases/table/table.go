@@ -19,16 +19,16 @@ import (
 //
 // Apply and Snapshot require exclusive access. The other methods may run concurrently.
 type Table struct {
-	rules    rules.Set
-	cluster  leases.ID // zero before bootstrap and in a shard
-	founders uint32
-	epoch    uint32 // 0 before bootstrap
-	counter  uint32 // number of grants in this epoch
-	revision uint64
-	held     holding
-	staged   staging
-	ended    memory
-	shard    *openShard // nil for a Raft table
+	rules         rules.Set
+	cluster       leases.ID // zero before bootstrap and in a shard
+	initialVoters uint32
+	epoch         uint32 // 0 before bootstrap
+	counter       uint32 // number of grants in this epoch
+	revision      uint64
+	held          leaseSet
+	staged        staging
+	ended         history
+	shard         *openShard // nil for a Raft table
 }
 
 // New returns an empty Raft table that awaits a Bootstrap op. The zero rules.Set enables all rules.
@@ -38,7 +38,9 @@ func New(set rules.Set) *Table {
 	return t
 }
 
-func newTable(endedKept int) *Table { return &Table{held: newHolding(), ended: newMemory(endedKept)} }
+func newTable(historySize int) *Table {
+	return &Table{held: newLeaseSet(), ended: newHistory(historySize)}
+}
 
 // Apply executes op and returns the result. It does not retain op's slices or pointers.
 func (t *Table) Apply(op Op) Result {
@@ -51,14 +53,14 @@ func (t *Table) Apply(op Op) Result {
 }
 
 func (t *Table) apply(op *Op) Result {
-	if op.invalid() != nil || !t.takes(op.Kind) {
+	if op.invalid() != nil || !t.accepts(op.Kind) {
 		return Result{Outcome: Ignored}
 	}
 	switch op.Kind {
 	case KindBootstrap:
-		return t.birth(op)
+		return t.bootstrap(op)
 	case KindBump, KindImportPart, KindImport:
-		return t.begin(op)
+		return t.applyEpochOp(op)
 	}
 	switch {
 	case t.epoch == 0:
@@ -91,7 +93,7 @@ func (t *Table) apply(op *Op) Result {
 }
 
 // accepts reports whether kind k applies to this type of table.
-func (t *Table) takes(k Kind) bool {
+func (t *Table) accepts(k Kind) bool {
 	switch k {
 	case KindBootstrap, KindBump, KindImportPart, KindImport, KindAdopt:
 		return t.shard == nil
@@ -102,20 +104,20 @@ func (t *Table) takes(k Kind) bool {
 	}
 }
 
-func (t *Table) birth(op *Op) Result {
+func (t *Table) bootstrap(op *Op) Result {
 	switch {
 	case t.epoch != 0 || op.Epoch == 0:
 		return Result{Outcome: StaleEpoch}
 	case op.Epoch > tokens.MaxEpoch:
 		return Result{Outcome: TokensExhausted}
 	}
-	t.cluster, t.founders, t.epoch = op.Cluster, op.InitialVoters, op.Epoch
-	t.held.share(op.Shards)
+	t.cluster, t.initialVoters, t.epoch = op.Cluster, op.InitialVoters, op.Epoch
+	t.held.setShards(op.Shards)
 	return Result{Outcome: Bootstrapped}
 }
 
 // applyEpochOp applies an op that starts or prepares a higher epoch.
-func (t *Table) begin(op *Op) Result {
+func (t *Table) applyEpochOp(op *Op) Result {
 	rule := rules.ImportGreater
 	if op.Kind == KindBump {
 		rule = rules.BumpGreater
@@ -151,8 +153,8 @@ func (t *Table) acquire(op *Op) Result {
 	l, ok := t.Get(op.Name)
 	switch {
 	case ok:
-		return t.again(l, op)
-	case t.usedUp():
+		return t.acquireHeld(l, op)
+	case t.tokensExhausted():
 		return Result{Outcome: TokensExhausted}
 	case !t.held.fits(op, nil):
 		return Result{Outcome: ShardFull}
@@ -160,8 +162,8 @@ func (t *Table) acquire(op *Op) Result {
 	return Result{Outcome: Granted, Lease: t.grant(op, op.Session)}
 }
 
-func (t *Table) usedUp() bool {
-	return t.number(uint64(t.counter)+1) > uint64(tokens.MaxCounter)
+func (t *Table) tokensExhausted() bool {
+	return t.tokenCounter(uint64(t.counter)+1) > uint64(tokens.MaxCounter)
 }
 
 // grant creates the lease for session. The name must be free and a token must be available.
@@ -178,7 +180,7 @@ func (t *Table) grant(op *Op, session leases.ID) *leases.Lease {
 }
 
 // acquireHeld handles an acquire of the held lease l, which may be a retry by its holder.
-func (t *Table) again(l *leases.Lease, op *Op) Result {
+func (t *Table) acquireHeld(l *leases.Lease, op *Op) Result {
 	r := Result{Outcome: Repeated, Lease: l}
 	switch {
 	case l.Session != op.Session || l.Attempt != op.Attempt && t.rules.On(rules.AttemptMatches):
@@ -247,7 +249,7 @@ func (t *Table) transfer(op *Op) Result {
 	switch {
 	case !ok || l.Session != op.Session || l.Token != op.Token:
 		return t.absent(op)
-	case t.usedUp() || !t.held.fits(op, l):
+	case t.tokensExhausted() || !t.held.fits(op, l):
 		return t.end(l, leases.ReasonReleased)
 	}
 	r := t.end(l, leases.ReasonTransferred)
@@ -256,9 +258,9 @@ func (t *Table) transfer(op *Op) Result {
 	return r
 }
 
-func (t *Table) end(l *leases.Lease, why leases.EndReason) Result {
+func (t *Table) end(l *leases.Lease, reason leases.EndReason) Result {
 	t.held.remove(l)
-	e := leases.EndRecord{Name: l.Name, Token: l.Token, Reason: why}
+	e := leases.EndRecord{Name: l.Name, Token: l.Token, Reason: reason}
 	t.ended.add(e)
 	return Result{Outcome: Freed, Lease: l, End: e}
 }
@@ -310,7 +312,7 @@ func (t *Table) Counter() uint32 { return t.counter }
 
 // Newest returns the last token granted in this epoch. Its counter is 0 if there was none.
 func (t *Table) Newest() tokens.Token {
-	n := min(t.number(uint64(t.counter)), uint64(tokens.MaxCounter))
+	n := min(t.tokenCounter(uint64(t.counter)), uint64(tokens.MaxCounter))
 	return tokens.New(t.epoch, uint32(n))
 }
 
@@ -321,7 +323,7 @@ func (t *Table) Revision() uint64 { return t.revision }
 func (t *Table) Cluster() leases.ID { return t.cluster }
 
 // InitialVoters returns the number of members that the cluster was bootstrapped with.
-func (t *Table) InitialVoters() uint32 { return t.founders }
+func (t *Table) InitialVoters() uint32 { return t.initialVoters }
 
 // Shards returns the shard configuration, which is zero without an arbiter.
 func (t *Table) Shards() leases.Shards { return t.held.shards }
