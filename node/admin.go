@@ -24,19 +24,18 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// AdminSocketName is the Unix socket for operators, in a node's data folder. Who may
-// open it may end any member: it has mode 0600.
+// AdminSocketName is the default name of the admin Unix socket in the data directory. The socket
+// has mode 0600, because anyone who can open it can remove any member.
 const AdminSocketName = "admin.sock"
 
-// admin answers operators. Each call is carried out by the leader; another node
-// passes it on.
+// adminServer serves the admin API. Followers forward cluster-wide requests to the leader.
 type admin struct {
 	adminv1.UnimplementedAdminServer
 	node *Node
 }
 
-// listenAdmin opens the socket, in a data folder that this process has locked:
-// so one that is there already is a former process's.
+// listenAdmin opens the admin socket. This process has locked the data directory, so an existing
+// socket is stale.
 func (n *Node) listenAdmin() error {
 	path := n.cfg.AdminSocket
 	if path == "" {
@@ -47,7 +46,7 @@ func (n *Node) listenAdmin() error {
 	}
 	listener, err := (&net.ListenConfig{}).Listen(n.ctx, "unix", path)
 	if err != nil {
-		return fmt.Errorf("admin socket: %w (a path of at most 107 bytes is needed)", err)
+		return fmt.Errorf("admin socket: %w (the path must not exceed 107 bytes)", err)
 	}
 	if err := os.Chmod(path, 0o600); err != nil {
 		return errors.Join(fmt.Errorf("admin socket: %w", err), listener.Close())
@@ -59,7 +58,7 @@ func (n *Node) listenAdmin() error {
 	adminv1.RegisterAdminServer(n.admin, &admin{node: n})
 	n.loops.Go(func() {
 		if err := n.admin.Serve(listener); err != nil && n.ctx.Err() == nil {
-			n.log.Error("the admin socket has failed", "err", err)
+			n.log.Error("admin socket failed", "err", err)
 		}
 	})
 	return nil
@@ -110,7 +109,7 @@ func (a *admin) Break(ctx context.Context, req *adminv1.BreakRequest) (*adminv1.
 	return &adminv1.BreakResponse{Ended: resp.GetEnded(), AtMostMs: resp.GetAtMostMs()}, fromGRPC(err)
 }
 
-// Break is an operator's call that another member has passed on.
+// Break handles a forwarded admin request.
 func (p *peer) Break(ctx context.Context, req *peerv1.BreakRequest) (*peerv1.BreakResponse, error) {
 	if _, err := p.passedOn(ctx, req.GetBy()); err != nil {
 		return nil, err
@@ -123,7 +122,7 @@ func (p *peer) Break(ctx context.Context, req *peerv1.BreakRequest) (*peerv1.Bre
 	return &peerv1.BreakResponse{Ended: b.Ended, AtMostMs: server.MillisUp(b.MaxRemaining)}, err
 }
 
-// Remove is an operator's call that another member has passed on.
+// Remove handles a forwarded admin request.
 func (p *peer) Remove(ctx context.Context, req *peerv1.RemoveRequest) (*peerv1.RemoveResponse, error) {
 	g, err := p.passedOn(ctx, req.GetBy())
 	if err != nil {
@@ -133,7 +132,7 @@ func (p *peer) Remove(ctx context.Context, req *peerv1.RemoveRequest) (*peerv1.R
 	return &peerv1.RemoveResponse{ServerId: id}, err
 }
 
-// TransferLeadership is an operator's call that another member has passed on.
+// TransferLeadership handles a forwarded admin request.
 func (p *peer) TransferLeadership(ctx context.Context, req *peerv1.TransferLeadershipRequest) (*peerv1.TransferLeadershipResponse, error) {
 	g, err := p.passedOn(ctx, req.GetBy())
 	if err != nil {
@@ -158,7 +157,7 @@ func (a *admin) GossipKeys(_ context.Context, req *adminv1.GossipKeysRequest) (*
 	return &adminv1.GossipKeysResponse{Keys: keys}, err
 }
 
-// named calls f with the key of a fingerprint.
+// withKey calls f with the key that has the given fingerprint.
 func named(k *gossip.Keyring, fingerprint string, f func([]byte) error) error {
 	key, err := k.Named(fingerprint)
 	if err != nil {
@@ -167,7 +166,7 @@ func named(k *gossip.Keyring, fingerprint string, f func([]byte) error) error {
 	return f(key)
 }
 
-// passedOn checks that a call comes from a member.
+// verifyForwarded checks that this node is the leader and that the caller is a member.
 func (p *peer) passedOn(ctx context.Context, by string) (*group, error) {
 	n := p.node
 	g := n.member()
@@ -176,7 +175,7 @@ func (p *peer) passedOn(ctx context.Context, by string) (*group, error) {
 	}
 	e, known := n.book.get(by)
 	if _, in := g.server(by); !in || !known {
-		return nil, &leases.InvalidError{Field: "member", Value: clip(by), Want: "the server id of a member of this cluster"}
+		return nil, &leases.InvalidError{Field: "member", Value: clip(by), Want: "the server ID of a cluster member"}
 	}
 	if err := vouched(ctx, by, e.address); err != nil {
 		return nil, err
@@ -184,7 +183,6 @@ func (p *peer) passedOn(ctx context.Context, by string) (*group, error) {
 	return g, nil
 }
 
-// leader returns a client of the leader.
 func (n *Node) leader() (peerv1.PeerClient, error) {
 	err := n.notServing()
 	var elsewhere *leases.NotLeaderError
@@ -194,8 +192,8 @@ func (n *Node) leader() (peerv1.PeerClient, error) {
 	return n.book.dial(elsewhere.Leader, n.cfg.TLS, n.cfg.Network)
 }
 
-// remove takes a member out for good. One that is heard is refused unless force,
-// and one without which the others would have no quorum is refused always.
+// remove permanently removes a member. Removing a reachable member requires force. A removal that
+// would leave the cluster without a quorum always fails.
 func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (string, error) {
 	n.joins <- struct{}{}
 	defer func() { <-n.joins }()
@@ -204,7 +202,7 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 		if e, alive := n.answers(former); alive && !force {
 			return "", &leases.InvalidError{Field: "member", Value: name, Want: "one that is gone: this one, of a former Raft group, was just heard at " + e.address + "; stop it first, or use force"}
 		}
-		n.log.Info("forgetting a member of a former Raft group", "member", former)
+		n.log.Info("removing member of a previous Raft group", "member", former)
 		n.departed.add(former)
 		return former, nil
 	}
@@ -221,7 +219,7 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 	if heard, all := n.quorumWithout(g, server.ID); heard < all/2+1 {
 		return "", &leases.InvalidError{Field: "member", Value: name, Want: fmt.Sprintf("one that the others can do without: %d of the %d voters that remain are heard, and %d are needed; bring others back, or remove the silent ones, first", heard, all, all/2+1)}
 	}
-	n.log.Info("removing a member", "member", id, "force", force)
+	n.log.Info("removing member", "member", id, "force", force)
 	if err := n.change(ctx, g.raft.RemoveServer(server.ID, 0, n.cfg.ElectionTimeout)); err != nil {
 		return "", err
 	}
@@ -229,8 +227,8 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 	return id, nil
 }
 
-// behind says which members would count for nothing that was confirmed before their start,
-// so that a member that is taken out may be the only one that has it; nothing where all do.
+// unsyncedWarning returns a warning if any other member is not synced, because the member being
+// removed may then hold the only copy of confirmed writes.
 func (n *Node) behind(g *group, without string) string {
 	var names []string
 	for _, s := range g.servers() {
@@ -242,7 +240,7 @@ func (n *Node) behind(g *group, without string) string {
 		return ""
 	}
 	slices.Sort(names)
-	return fmt.Sprintf(" (what was saved and confirmed may be on it alone: %s not synced yet, see coordd status)", isAre(names))
+	return fmt.Sprintf(" (it may hold the only copy of confirmed writes: %s not synced yet, see coordd status)", isAre(names))
 }
 
 func isAre(names []string) string {
@@ -253,8 +251,7 @@ func isAre(names []string) string {
 	return strings.Join(names, ", ") + verb
 }
 
-// former returns the server id of a member of a former Raft group that the root register
-// still has.
+// formerMember looks up a member of a previous Raft group in the root register.
 func (n *Node) former(name string) (string, bool) {
 	root, _ := n.authorityRoot()
 	for _, m := range root.Members {
@@ -265,8 +262,7 @@ func (n *Node) former(name string) (string, bool) {
 	return "", false
 }
 
-// departures is the server ids that an operator has had removed while this node led: the
-// root register is to have them no more.
+// removedSet holds the server IDs removed through this node, to be dropped from the root register.
 type departures struct {
 	mu  sync.Mutex // guards ids
 	ids map[string]bool
@@ -287,7 +283,7 @@ func (d *departures) has(id string) bool {
 	return d.ids[id]
 }
 
-// quorumWithout counts the voters but one, and those of them that are heard.
+// quorumWithout counts the reachable and total voters, excluding one server.
 func (n *Node) quorumWithout(g *group, gone raft.ServerID) (heard, all int) {
 	for _, s := range g.servers() {
 		if s.Suffrage != raft.Voter || s.ID == gone {
@@ -303,8 +299,8 @@ func (n *Node) quorumWithout(g *group, gone raft.ServerID) (heard, all int) {
 	return heard, all
 }
 
-// answers reports whether another member was just heard, or answers now: an
-// operator's call need not rest on a greeting that came late.
+// isReachable reports whether a member responded recently or responds now. The extra probe keeps an
+// admin request from depending on a delayed periodic probe.
 func (n *Node) answers(id string) (entry, bool) {
 	bound := 2 * n.cfg.ElectionTimeout
 	e, alive := n.book.alive(id, bound)
@@ -314,7 +310,7 @@ func (n *Node) answers(id string) (entry, bool) {
 	if _, err := n.hello(e.address); err != nil {
 		return e, false
 	}
-	return n.book.alive(id, bound) // another may have answered at its address
+	return n.book.alive(id, bound) // another node may have responded at that address
 }
 
 // transferLeadership makes another voter the leader and returns its name.
@@ -323,7 +319,7 @@ func (n *Node) transferLeadership(ctx context.Context, g *group, to string) (str
 	var future raft.Future
 	if to == "" {
 		if voters(g.servers()) < 2 {
-			return "", &leases.UnavailableError{Reason: n.cfg.Name + " is the only voter: nobody else can lead"}
+			return "", &leases.UnavailableError{Reason: n.cfg.Name + " is the only voter, so no other member can lead"}
 		}
 		future = g.raft.LeadershipTransfer()
 	} else {
@@ -337,27 +333,27 @@ func (n *Node) transferLeadership(ctx context.Context, g *group, to string) (str
 		if server.Suffrage != raft.Voter {
 			return "", &leases.InvalidError{Field: "member", Value: to, Want: "a voter"}
 		}
-		// A leader grants nothing while it tries, and it tries for a while.
+		// Check first, because a leader grants nothing while it attempts a transfer.
 		if e, alive := n.answers(string(server.ID)); !alive {
-			return "", &leases.UnavailableError{Reason: fmt.Sprintf("%s is not heard at %s: it cannot take over", to, e.address)}
+			return "", &leases.UnavailableError{Reason: fmt.Sprintf("%s is unreachable at %s and cannot become leader", to, e.address)}
 		}
 		future = g.raft.LeadershipTransferToServer(server.ID, server.Address)
 	}
 	if err := await(ctx, future); ctx.Err() != nil {
 		return "", unknown(ctx)
 	} else if err != nil {
-		return "", &leases.UnavailableError{Reason: "the leadership could not be transferred: " + err.Error()}
+		return "", &leases.UnavailableError{Reason: "cannot transfer leadership: " + err.Error()}
 	}
 	for ctx.Err() == nil && n.ctx.Err() == nil {
 		_, id := g.raft.LeaderWithID()
 		name := identity.NameOf(string(id))
 		switch {
 		case g.raft.State() == raft.Leader && g.raft.CurrentTerm() != term:
-			return "", &leases.UnavailableError{Reason: "the leadership was transferred, but " + n.cfg.Name + " was elected again"}
-		case id == "" || string(id) == self: // the new leader is known with its first heartbeat
+			return "", &leases.UnavailableError{Reason: "leadership was transferred, but " + n.cfg.Name + " was elected again"}
+		case id == "" || string(id) == self: // wait for the new leader's first heartbeat
 			n.pause(10 * time.Millisecond)
 		case to != "" && name != to:
-			return "", &leases.UnavailableError{Reason: "the leadership was transferred, but " + name + " was elected, not " + to}
+			return "", &leases.UnavailableError{Reason: "leadership was transferred, but " + name + " was elected, not " + to}
 		default:
 			return name, nil
 		}
@@ -368,7 +364,7 @@ func (n *Node) transferLeadership(ctx context.Context, g *group, to string) (str
 	return "", unknown(ctx)
 }
 
-// named returns the server of a member's name.
+// ServerByName returns the server of the named member, or a *leases.InvalidError.
 func (g *group) named(name string) (raft.Server, error) {
 	servers := g.servers()
 	i := slices.IndexFunc(servers, func(s raft.Server) bool { return identity.NameOf(string(s.ID)) == name })

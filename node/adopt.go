@@ -19,19 +19,17 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// governed reports whether the arbiter has a say in this node's cluster, or is to bring
-// one forth. A node that was given an arbiter and whose cluster has not adopted it
-// goes on as without one.
+// usesArbiter reports whether the node takes part in the authority protocol. A node ignores its
+// configured arbiter if its cluster has not adopted it.
 func (n *Node) governed() bool { return n.arbitration != nil && n.arbitration.active.Load() }
 
-// govern begins to take part in the authority protocol; once begun it goes on. It
-// reports whether that was now.
+// enableArbiter starts the authority protocol and reports whether this call started it.
 func (n *Node) govern() bool {
 	a := n.arbitration
 	a.mu.Lock()
 	begun := a.active.Swap(true)
 	if !begun {
-		a.machine = n.newMachine() // which knows the cluster that the node belongs to by now
+		a.machine = n.newMachine() // picks up the current cluster ID
 	}
 	a.mu.Unlock()
 	if begun {
@@ -43,7 +41,7 @@ func (n *Node) govern() bool {
 	return true
 }
 
-// governAnew is govern for a node that may lead already: its term goes on with windows.
+// switchToArbiter enables the arbiter. A current leader restarts serving under authority windows.
 func (n *Node) governAnew() {
 	if !n.govern() {
 		return
@@ -53,15 +51,14 @@ func (n *Node) governAnew() {
 	}
 }
 
-// adopted returns how the arbiter shares the leases out; false: the log of this node's
-// cluster has adopted none.
+// adopted returns the shard layout in the log, or false if the cluster has not adopted an arbiter.
 func (n *Node) adopted() (s leases.Shards, ok bool) {
 	n.fsm.View(func(t *table.Table) { s = t.Shards() })
 	return s, s != leases.Shards{}
 }
 
-// await governs as soon as the log has adopted the arbiter. Until then it looks whether
-// this node reaches it: that is what an adoption begins with (N9).
+// awaitAdoption enables the arbiter once the log records its adoption. Until then it probes the
+// arbiter, because adoption requires every voter to reach it (N9).
 func (a *arbitration) await() {
 	n := a.node
 	for said := false; n.ctx.Err() == nil && !n.governed(); {
@@ -72,19 +69,19 @@ func (a *arbitration) await() {
 		a.probe()
 		if n.member() != nil && !said {
 			said = true
-			n.log.Warn("this node was given an arbiter, which its cluster has not adopted: it has no say (coordd arbiter adopt)")
+			n.log.Warn("ignoring the configured arbiter because the cluster has not adopted it; run coordd arbiter adopt")
 		}
 		n.pause(n.cfg.ElectionTimeout)
 	}
 }
 
-// knows reports whether the arbiter knows a cluster; then this node goes by it.
+// discoverCluster enables the arbiter and returns true if it has a root register.
 func (a *arbitration) knows() (bool, error) {
 	ctx, cancel := a.call()
 	defer cancel()
 	reg, err := a.store.Load(ctx, a.key)
 	if err != nil {
-		a.node.say("waiting for the arbiter, which may know the cluster: " + err.Error())
+		a.node.say("waiting for the arbiter to check for an existing cluster: " + err.Error())
 		return false, err
 	}
 	if reg.Version > 0 {
@@ -93,7 +90,7 @@ func (a *arbitration) knows() (bool, error) {
 	return reg.Version > 0, nil
 }
 
-// probe makes a conditional write to a register of this node's own.
+// probe makes a conditional write to this node's scratch register.
 func (a *arbitration) probe() {
 	n := a.node
 	ctx, cancel := a.call()
@@ -108,7 +105,6 @@ func (a *arbitration) probe() {
 	}
 }
 
-// reaches reports whether this node reaches the arbiter.
 func (a *arbitration) reaches() (yes bool) {
 	if !a.active.Load() {
 		last := clock.Instant(a.probed.Load())
@@ -118,18 +114,18 @@ func (a *arbitration) reaches() (yes bool) {
 	return yes
 }
 
-// Adopt gives a running cluster the arbiter that its nodes were given (N9). This node
-// must lead. Every voter must reach the arbiter, the arbiter must know of no cluster of
-// that name, and the leases must fit.
+// Adopt adds the configured arbiter to a running cluster (N9). This node must be the leader. Every
+// voter must reach the arbiter, Config.ArbiterName must be unused there, and the current leases
+// must fit in the shards.
 func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange, error) {
 	began, a, g := n.clock.Now(), n.arbitration, n.member()
 	if a == nil {
-		return AuthorityChange{}, &leases.InvalidError{Field: "arbiter", Value: "none", Want: "nodes that were started with the arbiter that is to be adopted"}
+		return AuthorityChange{}, &leases.InvalidError{Field: "arbiter", Value: "none", Want: "nodes that were started with the arbiter to adopt"}
 	}
 	if g == nil || g.raft.State() != raft.Leader {
 		return AuthorityChange{}, n.notServing()
 	}
-	if root, known := a.root(); known && n.who().Arbitrated { // this has been done
+	if root, known := a.root(); known && n.who().Arbitrated { // already adopted
 		return AuthorityChange{Epoch: root.Epoch}, nil
 	}
 	ctx, stop := n.ending(ctx)
@@ -150,18 +146,18 @@ func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange
 	case err != nil:
 		return AuthorityChange{}, err
 	case r.Outcome == table.ShardFull:
-		return AuthorityChange{}, &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of a shard, of %d: the leases that are held do not fit; choose more shards or larger ones", shards.Count), Limit: uint64(shards.Bytes)}
+		return AuthorityChange{}, &leases.ExhaustedError{Resource: fmt.Sprintf("bytes per shard (the current leases do not fit in %d shards; use more or larger shards)", shards.Count), Limit: uint64(shards.Bytes)}
 	case r.Outcome != table.Adopted && r.Outcome != table.Repeated:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: "the table answered " + r.Outcome.String()}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "unexpected lease table outcome: " + r.Outcome.String()}
 	}
-	n.log.Info("the log has adopted the arbiter", "shards", shards.Count)
+	n.log.Info("adopted the arbiter", "shards", shards.Count)
 	n.governAnew()
 	var root authority.Root
 	var foreign error
 	err = a.until(ctx, func(m *authority.Machine, now clock.Instant) bool {
 		root, _, _ = m.Root()
 		foreign = m.Err()
-		_, open := m.Window(now, g.raft.CurrentTerm()) // which a table has that is at R's epoch
+		_, open := m.Window(now, g.raft.CurrentTerm()) // opens once the table reaches the root epoch
 		return open != "" || root.Owner.Node != "" && root.Owner.Node != n.cfg.Name || foreign != nil
 	})
 	switch {
@@ -173,7 +169,7 @@ func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange
 	return AuthorityChange{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
 }
 
-// mayAdopt says what keeps the cluster from adopting the arbiter.
+// checkAdoption checks the preconditions of Adopt.
 func (n *Node) mayAdopt(ctx context.Context, g *group) error {
 	reg, err := n.arbitration.store.Load(ctx, n.arbitration.key)
 	switch {
@@ -182,9 +178,9 @@ func (n *Node) mayAdopt(ctx context.Context, g *group) error {
 	case reg.Version != 0:
 		root, err := authority.DecodeRoot(reg.Data)
 		if err == nil {
-			err = fmt.Errorf("%w: it is of cluster %v", authority.ErrForeign, root.Cluster)
+			err = fmt.Errorf("%w: it belongs to cluster %v", authority.ErrForeign, root.Cluster)
 		}
-		return &leases.InvalidError{Field: "arbiter name", Value: n.cfg.ArbiterName, Want: "one under which the arbiter knows of no cluster: " + err.Error()}
+		return &leases.InvalidError{Field: "arbiter name", Value: n.cfg.ArbiterName, Want: "a name that no cluster uses in this arbiter: " + err.Error()}
 	}
 	var cannot []string
 	for _, s := range g.servers() {
@@ -209,7 +205,7 @@ func (n *Node) mayAdopt(ctx context.Context, g *group) error {
 	return nil
 }
 
-// adopts is what the machine needs to make the cluster known to the arbiter.
+// adoptionParams returns the parameters for the new root register while an adoption is pending.
 func (n *Node) adopts() *authority.Params {
 	shards, ok := n.adopted()
 	if !ok || n.who().Arbitrated {
@@ -218,7 +214,6 @@ func (n *Node) adopts() *authority.Params {
 	return new(n.cfg.Authority.params(shards))
 }
 
-// longestHeld is the longest TTL in the table.
 func (n *Node) longestHeld() (ttl time.Duration) {
 	n.fsm.View(func(t *table.Table) { ttl = t.MaxTTL() })
 	return ttl
@@ -243,7 +238,7 @@ func (a *admin) Adopt(ctx context.Context, req *adminv1.AdoptRequest) (*adminv1.
 	return &adminv1.AdoptResponse{Epoch: resp.GetEpoch()}, fromGRPC(err)
 }
 
-// adoptable is how an arbiter is to share the leases out; 0 is what the node was given.
+// adoptionShards validates a requested shard layout. Zero values select the node's configuration.
 func (n *Node) adoptable(count, bytes, lease uint32) (leases.Shards, error) {
 	s := leases.Shards{Count: cmp.Or(count, n.cfg.Authority.Shards.Count), Bytes: cmp.Or(bytes, n.cfg.Authority.Shards.Bytes)}
 	switch own := uint32(n.cfg.Authority.Lease.Milliseconds()); {
@@ -252,12 +247,12 @@ func (n *Node) adoptable(count, bytes, lease uint32) (leases.Shards, error) {
 	case s.Bytes < leases.MinShardBytes || s.Bytes > leases.MaxShardBytes:
 		return s, &leases.InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes)}
 	case lease != 0 && lease != own:
-		return s, &leases.InvalidError{Field: "authority lease", Value: fmt.Sprintf("%d ms", lease), Want: fmt.Sprintf("%d ms, with which the nodes were started", own)}
+		return s, &leases.InvalidError{Field: "authority lease", Value: fmt.Sprintf("%d ms", lease), Want: fmt.Sprintf("%d ms, as configured on the nodes", own)}
 	}
 	return s, nil
 }
 
-// Adopt is an operator's call that another member has passed on.
+// Adopt handles a forwarded admin request.
 func (p *peer) Adopt(ctx context.Context, req *peerv1.AdoptRequest) (*peerv1.AdoptResponse, error) {
 	if _, err := p.passedOn(ctx, req.GetBy()); err != nil {
 		return nil, err

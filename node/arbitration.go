@@ -17,47 +17,46 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// arbitration drives this node's part in the authority protocol: it tells the
-// machine what happens, and carries out what the machine asks for.
+// authorityDriver runs the authority state machine. It feeds it events and executes its actions.
 type arbitration struct {
 	node  *Node
 	store arbiter.Store
 	key   string // of the root register
 
-	wake   chan struct{} // has room for one: something has happened
-	probed atomic.Int64  // when this node last wrote to the arbiter, before the cluster has adopted it
-	silent atomic.Bool   // the newest read of the root register was not answered
-	active atomic.Bool   // the cluster has the arbiter, or is to be brought forth by it
+	wake   chan struct{} // capacity 1
+	probed atomic.Int64  // time of the last successful probe before adoption
+	silent atomic.Bool   // the last read of the root register failed
+	active atomic.Bool   // see Node.usesArbiter
 
-	// mu is the lock under which pledging and taking over exclude each other (W1). It
-	// is taken after a tenure's, and nothing is called under it but the machine.
+	// mu makes promises and takeovers mutually exclusive (W1). It is acquired after the lessor's
+	// mutex. Only the machine may be called while it is held.
 	mu      sync.Mutex
 	machine *authority.Machine
-	changed chan struct{} // closed, and replaced, whenever the machine may have changed
-	strange error         // what the newest read has found in the register's place; nil: a register
+	changed chan struct{} // closed and replaced when the machine may have changed
+	strange error         // set if the last read found something other than a register
 
-	told string               // of what the register holds, the last thing that was said; run's
-	seen authority.Transition // the newest that was counted; run's
+	told string               // last logged state; owned by run
+	seen authority.Transition // last counted transition; owned by run
 
-	raising chan struct{} // has room for one: full while an operator has the epoch raised
-	raise   atomic.Uint32 // to which; 0: nobody does
+	raising chan struct{} // semaphore that serializes RaiseEpoch calls
+	raise   atomic.Uint32 // the requested epoch, or 0
 
-	ruled   sync.Mutex // guards ruling
+	ruled   sync.Mutex // guards term
 	ruling  *ruling
 	ceiling ceiling
 }
 
-// ruling is one term in which this node leads a Raft group, from its barrier on.
+// leaderTerm is a term in which this node is the Raft leader, starting after its first barrier.
 type ruling struct {
 	ctx      context.Context // ends with the term
 	group    *group
 	term     uint64
-	proposer *fsm.Proposer // of the node's own ops, which need no window
-	tenure   *tenure       // that serves within the window; nil: none. Guarded by arbitration.ruled
+	proposer *fsm.Proposer // for internal ops, which need no window
+	tenure   *tenure       // nil outside a window; guarded by authorityDriver.termMu
 }
 
-// lease is L: the root register's, whatever this node was told, or, before that is known,
-// the one of a cluster that this node would bring forth.
+// lease returns the authority lease from the root register, or the configured one until the
+// register has been read.
 func (a *arbitration) lease() time.Duration {
 	if root, known := a.root(); known {
 		return root.Params.Lease()
@@ -65,14 +64,13 @@ func (a *arbitration) lease() time.Duration {
 	return a.node.cfg.Authority.Lease
 }
 
-// timeout bounds one call of the arbiter, or of another node for a pledge; a store may
-// have a shorter one of its own.
+// timeout is the time limit for one arbiter call or promise request.
 func (a *arbitration) timeout() time.Duration { return authority.CallTimeout(a.lease()) }
 
-// call bounds one call of the arbiter, and says so when the time is over.
+// callContext returns the context for one arbiter call.
 func (a *arbitration) call() (context.Context, context.CancelFunc) {
 	limit := a.timeout()
-	return context.WithTimeoutCause(a.node.ctx, limit, fmt.Errorf("the arbiter did not answer within %v", limit))
+	return context.WithTimeoutCause(a.node.ctx, limit, fmt.Errorf("the arbiter did not respond within %v", limit))
 }
 
 func newArbitration(n *Node) *arbitration {
@@ -91,14 +89,13 @@ func (n *Node) newMachine() *authority.Machine {
 	})
 }
 
-// params are a cluster's, with those shards.
 func (a AuthorityConfig) params(shards leases.Shards) authority.Params {
 	return authority.Params{
 		LeaseMs: a.Lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: shards, MinGraceMs: a.MinGracePeriod.Milliseconds(),
 	}
 }
 
-// run asks the machine what to do until the node ends.
+// run steps the machine until the node stops.
 func (a *arbitration) run() {
 	n := a.node
 	for n.ctx.Err() == nil {
@@ -118,7 +115,7 @@ func (a *arbitration) run() {
 	}
 }
 
-// rest waits until next, or until something has happened.
+// sleep waits until next or until notify is called.
 func (a *arbitration) rest(next clock.Instant) {
 	ctx, cancel := context.WithCancel(a.node.ctx)
 	defer cancel()
@@ -129,7 +126,7 @@ func (a *arbitration) rest(next clock.Instant) {
 	}
 }
 
-// poke lets run look again.
+// notify wakes run.
 func (a *arbitration) poke() {
 	select {
 	case a.wake <- struct{}{}:
@@ -137,20 +134,20 @@ func (a *arbitration) poke() {
 	}
 }
 
-// tell wakes up all that wait for a change of the machine. It is called with mu held.
+// broadcast wakes all goroutines that wait for the machine to change. The caller must hold mu.
 func (a *arbitration) tell() {
 	close(a.changed)
 	a.changed = make(chan struct{})
 }
 
-// with calls f with the machine and the time.
+// view calls f with mu held.
 func (a *arbitration) with(f func(m *authority.Machine, now clock.Instant)) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	f(a.machine, a.node.clock.Now())
 }
 
-// take tells the machine of something, and wakes up all that wait for a change.
+// update calls f with mu held, then wakes run and all waiters.
 func (a *arbitration) take(f func(m *authority.Machine, now clock.Instant)) {
 	a.mu.Lock()
 	f(a.machine, a.node.clock.Now())
@@ -159,7 +156,7 @@ func (a *arbitration) take(f func(m *authority.Machine, now clock.Instant)) {
 	a.poke()
 }
 
-// until waits until f returns true. It returns the cause where ctx ends first.
+// waitUntil waits until f returns true or ctx ends. It calls f with mu held.
 func (a *arbitration) until(ctx context.Context, f func(m *authority.Machine, now clock.Instant) bool) error {
 	for {
 		a.mu.Lock()
@@ -176,8 +173,7 @@ func (a *arbitration) until(ctx context.Context, f func(m *authority.Machine, no
 	}
 }
 
-// root is what is known of the root register; known is false before it was read, or
-// where there is none.
+// root returns the cached root register, or false if it does not exist or has not been read.
 func (a *arbitration) root() (root authority.Root, known bool) {
 	a.with(func(m *authority.Machine, _ clock.Instant) {
 		var version arbiter.Version
@@ -187,26 +183,26 @@ func (a *arbitration) root() (root authority.Root, known bool) {
 	return root, known
 }
 
-// err says why the root register cannot be used, though there is an answer.
+// err returns an error if the root register was read but is unusable.
 func (a *arbitration) err() (err error) {
 	a.with(func(m *authority.Machine, _ clock.Instant) { err = cmp.Or(m.Err(), a.strange) })
 	return err
 }
 
-// report says, for people, what the register holds, when that has changed.
+// report logs and counts changes of the root register, and records the arbiter in the identity.
 func (a *arbitration) report() {
 	var line string
 	err := a.err()
 	root, known := a.root()
 	switch {
 	case err != nil:
-		line = "the arbiter cannot be used: " + err.Error()
+		line = "cannot use the arbiter: " + err.Error()
 	case known:
 		line = fmt.Sprintf("authority: %s, epoch %d, by %s", root.Mode, root.Epoch, root.Owner.Node)
 	}
 	if known && !a.node.who().Arbitrated {
 		if err := a.node.become(func(self *identity.Identity) { self.Arbitrated = true }); err != nil {
-			a.node.log.Error("it could not be saved that the arbiter knows the cluster", "err", err)
+			a.node.log.Error("failed to record the arbiter in the node identity", "err", err)
 		}
 	}
 	if line == "" || line == a.told {
@@ -219,10 +215,10 @@ func (a *arbitration) report() {
 		a.node.log.Error(line)
 		return
 	}
-	a.node.log.Info(line, "group", root.Group, "grace done", root.GraceDone)
+	a.node.log.Info(line, "group", root.Group, "grace_done", root.GraceDone)
 }
 
-// count counts the changes of authority that came after those seen before.
+// countTransitions adds new authority transitions to the metrics.
 func (a *arbitration) count(root authority.Root) {
 	h := root.History
 	for i := len(h) - 1; i >= 0 && a.seen != h[i]; i-- {
@@ -235,7 +231,7 @@ func (a *arbitration) count(root authority.Root) {
 	}
 }
 
-// carryOut does what the machine asks for, and tells it what came of that.
+// execute performs an action and reports its result to the machine.
 func (a *arbitration) carryOut(action authority.Action) {
 	switch action := action.(type) {
 	case authority.Load:
@@ -255,7 +251,7 @@ func (a *arbitration) carryOut(action authority.Action) {
 	}
 }
 
-// load reads the root register, and reports whether the arbiter has answered.
+// load reads the root register and reports whether the read succeeded.
 func (a *arbitration) load() (fresh bool) {
 	ctx, cancel := a.call()
 	defer cancel()
@@ -264,9 +260,9 @@ func (a *arbitration) load() (fresh bool) {
 	a.node.metrics.arbiter("load", sent, err)
 	if silent := err != nil; a.silent.Swap(silent) != silent {
 		if silent {
-			a.node.log.Warn("the arbiter does not answer: nothing stops yet, but one more fault may", "err", err)
+			a.node.log.Warn("arbiter is unreachable; one more failure may interrupt service", "err", err)
 		} else {
-			a.node.log.Info("the arbiter answers again")
+			a.node.log.Info("arbiter is reachable again")
 		}
 	}
 	a.take(func(m *authority.Machine, now clock.Instant) {
@@ -279,9 +275,9 @@ func (a *arbitration) load() (fresh bool) {
 	return err == nil
 }
 
-// unread refuses an operator's call that must not go by an old reading of the root register.
+// unreachableError rejects an admin request that needs a fresh read of the root register.
 func (a *arbitration) unread() error {
-	return &leases.UnavailableError{Reason: a.node.cfg.Name + " does not reach the arbiter, whose root register has the mode and the epoch: see coordd arbiter check"}
+	return &leases.UnavailableError{Reason: a.node.cfg.Name + " cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check"}
 }
 
 func (a *arbitration) swap(s *authority.Swap) {
@@ -295,7 +291,7 @@ func (a *arbitration) swap(s *authority.Swap) {
 
 func (a *arbitration) moved(action authority.Action, err error) {
 	if err != nil && a.node.ctx.Err() == nil {
-		a.node.log.Error("the Raft group could not be changed", "err", err)
+		a.node.log.Error("failed to switch Raft group", "err", err)
 		a.node.pause(a.node.cfg.ElectionTimeout)
 	}
 	a.take(func(m *authority.Machine, now clock.Instant) { m.GroupChanged(now, action, err) })
@@ -303,21 +299,20 @@ func (a *arbitration) moved(action authority.Action, err error) {
 
 func (a *arbitration) done(action authority.Action, err error) {
 	if err != nil && a.node.ctx.Err() == nil {
-		a.node.log.Warn("a step of a change of authority failed", "step", fmt.Sprintf("%T", action), "err", err)
+		a.node.log.Warn("authority change step failed", "step", fmt.Sprintf("%T", action), "err", err)
 		a.node.pause(a.node.cfg.ElectionTimeout / 4)
 	}
 	a.take(func(m *authority.Machine, now clock.Instant) { m.Done(now, action, err) })
 }
 
-// reread lets the machine read the root register now.
+// reread schedules an immediate read of the root register.
 func (a *arbitration) reread() {
 	a.take(func(m *authority.Machine, now clock.Instant) { m.Reread(now) })
 }
 
-// errTermOver: what was to be done in a term came too late.
-var errTermOver = errors.New("this node no longer leads")
+var errTermOver = errors.New("this node is no longer the leader")
 
-// inTerm does what belongs to the present term of this node as a leader.
+// executeAsLeader performs an action that belongs to the current leader term.
 func (a *arbitration) inTerm(action authority.Action) error {
 	r := a.rules()
 	if r == nil {
@@ -336,14 +331,14 @@ func (a *arbitration) inTerm(action authority.Action) error {
 	return fmt.Errorf("unknown step %T", action)
 }
 
-// rules is the term in which this node leads now, or nil.
+// currentTerm returns the current leader term, or nil.
 func (a *arbitration) rules() *ruling {
 	a.ruled.Lock()
 	defer a.ruled.Unlock()
 	return a.ruling
 }
 
-// rule lets r be the present term until the returned function is called.
+// beginTerm makes r the current term until the returned function is called.
 func (a *arbitration) rule(r *ruling) (end func()) {
 	a.ruled.Lock()
 	a.ruling = r

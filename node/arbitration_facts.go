@@ -13,7 +13,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// facts is what the machine has to know of this node.
+// nodeState collects the machine's inputs.
 func (a *arbitration) facts() authority.NodeState {
 	n := a.node
 	self, g := n.here()
@@ -46,14 +46,13 @@ func (a *arbitration) facts() authority.NodeState {
 	return f
 }
 
-// asMember is where this node is.
 func (n *Node) asMember() authority.Member {
 	self := n.who()
 	return authority.Member{Name: self.Name, ServerID: self.ServerID(), Address: n.cfg.Advertise, Site: n.cfg.Site}
 }
 
-// takers are the names that the root register is to have as its takers (W6): every
-// voter, those about to be, and, while the membership is being changed, all that it has.
+// takeoverCandidates returns the names that the root register should list: all voters and members
+// about to become voters. During a membership change it also keeps the listed names (W6).
 func (n *Node) takers(g *group, root authority.Root) []string {
 	names := []string{n.cfg.Name}
 	future := g.raft.GetConfiguration()
@@ -73,9 +72,8 @@ func (n *Node) takers(g *group, root authority.Root) []string {
 	return slices.Compact(names)
 }
 
-// everybody is where the members of the group are, as far as that is known, and those of a
-// group before that nobody has removed: what they share without a quorum is missed until
-// they are back.
+// rootMembers returns the members that the root register should list. It keeps members of previous
+// groups until they are removed, because they may hold checkpoints and topic messages.
 func (n *Node) everybody(g *group, root authority.Root) []authority.Member {
 	members := []authority.Member{n.asMember()}
 	for _, s := range g.servers() {

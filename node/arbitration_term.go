@@ -18,7 +18,7 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// ask asks every taker for a pledge, this node included.
+// requestPromises requests a promise from every takeover candidate, including this node.
 func (a *arbitration) ask(action authority.RequestPromises) {
 	n := a.node
 	ctx, cancel := context.WithTimeout(n.ctx, a.timeout())
@@ -62,21 +62,21 @@ func (a *arbitration) askOne(ctx context.Context, name string, p authority.Promi
 	return err == nil && resp.GetYes() && resp.GetNonce() == p.Nonce, resp.GetReachesArbiter()
 }
 
-// pledge answers a request for a pledge: yes says that this node starts no takeover for
-// L(1+ρ). It follows the asking leader if it is in that term of that group.
+// promise handles a promise request. If it returns true, this node starts no takeover for one
+// authority lease plus clock drift. The request must match this node's group and term.
 func (a *arbitration) pledge(p authority.Promise) (yes bool) {
 	n := a.node
 	self, g := n.here()
 	follows := g != nil && self.Group == p.Group && g.raft.CurrentTerm() == p.Term
 	if follows {
 		_, id := g.raft.LeaderWithID()
-		follows = id != "" // in a term there is one leader at most, and the one that asks is it
+		follows = id != "" // a term has at most one leader, so it is the requester
 	}
 	a.take(func(m *authority.Machine, now clock.Instant) { yes = m.Promise(now, p, follows) })
 	return yes
 }
 
-// cede hands leadership to a voter that reaches the arbiter (V2).
+// transferLeadership moves leadership to a voter that can reach the arbiter (V2).
 func (a *arbitration) cede(action authority.TransferLeadership) {
 	n, g := a.node, a.node.member()
 	if g == nil || g.raft.State() != raft.Leader || voters(g.servers()) < 2 {
@@ -88,15 +88,14 @@ func (a *arbitration) cede(action authority.TransferLeadership) {
 		if s.Suffrage != raft.Voter || !slices.Contains(action.Targets, identity.NameOf(string(s.ID))) {
 			continue
 		}
-		n.log.Warn("this leader has no window, and hands leadership to a member that reaches the arbiter", "to", s.ID)
+		n.log.Warn("authority window is closed; transferring leadership to a member that can reach the arbiter", "to", s.ID)
 		if err := await(ctx, g.raft.LeadershipTransferToServer(s.ID, s.Address)); err != nil {
-			n.log.Warn("leadership could not be handed over", "err", err)
+			n.log.Warn("failed to transfer leadership", "err", err)
 		}
 		return
 	}
 }
 
-// registers is how the shards of this cluster are reached.
 func (a *arbitration) registers(root authority.Root) fallback.Config {
 	n := a.node
 	return fallback.Config{
@@ -105,12 +104,12 @@ func (a *arbitration) registers(root authority.Root) fallback.Config {
 	}
 }
 
-// importLeases is F2: it seals every shard, and brings the leases that are current
-// into the log, in parts that no heartbeat waits for (V9).
+// importLeases seals every shard and imports its current leases into the log (F2). It uses small
+// entries so that heartbeats are not delayed (V9).
 func (a *arbitration) importLeases(r *ruling, action authority.Import) error {
 	n := a.node
 	root, _ := a.root()
-	n.say(fmt.Sprintf("taking the leases over from the arbiter, for epoch %d", action.Epoch))
+	n.say(fmt.Sprintf("importing leases from the arbiter for epoch %d", action.Epoch))
 	exported, err := fallback.SealAll(r.ctx, a.registers(root), action.Epoch, action.RaftEpoch, nil)
 	if err != nil {
 		return err
@@ -123,15 +122,15 @@ func (a *arbitration) importLeases(r *ruling, action authority.Import) error {
 	if err := r.apply(table.Op{Kind: table.KindImport, Epoch: action.Epoch, Count: uint32(len(exported))}, table.Imported); err != nil {
 		return err
 	}
-	n.log.Info("the leases are taken over from the arbiter", "epoch", action.Epoch, "leases", len(exported))
+	n.log.Info("imported leases from the arbiter", "epoch", action.Epoch, "leases", len(exported))
 	return nil
 }
 
-// apply proposes an op of the node's own, and wants that outcome.
+// apply proposes an internal op and fails unless it has the wanted outcome.
 func (r *ruling) apply(op table.Op, want table.Outcome) error {
 	result, err := propose(r.ctx, r.proposer, op)
 	if err == nil && result.Outcome != want {
-		err = fmt.Errorf("%v of epoch %d: the table answered %v", op.Kind, op.Epoch, result.Outcome)
+		err = fmt.Errorf("%v in epoch %d: unexpected outcome %v", op.Kind, op.Epoch, result.Outcome)
 	}
 	return err
 }
@@ -140,11 +139,10 @@ func (a *arbitration) raiseEpoch(r *ruling, action authority.RaiseEpoch) error {
 	return r.apply(table.Op{Kind: table.KindBump, Epoch: action.Epoch}, table.Bumped)
 }
 
-// drain ends the serving of this term's window for a hand-over, and waits for what has
-// been proposed (S9).
+// drain stops serving before a handover and waits for proposed ops to be applied (S9).
 func (a *arbitration) drain(r *ruling) error {
 	limit := a.lease() / 2
-	ctx, cancel := context.WithTimeoutCause(r.ctx, limit, fmt.Errorf("the Raft group did not carry out within %v what was proposed", limit))
+	ctx, cancel := context.WithTimeoutCause(r.ctx, limit, fmt.Errorf("the Raft group did not apply pending ops within %v", limit))
 	defer cancel()
 	a.ruled.Lock()
 	t := r.tenure
@@ -157,7 +155,7 @@ func (a *arbitration) drain(r *ruling) error {
 	return r.why(r.group.barrier(ctx))
 }
 
-// why is err, or, where the term has ended meanwhile, that.
+// explain replaces err with errTermEnded if the term has ended.
 func (r *ruling) why(err error) error {
 	if err != nil && r.ctx.Err() != nil {
 		return errTermOver
@@ -165,13 +163,12 @@ func (r *ruling) why(err error) error {
 	return err
 }
 
-// install writes the leases of the table into the shards, for a fallback epoch that
-// has just begun as planned (section 8).
+// install copies the lease table into the shards after a handover (protocol section 8).
 func (a *arbitration) install(r *ruling, action authority.Install) error {
 	root, _ := a.root()
 	var held []*leases.Lease
 	a.node.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
-	ctx, cancel := context.WithTimeoutCause(r.ctx, root.Grace(), fmt.Errorf("the arbiter did not take all within the grace of %v", root.Grace()))
+	ctx, cancel := context.WithTimeoutCause(r.ctx, root.Grace(), fmt.Errorf("the arbiter did not store all leases within the grace period of %v", root.Grace()))
 	defer cancel()
 	return fallback.InstallAll(ctx, a.registers(root), action.Epoch, action.RaftEpoch, held)
 }
@@ -185,7 +182,7 @@ func (a *arbitration) window(term uint64, opened clock.Instant) error {
 		left = m.WindowSince(now, term, opened)
 	})
 	if left <= 0 {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s has no open window in term %d", a.node.cfg.Name, term)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s has no open authority window in term %d", a.node.cfg.Name, term)}
 	}
 	return nil
 }
@@ -196,8 +193,8 @@ func (n *Node) serveWindows(ctx context.Context, g *group, term uint64, internal
 	r := &ruling{ctx: ctx, group: g, term: term, proposer: internal}
 	defer a.rule(r)()
 	for ctx.Err() == nil {
-		if root, _ := a.root(); root.Mode != authority.Fallback { // else it serves by the registers
-			n.say("leading, not serving: waiting for a window from the arbiter")
+		if root, _ := a.root(); root.Mode != authority.Fallback { // in fallback mode the node is already serving
+			n.say("leading, not serving: waiting for an authority window")
 		}
 		var opened clock.Instant
 		err := a.until(ctx, func(m *authority.Machine, now clock.Instant) bool {
@@ -208,9 +205,9 @@ func (n *Node) serveWindows(ctx context.Context, g *group, term uint64, internal
 		if err != nil {
 			continue
 		}
-		// What an earlier tenure of this term has proposed is applied before the next begins.
+		// Ops from the previous lessor of this term must be applied before the next one starts.
 		if err := g.barrier(ctx); err != nil {
-			n.log.Warn("a barrier failed", "term", term, "err", err)
+			n.log.Warn("barrier failed", "term", term, "err", err)
 			n.pause(n.cfg.ElectionTimeout / 10)
 			continue
 		}
@@ -218,7 +215,7 @@ func (n *Node) serveWindows(ctx context.Context, g *group, term uint64, internal
 	}
 }
 
-// serveWindow serves until the window that was opened then closes, or the term ends.
+// serveWindow serves until the given window closes or the term ends.
 func (n *Node) serveWindow(ctx context.Context, r *ruling, opened clock.Instant) {
 	a := n.arbitration
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -244,13 +241,13 @@ func (n *Node) serveWindow(ctx context.Context, r *ruling, opened clock.Instant)
 			handing, changed = m.HandingOver(), a.changed
 		})
 		switch {
-		case handing: // what was proposed is to finish first
+		case handing: // let proposed ops finish
 			left = a.timeout()
-		case t.drains() && left > 0: // the hand-over has failed; this tenure takes nothing in any more
-			cancel(&leases.UnavailableError{Reason: "a hand-over has failed; the leader goes on"})
+		case t.drains() && left > 0: // the handover failed, and a drained lessor cannot be reused
+			cancel(&leases.UnavailableError{Reason: "handover failed; the leader is resuming service"})
 			return
 		case left <= 0:
-			n.log.Warn("the window of this leader is closed: it grants and renews nothing", "term", r.term)
+			n.log.Warn("authority window closed; not granting or renewing leases", "term", r.term)
 			cancel(a.window(r.term, opened))
 			return
 		}
@@ -265,7 +262,6 @@ func (n *Node) serveWindow(ctx context.Context, r *ruling, opened clock.Instant)
 	}
 }
 
-// serves notes which tenure serves in a term, if one does.
 func (a *arbitration) serves(r *ruling, t *tenure) {
 	a.ruled.Lock()
 	defer a.ruled.Unlock()

@@ -12,20 +12,19 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// AuthorityStatus is what a node knows of the root register, and of its own right to act.
+// AuthorityStatus is a node's view of the root register and of its own authority.
 type AuthorityStatus struct {
 	Root            authority.Root
-	Sequence        uint64        // how often the root register was written; 0: it was not read yet
-	WindowRemaining time.Duration // of this node, as the leader; 0: closed
+	Sequence        uint64        // version of the root register; 0 until it is read
+	WindowRemaining time.Duration // 0 unless this node is a leader with an open window
 	WindowSource    authority.WindowSource
-	GraceRemaining  time.Duration // as this node counts; 0: none
+	GraceRemaining  time.Duration // by this node's clock; 0 outside a grace period
 	Arbiter         arbiter.Health
-	ShardUsage      []uint32 // bytes of each shard's leases, as this node knows them
-	Err             error    // why the register cannot be used
+	ShardUsage      []uint32 // bytes of leases in each shard
+	Err             error    // set if the root register is unusable
 }
 
-// elsewhere says that nobody serves, or that it is by the registers, where the root
-// register says so; nil: the mode is raft.
+// notRaftError returns an error unless the root register is known and in Raft mode.
 func (a *arbitration) elsewhere() error {
 	root, known := a.root()
 	name := a.node.cfg.Name
@@ -33,14 +32,13 @@ func (a *arbitration) elsewhere() error {
 	case !known:
 		return &leases.UnavailableError{Reason: name + " has not read the arbiter's root register yet"}
 	case root.Mode == authority.Importing:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s takes the leases over from the arbiter, for epoch %d", root.Owner.Node, root.Epoch)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is importing leases from the arbiter for epoch %d", root.Owner.Node, root.Epoch)}
 	case root.Mode == authority.Fallback:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s begins to serve by the arbiter's registers, in epoch %d", name, root.Epoch)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is starting to serve in fallback mode (epoch %d)", name, root.Epoch)}
 	}
 	return nil
 }
 
-// status is this node's view; term is Raft's.
 func (a *arbitration) status(term uint64, t *tenure) *AuthorityStatus {
 	s := &AuthorityStatus{}
 	s.Err = a.err()
@@ -92,7 +90,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	return p
 }
 
-// mode is the metric's number.
+// mode returns the value of the coordd_authority_mode metric.
 func (s *AuthorityStatus) mode() float64 {
 	if s == nil || s.Sequence == 0 {
 		return 0
@@ -100,7 +98,7 @@ func (s *AuthorityStatus) mode() float64 {
 	return map[authority.Mode]float64{authority.Raft: 1, authority.Fallback: 2, authority.Importing: 3}[s.Root.Mode]
 }
 
-// seconds is a duration out of s; 0 without an arbiter.
+// seconds returns a duration from s in seconds, or 0 without an arbiter.
 func (s *AuthorityStatus) seconds(of func(*AuthorityStatus) time.Duration) float64 {
 	if s == nil {
 		return 0
@@ -108,7 +106,7 @@ func (s *AuthorityStatus) seconds(of func(*AuthorityStatus) time.Duration) float
 	return of(s).Seconds()
 }
 
-// fullest is how full the fullest shard is, from 0 to 1.
+// fullest returns the utilization of the fullest shard, from 0 to 1.
 func (s *AuthorityStatus) fullest() float64 {
 	if s == nil || len(s.ShardUsage) == 0 || s.Root.Params.Shards.Bytes == 0 {
 		return 0

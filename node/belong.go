@@ -15,8 +15,8 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// belong makes the node a member: it founds a cluster or finds the one that the
-// others belong to (N1), and joins until the group's configuration names it.
+// bootstrapOrJoin bootstraps or discovers a cluster (N1), then retries joining until the Raft
+// configuration includes this node.
 func (n *Node) belong() {
 	for n.ctx.Err() == nil && n.member() == nil && !n.governed() {
 		if err := n.settle(); err != nil && n.ctx.Err() == nil {
@@ -32,20 +32,20 @@ func (n *Node) belong() {
 			return
 		}
 		if err := n.join(); err != nil && n.ctx.Err() == nil {
-			n.say("waiting to be taken in: " + err.Error())
+			n.say("waiting to join: " + err.Error())
 		}
 		n.pause(n.cfg.ElectionTimeout / 4)
 	}
 }
 
-// pause waits, or returns early when the node ends.
+// pause sleeps for d or until the node stops.
 func (n *Node) pause(d time.Duration) {
 	_ = clock.Wait(n.ctx, n.clock, n.clock.Now().Add(d))
 }
 
-// settle makes one try to found a cluster or to find one.
+// discoverOrBootstrap makes one attempt to find a cluster or to bootstrap one.
 func (n *Node) settle() error {
-	if n.arbitration != nil { // it may know the cluster, when nobody else does
+	if n.arbitration != nil { // it may be the only record of an existing cluster
 		if known, err := n.arbitration.knows(); err != nil || known {
 			return err
 		}
@@ -57,25 +57,25 @@ func (n *Node) settle() error {
 		}
 	}
 	if !n.cfg.Bootstrap {
-		why := "nobody of " + strings.Join(n.seeds(), ", ") + " belongs to one"
-		if len(silent) > 0 { // nor does anybody of the others
-			why = "no answer from " + strings.Join(silent, ", ")
+		why := "none of " + strings.Join(n.seeds(), ", ") + " belongs to one"
+		if len(silent) > 0 {
+			why = "no response from " + strings.Join(silent, ", ")
 		}
 		n.say("waiting for a cluster: " + why)
 		return nil
 	}
 	if n.cfg.hooks.Rules.On(rules.Bootstrap) {
 		if !n.blank {
-			n.say("waiting for its cluster: this node was a member and has lost its log, so it founds none; to found one, empty the data folder")
+			n.say("waiting for its cluster: this node lost its log and will not bootstrap; to start a new cluster, empty the data directory")
 			return nil
 		}
 		if len(silent) > 0 {
-			n.say("waiting to found a cluster: no answer from " + strings.Join(silent, ", "))
+			n.say("waiting to bootstrap a cluster: no response from " + strings.Join(silent, ", "))
 			return nil
 		}
 		for _, o := range others {
 			if o.GetFounds() && o.GetSelf().GetName() < n.cfg.Name {
-				n.say("waiting for " + o.GetSelf().GetName() + " to found the cluster: it has the smaller name")
+				n.say("waiting for " + o.GetSelf().GetName() + " to bootstrap the cluster: its name sorts first")
 				return nil
 			}
 		}
@@ -83,8 +83,7 @@ func (n *Node) settle() error {
 	return n.found(len(others) + 1)
 }
 
-// askSeeds says Hello to every address that the node was given but its own, and
-// tells who answered and who did not.
+// probeSeeds sends Hello to all seeds. It returns the responses and describes the failures.
 func (n *Node) askSeeds() (others []*peerv1.HelloResponse, silent []string) {
 	type reply struct {
 		address string
@@ -104,7 +103,7 @@ func (n *Node) askSeeds() (others []*peerv1.HelloResponse, silent []string) {
 		switch r := <-replies; {
 		case r.err != nil:
 			silent = append(silent, fmt.Sprintf("%s (%v)", r.address, r.err))
-		case r.resp.GetSelf().GetServerId() == n.who().ServerID(): // itself, by another address
+		case r.resp.GetSelf().GetServerId() == n.who().ServerID(): // this node, under another address
 		case !known[r.resp.GetSelf().GetServerId()]:
 			known[r.resp.GetSelf().GetServerId()] = true
 			others = append(others, r.resp)
@@ -114,8 +113,7 @@ func (n *Node) askSeeds() (others []*peerv1.HelloResponse, silent []string) {
 	return others, silent
 }
 
-// seeds are the addresses that the node was given, and those of the members that
-// it knew when it was started, without its own.
+// seeds returns the configured and previously known addresses of other members.
 func (n *Node) seeds() []string {
 	var seeds []string
 	var known []string
@@ -130,11 +128,11 @@ func (n *Node) seeds() []string {
 	return seeds
 }
 
-// found begins a new cluster. Who the node is comes before anything else, so
-// that a crash in between is finished by the next start.
+// bootstrap creates a cluster. It saves the identity first, so that a restart after a crash
+// completes the bootstrap.
 func (n *Node) found(members int) error {
 	cluster := leases.NewID()
-	n.say("founding a cluster")
+	n.say("bootstrapping a cluster")
 	err := n.become(func(self *identity.Identity) {
 		self.Cluster, self.Group = cluster, cluster
 		self.Founding, self.Founders, self.FirstEpoch = true, uint32(members), n.cfg.FirstEpoch
@@ -145,7 +143,7 @@ func (n *Node) found(members int) error {
 	return n.startGroup()
 }
 
-// enter makes the node part of a cluster that another node belongs to.
+// enterCluster records another node's cluster as this node's own and starts Raft.
 func (n *Node) enter(cluster leases.ID, by *peerv1.HelloResponse) error {
 	n.say("joining the cluster that " + by.GetSelf().GetName() + " belongs to")
 	group, err := clusterOf(by.GetGroup())
@@ -160,7 +158,7 @@ func (n *Node) enter(cluster leases.ID, by *peerv1.HelloResponse) error {
 	return n.startGroup()
 }
 
-// join asks the leader to take the node in.
+// join sends a join request to the leader.
 func (n *Node) join() error {
 	others, silent := n.askSeeds()
 	for _, o := range others {
@@ -169,11 +167,11 @@ func (n *Node) join() error {
 	leader := n.leaderAddress(others)
 	if leader == "" {
 		if len(silent) > 0 {
-			return fmt.Errorf("no answer from %s", strings.Join(silent, ", "))
+			return fmt.Errorf("no response from %s", strings.Join(silent, ", "))
 		}
-		return fmt.Errorf("%w: nobody knows a leader", leases.ErrNoQuorum)
+		return fmt.Errorf("%w: no member knows a leader", leases.ErrNoQuorum)
 	}
-	// The leader knows whether this node's log is that of a member that was removed.
+	// Hello lets the leader report that this member was removed.
 	if _, err := n.hello(leader); err != nil {
 		return err
 	}

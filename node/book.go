@@ -14,39 +14,37 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// book is what the node knows of the others, by server id: where they are, and
-// when they were heard. It is a hint everywhere but in its own rule: an address
-// that a server has given for a later start of its own replaces the one before.
+// addressBook tracks the addresses and liveness of other members by server ID. Its entries are
+// hints. An address from a later start of a server replaces an earlier one.
 type book struct {
 	clock clock.Clock
 
 	mu      sync.Mutex // guards what follows
-	self    string     // the node's own server id
+	self    string     // this node's server ID
 	entries map[string]entry
 	conns   map[string]*grpc.ClientConn // by address
 }
 
-// entry is one other server.
 type entry struct {
 	name, id, address, site string
-	sited                   bool   // its site is known
-	gossip                  string // IP:port; empty: it has none, or has not said
+	sited                   bool
+	gossip                  string // IP:port, if known
 	starts                  uint64
-	heard                   clock.Instant // by itself; 0: never since this node's start
-	roundTrip               time.Duration // 0: never measured
-	far                     int           // how many round trips in a row were long
-	reads                   uint32        // op version; 0: it has not said
+	heard                   clock.Instant // last direct contact, or 0
+	roundTrip               time.Duration // 0 until measured
+	far                     int           // consecutive slow round trips
+	reads                   uint32        // 0 if unknown
 	applied                 uint64        // Raft index
-	group                   leases.ID     // the Raft group that it takes part in
+	group                   leases.ID     // its Raft group
 	led                     bool          // it knows a leader of that group
-	unsynced                bool          // it has not heard since its start what was confirmed before, as it says
+	unsynced                bool          // as reported by the peer
 }
 
 func newBook(self string, c clock.Clock) *book {
 	return &book{self: self, clock: c, entries: map[string]entry{}, conns: map[string]*grpc.ClientConn{}}
 }
 
-// hint takes what somebody else, or the data folder, tells of a server.
+// hint records an address learned from a third party or from the data directory.
 func (b *book) hint(m identity.Member) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -63,7 +61,7 @@ func (b *book) hint(m identity.Member) {
 	b.hangUp(before)
 }
 
-// heard takes what a server has said of itself. It returns the entry as it is now.
+// recordContact records what a server reported about itself, and applies change to its entry.
 func (b *book) heard(n *peerv1.Node, change func(*entry)) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -89,7 +87,7 @@ func (b *book) get(id string) (entry, bool) {
 	return e, ok
 }
 
-// forget drops servers that the predicate names.
+// forget deletes the entries that match.
 func (b *book) forget(gone func(entry) bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -101,8 +99,7 @@ func (b *book) forget(gone func(entry) bool) {
 	}
 }
 
-// hangUp closes the connection to an address at which nobody is any more. It is
-// called with mu held.
+// closeUnused closes the connection to an address that no entry uses. The caller must hold mu.
 func (b *book) hangUp(address string) {
 	for _, e := range b.entries {
 		if e.address == address {
@@ -115,13 +112,13 @@ func (b *book) hangUp(address string) {
 	}
 }
 
-// alive reports whether a server has been heard within a time.
+// alive reports whether a server was in contact within the given time.
 func (b *book) alive(id string, within time.Duration) (entry, bool) {
 	e, ok := b.get(id)
 	return e, ok && e.heard != 0 && b.clock.Now().Sub(e.heard) <= within
 }
 
-// renamed notes that the node itself goes on under another server id.
+// setSelf records this node's new server ID.
 func (b *book) renamed(self string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -129,8 +126,8 @@ func (b *book) renamed(self string) {
 	delete(b.entries, self)
 }
 
-// seen returns the names of the nodes that were heard within a time, the own one
-// included, and whether one of them knows a leader of that group.
+// liveNames returns own and the names of recently contacted nodes. It also reports whether one of
+// those nodes knows a leader of the group.
 func (b *book) seen(own string, group leases.ID, within time.Duration) (names []string, led bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -146,7 +143,7 @@ func (b *book) seen(own string, group leases.ID, within time.Duration) (names []
 	return slices.Compact(names), led
 }
 
-// members is the book as the data folder and other nodes are told it.
+// members returns the entries in the form that is persisted and sent to peers.
 func (b *book) members() []identity.Member {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -158,7 +155,6 @@ func (b *book) members() []identity.Member {
 	return members
 }
 
-// gossips is where the others gossip, as they have said.
 func (b *book) gossips() (addresses []string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -170,8 +166,7 @@ func (b *book) gossips() (addresses []string) {
 	return addresses
 }
 
-// dial returns a client for the peer service at an address. It is shared, and
-// the book's to close.
+// dial returns a shared client for the peer service at an address. The book owns the connection.
 func (b *book) dial(address string, t *transport.TLS, network transport.Network) (peerv1.PeerClient, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

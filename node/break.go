@@ -9,8 +9,8 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// breakLease ends a lease against its holder's will (W7). It names the token,
-// so that a copy that comes late harms nobody else's lease (S51).
+// Break revokes a lease (W7). It requires the token, so that a delayed duplicate cannot revoke a
+// later lease (S51).
 func (t *tenure) breakLease(ctx context.Context, h leases.Ref, now bool) (leases.BreakResult, error) {
 	if err := h.Validate(); err != nil {
 		return leases.BreakResult{}, err
@@ -18,7 +18,7 @@ func (t *tenure) breakLease(ctx context.Context, h leases.Ref, now bool) (leases
 	if l := t.find(h.Name); l != nil && !t.rules.On(rules.BreakToken) {
 		h.Token = l.Token
 	}
-	t.log.Info("an operator breaks a lease", "lease", h.Name, "token", uint64(h.Token), "now", now)
+	t.log.Info("breaking lease", "lease", h.Name, "token", uint64(h.Token), "now", now)
 	r, err := t.decide(ctx, table.Op{Kind: table.KindBreak, Name: h.Name, Token: h.Token, Now: now})
 	if err == nil && (r.Outcome == table.Marked || r.Outcome == table.Freed && !r.Lease.Broken) {
 		t.metrics.breaks.Inc()
@@ -36,7 +36,7 @@ func (t *tenure) breakLease(ctx context.Context, h leases.Ref, now bool) (leases
 		if l := t.find(h.Name); l != nil && l.Token == h.Token {
 			return leases.BreakResult{MaxRemaining: t.replicator.atMost(l)}, nil
 		}
-		return leases.BreakResult{Ended: true}, nil // meanwhile
+		return leases.BreakResult{Ended: true}, nil // it ended in the meantime
 	default:
 		return leases.BreakResult{}, notHeld(h, r.End)
 	}

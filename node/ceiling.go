@@ -12,19 +12,19 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// lowerAfter is for how long no long lease has been in use before the ceiling follows.
+// lowerAfter is how long the TTL ceiling must be higher than needed before it is lowered.
 const lowerAfter = time.Minute
 
-// ceiling is what this node, as the leader, lets the ceiling of TTLs become (W5): it
-// follows the longest TTL in use, up at once and down after a while.
+// ceiling holds the leader's target for the TTL ceiling (W5). The target follows the longest TTL in
+// use. It rises immediately and falls after a delay.
 type ceiling struct {
 	mu     sync.Mutex      // guards what follows
-	wanted []time.Duration // the TTLs that claims wait for
-	limit  time.Duration   // no longer TTL is taken in, since the ceiling is being lowered; 0: none
-	idle   clock.Instant   // since when the ceiling is higher than need be; 0: it is not
+	wanted []time.Duration // TTLs of acquires that wait for a higher ceiling
+	limit  time.Duration   // longest TTL admitted while lowering, or 0
+	idle   clock.Instant   // when the ceiling became higher than needed, or 0
 }
 
-// ceilingFor is what the root register's ceiling is to be.
+// ceilingFor returns the ceiling that the root register should have.
 func (a *arbitration) ceilingFor(root authority.Root, r *ruling) time.Duration {
 	if r == nil {
 		return 0
@@ -39,8 +39,8 @@ func (a *arbitration) ceilingFor(root authority.Root, r *ruling) time.Duration {
 	inUse := max(t.longestTTL(), root.Params.MinGrace())
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// The limit goes only here: by the time of the next call the machine has seen what
-	// this one says, and takes account of a lower ceiling that it was told before.
+	// Only this function clears the limit. By the next call the machine has seen this result, and
+	// it accounts for any lower ceiling requested earlier.
 	want := max(inUse, slices.Max(append(c.wanted, 0)))
 	switch {
 	case want >= root.Ceiling():
@@ -49,14 +49,14 @@ func (a *arbitration) ceilingFor(root authority.Root, r *ruling) time.Duration {
 	case c.idle == 0:
 		c.idle = now
 	case now.Sub(c.idle) >= lowerAfter && (c.limit == 0 || c.limit < want):
-		c.limit = want // from now on nothing longer comes in; what has, was just counted or is next time
+		c.limit = want // longer TTLs admitted before this point are counted by the next call
 	case c.limit != 0:
 		return c.limit
 	}
 	return root.Ceiling()
 }
 
-// allow waits until a lease of that TTL may be granted: the ceiling is raised before (W5).
+// waitForTTL waits until the ceiling has been raised to cover ttl (W5).
 func (a *arbitration) allow(ctx context.Context, r *ruling, ttl time.Duration) error {
 	if a.allowed(ttl) {
 		return nil
@@ -74,18 +74,17 @@ func (a *arbitration) allow(ctx context.Context, r *ruling, ttl time.Duration) e
 	case r.ctx.Err() != nil:
 		return &leases.UnavailableError{Reason: errTermOver.Error()}
 	case err != nil:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("a TTL of %v needs the ceiling of TTLs to be raised, and the arbiter did not answer within %v", ttl, limit)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot raise the TTL ceiling to %v: the arbiter did not respond within %v", ttl, limit)}
 	}
 	return nil
 }
 
-// allowed reports whether a lease of that TTL may be granted now.
 func (a *arbitration) allowed(ttl time.Duration) (yes bool) {
 	a.with(func(m *authority.Machine, _ clock.Instant) { yes = a.ceiling.allows(m, ttl) })
 	return yes
 }
 
-// allows is called with arbitration.mu held.
+// allows must be called with authorityDriver.mu held.
 func (c *ceiling) allows(m *authority.Machine, ttl time.Duration) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -30,9 +30,9 @@ func (n *Node) Check(ctx context.Context, name string, token tokens.Token) (leas
 	return b.Check(ctx, name, token)
 }
 
-// check tells what a token is worth, once that is certain (N5). In a grace that is not so
-// of what nobody holds: its holder may yet reclaim it. Whether there is one is asked
-// before the registers are read: after the grace of an epoch there is none in it again.
+// Check returns the confirmed state of a token (N5). During a grace period it cannot report a token
+// as ended, because the holder may still reclaim it. It tests for a grace period before the read,
+// which is safe because a grace period never restarts within an epoch.
 func (t *tenure) check(ctx context.Context, h leases.Ref) (leases.CheckResult, error) {
 	unsettled := t.unsettled()
 	c, err := t.replicator.check(ctx, h)
@@ -45,7 +45,7 @@ func (t *tenure) check(ctx context.Context, h leases.Ref) (leases.CheckResult, e
 	return c, nil
 }
 
-// check implements replicator. Once the term is over the table may be another group's.
+// check fails if the term ends during the call, because the table may then be another group's.
 func (r *raftReplicator) check(ctx context.Context, h leases.Ref) (c leases.CheckResult, err error) {
 	if err := r.certain(ctx, h.Name); err != nil {
 		return c, err
@@ -57,7 +57,6 @@ func (r *raftReplicator) check(ctx context.Context, h leases.Ref) (c leases.Chec
 	return c, nil
 }
 
-// check implements replicator.
 func (r *registerReplicator) check(ctx context.Context, h leases.Ref) (leases.CheckResult, error) {
 	return r.replicator.Check(ctx, h)
 }

@@ -17,33 +17,31 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// saved is the node as a checkpoints.Backend.
 type saved struct{ *shared }
 
 var _ checkpoints.Backend = saved{}
 
-// Checkpoints returns what saves at this node, and ends with it.
+// Checkpoints returns this node's checkpoint backend. It is valid until the node is closed.
 func (n *Node) Checkpoints() checkpoints.Backend { return saved{n.shared} }
 
-// confirmTime bounds the wait for a confirmation where the caller sets no bound. After it
-// the change is stored here only, and the caller knows.
+// confirmTimeout limits the wait for a confirmation. After it, the caller learns that the write is
+// not confirmed.
 const confirmTime = 10 * time.Second
 
-// answer is what a change ends with.
 type answer struct {
 	receipt peers.Receipt
 	err     error
-	stored  <-chan struct{} // closed when the answer may be told; nil: now
+	stored  <-chan struct{} // closed when the write is on disk; nil if it already is
 }
 
-// confirm has a key changed, and waits until that is confirmed, or ctx ends. What is said to
-// be stored here is on the disk, where there is one.
+// confirm applies a change to a key and waits until it is confirmed or ctx ends. It reports a
+// change as stored locally only once it is on disk.
 func (s *shared) confirm(ctx context.Context, k checkpoints.Key, change func(done func(peers.Receipt, error)) (cancel func())) (peers.Receipt, error) {
 	ctx, stop := s.node.ending(ctx)
 	defer stop()
-	ctx, late := context.WithTimeoutCause(ctx, confirmTime, fmt.Errorf("not within %v", confirmTime))
+	ctx, late := context.WithTimeoutCause(ctx, confirmTime, fmt.Errorf("timed out after %v", confirmTime))
 	defer late()
-	s.refresh() // who has just come may confirm it
+	s.refresh() // a member that just joined may confirm the change
 	answers := make(chan answer, 1)
 	var cancel func()
 	s.links.with(func() {
@@ -54,7 +52,7 @@ func (s *shared) confirm(ctx context.Context, k checkpoints.Key, change func(don
 	case a = <-answers:
 	case <-ctx.Done():
 		s.links.with(cancel)
-		a = <-answers // of the cancel, or one that came first
+		a = <-answers // from cancel, unless the write completed first
 	}
 	if changed := a.err == nil || errors.Is(a.err, peers.ErrUnconfirmed); changed && !a.tellable(ctx) {
 		return peers.Receipt{}, unknown(ctx)
@@ -62,7 +60,7 @@ func (s *shared) confirm(ctx context.Context, k checkpoints.Key, change func(don
 	return a.receipt, a.err
 }
 
-// tellable waits until an answer may be told; false: ctx has ended before.
+// waitStored waits until the write is on disk. It returns false if ctx ends first.
 func (a answer) tellable(ctx context.Context) bool {
 	if a.stored == nil {
 		return true
@@ -109,7 +107,7 @@ func (s saved) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadReq
 	}
 	ctx, stop := s.node.ending(ctx)
 	defer stop()
-	ctx, late := context.WithTimeoutCause(ctx, confirmTime, fmt.Errorf("not within %v", confirmTime))
+	ctx, late := context.WithTimeoutCause(ctx, confirmTime, fmt.Errorf("timed out after %v", confirmTime))
 	defer late()
 	answers := make(chan checkpoints.ReadResult, 1)
 	var cancel func()
@@ -149,8 +147,8 @@ func (s saved) List(_ context.Context, l checkpoints.ListRequest) (page checkpoi
 	return page, nil
 }
 
-// keys returns those that come after a key and whose lease begins with prefix, in order, at
-// most most of them: with anything but tombstones or, if deleted says so, all.
+// keys returns up to limit sorted keys that follow after and whose lease name has the prefix. It
+// includes keys that have only tombstones if deleted is set.
 func (s *shared) keys(prefix string, after checkpoints.Key, deleted bool, most int) (keys []checkpoints.Key) {
 	s.links.quietly(func() {
 		for k, state := range s.checkpoints.Store().After(prefix, after) {
@@ -165,13 +163,12 @@ func (s *shared) keys(prefix string, after checkpoints.Key, deleted bool, most i
 	return keys
 }
 
-// newest is the greatest token that something is saved under of a lease; 0: there is none.
+// NewestToken returns the highest token among a lease's checkpoints, or 0.
 func (s *shared) newest(lease string) (t tokens.Token) {
 	s.links.quietly(func() { t = s.checkpoints.Store().Newest(lease) })
 	return t
 }
 
-// look returns the keys as a reader is told of them.
 func (s *shared) look(keys []checkpoints.Key) []checkpoints.View {
 	views := make([]checkpoints.View, len(keys))
 	s.links.quietly(func() {
@@ -182,7 +179,6 @@ func (s *shared) look(keys []checkpoints.Key) []checkpoints.View {
 	return views
 }
 
-// living reports whether there is anything but tombstones.
 func living(s checkpoints.State) bool {
 	return slices.ContainsFunc(s.Versions, func(v checkpoints.Version) bool { return !v.Value.Deleted })
 }
@@ -205,7 +201,7 @@ func (s saved) Watch(ctx context.Context, prefix string, on func(*checkpoints.Vi
 	for {
 		keys, err := s.shared.saved.take(ctx, f)
 		if err != nil {
-			return fmt.Errorf("the watch has ended: %w", err)
+			return fmt.Errorf("watch ended: %w", err)
 		}
 		slices.SortFunc(keys, checkpoints.Key.Compare)
 		if err := s.tell(ctx, keys, on); err != nil {
@@ -214,7 +210,7 @@ func (s saved) Watch(ctx context.Context, prefix string, on func(*checkpoints.Vi
 	}
 }
 
-// tell tells a watcher of some keys, as they are now.
+// sendViews sends the current state of the keys to a watcher.
 func (s saved) tell(ctx context.Context, keys []checkpoints.Key, on func(*checkpoints.View) error) error {
 	for some := range slices.Chunk(keys, batch) {
 		for _, v := range s.look(some) {

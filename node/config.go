@@ -27,142 +27,131 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// Defaults and bounds of a Config.
+// Defaults and limits for Config.
 const (
 	DefaultElectionTimeout = time.Second
 	MinElectionTimeout     = 100 * time.Millisecond
 	MaxElectionTimeout     = 10 * time.Second
 
-	// DefaultRebootstrapAfter is long enough for a Raft group to come back by itself.
+	// DefaultRebootstrapAfter gives a Raft group enough time to recover on its own.
 	DefaultRebootstrapAfter = 30 * time.Second
 
 	DefaultMaxInflightAcquires = 16384
 	DefaultMaxWaiters          = 100000
 	DefaultMaxWaitersPerName   = 1000
 
-	// MaxVoters is how many members vote at most; the others follow.
+	// MaxVoters is the maximum number of voters. Further members are non-voters.
 	MaxVoters = 7
-	// MaxMembers is how many members there are at most, those that vote included.
+	// MaxMembers is the maximum number of members, including voters.
 	MaxMembers = 64
-	// maxJoin is how many addresses of other members a node is given at most.
-	maxJoin = 64
+	maxJoin    = 64
 )
 
-// Config is what a node needs to know. Name and Listen are required, and Data
-// unless InMemory is set.
+// Config configures a node. Name and Listen are required, as is either DataDir or InMemory.
 type Config struct {
-	// Name tells the node from the other members: 1 to 63 letters, digits, - and
-	// _. No two processes may run under one name at the same time.
+	// Name identifies the member: 1 to 63 letters, digits, - and _. Two processes must never run
+	// under the same name at the same time.
 	Name string
-	// Site is where the node runs, for people ("aws", "azure-west").
+	// Site is the node's failure domain, such as "aws" or "azure-west".
 	Site string
-	// DataDir is the folder of the log and of the checkpoints, created with mode 0700 if it
-	// is missing.
+	// DataDir stores the log and the checkpoints. It is created with mode 0700 if missing.
 	DataDir string
-	// InMemory keeps the log in memory: for development and tests, since a node
-	// that forgets its vote must never come back as the same member.
+	// InMemory keeps all state in memory. The node forgets its vote when it stops, so it rejoins as
+	// a new incarnation.
 	InMemory bool
-	// Listen is the TCP address for clients and members; Advertise (default:
-	// where it listens) is the one that the others are told.
+	// Listen is the TCP address for clients and members. Advertise is the address given to them
+	// (default: the listen address).
 	Listen, Advertise string
-	// HTTP is the TCP address for the same calls as JSON over HTTP, for metrics
-	// and health; empty: none. It asks nobody for a certificate, so beyond
-	// loopback it is refused unless Insecure is set.
+	// HTTP is the optional TCP address for the JSON API, metrics and health checks. It is not
+	// authenticated, so it must be a loopback address unless Insecure is set.
 	HTTP string
-	// Join has the addresses of other members; the node's own may be among them.
-	// They are used to found a cluster, to join one, and to find the members
-	// again after all addresses have changed.
+	// Join lists up to 64 member addresses and may include this node's own. They are used to
+	// bootstrap or join a cluster, and to find the members after all addresses have changed.
 	Join []string
-	// Bootstrap lets the node found a cluster, if its data folder is empty, every
-	// member of Join answers that it belongs to none, and none of those that may
-	// found too has a smaller name.
+	// Bootstrap allows the node to create a cluster. It does so only if its data directory is
+	// empty, every node in Join reports that it has no cluster, and no node that may also bootstrap
+	// has a name that sorts first.
 	Bootstrap bool
-	// FirstEpoch is the epoch of a cluster founded by this node (default 1). Where
-	// an earlier cluster handed out tokens to the same resources, it must exceed
-	// that cluster's last epoch.
+	// FirstEpoch is the initial epoch of a cluster that this node bootstraps (default 1). It must
+	// exceed the last epoch of any earlier cluster that issued tokens for the same resources.
 	FirstEpoch uint32
 	// ElectionTimeout is how long a node waits for a leader (default 1 s).
 	ElectionTimeout time.Duration
 
-	// TLS is used towards clients and members alike; nil speaks plaintext, which
-	// is refused beyond loopback unless Insecure is set.
+	// TLS secures client and member connections. If it is nil, Listen must be a loopback address
+	// unless Insecure is set.
 	TLS      *transport.TLS
 	Insecure bool
 
-	// MaxInflightAcquires bounds the claims in flight, MaxWaiters and MaxWaitersPerName
-	// those that queue for a name. 0: the default.
+	// MaxInflightAcquires limits the acquires being replicated at once. MaxWaiters and
+	// MaxWaitersPerName limit the queued ones. Zero selects the default.
 	MaxInflightAcquires, MaxWaiters, MaxWaitersPerName int
 
-	// Checkpoints bounds what is saved here, Topics each topic's messages, Journal those of
-	// the journal. MaxTopics bounds the topics, MaxTopicBytes all of their messages. The zero
-	// value: the default. What other members have taken is kept whatever its size.
+	// Checkpoints limits the checkpoint store, Topics each topic, and Journal the journal.
+	// MaxTopics and MaxTopicBytes limit all topics together. Zero values select the defaults.
+	// Writes that other members accepted are stored regardless of these limits.
 	Checkpoints     checkpoints.Limits
 	Topics, Journal topics.Limits
 	MaxTopics       int
 	MaxTopicBytes   uint64
 
-	// Arbiter, where it is not nil, decides who brings the cluster forth, and takes over
-	// when quorum is lost (docs/design/protocol.md). It is the same for all nodes. Bootstrap,
-	// FirstEpoch and Join are not needed with it: the nodes find each other by it, and
-	// the log may be in memory.
+	// Arbiter, if set, decides which node bootstraps the cluster and stores the leases when quorum
+	// is lost (docs/design/protocol.md). All members must use the same one. Nodes discover each
+	// other through it, so Bootstrap, FirstEpoch and Join are not needed, and the log may be in
+	// memory.
 	Arbiter arbiter.Store
-	// ArbiterName tells the clusters that share an arbiter apart: 1 to 63 letters,
-	// digits, - and _ (default "coordd").
+	// ArbiterName distinguishes clusters that share an arbiter: 1 to 63 letters, digits, - and _
+	// (default "coordd").
 	ArbiterName string
-	// Authority is what a cluster that this node brings forth is to be like; one that
-	// is there keeps what it was born with.
+	// Authority applies when this node bootstraps a cluster. An existing cluster keeps its
+	// settings.
 	Authority AuthorityConfig
-	// RebootstrapAfter is how long the Raft group has no leader, while the arbiter has taken
-	// over, before the nodes that see each other form another (default 30 s).
+	// RebootstrapAfter is how long the Raft group may be leaderless in fallback mode before the
+	// remaining nodes form a new group (default 30 s).
 	RebootstrapAfter time.Duration
-	// AdminSocketName is the path of the Unix socket for operators (default: AdminSocketName in
-	// Data; none where there is no Data).
+	// AdminSocket is the path of the admin Unix socket (default: AdminSocketName in DataDir, or no
+	// socket without DataDir).
 	AdminSocket string
 
-	// Gossip is the IP address and port, UDP and TCP, for hints among the members: who
-	// seems alive, where, and what it has saved, so that what is missing is asked for
-	// sooner. Nothing is decided by it. Empty: none. It does not go over Network.
+	// Gossip is the optional IP address and port (UDP and TCP) for gossip. Gossip only speeds up
+	// discovery and checkpoint repair; correctness never depends on it. It does not use Network.
 	Gossip string
-	// GossipAdvertise (default: Gossip) is the host:port of it that the others are told.
+	// GossipAdvertise is the host:port given to other members (default: Gossip).
 	GossipAdvertise string
-	// GossipKeyring is a file with the keys that encrypt it, the same on all members: one
-	// a line, in base64, the first to write with; see gossip.LoadKeyring. Beyond loopback
-	// it is required unless Insecure is set.
+	// GossipKeyring is a file of encryption keys shared by all members; see gossip.LoadKeyring. It
+	// is required for a non-loopback address unless Insecure is set.
 	GossipKeyring string
-	// GossipWAN takes longer times for it, for members in more than one site; the same on
-	// all members.
+	// GossipWAN selects longer timeouts for multi-site clusters. It must match on all members.
 	GossipWAN bool
 
-	// Reflection lets gRPC clients ask which calls there are.
+	// Reflection enables gRPC server reflection.
 	Reflection bool
-	// Drills takes the calls of coordd drill, which cut a node off and restart it: for
-	// staging clusters alone. nil: the node refuses them.
+	// Drills, if set, serves coordd drill requests, which can isolate and restart the node. Use it
+	// only in staging clusters.
 	Drills drillv1.DrillServer
-	// Metrics gets the node's collectors as one, from New to Close; nil: nobody
-	// asks for them. One that is a prometheus.Gatherer too, such as a Registry, is
-	// served at /metrics of HTTP.
+	// Metrics, if set, holds the node's collector from New until Close. If it is also a
+	// prometheus.Gatherer, the HTTP server exposes it at /metrics.
 	Metrics prometheus.Registerer
 
-	Network transport.Network // nil: TCP
-	Clock   clock.Clock       // nil: the system's
-	Log     *slog.Logger      // nil: silent
+	Network transport.Network // default: TCP
+	Clock   clock.Clock       // default: the system clock
+	Log     *slog.Logger      // default: discard
 
-	// Testing is for this module's own tests.
 	hooks nodehook.Hooks
 
-	gossipKeys *gossip.Keyring // of GossipKeyring; nil: none
+	gossipKeys *gossip.Keyring // loaded from GossipKeyring
 }
 
-// AuthorityConfig is what is fixed at the birth of a cluster with an arbiter.
+// AuthorityConfig holds the settings that are fixed when a cluster first uses an arbiter.
 type AuthorityConfig struct {
-	// Lease is L, the authority lease: how long a leader that reaches nobody may go on,
-	// and the greater part of what a takeover takes. 1 s to 1 min (default 10 s).
+	// Lease is the authority lease: how long an isolated leader keeps serving. It accounts for most
+	// of the takeover time. The range is 1 s to 1 min (default 10 s).
 	Lease time.Duration
-	// Shards is how the leases are shared out among the arbiter's registers
-	// (default leases.DefaultShards of leases.DefaultShardBytes each).
+	// Shards is the layout of the lease table in the arbiter (default: leases.DefaultShards shards
+	// of leases.DefaultShardBytes).
 	Shards leases.Shards
-	// MinGracePeriod is the least that the ceiling of TTLs falls to: after a takeover
-	// nothing is granted anew for as long as the ceiling (default 30 s).
+	// MinGracePeriod is the lowest TTL ceiling, and therefore the shortest grace period after a
+	// takeover (default 30 s).
 	MinGracePeriod time.Duration
 }
 
@@ -170,8 +159,7 @@ func init() { nodehook.Set = func(c any, h nodehook.Hooks) { c.(*Config).hooks =
 
 var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 
-// Validate fills in the defaults and returns every problem found, joined; each
-// is an *leases.InvalidError.
+// Validate fills in the defaults and returns all problems as joined *leases.InvalidError values.
 func (c *Config) Validate() error {
 	c.setDefaults()
 	var problems []error
@@ -185,7 +173,7 @@ func (c *Config) Validate() error {
 		refuse("site", c.Site[:63], "at most 63 bytes")
 	}
 	if (c.DataDir == "") != c.InMemory && c.hooks.Storage == nil {
-		refuse("data", c.DataDir, "a folder, or storage in memory")
+		refuse("data", c.DataDir, "either DataDir or InMemory")
 	}
 	c.validateAuthority(refuse)
 	problems = append(problems, c.validateGossip()...)
@@ -209,30 +197,29 @@ func (c *Config) Validate() error {
 		}
 	}
 	if host, _, err := net.SplitHostPort(c.Listen); err == nil && c.Advertise == "" && unspecified(host) {
-		refuse("advertised address", "none", "the host:port under which the others reach this node, since it listens on every address")
+		refuse("advertised address", "none", "the host:port at which other members can reach this node, because it listens on all interfaces")
 	}
 	for _, b := range []struct {
 		field string
 		value int
-	}{{"max claims", c.MaxInflightAcquires}, {"max waiters", c.MaxWaiters}, {"max waiters per name", c.MaxWaitersPerName}} {
+	}{{"max inflight acquires", c.MaxInflightAcquires}, {"max waiters", c.MaxWaiters}, {"max waiters per name", c.MaxWaitersPerName}} {
 		if b.value < 1 || b.value > 10_000_000 {
 			refuse(b.field, fmt.Sprint(b.value), "1 to 10000000")
 		}
 	}
 	if c.TLS == nil && !c.Insecure && c.Network == nil && !loopback(c.Listen) {
-		refuse("listen address", c.Listen, "a loopback address, or TLS, or Insecure said aloud: without TLS anybody who reaches the port can take every lease")
+		refuse("listen address", c.Listen, "a loopback address, TLS or Insecure: without TLS, anyone who can reach the port can acquire any lease")
 	}
 	if c.HTTP != "" {
 		if _, _, err := net.SplitHostPort(c.HTTP); err != nil {
 			refuse("http", c.HTTP, "host:port")
 		} else if !c.Insecure && !loopback(c.HTTP) {
-			refuse("http", c.HTTP, "a loopback address, or Insecure said aloud: anybody who reaches this port can take every lease")
+			refuse("http", c.HTTP, "a loopback address or Insecure: anyone who can reach this port can acquire any lease")
 		}
 	}
 	return errors.Join(problems...)
 }
 
-// validateAuthority looks at what belongs to the arbiter.
 func (c *Config) validateAuthority(refuse func(field, value, bounds string)) {
 	a := c.Authority
 	if !validName.MatchString(c.ArbiterName) {
@@ -248,10 +235,10 @@ func (c *Config) validateAuthority(refuse func(field, value, bounds string)) {
 		refuse("shard bytes", fmt.Sprint(a.Shards.Bytes), fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
 	}
 	if a.MinGracePeriod < leases.MinTTL || a.MinGracePeriod > leases.MaxTTL || a.MinGracePeriod%time.Millisecond != 0 {
-		refuse("ttl ceiling floor", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
+		refuse("min grace period", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
 	}
 	if c.RebootstrapAfter < time.Second || c.RebootstrapAfter > time.Hour {
-		refuse("reform after", c.RebootstrapAfter.String(), "1s to 1h")
+		refuse("rebootstrap after", c.RebootstrapAfter.String(), "1s to 1h")
 	}
 }
 
@@ -303,7 +290,6 @@ func (c *Config) setDefaults() {
 	}
 }
 
-// loopback reports whether addr can be reached from this machine alone.
 func loopback(addr string) bool {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -313,13 +299,12 @@ func loopback(addr string) bool {
 	return host == "localhost" || ip != nil && ip.IsLoopback()
 }
 
-// unspecified reports whether a host to listen on means every address.
+// unspecified reports whether host is a wildcard address.
 func unspecified(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "" || ip != nil && ip.IsUnspecified()
 }
 
-// random draws a number that tells one question from another.
 func random() uint64 {
 	var b [8]byte
 	rand.Read(b[:])

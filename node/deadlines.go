@@ -9,14 +9,14 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// watched is what a Raft leader knows of one lease that the table holds.
+// leaseDeadline is the leader's in-memory state for one lease.
 type watched struct {
 	token    tokens.Token
 	deadline clock.Instant
-	// waited is set for a grant that waited, until its first renewal: its first
-	// deadline may be shorter than its TTL, so every answer has to say so.
+	// waited is set from a queued grant until its first renewal. The first deadline may be shorter
+	// than the TTL, so every response must carry this flag.
 	waited bool
-	// expiring is set once its expiry has been proposed: it is renewed no more.
+	// expiring is set once the expiry is proposed. Renewals then fail.
 	expiring bool
 }
 
@@ -27,14 +27,13 @@ func (r *raftReplicator) watch(l *leases.Lease, deadline clock.Instant, waited b
 	r.shrink()
 }
 
-// forget is called with mu held.
 func (r *raftReplicator) forget(h leases.Ref) {
 	if w := r.leases[h.Name]; w != nil && w.token == h.Token {
 		delete(r.leases, h.Name)
 	}
 }
 
-// granted notes the first deadline of a new lease (N3).
+// granted sets the first deadline of a new lease (N3).
 func (r *raftReplicator) granted(l *leases.Lease, waited bool) {
 	life := l.TTL
 	if waited && r.tenure.rules.On(rules.FirstDeadline) {
@@ -52,7 +51,7 @@ func (r *raftReplicator) unconfirmed(l *leases.Lease) bool {
 func (r *raftReplicator) atMost(l *leases.Lease) time.Duration {
 	w := r.leases[l.Name]
 	if w == nil || w.token != l.Token {
-		return leases.AddDrift(l.TTL) // applied, and not yet noted here
+		return leases.AddDrift(l.TTL) // applied, but not tracked yet
 	}
 	return max(w.deadline.Sub(r.tenure.clock.Now()), 0)
 }

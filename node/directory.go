@@ -42,7 +42,7 @@ func (l local) Queue(ctx context.Context, name string) ([]leases.Waiter, error) 
 	return t.queue(ctx, name)
 }
 
-// Watch implements leases.Directory, on any member: from its own memory.
+// Watch implements leases.Reader. Any member can serve it.
 func (l local) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 	return l.node.Watch(ctx, prefix, from, on)
 }
@@ -74,8 +74,8 @@ func (n *Node) Queue(ctx context.Context, name string) ([]leases.Waiter, error) 
 	return b.Queue(ctx, name)
 }
 
-// get tells about a name, once that is certain (N5). Where nobody holds it that is so only
-// if no holder could have reclaimed it since before it was looked for.
+// Get returns the confirmed state of a name (N5). It reports a name as free only if the grace
+// period ended before the read began.
 func (t *tenure) get(ctx context.Context, name string) (leases.State, error) {
 	unsettled := t.unsettled()
 	if err := t.replicator.certain(ctx, name); err != nil {
@@ -90,7 +90,7 @@ func (t *tenure) get(ctx context.Context, name string) (leases.State, error) {
 		s = t.state(l)
 	case unsettled != nil:
 		return leases.State{}, unsettled
-	case t.ctx.Err() != nil: // what there was may be forgotten by now
+	case t.ctx.Err() != nil: // the table may have been reset
 		return leases.State{}, t.over()
 	}
 	s.Last = last
@@ -100,7 +100,7 @@ func (t *tenure) get(ctx context.Context, name string) (leases.State, error) {
 	return s, nil
 }
 
-// state is what there is to tell of a held lease. It is called with mu held.
+// state describes a held lease. The caller must hold mu.
 func (t *tenure) state(l *leases.Lease) leases.State {
 	return leases.State{
 		Name: l.Name, Held: true, Token: l.Token, Owner: l.Owner, Attributes: l.Attributes, TTL: l.TTL,
@@ -108,7 +108,7 @@ func (t *tenure) state(l *leases.Lease) leases.State {
 	}
 }
 
-// list tells which names are held.
+// List returns a page of held leases. It fails during a grace period.
 func (t *tenure) list(ctx context.Context, prefix, after string, limit int) (leases.Page, error) {
 	if err := t.unsettled(); err != nil {
 		return leases.Page{}, err
@@ -129,7 +129,7 @@ func (t *tenure) list(ctx context.Context, prefix, after string, limit int) (lea
 	return p, nil
 }
 
-// queue tells who waits for a name here.
+// Queue returns the requests that wait for a name on this node.
 func (t *tenure) queue(ctx context.Context, name string) ([]leases.Waiter, error) {
 	if err := t.replicator.certain(ctx, name); err != nil {
 		return nil, err

@@ -11,48 +11,43 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// admit is the door to the checkpoints: it returns nil only if this node can show that
-// token is the newest grant of a lease, by what it knows itself or what the serving
-// node is certain of. A token that nobody vouches for is never let in: it would lock the
-// key for ever, or be taken here and refused there.
-//
-// Errors: a *checkpoints.StaleError, where a greater token is known, or the token was
-// certainly not granted; ErrUnavailable, where it cannot be checked now.
+// Verify returns nil only if local state or the serving node proves that token is the newest grant
+// of the lease. An unverified token could lock a checkpoint forever, or be accepted by one member
+// and rejected by another.
 func (n *Node) admit(ctx context.Context, lease string, token tokens.Token) error {
 	if word := n.ownWord(lease, token); word.said {
 		return word.err
 	}
-	if newest := n.shared.newest(lease); newest > token { // which needs nobody's word
+	if newest := n.shared.newest(lease); newest > token { // stale without asking the serving node
 		return &checkpoints.StaleError{Lease: lease, Token: token, Known: newest}
 	}
 	c, err := n.askAround(ctx, lease, token)
 	switch {
 	case err != nil:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("token %v of lease %q cannot be checked now, so nothing was saved: %v", token, lease, err)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("checkpoint not saved: cannot verify token %v of lease %q: %v", token, lease, err)}
 	case n.vouches(c):
 		return nil
 	case c.TokenState == leases.TokenEnded && c.Newest == token:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("token %v of lease %q cannot be checked, so nothing was saved: it ended in epoch %d, and who was granted the lease since is not known; acquire it anew", token, lease, token.Epoch())}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("checkpoint not saved: cannot verify token %v of lease %q: it ended in epoch %d and later grants are unknown; acquire the lease again", token, lease, token.Epoch())}
 	}
 	return &checkpoints.StaleError{Lease: lease, Token: token, Known: c.Newest}
 }
 
-// vouches reports whether what is told of a token shows that it is the newest. An ending of
-// an epoch before does not: the arbiter may have granted the lease since, and keeps no
-// endings.
+// provesNewest reports whether c proves that its token is the newest. An end record from an earlier
+// epoch does not: fallback mode may have granted the lease since, and it keeps no end records.
 func (n *Node) vouches(c leases.CheckResult) bool {
 	return c.TokenState == leases.TokenHeld ||
 		c.TokenState == leases.TokenEnded && c.Newest == c.Token && c.Token.Epoch() >= n.epochs.newest()
 }
 
-// word is what can be said of a token. Unless it is said, somebody else is to be asked.
+// tokenCheck is the result of a local check. If decided is false, ask the serving node.
 type word struct {
 	said bool
 	err  error
 }
 
-// ownWord is what this node's own memory says: the table of the Raft group, unless an
-// epoch is known that it has not come to, or the registers as they were last read.
+// checkLocal checks a token against the cached shards, or against the lease table if that has
+// reached the newest known epoch.
 func (n *Node) ownWord(lease string, token tokens.Token) (w word) {
 	if l := n.registered(lease); l != nil {
 		switch {
@@ -63,7 +58,7 @@ func (n *Node) ownWord(lease string, token tokens.Token) (w word) {
 		}
 	}
 	if root, known := n.authorityRoot(); known && root.Mode == authority.Fallback {
-		return w // the table is that of a former epoch
+		return w // the table is from an earlier epoch
 	}
 	n.fsm.View(func(table *table.Table) {
 		if table.Epoch() == 0 || table.Epoch() < n.epochs.newest() {
@@ -93,16 +88,15 @@ func (n *Node) registered(name string) *leases.Lease {
 	return r.find(name)
 }
 
-// askAround asks the serving node, which is certain of what it answers (N5).
+// checkRemote gets a confirmed result from the serving node (N5).
 func (n *Node) askAround(ctx context.Context, lease string, token tokens.Token) (leases.CheckResult, error) {
 	limit := 2 * n.cfg.ElectionTimeout
-	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("the serving node did not answer within %v", limit))
+	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("the serving node did not respond within %v", limit))
 	defer cancel()
 	return n.Check(ctx, lease, token)
 }
 
-// passed reports whether the own table has handed out a token or a later one, so that
-// it refuses every lower one by itself.
+// Issued implements statesync.TokenVerifier.
 func (n *Node) passed(token tokens.Token) (yes bool) {
 	n.fsm.View(func(table *table.Table) {
 		yes = table.Epoch() > 0 && table.Epoch() >= n.epochs.newest() && table.Newest() >= token
@@ -110,7 +104,7 @@ func (n *Node) passed(token tokens.Token) (yes bool) {
 	return yes
 }
 
-// authorityRoot is the root register as it was read last; without an arbiter there is none.
+// authorityRoot returns the cached root register, or false if there is none.
 func (n *Node) authorityRoot() (authority.Root, bool) {
 	if !n.governed() {
 		return authority.Root{}, false

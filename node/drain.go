@@ -6,17 +6,15 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// drain is the end of a tenure that hands its authority over as planned (section 8).
-// The tenure's mutex guards it.
+// drainState tracks shutdown for a handover (protocol section 8). Lessor.mu guards it.
 type drain struct {
-	reason   error         // why nothing is taken in any more; nil: it is
-	proposed int           // ops that are not answered yet
-	done     chan struct{} // closed once there are none; nil: nobody waits for that
+	reason   error         // returned for new requests; nil until draining starts
+	proposed int           // ops in flight
+	done     chan struct{} // closed when draining and no ops are in flight
 }
 
-// drain takes nothing in from now on, answers what waits as unavailable, and returns
-// once every op that has been proposed is answered (S9, S39). The tenure does not
-// serve again.
+// Drain permanently stops accepting requests, fails all waiters as unavailable, and waits for every
+// proposed op to complete (S9, S39).
 func (t *tenure) drain(ctx context.Context) error {
 	done := t.shut()
 	for t.turnSomeAway() {
@@ -29,7 +27,7 @@ func (t *tenure) drain(ctx context.Context) error {
 	}
 }
 
-// drains reports whether it has been drained, or is being.
+// Draining reports whether Drain has been called.
 func (t *tenure) drains() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -41,14 +39,14 @@ func (t *tenure) shut() <-chan struct{} {
 	defer t.mu.Unlock()
 	d := &t.draining
 	if d.reason == nil {
-		d.reason = &leases.UnavailableError{Reason: t.node + " is handing its authority over to the arbiter"}
+		d.reason = &leases.UnavailableError{Reason: t.node + " is handing over authority to the arbiter"}
 		d.done = make(chan struct{})
 		t.drained()
 	}
 	return d.done
 }
 
-// drained is called with mu held, after an answer.
+// signalIfDrained must be called with mu held after each op completes.
 func (t *tenure) drained() {
 	if d := &t.draining; d.proposed == 0 && d.done != nil {
 		select {
@@ -59,14 +57,14 @@ func (t *tenure) drained() {
 	}
 }
 
-// turnSomeAway answers some of the claims that wait, and reports whether there may be more.
+// rejectWaiters fails one batch of waiters and reports whether more may remain.
 func (t *tenure) turnSomeAway() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	some := 0
 	for _, q := range t.lines {
 		if q.proposed != nil {
-			q.proposed.Wait = 0 // it does not come back into the line
+			q.proposed.Wait = 0 // prevents requeueing
 		}
 		for len(q.waiting) > 0 {
 			c := q.waiting[0]

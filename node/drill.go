@@ -7,7 +7,6 @@ import (
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 )
 
-// drills is who answers coordd drill.
 func (n *Node) drills() drillv1.DrillServer {
 	if n.cfg.Drills != nil {
 		return n.cfg.Drills
@@ -15,15 +14,14 @@ func (n *Node) drills() drillv1.DrillServer {
 	return noDrills{node: n.cfg.Name}
 }
 
-// noDrills answers for a node that takes no part in drills: so that whoever asks learns
-// why, which gRPC would not tell of a service that is not there.
+// noDrills rejects drill requests with a more helpful error than gRPC's "unknown service".
 type noDrills struct {
 	drillv1.UnimplementedDrillServer
 	node string
 }
 
 func (d noDrills) refuse() error {
-	return &leases.InvalidError{Field: "node", Value: d.node, Want: "one that takes part in drills, which this one was not started for (coordd serve --enable-drills)"}
+	return &leases.InvalidError{Field: "node", Value: d.node, Want: "a node started with coordd serve --enable-drills"}
 }
 
 // Describe implements drillv1.DrillServer.
@@ -41,7 +39,7 @@ func (d noDrills) Restart(context.Context, *drillv1.RestartRequest) (*drillv1.Re
 	return nil, d.refuse()
 }
 
-// Handover implements drillv1.DrillServer.
+// HandOver implements drillv1.DrillServer.
 func (d noDrills) HandOver(context.Context, *drillv1.HandOverRequest) (*drillv1.HandOverResponse, error) {
 	return nil, d.refuse()
 }

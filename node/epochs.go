@@ -13,13 +13,14 @@ type epochs struct {
 	told atomic.Uint32 // by other members
 }
 
-// tell takes an epoch that another member has seen.
+// ObserveEpoch implements statesync.TokenVerifier.
 func (e *epochs) tell(epoch uint32) {
 	for before := e.told.Load(); epoch > before && !e.told.CompareAndSwap(before, epoch); before = e.told.Load() {
 	}
 }
 
-// newest is the highest epoch.
+// externalEpoch returns the highest epoch seen in the root register or reported by a peer. A lease
+// table below that epoch is out of date.
 func (e *epochs) newest() uint32 {
 	newest := e.told.Load()
 	if root, known := e.node.authorityRoot(); known {
@@ -28,7 +29,7 @@ func (e *epochs) newest() uint32 {
 	return newest
 }
 
-// all is the highest epoch, the own table's included, as others are told it.
+// NewestEpoch implements statesync.TokenVerifier.
 func (e *epochs) all() (newest uint32) {
 	e.node.fsm.View(func(t *table.Table) { newest = t.Epoch() })
 	return max(newest, e.newest())

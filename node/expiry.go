@@ -35,9 +35,8 @@ func (e *expiry) add(name string, token tokens.Token, at clock.Instant) {
 	}
 }
 
-// shrink forgets the leases that have ended, once they are more than those that
-// have not: with long TTLs and short work they would be very many. It is called
-// with mu held.
+// compact drops heap entries of ended leases once they outnumber the live ones. Leases with long
+// TTLs that are released quickly would otherwise pile up.
 func (r *raftReplicator) shrink() {
 	if len(r.expiry.due) < 2*len(r.leases)+128 {
 		return
@@ -49,12 +48,10 @@ func (r *raftReplicator) shrink() {
 	heap.Init(&r.expiry.due)
 }
 
-// idle is how long the expirer sleeps when nothing is watched; an added entry
-// wakes it.
+// idleInterval is how long the expiry loop sleeps when there are no deadlines. A new one wakes it.
 const idle = time.Minute
 
-// expire proposes the end of every lease whose deadline has passed, until ctx
-// ends.
+// expireLoop proposes the expiry of overdue leases until ctx ends.
 func (r *raftReplicator) expire(ctx context.Context) {
 	for ctx.Err() == nil {
 		next := r.expireDue()
@@ -69,8 +66,8 @@ func (r *raftReplicator) expire(ctx context.Context) {
 	}
 }
 
-// expireDue returns when to look again: at once where there were very many, lest
-// those that renew meanwhile wait for it.
+// expireDue handles one batch of deadlines and returns when to run again. Batching lets renewals
+// take the lock in between.
 func (r *raftReplicator) expireDue() clock.Instant {
 	r.tenure.mu.Lock()
 	defer r.tenure.mu.Unlock()
@@ -97,29 +94,28 @@ func (r *raftReplicator) expireDue() clock.Instant {
 	return now
 }
 
-// atOnce is how many leases or claims are dealt with in one hold of the
-// tenure's lock.
+// maxBatch limits the leases or requests handled per acquisition of Lessor.mu.
 const atOnce = 1000
 
-// retry is how long an expiry, or a line, waits that did not get into the log.
+// retryDelay is the pause before a failed expiry or queued acquire is proposed again.
 const retry = 100 * time.Millisecond
 
 func (r *raftReplicator) proposeExpiry(d due, deadline clock.Instant) {
 	t := r.tenure
 	t.propose(table.Op{Kind: table.KindExpire, Name: d.name, Token: d.token}, func(result table.Result, err error) {
 		if w := r.leases[d.name]; err != nil && w != nil && w.token == d.token {
-			// Raft refuses entries for moments too, not only when the term is over.
+			// Raft can also reject entries temporarily within a term.
 			w.expiring = false
 			r.expiry.add(d.name, d.token, t.clock.Now().Add(retry))
 			return
 		}
-		if err == nil && result.Outcome == table.Freed { // else its holder was faster
+		if err == nil && result.Outcome == table.Freed { // otherwise the holder released it first
 			t.metrics.lag.Observe(t.metrics.since(deadline))
 		}
 	})
 }
 
-// dueHeap is a heap.Interface with the earliest first.
+// expiryHeap is a min-heap ordered by time.
 type dueHeap []due
 
 func (h dueHeap) Len() int           { return len(h) }

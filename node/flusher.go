@@ -9,45 +9,41 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// flusher writes checkpoints through to the data folder. What changes while some of it is
-// being written is written next, all at once (group commit). Whoever is about to say of a
-// change that it is stored, to a member or to a client, waits until that was written: a
-// member that said more than its disk knows would, after its end, lose what was confirmed,
-// and bring back what all others have deleted and forgotten.
+// flusher writes checkpoints to disk with group commit. A change must be on disk before it is
+// acknowledged to a client or peer. Otherwise a crash could lose confirmed writes, or resurrect
+// checkpoints that all other members have deleted and compacted.
 //
-// The file is written without any lock. A write that fails, or hangs for stallTime, ends
-// the node: nobody knows then what is on the disk.
+// Writes do not hold linkSet.mu. A write that fails or exceeds stallTimeout stops the node, because
+// the state of the disk is then unknown.
 type flusher struct {
-	state func(checkpoints.Key) checkpoints.State // of the store; called within lock
-	lock  func(func())                            // links.quietly
+	state func(checkpoints.Key) checkpoints.State // called within lock
+	lock  func(func())                            // runs a function with linkSet.mu held
 	die   func(error)                             // must not block
-	file  saveFile                                // nil: all is in memory, and nobody waits; set before the node's loops begin
-	using sync.Mutex                              // held while file is written, and once it is closed
-	wake  chan struct{}                           // holds an element where next is not nil
+	file  saveFile                                // nil in memory-only mode; set before run starts
+	using sync.Mutex                              // held during a write, and forever after close
+	wake  chan struct{}                           // holds an element while next is not nil
 
-	// For tests: before stands before the file, and early shows what breaks: nobody waits.
+	// See Syncer.SetTestHooks.
 	before func(saveFile) saveFile
 	early  bool
 
-	// The links' mu guards what follows, as it does the store.
-	owner   string // server id of this node
-	next    *flush // that collects changes; nil: there are none
-	writing *flush // that is being written; nil: none is
+	// linkSet.mu guards the fields below.
+	owner   string // this node's server ID
+	next    *flush // the batch being collected, or nil
+	writing *flush // the batch being written, or nil
 }
 
-// saveFile is the file of a data folder: *savefile.File.
+// File stores checkpoints durably. *savefile.File implements it.
 type saveFile interface {
-	// Write writes records durably, or fails. A zero State removes a key; an empty owner
-	// leaves the one of before.
+	// Write stores records. A zero State deletes a key. An empty owner keeps the previous owner.
 	Write(owner string, records []savefile.Record) error
-	// Close hangs as long as a write does.
+	// Close blocks while a write is in progress.
 	Close() error
 }
 
-// flush is changes that are written together.
 type flush struct {
 	keys map[checkpoints.Key]struct{}
-	done chan struct{} // closed when they are on the disk
+	done chan struct{} // closed when the batch is on disk
 }
 
 func newFlusher(die func(error)) *flusher {
@@ -55,14 +51,13 @@ func newFlusher(die func(error)) *flusher {
 }
 
 const (
-	// stallTime is how long one write may take. Who waits for a confirmation has given up by then.
+	// stallTimeout limits one write. Callers have stopped waiting for confirmation by then.
 	stallTime = confirmTime
-	// flushBytes is about how much is written at once, in bytes: of a member that has come
-	// all of the store is new.
+	// flushBytes is the approximate size limit of one write. A new member writes the whole store.
 	flushBytes = 4 << 20
 )
 
-// mount begins to write to a file, before the node's loops begin.
+// setFile must be called before run.
 func (f *flusher) mount(file saveFile) {
 	if f.before != nil {
 		file = f.before(file)
@@ -70,14 +65,14 @@ func (f *flusher) mount(file saveFile) {
 	f.file = file
 }
 
-// changed notes that a key's state is not what is on the disk. It is called within lock.
+// changed marks a key as dirty. It must be called within lock.
 func (f *flusher) changed(k checkpoints.Key) {
 	if f.file != nil {
 		f.collect().keys[k] = struct{}{}
 	}
 }
 
-// own notes under which server id the node goes on. It is called within lock.
+// setOwner records the node's server ID. It must be called within lock.
 func (f *flusher) own(id string) {
 	if f.owner != id {
 		f.owner = id
@@ -87,17 +82,16 @@ func (f *flusher) own(id string) {
 	}
 }
 
-// collect returns the flush that is written next.
 func (f *flusher) collect() *flush {
 	if f.next == nil {
 		f.next = &flush{keys: map[checkpoints.Key]struct{}{}, done: make(chan struct{})}
-		f.wake <- struct{}{} // has room: who takes it takes next too
+		f.wake <- struct{}{} // never blocks: the receiver also takes next
 	}
 	return f.next
 }
 
-// stored returns what is closed once all changes so far are on the disk; nil: they are.
-// It is called within lock.
+// stored returns a channel that is closed once all changes so far are on disk, or nil if they
+// already are. It must be called within lock.
 func (f *flusher) stored() <-chan struct{} {
 	switch {
 	case f.early:
@@ -109,7 +103,7 @@ func (f *flusher) stored() <-chan struct{} {
 	return nil
 }
 
-// storedKey is stored of one key alone.
+// storedKey is like stored for a single key.
 func (f *flusher) storedKey(k checkpoints.Key) <-chan struct{} {
 	if f.early {
 		return nil
@@ -124,7 +118,6 @@ func (f *flusher) storedKey(k checkpoints.Key) <-chan struct{} {
 	return nil
 }
 
-// run writes until ctx ends.
 func (f *flusher) run(ctx context.Context) {
 	for {
 		select {
@@ -139,8 +132,8 @@ func (f *flusher) run(ctx context.Context) {
 	}
 }
 
-// flush writes what has changed by now. The owner goes last: until then the disk tells that
-// something of another one may be there.
+// flush writes the pending batch. The owner is written last, so that after a crash the file still
+// shows that it may hold the previous owner's records.
 func (f *flusher) flush() error {
 	owner, records := f.begin()
 	for n := portion(records); n < len(records); n = portion(records) {
@@ -159,7 +152,6 @@ func (f *flusher) flush() error {
 	return nil
 }
 
-// begin takes what there is to be written.
 func (f *flusher) begin() (owner string, records []savefile.Record) {
 	f.lock(func() {
 		f.writing, f.next = f.next, nil
@@ -171,18 +163,18 @@ func (f *flusher) begin() (owner string, records []savefile.Record) {
 	return owner, records
 }
 
-// portion is how many of the first records are written at once.
+// chunkLen returns how many leading records go into one write.
 func portion(records []savefile.Record) (n int) {
 	for size := 0; n < len(records) && size < flushBytes; n++ {
 		for _, v := range records[n].State.Versions {
 			size += len(v.Value.Data)
 		}
-		size += 100 // key and context, about
+		size += 100 // estimate for the key and causal context
 	}
 	return n
 }
 
-// write returns within stallTime, also where the disk hangs. Its error ends the node.
+// write returns within stallTimeout even if the disk hangs. Its error is fatal.
 func (f *flusher) write(owner string, records []savefile.Record) error {
 	done := make(chan error, 1)
 	go func() {
@@ -198,8 +190,7 @@ func (f *flusher) write(owner string, records []savefile.Record) error {
 	return &stall.WriteError{Write: "writing checkpoints", Limit: stallTime, Cause: err}
 }
 
-// close gives the file back, once run has ended. One with a write that hangs is left alone:
-// closing it would hang too.
+// close closes the file after run has returned, unless a hung write would block it.
 func (f *flusher) close() error {
 	if f.file == nil || !f.using.TryLock() {
 		return nil

@@ -19,33 +19,31 @@ import (
 )
 
 const (
-	// gossipAgain is how long it takes until a start that has failed is tried again.
+	// gossipRetryDelay is the pause after a failed start.
 	gossipAgain = 5 * time.Second
-	// differTime is how long two members' checkpoints have to differ, without a change,
-	// before that is passed on: most changes come over the stream within that.
+	// mismatchDelay is how long two hashes must differ, both unchanged, before a sync is triggered.
+	// Most changes arrive over the stream sooner.
 	differTime = 500 * time.Millisecond
 )
 
-// GossipStatus is what a node has heard by gossip since its start: hints, by which nothing is
-// decided.
+// GossipStatus describes gossip activity since the node started.
 type GossipStatus struct {
 	Enabled bool
-	Members int    // that seem alive, the node itself included; 0: it does not run yet
-	Hints   uint64 // exchanges of checkpoints begun early, since a member's hash differed
+	Members int    // live members, including this node; 0 until gossip starts
+	Hints   uint64 // checkpoint syncs triggered by a hash mismatch
 	gossip.Counts
 }
 
-// gossiper is a node's part in the gossip of the members. What it hears makes things
-// happen sooner that happen anyway: an exchange of checkpoints, and the finding of a
-// member whose address is not known. A nil gossiper does without.
+// gossiper uses gossip to speed up checkpoint syncs and address discovery. Both also happen without
+// it. A nil gossiper means that gossip is disabled.
 type gossiper struct {
 	node  *Node
-	actor vclock.Actor // this start of the process
+	actor vclock.Actor // identifies this run of the process
 
-	// The shared loop's alone.
+	// These fields are owned by the tick loop.
 	heard  []gossip.Hint
-	told   string                // the server id that the others were told
-	differ map[string]difference // by server id
+	told   string                // the server ID last announced
+	differ map[string]difference // by server ID
 
 	mu     sync.Mutex // guards what follows
 	closed bool
@@ -53,7 +51,6 @@ type gossiper struct {
 	hints  uint64
 }
 
-// difference is two members' hashes that are not the same.
 type difference struct {
 	theirs, mine uint64
 	since        clock.Instant
@@ -67,8 +64,7 @@ func newGossiper(n *Node, actor vclock.Actor) *gossiper {
 	return &gossiper{node: n, actor: actor}
 }
 
-// run starts the gossip once the node belongs to a cluster, whose id labels it. Since a
-// node does without, a failure is no reason to end.
+// run starts gossip once the cluster ID is known. Failures are retried and never fatal.
 func (g *gossiper) run() {
 	n := g.node
 	for n.ctx.Err() == nil {
@@ -78,7 +74,7 @@ func (g *gossiper) run() {
 			if err == nil || errors.Is(err, leases.ErrClosed) {
 				return
 			}
-			n.log.Warn("the gossip does not start; it is tried again", "err", err, "in", gossipAgain)
+			n.log.Warn("failed to start gossip; retrying", "err", err, "in", gossipAgain)
 			pause = gossipAgain
 		}
 		n.pause(pause)
@@ -110,7 +106,7 @@ func (g *gossiper) start(cluster leases.ID) error {
 	return nil
 }
 
-// close says farewell. Nothing starts afterwards.
+// close leaves the gossip pool and prevents later starts.
 func (g *gossiper) close(ctx context.Context) error {
 	if g == nil {
 		return nil
@@ -134,7 +130,7 @@ func (g *gossiper) running() *gossip.Gossip {
 	return g.gossip
 }
 
-// address is where the others find this node's gossip; empty: it does not run.
+// GossipAddress returns the advertised gossip address, or "" if gossip is not running.
 func (g *gossiper) address() string {
 	if running := g.running(); running != nil {
 		return running.Address()
@@ -142,7 +138,6 @@ func (g *gossiper) address() string {
 	return ""
 }
 
-// status tells what was heard.
 func (g *gossiper) status() GossipStatus {
 	if g == nil {
 		return GossipStatus{}
@@ -157,9 +152,7 @@ func (g *gossiper) status() GossipStatus {
 	return s
 }
 
-// look tells the others how the node is called and what it has, and looks at what they
-// tell. self is the node's server id, members are those of the newest configuration. It
-// is called by the shared loop again and again.
+// tick announces this node's server ID and checkpoint hash, and processes those of the members.
 func (g *gossiper) look(self string, members []peers.Member) {
 	running := g.running()
 	if running == nil {
@@ -167,7 +160,7 @@ func (g *gossiper) look(self string, members []peers.Member) {
 	}
 	if g.told != self {
 		if err := running.SetServerID(self); err != nil {
-			g.node.log.Warn("the others are not told by gossip how this node is called", "err", err)
+			g.node.log.Warn("failed to gossip the server ID", "err", err)
 		}
 		g.told = self
 	}
@@ -181,9 +174,8 @@ func (g *gossiper) look(self string, members []peers.Member) {
 	g.passOn(g.different(mine, members))
 }
 
-// different takes in what was heard about members, and returns those that have had other
-// checkpoints for a while. A pair of hashes is a reason once: what one exchange does not
-// mend is for the next regular one.
+// processHints records gossiped addresses and returns the members whose hash has differed for
+// mismatchDelay. Each pair of hashes triggers one sync; periodic syncs repair the rest.
 func (g *gossiper) different(mine uint64, members []peers.Member) (ids []string) {
 	n := g.node
 	now, connected := n.clock.Now(), n.shared.links.connected()
@@ -191,9 +183,9 @@ func (g *gossiper) different(mine uint64, members []peers.Member) (ids []string)
 	g.differ = map[string]difference{}
 	for _, h := range g.heard {
 		if h.Name == n.cfg.Name || !slices.ContainsFunc(members, func(m peers.Member) bool { return m.ID == h.ServerID && m.Name == h.Name }) {
-			continue // by gossip nobody becomes a member
+			continue // gossip cannot add members
 		}
-		n.book.hint(identity.Member{ServerID: h.ServerID, Address: h.Address}) // before all that it says itself
+		n.book.hint(identity.Member{ServerID: h.ServerID, Address: h.Address}) // has the lowest precedence
 		if h.Changes == 0 || h.Hash == mine {
 			continue
 		}
@@ -210,7 +202,6 @@ func (g *gossiper) different(mine uint64, members []peers.Member) (ids []string)
 	return ids
 }
 
-// passOn lets exchanges with these members begin.
 func (g *gossiper) passOn(ids []string) {
 	if len(ids) == 0 {
 		return
@@ -225,7 +216,7 @@ func (g *gossiper) passOn(ids []string) {
 	g.hints += uint64(len(ids))
 }
 
-// hash is of the checkpoints that this node has.
+// hash returns a digest of the local checkpoints.
 func (s *shared) hash() (h uint64) {
 	s.links.with(func() {
 		all := s.checkpoints.Hash()
@@ -234,11 +225,11 @@ func (s *shared) hash() (h uint64) {
 	return h
 }
 
-// changeKey changes a key of the gossip, in this process and in the keyring's file, and
-// returns the fingerprints of all keys.
+// changeGossipKeys applies an optional change to the keyring and its file. It returns the
+// fingerprints of all keys.
 func (g *gossiper) changeKey(change func(*gossip.Keyring) error) ([]string, error) {
 	if g == nil || g.node.cfg.gossipKeys == nil {
-		return nil, &leases.InvalidError{Field: "keyring", Value: "none", Want: "a member that was started with one"}
+		return nil, &leases.InvalidError{Field: "keyring", Value: "none", Want: "a member started with --gossip-keyring"}
 	}
 	keys, path := g.node.cfg.gossipKeys, g.node.cfg.GossipKeyring
 	if change != nil {
@@ -246,14 +237,13 @@ func (g *gossiper) changeKey(change func(*gossip.Keyring) error) ([]string, erro
 			return nil, err
 		}
 		if err := keys.Save(path); err != nil {
-			return nil, fmt.Errorf("the key was changed until this process ends, but not in the file, so change it there: %w", err)
+			return nil, fmt.Errorf("the key change applies only until restart; update the keyring file by hand: %w", err)
 		}
-		g.node.log.Info("a key of the gossip was changed", "keys", keys.Fingerprints())
+		g.node.log.Info("changed gossip keys", "keys", keys.Fingerprints())
 	}
 	return keys.Fingerprints(), nil
 }
 
-// gossip is the part of the gossip's configuration that this one has.
 func (c *Config) gossip(cluster leases.ID, actor vclock.Actor) gossip.Config {
 	return gossip.Config{
 		Cluster: cluster, Name: c.Name, Site: c.Site, Address: cmp.Or(c.Advertise, c.Listen), Actor: actor,
@@ -261,12 +251,11 @@ func (c *Config) gossip(cluster leases.ID, actor vclock.Actor) gossip.Config {
 	}
 }
 
-// validateGossip loads the keyring, and returns every problem of what belongs to the
-// gossip.
+// validateGossip loads the keyring and returns all problems with the gossip settings.
 func (c *Config) validateGossip() []error {
 	if c.Gossip == "" {
 		if c.GossipAdvertise != "" || c.GossipKeyring != "" || c.GossipWAN {
-			return []error{&leases.InvalidError{Field: "gossip address", Want: "the IP address and port to listen on, since something else was said about the gossip"}}
+			return []error{&leases.InvalidError{Field: "gossip address", Want: "the IP address and port to listen on, because other gossip options are set"}}
 		}
 		return nil
 	}
@@ -285,13 +274,12 @@ func (c *Config) validateGossip() []error {
 	return nil
 }
 
-// shownGossip is what is shown of the gossip.
 var shownGossip = map[string]gauge{
-	"gossip_members":           {help: "Members that seem alive by gossip, this one included; 0 without gossip.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Members) }},
-	"gossip_hints_total":       {help: "Exchanges of checkpoints begun early, since a member had others by gossip.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Hints) }, counts: true},
-	"gossip_rejected_total":    {help: "Packets, streams and announcements of gossip of another cluster, of another key, or malformed.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejected) }, counts: true},
-	"gossip_dropped_total":     {help: "Messages of gossip dropped for want of room.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Dropped) }, counts: true},
-	"gossip_rejoins_total":     {help: "Attempts to find members that gossip misses, one for each address.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejoins) }, counts: true},
-	"gossip_udp_blocked_total": {help: "Probes that were answered over TCP alone: something blocks UDP between two members.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.UDPBlocked) }, counts: true},
-	"gossip_conflicts_total":   {help: "Announcements under the name of a member that lives at another address.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Conflicts) }, counts: true},
+	"gossip_members":           {help: "Live members according to gossip, including this one. 0 if gossip is disabled.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Members) }},
+	"gossip_hints_total":       {help: "Checkpoint syncs triggered by gossip.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Hints) }, counts: true},
+	"gossip_rejected_total":    {help: "Gossip messages rejected as malformed or for a wrong cluster or key.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejected) }, counts: true},
+	"gossip_dropped_total":     {help: "Gossip messages dropped because a queue was full.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Dropped) }, counts: true},
+	"gossip_rejoins_total":     {help: "Attempts to contact members missing from gossip, counted per address.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejoins) }, counts: true},
+	"gossip_udp_blocked_total": {help: "Probes that succeeded only over TCP, which suggests that UDP is blocked.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.UDPBlocked) }, counts: true},
+	"gossip_conflicts_total":   {help: "Announcements that used a live member's name with a different address.", of: func(s Status) float64 { return float64(s.StateSync.Gossip.Conflicts) }, counts: true},
 }

@@ -5,15 +5,14 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// grace is the time after a takeover in which holders reclaim their leases, and nothing
-// is granted anew. The tenure's mutex guards it.
+// gracePeriod is the time after a takeover in which holders reclaim their leases and no new leases
+// are granted. Lessor.mu guards it.
 type grace struct {
-	epoch uint32        // of the takeover; 0: there is no grace, or it is over
-	until clock.Instant // at the latest, for people
+	epoch uint32        // of the takeover; 0 outside a grace period
+	until clock.Instant // latest end, for error messages
 }
 
-// fresh returns nil, or the *leases.GraceError because of which nothing is granted anew
-// for a while. It is called with mu held.
+// graceError returns a *leases.GraceError during a grace period. The caller must hold mu.
 func (t *tenure) fresh() error {
 	if t.grace.epoch == 0 {
 		return nil
@@ -21,8 +20,8 @@ func (t *tenure) fresh() error {
 	return &leases.GraceError{Epoch: t.grace.epoch, Remaining: max(t.grace.until.Sub(t.clock.Now()), 0)}
 }
 
-// begun is called when the grace is over, and the replicator knows that: leases are
-// granted anew from now on.
+// EndGrace resumes granting leases. Call it after the fallback replicator has left the grace
+// period.
 func (t *tenure) begun() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -32,9 +31,8 @@ func (t *tenure) begun() {
 	}
 }
 
-// unsettled says why nobody can tell which names are free: in a grace one that nobody has
-// reclaimed yet may be held. What is looked for after it has returned nil is certain, since
-// a grace does not come back within an epoch.
+// checkGraceEnded fails during a grace period, when a name that looks free may still be reclaimed.
+// Reads that start after it returns nil are reliable, because an epoch has only one grace period.
 func (t *tenure) unsettled() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -18,11 +18,10 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// greet says Hello to the other members, once in an election timeout: so the
-// node knows where they are, how far away, what they read and who is alive; and
-// as the leader it makes voters of those that have caught up.
+// probePeers sends Hello to the other members once per election timeout to learn their addresses,
+// latency, versions and liveness. On the leader it also promotes members that have caught up.
 func (n *Node) greet() {
-	caughtUp := map[raft.ServerID]uint64{} // what had been committed when a non-voter was greeted before
+	caughtUp := map[raft.ServerID]uint64{} // commit index at each non-voter's previous probe
 	for n.ctx.Err() == nil {
 		began, pause := n.clock.Now(), n.cfg.ElectionTimeout
 		if g := n.member(); g != nil {
@@ -31,10 +30,10 @@ func (n *Node) greet() {
 			n.keepMembers(g)
 			n.promote(g, caughtUp, commit)
 			if len(caughtUp) > 0 {
-				pause /= 4 // somebody waits to vote
+				pause /= 4 // a member is waiting for promotion
 			}
 		}
-		// A member that does not answer takes up all of the time.
+		// Measure from the start, because an unresponsive member uses up the whole interval.
 		_ = clock.Wait(n.ctx, n.clock, began.Add(pause))
 	}
 }
@@ -42,12 +41,12 @@ func (n *Node) greet() {
 func (n *Node) greetMembers(g *group) {
 	addresses := map[string]bool{}
 	_, leader := g.raft.LeaderWithID()
-	if leader == "" { // the others may all have moved
+	if leader == "" { // all addresses may have changed
 		for _, a := range n.seeds() {
 			addresses[a] = true
 		}
 	}
-	if n.governed() { // and those of other groups are to be found
+	if n.governed() { // include members of other Raft groups
 		for _, a := range n.arbitration.known() {
 			addresses[a] = true
 		}
@@ -63,14 +62,14 @@ func (n *Node) greetMembers(g *group) {
 			if resp, err := n.hello(a); err == nil {
 				n.take(resp)
 			} else {
-				n.log.Debug("no answer", "from", a, "err", err)
+				n.log.Debug("no response", "from", a, "err", err)
 			}
 		})
 	}
 	greeting.Wait()
 }
 
-// hello introduces the node to whoever is at an address.
+// hello exchanges node information with the node at an address.
 func (n *Node) hello(address string) (*peerv1.HelloResponse, error) {
 	client, err := n.book.dial(address, n.cfg.TLS, n.cfg.Network)
 	if err != nil {
@@ -79,7 +78,7 @@ func (n *Node) hello(address string) (*peerv1.HelloResponse, error) {
 	ctx, cancel := context.WithTimeout(n.ctx, n.cfg.ElectionTimeout)
 	defer cancel()
 	self := n.who()
-	joined := n.joined() // before the question: a node can be taken in while the answer is under way
+	joined := n.joined() // read first, because the node may join while the response is in flight
 	sent := n.clock.Now()
 	resp, err := client.Hello(ctx, &peerv1.HelloRequest{
 		Self: n.introduction(), Cluster: clusterBytes(self.Cluster), Founds: n.founds(self), Reads: table.OpVersion,
@@ -91,13 +90,13 @@ func (n *Node) hello(address string) (*peerv1.HelloResponse, error) {
 		return nil, err
 	}
 	n.measure(resp, n.clock.Now().Sub(sent))
-	if joined && self.ServerID() == n.who().ServerID() { // it may have changed its group meanwhile
+	if joined && self.ServerID() == n.who().ServerID() { // the node may have switched groups
 		n.heed(resp)
 	}
 	return resp, nil
 }
 
-// in reports whether the newest configuration that the node knows names it.
+// inConfiguration reports whether the latest known Raft configuration includes this node.
 func (n *Node) in(g *group) bool {
 	_, in := g.server(n.who().ServerID())
 	if in {
@@ -112,8 +111,7 @@ func (n *Node) joined() bool {
 	return g != nil && (n.in(g) || g.joined.Load())
 }
 
-// heed ends a member where a leader not older than all that the member has heard
-// of says that the cluster has taken it out.
+// failIfRemoved stops the node if a leader of its current or a later term reports it as removed.
 func (n *Node) heed(resp *peerv1.HelloResponse) {
 	cluster, err := clusterOf(resp.GetCluster())
 	group, err2 := clusterOf(resp.GetGroup())
@@ -124,15 +122,13 @@ func (n *Node) heed(resp *peerv1.HelloResponse) {
 	if g == nil || resp.GetTerm() < g.raft.CurrentTerm() {
 		return
 	}
-	n.die(fmt.Errorf("%w by %s: to join again, empty the data folder first", ErrRemoved, resp.GetSelf().GetName()))
+	n.die(fmt.Errorf("%w by %s: to rejoin, empty the data directory first", ErrRemoved, resp.GetSelf().GetName()))
 }
 
-// tooFar is how many long round trips in a row are a distance, and not a moment
-// of load.
+// slowProbeThreshold is how many consecutive slow probes indicate latency rather than brief load.
 const tooFar = 5
 
-// measure notes a round trip, and warns when they are too long for the election
-// timeout.
+// recordRoundTrip records a probe and warns if latency is too high for the election timeout.
 func (n *Node) measure(resp *peerv1.HelloResponse, roundTrip time.Duration) {
 	cluster, err := clusterOf(resp.GetCluster())
 	if self := n.who(); err != nil || cluster.IsZero() || cluster != self.Cluster {
@@ -149,12 +145,12 @@ func (n *Node) measure(resp *peerv1.HelloResponse, roundTrip time.Duration) {
 		far = e.far
 	})
 	if far == tooFar {
-		n.log.Warn("a member is far away for this election timeout: raise --election-timeout on all nodes to ten round trips",
-			"member", resp.GetSelf().GetName(), "round trip", roundTrip, "election timeout", n.cfg.ElectionTimeout)
+		n.log.Warn("high latency to member; raise --election-timeout on all nodes to ten round trips",
+			"member", resp.GetSelf().GetName(), "round_trip", roundTrip, "election_timeout", n.cfg.ElectionTimeout)
 	}
 }
 
-// take learns from an answer where the others are.
+// recordPeers updates the address book from a Hello response.
 func (n *Node) take(resp *peerv1.HelloResponse) {
 	cluster, err := clusterOf(resp.GetCluster())
 	if self := n.who(); err != nil || cluster.IsZero() || cluster != self.Cluster {
@@ -173,8 +169,7 @@ func (n *Node) take(resp *peerv1.HelloResponse) {
 	}
 }
 
-// keepMembers saves where the others are, if that has changed, and forgets who
-// is a member no more and silent.
+// persistMembers forgets inactive former members and saves the addresses if they changed.
 func (n *Node) keepMembers(g *group) {
 	servers := g.servers()
 	if len(servers) > 0 {
@@ -188,12 +183,11 @@ func (n *Node) keepMembers(g *group) {
 		return
 	}
 	if err := n.become(func(self *identity.Identity) { self.Members = members }); err != nil {
-		n.log.Warn("the members' addresses could not be saved", "err", err)
+		n.log.Warn("failed to save member addresses", "err", err)
 	}
 }
 
-// promote makes voters of the non-voters that have applied all that was
-// committed when they were greeted the time before.
+// promote makes a non-voter a voter once it has applied the commit index of its previous probe.
 func (n *Node) promote(g *group, target map[raft.ServerID]uint64, commit uint64) {
 	if g.raft.State() != raft.Leader {
 		clear(target)
@@ -217,7 +211,7 @@ func (n *Node) promote(g *group, target map[raft.ServerID]uint64, commit uint64)
 			continue
 		}
 		free--
-		n.log.Info("a member has caught up and votes from now on", "member", s.ID)
+		n.log.Info("promoting member to voter", "member", s.ID)
 		ctx, cancel := context.WithTimeout(n.ctx, 4*n.cfg.ElectionTimeout)
 		n.joins <- struct{}{}
 		var err error
@@ -227,13 +221,12 @@ func (n *Node) promote(g *group, target map[raft.ServerID]uint64, commit uint64)
 		<-n.joins
 		cancel()
 		if err != nil {
-			n.log.Warn("a member could not be made a voter", "member", s.ID, "err", err)
+			n.log.Warn("failed to promote member", "member", s.ID, "err", err)
 		}
 	}
 }
 
-// mayVote reports whether the root register has a member among its takers already, as it
-// must before the member votes (W6).
+// mayVote reports whether a member is a takeover candidate, which it must be before it votes (W6).
 func (n *Node) mayVote(name string) (taker bool) {
 	if !n.governed() || !n.cfg.hooks.Rules.On(rules.CandidatesVoters) {
 		return true

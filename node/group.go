@@ -41,12 +41,11 @@ type group struct {
 	redo    func()        // ends what serves in the present term, so that it begins anew; nil: nothing does
 }
 
-// Raft's traffic is timed by the election timeout.
 const (
 	snapshotInterval  = 10 * time.Second
 	snapshotThreshold = 8192
 	trailingLogs      = 10240
-	cachedEntries     = 512 // of the log, for replication
+	cachedEntries     = 512 // log entries cached for replication
 )
 
 // startGroup starts Raft under the node's identity.
@@ -62,9 +61,9 @@ func (n *Node) startGroup() error {
 	g.streams = newStreams(n, self.ServerID())
 	g.transport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Stream: g.streams, MaxPool: 3,
-		// No pipelining: where the decoder of its answers has met a newer term, the
-		// sender can be blocked for good, and Shutdown waits for it (hashicorp/raft
-		// issue 612). With group commit there is nothing to gain by it.
+		// Disable pipelining. If the response decoder sees a newer term, the sender can block
+		// forever and hang Shutdown (hashicorp/raft issue 612). Group commit makes it unnecessary
+		// anyway.
 		MaxRPCsInFlight: 1,
 		Timeout:         max(4*n.cfg.ElectionTimeout, 2*time.Second), Logger: raftlog.New(n.log), MsgpackUseNewTimeFormat: true,
 	})
@@ -82,15 +81,15 @@ func (n *Node) startGroup() error {
 		return errors.Join(fmt.Errorf("start Raft: %w", err), g.transport.Close(), kept.release())
 	}
 	g.shutdown = sync.OnceValue(g.raft.Shutdown)
-	g.joined.Store(g.raft.LastIndex() > 0) // only members are sent the log
+	g.joined.Store(g.raft.LastIndex() > 0) // only members receive the log
 	g.loops.Go(func() { g.drain(notify) })
-	if self.Founding { // from now on a lost log makes another incarnation, not a second founding
+	if self.Founding { // from now on, a lost log leads to a new incarnation, not a second bootstrap
 		if err := n.become(func(self *identity.Identity) { self.Founding = false }); err != nil {
 			return errors.Join(err, g.close(n.ctx))
 		}
 	}
 	n.mu.Lock()
-	ended := n.ctx.Err() // Close and die end ctx before they look for a group to end
+	ended := n.ctx.Err() // Close and fail cancel ctx before they read n.group
 	if ended == nil {
 		n.group = g
 	}
@@ -120,7 +119,7 @@ func (n *Node) raftConfig(notify chan<- bool) *raft.Config {
 	return n.cfg.hooks.Configure(c)
 }
 
-// bootstrap gives an empty log the configuration of a founder: itself alone.
+// bootstrap initializes an empty log with this node as the only voter.
 func (n *Node) bootstrap(s storage, t raft.Transport) error {
 	exists, err := raft.HasExistingState(s.logs, s.stable, s.snapshots)
 	if err != nil || exists {
@@ -131,8 +130,7 @@ func (n *Node) bootstrap(s storage, t raft.Transport) error {
 	return raft.BootstrapCluster(n.raftConfig(nil), s.logs, s.stable, s.snapshots, t, founder)
 }
 
-// drain keeps Raft from blocking on its notifications, which coalesce: whoever
-// waits for a change compares state and term.
+// watchLeadership consumes Raft's notifications so that Raft never blocks on them.
 func (g *group) drain(notify <-chan bool) {
 	for {
 		select {
@@ -147,14 +145,15 @@ func (g *group) drain(notify <-chan bool) {
 	}
 }
 
-// change is closed at the next change of leadership.
+// LeadershipChanged returns a channel that is closed at the next leadership change. Changes
+// coalesce, so callers must compare both state and term.
 func (g *group) change() <-chan struct{} {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.changed
 }
 
-// again lets the present term, if this node leads it, begin anew.
+// restartServing makes a leader restart serving within its current term.
 func (g *group) again() {
 	g.mu.Lock()
 	redo := g.redo
@@ -164,19 +163,18 @@ func (g *group) again() {
 	}
 }
 
-// serves notes what ends the present term's serving.
 func (g *group) serves(redo func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.redo = redo
 }
 
-// leads reports whether this node leads term, as far as it knows.
+// Leads reports whether this node considers itself the leader of term.
 func (g *group) leads(term uint64) bool {
 	return g.raft.State() == raft.Leader && g.raft.CurrentTerm() == term
 }
 
-// servers is the newest configuration that this node knows, committed or not.
+// Servers returns the latest known configuration, committed or not.
 func (g *group) servers() []raft.Server {
 	f := g.raft.GetConfiguration()
 	if f.Error() != nil {
@@ -196,8 +194,7 @@ func (g *group) oneVoter() bool {
 	return voters == 1
 }
 
-// committed is the members of the newest configuration that this node has seen committed;
-// none until it has.
+// Committed returns the latest configuration that this node has seen committed, or nil.
 func (g *group) committed() []raft.Server {
 	f := g.raft.GetConfiguration()
 	g.mu.Lock()
@@ -210,7 +207,7 @@ func (g *group) committed() []raft.Server {
 
 func (g *group) server(id string) (raft.Server, bool) { return serverOf(g.servers(), id) }
 
-// serverOf returns the server of an id, if a configuration names it.
+// Find returns the server with the given ID.
 func serverOf(servers []raft.Server, id string) (raft.Server, bool) {
 	i := slices.IndexFunc(servers, func(s raft.Server) bool { return string(s.ID) == id })
 	if i < 0 {
@@ -229,8 +226,7 @@ func voters(servers []raft.Server) int {
 	return n
 }
 
-// handOver makes another voter the leader, if this node leads. It takes at most
-// half of the time that ctx has left.
+// StepDown transfers leadership if this node is the leader. It uses at most half of ctx's time.
 func (g *group) handOver(ctx context.Context, log *slog.Logger) {
 	if g.raft.State() != raft.Leader || voters(g.servers()) < 2 {
 		return
@@ -241,11 +237,11 @@ func (g *group) handOver(ctx context.Context, log *slog.Logger) {
 		ctx = half
 	}
 	if err := await(ctx, g.raft.LeadershipTransfer()); err != nil {
-		log.Warn("leadership could not be handed over", "err", err)
+		log.Warn("failed to transfer leadership", "err", err)
 	}
 }
 
-// barrier waits until everything that this leader's log holds has been applied.
+// Barrier waits until all entries in the leader's log have been applied.
 func (g *group) barrier(ctx context.Context) error {
 	done := make(chan error, 1)
 	if !g.await(func() { done <- g.raft.Barrier(0).Error() }) {
@@ -259,7 +255,7 @@ func (g *group) barrier(ctx context.Context) error {
 	}
 }
 
-// await calls f in a goroutine that close waits for, unless that has begun.
+// goBarrier runs f in a goroutine that Close waits for. It returns false once Close has started.
 func (g *group) await(f func()) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -270,12 +266,12 @@ func (g *group) await(f func()) bool {
 	return true
 }
 
-// close ends Raft, and the storage only after it.
+// Close shuts down Raft and then closes the storage. It can be called again after a timeout.
 func (g *group) close(ctx context.Context) error {
 	g.mu.Lock()
 	g.closing = true
 	g.mu.Unlock()
-	// Raft that is shut down never answers a barrier that its state machine has not come to.
+	// After Shutdown, Raft never completes a barrier that the FSM has not reached.
 	soon, cancel := context.WithTimeout(ctx, g.patience)
 	_ = wait(soon, &g.barriers, "barriers")
 	cancel()
@@ -283,14 +279,13 @@ func (g *group) close(ctx context.Context) error {
 	g.stop()
 	g.loops.Wait()
 	if err != nil {
-		return fmt.Errorf("the Raft group was not left in time: %w", err)
+		return fmt.Errorf("timed out waiting for Raft to shut down: %w", err)
 	}
 	g.ended.Do(func() { g.endErr = errors.Join(g.transport.Close(), g.storage.release()) })
 	return g.endErr
 }
 
-// await waits for a future until ctx ends. A future's Error has no limit of its
-// own, and only one goroutine may wait for it.
+// Future waits for f until ctx ends. No other goroutine may wait for f.
 func await(ctx context.Context, f raft.Future) error {
 	done := make(chan error, 1)
 	go func() { done <- f.Error() }()

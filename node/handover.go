@@ -15,13 +15,14 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// AuthorityChange tells of a change of authority that an operator asked for.
+// AuthorityChange is the result of HandOver, TakeOver or Adopt.
 type AuthorityChange struct {
-	Epoch uint32        // that has begun
-	Took  time.Duration // how long nothing was granted, as this node saw it
+	Epoch uint32        // the new epoch
+	Took  time.Duration // how long grants were paused, as seen by this node
 }
 
-// Handover passes authority to the registers, or lets a Raft group take over again.
+// HandOver moves authority to the given mode, "fallback" or "raft". After a handover to fallback
+// mode, the cluster stays pinned there until a handover to "raft".
 func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error) {
 	a := n.arbitration
 	if !n.governed() {
@@ -29,9 +30,9 @@ func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error)
 	}
 	ctx, stop := n.ending(ctx)
 	defer stop()
-	fresh := a.load() // another node may have passed authority on just now
+	fresh := a.load() // another node may have just moved authority
 	before, known := a.root()
-	if !fresh && known && string(before.Mode) == to { // no write would show that it is out of date
+	if !fresh && known && string(before.Mode) == to { // no write would reveal that the cache is stale
 		return AuthorityChange{}, a.unread()
 	}
 	began := n.clock.Now()
@@ -44,7 +45,7 @@ func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error)
 		a.take(func(m *authority.Machine, now clock.Instant) { m.HandOver(now, func(err error) { answer <- err }) })
 		err := a.until(ctx, func(m *authority.Machine, now clock.Instant) bool {
 			if !m.HandingOver() {
-				began = now // so far it only waits
+				began = now // grants are not paused yet
 			}
 			return len(answer) > 0
 		})
@@ -58,7 +59,7 @@ func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error)
 		err := a.until(ctx, func(m *authority.Machine, now clock.Instant) bool {
 			root, _, _ := m.Root()
 			if root.Mode == authority.Fallback {
-				began = now // so far the registers serve
+				began = now // fallback mode is still serving
 				if m.Unpin() {
 					a.poke()
 				}
@@ -75,7 +76,7 @@ func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error)
 	return AuthorityChange{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
 }
 
-// hold keeps authority with the registers, which have it.
+// pin prevents the automatic failback of a cluster that is in fallback mode.
 func (a *arbitration) hold(ctx context.Context) (AuthorityChange, error) {
 	a.take(func(m *authority.Machine, _ clock.Instant) { m.Pin() })
 	var root authority.Root
@@ -89,18 +90,18 @@ func (a *arbitration) hold(ctx context.Context) (AuthorityChange, error) {
 	case err != nil:
 		return AuthorityChange{}, unknown(ctx)
 	case !root.Pinned:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: "authority has passed on meanwhile"}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "authority changed during the request"}
 	case grace > 0:
-		return AuthorityChange{}, fmt.Errorf("authority stays with the registers from now on; %w", &leases.GraceError{Epoch: root.Epoch, Remaining: grace})
+		return AuthorityChange{}, fmt.Errorf("the cluster is now pinned in fallback mode; %w", &leases.GraceError{Epoch: root.Epoch, Remaining: grace})
 	}
 	return AuthorityChange{Epoch: root.Epoch}, nil
 }
 
 func errNoArbiter() error {
-	return &leases.InvalidError{Field: "arbiter", Value: "none", Want: "a cluster that has one: see coordd arbiter adopt"}
+	return &leases.InvalidError{Field: "arbiter", Value: "none", Want: "a cluster with an arbiter: see coordd arbiter adopt"}
 }
 
-// Handover implements adminv1.AdminServer.
+// HandOver implements adminv1.AdminServer.
 func (a *admin) HandOver(ctx context.Context, req *adminv1.HandOverRequest) (*adminv1.HandOverResponse, error) {
 	n := a.node
 	if g := n.member(); g != nil && g.raft.State() == raft.Leader || n.leads() != nil {
@@ -115,7 +116,7 @@ func (a *admin) HandOver(ctx context.Context, req *adminv1.HandOverRequest) (*ad
 	return &adminv1.HandOverResponse{Epoch: resp.GetEpoch(), TookMs: resp.GetTookMs()}, fromGRPC(err)
 }
 
-// Handover is an operator's call that another member has passed on.
+// HandOver handles a forwarded admin request.
 func (p *peer) HandOver(ctx context.Context, req *peerv1.HandOverRequest) (*peerv1.HandOverResponse, error) {
 	if _, err := p.passedOn(ctx, req.GetBy()); err != nil {
 		return nil, err

@@ -18,8 +18,7 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// listenHTTP opens the port for HTTP/JSON, where there is to be one. What comes
-// over it is answered by the leader, whichever node it comes to.
+// listenHTTP starts the HTTP/JSON gateway, if configured. It forwards lease requests to the leader.
 func (n *Node) listenHTTP(ctx context.Context) error {
 	if n.cfg.HTTP == "" {
 		return nil
@@ -45,8 +44,7 @@ func (n *Node) listenHTTP(ctx context.Context) error {
 	return nil
 }
 
-// statusAnywhere is answerStatus that passes a question about a lease on to the
-// leader.
+// statusAnywhere is like handleStatus, but forwards lease queries to the leader.
 func (n *Node) statusAnywhere(ctx context.Context, r *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 	resp, err := n.answerStatus(ctx, r)
 	elsewhere, ok := err.(*leases.NotLeaderError)
@@ -58,25 +56,23 @@ func (n *Node) statusAnywhere(ctx context.Context, r *coorddv1.StatusRequest) (*
 		return nil, err
 	}
 	if resp, err = conn.Status(ctx, r.GetName()); err == nil && resp.GetLease() == nil {
-		err = elsewhere // it knows no more than this node does
+		err = elsewhere // that node is not serving either
 	}
 	return resp, err
 }
 
-// HTTPAddress is where the node answers HTTP, once it has been started; empty:
-// nowhere.
+// HTTPAddress returns the HTTP listen address after Start, or "" if HTTP is disabled.
 func (n *Node) HTTPAddress() string {
 	return n.httpAddress
 }
 
-// ready returns nil if a call to this node would be answered now, and this process counts
-// for what was confirmed before its start.
+// ready returns nil if the node is synced and can serve or forward requests.
 func (n *Node) ready(context.Context) error {
 	switch names := n.shared.ready(); {
 	case len(names) == 1 && names[0] == n.cfg.Name:
-		return &leases.UnavailableError{Reason: n.cfg.Name + " is no member yet: " + n.notServing().Error()}
+		return &leases.UnavailableError{Reason: n.cfg.Name + " is not a member yet: " + n.notServing().Error()}
 	case len(names) > 0:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is not synced: since its start it has not exchanged checkpoints and messages with %s", n.cfg.Name, peers.Names(names))}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is not synced: waiting to exchange checkpoints and messages with %s", n.cfg.Name, peers.Names(names))}
 	}
 	if n.leads() != nil {
 		return nil
@@ -86,14 +82,13 @@ func (n *Node) ready(context.Context) error {
 	}
 	err := n.notServing()
 	if elsewhere, ok := err.(*leases.NotLeaderError); ok && elsewhere.Leader != "" {
-		return nil // it passes calls on
+		return nil // requests are forwarded
 	}
 	return err
 }
 
-// votes returns nil unless this node is about to vote in its Raft group and does not yet:
-// until then the group can do without fewer members than it seems. While the registers
-// have authority nothing rests on that.
+// checkPromoted fails while this node waits to become a voter, because the group tolerates fewer
+// failures until then. This does not matter in fallback mode.
 func (n *Node) votes() error {
 	g := n.member()
 	if root, known := n.authorityRoot(); g == nil || known && root.Mode == authority.Fallback {
@@ -101,7 +96,7 @@ func (n *Node) votes() error {
 	}
 	server, in := g.server(n.who().ServerID())
 	if in && server.Suffrage != raft.Voter && voters(g.servers()) < MaxVoters {
-		return &leases.UnavailableError{Reason: n.cfg.Name + " is catching up, and does not vote yet"}
+		return &leases.UnavailableError{Reason: n.cfg.Name + " is catching up and is not a voter yet"}
 	}
 	return nil
 }

@@ -14,10 +14,10 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// Event is what a node has seen and tells of in the journal. Its JSON form is stable.
+// Event is a journal entry. Its JSON encoding is stable.
 type Event struct {
-	Kind   string        `json:"kind"` // see the Noted constants
-	Node   string        `json:"node"` // that tells of it
+	Kind   string        `json:"kind"` // EventAuthority, EventStale or EventGrant
+	Node   string        `json:"node"` // the node that recorded it
 	Epoch  uint32        `json:"epoch,omitempty"`
 	Mode   string        `json:"mode,omitempty"`
 	By     string        `json:"by,omitempty"` // the node that changed the authority
@@ -27,29 +27,27 @@ type Event struct {
 	Token  uint64        `json:"token,omitempty,string"`
 	Known  uint64        `json:"known,omitempty,string"`
 	Owner  *leases.Owner `json:"owner,omitempty"`
-	More   int           `json:"more,omitempty"` // how many of the kind are not told of one by one
+	More   int           `json:"more,omitempty"` // number of similar events that were suppressed
 }
 
-// The kinds of what a node notes.
+// Event kinds.
 const (
-	EventAuthority = "authority" // another epoch or mode has begun
-	EventStale     = "stale"     // a checkpoint was refused: its token is not the newest
-	EventGrant     = "granted"   // by the registers, which keep no history
+	EventAuthority = "authority" // the epoch or mode changed
+	EventStale     = "stale"     // a checkpoint was rejected for a stale token
+	EventGrant     = "granted"   // a grant in fallback mode, which keeps no other history
 )
 
-// What clients can cause without end must not push changes of authority out of the journal,
-// which keeps 10,000 messages: so of each such kind a node tells of some at once, and then of
-// one each noteEvery. In journalAge that is less than 400, with what is said of further
-// grants; nine members leave most of the room.
+// Events that clients can trigger are rate limited, so that they cannot push authority changes out
+// of the journal's 10,000 messages. Each kind gets a burst and then one event per refillInterval.
+// That is fewer than 400 events per node within journalAge.
 const (
 	noteEvery  = 2 * time.Hour
-	maxRefused = 48 // leases of which a refusal is told, of each once in noteEvery
+	maxRefused = 48 // also limited to one per lease per refillInterval
 	maxGrants  = 64
 	journalAge = 7 * 24 * time.Hour
 )
 
-// journal is what this node notes. What does not go into its topic is lost: it is for
-// people.
+// journal records this node's events for operators, on a best-effort basis.
 type journal struct {
 	node *Node
 
@@ -57,16 +55,15 @@ type journal struct {
 	refused  map[string]clock.Instant
 	refusals allowance
 	granted  grantNotes
-	seen     *authority.Transition // the newest that was noted, or was there at the start
+	seen     *authority.Transition // the last transition recorded, or present at startup
 }
 
-// allowance is how much of one kind may be told of.
+// rateLimiter is a token bucket that gains one token per refillInterval.
 type allowance struct {
 	spent int
-	since clock.Instant // up to when what has come back is counted
+	since clock.Instant // time of the last refill
 }
 
-// spend takes one of at most so many, if one is left. One comes back each noteEvery.
 func (a *allowance) spend(now clock.Instant, most int) bool {
 	back := now.Sub(a.since) / noteEvery
 	a.since = a.since.Add(back * noteEvery)
@@ -78,38 +75,36 @@ func (a *allowance) spend(now clock.Instant, most int) bool {
 	return true
 }
 
-// grantNotes is the grants of the registers that are to be noted.
+// grantEvents buffers the grants of fallback mode.
 type grantNotes struct {
 	next  []Event
 	told  allowance
-	more  int           // that were not told of
-	since clock.Instant // when the first of those was
+	more  int
+	since clock.Instant // time of the first suppressed grant
 }
 
-// journalBounds lets the journal keep its messages for long enough.
+// journalLimits extends the retention to at least journalAge.
 func journalBounds(b topics.Limits) topics.Limits {
 	b.Age = max(b.Age, journalAge)
 	return b
 }
 
-// note publishes one event.
 func (n *Node) note(e Event) {
 	e.Node = n.cfg.Name
 	payload, err := json.Marshal(e)
 	if err != nil {
-		n.log.Error("an event cannot be written", "err", err)
+		n.log.Error("failed to encode event", "err", err)
 		return
 	}
 	n.shared.links.with(func() {
 		_, err = n.shared.topics.PublishReserved(topics.Journal, payload, time.Now().UnixMilli())
 	})
 	if err != nil {
-		n.log.Warn("an event could not be noted in the journal", "kind", e.Kind, "err", err)
+		n.log.Warn("failed to record event in the journal", "kind", e.Kind, "err", err)
 	}
 }
 
-// refused notes a Put that was refused since its token is not the newest, unless enough was
-// told of such.
+// RecordRejected implements statesync.Journal.
 func (n *Node) refused(p checkpoints.Put, err error) {
 	stale, ok := errors.AsType[*checkpoints.StaleError](err)
 	if !ok {
@@ -121,7 +116,7 @@ func (n *Node) refused(p checkpoints.Put, err error) {
 	}
 }
 
-// first reports whether a refusal of a lease's is to be told of.
+// allowStale reports whether the rate limits allow a stale-token event for the lease.
 func (j *journal) first(lease string, now clock.Instant) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -137,8 +132,7 @@ func (j *journal) first(lease string, now clock.Instant) bool {
 	return true
 }
 
-// grant lets a grant by the registers be noted at the next look: who calls it holds the
-// tenure's lock. It does not block.
+// recordGrant buffers a grant until the next Flush, because its caller holds the lessor's mutex.
 func (j *journal) grant(l *leases.Lease) { j.granting(l, j.node.clock.Now()) }
 
 func (j *journal) granting(l *leases.Lease, now clock.Instant) {
@@ -155,7 +149,7 @@ func (j *journal) granting(l *leases.Lease, now clock.Instant) {
 	g.next = append(g.next, Event{Kind: EventGrant, Lease: l.Name, Token: uint64(l.Token), Epoch: l.Token.Epoch(), Owner: &owner})
 }
 
-// take returns the grants that are to be noted now. It is called with mu held.
+// take returns and clears the buffered events. The caller must hold journal.mu.
 func (g *grantNotes) take(now clock.Instant) []Event {
 	next := g.next
 	g.next = nil
@@ -166,9 +160,8 @@ func (g *grantNotes) take(now clock.Instant) []Event {
 	return next
 }
 
-// look notes what this node has seen since the last look: grants, and changes of
-// authority. These are told of by the root register, so that none is left out that came
-// and went between two looks.
+// Flush publishes buffered grants and new authority changes. It reads the changes from the root
+// register's history, so it also sees those that happened between two calls.
 func (j *journal) look() {
 	root, _ := j.node.authorityRoot()
 	j.mu.Lock()
@@ -179,8 +172,8 @@ func (j *journal) look() {
 	}
 }
 
-// changes is the changes of authority that are new. What was there when this process began
-// others have noted. It is called with mu held.
+// changes returns the transitions since the last call. It skips those from before startup, which
+// other nodes have recorded. The caller must hold mu.
 func (j *journal) changes(history []authority.Transition) (notes []Event) {
 	if len(history) == 0 {
 		return nil

@@ -17,8 +17,7 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// lead follows Raft's leadership: gained, it runs one term of it; lost, it waits
-// for the next. What a term has started ends with it.
+// leadershipLoop calls runTerm each time this node becomes the Raft leader.
 func (n *Node) lead(g *group) {
 	for g.ctx.Err() == nil {
 		changed := g.change()
@@ -28,7 +27,7 @@ func (n *Node) lead(g *group) {
 		if g.raft.State() == raft.Leader {
 			n.rule(g, g.raft.CurrentTerm())
 			if g.raft.State() == raft.Leader && g.ctx.Err() == nil {
-				continue // already another term
+				continue // a new term has already started
 			}
 		}
 		select {
@@ -38,11 +37,11 @@ func (n *Node) lead(g *group) {
 	}
 }
 
-// rule runs one term of leadership until it is over.
+// runTerm runs one leader term. Everything it starts stops with the term.
 func (n *Node) rule(g *group, term uint64) {
 	log := n.log.With("term", term)
 	ctx, cancel := context.WithCancelCause(g.ctx)
-	g.serves(func() { cancel(&leases.UnavailableError{Reason: "this leader begins its term anew"}) })
+	g.serves(func() { cancel(&leases.UnavailableError{Reason: "the leader is restarting its lease service"}) })
 	defer g.serves(nil)
 	var running sync.WaitGroup
 	running.Go(func() {
@@ -59,7 +58,7 @@ func (n *Node) rule(g *group, term uint64) {
 		}
 	})
 	if err := n.serve(ctx, g, term, &running); err != nil && ctx.Err() == nil {
-		log.Warn("this leader cannot serve and hands leadership on", "err", err)
+		log.Warn("leader cannot serve; transferring leadership", "err", err)
 		g.handOver(ctx, log)
 		n.pause(n.cfg.ElectionTimeout / 2)
 		cancel(err)
@@ -73,9 +72,9 @@ func (n *Node) rule(g *group, term uint64) {
 	n.say("following")
 }
 
-// serve begins to serve in a term; what it starts ends with ctx.
+// serve starts serving in a term. Its goroutines stop when ctx ends.
 func (n *Node) serve(ctx context.Context, g *group, term uint64, running *sync.WaitGroup) error {
-	n.say("leading, not serving yet: applying what earlier leaders have committed")
+	n.say("leading, not serving yet: applying entries from earlier terms")
 	if err := g.barrier(ctx); err != nil {
 		return fmt.Errorf("barrier: %w", err)
 	}
@@ -85,7 +84,7 @@ func (n *Node) serve(ctx context.Context, g *group, term uint64, running *sync.W
 	own := n.proposer(g, term)
 	running.Go(func() { own.Run(ctx) })
 	if _, ok := n.adopted(); ok && n.arbitration == nil {
-		return errors.New("this cluster has an arbiter, and this node was given none: start it with the flags of the others")
+		return errors.New("the cluster uses an arbiter but this node has none: start it with the same --arbiter flags as the other members")
 	} else if ok {
 		n.govern()
 	}
@@ -112,12 +111,11 @@ func (n *Node) serve(ctx context.Context, g *group, term uint64, running *sync.W
 	return nil
 }
 
-// proposer returns one for a term; what it proposes is measured.
 func (n *Node) proposer(g *group, term uint64) *fsm.Proposer {
 	return fsm.NewProposer(measuredLog{n.cfg.hooks.WrapLog(g.raft), n.metrics}, term, n.cfg.ElectionTimeout, func() (uint32, string) { return n.readBy(g) })
 }
 
-// serveBy lets a tenure answer clients from now on, unless it is over already.
+// activate routes client requests to a lessor, unless ctx has ended.
 func (n *Node) serveBy(ctx context.Context, t *tenure) {
 	n.mu.Lock()
 	ended := ctx.Err() != nil
@@ -125,12 +123,12 @@ func (n *Node) serveBy(ctx context.Context, t *tenure) {
 		n.serving, n.doing = t, "serving"
 	}
 	n.mu.Unlock()
-	if !ended { // not said with the lock held: a log can be slow
+	if !ended { // log outside the lock, because logging can be slow
 		n.log.Info("serving", "term", t.term)
 	}
 }
 
-// serveNoMore ends what serveBy began.
+// deactivate undoes activate.
 func (n *Node) serveNoMore(t *tenure) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -139,8 +137,8 @@ func (n *Node) serveNoMore(t *tenure) {
 	}
 }
 
-// give proposes the birth of a cluster that has none in its log, and waits until
-// a majority of the members that its founder was given are voters (N1).
+// completeBootstrap proposes the bootstrap op if the log has none. In a new cluster it then waits
+// until a majority of the initial members are voters (N1).
 func (n *Node) give(ctx context.Context, g *group, proposer *fsm.Proposer) error {
 	self := n.who()
 	var born bool
@@ -154,7 +152,7 @@ func (n *Node) give(ctx context.Context, g *group, proposer *fsm.Proposer) error
 		if _, err := propose(ctx, proposer, op); ctx.Err() != nil {
 			return nil
 		} else if err != nil {
-			return fmt.Errorf("birth: %w", err)
+			return fmt.Errorf("bootstrap: %w", err)
 		}
 	}
 	var founders int
@@ -163,7 +161,7 @@ func (n *Node) give(ctx context.Context, g *group, proposer *fsm.Proposer) error
 		founders, virgin = int(t.InitialVoters()), t.Revision() <= 1 && self.Recovered == nil
 	})
 	for virgin && voters(g.servers()) < founders/2+1 {
-		n.say(fmt.Sprintf("leading, not serving yet: %d of the %d members that this cluster was founded with vote, %d are needed", voters(g.servers()), founders, founders/2+1))
+		n.say(fmt.Sprintf("leading, not serving yet: %d of %d initial members are voters, need %d", voters(g.servers()), founders, founders/2+1))
 		if clock.Wait(ctx, n.clock, n.clock.Now().Add(n.cfg.ElectionTimeout/8)) != nil {
 			return nil
 		}
@@ -171,7 +169,7 @@ func (n *Node) give(ctx context.Context, g *group, proposer *fsm.Proposer) error
 	return nil
 }
 
-// propose brings an op of the node's own into the log and waits for its result.
+// Propose proposes op and waits for its result.
 func propose(ctx context.Context, p *fsm.Proposer, op table.Op) (table.Result, error) {
 	answer, wait := awaited()
 	if err := p.Propose(op, answer); err != nil {
@@ -180,8 +178,8 @@ func propose(ctx context.Context, p *fsm.Proposer, op table.Op) (table.Result, e
 	return wait(ctx)
 }
 
-// readBy is the lowest op version that a voter has said that it reads, and which
-// voter that is. Version 1 is read by every release.
+// minOpVersion returns the highest op version that all voters support, and the voter that limits
+// it. Every release supports version 1.
 func (n *Node) readBy(g *group) (version uint32, node string) {
 	version = table.OpVersion
 	for _, s := range g.servers() {
@@ -207,9 +205,8 @@ func (n *Node) measuredRound(ctx context.Context, g *group, term uint64) error {
 	return err
 }
 
-// confirm holds one round of the voters (N4): it returns nil once a majority of
-// them, each asked after the call and counted once by its server id, has said
-// that its term is still this one. It leaves no goroutine behind.
+// checkQuorum returns nil once a majority of voters confirm that term is still current (N4). Each
+// voter is contacted after the call and counted once by server ID. No goroutine outlives the call.
 func (n *Node) confirm(ctx context.Context, g *group, term uint64) error {
 	self := n.who()
 	var others []raft.Server
@@ -247,12 +244,12 @@ func (n *Node) confirm(ctx context.Context, g *group, term uint64) error {
 		}
 	}
 	if yes < needed || !g.leads(term) {
-		return fmt.Errorf("%w: %d of %d voters confirm term %d of %s, %d are needed", leases.ErrNoQuorum, yes, all, term, self.Name, needed)
+		return fmt.Errorf("%w: %d of %d voters confirmed term %d of %s, need %d", leases.ErrNoQuorum, yes, all, term, self.Name, needed)
 	}
 	return nil
 }
 
-// ask puts one voter's question of a round.
+// confirmTerm sends a quorum check to one voter.
 func (n *Node) ask(ctx context.Context, id string, term uint64) bool {
 	e, ok := n.book.get(id)
 	if !ok {

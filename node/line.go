@@ -15,26 +15,25 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// line is who wants one name: the claim that is proposed and those that wait,
-// first come first served. Whoever asks while others wait stands behind them.
+// waitQueue holds the pending acquires for one name in FIFO order. At most one is in flight.
 type line struct {
 	proposed *claim
 	waiting  []*claim
-	resting  bool // nobody is proposed for a moment
+	resting  bool // waiting for retryDelay before the next proposal
 }
 
-// claim is one Acquire that has come in and not been answered.
+// pendingAcquire is an acquire request that has no response yet.
 type claim struct {
 	leases.AcquireRequest
 	request
-	turn   uint64        // of those of this term, in the order in which they came in
-	waited bool          // it has stood in line
-	since  clock.Instant // when it came into the line
-	until  clock.Instant // when its wait is over, unless it is leases.Forever
-	told   int           // the place in line that its session was told last
+	turn   uint64        // arrival order within this lessor
+	waited bool          // it has been queued
+	since  clock.Instant // when it was first queued
+	until  clock.Instant // when its wait ends, unless Wait is leases.Forever
+	told   int           // the queue position last sent to the session
 }
 
-// claim makes a claim of the session's; done must not block.
+// newAcquire creates a pending acquire. done must not block.
 func (s *session) claim(c leases.AcquireRequest, done func(leases.Grant, error)) *claim {
 	asked := &claim{AcquireRequest: c, request: request{session: s, done: done}}
 	if c.Wait != leases.Forever {
@@ -48,8 +47,7 @@ type answered struct {
 	err   error
 }
 
-// acquire answers a claim: at once, or when its turn has come, its wait is over
-// or ctx has ended.
+// acquire blocks until the request is granted or rejected, its wait times out, or ctx ends.
 func (t *tenure) acquire(ctx context.Context, s *session, c leases.AcquireRequest) (leases.Grant, error) {
 	if err := c.Validate(); err != nil {
 		return leases.Grant{}, err
@@ -68,14 +66,14 @@ func (t *tenure) acquire(ctx context.Context, s *session, c leases.AcquireReques
 	case <-ctx.Done():
 		t.mu.Lock()
 		t.leave(asked)
-		asked.reply(leases.Grant{}, unknown(ctx)) // unless it has been answered just now
+		asked.reply(leases.Grant{}, unknown(ctx)) // no-op if it just completed
 		t.mu.Unlock()
 		a := <-answer
 		return a.grant, a.err
 	}
 }
 
-// admissible waits for what has to be so before a claim is taken in.
+// precheck runs the checks that may block before a request is admitted.
 func (t *tenure) admissible(ctx context.Context, c *claim) error {
 	if t.allow == nil && c.Wait > 0 {
 		return nil
@@ -93,17 +91,17 @@ func (t *tenure) admissible(ctx context.Context, c *claim) error {
 	return t.certainlyFree(ctx, c)
 }
 
-// start takes a claim in: it is answered from then on, at the latest when its
-// session ends. An error says that it was not taken in.
+// start admits a request. If it returns nil, the request gets a response no later than the end of
+// its session.
 func (t *tenure) start(c *claim) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if err := t.admit(&c.request, c); err != nil {
 		return err
 	}
-	if t.may != nil && !t.may(c.TTL) { // with mu held, lest the ceiling is lowered meanwhile (W5)
+	if t.may != nil && !t.may(c.TTL) { // recheck under mu: the ceiling may have been lowered (W5)
 		c.forget()
-		return &leases.UnavailableError{Reason: "the ceiling of TTLs has just been lowered"}
+		return &leases.UnavailableError{Reason: "the TTL ceiling was just lowered; try again"}
 	}
 	if err := t.enter(c); err != nil {
 		c.forget()
@@ -112,7 +110,7 @@ func (t *tenure) start(c *claim) error {
 	return nil
 }
 
-// certainlyFree refuses a claim that does not wait for a name that is taken.
+// failIfTaken rejects a non-waiting request once it has confirmed that the name is taken.
 func (t *tenure) certainlyFree(ctx context.Context, c *claim) error {
 	if !t.takenNow(c) {
 		return nil
@@ -134,7 +132,7 @@ func (t *tenure) takenNow(c *claim) bool {
 	return t.taken(c)
 }
 
-// taken reports whether c would have to wait. It is called with mu held.
+// taken reports whether c would have to wait. The caller must hold mu.
 func (t *tenure) taken(c *claim) bool {
 	l := t.find(c.Name)
 	if l != nil {
@@ -144,7 +142,6 @@ func (t *tenure) taken(c *claim) bool {
 	return q != nil && !(q.proposed != nil && q.proposed.Attempt == c.Attempt)
 }
 
-// held reports whether l is the lease that c's attempt has been granted.
 func held(l *leases.Lease, c *claim) bool {
 	return l.Attempt == c.Attempt && l.Session == c.session.id
 }
@@ -158,8 +155,8 @@ func (t *tenure) certainlyHeldBy(ctx context.Context, name string) error {
 	return t.heldBy(name)
 }
 
-// heldBy says why a name was not granted. It is called with mu held, once what is
-// known of the name is certain.
+// heldError explains why a name was not granted. The caller must hold mu and must have confirmed
+// the name's state.
 func (t *tenure) heldBy(name string) error {
 	e := &leases.HeldError{Name: name}
 	q := t.lines[name]
@@ -179,8 +176,7 @@ func (t *tenure) heldBy(name string) error {
 	return e
 }
 
-// enter puts a claim into the line of its name, or proposes it if it is first.
-// It is called with mu held.
+// enqueue queues a request, or proposes it if it is first. The caller must hold mu.
 func (t *tenure) enter(c *claim) error {
 	if err := t.withdrawn(c); err != nil {
 		return err
@@ -191,7 +187,7 @@ func (t *tenure) enter(c *claim) error {
 		t.lines[c.Name] = q
 	}
 	defer t.tidy(c.Name)
-	if old := q.find(c.session.id, c.Attempt); old != nil { // a repeat takes its place over (S53)
+	if old := q.find(c.session.id, c.Attempt); old != nil { // a retry keeps the original position (S53)
 		if err := old.mismatch(c); err != nil {
 			return err
 		}
@@ -209,21 +205,21 @@ func (t *tenure) enter(c *claim) error {
 	case l == nil && grace != nil && c.Wait == 0:
 		return grace
 	case first && t.claims >= t.limits.claims:
-		return &leases.ExhaustedError{Resource: "claims in flight", Limit: uint64(t.limits.claims), Flag: "--max-inflight-acquires"}
+		return &leases.ExhaustedError{Resource: "in-flight acquires", Limit: uint64(t.limits.claims), Flag: "--max-inflight-acquires"}
 	case first:
 		t.submit(q, c)
 		return nil
 	case len(q.waiting) >= t.limits.waitersPerName:
 		return &leases.ExhaustedError{Resource: "waiters for one name", Limit: uint64(t.limits.waitersPerName), Flag: "--max-waiters-per-name"}
 	case t.waiters >= t.limits.waiters:
-		return &leases.ExhaustedError{Resource: "waiters in all", Limit: uint64(t.limits.waiters), Flag: "--max-waiters"}
+		return &leases.ExhaustedError{Resource: "total waiters", Limit: uint64(t.limits.waiters), Flag: "--max-waiters"}
 	}
 	t.put(q, c)
 	return nil
 }
 
-// put lets a claim wait in its turn, behind all that came in before it: also
-// where it has been out of the line for a while. It is called with mu held.
+// insert queues a request in arrival order, so a requeued request regains its position. The caller
+// must hold mu.
 func (t *tenure) put(q *line, c *claim) {
 	place, _ := slices.BinarySearchFunc(q.waiting, c.turn, func(other *claim, turn uint64) int { return cmp.Compare(other.turn, turn) })
 	if !t.rules.On(rules.FIFO) {
@@ -245,7 +241,7 @@ func (t *tenure) put(q *line, c *claim) {
 	}
 }
 
-// take takes the claim at a place out of the line. It is called with mu held.
+// removeAt removes and returns the waiter at an index. The caller must hold mu.
 func (t *tenure) take(q *line, place int) *claim {
 	c := q.waiting[place]
 	q.waiting = slices.Delete(q.waiting, place, place+1)
@@ -260,7 +256,7 @@ func (t *tenure) take(q *line, place int) *claim {
 	return c
 }
 
-// find returns the claim of a session's attempt, proposed or waiting, or nil.
+// find returns the proposed or waiting request for an attempt, or nil.
 func (q *line) find(session, attempt leases.ID) *claim {
 	same := func(c *claim) bool { return c.Attempt == attempt && c.session.id == session }
 	if q.proposed != nil && same(q.proposed) {
@@ -272,13 +268,12 @@ func (q *line) find(session, attempt leases.ID) *claim {
 	return nil
 }
 
-// replace answers old as displaced and puts c in its place. It is called with mu
-// held.
+// replace fails old and gives its position to c. The caller must hold mu.
 func (t *tenure) replace(q *line, old, c *claim) {
-	old.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the same attempt was sent again; its newest copy is answered"})
+	old.reply(leases.Grant{}, &leases.UnavailableError{Reason: "superseded by a retry of the same attempt"})
 	c.since, c.turn, c.waited = old.since, old.turn, old.waited
 	if q.proposed == old {
-		q.proposed = c // its result is the newest copy's
+		q.proposed = c // the result goes to the latest retry
 		return
 	}
 	i := slices.Index(q.waiting, old)
@@ -287,9 +282,8 @@ func (t *tenure) replace(q *line, old, c *claim) {
 	c.place(i + 1)
 }
 
-// limit ends a waiting claim's wait in time. Nothing but the patience of whoever
-// waits hangs on this timer, so it may be one that stands still in suspend;
-// there can be very many of them. It is called with mu held.
+// startWaitTimer enforces a request's wait limit. Safety does not depend on it, so it uses a cheap
+// runtime timer that stops during suspend. The caller must hold mu.
 func (t *tenure) limit(c *claim) {
 	if c.timer != nil || c.Wait == leases.Forever {
 		return
@@ -299,7 +293,7 @@ func (t *tenure) limit(c *claim) {
 		left := t.leave(c)
 		t.mu.Unlock()
 		if !left {
-			return // it is proposed, or answered: its answer is under way
+			return // already proposed or completed
 		}
 		err := t.certainlyHeldBy(c.session.ctx, c.Name)
 		t.mu.Lock()
@@ -308,22 +302,21 @@ func (t *tenure) limit(c *claim) {
 	})
 }
 
-// mismatch refuses a repeat that asks for something else than its attempt did.
+// mismatch rejects a retry whose parameters differ from the original request.
 func (c *claim) mismatch(repeat *claim) error {
 	switch {
 	case c.TTL != repeat.TTL:
-		return &leases.InvalidError{Field: "ttl", Value: repeat.TTL.String(), Want: "the attempt's own, " + c.TTL.String()}
+		return &leases.InvalidError{Field: "ttl", Value: repeat.TTL.String(), Want: "the attempt's original value, " + c.TTL.String()}
 	case string(c.Attributes) != string(repeat.Attributes):
-		return &leases.InvalidError{Field: "attributes", Value: "others", Want: "the attempt's own"}
+		return &leases.InvalidError{Field: "attributes", Value: "others", Want: "the attempt's original value"}
 	case c.Owner != repeat.Owner:
-		return &leases.InvalidError{Field: "owner", Value: repeat.Owner.String(), Want: "the attempt's own, " + c.Owner.String()}
+		return &leases.InvalidError{Field: "owner", Value: repeat.Owner.String(), Want: "the attempt's original value, " + c.Owner.String()}
 	}
 	return nil
 }
 
-// leave takes a waiting claim out of its line. false: it does not wait, and will
-// not if it is proposed now and the name turns out to be taken. It is called
-// with mu held.
+// cancelWait removes a request from its queue and reports whether it was queued. It also keeps an
+// in-flight request from being requeued. The caller must hold mu.
 func (t *tenure) leave(c *claim) bool {
 	c.Wait = 0
 	q := t.lines[c.Name]
@@ -344,15 +337,15 @@ func (t *tenure) drop(q *line, c *claim) bool {
 	return true
 }
 
-// tidy forgets an empty line. It is called with mu held.
+// deleteIfEmpty must be called with mu held.
 func (t *tenure) tidy(name string) {
 	if q := t.lines[name]; q != nil && q.proposed == nil && len(q.waiting) == 0 {
 		delete(t.lines, name)
 	}
 }
 
-// advance proposes the first in line, if its turn has come. When the tenure is
-// over all that wait are answered by themselves. It is called with mu held.
+// advance proposes the first waiter if the name can be granted. After the lessor stops, the
+// sessions fail their own waiters. The caller must hold mu.
 func (t *tenure) advance(name string) {
 	defer t.tidy(name)
 	q := t.lines[name]
@@ -361,17 +354,17 @@ func (t *tenure) advance(name string) {
 	}
 }
 
-// submit proposes a claim whose turn has come. It is called with mu held.
+// submit proposes the request at the head of q. The caller must hold mu.
 func (t *tenure) submit(q *line, c *claim) {
 	q.proposed = c
 	t.ask(c.op(table.KindAcquire), func(r table.Result, err error) { t.granted(q, r, err) })
 }
 
-// ask proposes a claim's op. It is called with mu held.
+// proposeGrant proposes an acquire or transfer and counts it as in flight. The caller must hold mu.
 func (t *tenure) ask(op table.Op, answer fsm.Callback) {
 	t.claims++
 	t.ttls.add(op.TTL)
-	ttl := op.TTL // the closure would keep all of op
+	ttl := op.TTL // avoids capturing all of op
 	t.propose(op, func(r table.Result, err error) {
 		t.claims--
 		t.ttls.remove(ttl)
@@ -379,7 +372,7 @@ func (t *tenure) ask(op table.Op, answer fsm.Callback) {
 	})
 }
 
-// op is the op that grants the claim its lease.
+// op returns the op that grants the request.
 func (c *claim) op(kind table.Kind) table.Op {
 	return table.Op{
 		Kind: kind, Name: c.Name, Session: c.session.id, Attempt: c.Attempt, TTL: c.TTL,
@@ -387,9 +380,8 @@ func (c *claim) op(kind table.Kind) table.Op {
 	}
 }
 
-// repeat answers the repeat of an attempt that has been granted: the same token,
-// no time (S40). It is no op: behind the release of its lease it would be granted
-// anew, before those that wait.
+// repeatGrant responds to a retry of a granted attempt with the same token and no extra time (S40).
+// It proposes no op, because an op ordered after a release would be granted ahead of the waiters.
 func (t *tenure) repeat(c *claim) {
 	err := t.replicator.certain(c.session.ctx, c.Name)
 	t.mu.Lock()
@@ -410,29 +402,28 @@ func (t *tenure) repeat(c *claim) {
 	}
 }
 
-// refusal is the error of a claim that was neither granted nor found the name taken.
+// acquireError returns the error for an acquire that failed although the name was not taken.
 func (t *tenure) refusal(name string, r table.Result, err error) error {
 	switch {
 	case err != nil:
 		return err
 	case r.Outcome == table.Mismatch:
-		return &leases.InvalidError{Field: r.Field, Value: "another", Want: "what the attempt was granted with"}
+		return &leases.InvalidError{Field: r.Field, Value: "another", Want: "the attempt's original value"}
 	case r.Outcome == table.TokensExhausted:
 		return &leases.ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}
 	case r.Outcome == table.ShardFull:
 		s, _ := t.replicator.shards()
-		return &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of leases in shard %d of the arbiter's registers", s.Of(name)), Limit: uint64(s.Bytes)}
+		return &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of leases in arbiter shard %d", s.Of(name)), Limit: uint64(s.Bytes)}
 	default:
-		return &leases.UnavailableError{Reason: "the table answered " + r.Outcome.String()}
+		return &leases.UnavailableError{Reason: "unexpected lease table outcome: " + r.Outcome.String()}
 	}
 }
 
-// granted takes what became of a line's proposed claim. It is called with mu
-// held.
+// finishAcquire handles the result of q's in-flight request. The caller must hold mu.
 func (t *tenure) granted(q *line, r table.Result, err error) {
 	c := q.proposed
 	q.proposed = nil
-	taken := err == nil && r.Outcome == table.Rejected // in between
+	taken := err == nil && r.Outcome == table.Rejected // another grant came first
 	moment := t.momentary(c, err)
 	switch {
 	case err == nil && (r.Outcome == table.Granted || r.Outcome == table.Repeated):
@@ -441,7 +432,7 @@ func (t *tenure) granted(q *line, r table.Result, err error) {
 		c.reply(leases.Grant{}, t.withdrawn(c))
 	case taken && c.Wait == 0:
 		c.reply(leases.Grant{}, t.heldBy(c.Name))
-	case taken, moment && c.Wait != 0: // it is first again
+	case taken, moment && c.Wait != 0: // back to the head of the queue
 		t.put(q, c)
 	default:
 		c.reply(leases.Grant{}, t.refusal(c.Name, r, err))
@@ -452,19 +443,19 @@ func (t *tenure) granted(q *line, r table.Result, err error) {
 	t.advance(c.Name)
 }
 
-// momentary reports whether a claim was refused for a moment only, as Raft does too,
-// or a shard with a full queue: that must not empty the line. It is called with mu held.
+// isTransient reports whether err is temporary, such as a busy Raft leader or shard. Such errors
+// must not empty the queue. The caller must hold mu.
 func (t *tenure) momentary(c *claim, err error) bool {
 	switch {
 	case t.ctx.Err() != nil:
 		return false
-	case errors.Is(err, leases.ErrGrace): // its end is known here, but not yet there
+	case errors.Is(err, leases.ErrGrace): // the grace period has ended here but not yet in the shard
 		return true
 	}
 	return c.waited && (errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrExhausted))
 }
 
-// rest lets a line rest before the next claim is proposed. It is called with mu held.
+// backOff pauses a queue for retryDelay. The caller must hold mu.
 func (t *tenure) rest(q *line, name string) {
 	q.resting = true
 	clock.AfterFunc(t.clock, t.clock.Now().Add(retry), func() {
@@ -475,8 +466,8 @@ func (t *tenure) rest(q *line, name string) {
 	})
 }
 
-// grant answers a claim that has been granted. A repeat gets the same token, and no
-// time (S40). It is called with mu held.
+// grant builds the response to a granted request. A retry gets the same token and no extra time
+// (S40). The caller must hold mu.
 func (t *tenure) grant(c *claim, r table.Result) leases.Grant {
 	if r.Outcome == table.Granted || r.Outcome == table.Transferred {
 		t.replicator.granted(r.Lease, c.waited)

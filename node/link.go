@@ -11,23 +11,20 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// A member is called again after a pause, which doubles from minRedial to maxRedial
-// unless a stream has lived for longer than that.
+// The redial delay doubles from minRedial to maxRedial. A long-lived stream resets it.
 const (
 	minRedial = 100 * time.Millisecond
 	maxRedial = 5 * time.Second
 )
 
-// errReplaced is how a stream ends in whose place another has come.
-var errReplaced = &leases.UnavailableError{Reason: "the other member has opened another stream"}
+var errReplaced = &leases.UnavailableError{Reason: "the peer opened another stream"}
 
-// link is one stream to a member, with a goroutine that receives and one for each
-// channel that sends. It counts while it is its partner's.
+// link is a stream to one member, with one receiving goroutine and one sender per channel.
 type link struct {
 	partner *partner
 	stream  *server.PeerStream
-	wakes   map[server.Channel]chan struct{} // each holds an element where there may be something to send
-	told    uint32                           // the highest epoch that the member was told of; guarded by the links' mu
+	wakes   map[server.Channel]chan struct{} // signals that there may be something to send
+	told    uint32                           // highest epoch sent; guarded by linkSet.mu
 }
 
 func (k *link) wake() {
@@ -39,7 +36,7 @@ func (k *link) wake() {
 	}
 }
 
-// keep calls a member again and again, until it is none any more.
+// dialLoop keeps a stream to a member open until the member is removed.
 func (l *links) keep(p *partner) {
 	pause := minRedial
 	for p.ctx.Err() == nil {
@@ -49,17 +46,16 @@ func (l *links) keep(p *partner) {
 		if now.Sub(began) > 2*maxRedial {
 			pause = minRedial
 		}
-		// From half of it on at random: members that were cut off together do not call together.
+		// Jitter keeps members from redialing in lockstep after a partition.
 		next := pause/2 + rand.N(pause/2)
 		pause = min(2*pause, maxRedial)
-		l.cfg.log.Debug("no stream to a member", "member", p.id, "again_in", next, "err", err)
+		l.cfg.log.Debug("no stream to member", "member", p.id, "again_in", next, "err", err)
 		_ = clock.Wait(p.ctx, l.cfg.clock, now.Add(next))
 	}
 }
 
-// call opens a stream to a member and serves it until it ends. The connection is this
-// stream's alone: what is long in it does not hold up the questions that leases wait
-// for, and each call looks the address up anew.
+// connect opens a stream and serves it until it ends. Each stream has its own connection, so that
+// large messages cannot delay quorum checks and each dial resolves the address again.
 func (l *links) call(p *partner) error {
 	address := l.cfg.address(p.id)
 	if address == "" {
@@ -77,26 +73,26 @@ func (l *links) call(p *partner) error {
 	return l.run(p, s)
 }
 
-// run serves a stream until it ends, and returns why it has.
+// run serves a stream until it ends and returns the cause.
 func (l *links) run(p *partner, s *server.PeerStream) error {
-	l.hear(s.Peer().Epoch) // before the machines hear of anything
+	l.hear(s.Peer().Epoch) // before the replicas receive anything
 	k, err := l.attach(p, s)
 	if err != nil {
 		s.Close(err)
 		return err
 	}
-	l.cfg.log.Info("a stream to a member has begun", "member", p.id, "actor", s.Peer().Actor)
+	l.cfg.log.Info("peer stream opened", "member", p.id, "actor", s.Peer().Actor)
 	select {
 	case <-s.Done():
 	case <-p.ctx.Done():
 		s.Close(context.Cause(p.ctx))
 	}
 	l.detach(k)
-	l.cfg.log.Info("a stream to a member has ended", "member", p.id, "err", s.Err())
+	l.cfg.log.Info("peer stream closed", "member", p.id, "err", s.Err())
 	return s.Err()
 }
 
-// attach lets a stream count, instead of the one before.
+// attach makes s the member's current stream and closes the previous one.
 func (l *links) attach(p *partner, s *server.PeerStream) (*link, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -119,7 +115,6 @@ func (l *links) attach(p *partner, s *server.PeerStream) (*link, error) {
 	return k, nil
 }
 
-// detach notes that a stream has ended.
 func (l *links) detach(k *link) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -128,7 +123,7 @@ func (l *links) detach(k *link) {
 	}
 }
 
-// drop ends the stream to a member, if there is one. It is called with mu held.
+// drop closes the stream to a member, if any. The caller must hold mu.
 func (l *links) drop(p *partner, why error) {
 	if p.link == nil {
 		return
@@ -140,10 +135,9 @@ func (l *links) drop(p *partner, why error) {
 	}
 }
 
-// current reports whether a stream is its partner's. It is called with mu held.
+// current reports whether k is still its member's stream. The caller must hold mu.
 func (l *links) current(k *link) bool { return k.partner.link == k || l.cfg.stale }
 
-// receive hands over what comes in, until the stream ends.
 func (l *links) receive(k *link) {
 	for {
 		c, message, err := k.stream.Receive(l.hear)
@@ -157,11 +151,11 @@ func (l *links) receive(k *link) {
 	}
 }
 
-// deliver hands a message to its machine. What it fails with ends the stream.
+// deliver passes a message to its replica. An error closes the stream.
 func (l *links) deliver(k *link, c server.Channel, message []byte) error {
 	err, refused := l.take(k, c, message)
 	if refused {
-		l.cfg.log.Warn("ending a stream whose message was refused", "member", k.partner.id, "channel", c, "bytes", len(message), "err", err)
+		l.cfg.log.Warn("closing peer stream after invalid message", "member", k.partner.id, "channel", c, "bytes", len(message), "err", err)
 	}
 	return err
 }
@@ -174,7 +168,7 @@ func (l *links) take(k *link, c server.Channel, message []byte) (err error, refu
 	}
 	m := l.cfg.machines[c]
 	if m == nil {
-		return &leases.InvalidError{Field: "channel", Value: "unused", Want: "one that this node reads"}, false
+		return &leases.InvalidError{Field: "channel", Value: "unused", Want: "a channel that this node supports"}, false
 	}
 	if err = m.Receive(k.partner.id, message); err != nil {
 		l.counts.failed++
@@ -184,8 +178,8 @@ func (l *links) take(k *link, c server.Channel, message []byte) (err error, refu
 	return nil, false
 }
 
-// send sends what a machine has to say, as fast as the stream takes it: at most one
-// message of a channel waits in it, or those that were held back together.
+// send sends a replica's messages as fast as the stream accepts them. At most one message or one
+// batch per channel is pending.
 func (l *links) send(k *link, c server.Channel, wake <-chan struct{}) {
 	for {
 		b := l.next(k, c)
@@ -200,7 +194,7 @@ func (l *links) send(k *link, c server.Channel, wake <-chan struct{}) {
 		}
 		if err := k.send(c, b); err != nil {
 			if errors.Is(err, leases.ErrInvalid) {
-				l.cfg.log.Error("a message to a member cannot be sent", "member", k.partner.id, "channel", c, "err", err)
+				l.cfg.log.Error("failed to send message to member", "member", k.partner.id, "channel", c, "err", err)
 			}
 			k.stream.Close(err)
 			return
@@ -208,7 +202,7 @@ func (l *links) send(k *link, c server.Channel, wake <-chan struct{}) {
 	}
 }
 
-// await waits for something; false: the stream has ended before.
+// await waits for a signal. It returns false if the stream ends first.
 func (k *link) await(what <-chan struct{}) bool {
 	select {
 	case <-what:
@@ -230,17 +224,17 @@ func (k *link) send(c server.Channel, b outbound) error {
 	return nil
 }
 
-// outbound is what a stream has to send on a channel: an epoch, messages, or nothing.
+// outbound is the next item to send on a channel: an epoch, messages or nothing.
 type outbound struct {
 	epoch    uint32
 	messages [][]byte
-	stored   <-chan struct{} // closed when they may be sent; nil: now
+	stored   <-chan struct{} // if not nil, wait for it before sending
 }
 
 func (b outbound) isEmpty() bool { return b.epoch == 0 && len(b.messages) == 0 }
 
-// maxHeld bounds the messages that wait together for the disk, but that there is one at
-// least, in bytes. One after the other, each would wait for a write of its own.
+// maxBatchBytes is the soft limit for messages that wait for the same disk write. Without batching,
+// each message would wait for its own write.
 const maxHeld = 256 << 10
 
 func (l *links) next(k *link, c server.Channel) (b outbound) {

@@ -17,84 +17,78 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// machine is a pure state machine that links drives: bytes in, bytes out. All of its
-// methods are called with the links' mu held, so they neither block nor call the links.
+// replica is a state machine that exchanges messages with peers. Its methods are called with
+// linkSet.mu held, so they must not block or call the linkSet.
 type machine interface {
-	// Connected begins a member's stream, in which both sides start anew. The actor is
-	// that start of the member's process.
+	// Connected reports a new stream, on which both sides start over. actor identifies the current
+	// run of the member's process.
 	Connected(id string, actor vclock.Actor)
-	// Disconnected ends it: what was under way, either way, may be lost.
+	// Disconnected reports the end of a stream. In-flight messages may be lost in both directions.
 	Disconnected(id string)
-	// Receive takes the next message of a connected member, for the machine to keep. An
-	// error ends the stream, and another is opened after a while.
+	// Receive takes ownership of a member's next message. An error closes the stream, which is
+	// reopened after a delay.
 	Receive(from string, message []byte) error
-	// Next yields the next message for a connected member, of 1 to
-	// server.MaxPeerMessage bytes; false: there is none now. It must not be changed
-	// afterwards.
+	// Next returns the next message for a member, if any. The message has 1 to
+	// server.MaxPeerMessage bytes and must not be modified afterwards.
 	Next(to string) ([]byte, bool)
 }
 
-// linksConfig is what links needs; heard and stored may be left out.
+// linkConfig configures a linkSet. onEpoch and stored are optional.
 type linksConfig struct {
-	actor    vclock.Actor // this start of the process
+	actor    vclock.Actor // identifies this run of the process
 	machines map[server.Channel]machine
-	// address is where a member is; empty: that is not known.
+	// address returns a member's address, or "" if it is unknown.
 	address func(id string) string
-	// dial makes a connection for one stream, which is the links' to close. It does no I/O.
+	// dial creates a connection without doing I/O. The linkSet closes it.
 	dial func(address string) (*grpc.ClientConn, error)
-	// vouch returns an error unless the caller, whose context it is, may speak for a member.
+	// verifyPeer returns an error unless the caller in ctx is the given member.
 	vouch func(ctx context.Context, id, address string) error
-	// heard is told each higher epoch that a member has told of. It must not block.
+	// onEpoch is called when a member reports a higher epoch. It must not block.
 	heard func(epoch uint32)
-	// stored, of a channel whose machine is kept on disk, returns what is closed once all
-	// that the machine has taken so far is there; nil: it is. Until then what it says is held
-	// back. It is called with mu held. May be left out.
+	// stored has a function for each persistent replica; see flusher.stored. Outgoing messages wait
+	// for the returned channel. The function is called with mu held.
 	stored map[server.Channel]func() <-chan struct{}
 	clock  clock.Clock
 	log    *slog.Logger
 
-	// For tests, to show what breaks without a rule: stale lets a stream count that
-	// another has replaced, strangers lets everybody in.
+	// Rule switches for tests: accept messages from replaced streams, and streams from non-members.
 	stale, strangers bool
 }
 
-// links keeps one ordered stream to each other member, and drives the machines over
-// them. Of two members the one with the smaller server id calls. A new stream replaces
-// the one before. Its methods are safe for concurrent use; none but close blocks.
+// linkSet maintains one ordered stream to each other member and runs the replicas over them. The
+// member with the smaller server ID dials. A new stream replaces the previous one. A linkSet is
+// safe for concurrent use.
 type links struct {
 	cfg      linksConfig
-	channels []server.Channel // the machines', in order
-	ctx      context.Context  // ends with the links
+	channels []server.Channel // sorted
+	ctx      context.Context     // ends on close
 	cancel   context.CancelCauseFunc
-	running  sync.WaitGroup // begun with mu held, and only while ctx has not ended
+	running  sync.WaitGroup // added to only with mu held and before ctx ends
 
-	// mu guards what follows, and everything in the machines. It is never held while
-	// anything is sent, received, dialed, logged or written to a disk.
+	// mu guards the fields below and the replicas. It is never held during I/O or logging.
 	mu       sync.Mutex
 	cluster  leases.ID
-	self     string // the node's own server id
-	epoch    uint32 // the highest that it or a member has seen
+	self     string // this node's server ID
+	epoch    uint32 // the highest seen by any member
 	partners map[string]*partner
 	counts   linkCounts
 }
 
-// linkCounts is what has happened since the node's start.
+// linkCounts counts streams since the node started.
 type linkCounts struct {
-	opened  uint64 // streams
-	refused uint64 // calls of others
-	failed  uint64 // streams that ended because a machine refused a message
+	opened  uint64
+	refused uint64 // incoming streams
+	failed  uint64 // closed because of an invalid message
 }
 
-// partner is another member, from when the node has heard that it is one until it is
-// none any more.
+// remote is another member of the cluster.
 type partner struct {
 	id     string
-	ctx    context.Context // ends with the membership
+	ctx    context.Context // ends when the member is removed
 	cancel context.CancelCauseFunc
-	link   *link // the stream that counts; nil: it is not connected; guarded by the links' mu
+	link   *link // the current stream, or nil; guarded by linkSet.mu
 }
 
-// newLinks returns links without members, which end with ctx, or by close.
 func newLinks(ctx context.Context, cfg linksConfig) *links {
 	if cfg.heard == nil {
 		cfg.heard = func(uint32) {}
@@ -104,20 +98,19 @@ func newLinks(ctx context.Context, cfg linksConfig) *links {
 	return l
 }
 
-// close ends all streams and waits for their goroutines, until ctx ends. The handlers
-// of accepted streams are the server's to wait for. It is idempotent.
+// close closes all streams and waits for their goroutines until ctx ends. The gRPC server waits for
+// the handlers of accepted streams. It is idempotent.
 func (l *links) close(ctx context.Context) error {
 	l.mu.Lock()
-	l.cancel(leases.ErrClosed) // from now on nothing begins
+	l.cancel(leases.ErrClosed) // prevents new streams
 	for _, id := range slices.Sorted(maps.Keys(l.partners)) {
 		l.remove(l.partners[id], leases.ErrClosed)
 	}
 	l.mu.Unlock()
-	return wait(ctx, &l.running, "the streams to the other members")
+	return wait(ctx, &l.running, "peer streams")
 }
 
-// with calls f, which may call the machines and does not block, and lets what they
-// have to say go out.
+// update calls f with mu held and then wakes the senders. f must not block.
 func (l *links) with(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -125,7 +118,7 @@ func (l *links) with(f func()) {
 	l.wake()
 }
 
-// quietly is with for what gives the machines nothing to say.
+// locked is like update for functions that produce no messages.
 func (l *links) quietly(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -141,9 +134,8 @@ func (l *links) wake() {
 	}
 }
 
-// setMembers tells the server ids of the present members, and under which of them, and
-// in which cluster, this node is one. A node that is no member has no streams; nor has
-// one that goes on under another id until it is a member as such.
+// setMembers sets the cluster ID, this node's server ID and the members. The node has streams only
+// while self is among ids.
 func (l *links) setMembers(cluster leases.ID, self string, ids []string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -171,7 +163,7 @@ func (l *links) setMembers(cluster leases.ID, self string, ids []string) {
 }
 
 func notMember(id string) error {
-	return &leases.UnavailableError{Reason: id + " is no member that this node knows of (yet); try again"}
+	return &leases.UnavailableError{Reason: id + " is not a known member; try again"}
 }
 
 // add is called with mu held.
@@ -191,8 +183,7 @@ func (l *links) remove(p *partner, why error) {
 	delete(l.partners, p.id)
 }
 
-// sawEpoch tells the members of an authority epoch that this node has seen. It reports
-// whether that is higher than all before.
+// sawEpoch announces an epoch to the members. It reports whether the epoch is the highest so far.
 func (l *links) sawEpoch(epoch uint32) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -204,14 +195,13 @@ func (l *links) sawEpoch(epoch uint32) bool {
 	return true
 }
 
-// hear takes an epoch of which a member has told.
 func (l *links) hear(epoch uint32) {
 	if l.sawEpoch(epoch) {
 		l.cfg.heard(epoch)
 	}
 }
 
-// connected returns the server ids of the members to which there is a stream, sorted.
+// connected returns the sorted server IDs of the members with an open stream.
 func (l *links) connected() []string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -231,15 +221,13 @@ func (l *links) counted() linkCounts {
 	return l.counts
 }
 
-// opening is how the node introduces itself to a member.
 func (l *links) opening(to string) server.PeerHandshake {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return server.PeerHandshake{Cluster: l.cluster, From: l.self, To: to, Actor: l.cfg.actor, Epoch: l.epoch}
 }
 
-// accept serves the call of another member: it is the handler of coordd.peer.v1's
-// Stream, and returns when the stream has ended.
+// accept serves an incoming stream until it ends.
 func (l *links) accept(stream peerv1.Peer_StreamServer) error {
 	mine := l.opening("")
 	if mine.Cluster.IsZero() {
@@ -254,13 +242,13 @@ func (l *links) accept(stream peerv1.Peer_StreamServer) error {
 		l.mu.Lock()
 		l.counts.refused++
 		l.mu.Unlock()
-		l.cfg.log.Debug("refused the stream of another node", "err", err)
+		l.cfg.log.Debug("rejected peer stream", "err", err)
 		return err
 	}
 	return l.run(p, s)
 }
 
-// admit returns the member that introduces itself. It changes nothing.
+// admit authenticates the member that opens a stream.
 func (l *links) admit(ctx context.Context, theirs server.PeerHandshake) (*partner, error) {
 	l.mu.Lock()
 	p, self := l.partners[theirs.From], l.self
@@ -273,7 +261,7 @@ func (l *links) admit(ctx context.Context, theirs server.PeerHandshake) (*partne
 	case p == nil:
 		return nil, notMember(theirs.From)
 	case theirs.From > self:
-		return nil, &leases.InvalidError{Field: "caller", Value: clip(theirs.From), Want: "the one of two members with the smaller server id: " + self + " calls"}
+		return nil, &leases.InvalidError{Field: "caller", Value: clip(theirs.From), Want: "the member with the smaller server ID: " + self + " calls"}
 	}
 	address := l.cfg.address(p.id)
 	if address == "" {

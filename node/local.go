@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-// local serves sessions where this node serves, and refuses them elsewhere.
+// localBackend serves requests from this node's lessor. It never forwards them.
 type local struct{ node *Node }
 
 var _ leases.Backend = local{}
@@ -39,7 +39,7 @@ func (n *Node) info() leases.Info {
 	}
 }
 
-// tenure returns the one that serves now, or why none does.
+// requireLessor returns the active lessor, or an error that explains why there is none.
 func (n *Node) tenure() (*tenure, error) {
 	if t := n.leads(); t != nil {
 		return t, nil
@@ -47,7 +47,7 @@ func (n *Node) tenure() (*tenure, error) {
 	return nil, n.notServing()
 }
 
-// notServing says why this node answers no client, and who does.
+// notServing explains why this node is not serving, and names the leader if it is known.
 func (n *Node) notServing() error {
 	n.mu.Lock()
 	g, doing, dead := n.group, n.doing, n.err
@@ -68,7 +68,7 @@ func (n *Node) notServing() error {
 	_, id := g.raft.LeaderWithID()
 	switch {
 	case id == "":
-		return fmt.Errorf("%w: %s hears no leader", leases.ErrNoQuorum, n.cfg.Name)
+		return fmt.Errorf("%w: %s has no leader", leases.ErrNoQuorum, n.cfg.Name)
 	case string(id) == n.who().ServerID() || g.raft.State() == raft.Leader:
 		return &leases.UnavailableError{Reason: n.cfg.Name + " is " + doing}
 	default:
@@ -78,8 +78,8 @@ func (n *Node) notServing() error {
 
 var _ leases.Backend = (*Node)(nil)
 
-// Open implements leases.Backend for a client in the same process: without the
-// network where this node serves, else over a connection to the leader.
+// Open implements leases.Backend for in-process clients. A node that is not serving forwards the
+// session to the leader.
 func (n *Node) Open(ctx context.Context, session leases.ID, on func(leases.Event)) (leases.Session, error) {
 	b, err := n.nearest()
 	if err != nil {
@@ -88,8 +88,7 @@ func (n *Node) Open(ctx context.Context, session leases.ID, on func(leases.Event
 	return b.Open(ctx, session, on)
 }
 
-// nearest is where calls are answered: here where this node serves, else over a
-// connection to the leader.
+// backend returns the local backend if this node is serving, or else a connection to the leader.
 func (n *Node) nearest() (leases.Backend, error) {
 	if n.leads() != nil {
 		return local{n}, nil
@@ -105,7 +104,7 @@ func (n *Node) nearest() (leases.Backend, error) {
 	return n.forwardTo(elsewhere.Leader)
 }
 
-// forwardTo returns the connection to a leader; it is the node's to close.
+// forwardTo returns a shared connection to a leader. The node closes it.
 func (n *Node) forwardTo(leader string) (*transport.Conn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -14,9 +14,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// metrics counts what a node does. None has a label that grows with the leases.
-// Those of leases are counted by the leader alone, so that sums over all
-// members are true.
+// nodeMetrics is the node's Prometheus collector. No label depends on lease names.
 type metrics struct {
 	clock clock.Clock
 
@@ -40,7 +38,7 @@ type metrics struct {
 
 	arbiterErrors *prometheus.CounterVec // by call
 	arbiterCall   prometheus.Histogram
-	changes       *prometheus.CounterVec // by why
+	changes       *prometheus.CounterVec // by reason
 
 	stalePuts prometheus.Counter
 
@@ -55,7 +53,6 @@ var (
 	sizes   = prometheus.ExponentialBuckets(1, 4, 7)
 )
 
-// newMetrics makes them; status tells what the gauges show.
 func newMetrics(c clock.Clock, status func() Status) *metrics {
 	m := &metrics{clock: c}
 	counter := func(name, help string) prometheus.Counter {
@@ -73,52 +70,52 @@ func newMetrics(c clock.Clock, status func() Status) *metrics {
 		m.all = append(m.all, h)
 		return h
 	}
-	m.grants = counter("grants_total", "Leases granted, by the leader.")
-	ended := counters("leases_ended_total", "reason", "Leases that have ended, by the leader, and why.")
+	m.grants = counter("grants_total", "Leases granted.")
+	ended := counters("leases_ended_total", "reason", "Leases that ended, by reason.")
 	for why := leases.ReasonReleased; why <= leases.ReasonTransferred; why++ {
 		m.endings[why] = ended.WithLabelValues(why.String())
 	}
-	m.refusals = counters("acquire_failures_total", "reason", "Acquires that were not granted, or whose outcome the leader did not learn, and why.")
-	m.renewals = counters("renewals_total", "outcome", "Renewals of a lease, by the leader: renewed, refused, grace where it is to be reclaimed, or unknown where nothing was certain.")
-	m.reclaims = counters("reclaims_total", "outcome", "Leases presented by their holders after a takeover: reclaimed, refused, grace where they are to be presented anew, or unknown.")
-	m.stale = counter("stale_ops_total", "Ops refused since another epoch had begun.")
-	m.breaks = counter("breaks_total", "Leases that an operator has broken, by the leader.")
-	m.rounds = counters("quorum_checks_total", "outcome", "Rounds in which the leader asked the voters to confirm its term: confirmed or failed.")
-	m.round = histogram("quorum_check_duration_seconds", "How long a round of the voters took.", seconds)
-	m.batch = histogram("batch_ops", "Ops in one entry of the log, as it was applied.", sizes)
-	m.commit = histogram("commit_seconds", "From the proposal of an entry to its having been applied on the leader.", seconds)
-	m.apply = histogram("apply_seconds", "How long an entry took to be applied to the lease table.", seconds)
-	m.lag = histogram("expiry_lag_seconds", "From the deadline of a lease to its having expired.", seconds)
+	m.refusals = counters("acquire_failures_total", "reason", "Acquire requests that failed or had an unknown outcome, by reason.")
+	m.renewals = counters("renewals_total", "outcome", "Lease renewals, by outcome.")
+	m.reclaims = counters("reclaims_total", "outcome", "Lease reclaims after a takeover, by outcome.")
+	m.stale = counter("stale_ops_total", "Ops rejected because the epoch changed.")
+	m.breaks = counter("breaks_total", "Leases broken by an operator.")
+	m.rounds = counters("quorum_checks_total", "outcome", "Quorum checks by the leader, by outcome.")
+	m.round = histogram("quorum_check_duration_seconds", "Duration of quorum checks.", seconds)
+	m.batch = histogram("batch_ops", "Ops per applied log entry.", sizes)
+	m.commit = histogram("commit_seconds", "Time from proposing a log entry to applying it on the leader.", seconds)
+	m.apply = histogram("apply_seconds", "Time to apply a log entry to the lease table.", seconds)
+	m.lag = histogram("expiry_lag_seconds", "Time from a lease's deadline to its expiry.", seconds)
 	m.snapshots = counter("snapshots_total", "Snapshots of the lease table written.")
-	m.snapshot = histogram("snapshot_seconds", "How long a snapshot took to be written.", prometheus.ExponentialBuckets(1e-3, 4, 9))
-	m.arbiterErrors = counters("arbiter_errors_total", "call", "Calls of the arbiter that were not answered, by call: load or swap of the root register.")
-	m.arbiterCall = histogram("arbiter_seconds", "How long the arbiter took to answer about the root register.", seconds)
-	m.changes = counters("authority_changes_total", "reason", "Changes of authority that this node has seen in the root register, by why: bootstrap, takeover, forced, handover, failback, imported, bump, adopted.")
-	m.stalePuts = counter("checkpoints_stale_total", "Checkpoints that were refused since their fencing token was not the newest of its lease.")
-	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "coordd", Name: "watchers", Help: "Watches that this node serves."})
-	m.dropped = counter("watchers_dropped_total", "Watches that ended since they fell too far behind, or asked for changes that were forgotten.")
+	m.snapshot = histogram("snapshot_seconds", "Time to write a snapshot.", prometheus.ExponentialBuckets(1e-3, 4, 9))
+	m.arbiterErrors = counters("arbiter_errors_total", "call", "Failed root register calls, by type.")
+	m.arbiterCall = histogram("arbiter_seconds", "Duration of root register calls.", seconds)
+	m.changes = counters("authority_changes_total", "reason", "Authority changes seen by this node, by reason.")
+	m.stalePuts = counter("checkpoints_stale_total", "Checkpoints rejected for a stale fencing token.")
+	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "coordd", Name: "watchers", Help: "Active watches on this node."})
+	m.dropped = counter("watchers_dropped_total", "Watches ended because the changes they needed were no longer retained.")
 	m.all = append(m.all, m.watchers)
 	m.status = status
 	for name, g := range map[string]gauge{
-		"leases":         {help: "Leases held, as this node's table has them.", of: func(s Status) float64 { return float64(s.Leases) }},
-		"waiters":        {help: "Acquires that wait in line, known to the leader alone.", of: func(s Status) float64 { return float64(s.Waiters) }},
-		"serving":        {help: "1 on the node that leads and serves.", of: func(s Status) float64 { return one(s.Serving) }},
-		"term":           {help: "Raft's term.", of: func(s Status) float64 { return float64(s.Term) }},
+		"leases":         {help: "Held leases known to this node.", of: func(s Status) float64 { return float64(s.Leases) }},
+		"waiters":        {help: "Queued acquire requests.", of: func(s Status) float64 { return float64(s.Waiters) }},
+		"serving":        {help: "1 if this node can grant leases.", of: func(s Status) float64 { return one(s.Serving) }},
+		"term":           {help: "Current Raft term.", of: func(s Status) float64 { return float64(s.Term) }},
 		"epoch":          {help: "Epoch of the fencing tokens.", of: func(s Status) float64 { return float64(s.Epoch) }},
-		"revision":       {help: "Ops applied since the cluster's birth.", of: func(s Status) float64 { return float64(s.Revision) }},
-		"voters":         {help: "Voting members that this node knows of.", of: func(s Status) float64 { return float64(s.voters()) }},
-		"authority_mode": {help: "Who has authority, as this node knows: 0 not known or no arbiter, 1 raft, 2 fallback, 3 importing.", of: func(s Status) float64 { return s.Authority.mode() }},
-		"window_remaining_seconds": {help: "How long this node, as the leader, may still grant and renew.", of: func(s Status) float64 {
+		"revision":       {help: "Ops applied since bootstrap.", of: func(s Status) float64 { return float64(s.Revision) }},
+		"voters":         {help: "Voters known to this node.", of: func(s Status) float64 { return float64(s.voters()) }},
+		"authority_mode": {help: "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.", of: func(s Status) float64 { return s.Authority.mode() }},
+		"window_remaining_seconds": {help: "Time left in the leader's authority window.", of: func(s Status) float64 {
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.WindowRemaining })
 		}},
-		"grace_remaining_seconds": {help: "How long nothing is granted anew after a takeover.", of: func(s Status) float64 {
+		"grace_remaining_seconds": {help: "Time left in the grace period.", of: func(s Status) float64 {
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.GraceRemaining })
 		}},
-		"ttl_ceiling_seconds": {help: "The longest TTL that is granted: how long a grace is.", of: func(s Status) float64 {
+		"ttl_ceiling_seconds": {help: "The TTL ceiling, which determines the length of a grace period.", of: func(s Status) float64 {
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.Root.Ceiling() })
 		}},
-		"arbiter_reachable":   {help: "1 while the arbiter answers this node.", of: func(s Status) float64 { return one(s.Authority != nil && s.Authority.Arbiter.Reachable) }},
-		"fullest_shard_ratio": {help: "How full the fullest shard of the arbiter's registers is, or would be: at 1 its names are not granted any more.", of: func(s Status) float64 { return s.Authority.fullest() }},
+		"arbiter_reachable":   {help: "1 if this node can reach the arbiter.", of: func(s Status) float64 { return one(s.Authority != nil && s.Authority.Arbiter.Reachable) }},
+		"fullest_shard_ratio": {help: "Utilization of the fullest shard. At 1, new leases in that shard are rejected.", of: func(s Status) float64 { return s.Authority.fullest() }},
 	} {
 		m.show(name, g)
 	}
@@ -131,28 +128,27 @@ func newMetrics(c clock.Clock, status func() Status) *metrics {
 	return m
 }
 
-// shownShared is what is shown of what the members share.
 var shownShared = map[string]gauge{
-	"checkpoints":                {help: "Checkpoints kept, those that are deleted and not forgotten yet included.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Keys) }},
+	"checkpoints":                {help: "Stored checkpoints, including tombstones.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Keys) }},
 	"checkpoint_bytes":           {help: "Bytes of all checkpoints.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Bytes) }},
-	"checkpoints_unconfirmed":    {help: "Puts, deletes and resolves that wait for other members to have them.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Unconfirmed) }},
-	"checkpoints_droppable":      {help: "Checkpoints of which something is to be dropped once all members agree.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Droppable) }},
-	"compaction_pending_members": {help: "Members that have not agreed yet to what is to be dropped: one that stays down is to be removed.", of: func(s Status) float64 { return float64(len(s.StateSync.Checkpoints.Waiting)) }},
-	"synced":                     {help: "1 on a member that has heard, since its start, what was confirmed before.", of: func(s Status) float64 { return one(s.StateSync.Synced) }},
-	"topics":                     {help: "Topics that messages are kept of, without the journal.", of: func(s Status) float64 { return float64(s.StateSync.Topics) }},
-	"topic_messages":             {help: "Messages kept, without the journal's.", of: func(s Status) float64 { return float64(s.StateSync.Messages) }},
-	"topic_bytes":                {help: "Bytes of these messages.", of: func(s Status) float64 { return float64(s.StateSync.TopicBytes) }},
-	"streams_connected":          {help: "Members to which the stream for checkpoints and topics is open.", of: func(s Status) float64 { return float64(s.StateSync.Connected) }},
-	"streams_opened_total":       {help: "Such streams that were opened.", of: func(s Status) float64 { return float64(s.StateSync.Opened) }, counts: true},
-	"streams_rejected_total":     {help: "Such streams of other nodes that were refused.", of: func(s Status) float64 { return float64(s.StateSync.Rejected) }, counts: true},
-	"streams_failed_total":       {help: "Such streams that ended since a message broke the protocol.", of: func(s Status) float64 { return float64(s.StateSync.Failed) }, counts: true},
+	"checkpoints_unconfirmed":    {help: "Checkpoint writes waiting for confirmation.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Unconfirmed) }},
+	"checkpoints_droppable":      {help: "Checkpoints waiting for compaction.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Droppable) }},
+	"compaction_pending_members": {help: "Members that have not acknowledged a pending compaction.", of: func(s Status) float64 { return float64(len(s.StateSync.Checkpoints.Waiting)) }},
+	"synced":                     {help: "1 if this member has caught up with its peers since it started.", of: func(s Status) float64 { return one(s.StateSync.Synced) }},
+	"topics":                     {help: "Topics with retained messages, excluding the journal.", of: func(s Status) float64 { return float64(s.StateSync.Topics) }},
+	"topic_messages":             {help: "Retained messages, excluding the journal.", of: func(s Status) float64 { return float64(s.StateSync.Messages) }},
+	"topic_bytes":                {help: "Bytes of retained messages, excluding the journal.", of: func(s Status) float64 { return float64(s.StateSync.TopicBytes) }},
+	"streams_connected":          {help: "Members with an open peer stream.", of: func(s Status) float64 { return float64(s.StateSync.Connected) }},
+	"streams_opened_total":       {help: "Peer streams opened.", of: func(s Status) float64 { return float64(s.StateSync.Opened) }, counts: true},
+	"streams_rejected_total":     {help: "Incoming peer streams rejected.", of: func(s Status) float64 { return float64(s.StateSync.Rejected) }, counts: true},
+	"streams_failed_total":       {help: "Peer streams closed because of an invalid message.", of: func(s Status) float64 { return float64(s.StateSync.Failed) }, counts: true},
 }
 
-// gauge is a number out of the node's status.
+// statusMetric is a metric derived from Status at collection time.
 type gauge struct {
 	help   string
 	of     func(Status) float64
-	counts bool // it only grows
+	counts bool // a gauge otherwise
 	desc   *prometheus.Desc
 }
 
@@ -184,7 +180,7 @@ func (s Status) voters() (n int) {
 	return n
 }
 
-// Describe and Collect let all of them be registered, and taken back, as one.
+// Describe implements prometheus.Collector.
 func (m *metrics) Describe(to chan<- *prometheus.Desc) {
 	for _, c := range m.all {
 		c.Describe(to)
@@ -205,17 +201,15 @@ func (m *metrics) Collect(to chan<- prometheus.Metric) {
 	}
 }
 
-// since is the time since then in seconds.
 func (m *metrics) since(then clock.Instant) float64 { return m.clock.Now().Sub(then).Seconds() }
 
-// claim counts what an acquire was answered.
 func (m *metrics) claim(err error) {
 	if err != nil {
 		m.refusals.WithLabelValues(reason(err)).Inc()
 	}
 }
 
-// reason is the label of an error.
+// failureReason returns the metric label for an error.
 func reason(err error) string {
 	for _, row := range []struct {
 		sentinel error
@@ -237,7 +231,6 @@ func reason(err error) string {
 	return "unavailable"
 }
 
-// arbiter notes a call of the arbiter that was sent at sent.
 func (m *metrics) arbiter(call string, sent clock.Instant, err error) {
 	m.arbiterCall.Observe(m.since(sent))
 	if err != nil && !errors.Is(err, arbiter.ErrConflict) {
@@ -245,7 +238,6 @@ func (m *metrics) arbiter(call string, sent clock.Instant, err error) {
 	}
 }
 
-// missed counts a watch that ended since its changes were forgotten.
 func (m *metrics) missed(err error) {
 	if errors.Is(err, leases.ErrMissed) {
 		m.dropped.Inc()
@@ -262,7 +254,7 @@ func (m *metrics) reclaimed(n int, answers []error, err error) {
 	kept(m.reclaims, "reclaimed", n, answers, err)
 }
 
-// kept counts how n leases were answered whose holder wants to keep them.
+// countOutcomes counts the results of renewing or reclaiming n leases.
 func kept(by *prometheus.CounterVec, yes string, n int, answers []error, err error) {
 	if err != nil {
 		by.WithLabelValues("unknown").Add(float64(n))
@@ -284,7 +276,7 @@ func kept(by *prometheus.CounterVec, yes string, n int, answers []error, err err
 	by.WithLabelValues(yes).Add(float64(n))
 }
 
-// measuredFSM measures the state machine for Raft.
+// measuredFSM records apply and snapshot metrics.
 type measuredFSM struct {
 	*fsm.FSM
 	m *metrics
@@ -329,7 +321,7 @@ func (s measuredSnapshot) Persist(sink raft.SnapshotSink) error {
 	return err
 }
 
-// measuredLog measures the log that a leader proposes to.
+// measuredLog records commit latency.
 type measuredLog struct {
 	fsm.Log
 	m *metrics

@@ -1,14 +1,10 @@
-// Package node is the embeddable member of a coordd cluster: it founds or joins
-// a cluster, takes part in its Raft group, and serves leases while it leads; with an
-// arbiter it also takes part in the authority protocol (arbitration.go), and serves by
-// the arbiter's registers while those have authority (registers_serve.go).
+// Package node implements an embeddable member of a coordd cluster. A node bootstraps or joins a
+// Raft group and serves leases while it is the leader. With an arbiter, it also takes part in the
+// authority protocol and serves leases in fallback mode.
 //
-// The way of a grant: a client's Acquire comes in over a session (session.go),
-// stands in the line of its name (line.go), is proposed in its turn to the replicator
-// of the tenure (replicator.go): through Raft's log (raft_replicator.go, package fsm)
-// or in the registers (register_replicator.go, package fallback), and answered with the token.
-// By Raft, deadlines live in the leader's memory (deadlines.go, renew.go, expiry.go),
-// and rounds of the voters keep a leader that has lost its term from answering (rounds.go).
+// This package handles lifecycle, membership (membership_*.go), authority (authority_*.go) and the
+// admin API (admin_*.go). Its internal packages serve leases (lessor), replicate checkpoints and
+// topics (statesync) and run Raft (raftgroup).
 package node
 
 import (
@@ -34,65 +30,64 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// Fatal ends of a node, as Err tells them.
+// Fatal errors returned by Node.Err.
 var (
-	// ErrDiskStalled: a write to the log took too long. The late write may still
-	// land, so the node never goes on: end the process.
+	// ErrDiskStalled means that a disk write took too long. The write may still complete, so the
+	// node cannot continue and the process should exit.
 	ErrDiskStalled = stall.ErrStalled
-	// ErrDiskFailed: a write to the log has failed.
+	// ErrDiskFailed means that a disk write failed.
 	ErrDiskFailed = stall.ErrFailed
-	// ErrUnreadableOp: the log holds what only a newer release can read.
+	// ErrUnreadableOp means that the log contains an op from a newer release.
 	ErrUnreadableOp = leases.ErrUnreadable
-	// ErrRemoved: the cluster has taken this member out for good.
+	// ErrRemoved means that this member was permanently removed from the cluster.
 	ErrRemoved = errors.New("removed from the cluster")
 )
 
-// Node is one member. It is safe for concurrent use.
+// Node is a cluster member. It is safe for concurrent use.
 type Node struct {
 	cfg         Config
 	log         *slog.Logger
 	clock       clock.Clock
 	book        *book
 	fsm         *fsm.FSM
-	folder      nodehook.IdentityStore // keeps who the node is
-	locked      io.Closer              // the data folder; nil without one
-	saves       sync.Mutex             // held while self is changed and saved
+	folder      nodehook.IdentityStore
+	locked      io.Closer  // nil without a data directory
+	saves       sync.Mutex // serializes updateIdentity
 	server      *server.Server
 	metrics     *metrics
-	service     *server.Service // behind http
-	http        *gateway.Server // nil: there is none
+	service     *server.Service // backs the HTTP gateway
+	http        *gateway.Server // nil if disabled
 	httpAddress string
-	admin       *grpc.Server // on the Unix socket; nil without a data folder
-	blank       bool         // its folder held no identity: it may found a cluster
-	knew        []string     // addresses of the members in its folder
+	admin       *grpc.Server // nil if disabled
+	blank       bool         // started without a saved identity, so it may bootstrap
+	knew        []string     // member addresses loaded at startup
 	started     clock.Instant
 	arbitration *arbitration // nil without an arbiter
 	epochs      epochs
 	shared      *shared
 	journal     journal
 	departed    departures
-	raftEnded   chan struct{} // closed when no Raft connection comes in any more
+	raftEnded   chan struct{} // closed when the Raft listener stops
 
-	ctx    context.Context // ends with the node; the cause says why
+	ctx    context.Context // ends when the node stops
 	cancel context.CancelCauseFunc
 	loops  sync.WaitGroup
-	joins  chan struct{} // has room for one: full while the membership is changed on behalf of a Join
+	joins  chan struct{} // semaphore that serializes membership changes
 	fatal  chan struct{}
 	closed sync.Once
 
 	mu      sync.Mutex // guards what follows
 	self    identity.Identity
 	group   *group  // nil until the node belongs to a cluster
-	leaving *group  // that it takes part in no more, and whose end is not done
-	serving *tenure // nil unless this node leads and serves
-	doing   string  // for people
+	leaving *group  // the previous group, until its shutdown completes
+	serving *tenure // nil unless this node is serving
+	doing   string  // see Status.State
 	err     error
-	hearing context.Context            // ends when the node is cut off; nil while it is
-	forward map[string]*transport.Conn // to leaders, by address, for Open
+	hearing context.Context            // canceled and set to nil when the node is isolated
+	forward map[string]*transport.Conn // connections to leaders, by address
 }
 
-// New returns a node that has been checked and does nothing yet. The error
-// joins every problem of cfg.
+// New validates cfg and returns a node that is not started yet. The error lists every problem.
 func New(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -117,10 +112,9 @@ func New(cfg Config) (*Node, error) {
 	return n, nil
 }
 
-// Start listens, and takes part in the cluster that the node belongs to. A node
-// that belongs to none founds one or joins one in the background: Status tells
-// how far it is. ctx bounds the start alone. On an error everything that was
-// begun is undone.
+// Start opens the listeners and starts the node. A node without a cluster bootstraps or joins one
+// in the background; Status reports the progress. ctx applies only to the call. If Start fails, it
+// releases all resources.
 func (n *Node) Start(ctx context.Context) error {
 	if err := n.start(ctx); err != nil {
 		n.shut(err)
@@ -137,7 +131,7 @@ func (n *Node) start(ctx context.Context) error {
 	if err := n.shared.restore(); err != nil {
 		return err
 	}
-	if n.cfg.Arbiter != nil { // before anybody can ask for it
+	if n.cfg.Arbiter != nil { // before any request can arrive
 		n.arbitration = newArbitration(n)
 	}
 	if err := n.listen(ctx); err != nil {
@@ -150,7 +144,7 @@ func (n *Node) start(ctx context.Context) error {
 		return err
 	}
 	self := n.who()
-	// Where others are to be asked, they may belong to a cluster that has not adopted it.
+	// With Join set, the other members may belong to a cluster that has not adopted the arbiter.
 	arbitrated := n.arbitration != nil && (self.Arbitrated || self.Cluster.IsZero() && len(n.cfg.Join) == 0)
 	if self.Cluster.IsZero() && len(n.cfg.Join)+len(n.knew) == 0 && !n.cfg.Bootstrap && !arbitrated {
 		return &leases.InvalidError{Field: "join", Value: "no addresses", Want: "the addresses of other members, or bootstrap"}
@@ -181,13 +175,13 @@ func (n *Node) start(ctx context.Context) error {
 	n.loops.Go(func() {
 		<-n.ctx.Done()
 		if err := n.Err(); err != nil {
-			n.log.Error("this node cannot go on", "err", err)
+			n.log.Error("node stopped after a fatal error", "err", err)
 		}
 	})
 	return nil
 }
 
-// identify loads who the node is, or draws it.
+// loadIdentity loads the node's identity or creates a new one.
 func (n *Node) identify() error {
 	if err := n.openFolder(); err != nil {
 		return err
@@ -249,21 +243,20 @@ func (n *Node) listen(ctx context.Context) error {
 	return nil
 }
 
-// who returns the node's identity.
 func (n *Node) who() identity.Identity {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.self
 }
 
-// here returns the node's identity and the group that it takes part in under it.
+// identityAndGroup returns a consistent pair of identity and Raft group.
 func (n *Node) here() (identity.Identity, *group) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.self, n.group
 }
 
-// become changes the node's identity and saves it, before anything relies on it.
+// updateIdentity persists a change to the identity before making it visible.
 func (n *Node) become(change func(*identity.Identity)) error {
 	n.saves.Lock()
 	defer n.saves.Unlock()
@@ -278,21 +271,21 @@ func (n *Node) become(change func(*identity.Identity)) error {
 	return nil
 }
 
-// member returns the Raft group, nil while the node belongs to no cluster.
+// raftGroup returns the Raft group, or nil if the node has none.
 func (n *Node) member() *group {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.group
 }
 
-// leads returns the tenure that serves now, or nil.
+// activeLessor returns the lessor, or nil if the node is not serving.
 func (n *Node) leads() *tenure {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.serving
 }
 
-// say notes, for people, what the node is doing.
+// setState sets Status.State and logs changes.
 func (n *Node) say(doing string) {
 	n.mu.Lock()
 	changed := n.doing != doing
@@ -303,22 +296,21 @@ func (n *Node) say(doing string) {
 	}
 }
 
-// Address is where the others find this node, once it has been started.
+// Address returns the advertised address. It is valid after Start.
 func (n *Node) Address() string { return n.cfg.Advertise }
 
-// Done is closed when the node cannot go on; Err then tells why. Close is still
-// to be called.
+// Done returns a channel that is closed after a fatal error. The caller must still call Close.
 func (n *Node) Done() <-chan struct{} { return n.fatal }
 
-// Err is nil until Done is closed.
+// Err returns the fatal error, or nil until Done is closed.
 func (n *Node) Err() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.err
 }
 
-// die ends the node for good. It may be called from any goroutine, Raft's too,
-// and waits for nothing: the log may be on the disk that has stalled.
+// fail stops the node permanently. Any goroutine may call it, including Raft's. It neither blocks
+// nor logs, because the log output may be on a stalled disk.
 func (n *Node) die(err error) {
 	n.mu.Lock()
 	first := n.err == nil
@@ -330,13 +322,12 @@ func (n *Node) die(err error) {
 	g := n.group
 	n.mu.Unlock()
 	if first && g != nil {
-		g.shutdown() // not waited for: Raft's own goroutine may be here
+		g.shutdown() // does not wait, because this may be Raft's own goroutine
 	}
 }
 
-// Close hands leadership over where that is possible, and releases everything.
-// It returns when ctx ends at the latest, also when a write to the disk hangs.
-// The node stays a member of its cluster. Close is idempotent.
+// Close transfers leadership if possible and releases all resources. It returns no later than the
+// end of ctx, even if a disk write hangs. The node remains a cluster member. Close is idempotent.
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
 		if g := n.member(); g != nil && n.Err() == nil {
@@ -348,7 +339,6 @@ func (n *Node) Close(ctx context.Context) (err error) {
 	return err
 }
 
-// shut undoes a failed start.
 func (n *Node) shut(why error) {
 	n.closed.Do(func() {
 		n.cancel(why)
@@ -360,7 +350,7 @@ func (n *Node) shut(why error) {
 
 func (n *Node) release(ctx context.Context) error {
 	var errs []error
-	if n.service != nil { // before all that it needs to withdraw what nobody will hear of, and before its port
+	if n.service != nil { // first, because it needs a running node to withdraw abandoned acquires
 		errs = append(errs, n.service.Close(ctx))
 	}
 	n.cancel(leases.ErrClosed)
@@ -381,7 +371,7 @@ func (n *Node) release(ctx context.Context) error {
 	if n.admin != nil {
 		var stopping sync.WaitGroup
 		stopping.Go(n.admin.Stop)
-		errs = append(errs, wait(ctx, &stopping, "the operators' calls"))
+		errs = append(errs, wait(ctx, &stopping, "admin requests"))
 	}
 	if g != nil {
 		errs = append(errs, g.close(ctx))
@@ -395,20 +385,20 @@ func (n *Node) release(ctx context.Context) error {
 	if n.shared != nil {
 		errs = append(errs, n.shared.gossip.close(ctx), n.shared.links.close(ctx))
 	}
-	errs = append(errs, wait(ctx, &n.loops, "the node's loops"))
+	errs = append(errs, wait(ctx, &n.loops, "background tasks"))
 	if n.shared != nil {
 		errs = append(errs, n.shared.flusher.close())
 	}
 	if n.book != nil {
 		n.book.close()
 	}
-	if n.locked != nil && !stalled { // else the process is to end
+	if n.locked != nil && !stalled { // after a stall, keep the lock until the process exits
 		errs = append(errs, n.locked.Close())
 	}
 	return errors.Join(errs...)
 }
 
-// wait waits for a group of goroutines until ctx ends.
+// Group waits for group until ctx ends. what names the goroutines in the error.
 func wait(ctx context.Context, group *sync.WaitGroup, what string) error {
 	done := make(chan struct{})
 	go func() { group.Wait(); close(done) }()
@@ -416,6 +406,6 @@ func wait(ctx context.Context, group *sync.WaitGroup, what string) error {
 	case <-done:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("%s have not ended in time: %w", what, context.Cause(ctx))
+		return fmt.Errorf("timed out waiting for %s to stop: %w", what, context.Cause(ctx))
 	}
 }

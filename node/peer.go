@@ -19,18 +19,17 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// peer answers the other members.
+// peerServer serves requests from other members.
 type peer struct {
 	peerv1.UnimplementedPeerServer
 	node *Node
 }
 
-// Stream serves the one stream of this node and another member.
+// Stream serves a member's stream of checkpoints and topic messages.
 func (p *peer) Stream(stream peerv1.Peer_StreamServer) error {
 	return p.node.shared.links.accept(stream)
 }
 
-// introduction is the node as it tells the others of itself.
 func (n *Node) introduction() *peerv1.Node {
 	self := n.who()
 	return &peerv1.Node{
@@ -39,8 +38,7 @@ func (n *Node) introduction() *peerv1.Node {
 	}
 }
 
-// Hello introduces two nodes to each other. What a member says of itself is kept
-// in mind, and of nobody else: there is no end of strangers.
+// Hello exchanges node information. Only members are recorded, which limits memory use.
 func (p *peer) Hello(ctx context.Context, req *peerv1.HelloRequest) (*peerv1.HelloResponse, error) {
 	n := p.node
 	self, g := n.here()
@@ -74,8 +72,7 @@ func (p *peer) Hello(ctx context.Context, req *peerv1.HelloRequest) (*peerv1.Hel
 	return resp, nil
 }
 
-// stranger reports whether this node leads and its committed configuration does
-// not name a server.
+// Excludes reports whether this node is the leader and its committed configuration lacks a server.
 func (g *group) stranger(id string) bool {
 	if g.raft.State() != raft.Leader {
 		return false
@@ -88,13 +85,13 @@ func (g *group) stranger(id string) bool {
 	return !in
 }
 
-// founds reports whether the node was told to found a cluster, and may. self must be the
-// one whose cluster is told with it: a founder that tells neither lets another node found too.
+// mayBootstrap reports whether the node may create a cluster. self must be the identity whose
+// cluster ID goes into the same message: a node that reports neither lets another bootstrap too.
 func (n *Node) founds(self identity.Identity) bool {
 	return n.cfg.Bootstrap && n.blank && self.Cluster.IsZero()
 }
 
-// addressOf is where a server is; empty if that is not known.
+// addressOf returns a server's address, or "" if it is unknown.
 func (n *Node) addressOf(id string) string {
 	if id != "" && id == n.who().ServerID() {
 		return n.cfg.Advertise
@@ -103,8 +100,8 @@ func (n *Node) addressOf(id string) string {
 	return e.address
 }
 
-// Confirm answers one question of a round (N4). Raft takes a new term before it
-// votes in it, so a yes says that this node had not voted for a later leader.
+// Confirm responds to a quorum check (N4). Raft advances its term before it votes, so a positive
+// response proves that this node has not voted for a later leader.
 func (p *peer) Confirm(_ context.Context, req *peerv1.ConfirmRequest) (*peerv1.ConfirmResponse, error) {
 	self, g := p.node.here()
 	resp := &peerv1.ConfirmResponse{Nonce: req.GetNonce()}
@@ -116,7 +113,7 @@ func (p *peer) Confirm(_ context.Context, req *peerv1.ConfirmRequest) (*peerv1.C
 	return resp, nil
 }
 
-// Pledge answers a leader that asks this node to start no takeover (W1).
+// Pledge handles a leader's request not to start a takeover (W1).
 func (p *peer) Pledge(_ context.Context, req *peerv1.PledgeRequest) (*peerv1.PledgeResponse, error) {
 	n := p.node
 	resp := &peerv1.PledgeResponse{Nonce: req.GetNonce()}
@@ -132,8 +129,8 @@ func (p *peer) Pledge(_ context.Context, req *peerv1.PledgeRequest) (*peerv1.Ple
 	return resp, nil
 }
 
-// Join takes a node in: as a non-voter, which becomes a voter once it has caught
-// up. An earlier incarnation of its name is removed, unless it is alive.
+// Join adds a node as a non-voter, to be promoted once it catches up. It replaces an earlier
+// incarnation with the same name, unless that one is alive.
 func (p *peer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1.JoinResponse, error) {
 	n := p.node
 	if err := validateNode(req.GetSelf()); err != nil {
@@ -154,13 +151,13 @@ func (p *peer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1.JoinR
 		return nil, &leases.WrongClusterError{Want: cluster, Got: self.Cluster}
 	}
 	if group, err := clusterOf(req.GetGroup()); err != nil || !group.IsZero() && group != self.Group {
-		return nil, &leases.UnavailableError{Reason: self.Name + " takes part in another Raft group"}
+		return nil, &leases.UnavailableError{Reason: self.Name + " belongs to another Raft group"}
 	}
 	if g.raft.State() != raft.Leader {
 		return nil, n.notServing()
 	}
-	if self.Recovered != nil { // another leader would not know what comes before serving
-		return nil, &leases.UnavailableError{Reason: self.Name + " takes nobody in before it serves from its recovered log"}
+	if self.Recovered != nil { // another leader would skip the remaining recovery steps
+		return nil, &leases.UnavailableError{Reason: self.Name + " accepts no new members until its recovery completes"}
 	}
 	n.joins <- struct{}{}
 	defer func() { <-n.joins }()
@@ -186,25 +183,24 @@ func (n *Node) takeIn(ctx context.Context, g *group, req *peerv1.JoinRequest) (v
 			continue
 		}
 		if s.ID == raft.ServerID(n.who().ServerID()) {
-			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Want: "a name that no living member has: it is the leader's, at " + n.cfg.Advertise}
+			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Want: "a unique name: the leader uses this one, at " + n.cfg.Advertise}
 		}
 		if e, alive := n.book.alive(string(s.ID), 2*n.cfg.ElectionTimeout); alive {
-			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Want: "a name that no living member has: one of this name was just heard at " + e.address}
+			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Want: "a unique name: a live member uses this one, at " + e.address}
 		}
-		n.log.Info("removing the former incarnation of a member", "member", s.ID, "for", id)
+		n.log.Info("removing previous incarnation of member", "member", s.ID, "for", id)
 		if err := n.change(ctx, g.raft.RemoveServer(s.ID, 0, n.cfg.ElectionTimeout)); err != nil {
 			return false, err
 		}
 	}
 	if len(g.servers()) >= MaxMembers {
-		return false, &leases.ExhaustedError{Resource: "members of this cluster; remove those that are gone", Limit: MaxMembers}
+		return false, &leases.ExhaustedError{Resource: "cluster members (remove dead members first)", Limit: MaxMembers}
 	}
 	n.book.heard(joiner, func(e *entry) { e.reads = req.GetReads() })
-	n.log.Info("taking a member in", "member", id, "at", joiner.GetAddress())
+	n.log.Info("adding member", "member", id, "at", joiner.GetAddress())
 	return false, n.change(ctx, g.raft.AddNonvoter(id, raft.ServerAddress(id), 0, n.cfg.ElectionTimeout))
 }
 
-// change waits for a change of the membership.
 func (n *Node) change(ctx context.Context, f raft.IndexFuture) error {
 	switch err := await(ctx, f); {
 	case err == nil:
@@ -212,14 +208,14 @@ func (n *Node) change(ctx context.Context, f raft.IndexFuture) error {
 	case ctx.Err() != nil:
 		return unknown(ctx)
 	case errors.Is(err, raft.ErrLeadershipLost) || errors.Is(err, raft.ErrRaftShutdown):
-		return fmt.Errorf("%w: the membership may have been changed: %w", leases.ErrUnknownOutcome, err)
+		return fmt.Errorf("%w: the membership may have changed: %w", leases.ErrUnknownOutcome, err)
 	default:
-		return &leases.UnavailableError{Reason: "the membership could not be changed: " + err.Error()}
+		return &leases.UnavailableError{Reason: "cannot change the membership: " + err.Error()}
 	}
 }
 
-// vouched returns an error unless, under TLS, the caller's certificate is good for
-// the address of the node that it speaks for, which a client's is not.
+// verifyPeerCert checks that a TLS caller's certificate is valid for the member's address. Client
+// certificates are not. Plaintext connections always pass.
 func vouched(ctx context.Context, id, address string) error {
 	caller, _ := grpcpeer.FromContext(ctx)
 	info, secured := caller.AuthInfo.(credentials.TLSInfo)
@@ -228,7 +224,7 @@ func vouched(ctx context.Context, id, address string) error {
 	}
 	host, _, err := net.SplitHostPort(address)
 	if certs := info.State.PeerCertificates; err != nil || len(certs) == 0 || certs[0].VerifyHostname(host) != nil {
-		return &leases.InvalidError{Field: "certificate", Value: "the caller's", Want: "one that is good for the address of " + id + ", " + address}
+		return &leases.InvalidError{Field: "certificate", Value: "peer", Want: "one that is valid for the address of " + id + ", " + address}
 	}
 	return nil
 }
@@ -251,7 +247,7 @@ func validateNode(p *peerv1.Node) error {
 
 func clip(s string) string { return s[:min(len(s), 40)] }
 
-// clusterOf reads a cluster id; no bytes are no cluster.
+// parseID parses a cluster or group ID. Empty input yields the zero ID.
 func clusterOf(b []byte) (leases.ID, error) {
 	if len(b) == 0 {
 		return leases.ID{}, nil

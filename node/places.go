@@ -8,18 +8,17 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Whoever waits is told its place when it comes in, and as it changes: at most
-// each placesEvery, and at most placesAtOnce of them at once, since one release
-// moves everybody behind it.
+// Waiters are notified of their position when they are queued and when it changes. One release
+// moves every waiter, so updates are sent in batches, at most once per positionInterval.
 const (
 	placesEvery  = 250 * time.Millisecond
 	placesAtOnce = 4096
 )
 
-// places are the lines in which places have changed. The tenure's mutex guards it.
+// positionUpdates tracks the queues whose positions changed. Lessor.mu guards it.
 type places struct {
 	names map[string]struct{}
-	wake  chan struct{} // has room for one
+	wake  chan struct{} // capacity 1
 }
 
 func newPlaces() places {
@@ -34,7 +33,7 @@ func (p *places) moved(name string) {
 	}
 }
 
-// place tells a waiting claim its place, the first being 1, unless it knows it.
+// notifyPosition sends a waiter its 1-based position if it changed.
 func (c *claim) place(place int) {
 	if c.told != place {
 		c.told = place
@@ -42,7 +41,7 @@ func (c *claim) place(place int) {
 	}
 }
 
-// tellPlaces tells the places that have changed until ctx ends.
+// positionLoop sends position updates until ctx ends.
 func (t *tenure) tellPlaces(ctx context.Context) {
 	for {
 		select {
@@ -63,7 +62,7 @@ func (t *tenure) tellMoved() {
 	told := 0
 	for name := range t.places.names {
 		if told >= placesAtOnce {
-			t.places.moved(name) // the rest comes next time
+			t.places.moved(name) // continue with the next batch
 			return
 		}
 		delete(t.places.names, name)

@@ -37,16 +37,15 @@ type raftConfig struct {
 	deadline func(ttl time.Duration) clock.Instant
 }
 
-// raftReplicator is the part of a tenure that belongs to a Raft leader: the table is
-// what the log makes of it, the deadlines are in the leader's memory alone.
+// raftReplicator replicates ops through the Raft log. Deadlines exist only in the leader's memory.
 type raftReplicator struct {
 	raftConfig
 	tenure *tenure
 
-	// The tenure's mutex guards what follows; it is taken before the FSM's.
+	// Lessor.mu guards the fields below. It is acquired before the FSM's lock.
 	leases map[string]*watched
 	expiry expiry
-	bumped uint32 // the epoch that is to end, or has; 0: none
+	bumped uint32 // the last epoch for which a bump was proposed, or 0
 }
 
 var _ replicator = (*raftReplicator)(nil)
@@ -61,13 +60,13 @@ func newRaftTenure(c tenureConfig, r raftConfig) *tenure {
 	return raft.tenure
 }
 
-// begin takes the table as it is: every lease in it gets a full TTL from now on, since
-// a former leader may have renewed it until now (N3), and with an arbiter more (W4).
+// init gives every lease in the table a full TTL, because the previous leader may have just renewed
+// it (N3). With an arbiter the deadline can be later still (W4).
 func (r *raftReplicator) begin() {
-	began := r.tenure.clock.Now() // τ of the protocol
+	began := r.tenure.clock.Now() // τ in the protocol
 	r.leases = map[string]*watched{}
 	r.expiry.wake = make(chan struct{}, 1)
-	var held []*leases.Lease // the hook takes a lock that is not to be taken under the FSM's
+	var held []*leases.Lease // copied, because Authority must not be called under the FSM's lock
 	r.fsm.View(func(table *table.Table) { held = slices.Collect(table.All()) })
 	for _, l := range held {
 		deadline := began.Add(leases.AddDrift(l.TTL))
@@ -89,14 +88,14 @@ func (r *raftReplicator) run(ctx context.Context, running *sync.WaitGroup) {
 
 func (r *raftReplicator) over() error {
 	if r.window != nil {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s no longer serves in term %d", r.tenure.node, r.tenure.term)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer serving in term %d", r.tenure.node, r.tenure.term)}
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("%s no longer leads term %d", r.tenure.node, r.tenure.term)}
+	return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer the leader of term %d", r.tenure.node, r.tenure.term)}
 }
 
 func (r *raftReplicator) propose(op table.Op, answer fsm.Callback) error {
 	r.fsm.View(func(table *table.Table) { op.Epoch = table.Epoch() })
-	kind := op.Kind // the closure would keep all of op
+	kind := op.Kind // avoids capturing all of op
 	return r.proposer.Propose(op, func(result table.Result, err error) {
 		t := r.tenure
 		t.mu.Lock()
@@ -113,7 +112,7 @@ func (r *raftReplicator) propose(op table.Op, answer fsm.Callback) error {
 	})
 }
 
-// open says why this leader neither renews nor tells anything as certain now.
+// checkWindow returns an error if the cluster has an arbiter and the window is closed.
 func (r *raftReplicator) open() error {
 	switch {
 	case r.window == nil:
@@ -124,8 +123,7 @@ func (r *raftReplicator) open() error {
 	return r.window()
 }
 
-// certain holds a round of the voters: the table of a leader that has lost its term
-// without knowing it may be old.
+// confirmRead runs a quorum check, because a deposed leader's table may be stale.
 func (r *raftReplicator) certain(ctx context.Context, _ string) error {
 	if _, err := r.rounds.join(ctx); err != nil {
 		return err
@@ -179,9 +177,9 @@ func (r *raftReplicator) shards() (s leases.Shards, fill []uint32) {
 	return s, fill
 }
 
-// bump begins a new epoch when half of the counter's range is used, long before
-// the other half could be (N6). With an arbiter that is not the tenure's to do: the
-// root register comes first. It is called with mu held.
+// maybeBumpEpoch starts a new epoch once half of the token counter is used (N6). With an arbiter
+// the authority driver does this, because the root register must change first. The caller must hold
+// mu.
 func (r *raftReplicator) bump() {
 	var epoch, counter uint32
 	r.fsm.View(func(table *table.Table) { epoch, counter = table.Epoch(), table.Counter() })
@@ -190,10 +188,10 @@ func (r *raftReplicator) bump() {
 	}
 	r.bumped = epoch
 	t := r.tenure
-	t.log.Info("half of the epoch's tokens are used: beginning a new epoch", "epoch", epoch+1)
+	t.log.Info("half of the epoch's tokens are used; starting a new epoch", "epoch", epoch+1)
 	failed := func(err error) {
 		r.bumped = 0 // the next grant tries again
-		t.log.Warn("the epoch could not be raised", "err", err)
+		t.log.Warn("failed to raise the epoch", "err", err)
 	}
 	err := r.proposer.Propose(table.Op{Kind: table.KindBump, Epoch: epoch + 1}, func(_ table.Result, err error) {
 		if err != nil {

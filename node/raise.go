@@ -15,22 +15,20 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// MaxRequestedEpoch is the greatest epoch that an operator may ask for, as for a cluster that is
-// founded: the other half is left to what the cluster does by itself.
+// MaxRequestedEpoch is the highest epoch that an operator may request. The upper half of the range
+// is reserved for automatic epoch changes.
 const MaxRequestedEpoch = tokens.MaxEpoch / 2
 
-// RaiseEpochResult tells of an epoch that an operator asked for.
+// RaiseEpochResult is the result of RaiseEpoch.
 type RaiseEpochResult struct {
-	Epoch  uint32       // of the cluster now: as asked for, or greater
-	Before uint32       // the call; the same where it has changed nothing
-	Next   tokens.Token // the least that a grant can get from now on
+	Epoch  uint32       // the current epoch, at least the requested one
+	Before uint32       // the epoch before the call
+	Next   tokens.Token // the lowest token that a future grant can have
 }
 
-// RaiseEpoch makes the cluster's epoch at least to (N6), or just tells what it is where
-// to is 0. This node must lead, and Raft have the authority. Leases that are held
-// stay, with their tokens; every grant that is asked for from now on gets a greater one.
-// Errors match leases.ErrInvalid, leases.ErrUnavailable or leases.ErrUnknownOutcome;
-// calling it again does no harm.
+// RaiseEpoch raises the cluster's epoch to at least to (N6). If to is 0, it only reports the epoch.
+// This node must be the leader, in Raft mode. Current leases keep their tokens. The call is
+// idempotent. Errors match leases.ErrInvalid, leases.ErrUnavailable or leases.ErrUnknownOutcome.
 func (n *Node) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpochResult, error) {
 	ctx, stop := n.ending(ctx)
 	defer stop()
@@ -47,19 +45,18 @@ func (n *Node) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpochResult, err
 	}
 	newest := n.newest()
 	if newest.Epoch() > before {
-		n.log.Info("an operator has raised the epoch", "from", before, "to", newest.Epoch())
+		n.log.Info("raised the epoch on request", "from", before, "to", newest.Epoch())
 	}
 	return RaiseEpochResult{Epoch: newest.Epoch(), Before: before, Next: newest + 1}, nil
 }
 
-// newest is the greatest token that the table has handed out, or begins after.
 func (n *Node) newest() (newest tokens.Token) {
 	n.fsm.View(func(t *table.Table) { newest = t.Newest() })
 	return newest
 }
 
-// raiseTable raises the epoch of a cluster without an arbiter: one op in the log. The node
-// must serve: one that was recovered has an epoch of its own to begin before.
+// raiseTable raises the epoch of a cluster without an arbiter. The node must be serving, because a
+// recovered node has to start its recovery epoch first.
 func (n *Node) raiseTable(ctx context.Context, to uint32) error {
 	t, err := n.tenure()
 	if err != nil {
@@ -82,16 +79,15 @@ func (n *Node) raiseTable(ctx context.Context, to uint32) error {
 	return nil
 }
 
-// raiseTo raises the epoch of a cluster with an arbiter: the root register, then the
-// table. One call at a time does so.
+// raiseTo raises the epoch in the root register and then in the table. Calls are serialized.
 func (a *arbitration) raiseTo(ctx context.Context, to uint32) error {
 	select {
 	case a.raising <- struct{}{}:
 		defer func() { <-a.raising }()
 	case <-ctx.Done():
-		return &leases.UnavailableError{Reason: "the epoch is being raised by another call"}
+		return &leases.UnavailableError{Reason: "another request is raising the epoch"}
 	}
-	fresh := a.load() // another node may have passed authority on just now
+	fresh := a.load() // another node may have just moved authority
 	g := a.node.member()
 	leads := func() bool { return g != nil && g.raft.State() == raft.Leader }
 	if err := a.mayRaise(leads()); err != nil {
@@ -116,22 +112,21 @@ func (a *arbitration) raiseTo(ctx context.Context, to uint32) error {
 	switch {
 	case err != nil:
 		return unknown(ctx)
-	case !began: // R may have the epoch all the same, and the next leader finishes it
-		return fmt.Errorf("%w: the authority has changed meanwhile", leases.ErrUnknownOutcome)
+	case !began: // the root register may have the epoch, in which case the next leader finishes
+		return fmt.Errorf("%w: authority changed during the request", leases.ErrUnknownOutcome)
 	}
 	return nil
 }
 
-// mayRaise says what keeps this node from raising the epoch.
 func (a *arbitration) mayRaise(leads bool) error {
 	root, known := a.root()
 	switch {
 	case !known:
 		return a.elsewhere()
 	case root.Mode == authority.Fallback:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("the arbiter's registers have authority, in epoch %d: let Raft take over again first (coordd failover --to raft)", root.Epoch)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("the cluster is in fallback mode (epoch %d): run coordd failover --to raft first", root.Epoch)}
 	case root.Mode == authority.Importing:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s takes the leases over from the arbiter, for epoch %d: wait until it has (coordd failover --to raft)", root.Owner.Node, root.Epoch)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is importing leases from the arbiter for epoch %d: wait for it with coordd failover --to raft", root.Owner.Node, root.Epoch)}
 	case !leads:
 		return a.node.notServing()
 	}
@@ -153,7 +148,7 @@ func (a *admin) RaiseEpoch(ctx context.Context, req *adminv1.RaiseEpochRequest) 
 	return &adminv1.RaiseEpochResponse{Epoch: resp.GetEpoch(), Before: resp.GetBefore(), Next: resp.GetNext()}, fromGRPC(err)
 }
 
-// RaiseEpoch is an operator's call that another member has passed on.
+// RaiseEpoch handles a forwarded admin request.
 func (p *peer) RaiseEpoch(ctx context.Context, req *peerv1.RaiseEpochRequest) (*peerv1.RaiseEpochResponse, error) {
 	if _, err := p.passedOn(ctx, req.GetBy()); err != nil {
 		return nil, err

@@ -20,23 +20,22 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// recoveredEpochs is by how much a recovered cluster raises its epoch: more than
-// the majority that was lost can have raised it since this log ends (N6).
+// recoveredEpochs is how far a recovery raises the epoch. It exceeds the number of epochs that the
+// lost majority can have used since the end of this log (N6).
 const recoveredEpochs = 1 << 10
 
-// Recovery makes one member, whose log is left, the only one of its cluster,
-// when a majority of the logs is lost for good. It holds the lock of the data
-// folder from OpenRecovery to Close, and changes nothing but in Apply. It is
-// not safe for concurrent use.
+// Recovery rebuilds a cluster from one member's log after a majority of the logs are permanently
+// lost. It locks the data directory until Close and changes the log only in Apply. It is not safe
+// for concurrent use.
 type Recovery struct {
 	Name      string
 	Cluster   leases.ID
-	LastIndex uint64   // of the log: of several that are left, recover the member with the greatest term, then index
+	LastIndex uint64   // of the log; recover the member with the highest term, then index
 	LastTerm  uint64   // of that entry
 	Leases    int      // held as of the end of the log
 	Epoch     uint32   // as of the end of the log
-	NewEpoch  uint32   // that Apply makes the node begin; Begin chooses a greater one
-	Members   []string // names by the last configuration in the log, this one included
+	NewEpoch  uint32   // the epoch after recovery; see SetEpoch
+	Members   []string // names in the log's last configuration, including this node
 
 	log    *slog.Logger
 	folder *identity.Folder
@@ -44,8 +43,8 @@ type Recovery struct {
 	self   identity.Identity
 }
 
-// OpenRecovery reads the data folder of a member that does not run. log is told
-// what Raft has to say; nil: nothing.
+// OpenRecovery reads the data directory of a stopped member. log receives Raft's output and may be
+// nil.
 func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
@@ -56,10 +55,10 @@ func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 	}
 	hasLog, err := identity.HasLog(dir)
 	if err != nil {
-		return nil, fmt.Errorf("data folder: %w", err)
+		return nil, fmt.Errorf("data directory: %w", err)
 	}
 	if !known || !hasLog || self.Cluster.IsZero() || self.Discard {
-		return nil, &leases.InvalidError{Field: "data", Value: dir, Want: "the data folder of a member, with its identity and its log"}
+		return nil, &leases.InvalidError{Field: "data", Value: dir, Want: "a member's data directory that contains its identity and log"}
 	}
 	r := &Recovery{Name: self.Name, Cluster: self.Cluster, log: log}
 	if r.folder, err = identity.Open(dir, self.Name); err != nil {
@@ -74,7 +73,7 @@ func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 	return r, nil
 }
 
-// read replays the snapshot and the log into a state machine of its own.
+// read replays the snapshot and the log into a temporary FSM.
 func (r *Recovery) read() error {
 	var err error
 	if r.self, _, err = r.folder.Load(); err != nil {
@@ -111,7 +110,7 @@ func (r *Recovery) read() error {
 	}
 	f.View(func(t *table.Table) { r.Leases, r.Epoch = t.Len(), t.Epoch() })
 	r.NewEpoch = r.Epoch + recoveredEpochs
-	if before := r.self.Recovered; before != nil { // not served since
+	if before := r.self.Recovered; before != nil { // an earlier recovery has not completed
 		r.NewEpoch = max(r.NewEpoch, before.Epoch)
 	}
 	if r.NewEpoch > tokens.MaxEpoch {
@@ -135,9 +134,9 @@ func (r *Recovery) restore(f *fsm.FSM) (raft.Configuration, error) {
 	return newest.Configuration, f.Restore(content)
 }
 
-// SetEpoch chooses the epoch that Apply makes the node begin. It must exceed every
-// epoch that the cluster has ever had: more than this log tells, if the cluster
-// has been recovered before from another log. Error: leases.ErrInvalid.
+// SetEpoch overrides NewEpoch. The epoch must exceed every epoch that the cluster has used, which
+// this log may not show if the cluster was recovered from another log before. The error matches
+// leases.ErrInvalid.
 func (r *Recovery) SetEpoch(epoch uint32) error {
 	if epoch < r.NewEpoch || epoch > tokens.MaxEpoch {
 		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("%d to %d", r.NewEpoch, uint32(tokens.MaxEpoch))}
@@ -146,11 +145,10 @@ func (r *Recovery) SetEpoch(epoch uint32) error {
 	return nil
 }
 
-// Apply makes the member the only one of its cluster, under a new incarnation:
-// so it answers no former member in its old self's name, and one that comes back
-// with its old log learns that it was removed. Started again, the node waits until no lease that the lost majority may
-// have granted can be held any more (holdersStopped: it does not), raises the
-// epoch and serves. An Apply that was cut short is repeated.
+// Apply makes the member the only one in its cluster. It gets a new incarnation, so former members
+// that return with their old logs learn that they were removed. At its next start the node waits
+// for all leases that the lost majority may have granted to expire, unless holdersStopped is set.
+// It then raises the epoch and serves. If Apply is interrupted, call it again.
 func (r *Recovery) Apply(holdersStopped bool) error {
 	next := identity.New(r.Name)
 	next.Cluster, next.Group = r.Cluster, r.self.Group
@@ -173,10 +171,10 @@ func (r *Recovery) Apply(holdersStopped bool) error {
 	return nil
 }
 
-// Close gives the data folder back.
+// Close unlocks the data directory.
 func (r *Recovery) Close() error { return errors.Join(r.kept.Close(), r.folder.Close()) }
 
-// raise begins the epoch of a recovered log, before anything is served.
+// completeRecovery starts the recovery epoch before the node serves.
 func (n *Node) raise(ctx context.Context, proposer *fsm.Proposer) error {
 	recovered := n.who().Recovered
 	if recovered == nil {
@@ -186,7 +184,7 @@ func (n *Node) raise(ctx context.Context, proposer *fsm.Proposer) error {
 	n.fsm.View(func(t *table.Table) { epoch = t.Epoch() })
 	if epoch < recovered.Epoch {
 		if until := n.started.Add(leases.AddDrift(leases.MaxTTL)); !recovered.HoldersStopped && n.clock.Now().Before(until) {
-			n.say(fmt.Sprintf("leading, not serving yet: the log was recovered, and leases that it does not know may be held for %v from the start on", leases.AddDrift(leases.MaxTTL)))
+			n.say(fmt.Sprintf("leading, not serving yet: waiting %v from startup for leases missing from the recovered log to expire", leases.AddDrift(leases.MaxTTL)))
 			if clock.Wait(ctx, n.clock, until) != nil {
 				return nil
 			}
@@ -198,7 +196,7 @@ func (n *Node) raise(ctx context.Context, proposer *fsm.Proposer) error {
 		case err != nil:
 			return fmt.Errorf("raise the epoch of a recovered log: %w", err)
 		case r.Outcome != table.Bumped:
-			return fmt.Errorf("raise the epoch of a recovered log: the table answered %v", r.Outcome)
+			return fmt.Errorf("raise the epoch of a recovered log: unexpected outcome %v", r.Outcome)
 		}
 	}
 	return n.become(func(self *identity.Identity) { self.Recovered = nil })

@@ -16,22 +16,21 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// registerReplicator is the part of a tenure that belongs to the registers of an arbiter, in one
-// fallback epoch. Every node can have such a tenure at the same time: what is known of
-// a lease is what this node has last read of its shard, so an op may find that another
-// node was faster. Deadlines are what the registers' stamps make of them.
+// fallbackReplicator stores leases in the arbiter's shards for one fallback epoch. All nodes serve
+// concurrently from cached shards, so an op may lose a race with another node. Stamps determine
+// when leases expire.
 type registerReplicator struct {
 	tenure     *tenure
 	config     fallback.Config
-	regime     fallback.EpochConfig // in which it began
+	regime     fallback.EpochConfig // initial value
 	replicator *fallback.Replicator
 }
 
 var _ replicator = (*registerReplicator)(nil)
 
-// newRegistersTenure returns the tenure of a fallback epoch, and what drives its shards.
-// The caller serves every later regime of the epoch by that, calls begun after the one
-// in which the grace is over, and closes it when the tenure has ended.
+// NewFallback returns a lessor for a fallback epoch, and the replicator for its shards. When the
+// grace period ends, call the replicator's Serve and then EndGrace. Close the replicator after the
+// lessor stops. onGrant is called for each grant; it must not block or call the lessor.
 func newRegistersTenure(c tenureConfig, config fallback.Config, regime fallback.EpochConfig) (*tenure, *fallback.Replicator) {
 	r := &registerReplicator{config: config, regime: regime}
 	r.tenure = &tenure{tenureConfig: c, replicator: r}
@@ -48,7 +47,7 @@ func (r *registerReplicator) begin() {}
 func (r *registerReplicator) run(context.Context, *sync.WaitGroup) { r.replicator.Serve(r.regime) }
 
 func (r *registerReplicator) over() error {
-	return &leases.UnavailableError{Reason: fmt.Sprintf("%s no longer serves by the arbiter's registers in epoch %d", r.tenure.node, r.regime.Epoch)}
+	return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer serving in fallback mode (epoch %d)", r.tenure.node, r.regime.Epoch)}
 }
 
 func (r *registerReplicator) propose(op table.Op, answer fsm.Callback) error {
@@ -60,7 +59,7 @@ func (r *registerReplicator) propose(op table.Op, answer fsm.Callback) error {
 	})
 }
 
-// stale counts what was refused since another epoch has begun.
+// countStale counts ops that were rejected because the epoch changed.
 func (r *registerReplicator) stale(err error) {
 	var superseded *fallback.SupersededError
 	if errors.As(err, &superseded) {
@@ -68,7 +67,7 @@ func (r *registerReplicator) stale(err error) {
 	}
 }
 
-// changed takes what has happened to the leases that this node knew of.
+// changed handles changes to cached leases.
 func (r *registerReplicator) changed(events []fallback.Event) {
 	r.tenure.mu.Lock()
 	defer r.tenure.mu.Unlock()
@@ -85,7 +84,7 @@ func (r *registerReplicator) changed(events []fallback.Event) {
 // gone is called with mu held.
 func (r *registerReplicator) gone(e fallback.Gone) {
 	if e.Reason == leases.ReasonUnknown || e.Reason == leases.ReasonTransferred {
-		r.tenure.advance(e.Lease.Name) // the node that has done it counts it, and tells the holder
+		r.tenure.advance(e.Lease.Name) // the node that ended the lease counts it and notifies the holder
 		return
 	}
 	ending := leases.EndRecord{Name: e.Lease.Name, Token: e.Lease.Token, Reason: e.Reason}
@@ -97,7 +96,7 @@ func (r *registerReplicator) gone(e fallback.Gone) {
 
 func (r *registerReplicator) find(name string) *leases.Lease { return r.replicator.Find(name) }
 
-// look knows of no endings: the registers keep none.
+// lookup returns no end record, because shards keep none.
 func (r *registerReplicator) look(name string) (*leases.Lease, leases.EndRecord) {
 	return r.find(name), leases.EndRecord{}
 }
@@ -106,8 +105,7 @@ func (r *registerReplicator) certain(ctx context.Context, name string) error {
 	return r.replicator.Confirm(ctx, name)
 }
 
-// list reads all shards. There is no watch from its place on: the registers have no
-// history.
+// list reads all shards. Shards have no history, so the returned position cannot be watched.
 func (r *registerReplicator) list(ctx context.Context, prefix, after string, limit int) (page, error) {
 	all, err := r.replicator.ConfirmAll(ctx)
 	if err != nil {
@@ -151,8 +149,8 @@ func (r *registerReplicator) reclaim(ctx context.Context, session leases.ID, epo
 	return r.each(ctx, ops), nil
 }
 
-// each has ops carried out that keep leases, at the same time, and returns how each was
-// answered: of which there is no answer when ctx ends nothing is known.
+// proposeAll runs renew or reclaim ops concurrently and returns one result per op. Ops still
+// pending when ctx ends have an unknown outcome.
 func (r *registerReplicator) each(ctx context.Context, ops []table.Op) []error {
 	type kept struct {
 		i   int
@@ -186,35 +184,34 @@ func (r *registerReplicator) each(ctx context.Context, ops []table.Op) []error {
 	return errs
 }
 
-// keeps is how the renewal or reclaim of a lease is answered.
+// renewalError converts the result of a renew or reclaim op to an error.
 func keeps(h leases.Ref, result table.Result, err error) error {
 	switch {
 	case err != nil:
 		return err
 	case result.Outcome == table.Renewed || result.Outcome == table.Reclaimed:
 		return nil
-	case result.Outcome == table.Rejected: // somebody has it under a greater token
+	case result.Outcome == table.Rejected: // held under a higher token
 		return notHeld(h, leases.EndRecord{Next: result.Lease.Token})
 	case result.Outcome == table.Absent || result.Outcome == table.Closed:
 		return notHeld(h, result.End)
 	}
-	return &leases.UnavailableError{Reason: "the shard answered " + result.Outcome.String()}
+	return &leases.UnavailableError{Reason: "unexpected shard outcome: " + result.Outcome.String()}
 }
 
-// granted has nothing to note for itself: the register keeps the stamp of the grant.
+// granted sets no deadline, because the shard stores the grant's stamp.
 func (r *registerReplicator) granted(l *leases.Lease, _ bool) {
 	if r.tenure.note != nil {
 		r.tenure.note(l)
 	}
 }
 
-// unconfirmed: a lease in a register always lasts for its TTL at least, counted from
-// its grant.
+// unconfirmed is always false, because a lease in a shard lasts at least its TTL.
 func (r *registerReplicator) unconfirmed(*leases.Lease) bool { return false }
 
 func (r *registerReplicator) atMost(l *leases.Lease) time.Duration { return leases.AddDrift(l.TTL) }
 
-// longest: a fallback epoch never lowers the ceiling (W5).
+// longestTTL returns 0, because fallback mode never lowers the TTL ceiling (W5).
 func (r *registerReplicator) longest() time.Duration { return 0 }
 
 func (r *registerReplicator) known() int { return r.replicator.Len() }

@@ -11,8 +11,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// regime is under which rules the shards are served now, in that fallback epoch; false:
-// it is over.
+// epochConfig returns the current settings of a fallback epoch, or false if it has ended.
 func (a *arbitration) regime(epoch uint32) (r fallback.EpochConfig, ok bool) {
 	a.with(func(m *authority.Machine, now clock.Instant) {
 		root, _, _ := m.Root()
@@ -26,7 +25,7 @@ func (a *arbitration) regime(epoch uint32) (r fallback.EpochConfig, ok bool) {
 	return r, ok
 }
 
-// serveEpoch serves by the registers until that fallback epoch is over.
+// serveEpoch serves leases in fallback mode until the epoch ends.
 func (n *Node) serveEpoch(epoch uint32) {
 	a := n.arbitration
 	regime, ok := a.regime(epoch)
@@ -40,7 +39,7 @@ func (n *Node) serveEpoch(epoch uint32) {
 	defer registers.Close()
 	end := n.serveWhile(ctx, t)
 	defer func() { cancel(nil); end() }()
-	n.log.Warn("the arbiter has authority: leases are served by its registers", "epoch", epoch, "grace", !regime.GraceDone)
+	n.log.Warn("serving leases in fallback mode", "epoch", epoch, "grace", !regime.GraceDone)
 	for ctx.Err() == nil {
 		a.mu.Lock()
 		changed := a.changed
@@ -51,7 +50,7 @@ func (n *Node) serveEpoch(epoch uint32) {
 			return
 		}
 		if next.GraceDone && !regime.GraceDone {
-			n.log.Info("the grace is over: leases are granted anew", "epoch", epoch)
+			n.log.Info("grace period ended; granting new leases", "epoch", epoch)
 			registers.Serve(next)
 			t.begun()
 			regime = next
@@ -59,15 +58,15 @@ func (n *Node) serveEpoch(epoch uint32) {
 		select {
 		case <-changed:
 		case e := <-registers.Superseded():
-			n.log.Info("the registers are of a greater epoch", "epoch", e)
+			n.log.Info("found a shard from a newer epoch", "epoch", e)
 			a.reread()
 		case <-ctx.Done():
 		}
 	}
 }
 
-// serveWhile lets a tenure serve until the returned function is called, which waits for
-// all that it has started. ctx must have ended by then.
+// startLessor starts and activates a lessor. Call the returned function after ctx has ended, to
+// deactivate the lessor and wait for its goroutines.
 func (n *Node) serveWhile(ctx context.Context, t *tenure) (end func()) {
 	var running sync.WaitGroup
 	t.begin(ctx)
@@ -80,5 +79,5 @@ func (n *Node) serveWhile(ctx context.Context, t *tenure) (end func()) {
 }
 
 func errPassedOn(node string, epoch uint32) error {
-	return &leases.UnavailableError{Reason: fmt.Sprintf("%s no longer serves epoch %d: authority has passed on", node, epoch)}
+	return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer serving epoch %d: authority has moved", node, epoch)}
 }

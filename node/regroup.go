@@ -13,9 +13,9 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// regroup makes the node part of another Raft group: it discards what it has of the
-// one before, which is defunct, and begins anew under another incarnation. form makes
-// it the group's only voter (section 7). One that failed is begun again.
+// rebootstrap discards the defunct Raft group's state and enters another group as a new
+// incarnation. If form is set, the node becomes its only voter (protocol section 7). It can be
+// retried.
 func (n *Node) regroup(cluster, group leases.ID, form bool) error {
 	if self, g := n.here(); g != nil && self.Cluster == cluster && self.Group == group {
 		return nil
@@ -26,7 +26,7 @@ func (n *Node) regroup(cluster, group leases.ID, form bool) error {
 	if form {
 		n.say("forming a Raft group")
 	} else {
-		n.say("joining the Raft group that the arbiter names")
+		n.say("joining the Raft group recorded in the arbiter")
 	}
 	root, _ := n.arbitration.root()
 	err := n.become(func(self *identity.Identity) {
@@ -42,15 +42,15 @@ func (n *Node) regroup(cluster, group leases.ID, form bool) error {
 		return err
 	}
 	n.book.renamed(n.who().ServerID())
-	n.shared.refresh() // one that was removed keeps no checkpoints, however soon it is back
+	n.shared.refresh() // a removed member must drop its checkpoints even if it rejoins at once
 	if err := n.discard(); err != nil {
 		return err
 	}
 	return n.startGroup()
 }
 
-// leave ends the node's part in its Raft group. It is called again until that has
-// been done: Raft that still runs writes to the log.
+// leaveGroup shuts down the Raft group. Retry it until it succeeds, because a running Raft instance
+// still writes to the log.
 func (n *Node) leave() error {
 	n.mu.Lock()
 	if n.group != nil {
@@ -63,7 +63,7 @@ func (n *Node) leave() error {
 	}
 	ctx, cancel := context.WithTimeout(n.ctx, 10*time.Second)
 	defer cancel()
-	if err := errors.Join(g.close(ctx), g.streams.drain(ctx), wait(ctx, &g.running, "the group's loops")); err != nil {
+	if err := errors.Join(g.close(ctx), g.streams.drain(ctx), wait(ctx, &g.running, "Raft group tasks")); err != nil {
 		return err
 	}
 	n.mu.Lock()
@@ -72,25 +72,23 @@ func (n *Node) leave() error {
 	return nil
 }
 
-// discard replaces the log that an earlier incarnation has left behind by an empty one. The
-// identity says that this is to be done from before until after: under the old one an empty
-// log would vote once more, the old log under the new one would be taken for the group's,
-// and a node that finds no log at all belongs to no cluster and drops its checkpoints.
-// Until then Raft does not run under the new one, which has promised nothing that a second
-// discarding could forget. A founder's log is nobody's promise either, and may have been
-// cut off amid its bootstrap.
+// discardLog replaces an earlier incarnation's log with an empty one. Identity.Discard stays set
+// throughout, which makes it crash-safe. Without the flag, the old identity could vote twice with
+// an empty log, the new identity could use the old log, or a node without a log would leave its
+// cluster and drop its checkpoints. Raft does not run while the flag is set, so repeating the
+// discard loses nothing. The same holds for the log of an interrupted bootstrap.
 func (n *Node) discard() error {
 	if self := n.who(); !self.Discard && !self.Founding {
 		return nil
 	}
 	if err := n.wipe(); err != nil {
-		return fmt.Errorf("discard the log of before: %w", err)
+		return fmt.Errorf("discard the previous log: %w", err)
 	}
 	n.fsm.Reset()
 	return n.become(func(self *identity.Identity) { self.Discard = false })
 }
 
-// belongByArbiter keeps the node in the group that the root register names.
+// joinRootGroup keeps the node a member of the group that the root register names.
 func (n *Node) belongByArbiter() {
 	for waited := false; n.ctx.Err() == nil; n.pause(n.cfg.ElectionTimeout / 4) {
 		root, known := n.arbitration.root()
@@ -105,13 +103,13 @@ func (n *Node) belongByArbiter() {
 		default:
 			waited = true
 			if err := n.join(); err != nil && n.ctx.Err() == nil {
-				n.say("waiting to be taken in: " + err.Error())
+				n.say("waiting to join: " + err.Error())
 			}
 		}
 	}
 }
 
-// known are the addresses that the root register has, without the node's own.
+// peerAddresses returns the addresses of the other members in the root register.
 func (a *arbitration) known() (addresses []string) {
 	root, _ := a.root()
 	for _, m := range root.Members {
@@ -122,8 +120,7 @@ func (a *arbitration) known() (addresses []string) {
 	return addresses
 }
 
-// serveRegisters serves leases by the arbiter's registers in every fallback epoch, on
-// whichever node this is.
+// serveFallback serves leases during each fallback epoch. It runs on every node.
 func (n *Node) serveRegisters() {
 	a := n.arbitration
 	for n.ctx.Err() == nil {
@@ -138,7 +135,7 @@ func (n *Node) serveRegisters() {
 	}
 }
 
-// dispatch hands accepted Raft connections to the group that the node takes part in.
+// dispatchRaft passes accepted Raft connections to the current group.
 func (n *Node) dispatch(from net.Listener) {
 	for {
 		conn, err := from.Accept()

@@ -8,11 +8,9 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// renew moves the deadlines of leases, in the leader's memory alone. Without an
-// arbiter it is answered after a round of the voters begun after the request came in,
-// a refusal too: so no leader that has lost its term without knowing it renews, or
-// refuses a living holder (W3, V1). With one the open window stands for the round,
-// but for a refusal.
+// renew extends lease deadlines in memory. Without an arbiter it first runs a quorum check, so that
+// a deposed leader neither renews a lease nor rejects a valid holder (W3, V1). With an arbiter, an
+// open window is enough to renew, and only rejections need the check.
 func (r *raftReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	if r.window != nil {
 		return r.renewInWindow(ctx, session, held)
@@ -51,7 +49,7 @@ func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, h
 	return answers, nil
 }
 
-// refuse makes certain that leases cannot be renewed.
+// confirmRejections retries rejected renewals after a quorum check.
 func (r *raftReplicator) refuse(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	if err := r.certain(ctx, ""); err != nil {
 		return nil, err
@@ -59,8 +57,8 @@ func (r *raftReplicator) refuse(ctx context.Context, session leases.ID, held []l
 	return r.move(session, held, r.tenure.clock.Now())
 }
 
-// move checks and moves under the lock of the expiry decision (S23). began is when the
-// round began, or a time after the request came in.
+// extend checks and extends deadlines under the lock that also decides expiry (S23). The new TTLs
+// count from start, which must not precede the request's arrival.
 func (r *raftReplicator) move(session leases.ID, held []leases.Ref, began clock.Instant) ([]error, error) {
 	t := r.tenure
 	t.mu.Lock()
@@ -79,13 +77,13 @@ func (r *raftReplicator) move(session leases.ID, held []leases.Ref, began clock.
 	return answers, nil
 }
 
-// moveOne is called with mu held.
+// extendOne must be called with mu held.
 func (r *raftReplicator) moveOne(session leases.ID, h leases.Ref, began, now clock.Instant) error {
 	w, l := r.leases[h.Name], r.find(h.Name)
 	switch {
 	case l == nil || l.Token != h.Token || l.Session != session:
 		return notHeld(h, r.ending(h))
-	case w == nil || w.token != h.Token: // applied, and not yet noted here
+	case w == nil || w.token != h.Token: // applied, but not tracked yet
 		return r.over()
 	case l.Broken:
 		return notHeld(h, leases.EndRecord{Reason: leases.ReasonBroken})
@@ -99,14 +97,13 @@ func (r *raftReplicator) moveOne(session leases.ID, h leases.Ref, began, now clo
 	return nil
 }
 
-// ending returns what the table remembers of a lease that has ended.
 func (r *raftReplicator) ending(h leases.Ref) (e leases.EndRecord) {
 	r.fsm.View(func(table *table.Table) { e, _ = table.Ended(h.Name, h.Token) })
 	return e
 }
 
-// reclaim is a renewal: where Raft has authority there is nothing to reclaim, but a
-// holder may have been told so a moment before it got it back.
+// reclaim renews. Raft mode has nothing to reclaim, but a holder may have been told to reclaim just
+// before the failback.
 func (r *raftReplicator) reclaim(ctx context.Context, session leases.ID, _ uint32, held []leases.ReclaimRequest) ([]error, error) {
 	named := make([]leases.Ref, len(held))
 	for i, c := range held {

@@ -10,69 +10,62 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// replicator carries out a tenure's ops and knows of the leases, and of how long they
-// last: through the log of a Raft group (raftReplicator) or in the registers of an
-// arbiter (registers). The lines, the sessions and what these are told are the
-// tenure's, and the same with both.
+// replicator stores leases and tracks their lifetimes, in the Raft log or in the arbiter. Queues,
+// sessions and notifications belong to the Lessor and are the same in both modes.
 //
-// It calls the tenure's ended for every lease that ends here, and breaking for every
-// one that an operator breaks. Where it is said so a method is called with the tenure's
-// mutex held, and does not block.
+// A replicator calls Lessor.ended for each lease that ends on this node and Lessor.breaking for
+// each broken lease. Methods that are called with Lessor.mu held must not block.
 type replicator interface {
-	// begin is called once, with mu held, before everything else.
+	// init is called first, with mu held.
 	begin()
-	// run starts what the replicator does by itself, until ctx ends. From then on it
-	// answers every op that it has, as unavailable or of unknown outcome.
+	// run starts background work. When ctx ends, all pending ops fail as unavailable or with an
+	// unknown outcome.
 	run(ctx context.Context, running *sync.WaitGroup)
-	// over says that the tenure has ended.
+	// stoppedError returns the error for requests to a stopped lessor.
 	over() error
 
-	// propose carries out op, under the present epoch. answer is called once, later, in
-	// the order in which the ops of one name were carried out, and with mu held. An
-	// error says that op was not taken. It is called with mu held.
+	// propose submits op in the current epoch. It is called with mu held. Unless it returns an
+	// error, it later calls callback once with mu held. Callbacks for one name run in op order.
 	propose(op table.Op, answer fsm.Callback) error
 
-	// find returns the lease of a name, as far as is known; nil: it is free.
+	// find returns the locally known lease for a name, or nil.
 	find(name string) *leases.Lease
-	// look is find, with the newest lease of the name that is known to have ended.
+	// lookup is like find, but also returns the name's latest end record.
 	look(name string) (*leases.Lease, leases.EndRecord)
-	// certain returns nil once what find and look tell of a name is certain: it was
-	// confirmed after the call (N5).
+	// confirmRead returns nil once find and lookup reflect all earlier changes to a name (N5).
 	certain(ctx context.Context, name string) error
-	// check is as leases.Directory says, and certain but for a grace: in one, what is said
-	// to have ended may yet be reclaimed.
+	// check is a linearizable leases.Reader.Check. During a grace period, a token that it reports
+	// as ended may still be reclaimed.
 	check(ctx context.Context, h leases.Ref) (leases.CheckResult, error)
-	// list is as leases.Directory says, and certain.
+	// list is a linearizable leases.Reader.List.
 	list(ctx context.Context, prefix, after string, limit int) (page, error)
-	// interest says whether anybody waits for a name: then its end is to be noticed
-	// soon, whoever ends it. It is called with mu held.
+	// setHasWaiters asks for prompt detection of a lease's end. It is called with mu held.
 	interest(name string, yes bool)
 
-	// renew and reclaim are as leases.Session says.
+	// renew and reclaim behave as in leases.Session.
 	renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error)
 	reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error)
 
-	// granted notes that a lease was granted here, to a claim that waited or did not.
-	// It is called with mu held.
+	// granted records a grant by this node. It is called with mu held.
 	granted(l *leases.Lease, waited bool)
-	// unconfirmed reports whether l may end before it has lasted for its TTL, since it
-	// was granted to a claim that waited and was never renewed (S45). It is called with mu held.
+	// unconfirmed reports whether l may expire before its TTL, because it was granted from the
+	// queue and never renewed (S45). It is called with mu held.
 	unconfirmed(l *leases.Lease) bool
-	// atMost is how long l can last at most if it is not renewed. It is called with mu held.
+	// maxRemaining returns how long l can last without a renewal. It is called with mu held.
 	atMost(l *leases.Lease) time.Duration
 
-	// longest is the longest TTL of the leases held, where the ceiling may be lowered.
+	// longestTTL returns the longest TTL of a held lease, for lowering the TTL ceiling.
 	longest() time.Duration
-	// shards says how leases are shared out among registers, and how many bytes those
-	// of each take up; nothing in a cluster without an arbiter.
+	// shards returns the shard layout and the bytes used per shard. Both are zero without an
+	// arbiter.
 	shards() (leases.Shards, []uint32)
-	// known is how many leases are held, as far as is known.
+	// count returns the number of locally known leases.
 	known() int
 }
 
-// page is a part of the held leases, in the order of their names.
+// page is a range of held leases, sorted by name.
 type page struct {
 	at     leases.Position
 	leases []*leases.Lease
-	more   bool // there are others after these
+	more   bool // more leases follow
 }

@@ -9,23 +9,21 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// rounds asks the voters whether this node still leads its term (protocol, N4):
-// one round at a time, for all requests that were there when it began.
+// quorumChecker verifies that this node is still the leader (N4). It runs one check at a time,
+// shared by all requests that arrived before the check started.
 type rounds struct {
 	clock   clock.Clock
 	rules   rules.Set
 	timeout time.Duration
-	// ask returns nil once a majority of the voters, each asked after the call,
-	// has confirmed the term.
-	ask func(context.Context) error
+	ask     func(context.Context) error
 
 	mu      sync.Mutex // guards what follows
-	waiting *round     // takes requests until it begins
+	waiting *round     // collects requests until it starts
 	running *round
-	wake    chan struct{} // has room for one
+	wake    chan struct{} // capacity 1
 }
 
-// round is one question to all voters; done is closed when it is answered.
+// quorumCheck is a single check. done is closed when it completes.
 type round struct {
 	began clock.Instant
 	err   error
@@ -36,9 +34,8 @@ func newRounds(c clock.Clock, set rules.Set, timeout time.Duration, ask func(con
 	return &rounds{clock: c, rules: set, timeout: timeout, ask: ask, wake: make(chan struct{}, 1)}
 }
 
-// join waits for a round that begins after the call and returns when it began.
-// The error matches leases.ErrNoQuorum or leases.ErrUnavailable, or is
-// leases.ErrUnknownOutcome where ctx ends first.
+// wait waits for a check that starts after the call, and returns its start time. Errors match
+// leases.ErrNoQuorum, leases.ErrUnavailable or, if ctx ends first, leases.ErrUnknownOutcome.
 func (r *rounds) join(ctx context.Context) (clock.Instant, error) {
 	if !r.rules.On(rules.QuorumCheck) {
 		return r.clock.Now(), nil
@@ -65,7 +62,7 @@ func (r *rounds) join(ctx context.Context) (clock.Instant, error) {
 	}
 }
 
-// run holds the rounds until ctx ends; over is what then is answered.
+// run performs checks until ctx ends, then fails all waiters with stopped.
 func (r *rounds) run(ctx context.Context, over error) {
 	for ctx.Err() == nil {
 		select {
@@ -80,7 +77,7 @@ func (r *rounds) run(ctx context.Context, over error) {
 		r.waiting.err = over
 		close(r.waiting.done)
 	}
-	// Nothing is served any more: what joins from now on is answered at once.
+	// Later calls to wait fail immediately.
 	r.waiting = &round{err: over, done: make(chan struct{})}
 	close(r.waiting.done)
 }

@@ -8,17 +8,17 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// session is one client's conversation with this node's tenure.
+// session is one client connection to the lessor. Several can share a session ID.
 type session struct {
 	tenure *tenure
 	id     leases.ID
 	info   leases.Info
 	events func(leases.Event)
 
-	ctx    context.Context // ends with the conversation; the cause says why
+	ctx    context.Context // ends when the session closes or the lessor stops
 	cancel context.CancelCauseFunc
 
-	unanswered map[*request]*claim // nil for a release; the tenure's mutex guards it
+	unanswered map[*request]*claim // the value is nil for a release; guarded by Lessor.mu
 
 	mu     sync.Mutex // guards queued and busy; events are delivered one at a time
 	queued []leases.Event
@@ -27,8 +27,7 @@ type session struct {
 
 var _ leases.Session = (*session)(nil)
 
-// maxQueuedEvents bounds what is kept for a client that does not take its
-// events; they are hints, and it is told everything again when it asks.
+// maxQueuedEvents limits the buffer for a slow client. Events are hints, so dropping them is safe.
 const maxQueuedEvents = 4096
 
 func (t *tenure) open(id leases.ID, info leases.Info, events func(leases.Event)) (*session, error) {
@@ -50,7 +49,7 @@ func (t *tenure) open(id leases.ID, info leases.Info, events func(leases.Event))
 
 func (s *session) Info() leases.Info { return s.info }
 
-// bound is ctx, ended with the conversation.
+// callContext returns a child of ctx that also ends with the session.
 func (s *session) bound(ctx context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(s.ctx, func() { cancel(s.Err()) })
@@ -66,11 +65,10 @@ func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.
 	return g, err
 }
 
-// StartAcquire is Acquire for who does not want to wait in it: it never blocks.
-// After true, done is called once with the answer, maybe at once, and at the
-// latest when the conversation has ended; it must not block, nor call the
-// session. After false nothing has begun: Acquire tells why, or waits for what the
-// answer needs: a round of the voters, or a higher ceiling.
+// StartAcquire is a non-blocking Acquire. If it returns true, done is called exactly once: possibly
+// at once, and no later than the end of the session. done must not block or call the session. If it
+// returns false, nothing was started. The caller should then use Acquire, which returns the error
+// or waits for a quorum check or a higher TTL ceiling.
 func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
 	if c.Validate() != nil {
 		return false
@@ -86,7 +84,7 @@ func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, 
 	return t.start(asked) == nil
 }
 
-// StartRelease is to Release what StartAcquire is to Acquire.
+// StartRelease is a non-blocking Release, with the same contract as StartAcquire.
 func (s *session) StartRelease(h leases.Ref, done func(error)) bool {
 	if h.Validate() != nil {
 		return false
@@ -150,16 +148,14 @@ func (s *session) Close() error {
 	return nil
 }
 
-// request is one call of a session that waits for its answer. The tenure's mutex
-// guards it.
+// request is a call that has no response yet. Lessor.mu guards it.
 type request struct {
 	session *session
-	done    func(leases.Grant, error) // nil once it has been called; it must not block
-	timer   *time.Timer               // ends its wait in line; nil: nothing does
+	done    func(leases.Grant, error) // must not block; nil once called
+	timer   *time.Timer               // enforces the wait limit, if any
 }
 
-// admit notes a request as unanswered, c being its claim, unless its session has
-// ended. It is called with mu held.
+// admit registers a request with its session. c is nil for a release. The caller must hold mu.
 func (t *tenure) admit(r *request, c *claim) error {
 	if err := t.serves(); err != nil {
 		return err
@@ -171,7 +167,7 @@ func (t *tenure) admit(r *request, c *claim) error {
 	return nil
 }
 
-// forget lets a request be answered no more. It is called with the tenure's mu held.
+// forget unregisters a request without responding. The caller must hold Lessor.mu.
 func (r *request) forget() {
 	r.done = nil
 	delete(r.session.unanswered, r)
@@ -180,8 +176,7 @@ func (r *request) forget() {
 	}
 }
 
-// reply answers a request, unless it has been answered. It is called with the
-// tenure's mu held.
+// reply completes a request at most once. The caller must hold Lessor.mu.
 func (r *request) reply(g leases.Grant, err error) {
 	if done := r.done; done != nil {
 		r.forget()
@@ -189,14 +184,14 @@ func (r *request) reply(g leases.Grant, err error) {
 	}
 }
 
-// answerAll answers what is unanswered when the conversation has ended. At the
-// end of the tenure the replicator answers everything that it has: it knows best.
+// failPending fails the requests of a closed session. If the lessor has stopped, it leaves proposed
+// ops to the replicator, which knows whether they may have been applied.
 func (s *session) answerAll() {
 	for s.answerSome() {
 	}
 }
 
-// answerSome does so for some, and reports whether there may be more.
+// failBatch fails one batch of requests and reports whether more may remain.
 func (s *session) answerSome() bool {
 	t := s.tenure
 	t.mu.Lock()
@@ -218,7 +213,7 @@ func (s *session) answerSome() bool {
 	return false
 }
 
-// on hands an event over. It does not block: it is called under the tenure's lock.
+// notify queues an event. It does not block, because it is called with Lessor.mu held.
 func (s *session) on(e leases.Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -26,32 +26,29 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// shared is what the members share without a quorum: checkpoints and topics. Each is a
-// pure machine; links drives both over one stream to each other member, under its mutex.
-// This file drives their time, and tells them who the members are.
+// Syncer runs a node's checkpoint and topic replicas. It is safe for concurrent use.
 type shared struct {
 	node  *Node
-	links *links // whose with guards what follows
+	links *links // its mutex guards checkpoints, flusher, topics, members and self
 
 	checkpoints *checkpointsync.Replica
-	flusher     *flusher // of the checkpoints' store
+	flusher     *flusher
 	topics      *topicsync.Replica
-	members     []peers.Member // as the machines were told
-	self        string         // the server id, the same
-	refreshes   sync.Mutex     // held while the members are looked at; nothing waits under it
-	once        atomic.Bool    // this process was synced, now or before
-	leaving     atomic.Bool    // it hands on what it has
+	members     []peers.Member // as last given to the replicas
+	self        string         // server ID, as last given to the replicas
+	refreshes   sync.Mutex     // serializes Refresh
+	once        atomic.Bool
+	leaving     atomic.Bool // Depart has been called
 	saved       audience[checkpoints.Key]
-	told        audience[string] // topics
-	gossip      *gossiper        // nil: none
+	told        audience[string]
+	gossip      *gossiper // nil if disabled
 }
 
 const (
-	// shareEvery is how often the machines are told the time.
 	shareEvery = 500 * time.Millisecond
-	// departTime bounds how long a node that ends hands on what it alone may have.
+	// departTimeout limits how long Depart waits for peers.
 	departTime = 5 * time.Second
-	// lonelyTime is how long it waits for a stream where there is none.
+	// isolatedDepartTimeout applies instead if no peer is connected.
 	lonelyTime = 500 * time.Millisecond
 )
 
@@ -103,7 +100,7 @@ func (s *shared) restore() error {
 	return nil
 }
 
-// run drives the machines until the node ends.
+// tickLoop drives the replicas until the node stops.
 func (s *shared) run() {
 	for n := s.node; n.ctx.Err() == nil; {
 		now := n.clock.Now()
@@ -123,21 +120,22 @@ func (s *shared) run() {
 	}
 }
 
-// refresh looks who the members are, and returns them and the own server id.
+// Refresh passes the current membership to the replicas. It returns this node's server ID and the
+// members.
 func (s *shared) refresh() (self string, all []peers.Member) {
-	s.refreshes.Lock() // or an older look could come last
+	s.refreshes.Lock() // keeps an older view from being applied last
 	defer s.refreshes.Unlock()
 	all = s.node.everyone()
 	who := s.node.who()
-	s.links.quietly(func() { s.take(who.ServerID(), all) }) // before a stream can begin
+	s.links.quietly(func() { s.take(who.ServerID(), all) }) // before any stream can open
 	s.links.setMembers(who.Cluster, who.ServerID(), ids(all))
 	return who.ServerID(), all
 }
 
-// take tells the machines who the members are, if that has changed. It is called within
-// links.with. Where nobody has this node's name any more, it was removed if it has just left
-// its group for another one, maybe just before this process started; else it is not told
-// of it yet, and a member that is removed ends (heed).
+// setMembers updates the replicas if the membership changed. The caller must hold linkSet.mu.
+//
+// If the list lacks this node and its server ID has changed, the node was removed while switching
+// groups. Otherwise the list is just out of date, because a removed member stops.
 func (s *shared) take(self string, all []peers.Member) {
 	named := slices.ContainsFunc(all, func(m peers.Member) bool { return m.Name == s.node.cfg.Name })
 	untold := s.self == self || s.self != "" && len(all) == 0
@@ -152,8 +150,8 @@ func (s *shared) take(self string, all []peers.Member) {
 	s.topics.SetMembers(all)
 }
 
-// ids is the server ids of the members to which there may be a stream: those whose site is
-// known, or two nodes of one site could confirm what two sites should.
+// connectable returns the IDs of members with a known site. Without that filter, two nodes at one
+// site could satisfy a two-site confirmation.
 func ids(members []peers.Member) (all []string) {
 	for _, m := range members {
 		if !strings.HasPrefix(m.Site, unknownSite) {
@@ -163,15 +161,12 @@ func ids(members []peers.Member) (all []string) {
 	return all
 }
 
-// unknownSite begins the site of a member whose site is not known.
+// UnknownSite is the prefix of the placeholder site for a member whose site is not known yet.
 const unknownSite = "?"
 
-// everyone is the members of the newest configuration that this node knows, by name: the
-// Raft group's as it is committed, since one that is not may never be, and those that the
-// root register has beside them. These are members of a group before that nobody has
-// removed, and what they hold is missed until they are back. While the registers have
-// authority there is no group that would know better, so where both have a name the
-// register's is the newer one.
+// Members returns the committed Raft configuration plus any other members in the root register.
+// Those are from a previous group and may still hold data. In fallback mode the root register's
+// entry for a name is the newer one.
 func (n *Node) everyone() []peers.Member {
 	by := map[string]peers.Member{}
 	if g := n.member(); g != nil {
@@ -195,8 +190,7 @@ func (n *Node) everyone() []peers.Member {
 	return all
 }
 
-// asPeer is a member as the machines are told of it. One whose site is not known counts as
-// a site of its own, and takes part in nothing yet.
+// asPeer describes a member for the replicas. An unknown site counts as a site of its own.
 func (n *Node) asPeer(id, site string) peers.Member {
 	m := peers.Member{ID: id, Name: identity.NameOf(id), Site: site}
 	switch e, known := n.book.get(id); {
@@ -210,8 +204,7 @@ func (n *Node) asPeer(id, site string) peers.Member {
 	return m
 }
 
-// depart hands on what this process alone may have, before it ends. Where nobody is there to
-// take it, it waits for little.
+// Depart replicates data that only this node may have. Call it before shutdown.
 func (s *shared) depart(ctx context.Context) {
 	done := make(chan struct{}, 2)
 	s.leaving.Store(true)
@@ -234,15 +227,14 @@ func (s *shared) depart(ctx context.Context) {
 		select {
 		case <-done:
 		case <-ctx.Done():
-			s.node.log.Warn("what was saved or published here last may not have come to other members")
+			s.node.log.Warn("recent checkpoints and messages may not have reached other members")
 			return
 		}
 	}
 }
 
-// missing names the members that this process has to hear of before it counts for what was
-// confirmed before its start, and reports whether it does. One that has never been a
-// member does not. It is called within links.quietly.
+// missing returns the members that this node must still sync with, and whether it is synced. A node
+// that has never been a member is not. The caller must hold linkSet.mu.
 func (s *shared) missing() (names []string, synced bool) {
 	told, ok := s.topics.Synced()
 	names = append(s.checkpoints.Unsynced(), told...)
@@ -250,7 +242,8 @@ func (s *shared) missing() (names []string, synced bool) {
 	return slices.Compact(names), ok && s.checkpoints.Synced()
 }
 
-// unsynced is missing, with the node itself where it is no member yet, or does not know it.
+// Unsynced returns the members that this node must still sync with. If it is not a member yet, it
+// returns its own name.
 func (s *shared) unsynced() (names []string) {
 	s.links.quietly(func() {
 		var synced bool
@@ -261,13 +254,13 @@ func (s *shared) unsynced() (names []string) {
 	return names
 }
 
-// synced reports whether this process counts for what was confirmed before its start.
+// Synced reports whether this node has caught up with its peers since it started.
 func (s *shared) synced() (yes bool) {
 	s.links.quietly(func() { _, yes = s.missing() })
 	return yes
 }
 
-// status tells how it all is.
+// Status returns the current replication state.
 func (s *shared) status() StateSyncStatus {
 	var all StateSyncStatus
 	s.links.quietly(func() {
@@ -287,21 +280,19 @@ func (s *shared) status() StateSyncStatus {
 	return all
 }
 
-// audience tells those who follow what changes which things have, however fast they do.
+// notifier tells subscribers which items changed, without blocking on slow subscribers.
 type audience[T comparable] struct {
-	mu        *sync.Mutex // guards what follows; it is taken within links.with
+	mu        *sync.Mutex // guards the subscribers; acquired after linkSet.mu
 	followers map[*follower[T]]struct{}
 }
 
-// follower collects changes until they are taken, at most maxBehind of them: keys come and
-// go without end, and who follows them may not take any.
+// subscriber collects up to maxBacklog changed items.
 type follower[T comparable] struct {
-	wake    chan struct{} // holds an element where there are changes
+	wake    chan struct{} // signals pending changes
 	wants   func(T) bool
-	changed map[T]struct{} // nil: there were too many
+	changed map[T]struct{} // nil after an overflow
 }
 
-// maxBehind is how many changed things a follower may leave untaken.
 const maxBehind = 10_000
 
 func newAudience[T comparable]() audience[T] {
@@ -325,7 +316,7 @@ func (a audience[T]) changed(t T) {
 	}
 }
 
-// follow begins to collect what wants says, until the returned function is called.
+// subscribe collects the changes that match until the returned function is called.
 func (a audience[T]) follow(wants func(T) bool) (*follower[T], func()) {
 	f := &follower[T]{wake: make(chan struct{}, 1), wants: wants, changed: map[T]struct{}{}}
 	a.mu.Lock()
@@ -338,8 +329,8 @@ func (a audience[T]) follow(wants func(T) bool) (*follower[T], func()) {
 	}
 }
 
-// take waits for changes and returns all there are. ErrUnavailable: there were too many,
-// and whoever follows has to begin anew.
+// take waits for changes and returns all of them. After an overflow it returns
+// leases.ErrUnavailable, and the caller must subscribe again.
 func (a audience[T]) take(ctx context.Context, f *follower[T]) ([]T, error) {
 	select {
 	case <-f.wake:
@@ -349,7 +340,7 @@ func (a audience[T]) take(ctx context.Context, f *follower[T]) ([]T, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if f.changed == nil {
-		return nil, &leases.UnavailableError{Reason: fmt.Sprintf("more than %d changes were left unread: read faster, or less, and begin anew", maxBehind)}
+		return nil, &leases.UnavailableError{Reason: fmt.Sprintf("fell behind by more than %d changes: restart the watch, and read faster or watch fewer keys", maxBehind)}
 	}
 	all := make([]T, 0, len(f.changed))
 	for t := range f.changed {
@@ -366,13 +357,12 @@ func (n *Node) ending(ctx context.Context) (context.Context, func()) {
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-// Unsynced is the names of the members that this process has not exchanged checkpoints and
-// messages with since its start, and would have to, before it counts for what was
-// confirmed earlier.
+// Unsynced returns the names of the members that this node must still exchange checkpoints and
+// messages with before it is synced.
 func (n *Node) Unsynced() []string { return n.shared.unsynced() }
 
-// ready is unsynced until that is nobody for the first time: a member that is removed, or
-// comes back, later makes this one wait for others before it counts, and it goes on serving.
+// InitialUnsynced is like Unsynced, but always returns nil once it has returned no names. Later
+// membership changes therefore do not make the node unready.
 func (s *shared) ready() (waits []string) {
 	if s.once.Load() {
 		return nil
@@ -383,7 +373,7 @@ func (s *shared) ready() (waits []string) {
 	return waits
 }
 
-// CheckpointStatus tells what this node keeps of checkpoints, and what it waits for.
+// CheckpointStatus returns the state of this node's checkpoint store.
 func (n *Node) CheckpointStatus() (s checkpoints.Status) {
 	n.shared.links.quietly(func() { s = n.shared.checkpoints.Status() })
 	return s

@@ -17,48 +17,47 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// Status is what a node knows of its cluster. It is one node's view, for people
-// and dashboards; nothing is decided by it.
+// Status is one node's view of its cluster, for monitoring. It may be stale.
 type Status struct {
-	Cluster         leases.ID // zero: the node belongs to none yet
+	Cluster         leases.ID // zero until the node belongs to a cluster
 	Node            string
-	State           string // for people
-	Serving         bool   // this node leads and grants leases
-	Leader          string // name; empty: not known
+	State           string // human-readable description
+	Serving         bool   // this node can grant leases
+	Leader          string // name, if known
 	LeaderAddress   string
 	Term            uint64
 	Epoch           uint32
-	Revision        uint64 // ops applied since birth
+	Revision        uint64 // ops applied since bootstrap
 	Leases          int
-	Waiters         int // known to the leader alone
+	Waiters         int // queued on this node
 	ElectionTimeout time.Duration
 	Members         []Member
 	Authority       *AuthorityStatus // nil without an arbiter
-	Drills          bool             // this node takes part in drills: see Config.Drills
+	Drills          bool             // Config.Drills is set
 	StateSync       StateSyncStatus
 }
 
-// Member is one member as another sees it.
+// Member describes a cluster member as seen by this node.
 type Member struct {
 	Name, ServerID, Address, Site string
 	Voter, Leader                 bool
-	Reachable                     bool          // heard within two election timeouts
-	RoundTrip                     time.Duration // 0: never measured
-	Note                          string        // why it does not vote
-	Unsynced                      bool          // by its own word: see Shared
+	Reachable                     bool          // in contact within two election timeouts
+	RoundTrip                     time.Duration // 0 until measured
+	Note                          string        // why it is not a voter
+	Unsynced                      bool          // as reported by the member
 }
 
-// StateSyncStatus is what the members share without a quorum, as one of them has it.
+// Status describes the replication of checkpoints and topics on one node.
 type StateSyncStatus struct {
 	Checkpoints checkpoints.Status
-	Synced      bool     // this process counts for what was confirmed before its start
-	Unsynced    []string // names of the members that it has to hear for that
+	Synced      bool     // the node has caught up with its peers since it started
+	Unsynced    []string // names of the members it must still sync with
 
-	Topics, Messages int // without the journal
+	Topics, Messages int // excluding the journal
 	TopicBytes       uint64
 
-	Connected                int    // members to which there is a stream
-	Opened, Rejected, Failed uint64 // streams since the node's start
+	Connected                int    // members with an open stream
+	Opened, Rejected, Failed uint64 // stream counts since the node started
 
 	Gossip GossipStatus
 }
@@ -73,7 +72,7 @@ func (n *Node) Status() Status {
 	n.fsm.View(func(table *table.Table) {
 		s.Epoch, s.Revision, s.Leases = table.Epoch(), table.Revision(), table.Len()
 	})
-	if shared != nil { // it is started
+	if shared != nil {
 		s.StateSync = shared.status()
 	}
 	if t != nil {
@@ -86,7 +85,7 @@ func (n *Node) Status() Status {
 	}
 	if n.governed() {
 		s.Authority = n.arbitration.status(s.Term, t)
-		if root := s.Authority.Root; root.Mode == authority.Fallback { // what the Raft group has is what was
+		if root := s.Authority.Root; root.Mode == authority.Fallback { // the Raft table is out of date
 			s.Epoch, s.Revision, s.Leases = root.Epoch, 0, 0
 			if t != nil {
 				s.Leases = t.known()
@@ -121,17 +120,16 @@ func (n *Node) memberStatus(server raft.Server, voters int) Member {
 	switch {
 	case m.Voter:
 	case voters >= MaxVoters:
-		m.Note = fmt.Sprintf("follows only: there are %d voters already", MaxVoters)
+		m.Note = fmt.Sprintf("non-voter: the cluster already has %d voters", MaxVoters)
 	case !m.Reachable:
-		m.Note = "follows only: it is not heard"
+		m.Note = "non-voter: disconnected"
 	default:
 		m.Note = "catching up"
 	}
 	return m
 }
 
-// answerStatus answers a Status call: about the cluster from any node, about a
-// lease from the serving one alone, after a round of the voters (N5).
+// handleStatus serves the Status RPC. Only a serving node can report on a lease (N5).
 func (n *Node) answerStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 	resp := &coorddv1.StatusResponse{Cluster: n.Status().proto()}
 	if req.GetName() == "" {
@@ -163,7 +161,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	return p
 }
 
-// proto is nil where the node is no member yet.
+// stateSyncProto returns nil until the node is a member.
 func (s StateSyncStatus) proto() *coorddv1.Shared {
 	c := s.Checkpoints
 	if !c.Member {

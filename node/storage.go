@@ -9,7 +9,7 @@ import (
 	"github.com/coordd/coordd/node/internal/stall"
 )
 
-// storage is what Raft keeps, behind the guard against stalled writes.
+// storage holds Raft's stores, wrapped in the stall guard.
 type storage struct {
 	logs      raft.LogStore
 	stable    raft.StableStore
@@ -18,8 +18,7 @@ type storage struct {
 	close     func() error
 }
 
-// release closes the storage once Raft has ended. One with a write that hangs
-// is left alone: closing it would hang too.
+// release closes the storage after Raft has stopped, unless a hung write would block it.
 func (s storage) release() error {
 	if s.guard.Close() != nil {
 		return nil
@@ -27,13 +26,13 @@ func (s storage) release() error {
 	return s.close()
 }
 
-// wipe replaces the log and the snapshots by empty ones, once their storage was closed.
+// wipe empties the log and the snapshots. The storage must be closed.
 func (n *Node) wipe() error {
 	switch t := n.cfg.hooks.Storage; {
 	case t != nil:
 		return t.Wipe()
 	case n.cfg.InMemory:
-		return nil // it went with the storage
+		return nil // discarded on close
 	}
 	return boltstore.Renew(n.cfg.DataDir, raftlog.New(n.log))
 }

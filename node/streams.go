@@ -17,18 +17,17 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// streams is Raft's network: its addresses are server ids, which are looked up
-// at each dial.
+// streamLayer is Raft's network. Its addresses are server IDs, which are resolved on each dial.
 type streams struct {
 	node   *Node
 	id     string
 	open   sync.WaitGroup // accepted connections that Raft still reads from
-	queue  chan net.Conn  // accepted ones that Raft has not taken yet
+	queue  chan net.Conn  // connections waiting for Accept
 	closed chan struct{}
 	close  func()
 
 	mu    sync.Mutex // guards what follows
-	ended bool       // from then on open only falls
+	ended bool       // once set, nothing is added to open
 	taken map[*accepted]struct{}
 }
 
@@ -40,7 +39,7 @@ func newStreams(n *Node, id string) *streams {
 	return s
 }
 
-// offer hands an accepted connection to Raft, unless its part in the group is over.
+// Offer passes an incoming connection to Raft. It returns false if the group is closed.
 func (s *streams) offer(conn net.Conn) bool {
 	select {
 	case s.queue <- conn:
@@ -50,14 +49,14 @@ func (s *streams) offer(conn net.Conn) bool {
 	}
 }
 
-// Close implements net.Listener: the port is the node's, and stays open.
+// Close implements net.Listener. The node's port stays open.
 func (s *streams) Close() error {
 	s.close()
 	return nil
 }
 
-// Addr is the server id: votes are kept by address, and a new incarnation must
-// not pass for its predecessor.
+// Addr returns the server ID. Raft records votes by address, and a new incarnation must not be
+// mistaken for its predecessor.
 func (s *streams) Addr() net.Addr { return serverAddr(s.id) }
 
 // Accept implements net.Listener.
@@ -82,7 +81,7 @@ func (s *streams) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// left notes that Raft has let go of a connection.
+// untrack records that Raft has closed a connection.
 func (s *streams) left(c *accepted) {
 	s.mu.Lock()
 	delete(s.taken, c)
@@ -90,8 +89,8 @@ func (s *streams) left(c *accepted) {
 	s.open.Done()
 }
 
-// drain takes no more connections, ends those that there are, and waits until Raft
-// reads from none: it would wait for as long as the other members keep them.
+// CloseConns closes all incoming connections and waits for Raft's readers, which would otherwise
+// run until the peers disconnect. Call it after Close.
 func (s *streams) drain(ctx context.Context) error {
 	s.mu.Lock()
 	s.ended = true
@@ -99,25 +98,23 @@ func (s *streams) drain(ctx context.Context) error {
 		_ = c.Conn.Close()
 	}
 	s.mu.Unlock()
-	return wait(ctx, &s.open, "the other members' connections")
+	return wait(ctx, &s.open, "Raft connections")
 }
 
-// ending reports whether the node's part in the group is over.
 func (s *streams) ending() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.ended || s.node.ctx.Err() != nil
 }
 
-// accepted tells when Raft lets go of a connection: the last thing that the
-// goroutine which reads from it does.
+// trackedConn reports its Close, which is the last action of Raft's reader goroutine.
 type accepted struct {
 	net.Conn
 	streams *streams
 	done    func()
 }
 
-// Read reports no failure while the group is left: Raft would complain of it.
+// Read turns errors during shutdown into io.EOF, so that Raft does not log them.
 func (c *accepted) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if err != nil && c.streams.ending() {
@@ -131,8 +128,8 @@ func (c *accepted) Close() error {
 	return c.Conn.Close()
 }
 
-// Dial connects to a server. The connection opens with the addressee's server
-// id and is refused by anyone else (S18).
+// dialRaft connects to a server. The handshake names the recipient, so any other node rejects it
+// (S18).
 func (s *streams) Dial(id raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	e, ok := s.node.book.get(string(id))
 	if !ok {
@@ -145,24 +142,23 @@ func (s *streams) Dial(id raft.ServerAddress, timeout time.Duration) (net.Conn, 
 	return mux.DialRaft(ctx, s.node.cfg.Network.Dial, e.address, s.node.clientTLS(), opening)
 }
 
-// clientTLS is nil where the node speaks plaintext.
+// clientTLS returns nil if the node uses plaintext.
 func (n *Node) clientTLS() *tls.Config {
 	switch {
 	case n.cfg.TLS == nil:
 		return nil
 	case n.cfg.TLS.Client == nil:
-		return &tls.Config{MinVersion: tls.VersionTLS13} // which fails, rather than speak plaintext
+		return &tls.Config{MinVersion: tls.VersionTLS13} // fail the handshake rather than use plaintext
 	}
 	return n.cfg.TLS.Client
 }
 
-// acceptRaft refuses a Raft connection that is meant for somebody else:
-// hashicorp/raft's messages name no addressee.
+// acceptRaft rejects connections meant for another server. Raft's own messages name no recipient.
 func (n *Node) acceptRaft(h mux.Hello) error {
 	self, g := n.here()
 	switch {
 	case g == nil:
-		return &leases.UnavailableError{Reason: n.cfg.Name + " takes part in no Raft group yet"}
+		return &leases.UnavailableError{Reason: n.cfg.Name + " has no Raft group yet"}
 	case !n.cfg.hooks.Rules.On(rules.Identity):
 		return nil
 	case h.Cluster != self.Cluster:

@@ -11,7 +11,8 @@ import (
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
-// TakeOver lets this node begin a fallback epoch, as an operator wants it (V4).
+// TakeOver forces a switch to fallback mode. The operator must first make sure that all takeover
+// candidates are down (V4).
 func (n *Node) TakeOver(ctx context.Context) (AuthorityChange, error) {
 	a := n.arbitration
 	if !n.governed() {
@@ -26,12 +27,12 @@ func (n *Node) TakeOver(ctx context.Context) (AuthorityChange, error) {
 	root, known := a.root()
 	switch {
 	case !known:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: "the root register could not be read"}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "cannot read the root register"}
 	case root.Mode == authority.Fallback:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: fmt.Sprintf("the registers have authority already, in epoch %d", root.Epoch)}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: fmt.Sprintf("the cluster is already in fallback mode (epoch %d)", root.Epoch)}
 	}
-	if ctx.Err() != nil { // what was true of the takers need not be any more
-		return AuthorityChange{}, &leases.UnavailableError{Reason: "the call has ended before anything was done"}
+	if ctx.Err() != nil { // the operator's check of the candidates may be out of date
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "the request ended before the takeover started"}
 	}
 	var from, version arbiter.Version
 	a.take(func(m *authority.Machine, now clock.Instant) {
@@ -48,11 +49,11 @@ func (n *Node) TakeOver(ctx context.Context) (AuthorityChange, error) {
 	case err != nil:
 		return AuthorityChange{}, unknown(ctx)
 	case root.Epoch == before && version == from:
-		return AuthorityChange{}, fmt.Errorf("%w: in four authority leases the root register could not be read and written; what was true of the members that may take over need not be now: look, and ask again", leases.ErrUnknownOutcome)
+		return AuthorityChange{}, fmt.Errorf("%w: cannot update the root register within four authority leases; check that the takeover candidates are still down, then try again", leases.ErrUnknownOutcome)
 	case root.Epoch == before:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: "the root register was written meanwhile: a node that may take over is not gone"}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "the root register changed during the request: a takeover candidate is still running"}
 	case root.Mode != authority.Fallback:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: fmt.Sprintf("authority has passed on meanwhile: %s, epoch %d", root.Mode, root.Epoch)}
+		return AuthorityChange{}, &leases.UnavailableError{Reason: fmt.Sprintf("authority changed during the request: %s, epoch %d", root.Mode, root.Epoch)}
 	}
 	return AuthorityChange{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
 }

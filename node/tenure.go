@@ -15,25 +15,20 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// tenure is a time in which this node serves: a term in which it leads a Raft group
-// (newRaftTenure), or a fallback epoch of the arbiter (newRegistersTenure). It has
-// everything that is known of leases beside the replicator, and that ends with it.
-//
-// A claim goes through it like this: Acquire puts it into the line of its name;
-// in its turn, and only while nobody is known to hold the name, it is proposed; granted
-// then answers. What ends a lease calls the next in line.
+// Lessor serves lease requests during one Raft term, authority window or fallback epoch. Call Init
+// and then Run before any other method. It is safe for concurrent use.
 type tenure struct {
 	tenureConfig
 	replicator replicator
-	ctx        context.Context // ends with the tenure
+	ctx        context.Context // ends when the lessor stops
 
-	mu       sync.Mutex // guards what follows, and what the replicator says
+	mu       sync.Mutex // guards the fields below and the replicator's state
 	lines    map[string]*line
 	places   places
-	turns    uint64 // how many claims have come in
-	waiters  int    // in all lines
-	claims   int    // proposed and not answered
-	ttls     ttls   // of all these
+	turns    uint64 // sequence number of the latest acquire
+	waiters  int    // across all queues
+	claims   int    // proposed acquires without a result
+	ttls     ttls   // of queued and in-flight acquires
 	sessions map[leases.ID]map[*session]struct{}
 	gone     withdrawals
 	grace    grace
@@ -65,7 +60,7 @@ type limits struct {
 	claims, waiters, waitersPerName int
 }
 
-// begin takes the leases as they are. The tenure lasts until ctx ends.
+// Init loads the current leases. The lessor stops when ctx ends.
 func (t *tenure) begin(ctx context.Context) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -78,13 +73,13 @@ func (t *tenure) begin(ctx context.Context) {
 	t.replicator.begin()
 }
 
-// run starts all that the tenure does by itself, until ctx ends.
+// Run starts the background goroutines in running. They stop when ctx ends.
 func (t *tenure) run(ctx context.Context, running *sync.WaitGroup) {
 	t.replicator.run(ctx, running)
 	running.Go(func() { t.tellPlaces(ctx) })
 }
 
-// serves says why nothing is taken in any more; nil: it is. It is called with mu held.
+// checkServing returns an error if the lessor is stopped or draining. The caller must hold mu.
 func (t *tenure) serves() error {
 	if t.ctx.Err() != nil {
 		return t.over()
@@ -94,8 +89,8 @@ func (t *tenure) serves() error {
 
 func (t *tenure) over() error { return t.replicator.over() }
 
-// propose has op carried out, and anew where a new epoch came in between. It and
-// answer are called with mu held.
+// propose submits op, and resubmits it if the epoch changes first. The caller must hold mu, and
+// callback runs with mu held.
 func (t *tenure) propose(op table.Op, answer fsm.Callback) {
 	err := t.serves()
 	if err == nil {
@@ -117,20 +112,19 @@ func (t *tenure) propose(op table.Op, answer fsm.Callback) {
 	t.draining.proposed++
 }
 
-// proposeAnew proposes an op of an epoch that has ended. It is called with mu held.
+// repropose resubmits an op from an earlier epoch. The caller must hold mu.
 func (t *tenure) proposeAnew(op table.Op, answer fsm.Callback) {
 	switch {
 	case op.Kind == table.KindAcquire && t.gone.has(drawn{op.Session, op.Attempt}, t.clock):
-		// Its Withdraw may have been carried out already, under the new epoch.
+		// The withdrawal may already have been applied in the new epoch.
 		answer(table.Result{}, &leases.NotHeldError{Name: op.Name, Reason: leases.ReasonWithdrawn})
 		return
 	case op.Kind == table.KindTransfer && t.gone.has(drawn{op.Successor, op.Attempt}, t.clock):
-		op.Kind = table.KindRelease // the same of the heir
+		op.Kind = table.KindRelease // likewise for the successor
 	}
 	t.propose(op, answer)
 }
 
-// decide proposes op and waits for its result.
 func (t *tenure) decide(ctx context.Context, op table.Op) (table.Result, error) {
 	answer, wait := awaited()
 	t.mu.Lock()
@@ -139,8 +133,7 @@ func (t *tenure) decide(ctx context.Context, op table.Op) (table.Result, error) 
 	return wait(ctx)
 }
 
-// awaited returns what takes the answer to one op, and what waits for it until
-// ctx ends.
+// Result returns a callback for one op and a function that waits for the callback's result.
 func awaited() (answer fsm.Callback, wait func(context.Context) (table.Result, error)) {
 	type outcome struct {
 		result table.Result
@@ -159,8 +152,8 @@ func awaited() (answer fsm.Callback, wait func(context.Context) (table.Result, e
 	return answer, wait
 }
 
-// ended tells the holder of a lease that is held no more, if that was not its own
-// doing, and calls the next in line. It is called with mu held.
+// ended notifies the holder of an expired or broken lease and advances the queue. The caller must
+// hold mu.
 func (t *tenure) ended(l *leases.Lease, e leases.EndRecord) {
 	t.metrics.endings[e.Reason].Inc()
 	if e.Reason == leases.ReasonExpired || e.Reason == leases.ReasonBroken {
@@ -169,12 +162,10 @@ func (t *tenure) ended(l *leases.Lease, e leases.EndRecord) {
 	t.advance(l.Name)
 }
 
-// breaking tells the holder of a lease that an operator has broken it. It is called
-// with mu held.
+// breaking notifies the holder that its lease was broken. The caller must hold mu.
 func (t *tenure) breaking(l *leases.Lease) { t.tell(l, leases.Breaking{Ref: l.Ref()}) }
 
-// tell tells a lease's holder something, on each of its conversations. It is
-// called with mu held.
+// notifyHolder sends an event on each of the holder's connections. The caller must hold mu.
 func (t *tenure) tell(l *leases.Lease, e leases.Event) {
 	for s := range t.sessions[l.Session] {
 		s.on(e)
@@ -213,8 +204,8 @@ func releaseOp(session leases.ID, h leases.Ref) table.Op {
 	return table.Op{Kind: table.KindRelease, Name: h.Name, Session: session, Token: h.Token}
 }
 
-// released is how a release is answered. In a grace one of a lease that is not known
-// is done: nobody reclaims what it has given back.
+// releaseError converts the result of a release to an error. During a grace period, releasing an
+// unknown lease succeeds, because its holder will not reclaim it.
 func released(h leases.Ref, r table.Result, err error) error {
 	switch {
 	case errors.Is(err, leases.ErrGrace):
@@ -225,8 +216,8 @@ func released(h leases.Ref, r table.Result, err error) error {
 	return err
 }
 
-// startRelease is release without the wait: r is answered, at the latest when
-// its session ends. An error says that nothing was proposed.
+// startRelease is a non-blocking release. If it returns nil, r gets a response no later than the
+// end of its session.
 func (t *tenure) startRelease(r *request, h leases.Ref) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -14,15 +14,15 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// published is the node as a topics.Backend.
 type published struct{ *shared }
 
 var _ topics.Backend = published{}
 
-// Topics returns what publishes and subscribes at this node, and ends with it.
+// Topics returns this node's topic backend. It is valid until the node is closed.
 func (n *Node) Topics() topics.Backend { return published{n.shared} }
 
-// until is when a call that the caller bounds by ctx is answered as it stands.
+// confirmDeadline returns when to stop waiting for confirmation, in time to respond before ctx
+// ends.
 func (s *shared) until(ctx context.Context) clock.Instant {
 	wait := confirmTime
 	if end, bounded := ctx.Deadline(); bounded {
@@ -50,7 +50,7 @@ func (s published) Publish(ctx context.Context, p topics.Publish, want peers.Con
 	}
 }
 
-// batch is how many messages a subscriber is told at a time.
+// batchSize is the number of messages or keys read per lock acquisition.
 const batch = 256
 
 // Subscribe implements topics.Backend.
@@ -74,18 +74,17 @@ func (s published) Subscribe(ctx context.Context, topic string, from vclock.Cont
 			return nil
 		default:
 			if _, err := s.shared.told.take(ctx, f); err != nil {
-				return fmt.Errorf("the subscription has ended: %w", err)
+				return fmt.Errorf("subscription ended: %w", err)
 			}
 		}
 		if ctx.Err() != nil {
-			return fmt.Errorf("the subscription has ended: %w", context.Cause(ctx))
+			return fmt.Errorf("subscription ended: %w", context.Cause(ctx))
 		}
 	}
 }
 
-// await lets this node get what a subscriber has read elsewhere, so that it is not told
-// again what was published twice. Who may have the rest and is not heard is not waited
-// for: what there is comes in causal order nonetheless.
+// catchUp waits briefly for the messages that the subscriber read on other members, so that
+// duplicate publishes are not delivered again. Delivery stays in causal order if it times out.
 func (s published) await(ctx context.Context, topic string, from vclock.Context) error {
 	answers := make(chan error, 1)
 	until := s.node.clock.Now().Add(2 * time.Second)
@@ -101,7 +100,6 @@ func (s published) await(ctx context.Context, topic string, from vclock.Context)
 	}
 }
 
-// tell reads on, and tells what was read.
 func (s published) tell(reader *topicsync.Reader, on func(topics.Event) error) (b topicsync.Batch, err error) {
 	var before vclock.Context
 	s.links.with(func() {

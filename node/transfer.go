@@ -10,14 +10,14 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// transfer is a release with an heir (W8): one who waits for the name, out of
-// its turn. Where there is no such waiter it is a plain release.
+// transfer releases a lease and grants it to the chosen waiter, ahead of the queue (W8). If there
+// is no such waiter, it only releases.
 func (t *tenure) transfer(ctx context.Context, session leases.ID, h leases.Ref, to leases.ID) (bool, error) {
 	if err := h.Validate(); err != nil {
 		return false, err
 	}
 	if to.IsZero() {
-		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "the attempt of one who waits for the lease"}
+		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "the attempt ID of a waiter for the lease"}
 	}
 	answer, wait := awaited()
 	if !t.bequeath(session, h, to, answer) {
@@ -30,14 +30,14 @@ func (t *tenure) transfer(ctx context.Context, session leases.ID, h leases.Ref, 
 	return false, released(h, r, err)
 }
 
-// bequeath proposes the transfer, if anybody waits under that attempt. The heir
-// leaves its place for as long as that takes; answer is called with mu held.
+// proposeTransfer proposes a transfer and returns true if the attempt is queued. The successor
+// leaves the queue while the op is in flight. callback runs with mu held.
 func (t *tenure) bequeath(session leases.ID, h leases.Ref, to leases.ID, answer fsm.Callback) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	q, l := t.lines[h.Name], t.find(h.Name)
 	if q == nil || q.proposed != nil || l == nil || l.Token != h.Token || l.Session != session {
-		return false // a late copy does not disturb those who wait
+		return false // a delayed duplicate must not disturb the queue
 	}
 	place := slices.IndexFunc(q.waiting, func(c *claim) bool { return c.Attempt == to })
 	if place < 0 {
@@ -54,8 +54,8 @@ func (t *tenure) bequeath(session leases.ID, h leases.Ref, to leases.ID, answer 
 	return true
 }
 
-// inherited takes what became of a transfer. An heir that got nothing has its
-// place again. It is called with mu held.
+// finishTransfer handles the result of a transfer. If it failed, the successor regains its
+// position. The caller must hold mu.
 func (t *tenure) inherited(q *line, r table.Result, err error) {
 	heir := q.proposed
 	q.proposed = nil
@@ -67,8 +67,8 @@ func (t *tenure) inherited(q *line, r table.Result, err error) {
 		heir.reply(leases.Grant{}, err)
 	case t.withdrawn(heir) != nil:
 		heir.reply(leases.Grant{}, t.withdrawn(heir))
-	case heir.Wait == 0: // its wait was over meanwhile
-		heir.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the lease could not be passed on"})
+	case heir.Wait == 0: // its wait ended in the meantime
+		heir.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the lease transfer failed"})
 	default:
 		t.put(q, heir)
 	}

@@ -2,7 +2,7 @@ package node
 
 import "time"
 
-// ttls counts claims by their TTLs.
+// ttlCounts counts pending acquires by TTL.
 type ttls map[time.Duration]int
 
 func (t ttls) add(ttl time.Duration) { t[ttl]++ }
@@ -20,8 +20,8 @@ func (t ttls) longest() (ttl time.Duration) {
 	return ttl
 }
 
-// longestTTL is the longest TTL that is held, in flight or waited for. Once may refuses
-// longer ones, none comes in behind its back.
+// LongestTTL returns the longest TTL that is held, in flight or queued. Once Authority.TTLAllowed
+// rejects longer TTLs, the result cannot grow.
 func (t *tenure) longestTTL() time.Duration {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -7,17 +7,15 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// deafAfter is for how many election timeouts a member may hear no leader and
-// still serve watches: an election takes less, and a watch that stays silent
-// although leases change is worse than one that ends.
+// isolatedAfter is how many election timeouts a member serves watches without a leader. Elections
+// take less time, and ending a watch is better than letting it silently miss changes.
 const deafAfter = 8
 
-// lookOften is how often in an election timeout a member looks whether it hears one.
+// leaderPolls is the number of checks for a leader per election timeout.
 const lookOften = 4
 
-// Watch implements leases.Directory. Every member that has applied the ops of
-// its cluster remembers the last changes, so none is asked but this one. It ends
-// with ErrNoQuorum at a member that is cut off.
+// Watch implements leases.Reader. Every member serves watches from its own recent history. On an
+// isolated member the watch ends with leases.ErrNoQuorum.
 func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 	if err := leases.ValidatePart("prefix", prefix); err != nil {
 		return err
@@ -31,14 +29,14 @@ func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, o
 	case n.member() == nil:
 		return n.notServing()
 	default:
-		return fmt.Errorf("%w: %s hears no leader", leases.ErrNoQuorum, n.cfg.Name)
+		return fmt.Errorf("%w: %s has no leader", leases.ErrNoQuorum, n.cfg.Name)
 	}
 	at, err := n.fsm.WatchStart(from)
 	if err != nil {
 		n.metrics.missed(err)
 		return err
 	}
-	if at == (leases.Position{}) { // to go on from there would be from then on
+	if at == (leases.Position{}) { // resuming from zero would mean "from now" and skip changes
 		return &leases.UnavailableError{Reason: n.cfg.Name + " has not caught up with its cluster yet"}
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -57,15 +55,15 @@ func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, o
 	}
 }
 
-// hears returns what ends when the node does, or when it is cut off; nil: it is
-// cut off, or belongs to no cluster yet.
+// watchContext returns a context that ends when the node stops or becomes isolated. It returns nil
+// if the node is isolated or has no cluster.
 func (n *Node) hears() context.Context {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.hearing
 }
 
-// attend ends the watches when no leader has been heard for long.
+// monitorLeader ends all watches when the node has had no leader for too long.
 func (n *Node) attend(g *group) {
 	var deafen context.CancelCauseFunc
 	for silent := 0; g.ctx.Err() == nil; n.pause(n.cfg.ElectionTimeout / lookOften) {
@@ -81,7 +79,7 @@ func (n *Node) attend(g *group) {
 		}
 		if silent == deafAfter*lookOften && deafen != nil {
 			n.deaf()
-			deafen(fmt.Errorf("%w: %s has heard no leader for %v", leases.ErrNoQuorum, n.cfg.Name, deafAfter*n.cfg.ElectionTimeout))
+			deafen(fmt.Errorf("%w: %s has had no leader for %v", leases.ErrNoQuorum, n.cfg.Name, deafAfter*n.cfg.ElectionTimeout))
 			deafen = nil
 		}
 	}

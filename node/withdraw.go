@@ -10,8 +10,8 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// withdraw undoes an attempt. As an op it comes after a grant that is already
-// proposed; a late copy of the Acquire is refused for some minutes.
+// withdraw cancels an attempt. Its op is ordered after any grant in flight. Delayed duplicates of
+// the acquire are rejected for withdrawalRetention.
 func (t *tenure) withdraw(ctx context.Context, session leases.ID, name string, attempt leases.ID) error {
 	if err := leases.ValidateName(name); err != nil {
 		return err
@@ -29,13 +29,12 @@ func (t *tenure) withdraw(ctx context.Context, session leases.ID, name string, a
 	t.mu.Unlock()
 	_, err := t.decide(ctx, table.Op{Kind: table.KindWithdraw, Name: name, Session: session, Attempt: attempt})
 	if errors.Is(err, leases.ErrGrace) {
-		return nil // nothing is held under it, and nobody reclaims what it has withdrawn
+		return nil // the attempt holds nothing, and its client will not reclaim it
 	}
 	return err
 }
 
-// withdrawn returns an error if a claim's attempt was withdrawn. It is called
-// with mu held.
+// withdrawnError returns an error if c's attempt was withdrawn. The caller must hold mu.
 func (t *tenure) withdrawn(c *claim) error {
 	if !t.gone.has(drawn{c.session.id, c.Attempt}, t.clock) {
 		return nil
@@ -43,15 +42,14 @@ func (t *tenure) withdrawn(c *claim) error {
 	return &leases.NotHeldError{Name: c.Name, Reason: leases.ReasonWithdrawn}
 }
 
-// drawn is an attempt and whose it is. Attempts are told to everybody who asks
-// for a queue; who may withdraw one is known by its session.
+// attemptKey includes the session, because attempt IDs are public and only their own session may
+// withdraw them.
 type drawn struct{ session, attempt leases.ID }
 
-// withdrawals remembers which attempts were withdrawn. The tenure's mutex
-// guards it.
+// withdrawals remembers recently withdrawn attempts. Lessor.mu guards it.
 type withdrawals struct {
 	at    map[drawn]clock.Instant
-	order []drawn // the oldest first
+	order []drawn // oldest first
 }
 
 const (
@@ -72,7 +70,7 @@ func (w *withdrawals) add(attempt drawn, now clock.Instant) {
 	}
 }
 
-// has reads the clock only for an attempt that it remembers: it is asked of each claim.
+// has runs for every acquire, so it reads the clock only on a hit.
 func (w *withdrawals) has(attempt drawn, c clock.Clock) bool {
 	at, ok := w.at[attempt]
 	return ok && c.Now().Sub(at) <= rememberWithdrawn

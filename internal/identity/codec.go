@@ -11,13 +11,13 @@ import (
 	"unicode/utf8"
 )
 
-// version is the version of the file's format. A field more is a version more.
+// version is the file format version. Adding a field requires a new version.
 const version = 1
 
-// MaxName is the greatest length of a node's name in bytes.
+// MaxName is the maximum length of a node name in bytes.
 const MaxName = 128
 
-// ErrVersion: the file was written by a newer release.
+// ErrVersion means that a newer release wrote the file.
 var ErrVersion = errors.New("unknown version")
 
 type file struct {
@@ -47,35 +47,35 @@ func decode(b []byte) (Identity, error) {
 		return Identity{}, err
 	}
 	if _, err := d.Token(); err != io.EOF {
-		return Identity{}, errors.New("something follows the identity")
+		return Identity{}, errors.New("trailing data after the identity")
 	}
 	return f.Identity, f.Validate()
 }
 
-// Validate returns an error that names the first field that cannot be right.
+// Validate returns an error for the first invalid field.
 func (id Identity) Validate() error {
 	if err := ValidateName(id.Name); err != nil {
 		return err
 	}
 	if b, err := hex.DecodeString(id.Incarnation); err != nil || len(b) != 8 || hex.EncodeToString(b) != id.Incarnation {
-		return fmt.Errorf("invalid incarnation %q: want 16 lower-case hexadecimal digits", clip(id.Incarnation))
+		return fmt.Errorf("invalid incarnation %.40q: want 16 lower-case hexadecimal digits", clip(id.Incarnation))
 	}
 	for _, m := range id.Members {
 		if m.ServerID == "" || m.Address == "" {
-			return fmt.Errorf("invalid member %q at %q: want a server id and an address", clip(m.ServerID), clip(m.Address))
+			return fmt.Errorf("invalid member %.40q at %.40q: want a server ID and an address", clip(m.ServerID), clip(m.Address))
 		}
 	}
 	return nil
 }
 
-// ValidateName returns an error unless name is one that a node can have.
+// ValidateName returns an error unless name is a valid node name.
 func ValidateName(name string) error {
 	ok := name != "" && len(name) <= MaxName && utf8.ValidString(name)
 	for _, r := range name {
 		ok = ok && unicode.IsPrint(r) && r != ' ' && r != '/'
 	}
 	if !ok {
-		return fmt.Errorf("invalid node name %q: want 1 to %d bytes of printable UTF-8 without spaces and slashes", clip(name), MaxName)
+		return fmt.Errorf("invalid node name %.40q: want 1 to %d bytes of printable UTF-8 without spaces or slashes", clip(name), MaxName)
 	}
 	return nil
 }

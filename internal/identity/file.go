@@ -17,12 +17,12 @@ func readBounded(path string, bound int64) ([]byte, error) {
 	defer f.Close()
 	b, err := io.ReadAll(io.LimitReader(f, bound+1))
 	if err == nil && int64(len(b)) > bound {
-		err = fmt.Errorf("it is longer than %d bytes", bound)
+		err = fmt.Errorf("file is longer than %d bytes", bound)
 	}
 	return b, err
 }
 
-// holds reports whether there is anything in the file or folder at path.
+// nonEmpty reports whether path is a non-empty file or directory.
 func holds(path string) (bool, error) {
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -35,9 +35,7 @@ func holds(path string) (bool, error) {
 	return len(entries) > 0, err
 }
 
-// replace writes the file name in dir so that a crash leaves the old content or
-// the new one, and that the new one is on the disk when it returns. One call at
-// a time.
+// replace writes a file atomically and durably. It is not safe for concurrent use.
 func replace(dir, name string, content []byte) error {
 	path := filepath.Join(dir, name)
 	temp := path + ".new"
@@ -62,7 +60,7 @@ func writeSynced(path string, content []byte) error {
 	return errors.Join(err, f.Close())
 }
 
-// SyncDir makes what was created, renamed or removed in dir durable.
+// SyncDir makes changes to dir's entries durable.
 func SyncDir(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {

@@ -13,30 +13,30 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Names within a data folder.
+// File names in a data directory.
 const (
 	LogFile      = "raft.db"       // Raft's log, term and vote
 	SnapshotsDir = "snapshots"     // Raft's snapshots
-	identityFile = "identity.json" // who the node is
-	lockFile     = "lock"          // held by the process that uses the folder
+	identityFile = "identity.json" // the node's identity
+	lockFile     = "lock"          // locked by the process that uses the directory
 )
 
-// maxFile bounds how much of an identity file is read.
+// maxFile is the size limit for an identity file in bytes.
 const maxFile = 1 << 20
 
 var (
-	// ErrLocked: another process uses the folder. See *LockedError.
+	// ErrLocked means that another node is using the directory. See LockedError.
 	ErrLocked = errors.New("data folder is in use")
-	// ErrUnusable: what the folder holds cannot be used as it is. See *UnusableError.
+	// ErrUnusable means that the directory's contents are invalid. See UnusableError.
 	ErrUnusable = errors.New("data folder cannot be used")
-	// ErrName: the folder belongs to a node of another name. See *NameError.
-	ErrName = errors.New("data folder of another node")
+	// ErrName means that the directory belongs to a node with another name. See NameError.
+	ErrName = errors.New("data directory belongs to another node")
 )
 
-// LockedError tells who uses the folder. It matches ErrLocked.
+// LockedError identifies the process that uses a directory. It matches ErrLocked.
 type LockedError struct {
 	Dir string
-	PID int // 0: not known
+	PID int // 0 if unknown
 }
 
 func (e *LockedError) Error() string {
@@ -48,54 +48,53 @@ func (e *LockedError) Error() string {
 	default:
 		by = fmt.Sprintf("the process with pid %d", e.PID)
 	}
-	return fmt.Sprintf("data folder %s is in use by %s: stop that one first, or give this node a folder of its own", e.Dir, by)
+	return fmt.Sprintf("data directory %s is in use by %s: stop it first, or use another directory", e.Dir, by)
 }
 
 // Is matches ErrLocked.
 func (e *LockedError) Is(target error) bool { return target == ErrLocked }
 
-// UnusableError says what is wrong with a folder. It matches ErrUnusable.
+// UnusableError describes invalid directory contents. It matches ErrUnusable.
 type UnusableError struct {
 	Dir   string
 	Cause error
 }
 
 func (e *UnusableError) Error() string {
-	return fmt.Sprintf("data folder %s cannot be used: %v: bring its files back if they were moved (never an older copy of them), or move the whole folder away and start the node again: it then joins its cluster as a new member", e.Dir, e.Cause)
+	return fmt.Sprintf("cannot use data directory %s: %v; if files were moved, put them back (never restore an older copy); otherwise move the data directory away and restart to join as a new member", e.Dir, e.Cause)
 }
 
 // Is matches ErrUnusable.
 func (e *UnusableError) Is(target error) bool { return target == ErrUnusable }
 
-// Unwrap is the cause.
+// Unwrap returns the cause.
 func (e *UnusableError) Unwrap() error { return e.Cause }
 
-// NameError tells that the name a node is started under is not the one in its
-// folder. It matches ErrName.
+// NameError reports that a node's name differs from its saved name. It matches ErrName.
 type NameError struct{ Want, Found string }
 
 func (e *NameError) Error() string {
-	return fmt.Sprintf("the data folder belongs to node %q, but this node is started as %q: start it under that name, or with a folder of its own", e.Found, e.Want)
+	return fmt.Sprintf("the data directory belongs to node %q, not %q: use that name or another directory", e.Found, e.Want)
 }
 
 // Is matches ErrName.
 func (e *NameError) Is(target error) bool { return target == ErrName }
 
-// Folder is a node's data folder, locked for this process. It is safe for
-// concurrent use.
+// Dir is a locked data directory. It is safe for concurrent use.
 type Folder struct {
 	dir  string
-	mu   sync.Mutex // guards lock, and makes one of the saves at a time
+	mu   sync.Mutex // guards lock and serializes saves
 	lock *os.File   // nil once closed
 }
 
-// Open makes the folder of the node called name if there is none, readable by
-// its owner only, and locks it. Where the identity's log is gone, the node gets a new incarnation, which
-// belongs to no cluster yet and knows the members that the old one knew. Only a
-// node that may not have had a log of its own yet stays who it was: one that was
-// Founding, or was to Discard the log of another incarnation.
-// Errors: ErrLocked; ErrName; ErrUnusable where there is a log but no identity,
-// or an identity that cannot be read; those of the file system.
+// Open locks the named node's data directory, creating it with mode 0700 if needed.
+//
+// If the log is missing, the node gets a new incarnation that has no cluster but keeps the member
+// addresses. The exception is an identity with Bootstrapping or Discard set, which may not have a
+// log yet.
+//
+// Open returns ErrLocked, ErrName, a file system error, or ErrUnusable if the identity is
+// unreadable or a log exists without one.
 func Open(dir, name string) (*Folder, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
@@ -115,8 +114,7 @@ func Open(dir, name string) (*Folder, error) {
 	return f, nil
 }
 
-// Peek returns the identity in a data folder, without a lock: for messages, and
-// to learn its name.
+// Peek reads the identity in a data directory without locking it.
 func Peek(dir string) (Identity, bool, error) { return (&Folder{dir: dir}).Load() }
 
 // HasLog reports whether there is a log in a data folder.
@@ -142,7 +140,7 @@ func takeLock(dir string) (*os.File, error) {
 	return lock, nil
 }
 
-// readPID is 0 if the holder has not written it yet.
+// readPID returns 0 if the lock holder has not written its PID yet.
 func readPID(lock *os.File) int {
 	b := make([]byte, 32)
 	n, _ := lock.ReadAt(b, 0)
@@ -160,7 +158,7 @@ func writePID(lock *os.File) error {
 	return nil
 }
 
-// settle makes identity and log agree.
+// reconcile makes the identity consistent with the log.
 func (f *Folder) settle(name string) error {
 	id, found, err := f.Load()
 	if err != nil {
@@ -191,8 +189,8 @@ func (f *Folder) settle(name string) error {
 	return f.reincarnate(id)
 }
 
-// reincarnate is for a node whose log is gone. Its old snapshots go last: until
-// they are gone they show that a log was there.
+// reincarnate replaces the identity of a node that lost its log. It deletes the snapshots last,
+// because they are the evidence that a log existed.
 func (f *Folder) reincarnate(old Identity) error {
 	id := New(old.Name)
 	id.Members = old.Members
@@ -204,7 +202,7 @@ func (f *Folder) reincarnate(old Identity) error {
 		err = SyncDir(f.dir)
 	}
 	if err != nil {
-		return fmt.Errorf("data folder: cannot remove the snapshots of a log that is gone: %w", err)
+		return fmt.Errorf("data directory: cannot remove the snapshots of a lost log: %w", err)
 	}
 	return nil
 }
@@ -212,8 +210,8 @@ func (f *Folder) reincarnate(old Identity) error {
 // Path is the folder's absolute path.
 func (f *Folder) Path() string { return f.dir }
 
-// Load returns what was saved last, or false if nothing was. Its error matches
-// ErrUnusable, and ErrVersion too if a newer release has written the file.
+// Load returns the saved identity, or false if there is none. Errors match ErrUnusable, and also
+// ErrVersion if a newer release wrote the file.
 func (f *Folder) Load() (Identity, bool, error) {
 	path := filepath.Join(f.dir, identityFile)
 	b, err := readBounded(path, maxFile)
@@ -230,8 +228,7 @@ func (f *Folder) Load() (Identity, bool, error) {
 	return id, true, nil
 }
 
-// Save replaces the identity durably: after a crash the file holds the old one
-// or the new one, whole.
+// Save replaces the identity atomically and durably.
 func (f *Folder) Save(id Identity) error {
 	if err := id.Validate(); err != nil {
 		return err
@@ -251,7 +248,7 @@ func (f *Folder) Save(id Identity) error {
 	return nil
 }
 
-// Close gives the folder back, once. The log in it must have been closed.
+// Close unlocks the directory. Close the log first. It is idempotent.
 func (f *Folder) Close() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -1,5 +1,4 @@
-// Package identity keeps who a node is, in its data folder, and keeps two
-// processes out of the same folder.
+// Package identity stores a node's identity and locks its data directory.
 package identity
 
 import (
@@ -11,51 +10,49 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Identity is who a node is. The incarnation belongs to the log: with the log
-// goes the memory of votes, and a node that went on under its old incarnation
-// would vote twice in one term.
+// Identity identifies a node. The incarnation is tied to the log: a node that lost its log has
+// forgotten its votes, and could vote twice in one term under its old incarnation.
 type Identity struct {
 	Name        string     `json:"name"`
 	Incarnation string     `json:"incarnation"`           // 16 hexadecimal digits
-	Cluster     leases.ID  `json:"cluster,omitzero"`      // zero: belongs to none yet
+	Cluster     leases.ID  `json:"cluster,omitzero"`      // zero until the node has a cluster
 	Group       leases.ID  `json:"group,omitzero"`        // the Raft group within the cluster
-	Arbitrated  bool       `json:"arbitrated,omitempty"`  // the arbiter knows the cluster
-	Discard     bool       `json:"discard,omitempty"`     // its log is another incarnation's, and to be discarded first
-	Founding    bool       `json:"founding,omitempty"`    // it has begun to found the cluster
-	Founders    uint32     `json:"founders,omitempty"`    // how many nodes the cluster is founded with
-	FirstEpoch  uint32     `json:"first_epoch,omitempty"` // of the cluster that it founds
-	Recovered   *Recovered `json:"recovered,omitempty"`   // its log is what was left of the cluster's; nil once that is dealt with
-	Starts      uint64     `json:"starts"`                // how often this incarnation has been started
-	Members     []Member   `json:"members,omitempty"`     // those that it last knew of
+	Arbitrated  bool       `json:"arbitrated,omitempty"`  // the cluster has a root register
+	Discard     bool       `json:"discard,omitempty"`     // the log is an earlier incarnation's and must be discarded
+	Founding    bool       `json:"founding,omitempty"`    // a bootstrap is in progress
+	Founders    uint32     `json:"founders,omitempty"`    // number of nodes at bootstrap
+	FirstEpoch  uint32     `json:"first_epoch,omitempty"` // epoch at bootstrap
+	Recovered   *Recovered `json:"recovered,omitempty"`   // set while a recovery is in progress
+	Starts      uint64     `json:"starts"`                // number of starts of this incarnation
+	Members     []Member   `json:"members,omitempty"`     // last known peers
 }
 
-// Recovered says what a node does before it serves from a recovered log.
+// Recovered holds the steps that remain before a node can serve from a recovered log.
 type Recovered struct {
-	Epoch          uint32 `json:"epoch"`                     // the one to begin: greater than any that was lost
-	HoldersStopped bool   `json:"holders_stopped,omitempty"` // no lease need be waited for
+	Epoch          uint32 `json:"epoch"`                     // the epoch to start, higher than any lost one
+	HoldersStopped bool   `json:"holders_stopped,omitempty"` // skip waiting for leases to expire
 }
 
-// Member is another node, as this one last knew it.
+// Member is the last known state of a peer.
 type Member struct {
 	ServerID string `json:"server_id"`
 	Address  string `json:"address"`
-	Starts   uint64 `json:"starts"` // the greater one's address is newer
+	Starts   uint64 `json:"starts"` // a higher count means a newer address
 	Site     string `json:"site,omitempty"`
-	Sited    bool   `json:"sited,omitempty"` // its site is known
+	Sited    bool   `json:"sited,omitempty"`
 }
 
-// New returns the identity of a node that has just been born: its incarnation
-// is drawn at random and it belongs to no cluster.
+// New returns an identity with a random incarnation and no cluster.
 func New(name string) Identity {
 	var b [8]byte
 	rand.Read(b[:])
 	return Identity{Name: name, Incarnation: hex.EncodeToString(b[:])}
 }
 
-// ServerID is the node's id within the Raft group: name.incarnation.
+// ServerID returns the node's Raft server ID, name.incarnation.
 func (id Identity) ServerID() string { return id.Name + "." + id.Incarnation }
 
-// NameOf is the node's name within a server id.
+// NameOf returns the name part of a server ID.
 func NameOf(serverID string) string {
 	if i := strings.LastIndexByte(serverID, '.'); i >= 0 {
 		return serverID[:i]
@@ -63,13 +60,12 @@ func NameOf(serverID string) string {
 	return serverID
 }
 
-// SortMembers sorts by server id, so that a file changes only with its content.
+// SortMembers sorts by server ID, which keeps the file deterministic.
 func SortMembers(members []Member) {
 	slices.SortFunc(members, func(a, b Member) int { return strings.Compare(a.ServerID, b.ServerID) })
 }
 
-// CheckName returns a *NameError unless the identity is the one of the node
-// called name.
+// CheckName returns a *NameError unless the identity has the given name.
 func (id Identity) CheckName(name string) error {
 	if id.Name != name {
 		return &NameError{Want: name, Found: id.Name}

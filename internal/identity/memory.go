@@ -2,18 +2,17 @@ package identity
 
 import "sync"
 
-// Memory keeps an identity for as long as the process runs: for tests and for
-// nodes whose log is in memory as well. It is safe for concurrent use.
+// Memory stores an identity for tests and in-memory nodes. It is safe for concurrent use.
 type Memory struct {
 	mu    sync.Mutex // guards both
 	id    Identity
 	saved bool
 }
 
-// NewMemory returns an empty one.
+// NewMemory returns an empty store.
 func NewMemory() *Memory { return &Memory{} }
 
-// Load returns what was saved last, or false if nothing was.
+// Load returns the saved identity, or false if there is none.
 func (m *Memory) Load() (Identity, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

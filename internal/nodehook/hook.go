@@ -1,4 +1,4 @@
-// Package nodehook is how this module's tests reach inside of a node.
+// Package nodehook lets this module's tests replace parts of a node.
 package nodehook
 
 import (
@@ -9,20 +9,18 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 )
 
-// Hooks is what a test may put in the place of a node's own parts. Its zero
-// value changes nothing.
+// Hooks holds the replacements. The zero value changes nothing.
 type Hooks struct {
 	Rules rules.Set
-	// Storage, where it is not nil, is used instead of the data folder; whoever
-	// hands it in keeps it over a restart of the node.
+	// Storage, if set, replaces the data directory. Reuse it to simulate a restart.
 	Storage *Storage
-	// Log, where it is not nil, wraps the log that a leader proposes to.
+	// Log, if set, wraps the log that a leader proposes to.
 	Log func(fsm.Log) fsm.Log
-	// Raft, where it is not nil, may change how Raft is configured.
+	// Raft, if set, can modify the Raft configuration.
 	Raft func(*raft.Config)
 }
 
-// WrapLog is the log that a leader proposes to.
+// WrapLog applies the Log hook.
 func (t Hooks) WrapLog(l fsm.Log) fsm.Log {
 	if t.Log == nil {
 		return l
@@ -30,7 +28,7 @@ func (t Hooks) WrapLog(l fsm.Log) fsm.Log {
 	return t.Log(l)
 }
 
-// Configure is called with Raft's configuration before Raft is started.
+// Configure applies the Raft hook.
 func (t Hooks) Configure(c *raft.Config) *raft.Config {
 	if t.Raft != nil {
 		t.Raft(c)
@@ -38,19 +36,19 @@ func (t Hooks) Configure(c *raft.Config) *raft.Config {
 	return c
 }
 
-// Storage is what a node keeps between two starts.
+// Storage is a node's persistent state.
 type Storage struct {
 	Logs      raft.LogStore
 	Stable    raft.StableStore
 	Snapshots raft.SnapshotStore
 	Identity  IdentityStore
-	// Wipe empties all but Identity.
+	// Wipe clears everything except Identity.
 	Wipe func() error
 }
 
-// IdentityStore keeps who the node is.
+// IdentityStore persists a node's identity.
 type IdentityStore interface {
-	// Load returns what was saved last, or false if nothing was.
+	// Load returns the saved identity, or false if there is none.
 	Load() (identity.Identity, bool, error)
 	// Save replaces it durably.
 	Save(identity.Identity) error

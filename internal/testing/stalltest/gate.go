@@ -1,5 +1,4 @@
-// Package stalltest lets tests hold the writes of a Raft node, as a disk does
-// that has stopped answering.
+// Package stalltest simulates a hung disk under a Raft node.
 package stalltest
 
 import (
@@ -8,16 +7,15 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Gate holds the writes to the stores that are behind it while it is shut. The
-// writes that it held land when it opens. Reads pass always. A Gate is safe for
-// concurrent use; its zero value is open.
+// Gate blocks writes to the stores it wraps while it is shut. Reads always pass. The zero value is
+// open. A Gate is safe for concurrent use.
 type Gate struct {
 	mu   sync.Mutex    // guards what follows
 	shut chan struct{} // closed when the gate opens; nil while it is open
 	held int
 }
 
-// Shut holds every write that comes from now on.
+// Shut blocks all later writes.
 func (g *Gate) Shut() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -26,7 +24,7 @@ func (g *Gate) Shut() {
 	}
 }
 
-// Open lets the held writes go, and those that come.
+// Open unblocks current and later writes.
 func (g *Gate) Open() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -36,14 +34,14 @@ func (g *Gate) Open() {
 	}
 }
 
-// Held is how many writes the gate holds now.
+// Held returns the number of blocked writes.
 func (g *Gate) Held() int {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.held
 }
 
-// pass returns as soon as the gate is open.
+// Wait blocks until the gate is open.
 func (g *Gate) pass() {
 	g.mu.Lock()
 	defer g.mu.Unlock()

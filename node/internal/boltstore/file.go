@@ -14,16 +14,15 @@ import (
 )
 
 var (
-	// ErrLocked: another process has the log open.
+	// ErrLocked means that another process has the log open.
 	ErrLocked = errors.New("log is in use")
-	// ErrCorrupt: the log's file is damaged.
-	ErrCorrupt = errors.New("log is damaged")
+	// ErrCorrupt means that the log file is damaged.
+	ErrCorrupt = errors.New("log is corrupt")
 )
 
-// patience is how long to wait for a log that another process has open.
 const patience = time.Second
 
-// openFile opens or makes the file of a log.
+// openFile opens or creates a log file.
 func openFile(path string) (*raftboltdb.BoltStore, error) {
 	err := check(path)
 	var store *raftboltdb.BoltStore
@@ -32,7 +31,7 @@ func openFile(path string) (*raftboltdb.BoltStore, error) {
 			Path: path,
 			BoltOptions: &bbolt.Options{
 				Timeout:        patience,
-				NoFreelistSync: true, // else each commit rewrites a list that never shrinks
+				NoFreelistSync: true, // otherwise each commit rewrites a list that never shrinks
 				FreelistType:   bbolt.FreelistMapType,
 			},
 			MsgpackUseNewTimeFormat: true,
@@ -42,17 +41,16 @@ func openFile(path string) (*raftboltdb.BoltStore, error) {
 	case err == nil:
 		return store, nil
 	case errors.Is(err, bolterrors.ErrTimeout):
-		return nil, fmt.Errorf("%w: %s: another process has it open: stop that one first", ErrLocked, path)
+		return nil, fmt.Errorf("%w: %s: stop the other process first", ErrLocked, path)
 	case errors.As(err, new(*fs.PathError)):
 		return nil, fmt.Errorf("open the log: %w", err)
 	default:
-		return nil, fmt.Errorf("%w: %s: %w: bring the data folder's files back if they were moved (never an older copy of them), or move the whole folder away and start the node again: it then joins its cluster as a new member", ErrCorrupt, path, err)
+		return nil, fmt.Errorf("%w: %s: %w; if files were moved, put them back (never restore an older copy); otherwise move the data directory away and restart to join as a new member", ErrCorrupt, path, err)
 	}
 }
 
-// check reads through the file of a log before bbolt opens it for writing:
-// bbolt then looks at every page in a goroutine of its own, and where it finds
-// one damaged it panics there, out of anybody's reach.
+// check reads the whole file before it is opened for writing. bbolt would otherwise find a corrupt
+// page in its own goroutine, where the panic cannot be recovered.
 func check(path string) (err error) {
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() == 0 {
@@ -61,7 +59,7 @@ func check(path string) (err error) {
 	if err != nil {
 		return err
 	}
-	// Behind the end of a file the memory map faults.
+	// Reading the memory map of a truncated file faults.
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if p := recover(); p != nil {
@@ -75,7 +73,7 @@ func check(path string) (err error) {
 	defer db.Close()
 	return db.View(func(tx *bbolt.Tx) error {
 		if tx.Size() > info.Size() {
-			return fmt.Errorf("it ends after %d of %d bytes", info.Size(), tx.Size())
+			return fmt.Errorf("truncated to %d of %d bytes", info.Size(), tx.Size())
 		}
 		return tx.ForEach(func(_ []byte, b *bbolt.Bucket) error {
 			return b.ForEach(func(_, _ []byte) error { return nil })

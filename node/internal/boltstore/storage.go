@@ -1,5 +1,5 @@
-// Package boltstore is where a node keeps Raft's log, term, vote and snapshots:
-// in its data folder or in memory. It is the only importer of raft-boltdb.
+// Package boltstore stores Raft's log, term, vote and snapshots on disk or in memory. It is the
+// only importer of raft-boltdb.
 package boltstore
 
 import (
@@ -15,24 +15,21 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 )
 
-// Storage is all that Raft stores. The guard against stalled writes belongs
-// over Logs and Stable, and a raft.LogCache over the guarded log: the cache
-// hides every optional interface under it.
+// Storage holds Raft's stores. Wrap Logs and Stable in the stall guard before adding a
+// raft.LogCache, which hides the optional interfaces below it.
 type Storage struct {
 	Logs      raft.LogStore
 	Stable    raft.StableStore
 	Snapshots raft.SnapshotStore
-	// Close gives everything back, after Raft has shut down. It hangs as long as
-	// a write to the log does.
+	// Close releases the stores after Raft has shut down. It blocks while a write is in progress.
 	Close func() error
 }
 
-// retain is how many snapshots are kept in a data folder.
+// retain is the number of snapshots kept on disk.
 const retain = 2
 
-// Open opens the storage in a data folder, which must exist, and makes what is
-// missing, durably. Messages about snapshots go to log. Errors: ErrLocked, ErrCorrupt,
-// those of the file system.
+// Open opens or durably creates the stores in an existing directory. log receives snapshot
+// messages. It returns ErrLocked, ErrCorrupt or a file system error.
 func Open(dir string, log hclog.Logger) (Storage, error) {
 	store, err := openFile(filepath.Join(dir, identity.LogFile))
 	if err != nil {
@@ -42,14 +39,14 @@ func Open(dir string, log hclog.Logger) (Storage, error) {
 	if err != nil {
 		return Storage{}, errors.Join(fmt.Errorf("snapshots in %s: %w", dir, err), store.Close())
 	}
-	if err := identity.SyncDir(dir); err != nil { // the log may be new, and a vote in it is to last
+	if err := identity.SyncDir(dir); err != nil { // the file may be new, and votes must be durable
 		return Storage{}, errors.Join(fmt.Errorf("open the log: %w", err), store.Close())
 	}
 	return Storage{Logs: store, Stable: store, Snapshots: snapshots, Close: store.Close}, nil
 }
 
-// Memory returns a storage that forgets everything with the process, term and
-// vote too: its node must not come back under the same server id.
+// Memory returns in-memory storage. It loses the term and vote on exit, so the node must not
+// restart with the same server ID.
 func Memory() Storage {
 	store := raft.NewInmemStore()
 	return Storage{
@@ -58,9 +55,8 @@ func Memory() Storage {
 	}
 }
 
-// Renew replaces the storage in a data folder, which must not be open, by an empty one,
-// and returns once that is on the disk. After an error or a crash anything of the old one
-// may be left, and it is called again. Messages and errors are as of Open.
+// Reset durably replaces the closed storage in dir with an empty one. After an error or a crash,
+// old data may remain and Reset must be called again. It returns the same errors as Open.
 func Renew(dir string, log hclog.Logger) error {
 	err := errors.Join(os.RemoveAll(filepath.Join(dir, identity.SnapshotsDir)), removeFile(filepath.Join(dir, identity.LogFile)))
 	if err != nil {

@@ -1,4 +1,4 @@
-// Package raftlog lets Raft write its log to a slog.Logger.
+// Package raftlog adapts a slog.Logger for hashicorp/raft.
 package raftlog
 
 import (
@@ -13,21 +13,20 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// LevelTrace is the slog level of Raft's finest messages.
+// LevelTrace is the slog level of Raft's trace messages.
 const LevelTrace = slog.LevelDebug - 4
 
-// New returns a logger that passes everything on to to, with the attribute
-// component=raft, but a warning or error about the same peer at most once in ten
-// seconds. What is written is decided by to's handler; SetLevel does
+// New returns a logger that adds the attribute component=raft. It logs the same warning or error
+// about a peer at most once every ten seconds. The slog handler controls the level; SetLevel does
 // nothing.
 func New(to *slog.Logger) hclog.Logger { return &logger{to: to, name: "raft", sparse: &sparse{}} }
 
-// logger is immutable but for sparse, so that Raft's goroutines can share it.
+// logger is immutable except for its throttle, so Raft's goroutines can share it.
 type logger struct {
 	*sparse
 	to   *slog.Logger
 	name string // the component; Named appends to it
-	args []any  // of With, in hclog's form
+	args []any  // from With
 }
 
 func (l *logger) Log(level hclog.Level, msg string, args ...any) {
@@ -44,7 +43,7 @@ func (l *logger) Log(level hclog.Level, msg string, args ...any) {
 	attrs = appendAttrs(attrs, l.args)
 	attrs = appendAttrs(attrs, args)
 	if leftOut > 0 {
-		attrs = append(attrs, slog.Int("left out", leftOut))
+		attrs = append(attrs, slog.Int("suppressed", leftOut))
 	}
 	l.to.LogAttrs(ctx, at, msg, attrs...)
 }
@@ -136,7 +135,7 @@ func slogLevel(level hclog.Level) (slog.Level, bool) {
 	}
 }
 
-// pairs gives a last value without a key the key that hclog gives it.
+// pairs gives a trailing value without a key hclog's placeholder key.
 func pairs(args []any) []any {
 	if len(args)%2 == 0 {
 		return args
@@ -159,7 +158,7 @@ func text(v any) string {
 	return fmt.Sprint(v)
 }
 
-// value resolves hclog's own ways to say how a value is to be shown.
+// value resolves hclog's formatting types.
 func value(v any) any {
 	switch v := v.(type) {
 	case hclog.Format:

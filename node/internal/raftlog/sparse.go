@@ -7,22 +7,19 @@ import (
 	"time"
 )
 
-// interval is how often the same complaint about the same peer is written.
-// Raft repeats it with each heartbeat.
+// interval is the minimum time between identical warnings. Raft repeats them on every heartbeat.
 const interval = 10 * time.Second
 
-// maxComplaints bounds what is remembered.
 const maxComplaints = 1024
 
-// sparse lets a complaint through once in an interval.
+// throttle suppresses repeated warnings and errors.
 type sparse struct {
 	mu   sync.Mutex // guards what follows
 	last map[string]time.Time
-	left map[string]int // how many were left out since
+	left map[string]int // since the message was last logged
 }
 
-// pass reports whether a complaint is to be written now, and how often it was
-// left out since it was written last.
+// allow reports whether to log a message, and how many repeats were suppressed before it.
 func (s *sparse) pass(level slog.Level, msg string, args []any) (ok bool, leftOut int) {
 	if level < slog.LevelWarn {
 		return true, 0

@@ -1,4 +1,4 @@
-// Package savefile keeps checkpoints in one file of a node's data folder.
+// Package savefile stores checkpoints in a file in the node's data directory.
 package savefile
 
 import (
@@ -17,46 +17,44 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// Name is the file's, within a data folder.
+// Name is the file's name in the data directory.
 const Name = "checkpoints.db"
 
 var (
-	// ErrLocked: another process has the file open.
-	ErrLocked = errors.New("checkpoints are in use")
-	// ErrCorrupt: the file is damaged.
-	ErrCorrupt = errors.New("checkpoints are damaged")
-	// ErrVersion: a newer release has written the file.
-	ErrVersion = errors.New("checkpoints are of a newer release")
+	// ErrLocked means that another process has the file open.
+	ErrLocked = errors.New("checkpoint file is in use")
+	// ErrCorrupt means that the file is damaged.
+	ErrCorrupt = errors.New("checkpoint file is corrupt")
+	// ErrVersion means that a newer release wrote the file.
+	ErrVersion = errors.New("checkpoint file is from a newer release")
 )
 
-// patience is how long to wait for a file that another process has open.
 const patience = time.Second
 
-// Record is a key with its whole state; the zero State: there is nothing of it.
+// Record is a key and its full state. The zero State means that the key is absent.
 type Record struct {
 	Key   checkpoints.Key
 	State checkpoints.State
 }
 
-// Content is what a file holds.
+// Content is the data in a file.
 type Content struct {
-	Owner   string // the server id that has written it last; empty: none yet
+	Owner   string // server ID of the last writer, if any
 	Records []Record
 }
 
-// The file has two buckets: the checkpoints by their keys, and what is known of all of them.
+// The file has one bucket for checkpoints and one for metadata.
 var (
 	saved    = []byte("checkpoints")
 	about    = []byte("about")
 	ownerKey = []byte("owner")
 )
 
-// File is open for writing. It is safe for concurrent use; writes go one after the other.
+// File is an open checkpoint file. It is safe for concurrent use; writes are serialized.
 type File struct{ db *bbolt.DB }
 
-// Open reads the file of a data folder, which must exist, and makes it if it is missing. The
-// content shares nothing with the file. Errors: ErrLocked, ErrCorrupt, ErrVersion, those of
-// the file system.
+// Open opens or creates the file in an existing directory and returns a copy of its content. It
+// returns ErrLocked, ErrCorrupt, ErrVersion or a file system error.
 func Open(dir string) (*File, Content, error) {
 	path := filepath.Join(dir, Name)
 	content, err := read(path)
@@ -64,7 +62,7 @@ func Open(dir string) (*File, Content, error) {
 	if err == nil {
 		db, err = bbolt.Open(path, 0o600, &bbolt.Options{
 			Timeout:        patience,
-			NoFreelistSync: true, // as of the log: else each commit rewrites a list that never shrinks
+			NoFreelistSync: true, // otherwise each commit rewrites a list that never shrinks
 			FreelistType:   bbolt.FreelistMapType,
 		})
 	}
@@ -75,18 +73,17 @@ func Open(dir string) (*File, Content, error) {
 		}
 		return &File{db}, content, nil
 	case errors.Is(err, bolterrors.ErrTimeout):
-		return nil, Content{}, fmt.Errorf("%w: %s: another process has it open: stop that one first", ErrLocked, path)
+		return nil, Content{}, fmt.Errorf("%w: %s: stop the other process first", ErrLocked, path)
 	case errors.Is(err, ErrVersion):
 		return nil, Content{}, fmt.Errorf("%s: %w", path, err)
 	case errors.As(err, new(*fs.PathError)):
 		return nil, Content{}, fmt.Errorf("open the checkpoints: %w", err)
 	}
-	return nil, Content{}, fmt.Errorf("%w: %s: %w: bring the file back if it was moved (never an older copy of it), or move it away and start the node again: it then takes what the other members have", ErrCorrupt, path, err)
+	return nil, Content{}, fmt.Errorf("%w: %s: %w; if the file was moved, put it back (never restore an older copy); otherwise move it away and restart to sync from the other members", ErrCorrupt, path, err)
 }
 
-// read reads the whole file before bbolt opens it for writing: bbolt then looks at every page
-// in a goroutine of its own, and where it finds one damaged it panics there, out of
-// anybody's reach.
+// read reads the whole file before it is opened for writing. bbolt would otherwise find a corrupt
+// page in its own goroutine, where the panic cannot be recovered.
 func read(path string) (content Content, err error) {
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() == 0 {
@@ -95,7 +92,7 @@ func read(path string) (content Content, err error) {
 	if err != nil {
 		return Content{}, err
 	}
-	// Behind the end of a file the memory map faults.
+	// Reading the memory map of a truncated file faults.
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if p := recover(); p != nil {
@@ -109,7 +106,7 @@ func read(path string) (content Content, err error) {
 	defer db.Close()
 	err = db.View(func(tx *bbolt.Tx) error {
 		if tx.Size() > info.Size() {
-			return fmt.Errorf("it ends after %d of %d bytes", info.Size(), tx.Size())
+			return fmt.Errorf("truncated to %d of %d bytes", info.Size(), tx.Size())
 		}
 		return content.read(tx)
 	})
@@ -131,9 +128,7 @@ func (c *Content) read(tx *bbolt.Tx) error {
 	})
 }
 
-// Write writes records, and, unless it is empty, the server id of the node that all records
-// are of, so that they are on the disk when it returns. After an error or a crash all of
-// it is there, or nothing.
+// Write stores the records atomically and durably. It also sets the owner, unless owner is empty.
 func (f *File) Write(owner string, records []Record) error {
 	return f.db.Update(func(tx *bbolt.Tx) error {
 		all, err := tx.CreateBucketIfNotExists(saved)
@@ -162,10 +157,10 @@ func (f *File) Write(owner string, records []Record) error {
 	})
 }
 
-// Close gives the file back. It hangs as long as a write does.
+// Close closes the file. It blocks while a write is in progress.
 func (f *File) Close() error { return f.db.Close() }
 
-// Remove deletes the file of a data folder, which must not be open.
+// Remove deletes the file in dir. The file must be closed.
 func Remove(dir string) error {
 	if err := os.Remove(filepath.Join(dir, Name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("remove the checkpoints: %w", err)

@@ -10,19 +10,19 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// A record's value is its version, a checksum of all else, and the state as package
-// checkpoints encodes it. Bolt sees to writes that were torn, and not to bits that turn.
+// A record's value consists of a version, a checksum and the encoded state. bbolt protects against
+// torn writes but not against bit flips.
 
-// version is of the records that this release writes.
+// version is the record format that this release writes.
 const version = 1
 
-// headSize is what comes before the state, in bytes: the same in all versions.
+// headSize is the header size in bytes. It is the same in all versions.
 const headSize = 1 + 4
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// unbounded limits admit whatever a member has joined, which may be more than any message
-// carries. What is allocated is bounded by the record's own length.
+// unlimited accepts any merged state, which can exceed the limits for one message. The record's
+// length still limits allocations.
 var unbounded = checkpointsync.DecodeLimits{Value: checkpoints.MaxValue, Versions: math.MaxInt, Intervals: math.MaxInt}
 
 func encode(key []byte, s checkpoints.State) []byte {
@@ -39,31 +39,31 @@ func sum(key, value []byte) uint32 {
 	return crc32.Update(crc32.Update(c, castagnoli, value[:1]), castagnoli, value[headSize:])
 }
 
-// decode reads a record. It shares nothing with the bytes that it was read from.
+// decode parses a record. The result does not alias the input.
 func decode(key, value []byte) (Record, error) {
 	fail := func(what string) (Record, error) {
 		return Record{}, fmt.Errorf("record %.200q: %s", key, what)
 	}
 	switch {
 	case len(value) < headSize:
-		return fail("it is too short")
+		return fail("too short")
 	case binary.BigEndian.Uint32(value[1:]) != sum(key, value):
-		return fail("its checksum is wrong")
+		return fail("checksum mismatch")
 	case value[0] > version:
-		return Record{}, fmt.Errorf("%w: record %.200q has version %d, and this release reads up to %d: start a newer release", ErrVersion, key, value[0], version)
+		return Record{}, fmt.Errorf("%w: record %.200q has version %d, but this release supports up to %d; upgrade coordd", ErrVersion, key, value[0], version)
 	case value[0] == 0:
-		return fail("it has no version")
+		return fail("missing version")
 	}
 	k, rest, err := checkpointsync.ReadKey(key)
 	if err != nil || len(rest) > 0 {
-		return fail("it is not a key")
+		return fail("invalid key")
 	}
 	s, rest, err := checkpointsync.ReadState(value[headSize:], unbounded)
 	switch {
 	case err != nil:
 		return fail(err.Error())
 	case len(rest) > 0:
-		return fail("something follows")
+		return fail("trailing data")
 	}
 	return Record{k, s}, nil
 }

@@ -7,29 +7,28 @@ import (
 )
 
 var (
-	// ErrStalled: a write took longer than the limit and may still land. See *WriteError.
+	// ErrStalled means that a write exceeded the time limit and may still complete.
 	ErrStalled = errors.New("disk stalled")
-	// ErrFailed: a write failed, so that nobody knows what is on the disk. See *WriteError.
+	// ErrFailed means that a write failed, leaving the disk in an unknown state.
 	ErrFailed = errors.New("disk write failed")
-	// ErrUnreadable: Raft cannot be built on what its stores hold.
+	// ErrUnreadable means that Raft cannot start from the stored data.
 	ErrUnreadable = errors.New("log cannot be read")
-	// ErrClosed: the guard was closed.
+	// ErrClosed means that the guard was closed.
 	ErrClosed = errors.New("log store is closed")
 )
 
-// WriteError names the write that was fatal. It matches ErrFailed if there is
-// a cause, else ErrStalled.
+// WriteError describes a fatal write. It matches ErrFailed if Cause is set, or else ErrStalled.
 type WriteError struct {
 	Write string        // such as "storing log entries 5 to 9"
 	Limit time.Duration // how long a write may take
-	Cause error         // what the store said; nil: nothing within the limit
+	Cause error         // the store's error, or nil after a timeout
 }
 
 func (e *WriteError) Error() string {
 	if e.Cause != nil {
-		return fmt.Sprintf("%v: %s: %v; check the disk of the data folder and its free space, then start the node again", ErrFailed, e.Write, e.Cause)
+		return fmt.Sprintf("%v: %s: %v; check the data directory's disk and free space, then restart the node", ErrFailed, e.Write, e.Cause)
 	}
-	return fmt.Sprintf("%v: %s took longer than %v; check the disk of the data folder, then start the node again", ErrStalled, e.Write, e.Limit)
+	return fmt.Sprintf("%v: %s took longer than %v; check the data directory's disk, then restart the node", ErrStalled, e.Write, e.Limit)
 }
 
 // Is matches ErrStalled or ErrFailed.
@@ -40,10 +39,10 @@ func (e *WriteError) Is(target error) bool {
 	return target == ErrStalled
 }
 
-// Unwrap is the cause.
+// Unwrap returns the cause.
 func (e *WriteError) Unwrap() error { return e.Cause }
 
-// write is one write to either store. Its zero value concerns nothing.
+// write describes a write to either store. The zero value affects no entry.
 type write struct {
 	verb        string
 	key         string // of the stable store

@@ -1,6 +1,5 @@
-// Package stall ends a node whose disk has stopped answering. Raft sends its
-// heartbeats from other goroutines than the one that writes, so a leader with a
-// hung disk would keep its followers loyal for ever while nothing commits.
+// Package stall stops a node whose disk hangs. Raft sends heartbeats and writes from different
+// goroutines, so a leader with a hung disk would otherwise stay leader without committing anything.
 package stall
 
 import (
@@ -12,46 +11,39 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Guard stands before the two stores of one Raft node and sees to it that no
-// write to either outlasts a limit. The first write that takes longer, or
-// fails, is fatal: the node is told, nothing is written after it, although the
-// write that hangs may still land, and every later call on either store fails
-// with the same *WriteError, except that
+// Guard puts a time limit on writes to a Raft node's log and stable stores. The first write that
+// times out or fails is fatal. No further write starts, although the hung one may still complete.
+// All later calls return the same *WriteError, with two exceptions:
 //
-//   - GetLog still reads the entries that the fatal write did not concern,
-//     since Raft panics where it cannot read an entry that it knows to be
-//     committed;
-//   - Set and SetUint64 do not return: they end the goroutine that called them
-//     (runtime.Goexit), since Raft panics where it cannot save its term. The
-//     deferred calls of Raft's main loop do run: it gives up leadership and
-//     stops its heartbeats, and raft.Shutdown's future is answered as ever.
+//   - GetLog still reads entries that the fatal write did not affect, because Raft panics if it
+//     cannot read a committed entry.
+//   - Set and SetUint64 call runtime.Goexit, because Raft panics if it cannot save its term. The
+//     deferred calls of Raft's main loop still run, so Raft steps down, stops its heartbeats and
+//     can shut down.
 //
-// What builds or bootstraps Raft on guarded stores therefore belongs into Run.
+// Code that creates or bootstraps Raft on guarded stores must therefore use Run.
 //
-// Only time in which the process runs counts towards the limit: being stopped
-// or suspended is not held against the disk. Reads have no limit. A Guard is
-// safe for concurrent use and makes one write at a time.
+// Time during which the process is stopped or suspended does not count. Reads have no limit. A
+// Guard is safe for concurrent use and serializes writes.
 type Guard struct {
 	logs   raft.LogStore
 	stable raft.StableStore
 	limit  time.Duration
 	onEnd  func(error)
 
-	// turn is full while somebody writes. It stays full after a fatal write and
-	// after Close, so that nobody writes any more.
+	// sem is held during a write. It is never released after a fatal write or Close.
 	turn   chan struct{}
-	start  sync.Once         // of the goroutine that writes
-	writes chan func() error // to it; closed by the last one to have the turn
-	done   chan error        // what it says; holds the answer to a write that came too late
+	start  sync.Once         // starts the writer goroutine
+	writes chan func() error // closed by the last holder of sem
+	done   chan error        // buffered, to hold the result of a late write
 
-	ended chan struct{} // closed once what follows is set
+	ended chan struct{} // closed once the fields below are set
 	fatal write
 	err   error
 }
 
-// New returns a guard of two stores, which may be the same one. onEnd is called
-// once, for a fatal write, in a goroutine of its own; it should stop the node.
-// The guard is to be closed.
+// New returns a guard for two stores, which may be the same. After a fatal write it calls onFatal
+// once in a new goroutine. The caller must close the guard.
 func New(logs raft.LogStore, stable raft.StableStore, limit time.Duration, onEnd func(error)) *Guard {
 	return &Guard{
 		logs: logs, stable: stable, limit: limit, onEnd: onEnd,
@@ -76,9 +68,8 @@ func (g *Guard) Err() error {
 	}
 }
 
-// Close ends the guard after Raft has shut down. It does not close the stores.
-// Its error is that of a write that hangs still: the stores must not be closed
-// then, since that would hang too.
+// Close stops the guard after Raft has shut down. It does not close the stores. It returns an error
+// if a write is still hung, in which case closing the stores would hang too.
 func (g *Guard) Close() error {
 	select {
 	case <-g.ended:
@@ -101,27 +92,26 @@ func (g *Guard) do(w write, store func() error) error {
 	g.writes <- store
 	if landed, err := Await(g.done, g.limit); !landed || err != nil {
 		g.end(w, &WriteError{Write: w.String(), Limit: g.limit, Cause: err})
-		go g.onEnd(g.err) // not waited for: a node that logs to the same disk would hang in it
+		go g.onEnd(g.err) // it could hang if it logs to the same disk
 		return g.err
 	}
 	<-g.turn
 	return nil
 }
 
-// work is the goroutine that writes. It ends as soon as the disk lets it.
+// work performs the writes.
 func (g *Guard) work() {
 	for store := range g.writes {
 		g.done <- store()
 	}
 }
 
-// ticks is in how many parts the limit is counted. A process that was stopped
-// finds at most two of them over when it wakes, however long it was away.
+// ticks is the number of steps in which the limit is measured. A stopped process loses at most two
+// steps, however long it was stopped.
 const ticks = 8
 
-// Await waits for the end of a write, which done tells with its error. It reports false if
-// that does not come within the limit. It measures with Go's own timers, because they
-// stand still in suspend.
+// Await waits for a write's result on done, and returns false after limit. It uses runtime timers
+// because they stop during suspend.
 func Await(done <-chan error, limit time.Duration) (landed bool, err error) {
 	tick := time.NewTicker(max(limit/ticks, 1))
 	defer tick.Stop()
@@ -140,7 +130,7 @@ func Await(done <-chan error, limit time.Duration) (landed bool, err error) {
 	}
 }
 
-// end is called by whoever has the turn and keeps it, and so once.
+// end runs only once, because its caller holds sem and never releases it.
 func (g *Guard) end(w write, err error) {
 	g.fatal, g.err = w, err
 	close(g.ended)
@@ -188,7 +178,7 @@ func (s *logStore) LastIndex() (uint64, error) {
 	return s.store.LastIndex()
 }
 
-// IsMonotonic passes on what raft.MonotonicLogStore says of the store inside.
+// IsMonotonic implements raft.MonotonicLogStore by delegating to the wrapped store.
 func (s *logStore) IsMonotonic() bool {
 	m, ok := s.store.(raft.MonotonicLogStore)
 	return ok && m.IsMonotonic()

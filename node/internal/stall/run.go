@@ -5,12 +5,11 @@ import (
 	"runtime"
 )
 
-// Run calls f, which builds or bootstraps Raft on the guarded stores, in a
-// goroutine of its own and returns f's error. Where f could not return, it
-// returns the error of the fatal write that ended it, or ErrUnreadable with
-// what Raft panicked over when it read its log.
+// Run calls f, which creates or bootstraps Raft, in a new goroutine and returns its error. If a
+// fatal write ends f, Run returns that write's error. If Raft panics while reading its log, Run
+// returns ErrUnreadable.
 func (g *Guard) Run(f func() error) error {
-	err := fmt.Errorf("%w: Raft has given up on it", ErrUnreadable)
+	err := fmt.Errorf("%w: Raft exited during startup", ErrUnreadable)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -22,7 +21,7 @@ func (g *Guard) Run(f func() error) error {
 			if fatal := g.Err(); fatal != nil {
 				err = fatal
 			} else if p != nil {
-				err = fmt.Errorf("%w: %v: bring the data folder's files back if they were moved (never an older copy of them), or move the whole folder away and start the node again: it then joins its cluster as a new member", ErrUnreadable, p)
+				err = fmt.Errorf("%w: %v; if files were moved, put them back (never restore an older copy); otherwise move the data directory away and restart to join as a new member", ErrUnreadable, p)
 			}
 		}()
 		err = f()
