@@ -43,9 +43,9 @@ func TestArbitratedGarbage(t *testing.T) {
 		item fake.Item
 		says []string
 	}{
-		"not JSON":        {rootItem("<xml/>"), []string{`it holds "<xml/>"`}},
-		"other JSON":      {rootItem(`{"owner":"me"}`), []string{`it holds "{\"owner\":\"me\"}"`}},
-		"empty":           {rootItem(""), []string{`it holds ""`}},
+		"not JSON":        {rootItem("<xml/>"), []string{`cannot parse "<xml/>"`}},
+		"other JSON":      {rootItem(`{"owner":"me"}`), []string{`cannot parse "{\"owner\":\"me\"}"`}},
+		"empty":           {rootItem(""), []string{`cannot parse ""`}},
 		"a later release": {rootItem(`{"format":2,"new":true}`), []string{"root register of version 2: this release reads up to 1"}},
 		"not a register":  {another, []string{"attribute Version is", "something else has written it"}},
 	} {
@@ -54,7 +54,7 @@ func TestArbitratedGarbage(t *testing.T) {
 			table.Put(c.item)
 			m, addr := alone(t, at)
 			m.says("the arbiter cannot be used", 20*time.Second)
-			refuses(t, addr, append(c.says, "another table"))
+			refuses(t, addr, append(c.says, "arbiter table"))
 			if got := rootOf(table); !reflect.DeepEqual(got, c.item) || len(table.Keys()) != 1 {
 				t.Errorf("got %v and keys %q, want only the unchanged %v", got, table.Keys(), c.item)
 			}

@@ -75,13 +75,23 @@ func TestSimulationDetectsDisabledRules(t *testing.T) {
 	if race.Enabled {
 		t.Skip("single goroutine; runs without the race detector")
 	}
-	for name, rule := range map[string]rules.Rule{
-		"OpEpoch": rules.OpEpoch, "Observation": rules.Observation, "Grace": rules.Grace, "Sealing": rules.Sealing, "ExportCurrent": rules.ExportCurrent,
-		"HandoverReclaims": rules.HandoverReclaims, "ShardCloses": rules.ShardCloses, "MoveByRaftEpoch": rules.MoveByRaftEpoch, "StampUnique": rules.StampUnique,
+	for name, tt := range map[string]struct {
+		rule rules.Rule
+		seed uint64 // known to cause a violation; the search starts here
+	}{
+		"OpEpoch":          {rules.OpEpoch, 63},
+		"Observation":      {rules.Observation, 0},
+		"Grace":            {rules.Grace, 1},
+		"Sealing":          {rules.Sealing, 2},
+		"ExportCurrent":    {rules.ExportCurrent, 19},
+		"HandoverReclaims": {rules.HandoverReclaims, 18},
+		"ShardCloses":      {rules.ShardCloses, 18},
+		"MoveByRaftEpoch":  {rules.MoveByRaftEpoch, 2},
+		"StampUnique":      {rules.StampUnique, 17},
 	} {
 		t.Run(name, func(t *testing.T) {
-			for seed := range uint64(500) {
-				if violations := seeded(seed, rules.Without(rule)).check(); len(violations) > 0 {
+			for seed := tt.seed; seed < tt.seed+500; seed++ {
+				if violations := seeded(seed, rules.Without(tt.rule)).check(); len(violations) > 0 {
 					t.Logf("seed %d: %.300s", seed, violations[0])
 					return
 				}

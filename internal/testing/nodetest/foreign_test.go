@@ -20,7 +20,7 @@ func TestForeignRoot(t *testing.T) {
 		want string // in what the node is doing
 		kind error
 	}{
-		"garbage":       {"hello", `it holds "hello"`, authority.ErrForeign},
+		"garbage":       {"hello", `cannot parse "hello"`, authority.ErrForeign},
 		"other JSON":    {`{"lock":"nightly","owner":"cron"}`, `unknown field "lock"`, authority.ErrForeign},
 		"later release": {`{"format":7,"cluster":"?"}`, "root register of version 7: this release reads up to 1", leases.ErrUnreadable},
 		"no cluster":    {`{"format":1}`, "invalid cluster or group", authority.ErrForeign},

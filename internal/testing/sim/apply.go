@@ -1,13 +1,14 @@
 package sim
 
 import (
+	"slices"
 	"time"
 
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
 )
 
-// apply lets a step happen.
+// apply executes one step of a schedule.
 func (s *Sim) apply(t Step) {
 	if s.tracing {
 		s.lines = append(s.lines, "* "+t.String()[2:])
@@ -15,130 +16,129 @@ func (s *Sim) apply(t Step) {
 	a, c := s.nodes[t.A], s.clients[t.C]
 	until := s.now + t.For
 	switch t.Kind {
-	case Crash, Forget:
-		s.down(a, t.Kind == Forget, until)
-	case ForgetAll:
+	case Crash, Wipe:
+		s.crashUntil(a, t.Kind == Wipe, until)
+	case WipeAll:
 		for _, n := range s.nodes {
-			s.down(n, true, until)
+			s.crashUntil(n, true, until)
 		}
 	case Pause:
-		a.until = [classes]Time{until, until, until, until}
+		a.pausedUntil = [classes]Time{until, until, until, until}
 	case StallRaft:
-		a.until[raftLoop] = max(a.until[raftLoop], until)
+		a.pausedUntil[raftLoop] = max(a.pausedUntil[raftLoop], until)
 	case StallDriver:
-		a.until[driver] = max(a.until[driver], until)
+		a.pausedUntil[driver] = max(a.pausedUntil[driver], until)
 	case CutNodes:
-		later(&s.cut[t.A][t.B], until)
-	case PartNodes:
-		later(&s.cut[t.A][t.B], until)
-		later(&s.cut[t.B][t.A], until)
+		extendFault(&s.cut[t.A][t.B], until)
+	case Partition:
+		extendFault(&s.cut[t.A][t.B], until)
+		extendFault(&s.cut[t.B][t.A], until)
 	case Isolate:
 		for i := range s.nodes {
-			later(&s.cut[t.A][i], until)
-			later(&s.cut[i][t.A], until)
+			extendFault(&s.cut[t.A][i], until)
+			extendFault(&s.cut[i][t.A], until)
 		}
 	case CutArbiter:
-		later(&a.arbiterCut, until)
+		extendFault(&a.arbiterCut, until)
 	case CutArbiterAll:
 		for _, n := range s.nodes {
-			later(&n.arbiterCut, until)
+			extendFault(&n.arbiterCut, until)
 		}
-	case CutAnswers:
-		later(&a.answersCut, until)
+	case DropResponses:
+		extendFault(&a.responsesCut, until)
 	case Throttle:
-		later(&a.throttled, until)
+		extendFault(&a.throttled, until)
 	case Slow:
-		later(&a.slow, until)
+		extendFault(&a.slow, until)
 	case CutClient:
-		later(&s.clientCut[t.C][t.A], until)
-		later(&s.answersCut[t.A][t.C], until)
+		extendFault(&s.clientCut[t.C][t.A], until)
+		extendFault(&s.responsesCut[t.A][t.C], until)
 	case IsolateClient:
 		for i := range s.nodes {
-			later(&s.clientCut[t.C][i], until)
-			later(&s.answersCut[i][t.C], until)
+			extendFault(&s.clientCut[t.C][i], until)
+			extendFault(&s.responsesCut[i][t.C], until)
 		}
 	case PauseClient:
-		later(&c.until[driver], until)
+		extendFault(&c.pausedUntil[driver], until)
 	default:
-		s.act(t, a, c)
+		s.applyAction(t, a, c)
 	}
 }
 
-func later(t *Time, until Time) { *t = max(*t, until) }
+func extendFault(t *Time, until Time) { *t = max(*t, until) }
 
-// act is apply of what is no fault of the network's.
-func (s *Sim) act(t Step, a *node, c *client) {
-	now := c.now[t.X]
+// applyAction executes a step taken by a client or an operator.
+func (s *Sim) applyAction(t Step, a *node, c *client) {
+	current := c.attempts[t.X]
 	switch t.Kind {
-	case Die:
-		c.die()
+	case RestartClient:
+		c.restart()
 	case Acquire:
 		switch {
-		case c.until[driver] > s.now:
-		case now == nil || now.ended || now.holder.Err() != nil:
+		case c.pausedUntil[driver] > s.now:
+		case current == nil || current.ended || current.holder.Err() != nil:
 			c.begin(t.X, t.TTL, t.Waiting)
 		default:
-			now.ask() // a repeat
+			current.sendAcquire() // retry
 		}
-	case Give, Transfer:
-		if now != nil && c.until[driver] <= s.now && now.holder.Token() != 0 {
-			now.giveBack(map[StepKind]kind{Give: release, Transfer: transfer}[t.Kind])
+	case Release, Transfer:
+		if current != nil && c.pausedUntil[driver] <= s.now && current.holder.Token() != 0 {
+			current.relinquish(map[StepKind]kind{Release: release, Transfer: transfer}[t.Kind])
 		}
 	case Withdraw:
-		if now != nil && c.until[driver] <= s.now {
-			now.giveUp()
+		if current != nil && c.pausedUntil[driver] <= s.now {
+			current.withdraw()
 		}
-	case Move:
-		if v := a.server; a.up && v != nil && v.leads {
+	case MoveLeader:
+		if v := a.server; a.up && v != nil && v.isLeader {
 			if w := s.nodes[t.B].server; w != nil && w.g == v.g && w.voter() && v.reaches(w) {
 				w.campaign(true)
 			}
 		}
-	case HandOver:
+	case Handover:
 		for _, n := range s.nodes {
-			if v := n.server; n.up && n.until[driver] <= s.now && v != nil && v.leads {
+			if v := n.server; n.up && n.pausedUntil[driver] <= s.now && v != nil && v.isLeader {
 				n.machine.HandOver(n.clock(), func(error) {})
-				n.soon()
+				n.scheduleDrive()
 			}
 		}
-	case Release:
-		if a.up && a.until[driver] <= s.now {
+	case Unpin:
+		if a.up && a.pausedUntil[driver] <= s.now {
 			a.machine.Unpin()
-			a.soon()
+			a.scheduleDrive()
 		}
-	case Hold:
-		if a.up && a.until[driver] <= s.now {
+	case Pin:
+		if a.up && a.pausedUntil[driver] <= s.now {
 			a.machine.Pin()
-			a.soon()
+			a.scheduleDrive()
 		}
 	case Force:
 		s.force(a, t.For)
 	}
 }
 
-// down crashes a node, which starts again later. No two processes run under one name.
-func (s *Sim) down(n *node, lose bool, until Time) {
+// crashUntil crashes n and restarts it later, unless something else has restarted it by then.
+func (s *Sim) crashUntil(n *node, wipe bool, until Time) {
 	if !n.up {
 		return
 	}
-	n.crash(lose)
-	life := n.life
+	n.crash(wipe)
+	generation := n.generation
 	s.at(until, nil, driver, func() {
-		if n.life == life {
+		if n.generation == generation {
 			n.start()
 		}
 	})
 }
 
-// force lets all takers lose their memory, which come back as others, and a node that is
-// none take over.
+// force wipes all takeover candidates and forces a, which must not be one, to take over.
 func (s *Sim) force(a *node, d time.Duration) {
-	if s.root.Mode != authority.Raft || taker(&s.root, a.name) {
+	if s.root.Mode != authority.Raft || slices.Contains(s.root.Candidates, a.name) {
 		return
 	}
 	for _, n := range s.nodes {
-		if taker(&s.root, n.name) {
-			s.down(n, true, s.now+3*s.lease+d)
+		if slices.Contains(s.root.Candidates, n.name) {
+			s.crashUntil(n, true, s.now+3*s.lease+d)
 			if v := n.server; v != nil {
 				v.gone = true
 				n.server, n.cluster = nil, leases.ID{}
@@ -148,21 +148,12 @@ func (s *Sim) force(a *node, d time.Duration) {
 	if !a.up {
 		a.start()
 	}
-	ends := s.now + 3*s.lease // of the operator's call, before the others are back
+	deadline := s.now + 3*s.lease // the operator's call times out before the others restart
 	a.after(s.lease/10, func() {
-		if s.now >= ends {
-			return // it comes to a node that stood still, and nobody wants it any more
+		if s.now >= deadline {
+			return // the node was paused until after the timeout
 		}
 		a.machine.Force(a.clock(), true)
 		a.drive()
 	})
-}
-
-func taker(r *authority.Root, name string) bool {
-	for _, t := range r.Candidates {
-		if t == name {
-			return true
-		}
-	}
-	return false
 }

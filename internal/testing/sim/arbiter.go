@@ -8,124 +8,123 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// store is the simulated arbiter: linearizable registers, behind a network that loses
-// requests and answers, and holds writes up until long after their senders have given up.
-// Register 0 is the root, 1 to K are the shards.
+// store simulates the arbiter: linearizable registers behind a network that drops messages and
+// delays writes past their timeouts. Register 0 is the root register and the rest are shards.
 type store struct {
 	s    *Sim
 	regs []arbiter.Register
 
-	// What a script has in the way. held may keep a write from taking effect before
-	// effect is called, unheard what was read before tell is. The node blind, unless it is
-	// 0, does not get to read the root.
-	held    func(n *node, key int, w arbiter.Write, effect func()) bool
-	unheard func(n *node, key int, tell func()) bool
-	blind   int
+	// Hooks for scripts. If one returns true, the write or the read's response is delayed until the
+	// script calls the given function. Node rootHiddenFrom, if not 0, cannot read the root
+	// register.
+	delayWrite     func(n *node, key int, w arbiter.Write, effect func()) bool
+	delayRead      func(n *node, key int, deliver func()) bool
+	rootHiddenFrom int
 }
 
 const rootKey = 0
 
 var errUnreachable = fmt.Errorf("%w: simulated", arbiter.ErrUnreachable)
 
-// load reads a register for n, and calls done with the answer.
+// load reads a register for n and passes the result to done.
 func (a *store) load(n *node, key int, done func(arbiter.Register, error)) {
-	s, life := a.s, n.life
-	answer := func(d time.Duration, reg arbiter.Register, err error) {
-		if n.life == life {
+	s, generation := a.s, n.generation
+	respond := func(d time.Duration, reg arbiter.Register, err error) {
+		if n.generation == generation {
 			n.after(d, func() { done(reg, err) })
 		}
 	}
 	switch {
 	case s.now < n.throttled:
-		answer(n.short(), arbiter.Register{}, errUnreachable)
+		respond(n.latency(), arbiter.Register{}, errUnreachable)
 		return
-	case s.now < n.arbiterCut, key == rootKey && n.id == a.blind && a.blind != 0:
-		answer(n.timeout(), arbiter.Register{}, errUnreachable)
+	case s.now < n.arbiterCut, key == rootKey && n.id == a.rootHiddenFrom && a.rootHiddenFrom != 0:
+		respond(n.timeout(), arbiter.Register{}, errUnreachable)
 		return
 	}
-	s.after(n.short(), nil, driver, func() {
+	s.after(n.latency(), nil, driver, func() {
 		reg := a.regs[key]
-		if s.now < n.answersCut || n.chance(s.p.LoseAnswer) {
-			answer(n.timeout(), arbiter.Register{}, errUnreachable)
+		if s.now < n.responsesCut || n.chance(s.p.LoseResponse) {
+			respond(n.timeout(), arbiter.Register{}, errUnreachable)
 			return
 		}
-		tell := func() { answer(n.short(), reg, nil) }
-		if a.unheard == nil || !a.unheard(n, key, tell) {
-			tell()
+		deliver := func() { respond(n.latency(), reg, nil) }
+		if a.delayRead == nil || !a.delayRead(n, key, deliver) {
+			deliver()
 		}
 	})
 }
 
-// write is one CompareAndSwap that is under way.
+// write is a CAS in flight.
 type write struct {
-	n    *node
-	life uint32
-	key  int
-	from arbiter.Version
-	w    arbiter.Write
-	done func(error)
+	n          *node
+	generation uint32
+	key        int
+	from       arbiter.Version
+	w          arbiter.Write
+	done       func(error)
 
-	late     Time // when its sender gives up
-	answered bool // its sender has its answer, or has given up
+	deadline  Time // when the sender times out
+	completed bool // done has been called
 }
 
-// swap writes a register for n, and calls done with the answer.
+// swap writes a register for n and passes the result to done.
 func (a *store) swap(n *node, key int, from arbiter.Version, w arbiter.Write, done func(error)) {
 	s := a.s
-	c := &write{n: n, life: n.life, key: key, from: from, w: w, done: done, late: s.now + n.timeout()}
-	if a.held != nil && a.held(n, key, w, func() { a.effect(c) }) {
-		a.giveUp(c, n.timeout())
+	c := &write{n: n, generation: n.generation, key: key, from: from, w: w, done: done, deadline: s.now + n.timeout()}
+	if a.delayWrite != nil && a.delayWrite(n, key, w, func() { a.effect(c) }) {
+		a.timeOut(c, n.timeout())
 		return
 	}
 	switch late := n.chance(s.p.Late) || s.now < n.slow; {
 	case s.now < n.throttled:
-		a.answer(c, n.short(), errUnreachable)
+		a.respond(c, n.latency(), errUnreachable)
 	case s.now < n.arbiterCut && n.chance(0.5):
-		a.answer(c, n.timeout(), errUnreachable) // there was no connection
+		a.respond(c, n.timeout(), errUnreachable) // failed to connect
 	case s.now < n.arbiterCut && !late:
-		a.giveUp(c, n.timeout()) // it is lost on its way
+		a.timeOut(c, n.timeout()) // request lost
 	case late:
-		a.giveUp(c, n.timeout())
-		s.after(n.short()+time.Duration(n.rng.Int64N(int64(s.p.LateBy))), nil, driver, func() { a.effect(c) })
+		a.timeOut(c, n.timeout())
+		s.after(n.latency()+time.Duration(n.rng.Int64N(int64(s.p.LateBy))), nil, driver, func() { a.effect(c) })
 	default:
-		s.after(n.short(), nil, driver, func() { a.effect(c) })
+		s.after(n.latency(), nil, driver, func() { a.effect(c) })
 	}
 }
 
-// answer tells the sender once.
-func (a *store) answer(c *write, d time.Duration, err error) {
-	if c.n.life != c.life {
+// respond completes the write after d, unless it has completed already.
+func (a *store) respond(c *write, d time.Duration, err error) {
+	if c.n.generation != c.generation {
 		return
 	}
 	c.n.after(d, func() {
-		if !c.answered {
-			c.answered = true
+		if !c.completed {
+			c.completed = true
 			c.done(err)
 		}
 	})
 }
 
-// giveUp tells the sender after d that nobody knows, unless it has its answer by then.
-func (a *store) giveUp(c *write, d time.Duration) {
-	if c.n.life != c.life {
+// timeOut reports an unknown outcome after d, unless the write has completed by then.
+func (a *store) timeOut(c *write, d time.Duration) {
+	if c.n.generation != c.generation {
 		return
 	}
 	c.n.after(d, func() {
-		if c.answered {
+		if c.completed {
 			return
 		}
-		c.answered = true
+		c.completed = true
 		e := &arbiter.UnknownError{Err: errTimeout}
-		if a.s.now >= c.n.arbiterCut && a.s.now >= c.n.answersCut && c.n.chance(0.3) {
-			e.Found = a.regs[c.key] // an adapter that looks
+		if a.s.now >= c.n.arbiterCut && a.s.now >= c.n.responsesCut && c.n.chance(0.3) {
+			e.Found = a.regs[c.key] // some stores read the register after a timeout
 		}
 		c.done(e)
 	})
 }
 
-var errTimeout = errors.New("no answer in time")
+var errTimeout = errors.New("timed out")
 
-// effect is the instant at which the register decides.
+// effect applies the CAS. This is its linearization point.
 func (a *store) effect(c *write) {
 	s := a.s
 	reg := &a.regs[c.key]
@@ -133,24 +132,24 @@ func (a *store) effect(c *write) {
 	if reg.Version == c.from {
 		old := *reg
 		*reg = arbiter.Register{Version: c.from + 1, Nonce: c.w.Nonce, Data: c.w.Data}
-		how := ""
-		if s.now > c.late {
+		suffix := ""
+		if s.now > c.deadline {
 			s.counts.LateWrites++
-			how = ", late"
+			suffix = ", late"
 		}
 		if s.tracing {
-			s.trace("the write by %s of register %d, version %d, takes effect%s", c.n.name, c.key, reg.Version, how)
+			s.trace("write by %s to register %d (version %d) takes effect%s", c.n.name, c.key, reg.Version, suffix)
 		}
 		s.written(c.key, old.Data, *reg)
 	} else {
 		if c.key == rootKey && c.from == 0 {
-			s.counts.BirthsContested++
+			s.counts.BootstrapConflicts++
 		}
 		err = &arbiter.ConflictError{From: c.from, Found: *reg}
 	}
-	if s.now < c.n.answersCut || c.n.chance(s.p.LoseAnswer) {
-		a.giveUp(c, c.n.timeout())
+	if s.now < c.n.responsesCut || c.n.chance(s.p.LoseResponse) {
+		a.timeOut(c, c.n.timeout())
 		return
 	}
-	a.answer(c, c.n.short(), err)
+	a.respond(c, c.n.latency(), err)
 }

@@ -11,35 +11,35 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// client wants leases, and drives a holder.Holder for each of its attempts.
+// client is a simulated lease client. It drives one holder.Holder per attempt.
 type client struct {
 	process
-	s       *Sim
-	id      int
-	name    string
-	rng     *rand.Rand
-	skew    skew
-	session leases.ID
-	node    int  // that it asks first
-	pinned  bool // it asks no other
-	now     [names]*attempt
+	s        *Sim
+	id       int
+	name     string
+	rng      *rand.Rand
+	skew     skew
+	session  leases.ID
+	node     int  // preferred node
+	pinned   bool // never switches to another node
+	attempts [names]*attempt
 }
 
-// attempt is one try at a lease, from the drawing of its id.
+// attempt is one acquire and the lease that results from it.
 type attempt struct {
-	c      *client
-	name   int
-	id     leases.ID
-	ttl    time.Duration
-	wait   bool
-	holder holder.Holder
-	ended  bool // its Release, Transfer or Withdraw has been sent, or its client is dead
-	handed bool // its token is in Sim.handed
-	turn   int  // counts the timers of its renewals: only the newest counts
-	tries  int
+	c       *client
+	name    int
+	id      leases.ID
+	ttl     time.Duration
+	wait    bool
+	holder  holder.Holder
+	ended   bool // released, transferred or withdrawn, or the client has died
+	issued  bool // listed in Sim.issued
+	timerID int  // identifies the current renewal timer
+	tries   int
 }
 
-// kind is what a request asks for.
+// kind is the type of a request.
 type kind uint8
 
 const (
@@ -53,7 +53,7 @@ const (
 
 var kinds = [...]string{"acquire", "renew", "reclaim", "release", "withdraw", "transfer"}
 
-// request is a message from a client to a node. It is not written to once it is sent.
+// request is an immutable message from a client to a node.
 type request struct {
 	kind    kind
 	a       *attempt
@@ -64,11 +64,10 @@ type request struct {
 	ttl     time.Duration
 	wait    bool
 	epoch   uint32
-	sent    clock.Instant // by its client's clock
+	sent    clock.Instant // on the client's clock
 }
 
-// answer is a node's to a request.
-type answer struct {
+type response struct {
 	grant leases.Grant
 	err   error
 }
@@ -77,10 +76,10 @@ func (c *client) clock() clock.Instant { return c.skew.at(c.s.now) }
 
 func (c *client) after(d time.Duration, do func()) { c.s.after(d, &c.process, driver, do) }
 
-// patience is for how long a request is waited for before another node is asked.
-func (a *attempt) patience() time.Duration { return min(a.ttl/6, a.c.s.lease/3) }
+// timeout returns how long to wait for a response before trying another node.
+func (a *attempt) timeout() time.Duration { return min(a.ttl/6, a.c.s.lease/3) }
 
-// send sends a request to the node that served last, or to any.
+// send sends a request to the preferred node or, occasionally, a random one.
 func (a *attempt) send(k kind, epoch uint32) {
 	c := a.c
 	r := &request{
@@ -88,33 +87,33 @@ func (a *attempt) send(k kind, epoch uint32) {
 		epoch: epoch, sent: c.clock(),
 	}
 	to := c.node
-	if c.chance(c.s.p.Stray) {
+	if c.chance(c.s.p.Misroute) {
 		to = c.rng.IntN(len(c.s.nodes))
 	}
-	c.s.deliver(r, to, c.lateness())
-	copies, late := c.s.p.Copy, c.s.p.LateBy
-	if k == reclaim { // a late one does most harm (S13, S14)
+	c.s.deliver(r, to, c.latency())
+	copies, late := c.s.p.Duplicate, c.s.p.LateBy
+	if k == reclaim { // delayed reclaims are the most dangerous (S13, S14)
 		copies, late = 10*copies, 4*late
 	}
-	if c.chance(copies) { // the network repeats it, perhaps much later, perhaps to another
+	if c.chance(copies) { // duplicate the request, with a random delay and destination
 		c.s.deliver(r, c.rng.IntN(len(c.s.nodes)), time.Duration(c.rng.Int64N(int64(late))))
 	}
 	if c.s.tracing {
-		c.s.trace("%s asks %s: %s %s %s", c.name, c.s.nodes[to].name, kinds[k], leaseNames[a.name], show(r.token))
+		c.s.trace("%s sends to %s: %s %s %s", c.name, c.s.nodes[to].name, kinds[k], leaseNames[a.name], show(r.token))
 	}
 }
 
 func (c *client) chance(p float64) bool { return p > 0 && c.rng.Float64() < p }
 
-// lateness is how long a message between the client and a node takes.
-func (c *client) lateness() time.Duration {
+// latency returns a random delay for a message between the client and a node.
+func (c *client) latency() time.Duration {
 	if c.chance(c.s.p.LateMessage) {
 		return time.Duration(c.rng.Int64N(int64(c.s.p.LateBy)))
 	}
-	return short(c.rng)
+	return latency(c.rng)
 }
 
-// deliver brings a request to a node, unless it is lost.
+// deliver passes r to a node after d, unless the network drops it.
 func (s *Sim) deliver(r *request, to int, d time.Duration) {
 	n, c := s.nodes[to], r.a.c
 	if c.chance(s.p.Lose) {
@@ -127,74 +126,73 @@ func (s *Sim) deliver(r *request, to int, d time.Duration) {
 	})
 }
 
-// handle answers a request by the authority that the node has.
+// handle routes r to the lessor that has authority, if any.
 func (n *node) handle(r *request) {
-	if left, _ := n.window(); left > 0 && n.tenure != nil && n.tenure.open() {
-		n.tenure.handle(r)
+	if left, _ := n.window(); left > 0 && n.lessor != nil && n.lessor.open() {
+		n.lessor.handle(r)
 		return
 	}
-	if n.registers.regime.Epoch != 0 {
-		n.registers.handle(r)
+	if n.fallback.cfg.Epoch != 0 {
+		n.fallback.handle(r)
 		return
 	}
-	n.reply(r, answer{err: errNoWindow})
+	n.reply(r, response{err: errNoWindow})
 }
 
-// reply sends an answer to the client, unless it is lost.
-func (n *node) reply(r *request, a answer) {
+// reply sends a response, which the network may drop or duplicate.
+func (n *node) reply(r *request, a response) {
 	s, c := n.s, r.a.c
-	s.refused(n, r, a)
-	if c.chance(s.p.Lose) || s.answersCut[n.id][c.id] > s.now {
+	s.checkRejection(n, r, a)
+	if c.chance(s.p.Lose) || s.responsesCut[n.id][c.id] > s.now {
 		return
 	}
-	c.after(c.lateness(), func() {
+	c.after(c.latency(), func() {
 		if a.err == nil && !c.pinned {
 			c.node = n.id
 		}
-		r.a.take(r, a)
-		if c.chance(s.p.Copy) {
-			c.after(time.Duration(c.rng.Int64N(int64(s.p.LateBy))), func() { r.a.take(r, a) })
+		r.a.receive(r, a)
+		if c.chance(s.p.Duplicate) {
+			c.after(time.Duration(c.rng.Int64N(int64(s.p.LateBy))), func() { r.a.receive(r, a) })
 		}
 	})
 }
 
-// elsewhere lets the next request go to another node.
-func (c *client) elsewhere() {
+// switchNode picks a random preferred node.
+func (c *client) switchNode() {
 	if !c.pinned {
 		c.node = c.rng.IntN(len(c.s.nodes))
 	}
 }
 
-// take takes the answer to a request.
-func (a *attempt) take(r *request, ans answer) {
+func (a *attempt) receive(r *request, resp response) {
 	now := a.c.clock()
 	if a.c.s.tracing {
-		a.c.s.trace("%s hears: %s %s %s: %v %v", a.c.name, kinds[r.kind], leaseNames[a.name], show(r.token), show(ans.grant.Token), ans.err)
+		a.c.s.trace("%s receives: %s %s %s: %v %v", a.c.name, kinds[r.kind], leaseNames[a.name], show(r.token), show(resp.grant.Token), resp.err)
 	}
 	switch r.kind {
 	case acquire:
-		a.acquired(ans, now)
+		a.acquired(resp, now)
 	case renew, reclaim:
-		a.kept(r, ans, now)
+		a.renewed(r, resp, now)
 	default:
-		if ans.err != nil && !errors.Is(ans.err, leases.ErrNotHeld) && a.tries < 3 {
+		if resp.err != nil && !errors.Is(resp.err, leases.ErrNotHeld) && a.tries < 3 {
 			a.tries++
-			a.c.elsewhere()
-			a.c.after(a.patience(), func() { a.send(r.kind, 0) }) // a copy of its last request
+			a.c.switchNode()
+			a.c.after(a.timeout(), func() { a.send(r.kind, 0) }) // retry
 		}
 	}
 }
 
-// begin draws an attempt and sends it.
+// begin starts a new attempt.
 func (c *client) begin(name int, ttl time.Duration, wait bool) {
 	a := &attempt{c: c, name: name, id: nonce(c.rng), ttl: ttl, wait: wait}
 	a.holder = holder.New(leaseNames[name], ttl, c.s.rules)
-	c.now[name] = a
-	a.ask()
+	c.attempts[name] = a
+	a.sendAcquire()
 }
 
-// ask sends a copy of the Acquire, and another one if there is no answer.
-func (a *attempt) ask() {
+// sendAcquire sends the acquire request and retries it on timeout.
+func (a *attempt) sendAcquire() {
 	c := a.c
 	if a.holder.Attempted(c.clock()) != holder.Send {
 		return
@@ -202,67 +200,67 @@ func (a *attempt) ask() {
 	a.send(acquire, 0)
 	a.tries++
 	tries := a.tries
-	c.after(3*a.patience(), func() {
+	c.after(3*a.timeout(), func() {
 		if a.tries == tries && a.holder.Stage() == holder.Waiting && !a.ended {
-			c.elsewhere()
-			a.ask()
+			c.switchNode()
+			a.sendAcquire()
 		}
 	})
 }
 
-func (a *attempt) acquired(ans answer, now clock.Instant) {
+func (a *attempt) acquired(resp response, now clock.Instant) {
 	switch {
-	case ans.err == nil:
-		a.verdict(a.holder.Granted(ans.grant, now), 0)
+	case resp.err == nil:
+		a.perform(a.holder.Granted(resp.grant, now), 0)
 		if a.holder.Stage() == holder.Held {
 			a.renewAt(a.holder.SentAt().Add(a.ttl / 3))
 		}
 	case a.holder.Stage() != holder.Waiting || a.ended:
-	case errors.Is(ans.err, leases.ErrHeld) && !a.wait, errors.Is(ans.err, leases.ErrNotHeld):
-		a.holder.Abandon(ans.err)
+	case errors.Is(resp.err, leases.ErrHeld) && !a.wait, errors.Is(resp.err, leases.ErrNotHeld):
+		a.holder.Abandon(resp.err)
 	default:
-		a.c.elsewhere()
+		a.c.switchNode()
 		tries := a.tries
-		a.c.after(a.patience()/2, func() {
+		a.c.after(a.timeout()/2, func() {
 			if a.tries == tries && !a.ended {
-				a.ask()
+				a.sendAcquire()
 			}
 		})
 	}
 }
 
-// kept takes the answer to a renewal or a reclaim.
-func (a *attempt) kept(r *request, ans answer, now clock.Instant) {
+// renewed handles the response to a renewal or reclaim.
+func (a *attempt) renewed(r *request, resp response, now clock.Instant) {
 	h := &a.holder
 	var grace *leases.GraceError
 	switch {
-	case ans.err == nil:
+	case resp.err == nil:
 		v := h.Renewed(r.sent, now)
-		a.verdict(v, 0)
+		a.perform(v, 0)
 		if v == holder.Extend {
 			a.renewAt(r.sent.Add(a.ttl / 3))
 		}
 		return
-	case errors.Is(ans.err, leases.ErrNotHeld):
-		a.verdict(h.Rejected(ans.err, now), 0)
+	case errors.Is(resp.err, leases.ErrNotHeld):
+		a.perform(h.Rejected(resp.err, now), 0)
 		return
-	case errors.As(ans.err, &grace) && (r.kind == renew || grace.Epoch > r.epoch):
+	case errors.As(resp.err, &grace) && (r.kind == renew || grace.Epoch > r.epoch):
 		v := h.Reclaim(grace.Epoch, now)
-		a.verdict(v, grace.Epoch)
+		a.perform(v, grace.Epoch)
 		if v == holder.SendReclaim {
-			a.renewAt(now.Add(a.patience()))
+			a.renewAt(now.Add(a.timeout()))
 		}
 		return
 	}
-	h.RenewFailed(ans.err)
+	h.RenewFailed(resp.err)
 	if h.Stage() == holder.Held || h.Stage() == holder.Confirming {
-		a.c.elsewhere()
-		a.renewAt(now.Add(a.patience() / 2))
+		a.c.switchNode()
+		a.renewAt(now.Add(a.timeout() / 2))
 	}
 }
 
-// verdict does what the holder says.
-func (a *attempt) verdict(v holder.Action, epoch uint32) {
+// perform executes the action that the holder returned.
+func (a *attempt) perform(v holder.Action, epoch uint32) {
 	s := a.c.s
 	switch v {
 	case holder.Send:
@@ -270,7 +268,7 @@ func (a *attempt) verdict(v holder.Action, epoch uint32) {
 	case holder.SendReclaim:
 		a.send(reclaim, epoch)
 	case holder.Extend:
-		s.believed(a)
+		s.checkHold(a)
 	case holder.End:
 		if s.tracing {
 			s.trace("%s has lost %s %s: %v", a.c.name, leaseNames[a.name], show(a.holder.Token()), a.holder.Err())
@@ -281,41 +279,41 @@ func (a *attempt) verdict(v holder.Action, epoch uint32) {
 	}
 }
 
-// renewAt sets the turn of the next renewal.
+// renewAt schedules the next renewal, replacing any earlier timer.
 func (a *attempt) renewAt(at clock.Instant) {
 	c := a.c
-	a.turn++
-	turn := a.turn
+	a.timerID++
+	timerID := a.timerID
 	c.s.at(c.skew.when(at), &c.process, driver, func() {
-		if a.turn == turn && !a.ended {
+		if a.timerID == timerID && !a.ended {
 			a.renew()
 		}
 	})
 }
 
-// renew sends a renewal, if that may be, and another one if there is no answer.
+// renew sends a renewal if the holder allows it, and retries on timeout.
 func (a *attempt) renew() {
 	v := a.holder.Renew(a.c.clock())
 	if v == holder.End {
-		a.verdict(v, 0)
+		a.perform(v, 0)
 	}
 	if v != holder.Send {
 		return
 	}
 	a.send(renew, 0)
 	c := a.c
-	a.turn++
-	turn := a.turn
-	c.after(a.patience(), func() {
-		if a.turn == turn && !a.ended {
-			c.elsewhere()
+	a.timerID++
+	timerID := a.timerID
+	c.after(a.timeout(), func() {
+		if a.timerID == timerID && !a.ended {
+			c.switchNode()
 			a.renew()
 		}
 	})
 }
 
-// giveBack releases the lease, or hands it to whoever waits for it.
-func (a *attempt) giveBack(k kind) {
+// relinquish releases or transfers the lease.
+func (a *attempt) relinquish(k kind) {
 	if !a.holder.Release(a.c.clock()) {
 		return
 	}
@@ -323,31 +321,30 @@ func (a *attempt) giveBack(k kind) {
 	a.send(k, 0)
 }
 
-// giveUp withdraws the attempt.
-func (a *attempt) giveUp() {
-	if !a.holder.Withdraw(errGaveUp) {
+func (a *attempt) withdraw() {
+	if !a.holder.Withdraw(errWithdrawn) {
 		return
 	}
 	a.ended, a.tries = true, 0
 	a.send(withdraw, 0)
 }
 
-var errGaveUp = errors.New("withdrawn")
+var errWithdrawn = errors.New("withdrawn")
 
-// die ends the client, which comes back as another one, with another session.
-func (c *client) die() {
-	c.life++
-	for i, a := range c.now {
+// restart drops the client's state and gives it a new session.
+func (c *client) restart() {
+	c.generation++
+	for i, a := range c.attempts {
 		if a != nil {
 			a.ended = true
-			a.holder.Abandon(errGaveUp)
-			c.now[i] = nil
+			a.holder.Abandon(errWithdrawn)
+			c.attempts[i] = nil
 		}
 	}
 	c.session = nonce(c.rng)
 }
 
-// believes reports whether the attempt's client believes now that it holds the lease.
-func (a *attempt) believes() bool {
+// valid reports whether the client currently considers its lease valid.
+func (a *attempt) valid() bool {
 	return a.holder.Stage() == holder.Held && a.c.clock() < a.holder.Deadline()
 }

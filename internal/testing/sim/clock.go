@@ -8,35 +8,35 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// skew is the clock of one process: it shows any time, and runs at nearly the true
-// rate. It goes on while the process stands still.
+// skew is one process's clock, with an arbitrary offset and a small drift. It runs during pauses.
 type skew struct {
 	origin clock.Instant
-	ppb    int64 // how much faster than true time, in parts of 10⁹
+	ppb    int64 // drift from true time, in parts per billion
 }
 
-// newSkew draws a clock. Any two differ in rate by at most ρ; many are at its ends.
+// newSkew returns a random clock. Any two differ in rate by at most leases.MaxClockDrift. Half of
+// them run at the fastest or slowest allowed rate.
 func newSkew(rng *rand.Rand) skew {
-	const rho = leases.MaxClockDrift * 1_000_000_000
-	const most = int64(rho / 2 * 99 / 100)
+	const driftPPB = leases.MaxClockDrift * 1_000_000_000
+	const maxPPB = int64(driftPPB / 2 * 99 / 100)
 	k := skew{origin: clock.Instant(time.Hour) + clock.Instant(rng.Int64N(int64(1000*time.Hour)))}
 	switch rng.IntN(4) {
 	case 0:
-		k.ppb = most
+		k.ppb = maxPPB
 	case 1:
-		k.ppb = -most
+		k.ppb = -maxPPB
 	default:
-		k.ppb = rng.Int64N(2*most) - most
+		k.ppb = rng.Int64N(2*maxPPB) - maxPPB
 	}
 	return k
 }
 
-// at is what the clock shows at t.
+// at returns the clock's reading at true time t.
 func (k skew) at(t Time) clock.Instant {
-	return k.origin.Add(t + time.Duration(int64(t)*k.ppb/1_000_000_000)) // for half an hour
+	return k.origin.Add(t + time.Duration(int64(t)*k.ppb/1_000_000_000)) // overflows after 30 minutes
 }
 
-// when is the first instant of true time at which the clock shows at least i.
+// when returns the earliest true time, to within 100ns, at which the clock has reached i.
 func (k skew) when(i clock.Instant) Time {
 	t := Time(float64(i.Sub(k.origin)) / (1 + float64(k.ppb)/1e9))
 	for t = max(t-2*time.Microsecond, 0); k.at(t) < i; t += 100 {

@@ -11,23 +11,23 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// soon asks the machine again: something has happened.
-func (n *node) soon() {
-	if n.soonish {
+// scheduleDrive calls drive after a short delay, unless a call is already scheduled.
+func (n *node) scheduleDrive() {
+	if n.driveScheduled {
 		return
 	}
-	n.soonish = true
-	n.after(n.short()/16, n.drive)
+	n.driveScheduled = true
+	n.after(n.latency()/16, n.drive)
 }
 
-// drive asks the machine what to do, and does it.
+// drive performs the machine's next actions and sets its timer.
 func (n *node) drive() {
-	n.soonish = false
-	todo, wake := n.machine.Next(n.clock(), n.facts())
-	for _, a := range todo {
-		n.carryOut(a)
+	n.driveScheduled = false
+	actions, wake := n.machine.Next(n.clock(), n.state())
+	for _, a := range actions {
+		n.perform(a)
 	}
-	n.look()
+	n.syncServing()
 	at := n.skew.when(wake)
 	if n.wake <= n.s.now || at < n.wake {
 		n.wake = at
@@ -40,15 +40,14 @@ func (n *node) drive() {
 	}
 }
 
-// facts is what the machine has to know of the node.
-func (n *node) facts() authority.NodeState {
+func (n *node) state() authority.NodeState {
 	s := n.s
-	f := authority.NodeState{Now: epoch}
+	f := authority.NodeState{Now: wallTime}
 	var alive uint32
 	for _, m := range s.nodes {
-		if m.up && m.until[driver] <= s.now && s.linked(m, n) {
+		if m.up && m.pausedUntil[driver] <= s.now && s.linked(m, n) {
 			alive |= 1 << m.id
-			f.HasLeader = f.HasLeader || m.hears(n.root.Group)
+			f.HasLeader = f.HasLeader || m.seesLeader(n.root.Group)
 		}
 	}
 	f.Alive = s.names(alive)
@@ -56,57 +55,57 @@ func (n *node) facts() authority.NodeState {
 	if v == nil {
 		return f
 	}
-	if s.p.Members { // where this incarnation is
+	if s.p.Members {
 		f.Self = authority.Member{Name: n.name, ServerID: fmt.Sprint(n.name, ".", v.id), Address: n.name}
 	}
 	f.Group, f.Epoch, f.Term = v.g.id, v.table.Epoch(), v.term
-	if !v.leads {
+	if !v.isLeader {
 		return f
 	}
 	f.Leading, f.Ready, f.SoleVoter = true, v.caughtUp(), len(v.last().config.voters) == 1
-	f.Candidates = s.names(v.takers())
+	f.Candidates = s.names(v.candidates())
 	f.Bump = v.table.Counter() >= s.p.Bump
 	if f.Bump && s.p.Raise > 0 {
 		f.Raise = f.Epoch + s.p.Raise
 	}
-	if t := n.tenure; t != nil {
+	if t := n.lessor; t != nil {
 		f.Ceiling = t.ceiling()
 	}
 	return f
 }
 
-// epoch is the time of day, for people.
-var epoch = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
+// wallTime is the fixed timestamp used in the root register's history.
+var wallTime = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
-// hears reports whether the node hears a leader of that group, or is it.
-func (n *node) hears(g leases.ID) bool {
+// seesLeader reports whether the node leads group g or has recent contact with its leader.
+func (n *node) seesLeader(g leases.ID) bool {
 	v := n.server
-	return v != nil && v.g.id == g && (v.leads || v.leader >= 0 && n.s.now-v.heard < 4*n.s.heartbeat)
+	return v != nil && v.g.id == g && (v.isLeader || v.leader >= 0 && n.s.now-v.lastContact < 4*n.s.heartbeat)
 }
 
-// look takes note of what the machine has learnt.
-func (n *node) look() {
+// syncServing starts or stops serving to match the machine's state.
+func (n *node) syncServing() {
 	if v := n.machine.Version(); v != n.version {
 		n.version = v
 		n.root, _, _ = n.machine.Root()
 		n.cluster = n.root.Cluster
 	}
 	n.serveWindow()
-	n.registers.serve()
+	n.fallback.serve()
 	n.s.checkWindow(n)
 }
 
-// window is how long the node may grant and renew as a leader.
+// window returns how much longer the node may serve as leader.
 func (n *node) window() (time.Duration, authority.WindowSource) {
 	v := n.server
-	if !n.up || v == nil || !v.leads {
+	if !n.up || v == nil || !v.isLeader {
 		return 0, ""
 	}
 	return n.machine.Window(n.clock(), v.term)
 }
 
-// carryOut does what the machine says, and has it told what came of that.
-func (n *node) carryOut(a authority.Action) {
+// perform executes an action and reports its result to the machine.
+func (n *node) perform(a authority.Action) {
 	s := n.s
 	switch a := a.(type) {
 	case authority.Load:
@@ -123,20 +122,20 @@ func (n *node) carryOut(a authority.Action) {
 	case authority.RequestPromises:
 		for _, name := range a.Names {
 			if i := slices.Index(nodeNames[:], name); i < len(s.nodes) {
-				n.ask(s.nodes[i], a.Promise)
+				n.requestPromise(s.nodes[i], a.Promise)
 			}
 		}
 	case authority.TransferLeadership:
-		n.cede(a)
+		n.transferLeadership(a)
 	case authority.FormGroup:
-		n.regroup(a.Group, a)
+		n.changeGroup(a.Group, a)
 	case authority.JoinGroup:
-		n.regroup(a.Group, a)
+		n.changeGroup(a.Group, a)
 	case authority.Import:
 		n.importLeases(a)
 	case authority.RaiseEpoch:
 		op := &table.Op{Kind: table.KindBump, Epoch: a.Epoch}
-		n.own(op, func(_ table.Result, err error) { n.done(a, err) })
+		n.proposeInternal(op, func(_ table.Result, err error) { n.done(a, err) })
 	case authority.Drain:
 		n.drain(a)
 	case authority.Install:
@@ -149,10 +148,10 @@ func (n *node) done(a authority.Action, err error) {
 	n.drive()
 }
 
-// ask asks another node, or this one, for a pledge.
-func (n *node) ask(m *node, p authority.Promise) {
+// requestPromise sends p to m, which may be n itself.
+func (n *node) requestPromise(m *node, p authority.Promise) {
 	s := n.s
-	s.after(n.short(), &m.process, driver, func() {
+	s.after(n.latency(), &m.process, driver, func() {
 		if !m.up || !s.linked(n, m) {
 			return
 		}
@@ -162,22 +161,22 @@ func (n *node) ask(m *node, p authority.Promise) {
 		if !s.linked(m, n) {
 			return
 		}
-		tell := func() {
-			s.after(m.short(), &n.process, driver, func() {
+		deliver := func() {
+			s.after(m.latency(), &n.process, driver, func() {
 				n.machine.Promised(n.clock(), p, m.name, yes, reaches && m != n)
 				n.drive()
 			})
 		}
-		if s.pledges == nil || !s.pledges(m, tell) {
-			tell()
+		if s.delayPromise == nil || !s.delayPromise(m, deliver) {
+			deliver()
 		}
 	})
 }
 
-// cede hands leadership to a voter that reaches the arbiter.
-func (n *node) cede(a authority.TransferLeadership) {
+// transferLeadership starts an election on the first target that is a connected voter.
+func (n *node) transferLeadership(a authority.TransferLeadership) {
 	v := n.server
-	if v == nil || !v.leads {
+	if v == nil || !v.isLeader {
 		return
 	}
 	for _, name := range a.Targets {
@@ -185,9 +184,9 @@ func (n *node) cede(a authority.TransferLeadership) {
 		if w == nil || w.g != v.g || !w.voter() || !v.reaches(w) || !w.reaches(v) {
 			continue
 		}
-		n.s.counts.Ceded++
-		n.s.after(n.short(), &w.n.process, raftLoop, func() {
-			if w.n.server == w && !w.leads {
+		n.s.counts.LeaderTransfers++
+		n.s.after(n.latency(), &w.n.process, raftLoop, func() {
+			if w.n.server == w && !w.isLeader {
 				w.campaign(true)
 			}
 		})
@@ -195,12 +194,12 @@ func (n *node) cede(a authority.TransferLeadership) {
 	}
 }
 
-// regroup leaves the node's group and begins anew in another, which it forms or joins.
-func (n *node) regroup(id leases.ID, a authority.Action) {
+// changeGroup leaves the current Raft group and forms or joins another with an empty log.
+func (n *node) changeGroup(id leases.ID, a authority.Action) {
 	s := n.s
 	if old := n.server; old != nil {
-		old.leads, old.gone, old.proposals = false, true, nil
-		n.server, n.tenure = nil, nil
+		old.isLeader, old.gone, old.proposals = false, true, nil
+		n.server, n.lessor = nil, nil
 	}
 	g := s.group(id)
 	_, forms := a.(authority.FormGroup)
@@ -209,42 +208,41 @@ func (n *node) regroup(id leases.ID, a authority.Action) {
 	}
 	n.server = s.newServer(g, n)
 	if forms {
-		n.found(max(n.root.Epoch, 1))
+		n.bootstrapGroup(max(n.root.Epoch, 1))
 	}
-	s.after(n.short(), &n.process, driver, func() {
+	s.after(n.latency(), &n.process, driver, func() {
 		n.machine.GroupChanged(n.clock(), a, nil)
 		n.drive()
 	})
 }
 
-// found makes the node the only voter of its new group.
-func (n *node) found(epoch uint32) {
+// bootstrapGroup makes the node the only voter of its new group.
+func (n *node) bootstrapGroup(epoch uint32) {
 	v := n.server
-	v.g.first = epoch
+	v.g.firstEpoch = epoch
 	v.log = append(v.log, entry{changes: true, config: &configuration{voters: incarnations{v}, members: incarnations{v}}})
-	n.s.after(n.short(), &n.process, raftLoop, func() {
+	n.s.after(n.latency(), &n.process, raftLoop, func() {
 		if n.server == v {
 			v.campaign(false)
 		}
 	})
 }
 
-// own proposes an op of the node's own, in the term that it leads now, which needs no
-// window.
-func (n *node) own(op *table.Op, done func(table.Result, error)) {
+// proposeInternal proposes an import or bump, which needs no open window.
+func (n *node) proposeInternal(op *table.Op, done func(table.Result, error)) {
 	v := n.server
-	if v == nil || !v.leads {
-		n.after(n.short(), func() { done(table.Result{}, errNotLeading) })
+	if v == nil || !v.isLeader {
+		n.after(n.latency(), func() { done(table.Result{}, errNotLeading) })
 		return
 	}
-	answered := false
+	completed := false
 	once := func(res table.Result, err error) {
-		if !answered {
-			answered = true
+		if !completed {
+			completed = true
 			done(res, err)
 		}
 	}
 	v.propose(op, v.term, internal, nil, once)
-	// An op that is not answered may be applied yet: it is proposed again.
+	// The caller retries after this timeout, although the first proposal may still apply.
 	n.after(n.s.lease/2, func() { once(table.Result{}, errDeposed) })
 }

@@ -6,7 +6,7 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// campaign asks for votes, after having asked whether it would get them.
+// campaign runs a pre-vote and then an election.
 func (v *server) campaign(transfer bool) {
 	s := v.s
 	if !v.majority(func(w *server) bool {
@@ -17,14 +17,14 @@ func (v *server) campaign(transfer bool) {
 			return false
 		}
 		if w.term > v.term {
-			v.meets(w.term)
+			v.observeTerm(w.term)
 		}
-		quiet := !w.leads && (w.leader < 0 || s.now-w.heard > s.heartbeat*4)
+		quiet := !w.isLeader && (w.leader < 0 || s.now-w.lastContact > s.heartbeat*4)
 		return (quiet || transfer) && !w.newer(v)
 	}) {
 		return
 	}
-	v.meets(v.term + 1)
+	v.observeTerm(v.term + 1)
 	v.voted = v.id
 	if v.majority(func(w *server) bool {
 		if w == v {
@@ -33,56 +33,54 @@ func (v *server) campaign(transfer bool) {
 		if !v.reaches(w) {
 			return false
 		}
-		w.meets(v.term)
+		w.observeTerm(v.term)
 		if w.term > v.term || w.voted >= 0 && w.voted != v.id || w.newer(v) {
 			return false
 		}
-		w.voted, w.heard = v.id, s.now
+		w.voted, w.lastContact = v.id, s.now
 		return w.reaches(v)
 	}) {
-		v.lead()
+		v.becomeLeader()
 	}
 }
 
-// newer reports whether w's log keeps it from voting for v.
+// newer reports whether w's log is more up to date than v's.
 func (w *server) newer(v *server) bool {
 	a, b := w.last().term, v.last().term
 	return a > b || a == b && len(w.log) > len(v.log)
 }
 
-// meets takes note of a term.
-func (v *server) meets(term uint64) {
+func (v *server) observeTerm(term uint64) {
 	if term > v.term {
 		v.stepDown(term)
 	}
 }
 
-// stepDown makes a follower of nobody, in that term.
+// stepDown makes v a follower in term, with no known leader.
 func (v *server) stepDown(term uint64) {
 	if term > v.term {
 		v.term, v.voted = term, -1
 	}
 	v.leader = -1
-	if !v.leads {
+	if !v.isLeader {
 		return
 	}
-	v.leads = false
-	v.heard = v.s.now
+	v.isLeader = false
+	v.lastContact = v.s.now
 	if v.s.tracing {
-		v.s.trace("%s leads no more, and is in term %d", v.n.name, v.term)
+		v.s.trace("%s steps down in term %d", v.n.name, v.term)
 	}
 	lost := v.proposals
 	v.proposals = nil
 	for _, p := range lost {
-		v.answer(p, table.Result{}, errDeposed)
+		v.respond(p, table.Result{}, errDeposed)
 	}
-	v.n.soon()
+	v.n.scheduleDrive()
 }
 
-// lead makes the server the leader of its term.
-func (v *server) lead() {
+func (v *server) becomeLeader() {
 	s := v.s
-	v.leads, v.leader = true, v.id
+	v.isLeader, v.leader = true, v.id
 	v.match = make([]int, len(v.g.servers), len(v.g.servers)+4)
 	v.contact = make([]Time, len(v.g.servers), len(v.g.servers)+4)
 	for i := range v.contact {
@@ -97,7 +95,7 @@ func (v *server) lead() {
 	}
 	v.g.leaders = append(v.g.leaders, v.term)
 	v.append(entry{})
-	v.began = len(v.log)
-	v.n.soon()
-	v.soon()
+	v.termStart = len(v.log)
+	v.n.scheduleDrive()
+	v.scheduleReplicate()
 }

@@ -9,26 +9,25 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 )
 
-// exempt are the holes of docs/design/protocol-rationale.md that no need closes, and why. Rows of
-// one reason are together; docs/design/testing.md has them for people.
-var exempt = []struct{ of, why string }{
-	{"S18 S19 S42 S43 S51 S52 S55", "a cluster without an arbiter has the rule too, so whole nodes are tested, with a switch: internal/testing/nodetest and package node"},
-	{"S22", "there is nothing to switch off: no message and no op of a renewal carries a TTL"},
-	{"S23", "here one thing happens after the other; a node checks and moves under one lock, and its tests run with the race detector"},
+// exempt lists the counterexamples that have no entry in ruleCases, with the reason.
+var exempt = []struct{ labels, reason string }{
+	{"S18 S19 S42 S43 S51 S52 S55", "these rules also apply without an arbiter; the nodetest and node tests disable them"},
+	{"S22", "nothing to disable: renewals carry no TTL"},
+	{"S23", "the simulator is sequential; a node checks and extends a deadline under one lock"},
 	{"S24", "an assumption: no two processes run under one name"},
-	{"S44", "four names fit into every shard here; what does not fit is tested with small shards, in packages leases and node"},
-	{"S48 S54", "of S47, by whomever it is sent or withdrawn: copies and connections are tested with whole nodes"},
-	{"S50", "weighed and left out of the protocol"},
-	{"S53", "there are no streams here; claims that are displaced are tested with package node"},
-	{"S26 S27 S28 S29 S30 S31 S32 S33 S34 S35 S36 S37 S38", "section 9, which is not built"},
-	{"V6", "not needed: it spares a grace"},
-	{"V9", "how long an entry of the log takes is not simulated; the parts of an import are tested with package leases"},
-	{"V10", "costs that are known and left"},
-	{"V11", "no log is recovered here: TestStrandedLeader of package authority"},
+	{"S44", "shards never fill up here; the lease table and lessor tests use small shards"},
+	{"S48 S54", "variants of S47 that need real connections; tested with whole nodes"},
+	{"S50", "considered and left out of the protocol"},
+	{"S53", "streams are not simulated; the lessor tests cover replaced acquire requests"},
+	{"S26 S27 S28 S29 S30 S31 S32 S33 S34 S35 S36 S37 S38", "delegation (section 9) is not implemented"},
+	{"V6", "an optimization that skips a grace period"},
+	{"V9", "log entry size is not simulated; the lease table tests cover multipart imports"},
+	{"V10", "known and accepted costs"},
+	{"V11", "log recovery is not simulated; see TestSoleVoterWithoutWindowTakesOver in authority"},
 }
 
-// holes are the numbers of docs/design/protocol-rationale.md.
-func holes(t *testing.T) map[string]bool {
+// counterexamples returns the S and V labels in the protocol rationale.
+func counterexamples(t *testing.T) map[string]bool {
 	t.Helper()
 	text, err := os.ReadFile("../../../docs/design/protocol-rationale.md")
 	if err != nil {
@@ -39,46 +38,45 @@ func holes(t *testing.T) map[string]bool {
 		all[m[1]] = true
 	}
 	if len(all) < 73 {
-		t.Fatalf("got %d holes, want the 62 of S and the 11 of V, or more", len(all))
+		t.Fatalf("found %d counterexamples, want at least 73 (S1 to S62 and V1 to V11)", len(all))
 	}
 	return all
 }
 
-// No rule of the protocol with an arbiter is without a need, and no hole that was found is
-// without one, or a reason.
-func TestNeeds(t *testing.T) {
+// Every arbiter rule needs a test case, and every counterexample a test case or an exemption.
+func TestEveryRuleAndCounterexampleIsCovered(t *testing.T) {
 	found := map[rules.Rule]bool{}
-	open := holes(t)
-	known := holes(t)
-	closed := func(by, of string) {
-		for _, hole := range strings.Fields(of) {
-			delete(open, hole)
-			if regexp.MustCompile(`^[SV]\d+$`).MatchString(hole) && !known[hole] {
-				t.Errorf("%s is of %s, which docs/design/protocol-rationale.md does not have", by, hole)
+	open := counterexamples(t)
+	known := counterexamples(t)
+	closed := func(by, labels string) {
+		for _, label := range strings.Fields(labels) {
+			delete(open, label)
+			if regexp.MustCompile(`^[SV]\d+$`).MatchString(label) && !known[label] {
+				t.Errorf("%s cites %s, which is not in docs/design/protocol-rationale.md", by, label)
 			}
 		}
 	}
-	for _, n := range needs {
+	for _, n := range ruleCases {
 		if found[n.rule] {
-			t.Errorf("%s is there twice", n.name)
+			t.Errorf("%s is listed twice", n.name)
 		}
 		found[n.rule] = true
-		closed(n.name, n.of)
+		closed(n.name, n.labels)
 	}
 	for r := rules.TakeoverPromise; r <= rules.HandoverReclaims; r++ {
 		if !found[r] {
-			t.Errorf("rule %d is not there", r)
+			t.Errorf("rule %d has no entry in ruleCases", r)
 		}
 	}
 	for _, e := range exempt {
-		for _, hole := range strings.Fields(e.of) {
-			if !open[hole] {
-				t.Errorf("%s is exempt, and closed by a need or exempt twice", hole)
+		for _, label := range strings.Fields(e.labels) {
+			if !open[label] {
+				t.Errorf("%s is exempt but already covered", label)
 			}
 		}
-		closed("an exemption", e.of)
+		closed("an exemption", e.labels)
 	}
-	for hole := range open {
-		t.Errorf("%s is closed by no need, and has no reason for that", hole)
+	for label := range open {
+		t.Errorf("%s has neither a test case nor an exemption", label)
 	}
 }

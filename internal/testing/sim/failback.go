@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// rewrite drives a fallback.Rewrite to its end.
+// rewrite runs m to completion.
 func (n *node) rewrite(index int, m *fallback.Rewrite, done func([]*leases.Lease, error)) {
 	if m.Done() {
 		done(m.Result())
@@ -38,8 +38,7 @@ func (n *node) rewrite(index int, m *fallback.Rewrite, done func([]*leases.Lease
 	}
 }
 
-// importLeases is F2: it seals every shard, and brings the leases that are current into
-// the log, in parts.
+// importLeases seals every shard and appends the current leases to the log in parts (F2).
 func (n *node) importLeases(a authority.Import) {
 	shards := n.s.params.Shards
 	var all []*leases.Lease
@@ -62,8 +61,8 @@ func (n *node) importLeases(a authority.Import) {
 	}
 }
 
-// part is how many leases go into one ImportPart here.
-const part = 2
+// leasesPerPart is small so that imports have several parts.
+const leasesPerPart = 2
 
 func (n *node) importParts(a authority.Import, all []*leases.Lease) {
 	end := func(res table.Result, err error) {
@@ -77,11 +76,11 @@ func (n *node) importParts(a authority.Import, all []*leases.Lease) {
 	var next func(rest []*leases.Lease)
 	next = func(rest []*leases.Lease) {
 		if len(rest) == 0 {
-			n.own(&table.Op{Kind: table.KindImport, Epoch: a.Epoch, Count: uint32(len(all))}, end)
+			n.proposeInternal(&table.Op{Kind: table.KindImport, Epoch: a.Epoch, Count: uint32(len(all))}, end)
 			return
 		}
-		some := rest[:min(part, len(rest))]
-		n.own(&table.Op{Kind: table.KindImportPart, Epoch: a.Epoch, Leases: some}, func(res table.Result, err error) {
+		some := rest[:min(leasesPerPart, len(rest))]
+		n.proposeInternal(&table.Op{Kind: table.KindImportPart, Epoch: a.Epoch, Leases: some}, func(res table.Result, err error) {
 			if err != nil || res.Outcome != table.Staged {
 				n.done(a, errNoWindow)
 				return
@@ -92,7 +91,7 @@ func (n *node) importParts(a authority.Import, all []*leases.Lease) {
 	next(all)
 }
 
-// install writes the leases of the table into the shards (section 8).
+// install copies the table's leases to the shards for a handover (section 8).
 func (n *node) install(a authority.Install) {
 	v := n.server
 	if v == nil {

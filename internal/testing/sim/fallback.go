@@ -2,6 +2,7 @@ package sim
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
@@ -11,27 +12,26 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// registers is how one node serves in a fallback epoch: it drives a fallback.Shard for
-// each shard, and has lines of those who wait.
-type registers struct {
+// fallbackLessor serves requests on one node in fallback mode.
+type fallbackLessor struct {
 	n      *node
 	shards []*shard
-	regime fallback.EpochConfig
+	cfg    fallback.EpochConfig
 
-	lines [names]line
-	gone  []leases.ID // attempts that were withdrawn
+	queues    [names]waitQueue
+	withdrawn []leases.ID // attempt IDs
 }
 
 // shard drives one fallback.Shard.
 type shard struct {
-	r       *registers
+	r       *fallbackLessor
 	index   int
 	machine *fallback.Shard
 	wake    Time
 }
 
-func newRegisters(n *node) *registers {
-	r := &registers{n: n}
+func newFallbackLessor(n *node) *fallbackLessor {
+	r := &fallbackLessor{n: n}
 	for k := range int(n.s.params.Shards.Count) {
 		r.shards = append(r.shards, &shard{r: r, index: k, machine: n.s.newShard(n, k)})
 	}
@@ -42,40 +42,40 @@ func (s *Sim) newShard(n *node, index int) *fallback.Shard {
 	return fallback.NewShard(uint32(index), s.params.Shards, s.rules, func() arbiter.Nonce { return nonce(n.rng) })
 }
 
-// serve tells the shards under what they are served now.
-func (r *registers) serve() {
+// serve passes any change of epoch or grace period on to the shards.
+func (r *fallbackLessor) serve() {
 	n := r.n
-	regime := fallback.EpochConfig{}
+	cfg := fallback.EpochConfig{}
 	if epoch, ok := n.machine.FallbackEpoch(); ok {
 		root := &n.root
-		regime = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, Ceiling: root.Ceiling()}
+		cfg = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, Ceiling: root.Ceiling()}
 	}
-	if regime == r.regime {
+	if cfg == r.cfg {
 		return
 	}
 	if n.s.tracing {
-		n.s.trace("%s serves the registers: epoch %d, raft epoch %d, fresh %v", n.name, regime.Epoch, regime.RaftEpoch, regime.GraceDone)
+		n.s.trace("%s serves in fallback: epoch %d, raft epoch %d, grace done %v", n.name, cfg.Epoch, cfg.RaftEpoch, cfg.GraceDone)
 	}
-	if regime.Epoch != r.regime.Epoch {
-		for i := range r.lines {
-			q := &r.lines[i]
+	if cfg.Epoch != r.cfg.Epoch {
+		for i := range r.queues {
+			q := &r.queues[i]
 			for _, c := range q.waiting {
-				n.reply(c.request, answer{err: errNoWindow})
+				n.reply(c.request, response{err: errNoWindow})
 			}
 			q.waiting = nil
 		}
 	}
-	r.regime = regime
+	r.cfg = cfg
 	for _, k := range r.shards {
-		k.machine.Serve(regime)
+		k.machine.Serve(cfg)
 		k.drive()
 	}
-	for i := range r.lines {
+	for i := range r.queues {
 		r.advance(i)
 	}
 }
 
-// drive asks the machine what to do, and does it.
+// drive performs the shard's next action or sets its timer.
 func (k *shard) drive() {
 	n := k.r.n
 	act, at := k.machine.Next(n.clock())
@@ -83,12 +83,12 @@ func (k *shard) drive() {
 	case fallback.Load:
 		began := n.clock()
 		n.s.arbiter.load(n, 1+k.index, func(reg arbiter.Register, err error) {
-			k.took(k.machine.Loaded(began, n.clock(), reg, err))
+			k.handleEvents(k.machine.Loaded(began, n.clock(), reg, err))
 		})
 	case fallback.Swap:
 		began := n.clock()
 		n.s.arbiter.swap(n, 1+k.index, act.From, act.Write, func(err error) {
-			k.took(k.machine.Swapped(began, n.clock(), err))
+			k.handleEvents(k.machine.Swapped(began, n.clock(), err))
 		})
 	default:
 		k.wakeAt(at)
@@ -98,7 +98,7 @@ func (k *shard) drive() {
 func (k *shard) wakeAt(i clock.Instant) {
 	n := k.r.n
 	if i.Sub(n.clock()) > time.Hour {
-		return // it waits for an answer, or an op
+		return // no timer is needed
 	}
 	at := n.skew.when(i)
 	if k.wake > n.s.now && k.wake <= at {
@@ -113,8 +113,8 @@ func (k *shard) wakeAt(i clock.Instant) {
 	})
 }
 
-// took goes on after an answer of the arbiter.
-func (k *shard) took(events []fallback.Event) {
+// handleEvents continues after a response from the arbiter.
+func (k *shard) handleEvents(events []fallback.Event) {
 	for _, e := range events {
 		if gone, ok := e.(fallback.Gone); ok {
 			if gone.Reason == leases.ReasonExpired {
@@ -125,40 +125,39 @@ func (k *shard) took(events []fallback.Event) {
 	}
 	if k.machine.Superseded() != 0 {
 		k.r.n.machine.Reread(k.r.n.clock())
-		k.r.n.soon()
+		k.r.n.scheduleDrive()
 	}
 	k.drive()
 }
 
-// ask puts an op to the shard of its name.
-func (r *registers) ask(op table.Op, done func(table.Result, error)) {
+// submit proposes op to the shard for its name.
+func (r *fallbackLessor) submit(op table.Op, done func(table.Result, error)) {
 	n := r.n
 	k := r.shards[n.s.shardOf(op.Name)]
 	k.machine.Propose(op, func(res table.Result, err error) {
-		// Not from within the machine.
+		// Defer the callback so that it does not reenter the shard.
 		n.after(0, func() { done(res, err) })
 	})
 	k.drive()
 }
 
-// handle answers a client's request.
-func (r *registers) handle(q *request) {
+func (r *fallbackLessor) handle(q *request) {
 	op := table.Op{Name: leaseNames[q.name], Session: q.session, Token: q.token}
 	switch q.kind {
 	case acquire:
 		r.acquire(q)
 	case renew:
 		op.Kind = table.KindRenew
-		r.keep(q, op)
+		r.renew(q, op)
 	case reclaim:
 		op.Kind, op.Epoch, op.TTL = table.KindReclaim, q.epoch, q.ttl
-		r.keep(q, op)
+		r.renew(q, op)
 	case release:
 		op.Kind = table.KindRelease
 		r.finish(q, op)
 	case withdraw:
-		r.gone = append(r.gone, q.attempt)
-		r.lines[q.name].drop(r.n, q.attempt)
+		r.withdrawn = append(r.withdrawn, q.attempt)
+		r.queues[q.name].drop(r.n, q.attempt)
 		op.Kind, op.Attempt = table.KindWithdraw, q.attempt
 		r.finish(q, op)
 	case transfer:
@@ -166,9 +165,9 @@ func (r *registers) handle(q *request) {
 	}
 }
 
-// keep answers a renewal or a reclaim.
-func (r *registers) keep(q *request, op table.Op) {
-	r.ask(op, func(res table.Result, err error) {
+// renew handles a renewal or reclaim.
+func (r *fallbackLessor) renew(q *request, op table.Op) {
+	r.submit(op, func(res table.Result, err error) {
 		if op.Kind == table.KindReclaim {
 			r.n.s.counts.reclaimed(res, err)
 		}
@@ -180,17 +179,17 @@ func (r *registers) keep(q *request, op table.Op) {
 		default:
 			err = errNoWindow
 		}
-		r.n.reply(q, answer{err: err})
+		r.n.reply(q, response{err: err})
 	})
 }
 
-// finish answers a release or a withdrawal: as done, whatever is found.
-func (r *registers) finish(q *request, op table.Op) {
-	r.ask(op, func(res table.Result, err error) {
+// finish handles a release or withdrawal, which succeeds even if the lease does not exist.
+func (r *fallbackLessor) finish(q *request, op table.Op) {
+	r.submit(op, func(res table.Result, err error) {
 		if isGrace(err) {
 			err = nil
 		}
-		r.n.reply(q, answer{err: err})
+		r.n.reply(q, response{err: err})
 	})
 }
 
@@ -199,18 +198,18 @@ func isGrace(err error) bool {
 	return errors.As(err, &grace)
 }
 
-func (r *registers) acquire(q *request) {
-	n, line := r.n, &r.lines[q.name]
+func (r *fallbackLessor) acquire(q *request) {
+	n, waiters := r.n, &r.queues[q.name]
 	switch {
-	case has(r.gone, q.attempt):
-		n.reply(q, answer{err: withdrawn(q)})
-	case line.takeOver(n, q):
+	case slices.Contains(r.withdrawn, q.attempt):
+		n.reply(q, response{err: withdrawnError(q)})
+	case waiters.replace(n, q):
 	default:
-		first := line.proposed == nil && len(line.waiting) == 0
-		line.waiting = append(line.waiting, &claim{request: q, waited: !first})
+		first := waiters.proposed == nil && len(waiters.waiting) == 0
+		waiters.waiting = append(waiters.waiting, &pendingAcquire{request: q, waited: !first})
 		if !first && !q.wait {
-			line.take(q.attempt)
-			n.reply(q, answer{err: errHeld})
+			waiters.remove(q.attempt)
+			n.reply(q, response{err: errHeld})
 			return
 		}
 		if first {
@@ -220,17 +219,17 @@ func (r *registers) acquire(q *request) {
 	r.interest(q.name)
 }
 
-// interest lets the shard be read more often while somebody waits.
-func (r *registers) interest(name int) {
+// interest speeds up polling of the name's shard while clients are waiting.
+func (r *fallbackLessor) interest(name int) {
 	k := r.shards[r.n.s.shardOf(leaseNames[name])]
-	k.machine.Interest(len(r.lines[name].waiting) > 0)
+	k.machine.Interest(len(r.queues[name].waiting) > 0)
 	k.drive()
 }
 
-// advance proposes the first in line, if the name is free as far as this node knows.
-func (r *registers) advance(name int) {
-	q := &r.lines[name]
-	if q.proposed != nil || len(q.waiting) == 0 || !r.regime.GraceDone {
+// advance proposes the head of the queue if the cache shows the name as free.
+func (r *fallbackLessor) advance(name int) {
+	q := &r.queues[name]
+	if q.proposed != nil || len(q.waiting) == 0 || !r.cfg.GraceDone {
 		return
 	}
 	if r.shards[r.n.s.shardOf(leaseNames[name])].machine.Find(leaseNames[name]) != nil {
@@ -239,62 +238,62 @@ func (r *registers) advance(name int) {
 	r.propose(name)
 }
 
-// propose asks for the lease for the first in line.
-func (r *registers) propose(name int) {
-	q := &r.lines[name]
+// propose submits the acquire at the head of the queue.
+func (r *fallbackLessor) propose(name int) {
+	q := &r.queues[name]
 	c := q.waiting[0]
 	q.waiting = q.waiting[1:]
 	q.proposed = c
-	epoch := r.regime.Epoch
+	epoch := r.cfg.Epoch
 	a := c.request
-	r.ask(table.Op{
+	r.submit(table.Op{
 		Kind: table.KindAcquire, Name: leaseNames[name], Session: a.session, Attempt: a.attempt, TTL: a.ttl,
 	}, func(res table.Result, err error) {
 		q.proposed = nil
-		stays := c.request.wait && r.regime.Epoch == epoch && !has(r.gone, c.request.attempt)
+		stays := c.request.wait && r.cfg.Epoch == epoch && !slices.Contains(r.withdrawn, c.request.attempt)
 		switch {
 		case err == nil && (res.Outcome == table.Granted || res.Outcome == table.Repeated):
-			r.n.reply(c.request, answer{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited}})
+			r.n.reply(c.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited}})
 		case stays && (err == nil && res.Outcome == table.Rejected || isGrace(err)):
 			c.waited = true
-			q.waiting = append([]*claim{c}, q.waiting...)
+			q.waiting = append([]*pendingAcquire{c}, q.waiting...)
 		case err != nil:
-			r.n.reply(c.request, answer{err: err})
+			r.n.reply(c.request, response{err: err})
 		default:
-			r.n.reply(c.request, answer{err: errHeld})
+			r.n.reply(c.request, response{err: errHeld})
 		}
 		r.advance(name)
 		r.interest(name)
 	})
 }
 
-// transfer is a release with an heir who waits here; without one it is a release.
-func (r *registers) transfer(q *request, op table.Op) {
-	line := &r.lines[q.name]
-	if line.proposed != nil || len(line.waiting) == 0 {
+// transfer passes the lease to this node's first waiter, or releases it if there is none.
+func (r *fallbackLessor) transfer(q *request, op table.Op) {
+	waiters := &r.queues[q.name]
+	if waiters.proposed != nil || len(waiters.waiting) == 0 {
 		op.Kind = table.KindRelease
 		r.finish(q, op)
 		return
 	}
-	heir := line.waiting[0]
-	line.waiting = line.waiting[1:]
-	line.proposed = heir
-	h := heir.request
+	successor := waiters.waiting[0]
+	waiters.waiting = waiters.waiting[1:]
+	waiters.proposed = successor
+	h := successor.request
 	op.Kind, op.Successor, op.Attempt, op.TTL = table.KindTransfer, h.session, h.attempt, h.ttl
-	r.ask(op, func(res table.Result, err error) {
-		line.proposed = nil
+	r.submit(op, func(res table.Result, err error) {
+		waiters.proposed = nil
 		switch {
 		case err == nil && res.Outcome == table.Transferred:
-			r.n.reply(heir.request, answer{grant: leases.Grant{Token: res.Lease.Token, Waited: true}})
+			r.n.reply(successor.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: true}})
 		case errors.Is(err, leases.ErrUnknownOutcome):
-			r.n.reply(heir.request, answer{err: err})
+			r.n.reply(successor.request, response{err: err})
 		default:
-			line.waiting = append([]*claim{heir}, line.waiting...)
+			waiters.waiting = append([]*pendingAcquire{successor}, waiters.waiting...)
 		}
 		if isGrace(err) {
 			err = nil
 		}
-		r.n.reply(q, answer{err: err})
+		r.n.reply(q, response{err: err})
 		r.advance(q.name)
 	})
 }

@@ -3,6 +3,7 @@ package sim
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
@@ -11,117 +12,105 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Violation is an invariant that does not hold.
+// Violation describes a broken invariant.
 type Violation struct {
-	Invariant string // I1 to I5; live; raft, of the simulated one; script, of one that does not come about
+	Invariant string // I1 to I5, "live" (liveness), or "raft" or "script" for a simulator bug
 	At        Time
-	What      string
+	Message   string
 }
 
-func (v *Violation) Error() string { return fmt.Sprintf("%s at %v: %s", v.Invariant, v.At, v.What) }
+func (v *Violation) Error() string { return fmt.Sprintf("%s at %v: %s", v.Invariant, v.At, v.Message) }
 
-// violate notes the first violation. what is only made for that.
+// violate records a violation if it is the first.
 func (s *Sim) violate(invariant, format string, args ...any) {
 	if s.violation == nil && (s.asserted == "" || s.asserted == invariant || invariant == "script") {
 		s.violation = &Violation{invariant, s.now, fmt.Sprintf(format, args...)}
 		if s.tracing {
 			s.trace("%v", s.violation)
-			s.state()
+			s.traceState()
 		}
 	}
 }
 
-// checkWindow is I1, where a node has learnt something: no Raft leader has a window
-// while R is in a fallback epoch. (It is exact: a window opens only then, and R gets into
-// such an epoch only by a write, after which all nodes are looked at.)
+// checkWindow checks that n has no open window in fallback mode (I1). It runs after each step of a
+// machine and each change of the root register, so it misses no violation.
 func (s *Sim) checkWindow(n *node) {
 	if s.root.Mode != authority.Fallback {
 		return
 	}
 	if left, by := n.window(); left > 0 {
-		s.violate("I1", "%s has a window of %v by %s in term %d, and R is in fallback epoch %d", n.name, left, by, n.server.term, s.root.Epoch)
+		s.violate("I1", "%s has a window of %v by %s in term %d during fallback epoch %d", n.name, left, by, n.server.term, s.root.Epoch)
 	}
 }
 
-// believed is I2 and I3, where a client begins to believe in a lease or goes on.
-func (s *Sim) believed(a *attempt) {
+// checkHold checks mutual exclusion and token order when a lease starts or is extended (I2, I3).
+func (s *Sim) checkHold(a *attempt) {
 	token, name := a.holder.Token(), a.name
-	s.counts.Beliefs++
+	s.counts.Holds++
 	if s.tracing {
-		s.trace("%s believes in %s %s for %v", a.c.name, leaseNames[name], show(token), a.holder.Deadline().Sub(a.c.clock()))
+		s.trace("%s holds %s %s for %v", a.c.name, leaseNames[name], show(token), a.holder.Deadline().Sub(a.c.clock()))
 	}
-	of := &s.fences[name]
-	for i := 0; i < len(of.believers); {
-		b := of.believers[i]
+	f := &s.fences[name]
+	for i := 0; i < len(f.holders); {
+		b := f.holders[i]
 		switch {
 		case b == a:
-		case !b.believes():
-			of.believers = append(of.believers[:i], of.believers[i+1:]...)
+		case !b.valid():
+			f.holders = append(f.holders[:i], f.holders[i+1:]...)
 			continue
 		case b.c != a.c:
-			s.violate("I2", "%s believes in %s under %s, and so does %s under %s", a.c.name, leaseNames[name], show(token), b.c.name, show(b.holder.Token()))
+			s.violate("I2", "%s holds %s with token %s while %s holds it with %s", a.c.name, leaseNames[name], show(token), b.c.name, show(b.holder.Token()))
 		}
 		i++
 	}
-	if !contains(of.believers, a) {
-		of.believers = append(of.believers, a)
+	if !slices.Contains(f.holders, a) {
+		f.holders = append(f.holders, a)
 	}
-	s.handedOut(a)
+	s.checkTokenUnique(a)
 	if s.root.Mode == authority.Raft && token.Epoch() < s.root.RaftEpoch && s.root.RaftEpoch-token.Epoch() > 1 {
 		s.counts.Kept++
 	}
 	switch {
-	case token < of.newest || token == of.newest && of.by != a:
-		s.violate("I3", "%s holds %s under %s, after %s held it under %s", a.c.name, leaseNames[name], show(token), of.by.c.name, show(of.newest))
-	case token > of.newest:
-		of.newest, of.by = token, a
+	case token < f.newest || token == f.newest && f.by != a:
+		s.violate("I3", "%s holds %s with token %s after %s held it with %s", a.c.name, leaseNames[name], show(token), f.by.c.name, show(f.newest))
+	case token > f.newest:
+		f.newest, f.by = token, a
 	}
 }
 
-// handedOut is I3 over all names: no token is handed out twice in a cluster.
-func (s *Sim) handedOut(a *attempt) {
-	if a.handed {
+// checkTokenUnique checks that no token is issued twice, even for different names (I3).
+func (s *Sim) checkTokenUnique(a *attempt) {
+	if a.issued {
 		return
 	}
-	a.handed = true
-	for _, b := range s.handed {
+	a.issued = true
+	for _, b := range s.issued {
 		if b.holder.Token() == a.holder.Token() {
-			s.violate("I3", "%s has %s under %s, and %s had %s", a.c.name, leaseNames[a.name], show(a.holder.Token()), b.c.name, leaseNames[b.name])
+			s.violate("I3", "%s holds %s with token %s, which %s had for %s", a.c.name, leaseNames[a.name], show(a.holder.Token()), b.c.name, leaseNames[b.name])
 		}
 	}
-	s.handed = append(s.handed, a)
+	s.issued = append(s.issued, a)
 }
 
-func contains(l []*attempt, a *attempt) bool {
-	for _, b := range l {
-		if a == b {
-			return true
-		}
-	}
-	return false
-}
-
-// fence is the register that a lease of one name guards: it remembers the greatest
-// token that was written to it.
+// fence tracks the highest token that has been held for one name.
 type fence struct {
-	newest    tokens.Token
-	by        *attempt
-	believers []*attempt // that may believe still
+	newest  tokens.Token
+	by      *attempt
+	holders []*attempt // attempts that may still be valid
 }
 
-// refused is I4, where a node answers: none that serves says of a lease which its
-// holder believes in, and has not given back, that it is not held.
-func (s *Sim) refused(n *node, r *request, ans answer) {
+// checkRejection checks that no node reports a valid lease as not held (I4).
+func (s *Sim) checkRejection(n *node, r *request, resp response) {
 	a := r.a
-	if ans.err == nil || r.kind != renew && r.kind != reclaim || a.ended || r.token != a.holder.Token() {
+	if resp.err == nil || r.kind != renew && r.kind != reclaim || a.ended || r.token != a.holder.Token() {
 		return
 	}
-	if errors.Is(ans.err, leases.ErrNotHeld) && a.believes() {
-		s.violate("I4", "%s refuses the %s of %s under %s, which %s believes in", n.name, kinds[r.kind], leaseNames[r.name], show(r.token), a.c.name)
+	if errors.Is(resp.err, leases.ErrNotHeld) && a.valid() {
+		s.violate("I4", "%s rejects the %s of %s with token %s, which %s still holds", n.name, kinds[r.kind], leaseNames[r.name], show(r.token), a.c.name)
 	}
 }
 
-// written looks at a register after a write.
+// written checks a register after a write.
 func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
 	if key == rootKey {
 		if string(old) != string(reg.Data) {
@@ -138,18 +127,18 @@ func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
 		s.trace("shard %d: %s", key-1, showShard(sh))
 	}
 	for _, l := range sh.Leases {
-		s.comesBack(l, "shard")
+		s.checkNotStale(l, "shard")
 	}
 }
 
-// comesBack is I5: a lease that has been granted anew since is nowhere where it counts.
-func (s *Sim) comesBack(l *leases.Lease, where string) {
-	if of := &s.fences[nameIndex(l.Name)]; l.Token < of.newest {
-		s.violate("I5", "%s is in the %s under %s, and was held under %s since", l.Name, where, show(l.Token), show(of.newest))
+// checkNotStale checks that a superseded lease has not reappeared (I5).
+func (s *Sim) checkNotStale(l *leases.Lease, where string) {
+	if f := &s.fences[nameIndex(l.Name)]; l.Token < f.newest {
+		s.violate("I5", "%s is in the %s with token %s, which %s superseded", l.Name, where, show(l.Token), show(f.newest))
 	}
 }
 
-// committed looks at an op of a group's log when it is first applied.
+// committed counts and checks an op the first time that any server applies it.
 func (s *Sim) committed(v *server, e *entry, res table.Result) {
 	switch res.Outcome {
 	case table.Granted:
@@ -158,7 +147,7 @@ func (s *Sim) committed(v *server, e *entry, res table.Result) {
 		s.counts.Imports++
 		if s.root.Mode == authority.Importing && s.root.Epoch == v.table.Epoch() {
 			for l := range v.table.All() {
-				s.comesBack(l, "table")
+				s.checkNotStale(l, "table")
 			}
 		}
 	}
@@ -167,7 +156,7 @@ func (s *Sim) committed(v *server, e *entry, res table.Result) {
 	}
 }
 
-// rootWritten takes note of what R is now.
+// rootWritten records and checks a change of the root register.
 func (s *Sim) rootWritten(reg arbiter.Register) {
 	root, err := authority.DecodeRoot(reg.Data)
 	if err != nil {
@@ -188,13 +177,13 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 			c.Takeovers++
 			c.Forced++
 		case authority.Handover:
-			c.HandOvers++
+			c.Handovers++
 		case authority.Bump, authority.Raised:
 			c.Bumps++
 		case authority.Failback:
 			c.Failbacks++
 			if root.Group != before.Group {
-				c.Reformations++
+				c.Rebootstraps++
 			}
 		}
 	}
@@ -205,7 +194,7 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 		c.Ceilings++
 	}
 	if s.tracing {
-		s.trace("R: %s, epoch %d, raft epoch %d, group %.2v, owner %v, takers %v, ceiling %v, grace done %v",
+		s.trace("root: %s, epoch %d, raft epoch %d, group %.2v, owner %v, candidates %v, ceiling %v, grace done %v",
 			root.Mode, root.Epoch, root.RaftEpoch, root.Group, root.Owner, root.Candidates, root.Ceiling(), root.GraceDone)
 	}
 	if root.Mode == authority.Fallback {
@@ -215,16 +204,16 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 	}
 }
 
-// Counts says what has happened in one run or many.
+// Counts holds event totals for one or more runs.
 type Counts struct {
-	Events                                      int // all that happened: steps, messages, timers, writes
-	Elections, Ceded                            int
-	Grants, Beliefs, Expired, Kept              int
+	Events                                      int // steps, messages, timers and writes
+	Elections, LeaderTransfers                  int
+	Grants, Holds, Expired, Kept                int
 	Takeovers, Forced, Graces, GracesEnded      int
-	HandOvers, Failbacks, Imports, Reformations int
-	Reclaimed, ReclaimsRefused                  int
+	Handovers, Failbacks, Imports, Rebootstraps int
+	Reclaimed, ReclaimsRejected                 int
 	Bumps, Ceilings, Unanimous                  int
-	LateWrites, BirthsContested                 int
+	LateWrites, BootstrapConflicts              int
 }
 
 func (c *Counts) reclaimed(res table.Result, err error) {
@@ -232,32 +221,31 @@ func (c *Counts) reclaimed(res table.Result, err error) {
 	case err == nil && res.Outcome == table.Reclaimed:
 		c.Reclaimed++
 	case err == nil || res.Outcome != table.Ignored:
-		c.ReclaimsRefused++
+		c.ReclaimsRejected++
 	}
 }
 
-// add adds those of another run.
 func (c *Counts) add(d Counts) {
 	c.Events += d.Events
 	c.Elections += d.Elections
-	c.Ceded += d.Ceded
+	c.LeaderTransfers += d.LeaderTransfers
 	c.Grants += d.Grants
-	c.Beliefs += d.Beliefs
+	c.Holds += d.Holds
 	c.Expired += d.Expired
 	c.Kept += d.Kept
 	c.Takeovers += d.Takeovers
 	c.Forced += d.Forced
 	c.Graces += d.Graces
 	c.GracesEnded += d.GracesEnded
-	c.HandOvers += d.HandOvers
+	c.Handovers += d.Handovers
 	c.Failbacks += d.Failbacks
 	c.Imports += d.Imports
-	c.Reformations += d.Reformations
+	c.Rebootstraps += d.Rebootstraps
 	c.Reclaimed += d.Reclaimed
-	c.ReclaimsRefused += d.ReclaimsRefused
+	c.ReclaimsRejected += d.ReclaimsRejected
 	c.Bumps += d.Bumps
 	c.Ceilings += d.Ceilings
 	c.Unanimous += d.Unanimous
 	c.LateWrites += d.LateWrites
-	c.BirthsContested += d.BirthsContested
+	c.BootstrapConflicts += d.BootstrapConflicts
 }

@@ -11,62 +11,62 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// tenure is the serving of a Raft leader while its window is open: the part of it that
-// is no pure state machine in the node, small and by the protocol's letter (W2 to W8).
-type tenure struct {
-	n      *node
-	v      *server
-	term   uint64
-	opened clock.Instant // the first window of the term
-	over   bool          // its window has closed, or its term is over
-	flying int           // ops that are proposed and not answered
-	empty  func()        // called when there are none; nil: nobody waits for that
+// lessor serves requests on a Raft leader while its window is open (W2 to W8). It is a minimal
+// model of the real lessor, which uses goroutines and timers and so cannot run here.
+type lessor struct {
+	n         *node
+	v         *server
+	term      uint64
+	opened    clock.Instant // when the term's first window opened
+	stopped   bool          // the window closed or the term ended
+	inflight  int           // proposals without a result
+	onDrained func()        // if not nil, called when inflight reaches 0
 
-	watched [names]watched
-	lines   [names]line
-	gone    []leases.ID // attempts that were withdrawn
+	deadlines [names]leaseDeadline
+	queues    [names]waitQueue
+	withdrawn []leases.ID // attempt IDs
 
-	// Of the ceiling (W5).
-	wanted time.Duration // a claim waits for it to be raised; 0: none does
-	limit  time.Duration // no longer TTL is taken in; 0: none
-	idle   Time          // since when it is higher than need be; 0: it is not
-	longer [names]int    // of claims by name: TTLs that are proposed, in ms
+	// TTL ceiling state (W5).
+	wantedTTL     time.Duration // TTL that is waiting for a higher ceiling, or 0
+	limit         time.Duration // longest TTL accepted while lowering the ceiling, or 0
+	slackSince    Time          // when the ceiling became higher than needed, or 0
+	proposedTTLMs [names]int    // TTL of each name's in-flight proposal
 }
 
-// watched is what a leader knows of a lease beside the table.
-type watched struct {
+// leaseDeadline is the leader's unreplicated state for a lease.
+type leaseDeadline struct {
 	token    tokens.Token
 	deadline clock.Instant
-	waited   bool // not renewed since it was granted to one who waited
+	waited   bool // granted from the queue and not renewed yet
 	expiring bool
 }
 
-// serveWindow begins a tenure when the window opens, and ends it when it closes.
+// serveWindow starts a lessor when the window opens and stops it when the window closes.
 func (n *node) serveWindow() {
 	left, by := n.window()
 	if by == authority.ByUnanimity && !n.unanimous {
 		n.s.counts.Unanimous++
 	}
 	n.unanimous = by == authority.ByUnanimity
-	t := n.tenure
-	if t != nil && !t.over {
-		if t.goesOn(left > 0) {
+	t := n.lessor
+	if t != nil && !t.stopped {
+		if t.keepServing(left > 0) {
 			t.advanceAll()
 			return
 		}
-		t.end()
+		t.stop()
 	}
 	if left > 0 && (t == nil || !t.unfinished() || !n.s.rules.On(rules.WindowAgain)) {
-		n.tenure = newTenure(n, n.server)
+		n.lessor = newLessor(n, n.server)
 	}
 }
 
-// goesOn reports whether the tenure serves still. Without the rules for that it does so
-// in another term, or proposes what has waited though there is no window.
-func (t *tenure) goesOn(open bool) bool {
+// keepServing reports whether the lessor should continue. It outlives its term or window only if
+// the corresponding rule is disabled.
+func (t *lessor) keepServing(open bool) bool {
 	v, on := t.n.server, t.n.s.rules.On
 	switch {
-	case v != t.v || !v.leads:
+	case v != t.v || !v.isLeader:
 		return false
 	case !open:
 		return !on(rules.WindowPropose)
@@ -77,23 +77,22 @@ func (t *tenure) goesOn(open bool) bool {
 	return true
 }
 
-// unfinished reports whether ops of the tenure may yet be applied in its term: they are
-// not to be in the time of the next.
-func (t *tenure) unfinished() bool {
+// unfinished reports whether proposals may still apply in this term. The next lessor must wait.
+func (t *lessor) unfinished() bool {
 	v := t.n.server
-	return t.flying > 0 && t.v == v && v.leads && t.term == v.term
+	return t.inflight > 0 && t.v == v && v.isLeader && t.term == v.term
 }
 
-// newTenure takes the table as it is: every lease may have been renewed until now (W4).
-func newTenure(n *node, v *server) *tenure {
-	t := &tenure{n: n, v: v, term: v.term, opened: n.machine.Opened(v.term)}
+// newLessor assumes that every lease in the table has just been renewed (W4).
+func newLessor(n *node, v *server) *lessor {
+	t := &lessor{n: n, v: v, term: v.term, opened: n.machine.Opened(v.term)}
 	now := n.clock()
 	for l := range v.table.All() {
 		deadline := n.machine.Deadline(now, l.TTL)
 		if !n.s.rules.On(rules.NewTermDeadlines) {
 			deadline = now
 		}
-		t.watch(l, deadline, false)
+		t.track(l, deadline, false)
 	}
 	if n.s.tracing {
 		left, by := n.window()
@@ -102,16 +101,16 @@ func newTenure(n *node, v *server) *tenure {
 	return t
 }
 
-// end answers all that waits: it is never proposed (S39).
-func (t *tenure) end() {
-	t.over = true
+// stop rejects all queued requests, so that none is proposed without a window (S39).
+func (t *lessor) stop() {
+	t.stopped = true
 	if t.n.s.tracing {
-		t.n.s.trace("%s serves no more in term %d", t.n.name, t.term)
+		t.n.s.trace("%s stops serving in term %d", t.n.name, t.term)
 	}
-	for i := range t.lines {
-		q := &t.lines[i]
+	for i := range t.queues {
+		q := &t.queues[i]
 		for _, c := range q.waiting {
-			t.n.reply(c.request, answer{err: errNoWindow})
+			t.n.reply(c.request, response{err: errNoWindow})
 		}
 		q.waiting = nil
 	}
@@ -119,29 +118,29 @@ func (t *tenure) end() {
 
 var errNoWindow = &leases.UnavailableError{Reason: "no window"}
 
-// open reports whether the tenure may grant and renew now.
-func (t *tenure) open() bool {
+// open reports whether the lessor may grant and renew now.
+func (t *lessor) open() bool {
 	left, _ := t.n.window()
-	return left > 0 && t.n.tenure == t && !t.over
+	return left > 0 && t.n.lessor == t && !t.stopped
 }
 
-// watch notes the deadline of a lease, and looks at it then.
-func (t *tenure) watch(l *leases.Lease, deadline clock.Instant, waited bool) {
+// track sets a lease's deadline and schedules its expiry.
+func (t *lessor) track(l *leases.Lease, deadline clock.Instant, waited bool) {
 	name := nameIndex(l.Name)
-	t.watched[name] = watched{token: l.Token, deadline: deadline, waited: waited}
+	t.deadlines[name] = leaseDeadline{token: l.Token, deadline: deadline, waited: waited}
 	t.expireAt(name, l.Token, deadline)
 }
 
-func (t *tenure) expireAt(name int, token tokens.Token, at clock.Instant) {
+func (t *lessor) expireAt(name int, token tokens.Token, at clock.Instant) {
 	n := t.n
 	n.s.at(n.skew.when(at), &n.process, driver, func() { t.expire(name, token) })
 }
 
-// expire proposes the end of a lease whose deadline has passed (W4).
-func (t *tenure) expire(name int, token tokens.Token) {
-	n, w := t.n, &t.watched[name]
+// expire proposes the expiry of a lease whose deadline has passed (W4).
+func (t *lessor) expire(name int, token tokens.Token) {
+	n, w := t.n, &t.deadlines[name]
 	switch {
-	case n.tenure != t || t.over || w.token != token || w.expiring:
+	case n.lessor != t || t.stopped || w.token != token || w.expiring:
 		return
 	case n.clock().Before(w.deadline):
 		t.expireAt(name, token, w.deadline)
@@ -149,28 +148,27 @@ func (t *tenure) expire(name int, token tokens.Token) {
 	}
 	w.expiring = true
 	if n.s.tracing {
-		n.s.trace("%s decides to expire %s under %s", n.name, leaseNames[name], show(token))
+		n.s.trace("%s decides to expire %s with token %s", n.name, leaseNames[name], show(token))
 	}
 	t.propose(&table.Op{Kind: table.KindExpire, Name: leaseNames[name], Token: token}, func(res table.Result, err error) {
-		if w := &t.watched[name]; err != nil && w.token == token {
+		if w := &t.deadlines[name]; err != nil && w.token == token {
 			w.expiring = false
-			t.expireAt(name, token, n.clock().Add(retry))
+			t.expireAt(name, token, n.clock().Add(retryDelay))
 		}
 	})
 }
 
-const retry = 100 * time.Millisecond
+const retryDelay = 100 * time.Millisecond
 
-// propose brings an op into the log under the present epoch, and anew where a bump came
-// in between.
-func (t *tenure) propose(op *table.Op, done func(table.Result, error)) {
+// propose submits op in the current epoch, and retries if an epoch bump overtakes it.
+func (t *lessor) propose(op *table.Op, done func(table.Result, error)) {
 	n := t.n
 	op.Epoch = t.v.table.Epoch()
-	t.flying++
-	t.v.propose(op, t.term, batch, t.may(), func(res table.Result, err error) {
-		t.flying--
+	t.inflight++
+	t.v.propose(op, t.term, batch, t.precondition(), func(res table.Result, err error) {
+		t.inflight--
 		switch {
-		case err == nil && res.Outcome == table.StaleEpoch && n.tenure == t && !t.over:
+		case err == nil && res.Outcome == table.StaleEpoch && n.lessor == t && !t.stopped:
 			again := *op
 			t.propose(&again, done)
 			return
@@ -181,17 +179,17 @@ func (t *tenure) propose(op *table.Op, done func(table.Result, error)) {
 			t.forget(res.End.Name, res.End.Token)
 		}
 		done(res, err)
-		if t.flying == 0 && t.empty != nil {
-			t.empty()
+		if t.inflight == 0 && t.onDrained != nil {
+			t.onDrained()
 		}
-		if n.tenure == t && !t.over {
+		if n.lessor == t && !t.stopped {
 			t.advanceAll()
 		}
 	})
 }
 
-// may is asked when the op gets to the log: the window must be open still (W2).
-func (t *tenure) may() func() error {
+// precondition returns a check that the window is still open when an op reaches the log (W2).
+func (t *lessor) precondition() func() error {
 	if !t.n.s.rules.On(rules.WindowPropose) {
 		return nil
 	}
@@ -203,36 +201,35 @@ func (t *tenure) may() func() error {
 	}
 }
 
-func (t *tenure) forget(name string, token tokens.Token) {
-	if w := &t.watched[nameIndex(name)]; w.token == token {
-		*w = watched{}
+func (t *lessor) forget(name string, token tokens.Token) {
+	if w := &t.deadlines[nameIndex(name)]; w.token == token {
+		*w = leaseDeadline{}
 	}
 }
 
-// appliedForeign is called for an op that this node's tenure has not proposed. A table
-// that has caught up sees none (S6).
+// appliedForeign handles an op proposed by an earlier leader. A lessor that started with a
+// caught-up table never sees one (S6).
 func (n *node) appliedForeign(v *server, res table.Result) {
-	t := n.tenure
+	t := n.lessor
 	if t == nil || t.v != v {
 		return
 	}
 	switch res.Outcome {
 	case table.Granted, table.Transferred:
-		t.watch(res.Lease, n.clock().Add(leases.AddDrift(res.Lease.TTL)), false)
+		t.track(res.Lease, n.clock().Add(leases.AddDrift(res.Lease.TTL)), false)
 	case table.Freed:
 		t.forget(res.End.Name, res.End.Token)
 	}
 }
 
-// handle answers a client's request.
-func (t *tenure) handle(r *request) {
+func (t *lessor) handle(r *request) {
 	switch r.kind {
 	case acquire:
 		t.acquire(r)
 	case renew:
 		t.renew(r)
 	case reclaim:
-		t.n.reply(r, answer{err: errNoGrace})
+		t.n.reply(r, response{err: errNoGrace})
 	case release:
 		t.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 	case withdraw:
@@ -242,34 +239,34 @@ func (t *tenure) handle(r *request) {
 	}
 }
 
-var errNoGrace = &leases.UnavailableError{Reason: "there is no grace"}
+var errNoGrace = &leases.UnavailableError{Reason: "no grace period"}
 
 // find returns the lease of a name, or nil.
-func (t *tenure) find(name int) *leases.Lease {
+func (t *lessor) find(name int) *leases.Lease {
 	l, _ := t.v.table.Get(leaseNames[name])
 	return l
 }
 
-// renew moves a deadline in the leader's memory alone (W3).
-func (t *tenure) renew(r *request) {
-	if t.renewed(r) {
-		t.n.reply(r, answer{})
+// renew extends a deadline in memory, without writing to the log (W3).
+func (t *lessor) renew(r *request) {
+	if t.tryRenew(r) {
+		t.n.reply(r, response{})
 		return
 	}
-	t.round(func(ok bool) { // a refusal has to be certain (V1)
+	t.quorumCheck(func(ok bool) { // only the current leader may reject a renewal (V1)
 		switch {
 		case !ok:
-			t.n.reply(r, answer{err: errNoWindow})
-		case t.renewed(r):
-			t.n.reply(r, answer{})
+			t.n.reply(r, response{err: errNoWindow})
+		case t.tryRenew(r):
+			t.n.reply(r, response{})
 		default:
-			t.n.reply(r, answer{err: &leases.NotHeldError{Name: leaseNames[r.name], Token: r.token}})
+			t.n.reply(r, response{err: &leases.NotHeldError{Name: leaseNames[r.name], Token: r.token}})
 		}
 	})
 }
 
-func (t *tenure) renewed(r *request) bool {
-	l, w, now := t.find(r.name), &t.watched[r.name], t.n.clock()
+func (t *lessor) tryRenew(r *request) bool {
+	l, w, now := t.find(r.name), &t.deadlines[r.name], t.n.clock()
 	if l == nil || l.Token != r.token || l.Session != r.session || w.token != r.token || w.expiring || !now.Before(w.deadline) {
 		return false
 	}
@@ -278,53 +275,53 @@ func (t *tenure) renewed(r *request) bool {
 	return true
 }
 
-// finish proposes the end of a lease, and answers as done whatever it finds.
-func (t *tenure) finish(r *request, op table.Op) {
+// finish handles a release or withdrawal, which succeeds even if the lease does not exist.
+func (t *lessor) finish(r *request, op table.Op) {
 	op.Name, op.Session = leaseNames[r.name], r.session
-	t.propose(&op, func(_ table.Result, err error) { t.n.reply(r, answer{err: err}) })
+	t.propose(&op, func(_ table.Result, err error) { t.n.reply(r, response{err: err}) })
 }
 
-func (t *tenure) withdraw(r *request) {
-	t.gone = append(t.gone, r.attempt)
-	t.lines[r.name].drop(t.n, r.attempt)
+func (t *lessor) withdraw(r *request) {
+	t.withdrawn = append(t.withdrawn, r.attempt)
+	t.queues[r.name].drop(t.n, r.attempt)
 	t.finish(r, table.Op{Kind: table.KindWithdraw, Attempt: r.attempt})
 }
 
-// transfer is a release with an heir who waits (W8); without one it is a release.
-func (t *tenure) transfer(r *request) {
-	q, l := &t.lines[r.name], t.find(r.name)
+// transfer passes the lease to the first waiter, or releases it if there is none (W8).
+func (t *lessor) transfer(r *request) {
+	q, l := &t.queues[r.name], t.find(r.name)
 	if q.proposed != nil || l == nil || l.Token != r.token || l.Session != r.session || len(q.waiting) == 0 {
 		t.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 		return
 	}
-	heir := q.waiting[0]
-	if !t.allows(heir.request.ttl) {
+	successor := q.waiting[0]
+	if !t.allows(successor.request.ttl) {
 		t.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 		return
 	}
 	q.waiting = q.waiting[1:]
-	q.proposed = heir
-	h := heir.request
-	t.longer[r.name] = int(h.ttl / time.Millisecond)
+	q.proposed = successor
+	h := successor.request
+	t.proposedTTLMs[r.name] = int(h.ttl / time.Millisecond)
 	t.propose(&table.Op{
 		Kind: table.KindTransfer, Name: leaseNames[r.name], Session: r.session, Token: r.token,
 		Successor: h.session, Attempt: h.attempt, TTL: h.ttl,
 	}, func(res table.Result, err error) {
 		q.proposed = nil
-		t.longer[r.name] = 0
+		t.proposedTTLMs[r.name] = 0
 		switch {
 		case err == nil && res.Outcome == table.Transferred:
-			t.grant(heir, res.Lease)
-		case t.over || err != nil:
-			t.n.reply(heir.request, answer{err: errNoWindow})
+			t.grant(successor, res.Lease)
+		case t.stopped || err != nil:
+			t.n.reply(successor.request, response{err: errNoWindow})
 		default:
-			q.waiting = append([]*claim{heir}, q.waiting...)
+			q.waiting = append([]*pendingAcquire{successor}, q.waiting...)
 		}
-		t.n.reply(r, answer{err: err})
+		t.n.reply(r, response{err: err})
 	})
 }
 
-// drain lets what was proposed finish, and passes a barrier (section 8, S9).
+// drain waits for pending proposals and then for a barrier (section 8, S9).
 func (n *node) drain(a authority.Drain) {
 	done := false
 	end := func(err error) {
@@ -335,16 +332,16 @@ func (n *node) drain(a authority.Drain) {
 	}
 	barrier := func() {
 		v := n.server
-		if v == nil || !v.leads {
+		if v == nil || !v.isLeader {
 			n.after(0, func() { end(errNotLeading) })
 			return
 		}
-		v.append(entry{of: &proposal{func(_ table.Result, err error) { end(err) }}})
-		v.soon()
+		v.append(entry{proposal: &proposal{func(_ table.Result, err error) { end(err) }}})
+		v.scheduleReplicate()
 	}
 	n.after(n.s.lease/2, func() { end(errDeposed) })
-	if t := n.tenure; t != nil && t.flying > 0 {
-		t.empty = barrier
+	if t := n.lessor; t != nil && t.inflight > 0 {
+		t.onDrained = barrier
 		return
 	}
 	barrier()

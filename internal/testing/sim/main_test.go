@@ -8,6 +8,6 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	debug.SetGCPercent(800) // a run is short, and makes much garbage
+	debug.SetGCPercent(800) // runs allocate heavily but keep little
 	goleak.VerifyTestMain(m)
 }

@@ -8,15 +8,15 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// configuration is who is in a group. Logs share it, and it is never written to.
+// configuration is a Raft group's membership. It is immutable and shared between logs.
 type configuration struct{ voters, members incarnations }
 
-var nobody = &configuration{}
+var emptyConfig = &configuration{}
 
-// incarnations are some of a group's servers, the first to come first.
+// incarnations is a set of servers, sorted by ID.
 type incarnations []*server
 
-// nodes are whose they are, by bits.
+// nodes returns the servers' nodes as a bit set.
 func (l incarnations) nodes() (nodes uint32) {
 	for _, w := range l {
 		nodes |= 1 << w.n.id
@@ -24,7 +24,6 @@ func (l incarnations) nodes() (nodes uint32) {
 	return nodes
 }
 
-// String has them by the names of their nodes and their ids.
 func (l incarnations) String() string {
 	var text []string
 	for _, w := range l {
@@ -33,7 +32,7 @@ func (l incarnations) String() string {
 	return fmt.Sprint(text)
 }
 
-func (l incarnations) have(w *server) bool { return slices.Contains(l, w) }
+func (l incarnations) contains(w *server) bool { return slices.Contains(l, w) }
 
 func (l incarnations) with(w *server) incarnations {
 	at := 0
@@ -47,39 +46,38 @@ func (l incarnations) without(w *server) incarnations {
 	return slices.DeleteFunc(slices.Clone(l), func(o *server) bool { return o == w })
 }
 
-// govern changes the group's configuration, one server at a time: an incarnation that
-// comes is taken in as a non-voter, and becomes a voter once it is a taker (W6); one
-// that another has followed upon is removed.
-func (v *server) govern() {
+// reconcileMembers makes at most one membership change. A new incarnation joins as a nonvoter and
+// is promoted once it is a takeover candidate (W6). A replaced incarnation is removed.
+func (v *server) reconcileMembers() {
 	switch {
 	case !v.caughtUp() || v.changing():
 		return
 	case v.table.Epoch() == 0:
 		if v.commit == len(v.log) {
-			v.append(entry{op: v.g.birth(), decided: v.term})
-			v.soon()
+			v.append(entry{op: v.g.bootstrapOp(), decided: v.term})
+			v.scheduleReplicate()
 		}
 		return
 	}
-	now := v.last().config
+	current := v.last().config
 	for _, w := range v.g.servers {
 		switch {
-		case !now.members.have(w):
+		case !current.members.contains(w):
 			if w.n.server == w && v.reaches(w) && w.reaches(v) {
-				v.configure(now.voters, now.members.with(w))
+				v.configure(current.voters, current.members.with(w))
 				return
 			}
-		case w != v && v.followed(w):
-			v.configure(now.voters.without(w), now.members.without(w))
+		case w != v && v.replaced(w):
+			v.configure(current.voters.without(w), current.members.without(w))
 			return
-		case !now.voters.have(w) && v.match[w.id] == len(v.log) && v.reaches(w) && v.mayVote(w):
-			v.configure(now.voters.with(w), now.members)
+		case !current.voters.contains(w) && v.match[w.id] == len(v.log) && v.reaches(w) && v.mayVote(w):
+			v.configure(current.voters.with(w), current.members)
 			return
 		}
 	}
 }
 
-// changing reports whether a change of the configuration is under way.
+// changing reports whether a membership change is uncommitted.
 func (v *server) changing() bool {
 	for i := len(v.log) - 1; i >= v.commit; i-- {
 		if v.log[i].changes {
@@ -89,8 +87,8 @@ func (v *server) changing() bool {
 	return false
 }
 
-// followed reports whether another incarnation of w's node is in the group, and reached.
-func (v *server) followed(w *server) bool {
+// replaced reports whether a newer incarnation of w's node is connected to v.
+func (v *server) replaced(w *server) bool {
 	other := w.n.server
 	return other != nil && other != w && other.g == v.g && v.reaches(other) && other.reaches(v)
 }
@@ -104,21 +102,21 @@ func (v *server) configure(voters, members incarnations) {
 		v.s.trace("%s changes the configuration to voters %v of members %v", v.n.name, voters, members)
 	}
 	v.append(entry{changes: true, config: &configuration{voters, members}})
-	v.soon()
-	v.n.soon()
+	v.scheduleReplicate()
+	v.n.scheduleDrive()
 }
 
-// takers are the names that R is to have (W6): of the voters, of those about to be, and,
-// until a change is committed, of those before.
-func (v *server) takers() uint32 {
+// candidates returns the bit set of nodes that must be takeover candidates: all members of the
+// latest and the committed configuration (W6).
+func (v *server) candidates() uint32 {
 	nodes := v.last().config.members.nodes()
 	if v.changing() {
-		nodes |= v.upTo(v.commit).config.members.nodes()
+		nodes |= v.entryAt(v.commit).config.members.nodes()
 	}
 	return nodes
 }
 
-// birth is the first op of a group. Its epoch is R's when the group was formed.
-func (g *group) birth() *table.Op {
-	return &table.Op{Kind: table.KindBootstrap, Epoch: g.first, Cluster: g.id, InitialVoters: 1, Shards: g.s.params.Shards}
+// bootstrapOp returns the first op in the group's log.
+func (g *group) bootstrapOp() *table.Op {
+	return &table.Op{Kind: table.KindBootstrap, Epoch: g.firstEpoch, Cluster: g.id, InitialVoters: 1, Shards: g.s.params.Shards}
 }

@@ -10,8 +10,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// node is a member of the cluster: the driver of an authority.Machine, and what it
-// drives.
+// node is a simulated cluster member. It drives an authority.Machine.
 type node struct {
 	process
 	s    *Sim
@@ -20,31 +19,31 @@ type node struct {
 	rng  *rand.Rand
 	skew skew
 
-	params authority.Params // that it was started with
+	params authority.Params // configured at startup
 
 	up      bool
 	machine *authority.Machine
-	cluster leases.ID // that it belongs to, kept with the log
-	server  *server   // nil: it takes part in no group
+	cluster leases.ID // persisted with the log
+	server  *server   // nil if the node is in no Raft group
 
-	// Faults of its path to the arbiter, by when they are over.
-	arbiterCut, answersCut, throttled, slow Time
+	// End times of the faults between this node and the arbiter.
+	arbiterCut, responsesCut, throttled, slow Time
 
-	root    authority.Root // as the machine knows it
-	version arbiter.Version
-	wake    Time // when the machine is to be asked at the latest
-	soonish bool // it is going to be asked
+	root           authority.Root // the machine's copy
+	version        arbiter.Version
+	wake           Time // the machine's next timer
+	driveScheduled bool
 
-	tenure    *tenure       // of a leader with a window; nil: it has none
-	unanimous bool          // the window rests on unanimity
-	batched   [classes]Time // when the newest of the ops on their way into the log gets there
-	registers *registers
+	lessor    *lessor       // nil until the node first serves as leader
+	unanimous bool          // unanimity last extended the window
+	batched   [classes]Time // when the latest pending proposal reaches the log
+	fallback  *fallbackLessor
 }
 
-// short is how long a message takes: mostly a few ms.
-func (n *node) short() time.Duration { return short(n.rng) }
+// latency returns a random message delay, usually a few milliseconds.
+func (n *node) latency() time.Duration { return latency(n.rng) }
 
-func short(rng *rand.Rand) time.Duration {
+func latency(rng *rand.Rand) time.Duration {
 	d := 300*time.Microsecond + time.Duration(rng.Int64N(int64(4*time.Millisecond)))
 	if rng.IntN(64) == 0 {
 		d *= 30
@@ -52,61 +51,60 @@ func short(rng *rand.Rand) time.Duration {
 	return d
 }
 
-// batching is how long an op is on its way into the log: now and then very long, as a
+// proposalDelay returns how long an op takes to reach the log. Occasional long delays model a
 // goroutine that is not scheduled.
-func (n *node) batching() time.Duration {
+func (n *node) proposalDelay() time.Duration {
 	if n.chance(n.s.p.SlowBatch) {
 		return time.Duration(n.rng.Int64N(int64(n.s.p.LateBy)))
 	}
-	return n.short() / 4
+	return n.latency() / 4
 }
 
-// timeout bounds one request to the arbiter.
+// timeout returns the time limit for one arbiter request.
 func (n *node) timeout() time.Duration { return n.s.lease / 4 }
 
 func (n *node) chance(p float64) bool { return p > 0 && n.rng.Float64() < p }
 
 func (n *node) clock() clock.Instant { return n.skew.at(n.s.now) }
 
-// linked reports whether messages from a get to b now.
+// linked reports whether messages from a currently reach b.
 func (s *Sim) linked(a, b *node) bool { return a == b || s.cut[a.id][b.id] <= s.now }
 
-// start begins a life of the node. Without memory it is a new incarnation.
+// start starts the node. If its data was wiped, it becomes a new incarnation.
 func (n *node) start() {
 	s := n.s
-	n.life++
+	n.generation++
 	n.up = true
-	n.until, n.parked = [classes]Time{}, [classes][]parked{}
+	n.pausedUntil, n.parked = [classes]Time{}, [classes][]parked{}
 	n.machine = authority.New(authority.Config{
-		Name: n.name, Cluster: n.cluster, Params: n.params, RebootstrapAfter: s.reform, Rules: s.rules,
+		Name: n.name, Cluster: n.cluster, Params: n.params, RebootstrapAfter: s.rebootstrapAfter, Rules: s.rules,
 		Nonce: func() [16]byte { return nonce(n.rng) },
 	})
-	n.root, n.version, n.wake, n.soonish, n.tenure, n.batched = authority.Root{}, 0, 0, false, nil, [classes]Time{}
-	n.registers = newRegisters(n)
+	n.root, n.version, n.wake, n.driveScheduled, n.lessor, n.batched = authority.Root{}, 0, 0, false, nil, [classes]Time{}
+	n.fallback = newFallbackLessor(n)
 	if n.server != nil {
 		n.server.restart()
 	}
-	s.after(n.short(), &n.process, raftLoop, n.tick)
+	s.after(n.latency(), &n.process, raftLoop, n.tick)
 	n.drive()
 }
 
-// crash ends the node's life, and, if lose is true, its memory.
-func (n *node) crash(lose bool) {
-	n.life++
+// crash stops the node and optionally wipes its data.
+func (n *node) crash(wipe bool) {
+	n.generation++
 	n.up = false
-	n.tenure = nil
+	n.lessor = nil
 	v := n.server
 	if v == nil {
 		return
 	}
-	v.leads, v.proposals = false, nil
-	if lose {
+	v.isLeader, v.proposals = false, nil
+	if wipe {
 		v.gone = true
 		n.server, n.cluster = nil, leases.ID{}
 	}
 }
 
-// nonce draws 16 bytes.
 func nonce(rng *rand.Rand) (b [16]byte) {
 	for i, w := 0, rng.Uint64(); i < 8; i++ {
 		b[i] = byte(w >> (8 * i))
@@ -117,7 +115,7 @@ func nonce(rng *rand.Rand) (b [16]byte) {
 	return b
 }
 
-// tick is Raft's part of what happens from time to time.
+// tick runs Raft's periodic work.
 func (n *node) tick() {
 	if v := n.server; v != nil {
 		v.tick()
@@ -126,5 +124,5 @@ func (n *node) tick() {
 	s.after(s.heartbeat/2+time.Duration(n.rng.Int64N(int64(s.heartbeat))), &n.process, raftLoop, n.tick)
 }
 
-// after lets something happen to the node's driver.
+// after schedules do on the node's driver.
 func (n *node) after(d time.Duration, do func()) { n.s.after(d, &n.process, driver, do) }

@@ -2,70 +2,68 @@ package sim
 
 import "time"
 
-// Time is true time, from the beginning of a run. No simulated process knows it.
+// Time is the true time since the start of a run. Simulated processes see only their own clocks.
 type Time = time.Duration
 
-// class is the part of a process that an event belongs to: each may stand still while
-// the others go on, as goroutines do.
+// class identifies a part of a process that can stall independently, like a goroutine.
 type class uint8
 
 const (
-	driver   class = iota // that of the state machines, and all of a client
-	raftLoop              // Raft's own
-	batch                 // clients' ops on their way into the log
-	internal              // the node's own ops on their way into the log
+	driver   class = iota // runs the state machines; a client has no other part
+	raftLoop              // runs Raft
+	batch                 // proposes client ops
+	internal              // proposes imports and bumps
 	classes
 )
 
-// process is a node or a client: something that crashes and pauses.
+// process is a node or client, which can crash and pause.
 type process struct {
-	life   uint32        // counts crashes and starts: an event of an earlier life does not happen
-	until  [classes]Time // a part stands still until then
-	parked [classes][]parked
+	generation  uint32        // incremented by crashes and starts; older events are dropped
+	pausedUntil [classes]Time // when each part resumes
+	parked      [classes][]parked
 }
 
-// parked is an event that waits until its part goes on.
+// parked is an event deferred by a pause.
 type parked struct {
 	seq uint64
 	event
 }
 
-// event is something that happens.
 type event struct {
-	of   *process // nil: the world
-	life uint32
-	part class
-	do   func()
+	proc       *process // nil for events outside any process
+	generation uint32
+	part       class
+	do         func()
 }
 
-// turn is when an event happens. It has no pointer, so that the heap is cheap to sort.
-type turn struct {
+// heapItem orders an event. It contains no pointers, so moving it needs no write barrier.
+type heapItem struct {
 	at    Time
-	seq   uint64 // of two at the same instant, which comes first
-	event int32  // in queue.events
+	seq   uint64 // breaks ties
+	event int32  // index in queue.events
 }
 
-func (t turn) before(u turn) bool { return t.at < u.at || t.at == u.at && t.seq < u.seq }
+func (t heapItem) before(u heapItem) bool { return t.at < u.at || t.at == u.at && t.seq < u.seq }
 
-// queue has the events to come: a binary heap of their turns, the earliest first.
+// queue is a min-heap of future events.
 type queue struct {
-	heap   []turn
+	heap   []heapItem
 	events []event
-	free   []int32 // places in events
+	free   []int32 // unused indexes in events
 	seq    uint64
 }
 
-func (q *queue) put(at Time, seq uint64, e event) {
-	var place int32
+func (q *queue) push(at Time, seq uint64, e event) {
+	var index int32
 	if n := len(q.free); n > 0 {
-		place = q.free[n-1]
+		index = q.free[n-1]
 		q.free = q.free[:n-1]
-		q.events[place] = e
+		q.events[index] = e
 	} else {
-		place = int32(len(q.events))
+		index = int32(len(q.events))
 		q.events = append(q.events, e)
 	}
-	t := turn{at, seq, place}
+	t := heapItem{at, seq, index}
 	q.heap = append(q.heap, t)
 	h, i := q.heap, len(q.heap)-1
 	for i > 0 {
@@ -79,7 +77,7 @@ func (q *queue) put(at Time, seq uint64, e event) {
 	h[i] = t
 }
 
-func (q *queue) take() (turn, event) {
+func (q *queue) pop() (heapItem, event) {
 	h := q.heap
 	first, n := h[0], len(h)-1
 	last := h[n]
@@ -109,29 +107,31 @@ func (q *queue) take() (turn, event) {
 	return first, e
 }
 
-// at lets something happen.
-func (s *Sim) at(t Time, of *process, part class, do func()) {
+// at schedules do at time t.
+func (s *Sim) at(t Time, proc *process, part class, do func()) {
 	s.queue.seq++
-	e := event{of: of, part: part, do: do}
-	if of != nil {
-		e.life = of.life
+	e := event{proc: proc, part: part, do: do}
+	if proc != nil {
+		e.generation = proc.generation
 	}
-	s.queue.put(max(t, s.now), s.queue.seq, e)
+	s.queue.push(max(t, s.now), s.queue.seq, e)
 }
 
-// after is at, from now on.
-func (s *Sim) after(d time.Duration, of *process, part class, do func()) { s.at(s.now+d, of, part, do) }
+// after schedules do after a delay of d.
+func (s *Sim) after(d time.Duration, proc *process, part class, do func()) {
+	s.at(s.now+d, proc, part, do)
+}
 
-// step lets the next event happen. false: there is none before end.
+// step runs the next event. It returns false if none is due by end.
 func (s *Sim) step(end Time) bool {
 	for len(s.queue.heap) > 0 && s.queue.heap[0].at <= end {
-		t, e := s.queue.take()
+		t, e := s.queue.pop()
 		s.now = t.at
-		if p := e.of; p != nil {
-			if e.life != p.life {
+		if p := e.proc; p != nil {
+			if e.generation != p.generation {
 				continue
 			}
-			if p.until[e.part] > s.now {
+			if p.pausedUntil[e.part] > s.now {
 				s.park(p, t.seq, e)
 				continue
 			}
@@ -143,38 +143,37 @@ func (s *Sim) step(end Time) bool {
 	return false
 }
 
-// park keeps an event until its part goes on.
+// park defers an event until its part resumes.
 func (s *Sim) park(p *process, seq uint64, e event) {
 	waiting := &p.parked[e.part]
 	*waiting = append(*waiting, parked{seq, e})
 	if len(*waiting) == 1 {
-		s.at(p.until[e.part], nil, driver, func() { s.goOn(p, e.part) })
+		s.at(p.pausedUntil[e.part], nil, driver, func() { s.unpark(p, e.part) })
 	}
 }
 
-// goOn lets what waits happen, in the order in which it was put on the queue, unless
-// its part stands still for longer.
-func (s *Sim) goOn(p *process, part class) {
+// unpark requeues the parked events in scheduling order, unless the pause was extended.
+func (s *Sim) unpark(p *process, part class) {
 	waiting := p.parked[part]
 	switch {
 	case len(waiting) == 0:
-	case p.until[part] > s.now:
-		s.at(p.until[part], nil, driver, func() { s.goOn(p, part) })
+	case p.pausedUntil[part] > s.now:
+		s.at(p.pausedUntil[part], nil, driver, func() { s.unpark(p, part) })
 	default:
 		p.parked[part] = nil
 		for _, w := range waiting {
-			s.queue.put(s.now, w.seq, w.event)
+			s.queue.push(s.now, w.seq, w.event)
 		}
 	}
 }
 
-// resume ends the pause of a part, or of all.
+// resume ends the pause of the given parts, or of all parts if none is given.
 func (s *Sim) resume(p *process, parts ...class) {
 	if len(parts) == 0 {
 		parts = []class{driver, raftLoop, batch, internal}
 	}
 	for _, part := range parts {
-		p.until[part] = 0
-		s.goOn(p, part)
+		p.pausedUntil[part] = 0
+		s.unpark(p, part)
 	}
 }

@@ -7,105 +7,106 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 )
 
-// need says that a rule is needed: without it, an invariant breaks.
-type need struct {
+// ruleCase specifies a run in which an invariant breaks if one rule is disabled.
+type ruleCase struct {
 	name      string
-	of        string // its rule or part of docs/design/protocol.md, or its hole of docs/design/protocol-rationale.md
+	labels    string // label in docs/design/protocol.md or protocol-rationale.md
 	rule      rules.Rule
 	invariant string
 	schedule
-	with []rules.Rule // off too, with the rule and without: they cover for it
+	masking []rules.Rule // disabled in both runs because they would mask the rule
 }
 
-// schedule is where the invariant breaks: by a script, or by the first seed of a profile.
+// schedule is either a script or a profile for random schedules.
 type schedule struct {
 	script  func(*Sim)
-	lease   time.Duration // of a script; 0: 10 s
-	spare   bool          // a fourth node that is not started
+	lease   time.Duration // authority lease for a script; 0 means 10s
+	spare   bool          // add a fourth node without starting it
 	profile string
+	seed    uint64 // known to break the invariant
 }
 
-func by(script func(*Sim)) schedule { return schedule{script: script} }
+func scripted(script func(*Sim)) schedule { return schedule{script: script} }
 
-func drawn(profile string) schedule { return schedule{profile: profile} }
+func random(profile string, seed uint64) schedule { return schedule{profile: profile, seed: seed} }
 
-var needs = []need{
-	// Who may act.
-	{"TakeoverPledge", "T1", rules.TakeoverPromise, "I1", drawn("mixed"), nil},
-	{"TakeoverRest", "T2", rules.TakeoverWait, "I1", drawn("mixed"), nil},
-	{"PledgeTerm", "W1", rules.PromiseTerm, "I2", by(pledgeTerm), nil},
-	{"PledgeAware", "S1", rules.PromiseRootMatches, "I1", drawn("lonely"), nil},
-	{"PledgeDoubt", "S2", rules.PromisePendingTakeover, "I1", by(pledgeDoubt), nil},
-	{"PledgeFirstRead", "S3", rules.PromiseFirstRead, "I1", by(pledgeFirstRead), nil},
-	{"PledgeRound", "S25", rules.PromiseNonce, "I1", by(pledgeRound), nil},
-	{"TakersWritten", "S4", rules.CandidatesWritten, "I1", schedule{script: takersWritten, spare: true}, nil},
-	{"TakersSent", "S5", rules.CandidatesSent, "I1", drawn("births"), nil},
-	{"TakersVoters", "W6", rules.CandidatesVoters, "I2", by(takersVoters), nil},
-	{"OwnerTerm", "W1", rules.OwnerTerm, "I2", by(ownerTerm), nil},
-	{"ParamsOfRoot", "S20", rules.ParamsOfRoot, "I1", by(paramsOfRoot), nil},
-	{"WindowBarrier", "S6", rules.WindowBarrier, "I2", by(windowBarrier), nil},
-	{"WindowTerm", "S7", rules.WindowTerm, "I2", by(windowTerm), nil},
-	{"WindowDeadlines", "W4", rules.WindowDeadlines, "I2", by(windowDeadlines), nil},
-	// A grant that waited is confirmed, which a leader without a window does not do.
-	{"WindowPropose", "S39", rules.WindowPropose, "I2", by(windowPropose), []rules.Rule{rules.Confirm}},
-	{"WindowAgain", "S59", rules.WindowAgain, "I2", by(windowAgain), nil},
-	{"DecidedTerm", "S41", rules.DecidedTerm, "I2", by(decidedTerm), nil},
-	{"NewTermDeadlines", "W4", rules.NewTermDeadlines, "I2", drawn("mixed"), nil},
-	{"Round", "V1", rules.QuorumCheck, "I4", drawn("leaders"), nil},
-	{"HandOverWait", "S8", rules.HandoverWait, "I1", by(handOverWait), nil},
-	{"HandOverDrain", "S9", rules.HandoverDrain, "I2", by(handOverDrain), nil},
-	{"HandOverOwner", "S58", rules.HandoverOwner, "I1", by(handOverOwner), nil},
+var ruleCases = []ruleCase{
+	// Authority.
+	{"TakeoverPromise", "T1", rules.TakeoverPromise, "I1", random("mixed", 0), nil},
+	{"TakeoverWait", "T2", rules.TakeoverWait, "I1", random("mixed", 0), nil},
+	{"PromiseTerm", "W1", rules.PromiseTerm, "I2", scripted(promiseTerm), nil},
+	{"PromiseRootMatches", "S1", rules.PromiseRootMatches, "I1", random("outages", 0), nil},
+	{"PromisePendingTakeover", "S2", rules.PromisePendingTakeover, "I1", scripted(promisePendingTakeover), nil},
+	{"PromiseFirstRead", "S3", rules.PromiseFirstRead, "I1", scripted(promiseFirstRead), nil},
+	{"PromiseNonce", "S25", rules.PromiseNonce, "I1", scripted(promiseNonce), nil},
+	{"CandidatesWritten", "S4", rules.CandidatesWritten, "I1", schedule{script: candidatesWritten, spare: true}, nil},
+	{"CandidatesSent", "S5", rules.CandidatesSent, "I1", random("bootstraps", 41), nil},
+	{"CandidatesVoters", "W6", rules.CandidatesVoters, "I2", scripted(candidatesVoters), nil},
+	{"OwnerTerm", "W1", rules.OwnerTerm, "I2", scripted(ownerTerm), nil},
+	{"ParamsOfRoot", "S20", rules.ParamsOfRoot, "I1", scripted(paramsOfRoot), nil},
+	{"WindowBarrier", "S6", rules.WindowBarrier, "I2", scripted(windowBarrier), nil},
+	{"WindowTerm", "S7", rules.WindowTerm, "I2", scripted(windowTerm), nil},
+	{"WindowDeadlines", "W4", rules.WindowDeadlines, "I2", scripted(windowDeadlines), nil},
+	// Confirm would mask this rule, because a leader without a window rejects the confirmation.
+	{"WindowPropose", "S39", rules.WindowPropose, "I2", scripted(windowPropose), []rules.Rule{rules.Confirm}},
+	{"WindowAgain", "S59", rules.WindowAgain, "I2", scripted(windowAgain), nil},
+	{"DecidedTerm", "S41", rules.DecidedTerm, "I2", scripted(decidedTerm), nil},
+	{"NewTermDeadlines", "W4", rules.NewTermDeadlines, "I2", random("mixed", 0), nil},
+	{"QuorumCheck", "V1", rules.QuorumCheck, "I4", random("leaders", 41), nil},
+	{"HandoverWait", "S8", rules.HandoverWait, "I1", scripted(handoverWait), nil},
+	{"HandoverDrain", "S9", rules.HandoverDrain, "I2", scripted(handoverDrain), nil},
+	{"HandoverOwner", "S58", rules.HandoverOwner, "I1", scripted(handoverOwner), nil},
 
-	// What is handed on.
-	{"HandOverReclaims", "S10", rules.HandoverReclaims, "I5", by(handOverReclaims), nil},
-	{"FailbackGrace", "F1", rules.FailbackGrace, "I2", drawn("mixed"), nil},
-	{"GraceWait", "section 5", rules.GraceWait, "I2", drawn("mixed"), nil},
-	{"Grace", "section 5", rules.Grace, "I2", drawn("mixed"), nil},
-	{"TransferFresh", "S49", rules.TransferInGrace, "I4", by(transferFresh), nil},
-	{"FreshReading", "S56", rules.ReadAfterGrace, "I4", by(freshReading), nil},
-	{"CeilingRaised", "W5", rules.CeilingRaised, "I2", by(ceilingRaised), nil},
-	{"CeilingLowered", "W5", rules.CeilingLowered, "I2", by(ceilingLowered), nil},
-	{"ShardCloses", "S14", rules.ShardCloses, "I5", by(shardCloses), nil},
-	{"KeptShardCloses", "S14", rules.KeptShardCloses, "I5", by(keptShardCloses), nil},
-	{"MoveByRaftEpoch", "S12", rules.MoveByRaftEpoch, "I5", drawn("mixed"), nil},
-	{"MoveKeeps", "S11", rules.MoveKeeps, "I2", drawn("imported"), nil},
+	// Moving leases between Raft and the shards.
+	{"HandoverReclaims", "S10", rules.HandoverReclaims, "I5", scripted(handoverReclaims), nil},
+	{"FailbackGrace", "F1", rules.FailbackGrace, "I2", random("mixed", 0), nil},
+	{"GraceWait", "section 5", rules.GraceWait, "I2", random("mixed", 0), nil},
+	{"Grace", "section 5", rules.Grace, "I2", random("mixed", 0), nil},
+	{"TransferInGrace", "S49", rules.TransferInGrace, "I4", scripted(transferInGrace), nil},
+	{"ReadAfterGrace", "S56", rules.ReadAfterGrace, "I4", scripted(readAfterGrace), nil},
+	{"CeilingRaised", "W5", rules.CeilingRaised, "I2", scripted(ceilingRaised), nil},
+	{"CeilingLowered", "W5", rules.CeilingLowered, "I2", scripted(ceilingLowered), nil},
+	{"ShardCloses", "S14", rules.ShardCloses, "I5", scripted(shardCloses), nil},
+	{"KeptShardCloses", "S14", rules.KeptShardCloses, "I5", scripted(keptShardCloses), nil},
+	{"MoveByRaftEpoch", "S12", rules.MoveByRaftEpoch, "I5", random("mixed", 13), nil},
+	{"MoveKeeps", "S11", rules.MoveKeeps, "I2", random("imports", 0), nil},
 	{"StampUnique", "S15", rules.StampUnique, "I2", schedule{script: stampUnique, lease: 2 * time.Second}, nil},
-	{"Observation", "S15", rules.Observation, "I2", drawn("fallen"), nil},
-	{"OpEpoch", "section 2", rules.OpEpoch, "I2", drawn("mixed"), nil},
-	{"Sealing", "F2", rules.Sealing, "I2", drawn("imported"), nil},
-	{"ExportCurrent", "S12", rules.ExportCurrent, "I5", drawn("mixed"), nil},
-	{"ReclaimEpoch", "S13", rules.ReclaimEpoch, "I5", by(reclaimEpoch), nil},
-	{"ReclaimEarlier", "S14", rules.ReclaimEarlier, "I3", by(reclaimEarlier), nil},
-	{"ReclaimCeiling", "S14", rules.ReclaimCeiling, "I2", by(reclaimCeiling), nil},
-	{"ReclaimHigher", "S14", rules.ReclaimHigher, "I5", by(reclaimHigher), nil},
-	{"ReclaimAgain", "S57", rules.ReclaimAgain, "I4", by(reclaimAgain), nil},
-	{"ImportGreater", "S16", rules.ImportGreater, "I2", by(importGreater), nil},
-	{"BumpGreater", "S17", rules.BumpGreater, "I3", by(bumpGreater), nil},
+	{"Observation", "S15", rules.Observation, "I2", random("partitions", 6), nil},
+	{"OpEpoch", "section 2", rules.OpEpoch, "I2", random("mixed", 26), nil},
+	{"Sealing", "F2", rules.Sealing, "I2", random("imports", 6), nil},
+	{"ExportCurrent", "S12", rules.ExportCurrent, "I5", random("mixed", 13), nil},
+	{"ReclaimEpoch", "S13", rules.ReclaimEpoch, "I5", scripted(reclaimEpoch), nil},
+	{"ReclaimEarlier", "S14", rules.ReclaimEarlier, "I3", scripted(reclaimEarlier), nil},
+	{"ReclaimCeiling", "S14", rules.ReclaimCeiling, "I2", schedule{script: reclaimCeiling, seed: 1}, nil},
+	{"ReclaimHigher", "S14", rules.ReclaimHigher, "I5", scripted(reclaimHigher), nil},
+	{"ReclaimAgain", "S57", rules.ReclaimAgain, "I4", scripted(reclaimAgain), nil},
+	{"ImportGreater", "S16", rules.ImportGreater, "I2", scripted(importGreater), nil},
+	{"BumpGreater", "S17", rules.BumpGreater, "I3", scripted(bumpGreater), nil},
 
-	// What a client believes.
-	{"FirstSending", "S40", rules.FirstSend, "I2", drawn("slow"), nil},
-	{"AttemptNamed", "S21", rules.AttemptMatches, "I2", by(attemptNamed), nil},
-	{"Confirm", "S45", rules.Confirm, "I2", drawn("slow"), nil},
-	{"AttemptOver", "S47", rules.AttemptFinal, "I2", drawn("slow"), nil},
-	{"ReclaimBelieved", "S46", rules.ReclaimValid, "I2", schedule{script: reclaimBelieved, lease: 2 * time.Second}, nil},
-	// The shard refuses what is of another epoch, so that no answer comes.
-	{"LateAnswer", "S13", rules.LateResponse, "I2", by(lateAnswer), []rules.Rule{rules.ReclaimEpoch}},
+	// Client rules.
+	{"FirstSend", "S40", rules.FirstSend, "I2", random("slow", 58), nil},
+	{"AttemptMatches", "S21", rules.AttemptMatches, "I2", scripted(attemptMatches), nil},
+	{"Confirm", "S45", rules.Confirm, "I2", random("slow", 58), nil},
+	{"AttemptFinal", "S47", rules.AttemptFinal, "I2", random("slow", 2), nil},
+	{"ReclaimValid", "S46", rules.ReclaimValid, "I2", schedule{script: reclaimValid, lease: 2 * time.Second}, nil},
+	// ReclaimEpoch would mask this rule by rejecting the reclaim.
+	{"LateResponse", "S13", rules.LateResponse, "I2", scripted(lateResponse), []rules.Rule{rules.ReclaimEpoch}},
 
-	// How it comes back into service.
-	{"Cede", "V2", rules.TransferLeadership, "live", by(cede), nil},
-	{"ImportingTakeover", "V3", rules.ImportingTakeover, "live", by(importingTakeover), nil},
+	// Liveness.
+	{"TransferLeadership", "V2", rules.TransferLeadership, "live", scripted(transferLeadership), nil},
+	{"ImportingTakeover", "V3", rules.ImportingTakeover, "live", scripted(importingTakeover), nil},
 	{"Forced", "V4", rules.Forced, "live", schedule{script: forcedTakeover, spare: true}, nil},
-	{"OwnerWrites", "V5", rules.OwnerWrites, "live", by(ownerWrites), nil},
-	{"CeilingFollows", "V8", rules.CeilingFollows, "live", by(ceilingFollows), nil},
-	{"ImportingBeat", "V2", rules.ImportHeartbeat, "live", by(importingBeat), nil},
-	{"Resume", "V7", rules.Resume, "live", by(resume), nil},
-	{"Recognise", "V7", rules.RecognizeWrite, "live", by(recognise), nil},
-	{"FormedNamed", "S60", rules.PendingGroupCleared, "live", by(formedNamed), nil},
-	{"ReformTurns", "S62", rules.RebootstrapOrder, "live", by(reformTurns), nil},
-	{"FormedKept", "S61", rules.PendingGroupKept, "live", by(formedKept), nil},
+	{"OwnerWrites", "V5", rules.OwnerWrites, "live", scripted(ownerWrites), nil},
+	{"CeilingFollows", "V8", rules.CeilingFollows, "live", scripted(ceilingFollows), nil},
+	{"ImportHeartbeat", "V2", rules.ImportHeartbeat, "live", scripted(importHeartbeat), nil},
+	{"Resume", "V7", rules.Resume, "live", scripted(resume), nil},
+	{"RecognizeWrite", "V7", rules.RecognizeWrite, "live", scripted(recognizeWrite), nil},
+	{"PendingGroupCleared", "S60", rules.PendingGroupCleared, "live", scripted(pendingGroupCleared), nil},
+	{"RebootstrapOrder", "S62", rules.RebootstrapOrder, "live", scripted(rebootstrapOrder), nil},
+	{"PendingGroupKept", "S61", rules.PendingGroupKept, "live", scripted(pendingGroupKept), nil},
 }
 
-func (n *need) config(set rules.Set, seed uint64) Config {
+func (n *ruleCase) config(set rules.Set, seed uint64) Config {
 	if n.script == nil {
 		return Config{Seed: seed, Profile: profiles[n.profile], Rules: set}
 	}
@@ -121,43 +122,44 @@ func (n *need) config(set rules.Set, seed uint64) Config {
 	return Config{Seed: seed, Profile: p, Rules: set, Steps: []Step{}, Script: n.script, Length: 30 * lease}
 }
 
-// Each rule is needed: where it is off its invariant breaks, in a run that is in order
-// with it.
-func TestRules(t *testing.T) {
-	for _, n := range needs {
+// Each run must break its invariant with the rule disabled, and pass with the rule enabled.
+func TestDisabledRulesBreakInvariants(t *testing.T) {
+	skipUnderRace(t)
+	for _, n := range ruleCases {
 		t.Run(n.name, func(t *testing.T) {
 			seed := n.search(t)
-			cfg := n.config(rules.Without(n.with...), seed)
-			if n.with != nil {
-				cfg.Only = n.invariant // those that are off too may break others
+			cfg := n.config(rules.Without(n.masking...), seed)
+			if n.masking != nil {
+				cfg.Only = n.invariant // the masking rules may break other invariants
 			}
 			if r := Run(cfg); r.Violation != nil {
-				t.Errorf("with the rule: %s", Report(cfg, r))
+				t.Errorf("rule enabled: %s", Report(cfg, r))
 			}
 		})
 	}
 }
 
-// search looks for a seed by which the invariant breaks without the rule. A script is
-// the same for all seeds, but for clocks and latencies.
-func (n *need) search(t *testing.T) uint64 {
+// search returns the first seed, starting at the pinned one, that breaks the invariant with the
+// rule disabled. For a script, the seed affects only clocks and latencies.
+func (n *ruleCase) search(t *testing.T) uint64 {
 	t.Helper()
 	tries := uint64(500)
 	if n.script != nil {
 		tries = 3
 	}
-	for seed := range tries {
-		cfg := n.config(rules.Without(append([]rules.Rule{n.rule}, n.with...)...), seed)
+	for i := range tries {
+		seed := n.seed + i
+		cfg := n.config(rules.Without(append([]rules.Rule{n.rule}, n.masking...)...), seed)
 		cfg.Only = n.invariant
 		r := Run(cfg)
 		if r.Violation != nil && r.Violation.Invariant == n.invariant {
-			t.Logf("without the rule, seed %d: %v", seed, r.Violation)
+			t.Logf("rule disabled, seed %d: %v", seed, r.Violation)
 			return seed
 		}
-		if n.script != nil && seed == tries-1 {
-			t.Logf("what happens instead: %s", Report(cfg, r))
+		if n.script != nil && i == tries-1 {
+			t.Logf("last run: %s", Report(cfg, r))
 		}
 	}
-	t.Fatalf("without the rule %s is violated by none of %d seeds", n.invariant, tries)
+	t.Fatalf("rule disabled: no violation of %s in %d seeds", n.invariant, tries)
 	return 0
 }

@@ -6,50 +6,49 @@ import (
 	"time"
 )
 
-// StepKind is what a Step does.
+// StepKind is the type of a Step.
 type StepKind uint8
 
-// The kinds of steps. A and B are nodes, C is a client, X a name, For how long it lasts.
+// The kinds of steps. A and B are nodes, C is a client, X is a lease name and For is a duration.
 const (
-	Crash         StepKind = iota // A, and starts again after For
-	Forget                        // A crashes and starts again after For, without its memory
-	ForgetAll                     // all nodes do
-	Pause                         // A stands still
-	StallRaft                     // only A's Raft does
-	StallDriver                   // only A's Raft does not
+	Crash         StepKind = iota // A crashes and restarts after For
+	Wipe                          // like Crash, but A loses its data
+	WipeAll                       // all nodes crash and lose their data
+	Pause                         // A pauses
+	StallRaft                     // only A's Raft loop pauses
+	StallDriver                   // only A's driver pauses
 	CutNodes                      // messages from A to B are lost
-	PartNodes                     // messages between A and B are lost
+	Partition                     // messages between A and B are lost
 	Isolate                       // A is cut off from all other nodes
 	CutArbiter                    // A is cut off from the arbiter
-	CutArbiterAll                 // all nodes are
-	CutAnswers                    // the arbiter's answers to A are lost
-	Throttle                      // the arbiter refuses A
+	CutArbiterAll                 // all nodes are cut off from the arbiter
+	DropResponses                 // the arbiter's responses to A are lost
+	Throttle                      // the arbiter rejects A's requests
 	Slow                          // A's writes reach the arbiter late
 	CutClient                     // C is cut off from A
 	IsolateClient                 // C is cut off from all nodes
-	PauseClient                   // C stands still
-	Die                           // C comes back as another client
-	Acquire                       // C asks for X, for TTL, and waits for it if Wait is set; or repeats what it has asked
-	Give                          // C gives X back
-	Withdraw                      // C withdraws what it has asked for X
-	Transfer                      // C hands X on
-	Move                          // A's leadership, if it has any, is handed to B
-	HandOver                      // the leader hands over to the registers
-	Release                       // a Raft group may take over again
-	Hold                          // authority stays with the registers, which have it
-	Force                         // all takers are lost for good, and A, which is none, is made to take over
+	PauseClient                   // C pauses
+	RestartClient                 // C restarts with a new session
+	Acquire                       // C acquires X, or retries its current attempt
+	Release                       // C releases X
+	Withdraw                      // C withdraws its attempt for X
+	Transfer                      // C transfers X
+	MoveLeader                    // A transfers leadership to B, if it is the leader
+	Handover                      // the leader starts a handover
+	Unpin                         // an operator allows failback
+	Pin                           // an operator pins the cluster in fallback mode
+	Force                         // all takeover candidates are wiped and A is forced to take over
 	stepKinds
 )
 
 var stepNames = [stepKinds]string{
-	Crash: "crash", Forget: "forget", ForgetAll: "forget all", Pause: "pause", StallRaft: "stall Raft", StallDriver: "stall driver",
-	CutNodes: "cut nodes", PartNodes: "part nodes", Isolate: "isolate", CutArbiter: "cut arbiter", CutArbiterAll: "cut arbiter all",
-	CutAnswers: "cut answers", Throttle: "throttle", Slow: "slow", CutClient: "cut client", IsolateClient: "isolate client",
-	PauseClient: "pause client", Die: "die", Acquire: "acquire", Give: "give", Withdraw: "withdraw", Transfer: "transfer",
-	Move: "move", HandOver: "hand over", Release: "release", Hold: "hold", Force: "force",
+	Crash: "crash", Wipe: "wipe", WipeAll: "wipe all", Pause: "pause", StallRaft: "stall Raft", StallDriver: "stall driver",
+	CutNodes: "cut nodes", Partition: "partition", Isolate: "isolate", CutArbiter: "cut arbiter", CutArbiterAll: "cut arbiter all",
+	DropResponses: "drop responses", Throttle: "throttle", Slow: "slow", CutClient: "cut client", IsolateClient: "isolate client",
+	PauseClient: "pause client", RestartClient: "restart client", Acquire: "acquire", Release: "release", Withdraw: "withdraw", Transfer: "transfer",
+	MoveLeader: "move leader", Handover: "handover", Unpin: "unpin", Pin: "pin", Force: "force",
 }
 
-// String is a word or two for people.
 func (k StepKind) String() string { return stepNames[k] }
 
 // Step is one event of a schedule.
@@ -63,76 +62,76 @@ type Step struct {
 	Waiting bool
 }
 
-// String says in words what the step does.
+// String describes the step for a failure report.
 func (s Step) String() string {
 	a, b := nodeNames[s.A], nodeNames[s.B]
 	c, x := fmt.Sprintf("c%d", s.C), leaseNames[s.X]
-	lasts := " for " + seconds(s.For)
-	var what string
+	duration := " for " + seconds(s.For)
+	var desc string
 	switch s.Kind {
 	case Crash:
-		what = a + " crashes, and is down" + lasts
-	case Forget:
-		what = a + " crashes and forgets all, and is down" + lasts
-	case ForgetAll:
-		what = "all nodes crash and forget all, and are down" + lasts
+		desc = a + " crashes, and is down" + duration
+	case Wipe:
+		desc = a + " loses its data and is down" + duration
+	case WipeAll:
+		desc = "all nodes lose their data and are down" + duration
 	case Pause:
-		what = a + " is paused" + lasts
+		desc = a + " is paused" + duration
 	case StallRaft:
-		what = a + "'s Raft stands still" + lasts
+		desc = a + "'s Raft loop stalls" + duration
 	case StallDriver:
-		what = a + " but its Raft stands still" + lasts
+		desc = a + "'s driver stalls" + duration
 	case CutNodes:
-		what = a + " is not heard by " + b + lasts
-	case PartNodes:
-		what = a + " and " + b + " do not hear each other" + lasts
+		desc = a + " cannot send to " + b + duration
+	case Partition:
+		desc = a + " and " + b + " are partitioned" + duration
 	case Isolate:
-		what = a + " is cut off from the other nodes" + lasts
+		desc = a + " is cut off from the other nodes" + duration
 	case CutArbiter:
-		what = a + " is cut off from the arbiter" + lasts
+		desc = a + " is cut off from the arbiter" + duration
 	case CutArbiterAll:
-		what = "the arbiter is cut off" + lasts
-	case CutAnswers:
-		what = a + " gets no answers from the arbiter" + lasts
+		desc = "the arbiter is cut off" + duration
+	case DropResponses:
+		desc = a + " gets no responses from the arbiter" + duration
 	case Throttle:
-		what = a + " is refused by the arbiter" + lasts
+		desc = a + " is throttled by the arbiter" + duration
 	case Slow:
-		what = a + "'s writes reach the arbiter late" + lasts
+		desc = a + "'s writes reach the arbiter late" + duration
 	case CutClient:
-		what = c + " and " + a + " do not hear each other" + lasts
+		desc = c + " and " + a + " are partitioned" + duration
 	case IsolateClient:
-		what = c + " is cut off" + lasts
+		desc = c + " is cut off" + duration
 	case PauseClient:
-		what = c + " is paused" + lasts
-	case Die:
-		what = c + " dies, and another begins"
+		desc = c + " is paused" + duration
+	case RestartClient:
+		desc = c + " restarts with a new session"
 	case Acquire:
-		what = c + " asks for " + x + " with a TTL of " + seconds(s.TTL)
+		desc = c + " requests " + x + " with a TTL of " + seconds(s.TTL)
 		if s.Waiting {
-			what += ", and waits"
+			desc += ", and waits"
 		}
-	case Give:
-		what = c + " gives " + x + " back"
-	case Withdraw:
-		what = c + " withdraws its attempt at " + x
-	case Transfer:
-		what = c + " hands " + x + " on"
-	case Move:
-		what = a + " hands leadership to " + b
-	case HandOver:
-		what = "the leader hands over to the registers"
 	case Release:
-		what = "a Raft group may take over again"
-	case Hold:
-		what = "authority is to stay with the registers"
+		desc = c + " releases " + x
+	case Withdraw:
+		desc = c + " withdraws its attempt for " + x
+	case Transfer:
+		desc = c + " transfers " + x
+	case MoveLeader:
+		desc = a + " transfers leadership to " + b
+	case Handover:
+		desc = "the leader starts a handover"
+	case Unpin:
+		desc = "an operator allows failback"
+	case Pin:
+		desc = "an operator pins fallback mode"
 	case Force:
-		what = "all takers are lost for good, and " + a + ", if it is none, is made to take over; they come back as others in " + seconds(s.For)
+		desc = "unless " + a + " is a candidate, it is forced to take over; the candidates are wiped and down for an extra " + seconds(s.For)
 	}
-	return fmt.Sprintf("%9.3f  %s", s.At.Seconds(), what)
+	return fmt.Sprintf("%9.3f  %s", s.At.Seconds(), desc)
 }
 
-// draw makes the schedule of a seed.
-func (s *Sim) draw(seed uint64) []Step {
+// generate returns the random schedule for seed.
+func (s *Sim) generate(seed uint64) []Step {
 	rng := rand.New(rand.NewPCG(seed, 2))
 	p := &s.p
 	total := 0
@@ -140,7 +139,7 @@ func (s *Sim) draw(seed uint64) []Step {
 		total += w
 	}
 	steps := make([]Step, p.Steps)
-	t := 2 * s.lease // the cluster is born by then
+	t := 2 * s.lease // leave time for bootstrap
 	if p.Early {
 		t = 0
 	}
@@ -158,7 +157,7 @@ func (s *Sim) draw(seed uint64) []Step {
 		if p.Names > 0 {
 			step.X %= p.Names
 		}
-		step.For = time.Duration((0.05 + rng.ExpFloat64()*p.Lasts) * float64(s.lease))
+		step.For = time.Duration((0.05 + rng.ExpFloat64()*p.FaultTime) * float64(s.lease))
 		ttl := pick(rng, p.TTLs) * float64(s.lease)
 		step.TTL = max(time.Duration(ttl).Truncate(time.Millisecond), time.Second)
 		step.Waiting = rng.IntN(2) == 0

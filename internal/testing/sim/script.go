@@ -6,28 +6,28 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// stage is a part of a script, that is of a schedule which waits for what it needs, where
-// chance does not find it in reasonable time: it does something once something is the case.
+// stage is one step of a script. It waits for a condition and then acts. Scripts produce
+// interleavings that random schedules are unlikely to find.
 type stage struct {
-	what  string      // that is waited for
-	when  func() bool // nil: at once
-	do    func()      // nil: nothing
-	in    Time        // for how long it is waited for at most; 0: very long
-	wants string      // the invariant that does not hold if it does not come; empty: the script is wrong
+	desc      string      // shown in traces
+	when      func() bool // nil means immediately
+	do        func()      // may be nil
+	timeout   Time        // 0 means 30 authority leases
+	invariant string      // violated on timeout; if empty, a timeout is a bug in the script
 }
 
-// script lets the stages happen one after the other.
+// script runs the stages in order.
 func (s *Sim) script(stages ...stage) {
 	i, since := 0, s.now
-	var look func()
-	look = func() {
+	var poll func()
+	poll = func() {
 		for i < len(stages) {
 			t := &stages[i]
 			if t.when != nil && !t.when() {
 				break
 			}
-			if s.tracing && t.what != "" {
-				s.trace("* %s", t.what)
+			if s.tracing && t.desc != "" {
+				s.trace("* %s", t.desc)
 			}
 			if t.do != nil {
 				t.do()
@@ -37,46 +37,46 @@ func (s *Sim) script(stages ...stage) {
 		if i == len(stages) || s.healed {
 			return
 		}
-		if t := &stages[i]; s.now-since > t.in && t.in > 0 || s.now-since > 30*s.lease {
-			if t.wants == "" {
-				t.wants = "script"
+		if t := &stages[i]; s.now-since > t.timeout && t.timeout > 0 || s.now-since > 30*s.lease {
+			if t.invariant == "" {
+				t.invariant = "script"
 			}
-			s.violate(t.wants, "within %v not: %s", s.now-since, t.what)
+			s.violate(t.invariant, "timed out after %v waiting until %s", s.now-since, t.desc)
 			return
 		}
-		s.after(time.Millisecond, nil, driver, look)
+		s.after(time.Millisecond, nil, driver, poll)
 	}
-	look()
+	poll()
 }
 
-// forever is beyond the end of every run.
+// forever is later than the end of any run.
 const forever = Time(time.Hour)
 
-// quiet has no faults but those of a script.
+// quiet returns a profile without random faults.
 func quiet(lease time.Duration, nodes int) *Profile {
 	return &Profile{Name: "quiet", Nodes: []int{nodes}, Leases: []time.Duration{lease}, TTLs: []float64{1}, Bump: 1 << 20, Lateness: 1}
 }
 
-// serving reports whether node i leads and has a window, and serves.
+// serving reports whether node i is serving as the leader.
 func (s *Sim) serving(i int) bool {
 	left, _ := s.nodes[i].window()
-	return left > 0 && s.nodes[i].tenure != nil && !s.nodes[i].tenure.over
+	return left > 0 && s.nodes[i].lessor != nil && !s.nodes[i].lessor.stopped
 }
 
-// lead lets node i be elected, if that is possible.
+// lead starts an election on node i if it is a follower and a voter.
 func (s *Sim) lead(i int) {
-	if v := s.nodes[i].server; v != nil && !v.leads && v.voter() {
+	if v := s.nodes[i].server; v != nil && !v.isLeader && v.voter() {
 		v.campaign(true)
 	}
 }
 
-// settled is the case once all nodes are voters and takers, and node i leads and serves.
+// settled waits until all nodes are voters and takeover candidates, and node i is serving.
 func (s *Sim) settled(i int) stage {
 	all := len(s.nodes)
 	if s.p.Spare {
 		all--
 	}
-	return stage{what: nodeNames[i] + " leads all", when: func() bool {
+	return stage{desc: nodeNames[i] + " leads the full cluster", when: func() bool {
 		v := s.nodes[i].server
 		if v == nil || len(v.last().config.voters) < all || len(s.root.Candidates) < all {
 			return false
@@ -86,7 +86,6 @@ func (s *Sim) settled(i int) stage {
 	}}
 }
 
-// wait is the case after d.
 func (s *Sim) wait(d time.Duration) stage {
 	var from Time
 	return stage{when: func() bool {
@@ -97,14 +96,14 @@ func (s *Sim) wait(d time.Duration) stage {
 	}}
 }
 
-// do does something at once.
-func do(what string, f func()) stage { return stage{what: what, do: f} }
+// do returns a stage that runs f immediately.
+func do(desc string, f func()) stage { return stage{desc: desc, do: f} }
 
-// when waits for something.
-func when(what string, f func() bool) stage { return stage{what: what, when: f} }
+// when returns a stage that waits until f returns true.
+func when(desc string, f func() bool) stage { return stage{desc: desc, when: f} }
 
-// part cuts node i off from all other nodes, and unite ends that.
-func (s *Sim) part(i int) {
+// isolate cuts node i off from all other nodes.
+func (s *Sim) isolate(i int) {
 	for j := range s.nodes {
 		if i != j {
 			s.cut[i][j], s.cut[j][i] = forever, forever
@@ -112,18 +111,18 @@ func (s *Sim) part(i int) {
 	}
 }
 
-func (s *Sim) unite() { s.cut = [len(nodeNames)][len(nodeNames)]Time{} }
+func (s *Sim) reconnectAll() { s.cut = [len(nodeNames)][len(nodeNames)]Time{} }
 
-// link lets two nodes hear each other again.
+// link reconnects two nodes.
 func (s *Sim) link(i, j int) { s.cut[i][j], s.cut[j][i] = 0, 0 }
 
-// only lets a client reach some nodes, and no other.
-func (s *Sim) only(c int, nodes ...int) {
+// connectOnly connects a client to the given nodes and disconnects it from all others.
+func (s *Sim) connectOnly(c int, nodes ...int) {
 	for i := range s.nodes {
-		s.clientCut[c][i], s.answersCut[i][c] = forever, forever
+		s.clientCut[c][i], s.responsesCut[i][c] = forever, forever
 	}
 	for _, i := range nodes {
-		s.clientCut[c][i], s.answersCut[i][c] = 0, 0
+		s.clientCut[c][i], s.responsesCut[i][c] = 0, 0
 	}
 	s.clients[c].pinned = len(nodes) == 1
 	if len(nodes) > 0 {
@@ -131,47 +130,46 @@ func (s *Sim) only(c int, nodes ...int) {
 	}
 }
 
-// take lets a client ask for a name.
-func (s *Sim) take(c, name int, ttl time.Duration, wait bool) { s.clients[c].begin(name, ttl, wait) }
+func (s *Sim) acquire(c, name int, ttl time.Duration, wait bool) { s.clients[c].begin(name, ttl, wait) }
 
-// holds reports whether a client believes that it holds a name.
+// holds reports whether a client considers its lease on name valid.
 func (s *Sim) holds(c, name int) bool {
-	a := s.clients[c].now[name]
-	return a != nil && a.believes()
+	a := s.clients[c].attempts[name]
+	return a != nil && a.valid()
 }
 
-// hold keeps writes of a node back, those whose data which picks, until free is called:
-// then they take effect, if they still can. Their sender gives up in time.
-func (s *Sim) hold(n, key int, which func(data []byte) bool) (free func()) {
+// delayWrites holds back node n's matching writes until free is called. The sender times out, but
+// the writes then take effect if their CAS still succeeds.
+func (s *Sim) delayWrites(n, key int, match func(data []byte) bool) (free func()) {
 	var effects []func()
-	old := s.arbiter.held
-	s.arbiter.held = func(by *node, k int, w arbiter.Write, effect func()) bool {
-		if by.id == n && k == key && which(w.Data) {
-			s.kept++
+	old := s.arbiter.delayWrite
+	s.arbiter.delayWrite = func(by *node, k int, w arbiter.Write, effect func()) bool {
+		if by.id == n && k == key && match(w.Data) {
+			s.delayedWrites++
 			effects = append(effects, effect)
 			return true
 		}
 		return old != nil && old(by, k, w, effect)
 	}
 	return func() {
-		s.arbiter.held = old
+		s.arbiter.delayWrite = old
 		for _, e := range effects {
 			e()
 		}
 	}
 }
 
-// again lets a client that has lost a name ask for it anew, with a new attempt.
-func (s *Sim) again(c, name int, ttl time.Duration) stage {
+// retryAcquire makes new attempts until the client holds name.
+func (s *Sim) retryAcquire(c, name int, ttl time.Duration) stage {
 	var next Time
-	return stage{what: s.clients[c].name + " gets " + leaseNames[name], when: func() bool {
-		a := s.clients[c].now[name]
+	return stage{desc: s.clients[c].name + " gets " + leaseNames[name], when: func() bool {
+		a := s.clients[c].attempts[name]
 		switch {
-		case a != nil && a.believes():
+		case a != nil && a.valid():
 			return true
 		case s.now >= next && (a == nil || a.ended || a.holder.Err() != nil):
 			next = s.now + s.lease/20
-			s.take(c, name, ttl, false)
+			s.acquire(c, name, ttl, false)
 		}
 		return false
 	}}

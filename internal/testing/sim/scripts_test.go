@@ -11,20 +11,19 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// The schedules that chance does not find in reasonable time, each of a rule: by that
-// schedule an invariant breaks where the rule alone is off.
+// Each script breaks an invariant when the rule that it is named after is disabled.
 
-// Of the cast, always: two clients and a name.
+// The scripts use clients a, b and c and lease name x.
 const (
 	a, b, c = 0, 1, 2
 	x       = 0
 )
 
-// tries lets a client try for a name, with ever new attempts, for as long as d.
+// tries retries an acquire until it succeeds or d has passed.
 func (s *Sim) tries(client, name int, ttl, d time.Duration) stage {
 	var until Time
-	get := s.again(client, name, ttl)
-	return stage{what: get.what + ", if it can", when: func() bool {
+	get := s.retryAcquire(client, name, ttl)
+	return stage{desc: get.desc + ", if it can", when: func() bool {
 		if until == 0 {
 			until = s.now + d
 		}
@@ -32,11 +31,11 @@ func (s *Sim) tries(client, name int, ttl, d time.Duration) stage {
 	}}
 }
 
-// gets lets a client ask a node for a name until it holds it.
+// gets retries an acquire at one node until it succeeds.
 func (s *Sim) gets(client, name, node int, ttl time.Duration) []stage {
 	return []stage{
-		do("", func() { s.only(client, node) }),
-		s.again(client, name, ttl),
+		do("", func() { s.connectOnly(client, node) }),
+		s.retryAcquire(client, name, ttl),
 	}
 }
 
@@ -52,93 +51,92 @@ func stages(parts ...any) (all []stage) {
 	return all
 }
 
-// node is the one of that name; the first where there is none.
+// node returns the named node, or n0 if the name is unknown.
 func (s *Sim) node(name string) *node { return s.nodes[max(slices.Index(nodeNames[:], name), 0)] }
 
 func (s *Sim) mode(m authority.Mode) func() bool { return func() bool { return s.root.Mode == m } }
 
-// S41: n0 decides to expire x in term 1 and is not scheduled; n1 renews it in term 2; n0
-// proposes in term 3 what it has decided.
+// n0 decides to expire x in term 1 and stalls. n1 renews x in term 2. n0 then proposes the expiry
+// in term 3 (S41).
 func decidedTerm(s *Sim) {
 	n0 := s.nodes[0]
 	s.leaderLease = forever
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, 3*time.Second),
-		do("n0 is alone, its ops do not get on; n1 is to lead, and a asks it", func() {
-			s.part(0)
-			n0.until[batch] = forever
+		do("n0 is isolated and its proposals stall; n1 campaigns and a switches to it", func() {
+			s.isolate(0)
+			n0.pausedUntil[batch] = forever
 			s.lead(1)
-			s.only(a, 1)
+			s.connectOnly(a, 1)
 		}),
 		when("n1 serves", func() bool { return s.serving(1) }),
-		when("n0 has decided to expire x", func() bool { return n0.tenure != nil && n0.tenure.watched[x].expiring }),
-		do("all hear each other", s.unite),
+		when("n0 has decided to expire x", func() bool { return n0.lessor != nil && n0.lessor.deadlines[x].expiring }),
+		do("partitions heal", s.reconnectAll),
 		when("n0 leads again, and serves", func() bool {
-			if !n0.server.leads {
+			if !n0.server.isLeader {
 				s.lead(0)
 			}
 			return n0.server.term > 2 && s.serving(0)
 		}),
-		do("n0's ops get on; b asks it", func() {
+		do("n0's proposals resume; b switches to n0", func() {
 			s.resume(&n0.process, batch)
-			s.only(b, 0)
+			s.connectOnly(b, 0)
 		}),
 		s.tries(b, x, 3*time.Second, 2*time.Second),
 	)...)
 }
 
-// Pledges of whoever follows another leader by now: n0, whose Raft stands still, gets a
-// window for ever, and renews a's lease; n1 expires it.
-func pledgeTerm(s *Sim) {
+// n1's followers keep promising to the old leader n0, which renews a's lease while n1 expires it.
+func promiseTerm(s *Sim) {
 	s.leaderLease = forever
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, 2*time.Second),
-		do("n0's Raft stands still, and n1 leads", func() {
-			s.nodes[0].until[raftLoop] = forever
+		do("n0's Raft stalls, and n1 leads", func() {
+			s.nodes[0].pausedUntil[raftLoop] = forever
 			s.lead(1)
-			s.only(b, 1)
+			s.connectOnly(b, 1)
 		}),
 		when("n1 serves", func() bool { return s.serving(1) }),
 		s.tries(b, x, 2*time.Second, 3*s.lease),
 	)...)
 }
 
-// S2: n2 is cut off, and its takeover hangs; it hears n0 again, and pledges.
-func pledgeDoubt(s *Sim) {
+// n2 is isolated and its takeover write hangs. It then reconnects and promises to n0 (S2).
+func promisePendingTakeover(s *Sim) {
 	var free func()
 	s.script(stages(
 		s.settled(0),
-		do("n2 hears nobody, n0 reaches no arbiter, and n2's writes hang", func() {
-			s.part(2)
+		do("n2 is isolated, n0 loses the arbiter, and n2's writes hang", func() {
+			s.isolate(2)
 			s.nodes[0].arbiterCut, s.nodes[1].arbiterCut = forever, forever
-			free = s.hold(2, rootKey, func([]byte) bool { return true })
+			free = s.delayWrites(2, rootKey, func([]byte) bool { return true })
 		}),
-		when("n2 has sent a takeover", func() bool { return s.kept > 0 }),
-		do("all hear each other", s.unite),
+		when("n2 has sent a takeover", func() bool { return s.delayedWrites > 0 }),
+		do("partitions heal", s.reconnectAll),
 		s.wait(s.lease*4/5),
 		do("the takeover takes effect", func() { free() }),
 		s.wait(s.lease/10),
 	)...)
 }
 
-// S3: the same, but n2 crashes and has forgotten what it sent.
-func pledgeFirstRead(s *Sim) {
+// Like promisePendingTakeover, but n2 restarts and forgets its takeover write (S3).
+func promiseFirstRead(s *Sim) {
 	var free func()
 	n2 := s.nodes[2]
 	s.script(stages(
 		s.settled(0),
-		do("n2 hears nobody, n0 reaches no arbiter, and n2's writes hang", func() {
-			s.part(2)
+		do("n2 is isolated, n0 loses the arbiter, and n2's writes hang", func() {
+			s.isolate(2)
 			s.nodes[0].arbiterCut, s.nodes[1].arbiterCut = forever, forever
-			free = s.hold(2, rootKey, func([]byte) bool { return true })
+			free = s.delayWrites(2, rootKey, func([]byte) bool { return true })
 		}),
-		when("n2 has sent a takeover", func() bool { return s.kept > 0 }),
-		do("n2 crashes and starts, and all hear each other", func() {
+		when("n2 has sent a takeover", func() bool { return s.delayedWrites > 0 }),
+		do("n2 restarts and partitions heal", func() {
 			n2.crash(false)
 			n2.start()
-			s.unite()
+			s.reconnectAll()
 		}),
 		s.wait(s.lease*4/5),
 		do("the takeover takes effect", func() { free() }),
@@ -146,19 +144,19 @@ func pledgeFirstRead(s *Sim) {
 	)...)
 }
 
-// S4: n0's write that adds n3 to the takers hangs. n1, which reaches no arbiter any more,
-// has only read R in its term.
-func takersWritten(s *Sim) {
+// n0's write that makes n3 a candidate is delayed. n1 becomes leader but cannot write the root
+// register, so it does not know that it needs n3's promise (S4).
+func candidatesWritten(s *Sim) {
 	var free func()
 	s.script(stages(
 		s.settled(0),
-		do("n3 comes, and n0's writes that make it a taker hang", func() {
-			free = s.hold(0, rootKey, func(data []byte) bool { return bytes.Contains(data, []byte(nodeNames[3])) })
+		do("n3 starts, and n0's writes that make it a candidate hang", func() {
+			free = s.delayWrites(0, rootKey, func(data []byte) bool { return bytes.Contains(data, []byte(nodeNames[3])) })
 			s.nodes[3].start()
 		}),
-		when("n0 has tried", func() bool { return s.kept > 0 }),
-		do("n3 hears nobody, n1 reaches no arbiter, and is to lead", func() {
-			s.part(3)
+		when("n0 has sent the write", func() bool { return s.delayedWrites > 0 }),
+		do("n3 is isolated; n1 loses the arbiter and campaigns", func() {
+			s.isolate(3)
 			s.nodes[1].arbiterCut, s.nodes[2].arbiterCut = forever, forever
 			s.lead(1)
 		}),
@@ -171,89 +169,88 @@ func takersWritten(s *Sim) {
 	)...)
 }
 
-// W6: who has brought the cluster forth goes on alone, with its own pledge, since R has
-// no other takers.
-func takersVoters(s *Sim) {
+// The first leader is the only candidate, so its own promise keeps its window open forever (W6).
+func candidatesVoters(s *Sim) {
 	s.leaderLease = forever
 	var from *node
 	s.script(stages(
-		when("the first leader has others as voters", func() bool {
+		when("the cluster has three voters", func() bool {
 			from = s.node(s.root.Owner.Node)
 			v := from.server
 			return s.serving(from.id) && len(v.last().config.voters) == 3 && v.commit == len(v.log)
 		}),
 		s.wait(s.lease/2),
-		do("a asks it", func() {
-			s.only(a, from.id)
-			s.take(a, x, 2*time.Second, false)
+		do("a requests x from the leader", func() {
+			s.connectOnly(a, from.id)
+			s.acquire(a, x, 2*time.Second, false)
 		}),
 		when("a has x", func() bool { return s.holds(a, x) }),
-		do("it hears nobody, and another one is to lead", func() {
-			s.part(from.id)
+		do("the leader is isolated and another node campaigns", func() {
+			s.isolate(from.id)
 			s.lead((from.id + 1) % 3)
-			s.only(b, (from.id+1)%3)
+			s.connectOnly(b, (from.id+1)%3)
 		}),
 		s.tries(b, x, 2*time.Second, 4*s.lease),
 	)...)
 }
 
-// S6: n1 has been elected, and has not yet applied what was granted before.
+// n1 is elected before it has applied an earlier grant (S6).
 func windowBarrier(s *Sim) {
 	s.leaderLease = forever
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, 2*time.Second),
-		do("n0 is alone; n1 is elected, and hears nobody from then on", func() {
-			s.part(0)
+		do("n0 is isolated; n1 is elected and then isolated", func() {
+			s.isolate(0)
 			s.lead(1)
-			s.part(1)
-			s.only(b, 1)
+			s.isolate(1)
+			s.connectOnly(b, 1)
 		}),
 		s.wait(s.lease/10),
-		do("n1 and n2 hear each other", func() { s.link(1, 2) }),
+		do("n1 and n2 reconnect", func() { s.link(1, 2) }),
 		s.tries(b, x, 2*time.Second, s.lease/2),
 	)...)
 }
 
-// S7: n0 does not notice that n1 has led in between, and has the deadlines of its term 1.
+// n0 is re-elected without noticing n1's term, and keeps the deadlines of its first term (S7).
 func windowTerm(s *Sim) {
 	n0 := s.nodes[0]
 	s.leaderLease = forever
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, 2*time.Second),
-		do("all of n0 but its Raft stands still, and n1 leads; a asks it", func() {
-			n0.until[driver] = forever
+		do("n0's driver stalls; n1 campaigns and a switches to it", func() {
+			n0.pausedUntil[driver] = forever
 			s.lead(1)
-			s.only(a, 1)
+			s.connectOnly(a, 1)
 		}),
 		when("n1 serves", func() bool { return s.serving(1) }),
 		s.wait(s.lease/8),
-		do("n1 is alone, and n0 leads again", func() {
-			s.part(1)
+		do("n1 is isolated, and n0 leads again", func() {
+			s.isolate(1)
 			s.lead(0)
-			s.only(b, 0)
+			s.connectOnly(b, 0)
 			s.resume(&n0.process)
 		}),
 		s.tries(b, x, 2*time.Second, s.lease/2),
 	)...)
 }
 
-// deposed lets n1 serve, whom b asks, while n0, from which a has x, does not hear of it.
+// deposed elects n1 without n0 noticing. Client a holds x through n0, and b uses n1.
 func (s *Sim) deposed() []stage {
 	return stages(
 		s.settled(0),
 		s.gets(a, x, 0, 2*time.Second),
-		do("n0 hears nobody, and n1 leads", func() {
-			s.part(0)
+		do("n0 is isolated, and n1 leads", func() {
+			s.isolate(0)
 			s.lead(1)
-			s.only(b, 1)
+			s.connectOnly(b, 1)
 		}),
 		when("n1 serves", func() bool { return s.serving(1) }),
 	)
 }
 
-// W4: n0 renews a's lease up to the end of its window; n1 has led for long.
+// n0 renews a's lease until its window closes, long after n1 was elected (W4).
 func windowDeadlines(s *Sim) {
 	s.leaderLease = forever
 	s.script(stages(
@@ -262,42 +259,41 @@ func windowDeadlines(s *Sim) {
 	)...)
 }
 
-// S39: n0, which has no window any more, but its voters, expires a's lease and proposes
-// what has waited. That b waited is not told, or it would confirm.
+// n0 has a quorum but no window. It expires a's lease and grants x to the waiting client b (S39).
 func windowPropose(s *Sim) {
 	n0, ttl := s.nodes[0], 5*s.lease
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, ttl),
-		do("a is cut off", func() { s.only(a) }),
+		do("a is cut off", func() { s.connectOnly(a) }),
 		s.wait(s.lease*16/5),
-		do("n0 and n1 reach no arbiter, n2 hears nobody; b waits at n0", func() {
+		do("n0 and n1 lose the arbiter, n2 is isolated; b waits at n0", func() {
 			n0.arbiterCut, s.nodes[1].arbiterCut = forever, forever
-			s.part(2)
-			s.only(b, 0)
-			s.take(b, x, ttl, true)
+			s.isolate(2)
+			s.connectOnly(b, 0)
+			s.acquire(b, x, ttl, true)
 		}),
 		when("n2 has taken over", s.mode(authority.Fallback)),
 		s.wait(s.lease/10),
 		do("a reaches n2", func() {
-			s.only(a, 2)
-			s.clients[a].now[x].renew()
+			s.connectOnly(a, 2)
+			s.clients[a].attempts[x].renew()
 		}),
 		s.wait(4*s.lease),
 	)...)
 }
 
-// S8: n1 hands over while n0, which it has followed upon, has a window still.
-func handOverWait(s *Sim) {
+// n1 hands over while its predecessor n0 still has an open window (S8).
+func handoverWait(s *Sim) {
 	s.leaderLease = forever
 	s.script(stages(
 		s.settled(0),
-		do("n0 hears nobody, and n1 leads", func() {
-			s.part(0)
+		do("n0 is isolated, and n1 leads", func() {
+			s.isolate(0)
 			s.lead(1)
 		}),
 		when("n1 serves", func() bool { return s.serving(1) }),
-		do("n1 is to hand over", func() { s.handOver(1) }),
+		do("n1 hands over", func() { s.handOver(1) }),
 		s.wait(s.lease/5),
 	)...)
 }
@@ -308,76 +304,76 @@ func (s *Sim) handOver(i int) {
 	n.drive()
 }
 
-// S9: b's grant is proposed, and n0's Raft stands still while n0 hands over.
-func handOverDrain(s *Sim) {
+// n0 hands over while a grant to b is stalled in its Raft loop (S9).
+func handoverDrain(s *Sim) {
 	n0, ttl := s.nodes[0], 5*s.lease
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, ttl), // the ceiling is raised
-		do("a gives x back", func() { s.clients[a].now[x].giveBack(release) }),
+		do("a releases x", func() { s.clients[a].attempts[x].relinquish(release) }),
 		s.wait(s.lease*11/10),
-		do("n0's Raft stands still; b asks n0", func() {
-			n0.until[raftLoop] = forever
-			s.only(b, 0)
-			s.take(b, x, ttl, false)
+		do("n0's Raft stalls; b switches to n0", func() {
+			n0.pausedUntil[raftLoop] = forever
+			s.connectOnly(b, 0)
+			s.acquire(b, x, ttl, false)
 		}),
 		s.wait(s.lease/50),
 		do("n0 hands over", func() { s.handOver(0) }),
 		s.wait(s.lease/5),
-		do("c asks n1", func() { s.only(c, 1) }),
+		do("c switches to n1", func() { s.connectOnly(c, 1) }),
 		s.tries(c, x, ttl, s.lease/10),
-		do("n0's Raft goes on", func() { s.resume(&n0.process, raftLoop) }),
+		do("n0's Raft resumes", func() { s.resume(&n0.process, raftLoop) }),
 		s.wait(s.lease/10),
 	)...)
 }
 
-// S10: n0 is paused between the write of R and those of the shards.
-func handOverReclaims(s *Sim) {
+// n0 pauses during a handover, between writing the root register and the shards (S10).
+func handoverReclaims(s *Sim) {
 	n0 := s.nodes[0]
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, s.lease),
 		s.wait(s.lease*11/10),
 		do("n0 hands over", func() { s.handOver(0) }),
-		when("R is written, and n0 knows", func() bool { return n0.root.Mode == authority.Fallback }),
-		do("n0 is paused, and a cut off", func() {
-			n0.until = [classes]Time{forever, forever, forever, forever}
-			s.only(a)
+		when("n0 has written the root register", func() bool { return n0.root.Mode == authority.Fallback }),
+		do("n0 is paused and a is cut off", func() {
+			n0.pausedUntil = [classes]Time{forever, forever, forever, forever}
+			s.connectOnly(a)
 		}),
-		when("the grace is over", func() bool { return s.root.GraceDone }),
+		when("the grace period has ended", func() bool { return s.root.GraceDone }),
 		s.gets(b, x, 1, s.lease),
-		do("n0 goes on", func() { s.resume(&n0.process) }),
+		do("n0 resumes", func() { s.resume(&n0.process) }),
 		s.wait(s.lease/4),
 	)...)
 }
 
-// takeover lets n1 and n2 serve by the registers, without a leader: n0 is down.
+// takeover crashes n0, isolates the others and waits for fallback mode.
 func (s *Sim) takeover() []stage {
 	return stages(
-		do("n0 crashes, and all are alone", func() {
+		do("n0 crashes and the others are isolated", func() {
 			s.nodes[0].crash(false)
-			s.part(1)
-			s.part(2)
+			s.isolate(1)
+			s.isolate(2)
 		}),
-		when("somebody has taken over", s.mode(authority.Fallback)),
+		when("a node has taken over", s.mode(authority.Fallback)),
 	)
 }
 
-// reclaims lets a client that holds a name reclaim it at a node.
+// reclaims waits until a client has reclaimed its lease at the given node.
 func (s *Sim) reclaims(client, name, node int) []stage {
-	at := func() *attempt { return s.clients[client].now[name] }
+	at := func() *attempt { return s.clients[client].attempts[name] }
 	return stages(
 		do("", func() {
-			s.only(client, node)
+			s.connectOnly(client, node)
 			at().renew()
 		}),
-		when(s.clients[client].name+" has reclaimed "+leaseNames[name], func() bool { return s.counts.Reclaimed > 0 && at().believes() }),
+		when(s.clients[client].name+" has reclaimed "+leaseNames[name], func() bool { return s.counts.Reclaimed > 0 && at().valid() }),
 	)
 }
 
-// late is a copy of a reclaim that hangs.
-func (s *Sim) late(client, name int, epoch uint32) *request {
-	at := s.clients[client].now[name]
+// delayedReclaim returns a reclaim request for the script to deliver later.
+func (s *Sim) delayedReclaim(client, name int, epoch uint32) *request {
+	at := s.clients[client].attempts[name]
 	return &request{
 		kind: reclaim, a: at, name: name, session: at.c.session, attempt: at.id, token: at.holder.Token(), ttl: at.ttl, epoch: epoch, sent: at.c.clock(),
 	}
@@ -387,7 +383,7 @@ func (s *Sim) arrives(r **request, node int) stage {
 	return do("the late reclaim arrives", func() { s.nodes[node].handle(*r) })
 }
 
-// S14: a reclaims x in the grace; a copy hangs. Then a gives it back, and b gets it.
+// A duplicate of a's reclaim arrives after a and then b have released x (S14).
 func shardCloses(s *Sim) {
 	var copied *request
 	ttl := 5 * s.lease
@@ -396,20 +392,20 @@ func shardCloses(s *Sim) {
 		s.gets(a, x, 0, ttl),
 		s.takeover(),
 		s.reclaims(a, x, 1),
-		do("a's reclaim is copied; a gives x back", func() {
-			copied = s.late(a, x, s.root.Epoch)
-			s.clients[a].now[x].giveBack(release)
+		do("a's reclaim is duplicated; a releases x", func() {
+			copied = s.delayedReclaim(a, x, s.root.Epoch)
+			s.clients[a].attempts[x].relinquish(release)
 		}),
-		when("the grace is over", func() bool { return s.root.GraceDone }),
+		when("the grace period has ended", func() bool { return s.root.GraceDone }),
 		s.gets(b, x, 1, s.lease),
-		do("b gives x back", func() { s.clients[b].now[x].giveBack(release) }),
+		do("b releases x", func() { s.clients[b].attempts[x].relinquish(release) }),
 		s.wait(s.lease/10),
 		s.arrives(&copied, 1),
 		s.wait(s.lease/4),
 	)...)
 }
 
-// S13: the reclaim is of an epoch before the last one, and x was granted by Raft since.
+// A reclaim from an earlier fallback epoch arrives after Raft has granted x again (S13).
 func reclaimEpoch(s *Sim) {
 	var copied *request
 	ttl := 5 * s.lease
@@ -418,79 +414,78 @@ func reclaimEpoch(s *Sim) {
 		s.gets(a, x, 0, ttl),
 		s.takeover(),
 		s.reclaims(a, x, 1),
-		do("a's reclaim is copied; a gives x back; all hear each other", func() {
-			copied = s.late(a, x, s.root.Epoch)
-			s.clients[a].now[x].giveBack(release)
-			s.unite()
+		do("a's reclaim is duplicated; a releases x; partitions heal", func() {
+			copied = s.delayedReclaim(a, x, s.root.Epoch)
+			s.clients[a].attempts[x].relinquish(release)
+			s.reconnectAll()
 			s.nodes[0].start()
 		}),
-		when("Raft is back", s.mode(authority.Raft)),
-		stage{what: "n0 leads", when: func() bool { s.lead(0); return s.serving(0) }},
+		when("failback has finished", s.mode(authority.Raft)),
+		stage{desc: "n0 leads", when: func() bool { s.lead(0); return s.serving(0) }},
 		s.gets(b, x, 0, s.lease),
-		do("b gives x back", func() { s.clients[b].now[x].giveBack(release) }),
+		do("b releases x", func() { s.clients[b].attempts[x].relinquish(release) }),
 		s.wait(s.lease/10),
 		s.takeover(),
-		when("n1 serves the registers", func() bool { return s.nodes[1].registers.regime.Epoch == s.root.Epoch }),
+		when("n1 serves in fallback mode", func() bool { return s.nodes[1].fallback.cfg.Epoch == s.root.Epoch }),
 		s.arrives(&copied, 1),
 		s.wait(s.lease/4),
 	)...)
 }
 
-// S13 too, seen from the client: a's reclaim names an epoch before the last one, which the
-// shard does not look at, hangs until a's lease has lapsed and b has x, and is answered.
-func lateAnswer(s *Sim) {
+// Client a's reclaim from an earlier epoch succeeds after its lease expired and b got x (S13).
+func lateResponse(s *Sim) {
 	var copied *request
 	var grant Time
 	ttl := 5 * s.lease
-	at := func() *attempt { return s.clients[a].now[x] }
+	at := func() *attempt { return s.clients[a].attempts[x] }
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, ttl),
 		s.takeover(),
 		s.reclaims(a, x, 1),
-		do("all hear each other", func() {
-			s.unite()
+		do("partitions heal", func() {
+			s.reconnectAll()
 			s.nodes[0].start()
 		}),
-		when("Raft is back", s.mode(authority.Raft)),
-		stage{what: "n0 leads", when: func() bool { s.lead(0); return s.serving(0) }},
-		s.wait(s.lease*6/5), // the deadlines of a new leader are longer
-		do("a asks n0", func() {
-			s.only(a, 0)
+		when("failback has finished", s.mode(authority.Raft)),
+		stage{desc: "n0 leads", when: func() bool { s.lead(0); return s.serving(0) }},
+		s.wait(s.lease*6/5), // outlast the new leader's longer deadlines
+		do("a switches to n0", func() {
+			s.connectOnly(a, 0)
 			at().renew()
 			grant = s.now
 		}),
 		s.wait(s.lease/20),
-		do("a is cut off, but for a late answer from the takeover", func() { s.only(a) }),
-		stage{what: "a's lease is about to lapse", when: func() bool { return s.now-grant > ttl*98/100 }},
+		do("a is cut off", func() { s.connectOnly(a) }),
+		stage{desc: "a's lease is about to expire", when: func() bool { return s.now-grant > ttl*98/100 }},
 		do("a reclaims", func() {
 			h := &at().holder
 			if h.Reclaim(2, s.clients[a].clock()) != holder.SendReclaim {
 				s.violate("script", "a does not reclaim")
 			}
-			copied = s.late(a, x, 2)
-			s.only(b, 0)
+			copied = s.delayedReclaim(a, x, 2)
+			s.connectOnly(b, 0)
 			for _, n := range s.nodes {
-				n.arbiterCut = forever // n0's window is short
+				n.arbiterCut = forever // stop writing the root register, so the takeover comes sooner
 			}
 		}),
 		s.tries(b, x, ttl, s.lease/2),
-		do("n0 crashes, and the others are alone", func() {
+		do("the arbiter is back and b is cut off", func() {
 			for _, n := range s.nodes {
 				n.arbiterCut = 0
 			}
-			s.only(b)
+			s.connectOnly(b)
 		}),
 		s.takeover(),
-		when("n1 serves the registers", func() bool { return s.nodes[1].registers.regime.Epoch == s.root.Epoch }),
-		do("a reaches n1", func() { s.only(a, 1) }),
+		when("n1 serves in fallback mode", func() bool { return s.nodes[1].fallback.cfg.Epoch == s.root.Epoch }),
+		do("a reaches n1", func() { s.connectOnly(a, 1) }),
 		s.arrives(&copied, 1),
 		s.wait(s.lease/4),
 	)...)
 }
 
-// S14: the shard is moved with its leases, and a names an epoch that nobody has told it.
-// n2 has missed all since the first takeover: through it a gives x back and b gets it.
+// n2 stays in the first fallback epoch. Through it, a releases x and b acquires it. A delayed
+// reclaim by a then moves the shard to epoch 4 (S14).
 func keptShardCloses(s *Sim) {
 	var copied *request
 	ttl := 5 * s.lease
@@ -502,128 +497,128 @@ func keptShardCloses(s *Sim) {
 		s.gets(a, x, 0, ttl),
 		s.takeover(),
 		s.reclaims(a, x, 2),
-		when("the grace is over", func() bool { return s.root.GraceDone }),
-		when("n2 knows", func() bool { return n2.registers.regime.GraceDone }),
-		do("n0 comes back and cannot seal the shards; n2 does not hear of R", func() {
-			s.arbiter.blind = 2
+		when("the grace period has ended", func() bool { return s.root.GraceDone }),
+		when("n2 has seen the grace period end", func() bool { return n2.fallback.cfg.GraceDone }),
+		do("n0 restarts; seals hang; n2 cannot read the root register", func() {
+			s.arbiter.rootHiddenFrom = 2
 			for k := range s.params.Shards.Count {
-				s.hold(0, 1+int(k), seals)
-				s.hold(1, 1+int(k), seals)
+				s.delayWrites(0, 1+int(k), seals)
+				s.delayWrites(1, 1+int(k), seals)
 			}
 			s.nodes[0].start()
 			s.link(0, 1)
 		}),
 		when("one of the others imports", s.mode(authority.Importing)),
-		do("it crashes", func() { s.node(s.root.Owner.Node).crash(false) }),
-		when("it is taken over", func() bool { return s.root.Mode == authority.Fallback && s.root.Epoch == 4 }),
-		do("a names epoch 4, and gives x back", func() {
-			copied = s.late(a, x, 4)
-			s.clients[a].now[x].giveBack(release)
+		do("the importing node crashes", func() { s.node(s.root.Owner.Node).crash(false) }),
+		when("another node has taken over", func() bool { return s.root.Mode == authority.Fallback && s.root.Epoch == 4 }),
+		do("a's reclaim for epoch 4 is delayed; a releases x", func() {
+			copied = s.delayedReclaim(a, x, 4)
+			s.clients[a].attempts[x].relinquish(release)
 		}),
 		s.wait(s.lease/10),
 		s.gets(b, x, 2, s.lease),
-		do("b gives x back; the others can write", func() {
-			s.clients[b].now[x].giveBack(release)
+		do("b releases x; the others can write", func() {
+			s.clients[b].attempts[x].relinquish(release)
 		}),
 		s.wait(s.lease/10),
-		do("", func() { s.arbiter.held = nil }),
-		when("another node serves the registers", func() bool {
+		do("", func() { s.arbiter.delayWrite = nil }),
+		when("another node serves in fallback mode", func() bool {
 			other = s.node(s.root.Owner.Node)
-			return other.registers.regime.Epoch == 4
+			return other.fallback.cfg.Epoch == 4
 		}),
 		do("the late reclaim arrives", func() { other.handle(copied) }),
 		s.wait(s.lease/4),
 	)...)
 }
 
-// S15: a's lease is broken at once, and a, which has not heard of that, reclaims it again:
-// its count begins anew, and n2, which has looked twice, sees what it saw before.
+// An operator breaks a's lease, and a reclaims it again. If stamps restarted, n2 would read the
+// same stamp twice and expire the lease (S15).
 func stampUnique(s *Sim) {
 	const y = 1
 	ttl := 2 * s.lease
 	n1, n2 := s.nodes[1], s.nodes[2]
 	k := s.shardOf(leaseNames[x])
-	at := func() *attempt { return s.clients[a].now[x] }
+	at := func() *attempt { return s.clients[a].attempts[x] }
 	var seen Time
 	s.script(stages(
 		s.settled(0),
-		s.gets(c, y, 0, 3*s.lease), // the grace is as long as that
+		s.gets(c, y, 0, 3*s.lease), // lengthens the grace period
 		s.gets(a, x, 0, ttl),
 		s.takeover(),
-		when("n2 serves the registers", func() bool { return n2.registers.regime.Epoch != 0 }),
+		when("n2 serves in fallback mode", func() bool { return n2.fallback.cfg.Epoch != 0 }),
 		s.reclaims(a, x, 1),
-		do("n2 looks", func() {
-			n2.registers.shards[k].machine.Read(func(error) { seen = s.now })
-			n2.registers.shards[k].drive()
+		do("n2 reads the shard", func() {
+			n2.fallback.shards[k].machine.Read(func(error) { seen = s.now })
+			n2.fallback.shards[k].drive()
 		}),
-		when("n2 has looked", func() bool { return seen != 0 }),
-		stage{what: "a has renewed, and n2 is about to look again", when: func() bool { return s.now > seen+ttl*9/10 }},
-		do("x is broken at once", func() {
-			n1.registers.ask(table.Op{Kind: table.KindBreak, Name: leaseNames[x], Token: at().holder.Token(), Now: true}, func(table.Result, error) {})
+		when("n2's read has finished", func() bool { return seen != 0 }),
+		stage{desc: "a has renewed, and n2 is about to read again", when: func() bool { return s.now > seen+ttl*9/10 }},
+		do("an operator breaks x immediately", func() {
+			n1.fallback.submit(table.Op{Kind: table.KindBreak, Name: leaseNames[x], Token: at().holder.Token(), Now: true}, func(table.Result, error) {})
 		}),
 		s.wait(s.lease/20),
 		do("a renews, and reclaims", func() { at().renew() }),
 		s.wait(s.lease/20),
-		do("a is cut off", func() { s.only(a) }),
-		when("the grace is over", func() bool { return s.root.GraceDone }),
-		do("b asks n2", func() { s.only(b, 2) }),
+		do("a is cut off", func() { s.connectOnly(a) }),
+		when("the grace period has ended", func() bool { return s.root.GraceDone }),
+		do("b switches to n2", func() { s.connectOnly(b, 2) }),
 		s.tries(b, x, s.lease, s.lease/2),
 	)...)
 }
 
-// S46: b's grant waited and is not confirmed; its first deadline passes, and a has x.
-func reclaimBelieved(s *Sim) {
+// Client b's queued grant expires unconfirmed and a gets x. Then b reclaims it (S46).
+func reclaimValid(s *Sim) {
 	ttl := 5 * s.lease
 	s.script(stages(
 		s.settled(0),
 		s.gets(c, x, 0, ttl),
-		do("b waits for x, and sleeps; c gives it back", func() {
-			s.only(b, 0)
-			s.take(b, x, ttl, true)
+		do("b waits for x and pauses; c releases x", func() {
+			s.connectOnly(b, 0)
+			s.acquire(b, x, ttl, true)
 		}),
 		s.wait(s.lease/10),
 		do("", func() {
-			s.clients[b].until[driver] = forever
-			s.clients[c].now[x].giveBack(release)
+			s.clients[b].pausedUntil[driver] = forever
+			s.clients[c].attempts[x].relinquish(release)
 		}),
-		when("b has x, and knows it not", func() bool { l := s.nodes[0].tenure.find(x); return l != nil && l.Session == s.clients[b].session }),
-		when("it has expired", func() bool { return s.nodes[0].tenure.find(x) == nil }),
+		when("x is granted to the paused client b", func() bool { l := s.nodes[0].lessor.find(x); return l != nil && l.Session == s.clients[b].session }),
+		when("b's grant has expired", func() bool { return s.nodes[0].lessor.find(x) == nil }),
 		s.gets(a, x, 0, ttl),
-		do("a is cut off", func() { s.only(a) }),
+		do("a is cut off", func() { s.connectOnly(a) }),
 		s.takeover(),
-		when("n1 serves the registers", func() bool { return s.nodes[1].registers.regime.Epoch == s.root.Epoch }),
-		do("b wakes up, at n1", func() {
-			s.only(b, 1)
+		when("n1 serves in fallback mode", func() bool { return s.nodes[1].fallback.cfg.Epoch == s.root.Epoch }),
+		do("b resumes and switches to n1", func() {
+			s.connectOnly(b, 1)
 			s.resume(&s.clients[b].process)
 		}),
 		s.wait(s.lease/2),
 	)...)
 }
 
-// S17: a Bump whose answer was lost is proposed again, and comes after fresh grants.
+// A retried epoch bump applies after new grants (S17).
 func bumpGreater(s *Sim) {
 	n0 := s.nodes[0]
 	s.p.Bump = 2
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, s.lease),
-		do("a gives x back", func() { s.clients[a].now[x].giveBack(release) }),
+		do("a releases x", func() { s.clients[a].attempts[x].relinquish(release) }),
 		s.wait(s.lease/10),
 		s.gets(a, x, 0, s.lease),
-		when("R has the next epoch", func() bool { return s.root.Epoch == 2 }),
-		do("n0 proposes the bump again, and the copy does not get on", func() {
+		when("the root register has the next epoch", func() bool { return s.root.Epoch == 2 }),
+		do("n0 proposes the bump again", func() {
 			n0.server.propose(&table.Op{Kind: table.KindBump, Epoch: 2}, n0.server.term, internal, nil, func(table.Result, error) {})
 		}),
 		when("the table has it too", func() bool { return n0.server.table.Epoch() == 2 }),
 		do("", func() {
-			n0.until[internal] = forever
+			n0.pausedUntil[internal] = forever
 			n0.server.propose(&table.Op{Kind: table.KindBump, Epoch: 2}, n0.server.term, internal, nil, func(table.Result, error) {})
-			s.clients[a].now[x].giveBack(release)
+			s.clients[a].attempts[x].relinquish(release)
 		}),
 		s.wait(s.lease/10),
 		s.gets(b, x, 0, s.lease),
-		do("b gives x back; the copy gets on", func() {
-			s.clients[b].now[x].giveBack(release)
+		do("b releases x; the duplicate bump applies", func() {
+			s.clients[b].attempts[x].relinquish(release)
 			s.resume(&n0.process, internal)
 		}),
 		s.wait(s.lease/10),
@@ -632,86 +627,86 @@ func bumpGreater(s *Sim) {
 	)...)
 }
 
-// S16: the same of an Import.
+// A retried import applies after new grants (S16).
 func importGreater(s *Sim) {
 	n0 := s.nodes[0]
 	s.script(stages(
 		s.settled(0),
 		s.takeover(),
-		do("all hear each other", func() {
-			s.unite()
+		do("partitions heal", func() {
+			s.reconnectAll()
 			s.nodes[0].start()
 		}),
-		stage{what: "n0 imports", when: func() bool { s.lead(0); return s.root.Mode == authority.Raft && s.serving(0) }},
-		do("n0's import comes again, late", func() {
-			n0.until[internal] = forever
+		stage{desc: "n0 imports", when: func() bool { s.lead(0); return s.root.Mode == authority.Raft && s.serving(0) }},
+		do("n0 proposes a duplicate import, which stalls", func() {
+			n0.pausedUntil[internal] = forever
 			n0.server.propose(&table.Op{Kind: table.KindImport, Epoch: s.root.Epoch}, n0.server.term, internal, nil, func(table.Result, error) {})
 		}),
 		s.gets(a, x, 0, s.lease),
-		do("it gets on", func() { s.resume(&n0.process, internal) }),
+		do("the duplicate import applies", func() { s.resume(&n0.process, internal) }),
 		s.wait(s.lease/20),
-		do("", func() { s.only(b, 0) }),
+		do("", func() { s.connectOnly(b, 0) }),
 		s.tries(b, x, s.lease, s.lease/4),
 	)...)
 }
 
-// W5: a's TTL is beyond the ceiling, so the grace of a takeover is too short for it.
+// Client a's TTL is above the ceiling, so its lease outlasts the grace period (W5).
 func ceilingRaised(s *Sim) {
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, 6*s.lease),
-		do("a is cut off", func() { s.only(a) }),
+		do("a is cut off", func() { s.connectOnly(a) }),
 		s.takeover(),
-		when("the grace is over", func() bool { return s.root.GraceDone }),
-		do("", func() { s.only(b, 1) }),
+		when("the grace period has ended", func() bool { return s.root.GraceDone }),
+		do("", func() { s.connectOnly(b, 1) }),
 		s.tries(b, x, s.lease, s.lease),
 	)...)
 }
 
-// W5: the ceiling is lowered while a holds a lease with a longer TTL.
+// The ceiling is lowered while a holds a lease with a longer TTL (W5).
 func ceilingLowered(s *Sim) {
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, 6*s.lease),
 		s.wait(2*s.lease),
-		do("a is cut off", func() { s.only(a) }),
+		do("a is cut off", func() { s.connectOnly(a) }),
 		s.takeover(),
-		when("the grace is over", func() bool { return s.root.GraceDone }),
-		do("", func() { s.only(b, 1) }),
+		when("the grace period has ended", func() bool { return s.root.GraceDone }),
+		do("", func() { s.connectOnly(b, 1) }),
 		s.tries(b, x, s.lease, s.lease),
 	)...)
 }
 
-// V2: n0 leads and reaches no arbiter, n2 is down: n1 hears n0, and reaches the arbiter.
-func cede(s *Sim) {
+// Leader n0 loses the arbiter and n2 is down. Only n1 could open a window (V2).
+func transferLeadership(s *Sim) {
 	s.script(stages(
 		s.settled(0),
-		do("n0 reaches no arbiter, and n2 is down", func() {
+		do("n0 loses the arbiter, and n2 is down", func() {
 			s.nodes[0].arbiterCut = forever
 			s.nodes[2].crash(false)
 		}),
 		s.wait(s.lease),
-		stage{what: "another serves", when: func() bool { return s.serving(1) }, in: 3 * s.lease, wants: "live"},
+		stage{desc: "n1 serves", when: func() bool { return s.serving(1) }, timeout: 3 * s.lease, invariant: "live"},
 	)...)
 }
 
-// V3: the winner of the birth dies for good.
+// The node that bootstraps the cluster dies permanently (V3).
 func importingTakeover(s *Sim) {
 	s.script(stages(
-		when("the cluster is about to be born", s.mode(authority.Importing)),
-		do("who has done it dies", func() {
+		when("bootstrap has started", s.mode(authority.Importing)),
+		do("the bootstrapping node dies", func() {
 			s.node(s.root.Owner.Node).crash(true)
 		}),
-		stage{what: "the others serve", when: func() bool { return s.serving(0) || s.serving(1) || s.serving(2) }, in: 8 * s.lease, wants: "live"},
+		stage{desc: "the others serve", when: func() bool { return s.serving(0) || s.serving(1) || s.serving(2) }, timeout: 8 * s.lease, invariant: "live"},
 	)...)
 }
 
-// F2: an import that takes longer than L is not taken over again and again.
-func importingBeat(s *Sim) {
+// An import takes longer than the authority lease and must not be taken over repeatedly (F2).
+func importHeartbeat(s *Sim) {
 	s.script(stages(
 		s.settled(0),
-		do("writes of the shards take long", func() {
-			s.arbiter.held = func(_ *node, key int, _ arbiter.Write, effect func()) bool {
+		do("shard writes are slow", func() {
+			s.arbiter.delayWrite = func(_ *node, key int, _ arbiter.Write, effect func()) bool {
 				if key != rootKey {
 					s.after(s.lease*3/2, nil, driver, effect)
 				}
@@ -719,56 +714,56 @@ func importingBeat(s *Sim) {
 			}
 		}),
 		s.takeover(),
-		do("all hear each other", func() {
-			s.unite()
+		do("partitions heal", func() {
+			s.reconnectAll()
 			s.nodes[0].start()
 		}),
-		stage{what: "Raft serves", when: s.mode(authority.Raft), in: 9 * s.lease, wants: "live"},
+		stage{desc: "Raft serves", when: s.mode(authority.Raft), timeout: 9 * s.lease, invariant: "live"},
 	)...)
 }
 
-// V7: the owner of an import dies; the next leader goes on at once.
+// The importing leader dies, and the next leader must resume immediately (V7).
 func resume(s *Sim) {
 	s.script(stages(
 		s.settled(0),
 		s.takeover(),
-		do("all hear each other", func() {
-			s.unite()
+		do("partitions heal", func() {
+			s.reconnectAll()
 			s.nodes[0].start()
 		}),
-		when("one imports", s.mode(authority.Importing)),
-		do("it dies", func() {
+		when("an import has started", s.mode(authority.Importing)),
+		do("the importing node crashes", func() {
 			s.node(s.root.Owner.Node).crash(false)
 		}),
-		when("another one leads", func() bool {
+		when("another node leads", func() bool {
 			for _, n := range s.nodes {
-				if n.up && n.server.leads && n.server.caughtUp() {
+				if n.up && n.server.isLeader && n.server.caughtUp() {
 					return true
 				}
 				s.lead(n.id)
 			}
 			return false
 		}),
-		stage{what: "Raft serves", when: s.mode(authority.Raft), in: s.lease / 2, wants: "live"},
+		stage{desc: "Raft serves", when: s.mode(authority.Raft), timeout: s.lease / 2, invariant: "live"},
 	)...)
 }
 
-// S60: n0 has brought the cluster forth, and is cut off while the others form another group
-// and then lose all memory.
-func formedNamed(s *Sim) {
+// n0 bootstraps the cluster. While it is isolated, the others rebootstrap and lose their data
+// (S60).
+func pendingGroupCleared(s *Sim) {
 	n0, n1, n2 := s.nodes[0], s.nodes[1], s.nodes[2]
-	forget := do("n1 and n2 forget all", func() {
+	forget := do("n1 and n2 lose their data", func() {
 		for _, n := range []*node{n1, n2} {
 			n.crash(true)
 			n.start()
 		}
 	})
 	n1.arbiterCut, n2.arbiterCut = s.lease/2, s.lease/2
-	s.leaderLease = 4 * s.heartbeat // n0 notices that nobody follows it
+	s.leaderLease = 4 * s.heartbeat // n0 steps down without a quorum
 	s.script(stages(
 		s.settled(0),
-		do("n0 hears nobody, and reaches no arbiter", func() {
-			s.part(0)
+		do("n0 is isolated, and loses the arbiter", func() {
+			s.isolate(0)
 			n0.arbiterCut = forever
 		}),
 		forget,
@@ -777,20 +772,20 @@ func formedNamed(s *Sim) {
 		}),
 		forget,
 		when("one of them has taken over", s.mode(authority.Fallback)),
-		do("all hear each other, and reach the arbiter", func() {
-			s.unite()
+		do("partitions heal and n0 reaches the arbiter", func() {
+			s.reconnectAll()
 			n0.arbiterCut = 0
 		}),
-		stage{what: "Raft serves", when: s.mode(authority.Raft), in: s.lease * 7 / 2, wants: "live"},
+		stage{desc: "Raft serves", when: s.mode(authority.Raft), timeout: s.lease * 7 / 2, invariant: "live"},
 	)...)
 }
 
-// S62: n0 is all that is left of the group, is heard, and reaches no arbiter.
-func reformTurns(s *Sim) {
-	s.leaderLease = 4 * s.heartbeat // n0 notices that nobody follows it
+// n0 is the group's only survivor and is first in name order, but cannot reach the arbiter (S62).
+func rebootstrapOrder(s *Sim) {
+	s.leaderLease = 4 * s.heartbeat // n0 steps down without a quorum
 	s.script(stages(
 		s.settled(0),
-		do("n1 and n2 forget all, and n0 reaches no arbiter", func() {
+		do("n1 and n2 lose their data, and n0 loses the arbiter", func() {
 			s.nodes[0].arbiterCut = forever
 			for _, n := range s.nodes[1:] {
 				n.crash(true)
@@ -798,54 +793,53 @@ func reformTurns(s *Sim) {
 			}
 		}),
 		when("one of them has taken over", s.mode(authority.Fallback)),
-		stage{what: "Raft serves", when: s.mode(authority.Raft), in: 3*s.lease + 2*s.reform, wants: "live"},
+		stage{desc: "Raft serves", when: s.mode(authority.Raft), timeout: 3*s.lease + 2*s.rebootstrapAfter, invariant: "live"},
 	)...)
 }
 
-// S61: n1 has formed a group, and its F1 hangs, when the old group has a leader again.
-func formedKept(s *Sim) {
+// The old group elects a leader while n1's failback write for a new group is delayed (S61).
+func pendingGroupKept(s *Sim) {
 	var free func()
 	n0, n2 := s.nodes[0], s.nodes[2]
 	s.script(stages(
 		s.settled(0),
 		s.takeover(),
-		do("n2's Raft stands still; n1 and n2 hear each other, and n1's F1 is to hang", func() {
-			n2.until[raftLoop] = forever
+		do("n2's Raft stalls; n1 and n2 reconnect; n1's failback write will hang", func() {
+			n2.pausedUntil[raftLoop] = forever
 			s.link(1, 2)
-			free = s.hold(1, rootKey, func(data []byte) bool {
+			free = s.delayWrites(1, rootKey, func(data []byte) bool {
 				root, err := authority.DecodeRoot(data)
 				return err == nil && root.Mode == authority.Importing
 			})
 		}),
-		when("n1 has formed a group, and sent its F1", func() bool { return s.kept > 0 }),
-		do("n0 is back, n2's Raft goes on, and neither reaches the arbiter", func() {
+		when("n1 has formed a group and sent its failback write", func() bool { return s.delayedWrites > 0 }),
+		do("n0 is back, n2's Raft resumes, and neither reaches the arbiter", func() {
 			n0.arbiterCut, n2.arbiterCut = forever, forever
-			s.unite()
+			s.reconnectAll()
 			n0.start()
 			s.resume(&n2.process, raftLoop)
 		}),
-		when("one of them leads the old group", func() bool { return n0.server.leads || n2.server.leads }),
+		when("one of them leads the old group", func() bool { return n0.server.isLeader || n2.server.isLeader }),
 		s.wait(s.lease/2),
-		do("the F1 takes effect, and all reach the arbiter", func() {
+		do("the failback write takes effect, and all nodes reach the arbiter", func() {
 			free()
 			n0.arbiterCut, n2.arbiterCut = 0, 0
 		}),
-		stage{what: "Raft serves", when: s.mode(authority.Raft), in: s.lease, wants: "live"},
+		stage{desc: "Raft serves", when: s.mode(authority.Raft), timeout: s.lease, invariant: "live"},
 	)...)
 }
 
-// A leader that hands over does not hear that R is written, reads it, and goes on: else
-// a grace begins.
-func recognise(s *Sim) {
+// The response to a handover write is lost. The leader must still end the grace period early.
+func recognizeWrite(s *Sim) {
 	n0 := s.nodes[0]
 	s.script(stages(
 		s.settled(0),
 		s.wait(s.lease*11/10),
-		do("n0 hands over, and gets no answers from the arbiter", func() {
-			n0.answersCut = s.now + s.lease/10
+		do("n0 hands over, and gets no responses from the arbiter", func() {
+			n0.responsesCut = s.now + s.lease/10
 			s.handOver(0)
 		}),
-		when("R is written", s.mode(authority.Fallback)),
-		stage{what: "leases are granted anew", when: func() bool { return s.root.GraceDone }, in: s.lease, wants: "live"},
+		when("the root register is written", s.mode(authority.Fallback)),
+		stage{desc: "the grace period has ended", when: func() bool { return s.root.GraceDone }, timeout: s.lease, invariant: "live"},
 	)...)
 }

@@ -9,13 +9,24 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-// seeds is which seeds are to run: those of COORDD_SIM_SEEDS, such as 1-20000, or some.
+func skipUnderRace(t *testing.T) {
+	t.Helper()
+	if race.Enabled {
+		t.Skip("single goroutine; runs without the race detector")
+	}
+}
+
+// seeds returns the range in COORDD_SIM_SEEDS, such as 1-20000, or the tier's default.
 func seeds(t *testing.T) (from, to uint64) {
 	t.Helper()
 	from, to = 1, tier.Size[uint64](1000, 20000)
+	if race.Enabled {
+		to = 12 // enough to use every profile
+	}
 	if text := os.Getenv("COORDD_SIM_SEEDS"); text != "" {
 		if n, err := fmt.Sscanf(text, "%d-%d", &from, &to); n != 2 || from > to {
 			t.Fatalf("COORDD_SIM_SEEDS is %q (%v), want two numbers as in 1-20000", text, err)
@@ -24,22 +35,20 @@ func seeds(t *testing.T) (from, to uint64) {
 	return from, to
 }
 
-// profileOf is what a seed is drawn by.
 func profileOf(seed uint64) *Profile {
-	turns := [...]string{"mixed", "leaders", "mixed", "lonely", "births", "wild", "fallen", "handed", "imported", "slow", "wild", "forced"}
-	return profiles[turns[seed%uint64(len(turns))]]
+	rotation := [...]string{"mixed", "leaders", "mixed", "outages", "bootstraps", "randomized", "partitions", "handovers", "imports", "slow", "randomized", "forced"}
+	return profiles[rotation[seed%uint64(len(rotation))]]
 }
 
-// floors are how many steps of each kind 1,000 seeds have at least.
-var floors = [stepKinds]int{
-	Crash: 3000, Forget: 800, ForgetAll: 100, Pause: 3000, StallRaft: 3000, StallDriver: 1500,
-	CutNodes: 2500, PartNodes: 2500, Isolate: 4000, CutArbiter: 5000, CutArbiterAll: 700,
-	CutAnswers: 2000, Throttle: 1000, Slow: 2000, CutClient: 1500, IsolateClient: 1000, PauseClient: 2000, Die: 300,
-	Acquire: 20000, Give: 6000, Withdraw: 1500, Transfer: 1500, Move: 2000, HandOver: 1000, Release: 2000, Hold: 150, Force: 1000,
+// minSteps is the minimum number of steps of each kind per 1,000 seeds.
+var minSteps = [stepKinds]int{
+	Crash: 3000, Wipe: 800, WipeAll: 100, Pause: 3000, StallRaft: 3000, StallDriver: 1500,
+	CutNodes: 2500, Partition: 2500, Isolate: 4000, CutArbiter: 5000, CutArbiterAll: 700,
+	DropResponses: 2000, Throttle: 1000, Slow: 2000, CutClient: 1500, IsolateClient: 1000, PauseClient: 2000, RestartClient: 300,
+	Acquire: 20000, Release: 6000, Withdraw: 1500, Transfer: 1500, MoveLeader: 2000, Handover: 1000, Unpin: 2000, Pin: 150, Force: 1000,
 }
 
-// byKind has the steps by the names of their kinds.
-func byKind(steps [stepKinds]int) string {
+func formatSteps(steps [stepKinds]int) string {
 	var b strings.Builder
 	for k, n := range steps {
 		fmt.Fprintf(&b, "%v %d, ", StepKind(k), n)
@@ -47,18 +56,18 @@ func byKind(steps [stepKinds]int) string {
 	return strings.TrimSuffix(b.String(), ", ")
 }
 
-// No schedule violates an invariant, each ends in service, and together they have some
-// of everything. The schedule of a single seed, as in 17-17, is logged.
+// Every schedule must keep the invariants and end with a working cluster. Together they must
+// exercise every kind of event. A range of one seed, such as 17-17, logs the full trace.
 func TestSeeds(t *testing.T) {
 	from, to := seeds(t)
 	var total Counts
 	var steps [stepKinds]int
-	least, began := math.MaxInt, time.Now()
+	minEvents, began := math.MaxInt, time.Now()
 	for seed := from; seed <= to; seed++ {
 		cfg := Config{Seed: seed, Profile: profileOf(seed), Tracing: from == to}
 		r := Run(cfg)
 		total.add(r.Counts)
-		least = min(least, r.Counts.Events)
+		minEvents = min(minEvents, r.Counts.Events)
 		for _, step := range r.Steps {
 			steps[step.Kind]++
 		}
@@ -71,48 +80,49 @@ func TestSeeds(t *testing.T) {
 	}
 	n := to - from + 1
 	t.Logf("%d seeds, %v each: %+v", n, time.Since(began)/time.Duration(n), total)
-	t.Logf("%d seeds, at least %d events in each; steps: %s", n, least, byKind(steps))
-	if least < 200 {
-		t.Errorf("got a schedule of %d events, want at least 200", least)
+	t.Logf("%d seeds, at least %d events in each; steps: %s", n, minEvents, formatSteps(steps))
+	if minEvents < 200 {
+		t.Errorf("got a schedule of %d events, want at least 200", minEvents)
 	}
 	if n < 300 {
 		return
 	}
 	for k, got := range steps {
-		if want := int(n) * floors[k] / 1000; got < want || want == 0 {
+		if want := int(n) * minSteps[k] / 1000; got < want || want == 0 {
 			t.Errorf("%v: got %d in %d seeds, want at least %d", StepKind(k), got, n, want)
 		}
 	}
-	for what, c := range map[string]struct{ got, of1000 int }{
-		"elections":                             {total.Elections, 3000},
-		"leadership handed on":                  {total.Ceded, 50},
-		"grants by Raft":                        {total.Grants, 3000},
-		"takeovers":                             {total.Takeovers, 1500},
-		"forced takeovers":                      {total.Forced, 20},
-		"graces":                                {total.Graces, 1000},
-		"graces that ended":                     {total.GracesEnded, 1000},
-		"hand-overs":                            {total.HandOvers, 200},
-		"failbacks":                             {total.Failbacks, 1500},
-		"imports":                               {total.Imports, 1500},
-		"re-formations":                         {total.Reformations, 300},
-		"reclaims taken":                        {total.Reclaimed, 500},
-		"reclaims refused":                      {total.ReclaimsRefused, 5},
-		"bumps":                                 {total.Bumps, 100},
-		"ceilings":                              {total.Ceilings, 1000},
-		"windows by unanimity":                  {total.Unanimous, 5000},
-		"writes that took effect late":          {total.LateWrites, 500},
-		"births by several at once":             {total.BirthsContested, 50},
-		"expiries in fallback":                  {total.Expired, 500},
-		"leases that were kept over a failover": {total.Kept, 100},
+	for desc, c := range map[string]struct{ got, per1000 int }{
+		"elections":                     {total.Elections, 3000},
+		"leadership transfers":          {total.LeaderTransfers, 50},
+		"grants by Raft":                {total.Grants, 3000},
+		"takeovers":                     {total.Takeovers, 1500},
+		"forced takeovers":              {total.Forced, 20},
+		"grace periods":                 {total.Graces, 1000},
+		"completed grace periods":       {total.GracesEnded, 1000},
+		"handovers":                     {total.Handovers, 200},
+		"failbacks":                     {total.Failbacks, 1500},
+		"imports":                       {total.Imports, 1500},
+		"rebootstraps":                  {total.Rebootstraps, 300},
+		"accepted reclaims":             {total.Reclaimed, 500},
+		"rejected reclaims":             {total.ReclaimsRejected, 5},
+		"bumps":                         {total.Bumps, 100},
+		"ceilings":                      {total.Ceilings, 1000},
+		"windows by unanimity":          {total.Unanimous, 5000},
+		"writes that took effect late":  {total.LateWrites, 500},
+		"bootstrap conflicts":           {total.BootstrapConflicts, 50},
+		"expiries in fallback":          {total.Expired, 500},
+		"leases kept across a failover": {total.Kept, 100},
 	} {
-		if want := c.of1000 * int(n) / 1000; c.got < want {
-			t.Errorf("%s: got %d in %d seeds, want at least %d", what, c.got, n, want)
+		if want := c.per1000 * int(n) / 1000; c.got < want {
+			t.Errorf("%s: got %d in %d seeds, want at least %d", desc, c.got, n, want)
 		}
 	}
 }
 
-// A bump may begin any greater epoch: here each is an operator's raise by several.
-func TestRaises(t *testing.T) {
+// In these runs an operator raises the epoch by up to 7 instead of each bump.
+func TestEpochRaisesKeepInvariants(t *testing.T) {
+	skipUnderRace(t)
 	var total Counts
 	for seed := range uint64(120) {
 		p := *profileOf(seed)
@@ -128,8 +138,8 @@ func TestRaises(t *testing.T) {
 	}
 }
 
-// The same seed is the same run.
-func TestSameSeed(t *testing.T) {
+func TestRunsAreDeterministic(t *testing.T) {
+	skipUnderRace(t)
 	for seed := range uint64(24) {
 		cfg := Config{Seed: seed, Profile: profileOf(seed), Tracing: true}
 		one, two := Run(cfg), Run(cfg)
@@ -142,12 +152,11 @@ func TestSameSeed(t *testing.T) {
 	}
 }
 
-// A group that many incarnations of a node have left takes the next one in.
-func TestManyIncarnations(t *testing.T) {
+func TestNodeRejoinsAfterManyWipes(t *testing.T) {
 	lease := 2 * time.Second
 	var steps []Step
 	for i := range 100 {
-		steps = append(steps, Step{At: 3*lease + time.Duration(i)*lease, Kind: Forget, A: 2, For: lease / 10})
+		steps = append(steps, Step{At: 3*lease + time.Duration(i)*lease, Kind: Wipe, A: 2, For: lease / 10})
 	}
 	cfg := Config{Profile: quiet(lease, 3), Steps: steps, Tracing: true}
 	if r := Run(cfg); r.Violation != nil {
@@ -155,17 +164,17 @@ func TestManyIncarnations(t *testing.T) {
 	}
 }
 
-// What fails is told by a short schedule.
-func TestShrink(t *testing.T) {
+func TestShrinkShortensFailingSchedule(t *testing.T) {
+	skipUnderRace(t)
 	cfg := Config{Profile: profiles["mixed"], Rules: rules.Without(rules.TakeoverWait)}
 	for ; Run(cfg).Violation == nil; cfg.Seed++ {
 	}
 	before := Run(cfg)
 	after := Shrink(cfg, 200)
 	if after.Violation == nil || after.Violation.Invariant != before.Violation.Invariant || len(after.Steps) > 10 {
-		t.Errorf("got %v after %d steps, want %v after few", after.Violation, len(after.Steps), before.Violation)
+		t.Errorf("got %v after %d steps, want %v after at most 10", after.Violation, len(after.Steps), before.Violation)
 	}
-	if text := Report(cfg, after); !strings.Contains(text, after.Violation.What) || len(text) > 30_000 {
+	if text := Report(cfg, after); !strings.Contains(text, after.Violation.Message) || len(text) > 30_000 {
 		t.Errorf("got a report of %d bytes: %.500s", len(text), text)
 	}
 }

@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// Shrink drops steps from the schedule of a run that violates something, as long as it
-// still violates the same, and at most for so many runs. It returns what is left.
+// Shrink removes steps from a failing schedule while it still violates the same invariant. It tries
+// at most runs schedules and returns the shortest one's result.
 func Shrink(cfg Config, runs int) Result {
 	cfg.Tracing = false
 	best := Run(cfg)
@@ -31,7 +31,7 @@ func Shrink(cfg Config, runs int) Result {
 		dropped := false
 		for from := 0; from < len(best.Steps) && runs > 0; {
 			to := min(from+size, len(best.Steps))
-			// Not nil: that would be the seed's own schedule.
+			// The slice must not be nil, which would select the seed's full schedule.
 			if try(append(append([]Step{}, best.Steps[:from]...), best.Steps[to:]...)) {
 				dropped = true
 			} else {
@@ -45,7 +45,7 @@ func Shrink(cfg Config, runs int) Result {
 	return best
 }
 
-// Report is what a person reads of a violation: the schedule, and what happened last.
+// Report formats a violation with its schedule and the end of its trace.
 func Report(cfg Config, r Result) string {
 	cfg.Steps, cfg.Tracing = r.Steps, true
 	traced := Run(cfg)
@@ -54,9 +54,9 @@ func Report(cfg Config, r Result) string {
 	for _, s := range r.Steps {
 		fmt.Fprintln(&b, s)
 	}
-	const most = 100
-	lines := traced.Trace[max(len(traced.Trace)-most, 0):]
-	fmt.Fprintf(&b, "The end of what happened, %d lines of %d:\n", len(lines), len(traced.Trace))
+	const maxLines = 100
+	lines := traced.Trace[max(len(traced.Trace)-maxLines, 0):]
+	fmt.Fprintf(&b, "Trace (last %d of %d lines):\n", len(lines), len(traced.Trace))
 	for _, l := range lines {
 		fmt.Fprintln(&b, l)
 	}

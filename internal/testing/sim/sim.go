@@ -1,9 +1,8 @@
-// Package sim runs the protocol of docs/design/protocol.md in virtual time: the state machines
-// that ship (authority.Machine, fallback.Shard, Rewrite, table.Table, holder.Holder),
-// on nodes and clients that crash, pause and lose their memory, over a network and an
-// arbiter that lose, delay and repeat what they carry. Only Raft, the network, the
-// arbiter and the Raft leader's deadlines are simulated. One seed is one run: there is
-// no goroutine, no real clock and no other chance.
+// Package sim is a deterministic simulator for docs/design/protocol.md. It runs the production
+// state machines (authority.Machine, fallback.Shard, fallback.Rewrite, table.Table and
+// holder.Holder) and simulates Raft, the lessor, the network, the arbiter and the clocks. Nodes and
+// clients crash, pause and lose data. Messages are dropped, delayed and duplicated. A run uses one
+// goroutine and depends only on its Config.
 package sim
 
 import (
@@ -17,8 +16,7 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// names is how many lease names there are; the last one is the probe's, which looks at
-// the end of a run whether leases are granted.
+// names is the number of lease names. The last is reserved for the liveness probe.
 const names = 4
 
 var (
@@ -35,16 +33,16 @@ func nameIndex(name string) int {
 	panic("sim: no such lease: " + name)
 }
 
-// Config says what to run.
+// Config describes a run.
 type Config struct {
 	Seed    uint64
 	Profile *Profile
 	Rules   rules.Set
-	Steps   []Step     // nil: as the seed has it
-	Script  func(*Sim) // called at the beginning, to put more on the schedule; nil: nothing is
-	Length  Time       // for how long at least faults last
+	Steps   []Step     // nil generates a schedule from Seed
+	Script  func(*Sim) // optional; called at the start to schedule more events
+	Length  Time       // minimum duration of the fault phase
 	Tracing bool
-	Only    string // the one invariant that is looked at; empty: all
+	Only    string // if set, check only this invariant
 }
 
 // Sim is one run.
@@ -54,49 +52,49 @@ type Sim struct {
 	now   Time
 	queue queue
 
-	lease, heartbeat, reform, leaderLease time.Duration
-	params                                authority.Params
+	lease, heartbeat, rebootstrapAfter, leaderLease time.Duration
+	params                                          authority.Params
 
 	nodes   []*node
 	clients []*client
 	groups  []*group
 	arbiter store
-	root    authority.Root // as R is now
+	root    authority.Root // current value of the root register
 
-	cut        [len(nodeNames)][len(nodeNames)]Time // by when messages get from one to another again
-	clientCut  [maxClients][len(nodeNames)]Time
-	answersCut [len(nodeNames)][maxClients]Time
-	fences     [names]fence
-	handed     []*attempt // that have been believed in
+	cut          [len(nodeNames)][len(nodeNames)]Time // when each directed link recovers
+	clientCut    [maxClients][len(nodeNames)]Time
+	responsesCut [len(nodeNames)][maxClients]Time
+	fences       [names]fence
+	issued       []*attempt // attempts that have held a lease
 
-	kept      int                                // what a script has kept back
-	pledges   func(from *node, tell func()) bool // of a script: it may keep a node's pledges back; nil: none does
-	counts    Counts
-	violation *Violation
-	healed    bool
-	live      bool // it has come back into service after all faults were over
-	tracing   bool
-	asserted  string // the one invariant that is looked at; empty: all
-	lines     []string
+	delayedWrites int                                   // writes held back by a script
+	delayPromise  func(from *node, deliver func()) bool // optional script hook
+	counts        Counts
+	violation     *Violation
+	healed        bool
+	live          bool // the cluster recovered after the faults ended
+	tracing       bool
+	asserted      string // see Config.Only
+	lines         []string
 }
 
-const maxClients = 4 // the last one is the probe
+const maxClients = 4 // the last is the liveness probe
 
-// Result is what has come of a run.
+// Result is the outcome of a run.
 type Result struct {
-	Violation *Violation // nil: there was none
+	Violation *Violation // nil if the run passed
 	Counts    Counts
 	Steps     []Step
 	Trace     []string
-	End       Time // when it was over
 }
 
-// Run runs a schedule to its end, or up to its first violation.
+// Run executes a schedule, ends all faults and checks that the cluster recovers. It stops at the
+// first violation.
 func Run(cfg Config) Result {
-	s := New(cfg)
+	s := newSim(cfg)
 	steps := cfg.Steps
 	if steps == nil {
-		steps = s.draw(cfg.Seed)
+		steps = s.generate(cfg.Seed)
 	}
 	end := cfg.Length
 	for _, step := range steps {
@@ -109,35 +107,35 @@ func Run(cfg Config) Result {
 	s.play(end + s.lease)
 	if s.violation == nil {
 		s.heal()
-		s.play(s.now + s.bound())
+		s.play(s.now + s.recoveryLimit())
 		if !s.live {
-			s.violate("live", "it is not in service %v after all faults were over", s.bound())
+			s.violate("live", "cluster did not recover within %v after the faults ended", s.recoveryLimit())
 		}
 	}
-	return Result{Violation: s.violation, Counts: s.counts, Steps: steps, Trace: s.lines, End: s.now}
+	return Result{Violation: s.violation, Counts: s.counts, Steps: steps, Trace: s.lines}
 }
 
-// play lets things happen until end.
+// play runs events until end, a violation or recovery.
 func (s *Sim) play(end Time) {
 	for s.violation == nil && !s.live && s.step(end) {
 	}
 	s.now = max(s.now, end)
 }
 
-// New returns a run in which nothing has happened yet but that all nodes are started.
-func New(cfg Config) *Sim {
+// newSim creates the clients and nodes and schedules the nodes' starts.
+func newSim(cfg Config) *Sim {
 	rng := rand.New(rand.NewPCG(cfg.Seed, 1))
 	s := &Sim{rules: cfg.Rules, p: *cfg.Profile, tracing: cfg.Tracing, asserted: cfg.Only}
 	p := &s.p
-	if p.Wild {
-		p.draw(rng)
+	if p.Randomize {
+		p.randomize(rng)
 	}
 	s.lease = pick(rng, p.Leases)
 	s.heartbeat = s.lease / 10
-	s.reform = 2 * s.lease
+	s.rebootstrapAfter = 2 * s.lease
 	s.leaderLease = 4 * s.heartbeat
 	if rng.IntN(3) == 0 {
-		s.leaderLease = time.Hour // a leader that nobody follows does not notice
+		s.leaderLease = time.Hour // leaders do not notice the loss of their quorum
 	}
 	p.LateBy = time.Duration(p.Lateness * float64(s.lease))
 	s.params = authority.Params{
@@ -161,15 +159,14 @@ func New(cfg Config) *Sim {
 	return s
 }
 
-func pick[T any](rng *rand.Rand, of []T) T { return of[rng.IntN(len(of))] }
+func pick[T any](rng *rand.Rand, choices []T) T { return choices[rng.IntN(len(choices))] }
 
-// shardOf is the shard of a name.
 func (s *Sim) shardOf(name string) int { return int(s.params.Shards.Of(name)) }
 
-// names are those of nodes, by bits.
+// names returns the node names in a bit set.
 func (s *Sim) names(nodes uint32) []string { return nodeSets[nodes] }
 
-// nodeSets has the names of each set of nodes. They are shared, and never written to.
+// nodeSets caches the result of names for each bit set. The slices must not be modified.
 var nodeSets = func() (sets [1 << len(nodeNames)][]string) {
 	for set := range sets {
 		for i, name := range nodeNames {
@@ -182,7 +179,7 @@ var nodeSets = func() (sets [1 << len(nodeNames)][]string) {
 	return sets
 }()
 
-// group returns the Raft group of that id.
+// group returns the Raft group with the given ID, creating it if necessary.
 func (s *Sim) group(id leases.ID) *group {
 	for _, g := range s.groups {
 		if g.id == id {
@@ -194,56 +191,54 @@ func (s *Sim) group(id leases.ID) *group {
 	return g
 }
 
-// heal ends all faults, and lets the probe ask for a lease until it gets one from a
-// Raft leader.
+// heal ends all faults and starts the liveness probe.
 func (s *Sim) heal() {
 	s.healed = true
 	if s.tracing {
-		s.trace("all faults are over")
+		s.trace("all faults end")
 	}
-	s.cut, s.clientCut, s.answersCut = [len(nodeNames)][len(nodeNames)]Time{}, [maxClients][len(nodeNames)]Time{}, [len(nodeNames)][maxClients]Time{}
+	s.cut, s.clientCut, s.responsesCut = [len(nodeNames)][len(nodeNames)]Time{}, [maxClients][len(nodeNames)]Time{}, [len(nodeNames)][maxClients]Time{}
 	s.leaderLease = 4 * s.heartbeat
-	s.arbiter.held, s.arbiter.unheard, s.arbiter.blind, s.pledges = nil, nil, 0, nil
+	s.arbiter.delayWrite, s.arbiter.delayRead, s.arbiter.rootHiddenFrom, s.delayPromise = nil, nil, 0, nil
 	p := &s.p
-	p.Lose, p.LoseAnswer, p.Late, p.Copy, p.Stray, p.LateMessage, p.SlowBatch = 0, 0, 0, 0, 0, 0, 0
+	p.Lose, p.LoseResponse, p.Late, p.Duplicate, p.Misroute, p.LateMessage, p.SlowBatch = 0, 0, 0, 0, 0, 0, 0
 	for _, c := range s.clients {
 		c.pinned = false
 		s.resume(&c.process)
 	}
 	for _, n := range s.nodes {
 		s.resume(&n.process)
-		n.arbiterCut, n.answersCut, n.throttled, n.slow = 0, 0, 0, 0
+		n.arbiterCut, n.responsesCut, n.throttled, n.slow = 0, 0, 0, 0
 		if !n.up {
 			n.start()
 		}
-		n.soon()
+		n.scheduleDrive()
 	}
 	s.probe()
 }
 
-// probe looks whether everything is in order again: all nodes are voters of R's group,
-// one of them has a window, and grants.
+// probe repeats until the cluster is healthy and a Raft leader has granted a lease.
 func (s *Sim) probe() {
 	for _, n := range s.nodes {
-		n.machine.Unpin() // where a planned hand-over has just come
+		n.machine.Unpin() // a handover may have just finished
 	}
 	c := s.clients[maxClients-1]
-	a := c.now[names-1]
+	a := c.attempts[names-1]
 	switch {
-	case a != nil && !a.ended && a.believes():
-		if s.root.Mode == authority.Raft && a.holder.Token().Epoch() >= s.root.RaftEpoch && s.whole() {
+	case a != nil && !a.ended && a.valid():
+		if s.root.Mode == authority.Raft && a.holder.Token().Epoch() >= s.root.RaftEpoch && s.healthy() {
 			s.live = true
 			return
 		}
-		a.giveBack(release)
+		a.relinquish(release)
 	case a == nil || a.ended || a.holder.Err() != nil:
 		c.begin(names-1, s.lease, false)
 	}
 	s.after(s.lease/4, nil, driver, s.probe)
 }
 
-// whole reports whether all nodes are voters of R's group, and one of them has a window.
-func (s *Sim) whole() bool {
+// healthy reports whether all nodes vote in the current group and exactly one has a window.
+func (s *Sim) healthy() bool {
 	windows := 0
 	for _, n := range s.nodes {
 		if left, _ := n.window(); left > 0 {
@@ -256,8 +251,7 @@ func (s *Sim) whole() bool {
 	return windows == 1
 }
 
-// bound is within how long the cluster is in service once all faults are over: a
-// takeover, a grace, a re-formation, an import, some of them twice.
-func (s *Sim) bound() time.Duration {
-	return 2*(4*s.lease+s.reform+leases.AddDrift(s.root.Ceiling())) + s.p.LateBy
+// recoveryLimit allows twice the time for a takeover, grace period, rebootstrap and import.
+func (s *Sim) recoveryLimit() time.Duration {
+	return 2*(4*s.lease+s.rebootstrapAfter+leases.AddDrift(s.root.Ceiling())) + s.p.LateBy
 }

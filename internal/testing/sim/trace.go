@@ -9,12 +9,12 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// trace notes what happens, for a person. Callers look at tracing first: it costs time.
+// trace appends a line to the trace. Callers check s.tracing first to avoid the formatting cost.
 func (s *Sim) trace(format string, args ...any) {
 	s.lines = append(s.lines, fmt.Sprintf("%9.3f  ", s.now.Seconds())+fmt.Sprintf(format, args...))
 }
 
-// show is a token as a person reads it: epoch and counter.
+// show formats a token as epoch.counter.
 func show(t tokens.Token) string {
 	if t == 0 {
 		return "-"
@@ -46,24 +46,23 @@ func showOp(op *table.Op, res table.Result) string {
 	return s
 }
 
-// seconds is a duration as a person reads it.
 func seconds(d time.Duration) string { return fmt.Sprintf("%.3fs", d.Seconds()) }
 
-// state notes what each node is in.
-func (s *Sim) state() {
-	s.trace("R: %s epoch %d, group %.2v, owner %v, takers %v, held %v, grace done %v", s.root.Mode, s.root.Epoch, s.root.Group, s.root.Owner, s.root.Candidates, s.root.Pinned, s.root.GraceDone)
+// traceState appends the state of the root register and every node to the trace.
+func (s *Sim) traceState() {
+	s.trace("root: %s epoch %d, group %.2v, owner %v, candidates %v, pinned %v, grace done %v", s.root.Mode, s.root.Epoch, s.root.Group, s.root.Owner, s.root.Candidates, s.root.Pinned, s.root.GraceDone)
 	for _, n := range s.nodes {
 		if n.machine == nil {
 			s.trace("%s: down", n.name)
 			continue
 		}
-		f := n.facts()
-		s.trace("%s: heard %v, alive %v, err %v", n.name, f.HasLeader, f.Alive, n.machine.Err())
+		f := n.state()
+		s.trace("%s: has leader %v, alive %v, err %v", n.name, f.HasLeader, f.Alive, n.machine.Err())
 		if v := n.server; v == nil {
 			s.trace("%s: up %v, in no group", n.name, n.up)
 		} else {
 			s.trace("%s: up %v, in group %.2v as server %d, term %d, leads %v, leader %d, table of epoch %d; voters %v, members %v, log %d, committed %d, applied %d",
-				n.name, n.up, v.g.id, v.id, v.term, v.leads, v.leader, v.table.Epoch(), v.last().config.voters, v.last().config.members, len(v.log), v.commit, v.applied)
+				n.name, n.up, v.g.id, v.id, v.term, v.isLeader, v.leader, v.table.Epoch(), v.last().config.voters, v.last().config.members, len(v.log), v.commit, v.applied)
 		}
 	}
 }
