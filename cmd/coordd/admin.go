@@ -21,49 +21,49 @@ import (
 )
 
 // adminFlags holds the flags of commands that call a local node through its admin socket.
-type operation struct {
-	data, socket string
-	timeout      time.Duration
-	patient      bool // also retry while the leader is not serving yet
+type adminFlags struct {
+	dataDir, socket  string
+	timeout          time.Duration
+	retryUnavailable bool // also retry while the leader is not serving yet
 }
 
 // adminTimeout is the default --timeout of most admin commands.
-const operationTimeout = 15 * time.Second
+const adminTimeout = 15 * time.Second
 
-func (o *operation) register(fs *pflag.FlagSet, timeout time.Duration) {
-	fs.StringVar(&o.data, "data-dir", "", "data `directory` of any member on this machine")
+func (o *adminFlags) register(fs *pflag.FlagSet, timeout time.Duration) {
+	fs.StringVar(&o.dataDir, "data-dir", "", "data `directory` of any member on this machine")
 	fs.StringVar(&o.socket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
 	fs.DurationVar(&o.timeout, "timeout", timeout, "time limit for the operation")
 }
 
 // run calls the node, and retries until --timeout while the cluster has no leader.
-func (o *operation) run(ctx context.Context, call func(context.Context, adminv1.AdminClient) error) error {
+func (o *adminFlags) run(ctx context.Context, call func(context.Context, adminv1.AdminClient) error) error {
 	if o.timeout <= 0 {
 		return usagef("invalid --timeout %v: want more than 0s", o.timeout)
 	}
 	path := o.socket
 	if path == "" {
-		if o.data == "" {
+		if o.dataDir == "" {
 			return usagef("--data-dir (or %s) is required: pass the data directory of a local node, or use --admin-socket", envName("data-dir"))
 		}
-		path = filepath.Join(o.data, node.AdminSocketName)
+		path = filepath.Join(o.dataDir, node.AdminSocketName)
 	}
-	conn, err := transport.NewClientConn("coordd", nil, socket(path))
+	conn, err := transport.NewClientConn("coordd", nil, unixSocket(path))
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(ctx, o.timeout)
 	defer cancel()
-	for pause := minPause; ; pause = min(2*pause, maxPause) {
+	for pause := minRetryDelay; ; pause = min(2*pause, maxRetryDelay) {
 		err := call(ctx, adminv1.NewAdminClient(conn))
 		late := ctx.Err() != nil
 		switch {
 		case late && errors.Is(err, leases.ErrUnknownOutcome):
-			return &exit{exitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying", leases.ErrUnknownOutcome, o.timeout)}
-		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnavailable) && (o.patient || late):
+			return &exitError{exitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying", leases.ErrUnknownOutcome, o.timeout)}
+		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnavailable) && (o.retryUnavailable || late):
 			if !sleep(ctx, pause) {
-				return &exit{exitUnavailable, fmt.Errorf("%w (tried for %v, --timeout)", err, o.timeout)}
+				return &exitError{exitUnavailable, fmt.Errorf("%w (tried for %v, --timeout)", err, o.timeout)}
 			}
 		default:
 			return err
@@ -72,15 +72,15 @@ func (o *operation) run(ctx context.Context, call func(context.Context, adminv1.
 }
 
 // unixSocket is a transport.Network that always connects to the socket at this path.
-type socket string
+type unixSocket string
 
-var _ transport.Network = socket("")
+var _ transport.Network = unixSocket("")
 
-func (s socket) Listen(ctx context.Context, _ string) (net.Listener, error) {
+func (s unixSocket) Listen(ctx context.Context, _ string) (net.Listener, error) {
 	return new(net.ListenConfig).Listen(ctx, "unix", string(s))
 }
 
-func (s socket) Dial(ctx context.Context, _ string) (net.Conn, error) {
+func (s unixSocket) Dial(ctx context.Context, _ string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", string(s))
 	switch {
 	case err == nil:
@@ -98,7 +98,7 @@ func (s socket) Dial(ctx context.Context, _ string) (net.Conn, error) {
 
 func newRemove() *cobra.Command {
 	var (
-		op    operation
+		op    adminFlags
 		out   output
 		force bool
 	)
@@ -124,7 +124,7 @@ member first. To remove the leader, run coordd transfer-leadership first.`,
 		},
 	}
 	cmd.Flags().BoolVar(&force, "force", false, "remove the member even if it is running")
-	op.register(cmd.Flags(), operationTimeout)
+	op.register(cmd.Flags(), adminTimeout)
 	out.register(cmd)
 	return cmd
 }
@@ -140,7 +140,7 @@ func (v removedView) writeText(w io.Writer) {
 
 func newTransferLeadership() *cobra.Command {
 	var (
-		op  operation
+		op  adminFlags
 		out output
 	)
 	cmd := &cobra.Command{
@@ -168,7 +168,7 @@ Holders keep their leases. Grants pause, usually for less than a second.`,
 			return out.print(cmd.OutOrStdout(), view)
 		},
 	}
-	op.register(cmd.Flags(), operationTimeout)
+	op.register(cmd.Flags(), adminTimeout)
 	out.register(cmd)
 	return cmd
 }

@@ -15,16 +15,16 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-func (s *serving) name(i int) string { return fmt.Sprintf("n%d", i+1) }
-func (s *serving) data(i int) string { return filepath.Join(s.dir, s.name(i)) }
+func (s *testCluster) name(i int) string { return fmt.Sprintf("n%d", i+1) }
+func (s *testCluster) data(i int) string { return filepath.Join(s.dir, s.name(i)) }
 
 // wantFailure checks the exit code, and that stderr is one line that contains all of the texts.
-func failed(t *testing.T, got result, code int, says ...string) {
+func wantFailure(t *testing.T, got result, code int, wantText ...string) {
 	t.Helper()
 	if got.code != code || got.stdout != "" || strings.Count(got.stderr, "\n") != 1 || strings.Contains(got.stderr, "context deadline") {
 		t.Errorf("got %+v, want code %d and one line on stderr", got, code)
 	}
-	for _, want := range says {
+	for _, want := range wantText {
 		if !strings.Contains(got.stderr, want) {
 			t.Errorf("got %q, want it to contain %q", got.stderr, want)
 		}
@@ -32,46 +32,46 @@ func failed(t *testing.T, got result, code int, says ...string) {
 }
 
 // Admin commands work through any member's socket, not only the leader's.
-func TestOperators(t *testing.T) {
-	s := newServing(t)
+func TestTransferLeadershipAndRemoveMember(t *testing.T) {
+	s := newTestCluster(t)
 	for i := range s.members {
 		s.start(i)
 	}
 	leader := slices.Index(s.addrs, s.ready(20*time.Second).LeaderAddress)
-	next, gone := (leader+1)%3, (leader+2)%3
+	next, removed := (leader+1)%3, (leader+2)%3
 
 	var (
 		got result
 		led leaderView
 	)
 	eventually(t, 20*time.Second, "the leadership is transferred", func() bool { // a transfer can time out on a loaded machine
-		got = command(t, "transfer-leadership", s.name(next), "--data-dir", s.data(gone), "-o", "json")
+		got = command(t, "transfer-leadership", s.name(next), "--data-dir", s.data(removed), "-o", "json")
 		return got.code != exitUnavailable
 	})
 	if err := json.Unmarshal([]byte(got.stdout), &led); got.code != 0 || err != nil || led.Leader != s.name(next) {
 		t.Fatalf("got %+v (%v), want leader %s", got, err, s.name(next))
 	}
 	eventually(t, 10*time.Second, "the new leader serves", func() bool {
-		view, ok := cluster(t, s.all())
+		view, ok := clusterStatus(t, s.all())
 		return ok && view.Leader == s.name(next)
 	})
-	failed(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(gone)), exitUsage, `"n9"`, "[n1 n2 n3]")
-	failed(t, command(t, "remove", s.name(gone), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocketName)),
-		exitUsage, s.name(gone), s.addrs[gone], "force")
-	failed(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), exitUsage, "transfer the leadership first")
+	wantFailure(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(removed)), exitUsage, `"n9"`, "[n1 n2 n3]")
+	wantFailure(t, command(t, "remove", s.name(removed), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocketName)),
+		exitUsage, s.name(removed), s.addrs[removed], "force")
+	wantFailure(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), exitUsage, "transfer the leadership first")
 
-	s.members[gone].signal(syscall.SIGKILL)
-	s.members[gone].wait(5 * time.Second)
-	failed(t, command(t, "remove", s.name(gone), "--data-dir", s.data(gone)), exitUnavailable, "nothing is listening on "+s.data(gone))
+	s.members[removed].signal(syscall.SIGKILL)
+	s.members[removed].wait(5 * time.Second)
+	wantFailure(t, command(t, "remove", s.name(removed), "--data-dir", s.data(removed)), exitUnavailable, "nothing is listening on "+s.data(removed))
 	t.Setenv("COORDD_DATA_DIR", s.data(leader))
 	eventually(t, 10*time.Second, "the dead member is removed", func() bool {
-		got = command(t, "remove", s.name(gone))
+		got = command(t, "remove", s.name(removed))
 		return got.code == 0
 	})
-	if want := "removed " + s.name(gone) + " (server ID " + s.name(gone) + "."; !strings.HasPrefix(got.stdout, want) {
+	if want := "removed " + s.name(removed) + " (server ID " + s.name(removed) + "."; !strings.HasPrefix(got.stdout, want) {
 		t.Errorf("got %q, want %q", got.stdout, want)
 	}
-	if view, ok := cluster(t, s.all()); !ok || len(view.Members) != 2 || view.voters() != 2 {
+	if view, ok := clusterStatus(t, s.all()); !ok || len(view.Members) != 2 || view.voters() != 2 {
 		t.Errorf("got %+v, want a cluster of two", view)
 	}
 	eventually(t, 20*time.Second, "the remaining member is the leader", func() bool {
@@ -79,21 +79,21 @@ func TestOperators(t *testing.T) {
 		return got.code == 0 && got.stdout == s.name(leader)+" is the leader\n"
 	})
 
-	s.start(gone)
-	if got := s.members[gone].wait(20 * time.Second); got != exitInternal {
+	s.start(removed)
+	if got := s.members[removed].wait(20 * time.Second); got != exitInternal {
 		t.Errorf("a removed member with its old data: got code %d, want %d", got, exitInternal)
 	}
-	s.members[gone].says("removed from the cluster", time.Second)
-	s.members[gone].says("empty the data folder first", time.Second)
-	if err := os.RemoveAll(s.data(gone)); err != nil {
+	s.members[removed].waitOutput("removed from the cluster", time.Second)
+	s.members[removed].waitOutput("empty the data folder first", time.Second)
+	if err := os.RemoveAll(s.data(removed)); err != nil {
 		t.Fatal(err)
 	}
-	s.start(gone)
+	s.start(removed)
 	s.ready(20 * time.Second)
 }
 
-func TestOperatorsWaitForALeader(t *testing.T) {
-	s := newServing(t)
+func TestAdminCommandWaitsForLeader(t *testing.T) {
+	s := newTestCluster(t)
 	for i := range s.members {
 		s.start(i)
 	}
@@ -106,37 +106,37 @@ func TestOperatorsWaitForALeader(t *testing.T) {
 		}
 	}
 	eventually(t, 10*time.Second, "the member has no leader", func() bool {
-		view, _ := cluster(t, s.addrs[by])
-		return view.AnsweredBy == s.name(by) && view.Leader == ""
+		view, _ := clusterStatus(t, s.addrs[by])
+		return view.ReportedBy == s.name(by) && view.Leader == ""
 	})
-	began := time.Now()
-	failed(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"), exitUnavailable, "no quorum", "tried for 1s, --timeout")
-	if took := time.Since(began); took < time.Second {
+	startTime := time.Now()
+	wantFailure(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"), exitUnavailable, "no quorum", "tried for 1s, --timeout")
+	if took := time.Since(startTime); took < time.Second {
 		t.Errorf("took %v, want the --timeout", took)
 	}
 }
 
-func TestOperatorsWithoutNode(t *testing.T) {
+func TestAdminCommandsReportMissingNode(t *testing.T) {
 	dir := t.TempDir()
 	for _, args := range [][]string{
 		{"remove", "n3"}, {"transfer-leadership"}, {"failover", "--to", "raft"}, {"takeover", "--force"}, {"arbiter", "adopt"},
 	} {
-		failed(t, inProcess(t, args...), exitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
-		failed(t, inProcess(t, append(args, "--data-dir", dir)...), exitUnavailable,
+		wantFailure(t, inProcess(t, args...), exitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
+		wantFailure(t, inProcess(t, append(args, "--data-dir", dir)...), exitUnavailable,
 			filepath.Join(dir, node.AdminSocketName), "check --data-dir and that the node is running")
-		failed(t, inProcess(t, append(args, "--data-dir", dir, "--timeout", "0s")...), exitUsage, "--timeout")
+		wantFailure(t, inProcess(t, append(args, "--data-dir", dir, "--timeout", "0s")...), exitUsage, "--timeout")
 	}
-	failed(t, inProcess(t, "remove"), exitUsage, "missing argument; usage: coordd remove NAME")
+	wantFailure(t, inProcess(t, "remove"), exitUsage, "missing argument; usage: coordd remove NAME")
 	if os.Geteuid() == 0 {
 		return // root ignores directory permissions
 	}
 	if err := os.Chmod(dir, 0); err != nil {
 		t.Fatal(err)
 	}
-	failed(t, inProcess(t, "remove", "n3", "--data-dir", dir), exitUnavailable, "permission denied for "+dir, "as root")
+	wantFailure(t, inProcess(t, "remove", "n3", "--data-dir", dir), exitUnavailable, "permission denied for "+dir, "as root")
 }
 
-func TestCopyTo(t *testing.T) {
+func TestCopyToInstallsBinary(t *testing.T) {
 	dir := t.TempDir()
 	target := filepath.Join(dir, "coordd")
 	for range 2 { // the second copy overwrites the first
@@ -169,9 +169,9 @@ func TestCopyTo(t *testing.T) {
 	}
 
 	missing := filepath.Join(dir, "missing")
-	failed(t, command(t, "copy-to", missing), exitUsage, missing+" does not exist", "mount the volume")
+	wantFailure(t, command(t, "copy-to", missing), exitUsage, missing+" does not exist", "mount the volume")
 	if _, err := os.Stat(missing); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("got %v, want no directory", err)
 	}
-	failed(t, command(t, "copy-to", target), exitUsage, target+" is not a directory")
+	wantFailure(t, command(t, "copy-to", target), exitUsage, target+" is not a directory")
 }

@@ -28,7 +28,7 @@ the leases while Raft has no quorum. Clusters with different names can share it.
 
 func newArbiterCreateTable() *cobra.Command {
 	var (
-		store    storeFlags
+		store    arbiterFlags
 		emulator bool
 		out      output
 	)
@@ -53,7 +53,7 @@ and waits up to three minutes for it. It is safe to run this again.`,
 				}
 			}
 			if failed != nil {
-				return &exit{exitUnavailable, failed}
+				return &exitError{exitUnavailable, failed}
 			}
 			return nil
 		},
@@ -77,7 +77,7 @@ func (v createdView) writeText(w io.Writer) {
 
 // findingView is the result of one step or check.
 type findingView struct {
-	What   string         `json:"name"`
+	Name   string         `json:"name"`
 	Result dynamodb.Grade `json:"result"`
 	Detail string         `json:"detail"`
 }
@@ -92,13 +92,13 @@ func viewFindings(all []dynamodb.Finding) []findingView {
 
 func writeFindings(w io.Writer, what string, all []findingView) {
 	writeTable(w, what+"\tRESULT\tDETAIL", len(all), func(i int) []string {
-		return []string{all[i].What, string(all[i].Result), all[i].Detail}
+		return []string{all[i].Name, string(all[i].Result), all[i].Detail}
 	})
 }
 
 func newArbiterCheck() *cobra.Command {
 	var (
-		store storeFlags
+		store arbiterFlags
 		lease time.Duration
 		out   output
 	)
@@ -144,10 +144,10 @@ func printReport(w io.Writer, out output, r dynamodb.Report) error {
 	var failed []string
 	for _, c := range view.Checks {
 		if c.Result == dynamodb.Bad {
-			failed = append(failed, c.What)
+			failed = append(failed, c.Name)
 		}
 	}
-	return &exit{exitUnavailable, errors.New("this machine cannot use the table as an arbiter; fix the failed checks: " + strings.Join(failed, ", "))}
+	return &exitError{exitUnavailable, errors.New("this machine cannot use the table as an arbiter; fix the failed checks: " + strings.Join(failed, ", "))}
 }
 
 // reportView is the output of arbiter check.

@@ -15,7 +15,7 @@ import (
 
 func newArbiterAdopt() *cobra.Command {
 	var (
-		op     operation
+		op     adminFlags
 		out    output
 		shards leases.Shards
 		lease  time.Duration
@@ -51,7 +51,7 @@ with --arbiter and without --bootstrap. Then run this once, on any member.`,
 	fs.Uint32Var(&shards.Count, "shards", 0, "number of shards (default: the node's setting)")
 	fs.Uint32Var(&shards.Bytes, "shard-bytes", 0, "maximum size of a shard (default: the node's setting)")
 	fs.DurationVar(&lease, "authority-lease", 0, "fail unless the nodes use this authority lease")
-	op.register(fs, operationTimeout)
+	op.register(fs, adminTimeout)
 	out.register(cmd)
 	return cmd
 }

@@ -16,7 +16,7 @@ import (
 
 // useDynamoDBLocal points the test's processes at their own, not yet created, table in DynamoDB
 // Local.
-func withTable(t *testing.T) {
+func useDynamoDBLocal(t *testing.T) {
 	t.Helper()
 	t.Setenv("COORDD_ARBITER_ENDPOINT", dynamolocal.Endpoint(t))
 	t.Setenv("COORDD_ARBITER_REGION", "local")
@@ -27,8 +27,8 @@ func withTable(t *testing.T) {
 	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", os.DevNull)
 }
 
-func TestArbiterTable(t *testing.T) {
-	withTable(t)
+func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
+	useDynamoDBLocal(t)
 	got := command(t, "arbiter", "check")
 	if got.code != exitUnavailable || !strings.Contains(got.stderr, "fix the failed checks: table") {
 		t.Errorf("got %+v, want a missing table", got)
@@ -63,12 +63,12 @@ func TestArbiterTable(t *testing.T) {
 
 // An in-memory cluster loses its quorum. The survivor takes over, and the cluster rebootstraps when
 // the others return.
-func TestServeByArbiter(t *testing.T) {
-	withTable(t)
+func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
+	useDynamoDBLocal(t)
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)
 	}
-	s := newServing(t)
+	s := newTestCluster(t)
 	s.flags = []string{
 		"--arbiter", "dynamodb", "--arbiter-name", "billing", "--authority-lease", "2s", "--min-grace-period", "1s",
 		"--rebootstrap-after", "1s", "--shards", "8", "--election-timeout", "300ms",
@@ -80,7 +80,7 @@ func TestServeByArbiter(t *testing.T) {
 	ended := filepath.Join(t.TempDir(), "ended")
 	job := launch(t, "run", "nightly", "--addr", s.all(), "--ttl", "10s", "--", "sh", "-c",
 		`echo "token $COORDD_FENCING_TOKEN"; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
-	job.says("token ", 20*time.Second)
+	job.waitOutput("token ", 20*time.Second)
 
 	view := s.ready(20 * time.Second)
 	left := slices.Index(s.addrs, view.LeaderAddress)
@@ -91,7 +91,7 @@ func TestServeByArbiter(t *testing.T) {
 		}
 	}
 	eventually(t, 60*time.Second, "the survivor grants leases", func() bool {
-		view, ok := cluster(t, s.all())
+		view, ok := clusterStatus(t, s.all())
 		return ok && view.Authority.Mode == authority.Fallback
 	})
 	if got := command(t, "status", "--addr", s.all()); !strings.Contains(got.stdout, "yes (fallback mode)") {
@@ -110,7 +110,7 @@ func TestServeByArbiter(t *testing.T) {
 		}
 	}
 	eventually(t, 60*time.Second, "the cluster fails back to Raft", func() bool {
-		view, ok := cluster(t, s.all())
+		view, ok := clusterStatus(t, s.all())
 		return ok && view.Authority.Mode == authority.Raft
 	})
 	if err := os.WriteFile(ended, nil, 0o600); err != nil {
@@ -121,18 +121,18 @@ func TestServeByArbiter(t *testing.T) {
 	}
 }
 
-func TestAdopt(t *testing.T) {
-	withTable(t)
-	s := newServing(t)
+func TestJobSurvivesArbiterAdoption(t *testing.T) {
+	useDynamoDBLocal(t)
+	s := newTestCluster(t)
 	for i := range s.members {
-		s.members[i] = launch(t, append(s.line(i), "--arbiter", "none")...)
+		s.members[i] = launch(t, append(s.args(i), "--arbiter", "none")...)
 	}
 	s.ready(30 * time.Second)
 	ended := filepath.Join(t.TempDir(), "ended")
 	job := launch(t, "run", "nightly", "--addr", s.all(), "--ttl", "20s", "--", "sh", "-c",
 		`echo "token $COORDD_FENCING_TOKEN"; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
-	job.says("token ", 20*time.Second)
-	failed(t, command(t, "arbiter", "adopt", "--data-dir", s.data(0)), exitUsage, "arbiter")
+	job.waitOutput("token ", 20*time.Second)
+	wantFailure(t, command(t, "arbiter", "adopt", "--data-dir", s.data(0)), exitUsage, "arbiter")
 
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)
@@ -140,11 +140,11 @@ func TestAdopt(t *testing.T) {
 	for i := range s.members {
 		s.members[i].signal(syscall.SIGTERM)
 		s.members[i].wait(10 * time.Second)
-		line := slices.DeleteFunc(s.line(i), func(word string) bool { return word == "--bootstrap" })
+		line := slices.DeleteFunc(s.args(i), func(word string) bool { return word == "--bootstrap" })
 		s.members[i] = launch(t, append(line, "--arbiter", "dynamodb", "--authority-lease", "2s", "--shards", "8")...)
 		s.ready(30 * time.Second)
 	}
-	if view, _ := cluster(t, s.all()); view.Authority != nil {
+	if view, _ := clusterStatus(t, s.all()); view.Authority != nil {
 		t.Errorf("got authority %+v before adoption, want none", view.Authority)
 	}
 	var adopted adoptedView
@@ -153,7 +153,7 @@ func TestAdopt(t *testing.T) {
 		return got.code == 0 && json.Unmarshal([]byte(got.stdout), &adopted) == nil
 	})
 	eventually(t, 20*time.Second, "a leader serves in the new epoch", func() bool {
-		view, ok := cluster(t, s.all())
+		view, ok := clusterStatus(t, s.all())
 		return ok && view.Authority != nil && view.Authority.Mode == authority.Raft && view.Epoch == adopted.Epoch
 	})
 	var shown registersView

@@ -19,11 +19,11 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-const shownAtATime = 16
+const maxConcurrentReads = 16
 
 func newArbiterShow() *cobra.Command {
 	var (
-		store storeFlags
+		store arbiterFlags
 		all   bool
 		out   output
 	)
@@ -93,12 +93,12 @@ func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (r
 	}
 	root, err := authority.DecodeRoot(reg.Data)
 	if err != nil {
-		return view, unreadable(view.Key, reg, err)
+		return view, decodeError(view.Key, reg, err)
 	}
 	view.Version, view.Root = reg.Version, &root
 	shards := make([]shardView, root.Params.Shards.Count)
 	reads, ctx := errgroup.WithContext(ctx)
-	reads.SetLimit(shownAtATime)
+	reads.SetLimit(maxConcurrentReads)
 	for i := range shards {
 		reads.Go(func() (err error) {
 			shards[i], err = inspectShard(ctx, store, name, root, uint32(i), all)
@@ -124,7 +124,7 @@ func inspectShard(ctx context.Context, store arbiter.Store, name string, root au
 	}
 	content, err := leasetable.DecodeShard(reg.Data)
 	if err != nil {
-		return shardView{}, unreadable(key, reg, err)
+		return shardView{}, decodeError(key, reg, err)
 	}
 	view := shardView{Shard: shard, Version: reg.Version, Epoch: content.Epoch, State: shardState(content, root), Leases: len(content.Leases)}
 	for _, fill := range leasetable.OpenShard(rules.Set{}, content, shard, root.Params.Shards, 0).Fill() {
@@ -139,8 +139,8 @@ func inspectShard(ctx context.Context, store arbiter.Store, name string, root au
 	return view, nil
 }
 
-func unreadable(key string, reg arbiter.Register, err error) error {
-	return &exit{exitForeign, fmt.Errorf("cannot decode register %s (version %d): %w", key, reg.Version, err)}
+func decodeError(key string, reg arbiter.Register, err error) error {
+	return &exitError{exitBadData, fmt.Errorf("cannot decode register %s (version %d): %w", key, reg.Version, err)}
 }
 
 func shardState(s leasetable.Shard, root authority.Root) string {
@@ -168,7 +168,7 @@ func (v registersView) writeText(w io.Writer) {
 	}
 	if len(v.Root.History) > 0 {
 		fmt.Fprintln(w)
-		writeChanges(w, viewTransferrals(v.Root.History))
+		writeChanges(w, viewTransitions(v.Root.History))
 	}
 	fmt.Fprintln(w)
 	v.writeShards(w)
@@ -189,8 +189,8 @@ func (v registersView) writeRoot(w io.Writer) {
 	}
 	writeFields(w,
 		"cluster", fmt.Sprintf("%s, id %v", v.Name, r.Cluster),
-		"root register", fmt.Sprintf("%s, written %d times, last by %s", v.Key, v.Version, owner(r.Owner.Node, r.Owner.Term)),
-		"mode", string(r.Mode)+kept(r.Pinned),
+		"root register", fmt.Sprintf("%s, written %d times, last by %s", v.Key, v.Version, formatOwner(r.Owner.Node, r.Owner.Term)),
+		"mode", string(r.Mode)+pinnedSuffix(r.Pinned),
 		"epoch", epoch,
 		"group", r.Group.String(),
 		"grace period", grace,
@@ -200,7 +200,7 @@ func (v registersView) writeRoot(w io.Writer) {
 		"shards", fmt.Sprintf("%d of %d bytes each, hash %s", r.Params.Shards.Count, r.Params.Shards.Bytes, r.Params.Hash))
 }
 
-func viewTransferrals(all []authority.Transition) (views []transitionView) {
+func viewTransitions(all []authority.Transition) (views []transitionView) {
 	for _, t := range all {
 		views = append(views, transitionView(t))
 	}
@@ -216,7 +216,7 @@ func (v registersView) writeShards(w io.Writer) {
 		s := v.Shards[i]
 		return []string{
 			strconv.FormatUint(uint64(s.Shard), 10), strconv.FormatUint(uint64(s.Epoch), 10), s.State, strconv.Itoa(s.Leases),
-			fill(s.Bytes, v.Root.Params.Shards.Bytes), strconv.FormatUint(uint64(s.Version), 10),
+			formatUsage(s.Bytes, v.Root.Params.Shards.Bytes), strconv.FormatUint(uint64(s.Version), 10),
 		}
 	})
 	var held []heldView

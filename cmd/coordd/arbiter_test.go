@@ -77,7 +77,7 @@ func heldLease(name string, epoch, n uint32) *leases.Lease {
 	}
 }
 
-func TestArbiterShow(t *testing.T) {
+func TestArbiterShowOutput(t *testing.T) {
 	broken := heldLease("nightly", 8, 5)
 	broken.Broken = true
 	full := func(r *registers) {
@@ -109,10 +109,10 @@ func TestArbiterShow(t *testing.T) {
 			})
 			full(r)
 		}},
-		{name: "garbage", code: exitForeign, fill: func(r *registers) { r.write(authority.RootKey("billing"), []byte("hello")) }},
-		{name: "foreign", code: exitForeign, fill: func(r *registers) { r.write(authority.RootKey("billing"), []byte(`{"format":1,"owner":"terraform"}`)) }},
-		{name: "later-release", code: exitForeign, fill: func(r *registers) { r.write(authority.RootKey("billing"), []byte(`{"format":99,"x":1}`)) }},
-		{name: "garbage-shard", code: exitForeign, fill: func(r *registers) {
+		{name: "garbage", code: exitBadData, fill: func(r *registers) { r.write(authority.RootKey("billing"), []byte("hello")) }},
+		{name: "foreign", code: exitBadData, fill: func(r *registers) { r.write(authority.RootKey("billing"), []byte(`{"format":1,"owner":"terraform"}`)) }},
+		{name: "later-release", code: exitBadData, fill: func(r *registers) { r.write(authority.RootKey("billing"), []byte(`{"format":99,"x":1}`)) }},
+		{name: "garbage-shard", code: exitBadData, fill: func(r *registers) {
 			r.root(nil)
 			r.write(authority.ShardKey("billing", r.cluster, 2), []byte("[]"))
 		}},
@@ -133,7 +133,7 @@ func TestArbiterShowUnreachable(t *testing.T) {
 	r := newRegisters(t)
 	r.root(nil)
 	for _, after := range []int64{0, 2} {
-		store := &failing{Store: r.store}
+		store := &failingStore{Store: r.store}
 		store.left.Store(after)
 		_, err := inspect(t.Context(), store, "billing", false)
 		if got := exitCode(err); got != exitUnavailable || !strings.Contains(err.Error(), "no route") {
@@ -143,12 +143,12 @@ func TestArbiterShowUnreachable(t *testing.T) {
 }
 
 // failingStore fails all reads after the first few.
-type failing struct {
+type failingStore struct {
 	arbiter.Store
 	left atomic.Int64
 }
 
-func (f *failing) Load(ctx context.Context, key string) (arbiter.Register, error) {
+func (f *failingStore) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	if f.left.Add(-1) < 0 {
 		return arbiter.Register{}, arbiter.Unreachable(key, errors.New("no route"))
 	}
@@ -177,7 +177,7 @@ func TestArbiterCheckOutput(t *testing.T) {
 	}
 }
 
-func TestArbiterCheckEndsInTime(t *testing.T) {
+func TestArbiterCheckUsesMemberTimeout(t *testing.T) {
 	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body) // the server detects a disconnect only after reading the body
 		if strings.HasSuffix(r.Header.Get("X-Amz-Target"), ".GetItem") {
@@ -195,12 +195,12 @@ func TestArbiterCheckEndsInTime(t *testing.T) {
 	}
 }
 
-func TestArbiterEnvironment(t *testing.T) {
+func TestArbiterCommandsShareServeVariables(t *testing.T) {
 	t.Setenv("COORDD_ARBITER_REGION", "local")
 	t.Setenv("COORDD_ARBITER_ENDPOINT", "nowhere")
 	t.Setenv("COORDD_NAME", "n1")
 	got := inProcess(t, "arbiter", "show")
-	failed(t, got, exitUsage, `"nowhere"`, "want a URL")
+	wantFailure(t, got, exitUsage, `"nowhere"`, "want a URL")
 	if help := inProcess(t, "arbiter", "show", "--help").stdout; !strings.Contains(help, "[COORDD_ARBITER_NAME]") || strings.Contains(help, "[COORDD_NAME]") {
 		t.Errorf("got %s, want the variables of serve's flags", help)
 	}

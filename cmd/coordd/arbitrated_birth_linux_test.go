@@ -7,21 +7,21 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-func TestArbitratedBirth(t *testing.T) {
+func TestConcurrentNodesBootstrapOneCluster(t *testing.T) {
 	eachStore(t, func(t *testing.T, at table) {
 		for _, name := range []string{"a", "b", "c", "d", "e"} {
 			t.Run(name, func(t *testing.T) {
 				t.Setenv("COORDD_ARBITER_NAME", name)
-				q := newQuartet(t, at).begin()
+				q := newTwoSites(t, at).startAll()
 				_, leading := q.leader()
-				q.until("all belong to the leader's cluster and group", q.nodes, func(c *coorddv1.ClusterStatus) bool {
+				q.waitFor("all belong to the leader's cluster and group", q.nodes, func(c *coorddv1.ClusterStatus) bool {
 					return c.GetCluster() == leading.GetCluster() && c.GetLeader() == leading.GetLeader() && len(c.GetMembers()) == len(q.nodes)
 				})
-				q.changed(authority.Bootstrap, authority.Imported)
-				if got := command(t, "run", "--addr", q.doors[0], "job", "true"); got != (result{}) {
+				q.wantChanges(authority.Bootstrap, authority.Imported)
+				if got := command(t, "run", "--addr", q.addrs[0], "job", "true"); got != (result{}) {
 					t.Errorf("got %+v, want success", got)
 				}
-				q.unharmed()
+				q.checkAlive()
 			})
 		}
 	})

@@ -18,86 +18,86 @@ import (
 
 // Timing of the test clusters that have an arbiter.
 const (
-	arbitratedLease    = 2 * time.Second
-	arbitratedFloor    = 3 * time.Second
-	arbitratedReform   = 3 * time.Second
-	arbitratedElection = 300 * time.Millisecond
+	testAuthorityLease = 2 * time.Second
+	testGracePeriod    = 3 * time.Second
+	testRebootstrap    = 3 * time.Second
+	testElection       = 300 * time.Millisecond
 	// changeTimeout limits the wait for any state change, with room for a loaded machine.
-	arbitratedWithin = 40 * time.Second
+	changeTimeout = 40 * time.Second
 )
 
 // twoSites is an in-memory cluster with two nodes at each of two sites. The nodes reach each other
 // and the arbiter through a network that can be partitioned.
-type quartet struct {
-	t       *testing.T
-	at      table
-	reform  time.Duration
-	elect   time.Duration
-	raced   bool // run the nodes from the test binary, so that -race covers them
-	network *network
-	nodes   []string // names
-	listen  []string // listen addresses
-	doors   []string // advertised addresses
-	arbiter []string // each node's arbiter endpoint
-	members []*member
-	http    http.Client
+type twoSites struct {
+	t                *testing.T
+	at               table
+	rebootstrapAfter time.Duration
+	electionTimeout  time.Duration
+	raced            bool // run the nodes from the test binary, so that -race covers them
+	network          *network
+	nodes            []string // names
+	listen           []string // listen addresses
+	addrs            []string // advertised addresses
+	arbiter          []string // each node's arbiter endpoint
+	members          []*process
+	http             http.Client
 }
 
 var (
-	atEast = []string{"n1", "n2"}
-	atWest = []string{"n3", "n4"}
+	eastNodes = []string{"n1", "n2"}
+	westNodes = []string{"n3", "n4"}
 )
 
 // newTwoSites returns a cluster whose nodes are not started yet.
-func newQuartet(t *testing.T, at table) *quartet {
+func newTwoSites(t *testing.T, at table) *twoSites {
 	t.Helper()
-	q := &quartet{
-		t: t, at: at, reform: arbitratedReform, elect: arbitratedElection, network: newNetwork(t), nodes: slices.Concat(atEast, atWest), members: make([]*member, 4),
+	q := &twoSites{
+		t: t, at: at, rebootstrapAfter: testRebootstrap, electionTimeout: testElection, network: newNetwork(t), nodes: slices.Concat(eastNodes, westNodes), members: make([]*process, 4),
 		http: http.Client{Timeout: time.Second, Transport: &http.Transport{DisableKeepAlives: true}},
 	}
 	port := freePorts(t, len(q.nodes))
 	for i, name := range q.nodes {
 		q.listen = append(q.listen, loopbackAddr(port+i*devPortStep))
-		q.doors = append(q.doors, q.network.nodeDoor(name, q.listen[i]))
-		q.arbiter = append(q.arbiter, "http://"+q.network.arbiterDoor(name, strings.TrimPrefix(at.endpoint, "http://")))
+		q.addrs = append(q.addrs, q.network.nodeProxy(name, q.listen[i]))
+		q.arbiter = append(q.arbiter, "http://"+q.network.arbiterProxy(name, strings.TrimPrefix(at.endpoint, "http://")))
 	}
 	return q
 }
 
 // startAll starts all nodes and waits until the cluster is healthy.
-func (q *quartet) begin() *quartet {
+func (q *twoSites) startAll() *twoSites {
 	q.t.Helper()
 	q.start(0, 1, 2, 3)
-	q.whole("bootstrap")
+	q.waitHealthy("bootstrap")
 	return q
 }
 
-func (q *quartet) start(nodes ...int) {
+func (q *twoSites) start(nodes ...int) {
 	q.t.Helper()
 	for _, i := range nodes {
 		if q.raced {
-			q.members[i] = begin(q.t, itself(q.t, q.line(i)...))
+			q.members[i] = startProcess(q.t, selfCommand(q.t, q.args(i)...))
 		} else {
-			q.members[i] = launch(q.t, q.line(i)...)
+			q.members[i] = launch(q.t, q.args(i)...)
 		}
-		q.network.lives(q.nodes[i], q.members[i].cmd.Process.Pid)
+		q.network.setPID(q.nodes[i], q.members[i].cmd.Process.Pid)
 	}
 }
 
-func (q *quartet) line(i int) []string {
+func (q *twoSites) args(i int) []string {
 	site := "east"
-	if slices.Contains(atWest, q.nodes[i]) {
+	if slices.Contains(westNodes, q.nodes[i]) {
 		site = "west"
 	}
 	return []string{
-		"serve", "--name", q.nodes[i], "--site", site, "--listen", q.listen[i], "--advertise", q.doors[i],
+		"serve", "--name", q.nodes[i], "--site", site, "--listen", q.listen[i], "--advertise", q.addrs[i],
 		"--arbiter", "dynamodb", "--arbiter-endpoint", q.arbiter[i], "--shards", "8",
-		"--authority-lease", arbitratedLease.String(), "--min-grace-period", arbitratedFloor.String(),
-		"--rebootstrap-after", q.reform.String(), "--election-timeout", q.elect.String(),
+		"--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
+		"--rebootstrap-after", q.rebootstrapAfter.String(), "--election-timeout", q.electionTimeout.String(),
 	}
 }
 
-func (q *quartet) kill(nodes ...int) {
+func (q *twoSites) kill(nodes ...int) {
 	q.t.Helper()
 	for _, i := range nodes {
 		q.members[i].signal(syscall.SIGKILL)
@@ -108,7 +108,7 @@ func (q *quartet) kill(nodes ...int) {
 }
 
 // checkAlive fails the test if a node has exited.
-func (q *quartet) unharmed() {
+func (q *twoSites) checkAlive() {
 	q.t.Helper()
 	for _, m := range q.members {
 		select {
@@ -120,7 +120,7 @@ func (q *quartet) unharmed() {
 }
 
 // view returns a node's status, or nil if it does not respond. It bypasses partitions.
-func (q *quartet) view(i int) *coorddv1.ClusterStatus {
+func (q *twoSites) view(i int) *coorddv1.ClusterStatus {
 	q.t.Helper()
 	resp, err := q.http.Get(httpURL(q.listen[i]) + "/v1/status")
 	if err != nil {
@@ -139,10 +139,10 @@ func (q *quartet) view(i int) *coorddv1.ClusterStatus {
 }
 
 // waitFor waits until the status of each of the nodes satisfies the condition.
-func (q *quartet) until(what string, nodes []string, wanted func(*coorddv1.ClusterStatus) bool) {
+func (q *twoSites) waitFor(what string, nodes []string, wanted func(*coorddv1.ClusterStatus) bool) {
 	q.t.Helper()
-	began := time.Now()
-	eventually(q.t, arbitratedWithin, what, func() bool {
+	startTime := time.Now()
+	eventually(q.t, changeTimeout, what, func() bool {
 		for _, name := range nodes {
 			c := q.view(slices.Index(q.nodes, name))
 			if c == nil || !wanted(c) {
@@ -151,11 +151,11 @@ func (q *quartet) until(what string, nodes []string, wanted func(*coorddv1.Clust
 		}
 		return true
 	})
-	q.t.Logf("%5.1f s: %s", time.Since(began).Seconds(), what)
+	q.t.Logf("%5.1f s: %s", time.Since(startTime).Seconds(), what)
 }
 
 // leader returns the index and status of the serving Raft leader, or -1.
-func (q *quartet) leader() (int, *coorddv1.ClusterStatus) {
+func (q *twoSites) leader() (int, *coorddv1.ClusterStatus) {
 	q.t.Helper()
 	for i := range q.nodes {
 		if c := q.view(i); c != nil && c.GetServing() && c.GetLeader() == q.nodes[i] && c.GetAuthority().GetMode() == string(authority.Raft) {
@@ -166,56 +166,56 @@ func (q *quartet) leader() (int, *coorddv1.ClusterStatus) {
 }
 
 // waitLeader waits for a leader other than the excluded nodes.
-func (q *quartet) leads(what string, but ...int) (leader int, c *coorddv1.ClusterStatus) {
+func (q *twoSites) waitLeader(what string, except ...int) (leader int, c *coorddv1.ClusterStatus) {
 	q.t.Helper()
-	began := time.Now()
-	eventually(q.t, arbitratedWithin, what, func() bool {
+	startTime := time.Now()
+	eventually(q.t, changeTimeout, what, func() bool {
 		leader, c = q.leader()
-		return leader >= 0 && !slices.Contains(but, leader)
+		return leader >= 0 && !slices.Contains(except, leader)
 	})
-	q.t.Logf("%5.1f s: %s: %s leads in epoch %d, term %d", time.Since(began).Seconds(), what, q.nodes[leader], c.GetEpoch(), c.GetTerm())
+	q.t.Logf("%5.1f s: %s: %s leads in epoch %d, term %d", time.Since(startTime).Seconds(), what, q.nodes[leader], c.GetEpoch(), c.GetTerm())
 	return leader, c
 }
 
 // waitHealthy waits until a leader serves and the members are exactly the nodes, all reachable
 // voters.
-func (q *quartet) whole(what string) (leader int, c *coorddv1.ClusterStatus) {
+func (q *twoSites) waitHealthy(what string) (leader int, c *coorddv1.ClusterStatus) {
 	q.t.Helper()
-	began := time.Now()
-	eventually(q.t, arbitratedWithin, what+": all nodes vote and one serves", func() bool {
+	startTime := time.Now()
+	eventually(q.t, changeTimeout, what+": all nodes vote and one serves", func() bool {
 		leader, c = q.leader()
 		return leader >= 0 && len(c.GetMembers()) == len(q.nodes) && !slices.ContainsFunc(c.GetMembers(), func(m *coorddv1.Member) bool {
 			return !m.GetVoter() || !m.GetReachable()
 		})
 	})
-	q.t.Logf("%5.1f s: %s: %s leads in epoch %d, term %d", time.Since(began).Seconds(), what, q.nodes[leader], c.GetEpoch(), c.GetTerm())
+	q.t.Logf("%5.1f s: %s: %s leads in epoch %d, term %d", time.Since(startTime).Seconds(), what, q.nodes[leader], c.GetEpoch(), c.GetTerm())
 	return leader, c
 }
 
-func (q *quartet) fallsBack(nodes ...string) {
+func (q *twoSites) waitFallback(nodes ...string) {
 	q.t.Helper()
-	q.until(fmt.Sprintf("%v serve in fallback mode", nodes), nodes, func(c *coorddv1.ClusterStatus) bool {
+	q.waitFor(fmt.Sprintf("%v serve in fallback mode", nodes), nodes, func(c *coorddv1.ClusterStatus) bool {
 		return c.GetServing() && c.GetAuthority().GetMode() == string(authority.Fallback)
 	})
 }
 
-func (q *quartet) graceEnds(nodes ...string) {
+func (q *twoSites) waitGraceEnd(nodes ...string) {
 	q.t.Helper()
-	q.until(fmt.Sprintf("the grace period has ended on %v", nodes), nodes, func(c *coorddv1.ClusterStatus) bool {
+	q.waitFor(fmt.Sprintf("the grace period has ended on %v", nodes), nodes, func(c *coorddv1.ClusterStatus) bool {
 		a := c.GetAuthority()
 		return c.GetServing() && a.GetMode() == string(authority.Fallback) && a.GetGraceDone()
 	})
 }
 
 // changes returns the reasons in the authority history, without consecutive duplicates.
-func (q *quartet) changes() (whys []string) {
+func (q *twoSites) changes() (reasons []string) {
 	q.t.Helper()
 	for i := range q.nodes {
 		if c := q.view(i); c != nil {
 			for _, change := range c.GetAuthority().GetHistory() {
-				whys = append(whys, change.GetWhy())
+				reasons = append(reasons, change.GetWhy())
 			}
-			return slices.Compact(whys)
+			return slices.Compact(reasons)
 		}
 	}
 	q.t.Fatal("no node responds")

@@ -10,17 +10,17 @@ import (
 )
 
 // tickingClock advances by one on each read.
-type ticking struct{ now clock.Instant }
+type tickingClock struct{ now clock.Instant }
 
-func (c *ticking) Now() clock.Instant {
+func (c *tickingClock) Now() clock.Instant {
 	c.now++
 	return c.now
 }
 
-func tokenOf(epoch uint32) tokens.Token { return tokens.Token(uint64(epoch)<<32 + 1) }
+func firstToken(epoch uint32) tokens.Token { return tokens.Token(uint64(epoch)<<32 + 1) }
 
 // A late response to a retry is not a violation.
-func TestOvertaken(t *testing.T) {
+func TestStaleEpochGrantsAreDetected(t *testing.T) {
 	type copied struct {
 		attempt byte
 		epoch   uint32 // of the response, or 0 if it was lost
@@ -34,23 +34,23 @@ func TestOvertaken(t *testing.T) {
 		"new attempt":            {[]copied{{1, 2}, {2, 3}, {3, 2}}, 1},
 		"retry of a new attempt": {[]copied{{2, 3}, {3, 0}, {3, 2}}, 1},
 	} {
-		r := history.NewRecorder(&ticking{})
+		r := history.NewRecorder(&tickingClock{})
 		for _, one := range c.copies {
 			end := r.Begin(history.Event{Kind: history.Acquire, Name: "x", Attempt: leases.ID{one.attempt}})
 			if one.epoch == 0 {
 				end(history.Unknown, 0, leases.ErrUnknownOutcome)
 			} else {
-				end(history.Done, tokenOf(one.epoch), nil)
+				end(history.Done, firstToken(one.epoch), nil)
 			}
 		}
-		if got := overtaken(r.History()); len(got) != c.want {
+		if got := staleEpochGrants(r.History()); len(got) != c.want {
 			t.Errorf("%s: got %v, want %d", name, got, c.want)
 		}
 	}
 }
 
-func TestGuarded(t *testing.T) {
-	g := guarded{greatest: map[string]tokens.Token{}, users: map[tokens.Token]string{}}
+func TestFencedStoreDetectsStaleAndSharedTokens(t *testing.T) {
+	g := fencedStore{fences: map[string]tokens.Token{}, users: map[tokens.Token]string{}}
 	for _, w := range []struct {
 		by    string
 		token tokens.Token
@@ -60,10 +60,10 @@ func TestGuarded(t *testing.T) {
 			t.Errorf("%s under %v: got %v, want %v", w.by, w.token, got, w.want)
 		}
 	}
-	if g.refused != 1 || len(g.wrong) != 0 {
-		t.Errorf("got %d rejections and violations %q, want one and none", g.refused, g.wrong)
+	if g.rejected != 1 || len(g.violations) != 0 {
+		t.Errorf("got %d rejections and violations %q, want one and none", g.rejected, g.violations)
 	}
-	if g.write("c", "x", 7); len(g.wrong) != 1 {
-		t.Errorf("got %q, want a violation for token 7", g.wrong)
+	if g.write("c", "x", 7); len(g.violations) != 1 {
+		t.Errorf("got %q, want a violation for token 7", g.violations)
 	}
 }

@@ -19,67 +19,67 @@ import (
 )
 
 const (
-	arbitratedClients = 32
-	arbitratedNames   = 12
-	arbitratedTTL     = 3 * time.Second
-	keptTTL           = 8 * time.Second // TTL of the lease that must survive every fault
-	leastArbitrated   = 50              // a history with fewer grants proves too little
+	fencedClients   = 32
+	fencedNames     = 12
+	fencedTTL       = 3 * time.Second
+	keptTTL         = 8 * time.Second // TTL of the lease that must survive every fault
+	minFencedGrants = 50              // a history with fewer grants proves too little
 )
 
 // fencedStore keeps one fence per name and rejects writes with a stale token.
-type guarded struct {
-	mu       sync.Mutex // guards the fields below
-	greatest map[string]tokens.Token
-	users    map[tokens.Token]string
-	refused  int
-	wrong    []string
+type fencedStore struct {
+	mu         sync.Mutex // guards the fields below
+	fences     map[string]tokens.Token
+	users      map[tokens.Token]string
+	rejected   int
+	violations []string
 }
 
 // write reports whether the write was accepted.
-func (g *guarded) write(by, name string, token tokens.Token) bool {
+func (g *fencedStore) write(by, name string, token tokens.Token) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	use := by + " for " + name
 	if before, ok := g.users[token]; ok && before != use {
-		g.wrong = append(g.wrong, fmt.Sprintf("token %v is used by %s, and by %s", token, before, use))
+		g.violations = append(g.violations, fmt.Sprintf("token %v is used by %s, and by %s", token, before, use))
 	}
 	g.users[token] = use
-	if token < g.greatest[name] {
-		g.refused++
+	if token < g.fences[name] {
+		g.rejected++
 		return false
 	}
-	g.greatest[name] = token
+	g.fences[name] = token
 	return true
 }
 
 // fencedWorkload is a workload whose clients write to a fenced store. One extra client holds a
 // lease throughout.
-type busy struct {
-	*crowd
-	resource guarded
+type fencedWorkload struct {
+	*workload
+	resource fencedStore
 	writes   atomic.Int32
 	keeper   *keeper
 }
 
-func newBusy(q *quartet) *busy {
+func startFencedWorkload(q *twoSites) *fencedWorkload {
 	t := q.t
 	t.Helper()
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	h := history.NewRecorder(clock.System())
-	b := &busy{
-		crowd: &crowd{
-			t: t, history: h, names: arbitratedNames, ttl: arbitratedTTL, seed: seed,
-			stays: pace{every: time.Second}, deaths: pace{every: 2 * time.Second},
+	b := &fencedWorkload{
+		workload: &workload{
+			t: t, history: h, names: fencedNames, ttl: fencedTTL, seed: seed,
+			longHolds: rateLimit{every: time.Second}, crashes: rateLimit{every: 2 * time.Second},
 		},
-		resource: guarded{greatest: map[string]tokens.Token{}, users: map[tokens.Token]string{}},
+		resource: fencedStore{fences: map[string]tokens.Token{}, users: map[tokens.Token]string{}},
 	}
-	b.connect(arbitratedClients, q.doors, nil)
-	b.keeper = newKeeper(&crowd{t: t, conns: b.conns, history: h, ttl: keptTTL}, "kept")
+	b.connect(fencedClients, q.addrs, nil)
+	b.keeper = newKeeper(&workload{t: t, conns: b.conns, history: h, ttl: keptTTL}, "kept")
 
 	ctx, stop := context.WithCancel(t.Context())
 	b.stop = stop
-	for i := range arbitratedClients {
+	for i := range fencedClients {
 		r := rand.New(rand.NewPCG(seed, uint64(i)))
 		b.workers.Go(func() { b.work(ctx, i, r) })
 	}
@@ -88,85 +88,85 @@ func newBusy(q *quartet) *busy {
 }
 
 // work runs a client, and replaces it whenever it crashes.
-func (b *busy) work(ctx context.Context, i int, r *rand.Rand) {
-	w := &writer{busy: b, stale: func() {}}
+func (b *fencedWorkload) work(ctx context.Context, i int, r *rand.Rand) {
+	w := &writer{load: b, stale: func() {}}
 	for life := 0; ctx.Err() == nil; life++ {
-		w.guest = b.enter(i, fmt.Sprintf("c%d.%d", i, life))
+		w.recordedClient = b.newClient(i, fmt.Sprintf("c%d.%d", i, life))
 		alive := true
 		for alive && ctx.Err() == nil {
-			alive = w.visit(ctx, r)
+			alive = w.cycle(ctx, r)
 		}
 		if alive {
-			w.leave()
+			w.shutdown()
 		}
 	}
 }
 
 // writer is a client that writes to the store under its leases.
 type writer struct {
-	*guest
-	busy  *busy
+	*recordedClient
+	load  *fencedWorkload
 	stale func() // writes with the previous lease's token
 }
 
 // cycle acquires a lease, writes for a while and releases it. It returns false if the client
 // crashed.
-func (w *writer) visit(ctx context.Context, r *rand.Rand) bool {
-	sleep(ctx, upTo(r, rest))
+func (w *writer) cycle(ctx context.Context, r *rand.Rand) bool {
+	sleep(ctx, upTo(r, maxIdle))
 	w.stale()
-	patience, cancel := w.patience(ctx, r)
-	l, held, err := w.hold(patience, w.crowd.name(r.IntN(w.crowd.names)), r.IntN(4) > 0)
+	acquireCtx, cancel := w.acquireContext(ctx, r)
+	l, held, err := w.hold(acquireCtx, w.workload.name(r.IntN(w.workload.names)), r.IntN(4) > 0)
 	cancel()
 	if err != nil {
 		w.expect(err)
 		return true
 	}
-	while := upTo(r, 60*time.Millisecond)
-	if w.crowd.stays.due() {
-		while += w.crowd.ttl / 2 // long enough to need a renewal
+	holdTime := upTo(r, 60*time.Millisecond)
+	if w.workload.longHolds.due() {
+		holdTime += w.workload.ttl / 2 // long enough to need a renewal
 	}
-	for end := time.Now().Add(while); l.Err() == nil; sleep(l.Context(), upTo(r, 20*time.Millisecond)) {
+	for end := time.Now().Add(holdTime); l.Err() == nil; sleep(l.Context(), upTo(r, 20*time.Millisecond)) {
 		if w.write(l); time.Now().After(end) {
 			break
 		}
 	}
 	by := w.name
-	w.stale = func() { w.busy.resource.write(by, l.Name(), l.Token()) }
-	if w.crowd.deaths.due() {
-		w.die()
+	w.stale = func() { w.load.resource.write(by, l.Name(), l.Token()) }
+	if w.workload.crashes.due() {
+		w.crash()
 		held.End()
 		return false
 	}
 	held.End()
-	soon, cancel := context.WithTimeout(context.Background(), time.Second)
+	shortCtx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	_ = l.Release(soon) // the history records the result
+	_ = l.Release(shortCtx) // the history records the result
 	return true
 }
 
 // write writes with l's token. The store must accept it while the client considers l valid.
 func (w *writer) write(l *client.Lease) {
-	believed := w.busy.believes(l)
-	taken := w.busy.resource.write(w.name, l.Name(), l.Token())
-	if believed && !taken && w.busy.believes(l) {
-		w.crowd.t.Errorf("%s considers %q valid with token %v, but a higher token was used", w.name, l.Name(), l.Token())
+	valid := w.load.valid(l)
+	taken := w.load.resource.write(w.name, l.Name(), l.Token())
+	if valid && !taken && w.load.valid(l) {
+		w.workload.t.Errorf("%s considers %q valid with token %v, but a higher token was used", w.name, l.Name(), l.Token())
 	}
-	w.busy.writes.Add(1)
+	w.load.writes.Add(1)
 }
 
-func (b *busy) believes(l *client.Lease) bool {
+func (b *fencedWorkload) valid(l *client.Lease) bool {
 	return l.Err() == nil && clock.System().Now().Before(l.Deadline())
 }
 
 // expect fails the test on an unexpected acquire error.
 func (w *writer) expect(err error) {
 	if !errors.Is(err, leases.ErrGrace) {
-		w.guest.expect(err)
+		w.recordedClient.expect(err)
 	}
 }
 
 // pause returns the longest interval without a grant since the given time.
-func (b *busy) pause(since clock.Instant) (longest time.Duration) {
+func (b *fencedWorkload) pause(since clock.Instant) (longest time.Duration) {
 	at := []clock.Instant{clock.System().Now()}
 	for _, e := range granted(b.history.History()) {
 		if since.Before(e.Return) {
@@ -181,7 +181,7 @@ func (b *busy) pause(since clock.Instant) (longest time.Duration) {
 }
 
 // grantsBetween returns the grants that both started and finished in the interval.
-func (b *busy) grantsBetween(from, to clock.Instant) (all []*history.Event) {
+func (b *fencedWorkload) grantsBetween(from, to clock.Instant) (all []*history.Event) {
 	for _, e := range granted(b.history.History()) {
 		if from.Before(e.Invoke) && e.Return.Before(to) {
 			all = append(all, e)
@@ -199,17 +199,17 @@ func granted(h history.History) (all []*history.Event) {
 	return all
 }
 
-func (b *busy) grantsAnew(what string) {
+func (b *fencedWorkload) waitGrants(what string) {
 	b.t.Helper()
 	const some = 20
-	before := b.crowd.grants.Load()
-	eventually(b.t, arbitratedWithin, what, func() bool { return b.crowd.grants.Load() > before+some })
+	before := b.workload.grants.Load()
+	eventually(b.t, changeTimeout, what, func() bool { return b.workload.grants.Load() > before+some })
 }
 
-func (b *busy) goOn(d time.Duration) { sleep(b.t.Context(), d) }
+func (b *fencedWorkload) runFor(d time.Duration) { sleep(b.t.Context(), d) }
 
 // finish stops the clients and checks the long-lived lease and the history.
-func (b *busy) home(q *quartet) {
+func (b *fencedWorkload) finish(q *twoSites) {
 	t := b.t
 	t.Helper()
 	b.end()
@@ -217,27 +217,27 @@ func (b *busy) home(q *quartet) {
 	_, c := q.leader()
 	b.history.Epoch(c.GetEpoch())
 	h := b.history.History()
-	began := time.Now()
+	startTime := time.Now()
 	if err := h.Check(20 * time.Second); err != nil {
 		t.Error(err)
 	}
-	for _, err := range overtaken(h) {
+	for _, err := range staleEpochGrants(h) {
 		t.Error(err)
 	}
 	counts := h.Counts()
-	t.Logf("checked in %v: %+v; %d writes, %d rejected as stale", time.Since(began).Round(time.Millisecond), counts, b.writes.Load(), b.resource.refused)
-	for _, wrong := range b.resource.wrong {
+	t.Logf("checked in %v: %+v; %d writes, %d rejected as stale", time.Since(startTime).Round(time.Millisecond), counts, b.writes.Load(), b.resource.rejected)
+	for _, wrong := range b.resource.violations {
 		t.Error(wrong)
 	}
-	if b.resource.refused == 0 || counts.Grants < leastArbitrated {
-		t.Errorf("workload too small: %d grants, %d rejected writes", counts.Grants, b.resource.refused)
+	if b.resource.rejected == 0 || counts.Grants < minFencedGrants {
+		t.Errorf("workload too small: %d grants, %d rejected writes", counts.Grants, b.resource.rejected)
 	}
 }
 
 // staleEpochGrants finds grants whose attempt started after a later epoch had already granted a
 // lease. The granting node had no authority. Retries are exempt, because a new epoch inherits the
 // original grant and token.
-func overtaken(h history.History) (errs []error) {
+func staleEpochGrants(h history.History) (errs []error) {
 	sent := map[leases.ID]clock.Instant{} // time of the first request
 	for _, e := range h.Events {
 		if _, ok := sent[e.Attempt]; !ok && e.Kind == history.Acquire {
@@ -263,12 +263,12 @@ func overtaken(h history.History) (errs []error) {
 }
 
 // checkKeeper checks that the long-lived lease still has its token, and releases it.
-func (b *busy) checkKeeper() {
+func (b *fencedWorkload) checkKeeper() {
 	k := b.keeper
 	b.t.Helper()
 	if err := k.lease.Err(); err != nil {
 		b.t.Errorf("a continuously renewed lease ended: %v", err)
-		b.tellKeeper()
+		b.logKeeper()
 	}
 	ctx, cancel := context.WithTimeout(b.t.Context(), 10*time.Second)
 	defer cancel()
@@ -282,27 +282,27 @@ func (b *busy) checkKeeper() {
 	if err := k.lease.Release(ctx); err != nil {
 		b.t.Error(err)
 	}
-	k.leave()
+	k.shutdown()
 }
 
-func (b *busy) keeps(what string) {
+func (b *fencedWorkload) requireKeeper(what string) {
 	b.t.Helper()
 	if err := b.keeper.lease.Err(); err != nil {
-		b.tellKeeper()
+		b.logKeeper()
 		b.t.Fatalf("%s: the keeper has lost its lease: %v", what, err)
 	}
 }
 
 // logKeeper logs the keeper's most recent requests.
-func (b *busy) tellKeeper() {
+func (b *fencedWorkload) logKeeper() {
 	const last = 20
-	var told []*history.Event
+	var events []*history.Event
 	for _, e := range b.history.History().Events {
 		if e.Client == b.keeper.name {
-			told = append(told, e)
+			events = append(events, e)
 		}
 	}
-	for _, e := range told[max(0, len(told)-last):] {
+	for _, e := range events[max(0, len(events)-last):] {
 		b.t.Log(e)
 	}
 }

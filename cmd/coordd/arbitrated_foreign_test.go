@@ -26,7 +26,7 @@ func rootItem(data string) fake.Item {
 	}
 }
 
-func alone(t *testing.T, at table, more ...string) (m *member, addr string) {
+func startWithArbiter(t *testing.T, at table, more ...string) (m *process, addr string) {
 	t.Helper()
 	addr = loopbackAddr(freePorts(t, 1))
 	return launch(t, append([]string{
@@ -36,12 +36,12 @@ func alone(t *testing.T, at table, more ...string) (m *member, addr string) {
 }
 
 // The node must not overwrite the register. It does not serve, and reports what it found.
-func TestArbitratedGarbage(t *testing.T) {
+func TestUnreadableRootRegisterIsPreserved(t *testing.T) {
 	another := rootItem("{}")
 	another["Version"] = fake.Value{"S": "seven"}
 	for name, c := range map[string]struct {
-		item fake.Item
-		says []string
+		item     fake.Item
+		wantText []string
 	}{
 		"not JSON":        {rootItem("<xml/>"), []string{`cannot parse "<xml/>"`}},
 		"other JSON":      {rootItem(`{"owner":"me"}`), []string{`cannot parse "{\"owner\":\"me\"}"`}},
@@ -52,9 +52,9 @@ func TestArbitratedGarbage(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			at, table := emptyTable(t)
 			table.Put(c.item)
-			m, addr := alone(t, at)
-			m.says("the arbiter cannot be used", 20*time.Second)
-			refuses(t, addr, append(c.says, "arbiter table"))
+			m, addr := startWithArbiter(t, at)
+			m.waitOutput("the arbiter cannot be used", 20*time.Second)
+			wantNotServing(t, addr, append(c.wantText, "arbiter table"))
 			if got := rootOf(table); !reflect.DeepEqual(got, c.item) || len(table.Keys()) != 1 {
 				t.Errorf("got %v and keys %q, want only the unchanged %v", got, table.Keys(), c.item)
 			}
@@ -67,10 +67,10 @@ func TestArbitratedGarbage(t *testing.T) {
 }
 
 // wantNotServing checks that the node at addr grants nothing and that status explains why.
-func refuses(t *testing.T, addr string, says []string) {
+func wantNotServing(t *testing.T, addr string, wantText []string) {
 	t.Helper()
 	got := command(t, "status", "--addr", addr)
-	for _, words := range says {
+	for _, words := range wantText {
 		if got.code != exitUnavailable || !strings.Contains(got.stderr, words) {
 			t.Errorf("status: got %+v, want code %d and %q", got, exitUnavailable, words)
 		}
@@ -81,11 +81,11 @@ func refuses(t *testing.T, addr string, says []string) {
 }
 
 // This applies both to a running member and to one that restarts with its data.
-func TestArbitratedForeignCluster(t *testing.T) {
+func TestForeignRootRegisterStopsServing(t *testing.T) {
 	data := []string{"--data-dir", filepath.Join(t.TempDir(), "n1")}
 	at, table := emptyTable(t)
-	m, addr := alone(t, at, data...)
-	eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := cluster(t, addr); return ok })
+	m, addr := startWithArbiter(t, at, data...)
+	eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := clusterStatus(t, addr); return ok })
 
 	foreign := maps.Clone(rootOf(table))
 	var root authority.Root
@@ -97,18 +97,18 @@ func TestArbitratedForeignCluster(t *testing.T) {
 	root.Epoch += 5
 	foreign["Value"], foreign["Version"] = fake.Value{"S": string(root.Encode())}, fake.Value{"N": "1000"}
 	table.Put(foreign)
-	says := []string{"DynamoDB table registers in local", "does not belong to this cluster", "it has cluster ID " + root.Cluster.String(), "this node has " + own.String(), "check the cluster name and arbiter table"}
-	m.says(says[2], 20*time.Second)
-	eventually(t, 20*time.Second, "nothing is granted", func() bool { _, ok := cluster(t, addr); return !ok })
-	refuses(t, addr, says)
+	wantText := []string{"DynamoDB table registers in local", "does not belong to this cluster", "it has cluster ID " + root.Cluster.String(), "this node has " + own.String(), "check the cluster name and arbiter table"}
+	m.waitOutput(wantText[2], 20*time.Second)
+	eventually(t, 20*time.Second, "nothing is granted", func() bool { _, ok := clusterStatus(t, addr); return !ok })
+	wantNotServing(t, addr, wantText)
 	m.signal(syscall.SIGTERM)
 	if got := m.wait(10 * time.Second); got != 0 {
 		t.Errorf("got code %d after a SIGTERM, want 0", got)
 	}
 
-	again, addr := alone(t, at, data...)
-	again.says(says[2], 20*time.Second)
-	refuses(t, addr, says)
+	again, addr := startWithArbiter(t, at, data...)
+	again.waitOutput(wantText[2], 20*time.Second)
+	wantNotServing(t, addr, wantText)
 	if got := rootOf(table); !reflect.DeepEqual(got, foreign) {
 		t.Errorf("got %v, want the unchanged %v", got, foreign)
 	}

@@ -23,24 +23,24 @@ type network struct {
 
 	mu        sync.Mutex // guards the fields below
 	processes map[string]int
-	cut       map[way]bool
+	cut       map[link]bool
 	changed   chan struct{} // closed and replaced when cut changes
 
 	running sync.WaitGroup
 }
 
 // link is a pair of endpoints, sorted by name.
-type way struct{ one, other string }
+type link struct{ one, other string }
 
-func wayOf(a, b string) way { return way{min(a, b), max(a, b)} }
+func linkOf(a, b string) link { return link{min(a, b), max(a, b)} }
 
 // anyClient is the endpoint of all clients. It is never partitioned.
-const anybody = ""
+const anyClient = ""
 
 func newNetwork(t *testing.T) *network {
 	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
-	n := &network{t: t, ctx: ctx, processes: map[string]int{}, cut: map[way]bool{}, changed: make(chan struct{})}
+	n := &network{t: t, ctx: ctx, processes: map[string]int{}, cut: map[link]bool{}, changed: make(chan struct{})}
 	t.Cleanup(func() {
 		stop()
 		n.running.Wait()
@@ -48,14 +48,14 @@ func newNetwork(t *testing.T) *network {
 	return n
 }
 
-func (n *network) lives(node string, pid int) {
+func (n *network) setPID(node string, pid int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.processes[node] = pid
 }
 
 // partition cuts all links between the two groups.
-func (n *network) part(group []string, from ...string) { n.set(true, group, from) }
+func (n *network) partition(group []string, from ...string) { n.set(true, group, from) }
 
 // join undoes partition.
 func (n *network) join(group []string, with ...string) { n.set(false, group, with) }
@@ -65,8 +65,8 @@ func (n *network) set(cut bool, group, other []string) {
 	defer n.mu.Unlock()
 	for _, a := range group {
 		for _, b := range other {
-			if n.cut[wayOf(a, b)] = cut; !cut {
-				delete(n.cut, wayOf(a, b))
+			if n.cut[linkOf(a, b)] = cut; !cut {
+				delete(n.cut, linkOf(a, b))
 			}
 		}
 	}
@@ -75,7 +75,7 @@ func (n *network) set(cut bool, group, other []string) {
 }
 
 // heal removes all partitions.
-func (n *network) mend() {
+func (n *network) heal() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	clear(n.cut)
@@ -84,7 +84,7 @@ func (n *network) mend() {
 }
 
 // waitOpen blocks while the link is cut. It returns false when the test ends.
-func (n *network) passes(w way) bool {
+func (n *network) waitOpen(w link) bool {
 	for n.ctx.Err() == nil {
 		n.mu.Lock()
 		cut, changed := n.cut[w], n.changed
@@ -102,7 +102,7 @@ func (n *network) passes(w way) bool {
 
 // proxy returns an address that forwards to endpoint end at addr. source identifies the endpoint
 // that opened a connection.
-func (n *network) door(end, addr string, who func(net.Conn) (string, error)) string {
+func (n *network) proxy(end, addr string, source func(net.Conn) (string, error)) string {
 	n.t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -116,10 +116,10 @@ func (n *network) door(end, addr string, who func(net.Conn) (string, error)) str
 				return
 			}
 			n.running.Go(func() {
-				if from, err := who(conn); err != nil {
+				if from, err := source(conn); err != nil {
 					conn.Close() // the sender has exited
 				} else {
-					n.carry(conn, addr, wayOf(from, end))
+					n.forward(conn, addr, linkOf(from, end))
 				}
 			})
 		}
@@ -128,18 +128,18 @@ func (n *network) door(end, addr string, who func(net.Conn) (string, error)) str
 }
 
 // arbiterProxy returns one node's private address for the arbiter.
-func (n *network) arbiterDoor(node, addr string) string {
-	return n.door(theArbiter, addr, func(net.Conn) (string, error) { return node, nil })
+func (n *network) arbiterProxy(node, addr string) string {
+	return n.proxy(theArbiter, addr, func(net.Conn) (string, error) { return node, nil })
 }
 
 const theArbiter = "arbiter"
 
 // nodeProxy returns a node's public address.
-func (n *network) nodeDoor(node, addr string) string { return n.door(node, addr, n.who) }
+func (n *network) nodeProxy(node, addr string) string { return n.proxy(node, addr, n.source) }
 
-func (n *network) carry(from net.Conn, addr string, w way) {
+func (n *network) forward(from net.Conn, addr string, w link) {
 	defer from.Close()
-	if !n.passes(w) {
+	if !n.waitOpen(w) {
 		return
 	}
 	to, err := net.Dial("tcp", addr)
@@ -156,11 +156,11 @@ func (n *network) carry(from net.Conn, addr string, w way) {
 }
 
 // pump copies data and then forwards the EOF.
-func (n *network) pump(to *net.TCPConn, from net.Conn, w way) {
+func (n *network) pump(to *net.TCPConn, from net.Conn, w link) {
 	buffer := make([]byte, 32<<10)
 	for {
 		count, err := from.Read(buffer)
-		if !n.passes(w) {
+		if !n.waitOpen(w) {
 			return
 		}
 		if _, failed := to.Write(buffer[:count]); err != nil || failed != nil {
@@ -171,7 +171,7 @@ func (n *network) pump(to *net.TCPConn, from net.Conn, w way) {
 }
 
 // source returns the node whose process owns the other end of conn. It fails if that end is closed.
-func (n *network) who(conn net.Conn) (string, error) {
+func (n *network) source(conn net.Conn) (string, error) {
 	inode, err := socketOf(conn.RemoteAddr().(*net.TCPAddr), conn.LocalAddr().(*net.TCPAddr))
 	if err != nil {
 		return "", err
@@ -180,11 +180,11 @@ func (n *network) who(conn net.Conn) (string, error) {
 	processes := maps.Clone(n.processes)
 	n.mu.Unlock()
 	for node, pid := range processes {
-		if has(pid, inode) {
+		if ownsSocket(pid, inode) {
 			return node, nil
 		}
 	}
-	return anybody, nil
+	return anyClient, nil
 }
 
 // socketOf returns the inode of a connection's socket, using sock_diag(7).
@@ -198,26 +198,26 @@ func socketOf(local, remote *net.TCPAddr) (inode uint32, err error) {
 		return 0, err
 	}
 	defer unix.Close(kernel)
-	ask := make([]byte, header+request)
-	order.NativeEndian.PutUint32(ask, uint32(len(ask)))
-	order.NativeEndian.PutUint16(ask[4:], byFamily)
-	order.NativeEndian.PutUint16(ask[6:], unix.NLM_F_REQUEST)
-	ask[16], ask[17] = unix.AF_INET, unix.IPPROTO_TCP
-	order.BigEndian.PutUint16(ask[24:], uint16(local.Port))
-	order.BigEndian.PutUint16(ask[26:], uint16(remote.Port))
-	copy(ask[28:], local.IP.To4())
-	copy(ask[44:], remote.IP.To4())
-	order.NativeEndian.PutUint64(ask[64:], math.MaxUint64) // any cookie
-	if err := unix.Sendto(kernel, ask, 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
+	req := make([]byte, header+request)
+	order.NativeEndian.PutUint32(req, uint32(len(req)))
+	order.NativeEndian.PutUint16(req[4:], byFamily)
+	order.NativeEndian.PutUint16(req[6:], unix.NLM_F_REQUEST)
+	req[16], req[17] = unix.AF_INET, unix.IPPROTO_TCP
+	order.BigEndian.PutUint16(req[24:], uint16(local.Port))
+	order.BigEndian.PutUint16(req[26:], uint16(remote.Port))
+	copy(req[28:], local.IP.To4())
+	copy(req[44:], remote.IP.To4())
+	order.NativeEndian.PutUint64(req[64:], math.MaxUint64) // any cookie
+	if err := unix.Sendto(kernel, req, 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
 		return 0, err
 	}
-	answer := make([]byte, 4096)
-	count, _, err := unix.Recvfrom(kernel, answer, 0)
+	resp := make([]byte, 4096)
+	count, _, err := unix.Recvfrom(kernel, resp, 0)
 	if err != nil {
 		return 0, err
 	}
-	if count >= inodeAt+4 && order.NativeEndian.Uint16(answer[4:]) == byFamily {
-		inode = order.NativeEndian.Uint32(answer[inodeAt:])
+	if count >= inodeAt+4 && order.NativeEndian.Uint16(resp[4:]) == byFamily {
+		inode = order.NativeEndian.Uint32(resp[inodeAt:])
 	}
 	if inode == 0 {
 		return 0, fmt.Errorf("no socket has local address %v", local)
@@ -225,15 +225,15 @@ func socketOf(local, remote *net.TCPAddr) (inode uint32, err error) {
 	return inode, nil
 }
 
-func has(pid int, inode uint32) bool {
-	folder, err := os.Open(fmt.Sprintf("/proc/%d/fd", pid))
+func ownsSocket(pid int, inode uint32) bool {
+	dir, err := os.Open(fmt.Sprintf("/proc/%d/fd", pid))
 	if err != nil {
 		return false // the process has exited
 	}
-	defer folder.Close()
-	files, _ := folder.Readdirnames(-1)
+	defer dir.Close()
+	files, _ := dir.Readdirnames(-1)
 	for _, file := range files {
-		if to, err := os.Readlink(folder.Name() + "/" + file); err == nil && to == fmt.Sprintf("socket:[%d]", inode) {
+		if to, err := os.Readlink(dir.Name() + "/" + file); err == nil && to == fmt.Sprintf("socket:[%d]", inode) {
 			return true
 		}
 	}

@@ -22,7 +22,7 @@ func eachStore(t *testing.T, test func(t *testing.T, at table)) {
 	})
 	t.Run("DynamoDB Local", func(t *testing.T) {
 		tier.Require(t, tier.Integration)
-		withTable(t)
+		useDynamoDBLocal(t)
 		if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 			t.Fatalf("got %+v, want a table", got)
 		}

@@ -27,7 +27,7 @@ arbiter has it in fallback mode. Each move starts a new epoch with higher tokens
 
 func newAuthorityHistory() *cobra.Command {
 	var (
-		conn connection
+		conn clientFlags
 		out  output
 	)
 	cmd := &cobra.Command{
@@ -39,11 +39,11 @@ records them.`,
   coordd authority history -o json | jq -r '.history[-1].reason'`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			answer, err := conn.status(cmd.Context(), knowsRoot)
+			resp, err := conn.status(cmd.Context(), knowsRoot)
 			if err != nil {
 				return err
 			}
-			return printHistory(cmd.OutOrStdout(), out, answer)
+			return printHistory(cmd.OutOrStdout(), out, resp)
 		},
 	}
 	conn.register(cmd.Flags())
@@ -57,11 +57,11 @@ func knowsRoot(r *coorddv1.StatusResponse) bool {
 	return a == nil || a.GetMode() != ""
 }
 
-func printHistory(w io.Writer, out output, answer *coorddv1.StatusResponse) error {
-	c := answer.GetCluster()
-	if !knowsRoot(answer) {
+func printHistory(w io.Writer, out output, resp *coorddv1.StatusResponse) error {
+	c := resp.GetCluster()
+	if !knowsRoot(resp) {
 		health := viewHealth(c.GetAuthority().GetArbiter())
-		return &exit{exitUnavailable, fmt.Errorf("node %s has not read the root register yet: %s", c.GetNode(), health)}
+		return &exitError{exitUnavailable, fmt.Errorf("node %s has not read the root register yet: %s", c.GetNode(), health)}
 	}
 	view := historyView{Epoch: c.GetEpoch(), Changes: viewChanges(c.GetAuthority().GetHistory())}
 	if a := c.GetAuthority(); a != nil {
@@ -115,25 +115,25 @@ func writeChanges(w io.Writer, changes []transitionView) {
 
 // authorityView describes the root register and the window as the responding node sees them.
 type authorityView struct {
-	Mode         authority.Mode   `json:"mode,omitempty"` // empty until the root register has been read
-	Epoch        uint32           `json:"epoch"`
-	RaftEpoch    uint32           `json:"raft_epoch"`
-	Group        string           `json:"group,omitempty"`
-	Owner        string           `json:"owner,omitempty"`
-	OwnerTerm    uint64           `json:"owner_term,omitempty"`
-	Sequence     uint64           `json:"sequence"`
-	Takers       []string         `json:"takeover_candidates"`
-	TTLCeilingMS uint32           `json:"ttl_ceiling_ms"`
-	GraceDone    bool             `json:"grace_done"`
-	GraceLeftMS  uint32           `json:"grace_remaining_ms"`
-	Held         bool             `json:"pinned"`
-	LeaseMS      uint32           `json:"lease_ms"`
-	Rho          float64          `json:"max_clock_drift"`
-	WindowLeftMS uint32           `json:"window_remaining_ms"`
-	WindowBy     string           `json:"window_by,omitempty"`
-	Arbiter      healthView       `json:"arbiter"`
-	Shards       shardsView       `json:"shards"`
-	History      []transitionView `json:"history"`
+	Mode              authority.Mode   `json:"mode,omitempty"` // empty until the root register has been read
+	Epoch             uint32           `json:"epoch"`
+	RaftEpoch         uint32           `json:"raft_epoch"`
+	Group             string           `json:"group,omitempty"`
+	Owner             string           `json:"owner,omitempty"`
+	OwnerTerm         uint64           `json:"owner_term,omitempty"`
+	Sequence          uint64           `json:"sequence"`
+	Candidates        []string         `json:"takeover_candidates"`
+	TTLCeilingMS      uint32           `json:"ttl_ceiling_ms"`
+	GraceDone         bool             `json:"grace_done"`
+	GraceRemainingMS  uint32           `json:"grace_remaining_ms"`
+	Pinned            bool             `json:"pinned"`
+	LeaseMS           uint32           `json:"lease_ms"`
+	MaxClockDrift     float64          `json:"max_clock_drift"`
+	WindowRemainingMS uint32           `json:"window_remaining_ms"`
+	WindowBy          string           `json:"window_by,omitempty"`
+	Arbiter           healthView       `json:"arbiter"`
+	Shards            shardsView       `json:"shards"`
+	History           []transitionView `json:"history"`
 }
 
 // healthView describes the responding node's connection to the arbiter.
@@ -159,9 +159,9 @@ func viewAuthority(a *coorddv1.Authority) *authorityView {
 	}
 	return &authorityView{
 		Mode: authority.Mode(a.GetMode()), Epoch: a.GetEpoch(), RaftEpoch: a.GetRaftEpoch(), Group: a.GetGroup(),
-		Owner: a.GetOwner(), OwnerTerm: a.GetOwnerTerm(), Sequence: a.GetSequence(), Takers: append([]string{}, a.GetTakers()...),
-		TTLCeilingMS: a.GetTtlCeilingMs(), GraceDone: a.GetGraceDone(), GraceLeftMS: a.GetGraceLeftMs(), Held: a.GetHeld(),
-		LeaseMS: a.GetLeaseMs(), Rho: a.GetRho(), WindowLeftMS: a.GetWindowLeftMs(), WindowBy: a.GetWindowBy(),
+		Owner: a.GetOwner(), OwnerTerm: a.GetOwnerTerm(), Sequence: a.GetSequence(), Candidates: append([]string{}, a.GetTakers()...),
+		TTLCeilingMS: a.GetTtlCeilingMs(), GraceDone: a.GetGraceDone(), GraceRemainingMS: a.GetGraceLeftMs(), Pinned: a.GetHeld(),
+		LeaseMS: a.GetLeaseMs(), MaxClockDrift: a.GetRho(), WindowRemainingMS: a.GetWindowLeftMs(), WindowBy: a.GetWindowBy(),
 		Arbiter: viewHealth(a.GetArbiter()),
 		Shards: shardsView{
 			Count: a.GetShards().GetCount(), Bytes: a.GetShards().GetBytes(),
@@ -179,12 +179,12 @@ func viewHealth(h *coorddv1.ArbiterHealth) healthView {
 }
 
 // inGracePeriod reports whether new grants are paused after a takeover.
-func (v *authorityView) grace() bool {
+func (v *authorityView) inGracePeriod() bool {
 	return v != nil && v.Mode == authority.Fallback && !v.GraceDone
 }
 
 // modeSuffix annotates the status line in fallback mode.
-func (v *authorityView) granting() string {
+func (v *authorityView) modeSuffix() string {
 	if v != nil && v.Mode == authority.Fallback {
 		return " (fallback mode)"
 	}
@@ -192,32 +192,32 @@ func (v *authorityView) granting() string {
 }
 
 // reason returns the arbiter-related reason why no leases are granted, if there is one.
-func (v *authorityView) why(leads bool) string {
-	var why string
+func (v *authorityView) reason(isLeader bool) string {
+	var reason string
 	switch {
 	case v == nil:
 		return ""
 	case v.Mode == "":
-		why = "the root register has not been read yet"
-	case v.grace():
-		why = "grace period after a takeover: " + v.graceText()
+		reason = "the root register has not been read yet"
+	case v.inGracePeriod():
+		reason = "grace period after a takeover: " + v.graceText()
 	case v.Mode == authority.Importing:
-		why = v.Owner + " is importing the leases from the arbiter"
-	case v.Mode == authority.Raft && leads && v.WindowLeftMS == 0:
-		why = "the leader's authority lease expired; it must reach the arbiter or all of " + strings.Join(v.Takers, ", ")
+		reason = v.Owner + " is importing the leases from the arbiter"
+	case v.Mode == authority.Raft && isLeader && v.WindowRemainingMS == 0:
+		reason = "the leader's authority lease expired; it must reach the arbiter or all of " + strings.Join(v.Candidates, ", ")
 	}
 	if !v.Arbiter.Reachable || v.Arbiter.Error != "" {
-		why = strings.TrimPrefix(why+"; arbiter: "+v.Arbiter.String(), "; ")
+		reason = strings.TrimPrefix(reason+"; arbiter: "+v.Arbiter.String(), "; ")
 	}
-	return why
+	return reason
 }
 
 func (v *authorityView) graceText() string {
-	return fmt.Sprintf("new grants resume within %v; holders can renew and reclaim their leases", milliseconds(v.GraceLeftMS))
+	return fmt.Sprintf("new grants resume within %v; holders can renew and reclaim their leases", milliseconds(v.GraceRemainingMS))
 }
 
 // fields returns the status output as alternating labels and values.
-func (v *authorityView) fields(leads bool) []string {
+func (v *authorityView) fields(isLeader bool) []string {
 	if v == nil {
 		return nil
 	}
@@ -226,14 +226,14 @@ func (v *authorityView) fields(leads bool) []string {
 		return append(pairs, "arbiter", v.Arbiter.String())
 	}
 	switch {
-	case v.grace():
+	case v.inGracePeriod():
 		pairs = append(pairs, "grace period", v.graceText())
-	case v.Mode == authority.Raft && (leads || v.WindowLeftMS > 0):
+	case v.Mode == authority.Raft && (isLeader || v.WindowRemainingMS > 0):
 		pairs = append(pairs, "window", v.window())
 	}
 	return append(pairs,
-		"root register", fmt.Sprintf("written %d times, last by %s", v.Sequence, owner(v.Owner, v.OwnerTerm)),
-		"candidates", orNone(strings.Join(v.Takers, ", ")),
+		"root register", fmt.Sprintf("written %d times, last by %s", v.Sequence, formatOwner(v.Owner, v.OwnerTerm)),
+		"candidates", orNone(strings.Join(v.Candidates, ", ")),
 		"TTL ceiling", milliseconds(v.TTLCeilingMS).String(),
 		"arbiter", v.Arbiter.String(),
 		"shards", v.Shards.String())
@@ -248,18 +248,18 @@ func (v *authorityView) text() string {
 		last := v.History[n-1]
 		s += fmt.Sprintf(" since %s (%s by %s)", last.At.Format(time.RFC3339), last.Reason, last.Node)
 	}
-	return s + kept(v.Held)
+	return s + pinnedSuffix(v.Pinned)
 }
 
 func (v *authorityView) window() string {
-	if v.WindowLeftMS == 0 {
+	if v.WindowRemainingMS == 0 {
 		return "closed"
 	}
 	by := map[string]string{"arbiter": "renewed by the arbiter", "unanimity": "promised by all takeover candidates"}[v.WindowBy]
-	return fmt.Sprintf("open for %v, %s", milliseconds(v.WindowLeftMS), by)
+	return fmt.Sprintf("open for %v, %s", milliseconds(v.WindowRemainingMS), by)
 }
 
-func kept(held bool) string {
+func pinnedSuffix(held bool) string {
 	if !held {
 		return ""
 	}
@@ -267,7 +267,7 @@ func kept(held bool) string {
 }
 
 // formatOwner describes the last writer of the root register.
-func owner(node string, term uint64) string {
+func formatOwner(node string, term uint64) string {
 	if term == 0 {
 		return node
 	}
@@ -295,9 +295,9 @@ func (v shardsView) String() string {
 	if v.FullestBytes == 0 { // unknown, or no leases
 		return s
 	}
-	return fmt.Sprintf("%s, largest (shard %d) uses %s", s, v.Fullest, fill(v.FullestBytes, v.Bytes))
+	return fmt.Sprintf("%s, largest (shard %d) uses %s", s, v.Fullest, formatUsage(v.FullestBytes, v.Bytes))
 }
 
-func fill(bytes, bound uint32) string {
-	return fmt.Sprintf("%d (%d%%)", bytes, uint64(bytes)*100/uint64(max(bound, 1)))
+func formatUsage(bytes, limit uint32) string {
+	return fmt.Sprintf("%d (%d%%)", bytes, uint64(bytes)*100/uint64(max(limit, 1)))
 }

@@ -14,7 +14,7 @@ import (
 
 func newAuthorityRaiseEpoch() *cobra.Command {
 	var (
-		op  operation
+		op  adminFlags
 		out output
 		to  uint32
 	)
@@ -33,7 +33,7 @@ The epoch cannot be lowered again, and ends at %d.`, node.MaxRequestedEpoch, tok
 			case to < 1 || to > node.MaxRequestedEpoch:
 				return usagef("invalid --to %d: want 1 to %d", to, node.MaxRequestedEpoch)
 			}
-			view, err := raise(cmd.Context(), &op, to)
+			view, err := raiseEpoch(cmd.Context(), &op, to)
 			if err != nil {
 				return err
 			}
@@ -41,13 +41,13 @@ The epoch cannot be lowered again, and ends at %d.`, node.MaxRequestedEpoch, tok
 		},
 	}
 	cmd.Flags().Uint32Var(&to, "to", 0, "the new `epoch` (required)")
-	op.register(cmd.Flags(), operationTimeout)
+	op.register(cmd.Flags(), adminTimeout)
 	out.register(cmd)
 	return cmd
 }
 
 // raiseEpoch raises the cluster's epoch. If to is 0, it only reads the epoch.
-func raise(ctx context.Context, op *operation, to uint32) (view raisedView, err error) {
+func raiseEpoch(ctx context.Context, op *adminFlags, to uint32) (view raisedView, err error) {
 	err = op.run(ctx, func(ctx context.Context, c adminv1.AdminClient) error {
 		resp, err := c.RaiseEpoch(ctx, &adminv1.RaiseEpochRequest{To: to})
 		view = raisedView{Epoch: resp.GetEpoch(), Before: resp.GetBefore(), Next: tokens.Token(resp.GetNext())}

@@ -9,17 +9,17 @@ import (
 )
 
 // startSingle starts a one-member cluster and waits until it serves.
-func single(t *testing.T, flags ...string) *serving {
+func startSingle(t *testing.T, flags ...string) *testCluster {
 	t.Helper()
-	s := newServing(t)
+	s := newTestCluster(t)
 	s.members, s.addrs = s.members[:1], s.addrs[:1]
-	s.members[0] = launch(t, append(s.line(0), flags...)...)
+	s.members[0] = launch(t, append(s.args(0), flags...)...)
 	s.ready(20 * time.Second)
 	return s
 }
 
 // grant acquires and releases a lease, and returns its token.
-func (s *serving) grant(name string) tokens.Token {
+func (s *testCluster) grant(name string) tokens.Token {
 	s.t.Helper()
 	var g struct {
 		Token   tokens.Token `json:"token"`
@@ -36,14 +36,14 @@ func (s *serving) grant(name string) tokens.Token {
 	return g.Token
 }
 
-func TestAuthorityRaiseEpoch(t *testing.T) {
-	s := single(t)
+func TestRaiseEpochRaisesTokens(t *testing.T) {
+	s := startSingle(t)
 	raise := []string{"authority", "raise-epoch", "--data-dir", s.data(0)}
 	for _, to := range []string{"0", "1048576"} {
-		failed(t, command(t, append(raise, "--to", to)...), exitUsage, "--to "+to, "1 to 1048575")
+		wantFailure(t, command(t, append(raise, "--to", to)...), exitUsage, "--to "+to, "1 to 1048575")
 	}
-	failed(t, command(t, raise...), exitUsage, "--to (or COORDD_TO) is required")
-	failed(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), exitUnavailable, "check --data-dir and that the node is running")
+	wantFailure(t, command(t, raise...), exitUsage, "--to (or COORDD_TO) is required")
+	wantFailure(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), exitUnavailable, "check --data-dir and that the node is running")
 
 	var view raisedView
 	got := command(t, append(raise, "--to", "700", "-o", "json")...)

@@ -21,7 +21,7 @@ import (
 var someDot = someID + ":1"
 
 // stateCalls lists the methods of the Checkpoints and Topics services.
-var sharedCalls = []ref{
+var stateCalls = []apiMethod{
 	{"Checkpoints/PutCheckpoint", "POST", "/v1/checkpoint/put", &coorddv1.PutCheckpointRequest{Lease: "a", Key: "k", Token: 1, Writer: someID, N: 1, Data: []byte("x")}},
 	{"Checkpoints/GetCheckpoint", "GET", "/v1/checkpoint", &coorddv1.GetCheckpointRequest{Lease: "a", Key: "k"}},
 	{"Checkpoints/ListCheckpoints", "GET", "/v1/checkpoints", &coorddv1.ListCheckpointsRequest{Prefix: "a", Limit: 1}},
@@ -35,42 +35,42 @@ var sharedCalls = []ref{
 // invalidStateValues lists their invalid values by field. as is set if errors use another name for
 // the field.
 var (
-	wrongContexts = wrong{"what an answer has told", []any{"soon", "1.x", "2.AA", strings.Repeat("A", 50_000)}}
-	wrongShared   = map[string]struct {
-		wrong
+	wrongContexts      = invalidSet{"what an answer has told", []any{"soon", "1.x", "2.AA", strings.Repeat("A", 50_000)}}
+	invalidStateValues = map[string]struct {
+		invalidSet
 		as string
 	}{
-		"lease":   {wrong{"1 to 512 bytes of printable UTF-8", append([]any{""}, wrongParts.values...)}, "name"},
-		"key":     {wrong{fmt.Sprintf("1 to %d bytes of printable ASCII", checkpoints.MaxName), []any{"", strings.Repeat("k", 129), "a b", "\x00", "ä"}}, ""},
-		"read":    {wrong{"0 to 9007199254740991", []any{uint64(tokens.Max) + 1}}, "token that was read"},
-		"writer":  {wrong{wrongIDs.bounds, append([]any{""}, wrongIDs.values...)}, ""},
-		"n":       {wrong{"1 to ", []any{uint64(0), uint64(1 << 63)}}, ""},
+		"lease":   {invalidSet{"1 to 512 bytes of printable UTF-8", append([]any{""}, wrongParts.values...)}, "name"},
+		"key":     {invalidSet{fmt.Sprintf("1 to %d bytes of printable ASCII", checkpoints.MaxName), []any{"", strings.Repeat("k", 129), "a b", "\x00", "ä"}}, ""},
+		"read":    {invalidSet{"0 to 9007199254740991", []any{uint64(tokens.Max) + 1}}, "token that was read"},
+		"writer":  {invalidSet{wrongIDs.valid, append([]any{""}, wrongIDs.values...)}, ""},
+		"n":       {invalidSet{"1 to ", []any{uint64(0), uint64(1 << 63)}}, ""},
 		"context": {wrongContexts, ""},
 		"seen":    {wrongContexts, ""},
 		"after":   {wrongContexts, ""},
 		"from":    {wrongContexts, ""},
-		"confirm": {wrong{"", []any{protoreflect.EnumNumber(4), protoreflect.EnumNumber(-1)}}, "confirm"},
+		"confirm": {invalidSet{"", []any{protoreflect.EnumNumber(4), protoreflect.EnumNumber(-1)}}, "confirm"},
 		"prefix":  {wrongParts, ""},
 
-		"Topics/ListTopics.prefix": {wrong{"", []any{strings.Repeat("t", topics.MaxTopic+1), "a b", "\x00"}}, ""},
+		"Topics/ListTopics.prefix": {invalidSet{"", []any{strings.Repeat("t", topics.MaxTopic+1), "a b", "\x00"}}, ""},
 		"after_lease":              {wrongParts, "after"},
-		"limit":                    {wrong{"1 to 1000", []any{uint32(1001), uint32(1<<32 - 1)}}, ""},
-		"topic":                    {wrong{"", []any{"", strings.Repeat("t", topics.MaxTopic+1), "a b", "\x00", "coordd/other"}}, ""},
-		"publisher":                {wrong{wrongIDs.bounds, append([]any{""}, wrongIDs.values...)}, ""},
-		"count":                    {wrong{"16 random bytes and a count of 1 to ", []any{uint64(0), uint64(1<<64 - 1)}}, "id"},
+		"limit":                    {invalidSet{"1 to 1000", []any{uint32(1001), uint32(1<<32 - 1)}}, ""},
+		"topic":                    {invalidSet{"", []any{"", strings.Repeat("t", topics.MaxTopic+1), "a b", "\x00", "coordd/other"}}, ""},
+		"publisher":                {invalidSet{wrongIDs.valid, append([]any{""}, wrongIDs.values...)}, ""},
+		"count":                    {invalidSet{"16 random bytes and a count of 1 to ", []any{uint64(0), uint64(1<<64 - 1)}}, "id"},
 	}
 	// uncheckedStateFields have no invalid values. Stale tokens and oversized data are different
 	// errors.
-	anyShared = []string{"token", "delete", "data", "complete", "after_key", "deleted", "payload", "follow"}
+	uncheckedStateFields = []string{"token", "delete", "data", "complete", "after_key", "deleted", "payload", "follow"}
 )
 
 // stateValues sends each invalid value to each method, over gRPC and HTTP. Nothing may be stored.
-func (b *badInput) sharedValues(t *testing.T) {
-	held := acquired(t, b.url, fields{"name": "a"}) // for a valid token
-	defer func() { post(t, b.url+"/v1/release", proof(held)).ok() }()
-	for _, c := range sharedCalls {
+func (b *badInput) stateValues(t *testing.T) {
+	held := mustAcquire(t, b.url, fields{"name": "a"}) // for a valid token
+	defer func() { post(t, b.url+"/v1/release", holderFields(held)).ok() }()
+	for _, c := range stateCalls {
 		if _, put := c.request.(*coorddv1.PutCheckpointRequest); put {
-			c.request = with(c.request, "token", held.Token)
+			c.request = withField(c.request, "token", held.Token)
 		}
 		all := c.request.ProtoReflect().Descriptor().Fields()
 		for i := range all.Len() {
@@ -80,19 +80,19 @@ func (b *badInput) sharedValues(t *testing.T) {
 				b.wrongDots(t, c)
 				continue
 			}
-			w, known := wrongShared[c.name+"."+field]
+			w, known := invalidStateValues[c.name+"."+field]
 			if !known {
-				w, known = wrongShared[field]
+				w, known = invalidStateValues[field]
 			}
-			if known == slices.Contains(anyShared, field) {
+			if known == slices.Contains(uncheckedStateFields, field) {
 				t.Errorf("%s: add invalid values for field %s to this test", c.name, field)
 			}
 			for _, value := range w.values {
-				b.sharedRefused(t, fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value)), ref{c.name, c.method, c.path, with(c.request, field, value)}, cmp.Or(w.as, field), w.bounds)
+				b.wantInvalidOnBoth(t, fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value)), apiMethod{c.name, c.method, c.path, withField(c.request, field, value)}, cmp.Or(w.as, field), w.valid)
 			}
 		}
 	}
-	long := ref{"Topics/Publish", "POST", "/v1/publish", &coorddv1.PublishRequest{Topic: "t", Payload: bytes.Repeat([]byte("x"), topics.MaxPayload+1)}}
+	long := apiMethod{"Topics/Publish", "POST", "/v1/publish", &coorddv1.PublishRequest{Topic: "t", Payload: bytes.Repeat([]byte("x"), topics.MaxPayload+1)}}
 	if err := b.call(t, long.name, long.request); !errors.Is(err, leases.ErrExhausted) {
 		t.Errorf("oversized message: got %v, want ErrExhausted", err)
 	}
@@ -103,18 +103,18 @@ func (b *badInput) sharedValues(t *testing.T) {
 	}
 }
 
-func (b *badInput) wrongDots(t *testing.T, c ref) {
+func (b *badInput) wrongDots(t *testing.T, c apiMethod) {
 	for _, drop := range [][]string{nil, {"soon"}, {someID}, {someID + ":0"}, {someDot, "x:1"}} {
 		r := &coorddv1.ResolveCheckpointRequest{Lease: "a", Key: "k", Drop: drop}
-		b.sharedRefused(t, fmt.Sprintf("%s with drop %.60q", c.name, drop), ref{c.name, c.method, c.path, r}, "drop", "")
+		b.wantInvalidOnBoth(t, fmt.Sprintf("%s with drop %.60q", c.name, drop), apiMethod{c.name, c.method, c.path, r}, "drop", "")
 	}
 }
 
-func (b *badInput) sharedRefused(t *testing.T, what string, c ref, field, bounds string) {
+func (b *badInput) wantInvalidOnBoth(t *testing.T, what string, c apiMethod, field, valid string) {
 	t.Helper()
 	invalid, ok := errors.AsType[*leases.InvalidError](b.call(t, c.name, c.request))
-	if !ok || invalid.Field != field || !strings.Contains(invalid.Want, bounds) || len(invalid.Error()) > 1000 {
-		t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, bounds)
+	if !ok || invalid.Field != field || !strings.Contains(invalid.Want, valid) || len(invalid.Error()) > 1000 {
+		t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, valid)
 	}
-	b.refused(t, what, b.ask(t, c, c.request), 400, field, bounds)
+	b.wantInvalid(t, what, b.callHTTP(t, c, c.request), 400, field, valid)
 }

@@ -35,9 +35,9 @@ import (
 )
 
 // Every method and port rejects invalid input with a clear error, and the member keeps serving.
-func TestBadInput(t *testing.T) {
-	s := calm(t)
-	urls := led(t, s.addrs)
+func TestInvalidInputIsRejected(t *testing.T) {
+	s := startStable(t)
+	urls := urlsLeaderFirst(t, s.addrs)
 	b, other := newBadInput(t, s, urls[0]), newBadInput(t, s, urls[1])
 	for _, part := range []struct {
 		name string
@@ -45,18 +45,18 @@ func TestBadInput(t *testing.T) {
 	}{
 		{"values", b.values},
 		{"values at a follower", other.values},
-		{"values of checkpoints and topics", b.sharedValues},
+		{"values of checkpoints and topics", b.stateValues},
 		{"wire", b.wire},
-		{"stream calls", b.conversations},
-		{"stream protocol violations", b.brokenConversations},
+		{"stream calls", b.streamCalls},
+		{"stream protocol violations", b.streamViolations},
 		{"JSON", b.json},
 		{"requests", b.requests},
 		{"connections", b.connections},
 	} {
 		t.Run(part.name, part.run)
 		for i, url := range urls {
-			g := acquired(t, url, fields{"name": fmt.Sprint("after ", part.name, i)})
-			post(t, url+"/v1/release", proof(g)).ok()
+			g := mustAcquire(t, url, fields{"name": fmt.Sprint("after ", part.name, i)})
+			post(t, url+"/v1/release", holderFields(g)).ok()
 		}
 		for _, m := range s.members {
 			select {
@@ -64,13 +64,13 @@ func TestBadInput(t *testing.T) {
 				t.Fatalf("after %s: coordd %v exited", part.name, m.args)
 			default:
 			}
-			if said := m.out.String(); strings.Contains(said, "panic") {
-				t.Fatalf("after %s: coordd %v says %s", part.name, m.args, said)
+			if logs := m.out.String(); strings.Contains(logs, "panic") {
+				t.Fatalf("after %s: coordd %v says %s", part.name, m.args, logs)
 			}
 		}
 	}
 	r := new(coorddv1.ListResponse)
-	if told(t, r, urls[0]+"/v1/leases"); len(r.Leases) > 0 {
+	if getWithRetry(t, r, urls[0]+"/v1/leases"); len(r.Leases) > 0 {
 		t.Errorf("got %v, want no leases", r.Leases)
 	}
 }
@@ -84,7 +84,7 @@ type badInput struct {
 }
 
 // newBadInput connects to the member that serves HTTP at url.
-func newBadInput(t *testing.T, s *serving, url string) *badInput {
+func newBadInput(t *testing.T, s *testCluster, url string) *badInput {
 	t.Helper()
 	b := &badInput{
 		addr: s.addrs[slices.IndexFunc(s.addrs, func(addr string) bool { return httpURL(addr) == url })],
@@ -102,7 +102,7 @@ func newBadInput(t *testing.T, s *serving, url string) *badInput {
 }
 
 // apiMethod identifies a method in gRPC and HTTP.
-type ref struct {
+type apiMethod struct {
 	name, method, path string
 	request            proto.Message // a valid request
 }
@@ -110,7 +110,7 @@ type ref struct {
 var someID = strings.Repeat("0f", 16)
 
 // calls lists the methods of the Coordd service, except Session.
-var calls = []ref{
+var calls = []apiMethod{
 	{"Acquire", "POST", "/v1/acquire", &coorddv1.AcquireRequest{Name: "a", Session: someID, Attempt: someID, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "l"}}},
 	{"Withdraw", "POST", "/v1/withdraw", &coorddv1.WithdrawRequest{Name: "a", Session: someID, Attempt: someID}},
 	{"Renew", "POST", "/v1/renew", &coorddv1.RenewRequest{Name: "a", Session: someID, Token: 1}},
@@ -126,22 +126,22 @@ var calls = []ref{
 }
 
 // invalidSet holds a field's invalid values and the valid range that errors must name.
-type wrong struct {
-	bounds string
+type invalidSet struct {
+	valid  string
 	values []any
 }
 
 var (
-	wrongParts = wrong{"printable UTF-8", []any{strings.Repeat("n", 513), "@a", "a\x00", "a\nb", "a\x1b[0m", "a\u202eb", "a\ufeff", "\u0085"}}
-	wrongIDs   = wrong{"32 hexadecimal digits", []any{"abc", strings.Repeat("0", 31), strings.Repeat("f", 33), strings.Repeat("x", 32), strings.Repeat("0", 32), strings.Repeat("f", 60_000)}}
-	wrongWords = wrong{"at most 128 bytes", []any{strings.Repeat("l", 129), "a\x00", "a\tb"}}
-	wrongValue = map[string]wrong{
+	wrongParts = invalidSet{"printable UTF-8", []any{strings.Repeat("n", 513), "@a", "a\x00", "a\nb", "a\x1b[0m", "a\u202eb", "a\ufeff", "\u0085"}}
+	wrongIDs   = invalidSet{"32 hexadecimal digits", []any{"abc", strings.Repeat("0", 31), strings.Repeat("f", 33), strings.Repeat("x", 32), strings.Repeat("0", 32), strings.Repeat("f", 60_000)}}
+	wrongWords = invalidSet{"at most 128 bytes", []any{strings.Repeat("l", 129), "a\x00", "a\tb"}}
+	wrongValue = map[string]invalidSet{
 		"name":        {"1 to 512 bytes of printable UTF-8", append([]any{""}, wrongParts.values...)},
 		"prefix":      wrongParts,
 		"after":       wrongParts,
-		"session":     {wrongIDs.bounds, append([]any{""}, wrongIDs.values...)},
+		"session":     {wrongIDs.valid, append([]any{""}, wrongIDs.values...)},
 		"attempt":     wrongIDs,
-		"to":          {wrongIDs.bounds, append([]any{""}, wrongIDs.values...)},
+		"to":          {wrongIDs.valid, append([]any{""}, wrongIDs.values...)},
 		"token":       {"1 to 9007199254740991", []any{uint64(0), uint64(tokens.Max) + 1, uint64(1<<64 - 1)}},
 		"ttl_ms":      {"1000 to 300000", []any{uint32(1), uint32(999), uint32(300_001), uint32(1<<32 - 1)}},
 		"owner.label": wrongWords, "owner.site": wrongWords, "owner.host": wrongWords,
@@ -151,16 +151,16 @@ var (
 		"epoch":               {"1 to 2097151", []any{uint32(0), tokens.MaxEpoch + 1, uint32(1<<32 - 1)}},
 	}
 	// uncheckedFields have no invalid values.
-	anyValue = []string{"wait_ms", "owner.pid", "revision"}
+	uncheckedFields = []string{"wait_ms", "owner.pid", "revision"}
 )
 
 // eachField calls f for each scalar field of m, recursively.
-func each(m protoreflect.Message, prefix string, f func(name string, m protoreflect.Message, fd protoreflect.FieldDescriptor)) {
+func eachField(m protoreflect.Message, prefix string, f func(name string, m protoreflect.Message, fd protoreflect.FieldDescriptor)) {
 	all := m.Descriptor().Fields()
 	for i := range all.Len() {
 		fd := all.Get(i)
 		if fd.Kind() == protoreflect.MessageKind {
-			each(m.Mutable(fd).Message(), prefix+string(fd.Name())+".", f)
+			eachField(m.Mutable(fd).Message(), prefix+string(fd.Name())+".", f)
 			continue
 		}
 		f(prefix+string(fd.Name()), m, fd)
@@ -168,9 +168,9 @@ func each(m protoreflect.Message, prefix string, f func(name string, m protorefl
 }
 
 // withField returns a copy of m with one field changed.
-func with(m proto.Message, field string, value any) proto.Message {
+func withField(m proto.Message, field string, value any) proto.Message {
 	m = proto.Clone(m)
-	each(m.ProtoReflect(), "", func(name string, m protoreflect.Message, fd protoreflect.FieldDescriptor) {
+	eachField(m.ProtoReflect(), "", func(name string, m protoreflect.Message, fd protoreflect.FieldDescriptor) {
 		if name == field {
 			m.Set(fd, protoreflect.ValueOf(value))
 		}
@@ -182,9 +182,9 @@ func with(m proto.Message, field string, value any) proto.Message {
 func (b *badInput) values(t *testing.T) {
 	sent := 0
 	for _, c := range calls {
-		each(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
+		eachField(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
 			w, known := wrongValue[field]
-			if known == slices.Contains(anyValue, field) {
+			if known == slices.Contains(uncheckedFields, field) {
 				t.Errorf("%s: add invalid values for field %s to this test", c.name, field)
 			}
 			for _, value := range w.values {
@@ -192,13 +192,13 @@ func (b *badInput) values(t *testing.T) {
 					continue // an empty name selects the cluster status
 				}
 				sent++
-				r := with(c.request, field, value)
+				r := withField(c.request, field, value)
 				what := fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value))
 				invalid, ok := errors.AsType[*leases.InvalidError](b.call(t, c.name, r))
-				if !ok || invalid.Field != field || !strings.Contains(invalid.Want, w.bounds) || len(invalid.Error()) > 1000 {
-					t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, w.bounds)
+				if !ok || invalid.Field != field || !strings.Contains(invalid.Want, w.valid) || len(invalid.Error()) > 1000 {
+					t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, w.valid)
 				}
-				b.refused(t, what, b.ask(t, c, r), 400, field, w.bounds)
+				b.wantInvalid(t, what, b.callHTTP(t, c, r), 400, field, w.valid)
 			}
 		})
 	}
@@ -217,7 +217,7 @@ func (b *badInput) call(t *testing.T, name string, r proto.Message) error {
 		method = "/coordd.v1.Coordd/" + name
 	}
 	if !slices.Contains([]string{"Watch", "Checkpoints/WatchCheckpoints", "Topics/Subscribe"}, name) {
-		return b.conn.Invoke(ctx, method, r, new(dynamicpb.Message), grpc.ForceCodec(unread{}))
+		return b.conn.Invoke(ctx, method, r, new(dynamicpb.Message), grpc.ForceCodec(rawCodec{}))
 	}
 	stream, err := b.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, method)
 	if err != nil {
@@ -230,22 +230,22 @@ func (b *badInput) call(t *testing.T, name string, r proto.Message) error {
 }
 
 // rawCodec sends messages or raw bytes, and discards responses.
-type unread struct{}
+type rawCodec struct{}
 
-var _ encoding.Codec = unread{}
+var _ encoding.Codec = rawCodec{}
 
-func (unread) Name() string { return "proto" }
+func (rawCodec) Name() string { return "proto" }
 
-func (unread) Marshal(v any) ([]byte, error) {
+func (rawCodec) Marshal(v any) ([]byte, error) {
 	if raw, ok := v.([]byte); ok {
 		return raw, nil
 	}
 	return proto.Marshal(v.(proto.Message))
 }
 
-func (unread) Unmarshal([]byte, any) error { return nil }
+func (rawCodec) Unmarshal([]byte, any) error { return nil }
 
-func (b *badInput) ask(t *testing.T, c ref, m proto.Message) answer {
+func (b *badInput) callHTTP(t *testing.T, c apiMethod, m proto.Message) response {
 	t.Helper()
 	content, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: c.method == "GET"}.Marshal(m)
 	if err != nil {
@@ -268,7 +268,7 @@ func (b *badInput) ask(t *testing.T, c ref, m proto.Message) answer {
 }
 
 // request sends an HTTP request after applying the changes. A body is labeled as JSON.
-func (b *badInput) request(t *testing.T, method, path, body string, changes ...func(*http.Request)) answer {
+func (b *badInput) request(t *testing.T, method, path, body string, changes ...func(*http.Request)) response {
 	t.Helper()
 	var content io.Reader
 	if body != "" {
@@ -293,16 +293,16 @@ func (b *badInput) request(t *testing.T, method, path, body string, changes ...f
 	if err != nil {
 		t.Fatal(err)
 	}
-	return answer{t, resp.StatusCode, string(all)}
+	return response{t, resp.StatusCode, string(all)}
 }
 
 // wantInvalid checks for an error that names the field and its valid range.
-func (b *badInput) refused(t *testing.T, what string, a answer, status int, field, bounds string) {
+func (b *badInput) wantInvalid(t *testing.T, what string, a response, status int, field, valid string) {
 	t.Helper()
-	f := a.fault()
-	if a.status != status || f.Code != "INVALID" || f.Details["field"] != field || !strings.Contains(fmt.Sprint(f.Details["bounds"]), bounds) ||
-		!strings.Contains(f.Message, field) || !strings.Contains(f.Message, bounds) || len(a.body) > 4000 {
-		t.Errorf("%s over HTTP: got %d %.300s, want %d INVALID: %s must be %s", what, a.status, a.body, status, field, bounds)
+	f := a.apiError()
+	if a.status != status || f.Code != "INVALID" || f.Details["field"] != field || !strings.Contains(fmt.Sprint(f.Details["bounds"]), valid) ||
+		!strings.Contains(f.Message, field) || !strings.Contains(f.Message, valid) || len(a.body) > 4000 {
+		t.Errorf("%s over HTTP: got %d %.300s, want %d INVALID: %s must be %s", what, a.status, a.body, status, field, valid)
 	}
 }
 
@@ -310,7 +310,7 @@ func (b *badInput) refused(t *testing.T, what string, a answer, status int, fiel
 func (b *badInput) wire(t *testing.T) {
 	for _, c := range calls {
 		// Invalid UTF-8 in each string field.
-		each(proto.Clone(c.request).ProtoReflect(), "", func(field string, m protoreflect.Message, fd protoreflect.FieldDescriptor) {
+		eachField(proto.Clone(c.request).ProtoReflect(), "", func(field string, m protoreflect.Message, fd protoreflect.FieldDescriptor) {
 			if fd.Kind() != protoreflect.StringKind {
 				return
 			}
@@ -360,7 +360,7 @@ func (b *badInput) raw(t *testing.T, name string, raw []byte) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	stream, err := b.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, "/coordd.v1.Coordd/"+name, grpc.ForceCodec(unread{}), grpc.MaxCallSendMsgSize(64<<20))
+	stream, err := b.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, "/coordd.v1.Coordd/"+name, grpc.ForceCodec(rawCodec{}), grpc.MaxCallSendMsgSize(64<<20))
 	if err != nil {
 		return transport.FromGRPC(err)
 	}
@@ -370,7 +370,7 @@ func (b *badInput) raw(t *testing.T, name string, raw []byte) error {
 }
 
 // openStream opens a session stream and sends first, unless it is nil.
-func (b *badInput) converse(t *testing.T, first *coorddv1.SessionRequest) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.SessionResponse) {
+func (b *badInput) openStream(t *testing.T, first *coorddv1.SessionRequest) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.SessionResponse) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	t.Cleanup(cancel)
@@ -382,21 +382,21 @@ func (b *badInput) converse(t *testing.T, first *coorddv1.SessionRequest) (grpc.
 		return stream, nil
 	}
 	_ = stream.Send(first) // Recv reports the error
-	answer, err := stream.Recv()
+	resp, err := stream.Recv()
 	if err != nil {
 		t.Fatalf("%v: got %v, want a response first", first, err)
 	}
-	return stream, answer
+	return stream, resp
 }
 
-func opening() *coorddv1.SessionRequest {
+func openRequest() *coorddv1.SessionRequest {
 	id := leases.NewID()
 	return &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}}
 }
 
 // streamCalls sends invalid calls on one stream. Each gets an error, and the stream stays open.
-func (b *badInput) conversations(t *testing.T) {
-	stream, first := b.converse(t, opening())
+func (b *badInput) streamCalls(t *testing.T) {
+	stream, first := b.openStream(t, openRequest())
 	if first.GetOpened() == nil {
 		t.Fatalf("got %v, want it opened", first)
 	}
@@ -428,8 +428,8 @@ func (b *badInput) conversations(t *testing.T) {
 		return &coorddv1.Call{Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Held: held, To: to}}}
 	}
 	type bad struct {
-		field, bounds string
-		call          *coorddv1.Call
+		field, valid string
+		call         *coorddv1.Call
 	}
 	all := []bad{
 		{"call", "Acquire, Withdraw, Renew, Reclaim, Release or Transfer", &coorddv1.Call{}},
@@ -477,26 +477,26 @@ func (b *badInput) conversations(t *testing.T) {
 		if err := stream.Send(&coorddv1.SessionRequest{Calls: []*coorddv1.Call{c.call}}); err != nil {
 			t.Fatal(err)
 		}
-		answer, err := stream.Recv()
-		if err != nil || len(answer.Replies) != 1 {
-			t.Fatalf("%.100v: got %v and %v, want a reply", c.call, answer, err)
+		resp, err := stream.Recv()
+		if err != nil || len(resp.Replies) != 1 {
+			t.Fatalf("%.100v: got %v and %v, want a reply", c.call, resp, err)
 		}
-		reply := answer.Replies[0]
+		reply := resp.Replies[0]
 		invalid, ok := errors.AsType[*leases.InvalidError](transport.FromStatus(reply.Status))
-		if !ok || reply.Id != c.call.Id || invalid.Field != c.field || invalid.Want == "" || !strings.Contains(invalid.Want, c.bounds) || len(reply.Status.Reason) > 1000 {
-			t.Errorf("%.100v: got %v, want invalid %s with range %s", c.call, reply, c.field, c.bounds)
+		if !ok || reply.Id != c.call.Id || invalid.Field != c.field || invalid.Want == "" || !strings.Contains(invalid.Want, c.valid) || len(reply.Status.Reason) > 1000 {
+			t.Errorf("%.100v: got %v, want invalid %s with range %s", c.call, reply, c.field, c.valid)
 		}
 	}
 	if err := stream.Send(&coorddv1.SessionRequest{Calls: []*coorddv1.Call{{Id: 1000, Call: withdraw("a", id[:]).Call}}}); err != nil {
 		t.Fatal(err)
 	}
-	if answer, err := stream.Recv(); err != nil || answer.GetReplies()[0].GetStatus().GetCode() != coorddv1.Code_CODE_UNSPECIFIED {
-		t.Errorf("valid call: got %v and %v, want success", answer, err)
+	if resp, err := stream.Recv(); err != nil || resp.GetReplies()[0].GetStatus().GetCode() != coorddv1.Code_CODE_UNSPECIFIED {
+		t.Errorf("valid call: got %v and %v, want success", resp, err)
 	}
 }
 
 // streamViolations violates the stream protocol, which must close the stream.
-func (b *badInput) brokenConversations(t *testing.T) {
+func (b *badInput) streamViolations(t *testing.T) {
 	id, other := leases.NewID(), leases.NewID()
 	for _, c := range []struct {
 		what, field string
@@ -511,7 +511,7 @@ func (b *badInput) brokenConversations(t *testing.T) {
 		{"zeros", "session", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: make([]byte, 16)}}},
 		{"a short cluster", "cluster", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: id[:1]}}},
 	} {
-		stream, first := b.converse(t, c.first)
+		stream, first := b.openStream(t, c.first)
 		invalid, ok := errors.AsType[*leases.InvalidError](transport.FromStatus(first.GetStatus()))
 		if !ok || invalid.Field != c.field || invalid.Want == "" {
 			t.Errorf("%s: got %v, want invalid %s", c.what, first, c.field)
@@ -520,7 +520,7 @@ func (b *badInput) brokenConversations(t *testing.T) {
 			t.Errorf("%s: got %v, want ErrInvalid", c.what, err)
 		}
 	}
-	_, first := b.converse(t, &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: other[:]}})
+	_, first := b.openStream(t, &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: other[:]}})
 	if err := transport.FromStatus(first.GetStatus()); !errors.Is(err, leases.ErrWrongCluster) || !strings.Contains(err.Error(), other.String()) {
 		t.Errorf("another cluster: got %v, want ErrWrongCluster", first)
 	}
@@ -529,13 +529,13 @@ func (b *badInput) brokenConversations(t *testing.T) {
 		field    string
 		messages []*coorddv1.SessionRequest
 	}{
-		"second Open":        {"message", []*coorddv1.SessionRequest{opening()}},
+		"second Open":        {"message", []*coorddv1.SessionRequest{openRequest()}},
 		"too many calls":     {"message", []*coorddv1.SessionRequest{{Calls: slices.Repeat([]*coorddv1.Call{{Id: 1}}, 513)}}},
 		"call ID 0":          {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{}}}}},
 		"duplicate call ID":  {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{Id: 7}, {Id: 7}}}}},
 		"decreasing call ID": {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{Id: 7}}}, {Calls: []*coorddv1.Call{{Id: 6}}}}},
 	} {
-		stream, _ := b.converse(t, opening())
+		stream, _ := b.openStream(t, openRequest())
 		for _, m := range c.messages {
 			_ = stream.Send(m) // Recv reports the error
 		}
@@ -576,7 +576,7 @@ func (b *badInput) json(t *testing.T) {
 			strings.Repeat(`{"owner":`, 6000) + `1` + strings.Repeat(`}`, 6000): `field "owner"`,
 			strings.Repeat(`[`, 60_000):                                         "unexpected token",
 		}
-		each(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, fd protoreflect.FieldDescriptor) {
+		eachField(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, fd protoreflect.FieldDescriptor) {
 			types := []string{`{}`, `[]`, `[1]`, `true`, `{"a":1}`}
 			switch fd.Kind() {
 			case protoreflect.StringKind, protoreflect.BytesKind:
@@ -596,63 +596,63 @@ func (b *badInput) json(t *testing.T) {
 		})
 		for _, body := range slices.Sorted(maps.Keys(bodies)) {
 			a := b.request(t, c.method, c.path, body)
-			f := a.fault()
+			f := a.apiError()
 			if a.status != 400 || f.Code != "INVALID" || f.Details["field"] != "body" || !strings.HasPrefix(f.Message, "invalid body: ") || !strings.Contains(f.Message, bodies[body]) {
 				t.Errorf("%s %.100q: got %d %s, want 400 INVALID containing %q", c.path, body, a.status, a.body, bodies[body])
 			}
 		}
-		b.refused(t, c.path+" with an empty body", b.request(t, "POST", c.path, ""), 415, "content-type", "application/json")
+		b.wantInvalid(t, c.path+" with an empty body", b.request(t, "POST", c.path, ""), 415, "content-type", "application/json")
 		long := `{"name":"` + strings.Repeat("n", 10<<20) + `"}`
-		b.refused(t, c.path+" with 10 MB", b.request(t, "POST", c.path, long), 413, "body", "at most 65536 bytes")
+		b.wantInvalid(t, c.path+" with 10 MB", b.request(t, "POST", c.path, long), 413, "body", "at most 65536 bytes")
 		inChunks := func(r *http.Request) { r.ContentLength = -1 }
-		b.refused(t, c.path+" with 10 MB in chunks", b.request(t, "POST", c.path, long, inChunks), 413, "body", "at most 65536 bytes")
+		b.wantInvalid(t, c.path+" with 10 MB in chunks", b.request(t, "POST", c.path, long, inChunks), 413, "body", "at most 65536 bytes")
 		for _, kind := range []string{"", "text/plain", "text/json", "application/x-www-form-urlencoded", "multipart/form-data; boundary=x", "application/jsonp", "application/json, x", "\t;;;", strings.Repeat("x", 8000)} {
 			as := func(r *http.Request) { r.Header.Set("Content-Type", kind) }
-			b.refused(t, fmt.Sprintf("%s as %.40q", c.path, kind), b.request(t, "POST", c.path, `{"name":"a"}`, as), 415, "content-type", "application/json")
+			b.wantInvalid(t, fmt.Sprintf("%s as %.40q", c.path, kind), b.request(t, "POST", c.path, `{"name":"a"}`, as), 415, "content-type", "application/json")
 		}
-		b.refused(t, c.path+" with a query", b.request(t, "POST", c.path+"?name=a", `{}`), 400, "query parameter", "none here")
+		b.wantInvalid(t, c.path+" with a query", b.request(t, "POST", c.path+"?name=a", `{}`), 400, "query parameter", "none here")
 	}
 }
 
 // queries sends malformed query strings.
-func (b *badInput) queries(t *testing.T, c ref) {
+func (b *badInput) queries(t *testing.T, c apiMethod) {
 	for query, field := range map[string]string{
 		"nonsense=1": "query parameter", "NAME=a": "query parameter", "a;b": "query", "%zz": "query", "&&&x": "query parameter",
 		strings.Repeat("x&", 5000): "query parameter", strings.Repeat("=&", 5000): "query parameter",
 	} {
-		b.refused(t, c.path+"?"+query, b.request(t, "GET", c.path+"?"+query, ""), 400, field, "")
+		b.wantInvalid(t, c.path+"?"+query, b.request(t, "GET", c.path+"?"+query, ""), 400, field, "")
 	}
-	each(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, fd protoreflect.FieldDescriptor) {
-		b.refused(t, field+" twice", b.request(t, "GET", c.path+"?"+field+"=a&"+field+"=a", ""), 400, field, "one value")
+	eachField(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, fd protoreflect.FieldDescriptor) {
+		b.wantInvalid(t, field+" twice", b.request(t, "GET", c.path+"?"+field+"=a&"+field+"=a", ""), 400, field, "one value")
 		if fd.Kind() == protoreflect.StringKind {
-			b.refused(t, field+" not UTF-8", b.request(t, "GET", c.path+"?"+field+"=%ff", ""), 400, field, "UTF-8")
+			b.wantInvalid(t, field+" not UTF-8", b.request(t, "GET", c.path+"?"+field+"=%ff", ""), 400, field, "UTF-8")
 			return
 		}
 		for _, value := range []string{"", "x", "-1", "1.5", "0x1", "1e3", "%201", "18446744073709551616"} {
 			a := b.request(t, "GET", c.path+"?"+field+"="+value, "")
-			if f := a.fault(); a.status != 400 || f.Code != "INVALID" || f.Details["field"] != "query" || !strings.Contains(f.Message, field) {
+			if f := a.apiError(); a.status != 400 || f.Code != "INVALID" || f.Details["field"] != "query" || !strings.Contains(f.Message, field) {
 				t.Errorf("%s with %s=%s: got %d %s, want 400 INVALID that names it", c.path, field, value, a.status, a.body)
 			}
 		}
 	})
-	b.refused(t, c.path+" with a body", b.request(t, "GET", c.path, `{"name":"a"}`), 400, "body", "none with GET")
+	b.wantInvalid(t, c.path+" with a body", b.request(t, "GET", c.path, `{"name":"a"}`), 400, "body", "none with GET")
 }
 
 // requests sends unknown methods, paths and hosts.
 func (b *badInput) requests(t *testing.T) {
-	pages := []ref{{method: "GET", path: "/healthz"}, {method: "GET", path: "/readyz"}, {method: "GET", path: "/metrics"}, {method: "GET", path: "/v1/openapi.json"}}
+	pages := []apiMethod{{method: "GET", path: "/healthz"}, {method: "GET", path: "/readyz"}, {method: "GET", path: "/metrics"}, {method: "GET", path: "/v1/openapi.json"}}
 	for _, c := range slices.Concat(calls, pages) {
 		for _, method := range []string{"GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "FOO"} {
 			if method != c.method {
-				b.refused(t, method+" "+c.path, b.request(t, method, c.path, ""), 405, "method", c.method)
+				b.wantInvalid(t, method+" "+c.path, b.request(t, method, c.path, ""), 405, "method", c.method)
 			}
 		}
 		for _, path := range []string{c.path + "/", "/" + c.path, c.path + "x", strings.ToUpper(c.path), c.path + "%2f", c.path + "/..", "/v2" + c.path, c.path + strings.Repeat("/x", 4000)} {
-			b.refused(t, fmt.Sprintf("%.40s", path), b.request(t, c.method, path, ""), 404, "path", "/v1/openapi.json")
+			b.wantInvalid(t, fmt.Sprintf("%.40s", path), b.request(t, c.method, path, ""), 404, "path", "/v1/openapi.json")
 		}
 		for _, host := range []string{"example.com", "localhost.example.com", "10.0.0.1:7421", "0"} {
 			as := func(r *http.Request) { r.Host = host }
-			b.refused(t, c.path+" at "+host, b.request(t, c.method, c.path, "", as), 403, "host", "loopback")
+			b.wantInvalid(t, c.path+" at "+host, b.request(t, c.method, c.path, "", as), 403, "host", "loopback")
 		}
 	}
 }
@@ -680,13 +680,13 @@ func (b *badInput) connections(t *testing.T) {
 		"HTTP/2":              {"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 403},
 		"HTTP/1.0":            {"GET /healthz HTTP/1.0\r\nHost: localhost\r\n\r\n", 200},
 	} {
-		if got := say(t, port, c.sent); got != c.status {
+		if got := sendRaw(t, port, c.sent); got != c.status {
 			t.Errorf("%s: got %d, want %d", what, got, c.status)
 		}
 	}
 	// The gRPC and Raft port must reject other protocols.
 	for _, sent := range []string{"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n", "nonsense\r\n\r\n", strings.Repeat("\x00", 1<<16), "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nnonsense", "\x16\x03\x01\x00\x05hello"} {
-		if got := say(t, b.addr, sent); got == 200 {
+		if got := sendRaw(t, b.addr, sent); got == 200 {
 			t.Errorf("%.20q to the clients' port: got %d", sent, got)
 		}
 	}
@@ -706,7 +706,7 @@ func (b *badInput) connections(t *testing.T) {
 }
 
 // sendRaw sends bytes and returns the HTTP status, or 0 if there is no response.
-func say(t *testing.T, addr, sent string) (status int) {
+func sendRaw(t *testing.T, addr, sent string) (status int) {
 	t.Helper()
 	c, err := net.Dial("tcp", addr)
 	if err != nil {

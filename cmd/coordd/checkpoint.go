@@ -39,7 +39,7 @@ func (k *keyFlag) register(fs *pflag.FlagSet) {
 	fs.StringVar((*string)(k), "name", client.DefaultCheckpoint, "checkpoint `name` within the lease")
 }
 
-func (k keyFlag) of(lease string) (checkpoints.Key, error) {
+func (k keyFlag) key(lease string) (checkpoints.Key, error) {
 	key := checkpoints.Key{Lease: lease, Name: string(k)}
 	return key, checkpoints.ValidateKey(key)
 }
@@ -58,9 +58,9 @@ func (c *confirmFlag) confirmation() peers.Confirmation {
 }
 
 // putCheckpoint reads the checkpoint and replaces the version that it read.
-func (c *connection) put(ctx context.Context, key checkpoints.Key, token tokens.Token, confirm peers.Confirmation, data []byte) (view checkpointView, err error) {
-	err = c.consult(ctx, func(ctx context.Context, asked *client.Client) error {
-		k, err := readFirst(ctx, asked, min(anyTimeout, c.timeout/3), key, token, client.WithConfirmation(confirm))
+func (c *clientFlags) put(ctx context.Context, key checkpoints.Key, token tokens.Token, confirm peers.Confirmation, data []byte) (view checkpointView, err error) {
+	err = c.withClient(ctx, func(ctx context.Context, cl *client.Client) error {
+		k, err := readFirst(ctx, cl, min(anyReadTimeout, c.timeout/3), key, token, client.WithConfirmation(confirm))
 		if err != nil {
 			return err
 		}
@@ -88,10 +88,10 @@ func putValue(ctx context.Context, k *client.Checkpoint, value []byte) error {
 func readFirst(ctx context.Context, c *client.Client, wait time.Duration, key checkpoints.Key, token tokens.Token, opts ...client.CheckpointOption) (*client.Checkpoint, error) {
 	opts = append(opts, client.WithKey(key.Name), client.WithAnyRead())
 	for {
-		some, cancel := atMost(ctx, wait)
-		k, err := c.CheckpointOf(some, key.Lease, token, opts...)
+		readCtx, cancel := withTimeout(ctx, wait)
+		k, err := c.CheckpointOf(readCtx, key.Lease, token, opts...)
 		cancel()
-		if err == nil || ctx.Err() != nil || !again(err) {
+		if err == nil || ctx.Err() != nil || !retryable(err) {
 			return k, err
 		}
 	}
@@ -99,7 +99,7 @@ func readFirst(ctx context.Context, c *client.Client, wait time.Duration, key ch
 
 func newCheckpointPut() *cobra.Command {
 	var (
-		conn    connection
+		conn    clientFlags
 		out     output
 		key     keyFlag
 		token   tokenFlag
@@ -114,14 +114,14 @@ fencing token, which coordd run provides in the environment.`,
   coordd checkpoint put nightly state.json --name progress --confirm all`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			k, err := key.of(args[0])
+			k, err := key.key(args[0])
 			if err != nil {
 				return err
 			}
 			if token == 0 {
 				return usagef("--token (or %s) is required: pass the holder's fencing token", envName("token"))
 			}
-			data, err := readAll(cmd.InOrStdin(), args[1:], checkpoints.MaxValue)
+			data, err := readInput(cmd.InOrStdin(), args[1:], checkpoints.MaxValue)
 			if err != nil {
 				return err
 			}
@@ -145,29 +145,29 @@ fencing token, which coordd run provides in the environment.`,
 }
 
 // readInput reads the optional file argument or standard input, up to limit bytes.
-func readAll(stdin io.Reader, file []string, most int) ([]byte, error) {
+func readInput(stdin io.Reader, file []string, limit int) ([]byte, error) {
 	from := stdin
 	if len(file) > 0 && file[0] != "-" {
 		f, err := os.Open(file[0])
 		if err != nil {
-			return nil, &exit{exitUsage, err}
+			return nil, &exitError{exitUsage, err}
 		}
 		defer f.Close()
 		from = f
 	}
-	data, err := io.ReadAll(io.LimitReader(from, int64(most)+1))
+	data, err := io.ReadAll(io.LimitReader(from, int64(limit)+1))
 	switch {
 	case err != nil:
-		return nil, &exit{exitUsage, fmt.Errorf("read input: %w", err)}
-	case len(data) > most:
-		return nil, usagef("input is longer than %d bytes; store large data elsewhere and send a reference", most)
+		return nil, &exitError{exitUsage, fmt.Errorf("read input: %w", err)}
+	case len(data) > limit:
+		return nil, usagef("input is longer than %d bytes; store large data elsewhere and send a reference", limit)
 	}
 	return data, nil
 }
 
 func newCheckpointGet() *cobra.Command {
 	var (
-		conn     connection
+		conn     clientFlags
 		out      output
 		key      keyFlag
 		complete bool
@@ -181,7 +181,7 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
   coordd checkpoint get nightly -o json | jq -r '.others[].version'`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			k, err := key.of(args[0])
+			k, err := key.key(args[0])
 			if err != nil {
 				return err
 			}
@@ -197,7 +197,7 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 				fmt.Fprintf(cmd.ErrOrStderr(), "coordd: in conflict with another version: %s\n", o.text())
 			}
 			if v.Winner == nil || v.Winner.Deleted {
-				return &exit{exitMissed, fmt.Errorf("checkpoint %q of lease %q not found", k.Name, k.Lease)}
+				return &exitError{exitMissed, fmt.Errorf("checkpoint %q of lease %q not found", k.Name, k.Lease)}
 			}
 			_, err = cmd.OutOrStdout().Write(f.View.Winner.Value.Data)
 			return err
@@ -211,13 +211,13 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 	return cmd
 }
 
-func readCheckpoint(ctx context.Context, conn *connection, k checkpoints.Key, complete bool) (f checkpoints.ReadResult, err error) {
-	err = conn.consult(ctx, func(ctx context.Context, c *client.Client) error {
+func readCheckpoint(ctx context.Context, conn *clientFlags, k checkpoints.Key, complete bool) (f checkpoints.ReadResult, err error) {
+	err = conn.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 		b, err := c.Checkpoints()
 		if err != nil {
 			return err
 		}
-		return untilAnswered(ctx, conn.timeout, "--timeout", func(ctx context.Context) error {
+		return retry(ctx, conn.timeout, "--timeout", func(ctx context.Context) error {
 			f, err = b.Get(ctx, k, checkpoints.ReadRequest{Complete: complete})
 			if err == nil && complete && !f.Complete {
 				err = &checkpoints.IncompleteError{Missing: f.Missing}
@@ -230,7 +230,7 @@ func readCheckpoint(ctx context.Context, conn *connection, k checkpoints.Key, co
 
 func newCheckpointDelete() *cobra.Command {
 	var (
-		h       underLease
+		h       checkpointEditor
 		out     output
 		key     keyFlag
 		confirm confirmFlag
@@ -244,7 +244,7 @@ versions remain until you resolve them.`,
   coordd checkpoint delete nightly --name progress --wait 1m`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			k, err := key.of(args[0])
+			k, err := key.key(args[0])
 			if err != nil {
 				return err
 			}
@@ -264,19 +264,19 @@ versions remain until you resolve them.`,
 }
 
 // checkpointEditor holds the flags of commands that acquire a lease to change its checkpoint.
-type underLease struct {
-	conn connection
+type checkpointEditor struct {
+	conn clientFlags
 	wait waitFlag
 }
 
-func (h *underLease) register(fs *pflag.FlagSet) {
+func (h *checkpointEditor) register(fs *pflag.FlagSet) {
 	fs.Var(&h.wait, "wait", "how long to wait if the lease is held")
 	h.conn.register(fs)
 }
 
 // write calls the given function while it holds the lease.
-func (h *underLease) write(ctx context.Context, key checkpoints.Key, confirm peers.Confirmation, write func(*client.Checkpoint, context.Context) error) (v checkpoints.View, err error) {
-	err = h.conn.consult(ctx, func(ctx context.Context, c *client.Client) error {
+func (h *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confirm peers.Confirmation, write func(*client.Checkpoint, context.Context) error) (v checkpoints.View, err error) {
+	err = h.conn.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 		lease, err := h.acquire(ctx, c, key.Lease)
 		if err != nil {
 			return err
@@ -299,13 +299,13 @@ func (h *underLease) write(ctx context.Context, key checkpoints.Key, confirm pee
 	return v, err
 }
 
-func (h *underLease) acquire(ctx context.Context, c *client.Client, name string) (*client.Lease, error) {
+func (h *checkpointEditor) acquire(ctx context.Context, c *client.Client, name string) (*client.Lease, error) {
 	if h.wait == 0 {
 		return c.TryAcquire(ctx, name)
 	}
 	if h.wait != waitFlag(leases.Forever) {
 		var cancel context.CancelFunc
-		ctx, cancel = giveUp(ctx, time.Duration(h.wait), "--wait")
+		ctx, cancel = withFlagTimeout(ctx, time.Duration(h.wait), "--wait")
 		defer cancel()
 	}
 	return c.Acquire(ctx, name)
@@ -313,7 +313,7 @@ func (h *underLease) acquire(ctx context.Context, c *client.Client, name string)
 
 func newCheckpointResolve() *cobra.Command {
 	var (
-		h       underLease
+		h       checkpointEditor
 		out     output
 		key     keyFlag
 		confirm confirmFlag
@@ -330,7 +330,7 @@ run coordd checkpoint get -o json.`,
   coordd checkpoint resolve nightly --take 5f0c6a3e9d1b4c7a8e2f90b1c3d4e5f6:12`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			k, err := key.of(args[0])
+			k, err := key.key(args[0])
 			if err != nil {
 				return err
 			}
@@ -370,7 +370,7 @@ func parseDots(texts []string) (dots []vclock.Dot, err error) {
 		}
 		d, err := vclock.ParseDot(text)
 		if err != nil {
-			return nil, &exit{exitUsage, fmt.Errorf("version: %w", err)}
+			return nil, &exitError{exitUsage, fmt.Errorf("version: %w", err)}
 		}
 		dots = append(dots, d)
 	}
@@ -378,13 +378,13 @@ func parseDots(texts []string) (dots []vclock.Dot, err error) {
 }
 
 // drop discards versions. It does not need the lease.
-func (h *underLease) drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, confirm peers.Confirmation) (v checkpoints.View, err error) {
-	err = h.conn.consult(ctx, func(ctx context.Context, c *client.Client) error {
+func (h *checkpointEditor) drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, confirm peers.Confirmation) (v checkpoints.View, err error) {
+	err = h.conn.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 		b, err := c.Checkpoints()
 		if err != nil {
 			return err
 		}
-		return untilAnswered(ctx, h.conn.timeout, "--timeout", func(ctx context.Context) error {
+		return retry(ctx, h.conn.timeout, "--timeout", func(ctx context.Context) error {
 			r, err := b.Drop(ctx, k, dots, confirm)
 			if err != nil {
 				return err
@@ -398,7 +398,7 @@ func (h *underLease) drop(ctx context.Context, k checkpoints.Key, dots []vclock.
 }
 
 // take replaces both the winner and version d with the value of d.
-func (h *underLease) take(ctx context.Context, k checkpoints.Key, d vclock.Dot, confirm peers.Confirmation) (checkpoints.View, error) {
+func (h *checkpointEditor) take(ctx context.Context, k checkpoints.Key, d vclock.Dot, confirm peers.Confirmation) (checkpoints.View, error) {
 	return h.write(ctx, k, confirm, func(c *client.Checkpoint, ctx context.Context) error {
 		return c.Take(ctx, d)
 	})

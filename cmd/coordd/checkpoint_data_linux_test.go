@@ -12,18 +12,18 @@ import (
 )
 
 // After all members are killed, they recover the last confirmed value or the one in flight.
-func TestCheckpointsSurviveAllMembers(t *testing.T) {
-	s := newServing(t)
+func TestCheckpointsSurviveClusterCrash(t *testing.T) {
+	s := newTestCluster(t)
 	begin := func() {
 		for i := range s.members {
 			site := "east"
 			if i == 2 {
 				site = "west"
 			}
-			s.members[i] = launch(t, append(s.line(i), "--site", site)...)
+			s.members[i] = launch(t, append(s.args(i), "--site", site)...)
 		}
 		eventually(t, 20*time.Second, "three voters, all of them synced", func() bool {
-			view, ok := cluster(t, s.all())
+			view, ok := clusterStatus(t, s.all())
 			for _, m := range view.Members {
 				ok = ok && m.Voter && !m.Unsynced
 			}
@@ -73,9 +73,9 @@ func TestCheckpointsSurviveAllMembers(t *testing.T) {
 	}
 	stop()
 	confirmed := <-last
-	gone, cancel := context.WithCancel(ctx)
+	canceled, cancel := context.WithCancel(ctx)
 	cancel()
-	_ = c.Close(gone)
+	_ = c.Close(canceled)
 
 	begin()
 	for _, addr := range s.addrs {

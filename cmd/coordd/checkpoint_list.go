@@ -11,7 +11,7 @@ import (
 
 func newCheckpointList() *cobra.Command {
 	var (
-		conn    connection
+		conn    clientFlags
 		out     output
 		deleted bool
 	)
@@ -24,19 +24,19 @@ func newCheckpointList() *cobra.Command {
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			view := checkpointsView{Checkpoints: []checkpointView{}}
-			err := conn.consult(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			err := conn.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				b, err := c.Checkpoints()
 				if err != nil {
 					return err
 				}
-				for l := (checkpoints.ListRequest{Prefix: prefixOf(args), Limit: checkpoints.MaxPage, Deleted: deleted}); ; {
+				for l := (checkpoints.ListRequest{Prefix: prefixArg(args), Limit: checkpoints.MaxPage, Deleted: deleted}); ; {
 					page, err := b.List(ctx, l)
 					if err != nil {
 						return err
 					}
 					for _, found := range page.Entries {
 						v := viewCheckpoint(found.View, false)
-						v.withoutData(found.Bytes)
+						v.omitData(found.Bytes)
 						view.Checkpoints = append(view.Checkpoints, v)
 					}
 					if l.After = page.Next; l.After == (checkpoints.Key{}) {
@@ -59,7 +59,7 @@ func newCheckpointList() *cobra.Command {
 
 func newCheckpointWatch() *cobra.Command {
 	var (
-		conn connection
+		conn clientFlags
 		out  output
 	)
 	cmd := &cobra.Command{
@@ -77,16 +77,16 @@ per change. Rapid changes are coalesced. After a reconnect it prints all again.`
 			}
 			defer conn.Close()
 			print := printLines[checkpointView](cmd.OutOrStdout(), out.json())
-			for pause := minPause; ; pause = min(2*pause, maxPause) {
-				err := conn.Checkpoints().Watch(cmd.Context(), prefixOf(args), func(v *checkpoints.View) error {
-					if pause = minPause; v == nil {
+			for pause := minRetryDelay; ; pause = min(2*pause, maxRetryDelay) {
+				err := conn.Checkpoints().Watch(cmd.Context(), prefixArg(args), func(v *checkpoints.View) error {
+					if pause = minRetryDelay; v == nil {
 						return nil
 					}
 					line := viewCheckpoint(*v, false)
-					line.withoutData(-1)
+					line.omitData(-1)
 					return print(line)
 				})
-				if !again(err) || !sleep(cmd.Context(), pause) {
+				if !retryable(err) || !sleep(cmd.Context(), pause) {
 					return err
 				}
 			}

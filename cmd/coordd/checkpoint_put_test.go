@@ -13,16 +13,16 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-func TestReadFirst(t *testing.T) {
+func TestPutAcceptsIncompleteRead(t *testing.T) {
 	const wait = 50 * time.Millisecond
 	key := checkpoints.Key{Lease: "job", Name: "checkpoint"}
 	value := checkpoints.Value{Token: 5, Writer: checkpoints.Writer{1}, N: 1, Data: []byte("37")}
-	for name, of := range map[string]stored{
+	for name, of := range map[string]fakeCheckpoints{
 		"complete":   {values: []checkpoints.Value{value}},
 		"incomplete": {values: []checkpoints.Value{value}, missing: []string{"n3", "n4"}},
 	} {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		c := client.New(library{of: of})
+		c := client.New(fakeCluster{of: of})
 		k, err := readFirst(ctx, c, wait, key, 5)
 		switch {
 		case err != nil:
@@ -33,9 +33,9 @@ func TestReadFirst(t *testing.T) {
 		c.Close(ctx)
 		cancel()
 	}
-	ctx, cancel := giveUp(t.Context(), 4*wait, "--timeout")
+	ctx, cancel := withFlagTimeout(t.Context(), 4*wait, "--timeout")
 	defer cancel()
-	c := client.New(library{of: stored{silent: true}})
+	c := client.New(fakeCluster{of: fakeCheckpoints{down: true}})
 	defer c.Close(t.Context())
 	if _, err := readFirst(ctx, c, wait, key, 5); !errors.Is(err, leases.ErrUnavailable) || exitCode(err) != exitUnavailable || ctx.Err() == nil {
 		t.Errorf("got %v, want ErrUnavailable after the full timeout", err)
@@ -43,14 +43,14 @@ func TestReadFirst(t *testing.T) {
 }
 
 // acceptingBackend accepts every Put.
-type willing struct{ checkpoints.Backend }
+type acceptingBackend struct{ checkpoints.Backend }
 
-func (willing) Put(context.Context, checkpoints.Put, peers.Confirmation) (peers.Receipt, error) {
+func (acceptingBackend) Put(context.Context, checkpoints.Put, peers.Confirmation) (peers.Receipt, error) {
 	return peers.Receipt{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: 1}}, nil
 }
 
-func TestPutValue(t *testing.T) {
-	c := client.New(library{of: stored{Backend: willing{}}})
+func TestPutAcceptsOutputOfGet(t *testing.T) {
+	c := client.New(fakeCluster{of: fakeCheckpoints{Backend: acceptingBackend{}}})
 	defer c.Close(t.Context())
 	k, err := c.CheckpointOf(t.Context(), "job", 5)
 	if err != nil {
@@ -73,8 +73,8 @@ func TestPutValue(t *testing.T) {
 	}
 }
 
-func TestReadAllOfAFolder(t *testing.T) {
-	if _, err := readAll(nil, []string{t.TempDir()}, 1); exitCode(err) != exitUsage {
+func TestReadInputRejectsDirectory(t *testing.T) {
+	if _, err := readInput(nil, []string{t.TempDir()}, 1); exitCode(err) != exitUsage {
 		t.Errorf("got %v, want code %d", err, exitUsage)
 	}
 }

@@ -12,15 +12,15 @@ import (
 
 // checkpointView is the output of the checkpoint commands.
 type checkpointView struct {
-	Lease    string      `json:"lease"`
-	Key      string      `json:"key"`
-	Winner   *savedView  `json:"winner"`
-	Others   []savedView `json:"others"`
-	Complete bool        `json:"complete"`
-	Context  string      `json:"context,omitempty"`
+	Lease    string        `json:"lease"`
+	Key      string        `json:"key"`
+	Winner   *siblingView  `json:"winner"`
+	Others   []siblingView `json:"others"`
+	Complete bool          `json:"complete"`
+	Context  string        `json:"context,omitempty"`
 }
 
-type savedView struct {
+type siblingView struct {
 	Version string       `json:"version"`
 	Token   tokens.Token `json:"token"`
 	N       uint64       `json:"n"`
@@ -33,33 +33,33 @@ type savedView struct {
 }
 
 func viewCheckpoint(v checkpoints.View, complete bool) checkpointView {
-	view := checkpointView{Lease: v.Key.Lease, Key: v.Key.Name, Others: []savedView{}, Complete: complete}
+	view := checkpointView{Lease: v.Key.Lease, Key: v.Key.Name, Others: []siblingView{}, Complete: complete}
 	if !v.Context.IsEmpty() {
 		view.Context = v.Context.String()
 	}
 	if v.Winner != nil {
-		w := viewSaved(*v.Winner)
+		w := viewSibling(*v.Winner)
 		view.Winner = &w
 	}
 	for _, o := range v.Others {
-		view.Others = append(view.Others, viewSaved(o))
+		view.Others = append(view.Others, viewSibling(o))
 	}
 	return view
 }
 
-func viewSaved(v checkpoints.Version) savedView {
-	view := savedView{
+func viewSibling(v checkpoints.Version) siblingView {
+	view := siblingView{
 		Version: v.Dot.String(), Token: v.Value.Token, N: v.Value.N, Deleted: v.Value.Deleted, Bytes: len(v.Value.Data), Data: v.Value.Data,
 		Node: v.Value.Node, Site: v.Value.Site,
 	}
 	if v.Value.At != 0 { // zero for a version that this process has just written
-		view.At = timeOfDay(time.UnixMilli(v.Value.At))
+		view.At = optionalTime(time.UnixMilli(v.Value.At))
 	}
 	return view
 }
 
 // omitData removes the values from v. If bytes is not negative, it is the size of the winner.
-func (v *checkpointView) withoutData(bytes int) {
+func (v *checkpointView) omitData(bytes int) {
 	v.Context = ""
 	if v.Winner != nil {
 		v.Winner.Data = nil
@@ -72,7 +72,7 @@ func (v *checkpointView) withoutData(bytes int) {
 	}
 }
 
-func (v savedView) text() string {
+func (v siblingView) text() string {
 	what := strconv.Itoa(v.Bytes) + " bytes"
 	if v.Deleted {
 		what = "deleted"
@@ -92,7 +92,7 @@ func (v savedView) text() string {
 }
 
 func (v checkpointView) writeText(w io.Writer) {
-	fmt.Fprintf(w, "checkpoint %s of lease %s: ", quoted(v.Key), quoted(v.Lease))
+	fmt.Fprintf(w, "checkpoint %s of lease %s: ", shellQuote(v.Key), shellQuote(v.Lease))
 	if v.Winner == nil {
 		fmt.Fprintln(w, "not found")
 	} else {

@@ -14,7 +14,7 @@ import (
 const (
 	// completionTimeout limits how long the Tab key waits for the cluster.
 	completionTimeout = time.Second
-	completedNames    = 200
+	maxCompletions    = 200
 )
 
 // addCompletion adds cobra's completion command. Call it after SetOut: it captures the writer.
@@ -65,8 +65,8 @@ func completeRun(cmd *cobra.Command, args []string, prefix string) ([]string, co
 }
 
 func heldNames(cmd *cobra.Command, prefix string) (names []string) {
-	atOnce(cmd, func(ctx context.Context, c *transport.Conn) {
-		page, _ := c.List(ctx, prefix, "", completedNames)
+	queryForCompletion(cmd, func(ctx context.Context, c *transport.Conn) {
+		page, _ := c.List(ctx, prefix, "", maxCompletions)
 		for _, l := range page.Leases {
 			names = append(names, l.Name)
 		}
@@ -87,9 +87,9 @@ func completeTopic(cmd *cobra.Command, args []string, prefix string) (names []st
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	atOnce(cmd, func(ctx context.Context, c *transport.Conn) {
+	queryForCompletion(cmd, func(ctx context.Context, c *transport.Conn) {
 		all, _ := c.Topics().Topics(ctx, prefix)
-		for _, t := range all[:min(len(all), completedNames)] {
+		for _, t := range all[:min(len(all), maxCompletions)] {
 			names = append(names, t.Name)
 		}
 	})
@@ -98,8 +98,8 @@ func completeTopic(cmd *cobra.Command, args []string, prefix string) (names []st
 
 // queryForCompletion connects to the cluster selected by cmd's flags and the environment. It
 // ignores errors, because the command line is still being typed.
-func atOnce(cmd *cobra.Command, ask func(context.Context, *transport.Conn)) {
-	var conn connection
+func queryForCompletion(cmd *cobra.Command, fn func(context.Context, *transport.Conn)) {
+	var conn clientFlags
 	fs := pflag.NewFlagSet(cmd.Name(), pflag.ContinueOnError)
 	conn.register(fs)
 	bindEnv(fs)
@@ -116,5 +116,5 @@ func atOnce(cmd *cobra.Command, ask func(context.Context, *transport.Conn)) {
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(cmd.Context(), completionTimeout)
 	defer cancel()
-	ask(ctx, c)
+	fn(ctx, c)
 }

@@ -24,7 +24,7 @@ func TestCompletionScripts(t *testing.T) {
 			t.Errorf("%s: got %d, %q and %d bytes, want a script", shell, got.code, got.stderr, len(got.stdout))
 		}
 	}
-	failed(t, inProcess(t, "completion", "tcsh"), exitUsage, `unknown command "tcsh"; did you mean bash`, "coordd completion --help")
+	wantFailure(t, inProcess(t, "completion", "tcsh"), exitUsage, `unknown command "tcsh"; did you mean bash`, "coordd completion --help")
 }
 
 func TestBashCompletion(t *testing.T) {
@@ -43,11 +43,11 @@ printf '%s\n' "${COMPREPLY[@]}"`)
 	}
 }
 
-func TestCompletions(t *testing.T) {
+func TestFlagValuesComplete(t *testing.T) {
 	const (
 		noFiles = ":4\n"
 		files   = ":0\n"
-		folders = ":16\n"
+		dirs    = ":16\n"
 	)
 	for _, c := range []struct{ line, want string }{
 		{"status -o ", "text\njson\n" + noFiles},
@@ -58,13 +58,13 @@ func TestCompletions(t *testing.T) {
 		{"serve --log-level ", "debug\ninfo\nwarn\nerror\n" + noFiles},
 		{"serve --http ", "off\n" + noFiles},
 		{"serve --bootstrap ", noFiles},
-		{"serve --data-dir ", folders},
+		{"serve --data-dir ", dirs},
 		{"serve --config ", files},
 		{"serve --ca ", files},
 		{"remove n1 --admin-socket ", files},
 		{"run job ", files},
 		{"remove ", noFiles},
-		{"copy-to ", folders},
+		{"copy-to ", dirs},
 		{"lease get job ", noFiles},
 		{"lease get --addr " + nowhere + " ", noFiles}, // unreachable cluster
 	} {
@@ -82,7 +82,7 @@ func TestCompletions(t *testing.T) {
 
 // Without a completion, the shell would offer file names.
 func TestEveryFlagCompletes(t *testing.T) {
-	for _, cmd := range below(newRoot()) {
+	for _, cmd := range subcommands(newRoot()) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
 			if _, ok := cmd.GetFlagCompletionFunc(f.Name); !ok {
 				t.Errorf("%s --%s has no completion", cmd.CommandPath(), f.Name)

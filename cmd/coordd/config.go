@@ -17,10 +17,10 @@ import (
 // configFlag names the configuration file, a YAML mapping from flag names to values.
 const configFlag = "config"
 
-const maxConfig = 1 << 20
+const maxConfigBytes = 1 << 20
 
 // flagOnly lists the flags that a configuration file cannot set.
-var notKeys = map[string]bool{configFlag: true, "check": true, "help": true}
+var flagOnly = map[string]bool{configFlag: true, "check": true, "help": true}
 
 // applyConfig sets flags from the file, unless the command line or the environment has set them. It
 // validates overridden values too.
@@ -58,12 +58,12 @@ func readConfig(file string) (*yaml.Node, error) {
 		return nil, withoutPath(err)
 	}
 	defer f.Close()
-	text, err := io.ReadAll(io.LimitReader(f, maxConfig+1))
+	text, err := io.ReadAll(io.LimitReader(f, maxConfigBytes+1))
 	switch {
 	case err != nil:
 		return nil, withoutPath(err)
-	case len(text) > maxConfig:
-		return nil, fmt.Errorf("file is longer than %d bytes", maxConfig)
+	case len(text) > maxConfigBytes:
+		return nil, fmt.Errorf("file is longer than %d bytes", maxConfigBytes)
 	}
 	documents := yaml.NewDecoder(bytes.NewReader(text))
 	var document, second yaml.Node
@@ -96,9 +96,9 @@ func withoutPath(err error) error {
 // setKey validates a value and sets its flag, unless the flag is already set.
 func setKey(flags *pflag.FlagSet, file string, key, value *yaml.Node) error {
 	f := flags.Lookup(key.Value)
-	if f == nil || notKeys[f.Name] {
-		near := nearest(flags, key.Value)
-		near = slices.DeleteFunc(near, func(name string) bool { return notKeys[name] })
+	if f == nil || flagOnly[f.Name] {
+		near := similarFlags(flags, key.Value)
+		near = slices.DeleteFunc(near, func(name string) bool { return flagOnly[name] })
 		return fmt.Errorf("unknown key %q%s", key.Value, didYouMean(near))
 	}
 	text, err := scalar(f, value)
@@ -107,13 +107,13 @@ func setKey(flags *pflag.FlagSet, file string, key, value *yaml.Node) error {
 	}
 	before := f.Value.String()
 	if err := f.Value.Set(text); err != nil {
-		return fmt.Errorf("invalid %s %q: %s", key.Value, text, wanted(f, err))
+		return fmt.Errorf("invalid %s %q: %s", key.Value, text, expectedValue(f, err))
 	}
 	if f.Changed {
 		return f.Value.Set(before)
 	}
 	f.Changed = true
-	f.Annotations[fromAnnotation] = []string{fmt.Sprintf("%s, line %d", file, key.Line)}
+	f.Annotations[sourceAnnotation] = []string{fmt.Sprintf("%s, line %d", file, key.Line)}
 	return nil
 }
 
@@ -132,11 +132,11 @@ func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
 	tag, want := "!!str", "want a quoted string"
 	switch f.Value.Type() {
 	case "bool":
-		tag, want = "!!bool", wanted(f, nil)
+		tag, want = "!!bool", expectedValue(f, nil)
 	case "int", "uint32", "uint64":
-		tag, want = "!!int", wanted(f, nil)
+		tag, want = "!!int", expectedValue(f, nil)
 	case "duration":
-		want = wanted(f, nil)
+		want = expectedValue(f, nil)
 	}
 	switch value.ShortTag() {
 	case tag:

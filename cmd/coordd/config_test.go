@@ -16,7 +16,7 @@ import (
 )
 
 // tempFile writes text to a new file and returns its path.
-func written(t *testing.T, text string) string {
+func tempFile(t *testing.T, text string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "coordd.yaml")
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
@@ -26,7 +26,7 @@ func written(t *testing.T, text string) string {
 }
 
 // serveCommand returns coordd serve with its environment variables bound.
-func serveFlags(t *testing.T) *cobra.Command {
+func serveCommand(t *testing.T) *cobra.Command {
 	t.Helper()
 	cmd, _, err := newRoot().Find([]string{"serve"})
 	if err != nil {
@@ -55,7 +55,7 @@ func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
 		return "1234ms", "1.234s"
 	}
 	if c, ok := f.Value.(*choice); ok {
-		last := c.among[len(c.among)-1]
+		last := c.options[len(c.options)-1]
 		return last, last
 	}
 	t.Fatalf("add an example for --%s (type %s) to this test", f.Name, f.Value.Type())
@@ -66,7 +66,7 @@ func TestEveryFlagIsAKey(t *testing.T) {
 	var (
 		text strings.Builder
 		want = map[string]string{}
-		fs   = serveFlags(t).Flags()
+		fs   = serveCommand(t).Flags()
 	)
 	fs.VisitAll(func(f *pflag.Flag) {
 		if f.Name == "config" || f.Name == "check" || f.Name == "help" {
@@ -76,7 +76,7 @@ func TestEveryFlagIsAKey(t *testing.T) {
 		want[f.Name] = read
 		fmt.Fprintf(&text, "%s: %s # %s\n", f.Name, value, f.Usage)
 	})
-	if err := applyConfig(fs, written(t, text.String())); err != nil {
+	if err := applyConfig(fs, tempFile(t, text.String())); err != nil {
 		t.Fatal(err)
 	}
 	for name, want := range want {
@@ -90,10 +90,10 @@ func TestEveryFlagIsAKey(t *testing.T) {
 }
 
 func TestConfigPrecedence(t *testing.T) {
-	file := written(t, "election-timeout: 4s\nmax-inflight-acquires: 4\nlisten: 127.0.0.1:4\njoin: 10.0.0.4:4,10.0.0.5:5\n")
+	file := tempFile(t, "election-timeout: 4s\nmax-inflight-acquires: 4\nlisten: 127.0.0.1:4\njoin: 10.0.0.4:4,10.0.0.5:5\n")
 	t.Setenv("COORDD_ELECTION_TIMEOUT", "3s")
 	t.Setenv("COORDD_MAX_INFLIGHT_ACQUIRES", "3")
-	fs := serveFlags(t).Flags()
+	fs := serveCommand(t).Flags()
 	if err := fs.Parse([]string{"--election-timeout", "2s"}); err != nil {
 		t.Fatal(err)
 	}
@@ -143,7 +143,7 @@ func TestConfigErrors(t *testing.T) {
 		{"not a mapping", "- name\n", []string{"line 1: want lines of the form key: value"}},
 		{"not YAML", "name: n1\n\tsite: x\n", []string{"line 2"}},
 		{"two documents", "name: n1\n---\nname: n2\n", []string{"unexpected second YAML document"}},
-		{"too long", "# " + strings.Repeat("x", maxConfig), []string{"longer than 1048576 bytes"}},
+		{"too long", "# " + strings.Repeat("x", maxConfigBytes), []string{"longer than 1048576 bytes"}},
 		{"out of bounds", "name: a b\ndata-dir: d\n", []string{`invalid --name "a b"`, "(--name is from ", ", line 1)"}},
 		{"a zero", "name: n1\ndata-dir: d\nmax-inflight-acquires: 0\n", []string{"invalid --max-inflight-acquires 0: want at least 1", "line 3)"}},
 		{"incomplete TLS", "name: n1\ndata-dir: d\ncert: c.pem\n", []string{"--cert, --key and --ca must be used together", "(--cert is from"}},
@@ -151,35 +151,35 @@ func TestConfigErrors(t *testing.T) {
 		{"only comments", "# nothing\n", []string{"--name (or COORDD_NAME) is required"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			got := inProcess(t, "serve", "--config", written(t, c.text))
-			failed(t, got, exitUsage, c.want...)
+			got := inProcess(t, "serve", "--config", tempFile(t, c.text))
+			wantFailure(t, got, exitUsage, c.want...)
 		})
 	}
 	missing := filepath.Join(t.TempDir(), "missing.yaml")
-	failed(t, inProcess(t, "serve", "--config", missing), exitUsage, missing+": no such file or directory")
-	failed(t, inProcess(t, "serve", "--config", filepath.Dir(missing)), exitUsage, filepath.Dir(missing)+": is a directory")
+	wantFailure(t, inProcess(t, "serve", "--config", missing), exitUsage, missing+": no such file or directory")
+	wantFailure(t, inProcess(t, "serve", "--config", filepath.Dir(missing)), exitUsage, filepath.Dir(missing)+": is a directory")
 }
 
-func TestConfigIsCheckedWhereItDoesNotCount(t *testing.T) {
-	file := written(t, "name: n1\ndata-dir: d\nelection-timeout: soon\n")
-	failed(t, inProcess(t, "serve", "--config", file, "--election-timeout", "1s"), exitUsage, "line 3", `"soon"`)
+func TestOverriddenConfigIsValidated(t *testing.T) {
+	file := tempFile(t, "name: n1\ndata-dir: d\nelection-timeout: soon\n")
+	wantFailure(t, inProcess(t, "serve", "--config", file, "--election-timeout", "1s"), exitUsage, "line 3", `"soon"`)
 }
 
-func TestCheck(t *testing.T) {
+func TestServeCheckOnlyValidates(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
-	file := written(t, "name: n1\nbootstrap: true\nlisten: 127.0.0.1:1\ndata-dir: "+data+"\n")
+	file := tempFile(t, "name: n1\nbootstrap: true\nlisten: 127.0.0.1:1\ndata-dir: "+data+"\n")
 	if got := inProcess(t, "serve", "--config", file, "--check"); got != (result{}) {
 		t.Errorf("got %+v, want success", got)
 	}
 	if _, err := os.Stat(data); !os.IsNotExist(err) {
 		t.Errorf("got %v, want no data directory", err)
 	}
-	failed(t, inProcess(t, "serve", "--config", file, "--check", "--name", "a b"), exitUsage, `invalid --name "a b"`)
-	failed(t, inProcess(t, "serve", "--config", file, "--check", "--listen", "0.0.0.0:1", "--advertise", "10.0.0.1:1"), exitUsage, "--insecure")
+	wantFailure(t, inProcess(t, "serve", "--config", file, "--check", "--name", "a b"), exitUsage, `invalid --name "a b"`)
+	wantFailure(t, inProcess(t, "serve", "--config", file, "--check", "--listen", "0.0.0.0:1", "--advertise", "10.0.0.1:1"), exitUsage, "--insecure")
 }
 
 // Commented-out keys must show the default, if there is one.
-func TestSampleConfig(t *testing.T) {
+func TestSampleConfigIsValidAndComplete(t *testing.T) {
 	const sample = "../../deploy/coordd.yaml"
 	tls := newCertAuthority(t).issue("node")
 	if got := inProcess(t, "serve", "--config", sample, "--check", "--cert", tls.cert, "--key", tls.key, "--ca", tls.ca); got != (result{}) {
@@ -190,13 +190,13 @@ func TestSampleConfig(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := regexp.MustCompile("(?m)^#([a-z-]+:)").ReplaceAllString(string(text), "$1")
-	given, every := serveFlags(t).Flags(), serveFlags(t).Flags()
-	if err := errors.Join(applyConfig(given, sample), applyConfig(every, written(t, all))); err != nil {
+	given, every := serveCommand(t).Flags(), serveCommand(t).Flags()
+	if err := errors.Join(applyConfig(given, sample), applyConfig(every, tempFile(t, all))); err != nil {
 		t.Fatal(err)
 	}
 	every.VisitAll(func(f *pflag.Flag) {
 		switch {
-		case notKeys[f.Name]:
+		case flagOnly[f.Name]:
 		case !f.Changed:
 			t.Errorf("key %s is missing from the sample", f.Name)
 		case !given.Changed(f.Name) && f.DefValue != "" && f.Value.String() != f.DefValue:
@@ -205,15 +205,15 @@ func TestSampleConfig(t *testing.T) {
 	})
 }
 
-func TestServeByConfig(t *testing.T) {
+func TestServeReadsConfigFile(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, 1))
-	file := written(t, "name: n1\nbootstrap: true\nlisten: "+addr+"\nelection-timeout: 300ms\nlog-format: json\ndata-dir: "+filepath.Join(t.TempDir(), "data")+"\n")
+	file := tempFile(t, "name: n1\nbootstrap: true\nlisten: "+addr+"\nelection-timeout: 300ms\nlog-format: json\ndata-dir: "+filepath.Join(t.TempDir(), "data")+"\n")
 	m := launch(t, "serve", "--config", file, "--name", "n7")
 	eventually(t, 20*time.Second, "the node serves with the name from the command line", func() bool {
-		view, ok := cluster(t, addr)
+		view, ok := clusterStatus(t, addr)
 		return ok && view.Leader == "n7" && view.ElectionTimeoutMS == 300
 	})
-	m.says(`"level":"INFO"`, time.Second)
+	m.waitOutput(`"level":"INFO"`, time.Second)
 	m.signal(syscall.SIGTERM)
 	if got := m.wait(20 * time.Second); got != 0 {
 		t.Errorf("got code %d, want 0", got)

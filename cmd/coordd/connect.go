@@ -18,13 +18,13 @@ import (
 const defaultAddr = "127.0.0.1:7420"
 
 // clientFlags holds the flags of commands that connect to a cluster.
-type connection struct {
+type clientFlags struct {
 	addrs   addresses
 	timeout time.Duration // limits the search for a serving node
-	tls     tlsFiles
+	tls     tlsFlags
 }
 
-func (c *connection) register(fs *pflag.FlagSet) {
+func (c *clientFlags) register(fs *pflag.FlagSet) {
 	c.addrs = addresses{defaultAddr}
 	fs.Var(&c.addrs, "addr", "addresses of one or more members")
 	fs.DurationVar(&c.timeout, "timeout", 15*time.Second, "time limit for reaching the cluster")
@@ -32,7 +32,7 @@ func (c *connection) register(fs *pflag.FlagSet) {
 }
 
 // dial returns a connection to the cluster. It connects on first use.
-func (c *connection) dial() (*transport.Conn, error) {
+func (c *clientFlags) dial() (*transport.Conn, error) {
 	if c.timeout <= 0 {
 		return nil, usagef("invalid --timeout %v: want more than 0s", c.timeout)
 	}
@@ -45,39 +45,39 @@ func (c *connection) dial() (*transport.Conn, error) {
 
 const (
 	// The delay between retries doubles from minRetryDelay to maxRetryDelay.
-	minPause = 50 * time.Millisecond
-	maxPause = time.Second
+	minRetryDelay = 50 * time.Millisecond
+	maxRetryDelay = time.Second
 	// A try that starts with less than minTryTime left may fail for lack of time alone.
-	hurry = 250 * time.Millisecond
+	minTryTime = 250 * time.Millisecond
 )
 
 // withClient calls fn with a new client and a context limited by --timeout.
-func (c *connection) consult(ctx context.Context, ask func(context.Context, *client.Client) error) error {
+func (c *clientFlags) withClient(ctx context.Context, fn func(context.Context, *client.Client) error) error {
 	conn, err := c.dial()
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	asked := client.New(conn)
-	defer asked.Close(ctx)
-	ctx, cancel := giveUp(ctx, c.timeout, "--timeout")
+	cl := client.New(conn)
+	defer cl.Close(ctx)
+	ctx, cancel := withFlagTimeout(ctx, c.timeout, "--timeout")
 	defer cancel()
-	return ask(ctx, asked)
+	return fn(ctx, cl)
 }
 
 // withFlagTimeout limits ctx by the value of a flag. The context's cause names the flag.
-func giveUp(ctx context.Context, after time.Duration, flag string) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, after, gaveUp(after, flag))
+func withFlagTimeout(ctx context.Context, after time.Duration, flag string) (context.Context, context.CancelFunc) {
+	return context.WithTimeoutCause(ctx, after, timeoutError(after, flag))
 }
 
-func gaveUp(after time.Duration, flag string) error {
-	return &exit{exitUnavailable, fmt.Errorf("gave up after %v (%s)", after, flag)}
+func timeoutError(after time.Duration, flag string) error {
+	return &exitError{exitUnavailable, fmt.Errorf("gave up after %v (%s)", after, flag)}
 }
 
 // withIdleTimeout limits ctx by --timeout. The caller stops or resets the timer on progress.
-func untilFound(ctx context.Context, timeout time.Duration) (context.Context, *time.Timer, func()) {
+func withIdleTimeout(ctx context.Context, timeout time.Duration) (context.Context, *time.Timer, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	timer := time.AfterFunc(timeout, func() { cancel(gaveUp(timeout, "--timeout")) })
+	timer := time.AfterFunc(timeout, func() { cancel(timeoutError(timeout, "--timeout")) })
 	return ctx, timer, func() {
 		timer.Stop()
 		cancel(nil)
@@ -86,109 +86,109 @@ func untilFound(ctx context.Context, timeout time.Duration) (context.Context, *t
 
 // status polls the cluster status until done accepts it. After --timeout it returns the last
 // response, or an error if there was none.
-func (c *connection) status(ctx context.Context, enough func(*coorddv1.StatusResponse) bool) (*coorddv1.StatusResponse, error) {
+func (c *clientFlags) status(ctx context.Context, done func(*coorddv1.StatusResponse) bool) (*coorddv1.StatusResponse, error) {
 	var last *coorddv1.StatusResponse
-	err := c.ask(ctx, func(ctx context.Context, conn *transport.Conn) error {
-		answer, err := conn.Status(ctx, "")
+	err := c.call(ctx, func(ctx context.Context, conn *transport.Conn) error {
+		resp, err := conn.Status(ctx, "")
 		if err != nil {
 			return err
 		}
-		if last = answer; !enough(answer) {
+		if last = resp; !done(resp) {
 			return leases.ErrUnavailable
 		}
 		return nil
 	})
-	if last != nil && (err == nil || again(err)) {
+	if last != nil && (err == nil || retryable(err)) {
 		return last, nil
 	}
 	return nil, err
 }
 
 // call connects to the cluster and retries call until --timeout.
-func (c *connection) ask(ctx context.Context, call func(context.Context, *transport.Conn) error) error {
+func (c *clientFlags) call(ctx context.Context, call func(context.Context, *transport.Conn) error) error {
 	conn, err := c.dial()
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	return untilAnswered(ctx, c.timeout, "--timeout", func(ctx context.Context) error { return call(ctx, conn) })
+	return retry(ctx, c.timeout, "--timeout", func(ctx context.Context) error { return call(ctx, conn) })
 }
 
 // callInSession connects to the cluster and retries call in the given session until --timeout.
-func (c *connection) converse(ctx context.Context, session leases.ID, call func(context.Context, leases.Session) error) error {
-	return c.ask(ctx, func(ctx context.Context, conn *transport.Conn) error { return converse(ctx, conn, session, call) })
+func (c *clientFlags) callInSession(ctx context.Context, session leases.ID, call func(context.Context, leases.Session) error) error {
+	return c.call(ctx, func(ctx context.Context, conn *transport.Conn) error { return inSession(ctx, conn, session, call) })
 }
 
 // requestTimeout limits one request before another node is tried. A hung node may keep its
 // connections open.
-const patience = 2 * time.Second
+const requestTimeout = 2 * time.Second
 
 // inSession makes one call on a new stream to the serving node. Leases outlive the stream.
-func converse(ctx context.Context, b leases.Backend, session leases.ID, call func(context.Context, leases.Session) error) error {
+func inSession(ctx context.Context, b leases.Backend, session leases.ID, call func(context.Context, leases.Session) error) error {
 	s, err := b.Open(ctx, session, func(leases.Event) {})
 	if err != nil {
 		return err
 	}
 	defer s.Close()
-	ctx, cancel := patiently(ctx)
+	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	return call(ctx, s)
 }
 
 // withRequestTimeout limits ctx to the time allowed for one request.
-func patiently(ctx context.Context) (context.Context, context.CancelFunc) {
-	return atMost(ctx, patience)
+func withRequestTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	return withTimeout(ctx, requestTimeout)
 }
 
 // withTimeout is like context.WithTimeout, with a cause that can be shown to the user.
-func atMost(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, d, &exit{exitUnavailable, fmt.Errorf("no response within %v", d)})
+func withTimeout(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeoutCause(ctx, d, &exitError{exitUnavailable, fmt.Errorf("no response within %v", d)})
 }
 
 // retry repeats call until it succeeds, fails permanently or times out. The call must be
 // idempotent. The flag is the one that set the timeout, for the error message.
-func untilAnswered(ctx context.Context, timeout time.Duration, flag string, call func(context.Context) error) error {
-	ctx, cancel := atMost(ctx, timeout)
+func retry(ctx context.Context, timeout time.Duration, flag string, call func(context.Context) error) error {
+	ctx, cancel := withTimeout(ctx, timeout)
 	defer cancel()
-	var said error // from the last try that had enough time
-	for pause := minPause; ; pause = min(2*pause, maxPause) {
+	var lastErr error // from the last try that had enough time
+	for pause := minRetryDelay; ; pause = min(2*pause, maxRetryDelay) {
 		end, _ := ctx.Deadline()
-		hurried := time.Until(end) < hurry
+		tooLate := time.Until(end) < minTryTime
 		err := call(ctx)
-		if !again(err) {
+		if !retryable(err) {
 			return err
 		}
-		if said == nil || ctx.Err() == nil && !hurried {
-			said = err
+		if lastErr == nil || ctx.Err() == nil && !tooLate {
+			lastErr = err
 		}
 		if !sleep(ctx, pause) {
-			return fmt.Errorf("%w: %w", said, gaveUp(timeout, flag))
+			return fmt.Errorf("%w: %w", lastErr, timeoutError(timeout, flag))
 		}
 	}
 }
 
 // retryable reports whether a request that failed with err may succeed later.
-func again(err error) bool {
+func retryable(err error) bool {
 	return exitCode(err) == exitUnavailable && !errors.Is(err, leases.ErrExhausted)
 }
 
 // outage tracks how long the cluster has been unavailable. The zero value is ready to use.
-type silence struct {
-	since clock.Instant // 0 while the cluster is available
-	told  bool
+type outage struct {
+	since  clock.Instant // 0 while the cluster is available
+	warned bool
 }
 
 // shouldWarn records the result of a try. It returns true once per outage, when the outage has
 // lasted longer than an election normally does.
-func (s *silence) breaks(err error) bool {
+func (s *outage) shouldWarn(err error) bool {
 	now := clock.System().Now()
 	switch {
-	case !again(err):
-		*s = silence{}
+	case !retryable(err):
+		*s = outage{}
 	case s.since == 0:
 		s.since = now
-	case !s.told && now.Sub(s.since) > 2*lookEvery:
-		s.told = true
+	case !s.warned && now.Sub(s.since) > 2*probeInterval:
+		s.warned = true
 		return true
 	}
 	return false
@@ -201,17 +201,17 @@ func sleep(ctx context.Context, d time.Duration) bool {
 }
 
 // tlsFlags holds the flags for mutual TLS.
-type tlsFiles struct{ cert, key, ca string }
+type tlsFlags struct{ cert, key, ca string }
 
-func (f *tlsFiles) register(fs *pflag.FlagSet) {
+func (f *tlsFlags) register(fs *pflag.FlagSet) {
 	fs.StringVar(&f.cert, "cert", "", "PEM `file` with the certificate for mutual TLS")
 	fs.StringVar(&f.key, "key", "", "PEM `file` with the certificate's private key")
 	fs.StringVar(&f.ca, "ca", "", "PEM `file` with the trusted certificate authority")
 }
 
 // load reads the files. It returns nil, for plaintext, if none of the flags is set.
-func (f *tlsFiles) load() (*transport.TLS, error) {
-	if *f == (tlsFiles{}) {
+func (f *tlsFlags) load() (*transport.TLS, error) {
+	if *f == (tlsFlags{}) {
 		return nil, nil
 	}
 	if f.cert == "" || f.key == "" || f.ca == "" {
@@ -219,7 +219,7 @@ func (f *tlsFiles) load() (*transport.TLS, error) {
 	}
 	tls, err := transport.LoadTLS(f.cert, f.key, f.ca)
 	if err != nil {
-		return nil, &exit{code: exitUsage, err: err}
+		return nil, &exitError{code: exitUsage, err: err}
 	}
 	return tls, nil
 }

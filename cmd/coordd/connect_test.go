@@ -13,13 +13,13 @@ import (
 )
 
 // A last try that only ran out of time must not hide the real cause.
-func TestUntilAnsweredSaysWhatWasWrong(t *testing.T) {
+func TestRetryReportsCauseAndTimeout(t *testing.T) {
 	const timeout = 400 * time.Millisecond
 	incomplete := &checkpoints.IncompleteError{Missing: []string{"n2", "n3"}}
 	for _, c := range []struct {
-		name string
-		call func(context.Context) error
-		says string
+		name     string
+		call     func(context.Context) error
+		wantText string
 	}{
 		{"last tries have too little time", func(ctx context.Context) error {
 			if end, _ := ctx.Deadline(); time.Until(end) < 100*time.Millisecond {
@@ -38,24 +38,24 @@ func TestUntilAnsweredSaysWhatWasWrong(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			err := untilAnswered(t.Context(), timeout, "--timeout", c.call)
-			if want := c.says + ": gave up after 400ms (--timeout)"; err.Error() != want || exitCode(err) != exitUnavailable {
+			err := retry(t.Context(), timeout, "--timeout", c.call)
+			if want := c.wantText + ": gave up after 400ms (--timeout)"; err.Error() != want || exitCode(err) != exitUnavailable {
 				t.Errorf("got %q with code %d, want %q with %d", err, exitCode(err), want, exitUnavailable)
 			}
 		})
 	}
 }
 
-func TestSubscriberOfSilence(t *testing.T) {
+func TestSubscriberReportsUnresponsiveNode(t *testing.T) {
 	s := subscriber{topic: "stock"}
-	over := errors.New("over")
+	cause := errors.New("over")
 	ctx, cancel := context.WithCancelCause(t.Context())
-	cancel(over)
-	if err := s.stopped(ctx, nil); !errors.Is(err, over) || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), `topic "stock"`) {
+	cancel(cause)
+	if err := s.stopError(ctx, nil); !errors.Is(err, cause) || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), `topic "stock"`) {
 		t.Errorf("got %v, want ErrUnavailable with the topic's name", err)
 	}
 	s.follow = true
-	if err := s.stopped(ctx, nil); err != over {
-		t.Errorf("with follow: got %v, want %v", err, over)
+	if err := s.stopError(ctx, nil); err != cause {
+		t.Errorf("with follow: got %v, want %v", err, cause)
 	}
 }

@@ -74,36 +74,36 @@ func copyProgram(from, to string) (bytes int64, err error) {
 		return 0, err
 	}
 	defer program.Close()
-	aside, err := os.CreateTemp(filepath.Dir(to), ".coordd-*")
+	tmp, err := os.CreateTemp(filepath.Dir(to), ".coordd-*")
 	if err != nil {
 		return 0, err
 	}
 	defer func() {
 		if err != nil {
-			aside.Close()
-			os.Remove(aside.Name())
+			tmp.Close()
+			os.Remove(tmp.Name())
 		}
 	}()
-	if bytes, err = io.Copy(aside, program); err != nil {
+	if bytes, err = io.Copy(tmp, program); err != nil {
 		return 0, err
 	}
-	if err := aside.Chmod(0o755); err != nil {
+	if err := tmp.Chmod(0o755); err != nil {
 		return 0, err
 	}
-	if err := aside.Sync(); err != nil {
+	if err := tmp.Sync(); err != nil {
 		return 0, err
 	}
-	if err := aside.Close(); err != nil {
+	if err := tmp.Close(); err != nil {
 		return 0, err
 	}
-	if err := os.Rename(aside.Name(), to); err != nil {
+	if err := os.Rename(tmp.Name(), to); err != nil {
 		return 0, err
 	}
-	return bytes, syncFolder(filepath.Dir(to))
+	return bytes, syncDir(filepath.Dir(to))
 }
 
 // syncDir makes a rename in dir durable.
-func syncFolder(dir string) error {
+func syncDir(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {
 		return err

@@ -18,7 +18,7 @@ import (
 
 // workload runs many clients that compete for a few names. They wait, try, renew, cancel, release
 // and sometimes crash while holding a lease.
-type crowd struct {
+type workload struct {
 	t       *testing.T
 	conns   []*transport.Conn
 	history *history.Recorder
@@ -27,7 +27,7 @@ type crowd struct {
 	seed    uint64
 
 	// Both block a name for seconds, so they are rate-limited.
-	stays, deaths pace
+	longHolds, crashes rateLimit
 
 	workers sync.WaitGroup
 	stop    context.CancelFunc
@@ -38,7 +38,7 @@ type crowd struct {
 // detector that one per client would delay heartbeats after every leader change.
 const perConn = 4
 
-func (c *crowd) connect(clients int, addrs []string, tls *transport.TLS) {
+func (c *workload) connect(clients int, addrs []string, tls *transport.TLS) {
 	c.t.Helper()
 	for range (clients + perConn - 1) / perConn {
 		conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: tls})
@@ -50,9 +50,9 @@ func (c *crowd) connect(clients int, addrs []string, tls *transport.TLS) {
 	}
 }
 
-func (c *crowd) name(i int) string { return fmt.Sprintf("x%d", i) }
+func (c *workload) name(i int) string { return fmt.Sprintf("x%d", i) }
 
-func (c *crowd) start(clients int) {
+func (c *workload) start(clients int) {
 	ctx, stop := context.WithCancel(c.t.Context())
 	c.stop = stop
 	for i := range clients {
@@ -63,96 +63,96 @@ func (c *crowd) start(clients int) {
 }
 
 // end stops the clients and waits until they have released their leases.
-func (c *crowd) end() {
+func (c *workload) end() {
 	c.stop()
 	c.workers.Wait()
 }
 
-func (c *crowd) work(ctx context.Context, i int, r *rand.Rand) {
+func (c *workload) work(ctx context.Context, i int, r *rand.Rand) {
 	for life := 0; ctx.Err() == nil; life++ {
-		g, alive := c.enter(i, fmt.Sprintf("c%d.%d", i, life)), true
+		g, alive := c.newClient(i, fmt.Sprintf("c%d.%d", i, life)), true
 		for alive && ctx.Err() == nil {
-			alive = g.visit(ctx, r)
+			alive = g.cycle(ctx, r)
 		}
 		if alive {
-			g.leave()
+			g.shutdown()
 		}
 	}
 }
 
 // recordedClient is a client whose requests go into the history.
-type guest struct {
+type recordedClient struct {
 	*client.Client
-	crowd *crowd
-	name  string
+	workload *workload
+	name     string
 }
 
-func (c *crowd) enter(conn int, name string) *guest {
+func (c *workload) newClient(conn int, name string) *recordedClient {
 	b := c.history.Backend(name, c.conns[conn%len(c.conns)])
-	return &guest{client.New(b, client.WithOwner(leases.Owner{Label: name})), c, name}
+	return &recordedClient{client.New(b, client.WithOwner(leases.Owner{Label: name})), c, name}
 }
 
-func (g *guest) leave() {
+func (g *recordedClient) shutdown() {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
 	if err := g.Close(ctx); err != nil {
-		g.crowd.t.Errorf("%s: %v", g.name, err)
+		g.workload.t.Errorf("%s: %v", g.name, err)
 	}
 }
 
 // crash closes the client without notifying the cluster.
-func (g *guest) die() {
+func (g *recordedClient) crash() {
 	now, cancel := context.WithCancel(context.Background())
 	cancel()
 	_ = g.Close(now) // reports the abandoned leases
 }
 
 // hold acquires a lease and records that the client considers it valid.
-func (g *guest) hold(ctx context.Context, name string, queue bool) (*client.Lease, *history.ActiveHold, error) {
+func (g *recordedClient) hold(ctx context.Context, name string, queue bool) (*client.Lease, *history.ActiveHold, error) {
 	acquire := g.TryAcquire
 	if queue {
 		acquire = g.Acquire
 	}
-	l, err := acquire(ctx, name, client.WithTTL(g.crowd.ttl))
+	l, err := acquire(ctx, name, client.WithTTL(g.workload.ttl))
 	if err != nil {
 		return nil, nil, err
 	}
-	g.crowd.grants.Add(1)
-	return l, g.crowd.history.BeginHold(g.name, name, l.Token(), l.Deadline), nil
+	g.workload.grants.Add(1)
+	return l, g.workload.history.BeginHold(g.name, name, l.Token(), l.Deadline), nil
 }
 
 // maxIdle is a client's longest pause between acquires. It limits the CPU load.
-const rest = 500 * time.Millisecond
+const maxIdle = 500 * time.Millisecond
 
 // cycle acquires, holds and releases one lease. It returns false if the client crashed.
-func (g *guest) visit(ctx context.Context, r *rand.Rand) bool {
-	sleep(ctx, upTo(r, rest))
-	patience, cancel := g.patience(ctx, r)
-	l, held, err := g.hold(patience, g.crowd.name(r.IntN(g.crowd.names)), r.IntN(4) > 0)
+func (g *recordedClient) cycle(ctx context.Context, r *rand.Rand) bool {
+	sleep(ctx, upTo(r, maxIdle))
+	acquireCtx, cancel := g.acquireContext(ctx, r)
+	l, held, err := g.hold(acquireCtx, g.workload.name(r.IntN(g.workload.names)), r.IntN(4) > 0)
 	cancel()
 	if err != nil {
 		g.expect(err)
 		return true
 	}
-	while := upTo(r, 40*time.Millisecond)
+	holdTime := upTo(r, 40*time.Millisecond)
 	switch {
-	case g.crowd.deaths.due():
-		g.die()
+	case g.workload.crashes.due():
+		g.crash()
 		held.End()
 		return false
-	case g.crowd.stays.due():
-		while += g.crowd.ttl / 2 // long enough to need a renewal
+	case g.workload.longHolds.due():
+		holdTime += g.workload.ttl / 2 // long enough to need a renewal
 	}
-	sleep(l.Context(), while)
+	sleep(l.Context(), holdTime)
 	held.End()
-	soon, cancel := context.WithTimeout(context.Background(), time.Second)
+	shortCtx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	_ = l.Release(soon) // the history records the result
+	_ = l.Release(shortCtx) // the history records the result
 	return true
 }
 
 // acquireContext returns a context that has a random deadline or is canceled at a random time.
-func (g *guest) patience(ctx context.Context, r *rand.Rand) (context.Context, context.CancelFunc) {
+func (g *recordedClient) acquireContext(ctx context.Context, r *rand.Rand) (context.Context, context.CancelFunc) {
 	if r.IntN(5) > 0 {
 		return context.WithTimeout(ctx, 100*time.Millisecond+upTo(r, 3*time.Second))
 	}
@@ -164,24 +164,24 @@ func (g *guest) patience(ctx context.Context, r *rand.Rand) (context.Context, co
 func upTo(r *rand.Rand, d time.Duration) time.Duration { return time.Duration(r.Int64N(int64(d))) }
 
 // expect fails the test on an unexpected acquire error.
-func (g *guest) expect(err error) {
+func (g *recordedClient) expect(err error) {
 	for _, may := range []error{leases.ErrHeld, leases.ErrUnavailable, leases.ErrUnknownOutcome, leases.ErrNotLeader, leases.ErrNoQuorum} {
 		if errors.Is(err, may) {
 			return
 		}
 	}
-	g.crowd.t.Errorf("%s: unexpected error: %v", g.name, err)
+	g.workload.t.Errorf("%s: unexpected error: %v", g.name, err)
 }
 
 // rateLimit allows one event per interval.
-type pace struct {
+type rateLimit struct {
 	every time.Duration
 
 	mu   sync.Mutex // guards next
 	next time.Time
 }
 
-func (p *pace) due() bool {
+func (p *rateLimit) due() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := time.Now()

@@ -28,22 +28,22 @@ import (
 // Settings of the development cluster. The timeouts are short, so that failovers are quick to
 // watch. The two ports after each node's own are for HTTP and gossip.
 const (
-	devNodes           = 3
-	devPortStep        = 10
-	devElectionTimeout = 300 * time.Millisecond
-	devAuthorityLease  = 2 * time.Second
-	devCeilingFloor    = 5 * time.Second
-	devReformAfter     = 5 * time.Second
-	devStartTimeout    = 15 * time.Second
-	devStopTimeout     = 5 * time.Second
-	devPrefix          = "dev-" // of the cluster's name in the arbiter
+	devNodes            = 3
+	devPortStep         = 10
+	devElectionTimeout  = 300 * time.Millisecond
+	devAuthorityLease   = 2 * time.Second
+	devMinGracePeriod   = 5 * time.Second
+	devRebootstrapAfter = 5 * time.Second
+	devStartTimeout     = 15 * time.Second
+	devStopTimeout      = 5 * time.Second
+	devPrefix           = "dev-" // of the cluster's name in the arbiter
 )
 
 func newDev() *cobra.Command {
 	var (
 		listen  = address(defaultAddr)
-		store   storeFlags
-		bounds  node.Config
+		store   arbiterFlags
+		limits  node.Config
 		verbose bool
 	)
 	cmd := &cobra.Command{
@@ -60,7 +60,7 @@ func newDev() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if err := refuseZeros(zeroBounds(bounds)); err != nil {
+			if err := rejectZeros(nonZeroLimits(limits)); err != nil {
 				return err
 			}
 			if store.name == "" {
@@ -71,12 +71,12 @@ func newDev() *cobra.Command {
 			}
 			level := new(slog.LevelVar) // defaults to Info
 			var handler slog.Handler = slog.NewTextHandler(cmd.ErrOrStderr(), &slog.HandlerOptions{Level: level})
-			ending := func() {}
+			onStop := func() {}
 			if !verbose {
 				level.Set(slog.LevelWarn)
 				handler = withoutRaft{handler}
 				// During shutdown the last members would warn that they cannot transfer leadership.
-				ending = func() { level.Set(slog.LevelError) }
+				onStop = func() { level.Set(slog.LevelError) }
 			}
 			log := slog.New(handler)
 			registers, err := store.open(cmd.Context(), log)
@@ -92,18 +92,18 @@ func newDev() *cobra.Command {
 			members := devMembers(addrs, sockets, registers, store.name, log)
 			for i := range members {
 				m := &members[i]
-				m.Checkpoints, m.Topics, m.MaxTopics, m.MaxTopicBytes = bounds.Checkpoints, bounds.Topics, bounds.MaxTopics, bounds.MaxTopicBytes
-				boundJournal(m)
+				m.Checkpoints, m.Topics, m.MaxTopics, m.MaxTopicBytes = limits.Checkpoints, limits.Topics, limits.MaxTopics, limits.MaxTopicBytes
+				setJournalLimits(m)
 			}
-			greet := func(who string, took time.Duration) {
-				fmt.Fprint(cmd.OutOrStdout(), devGreeting(os.Args[0], members, store.look(), who, took))
+			onReady := func(state string, took time.Duration) {
+				fmt.Fprint(cmd.OutOrStdout(), devBanner(os.Args[0], members, store.showCommand(), state, took))
 			}
-			return dev(cmd.Context(), members, greet, ending)
+			return runDev(cmd.Context(), members, onReady, onStop)
 		},
 	}
 	cmd.Flags().Var(&listen, "listen", "address of the first member; the others add 10 and 20 to the port")
 	store.register(cmd.Flags(), "", memoryArbiter, noArbiter, dynamoDBArbiter)
-	registerBounds(cmd.Flags(), &bounds)
+	registerLimits(cmd.Flags(), &limits)
 	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "log at info level")
 	return cmd
 }
@@ -114,13 +114,13 @@ func devAddresses(first string) ([]string, error) {
 	if err != nil {
 		return nil, usagef("invalid --listen %q: %w", first, err)
 	}
-	if !onLoopback(host) {
+	if !isLoopback(host) {
 		return nil, usagef("invalid --listen %q: want a loopback address; use coordd serve for remote access", first)
 	}
 	port, err := strconv.Atoi(portText)
-	const most = 1<<16 - 1 - devNodes*devPortStep
-	if err != nil || port < 1 || port > most {
-		return nil, usagef("invalid --listen %q: want a port from 1 to %d (the members use three ports, %d apart)", first, most, devPortStep)
+	const limit = 1<<16 - 1 - devNodes*devPortStep
+	if err != nil || port < 1 || port > limit {
+		return nil, usagef("invalid --listen %q: want a port from 1 to %d (the members use three ports, %d apart)", first, limit, devPortStep)
 	}
 	var addrs []string
 	for i := range devNodes {
@@ -130,14 +130,14 @@ func devAddresses(first string) ([]string, error) {
 }
 
 // runDev runs the members until a signal arrives or one of them fails.
-func dev(ctx context.Context, members []node.Config, greet func(who string, took time.Duration), ending func()) (err error) {
+func runDev(ctx context.Context, members []node.Config, onReady func(state string, took time.Duration), onStop func()) (err error) {
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	began := time.Now() // for display only
+	startTime := time.Now() // for display only
 	var nodes []*node.Node
 	defer func() {
 		stop() // let a second signal kill the process
-		ending()
+		onStop()
 		err = errors.Join(err, closeAll(nodes))
 	}()
 	for _, config := range members {
@@ -156,15 +156,15 @@ func dev(ctx context.Context, members []node.Config, greet func(who string, took
 			return startError(err, "--listen")
 		}
 	}
-	who, err := devReady(ctx, members)
+	state, err := devReady(ctx, members)
 	if ctx.Err() != nil {
 		return nil // interrupted by a signal
 	}
 	if err != nil {
 		return err
 	}
-	greet(who, time.Since(began))
-	return watch(ctx, nodes)
+	onReady(state, time.Since(startTime))
+	return waitForFailure(ctx, nodes)
 }
 
 // devMembers returns the members' configurations, with their admin sockets in the directory
@@ -177,26 +177,26 @@ func devMembers(addrs []string, sockets string, store arbiter.Store, cluster str
 			Site:             "dev",
 			InMemory:         true,
 			Listen:           addr,
-			HTTP:             besides(addr),
+			HTTP:             defaultHTTPAddr(addr),
 			ElectionTimeout:  devElectionTimeout,
 			Arbiter:          store,
 			ArbiterName:      cluster,
-			Authority:        node.AuthorityConfig{Lease: devAuthorityLease, MinGracePeriod: devCeilingFloor},
-			RebootstrapAfter: devReformAfter,
+			Authority:        node.AuthorityConfig{Lease: devAuthorityLease, MinGracePeriod: devMinGracePeriod},
+			RebootstrapAfter: devRebootstrapAfter,
 			AdminSocket:      filepath.Join(sockets, name+".sock"),
 			Log:              log,
 		}
 		if store == nil { // otherwise they discover each other through the arbiter
 			config.Join, config.Bootstrap = addrs, true
 		}
-		withMetrics(&config)
+		enableMetrics(&config)
 		members = append(members, config)
 	}
 	return members
 }
 
 // waitForFailure returns the error of the first node that fails, or nil when ctx is done.
-func watch(ctx context.Context, nodes []*node.Node) error {
+func waitForFailure(ctx context.Context, nodes []*node.Node) error {
 	ended := make(chan error, len(nodes))
 	for _, n := range nodes {
 		go func() {
@@ -211,7 +211,7 @@ func watch(ctx context.Context, nodes []*node.Node) error {
 	case <-ctx.Done():
 		return nil
 	case err := <-ended:
-		return &exit{code: exitInternal, err: err}
+		return &exitError{code: exitInternal, err: err}
 	}
 }
 
@@ -226,7 +226,7 @@ func closeAll(nodes []*node.Node) error {
 	return errors.Join(errs...)
 }
 
-func listening(members []node.Config) (addrs []string) {
+func listenAddrs(members []node.Config) (addrs []string) {
 	for _, m := range members {
 		addrs = append(addrs, m.Listen)
 	}
@@ -235,35 +235,35 @@ func listening(members []node.Config) (addrs []string) {
 
 // devReady waits until the cluster serves and all members are synced, or until it has taken over
 // from an earlier run with the same name. It returns the state for the banner.
-func devReady(ctx context.Context, members []node.Config) (who string, err error) {
-	c := connection{addrs: listening(members), timeout: devStartTimeout}
+func devReady(ctx context.Context, members []node.Config) (state string, err error) {
+	c := clientFlags{addrs: listenAddrs(members), timeout: devStartTimeout}
 	fallback := func(c *coorddv1.ClusterStatus) bool { return c.GetAuthority().GetMode() == string(authority.Fallback) }
 	ready := func(r *coorddv1.StatusResponse) bool { return r.GetCluster().GetServing() || fallback(r.GetCluster()) }
-	whole := func(r *coorddv1.StatusResponse) bool {
+	synced := func(r *coorddv1.StatusResponse) bool {
 		all := r.GetCluster().GetMembers()
-		alone := func(m *coorddv1.Member) bool { return m.GetUnsynced() }
-		return fallback(r.GetCluster()) || ready(r) && len(all) == len(members) && !slices.ContainsFunc(all, alone)
+		unsynced := func(m *coorddv1.Member) bool { return m.GetUnsynced() }
+		return fallback(r.GetCluster()) || ready(r) && len(all) == len(members) && !slices.ContainsFunc(all, unsynced)
 	}
-	answer, err := c.status(ctx, whole)
-	if err == nil && !ready(answer) {
+	resp, err := c.status(ctx, synced)
+	if err == nil && !ready(resp) {
 		err = fmt.Errorf("no leader elected within %v; run with -v to see the logs", devStartTimeout)
 	}
 	switch {
 	case err != nil:
-		return "", &exit{code: exitInternal, err: err}
-	case fallback(answer.GetCluster()):
+		return "", &exitError{code: exitInternal, err: err}
+	case fallback(resp.GetCluster()):
 		return "resumed an earlier run in fallback mode", nil
 	}
-	return answer.GetCluster().GetLeader() + " is the leader", nil
+	return resp.GetCluster().GetLeader() + " is the leader", nil
 }
 
 // devBanner describes the cluster and suggests commands. self is the program's name. showCmd is the
 // subcommand that shows the arbiter's registers, or empty if they are in memory.
-func devGreeting(self string, members []node.Config, look, who string, took time.Duration) string {
+func devBanner(self string, members []node.Config, showCmd, state string, took time.Duration) string {
 	var b strings.Builder
-	addrs := listening(members)
-	fmt.Fprintf(&b, "Three members on %s; %s, ready after %.1fs.\n", strings.Join(addrs, ", "), who, took.Seconds())
-	if look == "" {
+	addrs := listenAddrs(members)
+	fmt.Fprintf(&b, "Three members on %s; %s, ready after %.1fs.\n", strings.Join(addrs, ", "), state, took.Seconds())
+	if showCmd == "" {
 		fmt.Fprintf(&b, "All data is in memory and is lost on exit (Ctrl-C).\n\n")
 	} else {
 		fmt.Fprintf(&b, "Only the arbiter's data is kept on exit (Ctrl-C).\n\n")
@@ -276,7 +276,7 @@ func devGreeting(self string, members []node.Config, look, who string, took time
 	fmt.Fprintf(&b, "Inspect the cluster and the lease:\n\n")
 	fmt.Fprintf(&b, "  %s status\n", self)
 	fmt.Fprintf(&b, "  %s status nightly\n", self)
-	fmt.Fprintf(&b, "  curl '%s/v1/lease?name=nightly'\n", besides(addrs[0]))
+	fmt.Fprintf(&b, "  curl '%s/v1/lease?name=nightly'\n", defaultHTTPAddr(addrs[0]))
 	if members[0].Arbiter == nil {
 		return b.String()
 	}
@@ -285,8 +285,8 @@ func devGreeting(self string, members []node.Config, look, who string, took time
 		fmt.Fprintf(&b, "  %s failover --to %s --admin-socket %s\n", self, to, members[0].AdminSocket)
 	}
 	fmt.Fprintf(&b, "  %s authority history\n", self)
-	if look != "" {
-		fmt.Fprintf(&b, "  %s %s\n", self, look)
+	if showCmd != "" {
+		fmt.Fprintf(&b, "  %s %s\n", self, showCmd)
 	}
 	return b.String()
 }
@@ -295,7 +295,7 @@ func devGreeting(self string, members []node.Config, look, who string, took time
 // set its listen addresses.
 func startError(err error, flags string) error {
 	if errors.Is(err, leases.ErrInvalid) {
-		return usagef("%s", inFlags(err))
+		return usagef("%s", describeProblem(err))
 	}
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "listen" {
 		switch {
@@ -305,7 +305,7 @@ func startError(err error, flags string) error {
 			err = fmt.Errorf("%v is not a local address; change %s, and set the public address with --advertise", op.Addr, flags)
 		}
 	}
-	return &exit{code: exitInternal, err: err}
+	return &exitError{code: exitInternal, err: err}
 }
 
 // withoutRaft drops the Raft library's logs. It warns about every election and closed connection,

@@ -17,14 +17,14 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-func TestDev(t *testing.T) {
+func TestDevServesAndFailsOver(t *testing.T) {
 	port := freePorts(t, devNodes)
 	addr := loopbackAddr(port)
 	binary(t) // keep the build out of the measurement
-	began := time.Now()
+	startTime := time.Now()
 	dev := launch(t, "dev", "--listen", addr)
-	dev.says("Type this in two other terminals", 10*time.Second)
-	if took := time.Since(began); took > 5*time.Second {
+	dev.waitOutput("Type this in two other terminals", 10*time.Second)
+	if took := time.Since(startTime); took > 5*time.Second {
 		t.Errorf("ready after %v, want under 2s on a machine that is not busy", took)
 	} else {
 		t.Logf("ready after %v", took)
@@ -40,7 +40,7 @@ func TestDev(t *testing.T) {
 			t.Errorf("got %+v, want a serving cluster", got)
 		}
 		eventually(t, 10*time.Second, "all three vote", func() bool {
-			view, ok := cluster(t, addr)
+			view, ok := clusterStatus(t, addr)
 			return ok && view.voters() == devNodes && view.Leader != "" && view.Cluster != ""
 		})
 	})
@@ -69,8 +69,8 @@ func TestDev(t *testing.T) {
 }
 
 // socketIn returns the admin socket in the banner of coordd dev.
-func socketIn(greeting string) string {
-	_, after, _ := strings.Cut(greeting, "--admin-socket ")
+func socketIn(banner string) string {
+	_, after, _ := strings.Cut(banner, "--admin-socket ")
 	path, _, _ := strings.Cut(after, "\n")
 	return path
 }
@@ -92,24 +92,24 @@ func testDevFailover(t *testing.T, addr, socket string) {
 		t.Fatal(err)
 	}
 
-	failed(t, command(t, "takeover", "--force"), exitUnavailable, "the root register was written meanwhile", "is not gone")
-	var handed handedView
-	handOver := func(to string) {
+	wantFailure(t, command(t, "takeover", "--force"), exitUnavailable, "the root register was written meanwhile", "is not gone")
+	var switched failoverView
+	failover := func(to string) {
 		t.Helper()
 		got := command(t, "failover", "--to", to, "-o", "json")
-		before := handed.Epoch
-		if err := json.Unmarshal([]byte(got.stdout), &handed); got.code != 0 || err != nil || handed.To != to || handed.Epoch <= before {
+		before := switched.Epoch
+		if err := json.Unmarshal([]byte(got.stdout), &switched); got.code != 0 || err != nil || switched.To != to || switched.Epoch <= before {
 			t.Fatalf("failover to %s: got %+v (%v), want a greater epoch than %d", to, got, err, before)
 		}
 		if token := command(t, "lease", "get", "weekly", "-o", "json"); !strings.Contains(token.stdout, `"token": "`+lease.Token().String()+`"`) {
 			t.Errorf("after a failover to %s: got %+v, want the lease under its token, %v", to, token, lease.Token())
 		}
 	}
-	handOver(toFallback)
+	failover(toFallback)
 	if got := command(t, "status"); got.code != 0 || !strings.Contains(got.stdout, "yes (fallback mode)") || !strings.Contains(got.stdout, "(coordd failover --to raft)") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
-	handOver(toRaft)
+	failover(toRaft)
 	if got := command(t, "status"); got.code != 0 || strings.Contains(got.stdout, "(fallback mode)") || !strings.Contains(got.stdout, "window ") {
 		t.Errorf("got %+v, want a serving leader", got)
 	}
@@ -122,12 +122,12 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil {
 		t.Fatalf("got %+v (%v), want the history", got, err)
 	}
-	var why []string
+	var reason []string
 	for _, c := range history.Changes {
-		why = append(why, string(c.Reason))
+		reason = append(reason, string(c.Reason))
 	}
-	if want := "bootstrap imported handover failback imported"; strings.Join(why, " ") != want || history.Epoch != handed.Epoch {
-		t.Errorf("got %v in epoch %d, want %s in epoch %d", why, history.Epoch, want, handed.Epoch)
+	if want := "bootstrap imported handover failback imported"; strings.Join(reason, " ") != want || history.Epoch != switched.Epoch {
+		t.Errorf("got %v in epoch %d, want %s in epoch %d", reason, history.Epoch, want, switched.Epoch)
 	}
 }
 
@@ -161,7 +161,7 @@ func testStatusOfLease(t *testing.T, addr string) {
 	}
 	got := status()
 	if !got.Held || got.Token != lease.Token() || got.Owner.Label != "backup" || got.TTLMS != 20000 ||
-		*got.AtMostMS == 0 || *got.AtMostMS > 20200 || got.AcquiredAt == nil || string(got.Attributes) != "v=1" {
+		*got.MaxRemainingMS == 0 || *got.MaxRemainingMS > 20200 || got.AcquiredAt == nil || string(got.Attributes) != "v=1" {
 		t.Errorf("got %+v, want it held by backup under %v", got, lease.Token())
 	}
 	if got := command(t, "status", "nightly", "--addr", addr); got.code != 0 || !strings.Contains(got.stdout, "backup on host7 (pid 12)") {
@@ -170,21 +170,21 @@ func testStatusOfLease(t *testing.T, addr string) {
 	if err := lease.Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if got := status(); got.Held || got.Last == nil || got.Last.Token != lease.Token() || got.Last.Why != "released" {
+	if got := status(); got.Held || got.Last == nil || got.Last.Token != lease.Token() || got.Last.Reason != "released" {
 		t.Errorf("got %+v, want token %v released", got, lease.Token())
 	}
 }
 
-func TestDevEndsAtSIGTERM(t *testing.T) {
+func TestDevExitsOnSIGTERM(t *testing.T) {
 	dev := launch(t, "dev", "--listen", loopbackAddr(freePorts(t, devNodes)), "-v")
-	dev.says("level=INFO", 10*time.Second)
+	dev.waitOutput("level=INFO", 10*time.Second)
 	dev.signal(syscall.SIGTERM)
 	if got := dev.wait(10 * time.Second); got != 0 {
 		t.Errorf("got code %d, want 0", got)
 	}
 }
 
-func TestDevGreeting(t *testing.T) {
+func TestDevBannerMatchesArbiter(t *testing.T) {
 	addrs := []string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}
 	const plain = `Three members on 127.0.0.1:7420, 127.0.0.1:7430, 127.0.0.1:7440; n1 is the leader, ready after 0.8s.
 All data is in memory and is lost on exit (Ctrl-C).
@@ -209,25 +209,25 @@ Fail over to the arbiter and back; holders keep their leases:
 	table := strings.Replace(arbitrated, "All data is in memory and is lost on exit",
 		"Only the arbiter's data is kept on exit", 1) +
 		"  bin/coordd arbiter show --name dev-x --region local --endpoint http://127.0.0.1:8000\n"
-	local := storeFlags{kind: choice{value: dynamoDBArbiter}, table: "coordd", name: "dev-x", region: "local", endpoint: "http://127.0.0.1:8000"}
+	local := arbiterFlags{kind: choice{value: dynamoDBArbiter}, table: "coordd", name: "dev-x", region: "local", endpoint: "http://127.0.0.1:8000"}
 	for _, c := range []struct {
 		name  string
 		store arbiter.Store
 		look  string
 		want  string
 	}{
-		{"none", nil, (&storeFlags{kind: choice{value: noArbiter}}).look(), plain},
-		{"memory", arbiter.NewMemory(), (&storeFlags{kind: choice{value: memoryArbiter}}).look(), arbitrated},
-		{"dynamodb", arbiter.NewMemory(), local.look(), table},
+		{"none", nil, (&arbiterFlags{kind: choice{value: noArbiter}}).showCommand(), plain},
+		{"memory", arbiter.NewMemory(), (&arbiterFlags{kind: choice{value: memoryArbiter}}).showCommand(), arbitrated},
+		{"dynamodb", arbiter.NewMemory(), local.showCommand(), table},
 	} {
 		members := devMembers(addrs, "/tmp/d", c.store, "dev-x", nil)
-		if got := devGreeting("bin/coordd", members, c.look, "n1 is the leader", 850*time.Millisecond); got != c.want {
+		if got := devBanner("bin/coordd", members, c.look, "n1 is the leader", 850*time.Millisecond); got != c.want {
 			t.Errorf("%s: got %s\nwant %s", c.name, got, c.want)
 		}
 	}
 }
 
-func TestDevMembers(t *testing.T) {
+func TestDevMembersBootstrapOnlyWithoutArbiter(t *testing.T) {
 	for _, store := range []arbiter.Store{nil, arbiter.NewMemory()} {
 		for _, m := range devMembers([]string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}, "/tmp/d", store, "dev-x", nil) {
 			if err := validate(&m); err != nil {

@@ -80,7 +80,7 @@ members must run with coordd serve --enable-drills.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return o.run(cmd, args)
 		},
-		ValidArgsFunction: cobra.FixedCompletions(append(drillNamed(), allDrills), cobra.ShellCompDirectiveNoFileComp),
+		ValidArgsFunction: cobra.FixedCompletions(append(drillNames(), allDrills), cobra.ShellCompDirectiveNoFileComp),
 	}
 	o.register(cmd)
 	return cmd
@@ -88,9 +88,9 @@ members must run with coordd serve --enable-drills.`,
 
 // drillOptions holds the flags of drill run.
 type drillOptions struct {
-	store   storeFlags
+	store   arbiterFlags
 	cluster addresses
-	tls     tlsFiles
+	tls     tlsFlags
 	report  string
 	seed    uint64
 	rounds  int
@@ -110,7 +110,7 @@ func (o *drillOptions) register(cmd *cobra.Command) {
 	o.out.register(cmd)
 }
 
-func drillNamed() (names []string) {
+func drillNames() (names []string) {
 	for _, s := range drill.Scenarios() {
 		names = append(names, s.Name)
 	}
@@ -118,8 +118,8 @@ func drillNamed() (names []string) {
 }
 
 // selectDrills returns the drills that args name, without duplicates.
-func drillNames(args []string) (names []string, err error) {
-	all := drillNamed()
+func selectDrills(args []string) (names []string, err error) {
+	all := drillNames()
 	for _, arg := range args {
 		switch {
 		case arg == allDrills:
@@ -134,7 +134,7 @@ func drillNames(args []string) (names []string, err error) {
 }
 
 func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
-	names, err := drillNames(args)
+	names, err := selectDrills(args)
 	if err != nil {
 		return err
 	}
@@ -157,22 +157,22 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 		return err
 	}
 	defer closeStore(config.Store)
-	names, left, err := fitting(ctx, config, names, slices.Contains(args, allDrills))
+	names, skipped, err := filterDrills(ctx, config, names, slices.Contains(args, allDrills))
 	if err != nil {
 		return err
 	}
 	if !cmd.Flags().Changed("seed") {
 		o.seed = uint64(rand.Uint32())
 	}
-	head := report.Header{Release: version.Release, Started: time.Now(), Target: o.where()}
-	done, failed := o.rehearse(ctx, config, names, cmd.ErrOrStderr())
+	head := report.Header{Release: version.Release, Started: time.Now(), Target: o.environment()}
+	done, failed := o.runRounds(ctx, config, names, cmd.ErrOrStderr())
 	if ctx.Err() != nil && cmd.Context().Err() == nil {
 		stop() // let a second signal kill the process
-		failed = &interrupted{&exit{exitInterrupted, errors.New("interrupted; the remaining drills were skipped")}}
+		failed = &interruptedError{&exitError{exitInterrupted, errors.New("interrupted; the remaining drills were skipped")}}
 	}
-	view := drillView{Drills: done, LeftOut: left, told: o.tells(cmd.ErrOrStderr())}
-	view.OK = failed == nil && !view.bad()
-	return o.conclude(cmd.OutOrStdout(), page, head, view, failed)
+	view := drillView{Drills: done, Skipped: skipped, eventsPrinted: o.showsProgress(cmd.ErrOrStderr())}
+	view.OK = failed == nil && !view.failed()
+	return o.finish(cmd.OutOrStdout(), page, head, view, failed)
 }
 
 // config builds the drill configuration. The caller must close its Store.
@@ -192,7 +192,7 @@ func (o *drillOptions) config(ctx context.Context, fs *pflag.FlagSet, log *slog.
 
 // filterDrills separates the drills that the cluster supports from those it does not. Unless all is
 // set, an unsupported drill is an error.
-func fitting(ctx context.Context, config drill.Config, names []string, all bool) (fit []string, left []leftOut, err error) {
+func filterDrills(ctx context.Context, config drill.Config, names []string, all bool) (supported []string, skipped []skippedDrill, err error) {
 	if config.Staging == nil {
 		return names, nil, nil
 	}
@@ -201,32 +201,32 @@ func fitting(ctx context.Context, config drill.Config, names []string, all bool)
 		return nil, nil, err
 	}
 	for _, name := range names {
-		switch why := setting.SkipReason(name); {
-		case why == "":
-			fit = append(fit, name)
+		switch reason := setting.SkipReason(name); {
+		case reason == "":
+			supported = append(supported, name)
 		case all:
-			left = append(left, leftOut{name, why})
+			skipped = append(skipped, skippedDrill{name, reason})
 		default:
-			return nil, nil, usagef("drill %s cannot run on this cluster: %s", name, why)
+			return nil, nil, usagef("drill %s cannot run on this cluster: %s", name, reason)
 		}
 	}
-	return fit, left, nil
+	return supported, skipped, nil
 }
 
 // runRounds runs each drill --rounds times. On error it also returns the finished drills.
-func (o *drillOptions) rehearse(ctx context.Context, config drill.Config, names []string, stderr io.Writer) (done []drill.Summary, err error) {
-	tells := o.tells(stderr)
+func (o *drillOptions) runRounds(ctx context.Context, config drill.Config, names []string, stderr io.Writer) (done []drill.Summary, err error) {
+	progress := o.showsProgress(stderr)
 	for i, name := range names {
 		var rounds []drill.Result
 		for round := range o.rounds {
 			config.Seed = o.seed + uint64(round)
-			var tell func(drill.Event)
-			if tells {
+			var onEvent func(drill.Event)
+			if progress {
 				fmt.Fprintf(stderr, "drill %d of %d, %s, seed %d\n", i+1, len(names), name, config.Seed)
-				tell = func(e drill.Event) { fmt.Fprintf(stderr, "%6.1f s  %s\n", float64(e.AtMS)/1000, e.Text) }
+				onEvent = func(e drill.Event) { fmt.Fprintf(stderr, "%6.1f s  %s\n", float64(e.AtMS)/1000, e.Text) }
 			}
 			var r drill.Result
-			if r, err = drill.Run(ctx, config, name, tell); err != nil {
+			if r, err = drill.Run(ctx, config, name, onEvent); err != nil {
 				break
 			}
 			rounds = append(rounds, r)
@@ -241,13 +241,13 @@ func (o *drillOptions) rehearse(ctx context.Context, config drill.Config, names 
 	return done, nil
 }
 
-func (o *drillOptions) tells(stderr io.Writer) bool {
+func (o *drillOptions) showsProgress(stderr io.Writer) bool {
 	file, ok := stderr.(*os.File)
 	return ok && isTerminal(file)
 }
 
 // environment describes the cluster or arbiter for the report's header.
-func (o *drillOptions) where() string {
+func (o *drillOptions) environment() string {
 	switch {
 	case len(o.cluster) > 0:
 		return "in the staging cluster at " + o.cluster.String()
@@ -271,7 +271,7 @@ func (o *drillOptions) openReport() (*os.File, error) {
 }
 
 // finish prints the results, writes the report and returns the command's error.
-func (o *drillOptions) conclude(stdout io.Writer, page *os.File, head report.Header, view drillView, failed error) error {
+func (o *drillOptions) finish(stdout io.Writer, page *os.File, head report.Header, view drillView, failed error) error {
 	if len(view.Drills) > 0 {
 		if err := o.out.print(stdout, view); err != nil {
 			return err
@@ -279,14 +279,14 @@ func (o *drillOptions) conclude(stdout io.Writer, page *os.File, head report.Hea
 	}
 	if page != nil {
 		if err := errors.Join(report.Write(page, head, view.Drills), page.Close()); err != nil {
-			return &exit{code: exitInternal, err: fmt.Errorf("--report %s: %w", o.report, err)}
+			return &exitError{code: exitInternal, err: fmt.Errorf("--report %s: %w", o.report, err)}
 		}
 	}
 	switch {
 	case failed != nil:
 		return failed
-	case view.bad():
-		return &exit{code: exitViolated, err: errors.New("drill failed; see the verdicts above")}
+	case view.failed():
+		return &exitError{code: exitViolated, err: errors.New("drill failed; see the verdicts above")}
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // startStaging starts an in-memory cluster of three, with --enable-drills on the named members.
-func trio(t *testing.T, drilled ...string) (addrs []string, members []*member) {
+func startStaging(t *testing.T, drilled ...string) (addrs []string, members []*process) {
 	t.Helper()
 	at, _ := emptyTable(t)
 	port := freePorts(t, 3)
@@ -17,32 +17,32 @@ func trio(t *testing.T, drilled ...string) (addrs []string, members []*member) {
 		addrs = append(addrs, loopbackAddr(port+i*devPortStep))
 		line := []string{
 			"serve", "--name", name, "--listen", addrs[i], "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint, "--shards", "8",
-			"--authority-lease", arbitratedLease.String(), "--min-grace-period", arbitratedFloor.String(),
-			"--rebootstrap-after", arbitratedReform.String(), "--election-timeout", arbitratedElection.String(),
+			"--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
+			"--rebootstrap-after", testRebootstrap.String(), "--election-timeout", testElection.String(),
 		}
 		for _, d := range drilled {
 			if d == name {
 				line = append(line, "--enable-drills")
 			}
 		}
-		members = append(members, begin(t, itself(t, line...)))
+		members = append(members, startProcess(t, selfCommand(t, line...)))
 	}
-	whole(t, addrs)
+	waitAllServing(t, addrs)
 	return addrs, members
 }
 
 // waitAllServing waits until every address reports a serving cluster with three voters.
-func whole(t *testing.T, addrs []string) {
+func waitAllServing(t *testing.T, addrs []string) {
 	t.Helper()
 	for _, addr := range addrs {
-		eventually(t, arbitratedWithin, addr+" reports a serving cluster with three voters", func() bool {
-			view, ok := cluster(t, addr)
+		eventually(t, changeTimeout, addr+" reports a serving cluster with three voters", func() bool {
+			view, ok := clusterStatus(t, addr)
 			return ok && view.voters() == 3
 		})
 	}
 }
 
-func drilled(t *testing.T, addr string, names ...string) (view drillView, got result) {
+func runDrills(t *testing.T, addr string, names ...string) (view drillView, got result) {
 	t.Helper()
 	got = command(t, append([]string{"drill", "run", "--cluster", addr, "--seed", "1", "-o", "json"}, names...)...)
 	if got.stdout != "" {
@@ -58,26 +58,26 @@ func TestEnableDrillsNeedsTLS(t *testing.T) {
 	if got := inProcess(t, append(line, "127.0.0.1:1")...); got != (result{}) {
 		t.Errorf("on loopback: got %+v, want success", got)
 	}
-	failed(t, inProcess(t, append(line, "10.0.0.1:1")...), exitUsage, "--enable-drills requires TLS")
+	wantFailure(t, inProcess(t, append(line, "10.0.0.1:1")...), exitUsage, "--enable-drills requires TLS")
 	pki := newCertAuthority(t).issue("node")
 	if got := inProcess(t, append(line, "10.0.0.1:1", "--cert", pki.cert, "--key", pki.key, "--ca", pki.ca)...); got != (result{}) {
 		t.Errorf("with TLS: got %+v, want success", got)
 	}
 }
 
-func TestDrillCluster(t *testing.T) {
-	addrs, members := trio(t, "n1", "n2", "n3")
+func TestStagingClusterRecoversFromDrills(t *testing.T) {
+	addrs, members := startStaging(t, "n1", "n2", "n3")
 	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") || !strings.Contains(members[0].out.String(), "DRILLS: any client can") {
 		t.Errorf("got %+v, want a warning that drills are enabled", text)
 	}
-	view, got := drilled(t, addrs[0], "leader-killed", "arbiter-out", "partition-arbiter-majority", "planned")
-	if got.code != 0 || !view.OK || len(view.Drills) != 4 || view.LeftOut != nil {
+	view, got := runDrills(t, addrs[0], "leader-killed", "arbiter-out", "partition-arbiter-majority", "planned")
+	if got.code != 0 || !view.OK || len(view.Drills) != 4 || view.Skipped != nil {
 		t.Errorf("got code %d and %q, want all drills to pass", got.code, got.stderr)
 	}
 	for _, s := range view.Drills {
 		checkDrill(t, s)
 	}
-	whole(t, addrs)
+	waitAllServing(t, addrs)
 	for _, m := range members {
 		m.signal(syscall.SIGTERM)
 		if got := m.wait(15 * time.Second); got != 0 {
@@ -86,13 +86,13 @@ func TestDrillCluster(t *testing.T) {
 	}
 }
 
-func TestDrillClusterRefuses(t *testing.T) {
-	addrs, members := trio(t, "n1", "n2")
-	if _, got := drilled(t, addrs[0], "arbiter-out"); got.code != exitUsage || !strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
+func TestStagingDrillNeedsAllMembers(t *testing.T) {
+	addrs, members := startStaging(t, "n1", "n2")
+	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != exitUsage || !strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
 		t.Errorf("got %+v, want code %d because n3 has drills disabled", got, exitUsage)
 	}
 	members[2].signal(syscall.SIGKILL)
-	if _, got := drilled(t, addrs[0], "arbiter-out"); got.code != exitUnavailable || !strings.Contains(got.stderr, "n3 at "+addrs[2]) {
+	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != exitUnavailable || !strings.Contains(got.stderr, "n3 at "+addrs[2]) {
 		t.Errorf("got %+v, want code %d because n3 is down", got, exitUnavailable)
 	}
 	for _, m := range members[:2] {
@@ -102,20 +102,20 @@ func TestDrillClusterRefuses(t *testing.T) {
 	}
 }
 
-func TestDrillClusterAbandoned(t *testing.T) {
-	addrs, members := trio(t, "n1", "n2", "n3")
+func TestFaultsExpireWhenDrillIsKilled(t *testing.T) {
+	addrs, members := startStaging(t, "n1", "n2", "n3")
 	for _, name := range []string{"quorum-lost", "clock-drift"} {
-		if _, got := drilled(t, addrs[0], name); got.code != exitUsage || !strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {
+		if _, got := runDrills(t, addrs[0], name); got.code != exitUsage || !strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {
 			t.Errorf("got %+v, want code %d and the reason", got, exitUsage)
 		}
 	}
-	drill := begin(t, itself(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0], "--seed", "1"))
+	drill := startProcess(t, selfCommand(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0], "--seed", "1"))
 	for _, m := range members {
-		m.says("DRILL: faults", 30*time.Second)
+		m.waitOutput("DRILL: faults", 30*time.Second)
 	}
 	drill.signal(syscall.SIGKILL)
 	for _, m := range members {
-		m.says("DRILL: the faults have ended by themselves", 40*time.Second)
+		m.waitOutput("DRILL: the faults have ended by themselves", 40*time.Second)
 	}
-	whole(t, addrs)
+	waitAllServing(t, addrs)
 }

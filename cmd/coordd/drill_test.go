@@ -33,23 +33,23 @@ func TestDrillList(t *testing.T) {
 	}
 }
 
-func TestDrillNames(t *testing.T) {
-	all := drillNamed()
+func TestSelectDrillsRemovesDuplicates(t *testing.T) {
+	all := drillNames()
 	for _, tt := range []struct{ args, want []string }{
 		{[]string{"planned"}, []string{"planned"}},
 		{[]string{"planned", "leader-killed", "planned"}, []string{"planned", "leader-killed"}},
 		{[]string{"planned", "all"}, all},
 	} {
-		if got, err := drillNames(tt.args); err != nil || !slices.Equal(got, tt.want) {
+		if got, err := selectDrills(tt.args); err != nil || !slices.Equal(got, tt.want) {
 			t.Errorf("%q: got %q (%v), want %q", tt.args, got, err, tt.want)
 		}
 	}
 }
 
-func TestDrillRefuses(t *testing.T) {
+func TestDrillUsage(t *testing.T) {
 	for _, tt := range []struct {
-		args []string
-		says string
+		args     []string
+		wantText string
 	}{
 		{nil, "missing argument"},
 		{[]string{"nosuch"}, "want leader-killed, "},
@@ -60,13 +60,13 @@ func TestDrillRefuses(t *testing.T) {
 		{[]string{"planned", "--cluster", "127.0.0.1:1", "--arbiter", "memory"}, "--cluster and --arbiter are mutually exclusive"},
 	} {
 		got := inProcess(t, append([]string{"drill", "run"}, tt.args...)...)
-		if got.code != exitUsage || !strings.Contains(got.stderr, tt.says) {
-			t.Errorf("%q: got %+v, want code %d and %q", tt.args, got, exitUsage, tt.says)
+		if got.code != exitUsage || !strings.Contains(got.stderr, tt.wantText) {
+			t.Errorf("%q: got %+v, want code %d and %q", tt.args, got, exitUsage, tt.wantText)
 		}
 	}
 }
 
-func TestDrillWithoutArbiter(t *testing.T) {
+func TestDrillFailsWithUnreachableArbiter(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "x")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "y")
 	got := inProcess(t, "drill", "run", "planned", "--arbiter", "dynamodb", "--arbiter-region", "local", "--arbiter-endpoint", "http://127.0.0.1:1")
@@ -76,7 +76,7 @@ func TestDrillWithoutArbiter(t *testing.T) {
 }
 
 // sampleResult returns a 10s round with a fault, a pause in grants and a rejected write.
-func plantedDrill(o drill.Outcome) drill.Result {
+func sampleResult(o drill.Outcome) drill.Result {
 	return drill.Result{
 		Scenario: "zombie-worker", Seed: 7, TookMS: 10_000, WithoutGrantsMS: 2500, StallMS: 400,
 		Verdicts: []drill.Verdict{
@@ -100,7 +100,7 @@ func plantedDrill(o drill.Outcome) drill.Result {
 func TestDrillText(t *testing.T) {
 	half := strings.Repeat
 	var b strings.Builder
-	drillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{plantedDrill(drill.Violated)})}}.writeText(&b)
+	drillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{sampleResult(drill.Violated)})}}.writeText(&b)
 	for _, want := range []string{
 		"zombie-worker, seed 7\n", "   4.0 s  something happens\n",
 		"      faults  " + half(" ", 18) + "#\n",
@@ -119,8 +119,8 @@ func TestDrillText(t *testing.T) {
 	}
 }
 
-func TestDrillRounds(t *testing.T) {
-	short, long, bad := plantedDrill(drill.Passed), plantedDrill(drill.Passed), plantedDrill(drill.Inconclusive)
+func TestDrillShowsWorstRound(t *testing.T) {
+	short, long, bad := sampleResult(drill.Passed), sampleResult(drill.Passed), sampleResult(drill.Inconclusive)
 	short.WithoutGrantsMS, short.Seed, long.Seed, bad.Seed, bad.WithoutGrantsMS = 10, 1, 2, 3, 5
 	if got := worst([]drill.Result{short, long}).Seed; got != 2 {
 		t.Errorf("got seed %d, want the longest", got)
@@ -138,7 +138,7 @@ func TestDrillRounds(t *testing.T) {
 }
 
 // The report must be written for every outcome.
-func TestDrillConclusion(t *testing.T) {
+func TestDrillOutcomeSetsExitCode(t *testing.T) {
 	for _, tt := range []struct {
 		outcome drill.Outcome
 		failure string
@@ -146,7 +146,7 @@ func TestDrillConclusion(t *testing.T) {
 	}{
 		{drill.Passed, "", 0}, {drill.NotGuaranteed, "", 0}, {drill.Violated, "", exitViolated}, {drill.Inconclusive, "", exitViolated}, {drill.Passed, "stuck", exitViolated},
 	} {
-		r := plantedDrill(tt.outcome)
+		r := sampleResult(tt.outcome)
 		r.Failure = tt.failure
 		view := drillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{r})}}
 		o := drillOptions{report: filepath.Join(t.TempDir(), "report.html"), out: output{format: newChoice("text", "json")}}
@@ -155,7 +155,7 @@ func TestDrillConclusion(t *testing.T) {
 			t.Fatal(err)
 		}
 		var out strings.Builder
-		if got := exitCode(o.conclude(&out, page, report.Header{}, view, nil)); got != tt.code {
+		if got := exitCode(o.finish(&out, page, report.Header{}, view, nil)); got != tt.code {
 			t.Errorf("%s, %q: got code %d, want %d", tt.outcome, tt.failure, got, tt.code)
 		}
 		if written, err := os.ReadFile(o.report); err != nil || !strings.Contains(string(written), "zombie-worker") || out.Len() == 0 {
@@ -165,8 +165,8 @@ func TestDrillConclusion(t *testing.T) {
 }
 
 func TestDrillInterrupted(t *testing.T) {
-	m := begin(t, itself(t, "drill", "run", "arbiter-out", "-v"))
-	m.says("serving", 20*time.Second)
+	m := startProcess(t, selfCommand(t, "drill", "run", "arbiter-out", "-v"))
+	m.waitOutput("serving", 20*time.Second)
 	m.signal(syscall.SIGINT)
 	m.wait(20 * time.Second)
 	if status := m.cmd.ProcessState.Sys().(syscall.WaitStatus); !status.Signaled() || status.Signal() != syscall.SIGINT {
@@ -175,7 +175,7 @@ func TestDrillInterrupted(t *testing.T) {
 }
 
 // A pause above its limit is only logged, because the machine may be loaded.
-func TestDrills(t *testing.T) {
+func TestDrillsPass(t *testing.T) {
 	if testing.Short() {
 		t.Skip("takes minutes")
 	}
@@ -184,7 +184,7 @@ func TestDrills(t *testing.T) {
 
 func TestDrillsOnDynamoDB(t *testing.T) {
 	tier.Require(t, tier.Integration)
-	withTable(t)
+	useDynamoDBLocal(t)
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)
 	}
@@ -196,7 +196,7 @@ func runAllDrills(t *testing.T, more ...string) {
 	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute)
 	defer cancel()
 	page := filepath.Join(t.TempDir(), "drills.html")
-	cmd := itself(t, append([]string{"drill", "run", "all", "--seed", "1", "--report", page, "-o", "json"}, more...)...)
+	cmd := selfCommand(t, append([]string{"drill", "run", "all", "--seed", "1", "--report", page, "-o", "json"}, more...)...)
 	var stdout, stderr strings.Builder
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	if err := cmd.Start(); err != nil {
@@ -234,8 +234,8 @@ func checkDrill(t *testing.T, s drill.Summary) {
 	for _, p := range s.Phases {
 		t.Logf("%s, %s: grants paused for %d ms, limit %+v, within it %v (stalled for %d ms)", s.Name, p.Name, p.WithoutGrants.MaxMS, p.Limit, p.WithinLimit, r.StallMS)
 	}
-	if least := int64(drill.MinGracePeriod / time.Millisecond); strings.Contains(s.Limit, "ceiling") && s.WithoutGrants.MaxMS < least {
-		t.Errorf("%s: grants paused for %d ms, want at least the grace period of %d ms", s.Name, s.WithoutGrants.MaxMS, least)
+	if minimum := int64(drill.MinGracePeriod / time.Millisecond); strings.Contains(s.Limit, "ceiling") && s.WithoutGrants.MaxMS < minimum {
+		t.Errorf("%s: grants paused for %d ms, want at least the grace period of %d ms", s.Name, s.WithoutGrants.MaxMS, minimum)
 	}
 	if drifts := s.Name == "clock-drift"; (drifts || s.Name == "zombie-worker") && r.Counts.Rejected == 0 {
 		t.Errorf("%s: no stale write was rejected", s.Name)

@@ -17,7 +17,7 @@ var symbols = map[drill.SpanKind]byte{
 	drill.SpanFault: '#', drill.SpanGap: '!', "": '+',
 }
 
-const timelineKey = `authority: R Raft, F fallback, g grace period, i importing; # fault; + granting, ! paused
+const timelineLegend = `authority: R Raft, F fallback, g grace period, i importing; # fault; + granting, ! paused
 nodes: L serving leader, l leader without a window, . follower, ? no leader, F g as above, x down
 clients: first letter of the held lease; * stale write rejected`
 

@@ -29,24 +29,24 @@ func (v drillsView) writeText(w io.Writer) {
 type drillView struct {
 	OK bool `json:"ok"`
 	// Skipped lists the drills that the staging cluster does not support.
-	LeftOut []leftOut       `json:"skipped,omitempty"`
+	Skipped []skippedDrill  `json:"skipped,omitempty"`
 	Drills  []drill.Summary `json:"drills"`
 
-	told bool // the events were already printed as progress
+	eventsPrinted bool // the events were already printed as progress
 }
 
-type leftOut struct {
-	Name string `json:"name"`
-	Why  string `json:"reason"`
+type skippedDrill struct {
+	Name   string `json:"name"`
+	Reason string `json:"reason"`
 }
 
-func (v drillView) bad() bool {
+func (v drillView) failed() bool {
 	return slices.ContainsFunc(v.Drills, func(s drill.Summary) bool { return s.Failed() })
 }
 
 func (v drillView) writeText(w io.Writer) {
 	for i, s := range v.Drills {
-		if i > 0 || v.told {
+		if i > 0 || v.eventsPrinted {
 			fmt.Fprintln(w)
 		}
 		v.writeDrill(w, s, i == 0)
@@ -55,8 +55,8 @@ func (v drillView) writeText(w io.Writer) {
 		fmt.Fprintln(w)
 		v.writeOverview(w)
 	}
-	for _, l := range v.LeftOut {
-		fmt.Fprintf(w, "\nskipped %s: %s\n", l.Name, l.Why)
+	for _, l := range v.Skipped {
+		fmt.Fprintf(w, "\nskipped %s: %s\n", l.Name, l.Reason)
 	}
 }
 
@@ -69,7 +69,7 @@ func (v drillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 		fmt.Fprintf(w, ", the worst of %d rounds", len(s.Rounds))
 	}
 	fmt.Fprintf(w, "\n%s\n\n", s.Description)
-	if !v.told {
+	if !v.eventsPrinted {
 		for _, e := range shown.Events {
 			fmt.Fprintf(w, "%6.1f s  %s\n", float64(e.AtMS)/1000, e.Text)
 		}
@@ -77,7 +77,7 @@ func (v drillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 	}
 	writeTimeline(w, shown)
 	if key {
-		fmt.Fprintln(w, timelineKey)
+		fmt.Fprintln(w, timelineLegend)
 	}
 	fmt.Fprintln(w)
 	writePhases(w, s)
@@ -123,12 +123,12 @@ func writePhases(w io.Writer, s drill.Summary) {
 		if many {
 			cells = append(cells, inSeconds(p.WithoutGrants.MedianMS))
 		}
-		fmt.Fprintln(t, strings.Join(append(cells, boundCells(p)...), "\t"))
+		fmt.Fprintln(t, strings.Join(append(cells, limitCells(p)...), "\t"))
 	}
 }
 
 // limitCells returns a phase's limit and the reason for it.
-func boundCells(p drill.PhaseSummary) []string {
+func limitCells(p drill.PhaseSummary) []string {
 	switch {
 	case p.Limit == nil:
 		return []string{"none", ""}
@@ -161,10 +161,10 @@ func (v drillView) writeOverview(w io.Writer) {
 		for _, verdict := range s.Verdicts {
 			cells = append(cells, string(verdict.Outcome))
 		}
-		bound := s.Limit
+		limit := s.Limit
 		if !s.WithinLimit() {
-			bound += " (exceeded)"
+			limit += " (exceeded)"
 		}
-		fmt.Fprintln(t, strings.Join(append(cells, inSeconds(s.WithoutGrants.MaxMS), bound), "\t"))
+		fmt.Fprintln(t, strings.Join(append(cells, inSeconds(s.WithoutGrants.MaxMS), limit), "\t"))
 	}
 }

@@ -25,9 +25,9 @@ func (j *job) campaign(ctx context.Context, c *client.Client) error {
 		now := clock.System().Now()
 		var wait time.Duration
 		wait, pause = backoff(pause, t)
-		j.pauses(t, wait)
+		j.logTermEnd(t, wait)
 		if sig := j.idle(now.Add(wait), nil); sig != 0 {
-			return j.refused(&signalled{sig})
+			return j.acquireError(&signalError{sig})
 		}
 	}
 }
@@ -42,12 +42,12 @@ func backoff(pause time.Duration, t term) (now, next time.Duration) {
 }
 
 // logTermEnd reports the end of a term that is not the last.
-func (j *job) pauses(t term, wait time.Duration) {
-	e, _ := errors.AsType[*exit](t.err)
+func (j *job) logTermEnd(t term, wait time.Duration) {
+	e, _ := errors.AsType[*exitError](t.err)
 	switch {
 	case e == nil:
-		j.note("run %s: command exited with code 0; campaigning again in %v", j.name, wait)
+		j.infof("run %s: command exited with code 0; campaigning again in %v", j.name, wait)
 	case e.err != nil:
-		j.say("%s; campaigning again in %v", oneLine(e.err), wait)
+		j.warnf("%s; campaigning again in %v", oneLine(e.err), wait)
 	}
 }

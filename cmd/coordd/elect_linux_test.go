@@ -18,15 +18,15 @@ import (
 
 // Each candidate's command appends its token to a shared file. Whether a member, a command or a
 // candidate fails, a successor takes over and the writes never interleave.
-func TestElect(t *testing.T) {
-	s := newServing(t)
+func TestElectedCommandsNeverOverlap(t *testing.T) {
+	s := newTestCluster(t)
 	s.dir = memoryDir(t)
 	for i := range s.members {
 		s.start(i)
 	}
 	s.ready(30 * time.Second)
 	e := newElection(t, s.all(), 3)
-	first := e.led("the first is elected", 0)
+	first := e.waitElected("the first is elected", 0)
 
 	leader := slices.Index(s.addrs, s.ready(30*time.Second).LeaderAddress)
 	if leader < 0 {
@@ -35,23 +35,23 @@ func TestElect(t *testing.T) {
 	s.members[leader].signal(unix.SIGKILL)
 	s.members[leader].wait(20 * time.Second)
 	eventually(t, 30*time.Second, "another member leads", func() bool {
-		view, ok := cluster(t, s.all())
+		view, ok := clusterStatus(t, s.all())
 		return ok && view.LeaderAddress != s.addrs[leader]
 	})
 	s.start(leader)
-	second := e.led("a command runs after the Raft leader was killed", 0)
+	second := e.waitElected("a command runs after the Raft leader was killed", 0)
 	t.Logf("token %v before the Raft leader was killed, %v after", first.token, second.token)
 
 	command := child(t, child(t, e.candidates[second.by].Process.Pid))
 	unix.Kill(command, unix.SIGKILL)
-	third := e.led("a successor runs after the command was killed", second.token)
+	third := e.waitElected("a successor runs after the command was killed", second.token)
 	if third.by == second.by {
 		t.Error("the failed candidate was reelected ahead of the waiters")
 	}
 
 	stopped := e.candidates[third.by]
 	stopped.signal(unix.SIGSTOP)
-	fourth := e.led("a successor runs after the candidate was stopped", third.token)
+	fourth := e.waitElected("a successor runs after the candidate was stopped", third.token)
 	stopped.signal(unix.SIGCONT)
 	eventually(t, 20*time.Second, "the stopped candidate campaigns again", func() bool {
 		return strings.Contains(stopped.stderr.String(), "not renewed in time: lease expired") && strings.Contains(stopped.stderr.String(), "; campaigning again in 1s\n")
@@ -68,10 +68,10 @@ func TestElect(t *testing.T) {
 	for i := range s.members {
 		s.start(i)
 	}
-	fifth := e.led("a command runs when the cluster is back", fourth.token)
+	fifth := e.waitElected("a command runs when the cluster is back", fourth.token)
 
 	e.candidates[fifth.by].signal(unix.SIGKILL)
-	e.led("a successor runs after the candidate was killed", fifth.token)
+	e.waitElected("a successor runs after the candidate was killed", fifth.token)
 	e.end(fifth.by)
 }
 
@@ -83,7 +83,7 @@ type election struct {
 }
 
 // logLine is one write by a candidate.
-type mandate struct {
+type logLine struct {
 	token tokens.Token
 	by    int
 }
@@ -92,17 +92,17 @@ func newElection(t *testing.T, addr string, candidates int) *election {
 	t.Helper()
 	e := &election{t: t, journal: filepath.Join(t.TempDir(), "journal")}
 	for i := range candidates {
-		e.candidates = append(e.candidates, hold(t, addr, "--elect", "--ttl", "5s", "--timeout", "5s", "leader", "--",
+		e.candidates = append(e.candidates, startRun(t, addr, "--elect", "--ttl", "5s", "--timeout", "5s", "leader", "--",
 			"sh", "-c", `while :; do echo "$COORDD_FENCING_TOKEN/$1" >> "$0"; sleep 0.02; done`, e.journal, strconv.Itoa(i)))
 	}
 	return e
 }
 
-func (e *election) mandates() (all []mandate) {
+func (e *election) logLines() (all []logLine) {
 	e.t.Helper()
 	for _, line := range entries(e.t, e.journal) {
 		token, by, _ := strings.Cut(line, "/")
-		m := mandate{}
+		m := logLine{}
 		var err error
 		if m.token, err = tokens.Parse(token); err != nil {
 			e.t.Fatalf("line %q in the journal: %v", line, err)
@@ -116,11 +116,11 @@ func (e *election) mandates() (all []mandate) {
 }
 
 // waitElected waits for a new write with a token above after.
-func (e *election) led(what string, after tokens.Token) (m mandate) {
+func (e *election) waitElected(what string, after tokens.Token) (m logLine) {
 	e.t.Helper()
-	before := len(e.mandates())
+	before := len(e.logLines())
 	eventually(e.t, 60*time.Second, what, func() bool {
-		all := e.mandates()
+		all := e.logLines()
 		if len(all) <= before {
 			return false
 		}
@@ -131,10 +131,10 @@ func (e *election) led(what string, after tokens.Token) (m mandate) {
 }
 
 // end stops all candidates except one and checks the order of their writes.
-func (e *election) end(but int) {
+func (e *election) end(except int) {
 	e.t.Helper()
 	for i, c := range e.candidates {
-		if i == but {
+		if i == except {
 			continue
 		}
 		c.signal(unix.SIGTERM)
@@ -142,7 +142,7 @@ func (e *election) end(but int) {
 			e.t.Errorf("candidate %d exited with %d, want %d", i, got, 128+15)
 		}
 	}
-	all := e.mandates()
+	all := e.logLines()
 	terms := 0
 	for i, m := range all {
 		switch {
@@ -183,21 +183,21 @@ func TestRunElect(t *testing.T) {
 
 // A failing command restarts with a new token and a growing delay. The lease is free in between.
 func testElectAgain(t *testing.T, addr string) {
-	h := hold(t, addr, "--elect", "again", "--", "sh", "-c", `read up rest < /proc/uptime; echo "$COORDD_FENCING_TOKEN $up"; exit 3`)
+	h := startRun(t, addr, "--elect", "again", "--", "sh", "-c", `read up rest < /proc/uptime; echo "$COORDD_FENCING_TOKEN $up"; exit 3`)
 	var (
 		token  tokens.Token
 		uptime float64
 	)
 	for _, pause := range []float64{0, 1, 2} {
-		before, began := token, uptime
+		before, startTime := token, uptime
 		if n, err := fmt.Sscanf(h.line(), "%d %f", &token, &uptime); n != 2 {
 			t.Fatal(err)
 		}
 		if token <= before {
 			t.Errorf("got token %v after %v, want a higher one", token, before)
 		}
-		if uptime-began < pause-0.02 { // uptime has a resolution of 0.01s
-			t.Errorf("it runs again after %v s, want %v s at least", uptime-began, pause)
+		if uptime-startTime < pause-0.02 { // uptime has a resolution of 0.01s
+			t.Errorf("it runs again after %v s, want %v s at least", uptime-startTime, pause)
 		}
 	}
 	eventually(t, 20*time.Second, "the third delay is reported", func() bool { return strings.Contains(h.stderr.String(), "campaigning again in 4s\n") })
@@ -221,7 +221,7 @@ func testElectAgain(t *testing.T, addr string) {
 }
 
 func testElectQuiet(t *testing.T, addr string) {
-	h := hold(t, addr, "--elect", "-q", "quiet", "--", "sh", "-c", `echo $COORDD_FENCING_TOKEN`)
+	h := startRun(t, addr, "--elect", "-q", "quiet", "--", "sh", "-c", `echo $COORDD_FENCING_TOKEN`)
 	h.line()
 	h.line()
 	h.signal(unix.SIGINT)
@@ -253,7 +253,7 @@ func testElectSignals(t *testing.T, addr string) {
 		{unix.SIGTERM, endsWell, 0},
 		{unix.SIGQUIT, endsWell, 0},
 	} {
-		h := hold(t, addr, "--elect", "signals", "--", "sh", "-c", c.script)
+		h := startRun(t, addr, "--elect", "signals", "--", "sh", "-c", c.script)
 		h.line()
 		h.signal(c.sig)
 		if got := h.code(); got != c.want {
@@ -268,9 +268,9 @@ func testElectSignals(t *testing.T, addr string) {
 // A signal to a waiting candidate ends the campaign and removes the waiter.
 func testElectWaiting(t *testing.T, addr string) {
 	_, held := untilRemoved(t)
-	hold(t, addr, append([]string{"elect-waiting"}, held...)...).line()
+	startRun(t, addr, append([]string{"elect-waiting"}, held...)...).line()
 	for _, sig := range []syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT} {
-		h := hold(t, addr, "--elect", "elect-waiting", "false")
+		h := startRun(t, addr, "--elect", "elect-waiting", "false")
 		eventually(t, 20*time.Second, "it waits", func() bool { return strings.Contains(h.stderr.String(), "waiting for lease") })
 		h.signal(sig)
 		if got := h.code(); got != 128+int(sig) {
@@ -288,7 +288,7 @@ func testElectHangup(t *testing.T, addr string) {
 	if err := os.WriteFile(file, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	h := hold(t, addr, "--elect", "hangup", "--", "sh", "-c",
+	h := startRun(t, addr, "--elect", "hangup", "--", "sh", "-c",
 		`trap "echo reloaded" HUP; echo $COORDD_FENCING_TOKEN; while [ -e "$0" ]; do sleep 0.05; done`, file)
 	first := h.line()
 	h.signal(unix.SIGHUP)
@@ -306,7 +306,7 @@ func testElectHangup(t *testing.T, addr string) {
 }
 
 func testElectAtMost(t *testing.T, addr string) {
-	h := hold(t, addr, "--elect", "--at-most", "1s", "-q", "elect-at-most", "--", "sh", "-c", `echo $COORDD_FENCING_TOKEN; exec sleep 300`)
+	h := startRun(t, addr, "--elect", "--at-most", "1s", "-q", "elect-at-most", "--", "sh", "-c", `echo $COORDD_FENCING_TOKEN; exec sleep 300`)
 	if first, second := h.line(), h.line(); second == "" || second == first {
 		t.Errorf("got tokens %q and %q, want two terms", first, second)
 	}
@@ -321,8 +321,8 @@ func testElectAtMost(t *testing.T, addr string) {
 
 // A signal during --at-least ends the campaign too.
 func testElectAtLeast(t *testing.T, addr string) {
-	h := hold(t, addr, "--elect", "--at-least", "5m", "elect-at-least", "sh", "-c", "exit 3")
-	eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keeps) })
+	h := startRun(t, addr, "--elect", "--at-least", "5m", "elect-at-least", "sh", "-c", "exit 3")
+	eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keepingLease) })
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 3 {
 		t.Errorf("got code %d, want the command's, 3", got)

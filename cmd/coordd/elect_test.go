@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-func TestBackoff(t *testing.T) {
+func TestBackoffDoublesAndResets(t *testing.T) {
 	failed := term{failed: true, ran: time.Second}
 	pause := minBackoff
 	for i, c := range []struct {

@@ -19,7 +19,7 @@ import (
 
 func newEvents() *cobra.Command {
 	var (
-		conn       connection
+		conn       clientFlags
 		out        output
 		follow     bool
 		concurrent bool
@@ -39,9 +39,9 @@ conflicts. Events are in causal order where it is known, and otherwise by time.`
 				return err
 			}
 			defer c.Close()
-			e := &events{conn: c, timeout: conn.timeout, stderr: cmd.ErrOrStderr(), print: printLines[eventView](cmd.OutOrStdout(), out.json())}
+			e := &eventPrinter{conn: c, timeout: conn.timeout, stderr: cmd.ErrOrStderr(), print: printLines[eventView](cmd.OutOrStdout(), out.json())}
 			if concurrent {
-				e.seen = seen{}
+				e.seen = printedSpans{}
 			}
 			if follow {
 				return e.follow(cmd.Context())
@@ -57,17 +57,17 @@ conflicts. Events are in causal order where it is known, and otherwise by time.`
 }
 
 // eventPrinter prints past or live events.
-type events struct {
+type eventPrinter struct {
 	conn    *transport.Conn
 	timeout time.Duration // from --timeout
 	stderr  io.Writer
 
 	mu    sync.Mutex // guards the fields below
 	print func(eventView) error
-	seen  seen // nil without --concurrent
+	seen  printedSpans // nil without --concurrent
 }
 
-func (e *events) tell(v eventView) error {
+func (e *eventPrinter) emit(v eventView) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.seen != nil {
@@ -77,7 +77,7 @@ func (e *events) tell(v eventView) error {
 }
 
 // history prints the events that the cluster retains.
-func (e *events) history(ctx context.Context) error {
+func (e *eventPrinter) history(ctx context.Context) error {
 	journal, err := e.journal(ctx)
 	if err != nil {
 		return err
@@ -90,8 +90,8 @@ func (e *events) history(ctx context.Context) error {
 	if err != nil {
 		fmt.Fprintf(e.stderr, "coordd: skipping lease changes: %s\n", oneLine(err))
 	}
-	for _, v := range byTime(causally(journal), changes, conflicts) {
-		if err := e.tell(v); err != nil {
+	for _, v := range mergeByTime(sortCausally(journal), changes, conflicts) {
+		if err := e.emit(v); err != nil {
 			return err
 		}
 	}
@@ -99,20 +99,20 @@ func (e *events) history(ctx context.Context) error {
 }
 
 // journal reads one node's copy of the journal.
-func (e *events) journal(ctx context.Context) (all []eventView, err error) {
+func (e *eventPrinter) journal(ctx context.Context) (all []eventView, err error) {
 	s := subscriber{topic: topics.Journal, timeout: e.timeout, stderr: e.stderr}
 	err = s.run(ctx, e.conn, func(m topics.Event) error {
-		all = append(all, viewNoted(m))
+		all = append(all, viewEntry(m))
 		return nil
 	})
 	return all, err
 }
 
 // conflicts lists one node's checkpoints that have siblings.
-func (e *events) conflicts(ctx context.Context) (all []eventView, err error) {
+func (e *eventPrinter) conflicts(ctx context.Context) (all []eventView, err error) {
 	for l := (checkpoints.ListRequest{Limit: checkpoints.MaxPage}); ; {
 		var page checkpoints.Page
-		err := untilAnswered(ctx, e.timeout, "--timeout", func(ctx context.Context) (err error) {
+		err := retry(ctx, e.timeout, "--timeout", func(ctx context.Context) (err error) {
 			page, err = e.conn.Checkpoints().List(ctx, l)
 			return err
 		})
@@ -131,19 +131,19 @@ func (e *events) conflicts(ctx context.Context) (all []eventView, err error) {
 }
 
 // errWatchDone stops a watch that has delivered all that is needed.
-var errEnough = errors.New("enough")
+var errWatchDone = errors.New("enough")
 
 // changes returns the lease changes that a node retains. It does not wait for a leader, because
 // fallback mode keeps no history.
-func (e *events) changes(ctx context.Context) (all []eventView, err error) {
-	ctx, cancel := patiently(ctx)
+func (e *eventPrinter) changes(ctx context.Context) (all []eventView, err error) {
+	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	var newest leases.Position
 	err = e.conn.Watch(ctx, "", leases.Position{}, func(b leases.Batch) error {
 		newest = b.At
-		return errEnough
+		return errWatchDone
 	})
-	if !errors.Is(err, errEnough) {
+	if !errors.Is(err, errWatchDone) {
 		return nil, err
 	}
 	first := leases.Position{Epoch: 1, Revision: 1} // before the first grant
@@ -157,7 +157,7 @@ func (e *events) changes(ctx context.Context) (all []eventView, err error) {
 	return all, err
 }
 
-func (e *events) changesBetween(ctx context.Context, first, last leases.Position) (all []eventView, err error) {
+func (e *eventPrinter) changesBetween(ctx context.Context, first, last leases.Position) (all []eventView, err error) {
 	err = e.conn.Watch(ctx, "", first, func(b leases.Batch) error {
 		for _, c := range b.Changes {
 			all = append(all, viewLease(c))
@@ -165,9 +165,9 @@ func (e *events) changesBetween(ctx context.Context, first, last leases.Position
 		if before(b.At, last) {
 			return nil
 		}
-		return errEnough
+		return errWatchDone
 	})
-	if errors.Is(err, errEnough) {
+	if errors.Is(err, errWatchDone) {
 		err = nil
 	}
 	return all, err
@@ -178,7 +178,7 @@ func before(p, q leases.Position) bool {
 }
 
 // follow prints events as they arrive. It never returns nil.
-func (e *events) follow(ctx context.Context) error {
+func (e *eventPrinter) follow(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var running sync.WaitGroup
@@ -189,9 +189,9 @@ func (e *events) follow(ctx context.Context) error {
 	return context.Cause(ctx)
 }
 
-func (e *events) followJournal(ctx context.Context) error {
+func (e *eventPrinter) followJournal(ctx context.Context) error {
 	s := subscriber{topic: topics.Journal, follow: true, timeout: e.timeout, stderr: e.stderr}
-	err := untilAnswered(ctx, e.timeout, "--timeout", func(ctx context.Context) error {
+	err := retry(ctx, e.timeout, "--timeout", func(ctx context.Context) error {
 		all, err := e.conn.Topics().Topics(ctx, topics.Journal)
 		for _, t := range all {
 			if t.Name == topics.Journal {
@@ -203,17 +203,17 @@ func (e *events) followJournal(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return s.run(ctx, e.conn, func(m topics.Event) error { return e.tell(viewNoted(m)) })
+	return s.run(ctx, e.conn, func(m topics.Event) error { return e.emit(viewEntry(m)) })
 }
 
-func (e *events) followChanges(ctx context.Context) error {
+func (e *eventPrinter) followChanges(ctx context.Context) error {
 	c := client.New(e.conn)
 	defer c.Close(ctx)
 	for {
 		var err error
 		for b, failed := range c.Watch(ctx, "") {
 			for _, change := range b.Changes {
-				failed = errors.Join(failed, e.tell(viewLease(change)))
+				failed = errors.Join(failed, e.emit(viewLease(change)))
 			}
 			if err = failed; err != nil {
 				break
@@ -226,25 +226,25 @@ func (e *events) followChanges(ctx context.Context) error {
 	}
 }
 
-func (e *events) followConflicts(ctx context.Context) error {
+func (e *eventPrinter) followConflicts(ctx context.Context) error {
 	known := map[checkpoints.Key]string{} // conflicting versions by key
-	told := false                         // the initial state has arrived
-	for pause := minPause; ; pause = min(2*pause, maxPause) {
+	started := false                      // the initial state has arrived
+	for pause := minRetryDelay; ; pause = min(2*pause, maxRetryDelay) {
 		err := e.conn.Checkpoints().Watch(ctx, "", func(v *checkpoints.View) error {
-			pause = minPause
+			pause = minRetryDelay
 			if v == nil {
-				told = true
+				started = true
 				return nil
 			}
-			is := versionsOf(v.Others)
-			if was := known[v.Key]; !told || is == was || is == "" {
-				known[v.Key] = is
+			current := versionsOf(v.Others)
+			if previous := known[v.Key]; !started || current == previous || current == "" {
+				known[v.Key] = current
 				return nil
 			}
-			known[v.Key] = is
-			return e.tell(viewConflict(*v, -1))
+			known[v.Key] = current
+			return e.emit(viewConflict(*v, -1))
 		})
-		if !again(err) || !sleep(ctx, pause) {
+		if !retryable(err) || !sleep(ctx, pause) {
 			return err
 		}
 	}

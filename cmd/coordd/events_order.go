@@ -11,44 +11,44 @@ import (
 
 // sortCausally orders a topic's events causally and breaks ties by time. Notices of missed messages
 // come first.
-func causally(all []eventView) []eventView {
+func sortCausally(all []eventView) []eventView {
 	ordered := make([]eventView, 0, len(all))
-	left := map[vclock.Actor][]eventView{} // in publish order
+	pending := map[vclock.Actor][]eventView{} // in publish order
 	for _, v := range all {
 		if v.message == nil {
 			ordered = append(ordered, v)
 			continue
 		}
 		actor := v.message.Dot.Actor
-		left[actor] = append(left[actor], v)
+		pending[actor] = append(pending[actor], v)
 	}
-	for len(left) > 0 {
-		actor := publisherNext(left)
-		ordered = append(ordered, left[actor][0])
-		if left[actor] = left[actor][1:]; len(left[actor]) == 0 {
-			delete(left, actor)
+	for len(pending) > 0 {
+		actor := nextPublisher(pending)
+		ordered = append(ordered, pending[actor][0])
+		if pending[actor] = pending[actor][1:]; len(pending[actor]) == 0 {
+			delete(pending, actor)
 		}
 	}
 	return ordered
 }
 
 // nextPublisher returns the publisher of the earliest message with no pending dependency.
-func publisherNext(left map[vclock.Actor][]eventView) vclock.Actor {
-	free := func(v eventView) bool {
-		for actor, others := range left {
+func nextPublisher(pending map[vclock.Actor][]eventView) vclock.Actor {
+	ready := func(v eventView) bool {
+		for actor, others := range pending {
 			if actor != v.message.Dot.Actor && v.message.After.Has(others[0].message.Dot) {
 				return false
 			}
 		}
 		return true
 	}
-	return slices.MinFunc(slices.Collect(maps.Keys(left)), func(a, b vclock.Actor) int {
-		v, w := left[a][0], left[b][0]
+	return slices.MinFunc(slices.Collect(maps.Keys(pending)), func(a, b vclock.Actor) int {
+		v, w := pending[a][0], pending[b][0]
 		first := 0
 		switch {
-		case free(v) && !free(w):
+		case ready(v) && !ready(w):
 			first = -1
-		case free(w) && !free(v):
+		case ready(w) && !ready(v):
 			first = 1
 		}
 		return cmp.Or(first, cmp.Compare(v.message.At, w.message.At), a.Compare(b))
@@ -57,23 +57,23 @@ func publisherNext(left map[vclock.Actor][]eventView) vclock.Actor {
 
 // mergeByTime merges sources by time and preserves the order within each. An event with no time, or
 // an earlier time than its predecessor, directly follows the predecessor.
-func byTime(sources ...[]eventView) (all []eventView) {
-	type placed struct {
+func mergeByTime(sources ...[]eventView) (all []eventView) {
+	type timed struct {
 		eventView
 		at time.Time
 	}
-	var places []placed
+	var merged []timed
 	for _, source := range sources {
 		var at time.Time
 		for _, v := range source {
 			if v.At != nil && v.At.After(at) {
 				at = *v.At
 			}
-			places = append(places, placed{v, at})
+			merged = append(merged, timed{v, at})
 		}
 	}
-	slices.SortStableFunc(places, func(a, b placed) int { return a.at.Compare(b.at) })
-	for _, p := range places {
+	slices.SortStableFunc(merged, func(a, b timed) int { return a.at.Compare(b.at) })
+	for _, p := range merged {
 		all = append(all, p.eventView)
 	}
 	return all
@@ -82,7 +82,7 @@ func byTime(sources ...[]eventView) (all []eventView) {
 // printedSpans records the printed journal messages by publisher. A message that depends on another
 // also depends on that publisher's earlier ones, so the messages concurrent with a new one always
 // form a suffix.
-type seen map[vclock.Actor]*publisherSpan
+type printedSpans map[vclock.Actor]*publisherSpan
 
 type publisherSpan struct {
 	node, site  string
@@ -90,9 +90,9 @@ type publisherSpan struct {
 }
 
 // concurrent records v and returns the printed events of other sites that are concurrent with it.
-func (s seen) concurrent(v eventView) (all []rangeView) {
+func (s printedSpans) concurrent(v eventView) (all []rangeView) {
 	if v.Conflict != nil {
-		return v.rivals()
+		return v.remoteSiblings()
 	}
 	m := v.message
 	if m == nil {

@@ -33,7 +33,7 @@ func newPublisher(node, site string) *publisher {
 var noon = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 
 // record publishes an event at the given offset from noon on p's clock.
-func (p *publisher) notes(t *testing.T, after time.Duration, n node.Event) eventView {
+func (p *publisher) record(t *testing.T, after time.Duration, n node.Event) eventView {
 	t.Helper()
 	n.Node = p.node
 	payload, err := json.Marshal(n)
@@ -46,7 +46,7 @@ func (p *publisher) notes(t *testing.T, after time.Duration, n node.Event) event
 		Node: p.node, Site: p.site, At: noon.Add(after).UnixMilli(),
 	}
 	p.has = p.has.Union(vclock.Dots(m.Dot))
-	return viewNoted(topics.Event{Position: p.has, Message: m})
+	return viewEntry(topics.Event{Position: p.has, Message: m})
 }
 
 func (p *publisher) reads(all ...eventView) {
@@ -62,37 +62,37 @@ func ids(all []eventView) (s []string) {
 	return s
 }
 
-func TestEventsOrder(t *testing.T) {
+func TestCausalOrderOverridesClocks(t *testing.T) {
 	a, b := newPublisher("n1", "aws"), newPublisher("n2", "azure")
-	a1 := a.notes(t, 9*time.Minute, node.Event{Kind: "x"}) // its clock is fast
-	b1 := b.notes(t, time.Minute, node.Event{Kind: "x"})
+	a1 := a.record(t, 9*time.Minute, node.Event{Kind: "x"}) // its clock is fast
+	b1 := b.record(t, time.Minute, node.Event{Kind: "x"})
 	b.reads(a1)
-	b2 := b.notes(t, 2*time.Minute, node.Event{Kind: "x"})
-	a2 := a.notes(t, 10*time.Minute, node.Event{Kind: "x"})
-	b3 := b.notes(t, 3*time.Minute, node.Event{Kind: "x"})
+	b2 := b.record(t, 2*time.Minute, node.Event{Kind: "x"})
+	a2 := a.record(t, 10*time.Minute, node.Event{Kind: "x"})
+	b3 := b.record(t, 3*time.Minute, node.Event{Kind: "x"})
 	a.reads(b1, b2)
-	a3 := a.notes(t, 11*time.Minute, node.Event{Kind: "x"})
+	a3 := a.record(t, 11*time.Minute, node.Event{Kind: "x"})
 	want := []string{"n2:1", "n1:1", "n2:2", "n2:3", "n1:2", "n1:3"}
-	for _, told := range [][]eventView{{a1, b1, b2, a2, b3, a3}, {b1, a1, a2, b2, a3, b3}} {
-		if got := ids(causally(told)); !slices.Equal(got, want) {
-			t.Errorf("input %v: got %v, want %v", ids(told), got, want)
+	for _, input := range [][]eventView{{a1, b1, b2, a2, b3, a3}, {b1, a1, a2, b2, a3, b3}} {
+		if got := ids(sortCausally(input)); !slices.Equal(got, want) {
+			t.Errorf("input %v: got %v, want %v", ids(input), got, want)
 		}
 	}
 }
 
-func TestEventsConcurrent(t *testing.T) {
+func TestConcurrentEventsAreMarked(t *testing.T) {
 	a, b, c := newPublisher("n1", "aws"), newPublisher("n2", "azure"), newPublisher("n3", "aws")
-	a1 := a.notes(t, 0, node.Event{Kind: "x"})
+	a1 := a.record(t, 0, node.Event{Kind: "x"})
 	b.reads(a1)
-	a2 := a.notes(t, 0, node.Event{Kind: "x"})
-	a3 := a.notes(t, 0, node.Event{Kind: "x"})
-	b1 := b.notes(t, 0, node.Event{Kind: "x"}) // has seen only a1
-	c1 := c.notes(t, 0, node.Event{Kind: "x"}) // has seen nothing
+	a2 := a.record(t, 0, node.Event{Kind: "x"})
+	a3 := a.record(t, 0, node.Event{Kind: "x"})
+	b1 := b.record(t, 0, node.Event{Kind: "x"}) // has seen only a1
+	c1 := c.record(t, 0, node.Event{Kind: "x"}) // has seen nothing
 	b.reads(a2, a3)
-	b2 := b.notes(t, 0, node.Event{Kind: "x"})
+	b2 := b.record(t, 0, node.Event{Kind: "x"})
 	c.reads(a1, a2, a3, b1, b2)
-	c2 := c.notes(t, 0, node.Event{Kind: "x"})
-	s := seen{}
+	c2 := c.record(t, 0, node.Event{Kind: "x"})
+	s := printedSpans{}
 	for _, step := range []struct {
 		v    eventView
 		want string
@@ -122,12 +122,12 @@ func TestEventsOutput(t *testing.T) {
 	owner := leases.Owner{Label: "backup", Host: "host7", PID: 12}
 	a, b := newPublisher("n1", "aws"), newPublisher("n2", "azure")
 	journal := []eventView{
-		viewNoted(topics.Event{Missed: vclock.UpTo(a.actor, 7)}),
-		a.notes(t, time.Second, node.Event{Kind: node.EventAuthority, Epoch: 2, Mode: "fallback", By: "n1", Reason: "takeover"}),
-		a.notes(t, 2*time.Second, node.Event{Kind: node.EventGrant, Lease: "nightly", Token: uint64(token(1)), Epoch: 2, Owner: &owner}),
-		a.notes(t, 62*time.Second, node.Event{Kind: node.EventGrant, More: 7}),
-		b.notes(t, 3*time.Second, node.Event{Kind: node.EventStale, Lease: "nightly", Key: "checkpoint", Token: 5, Known: uint64(token(1))}),
-		b.notes(t, 4*time.Second, node.Event{Kind: "future kind", Lease: "nightly"}),
+		viewEntry(topics.Event{Missed: vclock.UpTo(a.actor, 7)}),
+		a.record(t, time.Second, node.Event{Kind: node.EventAuthority, Epoch: 2, Mode: "fallback", By: "n1", Reason: "takeover"}),
+		a.record(t, 2*time.Second, node.Event{Kind: node.EventGrant, Lease: "nightly", Token: uint64(token(1)), Epoch: 2, Owner: &owner}),
+		a.record(t, 62*time.Second, node.Event{Kind: node.EventGrant, More: 7}),
+		b.record(t, 3*time.Second, node.Event{Kind: node.EventStale, Lease: "nightly", Key: "checkpoint", Token: 5, Known: uint64(token(1))}),
+		b.record(t, 4*time.Second, node.Event{Kind: "future kind", Lease: "nightly"}),
 	}
 	granted := leases.Change{Revision: 41, Kind: leases.ChangeGranted, Name: "nightly", Token: token(2), Owner: owner, TTL: 15 * time.Second, AcquiredAt: noon.Add(70 * time.Second)}
 	released := granted
@@ -139,15 +139,15 @@ func TestEventsOutput(t *testing.T) {
 	}
 	winner := version(a, 9, 80*time.Second)
 	conflict := checkpoints.View{Key: checkpoints.Key{Lease: "nightly", Name: "checkpoint"}, Winner: &winner, Others: []checkpoints.Version{version(b, 8, 75*time.Second)}}
-	all := byTime(causally(journal), []eventView{viewLease(granted), viewLease(released)}, []eventView{viewConflict(conflict, 2)})
-	for _, form := range []string{"text", "json"} {
+	all := mergeByTime(sortCausally(journal), []eventView{viewLease(granted), viewLease(released)}, []eventView{viewConflict(conflict, 2)})
+	for _, format := range []string{"text", "json"} {
 		var b strings.Builder
-		e := events{print: printLines[eventView](&b, form == "json"), seen: seen{}}
+		e := eventPrinter{print: printLines[eventView](&b, format == "json"), seen: printedSpans{}}
 		for _, v := range all {
-			if err := e.tell(v); err != nil {
+			if err := e.emit(v); err != nil {
 				t.Fatal(err)
 			}
 		}
-		golden(t, "testdata/events/all."+form, []byte(b.String()))
+		golden(t, "testdata/events/all."+format, []byte(b.String()))
 	}
 }

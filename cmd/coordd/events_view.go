@@ -30,7 +30,7 @@ type eventView struct {
 	At         *time.Time      `json:"at,omitempty"`
 	Node       string          `json:"node,omitempty"`
 	Site       string          `json:"site,omitempty"`
-	Noted      json.RawMessage `json:"entry,omitempty"` // the journal entry as published
+	Entry      json.RawMessage `json:"entry,omitempty"` // the journal entry as published
 	Change     *changeView     `json:"change,omitempty"`
 	Conflict   *checkpointView `json:"conflict,omitempty"`
 	Missed     uint64          `json:"missed,omitempty"`
@@ -47,17 +47,17 @@ type rangeView struct {
 	To   string `json:"to"`
 }
 
-func viewNoted(e topics.Event) eventView {
+func viewEntry(e topics.Event) eventView {
 	m := e.Message
 	if m == nil {
 		return eventView{Source: fromJournal, Kind: "missed", Missed: e.Missed.Count()}
 	}
 	v := eventView{
-		Source: fromJournal, Kind: "unreadable", ID: m.Dot.String(), At: timeOfDay(time.UnixMilli(m.At)), Node: m.Node, Site: m.Site, message: m,
+		Source: fromJournal, Kind: "unreadable", ID: m.Dot.String(), At: optionalTime(time.UnixMilli(m.At)), Node: m.Node, Site: m.Site, message: m,
 	}
-	var noted node.Event
-	if json.Unmarshal(m.Payload, &noted) == nil {
-		v.Kind, v.Noted = noted.Kind, m.Payload
+	var entry node.Event
+	if json.Unmarshal(m.Payload, &entry) == nil {
+		v.Kind, v.Entry = entry.Kind, m.Payload
 	}
 	return v
 }
@@ -76,12 +76,12 @@ func viewLease(c leases.Change) eventView {
 // is the size of the winner.
 func viewConflict(c checkpoints.View, bytes int) eventView {
 	shown := viewCheckpoint(c, false)
-	shown.withoutData(bytes)
+	shown.omitData(bytes)
 	v := eventView{Source: fromCheckpoints, Kind: "conflict", Conflict: &shown}
 	all := shown.Others
 	if w := shown.Winner; w != nil {
 		v.ID, v.Node, v.Site = w.Version, w.Node, w.Site
-		all = append([]savedView{*w}, all...)
+		all = append([]siblingView{*w}, all...)
 	}
 	for _, o := range all {
 		if o.At != nil && (v.At == nil || o.At.After(*v.At)) {
@@ -93,7 +93,7 @@ func viewConflict(c checkpoints.View, bytes int) eventView {
 
 // remoteSiblings returns the conflicting versions from sites other than the winner's. Siblings are
 // concurrent by definition.
-func (v eventView) rivals() (all []rangeView) {
+func (v eventView) remoteSiblings() (all []rangeView) {
 	for _, o := range v.Conflict.Others {
 		if o.Site != v.Site {
 			all = append(all, rangeView{Node: o.Node, Site: o.Site, From: o.Version, To: o.Version})
@@ -115,27 +115,27 @@ func (v eventView) writeText(w io.Writer) {
 	}
 	id := ""
 	if v.message != nil {
-		id = "  [" + short(v.ID) + "]"
+		id = "  [" + shortID(v.ID) + "]"
 	}
-	fmt.Fprintf(w, "%-24s  %-16s  %s%s\n", at, printable(where), v.what(), id)
+	fmt.Fprintf(w, "%-24s  %-16s  %s%s\n", at, printable(where), v.describe(), id)
 	for _, r := range v.Concurrent {
 		to := ""
 		if r.To != r.From {
-			to = " to " + short(r.To)
+			to = " to " + shortID(r.To)
 		}
-		fmt.Fprintf(w, "%24s  %-16s  concurrent with %s%s of %s (%s)\n", "", "", short(r.From), to, printable(r.Node), printable(r.Site))
+		fmt.Fprintf(w, "%24s  %-16s  concurrent with %s%s of %s (%s)\n", "", "", shortID(r.From), to, printable(r.Node), printable(r.Site))
 	}
 }
 
 // shortID abbreviates a dot for display.
-func short(id string) string {
+func shortID(id string) string {
 	if len(id) < 33 { // 32 hex digits and a colon
 		return id
 	}
 	return id[:6] + id[32:]
 }
 
-func (v eventView) what() string {
+func (v eventView) describe() string {
 	switch {
 	case v.Conflict != nil:
 		return v.Conflict.conflict()
@@ -145,7 +145,7 @@ func (v eventView) what() string {
 		return fmt.Sprintf("%d journal entries were discarded", v.Missed)
 	}
 	var n node.Event
-	if json.Unmarshal(v.Noted, &n) != nil {
+	if json.Unmarshal(v.Entry, &n) != nil {
 		return "unreadable journal entry"
 	}
 	switch n.Kind {
@@ -153,21 +153,21 @@ func (v eventView) what() string {
 		return fmt.Sprintf("mode %s in epoch %d: %s by %s", printable(n.Mode), n.Epoch, printable(n.Reason), printable(n.By))
 	case node.EventStale:
 		if n.Known == 0 {
-			return fmt.Sprintf("rejected checkpoint %s of %s: token %d was never issued", quoted(n.Key), quoted(n.Lease), n.Token)
+			return fmt.Sprintf("rejected checkpoint %s of %s: token %d was never issued", shellQuote(n.Key), shellQuote(n.Lease), n.Token)
 		}
-		return fmt.Sprintf("rejected stale checkpoint %s of %s: token %d, newest %d", quoted(n.Key), quoted(n.Lease), n.Token, n.Known)
+		return fmt.Sprintf("rejected stale checkpoint %s of %s: token %d, newest %d", shellQuote(n.Key), shellQuote(n.Lease), n.Token, n.Known)
 	case node.EventGrant:
 		if n.More > 0 {
 			return fmt.Sprintf("granted %d more leases in fallback mode", n.More)
 		}
-		return fmt.Sprintf("granted %s in fallback mode: token %v, %v", quoted(n.Lease), tokens.Token(n.Token), n.Owner)
+		return fmt.Sprintf("granted %s in fallback mode: token %v, %v", shellQuote(n.Lease), tokens.Token(n.Token), n.Owner)
 	}
-	return printable(string(v.Noted))
+	return printable(string(v.Entry))
 }
 
 // conflict describes the winner and its siblings.
 func (v checkpointView) conflict() string {
-	s := fmt.Sprintf("checkpoint %s of %s is in conflict: ", quoted(v.Key), quoted(v.Lease))
+	s := fmt.Sprintf("checkpoint %s of %s is in conflict: ", shellQuote(v.Key), shellQuote(v.Lease))
 	if v.Winner != nil {
 		s += v.Winner.text()
 	}

@@ -15,8 +15,8 @@ import (
 // Exit codes, taken from sysexits.h where it has a match.
 const (
 	exitUsage         = 64  // invalid flag, argument, environment variable or configuration file
-	exitForeign       = 65  // unreadable register or lock table
-	exitNever         = 65  // the cluster never issued the token
+	exitBadData       = 65  // unreadable register or lock table
+	exitNeverIssued   = 65  // the cluster never issued the token
 	exitMissed        = 66  // the requested changes or checkpoint do not exist
 	exitUnavailable   = 69  // no serving node was reached, or a limit was hit
 	exitInternal      = 70  // internal error or stalled disk
@@ -27,7 +27,7 @@ const (
 	exitNotFound      = 127 // the command was not found
 )
 
-const exitTable = `Exit codes:
+const exitCodesHelp = `Exit codes:
       0  success
       1  drill run: a guarantee failed or could not be checked, or the cluster
          did not recover
@@ -53,29 +53,29 @@ const exitTable = `Exit codes:
 Otherwise coordd run exits with its command's code.`
 
 // exitError sets the process's exit code. If it wraps no error, nothing is printed.
-type exit struct {
+type exitError struct {
 	code int
 	err  error
 }
 
-func (e *exit) Error() string {
+func (e *exitError) Error() string {
 	if e.err == nil {
 		return fmt.Sprintf("exit code %d", e.code)
 	}
 	return e.err.Error()
 }
 
-func (e *exit) Unwrap() error { return e.err }
+func (e *exitError) Unwrap() error { return e.err }
 
 // interruptedError makes the process kill itself with SIGINT. After a normal exit, a shell would
 // continue its script or loop despite the Ctrl-C.
-type interrupted struct{ error }
+type interruptedError struct{ error }
 
-func (i *interrupted) Unwrap() error { return i.error }
+func (i *interruptedError) Unwrap() error { return i.error }
 
 // usagef returns an error for an invalid invocation.
 func usagef(format string, args ...any) error {
-	return &exit{code: exitUsage, err: fmt.Errorf(format, args...)}
+	return &exitError{code: exitUsage, err: fmt.Errorf(format, args...)}
 }
 
 // exitCode returns the exit code for a command's error.
@@ -83,7 +83,7 @@ func exitCode(err error) int {
 	if err == nil {
 		return 0
 	}
-	if e, ok := errors.AsType[*exit](err); ok {
+	if e, ok := errors.AsType[*exitError](err); ok {
 		return e.code
 	}
 	for _, row := range []struct {

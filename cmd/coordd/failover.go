@@ -23,9 +23,9 @@ const (
 
 func newFailover() *cobra.Command {
 	var (
-		op  operation
+		op  adminFlags
 		out output
-		to  = choice{among: []string{toFallback, toRaft}}
+		to  = choice{options: []string{toFallback, toRaft}}
 	)
 	cmd := &cobra.Command{
 		Use:   "failover --to fallback|raft",
@@ -40,7 +40,7 @@ briefly, and holders keep their leases and tokens.`,
 			if to.value == "" {
 				return usagef("--to (or %s) is required: pass %s or %s", envName("to"), toFallback, toRaft)
 			}
-			view := handedView{To: to.value}
+			view := failoverView{To: to.value}
 			what := "switching to fallback mode"
 			if to.value == toRaft {
 				what = "switching to Raft"
@@ -66,23 +66,23 @@ briefly, and holders keep their leases and tokens.`,
 // failoverTimeout allows for an authority lease to expire and for several writes to each shard.
 const failoverTimeout = 2 * time.Minute
 
-type handedView struct {
+type failoverView struct {
 	To     string `json:"to"`
 	Epoch  uint32 `json:"epoch"`
 	TookMS uint32 `json:"took_ms"`
 }
 
-func (v handedView) writeText(w io.Writer) {
-	who := "switched to Raft"
+func (v failoverView) writeText(w io.Writer) {
+	summary := "switched to Raft"
 	if v.To == toFallback {
-		who = "switched to fallback mode"
+		summary = "switched to fallback mode"
 	}
-	fmt.Fprintf(w, "%s in epoch %d; grants paused for %v\n", who, v.Epoch, milliseconds(v.TookMS))
+	fmt.Fprintf(w, "%s in epoch %d; grants paused for %v\n", summary, v.Epoch, milliseconds(v.TookMS))
 }
 
 func newTakeover() *cobra.Command {
 	var (
-		op    operation
+		op    adminFlags
 		out   output
 		force bool
 	)
@@ -99,7 +99,7 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 			if !force {
 				return usagef("--force is required to confirm that all takeover candidates are permanently lost; coordd arbiter show lists them")
 			}
-			var view tookView
+			var view takeoverView
 			defer showProgress(cmd.ErrOrStderr(), "waiting for the authority lease to expire", op.timeout)()
 			err := op.run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
 				resp, err := c.TakeOver(ctx, &adminv1.TakeOverRequest{})
@@ -121,16 +121,16 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 	return cmd
 }
 
-type tookView struct {
+type takeoverView struct {
 	Epoch uint32 `json:"epoch"`
 }
 
-func (v tookView) writeText(w io.Writer) {
+func (v takeoverView) writeText(w io.Writer) {
 	fmt.Fprintf(w, "took over in epoch %d; coordd status shows when new grants resume\n", v.Epoch)
 }
 
 // showProgress shows the elapsed time if w is a terminal. The returned function erases it.
-func showProgress(w io.Writer, what string, atMost time.Duration) (end func()) {
+func showProgress(w io.Writer, what string, timeout time.Duration) (end func()) {
 	file, ok := w.(*os.File)
 	if !ok || !isTerminal(file) {
 		return func() {}
@@ -141,9 +141,9 @@ func showProgress(w io.Writer, what string, atMost time.Duration) (end func()) {
 		defer close(done)
 		const clearLine = "\r\x1b[K"
 		c := clock.System()
-		began := c.Now()
-		for next := began; clock.Wait(ctx, c, next) == nil; next = next.Add(time.Second) {
-			fmt.Fprintf(w, "%s%s: %v of at most %v", clearLine, what, next.Sub(began), atMost)
+		startTime := c.Now()
+		for next := startTime; clock.Wait(ctx, c, next) == nil; next = next.Add(time.Second) {
+			fmt.Fprintf(w, "%s%s: %v of at most %v", clearLine, what, next.Sub(startTime), timeout)
 		}
 		fmt.Fprint(w, clearLine)
 	}()

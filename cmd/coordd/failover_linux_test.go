@@ -8,21 +8,21 @@ import (
 	"time"
 )
 
-func TestFailoverProgress(t *testing.T) {
+func TestFailoverShowsProgressOnTerminal(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "admin.sock")
 	silent, err := net.Listen("unix", path) // never responds
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer silent.Close()
-	for says, args := range map[string][]string{
+	for wantText, args := range map[string][]string{
 		"switching to fallback mode: 1s of at most 3s":             {"failover", "--to", "fallback"},
 		"switching to Raft: 1s of at most 3s":                      {"failover", "--to", "raft"},
 		"waiting for the authority lease to expire: 1s of at most": {"takeover", "--force"},
 	} {
-		p := sitDown(t, append(append([]string{binary(t)}, args...), "--admin-socket", path, "--timeout", "3s")...)
-		p.sees(says)
-		if got := p.leaves().ExitStatus(); got != exitUnavailable {
+		p := startOnPTY(t, append(append([]string{binary(t)}, args...), "--admin-socket", path, "--timeout", "3s")...)
+		p.waitOutput(wantText)
+		if got := p.wait().ExitStatus(); got != exitUnavailable {
 			t.Errorf("%v: got code %d, want %d", args, got, exitUnavailable)
 		}
 		if shown := p.shown.String(); !strings.Contains(shown, "\r\x1b[Kcoordd: ") {
@@ -30,5 +30,5 @@ func TestFailoverProgress(t *testing.T) {
 		}
 	}
 	got := command(t, "failover", "--to", "raft", "--admin-socket", path, "--timeout", time.Second.String())
-	failed(t, got, exitUnavailable, "tried for 1s, --timeout")
+	wantFailure(t, got, exitUnavailable, "tried for 1s, --timeout")
 }

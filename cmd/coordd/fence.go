@@ -26,7 +26,7 @@ token to reject late writes from a former holder.`,
 
 func newFenceCheck() *cobra.Command {
 	var (
-		conn connection
+		conn clientFlags
 		out  output
 	)
 	cmd := &cobra.Command{
@@ -44,7 +44,7 @@ protect a write. The data store must check the token as part of the write.`,
 			}
 			token, err := tokens.Parse(args[1])
 			if err != nil {
-				return &exit{exitUsage, err}
+				return &exitError{exitUsage, err}
 			}
 			return checkToken(cmd, &conn, out, args[0], token)
 		},
@@ -56,9 +56,9 @@ protect a write. The data store must check the token as part of the write.`,
 }
 
 // checkToken prints a token's state and returns the matching exit error.
-func checkToken(cmd *cobra.Command, conn *connection, out output, name string, token tokens.Token) error {
+func checkToken(cmd *cobra.Command, conn *clientFlags, out output, name string, token tokens.Token) error {
 	var check leases.CheckResult
-	err := conn.consult(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
+	err := conn.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
 		check, err = c.Check(ctx, name, token)
 		return err
 	})
@@ -72,54 +72,54 @@ func checkToken(cmd *cobra.Command, conn *connection, out output, name string, t
 	case leases.TokenHeld:
 		return nil
 	case leases.TokenNeverIssued:
-		return &exit{code: exitNever}
+		return &exitError{code: exitNeverIssued}
 	default:
-		return &exit{code: exitLost}
+		return &exitError{code: exitLost}
 	}
 }
 
 // checkView is the output of fence check.
 type checkView struct {
-	Name     string            `json:"name"`
-	Token    tokens.Token      `json:"token"`
-	Standing leases.TokenState `json:"token_state"`
-	Newest   tokens.Token      `json:"newest,omitzero"`
-	Why      string            `json:"reason,omitempty"`
-	Broken   bool              `json:"broken,omitempty"`
+	Name   string            `json:"name"`
+	Token  tokens.Token      `json:"token"`
+	State  leases.TokenState `json:"token_state"`
+	Newest tokens.Token      `json:"newest,omitzero"`
+	Reason string            `json:"reason,omitempty"`
+	Broken bool              `json:"broken,omitempty"`
 }
 
 func viewCheck(c leases.CheckResult) checkView {
-	view := checkView{Name: c.Name, Token: c.Token, Standing: c.TokenState, Newest: c.Newest, Broken: c.Broken}
+	view := checkView{Name: c.Name, Token: c.Token, State: c.TokenState, Newest: c.Newest, Broken: c.Broken}
 	if c.Reason != leases.ReasonUnknown {
-		view.Why = c.Reason.String()
+		view.Reason = c.Reason.String()
 	}
 	return view
 }
 
 func (v checkView) writeText(w io.Writer) {
-	fmt.Fprintf(w, "token %v of lease %q %s%s\n", v.Token, v.Name, v.worth(), v.beside())
+	fmt.Fprintf(w, "token %v of lease %q %s%s\n", v.Token, v.Name, v.stateText(), v.newestSuffix())
 }
 
-func (v checkView) worth() string {
+func (v checkView) stateText() string {
 	switch {
 	case v.Broken:
 		return "is current, but an operator broke the lease and it cannot be renewed"
-	case v.Standing == leases.TokenHeld:
+	case v.State == leases.TokenHeld:
 		return "is current"
-	case v.Standing == leases.TokenNeverIssued:
+	case v.State == leases.TokenNeverIssued:
 		return "was never issued by this cluster"
-	case v.Standing == leases.TokenSuperseded && v.Why != "":
-		return fmt.Sprintf("is superseded (%s)", v.Why)
-	case v.Standing == leases.TokenSuperseded:
+	case v.State == leases.TokenSuperseded && v.Reason != "":
+		return fmt.Sprintf("is superseded (%s)", v.Reason)
+	case v.State == leases.TokenSuperseded:
 		return "is superseded"
-	case v.Why != "":
-		return fmt.Sprintf("has ended (%s)", v.Why)
+	case v.Reason != "":
+		return fmt.Sprintf("has ended (%s)", v.Reason)
 	default:
 		return "is not held: it has ended or was never issued"
 	}
 }
 
-func (v checkView) beside() string {
+func (v checkView) newestSuffix() string {
 	if v.Newest == 0 || v.Newest == v.Token {
 		return ""
 	}

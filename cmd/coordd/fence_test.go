@@ -12,7 +12,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func TestFenceCheckSays(t *testing.T) {
+func TestFenceCheckOutput(t *testing.T) {
 	const token, newer = tokens.Token(1<<32 + 7), tokens.Token(1<<32 + 9)
 	for _, tt := range []struct {
 		check      leases.CheckResult
@@ -77,8 +77,8 @@ func TestFenceCheckSays(t *testing.T) {
 
 func TestFenceCheckUsage(t *testing.T) {
 	for _, tt := range []struct {
-		args []string
-		says string
+		args     []string
+		wantText string
 	}{
 		{nil, "missing argument; usage: coordd fence check NAME TOKEN"},
 		{[]string{"a"}, "usage: coordd fence check NAME TOKEN"},
@@ -101,37 +101,37 @@ func TestFenceCheckUsage(t *testing.T) {
 		{[]string{"a", "1", "-o", "xml"}, "text or json"},
 	} {
 		got := inProcess(t, append(append([]string{"fence", "check"}, tt.args...), "--addr", nowhere)...)
-		if got.code != exitUsage || !strings.Contains(got.stderr, tt.says) || got.stdout != "" || len(got.stderr) > 1000 {
-			t.Errorf("%.100q: got %+v, want code %d containing %q", tt.args, got, exitUsage, tt.says)
+		if got.code != exitUsage || !strings.Contains(got.stderr, tt.wantText) || got.stdout != "" || len(got.stderr) > 1000 {
+			t.Errorf("%.100q: got %+v, want code %d containing %q", tt.args, got, exitUsage, tt.wantText)
 		}
 	}
 }
 
 // The checks go through a follower, across a release, a leader change and a loss of quorum.
-func TestFenceCheck(t *testing.T) {
-	s, leader := started(t)
+func TestFenceCheckTracksTokenState(t *testing.T) {
+	s, leader := startCluster(t)
 	follower, third := (leader+1)%3, (leader+2)%3
-	check := func(code int, token, says string, more ...string) {
+	check := func(code int, token, wantText string, more ...string) {
 		t.Helper()
 		args := append([]string{"fence", "check", "guarded", token, "--addr", s.addrs[follower]}, more...)
 		got := command(t, args...)
-		if said := got.stdout + got.stderr; got.code != code || !strings.Contains(said, says) {
-			t.Errorf("fence check %s: got %+v, want code %d, and %q", token, got, code, says)
+		if logs := got.stdout + got.stderr; got.code != code || !strings.Contains(logs, wantText) {
+			t.Errorf("fence check %s: got %+v, want code %d, and %q", token, got, code, wantText)
 		}
 		if (got.stdout == "") != (code == exitUnavailable) || (got.stderr == "") == (code == exitUnavailable) {
 			t.Errorf("fence check %s: got %+v, want a response on stdout, or an error on stderr", token, got)
 		}
 	}
 	check(exitLost, "1", "is not held: it has ended or was never issued")
-	first := read[acquiredView](s, "acquire", "guarded", "--ttl", "5m")
+	first := leaseJSON[acquiredView](s, "acquire", "guarded", "--ttl", "5m")
 	check(0, first.Token.String(), "is current")
-	check(exitNever, (first.Token + 1).String(), "was never issued by this cluster; the newest known is "+first.Token.String())
-	check(exitNever, tokens.Max.String(), `"token_state": "never"`, "-o", "json")
+	check(exitNeverIssued, (first.Token + 1).String(), "was never issued by this cluster; the newest known is "+first.Token.String())
+	check(exitNeverIssued, tokens.Max.String(), `"token_state": "never"`, "-o", "json")
 	if got := s.lease(append([]string{"release"}, first.proof()...)...); got.code != 0 {
 		t.Fatalf("release: got %+v", got)
 	}
 	check(exitLost, first.Token.String(), "has ended (released)")
-	second := read[acquiredView](s, "acquire", "guarded", "--ttl", "5m")
+	second := leaseJSON[acquiredView](s, "acquire", "guarded", "--ttl", "5m")
 	check(exitLost, first.Token.String(), "is superseded (released); the newest known is "+second.Token.String())
 
 	s.members[leader].signal(syscall.SIGKILL)
@@ -141,10 +141,10 @@ func TestFenceCheck(t *testing.T) {
 
 	s.members[third].signal(syscall.SIGKILL)
 	s.members[third].wait(5 * time.Second)
-	began := time.Now()
+	startTime := time.Now()
 	check(exitUnavailable, second.Token.String(), "gave up after 2s (--timeout)", "--timeout", "2s")
 	check(exitUnavailable, tokens.Max.String(), "gave up after 1s (--timeout)", "--timeout", "1s")
-	if d := time.Since(began); d > 15*time.Second {
+	if d := time.Since(startTime); d > 15*time.Second {
 		t.Errorf("without a quorum two checks took %v, want about 3 s", d)
 	}
 }

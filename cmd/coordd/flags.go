@@ -19,16 +19,16 @@ import (
 const envAnnotation = "env"
 
 // sourceAnnotation records the variable or file that set a flag.
-const fromAnnotation = "from"
+const sourceAnnotation = "from"
 
 // commandLineOnly lists the flags that override a safety check. They have no environment variable,
 // so that they cannot be set by accident.
-var typedOnly = []string{"yes", "now", "force", "holders-stopped"}
+var commandLineOnly = []string{"yes", "now", "force", "holders-stopped"}
 
 // bindEnv assigns each flag an environment variable, unless it has one, and adds it to the help.
 func bindEnv(fs *pflag.FlagSet) {
 	fs.VisitAll(func(f *pflag.Flag) {
-		if slices.Contains(typedOnly, f.Name) {
+		if slices.Contains(commandLineOnly, f.Name) {
 			return
 		}
 		if len(f.Annotations[envAnnotation]) == 0 {
@@ -59,11 +59,11 @@ func applyEnv(fs *pflag.FlagSet) error {
 			return
 		}
 		if err := f.Value.Set(value); err != nil {
-			problems = append(problems, fmt.Errorf("invalid environment variable %s=%q: %s", env[0], value, wanted(f, err)))
+			problems = append(problems, fmt.Errorf("invalid environment variable %s=%q: %s", env[0], value, expectedValue(f, err)))
 			return
 		}
 		f.Changed = true
-		f.Annotations[fromAnnotation] = env
+		f.Annotations[sourceAnnotation] = env
 	})
 	return errors.Join(problems...)
 }
@@ -74,7 +74,7 @@ func withSource(fs *pflag.FlagSet, err error) error {
 	named := strings.FieldsFunc(err.Error(), func(r rune) bool { return r != '-' && (r < 'a' || r > 'z') })
 	var from []string
 	fs.VisitAll(func(f *pflag.Flag) {
-		if source := f.Annotations[fromAnnotation]; len(source) > 0 && slices.Contains(named, "--"+f.Name) {
+		if source := f.Annotations[sourceAnnotation]; len(source) > 0 && slices.Contains(named, "--"+f.Name) {
 			from = append(from, fmt.Sprintf("--%s is from %s", f.Name, source[0]))
 		}
 	})
@@ -86,7 +86,7 @@ func withSource(fs *pflag.FlagSet, err error) error {
 
 // expectedValue describes the values that f accepts. It replaces pflag's errors, which mention Go
 // functions.
-func wanted(f *pflag.Flag, err error) string {
+func expectedValue(f *pflag.Flag, err error) string {
 	switch kind := f.Value.Type(); {
 	case kind == "duration":
 		return "want a duration such as 500ms, 15s or 2m"
@@ -158,18 +158,18 @@ func splitAddress(s string) (host string, port uint64, err error) {
 
 // choice is a flag value restricted to a fixed set of words.
 type choice struct {
-	value string
-	among []string
+	value   string
+	options []string
 }
 
-func newChoice(among ...string) choice { return choice{value: among[0], among: among} }
+func newChoice(options ...string) choice { return choice{value: options[0], options: options} }
 
 func (c *choice) String() string { return c.value }
-func (c *choice) Type() string   { return strings.Join(c.among, "|") }
+func (c *choice) Type() string   { return strings.Join(c.options, "|") }
 
 func (c *choice) Set(s string) error {
-	if !slices.Contains(c.among, s) {
-		return fmt.Errorf("want %s", strings.Join(c.among, " or "))
+	if !slices.Contains(c.options, s) {
+		return fmt.Errorf("want %s", strings.Join(c.options, " or "))
 	}
 	c.value = s
 	return nil

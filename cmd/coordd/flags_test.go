@@ -13,7 +13,7 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-func TestApplyEnv(t *testing.T) {
+func TestFlagsOverrideEnvironment(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		env  map[string]string
@@ -55,8 +55,8 @@ func TestApplyEnv(t *testing.T) {
 // Safety overrides are the exception. The flags of coordd arbiter share the variables of serve's
 // --arbiter-* flags.
 func TestEveryFlagHasEnv(t *testing.T) {
-	serve := serveFlags(t).Flags()
-	for _, cmd := range below(newRoot()) {
+	serve := serveCommand(t).Flags()
+	for _, cmd := range subcommands(newRoot()) {
 		if cmd.Hidden {
 			continue
 		}
@@ -65,7 +65,7 @@ func TestEveryFlagHasEnv(t *testing.T) {
 			if long := arbiterPrefix + f.Name; cmd.Parent().Name() == "arbiter" && serve.Lookup(long) != nil {
 				name = envName(long)
 			}
-			if slices.Contains(typedOnly, f.Name) {
+			if slices.Contains(commandLineOnly, f.Name) {
 				if len(f.Annotations[envAnnotation]) > 0 || strings.Contains(f.Usage, name) {
 					t.Errorf("%s --%s: got %v and %q, want no variable", cmd.CommandPath(), f.Name, f.Annotations, f.Usage)
 				}
@@ -83,14 +83,14 @@ func TestEveryFlagHasEnv(t *testing.T) {
 
 func TestEveryCommandHasAnExample(t *testing.T) {
 	root := newRoot()
-	for _, cmd := range append([]*cobra.Command{root}, below(root)...) {
+	for _, cmd := range append([]*cobra.Command{root}, subcommands(root)...) {
 		if !cmd.Hidden && (cmd.Example == "" || cmd.Long == "") {
 			t.Errorf("%s has no example or no description", cmd.CommandPath())
 		}
 	}
 }
 
-func TestAddresses(t *testing.T) {
+func TestAddressListParsing(t *testing.T) {
 	for _, c := range []struct{ in, want string }{
 		{"127.0.0.1:7420", "127.0.0.1:7420"},
 		{"a:1, b:2 ,[::1]:3", "a:1,b:2,[::1]:3"},
@@ -131,7 +131,7 @@ func TestDevAddresses(t *testing.T) {
 	}
 }
 
-func TestValidate(t *testing.T) {
+func TestConfigErrorsNameFlags(t *testing.T) {
 	good := node.Config{Name: "n1", DataDir: "d", Listen: "127.0.0.1:7420"}
 	for _, c := range []struct {
 		name   string

@@ -30,7 +30,7 @@ func (f *gossipFlags) apply(c *node.Config) {
 }
 
 // gossipFlagNames replaces configuration fields with flags in validation errors.
-var inGossipFlags = strings.NewReplacer("a keyring, or", "--gossip-keyring, or", "Insecure said aloud", "--insecure", "a keyring anybody", "one anybody")
+var gossipFlagNames = strings.NewReplacer("a keyring, or", "--gossip-keyring, or", "Insecure said aloud", "--insecure", "a keyring anybody", "one anybody")
 
 func newGossip() *cobra.Command {
 	cmd := &cobra.Command{
@@ -101,7 +101,7 @@ type keyChange struct {
 
 func newKeyChange(k keyChange) *cobra.Command {
 	var (
-		op  operation
+		op  adminFlags
 		out output
 	)
 	args := cobra.NoArgs
@@ -128,7 +128,7 @@ func newKeyChange(k keyChange) *cobra.Command {
 			return out.print(cmd.OutOrStdout(), view)
 		},
 	}
-	op.register(cmd.Flags(), operationTimeout)
+	op.register(cmd.Flags(), adminTimeout)
 	out.register(cmd)
 	return cmd
 }
@@ -149,7 +149,7 @@ func (v keysView) writeText(w io.Writer) {
 
 // readKey reads a base64 key from file, or from in if file is "-". The member checks its length.
 func readKey(in io.Reader, file string) ([]byte, error) {
-	const most = 1 << 10
+	const limit = 1 << 10
 	if file != "-" {
 		f, err := os.Open(file)
 		if err != nil {
@@ -158,7 +158,7 @@ func readKey(in io.Reader, file string) ([]byte, error) {
 		defer f.Close()
 		in = f
 	}
-	text, err := io.ReadAll(io.LimitReader(in, most))
+	text, err := io.ReadAll(io.LimitReader(in, limit))
 	if err != nil {
 		return nil, fmt.Errorf("key file %s: %w", file, err)
 	}

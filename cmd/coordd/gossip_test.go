@@ -33,9 +33,9 @@ func TestGossipFlags(t *testing.T) {
 	}
 	base := []string{"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:7420", "--bootstrap"}
 	for _, c := range []struct {
-		name  string
-		flags []string
-		says  string // empty if the flags are valid
+		name     string
+		flags    []string
+		wantText string // empty if the flags are valid
 	}{
 		{"on loopback", []string{"--gossip", "127.0.0.1:7422"}, ""},
 		{"with keys", []string{"--gossip", "0.0.0.0:7422", "--gossip-advertise", "n1.example:7422", "--gossip-keyring", ring, "--gossip-wan"}, ""},
@@ -48,19 +48,19 @@ func TestGossipFlags(t *testing.T) {
 		{"a host name", []string{"--gossip", "localhost:7422"}, "an IP address"},
 	} {
 		got := command(t, append(base, c.flags...)...)
-		if c.says == "" {
+		if c.wantText == "" {
 			if got.code != 0 {
 				t.Errorf("%s: got %+v, want success", c.name, got)
 			}
 			continue
 		}
-		if got.code != exitUsage || !strings.Contains(got.stderr, c.says) {
-			t.Errorf("%s: got %+v, want code %d and %q", c.name, got, exitUsage, c.says)
+		if got.code != exitUsage || !strings.Contains(got.stderr, c.wantText) {
+			t.Errorf("%s: got %+v, want code %d and %q", c.name, got, exitUsage, c.wantText)
 		}
 	}
 }
 
-func TestGossipKey(t *testing.T) {
+func TestGossipKeyRotationPersists(t *testing.T) {
 	data, ring := filepath.Join(t.TempDir(), "data"), gossipKey(t, "keys", 1)
 	port := freePorts(t, 1)
 	line := []string{
@@ -68,7 +68,7 @@ func TestGossipKey(t *testing.T) {
 		"--gossip", "127.0.0.1:0", "--gossip-keyring", ring,
 	}
 	m := launch(t, line...)
-	m.says("gossiping", 20*time.Second)
+	m.waitOutput("gossiping", 20*time.Second)
 	key := func(args ...string) (keys []string) {
 		t.Helper()
 		got := command(t, append(append([]string{"gossip", "key"}, args...), "--data-dir", data, "-o", "json")...)
@@ -82,9 +82,9 @@ func TestGossipKey(t *testing.T) {
 	if len(old) != 1 {
 		t.Fatalf("got keys %v, want one", old)
 	}
-	failed(t, command(t, "gossip", "key", "remove", old[0], "--data-dir", data), exitUsage, "not in use")
-	failed(t, command(t, "gossip", "key", "use", "0123456789abcdef", "--data-dir", data), exitUsage, "0123456789abcdef", old[0])
-	failed(t, command(t, "gossip", "key", "add", ring+".none", "--data-dir", data), exitUsage, "key file")
+	wantFailure(t, command(t, "gossip", "key", "remove", old[0], "--data-dir", data), exitUsage, "not in use")
+	wantFailure(t, command(t, "gossip", "key", "use", "0123456789abcdef", "--data-dir", data), exitUsage, "0123456789abcdef", old[0])
+	wantFailure(t, command(t, "gossip", "key", "add", ring+".none", "--data-dir", data), exitUsage, "key file")
 	both := key("add", gossipKey(t, "new", 2))
 	if len(both) != 2 || both[0] != old[0] {
 		t.Fatalf("got keys %v, want %s and another", both, old[0])
@@ -100,17 +100,17 @@ func TestGossipKey(t *testing.T) {
 		t.Errorf("got code %d, want 0", got)
 	}
 	m = launch(t, line...) // reads the updated keyring
-	m.says("gossiping", 20*time.Second)
+	m.waitOutput("gossiping", 20*time.Second)
 	if now := key("list"); len(now) != 1 || now[0] != both[1] {
 		t.Errorf("after a restart: got keys %v, want only %s", now, both[1])
 	}
 }
 
-func TestGossipKeyOfAMemberWithout(t *testing.T) {
+func TestGossipKeyNeedsKeyring(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
 	m := launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", loopbackAddr(freePorts(t, 1)), "--bootstrap")
-	m.says("serving", 20*time.Second)
-	op := operation{data: data, timeout: 10 * time.Second}
+	m.waitOutput("serving", 20*time.Second)
+	op := adminFlags{dataDir: data, timeout: 10 * time.Second}
 	err := op.run(t.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
 		_, err := c.GossipKeys(ctx, &adminv1.GossipKeysRequest{})
 		return err

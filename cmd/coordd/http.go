@@ -34,30 +34,30 @@ func (h httpFlag) address(listen string) string {
 	case httpOff:
 		return ""
 	case "":
-		return besides(listen)
+		return defaultHTTPAddr(listen)
 	}
 	return string(h)
 }
 
 // defaultHTTPAddr returns the loopback address with the port after listen's, or "" if none exists.
-func besides(listen string) string {
+func defaultHTTPAddr(listen string) string {
 	host, port, err := splitAddress(listen)
 	if err != nil || port == 0 || port == 1<<16-1 {
 		return ""
 	}
-	if !onLoopback(host) {
+	if !isLoopback(host) {
 		host = "127.0.0.1"
 	}
 	return net.JoinHostPort(host, strconv.FormatUint(port+1, 10))
 }
 
-func onLoopback(host string) bool {
+func isLoopback(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip.IsLoopback()
 }
 
 // enableMetrics gives a node that serves HTTP a registry with the Go and process collectors.
-func withMetrics(config *node.Config) {
+func enableMetrics(config *node.Config) {
 	if config.HTTP == "" {
 		return
 	}

@@ -24,23 +24,23 @@ import (
 const waitForever = uint32(1<<32 - 1)
 
 // longTTLMS outlasts every test, so a free lease cannot have expired.
-const longest = 300_000
+const longTTLMS = 300_000
 
 // Clients are killed in every phase of an acquire, at the leader and at followers.
-func TestHTTPHangUps(t *testing.T) {
-	s := calm(t)
-	h := &hangUps{t: t, addrs: s.addrs, urls: led(t, s.addrs), random: rand.New(rand.NewPCG(seeded(t), 1))}
+func TestHTTPDisconnectLeavesNoOrphans(t *testing.T) {
+	s := startStable(t)
+	h := &disconnects{t: t, addrs: s.addrs, urls: urlsLeaderFirst(t, s.addrs), random: rand.New(rand.NewPCG(randomSeed(t), 1))}
 	conn, err := transport.Dial(transport.DialConfig{Addrs: s.addrs})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
 	h.backend = conn
-	t.Run("while queued", h.inLine)
-	t.Run("many queued", h.manyInLine)
+	t.Run("while queued", h.whileQueued)
+	t.Run("many queued", h.manyQueued)
 	t.Run("during a grant", h.whileGranted)
-	t.Run("during a grant from the queue", h.whileGrantedInTurn)
-	t.Run("after the response", h.afterTheAnswer)
+	t.Run("during a grant from the queue", h.whileGrantedFromQueue)
+	t.Run("after the response", h.afterResponse)
 
 	list := new(coorddv1.ListResponse)
 	get(t, h.urls[0]+"/v1/leases").into(list)
@@ -56,14 +56,14 @@ func TestHTTPHangUps(t *testing.T) {
 	}
 }
 
-func seeded(t *testing.T) uint64 {
+func randomSeed(t *testing.T) uint64 {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	return seed
 }
 
 // disconnects is a cluster whose HTTP clients get killed.
-type hangUps struct {
+type disconnects struct {
 	t           *testing.T
 	addrs, urls []string // of the members; the leader's URL is the first
 	random      *rand.Rand
@@ -71,13 +71,13 @@ type hangUps struct {
 	names       int
 }
 
-func (h *hangUps) name() string {
+func (h *disconnects) name() string {
 	h.names++
 	return fmt.Sprint("hangup/", h.names)
 }
 
 // hold acquires a lease and returns a function that releases it.
-func (h *hangUps) hold(t *testing.T, name string) (release func()) {
+func (h *disconnects) hold(t *testing.T, name string) (release func()) {
 	t.Helper()
 	s, err := h.backend.Open(t.Context(), leases.NewID(), func(leases.Event) {})
 	if err != nil {
@@ -96,10 +96,10 @@ func (h *hangUps) hold(t *testing.T, name string) (release func()) {
 }
 
 // acquireBodies returns two requests: one lets the node generate the attempt, and one supplies it.
-func claims(name string, wait uint32) map[string]fields {
+func acquireBodies(name string, wait uint32) map[string]fields {
 	return map[string]fields{
-		"node's attempt":   {"name": name, "ttl_ms": longest, "wait_ms": wait},
-		"client's attempt": {"name": name, "ttl_ms": longest, "wait_ms": wait, "session": leases.NewID().String(), "attempt": leases.NewID().String()},
+		"node's attempt":   {"name": name, "ttl_ms": longTTLMS, "wait_ms": wait},
+		"client's attempt": {"name": name, "ttl_ms": longTTLMS, "wait_ms": wait, "session": leases.NewID().String(), "attempt": leases.NewID().String()},
 	}
 }
 
@@ -112,12 +112,12 @@ func kill(t *testing.T, cmd *exec.Cmd) {
 }
 
 // A killed waiter leaves the queue and is not granted the lease.
-func (h *hangUps) inLine(t *testing.T) {
+func (h *disconnects) whileQueued(t *testing.T) {
 	for i, url := range h.urls[:2] {
-		for who, claim := range claims(h.name(), waitForever) {
-			name := claim["name"].(string)
+		for source, req := range acquireBodies(h.name(), waitForever) {
+			name := req["name"].(string)
 			release := h.hold(t, name)
-			cmd := curling(t, posting(url+"/v1/acquire", claim)...)
+			cmd := curlCommand(t, postArgs(url+"/v1/acquire", req)...)
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
 			}
@@ -126,20 +126,20 @@ func (h *hangUps) inLine(t *testing.T) {
 			eventually(t, 20*time.Second, "the queue is empty", func() bool { return len(queueAt(t, h.urls[0], name)) == 0 })
 			release()
 			if l := leaseAt(t, h.urls[0], name); l.Held || l.Last.GetNextToken() != 0 || l.Last.Why != coorddv1.Why_WHY_RELEASED {
-				t.Errorf("%s, at member %d: got %v, want no successor", who, i, l)
+				t.Errorf("%s, at member %d: got %v, want no successor", source, i, l)
 			}
 		}
 	}
 }
 
 // The only surviving waiter gets the lease.
-func (h *hangUps) manyInLine(t *testing.T) {
+func (h *disconnects) manyQueued(t *testing.T) {
 	const many = 24
 	name := h.name()
 	release := h.hold(t, name)
 	all, left := make([]*exec.Cmd, many), new(bytes.Buffer)
 	for i := range all {
-		all[i] = curling(t, posting(h.urls[i%len(h.urls)]+"/v1/acquire", fields{"name": name, "ttl_ms": longest, "wait_ms": waitForever})...)
+		all[i] = curlCommand(t, postArgs(h.urls[i%len(h.urls)]+"/v1/acquire", fields{"name": name, "ttl_ms": longTTLMS, "wait_ms": waitForever})...)
 		if i == many/2 {
 			all[i].Stdout = left
 		}
@@ -159,29 +159,29 @@ func (h *hangUps) manyInLine(t *testing.T) {
 		t.Fatalf("curl: %v", err)
 	}
 	g := new(coorddv1.AcquireResponse)
-	answer{t, 200, left.String()}.into(g)
-	post(t, h.urls[0]+"/v1/release", proof(g)).ok()
+	response{t, 200, left.String()}.into(g)
+	post(t, h.urls[0]+"/v1/release", holderFields(g)).ok()
 }
 
 // killed describes an acquire whose client was killed.
 type killed struct {
-	name     string
-	attempt  fields                    // nil if the node generated it
-	answered *coorddv1.AcquireResponse // the grant that the node sent, or nil
+	name    string
+	attempt fields                    // nil if the node generated it
+	grant   *coorddv1.AcquireResponse // the grant that the node sent, or nil
 }
 
 // killDuring sends a request through a proxy, calls meanwhile and kills curl. It returns the grant
 // that the node sent, if any.
-func (h *hangUps) through(t *testing.T, url string, claim fields, meanwhile func()) (answered *coorddv1.AcquireResponse) {
+func (h *disconnects) killDuring(t *testing.T, url string, req fields, meanwhile func()) (grant *coorddv1.AcquireResponse) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	said := make(chan []byte, 1)
-	go func() { said <- relay(l, strings.TrimPrefix(url, "http://")) }()
-	cmd := curling(t, posting("http://"+l.Addr().String()+"/v1/acquire", claim)...)
+	logs := make(chan []byte, 1)
+	go func() { logs <- relay(l, strings.TrimPrefix(url, "http://")) }()
+	cmd := curlCommand(t, postArgs("http://"+l.Addr().String()+"/v1/acquire", req)...)
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -191,43 +191,43 @@ func (h *hangUps) through(t *testing.T, url string, claim fields, meanwhile func
 	if c, err := net.Dial("tcp", l.Addr().String()); err == nil {
 		c.Close()
 	}
-	var heard []byte
+	var received []byte
 	select {
-	case heard = <-said:
+	case received = <-logs:
 	case <-time.After(20 * time.Second):
 		t.Fatal("the node did not finish a request whose client disconnected")
 	}
-	if len(heard) == 0 {
+	if len(received) == 0 {
 		return nil
 	}
-	resp, err := http.ReadResponse(bufio.NewReader(bytes.NewReader(heard)), nil)
+	resp, err := http.ReadResponse(bufio.NewReader(bytes.NewReader(received)), nil)
 	if err != nil {
-		t.Fatalf("invalid response %q: %v", heard, err)
+		t.Fatalf("invalid response %q: %v", received, err)
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
 	if err != nil {
 		t.Fatal(err)
 	}
-	switch a := (answer{t, resp.StatusCode, string(body)}); a.status {
+	switch a := (response{t, resp.StatusCode, string(body)}); a.status {
 	case 200:
 	case 503:
-		a.says(503, "UNAVAILABLE")
+		a.wantError(503, "UNAVAILABLE")
 		return nil
 	default:
-		a.says(504, "UNKNOWN_OUTCOME")
+		a.wantError(504, "UNKNOWN_OUTCOME")
 		return nil
 	}
-	answered = new(coorddv1.AcquireResponse)
-	if err := protojson.Unmarshal(body, answered); err != nil {
+	grant = new(coorddv1.AcquireResponse)
+	if err := protojson.Unmarshal(body, grant); err != nil {
 		t.Fatal(err)
 	}
-	return answered
+	return grant
 }
 
 // relay proxies one connection and returns what the node sent. It forwards the client's disconnect
 // as a half-close, so that it still receives a response in flight.
-func relay(l net.Listener, to string) (heard []byte) {
+func relay(l net.Listener, to string) (received []byte) {
 	client, err := l.Accept()
 	if err != nil {
 		return nil
@@ -254,26 +254,26 @@ func relay(l net.Listener, to string) (heard []byte) {
 }
 
 // outcomes counts the results of the killed clients' acquires.
-type fates struct {
-	ungranted, undone, kept, answered int
+type outcomes struct {
+	ungranted, withdrawn, kept, responded int
 }
 
 // settle checks the lease's state after a kill, and frees the lease.
-func (h *hangUps) settle(t *testing.T, k killed, f *fates) {
+func (h *disconnects) settle(t *testing.T, k killed, f *outcomes) {
 	t.Helper()
 	url := h.urls[0]
 	switch {
-	case k.answered != nil: // the node cannot know that the response was lost
-		f.answered++
-		if l := leaseAt(t, url, k.name); !l.Held || l.Token != k.answered.Token {
-			t.Errorf("got %v, want it held with token %d", l, k.answered.Token)
+	case k.grant != nil: // the node cannot know that the response was lost
+		f.responded++
+		if l := leaseAt(t, url, k.name); !l.Held || l.Token != k.grant.Token {
+			t.Errorf("got %v, want it held with token %d", l, k.grant.Token)
 		}
-		post(t, url+"/v1/release", proof(k.answered)).ok()
+		post(t, url+"/v1/release", holderFields(k.grant)).ok()
 	case k.attempt == nil:
 		var l *coorddv1.LeaseStatus
 		eventually(t, 20*time.Second, "the orphan is withdrawn", func() bool { l = leaseAt(t, url, k.name); return !l.Held })
 		if l.Last.GetWhy() == coorddv1.Why_WHY_WITHDRAWN {
-			f.undone++
+			f.withdrawn++
 		} else {
 			f.ungranted++
 		}
@@ -297,24 +297,24 @@ func (h *hangUps) settle(t *testing.T, k killed, f *fates) {
 }
 
 // enough reports whether the kills have hit every relevant phase.
-func (f fates) enough() bool { return f.undone >= 2 && f.kept >= 2 && f.ungranted >= 2 }
+func (f outcomes) enough() bool { return f.withdrawn >= 2 && f.kept >= 2 && f.ungranted >= 2 }
 
-const mostKills = 600
+const maxKills = 600
 
 // rounds calls try until the kills have hit every phase. try calls pass before it kills, which
 // sleeps for a random time around aim.
-func (h *hangUps) rounds(t *testing.T, aim time.Duration, try func(i int, claim fields, pass func()) (answered *coorddv1.AcquireResponse)) {
-	var f fates
-	for i := 0; i < mostKills && !f.enough() && !t.Failed(); i++ {
-		for _, claim := range claims(h.name(), 0) {
-			k, before := killed{name: claim["name"].(string)}, f
-			if claim["attempt"] != nil {
-				k.attempt = claim
+func (h *disconnects) rounds(t *testing.T, aim time.Duration, try func(i int, req fields, pass func()) (grant *coorddv1.AcquireResponse)) {
+	var f outcomes
+	for i := 0; i < maxKills && !f.enough() && !t.Failed(); i++ {
+		for _, req := range acquireBodies(h.name(), 0) {
+			k, before := killed{name: req["name"].(string)}, f
+			if req["attempt"] != nil {
+				k.attempt = req
 			}
-			k.answered = try(i, claim, func() { sleep(t.Context(), time.Duration((0.5+h.random.Float64())*float64(aim))) })
+			k.grant = try(i, req, func() { sleep(t.Context(), time.Duration((0.5+h.random.Float64())*float64(aim))) })
 			h.settle(t, k, &f)
 			switch { // steer towards the interval between request and response
-			case f.answered > before.answered:
+			case f.responded > before.responded:
 				aim -= aim / 8
 			case f.ungranted > before.ungranted:
 				aim += aim/8 + 1
@@ -327,49 +327,49 @@ func (h *hangUps) rounds(t *testing.T, aim time.Duration, try func(i int, claim 
 	}
 }
 
-func (h *hangUps) whileGranted(t *testing.T) {
-	h.rounds(t, 10*time.Millisecond, func(i int, claim fields, pass func()) *coorddv1.AcquireResponse {
-		return h.through(t, h.urls[i%len(h.urls)], claim, pass)
+func (h *disconnects) whileGranted(t *testing.T) {
+	h.rounds(t, 10*time.Millisecond, func(i int, req fields, pass func()) *coorddv1.AcquireResponse {
+		return h.killDuring(t, h.urls[i%len(h.urls)], req, pass)
 	})
 }
 
-func (h *hangUps) whileGrantedInTurn(t *testing.T) {
-	h.rounds(t, time.Millisecond, func(i int, claim fields, pass func()) *coorddv1.AcquireResponse {
-		name, released := claim["name"].(string), make(chan struct{})
+func (h *disconnects) whileGrantedFromQueue(t *testing.T) {
+	h.rounds(t, time.Millisecond, func(i int, req fields, pass func()) *coorddv1.AcquireResponse {
+		name, released := req["name"].(string), make(chan struct{})
 		release := h.hold(t, name)
-		claim["wait_ms"] = waitForever
-		answered := h.through(t, h.urls[i%len(h.urls)], claim, func() {
+		req["wait_ms"] = waitForever
+		grant := h.killDuring(t, h.urls[i%len(h.urls)], req, func() {
 			eventually(t, 20*time.Second, "it waits", func() bool { return len(queueAt(t, h.urls[0], name)) == 1 })
 			go func() { defer close(released); release() }()
 			pass()
 		})
 		<-released
-		return answered
+		return grant
 	})
 }
 
 // A client that received its grant keeps the lease after it disconnects.
-func (h *hangUps) afterTheAnswer(t *testing.T) {
+func (h *disconnects) afterResponse(t *testing.T) {
 	for i, url := range h.urls {
-		for who, claim := range claims(h.name(), 0) {
-			name := claim["name"].(string)
-			line := append(posting(url+"/v1/acquire", claim), "--next", "-sS", "--noproxy", "*", "-N", url+"/v1/watch")
-			cmd, said := curling(t, line...), new(lines)
-			cmd.Stdout = said
+		for source, req := range acquireBodies(h.name(), 0) {
+			name := req["name"].(string)
+			line := append(postArgs(url+"/v1/acquire", req), "--next", "-sS", "--noproxy", "*", "-N", url+"/v1/watch")
+			cmd, logs := curlCommand(t, line...), new(syncBuffer)
+			cmd.Stdout = logs
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
 			}
-			eventually(t, 20*time.Second, "it has the lease, and watches over the same connection", func() bool { return strings.Contains(said.String(), `{"result":`) })
+			eventually(t, 20*time.Second, "it has the lease, and watches over the same connection", func() bool { return strings.Contains(logs.String(), `{"result":`) })
 			kill(t, cmd)
-			text, _, _ := strings.Cut(said.String(), "\n")
+			text, _, _ := strings.Cut(logs.String(), "\n")
 			g := new(coorddv1.AcquireResponse)
-			answer{t, 200, text}.into(g)
+			response{t, 200, text}.into(g)
 			eventually(t, 20*time.Second, "the watch ends", func() bool { return metrics(t, h.addrs)["coordd_watchers"] == 0 })
 			if l := leaseAt(t, h.urls[0], name); !l.Held || l.Token != g.Token {
-				t.Errorf("%s, at member %d: got %v, want it held under %d", who, i, l, g.Token)
+				t.Errorf("%s, at member %d: got %v, want it held under %d", source, i, l, g.Token)
 			}
-			post(t, h.urls[0]+"/v1/renew", proof(g)).ok()
-			post(t, h.urls[0]+"/v1/release", proof(g)).ok()
+			post(t, h.urls[0]+"/v1/renew", holderFields(g)).ok()
+			post(t, h.urls[0]+"/v1/release", holderFields(g)).ok()
 		}
 	}
 }

@@ -25,21 +25,21 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-type answer struct {
+type response struct {
 	t      *testing.T
 	status int // 0 if there was no response
 	body   string
 }
 
-func curling(t *testing.T, args ...string) *exec.Cmd {
+func curlCommand(t *testing.T, args ...string) *exec.Cmd {
 	t.Helper()
 	gatewaytest.Need(t, "curl")
 	return exec.CommandContext(t.Context(), "curl", append([]string{"-sS", "--noproxy", "*"}, args...)...)
 }
 
-func curl(t *testing.T, args ...string) answer {
+func curl(t *testing.T, args ...string) response {
 	t.Helper()
-	cmd := curling(t, append(args, "--max-time", "60", "-w", "\n%{http_code}")...)
+	cmd := curlCommand(t, append(args, "--max-time", "60", "-w", "\n%{http_code}")...)
 	out, err := cmd.Output()
 	if _, isExit := errors.AsType[*exec.ExitError](err); err != nil && !isExit {
 		t.Fatal(err)
@@ -49,7 +49,7 @@ func curl(t *testing.T, args ...string) answer {
 	if err != nil {
 		t.Fatalf("curl %q printed %q", args, out)
 	}
-	return answer{t, status, strings.TrimSpace(string(out[:code]))}
+	return response{t, status, strings.TrimSpace(string(out[:code]))}
 }
 
 // fields is a JSON request body.
@@ -63,17 +63,17 @@ func (f fields) String() string {
 	return string(b)
 }
 
-func posting(url string, body fields) []string {
+func postArgs(url string, body fields) []string {
 	return []string{url, "-H", "Content-Type: application/json", "-d", body.String()}
 }
 
-func post(t *testing.T, url string, body fields) answer {
+func post(t *testing.T, url string, body fields) response {
 	t.Helper()
-	return curl(t, posting(url, body)...)
+	return curl(t, postArgs(url, body)...)
 }
 
 // get sends a GET request. args are name=value pairs.
-func get(t *testing.T, url string, args ...string) answer {
+func get(t *testing.T, url string, args ...string) response {
 	t.Helper()
 	line := []string{"-G", url}
 	for _, arg := range args {
@@ -83,7 +83,7 @@ func get(t *testing.T, url string, args ...string) answer {
 }
 
 // into decodes a successful response.
-func (a answer) into(m proto.Message) {
+func (a response) into(m proto.Message) {
 	a.t.Helper()
 	if err := protojson.Unmarshal([]byte(a.body), m); a.status != 200 || err != nil {
 		a.t.Fatalf("got %d %s (%v), want 200 and a %s", a.status, a.body, err, m.ProtoReflect().Descriptor().Name())
@@ -91,21 +91,21 @@ func (a answer) into(m proto.Message) {
 }
 
 // ok checks for an empty successful response.
-func (a answer) ok() {
+func (a response) ok() {
 	a.t.Helper()
 	if a.status != 200 || a.body != "{}" {
 		a.t.Fatalf("got %d %s, want 200 {}", a.status, a.body)
 	}
 }
 
-type fault struct {
+type apiError struct {
 	Code, Message string
 	Details       map[string]any
 }
 
-func (a answer) fault() fault {
+func (a response) apiError() apiError {
 	a.t.Helper()
-	var body struct{ Error fault }
+	var body struct{ Error apiError }
 	if err := json.Unmarshal([]byte(a.body), &body); err != nil || body.Error.Code == "" || body.Error.Message == "" || body.Error.Details == nil {
 		a.t.Fatalf("got %d %q (%v), want a standard error body", a.status, a.body, err)
 	}
@@ -113,9 +113,9 @@ func (a answer) fault() fault {
 }
 
 // wantError checks the status, the error code and that the body contains all of the words.
-func (a answer) says(status int, code string, words ...string) fault {
+func (a response) wantError(status int, code string, words ...string) apiError {
 	a.t.Helper()
-	f := a.fault()
+	f := a.apiError()
 	if a.status != status || f.Code != code {
 		a.t.Errorf("got %d %s, want %d %s", a.status, a.body, status, code)
 	}
@@ -127,7 +127,7 @@ func (a answer) says(status int, code string, words ...string) fault {
 	return f
 }
 
-func acquired(t *testing.T, url string, body fields) *coorddv1.AcquireResponse {
+func mustAcquire(t *testing.T, url string, body fields) *coorddv1.AcquireResponse {
 	t.Helper()
 	if body["ttl_ms"] == nil {
 		body["ttl_ms"] = 60_000
@@ -138,14 +138,14 @@ func acquired(t *testing.T, url string, body fields) *coorddv1.AcquireResponse {
 }
 
 // holderFields returns the fields that identify a holder.
-func proof(g *coorddv1.AcquireResponse) fields {
+func holderFields(g *coorddv1.AcquireResponse) fields {
 	return fields{"name": g.Name, "session": g.Session, "token": g.Token}
 }
 
 // getWithRetry decodes the response to a GET request. It retries while there is no leader.
-func told(t *testing.T, into proto.Message, url string, args ...string) {
+func getWithRetry(t *testing.T, into proto.Message, url string, args ...string) {
 	t.Helper()
-	var a answer
+	var a response
 	eventually(t, 30*time.Second, url+" answers", func() bool {
 		a = get(t, url, args...)
 		return a.status != 503
@@ -156,34 +156,34 @@ func told(t *testing.T, into proto.Message, url string, args ...string) {
 func leaseAt(t *testing.T, url, name string) *coorddv1.LeaseStatus {
 	t.Helper()
 	r := new(coorddv1.GetResponse)
-	told(t, r, url+"/v1/lease", "name="+name)
+	getWithRetry(t, r, url+"/v1/lease", "name="+name)
 	return r.Lease
 }
 
 func queueAt(t *testing.T, url, name string) []*coorddv1.Waiter {
 	t.Helper()
 	r := new(coorddv1.QueueResponse)
-	told(t, r, url+"/v1/queue", "name="+name)
+	getWithRetry(t, r, url+"/v1/queue", "name="+name)
 	return r.Waiters
 }
 
 // httpURL returns the HTTP URL of the member that listens on addr.
-func httpURL(addr string) string { return "http://" + besides(addr) }
+func httpURL(addr string) string { return "http://" + defaultHTTPAddr(addr) }
 
 // startDevHTTP starts coordd dev and returns its members' URLs.
-func onDev(t *testing.T) (dev *member, urls []string) {
+func startDevHTTP(t *testing.T) (dev *process, urls []string) {
 	t.Helper()
 	first := freePorts(t, devNodes)
 	for i := range devNodes {
 		urls = append(urls, httpURL(loopbackAddr(first+i*devPortStep)))
 	}
 	dev = launch(t, "dev", "--listen", loopbackAddr(first))
-	dev.says("curl ", 30*time.Second)
+	dev.waitOutput("curl ", 30*time.Second)
 	return dev, urls
 }
 
 // urlsLeaderFirst waits for a leader and returns the members' URLs.
-func led(t *testing.T, addrs []string) (urls []string) {
+func urlsLeaderFirst(t *testing.T, addrs []string) (urls []string) {
 	t.Helper()
 	r := new(coorddv1.StatusResponse)
 	eventually(t, 30*time.Second, "a member leads", func() bool {
@@ -207,33 +207,33 @@ func led(t *testing.T, addrs []string) (urls []string) {
 }
 
 // startStable starts three members with an election timeout that tolerates a loaded machine.
-func calm(t *testing.T, flags ...string) *serving {
+func startStable(t *testing.T, flags ...string) *testCluster {
 	t.Helper()
-	s := newServing(t)
+	s := newTestCluster(t)
 	s.dir = memoryDir(t)
 	for i := range s.members {
-		s.members[i] = launch(t, slices.Concat(s.line(i), []string{"--election-timeout", "2s"}, flags)...)
+		s.members[i] = launch(t, slices.Concat(s.args(i), []string{"--election-timeout", "2s"}, flags)...)
 	}
 	s.ready(60 * time.Second)
 	return s
 }
 
 func TestHTTPManual(t *testing.T) {
-	dev, urls := onDev(t)
+	dev, urls := startDevHTTP(t)
 	gatewaytest.Manual(t, "../../docs/reference/http.md", urls[0])
-	t.Run("dev banner", func(t *testing.T) { testGreetedCurl(t, dev) })
+	t.Run("dev banner", func(t *testing.T) { testBannerCurl(t, dev) })
 }
 
-func TestHTTP(t *testing.T) {
-	s := calm(t)
-	urls := led(t, s.addrs)
+func TestHTTPWorksOnEveryMember(t *testing.T) {
+	s := startStable(t)
+	urls := urlsLeaderFirst(t, s.addrs)
 	t.Run("errors", func(t *testing.T) { testHTTPErrors(t, urls) })
 	t.Run("any member", func(t *testing.T) { testHTTPAnyMember(t, urls) })
 	t.Run("missed", func(t *testing.T) { testHTTPMissed(t, s.addrs) })
 	t.Run("metrics", func(t *testing.T) { testHTTPMetrics(t, s.addrs) })
 }
 
-func testGreetedCurl(t *testing.T, dev *member) {
+func testBannerCurl(t *testing.T, dev *process) {
 	line := regexp.MustCompile(`(?m)^  (curl .*)$`).FindStringSubmatch(dev.out.String())
 	if line == nil {
 		t.Fatalf("got %s, want a line with curl", dev.out.String())
@@ -250,43 +250,43 @@ func testHTTPErrors(t *testing.T, urls []string) {
 		name := fmt.Sprint("errors/", i)
 		acquire := url + "/v1/acquire"
 		session, attempt := leases.NewID().String(), leases.NewID().String()
-		claim := fields{"name": name, "session": session, "attempt": attempt, "ttl_ms": 60_000, "owner": fields{"label": "errors", "host": "host7", "pid": 7}}
-		g := acquired(t, url, claim)
+		req := fields{"name": name, "session": session, "attempt": attempt, "ttl_ms": 60_000, "owner": fields{"label": "errors", "host": "host7", "pid": 7}}
+		g := mustAcquire(t, url, req)
 
 		for _, wait := range []int{0, 50} {
-			f := post(t, acquire, fields{"name": name, "ttl_ms": 5000, "wait_ms": wait}).says(409, "HELD", `is held by errors on host7 (pid 7)`, "for at most ")
+			f := post(t, acquire, fields{"name": name, "ttl_ms": 5000, "wait_ms": wait}).wantError(409, "HELD", `is held by errors on host7 (pid 7)`, "for at most ")
 			if ms, ok := f.Details["at_most_ms"].(float64); !ok || ms <= 0 || ms > 60_600 || f.Details["name"] != name || f.Details["waiters"] != 0.0 || f.Details["since_unix_ms"] == "0" {
 				t.Errorf("got %v, want the holder and the remaining time", f.Details)
 			}
 		}
-		other := proof(g)
+		other := holderFields(g)
 		other["token"] = g.Token - 1
 		for _, call := range []string{"/v1/renew", "/v1/release"} {
-			post(t, url+call, other).says(404, "NOT_HELD", fmt.Sprintf("is not held under token %d", g.Token-1), `"next_token":`)
+			post(t, url+call, other).wantError(404, "NOT_HELD", fmt.Sprintf("is not held under token %d", g.Token-1), `"next_token":`)
 		}
-		strange := proof(g)
-		strange["session"] = leases.NewID().String()
-		post(t, url+"/v1/renew", strange).says(404, "NOT_HELD", fmt.Sprintf(`"token":"%d"`, g.Token))
+		foreign := holderFields(g)
+		foreign["session"] = leases.NewID().String()
+		post(t, url+"/v1/renew", foreign).wantError(404, "NOT_HELD", fmt.Sprintf(`"token":"%d"`, g.Token))
 
-		claim["ttl_ms"] = 30_000 // a different request with the same attempt
-		post(t, acquire, claim).says(400, "INVALID", "ttl", "the attempt")
+		req["ttl_ms"] = 30_000 // a different request with the same attempt
+		post(t, acquire, req).wantError(400, "INVALID", "ttl", "the attempt")
 
-		post(t, url+"/v1/release", proof(g)).ok()
-		post(t, url+"/v1/release", proof(g)).says(404, "NOT_HELD", "it was released", `"reason":"WHY_RELEASED"`)
-		post(t, url+"/v1/renew", proof(g)).says(404, "NOT_HELD", "it was released")
-		transfer := proof(g)
+		post(t, url+"/v1/release", holderFields(g)).ok()
+		post(t, url+"/v1/release", holderFields(g)).wantError(404, "NOT_HELD", "it was released", `"reason":"WHY_RELEASED"`)
+		post(t, url+"/v1/renew", holderFields(g)).wantError(404, "NOT_HELD", "it was released")
+		transfer := holderFields(g)
 		transfer["to"] = attempt
-		post(t, url+"/v1/transfer", transfer).says(404, "NOT_HELD", "it was released")
+		post(t, url+"/v1/transfer", transfer).wantError(404, "NOT_HELD", "it was released")
 
 		post(t, url+"/v1/withdraw", fields{"name": name, "session": session, "attempt": attempt}).ok()
-		claim["ttl_ms"] = 60_000
-		post(t, acquire, claim).says(404, "NOT_HELD", "it was withdrawn", `"reason":"WHY_WITHDRAWN"`)
+		req["ttl_ms"] = 60_000
+		post(t, acquire, req).wantError(404, "NOT_HELD", "it was withdrawn", `"reason":"WHY_WITHDRAWN"`)
 
-		expiring := acquired(t, url, fields{"name": name, "ttl_ms": 1000})
+		expiring := mustAcquire(t, url, fields{"name": name, "ttl_ms": 1000})
 		eventually(t, 20*time.Second, "it has expired", func() bool { return !leaseAt(t, url, name).Held })
-		post(t, url+"/v1/renew", proof(expiring)).says(404, "NOT_HELD", "it has expired", `"reason":"WHY_EXPIRED"`)
+		post(t, url+"/v1/renew", holderFields(expiring)).wantError(404, "NOT_HELD", "it has expired", `"reason":"WHY_EXPIRED"`)
 
-		get(t, url+"/v1/watch", "epoch=7", "revision=1").says(410, "MISSED", `"from":{"epoch":7,"revision":"1"}`, `"newest":`, "list the leases again")
+		get(t, url+"/v1/watch", "epoch=7", "revision=1").wantError(410, "MISSED", `"from":{"epoch":7,"revision":"1"}`, `"newest":`, "list the leases again")
 	}
 }
 
@@ -294,7 +294,7 @@ func testHTTPErrors(t *testing.T, urls []string) {
 func testHTTPAnyMember(t *testing.T, urls []string) {
 	const name = "any: member/é 1"
 	leader, one, other := urls[0], urls[1], urls[2]
-	g := acquired(t, one, fields{"name": name, "owner": fields{"label": "any"}, "attributes": "djE="})
+	g := mustAcquire(t, one, fields{"name": name, "owner": fields{"label": "any"}, "attributes": "djE="})
 	for _, url := range urls {
 		l := leaseAt(t, url, name)
 		status, list := new(coorddv1.StatusResponse), new(coorddv1.ListResponse)
@@ -305,10 +305,10 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 				t.Errorf("%s at %s: got %v, want token %d", what, url, l, g.Token)
 			}
 		}
-		post(t, url+"/v1/renew", proof(g)).ok()
+		post(t, url+"/v1/renew", holderFields(g)).ok()
 	}
 	attempt := leases.NewID().String()
-	waiting := make(chan answer, 1)
+	waiting := make(chan response, 1)
 	go func() {
 		waiting <- post(t, other+"/v1/acquire", fields{"name": name, "session": attempt, "attempt": attempt, "ttl_ms": 60_000, "wait_ms": waitForever})
 	}()
@@ -318,16 +318,16 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 			return len(queue) == 1 && queue[0].Attempt == attempt && queue[0].Position == 1
 		})
 	}
-	transfer, r := proof(g), new(coorddv1.TransferResponse)
+	transfer, r := holderFields(g), new(coorddv1.TransferResponse)
 	transfer["to"] = attempt
 	if post(t, one+"/v1/transfer", transfer).into(r); !r.Transferred {
 		t.Error("the lease was released, want a transfer")
 	}
-	heir := new(coorddv1.AcquireResponse)
-	if (<-waiting).into(heir); !heir.Waited || heir.Token <= g.Token {
-		t.Errorf("got %v, want a later token than %d", heir, g.Token)
+	successor := new(coorddv1.AcquireResponse)
+	if (<-waiting).into(successor); !successor.Waited || successor.Token <= g.Token {
+		t.Errorf("got %v, want a later token than %d", successor, g.Token)
 	}
-	post(t, leader+"/v1/release", proof(heir)).ok()
+	post(t, leader+"/v1/release", holderFields(successor)).ok()
 }
 
 // churn acquires and releases many leases, which makes two changes each.
@@ -368,7 +368,7 @@ func testHTTPMissed(t *testing.T, addrs []string) {
 	from := new(coorddv1.ListResponse)
 	url := httpURL(addrs[0])
 	get(t, url+"/v1/leases").into(from)
-	place := []string{fmt.Sprint("epoch=", from.Epoch), fmt.Sprint("revision=", from.Revision)}
+	position := []string{fmt.Sprint("epoch=", from.Epoch), fmt.Sprint("revision=", from.Revision)}
 	churn(t, addrs, remembered/2+1, func(i int) string { return fmt.Sprint("missed/", i) })
 	for _, addr := range addrs {
 		eventually(t, 20*time.Second, addr+" has caught up", func() bool {
@@ -376,14 +376,14 @@ func testHTTPMissed(t *testing.T, addrs []string) {
 			curl(t, httpURL(addr)+"/v1/status").into(r)
 			return r.Cluster.Revision >= from.Revision+remembered+2
 		})
-		f := get(t, httpURL(addr)+"/v1/watch", place...).says(410, "MISSED", "are not available")
+		f := get(t, httpURL(addr)+"/v1/watch", position...).wantError(410, "MISSED", "are not available")
 		if got := fmt.Sprint(f.Details["from"]); got != fmt.Sprintf("map[epoch:%d revision:%d]", from.Epoch, from.Revision) {
 			t.Errorf("got details %v, want the requested position", f.Details)
 		}
 	}
 	testHTTPSlowWatcher(t, addrs)
 	get(t, url+"/v1/leases").into(from) // the documented way to recover
-	out, err := curling(t, "-N", "--max-time", "1", "-G", url+"/v1/watch", "-d", fmt.Sprint("epoch=", from.Epoch), "-d", fmt.Sprint("revision=", from.Revision)).Output()
+	out, err := curlCommand(t, "-N", "--max-time", "1", "-G", url+"/v1/watch", "-d", fmt.Sprint("epoch=", from.Epoch), "-d", fmt.Sprint("revision=", from.Revision)).Output()
 	if err == nil || !strings.HasPrefix(string(out), fmt.Sprintf(`{"result":{"epoch":%d,"revision":"%d","changes":[]}}`, from.Epoch, from.Revision)) {
 		t.Errorf("got %s (%v), want an open watch from that position", out, err)
 	}
@@ -391,12 +391,12 @@ func testHTTPMissed(t *testing.T, addrs []string) {
 
 // A stalled watcher does not block writes, and gets MISSED when it resumes.
 func testHTTPSlowWatcher(t *testing.T, addrs []string) {
-	watch, told := curling(t, "-N", httpURL(addrs[1])+"/v1/watch"), new(lines)
-	watch.Stdout = told
+	watch, stream := curlCommand(t, "-N", httpURL(addrs[1])+"/v1/watch"), new(syncBuffer)
+	watch.Stdout = stream
 	if err := watch.Start(); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, 20*time.Second, "the watch has begun", func() bool { return told.String() != "" })
+	eventually(t, 20*time.Second, "the watch has begun", func() bool { return stream.String() != "" })
 	if err := watch.Process.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
@@ -407,7 +407,7 @@ func testHTTPSlowWatcher(t *testing.T, addrs []string) {
 	if err := watch.Wait(); err != nil {
 		t.Errorf("curl: %v, want a clean end of the watch", err)
 	}
-	all := strings.TrimSpace(told.String())
+	all := strings.TrimSpace(stream.String())
 	last := all[strings.LastIndexByte(all, '\n')+1:]
 	if !strings.HasPrefix(last, `{"error":{"code":"MISSED","message":"the changes since `) || !strings.HasPrefix(all, `{"result":`) {
 		t.Errorf("got %d bytes ending in %.300s, want results followed by MISSED", len(all), last)
@@ -485,7 +485,7 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 		last = now
 	}
 
-	urls := led(t, addrs)
+	urls := urlsLeaderFirst(t, addrs)
 	settled := func() (s sums) { // wait until all members have caught up
 		eventually(t, 20*time.Second, "no member has a lease", func() bool {
 			s = metrics(t, addrs)
@@ -516,21 +516,21 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 func countedWork(t *testing.T, urls []string) map[string]float64 {
 	url := func(i int) string { return urls[i%len(urls)] }
 	for i := range 9 { // released
-		g := acquired(t, url(i), fields{"name": fmt.Sprint("counted/", i)})
-		post(t, url(i+1)+"/v1/renew", proof(g)).ok()
-		post(t, url(i+2)+"/v1/release", proof(g)).ok()
-		post(t, url(i)+"/v1/renew", proof(g)).says(404, "NOT_HELD")
+		g := mustAcquire(t, url(i), fields{"name": fmt.Sprint("counted/", i)})
+		post(t, url(i+1)+"/v1/renew", holderFields(g)).ok()
+		post(t, url(i+2)+"/v1/release", holderFields(g)).ok()
+		post(t, url(i)+"/v1/renew", holderFields(g)).wantError(404, "NOT_HELD")
 	}
-	g := acquired(t, url(0), fields{"name": "counted"})
+	g := mustAcquire(t, url(0), fields{"name": "counted"})
 	for i := range 6 { // rejected
-		post(t, url(i)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 5000, "wait_ms": i % 2}).says(409, "HELD")
+		post(t, url(i)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 5000, "wait_ms": i % 2}).wantError(409, "HELD")
 	}
-	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 1}).says(400, "INVALID") // never reaches the leader
+	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 1}).wantError(400, "INVALID") // never reaches the leader
 	undone := fields{"name": "counted", "session": g.Session, "attempt": g.Attempt}
 	post(t, url(1)+"/v1/withdraw", undone).ok()
-	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "session": g.Session, "attempt": g.Attempt, "ttl_ms": 60_000}).says(404, "NOT_HELD")
-	acquired(t, url(2), fields{"name": "counted", "ttl_ms": 1000}) // expires
-	get(t, url(1)+"/v1/watch", "epoch=9", "revision=1").says(410, "MISSED")
+	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "session": g.Session, "attempt": g.Attempt, "ttl_ms": 60_000}).wantError(404, "NOT_HELD")
+	mustAcquire(t, url(2), fields{"name": "counted", "ttl_ms": 1000}) // expires
+	get(t, url(1)+"/v1/watch", "epoch=9", "revision=1").wantError(410, "MISSED")
 	return map[string]float64{
 		"coordd_grants_total":                               9 + 1 + 1,
 		`coordd_leases_ended_total{reason="released"}`:      9,
@@ -569,8 +569,8 @@ func TestServeHTTPFlag(t *testing.T) {
 	}
 
 	off := launch(t, line("off")...)
-	off.says(" http=off ", 20*time.Second)
-	off.says("serving", 20*time.Second)
+	off.waitOutput(" http=off ", 20*time.Second)
+	off.waitOutput("serving", 20*time.Second)
 	if a := curl(t, httpURL(loopbackAddr(port))+"/healthz"); a.status != 0 {
 		t.Errorf("--http off: got %d %s, want nothing there", a.status, a.body)
 	}
@@ -578,7 +578,7 @@ func TestServeHTTPFlag(t *testing.T) {
 	off.wait(20 * time.Second)
 
 	open := launch(t, line(fmt.Sprintf("0.0.0.0:%d", port+1), "--insecure")...)
-	open.says("INSECURE: HTTP is exposed", 20*time.Second)
+	open.waitOutput("INSECURE: HTTP is exposed", 20*time.Second)
 	eventually(t, 20*time.Second, "/readyz passes with any Host header", func() bool {
 		return curl(t, httpURL(loopbackAddr(port))+"/readyz", "-H", "Host: coordd.example.com").status == 200
 	})

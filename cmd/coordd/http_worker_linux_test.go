@@ -10,23 +10,23 @@ import (
 
 // All nodes lose their state. The example worker reclaims its lease and keeps its token through the
 // grace period and the rebootstrap.
-func TestHTTPWorkerThroughATakeover(t *testing.T) {
+func TestHTTPWorkerSurvivesTakeover(t *testing.T) {
 	at, _ := emptyTable(t)
-	q := newQuartet(t, at).begin()
+	q := newTwoSites(t, at).startAll()
 	var urls []string
 	for _, addr := range q.listen {
 		urls = append(urls, httpURL(addr))
 	}
 	journal := filepath.Join(t.TempDir(), "journal")
-	w := works(t, journal, strings.Join(urls, ","), "kept", "--ttl", "15", "--steps", "100000")
-	token := working(t, journal, 0)
+	w := startWorker(t, journal, strings.Join(urls, ","), "kept", "--ttl", "15", "--steps", "100000")
+	token := waitWorking(t, journal, 0)
 
 	q.kill(0, 1, 2, 3)
 	q.start(0, 1, 2, 3)
-	q.fallsBack(q.nodes...)
-	eventually(t, arbitratedWithin, "the lease is reclaimed", func() bool { return leaseAt(t, urls[0], "kept").Held })
-	q.whole("after the rebootstrap")
-	eventually(t, arbitratedWithin, "the worker has worked for longer than its lease", func() bool {
+	q.waitFallback(q.nodes...)
+	eventually(t, changeTimeout, "the lease is reclaimed", func() bool { return leaseAt(t, urls[0], "kept").Held })
+	q.waitHealthy("after the rebootstrap")
+	eventually(t, changeTimeout, "the worker has worked for longer than its lease", func() bool {
 		all := spans(t, journal)
 		return time.Duration(all[0].last-all[0].first) > 15*time.Second
 	})
@@ -34,7 +34,7 @@ func TestHTTPWorkerThroughATakeover(t *testing.T) {
 		t.Errorf("got %v, want it held under token %v", l, token)
 	}
 	w.signal(syscall.SIGTERM)
-	w.ends(143)
+	w.wantExit(143)
 	if all := spans(t, journal); len(all) != 1 {
 		t.Errorf("got %+v, want one token", all)
 	}

@@ -22,7 +22,7 @@ import (
 
 // workerScript wraps the example worker and logs the start and end of each step on the worker's
 // clock. It keeps a margin of one second, because a step can overrun on a loaded machine.
-const journaling = `
+const workerScript = `
 import sys, time
 sys.path.insert(0, "../../examples/http-worker")
 import worker
@@ -45,18 +45,18 @@ sys.exit(worker.main())
 type worker struct {
 	*exec.Cmd
 	t     *testing.T
-	said  *lines
+	out   *syncBuffer
 	ended chan struct{} // closed when it has ended
 }
 
 // startWorker starts a worker, by default with a TTL of 4s.
-func works(t *testing.T, journal, urls, name string, flags ...string) *worker {
+func startWorker(t *testing.T, journal, urls, name string, flags ...string) *worker {
 	t.Helper()
 	gatewaytest.Need(t, "python3")
-	args := []string{"-c", journaling, journal, name, "--ttl", "4", "--wait", "60", "--seconds", "0.1"}
-	w := &worker{Cmd: exec.CommandContext(t.Context(), "python3", append(args, flags...)...), t: t, said: new(lines), ended: make(chan struct{})}
+	args := []string{"-c", workerScript, journal, name, "--ttl", "4", "--wait", "60", "--seconds", "0.1"}
+	w := &worker{Cmd: exec.CommandContext(t.Context(), "python3", append(args, flags...)...), t: t, out: new(syncBuffer), ended: make(chan struct{})}
 	w.Env = append(os.Environ(), "COORDD_URL="+urls, "PYTHONDONTWRITEBYTECODE=1")
-	w.Stdout, w.Stderr = w.said, w.said
+	w.Stdout, w.Stderr = w.out, w.out
 	if err := w.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -71,7 +71,7 @@ func works(t *testing.T, journal, urls, name string, flags ...string) *worker {
 	return w
 }
 
-func (w *worker) ends(code int) {
+func (w *worker) wantExit(code int) {
 	w.t.Helper()
 	select {
 	case <-w.ended:
@@ -79,16 +79,16 @@ func (w *worker) ends(code int) {
 		w.t.Fatal("a worker has not ended within a minute")
 	}
 	if got := w.ProcessState.ExitCode(); got != code {
-		w.t.Errorf("worker exited with %d, want %d; output: %q", got, code, w.said.String())
+		w.t.Errorf("worker exited with %d, want %d; output: %q", got, code, w.out.String())
 	}
 }
 
 // waitExpired waits until the worker stops working because of its own deadline.
-func (w *worker) runsOut() {
+func (w *worker) waitExpired() {
 	w.t.Helper()
 	eventually(w.t, 60*time.Second, "a worker runs out of time", func() bool {
-		said := w.said.String()
-		return strings.Contains(said, "it was not renewed in time") || strings.Contains(said, "too little of it is left")
+		logs := w.out.String()
+		return strings.Contains(logs, "it was not renewed in time") || strings.Contains(logs, "too little of it is left")
 	})
 }
 
@@ -152,7 +152,7 @@ func exclusive(all []span) error {
 	return nil
 }
 
-func TestExclusive(t *testing.T) {
+func TestOverlappingSpansAreDetected(t *testing.T) {
 	for _, c := range []struct {
 		what, journal string
 		steps         []int // per token
@@ -183,9 +183,9 @@ func TestExclusive(t *testing.T) {
 	}
 }
 
-func TestHTTPWorker(t *testing.T) {
+func TestHTTPWorkerStopsAtDeadline(t *testing.T) {
 	t.Parallel()
-	dev, urls := onDev(t)
+	dev, urls := startDevHTTP(t)
 	t.Run("with a cluster", func(t *testing.T) {
 		for name, f := range map[string]func(*testing.T, []string){"works": testWorkerWorks, "cut off": testWorkerCutOff, "stopped": testWorkerStopped} {
 			t.Run(name, func(t *testing.T) {
@@ -198,7 +198,7 @@ func TestHTTPWorker(t *testing.T) {
 }
 
 // waitWorking waits for a step with a token above after.
-func working(t *testing.T, journal string, after tokens.Token) (token tokens.Token) {
+func waitWorking(t *testing.T, journal string, after tokens.Token) (token tokens.Token) {
 	t.Helper()
 	eventually(t, 60*time.Second, fmt.Sprintf("a worker uses a token above %v", after), func() bool {
 		if all := spans(t, journal); len(all) > 0 {
@@ -212,7 +212,7 @@ func working(t *testing.T, journal string, after tokens.Token) (token tokens.Tok
 // A worker renews its lease beyond the TTL and then releases it.
 func testWorkerWorks(t *testing.T, urls []string) {
 	journal := filepath.Join(t.TempDir(), "journal")
-	works(t, journal, strings.Join(urls, ","), "works", "--ttl", "3", "--steps", "40").ends(0)
+	startWorker(t, journal, strings.Join(urls, ","), "works", "--ttl", "3", "--steps", "40").wantExit(0)
 	all := spans(t, journal)
 	if len(all) != 1 || all[0].steps != 40 || time.Duration(all[0].last-all[0].first) < 3*time.Second {
 		t.Errorf("got %+v, want 40 steps under one token, for longer than 3s", all)
@@ -226,15 +226,15 @@ func testWorkerWorks(t *testing.T, urls []string) {
 func testWorkerCutOff(t *testing.T, urls []string) {
 	url := urls[0]
 	journal := filepath.Join(t.TempDir(), "journal")
-	way, cut := severable(t, strings.TrimPrefix(url, "http://"))
-	first := works(t, journal, way, "cut", "--steps", "100000")
-	token := working(t, journal, 0)
-	second := works(t, journal, url, "cut", "--steps", "3")
+	way, cut := cuttableProxy(t, strings.TrimPrefix(url, "http://"))
+	first := startWorker(t, journal, way, "cut", "--steps", "100000")
+	token := waitWorking(t, journal, 0)
+	second := startWorker(t, journal, url, "cut", "--steps", "3")
 	eventually(t, 20*time.Second, "another waits", func() bool { return len(queueAt(t, url, "cut")) == 1 })
 	cut()
-	first.runsOut()
-	second.ends(0)
-	working(t, journal, token)
+	first.waitExpired()
+	second.wantExit(0)
+	waitWorking(t, journal, token)
 	if err := exclusive(spans(t, journal)); err != nil {
 		t.Error(err)
 	}
@@ -244,7 +244,7 @@ func testWorkerCutOff(t *testing.T, urls []string) {
 }
 
 // cuttableProxy forwards connections to a node. After cut it silently drops all data.
-func severable(t *testing.T, to string) (url string, cut func()) {
+func cuttableProxy(t *testing.T, to string) (url string, cut func()) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -305,46 +305,46 @@ func severable(t *testing.T, to string) (url string, cut func()) {
 func testWorkerStopped(t *testing.T, urls []string) {
 	url := urls[0]
 	journal, other := filepath.Join(t.TempDir(), "journal"), filepath.Join(t.TempDir(), "other")
-	first := works(t, journal, url, "stopped", "--steps", "100000")
-	token := working(t, journal, 0)
-	second := works(t, other, url, "stopped", "--steps", "3")
+	first := startWorker(t, journal, url, "stopped", "--steps", "100000")
+	token := waitWorking(t, journal, 0)
+	second := startWorker(t, other, url, "stopped", "--steps", "3")
 	eventually(t, 20*time.Second, "another waits", func() bool { return len(queueAt(t, url, "stopped")) == 1 })
 	first.signal(syscall.SIGSTOP)
-	working(t, other, token)
+	waitWorking(t, other, token)
 	before := spans(t, journal)
 	first.signal(syscall.SIGCONT)
-	first.runsOut()
-	first.ends(76)
-	second.ends(0)
+	first.waitExpired()
+	first.wantExit(76)
+	second.wantExit(0)
 	if after := spans(t, journal); len(after) != 1 || after[0].steps != before[0].steps {
 		t.Errorf("got %+v after %+v, want no other step", after, before)
 	}
 }
 
 // A worker stops at its deadline when the cluster hangs or is down.
-func testWorkerAlone(t *testing.T, dev *member, urls []string) {
+func testWorkerAlone(t *testing.T, dev *process, urls []string) {
 	journal, all := filepath.Join(t.TempDir(), "journal"), strings.Join(urls, ",")
-	first := works(t, journal, all, "alone", "--steps", "100000")
-	token := working(t, journal, 0)
-	second := works(t, journal, all, "alone", "--steps", "100000")
+	first := startWorker(t, journal, all, "alone", "--steps", "100000")
+	token := waitWorking(t, journal, 0)
+	second := startWorker(t, journal, all, "alone", "--steps", "100000")
 	eventually(t, 20*time.Second, "another waits", func() bool { return len(queueAt(t, urls[0], "alone")) == 1 })
 	dev.signal(syscall.SIGSTOP)
-	first.runsOut()
+	first.waitExpired()
 	dev.signal(syscall.SIGCONT)
-	first.ends(76)
-	working(t, journal, token)
+	first.wantExit(76)
+	waitWorking(t, journal, token)
 	dev.signal(syscall.SIGKILL)
-	second.runsOut()
-	second.ends(76)
+	second.waitExpired()
+	second.wantExit(76)
 	if err := exclusive(spans(t, journal)); err != nil {
 		t.Error(err)
 	}
-	works(t, journal, all, "alone", "--wait", "1").ends(69)
+	startWorker(t, journal, all, "alone", "--wait", "1").wantExit(69)
 }
 
 func TestHTTPWorkersSurviveTheLeader(t *testing.T) {
 	t.Parallel()
-	s := newServing(t)
+	s := newTestCluster(t)
 	s.dir = memoryDir(t)
 	var urls []string
 	for i := range s.members {
@@ -367,7 +367,7 @@ func TestHTTPWorkersSurviveTheLeader(t *testing.T) {
 					return
 				default:
 				}
-				w := works(t, journal, strings.Join(append(urls[i:len(urls):len(urls)], urls[:i]...), ","), "crew", "--ttl", "5", "--steps", "5")
+				w := startWorker(t, journal, strings.Join(append(urls[i:len(urls):len(urls)], urls[:i]...), ","), "crew", "--ttl", "5", "--steps", "5")
 				<-w.ended
 				mu.Lock()
 				codes[w.ProcessState.ExitCode()]++
@@ -375,22 +375,22 @@ func TestHTTPWorkersSurviveTheLeader(t *testing.T) {
 			}
 		})
 	}
-	token := working(t, journal, 0)
+	token := waitWorking(t, journal, 0)
 	for range 2 {
-		leader := s.leads()
+		leader := s.waitLeader()
 		s.members[leader].signal(syscall.SIGKILL)
 		s.members[leader].wait(20 * time.Second)
-		s.leads(leader)
-		token = working(t, journal, working(t, journal, token)+1)
+		s.waitLeader(leader)
+		token = waitWorking(t, journal, waitWorking(t, journal, token)+1)
 		s.start(leader)
 		s.ready(30 * time.Second)
 	}
 	// A killed worker's successor starts when the lease expires.
-	killed := works(t, journal, urls[0], "crew", "--ttl", "5", "--steps", "100000")
+	killed := startWorker(t, journal, urls[0], "crew", "--ttl", "5", "--steps", "100000")
 	eventually(t, 60*time.Second, "it works", func() bool { all := spans(t, journal); return all[len(all)-1].steps > 10 })
-	token = working(t, journal, 0)
+	token = waitWorking(t, journal, 0)
 	killed.signal(syscall.SIGKILL)
-	working(t, journal, token)
+	waitWorking(t, journal, token)
 	close(stop)
 	crew.Wait()
 	all := spans(t, journal)

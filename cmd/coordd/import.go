@@ -26,7 +26,7 @@ stores keep rejecting that service's former holders. It does not copy any locks.
 
 // lockImport holds the flags of import dynamodb-locks.
 type lockImport struct {
-	op     operation
+	op     adminFlags
 	out    output
 	table  locktable.Config
 	names  locktable.Names
@@ -75,14 +75,14 @@ func (i *lockImport) register(fs *pflag.FlagSet) {
 	fs.StringVar(&i.names.Generator, "generator", n.Generator, "`key` of the token counter item, or empty if there is none")
 	fs.StringVar(&i.names.Counter, "counter-attribute", n.Counter, "`attribute` of the counter item with the last token")
 	fs.BoolVar(&i.dryRun, "dry-run", false, "report without raising the epoch")
-	i.op.register(fs, operationTimeout)
+	i.op.register(fs, adminTimeout)
 }
 
 // run scans the table and raises the epoch. If the view has no Table, there is nothing to print.
 func (i *lockImport) run(ctx context.Context) (importedView, error) {
 	var view importedView
-	if !i.dryRun || i.op.data != "" || i.op.socket != "" { // fail before a long scan
-		now, err := raise(ctx, &i.op, 0)
+	if !i.dryRun || i.op.dataDir != "" || i.op.socket != "" { // fail before a long scan
+		now, err := raiseEpoch(ctx, &i.op, 0)
 		if err != nil {
 			return view, err
 		}
@@ -95,11 +95,11 @@ func (i *lockImport) run(ctx context.Context) (importedView, error) {
 	view.fill(i, found)
 	switch {
 	case found.Live > 0:
-		return view, &exit{exitHeld, fmt.Errorf("table %s: %d of %d locks are held; stop the old workers first and wait for their locks to expire", i.table.Table, found.Live, found.Locks)}
-	case i.dryRun || view.enough():
+		return view, &exitError{exitHeld, fmt.Errorf("table %s: %d of %d locks are held; stop the old workers first and wait for their locks to expire", i.table.Table, found.Live, found.Locks)}
+	case i.dryRun || view.alreadyAbove():
 		return view, nil
 	}
-	raised, err := raise(ctx, &i.op, view.Needs)
+	raised, err := raiseEpoch(ctx, &i.op, view.RequiredEpoch)
 	if err != nil {
 		return importedView{}, err
 	}
@@ -116,14 +116,14 @@ func (i *lockImport) read(ctx context.Context) (locktable.Findings, error) {
 	found, err := table.Read(ctx, i.names, time.Now()) // the table stores wall-clock times
 	switch {
 	case errors.Is(err, locktable.ErrNotImportable):
-		return found, &exit{exitForeign, fmt.Errorf("table %s: %w; epoch unchanged", i.table.Table, err)}
+		return found, &exitError{exitBadData, fmt.Errorf("table %s: %w; epoch unchanged", i.table.Table, err)}
 	case err != nil:
-		return found, &exit{exitUnavailable, err}
+		return found, &exitError{exitUnavailable, err}
 	}
 	return found, nil
 }
 
 // alreadyAbove reports whether the cluster's next token is high enough without a new epoch.
-func (v *importedView) enough() bool {
-	return v.Cluster != nil && v.Cluster.Next > tokens.Token(v.Greatest+locktable.Margin)
+func (v *importedView) alreadyAbove() bool {
+	return v.Cluster != nil && v.Cluster.Next > tokens.Token(v.MaxToken+locktable.Margin)
 }

@@ -19,25 +19,25 @@ import (
 type locks struct {
 	*locktabletest.Table
 	t       *testing.T
-	cluster *serving
+	cluster *testCluster
 }
 
-func newLocks(t *testing.T, s *serving, name string) *locks {
+func newLocks(t *testing.T, s *testCluster, name string) *locks {
 	t.Helper()
 	return &locks{locktabletest.New(t, dynamolocal.Endpoint(t), name, ""), t, s}
 }
 
-func (l *locks) importing(flags ...string) result {
+func (l *locks) runImport(flags ...string) result {
 	l.t.Helper()
 	line := []string{"import", "dynamodb-locks", "--table", l.Name, "--endpoint", dynamolocal.Endpoint(l.t), "--region", "local"}
 	return command(l.t, append(line, flags...)...)
 }
 
 // importJSON imports into the cluster and checks that the table is unchanged.
-func (l *locks) imported(code int, flags ...string) (view importedView) {
+func (l *locks) importJSON(code int, flags ...string) (view importedView) {
 	l.t.Helper()
 	before := l.Content()
-	got := l.importing(append(flags, "--data-dir", l.cluster.data(0), "-o", "json")...)
+	got := l.runImport(append(flags, "--data-dir", l.cluster.data(0), "-o", "json")...)
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != code || err != nil {
 		l.t.Fatalf("got %+v (%v), want code %d", got, err, code)
 	}
@@ -48,35 +48,35 @@ func (l *locks) imported(code int, flags ...string) (view importedView) {
 }
 
 // wantTokensAbove checks the next grant's token, and that a second import does nothing.
-func (l *locks) passed(greatest uint64) {
+func (l *locks) wantTokensAbove(highest uint64) {
 	l.t.Helper()
-	if again := l.imported(0); again.Raised || again.Cluster.Epoch != again.Cluster.Before {
+	if again := l.importJSON(0); again.Raised || again.Cluster.Epoch != again.Cluster.Before {
 		l.t.Errorf("the second time: got %+v, want nothing done", again)
 	}
-	if got := l.importing("--data-dir", l.cluster.data(0)); !strings.Contains(got.stdout, "\nnothing to do: ") {
+	if got := l.runImport("--data-dir", l.cluster.data(0)); !strings.Contains(got.stdout, "\nnothing to do: ") {
 		l.t.Errorf("second import: got %+v, want nothing to do", got)
 	}
-	if got := l.cluster.grant("x"); uint64(got) <= greatest {
-		l.t.Errorf("got token %v, want a higher one than %d", got, greatest)
+	if got := l.cluster.grant("x"); uint64(got) <= highest {
+		l.t.Errorf("got token %v, want a higher one than %d", got, highest)
 	}
 }
 
-func (l *locks) count(to uint64) {
+func (l *locks) setCounter(to uint64) {
 	l.t.Helper()
 	l.Put(locktabletest.Item{"LockKey": locktabletest.S("FencingTokenGenerator"), "TokenValue": locktabletest.N(strconv.FormatUint(to, 10))})
 }
 
 // putExpired adds a lock that expired an hour ago.
-func (l *locks) old(key, token string) {
+func (l *locks) putExpired(key, token string) {
 	l.t.Helper()
-	over := strconv.FormatInt(time.Now().Add(-time.Hour).UnixMilli(), 10)
-	l.Put(locktabletest.Item{"LockKey": locktabletest.S(key), "FencingToken": locktabletest.N(token), "ExpirationTime": locktabletest.N(over)})
+	expiry := strconv.FormatInt(time.Now().Add(-time.Hour).UnixMilli(), 10)
+	l.Put(locktabletest.Item{"LockKey": locktabletest.S(key), "FencingToken": locktabletest.N(token), "ExpirationTime": locktabletest.N(expiry)})
 }
 
 func TestImportDynamoDBLocks(t *testing.T) {
 	dynamolocal.Endpoint(t)
-	withTable(t) // for the credentials
-	s := single(t, "--arbiter", "none")
+	useDynamoDBLocal(t) // for the credentials
+	s := startSingle(t, "--arbiter", "none")
 	before := time.Now().Add(-time.Hour)
 
 	t.Run("tokens below the next one", func(t *testing.T) {
@@ -86,15 +86,15 @@ func TestImportDynamoDBLocks(t *testing.T) {
 			last, _ = l.Acquire(fmt.Sprint("job", i%3), "w", before, before.Add(30*time.Second))
 			before = before.Add(time.Minute)
 		}
-		view := l.imported(0)
-		if view.Raised || view.Locks != 3 || view.Greatest != last || view.Counter != last || view.Cluster.Epoch != 1 || view.Units[0] != "seconds" {
+		view := l.importJSON(0)
+		if view.Raised || view.Locks != 3 || view.MaxToken != last || view.Counter != last || view.Cluster.Epoch != 1 || view.Units[0] != "seconds" {
 			t.Errorf("got %+v, want nothing to do for token %d", view, last)
 		}
-		l.passed(last)
+		l.wantTokensAbove(last)
 	})
 	t.Run("tokens issued during the scan", func(t *testing.T) {
 		l := newLocks(t, s, "drawing")
-		l.count(2<<32 + 7)
+		l.setCounter(2<<32 + 7)
 		for range 3 {
 			l.Acquire("job", "w", before, before.Add(30*time.Second))
 		}
@@ -112,42 +112,42 @@ func TestImportDynamoDBLocks(t *testing.T) {
 			}
 			stopped <- err
 		}()
-		got := l.importing("--data-dir", s.data(0), "-o", "json")
+		got := l.runImport("--data-dir", s.data(0), "-o", "json")
 		close(stop)
 		if err := <-stopped; err != nil {
 			t.Fatal(err)
 		}
 		var view importedView
-		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || !view.Raised || view.Cluster.Epoch != 3 || view.GreatestOf != "FencingTokenGenerator" {
+		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || !view.Raised || view.Cluster.Epoch != 3 || view.MaxTokenKey != "FencingTokenGenerator" {
 			t.Errorf("got %+v (%v), want epoch 3, for the generator's token", got, err)
 		}
-		l.passed(last)
+		l.wantTokensAbove(last)
 	})
 	t.Run("within the margin", func(t *testing.T) {
 		l := newLocks(t, s, "margin")
 		next := uint64(s.grant("x")) + 1
-		l.count(next - 10)
-		if view := l.imported(0, "--dry-run"); view.Raised || view.Needs != tokens.Token(next).Epoch()+1 || !view.DryRun {
+		l.setCounter(next - 10)
+		if view := l.importJSON(0, "--dry-run"); view.Raised || view.RequiredEpoch != tokens.Token(next).Epoch()+1 || !view.DryRun {
 			t.Errorf("got %+v, want only a report", view)
 		}
-		if view := l.imported(0); !view.Raised || view.Cluster.Epoch != tokens.Token(next).Epoch()+1 {
+		if view := l.importJSON(0); !view.Raised || view.Cluster.Epoch != tokens.Token(next).Epoch()+1 {
 			t.Errorf("got %+v, want the next epoch, because old workers may pass %d", view, next)
 		}
-		l.passed(next + locktable.Margin)
+		l.wantTokensAbove(next + locktable.Margin)
 	})
 	t.Run("a live lock", func(t *testing.T) {
 		l := newLocks(t, s, "live")
 		now := time.Now()
-		l.count(400 << 32)
+		l.setCounter(400 << 32)
 		if _, ok := l.Acquire("nightly", "worker 7", now, now.Add(10*time.Minute)); !ok {
 			t.Fatal("the lock was not free")
 		}
 		l.Acquire("nightly", "worker 8", now, now.Add(10*time.Minute)) // fails, but consumes a token
-		view := l.imported(exitHeld)
+		view := l.importJSON(exitHeld)
 		if view.Raised || view.Live != 1 || view.LiveLocks[0].Key != "nightly" || view.LiveLocks[0].Session != "worker 7" || view.Cluster.Epoch >= 400 {
 			t.Errorf("got %+v, want the lock that is held", view)
 		}
-		got := l.importing("--data-dir", s.data(0))
+		got := l.runImport("--data-dir", s.data(0))
 		if got.code != exitHeld || !strings.Contains(got.stderr, "stop the old workers first") || !strings.Contains(got.stdout, "worker 7") {
 			t.Errorf("got %+v, want the holder and the next step", got)
 		}
@@ -158,11 +158,11 @@ func TestImportDynamoDBLocks(t *testing.T) {
 	t.Run("milliseconds as tokens and invalid keys", func(t *testing.T) {
 		l := newLocks(t, s, "milliseconds")
 		ms := uint64(time.Now().UnixMilli())
-		l.old("@job", "17")
-		l.old("job", strconv.FormatUint(ms, 10))
-		failed(t, l.importing("--data-dir", s.data(0)), exitForeign, "--generator", "epoch unchanged")
-		view := l.imported(0, "--generator", "")
-		if !view.Raised || view.Cluster.Epoch != uint32(ms>>32)+1 || view.Unfit != 1 || view.UnfitKeys[0].Key != "@job" || view.Units[0] != "milliseconds" {
+		l.putExpired("@job", "17")
+		l.putExpired("job", strconv.FormatUint(ms, 10))
+		wantFailure(t, l.runImport("--data-dir", s.data(0)), exitBadData, "--generator", "epoch unchanged")
+		view := l.importJSON(0, "--generator", "")
+		if !view.Raised || view.Cluster.Epoch != uint32(ms>>32)+1 || view.Invalid != 1 || view.InvalidKeys[0].Key != "@job" || view.Units[0] != "milliseconds" {
 			t.Errorf("got %+v, want the epoch above %d", view, ms)
 		}
 		if got := s.grant("x"); uint64(got) <= ms {
@@ -172,53 +172,53 @@ func TestImportDynamoDBLocks(t *testing.T) {
 	t.Run("nanoseconds as tokens", func(t *testing.T) {
 		l := newLocks(t, s, "nanoseconds")
 		ns := strconv.FormatInt(time.Now().UnixNano(), 10)
-		l.old("job", ns)
-		l.count(1)
+		l.putExpired("job", ns)
+		l.setCounter(1)
 		before := l.Content()
-		failed(t, l.importing("--data-dir", s.data(0)), exitForeign, ns, "below 2^53", "epoch unchanged")
+		wantFailure(t, l.runImport("--data-dir", s.data(0)), exitBadData, ns, "below 2^53", "epoch unchanged")
 		if l.Content() != before {
 			t.Error("the table has changed")
 		}
 	})
 	t.Run("without a cluster", func(t *testing.T) {
 		l := newLocks(t, s, "alone")
-		l.count(77 << 32)
-		got := l.importing("--dry-run")
+		l.setCounter(77 << 32)
+		got := l.runImport("--dry-run")
 		if got.code != 0 || !strings.Contains(got.stdout, "coordd authority raise-epoch --to 78\n") {
 			t.Errorf("got %+v, want the epoch", got)
 		}
-		failed(t, l.importing(), exitUsage, "--data-dir")
-		failed(t, command(t, "import", "dynamodb-locks", "--data-dir", s.data(0)), exitUsage, "--table (or COORDD_TABLE) is required")
-		failed(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "x", "--region", "local", "--endpoint", "nowhere"), exitUsage, `"nowhere"`)
-		failed(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "none", "--region", "local", "--endpoint", dynamolocal.Endpoint(t)), exitUnavailable, "ResourceNotFoundException")
+		wantFailure(t, l.runImport(), exitUsage, "--data-dir")
+		wantFailure(t, command(t, "import", "dynamodb-locks", "--data-dir", s.data(0)), exitUsage, "--table (or COORDD_TABLE) is required")
+		wantFailure(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "x", "--region", "local", "--endpoint", "nowhere"), exitUsage, `"nowhere"`)
+		wantFailure(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "none", "--region", "local", "--endpoint", dynamolocal.Endpoint(t)), exitUnavailable, "ResourceNotFoundException")
 	})
 }
 
-func TestImportDynamoDBLocksByArbiter(t *testing.T) {
-	withTable(t)
+func TestImportIsRejectedInFallbackMode(t *testing.T) {
+	useDynamoDBLocal(t)
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)
 	}
-	s := newServing(t)
+	s := newTestCluster(t)
 	s.members, s.addrs = s.members[:1], s.addrs[:1]
 	s.flags = []string{"--data-dir", s.data(0), "--arbiter", "dynamodb", "--authority-lease", "2s", "--shards", "8", "--election-timeout", "300ms"}
 	s.start(0)
 	s.ready(30 * time.Second)
 	l := newLocks(t, s, "locks")
-	l.count(500 << 32)
-	handOver := func(to string) {
+	l.setCounter(500 << 32)
+	failover := func(to string) {
 		t.Helper()
 		if got := command(t, "failover", "--to", to, "--data-dir", s.data(0)); got.code != 0 {
 			t.Fatalf("got %+v, want authority with %s", got, to)
 		}
 	}
-	handOver(toFallback)
-	failed(t, l.importing("--data-dir", s.data(0)), exitUnavailable, "coordd failover --to raft")
-	handOver(toRaft)
-	if view := l.imported(0); !view.Raised || view.Cluster.Epoch != 501 {
+	failover(toFallback)
+	wantFailure(t, l.runImport("--data-dir", s.data(0)), exitUnavailable, "coordd failover --to raft")
+	failover(toRaft)
+	if view := l.importJSON(0); !view.Raised || view.Cluster.Epoch != 501 {
 		t.Errorf("got %+v, want epoch 501", view)
 	}
-	l.passed(500 << 32)
+	l.wantTokensAbove(500 << 32)
 	var history historyView
 	got := command(t, "authority", "history", "--addr", s.all(), "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil || history.Epoch != 501 || history.Changes[len(history.Changes)-1].Reason != "raised" {

@@ -12,21 +12,21 @@ import (
 
 // importedView is the output of import dynamodb-locks.
 type importedView struct {
-	Table      string      `json:"table"`
-	DryRun     bool        `json:"dry_run"`
-	Locks      int         `json:"locks"`
-	Greatest   uint64      `json:"max_token,string"`
-	GreatestOf string      `json:"max_token_key"`
-	Counter    uint64      `json:"counter,string"`
-	Drawn      uint64      `json:"issued_during_scan"`
-	Units      []string    `json:"units"`
-	Live       int         `json:"live"`
-	LiveLocks  []lockView  `json:"live_locks"`
-	Unfit      int         `json:"invalid"`
-	UnfitKeys  []unfitView `json:"invalid_keys"`
-	Needs      uint32      `json:"required_epoch"`
-	Cluster    *raisedView `json:"cluster,omitempty"`
-	Raised     bool        `json:"raised"`
+	Table            string           `json:"table"`
+	DryRun           bool             `json:"dry_run"`
+	Locks            int              `json:"locks"`
+	MaxToken         uint64           `json:"max_token,string"`
+	MaxTokenKey      string           `json:"max_token_key"`
+	Counter          uint64           `json:"counter,string"`
+	IssuedDuringScan uint64           `json:"issued_during_scan"`
+	Units            []string         `json:"units"`
+	Live             int              `json:"live"`
+	LiveLocks        []lockView       `json:"live_locks"`
+	Invalid          int              `json:"invalid"`
+	InvalidKeys      []invalidKeyView `json:"invalid_keys"`
+	RequiredEpoch    uint32           `json:"required_epoch"`
+	Cluster          *raisedView      `json:"cluster,omitempty"`
+	Raised           bool             `json:"raised"`
 }
 
 // lockView is a held lock.
@@ -38,14 +38,14 @@ type lockView struct {
 }
 
 // invalidKeyView is a key that is not a valid lease name.
-type unfitView struct {
-	Key string `json:"key"`
-	Why string `json:"reason"`
+type invalidKeyView struct {
+	Key    string `json:"key"`
+	Reason string `json:"reason"`
 }
 
 func (v *importedView) fill(i *lockImport, f locktable.Findings) {
 	v.Table, v.DryRun = i.table.Table, i.dryRun
-	v.Locks, v.Greatest, v.GreatestOf, v.Counter, v.Drawn = f.Locks, f.MaxToken, f.MaxTokenKey, f.Counter, f.IssuedDuringScan
+	v.Locks, v.MaxToken, v.MaxTokenKey, v.Counter, v.IssuedDuringScan = f.Locks, f.MaxToken, f.MaxTokenKey, f.Counter, f.IssuedDuringScan
 	v.Units = []string{}
 	for _, u := range f.Units {
 		v.Units = append(v.Units, u.String())
@@ -58,29 +58,29 @@ func (v *importedView) fill(i *lockImport, f locktable.Findings) {
 		}
 		v.LiveLocks = append(v.LiveLocks, lock)
 	}
-	v.Unfit, v.UnfitKeys = f.Invalid, []unfitView{}
+	v.Invalid, v.InvalidKeys = f.Invalid, []invalidKeyView{}
 	for _, u := range f.InvalidKeys {
-		v.UnfitKeys = append(v.UnfitKeys, unfitView{u.Key, u.Err.Error()})
+		v.InvalidKeys = append(v.InvalidKeys, invalidKeyView{u.Key, u.Err.Error()})
 	}
-	v.Needs = locktable.EpochAbove(f.MaxToken)
+	v.RequiredEpoch = locktable.EpochAbove(f.MaxToken)
 }
 
 func (v importedView) writeText(w io.Writer) {
-	greatest := strconv.FormatUint(v.Greatest, 10)
-	if v.GreatestOf != "" {
-		greatest += ", in " + v.GreatestOf
+	highest := strconv.FormatUint(v.MaxToken, 10)
+	if v.MaxTokenKey != "" {
+		highest += ", in " + v.MaxTokenKey
 	}
-	drawn := ""
-	if v.Drawn > 0 {
-		drawn = fmt.Sprintf("%d tokens during the scan", v.Drawn)
+	issued := ""
+	if v.IssuedDuringScan > 0 {
+		issued = fmt.Sprintf("%d tokens during the scan", v.IssuedDuringScan)
 	}
 	writeFields(w,
 		"table", v.Table,
 		"locks", fmt.Sprintf("%d (%d held)", v.Locks, v.Live),
 		"time unit", strings.Join(v.Units, " and "),
-		"highest token", greatest,
-		"issued", drawn,
-		"needs", fmt.Sprintf("epoch %d", v.Needs))
+		"highest token", highest,
+		"issued", issued,
+		"needs", fmt.Sprintf("epoch %d", v.RequiredEpoch))
 	if len(v.LiveLocks) > 0 {
 		fmt.Fprintln(w)
 		writeTable(w, "HELD LOCK\tBY\tTOKEN\tUNTIL", len(v.LiveLocks), func(i int) []string {
@@ -92,12 +92,12 @@ func (v importedView) writeText(w io.Writer) {
 			return []string{l.Key, l.Session, strconv.FormatUint(l.Token, 10), until}
 		})
 	}
-	if len(v.UnfitKeys) > 0 {
+	if len(v.InvalidKeys) > 0 {
 		fmt.Fprintln(w)
-		writeTable(w, "INVALID LEASE NAME\tREASON", len(v.UnfitKeys), func(i int) []string { return []string{v.UnfitKeys[i].Key, v.UnfitKeys[i].Why} })
+		writeTable(w, "INVALID LEASE NAME\tREASON", len(v.InvalidKeys), func(i int) []string { return []string{v.InvalidKeys[i].Key, v.InvalidKeys[i].Reason} })
 	}
 	fmt.Fprintf(w, "\n%s\n", v.outcome())
-	if v.Drawn > 0 {
+	if v.IssuedDuringScan > 0 {
 		fmt.Fprintln(w, "old workers are still running; stop them and run this again")
 	}
 }
@@ -109,10 +109,10 @@ func (v *importedView) outcome() string {
 		return fmt.Sprintf("epoch raised to %d (was %d); the next token is at least %v", v.Cluster.Epoch, v.Cluster.Before, v.Cluster.Next)
 	case v.Live > 0:
 		return "epoch unchanged because locks are held"
-	case v.enough():
+	case v.alreadyAbove():
 		return fmt.Sprintf("nothing to do: the epoch is already %d; the next token is at least %v", v.Cluster.Epoch, v.Cluster.Next)
 	case v.Cluster == nil:
-		return fmt.Sprintf("if the cluster's epoch is below %d, run coordd authority raise-epoch --to %d", v.Needs, v.Needs)
+		return fmt.Sprintf("if the cluster's epoch is below %d, run coordd authority raise-epoch --to %d", v.RequiredEpoch, v.RequiredEpoch)
 	}
-	return fmt.Sprintf("would raise the epoch to %d (now %d)", v.Needs, v.Cluster.Epoch)
+	return fmt.Sprintf("would raise the epoch to %d (now %d)", v.RequiredEpoch, v.Cluster.Epoch)
 }

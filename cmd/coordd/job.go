@@ -28,7 +28,7 @@ const (
 	withdrawTimeout = time.Second
 	// probeInterval is how often a waiting command checks that the cluster is available. It warns
 	// after two intervals, which is longer than a normal election.
-	lookEvery = 3 * time.Second
+	probeInterval = 3 * time.Second
 	// safeElections is the minimum TTL, in election timeouts, for a lease to be likely to survive a
 	// leader change.
 	safeElections = 8
@@ -43,10 +43,10 @@ type job struct {
 	path    string // the command's executable
 	signals chan os.Signal
 
-	found       bool // a serving node has been found
-	told        bool // a signal asked the job to stop
-	interrupted bool // by Ctrl-C
-	lapses      bool // the lease is left to expire instead of being released
+	connected     bool // a serving node has been found
+	stopping      bool // a signal asked the job to stop
+	interrupted   bool // by Ctrl-C
+	leaveToExpire bool // the lease is left to expire instead of being released
 }
 
 // term is the result of holding the lease once.
@@ -58,7 +58,7 @@ type term struct {
 }
 
 func (j *job) run(ctx context.Context) (err error) {
-	j.path, err = lookUp(j.argv[0])
+	j.path, err = lookPath(j.argv[0])
 	if err != nil {
 		return err
 	}
@@ -74,7 +74,7 @@ func (j *job) run(ctx context.Context) (err error) {
 	}
 	defer conn.Close()
 	c := client.New(conn, client.WithOwner(j.owner()))
-	defer j.leave(ctx, c)
+	defer j.closeClient(ctx, c)
 	if j.elect {
 		return j.campaign(ctx, c)
 	}
@@ -87,35 +87,35 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	lease, err := j.acquire(ctx, c)
 	if err != nil {
 		j.release(ctx, lease)
-		return term{err: j.refused(err), last: true}
+		return term{err: j.acquireError(err), last: true}
 	}
 	if j.elect {
-		j.note("run %s: elected with token %v", j.name, lease.Token())
+		j.infof("run %s: elected with token %v", j.name, lease.Token())
 	}
 	s, err := j.restore(c, lease)
 	if err != nil {
 		j.release(ctx, lease)
-		return term{err: err, last: !campaigns(err), failed: true}
+		return term{err: err, last: !retryRestore(err), failed: true}
 	}
-	s.begin()
-	result, began, err := j.work(lease)
-	s.end()
+	s.start()
+	result, startTime, err := j.execute(lease)
+	s.stop()
 	if err != nil {
 		s.close()
 		j.release(ctx, lease)
-		return term{err: j.notStarted(err), last: !errors.Is(err, supervisor.ErrTooLate)}
+		return term{err: j.startError(err), last: !errors.Is(err, supervisor.ErrTooLate)}
 	}
-	ran, lost := clock.System().Now().Sub(began), lease.Err()
+	ran, lost := clock.System().Now().Sub(startTime), lease.Err()
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
-		lost = unheard(c)
+		lost = connectionError(c)
 	}
-	unsaved := j.saveLast(s)
-	if j.keep(lease, began.Add(j.atLeast)) {
+	saveErr := j.saveFinal(s)
+	if j.holdUntil(lease, startTime.Add(j.atLeast)) {
 		j.release(ctx, lease)
 	}
-	code, _ := j.verdict(result)
-	failed := (code != 0 || unsaved != nil) && !result.Lost && !result.TimedOut
-	return term{err: j.orUnsaved(j.ended(result, lost), unsaved), last: j.told, failed: failed, ran: ran}
+	code, _ := j.classify(result)
+	failed := (code != 0 || saveErr != nil) && !result.Lost && !result.TimedOut
+	return term{err: j.withSaveError(j.resultError(result, lost), saveErr), last: j.stopping, failed: failed, ran: ran}
 }
 
 // owner describes this process to other clients.
@@ -133,27 +133,27 @@ func (j *job) owner() leases.Owner {
 func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	type answer struct {
+	type outcome struct {
 		lease *client.Lease
 		err   error
 	}
-	answers := make(chan answer, 1)
+	responses := make(chan outcome, 1)
 	go func() {
-		lease, err := j.ask(ctx, c)
-		answers <- answer{lease, err}
+		lease, err := j.requestLease(ctx, c)
+		responses <- outcome{lease, err}
 	}()
-	look := time.NewTicker(lookEvery)
-	defer look.Stop()
-	for silent := 0; ; {
+	probe := time.NewTicker(probeInterval)
+	defer probe.Stop()
+	for failures := 0; ; {
 		select {
-		case <-look.C:
-			why := unheard(c)
-			if why == nil {
-				silent = 0
-			} else if silent++; silent == 2 {
-				j.note("%v; retrying", why)
+		case <-probe.C:
+			reason := connectionError(c)
+			if reason == nil {
+				failures = 0
+			} else if failures++; failures == 2 {
+				j.infof("%v; retrying", reason)
 			}
-		case a := <-answers:
+		case a := <-responses:
 			if ctx.Err() != nil { // a signal arrived, possibly after the grant
 				a.err = context.Cause(ctx)
 			}
@@ -162,64 +162,64 @@ func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, err
 			switch {
 			case sig == unix.SIGTSTP:
 				stopSelf()
-			case endsWait(sig):
-				cancel(&signalled{sig.(syscall.Signal)})
+			case isTermination(sig):
+				cancel(&signalError{sig.(syscall.Signal)})
 			}
 		}
 	}
 }
 
 // connectionError returns the reason why c has no serving node, or nil if it has one.
-func unheard(c *client.Client) error {
+func connectionError(c *client.Client) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel() // do not block
 	_, err := c.Info(ctx)
 	if err == nil {
 		return nil
 	}
-	return allOf(err)[0] // drop the cancellation error
+	return splitErrors(err)[0] // drop the cancellation error
 }
 
-func (j *job) ask(ctx context.Context, c *client.Client) (*client.Lease, error) {
-	search, cancel := giveUp(ctx, j.conn.timeout, "--timeout")
+func (j *job) requestLease(ctx context.Context, c *client.Client) (*client.Lease, error) {
+	search, cancel := withFlagTimeout(ctx, j.conn.timeout, "--timeout")
 	defer cancel()
-	if err := j.find(search, c); err != nil {
+	if err := j.connect(search, c); err != nil {
 		return nil, err
 	}
 	if j.wait == 0 {
 		return c.TryAcquire(search, j.name, client.WithTTL(j.ttl))
 	}
 	if j.wait != waitFlag(leases.Forever) {
-		ctx, cancel = giveUp(ctx, time.Duration(j.wait), "--wait")
+		ctx, cancel = withFlagTimeout(ctx, time.Duration(j.wait), "--wait")
 		defer cancel()
 	}
-	told := false
-	return c.Acquire(ctx, j.name, client.WithTTL(j.ttl), client.OnQueued(func(place int) {
-		if !told {
-			j.note("waiting for lease %q at position %d in the queue", j.name, place)
+	queued := false
+	return c.Acquire(ctx, j.name, client.WithTTL(j.ttl), client.OnQueued(func(position int) {
+		if !queued {
+			j.infof("waiting for lease %q at position %d in the queue", j.name, position)
 		}
-		told = true
+		queued = true
 	}))
 }
 
 // connect waits for a serving node before the first acquire, and warns about a short TTL.
-func (j *job) find(ctx context.Context, c *client.Client) error {
-	if j.found {
+func (j *job) connect(ctx context.Context, c *client.Client) error {
+	if j.connected {
 		return nil
 	}
 	info, err := c.Info(ctx)
 	if err != nil {
 		return err
 	}
-	j.found = true
+	j.connected = true
 	if safe := safeElections * info.ElectionTimeout; j.ttl < safe {
-		j.note("--ttl %v is short and may not survive a leader change; use at least %v (%d election timeouts)", j.ttl, safe, safeElections)
+		j.infof("--ttl %v is short and may not survive a leader change; use at least %v (%d election timeouts)", j.ttl, safe, safeElections)
 	}
 	return nil
 }
 
 // execute runs the command until all of its processes have exited.
-func (j *job) work(lease *client.Lease) (result supervisor.Result, began clock.Instant, err error) {
+func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime clock.Instant, err error) {
 	tree, err := supervisor.Start(supervisor.Command{
 		Path: j.path, Args: j.argv,
 		Env: append(os.Environ(),
@@ -229,23 +229,23 @@ func (j *job) work(lease *client.Lease) (result supervisor.Result, began clock.I
 		Limits: j.limits, Deadline: lease.Deadline(),
 	})
 	if err != nil {
-		return result, began, err
+		return result, startTime, err
 	}
-	began = clock.System().Now()
+	startTime = clock.System().Now()
 	tty := openTerminal(j.elect)
 	tty.offer(tree.Group())
 	forwarded := map[syscall.Signal]bool{}
-	for over := lease.Done(); ; {
+	for stop := lease.Done(); ; {
 		select {
 		case <-lease.Renewed():
 			tree.Extend(lease.Deadline())
-		case <-over:
-			if broken(lease.Err()) {
+		case <-stop:
+			if isBroken(lease.Err()) {
 				tree.Terminate()
 			} else {
 				tree.Kill()
 			}
-			over = nil
+			stop = nil
 		case s := <-j.signals:
 			sig := s.(syscall.Signal)
 			if sig == unix.SIGCONT {
@@ -256,51 +256,51 @@ func (j *job) work(lease *client.Lease) (result supervisor.Result, began clock.I
 				tree.Signal(sig)
 			}
 		case sig := <-tree.Stopped():
-			tty.stopped(tree, sig)
+			tty.onStop(tree, sig)
 		case <-tree.Done():
 			result = tree.Wait()
 			typed := tty.close(tree.Group(), result, forwarded)
 			j.interrupted = typed == unix.SIGINT
-			j.told = typed != 0 || endsJob(forwarded, result.Status)
-			return result, began, nil
+			j.stopping = typed != 0 || endsJob(forwarded, result.Status)
+			return result, startTime, nil
 		}
 	}
 }
 
 // isBroken reports whether an operator broke the lease. The holder then has until its deadline to
 // stop gracefully.
-func broken(lost error) bool {
-	gone, ok := errors.AsType[*leases.NotHeldError](lost)
-	return ok && gone.Reason == leases.ReasonBroken
+func isBroken(lost error) bool {
+	notHeld, ok := errors.AsType[*leases.NotHeldError](lost)
+	return ok && notHeld.Reason == leases.ReasonBroken
 }
 
 // holdUntil keeps the lease after the command has exited, and reports whether to release it. If a
 // signal ends the wait early, the lease is left to expire.
-func (j *job) keep(lease *client.Lease, until clock.Instant) (free bool) {
+func (j *job) holdUntil(lease *client.Lease, until clock.Instant) (free bool) {
 	left := until.Sub(clock.System().Now())
 	if left <= 0 || lease.Err() != nil {
 		return true
 	}
-	if !j.told {
-		j.note("run %s: command exited; keeping the lease for %v (--at-least %v)", j.name, left.Round(time.Millisecond), j.atLeast)
+	if !j.stopping {
+		j.infof("run %s: command exited; keeping the lease for %v (--at-least %v)", j.name, left.Round(time.Millisecond), j.atLeast)
 		sig := j.idle(until, lease.Done())
-		j.told, j.interrupted = sig != 0, sig == unix.SIGINT
+		j.stopping, j.interrupted = sig != 0, sig == unix.SIGINT
 		lost := lease.Err()
 		if lost != nil {
-			j.say("run %s: lease lost before --at-least %v elapsed: %s", j.name, j.atLeast, oneLine(lost))
+			j.warnf("run %s: lease lost before --at-least %v elapsed: %s", j.name, j.atLeast, oneLine(lost))
 		}
-		if !j.told || lost != nil {
+		if !j.stopping || lost != nil {
 			return true
 		}
 	}
-	j.lapses = true
-	j.note("not releasing lease %q before --at-least %v; it expires within %v", j.name, j.atLeast, j.ttl)
+	j.leaveToExpire = true
+	j.infof("not releasing lease %q before --at-least %v; it expires within %v", j.name, j.atLeast, j.ttl)
 	return false
 }
 
 // idle waits until the given time or until stop is closed. It returns the signal that interrupted
 // the wait, or 0.
-func (j *job) idle(until clock.Instant, over <-chan struct{}) (sig syscall.Signal) {
+func (j *job) idle(until clock.Instant, stop <-chan struct{}) (sig syscall.Signal) {
 	done := make(chan struct{})
 	timer := clock.AfterFunc(clock.System(), until, func() { close(done) })
 	defer timer.Stop()
@@ -308,13 +308,13 @@ func (j *job) idle(until clock.Instant, over <-chan struct{}) (sig syscall.Signa
 		select {
 		case <-done:
 			return 0
-		case <-over:
+		case <-stop:
 			return 0
 		case sig := <-j.signals:
 			switch {
 			case sig == unix.SIGTSTP:
 				stopSelf()
-			case endsWait(sig):
+			case isTermination(sig):
 				return sig.(syscall.Signal)
 			}
 		}
@@ -331,14 +331,14 @@ func (j *job) release(ctx context.Context, lease *client.Lease) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	if err := lease.Release(ctx); errors.Is(err, leases.ErrUnknownOutcome) {
-		j.note("cannot release lease %q; it expires within %v", j.name, j.ttl)
+		j.infof("cannot release lease %q; it expires within %v", j.name, j.ttl)
 	}
 }
 
 // closeClient closes c. Anything that it fails to withdraw or release expires.
-func (j *job) leave(ctx context.Context, c *client.Client) {
+func (j *job) closeClient(ctx context.Context, c *client.Client) {
 	timeout := withdrawTimeout
-	if j.lapses { // do not let Close release the lease
+	if j.leaveToExpire { // do not let Close release the lease
 		timeout = 0
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
@@ -347,28 +347,30 @@ func (j *job) leave(ctx context.Context, c *client.Client) {
 }
 
 // infof prints a message unless --quiet is set.
-func (j *job) note(format string, args ...any) {
+func (j *job) infof(format string, args ...any) {
 	if !j.quiet {
-		j.say(format, args...)
+		j.warnf(format, args...)
 	}
 }
 
-func (j *job) say(format string, args ...any) { fmt.Fprintf(j.stderr, "coordd: "+format+"\n", args...) }
+func (j *job) warnf(format string, args ...any) {
+	fmt.Fprintf(j.stderr, "coordd: "+format+"\n", args...)
+}
 
 // acquireError returns the exit error for a failed acquire.
-func (j *job) refused(err error) error {
-	if sig, ok := errors.AsType[*signalled](err); ok {
+func (j *job) acquireError(err error) error {
+	if sig, ok := errors.AsType[*signalError](err); ok {
 		j.interrupted = sig.Signal == unix.SIGINT
-		return j.ordinary(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), j.name))
+		return j.routineExit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), j.name))
 	}
 	if errors.Is(err, leases.ErrHeld) {
-		return j.ordinary(j.heldExit, err)
+		return j.routineExit(j.heldExit, err)
 	}
 	return err
 }
 
 // startError returns the exit error for a command that could not start.
-func (j *job) notStarted(err error) error {
+func (j *job) startError(err error) error {
 	code, hint := exitInternal, ""
 	switch execution, _ := errors.AsType[*exec.Error](err); {
 	case errors.Is(err, supervisor.ErrTooLate):
@@ -381,40 +383,40 @@ func (j *job) notStarted(err error) error {
 			hint = "; check the binary's platform, or start the script with a line such as #!/bin/sh"
 		}
 	}
-	return &exit{code, fmt.Errorf("run %s: %w%s", j.name, err, hint)}
+	return &exitError{code, fmt.Errorf("run %s: %w%s", j.name, err, hint)}
 }
 
 // resultError returns the exit error for a command that has run. If the lease ended before the
 // command did, lost is the reason.
-func (j *job) ended(r supervisor.Result, lost error) error {
-	code, why := j.verdict(r)
-	err := fmt.Errorf("run %s: %s", j.name, why)
+func (j *job) resultError(r supervisor.Result, lost error) error {
+	code, reason := j.classify(r)
+	err := fmt.Errorf("run %s: %s", j.name, reason)
 	switch {
 	case code == 0 && j.interrupted: // during --at-least
-		return j.ordinary(code, nil)
+		return j.routineExit(code, nil)
 	case code == 0:
 		return nil
 	case r.Lost && lost != nil:
-		return &exit{code, fmt.Errorf("%w: %w", err, lost)}
+		return &exitError{code, fmt.Errorf("%w: %w", err, lost)}
 	case r.Lost, r.TimedOut, r.SupervisorKilled:
-		return &exit{code, err}
+		return &exitError{code, err}
 	}
-	return j.ordinary(code, err)
+	return j.routineExit(code, err)
 }
 
 // routineExit returns an exit error whose message --quiet suppresses.
-func (j *job) ordinary(code int, err error) error {
+func (j *job) routineExit(code int, err error) error {
 	if j.quiet {
 		err = nil
 	}
 	if j.interrupted {
-		return &interrupted{&exit{code, err}}
+		return &interruptedError{&exitError{code, err}}
 	}
-	return &exit{code, err}
+	return &exitError{code, err}
 }
 
 // classify returns the exit code and the message for a command's result.
-func (j *job) verdict(r supervisor.Result) (code int, why string) {
+func (j *job) classify(r supervisor.Result) (code int, reason string) {
 	switch {
 	case r.Lost:
 		return exitLost, "command terminated: lease lost or not renewed in time"
@@ -431,7 +433,7 @@ func (j *job) verdict(r supervisor.Result) (code int, why string) {
 }
 
 // lookPath finds the command's executable as a shell would.
-func lookUp(command string) (path string, err error) {
+func lookPath(command string) (path string, err error) {
 	path, err = exec.LookPath(command)
 	if err == nil || errors.Is(err, exec.ErrDot) { // respect a "." in PATH
 		return path, nil
@@ -439,13 +441,13 @@ func lookUp(command string) (path string, err error) {
 	if !strings.ContainsRune(command, filepath.Separator) {
 		for _, dir := range filepath.SplitList(os.Getenv("PATH")) {
 			if info, e := os.Stat(filepath.Join(dir, command)); e == nil && info.Mode().IsRegular() {
-				return "", &exit{exitNotExecutable, fmt.Errorf("command %s is not executable", filepath.Join(dir, command))}
+				return "", &exitError{exitNotExecutable, fmt.Errorf("command %s is not executable", filepath.Join(dir, command))}
 			}
 		}
-		return "", &exit{exitNotFound, fmt.Errorf("command %q not found in PATH", command)}
+		return "", &exitError{exitNotFound, fmt.Errorf("command %q not found in PATH", command)}
 	}
 	if errors.Is(err, os.ErrNotExist) || errors.Is(err, unix.ENOTDIR) {
-		return "", &exit{exitNotFound, fmt.Errorf("command %s not found", command)}
+		return "", &exitError{exitNotFound, fmt.Errorf("command %s not found", command)}
 	}
-	return "", &exit{exitNotExecutable, fmt.Errorf("command %s is not executable: %w", command, errors.Unwrap(err))}
+	return "", &exitError{exitNotExecutable, fmt.Errorf("command %s is not executable: %w", command, errors.Unwrap(err))}
 }

@@ -20,7 +20,7 @@ const (
 	// dirKey is the default checkpoint name for --checkpoint-dir.
 	dirKey = "dir"
 	// finalSaveTimeout limits the save after the command exits, including retries.
-	lastTimeout = 10 * time.Second
+	finalSaveTimeout = 10 * time.Second
 )
 
 // Compile-time check that the largest directory fits in a checkpoint.
@@ -59,7 +59,7 @@ func (f *dirFlags) validate(lease string, given func(flag string) bool) error {
 	if f.wait <= 0 {
 		return usagef("invalid --restore-wait %v: want more than 0s", f.wait)
 	}
-	_, err := f.key.of(lease)
+	_, err := f.key.key(lease)
 	return err
 }
 
@@ -80,25 +80,25 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 	if j.dir.path == "" {
 		return nil, nil
 	}
-	sig, err := j.heed(lease.Context(), func(ctx context.Context) (err error) {
-		s, err = j.restored(ctx, c, lease.Token())
+	sig, err := j.interruptible(lease.Context(), func(ctx context.Context) (err error) {
+		s, err = j.openSaver(ctx, c, lease.Token())
 		return err
 	})
 	switch {
 	case sig != 0:
 		s.close()
 		j.interrupted = sig == unix.SIGINT
-		return nil, j.ordinary(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started", unix.SignalName(sig), j.name))
+		return nil, j.routineExit(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started", unix.SignalName(sig), j.name))
 	case err != nil:
-		return nil, &exit{exitCode(err), fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err)}
+		return nil, &exitError{exitCode(err), fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err)}
 	}
 	return s, nil
 }
 
-func (j *job) restored(ctx context.Context, c *client.Client, token tokens.Token) (*saver, error) {
+func (j *job) openSaver(ctx context.Context, c *client.Client, token tokens.Token) (*saver, error) {
 	dir, err := savedir.Open(j.dir.path)
 	if err != nil {
-		return nil, &exit{exitUsage, err}
+		return nil, &exitError{exitUsage, err}
 	}
 	s := &saver{job: j, dir: dir, clock: clock.System()}
 	if err = s.lock(ctx); err == nil {
@@ -112,18 +112,20 @@ func (j *job) restored(ctx context.Context, c *client.Client, token tokens.Token
 }
 
 // retryRestore reports whether a failed restore may succeed in another term.
-func campaigns(err error) bool { return exitCode(err) == exitUnavailable || exitCode(err) == exitLost }
+func retryRestore(err error) bool {
+	return exitCode(err) == exitUnavailable || exitCode(err) == exitLost
+}
 
 // saveFinal saves the directory after the command has exited, before the lease is released.
-func (j *job) saveLast(s *saver) error {
+func (j *job) saveFinal(s *saver) error {
 	if s == nil {
 		return nil
 	}
 	defer s.close()
-	ctx, cancel := context.WithTimeoutCause(context.Background(), lastTimeout, fmt.Errorf("timed out after %v", lastTimeout))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), finalSaveTimeout, fmt.Errorf("timed out after %v", finalSaveTimeout))
 	defer cancel()
-	sig, err := j.heed(ctx, s.last)
-	j.told = j.told || sig != 0
+	sig, err := j.interruptible(ctx, s.saveFinal)
+	j.stopping = j.stopping || sig != 0
 	j.interrupted = j.interrupted || sig == unix.SIGINT
 	if err != nil {
 		err = fmt.Errorf("run %s: final state of %s is not saved: %w", j.name, j.dir.path, err)
@@ -133,23 +135,23 @@ func (j *job) saveLast(s *saver) error {
 
 // withSaveError combines the command's error with that of the final save. The command's exit code
 // takes precedence.
-func (j *job) orUnsaved(err, unsaved error) error {
+func (j *job) withSaveError(err, saveErr error) error {
 	switch {
-	case unsaved == nil:
+	case saveErr == nil:
 		return err
 	case exitCode(err) != 0:
-		j.say("%s", oneLine(unsaved))
+		j.warnf("%s", oneLine(saveErr))
 		return err
 	}
-	err = &exit{exitUnsaved, unsaved}
+	err = &exitError{exitUnsaved, saveErr}
 	if j.interrupted {
-		err = &interrupted{err}
+		err = &interruptedError{err}
 	}
 	return err
 }
 
 // interruptible runs do and cancels it on a termination signal. It returns that signal, or 0.
-func (j *job) heed(ctx context.Context, do func(context.Context) error) (ended syscall.Signal, err error) {
+func (j *job) interruptible(ctx context.Context, do func(context.Context) error) (ended syscall.Signal, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	done := make(chan error, 1)
@@ -162,9 +164,9 @@ func (j *job) heed(ctx context.Context, do func(context.Context) error) (ended s
 			switch {
 			case sig == unix.SIGTSTP:
 				stopSelf()
-			case endsWait(sig):
+			case isTermination(sig):
 				ended = sig.(syscall.Signal)
-				cancel(&signalled{ended})
+				cancel(&signalError{ended})
 			}
 		}
 	}

@@ -16,23 +16,23 @@ import (
 
 const (
 	// saveInterval is the minimum time between saves. saveRetryDelay applies after a failure.
-	saveEvery = 100 * time.Millisecond
-	saveAgain = time.Second
+	saveInterval   = 100 * time.Millisecond
+	saveRetryDelay = time.Second
 	// saveTimeout limits a background save, so that it does not hold up newer state.
 	saveTimeout = 5 * time.Second
 	// settleTimeout is how long the directory may change continuously before a warning.
-	calmWithin = 10 * time.Second
+	settleTimeout = 10 * time.Second
 	// anyReadTimeout limits a checkpoint read that may be incomplete.
-	anyTimeout = 3 * time.Second
+	anyReadTimeout = 3 * time.Second
 )
 
 // saver restores a directory and saves it as a checkpoint. It is not safe for concurrent use, and
 // its own goroutine owns it between start and stop. The start, stop and close methods accept nil.
 type saver struct {
-	job   *job
-	dir   *savedir.Dir
-	clock clock.Clock
-	to    interface {
+	job        *job
+	dir        *savedir.Dir
+	clock      clock.Clock
+	checkpoint interface {
 		Put(ctx context.Context, data []byte) error
 	}
 
@@ -41,21 +41,21 @@ type saver struct {
 	seen   savedir.Listing // the latest directory state
 	seenAt clock.Instant   // when that state was first seen
 
-	told    trouble       // the ongoing problem that was last reported
-	changes clock.Instant // start of the continuous changes, or 0
+	reported      saveProblem   // the ongoing problem that was last reported
+	changingSince clock.Instant // start of the continuous changes, or 0
 
 	cancel context.CancelFunc
 	ended  chan struct{}
 }
 
 // saveProblem classifies a failed save.
-type trouble int
+type saveProblem int
 
 const (
-	none     trouble = iota
-	changing         // the directory changed while it was read
-	unfit            // its contents cannot be saved
-	unsaved          // the cluster did not confirm the write
+	problemNone        saveProblem = iota
+	problemChanging                // the directory changed while it was read
+	problemInvalid                 // its contents cannot be saved
+	problemUnconfirmed             // the cluster did not confirm the write
 )
 
 // putError marks an error from the cluster, as opposed to the file system.
@@ -64,7 +64,7 @@ type putError struct{ error }
 func (e *putError) Unwrap() error { return e.error }
 
 func (s *saver) lock(ctx context.Context) error {
-	ctx, cancel := giveUp(ctx, s.job.dir.wait, "--restore-wait")
+	ctx, cancel := withFlagTimeout(ctx, s.job.dir.wait, "--restore-wait")
 	defer cancel()
 	return s.dir.Lock(ctx)
 }
@@ -77,15 +77,15 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 		return err
 	}
 	view, files := saved.View(), savedir.Files{}
-	s.to = saved
+	s.checkpoint = saved
 	if view.Winner != nil && !view.Winner.Value.Deleted {
 		s.saved = view.Winner.Value.Data
 		if files, err = savedir.Decode(s.saved); err != nil {
-			return &exit{exitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w", view.Winner.Dot, s.job.dir.key, err)}
+			return &exitError{exitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w", view.Winner.Dot, s.job.dir.key, err)}
 		}
 	}
 	if n := len(view.Others); n > 0 {
-		s.job.say("run %s: %d other versions of %s conflict with the restored one; see coordd checkpoint get %s --name %s", s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key)
+		s.job.warnf("run %s: %d other versions of %s conflict with the restored one; see coordd checkpoint get %s --name %s", s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key)
 	}
 	if view.Winner == nil || !saved.Complete() { // the local files may be the last copy
 		if err := s.dir.RecordSaved(nil); err != nil {
@@ -94,10 +94,10 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	}
 	kept, err := s.dir.Restore(ctx, files, token.String())
 	if kept != "" {
-		s.job.say("run %s: moved unsaved files from %s to %s", s.job.name, s.job.dir.path, kept)
+		s.job.warnf("run %s: moved unsaved files from %s to %s", s.job.name, s.job.dir.path, kept)
 	}
-	if _, odd := errors.AsType[*savedir.EntryError](err); odd {
-		return &exit{exitUsage, err}
+	if _, invalid := errors.AsType[*savedir.EntryError](err); invalid {
+		return &exitError{exitUsage, err}
 	}
 	return err
 }
@@ -106,27 +106,27 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token) (*client.Checkpoint, error) {
 	f := s.job.dir
 	opts := []client.CheckpointOption{client.WithKey(string(f.key)), client.WithConfirmation(f.confirm.confirmation())}
-	whole, cancel := giveUp(ctx, f.wait, "--restore-wait")
+	completeCtx, cancel := withFlagTimeout(ctx, f.wait, "--restore-wait")
 	defer cancel()
-	saved, err := c.CheckpointOf(whole, s.job.name, token, opts...)
+	saved, err := c.CheckpointOf(completeCtx, s.job.name, token, opts...)
 	switch {
-	case err == nil || ctx.Err() != nil || !again(err):
+	case err == nil || ctx.Err() != nil || !retryable(err):
 		return saved, err
 	case f.restore.value != restoreAny:
 		return nil, fmt.Errorf("%w; use --restore any to accept possibly older state", err)
 	}
-	some, cancel := atMost(ctx, anyTimeout)
+	anyCtx, cancel := withTimeout(ctx, anyReadTimeout)
 	defer cancel()
-	saved, incomplete := c.CheckpointOf(some, s.job.name, token, append(opts, client.WithAnyRead())...)
+	saved, incomplete := c.CheckpointOf(anyCtx, s.job.name, token, append(opts, client.WithAnyRead())...)
 	if incomplete != nil { // no node responded
 		return nil, err
 	}
-	s.job.say("run %s: restored %s, but it may be older than the last save: %s", s.job.name, f.path, oneLine(err))
+	s.job.warnf("run %s: restored %s, but it may be older than the last save: %s", s.job.name, f.path, oneLine(err))
 	return saved, nil
 }
 
 // start saves the directory periodically until stop is called.
-func (s *saver) begin() {
+func (s *saver) start() {
 	if s == nil {
 		return
 	}
@@ -134,27 +134,27 @@ func (s *saver) begin() {
 	s.cancel, s.ended = cancel, make(chan struct{})
 	go func() {
 		defer close(s.ended)
-		for pause := saveEvery; sleep(ctx, pause); {
-			err := s.once(ctx)
+		for pause := saveInterval; sleep(ctx, pause); {
+			err := s.saveOnce(ctx)
 			if ctx.Err() != nil || errors.Is(err, checkpoints.ErrStale) { // the lease is lost
 				return
 			}
-			pause = saveEvery
-			if s.complain(err) == unsaved {
-				pause = saveAgain
+			pause = saveInterval
+			if s.report(err) == problemUnconfirmed {
+				pause = saveRetryDelay
 			}
 		}
 	}()
 }
 
-func (s *saver) once(ctx context.Context) error {
+func (s *saver) saveOnce(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, saveTimeout, fmt.Errorf("timed out after %v", saveTimeout))
 	defer cancel()
 	return s.save(ctx)
 }
 
 // stop cancels any save in progress and waits for the goroutine.
-func (s *saver) end() {
+func (s *saver) stop() {
 	if s != nil {
 		s.cancel()
 		<-s.ended
@@ -169,19 +169,19 @@ func (s *saver) close() {
 
 // save saves the directory if it has changed. It returns a savedir error or a *putError.
 func (s *saver) save(ctx context.Context) error {
-	look, err := s.dir.List()
+	state, err := s.dir.List()
 	if err != nil {
 		return err
 	}
 	now := s.clock.Now()
-	if !look.Equal(s.seen) {
-		s.seen, s.seenAt = look, now
+	if !state.Equal(s.seen) {
+		s.seen, s.seenAt = state, now
 	}
-	if s.saved != nil && look.Equal(s.read) {
+	if s.saved != nil && state.Equal(s.read) {
 		return nil
 	}
 	var settled savedir.Listing
-	if now.Sub(s.seenAt) >= saveEvery {
+	if now.Sub(s.seenAt) >= saveInterval {
 		settled = s.seen
 	}
 	files, read, err := s.dir.Read(settled)
@@ -193,7 +193,7 @@ func (s *saver) save(ctx context.Context) error {
 		return err
 	}
 	if s.saved == nil || !bytes.Equal(data, s.saved) {
-		if err := s.to.Put(ctx, data); err != nil {
+		if err := s.checkpoint.Put(ctx, data); err != nil {
 			s.saved = nil // the write may have reached a node
 			return &putError{err}
 		}
@@ -204,57 +204,57 @@ func (s *saver) save(ctx context.Context) error {
 }
 
 // report classifies the result of a save and prints each ongoing problem once.
-func (s *saver) complain(err error) trouble {
+func (s *saver) report(err error) saveProblem {
 	now := s.clock.Now()
-	is := troubleOf(err)
+	problem := problemOf(err)
 	switch {
-	case is == none:
-		if s.told != none {
-			s.job.note("run %s: %s is saved again", s.job.name, s.job.dir.path)
+	case problem == problemNone:
+		if s.reported != problemNone {
+			s.job.infof("run %s: %s is saved again", s.job.name, s.job.dir.path)
 		}
-		s.told, s.changes = none, 0
-		return is
-	case is != changing:
-		s.changes = 0
-	case s.changes == 0:
-		s.changes = now
-		return is
-	case now.Sub(s.changes) < calmWithin:
-		return is
+		s.reported, s.changingSince = problemNone, 0
+		return problem
+	case problem != problemChanging:
+		s.changingSince = 0
+	case s.changingSince == 0:
+		s.changingSince = now
+		return problem
+	case now.Sub(s.changingSince) < settleTimeout:
+		return problem
 	default:
-		err = fmt.Errorf("it changed continuously for %v; write each file as NAME.tmp and rename it", calmWithin)
+		err = fmt.Errorf("it changed continuously for %v; write each file as NAME.tmp and rename it", settleTimeout)
 	}
-	if s.told != is {
-		s.told = is
-		s.job.say("run %s: %s is not saved: %s", s.job.name, s.job.dir.path, oneLine(err))
+	if s.reported != problem {
+		s.reported = problem
+		s.job.warnf("run %s: %s is not saved: %s", s.job.name, s.job.dir.path, oneLine(err))
 	}
-	return is
+	return problem
 }
 
-func troubleOf(err error) trouble {
-	_, refused := errors.AsType[*putError](err)
+func problemOf(err error) saveProblem {
+	_, rejected := errors.AsType[*putError](err)
 	switch {
 	case err == nil:
-		return none
+		return problemNone
 	case errors.Is(err, savedir.ErrChanging):
-		return changing
-	case refused:
-		return unsaved
+		return problemChanging
+	case rejected:
+		return problemUnconfirmed
 	}
-	return unfit
+	return problemInvalid
 }
 
 // saveFinal saves the directory after all writers have exited. It retries temporary errors until
 // ctx is done.
-func (s *saver) last(ctx context.Context) error {
+func (s *saver) saveFinal(ctx context.Context) error {
 	s.read = savedir.Listing{} // force a read: writes through mmap may not change file attributes
-	for said := error(nil); ; {
+	for lastErr := error(nil); ; {
 		err := s.save(ctx)
-		if said == nil || err == nil || ctx.Err() == nil { // ignore a canceled try
-			said = err
+		if lastErr == nil || err == nil || ctx.Err() == nil { // ignore a canceled try
+			lastErr = err
 		}
-		if is := troubleOf(err); is == none || is == unfit || is == unsaved && !again(err) || !sleep(ctx, saveEvery) {
-			return said
+		if problem := problemOf(err); problem == problemNone || problem == problemInvalid || problem == problemUnconfirmed && !retryable(err) || !sleep(ctx, saveInterval) {
+			return lastErr
 		}
 	}
 }

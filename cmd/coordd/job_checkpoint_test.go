@@ -22,22 +22,22 @@ import (
 )
 
 // fakeCluster is a backend that only serves checkpoints.
-type library struct {
+type fakeCluster struct {
 	leases.Backend
-	of stored
+	of fakeCheckpoints
 }
 
-func (l library) Checkpoints() checkpoints.Backend { return l.of }
+func (l fakeCluster) Checkpoints() checkpoints.Backend { return l.of }
 
-type stored struct {
+type fakeCheckpoints struct {
 	checkpoints.Backend
-	silent  bool     // fail every read
+	down    bool     // fail every read
 	missing []string // members that a read does not reach
 	values  []checkpoints.Value
 }
 
-func (s stored) Get(_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
-	if s.silent {
+func (s fakeCheckpoints) Get(_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+	if s.down {
 		return checkpoints.ReadResult{}, &leases.UnavailableError{Reason: "cluster is down"}
 	}
 	var state checkpoints.State
@@ -48,7 +48,7 @@ func (s stored) Get(_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequ
 }
 
 // newTestSaver returns a saver for a directory with the given files, and its stderr.
-func saving(t *testing.T, files map[string]string) (*saver, *bytes.Buffer) {
+func newTestSaver(t *testing.T, files map[string]string) (*saver, *bytes.Buffer) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "state")
 	dir, err := savedir.Open(path)
@@ -61,10 +61,10 @@ func saving(t *testing.T, files map[string]string) (*saver, *bytes.Buffer) {
 			t.Fatal(err)
 		}
 	}
-	said := new(bytes.Buffer)
-	j := &job{name: "job", stderr: said, signals: make(chan os.Signal, 1)}
+	logs := new(bytes.Buffer)
+	j := &job{name: "job", stderr: logs, signals: make(chan os.Signal, 1)}
 	j.dir = dirFlags{path: path, key: dirKey, restore: newChoice(restoreComplete, restoreAny), wait: 300 * time.Millisecond}
-	return &saver{job: j, dir: dir, clock: clock.System()}, said
+	return &saver{job: j, dir: dir, clock: clock.System()}, logs
 }
 
 func value(t *testing.T, files ...savedir.File) checkpoints.Value {
@@ -85,47 +85,47 @@ func TestSaverRestore(t *testing.T) {
 	deleted := checkpoints.Value{Token: 6, Writer: checkpoints.Writer{1}, N: 2, Deleted: true}
 	other := value(t, file("a", "2"))
 	other.Token, other.Writer = 4, checkpoints.Writer{2}
-	odd := checkpoints.Value{Token: 5, Writer: checkpoints.Writer{1}, N: 1, Data: []byte("not a directory")}
-	none := odd
+	invalid := checkpoints.Value{Token: 5, Writer: checkpoints.Writer{1}, N: 1, Data: []byte("not a directory")}
+	none := invalid
 	none.Data = nil
 	for _, c := range []struct {
-		name   string
-		stored stored
-		any    bool
-		code   int
-		left   string // resulting contents; initially b=1
-		says   string // expected in stderr or the error
+		name     string
+		stored   fakeCheckpoints
+		any      bool
+		code     int
+		left     string // resulting contents; initially b=1
+		wantText string // expected in stderr or the error
 	}{
-		{name: "nothing saved", says: "moved unsaved files"},
-		{name: "saved", stored: stored{values: []checkpoints.Value{one}}, left: "a=1"},
-		{name: "deleted", stored: stored{values: []checkpoints.Value{one, deleted}}},
-		{name: "in conflict", stored: stored{values: []checkpoints.Value{one, other}}, left: "a=1", says: "1 other versions"},
-		{name: "incomplete", stored: stored{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, code: exitUnavailable, left: "b=1", says: "n2, n3"},
-		{name: "incomplete with --restore any", stored: stored{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, any: true, left: "a=1", says: "n2, n3"},
-		{name: "silent", stored: stored{silent: true}, code: exitUnavailable, left: "b=1", says: "cluster is down"},
-		{name: "down with --restore any", stored: stored{silent: true}, any: true, code: exitUnavailable, left: "b=1", says: "cluster is down"},
-		{name: "not a directory", stored: stored{values: []checkpoints.Value{odd}}, code: exitInternal, left: "b=1", says: "malformed"},
-		{name: "no bytes", stored: stored{values: []checkpoints.Value{none}}, code: exitInternal, left: "b=1", says: "malformed"},
+		{name: "nothing saved", wantText: "moved unsaved files"},
+		{name: "saved", stored: fakeCheckpoints{values: []checkpoints.Value{one}}, left: "a=1"},
+		{name: "deleted", stored: fakeCheckpoints{values: []checkpoints.Value{one, deleted}}},
+		{name: "in conflict", stored: fakeCheckpoints{values: []checkpoints.Value{one, other}}, left: "a=1", wantText: "1 other versions"},
+		{name: "incomplete", stored: fakeCheckpoints{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, code: exitUnavailable, left: "b=1", wantText: "n2, n3"},
+		{name: "incomplete with --restore any", stored: fakeCheckpoints{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, any: true, left: "a=1", wantText: "n2, n3"},
+		{name: "silent", stored: fakeCheckpoints{down: true}, code: exitUnavailable, left: "b=1", wantText: "cluster is down"},
+		{name: "down with --restore any", stored: fakeCheckpoints{down: true}, any: true, code: exitUnavailable, left: "b=1", wantText: "cluster is down"},
+		{name: "not a directory", stored: fakeCheckpoints{values: []checkpoints.Value{invalid}}, code: exitInternal, left: "b=1", wantText: "malformed"},
+		{name: "no bytes", stored: fakeCheckpoints{values: []checkpoints.Value{none}}, code: exitInternal, left: "b=1", wantText: "malformed"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			s, said := saving(t, map[string]string{"b": "1"})
+			s, logs := newTestSaver(t, map[string]string{"b": "1"})
 			if c.any {
 				s.job.dir.restore = newChoice(restoreAny)
 			}
-			cl := client.New(library{of: c.stored})
+			cl := client.New(fakeCluster{of: c.stored})
 			defer cl.Close(t.Context())
 			err := s.restore(t.Context(), cl, 7)
 			if got := exitCode(err); got != c.code {
 				t.Errorf("got code %d (%v), want %d", got, err, c.code)
 			}
 			if err != nil {
-				said.WriteString(err.Error())
+				logs.WriteString(err.Error())
 			}
-			if !strings.Contains(said.String(), c.says) {
-				t.Errorf("got %q, want it to contain %q", said, c.says)
+			if !strings.Contains(logs.String(), c.wantText) {
+				t.Errorf("got %q, want it to contain %q", logs, c.wantText)
 			}
-			if got := shownIn(t, s.job.dir.path); got != c.left {
+			if got := dirContents(t, s.job.dir.path); got != c.left {
 				t.Errorf("got %q, want %q", got, c.left)
 			}
 		})
@@ -145,25 +145,25 @@ func TestSaverKeepsLastCopy(t *testing.T) {
 		"perhaps out of date": {values: []checkpoints.Value{value(t)}, missing: []string{"n2"}, kept: "a=1"},
 		"deleted":             {values: []checkpoints.Value{deleted}},
 	} {
-		s, said := saving(t, map[string]string{"a": "1"})
+		s, logs := newTestSaver(t, map[string]string{"a": "1"})
 		if err := s.dir.RecordSaved(savedir.Files{file("a", "1")}); err != nil {
 			t.Fatal(err)
 		}
 		s.job.dir.restore = newChoice(restoreAny)
-		cl := client.New(library{of: stored{values: c.values, missing: c.missing}})
+		cl := client.New(fakeCluster{of: fakeCheckpoints{values: c.values, missing: c.missing}})
 		defer cl.Close(t.Context())
 		if err := s.restore(t.Context(), cl, 7); err != nil {
 			t.Fatal(err)
 		}
-		left, kept := shownIn(t, s.job.dir.path), shownIn(t, filepath.Join(s.job.dir.path, ".before-7"))
-		if left != "" || kept != c.kept || (said.Len() == 0) != (c.kept == "") {
-			t.Errorf("%s: got files %q, backup %q and output %q; want no files, backup %q and output only for a backup", name, left, kept, said, c.kept)
+		left, kept := dirContents(t, s.job.dir.path), dirContents(t, filepath.Join(s.job.dir.path, ".before-7"))
+		if left != "" || kept != c.kept || (logs.Len() == 0) != (c.kept == "") {
+			t.Errorf("%s: got files %q, backup %q and output %q; want no files, backup %q and output only for a backup", name, left, kept, logs, c.kept)
 		}
 	}
 }
 
 // dirContents returns a directory's files as sorted name=content pairs.
-func shownIn(t *testing.T, path string) string {
+func dirContents(t *testing.T, path string) string {
 	t.Helper()
 	names, _ := filepath.Glob(filepath.Join(path, "[^.]*"))
 	var all []string
@@ -178,12 +178,12 @@ func shownIn(t *testing.T, path string) string {
 }
 
 // putRecorder records puts. It returns errs in order, and then succeeds.
-type takes struct {
+type putRecorder struct {
 	errs []error
 	puts [][]byte
 }
 
-func (k *takes) Put(_ context.Context, data []byte) error {
+func (k *putRecorder) Put(_ context.Context, data []byte) error {
 	k.puts = append(k.puts, data)
 	if len(k.errs) == 0 {
 		return nil
@@ -193,17 +193,17 @@ func (k *takes) Put(_ context.Context, data []byte) error {
 	return err
 }
 
-type at struct{ now clock.Instant }
+type fakeClock struct{ now clock.Instant }
 
-func (a *at) Now() clock.Instant { return a.now }
+func (a *fakeClock) Now() clock.Instant { return a.now }
 
 var errStored = &peers.UnconfirmedError{Receipt: peers.Receipt{Missing: []string{"n2"}}}
 
 // saveSettled advances the clock and saves until the directory counts as settled.
-func saved(t *testing.T, s *saver, c *at) error {
+func saveSettled(t *testing.T, s *saver, c *fakeClock) error {
 	t.Helper()
 	for range 10 {
-		c.now += clock.Instant(saveEvery)
+		c.now += clock.Instant(saveInterval)
 		if err := s.save(t.Context()); !errors.Is(err, savedir.ErrChanging) {
 			return err
 		}
@@ -212,10 +212,10 @@ func saved(t *testing.T, s *saver, c *at) error {
 	return nil
 }
 
-func TestSaverSave(t *testing.T) {
-	s, _ := saving(t, nil)
-	k, c := new(takes), new(at)
-	s.to, s.clock = k, c
+func TestSaverSkipsUnchangedState(t *testing.T) {
+	s, _ := newTestSaver(t, nil)
+	k, c := new(putRecorder), new(fakeClock)
+	s.checkpoint, s.clock = k, c
 	write := func(name, content string) {
 		t.Helper()
 		if err := os.WriteFile(filepath.Join(s.job.dir.path, name), []byte(content), 0o600); err != nil {
@@ -225,7 +225,7 @@ func TestSaverSave(t *testing.T) {
 	step := func(what string, puts int, want error) {
 		t.Helper()
 		k.puts = nil
-		if err := saved(t, s, c); !errors.Is(err, want) || len(k.puts) != puts {
+		if err := saveSettled(t, s, c); !errors.Is(err, want) || len(k.puts) != puts {
 			t.Errorf("%s: got %v and %d puts, want %v and %d", what, err, len(k.puts), want, puts)
 		}
 	}
@@ -250,30 +250,30 @@ func TestSaverSave(t *testing.T) {
 		t.Errorf("got %v, %v, want an empty directory", got, err)
 	}
 	os.Mkdir(filepath.Join(s.job.dir.path, "a"), 0o700)
-	if err := s.save(t.Context()); troubleOf(err) != unfit {
+	if err := s.save(t.Context()); problemOf(err) != problemInvalid {
 		t.Errorf("got %v, want an error for the subdirectory", err)
 	}
 }
 
-func TestSaverComplain(t *testing.T) {
-	s, said := saving(t, nil)
-	c := &at{1}
+func TestSaverReportsEachProblemOnce(t *testing.T) {
+	s, logs := newTestSaver(t, nil)
+	c := &fakeClock{1}
 	s.clock = c
 	full := &savedir.EntryError{Name: "x", Kind: "a directory"}
 	taken := &putError{errStored}
 	for _, step := range []struct {
-		after time.Duration
-		err   error
-		says  string // empty for no output
+		after    time.Duration
+		err      error
+		wantText string // empty for no output
 	}{
 		{0, nil, ""},
 		{0, savedir.ErrChanging, ""},
-		{calmWithin - 1, savedir.ErrChanging, ""},
+		{settleTimeout - 1, savedir.ErrChanging, ""},
 		{1, savedir.ErrChanging, "changed continuously for 10s"},
 		{time.Hour, savedir.ErrChanging, ""},
 		{0, nil, "saved again"},
 		{time.Second, savedir.ErrChanging, ""},
-		{calmWithin, savedir.ErrChanging, "changed continuously"},
+		{settleTimeout, savedir.ErrChanging, "changed continuously"},
 		{0, taken, "not confirmed by n2"},
 		{0, taken, ""},
 		{0, savedir.ErrChanging, ""},
@@ -283,16 +283,16 @@ func TestSaverComplain(t *testing.T) {
 		{0, nil, "saved again"},
 		{0, full, "x is a directory"},
 	} {
-		said.Reset()
+		logs.Reset()
 		c.now = c.now.Add(step.after)
-		s.complain(step.err)
-		if got := said.String(); (got != "") != (step.says != "") || !strings.Contains(got, step.says) {
-			t.Errorf("%v: got %q, want %q", step.err, got, step.says)
+		s.report(step.err)
+		if got := logs.String(); (got != "") != (step.wantText != "") || !strings.Contains(got, step.wantText) {
+			t.Errorf("%v: got %q, want %q", step.err, got, step.wantText)
 		}
 	}
 }
 
-func TestSaverLast(t *testing.T) {
+func TestFinalSaveRetriesTemporaryErrors(t *testing.T) {
 	stale := &checkpoints.StaleError{Lease: "job", Token: 7, Known: 8}
 	for _, c := range []struct {
 		name string
@@ -306,44 +306,44 @@ func TestSaverLast(t *testing.T) {
 		{"stale", []error{stale}, 1, checkpoints.ErrStale},
 		{"no room", []error{&leases.ExhaustedError{Resource: "bytes", Limit: 1}}, 1, leases.ErrExhausted},
 	} {
-		s, _ := saving(t, map[string]string{"a": "1"})
-		k := &takes{errs: c.errs}
-		s.to = k
-		if err := s.last(t.Context()); !errors.Is(err, c.want) || len(k.puts) != c.puts {
+		s, _ := newTestSaver(t, map[string]string{"a": "1"})
+		k := &putRecorder{errs: c.errs}
+		s.checkpoint = k
+		if err := s.saveFinal(t.Context()); !errors.Is(err, c.want) || len(k.puts) != c.puts {
 			t.Errorf("%s: got %v and %d puts, want %v and %d", c.name, err, len(k.puts), c.want, c.puts)
 		}
 	}
-	s, _ := saving(t, map[string]string{"a": "1"})
-	s.to = &takes{errs: []error{errStored, errStored, errStored, errStored, errStored, errStored, errStored, errStored}}
+	s, _ := newTestSaver(t, map[string]string{"a": "1"})
+	s.checkpoint = &putRecorder{errs: []error{errStored, errStored, errStored, errStored, errStored, errStored, errStored, errStored}}
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
-	if err := s.last(ctx); !errors.Is(err, peers.ErrUnconfirmed) {
+	if err := s.saveFinal(ctx); !errors.Is(err, peers.ErrUnconfirmed) {
 		t.Errorf("got %v, want %v", err, peers.ErrUnconfirmed)
 	}
 }
 
-func TestOrUnsaved(t *testing.T) {
-	why := errors.New("not saved")
+func TestCommandExitCodeOverridesSaveError(t *testing.T) {
+	reason := errors.New("not saved")
 	for _, c := range []struct {
 		name        string
 		err         error
 		interrupted bool
 		unsaved     error
 		code        int
-		says        bool // the save error is printed separately
+		wantText    bool // the save error is printed separately
 	}{
 		{name: "saved"},
-		{name: "not saved", unsaved: why, code: exitUnsaved},
-		{name: "not saved, and interrupted", unsaved: why, interrupted: true, code: exitUnsaved},
-		{name: "another code", err: &exit{3, nil}, unsaved: why, code: 3, says: true},
-		{name: "lost", err: &exit{exitLost, nil}, unsaved: why, code: exitLost, says: true},
+		{name: "not saved", unsaved: reason, code: exitUnsaved},
+		{name: "not saved, and interrupted", unsaved: reason, interrupted: true, code: exitUnsaved},
+		{name: "another code", err: &exitError{3, nil}, unsaved: reason, code: 3, wantText: true},
+		{name: "lost", err: &exitError{exitLost, nil}, unsaved: reason, code: exitLost, wantText: true},
 	} {
-		said := new(bytes.Buffer)
-		j := &job{stderr: said, interrupted: c.interrupted, runOptions: runOptions{quiet: true}}
-		err := j.orUnsaved(c.err, c.unsaved)
-		_, kept := errors.AsType[*interrupted](err)
-		if got := exitCode(err); got != c.code || kept != c.interrupted || (said.Len() > 0) != c.says {
-			t.Errorf("%s: got %v (code %d, interrupted %v) and %q, want code %d", c.name, err, got, kept, said, c.code)
+		logs := new(bytes.Buffer)
+		j := &job{stderr: logs, interrupted: c.interrupted, runOptions: runOptions{quiet: true}}
+		err := j.withSaveError(c.err, c.unsaved)
+		_, kept := errors.AsType[*interruptedError](err)
+		if got := exitCode(err); got != c.code || kept != c.interrupted || (logs.Len() > 0) != c.wantText {
+			t.Errorf("%s: got %v (code %d, interrupted %v) and %q, want code %d", c.name, err, got, kept, logs, c.code)
 		}
 	}
 }
@@ -378,10 +378,10 @@ func TestRunDirUsage(t *testing.T) {
 	}
 }
 
-func TestSaverLastReadsAnew(t *testing.T) {
-	s, _ := saving(t, map[string]string{"a": "0"})
-	k, c := new(takes), new(at)
-	s.to, s.clock = k, c
+func TestFinalSaveSeesMappedWrites(t *testing.T) {
+	s, _ := newTestSaver(t, map[string]string{"a": "0"})
+	k, c := new(putRecorder), new(fakeClock)
+	s.checkpoint, s.clock = k, c
 	f, err := os.OpenFile(filepath.Join(s.job.dir.path, "a"), os.O_RDWR, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -392,11 +392,11 @@ func TestSaverLastReadsAnew(t *testing.T) {
 		t.Fatal(err)
 	}
 	mapped[0] = '1'
-	if err := saved(t, s, c); err != nil {
+	if err := saveSettled(t, s, c); err != nil {
 		t.Fatal(err)
 	}
 	mapped[0] = '2'
-	if err := errors.Join(unix.Munmap(mapped), s.last(t.Context())); err != nil {
+	if err := errors.Join(unix.Munmap(mapped), s.saveFinal(t.Context())); err != nil {
 		t.Fatal(err)
 	}
 	if got, want := k.puts[len(k.puts)-1], value(t, file("a", "2")).Data; !bytes.Equal(got, want) {

@@ -30,20 +30,20 @@ its session and token. To run one command under a lease, use coordd run instead.
 }
 
 // holderFlags holds the flags that identify a lease holder.
-type holder struct {
-	conn    connection
+type holderFlags struct {
+	conn    clientFlags
 	session idFlag
 	token   tokenFlag
 }
 
-func (h *holder) register(fs *pflag.FlagSet) {
+func (h *holderFlags) register(fs *pflag.FlagSet) {
 	fs.Var(&h.session, "session", "session from lease acquire (required)")
 	fs.Var(&h.token, "token", "fencing token from lease acquire (required)")
 	h.conn.register(fs)
 }
 
 // ref validates the flags and returns a reference to the named lease.
-func (h *holder) held(name string) (leases.Ref, error) {
+func (h *holderFlags) ref(name string) (leases.Ref, error) {
 	if err := leases.ValidateName(name); err != nil {
 		return leases.Ref{}, err
 	}
@@ -58,7 +58,7 @@ func (h *holder) held(name string) (leases.Ref, error) {
 
 func newLeaseRenew() *cobra.Command {
 	var (
-		h          holder
+		h          holderFlags
 		out        output
 		reclaim    time.Duration
 		label      string
@@ -76,19 +76,19 @@ elapsed since your last successful renewal began.`,
   coordd lease renew nightly --reclaim 1m    # acquired with --ttl 1m`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			held, err := h.held(args[0])
+			held, err := h.ref(args[0])
 			if err != nil {
 				return err
 			}
 			r := renewal{held: held}
 			if reclaim != 0 {
-				r.claimed = &leases.ReclaimRequest{Ref: held, TTL: reclaim, Owner: caller(label), Attributes: []byte(attributes)}
-				if err := r.claimed.Validate(); err != nil {
+				r.reclaim = &leases.ReclaimRequest{Ref: held, TTL: reclaim, Owner: parentOwner(label), Attributes: []byte(attributes)}
+				if err := r.reclaim.Validate(); err != nil {
 					return err
 				}
 			}
-			err = h.conn.converse(cmd.Context(), leases.ID(h.session), r.call)
-			if gone, ok := errors.AsType[*leases.NotHeldError](err); ok && gone.Reason == leases.ReasonBroken {
+			err = h.conn.callInSession(cmd.Context(), leases.ID(h.session), r.call)
+			if notHeld, ok := errors.AsType[*leases.NotHeldError](err); ok && notHeld.Reason == leases.ReasonBroken {
 				err = fmt.Errorf("%w; stop working, then release the lease", err)
 			}
 			if err != nil {
@@ -120,7 +120,7 @@ func renew(ctx context.Context, s leases.Session, held leases.Ref) error {
 // renewal renews one lease, and reclaims it if that is necessary and allowed.
 type renewal struct {
 	held    leases.Ref
-	claimed *leases.ReclaimRequest // nil without --reclaim
+	reclaim *leases.ReclaimRequest // nil without --reclaim
 
 	reclaimed bool
 	grace     *leases.GraceError // set if a reclaim was necessary but not allowed
@@ -132,11 +132,11 @@ func (r *renewal) call(ctx context.Context, s leases.Session) error {
 	if !ok {
 		return err
 	}
-	if r.claimed == nil { // retrying would not help
+	if r.reclaim == nil { // retrying would not help
 		r.grace = grace
 		return nil
 	}
-	each, err := s.Reclaim(ctx, grace.Epoch, []leases.ReclaimRequest{*r.claimed})
+	each, err := s.Reclaim(ctx, grace.Epoch, []leases.ReclaimRequest{*r.reclaim})
 	if err != nil {
 		return err
 	}
@@ -159,7 +159,7 @@ func (v renewedView) writeText(w io.Writer) {
 
 func newLeaseRelease() *cobra.Command {
 	var (
-		h   holder
+		h   holderFlags
 		out output
 	)
 	cmd := &cobra.Command{
@@ -170,14 +170,14 @@ code, you no longer hold the lease.`,
 		Example: `  coordd lease release nightly    # session and token from the environment`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			held, err := h.held(args[0])
+			held, err := h.ref(args[0])
 			if err != nil {
 				return err
 			}
-			err = h.conn.converse(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
+			err = h.conn.callInSession(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
 				return s.Release(ctx, held)
 			})
-			if err != nil && endedBy(err) != leases.ReasonReleased {
+			if err != nil && endReason(err) != leases.ReasonReleased {
 				return err
 			}
 			return out.print(cmd.OutOrStdout(), releasedView{held})
@@ -197,16 +197,16 @@ func (v releasedView) writeText(w io.Writer) {
 
 // endReason returns the reason in a NotHeldError. A retried request uses it to detect that an
 // earlier try succeeded.
-func endedBy(err error) leases.EndReason {
-	if gone, ok := errors.AsType[*leases.NotHeldError](err); ok {
-		return gone.Reason
+func endReason(err error) leases.EndReason {
+	if notHeld, ok := errors.AsType[*leases.NotHeldError](err); ok {
+		return notHeld.Reason
 	}
 	return leases.ReasonUnknown
 }
 
 func newLeaseTransfer() *cobra.Command {
 	var (
-		h   holder
+		h   holderFlags
 		to  idFlag
 		out output
 	)
@@ -220,7 +220,7 @@ is not possible, it releases the lease. Either way, you no longer hold it.`,
     --session "$COORDD_SESSION" --token "$COORDD_FENCING_TOKEN"`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			held, err := h.held(args[0])
+			held, err := h.ref(args[0])
 			if err != nil {
 				return err
 			}
@@ -228,13 +228,13 @@ is not possible, it releases the lease. Either way, you no longer hold it.`,
 				return usagef("--to (or %s) is required: pass an attempt from coordd lease queue %s", envName("to"), args[0])
 			}
 			view := transferredView{Ref: held}
-			err = h.conn.converse(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
+			err = h.conn.callInSession(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
 				var err error
 				view.Transferred, err = s.Transfer(ctx, held, leases.ID(to))
 				return err
 			})
-			if why := endedBy(err); why == leases.ReasonTransferred || why == leases.ReasonReleased {
-				view.Transferred, err = why == leases.ReasonTransferred, nil
+			if reason := endReason(err); reason == leases.ReasonTransferred || reason == leases.ReasonReleased {
+				view.Transferred, err = reason == leases.ReasonTransferred, nil
 			}
 			if err != nil {
 				return err

@@ -22,14 +22,14 @@ const defaultLabel = "a script"
 
 const (
 	// responseMargin extends --wait, to receive the rejection that names the holder.
-	lastWord = time.Second
+	responseMargin = time.Second
 	// undoTimeout limits a withdrawal. If the withdrawal fails, the lease expires.
 	undoTimeout = 5 * time.Second
 )
 
 func newLeaseAcquire() *cobra.Command {
 	var (
-		conn       connection
+		conn       clientFlags
 		out        output
 		wait       waitFlag
 		ttl        time.Duration
@@ -49,13 +49,13 @@ holds it, the exit code is 75.`,
   coordd lease acquire nightly --label backup -o json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			owner := caller(label)
+			owner := parentOwner(label)
 			if attempt.String() != "" { // a retry from another process must send the same request
 				owner.PID = 0
 			}
-			c := &claimant{
+			c := &acquirer{
 				session: leases.ID(session), attempt: leases.ID(attempt),
-				claim:   leases.AcquireRequest{Name: args[0], TTL: ttl, Owner: owner, Attributes: []byte(attributes)},
+				request: leases.AcquireRequest{Name: args[0], TTL: ttl, Owner: owner, Attributes: []byte(attributes)},
 				timeout: conn.timeout, wait: time.Duration(wait), stderr: cmd.ErrOrStderr(),
 			}
 			if err := c.validate(); err != nil {
@@ -79,12 +79,12 @@ holds it, the exit code is 75.`,
 	fs.StringVar(&label, "label", defaultLabel, "`text` that describes the holder")
 	fs.StringVar(&attributes, "attributes", "", "`text` to store with the lease, up to 512 bytes")
 	conn.register(fs)
-	out.registerForms(cmd, "text", "json", "shell")
+	out.registerFormats(cmd, "text", "json", "shell")
 	return cmd
 }
 
 // parentOwner describes the parent process, which is the real holder.
-func caller(label string) leases.Owner {
+func parentOwner(label string) leases.Owner {
 	owner := leases.Owner{Label: label, PID: uint32(os.Getppid())}
 	owner.Host, _ = os.Hostname() // for display only
 	if len(owner.Host) > leases.MaxLabel {
@@ -94,19 +94,19 @@ func caller(label string) leases.Owner {
 }
 
 // acquirer acquires one lease. Only onEvent may be called concurrently.
-type claimant struct {
+type acquirer struct {
 	backend leases.Backend
 	session leases.ID
 	attempt leases.ID             // from --attempt; if zero, attempts are generated
-	claim   leases.AcquireRequest // for the current attempt
+	request leases.AcquireRequest // for the current attempt
 	timeout time.Duration         // limits the search for a serving node
 	wait    time.Duration
 
-	talk     leases.Session // nil while disconnected
-	unsure   bool           // the attempt may have been granted, or may still be
-	sent     clock.Instant  // when the attempt was first sent, or 0
-	deadline clock.Instant  // until when the holder may consider the lease valid
-	silence  silence
+	stream       leases.Session // nil while disconnected
+	maybeGranted bool           // the attempt may have been granted, or may still be
+	sent         clock.Instant  // when the attempt was first sent, or 0
+	deadline     clock.Instant  // until when the holder may consider the lease valid
+	outage       outage
 
 	mu     sync.Mutex // guards stderr and queued
 	stderr io.Writer
@@ -114,29 +114,29 @@ type claimant struct {
 }
 
 // validate generates the missing IDs and validates the request.
-func (c *claimant) validate() error {
+func (c *acquirer) validate() error {
 	if !c.attempt.IsZero() && c.session.IsZero() {
 		return usagef("--session (or %s) is required with --attempt", envName("session"))
 	}
 	if c.session.IsZero() {
 		c.session = leases.NewID()
 	}
-	c.begin()
-	return c.claim.Validate()
+	c.newAttempt()
+	return c.request.Validate()
 }
 
-func (c *claimant) begin() {
-	c.claim.Attempt, c.sent, c.unsure = c.attempt, 0, false
+func (c *acquirer) newAttempt() {
+	c.request.Attempt, c.sent, c.maybeGranted = c.attempt, 0, false
 	if c.attempt.IsZero() {
-		c.claim.Attempt = leases.NewID()
+		c.request.Attempt = leases.NewID()
 	}
 }
 
 // run acquires the lease and prints it. If either step fails, it withdraws the attempt.
-func (c *claimant) run(ctx context.Context, print func(acquiredView) error) error {
-	ctx, stop := untilSignalled(ctx)
+func (c *acquirer) run(ctx context.Context, print func(acquiredView) error) error {
+	ctx, stop := cancelOnSignal(ctx)
 	defer stop()
-	defer c.hangUp()
+	defer c.disconnect()
 	grant, err := c.acquire(ctx)
 	if ctx.Err() != nil { // possibly after the grant
 		err = context.Cause(ctx)
@@ -147,25 +147,25 @@ func (c *claimant) run(ctx context.Context, print func(acquiredView) error) erro
 	if err == nil {
 		return nil
 	}
-	sig, signal := errors.AsType[*signalled](err)
+	sig, signal := errors.AsType[*signalError](err)
 	if signal {
-		err = &exit{128 + int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), c.claim.Name)}
+		err = &exitError{128 + int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), c.request.Name)}
 	}
-	if left := c.undo(ctx); left != nil {
+	if left := c.withdraw(ctx); left != nil {
 		err = fmt.Errorf("%w; %w", err, left)
 	}
 	if signal && sig.Signal == unix.SIGINT {
-		return &interrupted{err}
+		return &interruptedError{err}
 	}
 	return err
 }
 
 // acquire finds a serving node and sends the request until its outcome is known.
-func (c *claimant) acquire(ctx context.Context) (grant leases.Grant, err error) {
-	search, cancel := atMost(ctx, c.timeout)
+func (c *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) {
+	search, cancel := withTimeout(ctx, c.timeout)
 	defer cancel()
-	err = untilAnswered(search, c.timeout, "--timeout", func(ctx context.Context) error {
-		_, err := c.conversation(ctx)
+	err = retry(search, c.timeout, "--timeout", func(ctx context.Context) error {
+		_, err := c.connect(ctx)
 		return err
 	})
 	if err != nil {
@@ -177,18 +177,18 @@ func (c *claimant) acquire(ctx context.Context) (grant leases.Grant, err error) 
 	limit, flag, end := c.timeout, "--timeout", clock.System().Now()
 	if c.wait > 0 {
 		limit, flag, end = c.wait, "--wait", end.Add(c.wait)
-		limit = max(limit, limit+lastWord) // Forever would overflow
+		limit = max(limit, limit+responseMargin) // Forever would overflow
 	}
-	err = untilAnswered(ctx, limit, flag, func(ctx context.Context) error {
-		s, err := c.conversation(ctx)
+	err = retry(ctx, limit, flag, func(ctx context.Context) error {
+		s, err := c.connect(ctx)
 		if err == nil {
-			grant, err = c.ask(ctx, s, end)
+			grant, err = c.send(ctx, s, end)
 		}
-		if again(err) {
-			c.hangUp() // the next try may pick another node
+		if retryable(err) {
+			c.disconnect() // the next try may pick another node
 		}
-		if c.silence.breaks(err) {
-			c.note("%v; retrying", err)
+		if c.outage.shouldWarn(err) {
+			c.infof("%v; retrying", err)
 		}
 		return err
 	})
@@ -196,39 +196,39 @@ func (c *claimant) acquire(ctx context.Context) (grant leases.Grant, err error) 
 }
 
 // connect returns the open stream, or opens one.
-func (c *claimant) conversation(ctx context.Context) (s leases.Session, err error) {
-	if c.talk == nil {
-		c.talk, err = c.backend.Open(ctx, c.session, c.hear)
+func (c *acquirer) connect(ctx context.Context) (s leases.Session, err error) {
+	if c.stream == nil {
+		c.stream, err = c.backend.Open(ctx, c.session, c.onEvent)
 	}
-	return c.talk, err
+	return c.stream, err
 }
 
-func (c *claimant) hangUp() {
-	if c.talk != nil {
-		c.talk.Close()
-		c.talk = nil
+func (c *acquirer) disconnect() {
+	if c.stream != nil {
+		c.stream.Close()
+		c.stream = nil
 	}
 }
 
 // send sends the request once. It may wait in the queue until end.
-func (c *claimant) ask(ctx context.Context, s leases.Session, end clock.Instant) (leases.Grant, error) {
+func (c *acquirer) send(ctx context.Context, s leases.Session, end clock.Instant) (leases.Grant, error) {
 	now := clock.System().Now()
 	if c.sent == 0 {
 		c.sent = now
 	}
-	claim := c.claim
+	req := c.request
 	switch left := end.Sub(now); {
 	case c.wait == leases.Forever:
-		claim.Wait = leases.Forever
+		req.Wait = leases.Forever
 	case left > 0:
-		claim.Wait = max(left.Truncate(time.Millisecond), time.Millisecond)
+		req.Wait = max(left.Truncate(time.Millisecond), time.Millisecond)
 	default:
 		var cancel func()
-		ctx, cancel = patiently(ctx)
+		ctx, cancel = withRequestTimeout(ctx)
 		defer cancel()
 	}
-	grant, err := s.Acquire(ctx, claim)
-	c.unsure = c.unsure || err == nil || errors.Is(err, leases.ErrUnknownOutcome)
+	grant, err := s.Acquire(ctx, req)
+	c.maybeGranted = c.maybeGranted || err == nil || errors.Is(err, leases.ErrUnknownOutcome)
 	if err != nil {
 		return grant, err
 	}
@@ -237,20 +237,20 @@ func (c *claimant) ask(ctx context.Context, s leases.Session, end clock.Instant)
 
 // confirm ensures that at least half of the TTL remains, and renews the lease if that is in doubt.
 // The TTL counts from the attempt's first request, whose time is unknown with --attempt.
-func (c *claimant) confirm(ctx context.Context, s leases.Session, grant leases.Grant) error {
-	valid, now := leases.SubDrift(c.claim.TTL), clock.System().Now()
+func (c *acquirer) confirm(ctx context.Context, s leases.Session, grant leases.Grant) error {
+	valid, now := leases.SubDrift(c.request.TTL), clock.System().Now()
 	c.deadline = c.sent.Add(valid)
 	if !grant.Waited && c.attempt.IsZero() && c.deadline.Sub(now) >= valid/2 {
 		return nil
 	}
-	ctx, cancel := patiently(ctx)
+	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	err := renew(ctx, s, leases.Ref{Name: c.claim.Name, Token: grant.Token})
+	err := renew(ctx, s, leases.Ref{Name: c.request.Name, Token: grant.Token})
 	c.deadline = now.Add(valid)
 	switch {
 	case errors.Is(err, leases.ErrNotHeld) && c.attempt.IsZero():
-		_ = s.Withdraw(ctx, c.claim.Name, c.claim.Attempt) // an earlier request may still be in flight
-		c.begin()
+		_ = s.Withdraw(ctx, c.request.Name, c.request.Attempt) // an earlier request may still be in flight
+		c.newAttempt()
 		return &leases.UnavailableError{Reason: fmt.Sprintf("the lease ended before it was confirmed: %v", err)}
 	case err == nil && !clock.System().Now().Before(c.deadline):
 		return fmt.Errorf("%w: the lease was confirmed too late", leases.ErrUnknownOutcome)
@@ -259,21 +259,21 @@ func (c *claimant) confirm(ctx context.Context, s leases.Session, grant leases.G
 }
 
 // onEvent prints the queue position once.
-func (c *claimant) hear(e leases.Event) {
+func (c *acquirer) onEvent(e leases.Event) {
 	q, ok := e.(leases.Queued)
 	if !ok {
 		return
 	}
 	c.mu.Lock()
-	told := c.queued
+	printed := c.queued
 	c.queued = true
 	c.mu.Unlock()
-	if !told {
-		c.note("waiting for lease %q at position %d in the queue", q.Name, q.Position)
+	if !printed {
+		c.infof("waiting for lease %q at position %d in the queue", q.Name, q.Position)
 	}
 }
 
-func (c *claimant) note(format string, args ...any) {
+func (c *acquirer) infof(format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	fmt.Fprintf(c.stderr, "coordd: "+format+"\n", args...)
@@ -281,40 +281,40 @@ func (c *claimant) note(format string, args ...any) {
 
 // withdraw cancels a generated attempt that may have been granted. It returns an error if the lease
 // may still be held.
-func (c *claimant) undo(ctx context.Context) error {
+func (c *acquirer) withdraw(ctx context.Context) error {
 	switch {
-	case !c.unsure:
+	case !c.maybeGranted:
 		return nil
 	case !c.attempt.IsZero():
 		return errors.New("the attempt may have been granted: repeat it with the same --session and --attempt, or let it expire")
 	}
-	err := untilAnswered(context.WithoutCancel(ctx), undoTimeout, "", func(ctx context.Context) error {
-		s, err := c.conversation(ctx)
+	err := retry(context.WithoutCancel(ctx), undoTimeout, "", func(ctx context.Context) error {
+		s, err := c.connect(ctx)
 		if err != nil {
 			return err
 		}
-		one, cancel := patiently(ctx)
+		one, cancel := withRequestTimeout(ctx)
 		defer cancel()
-		if err = s.Withdraw(one, c.claim.Name, c.claim.Attempt); again(err) {
-			c.hangUp()
+		if err = s.Withdraw(one, c.request.Name, c.request.Attempt); retryable(err) {
+			c.disconnect()
 		}
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("cannot withdraw the attempt, so the lease may stay held for up to %v", leases.AddDrift(c.claim.TTL))
+		return fmt.Errorf("cannot withdraw the attempt, so the lease may stay held for up to %v", leases.AddDrift(c.request.TTL))
 	}
 	return nil
 }
 
-func (c *claimant) view(g leases.Grant) acquiredView {
+func (c *acquirer) view(g leases.Grant) acquiredView {
 	return acquiredView{
-		Ref:        leases.Ref{Name: c.claim.Name, Token: g.Token},
+		Ref:        leases.Ref{Name: c.request.Name, Token: g.Token},
 		Session:    c.session,
-		Attempt:    c.claim.Attempt,
-		TTLMS:      uint32(c.claim.TTL / time.Millisecond),
+		Attempt:    c.request.Attempt,
+		TTLMS:      uint32(c.request.TTL / time.Millisecond),
 		ValidMS:    max(c.deadline.Sub(clock.System().Now()), 0).Milliseconds(),
 		Waited:     g.Waited,
-		AcquiredAt: timeOfDay(g.AcquiredAt),
+		AcquiredAt: optionalTime(g.AcquiredAt),
 	}
 }
 
@@ -340,10 +340,10 @@ func (v acquiredView) writeText(w io.Writer) {
 
 // writeShell omits the attempt, because the next acquire would reuse it from the environment.
 func (v acquiredView) writeShell(w io.Writer) {
-	fmt.Fprintf(w, "export COORDD_LEASE=%s\n", quoted(v.Name))
+	fmt.Fprintf(w, "export COORDD_LEASE=%s\n", shellQuote(v.Name))
 	fmt.Fprintf(w, "export %s=%v\n", envName("session"), v.Session)
 	fmt.Fprintf(w, "export %s=%v\n", envName("token"), v.Token)
 }
 
 // shellQuote quotes s as one POSIX shell word.
-func quoted(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
+func shellQuote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }

@@ -16,7 +16,7 @@ import (
 
 func newLeaseBreak() *cobra.Command {
 	var (
-		op    operation
+		op    adminFlags
 		out   output
 		token tokenFlag
 		now   bool
@@ -48,14 +48,14 @@ to the TTL, and only fencing protects your data.`,
 				}
 			}
 			view := brokenView{Ref: held}
-			op.patient = true // a break is idempotent
+			op.retryUnavailable = true // a break is idempotent
 			err := op.run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
 				resp, err := c.Break(ctx, &adminv1.BreakRequest{Name: held.Name, Token: uint64(held.Token), Now: now})
-				view.AtMostMS = resp.GetAtMostMs()
+				view.MaxRemainingMS = resp.GetAtMostMs()
 				view.Ended = resp.GetEnded()
 				return err
 			})
-			if endedBy(err) == leases.ReasonBroken { // by an earlier request
+			if endReason(err) == leases.ReasonBroken { // by an earlier request
 				view.Ended, err = true, nil
 			}
 			if err != nil {
@@ -68,7 +68,7 @@ to the TTL, and only fencing protects your data.`,
 	cmd.Flags().Var(&token, "token", "the lease's fencing token (required)")
 	cmd.Flags().BoolVar(&now, "now", false, "free the name immediately, even if the holder is still working")
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation for --now")
-	op.register(cmd.Flags(), operationTimeout)
+	op.register(cmd.Flags(), adminTimeout)
 	out.register(cmd)
 	return cmd
 }
@@ -80,7 +80,7 @@ func confirmNow(in io.Reader, out io.Writer, held leases.Ref) error {
 			"pass --yes to confirm", held.Name)
 	}
 	fmt.Fprintf(out, "Two holders of lease %q may overlap; only stores that check fencing tokens are protected.\n", held.Name)
-	if !confirmed(in, out, "Type the lease's name to free it now: ", held.Name) {
+	if !promptFor(in, out, "Type the lease's name to free it now: ", held.Name) {
 		return usagef("canceled: the name did not match")
 	}
 	return nil
@@ -89,8 +89,8 @@ func confirmNow(in io.Reader, out io.Writer, held leases.Ref) error {
 // brokenView is the output of lease break.
 type brokenView struct {
 	leases.Ref
-	Ended    bool   `json:"ended"`
-	AtMostMS uint32 `json:"max_remaining_ms,omitempty"`
+	Ended          bool   `json:"ended"`
+	MaxRemainingMS uint32 `json:"max_remaining_ms,omitempty"`
 }
 
 func (v brokenView) writeText(w io.Writer) {
@@ -99,7 +99,7 @@ func (v brokenView) writeText(w io.Writer) {
 		return
 	}
 	fmt.Fprintf(w, "lease %q is broken (token %v); the name will be free within %v\n",
-		v.Name, v.Token, milliseconds(v.AtMostMS))
+		v.Name, v.Token, milliseconds(v.MaxRemainingMS))
 }
 
 func isTerminal(f *os.File) bool {

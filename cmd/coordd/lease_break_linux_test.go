@@ -4,22 +4,22 @@ import (
 	"testing"
 )
 
-func TestBreakNowAsks(t *testing.T) {
+func TestBreakNowNeedsConfirmation(t *testing.T) {
 	for _, c := range []struct {
-		typed, says string
-		code        int
+		typed, wantText string
+		code            int
 	}{
 		{"nightlx\n", "the name did not match", exitUsage},
 		{"\x04", "the name did not match", exitUsage}, // Ctrl-D
 		{"nightly\n", "check --data-dir and that the node is running", exitUnavailable},
 	} {
-		p := sitDown(t, binary(t), "lease", "break", "nightly", "--token", "4294967297", "--now", "--data-dir", t.TempDir())
-		p.sees("only stores that check fencing tokens are protected")
-		p.sees("Type the lease's name to free it now: ")
-		p.types(c.typed)
-		if got := p.leaves().ExitStatus(); got != c.code {
+		p := startOnPTY(t, binary(t), "lease", "break", "nightly", "--token", "4294967297", "--now", "--data-dir", t.TempDir())
+		p.waitOutput("only stores that check fencing tokens are protected")
+		p.waitOutput("Type the lease's name to free it now: ")
+		p.send(c.typed)
+		if got := p.wait().ExitStatus(); got != c.code {
 			t.Errorf("typed %q: got code %d, want %d", c.typed, got, c.code)
 		}
-		p.sees(c.says)
+		p.waitOutput(c.wantText)
 	}
 }

@@ -17,7 +17,7 @@ import (
 
 func newLeaseGet() *cobra.Command {
 	var (
-		conn connection
+		conn clientFlags
 		out  output
 	)
 	cmd := &cobra.Command{
@@ -39,9 +39,9 @@ how the previous lease ended. The exit code is 0 whether or not it is held.`,
 }
 
 // printLease fetches and prints the state of the named lease.
-func printLease(cmd *cobra.Command, conn *connection, out output, name string) error {
+func printLease(cmd *cobra.Command, conn *clientFlags, out output, name string) error {
 	var state leases.State
-	err := conn.consult(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
+	err := conn.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
 		state, err = c.Get(ctx, name)
 		return err
 	})
@@ -53,7 +53,7 @@ func printLease(cmd *cobra.Command, conn *connection, out output, name string) e
 
 func newLeaseList() *cobra.Command {
 	var (
-		conn  connection
+		conn  clientFlags
 		out   output
 		limit int
 		after string
@@ -80,7 +80,7 @@ gives the position from which coordd lease watch continues.`,
 			defer backend.Close()
 			c := client.New(backend)
 			defer c.Close(cmd.Context())
-			page, err := list(cmd.Context(), c, conn.timeout, prefixOf(args), after, limit)
+			page, err := list(cmd.Context(), c, conn.timeout, prefixArg(args), after, limit)
 			if err != nil {
 				return err
 			}
@@ -96,7 +96,7 @@ gives the position from which coordd lease watch continues.`,
 }
 
 // prefixArg returns the optional PREFIX argument.
-func prefixOf(args []string) string {
+func prefixArg(args []string) string {
 	if len(args) == 0 {
 		return ""
 	}
@@ -106,7 +106,7 @@ func prefixOf(args []string) string {
 // list returns up to limit leases (0 for all) with names greater than after. The result has the
 // position of the first page. The timeout applies to each page.
 func list(ctx context.Context, c *client.Client, timeout time.Duration, prefix, after string, limit int) (all leases.Page, err error) {
-	ctx, search, end := untilFound(ctx, timeout)
+	ctx, search, end := withIdleTimeout(ctx, timeout)
 	defer end()
 	for page, err := range c.Pages(ctx, prefix) {
 		if err != nil {
@@ -158,12 +158,12 @@ func (v pageView) writeText(w io.Writer) {
 	} else {
 		writeTable(w, "LEASE\tTOKEN\tHELD BY\tEXPIRES WITHIN", len(v.Leases), func(i int) []string {
 			l := v.Leases[i]
-			return []string{l.Name, l.Token.String(), l.Owner.String(), l.ends()}
+			return []string{l.Name, l.Token.String(), l.Owner.String(), l.expiry()}
 		})
 	}
 	fmt.Fprintln(w)
 	if v.Next != "" {
-		fmt.Fprintf(w, "Next page: --after %s\n", quoted(v.Next))
+		fmt.Fprintf(w, "Next page: --after %s\n", shellQuote(v.Next))
 	}
 	fmt.Fprintf(w, "Follow changes with coordd lease watch --from %s\n", v.At)
 }
@@ -184,7 +184,7 @@ func writeTable(w io.Writer, head string, n int, row func(i int) []string) {
 
 func newLeaseQueue() *cobra.Command {
 	var (
-		conn connection
+		conn clientFlags
 		out  output
 	)
 	cmd := &cobra.Command{
@@ -197,7 +197,7 @@ leader changes.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var waiters []leases.Waiter
-			err := conn.consult(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
+			err := conn.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
 				waiters, err = c.Queue(ctx, args[0])
 				return err
 			})

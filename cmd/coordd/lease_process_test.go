@@ -16,13 +16,13 @@ import (
 )
 
 // lease runs a lease command against the cluster.
-func (s *serving) lease(args ...string) result {
+func (s *testCluster) lease(args ...string) result {
 	s.t.Helper()
 	return command(s.t, append(append([]string{"lease"}, args...), "--addr", s.all())...)
 }
 
 // leaseJSON runs a lease command that must succeed, and decodes its output.
-func read[T any](s *serving, args ...string) (view T) {
+func leaseJSON[T any](s *testCluster, args ...string) (view T) {
 	s.t.Helper()
 	got := s.lease(append(args, "-o", "json")...)
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
@@ -37,17 +37,17 @@ func (v acquiredView) proof() []string {
 }
 
 // waiter starts an acquire and returns once it is queued.
-func (s *serving) waiter(name string, args ...string) *member {
+func (s *testCluster) waiter(name string, args ...string) *process {
 	s.t.Helper()
 	m := launch(s.t, append([]string{"lease", "acquire", name, "--wait", "forever", "--addr", s.all()}, args...)...)
-	m.says(fmt.Sprintf("waiting for lease %q at position ", name), 20*time.Second)
+	m.waitOutput(fmt.Sprintf("waiting for lease %q at position ", name), 20*time.Second)
 	return m
 }
 
 // startCluster starts three members and waits for a leader.
-func started(t *testing.T) (s *serving, leader int) {
+func startCluster(t *testing.T) (s *testCluster, leader int) {
 	t.Helper()
-	s = newServing(t)
+	s = newTestCluster(t)
 	for i := range s.members {
 		s.start(i)
 	}
@@ -55,7 +55,7 @@ func started(t *testing.T) (s *serving, leader int) {
 }
 
 func TestLeaseCommands(t *testing.T) {
-	s, leader := started(t)
+	s, leader := startCluster(t)
 	follower := (leader + 1) % 3
 	t.Run("in a script", func(t *testing.T) { testLeaseScript(t, s) })
 	t.Run("held", func(t *testing.T) { testLeaseHeld(t, s) })
@@ -68,7 +68,7 @@ func TestLeaseCommands(t *testing.T) {
 }
 
 // A shell script passes the session and token through the environment.
-func testLeaseScript(t *testing.T, s *serving) {
+func testLeaseScript(t *testing.T, s *testCluster) {
 	sh := exec.Command("sh", "-c", `set -e
 vars=$("$coordd" lease acquire "it's mine" --ttl 30s --label backup -o shell)
 eval "$vars"
@@ -90,24 +90,24 @@ eval "$vars"
 			t.Errorf("got %s, want it to contain %q", out, want)
 		}
 	}
-	state := read[leaseView](s, "get", "it's mine")
-	if state.Held || state.Last == nil || state.Last.Why != "released" {
+	state := leaseJSON[leaseView](s, "get", "it's mine")
+	if state.Held || state.Last == nil || state.Last.Reason != "released" {
 		t.Errorf("got %+v, want a released lease", state)
 	}
 }
 
-func testLeaseHeld(t *testing.T, s *serving) {
-	held := read[acquiredView](s, "acquire", "held", "--ttl", "1m", "--attributes", "v=1")
+func testLeaseHeld(t *testing.T, s *testCluster) {
+	held := leaseJSON[acquiredView](s, "acquire", "held", "--ttl", "1m", "--attributes", "v=1")
 	if held.TTLMS != 60000 || held.ValidMS <= 0 || held.ValidMS >= 60000 || held.Waited || held.AcquiredAt == nil {
 		t.Errorf("got %+v, want a lease that is valid for a minute at most", held)
 	}
-	state := read[leaseView](s, "get", "held")
+	state := leaseJSON[leaseView](s, "get", "held")
 	if !state.Held || state.Token != held.Token || state.Owner.Label != "a script" || string(state.Attributes) != "v=1" {
 		t.Errorf("got %+v, want it held under %v", state, held.Token)
 	}
-	failed(t, s.lease("acquire", "held"), exitHeld, `lease "held" is held by a script on `)
-	failed(t, s.lease("acquire", "held", "--session", held.Session.String()), exitHeld) // leases are not reentrant within a session
-	failed(t, s.lease("renew", "held", "--session", leases.ID{1}.String(), "--token", held.Token.String()), exitLost)
+	wantFailure(t, s.lease("acquire", "held"), exitHeld, `lease "held" is held by a script on `)
+	wantFailure(t, s.lease("acquire", "held", "--session", held.Session.String()), exitHeld) // leases are not reentrant within a session
+	wantFailure(t, s.lease("renew", "held", "--session", leases.ID{1}.String(), "--token", held.Token.String()), exitLost)
 	got := s.lease("acquire", "held", "--wait", "500ms")
 	if got.code != exitHeld || !strings.Contains(got.stderr, "waiting for lease") || !strings.Contains(got.stderr, "is held by a script") {
 		t.Errorf("got %+v, want a wait that ends with the holder's name", got)
@@ -118,9 +118,9 @@ func testLeaseHeld(t *testing.T, s *serving) {
 }
 
 // Repeating an acquire with the same --attempt returns the same lease.
-func testLeaseRepeat(t *testing.T, s *serving) {
+func testLeaseRepeat(t *testing.T, s *testCluster) {
 	args := []string{"acquire", "repeat", "--session", leases.NewID().String(), "--attempt", leases.NewID().String()}
-	first := read[acquiredView](s, args...)
+	first := leaseJSON[acquiredView](s, args...)
 	sh := exec.Command("sh", append([]string{"-c", `"$coordd" lease "$@" -o json; exit $?`, "sh"}, args...)...) // from another parent process
 	sh.Env = append(os.Environ(), "coordd="+binary(t), "COORDD_ADDR="+s.all())
 	out, err := sh.CombinedOutput()
@@ -128,41 +128,41 @@ func testLeaseRepeat(t *testing.T, s *serving) {
 	if err := errors.Join(err, json.Unmarshal(out, &second)); err != nil || first.Token != second.Token || first.Attempt != second.Attempt {
 		t.Errorf("got %+v and %s (%v), want the same lease", first, out, err)
 	}
-	if state := read[leaseView](s, "get", "repeat"); !state.Held || state.Token != first.Token {
+	if state := leaseJSON[leaseView](s, "get", "repeat"); !state.Held || state.Token != first.Token {
 		t.Errorf("got %+v, want it held under %v", state, first.Token)
 	}
-	failed(t, s.lease(append(args, "--ttl", "20s")...), exitUsage, "ttl")
+	wantFailure(t, s.lease(append(args, "--ttl", "20s")...), exitUsage, "ttl")
 }
 
-func testLeaseTransfer(t *testing.T, s *serving) {
-	held := read[acquiredView](s, "acquire", "transfer", "--ttl", "1m")
-	waiters := []*member{s.waiter("transfer", "--label", "first"), s.waiter("transfer", "--label", "second", "-o", "json")}
-	queue := read[queueView](s, "queue", "transfer")
+func testLeaseTransfer(t *testing.T, s *testCluster) {
+	held := leaseJSON[acquiredView](s, "acquire", "transfer", "--ttl", "1m")
+	waiters := []*process{s.waiter("transfer", "--label", "first"), s.waiter("transfer", "--label", "second", "-o", "json")}
+	queue := leaseJSON[queueView](s, "queue", "transfer")
 	if len(queue.Waiters) != 2 || queue.Waiters[0].Position != 1 || queue.Waiters[0].Owner.Label != "first" || queue.Waiters[1].Owner.Label != "second" {
 		t.Fatalf("got %+v, want both waiters in order", queue)
 	}
 	transfer := append(append([]string{"transfer"}, held.proof()...), "--to", queue.Waiters[1].Attempt.String())
-	if got := read[transferredView](s, transfer...); !got.Transferred || got.Token != held.Token {
+	if got := leaseJSON[transferredView](s, transfer...); !got.Transferred || got.Token != held.Token {
 		t.Errorf("got %+v, want a transfer", got)
 	}
 	if got := waiters[1].wait(20 * time.Second); got != 0 {
 		t.Errorf("successor exited with %d, want 0", got)
 	}
-	state := read[leaseView](s, "get", "transfer")
-	if !state.Held || state.Owner.Label != "second" || state.Waiters != 1 || state.Last.Why != "transferred" || state.Last.NextToken != state.Token {
+	state := leaseJSON[leaseView](s, "get", "transfer")
+	if !state.Held || state.Owner.Label != "second" || state.Waiters != 1 || state.Last.Reason != "transferred" || state.Last.NextToken != state.Token {
 		t.Errorf("got %+v, want the second to hold it before the first", state)
 	}
-	if got := read[transferredView](s, transfer...); !got.Transferred {
+	if got := leaseJSON[transferredView](s, transfer...); !got.Transferred {
 		t.Errorf("repeated transfer: got %+v, want the same result", got)
 	}
-	failed(t, s.lease(append([]string{"release"}, held.proof()...)...), exitLost, "it was transferred")
+	wantFailure(t, s.lease(append([]string{"release"}, held.proof()...)...), exitLost, "it was transferred")
 	_, lines, _ := strings.Cut(waiters[1].out.String(), "\n") // skip the queue position
-	var heir acquiredView
-	if err := json.Unmarshal([]byte(lines), &heir); err != nil || heir.Token != state.Token || !heir.Waited {
+	var successor acquiredView
+	if err := json.Unmarshal([]byte(lines), &successor); err != nil || successor.Token != state.Token || !successor.Waited {
 		t.Fatalf("got %s (%v), want the token %v", lines, err, state.Token)
 	}
 	to := []string{"--to", leases.NewID().String()}
-	if got := s.lease(append(append([]string{"transfer"}, heir.proof()...), to...)...); got.code != 0 || !strings.Contains(got.stdout, "released (token") {
+	if got := s.lease(append(append([]string{"transfer"}, successor.proof()...), to...)...); got.code != 0 || !strings.Contains(got.stdout, "released (token") {
 		t.Errorf("got %+v, want a release because the attempt is unknown", got)
 	}
 	if got := waiters[0].wait(20 * time.Second); got != 0 {
@@ -171,8 +171,8 @@ func testLeaseTransfer(t *testing.T, s *serving) {
 }
 
 // An interrupted acquire leaves the queue.
-func testLeaseSignals(t *testing.T, s *serving) {
-	held := read[acquiredView](s, "acquire", "signals", "--ttl", "1m")
+func testLeaseSignals(t *testing.T, s *testCluster) {
+	held := leaseJSON[acquiredView](s, "acquire", "signals", "--ttl", "1m")
 	for _, sig := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT} {
 		m := s.waiter("signals")
 		m.signal(sig)
@@ -181,21 +181,21 @@ func testLeaseSignals(t *testing.T, s *serving) {
 		if sig == syscall.SIGINT && (!status.Signaled() || status.Signal() != sig) || sig == syscall.SIGTERM && status.ExitStatus() != 143 {
 			t.Errorf("%v: got %v, want its code", sig, m.cmd.ProcessState)
 		}
-		m.says(`before lease "signals" was acquired`, time.Second)
-		if got := read[queueView](s, "queue", "signals"); len(got.Waiters) != 0 {
+		m.waitOutput(`before lease "signals" was acquired`, time.Second)
+		if got := leaseJSON[queueView](s, "queue", "signals"); len(got.Waiters) != 0 {
 			t.Errorf("%v: got %+v, want no waiters", sig, got)
 		}
 	}
 	if got := s.lease(append([]string{"release"}, held.proof()...)...); got.code != 0 {
 		t.Errorf("release: got %+v", got)
 	}
-	if got := read[leaseView](s, "get", "signals"); got.Held {
+	if got := leaseJSON[leaseView](s, "get", "signals"); got.Held {
 		t.Errorf("got %+v, want a free lease", got)
 	}
 }
 
 // A lease that cannot be printed is withdrawn.
-func testLeaseNotPrinted(t *testing.T, s *serving) {
+func testLeaseNotPrinted(t *testing.T, s *testCluster) {
 	r, w, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
@@ -209,14 +209,14 @@ func testLeaseNotPrinted(t *testing.T, s *serving) {
 	if got := cmd.ProcessState.ExitCode(); got != exitInternal || !strings.Contains(stderr.String(), "broken pipe") {
 		t.Errorf("got code %d and %q, want %d and the cause", got, stderr.String(), exitInternal)
 	}
-	if got := read[leaseView](s, "get", "pipe"); got.Held || got.Last == nil || got.Last.Why != "withdrawn" {
+	if got := leaseJSON[leaseView](s, "get", "pipe"); got.Held || got.Last == nil || got.Last.Reason != "withdrawn" {
 		t.Errorf("got %+v, want a withdrawn lease", got)
 	}
 }
 
-func testLeaseList(t *testing.T, s *serving) {
+func testLeaseList(t *testing.T, s *testCluster) {
 	for _, name := range []string{"list/b", "list/a", "list/c", "other"} {
-		read[acquiredView](s, "acquire", name, "--ttl", "5m")
+		leaseJSON[acquiredView](s, "acquire", name, "--ttl", "5m")
 	}
 	names := func(page pageView) string {
 		var names []string
@@ -225,14 +225,14 @@ func testLeaseList(t *testing.T, s *serving) {
 		}
 		return strings.Join(names, " ")
 	}
-	if got := read[pageView](s, "list", "list/"); names(got) != "list/a list/b list/c" || got.Next != "" {
+	if got := leaseJSON[pageView](s, "list", "list/"); names(got) != "list/a list/b list/c" || got.Next != "" {
 		t.Errorf("got %+v, want three leases", got)
 	}
-	page := read[pageView](s, "list", "list/", "--limit", "2")
+	page := leaseJSON[pageView](s, "list", "list/", "--limit", "2")
 	if names(page) != "list/a list/b" || page.Next != "list/b" {
 		t.Errorf("got %+v, want the first two and a next page", page)
 	}
-	if got := read[pageView](s, "list", "list/", "--after", page.Next); names(got) != "list/c" {
+	if got := leaseJSON[pageView](s, "list", "list/", "--after", page.Next); names(got) != "list/c" {
 		t.Errorf("got %+v, want the last", got)
 	}
 	var at positionFlag
@@ -250,21 +250,21 @@ func testLeaseList(t *testing.T, s *serving) {
 	}
 }
 
-func testLeaseBreak(t *testing.T, s *serving, by int) {
-	held := read[acquiredView](s, "acquire", "break", "--ttl", "1m")
+func testLeaseBreak(t *testing.T, s *testCluster, by int) {
+	held := leaseJSON[acquiredView](s, "acquire", "break", "--ttl", "1m")
 	breaks := func(args ...string) result {
 		t.Helper()
 		return command(t, append([]string{"lease", "break", "break", "--data-dir", s.data(by)}, args...)...)
 	}
-	failed(t, breaks("--token", "1"), exitLost, "is not held under token 1")
-	failed(t, breaks("--token", held.Token.String(), "--now"), exitUsage, "--yes", "fencing")
+	wantFailure(t, breaks("--token", "1"), exitLost, "is not held under token 1")
+	wantFailure(t, breaks("--token", held.Token.String(), "--now"), exitUsage, "--yes", "fencing")
 	var view brokenView
 	got := breaks("--token", held.Token.String(), "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Ended || view.AtMostMS == 0 || view.AtMostMS > 61000 {
+	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Ended || view.MaxRemainingMS == 0 || view.MaxRemainingMS > 61000 {
 		t.Errorf("got %+v (%v), want a broken lease with at most a minute left", got, err)
 	}
-	failed(t, s.lease(append([]string{"renew"}, held.proof()...)...), exitLost, "; stop working, then release the lease")
-	if state := read[leaseView](s, "get", "break"); !state.Held || !state.Broken {
+	wantFailure(t, s.lease(append([]string{"renew"}, held.proof()...)...), exitLost, "; stop working, then release the lease")
+	if state := leaseJSON[leaseView](s, "get", "break"); !state.Held || !state.Broken {
 		t.Errorf("got %+v, want it broken", state)
 	}
 	if got := s.lease("get", "break"); !strings.Contains(got.stdout, "broken by an operator") {
@@ -276,7 +276,7 @@ func testLeaseBreak(t *testing.T, s *serving, by int) {
 	if got := breaks("--token", held.Token.String()); got.code != 0 || !strings.Contains(got.stdout, "is broken and has ended") {
 		t.Errorf("repeated break: got %+v, want the same result", got)
 	}
-	if state := read[leaseView](s, "get", "break"); state.Held || state.Last.Why != "broken" {
+	if state := leaseJSON[leaseView](s, "get", "break"); state.Held || state.Last.Reason != "broken" {
 		t.Errorf("got %+v, want a free lease", state)
 	}
 	if got, want := command(t, "status", "break", "--addr", s.all()), s.lease("get", "break"); got != want || !strings.Contains(got.stdout, "broken") {
@@ -284,18 +284,18 @@ func testLeaseBreak(t *testing.T, s *serving, by int) {
 	}
 }
 
-func TestLeaseWatch(t *testing.T) {
-	s, leader := started(t)
+func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
+	s, leader := startCluster(t)
 	addrs := slices.Concat([]string{s.addrs[leader]}, slices.Delete(slices.Clone(s.addrs), leader, leader+1))
-	before := read[acquiredView](s, "acquire", "watch/before", "--ttl", "5m")
-	read[acquiredView](s, "acquire", "other", "--ttl", "5m")
+	before := leaseJSON[acquiredView](s, "acquire", "watch/before", "--ttl", "5m")
+	leaseJSON[acquiredView](s, "acquire", "other", "--ttl", "5m")
 	watch := launch(t, "lease", "watch", "watch/", "--list", "-o", "json", "--addr", strings.Join(addrs, ","))
-	watch.says(`"kind":"watching"`, 20*time.Second)
+	watch.waitOutput(`"kind":"watching"`, 20*time.Second)
 
-	first := read[acquiredView](s, "acquire", "watch/first", "--ttl", "5m")
-	other := read[acquiredView](s, "acquire", "wait", "--ttl", "5m")
+	first := leaseJSON[acquiredView](s, "acquire", "watch/first", "--ttl", "5m")
+	other := leaseJSON[acquiredView](s, "acquire", "wait", "--ttl", "5m")
 	waiter := s.waiter("wait", "--label", "patient")
-	watch.says(first.Token.String(), 20*time.Second)
+	watch.waitOutput(first.Token.String(), 20*time.Second)
 	s.members[leader].signal(syscall.SIGKILL)
 	s.members[leader].wait(5 * time.Second)
 	var got result
@@ -304,7 +304,7 @@ func TestLeaseWatch(t *testing.T) {
 		return got.code == 0
 	})
 	eventually(t, 30*time.Second, "the waiter is queued at the new leader", func() bool {
-		queue := read[queueView](s, "queue", "wait")
+		queue := leaseJSON[queueView](s, "queue", "wait")
 		return len(queue.Waiters) == 1 && queue.Waiters[0].Owner.Label == "patient"
 	})
 	if got := s.lease(append([]string{"release"}, other.proof()...)...); got.code != 0 {
@@ -313,8 +313,8 @@ func TestLeaseWatch(t *testing.T) {
 	if got := waiter.wait(20 * time.Second); got != 0 {
 		t.Errorf("waiter exited with %d, want 0", got)
 	}
-	second := read[acquiredView](s, "acquire", "watch/second", "--ttl", "5m")
-	watch.says(second.Token.String(), 30*time.Second)
+	second := leaseJSON[acquiredView](s, "acquire", "watch/second", "--ttl", "5m")
+	watch.waitOutput(second.Token.String(), 30*time.Second)
 
 	var lines []changeView
 	for line := range strings.Lines(watch.out.String()) {
@@ -326,26 +326,26 @@ func TestLeaseWatch(t *testing.T) {
 			lines = append(lines, v)
 		}
 	}
-	var told []string
+	var changes []string
 	for _, l := range lines {
-		told = append(told, fmt.Sprintf("%s %s %v", l.Kind, l.Name, l.Token))
+		changes = append(changes, fmt.Sprintf("%s %s %v", l.Kind, l.Name, l.Token))
 	}
 	want := []string{
 		fmt.Sprintf("held watch/before %v", before.Token), "watching  ",
 		fmt.Sprintf("granted watch/first %v", first.Token), fmt.Sprintf("released watch/first %v", first.Token), fmt.Sprintf("granted watch/second %v", second.Token),
 	}
-	told = slices.DeleteFunc(told, func(s string) bool { return s == "watching  0" })
+	changes = slices.DeleteFunc(changes, func(s string) bool { return s == "watching  0" })
 	want = slices.DeleteFunc(want, func(s string) bool { return s == "watching  " })
-	if !slices.Equal(told, want) {
-		t.Errorf("got %q, want %q", told, want)
+	if !slices.Equal(changes, want) {
+		t.Errorf("got %q, want %q", changes, want)
 	}
 
 	// Resume from a position in the middle.
 	again := launch(t, "lease", "watch", "watch/", "--from", lines[2].At, "--addr", strings.Join(addrs, ","))
-	again.says("released     watch/first", 20*time.Second)
-	again.says(second.Token.String(), 20*time.Second)
+	again.waitOutput("released     watch/first", 20*time.Second)
+	again.waitOutput(second.Token.String(), 20*time.Second)
 	if out := again.out.String(); strings.Contains(out, "granted      watch/first") {
 		t.Errorf("got %q, want only what comes after %s", out, lines[2].At)
 	}
-	failed(t, s.lease("watch", "--from", "7/1"), exitMissed, "are not available", "coordd lease watch --list")
+	wantFailure(t, s.lease("watch", "--from", "7/1"), exitMissed, "are not available", "coordd lease watch --list")
 }

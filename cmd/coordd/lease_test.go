@@ -61,12 +61,12 @@ func (s *scripted) Close() error { return nil }
 func (s *scripted) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	s.mu.Lock()
 	s.note("acquire", c.Attempt)
-	answer, ok := next(&s.acquires)
+	resp, ok := next(&s.acquires)
 	s.mu.Unlock()
 	if !ok {
 		return leases.Grant{Token: 7}, nil
 	}
-	return answer(ctx, c)
+	return resp(ctx, c)
 }
 
 func (s *scripted) Renew(_ context.Context, held []leases.Ref) ([]error, error) {
@@ -127,94 +127,94 @@ func (s *scripted) kinds() string {
 	return strings.Join(kinds, " ")
 }
 
-func answered(g leases.Grant, err error) func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
+func returning(g leases.Grant, err error) func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
 	return func(context.Context, leases.AcquireRequest) (leases.Grant, error) { return g, err }
 }
 
-func TestAcquire(t *testing.T) {
+func TestAcquireRetriesConfirmsAndWithdraws(t *testing.T) {
 	var (
 		unknown  = fmt.Errorf("%w: the connection broke", leases.ErrUnknownOutcome)
 		held     = &leases.HeldError{Name: "job", Holder: leases.Owner{Label: "other"}}
-		gone     = &leases.NotHeldError{Name: "job", Token: 7, Reason: leases.ReasonExpired}
+		notHeld  = &leases.NotHeldError{Name: "job", Token: 7, Reason: leases.ReasonExpired}
 		granted  = leases.Grant{Token: 7, AcquiredAt: time.UnixMilli(1767323045000)}
 		waited   = leases.Grant{Token: 7, Waited: true}
 		failedIO = errors.New("no space left")
 	)
-	type claims = []func(context.Context, leases.AcquireRequest) (leases.Grant, error)
+	type results = []func(context.Context, leases.AcquireRequest) (leases.Grant, error)
 	for _, c := range []struct {
-		name    string
-		cluster *scripted
-		change  func(*claimant)
-		print   error
-		code    int
-		says    string
-		calls   string // defaults to one acquire
+		name     string
+		cluster  *scripted
+		change   func(*acquirer)
+		print    error
+		code     int
+		wantText string
+		calls    string // defaults to one acquire
 	}{
 		{name: "granted"},
 		{name: "after elections", cluster: &scripted{opens: []error{leases.ErrNoQuorum, &leases.NotLeaderError{}}}},
-		{name: "waited", cluster: &scripted{acquires: claims{answered(waited, nil)}}, calls: "acquire renew"},
+		{name: "waited", cluster: &scripted{acquires: results{returning(waited, nil)}}, calls: "acquire renew"},
 		{
-			name: "late", change: func(c *claimant) { c.sent = clock.System().Now().Add(-c.claim.TTL * 3 / 4) },
+			name: "late", change: func(c *acquirer) { c.sent = clock.System().Now().Add(-c.request.TTL * 3 / 4) },
 			calls: "acquire renew",
 		},
 		{
 			name: "confirmation response lost", calls: "acquire renew acquire renew",
-			cluster: &scripted{acquires: claims{answered(waited, nil), answered(waited, nil)}, renewals: []error{unknown}},
+			cluster: &scripted{acquires: results{returning(waited, nil), returning(waited, nil)}, renewals: []error{unknown}},
 		},
 		{
 			name: "expired before the confirmation", calls: "acquire renew withdraw acquire",
-			cluster: &scripted{acquires: claims{answered(waited, nil)}, renewals: []error{gone}},
+			cluster: &scripted{acquires: results{returning(waited, nil)}, renewals: []error{notHeld}},
 		},
 		{
-			name: "expired before the confirmation with --attempt", calls: "acquire renew", code: exitLost, says: "expired",
-			cluster: &scripted{acquires: claims{answered(waited, nil)}, renewals: []error{gone}},
-			change:  func(c *claimant) { c.attempt = leases.ID{1} },
+			name: "expired before the confirmation with --attempt", calls: "acquire renew", code: exitLost, wantText: "expired",
+			cluster: &scripted{acquires: results{returning(waited, nil)}, renewals: []error{notHeld}},
+			change:  func(c *acquirer) { c.attempt = leases.ID{1} },
 		},
 		{
 			name: "--attempt is always confirmed", calls: "acquire renew",
-			change: func(c *claimant) { c.attempt = leases.ID{1} },
+			change: func(c *acquirer) { c.attempt = leases.ID{1} },
 		},
-		{name: "response lost", cluster: &scripted{acquires: claims{answered(granted, unknown)}}, calls: "acquire acquire"},
-		{name: "held", cluster: &scripted{acquires: claims{answered(granted, held)}}, code: exitHeld, says: "other"},
+		{name: "response lost", cluster: &scripted{acquires: results{returning(granted, unknown)}}, calls: "acquire acquire"},
+		{name: "held", cluster: &scripted{acquires: results{returning(granted, held)}}, code: exitHeld, wantText: "other"},
 		{
 			name: "held after a lost response", calls: "acquire acquire withdraw", code: exitHeld,
-			cluster: &scripted{acquires: claims{answered(granted, unknown), answered(granted, held)}},
+			cluster: &scripted{acquires: results{returning(granted, unknown), returning(granted, held)}},
 		},
-		{name: "limit reached", cluster: &scripted{acquires: claims{answered(granted, &leases.ExhaustedError{Resource: "waiters"})}}, code: exitUnavailable, says: "waiters"},
+		{name: "limit reached", cluster: &scripted{acquires: results{returning(granted, &leases.ExhaustedError{Resource: "waiters"})}}, code: exitUnavailable, wantText: "waiters"},
 		{
 			name: "grace period ends", calls: "acquire acquire",
-			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, Remaining: time.Second})}},
+			cluster: &scripted{acquires: results{returning(granted, &leases.GraceError{Epoch: 2, Remaining: time.Second})}},
 		},
 		{
-			name: "grace period outlasts the timeout", calls: "acquire", code: exitUnavailable, says: "epoch 2: new grants resume within 1m0s",
-			cluster: &scripted{acquires: claims{answered(granted, &leases.GraceError{Epoch: 2, Remaining: time.Minute})}},
-			change:  func(c *claimant) { c.timeout = 10 * time.Millisecond },
+			name: "grace period outlasts the timeout", calls: "acquire", code: exitUnavailable, wantText: "epoch 2: new grants resume within 1m0s",
+			cluster: &scripted{acquires: results{returning(granted, &leases.GraceError{Epoch: 2, Remaining: time.Minute})}},
+			change:  func(c *acquirer) { c.timeout = 10 * time.Millisecond },
 		},
 		{
-			name: "not printed", cluster: &scripted{acquires: claims{answered(granted, nil)}}, print: failedIO,
-			calls: "acquire withdraw", code: exitInternal, says: "no space left",
+			name: "not printed", cluster: &scripted{acquires: results{returning(granted, nil)}}, print: failedIO,
+			calls: "acquire withdraw", code: exitInternal, wantText: "no space left",
 		},
 		{
-			name: "not printed with --attempt", print: failedIO, code: exitInternal, says: "repeat it with the same --session",
-			calls: "acquire renew", change: func(c *claimant) { c.attempt = leases.ID{1} },
+			name: "not printed with --attempt", print: failedIO, code: exitInternal, wantText: "repeat it with the same --session",
+			calls: "acquire renew", change: func(c *acquirer) { c.attempt = leases.ID{1} },
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			cluster := cmp.Or(c.cluster, &scripted{})
-			claimant := &claimant{
+			a := &acquirer{
 				backend: cluster, session: leases.ID{9}, timeout: 20 * time.Second, stderr: new(bytes.Buffer),
-				claim: leases.AcquireRequest{Name: "job", TTL: time.Minute},
+				request: leases.AcquireRequest{Name: "job", TTL: time.Minute},
 			}
-			if err := claimant.validate(); err != nil {
+			if err := a.validate(); err != nil {
 				t.Fatal(err)
 			}
 			if c.change != nil {
-				c.change(claimant)
+				c.change(a)
 			}
 			var view acquiredView
-			err := claimant.run(t.Context(), func(v acquiredView) error { view = v; return c.print })
-			if got := exitCode(err); got != c.code || err != nil && !strings.Contains(err.Error(), c.says) {
-				t.Errorf("got code %d (%v), want %d and %q", got, err, c.code, c.says)
+			err := a.run(t.Context(), func(v acquiredView) error { view = v; return c.print })
+			if got := exitCode(err); got != c.code || err != nil && !strings.Contains(err.Error(), c.wantText) {
+				t.Errorf("got code %d (%v), want %d and %q", got, err, c.code, c.wantText)
 			}
 			if c.calls == "" {
 				c.calls = "acquire"
@@ -230,7 +230,7 @@ func TestAcquire(t *testing.T) {
 	}
 }
 
-func TestRenewal(t *testing.T) {
+func TestRenewReclaimsOnlyWhenAllowed(t *testing.T) {
 	grace := func(epoch uint32) error { return &leases.GraceError{Epoch: epoch, Remaining: time.Minute} }
 	held := leases.Ref{Name: "job", Token: 7}
 	claimed := &leases.ReclaimRequest{Ref: held, TTL: time.Minute}
@@ -257,7 +257,7 @@ func TestRenewal(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			cluster := cmp.Or(c.cluster, &scripted{})
-			r := renewal{held: held, claimed: c.claimed}
+			r := renewal{held: held, reclaim: c.claimed}
 			err := r.call(t.Context(), cluster)
 			if !errors.Is(err, c.want) || (r.grace != nil) != c.grace {
 				t.Errorf("got %v and %v, want %v", err, r.grace, c.want)
@@ -273,9 +273,9 @@ func TestRenewal(t *testing.T) {
 // Retries share an attempt. An acquire that starts over uses a new one.
 func TestAcquireAttempts(t *testing.T) {
 	cluster := &scripted{acquires: []func(context.Context, leases.AcquireRequest) (leases.Grant, error){
-		answered(leases.Grant{}, leases.ErrUnknownOutcome), answered(leases.Grant{Token: 7, Waited: true}, nil),
+		returning(leases.Grant{}, leases.ErrUnknownOutcome), returning(leases.Grant{Token: 7, Waited: true}, nil),
 	}, renewals: []error{&leases.NotHeldError{}}}
-	c := &claimant{backend: cluster, timeout: 20 * time.Second, claim: leases.AcquireRequest{Name: "job", TTL: time.Minute}}
+	c := &acquirer{backend: cluster, timeout: 20 * time.Second, request: leases.AcquireRequest{Name: "job", TTL: time.Minute}}
 	if err := c.validate(); err != nil {
 		t.Fatal(err)
 	}
@@ -291,45 +291,45 @@ func TestAcquireAttempts(t *testing.T) {
 	}
 }
 
-func TestAcquireGivenUp(t *testing.T) {
+func TestCanceledAcquireIsWithdrawn(t *testing.T) {
 	hang := func(ctx context.Context, _ leases.AcquireRequest) (leases.Grant, error) {
 		<-ctx.Done()
 		return leases.Grant{}, fmt.Errorf("%w: no answer: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
 	}
 	for _, c := range []struct {
-		name string
-		sig  syscall.Signal // 0 for a timeout
-		wait time.Duration
-		code int
-		says string
+		name     string
+		sig      syscall.Signal // 0 for a timeout
+		wait     time.Duration
+		code     int
+		wantText string
 	}{
-		{name: "too long", code: exitUnavailable, says: "gave up after 200ms (--timeout)"},
-		{name: "waited for too long", wait: 10 * time.Millisecond, code: exitUnavailable, says: "--wait"},
-		{name: "TERM", sig: syscall.SIGTERM, wait: leases.Forever, code: 143, says: "SIGTERM before lease \"job\" was acquired"},
-		{name: "INT", sig: syscall.SIGINT, wait: leases.Forever, code: 130, says: "SIGINT"},
+		{name: "too long", code: exitUnavailable, wantText: "gave up after 200ms (--timeout)"},
+		{name: "waited for too long", wait: 10 * time.Millisecond, code: exitUnavailable, wantText: "--wait"},
+		{name: "TERM", sig: syscall.SIGTERM, wait: leases.Forever, code: 143, wantText: "SIGTERM before lease \"job\" was acquired"},
+		{name: "INT", sig: syscall.SIGINT, wait: leases.Forever, code: 130, wantText: "SIGINT"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			ctx, cancel := context.WithCancelCause(t.Context())
 			defer cancel(nil)
 			cluster := &scripted{}
-			cluster.acquires = append(cluster.acquires, func(ctx context.Context, claim leases.AcquireRequest) (leases.Grant, error) {
-				if claim.Wait > c.wait || (claim.Wait == leases.Forever) != (c.wait == leases.Forever) {
-					t.Errorf("got a request that waits for %v, want at most %v", claim.Wait, c.wait)
+			cluster.acquires = append(cluster.acquires, func(ctx context.Context, req leases.AcquireRequest) (leases.Grant, error) {
+				if req.Wait > c.wait || (req.Wait == leases.Forever) != (c.wait == leases.Forever) {
+					t.Errorf("got a request that waits for %v, want at most %v", req.Wait, c.wait)
 				}
 				if c.sig != 0 {
-					cancel(&signalled{c.sig})
+					cancel(&signalError{c.sig})
 				}
-				return hang(ctx, claim)
+				return hang(ctx, req)
 			}, hang, hang)
-			claimant := &claimant{backend: cluster, timeout: 200 * time.Millisecond, wait: c.wait, claim: leases.AcquireRequest{Name: "job", TTL: time.Minute}}
-			if err := claimant.validate(); err != nil {
+			a := &acquirer{backend: cluster, timeout: 200 * time.Millisecond, wait: c.wait, request: leases.AcquireRequest{Name: "job", TTL: time.Minute}}
+			if err := a.validate(); err != nil {
 				t.Fatal(err)
 			}
-			err := claimant.run(ctx, func(acquiredView) error { t.Error("it was printed"); return nil })
-			if got := exitCode(err); got != c.code || !strings.Contains(fmt.Sprint(err), c.says) {
-				t.Errorf("got code %d (%v), want %d and %q", got, err, c.code, c.says)
+			err := a.run(ctx, func(acquiredView) error { t.Error("it was printed"); return nil })
+			if got := exitCode(err); got != c.code || !strings.Contains(fmt.Sprint(err), c.wantText) {
+				t.Errorf("got code %d (%v), want %d and %q", got, err, c.code, c.wantText)
 			}
-			if _, ok := errors.AsType[*interrupted](err); ok != (c.sig == syscall.SIGINT) {
+			if _, ok := errors.AsType[*interruptedError](err); ok != (c.sig == syscall.SIGINT) {
 				t.Errorf("got %T, want an interrupted error only after SIGINT", err)
 			}
 			if got := cluster.kinds(); !strings.HasSuffix(got, " withdraw") {
@@ -339,7 +339,7 @@ func TestAcquireGivenUp(t *testing.T) {
 	}
 }
 
-func TestAcquireScript(t *testing.T) {
+func TestShellOutputIsQuoted(t *testing.T) {
 	var b bytes.Buffer
 	acquiredView{Ref: leases.Ref{Name: "it's $HOME", Token: 4294967297}, Session: leases.ID{1}, Attempt: leases.ID{2}}.writeShell(&b)
 	const want = `export COORDD_LEASE='it'\''s $HOME'
@@ -351,7 +351,7 @@ export COORDD_FENCING_TOKEN=4294967297
 	}
 }
 
-func TestList(t *testing.T) {
+func TestListPaginates(t *testing.T) {
 	state := func(name string) leases.State { return leases.State{Name: name, Held: true, Token: 7} }
 	pages := func() *scripted {
 		return &scripted{pages: []leases.Page{
@@ -360,7 +360,7 @@ func TestList(t *testing.T) {
 		}}
 	}
 	read := func(cluster *scripted, timeout time.Duration, after string, limit int) (leases.Page, error) {
-		return list(t.Context(), asking(t, cluster), timeout, "p", after, limit)
+		return list(t.Context(), newTestClient(t, cluster), timeout, "p", after, limit)
 	}
 	all, err := read(pages(), time.Minute, "", 0)
 	if err != nil || len(all.Leases) != 3 || all.At.Revision != 5 || all.Next != "" {
@@ -382,13 +382,13 @@ func TestList(t *testing.T) {
 	}
 }
 
-func asking(t *testing.T, b leases.Backend) *client.Client {
+func newTestClient(t *testing.T, b leases.Backend) *client.Client {
 	c := client.New(b)
 	t.Cleanup(func() { _ = c.Close(context.Background()) }) // it holds nothing
 	return c
 }
 
-func TestWatch(t *testing.T) {
+func TestWatchResumesAfterDisconnect(t *testing.T) {
 	at := func(revision uint64) leases.Position { return leases.Position{Epoch: 1, Revision: revision} }
 	granted := func(revision uint64) leases.Change {
 		return leases.Change{Revision: revision, Kind: leases.ChangeGranted, Name: "job", Token: tokens.Token(revision)}
@@ -412,8 +412,8 @@ func TestWatch(t *testing.T) {
 		},
 	}
 	var lines []changeView
-	f := &follower{timeout: time.Minute, print: func(v changeView) error { lines = append(lines, v); return nil }}
-	err := f.run(t.Context(), asking(t, cluster), true)
+	f := &watcher{timeout: time.Minute, print: func(v changeView) error { lines = append(lines, v); return nil }}
+	err := f.run(t.Context(), newTestClient(t, cluster), true)
 	if exitCode(err) != exitMissed || !strings.Contains(fmt.Sprint(err), "coordd lease watch --list") {
 		t.Errorf("got %v, want missed changes and the next step", err)
 	}
@@ -430,18 +430,18 @@ func TestWatch(t *testing.T) {
 	}
 }
 
-func TestWatchEnds(t *testing.T) {
+func TestWatchStopsOnTimeoutOrWriteError(t *testing.T) {
 	nowhere := &scripted{}
 	for range 100 {
 		nowhere.watches = append(nowhere.watches, func(leases.Position, func(leases.Batch) error) error { return leases.ErrNoQuorum })
 	}
-	f := &follower{timeout: 100 * time.Millisecond, print: func(changeView) error { return nil }}
-	err := f.run(t.Context(), asking(t, nowhere), false)
+	f := &watcher{timeout: 100 * time.Millisecond, print: func(changeView) error { return nil }}
+	err := f.run(t.Context(), newTestClient(t, nowhere), false)
 	if exitCode(err) != exitUnavailable || !strings.Contains(fmt.Sprint(err), "no quorum: gave up after 100ms (--timeout)") {
 		t.Errorf("got %v, want no quorum", err)
 	}
-	f = &follower{timeout: time.Minute, print: printLines[changeView](full{}, true)}
-	err = f.run(t.Context(), asking(t, &scripted{watches: []func(leases.Position, func(leases.Batch) error) error{
+	f = &watcher{timeout: time.Minute, print: printLines[changeView](fullDisk{}, true)}
+	err = f.run(t.Context(), newTestClient(t, &scripted{watches: []func(leases.Position, func(leases.Batch) error) error{
 		func(_ leases.Position, on func(leases.Batch) error) error { return on(leases.Batch{}) },
 	}}), false)
 	if exitCode(err) != exitInternal || !strings.Contains(fmt.Sprint(err), "no space left") {
@@ -449,14 +449,14 @@ func TestWatchEnds(t *testing.T) {
 	}
 }
 
-func TestWatchSilence(t *testing.T) {
+func TestWatchWarnsOncePerOutage(t *testing.T) {
 	var (
 		stderr  bytes.Buffer
 		cluster scripted
 	)
-	over, cancel := context.WithCancel(t.Context())
+	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
-	w := &watched{Backend: &cluster, stderr: &stderr}
+	w := &warningBackend{Backend: &cluster, stderr: &stderr}
 	for _, c := range []struct {
 		name string
 		err  error // nil: a batch
@@ -474,11 +474,11 @@ func TestWatchSilence(t *testing.T) {
 		{"canceled after a long outage", context.Canceled, true, "coordd: unavailable: the watch timed out; retrying\n"},
 	} {
 		if c.late {
-			w.silence.since = clock.System().Now().Add(-time.Minute)
+			w.outage.since = clock.System().Now().Add(-time.Minute)
 		}
 		ctx := t.Context()
 		if errors.Is(c.err, context.Canceled) {
-			ctx = over
+			ctx = canceled
 		}
 		cluster.watches = append(cluster.watches, func(_ leases.Position, on func(leases.Batch) error) error {
 			if c.err != nil {
@@ -525,20 +525,20 @@ func TestLeaseOutput(t *testing.T) {
 			Ref: leases.Ref{Name: "nightly", Token: 4294967298}, Session: leases.ID{1}, Attempt: leases.ID{2},
 			TTLMS: 15000, ValidMS: 14850, AcquiredAt: new(held.AcquiredAt.UTC()),
 		}},
-		{"broken", brokenView{Ref: leases.Ref{Name: "nightly", Token: 4294967298}, AtMostMS: 12345}},
+		{"broken", brokenView{Ref: leases.Ref{Name: "nightly", Token: 4294967298}, MaxRemainingMS: 12345}},
 		{"broken-ended", brokenView{Ref: leases.Ref{Name: "nightly", Token: 4294967298}, Ended: true}},
 		{"watch-begins", changeView{Kind: "watching", At: "1/6"}},
 		{"watch-transferred", viewChange(change, leases.Position{Epoch: 1, Revision: 7})},
 		{"watch-released", viewChange(released, leases.Position{Epoch: 1, Revision: 8})},
 	} {
-		for _, form := range []string{"text", "json"} {
-			t.Run(c.name+"/"+form, func(t *testing.T) {
+		for _, format := range []string{"text", "json"} {
+			t.Run(c.name+"/"+format, func(t *testing.T) {
 				var b bytes.Buffer
-				out := output{format: choice{value: form}}
+				out := output{format: choice{value: format}}
 				if err := out.print(&b, c.view); err != nil {
 					t.Fatal(err)
 				}
-				golden(t, filepath.Join("testdata", "lease", c.name+"."+form), b.Bytes())
+				golden(t, filepath.Join("testdata", "lease", c.name+"."+format), b.Bytes())
 			})
 		}
 	}
@@ -582,7 +582,7 @@ func TestLeaseUsage(t *testing.T) {
 func TestTokenFromEnvironment(t *testing.T) {
 	t.Setenv("COORDD_FENCING_TOKEN", "0x1")
 	t.Setenv("COORDD_SESSION", "01000000000000000000000000000000")
-	failed(t, inProcess(t, "lease", "renew", "job"), exitUsage, `COORDD_FENCING_TOKEN="0x1": want a decimal number`)
+	wantFailure(t, inProcess(t, "lease", "renew", "job"), exitUsage, `COORDD_FENCING_TOKEN="0x1": want a decimal number`)
 	t.Setenv("COORDD_FENCING_TOKEN", "4294967297")
-	failed(t, inProcess(t, "lease", "renew", "job", "--addr", nowhere, "--timeout", "100ms"), exitUnavailable, nowhere, "gave up after 100ms (--timeout)")
+	wantFailure(t, inProcess(t, "lease", "renew", "job", "--addr", nowhere, "--timeout", "100ms"), exitUnavailable, nowhere, "gave up after 100ms (--timeout)")
 }

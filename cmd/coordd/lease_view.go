@@ -12,23 +12,23 @@ import (
 
 // leaseView is the output of lease get.
 type leaseView struct {
-	Name       string        `json:"name"`
-	Held       bool          `json:"held"`
-	Token      tokens.Token  `json:"token,omitzero"`
-	Owner      *leases.Owner `json:"owner,omitempty"`
-	AcquiredAt *time.Time    `json:"acquired_at,omitempty"`
-	TTLMS      uint32        `json:"ttl_ms,omitempty"`
-	AtMostMS   *uint32       `json:"max_remaining_ms,omitempty"`
-	Broken     bool          `json:"broken,omitempty"`
-	Waiters    uint32        `json:"waiters"`
-	Attributes []byte        `json:"attributes,omitempty"`
-	Last       *endView      `json:"last,omitempty"`
+	Name           string        `json:"name"`
+	Held           bool          `json:"held"`
+	Token          tokens.Token  `json:"token,omitzero"`
+	Owner          *leases.Owner `json:"owner,omitempty"`
+	AcquiredAt     *time.Time    `json:"acquired_at,omitempty"`
+	TTLMS          uint32        `json:"ttl_ms,omitempty"`
+	MaxRemainingMS *uint32       `json:"max_remaining_ms,omitempty"`
+	Broken         bool          `json:"broken,omitempty"`
+	Waiters        uint32        `json:"waiters"`
+	Attributes     []byte        `json:"attributes,omitempty"`
+	Last           *endView      `json:"last,omitempty"`
 }
 
 // endView describes how a lease ended.
 type endView struct {
 	Token     tokens.Token `json:"token"`
-	Why       string       `json:"reason"`
+	Reason    string       `json:"reason"`
 	NextToken tokens.Token `json:"next_token,omitzero"`
 }
 
@@ -36,11 +36,11 @@ func viewState(s leases.State) leaseView {
 	view := leaseView{Name: s.Name, Held: s.Held, Waiters: uint32(s.Waiters)}
 	if s.Held {
 		view.Token, view.Owner, view.Attributes, view.Broken = s.Token, &s.Owner, s.Attributes, s.Broken
-		view.TTLMS, view.AtMostMS = uint32(s.TTL/time.Millisecond), new(uint32(s.MaxRemaining/time.Millisecond))
-		view.AcquiredAt = timeOfDay(s.AcquiredAt)
+		view.TTLMS, view.MaxRemainingMS = uint32(s.TTL/time.Millisecond), new(uint32(s.MaxRemaining/time.Millisecond))
+		view.AcquiredAt = optionalTime(s.AcquiredAt)
 	}
 	if s.Last.Token != 0 {
-		view.Last = &endView{Token: s.Last.Token, Why: s.Last.Reason.String(), NextToken: s.Last.Next}
+		view.Last = &endView{Token: s.Last.Token, Reason: s.Last.Reason.String(), NextToken: s.Last.Next}
 	}
 	return view
 }
@@ -52,27 +52,27 @@ func (v leaseView) writeText(w io.Writer) {
 		if v.AcquiredAt != nil {
 			pairs = append(pairs, "since", v.AcquiredAt.Format(time.RFC3339))
 		}
-		pairs = append(pairs, "expires within", v.ends(), "attributes", string(v.Attributes))
+		pairs = append(pairs, "expires within", v.expiry(), "attributes", string(v.Attributes))
 	} else {
 		pairs = append(pairs, "held by", "nobody")
 	}
 	pairs = append(pairs, "waiting", strconv.FormatUint(uint64(v.Waiters), 10))
 	if v.Last != nil {
-		pairs = append(pairs, "previous", fmt.Sprintf("token %v, %s", v.Last.Token, v.Last.Why))
+		pairs = append(pairs, "previous", fmt.Sprintf("token %v, %s", v.Last.Token, v.Last.Reason))
 	}
 	writeFields(w, pairs...)
 }
 
-func (v leaseView) ends() string {
+func (v leaseView) expiry() string {
 	unless := "unless renewed"
 	if v.Broken {
 		unless = "and cannot be renewed: broken by an operator"
 	}
-	return fmt.Sprintf("%v %s (TTL %v)", milliseconds(*v.AtMostMS), unless, milliseconds(v.TTLMS))
+	return fmt.Sprintf("%v %s (TTL %v)", milliseconds(*v.MaxRemainingMS), unless, milliseconds(v.TTLMS))
 }
 
 // optionalTime returns t in UTC, or nil if t is zero.
-func timeOfDay(t time.Time) *time.Time {
+func optionalTime(t time.Time) *time.Time {
 	if t.IsZero() {
 		return nil
 	}

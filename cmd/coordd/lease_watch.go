@@ -19,7 +19,7 @@ import (
 
 func newLeaseWatch() *cobra.Command {
 	var (
-		conn   connection
+		conn   clientFlags
 		out    output
 		from   positionFlag
 		listed bool
@@ -43,10 +43,10 @@ discarded, it exits with 66. Restart it with --list in that case.`,
 				return err
 			}
 			defer backend.Close()
-			c := client.New(&watched{Backend: backend, stderr: cmd.ErrOrStderr()})
+			c := client.New(&warningBackend{Backend: backend, stderr: cmd.ErrOrStderr()})
 			defer c.Close(cmd.Context())
-			f := &follower{
-				timeout: conn.timeout, prefix: prefixOf(args), at: leases.Position(from),
+			f := &watcher{
+				timeout: conn.timeout, prefix: prefixArg(args), at: leases.Position(from),
 				print: printLines[changeView](cmd.OutOrStdout(), out.json()),
 			}
 			return f.run(cmd.Context(), c, listed)
@@ -61,23 +61,23 @@ discarded, it exits with 66. Restart it with --list in that case.`,
 }
 
 // watcher prints lease changes. It is not safe for concurrent use.
-type follower struct {
+type watcher struct {
 	timeout time.Duration // limits the initial search for a node
 	prefix  string
 	at      leases.Position // the last printed position; zero starts now
 	print   func(changeView) error
 
-	begun bool // the first batch has arrived
+	started bool // the first batch has arrived
 }
 
 // run never returns nil.
-func (f *follower) run(ctx context.Context, c *client.Client, listed bool) error {
+func (f *watcher) run(ctx context.Context, c *client.Client, listed bool) error {
 	if listed {
 		if err := f.list(ctx, c); err != nil {
 			return err
 		}
 	}
-	ctx, search, end := untilFound(ctx, f.timeout)
+	ctx, search, end := withIdleTimeout(ctx, f.timeout)
 	defer end()
 	for batch, err := range c.Watch(ctx, f.prefix, client.From(f.at)) {
 		if errors.Is(err, leases.ErrMissed) {
@@ -85,7 +85,7 @@ func (f *follower) run(ctx context.Context, c *client.Client, listed bool) error
 		}
 		if err == nil {
 			search.Stop()
-			err = f.take(batch)
+			err = f.printBatch(batch)
 		}
 		if err != nil {
 			return err
@@ -95,7 +95,7 @@ func (f *follower) run(ctx context.Context, c *client.Client, listed bool) error
 }
 
 // list prints the held leases and sets the watch's starting position.
-func (f *follower) list(ctx context.Context, c *client.Client) error {
+func (f *watcher) list(ctx context.Context, c *client.Client) error {
 	page, err := list(ctx, c, f.timeout, f.prefix, "", 0)
 	if err != nil {
 		return err
@@ -104,7 +104,7 @@ func (f *follower) list(ctx context.Context, c *client.Client) error {
 	for _, s := range page.Leases {
 		err := f.print(changeView{
 			Kind: "held", Name: s.Name, Token: s.Token, Owner: &s.Owner,
-			TTLMS: uint32(s.TTL / time.Millisecond), Attributes: s.Attributes, AcquiredAt: timeOfDay(s.AcquiredAt),
+			TTLMS: uint32(s.TTL / time.Millisecond), Attributes: s.Attributes, AcquiredAt: optionalTime(s.AcquiredAt),
 		})
 		if err != nil {
 			return err
@@ -113,9 +113,9 @@ func (f *follower) list(ctx context.Context, c *client.Client) error {
 	return nil
 }
 
-func (f *follower) take(b leases.Batch) error {
-	if !f.begun {
-		f.begun = true
+func (f *watcher) printBatch(b leases.Batch) error {
+	if !f.started {
+		f.started = true
 		if err := f.print(changeView{At: b.At.String(), Kind: "watching"}); err != nil {
 			return err
 		}
@@ -135,33 +135,33 @@ func (f *follower) take(b leases.Batch) error {
 }
 
 // warningBackend prints a warning when an established watch stays disconnected.
-type watched struct {
+type warningBackend struct {
 	leases.Backend
 	stderr io.Writer
 
 	mu      sync.Mutex // guards the fields below; a canceled watch can overlap the next one
-	begun   bool
-	silence silence
+	started bool
+	outage  outage
 }
 
-func (w *watched) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
+func (w *warningBackend) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 	err := w.Backend.Watch(ctx, prefix, from, func(b leases.Batch) error {
-		w.heard(nil)
+		w.observe(nil)
 		return on(b)
 	})
 	if ctx.Err() != nil {
 		err = &leases.UnavailableError{Reason: "the watch timed out"}
 	}
-	w.heard(err)
+	w.observe(err)
 	return err
 }
 
 // observe records a watch error, or nil for a batch.
-func (w *watched) heard(err error) {
+func (w *warningBackend) observe(err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.begun = w.begun || err == nil
-	if w.silence.breaks(err) && w.begun {
+	w.started = w.started || err == nil
+	if w.outage.shouldWarn(err) && w.started {
 		fmt.Fprintf(w.stderr, "coordd: %v; retrying\n", err)
 	}
 }
@@ -184,7 +184,7 @@ type changeView struct {
 func viewChange(c leases.Change, at leases.Position) changeView {
 	return changeView{
 		At: at.String(), Kind: c.Kind.String(), Revision: c.Revision, Name: c.Name, Token: c.Token, NextToken: c.Next, Free: c.Free,
-		Owner: &c.Owner, TTLMS: uint32(c.TTL / time.Millisecond), Attributes: c.Attributes, AcquiredAt: timeOfDay(c.AcquiredAt),
+		Owner: &c.Owner, TTLMS: uint32(c.TTL / time.Millisecond), Attributes: c.Attributes, AcquiredAt: optionalTime(c.AcquiredAt),
 	}
 }
 

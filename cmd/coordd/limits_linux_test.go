@@ -17,10 +17,10 @@ import (
 )
 
 // keepingLease is printed when the command exits before --at-least.
-const keeps = "command exited; keeping the lease for "
+const keepingLease = "command exited; keeping the lease for "
 
 // loggingCommand returns a command that appends its token to a file and exits with 3.
-func noted(t *testing.T) (journal string, command []string) {
+func loggingCommand(t *testing.T) (journal string, command []string) {
 	t.Helper()
 	journal = filepath.Join(t.TempDir(), "journal")
 	return journal, []string{"sh", "-c", `echo $COORDD_FENCING_TOKEN >> "$0"; sleep 0.2; exit 3`, journal}
@@ -43,7 +43,7 @@ func TestRunAtLeast(t *testing.T) {
 		"over":        testAtLeastOver,
 		"longer":      testAtLeastLonger,
 		"signals":     testAtLeastSignals,
-		"terminated":  testAtLeastTold,
+		"terminated":  testAtLeastTerminated,
 		"not started": testAtLeastNotStarted,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -55,11 +55,11 @@ func TestRunAtLeast(t *testing.T) {
 
 // Two skewed schedulers run the job once, although it finishes before the second one starts.
 func testAtLeastSkewed(t *testing.T, addr string) {
-	journal, job := noted(t)
+	journal, job := loggingCommand(t)
 	args := append([]string{"skewed", "--at-least", "5m", "--"}, job...)
-	first := hold(t, addr, args...)
-	eventually(t, 20*time.Second, "the first keeps the lease", func() bool { return strings.Contains(first.stderr.String(), keeps) })
-	if got := hold(t, addr, args...).code(); got != exitHeld {
+	first := startRun(t, addr, args...)
+	eventually(t, 20*time.Second, "the first keeps the lease", func() bool { return strings.Contains(first.stderr.String(), keepingLease) })
+	if got := startRun(t, addr, args...).code(); got != exitHeld {
 		t.Errorf("the second exited with %d, want %d", got, exitHeld)
 	}
 	if got := entries(t, journal); len(got) != 1 {
@@ -69,23 +69,23 @@ func testAtLeastSkewed(t *testing.T, addr string) {
 
 // After --at-least, the lease is released and the command's exit code is returned.
 func testAtLeastOver(t *testing.T, addr string) {
-	journal, job := noted(t)
+	journal, job := loggingCommand(t)
 	for _, quiet := range []bool{false, true} {
-		began := clock.System().Now()
-		h := hold(t, addr, slices.Concat([]string{"over", "--at-least", "2s", "--at-most", "1h", "--quiet=" + strconv.FormatBool(quiet), "--"}, job)...)
+		startTime := clock.System().Now()
+		h := startRun(t, addr, slices.Concat([]string{"over", "--at-least", "2s", "--at-most", "1h", "--quiet=" + strconv.FormatBool(quiet), "--"}, job)...)
 		if got := h.code(); got != 3 {
 			t.Errorf("got code %d, want the command's, 3", got)
 		}
-		if took := clock.System().Now().Sub(began); took < 2*time.Second {
+		if took := clock.System().Now().Sub(startTime); took < 2*time.Second {
 			t.Errorf("it ended after %v, want 2s at least", took)
 		}
-		if got := leaseStatus(t, addr, "over"); got.Held || got.Last == nil || got.Last.Why != "released" {
+		if got := leaseStatus(t, addr, "over"); got.Held || got.Last == nil || got.Last.Reason != "released" {
 			t.Errorf("got %+v, want a released lease", got)
 		}
 		switch got := h.stderr.String(); {
 		case quiet && got != "":
 			t.Errorf("with -q: got %q, want no output", got)
-		case !quiet && (strings.Count(got, keeps) != 1 || !strings.Contains(got, "(--at-least 2s)\n") || strings.Count(got, "\n") != 2):
+		case !quiet && (strings.Count(got, keepingLease) != 1 || !strings.Contains(got, "(--at-least 2s)\n") || strings.Count(got, "\n") != 2):
 			t.Errorf("got %q, want one line about --at-least and one with the code", got)
 		}
 	}
@@ -105,9 +105,9 @@ func testAtLeastLonger(t *testing.T, addr string) {
 func testAtLeastSignals(t *testing.T, addr string) {
 	for sig, want := range map[syscall.Signal]int{unix.SIGTERM: 3, unix.SIGHUP: 3, unix.SIGQUIT: 3, unix.SIGINT: 128 + 2} {
 		name := "kept-" + unix.SignalName(sig)
-		h := hold(t, addr, "--at-least", "5m", name, "--", "sh", "-c", "echo $COORDD_FENCING_TOKEN; exit 3")
+		h := startRun(t, addr, "--at-least", "5m", name, "--", "sh", "-c", "echo $COORDD_FENCING_TOKEN; exit 3")
 		token := h.line()
-		eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keeps) })
+		eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keepingLease) })
 		h.signal(unix.SIGUSR1) // ignored after the command has exited
 		h.signal(sig)
 		if got := h.code(); got != want {
@@ -123,14 +123,14 @@ func testAtLeastSignals(t *testing.T, addr string) {
 }
 
 // If a signal stopped the command, the process does not wait for --at-least.
-func testAtLeastTold(t *testing.T, addr string) {
-	h := hold(t, addr, "--at-least", "5m", "--ttl", "3s", "-q", "terminated", "--", "sh", "-c", `trap "exit 4" TERM; echo ready; while :; do sleep 0.05; done`)
+func testAtLeastTerminated(t *testing.T, addr string) {
+	h := startRun(t, addr, "--at-least", "5m", "--ttl", "3s", "-q", "terminated", "--", "sh", "-c", `trap "exit 4" TERM; echo ready; while :; do sleep 0.05; done`)
 	h.line()
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 4 {
 		t.Errorf("got code %d, want the command's, 4", got)
 	}
-	if got := leaseStatus(t, addr, "terminated"); got.Last != nil && got.Last.Why == "released" {
+	if got := leaseStatus(t, addr, "terminated"); got.Last != nil && got.Last.Reason == "released" {
 		t.Errorf("got %+v, want the lease left to expire", got)
 	}
 	if got := command(t, "run", "--addr", addr, "--wait", "60s", "-q", "terminated", "true"); got != (result{}) {
@@ -152,12 +152,12 @@ func testAtLeastNotStarted(t *testing.T, addr string) {
 	}
 }
 
-func TestRunAtLeastLosesCluster(t *testing.T) {
+func TestLossDuringAtLeastKeepsExitCode(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, devNodes))
 	dev := launch(t, "dev", "--listen", addr)
-	dev.says("Type this", 30*time.Second)
-	h := hold(t, addr, "kept", "--ttl", "3s", "--at-least", "5m", "--", "sh", "-c", "exit 3")
-	eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keeps) })
+	dev.waitOutput("Type this", 30*time.Second)
+	h := startRun(t, addr, "kept", "--ttl", "3s", "--at-least", "5m", "--", "sh", "-c", "exit 3")
+	eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keepingLease) })
 	dev.signal(unix.SIGKILL)
 	if got := h.code(); got != 3 {
 		t.Errorf("got code %d, want the command's, 3", got)
@@ -167,7 +167,7 @@ func TestRunAtLeastLosesCluster(t *testing.T) {
 	}
 }
 
-func TestRunAtMost(t *testing.T) {
+func TestAtMostKillsProcessTree(t *testing.T) {
 	victim := filepath.Join(t.TempDir(), "victim")
 	if out, err := exec.Command("gcc", "-O1", "-o", victim, "internal/supervisor/testdata/victim.c").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -175,9 +175,9 @@ func TestRunAtMost(t *testing.T) {
 	addr := devCluster(t)
 	written := filepath.Join(t.TempDir(), "written")
 	for name, c := range map[string]struct {
-		grace   string
-		command []string
-		says    []string
+		grace    string
+		command  []string
+		wantText []string
 	}{
 		"handles SIGTERM":      {"5s", []string{"sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`}, []string{"ready", "terminated"}},
 		"deaf":                 {"500ms", []string{victim, "deaf"}, []string{"ready"}},
@@ -185,9 +185,9 @@ func TestRunAtMost(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			began := clock.System().Now()
-			h := hold(t, addr, slices.Concat([]string{"-q", "--at-most", "3s", "--ttl", "1m", "--kill-after", c.grace, name}, c.command)...)
-			for _, want := range c.says {
+			startTime := clock.System().Now()
+			h := startRun(t, addr, slices.Concat([]string{"-q", "--at-most", "3s", "--ttl", "1m", "--kill-after", c.grace, name}, c.command)...)
+			for _, want := range c.wantText {
 				if got := h.line(); got != want {
 					t.Errorf("command printed %q, want %q", got, want)
 				}
@@ -196,14 +196,14 @@ func TestRunAtMost(t *testing.T) {
 				t.Errorf("got code %d, want %d", got, exitLost)
 			}
 			ended := clock.System().Now()
-			if took := ended.Sub(began); took < 3*time.Second {
+			if took := ended.Sub(startTime); took < 3*time.Second {
 				t.Errorf("it ended after %v, want 3s at least", took)
 			}
 			want := "coordd: run " + name + ": command terminated: ran longer than --at-most 3s\n"
 			if got := h.stderr.String(); !strings.HasSuffix(got, want) || strings.Count(got, "coordd: ") != 1 {
 				t.Errorf("got %q, want %q despite -q", got, want)
 			}
-			if got := leaseStatus(t, addr, name); got.Held || got.Last == nil || got.Last.Why != "released" {
+			if got := leaseStatus(t, addr, name); got.Held || got.Last == nil || got.Last.Reason != "released" {
 				t.Errorf("got %+v, want a released lease", got)
 			}
 			if slices.Contains(c.command, written) && clock.Instant(instant(t, written)) >= ended {

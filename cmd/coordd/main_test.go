@@ -64,7 +64,7 @@ func binary(t testing.TB) string {
 }
 
 // selfCommand returns a command that runs the test binary as coordd.
-func itself(t testing.TB, args ...string) *exec.Cmd {
+func selfCommand(t testing.TB, args ...string) *exec.Cmd {
 	t.Helper()
 	path, err := os.Executable()
 	if err != nil {

@@ -18,7 +18,7 @@ import (
 type document interface{ writeText(w io.Writer) }
 
 // shellDocument is a document that also supports -o shell.
-type script interface {
+type shellDocument interface {
 	document
 	writeShell(w io.Writer)
 }
@@ -26,11 +26,11 @@ type script interface {
 // output holds the --output flag.
 type output struct{ format choice }
 
-func (o *output) register(cmd *cobra.Command) { o.registerForms(cmd, "text", "json") }
+func (o *output) register(cmd *cobra.Command) { o.registerFormats(cmd, "text", "json") }
 
 // registerFormats adds --output with the given formats. The first is the default.
-func (o *output) registerForms(cmd *cobra.Command, forms ...string) {
-	o.format = newChoice(forms...)
+func (o *output) registerFormats(cmd *cobra.Command, formats ...string) {
+	o.format = newChoice(formats...)
 	cmd.Flags().VarP(&o.format, "output", "o", "output format")
 }
 
@@ -47,7 +47,7 @@ func (o *output) print(w io.Writer, d document) error {
 			return fmt.Errorf("print: %w", err)
 		}
 	case "shell":
-		d.(script).writeShell(&b)
+		d.(shellDocument).writeShell(&b)
 	default:
 		d.writeText(&b)
 	}

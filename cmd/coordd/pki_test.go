@@ -42,19 +42,19 @@ func certificate(name string) *x509.Certificate {
 }
 
 // certFiles holds the paths for --cert, --key and --ca.
-type files struct{ cert, key, ca string }
+type certFiles struct{ cert, key, ca string }
 
 // issue writes a certificate for both client and server use.
-func (a *certAuthority) issue(name string) files {
+func (a *certAuthority) issue(name string) certFiles {
 	a.t.Helper()
 	cert := certificate(name)
 	cert.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)}
 	cert.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth}
 	a.write(cert, name)
-	return files{a.path(name + ".pem"), a.path(name + ".key"), a.path("ca.pem")}
+	return certFiles{a.path(name + ".pem"), a.path(name + ".key"), a.path("ca.pem")}
 }
 
-func (f files) load(t *testing.T) *transport.TLS {
+func (f certFiles) load(t *testing.T) *transport.TLS {
 	t.Helper()
 	tls, err := transport.LoadTLS(f.cert, f.key, f.ca)
 	if err != nil {
@@ -63,7 +63,7 @@ func (f files) load(t *testing.T) *transport.TLS {
 	return tls
 }
 
-func (f files) flags() []string { return []string{"--cert", f.cert, "--key", f.key, "--ca", f.ca} }
+func (f certFiles) flags() []string { return []string{"--cert", f.cert, "--key", f.key, "--ca", f.ca} }
 
 // write signs cert and writes it with a new key. The first certificate is self-signed.
 func (a *certAuthority) write(cert *x509.Certificate, name string) *ecdsa.PrivateKey {

@@ -16,34 +16,34 @@ import (
 )
 
 // process is a coordd process that is killed when its test ends.
-type member struct {
+type process struct {
 	t     *testing.T
 	args  []string
 	cmd   *exec.Cmd
-	out   lines         // stdout and stderr
+	out   syncBuffer    // stdout and stderr
 	ended chan struct{} // closed when the process has ended
 }
 
 // syncBuffer collects output. It is safe for concurrent use.
-type lines struct {
+type syncBuffer struct {
 	mu sync.Mutex // guards b
 	b  strings.Builder
 }
 
-func (l *lines) Write(p []byte) (int, error) {
+func (l *syncBuffer) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.Write(p)
 }
 
-func (l *lines) String() string {
+func (l *syncBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.String()
 }
 
 // launch starts the built binary.
-func launch(t *testing.T, args ...string) *member {
+func launch(t *testing.T, args ...string) *process {
 	t.Helper()
 	cmd := exec.Command(binary(t), args...)
 	if args[0] == "dev" { // a killed coordd dev leaves its socket directory behind
@@ -54,12 +54,12 @@ func launch(t *testing.T, args ...string) *member {
 		t.Cleanup(func() { os.RemoveAll(dir) })
 		cmd.Env = append(os.Environ(), "TMPDIR="+dir)
 	}
-	return begin(t, cmd)
+	return startProcess(t, cmd)
 }
 
-func begin(t *testing.T, cmd *exec.Cmd) *member {
+func startProcess(t *testing.T, cmd *exec.Cmd) *process {
 	t.Helper()
-	m := &member{t: t, args: cmd.Args[1:], cmd: cmd, ended: make(chan struct{})}
+	m := &process{t: t, args: cmd.Args[1:], cmd: cmd, ended: make(chan struct{})}
 	m.cmd.Stdout, m.cmd.Stderr = &m.out, &m.out
 	if err := m.cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -81,7 +81,7 @@ func begin(t *testing.T, cmd *exec.Cmd) *member {
 	return m
 }
 
-func (m *member) signal(s syscall.Signal) {
+func (m *process) signal(s syscall.Signal) {
 	m.t.Helper()
 	if err := m.cmd.Process.Signal(s); err != nil {
 		m.t.Fatalf("signal %v to %v: %v", s, m.args, err)
@@ -89,36 +89,36 @@ func (m *member) signal(s syscall.Signal) {
 }
 
 // wait returns the exit code, and fails the test if the process takes longer.
-func (m *member) wait(atMost time.Duration) int {
+func (m *process) wait(timeout time.Duration) int {
 	m.t.Helper()
 	select {
 	case <-m.ended:
 		return m.cmd.ProcessState.ExitCode()
-	case <-time.After(atMost):
-		m.t.Fatalf("coordd %v has not ended within %v", m.args, atMost)
+	case <-time.After(timeout):
+		m.t.Fatalf("coordd %v has not ended within %v", m.args, timeout)
 		return -1
 	}
 }
 
 // waitOutput waits until the process has printed text.
-func (m *member) says(text string, atMost time.Duration) {
+func (m *process) waitOutput(text string, timeout time.Duration) {
 	m.t.Helper()
-	eventually(m.t, atMost, fmt.Sprintf("coordd %v prints %q", m.args, text), func() bool {
+	eventually(m.t, timeout, fmt.Sprintf("coordd %v prints %q", m.args, text), func() bool {
 		return strings.Contains(m.out.String(), text)
 	})
 }
 
 // eventually polls a condition and fails the test on timeout.
-func eventually(t *testing.T, atMost time.Duration, what string, isTrue func() bool) {
+func eventually(t *testing.T, timeout time.Duration, what string, isTrue func() bool) {
 	t.Helper()
-	deadline := time.After(atMost)
+	deadline := time.After(timeout)
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for !isTrue() {
 		select {
 		case <-tick.C:
 		case <-deadline:
-			t.Fatalf("timed out after %v waiting until %s", atMost, what)
+			t.Fatalf("timed out after %v waiting until %s", timeout, what)
 		}
 	}
 }
@@ -136,7 +136,7 @@ func command(t *testing.T, args ...string) result {
 }
 
 // clusterStatus runs coordd status. ok reports whether the cluster grants leases.
-func cluster(t *testing.T, addr string) (view clusterView, ok bool) {
+func clusterStatus(t *testing.T, addr string) (view clusterView, ok bool) {
 	t.Helper()
 	got := command(t, "status", "--addr", addr, "--timeout", "2s", "-o", "json")
 	if got.stdout != "" {

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestREADME(t *testing.T) {
+func TestDocumentedCommandsExist(t *testing.T) {
 	b, err := os.ReadFile("../../README.md")
 	if err != nil {
 		t.Fatal(err)

@@ -54,7 +54,7 @@ have missed an earlier recovery, import or raise-epoch.`,
 			if err := out.print(cmd.OutOrStdout(), view); err != nil || check {
 				return err
 			}
-			if !yes && !confirmed(cmd.InOrStdin(), cmd.ErrOrStderr(), "Type the member's name to continue: ", r.Name) {
+			if !yes && !promptFor(cmd.InOrStdin(), cmd.ErrOrStderr(), "Type the member's name to continue: ", r.Name) {
 				return usagef("canceled: the name did not match")
 			}
 			if err := r.Apply(stopped); err != nil {
@@ -74,7 +74,7 @@ have missed an earlier recovery, import or raise-epoch.`,
 }
 
 // promptFor prints a question and reports whether the user typed word.
-func confirmed(in io.Reader, out io.Writer, question, word string) bool {
+func promptFor(in io.Reader, out io.Writer, question, word string) bool {
 	fmt.Fprint(out, question)
 	line, _ := bufio.NewReader(in).ReadString('\n') // a read error shows up as a mismatch
 	return strings.TrimSpace(line) == word

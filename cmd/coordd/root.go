@@ -35,13 +35,13 @@ func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.
 		err = usagef("%w (see '%s --help')", err, cmd.CommandPath())
 	}
 	code := exitCode(err)
-	if e, ok := errors.AsType[*exit](err); !ok || e.err != nil {
+	if e, ok := errors.AsType[*exitError](err); !ok || e.err != nil {
 		if code == exitUsage {
 			err = withSource(cmd.Flags(), err)
 		}
 		fmt.Fprintf(stderr, "coordd: %s\n", oneLine(err))
 	}
-	if _, ok := errors.AsType[*interrupted](err); ok {
+	if _, ok := errors.AsType[*interruptedError](err); ok {
 		interruptSelf()
 	}
 	return code
@@ -60,7 +60,7 @@ COORDD_ELECTION_TIMEOUT. A flag on the command line comes first. A --token is
 COORDD_FENCING_TOKEN, under which coordd run and coordd lease acquire hand it out.
 Only what is dangerous has to be typed: --yes, --now, --force, --holders-stopped.
 
-` + exitTable,
+` + exitCodesHelp,
 		Example: `  coordd dev                                       # a cluster to play with
   coordd run nightly -- ./backup.sh                # one at a time, on all machines
   coordd status                                    # who leads, who is a member
@@ -77,11 +77,11 @@ Only what is dangerous has to be typed: --yes, --now, --force, --holders-stopped
 	group(root, newArbiter(), newAuthority(), newCheckpoint(), newCopyTo(), newDev(), newDrill(), newEvents(), newFailover(), newFence(), newGossip(), newImport(), newLease(), newRecover(), newRemove(), run,
 		newServe(), newStatus(), newTakeover(), newTopic(), newTransferLeadership(), newVersion())
 	root.SetHelpCommand(newHelp(root))
-	for _, cmd := range below(root) {
+	for _, cmd := range subcommands(root) {
 		cmd.Flags().SortFlags = false
 		bindEnv(cmd.Flags())
 		if cmd.Args != nil && !cmd.HasSubCommands() {
-			cmd.Args = inUsage(cmd.Args)
+			cmd.Args = withUsage(cmd.Args)
 		}
 		completeValues(cmd)
 	}
@@ -89,9 +89,9 @@ Only what is dangerous has to be typed: --yes, --now, --force, --holders-stopped
 }
 
 // subcommands returns all descendants of cmd.
-func below(cmd *cobra.Command) (all []*cobra.Command) {
+func subcommands(cmd *cobra.Command) (all []*cobra.Command) {
 	for _, c := range cmd.Commands() {
-		all = append(append(all, c), below(c)...)
+		all = append(append(all, c), subcommands(c)...)
 	}
 	return all
 }
@@ -131,7 +131,7 @@ func unknownCommand(root *cobra.Command, name string) error {
 }
 
 // withUsage replaces cobra's argument errors with ones that show the usage line.
-func inUsage(check cobra.PositionalArgs) cobra.PositionalArgs {
+func withUsage(check cobra.PositionalArgs) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch {
 		case check(cmd, args) == nil:
@@ -146,13 +146,13 @@ func inUsage(check cobra.PositionalArgs) cobra.PositionalArgs {
 // flagError rewrites a flag parsing error for users, and suggests similar flags.
 func flagError(cmd *cobra.Command, err error) error {
 	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
-		return fmt.Errorf("invalid --%s %q: %s", invalid.GetFlag().Name, invalid.GetValue(), wanted(invalid.GetFlag(), invalid.Unwrap()))
+		return fmt.Errorf("invalid --%s %q: %s", invalid.GetFlag().Name, invalid.GetValue(), expectedValue(invalid.GetFlag(), invalid.Unwrap()))
 	}
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok || unknown.GetSpecifiedShortnames() != "" {
 		return err
 	}
-	suggestions := nearest(cmd.Flags(), unknown.GetSpecifiedName())
+	suggestions := similarFlags(cmd.Flags(), unknown.GetSpecifiedName())
 	for i := range suggestions {
 		suggestions[i] = "--" + suggestions[i]
 	}
@@ -160,7 +160,7 @@ func flagError(cmd *cobra.Command, err error) error {
 }
 
 // similarFlags returns the flag names that are close to name.
-func nearest(fs *pflag.FlagSet, name string) []string {
+func similarFlags(fs *pflag.FlagSet, name string) []string {
 	// Cobra only suggests commands, so present the flags as commands.
 	flags := &cobra.Command{SuggestionsMinimumDistance: 2}
 	fs.VisitAll(func(f *pflag.Flag) {

@@ -110,8 +110,8 @@ func TestExitCode(t *testing.T) {
 		{nil, 0},
 		{errors.New("anything else"), exitInternal},
 		{usagef("wrong"), exitUsage},
-		{fmt.Errorf("run: %w", &exit{code: 3}), 3},
-		{&exit{code: 3, err: leases.ErrHeld}, 3},
+		{fmt.Errorf("run: %w", &exitError{code: 3}), 3},
+		{&exitError{code: 3, err: leases.ErrHeld}, 3},
 		{&leases.InvalidError{}, exitUsage},
 		{&leases.HeldError{}, exitHeld},
 		{errors.Join(&leases.HeldError{}, context.DeadlineExceeded), exitHeld},
@@ -137,7 +137,7 @@ func TestExitCode(t *testing.T) {
 func TestHelp(t *testing.T) {
 	for _, args := range [][]string{{}, {"help"}, {"--help"}} {
 		got := inProcess(t, args...)
-		if got.code != 0 || !strings.Contains(got.stdout, exitTable) {
+		if got.code != 0 || !strings.Contains(got.stdout, exitCodesHelp) {
 			t.Errorf("coordd %v: got code %d and %q, want 0 and the exit codes", args, got.code, got.stdout)
 		}
 	}
@@ -161,25 +161,25 @@ func TestVersion(t *testing.T) {
 	}
 	var view versionView
 	got := inProcess(t, "version", "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Release != "0.1.0" || view.Reads.Op == 0 || view.Reads.Snapshot == 0 {
+	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Release != "0.1.0" || view.MaxVersions.Op == 0 || view.MaxVersions.Snapshot == 0 {
 		t.Errorf("got %d, %q (%v), want 0 and the release as JSON", got.code, got.stdout, err)
 	}
 }
 
-func TestOutputNotWritten(t *testing.T) {
-	for _, form := range []string{"text", "json"} {
+func TestOutputWriteErrorFails(t *testing.T) {
+	for _, format := range []string{"text", "json"} {
 		var stderr strings.Builder
-		code := run(t.Context(), []string{"version", "-o", form}, nil, full{}, &stderr)
+		code := run(t.Context(), []string{"version", "-o", format}, nil, fullDisk{}, &stderr)
 		if code != exitInternal || !strings.Contains(stderr.String(), "no space left") {
-			t.Errorf("%s: got code %d and %q, want %d and the cause", form, code, stderr.String(), exitInternal)
+			t.Errorf("%s: got code %d and %q, want %d and the cause", format, code, stderr.String(), exitInternal)
 		}
 	}
 }
 
 // fullDisk is a writer that fails with ENOSPC.
-type full struct{}
+type fullDisk struct{}
 
-func (full) Write([]byte) (int, error) { return 0, syscall.ENOSPC }
+func (fullDisk) Write([]byte) (int, error) { return 0, syscall.ENOSPC }
 
 func TestOutputFromEnvironment(t *testing.T) {
 	t.Setenv("COORDD_OUTPUT", "json")

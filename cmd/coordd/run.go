@@ -51,17 +51,17 @@ fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
 
 // runOptions holds the flags of coordd run.
 type runOptions struct {
-	conn     connection
-	ttl      time.Duration
-	wait     waitFlag
-	elect    bool
-	grace    time.Duration
-	atLeast  time.Duration // 0 releases the lease when the command exits
-	atMost   time.Duration // 0 means no limit
-	heldExit int
-	quiet    bool
-	dir      dirFlags
-	limits   supervisor.Limits // derived from ttl, killAfter and atMost
+	conn      clientFlags
+	ttl       time.Duration
+	wait      waitFlag
+	elect     bool
+	killAfter time.Duration
+	atLeast   time.Duration // 0 releases the lease when the command exits
+	atMost    time.Duration // 0 means no limit
+	heldExit  int
+	quiet     bool
+	dir       dirFlags
+	limits    supervisor.Limits // derived from ttl, killAfter and timeout
 }
 
 func (o *runOptions) register(fs *pflag.FlagSet) {
@@ -71,7 +71,7 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.elect, "elect", false, "keep campaigning for the lease, and run the command in each term")
 	fs.DurationVar(&o.atLeast, "at-least", 0, "hold the lease for this long even if the command exits sooner")
 	fs.DurationVar(&o.atMost, "at-most", 0, "terminate the command after this long")
-	fs.DurationVar(&o.grace, "kill-after", 0, "time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 5s)")
+	fs.DurationVar(&o.killAfter, "kill-after", 0, "time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 5s)")
 	fs.IntVar(&o.heldExit, "held-exit", exitHeld, "exit code if another client holds the lease")
 	fs.BoolVarP(&o.quiet, "quiet", "q", false, "do not report a held lease, a signal or the command's exit code")
 	o.dir.register(fs)
@@ -104,7 +104,7 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 	if err := leases.ValidateName(name); err != nil {
 		return err
 	}
-	if err := o.limit(given("kill-after")); err != nil {
+	if err := o.setLimits(given("kill-after")); err != nil {
 		return err
 	}
 	if o.elect {
@@ -120,17 +120,17 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 }
 
 // setLimits validates the durations and derives the supervisor's limits.
-func (o *runOptions) limit(graceGiven bool) error {
+func (o *runOptions) setLimits(killAfterSet bool) error {
 	if o.ttl < leases.MinCommandTTL || o.ttl > leases.MaxTTL || o.ttl%time.Millisecond != 0 {
 		return usagef("invalid --ttl %v: want from %v to %v, in whole milliseconds", o.ttl, leases.MinCommandTTL, leases.MaxTTL)
 	}
 	o.limits = supervisor.LimitsFor(o.ttl)
-	if graceGiven {
+	if killAfterSet {
 		// A renewal starts after a third of the TTL. Leave it another third to complete.
-		if most := o.ttl / 3; o.grace < 0 || o.grace > most {
-			return usagef("invalid --kill-after %v: want from 0s to a third of --ttl, %v", o.grace, most)
+		if limit := o.ttl / 3; o.killAfter < 0 || o.killAfter > limit {
+			return usagef("invalid --kill-after %v: want from 0s to a third of --ttl, %v", o.killAfter, limit)
 		}
-		o.limits.Grace = o.grace
+		o.limits.Grace = o.killAfter
 	}
 	switch {
 	case o.atLeast < 0:

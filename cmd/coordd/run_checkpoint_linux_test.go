@@ -15,7 +15,7 @@ import (
 
 // counterScript resumes counting from directory $1. It writes each number to file a, then to file
 // b, and prints it. After $2 numbers it exits with code $3.
-const counting = `cd "$1" || exit 9
+const counterScript = `cd "$1" || exit 9
 n=$(cat a 2>/dev/null || echo 0)
 m=$(cat b 2>/dev/null || echo 0)
 echo "from $n $m"
@@ -29,15 +29,15 @@ while [ "$n" -lt "$end" ]; do
 done
 exit "$3"`
 
-func counter(t *testing.T, addr, lease, folder string, more, code int, flags ...string) *wrapper {
+func startCounter(t *testing.T, addr, lease, dir string, more, code int, flags ...string) *wrapper {
 	t.Helper()
-	args := append([]string{lease, "--ttl", "3s", "--checkpoint-dir", folder}, flags...)
-	return hold(t, addr, append(args, "--", "sh", "-c", counting, "sh", folder, strconv.Itoa(more), strconv.Itoa(code))...)
+	args := append([]string{lease, "--ttl", "3s", "--checkpoint-dir", dir}, flags...)
+	return startRun(t, addr, append(args, "--", "sh", "-c", counterScript, "sh", dir, strconv.Itoa(more), strconv.Itoa(code))...)
 }
 
 // resumedFrom returns the counter's starting value. In a consistent snapshot, b is at most one
 // behind a.
-func (h *wrapper) from() (n int) {
+func (h *wrapper) resumedFrom() (n int) {
 	h.t.Helper()
 	var m int
 	line := h.line()
@@ -53,17 +53,17 @@ func (h *wrapper) from() (n int) {
 func TestRunCheckpoint(t *testing.T) {
 	addr := devCluster(t)
 	for name, f := range map[string]func(*testing.T, string){
-		"resumes":        testCheckpointGoesOn,
+		"resumes":        testCheckpointResumes,
 		"elect":          testCheckpointElect,
 		"final save":     testCheckpointEnd,
 		"emptied":        testCheckpointEmptied,
 		"never saved":    testCheckpointNeverSaved,
-		"odd":            testCheckpointOdd,
+		"odd":            testCheckpointSpecialFiles,
 		"too large":      testCheckpointTooLarge,
 		"replaced":       testCheckpointReplaced,
-		"malformed":      testCheckpointNoFolder,
+		"malformed":      testCheckpointMalformed,
 		"in use":         testCheckpointInUse,
-		"restore killed": testCheckpointCutOff,
+		"restore killed": testCheckpointRestoreKilled,
 		"signalled":      testCheckpointSignalled,
 		"another code":   testCheckpointOtherCode,
 	} {
@@ -75,11 +75,11 @@ func TestRunCheckpoint(t *testing.T) {
 }
 
 // After coordd run is killed, a run in a new directory resumes from nearly the last value.
-func testCheckpointGoesOn(t *testing.T, addr string) {
+func testCheckpointResumes(t *testing.T, addr string) {
 	last := 0
 	for round := range 3 {
-		h := counter(t, addr, "goes-on", filepath.Join(t.TempDir(), "state"), 1000000, 0, "--wait", "1m")
-		begin := h.from()
+		h := startCounter(t, addr, "goes-on", filepath.Join(t.TempDir(), "state"), 1000000, 0, "--wait", "1m")
+		begin := h.resumedFrom()
 		if begin > last || round > 0 && begin < last-40 {
 			t.Errorf("round %d resumed from %d, want slightly below %d", round, begin, last)
 		}
@@ -100,9 +100,9 @@ func testCheckpointGoesOn(t *testing.T, addr string) {
 
 // Each term restores the state of the previous one.
 func testCheckpointElect(t *testing.T, addr string) {
-	h := counter(t, addr, "elect", filepath.Join(t.TempDir(), "state"), 3, 0, "--elect")
+	h := startCounter(t, addr, "elect", filepath.Join(t.TempDir(), "state"), 3, 0, "--elect")
 	for want := 0; want < 9; want += 3 {
-		if got := h.from(); got != want {
+		if got := h.resumedFrom(); got != want {
 			t.Errorf("term resumed from %d, want %d", got, want)
 		}
 		for range 3 {
@@ -116,21 +116,21 @@ func testCheckpointElect(t *testing.T, addr string) {
 // The final state is saved before the release, whatever the exit code.
 func testCheckpointEnd(t *testing.T, addr string) {
 	for i, want := range []int{0, 5, 10} {
-		h := counter(t, addr, "at-the-end", filepath.Join(t.TempDir(), "state"), 5, i)
-		if got := h.from(); got != want {
+		h := startCounter(t, addr, "at-the-end", filepath.Join(t.TempDir(), "state"), 5, i)
+		if got := h.resumedFrom(); got != want {
 			t.Errorf("resumed from %d, want %d", got, want)
 		}
 		if got := h.code(); got != i {
 			t.Errorf("got code %d, want the command's, %d", got, i)
 		}
 	}
-	folder := filepath.Join(t.TempDir(), "state")
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "at-the-end", "--", "sh", "-c", `cd "$1"; chmod 750 a; (trap "echo late > late; exit" TERM; echo up; sleep 5 & wait) > up & while [ ! -s up ]; do :; done`, "sh", folder)
+	dir := filepath.Join(t.TempDir(), "state")
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "at-the-end", "--", "sh", "-c", `cd "$1"; chmod 750 a; (trap "echo late > late; exit" TERM; echo up; sleep 5 & wait) > up & while [ ! -s up ]; do :; done`, "sh", dir)
 	if got != (result{}) {
 		t.Errorf("got %+v, want success without output", got)
 	}
-	folder = filepath.Join(t.TempDir(), "state")
-	got = command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "at-the-end", "--", "sh", "-c", `cd "$1"; cat a b late; stat -c %a a`, "sh", folder)
+	dir = filepath.Join(t.TempDir(), "state")
+	got = command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "at-the-end", "--", "sh", "-c", `cd "$1"; cat a b late; stat -c %a a`, "sh", dir)
 	if got.code != 0 || got.stdout != "15\n15\nlate\n750\n" {
 		t.Errorf("got %+v, want the files of the command and its child", got)
 	}
@@ -138,17 +138,17 @@ func testCheckpointEnd(t *testing.T, addr string) {
 
 // An emptied directory and a deleted checkpoint both restore as empty.
 func testCheckpointEmptied(t *testing.T, addr string) {
-	folder := filepath.Join(t.TempDir(), "state")
+	dir := filepath.Join(t.TempDir(), "state")
 	run := func(script string) result {
 		t.Helper()
-		return command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "--checkpoint-key", "k", "emptied", "--", "sh", "-c", script, "sh", folder)
+		return command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "--checkpoint-key", "k", "emptied", "--", "sh", "-c", script, "sh", dir)
 	}
 	for i, script := range []string{`echo 1 > "$1/a"`, `rm "$1/a"`, `[ ! -e "$1/a" ]`} {
 		if got := run(script); got != (result{}) {
 			t.Errorf("run %d: got %+v, want success without output", i, got)
 		}
 		if i == 1 { // as on another machine
-			folder = filepath.Join(t.TempDir(), "state")
+			dir = filepath.Join(t.TempDir(), "state")
 		}
 	}
 	run(`echo 1 > "$1/a"`)
@@ -162,43 +162,43 @@ func testCheckpointEmptied(t *testing.T, addr string) {
 
 // Unsaved files are backed up before a restore.
 func testCheckpointNeverSaved(t *testing.T, addr string) {
-	folder := t.TempDir()
-	if err := os.WriteFile(filepath.Join(folder, "mine"), []byte("mine"), 0o600); err != nil {
+	dir := t.TempDir()
+	if err := os.WriteFile(filepath.Join(dir, "mine"), []byte("mine"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "never-saved", "--", "sh", "-c", `ls "$1"; echo $COORDD_FENCING_TOKEN`, "sh", folder)
-	kept := filepath.Join(folder, ".before-"+strings.TrimSpace(got.stdout))
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "never-saved", "--", "sh", "-c", `ls "$1"; echo $COORDD_FENCING_TOKEN`, "sh", dir)
+	kept := filepath.Join(dir, ".before-"+strings.TrimSpace(got.stdout))
 	if text, err := os.ReadFile(filepath.Join(kept, "mine")); err != nil || string(text) != "mine" || got.code != 0 || !strings.Contains(got.stderr, kept) {
 		t.Errorf("got %+v and %q, %v, want an empty directory and the backup's path", got, text, err)
 	}
 }
 
 // Special files are rejected both before and after the acquire.
-func testCheckpointOdd(t *testing.T, addr string) {
-	folder := t.TempDir()
-	if err := os.Symlink("/etc/passwd", filepath.Join(folder, "way")); err != nil {
+func testCheckpointSpecialFiles(t *testing.T, addr string) {
+	dir := t.TempDir()
+	if err := os.Symlink("/etc/passwd", filepath.Join(dir, "way")); err != nil {
 		t.Fatal(err)
 	}
-	got := command(t, "run", "--addr", nowhere, "--checkpoint-dir", folder, "odd", "true")
+	got := command(t, "run", "--addr", nowhere, "--checkpoint-dir", dir, "odd", "true")
 	if got.code != exitUsage || !strings.Contains(got.stderr, "way is a symbolic link") {
 		t.Errorf("got %+v, want code %d and the link's name", got, exitUsage)
 	}
-	if err := os.Remove(filepath.Join(folder, "way")); err != nil {
+	if err := os.Remove(filepath.Join(dir, "way")); err != nil {
 		t.Fatal(err)
 	}
 	file, held := untilRemoved(t)
-	holder := hold(t, addr, append([]string{"odd"}, held...)...)
+	holder := startRun(t, addr, append([]string{"odd"}, held...)...)
 	holder.line()
-	h := hold(t, addr, "--wait", "1m", "--checkpoint-dir", folder, "odd", "touch", filepath.Join(folder, "ran"))
+	h := startRun(t, addr, "--wait", "1m", "--checkpoint-dir", dir, "odd", "touch", filepath.Join(dir, "ran"))
 	eventually(t, 20*time.Second, "it waits", func() bool { return strings.Contains(h.stderr.String(), "waiting for lease") })
-	if err := unix.Mkfifo(filepath.Join(folder, "pipe"), 0o600); err != nil {
+	if err := unix.Mkfifo(filepath.Join(dir, "pipe"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	os.Remove(file)
 	if got := h.code(); got != exitUsage || !strings.Contains(h.stderr.String(), "pipe is a named pipe") {
 		t.Errorf("got code %d, want %d and the pipe's name", got, exitUsage)
 	}
-	if _, err := os.Stat(filepath.Join(folder, "ran")); err == nil {
+	if _, err := os.Stat(filepath.Join(dir, "ran")); err == nil {
 		t.Error("the command was started")
 	}
 	if leaseStatus(t, addr, "odd").Held {
@@ -208,12 +208,12 @@ func testCheckpointOdd(t *testing.T, addr string) {
 
 // An oversized directory is reported once and saved when it fits again. At exit it causes code 74.
 func testCheckpointTooLarge(t *testing.T, addr string) {
-	folder := filepath.Join(t.TempDir(), "state")
-	h := hold(t, addr, "--checkpoint-dir", folder, "too-large", "--", "sh", "-c",
-		`cd "$1"; head -c 2000000 /dev/zero > big.tmp; mv big.tmp big; echo large; while [ ! -e .go ]; do sleep 0.05; done; echo 1 > big.tmp; mv big.tmp big; echo small; sleep 300`, "sh", folder)
+	dir := filepath.Join(t.TempDir(), "state")
+	h := startRun(t, addr, "--checkpoint-dir", dir, "too-large", "--", "sh", "-c",
+		`cd "$1"; head -c 2000000 /dev/zero > big.tmp; mv big.tmp big; echo large; while [ ! -e .go ]; do sleep 0.05; done; echo 1 > big.tmp; mv big.tmp big; echo small; sleep 300`, "sh", dir)
 	h.line()
 	eventually(t, 20*time.Second, "the size is reported", func() bool { return strings.Contains(h.stderr.String(), "more than 1048576 bytes") })
-	if err := os.WriteFile(filepath.Join(folder, ".go"), nil, 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, ".go"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	h.line()
@@ -222,32 +222,32 @@ func testCheckpointTooLarge(t *testing.T, addr string) {
 	if got := h.code(); got != 128+15 || strings.Count(h.stderr.String(), "more than 1048576 bytes") != 1 {
 		t.Errorf("got code %d, want %d and one warning", got, 128+15)
 	}
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "too-large", "--", "sh", "-c", `cat "$1/big"; head -c 2000000 /dev/zero > "$1/big"`, "sh", folder)
-	if got.code != exitUnsaved || got.stdout != "1\n" || !strings.Contains(got.stderr, "final state of "+folder+" is not saved") {
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "too-large", "--", "sh", "-c", `cat "$1/big"; head -c 2000000 /dev/zero > "$1/big"`, "sh", dir)
+	if got.code != exitUnsaved || got.stdout != "1\n" || !strings.Contains(got.stderr, "final state of "+dir+" is not saved") {
 		t.Errorf("got %+v, want code %d and a message", got, exitUnsaved)
 	}
 }
 
 // A directory that the command replaced is not saved as empty.
 func testCheckpointReplaced(t *testing.T, addr string) {
-	folder := filepath.Join(t.TempDir(), "state")
-	if got := counter(t, addr, "replaced", folder, 2, 0).code(); got != 0 {
+	dir := filepath.Join(t.TempDir(), "state")
+	if got := startCounter(t, addr, "replaced", dir, 2, 0).code(); got != 0 {
 		t.Fatalf("got code %d", got)
 	}
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "replaced", "--", "sh", "-c", `rm -r "$1"; mkdir "$1"`, "sh", folder)
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "replaced", "--", "sh", "-c", `rm -r "$1"; mkdir "$1"`, "sh", dir)
 	if got.code != exitUnsaved || !strings.Contains(got.stderr, "another directory") {
 		t.Errorf("got %+v, want code %d and the cause", got, exitUnsaved)
 	}
-	h := counter(t, addr, "replaced", folder, 1, 0)
-	if got := h.from(); got != 2 {
+	h := startCounter(t, addr, "replaced", dir, 1, 0)
+	if got := h.resumedFrom(); got != 2 {
 		t.Errorf("resumed from %d, want 2", got)
 	}
 	h.code()
 }
 
 // A malformed checkpoint is not unpacked.
-func testCheckpointNoFolder(t *testing.T, addr string) {
-	folder := t.TempDir()
+func testCheckpointMalformed(t *testing.T, addr string) {
+	dir := t.TempDir()
 	forged := filepath.Join(t.TempDir(), "forged")
 	if err := os.WriteFile(forged, []byte("\x01\x01\x04../x\x00\x01y"), 0o600); err != nil {
 		t.Fatal(err)
@@ -256,21 +256,21 @@ func testCheckpointNoFolder(t *testing.T, addr string) {
 	if got.code != 0 {
 		t.Fatalf("got %+v, want it put", got)
 	}
-	got = command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "no-folder", "--", "true")
+	got = command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "no-folder", "--", "true")
 	if got.code != exitInternal || !strings.Contains(got.stderr, "../x") || strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want code %d and the invalid name", got, exitInternal)
 	}
-	if all, _ := os.ReadDir(folder); len(all) > 0 {
+	if all, _ := os.ReadDir(dir); len(all) > 0 {
 		t.Errorf("%v was written", all)
 	}
 }
 
 // Two runs cannot share a directory.
 func testCheckpointInUse(t *testing.T, addr string) {
-	folder := t.TempDir()
-	h := counter(t, addr, "in-use", folder, 1000000, 0)
-	h.from()
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", folder, "--restore-wait", "300ms", "another", "true")
+	dir := t.TempDir()
+	h := startCounter(t, addr, "in-use", dir, 1000000, 0)
+	h.resumedFrom()
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "--restore-wait", "300ms", "another", "true")
 	if got.code != exitUnavailable || !strings.Contains(got.stderr, "another process uses") {
 		t.Errorf("got %+v, want code %d for a directory in use", got, exitUnavailable)
 	}
@@ -280,52 +280,52 @@ func testCheckpointInUse(t *testing.T, addr string) {
 
 // A killed restore leaves files of two versions. The next run restores again before its command
 // starts.
-func testCheckpointCutOff(t *testing.T, addr string) {
-	run := func(folder, script string) result {
+func testCheckpointRestoreKilled(t *testing.T, addr string) {
+	run := func(dir, script string) result {
 		t.Helper()
-		got := command(t, "run", "--addr", addr, "--wait", "1m", "--ttl", "3s", "--checkpoint-dir", folder, "cut-off", "--", "sh", "-c", script, "sh", folder)
+		got := command(t, "run", "--addr", addr, "--wait", "1m", "--ttl", "3s", "--checkpoint-dir", dir, "cut-off", "--", "sh", "-c", script, "sh", dir)
 		if got.code != 0 {
 			t.Fatalf("%q: got %+v", script, got)
 		}
 		return got
 	}
-	saves := func(folder string, number int) { // many files, to slow the restore down
+	saves := func(dir string, number int) { // many files, to slow the restore down
 		t.Helper()
-		run(folder, fmt.Sprintf(`cd "$1"; for i in $(seq 100 349); do echo %d > $i; done`, number))
+		run(dir, fmt.Sprintf(`cd "$1"; for i in $(seq 100 349); do echo %d > $i; done`, number))
 	}
-	folder := filepath.Join(t.TempDir(), "state")
-	saves(folder, 1)
+	dir := filepath.Join(t.TempDir(), "state")
+	saves(dir, 1)
 	number := 2
 	for ; ; number++ {
 		saves(filepath.Join(t.TempDir(), "state"), number) // as on another machine
-		begun := renaming(t, folder, "100")
-		h := hold(t, addr, "--wait", "1m", "--ttl", "3s", "--checkpoint-dir", folder, "cut-off", "--", "echo", "started")
+		begun := watchRename(t, dir, "100")
+		h := startRun(t, addr, "--wait", "1m", "--ttl", "3s", "--checkpoint-dir", dir, "cut-off", "--", "echo", "started")
 		begun()
 		h.signal(unix.SIGKILL)
 		h.code()
-		moments, marked := momentsOf(t, folder)
-		if moments == 2 && marked {
+		versions, marked := countVersions(t, dir)
+		if versions == 2 && marked {
 			if line := h.line(); line != "" {
 				t.Errorf("the command started and printed %q", line)
 			}
 			break
 		}
 		if number == 10 {
-			t.Fatalf("never killed during the restore: %d versions, marker %t", moments, marked)
+			t.Fatalf("never killed during the restore: %d versions, marker %t", versions, marked)
 		}
 	}
-	if got := run(folder, `cat "$1"/* | sort -u`); got.stdout != fmt.Sprintln(number) {
+	if got := run(dir, `cat "$1"/* | sort -u`); got.stdout != fmt.Sprintln(number) {
 		t.Errorf("the next command sees %q, want only %d", got.stdout, number)
 	}
-	left, err := filepath.Glob(filepath.Join(folder, ".coordd-[ra]*"))
-	before, _ := filepath.Glob(filepath.Join(folder, ".before-*"))
+	left, err := filepath.Glob(filepath.Join(dir, ".coordd-[ra]*"))
+	before, _ := filepath.Glob(filepath.Join(dir, ".before-*"))
 	if err != nil || len(left)+len(before) > 0 {
 		t.Errorf("%v and %v are left", left, before)
 	}
 }
 
 // watchRename returns a function that waits until a file in the directory is renamed to name.
-func renaming(t *testing.T, folder, name string) (wait func()) {
+func watchRename(t *testing.T, dir, name string) (wait func()) {
 	t.Helper()
 	fd, err := unix.InotifyInit1(unix.IN_CLOEXEC | unix.IN_NONBLOCK)
 	if err != nil {
@@ -333,7 +333,7 @@ func renaming(t *testing.T, folder, name string) (wait func()) {
 	}
 	watch := os.NewFile(uintptr(fd), "inotify")
 	t.Cleanup(func() { watch.Close() })
-	if _, err := unix.InotifyAddWatch(fd, folder, unix.IN_MOVED_TO); err != nil {
+	if _, err := unix.InotifyAddWatch(fd, dir, unix.IN_MOVED_TO); err != nil {
 		t.Fatal(err)
 	}
 	if err := watch.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
@@ -352,9 +352,9 @@ func renaming(t *testing.T, folder, name string) (wait func()) {
 
 // countVersions returns the number of distinct file contents, and whether the restore marker
 // exists.
-func momentsOf(t *testing.T, folder string) (n int, marked bool) {
+func countVersions(t *testing.T, dir string) (n int, marked bool) {
 	t.Helper()
-	files, err := filepath.Glob(filepath.Join(folder, "[0-9]*"))
+	files, err := filepath.Glob(filepath.Join(dir, "[0-9]*"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -366,16 +366,16 @@ func momentsOf(t *testing.T, folder string) (n int, marked bool) {
 		}
 		seen[string(content)] = true
 	}
-	_, err = os.Lstat(filepath.Join(folder, ".coordd-restoring"))
+	_, err = os.Lstat(filepath.Join(dir, ".coordd-restoring"))
 	return len(seen), err == nil
 }
 
 // A signal interrupts a restore and releases the lease.
 func testCheckpointSignalled(t *testing.T, addr string) {
-	folder := t.TempDir()
-	first := counter(t, addr, "signalled", folder, 1000000, 0)
-	first.from()
-	h := hold(t, addr, "--checkpoint-dir", folder, "--restore-wait", "1h", "signalled-2", "true")
+	dir := t.TempDir()
+	first := startCounter(t, addr, "signalled", dir, 1000000, 0)
+	first.resumedFrom()
+	h := startRun(t, addr, "--checkpoint-dir", dir, "--restore-wait", "1h", "signalled-2", "true")
 	eventually(t, 20*time.Second, "it has the lease", func() bool { return leaseStatus(t, addr, "signalled-2").Held })
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 128+15 || leaseStatus(t, addr, "signalled-2").Held {
@@ -387,8 +387,8 @@ func testCheckpointSignalled(t *testing.T, addr string) {
 
 // A failed save is reported without replacing the command's exit code.
 func testCheckpointOtherCode(t *testing.T, addr string) {
-	folder := filepath.Join(t.TempDir(), "state")
-	got := command(t, "run", "--addr", addr, "-q", "--checkpoint-dir", folder, "other-code", "--", "sh", "-c", `mkdir "$1/x"; exit 3`, "sh", folder)
+	dir := filepath.Join(t.TempDir(), "state")
+	got := command(t, "run", "--addr", addr, "-q", "--checkpoint-dir", dir, "other-code", "--", "sh", "-c", `mkdir "$1/x"; exit 3`, "sh", dir)
 	if got.code != 3 || !strings.Contains(got.stderr, "x is a directory") {
 		t.Errorf("got %+v, want code 3 and why it is not saved", got)
 	}
@@ -399,26 +399,26 @@ func testCheckpointOtherCode(t *testing.T, addr string) {
 func TestRunCheckpointLosesCluster(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, devNodes))
 	dev := launch(t, "dev", "--listen", addr)
-	dev.says("Type this", 30*time.Second)
-	folder := filepath.Join(t.TempDir(), "state")
-	h := counter(t, addr, "lost", folder, 1000000, 0)
-	h.from()
+	dev.waitOutput("Type this", 30*time.Second)
+	dir := filepath.Join(t.TempDir(), "state")
+	h := startCounter(t, addr, "lost", dir, 1000000, 0)
+	h.resumedFrom()
 	h.line()
 	dev.signal(unix.SIGKILL)
 	if got := h.code(); got != exitLost {
 		t.Errorf("got code %d, want %d", got, exitLost)
 	}
-	if got := h.stderr.String(); strings.Count(got, "final state of "+folder+" is not saved") != 1 || !strings.Contains(got, "lease lost") {
+	if got := h.stderr.String(); strings.Count(got, "final state of "+dir+" is not saved") != 1 || !strings.Contains(got, "lease lost") {
 		t.Errorf("got %q, want one line about the failed save", got)
 	}
-	left, err := os.ReadFile(filepath.Join(folder, "a"))
+	left, err := os.ReadFile(filepath.Join(dir, "a"))
 	if err != nil || len(left) == 0 {
 		t.Errorf("got %q, %v, want the command's file", left, err)
 	}
-	if got := command(t, "run", "--addr", addr, "--timeout", "500ms", "--checkpoint-dir", folder, "lost", "true"); got.code != exitUnavailable {
+	if got := command(t, "run", "--addr", addr, "--timeout", "500ms", "--checkpoint-dir", dir, "lost", "true"); got.code != exitUnavailable {
 		t.Errorf("got %+v, want code %d", got, exitUnavailable)
 	}
-	if again, err := os.ReadFile(filepath.Join(folder, "a")); err != nil || string(again) != string(left) {
+	if again, err := os.ReadFile(filepath.Join(dir, "a")); err != nil || string(again) != string(left) {
 		t.Errorf("got %q, %v, want %q still", again, err, left)
 	}
 }

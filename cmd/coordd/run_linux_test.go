@@ -23,15 +23,15 @@ type wrapper struct {
 	*exec.Cmd
 	t      *testing.T
 	out    *bufio.Reader // the command's stdout
-	stderr *lines
+	stderr *syncBuffer
 	ended  chan struct{}
 }
 
 // startRun starts coordd run. When the test ends it is killed, and its supervisor kills the
 // command.
-func hold(t *testing.T, addr string, args ...string) *wrapper {
+func startRun(t *testing.T, addr string, args ...string) *wrapper {
 	t.Helper()
-	h := &wrapper{t: t, stderr: new(lines), ended: make(chan struct{})}
+	h := &wrapper{t: t, stderr: new(syncBuffer), ended: make(chan struct{})}
 	h.Cmd = exec.Command(binary(t), append([]string{"run"}, args...)...)
 	h.Env = append(os.Environ(), "COORDD_ADDR="+addr)
 	h.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // detach from the test's terminal
@@ -113,7 +113,7 @@ func child(t *testing.T, pid int) int {
 func devCluster(t *testing.T) string {
 	t.Helper()
 	addr := loopbackAddr(freePorts(t, devNodes))
-	launch(t, "dev", "--listen", addr).says("Type this", 30*time.Second)
+	launch(t, "dev", "--listen", addr).waitOutput("Type this", 30*time.Second)
 	return addr
 }
 
@@ -127,7 +127,7 @@ func untilRemoved(t *testing.T) (file string, command []string) {
 	return file, []string{"sh", "-c", `echo $COORDD_FENCING_TOKEN; i=0; while [ -e "$0" ] && [ $i -lt 3000 ]; do i=$((i+1)); sleep 0.05; done`, file}
 }
 
-func TestRun(t *testing.T) {
+func TestRunHoldsLeaseForCommand(t *testing.T) {
 	addr := devCluster(t)
 	for name, f := range map[string]func(*testing.T, string){
 		"command":   testRunCommand,
@@ -150,7 +150,7 @@ func testRunCommand(t *testing.T, addr string) {
 		`echo "$COORDD_LEASE $COORDD_FENCING_TOKEN $COORDD_ADDR $1"; cat; echo oops >&2; exit 7`, "sh", "--an argument")
 	cmd.Env = append(os.Environ(), "COORDD_LEASE=another")
 	cmd.Stdin = strings.NewReader("input\n")
-	var stderr lines
+	var stderr syncBuffer
 	cmd.Stderr = &stderr
 	out, _ := cmd.Output()
 	if got := cmd.ProcessState.ExitCode(); got != 7 {
@@ -177,7 +177,7 @@ func testRunCommand(t *testing.T, addr string) {
 // Without --wait, a second run exits.
 func testRunHeld(t *testing.T, addr string) {
 	file, held := untilRemoved(t)
-	h := hold(t, addr, append([]string{"held"}, held...)...)
+	h := startRun(t, addr, append([]string{"held"}, held...)...)
 	h.line()
 	got := command(t, "run", "--addr", addr, "--wait", "0", "held", "true")
 	if got.code != exitHeld || !strings.Contains(got.stderr, `lease "held" is held by sh on `) || strings.Count(got.stderr, "\n") != 1 {
@@ -198,12 +198,12 @@ func testRunHeld(t *testing.T, addr string) {
 // With --wait, the second run follows the first and has a higher token.
 func testRunQueue(t *testing.T, addr string) {
 	file, held := untilRemoved(t)
-	first := hold(t, addr, append([]string{"queue"}, held...)...)
+	first := startRun(t, addr, append([]string{"queue"}, held...)...)
 	before, err := tokens.Parse(first.line())
 	if err != nil {
 		t.Fatal(err)
 	}
-	second := hold(t, addr, "queue", "--wait", "30s", "--", "sh", "-c", `[ -e "$0" ] && echo overlap; echo $COORDD_FENCING_TOKEN`, file)
+	second := startRun(t, addr, "queue", "--wait", "30s", "--", "sh", "-c", `[ -e "$0" ] && echo overlap; echo $COORDD_FENCING_TOKEN`, file)
 	eventually(t, 20*time.Second, "the second waits", func() bool { return strings.Contains(second.stderr.String(), "waiting for lease") })
 	os.Remove(file)
 	after, err := tokens.Parse(second.line())
@@ -224,7 +224,7 @@ func testRunQueue(t *testing.T, addr string) {
 func testRunSignals(t *testing.T, addr string) {
 	for _, sig := range []syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2} {
 		name := "signal-" + strings.ToLower(strings.TrimPrefix(unix.SignalName(sig), "SIG"))
-		h := hold(t, addr, name, "--", "sh", "-c", "echo ready; exec sleep 300")
+		h := startRun(t, addr, name, "--", "sh", "-c", "echo ready; exec sleep 300")
 		h.line()
 		command := child(t, child(t, h.Process.Pid))
 		h.signal(sig)
@@ -246,9 +246,9 @@ func testRunSignals(t *testing.T, addr string) {
 // A signal ends the wait at once, and leaves no waiter.
 func testRunSignalsWhileWaiting(t *testing.T, addr string) {
 	_, held := untilRemoved(t)
-	hold(t, addr, append([]string{"waiting"}, held...)...).line()
+	startRun(t, addr, append([]string{"waiting"}, held...)...).line()
 	for _, sig := range []syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT} {
-		h := hold(t, addr, "--wait", "forever", "waiting", "false")
+		h := startRun(t, addr, "--wait", "forever", "waiting", "false")
 		eventually(t, 20*time.Second, "it waits", func() bool { return strings.Contains(h.stderr.String(), "waiting for lease") })
 		h.signal(unix.SIGUSR1) // ignored before the command starts
 		h.signal(sig)
@@ -295,7 +295,7 @@ func TestRunWithoutCluster(t *testing.T) {
 		!strings.Contains(got.stderr, nowhere) || !strings.Contains(got.stderr, "--timeout") {
 		t.Errorf("got %+v, want code %d and one line with the address and the timeout", got, exitUnavailable)
 	}
-	h := hold(t, nowhere, "--timeout", "60s", "job", "true")
+	h := startRun(t, nowhere, "--timeout", "60s", "job", "true")
 	eventually(t, 30*time.Second, "the retry is reported", func() bool { return strings.Contains(h.stderr.String(), "connection refused; retrying\n") })
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 128+15 {
@@ -303,7 +303,7 @@ func TestRunWithoutCluster(t *testing.T) {
 	}
 }
 
-func TestRunShortTTL(t *testing.T) {
+func TestRunWarnsAboutShortTTL(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, 1))
 	launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap", "--election-timeout", "400ms")
 	got := command(t, "run", "--addr", addr, "--timeout", "60s", "--ttl", "3s", "job", "true")
@@ -318,11 +318,11 @@ func TestRunShortTTL(t *testing.T) {
 	}
 }
 
-func TestRunLosesCluster(t *testing.T) {
+func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, devNodes))
 	dev := launch(t, "dev", "--listen", addr)
-	dev.says("Type this", 30*time.Second)
-	h := hold(t, addr, "lost", "--ttl", "5s", "-q", "--", "sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`)
+	dev.waitOutput("Type this", 30*time.Second)
+	h := startRun(t, addr, "lost", "--ttl", "5s", "-q", "--", "sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`)
 	if got := h.line(); got != "ready" {
 		t.Fatalf("command printed %q", got)
 	}
@@ -338,10 +338,10 @@ func TestRunLosesCluster(t *testing.T) {
 	}
 }
 
-func TestRunBroken(t *testing.T) {
+func TestRunTerminatesCommandOnBreak(t *testing.T) {
 	addr, data := loopbackAddr(freePorts(t, 1)), t.TempDir()
 	launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", addr, "--bootstrap", "--election-timeout", "300ms")
-	h := hold(t, addr, "--timeout", "60s", "--ttl", "5m", "broken", "-q", "--", "sh", "-c",
+	h := startRun(t, addr, "--timeout", "60s", "--ttl", "5m", "broken", "-q", "--", "sh", "-c",
 		`trap "echo terminated; exit 0" TERM; echo $COORDD_FENCING_TOKEN; while :; do sleep 0.05; done`)
 	token := h.line()
 	if got := command(t, "lease", "break", "broken", "--token", token, "--data-dir", data); got.code != 0 {
@@ -371,7 +371,7 @@ func TestRunLeavesNoWriter(t *testing.T) {
 	addr := devCluster(t)
 	for name, c := range map[string]struct {
 		ttl   string
-		harm  func(t *testing.T, h *wrapper)
+		fault func(t *testing.T, h *wrapper)
 		code  int
 		lines int // on stderr
 	}{
@@ -388,15 +388,15 @@ func TestRunLeavesNoWriter(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			written, started := filepath.Join(t.TempDir(), "written"), filepath.Join(t.TempDir(), "started")
-			first := hold(t, addr, "--ttl", c.ttl, name, victim, "writer", written)
+			first := startRun(t, addr, "--ttl", c.ttl, name, victim, "writer", written)
 			if got := first.line(); got != "ready" {
 				t.Fatalf("writer printed %q", got)
 			}
-			second := hold(t, addr, "--wait", "80s", name, victim, "stamp", started)
+			second := startRun(t, addr, "--wait", "80s", name, victim, "stamp", started)
 			eventually(t, 20*time.Second, "the second waits", func() bool { return strings.Contains(second.stderr.String(), "waiting for lease") })
 			before := instant(t, written)
 			eventually(t, 20*time.Second, "the writer writes", func() bool { return instant(t, written) > before })
-			c.harm(t, first)
+			c.fault(t, first)
 			if got := second.code(); got != 0 {
 				t.Fatalf("the second exited with %d", got)
 			}

@@ -115,7 +115,7 @@ func TestWaitFlag(t *testing.T) {
 	}
 }
 
-func TestVerdict(t *testing.T) {
+func TestResultSetsExitCode(t *testing.T) {
 	exited := func(code int) syscall.WaitStatus { return syscall.WaitStatus(code << 8) }
 	for _, c := range []struct {
 		name   string
@@ -134,48 +134,48 @@ func TestVerdict(t *testing.T) {
 		{"timed out with a clean exit", supervisor.Result{Status: exited(0), TimedOut: true}, exitLost},
 		{"supervisor killed and timed out", supervisor.Result{SupervisorKilled: true, TimedOut: true}, exitLost},
 	} {
-		if got, _ := new(job).verdict(c.result); got != c.want {
+		if got, _ := new(job).classify(c.result); got != c.want {
 			t.Errorf("%s: got %d, want %d", c.name, got, c.want)
 		}
 	}
 }
 
-func TestEnded(t *testing.T) {
+func TestQuietHidesOnlyRoutineExits(t *testing.T) {
 	for _, c := range []struct {
-		name   string
-		quiet  bool
-		result supervisor.Result
-		lost   error
-		code   int
-		says   string // empty for no message
+		name     string
+		quiet    bool
+		result   supervisor.Result
+		lost     error
+		code     int
+		wantText string // empty for no message
 	}{
 		{name: "success"},
-		{name: "a code", result: supervisor.Result{Status: 3 << 8}, code: 3, says: "code 3"},
+		{name: "a code", result: supervisor.Result{Status: 3 << 8}, code: 3, wantText: "code 3"},
 		{name: "a code, quietly", quiet: true, result: supervisor.Result{Status: 3 << 8}, code: 3},
-		{name: "a signal", result: supervisor.Result{Status: 15}, code: 143, says: "SIGTERM"},
+		{name: "a signal", result: supervisor.Result{Status: 15}, code: 143, wantText: "SIGTERM"},
 		{name: "a signal, quietly", quiet: true, result: supervisor.Result{Status: 15}, code: 143},
-		{name: "lost", quiet: true, result: supervisor.Result{Lost: true}, lost: leases.ErrExpired, code: exitLost, says: "expired"},
-		{name: "terminated before the deadline", quiet: true, result: supervisor.Result{Lost: true}, code: exitLost, says: "not renewed"},
-		{name: "supervisor killed", quiet: true, result: supervisor.Result{SupervisorKilled: true}, code: 137, says: "supervisor"},
-		{name: "timed out", quiet: true, result: supervisor.Result{TimedOut: true}, code: exitLost, says: "ran longer than --at-most 2h0m0s"},
+		{name: "lost", quiet: true, result: supervisor.Result{Lost: true}, lost: leases.ErrExpired, code: exitLost, wantText: "expired"},
+		{name: "terminated before the deadline", quiet: true, result: supervisor.Result{Lost: true}, code: exitLost, wantText: "not renewed"},
+		{name: "supervisor killed", quiet: true, result: supervisor.Result{SupervisorKilled: true}, code: 137, wantText: "supervisor"},
+		{name: "timed out", quiet: true, result: supervisor.Result{TimedOut: true}, code: exitLost, wantText: "ran longer than --at-most 2h0m0s"},
 	} {
 		j := &job{name: "job", runOptions: runOptions{quiet: c.quiet, atMost: 2 * time.Hour}}
-		err := j.ended(c.result, c.lost)
+		err := j.resultError(c.result, c.lost)
 		if got := exitCode(err); got != c.code {
 			t.Errorf("%s: got code %d, want %d", c.name, got, c.code)
 		}
-		e, _ := errors.AsType[*exit](err)
-		switch says := e != nil && e.err != nil; {
-		case says != (c.says != ""):
-			t.Errorf("%s: got %v, want it to contain %q", c.name, err, c.says)
-		case says && !strings.Contains(e.Error(), c.says):
-			t.Errorf("%s: got %q, want it to contain %q", c.name, e, c.says)
+		e, _ := errors.AsType[*exitError](err)
+		switch wantText := e != nil && e.err != nil; {
+		case wantText != (c.wantText != ""):
+			t.Errorf("%s: got %v, want it to contain %q", c.name, err, c.wantText)
+		case wantText && !strings.Contains(e.Error(), c.wantText):
+			t.Errorf("%s: got %q, want it to contain %q", c.name, e, c.wantText)
 		}
 	}
 }
 
 // The cluster is unreachable, so these exit codes show that the lookup comes first.
-func TestLookUp(t *testing.T) {
+func TestRunChecksCommandBeforeAcquire(t *testing.T) {
 	dir := t.TempDir()
 	plain := filepath.Join(dir, "plain")
 	if err := os.WriteFile(plain, nil, 0o600); err != nil {
@@ -200,12 +200,12 @@ func TestLookUp(t *testing.T) {
 	}
 }
 
-func TestNotStarted(t *testing.T) {
+func TestStartErrorSetsExitCode(t *testing.T) {
 	j := &job{name: "job"}
 	for _, c := range []struct {
-		err  error
-		want int
-		says string
+		err      error
+		want     int
+		wantText string
 	}{
 		{supervisor.ErrTooLate, exitLost, "too little is left"},
 		{&exec.Error{Name: "/x", Err: unix.ENOENT}, exitNotFound, "the interpreter"},
@@ -213,9 +213,9 @@ func TestNotStarted(t *testing.T) {
 		{&exec.Error{Name: "/x", Err: unix.E2BIG}, exitNotExecutable, "too long"},
 		{fmt.Errorf("start the supervisor: %w", &os.PathError{Op: "fork/exec", Path: "/x", Err: unix.ENOENT}), exitInternal, "start the supervisor"},
 	} {
-		err := j.notStarted(c.err)
-		if got := exitCode(err); got != c.want || !strings.Contains(err.Error(), c.says) {
-			t.Errorf("%v: got code %d and %q, want %d and %q", c.err, got, err, c.want, c.says)
+		err := j.startError(c.err)
+		if got := exitCode(err); got != c.want || !strings.Contains(err.Error(), c.wantText) {
+			t.Errorf("%v: got code %d and %q, want %d and %q", c.err, got, err, c.want, c.wantText)
 		}
 	}
 }

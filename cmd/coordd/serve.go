@@ -63,9 +63,9 @@ type serveOptions struct {
 	listen, advertise address
 	http              httpFlag
 	join              addresses
-	arbiter           storeFlags
+	arbiter           arbiterFlags
 	gossip            gossipFlags
-	tls               tlsFiles
+	tls               tlsFlags
 	log               logFlags
 }
 
@@ -101,7 +101,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.IntVar(&c.MaxInflightAcquires, "max-inflight-acquires", node.DefaultMaxInflightAcquires, "maximum acquires in progress")
 	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "maximum queued acquires")
 	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName, "maximum queued acquires per lease")
-	registerBounds(fs, c)
+	registerLimits(fs, c)
 	o.log.register(fs)
 }
 
@@ -113,8 +113,8 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr io.
 		}
 	}
 	c = o.node
-	boundJournal(&c)
-	if err := nonZero(c); err != nil {
+	setJournalLimits(&c)
+	if err := checkNonZero(c); err != nil {
 		return c, err
 	}
 	if c.TLS, err = o.tls.load(); err != nil {
@@ -123,26 +123,26 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr io.
 	c.Listen, c.Advertise, c.Join = string(o.listen), string(o.advertise), o.join
 	o.gossip.apply(&c)
 	c.HTTP = o.http.address(c.Listen)
-	withMetrics(&c)
+	enableMetrics(&c)
 	c.Log = o.log.logger(stderr)
-	if err := o.arbitrate(ctx, fs, &c); err != nil {
+	if err := o.openArbiter(ctx, fs, &c); err != nil {
 		return c, err
 	}
 	if err := validate(&c); err != nil {
 		return c, err
 	}
-	if host, _, _ := splitAddress(c.Listen); o.drills && c.TLS == nil && !onLoopback(host) {
+	if host, _, _ := splitAddress(c.Listen); o.drills && c.TLS == nil && !isLoopback(host) {
 		return c, usagef("--enable-drills requires TLS on non-loopback address %s, even with --insecure; set --cert, --key and --ca", c.Listen)
 	}
 	return c, nil
 }
 
 // openArbiter checks the arbiter-related flags and sets c.Arbiter.
-func (o *serveOptions) arbitrate(ctx context.Context, fs *pflag.FlagSet, c *node.Config) (err error) {
-	if strays := o.arbiter.strays(fs); len(strays) > 0 {
-		return usagef("%s set without --arbiter; add --arbiter %s or --arbiter %s", strings.Join(strays, ", "), dynamoDBArbiter, noArbiter)
+func (o *serveOptions) openArbiter(ctx context.Context, fs *pflag.FlagSet, c *node.Config) (err error) {
+	if unused := o.arbiter.unused(fs); len(unused) > 0 {
+		return usagef("%s set without --arbiter; add --arbiter %s or --arbiter %s", strings.Join(unused, ", "), dynamoDBArbiter, noArbiter)
 	}
-	arbiter := o.arbiter.given()
+	arbiter := o.arbiter.enabled()
 	switch {
 	case c.InMemory && !arbiter:
 		return usagef("--memory requires --arbiter %s; without an arbiter, use --data-dir", dynamoDBArbiter)
@@ -162,14 +162,14 @@ func (o *serveOptions) arbitrate(ctx context.Context, fs *pflag.FlagSet, c *node
 }
 
 // service is a *node.Node, or a wrapper that lets drills control it.
-type served interface {
+type service interface {
 	Start(context.Context) error
 	Done() <-chan struct{}
 	Err() error
 	Close(context.Context) error
 }
 
-func newServed(config node.Config, drills bool) (served, error) {
+func newService(config node.Config, drills bool) (service, error) {
 	if !drills {
 		return node.New(config)
 	}
@@ -184,15 +184,15 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 		config.Log.Warn("INSECURE: TLS is off, so anyone who can connect can take any lease; set --cert, --key and --ca",
 			"listen", config.Listen)
 	}
-	if host, _, err := splitAddress(config.HTTP); err == nil && !onLoopback(host) {
+	if host, _, err := splitAddress(config.HTTP); err == nil && !isLoopback(host) {
 		config.Log.Warn("INSECURE: HTTP is exposed without authentication, so anyone who can connect can take any lease", "http", config.HTTP)
 	}
-	if host, _, err := splitAddress(config.Gossip); err == nil && !onLoopback(host) && config.GossipKeyring == "" {
+	if host, _, err := splitAddress(config.Gossip); err == nil && !isLoopback(host) && config.GossipKeyring == "" {
 		config.Log.Warn("INSECURE: gossip is unencrypted, so anyone who can connect can impersonate a member; set --gossip-keyring", "gossip", config.Gossip)
 	}
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	n, err := newServed(config, drills)
+	n, err := newService(config, drills)
 	if err != nil {
 		return err
 	}
@@ -217,7 +217,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 		err = fmt.Errorf("graceful shutdown failed: %w", closed)
 	}
 	if err != nil {
-		return &exit{code: exitInternal, err: err}
+		return &exitError{code: exitInternal, err: err}
 	}
 	config.Log.Info("stopped", "node", config.Name)
 	return nil
@@ -226,8 +226,8 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 // validate checks the configuration and reports its problems in terms of flags.
 func validate(config *node.Config) error {
 	var problems []string
-	for _, problem := range allOf(config.Validate()) {
-		problems = append(problems, inFlags(problem))
+	for _, problem := range splitErrors(config.Validate()) {
+		problems = append(problems, describeProblem(problem))
 	}
 	if len(problems) > 0 {
 		return usagef("%s", strings.Join(problems, "; "))
@@ -236,8 +236,8 @@ func validate(config *node.Config) error {
 }
 
 // checkNonZero rejects explicit zeros, which node.Config would replace with defaults.
-func nonZero(config node.Config) error {
-	return refuseZeros(append([]zeroFlag{
+func checkNonZero(config node.Config) error {
+	return rejectZeros(append([]nonZeroFlag{
 		{"first-epoch", config.FirstEpoch == 0, 1},
 		{"election-timeout", config.ElectionTimeout == 0, node.MinElectionTimeout},
 		{"authority-lease", config.Authority.Lease == 0, authority.MinLease},
@@ -248,26 +248,26 @@ func nonZero(config node.Config) error {
 		{"max-inflight-acquires", config.MaxInflightAcquires == 0, 1},
 		{"max-waiters", config.MaxWaiters == 0, 1},
 		{"max-waiters-per-name", config.MaxWaitersPerName == 0, 1},
-	}, zeroBounds(config)...))
+	}, nonZeroLimits(config)...))
 }
 
-type zeroFlag struct {
-	flag  string
-	zero  bool
-	least any
+type nonZeroFlag struct {
+	flag    string
+	zero    bool
+	minimum any
 }
 
-func refuseZeros(all []zeroFlag) error {
+func rejectZeros(all []nonZeroFlag) error {
 	for _, f := range all {
 		if f.zero {
-			return usagef("invalid --%s 0: want at least %v", f.flag, f.least)
+			return usagef("invalid --%s 0: want at least %v", f.flag, f.minimum)
 		}
 	}
 	return nil
 }
 
 // describeProblem rewrites an error about a configuration field in terms of its flag.
-func inFlags(problem error) string {
+func describeProblem(problem error) string {
 	invalid, ok := errors.AsType[*leases.InvalidError](problem)
 	if !ok {
 		return problem.Error()
@@ -280,7 +280,7 @@ func inFlags(problem error) string {
 		return fmt.Sprintf("--http %s is not a loopback address and HTTP has no authentication; "+
 			"use a loopback address or pass --insecure", invalid.Value)
 	case "gossip address":
-		invalid = &leases.InvalidError{Field: "gossip", Value: invalid.Value, Want: inGossipFlags.Replace(invalid.Want)}
+		invalid = &leases.InvalidError{Field: "gossip", Value: invalid.Value, Want: gossipFlagNames.Replace(invalid.Want)}
 	case "advertised gossip address":
 		invalid = &leases.InvalidError{Field: "gossip advertise", Value: invalid.Value, Want: invalid.Want}
 	case "advertised address":
@@ -300,7 +300,7 @@ func inFlags(problem error) string {
 }
 
 // splitErrors undoes errors.Join.
-func allOf(err error) []error {
+func splitErrors(err error) []error {
 	if err == nil {
 		return nil
 	}
@@ -314,7 +314,7 @@ type logFlags struct{ format, level choice }
 
 func (l *logFlags) register(fs *pflag.FlagSet) {
 	l.format = newChoice("text", "json")
-	l.level = choice{value: "info", among: []string{"debug", "info", "warn", "error"}}
+	l.level = choice{value: "info", options: []string{"debug", "info", "warn", "error"}}
 	fs.Var(&l.format, "log-format", "format of the log on stderr")
 	fs.Var(&l.level, "log-level", "minimum log level")
 }

@@ -12,17 +12,17 @@ import (
 )
 
 // testCluster is a cluster of three processes on loopback.
-type serving struct {
+type testCluster struct {
 	t       *testing.T
 	addrs   []string
 	dir     string
-	members []*member
+	members []*process
 	flags   []string // common flags; nil bootstraps a cluster with its data in dir
 }
 
-func newServing(t *testing.T) *serving {
+func newTestCluster(t *testing.T) *testCluster {
 	t.Helper()
-	s := &serving{t: t, dir: t.TempDir(), members: make([]*member, 3)}
+	s := &testCluster{t: t, dir: t.TempDir(), members: make([]*process, 3)}
 	port := freePorts(t, len(s.members))
 	for i := range s.members {
 		s.addrs = append(s.addrs, loopbackAddr(port+i*devPortStep))
@@ -30,12 +30,12 @@ func newServing(t *testing.T) *serving {
 	return s
 }
 
-func (s *serving) start(i int) {
+func (s *testCluster) start(i int) {
 	s.t.Helper()
-	s.members[i] = launch(s.t, s.line(i)...)
+	s.members[i] = launch(s.t, s.args(i)...)
 }
 
-func (s *serving) line(i int) []string {
+func (s *testCluster) args(i int) []string {
 	name := fmt.Sprintf("n%d", i+1)
 	if s.flags != nil {
 		return append([]string{"serve", "--name", name, "--listen", s.addrs[i]}, s.flags...)
@@ -46,22 +46,22 @@ func (s *serving) line(i int) []string {
 	}
 }
 
-func (s *serving) all() string { return strings.Join(s.addrs, ",") }
+func (s *testCluster) all() string { return strings.Join(s.addrs, ",") }
 
 // ready waits until leases are granted by a cluster of three voters.
-func (s *serving) ready(atMost time.Duration) (view clusterView) {
+func (s *testCluster) ready(timeout time.Duration) (view clusterView) {
 	s.t.Helper()
-	eventually(s.t, atMost, "three voters, one of them serves", func() (ok bool) {
-		view, ok = cluster(s.t, s.all())
+	eventually(s.t, timeout, "three voters, one of them serves", func() (ok bool) {
+		view, ok = clusterStatus(s.t, s.all())
 		return ok && view.voters() == len(s.members)
 	})
 	return view
 }
 
-func TestServe(t *testing.T) {
-	s := newServing(t)
+func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
+	s := newTestCluster(t)
 	s.start(0)
-	s.members[0].says("waiting to found a cluster", 10*time.Second)
+	s.members[0].waitOutput("waiting to found a cluster", 10*time.Second)
 	if got := command(t, "status", "--addr", s.all(), "--timeout", "1s"); got.code != exitUnavailable || got.stderr == "" {
 		t.Errorf("got %+v before there is a cluster, want code %d and a reason", got, exitUnavailable)
 	}
@@ -76,7 +76,7 @@ func TestServe(t *testing.T) {
 	s.members[leader].signal(syscall.SIGTERM)
 	var after clusterView
 	eventually(t, 5*time.Second, "another leader", func() (ok bool) {
-		after, ok = cluster(t, s.all())
+		after, ok = clusterStatus(t, s.all())
 		return ok && after.Leader != before.Leader
 	})
 	if got := s.members[leader].wait(10 * time.Second); got != 0 {
@@ -88,20 +88,20 @@ func TestServe(t *testing.T) {
 
 	s.start(leader)
 	eventually(t, 10*time.Second, "the member is back under its server id", func() bool {
-		view, ok := cluster(t, s.all())
+		view, ok := clusterStatus(t, s.all())
 		return ok && slices.Equal(serverIDs(view), serverIDs(before)) &&
 			!slices.ContainsFunc(view.Members, func(m memberView) bool { return !m.Reachable })
 	})
 }
 
 // A leader with no reachable successor still exits in time, and immediately on a second signal.
-func TestServeEndsAlone(t *testing.T) {
+func TestIsolatedLeaderStops(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		twice bool
 	}{{"in time", false}, {"at the second signal", true}} {
 		t.Run(c.name, func(t *testing.T) {
-			s := newServing(t)
+			s := newTestCluster(t)
 			for i := range s.members {
 				s.start(i)
 			}
@@ -117,7 +117,7 @@ func TestServeEndsAlone(t *testing.T) {
 				m.wait(10 * time.Second)
 				return
 			}
-			m.says("signal again to exit immediately", time.Second)
+			m.waitOutput("signal again to exit immediately", time.Second)
 			m.signal(syscall.SIGTERM)
 			m.wait(time.Second)
 			if status := m.cmd.ProcessState.Sys().(syscall.WaitStatus); !status.Signaled() {
@@ -136,14 +136,14 @@ func serverIDs(view clusterView) []string {
 	return ids
 }
 
-func TestServeNeedsAClusterToBelongTo(t *testing.T) {
+func TestServeNeedsJoinOrBootstrap(t *testing.T) {
 	got := command(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:0")
 	if got.code != exitUsage || !strings.Contains(got.stderr, "--join") || !strings.Contains(got.stderr, "bootstrap") {
 		t.Errorf("got %+v, want a usage error that names --join and --bootstrap", got)
 	}
 	port := freePorts(t, 1)
 	alone := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", loopbackAddr(port), "--join", nowhere)
-	alone.says("waiting for a cluster: no answer from "+nowhere+" (unavailable: ", 10*time.Second)
+	alone.waitOutput("waiting for a cluster: no answer from "+nowhere+" (unavailable: ", 10*time.Second)
 }
 
 func TestServeAddressInUse(t *testing.T) {
@@ -159,7 +159,7 @@ func TestServeAddressInUse(t *testing.T) {
 	}
 }
 
-func TestServePlaintextBeyondLoopback(t *testing.T) {
+func TestPublicPlaintextNeedsInsecure(t *testing.T) {
 	port := freePorts(t, 1)
 	args := []string{
 		"serve", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--log-format", "json",
@@ -169,9 +169,9 @@ func TestServePlaintextBeyondLoopback(t *testing.T) {
 		t.Errorf("got %+v, want an error that names --insecure", got)
 	}
 	insecure := launch(t, append(args, "--insecure")...)
-	insecure.says(`"level":"WARN","msg":"INSECURE: TLS is off`, 10*time.Second)
+	insecure.waitOutput(`"level":"WARN","msg":"INSECURE: TLS is off`, 10*time.Second)
 	eventually(t, 10*time.Second, "a cluster of one serves", func() bool {
-		_, ok := cluster(t, loopbackAddr(port))
+		_, ok := clusterStatus(t, loopbackAddr(port))
 		return ok
 	})
 	insecure.signal(syscall.SIGTERM)
@@ -182,12 +182,12 @@ func TestServePlaintextBeyondLoopback(t *testing.T) {
 
 func TestStatusWithoutCluster(t *testing.T) {
 	addr := loopbackAddr(freePorts(t, 1))
-	began := time.Now()
+	startTime := time.Now()
 	got := command(t, "status", "--addr", addr, "--timeout", "500ms")
 	if got.code != exitUnavailable || !strings.Contains(got.stderr, addr) || strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want code %d and one line that names %s", got, exitUnavailable, addr)
 	}
-	if took := time.Since(began); took > 5*time.Second {
+	if took := time.Since(startTime); took > 5*time.Second {
 		t.Errorf("took %v, want about the --timeout", took)
 	}
 }

@@ -11,13 +11,13 @@ import (
 )
 
 // signalError is the cause of a context that a signal canceled.
-type signalled struct{ syscall.Signal }
+type signalError struct{ syscall.Signal }
 
-func (s *signalled) Error() string { return "interrupted by " + unix.SignalName(s.Signal) }
+func (s *signalError) Error() string { return "interrupted by " + unix.SignalName(s.Signal) }
 
 // notify is like signal.Notify, but leaves ignored signals ignored. That keeps nohup effective for
 // child processes.
-func catch(c chan<- os.Signal, signals ...os.Signal) {
+func notify(c chan<- os.Signal, signals ...os.Signal) {
 	for _, sig := range signals {
 		if !signal.Ignored(sig) {
 			signal.Notify(c, sig)
@@ -29,23 +29,23 @@ func catch(c chan<- os.Signal, signals ...os.Signal) {
 // closed stderr does not kill this process and the command with it.
 func catchSignals() chan os.Signal {
 	c := make(chan os.Signal, 16)
-	catch(c, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2,
+	notify(c, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2,
 		unix.SIGWINCH, unix.SIGCONT, unix.SIGTSTP, unix.SIGPIPE)
 	return c
 }
 
 // cancelOnSignal cancels ctx with a signalError on a termination signal. It also catches SIGPIPE,
 // so that the lease can be withdrawn if stdout is closed.
-func untilSignalled(ctx context.Context) (context.Context, func()) {
+func cancelOnSignal(ctx context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	signals := make(chan os.Signal, 1)
-	catch(signals, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGPIPE)
+	notify(signals, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGPIPE)
 	go func() {
 		for {
 			select {
 			case sig := <-signals:
-				if endsWait(sig) {
-					cancel(&signalled{sig.(syscall.Signal)})
+				if isTermination(sig) {
+					cancel(&signalError{sig.(syscall.Signal)})
 				}
 			case <-ctx.Done():
 				return
@@ -59,7 +59,7 @@ func untilSignalled(ctx context.Context) (context.Context, func()) {
 }
 
 // isTermination reports whether sig interrupts a wait.
-func endsWait(sig os.Signal) bool {
+func isTermination(sig os.Signal) bool {
 	return sig == unix.SIGINT || sig == unix.SIGTERM || sig == unix.SIGHUP || sig == unix.SIGQUIT
 }
 

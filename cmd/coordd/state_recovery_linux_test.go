@@ -26,23 +26,23 @@ import (
 const nightly = "nightly"
 
 // startThreeNodes starts n1 and n2 in the east and n3 in the west.
-func newTrio(t *testing.T) *quartet {
+func startThreeNodes(t *testing.T) *twoSites {
 	t.Helper()
 	at, _ := emptyTable(t)
-	q := newQuartet(t, at)
+	q := newTwoSites(t, at)
 	q.raced = true
 	q.nodes, q.members = q.nodes[:3], q.members[:3]
 	q.start(0, 1, 2)
-	q.whole("bootstrap")
+	q.waitHealthy("bootstrap")
 	q.ready(0, 1, 2)
 	return q
 }
 
 // ready waits until the nodes pass /readyz.
-func (q *quartet) ready(nodes ...int) {
+func (q *twoSites) ready(nodes ...int) {
 	q.t.Helper()
 	for _, i := range nodes {
-		eventually(q.t, arbitratedWithin, q.nodes[i]+" is ready", func() bool {
+		eventually(q.t, changeTimeout, q.nodes[i]+" is ready", func() bool {
 			resp, err := q.http.Get(httpURL(q.listen[i]) + "/readyz")
 			if err != nil {
 				return false
@@ -54,9 +54,9 @@ func (q *quartet) ready(nodes ...int) {
 }
 
 // checkpoint reads a checkpoint from node i.
-func (q *quartet) checkpoint(i int, key string, flags ...string) (v checkpointView) {
+func (q *twoSites) checkpoint(i int, key string, flags ...string) (v checkpointView) {
 	q.t.Helper()
-	args := append([]string{"checkpoint", "get", nightly, "--name", key, "--addr", q.doors[i], "-o", "json"}, flags...)
+	args := append([]string{"checkpoint", "get", nightly, "--name", key, "--addr", q.addrs[i], "-o", "json"}, flags...)
 	got := inProcess(q.t, args...)
 	if got.code != 0 {
 		q.t.Fatalf("%q: got %+v", args, got)
@@ -67,7 +67,7 @@ func (q *quartet) checkpoint(i int, key string, flags ...string) (v checkpointVi
 	return v
 }
 
-func (q *quartet) put(addr, token, key, value string, flags ...string) result {
+func (q *twoSites) put(addr, token, key, value string, flags ...string) result {
 	q.t.Helper()
 	file := filepath.Join(q.t.TempDir(), "value")
 	if err := os.WriteFile(file, []byte(value), 0o600); err != nil {
@@ -77,10 +77,10 @@ func (q *quartet) put(addr, token, key, value string, flags ...string) result {
 }
 
 // acquire acquires the lease through node i, without renewing it.
-func (q *quartet) acquire(i int, flags ...string) (token string) {
+func (q *twoSites) acquire(i int, flags ...string) (token string) {
 	q.t.Helper()
 	var view acquiredView
-	got := command(q.t, append([]string{"lease", "acquire", nightly, "--addr", q.doors[i], "-o", "json"}, flags...)...)
+	got := command(q.t, append([]string{"lease", "acquire", nightly, "--addr", q.addrs[i], "-o", "json"}, flags...)...)
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
 		q.t.Fatalf("lease acquire: got %+v (%v)", got, err)
 	}
@@ -89,7 +89,7 @@ func (q *quartet) acquire(i int, flags ...string) (token string) {
 
 // countTo100 resumes counting from directory $1. It writes each number to files a and b and prints
 // it. It pauses before a number while directory $2 has a file with that name.
-const hundred = `cd "$1" || exit 9
+const countTo100 = `cd "$1" || exit 9
 n=$(cat a 2>/dev/null || echo 0)
 m=$(cat b 2>/dev/null || echo 0)
 echo "from $n $m under $COORDD_FENCING_TOKEN"
@@ -104,15 +104,15 @@ while [ "$n" -lt 100 ]; do
 done`
 
 // startCounting runs countTo100 through node i, in a new directory.
-func (q *quartet) counts(i int, gates string) *wrapper {
+func (q *twoSites) startCounting(i int, gates string) *wrapper {
 	q.t.Helper()
-	folder := filepath.Join(q.t.TempDir(), "state")
-	return hold(q.t, q.doors[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", folder, nightly, "--", "sh", "-c", hundred, "sh", folder, gates)
+	dir := filepath.Join(q.t.TempDir(), "state")
+	return startRun(q.t, q.addrs[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir, nightly, "--", "sh", "-c", countTo100, "sh", dir, gates)
 }
 
 // startState returns the starting value and the token. In a consistent snapshot, b is at most one
 // behind a.
-func (h *wrapper) begins() (n int, token tokens.Token) {
+func (h *wrapper) startState() (n int, token tokens.Token) {
 	h.t.Helper()
 	var m int
 	line := h.line()
@@ -126,7 +126,7 @@ func (h *wrapper) begins() (n int, token tokens.Token) {
 }
 
 // waitCount waits until the command prints n.
-func (h *wrapper) reaches(n int) {
+func (h *wrapper) waitCount(n int) {
 	h.t.Helper()
 	for line := h.line(); line != strconv.Itoa(n); line = h.line() {
 		if line == "" {
@@ -137,17 +137,17 @@ func (h *wrapper) reaches(n int) {
 
 // killTree kills coordd run, its supervisor and the command. It returns the last number printed,
 // which defaults to its argument.
-func (h *wrapper) ends(heard int) (last int) {
+func (h *wrapper) killTree(received int) (last int) {
 	h.t.Helper()
-	warden := child(h.t, h.Process.Pid)
-	counting := child(h.t, warden)
-	for _, pid := range []int{h.Process.Pid, warden, -counting} {
+	supervisorPID := child(h.t, h.Process.Pid)
+	counting := child(h.t, supervisorPID)
+	for _, pid := range []int{h.Process.Pid, supervisorPID, -counting} {
 		if err := unix.Kill(pid, unix.SIGKILL); err != nil && pid > 0 {
 			h.t.Errorf("kill %d: %v", pid, err)
 		}
 	}
 	h.code()
-	last = heard
+	last = received
 	for line := h.line(); line != ""; line = h.line() {
 		last, _ = strconv.Atoi(line)
 	}
@@ -155,7 +155,7 @@ func (h *wrapper) ends(heard int) (last int) {
 }
 
 // savedCounts returns files a and b from a checkpoint.
-func counted(t *testing.T, v checkpointView) (a, b string) {
+func savedCounts(t *testing.T, v checkpointView) (a, b string) {
 	t.Helper()
 	if v.Winner == nil {
 		return "", ""
@@ -174,72 +174,72 @@ func counted(t *testing.T, v checkpointView) (a, b string) {
 // The job's site, and with it the quorum, is lost at 37. A holder at the other site resumes from
 // the last confirmed state, and the old token is rejected. When the lost site returns empty, both
 // sites get the final state.
-func TestStateRecovery(t *testing.T) {
-	q := newTrio(t)
+func TestJobResumesAfterSiteLoss(t *testing.T) {
+	q := startThreeNodes(t)
 	gates := t.TempDir()
 	for _, number := range []string{"37", "38", "100"} {
 		if err := os.WriteFile(filepath.Join(gates, number), nil, 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	first := q.counts(0, gates)
-	begin, old := first.begins()
+	first := q.startCounting(0, gates)
+	begin, old := first.startState()
 	if begin != 0 {
 		t.Errorf("first job resumed from %d, want 0", begin)
 	}
-	first.reaches(36)
+	first.waitCount(36)
 	eventually(t, 20*time.Second, "36 reaches the other site", func() bool {
-		got := inProcess(t, "checkpoint", "get", nightly, "--name", dirKey, "--addr", q.doors[2])
+		got := inProcess(t, "checkpoint", "get", nightly, "--name", dirKey, "--addr", q.addrs[2])
 		if got.code != 0 {
 			return false
 		}
-		a, b := counted(t, q.checkpoint(2, dirKey))
+		a, b := savedCounts(t, q.checkpoint(2, dirKey))
 		return a == "36" && b == "36"
 	})
 	os.Remove(filepath.Join(gates, "37"))
-	first.reaches(37)
+	first.waitCount(37)
 	if got := first.stderr.String(); strings.Contains(got, "not saved") {
 		t.Fatalf("a save was not confirmed: %q", got)
 	}
 	q.kill(0, 1)
-	if last := first.ends(37); last != 37 {
+	if last := first.killTree(37); last != 37 {
 		t.Fatalf("it has counted to %d", last)
 	}
 	os.Remove(filepath.Join(gates, "38"))
 
-	second := q.counts(2, gates)
-	begin, token := second.begins()
+	second := q.startCounting(2, gates)
+	begin, token := second.startState()
 	if begin != 36 && begin != 37 {
 		t.Errorf("second job resumed from %d, want 36 (confirmed) or 37", begin)
 	}
 	if token <= old {
 		t.Errorf("got token %v after %v", token, old)
 	}
-	if got := q.put(q.doors[2], old.String(), dirKey, "late"); got.code != exitLost || !strings.Contains(got.stderr, token.String()) {
+	if got := q.put(q.addrs[2], old.String(), dirKey, "late"); got.code != exitLost || !strings.Contains(got.stderr, token.String()) {
 		t.Errorf("late: got %+v, want code %d and token %v", got, exitLost, token)
 	}
 
 	q.start(0, 1)
-	q.whole("the lost site is back")
+	q.waitHealthy("the lost site is back")
 	q.ready(0, 1, 2)
 	os.Remove(filepath.Join(gates, "100"))
 	if got := second.code(); got != 0 {
 		t.Errorf("got code %d: %s", got, second.stderr)
 	}
 	for i, name := range q.nodes {
-		eventually(t, arbitratedWithin, name+" has the final state", func() bool {
+		eventually(t, changeTimeout, name+" has the final state", func() bool {
 			v := q.checkpoint(i, dirKey)
-			a, b := counted(t, v)
+			a, b := savedCounts(t, v)
 			return a == "100" && b == "100" && len(v.Others) == 0
 		})
-		if a, b := counted(t, q.checkpoint(i, dirKey, "--complete")); a != "100" || b != "100" {
+		if a, b := savedCounts(t, q.checkpoint(i, dirKey, "--complete")); a != "100" || b != "100" {
 			t.Errorf("%s: got %s and %s, want 100", name, a, b)
 		}
 	}
-	if leaseStatus(t, q.doors[0], nightly).Held {
+	if leaseStatus(t, q.addrs[0], nightly).Held {
 		t.Error("the lease is still held")
 	}
-	q.unharmed()
+	q.checkAlive()
 }
 
 // siblingValues returns the winner's value, followed by the conflicting ones.
@@ -255,9 +255,9 @@ func (v checkpointView) shown() (all []string) {
 
 // waitAgreement waits until all nodes show want. It fails if a node in by ever shows never as the
 // winner.
-func (q *quartet) agree(never string, by []int, want ...string) {
+func (q *twoSites) waitAgreement(never string, by []int, want ...string) {
 	q.t.Helper()
-	eventually(q.t, arbitratedWithin, fmt.Sprintf("all show %q", want), func() bool {
+	eventually(q.t, changeTimeout, fmt.Sprintf("all show %q", want), func() bool {
 		agreed := true
 		for i := range q.nodes {
 			got := q.checkpoint(i, "value").shown()
@@ -272,82 +272,82 @@ func (q *quartet) agree(never string, by []int, want ...string) {
 
 // A partitioned node accepts a former holder's write but cannot confirm it. After healing, all
 // nodes list it as a conflict until it is dropped.
-func TestStateRecoveryOfZombie(t *testing.T) {
-	q := newTrio(t)
+func TestFormerHolderWriteBecomesConflict(t *testing.T) {
+	q := startThreeNodes(t)
 	old := q.acquire(2, "--ttl", "3s")
-	if got := q.put(q.doors[2], old, "value", "one", "--confirm", "all"); got.code != 0 {
+	if got := q.put(q.addrs[2], old, "value", "one", "--confirm", "all"); got.code != 0 {
 		t.Fatalf("got %+v, want it saved", got)
 	}
-	_, leading := q.leads("the lease is granted")
-	q.until("n3 has applied the grant", []string{"n3"}, func(c *coorddv1.ClusterStatus) bool { return c.GetRevision() >= leading.GetRevision() })
+	_, leading := q.waitLeader("the lease is granted")
+	q.waitFor("n3 has applied the grant", []string{"n3"}, func(c *coorddv1.ClusterStatus) bool { return c.GetRevision() >= leading.GetRevision() })
 
-	q.network.part([]string{"n3"}, "n1", "n2", theArbiter)
-	q.leads("n3 is cut off", 2)
+	q.network.partition([]string{"n3"}, "n1", "n2", theArbiter)
+	q.waitLeader("n3 is cut off", 2)
 	token := q.acquire(0, "--ttl", "1m", "--wait", "1m")
-	if got := q.put(q.doors[0], token, "value", "two", "--confirm", "local"); got.code != 0 {
+	if got := q.put(q.addrs[0], token, "value", "two", "--confirm", "local"); got.code != 0 {
 		t.Errorf("the next holder: got %+v, want it saved", got)
 	}
-	if got := q.put(q.doors[2], old, "value", "zombie"); got.code != exitUnavailable || !strings.Contains(got.stderr, "stored here only") {
+	if got := q.put(q.addrs[2], old, "value", "zombie"); got.code != exitUnavailable || !strings.Contains(got.stderr, "stored here only") {
 		t.Errorf("former holder: got %+v, want code %d for an unconfirmed write", got, exitUnavailable)
 	}
-	if got := q.put(q.doors[1], old, "value", "late"); got.code != exitLost {
+	if got := q.put(q.addrs[1], old, "value", "late"); got.code != exitLost {
 		t.Errorf("former holder at an up-to-date node: got %+v, want code %d", got, exitLost)
 	}
 
-	q.network.mend()
-	q.agree("zombie", []int{0, 1}, "two", "zombie")
-	q.agree("zombie", []int{0, 1, 2}, "two", "zombie")
+	q.network.heal()
+	q.waitAgreement("zombie", []int{0, 1}, "two", "zombie")
+	q.waitAgreement("zombie", []int{0, 1, 2}, "two", "zombie")
 	for i, name := range q.nodes {
-		got := command(t, "checkpoint", "get", nightly, "--name", "value", "--complete", "--addr", q.doors[i])
+		got := command(t, "checkpoint", "get", nightly, "--name", "value", "--complete", "--addr", q.addrs[i])
 		if got.code != 0 || got.stdout != "two" || !strings.Contains(got.stderr, "in conflict") || !strings.Contains(got.stderr, old) {
 			t.Errorf("%s: got %+v, want two and a conflict with token %s", name, got, old)
 		}
-		if got := q.put(q.doors[i], old, "value", "late"); got.code != exitLost {
+		if got := q.put(q.addrs[i], old, "value", "late"); got.code != exitLost {
 			t.Errorf("late, at %s: got %+v, want code %d", name, got, exitLost)
 		}
 	}
 
 	version := q.checkpoint(1, "value").Others[0].Version
-	if got := command(t, "checkpoint", "resolve", nightly, "--name", "value", "--drop", version, "--addr", q.doors[2]); got.code != 0 {
+	if got := command(t, "checkpoint", "resolve", nightly, "--name", "value", "--drop", version, "--addr", q.addrs[2]); got.code != 0 {
 		t.Errorf("resolve: got %+v", got)
 	}
-	q.agree("zombie", []int{0, 1, 2}, "two")
-	q.unharmed()
+	q.waitAgreement("zombie", []int{0, 1, 2}, "two")
+	q.checkAlive()
 }
 
 // With nodes down at both sites, the last confirmed write may be unreadable. The job starts only
 // with --restore any.
-func TestStateRecoveryIncomplete(t *testing.T) {
-	q := newTrio(t)
-	run := func(script string, flags ...string) (got result, folder string) {
+func TestRestoreNeedsCompleteRead(t *testing.T) {
+	q := startThreeNodes(t)
+	run := func(script string, flags ...string) (got result, dir string) {
 		t.Helper()
-		folder = filepath.Join(t.TempDir(), "state")
-		args := append([]string{"run", nightly, "--addr", q.doors[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", folder}, flags...)
-		began := time.Now()
-		got = command(t, append(args, "--", "sh", "-c", script, "sh", folder)...)
-		t.Logf("%5.1f s: run with %q", time.Since(began).Seconds(), flags)
-		return got, folder
+		dir = filepath.Join(t.TempDir(), "state")
+		args := append([]string{"run", nightly, "--addr", q.addrs[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir}, flags...)
+		startTime := time.Now()
+		got = command(t, append(args, "--", "sh", "-c", script, "sh", dir)...)
+		t.Logf("%5.1f s: run with %q", time.Since(startTime).Seconds(), flags)
+		return got, dir
 	}
 	if got, _ := run(`echo 37 > "$1/a"`, "--confirm", "all"); got != (result{}) {
 		t.Fatalf("got %+v, want it saved", got)
 	}
 	q.kill(1, 2)
-	got, folder := run(`echo started`, "--restore-wait", "4s")
+	got, dir := run(`echo started`, "--restore-wait", "4s")
 	if got.code != exitUnavailable || got.stdout != "" || !strings.Contains(got.stderr, "n2, n3") || !strings.Contains(got.stderr, "--restore any") {
 		t.Errorf("got %+v, want code %d with n2 and n3 missing", got, exitUnavailable)
 	}
-	if all, _ := filepath.Glob(filepath.Join(folder, "[^.]*")); len(all) > 0 {
+	if all, _ := filepath.Glob(filepath.Join(dir, "[^.]*")); len(all) > 0 {
 		t.Errorf("%v was restored", all)
 	}
-	if leaseStatus(t, q.doors[0], nightly).Held {
+	if leaseStatus(t, q.addrs[0], nightly).Held {
 		t.Error("the lease is still held")
 	}
 	got, _ = run(`cat "$1/a"`, "--restore-wait", "2s", "--restore", "any")
 	if got.code != 0 || got.stdout != "37\n" || !strings.Contains(got.stderr, "may be older") {
 		t.Errorf("got %+v, want 37 and a warning", got)
 	}
-	got = command(t, "run", nightly, "--addr", q.doors[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--",
-		binary(t), "checkpoint", "put", nightly, written(t, "38"), "--addr", q.doors[0], "--confirm", "local", "-o", "json")
+	got = command(t, "run", nightly, "--addr", q.addrs[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--",
+		binary(t), "checkpoint", "put", nightly, tempFile(t, "38"), "--addr", q.addrs[0], "--confirm", "local", "-o", "json")
 	var put checkpointView
 	if err := json.Unmarshal([]byte(got.stdout), &put); err != nil || got.code != 0 || put.Complete || string(put.Winner.Data) != "38" {
 		t.Errorf("put: got %+v, want success after an incomplete read", got)
@@ -358,8 +358,8 @@ func TestStateRecoveryIncomplete(t *testing.T) {
 }
 
 // putLoop saves values continuously, each with its own key.
-type puts struct {
-	q         *quartet
+type putLoop struct {
+	q         *twoSites
 	token     string
 	end       func() // stops the loop and waits for it
 	confirmed []string
@@ -367,9 +367,9 @@ type puts struct {
 }
 
 // startPuts starts a putLoop. Read its results only after calling end.
-func (q *quartet) saves(token string) *puts {
+func (q *twoSites) startPuts(token string) *putLoop {
 	ctx, stop := context.WithCancel(context.Background())
-	p := &puts{q: q, token: token}
+	p := &putLoop{q: q, token: token}
 	var running sync.WaitGroup
 	p.end = func() { stop(); running.Wait() }
 	q.t.Cleanup(p.end)
@@ -381,8 +381,8 @@ func (q *quartet) saves(token string) *puts {
 	return p
 }
 
-func (p *puts) put(key string) {
-	switch got := p.q.put(strings.Join(p.q.doors, ","), p.token, key, key); got.code {
+func (p *putLoop) put(key string) {
+	switch got := p.q.put(strings.Join(p.q.addrs, ","), p.token, key, key); got.code {
 	case 0:
 		p.confirmed = append(p.confirmed, key)
 	case exitUnavailable:
@@ -394,31 +394,31 @@ func (p *puts) put(key string) {
 
 // Waiting for /readyz between restarts preserves all confirmed values, but may cause a takeover.
 // Waiting until each node votes avoids that too.
-func TestStateRecoveryOfRollingRestart(t *testing.T) {
+func TestCheckpointsSurviveRollingRestart(t *testing.T) {
 	t.Run("each is ready", func(t *testing.T) {
-		q := newTrio(t)
-		q.restarts(func(i int) { q.ready(i) })
+		q := startThreeNodes(t)
+		q.rollingRestart(func(i int) { q.ready(i) })
 	})
 	t.Run("each votes", func(t *testing.T) {
-		q := newTrio(t)
-		q.restarts(func(i int) {
+		q := startThreeNodes(t)
+		q.rollingRestart(func(i int) {
 			q.ready(i)
-			q.whole(q.nodes[i] + " is back")
+			q.waitHealthy(q.nodes[i] + " is back")
 		})
-		q.changed(authority.Bootstrap, authority.Imported)
+		q.wantChanges(authority.Bootstrap, authority.Imported)
 	})
 }
 
 // rollingRestart restarts each node while a job saves, and then checks all confirmed values.
-func (q *quartet) restarts(isBack func(i int)) {
+func (q *twoSites) rollingRestart(isBack func(i int)) {
 	t := q.t
 	t.Helper()
 	file, held := untilRemoved(t)
-	holder := hold(t, strings.Join(q.doors, ","), append([]string{nightly, "--ttl", "10s"}, held...)...)
-	p := q.saves(holder.line())
+	holder := startRun(t, strings.Join(q.addrs, ","), append([]string{nightly, "--ttl", "10s"}, held...)...)
+	p := q.startPuts(holder.line())
 	for i, m := range q.members {
 		m.signal(unix.SIGTERM)
-		if got := m.wait(arbitratedWithin); got != 0 {
+		if got := m.wait(changeTimeout); got != 0 {
 			t.Errorf("%s exited with code %d", q.nodes[i], got)
 		}
 		q.start(i)
@@ -440,5 +440,5 @@ func (q *quartet) restarts(isBack func(i int)) {
 	if got := holder.code(); got != 0 {
 		t.Errorf("the holder exited with code %d", got)
 	}
-	q.unharmed()
+	q.checkAlive()
 }

@@ -16,7 +16,7 @@ import (
 
 func newStatus() *cobra.Command {
 	var (
-		conn connection
+		conn clientFlags
 		out  output
 	)
 	cmd := &cobra.Command{
@@ -32,11 +32,11 @@ it prints the reason and exits with 69. With NAME, it acts as coordd lease get.`
 			if len(args) == 1 {
 				return printLease(cmd, &conn, out, args[0])
 			}
-			answer, err := conn.status(cmd.Context(), func(*coorddv1.StatusResponse) bool { return true })
+			resp, err := conn.status(cmd.Context(), func(*coorddv1.StatusResponse) bool { return true })
 			if err != nil {
 				return err
 			}
-			return printCluster(cmd.OutOrStdout(), out, answer)
+			return printCluster(cmd.OutOrStdout(), out, resp)
 		},
 		ValidArgsFunction: completeLease,
 	}
@@ -45,13 +45,13 @@ it prints the reason and exits with 69. With NAME, it acts as coordd lease get.`
 	return cmd
 }
 
-func printCluster(w io.Writer, out output, answer *coorddv1.StatusResponse) error {
-	view := viewCluster(answer.GetCluster())
+func printCluster(w io.Writer, out output, resp *coorddv1.StatusResponse) error {
+	view := viewCluster(resp.GetCluster())
 	if err := out.print(w, view); err != nil {
 		return err
 	}
 	if !view.Serving {
-		return &exit{code: exitUnavailable, err: errors.New("cannot grant leases: " + view.why())}
+		return &exitError{code: exitUnavailable, err: errors.New("cannot grant leases: " + view.reason())}
 	}
 	return nil
 }
@@ -69,13 +69,13 @@ type clusterView struct {
 	Waiters           *uint64      `json:"waiters,omitempty"` // known only to a serving node
 	ElectionTimeoutMS uint32       `json:"election_timeout_ms"`
 	Members           []memberView `json:"members"`
-	AnsweredBy        string       `json:"reported_by"`
+	ReportedBy        string       `json:"reported_by"`
 	Release           string       `json:"release"`
 	State             string       `json:"state,omitempty"`
 	Drills            bool         `json:"drills,omitempty"` // the responding node has --enable-drills
 
 	Authority *authorityView `json:"authority,omitempty"` // nil without an arbiter
-	Shared    *sharedView    `json:"job_state,omitempty"` // nil until the responding node has joined
+	JobState  *jobStateView  `json:"job_state,omitempty"` // nil until the responding node has joined
 }
 
 type memberView struct {
@@ -103,14 +103,14 @@ func viewCluster(c *coorddv1.ClusterStatus) clusterView {
 		Leases:            c.GetLeases(),
 		ElectionTimeoutMS: c.GetElectionTimeoutMs(),
 		Members:           []memberView{},
-		AnsweredBy:        c.GetNode(),
+		ReportedBy:        c.GetNode(),
 		Release:           c.GetVersion(),
 		State:             c.GetState(),
 		Drills:            c.GetDrills(),
 		Authority:         viewAuthority(c.GetAuthority()),
-		Shared:            viewShared(c.GetShared()),
+		JobState:          viewJobState(c.GetShared()),
 	}
-	view.Serving = view.Serving && !view.Authority.grace() // no new grants in a grace period
+	view.Serving = view.Serving && !view.Authority.inGracePeriod() // no new grants in a grace period
 	if view.Serving {
 		view.Waiters = new(c.GetWaiters())
 	}
@@ -133,26 +133,26 @@ func viewCluster(c *coorddv1.ClusterStatus) clusterView {
 }
 
 // reason explains why the cluster cannot grant leases.
-func (v clusterView) why() string {
-	var why string
-	arbiter := v.Authority.why(v.leads())
+func (v clusterView) reason() string {
+	var reason string
+	arbiter := v.Authority.reason(v.isLeader())
 	switch {
-	case v.AnsweredBy == "":
+	case v.ReportedBy == "":
 		return "no node responded"
 	case arbiter != "":
-		why = arbiter
+		reason = arbiter
 	case v.Leader == "":
-		why = "no leader" + v.quorum()
-	case v.leads():
-		why = "the leader is not serving yet"
+		reason = "no leader" + v.quorum()
+	case v.isLeader():
+		reason = "the leader is not serving yet"
 	default:
-		why = v.Leader + " at " + v.LeaderAddress + " is the leader but does not respond"
+		reason = v.Leader + " at " + v.LeaderAddress + " is the leader but does not respond"
 	}
-	return fmt.Sprintf("%s; node %s: %s", why, v.AnsweredBy, orNone(v.State))
+	return fmt.Sprintf("%s; node %s: %s", reason, v.ReportedBy, orNone(v.State))
 }
 
 // isLeader reports whether the responding node is the leader.
-func (v clusterView) leads() bool { return v.Leader != "" && v.Leader == v.AnsweredBy }
+func (v clusterView) isLeader() bool { return v.Leader != "" && v.Leader == v.ReportedBy }
 
 // quorum describes a missing quorum. It returns "" if enough voters are reachable.
 func (v clusterView) quorum() string {
@@ -180,26 +180,26 @@ func (v clusterView) writeText(w io.Writer) {
 	if leader != "" {
 		leader += fmt.Sprintf(" at %s, term %d, epoch %d", v.LeaderAddress, v.Term, v.Epoch)
 	}
-	answered := v.AnsweredBy + ", release " + v.Release
+	reporter := v.ReportedBy + ", release " + v.Release
 	if v.State != "" {
-		answered += ", " + v.State
+		reporter += ", " + v.State
 	}
 	grants := yesNo(v.Serving)
 	if v.Serving {
-		grants += v.Authority.granting()
+		grants += v.Authority.modeSuffix()
 	}
 	pairs := []string{"grants leases", grants, "leader", orNone(leader), "leases", held}
-	pairs = append(pairs, v.Authority.fields(v.leads())...)
+	pairs = append(pairs, v.Authority.fields(v.isLeader())...)
 	pairs = append(pairs,
 		"cluster", orNone(v.Cluster),
 		"election timeout", milliseconds(v.ElectionTimeoutMS).String(),
-		"reported by", answered)
+		"reported by", reporter)
 	if v.Drills {
-		pairs = append(pairs, "DRILLS", "enabled on "+v.AnsweredBy+" (--enable-drills): any client can partition or restart it")
+		pairs = append(pairs, "DRILLS", "enabled on "+v.ReportedBy+" (--enable-drills): any client can partition or restart it")
 	}
 	writeFields(w, pairs...)
 	v.writeMembers(w)
-	v.Shared.writeText(w)
+	v.JobState.writeText(w)
 }
 
 func (v clusterView) writeMembers(w io.Writer) {

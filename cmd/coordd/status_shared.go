@@ -10,12 +10,12 @@ import (
 )
 
 // jobStateView summarizes a node's checkpoints and topics.
-type sharedView struct {
+type jobStateView struct {
 	Checkpoints     uint64   `json:"checkpoints"`
 	CheckpointBytes uint64   `json:"checkpoint_bytes"`
 	Synced          bool     `json:"synced"`
 	Unsynced        []string `json:"unsynced"`
-	Unheard         []string `json:"disconnected"`
+	Disconnected    []string `json:"disconnected"`
 	Droppable       uint64   `json:"droppable"`
 	Waiting         []string `json:"waiting"`
 	Topics          uint64   `json:"topics"`
@@ -24,21 +24,21 @@ type sharedView struct {
 	GossipMembers   *uint32  `json:"gossip_members,omitempty"` // nil without gossip
 }
 
-func viewShared(s *coorddv1.Shared) *sharedView {
+func viewJobState(s *coorddv1.Shared) *jobStateView {
 	if s == nil {
 		return nil
 	}
 	names := func(all []string) []string { return append([]string{}, all...) }
-	return &sharedView{
+	return &jobStateView{
 		Checkpoints: s.GetCheckpoints(), CheckpointBytes: s.GetCheckpointBytes(),
-		Synced: s.GetSynced(), Unsynced: names(s.GetUnsynced()), Unheard: names(s.GetUnheard()),
+		Synced: s.GetSynced(), Unsynced: names(s.GetUnsynced()), Disconnected: names(s.GetUnheard()),
 		Droppable: s.GetDroppable(), Waiting: names(s.GetWaiting()),
 		Topics: s.GetTopics(), Messages: s.GetMessages(), TopicBytes: s.GetTopicBytes(),
 		GossipMembers: s.GossipMembers,
 	}
 }
 
-func (v *sharedView) writeText(w io.Writer) {
+func (v *jobStateView) writeText(w io.Writer) {
 	if v == nil {
 		return
 	}
@@ -49,7 +49,7 @@ func (v *sharedView) writeText(w io.Writer) {
 	compaction := ""
 	if len(v.Waiting) > 0 {
 		compaction = fmt.Sprintf("%d checkpoints waiting for %s", v.Droppable, strings.Join(v.Waiting, ", "))
-		if slices.ContainsFunc(v.Waiting, func(name string) bool { return slices.Contains(v.Unheard, name) }) {
+		if slices.ContainsFunc(v.Waiting, func(name string) bool { return slices.Contains(v.Disconnected, name) }) {
 			compaction += "; run coordd remove if a member is permanently lost"
 		}
 	}
@@ -62,7 +62,7 @@ func (v *sharedView) writeText(w io.Writer) {
 		"checkpoints", fmt.Sprintf("%d, %d bytes", v.Checkpoints, v.CheckpointBytes),
 		"topics", fmt.Sprintf("%d, %d messages, %d bytes", v.Topics, v.Messages, v.TopicBytes),
 		"synced", synced,
-		"disconnected", strings.Join(v.Unheard, ", "),
+		"disconnected", strings.Join(v.Disconnected, ", "),
 		"compaction", compaction,
 		"gossip", gossip)
 }

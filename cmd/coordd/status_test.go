@@ -26,12 +26,12 @@ func TestStatusOutput(t *testing.T) {
 		},
 	}
 	for _, c := range []struct {
-		name   string
-		answer *coorddv1.StatusResponse
-		code   int
+		name string
+		resp *coorddv1.StatusResponse
+		code int
 	}{
-		{name: "cluster", answer: &coorddv1.StatusResponse{Cluster: serving}},
-		{name: "cluster-without-leader", code: exitUnavailable, answer: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{
+		{name: "cluster", resp: &coorddv1.StatusResponse{Cluster: serving}},
+		{name: "cluster-without-leader", code: exitUnavailable, resp: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{
 			Cluster: serving.Cluster, Node: "n3", Version: "0.1.0", State: "looking for a leader", Term: 4, Epoch: 1, ElectionTimeoutMs: 1000,
 			Members: []*coorddv1.Member{
 				{Name: "n1", ServerId: "n1.0a0b", Address: "10.0.0.1:7420", Voter: true, RoundTripUs: 412},
@@ -39,16 +39,16 @@ func TestStatusOutput(t *testing.T) {
 				{Name: "n4", ServerId: "n4.1011", Address: "10.1.0.2:7420", Reachable: true},
 			},
 		}}},
-		{name: "cluster-not-bootstrapped", code: exitUnavailable, answer: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{
+		{name: "cluster-not-bootstrapped", code: exitUnavailable, resp: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{
 			Node: "n1", Version: "0.1.0", State: "waiting for n2 at 10.0.0.2:7420", ElectionTimeoutMs: 1000,
 		}}},
-		{name: "raft-window", answer: arbitrated(nil)},
-		{name: "drills", answer: arbitrated(func(c *coorddv1.ClusterStatus) { c.Drills = true })},
-		{name: "shared", answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "raft-window", resp: arbiterStatus(nil)},
+		{name: "drills", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) { c.Drills = true })},
+		{name: "shared", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Shared = &coorddv1.Shared{Checkpoints: 12, CheckpointBytes: 34567, Synced: true, Topics: 2, Messages: 40, TopicBytes: 56789, GossipMembers: new(uint32(3))}
 			c.Members[0].Unsynced = true
 		})},
-		{name: "shared-unsynced", answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "shared-unsynced", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Shared = &coorddv1.Shared{
 				Checkpoints: 12, CheckpointBytes: 34567, Unsynced: []string{"n1", "n3"}, Unheard: []string{"n3"},
 				Droppable: 7, Waiting: []string{"n3"},
@@ -57,51 +57,51 @@ func TestStatusOutput(t *testing.T) {
 			c.Members[0].Voter, c.Members[0].Note, c.Members[0].Unsynced = false, "catching up", true
 			c.Members = append(c.Members, &coorddv1.Member{Name: "n3", ServerId: "n3.0e0f", Address: "10.1.0.1:7420", Voter: true, Unsynced: true})
 		})},
-		{name: "raft-unanimity", answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "raft-unanimity", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Authority.WindowBy, c.Authority.WindowLeftMs = "unanimity", 2345
 			c.Authority.Arbiter = &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", RoundTripUs: 4100, Errors: 17, Error: "dial tcp: i/o timeout"}
 		})},
-		{name: "raft-no-window", code: exitUnavailable, answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "raft-no-window", code: exitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Serving, c.State = false, "waiting for a window"
 			c.Authority.WindowBy, c.Authority.WindowLeftMs = "", 0
 			c.Authority.Arbiter = &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Errors: 17, Error: "dial tcp: i/o timeout"}
 		})},
-		{name: "fallback-grace", code: exitUnavailable, answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "fallback-grace", code: exitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
 			c.Authority.GraceLeftMs = 12345
 		})},
-		{name: "fallback", answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "fallback", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
 			c.Authority.GraceDone = true
 		})},
-		{name: "fallback-pinned", answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "fallback-pinned", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
 			c.Authority.GraceDone, c.Authority.Held = true, true
 			c.Authority.History[1].Why = "handover"
 		})},
-		{name: "importing", code: exitUnavailable, answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "importing", code: exitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
 			c.Serving, c.State = false, "importing leases"
 			c.Leader, c.LeaderAddress = "n3", "10.1.0.1:7420"
 			c.Authority.Mode, c.Authority.Epoch, c.Authority.GraceDone, c.Authority.Owner, c.Authority.OwnerTerm = "importing", 9, true, "n3", 5
 		})},
-		{name: "arbiter-not-read", code: exitUnavailable, answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "arbiter-not-read", code: exitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Cluster, c.Leader, c.LeaderAddress, c.Serving, c.State, c.Members = "", "", "", false, "looking for the cluster", nil
 			c.Authority = &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Errors: 2, Error: "no such host"}}
 		})},
-		{name: "arbiter-foreign", code: exitUnavailable, answer: arbitrated(func(c *coorddv1.ClusterStatus) {
+		{name: "arbiter-foreign", code: exitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Cluster, c.Leader, c.LeaderAddress, c.Serving, c.State, c.Members = "", "", "", false, "looking for the cluster", nil
 			c.Authority = &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100, Error: "the arbiter's root register does not belong to this cluster"}}
 		})},
 	} {
 		compare(t, filepath.Join("testdata", "status", c.name), c.code, func(w io.Writer, out output) error {
-			return printCluster(w, out, c.answer)
+			return printCluster(w, out, c.resp)
 		})
 	}
 }
 
 // arbiterStatus returns the status of a leader with an open window, after applying change.
-func arbitrated(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusResponse {
+func arbiterStatus(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusResponse {
 	c := &coorddv1.ClusterStatus{
 		Cluster: "000102030405060708090a0b0c0d0e0f", Node: "n2", Version: "0.1.0",
 		Leader: "n2", LeaderAddress: "10.0.0.2:7420", Serving: true, State: "serving",
@@ -138,21 +138,21 @@ func fallback(c *coorddv1.ClusterStatus) {
 }
 
 func TestHistoryOutput(t *testing.T) {
-	unread := arbitrated(func(c *coorddv1.ClusterStatus) {
+	unread := arbiterStatus(func(c *coorddv1.ClusterStatus) {
 		c.Authority = &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd", Error: "no such host"}}
 	})
-	without := arbitrated(func(c *coorddv1.ClusterStatus) { c.Authority = nil })
+	without := arbiterStatus(func(c *coorddv1.ClusterStatus) { c.Authority = nil })
 	for _, c := range []struct {
-		name   string
-		answer *coorddv1.StatusResponse
-		code   int
+		name string
+		resp *coorddv1.StatusResponse
+		code int
 	}{
-		{"history", arbitrated(fallback), 0},
+		{"history", arbiterStatus(fallback), 0},
 		{"history-without-arbiter", without, 0},
 		{"history-not-read", unread, exitUnavailable},
 	} {
 		compare(t, filepath.Join("testdata", "status", c.name), c.code, func(w io.Writer, out output) error {
-			return printHistory(w, out, c.answer)
+			return printHistory(w, out, c.resp)
 		})
 	}
 }
@@ -160,13 +160,13 @@ func TestHistoryOutput(t *testing.T) {
 // compare checks print's exit code, and compares its text and JSON output with golden files.
 func compare(t *testing.T, file string, code int, print func(io.Writer, output) error) {
 	t.Helper()
-	for _, form := range []string{"text", "json"} {
-		t.Run(filepath.Base(file)+"/"+form, func(t *testing.T) {
+	for _, format := range []string{"text", "json"} {
+		t.Run(filepath.Base(file)+"/"+format, func(t *testing.T) {
 			var (
 				b   bytes.Buffer
 				out = output{format: newChoice("text", "json")}
 			)
-			if err := out.format.Set(form); err != nil {
+			if err := out.format.Set(format); err != nil {
 				t.Fatal(err)
 			}
 			err := print(&b, out)
@@ -176,7 +176,7 @@ func compare(t *testing.T, file string, code int, print func(io.Writer, output) 
 			if err != nil {
 				b.WriteString("error: " + err.Error() + "\n")
 			}
-			golden(t, file+"."+form, b.Bytes())
+			golden(t, file+"."+format, b.Bytes())
 		})
 	}
 }

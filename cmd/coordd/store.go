@@ -24,7 +24,7 @@ const (
 )
 
 // arbiterFlags selects an arbiter and a cluster in it.
-type storeFlags struct {
+type arbiterFlags struct {
 	kind                      choice
 	table, name               string
 	region, endpoint, profile string
@@ -37,7 +37,7 @@ const arbiterPrefix = "arbiter-"
 
 // register adds the flags for a command that runs nodes. name is the default cluster name. kinds
 // lists the values of --arbiter, default first.
-func (s *storeFlags) register(fs *pflag.FlagSet, name string, kinds ...string) {
+func (s *arbiterFlags) register(fs *pflag.FlagSet, name string, kinds ...string) {
 	s.kind = newChoice(kinds...)
 	fs.Var(&s.kind, "arbiter", "arbiter type")
 	s.registerName(fs, arbiterPrefix, name)
@@ -45,7 +45,7 @@ func (s *storeFlags) register(fs *pflag.FlagSet, name string, kinds ...string) {
 }
 
 // registerBare adds the flags without their prefix. They keep the prefixed environment variables.
-func (s *storeFlags) registerBare(fs *pflag.FlagSet) {
+func (s *arbiterFlags) registerBare(fs *pflag.FlagSet) {
 	s.kind = newChoice(dynamoDBArbiter)
 	s.registerStore(fs, "")
 	for _, name := range []string{"table", "region", "endpoint", "profile"} {
@@ -54,7 +54,7 @@ func (s *storeFlags) registerBare(fs *pflag.FlagSet) {
 }
 
 // registerBareName adds --name in the same way as registerBare.
-func (s *storeFlags) registerBareName(fs *pflag.FlagSet) {
+func (s *arbiterFlags) registerBareName(fs *pflag.FlagSet) {
 	s.registerName(fs, "", defaultCluster)
 	shareEnv(fs, "name")
 }
@@ -64,15 +64,15 @@ func shareEnv(fs *pflag.FlagSet, name string) {
 	fs.Lookup(name).Annotations = map[string][]string{envAnnotation: {envName(arbiterPrefix + name)}}
 }
 
-func (s *storeFlags) registerName(fs *pflag.FlagSet, prefix, byDefault string) {
+func (s *arbiterFlags) registerName(fs *pflag.FlagSet, prefix, defaultValue string) {
 	usage := "cluster `name` within the table"
-	if byDefault == "" {
+	if defaultValue == "" {
 		usage += " (default: random)"
 	}
-	fs.StringVar(&s.name, prefix+"name", byDefault, usage)
+	fs.StringVar(&s.name, prefix+"name", defaultValue, usage)
 }
 
-func (s *storeFlags) registerStore(fs *pflag.FlagSet, prefix string) {
+func (s *arbiterFlags) registerStore(fs *pflag.FlagSet, prefix string) {
 	fs.StringVar(&s.table, prefix+"table", defaultTable, "DynamoDB `table`")
 	fs.StringVar(&s.region, prefix+"region", "", "AWS `region` (default: from the AWS configuration)")
 	fs.StringVar(&s.endpoint, prefix+"endpoint", "", "custom DynamoDB `URL`, such as an emulator's")
@@ -80,8 +80,8 @@ func (s *storeFlags) registerStore(fs *pflag.FlagSet, prefix string) {
 }
 
 // unused returns the arbiter flags that are set although --arbiter is not.
-func (s *storeFlags) strays(fs *pflag.FlagSet) (names []string) {
-	if s.given() || fs.Changed("arbiter") {
+func (s *arbiterFlags) unused(fs *pflag.FlagSet) (names []string) {
+	if s.enabled() || fs.Changed("arbiter") {
 		return nil
 	}
 	for _, name := range []string{"table", "name", "region", "endpoint", "profile"} {
@@ -93,10 +93,10 @@ func (s *storeFlags) strays(fs *pflag.FlagSet) (names []string) {
 }
 
 // enabled reports whether an arbiter is selected.
-func (s *storeFlags) given() bool { return s.kind.value != noArbiter }
+func (s *arbiterFlags) enabled() bool { return s.kind.value != noArbiter }
 
 // open returns the selected store, or nil for none. Close it with closeStore.
-func (s *storeFlags) open(ctx context.Context, log *slog.Logger) (arbiter.Store, error) {
+func (s *arbiterFlags) open(ctx context.Context, log *slog.Logger) (arbiter.Store, error) {
 	switch s.kind.value {
 	case noArbiter:
 		return nil, nil
@@ -111,7 +111,7 @@ func (s *storeFlags) open(ctx context.Context, log *slog.Logger) (arbiter.Store,
 }
 
 // dynamoDB returns the DynamoDB store without sending a request.
-func (s *storeFlags) dynamoDB(ctx context.Context, log *slog.Logger) (*dynamodb.Store, error) {
+func (s *arbiterFlags) dynamoDB(ctx context.Context, log *slog.Logger) (*dynamodb.Store, error) {
 	table, err := dynamodb.Open(ctx, dynamodb.Config{
 		Table: s.table, Endpoint: s.endpoint, Region: s.region, Profile: s.profile, Timeout: s.timeout, Log: log,
 	})
@@ -122,15 +122,15 @@ func (s *storeFlags) dynamoDB(ctx context.Context, log *slog.Logger) (*dynamodb.
 }
 
 // showCommand returns the coordd arguments that show this arbiter, or "" unless it is DynamoDB.
-func (s *storeFlags) look() string {
+func (s *arbiterFlags) showCommand() string {
 	if s.kind.value != dynamoDBArbiter {
 		return ""
 	}
 	line := "arbiter show --name " + s.name
-	for _, f := range []struct{ name, value, byDefault string }{
+	for _, f := range []struct{ name, value, defaultValue string }{
 		{"table", s.table, defaultTable}, {"region", s.region, ""}, {"endpoint", s.endpoint, ""}, {"profile", s.profile, ""},
 	} {
-		if f.value != f.byDefault {
+		if f.value != f.defaultValue {
 			line += " --" + f.name + " " + f.value
 		}
 	}

@@ -36,68 +36,68 @@ func TestLeasesSurviveTheirLeader(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	ca := newCertAuthority(t)
-	mine := ca.issue("client").load(t)
-	s := newSurvivors(t, ca, mine)
-	testStrangers(t, ca, mine, s.addrs)
+	own := ca.issue("client").load(t)
+	s := startTLSCluster(t, ca, own)
+	testUntrustedClients(t, ca, own, s.addrs)
 
-	c := &crowd{
+	c := &workload{
 		t: t, history: history.NewRecorder(clock.System()), names: names, ttl: 5 * time.Second,
-		seed: seed, stays: pace{every: 3 * time.Second}, deaths: pace{every: 2 * time.Second},
+		seed: seed, longHolds: rateLimit{every: 3 * time.Second}, crashes: rateLimit{every: 2 * time.Second},
 	}
-	c.connect(clients, s.addrs, mine)
+	c.connect(clients, s.addrs, own)
 	k := newKeeper(c, c.name(0))
-	began := time.Now()
-	at := func(after time.Duration) { sleep(t.Context(), time.Until(began.Add(after))) }
+	startTime := time.Now()
+	at := func(after time.Duration) { sleep(t.Context(), time.Until(startTime.Add(after))) }
 	c.start(clients - 1)
 	for _, after := range []time.Duration{3 * time.Second, 7 * time.Second} {
 		at(after)
 		s.kill()
 	}
 	at(12 * time.Second)
-	i := s.strike(syscall.SIGSTOP)
+	i := s.signalLeader(syscall.SIGSTOP)
 	at(12*time.Second + stopped)
 	s.members[i].signal(syscall.SIGCONT)
 	at(24 * time.Second)
 	s.kill()
-	for at(load); c.grants.Load() < leastGrants && time.Since(began) < longest; {
+	for at(load); c.grants.Load() < minGrants && time.Since(startTime) < longest; {
 		sleep(t.Context(), 100*time.Millisecond)
 	}
 	c.end()
 
-	takeAll(c)
+	acquireAll(c)
 	k.end(s)
-	s.unharmed()
+	s.checkAlive()
 	checkSurvival(t, c.history.History(), len(s.terms)-1)
 }
 
 // Minimum counts for a history to be meaningful.
 const (
-	leastChanges    = 4 // term changes
-	leastGrants     = 1000
-	leastExpiries   = 10
-	leastUnanswered = 20 // attempts whose first request got no response
+	minTermChanges   = 4 // term changes
+	minGrants        = 1000
+	minExpiries      = 10
+	minLostResponses = 20 // attempts whose first request got no response
 )
 
 // checkSurvival checks that the history is correct and meaningful.
 func checkSurvival(t *testing.T, h history.History, changes int) {
 	t.Helper()
-	began := time.Now()
+	startTime := time.Now()
 	if err := h.Check(20 * time.Second); err != nil {
 		t.Error(err)
 	}
-	t.Logf("checked in %v: %+v", time.Since(began).Round(time.Millisecond), h.Counts())
+	t.Logf("checked in %v: %+v", time.Since(startTime).Round(time.Millisecond), h.Counts())
 	for _, c := range []struct {
-		what       string
-		got, least int
+		what         string
+		got, minimum int
 	}{
-		{"term changes", changes, leastChanges},
-		{"grants", h.Counts().Grants, leastGrants},
-		{"expiries", expiries(h), leastExpiries},
-		{"lost responses", unanswered(h), leastUnanswered},
+		{"term changes", changes, minTermChanges},
+		{"grants", h.Counts().Grants, minGrants},
+		{"expiries", expiries(h), minExpiries},
+		{"lost responses", lostResponses(h), minLostResponses},
 	} {
 		t.Logf("%d %s", c.got, c.what)
-		if c.got < c.least {
-			t.Errorf("workload too small: got %d %s, want at least %d", c.got, c.what, c.least)
+		if c.got < c.minimum {
+			t.Errorf("workload too small: got %d %s, want at least %d", c.got, c.what, c.minimum)
 		}
 	}
 }
@@ -133,7 +133,7 @@ func expiries(h history.History) (n int) {
 
 // lostResponses counts the attempts whose first request had an unknown outcome, unless the client
 // canceled it.
-func unanswered(h history.History) (n int) {
+func lostResponses(h history.History) (n int) {
 	tried := map[leases.ID]bool{}
 	for _, e := range h.Events {
 		if e.Kind != history.Acquire || tried[e.Attempt] {
@@ -149,15 +149,15 @@ func unanswered(h history.History) (n int) {
 
 // keeper is a client that holds one lease from the start to the end.
 type keeper struct {
-	*guest
+	*recordedClient
 	lease *client.Lease
 	held  *history.ActiveHold
 	token tokens.Token
 }
 
-func newKeeper(c *crowd, name string) *keeper {
+func newKeeper(c *workload, name string) *keeper {
 	c.t.Helper()
-	g := c.enter(0, "keeper")
+	g := c.newClient(0, "keeper")
 	ctx, cancel := context.WithTimeout(c.t.Context(), 10*time.Second)
 	defer cancel()
 	l, held, err := g.hold(ctx, name, true)
@@ -168,8 +168,8 @@ func newKeeper(c *crowd, name string) *keeper {
 }
 
 // end checks that the lease still has its token, and releases it.
-func (k *keeper) end(s *survivors) {
-	t := k.crowd.t
+func (k *keeper) end(s *tlsCluster) {
+	t := k.workload.t
 	t.Helper()
 	if err := k.lease.Err(); err != nil {
 		t.Errorf("a continuously renewed lease ended: %v", err)
@@ -186,13 +186,13 @@ func (k *keeper) end(s *survivors) {
 	if err := k.lease.Release(ctx); err != nil {
 		t.Error(err)
 	}
-	k.leave()
+	k.shutdown()
 }
 
 // acquireAll checks that every name except the keeper's becomes free.
-func takeAll(c *crowd) {
+func acquireAll(c *workload) {
 	c.t.Helper()
-	g := c.enter(0, "successor")
+	g := c.newClient(0, "successor")
 	ctx, cancel := context.WithTimeout(c.t.Context(), 20*time.Second)
 	defer cancel()
 	var all sync.WaitGroup
@@ -210,24 +210,24 @@ func takeAll(c *crowd) {
 		})
 	}
 	all.Wait()
-	g.leave()
+	g.shutdown()
 }
 
 // tlsCluster is a cluster of three processes with TLS, and with the race detector if the test has
 // it.
-type survivors struct {
-	*serving
+type tlsCluster struct {
+	*testCluster
 	tls   []string // flags
 	conn  *transport.Conn
 	terms map[uint64]bool // terms in which a leader was seen serving
 	term  uint64          // the last of them
 }
 
-func newSurvivors(t *testing.T, ca *certAuthority, mine *transport.TLS) *survivors {
+func startTLSCluster(t *testing.T, ca *certAuthority, own *transport.TLS) *tlsCluster {
 	t.Helper()
-	s := &survivors{serving: newServing(t), tls: ca.issue("node").flags(), terms: map[uint64]bool{}}
+	s := &tlsCluster{testCluster: newTestCluster(t), tls: ca.issue("node").flags(), terms: map[uint64]bool{}}
 	s.dir = memoryDir(t)
-	conn, err := transport.Dial(transport.DialConfig{Addrs: s.addrs, TLS: mine})
+	conn, err := transport.Dial(transport.DialConfig{Addrs: s.addrs, TLS: own})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -236,7 +236,7 @@ func newSurvivors(t *testing.T, ca *certAuthority, mine *transport.TLS) *survivo
 	for i := range s.members {
 		s.start(i)
 	}
-	s.whole()
+	s.waitHealthy()
 	return s
 }
 
@@ -252,14 +252,14 @@ func memoryDir(t *testing.T) string {
 	return dir
 }
 
-func (s *survivors) start(i int) {
+func (s *tlsCluster) start(i int) {
 	s.t.Helper()
-	s.members[i] = begin(s.t, itself(s.t, slices.Concat(s.line(i), s.tls)...))
+	s.members[i] = startProcess(s.t, selfCommand(s.t, slices.Concat(s.args(i), s.tls)...))
 }
 
 // waitServing waits for a serving leader, in the last seen term or later, whose status satisfies
 // the condition.
-func (s *survivors) serves(what string, wanted func(*coorddv1.ClusterStatus) bool) (c *coorddv1.ClusterStatus) {
+func (s *tlsCluster) waitServing(what string, wanted func(*coorddv1.ClusterStatus) bool) (c *coorddv1.ClusterStatus) {
 	s.t.Helper()
 	eventually(s.t, 15*time.Second, what, func() bool {
 		ctx, cancel := context.WithTimeout(s.t.Context(), 5*time.Second)
@@ -275,9 +275,9 @@ func (s *survivors) serves(what string, wanted func(*coorddv1.ClusterStatus) boo
 	return c
 }
 
-func (s *survivors) whole() *coorddv1.ClusterStatus {
+func (s *tlsCluster) waitHealthy() *coorddv1.ClusterStatus {
 	s.t.Helper()
-	return s.serves("a leader serves and reaches all voters", func(c *coorddv1.ClusterStatus) bool {
+	return s.waitServing("a leader serves and reaches all voters", func(c *coorddv1.ClusterStatus) bool {
 		there := 0
 		for _, m := range c.GetMembers() {
 			if m.GetVoter() && m.GetReachable() {
@@ -289,14 +289,14 @@ func (s *survivors) whole() *coorddv1.ClusterStatus {
 }
 
 // signalLeader signals the leader, waits for a new one and returns the old one's index.
-func (s *survivors) strike(sig syscall.Signal) (i int) {
+func (s *tlsCluster) signalLeader(sig syscall.Signal) (i int) {
 	s.t.Helper()
-	before, at := s.whole(), time.Now()
+	before, at := s.waitHealthy(), time.Now()
 	if i = slices.Index(s.addrs, before.GetLeaderAddress()); i < 0 {
 		s.t.Fatalf("got leader %q, want one of %v", before.GetLeaderAddress(), s.addrs)
 	}
 	s.members[i].signal(sig)
-	after := s.serves("another leader serves", func(c *coorddv1.ClusterStatus) bool {
+	after := s.waitServing("another leader serves", func(c *coorddv1.ClusterStatus) bool {
 		return c.GetTerm() > before.GetTerm() && c.GetLeader() != before.GetLeader()
 	})
 	s.t.Logf("%s, leader of term %d: %v; %s serves in term %d, %v later", before.GetLeader(), before.GetTerm(), sig,
@@ -305,15 +305,15 @@ func (s *survivors) strike(sig syscall.Signal) (i int) {
 }
 
 // kill kills the leader, waits for a new one and restarts the old one.
-func (s *survivors) kill() {
+func (s *tlsCluster) kill() {
 	s.t.Helper()
-	i := s.strike(syscall.SIGKILL)
+	i := s.signalLeader(syscall.SIGKILL)
 	s.members[i].wait(5 * time.Second)
 	s.start(i)
 }
 
 // checkAlive fails the test if a member has exited.
-func (s *survivors) unharmed() {
+func (s *tlsCluster) checkAlive() {
 	s.t.Helper()
 	for _, m := range s.members {
 		select {
@@ -325,33 +325,33 @@ func (s *survivors) unharmed() {
 }
 
 // testUntrustedClients checks that each kind of TLS mismatch is rejected with a specific error.
-func testStrangers(t *testing.T, ca *certAuthority, mine *transport.TLS, addrs []string) {
+func testUntrustedClients(t *testing.T, ca *certAuthority, own *transport.TLS, addrs []string) {
 	t.Helper()
 	other := newCertAuthority(t)
 	foreign := other.issue("stranger").load(t)
 	trusting := other.issue("trusting stranger").load(t)
-	trusting.Client.RootCAs = mine.Client.RootCAs
+	trusting.Client.RootCAs = own.Client.RootCAs
 	var all sync.WaitGroup
 	for _, c := range []struct {
-		who  string
-		tls  *transport.TLS
-		says string
+		who      string
+		tls      *transport.TLS
+		wantText string
 	}{
 		{"a plain client", nil, "the server requires TLS, and this side speaks plaintext"},
-		{"a client without certificate", &transport.TLS{Client: &tls.Config{RootCAs: mine.Client.RootCAs}}, "the server requires a client certificate issued by its CA, and this side sent none"},
+		{"a client without certificate", &transport.TLS{Client: &tls.Config{RootCAs: own.Client.RootCAs}}, "the server requires a client certificate issued by its CA, and this side sent none"},
 		{"a client with a certificate of another CA", trusting, "the server does not accept this side's certificate: another CA has issued it"},
 		{"a client of another CA", foreign, "was not issued by the CA that this side trusts"},
 	} {
 		all.Go(func() {
-			if err := stranger(t.Context(), addrs, c.tls); err == nil || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), c.says) {
-				t.Errorf("%s: got %v, want ErrUnavailable with %q", c.who, err, c.says)
+			if err := tryAcquire(t.Context(), addrs, c.tls); err == nil || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), c.wantText) {
+				t.Errorf("%s: got %v, want ErrUnavailable with %q", c.who, err, c.wantText)
 			}
 		})
 	}
 	all.Wait()
 }
 
-func stranger(ctx context.Context, addrs []string, tls *transport.TLS) (err error) {
+func tryAcquire(ctx context.Context, addrs []string, tls *transport.TLS) (err error) {
 	c, err := client.Dial(addrs, client.WithTLS(tls))
 	if err != nil {
 		return fmt.Errorf("dial: %v", err)
@@ -361,8 +361,8 @@ func stranger(ctx context.Context, addrs []string, tls *transport.TLS) (err erro
 			err = closed
 		}
 	}()
-	soon, cancel := context.WithTimeout(ctx, 3*time.Second)
+	shortCtx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
-	_, err = c.TryAcquire(soon, "x")
+	_, err = c.TryAcquire(shortCtx, "x")
 	return err
 }

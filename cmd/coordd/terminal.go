@@ -41,12 +41,12 @@ func (t *terminal) foreground() int {
 // offer moves group to the foreground, unless the terminal is in on-demand mode.
 func (t *terminal) offer(group int) {
 	if t != nil && !t.onDemand {
-		t.give(group)
+		t.setForeground(group)
 	}
 }
 
 // setForeground passes the foreground from this process to group, and reports whether group has it.
-func (t *terminal) give(group int) bool {
+func (t *terminal) setForeground(group int) bool {
 	if t == nil || group == 0 {
 		return false
 	}
@@ -57,7 +57,7 @@ func (t *terminal) give(group int) bool {
 }
 
 // restoreForeground takes the foreground back from group, and reports whether it did.
-func (t *terminal) take(group int) bool {
+func (t *terminal) restoreForeground(group int) bool {
 	if t == nil || group == 0 || t.foreground() != group {
 		return false
 	}
@@ -69,15 +69,15 @@ func (t *terminal) take(group int) bool {
 
 // onStop handles a command that sig has suspended. This process's group must stop too, because it
 // is the only one that the shell can see and resume.
-func (t *terminal) stopped(tree *supervisor.Tree, sig syscall.Signal) {
+func (t *terminal) onStop(tree *supervisor.Tree, sig syscall.Signal) {
 	if t == nil {
 		return
 	}
 	wants := sig == unix.SIGTTIN || sig == unix.SIGTTOU
 	switch {
-	case wants && t.give(tree.Group()):
+	case wants && t.setForeground(tree.Group()):
 		tree.Signal(unix.SIGCONT) // it used the terminal from the background
-	case wants, t.take(tree.Group()), t.foreground() == t.own:
+	case wants, t.restoreForeground(tree.Group()), t.foreground() == t.own:
 		unix.Kill(0, unix.SIGSTOP)
 	}
 }
@@ -89,7 +89,7 @@ func (t *terminal) close(group int, r supervisor.Result, forwarded map[syscall.S
 		return 0
 	}
 	defer t.file.Close()
-	took, sig := t.take(group), r.Status.Signal()
+	took, sig := t.restoreForeground(group), r.Status.Signal()
 	if !took || (sig != unix.SIGINT && sig != unix.SIGQUIT) || forwarded[sig] {
 		return 0
 	}

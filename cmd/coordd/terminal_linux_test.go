@@ -16,18 +16,18 @@ import (
 )
 
 // ptySession is a program on a pseudo-terminal.
-type person struct {
+type ptySession struct {
 	t      *testing.T
 	cmd    *exec.Cmd
 	screen *os.File
-	shown  lines
+	shown  syncBuffer
 	ended  chan struct{}
 }
 
 // startOnPTY starts a program as the session leader of a new terminal.
-func sitDown(t *testing.T, args ...string) *person {
+func startOnPTY(t *testing.T, args ...string) *ptySession {
 	t.Helper()
-	p := &person{t: t, cmd: exec.Command(args[0], args[1:]...), ended: make(chan struct{})}
+	p := &ptySession{t: t, cmd: exec.Command(args[0], args[1:]...), ended: make(chan struct{})}
 	var tty *os.File
 	p.screen, tty = openPTY(t)
 	p.cmd.Stdin, p.cmd.Stdout, p.cmd.Stderr = tty, tty, tty
@@ -51,14 +51,14 @@ func sitDown(t *testing.T, args ...string) *person {
 	return p
 }
 
-func (p *person) types(text string) { fmt.Fprint(p.screen, text) }
+func (p *ptySession) send(text string) { fmt.Fprint(p.screen, text) }
 
-func (p *person) sees(text string) {
+func (p *ptySession) waitOutput(text string) {
 	p.t.Helper()
 	eventually(p.t, 20*time.Second, "the terminal shows "+text, func() bool { return strings.Contains(p.shown.String(), text) })
 }
 
-func (p *person) foreground() int {
+func (p *ptySession) foreground() int {
 	p.t.Helper()
 	group, err := unix.IoctlGetInt(int(p.screen.Fd()), unix.TIOCGPGRP)
 	if err != nil {
@@ -67,12 +67,12 @@ func (p *person) foreground() int {
 	return group
 }
 
-func (p *person) finds(group int) {
+func (p *ptySession) waitForeground(group int) {
 	p.t.Helper()
 	eventually(p.t, 20*time.Second, fmt.Sprintf("group %d is in the foreground", group), func() bool { return p.foreground() == group })
 }
 
-func (p *person) suspended() {
+func (p *ptySession) waitSuspended() {
 	p.t.Helper()
 	eventually(p.t, 20*time.Second, "the program is stopped", func() bool {
 		stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", p.cmd.Process.Pid))
@@ -80,7 +80,7 @@ func (p *person) suspended() {
 	})
 }
 
-func (p *person) leaves() syscall.WaitStatus {
+func (p *ptySession) wait() syscall.WaitStatus {
 	p.t.Helper()
 	select {
 	case <-p.ended:
@@ -91,7 +91,7 @@ func (p *person) leaves() syscall.WaitStatus {
 	}
 }
 
-func TestTerminal(t *testing.T) {
+func TestRunSharesTerminalWithCommand(t *testing.T) {
 	addr := devCluster(t)
 	for name, f := range map[string]func(*testing.T, string){
 		"command":         testTerminalCommand,
@@ -111,52 +111,52 @@ func TestTerminal(t *testing.T) {
 // The command can read from the terminal and receives Ctrl-C and Ctrl-Z. coordd stops along with
 // it.
 func testTerminalCommand(t *testing.T, addr string) {
-	p := sitDown(t, binary(t), "run", "--addr", addr, "terminal", "--", "sh", "-c",
+	p := startOnPTY(t, binary(t), "run", "--addr", addr, "terminal", "--", "sh", "-c",
 		`echo ready; read x; echo "got $x"; read x; echo "got $x"; exec sleep 300`)
-	p.sees("ready")
-	p.types("hello\n")
-	p.sees("got hello")
-	p.types("\x1a") // Ctrl-Z
-	p.suspended()
+	p.waitOutput("ready")
+	p.send("hello\n")
+	p.waitOutput("got hello")
+	p.send("\x1a") // Ctrl-Z
+	p.waitSuspended()
 	_ = p.cmd.Process.Signal(unix.SIGCONT) // as fg does
-	p.types("again\n")
-	p.sees("got again")
-	p.types("\x03") // Ctrl-C
-	if got := p.leaves(); !got.Signaled() || got.Signal() != unix.SIGINT {
+	p.send("again\n")
+	p.waitOutput("got again")
+	p.send("\x03") // Ctrl-C
+	if got := p.wait(); !got.Signaled() || got.Signal() != unix.SIGINT {
 		t.Errorf("got %v, want the wrapper ended by SIGINT, as its command was", p.cmd.ProcessState)
 	}
 }
 
 // The foreground passes to the command and then back to the enclosing script.
 func testTerminalForeground(t *testing.T, addr string) {
-	p := sitDown(t, "sh", "-c", `"$0" run --addr "$1" foreground -- sh -c 'echo "command $$"; read x; echo "got $x"; exit 3'
+	p := startOnPTY(t, "sh", "-c", `"$0" run --addr "$1" foreground -- sh -c 'echo "command $$"; read x; echo "got $x"; exit 3'
 		echo "code $?"; read y; echo "the script got $y"`, binary(t), addr)
-	p.sees("command ")
+	p.waitOutput("command ")
 	var command int
 	eventually(t, 20*time.Second, "the command prints its PID", func() bool {
 		_, text, _ := strings.Cut(p.shown.String(), "command ")
 		n, _ := fmt.Sscanf(text, "%d\r\n", &command)
 		return n == 1
 	})
-	p.finds(command)
-	p.types("one\n")
-	p.sees("got one")
-	p.sees("code 3")
-	p.finds(p.cmd.Process.Pid)
-	p.types("two\n")
-	p.sees("the script got two")
-	if got := p.leaves(); got != 0 {
+	p.waitForeground(command)
+	p.send("one\n")
+	p.waitOutput("got one")
+	p.waitOutput("code 3")
+	p.waitForeground(p.cmd.Process.Pid)
+	p.send("two\n")
+	p.waitOutput("the script got two")
+	if got := p.wait(); got != 0 {
 		t.Errorf("the script exited with %v, want 0", p.cmd.ProcessState)
 	}
 }
 
 // Ctrl-C during --at-least kills coordd with SIGINT, so that an enclosing script stops.
 func testTerminalAtLeast(t *testing.T, addr string) {
-	p := sitDown(t, binary(t), "run", "--addr", addr, "--at-least", "5m", "kept", "true")
-	p.sees("keeping the lease")
-	p.finds(p.cmd.Process.Pid)
-	p.types("\x03")
-	if got := p.leaves(); !got.Signaled() || got.Signal() != unix.SIGINT {
+	p := startOnPTY(t, binary(t), "run", "--addr", addr, "--at-least", "5m", "kept", "true")
+	p.waitOutput("keeping the lease")
+	p.waitForeground(p.cmd.Process.Pid)
+	p.send("\x03")
+	if got := p.wait(); !got.Signaled() || got.Signal() != unix.SIGINT {
 		t.Errorf("got %v, want the wrapper ended by SIGINT", p.cmd.ProcessState)
 	}
 	if got := leaseStatus(t, addr, "kept"); !got.Held {
@@ -167,29 +167,29 @@ func testTerminalAtLeast(t *testing.T, addr string) {
 // With --elect, coordd stays in the foreground, so Ctrl-C ends the campaign even if the command
 // exits with 0.
 func testTerminalElected(t *testing.T, addr string) {
-	p := sitDown(t, binary(t), "run", "--addr", addr, "--elect", "elected", "--", "sh", "-c",
+	p := startOnPTY(t, binary(t), "run", "--addr", addr, "--elect", "elected", "--", "sh", "-c",
 		`trap "echo bye; exit 0" INT; echo ready; while :; do sleep 0.05; done`)
-	p.sees("ready")
-	p.finds(p.cmd.Process.Pid)
-	p.types("\x03")
-	p.sees("bye")
-	if got := p.leaves(); got != 0 {
+	p.waitOutput("ready")
+	p.waitForeground(p.cmd.Process.Pid)
+	p.send("\x03")
+	p.waitOutput("bye")
+	if got := p.wait(); got != 0 {
 		t.Errorf("got %v, want the command's code 0", p.cmd.ProcessState)
 	}
 }
 
 // In each term the command gets the terminal when it reads, and starts with no ignored signals.
 func testTerminalElectedReads(t *testing.T, addr string) {
-	p := sitDown(t, binary(t), "run", "--addr", addr, "--elect", "elected-reads", "--", "sh", "-c",
+	p := startOnPTY(t, binary(t), "run", "--addr", addr, "--elect", "elected-reads", "--", "sh", "-c",
 		`grep SigIgn: /proc/self/status; read x; echo "got $x"; exit 1`)
 	for _, text := range []string{"one", "two"} {
-		p.types(text + "\n")
-		p.sees("got " + text)
-		p.finds(p.cmd.Process.Pid)
+		p.send(text + "\n")
+		p.waitOutput("got " + text)
+		p.waitForeground(p.cmd.Process.Pid)
 	}
-	p.sees("campaigning again in 2s")
-	p.types("\x03")
-	if got := p.leaves(); !got.Signaled() || got.Signal() != unix.SIGINT {
+	p.waitOutput("campaigning again in 2s")
+	p.send("\x03")
+	if got := p.wait(); !got.Signaled() || got.Signal() != unix.SIGINT {
 		t.Errorf("got %v, want it ended by SIGINT between two terms", p.cmd.ProcessState)
 	}
 	got := p.shown.String()
@@ -207,16 +207,16 @@ func testTerminalElectedReads(t *testing.T, addr string) {
 
 // Ctrl-Z suspends both coordd and the elected command, and SIGCONT resumes both.
 func testTerminalElectedStops(t *testing.T, addr string) {
-	p := sitDown(t, binary(t), "run", "--addr", addr, "--elect", "elected-stops", "--", "sh", "-c",
+	p := startOnPTY(t, binary(t), "run", "--addr", addr, "--elect", "elected-stops", "--", "sh", "-c",
 		`trap "echo again" USR1; echo ready; while :; do sleep 0.05; done`)
-	p.sees("ready")
-	p.types("\x1a")
-	p.suspended()
+	p.waitOutput("ready")
+	p.send("\x1a")
+	p.waitSuspended()
 	_ = p.cmd.Process.Signal(unix.SIGCONT)
 	_ = p.cmd.Process.Signal(unix.SIGUSR1)
-	p.sees("again")
-	p.types("\x03")
-	if got := p.leaves(); !got.Exited() || got.ExitStatus() != 128+2 {
+	p.waitOutput("again")
+	p.send("\x03")
+	if got := p.wait(); !got.Exited() || got.ExitStatus() != 128+2 {
 		t.Errorf("got %v, want code %d", p.cmd.ProcessState, 128+2)
 	}
 }

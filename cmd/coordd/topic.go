@@ -29,25 +29,25 @@ works without a quorum. Readers save their own position and can resume at any no
 }
 
 // topicPositionFlag is a position in a topic.
-type placeFlag vclock.Context
+type topicPositionFlag vclock.Context
 
-func (p *placeFlag) Type() string   { return "position" }
-func (p *placeFlag) String() string { return vclock.Context(*p).String() }
+func (p *topicPositionFlag) Type() string   { return "position" }
+func (p *topicPositionFlag) String() string { return vclock.Context(*p).String() }
 
-func (p *placeFlag) Set(s string) error {
+func (p *topicPositionFlag) Set(s string) error {
 	c, err := vclock.ParseContext(s, topics.MaxContext)
 	if err != nil {
 		return errors.New("want a position from coordd topic publish or coordd topic tail -o json")
 	}
-	*p = placeFlag(c)
+	*p = topicPositionFlag(c)
 	return nil
 }
 
 func newTopicPublish() *cobra.Command {
 	var (
-		conn    connection
+		conn    clientFlags
 		out     output
-		after   placeFlag
+		after   topicPositionFlag
 		confirm confirmFlag
 	)
 	cmd := &cobra.Command{
@@ -63,7 +63,7 @@ To keep two messages in order, pass the first one's position as --after.`,
 			if err := topics.ValidateTopic(args[0]); err != nil {
 				return err
 			}
-			payload, err := readAll(cmd.InOrStdin(), args[1:], topics.MaxPayload)
+			payload, err := readInput(cmd.InOrStdin(), args[1:], topics.MaxPayload)
 			if err != nil {
 				return err
 			}
@@ -90,8 +90,8 @@ To keep two messages in order, pass the first one's position as --after.`,
 
 // publish retries until the message is confirmed or --timeout elapses. If it returns both a receipt
 // and an error, the message is stored but not confirmed.
-func publish(ctx context.Context, conn *connection, p topics.Publish, confirm peers.Confirmation) (r peers.Receipt, err error) {
-	err = conn.ask(ctx, func(ctx context.Context, c *transport.Conn) (err error) {
+func publish(ctx context.Context, conn *clientFlags, p topics.Publish, confirm peers.Confirmation) (r peers.Receipt, err error) {
+	err = conn.call(ctx, func(ctx context.Context, c *transport.Conn) (err error) {
 		got, err := c.Topics().Publish(ctx, p, confirm)
 		if stored, ok := errors.AsType[*peers.UnconfirmedError](err); ok {
 			got = stored.Receipt
@@ -116,9 +116,9 @@ func (v publishedView) writeText(w io.Writer) { writeFields(w, "id", v.ID, "posi
 
 func newTopicTail() *cobra.Command {
 	var (
-		conn   connection
+		conn   clientFlags
 		out    output
-		from   placeFlag
+		from   topicPositionFlag
 		follow bool
 	)
 	cmd := &cobra.Command{
@@ -168,7 +168,7 @@ func validateReadable(topic string) error {
 
 func newTopicList() *cobra.Command {
 	var (
-		conn connection
+		conn clientFlags
 		out  output
 	)
 	cmd := &cobra.Command{
@@ -180,8 +180,8 @@ func newTopicList() *cobra.Command {
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			view := topicsView{Topics: []topicView{}}
-			err := conn.ask(cmd.Context(), func(ctx context.Context, c *transport.Conn) error {
-				all, err := c.Topics().Topics(ctx, prefixOf(args))
+			err := conn.call(cmd.Context(), func(ctx context.Context, c *transport.Conn) error {
+				all, err := c.Topics().Topics(ctx, prefixArg(args))
 				for _, t := range all {
 					view.Topics = append(view.Topics, topicView{Topic: t.Name, Messages: t.Messages, Bytes: t.Bytes, Position: t.Has.String()})
 				}

@@ -24,7 +24,7 @@ type subscriber struct {
 // run delivers each event once. With follow set, it never returns nil.
 func (s *subscriber) run(ctx context.Context, conn *transport.Conn, on func(topics.Event) error) error {
 	if s.follow { // the topic may be idle, so --timeout only covers reaching a node
-		err := untilAnswered(ctx, s.timeout, "--timeout", func(ctx context.Context) error {
+		err := retry(ctx, s.timeout, "--timeout", func(ctx context.Context) error {
 			_, err := conn.Topics().Topics(ctx, s.topic)
 			return err
 		})
@@ -32,43 +32,43 @@ func (s *subscriber) run(ctx context.Context, conn *transport.Conn, on func(topi
 			return err
 		}
 	}
-	ctx, search, end := untilFound(ctx, s.timeout)
+	ctx, search, end := withIdleTimeout(ctx, s.timeout)
 	defer end()
 	if s.follow {
 		search.Stop()
 	}
-	var said error
-	var silence silence
-	for pause := minPause; ; pause = min(2*pause, maxPause) {
+	var lastErr error
+	var down outage
+	for pause := minRetryDelay; ; pause = min(2*pause, maxRetryDelay) {
 		err := conn.Topics().Subscribe(ctx, s.topic, s.at, s.follow, func(e topics.Event) error {
-			pause = minPause
+			pause = minRetryDelay
 			if s.at = e.Position; !s.follow {
 				search.Reset(s.timeout)
 			}
 			return on(e)
 		})
-		if !again(err) {
+		if !retryable(err) {
 			return err
 		}
 		if ctx.Err() == nil {
-			said = err
+			lastErr = err
 		}
-		if s.follow && silence.breaks(err) {
+		if s.follow && down.shouldWarn(err) {
 			fmt.Fprintf(s.stderr, "coordd: %v; retrying\n", err)
 		}
 		if !sleep(ctx, pause) {
-			return s.stopped(ctx, said)
+			return s.stopError(ctx, lastErr)
 		}
 	}
 }
 
 // stopError combines the last error from a node with the cause of ctx.
-func (s *subscriber) stopped(ctx context.Context, said error) error {
+func (s *subscriber) stopError(ctx context.Context, lastErr error) error {
 	switch {
-	case said == nil && s.follow: // an idle topic is not an error
+	case lastErr == nil && s.follow: // an idle topic is not an error
 		return context.Cause(ctx)
-	case said == nil:
-		said = &leases.UnavailableError{Reason: fmt.Sprintf("cannot read topic %q to its end", s.topic)}
+	case lastErr == nil:
+		lastErr = &leases.UnavailableError{Reason: fmt.Sprintf("cannot read topic %q to its end", s.topic)}
 	}
-	return fmt.Errorf("%w: %w", said, context.Cause(ctx))
+	return fmt.Errorf("%w: %w", lastErr, context.Cause(ctx))
 }

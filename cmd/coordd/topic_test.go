@@ -48,15 +48,15 @@ func TestTopicUsage(t *testing.T) {
 	}
 }
 
-func TestDevTopics(t *testing.T) {
+func TestTopicsAndEventsReachAllMembers(t *testing.T) {
 	port := freePorts(t, devNodes)
 	dev := launch(t, "dev", "--listen", loopbackAddr(port), "--topic-messages", "3")
-	dev.says("Type this in two other terminals", 15*time.Second)
+	dev.waitOutput("Type this in two other terminals", 15*time.Second)
 	at := func(i int) string { return loopbackAddr(port + i*devPortStep) }
 	t.Setenv("COORDD_ADDR", at(0))
 	publish := func(node int, text string, flags ...string) (view publishedView) {
 		t.Helper()
-		got := command(t, append([]string{"topic", "publish", "stock", written(t, text), "--addr", at(node), "-o", "json"}, flags...)...)
+		got := command(t, append([]string{"topic", "publish", "stock", tempFile(t, text), "--addr", at(node), "-o", "json"}, flags...)...)
 		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
 			t.Fatalf("publish %q: got %+v (%v)", text, got, err)
 		}
@@ -65,7 +65,7 @@ func TestDevTopics(t *testing.T) {
 	follower := launch(t, "topic", "tail", "stock", "--follow", "--addr", at(2))
 	one := publish(0, "one")
 	two := publish(1, "two\n", "--after", one.Position, "--confirm", "all")
-	follower.says("one\ntwo\n", 10*time.Second)
+	follower.waitOutput("one\ntwo\n", 10*time.Second)
 
 	if got := command(t, "topic", "tail", "stock", "--addr", at(2)); got.code != 0 || got.stdout != "one\ntwo\n" {
 		t.Errorf("got %+v, want both in order", got)
@@ -101,7 +101,7 @@ func testDevEvents(t *testing.T, socket string) {
 	if got := command(t, "run", "nightly", "--", "true"); got.code != 0 {
 		t.Fatalf("got %+v", got)
 	}
-	said := func(flags ...string) string {
+	logs := func(flags ...string) string {
 		t.Helper()
 		got := command(t, append([]string{"events"}, flags...)...)
 		if got.code != 0 {
@@ -110,12 +110,12 @@ func testDevEvents(t *testing.T, socket string) {
 		return got.stdout
 	}
 	eventually(t, 10*time.Second, "the changes of the lease", func() bool {
-		all := said()
+		all := logs()
 		granted, released := strings.Index(all, "granted      nightly"), strings.Index(all, "released     nightly")
 		return granted >= 0 && granted < released
 	})
 	follower := launch(t, "events", "--follow")
-	if got := command(t, "checkpoint", "put", "nightly", written(t, "37"), "--token", "7"); got.code != exitLost {
+	if got := command(t, "checkpoint", "put", "nightly", tempFile(t, "37"), "--token", "7"); got.code != exitLost {
 		t.Errorf("got %+v, want it rejected", got)
 	}
 	if got := command(t, "failover", "--to", "fallback", "--admin-socket", socket); got.code != 0 {
@@ -129,7 +129,7 @@ func testDevEvents(t *testing.T, socket string) {
 		want = append(want, name+" (dev)          mode fallback in epoch 2: handover by ")
 	}
 	eventually(t, 15*time.Second, "each event appears once", func() bool {
-		all := said("--concurrent") // a single site has no concurrent events
+		all := logs("--concurrent") // a single site has no concurrent events
 		for _, w := range want {
 			if n := strings.Count(all, w); n > 1 {
 				t.Fatalf("%q appears %d times in %s", w, n, all)
@@ -140,9 +140,9 @@ func testDevEvents(t *testing.T, socket string) {
 		return !strings.Contains(all, "concurrent with")
 	})
 	for _, w := range want[1:] { // the first may precede the start of --follow
-		follower.says(w, 10*time.Second)
+		follower.waitOutput(w, 10*time.Second)
 	}
-	for _, line := range strings.Split(strings.TrimSpace(said("-o", "json")), "\n") {
+	for _, line := range strings.Split(strings.TrimSpace(logs("-o", "json")), "\n") {
 		var v eventView
 		if err := json.Unmarshal([]byte(line), &v); err != nil || v.Source == "" || v.Kind == "" {
 			t.Errorf("got %s (%v), want an event", line, err)

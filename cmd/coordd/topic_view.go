@@ -34,7 +34,7 @@ func viewMessage(e topics.Event) messageView {
 		return v
 	}
 	payload := append([]byte{}, m.Payload...)
-	v.ID, v.Payload, v.Node, v.Site, v.At = m.Dot.String(), &payload, m.Node, m.Site, timeOfDay(time.UnixMilli(m.At))
+	v.ID, v.Payload, v.Node, v.Site, v.At = m.Dot.String(), &payload, m.Node, m.Site, optionalTime(time.UnixMilli(m.At))
 	return v
 }
 

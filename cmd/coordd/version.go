@@ -29,11 +29,11 @@ func newVersion() *cobra.Command {
 }
 
 type versionView struct {
-	Release  string      `json:"release"`
-	Commit   string      `json:"commit,omitempty"`
-	Go       string      `json:"go"`
-	Platform string      `json:"platform"`
-	Reads    formatsView `json:"max_versions"`
+	Release     string      `json:"release"`
+	Commit      string      `json:"commit,omitempty"`
+	Go          string      `json:"go"`
+	Platform    string      `json:"platform"`
+	MaxVersions formatsView `json:"max_versions"`
 }
 
 type formatsView struct {
@@ -43,11 +43,11 @@ type formatsView struct {
 
 func newVersionView() versionView {
 	return versionView{
-		Release:  version.Release,
-		Commit:   version.Commit(),
-		Go:       runtime.Version(),
-		Platform: runtime.GOOS + "/" + runtime.GOARCH,
-		Reads:    formatsView{Op: leasetable.OpVersion, Snapshot: leasetable.SnapshotVersion},
+		Release:     version.Release,
+		Commit:      version.Commit(),
+		Go:          runtime.Version(),
+		Platform:    runtime.GOOS + "/" + runtime.GOARCH,
+		MaxVersions: formatsView{Op: leasetable.OpVersion, Snapshot: leasetable.SnapshotVersion},
 	}
 }
 
@@ -56,5 +56,5 @@ func (v versionView) writeText(w io.Writer) {
 		"coordd", v.Release,
 		"commit", v.Commit,
 		"built by", v.Go+" for "+v.Platform,
-		"reads", fmt.Sprintf("ops up to version %d, snapshots up to version %d", v.Reads.Op, v.Reads.Snapshot))
+		"reads", fmt.Sprintf("ops up to version %d, snapshots up to version %d", v.MaxVersions.Op, v.MaxVersions.Snapshot))
 }
