@@ -12,25 +12,24 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// nodeTimeout is what one node is given to take a change and have it confirmed, and
-// completeReadTimeout to hear all others, before another node is asked.
+// How long one node may take before the call moves on to the next.
 const (
 	nodeTimeout         = 5 * time.Second
 	completeReadTimeout = time.Minute
 )
 
-// anyNodeCall is one that any node can answer.
+// anyNodeCall is a call that any node can serve.
 type anyNodeCall struct {
-	timeout      time.Duration // with each node, at most
-	fullDeadline bool          // a node may use up the time of those after it: half an answer is one too
+	timeout      time.Duration // per node
+	fullDeadline bool          // one node may use the whole deadline, because a partial result is useful
 	final        func(error) bool
 	call         func(context.Context, *link) error
 }
 
-// isFinalForRead reports whether err is an answer of a node that any other would give too.
+// isFinalForRead reports whether every other node would also return err.
 func isFinalForRead(err error) bool { return errors.Is(err, leases.ErrInvalid) }
 
-// isFinalForWrite is refused for what changes something.
+// isFinalForWrite reports whether a write that failed with err must not be retried elsewhere.
 func isFinalForWrite(err error) bool {
 	for _, word := range []error{checkpoints.ErrStale, peers.ErrUnconfirmed, leases.ErrInvalid, leases.ErrExhausted} {
 		if errors.Is(err, word) && !errors.Is(err, leases.ErrUnknownOutcome) {
@@ -40,22 +39,21 @@ func isFinalForWrite(err error) bool {
 	return false
 }
 
-// callAnyNode asks one node after another until one has answered, with nil or finally. It
-// begins where the last question was answered, or after the node that did not. An error
-// that is not final is an unknown outcome where any node left it so.
+// callAnyNode tries the nodes in turn until one succeeds or returns a final error. It starts at the
+// last node that responded. If all fail and any outcome was unknown, so is the overall outcome.
 func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 	s := c.newAnyNodeSearch()
 	s.timeout, s.fullDeadline = q.timeout, q.fullDeadline
 	var final, unknown error
 	_, err := c.walk(ctx, s, func(ctx context.Context, l *link, _ *search) error {
-		err := c.verifyCluster(ctx, l) // before it is asked, as far as can be seen: no other cluster is to take a change
+		err := c.verifyCluster(ctx, l) // check first, to avoid writing to another cluster
 		if err == nil {
 			if err = q.call(ctx, l); errors.Is(err, leases.ErrUnknownOutcome) {
 				unknown = err
 			}
 		}
 		if err == nil || q.final(err) {
-			if other := c.verifyCluster(ctx, l); other != nil { // it leads elsewhere since then
+			if other := c.verifyCluster(ctx, l); other != nil { // the link may have reconnected meanwhile
 				return other
 			}
 			c.recordAnyNodeResult(l.addr, true)
@@ -74,16 +72,15 @@ func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 	return err
 }
 
-// newAnyNodeSearch is a search for any node.
 func (c *Conn) newAnyNodeSearch() *search {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := newSearch(slices.Concat(c.cfg.Addrs[c.anyNodeStart:], c.cfg.Addrs[:c.anyNodeStart]), "", "")
-	s.wanted = "node that answers"
+	s.wanted = "available node"
 	return s
 }
 
-// recordAnyNodeResult lets the next search for any node begin with the one at addr, or after it.
+// recordAnyNodeResult makes the next call start at addr if it responded, and after addr otherwise.
 func (c *Conn) recordAnyNodeResult(addr string, answered bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -14,20 +14,17 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// checkpointBackend is a Conn as a checkpoints.Backend: any node will do.
 type checkpointBackend struct{ *Conn }
 
 var _ checkpoints.Backend = checkpointBackend{}
 
-// Checkpoints returns what saves over c, and ends with c.
+// Checkpoints returns a checkpoint backend that uses any available node. It is closed with c.
 func (c *Conn) Checkpoints() checkpoints.Backend { return checkpointBackend{c} }
 
-// largeMessages lets the messages of a call be as long as checkpoints make them.
 var largeMessages = []grpc.CallOption{grpc.MaxCallSendMsgSize(wire.MaxPutRequest), grpc.MaxCallRecvMsgSize(wire.MaxCheckpointResponse)}
 
-// Put is described at checkpoints.Backend. A Put whose answer is lost is repeated at
-// the next node, as the same Put: an error of that one does not say what the one before
-// has done.
+// Put implements checkpoints.Backend. If the response is lost, it retries at the next node. An
+// error from the retry does not rule out that the first request took effect.
 func (c checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
 	request := wire.ToPutRequest(p, want)
 	r, err := c.write(ctx, isFinalForWrite, func(ctx context.Context, l *link) (peers.Receipt, error) {
@@ -40,8 +37,7 @@ func (c checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peer
 	return r, restoreContext(err, p.Next)
 }
 
-// write has any node change something. ask returns the error of the node, or of an
-// answer that makes no sense.
+// write performs a write at any node.
 func (c *Conn) write(ctx context.Context, final func(error) bool, ask func(context.Context, *link) (peers.Receipt, error)) (r peers.Receipt, err error) {
 	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, fullDeadline: true, final: final, call: func(ctx context.Context, l *link) (err error) {
 		r, err = ask(ctx, l)
@@ -50,8 +46,7 @@ func (c *Conn) write(ctx context.Context, final func(error) bool, ask func(conte
 	return r, err
 }
 
-// restoreContext gives a receipt that came without its context, which was too long for an
-// error, one that is as good: what the writer has read, and this change.
+// restoreContext rebuilds the context of an unconfirmed receipt if it was too long for the error.
 func restoreContext(err error, next func(vclock.Dot) vclock.Context) error {
 	var stored *peers.UnconfirmedError
 	if errors.As(err, &stored) && stored.Receipt.Context.IsEmpty() && !stored.Receipt.Dot.IsZero() {
@@ -60,7 +55,7 @@ func restoreContext(err error, next func(vclock.Dot) vclock.Context) error {
 	return err
 }
 
-// Drop is described at checkpoints.Backend.
+// Drop implements checkpoints.Backend.
 func (c checkpointBackend) Drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error) {
 	request := &coorddv1.ResolveCheckpointRequest{Lease: k.Lease, Key: k.Name, Confirm: wire.ToConfirmation(want)}
 	for _, d := range dots {
@@ -75,8 +70,8 @@ func (c checkpointBackend) Drop(ctx context.Context, k checkpoints.Key, dots []v
 	})
 }
 
-// Get is described at checkpoints.Backend. What is not complete at one node may be so at
-// another, which hears more of the members.
+// Get implements checkpoints.Backend. It retries an incomplete read at the other nodes, which may
+// reach more members.
 func (c checkpointBackend) Get(ctx context.Context, k checkpoints.Key, reading checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	timeout := nodeTimeout
 	if reading.Complete {
@@ -105,7 +100,7 @@ func (c checkpointBackend) Get(ctx context.Context, k checkpoints.Key, reading c
 	return checkpoints.ReadResult{}, err
 }
 
-// List is described at checkpoints.Backend.
+// List implements checkpoints.Backend.
 func (c checkpointBackend) List(ctx context.Context, listing checkpoints.ListRequest) (p checkpoints.Page, err error) {
 	if err := listing.Validate(); err != nil {
 		return p, err
@@ -122,8 +117,8 @@ func (c checkpointBackend) List(ctx context.Context, listing checkpoints.ListReq
 	return p, err
 }
 
-// Watch is described at checkpoints.Backend. When the node breaks it ends with
-// leases.ErrUnavailable: the next Watch asks another one.
+// Watch implements checkpoints.Backend. If the node fails, it returns leases.ErrUnavailable and the
+// next Watch uses another node.
 func (c checkpointBackend) Watch(ctx context.Context, prefix string, on func(*checkpoints.View) error) error {
 	if err := leases.ValidateList(prefix, "", 1); err != nil {
 		return err

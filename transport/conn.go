@@ -17,45 +17,42 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// maxAddrs bounds the addresses of one Conn.
 const maxAddrs = 64
 
-// DialConfig says how to reach a cluster.
+// DialConfig describes how to reach a cluster.
 type DialConfig struct {
-	Addrs   []string // "host:port" of any of its nodes; at least one
+	Addrs   []string // "host:port" of 1 to 64 nodes
 	TLS     *TLS     // nil: plaintext
 	Network Network  // nil: TCP
 	Log     *slog.Logger
 }
 
-// Conn is a connection to a cluster through any of its addresses. It is a
-// leases.Backend and safe for concurrent use. It accepts the answers of one
-// cluster only, the first that it was connected to.
+// Conn is a connection to a cluster. It implements leases.Backend and is safe for concurrent use.
+// It pins the ID of the first cluster that it reaches and rejects responses from any other.
 type Conn struct {
 	cfg     DialConfig
 	rules   rules.Set
-	ctx     context.Context // ends with Close
+	ctx     context.Context // canceled by Close
 	cancel  context.CancelCauseFunc
-	running sync.WaitGroup // what Close waits for: searches, and the sessions' goroutines
+	running sync.WaitGroup // searches and session goroutines; Close waits for them
 
-	mu           sync.Mutex       // guards what follows
+	mu           sync.Mutex       // guards the fields below
 	pinned       leases.ID        // zero: no cluster yet
-	links        map[string]*link // by address, in use and spare ones; those that are spoiled are not here
-	start        int              // the index in Addrs that a search starts with
-	first        string           // an address that comes before it; empty: none
-	avoid        string           // where the last conversation broke; empty: none did
-	watchAvoid   string           // where the last watch broke; empty: none did
-	anyNodeStart int              // the index in Addrs that a search for any node starts with
+	links        map[string]*link // active and idle links by address
+	start        int              // index in Addrs where the next search starts
+	first        string           // if set, the address to try first
+	avoid        string           // if set, where the last session stream failed
+	watchAvoid   string           // if set, where the last watch failed
+	anyNodeStart int              // like start, for calls that any node can serve
 }
 
 var _ leases.Backend = (*Conn)(nil)
 
 func init() { transporthook.SetRules = func(c any, set rules.Set) { c.(*Conn).rules = set } }
 
-var errConnClosed = fmt.Errorf("%w: the connection to the cluster was closed", leases.ErrClosed)
+var errConnClosed = fmt.Errorf("%w: connection is no longer usable", leases.ErrClosed)
 
-// Dial returns a Conn. It does no I/O: the first Open or Status does. The
-// errors are *leases.InvalidError.
+// Dial returns a Conn that connects on first use. Its errors are of type *leases.InvalidError.
 func Dial(cfg DialConfig) (*Conn, error) {
 	if len(cfg.Addrs) == 0 || len(cfg.Addrs) > maxAddrs {
 		return nil, &leases.InvalidError{Field: "addresses", Value: fmt.Sprint(len(cfg.Addrs)), Want: fmt.Sprintf("from 1 to %d", maxAddrs)}
@@ -76,8 +73,8 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	return &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: make(map[string]*link)}, nil
 }
 
-// Close ends all conversations, calls and watches, and waits for their
-// goroutines; so it must not be called by the function of an event or a watch. It is idempotent.
+// Close ends all sessions, calls and watches and waits for their goroutines, so it must not be
+// called from an event or watch callback. It is idempotent.
 func (c *Conn) Close() error {
 	c.mu.Lock()
 	c.cancel(errConnClosed)
@@ -85,15 +82,14 @@ func (c *Conn) Close() error {
 	c.running.Wait()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, l := range c.links { // spare ones: there is nobody left to use them
+	for _, l := range c.links { // only idle links remain
 		l.cc.Close()
 	}
 	clear(c.links)
 	return nil
 }
 
-// enter counts in somebody whom Close waits for until c.run.Done, and reports
-// whether c is open.
+// enter reports whether c is open. If so, the caller must call c.running.Done.
 func (c *Conn) enter() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -104,9 +100,8 @@ func (c *Conn) enter() bool {
 	return true
 }
 
-// Open begins a conversation with the serving node. It asks each address at
-// most once, for about a second each, and follows what they say of the leader.
-// The error has what each of them said.
+// Open opens a session at the serving node. It tries each address at most once, for about a second,
+// and follows redirects to the leader.
 func (c *Conn) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
 	if id.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}
@@ -122,10 +117,9 @@ func (c *Conn) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (l
 	return opened, nil
 }
 
-// Status asks about a lease, or with an empty name about the cluster. The
-// answer is the serving leader's if one is found, else the best that a node
-// knows: then its cluster part says that it does not serve, and there is no
-// lease part. The error has what each address said.
+// Status describes the cluster and, if name is not empty, that lease. If no serving node is found,
+// it returns another node's view, in which Cluster.Serving is false and Lease is nil. It fails only
+// if no node responds.
 func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusResponse, error) {
 	if name != "" {
 		if err := leases.ValidateName(name); err != nil {
@@ -141,7 +135,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 	err := c.search(ctx, func(ctx context.Context, l *link, s *search) error {
 		r, err := c.nodeStatus(ctx, l, name)
 		if err != nil {
-			// A node that cannot tell about the lease may still know the cluster.
+			// A node that cannot read the lease may still describe the cluster.
 			if name != "" {
 				if view, err := c.nodeStatus(ctx, l, ""); err == nil {
 					look(view)
@@ -155,7 +149,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 		}
 		look(r)
 		s.hint(r.GetCluster().GetLeaderAddress())
-		return &leases.UnavailableError{Reason: "the node does not serve: " + r.GetCluster().GetState()}
+		return &leases.UnavailableError{Reason: "node is not serving: " + r.GetCluster().GetState()}
 	})
 	if best != nil {
 		return best, nil
@@ -163,7 +157,6 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 	return nil, err
 }
 
-// nodeStatus is one node's Status.
 func (c *Conn) nodeStatus(ctx context.Context, l *link, name string) (*coorddv1.StatusResponse, error) {
 	r, err := coorddv1.NewCoorddClient(l.cc).Status(ctx, &coorddv1.StatusRequest{Name: name})
 	if err != nil {
@@ -172,11 +165,11 @@ func (c *Conn) nodeStatus(ctx context.Context, l *link, name string) (*coorddv1.
 	if id, err := leases.ParseID(r.GetCluster().GetCluster()); err == nil {
 		return r, c.checkCluster(id, false)
 	}
-	return r, nil // it belongs to none yet
+	return r, nil // the node has no cluster yet
 }
 
-// checkCluster returns a *leases.WrongClusterError unless cluster is the pinned one.
-// If none is yet and pin says so, it becomes that.
+// checkCluster returns a *leases.WrongClusterError if another cluster is pinned. If none is pinned
+// and pin is true, it pins this one.
 func (c *Conn) checkCluster(cluster leases.ID, pin bool) error {
 	if !c.rules.On(rules.ClusterPin) {
 		return nil
@@ -195,7 +188,7 @@ func (c *Conn) checkCluster(cluster leases.ID, pin bool) error {
 	return nil
 }
 
-// pinnedCluster is the pinned cluster as an Open names it.
+// pinnedCluster returns the pinned cluster ID, or nil.
 func (c *Conn) pinnedCluster() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -205,7 +198,7 @@ func (c *Conn) pinnedCluster() []byte {
 	return bytes.Clone(c.pinned[:])
 }
 
-// startSession starts a conversation's goroutines, unless c is closed.
+// startSession starts the session's goroutines. It returns false if c is closed.
 func (c *Conn) startSession(s *session) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -216,11 +209,11 @@ func (c *Conn) startSession(s *session) bool {
 	s.link.refs++
 	c.running.Go(s.send)
 	c.running.Go(s.receive)
-	c.cfg.Log.Debug("conversation began", "node", s.info.Node, "addr", s.link.addr)
+	c.cfg.Log.Debug("session opened", "node", s.info.Node, "addr", s.link.addr)
 	return true
 }
 
-// sessionEnded notes that a conversation has ended for the reason err.
+// sessionEnded releases the session's link and steers the next search away from its node.
 func (c *Conn) sessionEnded(s *session, err error) {
 	c.mu.Lock()
 	c.avoid, c.first = s.link.addr, ""
@@ -229,6 +222,6 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		c.first = other.Leader
 	}
 	c.mu.Unlock()
-	c.cfg.Log.Debug("conversation ended", "node", s.info.Node, "addr", s.link.addr, "err", err)
+	c.cfg.Log.Debug("session ended", "node", s.info.Node, "addr", s.link.addr, "err", err)
 	c.releaseLink(s.link, s.link.needsRedial(errors.Is(err, leases.ErrClosed)))
 }

@@ -25,17 +25,14 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// wire.ConnectTimeout bounds one attempt to connect, backoffLimit the pause between
-// two. idleTimeout is how long a Conn keeps a connection that nobody uses.
 const (
 	backoffLimit = 3 * time.Second
 	idleTimeout  = time.Minute
 )
 
-// NewClientConn returns a gRPC connection to the node at addr over n. It does
-// no I/O yet. Its unary calls fail with the errors of package leases:
-// ErrUnavailable where the request has certainly not left, else what the node
-// said, else ErrUnknownOutcome. The caller closes it.
+// NewClientConn returns a gRPC connection to the node at addr, which connects on first use. Unary
+// calls fail with leases.ErrUnavailable if the request was never sent, with the node's error if it
+// responded, and with leases.ErrUnknownOutcome otherwise. The caller must close it.
 func NewClientConn(addr string, t *TLS, n Network) (*grpc.ClientConn, error) {
 	l, err := newLink(addr, t, n, 0)
 	if err != nil {
@@ -44,20 +41,18 @@ func NewClientConn(addr string, t *TLS, n Network) (*grpc.ClientConn, error) {
 	return l.cc, nil
 }
 
-// link is a gRPC connection that remembers why it last could not be made:
-// gRPC's own message buries that.
+// link is a gRPC connection that records its last connect error, which gRPC's messages obscure.
 type link struct {
 	addr         string
 	cc           *grpc.ClientConn
 	lastErr      atomic.Pointer[error]
 	dials        atomic.Uint64
-	verifiedDial atomic.Uint64 // the dial whose connection leads to the pinned cluster; 0: none
+	verifiedDial atomic.Uint64 // value of dials when the cluster ID was last verified
 
-	refs int // guarded by the mu of the Conn that it belongs to
+	refs int // guarded by Conn.mu
 }
 
-// newLink returns a link that disconnects when it was not used for the time of
-// spare, and connects again for the next use; 0: it never does.
+// newLink returns a link that disconnects after the idle time (0: never) and reconnects on demand.
 func newLink(addr string, t *TLS, n Network, spare time.Duration) (*link, error) {
 	l := &link{addr: addr}
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
@@ -71,7 +66,7 @@ func newLink(addr string, t *TLS, n Network, spare time.Duration) (*link, error)
 	}
 	cc, err := grpc.NewClient("passthrough:///"+addr,
 		grpc.WithContextDialer(dial),
-		// The dialer does the TLS handshake, if there is one.
+		// The dialer performs the TLS handshake.
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: backoffLimit},
@@ -94,7 +89,7 @@ func newLink(addr string, t *TLS, n Network, spare time.Duration) (*link, error)
 }
 
 func (l *link) unary(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	var to peer.Peer // stays empty if the request never had a connection to leave by
+	var to peer.Peer // stays empty if the request was never sent
 	err := invoke(ctx, method, req, reply, cc, append(slices.Clip(opts), grpc.Peer(&to))...)
 	switch {
 	case err == nil:
@@ -103,13 +98,13 @@ func (l *link) unary(ctx context.Context, method string, req, reply any, cc *grp
 		return l.connectError(ctx, err)
 	}
 	if st := status.Convert(err); contextDone(ctx) && len(st.Details()) == 0 && (st.Code() == codes.DeadlineExceeded || st.Code() == codes.Canceled) {
-		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, wire.DescribeCause(context.Cause(ctx))) // which knows the bound
+		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, wire.DescribeCause(context.Cause(ctx))) // the cause names the timeout
 	}
 	return wire.FromGRPC(err)
 }
 
-// connectError returns what err says about a request that changed nothing: the
-// node's own words, or why there were none as an *UnavailableError.
+// connectError converts the error of a request that had no effect. It returns the node's error if
+// there is one, and a *leases.UnavailableError otherwise.
 func (l *link) connectError(ctx context.Context, err error) error {
 	st := status.Convert(err)
 	for _, d := range st.Details() {
@@ -126,19 +121,18 @@ func (l *link) connectError(ctx context.Context, err error) error {
 	return &leases.UnavailableError{Reason: wire.Truncate(reason, wire.MaxReason)}
 }
 
-// trimConnectError is what gRPC's message says of a connection that could not be made,
-// without gRPC's own words around it.
+// trimConnectError strips gRPC's wrapping from a connect error.
 func trimConnectError(message string) string {
 	message = strings.TrimSuffix(strings.TrimPrefix(message, `connection error: desc = "`), `"`)
 	message = strings.TrimPrefix(message, "transport: Error while dialing: ")
 	if why, ok := strings.CutPrefix(message, "error reading server preface: "); ok {
-		return "what listens there is no coordd node (" + why + ")"
+		return "not a coordd node (" + why + ")"
 	}
 	return message
 }
 
-// contextDone reports whether ctx has ended. A node may notice the deadline before ctx's timer has
-// fired: then that is waited for, so that ctx has its cause and no other node is blamed.
+// contextDone reports whether ctx is done. A node can notice the deadline before the local timer
+// fires, so it waits for an overdue timer. Otherwise the timeout would be blamed on the next node.
 func contextDone(ctx context.Context) bool {
 	if end, bounded := ctx.Deadline(); bounded && time.Until(end) <= 0 {
 		<-ctx.Done()
@@ -146,7 +140,7 @@ func contextDone(ctx context.Context) bool {
 	return ctx.Err() != nil
 }
 
-// describeNetError leaves the addresses out of a network's error: the one is said anyway.
+// describeNetError omits the addresses from a network error, because the caller reports them.
 func describeNetError(err error) string {
 	if op, ok := err.(*net.OpError); ok {
 		err = op.Err
@@ -154,11 +148,11 @@ func describeNetError(err error) string {
 	if err == io.EOF {
 		return "the server closed the connection"
 	}
-	return err.Error()
+	return strings.TrimPrefix(err.Error(), "connect: ")
 }
 
-// firstReadConn tells its link what its first read came to: a server refuses a
-// client's certificate, or plaintext, only after the client's handshake.
+// firstReadConn records the result of its first read in the link. A server rejects a client
+// certificate, or plaintext, only after the client has finished its handshake.
 type firstReadConn struct {
 	net.Conn
 	link *link
@@ -178,7 +172,7 @@ func (c *firstReadConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// acquireLink returns the link to addr for use until releaseLink.
+// acquireLink returns the link to addr. The caller must call releaseLink.
 func (c *Conn) acquireLink(addr string) (*link, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -194,10 +188,9 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 	return l, nil
 }
 
-// releaseLink ends a use of l. Without users it is kept for the next if its address
-// is one of the configuration's: connecting costs both ends a handshake, and
-// when a leader has gone all of its clients search at once, again and again,
-// until there is another. A spoiled one gets no new users.
+// releaseLink drops a reference to l. If discard is true, l is not reused. Otherwise idle links to
+// configured addresses stay open, because all clients search repeatedly during an election and each
+// new connection costs a handshake.
 func (c *Conn) releaseLink(l *link, spoiled bool) {
 	c.mu.Lock()
 	l.refs--
@@ -213,9 +206,8 @@ func (c *Conn) releaseLink(l *link, spoiled bool) {
 	}
 }
 
-// needsRedial reports whether whoever comes next had better connect anew, which
-// looks the name up again and does not wait for gRPC's backoff. silent says that
-// there was no answer over l: the node hangs, or is no longer there.
+// needsRedial reports whether l should be replaced. A new link resolves the host name again and
+// skips gRPC's backoff.
 func (l *link) needsRedial(silent bool) bool {
 	state := l.cc.GetState()
 	return silent || state != connectivity.Ready && state != connectivity.Idle

@@ -10,8 +10,7 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// Get is described at leases.Directory. Like Open it asks each address at most
-// once, and follows what they say of the leader.
+// Get implements leases.Reader. It finds the serving node as Open does.
 func (c *Conn) Get(ctx context.Context, name string) (s leases.State, err error) {
 	if err := leases.ValidateName(name); err != nil {
 		return leases.State{}, err
@@ -26,7 +25,7 @@ func (c *Conn) Get(ctx context.Context, name string) (s leases.State, err error)
 	return s, err
 }
 
-// List is described at leases.Directory.
+// List implements leases.Reader.
 func (c *Conn) List(ctx context.Context, prefix, after string, limit int) (p leases.Page, err error) {
 	if err := leases.ValidateList(prefix, after, limit); err != nil {
 		return leases.Page{}, err
@@ -41,7 +40,7 @@ func (c *Conn) List(ctx context.Context, prefix, after string, limit int) (p lea
 	return p, err
 }
 
-// Queue is described at leases.Directory. It tells at most the first 8192 who wait.
+// Queue implements leases.Reader. It returns at most the first 8192 waiters.
 func (c *Conn) Queue(ctx context.Context, name string) (waiters []leases.Waiter, err error) {
 	if err := leases.ValidateName(name); err != nil {
 		return nil, err
@@ -56,8 +55,7 @@ func (c *Conn) Queue(ctx context.Context, name string) (waiters []leases.Waiter,
 	return waiters, err
 }
 
-// callServingNode asks the serving node for something. What it certainly refuses is not
-// asked for elsewhere.
+// callServingNode performs a read at the serving node. It does not retry an invalid request.
 func (c *Conn) callServingNode(ctx context.Context, ask func(context.Context, coorddv1.CoorddClient) error) error {
 	var refused error
 	err := c.search(ctx, func(ctx context.Context, l *link, _ *search) error {
@@ -77,9 +75,8 @@ func (c *Conn) callServingNode(ctx context.Context, ask func(context.Context, co
 	return err
 }
 
-// verifyCluster makes sure that an answer which has come over l is the pinned
-// cluster's, and pins it if none is yet: those of a Directory do not say whose
-// they are, and a place in one cluster's history means nothing in another's.
+// verifyCluster checks that l leads to the pinned cluster, pinning it if necessary. Read responses
+// carry no cluster ID, and a position from one cluster is meaningless in another.
 func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	dial := l.dials.Load()
 	if l.verifiedDial.Load() == dial && c.pinnedCluster() != nil {
@@ -91,7 +88,7 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	}
 	cluster, err := leases.ParseID(r.GetCluster().GetCluster())
 	if err != nil {
-		return &leases.UnavailableError{Reason: "the node does not say which cluster it belongs to"}
+		return &leases.UnavailableError{Reason: "node did not report a cluster ID"}
 	}
 	if err := c.checkCluster(cluster, true); err != nil {
 		return err
@@ -100,7 +97,7 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	return nil
 }
 
-// Check is described at leases.Directory. Like Get it asks each address at most once.
+// Check implements leases.Reader.
 func (c *Conn) Check(ctx context.Context, name string, token tokens.Token) (check leases.CheckResult, err error) {
 	h := leases.Ref{Name: name, Token: token}
 	if err := h.Validate(); err != nil {

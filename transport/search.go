@@ -12,23 +12,21 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// Bounds of one search for the serving node.
+// Limits of one search for the serving node.
 const (
 	maxHints = 3
-	// tryTimeout is what one address is given, so that a node that hangs does not
-	// use up the time for the others; lastTryTimeout is for the last one left.
+	// tryTimeout keeps a hung node from using up the time for the others.
 	tryTimeout     = time.Second
 	lastTryTimeout = 3 * time.Second
 )
 
-// search is one walk over the addresses at which the serving node may be
-// found, each at most once, and what they said.
+// search is one pass over the candidate addresses. It tries each at most once.
 type search struct {
-	wanted       string        // for people
-	timeout      time.Duration // with each address; 0: tryTimeout, and lastTryTimeout for the last
-	fullDeadline bool          // an address may use up the time of those after it
-	queue        []string      // to be tried, in this order, each once
-	avoid        string        // where the last conversation broke: tried last
+	wanted       string        // the kind of node, for the error message
+	timeout      time.Duration // per address; 0 selects tryTimeout and lastTryTimeout
+	fullDeadline bool          // do not reserve part of the deadline for later addresses
+	queue        []string      // addresses still to try, in order
+	avoid        string        // a recently failed address, tried last
 	tried        map[string]bool
 	hints        int
 	failures     []failure
@@ -50,8 +48,7 @@ func newSearch(addrs []string, first, avoid string) *search {
 	return s
 }
 
-// add puts addr into the queue, as the next or as the last, once. The address
-// to be avoided stays behind all others.
+// add moves addr to the front or back of the queue. The avoided address always stays last.
 func (s *search) add(addr string, next bool) {
 	if s.tried[addr] {
 		return
@@ -68,8 +65,7 @@ func (s *search) add(addr string, next bool) {
 	s.queue = slices.Insert(s.queue, at, addr)
 }
 
-// next returns the next address and how long it may take; ok is false when none
-// is left.
+// next returns the next address and its timeout.
 func (s *search) next() (addr string, limit time.Duration, ok bool) {
 	if len(s.queue) == 0 {
 		return "", 0, false
@@ -85,13 +81,12 @@ func (s *search) next() (addr string, limit time.Duration, ok bool) {
 	return addr, tryTimeout, true
 }
 
-// recordFailure notes what addr said, and follows it.
 func (s *search) recordFailure(addr string, err error) {
 	s.failures = append(s.failures, failure{addr, err})
 	s.follow(err)
 }
 
-// follow puts the leader that err names next.
+// follow moves the leader named in err to the front of the queue.
 func (s *search) follow(err error) {
 	var other *leases.NotLeaderError
 	if errors.As(err, &other) {
@@ -107,21 +102,47 @@ func (s *search) hint(leader string) {
 	s.add(leader, true)
 }
 
-// err is what all addresses said, in one line, around the answer that decides
-// what to do: the wrong cluster only if nobody said anything else.
+// err summarizes a failed search: each distinct cause once, then the next step. It wraps the most
+// relevant failure, so it matches leases.ErrWrongCluster only if every failure does.
 func (s *search) err() error {
 	if len(s.failures) == 0 {
-		return &leases.UnavailableError{Reason: "no node was asked in time"}
+		return &leases.UnavailableError{Reason: "timed out before any node was tried"}
 	}
-	decisive := s.failures[0].err
-	lines := make([]string, len(s.failures))
-	for i, a := range s.failures {
-		lines[i] = a.addr + ": " + a.err.Error()
-		if relevance(a.err) > relevance(decisive) {
-			decisive = a.err
-		}
-	}
-	return wire.WithMessage("no "+s.wanted+" found: "+strings.Join(lines, "; "), decisive)
+main := slices.MaxFunc(s.failures, func(a, b failure) int { return relevance(a.err) - relevance(b.err) }).err
+var redirect *leases.NotLeaderError
+errors.As(main, &redirect)
+
+var causes []string
+addrs := make(map[string][]string) // by cause
+for _, f := range s.failures {
+cause := causeOf(f.err)
+if redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
+return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, nextStep(f.err)), main)
+}
+if addrs[cause] == nil {
+causes = append(causes, cause)
+}
+addrs[cause] = append(addrs[cause], f.addr)
+}
+for i, cause := range causes {
+causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
+}
+return wire.WithMessage("no "+s.wanted+" at "+strings.Join(causes, ", ")+nextStep(main), main)
+}
+
+// causeOf returns err's text without the "unavailable" prefix, for use inside another error.
+func causeOf(err error) string {
+return strings.TrimPrefix(err.Error(), leases.ErrUnavailable.Error()+": ")
+}
+
+func nextStep(err error) string {
+switch {
+case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrNotLeader):
+return "; check that a majority of the voters is running"
+case errors.Is(err, leases.ErrUnavailable):
+return "; check the nodes, their addresses and the network"
+}
+return ""
 }
 
 func relevance(err error) int {
@@ -136,8 +157,7 @@ func relevance(err error) int {
 	return 1
 }
 
-// search looks for the serving node: it calls visit for one address after
-// another until it returns nil.
+// search finds the serving node by calling visit on each address until it returns nil.
 func (c *Conn) search(ctx context.Context, visit func(context.Context, *link, *search) error) error {
 	s := c.newSearch()
 	addr, err := c.walk(ctx, s, visit)
@@ -150,8 +170,7 @@ func (c *Conn) search(ctx context.Context, visit func(context.Context, *link, *s
 	return err
 }
 
-// walk calls visit for one address of s after another until it returns nil, and
-// returns for which it did.
+// walk calls visit on each address of s until it returns nil, and returns that address.
 func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, *link, *search) error) (addr string, err error) {
 	if !c.enter() {
 		return "", errConnClosed
@@ -170,10 +189,10 @@ func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, 
 			s.recordFailure(addr, err)
 			continue
 		}
-		if end, bounded := ctx.Deadline(); bounded && !s.fullDeadline { // the others are to be asked too, where this one is silent
+		if end, bounded := ctx.Deadline(); bounded && !s.fullDeadline { // leave time for the other addresses
 			limit = min(limit, time.Until(end)/time.Duration(len(s.queue)+1))
 		}
-		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("no answer within %v", limit))
+		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
 		err = visit(try, l, s)
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))
 		done()
@@ -188,8 +207,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, 
 	return "", s.err()
 }
 
-// newSearch starts where the last one succeeded, or a leader was named; if that
-// fails, the next search does not.
+// newSearch starts at the last known serving node. That hint is used only once.
 func (c *Conn) newSearch() *search {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -18,11 +18,11 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// maxUnsent bounds the calls that wait for their sending.
+// maxUnsent limits the send queue of a session.
 const maxUnsent = 131072
 
-// session is the client's end of a Session stream. One goroutine sends what the
-// callers have queued, as many calls in a message as there are, one receives.
+// session is the client side of a Session stream. One goroutine sends the queued calls in batches,
+// and another receives.
 type session struct {
 	conn   *Conn
 	link   *link
@@ -30,25 +30,25 @@ type session struct {
 	cancel context.CancelCauseFunc // ends the stream
 	info   leases.Info
 	on     func(leases.Event)
-	wake   chan struct{} // holds an element where there may be something to send
+	wake   chan struct{} // wakes the sender
 	done   chan struct{} // closed when err is set
 
-	mu       sync.Mutex // guards what follows
-	err      error      // why it has ended
+	mu       sync.Mutex // guards the fields below
+	err      error      // why the session ended
 	lastID   uint64
 	unsent   []*call // acquires
-	urgent   []*call // all else, which goes first
+	urgent   []*call // all other calls, which are sent first
 	inFlight map[uint64]*call
 }
 
 var _ leases.Session = (*session)(nil)
 
-// call is one request, and where its caller waits or what is called with its answer.
+// call is a request and the destination of its result.
 type call struct {
-	msg       *coorddv1.Call   // its id is set when it is sent
-	result    chan callResult  // takes one element
-	done      func(callResult) // instead of answer; it must not block
-	abandoned bool             // nobody waits any more; guarded by the session's mu
+	msg       *coorddv1.Call   // the ID is assigned when it is sent
+	result    chan callResult  // capacity 1
+	done      func(callResult) // used instead of result; must not block
+	abandoned bool             // the caller stopped waiting; guarded by session.mu
 }
 
 func (c *call) complete(a callResult) {
@@ -61,12 +61,11 @@ func (c *call) complete(a callResult) {
 
 type callResult struct {
 	reply *coorddv1.Reply
-	err   error // of the conversation
+	err   error
 }
 
-// open begins a conversation over l.
 func (c *Conn) open(ctx context.Context, l *link, id leases.ID, on func(leases.Event)) (*session, error) {
-	// The stream outlives ctx, which bounds its beginning only.
+	// ctx limits only the handshake. The stream outlives it.
 	streamCtx, cancel := context.WithCancelCause(c.ctx)
 	stop := context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })
 	stream, opened, err := c.openStream(streamCtx, l, id)
@@ -92,13 +91,13 @@ func (c *Conn) open(ctx context.Context, l *link, id leases.ID, on func(leases.E
 	return s, nil
 }
 
-// openStream opens the stream and reads the first answer.
+// openStream opens the stream and reads the first response.
 func (c *Conn) openStream(ctx context.Context, l *link, id leases.ID) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.Opened, error) {
 	stream, err := coorddv1.NewCoorddClient(l.cc).Session(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	// A failed Send says EOF; what it was is for Recv to say.
+	// A failed Send returns only EOF. Recv returns the real error.
 	stream.Send(&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: c.pinnedCluster()}})
 	first, err := stream.Recv()
 	switch {
@@ -107,44 +106,43 @@ func (c *Conn) openStream(ctx context.Context, l *link, id leases.ID) (grpc.Bidi
 	case first.GetStatus().GetCode() != coorddv1.Code_CODE_UNSPECIFIED:
 		return nil, nil, wire.FromStatus(first.Status)
 	case first.Opened == nil:
-		return nil, nil, &leases.UnavailableError{Reason: "the node's first answer does not open the conversation"}
+		return nil, nil, &leases.UnavailableError{Reason: "malformed response: session was not opened"}
 	}
 	return stream, first.Opened, nil
 }
 
-// openError returns what an error in opening a conversation means; nil means
-// that ctx ended first.
+// openError converts an error from opening a stream. A nil err means that ctx was done first.
 func (l *link) openError(ctx context.Context, err error) error {
 	if errors.Is(err, leases.ErrClosed) || errors.Is(err, leases.ErrUnknownOutcome) {
-		// It is not this side that is closed, and there was nothing to carry out.
+		// It is the node that closed, not this client, and opening has no side effects.
 		return &leases.UnavailableError{Reason: err.Error()}
 	}
 	if _, fromGRPC := status.FromError(err); err != nil && !fromGRPC {
-		return err // the node's own word
+		return err // already decoded
 	}
 	return l.connectError(ctx, err)
 }
 
-// Info is what the node told when the conversation began.
+// Info implements leases.Session.
 func (s *session) Info() leases.Info { return s.info }
 
-// Done is closed when the conversation has ended.
+// Done implements leases.Session.
 func (s *session) Done() <-chan struct{} { return s.done }
 
-// Err tells why the conversation has ended; nil while it has not.
+// Err implements leases.Session.
 func (s *session) Err() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.err
 }
 
-// Close ends the conversation. It does not wait for a node that hangs.
+// Close ends the session without waiting for the node.
 func (s *session) Close() error {
-	s.end(fmt.Errorf("%w: the conversation with node %s was closed", leases.ErrClosed, s.info.Node))
+	s.end(fmt.Errorf("%w: session with node %s", leases.ErrClosed, s.info.Node))
 	return nil
 }
 
-// Acquire is described at leases.Session.
+// Acquire implements leases.Session.
 func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	a, err := wire.ToAcquire(c)
 	if err != nil {
@@ -157,10 +155,9 @@ func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.
 	return wire.FromGranted(r.Granted)
 }
 
-// StartAcquire is Acquire without a goroutine that waits in it. After true, done
-// gets the answer, once, at the latest when the conversation has ended; it is
-// called by the goroutine that receives, or that ends the conversation, and must
-// not block. After false nothing has begun, and Acquire tells why.
+// StartAcquire is a non-blocking Acquire. If it returns true, done is called exactly once, at the
+// latest when the session ends, and must not block. If it returns false, nothing was started and
+// Acquire returns the reason.
 func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
 	a, err := wire.ToAcquire(c)
 	if err != nil {
@@ -179,7 +176,7 @@ func (s *session) start(msg *coorddv1.Call, done func(callResult)) bool {
 	return s.enqueue(context.Background(), &call{msg: msg, done: done}) == nil
 }
 
-// Withdraw is described at leases.Session.
+// Withdraw implements leases.Session.
 func (s *session) Withdraw(ctx context.Context, name string, id leases.ID) error {
 	if err := wire.ValidateAttempt(name, id); err != nil {
 		return err
@@ -188,7 +185,7 @@ func (s *session) Withdraw(ctx context.Context, name string, id leases.ID) error
 	return err
 }
 
-// Release is described at leases.Session.
+// Release implements leases.Session.
 func (s *session) Release(ctx context.Context, h leases.Ref) error {
 	if err := h.Validate(); err != nil {
 		return err
@@ -197,7 +194,7 @@ func (s *session) Release(ctx context.Context, h leases.Ref) error {
 	return err
 }
 
-// Transfer is described at leases.Session.
+// Transfer implements leases.Session.
 func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	if err := h.Validate(); err != nil {
 		return false, err
@@ -212,8 +209,8 @@ func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (boo
 	return r.Transferred, nil
 }
 
-// Renew is described at leases.Session. More leases than one call carries go in
-// several, and if one of these fails nothing is known of any.
+// Renew implements leases.Session. It splits a large batch into several calls, and returns no
+// results if any of them fails.
 func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	var msgs []*coorddv1.Call
 	for part := range slices.Chunk(held, wire.MaxRenewLeases) {
@@ -229,7 +226,7 @@ func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error)
 	return s.doBatch(ctx, msgs)
 }
 
-// Reclaim is described at leases.Session. It goes in calls as Renew does.
+// Reclaim implements leases.Session. It splits batches as Renew does.
 func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	if err := wire.ValidateReclaimEpoch(epoch); err != nil {
 		return nil, err
@@ -248,8 +245,7 @@ func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Recla
 	return s.doBatch(ctx, msgs)
 }
 
-// doBatch makes calls that have a result for each of their leases, and returns all
-// results in the leases' order, or the first error of a call.
+// doBatch makes the calls and returns their per-lease results in order, or the first call error.
 func (s *session) doBatch(ctx context.Context, msgs []*coorddv1.Call) ([]error, error) {
 	calls := make([]*call, len(msgs))
 	for i, msg := range msgs {
@@ -269,7 +265,7 @@ func (s *session) doBatch(ctx context.Context, msgs []*coorddv1.Call) ([]error, 
 		}
 		want := len(c.msg.GetRenew().GetHeld()) + len(c.msg.GetReclaim().GetClaimed())
 		if len(r.Renewed) != want {
-			return nil, &wire.InternalError{Reason: fmt.Sprintf("node %s gave %d results for %d leases", s.info.Node, len(r.Renewed), want)}
+			return nil, &wire.InternalError{Reason: fmt.Sprintf("node %s returned %d results for %d leases", s.info.Node, len(r.Renewed), want)}
 		}
 		for _, st := range r.Renewed {
 			each = append(each, wire.FromStatus(st))
@@ -288,7 +284,7 @@ func (s *session) do(ctx context.Context, msg *coorddv1.Call) (*coorddv1.Reply, 
 	return s.wait(ctx, c)
 }
 
-// enqueue hands calls to the sender, all or none.
+// enqueue queues all of the calls for sending, or none.
 func (s *session) enqueue(ctx context.Context, calls ...*call) error {
 	if ctx.Err() != nil {
 		return noResponseError(ctx, s.info.Node)
@@ -296,10 +292,10 @@ func (s *session) enqueue(ctx context.Context, calls ...*call) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err != nil {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("the conversation with node %s has ended: %v", s.info.Node, s.err)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("session with node %s ended: %v", s.info.Node, causeOf(s.err))}
 	}
 	if len(s.unsent)+len(s.urgent)+len(calls) > maxUnsent {
-		return &leases.ExhaustedError{Resource: "calls that wait for their sending to node " + s.info.Node, Limit: maxUnsent}
+		return &leases.ExhaustedError{Resource: "calls queued for node " + s.info.Node, Limit: maxUnsent}
 	}
 	for _, c := range calls {
 		if c.msg.GetAcquire() != nil {
@@ -326,10 +322,10 @@ func (s *session) wait(ctx context.Context, c *call) (*coorddv1.Reply, error) {
 }
 
 func noResponseError(ctx context.Context, node string) error {
-	return fmt.Errorf("%w: no answer from node %s so far: %w", leases.ErrUnknownOutcome, node, context.Cause(ctx))
+	return fmt.Errorf("%w: no response from node %s: %w", leases.ErrUnknownOutcome, node, context.Cause(ctx))
 }
 
-// abandon lets the answer to c, if one comes, be ignored; unsent, c stays so.
+// abandon discards c's response, or skips c if it has not been sent.
 func (s *session) abandon(c *call) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -343,8 +339,8 @@ func (s *session) send() {
 		if msg == nil {
 			select {
 			case <-s.wake:
-				// Who was answered in the same message as the caller that woke this
-				// goroutine is about to call again: its call goes along.
+				// Callers whose replies arrived together are about to call again. Yield to batch
+				// them.
 				runtime.Gosched()
 				continue
 			case <-s.done:
@@ -352,12 +348,12 @@ func (s *session) send() {
 			}
 		}
 		if s.stream.Send(msg) != nil {
-			return // the receiver hears why
+			return // receive gets the error
 		}
 	}
 }
 
-// nextMessage makes a message of what is queued, and counts it as in flight; nil: nothing is.
+// nextMessage batches queued calls and marks them in flight. It returns nil if there are none.
 func (s *session) nextMessage() *coorddv1.SessionRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -419,19 +415,19 @@ func (s *session) deliver(r *coorddv1.Reply) {
 	}
 }
 
-// streamError says why the stream ended without a word of the node's.
+// streamError describes a stream that ended without a status from the node.
 func (s *session) streamError(err error) error {
 	if s.conn.ctx.Err() != nil {
 		return errConnClosed
 	}
 	if errors.Is(err, io.EOF) {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("node %s ended the conversation", s.info.Node)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("node %s closed the session", s.info.Node)}
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("the connection to node %s broke: %s", s.info.Node, status.Convert(err).Message())}
+	return &leases.UnavailableError{Reason: fmt.Sprintf("lost connection to node %s: %s", s.info.Node, status.Convert(err).Message())}
 }
 
-// end ends the conversation for the reason err, unless it has ended before.
-// What was handed to the sender may have arrived.
+// end ends the session with err, unless it has already ended. Calls in flight may have arrived, so
+// their outcome is unknown.
 func (s *session) end(err error) {
 	s.mu.Lock()
 	if s.err != nil {
@@ -445,10 +441,10 @@ func (s *session) end(err error) {
 
 	s.cancel(err)
 	for _, c := range sent {
-		c.complete(callResult{err: fmt.Errorf("%w: %v", leases.ErrUnknownOutcome, err)})
+		c.complete(callResult{err: fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, causeOf(err))})
 	}
 	for _, c := range unsent {
-		c.complete(callResult{err: &leases.UnavailableError{Reason: err.Error()}})
+		c.complete(callResult{err: &leases.UnavailableError{Reason: causeOf(err)}})
 	}
 	close(s.done)
 	s.conn.sessionEnded(s, err)

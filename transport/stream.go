@@ -13,21 +13,19 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// streamOpener begins a stream of answers.
+// streamOpener opens a server stream.
 type streamOpener[R any] func(context.Context, grpc.ClientConnInterface) (grpc.ServerStreamingClient[R], error)
 
-// nodeFinder asks one node after another until begin returns nil for one.
+// nodeFinder tries nodes until begin returns nil for one.
 type nodeFinder func(ctx context.Context, begin func(try context.Context, l *link) error) error
 
-// findAnyNode finds a node as for every question that any node can answer.
 func (c *Conn) findAnyNode(ctx context.Context, begin func(context.Context, *link) error) error {
 	return c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: begin})
 }
 
-// readStream reads a stream of answers, and calls on for each, until ctx ends, on returns an
-// error, or the node ends the stream, which is nil then. It finds a node that begins to
-// answer; when that breaks it ends with leases.ErrUnavailable, and the next question is
-// another node's.
+// readStream opens a stream at the first node that responds and calls on for each response. It
+// returns when ctx is done, on fails, or the node ends the stream (nil). If the connection breaks,
+// it returns leases.ErrUnavailable and the next call starts at another node.
 func readStream[R any](ctx context.Context, c *Conn, find nodeFinder, open streamOpener[R], on func(*R) error) error {
 	if !c.enter() {
 		return errConnClosed
@@ -58,7 +56,7 @@ func readStream[R any](ctx context.Context, c *Conn, find nodeFinder, open strea
 	}
 }
 
-// streamEndError is err, or that ctx has ended.
+// streamEndError returns the cause of ctx if it is done, and err otherwise.
 func streamEndError(ctx context.Context, err error) error {
 	switch cause := context.Cause(ctx); cause {
 	case nil:
@@ -66,22 +64,22 @@ func streamEndError(ctx context.Context, err error) error {
 	case errConnClosed:
 		return cause
 	default:
-		return fmt.Errorf("the watch was given up: %w", cause)
+		return fmt.Errorf("watch stopped: %w", cause)
 	}
 }
 
-// responseStream is a stream whose first answer has been read.
+// responseStream is a stream whose first response has been read.
 type responseStream[R any] struct {
 	conn   *Conn
-	link   *link // borrowed; nil: there is no stream
+	link   *link // nil if no stream is open
 	stream grpc.ServerStreamingClient[R]
 	first  *R
 	cancel context.CancelCauseFunc
 }
 
-// begin opens the stream, which ends with ctx, and reads its first answer within try.
+// begin opens a stream that lives as long as ctx. The first response must arrive within try.
 func (t *responseStream[R]) begin(ctx, try context.Context, l *link, open streamOpener[R]) error {
-	t.end() // one that began, but in another cluster
+	t.end() // an earlier try may have reached the wrong cluster
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(try, func() { cancel(context.Cause(try)) })
 	stream, err := open(ctx, l.cc)
@@ -90,7 +88,7 @@ func (t *responseStream[R]) begin(ctx, try context.Context, l *link, open stream
 		first, err = stream.Recv()
 	}
 	if errors.Is(err, io.EOF) {
-		err = &leases.UnavailableError{Reason: "the node ended its answers at once"}
+		err = &leases.UnavailableError{Reason: "node closed the stream without a response"}
 	}
 	if !stop() || err != nil {
 		cancel(nil)
@@ -103,7 +101,6 @@ func (t *responseStream[R]) begin(ctx, try context.Context, l *link, open stream
 	return nil
 }
 
-// end lets go of the stream, if there is one.
 func (t *responseStream[R]) end() {
 	if t.link != nil {
 		t.cancel(nil)
@@ -112,10 +109,9 @@ func (t *responseStream[R]) end() {
 	}
 }
 
-// streamError says why the stream has ended.
 func (t *responseStream[R]) streamError(err error) error {
 	if word := wire.FromGRPC(err); !errors.Is(word, leases.ErrUnknownOutcome) {
 		return wire.ReadError(word)
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("the answers of the node at %s broke off: %s", t.link.addr, status.Convert(err).Message())}
+	return &leases.UnavailableError{Reason: fmt.Sprintf("lost connection to node at %s: %s", t.link.addr, status.Convert(err).Message())}
 }

@@ -11,12 +11,10 @@ import (
 	"time"
 )
 
-// TLS is how a node or a client proves who it is, and whom it trusts. It is
-// mutual: both ends show a certificate. A nil *TLS is plaintext.
+// TLS configures mutual TLS for a node or a client. A nil *TLS means plaintext.
 type TLS struct {
-	Server *tls.Config // of a listening node; nil for a mere client
-	// Client is for dialing. Its ServerName should be empty: the server's
-	// certificate is then checked against the host that was dialed.
+	Server *tls.Config // for listening; clients may leave it nil
+	// Client is for dialing. Leave ServerName empty to verify each server against the dialed host.
 	Client *tls.Config
 }
 
@@ -28,15 +26,13 @@ func (t *TLS) client() *tls.Config {
 	return cmp.Or(t.Client, new(tls.Config))
 }
 
-// LoadTLS reads a certificate with its key, and the certificates of the CA
-// that issues those of all nodes and clients, from PEM files. Certificate and
-// key are read again when their files change, so a rotation needs no restart;
-// while the new ones are unusable the old ones stay, until they expire. The
-// CA's file is read once. Each error names the file.
+// LoadTLS reads a certificate, its key and the CA certificates from PEM files. It reloads the
+// certificate and key when their files change, so rotation needs no restart. If the new files are
+// unusable, it keeps the old pair until that expires. The CA file is read only once.
 func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 	for _, f := range []struct{ what, path string }{{"certificate", certFile}, {"key", keyFile}, {"CA", caFile}} {
 		if f.path == "" {
-			return nil, fmt.Errorf("no %s file: TLS needs a certificate, its key and the CA's certificate", f.what)
+			return nil, fmt.Errorf("no %s file: TLS needs a certificate, a key and a CA certificate", f.what)
 		}
 	}
 	pool, err := readCA(caFile)
@@ -96,10 +92,9 @@ func readCA(file string) (*x509.CertPool, error) {
 	case expired != nil:
 		return nil, fmt.Errorf("CA file %s: %w", file, expired)
 	}
-	return nil, fmt.Errorf("CA file %s: it has no certificate in PEM form", file)
+	return nil, fmt.Errorf("CA file %s: no certificate in PEM format", file)
 }
 
-// checkValidity judges by the time of day, as certificates do.
 func checkValidity(cert *x509.Certificate) error {
 	switch now := time.Now(); {
 	case now.After(cert.NotAfter):
@@ -110,14 +105,14 @@ func checkValidity(cert *x509.Certificate) error {
 	return nil
 }
 
-// keyPair is a certificate and its key in two files.
+// keyPair is a certificate and key that are reloaded when their files change.
 type keyPair struct {
 	certFile, keyFile string
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	loaded  *tls.Certificate
-	read    [2]os.FileInfo // of the files when they were last read, whatever came of it; nil: there was none
-	readErr error          // of that reading
+	read    [2]os.FileInfo // the files at the last load attempt; nil if missing
+	readErr error          // the result of that attempt
 }
 
 // current returns the files' certificate, or the last good one.
@@ -137,14 +132,13 @@ func (k *keyPair) current() (*tls.Certificate, error) {
 	}
 	if err := checkValidity(k.loaded.Leaf); err != nil {
 		if k.readErr != nil {
-			return nil, fmt.Errorf("certificate file %s: %w, and reading it anew failed: %w", k.certFile, err, k.readErr)
+			return nil, fmt.Errorf("certificate file %s: %w, and reloading failed: %w", k.certFile, err, k.readErr)
 		}
 		return nil, fmt.Errorf("certificate file %s: %w", k.certFile, err)
 	}
 	return k.loaded, nil
 }
 
-// stat returns nil where there is no file.
 func stat(file string) os.FileInfo {
 	info, err := os.Stat(file)
 	if err != nil {
@@ -153,8 +147,7 @@ func stat(file string) os.FileInfo {
 	return info
 }
 
-// unchanged reports whether a name still stands for the same file. One that was
-// put in its place may be as long and, as clocks of file systems go, as old.
+// unchanged also compares file identity, because a replacement can have the same size and mtime.
 func unchanged(before, now os.FileInfo) bool {
 	if before == nil || now == nil {
 		return before == nil && now == nil

@@ -14,16 +14,15 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// topicBackend is a Conn as a topics.Backend: any node will do.
 type topicBackend struct{ *Conn }
 
 var _ topics.Backend = topicBackend{}
 
-// Topics returns what publishes and subscribes over c, and ends with c.
+// Topics returns a topic backend that uses any available node. It is closed with c.
 func (c *Conn) Topics() topics.Backend { return topicBackend{c} }
 
-// Publish is described at topics.Backend. A message with an ID whose answer is lost is
-// repeated at the next node; one without would be another message there.
+// Publish implements topics.Backend. If the response is lost, it retries at the next node only for
+// a message with an ID, because any other would be duplicated.
 func (c topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.Confirmation) (peers.Receipt, error) {
 	request, final := wire.ToPublishRequest(p, want), isFinalForWrite
 	if p.ID.IsZero() {
@@ -39,7 +38,7 @@ func (c topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.
 	return r, restoreContext(err, func(d vclock.Dot) vclock.Context { return p.After.Union(vclock.Dots(d)) })
 }
 
-// Subscribe is described at topics.Backend.
+// Subscribe implements topics.Backend.
 func (c topicBackend) Subscribe(ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error) error {
 	open := func(ctx context.Context, cc grpc.ClientConnInterface) (grpc.ServerStreamingClient[coorddv1.SubscribeResponse], error) {
 		return coorddv1.NewTopicsClient(cc).Subscribe(ctx, &coorddv1.SubscribeRequest{Topic: topic, From: wire.ToContext(from), Follow: follow})
@@ -50,13 +49,13 @@ func (c topicBackend) Subscribe(ctx context.Context, topic string, from vclock.C
 		case err != nil:
 			return wire.BadResponse(err)
 		case e.Message == nil && e.Missed.IsEmpty():
-			return nil // where it begins
+			return nil // the first response only gives the starting position
 		}
 		return on(e)
 	})
 }
 
-// Topics is described at topics.Backend.
+// Topics implements topics.Backend.
 func (c topicBackend) Topics(ctx context.Context, prefix string) (all []topics.Topic, err error) {
 	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
 		resp, err := coorddv1.NewTopicsClient(l.cc).ListTopics(ctx, &coorddv1.ListTopicsRequest{Prefix: prefix})

@@ -1,6 +1,5 @@
-// Package transport is coordd's wire: the gRPC server of a node and the
-// connection of a client to a cluster, TLS, and the one table of errors. Both
-// ends are about package leases' Backend: a Server serves one, a Conn is one.
+// Package transport connects to a coordd cluster over gRPC. A Conn finds the serving node and
+// implements leases.Backend. Most programs use package client and need only LoadTLS from here.
 package transport
 
 import (
@@ -11,17 +10,15 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// Network is where nodes and clients reach each other. Implementations are
-// safe for concurrent use.
+// Network creates listeners and connections. Implementations must be safe for concurrent use.
 type Network interface {
-	// Listen begins to listen on addr, "host:port".
+	// Listen listens on addr, which has the form "host:port".
 	Listen(ctx context.Context, addr string) (net.Listener, error)
-	// Dial connects to addr, "host:port", within ctx. It resolves a name anew
-	// at each call.
+	// Dial connects to addr. It must resolve the host name on every call.
 	Dial(ctx context.Context, addr string) (net.Conn, error)
 }
 
-// TCP is the network of this machine.
+// TCP returns the operating system's TCP network.
 func TCP() Network { return tcp{} }
 
 type tcp struct{}

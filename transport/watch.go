@@ -12,10 +12,9 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// Watch is described at leases.Directory. Any node will do; each address is asked
-// at most once, where the last watch broke comes last. When the node breaks it
-// ends with leases.ErrUnavailable: the next Watch asks another one. It ends with
-// leases.ErrMissed where none of the nodes that answered remembers enough.
+// Watch implements leases.Reader on any node. If that node fails, it returns leases.ErrUnavailable
+// and the next Watch tries the node last. It returns leases.ErrMissed if no reachable node has
+// enough history.
 func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 	if err := wire.ValidateWatch(prefix, from); err != nil {
 		return err
@@ -42,19 +41,19 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 	return err
 }
 
-// watch is whom a Watch asks.
+// watch tracks which node serves a Watch.
 type watch struct {
 	conn *Conn
-	addr string // of the node that tells; empty: none does yet
+	addr string // empty until a node is found
 }
 
-// find is a finding.
+// find is a nodeFinder.
 func (w *watch) find(ctx context.Context, begin func(context.Context, *link) error) error {
 	c := w.conn
 	c.mu.Lock()
 	s := newSearch(c.cfg.Addrs, "", c.watchAvoid)
 	c.mu.Unlock()
-	s.wanted = "node that tells changes"
+	s.wanted = "available node"
 	var refused error
 	addr, err := c.walk(ctx, s, func(try context.Context, l *link, _ *search) error {
 		err := begin(try, l)
@@ -62,7 +61,7 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 			err = c.verifyCluster(try, l)
 		}
 		if errors.Is(err, leases.ErrMissed) || errors.Is(err, leases.ErrInvalid) {
-			refused = err // by the last one that did
+			refused = err // keep the last rejection
 		}
 		return err
 	})
@@ -73,7 +72,7 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 	return err
 }
 
-// avoidNode lets the next watch ask another node first.
+// avoidNode makes the next watch try the other nodes first.
 func (w *watch) avoidNode() {
 	if w.addr != "" {
 		w.conn.mu.Lock()

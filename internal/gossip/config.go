@@ -13,8 +13,7 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// The bounds of what a member says about itself, in bytes. All of it together
-// has to fit into memberlist's 512, and with its envelope into one packet.
+// Length limits in bytes. The metadata must fit in memberlist's 512 bytes and in one packet.
 const (
 	maxName     = 63
 	maxSite     = 63
@@ -22,56 +21,51 @@ const (
 	maxServerID = 127
 )
 
-// Config is what a Gossip needs. Cluster, Name, Address, Actor and Bind are required.
+// Config configures a Gossip. Cluster, Name, Address, Actor and Bind are required.
 type Config struct {
-	Cluster leases.ID // its text form labels every packet
-	// Name tells the member from the others: 1 to 63 bytes of printable UTF-8
-	// without spaces and slashes.
+	Cluster leases.ID // labels every packet
+	// Name identifies the member: 1 to 63 bytes of printable UTF-8 without spaces or slashes.
 	Name string
-	Site string // where it runs: at most 63 bytes, may be empty
-	// Address is the host:port under which the others reach the member's main
-	// port; at most 255 bytes. It is passed on, not used.
+	Site string // optional, at most 63 bytes
+	// Address is the host:port of the member's main port, at most 255 bytes. It is only announced.
 	Address  string
-	ServerID string   // at most 127 bytes, may be empty; SetServerID changes it
-	Actor    [16]byte // drawn anew at each start of the process
+	ServerID string   // optional, at most 127 bytes; see SetServerID
+	Actor    [16]byte // random for each run of the process
 
-	// Bind is the IP address and port to listen on, UDP and TCP. Port 0: any.
+	// Bind is the IP:port to listen on, for UDP and TCP. Port 0 selects a free port.
 	Bind string
-	// Advertise is the host:port under which the others reach Bind's port; a host
-	// name is resolved once, by Start. Empty: Bind itself, which then must not
-	// be the unspecified address. Port 0: Bind's.
+	// Advertise is the host:port at which others reach Bind. Start resolves it once. It defaults to
+	// Bind, unless that is the unspecified address. Port 0 means Bind's port.
 	Advertise string
-	// Seeds returns gossip addresses, host:port, of other members. It is asked anew
-	// at each attempt to find missing members, by one goroutine at a time, must
-	// not block, and may name this member, too. Of more than 64, the first 64 count. Nil: none.
+	// Seeds optionally returns the gossip addresses of members, possibly including this one. Only
+	// the first 64 are used. It is called serially before each rejoin attempt and must not block.
 	Seeds func() []string
 
-	// Keyring encrypts and authenticates everything. The caller may change its keys while
-	// the Gossip runs. Required if Bind or Advertise is not a loopback address.
+	// Keyring encrypts and authenticates all traffic. Its keys may change at any time. It is
+	// required unless both Bind and Advertise are loopback addresses.
 	Keyring *Keyring
-	// Insecure allows to go without a Keyring beyond loopback. Anybody who reaches
-	// the port can then pretend to be a member, hide one, and stop this process.
+	// Insecure permits other addresses without a Keyring. Anyone who reaches the port can then
+	// impersonate or hide a member, or crash this process.
 	Insecure bool
 
-	// WAN takes the longer times for members in more than one site: a dead
-	// member is noticed in some 40 s instead of 5, in packets of 1200
-	// instead of 1400 bytes for the sake of tunnels. The same for all members.
+	// WAN selects timing for multiple sites: a failure is detected in about 40s instead of 5s, and
+	// packets shrink from 1400 to 1200 bytes. All members must use the same setting.
 	WAN bool
 
-	Log *slog.Logger // nil: silent. Its handler is called under memberlist's lock and must not block.
+	Log *slog.Logger // nil: silent; called under memberlist's lock, so it must not block
 }
 
-// validate returns every problem found, joined; each is an *leases.InvalidError.
+// validate returns all problems as joined *leases.InvalidError values.
 func (c *Config) validate() error {
 	var problems []error
 	refuse := func(field, value, bounds string) {
 		problems = append(problems, &leases.InvalidError{Field: field, Value: clip(value), Want: bounds})
 	}
 	if c.Cluster.IsZero() {
-		refuse("cluster", "", "the cluster's id")
+		refuse("cluster", "", "a cluster ID")
 	}
 	if !validName(c.Name) {
-		refuse("name", c.Name, fmt.Sprintf("1 to %d bytes of printable UTF-8 without spaces and slashes", maxName))
+		refuse("name", c.Name, fmt.Sprintf("1 to %d bytes of printable UTF-8 without spaces or slashes", maxName))
 	}
 	if !printable(c.Site, maxSite) {
 		refuse("site", c.Site, fmt.Sprintf("at most %d bytes of printable UTF-8", maxSite))
@@ -97,7 +91,7 @@ func (c *Config) validateNetwork(refuse func(field, value, bounds string)) {
 	}
 	local := bind.Addr().Unmap().IsLoopback()
 	if c.Advertise == "" && bind.Addr().IsUnspecified() {
-		refuse("advertised gossip address", "", "the host:port under which the others reach this member, since it listens on every address")
+		refuse("advertised gossip address", "", "a host:port that other members can reach, because this member listens on every address")
 	}
 	if c.Advertise != "" {
 		host, port, err := net.SplitHostPort(c.Advertise)
@@ -108,11 +102,10 @@ func (c *Config) validateNetwork(refuse func(field, value, bounds string)) {
 		local = local && err == nil && ip.IsLoopback()
 	}
 	if c.Keyring == nil && !c.Insecure && !local {
-		refuse("gossip address", c.Bind, "a loopback address, or a keyring, or Insecure said aloud: without a keyring anybody who reaches the port can pretend to be a member")
+		refuse("gossip address", c.Bind, "a loopback address, a keyring, or insecure mode (which lets anyone impersonate a member)")
 	}
 }
 
-// defaults fills in what may be left out.
 func (c *Config) defaults() {
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
@@ -145,7 +138,7 @@ func printable(s string, bound int) bool {
 	return len(s) <= bound && utf8.ValidString(s)
 }
 
-// clip keeps a message from growing with bad input.
+// truncate limits the size of an invalid value that is stored in an error.
 func clip(s string) string {
 	if len(s) > 40 {
 		return s[:40] + "…"

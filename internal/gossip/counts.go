@@ -2,13 +2,13 @@ package gossip
 
 import "sync/atomic"
 
-// Counts are of what happened since New, for metrics.
+// Counts holds totals since New, for metrics.
 type Counts struct {
-	Dropped    uint64 // messages dropped for want of room
-	Rejected   uint64 // packets, streams and announcements of another cluster, of another key, or malformed
-	Rejoins    uint64 // attempts to find missing members, one for each address
-	UDPBlocked uint64 // probes that were answered over TCP alone: something blocks UDP between two members
-	Conflicts  uint64 // announcements under the name of a member that lives at another address
+	Dropped    uint64 // messages dropped because a queue or table was full
+	Rejected   uint64 // messages that were malformed or had the wrong cluster or key
+	Rejoins    uint64 // attempts to contact a missing member, per address
+	UDPBlocked uint64 // probes that succeeded only over TCP
+	Conflicts  uint64 // announcements of a live member's name from another address
 }
 
 type counters struct {

@@ -6,13 +6,12 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// delegate is what memberlist calls. Some of its methods run under memberlist's
-// lock and all of them between packets: none blocks, none calls memberlist, and
-// none keeps a buffer, since memberlist uses it again.
+// delegate implements memberlist's callbacks. Some run under memberlist's lock, so none may block
+// or call memberlist. They must not retain buffers, which memberlist reuses.
 type delegate struct {
 	view   *view
 	counts *counters
-	veto   bool // off in tests
+	veto   bool // reject members of other clusters; tests disable it
 }
 
 var (
@@ -43,16 +42,15 @@ func (d delegate) GetBroadcasts(overhead, limit int) [][]byte {
 	return d.view.broadcasts(overhead, limit)
 }
 
-// NotifyAlive vetoes what does not belong to the cluster. It sees every
-// announcement, first or repeated, from wherever it comes.
+// NotifyAlive rejects announcements that are malformed or from another cluster.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	m, err := decodeMeta(n.Meta)
 	switch {
 	case err != nil:
 	case m.Cluster != d.view.meta().Cluster && d.veto:
-		err = fmt.Errorf("it belongs to cluster %v", m.Cluster)
+		err = fmt.Errorf("member belongs to cluster %v", m.Cluster)
 	case !validName(n.Name):
-		err = fmt.Errorf("invalid name %q", clip(n.Name))
+		err = fmt.Errorf("invalid name %.40q", n.Name)
 	case len(n.Addr) != 4 && len(n.Addr) != 16 || n.Port == 0:
 		err = fmt.Errorf("invalid address %v:%d", n.Addr, n.Port)
 	}
@@ -63,7 +61,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 }
 
 func (d delegate) NotifyJoin(n *memberlist.Node) {
-	if m, err := decodeMeta(n.Meta); err == nil { // NotifyAlive has looked at it
+	if m, err := decodeMeta(n.Meta); err == nil { // already validated by NotifyAlive
 		d.view.appear(n.Name, hostPort(n.Addr, n.Port), m)
 	}
 }

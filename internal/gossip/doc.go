@@ -1,42 +1,24 @@
-// Package gossip spreads hints among the members of a cluster: who seems alive,
-// where, in which site, under which server id, since which start of its process
-// (its actor), and a hash of what its store holds, so that a member that lacks
-// something can ask at once for what it would else find at its next exchange.
+// Package gossip spreads hints between members: which ones seem alive, their addresses, sites,
+// server IDs and actors, and a hash of each one's job state. A member that sees a different hash
+// can sync immediately instead of waiting for its next periodic sync.
 //
-// A hint is not a fact. Members see different sets at the same time, a member
-// that seems gone may be serving, and news comes late, twice or never. So
-// nothing is decided by it: who is a member is what the newest configuration
-// says, who leads is what Raft says, and a lease ends by its deadline. No data
-// of users is in it either; those go over streams between two members.
+// Hints can be late, duplicated, lost or wrong, so membership, leadership and lease expiry never
+// depend on them. Gossip carries no user data.
 //
-// It is SWIM with Lifeguard's refinements as github.com/hashicorp/memberlist
-// has them (Das, Gupta and Motivala 2002; Dadgar, Phillips and Currey 2017):
-// random probes over UDP, suspicion before death, news piggybacked on the
-// probes, and now and then a complete exchange over TCP. This package is the
-// only one that imports it. What it adds:
+// The package wraps github.com/hashicorp/memberlist, which implements SWIM (Das, Gupta and Motivala
+// 2002) with Lifeguard (Dadgar, Phillips and Currey 2017). It adds the following:
 //
-//   - Clusters do not mix. The cluster's id labels every packet and stream, is
-//     authenticated with them, and an announcement that names another cluster
-//     is vetoed.
-//   - Beyond loopback everything is encrypted, by a [Keyring] whose keys can be
-//     changed while it runs.
-//   - Members that have given each other up find each other again: each tries,
-//     as long as it runs, the addresses of those it misses (SWIM itself forgets
-//     the dead, and a partition that outlasts its memory would never heal).
-//   - A member may come back under its name at another address.
+//   - The cluster ID labels all traffic, and members of other clusters are rejected.
+//   - Traffic beyond loopback is encrypted with a [Keyring].
+//   - Members keep trying to contact missing members. SWIM forgets dead members, so a long
+//     partition would otherwise never heal.
+//   - A member may return under the same name at a new address.
 //
-// The hash travels in two ways. A change is broadcast, 33 bytes, the newest one
-// of an actor in place of those before; and every complete exchange carries all
-// that is known. Each actor counts its changes, and of two reports about an
-// actor the one with the higher count holds, so that the order in which they
-// come does not matter (Lamport 1978).
+// A changed hash is broadcast in 33 bytes, and each full state exchange carries all known hashes.
+// Every actor numbers its changes and the highest number wins, so delivery order does not matter.
 //
-// # Changing the key
+// # Key rotation
 //
-// Each step is done on every member before the next begins anywhere. With files,
-// call [Keyring.Reload] after each; it refuses to take two steps at once.
-//
-//  1. Add the new key as the last line: everybody can read it.
-//  2. Move it to the first line: everybody writes with it.
-//  3. Remove the old line: nobody reads the old one any more.
+// Call [Keyring.Add] with the new key, then [Keyring.Use], then [Keyring.Remove] with the old key.
+// Finish each step on every member before starting the next.
 package gossip

@@ -15,39 +15,37 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// What memberlist leaves to its user, or has for more trust in packets.
+// Overrides of memberlist's defaults.
 const (
-	// reclaimAfter is how long a member has to be dead before its name may come
-	// back at another address: a restarted machine, not a second one.
+	// reclaimAfter is how long a member must be dead before another address may use its name.
 	reclaimAfter = 10 * time.Second
-	// tunnelPacket is a packet's greatest length where it may go through tunnels
-	// that leave less than an Ethernet frame.
+	// tunnelPacket is a packet size in bytes that leaves room for tunnel headers.
 	tunnelPacket = 1200
 )
 
-// tuning has the times, which tests shorten, and the rules, which they switch off.
+// tuning holds the settings that tests override.
 type tuning struct {
-	first, rejoin time.Duration // before the second round of looking for members; between rounds later
-	leave         time.Duration // how long Close waits for its farewell to be sent
+	first, rejoin time.Duration // initial and maximum delay between rejoin attempts
+	leave         time.Duration // how long Close waits to send the leave message
 	reclaim       time.Duration
 
 	withoutRejoin, withoutVeto bool
 	list                       func(*memberlist.Config)
-	allow                      func(address string, stream bool) bool // may be called at any time
+	allow                      func(address string, stream bool) bool // traffic filter; called concurrently
 }
 
-// Gossip is a member's part in the gossip. Its methods are safe for concurrent use.
+// Gossip is one member of the gossip pool. It is safe for concurrent use.
 type Gossip struct {
 	cfg      Config
 	tune     tuning
 	view     *view
 	counts   counters
-	announce chan struct{} // capacity 1: what the member says about itself has changed
-	stopped  chan struct{} // closed when all has ended
+	announce chan struct{} // signals that the local metadata changed
+	stopped  chan struct{} // closed when shutdown is complete
 
 	bound, advertised string // IP:port; set by Start before anything runs
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	started bool
 	closed  bool
 	list    *memberlist.Memberlist // nil before Start
@@ -55,8 +53,8 @@ type Gossip struct {
 	running sync.WaitGroup
 }
 
-// New validates cfg and returns a Gossip that does nothing until Start. Every
-// problem of cfg is named, as *leases.InvalidError.
+// New returns a Gossip that is ready to Start. It reports each problem in cfg as a
+// *leases.InvalidError.
 func New(cfg Config) (*Gossip, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
@@ -76,8 +74,8 @@ func New(cfg Config) (*Gossip, error) {
 	return g, nil
 }
 
-// Start listens, and begins to look for the seeds; it does not wait for any. ctx bounds
-// Start alone. It must be called once; after Close it returns leases.ErrClosed.
+// Start listens and contacts the seeds in the background. ctx applies only to Start itself. It must
+// be called once, and returns leases.ErrClosed after Close.
 func (g *Gossip) Start(ctx context.Context) error {
 	advertise, err := g.advertise(ctx)
 	if err != nil {
@@ -89,7 +87,7 @@ func (g *Gossip) Start(ctx context.Context) error {
 	case g.closed:
 		return leases.ErrClosed
 	case g.started:
-		return errors.New("gossip: it was started before")
+		return errors.New("gossip: already started")
 	}
 	logger := newLogger(g.cfg.Log, &g.counts)
 	socks, err := openSockets(netip.MustParseAddrPort(g.cfg.Bind), logger, g.tune.allow)
@@ -100,7 +98,7 @@ func (g *Gossip) Start(ctx context.Context) error {
 	conf.Logger = logger
 	list, err := memberlist.Create(conf)
 	if err != nil {
-		return errors.Join(fmt.Errorf("start the gossip: %w", err), socks.Shutdown())
+		return errors.Join(fmt.Errorf("start gossip: %w", err), socks.Shutdown())
 	}
 	g.started, g.list = true, list
 	running, end := context.WithCancel(context.Background())
@@ -110,7 +108,7 @@ func (g *Gossip) Start(ctx context.Context) error {
 	return nil
 }
 
-// advertise returns the address that the others are told; its port may be 0.
+// advertise resolves the advertised address. The port may be 0.
 func (g *Gossip) advertise(ctx context.Context) (netip.AddrPort, error) {
 	if g.cfg.Advertise == "" {
 		return netip.ParseAddrPort(g.cfg.Bind)
@@ -127,7 +125,7 @@ func (g *Gossip) advertise(ctx context.Context) (netip.AddrPort, error) {
 	return netip.AddrPortFrom(ip.Unmap(), n), nil
 }
 
-// config is memberlist's, and notes the addresses in use.
+// config builds the memberlist configuration and records the addresses in use.
 func (g *Gossip) config(socks *sockets, advertise netip.AddrPort) *memberlist.Config {
 	conf := memberlist.DefaultLANConfig()
 	if g.cfg.WAN {
@@ -148,7 +146,7 @@ func (g *Gossip) config(socks *sockets, advertise netip.AddrPort) *memberlist.Co
 	conf.BindAddr, conf.BindPort = bind.Addr().String(), int(port)
 	conf.AdvertiseAddr, conf.AdvertisePort = advertise.Addr().String(), int(advertise.Port())
 	conf.DeadNodeReclaimTime = g.tune.reclaim
-	conf.EnableCompression = false // all of it is small and much of it random
+	conf.EnableCompression = false // messages are small and mostly random
 	if g.cfg.Keyring != nil {
 		conf.Keyring = g.cfg.Keyring.ring
 	}
@@ -160,12 +158,10 @@ func (g *Gossip) config(socks *sockets, advertise netip.AddrPort) *memberlist.Co
 	return conf
 }
 
-// Close says farewell to the others, for a few seconds at most, closes the sockets and waits
-// for what this package has started. It is idempotent, also on a Gossip that was
-// never started. With a ctx that has ended, or with little time left, the
-// farewell is left out, and the others find out by themselves; if ctx ends first, its error is returned,
-// and the rest ends in the background. A probe that memberlist had under way waits
-// for its timer after that, some seconds at most, without any socket.
+// Close announces that this member is leaving, if ctx leaves time for that, then closes the sockets
+// and waits for its goroutines. If ctx is done first, it returns the error and finishes in the
+// background. A pending memberlist probe timer may outlive it by a few seconds. Close is idempotent
+// and may be called without Start.
 func (g *Gossip) Close(ctx context.Context) error {
 	g.mu.Lock()
 	if !g.closed {
@@ -181,11 +177,11 @@ func (g *Gossip) Close(ctx context.Context) error {
 	case <-g.stopped:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("close the gossip: %w", context.Cause(ctx))
+		return fmt.Errorf("close gossip: %w", context.Cause(ctx))
 	}
 }
 
-// patience is how long the farewell may take; none if it is not positive.
+// leaveTimeout returns the time available for the leave message. Zero or less skips the message.
 func (g *Gossip) patience(ctx context.Context) time.Duration {
 	if ctx.Err() != nil {
 		return 0
@@ -212,33 +208,31 @@ func (g *Gossip) stop(patience time.Duration) {
 	g.running.Wait()
 }
 
-// guarded calls f. memberlist panics on some ways to an end; at the end of a
-// member that is not worth its process.
+// guarded calls f and logs any panic. memberlist can panic during shutdown, which should not crash
+// the process.
 func (g *Gossip) guarded(what string, f func() error) {
 	defer func() {
 		if p := recover(); p != nil {
-			g.cfg.Log.Error("memberlist panicked", "component", "gossip", "to", what, "panic", p, "stack", string(debug.Stack()))
+			g.cfg.Log.Error("memberlist panicked", "component", "gossip", "op", what, "panic", p, "stack", string(debug.Stack()))
 		}
 	}()
 	if err := f(); err != nil {
-		g.cfg.Log.Debug("memberlist", "component", "gossip", "to", what, "error", err)
+		g.cfg.Log.Debug("memberlist", "component", "gossip", "op", what, "error", err)
 	}
 }
 
-// Members returns what is known about the members that seem alive, this one
-// among them once it has started, by name. The caller owns it.
+// Members returns a new slice of the members that seem alive, sorted by name. After Start it
+// includes this member.
 func (g *Gossip) Members() []Hint { return g.view.hints() }
 
-// Changed yields after Members has changed; of several changes that nobody has
-// looked at, once. Every value goes to one reader, and it is not closed.
+// Changed signals changes to Members. Signals are coalesced, and the channel is never closed.
 func (g *Gossip) Changed() <-chan struct{} { return g.view.changed }
 
-// SetHash tells the others what the member's store holds. It may be called as
-// often as that changes: the newest value goes out with the next packet. A hash that is the
-// same as before is no change.
+// SetHash announces the hash of the local job state. It is cheap: only the newest value is sent,
+// with the next packet, and an unchanged value is ignored.
 func (g *Gossip) SetHash(hash uint64) { g.view.set(hash) }
 
-// SetServerID tells the others that the member has got another server id, of at most 127 bytes.
+// SetServerID announces a new server ID of at most 127 bytes.
 func (g *Gossip) SetServerID(id string) error {
 	if !printable(id, maxServerID) {
 		return &leases.InvalidError{Field: "server id", Value: clip(id), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID)}
@@ -251,12 +245,12 @@ func (g *Gossip) SetServerID(id string) error {
 	return nil
 }
 
-// Address is the IP:port that the others are told for the gossip; empty before Start.
+// Address returns the advertised gossip IP:port. It is empty before Start.
 func (g *Gossip) Address() string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.advertised
 }
 
-// Counts returns what has been counted.
+// Counts returns the current totals.
 func (g *Gossip) Counts() Counts { return g.counts.counts() }

@@ -24,17 +24,14 @@ const (
 	fingerBytes = 8
 )
 
-// Keyring has the keys that gossip is encrypted with (AES-GCM): the first one
-// is written with, all of them are read. Its methods are safe for concurrent
-// use and take effect at once, also on the gossip that runs with it. How keys
-// are changed without losing sight of anybody is said above, in the package's documentation.
+// Keyring holds the AES-GCM keys for gossip. The first (primary) key encrypts, and all keys
+// decrypt. It is safe for concurrent use, and changes apply to a running Gossip immediately.
 type Keyring struct {
-	mu   sync.Mutex // one change at a time; memberlist reads ring meanwhile
+	mu   sync.Mutex // serializes changes; memberlist reads ring without it
 	ring *memberlist.Keyring
 }
 
-// NewKeyring makes a keyring of 1 to 16 different keys of 16, 24 or 32 bytes each. The
-// first is written with.
+// NewKeyring returns a keyring of 1 to 16 distinct keys of 16, 24 or 32 bytes, primary key first.
 func NewKeyring(keys ...[]byte) (*Keyring, error) {
 	if len(keys) == 0 || len(keys) > maxKeys {
 		return nil, &leases.InvalidError{Field: "keyring", Value: fmt.Sprintf("%d keys", len(keys)), Want: fmt.Sprintf("1 to %d keys", maxKeys)}
@@ -54,9 +51,8 @@ func NewKeyring(keys ...[]byte) (*Keyring, error) {
 	return &Keyring{ring: ring}, nil
 }
 
-// LoadKeyring reads a file with one key a line, in base64; the first is written
-// with. Empty lines and those that begin with # are skipped. Nobody but the
-// file's owner may have any right to it (mode 0600).
+// LoadKeyring reads a file with one base64 key per line, primary key first. It skips empty lines
+// and # comments. The file must be accessible only to its owner.
 func LoadKeyring(path string) (*Keyring, error) {
 	keys, err := readKeys(path)
 	if err != nil {
@@ -65,7 +61,7 @@ func LoadKeyring(path string) (*Keyring, error) {
 	return NewKeyring(keys...)
 }
 
-// Add lets everything be read that is written with key.
+// Add installs a key for decryption.
 func (k *Keyring) Add(key []byte) error {
 	if err := validateKey(key); err != nil {
 		return err
@@ -73,36 +69,34 @@ func (k *Keyring) Add(key []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if keys := k.ring.GetKeys(); !holds(keys, key) && len(keys) >= maxKeys {
-		return &leases.ExhaustedError{Resource: "keys of a keyring", Limit: maxKeys}
+		return &leases.ExhaustedError{Resource: "keys in a keyring", Limit: maxKeys}
 	}
 	return k.ring.AddKey(slices.Clone(key))
 }
 
-// Use writes with key from now on. It has to be in the keyring, of every member.
+// Use makes key the primary key. Every member must have added it first.
 func (k *Keyring) Use(key []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if !holds(k.ring.GetKeys(), key) {
-		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Want: "a key of the keyring: add it first, on every member"}
+		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Want: "an installed key; add it first, on every member"}
 	}
 	return k.ring.UseKey(key)
 }
 
-// Remove lets nothing be read any more that is written with key, which must not be the
-// one in use. A key that is not in the keyring is none to remove: no error.
+// Remove removes a key other than the primary key. Removing an unknown key is not an error.
 func (k *Keyring) Remove(key []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	keys := k.ring.GetKeys()
 	if bytes.Equal(keys[0], key) {
-		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Want: "a key that is not in use: use another one first, on every member"}
+		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Want: "a key that is not in use; use another one first, on every member"}
 	}
 	return k.remove(key)
 }
 
-// remove is called with mu held. It takes keys off the end until key is off, and
-// puts the others back: to remove one from the middle, memberlist would move, in
-// place, those behind it, which it may be reading.
+// remove pops keys from the end and then restores the others. Removing from the middle would make
+// memberlist shift a slice that it may be reading. The caller holds mu.
 func (k *Keyring) remove(key []byte) error {
 	keys := slices.Clone(k.ring.GetKeys())
 	at := slices.IndexFunc(keys, func(have []byte) bool { return bytes.Equal(have, key) })
@@ -163,7 +157,7 @@ func (k *Keyring) Reload(path string) error {
 	return nil
 }
 
-// Fingerprints names the keys, the one in use first, so that members can be compared.
+// Fingerprints returns the fingerprints of the keys, primary key first.
 func (k *Keyring) Fingerprints() []string {
 	var names []string
 	for _, key := range k.ring.GetKeys() {
@@ -172,7 +166,7 @@ func (k *Keyring) Fingerprints() []string {
 	return names
 }
 
-// Fingerprint names a key without telling it: 16 hexadecimal digits.
+// Fingerprint identifies a key in 16 hexadecimal digits without revealing it.
 func Fingerprint(key []byte) string {
 	hash := sha256.New()
 	hash.Write([]byte("coordd gossip key\x00"))
@@ -213,7 +207,7 @@ func readKeys(path string) ([][]byte, error) {
 	return keys, nil
 }
 
-// readSecret reads a file of the keyring's size that is its owner's alone.
+// readSecret reads a keyring file after checking its permissions.
 func readSecret(path string) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -225,7 +219,7 @@ func readSecret(path string) ([]byte, error) {
 		return nil, fmt.Errorf("keyring file: %w", err)
 	}
 	if mode := info.Mode(); !mode.IsRegular() || mode.Perm()&0o077 != 0 {
-		return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, mode %v", path, mode), Want: "a regular file of mode 0600: whoever reads it can pretend to be a member"}
+		return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, mode %v", path, mode), Want: "a regular file of mode 0600, because its keys allow impersonating a member"}
 	}
 	content, err := io.ReadAll(io.LimitReader(f, maxKeyFile+1))
 	if err != nil {

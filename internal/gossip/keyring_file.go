@@ -11,7 +11,7 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Named returns a copy of the key whose fingerprint is given.
+// Lookup returns a copy of the key with the given fingerprint.
 func (k *Keyring) Named(fingerprint string) ([]byte, error) {
 	for _, key := range k.ring.GetKeys() {
 		if Fingerprint(key) == fingerprint {
@@ -21,12 +21,11 @@ func (k *Keyring) Named(fingerprint string) ([]byte, error) {
 	return nil, &leases.InvalidError{Field: "key", Value: clip(fingerprint), Want: "one of " + strings.Join(k.Fingerprints(), ", ")}
 }
 
-// Save writes the keys to a file as LoadKeyring reads it, in place of the one that is
-// there. A crash leaves the old one or the new one.
+// Save atomically replaces the file at path with the keys, in LoadKeyring's format.
 func (k *Keyring) Save(path string) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	text := "# Keys of the gossip; the first is written with.\n"
+	text := "# Gossip keys. The first one is used for encryption.\n"
 	for _, key := range k.ring.GetKeys() {
 		text += base64.StdEncoding.EncodeToString(key) + "\n"
 	}
@@ -36,7 +35,7 @@ func (k *Keyring) Save(path string) error {
 	return nil
 }
 
-// replace writes a file of mode 0600.
+// replace atomically writes a file with mode 0600.
 func replace(path, text string) error {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".")
 	if err != nil {

@@ -11,31 +11,31 @@ import (
 )
 
 const (
-	// interval is how often the same kind of complaint is written.
+	// interval is the minimum time between similar warnings.
 	interval = 10 * time.Second
-	// kindBytes is how much of a line tells its kind; names and addresses come later.
+	// kindBytes is the length of the prefix that makes lines similar. Names and addresses follow
+	// it.
 	kindBytes = 24
-	// maxKinds bounds what is remembered.
+	// maxKinds limits the number of tracked prefixes.
 	maxKinds = 64
 )
 
-// lines turns memberlist's log into slog records: its complaints are warnings,
-// each kind once in an interval, and all else is for debugging. What memberlist says in no
-// other way than in its log is counted here.
+// logAdapter converts memberlist's log lines to rate-limited warnings and debug records. It also
+// counts events that memberlist reports only in its log.
 type lines struct {
 	to     *slog.Logger
 	counts *counters
 
-	mu   sync.Mutex // guards what follows
+	mu   sync.Mutex // guards the fields below
 	last map[string]time.Time
-	left map[string]int // how many were left out since
+	left map[string]int // lines suppressed since last
 }
 
 func newLogger(to *slog.Logger, counts *counters) *log.Logger {
 	return log.New(&lines{to: to, counts: counts, last: map[string]time.Time{}, left: map[string]int{}}, "", 0)
 }
 
-// Write takes one line; log.Logger writes whole ones.
+// Write handles one complete line from log.Logger.
 func (l *lines) Write(b []byte) (int, error) {
 	line := strings.TrimSpace(string(b))
 	level := slog.LevelWarn
@@ -53,7 +53,7 @@ func (l *lines) Write(b []byte) (int, error) {
 			return len(b), nil
 		}
 		if leftOut > 0 {
-			attrs = append(attrs, slog.Int("similar_lines_left_out", leftOut))
+			attrs = append(attrs, slog.Int("suppressed", leftOut))
 		}
 	}
 	l.to.LogAttrs(context.Background(), level, line, attrs...)
@@ -80,8 +80,7 @@ func (l *lines) count(line string) {
 	}
 }
 
-// pass reports whether a complaint is to be written now, and how many of its
-// kind were left out since the last one.
+// allow reports whether to log a warning now, and how many similar ones were suppressed.
 func (l *lines) pass(line string) (ok bool, leftOut int) {
 	kind := line[:min(len(line), kindBytes)]
 	l.mu.Lock()

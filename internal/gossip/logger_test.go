@@ -47,7 +47,7 @@ func TestComplaintsAreSparseButCounted(t *testing.T) {
 		}
 		time.Sleep(interval)
 		l.Print("[ERR] memberlist: discarding packet with unacceptable label \"y\"")
-		if !strings.Contains(out.String(), "similar_lines_left_out=4") {
+		if !strings.Contains(out.String(), "suppressed=4") {
 			t.Errorf("it does not say how many were left out:\n%s", out.String())
 		}
 		if udp, rejected := counts.udpBlocked.Load(), counts.rejected.Load(); udp != 5 || rejected != 6 {

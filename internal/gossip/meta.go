@@ -7,16 +7,15 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// metaVersion is the version of a meta's encoding. A later one only appends:
-// a release that does not know it reads what it knows. (If it refused the
-// rest, members of two releases would not see each other during an upgrade.)
+// metaVersion is the version of the metadata encoding. Later versions may only append fields, which
+// older releases ignore, so that members see each other during an upgrade.
 const metaVersion = 1
 
-// maxMeta is the length of the longest meta of this version: the version, two ids,
-// and three texts with a byte of length each. memberlist allows 512.
+// maxMeta is the largest encoding: the version, two IDs and three length-prefixed strings.
+// memberlist allows 512 bytes.
 const maxMeta = 1 + 16 + 16 + 1 + maxSite + 1 + maxAddress + 1 + maxServerID
 
-// meta is what a member says about itself.
+// meta is the metadata that a member announces.
 type meta struct {
 	Cluster                 leases.ID
 	Actor                   [16]byte
@@ -33,7 +32,7 @@ func (m meta) encode() []byte {
 	return b
 }
 
-// decodeMeta keeps nothing of b.
+// decodeMeta does not retain b.
 func decodeMeta(b []byte) (meta, error) {
 	var m meta
 	if len(b) == 0 || b[0] < metaVersion {
@@ -41,19 +40,19 @@ func decodeMeta(b []byte) (meta, error) {
 	}
 	version, b := b[0], b[1:]
 	if len(b) < len(m.Cluster)+len(m.Actor) {
-		return meta{}, errors.New("meta: cut short")
+		return meta{}, errors.New("meta: truncated")
 	}
 	b = b[copy(m.Cluster[:], b):]
 	b = b[copy(m.Actor[:], b):]
 	for _, s := range []*string{&m.Site, &m.Address, &m.ServerID} {
 		if len(b) == 0 || len(b)-1 < int(b[0]) {
-			return meta{}, errors.New("meta: cut short")
+			return meta{}, errors.New("meta: truncated")
 		}
 		end := 1 + int(b[0])
 		*s, b = string(b[1:end]), b[end:]
 	}
 	if version == metaVersion && len(b) > 0 {
-		return meta{}, fmt.Errorf("meta: %d bytes too many", len(b))
+		return meta{}, fmt.Errorf("meta: %d trailing bytes", len(b))
 	}
 	return m, m.validate()
 }
@@ -65,11 +64,11 @@ func (m meta) validate() error {
 	case m.Actor == [16]byte{}:
 		return errors.New("meta: no actor")
 	case !printable(m.Site, maxSite):
-		return fmt.Errorf("meta: invalid site %q", clip(m.Site))
+		return fmt.Errorf("meta: invalid site %.40q", m.Site)
 	case !validAddress(m.Address):
-		return fmt.Errorf("meta: invalid address %q", clip(m.Address))
+		return fmt.Errorf("meta: invalid address %.40q", m.Address)
 	case !printable(m.ServerID, maxServerID):
-		return fmt.Errorf("meta: invalid server id %q", clip(m.ServerID))
+		return fmt.Errorf("meta: invalid server id %.40q", m.ServerID)
 	}
 	return nil
 }

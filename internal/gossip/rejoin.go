@@ -14,16 +14,15 @@ import (
 
 const (
 	maxSeeds = 64
-	// maxRound bounds the addresses that are tried in one round; the next takes others.
+	// maxRejoinAddrs limits the addresses contacted in one attempt.
 	maxRound = 8
-	// resolveTimeout bounds the look-up of all seeds' names.
+	// resolveTimeout covers the lookup of all seeds.
 	resolveTimeout = 5 * time.Second
-	// announceTimeout is as good as none: memberlist would wait for the news to be
-	// sent, which happens without anybody's waiting.
+	// announceTimeout is minimal because memberlist sends an update whether or not anyone waits.
 	announceTimeout = time.Millisecond
 )
 
-// search looks for missing members, soon at first and then steadily, until ctx ends.
+// rejoinLoop contacts missing members, with exponential backoff, until ctx is done.
 func (g *Gossip) search(ctx context.Context, list *memberlist.Memberlist) {
 	for delay := g.tune.first; ; delay = min(2*delay, g.tune.rejoin) {
 		g.round(ctx, list)
@@ -40,7 +39,7 @@ func (g *Gossip) search(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// tell announces what has changed about this member, until ctx ends.
+// announceLoop broadcasts changes to the local metadata until ctx is done.
 func (g *Gossip) tell(ctx context.Context, list *memberlist.Memberlist) {
 	for {
 		select {
@@ -52,11 +51,10 @@ func (g *Gossip) tell(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// jitter spreads what many members do after the same event: d give or take a quarter.
+// jitter returns d plus or minus 25%.
 func jitter(d time.Duration) time.Duration { return d*3/4 + rand.N(d/2+1) }
 
-// round tries a few of the addresses at which nobody seems alive, at the same time. Where
-// somebody answers, both sides tell each other all that they know.
+// rejoin concurrently exchanges state with a few addresses that have no live member.
 func (g *Gossip) round(ctx context.Context, list *memberlist.Memberlist) {
 	seeds := g.cfg.Seeds()
 	wanted := g.view.wanted(resolve(ctx, seeds[:min(len(seeds), maxSeeds)]))
@@ -67,15 +65,14 @@ func (g *Gossip) round(ctx context.Context, list *memberlist.Memberlist) {
 		tries.Go(func() {
 			g.counts.rejoins.Add(1)
 			if _, err := list.Join([]string{address}); err != nil {
-				g.cfg.Log.Debug("a member was not found", "component", "gossip", "at", address, "error", err)
+				g.cfg.Log.Debug("cannot reach member", "component", "gossip", "addr", address, "error", err)
 			}
 		})
 	}
 	tries.Wait()
 }
 
-// resolve looks up the names among seeds. What has none is left out: the next
-// round asks again. (memberlist's own look-up cannot be ended.)
+// resolve looks up the seeds and skips failures. memberlist's own lookup cannot be canceled.
 func resolve(ctx context.Context, seeds []string) []string {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
@@ -96,7 +93,6 @@ func resolve(ctx context.Context, seeds []string) []string {
 	return addresses
 }
 
-// lookup returns the addresses of a host, itself if it is one, and its port.
 func lookup(ctx context.Context, host, port string) ([]net.IP, uint16, error) {
 	n, err := strconv.ParseUint(port, 10, 16)
 	if err != nil {

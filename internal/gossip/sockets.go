@@ -13,26 +13,24 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// bindTries is how many ports are tried where any will do: one that is free for
-// TCP may be taken for UDP.
+// bindTries applies to port 0, because a port that is free for TCP may be in use for UDP.
 const bindTries = 10
 
-// errCut is what a test's cut of the network looks like.
+// errCut is returned for a connection that a test has blocked.
 var errCut = errors.New("cut")
 
-// sockets are the UDP and TCP sockets of a member. Unlike memberlist's own
-// transport it closes at its end every connection there is, so that what memberlist
-// does on them ends at once.
+// sockets wraps memberlist's transport to close all open connections at shutdown, so that pending
+// exchanges end immediately.
 type sockets struct {
 	*memberlist.NetTransport
-	allow   func(address string, stream bool) bool // nil: everything; for tests
+	allow   func(address string, stream bool) bool // optional traffic filter for tests
 	streams chan net.Conn
-	ctx     context.Context // ends dials
+	ctx     context.Context // cancels dials
 	end     context.CancelFunc
 	done    chan struct{}
 	running sync.WaitGroup
 
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	closed bool
 	conns  map[*stream]struct{}
 }
@@ -63,7 +61,7 @@ func openSockets(bind netip.AddrPort, logger *log.Logger, allow func(string, boo
 	return nil, fmt.Errorf("listen for gossip on %v: %w", bind, err)
 }
 
-// pump passes accepted connections on, and remembers them.
+// pump tracks accepted connections and passes them to memberlist.
 func (s *sockets) pump() {
 	for {
 		select {
@@ -84,7 +82,7 @@ func (s *sockets) StreamCh() <-chan net.Conn { return s.streams }
 // WriteToAddress sends a packet.
 func (s *sockets) WriteToAddress(b []byte, to memberlist.Address) (time.Time, error) {
 	if s.allow != nil && !s.allow(to.Addr, false) {
-		return time.Now(), nil // lost, as packets are
+		return time.Now(), nil // simulate packet loss
 	}
 	return s.NetTransport.WriteToAddress(b, to)
 }
@@ -102,8 +100,7 @@ func (s *sockets) DialAddressTimeout(to memberlist.Address, timeout time.Duratio
 	return s.remember(conn), nil
 }
 
-// Shutdown closes everything and waits for the goroutines of the sockets. It is
-// idempotent.
+// Shutdown closes all sockets and waits for their goroutines. It is idempotent.
 func (s *sockets) Shutdown() error {
 	s.mu.Lock()
 	if s.closed {
@@ -128,8 +125,7 @@ func (s *sockets) Shutdown() error {
 	return err
 }
 
-// drain takes what the listeners have in hand, without which they do not end,
-// until shut is closed.
+// drain discards incoming traffic until shut is closed. The listeners would block otherwise.
 func (s *sockets) drain(shut <-chan struct{}) {
 	for {
 		select {
@@ -142,7 +138,7 @@ func (s *sockets) drain(shut <-chan struct{}) {
 	}
 }
 
-// remember has conn closed by Shutdown, at once if that has been.
+// track registers conn for Shutdown, or closes it if Shutdown has already run.
 func (s *sockets) remember(conn net.Conn) net.Conn {
 	c := &stream{Conn: conn, of: s}
 	s.mu.Lock()

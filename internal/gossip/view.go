@@ -11,48 +11,44 @@ import (
 )
 
 const (
-	// maxFormer bounds the members that are remembered as missing.
+	// maxMissing limits the number of missing members that are remembered.
 	maxFormer = 64
-	// maxTries bounds how often a missing member is looked for at the address
-	// that it had: every 30 s for a week. Afterwards it has to come by itself.
+	// maxTries limits the attempts to contact a missing member: one every 30s for a week.
 	maxTries = 7 * 24 * 120
-	// retransmit times the decimal logarithm of the number of members is how often
-	// a change is sent, to a member drawn at random each time.
+	// Each change is sent to retransmit * log10(members) random members.
 	retransmit = 4
 )
 
-// Hint is what this member has heard about one that seems alive.
+// Hint describes a member that seems alive.
 type Hint struct {
 	Name, Site string
-	Address    string   // of the main port, as the member advertises it
+	Address    string   // advertised address of the main port
 	ServerID   string   // may be empty
-	Gossip     string   // IP:port of its gossip
-	Actor      [16]byte // which start of the process
-	Hash       uint64   // what its store held after Changes changes
-	Changes    uint64   // 0: nothing is known yet
+	Gossip     string   // gossip IP:port
+	Actor      [16]byte // identifies the run of the process
+	Hash       uint64   // hash of its job state
+	Changes    uint64   // version of Hash; 0 if unknown
 }
 
-// former is a member that is missing.
 type former struct {
-	address string // IP:port of its gossip
+	address string // gossip IP:port
 	tries   int
 }
 
-// view is all that this member has heard. memberlist calls it with its own
-// lock held, so nothing in here may call memberlist: its methods only read and
-// write memory, and whoever wants to do more waits at changed.
+// view is this member's knowledge of the pool. memberlist calls it with its own lock held, so its
+// methods must not block or call memberlist.
 type view struct {
 	changed chan struct{} // capacity 1
 	counts  *counters
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	self    meta
-	mine    sum             // without a change until the first SetHash
+	mine    sum             // changes is 0 until the first SetHash
 	members map[string]Hint // by name; Hash and Changes are in sums
 	missing map[string]former
-	sums    map[[16]byte]sum // by actor, of others
-	// news has the actors whose newest sum is still to be sent, and how often it
-	// was. (memberlist's queue can lose one of two messages of the same length.)
+	sums    map[[16]byte]sum // other members' sums, by actor
+	// pending counts the transmissions of each sum that is still being broadcast. It replaces
+	// memberlist's queue, which can lose one of two messages of equal length.
 	news map[[16]byte]int
 }
 
@@ -69,7 +65,6 @@ func newView(self meta, counts *counters) *view {
 	}
 }
 
-// note wakes who waits for changes.
 func (v *view) note() {
 	select {
 	case v.changed <- struct{}{}:
@@ -77,19 +72,19 @@ func (v *view) note() {
 	}
 }
 
-// appear takes in that a member is alive, or says something new about itself.
+// markAlive records a live member or its new metadata.
 func (v *view) appear(name, gossip string, m meta) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.members[name] = Hint{Name: name, Site: m.Site, Address: m.Address, ServerID: m.ServerID, Gossip: gossip, Actor: m.Actor}
 	delete(v.missing, name)
-	if v.mine.changes > 0 { // it may not have heard
+	if v.mine.changes > 0 { // the member may have missed the last broadcast
 		v.news[v.mine.actor] = 0
 	}
 	v.note()
 }
 
-// vanish takes in that a member seems dead, or has left.
+// markMissing records that a member has failed or left.
 func (v *view) vanish(name string) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -106,7 +101,7 @@ func (v *view) vanish(name string) {
 	v.note()
 }
 
-// set takes in what the own store holds.
+// set records the local hash.
 func (v *view) set(hash uint64) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -118,8 +113,7 @@ func (v *view) set(hash uint64) {
 	v.news[v.mine.actor] = 0
 }
 
-// merge takes in what another member has heard, and passes on what was new. The
-// result does not depend on the order or number of calls.
+// merge records received sums and rebroadcasts the new ones. It is commutative and idempotent.
 func (v *view) merge(sums []sum) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -133,8 +127,8 @@ func (v *view) merge(sums []sum) {
 	}
 }
 
-// room reports whether an actor's sum can be remembered. If there are too many, those
-// go that belong to no member. It is called with mu held.
+// makeRoom reports whether the actor's sum can be stored, evicting those of stopped actors if
+// necessary. The caller holds mu.
 func (v *view) room(actor [16]byte) bool {
 	if _, known := v.sums[actor]; known || len(v.sums) < maxSums {
 		return true
@@ -151,8 +145,8 @@ func (v *view) room(actor [16]byte) bool {
 	return false
 }
 
-// broadcasts returns news to send in one packet, of which limit bytes are left and
-// each message costs overhead more: first those that were sent least often.
+// broadcasts returns the pending messages that fit in limit bytes, least transmitted first. Each
+// message costs overhead extra bytes.
 func (v *view) broadcasts(overhead, limit int) [][]byte {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -174,7 +168,7 @@ func (v *view) broadcasts(overhead, limit int) [][]byte {
 	return messages
 }
 
-// sum is the newest one of an actor, or zero. It is called with mu held.
+// sum returns the actor's newest sum, or zero. The caller holds mu.
 func (v *view) sum(actor [16]byte) sum {
 	if actor == v.self.Actor {
 		return v.mine
@@ -182,7 +176,7 @@ func (v *view) sum(actor [16]byte) sum {
 	return v.sums[actor]
 }
 
-// known is what an exchange tells the other side.
+// known returns the sums for a full state exchange.
 func (v *view) known() []sum {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -193,7 +187,7 @@ func (v *view) known() []sum {
 	return sums[:min(len(sums), maxSums)]
 }
 
-// hints returns the members by name.
+// hints returns the members sorted by name.
 func (v *view) hints() []Hint {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -207,8 +201,8 @@ func (v *view) hints() []Hint {
 	return hints
 }
 
-// wanted returns, of seeds and of the missing members' addresses, those at which no member seems alive. It
-// counts a try for each missing member that it returns.
+// rejoinTargets returns the addresses of seeds and missing members that have no live member. It
+// counts one attempt for each missing member.
 func (v *view) wanted(seeds []string) []string {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -237,7 +231,6 @@ func (v *view) wanted(seeds []string) []string {
 	return addresses
 }
 
-// meta returns what this member says about itself.
 func (v *view) meta() meta {
 	v.mu.Lock()
 	defer v.mu.Unlock()

@@ -34,7 +34,7 @@ func (r *route) Accept() (net.Conn, error) {
 func (r *route) Close() error   { r.close(); return nil }
 func (r *route) Addr() net.Addr { return r.addr }
 
-// deliver reports whether somebody accepted c.
+// deliver reports whether c was accepted.
 func (r *route) deliver(ctx context.Context, c net.Conn) bool {
 	select {
 	case r.conns <- c:
@@ -46,8 +46,8 @@ func (r *route) deliver(ctx context.Context, c net.Conn) bool {
 	}
 }
 
-// secured is a TLS connection whose Close cannot block: tls.Conn's own writes a
-// farewell first, for up to 5 s if the peer does not read.
+// tlsConn has a non-blocking Close. tls.Conn.Close sends close_notify first, which takes up to 5s
+// if the peer is not reading.
 type secured struct {
 	*tls.Conn
 	raw net.Conn
@@ -55,10 +55,10 @@ type secured struct {
 
 func (c secured) Close() error { return c.raw.Close() }
 
-// replay gives back the bytes that were read to tell what the connection is.
+// replayConn first returns the bytes that protocol detection consumed.
 type replay struct {
 	net.Conn
-	head []byte // not read yet; used by the one reader only
+	head []byte // used only by the single reader
 }
 
 func (c *replay) Read(p []byte) (int, error) {
@@ -70,7 +70,7 @@ func (c *replay) Read(p []byte) (int, error) {
 	return c.Conn.Read(p)
 }
 
-// tracked is a connection that its Mux forgets once it is closed.
+// trackedConn removes itself from its Mux when it is closed.
 type tracked struct {
 	net.Conn
 	raw net.Conn

@@ -13,21 +13,18 @@ import (
 	"time"
 )
 
-// What goes wrong when only one of the two sides uses TLS. Dial or the first
-// read of the connection that it made returns it.
+// Dial, or the connection's first read, returns these errors if only one side uses TLS.
 var (
-	ErrTLSRequired = errors.New("the server requires TLS, and this side speaks plaintext")
-	ErrPlaintext   = errors.New("the server speaks plaintext, and this side wants TLS")
+	ErrTLSRequired = errors.New("the server requires TLS, but the client uses plaintext")
+	ErrPlaintext   = errors.New("the server uses plaintext, but the client requires TLS")
 )
 
-// DialFunc makes a connection to an address, within ctx.
+// DialFunc connects to an address.
 type DialFunc func(ctx context.Context, addr string) (net.Conn, error)
 
-// Dial connects to the mux at addr and, unless t is nil, does the TLS handshake
-// for proto; the server's certificate must be good for addr's host, or for
-// t.ServerName if that is set. A server that takes no offence before it has
-// been spoken to does so in the answer, so the error of the connection's first
-// read too is one that people can act on. Closing the connection never blocks.
+// Dial connects to the mux at addr. Unless t is nil, it negotiates proto over TLS and verifies the
+// server against t.ServerName or else addr's host. Some rejections arrive only with the first read,
+// which then returns a descriptive error. Closing the connection never blocks.
 func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto string) (net.Conn, error) {
 	raw, err := dial(ctx, addr)
 	if err != nil {
@@ -42,7 +39,7 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 	if t.ServerName == "" {
 		if t.ServerName, _, err = net.SplitHostPort(addr); err != nil {
 			raw.Close()
-			return nil, fmt.Errorf("no host to check the certificate of: %w", err)
+			return nil, fmt.Errorf("no host name to verify the certificate against: %w", err)
 		}
 	}
 	tc := tls.Client(raw, t)
@@ -52,14 +49,12 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 	}
 	if got := tc.ConnectionState().NegotiatedProtocol; got != proto {
 		raw.Close()
-		return nil, fmt.Errorf("the server speaks TLS, but does not know the protocol %q", proto)
+		return nil, fmt.Errorf("the server does not support protocol %q", proto)
 	}
 	return &dialed{Conn: secured{tc, raw}}, nil
 }
 
-// DialRaft opens the Raft connection that h describes, within ctx and at most
-// 5 s. It returns a *RefusedError if the server at addr is not the one that h
-// is meant for, or does not want it.
+// DialRaft opens a Raft connection within 5s. It returns a *RejectedError if the server rejects h.
 func DialRaft(ctx context.Context, dial DialFunc, addr string, t *tls.Config, h Hello) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, openTimeout)
 	defer cancel()
@@ -67,11 +62,11 @@ func DialRaft(ctx context.Context, dial DialFunc, addr string, t *tls.Config, h 
 	if err != nil {
 		return nil, fmt.Errorf("raft connection to %s: %w", addr, err)
 	}
-	// Reads and writes know no context: its end reaches them as a deadline.
+	// Interrupt blocked I/O when ctx is done.
 	stop := context.AfterFunc(ctx, func() { conn.SetDeadline(time.Unix(1, 0)) })
 	err = sayHello(conn, t == nil, h)
 	if !stop() {
-		err = fmt.Errorf("no answer to the hello: %w", context.Cause(ctx))
+		err = fmt.Errorf("no response to the hello: %w", context.Cause(ctx))
 	}
 	if err != nil {
 		conn.Close()
@@ -94,12 +89,12 @@ func sayHello(conn net.Conn, plaintext bool, h Hello) error {
 	}
 	err = readAnswer(conn)
 	if errors.Is(err, io.EOF) {
-		return fmt.Errorf("the server closed the connection without an answer to the hello: %w", err)
+		return fmt.Errorf("the server closed the connection after the hello: %w", err)
 	}
 	return err
 }
 
-// dialed is a connection whose first answer is looked at for a refusal.
+// dialedConn checks its first read for a rejection.
 type dialed struct {
 	net.Conn
 	plaintext bool
@@ -113,8 +108,7 @@ func (c *dialed) Read(p []byte) (int, error) {
 	}
 	c.answered.Store(true)
 	switch {
-	// No HTTP/2 server's first frame, and no answer to a Hello, is so long
-	// that its length begins like a TLS alert.
+	// A valid first frame starts with a length whose high byte is too small to look like an alert.
 	case n > 0 && c.plaintext && p[0] == tlsAlert[0]:
 		return 0, ErrTLSRequired
 	case n == 0 && !c.plaintext && !errors.Is(err, io.EOF):
@@ -123,7 +117,7 @@ func (c *dialed) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// explain says in words what a TLS handshake failed by.
+// explain describes a TLS handshake error for users.
 func explain(err error) error {
 	var (
 		notTLS    tls.RecordHeaderError
@@ -134,12 +128,12 @@ func explain(err error) error {
 	case errors.As(err, &notTLS):
 		return ErrPlaintext
 	case errors.As(err, &untrusted):
-		return fmt.Errorf("the server's certificate was not issued by the CA that this side trusts: %w", err)
+		return fmt.Errorf("the server's certificate was not issued by the configured CA: %w", err)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
-		return errors.New("no answer to the TLS handshake in time")
+		return errors.New("TLS handshake timed out")
 	case errors.Is(err, io.EOF):
-		return fmt.Errorf("the server closed the connection during the TLS handshake; does it speak TLS? (%w)", err)
-	// The package crypto/tls keeps the alerts' type to itself.
+		return fmt.Errorf("the server closed the connection during the TLS handshake and may not use TLS: %w", err)
+	// crypto/tls does not export its alert type.
 	case errors.As(err, &op) && op.Op == "remote error":
 		return fmt.Errorf("the server %s (%w)", objection(op.Err.Error()), err)
 	}
@@ -149,15 +143,15 @@ func explain(err error) error {
 func objection(alert string) string {
 	switch {
 	case strings.Contains(alert, "certificate required"):
-		return "requires a client certificate issued by its CA, and this side sent none"
+		return "requires a client certificate issued by its CA"
 	case strings.Contains(alert, "unknown certificate authority"):
-		return "does not accept this side's certificate: another CA has issued it"
+		return "rejected the client certificate because another CA issued it"
 	case strings.Contains(alert, "expired certificate"):
-		return "does not accept this side's certificate: it has expired"
+		return "rejected the client certificate because it has expired"
 	case strings.Contains(alert, "bad certificate"):
-		return "does not accept this side's certificate"
+		return "rejected the client certificate"
 	case strings.Contains(alert, "no application protocol"):
-		return "speaks TLS, but not coordd's protocols"
+		return "does not support coordd's protocols"
 	}
-	return "refused the TLS handshake"
+	return "rejected the TLS handshake"
 }

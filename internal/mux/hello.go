@@ -11,26 +11,24 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Bounds of the opening's frames, in bytes. A frame is its length, 16 bits big
-// endian, and so many bytes.
+// Size limits in bytes. A handshake frame is a 16-bit big-endian length followed by the body.
 const (
 	maxServerID = 255
 	maxHello    = 16 + 16 + 2*(1+maxServerID)
 	maxReason   = 1024
 )
 
-// Hello opens a Raft connection. Raft's messages name no addressee, so the
-// connection does: a process that has lost its memory must not answer in the
-// name of its predecessor at the same address.
+// Hello opens a Raft connection. It names the recipient, which Raft messages do not, so that a node
+// that lost its data cannot respond as its previous incarnation at the same address.
 type Hello struct {
 	Cluster, Group leases.ID
-	To, From       string // server ids, at most 255 bytes
+	To, From       string // server IDs, at most 255 bytes
 }
 
-// RefusedError is what a Raft dialer gets that the other side does not take.
+// RejectedError reports that the server rejected a Raft connection.
 type RefusedError struct{ Reason string }
 
-func (e *RefusedError) Error() string { return "raft connection refused: " + e.Reason }
+func (e *RefusedError) Error() string { return "raft connection rejected: " + e.Reason }
 
 func appendFrame(b, body []byte) []byte {
 	return append(binary.BigEndian.AppendUint16(b, uint16(len(body))), body...)
@@ -43,11 +41,11 @@ func readFrame(r io.Reader, bound int) ([]byte, error) {
 	}
 	n := int(binary.BigEndian.Uint16(head[:]))
 	if n > bound {
-		return nil, fmt.Errorf("a frame of %d bytes: the bound is %d", n, bound)
+		return nil, fmt.Errorf("frame of %d bytes exceeds the limit of %d", n, bound)
 	}
 	body := make([]byte, n)
 	if _, err := io.ReadFull(r, body); err != nil {
-		return nil, fmt.Errorf("a frame of %d bytes was cut short: %w", n, err)
+		return nil, fmt.Errorf("frame of %d bytes is truncated: %w", n, err)
 	}
 	return body, nil
 }
@@ -56,7 +54,7 @@ func (h Hello) encode() ([]byte, error) {
 	b := append(append(make([]byte, 0, maxHello), h.Cluster[:]...), h.Group[:]...)
 	for _, id := range []string{h.To, h.From} {
 		if len(id) > maxServerID {
-			return nil, fmt.Errorf("server id of %d bytes: the bound is %d", len(id), maxServerID)
+			return nil, fmt.Errorf("server ID of %d bytes exceeds the limit of %d", len(id), maxServerID)
 		}
 		b = append(append(b, byte(len(id))), id...)
 	}
@@ -65,7 +63,7 @@ func (h Hello) encode() ([]byte, error) {
 
 func decodeHello(b []byte) (Hello, error) {
 	var h Hello
-	short := errors.New("hello: cut short")
+	short := errors.New("hello: truncated")
 	if len(b) < len(h.Cluster)+len(h.Group) {
 		return Hello{}, short
 	}
@@ -79,7 +77,7 @@ func decodeHello(b []byte) (Hello, error) {
 		*id, b = string(b[1:end]), b[end:]
 	}
 	if len(b) > 0 {
-		return Hello{}, fmt.Errorf("hello: %d bytes too many", len(b))
+		return Hello{}, fmt.Errorf("hello: %d trailing bytes", len(b))
 	}
 	return h, nil
 }
@@ -92,7 +90,7 @@ func readHello(r io.Reader) (Hello, error) {
 	return decodeHello(b)
 }
 
-// The first byte of the answer to a Hello; after no comes the reason.
+// The first byte of the response to a Hello. A rejection is followed by its reason.
 const (
 	answerYes = 0
 	answerNo  = 1
@@ -107,7 +105,7 @@ func writeAnswer(w io.Writer, refusal error) error {
 	return err
 }
 
-// readAnswer returns nil, a *RefusedError or what went wrong in reading.
+// readResponse returns nil, a *RejectedError or a read error.
 func readAnswer(r io.Reader) error {
 	b, err := readFrame(r, 1+maxReason)
 	switch {
@@ -118,10 +116,10 @@ func readAnswer(r io.Reader) error {
 	case len(b) > 0 && b[0] == answerNo:
 		return &RefusedError{Reason: readable(string(b[1:]))}
 	}
-	return errors.New("the answer to the hello is not one")
+	return errors.New("malformed response to the hello")
 }
 
-// readable makes a bounded line of printable text out of what a peer said.
+// sanitize returns s as one printable line of at most maxReason bytes.
 func readable(s string) string {
 	s = strings.Map(func(r rune) rune {
 		if unicode.IsPrint(r) {

@@ -1,8 +1,5 @@
-// Package mux lets gRPC and Raft share one port. Under TLS the negotiated
-// protocol (ALPN) says which of the two a connection carries; without it the
-// first bytes do. A Raft connection opens with a Hello that names its
-// addressee, and whoever is not meant refuses it. The package knows nothing of
-// Raft's own messages.
+// Package mux lets gRPC and Raft share one port. It routes TLS connections by ALPN and plaintext
+// connections by their first bytes. A Raft connection starts with a [Hello].
 package mux
 
 import (
@@ -20,52 +17,46 @@ import (
 	"time"
 )
 
-// The protocols of a connection, as ALPN names them.
+// ALPN protocol names.
 const (
 	ProtoGRPC = "h2"
 	ProtoRaft = "coordd-raft/1"
 )
 
 const (
-	// grpcPreface is what every HTTP/2 client says first.
+	// grpcPreface starts every HTTP/2 connection.
 	grpcPreface = "PRI * HTTP/2.0"
-	// raftPreface is what a Raft dialer says first where there is no ALPN.
+	// raftPreface starts a plaintext Raft connection.
 	raftPreface = ProtoRaft + "\n"
 
-	// openTimeout bounds the time from a connection's arrival until it has
-	// said what it is and was taken over.
+	// openTimeout limits the time to identify a connection and deliver it to its route.
 	openTimeout = 5 * time.Second
-	// maxOpening bounds the connections that have not come so far yet.
+	// maxOpening limits the connections in that phase.
 	maxOpening = 1024
-	// lingerTime and lingerBytes bound how long a refused peer is listened to:
-	// closed at once, with bytes unread, the connection would be reset and the
-	// peer would never read why it was refused.
+	// A rejected connection is drained within these limits. Closing it with unread data would reset
+	// it before the peer could read the reason.
 	lingerTime  = 500 * time.Millisecond
 	lingerBytes = 64 << 10
 )
 
-// The prefaces are told apart by reading as many bytes as both have, no more:
-// what comes after a Raft preface belongs to the Hello.
+// Assert that the prefaces have equal length, so that detection never reads into the Hello.
 var _ = [1]struct{}{}[len(grpcPreface)-len(raftPreface)]
 
 var (
 	tlsHandshake = []byte{0x16, 0x03}
-	// tlsAlert is protocol_version, fatal, in a record of its own: what a
-	// plaintext peer of a TLS port is answered. Dial knows it.
+	// tlsAlert is a fatal protocol_version alert, sent to plaintext clients of a TLS port.
 	tlsAlert = []byte{0x15, 0x03, 0x03, 0x00, 0x02, 0x02, 0x46}
-	// plaintextNotice is what a TLS peer of a plaintext port is answered. It is
-	// no TLS record, which is how Dial knows it.
-	plaintextNotice = []byte("coordd: this port speaks plaintext, not TLS\n")
+	// plaintextNotice is sent to TLS clients of a plaintext port. Dial sees an invalid TLS record.
+	plaintextNotice = []byte("coordd: this port uses plaintext, not TLS\n")
 )
 
-// Config is what a Mux needs. Listener and AcceptRaft are required.
+// Config configures a Mux. Listener and AcceptRaft are required.
 type Config struct {
-	Listener net.Listener // owned by the Mux from New on
-	// TLS nil means plaintext. With it, TLS 1.3 and a verified certificate of
-	// the peer's are required, whatever the configuration says.
+	Listener net.Listener // the Mux takes ownership
+	// TLS is nil for plaintext. The Mux always enforces TLS 1.3 and verified client certificates.
 	TLS *tls.Config
-	// AcceptRaft decides on a Raft connection; its error's text is the reason
-	// that the dialer gets. It is called concurrently and must not block.
+	// AcceptRaft accepts or rejects a Raft connection. The dialer receives the error's text. It is
+	// called concurrently and must not block.
 	AcceptRaft func(Hello) error
 	Log        *slog.Logger // nil: silent
 }
@@ -74,18 +65,18 @@ type Config struct {
 type Mux struct {
 	cfg        Config
 	grpc, raft *route
-	opening    chan struct{} // one element per connection that is not handed out yet
+	opening    chan struct{} // semaphore for connections that are not yet delivered
 	strangers  sparse
 	refusals   sparse
 	done       chan struct{}
 	running    sync.WaitGroup
 
-	mu     sync.Mutex            // guards what follows
+	mu     sync.Mutex            // guards the fields below
 	closed bool                  // done is closed
-	conns  map[net.Conn]struct{} // opening, or handed out as Raft: what Close closes
+	conns  map[net.Conn]struct{} // undelivered and Raft connections, for Close
 }
 
-// New returns a Mux that does nothing until Start.
+// New returns a Mux. Call Start to accept connections.
 func New(cfg Config) *Mux {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
@@ -108,21 +99,20 @@ func New(cfg Config) *Mux {
 	}
 }
 
-// GRPC yields the connections that speak HTTP/2. Under TLS they are past the
-// handshake and have a method ConnectionState. Closing the listener ends this
-// route alone; what it has yielded belongs to whoever accepted it.
+// GRPC returns the listener for HTTP/2 connections, which the caller must close. With TLS they have
+// completed the handshake and have a ConnectionState method. Closing the listener does not affect
+// Raft.
 func (m *Mux) GRPC() net.Listener { return m.grpc }
 
-// Raft yields the Raft connections that AcceptRaft took, past their Hello.
-// Mux.Close closes them: Raft reads without a deadline.
+// Raft returns the listener for accepted Raft connections. Close closes those connections, because
+// Raft reads without a deadline.
 func (m *Mux) Raft() net.Listener { return m.raft }
 
-// Start begins to accept. It must be called at most once.
+// Start accepts connections in the background. It must be called at most once.
 func (m *Mux) Start() { m.running.Go(m.accept) }
 
-// Close closes the listener, both routes, every connection that has not been
-// handed out and every one that was handed out as Raft, and waits for the
-// Mux's goroutines. It is idempotent, also on a Mux that was never started.
+// Close closes the listeners and all connections except those delivered to gRPC, and waits for its
+// goroutines. It is idempotent and may be called without Start.
 func (m *Mux) Close() error {
 	err := m.stop()
 	m.running.Wait()
@@ -153,7 +143,7 @@ func (m *Mux) stop() error {
 	return err
 }
 
-// keep registers c to be closed by Close, and reports whether it is not too late.
+// track registers c for Close. It returns false if the Mux is already closed.
 func (m *Mux) keep(c net.Conn) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -193,7 +183,7 @@ func (m *Mux) accept() {
 			m.stop()
 			return
 		}
-		// Such as too many open files: it passes.
+		// Assume a temporary error, such as too many open files.
 		m.refusals.note("cannot accept connections", "err", err, "retry_in", pause)
 		select {
 		case <-time.After(pause):
@@ -204,7 +194,7 @@ func (m *Mux) accept() {
 	}
 }
 
-// open finds out what conn is and hands it out, or closes it.
+// open delivers conn to its route or closes it.
 func (m *Mux) open(conn net.Conn) {
 	if !m.keep(conn) {
 		conn.Close()
@@ -233,7 +223,7 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		var notTLS tls.RecordHeaderError
 		switch {
 		case errors.As(err, &notTLS) && notTLS.Conn != nil:
-			m.strangers.note("connection closed: it is not TLS", "remote", conn.RemoteAddr())
+			m.strangers.note("rejected plaintext connection on a TLS port", "remote", conn.RemoteAddr())
 			conn.Write(tlsAlert)
 		case errors.Is(err, io.EOF):
 			m.strangers.note("connection ended before its TLS handshake", "remote", conn.RemoteAddr())
@@ -248,7 +238,7 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		m.toGRPC(ctx, conn, secured{tc, conn})
 	case ProtoRaft:
 		if !member(tc.ConnectionState()) {
-			m.refusals.note("raft connection refused", "remote", conn.RemoteAddr(), "err", errNotMember)
+			m.refusals.note("raft connection rejected", "remote", conn.RemoteAddr(), "err", errNotMember)
 			writeAnswer(tc, errNotMember)
 			m.refuse(conn)
 			return
@@ -260,11 +250,10 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 	}
 }
 
-var errNotMember = errors.New("the certificate is not a member's: it lacks the extended key usage serverAuth")
+var errNotMember = errors.New("not a member certificate: it lacks the extended key usage serverAuth")
 
-// member reports whether a peer's certificate, which has been verified, is one
-// of a server, as a member's is and a client's is not: a client must not speak
-// Raft.
+// isMember reports whether the verified peer certificate allows serverAuth. Client certificates do
+// not, which keeps clients out of Raft.
 func member(s tls.ConnectionState) bool {
 	return len(s.PeerCertificates) > 0 && slices.Contains(s.PeerCertificates[0].ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 }
@@ -277,7 +266,7 @@ func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {
 	case string(head) == raftPreface:
 		m.toRaft(ctx, conn, conn)
 	case bytes.HasPrefix(head, tlsHandshake):
-		m.strangers.note("connection closed: it speaks TLS, this port does not", "remote", conn.RemoteAddr())
+		m.strangers.note("rejected TLS connection on a plaintext port", "remote", conn.RemoteAddr())
 		conn.Write(plaintextNotice)
 		m.refuse(conn)
 	default:
@@ -286,8 +275,7 @@ func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {
 	}
 }
 
-// readPreface reads the bytes that tell what conn speaks: all of a preface, or
-// fewer as soon as it can be none.
+// readPreface reads a whole preface, or stops as soon as the bytes cannot be one.
 func readPreface(conn net.Conn) ([]byte, error) {
 	head := make([]byte, 0, len(grpcPreface))
 	for len(head) < cap(head) {
@@ -307,7 +295,7 @@ func hasPrefix(s string, p []byte) bool { return len(p) <= len(s) && s[:len(p)] 
 
 func (m *Mux) toGRPC(ctx context.Context, raw, conn net.Conn) {
 	raw.SetDeadline(time.Time{})
-	// From here on the connection is gRPC's, which closes it.
+	// gRPC now owns the connection.
 	m.drop(raw)
 	if !m.grpc.deliver(ctx, conn) {
 		raw.Close()
@@ -322,7 +310,7 @@ func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 		return
 	}
 	if err := m.cfg.AcceptRaft(hello); err != nil {
-		m.refusals.note("raft connection refused", "remote", raw.RemoteAddr(), "from", hello.From, "to", hello.To, "err", err)
+		m.refusals.note("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From, "to", hello.To, "err", err)
 		writeAnswer(conn, err)
 		m.refuse(raw)
 		return
@@ -338,7 +326,7 @@ func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 	}
 }
 
-// refuse ends conn in a way that lets the peer read what it was told.
+// reject closes conn after giving the peer time to read the reason.
 func (m *Mux) refuse(conn net.Conn) {
 	if c, ok := conn.(interface{ CloseWrite() error }); ok {
 		c.CloseWrite()

@@ -7,13 +7,12 @@ import (
 	"time"
 )
 
-// sparse writes at most one line a second, so that strangers cannot fill a
-// disk, and says how many it left out.
+// limitedLog writes at most one line per second, so that remote hosts cannot fill the disk.
 type sparse struct {
 	log   *slog.Logger
 	level slog.Level
 
-	mu   sync.Mutex // guards what follows
+	mu   sync.Mutex // guards the fields below
 	next time.Time
 	left int
 }
@@ -30,7 +29,7 @@ func (s *sparse) note(msg string, args ...any) {
 	s.next, s.left = now.Add(time.Second), 0
 	s.mu.Unlock()
 	if left > 0 {
-		args = append(args, "similar_lines_left_out", left)
+		args = append(args, "suppressed", left)
 	}
 	s.log.Log(context.Background(), s.level, msg, args...)
 }

@@ -1,6 +1,4 @@
-# The plugins are those pinned in tools.mod, run as commands: nothing need be in
-# PATH, and nothing is fetched but Go modules. Generated code lies beside its
-# .proto file and is committed.
+# The plugins are pinned in scripts/tools. Generated code is committed.
 version: v2
 plugins:
   - local: [scripts/tool, protoc-gen-go]
@@ -9,8 +7,7 @@ plugins:
   - local: [scripts/tool, protoc-gen-go-grpc]
     out: transport/api
     opt: paths=source_relative
-  # The HTTP face has a package of its own, so that who speaks gRPC alone does
-  # not build it. gateway.yaml says which call has which path.
+  # The HTTP handlers have their own package, so that gRPC clients do not link them.
   - local: [scripts/tool, protoc-gen-grpc-gateway]
     out: transport/gateway/internal
     strategy: all

@@ -14,8 +14,7 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// client is how grpc-gateway calls the cluster: over the connection in memory,
-// but for what that would tell too little of.
+// client is the gRPC client that grpc-gateway calls. It overrides Acquire and Watch.
 type client struct {
 	coorddv1.CoorddClient
 	cluster coorddv1.CoorddServer
@@ -26,16 +25,15 @@ func newClient(conn *grpc.ClientConn, cfg Config) client {
 	return client{coorddv1.NewCoorddClient(conn), cfg.Cluster, server.UnaryInterceptor(cfg.Log)}
 }
 
-// Acquire is served in place. Over a connection a grant could get lost on its
-// way when the HTTP client hangs up just then, and where the cluster has drawn
-// the attempt nobody would ever know: so either the cluster sees that its caller
-// is gone, or the grant is written to the client.
+// Acquire calls the service directly. The in-memory connection could lose a grant if the HTTP
+// client disconnected at that moment, leaving an orphan. With a direct call, either the service
+// sees the disconnect or the grant is written to the client.
 func (c client) Acquire(ctx context.Context, r *coorddv1.AcquireRequest, _ ...grpc.CallOption) (*coorddv1.AcquireResponse, error) {
 	info := &grpc.UnaryServerInfo{Server: c.cluster, FullMethod: coorddv1.Coordd_Acquire_FullMethodName}
 	resp, err := c.around(ctx, r, info, func(ctx context.Context, _ any) (any, error) {
 		resp, err := c.cluster.Acquire(ctx, r)
 		if err != nil && err == ctx.Err() {
-			err = status.FromContextError(err).Err() // as a connection has it
+			err = status.FromContextError(err).Err() // as a gRPC connection would
 		}
 		return resp, err
 	})
@@ -45,13 +43,12 @@ func (c client) Acquire(ctx context.Context, r *coorddv1.AcquireRequest, _ ...gr
 	return resp.(*coorddv1.AcquireResponse), nil
 }
 
-// Watch returns a watch once it has begun: one that is refused can then be
-// answered with an HTTP status, instead of a line after 200.
+// Watch waits for the first response, so that a rejection gets an HTTP error status instead of 200.
 func (c client) Watch(ctx context.Context, r *coorddv1.WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[coorddv1.WatchResponse], error) {
 	return begin(c.CoorddClient.Watch(ctx, r, opts...))
 }
 
-// checkpointClient and topicClient are client for the other services.
+// checkpointClient and topicClient do the same for their streams.
 type checkpointClient struct{ coorddv1.CheckpointsClient }
 
 func (c checkpointClient) WatchCheckpoints(ctx context.Context, r *coorddv1.WatchCheckpointsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[coorddv1.WatchCheckpointsResponse], error) {
@@ -64,14 +61,14 @@ func (c topicClient) Subscribe(ctx context.Context, r *coorddv1.SubscribeRequest
 	return begin(c.TopicsClient.Subscribe(ctx, r, opts...))
 }
 
-// begin returns a stream once its first message, which comes at once, has been read.
+// peek reads a stream's first message, which the server sends immediately.
 func begin[R any](stream grpc.ServerStreamingClient[R], err error) (grpc.ServerStreamingClient[R], error) {
 	if err != nil {
 		return nil, err
 	}
 	first, err := stream.Recv()
 	if errors.Is(err, io.EOF) {
-		return nil, wire.ToGRPC(&leases.UnavailableError{Reason: "the watch ended before it began"})
+		return nil, wire.ToGRPC(&leases.UnavailableError{Reason: "stream ended without a response"})
 	}
 	if err != nil {
 		return nil, err
@@ -79,10 +76,10 @@ func begin[R any](stream grpc.ServerStreamingClient[R], err error) (grpc.ServerS
 	return &begun[R]{stream, first}, nil
 }
 
-// begun is a stream whose first message has been read.
+// peekedStream replays the message that peek read.
 type begun[R any] struct {
 	grpc.ServerStreamingClient[R]
-	first *R // nil once it was passed on
+	first *R // nil once returned
 }
 
 func (s *begun[R]) Recv() (*R, error) {

@@ -22,9 +22,7 @@ const (
 	typeEvents = "text/event-stream"
 )
 
-// format is how messages become JSON: under the names of the .proto file, which
-// the command line uses too, and with every field, so that a script need not
-// ask whether one is there.
+// format uses the .proto field names and includes empty fields, which simplifies scripts.
 var format = protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}
 
 // codec translates between messages and JSON, for grpc-gateway.
@@ -35,14 +33,13 @@ var (
 	_ runtime.StreamContentType = codec{}
 )
 
-// Marshal returns v on one line: a message, with a newline for who reads it in a
-// terminal, or what grpc-gateway puts around one in a stream.
+// Marshal encodes a message, or grpc-gateway's envelope for a stream element, on one line.
 func (codec) Marshal(v any) ([]byte, error) {
 	switch v := v.(type) {
 	case proto.Message:
 		b, err := marshal(v)
 		return append(b, '\n'), err
-	case map[string]any: // a stream's line
+	case map[string]any: // a stream element
 		m, ok := v["result"].(proto.Message)
 		if !ok {
 			break
@@ -52,15 +49,15 @@ func (codec) Marshal(v any) ([]byte, error) {
 			return nil, err
 		}
 		return append(append([]byte(`{"result":`), b...), '}'), nil
-	case map[string]proto.Message: // its last line, if it ends with an error
+	case map[string]proto.Message: // a stream's final error
 		if s, ok := v["error"].(*spb.Status); ok {
 			return failure(toStatus(status.FromProto(s))), nil
 		}
 	}
-	return nil, fmt.Errorf("%T is no message", v)
+	return nil, fmt.Errorf("%T is not a protobuf message", v)
 }
 
-// marshal is compact: protojson puts spaces here and there, as it likes.
+// marshal removes the whitespace that protojson inserts at random.
 func marshal(m proto.Message) ([]byte, error) {
 	b, err := format.Marshal(m)
 	if err != nil {
@@ -71,12 +68,11 @@ func marshal(m proto.Message) ([]byte, error) {
 	return out.Bytes(), err
 }
 
-// Unmarshal refuses what the message does not have, what stands twice, and what
-// follows it.
+// Unmarshal rejects unknown fields, duplicate fields and trailing data.
 func (codec) Unmarshal(b []byte, v any) error {
 	m, ok := v.(proto.Message)
 	if !ok {
-		return fmt.Errorf("%T is no message", v)
+		return fmt.Errorf("%T is not a protobuf message", v)
 	}
 	if err := protojson.Unmarshal(b, m); err != nil {
 		return errors.New(strings.TrimLeft(strings.TrimPrefix(err.Error(), "proto:"), " \u00a0"))
@@ -109,7 +105,7 @@ func (codec) ContentType(any) string       { return typeJSON }
 func (codec) StreamContentType(any) string { return typeLines }
 func (codec) Delimiter() []byte            { return []byte("\n") }
 
-// writeJSON answers with b and a newline.
+// writeJSON responds with b and a newline.
 func writeJSON(w http.ResponseWriter, status int, b []byte) {
 	w.Header().Set("Content-Type", typeJSON)
 	w.WriteHeader(status)

@@ -22,8 +22,8 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// statuses has the HTTP status of every code. What is wrong with a request as
-// such (its path, its size) has a status of its own, under CODE_INVALID.
+// statuses maps codes to HTTP statuses. HTTP-level errors, such as an unknown path, use
+// CODE_INVALID with a more specific status.
 var statuses = map[coorddv1.Code]int{
 	coorddv1.Code_CODE_HELD:            http.StatusConflict,
 	coorddv1.Code_CODE_NOT_HELD:        http.StatusNotFound,
@@ -47,7 +47,7 @@ var statuses = map[coorddv1.Code]int{
 	coorddv1.Code_CODE_INTERNAL:        http.StatusInternalServerError,
 }
 
-// failure is what every error is answered with.
+// errorBody returns the JSON body of an error response.
 func failure(s *coorddv1.Status) []byte {
 	var body struct {
 		Error struct {
@@ -68,12 +68,12 @@ func failure(s *coorddv1.Status) []byte {
 	e := json.NewEncoder(&out)
 	e.SetEscapeHTML(false)
 	if err := e.Encode(body); err != nil {
-		panic(fmt.Sprintf("gateway: an error that cannot be told: %v", err)) // it has texts alone
+		panic(fmt.Sprintf("gateway: cannot encode error: %v", err)) // unreachable
 	}
 	return bytes.TrimSpace(out.Bytes())
 }
 
-// details is whichever message s carries beside code and reason, nil if none.
+// details returns the detail message of s, or nil.
 func details(s *coorddv1.Status) proto.Message {
 	m := s.ProtoReflect()
 	f := m.WhichOneof(m.Descriptor().Oneofs().ByName("details"))
@@ -83,23 +83,22 @@ func details(s *coorddv1.Status) proto.Message {
 	return m.Get(f).Message().Interface()
 }
 
-// refuse answers with err under an HTTP status of its own.
+// reject responds with err and an explicit HTTP status.
 func refuse(w http.ResponseWriter, status int, err error) {
 	writeJSON(w, status, failure(wire.ToStatus(err)))
 }
 
-// handleError answers with the error of a call, or of grpc-gateway's own.
+// handleError responds with an error from a call or from grpc-gateway itself.
 func handleError(ctx context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error) {
 	st := status.Convert(cutOff(ctx, r.Method, err))
 	s := toStatus(st)
-	if st.Code() == codes.InvalidArgument && len(st.Details()) == 0 { // so says grpc-gateway alone
+	if st.Code() == codes.InvalidArgument && len(st.Details()) == 0 { // a parse error from grpc-gateway
 		s = unreadable(r.Method, st.Message())
 	}
 	retryAfter(ctx, w.Header(), s)
 	answer(w, s)
 }
 
-// answer answers with the error that s is.
 func answer(w http.ResponseWriter, s *coorddv1.Status) {
 	code, ok := statuses[s.Code]
 	if !ok {
@@ -108,8 +107,8 @@ func answer(w http.ResponseWriter, s *coorddv1.Status) {
 	writeJSON(w, code, failure(s))
 }
 
-// retryAfter tells when an acquire that a grace has refused can be granted, in
-// whole seconds. Whoever renews or reclaims must not wait for the end of the grace.
+// retryAfter sets Retry-After for an acquire rejected during a grace period. Renewals and reclaims
+// do not get it, because they must not wait for the period to end.
 func retryAfter(ctx context.Context, h http.Header, s *coorddv1.Status) {
 	method, _ := runtime.RPCMethod(ctx)
 	if g := s.GetGrace(); g != nil && method == coorddv1.Coordd_Acquire_FullMethodName {
@@ -122,8 +121,7 @@ func handleStreamError(ctx context.Context, err error) *status.Status {
 	return status.Convert(cutOff(ctx, http.MethodGet, err))
 }
 
-// cutOff is err, unless Close has ended the call: then who has asked for a
-// change does not know what became of it.
+// shutdownError replaces the error of a call that Close canceled. A write's outcome is unknown.
 func cutOff(ctx context.Context, method string, err error) error {
 	if status.Code(err) != codes.Canceled || !errors.Is(context.Cause(ctx), server.ErrClosing) {
 		return err
@@ -134,8 +132,7 @@ func cutOff(ctx context.Context, method string, err error) error {
 	return wire.ToGRPC(fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, server.ErrClosing))
 }
 
-// toStatus is the status that st carries, or what it comes to where it is of
-// gRPC's or grpc-gateway's own.
+// toStatus returns the coordd status in st, or derives one from the gRPC code.
 func toStatus(st *status.Status) *coorddv1.Status {
 	for _, d := range st.Details() {
 		if s, ok := d.(*coorddv1.Status); ok && s.Code != coorddv1.Code_CODE_UNSPECIFIED {
@@ -145,7 +142,7 @@ func toStatus(st *status.Status) *coorddv1.Status {
 	return wire.ToStatus(wire.FromGRPC(st.Err()))
 }
 
-// unreadable is the status of a request that cannot be read as the call's.
+// parseErrorStatus returns the status for a body or query that cannot be parsed.
 func unreadable(method, why string) *coorddv1.Status {
 	where := "body"
 	if method == http.MethodGet {

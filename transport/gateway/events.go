@@ -15,18 +15,16 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// lastEvent is the header in which a client that has lost its connection says how far it
-// has come (HTML, "Server-sent events").
+// lastEvent is the header with which an EventSource resumes (HTML standard, "Server-sent events").
 const lastEvent = "Last-Event-ID"
 
-// wantsEvents reports whether a client asks for server-sent events, as a browser's
-// EventSource does.
+// wantsEvents reports whether the client accepts server-sent events.
 func wantsEvents(h http.Header) bool {
 	return slices.ContainsFunc(h.Values("Accept"), func(v string) bool { return strings.Contains(v, typeEvents) })
 }
 
-// events tells a topic as server-sent events. The id of an event is the position after
-// it, so that a client which connects again goes on from there by itself.
+// events streams a topic as server-sent events. An event's ID is the position after it, so a
+// reconnecting client resumes automatically.
 type events struct{ topics topicClient }
 
 func (e events) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -60,8 +58,7 @@ func (e events) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// subscription reads what a client asks for. One that has lost its connection goes on from
-// there, whatever its address still says. It follows, unless it says that it does not.
+// subscription parses the request. Last-Event-ID overrides "from", and "follow" defaults to true.
 func subscription(r *http.Request) (*coorddv1.SubscribeRequest, error) {
 	query := r.URL.Query()
 	s := &coorddv1.SubscribeRequest{Topic: query.Get("topic"), From: query.Get("from"), Follow: true}
@@ -77,7 +74,7 @@ func subscription(r *http.Request) (*coorddv1.SubscribeRequest, error) {
 	return s, nil
 }
 
-// writeEvent writes one event. The first answer of a subscription has a position only.
+// writeEvent writes one event. A subscription's first response has only a position.
 func writeEvent(w io.Writer, m *coorddv1.SubscribeResponse) error {
 	kind, data := "begin", json.RawMessage("{}")
 	var err error

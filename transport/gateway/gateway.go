@@ -1,11 +1,8 @@
-// Package gateway is the HTTP and JSON face of coordd.v1, for whatever speaks
-// no gRPC: scripts with curl, workers in any language. docs/reference/http.md is its
-// manual. Which call is found where, gateway.yaml says; the translation is
-// generated from it (grpc-gateway), and so is the OpenAPI file that is served.
+// Package gateway serves coordd.v1 as HTTP and JSON, as described in docs/reference/http.md. The
+// handlers and the OpenAPI file are generated from the routes in gateway.yaml.
 //
-// A call goes on as gRPC over a connection in memory (Acquire without one, see
-// client), so that it is served as any other, and its context ends when the HTTP
-// client hangs up.
+// Requests become gRPC calls on an in-memory connection. A call is canceled when its HTTP client
+// disconnects.
 package gateway
 
 import (
@@ -29,47 +26,41 @@ import (
 )
 
 const (
-	// maxBody bounds a request's body, maxHeader its line and headers together,
-	// in bytes: a position may stand there, in a query or as Last-Event-ID.
+	// Request size limits in bytes. The query or headers may contain a long topic position.
 	maxBody   = 64 << 10
 	maxHeader = 64 << 10
-	// readTime is how long the headers of a request may take, and then its
-	// body; writeTime how long a client may take to read a part of an answer.
+	// readTimeout applies to the headers and again to the body. writeTimeout applies to each write.
 	readTime  = 10 * time.Second
 	writeTime = 30 * time.Second
-	// idleTime is how long a connection is kept for another request.
-	idleTime = 2 * time.Minute
-	// readyTime is how long Config.Ready may take.
+	idleTime  = 2 * time.Minute
 	readyTime = 5 * time.Second
-	// partingTime is how long Close lets calls go on, and then again how long
-	// those that it has ended may take to say so.
+	// shutdownTimeout is how long Close waits for calls, before and again after canceling them.
 	partingTime = time.Second
-	// pipe is the buffer of the connection in memory.
+	// pipeSize is the buffer size of the in-memory connection.
 	pipe = 256 << 10
 )
 
-// Config is what a Server needs; all but Checkpoints, Topics, Metrics and Log is required.
+// Config configures a Server. Listener, Cluster and Ready are required.
 type Config struct {
-	// Listener is owned by the Server once New has returned one. On a loopback
-	// address, requests that name another host are refused.
+	// Listener belongs to the Server once New succeeds. If it has a loopback address, requests with
+	// any other Host header are rejected.
 	Listener net.Listener
-	// Cluster serves the calls. It is called concurrently; its errors are those
-	// of package leases, or gRPC's.
+	// Cluster serves the calls concurrently. It may return errors of package leases or of gRPC.
 	Cluster coorddv1.CoorddServer
-	// Checkpoints and Topics serve theirs; nil: those calls are not known.
+	// Checkpoints and Topics are served only if they are not nil.
 	Checkpoints coorddv1.CheckpointsServer
 	Topics      coorddv1.TopicsServer
-	// Ready tells /readyz why the node cannot serve, nil if it can. It is called
-	// concurrently, with a context that ends after 5 s.
+	// Ready backs /readyz and returns why the node cannot serve. It is called concurrently, with a
+	// timeout of 5s.
 	Ready   func(context.Context) error
-	Metrics http.Handler // of /metrics; nil: there is none
+	Metrics http.Handler // serves /metrics if not nil
 	Log     *slog.Logger // nil: silent
 }
 
 // Server serves HTTP on one port.
 type Server struct {
 	cfg    Config
-	local  bool // it listens on loopback
+	local  bool // the listener has a loopback address
 	routes map[string]route
 
 	http *http.Server
@@ -77,23 +68,22 @@ type Server struct {
 	grpc *grpc.Server
 	conn *grpc.ClientConn
 
-	streams, calls       context.Context // end during Close, with server.ErrClosing
+	streams, calls       context.Context // canceled by Close with server.ErrClosing
 	endStreams, endCalls context.CancelCauseFunc
 	serving              sync.WaitGroup // the goroutines of Start
 	running              sync.WaitGroup // requests
 	closing              sync.Once
-	closed               chan struct{} // closed when Close has nothing left to do
+	closed               chan struct{} // closed when shutdown is complete
 
-	mu   sync.Mutex // nobody is counted into running once shut is set
+	mu   sync.Mutex // prevents running.Add after stopped is set
 	shut bool
 }
 
-// New returns a Server that does nothing until Start. The errors are
-// *leases.InvalidError.
+// New returns a Server that is ready to Start. A missing field yields a *leases.InvalidError.
 func New(cfg Config) (*Server, error) {
 	for what, missing := range map[string]bool{"listener": cfg.Listener == nil, "cluster": cfg.Cluster == nil, "ready": cfg.Ready == nil} {
 		if missing {
-			return nil, &leases.InvalidError{Field: what, Value: "nil", Want: "one"}
+			return nil, &leases.InvalidError{Field: what, Value: "nil", Want: "a value"}
 		}
 	}
 	if cfg.Log == nil {
@@ -129,8 +119,7 @@ func New(cfg Config) (*Server, error) {
 	return s, nil
 }
 
-// dial returns the connection to s.grpc. It has no bound on messages: what the
-// service sends it has bounded itself.
+// dial connects to s.grpc. It sets no size limit, because the service limits its own responses.
 func (s *Server) dial() (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///gateway",
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -139,7 +128,7 @@ func (s *Server) dial() (*grpc.ClientConn, error) {
 	)
 }
 
-// Start begins to serve. It must be called at most once, and not after Close.
+// Start serves in the background. It must be called at most once, and not after Close.
 func (s *Server) Start() {
 	s.serving.Go(func() { s.ended("gRPC", s.grpc.Serve(s.pipe)) })
 	s.serving.Go(func() { s.ended("HTTP", s.http.Serve(s.cfg.Listener)) })
@@ -147,13 +136,12 @@ func (s *Server) Start() {
 
 func (s *Server) ended(what string, err error) {
 	if err != nil && !errors.Is(err, http.ErrServerClosed) && !errors.Is(err, grpc.ErrServerStopped) && !errors.Is(err, net.ErrClosed) {
-		s.cfg.Log.Error("the gateway serves no more", "protocol", what, "err", err)
+		s.cfg.Log.Error("gateway stopped serving", "protocol", what, "err", err)
 	}
 }
 
-// Close stops accepting and ends watches at once, other calls after a second,
-// and waits for all that runs, until ctx ends. It is idempotent, also on a
-// Server that was never started. The error tells what had not ended.
+// Close stops accepting requests. It ends watches immediately and other calls after a second, and
+// waits for them until ctx is done. It is idempotent and may be called without Start.
 func (s *Server) Close(ctx context.Context) error {
 	s.closing.Do(func() {
 		s.mu.Lock()
@@ -169,7 +157,7 @@ func (s *Server) Close(ctx context.Context) error {
 	case <-s.closed:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("the gateway's calls did not end in time: %w", context.Cause(ctx))
+		return fmt.Errorf("waiting for HTTP requests to finish: %w", context.Cause(ctx))
 	}
 }
 
@@ -178,7 +166,7 @@ func (s *Server) close() {
 	s.endCalls(server.ErrClosing)
 	s.shutdown()
 	s.http.Close()
-	s.cfg.Listener.Close() // where it was never served
+	s.cfg.Listener.Close() // in case Start was never called
 	s.running.Wait()
 	s.conn.Close()
 	s.grpc.Stop()
@@ -186,15 +174,14 @@ func (s *Server) close() {
 	s.pipe.Close()
 }
 
-// shutdown lets requests end by themselves, and connections with them, for a while.
+// shutdown waits briefly for requests to finish.
 func (s *Server) shutdown() {
 	ctx, cancel := context.WithTimeout(context.Background(), partingTime)
 	defer cancel()
 	s.http.Shutdown(ctx)
 }
 
-// enter counts in a request that Close waits for until running.Done. Its error
-// is server.ErrClosing.
+// enter returns server.ErrClosing after Close. Otherwise the caller must call running.Done.
 func (s *Server) enter() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

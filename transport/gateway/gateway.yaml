@@ -1,6 +1,4 @@
-# Where each call of coordd.v1 is found over HTTP. Names of leases may hold any
-# printable character, also / and :, so they stand in bodies and queries, never
-# in paths.
+# The HTTP route of each call. Lease names may contain / and :, so they never appear in paths.
 type: google.api.Service
 config_version: 3
 http:

@@ -11,9 +11,8 @@ func onLoopback(a net.Addr) bool {
 	return ok && tcp.IP.IsLoopback()
 }
 
-// namesLoopback reports whether a Host header names this machine's loopback. A
-// page of any web site can make a browser send requests here under the site's
-// own name (DNS rebinding) and read the answers; with this check it cannot.
+// isLoopbackHost reports whether a Host header is a loopback name or address. The check prevents
+// DNS rebinding, in which a web page reaches the gateway under its own domain name.
 func namesLoopback(host string) bool {
 	if h, _, err := net.SplitHostPort(host); err == nil {
 		host = h

@@ -1,4 +1,4 @@
-# What the OpenAPI file says beyond the calls' own comments.
+# Additions to the generated OpenAPI file.
 openapiOptions:
   file:
     - file: coordd/v1/coordd.proto
@@ -6,10 +6,10 @@ openapiOptions:
         info:
           title: coordd
           version: v1
-          description: Leases with fencing tokens, over HTTP and JSON. docs/reference/http.md tells more.
+          description: Leases with fencing tokens, over HTTP and JSON. See docs/reference/http.md.
         responses:
           default:
-            description: 'Any other status: {"error": {"code": "HELD", "message": "for people", "details": {}}}. The code is a name of coordd.v1.Code without CODE_; details is what coordd.v1.Status carries with it.'
+            description: 'Any other status: {"error": {"code": "HELD", "message": "human-readable text", "details": {}}}. The code is a coordd.v1.Code without the CODE_ prefix, and details is the matching detail message of coordd.v1.Status.'
             schema: {}
             examples:
               application/json: '{"error": {"code": "NO_QUORUM", "message": "no quorum", "details": {}}}'

@@ -18,15 +18,14 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// serve checks a request as far as it can be checked without knowing the call,
-// and passes it on.
+// serve performs the HTTP-level checks and dispatches the request.
 func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Cache-Control", "no-store")
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	ctx, cancel := context.WithCancelCause(r.Context())
 	defer cancel(nil)
 	control := http.NewResponseController(w)
-	control.SetWriteDeadline(time.Now().Add(writeTime)) // that of the request before may have passed
+	control.SetWriteDeadline(time.Now().Add(writeTime)) // the previous request's may have expired
 	control.SetReadDeadline(time.Now().Add(readTime))
 	if err := s.enter(); err != nil {
 		refuse(w, http.StatusServiceUnavailable, err)
@@ -38,7 +37,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		refuse(w, status, err)
 		return
 	}
-	control.SetReadDeadline(time.Time{}) // what is read from here on is whether the client hangs up
+	control.SetReadDeadline(time.Time{}) // further reads only detect a disconnect
 	stop := context.AfterFunc(route.ends, func() { cancel(server.ErrClosing) })
 	defer stop()
 	r = r.WithContext(ctx)
@@ -48,20 +47,19 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if !route.page {
-		r.Header = http.Header{} // grpc-gateway would take timeouts, methods and metadata from there
+		r.Header = http.Header{} // keep grpc-gateway from reading timeouts, methods and metadata
 	}
 	route.handler.ServeHTTP(&response{w, control, cancel}, r)
 }
 
-// admit returns what r is for, and its body; or the HTTP status and the error
-// to refuse it with.
+// checkRequest returns the route and body of r, or an HTTP status and error to reject it with.
 func (s *Server) admit(w http.ResponseWriter, r *http.Request) (rt route, body []byte, status int, err error) {
 	if s.local && !namesLoopback(r.Host) {
-		return rt, nil, http.StatusForbidden, invalid("host", r.Host, "localhost or a loopback address, as the gateway listens on one")
+		return rt, nil, http.StatusForbidden, invalid("host", r.Host, "localhost or a loopback address, because the gateway listens on loopback")
 	}
 	rt, ok := s.routes[r.URL.Path]
 	if !ok {
-		return rt, nil, http.StatusNotFound, invalid("path", r.URL.Path, "one of those in /v1/openapi.json")
+		return rt, nil, http.StatusNotFound, invalid("path", r.URL.Path, "a path listed in /v1/openapi.json")
 	}
 	if r.Method != rt.method && !(rt.page && r.Method == http.MethodHead) {
 		w.Header().Set("Allow", rt.method)
@@ -72,7 +70,7 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request) (rt route, body [
 	}
 	if rt.method == http.MethodGet {
 		if r.ContentLength != 0 {
-			return rt, nil, http.StatusBadRequest, invalid("body", "one", "none with GET")
+			return rt, nil, http.StatusBadRequest, invalid("body", "present", "none with GET")
 		}
 		return rt, nil, 0, nil
 	}
@@ -80,7 +78,7 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request) (rt route, body [
 	return rt, body, status, err
 }
 
-// checkQuery refuses what grpc-gateway would ignore, or what could not be sent on.
+// checkQuery rejects parameters that grpc-gateway would ignore or could not forward.
 func checkQuery(query string, rt route) error {
 	values, err := url.ParseQuery(query)
 	if err != nil {
@@ -91,7 +89,7 @@ func checkQuery(query string, rt route) error {
 		case !slices.Contains(rt.query, name):
 			bounds := "one of " + strings.Join(rt.query, ", ")
 			if len(rt.query) == 0 {
-				bounds = "none here"
+				bounds = "no parameters"
 			}
 			return invalid("query parameter", name, bounds)
 		case len(all) != 1:
@@ -103,8 +101,8 @@ func checkQuery(query string, rt route) error {
 	return nil
 }
 
-// readBody insists on JSON by name: that is what no page of another web site can
-// make a browser send without asking first, and nobody here says yes.
+// readBody requires the JSON content type to prevent cross-site requests. Browsers send it to
+// another origin only after a CORS preflight, which the gateway never approves.
 func readBody(w http.ResponseWriter, r *http.Request, most int64) (body []byte, status int, err error) {
 	if kind, _, err := mime.ParseMediaType(r.Header.Get("Content-Type")); err != nil || kind != typeJSON {
 		return nil, http.StatusUnsupportedMediaType, invalid("content-type", r.Header.Get("Content-Type"), typeJSON)
@@ -113,15 +111,14 @@ func readBody(w http.ResponseWriter, r *http.Request, most int64) (body []byte, 
 	var long *http.MaxBytesError
 	switch {
 	case errors.As(err, &long):
-		return nil, http.StatusRequestEntityTooLarge, invalid("body", "a longer one", fmt.Sprintf("at most %d bytes", most))
+		return nil, http.StatusRequestEntityTooLarge, invalid("body", "too large", fmt.Sprintf("at most %d bytes", most))
 	case err != nil:
-		return nil, http.StatusBadRequest, invalid("body", "cut off", fmt.Sprintf("all of it within %v (%v)", readTime, err))
+		return nil, http.StatusBadRequest, invalid("body", "incomplete", fmt.Sprintf("the complete body within %v (%v)", readTime, err))
 	}
 	return body, 0, nil
 }
 
-// maxValue is how much of what is refused an error repeats, in bytes: what is
-// wanted comes after it.
+// maxValue limits how many bytes of an invalid value an error repeats.
 const maxValue = 100
 
 func invalid(field, value, bounds string) error {

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// response ends the call when its client takes no more of the answer, instead
-// of telling grpc-gateway, which would write that to stderr.
+// response cancels the call when a write fails. It hides the error from grpc-gateway, which would
+// print it to stderr.
 type response struct {
 	http.ResponseWriter
 	control *http.ResponseController
@@ -22,7 +22,7 @@ func (w *response) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// FlushError is what http.ResponseController calls.
+// FlushError is called by http.ResponseController.
 func (w *response) FlushError() error {
 	if err := w.control.Flush(); err != nil {
 		w.hangUp(err)

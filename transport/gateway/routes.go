@@ -19,23 +19,21 @@ import (
 //go:embed openapi.swagger.json
 var openAPI []byte
 
-// route is what is found at one path.
+// route describes one path.
 type route struct {
 	method  string
-	query   []string        // the parameters that it knows
-	body    int64           // how long one may be, in bytes
-	ends    context.Context // requests end with it
-	page    bool            // it is no call of coordd.v1
+	query   []string        // allowed parameters
+	body    int64           // size limit in bytes
+	ends    context.Context // cancels its requests at shutdown
+	page    bool            // not a coordd.v1 call
 	handler http.Handler
-	events  http.Handler // in place of handler for who asks for server-sent events; nil: there are none
+	events  http.Handler // optional handler for server-sent events
 }
 
-// bodies has the paths whose requests may be longer than maxBody: they carry data, in
-// base64.
+// bodyLimits overrides maxBody for the paths that carry base64 data.
 var bodies = map[string]int64{"/v1/checkpoint/put": 2 << 20, "/v1/publish": 256 << 10}
 
-// newRoutes returns all routes by their paths: the calls, as the OpenAPI file has
-// them, and the pages beside them.
+// newRoutes returns the routes by path. It reads the API calls from the OpenAPI file.
 func (s *Server) newRoutes() (map[string]route, error) {
 	mux := runtime.NewServeMux(
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, codec{}),
@@ -43,7 +41,7 @@ func (s *Server) newRoutes() (map[string]route, error) {
 		runtime.WithStreamErrorHandler(handleStreamError),
 		runtime.WithOutgoingHeaderMatcher(nothing),
 		runtime.WithOutgoingTrailerMatcher(nothing),
-		runtime.WithDisableChunkedEncoding(), // net/http does it by itself
+		runtime.WithDisableChunkedEncoding(), // net/http handles chunking
 	)
 	if err := gatewayv1.RegisterCoorddHandlerClient(context.Background(), mux, newClient(s.conn, s.cfg)); err != nil {
 		return nil, err
@@ -62,7 +60,7 @@ func (s *Server) newRoutes() (map[string]route, error) {
 		}
 	}
 	if err := json.Unmarshal(openAPI, &doc); err != nil {
-		return nil, fmt.Errorf("the OpenAPI file: %w", err)
+		return nil, fmt.Errorf("parse the OpenAPI file: %w", err)
 	}
 	page := func(h http.Handler) route {
 		return route{method: http.MethodGet, ends: s.calls, page: true, handler: h}
@@ -95,7 +93,7 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	return routes, nil
 }
 
-// nothing of gRPC's own headers goes out.
+// dropHeader keeps gRPC metadata out of HTTP responses.
 func nothing(string) (string, bool) { return "", false }
 
 func describe(w http.ResponseWriter, _ *http.Request) { writeJSON(w, http.StatusOK, openAPI) }

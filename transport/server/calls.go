@@ -9,7 +9,7 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// dispatch starts the calls of msg, or returns which rule of the conversation it breaks.
+// dispatch starts the calls in msg. An error is a protocol violation and ends the stream.
 func (c *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 	if msg.Open != nil {
 		return &leases.InvalidError{Field: "message", Value: "a second Open", Want: "one, in the first message"}
@@ -19,7 +19,7 @@ func (c *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 	}
 	for _, call := range msg.Calls {
 		if call.Id <= c.lastID {
-			return &leases.InvalidError{Field: "call id", Value: fmt.Sprint(call.Id), Want: fmt.Sprintf("greater than %d, the one before", c.lastID)}
+			return &leases.InvalidError{Field: "call id", Value: fmt.Sprint(call.Id), Want: fmt.Sprintf("greater than %d, the previous ID", c.lastID)}
 		}
 		c.lastID = call.Id
 		c.start(call)
@@ -27,8 +27,7 @@ func (c *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 	return nil
 }
 
-// start starts one call. It blocks where the reading has to wait, never for an
-// acquire.
+// start starts one call. It blocks to apply backpressure, but never for an acquire.
 func (c *serverStream) start(call *coorddv1.Call) {
 	switch x := call.Call.(type) {
 	case *coorddv1.Call_Acquire:
@@ -39,7 +38,7 @@ func (c *serverStream) start(call *coorddv1.Call) {
 			}
 			c.serve("Acquire", call.Id, c.acquires, func(r *coorddv1.Reply) { c.acquire(x.Acquire, r) })
 		default:
-			c.reject(call.Id, &leases.ExhaustedError{Resource: "unanswered acquires of one connection", Limit: uint64(c.maxAcquires)})
+			c.reject(call.Id, &leases.ExhaustedError{Resource: "pending acquires per connection", Limit: uint64(c.maxAcquires)})
 		}
 	case *coorddv1.Call_Renew:
 		if c.acquireSlot(c.renews) {
@@ -62,11 +61,11 @@ func (c *serverStream) start(call *coorddv1.Call) {
 			c.serve("Transfer", call.Id, c.others, func(r *coorddv1.Reply) { c.transfer(x.Transfer, r) })
 		}
 	default:
-		c.reject(call.Id, &leases.InvalidError{Field: "call", Value: "of a kind that this release does not know", Want: "Acquire, Withdraw, Renew, Reclaim, Release or Transfer"})
+		c.reject(call.Id, &leases.InvalidError{Field: "call", Value: "unknown type", Want: "Acquire, Withdraw, Renew, Reclaim, Release or Transfer"})
 	}
 }
 
-// acquireSlot waits for a slot and reports whether it got one before the end.
+// acquireSlot waits for a slot. It returns false if the stream ends first.
 func (c *serverStream) acquireSlot(slot chan struct{}) bool {
 	select {
 	case slot <- struct{}{}:
@@ -82,7 +81,7 @@ func (c *serverStream) reject(id uint64, err error) {
 	}
 }
 
-// serve runs f in a goroutine of its own and sends the reply that it fills in.
+// serve runs f in a new goroutine and sends the reply that f fills in.
 func (c *serverStream) serve(method string, id uint64, slot chan struct{}, f func(*coorddv1.Reply)) {
 	if !c.beginCall() {
 		return
@@ -100,20 +99,17 @@ func (c *serverStream) serve(method string, id uint64, slot chan struct{}, f fun
 	})
 }
 
-// asyncSession is a session that can begin a call which its callback answers. It
-// spares the goroutine that would wait for the answer.
+// asyncSession is a session that can report results by callback, which saves a goroutine per call.
 type asyncSession interface {
-	// StartAcquire and StartRelease never block. After true, done is called once
-	// with what Acquire or Release would have returned: maybe before they return,
-	// and at the latest when the session has ended. done must neither block nor
-	// call the session. After false nothing has begun, and done is not called: the
-	// call has to wait for something first, or to tell why it is refused.
+	// StartAcquire and StartRelease never block. If they return true, done is called exactly once:
+	// possibly before they return, and at the latest when the session ends. done must not block or
+	// call the session. If they return false, nothing was started and the caller must use the
+	// blocking method.
 	StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool
 	StartRelease(h leases.Ref, done func(error)) bool
 }
 
-// startAcquire reports whether the acquire is or will be answered by a callback;
-// else nothing has happened.
+// startAcquire tries the callback path. If it returns false, nothing was started.
 func (c *serverStream) startAcquire(id uint64, a *coorddv1.Acquire) bool {
 	if c.async == nil {
 		return false
@@ -133,7 +129,7 @@ func (c *serverStream) startAcquire(id uint64, a *coorddv1.Acquire) bool {
 	})
 }
 
-// startRelease is to a release what startAcquire is to an acquire.
+// startRelease is like startAcquire.
 func (c *serverStream) startRelease(id uint64, x *coorddv1.Release) bool {
 	if c.async == nil {
 		return false
@@ -149,14 +145,14 @@ func (c *serverStream) startRelease(id uint64, x *coorddv1.Release) bool {
 	})
 }
 
-// asyncCall is a call that its callback answers.
+// asyncCall is a call that completes by callback.
 type asyncCall struct {
 	*serverStream
 	slot    chan struct{}
-	replied atomic.Bool // a panic may come between the callback and its call
+	replied atomic.Bool // prevents a second reply after a panic
 }
 
-// startAsync reports whether start has begun a call, or has failed in it.
+// startAsync runs start and reports whether the call will get a reply, which includes a panic.
 func (c *serverStream) startAsync(method string, id uint64, slot chan struct{}, start func(*asyncCall) bool) (begun bool) {
 	if !c.beginCall() {
 		return false
@@ -174,7 +170,6 @@ func (c *serverStream) startAsync(method string, id uint64, slot chan struct{}, 
 	return begun
 }
 
-// reply sends the reply to a started call, unless it has one.
 func (s *asyncCall) reply(r *coorddv1.Reply) {
 	if !s.replied.Swap(true) {
 		s.out.reply(r, s.slot)
@@ -182,7 +177,6 @@ func (s *asyncCall) reply(r *coorddv1.Reply) {
 	}
 }
 
-// callStatus is wire.ToStatus of a call's error.
 func callStatus(err error) *coorddv1.Status { return wire.ToStatus(writeError(err)) }
 
 func (c *serverStream) acquire(a *coorddv1.Acquire, r *coorddv1.Reply) {
@@ -240,7 +234,7 @@ func (c *serverStream) reclaim(x *coorddv1.Reclaim, r *coorddv1.Reply) {
 	setResults(r, len(held), each, err)
 }
 
-// setResults makes r the answer to a call about n leases, each with its own result.
+// setResults fills in the reply to a batch call for n leases.
 func setResults(r *coorddv1.Reply, n int, each []error, err error) {
 	if err == nil && len(each) != n {
 		err = &wire.InternalError{Reason: fmt.Sprintf("%d results for %d leases", len(each), n)}

@@ -16,20 +16,18 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// checkpointService serves coordd.v1's Checkpoints over a backend. It is closed with
-// the Service whose calls it counts among its own.
 type checkpointService struct {
 	coorddv1.UnimplementedCheckpointsServer
 	*Service
 	backend checkpoints.Backend
 }
 
-// Checkpoints serves coordd.v1's Checkpoints over b. Its calls are s's: Close ends them.
+// Checkpoints returns the coordd.v1.Checkpoints service for b. Closing s also ends its calls.
 func (s *Service) Checkpoints(b checkpoints.Backend) coorddv1.CheckpointsServer {
 	return &checkpointService{Service: s, backend: b}
 }
 
-// withResponseMargin is ctx, ended a little before its deadline.
+// withResponseMargin shortens ctx's deadline so that a partial result still reaches the caller.
 func withResponseMargin(ctx context.Context) (context.Context, context.CancelFunc) {
 	end, bounded := ctx.Deadline()
 	if !bounded {
@@ -38,27 +36,26 @@ func withResponseMargin(ctx context.Context) (context.Context, context.CancelFun
 	return context.WithDeadlineCause(ctx, end.Add(-min(wire.ResponseMargin, time.Until(end)/10)), errDeadlineNear)
 }
 
-// errDeadlineNear ends what early bounds, with words for the caller.
-var errDeadlineNear = wire.WithMessage("not within the caller's time", context.DeadlineExceeded)
+var errDeadlineNear = wire.WithMessage("request timed out", context.DeadlineExceeded)
 
-// write makes one call that changes something.
+// write runs a backend call that changes state.
 func (s *Service) write(ctx context.Context, call func(context.Context) error) error {
 	if err := s.enter(); err != nil {
 		return err
 	}
 	defer s.running.Done()
-	ctx, done := s.untilClosed(ctx, shutdownTimeout/2) // the answer tells how far it has come: it is to leave before the server stops
+	ctx, done := s.untilClosed(ctx, shutdownTimeout/2) // leave time to send the partial result
 	defer done()
 	ctx, cancel := withResponseMargin(ctx)
 	defer cancel()
 	return writeError(call(ctx))
 }
 
-// redirectIfClosing is err of a change that is the same change at any other node. What a node that
-// is closing has stored alone is to be confirmed by others, so it sends the caller there.
+// redirectIfClosing makes the caller retry an idempotent write elsewhere if this node is shutting
+// down and could not confirm it.
 func (s *Service) redirectIfClosing(err error) error {
 	if s.closing.Err() != nil && errors.Is(err, peers.ErrUnconfirmed) {
-		return fmt.Errorf("%w: the node is closing: repeat it at another one (%v)", leases.ErrUnknownOutcome, err)
+		return fmt.Errorf("%w: node is shutting down (%v); retry at another node", leases.ErrUnknownOutcome, err)
 	}
 	return err
 }
@@ -93,7 +90,7 @@ func (s *checkpointService) ResolveCheckpoint(ctx context.Context, r *coorddv1.R
 		err = failed
 	}
 	if err == nil && len(dots) == 0 {
-		err = &leases.InvalidError{Field: "drop", Value: "none", Want: "the dots of versions in conflict with the winner"}
+		err = &leases.InvalidError{Field: "drop", Value: "none", Want: "the dots of the winner's siblings"}
 	}
 	if err == nil {
 		err = s.write(ctx, func(ctx context.Context) error {

@@ -10,29 +10,29 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// maxServerID bounds a server id, in bytes.
+// maxServerID is the length limit of a server ID in bytes.
 const maxServerID = 128
 
-// PeerHandshake is how a member introduces itself at the beginning of a PeerStream.
+// PeerHandshake identifies a member at the start of a PeerStream.
 type PeerHandshake struct {
 	Cluster leases.ID
-	From    string       // its server id, of 1 to 128 bytes
-	To      string       // the server id of the member that is meant
-	Actor   vclock.Actor // this start of its process
-	Epoch   uint32       // the highest authority epoch that it has seen, up to tokens.MaxEpoch
+	From    string       // the sender's server ID, 1 to 128 bytes
+	To      string       // the recipient's server ID
+	Actor   vclock.Actor // identifies this run of the sender's process
+	Epoch   uint32       // the highest epoch that the sender has seen, up to tokens.MaxEpoch
 }
 
-// Validate returns an *leases.InvalidError that names what is out of its bounds.
+// Validate returns a *leases.InvalidError for the first invalid field.
 func (o PeerHandshake) Validate() error {
 	switch {
 	case o.Cluster.IsZero():
-		return &leases.InvalidError{Field: "cluster", Value: "zeros", Want: "the id of a cluster"}
+		return &leases.InvalidError{Field: "cluster", Value: "zeros", Want: "a cluster ID"}
 	case o.From == "" || len(o.From) > maxServerID:
 		return &leases.InvalidError{Field: "server id", Value: wire.Truncate(o.From, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
 	case o.To == "" || len(o.To) > maxServerID:
-		return &leases.InvalidError{Field: "addressee", Value: wire.Truncate(o.To, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
+		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(o.To, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
 	case o.From == o.To:
-		return &leases.InvalidError{Field: "addressee", Value: wire.Truncate(o.To, 40), Want: "another member than the sender"}
+		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(o.To, 40), Want: "a member other than the sender"}
 	case o.Actor.IsZero():
 		return &leases.InvalidError{Field: "actor", Value: "zeros", Want: "16 random bytes"}
 	}
@@ -52,11 +52,11 @@ func (o PeerHandshake) frame() *peerv1.StreamFrame {
 	}}}
 }
 
-// fromHandshake reads a stream's first frame.
+// fromHandshake decodes a stream's first frame.
 func fromHandshake(f *peerv1.StreamFrame) (PeerHandshake, error) {
 	w := f.GetOpening()
 	if w == nil {
-		return PeerHandshake{}, &leases.InvalidError{Field: "first frame", Value: "no opening", Want: "an opening and nothing else"}
+		return PeerHandshake{}, &leases.InvalidError{Field: "first frame", Value: "no handshake", Want: "a handshake"}
 	}
 	o := PeerHandshake{From: w.From, To: w.To, Epoch: w.Epoch}
 	var err error
@@ -69,25 +69,24 @@ func fromHandshake(f *peerv1.StreamFrame) (PeerHandshake, error) {
 	return o, o.Validate()
 }
 
-// checkRequest returns an error unless theirs, which has come in, is meant for the member
-// that o is of.
+// checkRequest verifies that an incoming handshake is addressed to this member.
 func (o PeerHandshake) checkRequest(theirs PeerHandshake) error {
 	switch {
 	case theirs.Cluster != o.Cluster:
 		return &leases.WrongClusterError{Want: theirs.Cluster, Got: o.Cluster}
 	case theirs.To != o.From:
-		return &leases.InvalidError{Field: "addressee", Value: wire.Truncate(theirs.To, 40), Want: "the server id of this node, " + o.From}
+		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(theirs.To, 40), Want: "this node's server ID, " + o.From}
 	}
 	return nil
 }
 
-// checkResponse returns an error unless theirs is the answer of the member that o is for.
+// checkResponse verifies that the response came from the member that was dialed.
 func (o PeerHandshake) checkResponse(theirs PeerHandshake) error {
 	switch {
 	case theirs.Cluster != o.Cluster:
 		return &leases.WrongClusterError{Want: o.Cluster, Got: theirs.Cluster}
 	case theirs.From != o.To || theirs.To != o.From:
-		return &leases.InvalidError{Field: "answer", Value: wire.Truncate(theirs.From+" to "+theirs.To, 100), Want: o.To + " to " + o.From}
+		return &leases.InvalidError{Field: "response", Value: wire.Truncate(theirs.From+" to "+theirs.To, 100), Want: o.To + " to " + o.From}
 	}
 	return nil
 }

@@ -12,14 +12,13 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// health answers grpc.health.v1: this process serves until its closing begins,
-// whether or not its node leads. Unlike gRPC's own it ends its streams then.
+// health implements grpc.health.v1. It reports SERVING until shutdown, on followers too. Unlike
+// gRPC's implementation, it ends its watch streams at shutdown.
 type health struct {
 	healthv1.UnimplementedHealthServer
-	closing context.Context // ends when the closing begins
+	closing context.Context // canceled when shutdown begins
 }
 
-// healthServices are the services that can be asked about.
 var healthServices = map[string]bool{"": true, coorddv1.Coordd_ServiceDesc.ServiceName: true}
 
 func (h health) response() *healthv1.HealthCheckResponse {
@@ -32,7 +31,7 @@ func (h health) response() *healthv1.HealthCheckResponse {
 // Check implements grpc.health.v1.
 func (h health) Check(_ context.Context, r *healthv1.HealthCheckRequest) (*healthv1.HealthCheckResponse, error) {
 	if !healthServices[r.Service] {
-		return nil, status.Errorf(codes.NotFound, "no service %q is served here", wire.Truncate(r.Service, wire.MaxDetail))
+		return nil, status.Errorf(codes.NotFound, "unknown service %q", wire.Truncate(r.Service, wire.MaxDetail))
 	}
 	return h.response(), nil
 }
@@ -48,7 +47,7 @@ func (h health) List(context.Context, *healthv1.HealthListRequest) (*healthv1.He
 
 // Watch implements grpc.health.v1.
 func (h health) Watch(r *healthv1.HealthCheckRequest, stream grpc.ServerStreamingServer[healthv1.HealthCheckResponse]) error {
-	if !healthServices[r.Service] { // the protocol wants the stream to stay, lest the client asks again at once
+	if !healthServices[r.Service] { // the protocol requires the stream to stay open
 		if err := stream.Send(&healthv1.HealthCheckResponse{Status: healthv1.HealthCheckResponse_SERVICE_UNKNOWN}); err != nil {
 			return err
 		}

@@ -10,22 +10,20 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// outbox is what a conversation has to tell its client, gathered into as few
-// messages as the client reads. Its parts are bounded: replies by the slots
-// that the calls occupy until their replies are taken out, events by dropping.
-// An event is news of what the client would find out anyway.
+// outbox batches the replies and events of one session stream. Replies are limited by the slots
+// that their calls hold. Excess events are dropped, which is safe because events are only hints.
 type outbox struct {
-	wake chan struct{} // holds an element where there may be something new
+	wake chan struct{} // wakes the writer
 
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards the fields below
 	replies   []reply
 	events    []*coorddv1.Event
-	positions map[leases.ID]*coorddv1.Queued // those among events, to be brought up to date
+	positions map[leases.ID]*coorddv1.Queued // unsent Queued events, updated in place
 	dropped   uint64
-	last      *coorddv1.SessionResponse // comes after all else; nil: there is more to come
+	last      *coorddv1.SessionResponse // the final message, set by close
 }
 
-// reply is an answer and the slot that its call occupies.
+// reply is a response and the slot that its call holds.
 type reply struct {
 	*coorddv1.Reply
 	slot chan struct{}
@@ -49,8 +47,7 @@ func (o *outbox) reply(r *coorddv1.Reply, slot chan struct{}) {
 	o.signal()
 }
 
-// event never blocks. Of the positions of one waiting attempt only the newest
-// is kept.
+// event queues e without blocking. It keeps only the newest queue position of each attempt.
 func (o *outbox) event(e leases.Event) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -74,7 +71,7 @@ func (o *outbox) event(e leases.Event) {
 	o.signal()
 }
 
-// close lets the writer end after everything that is in the outbox, and last.
+// close sets the final message, which follows everything already queued.
 func (o *outbox) close(last *coorddv1.SessionResponse) {
 	o.mu.Lock()
 	o.last = last
@@ -82,8 +79,7 @@ func (o *outbox) close(last *coorddv1.SessionResponse) {
 	o.signal()
 }
 
-// next returns the next message, nil if there is none now, and whether it is
-// the last.
+// next returns the next message, or nil if there is none yet, and whether it is the final one.
 func (o *outbox) next() (msg *coorddv1.SessionResponse, last bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -115,7 +111,7 @@ func (o *outbox) next() (msg *coorddv1.SessionResponse, last bool) {
 	return nil, false
 }
 
-// replySize bounds how long r is on the wire. Of most replies a bound is known.
+// replySize returns an upper limit on r's encoded size, cheaply in the common case.
 func replySize(r *coorddv1.Reply) int {
 	if r.Status == nil && len(r.Renewed) == 0 {
 		return shortReply
@@ -123,7 +119,7 @@ func replySize(r *coorddv1.Reply) int {
 	return proto.Size(r)
 }
 
-// shortReply is more than an id and a Granted take.
+// shortReply exceeds the size of an ID plus a Granted message.
 const shortReply = 64
 
 func (o *outbox) droppedEvents() uint64 {

@@ -14,11 +14,10 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// Channel tells apart the sequences of messages that share a PeerStream. Each has
-// an order of its own.
+// Channel identifies one of the independently ordered message sequences of a PeerStream.
 type Channel uint32
 
-// The channels. Their numbers are the wire's.
+// The channel numbers are part of the wire format.
 const (
 	Checkpoints Channel = 1
 	Topics      Channel = 2
@@ -26,49 +25,43 @@ const (
 	lastChannel = Topics
 )
 
-// MaxPeerMessage bounds a message of a PeerStream, in bytes.
+// MaxPeerMessage is the size limit of a PeerStream message in bytes.
 const MaxPeerMessage = 32 << 20
 
-// maxFragment is how much of a message goes in one frame, in bytes: what a short
-// message of the other channel waits for.
+// maxFragment limits a frame's data, and thus how long one channel can delay the other.
 const maxFragment = 64 << 10
 
-// PeerStream is the one ordered stream of two members, the same at both ends. What
-// is sent on a channel comes in whole, in order and once, or the stream ends: what
-// was under way then is lost.
+// PeerStream is the symmetric stream between two members. Each channel delivers whole messages once
+// and in order. Messages in flight are lost when the stream ends.
 //
-// Send and SendEpoch may be called by any number of goroutines, Receive by one,
-// which must do so until the stream has ended: its end is noticed there. Of what
-// was sent and not received, this end holds a few hundred KiB, then Send blocks; of
-// what has come in, at most MaxPeerMessage for each channel, and 1 MiB.
+// Send and SendEpoch are safe for concurrent use. Exactly one goroutine must call Receive until it
+// fails, because Receive detects the end of the stream. Send blocks once a few hundred KiB are
+// buffered locally. The receiver buffers at most MaxPeerMessage per channel, plus 1 MiB.
 type PeerStream struct {
 	frames frameStream
 	remote PeerHandshake
-	ctx    context.Context // ends with the stream; the cause says why
+	ctx    context.Context // canceled with the reason when the stream ends
 	end    context.CancelCauseFunc
-	parts  reassembler // Receive's
+	parts  reassembler // used only by Receive
 
-	// Each of these holds an element while somebody has it. Who waits for one gets it in
-	// the order of coming, so two channels take turns.
-	sendLock     chan struct{}                  // to hand a frame to gRPC
-	channelLocks [lastChannel + 1]chan struct{} // with a message of the channel
+	// These locks are Go channels because those are FIFO, so concurrent messages interleave fairly.
+	sendLock     chan struct{}                  // held while sending one frame
+	channelLocks [lastChannel + 1]chan struct{} // held while sending one message
 }
 
-// frameStream is either end of gRPC's stream.
+// frameStream is either end of the gRPC stream.
 type frameStream interface {
 	Send(*peerv1.StreamFrame) error
 	Recv() (*peerv1.StreamFrame, error)
 }
 
-// errPeerClosed is how a stream ends that the other side has ended without a word.
-var errPeerClosed = &leases.UnavailableError{Reason: "the other member has ended the stream"}
+var errPeerClosed = &leases.UnavailableError{Reason: "peer closed the stream"}
 
-var errHandshakeTimeout = &leases.UnavailableError{Reason: fmt.Sprintf("the other member did not open the stream within %v", openTimeout)}
+var errHandshakeTimeout = &leases.UnavailableError{Reason: fmt.Sprintf("peer handshake timed out after %v", openTimeout)}
 
-// OpenPeerStream calls a member over conn, which stays the caller's, and introduces
-// itself by mine. The stream ends with ctx at the latest. It returns an error within
-// 5 s if the other does not answer: *leases.UnavailableError, or the other's own,
-// such as *leases.WrongClusterError or *leases.InvalidError.
+// OpenPeerStream opens a stream over conn, which the caller still owns. Canceling ctx ends the
+// stream. It returns a *leases.UnavailableError if the peer does not respond within 5s, or the
+// peer's error, such as a *leases.WrongClusterError or *leases.InvalidError.
 func OpenPeerStream(ctx context.Context, conn grpc.ClientConnInterface, mine PeerHandshake) (*PeerStream, error) {
 	if err := mine.Validate(); err != nil {
 		return nil, err
@@ -81,7 +74,7 @@ func OpenPeerStream(ctx context.Context, conn grpc.ClientConnInterface, mine Pee
 	if err != nil {
 		return nil, s.fail(err)
 	}
-	_ = stream.Send(mine.frame()) // what failed is for Recv to say
+	_ = stream.Send(mine.frame()) // Recv reports any error
 	if s.remote, err = s.readHandshake(); err == nil {
 		err = mine.checkResponse(s.remote)
 	}
@@ -91,10 +84,9 @@ func OpenPeerStream(ctx context.Context, conn grpc.ClientConnInterface, mine Pee
 	return s, nil
 }
 
-// AcceptPeerStream answers a member that has called, by mine, of which To is left
-// out. It asks admit, which may do no more than look, about an opening that is meant
-// for this node; admit's error is the other's answer. The handler of the call returns
-// what AcceptPeerStream fails with; else, once Done is closed, Err.
+// AcceptPeerStream completes the handshake of an incoming stream, filling in local.To. It calls
+// verify, which must have no side effects, if the handshake is addressed to this node. The gRPC
+// handler should return AcceptPeerStream's error, or else wait for Done and return Err.
 func AcceptPeerStream(stream peerv1.Peer_StreamServer, mine PeerHandshake, admit func(theirs PeerHandshake) error) (*PeerStream, error) {
 	ctx, end := context.WithCancelCause(stream.Context())
 	late := time.AfterFunc(openTimeout, func() { end(errHandshakeTimeout) })
@@ -125,8 +117,8 @@ func newPeerStream(ctx context.Context, end context.CancelCauseFunc, f frameStre
 	return s
 }
 
-// readHandshake reads the first frame. At the accepting end only the handler's return ends
-// a Recv, so there it needs a goroutine of its own.
+// readHandshake reads the first frame. It needs a goroutine because on the server side only the
+// handler's return interrupts Recv.
 func (s *PeerStream) readHandshake() (PeerHandshake, error) {
 	type received struct {
 		frame *peerv1.StreamFrame
@@ -148,13 +140,12 @@ func (s *PeerStream) readHandshake() (PeerHandshake, error) {
 	}
 }
 
-// Peer is how the other member has introduced itself.
+// Peer returns the other member's handshake.
 func (s *PeerStream) Peer() PeerHandshake { return s.remote }
 
-// Send sends a message of 1 to MaxPeerMessage bytes, and returns once gRPC has taken
-// all of it, which it does as far as the other end receives. The message is not kept.
-// The error is an *leases.InvalidError, and nothing was sent, or that of the stream's
-// end.
+// Send sends a message of 1 to MaxPeerMessage bytes and does not retain it. It blocks until gRPC
+// has accepted all of it. The error is a *leases.InvalidError, in which case nothing was sent, or
+// the reason why the stream ended.
 func (s *PeerStream) Send(c Channel, message []byte) error {
 	if err := c.validate(); err != nil {
 		return err
@@ -179,7 +170,7 @@ func (s *PeerStream) Send(c Channel, message []byte) error {
 	return nil
 }
 
-// SendEpoch tells the other member of an authority epoch. Otherwise it is as Send.
+// SendEpoch reports an epoch to the peer. It blocks and fails like Send.
 func (s *PeerStream) SendEpoch(epoch uint32) error {
 	if err := validateEpoch(epoch); err != nil {
 		return err
@@ -187,7 +178,6 @@ func (s *PeerStream) SendEpoch(epoch uint32) error {
 	return s.send(&peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Epoch{Epoch: epoch}})
 }
 
-// lock waits for its turn.
 func (s *PeerStream) lock(turn chan struct{}) error {
 	select {
 	case turn <- struct{}{}:
@@ -208,7 +198,7 @@ func (s *PeerStream) send(f *peerv1.StreamFrame) error {
 	switch err := s.frames.Send(f); err {
 	case nil:
 		return nil
-	case io.EOF: // why the other end has ended it is for Receive to find
+	case io.EOF: // Receive will find the reason
 		<-s.ctx.Done()
 		return s.Err()
 	default:
@@ -216,9 +206,8 @@ func (s *PeerStream) send(f *peerv1.StreamFrame) error {
 	}
 }
 
-// Receive returns the next message, which is the caller's to keep. It calls heard, in
-// its own goroutine, with each epoch that comes before. The error is that of the
-// stream's end; what breaks a rule of the stream ends it.
+// Receive returns the next message, which the caller may keep. It calls onEpoch synchronously for
+// each epoch that arrives first. Any error, including a protocol violation, ends the stream.
 func (s *PeerStream) Receive(heard func(epoch uint32)) (Channel, []byte, error) {
 	for {
 		f, err := s.frames.Recv()
@@ -243,15 +232,15 @@ func (s *PeerStream) Receive(heard func(epoch uint32)) (Channel, []byte, error) 
 			}
 			heard(f.Epoch)
 		case *peerv1.StreamFrame_Opening:
-			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "opening", Want: "one opening, which comes first"})
+			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "handshake", Want: "a handshake only in the first frame"})
 		default:
-			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "unknown", Want: "a fragment or an epoch, which is all that this release reads"})
+			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "unknown", Want: "a fragment or an epoch"})
 		}
 	}
 }
 
-// Close ends the stream for a reason, nil being leases.ErrClosed, which the other end
-// is told if it has called. Only the first reason counts. Close does not wait.
+// Close ends the stream without waiting. A nil reason means leases.ErrClosed. The first reason is
+// kept, and is sent to the peer if the peer opened the stream.
 func (s *PeerStream) Close(why error) {
 	if why == nil {
 		why = leases.ErrClosed
@@ -262,17 +251,17 @@ func (s *PeerStream) Close(why error) {
 // Done is closed when the stream has ended.
 func (s *PeerStream) Done() <-chan struct{} { return s.ctx.Done() }
 
-// Err tells why the stream has ended; nil while it has not.
+// Err returns the reason why the stream ended, or nil while it is open.
 func (s *PeerStream) Err() error {
 	switch cause := context.Cause(s.ctx); cause {
-	case context.Canceled, context.DeadlineExceeded: // gRPC's own doing
+	case context.Canceled, context.DeadlineExceeded: // canceled by gRPC
 		return errPeerClosed
 	default:
 		return cause
 	}
 }
 
-// fail ends the stream because of err, if it has not ended yet, and returns why it has.
+// fail ends the stream with err, unless it has already ended, and returns Err.
 func (s *PeerStream) fail(err error) error {
 	if errors.Is(err, io.EOF) {
 		err = errPeerClosed
@@ -281,10 +270,10 @@ func (s *PeerStream) fail(err error) error {
 	return s.Err()
 }
 
-// reassembler has, by channel, what has come in of a message that is not whole yet.
+// reassembler holds each channel's partial message.
 type reassembler [lastChannel + 1][]byte
 
-// add returns the message that a fragment completes; nil if there is more to come.
+// add appends a fragment and returns the message if it is now complete.
 func (a *reassembler) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 	c := Channel(f.GetChannel())
 	if err := c.validate(); err != nil {
@@ -295,7 +284,7 @@ func (a *reassembler) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 		return 0, nil, &leases.InvalidError{Field: "fragment", Value: fmt.Sprintf("%d bytes", len(data)), Want: fmt.Sprintf("1 to %d bytes", maxFragment)}
 	}
 	if len(a[c])+len(data) > MaxPeerMessage {
-		return 0, nil, &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d bytes and more", len(a[c])+len(data)), Want: fmt.Sprintf("at most %d bytes", MaxPeerMessage)}
+		return 0, nil, &leases.InvalidError{Field: "message", Value: fmt.Sprintf("at least %d bytes", len(a[c])+len(data)), Want: fmt.Sprintf("at most %d bytes", MaxPeerMessage)}
 	}
 	if a[c] == nil {
 		a[c] = data

@@ -13,7 +13,7 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// read makes one call of the backend that changes nothing.
+// read runs a read-only backend call.
 func (s *Service) read(ctx context.Context, call func(context.Context) error) error {
 	if err := s.enter(); err != nil {
 		return err
@@ -24,7 +24,7 @@ func (s *Service) read(ctx context.Context, call func(context.Context) error) er
 	return readError(call(ctx))
 }
 
-// Get tells about one name.
+// Get returns the state of one name.
 func (s *Service) Get(ctx context.Context, r *coorddv1.GetRequest) (*coorddv1.GetResponse, error) {
 	resp := &coorddv1.GetResponse{}
 	err := leases.ValidateName(r.Name)
@@ -38,7 +38,7 @@ func (s *Service) Get(ctx context.Context, r *coorddv1.GetRequest) (*coorddv1.Ge
 	return respond(resp, err)
 }
 
-// List tells which names are held.
+// List returns a page of the current leases.
 func (s *Service) List(ctx context.Context, r *coorddv1.ListRequest) (*coorddv1.ListResponse, error) {
 	var resp *coorddv1.ListResponse
 	limit := cmp.Or(int(r.Limit), defaultPage)
@@ -53,7 +53,7 @@ func (s *Service) List(ctx context.Context, r *coorddv1.ListRequest) (*coorddv1.
 	return respond(resp, err)
 }
 
-// Queue tells who waits for a name: the first wire.MaxQueue of them.
+// Queue returns the first 8192 waiters for a name.
 func (s *Service) Queue(ctx context.Context, r *coorddv1.QueueRequest) (*coorddv1.QueueResponse, error) {
 	var resp *coorddv1.QueueResponse
 	err := leases.ValidateName(r.Name)
@@ -67,8 +67,7 @@ func (s *Service) Queue(ctx context.Context, r *coorddv1.QueueRequest) (*coorddv
 	return respond(resp, err)
 }
 
-// Watch tells changes until the client hangs up, falls too far behind, or the
-// closing begins.
+// Watch streams changes until the client disconnects or falls too far behind, or s closes.
 func (s *Service) Watch(r *coorddv1.WatchRequest, stream grpc.ServerStreamingServer[coorddv1.WatchResponse]) error {
 	from := leases.Position{Epoch: r.Epoch, Revision: r.Revision}
 	if err := wire.ValidateWatch(r.Prefix, from); err != nil {
@@ -81,8 +80,8 @@ func (s *Service) Watch(r *coorddv1.WatchRequest, stream grpc.ServerStreamingSer
 	})
 }
 
-// stream serves one call that tells until ctx ends or the closing begins. Its Send
-// blocks while the client does not read, and the backend is asked for nothing more.
+// stream runs a streaming call until ctx is done or s closes. A slow client blocks Send, which
+// applies backpressure to the backend.
 func (s *Service) stream(ctx context.Context, method string, tell func(context.Context) error) error {
 	if err := s.enter(); err != nil {
 		return wire.ToGRPC(err)
@@ -112,8 +111,8 @@ func (s *Service) runStream(ctx context.Context, method string, tell func(contex
 	return tell(ctx)
 }
 
-// awaitWatch returns why a watch has ended. It waits little for a client that
-// does not read: only the end of its stream ends a Send.
+// awaitWatch returns the reason why a watch ended. After ctx is done it waits only briefly, because
+// a blocked Send returns only when the handler does.
 func (s *Service) awaitWatch(ctx context.Context, ended <-chan error) error {
 	select {
 	case err := <-ended:
@@ -127,7 +126,7 @@ func (s *Service) awaitWatch(ctx context.Context, ended <-chan error) error {
 	return context.Cause(ctx)
 }
 
-// Check tells what a token is worth.
+// Check returns the state of a fencing token.
 func (s *Service) Check(ctx context.Context, r *coorddv1.CheckRequest) (*coorddv1.CheckResponse, error) {
 	var resp *coorddv1.CheckResponse
 	h := leases.Ref{Name: r.Name, Token: tokens.Token(r.Token)}

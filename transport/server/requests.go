@@ -10,16 +10,15 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// defaultPage is how many leases a List without a limit tells at most.
+// defaultPage is the page size of a list request without a limit.
 const defaultPage = 100
 
-// requestFields has the fields that the messages of unary calls name otherwise
-// than package leases.
+// requestFields maps the field names of package leases to those of the unary requests.
 var requestFields = map[string]string{
 	"owner label": "owner.label", "owner site": "owner.site", "owner host": "owner.host", "acquired at": "acquired_at_unix_ms",
 }
 
-// withRequestField is err with the field that it is about named as the message names it.
+// withRequestField renames the field of a validation error to match the request message.
 func withRequestField(err error) error {
 	invalid, ok := err.(*leases.InvalidError)
 	if !ok {
@@ -31,9 +30,8 @@ func withRequestField(err error) error {
 	return err
 }
 
-// fromAcquireRequest draws the ids that are left out. An attempt without a
-// session is refused: under another one its repeat would wait for the lease
-// that the first copy was granted.
+// fromAcquireRequest generates missing IDs. It rejects an attempt without a session, because a
+// retry would get a new session and queue behind its own earlier grant.
 func fromAcquireRequest(r *coorddv1.AcquireRequest) (a unaryAcquire, err error) {
 	id := leases.NewID()
 	a.session, a.generated = leases.NewID(), r.Attempt == ""
@@ -57,7 +55,7 @@ func fromAcquireRequest(r *coorddv1.AcquireRequest) (a unaryAcquire, err error) 
 	return a, ttlErrorInMillis(err, r.TtlMs, fmt.Sprintf("or 0 for %d", leases.DefaultTTL.Milliseconds()))
 }
 
-// ttlErrorInMillis is err; what is wrong with a TTL is told in milliseconds.
+// ttlErrorInMillis restates a TTL validation error in milliseconds.
 func ttlErrorInMillis(err error, ttl uint32, more string) error {
 	if invalid, ok := err.(*leases.InvalidError); ok && invalid.Field == "ttl" {
 		return &leases.InvalidError{Field: "ttl_ms", Value: fmt.Sprint(ttl), Want: fmt.Sprintf("from %d to %d, %s", leases.MinTTL.Milliseconds(), leases.MaxTTL.Milliseconds(), more)}
@@ -72,7 +70,6 @@ func toAcquireResponse(a unaryAcquire, g leases.Grant) *coorddv1.AcquireResponse
 	}
 }
 
-// withdrawal is what a Withdraw names.
 type withdrawal struct {
 	name             string
 	session, attempt leases.ID
@@ -90,7 +87,7 @@ func fromWithdrawRequest(r *coorddv1.WithdrawRequest) (w withdrawal, err error) 
 	return w, err
 }
 
-// parseHolder reads the fields that name a lease and who holds it.
+// parseHolder validates the fields that identify a lease and its holder.
 func parseHolder(session, name string, token uint64) (leases.ID, leases.Ref, error) {
 	held := leases.Ref{Name: name, Token: tokens.Token(token)}
 	if err := held.Validate(); err != nil {
@@ -100,7 +97,6 @@ func parseHolder(session, name string, token uint64) (leases.ID, leases.Ref, err
 	return id, held, err
 }
 
-// fromReclaimRequest reads whose lease is presented, and as what it was granted.
 func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.ReclaimRequest, error) {
 	session, _, err := parseHolder(r.Session, r.Name, r.Token)
 	if err != nil {
@@ -112,7 +108,7 @@ func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.ReclaimRe
 	lease, err := wire.FromReclaimLease(&coorddv1.Claimed{
 		Held: &coorddv1.Held{Name: r.Name, Token: r.Token}, TtlMs: r.TtlMs, Owner: r.Owner, Attributes: r.Attributes, AcquiredAtUnixMs: r.AcquiredAtUnixMs,
 	})
-	return session, lease, ttlErrorInMillis(err, r.TtlMs, "as the answer to the acquire said")
+	return session, lease, ttlErrorInMillis(err, r.TtlMs, "as returned by the acquire")
 }
 
 // ToLeaseStatus converts s for a Status response.

@@ -35,35 +35,33 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// maxStreams bounds the streams of one connection, gracefulTimeout how long Close
-// waits for clients to hang up after their conversations have ended.
+// maxStreams is per connection. gracefulTimeout is how long Close waits for clients to disconnect.
 const (
 	maxStreams      = 1024
 	gracefulTimeout = time.Second
 )
 
-// Config is what a Server needs; TLS, Log, Anywhere and Reflection may be
-// left out.
+// Config configures a Server. Listener, Sessions, Status, Peer and AcceptRaft are required.
 type Config struct {
-	Listener net.Listener   // owned by the Server from New on
+	Listener net.Listener   // the Server takes ownership
 	TLS      *transport.TLS // nil: plaintext
 	Log      *slog.Logger   // nil: silent
-	// Sessions serves the conversations. Its Open fails where this node does not serve.
+	// Sessions serves lease calls. Its Open fails while this node is not serving.
 	Sessions leases.Backend
-	// Cluster is the Service's: see ServiceConfig.
+	// Cluster is described in ServiceConfig.
 	Cluster leases.Backend
-	// Status answers coordd.v1's Status; a name, if there is one, is valid.
+	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	Peer   peerv1.PeerServer
-	// Checkpoints and Topics serve coordd.v1's services of those names; nil: they are not known.
+	// Checkpoints, Topics and Drill are registered only if they are not nil.
 	Checkpoints checkpoints.Backend
 	Topics      topics.Backend
-	Drill       drillv1.DrillServer // nil: there is no such service
-	// AcceptRaft decides on a Raft connection; its error's text is the reason
-	// that the dialer gets. It is called concurrently and must not block.
+	Drill       drillv1.DrillServer
+	// AcceptRaft accepts or rejects a Raft connection. The dialer receives the error's text. It is
+	// called concurrently and must not block.
 	AcceptRaft func(mux.Hello) error
 	Limits     Limits
-	Reflection bool // lets tools ask which services and messages there are
+	Reflection bool // enables gRPC server reflection
 }
 
 // Server serves clients, peers and Raft on one port.
@@ -76,7 +74,7 @@ type Server struct {
 	serving sync.WaitGroup // the goroutine of grpc.Server.Serve
 }
 
-// New returns a Server that does nothing until Start.
+// New returns a Server. Call Start to serve.
 func New(cfg Config) *Server {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
@@ -122,24 +120,22 @@ func New(cfg Config) *Server {
 	return s
 }
 
-// Start begins to serve. It must be called at most once, and not after Close.
+// Start serves in the background. It must be called at most once, and not after Close.
 func (s *Server) Start() {
 	s.serving.Go(func() {
 		if err := s.grpc.Serve(s.mux.GRPC()); err != nil && !errors.Is(err, grpc.ErrServerStopped) && !errors.Is(err, net.ErrClosed) {
-			s.log.Error("the gRPC server has ended", "err", err)
+			s.log.Error("gRPC server failed", "err", err)
 		}
 	})
 	s.mux.Start()
 }
 
-// Raft yields the Raft connections that AcceptRaft took, past their Hello.
-// Close closes them.
+// Raft returns a listener for accepted Raft connections. Close closes them.
 func (s *Server) Raft() net.Listener { return s.mux.Raft() }
 
-// Close stops accepting, closes the Raft connections, ends conversations,
-// watches and waiting acquires with a status that sends the client to another
-// node, and waits for all that runs, until ctx ends. It is idempotent, also on a Server that was never
-// started. The error tells what had not ended.
+// Close closes the listener and the Raft connections. It ends sessions, watches and queued acquires
+// with a status that makes clients try another node, then waits for running calls until ctx is
+// done. It is idempotent and may be called without Start.
 func (s *Server) Close(ctx context.Context) error {
 	err := s.mux.Close()
 	s.service.stop()
@@ -154,11 +150,11 @@ func (s *Server) Close(ctx context.Context) error {
 	case <-ended:
 		return err
 	case <-ctx.Done():
-		return errors.Join(err, fmt.Errorf("the server's calls did not end in time: %w", context.Cause(ctx)))
+		return errors.Join(err, fmt.Errorf("waiting for calls to finish: %w", context.Cause(ctx)))
 	}
 }
 
-// stop ends gRPC's part gracefully if the clients let it.
+// stop stops the gRPC server, forcibly if clients do not disconnect in time.
 func (s *Server) stop(ctx context.Context) {
 	graceful := make(chan struct{})
 	go func() {
@@ -185,8 +181,8 @@ func NewGRPC(log *slog.Logger, opts ...grpc.ServerOption) *grpc.Server {
 	}, opts...)...)
 }
 
-// UnaryInterceptor gives a gRPC server's unary calls the errors of this
-// package's table, and turns a handler's panic into an error and a log line.
+// UnaryInterceptor encodes handler errors as coordd statuses. It logs panics and returns them as
+// internal errors.
 func UnaryInterceptor(log *slog.Logger) grpc.UnaryServerInterceptor {
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (resp any, err error) {
 		defer func() {
@@ -201,7 +197,7 @@ func UnaryInterceptor(log *slog.Logger) grpc.UnaryServerInterceptor {
 	}
 }
 
-// StreamInterceptor is UnaryInterceptor for streams.
+// streamInterceptor is UnaryInterceptor for streams.
 func streamInterceptor(log *slog.Logger) grpc.StreamServerInterceptor {
 	return func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) (err error) {
 		defer func() {
@@ -214,15 +210,13 @@ func streamInterceptor(log *slog.Logger) grpc.StreamServerInterceptor {
 	}
 }
 
-// panicError logs p, which a deferred function has recovered, and returns what
-// the caller is told.
+// panicError logs the recovered value p and returns the error for the client.
 func panicError(log *slog.Logger, method string, p any) error {
 	log.Error("a call panicked", "method", method, "panic", p, "stack", string(debug.Stack()))
 	return &wire.InternalError{Reason: fmt.Sprintf("%s panicked: %v", method, p)}
 }
 
-// muxCredentials lets gRPC take over a connection that the mux has already secured,
-// so that the client's certificate reaches peer.FromContext.
+// muxCredentials exposes the result of the mux's TLS handshake to peer.FromContext.
 type muxCredentials struct{}
 
 func (muxCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
@@ -234,7 +228,7 @@ func (muxCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.Auth
 }
 
 func (muxCredentials) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("only for servers")
+	return nil, nil, errors.New("client handshake not supported")
 }
 
 func (muxCredentials) Info() credentials.ProtocolInfo {
@@ -245,14 +239,14 @@ func (a muxCredentials) Clone() credentials.TransportCredentials { return a }
 
 func (muxCredentials) OverrideServerName(string) error { return nil }
 
-// limitCodec refuses to decode a message that is longer than those of its kind: gRPC knows
-// one bound for all that a server receives.
+// limitCodec applies a lower size limit to every request but PutCheckpoint. gRPC itself has only
+// one limit per server.
 type limitCodec struct{ encoding.CodecV2 }
 
 // Unmarshal implements encoding.CodecV2.
 func (c limitCodec) Unmarshal(b mem.BufferSlice, v any) error {
 	if _, long := v.(*coorddv1.PutCheckpointRequest); !long && b.Len() > wire.MaxRequest {
-		return fmt.Errorf("a message of %d bytes: want at most %d", b.Len(), wire.MaxRequest)
+		return fmt.Errorf("message of %d bytes exceeds the limit of %d", b.Len(), wire.MaxRequest)
 	}
 	return c.CodecV2.Unmarshal(b, v)
 }

@@ -23,22 +23,21 @@ type Limits struct {
 	Watches         int // watches and subscriptions; default 1024
 }
 
-// ServiceConfig is what a Service needs; all but Anywhere and Log is required.
+// ServiceConfig configures a Service. Backend and Status are required.
 type ServiceConfig struct {
-	// Backend serves the calls. Its Open and its Directory's calls fail where it does not serve.
+	// Backend serves the calls. It returns errors while it is not serving.
 	Backend leases.Backend
-	// Cluster reaches the serving node, whichever that is; nil: Backend. Attempts
-	// that the Service drew are withdrawn over it, also when Backend serves no more.
+	// Cluster reaches whichever node is serving, and defaults to Backend. The Service uses it to
+	// withdraw attempts that it generated, even after Backend has stopped serving.
 	Cluster leases.Backend
-	// Status answers coordd.v1's Status; a name, if there is one, is valid.
+	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	Limits Limits
 	Log    *slog.Logger // nil: silent
 }
 
-// Service serves coordd.v1 over a backend: conversations, unary calls and
-// watches. It is registered with a gRPC server that has UnaryInterceptor and
-// StreamInterceptor. It is safe for concurrent use.
+// Service implements coordd.v1.Coordd on top of a backend. Register it with a server from NewGRPC.
+// It is safe for concurrent use.
 type Service struct {
 	coorddv1.UnimplementedCoorddServer
 	backend leases.Backend
@@ -46,15 +45,15 @@ type Service struct {
 	status  func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	log     *slog.Logger
 
-	maxAcquires int           // that one conversation may have unanswered
-	acquires    chan struct{} // an element per unary Acquire that is not over, its withdrawal included
-	watches     chan struct{} // an element per watch
+	maxAcquires int           // per session stream
+	acquires    chan struct{} // semaphore for unary acquires, including their withdrawal
+	watches     chan struct{} // semaphore for watches
 
-	closing    context.Context // ends when the closing begins
+	closing    context.Context // canceled when shutdown begins
 	beginClose context.CancelFunc
-	running    sync.WaitGroup // every call, and every goroutine that one has started
+	running    sync.WaitGroup // calls and their goroutines
 
-	mu sync.Mutex // nobody is counted into running once closing has ended
+	mu sync.Mutex // prevents running.Add after closing is canceled
 }
 
 var _ coorddv1.CoorddServer = (*Service)(nil)
@@ -77,10 +76,9 @@ func NewService(cfg ServiceConfig) *Service {
 	return s
 }
 
-// Close ends conversations, watches and waiting acquires with a status that
-// sends the client to another node, all other calls a second later, and refuses
-// new ones in the same way. It waits for all of them, and for the withdrawals
-// under way, until ctx ends. It is idempotent.
+// Close ends sessions, watches and queued acquires immediately, and other calls after a second. New
+// calls fail with ErrClosing. It waits for running calls and withdrawals until ctx is done. It is
+// idempotent.
 func (s *Service) Close(ctx context.Context) error {
 	s.stop()
 	ended := make(chan struct{})
@@ -92,19 +90,17 @@ func (s *Service) Close(ctx context.Context) error {
 	case <-ended:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("the calls did not end in time: %w", context.Cause(ctx))
+		return fmt.Errorf("waiting for calls to finish: %w", context.Cause(ctx))
 	}
 }
 
-// stop begins the closing.
 func (s *Service) stop() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.beginClose()
 }
 
-// enter counts in a call that Close waits for until running.Done. Its error is
-// ErrClosing.
+// enter returns ErrClosing after shutdown has begun. Otherwise the caller must call running.Done.
 func (s *Service) enter() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -115,7 +111,7 @@ func (s *Service) enter() error {
 	return nil
 }
 
-// untilClosed is ctx, ended when the closing has begun, after grace.
+// untilClosed returns a context that is canceled the given time after shutdown begins.
 func (s *Service) untilClosed(ctx context.Context, grace time.Duration) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(s.closing, func() {
@@ -130,25 +126,23 @@ func (s *Service) untilClosed(ctx context.Context, grace time.Duration) (context
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-// limitError returns the error for who found a bound reached.
 func limitError(what string, slots chan struct{}) error {
 	return &leases.ExhaustedError{Resource: what, Limit: uint64(cap(slots))}
 }
 
-// ErrClosing is what a client hears of a node that is being closed: it is not
-// the client that is, so it is told to look for another node.
-var ErrClosing = &leases.UnavailableError{Reason: "the node is closing"}
+// ErrClosing is returned during shutdown. It matches leases.ErrUnavailable rather than
+// leases.ErrClosed, so that the client tries another node.
+var ErrClosing = &leases.UnavailableError{Reason: "node is shutting down"}
 
-// writeError is err of a call that the node's closing may have cut off: then it may
-// have been carried out.
+// writeError reports a write that shutdown interrupted as an unknown outcome.
 func writeError(err error) error {
 	if errors.Is(err, leases.ErrClosed) && !errors.Is(err, leases.ErrUnknownOutcome) {
-		return fmt.Errorf("%w: the node is closing (%v)", leases.ErrUnknownOutcome, err)
+		return fmt.Errorf("%w: node is shutting down (%v)", leases.ErrUnknownOutcome, err)
 	}
 	return err
 }
 
-// readError is err of what changes nothing, so that it is no matter how far it came.
+// readError reports a call without side effects that shutdown interrupted as ErrClosing.
 func readError(err error) error {
 	if errors.Is(err, leases.ErrClosed) {
 		return ErrClosing
@@ -156,7 +150,7 @@ func readError(err error) error {
 	return err
 }
 
-// Status answers about the cluster or a lease.
+// Status describes the cluster and, optionally, one lease.
 func (s *Service) Status(ctx context.Context, r *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 	if r.Name != "" {
 		if err := leases.ValidateName(r.Name); err != nil {
@@ -166,7 +160,7 @@ func (s *Service) Status(ctx context.Context, r *coorddv1.StatusRequest) (*coord
 	return s.status(ctx, r)
 }
 
-// Session is one conversation, from the first message to the last.
+// Session serves one session stream.
 func (s *Service) Session(stream grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]) error {
 	if err := s.enter(); err != nil {
 		return wire.ToGRPC(err)

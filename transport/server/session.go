@@ -15,20 +15,17 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// Bounds of one conversation. An acquire may wait for hours, so one too many is
-// refused and never keeps the stream from being read; all else is answered as
-// fast as the node can, so there the stream is read no further until it has been.
+// An acquire can wait for hours, so excess acquires are rejected. Other calls finish quickly, so at
+// their limits the server stops reading the stream instead.
 const (
-	maxOtherCalls   = 16384           // releases, transfers, withdrawals and refusals
-	openTimeout     = 5 * time.Second // from a stream's beginning until it is open
+	maxOtherCalls   = 16384           // releases, transfers, withdrawals and rejections
+	openTimeout     = 5 * time.Second // for the first message of a stream
 	drainTimeout    = 200 * time.Millisecond
-	shutdownTimeout = time.Second // for the last message to a client that may not read
+	shutdownTimeout = time.Second // for final calls and messages
 )
 
-// errClientClosed is how a conversation ends that the client has ended.
-var errClientClosed = errors.New("the client has ended the conversation")
+var errClientClosed = errors.New("client closed the session")
 
-// serveSession serves one conversation, from the first message to the last.
 func (s *Service) serveSession(stream grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]) error {
 	ctx, end := context.WithCancelCause(stream.Context())
 	c := &serverStream{
@@ -52,31 +49,30 @@ func (s *Service) serveSession(stream grpc.BidiStreamingServer[coorddv1.SessionR
 	return wire.ToGRPC(err)
 }
 
-// serverStream is the serving end of a Session stream. Its handler's goroutine
-// waits for the end, one goroutine reads, one writes, and each call has one
-// unless the session can start it.
+// serverStream is the server side of a Session stream. One goroutine reads, one writes, and the
+// handler waits for the end. Each call gets a goroutine unless it can complete by callback.
 type serverStream struct {
 	*Service
 	stream grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]
-	ctx    context.Context // ends with the conversation; the calls run under it
+	ctx    context.Context // canceled when the stream ends
 	end    context.CancelCauseFunc
 
-	first   chan *coorddv1.SessionRequest // the reader's, for open
+	first   chan *coorddv1.SessionRequest // passes the first message from read to open
 	opened  chan struct{}                 // closed when session is set
 	session leases.Session
-	async   asyncSession // is session; nil where that is none
+	async   asyncSession // session, if it supports callbacks
 
 	out                      *outbox
-	acquires, renews, others chan struct{} // an element per call whose reply has not been taken out
-	lastID                   uint64        // the reader's
+	acquires, renews, others chan struct{} // semaphores, held until the reply leaves the outbox
+	lastID                   uint64        // used only by the reader
 
-	mu       sync.Mutex    // guards what follows
-	calls    int           // that have not returned
-	draining bool          // no more calls begin
-	idle     chan struct{} // closed when over and calls is 0
+	mu       sync.Mutex    // guards the fields below
+	calls    int           // calls in progress
+	draining bool          // no new calls may start
+	idle     chan struct{} // closed when draining and calls is 0
 }
 
-// open waits for the first message and begins the conversation it asks for.
+// open waits for the first message and opens the backend session.
 func (c *serverStream) open() error {
 	ctx, cancel := context.WithTimeout(c.ctx, openTimeout)
 	defer cancel()
@@ -89,10 +85,10 @@ func (c *serverStream) open() error {
 		if c.ctx.Err() != nil {
 			return context.Cause(c.ctx)
 		}
-		return &leases.InvalidError{Field: "conversation", Value: "silence", Want: fmt.Sprintf("an Open within %v", openTimeout)}
+		return &leases.InvalidError{Field: "first message", Value: "none", Want: fmt.Sprintf("an Open within %v", openTimeout)}
 	}
 	if msg.Open == nil || len(msg.Calls) > 0 {
-		return &leases.InvalidError{Field: "first message", Value: "no Open, or calls beside it", Want: "an Open and nothing else"}
+		return &leases.InvalidError{Field: "first message", Value: "missing Open, or Open with calls", Want: "only an Open"}
 	}
 	id, err := leases.IDFromBytes("session", msg.Open.Session)
 	if err != nil {
@@ -131,13 +127,13 @@ func (c *serverStream) beginSession(ctx context.Context, id leases.ID) (s leases
 	case errors.Is(err, leases.ErrClosed):
 		return nil, ErrClosing
 	case err != nil && ctx.Err() != nil && c.ctx.Err() == nil:
-		// Nothing has begun, so nothing can have been changed.
-		return nil, &leases.UnavailableError{Reason: fmt.Sprintf("the node did not open the conversation within %v", openTimeout)}
+		// No call has started, so the outcome is not unknown.
+		return nil, &leases.UnavailableError{Reason: fmt.Sprintf("opening the session timed out after %v", openTimeout)}
 	}
 	return s, err
 }
 
-// run serves the open conversation until it ends, and returns why.
+// run serves the stream until it ends and returns the reason.
 func (c *serverStream) run() error {
 	written := make(chan struct{})
 	c.running.Go(func() {
@@ -152,7 +148,7 @@ func (c *serverStream) run() error {
 		if err = c.session.Err(); err == nil || errors.Is(err, leases.ErrClosed) {
 			err = ErrClosing
 		}
-		// The backend knows best what became of the calls: it answers them now.
+		// Let the backend finish its calls, because it knows their outcomes.
 		c.awaitCalls(drainTimeout)
 	case <-c.closing.Done():
 		err = ErrClosing
@@ -173,12 +169,12 @@ func (c *serverStream) run() error {
 	case <-time.After(shutdownTimeout):
 	}
 	if dropped := c.out.droppedEvents(); dropped > 0 {
-		c.log.Warn("a client did not read its events; some were dropped", "dropped", dropped)
+		c.log.Warn("dropped events for a slow client", "dropped", dropped)
 	}
 	return err
 }
 
-// beginCall counts a call in and reports whether it may still begin.
+// beginCall reports whether a call may start. If so, the caller must call endCall.
 func (c *serverStream) beginCall() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -196,8 +192,7 @@ func (c *serverStream) endCall() {
 	}
 }
 
-// awaitCalls lets no more calls begin, and returns when all have returned or
-// after d.
+// awaitCalls rejects new calls and waits up to d for those in progress.
 func (c *serverStream) awaitCalls(d time.Duration) {
 	c.mu.Lock()
 	if !c.draining && c.calls == 0 {
@@ -218,7 +213,7 @@ func (c *serverStream) read() {
 		case errors.Is(err, io.EOF), err != nil && c.stream.Context().Err() != nil:
 			c.end(errClientClosed)
 			return
-		case err != nil: // gRPC has told the client, that its message is too long for instance
+		case err != nil: // gRPC has already sent the error, such as an oversized message
 			c.end(wire.FromGRPC(err))
 			return
 		}
@@ -235,7 +230,7 @@ func (c *serverStream) read() {
 	}
 }
 
-// dispatchFirst hands the first message over and waits until it has been dealt with.
+// dispatchFirst passes the first message to open and waits for the result.
 func (c *serverStream) dispatchFirst(msg *coorddv1.SessionRequest) error {
 	c.first <- msg
 	select {

@@ -11,14 +11,13 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// topicService serves coordd.v1's Topics over a backend; see checkpointService.
 type topicService struct {
 	coorddv1.UnimplementedTopicsServer
 	*Service
 	backend topics.Backend
 }
 
-// Topics serves coordd.v1's Topics over b. Its calls are s's: Close ends them.
+// Topics returns the coordd.v1.Topics service for b. Closing s also ends its calls.
 func (s *Service) Topics(b topics.Backend) coorddv1.TopicsServer {
 	return &topicService{Service: s, backend: b}
 }
@@ -39,7 +38,7 @@ func (s *topicService) Publish(ctx context.Context, r *coorddv1.PublishRequest) 
 	return respond(resp, err)
 }
 
-// Subscribe answers at once with the position that it begins at.
+// Subscribe first sends the starting position, so that the client knows the stream is open.
 func (s *topicService) Subscribe(r *coorddv1.SubscribeRequest, stream grpc.ServerStreamingServer[coorddv1.SubscribeResponse]) error {
 	from, err := s.subscription(r)
 	if err != nil {

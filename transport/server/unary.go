@@ -9,7 +9,7 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// sessionCall makes one call over a session of the backend that is opened for it.
+// sessionCall runs a unary call in a temporary backend session.
 func (s *Service) sessionCall(ctx context.Context, id leases.ID, call func(context.Context, leases.Session) error) error {
 	if err := s.enter(); err != nil {
 		return err
@@ -20,8 +20,7 @@ func (s *Service) sessionCall(ctx context.Context, id leases.ID, call func(conte
 	return withSession(ctx, s.backend, id, call)
 }
 
-// withSession makes a call over a session of b that is opened for it. An error
-// of the opening says that nothing was changed.
+// withSession opens a session on b for one call. A failure to open has no side effects.
 func withSession(ctx context.Context, b leases.Backend, id leases.ID, call func(context.Context, leases.Session) error) error {
 	session, err := b.Open(ctx, id, func(leases.Event) {})
 	if err != nil {
@@ -31,7 +30,6 @@ func withSession(ctx context.Context, b leases.Backend, id leases.ID, call func(
 	return writeError(call(ctx, session))
 }
 
-// respond is what a unary call returns.
 func respond[R any](r *R, err error) (*R, error) {
 	if err != nil {
 		return nil, wire.ToGRPC(withRequestField(err))
@@ -39,7 +37,7 @@ func respond[R any](r *R, err error) (*R, error) {
 	return r, nil
 }
 
-// Withdraw undoes an attempt.
+// Withdraw cancels an attempt.
 func (s *Service) Withdraw(ctx context.Context, r *coorddv1.WithdrawRequest) (*coorddv1.WithdrawResponse, error) {
 	w, err := fromWithdrawRequest(r)
 	if err == nil {
@@ -48,7 +46,7 @@ func (s *Service) Withdraw(ctx context.Context, r *coorddv1.WithdrawRequest) (*c
 	return respond(&coorddv1.WithdrawResponse{}, err)
 }
 
-// Renew gives a lease its full TTL again.
+// Renew restarts a lease's TTL.
 func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv1.RenewResponse, error) {
 	session, held, err := parseHolder(r.Session, r.Name, r.Token)
 	if err == nil {
@@ -59,7 +57,7 @@ func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv
 	return respond(&coorddv1.RenewResponse{}, err)
 }
 
-// Reclaim presents a lease in the epoch of a takeover.
+// Reclaim keeps a lease after a takeover.
 func (s *Service) Reclaim(ctx context.Context, r *coorddv1.ReclaimRequest) (*coorddv1.ReclaimResponse, error) {
 	session, lease, err := fromReclaimRequest(r)
 	if err == nil {
@@ -70,7 +68,7 @@ func (s *Service) Reclaim(ctx context.Context, r *coorddv1.ReclaimRequest) (*coo
 	return respond(&coorddv1.ReclaimResponse{}, err)
 }
 
-// singleResult is the result of a call about one lease.
+// singleResult returns the result of a batch of one lease.
 func singleResult(each []error, err error) error {
 	switch {
 	case err != nil:
@@ -81,7 +79,7 @@ func singleResult(each []error, err error) error {
 	return each[0]
 }
 
-// Release gives a lease back.
+// Release ends a lease.
 func (s *Service) Release(ctx context.Context, r *coorddv1.ReleaseRequest) (*coorddv1.ReleaseResponse, error) {
 	session, held, err := parseHolder(r.Session, r.Name, r.Token)
 	if err == nil {
@@ -90,7 +88,7 @@ func (s *Service) Release(ctx context.Context, r *coorddv1.ReleaseRequest) (*coo
 	return respond(&coorddv1.ReleaseResponse{}, err)
 }
 
-// Transfer gives a lease back and passes it on to a waiter.
+// Transfer releases a lease and grants it to a waiter.
 func (s *Service) Transfer(ctx context.Context, r *coorddv1.TransferRequest) (*coorddv1.TransferResponse, error) {
 	session, held, err := parseHolder(r.Session, r.Name, r.Token)
 	var to leases.ID

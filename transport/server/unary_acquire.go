@@ -10,8 +10,7 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// How long the withdrawal of an attempt that the node drew may take, one try of
-// it, and the waits between two.
+// Retry timing for the withdrawal of a generated attempt.
 const (
 	undoTimeout    = 5 * time.Second
 	undoTryTimeout = 2 * time.Second
@@ -19,16 +18,14 @@ const (
 	maxUndoPause   = time.Second
 )
 
-// unaryAcquire is an Acquire without a conversation.
+// unaryAcquire is an acquire outside a session stream.
 type unaryAcquire struct {
 	session   leases.ID
 	request   leases.AcquireRequest
-	generated bool // the node drew the attempt: nobody else can repeat or withdraw it
+	generated bool // the node generated the attempt ID, so the client cannot retry or withdraw it
 }
 
-// Acquire asks for a lease. Whether its caller is still there is not known any
-// more once the answer is on its way: one that gets lost leaves a lease that
-// ends at its deadline.
+// Acquire requests a lease. If the response is lost in transit, the lease becomes an orphan.
 func (s *Service) Acquire(ctx context.Context, r *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
 	a, err := fromAcquireRequest(r)
 	var g leases.Grant
@@ -38,8 +35,8 @@ func (s *Service) Acquire(ctx context.Context, r *coorddv1.AcquireRequest) (*coo
 	return respond(toAcquireResponse(a, g), err)
 }
 
-// acquireOrUndo makes the attempt. Where it may have come to a grant that nobody hears
-// of, and the node drew it, it is withdrawn.
+// acquireOrUndo withdraws a generated attempt if it may have been granted without the client
+// knowing.
 func (s *Service) acquireOrUndo(ctx context.Context, a unaryAcquire) (leases.Grant, error) {
 	if err := s.enter(); err != nil {
 		return leases.Grant{}, err
@@ -48,11 +45,11 @@ func (s *Service) acquireOrUndo(ctx context.Context, a unaryAcquire) (leases.Gra
 	select {
 	case s.acquires <- struct{}{}:
 	default:
-		return leases.Grant{}, limitError("unanswered acquires outside of conversations", s.acquires)
+		return leases.Grant{}, limitError("pending unary acquires", s.acquires)
 	}
 	g, err := s.acquire(ctx, a)
 	if err == nil && ctx.Err() != nil {
-		err = fmt.Errorf("%w: the caller was gone before its answer", leases.ErrUnknownOutcome)
+		err = fmt.Errorf("%w: client disconnected before the response", leases.ErrUnknownOutcome)
 	}
 	if !a.generated || err == nil || definitelyNotGranted(err) {
 		<-s.acquires
@@ -80,8 +77,7 @@ func (s *Service) acquire(ctx context.Context, a unaryAcquire) (g leases.Grant, 
 	return g, err
 }
 
-// definitelyNotGranted reports whether an acquire that ended with err was certainly
-// granted nothing, and will not be.
+// definitelyNotGranted reports whether err rules out a grant, now or later.
 func definitelyNotGranted(err error) bool {
 	if errors.Is(err, leases.ErrUnknownOutcome) {
 		return false
@@ -97,8 +93,8 @@ func definitelyNotGranted(err error) bool {
 	return false
 }
 
-// undo withdraws an attempt that the node drew, at whichever node serves now.
-// It gives up after undoTimeout, or soon after the closing has begun.
+// undo withdraws an attempt at the current serving node. It retries until undoTimeout, or until
+// shortly after shutdown begins.
 func (s *Service) undo(a unaryAcquire) {
 	ctx, done := s.untilClosed(context.Background(), shutdownTimeout)
 	defer done()
@@ -110,7 +106,7 @@ func (s *Service) undo(a unaryAcquire) {
 		case err == nil:
 			return
 		case errors.Is(err, leases.ErrInvalid), errors.Is(err, leases.ErrClosed), ctx.Err() != nil:
-			s.log.Warn("a lease may have been granted to a caller that is gone, and could not be withdrawn: it ends at its deadline",
+			s.log.Warn("cannot withdraw the acquire of a disconnected client; any granted lease will expire",
 				"name", a.request.Name, "attempt", a.request.Attempt, "ttl", a.request.TTL, "err", err)
 			return
 		}

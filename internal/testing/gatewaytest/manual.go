@@ -1,6 +1,6 @@
-// Package gatewaytest runs the commands that docs/reference/http.md shows, against a
-// gateway, so that the manual says what is so.
+// Package gatewaytest checks the examples in docs/reference/http.md against a running gateway.
 package gatewaytest
+
 
 import (
 	"bytes"
@@ -14,19 +14,21 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-// example is a block of commands in the manual, and what it says that they print.
+// example is a shell block and its documented output.
 type example struct {
 	commands string
-	prints   []string // lines; nil: it does not say
+	prints   []string // lines; nil if no output is documented
 }
 
 var examples = regexp.MustCompile("(?ms)^```sh\n(.*?)^```\n(?:\n```json\n(.*?)^```\n)?")
 
-// Manual runs all commands of the manual in file against the gateway at url, in
-// their order and in one shell, and compares what they print with what stands
-// there: which fields there are, and of what kind; of a few also the value.
+// CheckDocs runs the shell blocks of file in order, in one shell, against the gateway at url. It
+// compares the JSON field names and types with the documented output, and the values of
+// exactFields. It runs only in the integration tier.
 func Manual(t *testing.T, file, url string) {
 	t.Helper()
 	Need(t, "bash", "curl")
@@ -43,19 +45,19 @@ func Manual(t *testing.T, file, url string) {
 		all = append(all, e)
 	}
 	if len(all) < 10 {
-		t.Fatalf("%s has %d blocks of commands, want those that are there to be found", file, len(all))
+		t.Fatalf("found only %d shell blocks in %s", len(all), file)
 	}
 	for i, printed := range run(t, all) {
 		if err := compare(all[i].prints, printed); err != nil {
-			t.Errorf("%v\n%sprinted\n%s\nand the manual says\n%s", err, all[i].commands, printed, strings.Join(all[i].prints, "\n"))
+			t.Errorf("%v\n%sprinted\n%s\nbut the docs show\n%s", err, all[i].commands, printed, strings.Join(all[i].prints, "\n"))
 		}
 	}
 }
 
-// Need skips the test where a tool is missing; on a machine that is there to run
-// all tests (CI) it fails.
+// RequireTools skips the test in the fast tier or if a tool is missing. In CI a missing tool fails.
 func Need(t *testing.T, tools ...string) {
 	t.Helper()
+tier.Require(t, tier.Integration)
 	for _, tool := range tools {
 		if _, err := exec.LookPath(tool); err != nil {
 			if os.Getenv("CI") != "" {
@@ -66,10 +68,10 @@ func Need(t *testing.T, tools ...string) {
 	}
 }
 
-// mark stands in the output before that of each example.
+// mark precedes each example's output.
 const mark = "--- example ---"
 
-// run returns what each example has printed.
+// run returns the output of each example.
 func run(t *testing.T, all []example) []string {
 	t.Helper()
 	var script strings.Builder
@@ -85,10 +87,10 @@ func run(t *testing.T, all []example) []string {
 	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if ctx.Err() != nil {
-		t.Fatalf("the manual's commands did not end: %v\n%s%s", context.Cause(ctx), out, stderr.String())
+		t.Fatalf("the examples did not finish: %v\n%s%s", context.Cause(ctx), out, stderr.String())
 	}
 	if stderr.Len() > 0 {
-		t.Errorf("the manual's commands complained (%v): %s", err, stderr.String())
+		t.Errorf("the examples wrote to stderr (%v): %s", err, stderr.String())
 	}
 	printed := strings.Split(string(out), mark+"\n")[1:]
 	if len(printed) != len(all) {
@@ -100,8 +102,8 @@ func run(t *testing.T, all []example) []string {
 	return printed
 }
 
-// compare returns what printed has that want has not, or the other way round. A
-// stream may tell the same in more lines or fewer.
+// compare checks that every printed line matches a documented one and vice versa. It ignores line
+// counts, because streams may batch differently.
 func compare(want []string, printed string) error {
 	if want == nil {
 		return nil
@@ -120,11 +122,11 @@ func compare(want []string, printed string) error {
 			}
 		}
 		if !known {
-			return fmt.Errorf("a line that the manual does not have: %w", missing)
+			return fmt.Errorf("undocumented output line: %w", missing)
 		}
 	}
 	if i := slices.Index(found, false); i >= 0 {
-		return fmt.Errorf("line %d of the manual is missing: %w", i+1, missing)
+		return fmt.Errorf("documented line %d is missing: %w", i+1, missing)
 	}
 	return nil
 }
@@ -143,16 +145,15 @@ func alike(want, got string) error {
 	return same("", w, g)
 }
 
-// exact are the fields whose values the manual tells something by; places in a queue are,
-// and the positions of topics are not.
-var exact = []string{"code", "why", "waited", "transferred", "ready", "held", "position", "complete", "deleted", "confirmed", "n"}
+// exactFields are compared by value. That includes queue positions but not topic positions.
+var exact = []string{"code", "reason", "waited", "transferred", "ready", "held", "position", "complete", "deleted", "confirmed", "n"}
 
 func isExact(field string, value any) bool {
 	_, text := value.(string)
 	return slices.Contains(exact, field) && !(field == "position" && text)
 }
 
-// same compares kinds. null is any object's.
+// compareShape compares JSON types recursively. null matches any object.
 func same(where string, want, got any) error {
 	switch w := want.(type) {
 	case map[string]any:
@@ -167,7 +168,7 @@ func same(where string, want, got any) error {
 			other, ok := g[field]
 			switch {
 			case !ok:
-				return fmt.Errorf("%s.%s: it is not there", where, field)
+				return fmt.Errorf("%s.%s: missing", where, field)
 			case isExact(field, value) && other != value:
 				return fmt.Errorf("%s.%s: got %v, want %v", where, field, other, value)
 			}

@@ -9,8 +9,7 @@ import (
 	"time"
 )
 
-// window is how many bytes one direction of a connection holds before its
-// writer blocks.
+// window is the buffer size of one direction of a connection, in bytes.
 const window = 64 << 10
 
 // conn is one end of a connection. The fabric's lock guards its fields.
@@ -24,16 +23,16 @@ type conn struct {
 	queue   []packet // from the peer, not read yet
 	size    int      // bytes in queue
 	last    time.Time
-	eof     time.Time // when the peer's orderly end arrives; zero: it has not closed
-	dead    error     // why the calls of this end fail; nil while it is open
-	told    bool      // the peer hears of the end as a reset
-	writing bool      // a Write is under way, others wait for their turn
+	eof     time.Time // when the peer's Close arrives; zero until it closes
+	dead    error     // the error of all further calls; nil while open
+	told    bool      // the peer sees a reset instead of EOF
+	writing bool      // a Write is in progress
 
 	readBy, writeBy    time.Time
 	readable, writable signal
 }
 
-// packet is what one Write brought, and when it arrives.
+// packet is written data and its arrival time.
 type packet struct {
 	at   time.Time
 	data []byte
@@ -41,10 +40,10 @@ type packet struct {
 
 type addr string
 
-func (a addr) Network() string { return "faults" }
+func (a addr) Network() string { return "memnet" }
 func (a addr) String() string  { return string(a) }
 
-// pair connects a dialling and a listening host. It is called with f.mu held.
+// pair creates both ends of a connection. The caller holds f.mu.
 func (f *Fabric) pair(from, to *Host, fromAddr, toAddr addr) (*conn, *conn) {
 	a := &conn{f: f, host: from, local: fromAddr, remote: toAddr, link: f.link(way{from.name, to.name})}
 	b := &conn{f: f, host: to, local: toAddr, remote: fromAddr, link: f.link(way{to.name, from.name}), peer: a}
@@ -54,10 +53,10 @@ func (f *Fabric) pair(from, to *Host, fromAddr, toAddr addr) (*conn, *conn) {
 	return a, b
 }
 
-// errBlocked is what a try returns that has to wait.
+// errBlocked makes await wait and retry.
 var errBlocked = errors.New("blocked")
 
-// Read returns what has arrived, waits for it, or fails at the deadline.
+// Read implements net.Conn.
 func (c *conn) Read(b []byte) (n int, err error) {
 	c.f.mu.Lock()
 	defer c.f.mu.Unlock()
@@ -68,7 +67,7 @@ func (c *conn) Read(b []byte) (n int, err error) {
 	return n, err
 }
 
-// Write returns when all of b is on its way.
+// Write returns when all of b is buffered.
 func (c *conn) Write(b []byte) (n int, err error) {
 	c.f.mu.Lock()
 	defer c.f.mu.Unlock()
@@ -89,8 +88,8 @@ func (c *conn) Write(b []byte) (n int, err error) {
 	return n, err
 }
 
-// await repeats try until it does not have to wait. It is called with f.mu
-// held. A try that is blocked may tell when to repeat it at the latest.
+// await retries try while it returns errBlocked, at the latest at the time that try returns. The
+// caller holds f.mu.
 func (c *conn) await(op string, s *signal, deadline *time.Time, try func(now time.Time) (time.Time, error)) error {
 	for {
 		if c.host.paused {
@@ -112,7 +111,7 @@ func (c *conn) await(op string, s *signal, deadline *time.Time, try func(now tim
 	}
 }
 
-// take moves what has arrived into b.
+// take moves data that has arrived into b.
 func (c *conn) take(b []byte, now time.Time) (n int, at time.Time, err error) {
 	if c.peer.link.cut {
 		return 0, time.Time{}, errBlocked
@@ -146,7 +145,7 @@ func (c *conn) take(b []byte, now time.Time) (n int, at time.Time, err error) {
 	}
 }
 
-// put sends as much of b as the window takes.
+// put sends as much of b as fits in the window.
 func (c *conn) put(b []byte, now time.Time) (n int, err error) {
 	p := c.peer
 	if p.dead != nil && !p.link.cut {
@@ -166,7 +165,7 @@ func (c *conn) put(b []byte, now time.Time) (n int, err error) {
 	return n, nil
 }
 
-// arrival draws when what is sent now reaches the peer, behind what was sent before.
+// arrival picks the arrival time of data sent now, preserving order.
 func (c *conn) arrival(now time.Time) time.Time {
 	at := now.Add(c.f.latency(c.link))
 	if at.Before(c.peer.last) {
@@ -176,8 +175,7 @@ func (c *conn) arrival(now time.Time) time.Time {
 	return at
 }
 
-// Close ends the connection in order: the peer gets what was written before,
-// then the end. A second Close does nothing.
+// Close delivers EOF to the peer after the data already written. It is idempotent.
 func (c *conn) Close() error {
 	c.f.mu.Lock()
 	defer c.f.mu.Unlock()
@@ -191,8 +189,7 @@ func (c *conn) Close() error {
 	return nil
 }
 
-// reset ends the connection at this end with an error. The peer is reset too
-// as soon as the link to it lets it know.
+// reset aborts this end. The peer sees the reset once the link is not cut.
 func (c *conn) reset() {
 	if c.dead == nil {
 		c.told = true
@@ -242,7 +239,7 @@ func (c *conn) setDeadlines(t time.Time, which ...*time.Time) error {
 	return nil
 }
 
-// fail says which connection an error is of. io.EOF stays bare, as readers expect.
+// fail wraps err in a *net.OpError, except for io.EOF.
 func (c *conn) fail(op string, err error) error {
 	if err == nil || err == io.EOF {
 		return err

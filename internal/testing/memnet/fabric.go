@@ -1,7 +1,5 @@
-// Package memnet is a network in memory for tests and drills: named hosts,
-// connections with buffers and deadlines as TCP has them, and the faults that
-// real networks and machines show. It waits on channels and timers alone, so
-// that it runs in virtual time (testing/synctest) if it is made there.
+// Package memnet is an in-memory network with TCP-like connections and fault injection. It blocks
+// only on channels and timers, so it runs in virtual time inside a testing/synctest bubble.
 package memnet
 
 import (
@@ -10,32 +8,31 @@ import (
 	"time"
 )
 
-// Fabric is the network that connects the hosts. Its methods are safe for
-// concurrent use and take effect at once: a byte that was not read when Cut
-// returns is not read before the Heal.
+// Fabric connects named hosts. Its methods are safe for concurrent use and take effect immediately:
+// data that is unread when Cut returns stays unreadable until Heal.
 //
-// Faults of a link have a direction, from a host to another. A host that does
-// not exist yet can be named; a host's link to itself can have faults too.
+// Link faults are directional. They may name hosts that do not exist yet, or a host's link to
+// itself.
 type Fabric struct {
-	mu      sync.Mutex // guards all that is below, and all that hosts, listeners and connections hold
+	mu      sync.Mutex // guards the fields below and all hosts, listeners and connections
 	rand    *rand.Rand
 	hosts   map[string]*Host
 	links   map[way]*link
-	usual   link               // what a link begins as
-	conns   map[*conn]struct{} // both ends of every connection, until each is closed
+	usual   link               // initial settings of new links
+	conns   map[*conn]struct{} // all open connection ends
 	changed signal             // fires whenever a fault begins or ends
 	stats   Stats
 }
 
-// Stats counts what has been done since the fabric was made.
+// Stats holds totals since New.
 type Stats struct {
-	Dials   int // attempts to connect, those that failed too
-	Refused int // of them, by Refuse or for want of a listener
+	Dials   int // including failed ones
+	Refused int // dials that failed because of Refuse or a missing listener
 	Conns   int // connections made
 	Bytes   int // bytes read by their receivers
 	Cuts    int // links cut, by Cut and Partition
 	Heals   int // links healed, by Heal and HealAll
-	Resets  int // ends of connections reset by Break, Crash and the close of a listener
+	Resets  int // connection ends reset by Break, Crash or closing a listener
 	Crashes int
 	Pauses  int
 }
@@ -47,7 +44,7 @@ type link struct {
 	delay, jitter time.Duration
 }
 
-// New makes a network without hosts and faults. The seed fixes the jitter.
+// New returns an empty network. The seed determines the jitter.
 func New(seed uint64) *Fabric {
 	return &Fabric{
 		rand:  rand.New(rand.NewPCG(seed, 0)),
@@ -57,7 +54,7 @@ func New(seed uint64) *Fabric {
 	}
 }
 
-// Host returns the host of that name, and makes it first if there is none.
+// Host returns the named host, creating it if necessary.
 func (f *Fabric) Host(name string) *Host {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -74,10 +71,8 @@ func (f *Fabric) Stats() Stats {
 	return f.stats
 }
 
-// Cut lets nothing more arrive at to from from, as if every packet were lost:
-// the bytes under way and those written later wait for the Heal, nobody is
-// told, and to dial over the link, in either direction, blocks. The sender
-// blocks once the buffer is full.
+// Cut silently stops delivery in one direction until Heal. Writes block once the buffer is full,
+// and dials block in both directions.
 func (f *Fabric) Cut(from, to string) { f.each(f.cut, way{from, to}) }
 
 // Partition cuts every link between a host of a and one of b, both ways.
@@ -91,7 +86,7 @@ func (f *Fabric) Partition(a, b []string) {
 	f.each(f.cut, ways...)
 }
 
-// Heal undoes Cut and Refuse of the one direction; what waited arrives, in order.
+// Heal undoes Cut and Refuse in one direction. Buffered data then arrives in order.
 func (f *Fabric) Heal(from, to string) { f.each(f.heal, way{from, to}) }
 
 // HealAll undoes every Cut, Partition and Refuse. Delays stay.
@@ -104,19 +99,17 @@ func (f *Fabric) HealAll() {
 	f.wakeAll()
 }
 
-// Refuse makes every later dial from from to to fail at once.
+// Refuse makes new dials in one direction fail immediately.
 func (f *Fabric) Refuse(from, to string) {
 	f.each(func(w way) { f.link(w).refuse = true }, way{from, to})
 }
 
-// Delay makes every later byte on the link arrive d and a random part of
-// jitter after it was written. The order of a connection's bytes stays.
+// Delay sets a link's latency to d plus a random part of jitter. Data is never reordered.
 func (f *Fabric) Delay(from, to string, d, jitter time.Duration) {
 	f.each(func(w way) { l := f.link(w); l.delay, l.jitter = d, jitter }, way{from, to})
 }
 
-// DelayAll is Delay for every link that there is or will be, but those of a
-// host to itself.
+// DelayAll applies Delay to all current and future links between different hosts.
 func (f *Fabric) DelayAll(d, jitter time.Duration) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -128,8 +121,7 @@ func (f *Fabric) DelayAll(d, jitter time.Duration) {
 	}
 }
 
-// Break resets the connections between two hosts: each end's calls fail, the
-// bytes under way are lost. New connections can be made at once.
+// Break resets the connections between two hosts and drops their data. New dials still succeed.
 func (f *Fabric) Break(a, b string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -140,10 +132,8 @@ func (f *Fabric) Break(a, b string) {
 	}
 }
 
-// Crash ends a host as a killed process ends: its listeners and connections
-// are gone, and the other ends of the latter are reset, or will be when the
-// link to them heals. The *Host is dead for good: whoever still holds it gets
-// errors. Host returns the next life, with no listeners, of the same name.
+// Crash simulates a killed process: it closes the host's listeners and resets its connections. The
+// old *Host fails permanently, and Host returns a new one with the same name.
 func (f *Fabric) Crash(name string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -157,10 +147,8 @@ func (f *Fabric) Crash(name string) {
 	f.wakeAll()
 }
 
-// Pause stops a host's code, as SIGSTOP stops a process, at its next call of
-// a Host, Listener or Conn: it returns after the Resume, whatever deadline or
-// context ends before. Calls that wait already do not return either. What
-// others send meanwhile waits.
+// Pause simulates SIGSTOP. The host's current and future network calls block until Resume,
+// regardless of deadlines and contexts. Incoming data is buffered.
 func (f *Fabric) Pause(name string) {
 	h := f.Host(name)
 	f.mu.Lock()
@@ -172,7 +160,7 @@ func (f *Fabric) Pause(name string) {
 	}
 }
 
-// Resume lets a paused host go on.
+// Resume undoes Pause.
 func (f *Fabric) Resume(name string) {
 	h := f.Host(name)
 	f.mu.Lock()
@@ -181,7 +169,7 @@ func (f *Fabric) Resume(name string) {
 	f.wakeAll()
 }
 
-// each changes some links and then wakes whom that may concern.
+// each changes the given links and wakes all blocked calls.
 func (f *Fabric) each(change func(way), ways ...way) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -219,7 +207,6 @@ func (f *Fabric) link(w way) *link {
 	return l
 }
 
-// latency draws how long what is sent now will take.
 func (f *Fabric) latency(l *link) time.Duration {
 	if l.jitter <= 0 {
 		return l.delay
@@ -234,8 +221,7 @@ func (f *Fabric) wakeAll() {
 	}
 }
 
-// wait gives mu up until one of the signals fires, done is closed, or it is at
-// (zero: never).
+// wait releases mu until a signal fires, done is closed, or the time at (if not zero) is reached.
 func (f *Fabric) wait(done <-chan struct{}, at time.Time, signals ...*signal) {
 	var some, more <-chan struct{}
 	some = signals[0].ch()
@@ -258,7 +244,7 @@ func (f *Fabric) wait(done <-chan struct{}, at time.Time, signals ...*signal) {
 	f.mu.Lock()
 }
 
-// signal wakes everybody who waits for a change. The fabric's lock guards it.
+// signal is a broadcast notification, guarded by the fabric's lock.
 type signal struct{ c chan struct{} }
 
 func (s *signal) ch() <-chan struct{} {
@@ -275,7 +261,7 @@ func (s *signal) fire() {
 	}
 }
 
-// earlier returns the earlier of two instants, of which zero is none.
+// earlier returns the earlier time, treating zero as never.
 func earlier(a, b time.Time) time.Time {
 	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
 		return b

@@ -9,26 +9,25 @@ import (
 	"time"
 )
 
-// backlog is how many connections wait for an Accept before dialers do.
+// backlog is the length of the accept queue. Dials block while it is full.
 const backlog = 128
 
-// The ports from firstPort on are given out to dialers and for port 0.
+// The ephemeral port range.
 const (
 	firstPort = 49152
 	maxPort   = 65535
 )
 
-// Host is the network as one host sees it, until it crashes. It is safe for
-// concurrent use.
+// Host implements transport.Network for one host. It is safe for concurrent use.
 type Host struct {
 	f    *Fabric
 	name string
 
 	// The fabric's lock guards these.
 	listeners map[int]*listener
-	port      int // the next to give out
+	port      int // the next ephemeral port
 	paused    bool
-	dead      bool // it has crashed
+	dead      bool // set by Crash
 }
 
 func (f *Fabric) newHost(name string) *Host {
@@ -38,12 +37,11 @@ func (f *Fabric) newHost(name string) *Host {
 // Name is the host's name.
 func (h *Host) Name() string { return h.name }
 
-// Listen accepts connections at "name:port", or ":port"; the name must be the
-// host's own. Port 0 draws a free one.
+// Listen listens on ":port", optionally prefixed by the host's own name. Port 0 selects a free one.
 func (h *Host) Listen(_ context.Context, address string) (net.Listener, error) {
 	l, err := h.listen(address)
 	if err != nil {
-		return nil, &net.OpError{Op: "listen", Net: "faults", Addr: addr(address), Err: err}
+		return nil, &net.OpError{Op: "listen", Net: "memnet", Addr: addr(address), Err: err}
 	}
 	return l, nil
 }
@@ -77,7 +75,7 @@ func (h *Host) listen(address string) (*listener, error) {
 func (h *Host) Dial(ctx context.Context, address string) (net.Conn, error) {
 	c, err := h.dial(ctx, address)
 	if err != nil {
-		return nil, &net.OpError{Op: "dial", Net: "faults", Addr: addr(address), Err: err}
+		return nil, &net.OpError{Op: "dial", Net: "memnet", Addr: addr(address), Err: err}
 	}
 	return c, nil
 }
@@ -127,14 +125,13 @@ func (h *Host) dial(ctx context.Context, address string) (*conn, error) {
 
 // The methods below are called with the fabric's lock held.
 
-// stopWhilePaused returns when the host is not paused.
 func (h *Host) stopWhilePaused() {
 	for h.paused {
 		h.f.wait(nil, time.Time{}, &h.f.changed)
 	}
 }
 
-// draw returns a port that nobody on the host listens on.
+// freePort returns an ephemeral port without a listener.
 func (h *Host) draw() int {
 	for {
 		port := h.port
@@ -179,7 +176,7 @@ type listener struct {
 
 	waiting []*conn // connected, not accepted yet
 	dead    error   // nil while it is open
-	changed signal  // fires when waiting changes, and at the end
+	changed signal  // fires when waiting or dead changes
 }
 
 // connect makes a connection from h and queues its other end for Accept.
@@ -199,7 +196,7 @@ func (l *listener) Accept() (net.Conn, error) {
 	for {
 		l.host.stopWhilePaused()
 		if l.dead != nil {
-			return nil, &net.OpError{Op: "accept", Net: "faults", Addr: l.addr(), Err: l.dead}
+			return nil, &net.OpError{Op: "accept", Net: "memnet", Addr: l.addr(), Err: l.dead}
 		}
 		if len(l.waiting) > 0 {
 			c := l.waiting[0]

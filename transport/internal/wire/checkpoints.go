@@ -11,8 +11,7 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// MaxPosition bounds the intervals of a context on the wire, maxPositionText the bytes
-// that write so many: each 16 of an actor and two numbers, in base64.
+// Limits of a context, in intervals and in base64 bytes. An interval is an actor and two counters.
 const (
 	MaxPosition     = checkpoints.MaxContext
 	maxPositionText = 16 + MaxPosition*(16+8+8)*4/3
@@ -38,7 +37,7 @@ func FromConfirmation(c coorddv1.Confirmation) (peers.Confirmation, error) {
 	return 0, &leases.InvalidError{Field: "confirm", Value: c.String(), Want: "local, two sites or all"}
 }
 
-// ToContext writes the empty context as the empty text.
+// ToContext encodes the empty context as the empty string.
 func ToContext(c vclock.Context) string {
 	if c.IsEmpty() {
 		return ""
@@ -52,10 +51,10 @@ func FromContext(field, s string) (vclock.Context, error) {
 	}
 	c, err := vclock.ParseContext(s, maxPositionText)
 	if err == nil && c.Len() > MaxPosition {
-		err = fmt.Errorf("it has %d", c.Len())
+		err = fmt.Errorf("got %d", c.Len())
 	}
 	if err != nil {
-		return vclock.Context{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 40)], Want: fmt.Sprintf("what an answer has told, of at most %d intervals (%v)", MaxPosition, err)}
+		return vclock.Context{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 40)], Want: fmt.Sprintf("a value from an earlier response, with at most %d intervals (%v)", MaxPosition, err)}
 	}
 	return c, nil
 }
@@ -63,7 +62,7 @@ func FromContext(field, s string) (vclock.Context, error) {
 func FromDot(field, s string) (vclock.Dot, error) {
 	d, err := vclock.ParseDot(s)
 	if err != nil {
-		return vclock.Dot{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 60)], Want: "actor:counter, as an answer has told"}
+		return vclock.Dot{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 60)], Want: "actor:counter, from an earlier response"}
 	}
 	return d, nil
 }
@@ -123,7 +122,7 @@ func FromView(c *coorddv1.Checkpoint) (v checkpoints.View, err error) {
 	return v, nil
 }
 
-// toDot writes the zero dot, of a change that makes no version, as the empty text.
+// toDot encodes the zero dot (a write that created no version) as the empty string.
 func toDot(d vclock.Dot) string {
 	if d.IsZero() {
 		return ""
@@ -135,12 +134,11 @@ func ToReceipt(r peers.Receipt) *coorddv1.Receipt {
 	return &coorddv1.Receipt{Dot: toDot(r.Dot), Context: ToContext(r.Context), Confirmed: ToConfirmation(r.Confirmed), Missing: r.Missing}
 }
 
-// FromReceipt reads what an answer tells of a change: if that makes no sense, the change
-// may have been made nonetheless.
+// FromReceipt treats a malformed receipt as an unknown outcome, because the write may be stored.
 func FromReceipt(t *coorddv1.Receipt) (peers.Receipt, error) {
 	r, err := parseReceipt(t)
 	if err != nil {
-		return peers.Receipt{}, &InternalError{Reason: Truncate("the node's answer makes no sense: "+err.Error(), MaxReason)}
+		return peers.Receipt{}, &InternalError{Reason: Truncate("malformed response: "+err.Error(), MaxReason)}
 	}
 	return r, nil
 }
@@ -183,7 +181,7 @@ func FromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want p
 	return p, want, err
 }
 
-// ToListEntry leaves the data out.
+// ToListEntry omits the data.
 func ToListEntry(l checkpoints.ListEntry) *coorddv1.Checkpoint {
 	c := ToView(l.View)
 	for _, v := range append(c.Others, c.Winner) {

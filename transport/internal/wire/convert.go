@@ -12,10 +12,10 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// MaxRenewLeases is how many leases one Renew carries.
+// MaxRenewLeases is the number of leases that fit in one Renew call.
 const MaxRenewLeases = 1024
 
-// waitForever is a wait of leases.Forever on the wire.
+// waitForever encodes leases.Forever.
 const waitForever = math.MaxUint32
 
 func toOwner(o leases.Owner) *coorddv1.Owner {
@@ -29,8 +29,7 @@ func fromOwner(o *coorddv1.Owner) leases.Owner {
 	return leases.Owner{Label: o.GetLabel(), Site: o.GetSite(), Host: o.GetHost(), PID: o.GetPid()}
 }
 
-// ToAcquire returns c for the wire, or an *InvalidError. A wait is rounded up
-// to whole milliseconds.
+// ToAcquire validates and encodes c. It rounds durations up to whole milliseconds.
 func ToAcquire(c leases.AcquireRequest) (*coorddv1.Acquire, error) {
 	if err := c.Validate(); err != nil {
 		return nil, err
@@ -38,7 +37,7 @@ func ToAcquire(c leases.AcquireRequest) (*coorddv1.Acquire, error) {
 	a := &coorddv1.Acquire{Name: c.Name, Attempt: c.Attempt[:], TtlMs: MillisUp(c.TTL), WaitMs: waitForever, Owner: toOwner(c.Owner), Attributes: c.Attributes}
 	if c.Wait != leases.Forever {
 		if a.WaitMs = MillisUp(c.Wait); a.WaitMs == waitForever {
-			return nil, &leases.InvalidError{Field: "wait", Value: c.Wait.String(), Want: fmt.Sprintf("0 to %v, or without limit", fromMillis(waitForever-1))}
+			return nil, &leases.InvalidError{Field: "wait", Value: c.Wait.String(), Want: fmt.Sprintf("0 to %v, or forever", fromMillis(waitForever-1))}
 		}
 	}
 	return a, nil
@@ -56,7 +55,7 @@ func FromAcquire(a *coorddv1.Acquire) (leases.AcquireRequest, error) {
 	return c, c.Validate()
 }
 
-// ValidateAttempt checks what names an attempt in a Withdraw.
+// ValidateAttempt checks the arguments of a Withdraw.
 func ValidateAttempt(name string, id leases.ID) error {
 	if err := leases.ValidateName(name); err != nil {
 		return err
@@ -86,7 +85,7 @@ func FromRef(h *coorddv1.Held) (leases.Ref, error) {
 
 func FromRenew(r *coorddv1.Renew) ([]leases.Ref, error) {
 	if len(r.Held) == 0 || len(r.Held) > MaxRenewLeases {
-		return nil, &leases.InvalidError{Field: "held", Value: fmt.Sprintf("%d leases", len(r.Held)), Want: fmt.Sprintf("1 to %d leases", MaxRenewLeases)}
+		return nil, &leases.InvalidError{Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Held)), Want: fmt.Sprintf("1 to %d leases", MaxRenewLeases)}
 	}
 	held := make([]leases.Ref, len(r.Held))
 	for i, h := range r.Held {
@@ -114,7 +113,7 @@ func FromTransfer(t *coorddv1.Transfer) (leases.Ref, leases.ID, error) {
 	return held, to, ValidateSuccessor(to)
 }
 
-// ValidateSuccessor checks what names the waiter in a Transfer.
+// ValidateSuccessor checks the target of a Transfer.
 func ValidateSuccessor(to leases.ID) error {
 	if to.IsZero() {
 		return &leases.InvalidError{Field: "to", Value: "none", Want: "the waiter's attempt"}
@@ -128,7 +127,7 @@ func ToGranted(g leases.Grant) *coorddv1.Granted {
 
 func FromGranted(g *coorddv1.Granted) (leases.Grant, error) {
 	if g.GetToken() == 0 || g.GetToken() > uint64(tokens.Max) {
-		return leases.Grant{}, fmt.Errorf("%w: the answer to an acquire has no valid token", leases.ErrUnknownOutcome)
+		return leases.Grant{}, fmt.Errorf("%w: acquire response has no valid token", leases.ErrUnknownOutcome)
 	}
 	return leases.Grant{Token: tokens.Token(g.Token), AcquiredAt: fromUnixMillis(g.AcquiredAtUnixMs), Waited: g.Waited}, nil
 }
@@ -143,7 +142,7 @@ func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
 		return leases.Info{}, err
 	}
 	if !(o.Rho >= 0 && o.Rho <= 0.5) {
-		return leases.Info{}, &leases.InvalidError{Field: "rho", Value: fmt.Sprint(o.Rho), Want: "from 0 to 0.5"}
+		return leases.Info{}, &leases.InvalidError{Field: "max_clock_drift", Value: fmt.Sprint(o.Rho), Want: "from 0 to 0.5"}
 	}
 	return leases.Info{Cluster: cluster, Node: o.Node, MaxClockDrift: o.Rho, MaxTTL: fromMillis(o.MaxTtlMs), ElectionTimeout: fromMillis(o.ElectionTimeoutMs)}, nil
 }
@@ -160,7 +159,7 @@ func ToEvent(e leases.Event) *coorddv1.Event {
 	return nil
 }
 
-// FromEvent returns nil for an event that this release does not know.
+// FromEvent returns nil for an unknown or malformed event.
 func FromEvent(e *coorddv1.Event) leases.Event {
 	switch {
 	case e.GetQueued() != nil:
@@ -186,7 +185,7 @@ func FromEvent(e *coorddv1.Event) leases.Event {
 	return nil
 }
 
-// ToUnixMillis and fromUnixMillis keep "not known", the zero time, as zero.
+// ToUnixMillis encodes the zero time as 0.
 func ToUnixMillis(t time.Time) int64 {
 	if t.IsZero() {
 		return 0
@@ -201,7 +200,7 @@ func fromUnixMillis(ms int64) time.Time {
 	return time.UnixMilli(ms)
 }
 
-// MillisUp is d in milliseconds, rounded up, within what 32 bits hold.
+// MillisUp returns d in milliseconds, rounded up and clamped to the range of uint32.
 func MillisUp(d time.Duration) uint32 {
 	if d <= 0 {
 		return 0
@@ -211,7 +210,7 @@ func MillisUp(d time.Duration) uint32 {
 
 func fromMillis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }
 
-// Truncate makes s fit for a protobuf string: valid UTF-8 of at most n bytes.
+// Truncate returns s as at most n bytes of valid UTF-8, which protobuf strings require.
 func Truncate(s string, n int) string {
 	if len(s) <= n && utf8.ValidString(s) {
 		return s
@@ -224,7 +223,7 @@ func Truncate(s string, n int) string {
 	return s
 }
 
-// ParseID reads an id that must be there.
+// ParseID parses a required hexadecimal ID.
 func ParseID(field, s string) (leases.ID, error) {
 	id, err := leases.ParseID(s)
 	if invalid, ok := err.(*leases.InvalidError); ok {
@@ -232,7 +231,7 @@ func ParseID(field, s string) (leases.ID, error) {
 		return leases.ID{}, invalid
 	}
 	if id.IsZero() {
-		return leases.ID{}, &leases.InvalidError{Field: field, Value: "zeros", Want: "32 hexadecimal digits that were drawn at random"}
+		return leases.ID{}, &leases.InvalidError{Field: field, Value: "zeros", Want: "32 hexadecimal digits, chosen at random"}
 	}
 	return id, nil
 }

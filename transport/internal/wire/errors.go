@@ -16,26 +16,24 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// MaxReason and MaxDetail bound the texts of a status, in bytes.
+// Size limits for the strings in a status, in bytes.
 const (
 	MaxReason = 2048
 	MaxDetail = leases.MaxName
 )
 
-// errorMapping is one kind of error: its sentinel, its code on the wire and as a gRPC
-// status, and, where a typed error goes with it, how that travels.
+// errorMapping links a sentinel error to its status codes and to the codec of its typed error.
 type errorMapping struct {
 	sentinel error
 	code     coorddv1.Code
 	grpc     codes.Code
-	// encode puts the typed error in err's tree, if there is one, into s.
+	// encode stores the typed error from err's tree, if any, in s.
 	encode func(err error, s *coorddv1.Status)
 	// decode returns the typed error that s carries, or nil.
 	decode func(s *coorddv1.Status) error
 }
 
-// errorMappings is the one table of errors. An error that matches several sentinels is
-// the first of them, so what promises least comes first.
+// errorMappings is searched in order, so the errors with the weakest guarantees come first.
 var errorMappings = []errorMapping{
 	{leases.ErrUnknownOutcome, coorddv1.Code_CODE_UNKNOWN_OUTCOME, codes.DeadlineExceeded, nil, nil},
 	{peers.ErrUnconfirmed, coorddv1.Code_CODE_UNCONFIRMED, codes.DeadlineExceeded, encodeUnconfirmed, decodeUnconfirmed},
@@ -58,9 +56,8 @@ var errorMappings = []errorMapping{
 	{leases.ErrUnavailable, coorddv1.Code_CODE_UNAVAILABLE, codes.Unavailable, nil, decodeUnavailable},
 }
 
-// InternalError is an error of the other side that has no row in the table: a
-// fault of the program's, or a code of a later release. What was asked for may
-// have been carried out, so it matches leases.ErrUnknownOutcome.
+// InternalError is a remote error without a mapping: a bug, or a code from a later release. The
+// request may have taken effect, so it matches leases.ErrUnknownOutcome.
 type InternalError struct{ Reason string }
 
 func (e *InternalError) Error() string { return "internal error: " + e.Reason }
@@ -68,7 +65,6 @@ func (e *InternalError) Error() string { return "internal error: " + e.Reason }
 // Is matches leases.ErrUnknownOutcome.
 func (e *InternalError) Is(target error) bool { return target == leases.ErrUnknownOutcome }
 
-// messageError is an error as the other side worded it, around the one that it is.
 type messageError struct {
 	text string
 	err  error
@@ -80,9 +76,8 @@ func WithMessage(msg string, err error) error { return &messageError{msg, err} }
 func (e *messageError) Error() string { return e.text }
 func (e *messageError) Unwrap() error { return e.err }
 
-// ToStatus returns the status that carries err over the wire, nil for nil. The
-// text of an error that matches no sentinel is kept under CODE_INTERNAL; a
-// context's end by itself is an unknown outcome.
+// ToStatus encodes err, or returns nil for nil. A bare context error becomes an unknown outcome,
+// and any other unmapped error becomes CODE_INTERNAL.
 func ToStatus(err error) *coorddv1.Status {
 	if err == nil {
 		return nil
@@ -107,8 +102,7 @@ func ToStatus(err error) *coorddv1.Status {
 	return &coorddv1.Status{Code: coorddv1.Code_CODE_INTERNAL, Reason: Truncate(err.Error(), MaxReason)}
 }
 
-// reasonOf is bare where err is inner itself, and all of err's text where it
-// says more.
+// reasonOf returns bare if err is inner, and err's full text if it wraps inner.
 func reasonOf(err, inner error, bare string) string {
 	if err == inner {
 		return bare
@@ -116,9 +110,8 @@ func reasonOf(err, inner error, bare string) string {
 	return err.Error()
 }
 
-// FromStatus returns the error that s carries, nil for nil and for OK. It
-// matches the same sentinel as on the other side, has the same typed error in
-// its tree and the same text.
+// FromStatus decodes s, or returns nil for success. The result has the same sentinel, typed error
+// and text as the original.
 func FromStatus(s *coorddv1.Status) error {
 	if s.GetCode() == coorddv1.Code_CODE_UNSPECIFIED {
 		return nil
@@ -140,13 +133,13 @@ func FromStatus(s *coorddv1.Status) error {
 		return WithMessage(reason, err)
 	}
 	if s.Code != coorddv1.Code_CODE_INTERNAL {
-		reason = fmt.Sprintf("code %d, which this release does not know: %s", s.Code, reason)
+		reason = fmt.Sprintf("unknown status code %d: %s", s.Code, reason)
 	}
 	return &InternalError{Reason: reason}
 }
 
-// ToGRPC returns err as a gRPC status error whose one detail is ToStatus(err),
-// nil for nil. A gRPC status that matches no sentinel is returned as it is.
+// ToGRPC returns a gRPC status error with ToStatus(err) as its only detail, or nil for nil. An
+// unmapped gRPC status is returned unchanged.
 func ToGRPC(err error) error {
 	if err == nil {
 		return nil
@@ -170,9 +163,8 @@ func ToGRPC(err error) error {
 	return detailed.Err()
 }
 
-// FromGRPC returns the error that ToGRPC was given on the other side. What gRPC
-// itself has to say, about a connection that broke for instance, is an unknown
-// outcome; an error that is no gRPC status is returned as it is.
+// FromGRPC reverses ToGRPC. Timeouts and broken connections become unknown outcomes. Other errors
+// that are not gRPC statuses are returned unchanged.
 func FromGRPC(err error) error {
 	st, ok := status.FromError(err)
 	switch {
@@ -197,25 +189,25 @@ func FromGRPC(err error) error {
 	case codes.DeadlineExceeded, codes.Canceled:
 		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, describeNoResponse(errors.New(msg)))
 	case codes.Unavailable:
-		return fmt.Errorf("%w: the connection broke (%s)", leases.ErrUnknownOutcome, msg)
+		return fmt.Errorf("%w: connection lost (%s)", leases.ErrUnknownOutcome, msg)
 	case codes.ResourceExhausted:
 		return fmt.Errorf("%w: %s", leases.ErrExhausted, msg)
 	case codes.InvalidArgument:
 		return fmt.Errorf("%w: %s", leases.ErrInvalid, msg)
 	case codes.Unimplemented:
-		return &leases.UnavailableError{Reason: "the node does not know this call; it may run another release (" + msg + ")"}
+		return &leases.UnavailableError{Reason: "node does not support this call and may run another release (" + msg + ")"}
 	}
 	return &InternalError{Reason: msg}
 }
 
-// describeNoResponse says in words that err, a context's end, has kept an answer away.
+// describeNoResponse describes a call that was cut short by the context error err.
 func describeNoResponse(err error) string {
 	for _, end := range []error{context.DeadlineExceeded, context.Canceled} {
 		if err.Error() == end.Error() {
 			return DescribeCause(end)
 		}
 	}
-	return fmt.Sprintf("no answer (%v)", err)
+	return fmt.Sprintf("no response (%v)", err)
 }
 
 func encodeHeld(err error, s *coorddv1.Status) {
@@ -280,7 +272,7 @@ func encodeWrongCluster(err error, s *coorddv1.Status) {
 }
 
 func decodeWrongCluster(s *coorddv1.Status) error {
-	want, err1 := leases.IDFromBytes("wanted cluster", s.GetWrongCluster().GetWant())
+	want, err1 := leases.IDFromBytes("expected cluster", s.GetWrongCluster().GetWant())
 	got, err2 := leases.IDFromBytes("cluster", s.GetWrongCluster().GetGot())
 	if err1 != nil || err2 != nil {
 		return nil
@@ -363,15 +355,13 @@ func decodeStale(s *coorddv1.Status) error {
 	return &checkpoints.StaleError{Lease: d.Lease, Token: tokens.Token(d.Token), Known: tokens.Token(d.Known)}
 }
 
-// maxNames and maxErrorContext bound what an error has of a cluster, in bytes: a status
-// travels in a header, which is short. A context that is longer is left out, see
-// restoreContext.
+// A status travels in a size-limited header. Member lists are truncated to maxNames bytes. A
+// context longer than maxErrorContext bytes is omitted, and the client rebuilds it.
 const (
 	maxNames        = 1024
 	maxErrorContext = 3072
 )
 
-// truncateNames are as many as fit.
 func truncateNames(all []string) (some []string) {
 	n := 0
 	for _, name := range all {
@@ -435,7 +425,7 @@ func decodeBehind(s *coorddv1.Status) error {
 	return &peers.BehindError{Missing: s.GetBehind().Missing}
 }
 
-// decodeUnavailable needs no detail: an *UnavailableError is its text.
+// decodeUnavailable recovers the typed error from the text alone.
 func decodeUnavailable(s *coorddv1.Status) error {
 	_, reason, ok := strings.Cut(Truncate(s.Reason, MaxReason), leases.ErrUnavailable.Error()+": ")
 	if !ok {
@@ -444,26 +434,26 @@ func decodeUnavailable(s *coorddv1.Status) error {
 	return &leases.UnavailableError{Reason: reason}
 }
 
-// DescribeCause says in words that a context ended for cause.
+// DescribeCause describes the cause of a canceled context for users.
 func DescribeCause(cause error) string {
 	switch cause {
 	case context.DeadlineExceeded:
-		return "no answer in time"
+		return "timed out waiting for a response"
 	case context.Canceled:
-		return "given up before there was an answer"
+		return "canceled while waiting for a response"
 	}
 	return cause.Error()
 }
 
-// ReadError is err of a request that changes nothing: where there is no
-// answer, it is unavailable, and its outcome not unknown.
+// ReadError converts the error of a request without side effects. A missing response then means
+// that the node is unavailable, not that the outcome is unknown.
 func ReadError(err error) error {
 	if !errors.Is(err, leases.ErrUnknownOutcome) && !errors.Is(err, leases.ErrClosed) {
 		return err
 	}
 	reason := strings.TrimPrefix(err.Error(), leases.ErrUnknownOutcome.Error())
 	if reason = strings.TrimPrefix(reason, ": "); reason == "" {
-		reason = "no answer"
+		reason = "no response"
 	}
 	return &leases.UnavailableError{Reason: reason}
 }

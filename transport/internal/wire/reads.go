@@ -10,11 +10,9 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// MaxQueue is how many waiters one answer tells at most, so that it fits into a
-// message: those whose turn comes first.
+// MaxQueue limits the waiters in a response, so that it fits in one message.
 const MaxQueue = 8192
 
-// ToLeaseStatus is s as the wire carries it.
 func ToLeaseStatus(s leases.State) *coorddv1.LeaseStatus {
 	l := &coorddv1.LeaseStatus{Name: Truncate(s.Name, MaxDetail), Held: s.Held, Waiters: toCount(s.Waiters)}
 	if s.Held {
@@ -117,14 +115,13 @@ func FromWatchResponse(r *coorddv1.WatchResponse) (leases.Batch, error) {
 	return b, nil
 }
 
-// fromChange lets a kind through that this release does not know: what it did to
-// the name is told by Free.
+// fromChange accepts kinds from later releases, because Free still gives their effect.
 func fromChange(c *coorddv1.Change) (leases.Change, error) {
 	if err := (leases.Ref{Name: c.Name, Token: tokens.Token(c.Token)}).Validate(); err != nil {
 		return leases.Change{}, BadResponse(err)
 	}
 	if c.Kind <= 0 || c.Kind > math.MaxUint8 || c.NextToken > uint64(tokens.Max) {
-		return leases.Change{}, BadResponse(fmt.Errorf("the change of %q of kind %d and next token %d is none", c.Name, c.Kind, c.NextToken))
+		return leases.Change{}, BadResponse(fmt.Errorf("change of %q has invalid kind %d or next token %d", c.Name, c.Kind, c.NextToken))
 	}
 	return leases.Change{
 		Revision: c.Revision, Kind: leases.ChangeKind(c.Kind), Name: c.Name, Token: tokens.Token(c.Token), Next: tokens.Token(c.NextToken), Free: c.Free,
@@ -132,10 +129,9 @@ func fromChange(c *coorddv1.Change) (leases.Change, error) {
 	}, nil
 }
 
-// BadResponse is what a client makes of an answer that no node of this release
-// gives: nothing is known.
+// BadResponse returns the error for a malformed response to a read.
 func BadResponse(err error) error {
-	return &leases.UnavailableError{Reason: Truncate("the node's answer makes no sense: "+err.Error(), MaxReason)}
+	return &leases.UnavailableError{Reason: Truncate("malformed response: "+err.Error(), MaxReason)}
 }
 
 func toPosition(p leases.Position) *coorddv1.Position {
@@ -146,7 +142,7 @@ func fromPosition(p *coorddv1.Position) leases.Position {
 	return leases.Position{Epoch: p.GetEpoch(), Revision: p.GetRevision()}
 }
 
-// fromEndReason is ReasonUnknown for a reason that this release does not know.
+// fromEndReason maps reasons from later releases to ReasonUnknown.
 func fromEndReason(w coorddv1.Why) leases.EndReason {
 	if w < 0 || w > coorddv1.Why_WHY_TRANSFERRED {
 		return leases.ReasonUnknown
@@ -154,15 +150,13 @@ func fromEndReason(w coorddv1.Why) leases.EndReason {
 	return leases.EndReason(w)
 }
 
-// toCount is n for the wire.
 func toCount(n int) uint32 { return uint32(min(max(n, 0), math.MaxUint32)) }
 
 func ToCheckResponse(c leases.CheckResult) *coorddv1.CheckResponse {
 	return &coorddv1.CheckResponse{Standing: coorddv1.Standing(c.TokenState), NewestToken: uint64(c.Newest), Why: coorddv1.Why(c.Reason), Broken: c.Broken}
 }
 
-// FromCheckResponse refuses what contradicts itself, and a standing of a later release:
-// of either nothing is known.
+// FromCheckResponse rejects inconsistent responses and token states from later releases.
 func FromCheckResponse(h leases.Ref, r *coorddv1.CheckResponse) (leases.CheckResult, error) {
 	c := leases.CheckResult{Name: h.Name, Token: h.Token, Newest: tokens.Token(r.NewestToken), Reason: fromEndReason(r.Why), Broken: r.Broken}
 	ok := c.Newest <= tokens.Max
@@ -177,7 +171,7 @@ func FromCheckResponse(h leases.Ref, r *coorddv1.CheckResponse) (leases.CheckRes
 		ok = false
 	}
 	if !ok {
-		return leases.CheckResult{}, BadResponse(fmt.Errorf("token %v of %q is said to be %v beside %d", h.Token, h.Name, r.Standing, r.NewestToken))
+		return leases.CheckResult{}, BadResponse(fmt.Errorf("token %v of %q cannot be %v when the newest is %d", h.Token, h.Name, r.Standing, r.NewestToken))
 	}
 	c.TokenState = leases.TokenState(r.Standing)
 	return c, nil
@@ -189,7 +183,7 @@ func ValidateWatch(prefix string, from leases.Position) error {
 		return err
 	}
 	if from.Epoch > tokens.MaxEpoch || from.Epoch == 0 && from.Revision != 0 {
-		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(from.Epoch), Want: fmt.Sprintf("from 1 to %d beside a revision, or 0 for both", tokens.MaxEpoch)}
+		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(from.Epoch), Want: fmt.Sprintf("from 1 to %d with a revision, or 0 for both", tokens.MaxEpoch)}
 	}
 	return nil
 }

@@ -8,14 +8,13 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// MaxReclaimLeases is how many leases one Reclaim carries: each is there in full, and
-// so 256 of them have up to 0.4 MB.
+// MaxReclaimLeases limits one Reclaim call, which then takes up to 0.4 MB.
 const MaxReclaimLeases = 256
 
-// maxMillis is the end of the year 9999, the last that RFC 3339 can write.
+// maxMillis is the end of the year 9999, the limit of RFC 3339.
 const maxMillis = 253402300799999
 
-// ValidateReclaim checks a lease that is presented to be reclaimed.
+// ValidateReclaim checks one lease of a reclaim request.
 func ValidateReclaim(c leases.ReclaimRequest) error {
 	if err := c.Validate(); err != nil {
 		return err
@@ -26,10 +25,10 @@ func ValidateReclaim(c leases.ReclaimRequest) error {
 	return nil
 }
 
-// ValidateReclaimEpoch checks the epoch in which leases are presented.
+// ValidateReclaimEpoch checks the epoch of a reclaim request.
 func ValidateReclaimEpoch(epoch uint32) error {
 	if epoch == 0 || epoch > tokens.MaxEpoch {
-		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("from 1 to %d, as the answer to the renewal told it", tokens.MaxEpoch)}
+		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("from 1 to %d, as returned by the failed renewal", tokens.MaxEpoch)}
 	}
 	return nil
 }
@@ -53,7 +52,7 @@ func FromReclaim(r *coorddv1.Reclaim) ([]leases.ReclaimRequest, error) {
 		return nil, err
 	}
 	if len(r.Claimed) == 0 || len(r.Claimed) > MaxReclaimLeases {
-		return nil, &leases.InvalidError{Field: "claimed", Value: fmt.Sprintf("%d leases", len(r.Claimed)), Want: fmt.Sprintf("1 to %d leases", MaxReclaimLeases)}
+		return nil, &leases.InvalidError{Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Claimed)), Want: fmt.Sprintf("1 to %d leases", MaxReclaimLeases)}
 	}
 	all := make([]leases.ReclaimRequest, len(r.Claimed))
 	for i, c := range r.Claimed {

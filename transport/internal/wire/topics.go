@@ -103,7 +103,7 @@ func FromTopics(r *coorddv1.ListTopicsResponse) (all []topics.Topic, err error) 
 	return all, nil
 }
 
-// ValidateTopicPrefix looks at the prefix of topics' names.
+// ValidateTopicPrefix checks the prefix of a ListTopics request.
 func ValidateTopicPrefix(prefix string) error {
 	if prefix == "" || strings.HasPrefix(topics.Journal, prefix) {
 		return nil
