@@ -75,7 +75,7 @@ func (a *admin) Remove(ctx context.Context, req *adminv1.RemoveRequest) (*adminv
 	if err != nil {
 		return nil, err
 	}
-	resp, err := leader.Remove(ctx, &peerv1.RemoveRequest{By: n.who().ServerID(), Name: req.GetName(), Force: req.GetForce()})
+	resp, err := leader.Remove(ctx, &peerv1.RemoveRequest{ForwardedBy: n.who().ServerID(), Name: req.GetName(), Force: req.GetForce()})
 	return &adminv1.RemoveResponse{ServerId: resp.GetServerId()}, fromGRPC(err)
 }
 
@@ -90,7 +90,7 @@ func (a *admin) TransferLeadership(ctx context.Context, req *adminv1.TransferLea
 	if err != nil {
 		return nil, err
 	}
-	resp, err := leader.TransferLeadership(ctx, &peerv1.TransferLeadershipRequest{By: n.who().ServerID(), To: req.GetTo()})
+	resp, err := leader.TransferLeadership(ctx, &peerv1.TransferLeadershipRequest{ForwardedBy: n.who().ServerID(), To: req.GetTo()})
 	return &adminv1.TransferLeadershipResponse{Leader: resp.GetLeader()}, fromGRPC(err)
 }
 
@@ -99,19 +99,19 @@ func (a *admin) Break(ctx context.Context, req *adminv1.BreakRequest) (*adminv1.
 	n := a.node
 	if t := n.leads(); t != nil {
 		b, err := t.breakLease(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
-		return &adminv1.BreakResponse{Ended: b.Ended, AtMostMs: server.MillisUp(b.MaxRemaining)}, err
+		return &adminv1.BreakResponse{Ended: b.Ended, MaxRemainingMs: server.MillisUp(b.MaxRemaining)}, err
 	}
 	leader, err := n.leader()
 	if err != nil {
 		return nil, err
 	}
-	resp, err := leader.Break(ctx, &peerv1.BreakRequest{By: n.who().ServerID(), Name: req.GetName(), Token: req.GetToken(), Now: req.GetNow()})
-	return &adminv1.BreakResponse{Ended: resp.GetEnded(), AtMostMs: resp.GetAtMostMs()}, fromGRPC(err)
+	resp, err := leader.Break(ctx, &peerv1.BreakRequest{ForwardedBy: n.who().ServerID(), Name: req.GetName(), Token: req.GetToken(), Now: req.GetNow()})
+	return &adminv1.BreakResponse{Ended: resp.GetEnded(), MaxRemainingMs: resp.GetMaxRemainingMs()}, fromGRPC(err)
 }
 
 // Break handles a forwarded admin request.
 func (p *peer) Break(ctx context.Context, req *peerv1.BreakRequest) (*peerv1.BreakResponse, error) {
-	if _, err := p.passedOn(ctx, req.GetBy()); err != nil {
+	if _, err := p.passedOn(ctx, req.GetForwardedBy()); err != nil {
 		return nil, err
 	}
 	t, err := p.node.tenure()
@@ -119,12 +119,12 @@ func (p *peer) Break(ctx context.Context, req *peerv1.BreakRequest) (*peerv1.Bre
 		return nil, err
 	}
 	b, err := t.breakLease(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
-	return &peerv1.BreakResponse{Ended: b.Ended, AtMostMs: server.MillisUp(b.MaxRemaining)}, err
+	return &peerv1.BreakResponse{Ended: b.Ended, MaxRemainingMs: server.MillisUp(b.MaxRemaining)}, err
 }
 
 // Remove handles a forwarded admin request.
 func (p *peer) Remove(ctx context.Context, req *peerv1.RemoveRequest) (*peerv1.RemoveResponse, error) {
-	g, err := p.passedOn(ctx, req.GetBy())
+	g, err := p.passedOn(ctx, req.GetForwardedBy())
 	if err != nil {
 		return nil, err
 	}
@@ -134,7 +134,7 @@ func (p *peer) Remove(ctx context.Context, req *peerv1.RemoveRequest) (*peerv1.R
 
 // TransferLeadership handles a forwarded admin request.
 func (p *peer) TransferLeadership(ctx context.Context, req *peerv1.TransferLeadershipRequest) (*peerv1.TransferLeadershipResponse, error) {
-	g, err := p.passedOn(ctx, req.GetBy())
+	g, err := p.passedOn(ctx, req.GetForwardedBy())
 	if err != nil {
 		return nil, err
 	}

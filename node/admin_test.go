@@ -68,7 +68,7 @@ func (o operator) breaks(h leases.Ref, now bool) (leases.BreakResult, error) {
 	ctx, cancel := context.WithTimeout(o.t.Context(), 20*time.Second)
 	defer cancel()
 	resp, err := o.client.Break(ctx, &adminv1.BreakRequest{Name: h.Name, Token: uint64(h.Token), Now: now})
-	return leases.BreakResult{Ended: resp.GetEnded(), MaxRemaining: time.Duration(resp.GetAtMostMs()) * time.Millisecond}, transport.FromGRPC(err)
+	return leases.BreakResult{Ended: resp.GetEnded(), MaxRemaining: time.Duration(resp.GetMaxRemainingMs()) * time.Millisecond}, transport.FromGRPC(err)
 }
 
 // lead makes a member the leader, as soon as that goes well: on a busy machine
@@ -504,19 +504,19 @@ func TestPassedOnByMembersAlone(t *testing.T) {
 		peer := peerv1.NewPeerClient(conn)
 		for call, try := range map[string]func() error{
 			"remove": func() error {
-				_, err := peer.Remove(ctx, &peerv1.RemoveRequest{By: c.by, Name: configs[by].Name, Force: true})
+				_, err := peer.Remove(ctx, &peerv1.RemoveRequest{ForwardedBy: c.by, Name: configs[by].Name, Force: true})
 				return err
 			},
 			"transfer": func() error {
-				_, err := peer.TransferLeadership(ctx, &peerv1.TransferLeadershipRequest{By: c.by})
+				_, err := peer.TransferLeadership(ctx, &peerv1.TransferLeadershipRequest{ForwardedBy: c.by})
 				return err
 			},
 			"break": func() error {
-				_, err := peer.Break(ctx, &peerv1.BreakRequest{By: c.by, Name: "x", Token: 1})
+				_, err := peer.Break(ctx, &peerv1.BreakRequest{ForwardedBy: c.by, Name: "x", Token: 1})
 				return err
 			},
 			"raise": func() error {
-				_, err := peer.RaiseEpoch(ctx, &peerv1.RaiseEpochRequest{By: c.by, To: 7})
+				_, err := peer.RaiseEpoch(ctx, &peerv1.RaiseEpochRequest{ForwardedBy: c.by, To: 7})
 				return err
 			},
 		} {

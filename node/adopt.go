@@ -234,7 +234,7 @@ func (a *admin) Adopt(ctx context.Context, req *adminv1.AdoptRequest) (*adminv1.
 	if err != nil {
 		return nil, err
 	}
-	resp, err := leader.Adopt(ctx, &peerv1.AdoptRequest{By: n.who().ServerID(), Shards: shards.Count, ShardBytes: shards.Bytes, LeaseMs: req.GetLeaseMs()})
+	resp, err := leader.Adopt(ctx, &peerv1.AdoptRequest{ForwardedBy: n.who().ServerID(), Shards: shards.Count, ShardBytes: shards.Bytes, LeaseMs: req.GetLeaseMs()})
 	return &adminv1.AdoptResponse{Epoch: resp.GetEpoch()}, fromGRPC(err)
 }
 
@@ -254,7 +254,7 @@ func (n *Node) adoptable(count, bytes, lease uint32) (leases.Shards, error) {
 
 // Adopt handles a forwarded admin request.
 func (p *peer) Adopt(ctx context.Context, req *peerv1.AdoptRequest) (*peerv1.AdoptResponse, error) {
-	if _, err := p.passedOn(ctx, req.GetBy()); err != nil {
+	if _, err := p.passedOn(ctx, req.GetForwardedBy()); err != nil {
 		return nil, err
 	}
 	shards, err := p.node.adoptable(req.GetShards(), req.GetShardBytes(), req.GetLeaseMs())

@@ -56,10 +56,10 @@ func (a *arbitration) askOne(ctx context.Context, name string, p authority.Promi
 	if err != nil {
 		return false, false
 	}
-	resp, err := client.Pledge(ctx, &peerv1.PledgeRequest{
+	resp, err := client.Promise(ctx, &peerv1.PromiseRequest{
 		Cluster: p.Cluster[:], Group: p.Group[:], ServerId: string(server.ID), Epoch: p.Epoch, Term: p.Term, Sequence: uint64(p.Seq), Nonce: p.Nonce,
 	})
-	return err == nil && resp.GetYes() && resp.GetNonce() == p.Nonce, resp.GetReachesArbiter()
+	return err == nil && resp.GetPromised() && resp.GetNonce() == p.Nonce, resp.GetReachesArbiter()
 }
 
 // promise handles a promise request. If it returns true, this node starts no takeover for one

@@ -65,8 +65,8 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	r := &s.Root
 	p := &coorddv1.Authority{
 		Mode: string(r.Mode), Epoch: r.Epoch, RaftEpoch: r.RaftEpoch, Owner: r.Owner.Node, OwnerTerm: r.Owner.Term, Sequence: s.Sequence,
-		Takers: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone, GraceLeftMs: uint32(s.GraceRemaining.Milliseconds()), Held: r.Pinned,
-		LeaseMs: uint32(r.Params.LeaseMs), Rho: r.Params.MaxClockDrift, WindowLeftMs: uint32(s.WindowRemaining.Milliseconds()), WindowBy: string(s.WindowSource),
+		TakeoverCandidates: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone, GraceRemainingMs: uint32(s.GraceRemaining.Milliseconds()), Pinned: r.Pinned,
+		LeaseMs: uint32(r.Params.LeaseMs), MaxClockDrift: r.Params.MaxClockDrift, WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.WindowSource),
 		Arbiter: &coorddv1.ArbiterHealth{Store: s.Arbiter.Store, Reachable: s.Arbiter.Reachable, RoundTripUs: uint32(s.Arbiter.RoundTrip.Microseconds()), Errors: s.Arbiter.Errors},
 		Shards:  &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
 	}
@@ -85,7 +85,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 		}
 	}
 	for _, c := range r.History {
-		p.History = append(p.History, &coorddv1.AuthorityChange{Epoch: c.Epoch, Mode: string(c.Mode), Node: c.Node, Why: string(c.Reason), AtUnixMs: c.At.UnixMilli()})
+		p.History = append(p.History, &coorddv1.AuthorityChange{Epoch: c.Epoch, Mode: string(c.Mode), Node: c.Node, Reason: string(c.Reason), AtUnixMs: c.At.UnixMilli()})
 	}
 	return p
 }

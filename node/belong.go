@@ -74,7 +74,7 @@ func (n *Node) settle() error {
 			return nil
 		}
 		for _, o := range others {
-			if o.GetFounds() && o.GetSelf().GetName() < n.cfg.Name {
+			if o.GetBootstrap() && o.GetSelf().GetName() < n.cfg.Name {
 				n.say("waiting for " + o.GetSelf().GetName() + " to bootstrap the cluster: its name sorts first")
 				return nil
 			}
@@ -182,7 +182,7 @@ func (n *Node) join() error {
 	ctx, cancel := context.WithTimeout(n.ctx, 4*n.cfg.ElectionTimeout)
 	defer cancel()
 	self := n.who()
-	_, err = client.Join(ctx, &peerv1.JoinRequest{Self: n.introduction(), Cluster: self.Cluster[:], Reads: table.OpVersion, Group: self.Group[:]})
+	_, err = client.Join(ctx, &peerv1.JoinRequest{Self: n.introduction(), Cluster: self.Cluster[:], MaxOpVersion: table.OpVersion, Group: self.Group[:]})
 	return fromGRPC(err)
 }
 

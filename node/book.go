@@ -70,8 +70,8 @@ func (b *book) heard(n *peerv1.Node, change func(*entry)) {
 	}
 	e := b.entries[n.GetServerId()]
 	before := e.address
-	if n.GetStarts() >= e.starts {
-		e.id, e.name, e.address, e.site, e.sited, e.starts = n.GetServerId(), n.GetName(), n.GetAddress(), n.GetSite(), true, n.GetStarts()
+	if n.GetStartCount() >= e.starts {
+		e.id, e.name, e.address, e.site, e.sited, e.starts = n.GetServerId(), n.GetName(), n.GetAddress(), n.GetSite(), true, n.GetStartCount()
 		e.gossip = n.GetGossip()
 	}
 	e.heard = b.clock.Now()

@@ -26,7 +26,7 @@ func TestBookHangsUp(t *testing.T) {
 		}
 	}
 	for starts := range uint64(10) {
-		b.heard(&peerv1.Node{Name: "n2", ServerId: "n2.00", Address: fmt.Sprintf("10.0.0.2:%d", starts), Starts: starts}, func(*entry) {})
+		b.heard(&peerv1.Node{Name: "n2", ServerId: "n2.00", Address: fmt.Sprintf("10.0.0.2:%d", starts), StartCount: starts}, func(*entry) {})
 		dialed("n2.00")
 		b.hint(identity.Member{ServerID: "n3.00", Address: fmt.Sprintf("10.0.0.3:%d", starts), Starts: starts + 1})
 		dialed("n3.00")

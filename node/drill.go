@@ -39,7 +39,7 @@ func (d noDrills) Restart(context.Context, *drillv1.RestartRequest) (*drillv1.Re
 	return nil, d.refuse()
 }
 
-// HandOver implements drillv1.DrillServer.
-func (d noDrills) HandOver(context.Context, *drillv1.HandOverRequest) (*drillv1.HandOverResponse, error) {
+// Handover implements drillv1.DrillServer.
+func (d noDrills) Handover(context.Context, *drillv1.HandoverRequest) (*drillv1.HandoverResponse, error) {
 	return nil, d.refuse()
 }

@@ -120,7 +120,7 @@ func TestGossipHintsAtWhatIsMissing(t *testing.T) {
 		lostPut(t, nodes[0], fmt.Sprintf("k%d", i))
 		waitFor(t, "all have the checkpoint", same)
 	}
-	if s := nodes[0].Status().proto().GetShared(); s.GetGossipMembers() != 3 {
+	if s := nodes[0].Status().proto().GetJobState(); s.GetGossipMembers() != 3 {
 		t.Errorf("status: got %d members by gossip, want 3", s.GetGossipMembers())
 	}
 

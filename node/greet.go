@@ -81,7 +81,7 @@ func (n *Node) hello(address string) (*peerv1.HelloResponse, error) {
 	joined := n.joined() // read first, because the node may join while the response is in flight
 	sent := n.clock.Now()
 	resp, err := client.Hello(ctx, &peerv1.HelloRequest{
-		Self: n.introduction(), Cluster: clusterBytes(self.Cluster), Founds: n.founds(self), Reads: table.OpVersion,
+		Self: n.introduction(), Cluster: clusterBytes(self.Cluster), Bootstrap: n.founds(self), MaxOpVersion: table.OpVersion,
 	})
 	if err != nil {
 		return nil, fromGRPC(err)
@@ -116,7 +116,7 @@ func (n *Node) heed(resp *peerv1.HelloResponse) {
 	cluster, err := clusterOf(resp.GetCluster())
 	group, err2 := clusterOf(resp.GetGroup())
 	self, g := n.here()
-	if err != nil || err2 != nil || cluster != self.Cluster || !group.IsZero() && group != self.Group || !resp.GetStranger() {
+	if err != nil || err2 != nil || cluster != self.Cluster || !group.IsZero() && group != self.Group || !resp.GetNotMember() {
 		return
 	}
 	if g == nil || resp.GetTerm() < g.raft.CurrentTerm() {
@@ -136,7 +136,7 @@ func (n *Node) measure(resp *peerv1.HelloResponse, roundTrip time.Duration) {
 	}
 	far := 0
 	n.book.heard(resp.GetSelf(), func(e *entry) {
-		e.roundTrip, e.reads, e.applied, e.unsynced = roundTrip, resp.GetReads(), resp.GetApplied(), resp.GetUnsynced()
+		e.roundTrip, e.reads, e.applied, e.unsynced = roundTrip, resp.GetMaxOpVersion(), resp.GetApplied(), resp.GetUnsynced()
 		if roundTrip <= n.cfg.ElectionTimeout/10 {
 			e.far = 0
 			return
@@ -158,13 +158,13 @@ func (n *Node) take(resp *peerv1.HelloResponse) {
 	}
 	group, err := clusterOf(resp.GetGroup())
 	n.book.heard(resp.GetSelf(), func(e *entry) {
-		e.reads, e.applied = resp.GetReads(), resp.GetApplied()
+		e.reads, e.applied = resp.GetMaxOpVersion(), resp.GetApplied()
 		e.group, e.led = group, err == nil && resp.GetLeaderId() != ""
 	})
 	for _, p := range resp.GetPeers() {
 		p.Name = identity.NameOf(p.GetServerId())
 		if validateNode(p) == nil {
-			n.book.hint(identity.Member{ServerID: p.GetServerId(), Address: p.GetAddress(), Starts: p.GetStarts(), Site: p.GetSite(), Sited: p.GetSited()})
+			n.book.hint(identity.Member{ServerID: p.GetServerId(), Address: p.GetAddress(), Starts: p.GetStartCount(), Site: p.GetSite(), Sited: p.GetSiteKnown()})
 		}
 	}
 }

@@ -15,13 +15,13 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// AuthorityChange is the result of HandOver, TakeOver or Adopt.
+// AuthorityChange is the result of Handover, Takeover or Adopt.
 type AuthorityChange struct {
 	Epoch uint32        // the new epoch
 	Took  time.Duration // how long grants were paused, as seen by this node
 }
 
-// HandOver moves authority to the given mode, "fallback" or "raft". After a handover to fallback
+// Handover moves authority to the given mode, "fallback" or "raft". After a handover to fallback
 // mode, the cluster stays pinned there until a handover to "raft".
 func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error) {
 	a := n.arbitration
@@ -101,26 +101,26 @@ func errNoArbiter() error {
 	return &leases.InvalidError{Field: "arbiter", Value: "none", Want: "a cluster with an arbiter: see coordd arbiter adopt"}
 }
 
-// HandOver implements adminv1.AdminServer.
-func (a *admin) HandOver(ctx context.Context, req *adminv1.HandOverRequest) (*adminv1.HandOverResponse, error) {
+// Handover implements adminv1.AdminServer.
+func (a *admin) Handover(ctx context.Context, req *adminv1.HandoverRequest) (*adminv1.HandoverResponse, error) {
 	n := a.node
 	if g := n.member(); g != nil && g.raft.State() == raft.Leader || n.leads() != nil {
 		c, err := n.HandOver(ctx, req.GetTo())
-		return &adminv1.HandOverResponse{Epoch: c.Epoch, TookMs: server.MillisUp(c.Took)}, err
+		return &adminv1.HandoverResponse{Epoch: c.Epoch, PauseMs: server.MillisUp(c.Took)}, err
 	}
 	leader, err := n.leader()
 	if err != nil {
 		return nil, err
 	}
-	resp, err := leader.HandOver(ctx, &peerv1.HandOverRequest{By: n.who().ServerID(), To: req.GetTo()})
-	return &adminv1.HandOverResponse{Epoch: resp.GetEpoch(), TookMs: resp.GetTookMs()}, fromGRPC(err)
+	resp, err := leader.Handover(ctx, &peerv1.HandoverRequest{ForwardedBy: n.who().ServerID(), To: req.GetTo()})
+	return &adminv1.HandoverResponse{Epoch: resp.GetEpoch(), PauseMs: resp.GetPauseMs()}, fromGRPC(err)
 }
 
-// HandOver handles a forwarded admin request.
-func (p *peer) HandOver(ctx context.Context, req *peerv1.HandOverRequest) (*peerv1.HandOverResponse, error) {
-	if _, err := p.passedOn(ctx, req.GetBy()); err != nil {
+// Handover handles a forwarded admin request.
+func (p *peer) Handover(ctx context.Context, req *peerv1.HandoverRequest) (*peerv1.HandoverResponse, error) {
+	if _, err := p.passedOn(ctx, req.GetForwardedBy()); err != nil {
 		return nil, err
 	}
 	c, err := p.node.HandOver(ctx, req.GetTo())
-	return &peerv1.HandOverResponse{Epoch: c.Epoch, TookMs: server.MillisUp(c.Took)}, err
+	return &peerv1.HandoverResponse{Epoch: c.Epoch, PauseMs: server.MillisUp(c.Took)}, err
 }

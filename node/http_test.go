@@ -50,7 +50,7 @@ func TestHTTP(t *testing.T) {
 		eventually(t, n.Status().Node+" is ready", func() bool { code, _ := get(t, url+"/readyz"); return code == http.StatusOK })
 		eventually(t, "any member tells of the lease", func() bool {
 			code, body := get(t, url+"/v1/lease?name=job")
-			return code == http.StatusOK && strings.Contains(body, "WHY_RELEASED")
+			return code == http.StatusOK && strings.Contains(body, "END_REASON_RELEASED")
 		})
 		eventually(t, n.Status().Node+" has applied all", func() bool { return n.Status().Revision >= 3 })
 		code, body := get(t, url+"/metrics")

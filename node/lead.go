@@ -261,5 +261,5 @@ func (n *Node) ask(ctx context.Context, id string, term uint64) bool {
 	}
 	cluster, nonce := n.who().Cluster, random()
 	resp, err := client.Confirm(ctx, &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: id, Term: term, Nonce: nonce})
-	return err == nil && resp.GetYes() && resp.GetNonce() == nonce && resp.GetTerm() == term
+	return err == nil && resp.GetConfirmed() && resp.GetNonce() == nonce && resp.GetTerm() == term
 }

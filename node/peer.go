@@ -33,7 +33,7 @@ func (p *peer) Stream(stream peerv1.Peer_StreamServer) error {
 func (n *Node) introduction() *peerv1.Node {
 	self := n.who()
 	return &peerv1.Node{
-		Name: self.Name, ServerId: self.ServerID(), Address: n.cfg.Advertise, Site: n.cfg.Site, Starts: self.Starts,
+		Name: self.Name, ServerId: self.ServerID(), Address: n.cfg.Advertise, Site: n.cfg.Site, StartCount: self.Starts,
 		Gossip: n.shared.gossip.address(),
 	}
 }
@@ -51,12 +51,12 @@ func (p *peer) Hello(ctx context.Context, req *peerv1.HelloRequest) (*peerv1.Hel
 	}
 	if g != nil && cluster == self.Cluster && vouched(ctx, req.GetSelf().GetServerId(), req.GetSelf().GetAddress()) == nil {
 		if _, in := g.server(req.GetSelf().GetServerId()); in {
-			n.book.heard(req.GetSelf(), func(e *entry) { e.reads = req.GetReads() })
+			n.book.heard(req.GetSelf(), func(e *entry) { e.reads = req.GetMaxOpVersion() })
 		}
 	}
 	resp := &peerv1.HelloResponse{
-		Self: n.introduction(), Cluster: clusterBytes(self.Cluster), Founds: n.founds(self),
-		Reads: table.OpVersion, Version: version.Release, Unsynced: !n.shared.synced(),
+		Self: n.introduction(), Cluster: clusterBytes(self.Cluster), Bootstrap: n.founds(self),
+		MaxOpVersion: table.OpVersion, Version: version.Release, Unsynced: !n.shared.synced(),
 	}
 	resp.ReachesArbiter = n.arbitration != nil && n.arbitration.reaches()
 	if g != nil {
@@ -64,9 +64,9 @@ func (p *peer) Hello(ctx context.Context, req *peerv1.HelloRequest) (*peerv1.Hel
 		_, leader := g.raft.LeaderWithID()
 		resp.LeaderId, resp.LeaderAddress = string(leader), n.addressOf(string(leader))
 		resp.Applied, resp.Term = g.raft.AppliedIndex(), g.raft.CurrentTerm()
-		resp.Stranger = g.stranger(req.GetSelf().GetServerId())
+		resp.NotMember = g.stranger(req.GetSelf().GetServerId())
 		for _, m := range n.book.members() {
-			resp.Peers = append(resp.Peers, &peerv1.Node{ServerId: m.ServerID, Address: m.Address, Starts: m.Starts, Site: m.Site, Sited: m.Sited})
+			resp.Peers = append(resp.Peers, &peerv1.Node{ServerId: m.ServerID, Address: m.Address, StartCount: m.Starts, Site: m.Site, SiteKnown: m.Sited})
 		}
 	}
 	return resp, nil
@@ -109,20 +109,20 @@ func (p *peer) Confirm(_ context.Context, req *peerv1.ConfirmRequest) (*peerv1.C
 		return resp, err
 	}
 	resp.Term = g.raft.CurrentTerm()
-	resp.Yes = resp.Term == req.GetTerm()
+	resp.Confirmed = resp.Term == req.GetTerm()
 	return resp, nil
 }
 
-// Pledge handles a leader's request not to start a takeover (W1).
-func (p *peer) Pledge(_ context.Context, req *peerv1.PledgeRequest) (*peerv1.PledgeResponse, error) {
+// Promise handles a leader's request not to start a takeover (W1).
+func (p *peer) Promise(_ context.Context, req *peerv1.PromiseRequest) (*peerv1.PromiseResponse, error) {
 	n := p.node
-	resp := &peerv1.PledgeResponse{Nonce: req.GetNonce()}
+	resp := &peerv1.PromiseResponse{Nonce: req.GetNonce()}
 	cluster, err1 := clusterOf(req.GetCluster())
 	group, err2 := clusterOf(req.GetGroup())
 	if err := errors.Join(err1, err2); err != nil || !n.governed() || req.GetServerId() != n.who().ServerID() {
 		return resp, err
 	}
-	resp.Yes = n.arbitration.pledge(authority.Promise{
+	resp.Promised = n.arbitration.pledge(authority.Promise{
 		Cluster: cluster, Group: group, Epoch: req.GetEpoch(), Term: req.GetTerm(), Seq: arbiter.Version(req.GetSequence()), Nonce: req.GetNonce(),
 	})
 	resp.ReachesArbiter = n.arbitration.reaches()
@@ -171,12 +171,12 @@ func (p *peer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1.JoinR
 func (n *Node) takeIn(ctx context.Context, g *group, req *peerv1.JoinRequest) (voter bool, err error) {
 	joiner := req.GetSelf()
 	id := raft.ServerID(joiner.GetServerId())
-	if req.GetReads() < table.OpVersion {
-		return false, &leases.InvalidError{Field: "op version", Value: fmt.Sprint(req.GetReads()), Want: fmt.Sprintf("at least %d, which this cluster writes: upgrade %s first", table.OpVersion, joiner.GetName())}
+	if req.GetMaxOpVersion() < table.OpVersion {
+		return false, &leases.InvalidError{Field: "op version", Value: fmt.Sprint(req.GetMaxOpVersion()), Want: fmt.Sprintf("at least %d, which this cluster writes: upgrade %s first", table.OpVersion, joiner.GetName())}
 	}
 	for _, s := range g.servers() {
 		if s.ID == id {
-			n.book.heard(joiner, func(e *entry) { e.reads = req.GetReads() })
+			n.book.heard(joiner, func(e *entry) { e.reads = req.GetMaxOpVersion() })
 			return s.Suffrage == raft.Voter, nil
 		}
 		if identity.NameOf(string(s.ID)) != joiner.GetName() {
@@ -196,7 +196,7 @@ func (n *Node) takeIn(ctx context.Context, g *group, req *peerv1.JoinRequest) (v
 	if len(g.servers()) >= MaxMembers {
 		return false, &leases.ExhaustedError{Resource: "cluster members (remove dead members first)", Limit: MaxMembers}
 	}
-	n.book.heard(joiner, func(e *entry) { e.reads = req.GetReads() })
+	n.book.heard(joiner, func(e *entry) { e.reads = req.GetMaxOpVersion() })
 	n.log.Info("adding member", "member", id, "at", joiner.GetAddress())
 	return false, n.change(ctx, g.raft.AddNonvoter(id, raft.ServerAddress(id), 0, n.cfg.ElectionTimeout))
 }

@@ -39,8 +39,8 @@ func TestHelloWhileFounding(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if has := len(resp.GetCluster()) > 0; has == resp.GetFounds() {
-			t.Fatalf("got a cluster: %v, founds one: %v; want one of the two", has, resp.GetFounds())
+		if has := len(resp.GetCluster()) > 0; has == resp.GetBootstrap() {
+			t.Fatalf("got a cluster: %v, founds one: %v; want one of the two", has, resp.GetBootstrap())
 		}
 	}
 }

@@ -138,21 +138,21 @@ func (a *admin) RaiseEpoch(ctx context.Context, req *adminv1.RaiseEpochRequest) 
 	n := a.node
 	if g := n.member(); g != nil && g.raft.State() == raft.Leader || n.leads() != nil {
 		r, err := n.RaiseEpoch(ctx, req.GetTo())
-		return &adminv1.RaiseEpochResponse{Epoch: r.Epoch, Before: r.Before, Next: uint64(r.Next)}, err
+		return &adminv1.RaiseEpochResponse{Epoch: r.Epoch, PreviousEpoch: r.Before, NextToken: uint64(r.Next)}, err
 	}
 	leader, err := n.leader()
 	if err != nil {
 		return nil, err
 	}
-	resp, err := leader.RaiseEpoch(ctx, &peerv1.RaiseEpochRequest{By: n.who().ServerID(), To: req.GetTo()})
-	return &adminv1.RaiseEpochResponse{Epoch: resp.GetEpoch(), Before: resp.GetBefore(), Next: resp.GetNext()}, fromGRPC(err)
+	resp, err := leader.RaiseEpoch(ctx, &peerv1.RaiseEpochRequest{ForwardedBy: n.who().ServerID(), To: req.GetTo()})
+	return &adminv1.RaiseEpochResponse{Epoch: resp.GetEpoch(), PreviousEpoch: resp.GetPreviousEpoch(), NextToken: resp.GetNextToken()}, fromGRPC(err)
 }
 
 // RaiseEpoch handles a forwarded admin request.
 func (p *peer) RaiseEpoch(ctx context.Context, req *peerv1.RaiseEpochRequest) (*peerv1.RaiseEpochResponse, error) {
-	if _, err := p.passedOn(ctx, req.GetBy()); err != nil {
+	if _, err := p.passedOn(ctx, req.GetForwardedBy()); err != nil {
 		return nil, err
 	}
 	r, err := p.node.RaiseEpoch(ctx, req.GetTo())
-	return &peerv1.RaiseEpochResponse{Epoch: r.Epoch, Before: r.Before, Next: uint64(r.Next)}, err
+	return &peerv1.RaiseEpochResponse{Epoch: r.Epoch, PreviousEpoch: r.Before, NextToken: uint64(r.Next)}, err
 }

@@ -34,7 +34,7 @@ func TestRaiseEpoch(t *testing.T) {
 	}
 	o := operatorOf(t, configs[by])
 	asked, err := o.raises(0)
-	if err != nil || asked.GetEpoch() != 1 || asked.GetBefore() != 1 || asked.GetNext() != uint64(held.Token)+1 {
+	if err != nil || asked.GetEpoch() != 1 || asked.GetPreviousEpoch() != 1 || asked.GetNextToken() != uint64(held.Token)+1 {
 		t.Errorf("just asked: got %v, %v, want epoch 1 and the token after %v", asked, err, held.Token)
 	}
 	for i, c := range []struct {
@@ -42,7 +42,7 @@ func TestRaiseEpoch(t *testing.T) {
 		to, before, epoch uint32
 	}{{by, 300, 1, 300}, {by, 300, 300, 300}, {leader, 299, 300, 300}, {leader, node.MaxRequestedEpoch, 300, node.MaxRequestedEpoch}} {
 		r, err := operatorOf(t, configs[c.at]).raises(c.to)
-		if err != nil || r.GetEpoch() != c.epoch || r.GetBefore() != c.before || r.GetNext() < uint64(c.epoch)<<32+1 {
+		if err != nil || r.GetEpoch() != c.epoch || r.GetPreviousEpoch() != c.before || r.GetNextToken() < uint64(c.epoch)<<32+1 {
 			t.Errorf("%d, raised to %d: got %v, %v, want from %d to %d", i, c.to, r, err, c.before, c.epoch)
 		}
 	}

@@ -100,7 +100,7 @@ func TestConfirm(t *testing.T) {
 		{"another cluster", &peerv1.ConfirmRequest{Cluster: other[:], ServerId: self, Term: s.Term, Nonce: 7}, false},
 	} {
 		resp, err := peerv1.NewPeerClient(conn).Confirm(t.Context(), c.req)
-		if err != nil || resp.GetYes() != c.want || resp.GetNonce() != 7 {
+		if err != nil || resp.GetConfirmed() != c.want || resp.GetNonce() != 7 {
 			t.Errorf("%s: got %v, %v, want %v", c.what, resp, err, c.want)
 		}
 	}

@@ -147,7 +147,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	p := &coorddv1.ClusterStatus{
 		Node: s.Node, Version: version.Release, Leader: s.Leader, LeaderAddress: s.LeaderAddress, Serving: s.Serving,
 		State: s.State, Term: s.Term, Epoch: s.Epoch, Revision: s.Revision, Leases: uint64(s.Leases),
-		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, Shared: s.StateSync.proto(),
+		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, JobState: s.StateSync.proto(),
 	}
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()
@@ -162,14 +162,14 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 }
 
 // stateSyncProto returns nil until the node is a member.
-func (s StateSyncStatus) proto() *coorddv1.Shared {
+func (s StateSyncStatus) proto() *coorddv1.JobState {
 	c := s.Checkpoints
 	if !c.Member {
 		return nil
 	}
-	p := &coorddv1.Shared{
-		Checkpoints: uint64(c.Keys), CheckpointBytes: c.Bytes, Synced: s.Synced, Unsynced: s.Unsynced, Unheard: c.Disconnected,
-		Droppable: uint64(c.Droppable), Waiting: c.Waiting, Topics: uint64(s.Topics), Messages: uint64(s.Messages), TopicBytes: s.TopicBytes,
+	p := &coorddv1.JobState{
+		Checkpoints: uint64(c.Keys), CheckpointBytes: c.Bytes, Synced: s.Synced, Unsynced: s.Unsynced, Disconnected: c.Disconnected,
+		Compactable: uint64(c.Droppable), CompactionPendingMembers: c.Waiting, Topics: uint64(s.Topics), Messages: uint64(s.Messages), TopicBytes: s.TopicBytes,
 	}
 	if s.Gossip.Enabled {
 		p.GossipMembers = new(uint32(s.Gossip.Members))

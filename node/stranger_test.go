@@ -42,8 +42,8 @@ func TestStrangersAreNotKept(t *testing.T) {
 	hello := func(i int) *peerv1.HelloResponse {
 		name := fmt.Sprintf("x%d", i)
 		resp, err := stranger.Hello(ctx, &peerv1.HelloRequest{
-			Self:    &peerv1.Node{Name: name, ServerId: name + ".0123456789abcdef", Address: strings.Repeat("a", 290) + ":7420", Starts: 1},
-			Cluster: cluster[:], Reads: table.OpVersion,
+			Self:    &peerv1.Node{Name: name, ServerId: name + ".0123456789abcdef", Address: strings.Repeat("a", 290) + ":7420", StartCount: 1},
+			Cluster: cluster[:], MaxOpVersion: table.OpVersion,
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -75,8 +75,8 @@ func TestClientPassesForNoMember(t *testing.T) {
 	cluster, client := nodes[leader].Status().Cluster, caller(t, configs[leader].Listen, issue("client"))
 	before := member(nodes[leader], configs[other].Name)
 	if _, err := client.Hello(ctx, &peerv1.HelloRequest{
-		Self:    &peerv1.Node{Name: before.Name, ServerId: before.ServerID, Address: "127.0.0.2:1", Starts: math.MaxUint64},
-		Cluster: cluster[:], Reads: table.OpVersion,
+		Self:    &peerv1.Node{Name: before.Name, ServerId: before.ServerID, Address: "127.0.0.2:1", StartCount: math.MaxUint64},
+		Cluster: cluster[:], MaxOpVersion: table.OpVersion,
 	}); err != nil {
 		t.Fatal(err)
 	}
@@ -84,8 +84,8 @@ func TestClientPassesForNoMember(t *testing.T) {
 		t.Errorf("the address of %s: got %s, want %s", before.Name, got, before.Address)
 	}
 	_, err := client.Join(ctx, &peerv1.JoinRequest{
-		Self:    &peerv1.Node{Name: "n9", ServerId: "n9.0123456789abcdef", Address: "127.0.0.2:1", Starts: 1},
-		Cluster: cluster[:], Reads: table.OpVersion,
+		Self:    &peerv1.Node{Name: "n9", ServerId: "n9.0123456789abcdef", Address: "127.0.0.2:1", StartCount: 1},
+		Cluster: cluster[:], MaxOpVersion: table.OpVersion,
 	})
 	refused(t, "join as a client", err, "invalid certificate", "127.0.0.2:1")
 	if got := names(nodes[leader].Status().Members); len(got) != 3 {
@@ -104,8 +104,8 @@ func TestMembersAreBounded(t *testing.T) {
 	for i := 0; i <= node.MaxMembers && err == nil; i++ {
 		name := fmt.Sprintf("x%d", i)
 		_, err = stranger.Join(ctx, &peerv1.JoinRequest{
-			Self:    &peerv1.Node{Name: name, ServerId: name + ".0123456789abcdef", Address: "127.0.0.1:1", Starts: 1},
-			Cluster: cluster[:], Reads: table.OpVersion,
+			Self:    &peerv1.Node{Name: name, ServerId: name + ".0123456789abcdef", Address: "127.0.0.1:1", StartCount: 1},
+			Cluster: cluster[:], MaxOpVersion: table.OpVersion,
 		})
 	}
 	if err := transport.FromGRPC(err); !errors.Is(err, leases.ErrExhausted) {

@@ -11,7 +11,7 @@ import (
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
-// TakeOver forces a switch to fallback mode. The operator must first make sure that all takeover
+// Takeover forces a switch to fallback mode. The operator must first make sure that all takeover
 // candidates are down (V4).
 func (n *Node) TakeOver(ctx context.Context) (AuthorityChange, error) {
 	a := n.arbitration
@@ -58,8 +58,8 @@ func (n *Node) TakeOver(ctx context.Context) (AuthorityChange, error) {
 	return AuthorityChange{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
 }
 
-// TakeOver implements adminv1.AdminServer.
-func (a *admin) TakeOver(ctx context.Context, _ *adminv1.TakeOverRequest) (*adminv1.TakeOverResponse, error) {
+// Takeover implements adminv1.AdminServer.
+func (a *admin) Takeover(ctx context.Context, _ *adminv1.TakeoverRequest) (*adminv1.TakeoverResponse, error) {
 	c, err := a.node.TakeOver(ctx)
-	return &adminv1.TakeOverResponse{Epoch: c.Epoch}, err
+	return &adminv1.TakeoverResponse{Epoch: c.Epoch}, err
 }

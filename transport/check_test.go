@@ -81,15 +81,15 @@ func TestCheckAnswersThatMakeNoSense(t *testing.T) {
 	}{
 		{nil, "another release"},
 		{&coorddv1.CheckResponse{}, "makes no sense"},
-		{&coorddv1.CheckResponse{Standing: 5}, "makes no sense"},
-		{&coorddv1.CheckResponse{Standing: -1}, "makes no sense"},
-		{&coorddv1.CheckResponse{Standing: coorddv1.Standing_STANDING_HELD}, "makes no sense"},
-		{&coorddv1.CheckResponse{Standing: coorddv1.Standing_STANDING_HELD, NewestToken: 6}, "makes no sense"},
-		{&coorddv1.CheckResponse{Standing: coorddv1.Standing_STANDING_SUPERSEDED}, "makes no sense"},
-		{&coorddv1.CheckResponse{Standing: coorddv1.Standing_STANDING_SUPERSEDED, NewestToken: 5}, "makes no sense"},
-		{&coorddv1.CheckResponse{Standing: coorddv1.Standing_STANDING_SUPERSEDED, NewestToken: uint64(tokens.Max) + 1}, "makes no sense"},
-		{&coorddv1.CheckResponse{Standing: coorddv1.Standing_STANDING_ENDED, NewestToken: 6}, "makes no sense"},
-		{&coorddv1.CheckResponse{Standing: coorddv1.Standing_STANDING_NEVER, NewestToken: 6}, "makes no sense"},
+		{&coorddv1.CheckResponse{TokenState: 5}, "makes no sense"},
+		{&coorddv1.CheckResponse{TokenState: -1}, "makes no sense"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_HELD}, "makes no sense"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_HELD, NewestToken: 6}, "makes no sense"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED}, "makes no sense"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: 5}, "makes no sense"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: uint64(tokens.Max) + 1}, "makes no sense"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_ENDED, NewestToken: 6}, "makes no sense"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_NEVER_ISSUED, NewestToken: 6}, "makes no sense"},
 	} {
 		n.answer = tt.answer
 		if _, err := c.Check(ctx, "a", 5); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), tt.says) {

@@ -77,11 +77,11 @@ func FuzzSession(f *testing.F) {
 		calls(renewal(1)), calls(renewal(2), renewal(1)), calls(&coorddv1.Call{Id: 3}),
 		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Acquire{Acquire: &coorddv1.Acquire{Name: "a", Attempt: id[:], TtlMs: 5000, WaitMs: 1<<32 - 1}}}),
 		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: "a", Attempt: id[:]}}}),
-		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{Epoch: 2, Claimed: []*coorddv1.Claimed{
-			{Held: &coorddv1.Held{Name: "a", Token: 1}, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "b"}, Attributes: []byte{1}, AcquiredAtUnixMs: 1}, {},
+		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{Epoch: 2, Leases: []*coorddv1.ReclaimLease{
+			{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "b"}, Attributes: []byte{1}, AcquiredAtUnixMs: 1}, {},
 		}}}}),
 		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Release{Release: &coorddv1.Release{}}}),
-		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Held: &coorddv1.Held{Name: "a", Token: 1}, To: id[:]}}}),
+		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, To: id[:]}}}),
 	} {
 		b, err := proto.Marshal(m)
 		if err != nil {
@@ -193,7 +193,7 @@ func FuzzAnswers(f *testing.F) {
 	f.Cleanup(func() { s.Stop(); serving.Wait() })
 	c := dial(f, transport.DialConfig{Addrs: []string{l.Addr().String()}})
 	for _, r := range []proto.Message{
-		&coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Held: true, Token: 1, Last: &coorddv1.NotHeld{Token: 1, Why: 99}}},
+		&coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Held: true, Token: 1, Last: &coorddv1.NotHeld{Token: 1, Reason: 99}}},
 		&coorddv1.ListResponse{Epoch: 1, Leases: []*coorddv1.LeaseStatus{{Name: "a", Held: true, Token: 1 << 60}}},
 		&coorddv1.QueueResponse{Waiters: []*coorddv1.Waiter{{Attempt: leases.NewID().String(), WaitingMs: 1 << 63}}},
 		&coorddv1.WatchResponse{Revision: 5, Changes: []*coorddv1.Change{{Kind: 300, Name: "a", Token: 1}}},

@@ -276,10 +276,10 @@ func TestPeerStreamSendBounds(t *testing.T) {
 	})
 }
 
-func opens(change func(*peerv1.StreamOpening)) *peerv1.StreamFrame {
-	o := &peerv1.StreamOpening{Cluster: cluster[:], From: "a.1", To: "b.2", Actor: bytes.Repeat([]byte{1}, 16), Epoch: 3}
+func opens(change func(*peerv1.StreamHandshake)) *peerv1.StreamFrame {
+	o := &peerv1.StreamHandshake{Cluster: cluster[:], From: "a.1", To: "b.2", Actor: bytes.Repeat([]byte{1}, 16), Epoch: 3}
 	change(o)
-	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Opening{Opening: o}}
+	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Handshake{Handshake: o}}
 }
 
 func fragment(channel uint32, size int) *peerv1.StreamFrame {
@@ -294,20 +294,20 @@ var badOpenings = []struct {
 }{
 	{"no opening", fragment(1, 10), leases.ErrInvalid, "first frame"},
 	{"nothing", &peerv1.StreamFrame{}, leases.ErrInvalid, "first frame"},
-	{"no cluster", opens(func(o *peerv1.StreamOpening) { o.Cluster = nil }), leases.ErrInvalid, "cluster"},
-	{"a short cluster", opens(func(o *peerv1.StreamOpening) { o.Cluster = o.Cluster[1:] }), leases.ErrInvalid, "cluster"},
-	{"zeros for a cluster", opens(func(o *peerv1.StreamOpening) { o.Cluster = make([]byte, 16) }), leases.ErrInvalid, "cluster"},
-	{"another cluster", opens(func(o *peerv1.StreamOpening) { o.Cluster = bytes.Repeat([]byte{9}, 16) }), leases.ErrWrongCluster, ""},
-	{"no sender", opens(func(o *peerv1.StreamOpening) { o.From = "" }), leases.ErrInvalid, "server id"},
-	{"a long sender", opens(func(o *peerv1.StreamOpening) { o.From = strings.Repeat("a", 129) }), leases.ErrInvalid, "server id"},
-	{"the node itself", opens(func(o *peerv1.StreamOpening) { o.From = "b.2" }), leases.ErrInvalid, "addressee"},
-	{"no addressee", opens(func(o *peerv1.StreamOpening) { o.To = "" }), leases.ErrInvalid, "addressee"},
-	{"a long addressee", opens(func(o *peerv1.StreamOpening) { o.To = strings.Repeat("b", 500_000) }), leases.ErrInvalid, "addressee"},
-	{"an earlier incarnation", opens(func(o *peerv1.StreamOpening) { o.To = "b.1" }), leases.ErrInvalid, "addressee"},
-	{"no actor", opens(func(o *peerv1.StreamOpening) { o.Actor = nil }), leases.ErrInvalid, "actor"},
-	{"a long actor", opens(func(o *peerv1.StreamOpening) { o.Actor = append(o.Actor, 1) }), leases.ErrInvalid, "actor"},
-	{"zeros for an actor", opens(func(o *peerv1.StreamOpening) { o.Actor = make([]byte, 16) }), leases.ErrInvalid, "actor"},
-	{"an epoch beyond the greatest", opens(func(o *peerv1.StreamOpening) { o.Epoch = tokens.MaxEpoch + 1 }), leases.ErrInvalid, "epoch"},
+	{"no cluster", opens(func(o *peerv1.StreamHandshake) { o.Cluster = nil }), leases.ErrInvalid, "cluster"},
+	{"a short cluster", opens(func(o *peerv1.StreamHandshake) { o.Cluster = o.Cluster[1:] }), leases.ErrInvalid, "cluster"},
+	{"zeros for a cluster", opens(func(o *peerv1.StreamHandshake) { o.Cluster = make([]byte, 16) }), leases.ErrInvalid, "cluster"},
+	{"another cluster", opens(func(o *peerv1.StreamHandshake) { o.Cluster = bytes.Repeat([]byte{9}, 16) }), leases.ErrWrongCluster, ""},
+	{"no sender", opens(func(o *peerv1.StreamHandshake) { o.From = "" }), leases.ErrInvalid, "server id"},
+	{"a long sender", opens(func(o *peerv1.StreamHandshake) { o.From = strings.Repeat("a", 129) }), leases.ErrInvalid, "server id"},
+	{"the node itself", opens(func(o *peerv1.StreamHandshake) { o.From = "b.2" }), leases.ErrInvalid, "addressee"},
+	{"no addressee", opens(func(o *peerv1.StreamHandshake) { o.To = "" }), leases.ErrInvalid, "addressee"},
+	{"a long addressee", opens(func(o *peerv1.StreamHandshake) { o.To = strings.Repeat("b", 500_000) }), leases.ErrInvalid, "addressee"},
+	{"an earlier incarnation", opens(func(o *peerv1.StreamHandshake) { o.To = "b.1" }), leases.ErrInvalid, "addressee"},
+	{"no actor", opens(func(o *peerv1.StreamHandshake) { o.Actor = nil }), leases.ErrInvalid, "actor"},
+	{"a long actor", opens(func(o *peerv1.StreamHandshake) { o.Actor = append(o.Actor, 1) }), leases.ErrInvalid, "actor"},
+	{"zeros for an actor", opens(func(o *peerv1.StreamHandshake) { o.Actor = make([]byte, 16) }), leases.ErrInvalid, "actor"},
+	{"an epoch beyond the greatest", opens(func(o *peerv1.StreamHandshake) { o.Epoch = tokens.MaxEpoch + 1 }), leases.ErrInvalid, "epoch"},
 }
 
 // A bad opening is refused before anybody is asked about it.
@@ -336,11 +336,11 @@ func TestPeerStreamRefusesOpenings(t *testing.T) {
 func TestPeerStreamRefusesAnswers(t *testing.T) {
 	a := newAcceptor()
 	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		answered := opens(func(o *peerv1.StreamOpening) { o.From, o.To = "b.2", "a.1" })
+		answered := opens(func(o *peerv1.StreamHandshake) { o.From, o.To = "b.2", "a.1" })
 		for _, tt := range append(badOpenings[:len(badOpenings):len(badOpenings)], badOpenings[0]) {
 			a.answer = func(stream peerv1.Peer_StreamServer) error {
 				f := proto.Clone(tt.frame).(*peerv1.StreamFrame)
-				if o := f.GetOpening(); o != nil {
+				if o := f.GetHandshake(); o != nil {
 					o.From, o.To = o.To, o.From
 				}
 				if err := stream.Send(f); err != nil {
@@ -423,7 +423,7 @@ func TestPeerStreamRefusesFrames(t *testing.T) {
 		frame *peerv1.StreamFrame
 		says  string
 	}{
-		{"another opening", opens(func(*peerv1.StreamOpening) {}), "opening"},
+		{"another opening", opens(func(*peerv1.StreamHandshake) {}), "opening"},
 		{"nothing", &peerv1.StreamFrame{}, "frame"},
 		{"no channel", fragment(0, 1), "channel"},
 		{"an unknown channel", fragment(3, 1), "channel"},
@@ -439,7 +439,7 @@ func TestPeerStreamRefusesFrames(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				stream.Send(opens(func(*peerv1.StreamOpening) {}))
+				stream.Send(opens(func(*peerv1.StreamHandshake) {}))
 				accepting := <-a.accepted
 				stream.Recv()
 				stream.Send(tt.frame)
@@ -527,7 +527,7 @@ func FuzzPeerStream(f *testing.F) {
 	}
 	n := serve(f, &backend{}, func(cfg *server.Config) { cfg.Peer = a })
 	cc := clientConn(f, n.addr, nil)
-	opening, err := proto.Marshal(opens(func(*peerv1.StreamOpening) {}))
+	opening, err := proto.Marshal(opens(func(*peerv1.StreamHandshake) {}))
 	if err != nil {
 		f.Fatal(err)
 	}

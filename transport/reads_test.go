@@ -300,7 +300,7 @@ func TestAnswersAreValidated(t *testing.T) {
 	}
 	// Of a later release: what it does not know it passes on, or leaves out.
 	conn := pose(t, &impostor{
-		lease:   &coorddv1.LeaseStatus{Name: "a", Last: &coorddv1.NotHeld{Token: 1, Why: 99}},
+		lease:   &coorddv1.LeaseStatus{Name: "a", Last: &coorddv1.NotHeld{Token: 1, Reason: 99}},
 		waiter:  &coorddv1.Waiter{Attempt: leases.NewID().String(), WaitingMs: 1<<64 - 1},
 		changes: []*coorddv1.WatchResponse{{Changes: []*coorddv1.Change{{Kind: 99, Name: "a", Token: 1, Free: true}}}},
 	})

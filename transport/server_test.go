@@ -57,7 +57,7 @@ func streamOpener() *coorddv1.SessionRequest {
 func calls(c ...*coorddv1.Call) *coorddv1.SessionRequest { return &coorddv1.SessionRequest{Calls: c} }
 
 func renewal(id uint64) *coorddv1.Call {
-	return &coorddv1.Call{Id: id, Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Held: []*coorddv1.Held{{Name: "a", Token: 1}}}}}
+	return &coorddv1.Call{Id: id, Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Leases: []*coorddv1.LeaseRef{{Name: "a", Token: 1}}}}}
 }
 
 // ending reads the stream to its end and returns its final status, which the
@@ -89,9 +89,9 @@ func TestBrokenRulesEndTheStream(t *testing.T) {
 		many[i] = renewal(uint64(i + 1))
 	}
 	long := renewal(1)
-	long.GetRenew().Held[0].Name = strings.Repeat("n", 2<<20)
+	long.GetRenew().Leases[0].Name = strings.Repeat("n", 2<<20)
 	longish := renewal(1)
-	longish.GetRenew().Held[0].Name = strings.Repeat("n", 1<<20)
+	longish.GetRenew().Leases[0].Name = strings.Repeat("n", 1<<20)
 	zeros := streamOpener()
 	zeros.Open.Session = make([]byte, 16)
 	short := streamOpener()
@@ -193,23 +193,23 @@ func TestBadCallsAreAnswered(t *testing.T) {
 		change(a)
 		return &coorddv1.Call{Call: &coorddv1.Call_Acquire{Acquire: a}}
 	}
-	renew := func(held ...*coorddv1.Held) *coorddv1.Call {
-		return &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Held: held}}}
+	renew := func(held ...*coorddv1.LeaseRef) *coorddv1.Call {
+		return &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Leases: held}}}
 	}
-	transfer := func(held *coorddv1.Held, to []byte) *coorddv1.Call {
-		return &coorddv1.Call{Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Held: held, To: to}}}
+	transfer := func(held *coorddv1.LeaseRef, to []byte) *coorddv1.Call {
+		return &coorddv1.Call{Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Lease: held, To: to}}}
 	}
 	// One bad lease behind a good one.
-	claimed := func(change func(*coorddv1.Claimed)) *coorddv1.Call {
-		bad := &coorddv1.Claimed{Held: &coorddv1.Held{Name: "a", Token: 1}, TtlMs: 5000}
+	claimed := func(change func(*coorddv1.ReclaimLease)) *coorddv1.Call {
+		bad := &coorddv1.ReclaimLease{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, TtlMs: 5000}
 		good := proto.CloneOf(bad)
 		change(bad)
-		return &coorddv1.Call{Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{Epoch: 2, Claimed: []*coorddv1.Claimed{good, bad}}}}
+		return &coorddv1.Call{Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{Epoch: 2, Leases: []*coorddv1.ReclaimLease{good, bad}}}}
 	}
 	reclaim := func(epoch uint32, n int) *coorddv1.Call {
-		c := claimed(func(*coorddv1.Claimed) {})
+		c := claimed(func(*coorddv1.ReclaimLease) {})
 		r := c.GetReclaim()
-		r.Epoch, r.Claimed = epoch, slices.Repeat(r.Claimed[:1], n)
+		r.Epoch, r.Leases = epoch, slices.Repeat(r.Leases[:1], n)
 		return c
 	}
 	cases := []struct {
@@ -228,30 +228,30 @@ func TestBadCallsAreAnswered(t *testing.T) {
 		{"a long label", "owner label", acquire(func(a *coorddv1.Acquire) { a.Owner = &coorddv1.Owner{Label: strings.Repeat("l", 129)} })},
 		{"long attributes", "attributes", acquire(func(a *coorddv1.Acquire) { a.Attributes = make([]byte, 513) })},
 		{"nothing to renew", "held", renew()},
-		{"too much to renew", "held", renew(make([]*coorddv1.Held, wire.MaxRenewLeases+1)...)},
-		{"a renewal without a name", "name", renew(&coorddv1.Held{Token: 1})},
-		{"a renewal without a token", "token", renew(&coorddv1.Held{Name: "a"})},
-		{"a token out of range", "token", renew(&coorddv1.Held{Name: "a", Token: uint64(tokens.Max) + 1})},
+		{"too much to renew", "held", renew(make([]*coorddv1.LeaseRef, wire.MaxRenewLeases+1)...)},
+		{"a renewal without a name", "name", renew(&coorddv1.LeaseRef{Token: 1})},
+		{"a renewal without a token", "token", renew(&coorddv1.LeaseRef{Name: "a"})},
+		{"a token out of range", "token", renew(&coorddv1.LeaseRef{Name: "a", Token: uint64(tokens.Max) + 1})},
 		{"nothing to reclaim", "claimed", reclaim(2, 0)},
 		{"too much to reclaim", "claimed", reclaim(2, wire.MaxReclaimLeases+1)},
 		{"a reclaim without an epoch", "epoch", reclaim(0, 1)},
 		{"a reclaim in an epoch out of range", "epoch", reclaim(tokens.MaxEpoch+1, 1)},
-		{"a reclaim of nothing in particular", "name", claimed(func(c *coorddv1.Claimed) { c.Held = nil })},
-		{"a reclaim without a name", "name", claimed(func(c *coorddv1.Claimed) { c.Held.Name = "" })},
-		{"a reclaim of a reserved name", "name", claimed(func(c *coorddv1.Claimed) { c.Held.Name = "@a" })},
-		{"a reclaim without a token", "token", claimed(func(c *coorddv1.Claimed) { c.Held.Token = 0 })},
-		{"a reclaim of a token out of range", "token", claimed(func(c *coorddv1.Claimed) { c.Held.Token = uint64(tokens.Max) + 1 })},
-		{"a reclaim without a TTL", "ttl", claimed(func(c *coorddv1.Claimed) { c.TtlMs = 0 })},
-		{"a reclaim with a long TTL", "ttl", claimed(func(c *coorddv1.Claimed) { c.TtlMs = 300_001 })},
-		{"a reclaim with a long host", "owner host", claimed(func(c *coorddv1.Claimed) { c.Owner = &coorddv1.Owner{Host: strings.Repeat("h", 129)} })},
-		{"a reclaim with long attributes", "attributes", claimed(func(c *coorddv1.Claimed) { c.Attributes = make([]byte, 513) })},
-		{"a reclaim of before 1970", "acquired at", claimed(func(c *coorddv1.Claimed) { c.AcquiredAtUnixMs = -1 })},
-		{"a reclaim of after 9999", "acquired at", claimed(func(c *coorddv1.Claimed) { c.AcquiredAtUnixMs = 1<<63 - 1 })},
+		{"a reclaim of nothing in particular", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease = nil })},
+		{"a reclaim without a name", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "" })},
+		{"a reclaim of a reserved name", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "@a" })},
+		{"a reclaim without a token", "token", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Token = 0 })},
+		{"a reclaim of a token out of range", "token", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Token = uint64(tokens.Max) + 1 })},
+		{"a reclaim without a TTL", "ttl", claimed(func(c *coorddv1.ReclaimLease) { c.TtlMs = 0 })},
+		{"a reclaim with a long TTL", "ttl", claimed(func(c *coorddv1.ReclaimLease) { c.TtlMs = 300_001 })},
+		{"a reclaim with a long host", "owner host", claimed(func(c *coorddv1.ReclaimLease) { c.Owner = &coorddv1.Owner{Host: strings.Repeat("h", 129)} })},
+		{"a reclaim with long attributes", "attributes", claimed(func(c *coorddv1.ReclaimLease) { c.Attributes = make([]byte, 513) })},
+		{"a reclaim of before 1970", "acquired at", claimed(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = -1 })},
+		{"a reclaim of after 9999", "acquired at", claimed(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = 1<<63 - 1 })},
 		{"a release of nothing", "name", &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{}}}},
 		{"a transfer of nothing", "name", transfer(nil, id)},
-		{"a transfer without a token", "token", transfer(&coorddv1.Held{Name: "a"}, id)},
-		{"a transfer to nobody", "to", transfer(&coorddv1.Held{Name: "a", Token: 1}, nil)},
-		{"a transfer to zeros", "to", transfer(&coorddv1.Held{Name: "a", Token: 1}, make([]byte, 16))},
+		{"a transfer without a token", "token", transfer(&coorddv1.LeaseRef{Name: "a"}, id)},
+		{"a transfer to nobody", "to", transfer(&coorddv1.LeaseRef{Name: "a", Token: 1}, nil)},
+		{"a transfer to zeros", "to", transfer(&coorddv1.LeaseRef{Name: "a", Token: 1}, make([]byte, 16))},
 		{"a withdrawal of nothing", "attempt", &coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: "a"}}}},
 		{"a withdrawal without a name", "name", &coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Attempt: id}}}},
 		{"a call of no kind", "call", &coorddv1.Call{}},

@@ -190,7 +190,7 @@ func (s *session) Release(ctx context.Context, h leases.Ref) error {
 	if err := h.Validate(); err != nil {
 		return err
 	}
-	_, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{Held: wire.ToRef(h)}}})
+	_, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{Lease: wire.ToRef(h)}}})
 	return err
 }
 
@@ -214,12 +214,12 @@ func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (boo
 func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	var msgs []*coorddv1.Call
 	for part := range slices.Chunk(held, wire.MaxRenewLeases) {
-		renew := &coorddv1.Renew{Held: make([]*coorddv1.Held, len(part))}
+		renew := &coorddv1.Renew{Leases: make([]*coorddv1.LeaseRef, len(part))}
 		for i, h := range part {
 			if err := h.Validate(); err != nil {
 				return nil, err
 			}
-			renew.Held[i] = wire.ToRef(h)
+			renew.Leases[i] = wire.ToRef(h)
 		}
 		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: renew}})
 	}
@@ -233,12 +233,12 @@ func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Recla
 	}
 	var msgs []*coorddv1.Call
 	for part := range slices.Chunk(held, wire.MaxReclaimLeases) {
-		reclaim := &coorddv1.Reclaim{Epoch: epoch, Claimed: make([]*coorddv1.Claimed, len(part))}
+		reclaim := &coorddv1.Reclaim{Epoch: epoch, Leases: make([]*coorddv1.ReclaimLease, len(part))}
 		for i, c := range part {
 			if err := wire.ValidateReclaim(c); err != nil {
 				return nil, err
 			}
-			reclaim.Claimed[i] = wire.ToReclaimLease(c)
+			reclaim.Leases[i] = wire.ToReclaimLease(c)
 		}
 		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Reclaim{Reclaim: reclaim}})
 	}
@@ -263,7 +263,7 @@ func (s *session) doBatch(ctx context.Context, msgs []*coorddv1.Call) ([]error, 
 			}
 			return nil, err
 		}
-		want := len(c.msg.GetRenew().GetHeld()) + len(c.msg.GetReclaim().GetClaimed())
+		want := len(c.msg.GetRenew().GetLeases()) + len(c.msg.GetReclaim().GetLeases())
 		if len(r.Renewed) != want {
 			return nil, &wire.InternalError{Reason: fmt.Sprintf("node %s returned %d results for %d leases", s.info.Node, len(r.Renewed), want)}
 		}

@@ -213,7 +213,7 @@ func (q *twoSites) changes() (reasons []string) {
 	for i := range q.nodes {
 		if c := q.view(i); c != nil {
 			for _, change := range c.GetAuthority().GetHistory() {
-				reasons = append(reasons, change.GetWhy())
+				reasons = append(reasons, change.GetReason())
 			}
 			return slices.Compact(reasons)
 		}

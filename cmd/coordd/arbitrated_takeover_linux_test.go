@@ -172,16 +172,16 @@ func TestLeaderServesDuringArbiterOutage(t *testing.T) {
 		cut := clock.System().Now()
 		q.network.partition(q.nodes, theArbiter)
 		q.waitFor("promises keep the window open", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
-			return c.GetServing() && c.GetAuthority().GetWindowBy() == string(authority.ByUnanimity)
+			return c.GetServing() && c.GetAuthority().GetWindowSource() == string(authority.ByUnanimity)
 		})
 		b.runFor(3 * testAuthorityLease)
 		_, during := q.waitLeader("still")
-		if during.GetTerm() != before.GetTerm() || during.GetAuthority().GetWindowBy() != string(authority.ByUnanimity) {
+		if during.GetTerm() != before.GetTerm() || during.GetAuthority().GetWindowSource() != string(authority.ByUnanimity) {
 			t.Errorf("got %v, want the leader of term %d by unanimity", during, before.GetTerm())
 		}
 		q.network.heal()
 		q.waitFor("the arbiter keeps the window open", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
-			return c.GetServing() && c.GetAuthority().GetWindowBy() == string(authority.ByArbiter)
+			return c.GetServing() && c.GetAuthority().GetWindowSource() == string(authority.ByArbiter)
 		})
 		paused := b.pause(cut)
 		t.Logf("the longest time without a grant: %v without the arbiter, %v before", paused, usual)
@@ -218,7 +218,7 @@ func TestLeaderLossNeedsNoTakeover(t *testing.T) {
 		b.waitGrants("the third leader grants leases")
 		b.runFor(2 * testAuthorityLease)
 		q.members[stopped].signal(syscall.SIGCONT)
-		if c := q.view(stopped); c.GetTerm() <= before.GetTerm() && c.GetAuthority().GetWindowLeftMs() > 0 {
+		if c := q.view(stopped); c.GetTerm() <= before.GetTerm() && c.GetAuthority().GetWindowRemainingMs() > 0 {
 			t.Errorf("got %v, want a closed window on the resumed node", c)
 		}
 		if after.GetTerm() <= before.GetTerm() {

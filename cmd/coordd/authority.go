@@ -91,7 +91,7 @@ func viewChanges(changes []*coorddv1.AuthorityChange) []transitionView {
 	all := []transitionView{}
 	for _, c := range changes {
 		all = append(all, transitionView{
-			Epoch: c.GetEpoch(), Mode: authority.Mode(c.GetMode()), Node: c.GetNode(), Reason: authority.Reason(c.GetWhy()),
+			Epoch: c.GetEpoch(), Mode: authority.Mode(c.GetMode()), Node: c.GetNode(), Reason: authority.Reason(c.GetReason()),
 			At: time.UnixMilli(c.GetAtUnixMs()).UTC(),
 		})
 	}
@@ -159,9 +159,9 @@ func viewAuthority(a *coorddv1.Authority) *authorityView {
 	}
 	return &authorityView{
 		Mode: authority.Mode(a.GetMode()), Epoch: a.GetEpoch(), RaftEpoch: a.GetRaftEpoch(), Group: a.GetGroup(),
-		Owner: a.GetOwner(), OwnerTerm: a.GetOwnerTerm(), Sequence: a.GetSequence(), Candidates: append([]string{}, a.GetTakers()...),
-		TTLCeilingMS: a.GetTtlCeilingMs(), GraceDone: a.GetGraceDone(), GraceRemainingMS: a.GetGraceLeftMs(), Pinned: a.GetHeld(),
-		LeaseMS: a.GetLeaseMs(), MaxClockDrift: a.GetRho(), WindowRemainingMS: a.GetWindowLeftMs(), WindowBy: a.GetWindowBy(),
+		Owner: a.GetOwner(), OwnerTerm: a.GetOwnerTerm(), Sequence: a.GetSequence(), Candidates: append([]string{}, a.GetTakeoverCandidates()...),
+		TTLCeilingMS: a.GetTtlCeilingMs(), GraceDone: a.GetGraceDone(), GraceRemainingMS: a.GetGraceRemainingMs(), Pinned: a.GetPinned(),
+		LeaseMS: a.GetLeaseMs(), MaxClockDrift: a.GetMaxClockDrift(), WindowRemainingMS: a.GetWindowRemainingMs(), WindowBy: a.GetWindowSource(),
 		Arbiter: viewHealth(a.GetArbiter()),
 		Shards: shardsView{
 			Count: a.GetShards().GetCount(), Bytes: a.GetShards().GetBytes(),

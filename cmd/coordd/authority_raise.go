@@ -50,7 +50,7 @@ The epoch cannot be lowered again, and ends at %d.`, node.MaxRequestedEpoch, tok
 func raiseEpoch(ctx context.Context, op *adminFlags, to uint32) (view raisedView, err error) {
 	err = op.run(ctx, func(ctx context.Context, c adminv1.AdminClient) error {
 		resp, err := c.RaiseEpoch(ctx, &adminv1.RaiseEpochRequest{To: to})
-		view = raisedView{Epoch: resp.GetEpoch(), Before: resp.GetBefore(), Next: tokens.Token(resp.GetNext())}
+		view = raisedView{Epoch: resp.GetEpoch(), Before: resp.GetPreviousEpoch(), Next: tokens.Token(resp.GetNextToken())}
 		return err
 	})
 	return view, err

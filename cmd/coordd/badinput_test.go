@@ -300,7 +300,7 @@ func (b *badInput) request(t *testing.T, method, path, body string, changes ...f
 func (b *badInput) wantInvalid(t *testing.T, what string, a response, status int, field, valid string) {
 	t.Helper()
 	f := a.apiError()
-	if a.status != status || f.Code != "INVALID" || f.Details["field"] != field || !strings.Contains(fmt.Sprint(f.Details["bounds"]), valid) ||
+	if a.status != status || f.Code != "INVALID" || f.Details["field"] != field || !strings.Contains(fmt.Sprint(f.Details["expected"]), valid) ||
 		!strings.Contains(f.Message, field) || !strings.Contains(f.Message, valid) || len(a.body) > 4000 {
 		t.Errorf("%s over HTTP: got %d %.300s, want %d INVALID: %s must be %s", what, a.status, a.body, status, field, valid)
 	}
@@ -401,7 +401,7 @@ func (b *badInput) streamCalls(t *testing.T) {
 		t.Fatalf("got %v, want it opened", first)
 	}
 	id, long := leases.NewID(), strings.Repeat("n", 513)
-	held := &coorddv1.Held{Name: "a", Token: 1}
+	held := &coorddv1.LeaseRef{Name: "a", Token: 1}
 	acquire := func(change func(*coorddv1.Acquire)) *coorddv1.Call {
 		a := &coorddv1.Acquire{Name: "a", Attempt: id[:], TtlMs: 5000}
 		change(a)
@@ -410,22 +410,22 @@ func (b *badInput) streamCalls(t *testing.T) {
 	withdraw := func(name string, attempt []byte) *coorddv1.Call {
 		return &coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: name, Attempt: attempt}}}
 	}
-	renew := func(held ...*coorddv1.Held) *coorddv1.Call {
-		return &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Held: held}}}
+	renew := func(held ...*coorddv1.LeaseRef) *coorddv1.Call {
+		return &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Leases: held}}}
 	}
-	reclaim := func(epoch uint32, claimed ...*coorddv1.Claimed) *coorddv1.Call {
-		return &coorddv1.Call{Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{Epoch: epoch, Claimed: claimed}}}
+	reclaim := func(epoch uint32, claimed ...*coorddv1.ReclaimLease) *coorddv1.Call {
+		return &coorddv1.Call{Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{Epoch: epoch, Leases: claimed}}}
 	}
-	claimed := func(change func(*coorddv1.Claimed)) *coorddv1.Claimed {
-		c := &coorddv1.Claimed{Held: &coorddv1.Held{Name: "a", Token: 1}, TtlMs: 5000}
+	claimed := func(change func(*coorddv1.ReclaimLease)) *coorddv1.ReclaimLease {
+		c := &coorddv1.ReclaimLease{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, TtlMs: 5000}
 		change(c)
 		return c
 	}
-	release := func(held *coorddv1.Held) *coorddv1.Call {
-		return &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{Held: held}}}
+	release := func(held *coorddv1.LeaseRef) *coorddv1.Call {
+		return &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{Lease: held}}}
 	}
-	transfer := func(held *coorddv1.Held, to []byte) *coorddv1.Call {
-		return &coorddv1.Call{Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Held: held, To: to}}}
+	transfer := func(held *coorddv1.LeaseRef, to []byte) *coorddv1.Call {
+		return &coorddv1.Call{Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Lease: held, To: to}}}
 	}
 	type bad struct {
 		field, valid string
@@ -445,24 +445,24 @@ func (b *badInput) streamCalls(t *testing.T) {
 		{"owner site", "at most 128 bytes", acquire(func(a *coorddv1.Acquire) { a.Owner = &coorddv1.Owner{Site: "\x07"} })},
 		{"owner host", "at most 128 bytes", acquire(func(a *coorddv1.Acquire) { a.Owner = &coorddv1.Owner{Host: long} })},
 		{"held", "1 to 1024 leases", renew()},
-		{"held", "1 to 1024 leases", renew(slices.Repeat([]*coorddv1.Held{held}, 1025)...)},
-		{"name", "1 to 512 bytes", renew(held, &coorddv1.Held{Token: 1})},
-		{"token", "1 to 9007199254740991", renew(held, &coorddv1.Held{Name: "a"})},
-		{"epoch", "1 to 2097151", reclaim(0, claimed(func(*coorddv1.Claimed) {}))},
-		{"epoch", "1 to 2097151", reclaim(1<<32-1, claimed(func(*coorddv1.Claimed) {}))},
+		{"held", "1 to 1024 leases", renew(slices.Repeat([]*coorddv1.LeaseRef{held}, 1025)...)},
+		{"name", "1 to 512 bytes", renew(held, &coorddv1.LeaseRef{Token: 1})},
+		{"token", "1 to 9007199254740991", renew(held, &coorddv1.LeaseRef{Name: "a"})},
+		{"epoch", "1 to 2097151", reclaim(0, claimed(func(*coorddv1.ReclaimLease) {}))},
+		{"epoch", "1 to 2097151", reclaim(1<<32-1, claimed(func(*coorddv1.ReclaimLease) {}))},
 		{"claimed", "1 to 256 leases", reclaim(1)},
-		{"claimed", "1 to 256 leases", reclaim(1, slices.Repeat([]*coorddv1.Claimed{claimed(func(*coorddv1.Claimed) {})}, 257)...)},
-		{"name", "1 to 512 bytes", reclaim(1, claimed(func(c *coorddv1.Claimed) { c.Held = nil }))},
-		{"token", "1 to 9007199254740991", reclaim(1, claimed(func(c *coorddv1.Claimed) { c.Held.Token = 1 << 53 }))},
-		{"ttl", "1s to 5m0s", reclaim(1, claimed(func(c *coorddv1.Claimed) { c.TtlMs = 0 }))},
-		{"attributes", "at most 512 bytes", reclaim(1, claimed(func(c *coorddv1.Claimed) { c.Attributes = make([]byte, 513) }))},
-		{"owner label", "at most 128 bytes", reclaim(1, claimed(func(c *coorddv1.Claimed) { c.Owner = &coorddv1.Owner{Label: long} }))},
-		{"acquired at", "milliseconds since 1970", reclaim(1, claimed(func(c *coorddv1.Claimed) { c.AcquiredAtUnixMs = -1 }))},
+		{"claimed", "1 to 256 leases", reclaim(1, slices.Repeat([]*coorddv1.ReclaimLease{claimed(func(*coorddv1.ReclaimLease) {})}, 257)...)},
+		{"name", "1 to 512 bytes", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Lease = nil }))},
+		{"token", "1 to 9007199254740991", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Token = 1 << 53 }))},
+		{"ttl", "1s to 5m0s", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.TtlMs = 0 }))},
+		{"attributes", "at most 512 bytes", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Attributes = make([]byte, 513) }))},
+		{"owner label", "at most 128 bytes", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Owner = &coorddv1.Owner{Label: long} }))},
+		{"acquired at", "milliseconds since 1970", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = -1 }))},
 		{"name", "1 to 512 bytes", release(nil)},
-		{"token", "1 to 9007199254740991", release(&coorddv1.Held{Name: "a"})},
-		{"token", "1 to 9007199254740991", release(&coorddv1.Held{Name: "a", Token: 1<<64 - 1})},
+		{"token", "1 to 9007199254740991", release(&coorddv1.LeaseRef{Name: "a"})},
+		{"token", "1 to 9007199254740991", release(&coorddv1.LeaseRef{Name: "a", Token: 1<<64 - 1})},
 		{"name", "1 to 512 bytes", transfer(nil, id[:])},
-		{"token", "1 to 9007199254740991", transfer(&coorddv1.Held{Name: "a", Token: 1 << 53}, id[:])},
+		{"token", "1 to 9007199254740991", transfer(&coorddv1.LeaseRef{Name: "a", Token: 1 << 53}, id[:])},
 		{"name", "1 to 512 bytes", withdraw("", id[:])},
 		{"name", "1 to 512 bytes", withdraw(long, id[:])},
 	}

@@ -47,8 +47,8 @@ briefly, and holders keep their leases and tokens.`,
 			}
 			defer showProgress(cmd.ErrOrStderr(), what, op.timeout)()
 			err := op.run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
-				resp, err := c.HandOver(ctx, &adminv1.HandOverRequest{To: to.value})
-				view.Epoch, view.TookMS = resp.GetEpoch(), resp.GetTookMs()
+				resp, err := c.Handover(ctx, &adminv1.HandoverRequest{To: to.value})
+				view.Epoch, view.TookMS = resp.GetEpoch(), resp.GetPauseMs()
 				return err
 			})
 			if err != nil {
@@ -102,7 +102,7 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 			var view takeoverView
 			defer showProgress(cmd.ErrOrStderr(), "waiting for the authority lease to expire", op.timeout)()
 			err := op.run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
-				resp, err := c.TakeOver(ctx, &adminv1.TakeOverRequest{})
+				resp, err := c.Takeover(ctx, &adminv1.TakeoverRequest{})
 				view.Epoch = resp.GetEpoch()
 				return err
 			})

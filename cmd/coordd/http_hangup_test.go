@@ -125,7 +125,7 @@ func (h *disconnects) whileQueued(t *testing.T) {
 			kill(t, cmd)
 			eventually(t, 20*time.Second, "the queue is empty", func() bool { return len(queueAt(t, h.urls[0], name)) == 0 })
 			release()
-			if l := leaseAt(t, h.urls[0], name); l.Held || l.Last.GetNextToken() != 0 || l.Last.Why != coorddv1.Why_WHY_RELEASED {
+			if l := leaseAt(t, h.urls[0], name); l.Held || l.Last.GetNextToken() != 0 || l.Last.Reason != coorddv1.EndReason_END_REASON_RELEASED {
 				t.Errorf("%s, at member %d: got %v, want no successor", source, i, l)
 			}
 		}
@@ -272,7 +272,7 @@ func (h *disconnects) settle(t *testing.T, k killed, f *outcomes) {
 	case k.attempt == nil:
 		var l *coorddv1.LeaseStatus
 		eventually(t, 20*time.Second, "the orphan is withdrawn", func() bool { l = leaseAt(t, url, k.name); return !l.Held })
-		if l.Last.GetWhy() == coorddv1.Why_WHY_WITHDRAWN {
+		if l.Last.GetReason() == coorddv1.EndReason_END_REASON_WITHDRAWN {
 			f.withdrawn++
 		} else {
 			f.ungranted++

@@ -135,7 +135,7 @@ func testHTTPExhausted(t *testing.T, s *testCluster) {
 	eventually(t, 20*time.Second, "one waits", func() bool { return len(queueAt(t, s.url(0), "exhausted")) == 1 })
 	for i := range s.members {
 		post(t, s.url(i)+"/v1/acquire", fields{"name": "exhausted", "ttl_ms": 5000, "wait_ms": 1000}).
-			wantError(429, "EXHAUSTED", "waiters for one name", `"bound":"1"`, `"flag":"--max-waiters-per-name"`)
+			wantError(429, "EXHAUSTED", "waiters for one name", `"limit":"1"`, `"flag":"--max-waiters-per-name"`)
 	}
 	post(t, s.url(2)+"/v1/release", holderFields(g)).ok()
 	successor := new(coorddv1.AcquireResponse)

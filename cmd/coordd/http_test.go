@@ -255,7 +255,7 @@ func testHTTPErrors(t *testing.T, urls []string) {
 
 		for _, wait := range []int{0, 50} {
 			f := post(t, acquire, fields{"name": name, "ttl_ms": 5000, "wait_ms": wait}).wantError(409, "HELD", `is held by errors on host7 (pid 7)`, "for at most ")
-			if ms, ok := f.Details["at_most_ms"].(float64); !ok || ms <= 0 || ms > 60_600 || f.Details["name"] != name || f.Details["waiters"] != 0.0 || f.Details["since_unix_ms"] == "0" {
+			if ms, ok := f.Details["max_remaining_ms"].(float64); !ok || ms <= 0 || ms > 60_600 || f.Details["name"] != name || f.Details["waiters"] != 0.0 || f.Details["since_unix_ms"] == "0" {
 				t.Errorf("got %v, want the holder and the remaining time", f.Details)
 			}
 		}
@@ -272,7 +272,7 @@ func testHTTPErrors(t *testing.T, urls []string) {
 		post(t, acquire, req).wantError(400, "INVALID", "ttl", "the attempt")
 
 		post(t, url+"/v1/release", holderFields(g)).ok()
-		post(t, url+"/v1/release", holderFields(g)).wantError(404, "NOT_HELD", "it was released", `"reason":"WHY_RELEASED"`)
+		post(t, url+"/v1/release", holderFields(g)).wantError(404, "NOT_HELD", "it was released", `"reason":"END_REASON_RELEASED"`)
 		post(t, url+"/v1/renew", holderFields(g)).wantError(404, "NOT_HELD", "it was released")
 		transfer := holderFields(g)
 		transfer["to"] = attempt
@@ -280,11 +280,11 @@ func testHTTPErrors(t *testing.T, urls []string) {
 
 		post(t, url+"/v1/withdraw", fields{"name": name, "session": session, "attempt": attempt}).ok()
 		req["ttl_ms"] = 60_000
-		post(t, acquire, req).wantError(404, "NOT_HELD", "it was withdrawn", `"reason":"WHY_WITHDRAWN"`)
+		post(t, acquire, req).wantError(404, "NOT_HELD", "it was withdrawn", `"reason":"END_REASON_WITHDRAWN"`)
 
 		expiring := mustAcquire(t, url, fields{"name": name, "ttl_ms": 1000})
 		eventually(t, 20*time.Second, "it has expired", func() bool { return !leaseAt(t, url, name).Held })
-		post(t, url+"/v1/renew", holderFields(expiring)).wantError(404, "NOT_HELD", "it has expired", `"reason":"WHY_EXPIRED"`)
+		post(t, url+"/v1/renew", holderFields(expiring)).wantError(404, "NOT_HELD", "it has expired", `"reason":"END_REASON_EXPIRED"`)
 
 		get(t, url+"/v1/watch", "epoch=7", "revision=1").wantError(410, "MISSED", `"from":{"epoch":7,"revision":"1"}`, `"newest":`, "list the leases again")
 	}

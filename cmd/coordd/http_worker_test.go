@@ -217,7 +217,7 @@ func testWorkerWorks(t *testing.T, urls []string) {
 	if len(all) != 1 || all[0].steps != 40 || time.Duration(all[0].last-all[0].first) < 3*time.Second {
 		t.Errorf("got %+v, want 40 steps under one token, for longer than 3s", all)
 	}
-	if l := leaseAt(t, urls[0], "works"); l.Held || l.Last.GetWhy() != coorddv1.Why_WHY_RELEASED {
+	if l := leaseAt(t, urls[0], "works"); l.Held || l.Last.GetReason() != coorddv1.EndReason_END_REASON_RELEASED {
 		t.Errorf("got %v, want it released", l)
 	}
 }

@@ -51,7 +51,7 @@ to the TTL, and only fencing protects your data.`,
 			op.retryUnavailable = true // a break is idempotent
 			err := op.run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
 				resp, err := c.Break(ctx, &adminv1.BreakRequest{Name: held.Name, Token: uint64(held.Token), Now: now})
-				view.MaxRemainingMS = resp.GetAtMostMs()
+				view.MaxRemainingMS = resp.GetMaxRemainingMs()
 				view.Ended = resp.GetEnded()
 				return err
 			})

@@ -108,7 +108,7 @@ func viewCluster(c *coorddv1.ClusterStatus) clusterView {
 		State:             c.GetState(),
 		Drills:            c.GetDrills(),
 		Authority:         viewAuthority(c.GetAuthority()),
-		JobState:          viewJobState(c.GetShared()),
+		JobState:          viewJobState(c.GetJobState()),
 	}
 	view.Serving = view.Serving && !view.Authority.inGracePeriod() // no new grants in a grace period
 	if view.Serving {

@@ -24,15 +24,15 @@ type jobStateView struct {
 	GossipMembers   *uint32  `json:"gossip_members,omitempty"` // nil without gossip
 }
 
-func viewJobState(s *coorddv1.Shared) *jobStateView {
+func viewJobState(s *coorddv1.JobState) *jobStateView {
 	if s == nil {
 		return nil
 	}
 	names := func(all []string) []string { return append([]string{}, all...) }
 	return &jobStateView{
 		Checkpoints: s.GetCheckpoints(), CheckpointBytes: s.GetCheckpointBytes(),
-		Synced: s.GetSynced(), Unsynced: names(s.GetUnsynced()), Disconnected: names(s.GetUnheard()),
-		Droppable: s.GetDroppable(), Waiting: names(s.GetWaiting()),
+		Synced: s.GetSynced(), Unsynced: names(s.GetUnsynced()), Disconnected: names(s.GetDisconnected()),
+		Droppable: s.GetCompactable(), Waiting: names(s.GetCompactionPendingMembers()),
 		Topics: s.GetTopics(), Messages: s.GetMessages(), TopicBytes: s.GetTopicBytes(),
 		GossipMembers: s.GossipMembers,
 	}

@@ -45,30 +45,30 @@ func TestStatusOutput(t *testing.T) {
 		{name: "raft-window", resp: arbiterStatus(nil)},
 		{name: "drills", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) { c.Drills = true })},
 		{name: "shared", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
-			c.Shared = &coorddv1.Shared{Checkpoints: 12, CheckpointBytes: 34567, Synced: true, Topics: 2, Messages: 40, TopicBytes: 56789, GossipMembers: new(uint32(3))}
+			c.JobState = &coorddv1.JobState{Checkpoints: 12, CheckpointBytes: 34567, Synced: true, Topics: 2, Messages: 40, TopicBytes: 56789, GossipMembers: new(uint32(3))}
 			c.Members[0].Unsynced = true
 		})},
 		{name: "shared-unsynced", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
-			c.Shared = &coorddv1.Shared{
-				Checkpoints: 12, CheckpointBytes: 34567, Unsynced: []string{"n1", "n3"}, Unheard: []string{"n3"},
-				Droppable: 7, Waiting: []string{"n3"},
+			c.JobState = &coorddv1.JobState{
+				Checkpoints: 12, CheckpointBytes: 34567, Unsynced: []string{"n1", "n3"}, Disconnected: []string{"n3"},
+				Compactable: 7, CompactionPendingMembers: []string{"n3"},
 			}
 			c.Members[1].Unsynced = true
 			c.Members[0].Voter, c.Members[0].Note, c.Members[0].Unsynced = false, "catching up", true
 			c.Members = append(c.Members, &coorddv1.Member{Name: "n3", ServerId: "n3.0e0f", Address: "10.1.0.1:7420", Voter: true, Unsynced: true})
 		})},
 		{name: "raft-unanimity", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
-			c.Authority.WindowBy, c.Authority.WindowLeftMs = "unanimity", 2345
+			c.Authority.WindowSource, c.Authority.WindowRemainingMs = "unanimity", 2345
 			c.Authority.Arbiter = &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", RoundTripUs: 4100, Errors: 17, Error: "dial tcp: i/o timeout"}
 		})},
 		{name: "raft-no-window", code: exitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Serving, c.State = false, "waiting for a window"
-			c.Authority.WindowBy, c.Authority.WindowLeftMs = "", 0
+			c.Authority.WindowSource, c.Authority.WindowRemainingMs = "", 0
 			c.Authority.Arbiter = &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Errors: 17, Error: "dial tcp: i/o timeout"}
 		})},
 		{name: "fallback-grace", code: exitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
-			c.Authority.GraceLeftMs = 12345
+			c.Authority.GraceRemainingMs = 12345
 		})},
 		{name: "fallback", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
@@ -76,8 +76,8 @@ func TestStatusOutput(t *testing.T) {
 		})},
 		{name: "fallback-pinned", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
-			c.Authority.GraceDone, c.Authority.Held = true, true
-			c.Authority.History[1].Why = "handover"
+			c.Authority.GraceDone, c.Authority.Pinned = true, true
+			c.Authority.History[1].Reason = "handover"
 		})},
 		{name: "importing", code: exitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
@@ -112,12 +112,12 @@ func arbiterStatus(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusRespons
 		},
 		Authority: &coorddv1.Authority{
 			Mode: "raft", Epoch: 7, RaftEpoch: 7, Group: "101112131415161718191a1b1c1d1e1f", Owner: "n2", OwnerTerm: 3,
-			Sequence: 4321, Takers: []string{"n1", "n2"}, TtlCeilingMs: 30000, LeaseMs: 10000, Rho: 0.01,
-			WindowLeftMs: 7200, WindowBy: "arbiter",
+			Sequence: 4321, TakeoverCandidates: []string{"n1", "n2"}, TtlCeilingMs: 30000, LeaseMs: 10000, MaxClockDrift: 0.01,
+			WindowRemainingMs: 7200, WindowSource: "arbiter",
 			Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100},
 			Shards:  &coorddv1.Shards{Count: 256, Bytes: 65536, Fullest: 17, FullestBytes: 12345},
 			History: []*coorddv1.AuthorityChange{
-				{Epoch: 7, Mode: "raft", Node: "n1", Why: "imported", AtUnixMs: 1767225600000},
+				{Epoch: 7, Mode: "raft", Node: "n1", Reason: "imported", AtUnixMs: 1767225600000},
 			},
 		},
 	}
@@ -133,8 +133,8 @@ func fallback(c *coorddv1.ClusterStatus) {
 	c.Node, c.Leader, c.LeaderAddress, c.State = "n1", "", "", "serving in fallback mode"
 	c.Members[1].Leader, c.Members[1].Reachable = false, false
 	c.Epoch, a.Epoch, a.Mode, a.Owner, a.OwnerTerm = 8, 8, "fallback", "n1", 0
-	a.WindowBy, a.WindowLeftMs = "", 0
-	a.History = append(a.History, &coorddv1.AuthorityChange{Epoch: 8, Mode: "fallback", Node: "n1", Why: "takeover", AtUnixMs: 1767225611234})
+	a.WindowSource, a.WindowRemainingMs = "", 0
+	a.History = append(a.History, &coorddv1.AuthorityChange{Epoch: 8, Mode: "fallback", Node: "n1", Reason: "takeover", AtUnixMs: 1767225611234})
 }
 
 func TestHistoryOutput(t *testing.T) {

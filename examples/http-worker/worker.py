@@ -52,7 +52,7 @@ class Grace(Exception):
     def __init__(self, error):
         super().__init__(error["message"])
         self.epoch = error["details"]["epoch"]
-        self.fresh_in = error["details"]["fresh_in_ms"] / 1000
+        self.fresh_in = error["details"]["grace_remaining_ms"] / 1000
 
 
 class Lost(Exception):

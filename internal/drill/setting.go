@@ -121,7 +121,7 @@ func (s *stage) enrol(ctx context.Context, members []*coorddv1.Member, addrs map
 		d, err := machine.describe(ctx)
 		errs = append(errs, err)
 		s.setting.forget = s.setting.forget && d.GetInMemory()
-		reform = max(reform, ofMillis(d.GetReformAfterMs()))
+		reform = max(reform, ofMillis(d.GetRebootstrapAfterMs()))
 	}
 	s.sites = halve(s.members)
 	return reform, errors.Join(errs...)

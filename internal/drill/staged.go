@@ -113,10 +113,10 @@ func (s *staged) look(ctx context.Context) (node.Status, bool) {
 	return fromStatus(r.GetCluster()), true
 }
 
-var ways = map[subject.ArbiterFault]drillv1.Way{subject.NoFault: drillv1.Way_WAY_UNSPECIFIED, subject.Cut: drillv1.Way_WAY_CUT, subject.Throttled: drillv1.Way_WAY_THROTTLED}
+var ways = map[subject.ArbiterFault]drillv1.ArbiterFault{subject.NoFault: drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED, subject.Cut: drillv1.ArbiterFault_ARBITER_FAULT_CUT, subject.Throttled: drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED}
 
 func (s *staged) inject(ctx context.Context, f faults) error {
-	req := &drillv1.InjectRequest{Silent: f.silent, Arbiter: ways[f.arbiter], ForMs: uint32(faultTime.Milliseconds())}
+	req := &drillv1.InjectRequest{Isolate: f.silent, Arbiter: ways[f.arbiter], DurationMs: uint32(faultTime.Milliseconds())}
 	for _, name := range f.cut {
 		req.Cut = append(req.Cut, s.addrs[name])
 	}
@@ -159,8 +159,8 @@ func (s *staged) start(ctx context.Context) error {
 }
 
 func (s *staged) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
-	r, err := s.drills.HandOver(ctx, &drillv1.HandOverRequest{To: to})
-	return node.AuthorityChange{Epoch: r.GetEpoch(), Took: time.Duration(r.GetTookMs()) * time.Millisecond}, s.told(err)
+	r, err := s.drills.Handover(ctx, &drillv1.HandoverRequest{To: to})
+	return node.AuthorityChange{Epoch: r.GetEpoch(), Took: time.Duration(r.GetPauseMs()) * time.Millisecond}, s.told(err)
 }
 
 func (s *staged) close() {
@@ -180,7 +180,7 @@ func fromStatus(c *coorddv1.ClusterStatus) node.Status {
 			Root: authority.Root{
 				Mode: authority.Mode(a.GetMode()), Epoch: a.GetEpoch(), GraceDone: a.GetGraceDone(), Owner: authority.Owner{Node: a.GetOwner(), Term: a.GetOwnerTerm()},
 			},
-			Sequence: a.GetSequence(), WindowRemaining: time.Duration(a.GetWindowLeftMs()) * time.Millisecond,
+			Sequence: a.GetSequence(), WindowRemaining: time.Duration(a.GetWindowRemainingMs()) * time.Millisecond,
 		}
 	}
 	return s

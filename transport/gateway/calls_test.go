@@ -147,14 +147,14 @@ func TestEveryCall(t *testing.T) {
 		{
 			name: "get", method: "GET", path: "/v1/lease?name=a%2Fb%3Ac+d%C3%BC%26",
 			want:       &coorddv1.GetRequest{Name: "a/b:c dü&"},
-			answer:     &coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Held: true, Token: token, Owner: owner, TtlMs: 1, Attributes: []byte("x"), AtMostMs: 2, Waiters: 3}},
-			answerJSON: `{"lease":{"name":"a","held":true,"token":` + tokenJSON + `,"owner":` + ownerJSON + `,"acquired_at_unix_ms":"0","ttl_ms":1,"at_most_ms":2,"waiters":3,"attributes":"eA==","last":null,"broken":false}}`,
+			answer:     &coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Held: true, Token: token, Owner: owner, TtlMs: 1, Attributes: []byte("x"), MaxRemainingMs: 2, Waiters: 3}},
+			answerJSON: `{"lease":{"name":"a","held":true,"token":` + tokenJSON + `,"owner":` + ownerJSON + `,"acquired_at_unix_ms":"0","ttl_ms":1,"max_remaining_ms":2,"waiters":3,"attributes":"eA==","last":null,"broken":false}}`,
 		},
 		{
 			name: "get, a free one", method: "GET", path: "/v1/lease?name=a",
 			want:       &coorddv1.GetRequest{Name: "a"},
-			answer:     &coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Last: &coorddv1.NotHeld{Name: "a", Token: 3, Why: coorddv1.Why_WHY_EXPIRED}}},
-			answerJSON: `{"lease":{"name":"a","held":false,"token":"0","owner":null,"acquired_at_unix_ms":"0","ttl_ms":0,"at_most_ms":0,"waiters":0,"attributes":"","last":{"name":"a","token":"3","why":"WHY_EXPIRED","next_token":"0"},"broken":false}}`,
+			answer:     &coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Last: &coorddv1.NotHeld{Name: "a", Token: 3, Reason: coorddv1.EndReason_END_REASON_EXPIRED}}},
+			answerJSON: `{"lease":{"name":"a","held":false,"token":"0","owner":null,"acquired_at_unix_ms":"0","ttl_ms":0,"max_remaining_ms":0,"waiters":0,"attributes":"","last":{"name":"a","token":"3","reason":"END_REASON_EXPIRED","next_token":"0"},"broken":false}}`,
 		},
 		{
 			name: "list", method: "GET", path: "/v1/leases?prefix=a%2F&after=a%2Fb&limit=10",
@@ -175,31 +175,31 @@ func TestEveryCall(t *testing.T) {
 		{
 			name: "check", method: "GET", path: "/v1/check?name=a%2Fb&token=9007199254740990",
 			want:       &coorddv1.CheckRequest{Name: "a/b", Token: token - 1},
-			answer:     &coorddv1.CheckResponse{Standing: coorddv1.Standing_STANDING_SUPERSEDED, NewestToken: token, Why: coorddv1.Why_WHY_EXPIRED},
-			answerJSON: `{"standing":"STANDING_SUPERSEDED","newest_token":` + tokenJSON + `,"why":"WHY_EXPIRED","broken":false}`,
+			answer:     &coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: token, Reason: coorddv1.EndReason_END_REASON_EXPIRED},
+			answerJSON: `{"token_state":"TOKEN_STATE_SUPERSEDED","newest_token":` + tokenJSON + `,"reason":"END_REASON_EXPIRED","broken":false}`,
 		},
 		{
 			name: "check, nothing is known but that it has ended", method: "GET", path: "/v1/check?name=a&token=1",
 			want:       &coorddv1.CheckRequest{Name: "a", Token: 1},
-			answer:     &coorddv1.CheckResponse{Standing: coorddv1.Standing_STANDING_ENDED},
-			answerJSON: `{"standing":"STANDING_ENDED","newest_token":"0","why":"WHY_UNSPECIFIED","broken":false}`,
+			answer:     &coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_ENDED},
+			answerJSON: `{"token_state":"TOKEN_STATE_ENDED","newest_token":"0","reason":"END_REASON_UNSPECIFIED","broken":false}`,
 		},
 		{
 			name: "status", method: "GET", path: "/v1/status", want: &coorddv1.StatusRequest{},
 			answer: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Node: "n1", Serving: true}},
 			answerJSON: `{"cluster":{"cluster":"","node":"n1","version":"","leader":"","leader_address":"","serving":true,"state":"","term":"0","epoch":0,"revision":"0",` +
-				`"leases":"0","waiters":"0","election_timeout_ms":0,"members":[],"authority":null,"drills":false,"shared":null},"lease":null}`,
+				`"leases":"0","waiters":"0","election_timeout_ms":0,"members":[],"authority":null,"drills":false,"job_state":null},"lease":null}`,
 		},
 		{
 			name: "status with an arbiter", method: "GET", path: "/v1/status", want: &coorddv1.StatusRequest{},
 			answer: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Authority: &coorddv1.Authority{
-				Mode: "fallback", Epoch: 2, RaftEpoch: 1, Takers: []string{"n1"}, GraceLeftMs: 7, Rho: 0.01,
-				History: []*coorddv1.AuthorityChange{{Epoch: 2, Mode: "fallback", Node: "n1", Why: "takeover", AtUnixMs: 1767225600000}},
+				Mode: "fallback", Epoch: 2, RaftEpoch: 1, TakeoverCandidates: []string{"n1"}, GraceRemainingMs: 7, MaxClockDrift: 0.01,
+				History: []*coorddv1.AuthorityChange{{Epoch: 2, Mode: "fallback", Node: "n1", Reason: "takeover", AtUnixMs: 1767225600000}},
 			}}},
 			answerJSON: `{"cluster":{"cluster":"","node":"","version":"","leader":"","leader_address":"","serving":false,"state":"","term":"0","epoch":0,"revision":"0",` +
 				`"leases":"0","waiters":"0","election_timeout_ms":0,"members":[],"authority":{"mode":"fallback","epoch":2,"raft_epoch":1,"group":"","owner":"","owner_term":"0","sequence":"0",` +
-				`"takers":["n1"],"ttl_ceiling_ms":0,"grace_done":false,"grace_left_ms":7,"held":false,"lease_ms":0,"rho":0.01,"window_left_ms":0,"window_by":"","arbiter":null,"shards":null,` +
-				`"history":[{"epoch":2,"mode":"fallback","node":"n1","why":"takeover","at_unix_ms":"1767225600000"}]},"drills":false,"shared":null},"lease":null}`,
+				`"takers":["n1"],"ttl_ceiling_ms":0,"grace_done":false,"grace_remaining_ms":7,"held":false,"lease_ms":0,"rho":0.01,"window_left_ms":0,"window_by":"","arbiter":null,"shards":null,` +
+				`"history":[{"epoch":2,"mode":"fallback","node":"n1","reason":"takeover","at_unix_ms":"1767225600000"}]},"drills":false,"job_state":null},"lease":null}`,
 		},
 		{
 			name: "status of a lease", method: "GET", path: "/v1/status?name=a", want: &coorddv1.StatusRequest{Name: "a"},
@@ -218,7 +218,7 @@ func TestEveryCall(t *testing.T) {
 			name: "put checkpoint", method: "POST", path: "/v1/checkpoint/put",
 			body: `{"lease":"a/b","key":"k","token":` + tokenJSON + `,"writer":"` + session + `","n":"9007199254740993","data":"AAH/","context":"1.AA","confirm":"CONFIRMATION_ALL","read":` + tokenJSON + `}`,
 			want: &coorddv1.PutCheckpointRequest{
-				Lease: "a/b", Key: "k", Token: token, Writer: session, N: 1<<53 + 1, Data: []byte{0, 1, 255}, Context: "1.AA", Confirm: coorddv1.Confirmation_CONFIRMATION_ALL, Read: token,
+				Lease: "a/b", Key: "k", Token: token, Writer: session, N: 1<<53 + 1, Data: []byte{0, 1, 255}, Context: "1.AA", Confirm: coorddv1.Confirmation_CONFIRMATION_ALL, ReadToken: token,
 			},
 			answer:     &coorddv1.PutCheckpointResponse{Receipt: &coorddv1.Receipt{Dot: "a:1", Context: "1.BB", Confirmed: coorddv1.Confirmation_CONFIRMATION_ALL, Missing: []string{"n2"}}},
 			answerJSON: `{"receipt":{"dot":"a:1","context":"1.BB","confirmed":"CONFIRMATION_ALL","missing":["n2"]}}`,

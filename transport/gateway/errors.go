@@ -112,7 +112,7 @@ func answer(w http.ResponseWriter, s *coorddv1.Status) {
 func retryAfter(ctx context.Context, h http.Header, s *coorddv1.Status) {
 	method, _ := runtime.RPCMethod(ctx)
 	if g := s.GetGrace(); g != nil && method == coorddv1.Coordd_Acquire_FullMethodName {
-		h.Set("Retry-After", strconv.FormatUint((uint64(g.FreshInMs)+999)/1000, 10))
+		h.Set("Retry-After", strconv.FormatUint((uint64(g.GraceRemainingMs)+999)/1000, 10))
 	}
 }
 

@@ -153,16 +153,16 @@ func TestErrorsHaveDetails(t *testing.T) {
 			409, "HELD",
 			map[string]any{
 				"name": "a", "owner": map[string]any{"label": "billing", "site": "", "host": "host7", "pid": 12.0},
-				"since_unix_ms": "1767225600000", "at_most_ms": 2.0, "waiters": 2.0,
+				"since_unix_ms": "1767225600000", "max_remaining_ms": 2.0, "waiters": 2.0,
 			},
 		},
 		{
 			&leases.NotHeldError{Name: "a", Token: tokens.Max, Reason: leases.ReasonBroken}, 404, "NOT_HELD",
-			map[string]any{"name": "a", "token": "9007199254740991", "why": "WHY_BROKEN", "next_token": "0"},
+			map[string]any{"name": "a", "token": "9007199254740991", "reason": "END_REASON_BROKEN", "next_token": "0"},
 		},
 		{&leases.NotLeaderError{Node: "n1", Leader: "10.0.0.1:7420"}, 503, "NOT_LEADER", map[string]any{"node": "n1", "leader": "10.0.0.1:7420"}},
-		{&leases.InvalidError{Field: "ttl_ms", Value: "1", Want: "more"}, 400, "INVALID", map[string]any{"field": "ttl_ms", "value": "1", "bounds": "more"}},
-		{&leases.ExhaustedError{Resource: "waiters", Limit: 7, Flag: "--max-waiters"}, 429, "EXHAUSTED", map[string]any{"what": "waiters", "bound": "7", "flag": "--max-waiters"}},
+		{&leases.InvalidError{Field: "ttl_ms", Value: "1", Want: "more"}, 400, "INVALID", map[string]any{"field": "ttl_ms", "value": "1", "expected": "more"}},
+		{&leases.ExhaustedError{Resource: "waiters", Limit: 7, Flag: "--max-waiters"}, 429, "EXHAUSTED", map[string]any{"resource": "waiters", "limit": "7", "flag": "--max-waiters"}},
 		{
 			&leases.MissedError{From: leases.Position{Epoch: 1, Revision: 2}, Oldest: leases.Position{Epoch: 1, Revision: 5}, Newest: leases.Position{Epoch: 1, Revision: 9}},
 			410, "MISSED",
@@ -170,7 +170,7 @@ func TestErrorsHaveDetails(t *testing.T) {
 				"from": map[string]any{"epoch": 1.0, "revision": "2"}, "oldest": map[string]any{"epoch": 1.0, "revision": "5"}, "newest": map[string]any{"epoch": 1.0, "revision": "9"},
 			},
 		},
-		{&leases.GraceError{Epoch: 2, Remaining: 4001 * time.Millisecond}, 503, "GRACE", map[string]any{"epoch": 2.0, "fresh_in_ms": 4001.0}},
+		{&leases.GraceError{Epoch: 2, Remaining: 4001 * time.Millisecond}, 503, "GRACE", map[string]any{"epoch": 2.0, "grace_remaining_ms": 4001.0}},
 		{&checkpoints.StaleError{Lease: "a", Token: 5, Known: 7}, 409, "STALE", map[string]any{"lease": "a", "token": "5", "known": "7"}},
 		{
 			&peers.UnconfirmedError{Receipt: peers.Receipt{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: 2}, Confirmed: peers.Local, Missing: []string{"n2"}}}, 504, "UNCONFIRMED",

@@ -183,7 +183,7 @@ func TestBadQueries(t *testing.T) {
 	}
 	for _, path := range []string{"/v1/lease?", "/v1/lease?name=%zz&", "/v1/lease?name=a&name=", "/"} { // however long, it is said what is wanted
 		code, body := s.get(t, path+strings.Repeat("é", 1000))
-		if f := failed(t, body); code == http.StatusOK || f.Code != "INVALID" || !strings.HasSuffix(f.Message, fmt.Sprint(": want ", f.Details["bounds"])) || len(f.Message) > 400 {
+		if f := failed(t, body); code == http.StatusOK || f.Code != "INVALID" || !strings.HasSuffix(f.Message, fmt.Sprint(": want ", f.Details["expected"])) || len(f.Message) > 400 {
 			t.Errorf("%s with 2000 bytes: got %d %+v, want a short error that says what is wanted", path, code, f)
 		}
 	}

@@ -83,7 +83,7 @@ func TestValuesOutOfBounds(t *testing.T) {
 		}
 		resp, body := s.do(t, s.request(t, method, tt.path, tt.body))
 		f := failed(t, body)
-		if resp.StatusCode != http.StatusBadRequest || f.Code != "INVALID" || f.Details["field"] != tt.field || f.Details["bounds"] == "" {
+		if resp.StatusCode != http.StatusBadRequest || f.Code != "INVALID" || f.Details["field"] != tt.field || f.Details["expected"] == "" {
 			t.Errorf("%s %.100s: got %d %+v, want 400 INVALID for %s", tt.path, tt.body, resp.StatusCode, f, tt.field)
 		}
 	}

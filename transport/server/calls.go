@@ -134,7 +134,7 @@ func (c *serverStream) startRelease(id uint64, x *coorddv1.Release) bool {
 	if c.async == nil {
 		return false
 	}
-	held, err := wire.FromRef(x.Held)
+	held, err := wire.FromRef(x.Lease)
 	if err != nil {
 		return false
 	}
@@ -199,7 +199,7 @@ func (c *serverStream) withdraw(w *coorddv1.Withdraw, r *coorddv1.Reply) {
 }
 
 func (c *serverStream) release(x *coorddv1.Release, r *coorddv1.Reply) {
-	held, err := wire.FromRef(x.Held)
+	held, err := wire.FromRef(x.Lease)
 	if err == nil {
 		err = c.session.Release(c.ctx, held)
 	}

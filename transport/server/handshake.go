@@ -47,14 +47,14 @@ func validateEpoch(epoch uint32) error {
 }
 
 func (o PeerHandshake) frame() *peerv1.StreamFrame {
-	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Opening{Opening: &peerv1.StreamOpening{
+	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Handshake{Handshake: &peerv1.StreamHandshake{
 		Cluster: o.Cluster[:], From: o.From, To: o.To, Actor: o.Actor[:], Epoch: o.Epoch,
 	}}}
 }
 
 // fromHandshake decodes a stream's first frame.
 func fromHandshake(f *peerv1.StreamFrame) (PeerHandshake, error) {
-	w := f.GetOpening()
+	w := f.GetHandshake()
 	if w == nil {
 		return PeerHandshake{}, &leases.InvalidError{Field: "first frame", Value: "no handshake", Want: "a handshake"}
 	}

@@ -231,7 +231,7 @@ func (s *PeerStream) Receive(heard func(epoch uint32)) (Channel, []byte, error) 
 				return 0, nil, s.fail(err)
 			}
 			heard(f.Epoch)
-		case *peerv1.StreamFrame_Opening:
+		case *peerv1.StreamFrame_Handshake:
 			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "handshake", Want: "a handshake only in the first frame"})
 		default:
 			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "unknown", Want: "a fragment or an epoch"})

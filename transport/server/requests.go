@@ -105,8 +105,8 @@ func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.ReclaimRe
 	if err := wire.ValidateReclaimEpoch(r.Epoch); err != nil {
 		return session, leases.ReclaimRequest{}, err
 	}
-	lease, err := wire.FromReclaimLease(&coorddv1.Claimed{
-		Held: &coorddv1.Held{Name: r.Name, Token: r.Token}, TtlMs: r.TtlMs, Owner: r.Owner, Attributes: r.Attributes, AcquiredAtUnixMs: r.AcquiredAtUnixMs,
+	lease, err := wire.FromReclaimLease(&coorddv1.ReclaimLease{
+		Lease: &coorddv1.LeaseRef{Name: r.Name, Token: r.Token}, TtlMs: r.TtlMs, Owner: r.Owner, Attributes: r.Attributes, AcquiredAtUnixMs: r.AcquiredAtUnixMs,
 	})
 	return session, lease, ttlErrorInMillis(err, r.TtlMs, "as returned by the acquire")
 }

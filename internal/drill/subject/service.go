@@ -141,7 +141,7 @@ func (s *Service) Describe(ctx context.Context, _ *drillv1.DescribeRequest) (*dr
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return &drillv1.DescribeResponse{
-		Node: s.config.Name, InMemory: s.config.InMemory, ReformAfterMs: uint32(s.config.RebootstrapAfter.Milliseconds()), Restarts: s.restarts,
+		Node: s.config.Name, InMemory: s.config.InMemory, RebootstrapAfterMs: uint32(s.config.RebootstrapAfter.Milliseconds()), Restarts: s.restarts,
 	}, nil
 }
 
@@ -164,20 +164,20 @@ func (s *Service) Inject(ctx context.Context, req *drillv1.InjectRequest) (*dril
 	if s.ctx.Err() != nil {
 		return nil, &leases.UnavailableError{Reason: s.config.Name + " is stopping"}
 	}
-	s.replace(req.GetSilent(), req.GetCut(), way)
+	s.replace(req.GetIsolate(), req.GetCut(), way)
 	if s.end != nil {
 		s.end.Stop()
 	}
 	if !none(req) {
 		mine := s.faults
-		s.end = clock.AfterFunc(s.clock, s.clock.Now().Add(millis(req.GetForMs())), func() { s.lapse(mine) })
+		s.end = clock.AfterFunc(s.clock, s.clock.Now().Add(millis(req.GetDurationMs())), func() { s.lapse(mine) })
 	}
 	return &drillv1.InjectResponse{}, nil
 }
 
 // wayOf is that of the arbiter, once all of a request was found right.
 func wayOf(req *drillv1.InjectRequest) (ArbiterFault, error) {
-	if d := millis(req.GetForMs()); !none(req) && (d < MinFault || d > MaxFault) {
+	if d := millis(req.GetDurationMs()); !none(req) && (d < MinFault || d > MaxFault) {
 		return 0, &leases.InvalidError{Field: "for", Value: d.String(), Want: fmt.Sprintf("%v to %v", MinFault, MaxFault)}
 	}
 	if n := len(req.GetCut()); n > maxCut {
@@ -188,7 +188,7 @@ func wayOf(req *drillv1.InjectRequest) (ArbiterFault, error) {
 			return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%.80s", a), Want: "host:port"}
 		}
 	}
-	ways := map[drillv1.Way]ArbiterFault{drillv1.Way_WAY_UNSPECIFIED: NoFault, drillv1.Way_WAY_CUT: Cut, drillv1.Way_WAY_THROTTLED: Throttled}
+	ways := map[drillv1.ArbiterFault]ArbiterFault{drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED: NoFault, drillv1.ArbiterFault_ARBITER_FAULT_CUT: Cut, drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED: Throttled}
 	way, ok := ways[req.GetArbiter()]
 	if !ok {
 		return 0, &leases.InvalidError{Field: "arbiter", Value: req.GetArbiter().String(), Want: "a way that this release knows"}
@@ -198,7 +198,7 @@ func wayOf(req *drillv1.InjectRequest) (ArbiterFault, error) {
 
 // none reports whether a request mends the node.
 func none(req *drillv1.InjectRequest) bool {
-	return !req.GetSilent() && len(req.GetCut()) == 0 && req.GetArbiter() == drillv1.Way_WAY_UNSPECIFIED
+	return !req.GetIsolate() && len(req.GetCut()) == 0 && req.GetArbiter() == drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED
 }
 
 func millis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }
@@ -288,8 +288,8 @@ func (s *Service) wait(d time.Duration) error {
 	return clock.Wait(s.ctx, s.clock, s.clock.Now().Add(d))
 }
 
-// HandOver implements drillv1.DrillServer.
-func (s *Service) HandOver(ctx context.Context, req *drillv1.HandOverRequest) (*drillv1.HandOverResponse, error) {
+// Handover implements drillv1.DrillServer.
+func (s *Service) Handover(ctx context.Context, req *drillv1.HandoverRequest) (*drillv1.HandoverResponse, error) {
 	s.spare(ctx)
 	n := s.subject.Node()
 	if n == nil {
@@ -297,5 +297,5 @@ func (s *Service) HandOver(ctx context.Context, req *drillv1.HandOverRequest) (*
 	}
 	s.log.Warn("DRILL: authority is passed on", "to", req.GetTo())
 	c, err := n.HandOver(ctx, req.GetTo())
-	return &drillv1.HandOverResponse{Epoch: c.Epoch, TookMs: uint32(c.Took.Milliseconds())}, err
+	return &drillv1.HandoverResponse{Epoch: c.Epoch, PauseMs: uint32(c.Took.Milliseconds())}, err
 }

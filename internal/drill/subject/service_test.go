@@ -100,7 +100,7 @@ func TestSilence(t *testing.T) {
 	if c, err := other.status(soon); err != nil || !c.GetDrills() {
 		t.Fatalf("got %v (%v), want that the node says that it takes part in drills", c, err)
 	}
-	if _, err := drill.Inject(t.Context(), &drillv1.InjectRequest{ForMs: 1000, Silent: true}); err != nil {
+	if _, err := drill.Inject(t.Context(), &drillv1.InjectRequest{DurationMs: 1000, Isolate: true}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := drill.status(soon); err != nil {
@@ -125,7 +125,7 @@ func TestArbiterIsCut(t *testing.T) {
 		}
 	}
 	c.eventually("the arbiter is reached", reaches(true))
-	if _, err := c.Inject(t.Context(), &drillv1.InjectRequest{ForMs: 60_000, Arbiter: drillv1.Way_WAY_CUT}); err != nil {
+	if _, err := c.Inject(t.Context(), &drillv1.InjectRequest{DurationMs: 60_000, Arbiter: drillv1.ArbiterFault_ARBITER_FAULT_CUT}); err != nil {
 		t.Fatal(err)
 	}
 	c.eventually("the arbiter is not reached", reaches(false))
@@ -186,11 +186,11 @@ func TestRefusals(t *testing.T) {
 	s := served(t)
 	c := call(t, s)
 	for _, req := range []*drillv1.InjectRequest{
-		{Silent: true, ForMs: 999},
-		{Silent: true, ForMs: 300_001},
-		{ForMs: 1000, Cut: []string{"nowhere"}},
-		{ForMs: 1000, Cut: slices.Repeat([]string{"n2:1"}, maxCut+1)},
-		{ForMs: 1000, Arbiter: 9},
+		{Isolate: true, DurationMs: 999},
+		{Isolate: true, DurationMs: 300_001},
+		{DurationMs: 1000, Cut: []string{"nowhere"}},
+		{DurationMs: 1000, Cut: slices.Repeat([]string{"n2:1"}, maxCut+1)},
+		{DurationMs: 1000, Arbiter: 9},
 	} {
 		if _, err := c.Inject(t.Context(), req); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("%v: got %v, want that it is refused", req, err)
@@ -221,9 +221,9 @@ func TestNoDrills(t *testing.T) {
 	t.Cleanup(func() { conn.Close() })
 	c, ctx := drillv1.NewDrillClient(conn), t.Context()
 	_, described := c.Describe(ctx, &drillv1.DescribeRequest{})
-	_, injected := c.Inject(ctx, &drillv1.InjectRequest{ForMs: 1000, Silent: true})
+	_, injected := c.Inject(ctx, &drillv1.InjectRequest{DurationMs: 1000, Isolate: true})
 	_, restarted := c.Restart(ctx, &drillv1.RestartRequest{})
-	_, handed := c.HandOver(ctx, &drillv1.HandOverRequest{To: "fallback"})
+	_, handed := c.Handover(ctx, &drillv1.HandoverRequest{To: "fallback"})
 	for _, err := range []error{described, injected, restarted, handed} {
 		if invalid, ok := errors.AsType[*leases.InvalidError](err); !ok || invalid.Value != "n1" {
 			t.Errorf("got %v, want that n1 takes no part", err)

@@ -405,7 +405,7 @@ func (c *Cluster) removalBy(leader, by int, name string) error {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	_, err = peerv1.NewPeerClient(conn).Remove(ctx, &peerv1.RemoveRequest{By: c.serverID(by), Name: name})
+	_, err = peerv1.NewPeerClient(conn).Remove(ctx, &peerv1.RemoveRequest{ForwardedBy: c.serverID(by), Name: name})
 	return err
 }
 

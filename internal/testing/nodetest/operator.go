@@ -77,8 +77,8 @@ func (o *Operator) send(ctx context.Context, node int, h leases.Ref, now bool) (
 		return leases.BreakResult{}, err
 	}
 	by := o.cluster.serverID((node + 1) % o.cluster.Size()) // which passes it on
-	r, err := peerv1.NewPeerClient(conn).Break(ctx, &peerv1.BreakRequest{By: by, Name: h.Name, Token: uint64(h.Token), Now: now})
-	return leases.BreakResult{Ended: r.GetEnded(), MaxRemaining: time.Duration(r.GetAtMostMs()) * time.Millisecond}, transport.FromGRPC(err)
+	r, err := peerv1.NewPeerClient(conn).Break(ctx, &peerv1.BreakRequest{ForwardedBy: by, Name: h.Name, Token: uint64(h.Token), Now: now})
+	return leases.BreakResult{Ended: r.GetEnded(), MaxRemaining: time.Duration(r.GetMaxRemainingMs()) * time.Millisecond}, transport.FromGRPC(err)
 }
 
 func (o *Operator) dial(address string) (*grpc.ClientConn, error) {

@@ -52,7 +52,7 @@ func (c *Cluster) removal(leader int, name string) error {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	_, err = peerv1.NewPeerClient(conn).Remove(ctx, &peerv1.RemoveRequest{By: c.serverID((leader + 1) % c.Size()), Name: name})
+	_, err = peerv1.NewPeerClient(conn).Remove(ctx, &peerv1.RemoveRequest{ForwardedBy: c.serverID((leader + 1) % c.Size()), Name: name})
 	return err
 }
 

@@ -160,12 +160,12 @@ func parseReceipt(t *coorddv1.Receipt) (r peers.Receipt, err error) {
 func ToPutRequest(p checkpoints.Put, want peers.Confirmation) *coorddv1.PutCheckpointRequest {
 	return &coorddv1.PutCheckpointRequest{
 		Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Writer: leases.ID(p.Writer).String(), N: p.N, Delete: p.Delete, Data: p.Data,
-		Context: ToContext(p.Context), Confirm: ToConfirmation(want), Read: uint64(p.Read),
+		Context: ToContext(p.Context), Confirm: ToConfirmation(want), ReadToken: uint64(p.Read),
 	}
 }
 
 func FromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want peers.Confirmation, err error) {
-	p = checkpoints.Put{Key: checkpoints.Key{Lease: r.Lease, Name: r.Key}, Token: tokens.Token(r.Token), N: r.N, Delete: r.Delete, Data: r.Data, Read: tokens.Token(r.Read)}
+	p = checkpoints.Put{Key: checkpoints.Key{Lease: r.Lease, Name: r.Key}, Token: tokens.Token(r.Token), N: r.N, Delete: r.Delete, Data: r.Data, Read: tokens.Token(r.ReadToken)}
 	if err = checkpoints.ValidateKey(p.Key); err != nil {
 		return p, want, err
 	}

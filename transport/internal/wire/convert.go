@@ -74,21 +74,21 @@ func FromWithdraw(w *coorddv1.Withdraw) (string, leases.ID, error) {
 	return w.Name, id, ValidateAttempt(w.Name, id)
 }
 
-func ToRef(h leases.Ref) *coorddv1.Held {
-	return &coorddv1.Held{Name: Truncate(h.Name, MaxDetail), Token: uint64(h.Token)}
+func ToRef(h leases.Ref) *coorddv1.LeaseRef {
+	return &coorddv1.LeaseRef{Name: Truncate(h.Name, MaxDetail), Token: uint64(h.Token)}
 }
 
-func FromRef(h *coorddv1.Held) (leases.Ref, error) {
+func FromRef(h *coorddv1.LeaseRef) (leases.Ref, error) {
 	held := leases.Ref{Name: h.GetName(), Token: tokens.Token(h.GetToken())}
 	return held, held.Validate()
 }
 
 func FromRenew(r *coorddv1.Renew) ([]leases.Ref, error) {
-	if len(r.Held) == 0 || len(r.Held) > MaxRenewLeases {
-		return nil, &leases.InvalidError{Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Held)), Want: fmt.Sprintf("1 to %d leases", MaxRenewLeases)}
+	if len(r.Leases) == 0 || len(r.Leases) > MaxRenewLeases {
+		return nil, &leases.InvalidError{Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Leases)), Want: fmt.Sprintf("1 to %d leases", MaxRenewLeases)}
 	}
-	held := make([]leases.Ref, len(r.Held))
-	for i, h := range r.Held {
+	held := make([]leases.Ref, len(r.Leases))
+	for i, h := range r.Leases {
 		var err error
 		if held[i], err = FromRef(h); err != nil {
 			return nil, err
@@ -98,11 +98,11 @@ func FromRenew(r *coorddv1.Renew) ([]leases.Ref, error) {
 }
 
 func ToTransfer(h leases.Ref, to leases.ID) *coorddv1.Transfer {
-	return &coorddv1.Transfer{Held: ToRef(h), To: to[:]}
+	return &coorddv1.Transfer{Lease: ToRef(h), To: to[:]}
 }
 
 func FromTransfer(t *coorddv1.Transfer) (leases.Ref, leases.ID, error) {
-	held, err := FromRef(t.Held)
+	held, err := FromRef(t.Lease)
 	if err != nil {
 		return held, leases.ID{}, err
 	}
@@ -133,7 +133,7 @@ func FromGranted(g *coorddv1.Granted) (leases.Grant, error) {
 }
 
 func ToOpened(i leases.Info) *coorddv1.Opened {
-	return &coorddv1.Opened{Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), Rho: i.MaxClockDrift, MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout)}
+	return &coorddv1.Opened{Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), MaxClockDrift: i.MaxClockDrift, MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout)}
 }
 
 func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
@@ -141,10 +141,10 @@ func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
 	if err != nil {
 		return leases.Info{}, err
 	}
-	if !(o.Rho >= 0 && o.Rho <= 0.5) {
-		return leases.Info{}, &leases.InvalidError{Field: "max_clock_drift", Value: fmt.Sprint(o.Rho), Want: "from 0 to 0.5"}
+	if !(o.MaxClockDrift >= 0 && o.MaxClockDrift <= 0.5) {
+		return leases.Info{}, &leases.InvalidError{Field: "max_clock_drift", Value: fmt.Sprint(o.MaxClockDrift), Want: "from 0 to 0.5"}
 	}
-	return leases.Info{Cluster: cluster, Node: o.Node, MaxClockDrift: o.Rho, MaxTTL: fromMillis(o.MaxTtlMs), ElectionTimeout: fromMillis(o.ElectionTimeoutMs)}, nil
+	return leases.Info{Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs), ElectionTimeout: fromMillis(o.ElectionTimeoutMs)}, nil
 }
 
 func ToEvent(e leases.Event) *coorddv1.Event {
@@ -152,7 +152,7 @@ func ToEvent(e leases.Event) *coorddv1.Event {
 	case leases.Queued:
 		return &coorddv1.Event{Event: &coorddv1.Event_Queued{Queued: &coorddv1.Queued{Name: Truncate(e.Name, MaxDetail), Attempt: e.Attempt[:], Position: uint32(max(e.Position, 0))}}}
 	case leases.Ended:
-		return &coorddv1.Event{Event: &coorddv1.Event_Ended{Ended: &coorddv1.Ended{Held: ToRef(e.Ref), Status: ToStatus(e.Err)}}}
+		return &coorddv1.Event{Event: &coorddv1.Event_Ended{Ended: &coorddv1.Ended{Lease: ToRef(e.Ref), Status: ToStatus(e.Err)}}}
 	case leases.Breaking:
 		return &coorddv1.Event{Event: &coorddv1.Event_Breaking{Breaking: ToRef(e.Ref)}}
 	}
@@ -170,7 +170,7 @@ func FromEvent(e *coorddv1.Event) leases.Event {
 		}
 		return leases.Queued{Name: q.Name, Attempt: id, Position: int(q.Position)}
 	case e.GetEnded() != nil:
-		held, err := FromRef(e.GetEnded().Held)
+		held, err := FromRef(e.GetEnded().Lease)
 		if err != nil {
 			return nil
 		}

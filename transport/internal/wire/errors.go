@@ -216,11 +216,11 @@ func encodeHeld(err error, s *coorddv1.Status) {
 		return
 	}
 	s.Details = &coorddv1.Status_HeldBy{HeldBy: &coorddv1.HeldBy{
-		Name:        Truncate(e.Name, MaxDetail),
-		Owner:       toOwner(e.Holder),
-		SinceUnixMs: ToUnixMillis(e.Since),
-		AtMostMs:    MillisUp(e.MaxRemaining),
-		Waiters:     toCount(e.Waiters),
+		Name:           Truncate(e.Name, MaxDetail),
+		Owner:          toOwner(e.Holder),
+		SinceUnixMs:    ToUnixMillis(e.Since),
+		MaxRemainingMs: MillisUp(e.MaxRemaining),
+		Waiters:        toCount(e.Waiters),
 	}}
 }
 
@@ -229,14 +229,14 @@ func decodeHeld(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.HeldError{Name: d.Name, Holder: fromOwner(d.Owner), Since: fromUnixMillis(d.SinceUnixMs), MaxRemaining: fromMillis(d.AtMostMs), Waiters: int(d.Waiters)}
+	return &leases.HeldError{Name: d.Name, Holder: fromOwner(d.Owner), Since: fromUnixMillis(d.SinceUnixMs), MaxRemaining: fromMillis(d.MaxRemainingMs), Waiters: int(d.Waiters)}
 }
 
 func encodeNotHeld(err error, s *coorddv1.Status) {
 	var e *leases.NotHeldError
 	if errors.As(err, &e) {
 		s.Details = &coorddv1.Status_NotHeld{NotHeld: &coorddv1.NotHeld{
-			Name: Truncate(e.Name, MaxDetail), Token: uint64(e.Token), Why: coorddv1.Why(e.Reason), NextToken: uint64(e.Next),
+			Name: Truncate(e.Name, MaxDetail), Token: uint64(e.Token), Reason: coorddv1.EndReason(e.Reason), NextToken: uint64(e.Next),
 		}}
 	}
 }
@@ -246,7 +246,7 @@ func decodeNotHeld(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.NotHeldError{Name: d.Name, Token: tokens.Token(d.Token), Reason: fromEndReason(d.Why), Next: tokens.Token(d.NextToken)}
+	return &leases.NotHeldError{Name: d.Name, Token: tokens.Token(d.Token), Reason: fromEndReason(d.Reason), Next: tokens.Token(d.NextToken)}
 }
 
 func encodeNotLeader(err error, s *coorddv1.Status) {
@@ -283,7 +283,7 @@ func decodeWrongCluster(s *coorddv1.Status) error {
 func encodeInvalid(err error, s *coorddv1.Status) {
 	var e *leases.InvalidError
 	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Invalid{Invalid: &coorddv1.Invalid{Field: Truncate(e.Field, MaxDetail), Value: Truncate(e.Value, MaxDetail), Bounds: Truncate(e.Want, MaxDetail)}}
+		s.Details = &coorddv1.Status_Invalid{Invalid: &coorddv1.Invalid{Field: Truncate(e.Field, MaxDetail), Value: Truncate(e.Value, MaxDetail), Expected: Truncate(e.Want, MaxDetail)}}
 	}
 }
 
@@ -292,13 +292,13 @@ func decodeInvalid(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.InvalidError{Field: d.Field, Value: d.Value, Want: d.Bounds}
+	return &leases.InvalidError{Field: d.Field, Value: d.Value, Want: d.Expected}
 }
 
 func encodeExhausted(err error, s *coorddv1.Status) {
 	var e *leases.ExhaustedError
 	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Exhausted{Exhausted: &coorddv1.Exhausted{What: Truncate(e.Resource, MaxDetail), Bound: e.Limit, Flag: Truncate(e.Flag, MaxDetail)}}
+		s.Details = &coorddv1.Status_Exhausted{Exhausted: &coorddv1.Exhausted{Resource: Truncate(e.Resource, MaxDetail), Limit: e.Limit, Flag: Truncate(e.Flag, MaxDetail)}}
 	}
 }
 
@@ -307,13 +307,13 @@ func decodeExhausted(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.ExhaustedError{Resource: d.What, Limit: d.Bound, Flag: d.Flag}
+	return &leases.ExhaustedError{Resource: d.Resource, Limit: d.Limit, Flag: d.Flag}
 }
 
 func encodeGrace(err error, s *coorddv1.Status) {
 	var e *leases.GraceError
 	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Grace{Grace: &coorddv1.Grace{Epoch: e.Epoch, FreshInMs: MillisUp(e.Remaining)}}
+		s.Details = &coorddv1.Status_Grace{Grace: &coorddv1.Grace{Epoch: e.Epoch, GraceRemainingMs: MillisUp(e.Remaining)}}
 	}
 }
 
@@ -322,7 +322,7 @@ func decodeGrace(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.GraceError{Epoch: d.Epoch, Remaining: fromMillis(d.FreshInMs)}
+	return &leases.GraceError{Epoch: d.Epoch, Remaining: fromMillis(d.GraceRemainingMs)}
 }
 
 func encodeMissed(err error, s *coorddv1.Status) {

@@ -17,10 +17,10 @@ func ToLeaseStatus(s leases.State) *coorddv1.LeaseStatus {
 	l := &coorddv1.LeaseStatus{Name: Truncate(s.Name, MaxDetail), Held: s.Held, Waiters: toCount(s.Waiters)}
 	if s.Held {
 		l.Token, l.Owner, l.Attributes, l.Broken = uint64(s.Token), toOwner(s.Owner), s.Attributes, s.Broken
-		l.TtlMs, l.AtMostMs, l.AcquiredAtUnixMs = MillisUp(s.TTL), MillisUp(s.MaxRemaining), ToUnixMillis(s.AcquiredAt)
+		l.TtlMs, l.MaxRemainingMs, l.AcquiredAtUnixMs = MillisUp(s.TTL), MillisUp(s.MaxRemaining), ToUnixMillis(s.AcquiredAt)
 	}
 	if s.Last.Token != 0 {
-		l.Last = &coorddv1.NotHeld{Name: l.Name, Token: uint64(s.Last.Token), Why: coorddv1.Why(s.Last.Reason), NextToken: uint64(s.Last.Next)}
+		l.Last = &coorddv1.NotHeld{Name: l.Name, Token: uint64(s.Last.Token), Reason: coorddv1.EndReason(s.Last.Reason), NextToken: uint64(s.Last.Next)}
 	}
 	return l
 }
@@ -32,7 +32,7 @@ func FromLeaseStatus(l *coorddv1.LeaseStatus) (leases.State, error) {
 	}
 	if s.Held {
 		s.Token, s.Owner, s.Attributes, s.Broken = tokens.Token(l.Token), fromOwner(l.Owner), l.Attributes, l.Broken
-		s.TTL, s.MaxRemaining, s.AcquiredAt = fromMillis(l.TtlMs), fromMillis(l.AtMostMs), fromUnixMillis(l.AcquiredAtUnixMs)
+		s.TTL, s.MaxRemaining, s.AcquiredAt = fromMillis(l.TtlMs), fromMillis(l.MaxRemainingMs), fromUnixMillis(l.AcquiredAtUnixMs)
 		if err := (leases.Ref{Name: s.Name, Token: s.Token}).Validate(); err != nil {
 			return leases.State{}, BadResponse(err)
 		}
@@ -41,7 +41,7 @@ func FromLeaseStatus(l *coorddv1.LeaseStatus) (leases.State, error) {
 		if last.Token > uint64(tokens.Max) || last.NextToken > uint64(tokens.Max) {
 			return leases.State{}, BadResponse(fmt.Errorf("tokens %d and %d of the last lease of %q are out of range", last.Token, last.NextToken, s.Name))
 		}
-		s.Last = leases.EndRecord{Token: tokens.Token(last.Token), Reason: fromEndReason(last.Why), Next: tokens.Token(last.NextToken)}
+		s.Last = leases.EndRecord{Token: tokens.Token(last.Token), Reason: fromEndReason(last.Reason), Next: tokens.Token(last.NextToken)}
 	}
 	return s, nil
 }
@@ -143,8 +143,8 @@ func fromPosition(p *coorddv1.Position) leases.Position {
 }
 
 // fromEndReason maps reasons from later releases to ReasonUnknown.
-func fromEndReason(w coorddv1.Why) leases.EndReason {
-	if w < 0 || w > coorddv1.Why_WHY_TRANSFERRED {
+func fromEndReason(w coorddv1.EndReason) leases.EndReason {
+	if w < 0 || w > coorddv1.EndReason_END_REASON_TRANSFERRED {
 		return leases.ReasonUnknown
 	}
 	return leases.EndReason(w)
@@ -153,27 +153,27 @@ func fromEndReason(w coorddv1.Why) leases.EndReason {
 func toCount(n int) uint32 { return uint32(min(max(n, 0), math.MaxUint32)) }
 
 func ToCheckResponse(c leases.CheckResult) *coorddv1.CheckResponse {
-	return &coorddv1.CheckResponse{Standing: coorddv1.Standing(c.TokenState), NewestToken: uint64(c.Newest), Why: coorddv1.Why(c.Reason), Broken: c.Broken}
+	return &coorddv1.CheckResponse{TokenState: coorddv1.TokenState(c.TokenState), NewestToken: uint64(c.Newest), Reason: coorddv1.EndReason(c.Reason), Broken: c.Broken}
 }
 
 // FromCheckResponse rejects inconsistent responses and token states from later releases.
 func FromCheckResponse(h leases.Ref, r *coorddv1.CheckResponse) (leases.CheckResult, error) {
-	c := leases.CheckResult{Name: h.Name, Token: h.Token, Newest: tokens.Token(r.NewestToken), Reason: fromEndReason(r.Why), Broken: r.Broken}
+	c := leases.CheckResult{Name: h.Name, Token: h.Token, Newest: tokens.Token(r.NewestToken), Reason: fromEndReason(r.Reason), Broken: r.Broken}
 	ok := c.Newest <= tokens.Max
-	switch r.Standing {
-	case coorddv1.Standing_STANDING_HELD:
+	switch r.TokenState {
+	case coorddv1.TokenState_TOKEN_STATE_HELD:
 		ok = ok && c.Newest == h.Token
-	case coorddv1.Standing_STANDING_SUPERSEDED:
+	case coorddv1.TokenState_TOKEN_STATE_SUPERSEDED:
 		ok = ok && c.Newest > h.Token
-	case coorddv1.Standing_STANDING_ENDED, coorddv1.Standing_STANDING_NEVER:
+	case coorddv1.TokenState_TOKEN_STATE_ENDED, coorddv1.TokenState_TOKEN_STATE_NEVER_ISSUED:
 		ok = ok && c.Newest <= h.Token
 	default:
 		ok = false
 	}
 	if !ok {
-		return leases.CheckResult{}, BadResponse(fmt.Errorf("token %v of %q cannot be %v when the newest is %d", h.Token, h.Name, r.Standing, r.NewestToken))
+		return leases.CheckResult{}, BadResponse(fmt.Errorf("token %v of %q cannot be %v when the newest is %d", h.Token, h.Name, r.TokenState, r.NewestToken))
 	}
-	c.TokenState = leases.TokenState(r.Standing)
+	c.TokenState = leases.TokenState(r.TokenState)
 	return c, nil
 }
 

@@ -33,15 +33,15 @@ func ValidateReclaimEpoch(epoch uint32) error {
 	return nil
 }
 
-func ToReclaimLease(c leases.ReclaimRequest) *coorddv1.Claimed {
-	return &coorddv1.Claimed{
-		Held: ToRef(c.Ref), TtlMs: MillisUp(c.TTL), Owner: toOwner(c.Owner), Attributes: c.Attributes, AcquiredAtUnixMs: ToUnixMillis(c.AcquiredAt),
+func ToReclaimLease(c leases.ReclaimRequest) *coorddv1.ReclaimLease {
+	return &coorddv1.ReclaimLease{
+		Lease: ToRef(c.Ref), TtlMs: MillisUp(c.TTL), Owner: toOwner(c.Owner), Attributes: c.Attributes, AcquiredAtUnixMs: ToUnixMillis(c.AcquiredAt),
 	}
 }
 
-func FromReclaimLease(c *coorddv1.Claimed) (leases.ReclaimRequest, error) {
+func FromReclaimLease(c *coorddv1.ReclaimLease) (leases.ReclaimRequest, error) {
 	lease := leases.ReclaimRequest{
-		Ref: leases.Ref{Name: c.GetHeld().GetName(), Token: tokens.Token(c.GetHeld().GetToken())},
+		Ref: leases.Ref{Name: c.GetLease().GetName(), Token: tokens.Token(c.GetLease().GetToken())},
 		TTL: fromMillis(c.GetTtlMs()), Owner: fromOwner(c.GetOwner()), Attributes: c.GetAttributes(), AcquiredAt: fromUnixMillis(c.GetAcquiredAtUnixMs()),
 	}
 	return lease, ValidateReclaim(lease)
@@ -51,11 +51,11 @@ func FromReclaim(r *coorddv1.Reclaim) ([]leases.ReclaimRequest, error) {
 	if err := ValidateReclaimEpoch(r.Epoch); err != nil {
 		return nil, err
 	}
-	if len(r.Claimed) == 0 || len(r.Claimed) > MaxReclaimLeases {
-		return nil, &leases.InvalidError{Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Claimed)), Want: fmt.Sprintf("1 to %d leases", MaxReclaimLeases)}
+	if len(r.Leases) == 0 || len(r.Leases) > MaxReclaimLeases {
+		return nil, &leases.InvalidError{Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Leases)), Want: fmt.Sprintf("1 to %d leases", MaxReclaimLeases)}
 	}
-	all := make([]leases.ReclaimRequest, len(r.Claimed))
-	for i, c := range r.Claimed {
+	all := make([]leases.ReclaimRequest, len(r.Leases))
+	for i, c := range r.Leases {
 		var err error
 		if all[i], err = FromReclaimLease(c); err != nil {
 			return nil, err

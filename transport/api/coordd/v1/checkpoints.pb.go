@@ -287,7 +287,7 @@ type PutCheckpointRequest struct {
 	Data          []byte                 `protobuf:"bytes,7,opt,name=data,proto3" json:"data,omitempty"`       // at most 1 MiB
 	Context       string                 `protobuf:"bytes,8,opt,name=context,proto3" json:"context,omitempty"` // from the last read or receipt; empty if there was none
 	Confirm       Confirmation           `protobuf:"varint,9,opt,name=confirm,proto3,enum=coordd.v1.Confirmation" json:"confirm,omitempty"`
-	Read          uint64                 `protobuf:"varint,10,opt,name=read,proto3" json:"read,omitempty"` // token of the winner that the writer read; 0 if there was none
+	ReadToken     uint64                 `protobuf:"varint,10,opt,name=read_token,json=readToken,proto3" json:"read_token,omitempty"` // token of the winner that the writer read; 0 if there was none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -385,9 +385,9 @@ func (x *PutCheckpointRequest) GetConfirm() Confirmation {
 	return Confirmation_CONFIRMATION_UNSPECIFIED
 }
 
-func (x *PutCheckpointRequest) GetRead() uint64 {
+func (x *PutCheckpointRequest) GetReadToken() uint64 {
 	if x != nil {
-		return x.Read
+		return x.ReadToken
 	}
 	return 0
 }
@@ -995,7 +995,7 @@ const file_coordd_v1_checkpoints_proto_rawDesc = "" +
 	"\x06winner\x18\x03 \x01(\v2\x1c.coordd.v1.CheckpointVersionR\x06winner\x124\n" +
 	"\x06others\x18\x04 \x03(\v2\x1c.coordd.v1.CheckpointVersionR\x06others\x12\x18\n" +
 	"\acontext\x18\x05 \x01(\tR\acontext\x12\f\n" +
-	"\x01n\x18\x06 \x01(\x04R\x01n\"\x87\x02\n" +
+	"\x01n\x18\x06 \x01(\x04R\x01n\"\x92\x02\n" +
 	"\x14PutCheckpointRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
@@ -1005,9 +1005,10 @@ const file_coordd_v1_checkpoints_proto_rawDesc = "" +
 	"\x06delete\x18\x06 \x01(\bR\x06delete\x12\x12\n" +
 	"\x04data\x18\a \x01(\fR\x04data\x12\x18\n" +
 	"\acontext\x18\b \x01(\tR\acontext\x121\n" +
-	"\aconfirm\x18\t \x01(\x0e2\x17.coordd.v1.ConfirmationR\aconfirm\x12\x12\n" +
-	"\x04read\x18\n" +
-	" \x01(\x04R\x04read\"E\n" +
+	"\aconfirm\x18\t \x01(\x0e2\x17.coordd.v1.ConfirmationR\aconfirm\x12\x1d\n" +
+	"\n" +
+	"read_token\x18\n" +
+	" \x01(\x04R\treadToken\"E\n" +
 	"\x15PutCheckpointResponse\x12,\n" +
 	"\areceipt\x18\x01 \x01(\v2\x12.coordd.v1.ReceiptR\areceipt\"\x86\x01\n" +
 	"\aReceipt\x12\x10\n" +

@@ -23,58 +23,58 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-type Standing int32
+type TokenState int32
 
 const (
-	Standing_STANDING_UNSPECIFIED Standing = 0
-	Standing_STANDING_HELD        Standing = 1 // the current lease has this token
-	Standing_STANDING_SUPERSEDED  Standing = 2 // a higher token was issued for the name
-	Standing_STANDING_ENDED       Standing = 3 // not held; without a reason, the token may never have been issued
-	Standing_STANDING_NEVER       Standing = 4 // definitely never issued for the name
+	TokenState_TOKEN_STATE_UNSPECIFIED  TokenState = 0
+	TokenState_TOKEN_STATE_HELD         TokenState = 1 // the current lease has this token
+	TokenState_TOKEN_STATE_SUPERSEDED   TokenState = 2 // a higher token was issued for the name
+	TokenState_TOKEN_STATE_ENDED        TokenState = 3 // not held; without a reason, the token may never have been issued
+	TokenState_TOKEN_STATE_NEVER_ISSUED TokenState = 4 // definitely never issued for the name
 )
 
-// Enum value maps for Standing.
+// Enum value maps for TokenState.
 var (
-	Standing_name = map[int32]string{
-		0: "STANDING_UNSPECIFIED",
-		1: "STANDING_HELD",
-		2: "STANDING_SUPERSEDED",
-		3: "STANDING_ENDED",
-		4: "STANDING_NEVER",
+	TokenState_name = map[int32]string{
+		0: "TOKEN_STATE_UNSPECIFIED",
+		1: "TOKEN_STATE_HELD",
+		2: "TOKEN_STATE_SUPERSEDED",
+		3: "TOKEN_STATE_ENDED",
+		4: "TOKEN_STATE_NEVER_ISSUED",
 	}
-	Standing_value = map[string]int32{
-		"STANDING_UNSPECIFIED": 0,
-		"STANDING_HELD":        1,
-		"STANDING_SUPERSEDED":  2,
-		"STANDING_ENDED":       3,
-		"STANDING_NEVER":       4,
+	TokenState_value = map[string]int32{
+		"TOKEN_STATE_UNSPECIFIED":  0,
+		"TOKEN_STATE_HELD":         1,
+		"TOKEN_STATE_SUPERSEDED":   2,
+		"TOKEN_STATE_ENDED":        3,
+		"TOKEN_STATE_NEVER_ISSUED": 4,
 	}
 )
 
-func (x Standing) Enum() *Standing {
-	p := new(Standing)
+func (x TokenState) Enum() *TokenState {
+	p := new(TokenState)
 	*p = x
 	return p
 }
 
-func (x Standing) String() string {
+func (x TokenState) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Standing) Descriptor() protoreflect.EnumDescriptor {
+func (TokenState) Descriptor() protoreflect.EnumDescriptor {
 	return file_coordd_v1_coordd_proto_enumTypes[0].Descriptor()
 }
 
-func (Standing) Type() protoreflect.EnumType {
+func (TokenState) Type() protoreflect.EnumType {
 	return &file_coordd_v1_coordd_proto_enumTypes[0]
 }
 
-func (x Standing) Number() protoreflect.EnumNumber {
+func (x TokenState) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Standing.Descriptor instead.
-func (Standing) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use TokenState.Descriptor instead.
+func (TokenState) EnumDescriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{0}
 }
 
@@ -242,61 +242,61 @@ func (Code) EnumDescriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{2}
 }
 
-type Why int32
+type EndReason int32
 
 const (
-	Why_WHY_UNSPECIFIED Why = 0
-	Why_WHY_RELEASED    Why = 1
-	Why_WHY_EXPIRED     Why = 2
-	Why_WHY_WITHDRAWN   Why = 3
-	Why_WHY_BROKEN      Why = 4
-	Why_WHY_TRANSFERRED Why = 5
+	EndReason_END_REASON_UNSPECIFIED EndReason = 0
+	EndReason_END_REASON_RELEASED    EndReason = 1
+	EndReason_END_REASON_EXPIRED     EndReason = 2
+	EndReason_END_REASON_WITHDRAWN   EndReason = 3
+	EndReason_END_REASON_BROKEN      EndReason = 4
+	EndReason_END_REASON_TRANSFERRED EndReason = 5
 )
 
-// Enum value maps for Why.
+// Enum value maps for EndReason.
 var (
-	Why_name = map[int32]string{
-		0: "WHY_UNSPECIFIED",
-		1: "WHY_RELEASED",
-		2: "WHY_EXPIRED",
-		3: "WHY_WITHDRAWN",
-		4: "WHY_BROKEN",
-		5: "WHY_TRANSFERRED",
+	EndReason_name = map[int32]string{
+		0: "END_REASON_UNSPECIFIED",
+		1: "END_REASON_RELEASED",
+		2: "END_REASON_EXPIRED",
+		3: "END_REASON_WITHDRAWN",
+		4: "END_REASON_BROKEN",
+		5: "END_REASON_TRANSFERRED",
 	}
-	Why_value = map[string]int32{
-		"WHY_UNSPECIFIED": 0,
-		"WHY_RELEASED":    1,
-		"WHY_EXPIRED":     2,
-		"WHY_WITHDRAWN":   3,
-		"WHY_BROKEN":      4,
-		"WHY_TRANSFERRED": 5,
+	EndReason_value = map[string]int32{
+		"END_REASON_UNSPECIFIED": 0,
+		"END_REASON_RELEASED":    1,
+		"END_REASON_EXPIRED":     2,
+		"END_REASON_WITHDRAWN":   3,
+		"END_REASON_BROKEN":      4,
+		"END_REASON_TRANSFERRED": 5,
 	}
 )
 
-func (x Why) Enum() *Why {
-	p := new(Why)
+func (x EndReason) Enum() *EndReason {
+	p := new(EndReason)
 	*p = x
 	return p
 }
 
-func (x Why) String() string {
+func (x EndReason) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Why) Descriptor() protoreflect.EnumDescriptor {
+func (EndReason) Descriptor() protoreflect.EnumDescriptor {
 	return file_coordd_v1_coordd_proto_enumTypes[3].Descriptor()
 }
 
-func (Why) Type() protoreflect.EnumType {
+func (EndReason) Type() protoreflect.EnumType {
 	return &file_coordd_v1_coordd_proto_enumTypes[3]
 }
 
-func (x Why) Number() protoreflect.EnumNumber {
+func (x EndReason) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Why.Descriptor instead.
-func (Why) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use EndReason.Descriptor instead.
+func (EndReason) EnumDescriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{3}
 }
 
@@ -1446,9 +1446,9 @@ func (x *CheckRequest) GetToken() uint64 {
 
 type CheckResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Standing      Standing               `protobuf:"varint,1,opt,name=standing,proto3,enum=coordd.v1.Standing" json:"standing,omitempty"`
+	TokenState    TokenState             `protobuf:"varint,1,opt,name=token_state,json=tokenState,proto3,enum=coordd.v1.TokenState" json:"token_state,omitempty"`
 	NewestToken   uint64                 `protobuf:"varint,2,opt,name=newest_token,json=newestToken,proto3" json:"newest_token,omitempty"` // the highest token known to be issued for the name; 0: none
-	Why           Why                    `protobuf:"varint,3,opt,name=why,proto3,enum=coordd.v1.Why" json:"why,omitempty"`                 // why the token's lease ended; unspecified if it is held or the reason is unknown
+	Reason        EndReason              `protobuf:"varint,3,opt,name=reason,proto3,enum=coordd.v1.EndReason" json:"reason,omitempty"`     // why the token's lease ended; unspecified if it is held or the reason is unknown
 	Broken        bool                   `protobuf:"varint,4,opt,name=broken,proto3" json:"broken,omitempty"`                              // an operator broke the current lease, so renewals fail
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1484,11 +1484,11 @@ func (*CheckResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *CheckResponse) GetStanding() Standing {
+func (x *CheckResponse) GetTokenState() TokenState {
 	if x != nil {
-		return x.Standing
+		return x.TokenState
 	}
-	return Standing_STANDING_UNSPECIFIED
+	return TokenState_TOKEN_STATE_UNSPECIFIED
 }
 
 func (x *CheckResponse) GetNewestToken() uint64 {
@@ -1498,11 +1498,11 @@ func (x *CheckResponse) GetNewestToken() uint64 {
 	return 0
 }
 
-func (x *CheckResponse) GetWhy() Why {
+func (x *CheckResponse) GetReason() EndReason {
 	if x != nil {
-		return x.Why
+		return x.Reason
 	}
-	return Why_WHY_UNSPECIFIED
+	return EndReason_END_REASON_UNSPECIFIED
 }
 
 func (x *CheckResponse) GetBroken() bool {
@@ -1925,7 +1925,7 @@ type Opened struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Cluster           []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	Node              string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
-	Rho               float64                `protobuf:"fixed64,3,opt,name=rho,proto3" json:"rho,omitempty"` // the largest allowed difference between clock rates, as a fraction
+	MaxClockDrift     float64                `protobuf:"fixed64,3,opt,name=max_clock_drift,json=maxClockDrift,proto3" json:"max_clock_drift,omitempty"` // the largest allowed difference between clock rates, as a fraction
 	MaxTtlMs          uint32                 `protobuf:"varint,4,opt,name=max_ttl_ms,json=maxTtlMs,proto3" json:"max_ttl_ms,omitempty"`
 	ElectionTimeoutMs uint32                 `protobuf:"varint,5,opt,name=election_timeout_ms,json=electionTimeoutMs,proto3" json:"election_timeout_ms,omitempty"`
 	unknownFields     protoimpl.UnknownFields
@@ -1976,9 +1976,9 @@ func (x *Opened) GetNode() string {
 	return ""
 }
 
-func (x *Opened) GetRho() float64 {
+func (x *Opened) GetMaxClockDrift() float64 {
 	if x != nil {
-		return x.Rho
+		return x.MaxClockDrift
 	}
 	return 0
 }
@@ -2431,7 +2431,7 @@ func (x *Withdraw) GetAttempt() []byte {
 	return nil
 }
 
-type Held struct {
+type LeaseRef struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Token         uint64                 `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
@@ -2439,20 +2439,20 @@ type Held struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Held) Reset() {
-	*x = Held{}
+func (x *LeaseRef) Reset() {
+	*x = LeaseRef{}
 	mi := &file_coordd_v1_coordd_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Held) String() string {
+func (x *LeaseRef) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Held) ProtoMessage() {}
+func (*LeaseRef) ProtoMessage() {}
 
-func (x *Held) ProtoReflect() protoreflect.Message {
+func (x *LeaseRef) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_v1_coordd_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2464,19 +2464,19 @@ func (x *Held) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Held.ProtoReflect.Descriptor instead.
-func (*Held) Descriptor() ([]byte, []int) {
+// Deprecated: Use LeaseRef.ProtoReflect.Descriptor instead.
+func (*LeaseRef) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{33}
 }
 
-func (x *Held) GetName() string {
+func (x *LeaseRef) GetName() string {
 	if x != nil {
 		return x.Name
 	}
 	return ""
 }
 
-func (x *Held) GetToken() uint64 {
+func (x *LeaseRef) GetToken() uint64 {
 	if x != nil {
 		return x.Token
 	}
@@ -2485,7 +2485,7 @@ func (x *Held) GetToken() uint64 {
 
 type Renew struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Held          []*Held                `protobuf:"bytes,1,rep,name=held,proto3" json:"held,omitempty"` // at most 1024
+	Leases        []*LeaseRef            `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"` // at most 1024
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2520,17 +2520,17 @@ func (*Renew) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{34}
 }
 
-func (x *Renew) GetHeld() []*Held {
+func (x *Renew) GetLeases() []*LeaseRef {
 	if x != nil {
-		return x.Held
+		return x.Leases
 	}
 	return nil
 }
 
 type Reclaim struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`    // from the GRACE error
-	Claimed       []*Claimed             `protobuf:"bytes,2,rep,name=claimed,proto3" json:"claimed,omitempty"` // at most 256
+	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`  // from the GRACE error
+	Leases        []*ReclaimLease        `protobuf:"bytes,2,rep,name=leases,proto3" json:"leases,omitempty"` // at most 256
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2572,17 +2572,17 @@ func (x *Reclaim) GetEpoch() uint32 {
 	return 0
 }
 
-func (x *Reclaim) GetClaimed() []*Claimed {
+func (x *Reclaim) GetLeases() []*ReclaimLease {
 	if x != nil {
-		return x.Claimed
+		return x.Leases
 	}
 	return nil
 }
 
 // ReclaimLease repeats the original grant of a lease.
-type Claimed struct {
+type ReclaimLease struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
-	Held             *Held                  `protobuf:"bytes,1,opt,name=held,proto3" json:"held,omitempty"`
+	Lease            *LeaseRef              `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	TtlMs            uint32                 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	Owner            *Owner                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`
 	Attributes       []byte                 `protobuf:"bytes,4,opt,name=attributes,proto3" json:"attributes,omitempty"`
@@ -2591,20 +2591,20 @@ type Claimed struct {
 	sizeCache        protoimpl.SizeCache
 }
 
-func (x *Claimed) Reset() {
-	*x = Claimed{}
+func (x *ReclaimLease) Reset() {
+	*x = ReclaimLease{}
 	mi := &file_coordd_v1_coordd_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Claimed) String() string {
+func (x *ReclaimLease) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Claimed) ProtoMessage() {}
+func (*ReclaimLease) ProtoMessage() {}
 
-func (x *Claimed) ProtoReflect() protoreflect.Message {
+func (x *ReclaimLease) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_v1_coordd_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2616,40 +2616,40 @@ func (x *Claimed) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Claimed.ProtoReflect.Descriptor instead.
-func (*Claimed) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReclaimLease.ProtoReflect.Descriptor instead.
+func (*ReclaimLease) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{36}
 }
 
-func (x *Claimed) GetHeld() *Held {
+func (x *ReclaimLease) GetLease() *LeaseRef {
 	if x != nil {
-		return x.Held
+		return x.Lease
 	}
 	return nil
 }
 
-func (x *Claimed) GetTtlMs() uint32 {
+func (x *ReclaimLease) GetTtlMs() uint32 {
 	if x != nil {
 		return x.TtlMs
 	}
 	return 0
 }
 
-func (x *Claimed) GetOwner() *Owner {
+func (x *ReclaimLease) GetOwner() *Owner {
 	if x != nil {
 		return x.Owner
 	}
 	return nil
 }
 
-func (x *Claimed) GetAttributes() []byte {
+func (x *ReclaimLease) GetAttributes() []byte {
 	if x != nil {
 		return x.Attributes
 	}
 	return nil
 }
 
-func (x *Claimed) GetAcquiredAtUnixMs() int64 {
+func (x *ReclaimLease) GetAcquiredAtUnixMs() int64 {
 	if x != nil {
 		return x.AcquiredAtUnixMs
 	}
@@ -2658,7 +2658,7 @@ func (x *Claimed) GetAcquiredAtUnixMs() int64 {
 
 type Release struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Held          *Held                  `protobuf:"bytes,1,opt,name=held,proto3" json:"held,omitempty"`
+	Lease         *LeaseRef              `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2693,16 +2693,16 @@ func (*Release) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{37}
 }
 
-func (x *Release) GetHeld() *Held {
+func (x *Release) GetLease() *LeaseRef {
 	if x != nil {
-		return x.Held
+		return x.Lease
 	}
 	return nil
 }
 
 type Transfer struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Held          *Held                  `protobuf:"bytes,1,opt,name=held,proto3" json:"held,omitempty"`
+	Lease         *LeaseRef              `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	To            []byte                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"` // the successor's attempt ID
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2738,9 +2738,9 @@ func (*Transfer) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{38}
 }
 
-func (x *Transfer) GetHeld() *Held {
+func (x *Transfer) GetLease() *LeaseRef {
 	if x != nil {
-		return x.Held
+		return x.Lease
 	}
 	return nil
 }
@@ -2879,7 +2879,7 @@ func (x *Event) GetEnded() *Ended {
 	return nil
 }
 
-func (x *Event) GetBreaking() *Held {
+func (x *Event) GetBreaking() *LeaseRef {
 	if x != nil {
 		if x, ok := x.Event.(*Event_Breaking); ok {
 			return x.Breaking
@@ -2901,7 +2901,7 @@ type Event_Ended struct {
 }
 
 type Event_Breaking struct {
-	Breaking *Held `protobuf:"bytes,3,opt,name=breaking,proto3,oneof"` // an operator broke the lease; stop work and release it
+	Breaking *LeaseRef `protobuf:"bytes,3,opt,name=breaking,proto3,oneof"` // an operator broke the lease; stop work and release it
 }
 
 func (*Event_Queued) isEvent_Event() {}
@@ -2972,7 +2972,7 @@ func (x *Queued) GetPosition() uint32 {
 
 type Ended struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Held          *Held                  `protobuf:"bytes,1,opt,name=held,proto3" json:"held,omitempty"`
+	Lease         *LeaseRef              `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	Status        *Status                `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3008,9 +3008,9 @@ func (*Ended) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{42}
 }
 
-func (x *Ended) GetHeld() *Held {
+func (x *Ended) GetLease() *LeaseRef {
 	if x != nil {
-		return x.Held
+		return x.Lease
 	}
 	return nil
 }
@@ -3502,14 +3502,14 @@ func (x *Behind) GetMissing() []string {
 }
 
 type HeldBy struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Owner         *Owner                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
-	SinceUnixMs   int64                  `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"` // 0 if unknown
-	AtMostMs      uint32                 `protobuf:"varint,4,opt,name=at_most_ms,json=atMostMs,proto3" json:"at_most_ms,omitempty"`          // 0 if unknown
-	Waiters       uint32                 `protobuf:"varint,5,opt,name=waiters,proto3" json:"waiters,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Name           string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Owner          *Owner                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
+	SinceUnixMs    int64                  `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`          // 0 if unknown
+	MaxRemainingMs uint32                 `protobuf:"varint,4,opt,name=max_remaining_ms,json=maxRemainingMs,proto3" json:"max_remaining_ms,omitempty"` // 0 if unknown
+	Waiters        uint32                 `protobuf:"varint,5,opt,name=waiters,proto3" json:"waiters,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *HeldBy) Reset() {
@@ -3563,9 +3563,9 @@ func (x *HeldBy) GetSinceUnixMs() int64 {
 	return 0
 }
 
-func (x *HeldBy) GetAtMostMs() uint32 {
+func (x *HeldBy) GetMaxRemainingMs() uint32 {
 	if x != nil {
-		return x.AtMostMs
+		return x.MaxRemainingMs
 	}
 	return 0
 }
@@ -3581,7 +3581,7 @@ type NotHeld struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Token         uint64                 `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
-	Why           Why                    `protobuf:"varint,3,opt,name=why,proto3,enum=coordd.v1.Why" json:"why,omitempty"`
+	Reason        EndReason              `protobuf:"varint,3,opt,name=reason,proto3,enum=coordd.v1.EndReason" json:"reason,omitempty"`
 	NextToken     uint64                 `protobuf:"varint,4,opt,name=next_token,json=nextToken,proto3" json:"next_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3631,11 +3631,11 @@ func (x *NotHeld) GetToken() uint64 {
 	return 0
 }
 
-func (x *NotHeld) GetWhy() Why {
+func (x *NotHeld) GetReason() EndReason {
 	if x != nil {
-		return x.Why
+		return x.Reason
 	}
-	return Why_WHY_UNSPECIFIED
+	return EndReason_END_REASON_UNSPECIFIED
 }
 
 func (x *NotHeld) GetNextToken() uint64 {
@@ -3753,7 +3753,7 @@ type Invalid struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Field         string                 `protobuf:"bytes,1,opt,name=field,proto3" json:"field,omitempty"`
 	Value         string                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	Bounds        string                 `protobuf:"bytes,3,opt,name=bounds,proto3" json:"bounds,omitempty"`
+	Expected      string                 `protobuf:"bytes,3,opt,name=expected,proto3" json:"expected,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3802,17 +3802,17 @@ func (x *Invalid) GetValue() string {
 	return ""
 }
 
-func (x *Invalid) GetBounds() string {
+func (x *Invalid) GetExpected() string {
 	if x != nil {
-		return x.Bounds
+		return x.Expected
 	}
 	return ""
 }
 
 type Exhausted struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	What          string                 `protobuf:"bytes,1,opt,name=what,proto3" json:"what,omitempty"`
-	Bound         uint64                 `protobuf:"varint,2,opt,name=bound,proto3" json:"bound,omitempty"`
+	Resource      string                 `protobuf:"bytes,1,opt,name=resource,proto3" json:"resource,omitempty"`
+	Limit         uint64                 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	Flag          string                 `protobuf:"bytes,3,opt,name=flag,proto3" json:"flag,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3848,16 +3848,16 @@ func (*Exhausted) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{53}
 }
 
-func (x *Exhausted) GetWhat() string {
+func (x *Exhausted) GetResource() string {
 	if x != nil {
-		return x.What
+		return x.Resource
 	}
 	return ""
 }
 
-func (x *Exhausted) GetBound() uint64 {
+func (x *Exhausted) GetLimit() uint64 {
 	if x != nil {
-		return x.Bound
+		return x.Limit
 	}
 	return 0
 }
@@ -3871,11 +3871,11 @@ func (x *Exhausted) GetFlag() string {
 
 // Grace reports a grace period, in which holders must reclaim their leases.
 type Grace struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	FreshInMs     uint32                 `protobuf:"varint,2,opt,name=fresh_in_ms,json=freshInMs,proto3" json:"fresh_in_ms,omitempty"` // the longest time until new grants resume
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Epoch            uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	GraceRemainingMs uint32                 `protobuf:"varint,2,opt,name=grace_remaining_ms,json=graceRemainingMs,proto3" json:"grace_remaining_ms,omitempty"` // the longest time until new grants resume
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Grace) Reset() {
@@ -3915,9 +3915,9 @@ func (x *Grace) GetEpoch() uint32 {
 	return 0
 }
 
-func (x *Grace) GetFreshInMs() uint32 {
+func (x *Grace) GetGraceRemainingMs() uint32 {
 	if x != nil {
-		return x.FreshInMs
+		return x.GraceRemainingMs
 	}
 	return 0
 }
@@ -4147,9 +4147,9 @@ type ClusterStatus struct {
 	Waiters           uint64                 `protobuf:"varint,12,opt,name=waiters,proto3" json:"waiters,omitempty"`   // known only to the leader
 	ElectionTimeoutMs uint32                 `protobuf:"varint,13,opt,name=election_timeout_ms,json=electionTimeoutMs,proto3" json:"election_timeout_ms,omitempty"`
 	Members           []*Member              `protobuf:"bytes,14,rep,name=members,proto3" json:"members,omitempty"`
-	Authority         *Authority             `protobuf:"bytes,15,opt,name=authority,proto3" json:"authority,omitempty"` // absent if the cluster has no arbiter
-	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`      // drills are enabled: any client may restart or isolate this node
-	Shared            *Shared                `protobuf:"bytes,17,opt,name=shared,proto3" json:"shared,omitempty"`       // absent until this node is a member
+	Authority         *Authority             `protobuf:"bytes,15,opt,name=authority,proto3" json:"authority,omitempty"`               // absent if the cluster has no arbiter
+	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                    // drills are enabled: any client may restart or isolate this node
+	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"` // absent until this node is a member
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -4296,45 +4296,45 @@ func (x *ClusterStatus) GetDrills() bool {
 	return false
 }
 
-func (x *ClusterStatus) GetShared() *Shared {
+func (x *ClusterStatus) GetJobState() *JobState {
 	if x != nil {
-		return x.Shared
+		return x.JobState
 	}
 	return nil
 }
 
 // JobState describes this node's replica of the checkpoints and topics.
-type Shared struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Checkpoints     uint64                 `protobuf:"varint,1,opt,name=checkpoints,proto3" json:"checkpoints,omitempty"` // number of keys, including deleted ones that await compaction
-	CheckpointBytes uint64                 `protobuf:"varint,2,opt,name=checkpoint_bytes,json=checkpointBytes,proto3" json:"checkpoint_bytes,omitempty"`
-	Synced          bool                   `protobuf:"varint,3,opt,name=synced,proto3" json:"synced,omitempty"`       // this node has caught up since it started
-	Unsynced        []string               `protobuf:"bytes,4,rep,name=unsynced,proto3" json:"unsynced,omitempty"`    // members that it still has to catch up with
-	Unheard         []string               `protobuf:"bytes,5,rep,name=unheard,proto3" json:"unheard,omitempty"`      // members without a stream to this node
-	Droppable       uint64                 `protobuf:"varint,6,opt,name=droppable,proto3" json:"droppable,omitempty"` // checkpoints that await compaction
-	Waiting         []string               `protobuf:"bytes,7,rep,name=waiting,proto3" json:"waiting,omitempty"`      // members that block compaction; remove any that stay down
-	Topics          uint64                 `protobuf:"varint,8,opt,name=topics,proto3" json:"topics,omitempty"`       // this and the next two fields exclude the journal
-	Messages        uint64                 `protobuf:"varint,9,opt,name=messages,proto3" json:"messages,omitempty"`
-	TopicBytes      uint64                 `protobuf:"varint,10,opt,name=topic_bytes,json=topicBytes,proto3" json:"topic_bytes,omitempty"`
-	GossipMembers   *uint32                `protobuf:"varint,11,opt,name=gossip_members,json=gossipMembers,proto3,oneof" json:"gossip_members,omitempty"` // live members, including this one; absent without gossip
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+type JobState struct {
+	state                    protoimpl.MessageState `protogen:"open.v1"`
+	Checkpoints              uint64                 `protobuf:"varint,1,opt,name=checkpoints,proto3" json:"checkpoints,omitempty"` // number of keys, including deleted ones that await compaction
+	CheckpointBytes          uint64                 `protobuf:"varint,2,opt,name=checkpoint_bytes,json=checkpointBytes,proto3" json:"checkpoint_bytes,omitempty"`
+	Synced                   bool                   `protobuf:"varint,3,opt,name=synced,proto3" json:"synced,omitempty"`                                                                      // this node has caught up since it started
+	Unsynced                 []string               `protobuf:"bytes,4,rep,name=unsynced,proto3" json:"unsynced,omitempty"`                                                                   // members that it still has to catch up with
+	Disconnected             []string               `protobuf:"bytes,5,rep,name=disconnected,proto3" json:"disconnected,omitempty"`                                                           // members without a stream to this node
+	Compactable              uint64                 `protobuf:"varint,6,opt,name=compactable,proto3" json:"compactable,omitempty"`                                                            // checkpoints that await compaction
+	CompactionPendingMembers []string               `protobuf:"bytes,7,rep,name=compaction_pending_members,json=compactionPendingMembers,proto3" json:"compaction_pending_members,omitempty"` // members that block compaction; remove any that stay down
+	Topics                   uint64                 `protobuf:"varint,8,opt,name=topics,proto3" json:"topics,omitempty"`                                                                      // this and the next two fields exclude the journal
+	Messages                 uint64                 `protobuf:"varint,9,opt,name=messages,proto3" json:"messages,omitempty"`
+	TopicBytes               uint64                 `protobuf:"varint,10,opt,name=topic_bytes,json=topicBytes,proto3" json:"topic_bytes,omitempty"`
+	GossipMembers            *uint32                `protobuf:"varint,11,opt,name=gossip_members,json=gossipMembers,proto3,oneof" json:"gossip_members,omitempty"` // live members, including this one; absent without gossip
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
 }
 
-func (x *Shared) Reset() {
-	*x = Shared{}
+func (x *JobState) Reset() {
+	*x = JobState{}
 	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Shared) String() string {
+func (x *JobState) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Shared) ProtoMessage() {}
+func (*JobState) ProtoMessage() {}
 
-func (x *Shared) ProtoReflect() protoreflect.Message {
+func (x *JobState) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4346,82 +4346,82 @@ func (x *Shared) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Shared.ProtoReflect.Descriptor instead.
-func (*Shared) Descriptor() ([]byte, []int) {
+// Deprecated: Use JobState.ProtoReflect.Descriptor instead.
+func (*JobState) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{60}
 }
 
-func (x *Shared) GetCheckpoints() uint64 {
+func (x *JobState) GetCheckpoints() uint64 {
 	if x != nil {
 		return x.Checkpoints
 	}
 	return 0
 }
 
-func (x *Shared) GetCheckpointBytes() uint64 {
+func (x *JobState) GetCheckpointBytes() uint64 {
 	if x != nil {
 		return x.CheckpointBytes
 	}
 	return 0
 }
 
-func (x *Shared) GetSynced() bool {
+func (x *JobState) GetSynced() bool {
 	if x != nil {
 		return x.Synced
 	}
 	return false
 }
 
-func (x *Shared) GetUnsynced() []string {
+func (x *JobState) GetUnsynced() []string {
 	if x != nil {
 		return x.Unsynced
 	}
 	return nil
 }
 
-func (x *Shared) GetUnheard() []string {
+func (x *JobState) GetDisconnected() []string {
 	if x != nil {
-		return x.Unheard
+		return x.Disconnected
 	}
 	return nil
 }
 
-func (x *Shared) GetDroppable() uint64 {
+func (x *JobState) GetCompactable() uint64 {
 	if x != nil {
-		return x.Droppable
+		return x.Compactable
 	}
 	return 0
 }
 
-func (x *Shared) GetWaiting() []string {
+func (x *JobState) GetCompactionPendingMembers() []string {
 	if x != nil {
-		return x.Waiting
+		return x.CompactionPendingMembers
 	}
 	return nil
 }
 
-func (x *Shared) GetTopics() uint64 {
+func (x *JobState) GetTopics() uint64 {
 	if x != nil {
 		return x.Topics
 	}
 	return 0
 }
 
-func (x *Shared) GetMessages() uint64 {
+func (x *JobState) GetMessages() uint64 {
 	if x != nil {
 		return x.Messages
 	}
 	return 0
 }
 
-func (x *Shared) GetTopicBytes() uint64 {
+func (x *JobState) GetTopicBytes() uint64 {
 	if x != nil {
 		return x.TopicBytes
 	}
 	return 0
 }
 
-func (x *Shared) GetGossipMembers() uint32 {
+func (x *JobState) GetGossipMembers() uint32 {
 	if x != nil && x.GossipMembers != nil {
 		return *x.GossipMembers
 	}
@@ -4430,28 +4430,28 @@ func (x *Shared) GetGossipMembers() uint32 {
 
 // Authority is this node's view of the root register and of its own window.
 type Authority struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Mode          string                 `protobuf:"bytes,1,opt,name=mode,proto3" json:"mode,omitempty"`                             // raft, fallback or importing; empty until the register is read
-	Epoch         uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`                          // the register's epoch
-	RaftEpoch     uint32                 `protobuf:"varint,3,opt,name=raft_epoch,json=raftEpoch,proto3" json:"raft_epoch,omitempty"` // the last epoch in raft mode
-	Group         string                 `protobuf:"bytes,4,opt,name=group,proto3" json:"group,omitempty"`                           // hexadecimal ID of the Raft group that may have authority
-	Owner         string                 `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`                           // the node that last wrote the register
-	OwnerTerm     uint64                 `protobuf:"varint,6,opt,name=owner_term,json=ownerTerm,proto3" json:"owner_term,omitempty"`
-	Sequence      uint64                 `protobuf:"varint,7,opt,name=sequence,proto3" json:"sequence,omitempty"` // number of writes to the register
-	Takers        []string               `protobuf:"bytes,8,rep,name=takers,proto3" json:"takers,omitempty"`      // node names
-	TtlCeilingMs  uint32                 `protobuf:"varint,9,opt,name=ttl_ceiling_ms,json=ttlCeilingMs,proto3" json:"ttl_ceiling_ms,omitempty"`
-	GraceDone     bool                   `protobuf:"varint,10,opt,name=grace_done,json=graceDone,proto3" json:"grace_done,omitempty"`
-	GraceLeftMs   uint32                 `protobuf:"varint,11,opt,name=grace_left_ms,json=graceLeftMs,proto3" json:"grace_left_ms,omitempty"` // by this node's clock; 0 outside a grace period
-	Held          bool                   `protobuf:"varint,12,opt,name=held,proto3" json:"held,omitempty"`                                    // an operator pinned the cluster in fallback mode
-	LeaseMs       uint32                 `protobuf:"varint,13,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`               // length of the authority lease
-	Rho           float64                `protobuf:"fixed64,14,opt,name=rho,proto3" json:"rho,omitempty"`
-	WindowLeftMs  uint32                 `protobuf:"varint,15,opt,name=window_left_ms,json=windowLeftMs,proto3" json:"window_left_ms,omitempty"` // 0 unless this node is a leader with an open window
-	WindowBy      string                 `protobuf:"bytes,16,opt,name=window_by,json=windowBy,proto3" json:"window_by,omitempty"`                // arbiter or unanimity
-	Arbiter       *ArbiterHealth         `protobuf:"bytes,17,opt,name=arbiter,proto3" json:"arbiter,omitempty"`                                  // as seen by this node
-	Shards        *Shards                `protobuf:"bytes,18,opt,name=shards,proto3" json:"shards,omitempty"`
-	History       []*AuthorityChange     `protobuf:"bytes,19,rep,name=history,proto3" json:"history,omitempty"` // oldest first
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Mode               string                 `protobuf:"bytes,1,opt,name=mode,proto3" json:"mode,omitempty"`                             // raft, fallback or importing; empty until the register is read
+	Epoch              uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`                          // the register's epoch
+	RaftEpoch          uint32                 `protobuf:"varint,3,opt,name=raft_epoch,json=raftEpoch,proto3" json:"raft_epoch,omitempty"` // the last epoch in raft mode
+	Group              string                 `protobuf:"bytes,4,opt,name=group,proto3" json:"group,omitempty"`                           // hexadecimal ID of the Raft group that may have authority
+	Owner              string                 `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`                           // the node that last wrote the register
+	OwnerTerm          uint64                 `protobuf:"varint,6,opt,name=owner_term,json=ownerTerm,proto3" json:"owner_term,omitempty"`
+	Sequence           uint64                 `protobuf:"varint,7,opt,name=sequence,proto3" json:"sequence,omitempty"`                                              // number of writes to the register
+	TakeoverCandidates []string               `protobuf:"bytes,8,rep,name=takeover_candidates,json=takeoverCandidates,proto3" json:"takeover_candidates,omitempty"` // node names
+	TtlCeilingMs       uint32                 `protobuf:"varint,9,opt,name=ttl_ceiling_ms,json=ttlCeilingMs,proto3" json:"ttl_ceiling_ms,omitempty"`
+	GraceDone          bool                   `protobuf:"varint,10,opt,name=grace_done,json=graceDone,proto3" json:"grace_done,omitempty"`
+	GraceRemainingMs   uint32                 `protobuf:"varint,11,opt,name=grace_remaining_ms,json=graceRemainingMs,proto3" json:"grace_remaining_ms,omitempty"` // by this node's clock; 0 outside a grace period
+	Pinned             bool                   `protobuf:"varint,12,opt,name=pinned,proto3" json:"pinned,omitempty"`                                               // an operator pinned the cluster in fallback mode
+	LeaseMs            uint32                 `protobuf:"varint,13,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`                              // length of the authority lease
+	MaxClockDrift      float64                `protobuf:"fixed64,14,opt,name=max_clock_drift,json=maxClockDrift,proto3" json:"max_clock_drift,omitempty"`
+	WindowRemainingMs  uint32                 `protobuf:"varint,15,opt,name=window_remaining_ms,json=windowRemainingMs,proto3" json:"window_remaining_ms,omitempty"` // 0 unless this node is a leader with an open window
+	WindowSource       string                 `protobuf:"bytes,16,opt,name=window_source,json=windowSource,proto3" json:"window_source,omitempty"`                   // arbiter or unanimity
+	Arbiter            *ArbiterHealth         `protobuf:"bytes,17,opt,name=arbiter,proto3" json:"arbiter,omitempty"`                                                 // as seen by this node
+	Shards             *Shards                `protobuf:"bytes,18,opt,name=shards,proto3" json:"shards,omitempty"`
+	History            []*AuthorityChange     `protobuf:"bytes,19,rep,name=history,proto3" json:"history,omitempty"` // oldest first
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Authority) Reset() {
@@ -4533,9 +4533,9 @@ func (x *Authority) GetSequence() uint64 {
 	return 0
 }
 
-func (x *Authority) GetTakers() []string {
+func (x *Authority) GetTakeoverCandidates() []string {
 	if x != nil {
-		return x.Takers
+		return x.TakeoverCandidates
 	}
 	return nil
 }
@@ -4554,16 +4554,16 @@ func (x *Authority) GetGraceDone() bool {
 	return false
 }
 
-func (x *Authority) GetGraceLeftMs() uint32 {
+func (x *Authority) GetGraceRemainingMs() uint32 {
 	if x != nil {
-		return x.GraceLeftMs
+		return x.GraceRemainingMs
 	}
 	return 0
 }
 
-func (x *Authority) GetHeld() bool {
+func (x *Authority) GetPinned() bool {
 	if x != nil {
-		return x.Held
+		return x.Pinned
 	}
 	return false
 }
@@ -4575,23 +4575,23 @@ func (x *Authority) GetLeaseMs() uint32 {
 	return 0
 }
 
-func (x *Authority) GetRho() float64 {
+func (x *Authority) GetMaxClockDrift() float64 {
 	if x != nil {
-		return x.Rho
+		return x.MaxClockDrift
 	}
 	return 0
 }
 
-func (x *Authority) GetWindowLeftMs() uint32 {
+func (x *Authority) GetWindowRemainingMs() uint32 {
 	if x != nil {
-		return x.WindowLeftMs
+		return x.WindowRemainingMs
 	}
 	return 0
 }
 
-func (x *Authority) GetWindowBy() string {
+func (x *Authority) GetWindowSource() string {
 	if x != nil {
-		return x.WindowBy
+		return x.WindowSource
 	}
 	return ""
 }
@@ -4767,7 +4767,7 @@ type AuthorityChange struct {
 	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	Mode          string                 `protobuf:"bytes,2,opt,name=mode,proto3" json:"mode,omitempty"`
 	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                            // the node that made the change
-	Why           string                 `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`                              // such as takeover, failback or handover
+	Reason        string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`                        // such as takeover, failback or handover
 	AtUnixMs      int64                  `protobuf:"varint,5,opt,name=at_unix_ms,json=atUnixMs,proto3" json:"at_unix_ms,omitempty"` // by that node's clock; informational
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4824,9 +4824,9 @@ func (x *AuthorityChange) GetNode() string {
 	return ""
 }
 
-func (x *AuthorityChange) GetWhy() string {
+func (x *AuthorityChange) GetReason() string {
 	if x != nil {
-		return x.Why
+		return x.Reason
 	}
 	return ""
 }
@@ -4962,7 +4962,7 @@ type LeaseStatus struct {
 	Owner            *Owner                 `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
 	AcquiredAtUnixMs int64                  `protobuf:"varint,5,opt,name=acquired_at_unix_ms,json=acquiredAtUnixMs,proto3" json:"acquired_at_unix_ms,omitempty"`
 	TtlMs            uint32                 `protobuf:"varint,6,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	AtMostMs         uint32                 `protobuf:"varint,7,opt,name=at_most_ms,json=atMostMs,proto3" json:"at_most_ms,omitempty"` // the longest time until it expires, unless renewed
+	MaxRemainingMs   uint32                 `protobuf:"varint,7,opt,name=max_remaining_ms,json=maxRemainingMs,proto3" json:"max_remaining_ms,omitempty"` // the longest time until it expires, unless renewed
 	Waiters          uint32                 `protobuf:"varint,8,opt,name=waiters,proto3" json:"waiters,omitempty"`
 	Attributes       []byte                 `protobuf:"bytes,9,opt,name=attributes,proto3" json:"attributes,omitempty"`
 	Last             *NotHeld               `protobuf:"bytes,10,opt,name=last,proto3" json:"last,omitempty"`      // how the previous lease ended
@@ -5043,9 +5043,9 @@ func (x *LeaseStatus) GetTtlMs() uint32 {
 	return 0
 }
 
-func (x *LeaseStatus) GetAtMostMs() uint32 {
+func (x *LeaseStatus) GetMaxRemainingMs() uint32 {
 	if x != nil {
-		return x.AtMostMs
+		return x.MaxRemainingMs
 	}
 	return 0
 }
@@ -5161,11 +5161,12 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"waiting_ms\x18\x04 \x01(\x04R\twaitingMs\"8\n" +
 	"\fCheckRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\x04R\x05token\"\x9d\x01\n" +
-	"\rCheckResponse\x12/\n" +
-	"\bstanding\x18\x01 \x01(\x0e2\x13.coordd.v1.StandingR\bstanding\x12!\n" +
-	"\fnewest_token\x18\x02 \x01(\x04R\vnewestToken\x12 \n" +
-	"\x03why\x18\x03 \x01(\x0e2\x0e.coordd.v1.WhyR\x03why\x12\x16\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\"\xb0\x01\n" +
+	"\rCheckResponse\x126\n" +
+	"\vtoken_state\x18\x01 \x01(\x0e2\x15.coordd.v1.TokenStateR\n" +
+	"tokenState\x12!\n" +
+	"\fnewest_token\x18\x02 \x01(\x04R\vnewestToken\x12,\n" +
+	"\x06reason\x18\x03 \x01(\x0e2\x14.coordd.v1.EndReasonR\x06reason\x12\x16\n" +
 	"\x06broken\x18\x04 \x01(\bR\x06broken\"X\n" +
 	"\fWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x14\n" +
@@ -5200,11 +5201,11 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06events\x18\x04 \x03(\v2\x10.coordd.v1.EventR\x06events\":\n" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\fR\acluster\"\x96\x01\n" +
+	"\acluster\x18\x02 \x01(\fR\acluster\"\xac\x01\n" +
 	"\x06Opened\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
-	"\x04node\x18\x02 \x01(\tR\x04node\x12\x10\n" +
-	"\x03rho\x18\x03 \x01(\x01R\x03rho\x12\x1c\n" +
+	"\x04node\x18\x02 \x01(\tR\x04node\x12&\n" +
+	"\x0fmax_clock_drift\x18\x03 \x01(\x01R\rmaxClockDrift\x12\x1c\n" +
 	"\n" +
 	"max_ttl_ms\x18\x04 \x01(\rR\bmaxTtlMs\x12.\n" +
 	"\x13election_timeout_ms\x18\x05 \x01(\rR\x11electionTimeoutMs\"\xbe\x02\n" +
@@ -5239,43 +5240,43 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"attributes\"8\n" +
 	"\bWithdraw\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
-	"\aattempt\x18\x02 \x01(\fR\aattempt\"0\n" +
-	"\x04Held\x12\x12\n" +
+	"\aattempt\x18\x02 \x01(\fR\aattempt\"4\n" +
+	"\bLeaseRef\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\x04R\x05token\",\n" +
-	"\x05Renew\x12#\n" +
-	"\x04held\x18\x01 \x03(\v2\x0f.coordd.v1.HeldR\x04held\"M\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\"4\n" +
+	"\x05Renew\x12+\n" +
+	"\x06leases\x18\x01 \x03(\v2\x13.coordd.v1.LeaseRefR\x06leases\"P\n" +
 	"\aReclaim\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12,\n" +
-	"\aclaimed\x18\x02 \x03(\v2\x12.coordd.v1.ClaimedR\aclaimed\"\xbc\x01\n" +
-	"\aClaimed\x12#\n" +
-	"\x04held\x18\x01 \x01(\v2\x0f.coordd.v1.HeldR\x04held\x12\x15\n" +
+	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12/\n" +
+	"\x06leases\x18\x02 \x03(\v2\x17.coordd.v1.ReclaimLeaseR\x06leases\"\xc7\x01\n" +
+	"\fReclaimLease\x12)\n" +
+	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\rR\x05ttlMs\x12&\n" +
 	"\x05owner\x18\x03 \x01(\v2\x10.coordd.v1.OwnerR\x05owner\x12\x1e\n" +
 	"\n" +
 	"attributes\x18\x04 \x01(\fR\n" +
 	"attributes\x12-\n" +
-	"\x13acquired_at_unix_ms\x18\x05 \x01(\x03R\x10acquiredAtUnixMs\".\n" +
-	"\aRelease\x12#\n" +
-	"\x04held\x18\x01 \x01(\v2\x0f.coordd.v1.HeldR\x04held\"?\n" +
-	"\bTransfer\x12#\n" +
-	"\x04held\x18\x01 \x01(\v2\x0f.coordd.v1.HeldR\x04held\x12\x0e\n" +
+	"\x13acquired_at_unix_ms\x18\x05 \x01(\x03R\x10acquiredAtUnixMs\"4\n" +
+	"\aRelease\x12)\n" +
+	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\"E\n" +
+	"\bTransfer\x12)\n" +
+	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\fR\x02to\"f\n" +
 	"\aGranted\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12-\n" +
 	"\x13acquired_at_unix_ms\x18\x02 \x01(\x03R\x10acquiredAtUnixMs\x12\x16\n" +
-	"\x06waited\x18\x03 \x01(\bR\x06waited\"\x96\x01\n" +
+	"\x06waited\x18\x03 \x01(\bR\x06waited\"\x9a\x01\n" +
 	"\x05Event\x12+\n" +
 	"\x06queued\x18\x01 \x01(\v2\x11.coordd.v1.QueuedH\x00R\x06queued\x12(\n" +
-	"\x05ended\x18\x02 \x01(\v2\x10.coordd.v1.EndedH\x00R\x05ended\x12-\n" +
-	"\bbreaking\x18\x03 \x01(\v2\x0f.coordd.v1.HeldH\x00R\bbreakingB\a\n" +
+	"\x05ended\x18\x02 \x01(\v2\x10.coordd.v1.EndedH\x00R\x05ended\x121\n" +
+	"\bbreaking\x18\x03 \x01(\v2\x13.coordd.v1.LeaseRefH\x00R\bbreakingB\a\n" +
 	"\x05event\"R\n" +
 	"\x06Queued\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\fR\aattempt\x12\x1a\n" +
-	"\bposition\x18\x03 \x01(\rR\bposition\"W\n" +
-	"\x05Ended\x12#\n" +
-	"\x04held\x18\x01 \x01(\v2\x0f.coordd.v1.HeldR\x04held\x12)\n" +
+	"\bposition\x18\x03 \x01(\rR\bposition\"]\n" +
+	"\x05Ended\x12)\n" +
+	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\x12)\n" +
 	"\x06status\x18\x02 \x01(\v2\x11.coordd.v1.StatusR\x06status\"\xaf\x05\n" +
 	"\x06Status\x12#\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x0f.coordd.v1.CodeR\x04code\x12\x16\n" +
@@ -5310,18 +5311,17 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"Incomplete\x12\x18\n" +
 	"\amissing\x18\x01 \x03(\tR\amissing\"\"\n" +
 	"\x06Behind\x12\x18\n" +
-	"\amissing\x18\x01 \x03(\tR\amissing\"\xa0\x01\n" +
+	"\amissing\x18\x01 \x03(\tR\amissing\"\xac\x01\n" +
 	"\x06HeldBy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12&\n" +
 	"\x05owner\x18\x02 \x01(\v2\x10.coordd.v1.OwnerR\x05owner\x12\"\n" +
-	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12\x1c\n" +
-	"\n" +
-	"at_most_ms\x18\x04 \x01(\rR\batMostMs\x12\x18\n" +
-	"\awaiters\x18\x05 \x01(\rR\awaiters\"t\n" +
+	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12(\n" +
+	"\x10max_remaining_ms\x18\x04 \x01(\rR\x0emaxRemainingMs\x12\x18\n" +
+	"\awaiters\x18\x05 \x01(\rR\awaiters\"\x80\x01\n" +
 	"\aNotHeld\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\x04R\x05token\x12 \n" +
-	"\x03why\x18\x03 \x01(\x0e2\x0e.coordd.v1.WhyR\x03why\x12\x1d\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\x12,\n" +
+	"\x06reason\x18\x03 \x01(\x0e2\x14.coordd.v1.EndReasonR\x06reason\x12\x1d\n" +
 	"\n" +
 	"next_token\x18\x04 \x01(\x04R\tnextToken\"7\n" +
 	"\tNotLeader\x12\x12\n" +
@@ -5329,18 +5329,18 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06leader\x18\x02 \x01(\tR\x06leader\"4\n" +
 	"\fWrongCluster\x12\x12\n" +
 	"\x04want\x18\x01 \x01(\fR\x04want\x12\x10\n" +
-	"\x03got\x18\x02 \x01(\fR\x03got\"M\n" +
+	"\x03got\x18\x02 \x01(\fR\x03got\"Q\n" +
 	"\aInvalid\x12\x14\n" +
 	"\x05field\x18\x01 \x01(\tR\x05field\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\x12\x16\n" +
-	"\x06bounds\x18\x03 \x01(\tR\x06bounds\"I\n" +
-	"\tExhausted\x12\x12\n" +
-	"\x04what\x18\x01 \x01(\tR\x04what\x12\x14\n" +
-	"\x05bound\x18\x02 \x01(\x04R\x05bound\x12\x12\n" +
-	"\x04flag\x18\x03 \x01(\tR\x04flag\"=\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\x12\x1a\n" +
+	"\bexpected\x18\x03 \x01(\tR\bexpected\"Q\n" +
+	"\tExhausted\x12\x1a\n" +
+	"\bresource\x18\x01 \x01(\tR\bresource\x12\x14\n" +
+	"\x05limit\x18\x02 \x01(\x04R\x05limit\x12\x12\n" +
+	"\x04flag\x18\x03 \x01(\tR\x04flag\"K\n" +
 	"\x05Grace\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x1e\n" +
-	"\vfresh_in_ms\x18\x02 \x01(\rR\tfreshInMs\"\x8b\x01\n" +
+	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12,\n" +
+	"\x12grace_remaining_ms\x18\x02 \x01(\rR\x10graceRemainingMs\"\x8b\x01\n" +
 	"\x06Missed\x12'\n" +
 	"\x04from\x18\x01 \x01(\v2\x13.coordd.v1.PositionR\x04from\x12+\n" +
 	"\x06oldest\x18\x02 \x01(\v2\x13.coordd.v1.PositionR\x06oldest\x12+\n" +
@@ -5352,7 +5352,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"r\n" +
 	"\x0eStatusResponse\x122\n" +
 	"\acluster\x18\x01 \x01(\v2\x18.coordd.v1.ClusterStatusR\acluster\x12,\n" +
-	"\x05lease\x18\x02 \x01(\v2\x16.coordd.v1.LeaseStatusR\x05lease\"\x92\x04\n" +
+	"\x05lease\x18\x02 \x01(\v2\x16.coordd.v1.LeaseStatusR\x05lease\"\x99\x04\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -5370,23 +5370,23 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x13election_timeout_ms\x18\r \x01(\rR\x11electionTimeoutMs\x12+\n" +
 	"\amembers\x18\x0e \x03(\v2\x11.coordd.v1.MemberR\amembers\x122\n" +
 	"\tauthority\x18\x0f \x01(\v2\x14.coordd.v1.AuthorityR\tauthority\x12\x16\n" +
-	"\x06drills\x18\x10 \x01(\bR\x06drills\x12)\n" +
-	"\x06shared\x18\x11 \x01(\v2\x11.coordd.v1.SharedR\x06shared\"\xef\x02\n" +
-	"\x06Shared\x12 \n" +
+	"\x06drills\x18\x10 \x01(\bR\x06drills\x120\n" +
+	"\tjob_state\x18\x11 \x01(\v2\x13.coordd.v1.JobStateR\bjobState\"\xa3\x03\n" +
+	"\bJobState\x12 \n" +
 	"\vcheckpoints\x18\x01 \x01(\x04R\vcheckpoints\x12)\n" +
 	"\x10checkpoint_bytes\x18\x02 \x01(\x04R\x0fcheckpointBytes\x12\x16\n" +
 	"\x06synced\x18\x03 \x01(\bR\x06synced\x12\x1a\n" +
-	"\bunsynced\x18\x04 \x03(\tR\bunsynced\x12\x18\n" +
-	"\aunheard\x18\x05 \x03(\tR\aunheard\x12\x1c\n" +
-	"\tdroppable\x18\x06 \x01(\x04R\tdroppable\x12\x18\n" +
-	"\awaiting\x18\a \x03(\tR\awaiting\x12\x16\n" +
+	"\bunsynced\x18\x04 \x03(\tR\bunsynced\x12\"\n" +
+	"\fdisconnected\x18\x05 \x03(\tR\fdisconnected\x12 \n" +
+	"\vcompactable\x18\x06 \x01(\x04R\vcompactable\x12<\n" +
+	"\x1acompaction_pending_members\x18\a \x03(\tR\x18compactionPendingMembers\x12\x16\n" +
 	"\x06topics\x18\b \x01(\x04R\x06topics\x12\x1a\n" +
 	"\bmessages\x18\t \x01(\x04R\bmessages\x12\x1f\n" +
 	"\vtopic_bytes\x18\n" +
 	" \x01(\x04R\n" +
 	"topicBytes\x12*\n" +
 	"\x0egossip_members\x18\v \x01(\rH\x00R\rgossipMembers\x88\x01\x01B\x11\n" +
-	"\x0f_gossip_members\"\xd5\x04\n" +
+	"\x0f_gossip_members\"\xa4\x05\n" +
 	"\tAuthority\x12\x12\n" +
 	"\x04mode\x18\x01 \x01(\tR\x04mode\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1d\n" +
@@ -5396,18 +5396,18 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x05owner\x18\x05 \x01(\tR\x05owner\x12\x1d\n" +
 	"\n" +
 	"owner_term\x18\x06 \x01(\x04R\townerTerm\x12\x1a\n" +
-	"\bsequence\x18\a \x01(\x04R\bsequence\x12\x16\n" +
-	"\x06takers\x18\b \x03(\tR\x06takers\x12$\n" +
+	"\bsequence\x18\a \x01(\x04R\bsequence\x12/\n" +
+	"\x13takeover_candidates\x18\b \x03(\tR\x12takeoverCandidates\x12$\n" +
 	"\x0ettl_ceiling_ms\x18\t \x01(\rR\fttlCeilingMs\x12\x1d\n" +
 	"\n" +
 	"grace_done\x18\n" +
-	" \x01(\bR\tgraceDone\x12\"\n" +
-	"\rgrace_left_ms\x18\v \x01(\rR\vgraceLeftMs\x12\x12\n" +
-	"\x04held\x18\f \x01(\bR\x04held\x12\x19\n" +
-	"\blease_ms\x18\r \x01(\rR\aleaseMs\x12\x10\n" +
-	"\x03rho\x18\x0e \x01(\x01R\x03rho\x12$\n" +
-	"\x0ewindow_left_ms\x18\x0f \x01(\rR\fwindowLeftMs\x12\x1b\n" +
-	"\twindow_by\x18\x10 \x01(\tR\bwindowBy\x122\n" +
+	" \x01(\bR\tgraceDone\x12,\n" +
+	"\x12grace_remaining_ms\x18\v \x01(\rR\x10graceRemainingMs\x12\x16\n" +
+	"\x06pinned\x18\f \x01(\bR\x06pinned\x12\x19\n" +
+	"\blease_ms\x18\r \x01(\rR\aleaseMs\x12&\n" +
+	"\x0fmax_clock_drift\x18\x0e \x01(\x01R\rmaxClockDrift\x12.\n" +
+	"\x13window_remaining_ms\x18\x0f \x01(\rR\x11windowRemainingMs\x12#\n" +
+	"\rwindow_source\x18\x10 \x01(\tR\fwindowSource\x122\n" +
 	"\aarbiter\x18\x11 \x01(\v2\x18.coordd.v1.ArbiterHealthR\aarbiter\x12)\n" +
 	"\x06shards\x18\x12 \x01(\v2\x11.coordd.v1.ShardsR\x06shards\x124\n" +
 	"\ahistory\x18\x13 \x03(\v2\x1a.coordd.v1.AuthorityChangeR\ahistory\"\x95\x01\n" +
@@ -5421,12 +5421,12 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\rR\x05bytes\x12#\n" +
 	"\rfullest_bytes\x18\x03 \x01(\rR\ffullestBytes\x12\x18\n" +
-	"\afullest\x18\x04 \x01(\rR\afullest\"\x7f\n" +
+	"\afullest\x18\x04 \x01(\rR\afullest\"\x85\x01\n" +
 	"\x0fAuthorityChange\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x12\n" +
 	"\x04mode\x18\x02 \x01(\tR\x04mode\x12\x12\n" +
-	"\x04node\x18\x03 \x01(\tR\x04node\x12\x10\n" +
-	"\x03why\x18\x04 \x01(\tR\x03why\x12\x1c\n" +
+	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
 	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\x87\x02\n" +
 	"\x06Member\x12\x12\n" +
@@ -5440,29 +5440,29 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\rround_trip_us\x18\b \x01(\rR\vroundTripUs\x12\x12\n" +
 	"\x04note\x18\t \x01(\tR\x04note\x12\x1a\n" +
 	"\bunsynced\x18\n" +
-	" \x01(\bR\bunsynced\"\xd1\x02\n" +
+	" \x01(\bR\bunsynced\"\xdd\x02\n" +
 	"\vLeaseStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04held\x18\x02 \x01(\bR\x04held\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\x04R\x05token\x12&\n" +
 	"\x05owner\x18\x04 \x01(\v2\x10.coordd.v1.OwnerR\x05owner\x12-\n" +
 	"\x13acquired_at_unix_ms\x18\x05 \x01(\x03R\x10acquiredAtUnixMs\x12\x15\n" +
-	"\x06ttl_ms\x18\x06 \x01(\rR\x05ttlMs\x12\x1c\n" +
-	"\n" +
-	"at_most_ms\x18\a \x01(\rR\batMostMs\x12\x18\n" +
+	"\x06ttl_ms\x18\x06 \x01(\rR\x05ttlMs\x12(\n" +
+	"\x10max_remaining_ms\x18\a \x01(\rR\x0emaxRemainingMs\x12\x18\n" +
 	"\awaiters\x18\b \x01(\rR\awaiters\x12\x1e\n" +
 	"\n" +
 	"attributes\x18\t \x01(\fR\n" +
 	"attributes\x12&\n" +
 	"\x04last\x18\n" +
 	" \x01(\v2\x12.coordd.v1.NotHeldR\x04last\x12\x16\n" +
-	"\x06broken\x18\v \x01(\bR\x06broken*x\n" +
-	"\bStanding\x12\x18\n" +
-	"\x14STANDING_UNSPECIFIED\x10\x00\x12\x11\n" +
-	"\rSTANDING_HELD\x10\x01\x12\x17\n" +
-	"\x13STANDING_SUPERSEDED\x10\x02\x12\x12\n" +
-	"\x0eSTANDING_ENDED\x10\x03\x12\x12\n" +
-	"\x0eSTANDING_NEVER\x10\x04*\xc5\x01\n" +
+	"\x06broken\x18\v \x01(\bR\x06broken*\x90\x01\n" +
+	"\n" +
+	"TokenState\x12\x1b\n" +
+	"\x17TOKEN_STATE_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10TOKEN_STATE_HELD\x10\x01\x12\x1a\n" +
+	"\x16TOKEN_STATE_SUPERSEDED\x10\x02\x12\x15\n" +
+	"\x11TOKEN_STATE_ENDED\x10\x03\x12\x1c\n" +
+	"\x18TOKEN_STATE_NEVER_ISSUED\x10\x04*\xc5\x01\n" +
 	"\n" +
 	"ChangeKind\x12\x1b\n" +
 	"\x17CHANGE_KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -5496,15 +5496,14 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"CODE_STALE\x10\x11\x12\x14\n" +
 	"\x10CODE_UNCONFIRMED\x10\x12\x12\x13\n" +
 	"\x0fCODE_INCOMPLETE\x10\x13\x12\x0f\n" +
-	"\vCODE_BEHIND\x10\x14*u\n" +
-	"\x03Why\x12\x13\n" +
-	"\x0fWHY_UNSPECIFIED\x10\x00\x12\x10\n" +
-	"\fWHY_RELEASED\x10\x01\x12\x0f\n" +
-	"\vWHY_EXPIRED\x10\x02\x12\x11\n" +
-	"\rWHY_WITHDRAWN\x10\x03\x12\x0e\n" +
-	"\n" +
-	"WHY_BROKEN\x10\x04\x12\x13\n" +
-	"\x0fWHY_TRANSFERRED\x10\x052\xbe\x06\n" +
+	"\vCODE_BEHIND\x10\x14*\xa5\x01\n" +
+	"\tEndReason\x12\x1a\n" +
+	"\x16END_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13END_REASON_RELEASED\x10\x01\x12\x16\n" +
+	"\x12END_REASON_EXPIRED\x10\x02\x12\x18\n" +
+	"\x14END_REASON_WITHDRAWN\x10\x03\x12\x15\n" +
+	"\x11END_REASON_BROKEN\x10\x04\x12\x1a\n" +
+	"\x16END_REASON_TRANSFERRED\x10\x052\xbe\x06\n" +
 	"\x06Coordd\x12D\n" +
 	"\aSession\x12\x19.coordd.v1.SessionRequest\x1a\x1a.coordd.v1.SessionResponse(\x010\x01\x12=\n" +
 	"\x06Status\x12\x18.coordd.v1.StatusRequest\x1a\x19.coordd.v1.StatusResponse\x12@\n" +
@@ -5535,10 +5534,10 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 var file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
 var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_coordd_v1_coordd_proto_goTypes = []any{
-	(Standing)(0),            // 0: coordd.v1.Standing
+	(TokenState)(0),          // 0: coordd.v1.TokenState
 	(ChangeKind)(0),          // 1: coordd.v1.ChangeKind
 	(Code)(0),                // 2: coordd.v1.Code
-	(Why)(0),                 // 3: coordd.v1.Why
+	(EndReason)(0),           // 3: coordd.v1.EndReason
 	(*AcquireRequest)(nil),   // 4: coordd.v1.AcquireRequest
 	(*AcquireResponse)(nil),  // 5: coordd.v1.AcquireResponse
 	(*WithdrawRequest)(nil),  // 6: coordd.v1.WithdrawRequest
@@ -5572,10 +5571,10 @@ var file_coordd_v1_coordd_proto_goTypes = []any{
 	(*Owner)(nil),            // 34: coordd.v1.Owner
 	(*Acquire)(nil),          // 35: coordd.v1.Acquire
 	(*Withdraw)(nil),         // 36: coordd.v1.Withdraw
-	(*Held)(nil),             // 37: coordd.v1.Held
+	(*LeaseRef)(nil),         // 37: coordd.v1.LeaseRef
 	(*Renew)(nil),            // 38: coordd.v1.Renew
 	(*Reclaim)(nil),          // 39: coordd.v1.Reclaim
-	(*Claimed)(nil),          // 40: coordd.v1.Claimed
+	(*ReclaimLease)(nil),     // 40: coordd.v1.ReclaimLease
 	(*Release)(nil),          // 41: coordd.v1.Release
 	(*Transfer)(nil),         // 42: coordd.v1.Transfer
 	(*Granted)(nil),          // 43: coordd.v1.Granted
@@ -5599,7 +5598,7 @@ var file_coordd_v1_coordd_proto_goTypes = []any{
 	(*StatusRequest)(nil),    // 61: coordd.v1.StatusRequest
 	(*StatusResponse)(nil),   // 62: coordd.v1.StatusResponse
 	(*ClusterStatus)(nil),    // 63: coordd.v1.ClusterStatus
-	(*Shared)(nil),           // 64: coordd.v1.Shared
+	(*JobState)(nil),         // 64: coordd.v1.JobState
 	(*Authority)(nil),        // 65: coordd.v1.Authority
 	(*ArbiterHealth)(nil),    // 66: coordd.v1.ArbiterHealth
 	(*Shards)(nil),           // 67: coordd.v1.Shards
@@ -5614,8 +5613,8 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	70, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
 	22, // 4: coordd.v1.QueueResponse.waiters:type_name -> coordd.v1.Waiter
 	34, // 5: coordd.v1.Waiter.owner:type_name -> coordd.v1.Owner
-	0,  // 6: coordd.v1.CheckResponse.standing:type_name -> coordd.v1.Standing
-	3,  // 7: coordd.v1.CheckResponse.why:type_name -> coordd.v1.Why
+	0,  // 6: coordd.v1.CheckResponse.token_state:type_name -> coordd.v1.TokenState
+	3,  // 7: coordd.v1.CheckResponse.reason:type_name -> coordd.v1.EndReason
 	27, // 8: coordd.v1.WatchResponse.changes:type_name -> coordd.v1.Change
 	1,  // 9: coordd.v1.Change.kind:type_name -> coordd.v1.ChangeKind
 	34, // 10: coordd.v1.Change.owner:type_name -> coordd.v1.Owner
@@ -5635,16 +5634,16 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	43, // 24: coordd.v1.Reply.granted:type_name -> coordd.v1.Granted
 	47, // 25: coordd.v1.Reply.renewed:type_name -> coordd.v1.Status
 	34, // 26: coordd.v1.Acquire.owner:type_name -> coordd.v1.Owner
-	37, // 27: coordd.v1.Renew.held:type_name -> coordd.v1.Held
-	40, // 28: coordd.v1.Reclaim.claimed:type_name -> coordd.v1.Claimed
-	37, // 29: coordd.v1.Claimed.held:type_name -> coordd.v1.Held
-	34, // 30: coordd.v1.Claimed.owner:type_name -> coordd.v1.Owner
-	37, // 31: coordd.v1.Release.held:type_name -> coordd.v1.Held
-	37, // 32: coordd.v1.Transfer.held:type_name -> coordd.v1.Held
+	37, // 27: coordd.v1.Renew.leases:type_name -> coordd.v1.LeaseRef
+	40, // 28: coordd.v1.Reclaim.leases:type_name -> coordd.v1.ReclaimLease
+	37, // 29: coordd.v1.ReclaimLease.lease:type_name -> coordd.v1.LeaseRef
+	34, // 30: coordd.v1.ReclaimLease.owner:type_name -> coordd.v1.Owner
+	37, // 31: coordd.v1.Release.lease:type_name -> coordd.v1.LeaseRef
+	37, // 32: coordd.v1.Transfer.lease:type_name -> coordd.v1.LeaseRef
 	45, // 33: coordd.v1.Event.queued:type_name -> coordd.v1.Queued
 	46, // 34: coordd.v1.Event.ended:type_name -> coordd.v1.Ended
-	37, // 35: coordd.v1.Event.breaking:type_name -> coordd.v1.Held
-	37, // 36: coordd.v1.Ended.held:type_name -> coordd.v1.Held
+	37, // 35: coordd.v1.Event.breaking:type_name -> coordd.v1.LeaseRef
+	37, // 36: coordd.v1.Ended.lease:type_name -> coordd.v1.LeaseRef
 	47, // 37: coordd.v1.Ended.status:type_name -> coordd.v1.Status
 	2,  // 38: coordd.v1.Status.code:type_name -> coordd.v1.Code
 	52, // 39: coordd.v1.Status.held_by:type_name -> coordd.v1.HeldBy
@@ -5660,7 +5659,7 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	50, // 49: coordd.v1.Status.incomplete:type_name -> coordd.v1.Incomplete
 	51, // 50: coordd.v1.Status.behind:type_name -> coordd.v1.Behind
 	34, // 51: coordd.v1.HeldBy.owner:type_name -> coordd.v1.Owner
-	3,  // 52: coordd.v1.NotHeld.why:type_name -> coordd.v1.Why
+	3,  // 52: coordd.v1.NotHeld.reason:type_name -> coordd.v1.EndReason
 	60, // 53: coordd.v1.Missed.from:type_name -> coordd.v1.Position
 	60, // 54: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
 	60, // 55: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
@@ -5668,7 +5667,7 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	70, // 57: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
 	69, // 58: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
 	65, // 59: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
-	64, // 60: coordd.v1.ClusterStatus.shared:type_name -> coordd.v1.Shared
+	64, // 60: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
 	66, // 61: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
 	67, // 62: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
 	68, // 63: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange

@@ -167,27 +167,27 @@ func (x *GossipKeysResponse) GetKeys() []string {
 	return nil
 }
 
-type HandOverRequest struct {
+type HandoverRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	To            string                 `protobuf:"bytes,1,opt,name=to,proto3" json:"to,omitempty"` // fallback or raft
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HandOverRequest) Reset() {
-	*x = HandOverRequest{}
+func (x *HandoverRequest) Reset() {
+	*x = HandoverRequest{}
 	mi := &file_coordd_admin_v1_admin_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandOverRequest) String() string {
+func (x *HandoverRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandOverRequest) ProtoMessage() {}
+func (*HandoverRequest) ProtoMessage() {}
 
-func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
+func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_admin_v1_admin_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -199,40 +199,40 @@ func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
-func (*HandOverRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use HandoverRequest.ProtoReflect.Descriptor instead.
+func (*HandoverRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_admin_v1_admin_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *HandOverRequest) GetTo() string {
+func (x *HandoverRequest) GetTo() string {
 	if x != nil {
 		return x.To
 	}
 	return ""
 }
 
-type HandOverResponse struct {
+type HandoverResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                 // the new epoch
-	TookMs        uint32                 `protobuf:"varint,2,opt,name=took_ms,json=tookMs,proto3" json:"took_ms,omitempty"` // how long grants were paused
+	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                    // the new epoch
+	PauseMs       uint32                 `protobuf:"varint,2,opt,name=pause_ms,json=pauseMs,proto3" json:"pause_ms,omitempty"` // how long grants were paused
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HandOverResponse) Reset() {
-	*x = HandOverResponse{}
+func (x *HandoverResponse) Reset() {
+	*x = HandoverResponse{}
 	mi := &file_coordd_admin_v1_admin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandOverResponse) String() string {
+func (x *HandoverResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandOverResponse) ProtoMessage() {}
+func (*HandoverResponse) ProtoMessage() {}
 
-func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
+func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_admin_v1_admin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -244,45 +244,45 @@ func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
-func (*HandOverResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use HandoverResponse.ProtoReflect.Descriptor instead.
+func (*HandoverResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_admin_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *HandOverResponse) GetEpoch() uint32 {
+func (x *HandoverResponse) GetEpoch() uint32 {
 	if x != nil {
 		return x.Epoch
 	}
 	return 0
 }
 
-func (x *HandOverResponse) GetTookMs() uint32 {
+func (x *HandoverResponse) GetPauseMs() uint32 {
 	if x != nil {
-		return x.TookMs
+		return x.PauseMs
 	}
 	return 0
 }
 
-type TakeOverRequest struct {
+type TakeoverRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TakeOverRequest) Reset() {
-	*x = TakeOverRequest{}
+func (x *TakeoverRequest) Reset() {
+	*x = TakeoverRequest{}
 	mi := &file_coordd_admin_v1_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TakeOverRequest) String() string {
+func (x *TakeoverRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TakeOverRequest) ProtoMessage() {}
+func (*TakeoverRequest) ProtoMessage() {}
 
-func (x *TakeOverRequest) ProtoReflect() protoreflect.Message {
+func (x *TakeoverRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_admin_v1_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -294,32 +294,32 @@ func (x *TakeOverRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TakeOverRequest.ProtoReflect.Descriptor instead.
-func (*TakeOverRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use TakeoverRequest.ProtoReflect.Descriptor instead.
+func (*TakeoverRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_admin_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
-type TakeOverResponse struct {
+type TakeoverResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"` // the new epoch
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TakeOverResponse) Reset() {
-	*x = TakeOverResponse{}
+func (x *TakeoverResponse) Reset() {
+	*x = TakeoverResponse{}
 	mi := &file_coordd_admin_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TakeOverResponse) String() string {
+func (x *TakeoverResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TakeOverResponse) ProtoMessage() {}
+func (*TakeoverResponse) ProtoMessage() {}
 
-func (x *TakeOverResponse) ProtoReflect() protoreflect.Message {
+func (x *TakeoverResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_admin_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -331,12 +331,12 @@ func (x *TakeOverResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TakeOverResponse.ProtoReflect.Descriptor instead.
-func (*TakeOverResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use TakeoverResponse.ProtoReflect.Descriptor instead.
+func (*TakeoverResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_admin_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *TakeOverResponse) GetEpoch() uint32 {
+func (x *TakeoverResponse) GetEpoch() uint32 {
 	if x != nil {
 		return x.Epoch
 	}
@@ -493,9 +493,9 @@ func (x *RaiseEpochRequest) GetTo() uint32 {
 
 type RaiseEpochResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`   // the current epoch, at least the requested one
-	Before        uint32                 `protobuf:"varint,2,opt,name=before,proto3" json:"before,omitempty"` // the epoch before the call
-	Next          uint64                 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`     // the lowest token that a new grant can receive
+	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                                      // the current epoch, at least the requested one
+	PreviousEpoch uint32                 `protobuf:"varint,2,opt,name=previous_epoch,json=previousEpoch,proto3" json:"previous_epoch,omitempty"` // the epoch before the call
+	NextToken     uint64                 `protobuf:"varint,3,opt,name=next_token,json=nextToken,proto3" json:"next_token,omitempty"`             // the lowest token that a new grant can receive
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -537,16 +537,16 @@ func (x *RaiseEpochResponse) GetEpoch() uint32 {
 	return 0
 }
 
-func (x *RaiseEpochResponse) GetBefore() uint32 {
+func (x *RaiseEpochResponse) GetPreviousEpoch() uint32 {
 	if x != nil {
-		return x.Before
+		return x.PreviousEpoch
 	}
 	return 0
 }
 
-func (x *RaiseEpochResponse) GetNext() uint64 {
+func (x *RaiseEpochResponse) GetNextToken() uint64 {
 	if x != nil {
-		return x.Next
+		return x.NextToken
 	}
 	return 0
 }
@@ -612,11 +612,11 @@ func (x *BreakRequest) GetNow() bool {
 }
 
 type BreakResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ended         bool                   `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`                         // the lease has ended
-	AtMostMs      uint32                 `protobuf:"varint,2,opt,name=at_most_ms,json=atMostMs,proto3" json:"at_most_ms,omitempty"` // otherwise, the longest time until it expires
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Ended          bool                   `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`                                           // the lease has ended
+	MaxRemainingMs uint32                 `protobuf:"varint,2,opt,name=max_remaining_ms,json=maxRemainingMs,proto3" json:"max_remaining_ms,omitempty"` // otherwise, the longest time until it expires
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *BreakResponse) Reset() {
@@ -656,9 +656,9 @@ func (x *BreakResponse) GetEnded() bool {
 	return false
 }
 
-func (x *BreakResponse) GetAtMostMs() uint32 {
+func (x *BreakResponse) GetMaxRemainingMs() uint32 {
 	if x != nil {
-		return x.AtMostMs
+		return x.MaxRemainingMs
 	}
 	return 0
 }
@@ -859,13 +859,13 @@ const file_coordd_admin_v1_admin_proto_rawDesc = "" +
 	"\x06change\"(\n" +
 	"\x12GossipKeysResponse\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\"!\n" +
-	"\x0fHandOverRequest\x12\x0e\n" +
-	"\x02to\x18\x01 \x01(\tR\x02to\"A\n" +
-	"\x10HandOverResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x17\n" +
-	"\atook_ms\x18\x02 \x01(\rR\x06tookMs\"\x11\n" +
-	"\x0fTakeOverRequest\"(\n" +
-	"\x10TakeOverResponse\x12\x14\n" +
+	"\x0fHandoverRequest\x12\x0e\n" +
+	"\x02to\x18\x01 \x01(\tR\x02to\"C\n" +
+	"\x10HandoverResponse\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x19\n" +
+	"\bpause_ms\x18\x02 \x01(\rR\apauseMs\"\x11\n" +
+	"\x0fTakeoverRequest\"(\n" +
+	"\x10TakeoverResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\rR\x05epoch\"b\n" +
 	"\fAdoptRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12\x1f\n" +
@@ -875,19 +875,19 @@ const file_coordd_admin_v1_admin_proto_rawDesc = "" +
 	"\rAdoptResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\rR\x05epoch\"#\n" +
 	"\x11RaiseEpochRequest\x12\x0e\n" +
-	"\x02to\x18\x01 \x01(\rR\x02to\"V\n" +
+	"\x02to\x18\x01 \x01(\rR\x02to\"p\n" +
 	"\x12RaiseEpochResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x16\n" +
-	"\x06before\x18\x02 \x01(\rR\x06before\x12\x12\n" +
-	"\x04next\x18\x03 \x01(\x04R\x04next\"J\n" +
+	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12%\n" +
+	"\x0eprevious_epoch\x18\x02 \x01(\rR\rpreviousEpoch\x12\x1d\n" +
+	"\n" +
+	"next_token\x18\x03 \x01(\x04R\tnextToken\"J\n" +
 	"\fBreakRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x04R\x05token\x12\x10\n" +
-	"\x03now\x18\x03 \x01(\bR\x03now\"C\n" +
+	"\x03now\x18\x03 \x01(\bR\x03now\"O\n" +
 	"\rBreakResponse\x12\x14\n" +
-	"\x05ended\x18\x01 \x01(\bR\x05ended\x12\x1c\n" +
-	"\n" +
-	"at_most_ms\x18\x02 \x01(\rR\batMostMs\"9\n" +
+	"\x05ended\x18\x01 \x01(\bR\x05ended\x12(\n" +
+	"\x10max_remaining_ms\x18\x02 \x01(\rR\x0emaxRemainingMs\"9\n" +
 	"\rRemoveRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"-\n" +
@@ -901,8 +901,8 @@ const file_coordd_admin_v1_admin_proto_rawDesc = "" +
 	"\x06Remove\x12\x1e.coordd.admin.v1.RemoveRequest\x1a\x1f.coordd.admin.v1.RemoveResponse\x12m\n" +
 	"\x12TransferLeadership\x12*.coordd.admin.v1.TransferLeadershipRequest\x1a+.coordd.admin.v1.TransferLeadershipResponse\x12F\n" +
 	"\x05Break\x12\x1d.coordd.admin.v1.BreakRequest\x1a\x1e.coordd.admin.v1.BreakResponse\x12O\n" +
-	"\bHandOver\x12 .coordd.admin.v1.HandOverRequest\x1a!.coordd.admin.v1.HandOverResponse\x12O\n" +
-	"\bTakeOver\x12 .coordd.admin.v1.TakeOverRequest\x1a!.coordd.admin.v1.TakeOverResponse\x12F\n" +
+	"\bHandover\x12 .coordd.admin.v1.HandoverRequest\x1a!.coordd.admin.v1.HandoverResponse\x12O\n" +
+	"\bTakeover\x12 .coordd.admin.v1.TakeoverRequest\x1a!.coordd.admin.v1.TakeoverResponse\x12F\n" +
 	"\x05Adopt\x12\x1d.coordd.admin.v1.AdoptRequest\x1a\x1e.coordd.admin.v1.AdoptResponse\x12U\n" +
 	"\n" +
 	"RaiseEpoch\x12\".coordd.admin.v1.RaiseEpochRequest\x1a#.coordd.admin.v1.RaiseEpochResponse\x12U\n" +
@@ -925,10 +925,10 @@ var file_coordd_admin_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 16
 var file_coordd_admin_v1_admin_proto_goTypes = []any{
 	(*GossipKeysRequest)(nil),          // 0: coordd.admin.v1.GossipKeysRequest
 	(*GossipKeysResponse)(nil),         // 1: coordd.admin.v1.GossipKeysResponse
-	(*HandOverRequest)(nil),            // 2: coordd.admin.v1.HandOverRequest
-	(*HandOverResponse)(nil),           // 3: coordd.admin.v1.HandOverResponse
-	(*TakeOverRequest)(nil),            // 4: coordd.admin.v1.TakeOverRequest
-	(*TakeOverResponse)(nil),           // 5: coordd.admin.v1.TakeOverResponse
+	(*HandoverRequest)(nil),            // 2: coordd.admin.v1.HandoverRequest
+	(*HandoverResponse)(nil),           // 3: coordd.admin.v1.HandoverResponse
+	(*TakeoverRequest)(nil),            // 4: coordd.admin.v1.TakeoverRequest
+	(*TakeoverResponse)(nil),           // 5: coordd.admin.v1.TakeoverResponse
 	(*AdoptRequest)(nil),               // 6: coordd.admin.v1.AdoptRequest
 	(*AdoptResponse)(nil),              // 7: coordd.admin.v1.AdoptResponse
 	(*RaiseEpochRequest)(nil),          // 8: coordd.admin.v1.RaiseEpochRequest
@@ -944,16 +944,16 @@ var file_coordd_admin_v1_admin_proto_depIdxs = []int32{
 	12, // 0: coordd.admin.v1.Admin.Remove:input_type -> coordd.admin.v1.RemoveRequest
 	14, // 1: coordd.admin.v1.Admin.TransferLeadership:input_type -> coordd.admin.v1.TransferLeadershipRequest
 	10, // 2: coordd.admin.v1.Admin.Break:input_type -> coordd.admin.v1.BreakRequest
-	2,  // 3: coordd.admin.v1.Admin.HandOver:input_type -> coordd.admin.v1.HandOverRequest
-	4,  // 4: coordd.admin.v1.Admin.TakeOver:input_type -> coordd.admin.v1.TakeOverRequest
+	2,  // 3: coordd.admin.v1.Admin.Handover:input_type -> coordd.admin.v1.HandoverRequest
+	4,  // 4: coordd.admin.v1.Admin.Takeover:input_type -> coordd.admin.v1.TakeoverRequest
 	6,  // 5: coordd.admin.v1.Admin.Adopt:input_type -> coordd.admin.v1.AdoptRequest
 	8,  // 6: coordd.admin.v1.Admin.RaiseEpoch:input_type -> coordd.admin.v1.RaiseEpochRequest
 	0,  // 7: coordd.admin.v1.Admin.GossipKeys:input_type -> coordd.admin.v1.GossipKeysRequest
 	13, // 8: coordd.admin.v1.Admin.Remove:output_type -> coordd.admin.v1.RemoveResponse
 	15, // 9: coordd.admin.v1.Admin.TransferLeadership:output_type -> coordd.admin.v1.TransferLeadershipResponse
 	11, // 10: coordd.admin.v1.Admin.Break:output_type -> coordd.admin.v1.BreakResponse
-	3,  // 11: coordd.admin.v1.Admin.HandOver:output_type -> coordd.admin.v1.HandOverResponse
-	5,  // 12: coordd.admin.v1.Admin.TakeOver:output_type -> coordd.admin.v1.TakeOverResponse
+	3,  // 11: coordd.admin.v1.Admin.Handover:output_type -> coordd.admin.v1.HandoverResponse
+	5,  // 12: coordd.admin.v1.Admin.Takeover:output_type -> coordd.admin.v1.TakeoverResponse
 	7,  // 13: coordd.admin.v1.Admin.Adopt:output_type -> coordd.admin.v1.AdoptResponse
 	9,  // 14: coordd.admin.v1.Admin.RaiseEpoch:output_type -> coordd.admin.v1.RaiseEpochResponse
 	1,  // 15: coordd.admin.v1.Admin.GossipKeys:output_type -> coordd.admin.v1.GossipKeysResponse

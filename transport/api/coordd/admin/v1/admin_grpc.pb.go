@@ -25,8 +25,8 @@ const (
 	Admin_Remove_FullMethodName             = "/coordd.admin.v1.Admin/Remove"
 	Admin_TransferLeadership_FullMethodName = "/coordd.admin.v1.Admin/TransferLeadership"
 	Admin_Break_FullMethodName              = "/coordd.admin.v1.Admin/Break"
-	Admin_HandOver_FullMethodName           = "/coordd.admin.v1.Admin/HandOver"
-	Admin_TakeOver_FullMethodName           = "/coordd.admin.v1.Admin/TakeOver"
+	Admin_Handover_FullMethodName           = "/coordd.admin.v1.Admin/Handover"
+	Admin_Takeover_FullMethodName           = "/coordd.admin.v1.Admin/Takeover"
 	Admin_Adopt_FullMethodName              = "/coordd.admin.v1.Admin/Adopt"
 	Admin_RaiseEpoch_FullMethodName         = "/coordd.admin.v1.Admin/RaiseEpoch"
 	Admin_GossipKeys_FullMethodName         = "/coordd.admin.v1.Admin/GossipKeys"
@@ -44,10 +44,10 @@ type AdminClient interface {
 	// the lease or it expires.
 	Break(ctx context.Context, in *BreakRequest, opts ...grpc.CallOption) (*BreakResponse, error)
 	// Handover makes a planned switch to fallback mode or back to Raft.
-	HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error)
+	Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error)
 	// Takeover lets this node take over even if it is not a takeover candidate. Use it when all
 	// candidates are permanently lost. It waits as long as any other takeover.
-	TakeOver(ctx context.Context, in *TakeOverRequest, opts ...grpc.CallOption) (*TakeOverResponse, error)
+	Takeover(ctx context.Context, in *TakeoverRequest, opts ...grpc.CallOption) (*TakeoverResponse, error)
 	// Adopt adds the configured arbiter to a running cluster.
 	Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error)
 	// RaiseEpoch raises the cluster's epoch to at least the given value, so that later tokens
@@ -95,20 +95,20 @@ func (c *adminClient) Break(ctx context.Context, in *BreakRequest, opts ...grpc.
 	return out, nil
 }
 
-func (c *adminClient) HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error) {
+func (c *adminClient) Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(HandOverResponse)
-	err := c.cc.Invoke(ctx, Admin_HandOver_FullMethodName, in, out, cOpts...)
+	out := new(HandoverResponse)
+	err := c.cc.Invoke(ctx, Admin_Handover_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
 	return out, nil
 }
 
-func (c *adminClient) TakeOver(ctx context.Context, in *TakeOverRequest, opts ...grpc.CallOption) (*TakeOverResponse, error) {
+func (c *adminClient) Takeover(ctx context.Context, in *TakeoverRequest, opts ...grpc.CallOption) (*TakeoverResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(TakeOverResponse)
-	err := c.cc.Invoke(ctx, Admin_TakeOver_FullMethodName, in, out, cOpts...)
+	out := new(TakeoverResponse)
+	err := c.cc.Invoke(ctx, Admin_Takeover_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -157,10 +157,10 @@ type AdminServer interface {
 	// the lease or it expires.
 	Break(context.Context, *BreakRequest) (*BreakResponse, error)
 	// Handover makes a planned switch to fallback mode or back to Raft.
-	HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error)
+	Handover(context.Context, *HandoverRequest) (*HandoverResponse, error)
 	// Takeover lets this node take over even if it is not a takeover candidate. Use it when all
 	// candidates are permanently lost. It waits as long as any other takeover.
-	TakeOver(context.Context, *TakeOverRequest) (*TakeOverResponse, error)
+	Takeover(context.Context, *TakeoverRequest) (*TakeoverResponse, error)
 	// Adopt adds the configured arbiter to a running cluster.
 	Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error)
 	// RaiseEpoch raises the cluster's epoch to at least the given value, so that later tokens
@@ -187,11 +187,11 @@ func (UnimplementedAdminServer) TransferLeadership(context.Context, *TransferLea
 func (UnimplementedAdminServer) Break(context.Context, *BreakRequest) (*BreakResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Break not implemented")
 }
-func (UnimplementedAdminServer) HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method HandOver not implemented")
+func (UnimplementedAdminServer) Handover(context.Context, *HandoverRequest) (*HandoverResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Handover not implemented")
 }
-func (UnimplementedAdminServer) TakeOver(context.Context, *TakeOverRequest) (*TakeOverResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method TakeOver not implemented")
+func (UnimplementedAdminServer) Takeover(context.Context, *TakeoverRequest) (*TakeoverResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Takeover not implemented")
 }
 func (UnimplementedAdminServer) Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Adopt not implemented")
@@ -277,38 +277,38 @@ func _Admin_Break_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Admin_HandOver_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(HandOverRequest)
+func _Admin_Handover_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(HandoverRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(AdminServer).HandOver(ctx, in)
+		return srv.(AdminServer).Handover(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Admin_HandOver_FullMethodName,
+		FullMethod: Admin_Handover_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).HandOver(ctx, req.(*HandOverRequest))
+		return srv.(AdminServer).Handover(ctx, req.(*HandoverRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Admin_TakeOver_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(TakeOverRequest)
+func _Admin_Takeover_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(TakeoverRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(AdminServer).TakeOver(ctx, in)
+		return srv.(AdminServer).Takeover(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Admin_TakeOver_FullMethodName,
+		FullMethod: Admin_Takeover_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).TakeOver(ctx, req.(*TakeOverRequest))
+		return srv.(AdminServer).Takeover(ctx, req.(*TakeoverRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -387,12 +387,12 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Admin_Break_Handler,
 		},
 		{
-			MethodName: "HandOver",
-			Handler:    _Admin_HandOver_Handler,
+			MethodName: "Handover",
+			Handler:    _Admin_Handover_Handler,
 		},
 		{
-			MethodName: "TakeOver",
-			Handler:    _Admin_TakeOver_Handler,
+			MethodName: "Takeover",
+			Handler:    _Admin_Takeover_Handler,
 		},
 		{
 			MethodName: "Adopt",

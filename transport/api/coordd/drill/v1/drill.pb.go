@@ -25,52 +25,52 @@ const (
 )
 
 // ArbiterFault selects how a node's arbiter calls fail.
-type Way int32
+type ArbiterFault int32
 
 const (
-	Way_WAY_UNSPECIFIED Way = 0 // no fault
-	Way_WAY_CUT         Way = 1 // no call arrives
-	Way_WAY_THROTTLED   Way = 2 // nine in ten are rejected and the rest are slow
+	ArbiterFault_ARBITER_FAULT_UNSPECIFIED ArbiterFault = 0 // no fault
+	ArbiterFault_ARBITER_FAULT_CUT         ArbiterFault = 1 // no call arrives
+	ArbiterFault_ARBITER_FAULT_THROTTLED   ArbiterFault = 2 // nine in ten are rejected and the rest are slow
 )
 
-// Enum value maps for Way.
+// Enum value maps for ArbiterFault.
 var (
-	Way_name = map[int32]string{
-		0: "WAY_UNSPECIFIED",
-		1: "WAY_CUT",
-		2: "WAY_THROTTLED",
+	ArbiterFault_name = map[int32]string{
+		0: "ARBITER_FAULT_UNSPECIFIED",
+		1: "ARBITER_FAULT_CUT",
+		2: "ARBITER_FAULT_THROTTLED",
 	}
-	Way_value = map[string]int32{
-		"WAY_UNSPECIFIED": 0,
-		"WAY_CUT":         1,
-		"WAY_THROTTLED":   2,
+	ArbiterFault_value = map[string]int32{
+		"ARBITER_FAULT_UNSPECIFIED": 0,
+		"ARBITER_FAULT_CUT":         1,
+		"ARBITER_FAULT_THROTTLED":   2,
 	}
 )
 
-func (x Way) Enum() *Way {
-	p := new(Way)
+func (x ArbiterFault) Enum() *ArbiterFault {
+	p := new(ArbiterFault)
 	*p = x
 	return p
 }
 
-func (x Way) String() string {
+func (x ArbiterFault) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Way) Descriptor() protoreflect.EnumDescriptor {
+func (ArbiterFault) Descriptor() protoreflect.EnumDescriptor {
 	return file_coordd_drill_v1_drill_proto_enumTypes[0].Descriptor()
 }
 
-func (Way) Type() protoreflect.EnumType {
+func (ArbiterFault) Type() protoreflect.EnumType {
 	return &file_coordd_drill_v1_drill_proto_enumTypes[0]
 }
 
-func (x Way) Number() protoreflect.EnumNumber {
+func (x ArbiterFault) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Way.Descriptor instead.
-func (Way) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use ArbiterFault.Descriptor instead.
+func (ArbiterFault) EnumDescriptor() ([]byte, []int) {
 	return file_coordd_drill_v1_drill_proto_rawDescGZIP(), []int{0}
 }
 
@@ -111,13 +111,13 @@ func (*DescribeRequest) Descriptor() ([]byte, []int) {
 }
 
 type DescribeResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                          // its name
-	InMemory      bool                   `protobuf:"varint,2,opt,name=in_memory,json=inMemory,proto3" json:"in_memory,omitempty"` // a restart loses all of its data
-	ReformAfterMs uint32                 `protobuf:"varint,3,opt,name=reform_after_ms,json=reformAfterMs,proto3" json:"reform_after_ms,omitempty"`
-	Restarts      uint32                 `protobuf:"varint,4,opt,name=restarts,proto3" json:"restarts,omitempty"` // number of Restart calls served by this process
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Node               string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                          // its name
+	InMemory           bool                   `protobuf:"varint,2,opt,name=in_memory,json=inMemory,proto3" json:"in_memory,omitempty"` // a restart loses all of its data
+	RebootstrapAfterMs uint32                 `protobuf:"varint,3,opt,name=rebootstrap_after_ms,json=rebootstrapAfterMs,proto3" json:"rebootstrap_after_ms,omitempty"`
+	Restarts           uint32                 `protobuf:"varint,4,opt,name=restarts,proto3" json:"restarts,omitempty"` // number of Restart calls served by this process
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *DescribeResponse) Reset() {
@@ -164,9 +164,9 @@ func (x *DescribeResponse) GetInMemory() bool {
 	return false
 }
 
-func (x *DescribeResponse) GetReformAfterMs() uint32 {
+func (x *DescribeResponse) GetRebootstrapAfterMs() uint32 {
 	if x != nil {
-		return x.ReformAfterMs
+		return x.RebootstrapAfterMs
 	}
 	return 0
 }
@@ -180,10 +180,10 @@ func (x *DescribeResponse) GetRestarts() uint32 {
 
 type InjectRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	ForMs         uint32                 `protobuf:"varint,1,opt,name=for_ms,json=forMs,proto3" json:"for_ms,omitempty"` // 1000 to 300000
-	Silent        bool                   `protobuf:"varint,2,opt,name=silent,proto3" json:"silent,omitempty"`            // all connections hang, except the caller's
-	Cut           []string               `protobuf:"bytes,3,rep,name=cut,proto3" json:"cut,omitempty"`                   // outgoing connections to these addresses hang
-	Arbiter       Way                    `protobuf:"varint,4,opt,name=arbiter,proto3,enum=coordd.drill.v1.Way" json:"arbiter,omitempty"`
+	DurationMs    uint32                 `protobuf:"varint,1,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"` // 1000 to 300000
+	Isolate       bool                   `protobuf:"varint,2,opt,name=isolate,proto3" json:"isolate,omitempty"`                         // all connections hang, except the caller's
+	Cut           []string               `protobuf:"bytes,3,rep,name=cut,proto3" json:"cut,omitempty"`                                  // outgoing connections to these addresses hang
+	Arbiter       ArbiterFault           `protobuf:"varint,4,opt,name=arbiter,proto3,enum=coordd.drill.v1.ArbiterFault" json:"arbiter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -218,16 +218,16 @@ func (*InjectRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_drill_v1_drill_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *InjectRequest) GetForMs() uint32 {
+func (x *InjectRequest) GetDurationMs() uint32 {
 	if x != nil {
-		return x.ForMs
+		return x.DurationMs
 	}
 	return 0
 }
 
-func (x *InjectRequest) GetSilent() bool {
+func (x *InjectRequest) GetIsolate() bool {
 	if x != nil {
-		return x.Silent
+		return x.Isolate
 	}
 	return false
 }
@@ -239,11 +239,11 @@ func (x *InjectRequest) GetCut() []string {
 	return nil
 }
 
-func (x *InjectRequest) GetArbiter() Way {
+func (x *InjectRequest) GetArbiter() ArbiterFault {
 	if x != nil {
 		return x.Arbiter
 	}
-	return Way_WAY_UNSPECIFIED
+	return ArbiterFault_ARBITER_FAULT_UNSPECIFIED
 }
 
 type InjectResponse struct {
@@ -362,27 +362,27 @@ func (*RestartResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_drill_v1_drill_proto_rawDescGZIP(), []int{5}
 }
 
-type HandOverRequest struct {
+type HandoverRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	To            string                 `protobuf:"bytes,1,opt,name=to,proto3" json:"to,omitempty"` // fallback or raft
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HandOverRequest) Reset() {
-	*x = HandOverRequest{}
+func (x *HandoverRequest) Reset() {
+	*x = HandoverRequest{}
 	mi := &file_coordd_drill_v1_drill_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandOverRequest) String() string {
+func (x *HandoverRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandOverRequest) ProtoMessage() {}
+func (*HandoverRequest) ProtoMessage() {}
 
-func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
+func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_drill_v1_drill_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -394,40 +394,40 @@ func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
-func (*HandOverRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use HandoverRequest.ProtoReflect.Descriptor instead.
+func (*HandoverRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_drill_v1_drill_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *HandOverRequest) GetTo() string {
+func (x *HandoverRequest) GetTo() string {
 	if x != nil {
 		return x.To
 	}
 	return ""
 }
 
-type HandOverResponse struct {
+type HandoverResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                 // the new epoch
-	TookMs        uint32                 `protobuf:"varint,2,opt,name=took_ms,json=tookMs,proto3" json:"took_ms,omitempty"` // how long grants were paused
+	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                    // the new epoch
+	PauseMs       uint32                 `protobuf:"varint,2,opt,name=pause_ms,json=pauseMs,proto3" json:"pause_ms,omitempty"` // how long grants were paused
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HandOverResponse) Reset() {
-	*x = HandOverResponse{}
+func (x *HandoverResponse) Reset() {
+	*x = HandoverResponse{}
 	mi := &file_coordd_drill_v1_drill_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandOverResponse) String() string {
+func (x *HandoverResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandOverResponse) ProtoMessage() {}
+func (*HandoverResponse) ProtoMessage() {}
 
-func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
+func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_drill_v1_drill_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -439,21 +439,21 @@ func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
-func (*HandOverResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use HandoverResponse.ProtoReflect.Descriptor instead.
+func (*HandoverResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_drill_v1_drill_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *HandOverResponse) GetEpoch() uint32 {
+func (x *HandoverResponse) GetEpoch() uint32 {
 	if x != nil {
 		return x.Epoch
 	}
 	return 0
 }
 
-func (x *HandOverResponse) GetTookMs() uint32 {
+func (x *HandoverResponse) GetPauseMs() uint32 {
 	if x != nil {
-		return x.TookMs
+		return x.PauseMs
 	}
 	return 0
 }
@@ -463,35 +463,36 @@ var File_coordd_drill_v1_drill_proto protoreflect.FileDescriptor
 const file_coordd_drill_v1_drill_proto_rawDesc = "" +
 	"\n" +
 	"\x1bcoordd/drill/v1/drill.proto\x12\x0fcoordd.drill.v1\"\x11\n" +
-	"\x0fDescribeRequest\"\x87\x01\n" +
+	"\x0fDescribeRequest\"\x91\x01\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
-	"\tin_memory\x18\x02 \x01(\bR\binMemory\x12&\n" +
-	"\x0freform_after_ms\x18\x03 \x01(\rR\rreformAfterMs\x12\x1a\n" +
-	"\brestarts\x18\x04 \x01(\rR\brestarts\"\x80\x01\n" +
-	"\rInjectRequest\x12\x15\n" +
-	"\x06for_ms\x18\x01 \x01(\rR\x05forMs\x12\x16\n" +
-	"\x06silent\x18\x02 \x01(\bR\x06silent\x12\x10\n" +
-	"\x03cut\x18\x03 \x03(\tR\x03cut\x12.\n" +
-	"\aarbiter\x18\x04 \x01(\x0e2\x14.coordd.drill.v1.WayR\aarbiter\"\x10\n" +
+	"\tin_memory\x18\x02 \x01(\bR\binMemory\x120\n" +
+	"\x14rebootstrap_after_ms\x18\x03 \x01(\rR\x12rebootstrapAfterMs\x12\x1a\n" +
+	"\brestarts\x18\x04 \x01(\rR\brestarts\"\x95\x01\n" +
+	"\rInjectRequest\x12\x1f\n" +
+	"\vduration_ms\x18\x01 \x01(\rR\n" +
+	"durationMs\x12\x18\n" +
+	"\aisolate\x18\x02 \x01(\bR\aisolate\x12\x10\n" +
+	"\x03cut\x18\x03 \x03(\tR\x03cut\x127\n" +
+	"\aarbiter\x18\x04 \x01(\x0e2\x1d.coordd.drill.v1.ArbiterFaultR\aarbiter\"\x10\n" +
 	"\x0eInjectResponse\")\n" +
 	"\x0eRestartRequest\x12\x17\n" +
 	"\adown_ms\x18\x01 \x01(\rR\x06downMs\"\x11\n" +
 	"\x0fRestartResponse\"!\n" +
-	"\x0fHandOverRequest\x12\x0e\n" +
-	"\x02to\x18\x01 \x01(\tR\x02to\"A\n" +
-	"\x10HandOverResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x17\n" +
-	"\atook_ms\x18\x02 \x01(\rR\x06tookMs*:\n" +
-	"\x03Way\x12\x13\n" +
-	"\x0fWAY_UNSPECIFIED\x10\x00\x12\v\n" +
-	"\aWAY_CUT\x10\x01\x12\x11\n" +
-	"\rWAY_THROTTLED\x10\x022\xc2\x02\n" +
+	"\x0fHandoverRequest\x12\x0e\n" +
+	"\x02to\x18\x01 \x01(\tR\x02to\"C\n" +
+	"\x10HandoverResponse\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x19\n" +
+	"\bpause_ms\x18\x02 \x01(\rR\apauseMs*a\n" +
+	"\fArbiterFault\x12\x1d\n" +
+	"\x19ARBITER_FAULT_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11ARBITER_FAULT_CUT\x10\x01\x12\x1b\n" +
+	"\x17ARBITER_FAULT_THROTTLED\x10\x022\xc2\x02\n" +
 	"\x05Drill\x12O\n" +
 	"\bDescribe\x12 .coordd.drill.v1.DescribeRequest\x1a!.coordd.drill.v1.DescribeResponse\x12I\n" +
 	"\x06Inject\x12\x1e.coordd.drill.v1.InjectRequest\x1a\x1f.coordd.drill.v1.InjectResponse\x12L\n" +
 	"\aRestart\x12\x1f.coordd.drill.v1.RestartRequest\x1a .coordd.drill.v1.RestartResponse\x12O\n" +
-	"\bHandOver\x12 .coordd.drill.v1.HandOverRequest\x1a!.coordd.drill.v1.HandOverResponseB@Z>github.com/coordd/coordd/transport/api/coordd/drill/v1;drillv1b\x06proto3"
+	"\bHandover\x12 .coordd.drill.v1.HandoverRequest\x1a!.coordd.drill.v1.HandoverResponseB@Z>github.com/coordd/coordd/transport/api/coordd/drill/v1;drillv1b\x06proto3"
 
 var (
 	file_coordd_drill_v1_drill_proto_rawDescOnce sync.Once
@@ -508,26 +509,26 @@ func file_coordd_drill_v1_drill_proto_rawDescGZIP() []byte {
 var file_coordd_drill_v1_drill_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_coordd_drill_v1_drill_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_coordd_drill_v1_drill_proto_goTypes = []any{
-	(Way)(0),                 // 0: coordd.drill.v1.Way
+	(ArbiterFault)(0),        // 0: coordd.drill.v1.ArbiterFault
 	(*DescribeRequest)(nil),  // 1: coordd.drill.v1.DescribeRequest
 	(*DescribeResponse)(nil), // 2: coordd.drill.v1.DescribeResponse
 	(*InjectRequest)(nil),    // 3: coordd.drill.v1.InjectRequest
 	(*InjectResponse)(nil),   // 4: coordd.drill.v1.InjectResponse
 	(*RestartRequest)(nil),   // 5: coordd.drill.v1.RestartRequest
 	(*RestartResponse)(nil),  // 6: coordd.drill.v1.RestartResponse
-	(*HandOverRequest)(nil),  // 7: coordd.drill.v1.HandOverRequest
-	(*HandOverResponse)(nil), // 8: coordd.drill.v1.HandOverResponse
+	(*HandoverRequest)(nil),  // 7: coordd.drill.v1.HandoverRequest
+	(*HandoverResponse)(nil), // 8: coordd.drill.v1.HandoverResponse
 }
 var file_coordd_drill_v1_drill_proto_depIdxs = []int32{
-	0, // 0: coordd.drill.v1.InjectRequest.arbiter:type_name -> coordd.drill.v1.Way
+	0, // 0: coordd.drill.v1.InjectRequest.arbiter:type_name -> coordd.drill.v1.ArbiterFault
 	1, // 1: coordd.drill.v1.Drill.Describe:input_type -> coordd.drill.v1.DescribeRequest
 	3, // 2: coordd.drill.v1.Drill.Inject:input_type -> coordd.drill.v1.InjectRequest
 	5, // 3: coordd.drill.v1.Drill.Restart:input_type -> coordd.drill.v1.RestartRequest
-	7, // 4: coordd.drill.v1.Drill.HandOver:input_type -> coordd.drill.v1.HandOverRequest
+	7, // 4: coordd.drill.v1.Drill.Handover:input_type -> coordd.drill.v1.HandoverRequest
 	2, // 5: coordd.drill.v1.Drill.Describe:output_type -> coordd.drill.v1.DescribeResponse
 	4, // 6: coordd.drill.v1.Drill.Inject:output_type -> coordd.drill.v1.InjectResponse
 	6, // 7: coordd.drill.v1.Drill.Restart:output_type -> coordd.drill.v1.RestartResponse
-	8, // 8: coordd.drill.v1.Drill.HandOver:output_type -> coordd.drill.v1.HandOverResponse
+	8, // 8: coordd.drill.v1.Drill.Handover:output_type -> coordd.drill.v1.HandoverResponse
 	5, // [5:9] is the sub-list for method output_type
 	1, // [1:5] is the sub-list for method input_type
 	1, // [1:1] is the sub-list for extension type_name

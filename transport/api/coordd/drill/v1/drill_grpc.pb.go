@@ -25,7 +25,7 @@ const (
 	Drill_Describe_FullMethodName = "/coordd.drill.v1.Drill/Describe"
 	Drill_Inject_FullMethodName   = "/coordd.drill.v1.Drill/Inject"
 	Drill_Restart_FullMethodName  = "/coordd.drill.v1.Drill/Restart"
-	Drill_HandOver_FullMethodName = "/coordd.drill.v1.Drill/HandOver"
+	Drill_Handover_FullMethodName = "/coordd.drill.v1.Drill/Handover"
 )
 
 // DrillClient is the client API for Drill service.
@@ -42,7 +42,7 @@ type DrillClient interface {
 	Restart(ctx context.Context, in *RestartRequest, opts ...grpc.CallOption) (*RestartResponse, error)
 	// Handover makes a planned switch to fallback mode or back to Raft. Call it on a serving
 	// node.
-	HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error)
+	Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error)
 }
 
 type drillClient struct {
@@ -83,10 +83,10 @@ func (c *drillClient) Restart(ctx context.Context, in *RestartRequest, opts ...g
 	return out, nil
 }
 
-func (c *drillClient) HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error) {
+func (c *drillClient) Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(HandOverResponse)
-	err := c.cc.Invoke(ctx, Drill_HandOver_FullMethodName, in, out, cOpts...)
+	out := new(HandoverResponse)
+	err := c.cc.Invoke(ctx, Drill_Handover_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -107,7 +107,7 @@ type DrillServer interface {
 	Restart(context.Context, *RestartRequest) (*RestartResponse, error)
 	// Handover makes a planned switch to fallback mode or back to Raft. Call it on a serving
 	// node.
-	HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error)
+	Handover(context.Context, *HandoverRequest) (*HandoverResponse, error)
 	mustEmbedUnimplementedDrillServer()
 }
 
@@ -127,8 +127,8 @@ func (UnimplementedDrillServer) Inject(context.Context, *InjectRequest) (*Inject
 func (UnimplementedDrillServer) Restart(context.Context, *RestartRequest) (*RestartResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Restart not implemented")
 }
-func (UnimplementedDrillServer) HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method HandOver not implemented")
+func (UnimplementedDrillServer) Handover(context.Context, *HandoverRequest) (*HandoverResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Handover not implemented")
 }
 func (UnimplementedDrillServer) mustEmbedUnimplementedDrillServer() {}
 func (UnimplementedDrillServer) testEmbeddedByValue()               {}
@@ -205,20 +205,20 @@ func _Drill_Restart_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Drill_HandOver_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(HandOverRequest)
+func _Drill_Handover_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(HandoverRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(DrillServer).HandOver(ctx, in)
+		return srv.(DrillServer).Handover(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Drill_HandOver_FullMethodName,
+		FullMethod: Drill_Handover_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(DrillServer).HandOver(ctx, req.(*HandOverRequest))
+		return srv.(DrillServer).Handover(ctx, req.(*HandoverRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -243,8 +243,8 @@ var Drill_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Drill_Restart_Handler,
 		},
 		{
-			MethodName: "HandOver",
-			Handler:    _Drill_HandOver_Handler,
+			MethodName: "Handover",
+			Handler:    _Drill_Handover_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

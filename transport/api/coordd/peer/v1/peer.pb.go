@@ -27,7 +27,7 @@ type StreamFrame struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Frame:
 	//
-	//	*StreamFrame_Opening
+	//	*StreamFrame_Handshake
 	//	*StreamFrame_Fragment
 	//	*StreamFrame_Epoch
 	Frame         isStreamFrame_Frame `protobuf_oneof:"frame"`
@@ -72,10 +72,10 @@ func (x *StreamFrame) GetFrame() isStreamFrame_Frame {
 	return nil
 }
 
-func (x *StreamFrame) GetOpening() *StreamOpening {
+func (x *StreamFrame) GetHandshake() *StreamHandshake {
 	if x != nil {
-		if x, ok := x.Frame.(*StreamFrame_Opening); ok {
-			return x.Opening
+		if x, ok := x.Frame.(*StreamFrame_Handshake); ok {
+			return x.Handshake
 		}
 	}
 	return nil
@@ -103,8 +103,8 @@ type isStreamFrame_Frame interface {
 	isStreamFrame_Frame()
 }
 
-type StreamFrame_Opening struct {
-	Opening *StreamOpening `protobuf:"bytes,1,opt,name=opening,proto3,oneof"`
+type StreamFrame_Handshake struct {
+	Handshake *StreamHandshake `protobuf:"bytes,1,opt,name=handshake,proto3,oneof"`
 }
 
 type StreamFrame_Fragment struct {
@@ -115,13 +115,13 @@ type StreamFrame_Epoch struct {
 	Epoch uint32 `protobuf:"varint,3,opt,name=epoch,proto3,oneof"` // the highest epoch that the sender has seen
 }
 
-func (*StreamFrame_Opening) isStreamFrame_Frame() {}
+func (*StreamFrame_Handshake) isStreamFrame_Frame() {}
 
 func (*StreamFrame_Fragment) isStreamFrame_Frame() {}
 
 func (*StreamFrame_Epoch) isStreamFrame_Frame() {}
 
-type StreamOpening struct {
+type StreamHandshake struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Cluster       []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes
 	From          string                 `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`       // the sender's server ID
@@ -132,20 +132,20 @@ type StreamOpening struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *StreamOpening) Reset() {
-	*x = StreamOpening{}
+func (x *StreamHandshake) Reset() {
+	*x = StreamHandshake{}
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *StreamOpening) String() string {
+func (x *StreamHandshake) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*StreamOpening) ProtoMessage() {}
+func (*StreamHandshake) ProtoMessage() {}
 
-func (x *StreamOpening) ProtoReflect() protoreflect.Message {
+func (x *StreamHandshake) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -157,40 +157,40 @@ func (x *StreamOpening) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use StreamOpening.ProtoReflect.Descriptor instead.
-func (*StreamOpening) Descriptor() ([]byte, []int) {
+// Deprecated: Use StreamHandshake.ProtoReflect.Descriptor instead.
+func (*StreamHandshake) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *StreamOpening) GetCluster() []byte {
+func (x *StreamHandshake) GetCluster() []byte {
 	if x != nil {
 		return x.Cluster
 	}
 	return nil
 }
 
-func (x *StreamOpening) GetFrom() string {
+func (x *StreamHandshake) GetFrom() string {
 	if x != nil {
 		return x.From
 	}
 	return ""
 }
 
-func (x *StreamOpening) GetTo() string {
+func (x *StreamHandshake) GetTo() string {
 	if x != nil {
 		return x.To
 	}
 	return ""
 }
 
-func (x *StreamOpening) GetActor() []byte {
+func (x *StreamHandshake) GetActor() []byte {
 	if x != nil {
 		return x.Actor
 	}
 	return nil
 }
 
-func (x *StreamOpening) GetEpoch() uint32 {
+func (x *StreamHandshake) GetEpoch() uint32 {
 	if x != nil {
 		return x.Epoch
 	}
@@ -257,7 +257,7 @@ func (x *StreamFragment) GetMore() bool {
 	return false
 }
 
-type PledgeRequest struct {
+type PromiseRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Cluster       []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	Group         []byte                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
@@ -270,20 +270,20 @@ type PledgeRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PledgeRequest) Reset() {
-	*x = PledgeRequest{}
+func (x *PromiseRequest) Reset() {
+	*x = PromiseRequest{}
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PledgeRequest) String() string {
+func (x *PromiseRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PledgeRequest) ProtoMessage() {}
+func (*PromiseRequest) ProtoMessage() {}
 
-func (x *PledgeRequest) ProtoReflect() protoreflect.Message {
+func (x *PromiseRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -295,83 +295,83 @@ func (x *PledgeRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PledgeRequest.ProtoReflect.Descriptor instead.
-func (*PledgeRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use PromiseRequest.ProtoReflect.Descriptor instead.
+func (*PromiseRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *PledgeRequest) GetCluster() []byte {
+func (x *PromiseRequest) GetCluster() []byte {
 	if x != nil {
 		return x.Cluster
 	}
 	return nil
 }
 
-func (x *PledgeRequest) GetGroup() []byte {
+func (x *PromiseRequest) GetGroup() []byte {
 	if x != nil {
 		return x.Group
 	}
 	return nil
 }
 
-func (x *PledgeRequest) GetServerId() string {
+func (x *PromiseRequest) GetServerId() string {
 	if x != nil {
 		return x.ServerId
 	}
 	return ""
 }
 
-func (x *PledgeRequest) GetEpoch() uint32 {
+func (x *PromiseRequest) GetEpoch() uint32 {
 	if x != nil {
 		return x.Epoch
 	}
 	return 0
 }
 
-func (x *PledgeRequest) GetTerm() uint64 {
+func (x *PromiseRequest) GetTerm() uint64 {
 	if x != nil {
 		return x.Term
 	}
 	return 0
 }
 
-func (x *PledgeRequest) GetSequence() uint64 {
+func (x *PromiseRequest) GetSequence() uint64 {
 	if x != nil {
 		return x.Sequence
 	}
 	return 0
 }
 
-func (x *PledgeRequest) GetNonce() uint64 {
+func (x *PromiseRequest) GetNonce() uint64 {
 	if x != nil {
 		return x.Nonce
 	}
 	return 0
 }
 
-type PledgeResponse struct {
+type PromiseResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	Yes            bool                   `protobuf:"varint,1,opt,name=yes,proto3" json:"yes,omitempty"` // the node starts no takeover for one authority lease plus clock drift
+	Promised       bool                   `protobuf:"varint,1,opt,name=promised,proto3" json:"promised,omitempty"` // the node starts no takeover for one authority lease plus clock drift
 	Nonce          uint64                 `protobuf:"varint,2,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	ReachesArbiter bool                   `protobuf:"varint,3,opt,name=reaches_arbiter,json=reachesArbiter,proto3" json:"reaches_arbiter,omitempty"` // the node read the root register recently
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
-func (x *PledgeResponse) Reset() {
-	*x = PledgeResponse{}
+func (x *PromiseResponse) Reset() {
+	*x = PromiseResponse{}
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PledgeResponse) String() string {
+func (x *PromiseResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PledgeResponse) ProtoMessage() {}
+func (*PromiseResponse) ProtoMessage() {}
 
-func (x *PledgeResponse) ProtoReflect() protoreflect.Message {
+func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -383,54 +383,54 @@ func (x *PledgeResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PledgeResponse.ProtoReflect.Descriptor instead.
-func (*PledgeResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use PromiseResponse.ProtoReflect.Descriptor instead.
+func (*PromiseResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *PledgeResponse) GetYes() bool {
+func (x *PromiseResponse) GetPromised() bool {
 	if x != nil {
-		return x.Yes
+		return x.Promised
 	}
 	return false
 }
 
-func (x *PledgeResponse) GetNonce() uint64 {
+func (x *PromiseResponse) GetNonce() uint64 {
 	if x != nil {
 		return x.Nonce
 	}
 	return 0
 }
 
-func (x *PledgeResponse) GetReachesArbiter() bool {
+func (x *PromiseResponse) GetReachesArbiter() bool {
 	if x != nil {
 		return x.ReachesArbiter
 	}
 	return false
 }
 
-type HandOverRequest struct {
+type HandoverRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	By            string                 `protobuf:"bytes,1,opt,name=by,proto3" json:"by,omitempty"`
+	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
 	To            string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"` // fallback or raft
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HandOverRequest) Reset() {
-	*x = HandOverRequest{}
+func (x *HandoverRequest) Reset() {
+	*x = HandoverRequest{}
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandOverRequest) String() string {
+func (x *HandoverRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandOverRequest) ProtoMessage() {}
+func (*HandoverRequest) ProtoMessage() {}
 
-func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
+func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -442,47 +442,47 @@ func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
-func (*HandOverRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use HandoverRequest.ProtoReflect.Descriptor instead.
+func (*HandoverRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *HandOverRequest) GetBy() string {
+func (x *HandoverRequest) GetForwardedBy() string {
 	if x != nil {
-		return x.By
+		return x.ForwardedBy
 	}
 	return ""
 }
 
-func (x *HandOverRequest) GetTo() string {
+func (x *HandoverRequest) GetTo() string {
 	if x != nil {
 		return x.To
 	}
 	return ""
 }
 
-type HandOverResponse struct {
+type HandoverResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                 // the new epoch
-	TookMs        uint32                 `protobuf:"varint,2,opt,name=took_ms,json=tookMs,proto3" json:"took_ms,omitempty"` // how long grants were paused
+	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                    // the new epoch
+	PauseMs       uint32                 `protobuf:"varint,2,opt,name=pause_ms,json=pauseMs,proto3" json:"pause_ms,omitempty"` // how long grants were paused
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HandOverResponse) Reset() {
-	*x = HandOverResponse{}
+func (x *HandoverResponse) Reset() {
+	*x = HandoverResponse{}
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandOverResponse) String() string {
+func (x *HandoverResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandOverResponse) ProtoMessage() {}
+func (*HandoverResponse) ProtoMessage() {}
 
-func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
+func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -494,28 +494,28 @@ func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
-func (*HandOverResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use HandoverResponse.ProtoReflect.Descriptor instead.
+func (*HandoverResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *HandOverResponse) GetEpoch() uint32 {
+func (x *HandoverResponse) GetEpoch() uint32 {
 	if x != nil {
 		return x.Epoch
 	}
 	return 0
 }
 
-func (x *HandOverResponse) GetTookMs() uint32 {
+func (x *HandoverResponse) GetPauseMs() uint32 {
 	if x != nil {
-		return x.TookMs
+		return x.PauseMs
 	}
 	return 0
 }
 
 type AdoptRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	By            string                 `protobuf:"bytes,1,opt,name=by,proto3" json:"by,omitempty"`
+	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
 	Shards        uint32                 `protobuf:"varint,2,opt,name=shards,proto3" json:"shards,omitempty"`
 	ShardBytes    uint32                 `protobuf:"varint,3,opt,name=shard_bytes,json=shardBytes,proto3" json:"shard_bytes,omitempty"`
 	LeaseMs       uint32                 `protobuf:"varint,4,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
@@ -553,9 +553,9 @@ func (*AdoptRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *AdoptRequest) GetBy() string {
+func (x *AdoptRequest) GetForwardedBy() string {
 	if x != nil {
-		return x.By
+		return x.ForwardedBy
 	}
 	return ""
 }
@@ -627,7 +627,7 @@ func (x *AdoptResponse) GetEpoch() uint32 {
 
 type RaiseEpochRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	By            string                 `protobuf:"bytes,1,opt,name=by,proto3" json:"by,omitempty"`
+	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
 	To            uint32                 `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"` // 0 only reads the epoch
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -663,9 +663,9 @@ func (*RaiseEpochRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
-func (x *RaiseEpochRequest) GetBy() string {
+func (x *RaiseEpochRequest) GetForwardedBy() string {
 	if x != nil {
-		return x.By
+		return x.ForwardedBy
 	}
 	return ""
 }
@@ -679,9 +679,9 @@ func (x *RaiseEpochRequest) GetTo() uint32 {
 
 type RaiseEpochResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`   // the current epoch, at least the requested one
-	Before        uint32                 `protobuf:"varint,2,opt,name=before,proto3" json:"before,omitempty"` // the epoch before the call
-	Next          uint64                 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`     // the lowest token that a new grant can receive
+	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                                      // the current epoch, at least the requested one
+	PreviousEpoch uint32                 `protobuf:"varint,2,opt,name=previous_epoch,json=previousEpoch,proto3" json:"previous_epoch,omitempty"` // the epoch before the call
+	NextToken     uint64                 `protobuf:"varint,3,opt,name=next_token,json=nextToken,proto3" json:"next_token,omitempty"`             // the lowest token that a new grant can receive
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -723,23 +723,23 @@ func (x *RaiseEpochResponse) GetEpoch() uint32 {
 	return 0
 }
 
-func (x *RaiseEpochResponse) GetBefore() uint32 {
+func (x *RaiseEpochResponse) GetPreviousEpoch() uint32 {
 	if x != nil {
-		return x.Before
+		return x.PreviousEpoch
 	}
 	return 0
 }
 
-func (x *RaiseEpochResponse) GetNext() uint64 {
+func (x *RaiseEpochResponse) GetNextToken() uint64 {
 	if x != nil {
-		return x.Next
+		return x.NextToken
 	}
 	return 0
 }
 
 type BreakRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	By            string                 `protobuf:"bytes,1,opt,name=by,proto3" json:"by,omitempty"`
+	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
 	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	Token         uint64                 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
 	Now           bool                   `protobuf:"varint,4,opt,name=now,proto3" json:"now,omitempty"`
@@ -777,9 +777,9 @@ func (*BreakRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *BreakRequest) GetBy() string {
+func (x *BreakRequest) GetForwardedBy() string {
 	if x != nil {
-		return x.By
+		return x.ForwardedBy
 	}
 	return ""
 }
@@ -806,11 +806,11 @@ func (x *BreakRequest) GetNow() bool {
 }
 
 type BreakResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ended         bool                   `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`
-	AtMostMs      uint32                 `protobuf:"varint,2,opt,name=at_most_ms,json=atMostMs,proto3" json:"at_most_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Ended          bool                   `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`
+	MaxRemainingMs uint32                 `protobuf:"varint,2,opt,name=max_remaining_ms,json=maxRemainingMs,proto3" json:"max_remaining_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *BreakResponse) Reset() {
@@ -850,18 +850,18 @@ func (x *BreakResponse) GetEnded() bool {
 	return false
 }
 
-func (x *BreakResponse) GetAtMostMs() uint32 {
+func (x *BreakResponse) GetMaxRemainingMs() uint32 {
 	if x != nil {
-		return x.AtMostMs
+		return x.MaxRemainingMs
 	}
 	return 0
 }
 
 type RemoveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	By            string                 `protobuf:"bytes,1,opt,name=by,proto3" json:"by,omitempty"`        // the sender's server ID
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`    // the member to remove
-	Force         bool                   `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"` // remove it even if it is alive
+	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"` // the sender's server ID
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`                                  // the member to remove
+	Force         bool                   `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`                               // remove it even if it is alive
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -896,9 +896,9 @@ func (*RemoveRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
-func (x *RemoveRequest) GetBy() string {
+func (x *RemoveRequest) GetForwardedBy() string {
 	if x != nil {
-		return x.By
+		return x.ForwardedBy
 	}
 	return ""
 }
@@ -963,7 +963,7 @@ func (x *RemoveResponse) GetServerId() string {
 
 type TransferLeadershipRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	By            string                 `protobuf:"bytes,1,opt,name=by,proto3" json:"by,omitempty"`
+	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
 	To            string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"` // the node's name; empty selects the most up-to-date voter
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -999,9 +999,9 @@ func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
-func (x *TransferLeadershipRequest) GetBy() string {
+func (x *TransferLeadershipRequest) GetForwardedBy() string {
 	if x != nil {
-		return x.By
+		return x.ForwardedBy
 	}
 	return ""
 }
@@ -1064,9 +1064,9 @@ type Node struct {
 	ServerId      string                 `protobuf:"bytes,2,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"` // name.incarnation; empty until generated
 	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
 	Site          string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
-	Starts        uint64                 `protobuf:"varint,5,opt,name=starts,proto3" json:"starts,omitempty"` // starts of this incarnation; a higher count has the newer address
-	Gossip        string                 `protobuf:"bytes,6,opt,name=gossip,proto3" json:"gossip,omitempty"`  // the sender's own gossip IP:port; empty without gossip
-	Sited         bool                   `protobuf:"varint,7,opt,name=sited,proto3" json:"sited,omitempty"`   // in a description of another member: whether site is valid
+	StartCount    uint64                 `protobuf:"varint,5,opt,name=start_count,json=startCount,proto3" json:"start_count,omitempty"` // starts of this incarnation; a higher count has the newer address
+	Gossip        string                 `protobuf:"bytes,6,opt,name=gossip,proto3" json:"gossip,omitempty"`                            // the sender's own gossip IP:port; empty without gossip
+	SiteKnown     bool                   `protobuf:"varint,7,opt,name=site_known,json=siteKnown,proto3" json:"site_known,omitempty"`    // in a description of another member: whether site is valid
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1129,9 +1129,9 @@ func (x *Node) GetSite() string {
 	return ""
 }
 
-func (x *Node) GetStarts() uint64 {
+func (x *Node) GetStartCount() uint64 {
 	if x != nil {
-		return x.Starts
+		return x.StartCount
 	}
 	return 0
 }
@@ -1143,9 +1143,9 @@ func (x *Node) GetGossip() string {
 	return ""
 }
 
-func (x *Node) GetSited() bool {
+func (x *Node) GetSiteKnown() bool {
 	if x != nil {
-		return x.Sited
+		return x.SiteKnown
 	}
 	return false
 }
@@ -1153,9 +1153,9 @@ func (x *Node) GetSited() bool {
 type HelloRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Self          *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
-	Cluster       []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes; empty: none
-	Founds        bool                   `protobuf:"varint,3,opt,name=founds,proto3" json:"founds,omitempty"`  // the sender is configured to bootstrap a cluster
-	Reads         uint32                 `protobuf:"varint,4,opt,name=reads,proto3" json:"reads,omitempty"`    // the highest op version that the sender can decode
+	Cluster       []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`                                  // 16 bytes; empty: none
+	Bootstrap     bool                   `protobuf:"varint,3,opt,name=bootstrap,proto3" json:"bootstrap,omitempty"`                             // the sender is configured to bootstrap a cluster
+	MaxOpVersion  uint32                 `protobuf:"varint,4,opt,name=max_op_version,json=maxOpVersion,proto3" json:"max_op_version,omitempty"` // the highest op version that the sender can decode
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1204,16 +1204,16 @@ func (x *HelloRequest) GetCluster() []byte {
 	return nil
 }
 
-func (x *HelloRequest) GetFounds() bool {
+func (x *HelloRequest) GetBootstrap() bool {
 	if x != nil {
-		return x.Founds
+		return x.Bootstrap
 	}
 	return false
 }
 
-func (x *HelloRequest) GetReads() uint32 {
+func (x *HelloRequest) GetMaxOpVersion() uint32 {
 	if x != nil {
-		return x.Reads
+		return x.MaxOpVersion
 	}
 	return 0
 }
@@ -1222,15 +1222,15 @@ type HelloResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Self           *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	Cluster        []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes; empty if the node has no cluster yet
-	Founds         bool                   `protobuf:"varint,3,opt,name=founds,proto3" json:"founds,omitempty"`
-	Reads          uint32                 `protobuf:"varint,4,opt,name=reads,proto3" json:"reads,omitempty"`
+	Bootstrap      bool                   `protobuf:"varint,3,opt,name=bootstrap,proto3" json:"bootstrap,omitempty"`
+	MaxOpVersion   uint32                 `protobuf:"varint,4,opt,name=max_op_version,json=maxOpVersion,proto3" json:"max_op_version,omitempty"`
 	Version        string                 `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`                   // release
 	LeaderId       string                 `protobuf:"bytes,6,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"` // server ID; empty if unknown
 	LeaderAddress  string                 `protobuf:"bytes,7,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
 	Applied        uint64                 `protobuf:"varint,8,opt,name=applied,proto3" json:"applied,omitempty"`                                      // the last Raft index applied to the lease table
 	Peers          []*Node                `protobuf:"bytes,9,rep,name=peers,proto3" json:"peers,omitempty"`                                           // all known members
 	Term           uint64                 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`                                           // the current term
-	Stranger       bool                   `protobuf:"varint,11,opt,name=stranger,proto3" json:"stranger,omitempty"`                                   // from a leader: the caller is not in the committed configuration
+	NotMember      bool                   `protobuf:"varint,11,opt,name=not_member,json=notMember,proto3" json:"not_member,omitempty"`                // from a leader: the caller is not in the committed configuration
 	ReachesArbiter bool                   `protobuf:"varint,12,opt,name=reaches_arbiter,json=reachesArbiter,proto3" json:"reaches_arbiter,omitempty"` // the node read the root register recently
 	Group          []byte                 `protobuf:"bytes,13,opt,name=group,proto3" json:"group,omitempty"`                                          // Raft group ID, 16 bytes; empty: none
 	Unsynced       bool                   `protobuf:"varint,14,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                   // the node has not caught up on job state since it started
@@ -1282,16 +1282,16 @@ func (x *HelloResponse) GetCluster() []byte {
 	return nil
 }
 
-func (x *HelloResponse) GetFounds() bool {
+func (x *HelloResponse) GetBootstrap() bool {
 	if x != nil {
-		return x.Founds
+		return x.Bootstrap
 	}
 	return false
 }
 
-func (x *HelloResponse) GetReads() uint32 {
+func (x *HelloResponse) GetMaxOpVersion() uint32 {
 	if x != nil {
-		return x.Reads
+		return x.MaxOpVersion
 	}
 	return 0
 }
@@ -1338,9 +1338,9 @@ func (x *HelloResponse) GetTerm() uint64 {
 	return 0
 }
 
-func (x *HelloResponse) GetStranger() bool {
+func (x *HelloResponse) GetNotMember() bool {
 	if x != nil {
-		return x.Stranger
+		return x.NotMember
 	}
 	return false
 }
@@ -1370,7 +1370,7 @@ type JoinRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Self          *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	Cluster       []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	Reads         uint32                 `protobuf:"varint,3,opt,name=reads,proto3" json:"reads,omitempty"`
+	MaxOpVersion  uint32                 `protobuf:"varint,3,opt,name=max_op_version,json=maxOpVersion,proto3" json:"max_op_version,omitempty"`
 	Group         []byte                 `protobuf:"bytes,4,opt,name=group,proto3" json:"group,omitempty"` // empty if the cluster has no arbiter
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1420,9 +1420,9 @@ func (x *JoinRequest) GetCluster() []byte {
 	return nil
 }
 
-func (x *JoinRequest) GetReads() uint32 {
+func (x *JoinRequest) GetMaxOpVersion() uint32 {
 	if x != nil {
-		return x.Reads
+		return x.MaxOpVersion
 	}
 	return 0
 }
@@ -1556,7 +1556,7 @@ func (x *ConfirmRequest) GetNonce() uint64 {
 
 type ConfirmResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Yes           bool                   `protobuf:"varint,1,opt,name=yes,proto3" json:"yes,omitempty"` // the server ID, cluster and term all match
+	Confirmed     bool                   `protobuf:"varint,1,opt,name=confirmed,proto3" json:"confirmed,omitempty"` // the server ID, cluster and term all match
 	Nonce         uint64                 `protobuf:"varint,2,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1593,9 +1593,9 @@ func (*ConfirmResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
-func (x *ConfirmResponse) GetYes() bool {
+func (x *ConfirmResponse) GetConfirmed() bool {
 	if x != nil {
-		return x.Yes
+		return x.Confirmed
 	}
 	return false
 }
@@ -1618,13 +1618,13 @@ var File_coordd_peer_v1_peer_proto protoreflect.FileDescriptor
 
 const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\"\xa7\x01\n" +
-	"\vStreamFrame\x129\n" +
-	"\aopening\x18\x01 \x01(\v2\x1d.coordd.peer.v1.StreamOpeningH\x00R\aopening\x12<\n" +
+	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\"\xad\x01\n" +
+	"\vStreamFrame\x12?\n" +
+	"\thandshake\x18\x01 \x01(\v2\x1f.coordd.peer.v1.StreamHandshakeH\x00R\thandshake\x12<\n" +
 	"\bfragment\x18\x02 \x01(\v2\x1e.coordd.peer.v1.StreamFragmentH\x00R\bfragment\x12\x16\n" +
 	"\x05epoch\x18\x03 \x01(\rH\x00R\x05epochB\a\n" +
-	"\x05frame\"y\n" +
-	"\rStreamOpening\x12\x18\n" +
+	"\x05frame\"{\n" +
+	"\x0fStreamHandshake\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
 	"\x02to\x18\x03 \x01(\tR\x02to\x12\x14\n" +
@@ -1633,93 +1633,96 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0eStreamFragment\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\rR\achannel\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12\x12\n" +
-	"\x04more\x18\x03 \x01(\bR\x04more\"\xb8\x01\n" +
-	"\rPledgeRequest\x12\x18\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\"\xb9\x01\n" +
+	"\x0ePromiseRequest\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\fR\x05group\x12\x1b\n" +
 	"\tserver_id\x18\x03 \x01(\tR\bserverId\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\rR\x05epoch\x12\x12\n" +
 	"\x04term\x18\x05 \x01(\x04R\x04term\x12\x1a\n" +
 	"\bsequence\x18\x06 \x01(\x04R\bsequence\x12\x14\n" +
-	"\x05nonce\x18\a \x01(\x04R\x05nonce\"a\n" +
-	"\x0ePledgeResponse\x12\x10\n" +
-	"\x03yes\x18\x01 \x01(\bR\x03yes\x12\x14\n" +
+	"\x05nonce\x18\a \x01(\x04R\x05nonce\"l\n" +
+	"\x0fPromiseResponse\x12\x1a\n" +
+	"\bpromised\x18\x01 \x01(\bR\bpromised\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12'\n" +
-	"\x0freaches_arbiter\x18\x03 \x01(\bR\x0ereachesArbiter\"1\n" +
-	"\x0fHandOverRequest\x12\x0e\n" +
-	"\x02by\x18\x01 \x01(\tR\x02by\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\tR\x02to\"A\n" +
-	"\x10HandOverResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x17\n" +
-	"\atook_ms\x18\x02 \x01(\rR\x06tookMs\"r\n" +
-	"\fAdoptRequest\x12\x0e\n" +
-	"\x02by\x18\x01 \x01(\tR\x02by\x12\x16\n" +
+	"\x0freaches_arbiter\x18\x03 \x01(\bR\x0ereachesArbiter\"D\n" +
+	"\x0fHandoverRequest\x12!\n" +
+	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x0e\n" +
+	"\x02to\x18\x02 \x01(\tR\x02to\"C\n" +
+	"\x10HandoverResponse\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x19\n" +
+	"\bpause_ms\x18\x02 \x01(\rR\apauseMs\"\x85\x01\n" +
+	"\fAdoptRequest\x12!\n" +
+	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x16\n" +
 	"\x06shards\x18\x02 \x01(\rR\x06shards\x12\x1f\n" +
 	"\vshard_bytes\x18\x03 \x01(\rR\n" +
 	"shardBytes\x12\x19\n" +
 	"\blease_ms\x18\x04 \x01(\rR\aleaseMs\"%\n" +
 	"\rAdoptResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\"3\n" +
-	"\x11RaiseEpochRequest\x12\x0e\n" +
-	"\x02by\x18\x01 \x01(\tR\x02by\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\rR\x02to\"V\n" +
+	"\x05epoch\x18\x01 \x01(\rR\x05epoch\"F\n" +
+	"\x11RaiseEpochRequest\x12!\n" +
+	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x0e\n" +
+	"\x02to\x18\x02 \x01(\rR\x02to\"p\n" +
 	"\x12RaiseEpochResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x16\n" +
-	"\x06before\x18\x02 \x01(\rR\x06before\x12\x12\n" +
-	"\x04next\x18\x03 \x01(\x04R\x04next\"Z\n" +
-	"\fBreakRequest\x12\x0e\n" +
-	"\x02by\x18\x01 \x01(\tR\x02by\x12\x12\n" +
+	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12%\n" +
+	"\x0eprevious_epoch\x18\x02 \x01(\rR\rpreviousEpoch\x12\x1d\n" +
+	"\n" +
+	"next_token\x18\x03 \x01(\x04R\tnextToken\"m\n" +
+	"\fBreakRequest\x12!\n" +
+	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\x04R\x05token\x12\x10\n" +
-	"\x03now\x18\x04 \x01(\bR\x03now\"C\n" +
+	"\x03now\x18\x04 \x01(\bR\x03now\"O\n" +
 	"\rBreakResponse\x12\x14\n" +
-	"\x05ended\x18\x01 \x01(\bR\x05ended\x12\x1c\n" +
-	"\n" +
-	"at_most_ms\x18\x02 \x01(\rR\batMostMs\"I\n" +
-	"\rRemoveRequest\x12\x0e\n" +
-	"\x02by\x18\x01 \x01(\tR\x02by\x12\x12\n" +
+	"\x05ended\x18\x01 \x01(\bR\x05ended\x12(\n" +
+	"\x10max_remaining_ms\x18\x02 \x01(\rR\x0emaxRemainingMs\"\\\n" +
+	"\rRemoveRequest\x12!\n" +
+	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\"-\n" +
 	"\x0eRemoveResponse\x12\x1b\n" +
-	"\tserver_id\x18\x01 \x01(\tR\bserverId\";\n" +
-	"\x19TransferLeadershipRequest\x12\x0e\n" +
-	"\x02by\x18\x01 \x01(\tR\x02by\x12\x0e\n" +
+	"\tserver_id\x18\x01 \x01(\tR\bserverId\"N\n" +
+	"\x19TransferLeadershipRequest\x12!\n" +
+	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\"4\n" +
 	"\x1aTransferLeadershipResponse\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\tR\x06leader\"\xab\x01\n" +
+	"\x06leader\x18\x01 \x01(\tR\x06leader\"\xbd\x01\n" +
 	"\x04Node\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
 	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04site\x18\x04 \x01(\tR\x04site\x12\x16\n" +
-	"\x06starts\x18\x05 \x01(\x04R\x06starts\x12\x16\n" +
-	"\x06gossip\x18\x06 \x01(\tR\x06gossip\x12\x14\n" +
-	"\x05sited\x18\a \x01(\bR\x05sited\"\x80\x01\n" +
+	"\x04site\x18\x04 \x01(\tR\x04site\x12\x1f\n" +
+	"\vstart_count\x18\x05 \x01(\x04R\n" +
+	"startCount\x12\x16\n" +
+	"\x06gossip\x18\x06 \x01(\tR\x06gossip\x12\x1d\n" +
+	"\n" +
+	"site_known\x18\a \x01(\bR\tsiteKnown\"\x96\x01\n" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\fR\acluster\x12\x16\n" +
-	"\x06founds\x18\x03 \x01(\bR\x06founds\x12\x14\n" +
-	"\x05reads\x18\x04 \x01(\rR\x05reads\"\xb0\x03\n" +
+	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrap\x12$\n" +
+	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\"\xc9\x03\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\fR\acluster\x12\x16\n" +
-	"\x06founds\x18\x03 \x01(\bR\x06founds\x12\x14\n" +
-	"\x05reads\x18\x04 \x01(\rR\x05reads\x12\x18\n" +
+	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrap\x12$\n" +
+	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\tR\aversion\x12\x1b\n" +
 	"\tleader_id\x18\x06 \x01(\tR\bleaderId\x12%\n" +
 	"\x0eleader_address\x18\a \x01(\tR\rleaderAddress\x12\x18\n" +
 	"\aapplied\x18\b \x01(\x04R\aapplied\x12*\n" +
 	"\x05peers\x18\t \x03(\v2\x14.coordd.peer.v1.NodeR\x05peers\x12\x12\n" +
 	"\x04term\x18\n" +
-	" \x01(\x04R\x04term\x12\x1a\n" +
-	"\bstranger\x18\v \x01(\bR\bstranger\x12'\n" +
+	" \x01(\x04R\x04term\x12\x1d\n" +
+	"\n" +
+	"not_member\x18\v \x01(\bR\tnotMember\x12'\n" +
 	"\x0freaches_arbiter\x18\f \x01(\bR\x0ereachesArbiter\x12\x14\n" +
 	"\x05group\x18\r \x01(\fR\x05group\x12\x1a\n" +
-	"\bunsynced\x18\x0e \x01(\bR\bunsynced\"}\n" +
+	"\bunsynced\x18\x0e \x01(\bR\bunsynced\"\x8d\x01\n" +
 	"\vJoinRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\fR\acluster\x12\x14\n" +
-	"\x05reads\x18\x03 \x01(\rR\x05reads\x12\x14\n" +
+	"\acluster\x18\x02 \x01(\fR\acluster\x12$\n" +
+	"\x0emax_op_version\x18\x03 \x01(\rR\fmaxOpVersion\x12\x14\n" +
 	"\x05group\x18\x04 \x01(\fR\x05group\">\n" +
 	"\fJoinResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x14\n" +
@@ -1728,20 +1731,20 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x14\n" +
-	"\x05nonce\x18\x04 \x01(\x04R\x05nonce\"M\n" +
-	"\x0fConfirmResponse\x12\x10\n" +
-	"\x03yes\x18\x01 \x01(\bR\x03yes\x12\x14\n" +
+	"\x05nonce\x18\x04 \x01(\x04R\x05nonce\"Y\n" +
+	"\x0fConfirmResponse\x12\x1c\n" +
+	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term2\xd2\x06\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term2\xd5\x06\n" +
 	"\x04Peer\x12D\n" +
 	"\x05Hello\x12\x1c.coordd.peer.v1.HelloRequest\x1a\x1d.coordd.peer.v1.HelloResponse\x12A\n" +
 	"\x04Join\x12\x1b.coordd.peer.v1.JoinRequest\x1a\x1c.coordd.peer.v1.JoinResponse\x12J\n" +
-	"\aConfirm\x12\x1e.coordd.peer.v1.ConfirmRequest\x1a\x1f.coordd.peer.v1.ConfirmResponse\x12G\n" +
-	"\x06Pledge\x12\x1d.coordd.peer.v1.PledgeRequest\x1a\x1e.coordd.peer.v1.PledgeResponse\x12G\n" +
+	"\aConfirm\x12\x1e.coordd.peer.v1.ConfirmRequest\x1a\x1f.coordd.peer.v1.ConfirmResponse\x12J\n" +
+	"\aPromise\x12\x1e.coordd.peer.v1.PromiseRequest\x1a\x1f.coordd.peer.v1.PromiseResponse\x12G\n" +
 	"\x06Remove\x12\x1d.coordd.peer.v1.RemoveRequest\x1a\x1e.coordd.peer.v1.RemoveResponse\x12k\n" +
 	"\x12TransferLeadership\x12).coordd.peer.v1.TransferLeadershipRequest\x1a*.coordd.peer.v1.TransferLeadershipResponse\x12D\n" +
 	"\x05Break\x12\x1c.coordd.peer.v1.BreakRequest\x1a\x1d.coordd.peer.v1.BreakResponse\x12M\n" +
-	"\bHandOver\x12\x1f.coordd.peer.v1.HandOverRequest\x1a .coordd.peer.v1.HandOverResponse\x12D\n" +
+	"\bHandover\x12\x1f.coordd.peer.v1.HandoverRequest\x1a .coordd.peer.v1.HandoverResponse\x12D\n" +
 	"\x05Adopt\x12\x1c.coordd.peer.v1.AdoptRequest\x1a\x1d.coordd.peer.v1.AdoptResponse\x12S\n" +
 	"\n" +
 	"RaiseEpoch\x12!.coordd.peer.v1.RaiseEpochRequest\x1a\".coordd.peer.v1.RaiseEpochResponse\x12F\n" +
@@ -1762,12 +1765,12 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*StreamFrame)(nil),                // 0: coordd.peer.v1.StreamFrame
-	(*StreamOpening)(nil),              // 1: coordd.peer.v1.StreamOpening
+	(*StreamHandshake)(nil),            // 1: coordd.peer.v1.StreamHandshake
 	(*StreamFragment)(nil),             // 2: coordd.peer.v1.StreamFragment
-	(*PledgeRequest)(nil),              // 3: coordd.peer.v1.PledgeRequest
-	(*PledgeResponse)(nil),             // 4: coordd.peer.v1.PledgeResponse
-	(*HandOverRequest)(nil),            // 5: coordd.peer.v1.HandOverRequest
-	(*HandOverResponse)(nil),           // 6: coordd.peer.v1.HandOverResponse
+	(*PromiseRequest)(nil),             // 3: coordd.peer.v1.PromiseRequest
+	(*PromiseResponse)(nil),            // 4: coordd.peer.v1.PromiseResponse
+	(*HandoverRequest)(nil),            // 5: coordd.peer.v1.HandoverRequest
+	(*HandoverResponse)(nil),           // 6: coordd.peer.v1.HandoverResponse
 	(*AdoptRequest)(nil),               // 7: coordd.peer.v1.AdoptRequest
 	(*AdoptResponse)(nil),              // 8: coordd.peer.v1.AdoptResponse
 	(*RaiseEpochRequest)(nil),          // 9: coordd.peer.v1.RaiseEpochRequest
@@ -1787,7 +1790,7 @@ var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*ConfirmResponse)(nil),            // 23: coordd.peer.v1.ConfirmResponse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
-	1,  // 0: coordd.peer.v1.StreamFrame.opening:type_name -> coordd.peer.v1.StreamOpening
+	1,  // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	2,  // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
 	17, // 2: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
 	17, // 3: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
@@ -1796,22 +1799,22 @@ var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	18, // 6: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
 	20, // 7: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
 	22, // 8: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	3,  // 9: coordd.peer.v1.Peer.Pledge:input_type -> coordd.peer.v1.PledgeRequest
+	3,  // 9: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
 	13, // 10: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
 	15, // 11: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
 	11, // 12: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
-	5,  // 13: coordd.peer.v1.Peer.HandOver:input_type -> coordd.peer.v1.HandOverRequest
+	5,  // 13: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
 	7,  // 14: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
 	9,  // 15: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
 	0,  // 16: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
 	19, // 17: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
 	21, // 18: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
 	23, // 19: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	4,  // 20: coordd.peer.v1.Peer.Pledge:output_type -> coordd.peer.v1.PledgeResponse
+	4,  // 20: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
 	14, // 21: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
 	16, // 22: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
 	12, // 23: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
-	6,  // 24: coordd.peer.v1.Peer.HandOver:output_type -> coordd.peer.v1.HandOverResponse
+	6,  // 24: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
 	8,  // 25: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
 	10, // 26: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
 	0,  // 27: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
@@ -1828,7 +1831,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 		return
 	}
 	file_coordd_peer_v1_peer_proto_msgTypes[0].OneofWrappers = []any{
-		(*StreamFrame_Opening)(nil),
+		(*StreamFrame_Handshake)(nil),
 		(*StreamFrame_Fragment)(nil),
 		(*StreamFrame_Epoch)(nil),
 	}

@@ -24,11 +24,11 @@ const (
 	Peer_Hello_FullMethodName              = "/coordd.peer.v1.Peer/Hello"
 	Peer_Join_FullMethodName               = "/coordd.peer.v1.Peer/Join"
 	Peer_Confirm_FullMethodName            = "/coordd.peer.v1.Peer/Confirm"
-	Peer_Pledge_FullMethodName             = "/coordd.peer.v1.Peer/Pledge"
+	Peer_Promise_FullMethodName            = "/coordd.peer.v1.Peer/Promise"
 	Peer_Remove_FullMethodName             = "/coordd.peer.v1.Peer/Remove"
 	Peer_TransferLeadership_FullMethodName = "/coordd.peer.v1.Peer/TransferLeadership"
 	Peer_Break_FullMethodName              = "/coordd.peer.v1.Peer/Break"
-	Peer_HandOver_FullMethodName           = "/coordd.peer.v1.Peer/HandOver"
+	Peer_Handover_FullMethodName           = "/coordd.peer.v1.Peer/Handover"
 	Peer_Adopt_FullMethodName              = "/coordd.peer.v1.Peer/Adopt"
 	Peer_RaiseEpoch_FullMethodName         = "/coordd.peer.v1.Peer/RaiseEpoch"
 	Peer_Stream_FullMethodName             = "/coordd.peer.v1.Peer/Stream"
@@ -45,12 +45,12 @@ type PeerClient interface {
 	// Confirm is one voter's part of a quorum check (N4).
 	Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmResponse, error)
 	// Promise requests that a node start no takeover for one authority lease (W1).
-	Pledge(ctx context.Context, in *PledgeRequest, opts ...grpc.CallOption) (*PledgeResponse, error)
+	Promise(ctx context.Context, in *PromiseRequest, opts ...grpc.CallOption) (*PromiseResponse, error)
 	// Remove and the next five calls are admin requests that a member forwards to the leader.
 	Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error)
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
 	Break(ctx context.Context, in *BreakRequest, opts ...grpc.CallOption) (*BreakResponse, error)
-	HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error)
+	Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error)
 	Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error)
 	RaiseEpoch(ctx context.Context, in *RaiseEpochRequest, opts ...grpc.CallOption) (*RaiseEpochResponse, error)
 	// Stream is the ordered, symmetric stream between two members. It carries fragmented
@@ -99,10 +99,10 @@ func (c *peerClient) Confirm(ctx context.Context, in *ConfirmRequest, opts ...gr
 	return out, nil
 }
 
-func (c *peerClient) Pledge(ctx context.Context, in *PledgeRequest, opts ...grpc.CallOption) (*PledgeResponse, error) {
+func (c *peerClient) Promise(ctx context.Context, in *PromiseRequest, opts ...grpc.CallOption) (*PromiseResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PledgeResponse)
-	err := c.cc.Invoke(ctx, Peer_Pledge_FullMethodName, in, out, cOpts...)
+	out := new(PromiseResponse)
+	err := c.cc.Invoke(ctx, Peer_Promise_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -139,10 +139,10 @@ func (c *peerClient) Break(ctx context.Context, in *BreakRequest, opts ...grpc.C
 	return out, nil
 }
 
-func (c *peerClient) HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error) {
+func (c *peerClient) Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(HandOverResponse)
-	err := c.cc.Invoke(ctx, Peer_HandOver_FullMethodName, in, out, cOpts...)
+	out := new(HandoverResponse)
+	err := c.cc.Invoke(ctx, Peer_Handover_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -193,12 +193,12 @@ type PeerServer interface {
 	// Confirm is one voter's part of a quorum check (N4).
 	Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error)
 	// Promise requests that a node start no takeover for one authority lease (W1).
-	Pledge(context.Context, *PledgeRequest) (*PledgeResponse, error)
+	Promise(context.Context, *PromiseRequest) (*PromiseResponse, error)
 	// Remove and the next five calls are admin requests that a member forwards to the leader.
 	Remove(context.Context, *RemoveRequest) (*RemoveResponse, error)
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
 	Break(context.Context, *BreakRequest) (*BreakResponse, error)
-	HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error)
+	Handover(context.Context, *HandoverRequest) (*HandoverResponse, error)
 	Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error)
 	RaiseEpoch(context.Context, *RaiseEpochRequest) (*RaiseEpochResponse, error)
 	// Stream is the ordered, symmetric stream between two members. It carries fragmented
@@ -226,8 +226,8 @@ func (UnimplementedPeerServer) Join(context.Context, *JoinRequest) (*JoinRespons
 func (UnimplementedPeerServer) Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Confirm not implemented")
 }
-func (UnimplementedPeerServer) Pledge(context.Context, *PledgeRequest) (*PledgeResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Pledge not implemented")
+func (UnimplementedPeerServer) Promise(context.Context, *PromiseRequest) (*PromiseResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Promise not implemented")
 }
 func (UnimplementedPeerServer) Remove(context.Context, *RemoveRequest) (*RemoveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Remove not implemented")
@@ -238,8 +238,8 @@ func (UnimplementedPeerServer) TransferLeadership(context.Context, *TransferLead
 func (UnimplementedPeerServer) Break(context.Context, *BreakRequest) (*BreakResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Break not implemented")
 }
-func (UnimplementedPeerServer) HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method HandOver not implemented")
+func (UnimplementedPeerServer) Handover(context.Context, *HandoverRequest) (*HandoverResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Handover not implemented")
 }
 func (UnimplementedPeerServer) Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Adopt not implemented")
@@ -325,20 +325,20 @@ func _Peer_Confirm_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Peer_Pledge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PledgeRequest)
+func _Peer_Promise_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PromiseRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(PeerServer).Pledge(ctx, in)
+		return srv.(PeerServer).Promise(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Peer_Pledge_FullMethodName,
+		FullMethod: Peer_Promise_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Pledge(ctx, req.(*PledgeRequest))
+		return srv.(PeerServer).Promise(ctx, req.(*PromiseRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -397,20 +397,20 @@ func _Peer_Break_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Peer_HandOver_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(HandOverRequest)
+func _Peer_Handover_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(HandoverRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(PeerServer).HandOver(ctx, in)
+		return srv.(PeerServer).Handover(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Peer_HandOver_FullMethodName,
+		FullMethod: Peer_Handover_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).HandOver(ctx, req.(*HandOverRequest))
+		return srv.(PeerServer).Handover(ctx, req.(*HandoverRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -478,8 +478,8 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Peer_Confirm_Handler,
 		},
 		{
-			MethodName: "Pledge",
-			Handler:    _Peer_Pledge_Handler,
+			MethodName: "Promise",
+			Handler:    _Peer_Promise_Handler,
 		},
 		{
 			MethodName: "Remove",
@@ -494,8 +494,8 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Peer_Break_Handler,
 		},
 		{
-			MethodName: "HandOver",
-			Handler:    _Peer_HandOver_Handler,
+			MethodName: "Handover",
+			Handler:    _Peer_Handover_Handler,
 		},
 		{
 			MethodName: "Adopt",
