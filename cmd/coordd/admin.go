@@ -60,10 +60,10 @@ func (o *adminFlags) run(ctx context.Context, call func(context.Context, adminv1
 		late := ctx.Err() != nil
 		switch {
 		case late && errors.Is(err, leases.ErrUnknownOutcome):
-			return &exitError{exitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying", leases.ErrUnknownOutcome, o.timeout)}
+			return exit(exitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying", leases.ErrUnknownOutcome, o.timeout))
 		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnavailable) && (o.retryUnavailable || late):
 			if !sleep(ctx, pause) {
-				return &exitError{exitUnavailable, fmt.Errorf("%w (tried for %v, --timeout)", err, o.timeout)}
+				return exit(exitUnavailable, fmt.Errorf("%w (tried for %v, --timeout)", err, o.timeout))
 			}
 		default:
 			return err

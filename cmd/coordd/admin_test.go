@@ -71,7 +71,7 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 	if want := "removed " + s.name(removed) + " (server ID " + s.name(removed) + "."; !strings.HasPrefix(got.stdout, want) {
 		t.Errorf("got %q, want %q", got.stdout, want)
 	}
-	if view, ok := clusterStatus(t, s.all()); !ok || len(view.Members) != 2 || view.voters() != 2 {
+	if view, ok := clusterStatus(t, s.all()); !ok || len(view.Members) != 2 || voters(view) != 2 {
 		t.Errorf("got %+v, want a cluster of two", view)
 	}
 	eventually(t, 20*time.Second, "the remaining member is the leader", func() bool {

@@ -53,7 +53,7 @@ and waits up to three minutes for it. It is safe to run this again.`,
 				}
 			}
 			if failed != nil {
-				return &exitError{exitUnavailable, failed}
+				return exit(exitUnavailable, failed)
 			}
 			return nil
 		},
@@ -147,7 +147,7 @@ func printReport(w io.Writer, out output, r dynamodb.Report) error {
 			failed = append(failed, c.Name)
 		}
 	}
-	return &exitError{exitUnavailable, errors.New("this machine cannot use the table as an arbiter; fix the failed checks: " + strings.Join(failed, ", "))}
+	return exit(exitUnavailable, errors.New("this machine cannot use the table as an arbiter; fix the failed checks: "+strings.Join(failed, ", ")))
 }
 
 // reportView is the output of arbiter check.

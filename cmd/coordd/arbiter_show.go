@@ -140,7 +140,7 @@ func inspectShard(ctx context.Context, store arbiter.Store, name string, root au
 }
 
 func decodeError(key string, reg arbiter.Register, err error) error {
-	return &exitError{exitBadData, fmt.Errorf("cannot decode register %s (version %d): %w", key, reg.Version, err)}
+	return exit(exitBadData, fmt.Errorf("cannot decode register %s (version %d): %w", key, reg.Version, err))
 }
 
 func shardState(s leasetable.Shard, root authority.Root) string {

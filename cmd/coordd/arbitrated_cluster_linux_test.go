@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/testing/ports"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -57,7 +58,7 @@ func newTwoSites(t *testing.T, at table) *twoSites {
 	}
 	port := freePorts(t, len(q.nodes))
 	for i, name := range q.nodes {
-		q.listen = append(q.listen, loopbackAddr(port+i*devPortStep))
+		q.listen = append(q.listen, ports.Loopback(port+i*portStep))
 		q.addrs = append(q.addrs, q.network.nodeProxy(name, q.listen[i]))
 		q.arbiter = append(q.arbiter, "http://"+q.network.arbiterProxy(name, strings.TrimPrefix(at.endpoint, "http://")))
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/coordd/coordd/internal/authority"
 	fake "github.com/coordd/coordd/internal/testing/fakedynamo"
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 func rootOf(table *fake.Table) fake.Item { return table.Get(authority.RootKey(defaultCluster)) }
@@ -28,7 +29,7 @@ func rootItem(data string) fake.Item {
 
 func startWithArbiter(t *testing.T, at table, more ...string) (m *process, addr string) {
 	t.Helper()
-	addr = loopbackAddr(freePorts(t, 1))
+	addr = ports.Loopback(freePorts(t, 1))
 	return launch(t, append([]string{
 		"serve", "--name", "n1", "--listen", addr, "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint, "--shards", "8",
 		"--authority-lease", "1s", "--election-timeout", "300ms",

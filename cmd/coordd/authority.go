@@ -61,7 +61,7 @@ func printHistory(w io.Writer, out output, resp *coorddv1.StatusResponse) error 
 	c := resp.GetCluster()
 	if !knowsRoot(resp) {
 		health := viewHealth(c.GetAuthority().GetArbiter())
-		return &exitError{exitUnavailable, fmt.Errorf("node %s has not read the root register yet: %s", c.GetNode(), health)}
+		return exit(exitUnavailable, fmt.Errorf("node %s has not read the root register yet: %s", c.GetNode(), health))
 	}
 	view := historyView{Epoch: c.GetEpoch(), Changes: viewChanges(c.GetAuthority().GetHistory())}
 	if a := c.GetAuthority(); a != nil {

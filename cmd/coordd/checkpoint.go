@@ -58,7 +58,7 @@ func (c *confirmFlag) confirmation() peers.Confirmation {
 }
 
 // putCheckpoint reads the checkpoint and replaces the version that it read.
-func (c *clientFlags) put(ctx context.Context, key checkpoints.Key, token tokens.Token, confirm peers.Confirmation, data []byte) (view checkpointView, err error) {
+func putCheckpoint(ctx context.Context, c *clientFlags, key checkpoints.Key, token tokens.Token, confirm peers.Confirmation, data []byte) (view checkpointView, err error) {
 	err = c.withClient(ctx, func(ctx context.Context, cl *client.Client) error {
 		k, err := readFirst(ctx, cl, min(anyReadTimeout, c.timeout/3), key, token, client.WithConfirmation(confirm))
 		if err != nil {
@@ -125,7 +125,7 @@ fencing token, which coordd run provides in the environment.`,
 			if err != nil {
 				return err
 			}
-			v, err := conn.put(cmd.Context(), k, tokens.Token(token), confirm.confirmation(), data)
+			v, err := putCheckpoint(cmd.Context(), &conn, k, tokens.Token(token), confirm.confirmation(), data)
 			if err != nil {
 				return err
 			}
@@ -150,7 +150,7 @@ func readInput(stdin io.Reader, file []string, limit int) ([]byte, error) {
 	if len(file) > 0 && file[0] != "-" {
 		f, err := os.Open(file[0])
 		if err != nil {
-			return nil, &exitError{exitUsage, err}
+			return nil, exit(exitUsage, err)
 		}
 		defer f.Close()
 		from = f
@@ -158,7 +158,7 @@ func readInput(stdin io.Reader, file []string, limit int) ([]byte, error) {
 	data, err := io.ReadAll(io.LimitReader(from, int64(limit)+1))
 	switch {
 	case err != nil:
-		return nil, &exitError{exitUsage, fmt.Errorf("read input: %w", err)}
+		return nil, exit(exitUsage, fmt.Errorf("read input: %w", err))
 	case len(data) > limit:
 		return nil, usagef("input is longer than %d bytes; store large data elsewhere and send a reference", limit)
 	}
@@ -197,7 +197,7 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 				fmt.Fprintf(cmd.ErrOrStderr(), "coordd: in conflict with another version: %s\n", o.text())
 			}
 			if v.Winner == nil || v.Winner.Deleted {
-				return &exitError{exitMissed, fmt.Errorf("checkpoint %q of lease %q not found", k.Name, k.Lease)}
+				return exit(exitMissed, fmt.Errorf("checkpoint %q of lease %q not found", k.Name, k.Lease))
 			}
 			_, err = cmd.OutOrStdout().Write(f.View.Winner.Value.Data)
 			return err
@@ -370,7 +370,7 @@ func parseDots(texts []string) (dots []vclock.Dot, err error) {
 		}
 		d, err := vclock.ParseDot(text)
 		if err != nil {
-			return nil, &exitError{exitUsage, fmt.Errorf("version: %w", err)}
+			return nil, exit(exitUsage, fmt.Errorf("version: %w", err))
 		}
 		dots = append(dots, d)
 	}

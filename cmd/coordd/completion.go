@@ -21,7 +21,7 @@ const (
 func addCompletion(root *cobra.Command) {
 	root.InitDefaultCompletionCmd()
 	if cmd, _, err := root.Find([]string{"completion"}); err == nil {
-		group(cmd)
+		group(cmd).Short = "Generate a shell completion script"
 	}
 }
 

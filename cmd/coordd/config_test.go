@@ -13,6 +13,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 // tempFile writes text to a new file and returns its path.
@@ -26,12 +28,9 @@ func tempFile(t *testing.T, text string) string {
 }
 
 // serveCommand returns coordd serve with its environment variables bound.
-func serveCommand(t *testing.T) *cobra.Command {
-	t.Helper()
-	cmd, _, err := newRoot().Find([]string{"serve"})
-	if err != nil {
-		t.Fatal(err)
-	}
+func serveCommand() *cobra.Command {
+	cmd := newServe()
+	setup(group(&cobra.Command{Use: "coordd"}, cmd))
 	return cmd
 }
 
@@ -66,7 +65,7 @@ func TestEveryFlagIsAKey(t *testing.T) {
 	var (
 		text strings.Builder
 		want = map[string]string{}
-		fs   = serveCommand(t).Flags()
+		fs   = serveCommand().Flags()
 	)
 	fs.VisitAll(func(f *pflag.Flag) {
 		if f.Name == "config" || f.Name == "check" || f.Name == "help" {
@@ -93,7 +92,7 @@ func TestConfigPrecedence(t *testing.T) {
 	file := tempFile(t, "election-timeout: 4s\nmax-inflight-acquires: 4\nlisten: 127.0.0.1:4\njoin: 10.0.0.4:4,10.0.0.5:5\n")
 	t.Setenv("COORDD_ELECTION_TIMEOUT", "3s")
 	t.Setenv("COORDD_MAX_INFLIGHT_ACQUIRES", "3")
-	fs := serveCommand(t).Flags()
+	fs := serveCommand().Flags()
 	if err := fs.Parse([]string{"--election-timeout", "2s"}); err != nil {
 		t.Fatal(err)
 	}
@@ -143,7 +142,7 @@ func TestConfigErrors(t *testing.T) {
 		{"not a mapping", "- name\n", []string{"line 1: want lines of the form key: value"}},
 		{"not YAML", "name: n1\n\tsite: x\n", []string{"line 2"}},
 		{"two documents", "name: n1\n---\nname: n2\n", []string{"unexpected second YAML document"}},
-		{"too long", "# " + strings.Repeat("x", maxConfigBytes), []string{"longer than 1048576 bytes"}},
+		{"too long", "# " + strings.Repeat("x", 1<<20), []string{"longer than 1048576 bytes"}},
 		{"out of bounds", "name: a b\ndata-dir: d\n", []string{`invalid --name "a b"`, "(--name is from ", ", line 1)"}},
 		{"a zero", "name: n1\ndata-dir: d\nmax-inflight-acquires: 0\n", []string{"invalid --max-inflight-acquires 0: want at least 1", "line 3)"}},
 		{"incomplete TLS", "name: n1\ndata-dir: d\ncert: c.pem\n", []string{"--cert, --key and --ca must be used together", "(--cert is from"}},
@@ -178,19 +177,23 @@ func TestServeCheckOnlyValidates(t *testing.T) {
 	wantFailure(t, inProcess(t, "serve", "--config", file, "--check", "--listen", "0.0.0.0:1", "--advertise", "10.0.0.1:1"), exitUsage, "--insecure")
 }
 
-// Commented-out keys must show the default, if there is one.
-func TestSampleConfigIsValidAndComplete(t *testing.T) {
+func TestSampleConfigIsValid(t *testing.T) {
 	const sample = "../../deploy/coordd.yaml"
 	tls := newCertAuthority(t).issue("node")
 	if got := inProcess(t, "serve", "--config", sample, "--check", "--cert", tls.cert, "--key", tls.key, "--ca", tls.ca); got != (result{}) {
 		t.Errorf("got %+v, want success", got)
 	}
+}
+
+// Commented-out keys must show the default, if there is one.
+func TestSampleConfigHasEveryKey(t *testing.T) {
+	const sample = "../../../../deploy/coordd.yaml"
 	text, err := os.ReadFile(sample)
 	if err != nil {
 		t.Fatal(err)
 	}
 	all := regexp.MustCompile("(?m)^#([a-z-]+:)").ReplaceAllString(string(text), "$1")
-	given, every := serveCommand(t).Flags(), serveCommand(t).Flags()
+	given, every := serveCommand().Flags(), serveCommand().Flags()
 	if err := errors.Join(applyConfig(given, sample), applyConfig(every, tempFile(t, all))); err != nil {
 		t.Fatal(err)
 	}
@@ -206,7 +209,7 @@ func TestSampleConfigIsValidAndComplete(t *testing.T) {
 }
 
 func TestServeReadsConfigFile(t *testing.T) {
-	addr := loopbackAddr(freePorts(t, 1))
+	addr := ports.Loopback(freePorts(t, 1))
 	file := tempFile(t, "name: n1\nbootstrap: true\nlisten: "+addr+"\nelection-timeout: 300ms\nlog-format: json\ndata-dir: "+filepath.Join(t.TempDir(), "data")+"\n")
 	m := launch(t, "serve", "--config", file, "--name", "n7")
 	eventually(t, 20*time.Second, "the node serves with the name from the command line", func() bool {

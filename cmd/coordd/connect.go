@@ -15,6 +15,7 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
+// defaultAddr is where a member listens, and a client connects, by default.
 const defaultAddr = "127.0.0.1:7420"
 
 // clientFlags holds the flags of commands that connect to a cluster.
@@ -47,6 +48,13 @@ const (
 	// The delay between retries doubles from minRetryDelay to maxRetryDelay.
 	minRetryDelay = 50 * time.Millisecond
 	maxRetryDelay = time.Second
+	// releaseTimeout limits a release. If the release fails, the lease expires.
+	releaseTimeout = 5 * time.Second
+	// probeInterval is how often a waiting command checks that the cluster is available. It warns
+	// after two intervals, which is longer than a normal election.
+	probeInterval = 3 * time.Second
+	// anyReadTimeout limits a checkpoint read that may be incomplete.
+	anyReadTimeout = 3 * time.Second
 	// A try that starts with less than minTryTime left may fail for lack of time alone.
 	minTryTime = 250 * time.Millisecond
 )
@@ -71,7 +79,7 @@ func withFlagTimeout(ctx context.Context, after time.Duration, flag string) (con
 }
 
 func timeoutError(after time.Duration, flag string) error {
-	return &exitError{exitUnavailable, fmt.Errorf("gave up after %v (%s)", after, flag)}
+	return exit(exitUnavailable, fmt.Errorf("gave up after %v (%s)", after, flag))
 }
 
 // withIdleTimeout limits ctx by --timeout. The caller stops or resets the timer on progress.
@@ -142,7 +150,7 @@ func withRequestTimeout(ctx context.Context) (context.Context, context.CancelFun
 
 // withTimeout is like context.WithTimeout, with a cause that can be shown to the user.
 func withTimeout(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, d, &exitError{exitUnavailable, fmt.Errorf("no response within %v", d)})
+	return context.WithTimeoutCause(ctx, d, exit(exitUnavailable, fmt.Errorf("no response within %v", d)))
 }
 
 // retry repeats call until it succeeds, fails permanently or times out. The call must be
@@ -219,7 +227,7 @@ func (f *tlsFlags) load() (*transport.TLS, error) {
 	}
 	tls, err := transport.LoadTLS(f.cert, f.key, f.ca)
 	if err != nil {
-		return nil, &exitError{code: exitUsage, err: err}
+		return nil, exit(exitUsage, err)
 	}
 	return tls, nil
 }

@@ -102,9 +102,12 @@ func newDev() *cobra.Command {
 		},
 	}
 	cmd.Flags().Var(&listen, "listen", "address of the first member; the others add 10 and 20 to the port")
-	store.register(cmd.Flags(), "", memoryArbiter, noArbiter, dynamoDBArbiter)
-	registerLimits(cmd.Flags(), &limits)
 	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "log at info level")
+	endFlagSection(cmd.Flags(), "Flags")
+	store.register(cmd.Flags(), "", memoryArbiter, noArbiter, dynamoDBArbiter)
+	endFlagSection(cmd.Flags(), "Arbiter")
+	registerLimits(cmd.Flags(), &limits)
+	endFlagSection(cmd.Flags(), "Limits")
 	return cmd
 }
 
@@ -211,7 +214,7 @@ func waitForFailure(ctx context.Context, nodes []*node.Node) error {
 	case <-ctx.Done():
 		return nil
 	case err := <-ended:
-		return &exitError{code: exitInternal, err: err}
+		return exit(exitInternal, err)
 	}
 }
 
@@ -250,7 +253,7 @@ func devReady(ctx context.Context, members []node.Config) (state string, err err
 	}
 	switch {
 	case err != nil:
-		return "", &exitError{code: exitInternal, err: err}
+		return "", exit(exitInternal, err)
 	case fallback(resp.GetCluster()):
 		return "resumed an earlier run in fallback mode", nil
 	}
@@ -305,7 +308,7 @@ func startError(err error, flags string) error {
 			err = fmt.Errorf("%v is not a local address; change %s, and set the public address with --advertise", op.Addr, flags)
 		}
 	}
-	return &exitError{code: exitInternal, err: err}
+	return exit(exitInternal, err)
 }
 
 // withoutRaft drops the Raft library's logs. It warns about every election and closed connection,

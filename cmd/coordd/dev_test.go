@@ -14,12 +14,13 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 )
 
 func TestDevServesAndFailsOver(t *testing.T) {
-	port := freePorts(t, devNodes)
-	addr := loopbackAddr(port)
+	port := freePorts(t, devSize)
+	addr := ports.Loopback(port)
 	binary(t) // keep the build out of the measurement
 	startTime := time.Now()
 	dev := launch(t, "dev", "--listen", addr)
@@ -41,17 +42,17 @@ func TestDevServesAndFailsOver(t *testing.T) {
 		}
 		eventually(t, 10*time.Second, "all three vote", func() bool {
 			view, ok := clusterStatus(t, addr)
-			return ok && view.voters() == devNodes && view.Leader != "" && view.Cluster != ""
+			return ok && voters(view) == devSize && view.Leader != "" && view.Cluster != ""
 		})
 	})
 	t.Run("status of a lease", func(t *testing.T) { testStatusOfLease(t, addr) })
 	t.Run("failover", func(t *testing.T) { testDevFailover(t, addr, socketIn(dev.out.String())) })
 	t.Run("ports in use", func(t *testing.T) {
-		second := launch(t, "dev", "--listen", loopbackAddr(port+devPortStep))
+		second := launch(t, "dev", "--listen", ports.Loopback(port+portStep))
 		if got := second.wait(10 * time.Second); got != exitInternal {
 			t.Errorf("got code %d, want %d", got, exitInternal)
 		}
-		if got, want := second.out.String(), loopbackAddr(port+devPortStep)+" is in use"; !strings.Contains(got, want) || strings.Count(got, "\n") != 1 {
+		if got, want := second.out.String(), ports.Loopback(port+portStep)+" is in use"; !strings.Contains(got, want) || strings.Count(got, "\n") != 1 {
 			t.Errorf("got %q, want one line containing %q", got, want)
 		}
 	})
@@ -105,11 +106,11 @@ func testDevFailover(t *testing.T, addr, socket string) {
 			t.Errorf("after a failover to %s: got %+v, want the lease under its token, %v", to, token, lease.Token())
 		}
 	}
-	failover(toFallback)
+	failover("fallback")
 	if got := command(t, "status"); got.code != 0 || !strings.Contains(got.stdout, "yes (fallback mode)") || !strings.Contains(got.stdout, "(coordd failover --to raft)") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
-	failover(toRaft)
+	failover("raft")
 	if got := command(t, "status"); got.code != 0 || strings.Contains(got.stdout, "(fallback mode)") || !strings.Contains(got.stdout, "window ") {
 		t.Errorf("got %+v, want a serving leader", got)
 	}
@@ -176,7 +177,7 @@ func testStatusOfLease(t *testing.T, addr string) {
 }
 
 func TestDevExitsOnSIGTERM(t *testing.T) {
-	dev := launch(t, "dev", "--listen", loopbackAddr(freePorts(t, devNodes)), "-v")
+	dev := launch(t, "dev", "--listen", ports.Loopback(freePorts(t, devSize)), "-v")
 	dev.waitOutput("level=INFO", 10*time.Second)
 	dev.signal(syscall.SIGTERM)
 	if got := dev.wait(10 * time.Second); got != 0 {

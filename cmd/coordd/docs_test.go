@@ -7,10 +7,12 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/internal/testing/golden"
 )
 
 func TestCLIDocs(t *testing.T) {
-	golden(t, "../../docs/reference/cli.md", []byte(cliDocs(newRoot())))
+	golden.Check(t, "../../docs/reference/cli.md", []byte(cliDocs(newRoot())))
 	if t.Failed() {
 		t.Log("run make generate-cli to update it")
 	}

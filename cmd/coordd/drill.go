@@ -168,7 +168,7 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	done, failed := o.runRounds(ctx, config, names, cmd.ErrOrStderr())
 	if ctx.Err() != nil && cmd.Context().Err() == nil {
 		stop() // let a second signal kill the process
-		failed = &interruptedError{&exitError{exitInterrupted, errors.New("interrupted; the remaining drills were skipped")}}
+		failed = interrupted(exit(exitInterrupted, errors.New("interrupted; the remaining drills were skipped")))
 	}
 	view := drillView{Drills: done, Skipped: skipped, eventsPrinted: o.showsProgress(cmd.ErrOrStderr())}
 	view.OK = failed == nil && !view.failed()
@@ -279,14 +279,14 @@ func (o *drillOptions) finish(stdout io.Writer, page *os.File, head report.Heade
 	}
 	if page != nil {
 		if err := errors.Join(report.Write(page, head, view.Drills), page.Close()); err != nil {
-			return &exitError{code: exitInternal, err: fmt.Errorf("--report %s: %w", o.report, err)}
+			return exit(exitInternal, fmt.Errorf("--report %s: %w", o.report, err))
 		}
 	}
 	switch {
 	case failed != nil:
 		return failed
 	case view.failed():
-		return &exitError{code: exitViolated, err: errors.New("drill failed; see the verdicts above")}
+		return exit(exitViolated, errors.New("drill failed; see the verdicts above"))
 	}
 	return nil
 }

@@ -6,6 +6,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 // startStaging starts an in-memory cluster of three, with --enable-drills on the named members.
@@ -14,7 +16,7 @@ func startStaging(t *testing.T, drilled ...string) (addrs []string, members []*p
 	at, _ := emptyTable(t)
 	port := freePorts(t, 3)
 	for i, name := range []string{"n1", "n2", "n3"} {
-		addrs = append(addrs, loopbackAddr(port+i*devPortStep))
+		addrs = append(addrs, ports.Loopback(port+i*portStep))
 		line := []string{
 			"serve", "--name", name, "--listen", addrs[i], "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint, "--shards", "8",
 			"--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
@@ -37,7 +39,7 @@ func waitAllServing(t *testing.T, addrs []string) {
 	for _, addr := range addrs {
 		eventually(t, changeTimeout, addr+" reports a serving cluster with three voters", func() bool {
 			view, ok := clusterStatus(t, addr)
-			return ok && view.voters() == 3
+			return ok && voters(view) == 3
 		})
 	}
 }

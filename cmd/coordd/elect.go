@@ -27,7 +27,7 @@ func (j *job) campaign(ctx context.Context, c *client.Client) error {
 		wait, pause = backoff(pause, t)
 		j.logTermEnd(t, wait)
 		if sig := j.idle(now.Add(wait), nil); sig != 0 {
-			return j.acquireError(&signalError{sig})
+			return j.acquireError(&signalError{Signal: sig})
 		}
 	}
 }

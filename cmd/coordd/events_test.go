@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/golden"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
@@ -148,6 +149,6 @@ func TestEventsOutput(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		golden(t, "testdata/events/all."+format, []byte(b.String()))
+		golden.Check(t, "testdata/events/all."+format, []byte(b.String()))
 	}
 }

@@ -58,6 +58,9 @@ type exitError struct {
 	err  error
 }
 
+// exit returns an error that exits with code after printing err, which may be nil.
+func exit(code int, err error) error { return &exitError{code, err} }
+
 func (e *exitError) Error() string {
 	if e.err == nil {
 		return fmt.Sprintf("exit code %d", e.code)
@@ -71,11 +74,14 @@ func (e *exitError) Unwrap() error { return e.err }
 // continue its script or loop despite the Ctrl-C.
 type interruptedError struct{ error }
 
+// interrupted marks err as the result of SIGINT.
+func interrupted(err error) error { return &interruptedError{err} }
+
 func (i *interruptedError) Unwrap() error { return i.error }
 
 // usagef returns an error for an invalid invocation.
 func usagef(format string, args ...any) error {
-	return &exitError{code: exitUsage, err: fmt.Errorf(format, args...)}
+	return exit(exitUsage, fmt.Errorf(format, args...))
 }
 
 // exitCode returns the exit code for a command's error.

@@ -44,7 +44,7 @@ protect a write. The data store must check the token as part of the write.`,
 			}
 			token, err := tokens.Parse(args[1])
 			if err != nil {
-				return &exitError{exitUsage, err}
+				return exit(exitUsage, err)
 			}
 			return checkToken(cmd, &conn, out, args[0], token)
 		},
@@ -72,9 +72,9 @@ func checkToken(cmd *cobra.Command, conn *clientFlags, out output, name string, 
 	case leases.TokenHeld:
 		return nil
 	case leases.TokenNeverIssued:
-		return &exitError{code: exitNeverIssued}
+		return exit(exitNeverIssued, nil)
 	default:
-		return &exitError{code: exitLost}
+		return exit(exitLost, nil)
 	}
 }
 

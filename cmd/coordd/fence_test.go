@@ -127,7 +127,7 @@ func TestFenceCheckTracksTokenState(t *testing.T) {
 	check(0, first.Token.String(), "is current")
 	check(exitNeverIssued, (first.Token + 1).String(), "was never issued by this cluster; the newest known is "+first.Token.String())
 	check(exitNeverIssued, tokens.Max.String(), `"token_state": "never"`, "-o", "json")
-	if got := s.lease(append([]string{"release"}, first.proof()...)...); got.code != 0 {
+	if got := s.lease(append([]string{"release"}, holderArgs(first)...)...); got.code != 0 {
 		t.Fatalf("release: got %+v", got)
 	}
 	check(exitLost, first.Token.String(), "has ended (released)")

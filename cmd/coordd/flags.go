@@ -25,16 +25,20 @@ const sourceAnnotation = "from"
 // so that they cannot be set by accident.
 var commandLineOnly = []string{"yes", "now", "force", "holders-stopped"}
 
-// bindEnv assigns each flag an environment variable, unless it has one, and adds it to the help.
+// bindEnv assigns each flag an environment variable, unless it has one. The flag's help names the
+// variable if it does not follow the usual pattern.
 func bindEnv(fs *pflag.FlagSet) {
 	fs.VisitAll(func(f *pflag.Flag) {
 		if slices.Contains(commandLineOnly, f.Name) {
 			return
 		}
-		if len(f.Annotations[envAnnotation]) == 0 {
-			f.Annotations = map[string][]string{envAnnotation: {envName(f.Name)}}
+		shared := f.Annotations[envAnnotation] != nil
+		if !shared {
+			_ = fs.SetAnnotation(f.Name, envAnnotation, []string{envName(f.Name)}) // f exists
 		}
-		f.Usage += " [" + f.Annotations[envAnnotation][0] + "]"
+		if shared || f.Name == "token" {
+			f.Usage += " [" + f.Annotations[envAnnotation][0] + "]"
+		}
 	})
 }
 

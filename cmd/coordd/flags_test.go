@@ -55,17 +55,17 @@ func TestFlagsOverrideEnvironment(t *testing.T) {
 // Safety overrides are the exception. The flags of coordd arbiter share the variables of serve's
 // --arbiter-* flags.
 func TestEveryFlagHasEnv(t *testing.T) {
-	serve := serveCommand(t).Flags()
+	serve := newServe().Flags()
 	for _, cmd := range subcommands(newRoot()) {
 		if cmd.Hidden {
 			continue
 		}
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
 			name := envName(f.Name)
-			if long := arbiterPrefix + f.Name; cmd.Parent().Name() == "arbiter" && serve.Lookup(long) != nil {
+			if long := "arbiter-" + f.Name; cmd.Parent().Name() == "arbiter" && serve.Lookup(long) != nil {
 				name = envName(long)
 			}
-			if slices.Contains(commandLineOnly, f.Name) {
+			if slices.Contains([]string{"yes", "now", "force", "holders-stopped"}, f.Name) {
 				if len(f.Annotations[envAnnotation]) > 0 || strings.Contains(f.Usage, name) {
 					t.Errorf("%s --%s: got %v and %q, want no variable", cmd.CommandPath(), f.Name, f.Annotations, f.Usage)
 				}
@@ -74,7 +74,7 @@ func TestEveryFlagHasEnv(t *testing.T) {
 			if got := f.Annotations[envAnnotation]; len(got) != 1 || got[0] != name {
 				t.Errorf("%s --%s: got %v, want %s", cmd.CommandPath(), f.Name, got, name)
 			}
-			if !strings.Contains(f.Usage, "["+name+"]") {
+			if regular := "COORDD_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")); name != regular && !strings.Contains(f.Usage, "["+name+"]") {
 				t.Errorf("%s --%s: its help %q does not say %s", cmd.CommandPath(), f.Name, f.Usage, name)
 			}
 		})

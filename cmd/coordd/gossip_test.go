@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"context"
 	"encoding/base64"
 	"encoding/json"
 	"os"
@@ -12,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 // gossipKey writes a key to a file and returns its name.
@@ -64,7 +63,7 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 	data, ring := filepath.Join(t.TempDir(), "data"), gossipKey(t, "keys", 1)
 	port := freePorts(t, 1)
 	line := []string{
-		"serve", "--name", "n1", "--data-dir", data, "--listen", loopbackAddr(port), "--bootstrap",
+		"serve", "--name", "n1", "--data-dir", data, "--listen", ports.Loopback(port), "--bootstrap",
 		"--gossip", "127.0.0.1:0", "--gossip-keyring", ring,
 	}
 	m := launch(t, line...)
@@ -108,14 +107,7 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 
 func TestGossipKeyNeedsKeyring(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
-	m := launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", loopbackAddr(freePorts(t, 1)), "--bootstrap")
+	m := launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", ports.Loopback(freePorts(t, 1)), "--bootstrap")
 	m.waitOutput("serving", 20*time.Second)
-	op := adminFlags{dataDir: data, timeout: 10 * time.Second}
-	err := op.run(t.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
-		_, err := c.GossipKeys(ctx, &adminv1.GossipKeysRequest{})
-		return err
-	})
-	if err == nil || !strings.Contains(err.Error(), "keyring") {
-		t.Errorf("got %v, want an error about the keyring", err)
-	}
+	wantFailure(t, command(t, "gossip", "key", "list", "--data-dir", data), exitUsage, "keyring")
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"net/netip"
 	"os/exec"
 	"regexp"
 	"slices"
@@ -20,6 +21,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/coordd/coordd/internal/testing/gatewaytest"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -168,16 +170,18 @@ func queueAt(t *testing.T, url, name string) []*coorddv1.Waiter {
 }
 
 // httpURL returns the HTTP URL of the member that listens on addr.
-func httpURL(addr string) string { return "http://" + defaultHTTPAddr(addr) }
+func httpURL(addr string) string {
+	return "http://" + ports.Loopback(int(netip.MustParseAddrPort(addr).Port())+1)
+}
 
 // startDevHTTP starts coordd dev and returns its members' URLs.
 func startDevHTTP(t *testing.T) (dev *process, urls []string) {
 	t.Helper()
-	first := freePorts(t, devNodes)
-	for i := range devNodes {
-		urls = append(urls, httpURL(loopbackAddr(first+i*devPortStep)))
+	first := freePorts(t, devSize)
+	for i := range devSize {
+		urls = append(urls, httpURL(ports.Loopback(first+i*portStep)))
 	}
-	dev = launch(t, "dev", "--listen", loopbackAddr(first))
+	dev = launch(t, "dev", "--listen", ports.Loopback(first))
 	dev.waitOutput("curl ", 30*time.Second)
 	return dev, urls
 }
@@ -506,7 +510,7 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 	if grants, ended := after["coordd_grants_total"], after.total("coordd_leases_ended_total"); grants != ended || grants < 5000 {
 		t.Errorf("got %v grants and %v ends, want the same, since all are released", grants, ended)
 	}
-	if after["coordd_serving"] != 1 || after["coordd_voters"] != devNodes*devNodes || after["coordd_quorum_checks_total{outcome=\"confirmed\"}"] == 0 ||
+	if after["coordd_serving"] != 1 || after["coordd_voters"] != devSize*devSize || after["coordd_quorum_checks_total{outcome=\"confirmed\"}"] == 0 ||
 		after["coordd_commit_seconds_count"] == 0 || after["go_goroutines"] == 0 {
 		t.Errorf("got %v, want one serving node, three voters and non-zero measurements", after)
 	}
@@ -547,7 +551,7 @@ func countedWork(t *testing.T, urls []string) map[string]float64 {
 func TestServeHTTPFlag(t *testing.T) {
 	port := freePorts(t, 1)
 	line := func(http string, more ...string) []string {
-		return append([]string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", loopbackAddr(port), "--bootstrap", "--http", http}, more...)
+		return append([]string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--bootstrap", "--http", http}, more...)
 	}
 	got := command(t, line("0.0.0.0:80")...)
 	if got.code != exitUsage || !strings.Contains(got.stderr, "--http 0.0.0.0:80 is not a loopback address") || !strings.Contains(got.stderr, "--insecure") {
@@ -571,7 +575,7 @@ func TestServeHTTPFlag(t *testing.T) {
 	off := launch(t, line("off")...)
 	off.waitOutput(" http=off ", 20*time.Second)
 	off.waitOutput("serving", 20*time.Second)
-	if a := curl(t, httpURL(loopbackAddr(port))+"/healthz"); a.status != 0 {
+	if a := curl(t, httpURL(ports.Loopback(port))+"/healthz"); a.status != 0 {
 		t.Errorf("--http off: got %d %s, want nothing there", a.status, a.body)
 	}
 	off.signal(15)
@@ -580,6 +584,6 @@ func TestServeHTTPFlag(t *testing.T) {
 	open := launch(t, line(fmt.Sprintf("0.0.0.0:%d", port+1), "--insecure")...)
 	open.waitOutput("INSECURE: HTTP is exposed", 20*time.Second)
 	eventually(t, 20*time.Second, "/readyz passes with any Host header", func() bool {
-		return curl(t, httpURL(loopbackAddr(port))+"/readyz", "-H", "Host: coordd.example.com").status == 200
+		return curl(t, httpURL(ports.Loopback(port))+"/readyz", "-H", "Host: coordd.example.com").status == 200
 	})
 }

@@ -95,7 +95,7 @@ func (i *lockImport) run(ctx context.Context) (importedView, error) {
 	view.fill(i, found)
 	switch {
 	case found.Live > 0:
-		return view, &exitError{exitHeld, fmt.Errorf("table %s: %d of %d locks are held; stop the old workers first and wait for their locks to expire", i.table.Table, found.Live, found.Locks)}
+		return view, exit(exitHeld, fmt.Errorf("table %s: %d of %d locks are held; stop the old workers first and wait for their locks to expire", i.table.Table, found.Live, found.Locks))
 	case i.dryRun || view.alreadyAbove():
 		return view, nil
 	}
@@ -116,9 +116,9 @@ func (i *lockImport) read(ctx context.Context) (locktable.Findings, error) {
 	found, err := table.Read(ctx, i.names, time.Now()) // the table stores wall-clock times
 	switch {
 	case errors.Is(err, locktable.ErrNotImportable):
-		return found, &exitError{exitBadData, fmt.Errorf("table %s: %w; epoch unchanged", i.table.Table, err)}
+		return found, exit(exitBadData, fmt.Errorf("table %s: %w; epoch unchanged", i.table.Table, err))
 	case err != nil:
-		return found, &exitError{exitUnavailable, err}
+		return found, exit(exitUnavailable, err)
 	}
 	return found, nil
 }

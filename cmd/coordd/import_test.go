@@ -212,9 +212,9 @@ func TestImportIsRejectedInFallbackMode(t *testing.T) {
 			t.Fatalf("got %+v, want authority with %s", got, to)
 		}
 	}
-	failover(toFallback)
+	failover("fallback")
 	wantFailure(t, l.runImport("--data-dir", s.data(0)), exitUnavailable, "coordd failover --to raft")
-	failover(toRaft)
+	failover("raft")
 	if view := l.importJSON(0); !view.Raised || view.Cluster.Epoch != 501 {
 		t.Errorf("got %+v, want epoch 501", view)
 	}

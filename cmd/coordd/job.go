@@ -22,13 +22,8 @@ import (
 )
 
 const (
-	// releaseTimeout limits a release. If the release fails, the lease expires.
-	releaseTimeout = 5 * time.Second
 	// withdrawTimeout is short because closing the connection also removes the waiter.
 	withdrawTimeout = time.Second
-	// probeInterval is how often a waiting command checks that the cluster is available. It warns
-	// after two intervals, which is longer than a normal election.
-	probeInterval = 3 * time.Second
 	// safeElections is the minimum TTL, in election timeouts, for a lease to be likely to survive a
 	// leader change.
 	safeElections = 8
@@ -163,7 +158,7 @@ func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, err
 			case sig == unix.SIGTSTP:
 				stopSelf()
 			case isTermination(sig):
-				cancel(&signalError{sig.(syscall.Signal)})
+				cancel(&signalError{Signal: sig.(syscall.Signal)})
 			}
 		}
 	}
@@ -383,7 +378,7 @@ func (j *job) startError(err error) error {
 			hint = "; check the binary's platform, or start the script with a line such as #!/bin/sh"
 		}
 	}
-	return &exitError{code, fmt.Errorf("run %s: %w%s", j.name, err, hint)}
+	return exit(code, fmt.Errorf("run %s: %w%s", j.name, err, hint))
 }
 
 // resultError returns the exit error for a command that has run. If the lease ended before the
@@ -397,9 +392,9 @@ func (j *job) resultError(r supervisor.Result, lost error) error {
 	case code == 0:
 		return nil
 	case r.Lost && lost != nil:
-		return &exitError{code, fmt.Errorf("%w: %w", err, lost)}
+		return exit(code, fmt.Errorf("%w: %w", err, lost))
 	case r.Lost, r.TimedOut, r.SupervisorKilled:
-		return &exitError{code, err}
+		return exit(code, err)
 	}
 	return j.routineExit(code, err)
 }
@@ -410,9 +405,9 @@ func (j *job) routineExit(code int, err error) error {
 		err = nil
 	}
 	if j.interrupted {
-		return &interruptedError{&exitError{code, err}}
+		return interrupted(exit(code, err))
 	}
-	return &exitError{code, err}
+	return exit(code, err)
 }
 
 // classify returns the exit code and the message for a command's result.
@@ -441,13 +436,13 @@ func lookPath(command string) (path string, err error) {
 	if !strings.ContainsRune(command, filepath.Separator) {
 		for _, dir := range filepath.SplitList(os.Getenv("PATH")) {
 			if info, e := os.Stat(filepath.Join(dir, command)); e == nil && info.Mode().IsRegular() {
-				return "", &exitError{exitNotExecutable, fmt.Errorf("command %s is not executable", filepath.Join(dir, command))}
+				return "", exit(exitNotExecutable, fmt.Errorf("command %s is not executable", filepath.Join(dir, command)))
 			}
 		}
-		return "", &exitError{exitNotFound, fmt.Errorf("command %q not found in PATH", command)}
+		return "", exit(exitNotFound, fmt.Errorf("command %q not found in PATH", command))
 	}
 	if errors.Is(err, os.ErrNotExist) || errors.Is(err, unix.ENOTDIR) {
-		return "", &exitError{exitNotFound, fmt.Errorf("command %s not found", command)}
+		return "", exit(exitNotFound, fmt.Errorf("command %s not found", command))
 	}
-	return "", &exitError{exitNotExecutable, fmt.Errorf("command %s is not executable: %w", command, errors.Unwrap(err))}
+	return "", exit(exitNotExecutable, fmt.Errorf("command %s is not executable: %w", command, errors.Unwrap(err)))
 }

@@ -90,7 +90,7 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 		j.interrupted = sig == unix.SIGINT
 		return nil, j.routineExit(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started", unix.SignalName(sig), j.name))
 	case err != nil:
-		return nil, &exitError{exitCode(err), fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err)}
+		return nil, exit(exitCode(err), fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err))
 	}
 	return s, nil
 }
@@ -98,7 +98,7 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 func (j *job) openSaver(ctx context.Context, c *client.Client, token tokens.Token) (*saver, error) {
 	dir, err := savedir.Open(j.dir.path)
 	if err != nil {
-		return nil, &exitError{exitUsage, err}
+		return nil, exit(exitUsage, err)
 	}
 	s := &saver{job: j, dir: dir, clock: clock.System()}
 	if err = s.lock(ctx); err == nil {
@@ -143,9 +143,9 @@ func (j *job) withSaveError(err, saveErr error) error {
 		j.warnf("%s", oneLine(saveErr))
 		return err
 	}
-	err = &exitError{exitUnsaved, saveErr}
+	err = exit(exitUnsaved, saveErr)
 	if j.interrupted {
-		err = &interruptedError{err}
+		err = interrupted(err)
 	}
 	return err
 }
@@ -166,7 +166,7 @@ func (j *job) interruptible(ctx context.Context, do func(context.Context) error)
 				stopSelf()
 			case isTermination(sig):
 				ended = sig.(syscall.Signal)
-				cancel(&signalError{ended})
+				cancel(&signalError{Signal: ended})
 			}
 		}
 	}

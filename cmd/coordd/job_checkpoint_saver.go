@@ -22,8 +22,6 @@ const (
 	saveTimeout = 5 * time.Second
 	// settleTimeout is how long the directory may change continuously before a warning.
 	settleTimeout = 10 * time.Second
-	// anyReadTimeout limits a checkpoint read that may be incomplete.
-	anyReadTimeout = 3 * time.Second
 )
 
 // saver restores a directory and saves it as a checkpoint. It is not safe for concurrent use, and
@@ -81,7 +79,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	if view.Winner != nil && !view.Winner.Value.Deleted {
 		s.saved = view.Winner.Value.Data
 		if files, err = savedir.Decode(s.saved); err != nil {
-			return &exitError{exitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w", view.Winner.Dot, s.job.dir.key, err)}
+			return exit(exitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w", view.Winner.Dot, s.job.dir.key, err))
 		}
 	}
 	if n := len(view.Others); n > 0 {
@@ -97,7 +95,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 		s.job.warnf("run %s: moved unsaved files from %s to %s", s.job.name, s.job.dir.path, kept)
 	}
 	if _, invalid := errors.AsType[*savedir.EntryError](err); invalid {
-		return &exitError{exitUsage, err}
+		return exit(exitUsage, err)
 	}
 	return err
 }

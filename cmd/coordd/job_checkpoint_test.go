@@ -335,8 +335,8 @@ func TestCommandExitCodeOverridesSaveError(t *testing.T) {
 		{name: "saved"},
 		{name: "not saved", unsaved: reason, code: exitUnsaved},
 		{name: "not saved, and interrupted", unsaved: reason, interrupted: true, code: exitUnsaved},
-		{name: "another code", err: &exitError{3, nil}, unsaved: reason, code: 3, wantText: true},
-		{name: "lost", err: &exitError{exitLost, nil}, unsaved: reason, code: exitLost, wantText: true},
+		{name: "another code", err: exit(3, nil), unsaved: reason, code: 3, wantText: true},
+		{name: "lost", err: exit(exitLost, nil), unsaved: reason, code: exitLost, wantText: true},
 	} {
 		logs := new(bytes.Buffer)
 		j := &job{stderr: logs, interrupted: c.interrupted, runOptions: runOptions{quiet: true}}

@@ -149,13 +149,13 @@ func (c *acquirer) run(ctx context.Context, print func(acquiredView) error) erro
 	}
 	sig, signal := errors.AsType[*signalError](err)
 	if signal {
-		err = &exitError{128 + int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), c.request.Name)}
+		err = exit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), c.request.Name))
 	}
 	if left := c.withdraw(ctx); left != nil {
 		err = fmt.Errorf("%w; %w", err, left)
 	}
 	if signal && sig.Signal == unix.SIGINT {
-		return &interruptedError{err}
+		return interrupted(err)
 	}
 	return err
 }

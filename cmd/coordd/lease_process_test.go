@@ -32,7 +32,7 @@ func leaseJSON[T any](s *testCluster, args ...string) (view T) {
 }
 
 // holderArgs returns the arguments that identify a holder.
-func (v acquiredView) proof() []string {
+func holderArgs(v acquiredView) []string {
 	return []string{v.Name, "--session", v.Session.String(), "--token", v.Token.String()}
 }
 
@@ -112,7 +112,7 @@ func testLeaseHeld(t *testing.T, s *testCluster) {
 	if got.code != exitHeld || !strings.Contains(got.stderr, "waiting for lease") || !strings.Contains(got.stderr, "is held by a script") {
 		t.Errorf("got %+v, want a wait that ends with the holder's name", got)
 	}
-	if got := s.lease(append([]string{"release"}, held.proof()...)...); got.code != 0 {
+	if got := s.lease(append([]string{"release"}, holderArgs(held)...)...); got.code != 0 {
 		t.Errorf("release: got %+v", got)
 	}
 }
@@ -141,7 +141,7 @@ func testLeaseTransfer(t *testing.T, s *testCluster) {
 	if len(queue.Waiters) != 2 || queue.Waiters[0].Position != 1 || queue.Waiters[0].Owner.Label != "first" || queue.Waiters[1].Owner.Label != "second" {
 		t.Fatalf("got %+v, want both waiters in order", queue)
 	}
-	transfer := append(append([]string{"transfer"}, held.proof()...), "--to", queue.Waiters[1].Attempt.String())
+	transfer := append(append([]string{"transfer"}, holderArgs(held)...), "--to", queue.Waiters[1].Attempt.String())
 	if got := leaseJSON[transferredView](s, transfer...); !got.Transferred || got.Token != held.Token {
 		t.Errorf("got %+v, want a transfer", got)
 	}
@@ -155,14 +155,14 @@ func testLeaseTransfer(t *testing.T, s *testCluster) {
 	if got := leaseJSON[transferredView](s, transfer...); !got.Transferred {
 		t.Errorf("repeated transfer: got %+v, want the same result", got)
 	}
-	wantFailure(t, s.lease(append([]string{"release"}, held.proof()...)...), exitLost, "it was transferred")
+	wantFailure(t, s.lease(append([]string{"release"}, holderArgs(held)...)...), exitLost, "it was transferred")
 	_, lines, _ := strings.Cut(waiters[1].out.String(), "\n") // skip the queue position
 	var successor acquiredView
 	if err := json.Unmarshal([]byte(lines), &successor); err != nil || successor.Token != state.Token || !successor.Waited {
 		t.Fatalf("got %s (%v), want the token %v", lines, err, state.Token)
 	}
 	to := []string{"--to", leases.NewID().String()}
-	if got := s.lease(append(append([]string{"transfer"}, successor.proof()...), to...)...); got.code != 0 || !strings.Contains(got.stdout, "released (token") {
+	if got := s.lease(append(append([]string{"transfer"}, holderArgs(successor)...), to...)...); got.code != 0 || !strings.Contains(got.stdout, "released (token") {
 		t.Errorf("got %+v, want a release because the attempt is unknown", got)
 	}
 	if got := waiters[0].wait(20 * time.Second); got != 0 {
@@ -186,7 +186,7 @@ func testLeaseSignals(t *testing.T, s *testCluster) {
 			t.Errorf("%v: got %+v, want no waiters", sig, got)
 		}
 	}
-	if got := s.lease(append([]string{"release"}, held.proof()...)...); got.code != 0 {
+	if got := s.lease(append([]string{"release"}, holderArgs(held)...)...); got.code != 0 {
 		t.Errorf("release: got %+v", got)
 	}
 	if got := leaseJSON[leaseView](s, "get", "signals"); got.Held {
@@ -263,7 +263,7 @@ func testLeaseBreak(t *testing.T, s *testCluster, by int) {
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Ended || view.MaxRemainingMS == 0 || view.MaxRemainingMS > 61000 {
 		t.Errorf("got %+v (%v), want a broken lease with at most a minute left", got, err)
 	}
-	wantFailure(t, s.lease(append([]string{"renew"}, held.proof()...)...), exitLost, "; stop working, then release the lease")
+	wantFailure(t, s.lease(append([]string{"renew"}, holderArgs(held)...)...), exitLost, "; stop working, then release the lease")
 	if state := leaseJSON[leaseView](s, "get", "break"); !state.Held || !state.Broken {
 		t.Errorf("got %+v, want it broken", state)
 	}
@@ -300,14 +300,14 @@ func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
 	s.members[leader].wait(5 * time.Second)
 	var got result
 	eventually(t, 30*time.Second, "the lease is released at another leader", func() bool {
-		got = s.lease(append([]string{"release"}, first.proof()...)...)
+		got = s.lease(append([]string{"release"}, holderArgs(first)...)...)
 		return got.code == 0
 	})
 	eventually(t, 30*time.Second, "the waiter is queued at the new leader", func() bool {
 		queue := leaseJSON[queueView](s, "queue", "wait")
 		return len(queue.Waiters) == 1 && queue.Waiters[0].Owner.Label == "patient"
 	})
-	if got := s.lease(append([]string{"release"}, other.proof()...)...); got.code != 0 {
+	if got := s.lease(append([]string{"release"}, holderArgs(other)...)...); got.code != 0 {
 		t.Errorf("release: got %+v", got)
 	}
 	if got := waiter.wait(20 * time.Second); got != 0 {

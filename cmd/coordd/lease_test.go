@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/testing/golden"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -317,7 +318,7 @@ func TestCanceledAcquireIsWithdrawn(t *testing.T) {
 					t.Errorf("got a request that waits for %v, want at most %v", req.Wait, c.wait)
 				}
 				if c.sig != 0 {
-					cancel(&signalError{c.sig})
+					cancel(&signalError{Signal: c.sig})
 				}
 				return hang(ctx, req)
 			}, hang, hang)
@@ -538,7 +539,7 @@ func TestLeaseOutput(t *testing.T) {
 				if err := out.print(&b, c.view); err != nil {
 					t.Fatal(err)
 				}
-				golden(t, filepath.Join("testdata", "lease", c.name+"."+format), b.Bytes())
+				golden.Check(t, filepath.Join("testdata", "lease", c.name+"."+format), b.Bytes())
 			})
 		}
 	}

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases/clock"
 )
 
@@ -153,7 +154,7 @@ func testAtLeastNotStarted(t *testing.T, addr string) {
 }
 
 func TestLossDuringAtLeastKeepsExitCode(t *testing.T) {
-	addr := loopbackAddr(freePorts(t, devNodes))
+	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
 	dev.waitOutput("Type this", 30*time.Second)
 	h := startRun(t, addr, "kept", "--ttl", "3s", "--at-least", "5m", "--", "sh", "-c", "exit 3")

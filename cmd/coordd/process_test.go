@@ -3,16 +3,15 @@ package main
 import (
 	"encoding/json"
 	"fmt"
-	"math/rand/v2"
-	"net"
 	"os"
 	"os/exec"
-	"strconv"
 	"strings"
 	"sync"
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 // process is a coordd process that is killed when its test ends.
@@ -147,7 +146,7 @@ func clusterStatus(t *testing.T, addr string) (view clusterView, ok bool) {
 	return view, got.code == 0
 }
 
-func (v clusterView) voters() int {
+func voters(v clusterView) int {
 	n := 0
 	for _, m := range v.Members {
 		if m.Voter {
@@ -157,30 +156,14 @@ func (v clusterView) voters() int {
 	return n
 }
 
-// freePorts reserves the ports of n members, portStep apart, and returns the first.
+// The layout of coordd dev. The other test clusters use the same port spacing.
+const (
+	devSize  = 3
+	portStep = 10
+)
+
+// freePorts reserves the gRPC and HTTP ports of n members, portStep apart, and returns the first.
 func freePorts(t *testing.T, n int) int {
 	t.Helper()
-	for range 100 {
-		first := 10000 + rand.IntN(20000)
-		if portsFree(first, n) {
-			return first
-		}
-	}
-	t.Fatal("no free ports found")
-	return 0
+	return ports.Range(t, (n-1)*portStep+2)
 }
-
-func portsFree(first, n int) bool {
-	for i := range n {
-		for _, port := range []int{first + i*devPortStep, first + i*devPortStep + 1} { // a member's own, and its HTTP's
-			l, err := net.Listen("tcp", loopbackAddr(port))
-			if err != nil {
-				return false
-			}
-			l.Close()
-		}
-	}
-	return true
-}
-
-func loopbackAddr(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }

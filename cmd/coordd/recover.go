@@ -37,7 +37,7 @@ have missed an earlier recovery, import or raise-epoch.`,
 			if data == "" {
 				return usagef("--data-dir (or %s) is required: pass the data directory of the member to recover", envName("data-dir"))
 			}
-			if out.format.value == "json" && !yes && !check {
+			if out.json() && !yes && !check {
 				return usagef("-o json requires --check or --yes")
 			}
 			r, err := node.OpenRecovery(data, nil)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -13,10 +14,9 @@ import (
 	"github.com/coordd/coordd/internal/version"
 )
 
-// run executes a command line and returns the exit code.
-func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
+// execute runs a command line, prints any error and returns the exit code.
+func execute(ctx context.Context, root *cobra.Command, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	running := false
-	root := newRoot()
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		err := applyEnv(cmd.Flags())
 		running = err == nil
@@ -49,34 +49,33 @@ func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.
 
 func newRoot() *cobra.Command {
 	root := &cobra.Command{
-		Use:   "coordd",
-		Short: "Leases that survive their leader, with fencing tokens",
-		Long: `coordd grants leases: at any moment at most one of all the processes that ask for
-a name holds it. Every grant carries a fencing token, greater than all before, by
-which a store can refuse the late write of a former holder.
-
-Every flag can be given as an environment variable too: --election-timeout as
-COORDD_ELECTION_TIMEOUT. A flag on the command line comes first. A --token is
-COORDD_FENCING_TOKEN, under which coordd run and coordd lease acquire hand it out.
-Only what is dangerous has to be typed: --yes, --now, --force, --holders-stopped.
-
-` + exitCodesHelp,
-		Example: `  coordd dev                                       # a cluster to play with
-  coordd run nightly -- ./backup.sh                # one at a time, on all machines
-  coordd status                                    # who leads, who is a member
-  coordd lease get nightly                         # who holds the lease
-  coordd lease watch                               # every change, as it happens`,
-		Version:       version.String(),
-		SilenceUsage:  true,
-		SilenceErrors: true,
+		Use:  "coordd COMMAND",
+		Long: "coordd grants exclusive leases with fencing tokens, and survives the loss of a site.",
+		Example: `  coordd dev                           # start a local cluster
+  coordd run nightly -- ./backup.sh    # run a job on one machine at a time`,
+		Version: version.String(),
 	}
+	addSection(root, "Jobs and leases",
+		newRun(), newLease(), newFence(),
+		newCheckpoint(), newTopic())
+	addSection(root, "Cluster",
+		newDev(), newServe(), newStatus(), newEvents(),
+		newTransferLeadership(), newRemove(), newGossip())
+	addSection(root, "Failover and recovery",
+		newArbiter(), newAuthority(), newFailover(),
+		newTakeover(), newRecover(), newDrill())
+	root.AddCommand(newImport(), newCopyTo(), newVersion())
+	return setup(root)
+}
+
+// setup adds help, environment variables, completion and usage errors to a finished command tree.
+func setup(root *cobra.Command) *cobra.Command {
+	root.SilenceUsage, root.SilenceErrors = true, true
 	root.SetVersionTemplate("coordd {{.Version}}\n")
 	root.SetFlagErrorFunc(flagError)
-	run := newRun()
-	run.ValidArgsFunction = completeRun
-	group(root, newArbiter(), newAuthority(), newCheckpoint(), newCopyTo(), newDev(), newDrill(), newEvents(), newFailover(), newFence(), newGossip(), newImport(), newLease(), newRecover(), newRemove(), run,
-		newServe(), newStatus(), newTakeover(), newTopic(), newTransferLeadership(), newVersion())
+	root.SetUsageFunc(writeUsage)
 	root.SetHelpCommand(newHelp(root))
+	group(root, &cobra.Command{Use: "exit-codes", Long: exitCodesHelp}, &cobra.Command{Use: "environment", Long: environmentHelp})
 	for _, cmd := range subcommands(root) {
 		cmd.Flags().SortFlags = false
 		bindEnv(cmd.Flags())
@@ -88,10 +87,92 @@ Only what is dangerous has to be typed: --yes, --now, --force, --holders-stopped
 	return root
 }
 
-// subcommands returns all descendants of cmd.
+const environmentHelp = `Every flag has an environment variable: --election-timeout is
+COORDD_ELECTION_TIMEOUT. The command line takes precedence. The exceptions are:
+
+  --token                      COORDD_FENCING_TOKEN, which coordd run exports
+  coordd arbiter --table ...   COORDD_ARBITER_TABLE ..., as for coordd serve
+  --yes, --now, --force and    none, because they override safety checks
+  --holders-stopped`
+
+const (
+	helpWidth         = 100
+	sectionAnnotation = "section" // a flag's heading in the help
+)
+
+// addSection adds commands to root, under a common heading in its help.
+func addSection(root *cobra.Command, title string, commands ...*cobra.Command) {
+	root.AddGroup(&cobra.Group{ID: title, Title: title})
+	for _, cmd := range commands {
+		cmd.GroupID = title
+	}
+	root.AddCommand(commands...)
+}
+
+// endFlagSection puts the flags registered since the previous call under a heading in the help.
+func endFlagSection(fs *pflag.FlagSet, title string) {
+	fs.VisitAll(func(f *pflag.Flag) {
+		if f.Annotations[sectionAnnotation] == nil {
+			_ = fs.SetAnnotation(f.Name, sectionAnnotation, []string{title}) // f exists
+		}
+	})
+}
+
+// writeUsage prints the part of the help that follows a command's description.
+func writeUsage(cmd *cobra.Command) error {
+	w := cmd.OutOrStderr()
+	fmt.Fprintf(w, "Usage: %s\n", cmd.UseLine())
+	if cmd.HasExample() {
+		fmt.Fprintf(w, "\nExamples:\n%s\n", cmd.Example)
+	}
+	if !cmd.HasSubCommands() {
+		writeFlags(w, cmd.Flags())
+		return nil
+	}
+	ungrouped := &cobra.Group{Title: "Commands"}
+	if len(cmd.Groups()) > 0 {
+		ungrouped.Title = "Other"
+	}
+	for _, g := range append(slices.Clone(cmd.Groups()), ungrouped) {
+		fmt.Fprintf(w, "\n%s:\n", g.Title)
+		for _, c := range cmd.Commands() {
+			if c.GroupID == g.ID && c.IsAvailableCommand() {
+				fmt.Fprintf(w, "  %-*s  %s\n", c.NamePadding(), c.Name(), c.Short)
+			}
+		}
+	}
+	fmt.Fprintf(w, "\nMore help: %s COMMAND --help, coordd help exit-codes, coordd help environment\n", cmd.CommandPath())
+	return nil
+}
+
+// writeFlags prints the flags in registration order, with a heading for each section.
+func writeFlags(w io.Writer, fs *pflag.FlagSet) {
+	var titles []string
+	sections := map[string]*pflag.FlagSet{}
+	fs.VisitAll(func(f *pflag.Flag) {
+		if f.Name == "help" {
+			return
+		}
+		title := "Flags"
+		if section := f.Annotations[sectionAnnotation]; section != nil {
+			title = section[0]
+		}
+		if sections[title] == nil {
+			titles, sections[title] = append(titles, title), new(pflag.FlagSet)
+		}
+		sections[title].AddFlag(f)
+	})
+	for _, title := range titles {
+		fmt.Fprintf(w, "\n%s:\n%s", title, sections[title].FlagUsagesWrapped(helpWidth))
+	}
+}
+
+// subcommands returns all descendants of cmd, except help topics.
 func subcommands(cmd *cobra.Command) (all []*cobra.Command) {
 	for _, c := range cmd.Commands() {
-		all = append(append(all, c), subcommands(c)...)
+		if c.Runnable() {
+			all = append(append(all, c), subcommands(c)...)
+		}
 	}
 	return all
 }
@@ -119,8 +200,6 @@ func newHelp(root *cobra.Command) *cobra.Command {
 			if err != nil || len(rest) > 0 {
 				return usagef("%w (see '%s --help')", unknownCommand(cmd, rest[0]), cmd.CommandPath())
 			}
-			cmd.InitDefaultHelpFlag() // list --help and --version too
-			cmd.InitDefaultVersionFlag()
 			return cmd.Help()
 		},
 	}

@@ -110,8 +110,8 @@ func TestExitCode(t *testing.T) {
 		{nil, 0},
 		{errors.New("anything else"), exitInternal},
 		{usagef("wrong"), exitUsage},
-		{fmt.Errorf("run: %w", &exitError{code: 3}), 3},
-		{&exitError{code: 3, err: leases.ErrHeld}, 3},
+		{fmt.Errorf("run: %w", exit(3, nil)), 3},
+		{exit(3, leases.ErrHeld), 3},
 		{&leases.InvalidError{}, exitUsage},
 		{&leases.HeldError{}, exitHeld},
 		{errors.Join(&leases.HeldError{}, context.DeadlineExceeded), exitHeld},
@@ -134,18 +134,47 @@ func TestExitCode(t *testing.T) {
 	}
 }
 
-func TestHelp(t *testing.T) {
+func TestRootHelpFitsOneScreen(t *testing.T) {
 	for _, args := range [][]string{{}, {"help"}, {"--help"}} {
 		got := inProcess(t, args...)
-		if got.code != 0 || !strings.Contains(got.stdout, exitCodesHelp) {
-			t.Errorf("coordd %v: got code %d and %q, want 0 and the exit codes", args, got.code, got.stdout)
+		if lines := strings.Count(got.stdout, "\n"); got.code != 0 || lines > 40 {
+			t.Errorf("coordd %v: got code %d and %d lines, want 0 and at most 40", args, got.code, lines)
+		}
+		for _, cmd := range newRoot().Commands() {
+			if !strings.Contains(got.stdout, " "+cmd.Name()) {
+				t.Errorf("coordd %v does not list %s", args, cmd.Name())
+			}
+		}
+	}
+}
+
+func TestHelpFitsIn100Columns(t *testing.T) {
+	root := newRoot()
+	for _, cmd := range append(subcommands(root), root) {
+		help := inProcess(t, append(strings.Fields(cmd.CommandPath())[1:], "--help")...).stdout
+		for line := range strings.SplitSeq(help, "\n") {
+			if len(line) > 100 {
+				t.Errorf("%s: line too long: %q", cmd.CommandPath(), line)
+			}
+		}
+	}
+}
+
+func TestHelpShowsTopicsAndFlags(t *testing.T) {
+	for topic, want := range map[string]string{
+		"exit-codes":  "75  another client holds the lease",
+		"environment": "COORDD_ELECTION_TIMEOUT",
+		"serve":       "\nSecurity:\n      --cert file",
+	} {
+		if got := inProcess(t, "help", topic); got.code != 0 || !strings.Contains(got.stdout, want) {
+			t.Errorf("coordd help %s: got %+v, want %q", topic, got, want)
 		}
 	}
 	if got := inProcess(t, "help", "status"); got.code != 0 || got.stdout != inProcess(t, "status", "--help").stdout {
 		t.Errorf("coordd help status: got code %d and %q, want the same as --help", got.code, got.stdout)
 	}
 	got := inProcess(t, "status", "--help")
-	for _, want := range []string{"[COORDD_ADDR]", "(default 127.0.0.1:7420)", "(default 15s)", "Examples:", "text|json"} {
+	for _, want := range []string{"--addr", "(default 127.0.0.1:7420)", "(default 15s)", "Examples:", "text|json"} {
 		if got.code != 0 || !strings.Contains(got.stdout, want) {
 			t.Errorf("got code %d and %q, want it to contain %s", got.code, got.stdout, want)
 		}
@@ -169,7 +198,7 @@ func TestVersion(t *testing.T) {
 func TestOutputWriteErrorFails(t *testing.T) {
 	for _, format := range []string{"text", "json"} {
 		var stderr strings.Builder
-		code := run(t.Context(), []string{"version", "-o", format}, nil, fullDisk{}, &stderr)
+		code := execute(t.Context(), newRoot(), []string{"version", "-o", format}, nil, fullDisk{}, &stderr)
 		if code != exitInternal || !strings.Contains(stderr.String(), "no space left") {
 			t.Errorf("%s: got code %d and %q, want %d and the cause", format, code, stderr.String(), exitInternal)
 		}

@@ -30,6 +30,7 @@ fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
   coordd run nightly --at-least 10m --at-most 2h -- ./backup.sh
   coordd run --checkpoint-dir ./state import -- ./import.sh`,
 		DisableFlagsInUseLine: true,
+		ValidArgsFunction:     completeRun,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			name, argv, err := splitArgs(cmd.Flags(), args)
 			if help, _ := cmd.Flags().GetBool("help"); help {
@@ -74,8 +75,11 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.DurationVar(&o.killAfter, "kill-after", 0, "time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 5s)")
 	fs.IntVar(&o.heldExit, "held-exit", exitHeld, "exit code if another client holds the lease")
 	fs.BoolVarP(&o.quiet, "quiet", "q", false, "do not report a held lease, a signal or the command's exit code")
+	endFlagSection(fs, "Flags")
 	o.dir.register(fs)
+	endFlagSection(fs, "Checkpoints")
 	o.conn.register(fs)
+	endFlagSection(fs, "Connection")
 }
 
 // splitArgs splits args into the lease name and the command, and parses the flags between them.

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 // counterScript resumes counting from directory $1. It writes each number to file a, then to file
@@ -397,7 +399,7 @@ func testCheckpointOtherCode(t *testing.T, addr string) {
 // The failed save is reported along with the lost lease. The next run leaves the files alone until
 // it can read the checkpoint.
 func TestRunCheckpointLosesCluster(t *testing.T) {
-	addr := loopbackAddr(freePorts(t, devNodes))
+	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
 	dev.waitOutput("Type this", 30*time.Second)
 	dir := filepath.Join(t.TempDir(), "state")

@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -112,7 +113,7 @@ func child(t *testing.T, pid int) int {
 // devCluster starts a cluster of coordd dev and returns its address.
 func devCluster(t *testing.T) string {
 	t.Helper()
-	addr := loopbackAddr(freePorts(t, devNodes))
+	addr := ports.Loopback(freePorts(t, devSize))
 	launch(t, "dev", "--listen", addr).waitOutput("Type this", 30*time.Second)
 	return addr
 }
@@ -304,7 +305,7 @@ func TestRunWithoutCluster(t *testing.T) {
 }
 
 func TestRunWarnsAboutShortTTL(t *testing.T) {
-	addr := loopbackAddr(freePorts(t, 1))
+	addr := ports.Loopback(freePorts(t, 1))
 	launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap", "--election-timeout", "400ms")
 	got := command(t, "run", "--addr", addr, "--timeout", "60s", "--ttl", "3s", "job", "true")
 	if got.code != 0 || !strings.Contains(got.stderr, "--ttl 3s is short") || !strings.Contains(got.stderr, "3.2s") || strings.Count(got.stderr, "\n") != 1 {
@@ -319,7 +320,7 @@ func TestRunWarnsAboutShortTTL(t *testing.T) {
 }
 
 func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
-	addr := loopbackAddr(freePorts(t, devNodes))
+	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
 	dev.waitOutput("Type this", 30*time.Second)
 	h := startRun(t, addr, "lost", "--ttl", "5s", "-q", "--", "sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`)
@@ -339,7 +340,7 @@ func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 }
 
 func TestRunTerminatesCommandOnBreak(t *testing.T) {
-	addr, data := loopbackAddr(freePorts(t, 1)), t.TempDir()
+	addr, data := ports.Loopback(freePorts(t, 1)), t.TempDir()
 	launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", addr, "--bootstrap", "--election-timeout", "300ms")
 	h := startRun(t, addr, "--timeout", "60s", "--ttl", "5m", "broken", "-q", "--", "sh", "-c",
 		`trap "echo terminated; exit 0" TERM; echo $COORDD_FENCING_TOKEN; while :; do sleep 0.05; done`)

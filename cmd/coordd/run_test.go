@@ -95,7 +95,7 @@ func TestRunUsage(t *testing.T) {
 		}
 	}
 	got := inProcess(t, "run", "job", "--help")
-	for _, want := range []string{"COORDD_FENCING_TOKEN", "--at-least", "--at-most", "--elect", "COORDD_AT_LEAST", "[COORDD_ELECT]"} {
+	for _, want := range []string{"COORDD_FENCING_TOKEN", "--at-least", "--at-most", "--elect"} {
 		if got.code != 0 || !strings.Contains(got.stdout, want) {
 			t.Errorf("--help: got %+v, want it to contain %s", got, want)
 		}

@@ -78,14 +78,27 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.StringVar(&c.Site, "site", "", "failure domain, such as aws or azure-west")
 	fs.StringVar(&c.DataDir, "data-dir", "", "`directory` for the log and checkpoints (required without an arbiter)")
 	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory (default with an arbiter and no --data-dir)")
+	o.log.register(fs)
+	endFlagSection(fs, "Member")
+
 	fs.Var(&o.listen, "listen", "listen address for clients and members")
 	fs.Var(&o.advertise, "advertise", "address announced to others (default: --listen)")
 	fs.Var(&o.http, "http", "HTTP address (default: the next port, on loopback)")
+	fs.StringVar(&c.AdminSocket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
 	fs.BoolVar(&c.Reflection, "reflection", false, "enable gRPC server reflection")
+	endFlagSection(fs, "Network")
+
 	fs.Var(&o.join, "join", "member addresses; may include this member")
 	fs.BoolVar(&c.Bootstrap, "bootstrap", false, "create the cluster if it does not exist")
 	fs.Uint32Var(&c.FirstEpoch, "first-epoch", 1, "initial epoch; set it above that of a cluster you replace")
 	fs.DurationVar(&c.ElectionTimeout, "election-timeout", node.DefaultElectionTimeout, "Raft election timeout; use the same on all members")
+	endFlagSection(fs, "Cluster")
+
+	o.tls.register(fs)
+	fs.BoolVar(&c.Insecure, "insecure", false, "allow plaintext on non-loopback addresses; anyone who can connect can take any lease")
+	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill partition and restart this member (staging only)")
+	endFlagSection(fs, "Security")
+
 	o.arbiter.register(fs, defaultCluster, noArbiter, dynamoDBArbiter)
 	a := &c.Authority
 	fs.DurationVar(&a.Lease, "authority-lease", authority.DefaultLease, "how long an isolated leader keeps authority")
@@ -93,16 +106,16 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.Uint32Var(&a.Shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "maximum size of a shard")
 	fs.DurationVar(&a.MinGracePeriod, "min-grace-period", authority.DefaultCeiling, "minimum pause in new grants after a takeover")
 	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter, "time without a leader in fallback mode before a new Raft group forms")
-	fs.StringVar(&c.AdminSocket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
+	endFlagSection(fs, "Arbiter and failover")
+
 	o.gossip.register(fs, c)
-	o.tls.register(fs)
-	fs.BoolVar(&c.Insecure, "insecure", false, "allow plaintext on non-loopback addresses; anyone who can connect can take any lease")
-	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill partition and restart this member (staging only)")
+	endFlagSection(fs, "Gossip")
+
 	fs.IntVar(&c.MaxInflightAcquires, "max-inflight-acquires", node.DefaultMaxInflightAcquires, "maximum acquires in progress")
 	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "maximum queued acquires")
 	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName, "maximum queued acquires per lease")
 	registerLimits(fs, c)
-	o.log.register(fs)
+	endFlagSection(fs, "Limits")
 }
 
 // config builds and validates the node's configuration. The caller must close its Arbiter.
@@ -217,7 +230,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 		err = fmt.Errorf("graceful shutdown failed: %w", closed)
 	}
 	if err != nil {
-		return &exitError{code: exitInternal, err: err}
+		return exit(exitInternal, err)
 	}
 	config.Log.Info("stopped", "node", config.Name)
 	return nil
@@ -314,7 +327,8 @@ type logFlags struct{ format, level choice }
 
 func (l *logFlags) register(fs *pflag.FlagSet) {
 	l.format = newChoice("text", "json")
-	l.level = choice{value: "info", options: []string{"debug", "info", "warn", "error"}}
+	l.level = newChoice("debug", "info", "warn", "error")
+	l.level.value = "info"
 	fs.Var(&l.format, "log-format", "format of the log on stderr")
 	fs.Var(&l.level, "log-level", "minimum log level")
 }

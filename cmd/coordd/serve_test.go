@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 // testCluster is a cluster of three processes on loopback.
@@ -25,7 +27,7 @@ func newTestCluster(t *testing.T) *testCluster {
 	s := &testCluster{t: t, dir: t.TempDir(), members: make([]*process, 3)}
 	port := freePorts(t, len(s.members))
 	for i := range s.members {
-		s.addrs = append(s.addrs, loopbackAddr(port+i*devPortStep))
+		s.addrs = append(s.addrs, ports.Loopback(port+i*portStep))
 	}
 	return s
 }
@@ -53,7 +55,7 @@ func (s *testCluster) ready(timeout time.Duration) (view clusterView) {
 	s.t.Helper()
 	eventually(s.t, timeout, "three voters, one of them serves", func() (ok bool) {
 		view, ok = clusterStatus(s.t, s.all())
-		return ok && view.voters() == len(s.members)
+		return ok && voters(view) == len(s.members)
 	})
 	return view
 }
@@ -82,7 +84,7 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 	if got := s.members[leader].wait(10 * time.Second); got != 0 {
 		t.Errorf("got code %d, want 0", got)
 	}
-	if got, want := after.voters(), len(s.members); got != want || after.Cluster != before.Cluster {
+	if got, want := voters(after), len(s.members); got != want || after.Cluster != before.Cluster {
 		t.Errorf("got %d voters in cluster %s, want still %d in %s", got, after.Cluster, want, before.Cluster)
 	}
 
@@ -142,7 +144,7 @@ func TestServeNeedsJoinOrBootstrap(t *testing.T) {
 		t.Errorf("got %+v, want a usage error that names --join and --bootstrap", got)
 	}
 	port := freePorts(t, 1)
-	alone := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", loopbackAddr(port), "--join", nowhere)
+	alone := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--join", nowhere)
 	alone.waitOutput("waiting for a cluster: no answer from "+nowhere+" (unavailable: ", 10*time.Second)
 }
 
@@ -163,7 +165,7 @@ func TestPublicPlaintextNeedsInsecure(t *testing.T) {
 	port := freePorts(t, 1)
 	args := []string{
 		"serve", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--log-format", "json",
-		"--listen", fmt.Sprintf("0.0.0.0:%d", port), "--advertise", loopbackAddr(port),
+		"--listen", fmt.Sprintf("0.0.0.0:%d", port), "--advertise", ports.Loopback(port),
 	}
 	if got := command(t, args...); got.code != exitUsage || !strings.Contains(got.stderr, "--insecure") {
 		t.Errorf("got %+v, want an error that names --insecure", got)
@@ -171,7 +173,7 @@ func TestPublicPlaintextNeedsInsecure(t *testing.T) {
 	insecure := launch(t, append(args, "--insecure")...)
 	insecure.waitOutput(`"level":"WARN","msg":"INSECURE: TLS is off`, 10*time.Second)
 	eventually(t, 10*time.Second, "a cluster of one serves", func() bool {
-		_, ok := clusterStatus(t, loopbackAddr(port))
+		_, ok := clusterStatus(t, ports.Loopback(port))
 		return ok
 	})
 	insecure.signal(syscall.SIGTERM)
@@ -181,7 +183,7 @@ func TestPublicPlaintextNeedsInsecure(t *testing.T) {
 }
 
 func TestStatusWithoutCluster(t *testing.T) {
-	addr := loopbackAddr(freePorts(t, 1))
+	addr := ports.Loopback(freePorts(t, 1))
 	startTime := time.Now()
 	got := command(t, "status", "--addr", addr, "--timeout", "500ms")
 	if got.code != exitUnavailable || !strings.Contains(got.stderr, addr) || strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {

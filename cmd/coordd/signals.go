@@ -45,7 +45,7 @@ func cancelOnSignal(ctx context.Context) (context.Context, func()) {
 			select {
 			case sig := <-signals:
 				if isTermination(sig) {
-					cancel(&signalError{sig.(syscall.Signal)})
+					cancel(&signalError{Signal: sig.(syscall.Signal)})
 				}
 			case <-ctx.Done():
 				return

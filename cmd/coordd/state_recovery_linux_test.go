@@ -189,11 +189,11 @@ func TestJobResumesAfterSiteLoss(t *testing.T) {
 	}
 	first.waitCount(36)
 	eventually(t, 20*time.Second, "36 reaches the other site", func() bool {
-		got := inProcess(t, "checkpoint", "get", nightly, "--name", dirKey, "--addr", q.addrs[2])
+		got := inProcess(t, "checkpoint", "get", nightly, "--name", "dir", "--addr", q.addrs[2])
 		if got.code != 0 {
 			return false
 		}
-		a, b := savedCounts(t, q.checkpoint(2, dirKey))
+		a, b := savedCounts(t, q.checkpoint(2, "dir"))
 		return a == "36" && b == "36"
 	})
 	os.Remove(filepath.Join(gates, "37"))
@@ -215,7 +215,7 @@ func TestJobResumesAfterSiteLoss(t *testing.T) {
 	if token <= old {
 		t.Errorf("got token %v after %v", token, old)
 	}
-	if got := q.put(q.addrs[2], old.String(), dirKey, "late"); got.code != exitLost || !strings.Contains(got.stderr, token.String()) {
+	if got := q.put(q.addrs[2], old.String(), "dir", "late"); got.code != exitLost || !strings.Contains(got.stderr, token.String()) {
 		t.Errorf("late: got %+v, want code %d and token %v", got, exitLost, token)
 	}
 
@@ -228,11 +228,11 @@ func TestJobResumesAfterSiteLoss(t *testing.T) {
 	}
 	for i, name := range q.nodes {
 		eventually(t, changeTimeout, name+" has the final state", func() bool {
-			v := q.checkpoint(i, dirKey)
+			v := q.checkpoint(i, "dir")
 			a, b := savedCounts(t, v)
 			return a == "100" && b == "100" && len(v.Others) == 0
 		})
-		if a, b := savedCounts(t, q.checkpoint(i, dirKey, "--complete")); a != "100" || b != "100" {
+		if a, b := savedCounts(t, q.checkpoint(i, "dir", "--complete")); a != "100" || b != "100" {
 			t.Errorf("%s: got %s and %s, want 100", name, a, b)
 		}
 	}
@@ -243,7 +243,7 @@ func TestJobResumesAfterSiteLoss(t *testing.T) {
 }
 
 // siblingValues returns the winner's value, followed by the conflicting ones.
-func (v checkpointView) shown() (all []string) {
+func siblingValues(v checkpointView) (all []string) {
 	if v.Winner != nil {
 		all = append(all, string(v.Winner.Data))
 	}
@@ -260,7 +260,7 @@ func (q *twoSites) waitAgreement(never string, by []int, want ...string) {
 	eventually(q.t, changeTimeout, fmt.Sprintf("all show %q", want), func() bool {
 		agreed := true
 		for i := range q.nodes {
-			got := q.checkpoint(i, "value").shown()
+			got := siblingValues(q.checkpoint(i, "value"))
 			if len(got) > 0 && got[0] == never && slices.Contains(by, i) {
 				q.t.Fatalf("%s shows %q", q.nodes[i], got)
 			}
@@ -431,7 +431,7 @@ func (q *twoSites) rollingRestart(isBack func(i int)) {
 	}
 	for _, key := range p.confirmed {
 		for i, name := range q.nodes {
-			if got := q.checkpoint(i, key, "--complete").shown(); !slices.Equal(got, []string{key}) {
+			if got := siblingValues(q.checkpoint(i, key, "--complete")); !slices.Equal(got, []string{key}) {
 				t.Errorf("%s: got %q, want %q, which was confirmed", name, got, key)
 			}
 		}

@@ -51,7 +51,7 @@ func printCluster(w io.Writer, out output, resp *coorddv1.StatusResponse) error 
 		return err
 	}
 	if !view.Serving {
-		return &exitError{code: exitUnavailable, err: errors.New("cannot grant leases: " + view.reason())}
+		return exit(exitUnavailable, errors.New("cannot grant leases: "+view.reason()))
 	}
 	return nil
 }

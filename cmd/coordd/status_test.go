@@ -2,16 +2,13 @@ package main
 
 import (
 	"bytes"
-	"flag"
 	"io"
-	"os"
 	"path/filepath"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/golden"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files")
 
 func TestStatusOutput(t *testing.T) {
 	serving := &coorddv1.ClusterStatus{
@@ -176,26 +173,7 @@ func compare(t *testing.T, file string, code int, print func(io.Writer, output) 
 			if err != nil {
 				b.WriteString("error: " + err.Error() + "\n")
 			}
-			golden(t, file+"."+format, b.Bytes())
+			golden.Check(t, file+"."+format, b.Bytes())
 		})
-	}
-}
-
-func golden(t *testing.T, file string, got []byte) {
-	t.Helper()
-	if *update {
-		if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(file, got, 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if !bytes.Equal(got, want) {
-		t.Errorf("%s: got\n%s\nwant\n%s", file, got, want)
 	}
 }

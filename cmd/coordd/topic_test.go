@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/vclock/topics"
 )
 
@@ -49,10 +50,10 @@ func TestTopicUsage(t *testing.T) {
 }
 
 func TestTopicsAndEventsReachAllMembers(t *testing.T) {
-	port := freePorts(t, devNodes)
-	dev := launch(t, "dev", "--listen", loopbackAddr(port), "--topic-messages", "3")
+	port := freePorts(t, devSize)
+	dev := launch(t, "dev", "--listen", ports.Loopback(port), "--topic-messages", "3")
 	dev.waitOutput("Type this in two other terminals", 15*time.Second)
-	at := func(i int) string { return loopbackAddr(port + i*devPortStep) }
+	at := func(i int) string { return ports.Loopback(port + i*portStep) }
 	t.Setenv("COORDD_ADDR", at(0))
 	publish := func(node int, text string, flags ...string) (view publishedView) {
 		t.Helper()
