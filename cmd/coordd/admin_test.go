@@ -12,24 +12,15 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/runcmd"
 	"github.com/coordd/coordd/node"
 )
 
 func (s *testCluster) name(i int) string { return fmt.Sprintf("n%d", i+1) }
-func (s *testCluster) data(i int) string { return filepath.Join(s.dir, s.name(i)) }
 
-// wantFailure checks the exit code, and that stderr is one line that contains all of the texts.
-func wantFailure(t *testing.T, got result, code int, wantText ...string) {
-	t.Helper()
-	if got.code != code || got.stdout != "" || strings.Count(got.stderr, "\n") != 1 || strings.Contains(got.stderr, "context deadline") {
-		t.Errorf("got %+v, want code %d and one line on stderr", got, code)
-	}
-	for _, want := range wantText {
-		if !strings.Contains(got.stderr, want) {
-			t.Errorf("got %q, want it to contain %q", got.stderr, want)
-		}
-	}
-}
+func (s *testCluster) data(i int) string { return filepath.Join(s.dir, s.name(i)) }
 
 // Admin commands work through any member's socket, not only the leader's.
 func TestTransferLeadershipAndRemoveMember(t *testing.T) {
@@ -42,11 +33,11 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 
 	var (
 		got result
-		led leaderView
+		led admincmd.LeaderView
 	)
 	eventually(t, 20*time.Second, "the leadership is transferred", func() bool { // a transfer can time out on a loaded machine
 		got = command(t, "transfer-leadership", s.name(next), "--data-dir", s.data(removed), "-o", "json")
-		return got.code != exitUnavailable
+		return got.code != cli.ExitUnavailable
 	})
 	if err := json.Unmarshal([]byte(got.stdout), &led); got.code != 0 || err != nil || led.Leader != s.name(next) {
 		t.Fatalf("got %+v (%v), want leader %s", got, err, s.name(next))
@@ -55,14 +46,14 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 		view, ok := clusterStatus(t, s.all())
 		return ok && view.Leader == s.name(next)
 	})
-	wantFailure(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(removed)), exitUsage, `"n9"`, "[n1 n2 n3]")
+	wantFailure(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(removed)), cli.ExitUsage, `"n9"`, "[n1 n2 n3]")
 	wantFailure(t, command(t, "remove", s.name(removed), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocketName)),
-		exitUsage, s.name(removed), s.addrs[removed], "force")
-	wantFailure(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), exitUsage, "transfer the leadership first")
+		cli.ExitUsage, s.name(removed), s.addrs[removed], "force")
+	wantFailure(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), cli.ExitUsage, "transfer the leadership first")
 
 	s.members[removed].signal(syscall.SIGKILL)
 	s.members[removed].wait(5 * time.Second)
-	wantFailure(t, command(t, "remove", s.name(removed), "--data-dir", s.data(removed)), exitUnavailable, "nothing is listening on "+s.data(removed))
+	wantFailure(t, command(t, "remove", s.name(removed), "--data-dir", s.data(removed)), cli.ExitUnavailable, "nothing is listening on "+s.data(removed))
 	t.Setenv("COORDD_DATA_DIR", s.data(leader))
 	eventually(t, 10*time.Second, "the dead member is removed", func() bool {
 		got = command(t, "remove", s.name(removed))
@@ -80,8 +71,8 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 	})
 
 	s.start(removed)
-	if got := s.members[removed].wait(20 * time.Second); got != exitInternal {
-		t.Errorf("a removed member with its old data: got code %d, want %d", got, exitInternal)
+	if got := s.members[removed].wait(20 * time.Second); got != cli.ExitInternal {
+		t.Errorf("a removed member with its old data: got code %d, want %d", got, cli.ExitInternal)
 	}
 	s.members[removed].waitOutput("removed from the cluster", time.Second)
 	s.members[removed].waitOutput("empty the data folder first", time.Second)
@@ -110,7 +101,7 @@ func TestAdminCommandWaitsForLeader(t *testing.T) {
 		return view.ReportedBy == s.name(by) && view.Leader == ""
 	})
 	startTime := time.Now()
-	wantFailure(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"), exitUnavailable, "no quorum", "tried for 1s, --timeout")
+	wantFailure(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"), cli.ExitUnavailable, "no quorum", "tried for 1s, --timeout")
 	if took := time.Since(startTime); took < time.Second {
 		t.Errorf("took %v, want the --timeout", took)
 	}
@@ -121,19 +112,19 @@ func TestAdminCommandsReportMissingNode(t *testing.T) {
 	for _, args := range [][]string{
 		{"remove", "n3"}, {"transfer-leadership"}, {"failover", "--to", "raft"}, {"takeover", "--force"}, {"arbiter", "adopt"},
 	} {
-		wantFailure(t, inProcess(t, args...), exitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
-		wantFailure(t, inProcess(t, append(args, "--data-dir", dir)...), exitUnavailable,
+		wantFailure(t, inProcess(t, args...), cli.ExitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
+		wantFailure(t, inProcess(t, append(args, "--data-dir", dir)...), cli.ExitUnavailable,
 			filepath.Join(dir, node.AdminSocketName), "check --data-dir and that the node is running")
-		wantFailure(t, inProcess(t, append(args, "--data-dir", dir, "--timeout", "0s")...), exitUsage, "--timeout")
+		wantFailure(t, inProcess(t, append(args, "--data-dir", dir, "--timeout", "0s")...), cli.ExitUsage, "--timeout")
 	}
-	wantFailure(t, inProcess(t, "remove"), exitUsage, "missing argument; usage: coordd remove NAME")
+	wantFailure(t, inProcess(t, "remove"), cli.ExitUsage, "missing argument; usage: coordd remove NAME")
 	if os.Geteuid() == 0 {
 		return // root ignores directory permissions
 	}
 	if err := os.Chmod(dir, 0); err != nil {
 		t.Fatal(err)
 	}
-	wantFailure(t, inProcess(t, "remove", "n3", "--data-dir", dir), exitUnavailable, "permission denied for "+dir, "as root")
+	wantFailure(t, inProcess(t, "remove", "n3", "--data-dir", dir), cli.ExitUnavailable, "permission denied for "+dir, "as root")
 }
 
 func TestCopyToInstallsBinary(t *testing.T) {
@@ -162,16 +153,16 @@ func TestCopyToInstallsBinary(t *testing.T) {
 	if got, err := os.ReadFile(target); err != nil || !slices.Equal(got, want) {
 		t.Errorf("got another file of %d bytes (%v), want the program of %d", len(got), err, len(want))
 	}
-	var view copiedView
+	var view runcmd.CopiedView
 	got := command(t, "copy-to", dir, "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &view); err != nil || view.Path != target || view.Bytes != int64(len(want)) || view.Release != "0.1.0" {
 		t.Errorf("got %+v (%v), want %s of %d bytes", got, err, target, len(want))
 	}
 
 	missing := filepath.Join(dir, "missing")
-	wantFailure(t, command(t, "copy-to", missing), exitUsage, missing+" does not exist", "mount the volume")
+	wantFailure(t, command(t, "copy-to", missing), cli.ExitUsage, missing+" does not exist", "mount the volume")
 	if _, err := os.Stat(missing); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("got %v, want no directory", err)
 	}
-	wantFailure(t, command(t, "copy-to", target), exitUsage, target+" is not a directory")
+	wantFailure(t, command(t, "copy-to", target), cli.ExitUsage, target+" is not a directory")
 }

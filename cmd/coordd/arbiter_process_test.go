@@ -2,6 +2,9 @@ package main
 
 import (
 	"encoding/json"
+	"io"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"slices"
@@ -10,41 +13,29 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/authority"
-	"github.com/coordd/coordd/internal/testing/dynamolocal"
 )
-
-// useDynamoDBLocal points the test's processes at their own, not yet created, table in DynamoDB
-// Local.
-func useDynamoDBLocal(t *testing.T) {
-	t.Helper()
-	t.Setenv("COORDD_ARBITER_ENDPOINT", dynamolocal.Endpoint(t))
-	t.Setenv("COORDD_ARBITER_REGION", "local")
-	t.Setenv("COORDD_ARBITER_TABLE", strings.NewReplacer("/", "-").Replace(t.Name()))
-	t.Setenv("AWS_ACCESS_KEY_ID", "local")
-	t.Setenv("AWS_SECRET_ACCESS_KEY", "local")
-	t.Setenv("AWS_CONFIG_FILE", os.DevNull)
-	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", os.DevNull)
-}
 
 func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
 	useDynamoDBLocal(t)
 	got := command(t, "arbiter", "check")
-	if got.code != exitUnavailable || !strings.Contains(got.stderr, "fix the failed checks: table") {
+	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "fix the failed checks: table") {
 		t.Errorf("got %+v, want a missing table", got)
 	}
 	got = command(t, "arbiter", "create-table")
-	if got.code != exitUnavailable || !strings.Contains(got.stderr, "point-in-time recovery") || !strings.Contains(got.stdout, "created") {
+	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "point-in-time recovery") || !strings.Contains(got.stdout, "created") {
 		t.Errorf("got %+v, want the completed steps and the unsupported one", got)
 	}
 	for range 2 {
-		var made createdView
+		var made admincmd.CreatedView
 		got = command(t, "arbiter", "create-table", "--emulator", "-o", "json")
 		if err := json.Unmarshal([]byte(got.stdout), &made); got.code != 0 || err != nil || len(made.Steps) < 4 {
 			t.Errorf("got %+v (%v), want all steps", got, err)
 		}
 	}
-	var report reportView
+	var report admincmd.ReportView
 	got = command(t, "arbiter", "check", "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &report); got.code != 0 || err != nil || report.Result == "failed" || report.Reads == 0 || report.MedianUS == 0 {
 		t.Errorf("got %+v (%v), want a usable table and round-trip times", got, err)
@@ -55,8 +46,8 @@ func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
 	}
 	t.Setenv("COORDD_ARBITER_ENDPOINT", "http://"+nowhere)
 	for _, cmd := range []string{"check", "create-table", "show"} {
-		if got := command(t, "arbiter", cmd); got.code != exitUnavailable || strings.Count(got.stderr, "\n") != 1 {
-			t.Errorf("%s: got %+v, want code %d and one line on stderr", cmd, got, exitUnavailable)
+		if got := command(t, "arbiter", cmd); got.code != cli.ExitUnavailable || strings.Count(got.stderr, "\n") != 1 {
+			t.Errorf("%s: got %+v, want code %d and one line on stderr", cmd, got, cli.ExitUnavailable)
 		}
 	}
 }
@@ -97,7 +88,7 @@ func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
 	if got := command(t, "status", "--addr", s.all()); !strings.Contains(got.stdout, "yes (fallback mode)") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
-	var shown registersView
+	var shown admincmd.RegistersView
 	got := command(t, "arbiter", "show", "--name", "billing", "--leases", "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &shown); got.code != 0 || err != nil || shown.Root.Mode != authority.Fallback ||
 		len(shown.Shards) != 1 || shown.Shards[0].Held[0].Name != "nightly" || !strings.Contains(job.out.String(), shown.Shards[0].Held[0].Token.String()) {
@@ -132,7 +123,7 @@ func TestJobSurvivesArbiterAdoption(t *testing.T) {
 	job := launch(t, "run", "nightly", "--addr", s.all(), "--ttl", "20s", "--", "sh", "-c",
 		`echo "token $COORDD_FENCING_TOKEN"; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
 	job.waitOutput("token ", 20*time.Second)
-	wantFailure(t, command(t, "arbiter", "adopt", "--data-dir", s.data(0)), exitUsage, "arbiter")
+	wantFailure(t, command(t, "arbiter", "adopt", "--data-dir", s.data(0)), cli.ExitUsage, "arbiter")
 
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)
@@ -147,7 +138,7 @@ func TestJobSurvivesArbiterAdoption(t *testing.T) {
 	if view, _ := clusterStatus(t, s.all()); view.Authority != nil {
 		t.Errorf("got authority %+v before adoption, want none", view.Authority)
 	}
-	var adopted adoptedView
+	var adopted admincmd.AdoptedView
 	eventually(t, 30*time.Second, "the arbiter is adopted", func() bool {
 		got := command(t, "arbiter", "adopt", "--data-dir", s.data(0), "-o", "json")
 		return got.code == 0 && json.Unmarshal([]byte(got.stdout), &adopted) == nil
@@ -156,7 +147,7 @@ func TestJobSurvivesArbiterAdoption(t *testing.T) {
 		view, ok := clusterStatus(t, s.all())
 		return ok && view.Authority != nil && view.Authority.Mode == authority.Raft && view.Epoch == adopted.Epoch
 	})
-	var shown registersView
+	var shown admincmd.RegistersView
 	got := command(t, "arbiter", "show", "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &shown); err != nil || shown.Root.Epoch != adopted.Epoch || shown.Root.Params.Shards.Count != 8 {
 		t.Errorf("got %+v (%v), want the cluster in epoch %d", got, err, adopted.Epoch)
@@ -166,5 +157,34 @@ func TestJobSurvivesArbiterAdoption(t *testing.T) {
 	}
 	if got := job.wait(10 * time.Second); got != 0 {
 		t.Errorf("job exited with %d, want 0", got)
+	}
+}
+
+func TestArbiterCheckUsesMemberTimeout(t *testing.T) {
+	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		_, _ = io.Copy(io.Discard, r.Body) // the server detects a disconnect only after reading the body
+		if strings.HasSuffix(r.Header.Get("X-Amz-Target"), ".GetItem") {
+			<-r.Context().Done()
+		}
+	}))
+	defer silent.Close()
+	t.Setenv("AWS_ACCESS_KEY_ID", "local")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "local")
+	for lease, limit := range map[string]string{"10s": "1.5s", "2s": "400ms"} {
+		got := inProcess(t, "arbiter", "check", "--endpoint", silent.URL, "--region", "local", "--authority-lease", lease)
+		if words := "the " + limit + " for a call are over"; got.code != cli.ExitUnavailable || !strings.Contains(got.stdout, words) {
+			t.Errorf("--authority-lease %s: got %+v, want code %d and %q", lease, got, cli.ExitUnavailable, words)
+		}
+	}
+}
+
+func TestArbiterCommandsShareServeVariables(t *testing.T) {
+	t.Setenv("COORDD_ARBITER_REGION", "local")
+	t.Setenv("COORDD_ARBITER_ENDPOINT", "nowhere")
+	t.Setenv("COORDD_NAME", "n1")
+	got := inProcess(t, "arbiter", "show")
+	wantFailure(t, got, cli.ExitUsage, `"nowhere"`, "want a URL")
+	if help := inProcess(t, "arbiter", "show", "--help").stdout; !strings.Contains(help, "[COORDD_ARBITER_NAME]") || strings.Contains(help, "[COORDD_NAME]") {
+		t.Errorf("got %s, want the variables of serve's flags", help)
 	}
 }

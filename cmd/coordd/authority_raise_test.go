@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -40,14 +42,14 @@ func TestRaiseEpochRaisesTokens(t *testing.T) {
 	s := startSingle(t)
 	raise := []string{"authority", "raise-epoch", "--data-dir", s.data(0)}
 	for _, to := range []string{"0", "1048576"} {
-		wantFailure(t, command(t, append(raise, "--to", to)...), exitUsage, "--to "+to, "1 to 1048575")
+		wantFailure(t, command(t, append(raise, "--to", to)...), cli.ExitUsage, "--to "+to, "1 to 1048575")
 	}
-	wantFailure(t, command(t, raise...), exitUsage, "--to (or COORDD_TO) is required")
-	wantFailure(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), exitUnavailable, "check --data-dir and that the node is running")
+	wantFailure(t, command(t, raise...), cli.ExitUsage, "--to (or COORDD_TO) is required")
+	wantFailure(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), cli.ExitUnavailable, "check --data-dir and that the node is running")
 
-	var view raisedView
+	var view admincmd.RaisedView
 	got := command(t, append(raise, "--to", "700", "-o", "json")...)
-	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view != (raisedView{700, 1, tokens.New(700, 1)}) {
+	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view != (admincmd.RaisedView{700, 1, tokens.New(700, 1)}) {
 		t.Errorf("got %+v (%v), want epoch 700 after 1", got, err)
 	}
 	if got := command(t, append(raise, "--to", "700")...); got.code != 0 || got.stdout != "nothing to do: the epoch is already 700; the next token is at least 3006477107201\n" {

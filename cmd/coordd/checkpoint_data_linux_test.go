@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/statecmd"
 )
 
 // After all members are killed, they recover the last confirmed value or the one in flight.
@@ -80,7 +81,7 @@ func TestCheckpointsSurviveClusterCrash(t *testing.T) {
 	begin()
 	for _, addr := range s.addrs {
 		got := command(t, "checkpoint", "get", "nightly", "--complete", "--addr", addr, "-o", "json")
-		var v checkpointView
+		var v statecmd.CheckpointView
 		if err := json.Unmarshal([]byte(got.stdout), &v); got.code != 0 || err != nil || v.Winner == nil {
 			t.Fatalf("%s: got %+v (%v), want a checkpoint", addr, got, err)
 		}

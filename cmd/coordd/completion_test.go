@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 )
 
 // completions returns the candidates for the last word, followed by cobra's directive.
@@ -24,7 +26,7 @@ func TestCompletionScripts(t *testing.T) {
 			t.Errorf("%s: got %d, %q and %d bytes, want a script", shell, got.code, got.stderr, len(got.stdout))
 		}
 	}
-	wantFailure(t, inProcess(t, "completion", "tcsh"), exitUsage, `unknown command "tcsh"; did you mean bash`, "coordd completion --help")
+	wantFailure(t, inProcess(t, "completion", "tcsh"), cli.ExitUsage, `unknown command "tcsh"; did you mean bash`, "coordd completion --help")
 }
 
 func TestBashCompletion(t *testing.T) {
@@ -82,7 +84,7 @@ func TestFlagValuesComplete(t *testing.T) {
 
 // Without a completion, the shell would offer file names.
 func TestEveryFlagCompletes(t *testing.T) {
-	for _, cmd := range subcommands(newRoot()) {
+	for _, cmd := range cli.Subcommands(newRoot()) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
 			if _, ok := cmd.GetFlagCompletionFunc(f.Name); !ok {
 				t.Errorf("%s --%s has no completion", cmd.CommandPath(), f.Name)

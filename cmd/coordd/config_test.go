@@ -1,119 +1,16 @@
 package main
 
 import (
-	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
 
-	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
-
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
-
-// tempFile writes text to a new file and returns its path.
-func tempFile(t *testing.T, text string) string {
-	t.Helper()
-	file := filepath.Join(t.TempDir(), "coordd.yaml")
-	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	return file
-}
-
-// serveCommand returns coordd serve with its environment variables bound.
-func serveCommand() *cobra.Command {
-	cmd := newServe()
-	setup(group(&cobra.Command{Use: "coordd"}, cmd))
-	return cmd
-}
-
-// example returns a valid, non-default value for f.
-func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
-	t.Helper()
-	switch f.Value.Type() {
-	case "string":
-		return "x", "x"
-	case "host:port":
-		return "10.0.0.9:1234", "10.0.0.9:1234"
-	case "host:port,...":
-		return "[10.0.0.1:1, \"10.0.0.2:2\"]", "10.0.0.1:1,10.0.0.2:2"
-	case "host:port|off":
-		return "off", "off"
-	case "bool":
-		return "true", "true"
-	case "int", "uint32", "uint64":
-		return "42", "42"
-	case "duration":
-		return "1234ms", "1.234s"
-	}
-	if c, ok := f.Value.(*choice); ok {
-		last := c.options[len(c.options)-1]
-		return last, last
-	}
-	t.Fatalf("add an example for --%s (type %s) to this test", f.Name, f.Value.Type())
-	return "", ""
-}
-
-func TestEveryFlagIsAKey(t *testing.T) {
-	var (
-		text strings.Builder
-		want = map[string]string{}
-		fs   = serveCommand().Flags()
-	)
-	fs.VisitAll(func(f *pflag.Flag) {
-		if f.Name == "config" || f.Name == "check" || f.Name == "help" {
-			return
-		}
-		value, read := example(t, f)
-		want[f.Name] = read
-		fmt.Fprintf(&text, "%s: %s # %s\n", f.Name, value, f.Usage)
-	})
-	if err := applyConfig(fs, tempFile(t, text.String())); err != nil {
-		t.Fatal(err)
-	}
-	for name, want := range want {
-		if got := fs.Lookup(name).Value.String(); got != want || !fs.Changed(name) {
-			t.Errorf("%s: got %s, want %s", name, got, want)
-		}
-	}
-	if len(want) < 15 {
-		t.Errorf("got %d keys, want all of serve's", len(want))
-	}
-}
-
-func TestConfigPrecedence(t *testing.T) {
-	file := tempFile(t, "election-timeout: 4s\nmax-inflight-acquires: 4\nlisten: 127.0.0.1:4\njoin: 10.0.0.4:4,10.0.0.5:5\n")
-	t.Setenv("COORDD_ELECTION_TIMEOUT", "3s")
-	t.Setenv("COORDD_MAX_INFLIGHT_ACQUIRES", "3")
-	fs := serveCommand().Flags()
-	if err := fs.Parse([]string{"--election-timeout", "2s"}); err != nil {
-		t.Fatal(err)
-	}
-	if err := applyEnv(fs); err != nil {
-		t.Fatal(err)
-	}
-	if err := applyConfig(fs, file); err != nil {
-		t.Fatal(err)
-	}
-	for name, want := range map[string]string{
-		"election-timeout":      "2s",                          // the command line
-		"max-inflight-acquires": "3",                           // the environment
-		"listen":                "127.0.0.1:4",                 // the file
-		"join":                  "10.0.0.4:4,10.0.0.5:5",       // the file
-		"max-waiters":           "100000", "log-level": "info", // defaults
-	} {
-		if got := fs.Lookup(name).Value.String(); got != want {
-			t.Errorf("%s: got %s, want %s", name, got, want)
-		}
-	}
-}
 
 func TestConfigErrors(t *testing.T) {
 	for _, c := range []struct {
@@ -151,17 +48,17 @@ func TestConfigErrors(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			got := inProcess(t, "serve", "--config", tempFile(t, c.text))
-			wantFailure(t, got, exitUsage, c.want...)
+			wantFailure(t, got, cli.ExitUsage, c.want...)
 		})
 	}
 	missing := filepath.Join(t.TempDir(), "missing.yaml")
-	wantFailure(t, inProcess(t, "serve", "--config", missing), exitUsage, missing+": no such file or directory")
-	wantFailure(t, inProcess(t, "serve", "--config", filepath.Dir(missing)), exitUsage, filepath.Dir(missing)+": is a directory")
+	wantFailure(t, inProcess(t, "serve", "--config", missing), cli.ExitUsage, missing+": no such file or directory")
+	wantFailure(t, inProcess(t, "serve", "--config", filepath.Dir(missing)), cli.ExitUsage, filepath.Dir(missing)+": is a directory")
 }
 
 func TestOverriddenConfigIsValidated(t *testing.T) {
 	file := tempFile(t, "name: n1\ndata-dir: d\nelection-timeout: soon\n")
-	wantFailure(t, inProcess(t, "serve", "--config", file, "--election-timeout", "1s"), exitUsage, "line 3", `"soon"`)
+	wantFailure(t, inProcess(t, "serve", "--config", file, "--election-timeout", "1s"), cli.ExitUsage, "line 3", `"soon"`)
 }
 
 func TestServeCheckOnlyValidates(t *testing.T) {
@@ -173,8 +70,8 @@ func TestServeCheckOnlyValidates(t *testing.T) {
 	if _, err := os.Stat(data); !os.IsNotExist(err) {
 		t.Errorf("got %v, want no data directory", err)
 	}
-	wantFailure(t, inProcess(t, "serve", "--config", file, "--check", "--name", "a b"), exitUsage, `invalid --name "a b"`)
-	wantFailure(t, inProcess(t, "serve", "--config", file, "--check", "--listen", "0.0.0.0:1", "--advertise", "10.0.0.1:1"), exitUsage, "--insecure")
+	wantFailure(t, inProcess(t, "serve", "--config", file, "--check", "--name", "a b"), cli.ExitUsage, `invalid --name "a b"`)
+	wantFailure(t, inProcess(t, "serve", "--config", file, "--check", "--listen", "0.0.0.0:1", "--advertise", "10.0.0.1:1"), cli.ExitUsage, "--insecure")
 }
 
 func TestSampleConfigIsValid(t *testing.T) {
@@ -183,29 +80,6 @@ func TestSampleConfigIsValid(t *testing.T) {
 	if got := inProcess(t, "serve", "--config", sample, "--check", "--cert", tls.cert, "--key", tls.key, "--ca", tls.ca); got != (result{}) {
 		t.Errorf("got %+v, want success", got)
 	}
-}
-
-// Commented-out keys must show the default, if there is one.
-func TestSampleConfigHasEveryKey(t *testing.T) {
-	const sample = "../../../../deploy/coordd.yaml"
-	text, err := os.ReadFile(sample)
-	if err != nil {
-		t.Fatal(err)
-	}
-	all := regexp.MustCompile("(?m)^#([a-z-]+:)").ReplaceAllString(string(text), "$1")
-	given, every := serveCommand().Flags(), serveCommand().Flags()
-	if err := errors.Join(applyConfig(given, sample), applyConfig(every, tempFile(t, all))); err != nil {
-		t.Fatal(err)
-	}
-	every.VisitAll(func(f *pflag.Flag) {
-		switch {
-		case flagOnly[f.Name]:
-		case !f.Changed:
-			t.Errorf("key %s is missing from the sample", f.Name)
-		case !given.Changed(f.Name) && f.DefValue != "" && f.Value.String() != f.DefValue:
-			t.Errorf("%s: got %s, want the default, %s", f.Name, f.Value, f.DefValue)
-		}
-	})
 }
 
 func TestServeReadsConfigFile(t *testing.T) {

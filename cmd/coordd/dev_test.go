@@ -12,8 +12,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 )
@@ -49,8 +51,8 @@ func TestDevServesAndFailsOver(t *testing.T) {
 	t.Run("failover", func(t *testing.T) { testDevFailover(t, addr, socketIn(dev.out.String())) })
 	t.Run("ports in use", func(t *testing.T) {
 		second := launch(t, "dev", "--listen", ports.Loopback(port+portStep))
-		if got := second.wait(10 * time.Second); got != exitInternal {
-			t.Errorf("got code %d, want %d", got, exitInternal)
+		if got := second.wait(10 * time.Second); got != cli.ExitInternal {
+			t.Errorf("got code %d, want %d", got, cli.ExitInternal)
 		}
 		if got, want := second.out.String(), ports.Loopback(port+portStep)+" is in use"; !strings.Contains(got, want) || strings.Count(got, "\n") != 1 {
 			t.Errorf("got %q, want one line containing %q", got, want)
@@ -93,8 +95,8 @@ func testDevFailover(t *testing.T, addr, socket string) {
 		t.Fatal(err)
 	}
 
-	wantFailure(t, command(t, "takeover", "--force"), exitUnavailable, "the root register was written meanwhile", "is not gone")
-	var switched failoverView
+	wantFailure(t, command(t, "takeover", "--force"), cli.ExitUnavailable, "the root register was written meanwhile", "is not gone")
+	var switched admincmd.FailoverView
 	failover := func(to string) {
 		t.Helper()
 		got := command(t, "failover", "--to", to, "-o", "json")
@@ -118,7 +120,7 @@ func testDevFailover(t *testing.T, addr, socket string) {
 		t.Errorf("release: %v", err)
 	}
 
-	var history historyView
+	var history admincmd.HistoryView
 	got := command(t, "authority", "history", "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil {
 		t.Fatalf("got %+v (%v), want the history", got, err)
@@ -133,7 +135,7 @@ func testDevFailover(t *testing.T, addr, socket string) {
 }
 
 func testStatusOfLease(t *testing.T, addr string) {
-	status := func() (view leaseView) {
+	status := func() (view leasecmd.LeaseView) {
 		t.Helper()
 		got := command(t, "status", "nightly", "--addr", addr, "-o", "json")
 		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
@@ -182,61 +184,5 @@ func TestDevExitsOnSIGTERM(t *testing.T) {
 	dev.signal(syscall.SIGTERM)
 	if got := dev.wait(10 * time.Second); got != 0 {
 		t.Errorf("got code %d, want 0", got)
-	}
-}
-
-func TestDevBannerMatchesArbiter(t *testing.T) {
-	addrs := []string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}
-	const plain = `Three members on 127.0.0.1:7420, 127.0.0.1:7430, 127.0.0.1:7440; n1 is the leader, ready after 0.8s.
-All data is in memory and is lost on exit (Ctrl-C).
-
-Type this in two other terminals; the second waits until the first is done:
-
-  bin/coordd run nightly --wait forever -- sh -c 'echo "my token is $COORDD_FENCING_TOKEN"; sleep 10'
-
-Inspect the cluster and the lease:
-
-  bin/coordd status
-  bin/coordd status nightly
-  curl '127.0.0.1:7421/v1/lease?name=nightly'
-`
-	const arbitrated = plain + `
-Fail over to the arbiter and back; holders keep their leases:
-
-  bin/coordd failover --to fallback --admin-socket /tmp/d/n1.sock
-  bin/coordd failover --to raft --admin-socket /tmp/d/n1.sock
-  bin/coordd authority history
-`
-	table := strings.Replace(arbitrated, "All data is in memory and is lost on exit",
-		"Only the arbiter's data is kept on exit", 1) +
-		"  bin/coordd arbiter show --name dev-x --region local --endpoint http://127.0.0.1:8000\n"
-	local := arbiterFlags{kind: choice{value: dynamoDBArbiter}, table: "coordd", name: "dev-x", region: "local", endpoint: "http://127.0.0.1:8000"}
-	for _, c := range []struct {
-		name  string
-		store arbiter.Store
-		look  string
-		want  string
-	}{
-		{"none", nil, (&arbiterFlags{kind: choice{value: noArbiter}}).showCommand(), plain},
-		{"memory", arbiter.NewMemory(), (&arbiterFlags{kind: choice{value: memoryArbiter}}).showCommand(), arbitrated},
-		{"dynamodb", arbiter.NewMemory(), local.showCommand(), table},
-	} {
-		members := devMembers(addrs, "/tmp/d", c.store, "dev-x", nil)
-		if got := devBanner("bin/coordd", members, c.look, "n1 is the leader", 850*time.Millisecond); got != c.want {
-			t.Errorf("%s: got %s\nwant %s", c.name, got, c.want)
-		}
-	}
-}
-
-func TestDevMembersBootstrapOnlyWithoutArbiter(t *testing.T) {
-	for _, store := range []arbiter.Store{nil, arbiter.NewMemory()} {
-		for _, m := range devMembers([]string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}, "/tmp/d", store, "dev-x", nil) {
-			if err := validate(&m); err != nil {
-				t.Errorf("%s: invalid configuration: %v", m.Name, err)
-			}
-			if alone := store == nil; m.Bootstrap != alone || len(m.Join) > 0 != alone {
-				t.Errorf("%s: got bootstrap %v and join %v, want them only without an arbiter", m.Name, m.Bootstrap, m.Join)
-			}
-		}
 	}
 }

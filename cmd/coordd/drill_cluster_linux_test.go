@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/drillcmd"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
@@ -44,7 +46,7 @@ func waitAllServing(t *testing.T, addrs []string) {
 	}
 }
 
-func runDrills(t *testing.T, addr string, names ...string) (view drillView, got result) {
+func runDrills(t *testing.T, addr string, names ...string) (view drillcmd.DrillView, got result) {
 	t.Helper()
 	got = command(t, append([]string{"drill", "run", "--cluster", addr, "--seed", "1", "-o", "json"}, names...)...)
 	if got.stdout != "" {
@@ -60,7 +62,7 @@ func TestEnableDrillsNeedsTLS(t *testing.T) {
 	if got := inProcess(t, append(line, "127.0.0.1:1")...); got != (result{}) {
 		t.Errorf("on loopback: got %+v, want success", got)
 	}
-	wantFailure(t, inProcess(t, append(line, "10.0.0.1:1")...), exitUsage, "--enable-drills requires TLS")
+	wantFailure(t, inProcess(t, append(line, "10.0.0.1:1")...), cli.ExitUsage, "--enable-drills requires TLS")
 	pki := newCertAuthority(t).issue("node")
 	if got := inProcess(t, append(line, "10.0.0.1:1", "--cert", pki.cert, "--key", pki.key, "--ca", pki.ca)...); got != (result{}) {
 		t.Errorf("with TLS: got %+v, want success", got)
@@ -90,12 +92,12 @@ func TestStagingClusterRecoversFromDrills(t *testing.T) {
 
 func TestStagingDrillNeedsAllMembers(t *testing.T) {
 	addrs, members := startStaging(t, "n1", "n2")
-	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != exitUsage || !strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
-		t.Errorf("got %+v, want code %d because n3 has drills disabled", got, exitUsage)
+	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
+		t.Errorf("got %+v, want code %d because n3 has drills disabled", got, cli.ExitUsage)
 	}
 	members[2].signal(syscall.SIGKILL)
-	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != exitUnavailable || !strings.Contains(got.stderr, "n3 at "+addrs[2]) {
-		t.Errorf("got %+v, want code %d because n3 is down", got, exitUnavailable)
+	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "n3 at "+addrs[2]) {
+		t.Errorf("got %+v, want code %d because n3 is down", got, cli.ExitUnavailable)
 	}
 	for _, m := range members[:2] {
 		if text := m.out.String(); strings.Contains(text, "DRILL: ") {
@@ -107,8 +109,8 @@ func TestStagingDrillNeedsAllMembers(t *testing.T) {
 func TestFaultsExpireWhenDrillIsKilled(t *testing.T) {
 	addrs, members := startStaging(t, "n1", "n2", "n3")
 	for _, name := range []string{"quorum-lost", "clock-drift"} {
-		if _, got := runDrills(t, addrs[0], name); got.code != exitUsage || !strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {
-			t.Errorf("got %+v, want code %d and the reason", got, exitUsage)
+		if _, got := runDrills(t, addrs[0], name); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {
+			t.Errorf("got %+v, want code %d and the reason", got, cli.ExitUsage)
 		}
 	}
 	drill := startProcess(t, selfCommand(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0], "--seed", "1"))

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -176,8 +177,8 @@ func TestRunElect(t *testing.T) {
 			f(t, addr)
 		})
 	}
-	if got := command(t, "run", "--addr", nowhere, "--timeout", "500ms", "--elect", "job", "true"); got.code != exitUnavailable {
-		t.Errorf("without a cluster: got %+v, want code %d", got, exitUnavailable)
+	if got := command(t, "run", "--addr", nowhere, "--timeout", "500ms", "--elect", "job", "true"); got.code != cli.ExitUnavailable {
+		t.Errorf("without a cluster: got %+v, want code %d", got, cli.ExitUnavailable)
 	}
 }
 
@@ -311,7 +312,7 @@ func testElectAtMost(t *testing.T, addr string) {
 		t.Errorf("got tokens %q and %q, want two terms", first, second)
 	}
 	h.signal(unix.SIGTERM)
-	if got := h.code(); got != 128+15 && got != exitLost {
+	if got := h.code(); got != 128+15 && got != cli.ExitLost {
 		t.Errorf("got code %d, want %d", got, 128+15)
 	}
 	if got, want := h.stderr.String(), "ran longer than --at-most 1s; campaigning again in 1s\n"; !strings.Contains(got, want) {

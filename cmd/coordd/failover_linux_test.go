@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 )
 
 func TestFailoverShowsProgressOnTerminal(t *testing.T) {
@@ -22,13 +24,13 @@ func TestFailoverShowsProgressOnTerminal(t *testing.T) {
 	} {
 		p := startOnPTY(t, append(append([]string{binary(t)}, args...), "--admin-socket", path, "--timeout", "3s")...)
 		p.waitOutput(wantText)
-		if got := p.wait().ExitStatus(); got != exitUnavailable {
-			t.Errorf("%v: got code %d, want %d", args, got, exitUnavailable)
+		if got := p.wait().ExitStatus(); got != cli.ExitUnavailable {
+			t.Errorf("%v: got code %d, want %d", args, got, cli.ExitUnavailable)
 		}
 		if shown := p.shown.String(); !strings.Contains(shown, "\r\x1b[Kcoordd: ") {
 			t.Errorf("%v: got %q, want the progress cleared away before the error", args, shown)
 		}
 	}
 	got := command(t, "failover", "--to", "raft", "--admin-socket", path, "--timeout", time.Second.String())
-	wantFailure(t, got, exitUnavailable, "tried for 1s, --timeout")
+	wantFailure(t, got, cli.ExitUnavailable, "tried for 1s, --timeout")
 }

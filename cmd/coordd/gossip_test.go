@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
@@ -53,8 +55,8 @@ func TestGossipFlags(t *testing.T) {
 			}
 			continue
 		}
-		if got.code != exitUsage || !strings.Contains(got.stderr, c.wantText) {
-			t.Errorf("%s: got %+v, want code %d and %q", c.name, got, exitUsage, c.wantText)
+		if got.code != cli.ExitUsage || !strings.Contains(got.stderr, c.wantText) {
+			t.Errorf("%s: got %+v, want code %d and %q", c.name, got, cli.ExitUsage, c.wantText)
 		}
 	}
 }
@@ -71,7 +73,7 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 	key := func(args ...string) (keys []string) {
 		t.Helper()
 		got := command(t, append(append([]string{"gossip", "key"}, args...), "--data-dir", data, "-o", "json")...)
-		var view keysView
+		var view admincmd.KeysView
 		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
 			t.Fatalf("gossip key %v: got %+v, %v", args, got, err)
 		}
@@ -81,9 +83,9 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 	if len(old) != 1 {
 		t.Fatalf("got keys %v, want one", old)
 	}
-	wantFailure(t, command(t, "gossip", "key", "remove", old[0], "--data-dir", data), exitUsage, "not in use")
-	wantFailure(t, command(t, "gossip", "key", "use", "0123456789abcdef", "--data-dir", data), exitUsage, "0123456789abcdef", old[0])
-	wantFailure(t, command(t, "gossip", "key", "add", ring+".none", "--data-dir", data), exitUsage, "key file")
+	wantFailure(t, command(t, "gossip", "key", "remove", old[0], "--data-dir", data), cli.ExitUsage, "not in use")
+	wantFailure(t, command(t, "gossip", "key", "use", "0123456789abcdef", "--data-dir", data), cli.ExitUsage, "0123456789abcdef", old[0])
+	wantFailure(t, command(t, "gossip", "key", "add", ring+".none", "--data-dir", data), cli.ExitUsage, "key file")
 	both := key("add", gossipKey(t, "new", 2))
 	if len(both) != 2 || both[0] != old[0] {
 		t.Fatalf("got keys %v, want %s and another", both, old[0])
@@ -109,5 +111,5 @@ func TestGossipKeyNeedsKeyring(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
 	m := launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", ports.Loopback(freePorts(t, 1)), "--bootstrap")
 	m.waitOutput("serving", 20*time.Second)
-	wantFailure(t, command(t, "gossip", "key", "list", "--data-dir", data), exitUsage, "keyring")
+	wantFailure(t, command(t, "gossip", "key", "list", "--data-dir", data), cli.ExitUsage, "keyring")
 }

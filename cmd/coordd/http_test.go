@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
@@ -554,11 +555,11 @@ func TestServeHTTPFlag(t *testing.T) {
 		return append([]string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--bootstrap", "--http", http}, more...)
 	}
 	got := command(t, line("0.0.0.0:80")...)
-	if got.code != exitUsage || !strings.Contains(got.stderr, "--http 0.0.0.0:80 is not a loopback address") || !strings.Contains(got.stderr, "--insecure") {
+	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, "--http 0.0.0.0:80 is not a loopback address") || !strings.Contains(got.stderr, "--insecure") {
 		t.Errorf("got %+v, want an error that names --insecure", got)
 	}
 	for _, bad := range []string{"", "nonsense", "80", "127.0.0.1", "127.0.0.1:x", "127.0.0.1:70000"} {
-		if got := command(t, line(bad)...); got.code != exitUsage || !strings.Contains(got.stderr, fmt.Sprintf("invalid --http %q", bad)) {
+		if got := command(t, line(bad)...); got.code != cli.ExitUsage || !strings.Contains(got.stderr, fmt.Sprintf("invalid --http %q", bad)) {
 			t.Errorf("--http %q: got %+v, want an error that names it", bad, got)
 		}
 	}
@@ -568,7 +569,7 @@ func TestServeHTTPFlag(t *testing.T) {
 	}
 	defer l.Close()
 	got = command(t, line(l.Addr().String())...)
-	if want := l.Addr().String() + " is in use; stop the other process or change --listen or --http"; got.code != exitInternal || !strings.Contains(got.stderr, want) {
+	if want := l.Addr().String() + " is in use; stop the other process or change --listen or --http"; got.code != cli.ExitInternal || !strings.Contains(got.stderr, want) {
 		t.Errorf("got %+v, want %q", got, want)
 	}
 

@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/locktable"
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
 	"github.com/coordd/coordd/internal/testing/locktabletest"
@@ -34,7 +36,7 @@ func (l *locks) runImport(flags ...string) result {
 }
 
 // importJSON imports into the cluster and checks that the table is unchanged.
-func (l *locks) importJSON(code int, flags ...string) (view importedView) {
+func (l *locks) importJSON(code int, flags ...string) (view admincmd.ImportedView) {
 	l.t.Helper()
 	before := l.Content()
 	got := l.runImport(append(flags, "--data-dir", l.cluster.data(0), "-o", "json")...)
@@ -117,7 +119,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		if err := <-stopped; err != nil {
 			t.Fatal(err)
 		}
-		var view importedView
+		var view admincmd.ImportedView
 		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || !view.Raised || view.Cluster.Epoch != 3 || view.MaxTokenKey != "FencingTokenGenerator" {
 			t.Errorf("got %+v (%v), want epoch 3, for the generator's token", got, err)
 		}
@@ -143,12 +145,12 @@ func TestImportDynamoDBLocks(t *testing.T) {
 			t.Fatal("the lock was not free")
 		}
 		l.Acquire("nightly", "worker 8", now, now.Add(10*time.Minute)) // fails, but consumes a token
-		view := l.importJSON(exitHeld)
+		view := l.importJSON(cli.ExitHeld)
 		if view.Raised || view.Live != 1 || view.LiveLocks[0].Key != "nightly" || view.LiveLocks[0].Session != "worker 7" || view.Cluster.Epoch >= 400 {
 			t.Errorf("got %+v, want the lock that is held", view)
 		}
 		got := l.runImport("--data-dir", s.data(0))
-		if got.code != exitHeld || !strings.Contains(got.stderr, "stop the old workers first") || !strings.Contains(got.stdout, "worker 7") {
+		if got.code != cli.ExitHeld || !strings.Contains(got.stderr, "stop the old workers first") || !strings.Contains(got.stdout, "worker 7") {
 			t.Errorf("got %+v, want the holder and the next step", got)
 		}
 		if got := s.grant("x"); got.Epoch() >= 400 {
@@ -160,7 +162,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		ms := uint64(time.Now().UnixMilli())
 		l.putExpired("@job", "17")
 		l.putExpired("job", strconv.FormatUint(ms, 10))
-		wantFailure(t, l.runImport("--data-dir", s.data(0)), exitBadData, "--generator", "epoch unchanged")
+		wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitBadData, "--generator", "epoch unchanged")
 		view := l.importJSON(0, "--generator", "")
 		if !view.Raised || view.Cluster.Epoch != uint32(ms>>32)+1 || view.Invalid != 1 || view.InvalidKeys[0].Key != "@job" || view.Units[0] != "milliseconds" {
 			t.Errorf("got %+v, want the epoch above %d", view, ms)
@@ -175,7 +177,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l.putExpired("job", ns)
 		l.setCounter(1)
 		before := l.Content()
-		wantFailure(t, l.runImport("--data-dir", s.data(0)), exitBadData, ns, "below 2^53", "epoch unchanged")
+		wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitBadData, ns, "below 2^53", "epoch unchanged")
 		if l.Content() != before {
 			t.Error("the table has changed")
 		}
@@ -187,10 +189,10 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		if got.code != 0 || !strings.Contains(got.stdout, "coordd authority raise-epoch --to 78\n") {
 			t.Errorf("got %+v, want the epoch", got)
 		}
-		wantFailure(t, l.runImport(), exitUsage, "--data-dir")
-		wantFailure(t, command(t, "import", "dynamodb-locks", "--data-dir", s.data(0)), exitUsage, "--table (or COORDD_TABLE) is required")
-		wantFailure(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "x", "--region", "local", "--endpoint", "nowhere"), exitUsage, `"nowhere"`)
-		wantFailure(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "none", "--region", "local", "--endpoint", dynamolocal.Endpoint(t)), exitUnavailable, "ResourceNotFoundException")
+		wantFailure(t, l.runImport(), cli.ExitUsage, "--data-dir")
+		wantFailure(t, command(t, "import", "dynamodb-locks", "--data-dir", s.data(0)), cli.ExitUsage, "--table (or COORDD_TABLE) is required")
+		wantFailure(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "x", "--region", "local", "--endpoint", "nowhere"), cli.ExitUsage, `"nowhere"`)
+		wantFailure(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "none", "--region", "local", "--endpoint", dynamolocal.Endpoint(t)), cli.ExitUnavailable, "ResourceNotFoundException")
 	})
 }
 
@@ -213,13 +215,13 @@ func TestImportIsRejectedInFallbackMode(t *testing.T) {
 		}
 	}
 	failover("fallback")
-	wantFailure(t, l.runImport("--data-dir", s.data(0)), exitUnavailable, "coordd failover --to raft")
+	wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitUnavailable, "coordd failover --to raft")
 	failover("raft")
 	if view := l.importJSON(0); !view.Raised || view.Cluster.Epoch != 501 {
 		t.Errorf("got %+v, want epoch 501", view)
 	}
 	l.wantTokensAbove(500 << 32)
-	var history historyView
+	var history admincmd.HistoryView
 	got := command(t, "authority", "history", "--addr", s.all(), "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil || history.Epoch != 501 || history.Changes[len(history.Changes)-1].Reason != "raised" {
 		t.Errorf("got %+v (%v), want a final raise to epoch 501", got, err)

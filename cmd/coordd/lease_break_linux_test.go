@@ -2,6 +2,8 @@ package main
 
 import (
 	"testing"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 )
 
 func TestBreakNowNeedsConfirmation(t *testing.T) {
@@ -9,9 +11,9 @@ func TestBreakNowNeedsConfirmation(t *testing.T) {
 		typed, wantText string
 		code            int
 	}{
-		{"nightlx\n", "the name did not match", exitUsage},
-		{"\x04", "the name did not match", exitUsage}, // Ctrl-D
-		{"nightly\n", "check --data-dir and that the node is running", exitUnavailable},
+		{"nightlx\n", "the name did not match", cli.ExitUsage},
+		{"\x04", "the name did not match", cli.ExitUsage}, // Ctrl-D
+		{"nightly\n", "check --data-dir and that the node is running", cli.ExitUnavailable},
 	} {
 		p := startOnPTY(t, binary(t), "lease", "break", "nightly", "--token", "4294967297", "--now", "--data-dir", t.TempDir())
 		p.waitOutput("only stores that check fencing tokens are protected")

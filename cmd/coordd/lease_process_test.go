@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -32,7 +34,7 @@ func leaseJSON[T any](s *testCluster, args ...string) (view T) {
 }
 
 // holderArgs returns the arguments that identify a holder.
-func holderArgs(v acquiredView) []string {
+func holderArgs(v leasecmd.AcquiredView) []string {
 	return []string{v.Name, "--session", v.Session.String(), "--token", v.Token.String()}
 }
 
@@ -79,8 +81,8 @@ eval "$vars"
 "$coordd" lease renew "$COORDD_LEASE"`)
 	sh.Env = append(os.Environ(), "coordd="+binary(t), "COORDD_ADDR="+s.all())
 	out, err := sh.CombinedOutput()
-	if sh.ProcessState.ExitCode() != exitLost {
-		t.Errorf("got %v, want code %d of the last line", err, exitLost)
+	if sh.ProcessState.ExitCode() != cli.ExitLost {
+		t.Errorf("got %v, want code %d of the last line", err, cli.ExitLost)
 	}
 	for _, want := range []string{
 		`lease "it's mine" renewed (token `, "backup on ", fmt.Sprintf("(pid %d)", sh.ProcessState.Pid()),
@@ -90,26 +92,26 @@ eval "$vars"
 			t.Errorf("got %s, want it to contain %q", out, want)
 		}
 	}
-	state := leaseJSON[leaseView](s, "get", "it's mine")
+	state := leaseJSON[leasecmd.LeaseView](s, "get", "it's mine")
 	if state.Held || state.Last == nil || state.Last.Reason != "released" {
 		t.Errorf("got %+v, want a released lease", state)
 	}
 }
 
 func testLeaseHeld(t *testing.T, s *testCluster) {
-	held := leaseJSON[acquiredView](s, "acquire", "held", "--ttl", "1m", "--attributes", "v=1")
+	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "held", "--ttl", "1m", "--attributes", "v=1")
 	if held.TTLMS != 60000 || held.ValidMS <= 0 || held.ValidMS >= 60000 || held.Waited || held.AcquiredAt == nil {
 		t.Errorf("got %+v, want a lease that is valid for a minute at most", held)
 	}
-	state := leaseJSON[leaseView](s, "get", "held")
+	state := leaseJSON[leasecmd.LeaseView](s, "get", "held")
 	if !state.Held || state.Token != held.Token || state.Owner.Label != "a script" || string(state.Attributes) != "v=1" {
 		t.Errorf("got %+v, want it held under %v", state, held.Token)
 	}
-	wantFailure(t, s.lease("acquire", "held"), exitHeld, `lease "held" is held by a script on `)
-	wantFailure(t, s.lease("acquire", "held", "--session", held.Session.String()), exitHeld) // leases are not reentrant within a session
-	wantFailure(t, s.lease("renew", "held", "--session", leases.ID{1}.String(), "--token", held.Token.String()), exitLost)
+	wantFailure(t, s.lease("acquire", "held"), cli.ExitHeld, `lease "held" is held by a script on `)
+	wantFailure(t, s.lease("acquire", "held", "--session", held.Session.String()), cli.ExitHeld) // leases are not reentrant within a session
+	wantFailure(t, s.lease("renew", "held", "--session", leases.ID{1}.String(), "--token", held.Token.String()), cli.ExitLost)
 	got := s.lease("acquire", "held", "--wait", "500ms")
-	if got.code != exitHeld || !strings.Contains(got.stderr, "waiting for lease") || !strings.Contains(got.stderr, "is held by a script") {
+	if got.code != cli.ExitHeld || !strings.Contains(got.stderr, "waiting for lease") || !strings.Contains(got.stderr, "is held by a script") {
 		t.Errorf("got %+v, want a wait that ends with the holder's name", got)
 	}
 	if got := s.lease(append([]string{"release"}, holderArgs(held)...)...); got.code != 0 {
@@ -120,44 +122,44 @@ func testLeaseHeld(t *testing.T, s *testCluster) {
 // Repeating an acquire with the same --attempt returns the same lease.
 func testLeaseRepeat(t *testing.T, s *testCluster) {
 	args := []string{"acquire", "repeat", "--session", leases.NewID().String(), "--attempt", leases.NewID().String()}
-	first := leaseJSON[acquiredView](s, args...)
+	first := leaseJSON[leasecmd.AcquiredView](s, args...)
 	sh := exec.Command("sh", append([]string{"-c", `"$coordd" lease "$@" -o json; exit $?`, "sh"}, args...)...) // from another parent process
 	sh.Env = append(os.Environ(), "coordd="+binary(t), "COORDD_ADDR="+s.all())
 	out, err := sh.CombinedOutput()
-	var second acquiredView
+	var second leasecmd.AcquiredView
 	if err := errors.Join(err, json.Unmarshal(out, &second)); err != nil || first.Token != second.Token || first.Attempt != second.Attempt {
 		t.Errorf("got %+v and %s (%v), want the same lease", first, out, err)
 	}
-	if state := leaseJSON[leaseView](s, "get", "repeat"); !state.Held || state.Token != first.Token {
+	if state := leaseJSON[leasecmd.LeaseView](s, "get", "repeat"); !state.Held || state.Token != first.Token {
 		t.Errorf("got %+v, want it held under %v", state, first.Token)
 	}
-	wantFailure(t, s.lease(append(args, "--ttl", "20s")...), exitUsage, "ttl")
+	wantFailure(t, s.lease(append(args, "--ttl", "20s")...), cli.ExitUsage, "ttl")
 }
 
 func testLeaseTransfer(t *testing.T, s *testCluster) {
-	held := leaseJSON[acquiredView](s, "acquire", "transfer", "--ttl", "1m")
+	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "transfer", "--ttl", "1m")
 	waiters := []*process{s.waiter("transfer", "--label", "first"), s.waiter("transfer", "--label", "second", "-o", "json")}
-	queue := leaseJSON[queueView](s, "queue", "transfer")
+	queue := leaseJSON[leasecmd.QueueView](s, "queue", "transfer")
 	if len(queue.Waiters) != 2 || queue.Waiters[0].Position != 1 || queue.Waiters[0].Owner.Label != "first" || queue.Waiters[1].Owner.Label != "second" {
 		t.Fatalf("got %+v, want both waiters in order", queue)
 	}
 	transfer := append(append([]string{"transfer"}, holderArgs(held)...), "--to", queue.Waiters[1].Attempt.String())
-	if got := leaseJSON[transferredView](s, transfer...); !got.Transferred || got.Token != held.Token {
+	if got := leaseJSON[leasecmd.TransferredView](s, transfer...); !got.Transferred || got.Token != held.Token {
 		t.Errorf("got %+v, want a transfer", got)
 	}
 	if got := waiters[1].wait(20 * time.Second); got != 0 {
 		t.Errorf("successor exited with %d, want 0", got)
 	}
-	state := leaseJSON[leaseView](s, "get", "transfer")
+	state := leaseJSON[leasecmd.LeaseView](s, "get", "transfer")
 	if !state.Held || state.Owner.Label != "second" || state.Waiters != 1 || state.Last.Reason != "transferred" || state.Last.NextToken != state.Token {
 		t.Errorf("got %+v, want the second to hold it before the first", state)
 	}
-	if got := leaseJSON[transferredView](s, transfer...); !got.Transferred {
+	if got := leaseJSON[leasecmd.TransferredView](s, transfer...); !got.Transferred {
 		t.Errorf("repeated transfer: got %+v, want the same result", got)
 	}
-	wantFailure(t, s.lease(append([]string{"release"}, holderArgs(held)...)...), exitLost, "it was transferred")
+	wantFailure(t, s.lease(append([]string{"release"}, holderArgs(held)...)...), cli.ExitLost, "it was transferred")
 	_, lines, _ := strings.Cut(waiters[1].out.String(), "\n") // skip the queue position
-	var successor acquiredView
+	var successor leasecmd.AcquiredView
 	if err := json.Unmarshal([]byte(lines), &successor); err != nil || successor.Token != state.Token || !successor.Waited {
 		t.Fatalf("got %s (%v), want the token %v", lines, err, state.Token)
 	}
@@ -172,7 +174,7 @@ func testLeaseTransfer(t *testing.T, s *testCluster) {
 
 // An interrupted acquire leaves the queue.
 func testLeaseSignals(t *testing.T, s *testCluster) {
-	held := leaseJSON[acquiredView](s, "acquire", "signals", "--ttl", "1m")
+	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "signals", "--ttl", "1m")
 	for _, sig := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT} {
 		m := s.waiter("signals")
 		m.signal(sig)
@@ -182,14 +184,14 @@ func testLeaseSignals(t *testing.T, s *testCluster) {
 			t.Errorf("%v: got %v, want its code", sig, m.cmd.ProcessState)
 		}
 		m.waitOutput(`before lease "signals" was acquired`, time.Second)
-		if got := leaseJSON[queueView](s, "queue", "signals"); len(got.Waiters) != 0 {
+		if got := leaseJSON[leasecmd.QueueView](s, "queue", "signals"); len(got.Waiters) != 0 {
 			t.Errorf("%v: got %+v, want no waiters", sig, got)
 		}
 	}
 	if got := s.lease(append([]string{"release"}, holderArgs(held)...)...); got.code != 0 {
 		t.Errorf("release: got %+v", got)
 	}
-	if got := leaseJSON[leaseView](s, "get", "signals"); got.Held {
+	if got := leaseJSON[leasecmd.LeaseView](s, "get", "signals"); got.Held {
 		t.Errorf("got %+v, want a free lease", got)
 	}
 }
@@ -206,36 +208,36 @@ func testLeaseNotPrinted(t *testing.T, s *testCluster) {
 	cmd.Stdout, cmd.Stderr = w, &stderr
 	_ = cmd.Run() // the exit code is checked below
 	w.Close()
-	if got := cmd.ProcessState.ExitCode(); got != exitInternal || !strings.Contains(stderr.String(), "broken pipe") {
-		t.Errorf("got code %d and %q, want %d and the cause", got, stderr.String(), exitInternal)
+	if got := cmd.ProcessState.ExitCode(); got != cli.ExitInternal || !strings.Contains(stderr.String(), "broken pipe") {
+		t.Errorf("got code %d and %q, want %d and the cause", got, stderr.String(), cli.ExitInternal)
 	}
-	if got := leaseJSON[leaseView](s, "get", "pipe"); got.Held || got.Last == nil || got.Last.Reason != "withdrawn" {
+	if got := leaseJSON[leasecmd.LeaseView](s, "get", "pipe"); got.Held || got.Last == nil || got.Last.Reason != "withdrawn" {
 		t.Errorf("got %+v, want a withdrawn lease", got)
 	}
 }
 
 func testLeaseList(t *testing.T, s *testCluster) {
 	for _, name := range []string{"list/b", "list/a", "list/c", "other"} {
-		leaseJSON[acquiredView](s, "acquire", name, "--ttl", "5m")
+		leaseJSON[leasecmd.AcquiredView](s, "acquire", name, "--ttl", "5m")
 	}
-	names := func(page pageView) string {
+	names := func(page leasecmd.PageView) string {
 		var names []string
 		for _, l := range page.Leases {
 			names = append(names, l.Name)
 		}
 		return strings.Join(names, " ")
 	}
-	if got := leaseJSON[pageView](s, "list", "list/"); names(got) != "list/a list/b list/c" || got.Next != "" {
+	if got := leaseJSON[leasecmd.PageView](s, "list", "list/"); names(got) != "list/a list/b list/c" || got.Next != "" {
 		t.Errorf("got %+v, want three leases", got)
 	}
-	page := leaseJSON[pageView](s, "list", "list/", "--limit", "2")
+	page := leaseJSON[leasecmd.PageView](s, "list", "list/", "--limit", "2")
 	if names(page) != "list/a list/b" || page.Next != "list/b" {
 		t.Errorf("got %+v, want the first two and a next page", page)
 	}
-	if got := leaseJSON[pageView](s, "list", "list/", "--after", page.Next); names(got) != "list/c" {
+	if got := leaseJSON[leasecmd.PageView](s, "list", "list/", "--after", page.Next); names(got) != "list/c" {
 		t.Errorf("got %+v, want the last", got)
 	}
-	var at positionFlag
+	var at cli.PositionFlag
 	if err := at.Set(page.At); err != nil {
 		t.Errorf("got at %q (%v), want a position", page.At, err)
 	}
@@ -251,20 +253,20 @@ func testLeaseList(t *testing.T, s *testCluster) {
 }
 
 func testLeaseBreak(t *testing.T, s *testCluster, by int) {
-	held := leaseJSON[acquiredView](s, "acquire", "break", "--ttl", "1m")
+	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "break", "--ttl", "1m")
 	breaks := func(args ...string) result {
 		t.Helper()
 		return command(t, append([]string{"lease", "break", "break", "--data-dir", s.data(by)}, args...)...)
 	}
-	wantFailure(t, breaks("--token", "1"), exitLost, "is not held under token 1")
-	wantFailure(t, breaks("--token", held.Token.String(), "--now"), exitUsage, "--yes", "fencing")
-	var view brokenView
+	wantFailure(t, breaks("--token", "1"), cli.ExitLost, "is not held under token 1")
+	wantFailure(t, breaks("--token", held.Token.String(), "--now"), cli.ExitUsage, "--yes", "fencing")
+	var view leasecmd.BrokenView
 	got := breaks("--token", held.Token.String(), "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Ended || view.MaxRemainingMS == 0 || view.MaxRemainingMS > 61000 {
 		t.Errorf("got %+v (%v), want a broken lease with at most a minute left", got, err)
 	}
-	wantFailure(t, s.lease(append([]string{"renew"}, holderArgs(held)...)...), exitLost, "; stop working, then release the lease")
-	if state := leaseJSON[leaseView](s, "get", "break"); !state.Held || !state.Broken {
+	wantFailure(t, s.lease(append([]string{"renew"}, holderArgs(held)...)...), cli.ExitLost, "; stop working, then release the lease")
+	if state := leaseJSON[leasecmd.LeaseView](s, "get", "break"); !state.Held || !state.Broken {
 		t.Errorf("got %+v, want it broken", state)
 	}
 	if got := s.lease("get", "break"); !strings.Contains(got.stdout, "broken by an operator") {
@@ -276,7 +278,7 @@ func testLeaseBreak(t *testing.T, s *testCluster, by int) {
 	if got := breaks("--token", held.Token.String()); got.code != 0 || !strings.Contains(got.stdout, "is broken and has ended") {
 		t.Errorf("repeated break: got %+v, want the same result", got)
 	}
-	if state := leaseJSON[leaseView](s, "get", "break"); state.Held || state.Last.Reason != "broken" {
+	if state := leaseJSON[leasecmd.LeaseView](s, "get", "break"); state.Held || state.Last.Reason != "broken" {
 		t.Errorf("got %+v, want a free lease", state)
 	}
 	if got, want := command(t, "status", "break", "--addr", s.all()), s.lease("get", "break"); got != want || !strings.Contains(got.stdout, "broken") {
@@ -287,13 +289,13 @@ func testLeaseBreak(t *testing.T, s *testCluster, by int) {
 func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
 	s, leader := startCluster(t)
 	addrs := slices.Concat([]string{s.addrs[leader]}, slices.Delete(slices.Clone(s.addrs), leader, leader+1))
-	before := leaseJSON[acquiredView](s, "acquire", "watch/before", "--ttl", "5m")
-	leaseJSON[acquiredView](s, "acquire", "other", "--ttl", "5m")
+	before := leaseJSON[leasecmd.AcquiredView](s, "acquire", "watch/before", "--ttl", "5m")
+	leaseJSON[leasecmd.AcquiredView](s, "acquire", "other", "--ttl", "5m")
 	watch := launch(t, "lease", "watch", "watch/", "--list", "-o", "json", "--addr", strings.Join(addrs, ","))
 	watch.waitOutput(`"kind":"watching"`, 20*time.Second)
 
-	first := leaseJSON[acquiredView](s, "acquire", "watch/first", "--ttl", "5m")
-	other := leaseJSON[acquiredView](s, "acquire", "wait", "--ttl", "5m")
+	first := leaseJSON[leasecmd.AcquiredView](s, "acquire", "watch/first", "--ttl", "5m")
+	other := leaseJSON[leasecmd.AcquiredView](s, "acquire", "wait", "--ttl", "5m")
 	waiter := s.waiter("wait", "--label", "patient")
 	watch.waitOutput(first.Token.String(), 20*time.Second)
 	s.members[leader].signal(syscall.SIGKILL)
@@ -304,7 +306,7 @@ func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
 		return got.code == 0
 	})
 	eventually(t, 30*time.Second, "the waiter is queued at the new leader", func() bool {
-		queue := leaseJSON[queueView](s, "queue", "wait")
+		queue := leaseJSON[leasecmd.QueueView](s, "queue", "wait")
 		return len(queue.Waiters) == 1 && queue.Waiters[0].Owner.Label == "patient"
 	})
 	if got := s.lease(append([]string{"release"}, holderArgs(other)...)...); got.code != 0 {
@@ -313,12 +315,12 @@ func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
 	if got := waiter.wait(20 * time.Second); got != 0 {
 		t.Errorf("waiter exited with %d, want 0", got)
 	}
-	second := leaseJSON[acquiredView](s, "acquire", "watch/second", "--ttl", "5m")
+	second := leaseJSON[leasecmd.AcquiredView](s, "acquire", "watch/second", "--ttl", "5m")
 	watch.waitOutput(second.Token.String(), 30*time.Second)
 
-	var lines []changeView
+	var lines []leasecmd.ChangeView
 	for line := range strings.Lines(watch.out.String()) {
-		var v changeView
+		var v leasecmd.ChangeView
 		if strings.HasPrefix(line, "{") {
 			if err := json.Unmarshal([]byte(line), &v); err != nil {
 				t.Fatalf("%v in %s", err, line)
@@ -347,5 +349,5 @@ func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
 	if out := again.out.String(); strings.Contains(out, "granted      watch/first") {
 		t.Errorf("got %q, want only what comes after %s", out, lines[2].At)
 	}
-	wantFailure(t, s.lease("watch", "--from", "7/1"), exitMissed, "are not available", "coordd lease watch --list")
+	wantFailure(t, s.lease("watch", "--from", "7/1"), cli.ExitMissed, "are not available", "coordd lease watch --list")
 }

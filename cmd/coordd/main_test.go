@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
 )
 
@@ -84,6 +85,6 @@ type result struct {
 func inProcess(t *testing.T, args ...string) result {
 	t.Helper()
 	var stdout, stderr bytes.Buffer
-	code := execute(t.Context(), newRoot(), args, strings.NewReader(""), &stdout, &stderr)
+	code := cli.Execute(t.Context(), newRoot(), args, strings.NewReader(""), &stdout, &stderr)
 	return result{code, stdout.String(), stderr.String()}
 }

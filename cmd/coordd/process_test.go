@@ -5,12 +5,14 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"sync"
 	"syscall"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
@@ -135,7 +137,7 @@ func command(t *testing.T, args ...string) result {
 }
 
 // clusterStatus runs coordd status. ok reports whether the cluster grants leases.
-func clusterStatus(t *testing.T, addr string) (view clusterView, ok bool) {
+func clusterStatus(t *testing.T, addr string) (view admincmd.ClusterView, ok bool) {
 	t.Helper()
 	got := command(t, "status", "--addr", addr, "--timeout", "2s", "-o", "json")
 	if got.stdout != "" {
@@ -146,7 +148,7 @@ func clusterStatus(t *testing.T, addr string) (view clusterView, ok bool) {
 	return view, got.code == 0
 }
 
-func voters(v clusterView) int {
+func voters(v admincmd.ClusterView) int {
 	n := 0
 	for _, m := range v.Members {
 		if m.Voter {
@@ -167,3 +169,29 @@ func freePorts(t *testing.T, n int) int {
 	t.Helper()
 	return ports.Range(t, (n-1)*portStep+2)
 }
+
+// wantFailure checks the exit code, and that stderr is one line that contains all of the texts.
+func wantFailure(t *testing.T, got result, code int, wantText ...string) {
+	t.Helper()
+	if got.code != code || got.stdout != "" || strings.Count(got.stderr, "\n") != 1 || strings.Contains(got.stderr, "context deadline") {
+		t.Errorf("got %+v, want code %d and one line on stderr", got, code)
+	}
+	for _, want := range wantText {
+		if !strings.Contains(got.stderr, want) {
+			t.Errorf("got %q, want it to contain %q", got.stderr, want)
+		}
+	}
+}
+
+// tempFile writes text to a new file and returns its path.
+func tempFile(t *testing.T, text string) string {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "coordd.yaml")
+	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return file
+}
+
+// nowhere is an address with no listener.
+const nowhere = "127.0.0.1:1"

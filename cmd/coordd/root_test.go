@@ -1,17 +1,56 @@
 package main
 
 import (
-	"context"
 	"encoding/json"
-	"errors"
-	"fmt"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
 
-	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/leases"
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
 )
+
+// Safety overrides are the exception. The flags of coordd arbiter share the variables of serve's
+// --arbiter-* flags.
+func TestEveryFlagHasEnv(t *testing.T) {
+	serve := servecmd.NewServe().Flags()
+	for _, cmd := range cli.Subcommands(newRoot()) {
+		if cmd.Hidden {
+			continue
+		}
+		cmd.Flags().VisitAll(func(f *pflag.Flag) {
+			name := cli.EnvName(f.Name)
+			if long := "arbiter-" + f.Name; cmd.Parent().Name() == "arbiter" && serve.Lookup(long) != nil {
+				name = cli.EnvName(long)
+			}
+			if slices.Contains([]string{"yes", "now", "force", "holders-stopped"}, f.Name) {
+				if len(f.Annotations[cli.EnvAnnotation]) > 0 || strings.Contains(f.Usage, name) {
+					t.Errorf("%s --%s: got %v and %q, want no variable", cmd.CommandPath(), f.Name, f.Annotations, f.Usage)
+				}
+				return
+			}
+			if got := f.Annotations[cli.EnvAnnotation]; len(got) != 1 || got[0] != name {
+				t.Errorf("%s --%s: got %v, want %s", cmd.CommandPath(), f.Name, got, name)
+			}
+			if regular := "COORDD_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")); name != regular && !strings.Contains(f.Usage, "["+name+"]") {
+				t.Errorf("%s --%s: its help %q does not say %s", cmd.CommandPath(), f.Name, f.Usage, name)
+			}
+		})
+	}
+}
+
+func TestEveryCommandHasAnExample(t *testing.T) {
+	root := newRoot()
+	for _, cmd := range append([]*cobra.Command{root}, cli.Subcommands(root)...) {
+		if !cmd.Hidden && (cmd.Example == "" || cmd.Long == "") {
+			t.Errorf("%s has no example or no description", cmd.CommandPath())
+		}
+	}
+}
 
 func TestUsageErrors(t *testing.T) {
 	for _, c := range []struct {
@@ -84,8 +123,8 @@ func TestUsageErrors(t *testing.T) {
 				t.Setenv(c.env[0], c.env[1])
 			}
 			got := inProcess(t, strings.Fields(c.args)...)
-			if got.code != exitUsage {
-				t.Errorf("got code %d, want %d", got.code, exitUsage)
+			if got.code != cli.ExitUsage {
+				t.Errorf("got code %d, want %d", got.code, cli.ExitUsage)
 			}
 			for _, want := range c.want {
 				if !strings.Contains(got.stderr, want) {
@@ -99,38 +138,6 @@ func TestUsageErrors(t *testing.T) {
 				t.Errorf("got %q on stdout, want nothing", got.stdout)
 			}
 		})
-	}
-}
-
-func TestExitCode(t *testing.T) {
-	for _, c := range []struct {
-		err  error
-		want int
-	}{
-		{nil, 0},
-		{errors.New("anything else"), exitInternal},
-		{usagef("wrong"), exitUsage},
-		{fmt.Errorf("run: %w", exit(3, nil)), 3},
-		{exit(3, leases.ErrHeld), 3},
-		{&leases.InvalidError{}, exitUsage},
-		{&leases.HeldError{}, exitHeld},
-		{errors.Join(&leases.HeldError{}, context.DeadlineExceeded), exitHeld},
-		{leases.ErrLost, exitLost},
-		{leases.ErrExpired, exitLost},
-		{&leases.NotHeldError{}, exitLost},
-		{leases.ErrNoQuorum, exitUnavailable},
-		{&leases.NotLeaderError{}, exitUnavailable},
-		{&leases.UnavailableError{}, exitUnavailable},
-		{leases.ErrUnknownOutcome, exitUnavailable},
-		{&leases.WrongClusterError{}, exitUnavailable},
-		{&leases.ExhaustedError{}, exitUnavailable},
-		{&leases.GraceError{}, exitUnavailable},
-		{arbiter.Unreachable("k", errors.New("no route")), exitUnavailable},
-		{context.DeadlineExceeded, exitUnavailable},
-	} {
-		if got := exitCode(c.err); got != c.want {
-			t.Errorf("%v: got %d, want %d", c.err, got, c.want)
-		}
 	}
 }
 
@@ -150,7 +157,7 @@ func TestRootHelpFitsOneScreen(t *testing.T) {
 
 func TestHelpFitsIn100Columns(t *testing.T) {
 	root := newRoot()
-	for _, cmd := range append(subcommands(root), root) {
+	for _, cmd := range append(cli.Subcommands(root), root) {
 		help := inProcess(t, append(strings.Fields(cmd.CommandPath())[1:], "--help")...).stdout
 		for line := range strings.SplitSeq(help, "\n") {
 			if len(line) > 100 {
@@ -198,9 +205,9 @@ func TestVersion(t *testing.T) {
 func TestOutputWriteErrorFails(t *testing.T) {
 	for _, format := range []string{"text", "json"} {
 		var stderr strings.Builder
-		code := execute(t.Context(), newRoot(), []string{"version", "-o", format}, nil, fullDisk{}, &stderr)
-		if code != exitInternal || !strings.Contains(stderr.String(), "no space left") {
-			t.Errorf("%s: got code %d and %q, want %d and the cause", format, code, stderr.String(), exitInternal)
+		code := cli.Execute(t.Context(), newRoot(), []string{"version", "-o", format}, nil, fullDisk{}, &stderr)
+		if code != cli.ExitInternal || !strings.Contains(stderr.String(), "no space left") {
+			t.Errorf("%s: got code %d and %q, want %d and the cause", format, code, stderr.String(), cli.ExitInternal)
 		}
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
@@ -182,8 +183,8 @@ func testCheckpointSpecialFiles(t *testing.T, addr string) {
 		t.Fatal(err)
 	}
 	got := command(t, "run", "--addr", nowhere, "--checkpoint-dir", dir, "odd", "true")
-	if got.code != exitUsage || !strings.Contains(got.stderr, "way is a symbolic link") {
-		t.Errorf("got %+v, want code %d and the link's name", got, exitUsage)
+	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, "way is a symbolic link") {
+		t.Errorf("got %+v, want code %d and the link's name", got, cli.ExitUsage)
 	}
 	if err := os.Remove(filepath.Join(dir, "way")); err != nil {
 		t.Fatal(err)
@@ -197,8 +198,8 @@ func testCheckpointSpecialFiles(t *testing.T, addr string) {
 		t.Fatal(err)
 	}
 	os.Remove(file)
-	if got := h.code(); got != exitUsage || !strings.Contains(h.stderr.String(), "pipe is a named pipe") {
-		t.Errorf("got code %d, want %d and the pipe's name", got, exitUsage)
+	if got := h.code(); got != cli.ExitUsage || !strings.Contains(h.stderr.String(), "pipe is a named pipe") {
+		t.Errorf("got code %d, want %d and the pipe's name", got, cli.ExitUsage)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "ran")); err == nil {
 		t.Error("the command was started")
@@ -225,8 +226,8 @@ func testCheckpointTooLarge(t *testing.T, addr string) {
 		t.Errorf("got code %d, want %d and one warning", got, 128+15)
 	}
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "too-large", "--", "sh", "-c", `cat "$1/big"; head -c 2000000 /dev/zero > "$1/big"`, "sh", dir)
-	if got.code != exitUnsaved || got.stdout != "1\n" || !strings.Contains(got.stderr, "final state of "+dir+" is not saved") {
-		t.Errorf("got %+v, want code %d and a message", got, exitUnsaved)
+	if got.code != cli.ExitUnsaved || got.stdout != "1\n" || !strings.Contains(got.stderr, "final state of "+dir+" is not saved") {
+		t.Errorf("got %+v, want code %d and a message", got, cli.ExitUnsaved)
 	}
 }
 
@@ -237,8 +238,8 @@ func testCheckpointReplaced(t *testing.T, addr string) {
 		t.Fatalf("got code %d", got)
 	}
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "replaced", "--", "sh", "-c", `rm -r "$1"; mkdir "$1"`, "sh", dir)
-	if got.code != exitUnsaved || !strings.Contains(got.stderr, "another directory") {
-		t.Errorf("got %+v, want code %d and the cause", got, exitUnsaved)
+	if got.code != cli.ExitUnsaved || !strings.Contains(got.stderr, "another directory") {
+		t.Errorf("got %+v, want code %d and the cause", got, cli.ExitUnsaved)
 	}
 	h := startCounter(t, addr, "replaced", dir, 1, 0)
 	if got := h.resumedFrom(); got != 2 {
@@ -259,8 +260,8 @@ func testCheckpointMalformed(t *testing.T, addr string) {
 		t.Fatalf("got %+v, want it put", got)
 	}
 	got = command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "no-folder", "--", "true")
-	if got.code != exitInternal || !strings.Contains(got.stderr, "../x") || strings.Count(got.stderr, "\n") != 1 {
-		t.Errorf("got %+v, want code %d and the invalid name", got, exitInternal)
+	if got.code != cli.ExitInternal || !strings.Contains(got.stderr, "../x") || strings.Count(got.stderr, "\n") != 1 {
+		t.Errorf("got %+v, want code %d and the invalid name", got, cli.ExitInternal)
 	}
 	if all, _ := os.ReadDir(dir); len(all) > 0 {
 		t.Errorf("%v was written", all)
@@ -273,8 +274,8 @@ func testCheckpointInUse(t *testing.T, addr string) {
 	h := startCounter(t, addr, "in-use", dir, 1000000, 0)
 	h.resumedFrom()
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "--restore-wait", "300ms", "another", "true")
-	if got.code != exitUnavailable || !strings.Contains(got.stderr, "another process uses") {
-		t.Errorf("got %+v, want code %d for a directory in use", got, exitUnavailable)
+	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "another process uses") {
+		t.Errorf("got %+v, want code %d for a directory in use", got, cli.ExitUnavailable)
 	}
 	h.signal(unix.SIGTERM)
 	h.code()
@@ -407,8 +408,8 @@ func TestRunCheckpointLosesCluster(t *testing.T) {
 	h.resumedFrom()
 	h.line()
 	dev.signal(unix.SIGKILL)
-	if got := h.code(); got != exitLost {
-		t.Errorf("got code %d, want %d", got, exitLost)
+	if got := h.code(); got != cli.ExitLost {
+		t.Errorf("got code %d, want %d", got, cli.ExitLost)
 	}
 	if got := h.stderr.String(); strings.Count(got, "final state of "+dir+" is not saved") != 1 || !strings.Contains(got, "lease lost") {
 		t.Errorf("got %q, want one line about the failed save", got)
@@ -417,8 +418,8 @@ func TestRunCheckpointLosesCluster(t *testing.T) {
 	if err != nil || len(left) == 0 {
 		t.Errorf("got %q, %v, want the command's file", left, err)
 	}
-	if got := command(t, "run", "--addr", addr, "--timeout", "500ms", "--checkpoint-dir", dir, "lost", "true"); got.code != exitUnavailable {
-		t.Errorf("got %+v, want code %d", got, exitUnavailable)
+	if got := command(t, "run", "--addr", addr, "--timeout", "500ms", "--checkpoint-dir", dir, "lost", "true"); got.code != cli.ExitUnavailable {
+		t.Errorf("got %+v, want code %d", got, cli.ExitUnavailable)
 	}
 	if again, err := os.ReadFile(filepath.Join(dir, "a")); err != nil || string(again) != string(left) {
 		t.Errorf("got %q, %v, want %q still", again, err, left)

@@ -15,6 +15,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/tokens"
 )
@@ -181,14 +183,14 @@ func testRunHeld(t *testing.T, addr string) {
 	h := startRun(t, addr, append([]string{"held"}, held...)...)
 	h.line()
 	got := command(t, "run", "--addr", addr, "--wait", "0", "held", "true")
-	if got.code != exitHeld || !strings.Contains(got.stderr, `lease "held" is held by sh on `) || strings.Count(got.stderr, "\n") != 1 {
-		t.Errorf("got %+v, want code %d and one line that names the holder", got, exitHeld)
+	if got.code != cli.ExitHeld || !strings.Contains(got.stderr, `lease "held" is held by sh on `) || strings.Count(got.stderr, "\n") != 1 {
+		t.Errorf("got %+v, want code %d and one line that names the holder", got, cli.ExitHeld)
 	}
 	if got := command(t, "run", "--addr", addr, "--held-exit", "0", "held", "-q", "false"); got != (result{}) {
 		t.Errorf("with --held-exit 0 -q: got %+v, want nothing", got)
 	}
-	if got := command(t, "run", "--addr", addr, "--wait", "1s", "held", "-q", "false"); got.code != exitHeld {
-		t.Errorf("with --wait 1s: got %+v, want code %d", got, exitHeld)
+	if got := command(t, "run", "--addr", addr, "--wait", "1s", "held", "-q", "false"); got.code != cli.ExitHeld {
+		t.Errorf("with --wait 1s: got %+v, want code %d", got, cli.ExitHeld)
 	}
 	os.Remove(file)
 	if got := h.code(); got != 0 {
@@ -262,7 +264,7 @@ func testRunSignalsWhileWaiting(t *testing.T, addr string) {
 	}
 }
 
-func leaseStatus(t *testing.T, addr, name string) (view leaseView) {
+func leaseStatus(t *testing.T, addr, name string) (view leasecmd.LeaseView) {
 	t.Helper()
 	got := command(t, "status", name, "--addr", addr, "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
@@ -274,7 +276,7 @@ func leaseStatus(t *testing.T, addr, name string) (view leaseView) {
 // The lease is released if exec fails.
 func testRunNoInterpreter(t *testing.T, addr string) {
 	script := filepath.Join(t.TempDir(), "script")
-	for text, want := range map[string]int{"#!/no/such/interpreter\n": exitNotFound, "neither script nor program": exitNotExecutable} {
+	for text, want := range map[string]int{"#!/no/such/interpreter\n": cli.ExitNotFound, "neither script nor program": cli.ExitNotExecutable} {
 		if err := os.WriteFile(script, []byte(text), 0o755); err != nil {
 			t.Fatal(err)
 		}
@@ -292,9 +294,9 @@ func testRunNoInterpreter(t *testing.T, addr string) {
 
 func TestRunWithoutCluster(t *testing.T) {
 	got := command(t, "run", "--addr", nowhere, "--timeout", "500ms", "--wait", "forever", "job", "true")
-	if got.code != exitUnavailable || strings.Count(got.stderr, "\n") != 1 ||
+	if got.code != cli.ExitUnavailable || strings.Count(got.stderr, "\n") != 1 ||
 		!strings.Contains(got.stderr, nowhere) || !strings.Contains(got.stderr, "--timeout") {
-		t.Errorf("got %+v, want code %d and one line with the address and the timeout", got, exitUnavailable)
+		t.Errorf("got %+v, want code %d and one line with the address and the timeout", got, cli.ExitUnavailable)
 	}
 	h := startRun(t, nowhere, "--timeout", "60s", "job", "true")
 	eventually(t, 30*time.Second, "the retry is reported", func() bool { return strings.Contains(h.stderr.String(), "connection refused; retrying\n") })
@@ -331,8 +333,8 @@ func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 	if got := h.line(); got != "terminated" {
 		t.Errorf("command printed %q, want its SIGTERM message", got)
 	}
-	if got := h.code(); got != exitLost {
-		t.Errorf("got code %d, want %d", got, exitLost)
+	if got := h.code(); got != cli.ExitLost {
+		t.Errorf("got code %d, want %d", got, cli.ExitLost)
 	}
 	if got := h.stderr.String(); !strings.Contains(got, `run lost: command terminated: lease lost`) || !strings.Contains(got, "connection refused") || strings.Count(got, "coordd: ") != 1 {
 		t.Errorf("got %q, want one line with the loss and its cause despite -q", got)
@@ -351,8 +353,8 @@ func TestRunTerminatesCommandOnBreak(t *testing.T) {
 	if got := h.line(); got != "terminated" {
 		t.Errorf("command printed %q, want its SIGTERM message", got)
 	}
-	if got := h.code(); got != exitLost {
-		t.Errorf("got code %d, want %d", got, exitLost)
+	if got := h.code(); got != cli.ExitLost {
+		t.Errorf("got code %d, want %d", got, cli.ExitLost)
 	}
 	if got := h.stderr.String(); !strings.Contains(got, "an operator has broken it") {
 		t.Errorf("got %q, want the break as the cause", got)
@@ -384,7 +386,7 @@ func TestRunLeavesNoWriter(t *testing.T) {
 			command := child(t, child(t, h.Process.Pid))
 			h.signal(unix.SIGSTOP)
 			unix.Kill(command, unix.SIGSTOP)
-		}, exitLost, 1},
+		}, cli.ExitLost, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

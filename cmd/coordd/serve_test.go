@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
@@ -51,7 +53,7 @@ func (s *testCluster) args(i int) []string {
 func (s *testCluster) all() string { return strings.Join(s.addrs, ",") }
 
 // ready waits until leases are granted by a cluster of three voters.
-func (s *testCluster) ready(timeout time.Duration) (view clusterView) {
+func (s *testCluster) ready(timeout time.Duration) (view admincmd.ClusterView) {
 	s.t.Helper()
 	eventually(s.t, timeout, "three voters, one of them serves", func() (ok bool) {
 		view, ok = clusterStatus(s.t, s.all())
@@ -64,8 +66,8 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 	s := newTestCluster(t)
 	s.start(0)
 	s.members[0].waitOutput("waiting to found a cluster", 10*time.Second)
-	if got := command(t, "status", "--addr", s.all(), "--timeout", "1s"); got.code != exitUnavailable || got.stderr == "" {
-		t.Errorf("got %+v before there is a cluster, want code %d and a reason", got, exitUnavailable)
+	if got := command(t, "status", "--addr", s.all(), "--timeout", "1s"); got.code != cli.ExitUnavailable || got.stderr == "" {
+		t.Errorf("got %+v before there is a cluster, want code %d and a reason", got, cli.ExitUnavailable)
 	}
 	s.start(1)
 	s.start(2)
@@ -76,7 +78,7 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 		t.Fatalf("got leader %q, want one of %v", before.LeaderAddress, s.addrs)
 	}
 	s.members[leader].signal(syscall.SIGTERM)
-	var after clusterView
+	var after admincmd.ClusterView
 	eventually(t, 5*time.Second, "another leader", func() (ok bool) {
 		after, ok = clusterStatus(t, s.all())
 		return ok && after.Leader != before.Leader
@@ -92,7 +94,7 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 	eventually(t, 10*time.Second, "the member is back under its server id", func() bool {
 		view, ok := clusterStatus(t, s.all())
 		return ok && slices.Equal(serverIDs(view), serverIDs(before)) &&
-			!slices.ContainsFunc(view.Members, func(m memberView) bool { return !m.Reachable })
+			!slices.ContainsFunc(view.Members, func(m admincmd.MemberView) bool { return !m.Reachable })
 	})
 }
 
@@ -129,7 +131,7 @@ func TestIsolatedLeaderStops(t *testing.T) {
 	}
 }
 
-func serverIDs(view clusterView) []string {
+func serverIDs(view admincmd.ClusterView) []string {
 	var ids []string
 	for _, m := range view.Members {
 		ids = append(ids, m.ServerID)
@@ -140,7 +142,7 @@ func serverIDs(view clusterView) []string {
 
 func TestServeNeedsJoinOrBootstrap(t *testing.T) {
 	got := command(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:0")
-	if got.code != exitUsage || !strings.Contains(got.stderr, "--join") || !strings.Contains(got.stderr, "bootstrap") {
+	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, "--join") || !strings.Contains(got.stderr, "bootstrap") {
 		t.Errorf("got %+v, want a usage error that names --join and --bootstrap", got)
 	}
 	port := freePorts(t, 1)
@@ -156,8 +158,8 @@ func TestServeAddressInUse(t *testing.T) {
 	defer l.Close()
 	addr := l.Addr().String()
 	got := command(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap")
-	if got.code != exitInternal || !strings.Contains(got.stderr, addr+" is in use") {
-		t.Errorf("got %+v, want code %d and an error that names %s", got, exitInternal, addr)
+	if got.code != cli.ExitInternal || !strings.Contains(got.stderr, addr+" is in use") {
+		t.Errorf("got %+v, want code %d and an error that names %s", got, cli.ExitInternal, addr)
 	}
 }
 
@@ -167,7 +169,7 @@ func TestPublicPlaintextNeedsInsecure(t *testing.T) {
 		"serve", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--log-format", "json",
 		"--listen", fmt.Sprintf("0.0.0.0:%d", port), "--advertise", ports.Loopback(port),
 	}
-	if got := command(t, args...); got.code != exitUsage || !strings.Contains(got.stderr, "--insecure") {
+	if got := command(t, args...); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "--insecure") {
 		t.Errorf("got %+v, want an error that names --insecure", got)
 	}
 	insecure := launch(t, append(args, "--insecure")...)
@@ -186,8 +188,8 @@ func TestStatusWithoutCluster(t *testing.T) {
 	addr := ports.Loopback(freePorts(t, 1))
 	startTime := time.Now()
 	got := command(t, "status", "--addr", addr, "--timeout", "500ms")
-	if got.code != exitUnavailable || !strings.Contains(got.stderr, addr) || strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {
-		t.Errorf("got %+v, want code %d and one line that names %s", got, exitUnavailable, addr)
+	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, addr) || strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {
+		t.Errorf("got %+v, want code %d and one line that names %s", got, cli.ExitUnavailable, addr)
 	}
 	if took := time.Since(startTime); took > 5*time.Second {
 		t.Errorf("took %v, want about the --timeout", took)

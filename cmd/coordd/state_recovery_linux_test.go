@@ -16,7 +16,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/cmd/coordd/internal/statecmd"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -54,7 +57,7 @@ func (q *twoSites) ready(nodes ...int) {
 }
 
 // checkpoint reads a checkpoint from node i.
-func (q *twoSites) checkpoint(i int, key string, flags ...string) (v checkpointView) {
+func (q *twoSites) checkpoint(i int, key string, flags ...string) (v statecmd.CheckpointView) {
 	q.t.Helper()
 	args := append([]string{"checkpoint", "get", nightly, "--name", key, "--addr", q.addrs[i], "-o", "json"}, flags...)
 	got := inProcess(q.t, args...)
@@ -79,7 +82,7 @@ func (q *twoSites) put(addr, token, key, value string, flags ...string) result {
 // acquire acquires the lease through node i, without renewing it.
 func (q *twoSites) acquire(i int, flags ...string) (token string) {
 	q.t.Helper()
-	var view acquiredView
+	var view leasecmd.AcquiredView
 	got := command(q.t, append([]string{"lease", "acquire", nightly, "--addr", q.addrs[i], "-o", "json"}, flags...)...)
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
 		q.t.Fatalf("lease acquire: got %+v (%v)", got, err)
@@ -155,7 +158,7 @@ func (h *wrapper) killTree(received int) (last int) {
 }
 
 // savedCounts returns files a and b from a checkpoint.
-func savedCounts(t *testing.T, v checkpointView) (a, b string) {
+func savedCounts(t *testing.T, v statecmd.CheckpointView) (a, b string) {
 	t.Helper()
 	if v.Winner == nil {
 		return "", ""
@@ -215,8 +218,8 @@ func TestJobResumesAfterSiteLoss(t *testing.T) {
 	if token <= old {
 		t.Errorf("got token %v after %v", token, old)
 	}
-	if got := q.put(q.addrs[2], old.String(), "dir", "late"); got.code != exitLost || !strings.Contains(got.stderr, token.String()) {
-		t.Errorf("late: got %+v, want code %d and token %v", got, exitLost, token)
+	if got := q.put(q.addrs[2], old.String(), "dir", "late"); got.code != cli.ExitLost || !strings.Contains(got.stderr, token.String()) {
+		t.Errorf("late: got %+v, want code %d and token %v", got, cli.ExitLost, token)
 	}
 
 	q.start(0, 1)
@@ -243,7 +246,7 @@ func TestJobResumesAfterSiteLoss(t *testing.T) {
 }
 
 // siblingValues returns the winner's value, followed by the conflicting ones.
-func siblingValues(v checkpointView) (all []string) {
+func siblingValues(v statecmd.CheckpointView) (all []string) {
 	if v.Winner != nil {
 		all = append(all, string(v.Winner.Data))
 	}
@@ -287,11 +290,11 @@ func TestFormerHolderWriteBecomesConflict(t *testing.T) {
 	if got := q.put(q.addrs[0], token, "value", "two", "--confirm", "local"); got.code != 0 {
 		t.Errorf("the next holder: got %+v, want it saved", got)
 	}
-	if got := q.put(q.addrs[2], old, "value", "zombie"); got.code != exitUnavailable || !strings.Contains(got.stderr, "stored here only") {
-		t.Errorf("former holder: got %+v, want code %d for an unconfirmed write", got, exitUnavailable)
+	if got := q.put(q.addrs[2], old, "value", "zombie"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "stored here only") {
+		t.Errorf("former holder: got %+v, want code %d for an unconfirmed write", got, cli.ExitUnavailable)
 	}
-	if got := q.put(q.addrs[1], old, "value", "late"); got.code != exitLost {
-		t.Errorf("former holder at an up-to-date node: got %+v, want code %d", got, exitLost)
+	if got := q.put(q.addrs[1], old, "value", "late"); got.code != cli.ExitLost {
+		t.Errorf("former holder at an up-to-date node: got %+v, want code %d", got, cli.ExitLost)
 	}
 
 	q.network.heal()
@@ -302,8 +305,8 @@ func TestFormerHolderWriteBecomesConflict(t *testing.T) {
 		if got.code != 0 || got.stdout != "two" || !strings.Contains(got.stderr, "in conflict") || !strings.Contains(got.stderr, old) {
 			t.Errorf("%s: got %+v, want two and a conflict with token %s", name, got, old)
 		}
-		if got := q.put(q.addrs[i], old, "value", "late"); got.code != exitLost {
-			t.Errorf("late, at %s: got %+v, want code %d", name, got, exitLost)
+		if got := q.put(q.addrs[i], old, "value", "late"); got.code != cli.ExitLost {
+			t.Errorf("late, at %s: got %+v, want code %d", name, got, cli.ExitLost)
 		}
 	}
 
@@ -333,8 +336,8 @@ func TestRestoreNeedsCompleteRead(t *testing.T) {
 	}
 	q.kill(1, 2)
 	got, dir := run(`echo started`, "--restore-wait", "4s")
-	if got.code != exitUnavailable || got.stdout != "" || !strings.Contains(got.stderr, "n2, n3") || !strings.Contains(got.stderr, "--restore any") {
-		t.Errorf("got %+v, want code %d with n2 and n3 missing", got, exitUnavailable)
+	if got.code != cli.ExitUnavailable || got.stdout != "" || !strings.Contains(got.stderr, "n2, n3") || !strings.Contains(got.stderr, "--restore any") {
+		t.Errorf("got %+v, want code %d with n2 and n3 missing", got, cli.ExitUnavailable)
 	}
 	if all, _ := filepath.Glob(filepath.Join(dir, "[^.]*")); len(all) > 0 {
 		t.Errorf("%v was restored", all)
@@ -348,7 +351,7 @@ func TestRestoreNeedsCompleteRead(t *testing.T) {
 	}
 	got = command(t, "run", nightly, "--addr", q.addrs[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--",
 		binary(t), "checkpoint", "put", nightly, tempFile(t, "38"), "--addr", q.addrs[0], "--confirm", "local", "-o", "json")
-	var put checkpointView
+	var put statecmd.CheckpointView
 	if err := json.Unmarshal([]byte(got.stdout), &put); err != nil || got.code != 0 || put.Complete || string(put.Winner.Data) != "38" {
 		t.Errorf("put: got %+v, want success after an incomplete read", got)
 	}
@@ -385,7 +388,7 @@ func (p *putLoop) put(key string) {
 	switch got := p.q.put(strings.Join(p.q.addrs, ","), p.token, key, key); got.code {
 	case 0:
 		p.confirmed = append(p.confirmed, key)
-	case exitUnavailable:
+	case cli.ExitUnavailable:
 		p.others = append(p.others, key+": "+got.stderr)
 	default:
 		p.q.t.Errorf("put %s: got %+v", key, got)

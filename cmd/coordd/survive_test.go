@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -47,7 +48,7 @@ func TestLeasesSurviveTheirLeader(t *testing.T) {
 	c.connect(clients, s.addrs, own)
 	k := newKeeper(c, c.name(0))
 	startTime := time.Now()
-	at := func(after time.Duration) { sleep(t.Context(), time.Until(startTime.Add(after))) }
+	at := func(after time.Duration) { cli.Sleep(t.Context(), time.Until(startTime.Add(after))) }
 	c.start(clients - 1)
 	for _, after := range []time.Duration{3 * time.Second, 7 * time.Second} {
 		at(after)
@@ -60,7 +61,7 @@ func TestLeasesSurviveTheirLeader(t *testing.T) {
 	at(24 * time.Second)
 	s.kill()
 	for at(load); c.grants.Load() < minGrants && time.Since(startTime) < longest; {
-		sleep(t.Context(), 100*time.Millisecond)
+		cli.Sleep(t.Context(), 100*time.Millisecond)
 	}
 	c.end()
 

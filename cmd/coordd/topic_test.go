@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/statecmd"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -36,15 +38,15 @@ func TestTopicUsage(t *testing.T) {
 		{"serve with large values", []string{"serve", "--name", "n1", "--data-dir", "d", "--join", nowhere, "--checkpoint-value-bytes", "2000000"}, `invalid --checkpoint-value-bytes "2000000": want 1 to 1048576`},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			if got := inProcess(t, c.args...); got.code != exitUsage || !strings.Contains(got.stderr, c.want) {
-				t.Errorf("got %+v, want code %d and %q", got, exitUsage, c.want)
+			if got := inProcess(t, c.args...); got.code != cli.ExitUsage || !strings.Contains(got.stderr, c.want) {
+				t.Errorf("got %+v, want code %d and %q", got, cli.ExitUsage, c.want)
 			}
 		})
 	}
-	if got := inProcess(t, "topic", "tail", "stock", "--addr", nowhere, "--timeout", "300ms"); got.code != exitUnavailable || !strings.Contains(got.stderr, "gave up after 300ms (--timeout)") {
+	if got := inProcess(t, "topic", "tail", "stock", "--addr", nowhere, "--timeout", "300ms"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "gave up after 300ms (--timeout)") {
 		t.Errorf("got %+v, want a timeout", got)
 	}
-	if got := inProcess(t, "topic", "tail", "stock", "--follow", "--addr", nowhere, "--timeout", "300ms"); got.code != exitUnavailable || !strings.Contains(got.stderr, "gave up after 300ms (--timeout)") {
+	if got := inProcess(t, "topic", "tail", "stock", "--follow", "--addr", nowhere, "--timeout", "300ms"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "gave up after 300ms (--timeout)") {
 		t.Errorf("got %+v, want a timeout", got)
 	}
 }
@@ -55,7 +57,7 @@ func TestTopicsAndEventsReachAllMembers(t *testing.T) {
 	dev.waitOutput("Type this in two other terminals", 15*time.Second)
 	at := func(i int) string { return ports.Loopback(port + i*portStep) }
 	t.Setenv("COORDD_ADDR", at(0))
-	publish := func(node int, text string, flags ...string) (view publishedView) {
+	publish := func(node int, text string, flags ...string) (view statecmd.PublishedView) {
 		t.Helper()
 		got := command(t, append([]string{"topic", "publish", "stock", tempFile(t, text), "--addr", at(node), "-o", "json"}, flags...)...)
 		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
@@ -71,7 +73,7 @@ func TestTopicsAndEventsReachAllMembers(t *testing.T) {
 	if got := command(t, "topic", "tail", "stock", "--addr", at(2)); got.code != 0 || got.stdout != "one\ntwo\n" {
 		t.Errorf("got %+v, want both in order", got)
 	}
-	var line messageView
+	var line statecmd.MessageView
 	got := command(t, "topic", "tail", "stock", "--addr", at(2), "--from", one.Position, "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &line); err != nil || line.ID != two.ID || line.Position != two.Position || string(*line.Payload) != "two\n" || line.Node != "n2" || line.Site != "dev" || line.At == nil {
 		t.Errorf("got %+v (%v), want the second message", got, err)
@@ -82,7 +84,7 @@ func TestTopicsAndEventsReachAllMembers(t *testing.T) {
 	if got := command(t, "topic", "tail", "stock"); got.code != 0 || got.stdout != "more\nmore\nmore\n" || !strings.Contains(got.stderr, "2 messages were missed") {
 		t.Errorf("got %+v, want three messages and the missed count", got)
 	}
-	var list topicsView
+	var list statecmd.TopicsView
 	got = command(t, "topic", "list", "st", "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &list); err != nil || len(list.Topics) != 1 || list.Topics[0].Topic != "stock" || list.Topics[0].Messages != 3 || list.Topics[0].Position != two.Position {
 		t.Errorf("got %+v (%v), want the one topic, with its position %s", got, err, two.Position)
@@ -116,7 +118,7 @@ func testDevEvents(t *testing.T, socket string) {
 		return granted >= 0 && granted < released
 	})
 	follower := launch(t, "events", "--follow")
-	if got := command(t, "checkpoint", "put", "nightly", tempFile(t, "37"), "--token", "7"); got.code != exitLost {
+	if got := command(t, "checkpoint", "put", "nightly", tempFile(t, "37"), "--token", "7"); got.code != cli.ExitLost {
 		t.Errorf("got %+v, want it rejected", got)
 	}
 	if got := command(t, "failover", "--to", "fallback", "--admin-socket", socket); got.code != 0 {
@@ -144,7 +146,7 @@ func testDevEvents(t *testing.T, socket string) {
 		follower.waitOutput(w, 10*time.Second)
 	}
 	for _, line := range strings.Split(strings.TrimSpace(logs("-o", "json")), "\n") {
-		var v eventView
+		var v statecmd.EventView
 		if err := json.Unmarshal([]byte(line), &v); err != nil || v.Source == "" || v.Kind == "" {
 			t.Errorf("got %s (%v), want an event", line, err)
 		}

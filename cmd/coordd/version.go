@@ -7,12 +7,13 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/version"
 	leasetable "github.com/coordd/coordd/leases/table"
 )
 
 func newVersion() *cobra.Command {
-	var out output
+	var out cli.Output
 	cmd := &cobra.Command{
 		Use:   "version",
 		Short: "Show the version",
@@ -21,10 +22,10 @@ func newVersion() *cobra.Command {
   coordd version -o json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return out.print(cmd.OutOrStdout(), newVersionView())
+			return out.Print(cmd.OutOrStdout(), newVersionView())
 		},
 	}
-	out.register(cmd)
+	out.Register(cmd)
 	return cmd
 }
 
@@ -51,8 +52,8 @@ func newVersionView() versionView {
 	}
 }
 
-func (v versionView) writeText(w io.Writer) {
-	writeFields(w,
+func (v versionView) WriteText(w io.Writer) {
+	cli.WriteFields(w,
 		"coordd", v.Release,
 		"commit", v.Commit,
 		"built by", v.Go+" for "+v.Platform,

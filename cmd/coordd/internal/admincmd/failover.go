@@ -1,0 +1,157 @@
+package admincmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
+)
+
+// Values of failover --to.
+const (
+	ToFallback = "fallback"
+	ToRaft     = "raft"
+)
+
+// NewFailover returns the failover command.
+func NewFailover() *cobra.Command {
+	var (
+		op  cli.AdminFlags
+		out cli.Output
+		to  = cli.Choice{Options: []string{ToFallback, ToRaft}}
+	)
+	cmd := &cobra.Command{
+		Use:   "failover --to fallback|raft",
+		Short: "Switch to fallback mode, or back to Raft",
+		Long: `--to fallback moves the leases to the arbiter, so that you can stop a majority of
+the members. The cluster stays pinned there until you run --to raft. Grants pause
+briefly, and holders keep their leases and tokens.`,
+		Example: `  coordd failover --to fallback --data-dir /var/lib/coordd
+  coordd failover --to raft --data-dir /var/lib/coordd`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if to.Value == "" {
+				return cli.Usagef("--to (or %s) is required: pass %s or %s", cli.EnvName("to"), ToFallback, ToRaft)
+			}
+			view := FailoverView{To: to.Value}
+			what := "switching to fallback mode"
+			if to.Value == ToRaft {
+				what = "switching to Raft"
+			}
+			defer showProgress(cmd.ErrOrStderr(), what, op.Timeout)()
+			err := op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
+				resp, err := c.Handover(ctx, &adminv1.HandoverRequest{To: to.Value})
+				view.Epoch, view.TookMS = resp.GetEpoch(), resp.GetPauseMs()
+				return err
+			})
+			if err != nil {
+				return err
+			}
+			return out.Print(cmd.OutOrStdout(), view)
+		},
+	}
+	cmd.Flags().Var(&to, "to", "target mode (required)")
+	op.Register(cmd.Flags(), failoverTimeout)
+	out.Register(cmd)
+	return cmd
+}
+
+// failoverTimeout allows for an authority lease to expire and for several writes to each shard.
+const failoverTimeout = 2 * time.Minute
+
+type FailoverView struct {
+	To     string `json:"to"`
+	Epoch  uint32 `json:"epoch"`
+	TookMS uint32 `json:"took_ms"`
+}
+
+func (v FailoverView) WriteText(w io.Writer) {
+	summary := "switched to Raft"
+	if v.To == ToFallback {
+		summary = "switched to fallback mode"
+	}
+	fmt.Fprintf(w, "%s in epoch %d; grants paused for %v\n", summary, v.Epoch, cli.Milliseconds(v.TookMS))
+}
+
+// NewTakeover returns the takeover command.
+func NewTakeover() *cobra.Command {
+	var (
+		op    cli.AdminFlags
+		out   cli.Output
+		force bool
+	)
+	cmd := &cobra.Command{
+		Use:   "takeover --force",
+		Short: "Force a takeover after losing all takeover candidates",
+		Long: `Switches the cluster to fallback mode from the local node. Use it only if every
+takeover candidate is permanently lost. If they are merely cut off from the
+arbiter, both sides may grant the same lease, and only fencing protects your data.`,
+		Example: `  coordd arbiter show    # lists the candidates
+  coordd takeover --force --data-dir /var/lib/coordd`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if !force {
+				return cli.Usagef("--force is required to confirm that all takeover candidates are permanently lost; coordd arbiter show lists them")
+			}
+			var view takeoverView
+			defer showProgress(cmd.ErrOrStderr(), "waiting for the authority lease to expire", op.Timeout)()
+			err := op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
+				resp, err := c.Takeover(ctx, &adminv1.TakeoverRequest{})
+				view.Epoch = resp.GetEpoch()
+				return err
+			})
+			if errors.Is(err, leases.ErrUnknownOutcome) {
+				err = fmt.Errorf("%w; coordd authority history shows whether the takeover happened", err)
+			}
+			if err != nil {
+				return err
+			}
+			return out.Print(cmd.OutOrStdout(), view)
+		},
+	}
+	cmd.Flags().BoolVar(&force, "force", false, "confirm that all takeover candidates are permanently lost")
+	op.Register(cmd.Flags(), failoverTimeout)
+	out.Register(cmd)
+	return cmd
+}
+
+type takeoverView struct {
+	Epoch uint32 `json:"epoch"`
+}
+
+func (v takeoverView) WriteText(w io.Writer) {
+	fmt.Fprintf(w, "took over in epoch %d; coordd status shows when new grants resume\n", v.Epoch)
+}
+
+// showProgress shows the elapsed time if w is a terminal. The returned function erases it.
+func showProgress(w io.Writer, what string, timeout time.Duration) (end func()) {
+	file, ok := w.(*os.File)
+	if !ok || !cli.IsTerminal(file) {
+		return func() {}
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		const clearLine = "\r\x1b[K"
+		c := clock.System()
+		startTime := c.Now()
+		for next := startTime; clock.Wait(ctx, c, next) == nil; next = next.Add(time.Second) {
+			fmt.Fprintf(w, "%s%s: %v of at most %v", clearLine, what, next.Sub(startTime), timeout)
+		}
+		fmt.Fprint(w, clearLine)
+	}()
+	return func() {
+		cancel()
+		<-done
+	}
+}

@@ -1,0 +1,267 @@
+// Package admincmd implements the commands that inspect and administer a running cluster.
+package admincmd
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"text/tabwriter"
+
+	"github.com/spf13/cobra"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// NewStatus returns the status command.
+func NewStatus() *cobra.Command {
+	var (
+		conn cli.ClientFlags
+		out  cli.Output
+	)
+	cmd := &cobra.Command{
+		Use:   "status [NAME]",
+		Short: "Show the cluster's status, or a lease",
+		Long: `Shows the leader, the members and the arbiter. If the cluster cannot grant leases,
+it prints the reason and exits with 69. With NAME, it acts as coordd lease get.`,
+		Example: `  coordd status
+  coordd status nightly
+  coordd status --addr 10.0.0.1:7420,10.0.0.2:7420 -o json`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) == 1 {
+				return leasecmd.PrintLease(cmd, &conn, out, args[0])
+			}
+			resp, err := conn.Status(cmd.Context(), func(*coorddv1.StatusResponse) bool { return true })
+			if err != nil {
+				return err
+			}
+			return printCluster(cmd.OutOrStdout(), out, resp)
+		},
+		ValidArgsFunction: cli.CompleteLease,
+	}
+	conn.Register(cmd.Flags())
+	out.Register(cmd)
+	return cmd
+}
+
+func printCluster(w io.Writer, out cli.Output, resp *coorddv1.StatusResponse) error {
+	view := viewCluster(resp.GetCluster())
+	if err := out.Print(w, view); err != nil {
+		return err
+	}
+	if !view.Serving {
+		return cli.Exit(cli.ExitUnavailable, errors.New("cannot grant leases: "+view.reason()))
+	}
+	return nil
+}
+
+// ClusterView is the output of coordd status.
+type ClusterView struct {
+	Serving           bool         `json:"serving"`
+	Cluster           string       `json:"cluster,omitempty"`
+	Leader            string       `json:"leader,omitempty"`
+	LeaderAddress     string       `json:"leader_address,omitempty"`
+	Term              uint64       `json:"term"`
+	Epoch             uint32       `json:"epoch"`
+	Revision          uint64       `json:"revision"`
+	Leases            uint64       `json:"leases"`
+	Waiters           *uint64      `json:"waiters,omitempty"` // known only to a serving node
+	ElectionTimeoutMS uint32       `json:"election_timeout_ms"`
+	Members           []MemberView `json:"members"`
+	ReportedBy        string       `json:"reported_by"`
+	Release           string       `json:"release"`
+	State             string       `json:"state,omitempty"`
+	Drills            bool         `json:"drills,omitempty"` // the responding node has --enable-drills
+
+	Authority *authorityView `json:"authority,omitempty"` // nil without an arbiter
+	JobState  *jobStateView  `json:"job_state,omitempty"` // nil until the responding node has joined
+}
+
+type MemberView struct {
+	Name        string `json:"name"`
+	ServerID    string `json:"server_id"`
+	Address     string `json:"address"`
+	Site        string `json:"site,omitempty"`
+	Voter       bool   `json:"voter"`
+	Leader      bool   `json:"leader"`
+	Reachable   bool   `json:"reachable"`
+	RoundTripUS uint32 `json:"round_trip_us,omitempty"`
+	Note        string `json:"note,omitempty"`
+	Unsynced    bool   `json:"unsynced,omitempty"`
+}
+
+func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
+	view := ClusterView{
+		Serving:           c.GetServing(),
+		Cluster:           c.GetCluster(),
+		Leader:            c.GetLeader(),
+		LeaderAddress:     c.GetLeaderAddress(),
+		Term:              c.GetTerm(),
+		Epoch:             c.GetEpoch(),
+		Revision:          c.GetRevision(),
+		Leases:            c.GetLeases(),
+		ElectionTimeoutMS: c.GetElectionTimeoutMs(),
+		Members:           []MemberView{},
+		ReportedBy:        c.GetNode(),
+		Release:           c.GetVersion(),
+		State:             c.GetState(),
+		Drills:            c.GetDrills(),
+		Authority:         viewAuthority(c.GetAuthority()),
+		JobState:          viewJobState(c.GetJobState()),
+	}
+	view.Serving = view.Serving && !view.Authority.inGracePeriod() // no new grants in a grace period
+	if view.Serving {
+		view.Waiters = new(c.GetWaiters())
+	}
+	for _, m := range c.GetMembers() {
+		view.Members = append(view.Members, MemberView{
+			Name:        m.GetName(),
+			ServerID:    m.GetServerId(),
+			Address:     m.GetAddress(),
+			Site:        m.GetSite(),
+			Voter:       m.GetVoter(),
+			Leader:      m.GetLeader(),
+			Reachable:   m.GetReachable(),
+			RoundTripUS: m.GetRoundTripUs(),
+			Note:        m.GetNote(),
+			Unsynced:    m.GetUnsynced(),
+		})
+	}
+	slices.SortStableFunc(view.Members, func(a, b MemberView) int { return strings.Compare(a.Name, b.Name) })
+	return view
+}
+
+// reason explains why the cluster cannot grant leases.
+func (v ClusterView) reason() string {
+	var reason string
+	arbiter := v.Authority.reason(v.isLeader())
+	switch {
+	case v.ReportedBy == "":
+		return "no node responded"
+	case arbiter != "":
+		reason = arbiter
+	case v.Leader == "":
+		reason = "no leader" + v.quorum()
+	case v.isLeader():
+		reason = "the leader is not serving yet"
+	default:
+		reason = v.Leader + " at " + v.LeaderAddress + " is the leader but does not respond"
+	}
+	return fmt.Sprintf("%s; node %s: %s", reason, v.ReportedBy, orNone(v.State))
+}
+
+// isLeader reports whether the responding node is the leader.
+func (v ClusterView) isLeader() bool { return v.Leader != "" && v.Leader == v.ReportedBy }
+
+// quorum describes a missing quorum. It returns "" if enough voters are reachable.
+func (v ClusterView) quorum() string {
+	voters, reachable := 0, 0
+	for _, m := range v.Members {
+		if m.Voter {
+			voters++
+			if m.Reachable {
+				reachable++
+			}
+		}
+	}
+	if reachable > voters/2 || voters == 0 {
+		return ""
+	}
+	return fmt.Sprintf(" (%d of %d voters reachable, %d needed)", reachable, voters, voters/2+1)
+}
+
+func (v ClusterView) WriteText(w io.Writer) {
+	held := fmt.Sprintf("%d held", v.Leases)
+	if v.Waiters != nil {
+		held += fmt.Sprintf(", %d waiting", *v.Waiters)
+	}
+	leader := v.Leader
+	if leader != "" {
+		leader += fmt.Sprintf(" at %s, term %d, epoch %d", v.LeaderAddress, v.Term, v.Epoch)
+	}
+	reporter := v.ReportedBy + ", release " + v.Release
+	if v.State != "" {
+		reporter += ", " + v.State
+	}
+	grants := yesNo(v.Serving)
+	if v.Serving {
+		grants += v.Authority.modeSuffix()
+	}
+	pairs := []string{"grants leases", grants, "leader", orNone(leader), "leases", held}
+	pairs = append(pairs, v.Authority.fields(v.isLeader())...)
+	pairs = append(pairs,
+		"cluster", orNone(v.Cluster),
+		"election timeout", cli.Milliseconds(v.ElectionTimeoutMS).String(),
+		"reported by", reporter)
+	if v.Drills {
+		pairs = append(pairs, "DRILLS", "enabled on "+v.ReportedBy+" (--enable-drills): any client can partition or restart it")
+	}
+	cli.WriteFields(w, pairs...)
+	v.writeMembers(w)
+	v.JobState.WriteText(w)
+}
+
+func (v ClusterView) writeMembers(w io.Writer) {
+	if len(v.Members) == 0 {
+		return
+	}
+	fmt.Fprintln(w)
+	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	defer t.Flush()
+	fmt.Fprintln(t, "MEMBER\tADDRESS\tSITE\tROLE\tREACHABLE\tROUND TRIP\tNOTE")
+	for _, m := range v.Members {
+		fmt.Fprintln(t, strings.TrimRight(strings.Join(
+			[]string{m.Name, m.Address, dash(m.Site), m.role(), yesNo(m.Reachable), m.roundTrip(), m.note()}, "\t"), "\t"))
+	}
+}
+
+func (m MemberView) role() string {
+	switch {
+	case m.Leader:
+		return "leader"
+	case m.Voter:
+		return "voter"
+	default:
+		return "non-voter"
+	}
+}
+
+// note omits the sync state of an unreachable member, which may be outdated.
+func (m MemberView) note() string {
+	if !m.Unsynced || !m.Reachable {
+		return m.Note
+	}
+	return strings.TrimPrefix(m.Note+"; not synced", "; ")
+}
+
+func (m MemberView) roundTrip() string {
+	if m.RoundTripUS == 0 || !m.Reachable { // the last measurement is outdated
+		return "-"
+	}
+	return fmt.Sprintf("%.1fms", float64(m.RoundTripUS)/1000)
+}
+
+func orNone(s string) string {
+	if s == "" {
+		return "none"
+	}
+	return s
+}
+
+func dash(s string) string {
+	if s == "" {
+		return "-"
+	}
+	return s
+}
+
+func yesNo(b bool) string {
+	if b {
+		return "yes"
+	}
+	return "no"
+}

@@ -1,0 +1,127 @@
+package cli
+
+import (
+	"context"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// DefaultAddr is where a member listens, and a client connects, by default.
+const DefaultAddr = "127.0.0.1:7420"
+
+// ClientFlags holds the flags of commands that connect to a cluster.
+type ClientFlags struct {
+	Addrs   Addresses
+	Timeout time.Duration // limits the search for a serving node
+	tls     TLSFlags
+}
+
+func (c *ClientFlags) Register(fs *pflag.FlagSet) {
+	c.Addrs = Addresses{DefaultAddr}
+	fs.Var(&c.Addrs, "addr", "addresses of one or more members")
+	fs.DurationVar(&c.Timeout, "timeout", 15*time.Second, "time limit for reaching the cluster")
+	c.tls.Register(fs)
+}
+
+// Dial returns a connection to the cluster. It connects on first use.
+func (c *ClientFlags) Dial() (*transport.Conn, error) {
+	if c.Timeout <= 0 {
+		return nil, Usagef("invalid --timeout %v: want more than 0s", c.Timeout)
+	}
+	tls, err := c.tls.Load()
+	if err != nil {
+		return nil, err
+	}
+	return transport.Dial(transport.DialConfig{Addrs: c.Addrs, TLS: tls})
+}
+
+// WithClient calls fn with a new client and a context limited by --timeout.
+func (c *ClientFlags) WithClient(ctx context.Context, fn func(context.Context, *client.Client) error) error {
+	conn, err := c.Dial()
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	cl := client.New(conn)
+	defer cl.Close(ctx)
+	ctx, cancel := WithFlagTimeout(ctx, c.Timeout, "--timeout")
+	defer cancel()
+	return fn(ctx, cl)
+}
+
+// Status polls the cluster status until done accepts it. After --timeout it returns the last
+// response, or an error if there was none.
+func (c *ClientFlags) Status(ctx context.Context, done func(*coorddv1.StatusResponse) bool) (*coorddv1.StatusResponse, error) {
+	var last *coorddv1.StatusResponse
+	err := c.Call(ctx, func(ctx context.Context, conn *transport.Conn) error {
+		resp, err := conn.Status(ctx, "")
+		if err != nil {
+			return err
+		}
+		if last = resp; !done(resp) {
+			return leases.ErrUnavailable
+		}
+		return nil
+	})
+	if last != nil && (err == nil || Retryable(err)) {
+		return last, nil
+	}
+	return nil, err
+}
+
+// Call connects to the cluster and retries call until --timeout.
+func (c *ClientFlags) Call(ctx context.Context, call func(context.Context, *transport.Conn) error) error {
+	conn, err := c.Dial()
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return Retry(ctx, c.Timeout, "--timeout", func(ctx context.Context) error { return call(ctx, conn) })
+}
+
+// CallInSession connects to the cluster and retries call in the given session until --timeout.
+func (c *ClientFlags) CallInSession(ctx context.Context, session leases.ID, call func(context.Context, leases.Session) error) error {
+	return c.Call(ctx, func(ctx context.Context, conn *transport.Conn) error { return inSession(ctx, conn, session, call) })
+}
+
+// inSession makes one call on a new stream to the serving node. Leases outlive the stream.
+func inSession(ctx context.Context, b leases.Backend, session leases.ID, call func(context.Context, leases.Session) error) error {
+	s, err := b.Open(ctx, session, func(leases.Event) {})
+	if err != nil {
+		return err
+	}
+	defer s.Close()
+	ctx, cancel := WithRequestTimeout(ctx)
+	defer cancel()
+	return call(ctx, s)
+}
+
+// TLSFlags holds the flags for mutual TLS.
+type TLSFlags struct{ cert, key, ca string }
+
+func (f *TLSFlags) Register(fs *pflag.FlagSet) {
+	fs.StringVar(&f.cert, "cert", "", "PEM `file` with the certificate for mutual TLS")
+	fs.StringVar(&f.key, "key", "", "PEM `file` with the certificate's private key")
+	fs.StringVar(&f.ca, "ca", "", "PEM `file` with the trusted certificate authority")
+}
+
+// Load reads the files. It returns nil, for plaintext, if none of the flags is set.
+func (f *TLSFlags) Load() (*transport.TLS, error) {
+	if *f == (TLSFlags{}) {
+		return nil, nil
+	}
+	if f.cert == "" || f.key == "" || f.ca == "" {
+		return nil, Usagef("--cert, --key and --ca must be used together; omit all three for plaintext")
+	}
+	tls, err := transport.LoadTLS(f.cert, f.key, f.ca)
+	if err != nil {
+		return nil, Exit(ExitUsage, err)
+	}
+	return tls, nil
+}

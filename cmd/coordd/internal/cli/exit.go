@@ -1,0 +1,141 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"strings"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// Exit codes, taken from sysexits.h where it has a match.
+const (
+	ExitUsage         = 64  // invalid flag, argument, environment variable or configuration file
+	ExitBadData       = 65  // unreadable register or lock table
+	ExitNeverIssued   = 65  // the cluster never issued the token
+	ExitMissed        = 66  // the requested changes or checkpoint do not exist
+	ExitUnavailable   = 69  // no serving node was reached, or a limit was hit
+	ExitInternal      = 70  // internal error or stalled disk
+	ExitUnsaved       = 74  // the final state of --checkpoint-dir was not saved
+	ExitHeld          = 75  // another client holds the lease
+	ExitLost          = 76  // the lease is lost or not held, or --at-most elapsed
+	ExitNotExecutable = 126 // the command cannot be executed
+	ExitNotFound      = 127 // the command was not found
+)
+
+const exitCodesHelp = `Exit codes:
+      0  success
+      1  drill run: a guarantee failed or could not be checked, or the cluster
+         did not recover
+     64  invalid flag, argument, environment variable or configuration file
+     65  arbiter show: unreadable register
+         fence check: the token was never issued for the lease
+         import: not a lock table, or a token is too large
+     66  lease watch: changes were missed
+         checkpoint get: checkpoint not found
+     69  the cluster or arbiter is unavailable: unreachable, no quorum, wrong
+         cluster, in a grace period or at a limit such as --max-waiters;
+         a write may still have taken effect
+     70  internal error or stalled disk
+     74  run: the final state of --checkpoint-dir was not saved
+     75  another client holds the lease (run: change this with --held-exit)
+         import: locks are still held
+     76  the lease is lost or not held, or the token is stale
+         run: also when --at-most elapsed
+    126  run: the command is not executable
+    127  run: the command was not found
+  128+n  interrupted by signal n
+
+Otherwise coordd run exits with its command's code.`
+
+// ExitError sets the process's exit code. If it wraps no error, nothing is printed.
+type ExitError struct {
+	code int
+	Err  error
+}
+
+// Exit returns an error that exits with code after printing err, which may be nil.
+func Exit(code int, err error) error { return &ExitError{code, err} }
+
+func (e *ExitError) Error() string {
+	if e.Err == nil {
+		return fmt.Sprintf("exit code %d", e.code)
+	}
+	return e.Err.Error()
+}
+
+func (e *ExitError) Unwrap() error { return e.Err }
+
+// InterruptedError makes the process kill itself with SIGINT. After a normal exit, a shell would
+// continue its script or loop despite the Ctrl-C.
+type InterruptedError struct{ error }
+
+// Interrupted marks err as the result of SIGINT.
+func Interrupted(err error) error { return &InterruptedError{err} }
+
+func (i *InterruptedError) Unwrap() error { return i.error }
+
+// Usagef returns an error for an invalid invocation.
+func Usagef(format string, args ...any) error {
+	return Exit(ExitUsage, fmt.Errorf(format, args...))
+}
+
+// ExitCode returns the exit code for a command's error.
+func ExitCode(err error) int {
+	if err == nil {
+		return 0
+	}
+	if e, ok := errors.AsType[*ExitError](err); ok {
+		return e.code
+	}
+	for _, row := range []struct {
+		code int
+		of   []error
+	}{
+		{ExitUsage, []error{leases.ErrInvalid}},
+		{ExitLost, []error{leases.ErrLost, leases.ErrExpired, leases.ErrNotHeld, checkpoints.ErrStale}},
+		{ExitHeld, []error{leases.ErrHeld}},
+		{ExitMissed, []error{leases.ErrMissed}},
+		{ExitUnavailable, []error{
+			leases.ErrUnavailable, leases.ErrNoQuorum, leases.ErrNotLeader, leases.ErrUnknownOutcome,
+			leases.ErrWrongCluster, leases.ErrExhausted, leases.ErrGrace, arbiter.ErrUnreachable,
+			peers.ErrUnconfirmed, checkpoints.ErrIncomplete, peers.ErrBehind, context.DeadlineExceeded,
+		}},
+	} {
+		for _, target := range row.of {
+			if errors.Is(err, target) {
+				return row.code
+			}
+		}
+	}
+	return ExitInternal
+}
+
+// OneLine returns an error's text on a single line.
+func OneLine(err error) string {
+	return strings.Join(strings.FieldsFunc(err.Error(), func(r rune) bool { return r == '\n' || r == '\r' }), "; ")
+}
+
+// WithoutPath strips the path from a file error, for messages that already name the file.
+func WithoutPath(err error) error {
+	if path, ok := errors.AsType[*fs.PathError](err); ok {
+		return path.Err
+	}
+	return err
+}
+
+// SplitErrors undoes errors.Join.
+func SplitErrors(err error) []error {
+	if err == nil {
+		return nil
+	}
+	if joined, ok := err.(interface{ Unwrap() []error }); ok {
+		return joined.Unwrap()
+	}
+	return []error{err}
+}

@@ -1,0 +1,43 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/leases"
+)
+
+func TestExitCode(t *testing.T) {
+	for _, c := range []struct {
+		err  error
+		want int
+	}{
+		{nil, 0},
+		{errors.New("anything else"), ExitInternal},
+		{Usagef("wrong"), ExitUsage},
+		{fmt.Errorf("run: %w", Exit(3, nil)), 3},
+		{Exit(3, leases.ErrHeld), 3},
+		{&leases.InvalidError{}, ExitUsage},
+		{&leases.HeldError{}, ExitHeld},
+		{errors.Join(&leases.HeldError{}, context.DeadlineExceeded), ExitHeld},
+		{leases.ErrLost, ExitLost},
+		{leases.ErrExpired, ExitLost},
+		{&leases.NotHeldError{}, ExitLost},
+		{leases.ErrNoQuorum, ExitUnavailable},
+		{&leases.NotLeaderError{}, ExitUnavailable},
+		{&leases.UnavailableError{}, ExitUnavailable},
+		{leases.ErrUnknownOutcome, ExitUnavailable},
+		{&leases.WrongClusterError{}, ExitUnavailable},
+		{&leases.ExhaustedError{}, ExitUnavailable},
+		{&leases.GraceError{}, ExitUnavailable},
+		{arbiter.Unreachable("k", errors.New("no route")), ExitUnavailable},
+		{context.DeadlineExceeded, ExitUnavailable},
+	} {
+		if got := ExitCode(c.err); got != c.want {
+			t.Errorf("%v: got %d, want %d", c.err, got, c.want)
+		}
+	}
+}

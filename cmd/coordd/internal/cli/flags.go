@@ -1,0 +1,310 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// EnvAnnotation holds the name of a flag's environment variable.
+const EnvAnnotation = "env"
+
+// SourceAnnotation records the variable or file that set a flag.
+const SourceAnnotation = "from"
+
+// commandLineOnly lists the flags that override a safety check. They have no environment variable,
+// so that they cannot be set by accident.
+var commandLineOnly = []string{"yes", "now", "force", "holders-stopped"}
+
+// bindEnv assigns each flag an environment variable, unless it has one. The flag's help names the
+// variable if it does not follow the usual pattern.
+func bindEnv(fs *pflag.FlagSet) {
+	fs.VisitAll(func(f *pflag.Flag) {
+		if slices.Contains(commandLineOnly, f.Name) {
+			return
+		}
+		shared := f.Annotations[EnvAnnotation] != nil
+		if !shared {
+			_ = fs.SetAnnotation(f.Name, EnvAnnotation, []string{EnvName(f.Name)}) // f exists
+		}
+		if shared || f.Name == "token" {
+			f.Usage += " [" + f.Annotations[EnvAnnotation][0] + "]"
+		}
+	})
+}
+
+// EnvName returns a flag's environment variable. --token uses the one that coordd run exports.
+func EnvName(flag string) string {
+	if flag == "token" {
+		flag = "fencing-token"
+	}
+	return "COORDD_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+}
+
+// ApplyEnv sets flags from non-empty environment variables, unless the command line has set them.
+func ApplyEnv(fs *pflag.FlagSet) error {
+	var problems []error
+	fs.VisitAll(func(f *pflag.Flag) {
+		env := f.Annotations[EnvAnnotation]
+		if len(env) == 0 || f.Changed {
+			return
+		}
+		value := os.Getenv(env[0])
+		if value == "" {
+			return
+		}
+		if err := f.Value.Set(value); err != nil {
+			problems = append(problems, fmt.Errorf("invalid environment variable %s=%q: %s", env[0], value, ExpectedValue(f, err)))
+			return
+		}
+		f.Changed = true
+		f.Annotations[SourceAnnotation] = env
+	})
+	return errors.Join(problems...)
+}
+
+// withSource appends the source of each flag in err that came from the environment or a file. The
+// user may not know that it was set.
+func withSource(fs *pflag.FlagSet, err error) error {
+	named := strings.FieldsFunc(err.Error(), func(r rune) bool { return r != '-' && (r < 'a' || r > 'z') })
+	var from []string
+	fs.VisitAll(func(f *pflag.Flag) {
+		if source := f.Annotations[SourceAnnotation]; len(source) > 0 && slices.Contains(named, "--"+f.Name) {
+			from = append(from, fmt.Sprintf("--%s is from %s", f.Name, source[0]))
+		}
+	})
+	if len(from) == 0 {
+		return err
+	}
+	return fmt.Errorf("%w (%s)", err, strings.Join(from, ", "))
+}
+
+// ExpectedValue describes the values that f accepts. It replaces pflag's errors, which mention Go
+// functions.
+func ExpectedValue(f *pflag.Flag, err error) string {
+	switch kind := f.Value.Type(); {
+	case kind == "duration":
+		return "want a duration such as 500ms, 15s or 2m"
+	case kind == "bool":
+		return "want true or false"
+	case (kind == "int" || kind == "uint32" || kind == "uint64") && errors.Is(err, strconv.ErrRange):
+		return "number is out of range"
+	case kind == "int":
+		return "want an integer"
+	case kind == "uint32" || kind == "uint64":
+		return "want a non-negative integer"
+	}
+	return err.Error()
+}
+
+// Address is a host:port flag value.
+type Address string
+
+func (a *Address) String() string { return string(*a) }
+
+func (a *Address) Type() string { return "host:port" }
+
+func (a *Address) Set(s string) error {
+	if _, _, err := SplitAddress(s); err != nil {
+		return err
+	}
+	*a = Address(s)
+	return nil
+}
+
+// Addresses is a flag value with comma-separated addresses to dial. Repeating the flag replaces the
+// list.
+type Addresses []string
+
+func (a *Addresses) String() string { return strings.Join(*a, ",") }
+
+func (a *Addresses) Type() string { return "host:port,..." }
+
+func (a *Addresses) Set(s string) error {
+	var list Addresses
+	for field := range strings.SplitSeq(s, ",") {
+		field = strings.TrimSpace(field)
+		host, port, err := SplitAddress(field)
+		if err == nil && (host == "" || port == 0) {
+			err = errAddress
+		}
+		switch {
+		case err != nil && field != s: // name the invalid list element
+			return fmt.Errorf("%q: %w", field, err)
+		case err != nil:
+			return err
+		}
+		list = append(list, field)
+	}
+	*a = list
+	return nil
+}
+
+var errAddress = errors.New("want host:port, such as 10.0.0.1:7420, with a port from 1 to 65535")
+
+func SplitAddress(s string) (host string, port uint64, err error) {
+	host, text, err := net.SplitHostPort(s)
+	if err == nil {
+		port, err = strconv.ParseUint(text, 10, 16)
+	}
+	if err != nil {
+		return "", 0, errAddress
+	}
+	return host, port, nil
+}
+
+// Choice is a flag value restricted to a fixed set of words.
+type Choice struct {
+	Value   string
+	Options []string
+}
+
+func NewChoice(options ...string) Choice { return Choice{Value: options[0], Options: options} }
+
+func (c *Choice) String() string { return c.Value }
+
+func (c *Choice) Type() string { return strings.Join(c.Options, "|") }
+
+func (c *Choice) Set(s string) error {
+	if !slices.Contains(c.Options, s) {
+		return fmt.Errorf("want %s", strings.Join(c.Options, " or "))
+	}
+	c.Value = s
+	return nil
+}
+
+// IDFlag is a session or attempt ID. Zero means unset.
+type IDFlag leases.ID
+
+func (i *IDFlag) Type() string { return "id" }
+
+func (i *IDFlag) String() string {
+	if leases.ID(*i).IsZero() {
+		return ""
+	}
+	return leases.ID(*i).String()
+}
+
+func (i *IDFlag) Set(s string) error {
+	id, err := leases.ParseID(s)
+	if err != nil || id.IsZero() {
+		return errors.New("want 32 hexadecimal digits that are not all zero")
+	}
+	*i = IDFlag(id)
+	return nil
+}
+
+// TokenFlag is a fencing token. Zero means unset.
+type TokenFlag tokens.Token
+
+func (t *TokenFlag) Type() string { return "token" }
+
+func (t *TokenFlag) String() string {
+	if *t == 0 {
+		return ""
+	}
+	return tokens.Token(*t).String()
+}
+
+func (t *TokenFlag) Set(s string) error {
+	token, err := tokens.Parse(s)
+	if err != nil {
+		return fmt.Errorf("want a decimal number from 1 to %d", uint64(tokens.Max))
+	}
+	*t = TokenFlag(token)
+	return nil
+}
+
+// PositionFlag is a position in the lease history. Zero means unset.
+type PositionFlag leases.Position
+
+func (p *PositionFlag) Type() string { return "epoch/revision" }
+
+func (p *PositionFlag) String() string {
+	if *p == (PositionFlag{}) {
+		return ""
+	}
+	return leases.Position(*p).String()
+}
+
+func (p *PositionFlag) Set(s string) error {
+	first, second, _ := strings.Cut(s, "/")
+	epoch, err1 := strconv.ParseUint(first, 10, 32)
+	revision, err2 := strconv.ParseUint(second, 10, 64)
+	if err1 != nil || err2 != nil || epoch == 0 {
+		return errors.New("want EPOCH/REVISION from lease list or lease watch, such as 1/1234")
+	}
+	*p = PositionFlag{Epoch: uint32(epoch), Revision: revision}
+	return nil
+}
+
+// KeyFlag selects one of a lease's checkpoints.
+type KeyFlag string
+
+func (k *KeyFlag) Register(fs *pflag.FlagSet) {
+	fs.StringVar((*string)(k), "name", client.DefaultCheckpoint, "checkpoint `name` within the lease")
+}
+
+func (k KeyFlag) Key(lease string) (checkpoints.Key, error) {
+	key := checkpoints.Key{Lease: lease, Name: string(k)}
+	return key, checkpoints.ValidateKey(key)
+}
+
+// ConfirmFlag selects the members that must store a write before it is acknowledged.
+type ConfirmFlag struct{ Choice }
+
+func (c *ConfirmFlag) Register(fs *pflag.FlagSet) {
+	c.Choice = NewChoice(peers.TwoSites.String(), peers.Local.String(), peers.All.String())
+	fs.Var(&c.Choice, "confirm", "members that must store the write")
+}
+
+func (c *ConfirmFlag) Confirmation() peers.Confirmation {
+	confirmation, _ := peers.ParseConfirmation(c.Value) // Set has validated it
+	return confirmation
+}
+
+// PrefixArg returns the optional PREFIX argument.
+func PrefixArg(args []string) string {
+	if len(args) == 0 {
+		return ""
+	}
+	return args[0]
+}
+
+// WaitFlag is a flag value that is a duration or "forever".
+type WaitFlag time.Duration
+
+func (w *WaitFlag) Type() string { return "duration|forever" }
+
+func (w *WaitFlag) String() string {
+	if *w == WaitFlag(leases.Forever) {
+		return "forever"
+	}
+	return time.Duration(*w).String()
+}
+
+func (w *WaitFlag) Set(s string) error {
+	if s == "forever" {
+		*w = WaitFlag(leases.Forever)
+		return nil
+	}
+	d, err := time.ParseDuration(s)
+	if err != nil || d < 0 {
+		return errors.New("want a duration such as 30s, 0 for no wait, or forever")
+	}
+	*w = WaitFlag(d)
+	return nil
+}

@@ -1,0 +1,104 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+const environmentHelp = `Every flag has an environment variable: --election-timeout is
+COORDD_ELECTION_TIMEOUT. The command line takes precedence. The exceptions are:
+
+  --token                      COORDD_FENCING_TOKEN, which coordd run exports
+  coordd arbiter --table ...   COORDD_ARBITER_TABLE ..., as for coordd serve
+  --yes, --now, --force and    none, because they override safety checks
+  --holders-stopped`
+
+const (
+	helpWidth         = 100
+	sectionAnnotation = "section" // a flag's heading in the help
+)
+
+// AddSection adds commands to root, under a common heading in its help.
+func AddSection(root *cobra.Command, title string, commands ...*cobra.Command) {
+	root.AddGroup(&cobra.Group{ID: title, Title: title})
+	for _, cmd := range commands {
+		cmd.GroupID = title
+	}
+	root.AddCommand(commands...)
+}
+
+// EndFlagSection puts the flags registered since the previous call under a heading in the help.
+func EndFlagSection(fs *pflag.FlagSet, title string) {
+	fs.VisitAll(func(f *pflag.Flag) {
+		if f.Annotations[sectionAnnotation] == nil {
+			_ = fs.SetAnnotation(f.Name, sectionAnnotation, []string{title}) // f exists
+		}
+	})
+}
+
+// writeUsage prints the part of the help that follows a command's description.
+func writeUsage(cmd *cobra.Command) error {
+	w := cmd.OutOrStderr()
+	fmt.Fprintf(w, "Usage: %s\n", cmd.UseLine())
+	if cmd.HasExample() {
+		fmt.Fprintf(w, "\nExamples:\n%s\n", cmd.Example)
+	}
+	if !cmd.HasSubCommands() {
+		writeFlags(w, cmd.Flags())
+		return nil
+	}
+	ungrouped := &cobra.Group{Title: "Commands"}
+	if len(cmd.Groups()) > 0 {
+		ungrouped.Title = "Other"
+	}
+	for _, g := range append(slices.Clone(cmd.Groups()), ungrouped) {
+		fmt.Fprintf(w, "\n%s:\n", g.Title)
+		for _, c := range cmd.Commands() {
+			if c.GroupID == g.ID && c.IsAvailableCommand() {
+				fmt.Fprintf(w, "  %-*s  %s\n", c.NamePadding(), c.Name(), c.Short)
+			}
+		}
+	}
+	fmt.Fprintf(w, "\nMore help: %s COMMAND --help, coordd help exit-codes, coordd help environment\n", cmd.CommandPath())
+	return nil
+}
+
+// writeFlags prints the flags in registration order, with a heading for each section.
+func writeFlags(w io.Writer, fs *pflag.FlagSet) {
+	var titles []string
+	sections := map[string]*pflag.FlagSet{}
+	fs.VisitAll(func(f *pflag.Flag) {
+		if f.Name == "help" {
+			return
+		}
+		title := "Flags"
+		if section := f.Annotations[sectionAnnotation]; section != nil {
+			title = section[0]
+		}
+		if sections[title] == nil {
+			titles, sections[title] = append(titles, title), new(pflag.FlagSet)
+		}
+		sections[title].AddFlag(f)
+	})
+	for _, title := range titles {
+		fmt.Fprintf(w, "\n%s:\n%s", title, sections[title].FlagUsagesWrapped(helpWidth))
+	}
+}
+
+func newHelp(root *cobra.Command) *cobra.Command {
+	return &cobra.Command{
+		Use:   "help [COMMAND]",
+		Short: "Show help for a command or topic",
+		RunE: func(_ *cobra.Command, args []string) error {
+			cmd, rest, err := root.Find(args)
+			if err != nil || len(rest) > 0 {
+				return Usagef("%w (see '%s --help')", unknownCommand(cmd, rest[0]), cmd.CommandPath())
+			}
+			return cmd.Help()
+		},
+	}
+}

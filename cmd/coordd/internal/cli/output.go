@@ -1,0 +1,141 @@
+package cli
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"io"
+	"os"
+	"strconv"
+	"strings"
+	"text/tabwriter"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
+)
+
+// Document is a command's output. It prints as text or as JSON with stable field names.
+type Document interface{ WriteText(w io.Writer) }
+
+// shellDocument is a document that also supports -o shell.
+type shellDocument interface {
+	Document
+	WriteShell(w io.Writer)
+}
+
+// Output holds the --output flag.
+type Output struct{ Format Choice }
+
+func (o *Output) Register(cmd *cobra.Command) { o.RegisterFormats(cmd, "text", "json") }
+
+// RegisterFormats adds --output with the given formats. The first is the default.
+func (o *Output) RegisterFormats(cmd *cobra.Command, formats ...string) {
+	o.Format = NewChoice(formats...)
+	cmd.Flags().VarP(&o.Format, "output", "o", "output format")
+}
+
+func (o *Output) JSON() bool { return o.Format.Value == "json" }
+
+func (o *Output) Print(w io.Writer, d Document) error {
+	var b bytes.Buffer
+	switch o.Format.Value {
+	case "json":
+		enc := json.NewEncoder(&b)
+		enc.SetIndent("", "  ")
+		enc.SetEscapeHTML(false)
+		if err := enc.Encode(d); err != nil {
+			return fmt.Errorf("print: %w", err)
+		}
+	case "shell":
+		d.(shellDocument).WriteShell(&b)
+	default:
+		d.WriteText(&b)
+	}
+	if _, err := w.Write(b.Bytes()); err != nil {
+		return fmt.Errorf("print: %w", err)
+	}
+	return nil
+}
+
+// WriteFields writes alternating labels and values in two columns. It omits empty values and quotes
+// unprintable ones.
+func WriteFields(w io.Writer, pairs ...string) {
+	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	defer t.Flush()
+	for i := 0; i < len(pairs); i += 2 {
+		if pairs[i+1] != "" {
+			fmt.Fprintf(t, "%s\t%s\n", pairs[i], Printable(pairs[i+1]))
+		}
+	}
+}
+
+// Printable quotes s if it has unprintable characters, so that text from other clients cannot
+// control the terminal.
+func Printable(s string) string {
+	if !utf8.ValidString(s) || strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) {
+		return strconv.Quote(s)
+	}
+	return s
+}
+
+// ShellQuote quotes s as one POSIX shell word.
+func ShellQuote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
+
+func IsTerminal(f *os.File) bool {
+	_, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ)
+	return err == nil
+}
+
+// WriteTable writes a tab-separated header and n rows. It quotes unprintable cells.
+func WriteTable(w io.Writer, head string, n int, row func(i int) []string) {
+	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	defer t.Flush()
+	fmt.Fprintln(t, head)
+	for i := range n {
+		cells := row(i)
+		for j := range cells {
+			cells[j] = Printable(cells[j])
+		}
+		fmt.Fprintln(t, strings.Join(cells, "\t"))
+	}
+}
+
+// OptionalTime returns t in UTC, or nil if t is zero.
+func OptionalTime(t time.Time) *time.Time {
+	if t.IsZero() {
+		return nil
+	}
+	return new(t.UTC())
+}
+
+// PrintLines returns a function that prints documents unbuffered, as text or JSON Lines.
+func PrintLines[D Document](w io.Writer, asJSON bool) func(D) error {
+	enc := json.NewEncoder(w)
+	enc.SetEscapeHTML(false)
+	return func(v D) (err error) {
+		if asJSON {
+			err = enc.Encode(v)
+		} else {
+			var b bytes.Buffer
+			v.WriteText(&b)
+			_, err = w.Write(b.Bytes())
+		}
+		if err != nil {
+			return fmt.Errorf("print: %w", err)
+		}
+		return nil
+	}
+}
+
+// PromptFor prints a question and reports whether the user typed word.
+func PromptFor(in io.Reader, out io.Writer, question, word string) bool {
+	fmt.Fprint(out, question)
+	line, _ := bufio.NewReader(in).ReadString('\n') // a read error shows up as a mismatch
+	return strings.TrimSpace(line) == word
+}
+
+func Milliseconds(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }

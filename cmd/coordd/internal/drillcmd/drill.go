@@ -1,0 +1,295 @@
+// Package drillcmd implements coordd drill.
+package drillcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"os/signal"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/drill"
+	"github.com/coordd/coordd/internal/drill/report"
+	"github.com/coordd/coordd/internal/version"
+)
+
+// exitViolated is the exit code of a failed drill.
+const exitViolated = 1
+
+const exitInterrupted = 128 + int(syscall.SIGINT)
+
+// allDrills is the argument that selects every drill.
+const allDrills = "all"
+
+// maxRounds limits --rounds, because all results stay in memory.
+const maxRounds = 1000
+
+// NewDrill returns the drill command.
+func NewDrill() *cobra.Command {
+	return cli.Group(&cobra.Command{
+		Use:   "drill COMMAND",
+		Short: "Rehearse failures and check the guarantees",
+		Long: `A drill injects a failure, such as a killed leader or a lost site, and checks that
+coordd's guarantees hold. It runs on a temporary local cluster by default.`,
+		Example: `  coordd drill list
+  coordd drill run quorum-lost --report quorum-lost.html
+  coordd drill run all --cluster 10.0.0.1:7420,10.0.0.2:7420`,
+		DisableFlagsInUseLine: true,
+	}, newDrillList(), newDrillRun())
+}
+
+func newDrillList() *cobra.Command {
+	var out cli.Output
+	cmd := &cobra.Command{
+		Use:   "list",
+		Short: "List the drills",
+		Long:  `Lists each drill with its failure, its purpose and the expected pause in grants.`,
+		Example: `  coordd drill list
+  coordd drill list -o json | jq -r '.drills[].name'`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return out.Print(cmd.OutOrStdout(), DrillsView{drill.Scenarios()})
+		},
+	}
+	out.Register(cmd)
+	return cmd
+}
+
+func newDrillRun() *cobra.Command {
+	o := drillOptions{rounds: 1}
+	cmd := &cobra.Command{
+		Use:   "run NAME...|all",
+		Short: "Run drills",
+		Long: `Runs the named drills in order, 5 to 30 seconds each. It prints a timeline, the
+pause in grants and a verdict on each guarantee, and exits with 1 if one fails.
+
+With --cluster it disrupts a staging cluster instead of a temporary one. All its
+members must run with coordd serve --enable-drills.`,
+		Example: `  coordd drill run leader-killed planned
+  coordd drill run all --report drills.html
+  coordd drill run arbiter-out --cluster 10.0.0.1:7420,10.0.0.2:7420`,
+		Args: cobra.MinimumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return o.run(cmd, args)
+		},
+		ValidArgsFunction: cobra.FixedCompletions(append(drillNames(), allDrills), cobra.ShellCompDirectiveNoFileComp),
+	}
+	o.register(cmd)
+	return cmd
+}
+
+// drillOptions holds the flags of drill run.
+type drillOptions struct {
+	store   cli.ArbiterFlags
+	cluster cli.Addresses
+	tls     cli.TLSFlags
+	report  string
+	seed    uint64
+	rounds  int
+	verbose bool
+	out     cli.Output
+}
+
+func (o *drillOptions) register(cmd *cobra.Command) {
+	fs := cmd.Flags()
+	fs.StringVar(&o.report, "report", "", "write an HTML report to this `file`")
+	fs.Uint64Var(&o.seed, "seed", 0, "seed for the choice of nodes and names (default: random)")
+	fs.IntVar(&o.rounds, "rounds", o.rounds, "number of times to run each drill")
+	fs.Var(&o.cluster, "cluster", "addresses of one or more members of a staging cluster")
+	o.tls.Register(fs)
+	o.store.Register(fs, "", cli.MemoryArbiter, cli.DynamoDBArbiter)
+	fs.BoolVarP(&o.verbose, "verbose", "v", false, "log member and client activity to stderr")
+	o.out.Register(cmd)
+}
+
+func drillNames() (names []string) {
+	for _, s := range drill.Scenarios() {
+		names = append(names, s.Name)
+	}
+	return names
+}
+
+// selectDrills returns the drills that args name, without duplicates.
+func selectDrills(args []string) (names []string, err error) {
+	all := drillNames()
+	for _, arg := range args {
+		switch {
+		case arg == allDrills:
+			return all, nil
+		case !slices.Contains(all, arg):
+			return nil, cli.Usagef("unknown drill %q: want %s or %s", arg, strings.Join(all, ", "), allDrills)
+		case !slices.Contains(names, arg):
+			names = append(names, arg)
+		}
+	}
+	return names, nil
+}
+
+func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
+	names, err := selectDrills(args)
+	if err != nil {
+		return err
+	}
+	if o.rounds < 1 || o.rounds > maxRounds {
+		return cli.Usagef("invalid --rounds %d: want 1 to %d", o.rounds, maxRounds)
+	}
+	page, err := o.openReport()
+	if err != nil {
+		return err
+	}
+	defer page.Close()
+	ctx, stop := signal.NotifyContext(cmd.Context(), os.Interrupt)
+	defer stop()
+	log := slog.New(slog.DiscardHandler)
+	if o.verbose {
+		log = slog.New(slog.NewTextHandler(cmd.ErrOrStderr(), nil))
+	}
+	config, err := o.config(ctx, cmd.Flags(), log)
+	if err != nil {
+		return err
+	}
+	defer cli.CloseStore(config.Store)
+	names, skipped, err := filterDrills(ctx, config, names, slices.Contains(args, allDrills))
+	if err != nil {
+		return err
+	}
+	if !cmd.Flags().Changed("seed") {
+		o.seed = uint64(rand.Uint32())
+	}
+	head := report.Header{Release: version.Release, Started: time.Now(), Target: o.environment()}
+	done, failed := o.runRounds(ctx, config, names, cmd.ErrOrStderr())
+	if ctx.Err() != nil && cmd.Context().Err() == nil {
+		stop() // let a second signal kill the process
+		failed = cli.Interrupted(cli.Exit(exitInterrupted, errors.New("interrupted; the remaining drills were skipped")))
+	}
+	view := DrillView{Drills: done, Skipped: skipped, eventsPrinted: o.showsProgress(cmd.ErrOrStderr())}
+	view.OK = failed == nil && !view.failed()
+	return o.finish(cmd.OutOrStdout(), page, head, view, failed)
+}
+
+// config builds the drill configuration. The caller must close its Store.
+func (o *drillOptions) config(ctx context.Context, fs *pflag.FlagSet, log *slog.Logger) (c drill.Config, err error) {
+	c = drill.Config{Cluster: o.store.Name, Log: log}
+	if len(o.cluster) == 0 {
+		c.Store, err = o.store.Open(ctx, log)
+		return c, err
+	}
+	if fs.Changed("arbiter") {
+		return c, cli.Usagef("--cluster and --arbiter are mutually exclusive: a staging cluster has its own arbiter")
+	}
+	tls, err := o.tls.Load()
+	c.Staging = &drill.Staging{Addrs: o.cluster, TLS: tls}
+	return c, err
+}
+
+// filterDrills separates the drills that the cluster supports from those it does not. Unless all is
+// set, an unsupported drill is an error.
+func filterDrills(ctx context.Context, config drill.Config, names []string, all bool) (supported []string, skipped []skippedDrill, err error) {
+	if config.Staging == nil {
+		return names, nil, nil
+	}
+	setting, err := drill.Inspect(ctx, *config.Staging)
+	if err != nil {
+		return nil, nil, err
+	}
+	for _, name := range names {
+		switch reason := setting.SkipReason(name); {
+		case reason == "":
+			supported = append(supported, name)
+		case all:
+			skipped = append(skipped, skippedDrill{name, reason})
+		default:
+			return nil, nil, cli.Usagef("drill %s cannot run on this cluster: %s", name, reason)
+		}
+	}
+	return supported, skipped, nil
+}
+
+// runRounds runs each drill --rounds times. On error it also returns the finished drills.
+func (o *drillOptions) runRounds(ctx context.Context, config drill.Config, names []string, stderr io.Writer) (done []drill.Summary, err error) {
+	progress := o.showsProgress(stderr)
+	for i, name := range names {
+		var rounds []drill.Result
+		for round := range o.rounds {
+			config.Seed = o.seed + uint64(round)
+			var onEvent func(drill.Event)
+			if progress {
+				fmt.Fprintf(stderr, "drill %d of %d, %s, seed %d\n", i+1, len(names), name, config.Seed)
+				onEvent = func(e drill.Event) { fmt.Fprintf(stderr, "%6.1f s  %s\n", float64(e.AtMS)/1000, e.Text) }
+			}
+			var r drill.Result
+			if r, err = drill.Run(ctx, config, name, onEvent); err != nil {
+				break
+			}
+			rounds = append(rounds, r)
+		}
+		if len(rounds) > 0 {
+			done = append(done, drill.Summarize(rounds))
+		}
+		if err != nil {
+			return done, err
+		}
+	}
+	return done, nil
+}
+
+func (o *drillOptions) showsProgress(stderr io.Writer) bool {
+	file, ok := stderr.(*os.File)
+	return ok && cli.IsTerminal(file)
+}
+
+// environment describes the cluster or arbiter for the report's header.
+func (o *drillOptions) environment() string {
+	switch {
+	case len(o.cluster) > 0:
+		return "in the staging cluster at " + o.cluster.String()
+	case o.store.Kind.Value == cli.MemoryArbiter:
+		return "with an in-memory arbiter"
+	}
+	return "with the arbiter in DynamoDB table " + o.store.Table
+}
+
+// openReport creates the report file before the drills run, to fail early. It returns nil without
+// --report.
+func (o *drillOptions) openReport() (*os.File, error) {
+	if o.report == "" {
+		return nil, nil
+	}
+	file, err := os.Create(o.report)
+	if err != nil {
+		return nil, cli.Usagef("cannot write --report: %w", err)
+	}
+	return file, nil
+}
+
+// finish prints the results, writes the report and returns the command's error.
+func (o *drillOptions) finish(stdout io.Writer, page *os.File, head report.Header, view DrillView, failed error) error {
+	if len(view.Drills) > 0 {
+		if err := o.out.Print(stdout, view); err != nil {
+			return err
+		}
+	}
+	if page != nil {
+		if err := errors.Join(report.Write(page, head, view.Drills), page.Close()); err != nil {
+			return cli.Exit(cli.ExitInternal, fmt.Errorf("--report %s: %w", o.report, err))
+		}
+	}
+	switch {
+	case failed != nil:
+		return failed
+	case view.failed():
+		return cli.Exit(exitViolated, errors.New("drill failed; see the verdicts above"))
+	}
+	return nil
+}

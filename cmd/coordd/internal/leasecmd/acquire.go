@@ -1,0 +1,346 @@
+package leasecmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+const defaultLabel = "a script"
+
+const (
+	// responseMargin extends --wait, to receive the rejection that names the holder.
+	responseMargin = time.Second
+	// undoTimeout limits a withdrawal. If the withdrawal fails, the lease expires.
+	undoTimeout = 5 * time.Second
+)
+
+func newLeaseAcquire() *cobra.Command {
+	var (
+		conn       cli.ClientFlags
+		out        cli.Output
+		wait       cli.WaitFlag
+		ttl        time.Duration
+		session    cli.IDFlag
+		attempt    cli.IDFlag
+		label      string
+		attributes string
+	)
+	cmd := &cobra.Command{
+		Use:   "acquire NAME",
+		Short: "Acquire a lease",
+		Long: `Acquires lease NAME and prints the session and token that renew and release it.
+The lease expires after --ttl unless you run coordd lease renew. If another client
+holds it, the exit code is 75.`,
+		Example: `  vars=$(coordd lease acquire nightly --ttl 1m --wait 10m -o shell) || exit
+  eval "$vars"
+  coordd lease acquire nightly --label backup -o json`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			owner := parentOwner(label)
+			if attempt.String() != "" { // a retry from another process must send the same request
+				owner.PID = 0
+			}
+			c := &acquirer{
+				session: leases.ID(session), attempt: leases.ID(attempt),
+				request: leases.AcquireRequest{Name: args[0], TTL: ttl, Owner: owner, Attributes: []byte(attributes)},
+				timeout: conn.Timeout, wait: time.Duration(wait), stderr: cmd.ErrOrStderr(),
+			}
+			if err := c.validate(); err != nil {
+				return err
+			}
+			backend, err := conn.Dial()
+			if err != nil {
+				return err
+			}
+			defer backend.Close()
+			c.backend = backend
+			return c.run(cmd.Context(), func(v AcquiredView) error { return out.Print(cmd.OutOrStdout(), v) })
+		},
+		ValidArgsFunction: cli.CompleteLease,
+	}
+	fs := cmd.Flags()
+	fs.DurationVar(&ttl, "ttl", client.DefaultTTL, "lease lifetime without a renewal, from 1s to 5m")
+	fs.Var(&wait, "wait", "how long to wait if the lease is held")
+	fs.Var(&session, "session", "session to use (default: random)")
+	fs.Var(&attempt, "attempt", "attempt to use or resume; it is never withdrawn (default: random)")
+	fs.StringVar(&label, "label", defaultLabel, "`text` that describes the holder")
+	fs.StringVar(&attributes, "attributes", "", "`text` to store with the lease, up to 512 bytes")
+	conn.Register(fs)
+	out.RegisterFormats(cmd, "text", "json", "shell")
+	return cmd
+}
+
+// parentOwner describes the parent process, which is the real holder.
+func parentOwner(label string) leases.Owner {
+	owner := leases.Owner{Label: label, PID: uint32(os.Getppid())}
+	owner.Host, _ = os.Hostname() // for display only
+	if len(owner.Host) > leases.MaxLabel {
+		owner.Host = ""
+	}
+	return owner
+}
+
+// acquirer acquires one lease. Only onEvent may be called concurrently.
+type acquirer struct {
+	backend leases.Backend
+	session leases.ID
+	attempt leases.ID             // from --attempt; if zero, attempts are generated
+	request leases.AcquireRequest // for the current attempt
+	timeout time.Duration         // limits the search for a serving node
+	wait    time.Duration
+
+	stream       leases.Session // nil while disconnected
+	maybeGranted bool           // the attempt may have been granted, or may still be
+	sent         clock.Instant  // when the attempt was first sent, or 0
+	deadline     clock.Instant  // until when the holder may consider the lease valid
+	outage       cli.Outage
+
+	mu     sync.Mutex // guards stderr and queued
+	stderr io.Writer
+	queued bool // the queue position has been printed
+}
+
+// validate generates the missing IDs and validates the request.
+func (c *acquirer) validate() error {
+	if !c.attempt.IsZero() && c.session.IsZero() {
+		return cli.Usagef("--session (or %s) is required with --attempt", cli.EnvName("session"))
+	}
+	if c.session.IsZero() {
+		c.session = leases.NewID()
+	}
+	c.newAttempt()
+	return c.request.Validate()
+}
+
+func (c *acquirer) newAttempt() {
+	c.request.Attempt, c.sent, c.maybeGranted = c.attempt, 0, false
+	if c.attempt.IsZero() {
+		c.request.Attempt = leases.NewID()
+	}
+}
+
+// run acquires the lease and prints it. If either step fails, it withdraws the attempt.
+func (c *acquirer) run(ctx context.Context, print func(AcquiredView) error) error {
+	ctx, stop := cli.CancelOnSignal(ctx)
+	defer stop()
+	defer c.disconnect()
+	grant, err := c.acquire(ctx)
+	if ctx.Err() != nil { // possibly after the grant
+		err = context.Cause(ctx)
+	}
+	if err == nil {
+		err = print(c.view(grant))
+	}
+	if err == nil {
+		return nil
+	}
+	sig, signal := errors.AsType[*cli.SignalError](err)
+	if signal {
+		err = cli.Exit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), c.request.Name))
+	}
+	if left := c.withdraw(ctx); left != nil {
+		err = fmt.Errorf("%w; %w", err, left)
+	}
+	if signal && sig.Signal == unix.SIGINT {
+		return cli.Interrupted(err)
+	}
+	return err
+}
+
+// acquire finds a serving node and sends the request until its outcome is known.
+func (c *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) {
+	search, cancel := cli.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	err = cli.Retry(search, c.timeout, "--timeout", func(ctx context.Context) error {
+		_, err := c.connect(ctx)
+		return err
+	})
+	if err != nil {
+		return grant, err
+	}
+	if c.wait == 0 {
+		ctx = search
+	}
+	limit, flag, end := c.timeout, "--timeout", clock.System().Now()
+	if c.wait > 0 {
+		limit, flag, end = c.wait, "--wait", end.Add(c.wait)
+		limit = max(limit, limit+responseMargin) // Forever would overflow
+	}
+	err = cli.Retry(ctx, limit, flag, func(ctx context.Context) error {
+		s, err := c.connect(ctx)
+		if err == nil {
+			grant, err = c.send(ctx, s, end)
+		}
+		if cli.Retryable(err) {
+			c.disconnect() // the next try may pick another node
+		}
+		if c.outage.ShouldWarn(err) {
+			c.infof("%v; retrying", err)
+		}
+		return err
+	})
+	return grant, err
+}
+
+// connect returns the open stream, or opens one.
+func (c *acquirer) connect(ctx context.Context) (s leases.Session, err error) {
+	if c.stream == nil {
+		c.stream, err = c.backend.Open(ctx, c.session, c.onEvent)
+	}
+	return c.stream, err
+}
+
+func (c *acquirer) disconnect() {
+	if c.stream != nil {
+		c.stream.Close()
+		c.stream = nil
+	}
+}
+
+// send sends the request once. It may wait in the queue until end.
+func (c *acquirer) send(ctx context.Context, s leases.Session, end clock.Instant) (leases.Grant, error) {
+	now := clock.System().Now()
+	if c.sent == 0 {
+		c.sent = now
+	}
+	req := c.request
+	switch left := end.Sub(now); {
+	case c.wait == leases.Forever:
+		req.Wait = leases.Forever
+	case left > 0:
+		req.Wait = max(left.Truncate(time.Millisecond), time.Millisecond)
+	default:
+		var cancel func()
+		ctx, cancel = cli.WithRequestTimeout(ctx)
+		defer cancel()
+	}
+	grant, err := s.Acquire(ctx, req)
+	c.maybeGranted = c.maybeGranted || err == nil || errors.Is(err, leases.ErrUnknownOutcome)
+	if err != nil {
+		return grant, err
+	}
+	return grant, c.confirm(ctx, s, grant)
+}
+
+// confirm ensures that at least half of the TTL remains, and renews the lease if that is in doubt.
+// The TTL counts from the attempt's first request, whose time is unknown with --attempt.
+func (c *acquirer) confirm(ctx context.Context, s leases.Session, grant leases.Grant) error {
+	valid, now := leases.SubDrift(c.request.TTL), clock.System().Now()
+	c.deadline = c.sent.Add(valid)
+	if !grant.Waited && c.attempt.IsZero() && c.deadline.Sub(now) >= valid/2 {
+		return nil
+	}
+	ctx, cancel := cli.WithRequestTimeout(ctx)
+	defer cancel()
+	err := renew(ctx, s, leases.Ref{Name: c.request.Name, Token: grant.Token})
+	c.deadline = now.Add(valid)
+	switch {
+	case errors.Is(err, leases.ErrNotHeld) && c.attempt.IsZero():
+		_ = s.Withdraw(ctx, c.request.Name, c.request.Attempt) // an earlier request may still be in flight
+		c.newAttempt()
+		return &leases.UnavailableError{Reason: fmt.Sprintf("the lease ended before it was confirmed: %v", err)}
+	case err == nil && !clock.System().Now().Before(c.deadline):
+		return fmt.Errorf("%w: the lease was confirmed too late", leases.ErrUnknownOutcome)
+	}
+	return err
+}
+
+// onEvent prints the queue position once.
+func (c *acquirer) onEvent(e leases.Event) {
+	q, ok := e.(leases.Queued)
+	if !ok {
+		return
+	}
+	c.mu.Lock()
+	printed := c.queued
+	c.queued = true
+	c.mu.Unlock()
+	if !printed {
+		c.infof("waiting for lease %q at position %d in the queue", q.Name, q.Position)
+	}
+}
+
+func (c *acquirer) infof(format string, args ...any) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	fmt.Fprintf(c.stderr, "coordd: "+format+"\n", args...)
+}
+
+// withdraw cancels a generated attempt that may have been granted. It returns an error if the lease
+// may still be held.
+func (c *acquirer) withdraw(ctx context.Context) error {
+	switch {
+	case !c.maybeGranted:
+		return nil
+	case !c.attempt.IsZero():
+		return errors.New("the attempt may have been granted: repeat it with the same --session and --attempt, or let it expire")
+	}
+	err := cli.Retry(context.WithoutCancel(ctx), undoTimeout, "", func(ctx context.Context) error {
+		s, err := c.connect(ctx)
+		if err != nil {
+			return err
+		}
+		one, cancel := cli.WithRequestTimeout(ctx)
+		defer cancel()
+		if err = s.Withdraw(one, c.request.Name, c.request.Attempt); cli.Retryable(err) {
+			c.disconnect()
+		}
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("cannot withdraw the attempt, so the lease may stay held for up to %v", leases.AddDrift(c.request.TTL))
+	}
+	return nil
+}
+
+func (c *acquirer) view(g leases.Grant) AcquiredView {
+	return AcquiredView{
+		Ref:        leases.Ref{Name: c.request.Name, Token: g.Token},
+		Session:    c.session,
+		Attempt:    c.request.Attempt,
+		TTLMS:      uint32(c.request.TTL / time.Millisecond),
+		ValidMS:    max(c.deadline.Sub(clock.System().Now()), 0).Milliseconds(),
+		Waited:     g.Waited,
+		AcquiredAt: cli.OptionalTime(g.AcquiredAt),
+	}
+}
+
+// AcquiredView is the output of lease acquire.
+type AcquiredView struct {
+	leases.Ref
+	Session    leases.ID  `json:"session"`
+	Attempt    leases.ID  `json:"attempt"`
+	TTLMS      uint32     `json:"ttl_ms"`
+	ValidMS    int64      `json:"valid_ms"`
+	Waited     bool       `json:"waited"`
+	AcquiredAt *time.Time `json:"acquired_at,omitempty"`
+}
+
+func (v AcquiredView) WriteText(w io.Writer) {
+	cli.WriteFields(w,
+		"lease", v.Name,
+		"session", v.Session.String(),
+		"token", v.Token.String(),
+		"attempt", v.Attempt.String(),
+		"valid for", fmt.Sprintf("%v unless renewed (TTL %v)", time.Duration(v.ValidMS)*time.Millisecond, cli.Milliseconds(v.TTLMS)))
+}
+
+// WriteShell omits the attempt, because the next acquire would reuse it from the environment.
+func (v AcquiredView) WriteShell(w io.Writer) {
+	fmt.Fprintf(w, "export COORDD_LEASE=%s\n", cli.ShellQuote(v.Name))
+	fmt.Fprintf(w, "export %s=%v\n", cli.EnvName("session"), v.Session)
+	fmt.Fprintf(w, "export %s=%v\n", cli.EnvName("token"), v.Token)
+}

@@ -1,0 +1,174 @@
+package runcmd
+
+import (
+	"context"
+	"fmt"
+	"syscall"
+	"time"
+
+	"github.com/spf13/pflag"
+	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/vclock/checkpoints"
+)
+
+const (
+	// dirKey is the default checkpoint name for --checkpoint-dir.
+	dirKey = "dir"
+	// finalSaveTimeout limits the save after the command exits, including retries.
+	finalSaveTimeout = 10 * time.Second
+)
+
+// Compile-time check that the largest directory fits in a checkpoint.
+const _ = uint(checkpoints.MaxValue - savedir.MaxBytes)
+
+// dirFlags holds --checkpoint-dir and its related flags.
+type dirFlags struct {
+	path    string // empty if checkpointing is off
+	key     cli.KeyFlag
+	restore cli.Choice
+	wait    time.Duration
+	confirm cli.ConfirmFlag
+}
+
+const (
+	restoreComplete = "complete"
+	restoreAny      = "any"
+)
+
+func (f *dirFlags) register(fs *pflag.FlagSet) {
+	fs.StringVar(&f.path, "checkpoint-dir", "", "`directory` to restore before the command starts and save while it runs")
+	fs.StringVar((*string)(&f.key), "checkpoint-key", dirKey, "checkpoint `name` for --checkpoint-dir")
+	f.restore = cli.NewChoice(restoreComplete, restoreAny)
+	fs.Var(&f.restore, "restore", "require a complete read, or accept any state after --restore-wait")
+	fs.DurationVar(&f.wait, "restore-wait", 10*time.Second, "how long to wait for a complete read")
+	f.confirm.Register(fs)
+}
+
+func (f *dirFlags) validate(lease string, given func(flag string) bool) error {
+	if f.path == "" {
+		if given("checkpoint-key") || given("restore") || given("restore-wait") {
+			return cli.Usagef("--checkpoint-key, --restore and --restore-wait require --checkpoint-dir")
+		}
+		return nil
+	}
+	if f.wait <= 0 {
+		return cli.Usagef("invalid --restore-wait %v: want more than 0s", f.wait)
+	}
+	_, err := f.key.Key(lease)
+	return err
+}
+
+// check validates the directory, to fail before the lease is acquired.
+func (f *dirFlags) check() error {
+	if f.path == "" {
+		return nil
+	}
+	if err := savedir.Check(f.path); err != nil {
+		return cli.Usagef("--checkpoint-dir %s: %w", f.path, err)
+	}
+	return nil
+}
+
+// restore restores the directory and returns its saver, or nil without --checkpoint-dir. It stops
+// if the lease is lost.
+func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err error) {
+	if j.dir.path == "" {
+		return nil, nil
+	}
+	sig, err := j.interruptible(lease.Context(), func(ctx context.Context) (err error) {
+		s, err = j.openSaver(ctx, c, lease.Token())
+		return err
+	})
+	switch {
+	case sig != 0:
+		s.close()
+		j.interrupted = sig == unix.SIGINT
+		return nil, j.routineExit(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started", unix.SignalName(sig), j.name))
+	case err != nil:
+		return nil, cli.Exit(cli.ExitCode(err), fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err))
+	}
+	return s, nil
+}
+
+func (j *job) openSaver(ctx context.Context, c *client.Client, token tokens.Token) (*saver, error) {
+	dir, err := savedir.Open(j.dir.path)
+	if err != nil {
+		return nil, cli.Exit(cli.ExitUsage, err)
+	}
+	s := &saver{job: j, dir: dir, clock: clock.System()}
+	if err = s.lock(ctx); err == nil {
+		err = s.restore(ctx, c, token)
+	}
+	if err != nil {
+		s.close()
+		return nil, err
+	}
+	return s, nil
+}
+
+// retryRestore reports whether a failed restore may succeed in another term.
+func retryRestore(err error) bool {
+	return cli.ExitCode(err) == cli.ExitUnavailable || cli.ExitCode(err) == cli.ExitLost
+}
+
+// saveFinal saves the directory after the command has exited, before the lease is released.
+func (j *job) saveFinal(s *saver) error {
+	if s == nil {
+		return nil
+	}
+	defer s.close()
+	ctx, cancel := context.WithTimeoutCause(context.Background(), finalSaveTimeout, fmt.Errorf("timed out after %v", finalSaveTimeout))
+	defer cancel()
+	sig, err := j.interruptible(ctx, s.saveFinal)
+	j.stopping = j.stopping || sig != 0
+	j.interrupted = j.interrupted || sig == unix.SIGINT
+	if err != nil {
+		err = fmt.Errorf("run %s: final state of %s is not saved: %w", j.name, j.dir.path, err)
+	}
+	return err
+}
+
+// withSaveError combines the command's error with that of the final save. The command's exit code
+// takes precedence.
+func (j *job) withSaveError(err, saveErr error) error {
+	switch {
+	case saveErr == nil:
+		return err
+	case cli.ExitCode(err) != 0:
+		j.warnf("%s", cli.OneLine(saveErr))
+		return err
+	}
+	err = cli.Exit(cli.ExitUnsaved, saveErr)
+	if j.interrupted {
+		err = cli.Interrupted(err)
+	}
+	return err
+}
+
+// interruptible runs do and cancels it on a termination signal. It returns that signal, or 0.
+func (j *job) interruptible(ctx context.Context, do func(context.Context) error) (ended syscall.Signal, err error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	done := make(chan error, 1)
+	go func() { done <- do(ctx) }()
+	for {
+		select {
+		case err := <-done:
+			return ended, err
+		case sig := <-j.signals:
+			switch {
+			case sig == unix.SIGTSTP:
+				stopSelf()
+			case cli.IsTermination(sig):
+				ended = sig.(syscall.Signal)
+				cancel(&cli.SignalError{Signal: ended})
+			}
+		}
+	}
+}

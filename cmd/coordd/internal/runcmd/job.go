@@ -1,0 +1,449 @@
+package runcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+const (
+	// withdrawTimeout is short because closing the connection also removes the waiter.
+	withdrawTimeout = time.Second
+	// safeElections is the minimum TTL, in election timeouts, for a lease to be likely to survive a
+	// leader change.
+	safeElections = 8
+)
+
+// job runs a command under a lease, either once or in each term of --elect.
+type job struct {
+	runOptions
+	name    string
+	argv    []string
+	stderr  io.Writer
+	path    string // the command's executable
+	signals chan os.Signal
+
+	connected     bool // a serving node has been found
+	stopping      bool // a signal asked the job to stop
+	interrupted   bool // by Ctrl-C
+	leaveToExpire bool // the lease is left to expire instead of being released
+}
+
+// term is the result of holding the lease once.
+type term struct {
+	err    error         // the process's error if this is the last term
+	last   bool          // no further term may follow
+	failed bool          // the command failed without being terminated
+	ran    time.Duration // the command's running time
+}
+
+func (j *job) run(ctx context.Context) (err error) {
+	j.path, err = lookPath(j.argv[0])
+	if err != nil {
+		return err
+	}
+	if err := j.dir.check(); err != nil {
+		return err
+	}
+	j.signals = catchSignals()
+	defer signal.Stop(j.signals)
+
+	conn, err := j.conn.Dial()
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	c := client.New(conn, client.WithOwner(j.owner()))
+	defer j.closeClient(ctx, c)
+	if j.elect {
+		return j.campaign(ctx, c)
+	}
+	return j.term(ctx, c).err
+}
+
+// term acquires the lease and runs the command. It releases the lease after all of the command's
+// processes have exited, the checkpoint is saved and --at-least has elapsed.
+func (j *job) term(ctx context.Context, c *client.Client) term {
+	lease, err := j.acquire(ctx, c)
+	if err != nil {
+		j.release(ctx, lease)
+		return term{err: j.acquireError(err), last: true}
+	}
+	if j.elect {
+		j.infof("run %s: elected with token %v", j.name, lease.Token())
+	}
+	s, err := j.restore(c, lease)
+	if err != nil {
+		j.release(ctx, lease)
+		return term{err: err, last: !retryRestore(err), failed: true}
+	}
+	s.start()
+	result, startTime, err := j.execute(lease)
+	s.stop()
+	if err != nil {
+		s.close()
+		j.release(ctx, lease)
+		return term{err: j.startError(err), last: !errors.Is(err, supervisor.ErrTooLate)}
+	}
+	ran, lost := clock.System().Now().Sub(startTime), lease.Err()
+	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
+		lost = connectionError(c)
+	}
+	saveErr := j.saveFinal(s)
+	if j.holdUntil(lease, startTime.Add(j.atLeast)) {
+		j.release(ctx, lease)
+	}
+	code, _ := j.classify(result)
+	failed := (code != 0 || saveErr != nil) && !result.Lost && !result.TimedOut
+	return term{err: j.withSaveError(j.resultError(result, lost), saveErr), last: j.stopping, failed: failed, ran: ran}
+}
+
+// owner describes this process to other clients.
+func (j *job) owner() leases.Owner {
+	owner := leases.Owner{Label: filepath.Base(j.argv[0]), PID: uint32(os.Getpid())}
+	owner.Host, _ = os.Hostname() // for display only
+	if (leases.AcquireRequest{Name: j.name, Attempt: leases.NewID(), TTL: j.ttl, Owner: owner}).Validate() != nil {
+		owner.Label, owner.Host = "", ""
+	}
+	return owner
+}
+
+// acquire acquires the lease while it handles signals. It can return both a lease and an error, in
+// which case the caller must release the lease.
+func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	type outcome struct {
+		lease *client.Lease
+		err   error
+	}
+	responses := make(chan outcome, 1)
+	go func() {
+		lease, err := j.requestLease(ctx, c)
+		responses <- outcome{lease, err}
+	}()
+	probe := time.NewTicker(cli.ProbeInterval)
+	defer probe.Stop()
+	for failures := 0; ; {
+		select {
+		case <-probe.C:
+			reason := connectionError(c)
+			if reason == nil {
+				failures = 0
+			} else if failures++; failures == 2 {
+				j.infof("%v; retrying", reason)
+			}
+		case a := <-responses:
+			if ctx.Err() != nil { // a signal arrived, possibly after the grant
+				a.err = context.Cause(ctx)
+			}
+			return a.lease, a.err
+		case sig := <-j.signals:
+			switch {
+			case sig == unix.SIGTSTP:
+				stopSelf()
+			case cli.IsTermination(sig):
+				cancel(&cli.SignalError{Signal: sig.(syscall.Signal)})
+			}
+		}
+	}
+}
+
+// connectionError returns the reason why c has no serving node, or nil if it has one.
+func connectionError(c *client.Client) error {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel() // do not block
+	_, err := c.Info(ctx)
+	if err == nil {
+		return nil
+	}
+	return cli.SplitErrors(err)[0] // drop the cancellation error
+}
+
+func (j *job) requestLease(ctx context.Context, c *client.Client) (*client.Lease, error) {
+	search, cancel := cli.WithFlagTimeout(ctx, j.conn.Timeout, "--timeout")
+	defer cancel()
+	if err := j.connect(search, c); err != nil {
+		return nil, err
+	}
+	if j.wait == 0 {
+		return c.TryAcquire(search, j.name, client.WithTTL(j.ttl))
+	}
+	if j.wait != cli.WaitFlag(leases.Forever) {
+		ctx, cancel = cli.WithFlagTimeout(ctx, time.Duration(j.wait), "--wait")
+		defer cancel()
+	}
+	queued := false
+	return c.Acquire(ctx, j.name, client.WithTTL(j.ttl), client.OnQueued(func(position int) {
+		if !queued {
+			j.infof("waiting for lease %q at position %d in the queue", j.name, position)
+		}
+		queued = true
+	}))
+}
+
+// connect waits for a serving node before the first acquire, and warns about a short TTL.
+func (j *job) connect(ctx context.Context, c *client.Client) error {
+	if j.connected {
+		return nil
+	}
+	info, err := c.Info(ctx)
+	if err != nil {
+		return err
+	}
+	j.connected = true
+	if safe := safeElections * info.ElectionTimeout; j.ttl < safe {
+		j.infof("--ttl %v is short and may not survive a leader change; use at least %v (%d election timeouts)", j.ttl, safe, safeElections)
+	}
+	return nil
+}
+
+// execute runs the command until all of its processes have exited.
+func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime clock.Instant, err error) {
+	tree, err := supervisor.Start(supervisor.Command{
+		Path: j.path, Args: j.argv,
+		Env: append(os.Environ(),
+			"COORDD_LEASE="+j.name,
+			"COORDD_FENCING_TOKEN="+lease.Token().String(),
+			"COORDD_ADDR="+j.conn.Addrs.String()),
+		Limits: j.limits, Deadline: lease.Deadline(),
+	})
+	if err != nil {
+		return result, startTime, err
+	}
+	startTime = clock.System().Now()
+	tty := openTerminal(j.elect)
+	tty.offer(tree.Group())
+	forwarded := map[syscall.Signal]bool{}
+	for stop := lease.Done(); ; {
+		select {
+		case <-lease.Renewed():
+			tree.Extend(lease.Deadline())
+		case <-stop:
+			if isBroken(lease.Err()) {
+				tree.Terminate()
+			} else {
+				tree.Kill()
+			}
+			stop = nil
+		case s := <-j.signals:
+			sig := s.(syscall.Signal)
+			if sig == unix.SIGCONT {
+				tty.offer(tree.Group())
+			}
+			if sig != unix.SIGPIPE {
+				forwarded[sig] = true
+				tree.Signal(sig)
+			}
+		case sig := <-tree.Stopped():
+			tty.onStop(tree, sig)
+		case <-tree.Done():
+			result = tree.Wait()
+			typed := tty.close(tree.Group(), result, forwarded)
+			j.interrupted = typed == unix.SIGINT
+			j.stopping = typed != 0 || endsJob(forwarded, result.Status)
+			return result, startTime, nil
+		}
+	}
+}
+
+// isBroken reports whether an operator broke the lease. The holder then has until its deadline to
+// stop gracefully.
+func isBroken(lost error) bool {
+	notHeld, ok := errors.AsType[*leases.NotHeldError](lost)
+	return ok && notHeld.Reason == leases.ReasonBroken
+}
+
+// holdUntil keeps the lease after the command has exited, and reports whether to release it. If a
+// signal ends the wait early, the lease is left to expire.
+func (j *job) holdUntil(lease *client.Lease, until clock.Instant) (free bool) {
+	left := until.Sub(clock.System().Now())
+	if left <= 0 || lease.Err() != nil {
+		return true
+	}
+	if !j.stopping {
+		j.infof("run %s: command exited; keeping the lease for %v (--at-least %v)", j.name, left.Round(time.Millisecond), j.atLeast)
+		sig := j.idle(until, lease.Done())
+		j.stopping, j.interrupted = sig != 0, sig == unix.SIGINT
+		lost := lease.Err()
+		if lost != nil {
+			j.warnf("run %s: lease lost before --at-least %v elapsed: %s", j.name, j.atLeast, cli.OneLine(lost))
+		}
+		if !j.stopping || lost != nil {
+			return true
+		}
+	}
+	j.leaveToExpire = true
+	j.infof("not releasing lease %q before --at-least %v; it expires within %v", j.name, j.atLeast, j.ttl)
+	return false
+}
+
+// idle waits until the given time or until stop is closed. It returns the signal that interrupted
+// the wait, or 0.
+func (j *job) idle(until clock.Instant, stop <-chan struct{}) (sig syscall.Signal) {
+	done := make(chan struct{})
+	timer := clock.AfterFunc(clock.System(), until, func() { close(done) })
+	defer timer.Stop()
+	for {
+		select {
+		case <-done:
+			return 0
+		case <-stop:
+			return 0
+		case sig := <-j.signals:
+			switch {
+			case sig == unix.SIGTSTP:
+				stopSelf()
+			case cli.IsTermination(sig):
+				return sig.(syscall.Signal)
+			}
+		}
+	}
+}
+
+// release releases the lease, which may be nil. It is brief, so it ignores signals.
+func (j *job) release(ctx context.Context, lease *client.Lease) {
+	if lease == nil {
+		return
+	}
+	// After the deadline there is nothing to release.
+	timeout := min(cli.ReleaseTimeout, lease.Deadline().Sub(clock.System().Now()))
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
+	defer cancel()
+	if err := lease.Release(ctx); errors.Is(err, leases.ErrUnknownOutcome) {
+		j.infof("cannot release lease %q; it expires within %v", j.name, j.ttl)
+	}
+}
+
+// closeClient closes c. Anything that it fails to withdraw or release expires.
+func (j *job) closeClient(ctx context.Context, c *client.Client) {
+	timeout := withdrawTimeout
+	if j.leaveToExpire { // do not let Close release the lease
+		timeout = 0
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
+	defer cancel()
+	_ = c.Close(ctx)
+}
+
+// infof prints a message unless --quiet is set.
+func (j *job) infof(format string, args ...any) {
+	if !j.quiet {
+		j.warnf(format, args...)
+	}
+}
+
+func (j *job) warnf(format string, args ...any) {
+	fmt.Fprintf(j.stderr, "coordd: "+format+"\n", args...)
+}
+
+// acquireError returns the exit error for a failed acquire.
+func (j *job) acquireError(err error) error {
+	if sig, ok := errors.AsType[*cli.SignalError](err); ok {
+		j.interrupted = sig.Signal == unix.SIGINT
+		return j.routineExit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), j.name))
+	}
+	if errors.Is(err, leases.ErrHeld) {
+		return j.routineExit(j.heldExit, err)
+	}
+	return err
+}
+
+// startError returns the exit error for a command that could not start.
+func (j *job) startError(err error) error {
+	code, hint := cli.ExitInternal, ""
+	switch execution, _ := errors.AsType[*exec.Error](err); {
+	case errors.Is(err, supervisor.ErrTooLate):
+		code = cli.ExitLost
+	case execution != nil && errors.Is(err, unix.ENOENT): // lookPath found the file itself
+		code, hint = cli.ExitNotFound, "; check the interpreter in its #! line, or its dynamic loader"
+	case execution != nil:
+		code = cli.ExitNotExecutable
+		if errors.Is(err, unix.ENOEXEC) {
+			hint = "; check the binary's platform, or start the script with a line such as #!/bin/sh"
+		}
+	}
+	return cli.Exit(code, fmt.Errorf("run %s: %w%s", j.name, err, hint))
+}
+
+// resultError returns the exit error for a command that has run. If the lease ended before the
+// command did, lost is the reason.
+func (j *job) resultError(r supervisor.Result, lost error) error {
+	code, reason := j.classify(r)
+	err := fmt.Errorf("run %s: %s", j.name, reason)
+	switch {
+	case code == 0 && j.interrupted: // during --at-least
+		return j.routineExit(code, nil)
+	case code == 0:
+		return nil
+	case r.Lost && lost != nil:
+		return cli.Exit(code, fmt.Errorf("%w: %w", err, lost))
+	case r.Lost, r.TimedOut, r.SupervisorKilled:
+		return cli.Exit(code, err)
+	}
+	return j.routineExit(code, err)
+}
+
+// routineExit returns an exit error whose message --quiet suppresses.
+func (j *job) routineExit(code int, err error) error {
+	if j.quiet {
+		err = nil
+	}
+	if j.interrupted {
+		return cli.Interrupted(cli.Exit(code, err))
+	}
+	return cli.Exit(code, err)
+}
+
+// classify returns the exit code and the message for a command's result.
+func (j *job) classify(r supervisor.Result) (code int, reason string) {
+	switch {
+	case r.Lost:
+		return cli.ExitLost, "command terminated: lease lost or not renewed in time"
+	case r.TimedOut:
+		return cli.ExitLost, fmt.Sprintf("command terminated: ran longer than --at-most %v", j.atMost)
+	case r.SupervisorKilled:
+		return 128 + int(unix.SIGKILL), "command terminated: its supervisor process was killed"
+	case r.Status.Signaled():
+		return 128 + int(r.Status.Signal()), fmt.Sprintf("command killed by %s", unix.SignalName(r.Status.Signal()))
+	case r.Status.ExitStatus() != 0:
+		return r.Status.ExitStatus(), fmt.Sprintf("command exited with code %d", r.Status.ExitStatus())
+	}
+	return 0, ""
+}
+
+// lookPath finds the command's executable as a shell would.
+func lookPath(command string) (path string, err error) {
+	path, err = exec.LookPath(command)
+	if err == nil || errors.Is(err, exec.ErrDot) { // respect a "." in PATH
+		return path, nil
+	}
+	if !strings.ContainsRune(command, filepath.Separator) {
+		for _, dir := range filepath.SplitList(os.Getenv("PATH")) {
+			if info, e := os.Stat(filepath.Join(dir, command)); e == nil && info.Mode().IsRegular() {
+				return "", cli.Exit(cli.ExitNotExecutable, fmt.Errorf("command %s is not executable", filepath.Join(dir, command)))
+			}
+		}
+		return "", cli.Exit(cli.ExitNotFound, fmt.Errorf("command %q not found in PATH", command))
+	}
+	if errors.Is(err, os.ErrNotExist) || errors.Is(err, unix.ENOTDIR) {
+		return "", cli.Exit(cli.ExitNotFound, fmt.Errorf("command %s not found", command))
+	}
+	return "", cli.Exit(cli.ExitNotExecutable, fmt.Errorf("command %s is not executable: %w", command, errors.Unwrap(err)))
+}

@@ -1,0 +1,160 @@
+// Package runcmd implements coordd run, which runs a command under a lease, and coordd copy-to.
+package runcmd
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+	"github.com/coordd/coordd/leases"
+)
+
+// NewRun returns the run command.
+func NewRun() *cobra.Command {
+	var o runOptions
+	cmd := &cobra.Command{
+		Use:   "run NAME [flags] [--] COMMAND [ARGUMENT...]",
+		Short: "Run a command while holding a lease",
+		Long: `Acquires lease NAME, runs COMMAND and releases the lease when the command and its
+children have exited. If another client holds the lease, the exit code is 75.
+
+If the lease cannot be renewed, the command gets SIGTERM and then SIGKILL before
+another client can acquire it, and the exit code is 76. The command receives its
+fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
+		Example: `  coordd run nightly -- ./backup.sh             # skip if it runs elsewhere
+  coordd run --wait forever billing ./worker    # wait for the current holder
+  coordd run --elect billing ./worker           # also restart after each exit
+  coordd run nightly --at-least 10m --at-most 2h -- ./backup.sh
+  coordd run --checkpoint-dir ./state import -- ./import.sh`,
+		DisableFlagsInUseLine: true,
+		ValidArgsFunction:     completeRun,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			name, argv, err := splitArgs(cmd.Flags(), args)
+			if help, _ := cmd.Flags().GetBool("help"); help {
+				return cmd.Help()
+			}
+			if err != nil {
+				return cli.Usagef("%w (see 'coordd run --help')", cli.FlagError(cmd, err))
+			}
+			if err := o.validate(name, cmd.Flags().Changed); err != nil {
+				return err
+			}
+			j := &job{runOptions: o, name: name, argv: argv, stderr: cmd.ErrOrStderr()}
+			return j.run(cmd.Context())
+		},
+	}
+	o.register(cmd.Flags())
+	return cmd
+}
+
+// runOptions holds the flags of coordd run.
+type runOptions struct {
+	conn      cli.ClientFlags
+	ttl       time.Duration
+	wait      cli.WaitFlag
+	elect     bool
+	killAfter time.Duration
+	atLeast   time.Duration // 0 releases the lease when the command exits
+	atMost    time.Duration // 0 means no limit
+	heldExit  int
+	quiet     bool
+	dir       dirFlags
+	limits    supervisor.Limits // derived from ttl, killAfter and timeout
+}
+
+func (o *runOptions) register(fs *pflag.FlagSet) {
+	fs.SetInterspersed(false) // leave COMMAND's flags unparsed
+	fs.DurationVar(&o.ttl, "ttl", client.DefaultTTL, "lease lifetime without a renewal, from 3s to 5m")
+	fs.Var(&o.wait, "wait", "how long to wait if the lease is held")
+	fs.BoolVar(&o.elect, "elect", false, "keep campaigning for the lease, and run the command in each term")
+	fs.DurationVar(&o.atLeast, "at-least", 0, "hold the lease for this long even if the command exits sooner")
+	fs.DurationVar(&o.atMost, "at-most", 0, "terminate the command after this long")
+	fs.DurationVar(&o.killAfter, "kill-after", 0, "time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 5s)")
+	fs.IntVar(&o.heldExit, "held-exit", cli.ExitHeld, "exit code if another client holds the lease")
+	fs.BoolVarP(&o.quiet, "quiet", "q", false, "do not report a held lease, a signal or the command's exit code")
+	cli.EndFlagSection(fs, "Flags")
+	o.dir.register(fs)
+	cli.EndFlagSection(fs, "Checkpoints")
+	o.conn.Register(fs)
+	cli.EndFlagSection(fs, "Connection")
+}
+
+// splitArgs splits args into the lease name and the command, and parses the flags between them.
+// Cobra has already parsed the flags before the name.
+func splitArgs(fs *pflag.FlagSet, args []string) (name string, argv []string, err error) {
+	if len(args) == 0 {
+		return "", nil, errors.New("run needs a lease NAME and a COMMAND")
+	}
+	name, argv = args[0], args[1:]
+	if fs.ArgsLenAtDash() != 0 { // no -- has ended the flags yet
+		if err := fs.Parse(argv); err != nil {
+			return "", nil, err
+		}
+		argv = fs.Args()
+	} else if len(argv) > 0 && argv[0] == "--" {
+		argv = argv[1:]
+	}
+	if len(argv) == 0 {
+		return name, nil, fmt.Errorf("run %s needs a COMMAND", name)
+	}
+	return name, argv, nil
+}
+
+// validate checks the flags and sets the derived fields. given reports whether a flag was set.
+func (o *runOptions) validate(name string, given func(flag string) bool) error {
+	if err := leases.ValidateName(name); err != nil {
+		return err
+	}
+	if err := o.setLimits(given("kill-after")); err != nil {
+		return err
+	}
+	if o.elect {
+		if given("wait") || given("held-exit") {
+			return cli.Usagef("--elect always waits for the lease; remove --wait and --held-exit")
+		}
+		o.wait = cli.WaitFlag(leases.Forever)
+	}
+	if o.heldExit < 0 || o.heldExit > 255 {
+		return cli.Usagef("invalid --held-exit %d: want from 0 to 255", o.heldExit)
+	}
+	return o.dir.validate(name, given)
+}
+
+// setLimits validates the durations and derives the supervisor's limits.
+func (o *runOptions) setLimits(killAfterSet bool) error {
+	if o.ttl < leases.MinCommandTTL || o.ttl > leases.MaxTTL || o.ttl%time.Millisecond != 0 {
+		return cli.Usagef("invalid --ttl %v: want from %v to %v, in whole milliseconds", o.ttl, leases.MinCommandTTL, leases.MaxTTL)
+	}
+	o.limits = supervisor.LimitsFor(o.ttl)
+	if killAfterSet {
+		// A renewal starts after a third of the TTL. Leave it another third to complete.
+		if limit := o.ttl / 3; o.killAfter < 0 || o.killAfter > limit {
+			return cli.Usagef("invalid --kill-after %v: want from 0s to a third of --ttl, %v", o.killAfter, limit)
+		}
+		o.limits.Grace = o.killAfter
+	}
+	switch {
+	case o.atLeast < 0:
+		return cli.Usagef("invalid --at-least %v: want more than 0s", o.atLeast)
+	case o.atMost < 0:
+		return cli.Usagef("invalid --at-most %v: want more than 0s", o.atMost)
+	case o.atMost > 0 && o.atLeast > o.atMost:
+		return cli.Usagef("invalid --at-least %v: it exceeds --at-most %v", o.atLeast, o.atMost)
+	}
+	o.limits.MaxRuntime = o.atMost
+	return nil
+}
+
+// completeRun completes a lease name and then the command.
+func completeRun(cmd *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
+	if len(args) > 0 {
+		return nil, cobra.ShellCompDirectiveDefault
+	}
+	return cli.CompleteLease(cmd, args, prefix)
+}

@@ -1,0 +1,259 @@
+package runcmd
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/vclock/checkpoints"
+)
+
+const (
+	// saveInterval is the minimum time between saves. saveRetryDelay applies after a failure.
+	saveInterval   = 100 * time.Millisecond
+	saveRetryDelay = time.Second
+	// saveTimeout limits a background save, so that it does not hold up newer state.
+	saveTimeout = 5 * time.Second
+	// settleTimeout is how long the directory may change continuously before a warning.
+	settleTimeout = 10 * time.Second
+)
+
+// saver restores a directory and saves it as a checkpoint. It is not safe for concurrent use, and
+// its own goroutine owns it between start and stop. The start, stop and close methods accept nil.
+type saver struct {
+	job        *job
+	dir        *savedir.Dir
+	clock      clock.Clock
+	checkpoint interface {
+		Put(ctx context.Context, data []byte) error
+	}
+
+	saved  []byte          // the last confirmed value, or nil if unknown
+	read   savedir.Listing // the directory state that saved corresponds to
+	seen   savedir.Listing // the latest directory state
+	seenAt clock.Instant   // when that state was first seen
+
+	reported      saveProblem   // the ongoing problem that was last reported
+	changingSince clock.Instant // start of the continuous changes, or 0
+
+	cancel context.CancelFunc
+	ended  chan struct{}
+}
+
+// saveProblem classifies a failed save.
+type saveProblem int
+
+const (
+	problemNone        saveProblem = iota
+	problemChanging                // the directory changed while it was read
+	problemInvalid                 // its contents cannot be saved
+	problemUnconfirmed             // the cluster did not confirm the write
+)
+
+// putError marks an error from the cluster, as opposed to the file system.
+type putError struct{ error }
+
+func (e *putError) Unwrap() error { return e.error }
+
+func (s *saver) lock(ctx context.Context) error {
+	ctx, cancel := cli.WithFlagTimeout(ctx, s.job.dir.wait, "--restore-wait")
+	defer cancel()
+	return s.dir.Lock(ctx)
+}
+
+// restore replaces the directory's contents with the checkpoint. It validates the whole checkpoint
+// before it changes anything.
+func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Token) error {
+	saved, err := s.open(ctx, c, token)
+	if err != nil {
+		return err
+	}
+	view, files := saved.View(), savedir.Files{}
+	s.checkpoint = saved
+	if view.Winner != nil && !view.Winner.Value.Deleted {
+		s.saved = view.Winner.Value.Data
+		if files, err = savedir.Decode(s.saved); err != nil {
+			return cli.Exit(cli.ExitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w", view.Winner.Dot, s.job.dir.key, err))
+		}
+	}
+	if n := len(view.Others); n > 0 {
+		s.job.warnf("run %s: %d other versions of %s conflict with the restored one; see coordd checkpoint get %s --name %s", s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key)
+	}
+	if view.Winner == nil || !saved.Complete() { // the local files may be the last copy
+		if err := s.dir.RecordSaved(nil); err != nil {
+			return err
+		}
+	}
+	kept, err := s.dir.Restore(ctx, files, token.String())
+	if kept != "" {
+		s.job.warnf("run %s: moved unsaved files from %s to %s", s.job.name, s.job.dir.path, kept)
+	}
+	if _, invalid := errors.AsType[*savedir.EntryError](err); invalid {
+		return cli.Exit(cli.ExitUsage, err)
+	}
+	return err
+}
+
+// open reads the checkpoint. With --restore any, it falls back to an incomplete read.
+func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token) (*client.Checkpoint, error) {
+	f := s.job.dir
+	opts := []client.CheckpointOption{client.WithKey(string(f.key)), client.WithConfirmation(f.confirm.Confirmation())}
+	completeCtx, cancel := cli.WithFlagTimeout(ctx, f.wait, "--restore-wait")
+	defer cancel()
+	saved, err := c.CheckpointOf(completeCtx, s.job.name, token, opts...)
+	switch {
+	case err == nil || ctx.Err() != nil || !cli.Retryable(err):
+		return saved, err
+	case f.restore.Value != restoreAny:
+		return nil, fmt.Errorf("%w; use --restore any to accept possibly older state", err)
+	}
+	anyCtx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
+	defer cancel()
+	saved, incomplete := c.CheckpointOf(anyCtx, s.job.name, token, append(opts, client.WithAnyRead())...)
+	if incomplete != nil { // no node responded
+		return nil, err
+	}
+	s.job.warnf("run %s: restored %s, but it may be older than the last save: %s", s.job.name, f.path, cli.OneLine(err))
+	return saved, nil
+}
+
+// start saves the directory periodically until stop is called.
+func (s *saver) start() {
+	if s == nil {
+		return
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	s.cancel, s.ended = cancel, make(chan struct{})
+	go func() {
+		defer close(s.ended)
+		for pause := saveInterval; cli.Sleep(ctx, pause); {
+			err := s.saveOnce(ctx)
+			if ctx.Err() != nil || errors.Is(err, checkpoints.ErrStale) { // the lease is lost
+				return
+			}
+			pause = saveInterval
+			if s.report(err) == problemUnconfirmed {
+				pause = saveRetryDelay
+			}
+		}
+	}()
+}
+
+func (s *saver) saveOnce(ctx context.Context) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, saveTimeout, fmt.Errorf("timed out after %v", saveTimeout))
+	defer cancel()
+	return s.save(ctx)
+}
+
+// stop cancels any save in progress and waits for the goroutine.
+func (s *saver) stop() {
+	if s != nil {
+		s.cancel()
+		<-s.ended
+	}
+}
+
+func (s *saver) close() {
+	if s != nil {
+		s.dir.Close()
+	}
+}
+
+// save saves the directory if it has changed. It returns a savedir error or a *putError.
+func (s *saver) save(ctx context.Context) error {
+	state, err := s.dir.List()
+	if err != nil {
+		return err
+	}
+	now := s.clock.Now()
+	if !state.Equal(s.seen) {
+		s.seen, s.seenAt = state, now
+	}
+	if s.saved != nil && state.Equal(s.read) {
+		return nil
+	}
+	var settled savedir.Listing
+	if now.Sub(s.seenAt) >= saveInterval {
+		settled = s.seen
+	}
+	files, read, err := s.dir.Read(settled)
+	if err != nil {
+		return err
+	}
+	data, err := files.Encode()
+	if err != nil {
+		return err
+	}
+	if s.saved == nil || !bytes.Equal(data, s.saved) {
+		if err := s.checkpoint.Put(ctx, data); err != nil {
+			s.saved = nil // the write may have reached a node
+			return &putError{err}
+		}
+		_ = s.dir.RecordSaved(files) // on failure, the next restore just keeps extra backups
+	}
+	s.saved, s.read = data, read
+	return nil
+}
+
+// report classifies the result of a save and prints each ongoing problem once.
+func (s *saver) report(err error) saveProblem {
+	now := s.clock.Now()
+	problem := problemOf(err)
+	switch {
+	case problem == problemNone:
+		if s.reported != problemNone {
+			s.job.infof("run %s: %s is saved again", s.job.name, s.job.dir.path)
+		}
+		s.reported, s.changingSince = problemNone, 0
+		return problem
+	case problem != problemChanging:
+		s.changingSince = 0
+	case s.changingSince == 0:
+		s.changingSince = now
+		return problem
+	case now.Sub(s.changingSince) < settleTimeout:
+		return problem
+	default:
+		err = fmt.Errorf("it changed continuously for %v; write each file as NAME.tmp and rename it", settleTimeout)
+	}
+	if s.reported != problem {
+		s.reported = problem
+		s.job.warnf("run %s: %s is not saved: %s", s.job.name, s.job.dir.path, cli.OneLine(err))
+	}
+	return problem
+}
+
+func problemOf(err error) saveProblem {
+	_, rejected := errors.AsType[*putError](err)
+	switch {
+	case err == nil:
+		return problemNone
+	case errors.Is(err, savedir.ErrChanging):
+		return problemChanging
+	case rejected:
+		return problemUnconfirmed
+	}
+	return problemInvalid
+}
+
+// saveFinal saves the directory after all writers have exited. It retries temporary errors until
+// ctx is done.
+func (s *saver) saveFinal(ctx context.Context) error {
+	s.read = savedir.Listing{} // force a read: writes through mmap may not change file attributes
+	for lastErr := error(nil); ; {
+		err := s.save(ctx)
+		if lastErr == nil || err == nil || ctx.Err() == nil { // ignore a canceled try
+			lastErr = err
+		}
+		if problem := problemOf(err); problem == problemNone || problem == problemInvalid || problem == problemUnconfirmed && !cli.Retryable(err) || !cli.Sleep(ctx, saveInterval) {
+			return lastErr
+		}
+	}
+}

@@ -1,0 +1,100 @@
+package runcmd
+
+import (
+	"os"
+	"os/signal"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+)
+
+// terminal is the controlling terminal. If this process is in the foreground, the command's process
+// group takes its place, so that it can read input and receive Ctrl-C and Ctrl-Z. A nil terminal
+// does nothing.
+type terminal struct {
+	file     *os.File
+	own      int  // this process's group
+	onDemand bool // see openTerminal
+}
+
+// openTerminal returns the controlling terminal, or nil. With onDemand, the command moves to the
+// foreground only when it uses the terminal. Until then Ctrl-C reaches this process.
+func openTerminal(onDemand bool) *terminal {
+	file, err := os.OpenFile("/dev/tty", os.O_RDWR, 0)
+	if err != nil {
+		return nil
+	}
+	return &terminal{file: file, own: unix.Getpgrp(), onDemand: onDemand}
+}
+
+// foreground returns the foreground process group, or 0 on error.
+func (t *terminal) foreground() int {
+	group, err := unix.IoctlGetInt(int(t.file.Fd()), unix.TIOCGPGRP)
+	if err != nil {
+		return 0
+	}
+	return group
+}
+
+// offer moves group to the foreground, unless the terminal is in on-demand mode.
+func (t *terminal) offer(group int) {
+	if t != nil && !t.onDemand {
+		t.setForeground(group)
+	}
+}
+
+// setForeground passes the foreground from this process to group, and reports whether group has it.
+func (t *terminal) setForeground(group int) bool {
+	if t == nil || group == 0 {
+		return false
+	}
+	if t.foreground() == t.own {
+		unix.IoctlSetPointerInt(int(t.file.Fd()), unix.TIOCSPGRP, group)
+	}
+	return t.foreground() == group
+}
+
+// restoreForeground takes the foreground back from group, and reports whether it did.
+func (t *terminal) restoreForeground(group int) bool {
+	if t == nil || group == 0 || t.foreground() != group {
+		return false
+	}
+	// A background process gets SIGTTOU for this call, so ignore the signal from now on. Later
+	// commands do not inherit that, because their supervisor catches it.
+	signal.Ignore(unix.SIGTTOU)
+	return unix.IoctlSetPointerInt(int(t.file.Fd()), unix.TIOCSPGRP, t.own) == nil
+}
+
+// onStop handles a command that sig has suspended. This process's group must stop too, because it
+// is the only one that the shell can see and resume.
+func (t *terminal) onStop(tree *supervisor.Tree, sig syscall.Signal) {
+	if t == nil {
+		return
+	}
+	wants := sig == unix.SIGTTIN || sig == unix.SIGTTOU
+	switch {
+	case wants && t.setForeground(tree.Group()):
+		tree.Signal(unix.SIGCONT) // it used the terminal from the background
+	case wants, t.restoreForeground(tree.Group()), t.foreground() == t.own:
+		unix.Kill(0, unix.SIGSTOP)
+	}
+}
+
+// close takes the terminal back after the command has exited. If a key (Ctrl-C, Ctrl-\) killed the
+// command, it returns that signal. forwarded lists the signals that this process sent.
+func (t *terminal) close(group int, r supervisor.Result, forwarded map[syscall.Signal]bool) (typed syscall.Signal) {
+	if t == nil {
+		return 0
+	}
+	defer t.file.Close()
+	took, sig := t.restoreForeground(group), r.Status.Signal()
+	if !took || (sig != unix.SIGINT && sig != unix.SIGQUIT) || forwarded[sig] {
+		return 0
+	}
+	// Without the foreground change, this process's group would have received the signal too. Send
+	// it now, so that an enclosing script stops. This process catches it.
+	unix.Kill(0, sig)
+	return sig
+}

@@ -1,0 +1,172 @@
+package servecmd
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/node"
+)
+
+// serveCommand returns coordd serve with its environment variables bound.
+func serveCommand() *cobra.Command {
+	cmd := NewServe()
+	cli.Setup(cli.Group(&cobra.Command{Use: "coordd"}, cmd))
+	return cmd
+}
+
+// example returns a valid, non-default value for f.
+func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
+	t.Helper()
+	switch f.Value.Type() {
+	case "string":
+		return "x", "x"
+	case "host:port":
+		return "10.0.0.9:1234", "10.0.0.9:1234"
+	case "host:port,...":
+		return "[10.0.0.1:1, \"10.0.0.2:2\"]", "10.0.0.1:1,10.0.0.2:2"
+	case "host:port|off":
+		return "off", "off"
+	case "bool":
+		return "true", "true"
+	case "int", "uint32", "uint64":
+		return "42", "42"
+	case "duration":
+		return "1234ms", "1.234s"
+	}
+	if c, ok := f.Value.(*cli.Choice); ok {
+		last := c.Options[len(c.Options)-1]
+		return last, last
+	}
+	t.Fatalf("add an example for --%s (type %s) to this test", f.Name, f.Value.Type())
+	return "", ""
+}
+
+func TestEveryFlagIsAKey(t *testing.T) {
+	var (
+		text strings.Builder
+		want = map[string]string{}
+		fs   = serveCommand().Flags()
+	)
+	fs.VisitAll(func(f *pflag.Flag) {
+		if f.Name == "config" || f.Name == "check" || f.Name == "help" {
+			return
+		}
+		value, read := example(t, f)
+		want[f.Name] = read
+		fmt.Fprintf(&text, "%s: %s # %s\n", f.Name, value, f.Usage)
+	})
+	if err := applyConfig(fs, tempFile(t, text.String())); err != nil {
+		t.Fatal(err)
+	}
+	for name, want := range want {
+		if got := fs.Lookup(name).Value.String(); got != want || !fs.Changed(name) {
+			t.Errorf("%s: got %s, want %s", name, got, want)
+		}
+	}
+	if len(want) < 15 {
+		t.Errorf("got %d keys, want all of serve's", len(want))
+	}
+}
+
+func TestConfigPrecedence(t *testing.T) {
+	file := tempFile(t, "election-timeout: 4s\nmax-inflight-acquires: 4\nlisten: 127.0.0.1:4\njoin: 10.0.0.4:4,10.0.0.5:5\n")
+	t.Setenv("COORDD_ELECTION_TIMEOUT", "3s")
+	t.Setenv("COORDD_MAX_INFLIGHT_ACQUIRES", "3")
+	fs := serveCommand().Flags()
+	if err := fs.Parse([]string{"--election-timeout", "2s"}); err != nil {
+		t.Fatal(err)
+	}
+	if err := cli.ApplyEnv(fs); err != nil {
+		t.Fatal(err)
+	}
+	if err := applyConfig(fs, file); err != nil {
+		t.Fatal(err)
+	}
+	for name, want := range map[string]string{
+		"election-timeout":      "2s",                          // the command line
+		"max-inflight-acquires": "3",                           // the environment
+		"listen":                "127.0.0.1:4",                 // the file
+		"join":                  "10.0.0.4:4,10.0.0.5:5",       // the file
+		"max-waiters":           "100000", "log-level": "info", // defaults
+	} {
+		if got := fs.Lookup(name).Value.String(); got != want {
+			t.Errorf("%s: got %s, want %s", name, got, want)
+		}
+	}
+}
+
+// Commented-out keys must show the default, if there is one.
+func TestSampleConfigHasEveryKey(t *testing.T) {
+	const sample = "../../../../deploy/coordd.yaml"
+	text, err := os.ReadFile(sample)
+	if err != nil {
+		t.Fatal(err)
+	}
+	all := regexp.MustCompile("(?m)^#([a-z-]+:)").ReplaceAllString(string(text), "$1")
+	given, every := serveCommand().Flags(), serveCommand().Flags()
+	if err := errors.Join(applyConfig(given, sample), applyConfig(every, tempFile(t, all))); err != nil {
+		t.Fatal(err)
+	}
+	every.VisitAll(func(f *pflag.Flag) {
+		switch {
+		case flagOnly[f.Name]:
+		case !f.Changed:
+			t.Errorf("key %s is missing from the sample", f.Name)
+		case !given.Changed(f.Name) && f.DefValue != "" && f.Value.String() != f.DefValue:
+			t.Errorf("%s: got %s, want the default, %s", f.Name, f.Value, f.DefValue)
+		}
+	})
+}
+
+func TestConfigErrorsNameFlags(t *testing.T) {
+	good := node.Config{Name: "n1", DataDir: "d", Listen: "127.0.0.1:7420"}
+	for _, c := range []struct {
+		name   string
+		change func(*node.Config)
+		want   string
+	}{
+		{"good", func(*node.Config) {}, ""},
+		{"no name", func(c *node.Config) { c.Name = "" }, "--name (or COORDD_NAME) is required"},
+		{"bad name", func(c *node.Config) { c.Name = "a b" }, `invalid --name "a b"`},
+		{"no data", func(c *node.Config) { c.DataDir = "" }, "--data-dir (or COORDD_DATA_DIR) is required"},
+		{"timeout", func(c *node.Config) { c.ElectionTimeout = time.Hour }, `invalid --election-timeout "1h0m0s"`},
+		{"claims", func(c *node.Config) { c.MaxInflightAcquires = -1 }, `invalid --max-inflight-acquires "-1"`},
+		{"plaintext", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420" }, "set --cert, --key and --ca, or pass --insecure"},
+		{"insecure", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420"; c.Insecure = true }, ""},
+		{"two at once", func(c *node.Config) { c.Name, c.DataDir = "", "" }, "; --data-dir"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			config := good
+			c.change(&config)
+			err := validate(&config)
+			if c.want == "" {
+				if err != nil {
+					t.Errorf("got %v, want none", err)
+				}
+				return
+			}
+			if cli.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), c.want) {
+				t.Errorf("got %v, want a usage error containing %s", err, c.want)
+			}
+		})
+	}
+}
+
+func tempFile(t *testing.T, text string) string {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "coordd.yaml")
+	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return file
+}

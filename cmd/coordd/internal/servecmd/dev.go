@@ -1,0 +1,339 @@
+package servecmd
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// Settings of the development cluster. The timeouts are short, so that failovers are quick to
+// watch. The two ports after each node's own are for HTTP and gossip.
+const (
+	devNodes            = 3
+	devPortStep         = 10
+	devElectionTimeout  = 300 * time.Millisecond
+	devAuthorityLease   = 2 * time.Second
+	devMinGracePeriod   = 5 * time.Second
+	devRebootstrapAfter = 5 * time.Second
+	devStartTimeout     = 15 * time.Second
+	devStopTimeout      = 5 * time.Second
+	devPrefix           = "dev-" // of the cluster's name in the arbiter
+)
+
+// NewDev returns the dev command.
+func NewDev() *cobra.Command {
+	var (
+		listen  = cli.Address(cli.DefaultAddr)
+		store   cli.ArbiterFlags
+		limits  node.Config
+		verbose bool
+	)
+	cmd := &cobra.Command{
+		Use:   "dev",
+		Short: "Run a local three-member cluster for development",
+		Long: `Runs three members and an arbiter in this process, on 127.0.0.1:7420, 7430 and
+7440. The port after each serves HTTP. All data is in memory and is lost on exit.`,
+		Example: `  coordd dev
+  coordd dev --listen 127.0.0.1:9420 -v
+  coordd dev --arbiter dynamodb --arbiter-endpoint http://127.0.0.1:8000 --arbiter-region local`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			addrs, err := devAddresses(string(listen))
+			if err != nil {
+				return err
+			}
+			if err := rejectZeros(nonZeroLimits(limits)); err != nil {
+				return err
+			}
+			if store.Name == "" {
+				store.Name = devPrefix + strings.ToLower(rand.Text()[:8])
+			}
+			if !strings.HasPrefix(store.Name, devPrefix) {
+				return cli.Usagef("invalid --arbiter-name %q: it must start with %s to avoid joining a production cluster", store.Name, devPrefix)
+			}
+			level := new(slog.LevelVar) // defaults to Info
+			var handler slog.Handler = slog.NewTextHandler(cmd.ErrOrStderr(), &slog.HandlerOptions{Level: level})
+			onStop := func() {}
+			if !verbose {
+				level.Set(slog.LevelWarn)
+				handler = withoutRaft{handler}
+				// During shutdown the last members would warn that they cannot transfer leadership.
+				onStop = func() { level.Set(slog.LevelError) }
+			}
+			log := slog.New(handler)
+			registers, err := store.Open(cmd.Context(), log)
+			if err != nil {
+				return err
+			}
+			defer cli.CloseStore(registers)
+			sockets, err := os.MkdirTemp("", "coordd-dev-") // mode 0700
+			if err != nil {
+				return fmt.Errorf("create admin socket directory: %w", err)
+			}
+			defer os.RemoveAll(sockets)
+			members := devMembers(addrs, sockets, registers, store.Name, log)
+			for i := range members {
+				m := &members[i]
+				m.Checkpoints, m.Topics, m.MaxTopics, m.MaxTopicBytes = limits.Checkpoints, limits.Topics, limits.MaxTopics, limits.MaxTopicBytes
+				setJournalLimits(m)
+			}
+			onReady := func(state string, took time.Duration) {
+				fmt.Fprint(cmd.OutOrStdout(), devBanner(os.Args[0], members, store.ShowCommand(), state, took))
+			}
+			return runDev(cmd.Context(), members, onReady, onStop)
+		},
+	}
+	cmd.Flags().Var(&listen, "listen", "address of the first member; the others add 10 and 20 to the port")
+	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "log at info level")
+	cli.EndFlagSection(cmd.Flags(), "Flags")
+	store.Register(cmd.Flags(), "", cli.MemoryArbiter, cli.NoArbiter, cli.DynamoDBArbiter)
+	cli.EndFlagSection(cmd.Flags(), "Arbiter")
+	registerLimits(cmd.Flags(), &limits)
+	cli.EndFlagSection(cmd.Flags(), "Limits")
+	return cmd
+}
+
+// devAddresses derives all members' addresses from the first.
+func devAddresses(first string) ([]string, error) {
+	host, portText, err := net.SplitHostPort(first)
+	if err != nil {
+		return nil, cli.Usagef("invalid --listen %q: %w", first, err)
+	}
+	if !isLoopback(host) {
+		return nil, cli.Usagef("invalid --listen %q: want a loopback address; use coordd serve for remote access", first)
+	}
+	port, err := strconv.Atoi(portText)
+	const limit = 1<<16 - 1 - devNodes*devPortStep
+	if err != nil || port < 1 || port > limit {
+		return nil, cli.Usagef("invalid --listen %q: want a port from 1 to %d (the members use three ports, %d apart)", first, limit, devPortStep)
+	}
+	var addrs []string
+	for i := range devNodes {
+		addrs = append(addrs, net.JoinHostPort(host, strconv.Itoa(port+i*devPortStep)))
+	}
+	return addrs, nil
+}
+
+// runDev runs the members until a signal arrives or one of them fails.
+func runDev(ctx context.Context, members []node.Config, onReady func(state string, took time.Duration), onStop func()) (err error) {
+	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	startTime := time.Now() // for display only
+	var nodes []*node.Node
+	defer func() {
+		stop() // let a second signal kill the process
+		onStop()
+		err = errors.Join(err, closeAll(nodes))
+	}()
+	for _, config := range members {
+		if err := validate(&config); err != nil {
+			return err
+		}
+		n, err := node.New(config)
+		if err != nil {
+			return err
+		}
+		nodes = append(nodes, n)
+		if err := n.Start(ctx); err != nil {
+			if ctx.Err() != nil {
+				return nil // interrupted by a signal
+			}
+			return startError(err, "--listen")
+		}
+	}
+	state, err := devReady(ctx, members)
+	if ctx.Err() != nil {
+		return nil // interrupted by a signal
+	}
+	if err != nil {
+		return err
+	}
+	onReady(state, time.Since(startTime))
+	return waitForFailure(ctx, nodes)
+}
+
+// devMembers returns the members' configurations, with their admin sockets in the directory
+// sockets. A nil store means no arbiter.
+func devMembers(addrs []string, sockets string, store arbiter.Store, cluster string, log *slog.Logger) (members []node.Config) {
+	for i, addr := range addrs {
+		name := fmt.Sprintf("n%d", i+1)
+		config := node.Config{
+			Name:             name,
+			Site:             "dev",
+			InMemory:         true,
+			Listen:           addr,
+			HTTP:             defaultHTTPAddr(addr),
+			ElectionTimeout:  devElectionTimeout,
+			Arbiter:          store,
+			ArbiterName:      cluster,
+			Authority:        node.AuthorityConfig{Lease: devAuthorityLease, MinGracePeriod: devMinGracePeriod},
+			RebootstrapAfter: devRebootstrapAfter,
+			AdminSocket:      filepath.Join(sockets, name+".sock"),
+			Log:              log,
+		}
+		if store == nil { // otherwise they discover each other through the arbiter
+			config.Join, config.Bootstrap = addrs, true
+		}
+		enableMetrics(&config)
+		members = append(members, config)
+	}
+	return members
+}
+
+// waitForFailure returns the error of the first node that fails, or nil when ctx is done.
+func waitForFailure(ctx context.Context, nodes []*node.Node) error {
+	ended := make(chan error, len(nodes))
+	for _, n := range nodes {
+		go func() {
+			select {
+			case <-ctx.Done():
+			case <-n.Done():
+				ended <- n.Err()
+			}
+		}()
+	}
+	select {
+	case <-ctx.Done():
+		return nil
+	case err := <-ended:
+		return cli.Exit(cli.ExitInternal, err)
+	}
+}
+
+// closeAll closes the nodes one at a time, so that a leader can transfer its leadership.
+func closeAll(nodes []*node.Node) error {
+	ctx, cancel := context.WithTimeoutCause(context.Background(), devStopTimeout, fmt.Errorf("timed out after %v", devStopTimeout))
+	defer cancel()
+	var errs []error
+	for _, n := range nodes {
+		errs = append(errs, n.Close(ctx))
+	}
+	return errors.Join(errs...)
+}
+
+func listenAddrs(members []node.Config) (addrs []string) {
+	for _, m := range members {
+		addrs = append(addrs, m.Listen)
+	}
+	return addrs
+}
+
+// devReady waits until the cluster serves and all members are synced, or until it has taken over
+// from an earlier run with the same name. It returns the state for the banner.
+func devReady(ctx context.Context, members []node.Config) (state string, err error) {
+	c := cli.ClientFlags{Addrs: listenAddrs(members), Timeout: devStartTimeout}
+	fallback := func(c *coorddv1.ClusterStatus) bool { return c.GetAuthority().GetMode() == string(authority.Fallback) }
+	ready := func(r *coorddv1.StatusResponse) bool { return r.GetCluster().GetServing() || fallback(r.GetCluster()) }
+	synced := func(r *coorddv1.StatusResponse) bool {
+		all := r.GetCluster().GetMembers()
+		unsynced := func(m *coorddv1.Member) bool { return m.GetUnsynced() }
+		return fallback(r.GetCluster()) || ready(r) && len(all) == len(members) && !slices.ContainsFunc(all, unsynced)
+	}
+	resp, err := c.Status(ctx, synced)
+	if err == nil && !ready(resp) {
+		err = fmt.Errorf("no leader elected within %v; run with -v to see the logs", devStartTimeout)
+	}
+	switch {
+	case err != nil:
+		return "", cli.Exit(cli.ExitInternal, err)
+	case fallback(resp.GetCluster()):
+		return "resumed an earlier run in fallback mode", nil
+	}
+	return resp.GetCluster().GetLeader() + " is the leader", nil
+}
+
+// devBanner describes the cluster and suggests commands. self is the program's name. showCmd is the
+// subcommand that shows the arbiter's registers, or empty if they are in memory.
+func devBanner(self string, members []node.Config, showCmd, state string, took time.Duration) string {
+	var b strings.Builder
+	addrs := listenAddrs(members)
+	fmt.Fprintf(&b, "Three members on %s; %s, ready after %.1fs.\n", strings.Join(addrs, ", "), state, took.Seconds())
+	if showCmd == "" {
+		fmt.Fprintf(&b, "All data is in memory and is lost on exit (Ctrl-C).\n\n")
+	} else {
+		fmt.Fprintf(&b, "Only the arbiter's data is kept on exit (Ctrl-C).\n\n")
+	}
+	fmt.Fprintf(&b, "Type this in two other terminals; the second waits until the first is done:\n\n")
+	if addrs[0] != cli.DefaultAddr {
+		fmt.Fprintf(&b, "  export COORDD_ADDR=%s\n", strings.Join(addrs, ","))
+	}
+	fmt.Fprintf(&b, "  %s run nightly --wait forever -- sh -c 'echo \"my token is $COORDD_FENCING_TOKEN\"; sleep 10'\n\n", self)
+	fmt.Fprintf(&b, "Inspect the cluster and the lease:\n\n")
+	fmt.Fprintf(&b, "  %s status\n", self)
+	fmt.Fprintf(&b, "  %s status nightly\n", self)
+	fmt.Fprintf(&b, "  curl '%s/v1/lease?name=nightly'\n", defaultHTTPAddr(addrs[0]))
+	if members[0].Arbiter == nil {
+		return b.String()
+	}
+	fmt.Fprintf(&b, "\nFail over to the arbiter and back; holders keep their leases:\n\n")
+	for _, to := range []string{admincmd.ToFallback, admincmd.ToRaft} {
+		fmt.Fprintf(&b, "  %s failover --to %s --admin-socket %s\n", self, to, members[0].AdminSocket)
+	}
+	fmt.Fprintf(&b, "  %s authority history\n", self)
+	if showCmd != "" {
+		fmt.Fprintf(&b, "  %s %s\n", self, showCmd)
+	}
+	return b.String()
+}
+
+// startError rewrites a node's startup error in terms of flags. The flags argument names those that
+// set its listen addresses.
+func startError(err error, flags string) error {
+	if errors.Is(err, leases.ErrInvalid) {
+		return cli.Usagef("%s", describeProblem(err))
+	}
+	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "listen" {
+		switch {
+		case errors.Is(err, syscall.EADDRINUSE):
+			err = fmt.Errorf("%v is in use; stop the other process or change %s", op.Addr, flags)
+		case errors.Is(err, syscall.EADDRNOTAVAIL):
+			err = fmt.Errorf("%v is not a local address; change %s, and set the public address with --advertise", op.Addr, flags)
+		}
+	}
+	return cli.Exit(cli.ExitInternal, err)
+}
+
+// withoutRaft drops the Raft library's logs. It warns about every election and closed connection,
+// which are routine here.
+type withoutRaft struct{ slog.Handler }
+
+func (h withoutRaft) Handle(ctx context.Context, r slog.Record) error {
+	raft := false
+	r.Attrs(func(a slog.Attr) bool {
+		raft = a.Key == "component" && a.Value.String() == "raft"
+		return !raft
+	})
+	if raft {
+		return nil
+	}
+	return h.Handler.Handle(ctx, r)
+}
+
+func (h withoutRaft) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return withoutRaft{h.Handler.WithAttrs(attrs)}
+}
+
+func (h withoutRaft) WithGroup(name string) slog.Handler {
+	return withoutRaft{h.Handler.WithGroup(name)}
+}

@@ -1,0 +1,337 @@
+// Package servecmd implements the commands that run or repair a node: serve, dev and recover.
+package servecmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"os/signal"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/internal/version"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
+)
+
+// stopTimeout limits graceful shutdown, so that the process exits within 10s of SIGTERM.
+const stopTimeout = 8 * time.Second
+
+// NewServe returns the serve command.
+func NewServe() *cobra.Command {
+	var o serveOptions
+	cmd := &cobra.Command{
+		Use:   "serve",
+		Short: "Run a cluster member",
+		Long: `Runs one member. To create a cluster, start every member with --bootstrap and the
+same --join list. With --arbiter dynamodb, the members find each other through the
+arbiter instead, and keep serving after a loss of quorum.
+
+Flags override environment variables, which override the --config file.`,
+		Example: `  coordd serve --config /etc/coordd/coordd.yaml
+  coordd serve --name n1 --data-dir /var/lib/coordd --listen 10.0.0.1:7420 \
+    --bootstrap --join 10.0.0.1:7420,10.0.0.2:7420,10.0.0.3:7420 \
+    --cert node.pem --key node.key --ca ca.pem`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			config, err := o.config(cmd.Context(), cmd.Flags(), cmd.ErrOrStderr())
+			defer cli.CloseStore(config.Arbiter)
+			if err != nil || o.check {
+				return err
+			}
+			return serve(cmd.Context(), config, o.drills)
+		},
+	}
+	o.register(cmd.Flags())
+	return cmd
+}
+
+// serveOptions holds the flags of coordd serve.
+type serveOptions struct {
+	node              node.Config // fields that map directly to flags
+	file              string
+	check             bool
+	drills            bool
+	listen, advertise cli.Address
+	http              httpFlag
+	join              cli.Addresses
+	arbiter           cli.ArbiterFlags
+	gossip            gossipFlags
+	tls               cli.TLSFlags
+	log               logFlags
+}
+
+func (o *serveOptions) register(fs *pflag.FlagSet) {
+	c := &o.node
+	o.listen = cli.Address(cli.DefaultAddr)
+	fs.StringVar(&o.file, configFlag, "", "YAML `file` with flag names as keys")
+	fs.BoolVar(&o.check, "check", false, "validate the configuration and certificates, then exit")
+	fs.StringVar(&c.Name, "name", "", "unique member `name` (required)")
+	fs.StringVar(&c.Site, "site", "", "failure domain, such as aws or azure-west")
+	fs.StringVar(&c.DataDir, "data-dir", "", "`directory` for the log and checkpoints (required without an arbiter)")
+	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory (default with an arbiter and no --data-dir)")
+	o.log.register(fs)
+	cli.EndFlagSection(fs, "Member")
+
+	fs.Var(&o.listen, "listen", "listen address for clients and members")
+	fs.Var(&o.advertise, "advertise", "address announced to others (default: --listen)")
+	fs.Var(&o.http, "http", "HTTP address (default: the next port, on loopback)")
+	fs.StringVar(&c.AdminSocket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
+	fs.BoolVar(&c.Reflection, "reflection", false, "enable gRPC server reflection")
+	cli.EndFlagSection(fs, "Network")
+
+	fs.Var(&o.join, "join", "member addresses; may include this member")
+	fs.BoolVar(&c.Bootstrap, "bootstrap", false, "create the cluster if it does not exist")
+	fs.Uint32Var(&c.FirstEpoch, "first-epoch", 1, "initial epoch; set it above that of a cluster you replace")
+	fs.DurationVar(&c.ElectionTimeout, "election-timeout", node.DefaultElectionTimeout, "Raft election timeout; use the same on all members")
+	cli.EndFlagSection(fs, "Cluster")
+
+	o.tls.Register(fs)
+	fs.BoolVar(&c.Insecure, "insecure", false, "allow plaintext on non-loopback addresses; anyone who can connect can take any lease")
+	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill partition and restart this member (staging only)")
+	cli.EndFlagSection(fs, "Security")
+
+	o.arbiter.Register(fs, cli.DefaultCluster, cli.NoArbiter, cli.DynamoDBArbiter)
+	a := &c.Authority
+	fs.DurationVar(&a.Lease, "authority-lease", authority.DefaultLease, "how long an isolated leader keeps authority")
+	fs.Uint32Var(&a.Shards.Count, "shards", leases.DefaultShards, "number of shards for fallback mode")
+	fs.Uint32Var(&a.Shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "maximum size of a shard")
+	fs.DurationVar(&a.MinGracePeriod, "min-grace-period", authority.DefaultCeiling, "minimum pause in new grants after a takeover")
+	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter, "time without a leader in fallback mode before a new Raft group forms")
+	cli.EndFlagSection(fs, "Arbiter and failover")
+
+	o.gossip.register(fs, c)
+	cli.EndFlagSection(fs, "Gossip")
+
+	fs.IntVar(&c.MaxInflightAcquires, "max-inflight-acquires", node.DefaultMaxInflightAcquires, "maximum acquires in progress")
+	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "maximum queued acquires")
+	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName, "maximum queued acquires per lease")
+	registerLimits(fs, c)
+	cli.EndFlagSection(fs, "Limits")
+}
+
+// config builds and validates the node's configuration. The caller must close its Arbiter.
+func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr io.Writer) (c node.Config, err error) {
+	if o.file != "" {
+		if err := applyConfig(fs, o.file); err != nil {
+			return c, err
+		}
+	}
+	c = o.node
+	setJournalLimits(&c)
+	if err := checkNonZero(c); err != nil {
+		return c, err
+	}
+	if c.TLS, err = o.tls.Load(); err != nil {
+		return c, err
+	}
+	c.Listen, c.Advertise, c.Join = string(o.listen), string(o.advertise), o.join
+	o.gossip.apply(&c)
+	c.HTTP = o.http.address(c.Listen)
+	enableMetrics(&c)
+	c.Log = o.log.logger(stderr)
+	if err := o.openArbiter(ctx, fs, &c); err != nil {
+		return c, err
+	}
+	if err := validate(&c); err != nil {
+		return c, err
+	}
+	if host, _, _ := cli.SplitAddress(c.Listen); o.drills && c.TLS == nil && !isLoopback(host) {
+		return c, cli.Usagef("--enable-drills requires TLS on non-loopback address %s, even with --insecure; set --cert, --key and --ca", c.Listen)
+	}
+	return c, nil
+}
+
+// openArbiter checks the arbiter-related flags and sets c.Arbiter.
+func (o *serveOptions) openArbiter(ctx context.Context, fs *pflag.FlagSet, c *node.Config) (err error) {
+	if unused := o.arbiter.Unused(fs); len(unused) > 0 {
+		return cli.Usagef("%s set without --arbiter; add --arbiter %s or --arbiter %s", strings.Join(unused, ", "), cli.DynamoDBArbiter, cli.NoArbiter)
+	}
+	arbiter := o.arbiter.Enabled()
+	switch {
+	case c.InMemory && !arbiter:
+		return cli.Usagef("--memory requires --arbiter %s; without an arbiter, use --data-dir", cli.DynamoDBArbiter)
+	case c.InMemory && c.DataDir != "":
+		return cli.Usagef("--memory and --data-dir are mutually exclusive")
+	case arbiter && c.Bootstrap:
+		return cli.Usagef("--bootstrap and --arbiter are mutually exclusive; remove --bootstrap, since the members bootstrap through the arbiter")
+	case arbiter && c.FirstEpoch != 1:
+		return cli.Usagef("--first-epoch and --arbiter are mutually exclusive; bootstrap without an arbiter, then run coordd arbiter adopt")
+	case !arbiter:
+		return nil
+	}
+	c.InMemory = c.DataDir == ""
+	c.ArbiterName = o.arbiter.Name
+	c.Arbiter, err = o.arbiter.Open(ctx, c.Log)
+	return err
+}
+
+// service is a *node.Node, or a wrapper that lets drills control it.
+type service interface {
+	Start(context.Context) error
+	Done() <-chan struct{}
+	Err() error
+	Close(context.Context) error
+}
+
+func newService(config node.Config, drills bool) (service, error) {
+	if !drills {
+		return node.New(config)
+	}
+	config.Log.Warn("DRILLS: any client can partition or restart this member and trigger a failover; never use --enable-drills in production",
+		"listen", config.Listen)
+	return subject.NewService(config)
+}
+
+// serve runs a node until a signal arrives or the node fails.
+func serve(ctx context.Context, config node.Config, drills bool) error {
+	if config.TLS == nil && config.Insecure {
+		config.Log.Warn("INSECURE: TLS is off, so anyone who can connect can take any lease; set --cert, --key and --ca",
+			"listen", config.Listen)
+	}
+	if host, _, err := cli.SplitAddress(config.HTTP); err == nil && !isLoopback(host) {
+		config.Log.Warn("INSECURE: HTTP is exposed without authentication, so anyone who can connect can take any lease", "http", config.HTTP)
+	}
+	if host, _, err := cli.SplitAddress(config.Gossip); err == nil && !isLoopback(host) && config.GossipKeyring == "" {
+		config.Log.Warn("INSECURE: gossip is unencrypted, so anyone who can connect can impersonate a member; set --gossip-keyring", "gossip", config.Gossip)
+	}
+	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	n, err := newService(config, drills)
+	if err != nil {
+		return err
+	}
+	config.Log.Info("coordd "+version.String(), "node", config.Name, "listen", config.Listen, "http", cmp.Or(config.HTTP, httpOff), "data", cmp.Or(config.DataDir, "in memory"))
+	if err := n.Start(ctx); err != nil {
+		if ctx.Err() != nil {
+			return nil // interrupted by a signal
+		}
+		return startError(err, "--listen or --http")
+	}
+	select {
+	case <-n.Done():
+	case <-ctx.Done():
+	}
+	stop() // let a second signal kill the process
+	if err = n.Err(); err == nil {
+		config.Log.Info("stopping; signal again to exit immediately", "reason", context.Cause(ctx))
+	}
+	closing, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), stopTimeout, fmt.Errorf("timed out after %v", stopTimeout))
+	defer cancel()
+	if closed := n.Close(closing); err == nil && closed != nil {
+		err = fmt.Errorf("graceful shutdown failed: %w", closed)
+	}
+	if err != nil {
+		return cli.Exit(cli.ExitInternal, err)
+	}
+	config.Log.Info("stopped", "node", config.Name)
+	return nil
+}
+
+// validate checks the configuration and reports its problems in terms of flags.
+func validate(config *node.Config) error {
+	var problems []string
+	for _, problem := range cli.SplitErrors(config.Validate()) {
+		problems = append(problems, describeProblem(problem))
+	}
+	if len(problems) > 0 {
+		return cli.Usagef("%s", strings.Join(problems, "; "))
+	}
+	return nil
+}
+
+// checkNonZero rejects explicit zeros, which node.Config would replace with defaults.
+func checkNonZero(config node.Config) error {
+	return rejectZeros(append([]nonZeroFlag{
+		{"first-epoch", config.FirstEpoch == 0, 1},
+		{"election-timeout", config.ElectionTimeout == 0, node.MinElectionTimeout},
+		{"authority-lease", config.Authority.Lease == 0, authority.MinLease},
+		{"shards", config.Authority.Shards.Count == 0, 1},
+		{"shard-bytes", config.Authority.Shards.Bytes == 0, leases.MinShardBytes},
+		{"min-grace-period", config.Authority.MinGracePeriod == 0, leases.MinTTL},
+		{"rebootstrap-after", config.RebootstrapAfter == 0, time.Second},
+		{"max-inflight-acquires", config.MaxInflightAcquires == 0, 1},
+		{"max-waiters", config.MaxWaiters == 0, 1},
+		{"max-waiters-per-name", config.MaxWaitersPerName == 0, 1},
+	}, nonZeroLimits(config)...))
+}
+
+type nonZeroFlag struct {
+	flag    string
+	zero    bool
+	minimum any
+}
+
+func rejectZeros(all []nonZeroFlag) error {
+	for _, f := range all {
+		if f.zero {
+			return cli.Usagef("invalid --%s 0: want at least %v", f.flag, f.minimum)
+		}
+	}
+	return nil
+}
+
+// describeProblem rewrites an error about a configuration field in terms of its flag.
+func describeProblem(problem error) string {
+	invalid, ok := errors.AsType[*leases.InvalidError](problem)
+	if !ok {
+		return problem.Error()
+	}
+	switch invalid.Field {
+	case "listen address":
+		return fmt.Sprintf("--listen %s is not a loopback address and TLS is off; "+
+			"set --cert, --key and --ca, or pass --insecure", invalid.Value)
+	case "http":
+		return fmt.Sprintf("--http %s is not a loopback address and HTTP has no authentication; "+
+			"use a loopback address or pass --insecure", invalid.Value)
+	case "gossip address":
+		invalid = &leases.InvalidError{Field: "gossip", Value: invalid.Value, Want: gossipFlagNames.Replace(invalid.Want)}
+	case "advertised gossip address":
+		invalid = &leases.InvalidError{Field: "gossip advertise", Value: invalid.Value, Want: invalid.Want}
+	case "advertised address":
+		return fmt.Sprintf("--advertise (or %s) is required: want %s", cli.EnvName("advertise"), invalid.Want)
+	case "data":
+		return fmt.Sprintf("--data-dir (or %s) is required without an arbiter", cli.EnvName("data-dir"))
+	case "join":
+		if invalid.Value == "no addresses" {
+			return fmt.Sprintf("--join (or %s) is required: list the other members, or pass --bootstrap to create a cluster", cli.EnvName("join"))
+		}
+	}
+	flag := strings.ReplaceAll(strings.TrimPrefix(invalid.Field, "--"), " ", "-")
+	if invalid.Value == "" {
+		return fmt.Sprintf("--%s (or %s) is required: want %s", flag, cli.EnvName(flag), invalid.Want)
+	}
+	return fmt.Sprintf("invalid --%s %q: want %s", flag, invalid.Value, invalid.Want)
+}
+
+type logFlags struct{ format, level cli.Choice }
+
+func (l *logFlags) register(fs *pflag.FlagSet) {
+	l.format = cli.NewChoice("text", "json")
+	l.level = cli.NewChoice("debug", "info", "warn", "error")
+	l.level.Value = "info"
+	fs.Var(&l.format, "log-format", "format of the log on stderr")
+	fs.Var(&l.level, "log-level", "minimum log level")
+}
+
+func (l *logFlags) logger(w io.Writer) *slog.Logger {
+	var level slog.Level
+	// The flag accepts only valid levels.
+	_ = level.UnmarshalText([]byte(l.level.Value))
+	options := &slog.HandlerOptions{Level: level}
+	if l.format.Value == "json" {
+		return slog.New(slog.NewJSONHandler(w, options))
+	}
+	return slog.New(slog.NewTextHandler(w, options))
+}

@@ -1,0 +1,383 @@
+// Package statecmd implements the job state commands: checkpoint, topic and events.
+package statecmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// NewCheckpoint returns the checkpoint command.
+func NewCheckpoint() *cobra.Command {
+	return cli.Group(&cobra.Command{
+		Use:   "checkpoint COMMAND",
+		Short: "Save and read a job's progress",
+		Long: `A checkpoint is a value of up to 1 MiB that a lease holder saves for the next
+holder. Members replicate it outside Raft and reject writes with a stale token.
+To save a whole directory, use coordd run --checkpoint-dir.`,
+		Example: `  coordd run nightly -- sh -c 'echo 37 | coordd checkpoint put nightly'
+  coordd checkpoint get nightly --complete
+  coordd checkpoint list`,
+		DisableFlagsInUseLine: true,
+	}, newCheckpointPut(), newCheckpointGet(), newCheckpointList(), newCheckpointWatch(), newCheckpointDelete(), newCheckpointResolve())
+}
+
+// putCheckpoint reads the checkpoint and replaces the version that it read.
+func putCheckpoint(ctx context.Context, c *cli.ClientFlags, key checkpoints.Key, token tokens.Token, confirm peers.Confirmation, data []byte) (view CheckpointView, err error) {
+	err = c.WithClient(ctx, func(ctx context.Context, cl *client.Client) error {
+		k, err := readFirst(ctx, cl, min(cli.AnyReadTimeout, c.Timeout/3), key, token, client.WithConfirmation(confirm))
+		if err != nil {
+			return err
+		}
+		if err := putValue(ctx, k, data); err != nil {
+			return err
+		}
+		view = viewCheckpoint(k.View(), k.Complete())
+		return nil
+	})
+	return view, err
+}
+
+// putValue saves a value in the format that get prints. A leading line of topic positions is stored
+// as positions, not as data.
+func putValue(ctx context.Context, k *client.Checkpoint, value []byte) error {
+	data, positions, err := client.SplitValue(value)
+	if err != nil {
+		return err
+	}
+	return k.PutWith(ctx, data, positions)
+}
+
+// readFirst reads the version that a put will replace. After wait it settles for an incomplete
+// read. While no node responds, it retries until ctx is done.
+func readFirst(ctx context.Context, c *client.Client, wait time.Duration, key checkpoints.Key, token tokens.Token, opts ...client.CheckpointOption) (*client.Checkpoint, error) {
+	opts = append(opts, client.WithKey(key.Name), client.WithAnyRead())
+	for {
+		readCtx, cancel := cli.WithTimeout(ctx, wait)
+		k, err := c.CheckpointOf(readCtx, key.Lease, token, opts...)
+		cancel()
+		if err == nil || ctx.Err() != nil || !cli.Retryable(err) {
+			return k, err
+		}
+	}
+}
+
+func newCheckpointPut() *cobra.Command {
+	var (
+		conn    cli.ClientFlags
+		out     cli.Output
+		key     cli.KeyFlag
+		token   cli.TokenFlag
+		confirm cli.ConfirmFlag
+	)
+	cmd := &cobra.Command{
+		Use:   "put LEASE [FILE]",
+		Short: "Save a checkpoint",
+		Long: `Saves FILE, or standard input, as a checkpoint of LEASE. It needs the holder's
+fencing token, which coordd run provides in the environment.`,
+		Example: `  coordd run nightly -- sh -c 'echo 37 | coordd checkpoint put nightly'
+  coordd checkpoint put nightly state.json --name progress --confirm all`,
+		Args: cobra.RangeArgs(1, 2),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			k, err := key.Key(args[0])
+			if err != nil {
+				return err
+			}
+			if token == 0 {
+				return cli.Usagef("--token (or %s) is required: pass the holder's fencing token", cli.EnvName("token"))
+			}
+			data, err := readInput(cmd.InOrStdin(), args[1:], checkpoints.MaxValue)
+			if err != nil {
+				return err
+			}
+			v, err := putCheckpoint(cmd.Context(), &conn, k, tokens.Token(token), confirm.Confirmation(), data)
+			if err != nil {
+				return err
+			}
+			if !v.Complete {
+				fmt.Fprintln(cmd.ErrOrStderr(), "coordd: saved after an incomplete read, so an earlier write with the same token may win; verify with coordd checkpoint get --complete")
+			}
+			return out.Print(cmd.OutOrStdout(), v)
+		},
+		ValidArgsFunction: cli.CompleteLease,
+	}
+	key.Register(cmd.Flags())
+	cmd.Flags().Var(&token, "token", "the lease's fencing token (required)")
+	confirm.Register(cmd.Flags())
+	conn.Register(cmd.Flags())
+	out.Register(cmd)
+	return cmd
+}
+
+// readInput reads the optional file argument or standard input, up to limit bytes.
+func readInput(stdin io.Reader, file []string, limit int) ([]byte, error) {
+	from := stdin
+	if len(file) > 0 && file[0] != "-" {
+		f, err := os.Open(file[0])
+		if err != nil {
+			return nil, cli.Exit(cli.ExitUsage, err)
+		}
+		defer f.Close()
+		from = f
+	}
+	data, err := io.ReadAll(io.LimitReader(from, int64(limit)+1))
+	switch {
+	case err != nil:
+		return nil, cli.Exit(cli.ExitUsage, fmt.Errorf("read input: %w", err))
+	case len(data) > limit:
+		return nil, cli.Usagef("input is longer than %d bytes; store large data elsewhere and send a reference", limit)
+	}
+	return data, nil
+}
+
+func newCheckpointGet() *cobra.Command {
+	var (
+		conn     cli.ClientFlags
+		out      cli.Output
+		key      cli.KeyFlag
+		complete bool
+	)
+	cmd := &cobra.Command{
+		Use:   "get LEASE",
+		Short: "Print a checkpoint",
+		Long: `Prints the checkpoint of LEASE, and lists conflicting versions on standard error.
+Use --complete when you resume a job, so that no confirmed write is missed.`,
+		Example: `  coordd checkpoint get nightly --complete > state.json
+  coordd checkpoint get nightly -o json | jq -r '.others[].version'`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			k, err := key.Key(args[0])
+			if err != nil {
+				return err
+			}
+			f, err := readCheckpoint(cmd.Context(), &conn, k, complete)
+			if err != nil {
+				return err
+			}
+			v := viewCheckpoint(f.View, f.Complete)
+			if out.JSON() {
+				return out.Print(cmd.OutOrStdout(), v)
+			}
+			for _, o := range v.Others {
+				fmt.Fprintf(cmd.ErrOrStderr(), "coordd: in conflict with another version: %s\n", o.text())
+			}
+			if v.Winner == nil || v.Winner.Deleted {
+				return cli.Exit(cli.ExitMissed, fmt.Errorf("checkpoint %q of lease %q not found", k.Name, k.Lease))
+			}
+			_, err = cmd.OutOrStdout().Write(f.View.Winner.Value.Data)
+			return err
+		},
+		ValidArgsFunction: cli.CompleteLease,
+	}
+	key.Register(cmd.Flags())
+	cmd.Flags().BoolVar(&complete, "complete", false, "fail unless the read sees every confirmed write")
+	conn.Register(cmd.Flags())
+	out.Register(cmd)
+	return cmd
+}
+
+func readCheckpoint(ctx context.Context, conn *cli.ClientFlags, k checkpoints.Key, complete bool) (f checkpoints.ReadResult, err error) {
+	err = conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+		b, err := c.Checkpoints()
+		if err != nil {
+			return err
+		}
+		return cli.Retry(ctx, conn.Timeout, "--timeout", func(ctx context.Context) error {
+			f, err = b.Get(ctx, k, checkpoints.ReadRequest{Complete: complete})
+			if err == nil && complete && !f.Complete {
+				err = &checkpoints.IncompleteError{Missing: f.Missing}
+			}
+			return err
+		})
+	})
+	return f, err
+}
+
+func newCheckpointDelete() *cobra.Command {
+	var (
+		h       checkpointEditor
+		out     cli.Output
+		key     cli.KeyFlag
+		confirm cli.ConfirmFlag
+	)
+	cmd := &cobra.Command{
+		Use:   "delete LEASE",
+		Short: "Delete a checkpoint",
+		Long: `Acquires LEASE, deletes its checkpoint and releases the lease. Conflicting
+versions remain until you resolve them.`,
+		Example: `  coordd checkpoint delete nightly
+  coordd checkpoint delete nightly --name progress --wait 1m`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			k, err := key.Key(args[0])
+			if err != nil {
+				return err
+			}
+			v, err := h.write(cmd.Context(), k, confirm.Confirmation(), (*client.Checkpoint).Delete)
+			if err != nil {
+				return err
+			}
+			return out.Print(cmd.OutOrStdout(), viewCheckpoint(v, true))
+		},
+		ValidArgsFunction: cli.CompleteLease,
+	}
+	key.Register(cmd.Flags())
+	confirm.Register(cmd.Flags())
+	h.register(cmd.Flags())
+	out.Register(cmd)
+	return cmd
+}
+
+// checkpointEditor holds the flags of commands that acquire a lease to change its checkpoint.
+type checkpointEditor struct {
+	conn cli.ClientFlags
+	wait cli.WaitFlag
+}
+
+func (h *checkpointEditor) register(fs *pflag.FlagSet) {
+	fs.Var(&h.wait, "wait", "how long to wait if the lease is held")
+	h.conn.Register(fs)
+}
+
+// write calls the given function while it holds the lease.
+func (h *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confirm peers.Confirmation, write func(*client.Checkpoint, context.Context) error) (v checkpoints.View, err error) {
+	err = h.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+		lease, err := h.acquire(ctx, c, key.Lease)
+		if err != nil {
+			return err
+		}
+		defer func() {
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cli.ReleaseTimeout)
+			defer cancel()
+			_ = lease.Release(ctx) // on failure the lease expires
+		}()
+		k, err := c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm))
+		if err != nil {
+			return err
+		}
+		if err := write(k, ctx); err != nil {
+			return err
+		}
+		v = k.View()
+		return nil
+	})
+	return v, err
+}
+
+func (h *checkpointEditor) acquire(ctx context.Context, c *client.Client, name string) (*client.Lease, error) {
+	if h.wait == 0 {
+		return c.TryAcquire(ctx, name)
+	}
+	if h.wait != cli.WaitFlag(leases.Forever) {
+		var cancel context.CancelFunc
+		ctx, cancel = cli.WithFlagTimeout(ctx, time.Duration(h.wait), "--wait")
+		defer cancel()
+	}
+	return c.Acquire(ctx, name)
+}
+
+func newCheckpointResolve() *cobra.Command {
+	var (
+		h       checkpointEditor
+		out     cli.Output
+		key     cli.KeyFlag
+		confirm cli.ConfirmFlag
+		drop    []string
+		take    string
+	)
+	cmd := &cobra.Command{
+		Use:   "resolve LEASE (--drop VERSION... | --take VERSION)",
+		Short: "Resolve conflicting versions",
+		Long: `--drop discards a conflicting version without disturbing the holder. --take
+acquires LEASE and makes that version the current value. To list the versions,
+run coordd checkpoint get -o json.`,
+		Example: `  coordd checkpoint resolve nightly --drop 5f0c6a3e9d1b4c7a8e2f90b1c3d4e5f6:12
+  coordd checkpoint resolve nightly --take 5f0c6a3e9d1b4c7a8e2f90b1c3d4e5f6:12`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			k, err := key.Key(args[0])
+			if err != nil {
+				return err
+			}
+			if (len(drop) > 0) == (take != "") {
+				return cli.Usagef("pass either --drop or --take; coordd checkpoint get -o json lists the versions")
+			}
+			dots, err := parseDots(append(drop, take))
+			if err != nil {
+				return err
+			}
+			var v checkpoints.View
+			if take != "" {
+				v, err = h.take(cmd.Context(), k, dots[0], confirm.Confirmation())
+			} else {
+				v, err = h.drop(cmd.Context(), k, dots, confirm.Confirmation())
+			}
+			if err != nil {
+				return err
+			}
+			return out.Print(cmd.OutOrStdout(), viewCheckpoint(v, false))
+		},
+		ValidArgsFunction: cli.CompleteLease,
+	}
+	cmd.Flags().StringArrayVar(&drop, "drop", nil, "discard this `version` (repeatable)")
+	cmd.Flags().StringVar(&take, "take", "", "make this `version` the current value")
+	key.Register(cmd.Flags())
+	confirm.Register(cmd.Flags())
+	h.register(cmd.Flags())
+	out.Register(cmd)
+	return cmd
+}
+
+func parseDots(texts []string) (dots []vclock.Dot, err error) {
+	for _, text := range texts {
+		if text == "" {
+			continue
+		}
+		d, err := vclock.ParseDot(text)
+		if err != nil {
+			return nil, cli.Exit(cli.ExitUsage, fmt.Errorf("version: %w", err))
+		}
+		dots = append(dots, d)
+	}
+	return dots, nil
+}
+
+// drop discards versions. It does not need the lease.
+func (h *checkpointEditor) drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, confirm peers.Confirmation) (v checkpoints.View, err error) {
+	err = h.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+		b, err := c.Checkpoints()
+		if err != nil {
+			return err
+		}
+		return cli.Retry(ctx, h.conn.Timeout, "--timeout", func(ctx context.Context) error {
+			r, err := b.Drop(ctx, k, dots, confirm)
+			if err != nil {
+				return err
+			}
+			f, err := b.Get(ctx, k, checkpoints.ReadRequest{Seen: r.Context})
+			v = f.View
+			return err
+		})
+	})
+	return v, err
+}
+
+// take replaces both the winner and version d with the value of d.
+func (h *checkpointEditor) take(ctx context.Context, k checkpoints.Key, d vclock.Dot, confirm peers.Confirmation) (checkpoints.View, error) {
+	return h.write(ctx, k, confirm, func(c *client.Checkpoint, ctx context.Context) error {
+		return c.Take(ctx, d)
+	})
+}

@@ -1,0 +1,120 @@
+package main
+
+import (
+	"encoding/json"
+	"maps"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/authority"
+	fake "github.com/coordd/coordd/internal/testing/fakedynamo"
+	"github.com/coordd/coordd/internal/testing/ports"
+)
+
+func rootOf(table *fake.Table) fake.Item { return table.Get(authority.RootKey(cli.DefaultCluster)) }
+
+func rootItem(data string) fake.Item {
+	return fake.Item{
+		fake.Key:  {"S": authority.RootKey(cli.DefaultCluster)},
+		"Version": {"N": "7"},
+		"Nonce":   {"S": strings.Repeat("ab", 16)},
+		"Value":   {"S": data},
+	}
+}
+
+func startWithArbiter(t *testing.T, at table, more ...string) (m *process, addr string) {
+	t.Helper()
+	addr = ports.Loopback(freePorts(t, 1))
+	return launch(t, append([]string{
+		"serve", "--name", "n1", "--listen", addr, "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint, "--shards", "8",
+		"--authority-lease", "1s", "--election-timeout", "300ms",
+	}, more...)...), addr
+}
+
+// The node must not overwrite the register. It does not serve, and reports what it found.
+func TestUnreadableRootRegisterIsPreserved(t *testing.T) {
+	another := rootItem("{}")
+	another["Version"] = fake.Value{"S": "seven"}
+	for name, c := range map[string]struct {
+		item     fake.Item
+		wantText []string
+	}{
+		"not JSON":        {rootItem("<xml/>"), []string{`cannot parse "<xml/>"`}},
+		"other JSON":      {rootItem(`{"owner":"me"}`), []string{`cannot parse "{\"owner\":\"me\"}"`}},
+		"empty":           {rootItem(""), []string{`cannot parse ""`}},
+		"a later release": {rootItem(`{"format":2,"new":true}`), []string{"root register of version 2: this release reads up to 1"}},
+		"not a register":  {another, []string{"attribute Version is", "something else has written it"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			at, table := emptyTable(t)
+			table.Put(c.item)
+			m, addr := startWithArbiter(t, at)
+			m.waitOutput("the arbiter cannot be used", 20*time.Second)
+			wantNotServing(t, addr, append(c.wantText, "arbiter table"))
+			if got := rootOf(table); !reflect.DeepEqual(got, c.item) || len(table.Keys()) != 1 {
+				t.Errorf("got %v and keys %q, want only the unchanged %v", got, table.Keys(), c.item)
+			}
+			m.signal(syscall.SIGTERM)
+			if got := m.wait(10 * time.Second); got != 0 {
+				t.Errorf("got code %d after a SIGTERM, want 0", got)
+			}
+		})
+	}
+}
+
+// wantNotServing checks that the node at addr grants nothing and that status explains why.
+func wantNotServing(t *testing.T, addr string, wantText []string) {
+	t.Helper()
+	got := command(t, "status", "--addr", addr)
+	for _, words := range wantText {
+		if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, words) {
+			t.Errorf("status: got %+v, want code %d and %q", got, cli.ExitUnavailable, words)
+		}
+	}
+	if got := command(t, "run", "--addr", addr, "--timeout", "1s", "job", "true"); got.code != cli.ExitUnavailable {
+		t.Errorf("run: got %+v, want code %d", got, cli.ExitUnavailable)
+	}
+}
+
+// This applies both to a running member and to one that restarts with its data.
+func TestForeignRootRegisterStopsServing(t *testing.T) {
+	data := []string{"--data-dir", filepath.Join(t.TempDir(), "n1")}
+	at, table := emptyTable(t)
+	m, addr := startWithArbiter(t, at, data...)
+	eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := clusterStatus(t, addr); return ok })
+
+	foreign := maps.Clone(rootOf(table))
+	var root authority.Root
+	if err := json.Unmarshal([]byte(foreign["Value"]["S"]), &root); err != nil {
+		t.Fatal(err)
+	}
+	own := root.Cluster
+	root.Cluster[0]++
+	root.Epoch += 5
+	foreign["Value"], foreign["Version"] = fake.Value{"S": string(root.Encode())}, fake.Value{"N": "1000"}
+	table.Put(foreign)
+	wantText := []string{"DynamoDB table registers in local", "does not belong to this cluster", "it has cluster ID " + root.Cluster.String(), "this node has " + own.String(), "check the cluster name and arbiter table"}
+	m.waitOutput(wantText[2], 20*time.Second)
+	eventually(t, 20*time.Second, "nothing is granted", func() bool { _, ok := clusterStatus(t, addr); return !ok })
+	wantNotServing(t, addr, wantText)
+	m.signal(syscall.SIGTERM)
+	if got := m.wait(10 * time.Second); got != 0 {
+		t.Errorf("got code %d after a SIGTERM, want 0", got)
+	}
+
+	again, addr := startWithArbiter(t, at, data...)
+	again.waitOutput(wantText[2], 20*time.Second)
+	wantNotServing(t, addr, wantText)
+	if got := rootOf(table); !reflect.DeepEqual(got, foreign) {
+		t.Errorf("got %v, want the unchanged %v", got, foreign)
+	}
+	if keys := table.Keys(); slices.ContainsFunc(keys, func(k string) bool { return strings.Contains(k, root.Cluster.String()) }) {
+		t.Errorf("got the keys %q, want none of the other cluster's", keys)
+	}
+}
