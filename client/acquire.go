@@ -333,7 +333,7 @@ func (a *attempt) failure(ctx context.Context) error {
 	case errors.As(a.lastErr, &grace):
 		a.lastErr = &leases.GraceError{Epoch: grace.Epoch, Remaining: max(0, a.graceEnd.Sub(a.lease.client.clock.Now()))}
 	}
-	return fmt.Errorf("acquire lease %q: %w (%w)", a.lease.Name(), a.lastErr, cause)
+	return fmt.Errorf("acquire lease %q: %w: %w", a.lease.Name(), a.lastErr, cause)
 }
 
 // quit ends the attempt, and withdraws it if it may have been granted. It returns err, or nil if

@@ -114,7 +114,7 @@ func (c *Client) Info(ctx context.Context) (leases.Info, error) {
 	s, err := c.sessions.get(ctx)
 	if err != nil {
 		if ctx.Err() != nil {
-			err = fmt.Errorf("%w (%w)", err, context.Cause(ctx))
+			err = fmt.Errorf("%w: %w", err, context.Cause(ctx))
 		}
 		return leases.Info{}, err
 	}

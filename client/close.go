@@ -72,7 +72,7 @@ func drain(ctx context.Context, all []*Lease) error {
 	if unsettled == nil {
 		return nil
 	}
-	return fmt.Errorf("close: %w (%w)", unsettled, context.Cause(ctx))
+	return fmt.Errorf("close: %w: %w", unsettled, context.Cause(ctx))
 }
 
 // unsettledError describes a lease that Close leaves to expire.

@@ -53,7 +53,7 @@ func (l *Lease) releaseAndWait(ctx context.Context, to leases.ID) (transferred b
 	case <-l.settled:
 		return l.transferred, l.outcome
 	case <-ctx.Done():
-		return false, l.withBreakError(fmt.Errorf("release lease %q: %w: no response yet; retrying until it expires within %v (%w)",
+		return false, l.withBreakError(fmt.Errorf("release lease %q: %w: no response yet; retrying until it expires within %v: %w",
 			l.Name(), leases.ErrUnknownOutcome, leases.AddDrift(l.req.TTL), context.Cause(ctx)))
 	}
 }

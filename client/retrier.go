@@ -132,6 +132,6 @@ func canceledError(ctx context.Context, op string, lastErr error) error {
 	case lastErr == nil:
 		return fmt.Errorf("%s: %w", op, cause)
 	default:
-		return fmt.Errorf("%s: %w (%w)", op, lastErr, cause)
+		return fmt.Errorf("%s: %w: %w", op, lastErr, cause)
 	}
 }

@@ -17,18 +17,18 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// allKinds has an op of each kind.
+// allKinds returns one op of each kind.
 func allKinds() []table.Op {
-	heir := acquire("job")
-	heir.Kind, heir.Successor, heir.Token = table.KindTransfer, leases.ID{2}, 1
+	transfer := acquire("job")
+	transfer.Kind, transfer.Successor, transfer.Token = table.KindTransfer, leases.ID{2}, 1
 	return []table.Op{
-		birth(), acquire("job"),
+		bootstrap(), acquire("job"),
 		{Kind: table.KindWithdraw, Epoch: 1, Name: "job", Session: leases.ID{1}, Attempt: leases.ID{2}},
 		{Kind: table.KindRelease, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1},
 		{Kind: table.KindExpire, Epoch: 1, Name: "job", Token: 1},
 		{Kind: table.KindBump, Epoch: 2},
 		{Kind: table.KindBreak, Epoch: 1, Name: "job", Token: 1, Now: true},
-		heir, part(2, "a", "b"),
+		transfer, part(2, "a", "b"),
 		{Kind: table.KindImport, Epoch: 2, Count: 2},
 		{Kind: table.KindAdopt, Epoch: 1, Shards: leases.Shards{Count: leases.DefaultShards, Bytes: leases.DefaultShardBytes}},
 		{Kind: table.KindRenew, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1},
@@ -36,7 +36,7 @@ func allKinds() []table.Op {
 	}
 }
 
-// part hands over leases of these names for an import to epoch.
+// part returns an op that stages the named leases for epoch.
 func part(epoch uint32, names ...string) table.Op {
 	op := table.Op{Kind: table.KindImportPart, Epoch: epoch}
 	for i, name := range names {
@@ -57,22 +57,21 @@ func TestEntryRoundTrip(t *testing.T) {
 	}
 }
 
-// An entry that only a later release can read stops the node, and nothing is
-// applied after it: a table that left an op out would differ from the others'.
-func TestUnreadableEntryStops(t *testing.T) {
+// Skipping the entry instead would make this replica diverge.
+func TestUnreadableEntryHaltsFSM(t *testing.T) {
 	newer := table.AppendHeader(nil, entryMagic, entryVersion+1, "9.9.0")
 	unknownOp := appendEntryHeader(nil, 1)
 	unknownOp = append(unknownOp, 200, 3, 1, 2, 3) // kind 200, three bytes
-	for name, data := range map[string][]byte{"newer version": newer, "unknown op": unknownOp, "damage": {1, 2, 3}} {
+	for name, data := range map[string][]byte{"newer version": newer, "unknown op": unknownOp, "corrupt": {1, 2, 3}} {
 		t.Run(name, func(t *testing.T) {
 			var fatal error
 			f := New(rules.Set{}, func(err error) { fatal = err })
-			f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: []table.Op{birth()}}.Encode()})
+			f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: []table.Op{bootstrap()}}.Encode()})
 			f.Apply(&raft.Log{Index: 2, Term: 1, Data: data})
 			if fatal == nil || !strings.Contains(fatal.Error(), "entry 2") {
-				t.Fatalf("got %v, want an end that names entry 2", fatal)
+				t.Fatalf("got %v, want a fatal error that names entry 2", fatal)
 			}
-			if name != "damage" && !errors.Is(fatal, leases.ErrUnreadable) {
+			if name != "corrupt" && !errors.Is(fatal, leases.ErrUnreadable) {
 				t.Errorf("got %v, want %v", fatal, leases.ErrUnreadable)
 			}
 			if name == "newer version" && !strings.Contains(fatal.Error(), "9.9.0") {
@@ -81,10 +80,10 @@ func TestUnreadableEntryStops(t *testing.T) {
 			before := f.table.Revision()
 			f.Apply(&raft.Log{Index: 3, Term: 1, Data: Entry{Term: 1, Ops: []table.Op{acquire("job")}}.Encode()})
 			if f.table.Revision() != before {
-				t.Error("an entry was applied after the end")
+				t.Error("an entry was applied after the fatal error")
 			}
 			if _, err := f.Snapshot(); err == nil {
-				t.Error("a snapshot was taken after the end")
+				t.Error("a snapshot was taken after the fatal error")
 			}
 		})
 	}
@@ -101,23 +100,22 @@ func (*sink) Close() error    { return nil }
 
 func TestSnapshotRestoresTheSameBytes(t *testing.T) {
 	f := New(rules.Set{}, func(err error) { t.Fatal(err) })
-	ops := []table.Op{birth(), acquire("a"), acquire("b"), acquire("c")}
+	ops := []table.Op{bootstrap(), acquire("a"), acquire("b"), acquire("c")}
 	f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: ops}.Encode()})
-	first := take(t, f)
+	first := snapshotBytes(t, f)
 	g := New(rules.Set{}, func(err error) { t.Fatal(err) })
 	if err := g.Restore(io.NopCloser(bytes.NewReader(first))); err != nil {
 		t.Fatal(err)
 	}
-	if second := take(t, g); !bytes.Equal(first, second) {
-		t.Errorf("a restored table has another snapshot: got %x, want %x", second, first)
+	if second := snapshotBytes(t, g); !bytes.Equal(first, second) {
+		t.Errorf("a restored table has a different snapshot: got %x, want %x", second, first)
 	}
 }
 
-// A part of an import is in snapshots, and what is restored goes on with it.
-func TestSnapshotHasTheStaging(t *testing.T) {
+func TestSnapshotIncludesPendingImport(t *testing.T) {
 	f, g := replica(t), New(rules.Set{}, func(err error) { t.Fatal(err) })
 	commit(f, acquire("gone"), part(3, "a", "b"))
-	if err := g.Restore(io.NopCloser(bytes.NewReader(take(t, f)))); err != nil {
+	if err := g.Restore(io.NopCloser(bytes.NewReader(snapshotBytes(t, f)))); err != nil {
 		t.Fatal(err)
 	}
 	for _, replica := range []*FSM{f, g} {
@@ -125,21 +123,20 @@ func TestSnapshotHasTheStaging(t *testing.T) {
 			t.Fatalf("import: got %v", r[1].Outcome)
 		}
 	}
-	if !bytes.Equal(take(t, f), take(t, g)) || g.table.Len() != 3 {
+	if !bytes.Equal(snapshotBytes(t, f), snapshotBytes(t, g)) || g.table.Len() != 3 {
 		t.Errorf("the restored table has %d leases or another snapshot, want 3", g.table.Len())
 	}
 }
 
-// The rules that are switched off are off in the table, in a restored one too.
-func TestTableHasTheRules(t *testing.T) {
+func TestRuleSwitchesSurviveRestore(t *testing.T) {
 	for _, off := range []bool{false, true} {
 		set := rules.Set{}
 		if off {
 			set = rules.Without(rules.ImportGreater)
 		}
 		f := New(set, func(err error) { t.Fatal(err) })
-		commit(f, birth())
-		if err := f.Restore(io.NopCloser(bytes.NewReader(take(t, f)))); err != nil {
+		commit(f, bootstrap())
+		if err := f.Restore(io.NopCloser(bytes.NewReader(snapshotBytes(t, f)))); err != nil {
 			t.Fatal(err)
 		}
 		if r := commit(f, importAll(1, 0))[0]; (r.Outcome == table.Imported) != off {
@@ -148,7 +145,7 @@ func TestTableHasTheRules(t *testing.T) {
 	}
 }
 
-func take(t rapid.TB, f *FSM) []byte {
+func snapshotBytes(t rapid.TB, f *FSM) []byte {
 	t.Helper()
 	snap, err := f.Snapshot()
 	if err != nil {
@@ -162,16 +159,16 @@ func take(t rapid.TB, f *FSM) []byte {
 }
 
 func FuzzDecodeEntry(f *testing.F) {
-	f.Add(Entry{Term: 1, Ops: []table.Op{birth(), acquire("job")}}.Encode())
+	f.Add(Entry{Term: 1, Ops: []table.Op{bootstrap(), acquire("job")}}.Encode())
 	f.Add(Entry{Term: 1, Ops: allKinds()}.Encode())
 	f.Fuzz(func(t *testing.T, data []byte) {
 		entry, err := DecodeEntry(data)
 		if err != nil {
 			return
 		}
-		// The header may name another release; what follows has one encoding.
+		// Compare only the body, because the header may name another release.
 		if again := entry.Encode(); !bytes.Equal(body(t, again), body(t, data)) {
-			t.Errorf("%x decodes to what encodes as %x", data, again)
+			t.Errorf("%x re-encodes as %x", data, again)
 		}
 	})
 }
@@ -187,7 +184,7 @@ func body(t *testing.T, entry []byte) []byte {
 
 func BenchmarkApply(b *testing.B) {
 	f := New(rules.Set{}, func(err error) { b.Fatal(err) })
-	f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: []table.Op{birth()}}.Encode()})
+	f.Apply(&raft.Log{Index: 1, Term: 1, Data: Entry{Term: 1, Ops: []table.Op{bootstrap()}}.Encode()})
 	entry := Entry{Term: 1}
 	for i := range 256 {
 		op := acquire(string(rune('a'+i%26)) + string(rune('a'+i/26)))

@@ -20,11 +20,11 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// heldLog is a log whose writes the test holds back and lets go.
-type heldLog struct {
+// blockingLog is a Log whose writes block until the test releases them.
+type blockingLog struct {
 	fsm  *FSM
 	term uint64
-	gate chan error // one receive per entry: nil lets it apply
+	gate chan error // supplies each entry's result; nil applies it
 
 	mu      sync.Mutex
 	entries []Entry
@@ -40,7 +40,7 @@ func (f *future) Error() error  { <-f.done; return f.err }
 func (f *future) Response() any { return f.response }
 func (f *future) Index() uint64 { return 0 }
 
-func (l *heldLog) Apply(data []byte, _ time.Duration) raft.ApplyFuture {
+func (l *blockingLog) Apply(data []byte, _ time.Duration) raft.ApplyFuture {
 	entry, err := DecodeEntry(data)
 	if err != nil {
 		panic(err)
@@ -59,7 +59,7 @@ func (l *heldLog) Apply(data []byte, _ time.Duration) raft.ApplyFuture {
 	return f
 }
 
-func (l *heldLog) sizes() (sizes []int) {
+func (l *blockingLog) sizes() (sizes []int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, e := range l.entries {
@@ -68,15 +68,15 @@ func (l *heldLog) sizes() (sizes []int) {
 	return sizes
 }
 
-func readsAll() (uint32, string) { return table.OpVersion, "" }
+func supportsAllOps() (uint32, string) { return table.OpVersion, "" }
 
-// bench is a proposer over a held log with a table that has been born.
-func bench(t *testing.T, proposed, logged uint64, set rules.Set) (*Proposer, *heldLog) {
+// startProposer runs a proposer on a blockingLog and a bootstrapped table.
+func startProposer(t *testing.T, proposed, logged uint64, set rules.Set) (*Proposer, *blockingLog) {
 	t.Helper()
 	f := New(set, func(err error) { t.Errorf("the state machine has stopped: %v", err) })
-	f.apply(birth())
-	log := &heldLog{fsm: f, term: logged, gate: make(chan error)}
-	p := NewProposer(log, proposed, time.Second, readsAll)
+	f.apply(bootstrap())
+	log := &blockingLog{fsm: f, term: logged, gate: make(chan error)}
+	p := NewProposer(log, proposed, time.Second, supportsAllOps)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() { p.Run(ctx); close(ended) }()
@@ -84,7 +84,7 @@ func bench(t *testing.T, proposed, logged uint64, set rules.Set) (*Proposer, *he
 	return p, log
 }
 
-func birth() table.Op {
+func bootstrap() table.Op {
 	return table.Op{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 3}
 }
 
@@ -95,55 +95,55 @@ func acquire(name string) table.Op {
 	}
 }
 
-type answer struct {
+type response struct {
 	name   string
 	result table.Result
 	err    error
 }
 
-func propose(t *testing.T, p *Proposer, answers chan answer, op table.Op) {
+func propose(t *testing.T, p *Proposer, responses chan response, op table.Op) {
 	t.Helper()
-	if err := p.Propose(op, func(r table.Result, err error) { answers <- answer{op.Name, r, err} }); err != nil {
+	if err := p.Propose(op, func(r table.Result, err error) { responses <- response{op.Name, r, err} }); err != nil {
 		t.Fatalf("Propose: %v", err)
 	}
 }
 
-func TestOpsThatWaitShareEntries(t *testing.T) {
+func TestQueuedOpsAreBatched(t *testing.T) {
 	const callers = 512
-	p, log := bench(t, 1, 1, rules.Set{})
-	answers := make(chan answer, callers)
+	p, log := startProposer(t, 1, 1, rules.Set{})
+	responses := make(chan response, callers)
 	for i := range callers {
-		propose(t, p, answers, acquire(fmt.Sprintf("job-%d", i)))
+		propose(t, p, responses, acquire(fmt.Sprintf("job-%d", i)))
 	}
 	close(log.gate)
 	seen := map[string]bool{}
 	for range callers {
-		a := <-answers
+		a := <-responses
 		if a.err != nil || a.result.Outcome != table.Granted {
 			t.Fatalf("%s: got %v, %v, want granted", a.name, a.result.Outcome, a.err)
 		}
 		seen[a.name] = true
 	}
 	if len(seen) != callers {
-		t.Errorf("got %d answers, want %d", len(seen), callers)
+		t.Errorf("got %d responses, want %d", len(seen), callers)
 	}
 	if sizes := log.sizes(); len(sizes) > 3 {
-		t.Errorf("%d acquires behind a held write took %d entries %v, want at most 3", callers, len(sizes), sizes)
+		t.Errorf("%d acquires behind a blocked write took %d entries %v, want at most 3", callers, len(sizes), sizes)
 	}
 }
 
-func TestEntriesAreBounded(t *testing.T) {
-	p, log := bench(t, 1, 1, rules.Set{})
+func TestEntriesRespectSizeLimits(t *testing.T) {
+	p, log := startProposer(t, 1, 1, rules.Set{})
 	const ops = 6000
-	answers := make(chan answer, ops)
+	responses := make(chan response, ops)
 	for i := range ops {
 		op := acquire(fmt.Sprintf("job-%d", i))
 		op.Attributes = make([]byte, 200)
-		propose(t, p, answers, op)
+		propose(t, p, responses, op)
 	}
 	close(log.gate)
 	for range ops {
-		<-answers
+		<-responses
 	}
 	for _, e := range log.entries {
 		if n := len(e.Encode()); len(e.Ops) > maxOps || n > maxBytes {
@@ -152,11 +152,10 @@ func TestEntriesAreBounded(t *testing.T) {
 	}
 }
 
-// Parts of an import are long: no entry has more of them than fit.
-func TestEntriesOfPartsAreBounded(t *testing.T) {
-	p, log := bench(t, 1, 1, rules.Set{})
+func TestImportEntriesRespectSizeLimit(t *testing.T) {
+	p, log := startProposer(t, 1, 1, rules.Set{})
 	const parts = 8
-	answers := make(chan answer, parts)
+	responses := make(chan response, parts)
 	for i := range uint32(parts) {
 		var names []string
 		for n := range table.MaxPart {
@@ -167,16 +166,16 @@ func TestEntriesOfPartsAreBounded(t *testing.T) {
 			l.Attributes = make([]byte, leases.MaxAttributes)
 			l.Owner = leases.Owner{Label: names[0][:leases.MaxLabel], Site: names[0][:leases.MaxLabel], Host: names[0][:leases.MaxLabel]}
 		}
-		propose(t, p, answers, op)
+		propose(t, p, responses, op)
 	}
-	propose(t, p, answers, importAll(2, parts*table.MaxPart))
+	propose(t, p, responses, importAll(2, parts*table.MaxPart))
 	close(log.gate)
 	for range parts {
-		if a := <-answers; a.err != nil || a.result.Outcome != table.Staged {
+		if a := <-responses; a.err != nil || a.result.Outcome != table.Staged {
 			t.Fatalf("a part: got %v, %v", a.result.Outcome, a.err)
 		}
 	}
-	if a := <-answers; a.err != nil || a.result.Outcome != table.Imported {
+	if a := <-responses; a.err != nil || a.result.Outcome != table.Imported {
 		t.Errorf("the import: got %v, %v", a.result.Outcome, a.err)
 	}
 	for _, e := range log.entries {
@@ -186,16 +185,17 @@ func TestEntriesOfPartsAreBounded(t *testing.T) {
 	}
 }
 
-// gated is a proposer over a held log whose gate the test opens and closes.
-func gated(t *testing.T, shut *atomic.Pointer[error], asked *atomic.Int32) (*Proposer, *heldLog) {
+// startWithPrecheck is like startProposer, with a precheck that returns checkErr and counts its
+// calls.
+func startWithPrecheck(t *testing.T, checkErr *atomic.Pointer[error], checks *atomic.Int32) (*Proposer, *blockingLog) {
 	t.Helper()
 	f := New(rules.Set{}, func(err error) { t.Errorf("the state machine has stopped: %v", err) })
-	f.apply(birth())
-	log := &heldLog{fsm: f, term: 1, gate: make(chan error)}
-	p := NewProposer(log, 1, time.Second, readsAll)
+	f.apply(bootstrap())
+	log := &blockingLog{fsm: f, term: 1, gate: make(chan error)}
+	p := NewProposer(log, 1, time.Second, supportsAllOps)
 	p.SetPrecheck(func() error {
-		asked.Add(1)
-		if err := shut.Load(); err != nil {
+		checks.Add(1)
+		if err := checkErr.Load(); err != nil {
 			return *err
 		}
 		return nil
@@ -207,14 +207,13 @@ func gated(t *testing.T, shut *atomic.Pointer[error], asked *atomic.Int32) (*Pro
 	return p, log
 }
 
-// What was accepted while the gate was open is not proposed once it is shut; what
-// was proposed is answered as it comes out of the log (S39).
-func TestNothingIsProposedBehindAShutGate(t *testing.T) {
-	var shut atomic.Pointer[error]
-	var asked atomic.Int32
-	p, log := gated(t, &shut, &asked)
+// Ops already in flight complete normally (S39).
+func TestFailedPrecheckRejectsQueuedOps(t *testing.T) {
+	var checkErr atomic.Pointer[error]
+	var checks atomic.Int32
+	p, log := startWithPrecheck(t, &checkErr, &checks)
 	const waiting = 5
-	first, rest := make(chan answer, 1), make(chan answer, waiting)
+	first, rest := make(chan response, 1), make(chan response, waiting)
 	propose(t, p, first, acquire("in flight"))
 	for len(log.sizes()) == 0 {
 		<-time.After(time.Millisecond)
@@ -223,7 +222,7 @@ func TestNothingIsProposedBehindAShutGate(t *testing.T) {
 		propose(t, p, rest, acquire(fmt.Sprintf("waiting-%d", i)))
 	}
 	var cause error = &leases.UnavailableError{Reason: "its window has closed"}
-	shut.Store(&cause)
+	checkErr.Store(&cause)
 	log.gate <- nil
 	if a := <-first; a.err != nil || a.result.Outcome != table.Granted {
 		t.Errorf("%s: got %v, %v, want granted", a.name, a.result.Outcome, a.err)
@@ -233,18 +232,18 @@ func TestNothingIsProposedBehindAShutGate(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", a.name, a.err, cause)
 		}
 	}
-	if n := asked.Load(); len(log.sizes()) != 1 || n != 2 {
-		t.Errorf("got entries %v, the gate asked %d times, want one entry, two askings", log.sizes(), n)
+	if n := checks.Load(); len(log.sizes()) != 1 || n != 2 {
+		t.Errorf("got entries %v and %d prechecks, want one entry and two prechecks", log.sizes(), n)
 	}
-	shut.Store(nil)
+	checkErr.Store(nil)
 	propose(t, p, first, acquire("after"))
 	log.gate <- nil
 	if a := <-first; a.err != nil || a.result.Outcome != table.Granted {
-		t.Errorf("%s: got %v, %v, want granted through the open gate", a.name, a.result.Outcome, a.err)
+		t.Errorf("%s: got %v, %v, want granted once the precheck passes", a.name, a.result.Outcome, a.err)
 	}
 }
 
-func TestOutcomesOfFailedEntries(t *testing.T) {
+func TestRaftErrorsAreClassified(t *testing.T) {
 	tests := []struct {
 		err  error
 		want error
@@ -258,35 +257,35 @@ func TestOutcomesOfFailedEntries(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.err.Error(), func(t *testing.T) {
-			p, log := bench(t, 1, 1, rules.Set{})
-			answers := make(chan answer, 1)
-			propose(t, p, answers, acquire("job"))
+			p, log := startProposer(t, 1, 1, rules.Set{})
+			responses := make(chan response, 1)
+			propose(t, p, responses, acquire("job"))
 			log.gate <- tt.err
-			if a := <-answers; !errors.Is(a.err, tt.want) {
+			if a := <-responses; !errors.Is(a.err, tt.want) {
 				t.Errorf("got %v, want %v", a.err, tt.want)
 			}
 		})
 	}
 }
 
-func TestEndOfTermAnswersEverything(t *testing.T) {
+func TestEndOfTermFailsPendingOps(t *testing.T) {
 	f := New(rules.Set{}, nil)
-	log := &heldLog{fsm: f, term: 1, gate: make(chan error)}
-	p := NewProposer(log, 1, time.Second, readsAll)
-	answers := make(chan answer, 2)
+	log := &blockingLog{fsm: f, term: 1, gate: make(chan error)}
+	p := NewProposer(log, 1, time.Second, supportsAllOps)
+	responses := make(chan response, 2)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() { p.Run(ctx); close(ended) }()
-	propose(t, p, answers, acquire("in flight"))
+	propose(t, p, responses, acquire("in flight"))
 	for len(log.sizes()) == 0 {
 		<-time.After(time.Millisecond)
 	}
-	propose(t, p, answers, acquire("waiting"))
+	propose(t, p, responses, acquire("waiting"))
 	cancel()
 	<-ended
 	close(log.gate)
 	for _, want := range []error{leases.ErrUnknownOutcome, leases.ErrUnavailable} {
-		if a := <-answers; !errors.Is(a.err, want) {
+		if a := <-responses; !errors.Is(a.err, want) {
 			t.Errorf("%s: got %v, want %v", a.name, a.err, want)
 		}
 	}
@@ -295,37 +294,35 @@ func TestEndOfTermAnswersEverything(t *testing.T) {
 	}
 }
 
-// An op decided in one term and proposed in a later one of the same node must
-// not apply (S41).
+// An op proposed in one term must not apply if the same node appends it in a later term (S41).
 func TestEntryOfAnotherTermIsNotApplied(t *testing.T) {
 	for _, off := range []bool{false, true} {
 		set := rules.Set{}
 		if off {
 			set = rules.Without(rules.DecidedTerm)
 		}
-		p, log := bench(t, 1, 3, set)
-		answers := make(chan answer, 1)
-		propose(t, p, answers, acquire("job"))
+		p, log := startProposer(t, 1, 3, set)
+		responses := make(chan response, 1)
+		propose(t, p, responses, acquire("job"))
 		log.gate <- nil
-		a := <-answers
+		a := <-responses
 		if applied := log.fsm.table.Len() == 1; applied != off || off != (a.err == nil) {
-			t.Errorf("rule off %v: applied %v, answered %v", off, applied, a.err)
+			t.Errorf("rule off %v: applied %v, error %v", off, applied, a.err)
 		}
 	}
 }
 
-// No leader proposes an op that a voter has not said that it reads.
-func TestOpThatAVoterDoesNotReadIsNotProposed(t *testing.T) {
+func TestOpUnsupportedByVoterIsNotProposed(t *testing.T) {
 	f := New(rules.Set{}, nil)
-	log := &heldLog{fsm: f, term: 1, gate: make(chan error)}
+	log := &blockingLog{fsm: f, term: 1, gate: make(chan error)}
 	p := NewProposer(log, 1, time.Second, func() (uint32, string) { return 0, "n2" })
-	answers := make(chan answer, 1)
+	responses := make(chan response, 1)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() { p.Run(ctx); close(ended) }()
 	defer func() { cancel(); <-ended }()
-	propose(t, p, answers, acquire("job"))
-	a := <-answers
+	propose(t, p, responses, acquire("job"))
+	a := <-responses
 	if !errors.Is(a.err, leases.ErrUnavailable) || len(log.sizes()) != 0 {
 		t.Errorf("got %v and %d entries, want %v and none", a.err, len(log.sizes()), leases.ErrUnavailable)
 	}

@@ -19,34 +19,32 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// told is what a watcher was told at once.
-type told struct {
+type watchResult struct {
 	leases.Batch
 	err error
 }
 
-// ask lets a watcher wait for what comes after from.
-func ask(t *testing.T, f *FSM, prefix string, from leases.Position) <-chan told {
+// startChanges calls Changes in the background.
+func startChanges(t *testing.T, f *FSM, prefix string, from leases.Position) <-chan watchResult {
 	t.Helper()
-	answer := make(chan told, 1)
+	result := make(chan watchResult, 1)
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
 		b, err := f.Changes(ctx, prefix, from)
-		answer <- told{b, err}
+		result <- watchResult{b, err}
 	}()
 	t.Cleanup(func() { cancel(); <-ended })
-	return answer
+	return result
 }
 
-// silent fails if a watcher was told something although there is nothing. It
-// works in virtual time, where nobody else is at work then.
-func silent(t *testing.T, answer <-chan told) {
+// mustBlock checks that the watcher is still waiting. It requires virtual time.
+func mustBlock(t *testing.T, result <-chan watchResult) {
 	t.Helper()
 	synctest.Wait()
 	select {
-	case a := <-answer:
+	case a := <-result:
 		t.Fatalf("got %+v, %v, want the watcher to wait", a.Batch, a.err)
 	default:
 	}
@@ -54,10 +52,10 @@ func silent(t *testing.T, answer <-chan told) {
 
 func TestChangesComeInOrder(t *testing.T) {
 	f := replica(t)
-	heir := acquire("a/1")
-	heir.Kind, heir.Session, heir.Token, heir.Successor = table.KindTransfer, leases.ID{1}, tokens.New(1, 1), leases.ID{2}
+	transfer := acquire("a/1")
+	transfer.Kind, transfer.Session, transfer.Token, transfer.Successor = table.KindTransfer, leases.ID{1}, tokens.New(1, 1), leases.ID{2}
 	commit(f, acquire("a/1"), acquire("b"), table.Op{Kind: table.KindBreak, Epoch: 1, Name: "b", Token: tokens.New(1, 2)}, acquire("b"))
-	commit(f, heir, table.Op{Kind: table.KindBump, Epoch: 2},
+	commit(f, transfer, table.Op{Kind: table.KindBump, Epoch: 2},
 		table.Op{Kind: table.KindExpire, Epoch: 2, Name: "b", Token: tokens.New(1, 2)},
 		table.Op{Kind: table.KindRelease, Epoch: 2, Name: "a/1", Session: leases.ID{2}, Token: tokens.New(1, 3)})
 	all := []string{"2 granted a/1", "3 granted b", "4 broken b", "5 transferred a/1", "7 broken b", "8 released a/1"}
@@ -86,14 +84,14 @@ func TestChangesComeInOrder(t *testing.T) {
 	}
 }
 
-// Whoever watches must list the leases anew after an import, whose parts tell nothing yet.
+// Staging is invisible to watchers. The final Import forces them to list again.
 func TestImportEndsWatches(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := replica(t)
 		commit(f, acquire("a"))
-		watcher, ahead := ask(t, f, "", at(1, 2)), ask(t, f, "", at(9, 9))
+		watcher, ahead := startChanges(t, f, "", at(1, 2)), startChanges(t, f, "", at(9, 9))
 		commit(f, part(3, "b"), part(3, "c"), importAll(3, 1))
-		silent(t, watcher)
+		mustBlock(t, watcher)
 		if now := f.Position(); now != at(1, 2) {
 			t.Errorf("after the parts: at %v, want 1/2", now)
 		}
@@ -103,10 +101,10 @@ func TestImportEndsWatches(t *testing.T) {
 		if a := <-watcher; !errors.As(a.err, &missed) || *missed != want {
 			t.Errorf("got %+v, %v, want %v", a.Batch, a.err, &want)
 		}
-		silent(t, ahead) // of this history as of any: the table may still come there
+		mustBlock(t, ahead) // the table may still reach that position
 		op := acquire("d")
 		op.Epoch = 3
-		next := ask(t, f, "", at(3, 3))
+		next := startChanges(t, f, "", at(3, 3))
 		commit(f, op)
 		if a := <-next; a.err != nil || len(a.Changes) != 1 || a.Changes[0].Name != "d" {
 			t.Errorf("from the import on: got %+v, %v, want the grant of d", a.Batch, a.err)
@@ -114,26 +112,24 @@ func TestImportEndsWatches(t *testing.T) {
 	})
 }
 
-// After a reset another group's history begins: whoever watched this one has missed that.
 func TestResetEndsWatches(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := replica(t)
 		commit(f, acquire("a"))
-		watcher := ask(t, f, "", at(1, 2))
+		watcher := startChanges(t, f, "", at(1, 2))
 		f.Reset()
-		silent(t, watcher) // there is no table yet that could be elsewhere
+		mustBlock(t, watcher) // the empty table may still reach that position
 		if now := f.Position(); now != at(0, 0) {
 			t.Errorf("after the reset: at %v, want 0/0", now)
 		}
-		commit(f, birth(), part(3, "b"), importAll(3, 1))
+		commit(f, bootstrap(), part(3, "b"), importAll(3, 1))
 		if a := <-watcher; !errors.Is(a.err, leases.ErrMissed) {
 			t.Errorf("got %+v, %v, want %v", a.Batch, a.err, leases.ErrMissed)
 		}
 	})
 }
 
-// What does not fit into one batch comes with the next ones, once each.
-func TestChangesGoOnAfterABatch(t *testing.T) {
+func TestChangesAreSplitIntoBatches(t *testing.T) {
 	f := replica(t)
 	var ops []table.Op
 	for i := range 2*maxBatch + 100 {
@@ -170,65 +166,65 @@ func TestChangesGoOnAfterABatch(t *testing.T) {
 	}
 }
 
-// A watcher waits until one of its names changes, over a bump too.
-func TestChangesWait(t *testing.T) {
+// The wait also spans an epoch bump.
+func TestChangesWaitsForMatchingName(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := replica(t)
-		answer := ask(t, f, "a/", f.Position())
-		silent(t, answer)
+		result := startChanges(t, f, "a/", f.Position())
+		mustBlock(t, result)
 		commit(f, acquire("b"), table.Op{Kind: table.KindBump, Epoch: 2})
-		silent(t, answer)
-		turns(f, "b", 3)
-		silent(t, answer)
-		turns(f, "a/1", 1)
-		a := <-answer
+		mustBlock(t, result)
+		toggle(f, "b", 3)
+		mustBlock(t, result)
+		toggle(f, "a/1", 1)
+		a := <-result
 		if a.err != nil || len(a.Changes) != 1 || a.Changes[0].Name != "a/1" || a.At != at(2, 7) {
 			t.Errorf("got %+v, %v, want the grant of a/1 at 2/7", a.Batch, a.err)
 		}
-		// It goes on from where it was told of the change, or from before the bump.
+		// Resume from the last batch, or from before the bump.
 		for i, from := range []leases.Position{a.At, at(1, 2)} {
 			name := fmt.Sprintf("c/%d", i)
-			answer = ask(t, f, name, from)
-			silent(t, answer)
-			turns(f, name, 1)
-			if a := <-answer; a.err != nil || len(a.Changes) != 1 || a.Changes[0].Name != name {
+			result = startChanges(t, f, name, from)
+			mustBlock(t, result)
+			toggle(f, name, 1)
+			if a := <-result; a.err != nil || len(a.Changes) != 1 || a.Changes[0].Name != name {
 				t.Errorf("since %v: got %+v, %v, want a change of %s", from, a.Batch, a.err, name)
 			}
 		}
 	})
 }
 
-// A watcher that comes from a node that is ahead waits for this one. One whose
-// place never comes, however far it is, waits too.
-func TestChangesAheadAreWaitedFor(t *testing.T) {
+// A watcher may resume from a node that was further ahead. It waits until the position is reached
+// or becomes impossible.
+func TestChangesWaitsForFuturePosition(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := replica(t)
-		near, far := ask(t, f, "", at(1, 4)), ask(t, f, "", at(1, math.MaxUint64))
-		bumped := ask(t, f, "", at(2, 5))
-		turns(f, "job", 3) // up to 1/4
-		silent(t, near)
-		turns(f, "job", 1) // 1/5, which was to be 2/5
+		near, far := startChanges(t, f, "", at(1, 4)), startChanges(t, f, "", at(1, math.MaxUint64))
+		bumped := startChanges(t, f, "", at(2, 5))
+		toggle(f, "job", 3) // up to 1/4
+		mustBlock(t, near)
+		toggle(f, "job", 1) // reaches 1/5 rather than 2/5
 		if a := <-near; a.err != nil || len(a.Changes) != 1 || a.Changes[0].Revision != 5 {
 			t.Errorf("got %+v, %v, want the change at revision 5", a.Batch, a.err)
 		}
-		silent(t, bumped)
-		turns(f, "job", 1)
+		mustBlock(t, bumped)
+		toggle(f, "job", 1)
 		if a := <-bumped; !errors.Is(a.err, leases.ErrMissed) {
-			t.Errorf("a place of another history: got %v, want %v", a.err, leases.ErrMissed)
+			t.Errorf("position from another history: got %v, want %v", a.err, leases.ErrMissed)
 		}
-		silent(t, far)
+		mustBlock(t, far)
 		commit(f, table.Op{Kind: table.KindBump, Epoch: 2})
 		if a := <-far; !errors.Is(a.err, leases.ErrMissed) {
-			t.Errorf("a place of an older epoch that never came: got %v, want %v", a.err, leases.ErrMissed)
+			t.Errorf("unreached position in an older epoch: got %v, want %v", a.err, leases.ErrMissed)
 		}
 	})
 }
 
-// A recovered cluster goes on from an older log in a far greater epoch: what
-// was told of the lost part is nowhere in its history.
-func TestChangesOfALostFutureAreMissed(t *testing.T) {
+// A recovered cluster continues from an older log in a much higher epoch, so positions in the lost
+// part of the log are not in its history.
+func TestPositionsLostInRecoveryAreMissed(t *testing.T) {
 	f := replica(t)
-	turns(f, "job", 4) // up to 1/5
+	toggle(f, "job", 4) // up to 1/5
 	commit(f, table.Op{Kind: table.KindBump, Epoch: 1025})
 	for _, from := range []leases.Position{at(1, 6), at(1, 7), at(1, 100), at(2, 6), at(1024, 6), at(1025, 5), at(0, 5), at(2, 2)} {
 		_, err := f.Changes(t.Context(), "", from)
@@ -237,29 +233,29 @@ func TestChangesOfALostFutureAreMissed(t *testing.T) {
 			t.Errorf("since %v: got %v, want it missed, since 0/0 up to 1025/6", from, err)
 		}
 	}
-	turns(f, "job", 1)
-	for _, from := range []leases.Position{at(1, 5), at(1025, 6)} { // both histories have these
+	toggle(f, "job", 1)
+	for _, from := range []leases.Position{at(1, 5), at(1025, 6)} { // these are in the recovered history
 		if b, err := f.Changes(t.Context(), "", from); err != nil || len(b.Changes) != 1 || b.At != at(1025, 7) {
 			t.Errorf("since %v: got %+v, %v", from, b, err)
 		}
 	}
 }
 
-// With a snapshot a table jumps: what led there is not known.
-func TestChangesAfterRestore(t *testing.T) {
+// A snapshot does not contain the changes that led to it.
+func TestRestoreEndsOlderWatches(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		ahead, f := replica(t), replica(t)
-		turns(ahead, "job", 9) // up to 1/10
-		turns(f, "job", 3)     // up to 1/4
-		waits, waitsFor10, waitsFor12 := ask(t, f, "", at(1, 4)), ask(t, f, "", at(1, 10)), ask(t, f, "", at(1, 12))
-		silent(t, waits)
-		if err := f.Restore(io.NopCloser(bytes.NewReader(take(t, ahead)))); err != nil {
+		toggle(ahead, "job", 9) // up to 1/10
+		toggle(f, "job", 3)     // up to 1/4
+		waits, waitsFor10, waitsFor12 := startChanges(t, f, "", at(1, 4)), startChanges(t, f, "", at(1, 10)), startChanges(t, f, "", at(1, 12))
+		mustBlock(t, waits)
+		if err := f.Restore(io.NopCloser(bytes.NewReader(snapshotBytes(t, ahead)))); err != nil {
 			t.Fatal(err)
 		}
 		want := leases.MissedError{From: at(1, 4), Oldest: at(1, 10), Newest: at(1, 10)}
 		var missed *leases.MissedError
 		if a := <-waits; !errors.As(a.err, &missed) || *missed != want {
-			t.Errorf("who waited: got %v, want %v", a.err, &want)
+			t.Errorf("waiting watcher: got %v, want %v", a.err, &want)
 		}
 		if _, err := f.Changes(t.Context(), "", at(1, 9)); !errors.Is(err, leases.ErrMissed) {
 			t.Errorf("since before the snapshot: got %v, want %v", err, leases.ErrMissed)
@@ -267,40 +263,37 @@ func TestChangesAfterRestore(t *testing.T) {
 		if f.Position() != at(1, 10) || f.feed.ring != nil {
 			t.Errorf("got position %v and %d changes", f.Position(), len(f.feed.ring))
 		}
-		silent(t, waitsFor10)
-		turns(f, "job", 3) // up to 1/13
-		for from, answer := range map[uint64]<-chan told{10: waitsFor10, 12: waitsFor12} {
-			if a := <-answer; a.err != nil || len(a.Changes) == 0 || a.Changes[0].Revision != from+1 {
+		mustBlock(t, waitsFor10)
+		toggle(f, "job", 3) // up to 1/13
+		for from, result := range map[uint64]<-chan watchResult{10: waitsFor10, 12: waitsFor12} {
+			if a := <-result; a.err != nil || len(a.Changes) == 0 || a.Changes[0].Revision != from+1 {
 				t.Errorf("since revision %d: got %+v, %v, want the next change", from, a.Batch, a.err)
 			}
 		}
 	})
 }
 
-// Who watches names at which nothing happens is told where it stands, long
-// before its place is forgotten.
-func TestChangesOfQuietNames(t *testing.T) {
+func TestIdleWatchReportsProgress(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := replica(t)
-		answer := ask(t, f, "quiet/", at(1, 1))
+		result := startChanges(t, f, "quiet/", at(1, 1))
 		for range 3 {
 			from := f.Position()
-			turns(f, "job", progressInterval-1)
-			silent(t, answer)
-			turns(f, "job", 1)
+			toggle(f, "job", progressInterval-1)
+			mustBlock(t, result)
+			toggle(f, "job", 1)
 			want := at(1, from.Revision+progressInterval)
-			if a := <-answer; a.err != nil || len(a.Changes) != 0 || a.At != want {
+			if a := <-result; a.err != nil || len(a.Changes) != 0 || a.At != want {
 				t.Fatalf("got %+v, %v, want no changes up to %v", a.Batch, a.err, want)
 			}
-			answer = ask(t, f, "quiet/", want)
+			result = startChanges(t, f, "quiet/", want)
 		}
 	})
 }
 
-// A watch begins where it is asked to, if it can go on from there, else now.
-func TestBegin(t *testing.T) {
+func TestWatchStartValidatesPosition(t *testing.T) {
 	f := replica(t)
-	turns(f, "job", 3) // up to 1/4
+	toggle(f, "job", 3) // up to 1/4
 	for from, want := range map[leases.Position]leases.Position{
 		{}: at(1, 4), at(1, 1): at(1, 1), at(1, 4): at(1, 4), at(1, 9): at(1, 9), at(2, 9): at(2, 9),
 	} {
@@ -329,14 +322,13 @@ func TestChangesEndWithTheContext(t *testing.T) {
 	})
 }
 
-// Whoever watches while entries are applied is told everything of its names,
-// once each and in order: no wake-up is lost, or the test would not end.
-func TestChangesWhileApplying(t *testing.T) {
+// Each watcher must get every change once, in order. A lost wakeup makes the test time out.
+func TestConcurrentWatchersSeeEveryChange(t *testing.T) {
 	const entries, perName = 3000, 4
 	f := replica(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	last := at(2, 2+entries) // birth, a bump, and one change each
+	last := at(2, 2+entries) // bootstrap, a bump, and one change each
 	var watchers sync.WaitGroup
 	for i := range perName {
 		for _, prefix := range []string{"", fmt.Sprintf("job/%d", i)} {
@@ -370,7 +362,7 @@ func TestChangesWhileApplying(t *testing.T) {
 		if i == entries/2 {
 			commit(f, table.Op{Kind: table.KindBump, Epoch: 2})
 		}
-		turns(f, fmt.Sprintf("job/%d", i%perName), 1)
+		toggle(f, fmt.Sprintf("job/%d", i%perName), 1)
 	}
 	watchers.Wait()
 	if f.Position() != last {
@@ -378,7 +370,7 @@ func TestChangesWhileApplying(t *testing.T) {
 	}
 }
 
-// watch starts watchers of everything and returns what ends them.
+// watch starts watchers for all names and returns a function that stops them.
 func watch(t testing.TB, f *FSM, watchers int) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var group sync.WaitGroup

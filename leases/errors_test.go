@@ -9,7 +9,7 @@ import (
 
 var noon = time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
 
-func TestErrors(t *testing.T) {
+func TestErrorMessagesAndSentinels(t *testing.T) {
 	billing := Owner{Label: "billing", Host: "host7"}
 	one, other := ID{0: 1}, ID{0: 2}
 	for _, c := range []struct {
@@ -66,7 +66,7 @@ func TestErrors(t *testing.T) {
 	}
 }
 
-func TestWhy(t *testing.T) {
+func TestEndReasonNamesAndValuesAreStable(t *testing.T) {
 	for reason, want := range map[EndReason]string{
 		ReasonUnknown: "unknown", ReasonReleased: "released", ReasonExpired: "expired", ReasonWithdrawn: "withdrawn", ReasonBroken: "broken",
 		ReasonTransferred: "transferred", 99: "unknown",
@@ -76,7 +76,7 @@ func TestWhy(t *testing.T) {
 			t.Errorf("%d: got %v, %s, %v, want %s", uint8(reason), reason, text, err, want)
 		}
 	}
-	// These numbers are in snapshots.
+	// These values are part of the snapshot format.
 	for n, reason := range []EndReason{ReasonUnknown, ReasonReleased, ReasonExpired, ReasonWithdrawn, ReasonBroken, ReasonTransferred} {
 		if int(reason) != n {
 			t.Errorf("%v: got number %d, want %d", reason, reason, n)

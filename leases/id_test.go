@@ -8,7 +8,7 @@ import (
 	"unicode/utf8"
 )
 
-func TestID(t *testing.T) {
+func TestIDRoundTrip(t *testing.T) {
 	a, b := NewID(), NewID()
 	if a == b || a.IsZero() || !(ID{}).IsZero() {
 		t.Errorf("got %v and %v, want two ids that are not zero", a, b)
@@ -33,7 +33,7 @@ func TestID(t *testing.T) {
 	}
 }
 
-func TestParseIDRefuses(t *testing.T) {
+func TestParseIDRejectsMalformedInput(t *testing.T) {
 	good := strings.Repeat("ab", 16)
 	for _, c := range []struct{ in, want string }{
 		{"", `invalid id "": want 32 hexadecimal digits`},
@@ -49,7 +49,7 @@ func TestParseIDRefuses(t *testing.T) {
 	}
 }
 
-func TestIDFromBytesRefuses(t *testing.T) {
+func TestIDFromBytesRejectsWrongLength(t *testing.T) {
 	for n, want := range map[int]string{
 		0: `invalid attempt "0 bytes": want 16 bytes`, 15: `invalid attempt "15 bytes": want 16 bytes`, 17: `invalid attempt "17 bytes": want 16 bytes`,
 	} {
@@ -59,7 +59,7 @@ func TestIDFromBytesRefuses(t *testing.T) {
 	}
 }
 
-func TestClip(t *testing.T) {
+func TestTruncateKeepsValidUTF8(t *testing.T) {
 	for _, c := range []struct{ in, want string }{
 		{"", ""},
 		{"abcd", "abcd"},

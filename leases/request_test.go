@@ -12,14 +12,14 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func claim(change func(*AcquireRequest)) AcquireRequest {
+func acquireRequest(change func(*AcquireRequest)) AcquireRequest {
 	c := AcquireRequest{Name: "job", Attempt: ID{15: 1}, TTL: 15 * time.Second, Owner: Owner{Label: "billing", Host: "host7", PID: 12}}
 	change(&c)
 	return c
 }
 
-// Each bound is tried just below, at and just beyond it.
-func TestClaimValidate(t *testing.T) {
+// Each limit is tested just below, at and just above its value.
+func TestAcquireRequestEnforcesLimits(t *testing.T) {
 	const (
 		wantTTL   = ": want from 1s to 5m0s, in whole milliseconds"
 		wantName  = ": want 1 to 512 bytes of printable UTF-8 without a leading @"
@@ -41,15 +41,15 @@ func TestClaimValidate(t *testing.T) {
 		{"longest ttl + 1", func(c *AcquireRequest) { c.TTL = MaxTTL + time.Millisecond }, `invalid ttl "5m0.001s"` + wantTTL},
 		{"no ttl", func(c *AcquireRequest) { c.TTL = 0 }, `invalid ttl "0s"` + wantTTL},
 		{"negative ttl", func(c *AcquireRequest) { c.TTL = -time.Second }, `invalid ttl "-1s"` + wantTTL},
-		{"part of a millisecond", func(c *AcquireRequest) { c.TTL = 2*time.Second + time.Microsecond }, `invalid ttl "2.000001s"` + wantTTL},
+		{"fractional milliseconds", func(c *AcquireRequest) { c.TTL = 2*time.Second + time.Microsecond }, `invalid ttl "2.000001s"` + wantTTL},
 
 		{"no wait", func(c *AcquireRequest) { c.Wait = 0 }, ""},
 		{"negative wait", func(c *AcquireRequest) { c.Wait = -1 }, `invalid wait "-1ns": want 0 or more`},
-		{"wait for ever", func(c *AcquireRequest) { c.Wait = Forever }, ""},
+		{"wait forever", func(c *AcquireRequest) { c.Wait = Forever }, ""},
 
-		{"most attributes - 1", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes-1) }, ""},
-		{"most attributes", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes) }, ""},
-		{"most attributes + 1", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes+1) }, `invalid attributes "513 bytes": want at most 512 bytes`},
+		{"max attributes - 1", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes-1) }, ""},
+		{"max attributes", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes) }, ""},
+		{"max attributes + 1", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes+1) }, `invalid attributes "513 bytes": want at most 512 bytes`},
 
 		{"longest label - 1", func(c *AcquireRequest) { c.Owner.Label = strings.Repeat("l", MaxLabel-1) }, ""},
 		{"longest label", func(c *AcquireRequest) { c.Owner.Label = strings.Repeat("l", MaxLabel) }, ""},
@@ -69,15 +69,15 @@ func TestClaimValidate(t *testing.T) {
 		{"reserved name", func(c *AcquireRequest) { c.Name = "@jobs" }, `invalid name "@jobs"` + wantName},
 		{"@ within", func(c *AcquireRequest) { c.Name = "me@home" }, ""},
 		{"spaces within", func(c *AcquireRequest) { c.Name = "nightly job" }, ""},
-		{"other writing", func(c *AcquireRequest) { c.Name = "夜間バッチ/1" }, ""},
+		{"non-Latin script", func(c *AcquireRequest) { c.Name = "夜間バッチ/1" }, ""},
 		{"control character", func(c *AcquireRequest) { c.Name = "a\x00b" }, `invalid name "a\x00b"` + wantName},
 		{"escape sequence", func(c *AcquireRequest) { c.Name = "\x1b[2J" }, `invalid name "\x1b[2J"` + wantName},
 		{"invisible character", func(c *AcquireRequest) { c.Name = "a\u200bb" }, `invalid name "a\u200bb"` + wantName},
 		{"right to left override", func(c *AcquireRequest) { c.Name = "\u202eboj" }, `invalid name "\u202eboj"` + wantName},
 		{"bad UTF-8", func(c *AcquireRequest) { c.Name = "a\xff" }, `invalid name "a\xff"` + wantName},
-		{"a replacement character is one", func(c *AcquireRequest) { c.Name = "a\ufffd" }, ""},
+		{"replacement character", func(c *AcquireRequest) { c.Name = "a\ufffd" }, ""},
 	} {
-		err := claim(c.change).Validate()
+		err := acquireRequest(c.change).Validate()
 		switch {
 		case c.want == "" && err != nil:
 			t.Errorf("%s: got %v, want no error", c.name, err)
@@ -106,51 +106,50 @@ func TestOwnerString(t *testing.T) {
 	}
 }
 
-func TestStretchAndShrink(t *testing.T) {
-	for _, c := range []struct{ d, stretched, shrunk time.Duration }{
+func TestDriftAdjustsByOnePercent(t *testing.T) {
+	for _, c := range []struct{ d, added, subtracted time.Duration }{
 		{0, 0, 0},
 		{1, 2, 0},
 		{time.Second, 1010 * time.Millisecond, 990 * time.Millisecond},
 		{5 * time.Minute, 303 * time.Second, 297 * time.Second},
 	} {
-		if got := AddDrift(c.d); got != c.stretched {
-			t.Errorf("Stretch(%v): got %v, want %v", c.d, got, c.stretched)
+		if got := AddDrift(c.d); got != c.added {
+			t.Errorf("AddDrift(%v): got %v, want %v", c.d, got, c.added)
 		}
-		if got := SubDrift(c.d); got != c.shrunk {
-			t.Errorf("Shrink(%v): got %v, want %v", c.d, got, c.shrunk)
+		if got := SubDrift(c.d); got != c.subtracted {
+			t.Errorf("SubDrift(%v): got %v, want %v", c.d, got, c.subtracted)
 		}
 	}
 	if got := AddDrift(Forever); got != Forever {
-		t.Errorf("Stretch(Forever): got %v", got)
+		t.Errorf("AddDrift(Forever): got %v", got)
 	}
 }
 
-// Rounding never makes a wait too short or a validity too long, reckoned in
-// whole numbers, and it is off by no more than 2 ns for any TTL.
-func TestStretchAndShrinkAreSafe(t *testing.T) {
+// Rounding must never shorten a wait or extend a validity period, and errs by at most 2ns.
+func TestDriftRoundsSafely(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		d := time.Duration(rapid.Int64Range(0, int64(2*MaxTTL)).Draw(t, "d"))
 		hundredth := big.NewRat(int64(d), 100)
 		exact := new(big.Rat).SetInt64(int64(d))
 		for _, c := range []struct {
-			name  string
-			over  *big.Rat // by how much it is on the safe side
-			bound int64
+			name   string
+			margin *big.Rat // rounding error in the safe direction
+			limit  int64
 		}{
-			{"Stretch", new(big.Rat).Sub(big.NewRat(int64(AddDrift(d)), 1), new(big.Rat).Add(exact, hundredth)), 2},
-			{"Shrink", new(big.Rat).Sub(new(big.Rat).Sub(exact, hundredth), big.NewRat(int64(SubDrift(d)), 1)), 2},
+			{"AddDrift", new(big.Rat).Sub(big.NewRat(int64(AddDrift(d)), 1), new(big.Rat).Add(exact, hundredth)), 2},
+			{"SubDrift", new(big.Rat).Sub(new(big.Rat).Sub(exact, hundredth), big.NewRat(int64(SubDrift(d)), 1)), 2},
 		} {
-			if c.over.Sign() < 0 || c.over.Cmp(big.NewRat(c.bound, 1)) > 0 {
-				t.Errorf("%s(%d): off by %v ns, want 0 to %d", c.name, d, c.over.FloatString(3), c.bound)
+			if c.margin.Sign() < 0 || c.margin.Cmp(big.NewRat(c.limit, 1)) > 0 {
+				t.Errorf("%s(%d): off by %v ns, want 0 to %d", c.name, d, c.margin.FloatString(3), c.limit)
 			}
 		}
 	})
 }
 
-func TestHeldValidate(t *testing.T) {
+func TestRefRejectsInvalidNameOrToken(t *testing.T) {
 	for _, c := range []struct {
 		held  Ref
-		field string // of the refusal; empty: none
+		field string // the invalid field, if any
 	}{
 		{Ref{"job", 1}, ""},
 		{Ref{"job", tokens.Max}, ""},
@@ -161,33 +160,32 @@ func TestHeldValidate(t *testing.T) {
 		err := c.held.Validate()
 		var invalid *InvalidError
 		if errors.As(err, &invalid) != (c.field != "") || invalid != nil && invalid.Field != c.field {
-			t.Errorf("%v: got %v, want a refusal of %q", c.held, err, c.field)
+			t.Errorf("%v: got %v, want an error about %q", c.held, err, c.field)
 		}
 	}
 }
 
-// What a holder can have been granted, it can reclaim; anything else is refused.
-func TestClaimedValidate(t *testing.T) {
+func TestReclaimRequestEnforcesLimits(t *testing.T) {
 	good := ReclaimRequest{Ref: Ref{Name: "job", Token: tokens.New(1, 1)}, TTL: MaxTTL, Owner: Owner{Label: "billing"}, Attributes: make([]byte, MaxAttributes), AcquiredAt: noon}
 	for _, c := range []struct {
 		name   string
 		change func(*ReclaimRequest)
 		field  string // empty: valid
 	}{
-		{"all of it", func(*ReclaimRequest) {}, ""},
+		{"all fields", func(*ReclaimRequest) {}, ""},
 		{"name and ttl alone", func(c *ReclaimRequest) { *c = ReclaimRequest{Ref: c.Ref, TTL: MinTTL} }, ""},
 		{"reserved name", func(c *ReclaimRequest) { c.Name = "@job" }, "name"},
 		{"no token", func(c *ReclaimRequest) { c.Token = 0 }, "token"},
-		{"token too great", func(c *ReclaimRequest) { c.Token = tokens.Max + 1 }, "token"},
+		{"token too high", func(c *ReclaimRequest) { c.Token = tokens.Max + 1 }, "token"},
 		{"no ttl", func(c *ReclaimRequest) { c.TTL = 0 }, "ttl"},
 		{"ttl too long", func(c *ReclaimRequest) { c.TTL = MaxTTL + time.Millisecond }, "ttl"},
-		{"part of a millisecond", func(c *ReclaimRequest) { c.TTL = MinTTL + 1 }, "ttl"},
+		{"fractional milliseconds", func(c *ReclaimRequest) { c.TTL = MinTTL + 1 }, "ttl"},
 		{"unprintable host", func(c *ReclaimRequest) { c.Owner.Host = "\x00" }, "owner host"},
 		{"too many attributes", func(c *ReclaimRequest) { c.Attributes = make([]byte, MaxAttributes+1) }, "attributes"},
 	} {
-		claimed := good
-		c.change(&claimed)
-		err := claimed.Validate()
+		req := good
+		c.change(&req)
+		err := req.Validate()
 		var invalid *InvalidError
 		if c.field == "" && err != nil || c.field != "" && (!errors.As(err, &invalid) || invalid.Field != c.field) {
 			t.Errorf("%s: got %v, want an error about %q", c.name, err, c.field)

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestShardOf(t *testing.T) {
+func TestShardOfMatchesFNV1a(t *testing.T) {
 	for _, name := range []string{"", "a", "job/1", "später", "\xff\x00", strings.Repeat("n", MaxName)} {
 		h := fnv.New64a()
 		h.Write([]byte(name))

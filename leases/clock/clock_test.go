@@ -14,8 +14,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// skewed is a clock that a test can move on, as a suspend does, and whose rate
-// it can set.
+// skewed is a clock with an adjustable rate that can jump forward to simulate suspend.
 type skewed struct {
 	base *Runtime
 	rate float64
@@ -36,15 +35,15 @@ func (s *skewed) skip(d time.Duration) {
 	s.skipped += d
 }
 
-// within fails unless got lies between least and most.
-func within(t *testing.T, what string, got, least, most time.Duration) {
+// within checks that lo <= got <= hi.
+func within(t *testing.T, what string, got, lo, hi time.Duration) {
 	t.Helper()
-	if got < least || got > most {
-		t.Errorf("%s: got %v, want %v to %v", what, got, least, most)
+	if got < lo || got > hi {
+		t.Errorf("%s: got %v, want %v to %v", what, got, lo, hi)
 	}
 }
 
-func TestInstant(t *testing.T) {
+func TestInstantArithmetic(t *testing.T) {
 	a := Instant(10)
 	b := a.Add(5)
 	if b != 15 || b.Sub(a) != 5 || a.Sub(b) != -5 {
@@ -62,10 +61,10 @@ func TestTimerFires(t *testing.T) {
 		in   time.Duration // by the clock
 		want time.Duration // by the runtime
 	}{
-		{"at once", 1, 0, 0},
+		{"immediately", 1, 0, 0},
 		{"in the past", 1, -time.Hour, 0},
 		{"soon", 1, 3 * time.Millisecond, 3 * time.Millisecond},
-		{"after some looks at the clock", 1, 1730 * time.Millisecond, 1730 * time.Millisecond},
+		{"after several polls", 1, 1730 * time.Millisecond, 1730 * time.Millisecond},
 		{"on a slow clock", 0.5, time.Second, 2 * time.Second},
 		{"on a fast clock", 2, time.Second, 500 * time.Millisecond},
 	} {
@@ -81,7 +80,7 @@ func TestTimerFires(t *testing.T) {
 				})
 				within(t, "fired after", <-fired, c.want, c.want+time.Millisecond)
 				if timer.Stop() || timer.Reset(at.Add(time.Second)) {
-					t.Error("a timer that has fired: got stopped or reset")
+					t.Error("Stop or Reset succeeded after the timer fired")
 				}
 				time.Sleep(time.Minute)
 				if len(fired) != 0 {
@@ -92,7 +91,7 @@ func TestTimerFires(t *testing.T) {
 	}
 }
 
-// In a suspend the clock goes on while the runtime's timers stand still.
+// During suspend, the clock advances but the runtime's timers do not.
 func TestTimerNoticesSuspend(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		clock, fired := &skewed{base: NewRuntime(), rate: 1}, make(chan struct{})
@@ -116,7 +115,7 @@ func TestTimerReset(t *testing.T) {
 		for _, c := range []struct{ first, then time.Duration }{
 			{time.Second, time.Minute}, // later
 			{time.Minute, time.Second}, // earlier
-			{time.Minute, 0},           // at once
+			{time.Minute, 0},           // immediately
 			{time.Second, -time.Second},
 		} {
 			clock, fired := NewRuntime(), make(chan struct{}, 2)
@@ -155,8 +154,7 @@ func TestTimerStop(t *testing.T) {
 	})
 }
 
-// A function that takes long holds up neither Stop nor Reset, and may use its
-// own timer.
+// A slow callback must not block Stop or Reset.
 func TestTimerFunctionRunsUnlocked(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		clock, started, end := NewRuntime(), make(chan struct{}), make(chan struct{})
@@ -166,13 +164,13 @@ func TestTimerFunctionRunsUnlocked(t *testing.T) {
 		})
 		<-started
 		if timer.Stop() || timer.Reset(clock.Now()) {
-			t.Error("while its function runs: got stopped or reset")
+			t.Error("Stop or Reset succeeded while the callback was running")
 		}
 		close(end)
 	})
 }
 
-func TestTimersAtOnce(t *testing.T) {
+func TestTimerConcurrentStopAndReset(t *testing.T) {
 	clock := System()
 	var fired, stopped, done sync.WaitGroup
 	for range 100 {
@@ -190,8 +188,8 @@ func TestTimersAtOnce(t *testing.T) {
 	fired.Wait()
 }
 
-func TestWait(t *testing.T) {
-	cause := errors.New("no more patience")
+func TestWaitEndsAtDeadlineOrCancel(t *testing.T) {
+	cause := errors.New("caller gave up")
 	for _, c := range []struct {
 		name   string
 		in     time.Duration // by the clock
@@ -199,10 +197,10 @@ func TestWait(t *testing.T) {
 		want   time.Duration
 		err    error
 	}{
-		{"at once", 0, time.Hour, 0, nil},
+		{"immediately", 0, time.Hour, 0, nil},
 		{"in the past", -time.Second, time.Hour, 0, nil},
 		{"soon", time.Millisecond, time.Hour, time.Millisecond, nil},
-		{"after some looks at the clock", 1730 * time.Millisecond, time.Hour, 1730 * time.Millisecond, nil},
+		{"after several polls", 1730 * time.Millisecond, time.Hour, 1730 * time.Millisecond, nil},
 		{"cancelled", time.Hour, 777 * time.Millisecond, 777 * time.Millisecond, cause},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -265,8 +263,7 @@ func TestSystemNeverGoesBack(t *testing.T) {
 	readers.Wait()
 }
 
-// While the machine runs, the clock goes as fast as Go's.
-func TestSystemRuns(t *testing.T) {
+func TestSystemTracksGoClock(t *testing.T) {
 	clock := System()
 	if clock.Now() <= 0 {
 		t.Errorf("got %d, want the time since boot", clock.Now())
@@ -277,7 +274,7 @@ func TestSystemRuns(t *testing.T) {
 	}
 	passed, outer := clock.Now().Sub(start), time.Since(before)
 	if passed < 20*time.Millisecond || outer < passed-time.Millisecond {
-		t.Errorf("it says that %v passed, Go says %v", passed, outer)
+		t.Errorf("system clock advanced %v, Go's clock %v", passed, outer)
 	}
 }
 

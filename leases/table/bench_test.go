@@ -11,10 +11,10 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// filled is a table with n leases and all the endings that it can have.
+// filled returns a table with n leases and a full history.
 func filled(n int) *Table {
 	table := New(rules.Set{})
-	apply(table, birth(1))
+	apply(table, bootstrap(1))
 	for i := range maxEndRecords {
 		name := fmt.Sprintf("ended/%d", i)
 		r := table.Apply(acquire(name, bob, try1))
@@ -42,7 +42,7 @@ func BenchmarkApply(b *testing.B) {
 	}
 }
 
-// What Apply costs where each grant needs room in its shard.
+// This includes shard size accounting.
 func BenchmarkApplyWithShards(b *testing.B) {
 	table := filled(manyLeases)
 	if r := table.Apply(adopt(1, leases.Shards{Count: leases.MaxShards, Bytes: leases.MaxShardBytes})); r.Outcome != Adopted {
@@ -60,7 +60,7 @@ func BenchmarkApplyWithShards(b *testing.B) {
 	}
 }
 
-// What the Import alone costs: it must not outlast heartbeats.
+// The final Import op must be fast enough not to delay heartbeats.
 func BenchmarkImport(b *testing.B) {
 	table := filled(manyLeases)
 	all := slices.Collect(table.All())
@@ -76,7 +76,7 @@ func BenchmarkImport(b *testing.B) {
 	}
 }
 
-// What a node does to a full shard between its read and its write.
+// This measures one read-modify-write of a full shard.
 func BenchmarkShard(b *testing.B) {
 	shards := leases.Shards{Count: 1, Bytes: leases.DefaultShardBytes}
 	table := OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, shards, 1)
@@ -108,7 +108,7 @@ func BenchmarkSnapshot(b *testing.B) {
 	}
 }
 
-// What Apply costs just after a snapshot, when nodes of the tree are copied.
+// This includes the B-tree's copy-on-write.
 func BenchmarkApplyAfterSnapshot(b *testing.B) {
 	table := filled(manyLeases)
 	op := acquire("lease/5/more", bob, try2)

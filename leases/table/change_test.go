@@ -10,10 +10,9 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Each row is what the last op did to a lease, if anything.
-func TestChangeOf(t *testing.T) {
-	held, heir := acquire("job", alice, try1), acquire("job", bob, try2)
-	heir.TTL, heir.Owner, heir.Attributes, heir.AcquiredAt = time.Minute, leases.Owner{Label: "successor"}, []byte("v=2"), noon.Add(time.Hour)
+func TestChangeOfMapsOutcomesToEvents(t *testing.T) {
+	held, successor := acquire("job", alice, try1), acquire("job", bob, try2)
+	successor.TTL, successor.Owner, successor.Attributes, successor.AcquiredAt = time.Minute, leases.Owner{Label: "successor"}, []byte("v=2"), noon.Add(time.Hour)
 	for _, c := range []struct {
 		name   string
 		before []Op
@@ -22,29 +21,29 @@ func TestChangeOf(t *testing.T) {
 		token  tokens.Token
 		next   tokens.Token
 		free   bool
-		of     Op // what the lease that is told of was asked for with
+		of     Op // the op that acquired the reported lease
 	}{
-		{name: "bootstrap", op: birth(1)},
-		{name: "bump", before: []Op{birth(1), held}, op: bump(2)},
-		{name: "ignored", before: []Op{birth(1)}, op: acquire("@job", alice, try1)},
+		{name: "bootstrap", op: bootstrap(1)},
+		{name: "bump", before: []Op{bootstrap(1), held}, op: bump(2)},
+		{name: "ignored", before: []Op{bootstrap(1)}, op: acquire("@job", alice, try1)},
 		{name: "not bootstrapped", op: held},
-		{name: "stale epoch", before: []Op{birth(2)}, op: held},
-		{name: "rejected", before: []Op{birth(1), held}, op: heir},
-		{name: "repeated", before: []Op{birth(1), held}, op: held},
-		{name: "mismatch", before: []Op{birth(1), held}, op: with(held, func(op *Op) { op.TTL++ })},
-		{name: "absent", before: []Op{birth(1)}, op: release("job", alice, token(1))},
+		{name: "stale epoch", before: []Op{bootstrap(2)}, op: held},
+		{name: "rejected", before: []Op{bootstrap(1), held}, op: successor},
+		{name: "repeated", before: []Op{bootstrap(1), held}, op: held},
+		{name: "mismatch", before: []Op{bootstrap(1), held}, op: with(held, func(op *Op) { op.TTL++ })},
+		{name: "absent", before: []Op{bootstrap(1)}, op: release("job", alice, token(1))},
 
-		{name: "granted", before: []Op{birth(1)}, op: held, kind: leases.ChangeGranted, token: token(1), of: held},
-		{name: "released", before: []Op{birth(1), held}, op: release("job", alice, token(1)), kind: leases.ChangeReleased, token: token(1), free: true, of: held},
-		{name: "expired", before: []Op{birth(1), held}, op: expire("job", token(1)), kind: leases.ChangeExpired, token: token(1), free: true, of: held},
-		{name: "withdrawn", before: []Op{birth(1), held}, op: withdraw("job", alice, try1), kind: leases.ChangeWithdrawn, token: token(1), free: true, of: held},
-		{name: "broken", before: []Op{birth(1), held}, op: breaks("job", token(1)), kind: leases.ChangeBroken, token: token(1), of: held},
-		{name: "broken again", before: []Op{birth(1), held, breaks("job", token(1))}, op: breaks("job", token(1))},
-		{name: "broken now", before: []Op{birth(1), held}, op: breakNow("job", token(1)), kind: leases.ChangeBroken, token: token(1), free: true, of: held},
-		{name: "broken and expired", before: []Op{birth(1), held, breaks("job", token(1))}, op: expire("job", token(1)), kind: leases.ChangeBroken, token: token(1), free: true, of: held},
-		{name: "broken and released", before: []Op{birth(1), held, breaks("job", token(1))}, op: release("job", alice, token(1)), kind: leases.ChangeReleased, token: token(1), free: true, of: held},
-		{name: "transferred", before: []Op{birth(1), held}, op: transfer(alice, token(1), heir), kind: leases.ChangeTransferred, token: token(1), next: token(2), of: heir},
-		{name: "transferred twice", before: []Op{birth(1), held, transfer(alice, token(1), heir)}, op: transfer(alice, token(1), heir)},
+		{name: "granted", before: []Op{bootstrap(1)}, op: held, kind: leases.ChangeGranted, token: token(1), of: held},
+		{name: "released", before: []Op{bootstrap(1), held}, op: release("job", alice, token(1)), kind: leases.ChangeReleased, token: token(1), free: true, of: held},
+		{name: "expired", before: []Op{bootstrap(1), held}, op: expire("job", token(1)), kind: leases.ChangeExpired, token: token(1), free: true, of: held},
+		{name: "withdrawn", before: []Op{bootstrap(1), held}, op: withdraw("job", alice, try1), kind: leases.ChangeWithdrawn, token: token(1), free: true, of: held},
+		{name: "broken", before: []Op{bootstrap(1), held}, op: breakOp("job", token(1)), kind: leases.ChangeBroken, token: token(1), of: held},
+		{name: "broken again", before: []Op{bootstrap(1), held, breakOp("job", token(1))}, op: breakOp("job", token(1))},
+		{name: "broken now", before: []Op{bootstrap(1), held}, op: breakNow("job", token(1)), kind: leases.ChangeBroken, token: token(1), free: true, of: held},
+		{name: "broken and expired", before: []Op{bootstrap(1), held, breakOp("job", token(1))}, op: expire("job", token(1)), kind: leases.ChangeBroken, token: token(1), free: true, of: held},
+		{name: "broken and released", before: []Op{bootstrap(1), held, breakOp("job", token(1))}, op: release("job", alice, token(1)), kind: leases.ChangeReleased, token: token(1), free: true, of: held},
+		{name: "transferred", before: []Op{bootstrap(1), held}, op: transfer(alice, token(1), successor), kind: leases.ChangeTransferred, token: token(1), next: token(2), of: successor},
+		{name: "transferred twice", before: []Op{bootstrap(1), held, transfer(alice, token(1), successor)}, op: transfer(alice, token(1), successor)},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			table := New(rules.Set{})
@@ -72,10 +71,9 @@ func TestChangeOf(t *testing.T) {
 	}
 }
 
-// A transfer that is a plain release is told as one.
-func TestChangeOfTransferWithTheCounterUsedUp(t *testing.T) {
+func TestChangeOfReportsFailedTransferAsRelease(t *testing.T) {
 	table := New(rules.Set{})
-	apply(table, birth(1), acquire("job", alice, try1))
+	apply(table, bootstrap(1), acquire("job", alice, try1))
 	table.counter = tokens.MaxCounter
 	r := table.Apply(transfer(alice, token(1), acquire("job", bob, try2)))
 	if c, ok := ChangeOf(r, 3); !ok || c.Kind != leases.ChangeReleased || !c.Free || c.Token != token(1) || c.Next != 0 {

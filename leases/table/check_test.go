@@ -12,8 +12,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func TestCheck(t *testing.T) {
-	grants := func(more ...Op) []Op { return append([]Op{birth(1), acquire("a", alice, try1)}, more...) } // a under token 1
+func TestCheckClassifiesTokens(t *testing.T) {
+	grants := func(more ...Op) []Op { return append([]Op{bootstrap(1), acquire("a", alice, try1)}, more...) } // a under token 1
 	for _, tt := range []struct {
 		what  string
 		ops   []Op
@@ -22,29 +22,29 @@ func TestCheck(t *testing.T) {
 		want  leases.CheckResult
 	}{
 		{"held", grants(), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1)}},
-		{"held and broken", grants(breaks("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1), Broken: true}},
+		{"held and broken", grants(breakOp("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1), Broken: true}},
 		{"held through a bump", grants(bump(2)), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1)}},
 		{"released", grants(release("a", alice, token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonReleased}},
 		{"expired", grants(expire("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonExpired}},
-		{"broken at once", grants(breakNow("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonBroken}},
+		{"broken immediately", grants(breakNow("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonBroken}},
 		{"withdrawn", grants(withdraw("a", alice, try1)), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonWithdrawn}},
 		{"released, then held by another", grants(release("a", alice, token(1)), acquire("a", bob, try2)), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
 		{"transferred", grants(transfer(alice, token(1), acquire("a", bob, try2))), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonTransferred}},
 		{"superseded by one that has ended", grants(release("a", alice, token(1)), acquire("a", bob, try2), expire("a", token(2))), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
-		{"less than what is held, of another name", []Op{birth(1), acquire("b", bob, try2), acquire("a", alice, try1)}, "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2)}},
-		{"of another name, later", grants(acquire("b", bob, try2)), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
-		{"of another name, later, after the end", grants(release("a", alice, token(1)), acquire("b", bob, try2)), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
-		{"of a name that nobody ever held", grants(), "b", token(1), leases.CheckResult{TokenState: leases.TokenEnded}},
-		{"the next one", grants(), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
-		{"the next one, of a name that nobody holds", grants(), "b", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
-		{"the next epoch's", grants(), "b", tokens.New(2, 0), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
-		{"the greatest there is", grants(), "a", tokens.Max, leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
-		{"the first of a new epoch", grants(bump(2)), "b", tokens.New(2, 1), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
-		{"an epoch before, nothing is known", grants(bump(2)), "b", token(7), leases.CheckResult{TokenState: leases.TokenEnded}},
-		{"an epoch before, more than what is held", grants(bump(2)), "a", token(7), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)}},
-		{"an epoch before, forgotten by an import", grants(release("a", alice, token(1)), importAll(3, 0)), "a", tokens.New(2, 8), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)}},
-		{"superseded by one whose end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
-		{"its end is not known", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(2), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(2)}},
+		{"lower token of another name", []Op{bootstrap(1), acquire("b", bob, try2), acquire("a", alice, try1)}, "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2)}},
+		{"higher token of another name", grants(acquire("b", bob, try2)), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{"higher token of another name, after release", grants(release("a", alice, token(1)), acquire("b", bob, try2)), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{"name that was never held", grants(), "b", token(1), leases.CheckResult{TokenState: leases.TokenEnded}},
+		{"next token", grants(), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{"next token, free name", grants(), "b", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
+		{"token of the next epoch", grants(), "b", tokens.New(2, 0), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
+		{"maximum token", grants(), "a", tokens.Max, leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{"first token of a new epoch", grants(bump(2)), "b", tokens.New(2, 1), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
+		{"earlier epoch, no history", grants(bump(2)), "b", token(7), leases.CheckResult{TokenState: leases.TokenEnded}},
+		{"earlier epoch, above the held token", grants(bump(2)), "a", token(7), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)}},
+		{"fallback epoch before an import", grants(release("a", alice, token(1)), importAll(3, 0)), "a", tokens.New(2, 8), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)}},
+		{"superseded by a lease with no end record", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
+		{"no end record", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(2), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(2)}},
 		{"not bootstrapped", nil, "a", token(1), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
 	} {
 		table := New(rules.Set{})
@@ -60,8 +60,8 @@ func TestCheck(t *testing.T) {
 	}
 }
 
-// In a shard only its own tokens count, which are K apart.
-func TestCheckInAShard(t *testing.T) {
+// A shard's token counters are Shards.Count apart.
+func TestCheckClassifiesShardTokens(t *testing.T) {
 	const epoch = 3
 	shards := leases.Shards{Count: 4, Bytes: leases.MinShardBytes}
 	index := shards.Of("a")
@@ -73,7 +73,7 @@ func TestCheckInAShard(t *testing.T) {
 		tokens.New(epoch, 4+index): leases.TokenNeverIssued, tokens.New(epoch+1, 0): leases.TokenNeverIssued,
 	} {
 		if got := table.Check("a", n); got.TokenState != want {
-			t.Errorf("token %v beside a reclaimed one: got %v, want %v", n, got.TokenState, want)
+			t.Errorf("token %v with a reclaimed lease: got %v, want %v", n, got.TokenState, want)
 		}
 	}
 	apply(table, with(release("a", alice, token(5)), func(op *Op) { op.Epoch = epoch }), with(acquire("a", bob, try2), func(op *Op) { op.Epoch = epoch }))
@@ -81,27 +81,26 @@ func TestCheckInAShard(t *testing.T) {
 		token(5): leases.TokenSuperseded, tokens.New(epoch, 4+index): leases.TokenHeld, tokens.New(epoch, 5+index): leases.TokenNeverIssued, tokens.New(epoch, 8+index): leases.TokenNeverIssued,
 	} {
 		if got := table.Check("a", n); got.TokenState != want {
-			t.Errorf("token %v beside a fresh one: got %v, want %v", n, got.TokenState, want)
+			t.Errorf("token %v with a new lease: got %v, want %v", n, got.TokenState, want)
 		}
 	}
 }
 
-// world is tables of one cluster through changes of authority, and all that they have
-// ever granted.
-type world struct {
+// clusterModel tracks a cluster's tables across takeovers and failbacks, and records every grant.
+type clusterModel struct {
 	table   *Table // the Raft group's
-	shard   *Table // where the arbiter has authority; nil: it has not
+	shard   *Table // nil except in fallback mode
 	granted map[string]map[tokens.Token]bool
 }
 
-func (w *world) serving() *Table {
+func (w *clusterModel) serving() *Table {
 	if w.shard != nil {
 		return w.shard
 	}
 	return w.table
 }
 
-func (w *world) apply(op Op) {
+func (w *clusterModel) apply(op Op) {
 	table := w.serving()
 	op.Epoch = table.Epoch()
 	r := table.Apply(op)
@@ -113,8 +112,8 @@ func (w *world) apply(op Op) {
 	}
 }
 
-// shift passes authority on: to the one shard, or back to the Raft group.
-func (w *world) shift(kept bool) {
+// switchMode performs a takeover or a failback.
+func (w *clusterModel) switchMode(kept bool) {
 	shards := leases.Shards{Count: 1, Bytes: leases.MaxShardBytes}
 	if w.shard == nil {
 		s := Shard{Epoch: w.table.Epoch() + 1}
@@ -130,18 +129,17 @@ func (w *world) shift(kept bool) {
 	w.table.Apply(importAll(s.Epoch+1, uint32(len(s.Leases))))
 }
 
-// Whatever happens, each answer is true of what was ever granted.
-func TestCheckIsTrue(t *testing.T) {
+func TestCheckAgreesWithGrantHistory(t *testing.T) {
 	names := []string{"a", "b", "c"}
 	rapid.Check(t, func(t *rapid.T) {
-		w := &world{table: newTable(3), granted: map[string]map[tokens.Token]bool{}}
-		w.table.Apply(birth(1))
+		w := &clusterModel{table: newTable(3), granted: map[string]map[tokens.Token]bool{}}
+		w.table.Apply(bootstrap(1))
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
 			name := rapid.SampledFrom(names).Draw(t, "name")
 			l, held := w.serving().Get(name)
 			switch step := rapid.IntRange(0, 9).Draw(t, "step"); {
 			case step == 0:
-				w.shift(rapid.Bool().Draw(t, "kept"))
+				w.switchMode(rapid.Bool().Draw(t, "kept"))
 			case step == 1 && w.shard == nil:
 				w.table.Apply(bump(w.table.Epoch() + 1))
 			case !held:
@@ -162,8 +160,8 @@ func TestCheckIsTrue(t *testing.T) {
 	})
 }
 
-// checkAll checks every token near those that were granted, whatever their names.
-func (w *world) checkAll(t *rapid.T, name string) {
+// checkAll checks every token next to a granted one, for any name.
+func (w *clusterModel) checkAll(t *rapid.T, name string) {
 	table := w.serving()
 	l, held := table.Get(name)
 	near := map[tokens.Token]bool{1: true, tokens.Max: true, tokens.New(table.Epoch()+1, 1): true, table.Newest(): true, table.Newest() + 1: true}
@@ -183,7 +181,7 @@ func (w *world) checkAll(t *rapid.T, name string) {
 			t.Fatalf("token %v of %q: got %+v, where %v were granted and %v is held (%v)", n, name, c, w.granted[name], l, held)
 		}
 		if n > table.Newest() && c.TokenState != leases.TokenNeverIssued {
-			t.Fatalf("token %v of the future of %q: got %+v", n, name, c)
+			t.Fatalf("future token %v of %q: got %+v", n, name, c)
 		}
 	}
 }

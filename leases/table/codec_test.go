@@ -19,22 +19,22 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// sampleOps are ops of every kind, each at the bounds of its fields.
+// sampleOps returns ops of every kind, including extreme field values.
 func sampleOps() []Op {
 	long := acquire(strings.Repeat("n", leases.MaxName), alice, try1)
 	long.Epoch, long.TTL, long.AcquiredAt = math.MaxUint32, maxOpTTL, time.UnixMilli(maxMillis).UTC()
-	long.Owner = leases.Owner{strings.Repeat("l", leases.MaxLabel), strings.Repeat("s", leases.MaxLabel), strings.Repeat("h", leases.MaxLabel), math.MaxUint32}
+	long.Owner = leases.Owner{Label: strings.Repeat("l", leases.MaxLabel), Site: strings.Repeat("s", leases.MaxLabel), Host: strings.Repeat("h", leases.MaxLabel), PID: math.MaxUint32}
 	long.Attributes = bytes.Repeat([]byte{0xff}, leases.MaxAttributes)
 	return []Op{
-		birth(1), with(birth(math.MaxUint32), func(op *Op) { op.InitialVoters = math.MaxUint32 }), bump(0), bump(tokens.MaxEpoch),
+		bootstrap(1), with(bootstrap(math.MaxUint32), func(op *Op) { op.InitialVoters = math.MaxUint32 }), bump(0), bump(tokens.MaxEpoch),
 		acquire("job", alice, try1),
 		{Kind: KindAcquire, Name: "j", Session: alice, Attempt: try1, TTL: time.Millisecond},
 		long,
 		withdraw("job", alice, try1), release("job", alice, 1), release("job", alice, tokens.Max), expire("job", 127), expire("job", 128),
-		breaks("job", 127), breakNow("job", tokens.Max),
+		breakOp("job", 127), breakNow("job", tokens.Max),
 		transfer(bob, 1, acquire("job", alice, try1)), transfer(bob, tokens.Max, long),
 		{Kind: KindTransfer, Name: "j", Session: alice, Token: 128, Successor: bob, Attempt: try2, TTL: time.Millisecond},
-		with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: leases.MaxShards, Bytes: leases.MinShardBytes} }),
+		with(bootstrap(1), func(op *Op) { op.Shards = leases.Shards{Count: leases.MaxShards, Bytes: leases.MinShardBytes} }),
 		adopt(1, leases.Shards{Count: 1, Bytes: leases.MaxShardBytes}), importAll(2, 0), importAll(math.MaxUint32, math.MaxUint32),
 		part(2), part(3, sampleLeases()...), part(math.MaxUint32, longLease()),
 		with(expire("job", 128), func(op *Op) { op.Stamp = math.MaxUint64 }),
@@ -42,7 +42,7 @@ func sampleOps() []Op {
 	}
 }
 
-// sampleLeases are leases that an import may bring.
+// sampleLeases returns leases for an import.
 func sampleLeases() []*leases.Lease {
 	return []*leases.Lease{
 		{
@@ -54,11 +54,11 @@ func sampleLeases() []*leases.Lease {
 	}
 }
 
-// longLease is as long as a lease can be.
+// longLease returns a lease of the maximum size.
 func longLease() *leases.Lease {
 	return &leases.Lease{
 		Name: strings.Repeat("n", leases.MaxName), Session: alice, Attempt: try1, Token: tokens.Max, TTL: maxOpTTL, Broken: true,
-		Owner:      leases.Owner{strings.Repeat("l", leases.MaxLabel), strings.Repeat("s", leases.MaxLabel), strings.Repeat("h", leases.MaxLabel), math.MaxUint32},
+		Owner:      leases.Owner{Label: strings.Repeat("l", leases.MaxLabel), Site: strings.Repeat("s", leases.MaxLabel), Host: strings.Repeat("h", leases.MaxLabel), PID: math.MaxUint32},
 		Attributes: bytes.Repeat([]byte{0xff}, leases.MaxAttributes), AcquiredAt: time.UnixMilli(maxMillis).UTC(),
 	}
 }
@@ -77,7 +77,7 @@ func TestOpRoundTrip(t *testing.T) {
 		var got Op
 		var err error
 		if got, all, err = DecodeOp(all); err != nil || !reflect.DeepEqual(got, want) {
-			t.Fatalf("one after the other: got %+v, %v, want %+v", got, err, want)
+			t.Fatalf("concatenated ops: got %+v, %v, want %+v", got, err, want)
 		}
 	}
 	if len(all) != 0 {
@@ -85,21 +85,20 @@ func TestOpRoundTrip(t *testing.T) {
 	}
 }
 
-// The fields that a kind does not use are not written.
-func TestOpFieldsOfOtherKinds(t *testing.T) {
+func TestUnusedOpFieldsAreNotEncoded(t *testing.T) {
 	for _, want := range sampleOps() {
 		full := acquire("job", bob, try2)
 		full.Token, full.Successor, full.Now, full.Stamp, full.Cluster, full.InitialVoters = 7, bob, true, 9, cluster, 9
 		full.Shards, full.Leases, full.Count = leases.Shards{Count: 7, Bytes: 2048}, sampleLeases(), 9
 		got, wanted := reflect.ValueOf(&full).Elem(), reflect.ValueOf(want)
-		for i := range got.NumField() { // keep the others' fields, as far as this kind's own are unset
+		for i := range got.NumField() { // overlay the fields that want sets
 			if f := wanted.Field(i); !f.IsZero() {
 				got.Field(i).Set(f)
 			}
 		}
 		switch want.Kind {
 		case KindAcquire, KindTransfer, KindReclaim:
-			continue // their zero fields are fields of their own
+			continue // these kinds use even their zero fields
 		case KindBootstrap:
 			full.Shards = want.Shards
 		case KindExpire:
@@ -118,9 +117,9 @@ func TestOpFieldsOfOtherKinds(t *testing.T) {
 	}
 }
 
-func TestAppendOpRefusesWhatNobodyCouldDecode(t *testing.T) {
+func TestAppendOpPanicsOnInvalidOp(t *testing.T) {
 	defer func() {
-		if got, want := recover(), `leases: invalid name "0 bytes": want 1 to 512 bytes`; got != want {
+		if got, want := recover(), `table: invalid name "0 bytes": want 1 to 512 bytes`; got != want {
 			t.Errorf("got %v, want the panic %s", got, want)
 		}
 	}()
@@ -143,86 +142,85 @@ func body(kind Kind, parts ...any) []byte {
 	return binenc.AppendBytes([]byte{byte(kind)}, b)
 }
 
-func TestDecodeOpRefuses(t *testing.T) {
+func TestDecodeOpRejectsCorruptInput(t *testing.T) {
 	id := leases.ID{1}
 	for _, c := range []struct {
 		name string
 		in   []byte
 		want string
 	}{
-		{"nothing", nil, "kind 0: corrupt: it ends within its first byte"},
-		{"no length", []byte{byte(KindBump)}, "bump: corrupt: it ends within its body length"},
-		{"no body", []byte{byte(KindBump), 0}, "bump: corrupt: it ends within its epoch"},
-		{"half a body", []byte{byte(KindBump), 2, 1}, "bump: corrupt: it ends within its body"},
-		{"half a number", body(KindBump, "\x80"), "bump: corrupt: it ends within its epoch"},
-		{"a longer number than need be", body(KindBump, "\x81\x00"), "bump: corrupt: its epoch is no shortest varint"},
-		{"a number beyond 64 bits", body(KindBump, "\xff\xff\xff\xff\xff\xff\xff\xff\xff\x02"), "bump: corrupt: its epoch is no shortest varint"},
-		{"an endless number", body(KindBump, strings.Repeat("\xff", 20)), "bump: corrupt: its epoch is no shortest varint"},
-		{"an epoch beyond 32 bits", body(KindBump, math.MaxUint32+1), "bump: corrupt: its epoch is 4294967296: at most 4294967295"},
-		{"a longer length than need be", []byte{byte(KindBump), 0x81, 0, 1}, "bump: corrupt: its body length is no shortest varint"},
-		{"a body that is too long", binenc.AppendBytes([]byte{byte(KindBump)}, make([]byte, 4097)), "bump: corrupt: its body length is 4097: at most 4096"},
-		{"a length beyond memory", binary.AppendUvarint([]byte{byte(KindBump)}, math.MaxUint64), "bump: corrupt: its body length is 18446744073709551615: at most 4096"},
-		{"more than its fields", body(KindBump, 1, 1), "bump: corrupt: 1 bytes follow its last field"},
-		{"half an id", body(KindBootstrap, 1, "123"), "birth: corrupt: it ends within its cluster"},
-		{"no cluster", body(KindBootstrap, 1, leases.ID{}, 1, 0, 0), `birth: corrupt: invalid cluster "none": want 16 bytes that are not all zero`},
-		{"too many shards", body(KindBootstrap, 1, id, 1, 4097, 1024), `birth: corrupt: invalid shards "4097": want 1 to 4096`},
-		{"room but no shards", body(KindBootstrap, 1, id, 1, 0, 1024), `birth: corrupt: invalid shards "0": want 1 to 4096`},
+		{"nothing", nil, "kind 0: corrupt: truncated kind"},
+		{"no length", []byte{byte(KindBump)}, "bump: corrupt: truncated body length"},
+		{"no body", []byte{byte(KindBump), 0}, "bump: corrupt: truncated epoch"},
+		{"truncated body", []byte{byte(KindBump), 2, 1}, "bump: corrupt: truncated body"},
+		{"truncated number", body(KindBump, "\x80"), "bump: corrupt: truncated epoch"},
+		{"overlong varint", body(KindBump, "\x81\x00"), "bump: corrupt: epoch is not a canonical varint"},
+		{"a number beyond 64 bits", body(KindBump, "\xff\xff\xff\xff\xff\xff\xff\xff\xff\x02"), "bump: corrupt: epoch is not a canonical varint"},
+		{"unterminated varint", body(KindBump, strings.Repeat("\xff", 20)), "bump: corrupt: epoch is not a canonical varint"},
+		{"an epoch beyond 32 bits", body(KindBump, math.MaxUint32+1), "bump: corrupt: epoch 4294967296 exceeds the limit of 4294967295"},
+		{"overlong length", []byte{byte(KindBump), 0x81, 0, 1}, "bump: corrupt: body length is not a canonical varint"},
+		{"a body that is too long", binenc.AppendBytes([]byte{byte(KindBump)}, make([]byte, 4097)), "bump: corrupt: body length 4097 exceeds the limit of 4096"},
+		{"huge length", binary.AppendUvarint([]byte{byte(KindBump)}, math.MaxUint64), "bump: corrupt: body length 18446744073709551615 exceeds the limit of 4096"},
+		{"trailing bytes", body(KindBump, 1, 1), "bump: corrupt: 1 trailing bytes"},
+		{"truncated id", body(KindBootstrap, 1, "123"), "bootstrap: corrupt: truncated cluster"},
+		{"no cluster", body(KindBootstrap, 1, leases.ID{}, 1, 0, 0), `bootstrap: corrupt: invalid cluster "none": want 16 bytes that are not all zero`},
+		{"too many shards", body(KindBootstrap, 1, id, 1, 4097, 1024), `bootstrap: corrupt: invalid shards "4097": want 1 to 4096`},
+		{"shard size without a count", body(KindBootstrap, 1, id, 1, 0, 1024), `bootstrap: corrupt: invalid shards "0": want 1 to 4096`},
 		{"shards that are too small", body(KindAdopt, 1, 1, 1023), `adopt: corrupt: invalid shard bytes "1023": want 1024 to 262144`},
 		{"shards that are too large", body(KindAdopt, 1, 1, 262145), `adopt: corrupt: invalid shard bytes "262145": want 1024 to 262144`},
 		{"no shards", body(KindAdopt, 1, 0, 0), `adopt: corrupt: invalid shards "0": want 1 to 4096`},
-		{"no count", body(KindImport, 1), "import: corrupt: it ends within its count"},
-		{"a part with too much", body(KindImportPart, 2, 129), "import part: corrupt: its number of leases is 129: at most 128"},
-		{"a part with too little", body(KindImportPart, 2, 1), "import part: corrupt: it ends within its name length"},
-		{"a part that is too long", binenc.AppendBytes([]byte{byte(KindImportPart)}, make([]byte, 256<<10+1)), "import part: corrupt: its body length is 262145: at most 262144"},
-		{"a part with a nobody's lease", body(KindImportPart, 2, 1, 1, "n", leases.ID{}, id, 1, 1, 0, 0, 0, 0, 0, 0, 0), `import part: corrupt: invalid session "none": want 16 bytes that are not all zero`},
-		{"a part with more than leases", body(KindImportPart, 2, 1, 1, "n", id, id, 1, 1, 0, 0, 0, 0, 0, 0, 0, 1), "import part: corrupt: 1 bytes follow its last field"},
+		{"no count", body(KindImport, 1), "import: corrupt: truncated count"},
+		{"part with too many leases", body(KindImportPart, 2, 129), "import part: corrupt: number of leases 129 exceeds the limit of 128"},
+		{"part with too few leases", body(KindImportPart, 2, 1), "import part: corrupt: truncated name length"},
+		{"a part that is too long", binenc.AppendBytes([]byte{byte(KindImportPart)}, make([]byte, 256<<10+1)), "import part: corrupt: body length 262145 exceeds the limit of 262144"},
+		{"part with no session", body(KindImportPart, 2, 1, 1, "n", leases.ID{}, id, 1, 1, 0, 0, 0, 0, 0, 0, 0), `import part: corrupt: invalid session "none": want 16 bytes that are not all zero`},
+		{"part with trailing bytes", body(KindImportPart, 2, 1, 1, "n", id, id, 1, 1, 0, 0, 0, 0, 0, 0, 0, 1), "import part: corrupt: 1 trailing bytes"},
 		{"no token to renew", body(KindRenew, 1, 1, "n", id, 0), `renew: corrupt: invalid token "0": want 1 to 9007199254740991`},
 		{"no token to reclaim", body(KindReclaim, 1, 1, "n", id, 0, 1, 0, 0, 0, 0, 0, 0), `reclaim: corrupt: invalid token "0": want 1 to 9007199254740991`},
 		{"no ttl to reclaim", body(KindReclaim, 1, 1, "n", id, 1, 0, 0, 0, 0, 0, 0, 0), `reclaim: corrupt: invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
-		{"no stamp", body(KindExpire, 1, 1, "n", 1), "expire: corrupt: it ends within its stamp"},
+		{"no stamp", body(KindExpire, 1, 1, "n", 1), "expire: corrupt: truncated stamp"},
 		{"no name", body(KindExpire, 1, 0, "", 1, 0), `expire: corrupt: invalid name "0 bytes": want 1 to 512 bytes`},
-		{"a name that is too long", body(KindExpire, 1, 513, strings.Repeat("n", 513), 1), "expire: corrupt: its name length is 513: at most 512"},
+		{"a name that is too long", body(KindExpire, 1, 513, strings.Repeat("n", 513), 1), "expire: corrupt: name length 513 exceeds the limit of 512"},
 		{"no token", body(KindExpire, 1, 1, "n", 0, 0), `expire: corrupt: invalid token "0": want 1 to 9007199254740991`},
-		{"a token beyond 53 bits", body(KindExpire, 1, 1, "n", 1<<53), "expire: corrupt: its token is 9007199254740992: at most 9007199254740991"},
+		{"a token beyond 53 bits", body(KindExpire, 1, 1, "n", 1<<53), "expire: corrupt: token 9007199254740992 exceeds the limit of 9007199254740991"},
 		{"no attempt", body(KindWithdraw, 1, 1, "n", id, leases.ID{}), `withdraw: corrupt: invalid attempt "none": want 16 bytes that are not all zero`},
 		{"no ttl", body(KindAcquire, 1, 1, "n", id, id, 0, 0, 0, 0, 0, 0, 0), `acquire: corrupt: invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
-		{"a ttl beyond 32 bits", body(KindAcquire, 1, 1, "n", id, id, 1<<32, 0, 0, 0, 0, 0, 0), "acquire: corrupt: its ttl is 4294967296: at most 4294967295"},
-		{"a label that is too long", body(KindAcquire, 1, 1, "n", id, id, 1, 129, strings.Repeat("l", 129), 0, 0, 0, 0, 0), "acquire: corrupt: its owner label length is 129: at most 128"},
-		{"a time after 9999", body(KindAcquire, 1, 1, "n", id, id, 1, 0, 0, 0, 0, 0, maxMillis+1), "acquire: corrupt: its time of day is 253402300800000: at most 253402300799999"},
-		{"a mark that is neither", body(KindBreak, 1, 1, "n", 1, 2), "break: corrupt: its mark now is 2: at most 1"},
-		{"no mark", body(KindBreak, 1, 1, "n", 1), "break: corrupt: it ends within its mark now"},
-		{"a mark behind the mark", body(KindBreak, 1, 1, "n", 1, 1, 1), "break: corrupt: 1 bytes follow its last field"},
-		{"a break of no token", body(KindBreak, 1, 1, "n", 0, 1), `break: corrupt: invalid token "0": want 1 to 9007199254740991`},
-		{"no heir", body(KindTransfer, 1, 1, "n", id, 1, leases.ID{}, id, 1, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid heir "none": want 16 bytes that are not all zero`},
-		{"half an heir", body(KindTransfer, 1, 1, "n", id, 1, "123"), "transfer: corrupt: it ends within its heir"},
-		{"no attempt of the heir's", body(KindTransfer, 1, 1, "n", id, 1, id, leases.ID{}, 1, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid attempt "none": want 16 bytes that are not all zero`},
-		{"no ttl of the heir's", body(KindTransfer, 1, 1, "n", id, 1, id, id, 0, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
+		{"a ttl beyond 32 bits", body(KindAcquire, 1, 1, "n", id, id, 1<<32, 0, 0, 0, 0, 0, 0), "acquire: corrupt: ttl 4294967296 exceeds the limit of 4294967295"},
+		{"a label that is too long", body(KindAcquire, 1, 1, "n", id, id, 1, 129, strings.Repeat("l", 129), 0, 0, 0, 0, 0), "acquire: corrupt: owner label length 129 exceeds the limit of 128"},
+		{"a time after 9999", body(KindAcquire, 1, 1, "n", id, id, 1, 0, 0, 0, 0, 0, maxMillis+1), "acquire: corrupt: timestamp 253402300800000 exceeds the limit of 253402300799999"},
+		{"invalid flag", body(KindBreak, 1, 1, "n", 1, 2), "break: corrupt: now flag 2 exceeds the limit of 1"},
+		{"no flag", body(KindBreak, 1, 1, "n", 1), "break: corrupt: truncated now flag"},
+		{"bytes after the flag", body(KindBreak, 1, 1, "n", 1, 1, 1), "break: corrupt: 1 trailing bytes"},
+		{"a break with no token", body(KindBreak, 1, 1, "n", 0, 1), `break: corrupt: invalid token "0": want 1 to 9007199254740991`},
+		{"no successor", body(KindTransfer, 1, 1, "n", id, 1, leases.ID{}, id, 1, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid successor "none": want 16 bytes that are not all zero`},
+		{"truncated successor", body(KindTransfer, 1, 1, "n", id, 1, "123"), "transfer: corrupt: truncated successor"},
+		{"transfer with no attempt", body(KindTransfer, 1, 1, "n", id, 1, id, leases.ID{}, 1, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid attempt "none": want 16 bytes that are not all zero`},
+		{"transfer with no ttl", body(KindTransfer, 1, 1, "n", id, 1, id, id, 0, 0, 0, 0, 0, 0, 0), `transfer: corrupt: invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
 	} {
 		op, rest, err := DecodeOp(c.in)
 		if !errors.Is(err, leases.ErrCorrupt) || errors.Is(err, leases.ErrUnreadable) || !strings.HasSuffix(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, …%s", c.name, err, c.want)
 		}
 		if !reflect.DeepEqual(op, Op{}) || rest != nil {
-			t.Errorf("%s: got %+v, %x beside the error", c.name, op, rest)
+			t.Errorf("%s: got %+v, %x along with the error", c.name, op, rest)
 		}
 	}
 }
 
-func TestDecodeOpOfLaterRelease(t *testing.T) {
+func TestDecodeOpReportsUnknownKind(t *testing.T) {
 	for _, in := range [][]byte{{0}, {byte(KindReclaim) + 1}, {255, 1, 2, 3}} {
 		_, _, err := DecodeOp(in)
 		var unreadable *leases.UnreadableError
 		if !errors.As(err, &unreadable) || !errors.Is(err, leases.ErrUnreadable) || errors.Is(err, leases.ErrCorrupt) {
 			t.Errorf("%x: got %v, want an *UnreadableError", in, err)
 		}
-		if want := fmt.Sprintf("op of kind %d: this release does not know it; upgrade coordd", in[0]); err.Error() != want {
+		if want := fmt.Sprintf("op of kind %d: not supported by this release; upgrade coordd", in[0]); err.Error() != want {
 			t.Errorf("%x: got %q, want %q", in, err, want)
 		}
 	}
 }
 
-// Every part of an op's encoding that is cut off is missed.
-func TestDecodeOpTruncated(t *testing.T) {
+func TestDecodeOpRejectsTruncation(t *testing.T) {
 	for _, op := range sampleOps() {
 		b := AppendOp(nil, op)
 		for n := range len(b) {
@@ -233,7 +231,7 @@ func TestDecodeOpTruncated(t *testing.T) {
 	}
 }
 
-func TestHeader(t *testing.T) {
+func TestHeaderRoundTripAndErrors(t *testing.T) {
 	for _, c := range []struct {
 		version uint32
 		since   string
@@ -253,14 +251,14 @@ func TestHeader(t *testing.T) {
 		}
 	}
 	for in, want := range map[string]string{
-		"L\x01\x011":                             "header: corrupt: it begins with 0x4c, not with 0x54",
-		"T\x00\x011":                             `header: corrupt: version 0, release "1"`,
-		"T\x01\x00":                              `header: corrupt: version 1, release ""`,
-		"T\x01\x01\n":                            `header: corrupt: version 1, release "\n"`,
-		"T\x81\x00\x011":                         "header: corrupt: its version is no shortest varint",
-		"T\x80\x80\x80\x80\x10\x011":             "header: corrupt: its version is 4294967296: at most 4294967295",
-		"T\x01\x21" + strings.Repeat("1", 33):    "header: corrupt: its release length is 33: at most 32",
-		"T\x01\xff\xff\xff\xff\xff\xff\xff\xff7": "header: corrupt: its release length is 4035225266123964415: at most 32",
+		"L\x01\x011":                             "header: corrupt: magic byte is 0x4c, expected 0x54",
+		"T\x00\x011":                             `header: corrupt: invalid version 0 or release "1"`,
+		"T\x01\x00":                              `header: corrupt: invalid version 1 or release ""`,
+		"T\x01\x01\n":                            `header: corrupt: invalid version 1 or release "\n"`,
+		"T\x81\x00\x011":                         "header: corrupt: version is not a canonical varint",
+		"T\x80\x80\x80\x80\x10\x011":             "header: corrupt: version 4294967296 exceeds the limit of 4294967295",
+		"T\x01\x21" + strings.Repeat("1", 33):    "header: corrupt: release length 33 exceeds the limit of 32",
+		"T\x01\xff\xff\xff\xff\xff\xff\xff\xff7": "header: corrupt: release length 4035225266123964415 exceeds the limit of 32",
 	} {
 		_, _, _, err := ReadHeader([]byte(in), 'T')
 		if !errors.Is(err, leases.ErrCorrupt) || err.Error() != want {
@@ -285,22 +283,21 @@ func TestAppendHeaderPanics(t *testing.T) {
 	}
 }
 
-// These bytes are in logs: a release that writes or reads them otherwise needs
-// a new version.
+// These bytes are stored in Raft logs. Changing them requires a new op version.
 func TestOpEncodingIsFixed(t *testing.T) {
 	id := strings.Repeat("00", 15)
 	for _, c := range []struct {
 		op   Op
 		want string
 	}{
-		{birth(1), "01" + "14" + "01" + "c1" + id + "03" + "0000"},
-		{with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: 256, Bytes: 65536} }), "01" + "17" + "01" + "c1" + id + "03" + "8002" + "808004"},
+		{bootstrap(1), "01" + "14" + "01" + "c1" + id + "03" + "0000"},
+		{with(bootstrap(1), func(op *Op) { op.Shards = leases.Shards{Count: 256, Bytes: 65536} }), "01" + "17" + "01" + "c1" + id + "03" + "8002" + "808004"},
 		{acquire("job", alice, try1), "02" + "44" + "01" + "036a6f62" + "a1" + id + id + "01" + "9875" + "0762696c6c696e67" + "03617773" + "05686f737437" + "0c" + "03763d31" + "809494caca33"},
 		{withdraw("job", alice, try1), "03" + "25" + "01" + "036a6f62" + "a1" + id + id + "01"},
 		{release("job", alice, token(1)), "04" + "1a" + "01" + "036a6f62" + "a1" + id + "8180808010"},
 		{expire("job", token(1)), "05" + "0b" + "01" + "036a6f62" + "8180808010" + "00"},
 		{bump(300), "06" + "02" + "ac02"},
-		{breaks("job", token(1)), "07" + "0b" + "01" + "036a6f62" + "8180808010" + "00"},
+		{breakOp("job", token(1)), "07" + "0b" + "01" + "036a6f62" + "8180808010" + "00"},
 		{breakNow("job", token(1)), "07" + "0b" + "01" + "036a6f62" + "8180808010" + "01"},
 		{transfer(bob, token(1), acquire("job", alice, try1)), "08" + "59" + "01" + "036a6f62" + "b0" + id + "8180808010" + "a1" + id + id + "01" + "9875" + "0762696c6c696e67" + "03617773" + "05686f737437" + "0c" + "03763d31" + "809494caca33"},
 		{
@@ -341,16 +338,16 @@ func FuzzDecodeOp(f *testing.F) {
 		if want := outcomeOf(op); r.Outcome != want {
 			t.Fatalf("%+v: got %v, want %v", op, r.Outcome, want)
 		}
-		if _, err := Read(rules.Set{}, bytes.NewReader(encoded(t, table))); err != nil { // what is in a log can be in a table
+		if _, err := Read(rules.Set{}, bytes.NewReader(encoded(t, table))); err != nil { // any valid op must survive a snapshot
 			t.Fatalf("a table with %+v cannot be read: %v", op, err)
 		}
 	})
 }
 
-// effect applies op to a table that holds the lease that op is about.
+// effect applies op to a table that holds the lease that op refers to.
 func effect(op Op) (*Table, Result) {
 	table := New(rules.Set{})
-	apply(table, birth(1))
+	apply(table, bootstrap(1))
 	if op.Kind != KindAcquire {
 		held := acquire(op.Name, op.Session, op.Attempt)
 		if held.Session.IsZero() {
@@ -368,17 +365,17 @@ func effect(op Op) (*Table, Result) {
 	return table, table.Apply(op)
 }
 
-// outcomeOf is what effect has to come to.
+// outcomeOf returns the expected outcome of effect.
 func outcomeOf(op Op) Outcome {
 	switch op.Kind {
 	case KindBootstrap, KindBump:
-		return StaleEpoch // the table is of epoch 1 already
+		return StaleEpoch // the table is already in epoch 1
 	case KindImportPart, KindImport:
 		return importOf(op)
 	case KindAdopt:
 		return Adopted
 	case KindRenew, KindReclaim:
-		return Ignored // the table is not a shard's
+		return Ignored // these apply only to shards
 	}
 	switch {
 	case op.Name[0] == '@':
@@ -411,8 +408,7 @@ func importOf(op Op) Outcome {
 	}
 }
 
-// A part of the longest leases fits into what is read, and into an entry of the log.
-func TestLongestPart(t *testing.T) {
+func TestLargestImportPartFitsLimit(t *testing.T) {
 	op := part(math.MaxUint32)
 	for range MaxPart {
 		op.Leases = append(op.Leases, longLease())

@@ -19,10 +19,9 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// model is the lease table written down as plainly as can be: slices that are
-// searched from end to end, and the rules one after the other.
+// model is a simple reference implementation of Table that uses linear scans.
 type model struct {
-	kept          int
+	historySize   int
 	cluster       leases.ID
 	initialVoters uint32
 	epoch         uint64
@@ -31,10 +30,10 @@ type model struct {
 	shards        leases.Shards
 	held          []leases.Lease
 	ended         []leases.EndRecord
-	staging       uint64 // the epoch of what is staged
+	staging       uint64 // epoch of the pending import
 	staged        []leases.Lease
-	shard         *modelShard // of a shard's table
-	lastToken     uint64      // the greatest that was ever granted
+	shard         *modelShard // nil for a Raft table
+	lastToken     uint64      // highest token granted
 }
 
 type modelShard struct {
@@ -52,7 +51,7 @@ func (m *model) find(name string) (int, bool) {
 	return 0, false
 }
 
-// known is what is remembered of a token.
+// known returns the end record for a token.
 func (m *model) known(name string, token tokens.Token) (leases.EndRecord, bool) {
 	for _, e := range m.ended {
 		if e.Name == name && e.Token == token {
@@ -71,8 +70,8 @@ func (m *model) last(name string) (leases.EndRecord, bool) {
 	return leases.EndRecord{}, false
 }
 
-// widest is how long a lease can get in a register, with the comma behind it.
-func widest(l leases.Lease) uint32 {
+// maxEncodedSize returns the maximum size of a lease in a register, including the comma.
+func maxEncodedSize(l leases.Lease) uint32 {
 	var b bytes.Buffer
 	e := json.NewEncoder(&b)
 	e.SetEscapeHTML(false)
@@ -101,14 +100,14 @@ func widest(l leases.Lease) uint32 {
 	if err != nil {
 		panic(err)
 	}
-	return uint32(b.Len()) // the end of the line is as long as the comma
+	return uint32(b.Len()) // the newline stands in for the comma
 }
 
-// room is what the leases of a shard take up, without that of the name but.
-func room(held []leases.Lease, shards leases.Shards, shard uint32, but string) (sum uint32) {
+// shardSize returns the size of a shard's leases, excluding the one named except.
+func shardSize(held []leases.Lease, shards leases.Shards, shard uint32, except string) (sum uint32) {
 	for _, l := range held {
-		if l.Name != but && shards.Of(l.Name) == shard {
-			sum += widest(l)
+		if l.Name != except && shards.Of(l.Name) == shard {
+			sum += maxEncodedSize(l)
 		}
 	}
 	return sum
@@ -122,11 +121,11 @@ func (m *model) fits(op Op) bool {
 		return false
 	}
 	l := leases.Lease{Name: op.Name, Owner: op.Owner, Attributes: op.Attributes}
-	return room(m.held, m.shards, m.shards.Of(op.Name), op.Name)+widest(l) <= m.shards.Bytes
+	return shardSize(m.held, m.shards, m.shards.Of(op.Name), op.Name)+maxEncodedSize(l) <= m.shards.Bytes
 }
 
-// sound repeats the bounds, for ops that the generator may make.
-func sound(op Op) bool {
+// validOp reimplements Op.Validate for the ops that the generator produces.
+func validOp(op Op) bool {
 	name := len(op.Name) > 0 && len(op.Name) <= 512
 	token := op.Token > 0 && op.Token < 1<<53
 	terms := op.TTL > 0 && op.TTL%1e6 == 0 && op.TTL/1e6 < 1<<32 && len(op.Attributes) <= 512 && len(op.Owner.Label) <= 128
@@ -156,19 +155,19 @@ func sound(op Op) bool {
 	return op.Kind == KindBump || op.Kind == KindImport
 }
 
-// ofRaft are the kinds that are for the table of a Raft group alone, ofShard those for a shard's.
+// Kinds that apply to only one type of table.
 var (
-	ofRaft  = []Kind{KindBootstrap, KindBump, KindImportPart, KindImport, KindAdopt}
-	ofShard = []Kind{KindRenew, KindReclaim}
+	raftKinds  = []Kind{KindBootstrap, KindBump, KindImportPart, KindImport, KindAdopt}
+	shardKinds = []Kind{KindRenew, KindReclaim}
 )
 
 func (m *model) apply(op Op) Result {
-	other := ofShard
+	other := shardKinds
 	if m.shard != nil {
-		other = ofRaft
+		other = raftKinds
 	}
 	switch {
-	case !sound(op) || slices.Contains(other, op.Kind):
+	case !validOp(op) || slices.Contains(other, op.Kind):
 		return Result{Outcome: Ignored}
 	case op.Kind == KindBootstrap:
 		return m.bootstrap(op)
@@ -187,7 +186,7 @@ func (m *model) apply(op Op) Result {
 	case op.Kind == KindReclaim:
 		return m.reclaim(op)
 	}
-	return m.named(op)
+	return m.applyToHeld(op)
 }
 
 func (m *model) bootstrap(op Op) Result {
@@ -271,7 +270,7 @@ func (m *model) adopt(op Op) Result {
 		return Result{Outcome: Mismatch, Field: "shards"}
 	}
 	for shard := range op.Shards.Count {
-		if room(m.held, op.Shards, shard, "") > op.Shards.Bytes {
+		if shardSize(m.held, op.Shards, shard, "") > op.Shards.Bytes {
 			return Result{Outcome: ShardFull}
 		}
 	}
@@ -286,7 +285,7 @@ func (m *model) adopt(op Op) Result {
 func (m *model) reclaim(op Op) Result {
 	l := leases.Lease{
 		Name: op.Name, Session: op.Session, Token: op.Token, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes,
-		AcquiredAt: kept(op.AcquiredAt), Stamp: m.shard.stamp,
+		AcquiredAt: storedTime(op.AcquiredAt), Stamp: m.shard.stamp,
 	}
 	at, held := m.find(op.Name)
 	switch {
@@ -314,8 +313,8 @@ func (m *model) reclaim(op Op) Result {
 	return Result{Outcome: Reclaimed, Lease: &l}
 }
 
-// named is what is done to a lease that is held.
-func (m *model) named(op Op) Result {
+// applyToHeld applies an op that refers to a held lease.
+func (m *model) applyToHeld(op Op) Result {
 	at, ok := m.find(op.Name)
 	if ok {
 		l := m.held[at]
@@ -360,12 +359,12 @@ func (m *model) named(op Op) Result {
 	if !transfers {
 		return Result{Outcome: Freed, Lease: &l, End: e}
 	}
-	heir := m.grant(op, op.Successor)
-	e.Next = heir.Token
-	return Result{Outcome: Transferred, Lease: &heir, End: e}
+	successor := m.grant(op, op.Successor)
+	e.Next = successor.Token
+	return Result{Outcome: Transferred, Lease: &successor, End: e}
 }
 
-// number is the counter of the n-th token.
+// number returns the counter of the nth token.
 func (m *model) number(n uint64) uint64 {
 	if m.shard != nil && n > 0 {
 		return n*uint64(m.shards.Count) + uint64(m.shard.index)
@@ -373,7 +372,7 @@ func (m *model) number(n uint64) uint64 {
 	return n
 }
 
-// end takes a lease out and remembers why.
+// end removes a lease and adds its end record.
 func (m *model) end(at int, by Kind, transfers bool) (leases.Lease, leases.EndRecord) {
 	l := m.held[at]
 	m.held = slices.Delete(m.held, at, at+1)
@@ -389,7 +388,7 @@ func (m *model) end(at int, by Kind, transfers bool) (leases.Lease, leases.EndRe
 		e.Reason = leases.ReasonExpired
 	}
 	m.ended = append(m.ended, e)
-	m.ended = m.ended[max(0, len(m.ended)-m.kept):]
+	m.ended = m.ended[max(0, len(m.ended)-m.historySize):]
 	return l, e
 }
 
@@ -419,12 +418,12 @@ func (m *model) acquire(op Op) Result {
 	return Result{Outcome: Granted, Lease: &l}
 }
 
-// grant is told as of the revision that it is part of.
+// grant expects the caller to have incremented the revision.
 func (m *model) grant(op Op, session leases.ID) leases.Lease {
 	m.counter++
 	l := leases.Lease{
 		Name: op.Name, Session: session, Attempt: op.Attempt, Token: tokens.Token(m.epoch*(1<<32) + m.number(m.counter)), TTL: op.TTL,
-		Owner: op.Owner, Attributes: op.Attributes, AcquiredAt: kept(op.AcquiredAt), Stamp: m.revision,
+		Owner: op.Owner, Attributes: op.Attributes, AcquiredAt: storedTime(op.AcquiredAt), Stamp: m.revision,
 	}
 	if m.shard != nil {
 		m.shard.closed, l.Stamp = true, m.shard.stamp
@@ -450,8 +449,8 @@ func (m *model) hold(l leases.Lease) leases.Lease {
 
 func byName(a, b leases.Lease) int { return cmp.Compare(a.Name, b.Name) }
 
-// kept is the time of day as a lease keeps it.
-func kept(at time.Time) time.Time {
+// storedTime returns a timestamp as the table stores it.
+func storedTime(at time.Time) time.Time {
 	if at.UnixMilli() <= 0 {
 		return time.Time{}
 	}
@@ -474,11 +473,11 @@ var (
 			KindReclaim, KindReclaim, KindReclaim,
 		},
 		[]Kind{KindBump, KindAdopt, KindBootstrap, KindImportPart, KindImport, 0, KindReclaim + 1})
-	someFounders = mostly([]uint32{1, 3}, []uint32{0})
-	someShards   = mostly([]leases.Shards{{1, 1024}, {2, 1024}}, []leases.Shards{{2, 1025}, {}, {0, 1024}, {4097, 1024}, {1, 1023}, {1, 256*1024 + 1}})
+	someVoterCounts = mostly([]uint32{1, 3}, []uint32{0})
+	someShards      = mostly([]leases.Shards{{Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}}, []leases.Shards{{Count: 2, Bytes: 1025}, {}, {Count: 0, Bytes: 1024}, {Count: 4097, Bytes: 1024}, {Count: 1, Bytes: 1023}, {Count: 1, Bytes: 256*1024 + 1}})
 )
 
-// mostly draws one of often, or now and then one of seldom.
+// mostly usually draws from often, and occasionally from seldom.
 func mostly[E any](often, seldom []E) *rapid.Generator[E] {
 	return rapid.Custom(func(t *rapid.T) E {
 		if rapid.IntRange(1, 8).Draw(t, "seldom") == 8 {
@@ -488,7 +487,7 @@ func mostly[E any](often, seldom []E) *rapid.Generator[E] {
 	})
 }
 
-// someEpoch is mostly the present one.
+// someEpoch draws an epoch that is usually valid for kind.
 func someEpoch(t *rapid.T, kind Kind, m *model) uint32 {
 	now := uint32(m.epoch)
 	switch kind {
@@ -510,8 +509,8 @@ func someOp(t *rapid.T, m *model) Op {
 	}
 	op := Op{
 		Kind: kinds.Draw(t, "kind"), Name: someNames.Draw(t, "name"), Session: someIDs.Draw(t, "session"), Attempt: someIDs.Draw(t, "attempt"),
-		TTL: someTTLs.Draw(t, "ttl"), Owner: someOwners.Draw(t, "owner"), Attributes: someBytes.Draw(t, "attributes"), AcquiredAt: someTimes.Draw(t, "time of day"),
-		Successor: someIDs.Draw(t, "successor"), Now: rapid.Bool().Draw(t, "now"), Cluster: someIDs.Draw(t, "cluster"), InitialVoters: someFounders.Draw(t, "initial voters"),
+		TTL: someTTLs.Draw(t, "ttl"), Owner: someOwners.Draw(t, "owner"), Attributes: someBytes.Draw(t, "attributes"), AcquiredAt: someTimes.Draw(t, "timestamp"),
+		Successor: someIDs.Draw(t, "successor"), Now: rapid.Bool().Draw(t, "now"), Cluster: someIDs.Draw(t, "cluster"), InitialVoters: someVoterCounts.Draw(t, "initial voters"),
 		Shards: someShards.Draw(t, "shards"),
 	}
 	op.Epoch = someEpoch(t, op.Kind, m)
@@ -549,7 +548,7 @@ func someToken(t *rapid.T, m *model, op Op) tokens.Token {
 	return rapid.SampledFrom(candidates).Draw(t, "token")
 }
 
-// stamps are those that an expiry may name.
+// stamps returns candidate stamps for an Expire op.
 func stamps(m *model) []uint64 {
 	all := []uint64{0, 0, 1, m.revision}
 	for _, l := range m.held {
@@ -558,7 +557,7 @@ func stamps(m *model) []uint64 {
 	return all
 }
 
-// someLease is one that an import may bring.
+// someLease draws a lease for an import.
 func someLease(t *rapid.T, m *model, op Op) *leases.Lease {
 	op.Name = mostly([]string{"a", "b", "c", "d", "e", "f"}, []string{"@a", ""}).Draw(t, "name")
 	op.Kind = KindImportPart
@@ -579,7 +578,7 @@ func equalResults(got, want Result) bool {
 func compare(t *rapid.T, table *Table, m *model) {
 	if table.Cluster() != m.cluster || table.InitialVoters() != m.initialVoters || uint64(table.Epoch()) != m.epoch ||
 		uint64(table.Counter()) != m.counter || table.Revision() != m.revision || table.Len() != len(m.held) {
-		t.Fatalf("got cluster %v, founders %d, epoch %d, counter %d, revision %d, %d leases, want %+v",
+		t.Fatalf("got cluster %v, initial voters %d, epoch %d, counter %d, revision %d, %d leases, want %+v",
 			table.Cluster(), table.InitialVoters(), table.Epoch(), table.Counter(), table.Revision(), table.Len(), *m)
 	}
 	var held []leases.Lease
@@ -611,7 +610,7 @@ func compare(t *rapid.T, table *Table, m *model) {
 	}
 }
 
-// compareSums asks for what the table keeps of all its leases together.
+// compareSums compares the table's totals with the model.
 func compareSums(t *rapid.T, table *Table, m *model) {
 	var longest time.Duration
 	for _, l := range m.held {
@@ -620,7 +619,7 @@ func compareSums(t *rapid.T, table *Table, m *model) {
 	var fill []uint32
 	for shard := range m.shards.Count {
 		if m.shard == nil || m.shard.index == shard {
-			fill = append(fill, room(m.held, m.shards, shard, ""))
+			fill = append(fill, shardSize(m.held, m.shards, shard, ""))
 		}
 	}
 	newest := tokens.Token(m.epoch<<32 + m.number(m.counter))
@@ -630,7 +629,7 @@ func compareSums(t *rapid.T, table *Table, m *model) {
 	}
 }
 
-// compareFrom lists parts of the table, as pages would be listed.
+// compareFrom compares range scans with the model.
 func compareFrom(t *rapid.T, table *Table, m *model) {
 	for _, prefix := range []string{"", "a", "a@", "b", "\xc3", "z"} {
 		for _, after := range []string{"", "\x00", "a", "a@", "b", "bb", "z"} {
@@ -650,7 +649,7 @@ func compareFrom(t *rapid.T, table *Table, m *model) {
 	}
 }
 
-// step applies an op to all of them, by way of its encoding if it has one.
+// step applies a random op to the model and both tables. Valid ops go through the codec first.
 func step(t *rapid.T, m *model, table, twin *Table) {
 	op := someOp(t, m)
 	if op.Validate() == nil {
@@ -674,20 +673,19 @@ func step(t *rapid.T, m *model, table, twin *Table) {
 	}
 }
 
-// TestModel runs the table against the model, op by op, through encodings of
-// the ops and of the table, and sees to it that tokens only grow.
-func TestModel(t *testing.T) {
+// This also round-trips ops and snapshots, and checks that tokens increase.
+func TestTableMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const kept = 3
-		m, table, twin := &model{kept: kept}, newTable(kept), newTable(kept)
-		if birth := birth(someEpoch(t, KindBootstrap, m)); rapid.IntRange(0, 9).Draw(t, "not bootstrapped") > 0 {
-			birth.Shards = rapid.SampledFrom([]leases.Shards{{}, {1, 1024}, {2, 1024}}).Draw(t, "shards")
-			table.Apply(birth)
-			twin.Apply(birth)
-			m.apply(birth)
+		m, table, twin := &model{historySize: kept}, newTable(kept), newTable(kept)
+		if op := bootstrap(someEpoch(t, KindBootstrap, m)); rapid.IntRange(0, 9).Draw(t, "not bootstrapped") > 0 {
+			op.Shards = rapid.SampledFrom([]leases.Shards{{}, {Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}}).Draw(t, "shards")
+			table.Apply(op)
+			twin.Apply(op)
+			m.apply(op)
 		}
 		if m.epoch > 0 && rapid.Bool().Draw(t, "late") {
-			const almost = 1<<32 - 3 // too many ops to get there
+			const almost = 1<<32 - 3 // start near counter exhaustion
 			m.counter, table.counter, twin.counter = almost, almost, almost
 		}
 		t.Repeat(map[string]func(*rapid.T){
@@ -699,7 +697,7 @@ func TestModel(t *testing.T) {
 			"restore": func(t *rapid.T) {
 				b := written(t, table)
 				if !bytes.Equal(b, written(t, twin)) {
-					t.Fatal("a table that was never restored has another encoding")
+					t.Fatal("a table that was never restored has a different encoding")
 				}
 				restored := newTable(kept)
 				if err := restored.read(bytes.NewReader(b)); err != nil {
@@ -707,7 +705,7 @@ func TestModel(t *testing.T) {
 				}
 				table = restored
 				if !bytes.Equal(written(t, table), b) {
-					t.Fatal("the restored table has another encoding")
+					t.Fatal("the restored table has a different encoding")
 				}
 			},
 			"": func(t *rapid.T) { compare(t, table, m) },
@@ -715,12 +713,11 @@ func TestModel(t *testing.T) {
 	})
 }
 
-// TestShardModel runs the table of a shard against the model, through encodings of
-// the ops and of the register, and through its moves to later epochs.
-func TestShardModel(t *testing.T) {
+// This also round-trips ops and the register, and moves the shard to later epochs.
+func TestShardMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		shards := rapid.SampledFrom([]leases.Shards{{1, 1024}, {2, 1024}, {3, 2048}}).Draw(t, "shards")
-		m := &model{kept: maxEndRecords, shards: shards, shard: &modelShard{index: rapid.Uint32Range(0, shards.Count-1).Draw(t, "index"), stamp: 1}}
+		shards := rapid.SampledFrom([]leases.Shards{{Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}, {Count: 3, Bytes: 2048}}).Draw(t, "shards")
+		m := &model{historySize: maxEndRecords, shards: shards, shard: &modelShard{index: rapid.Uint32Range(0, shards.Count-1).Draw(t, "index"), stamp: 1}}
 		if rapid.Bool().Draw(t, "moved") {
 			m.epoch = 2
 			if rapid.Bool().Draw(t, "late") {
@@ -776,12 +773,11 @@ func written(t *rapid.T, table *Table) []byte {
 	return b.Bytes()
 }
 
-// However grants, ends and bumps follow each other, every token is greater than
-// all before it, of its own name and of any other.
+// Tokens increase across all names, for any sequence of grants, expiries and bumps.
 func TestTokensStrictlyIncrease(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		table := New(rules.Set{})
-		table.Apply(birth(rapid.Uint32Range(1, 1000).Draw(t, "first epoch")))
+		table.Apply(bootstrap(rapid.Uint32Range(1, 1000).Draw(t, "first epoch")))
 		var last tokens.Token
 		for _, step := range rapid.SliceOfN(rapid.IntRange(0, 9), 1, 200).Draw(t, "steps") {
 			name := string(rune('a' + step%3))
@@ -802,15 +798,14 @@ func TestTokensStrictlyIncrease(t *testing.T) {
 	})
 }
 
-// What a client may ask for, a log entry can carry.
-func TestValidClaimIsValidOp(t *testing.T) {
+func TestLargestRequestIsValidOp(t *testing.T) {
 	op := Op{
 		Kind: KindAcquire, Epoch: 1, Name: strings.Repeat("n", leases.MaxName), Session: alice, Attempt: try1, TTL: leases.MaxTTL, Attributes: make([]byte, leases.MaxAttributes),
-		Owner: leases.Owner{strings.Repeat("l", leases.MaxLabel), strings.Repeat("s", leases.MaxLabel), strings.Repeat("h", leases.MaxLabel), math.MaxUint32},
+		Owner: leases.Owner{Label: strings.Repeat("l", leases.MaxLabel), Site: strings.Repeat("s", leases.MaxLabel), Host: strings.Repeat("h", leases.MaxLabel), PID: math.MaxUint32},
 	}
 	c := leases.AcquireRequest{Name: op.Name, Attempt: op.Attempt, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes}
 	if err := c.Validate(); err != nil {
-		t.Errorf("claim: got %v", err)
+		t.Errorf("request: got %v", err)
 	}
 	if err := op.Validate(); err != nil {
 		t.Errorf("op: got %v", err)

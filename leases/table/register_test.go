@@ -17,7 +17,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// sampleShard has something of everything.
+// sampleShard returns a shard that uses every field.
 func sampleShard() Shard {
 	long := longLease()
 	long.Token, long.Stamp = token(3), math.MaxUint64
@@ -32,8 +32,7 @@ func sampleShard() Shard {
 	}}
 }
 
-// These bytes are in registers: a release that writes or reads them otherwise needs a
-// new version.
+// These bytes are stored in registers. Changing them requires a new format version.
 func TestShardEncodingIsFixed(t *testing.T) {
 	s := sampleShard()
 	s.Leases = append(s.Leases[:1:1], s.Leases[2:]...)
@@ -62,7 +61,7 @@ func TestShardRoundTrip(t *testing.T) {
 	}
 }
 
-func TestDecodeShardRefuses(t *testing.T) {
+func TestDecodeShardRejectsCorruptInput(t *testing.T) {
 	good := string(EncodeShard(Shard{Epoch: 2, Leases: []*leases.Lease{{Name: "job", Session: alice, Token: token(1), TTL: time.Second, AcquiredAt: noon, Stamp: 3}}}))
 	change := func(old, new string) string {
 		if !strings.Contains(good, old) {
@@ -75,61 +74,61 @@ func TestDecodeShardRefuses(t *testing.T) {
 		return strings.TrimSuffix(good, "]}") + "," + strings.Replace(lease, "job", second, 1) + "]}"
 	}
 	if _, err := DecodeShard([]byte(two("job2"))); err != nil {
-		t.Fatalf("a good one: got %v", err)
+		t.Fatalf("valid input: got %v", err)
 	}
 	for name, c := range map[string]struct{ in, want string }{
-		"no JSON":                {"hello", "invalid character"},
-		"another type":           {"[]", "cannot unmarshal array"},
-		"null":                   {"null", "byte 1 is not as this release writes it"},
-		"no fields":              {"{}", "byte 2 is not"},
-		"no format":              {change(`"format":1,`, ""), "byte 3 is not"},
-		"format 0":               {change(`"format":1`, `"format":0`), "byte 11 is not"},
-		"an unknown field":       {change(`"closed"`, `"sealed":true,"closed"`), `unknown field "sealed"`},
-		"an unknown one deeper":  {change(`"stamp"`, `"cooling":true,"stamp"`), `unknown field "cooling"`},
-		"a field in capitals":    {change(`"closed"`, `"Closed"`), "byte 24 is not"},
-		"a field twice":          {change(`"closed":false`, `"closed":false,"closed":false`), "is not as"},
-		"another order":          {change(`"epoch":2,"closed":false`, `"closed":false,"epoch":2`), "is not as"},
-		"a space":                {change(`"closed":false`, `"closed": false`), "is not as"},
-		"a line behind it":       {good + "\n", "is not as"},
-		"two of them":            {good + good, "is not as"},
-		"half of it":             {good[:len(good)/2], "unexpected EOF"},
-		"an escape":              {change("job", "jo\\u0062"), "is not as"},
-		"no UTF-8":               {change("job", "jo\xff"), "is not as"},
-		"no epoch":               {change(`"epoch":2`, `"epoch":0`), "it has no epoch, but a mark, a counter or leases"},
-		"an epoch too great":     {change(`"epoch":2`, `"epoch":2097152`), "its epoch is 2097152: at most 2097151"},
-		"an epoch beyond all":    {change(`"epoch":2`, `"epoch":4294967296`), "cannot unmarshal number"},
-		"no name":                {change(`"job"`, `""`), `invalid name "0 bytes": want 1 to 512 bytes`},
-		"a reserved name":        {change(`"job"`, `"@job"`), `lease "@job" has a reserved name`},
-		"a name twice":           {two("job"), `lease "job" follows lease "job"`},
-		"names in wrong order":   {two("a"), `lease "a" follows lease "job"`},
-		"no holder":              {change("a1", "00"), `invalid session "none": want 16 bytes that are not all zero`},
-		"half a holder":          {change("a100", ""), "want 32 hexadecimal digits"},
-		"no token":               {change("4294967297", "0"), `invalid token "0": want 1 to 9007199254740991`},
-		"half a token":           {change("4294967297", "1.5"), "cannot unmarshal number"},
-		"a token to come":        {change("4294967297", "12884901888"), `lease "job" has token 12884901888, of an epoch after 2`},
-		"no ttl":                 {change(`"ttl_ms":1000`, `"ttl_ms":0`), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
-		"no stamp":               {change(`"stamp":3`, `"stamp":0`), `lease "job" has no stamp`},
-		"a mark that is no":      {change(`"stamp":3`, `"stamp":3,"broken":false`), "is not as"},
-		"an empty owner":         {change(`"stamp":3`, `"stamp":3,"owner":{}`), "is not as"},
-		"no attributes":          {change(`"stamp":3`, `"stamp":3,"attributes":""`), "is not as"},
-		"no base64":              {change(`"stamp":3`, `"stamp":3,"attributes":"?"`), "illegal base64"},
-		"no time":                {change("2026-03-01T12:00:00.000Z", "noon"), "cannot parse"},
-		"a time of another zone": {change("2026-03-01T12:00:00.000Z", "2026-03-01T13:00:00.000+01:00"), "cannot parse"},
-		"a time before 1970":     {change("2026-03-01", "1969-03-01"), `lease "job" has a time of day that is not kept`},
-		"seconds alone":          {change("12:00:00.000Z", "12:00:00Z"), "cannot parse"},
+		"no JSON":                 {"hello", "invalid character"},
+		"another type":            {"[]", "cannot unmarshal array"},
+		"null":                    {"null", "non-canonical encoding at byte 1"},
+		"no fields":               {"{}", "non-canonical encoding at byte 2"},
+		"no format":               {change(`"format":1,`, ""), "non-canonical encoding at byte 3"},
+		"format 0":                {change(`"format":1`, `"format":0`), "non-canonical encoding at byte 11"},
+		"an unknown field":        {change(`"closed"`, `"sealed":true,"closed"`), `unknown field "sealed"`},
+		"an unknown nested field": {change(`"stamp"`, `"cooling":true,"stamp"`), `unknown field "cooling"`},
+		"a field in capitals":     {change(`"closed"`, `"Closed"`), "non-canonical encoding at byte 24"},
+		"a field twice":           {change(`"closed":false`, `"closed":false,"closed":false`), "non-canonical"},
+		"another order":           {change(`"epoch":2,"closed":false`, `"closed":false,"epoch":2`), "non-canonical"},
+		"a space":                 {change(`"closed":false`, `"closed": false`), "non-canonical"},
+		"trailing newline":        {good + "\n", "non-canonical"},
+		"two documents":           {good + good, "non-canonical"},
+		"truncated":               {good[:len(good)/2], "unexpected EOF"},
+		"an escape":               {change("job", "jo\\u0062"), "non-canonical"},
+		"no UTF-8":                {change("job", "jo\xff"), "non-canonical"},
+		"no epoch":                {change(`"epoch":2`, `"epoch":0`), "non-empty shard has no epoch"},
+		"an epoch too high":       {change(`"epoch":2`, `"epoch":2097152`), "epoch 2097152 exceeds the limit of 2097151"},
+		"epoch overflow":          {change(`"epoch":2`, `"epoch":4294967296`), "cannot unmarshal number"},
+		"no name":                 {change(`"job"`, `""`), `invalid name "0 bytes": want 1 to 512 bytes`},
+		"a reserved name":         {change(`"job"`, `"@job"`), `lease "@job" has a reserved name`},
+		"a name twice":            {two("job"), `lease "job" is out of order after lease "job"`},
+		"names in wrong order":    {two("a"), `lease "a" is out of order after lease "job"`},
+		"no holder":               {change("a1", "00"), `invalid session "none": want 16 bytes that are not all zero`},
+		"truncated holder":        {change("a100", ""), "want 32 hexadecimal digits"},
+		"no token":                {change("4294967297", "0"), `invalid token "0": want 1 to 9007199254740991`},
+		"fractional token":        {change("4294967297", "1.5"), "cannot unmarshal number"},
+		"a future token":          {change("4294967297", "12884901888"), `lease "job" has token 12884901888 from an epoch after 2`},
+		"no ttl":                  {change(`"ttl_ms":1000`, `"ttl_ms":0`), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
+		"no stamp":                {change(`"stamp":3`, `"stamp":0`), `lease "job" has no stamp`},
+		"explicit false flag":     {change(`"stamp":3`, `"stamp":3,"broken":false`), "non-canonical"},
+		"an empty owner":          {change(`"stamp":3`, `"stamp":3,"owner":{}`), "non-canonical"},
+		"no attributes":           {change(`"stamp":3`, `"stamp":3,"attributes":""`), "non-canonical"},
+		"no base64":               {change(`"stamp":3`, `"stamp":3,"attributes":"?"`), "illegal base64"},
+		"no time":                 {change("2026-03-01T12:00:00.000Z", "noon"), "cannot parse"},
+		"a time of another zone":  {change("2026-03-01T12:00:00.000Z", "2026-03-01T13:00:00.000+01:00"), "cannot parse"},
+		"a time before 1970":      {change("2026-03-01", "1969-03-01"), `lease "job" has an invalid timestamp`},
+		"no milliseconds":         {change("12:00:00.000Z", "12:00:00Z"), "cannot parse"},
 	} {
 		s, err := DecodeShard([]byte(c.in))
 		if !errors.Is(err, leases.ErrCorrupt) || errors.Is(err, leases.ErrUnreadable) || !strings.HasPrefix(err.Error(), "shard register: corrupt: ") || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, … %s …", name, err, c.want)
 		}
 		if !reflect.DeepEqual(s, Shard{}) {
-			t.Errorf("%s: got %+v beside the error", name, s)
+			t.Errorf("%s: got %+v along with the error", name, s)
 		}
 	}
 }
 
-// What a later release writes is recognised whatever else is in it.
-func TestDecodeShardOfLaterRelease(t *testing.T) {
+// A newer format is detected regardless of the other fields.
+func TestDecodeShardReportsNewerFormat(t *testing.T) {
 	for _, in := range []string{`{"format":2}`, `{"leases":{"job":[]},"format":2,"sealed":true}`} {
 		_, err := DecodeShard([]byte(in))
 		want := "shard register of version 2: this release reads up to 1; upgrade coordd"
@@ -139,11 +138,11 @@ func TestDecodeShardOfLaterRelease(t *testing.T) {
 	}
 }
 
-func TestEncodeShardRefusesWhatNobodyCouldDecode(t *testing.T) {
+func TestEncodeShardPanicsOnInvalidShard(t *testing.T) {
 	good := sampleShard().Leases[0]
 	for name, change := range map[string]func(*leases.Lease){
-		"no stamp": func(l *leases.Lease) { l.Stamp = 0 }, "no session": func(l *leases.Lease) { l.Session = leases.ID{} }, "no text": func(l *leases.Lease) { l.Owner.Site = "\xff" },
-		"part of a millisecond": func(l *leases.Lease) { l.AcquiredAt = noon.Add(1) }, "a token to come": func(l *leases.Lease) { l.Token = tokens.New(3, 1) },
+		"no stamp": func(l *leases.Lease) { l.Stamp = 0 }, "no session": func(l *leases.Lease) { l.Session = leases.ID{} }, "invalid UTF-8": func(l *leases.Lease) { l.Owner.Site = "\xff" },
+		"fractional milliseconds": func(l *leases.Lease) { l.AcquiredAt = noon.Add(1) }, "a future token": func(l *leases.Lease) { l.Token = tokens.New(3, 1) },
 	} {
 		func() {
 			defer func() {
@@ -158,14 +157,12 @@ func TestEncodeShardRefusesWhatNobodyCouldDecode(t *testing.T) {
 	}
 }
 
-// someTexts draws texts of all the lengths that escapes can give them.
+// someTexts draws strings that often need escaping.
 func someTexts(minimum, limit int) *rapid.Generator[string] {
 	return rapid.StringOfN(rapid.OneOf(rapid.Rune(), rapid.RuneFrom([]rune("\"\\\x00\x1f\n/<\u2028\x7f"))), minimum, -1, limit)
 }
 
-// No lease takes up more than its cost, which no renewal and no break changes, and
-// which is what the widest takes up.
-func TestCost(t *testing.T) {
+func TestCostIsMaximumEncodedSize(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := Shard{Epoch: tokens.MaxEpoch, Counter: math.MaxUint32, Closed: rapid.Bool().Draw(t, "closed")}
 		var sum uint32
@@ -173,7 +170,7 @@ func TestCost(t *testing.T) {
 			l := &leases.Lease{
 				Name: someTexts(1, leases.MaxName).Draw(t, "name"), Session: alice, Token: tokens.Token(rapid.Uint64Range(1, uint64(tokens.Max)).Draw(t, "token")),
 				TTL:   time.Duration(rapid.Uint32Range(1, math.MaxUint32).Draw(t, "ttl")) * time.Millisecond,
-				Owner: leases.Owner{someTexts(0, leases.MaxLabel).Draw(t, "label"), someTexts(0, leases.MaxLabel).Draw(t, "site"), someTexts(0, leases.MaxLabel).Draw(t, "host"), rapid.Uint32().Draw(t, "pid")},
+				Owner: leases.Owner{Label: someTexts(0, leases.MaxLabel).Draw(t, "label"), Site: someTexts(0, leases.MaxLabel).Draw(t, "site"), Host: someTexts(0, leases.MaxLabel).Draw(t, "host"), PID: rapid.Uint32().Draw(t, "pid")},
 				Stamp: rapid.Uint64Range(1, math.MaxUint64).Draw(t, "stamp"), Broken: rapid.Bool().Draw(t, "broken"),
 			}
 			if n := len(s.Leases); l.Name[0] == '@' || n > 0 && l.Name <= s.Leases[n-1].Name {
@@ -183,7 +180,7 @@ func TestCost(t *testing.T) {
 				l.Attributes = b
 			}
 			if rapid.Bool().Draw(t, "acquired") {
-				l.Attempt, l.AcquiredAt = try1, fromMillis(rapid.Uint64Range(1, maxMillis).Draw(t, "time of day"))
+				l.Attempt, l.AcquiredAt = try1, fromMillis(rapid.Uint64Range(1, maxMillis).Draw(t, "timestamp"))
 			}
 			s.Leases = append(s.Leases, l)
 			sum += cost(l.Name, l.Owner, l.Attributes)
@@ -202,7 +199,7 @@ func TestCost(t *testing.T) {
 	})
 }
 
-// widen leaves nothing out, and sets what costs the same however long it is to its longest.
+// widen fills all optional fields and sets each number to its maximum.
 func widen(l leases.Lease) *leases.Lease {
 	l.Token, l.TTL, l.Attempt, l.Stamp, l.Broken, l.Owner.PID, l.AcquiredAt = tokens.Max, maxOpTTL, try1, math.MaxUint64, true, math.MaxUint32, noon
 	for _, text := range []*string{&l.Owner.Label, &l.Owner.Site, &l.Owner.Host} {

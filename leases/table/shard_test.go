@@ -14,24 +14,23 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// The tests' shard is of epoch 3, served by nodes that know the leases of epochs 1
-// and 2, and about to be written as version 9.
+// The test shard is in epoch 3 and is about to be written as version 9.
 const (
 	fallback = 3
 	version  = 9
 )
 
-var one = leases.Shards{Count: 1, Bytes: leases.MinShardBytes}
+var oneShard = leases.Shards{Count: 1, Bytes: leases.MinShardBytes}
 
-// of3 lets ops be of the tests' epoch.
-func of3(ops ...Op) []Op {
+// inFallback sets each op's epoch to the test shard's.
+func inFallback(ops ...Op) []Op {
 	for i := range ops {
 		ops[i].Epoch = fallback
 	}
 	return ops
 }
 
-// reclaimed is alice's lease of token 5, as it comes out of a reclaim.
+// reclaimed returns alice's lease with token 5 after a reclaim.
 func reclaimed(version uint64) *leases.Lease {
 	return &leases.Lease{
 		Name: "job", Session: alice, Token: token(5), TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12},
@@ -39,10 +38,10 @@ func reclaimed(version uint64) *leases.Lease {
 	}
 }
 
-// Each row is one rule of a shard: what the last op does after the others.
-func TestApplyToAShard(t *testing.T) {
-	asked, heir := acquire("job", alice, try1), acquire("job", bob, try2)
-	five := reclaim(asked, token(5))
+// Each case checks the effect of op after the ops in before.
+func TestShardOpOutcomes(t *testing.T) {
+	req, successor := acquire("job", alice, try1), acquire("job", bob, try2)
+	five := reclaim(req, token(5))
 	first := tokens.New(fallback, 1)
 	for _, c := range []struct {
 		name   string
@@ -50,75 +49,75 @@ func TestApplyToAShard(t *testing.T) {
 		op     Op
 		want   Outcome
 		token  tokens.Token // of Result.Lease
-		ending leases.EndRecord
+		end    leases.EndRecord
 		closed bool // afterwards
 	}{
-		{name: "bootstrap", op: birth(4), want: Ignored},
+		{name: "bootstrap", op: bootstrap(4), want: Ignored},
 		{name: "bump", op: bump(4), want: Ignored},
 		{name: "part", op: part(4), want: Ignored},
 		{name: "import", op: importAll(4, 0), want: Ignored},
-		{name: "adopt", op: adopt(3, one), want: Ignored},
+		{name: "adopt", op: adopt(3, oneShard), want: Ignored},
 		{name: "reserved name", op: acquire("@job", alice, try1), want: Ignored},
-		{name: "a name that is no text", op: acquire("\xff", alice, try1), want: ShardFull},
-		{name: "reclaim of a name that is no text", op: reclaim(acquire("\xff", alice, try1), token(5)), want: Ignored},
+		{name: "a non-UTF-8 name", op: acquire("\xff", alice, try1), want: ShardFull},
+		{name: "reclaim of a non-UTF-8 name", op: reclaim(acquire("\xff", alice, try1), token(5)), want: Ignored},
 
-		{name: "acquire", op: asked, want: Granted, token: first, closed: true},
-		{name: "repeat", before: []Op{asked}, op: asked, want: Repeated, token: first, closed: true},
-		{name: "acquire of what is held", before: []Op{five}, op: heir, want: Rejected, token: token(5)},
-		{name: "repeat of an attempt that was reclaimed", before: []Op{five}, op: asked, want: Rejected, token: token(5)},
-		{name: "withdraw of an attempt that was reclaimed", before: []Op{five}, op: withdraw("job", alice, try1), want: Absent, ending: leases.EndRecord{Name: "job"}},
-		{name: "withdraw", before: []Op{asked}, op: withdraw("job", alice, try1), want: Freed, token: first, ending: leases.EndRecord{"job", first, leases.ReasonWithdrawn, 0}, closed: true},
-		{name: "release", before: []Op{asked}, op: release("job", alice, first), want: Freed, token: first, ending: leases.EndRecord{"job", first, leases.ReasonReleased, 0}, closed: true},
-		{name: "release of a reclaimed lease", before: []Op{five}, op: release("job", alice, token(5)), want: Freed, token: token(5), ending: leases.EndRecord{"job", token(5), leases.ReasonReleased, 0}},
-		{name: "release of an unknown lease", op: release("job", alice, token(5)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(5)}},
-		{name: "break", before: []Op{five}, op: breaks("job", token(5)), want: Marked, token: token(5)},
-		{name: "break now", before: []Op{five}, op: breakNow("job", token(5)), want: Freed, token: token(5), ending: leases.EndRecord{"job", token(5), leases.ReasonBroken, 0}},
-		{name: "transfer", before: []Op{five}, op: transfer(alice, token(5), heir), want: Transferred, token: first, ending: leases.EndRecord{"job", token(5), leases.ReasonTransferred, first}, closed: true},
-		{name: "transfer twice", before: []Op{five, transfer(alice, token(5), heir)}, op: transfer(alice, token(5), heir), want: Absent, ending: leases.EndRecord{"job", token(5), leases.ReasonTransferred, first}, closed: true},
-		{name: "expire", before: []Op{five}, op: expire("job", token(5)), want: Freed, token: token(5), ending: leases.EndRecord{"job", token(5), leases.ReasonExpired, 0}},
-		{name: "expire of what rested", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version }), want: Freed, token: token(5), ending: leases.EndRecord{"job", token(5), leases.ReasonExpired, 0}},
-		{name: "expire of what was renewed since", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version - 1 }), want: Rejected, token: token(5)},
+		{name: "acquire", op: req, want: Granted, token: first, closed: true},
+		{name: "retry", before: []Op{req}, op: req, want: Repeated, token: first, closed: true},
+		{name: "acquire of a held lease", before: []Op{five}, op: successor, want: Rejected, token: token(5)},
+		{name: "retry of an attempt that was reclaimed", before: []Op{five}, op: req, want: Rejected, token: token(5)},
+		{name: "withdraw of an attempt that was reclaimed", before: []Op{five}, op: withdraw("job", alice, try1), want: Absent, end: leases.EndRecord{Name: "job"}},
+		{name: "withdraw", before: []Op{req}, op: withdraw("job", alice, try1), want: Freed, token: first, end: leases.EndRecord{Name: "job", Token: first, Reason: leases.ReasonWithdrawn}, closed: true},
+		{name: "release", before: []Op{req}, op: release("job", alice, first), want: Freed, token: first, end: leases.EndRecord{Name: "job", Token: first, Reason: leases.ReasonReleased}, closed: true},
+		{name: "release of a reclaimed lease", before: []Op{five}, op: release("job", alice, token(5)), want: Freed, token: token(5), end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonReleased}},
+		{name: "release of an unknown lease", op: release("job", alice, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5)}},
+		{name: "break", before: []Op{five}, op: breakOp("job", token(5)), want: Marked, token: token(5)},
+		{name: "break now", before: []Op{five}, op: breakNow("job", token(5)), want: Freed, token: token(5), end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonBroken}},
+		{name: "transfer", before: []Op{five}, op: transfer(alice, token(5), successor), want: Transferred, token: first, end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonTransferred, Next: first}, closed: true},
+		{name: "transfer twice", before: []Op{five, transfer(alice, token(5), successor)}, op: transfer(alice, token(5), successor), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonTransferred, Next: first}, closed: true},
+		{name: "expire", before: []Op{five}, op: expire("job", token(5)), want: Freed, token: token(5), end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonExpired}},
+		{name: "expire with an unchanged stamp", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version }), want: Freed, token: token(5), end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonExpired}},
+		{name: "expire with an outdated stamp", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version - 1 }), want: Rejected, token: token(5)},
 
-		{name: "renew", before: []Op{asked}, op: renew("job", alice, first), want: Renewed, token: first, closed: true},
+		{name: "renew", before: []Op{req}, op: renew("job", alice, first), want: Renewed, token: first, closed: true},
 		{name: "renew of a reclaimed lease", before: []Op{five}, op: renew("job", alice, token(5)), want: Renewed, token: token(5)},
-		{name: "renew of another token", before: []Op{asked}, op: renew("job", alice, token(5)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(5)}, closed: true},
-		{name: "renew by another session", before: []Op{five}, op: renew("job", bob, token(5)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(5)}},
-		{name: "renew of an unknown lease", op: renew("job", alice, token(5)), want: Absent, ending: leases.EndRecord{Name: "job", Token: token(5)}},
-		{name: "renew after the release", before: []Op{asked, release("job", alice, first)}, op: renew("job", alice, first), want: Absent, ending: leases.EndRecord{"job", first, leases.ReasonReleased, 0}, closed: true},
-		{name: "renew of a broken lease", before: []Op{five, breaks("job", token(5))}, op: renew("job", alice, token(5)), want: Absent, ending: leases.EndRecord{"job", token(5), leases.ReasonBroken, 0}},
+		{name: "renew of another token", before: []Op{req}, op: renew("job", alice, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5)}, closed: true},
+		{name: "renew by another session", before: []Op{five}, op: renew("job", bob, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5)}},
+		{name: "renew of an unknown lease", op: renew("job", alice, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5)}},
+		{name: "renew after the release", before: []Op{req, release("job", alice, first)}, op: renew("job", alice, first), want: Absent, end: leases.EndRecord{Name: "job", Token: first, Reason: leases.ReasonReleased}, closed: true},
+		{name: "renew of a broken lease", before: []Op{five, breakOp("job", token(5))}, op: renew("job", alice, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonBroken}},
 
 		{name: "reclaim", op: five, want: Reclaimed, token: token(5)},
-		{name: "reclaim of a former fallback's lease", op: reclaim(asked, tokens.New(2, 7)), want: Reclaimed, token: tokens.New(2, 7)},
-		{name: "reclaim of this epoch's token", op: reclaim(asked, tokens.New(fallback, 7)), want: Absent, ending: leases.EndRecord{Name: "job", Token: tokens.New(fallback, 7)}},
-		{name: "reclaim of a later epoch's token", op: reclaim(asked, tokens.New(fallback+1, 7)), want: Absent, ending: leases.EndRecord{Name: "job", Token: tokens.New(fallback+1, 7)}},
+		{name: "reclaim of a former fallback's lease", op: reclaim(req, tokens.New(2, 7)), want: Reclaimed, token: tokens.New(2, 7)},
+		{name: "reclaim of this epoch's token", op: reclaim(req, tokens.New(fallback, 7)), want: Absent, end: leases.EndRecord{Name: "job", Token: tokens.New(fallback, 7)}},
+		{name: "reclaim of a later epoch's token", op: reclaim(req, tokens.New(fallback+1, 7)), want: Absent, end: leases.EndRecord{Name: "job", Token: tokens.New(fallback+1, 7)}},
 		{name: "reclaim twice", before: []Op{five}, op: five, want: Reclaimed, token: token(5)},
 		{name: "reclaim with another ttl", before: []Op{five}, op: with(five, func(op *Op) { op.TTL = time.Minute }), want: Reclaimed, token: token(5)},
-		{name: "reclaim of a broken lease", before: []Op{five, breaks("job", token(5))}, op: five, want: Absent, ending: leases.EndRecord{"job", token(5), leases.ReasonBroken, 0}},
-		{name: "reclaim of a lesser token", before: []Op{five}, op: reclaim(heir, token(4)), want: Rejected, token: token(5)},
-		{name: "reclaim of the same token by another session", before: []Op{five}, op: reclaim(heir, token(5)), want: Rejected, token: token(5)},
-		{name: "reclaim of a greater token", before: []Op{five}, op: reclaim(heir, token(6)), want: Reclaimed, token: token(6)},
-		{name: "reclaim of a greater token over a broken lease", before: []Op{five, breaks("job", token(5))}, op: reclaim(heir, token(6)), want: Reclaimed, token: token(6)},
-		{name: "reclaim of a greater token by the same holder", before: []Op{five}, op: reclaim(asked, token(6)), want: Reclaimed, token: token(6)},
+		{name: "reclaim of a broken lease", before: []Op{five, breakOp("job", token(5))}, op: five, want: Absent, end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonBroken}},
+		{name: "reclaim of a lower token", before: []Op{five}, op: reclaim(successor, token(4)), want: Rejected, token: token(5)},
+		{name: "reclaim of the same token by another session", before: []Op{five}, op: reclaim(successor, token(5)), want: Rejected, token: token(5)},
+		{name: "reclaim of a higher token", before: []Op{five}, op: reclaim(successor, token(6)), want: Reclaimed, token: token(6)},
+		{name: "reclaim of a higher token over a broken lease", before: []Op{five, breakOp("job", token(5))}, op: reclaim(successor, token(6)), want: Reclaimed, token: token(6)},
+		{name: "reclaim of a higher token by the same holder", before: []Op{five}, op: reclaim(req, token(6)), want: Reclaimed, token: token(6)},
 		{name: "reclaim after a grant", before: []Op{acquire("other", bob, try1)}, op: five, want: Closed, closed: true},
-		{name: "reclaim after a grant and its release", before: []Op{heir, release("job", bob, first)}, op: five, want: Closed, closed: true},
-		{name: "reclaim after a transfer", before: []Op{five, transfer(alice, token(5), heir), release("job", bob, first)}, op: five, want: Closed, closed: true},
-		{name: "reclaim of what is held, after a grant", before: []Op{five, acquire("other", bob, try1)}, op: five, want: Closed, closed: true},
-		{name: "renew of what was reclaimed, after a grant", before: []Op{five, acquire("other", bob, try1)}, op: renew("job", alice, token(5)), want: Renewed, token: token(5), closed: true},
+		{name: "reclaim after a grant and its release", before: []Op{successor, release("job", bob, first)}, op: five, want: Closed, closed: true},
+		{name: "reclaim after a transfer", before: []Op{five, transfer(alice, token(5), successor), release("job", bob, first)}, op: five, want: Closed, closed: true},
+		{name: "reclaim of a held lease after a grant", before: []Op{five, acquire("other", bob, try1)}, op: five, want: Closed, closed: true},
+		{name: "renew of a reclaimed lease after a grant", before: []Op{five, acquire("other", bob, try1)}, op: renew("job", alice, token(5)), want: Renewed, token: token(5), closed: true},
 		{name: "reclaim after a release", before: []Op{five, release("job", alice, token(5))}, op: five, want: Reclaimed, token: token(5)}, // an orphan (V10)
-		{name: "reclaim for no time", op: with(five, func(op *Op) { op.TTL = 0 }), want: Ignored},
+		{name: "reclaim with no ttl", op: with(five, func(op *Op) { op.TTL = 0 }), want: Ignored},
 		{name: "reclaim of a reserved name", op: reclaim(acquire("@job", alice, try1), token(5)), want: Ignored},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			table := OpenShard(rules.Set{}, Shard{Epoch: fallback}, 0, one, version)
-			apply(table, of3(c.before...)...)
+			table := OpenShard(rules.Set{}, Shard{Epoch: fallback}, 0, oneShard, version)
+			apply(table, inFallback(c.before...)...)
 			revision, before := table.Revision(), table.Shard()
 			op := c.op
 			if op.Kind != KindBootstrap && op.Kind != KindBump && op.Kind != KindImportPart && op.Kind != KindImport {
 				op.Epoch = fallback
 			}
 			got := table.Apply(op)
-			if got.Outcome != c.want || got.End != c.ending {
-				t.Fatalf("got %v, %+v, want %v, %+v", got.Outcome, got.End, c.want, c.ending)
+			if got.Outcome != c.want || got.End != c.end {
+				t.Fatalf("got %v, %+v, want %v, %+v", got.Outcome, got.End, c.want, c.end)
 			}
 			var gotToken tokens.Token
 			if got.Lease != nil {
@@ -142,13 +141,12 @@ func TestApplyToAShard(t *testing.T) {
 	}
 }
 
-// The stamp of a lease is that of the write which granted, renewed or reclaimed it last,
-// and of no other; what a node was handed before stays as it was.
-func TestStamps(t *testing.T) {
+// Only grants, renewals and reclaims set the stamp. Leases returned earlier never change.
+func TestStampIsVersionOfLastRenewal(t *testing.T) {
 	s := Shard{Epoch: fallback}
 	open := func(version uint64, ops ...Op) *leases.Lease {
-		table := OpenShard(rules.Set{}, s, 0, one, version)
-		for _, op := range of3(ops...) {
+		table := OpenShard(rules.Set{}, s, 0, oneShard, version)
+		for _, op := range inFallback(ops...) {
 			if r := table.Apply(op); r.Outcome == Ignored || r.Outcome == Absent {
 				t.Fatalf("%v: got %v", op.Kind, r.Outcome)
 			}
@@ -169,8 +167,8 @@ func TestStamps(t *testing.T) {
 	}{
 		{8, acquire("other", bob, try1), 7},
 		{9, renew("job", alice, token(5)), 9},
-		{10, acquire("job", bob, try1), 9}, // refused
-		{11, breaks("job", token(5)), 9},
+		{10, acquire("job", bob, try1), 9}, // rejected
+		{11, breakOp("job", token(5)), 9},
 		{12, transfer(alice, token(5), acquire("job", bob, try2)), 12},
 	} {
 		if got := open(c.version, c.op); got.Stamp != c.want {
@@ -178,13 +176,12 @@ func TestStamps(t *testing.T) {
 		}
 	}
 	if want := reclaimed(7); !reflect.DeepEqual(before, want) {
-		t.Errorf("the lease that was handed out: got %+v, want %+v", before, want)
+		t.Errorf("lease returned earlier: got %+v, want %+v", before, want)
 	}
 }
 
-// A register that was never written is not served.
-func TestShardOfNoEpoch(t *testing.T) {
-	table := OpenShard(rules.Set{}, Shard{}, 0, one, 1)
+func TestUnwrittenShardRejectsOps(t *testing.T) {
+	table := OpenShard(rules.Set{}, Shard{}, 0, oneShard, 1)
 	for _, op := range []Op{acquire("job", alice, try1), reclaim(acquire("job", alice, try1), token(5)), renew("job", alice, token(5))} {
 		op.Epoch = 0
 		if r := table.Apply(op); r.Outcome != NotBootstrapped {
@@ -192,36 +189,34 @@ func TestShardOfNoEpoch(t *testing.T) {
 		}
 	}
 	defer func() {
-		if got, want := recover(), "leases: shard 1 of 1"; got != want {
+		if got, want := recover(), "table: shard index 1 out of range for 1 shards"; got != want {
 			t.Errorf("got %v, want the panic %s", got, want)
 		}
 	}()
-	OpenShard(rules.Set{}, Shard{}, 1, one, 1)
+	OpenShard(rules.Set{}, Shard{}, 1, oneShard, 1)
 }
 
-// Every name belongs to one shard, which alone takes ops for it.
-func TestNamesOfOtherShards(t *testing.T) {
+func TestEachNameBelongsToOneShard(t *testing.T) {
 	shards := leases.Shards{Count: 4, Bytes: leases.MinShardBytes}
 	for n := range 40 {
 		name := fmt.Sprintf("job%d", n)
-		var takers []uint32
+		var owners []uint32
 		for index := range shards.Count {
 			table := OpenShard(rules.Set{}, Shard{Epoch: 1}, index, shards, 1)
 			if r := table.Apply(acquire(name, alice, try1)); r.Outcome == Granted {
-				takers = append(takers, index)
+				owners = append(owners, index)
 			} else if r.Outcome != Ignored {
 				t.Errorf("%s in shard %d: got %v", name, index, r.Outcome)
 			}
 		}
-		if !slices.Equal(takers, []uint32{shards.Of(name)}) {
-			t.Errorf("%s: got shards %v, want %d", name, takers, shards.Of(name))
+		if !slices.Equal(owners, []uint32{shards.Of(name)}) {
+			t.Errorf("%s: got shards %v, want %d", name, owners, shards.Of(name))
 		}
 	}
 }
 
-// Tokens of different shards are different, and each shard's grow up to the end of
-// the counter's range.
-func TestShardCounters(t *testing.T) {
+// Each shard's tokens also increase until the counter is exhausted.
+func TestTokensAreUniqueAcrossShards(t *testing.T) {
 	name := func(shards leases.Shards, index uint32) string {
 		for n := 0; ; n++ {
 			if name := fmt.Sprintf("job%d", n); shards.Of(name) == index {
@@ -250,7 +245,7 @@ func TestShardCounters(t *testing.T) {
 						t.Fatalf("shard %d of %d, grant %d: got %v of %+v, want token %v", index, count, c, r.Outcome, r.Lease, want)
 					}
 					if seen[want] {
-						t.Errorf("token %v is there twice", want)
+						t.Errorf("duplicate token %v", want)
 					}
 					seen[want], newest = true, want
 					apply(table, with(release(job, alice, want), func(op *Op) { op.Epoch = tokens.MaxEpoch }))
@@ -263,27 +258,26 @@ func TestShardCounters(t *testing.T) {
 	}
 }
 
-// With the counter used up a transfer is a plain release, which leaves the shard open;
-// a counter that no grant can have led to grants nothing either.
-func TestShardCounterUsedUp(t *testing.T) {
+// With an exhausted or out-of-range counter, grants fail. A transfer becomes a release and leaves
+// the shard open.
+func TestExhaustedShardStopsGranting(t *testing.T) {
 	for _, counter := range []uint32{math.MaxUint32 / 2, math.MaxUint32} {
 		table := OpenShard(rules.Set{}, Shard{Epoch: fallback, Counter: counter, Leases: []*leases.Lease{reclaimed(3)}}, leases.Shards{Count: 2, Bytes: 1024}.Of("job"), leases.Shards{Count: 2, Bytes: 1024}, version)
 		if got := table.Newest(); got.Epoch() != fallback || counter == math.MaxUint32 && got.Counter() != math.MaxUint32 {
 			t.Errorf("counter %d: got newest token %v", counter, got)
 		}
-		r := apply(table, of3(transfer(alice, token(5), acquire("job", bob, try2)))...)
+		r := apply(table, inFallback(transfer(alice, token(5), acquire("job", bob, try2)))...)
 		if r.Outcome != Freed || r.End.Reason != leases.ReasonReleased || table.Shard().Closed {
 			t.Errorf("counter %d: got %v, %+v, closed %v, want a plain release", counter, r.Outcome, r.End, table.Shard().Closed)
 		}
-		if r := apply(table, of3(acquire("job", bob, try2))...); r.Outcome != TokensExhausted {
+		if r := apply(table, inFallback(acquire("job", bob, try2))...); r.Outcome != TokensExhausted {
 			t.Errorf("counter %d: got %v, want %v", counter, r.Outcome, TokensExhausted)
 		}
 	}
 }
 
-// Grants need room in the shard, in a Raft group's table as in the shard's own;
-// reclaims and renewals do not (W9).
-func TestRoom(t *testing.T) {
+// The limit applies to both Raft and shard tables. Reclaims and renewals are exempt (W9).
+func TestGrantsRespectShardLimit(t *testing.T) {
 	names := []string{"a", "b", "c", "d"}
 	full := acquire("job", alice, try1)
 	each := cost("a", full.Owner, full.Attributes)
@@ -291,8 +285,8 @@ func TestRoom(t *testing.T) {
 		t.Fatalf("a lease costs %d bytes: the test wants room for three in %d", each, leases.MinShardBytes)
 	}
 	raft := New(rules.Set{})
-	apply(raft, with(birth(1), func(op *Op) { op.Shards = one }))
-	for what, table := range map[string]*Table{"raft": raft, "shard": OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, one, 1)} {
+	apply(raft, with(bootstrap(1), func(op *Op) { op.Shards = oneShard }))
+	for what, table := range map[string]*Table{"raft": raft, "shard": OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, oneShard, 1)} {
 		for i, name := range names {
 			want := Granted
 			if i == 3 {
@@ -303,41 +297,40 @@ func TestRoom(t *testing.T) {
 			}
 		}
 		if r := table.Apply(acquire("a", alice, try1)); r.Outcome != Repeated {
-			t.Errorf("%s: a repeat needs no room: got %v", what, r.Outcome)
+			t.Errorf("%s: a retry needs no room: got %v", what, r.Outcome)
 		}
 		same, longer := acquire("a", bob, try2), acquire("b", bob, try2)
 		longer.Attributes = make([]byte, 100)
 		if r := table.Apply(transfer(alice, token(1), same)); r.Outcome != Transferred || table.Fill()[0] != 3*each {
-			t.Errorf("%s: a transfer in the giver's room: got %v, %d bytes", what, r.Outcome, table.Fill()[0])
+			t.Errorf("%s: transfer of the same size: got %v, %d bytes", what, r.Outcome, table.Fill()[0])
 		}
 		r := table.Apply(transfer(alice, token(2), longer))
-		if r.Outcome != Freed || r.End != (leases.EndRecord{"b", token(2), leases.ReasonReleased, 0}) || table.Fill()[0] != 2*each {
+		if r.Outcome != Freed || r.End != (leases.EndRecord{Name: "b", Token: token(2), Reason: leases.ReasonReleased}) || table.Fill()[0] != 2*each {
 			t.Errorf("%s: a transfer that needs more: got %v, %+v, want a plain release", what, r.Outcome, r.End)
 		}
 		if r := table.Apply(acquire("d", alice, try1)); r.Outcome != Granted {
-			t.Errorf("%s: into the room that was given back: got %v", what, r.Outcome)
+			t.Errorf("%s: grant into freed space: got %v", what, r.Outcome)
 		}
 	}
-	table := OpenShard(rules.Set{}, Shard{Epoch: fallback}, 0, one, 1)
+	table := OpenShard(rules.Set{}, Shard{Epoch: fallback}, 0, oneShard, 1)
 	for i, name := range names {
-		if r := apply(table, of3(reclaim(acquire(name, alice, try1), token(uint32(i+1))))...); r.Outcome != Reclaimed {
+		if r := apply(table, inFallback(reclaim(acquire(name, alice, try1), token(uint32(i+1))))...); r.Outcome != Reclaimed {
 			t.Errorf("reclaim %s: got %v", name, r.Outcome)
 		}
 	}
-	if r := apply(table, of3(renew("d", alice, token(4)))...); r.Outcome != Renewed || table.Fill()[0] != 4*each {
+	if r := apply(table, inFallback(renew("d", alice, token(4)))...); r.Outcome != Renewed || table.Fill()[0] != 4*each {
 		t.Errorf("a renewal: got %v, %d bytes", r.Outcome, table.Fill()[0])
 	}
-	for i, want := range []Outcome{ShardFull, Granted} { // the first release leaves no more than is allowed
-		if r := apply(table, of3(release(names[i], alice, token(uint32(i+1))), acquire("e", bob, try1))...); r.Outcome != want {
+	for i, want := range []Outcome{ShardFull, Granted} { // the shard is still full after the first release
+		if r := apply(table, inFallback(release(names[i], alice, token(uint32(i+1))), acquire("e", bob, try1))...); r.Outcome != want {
 			t.Errorf("a grant after %d releases: got %v, want %v", i+1, r.Outcome, want)
 		}
 	}
 }
 
-// A shard takes as much as it has room for, to the last byte.
-func TestRoomToTheLastByte(t *testing.T) {
+func TestShardLimitIsExact(t *testing.T) {
 	for _, more := range []int{0, 1} {
-		table := OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, one, 1)
+		table := OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, oneShard, 1)
 		apply(table, acquire("a", alice, try1), acquire("b", alice, try1))
 		last := acquire("c", alice, try1)
 		left := leases.MinShardBytes - int(table.Fill()[0]+cost(last.Name, last.Owner, last.Attributes))
@@ -347,13 +340,12 @@ func TestRoomToTheLastByte(t *testing.T) {
 			want, fill = ShardFull, table.Fill()[0]
 		}
 		if r := table.Apply(last); r.Outcome != want || table.Fill()[0] != fill {
-			t.Errorf("%d bytes beyond the room: got %v, %d bytes, want %v, %d", more, r.Outcome, table.Fill()[0], want, fill)
+			t.Errorf("%d bytes over the limit: got %v, %d bytes, want %v, %d", more, r.Outcome, table.Fill()[0], want, fill)
 		}
 	}
 }
 
-// Each row is a move of a shard, by which of R's epochs Raft has served last.
-func TestMoveShard(t *testing.T) {
+func TestMoveShardKeepsOnlyCurrentLeases(t *testing.T) {
 	job := []*leases.Lease{reclaimed(3)}
 	for _, c := range []struct {
 		name        string
@@ -361,17 +353,17 @@ func TestMoveShard(t *testing.T) {
 		epoch, raft uint32
 		want        Shard
 	}{
-		{"never written, at birth", Shard{}, 1, 0, Shard{Epoch: 1}},
+		{"never written, at bootstrap", Shard{}, 1, 0, Shard{Epoch: 1}},
 		{"never written", Shard{}, 2, 1, Shard{Epoch: 2}},
-		{"of a fallback before the last raft epoch (S12)", Shard{2, true, 7, job}, 5, 3, Shard{Epoch: 5}},
-		{"sealed for the import that raft began with (S12)", Shard{3, true, 0, job}, 5, 3, Shard{Epoch: 5}},
-		{"of the raft epoch that a bump has left behind", Shard{3, true, 0, job}, 6, 5, Shard{Epoch: 6}},
-		{"of the fallback, to be sealed (F2)", Shard{2, false, 0, job}, 3, 1, Shard{3, true, 0, job}},
-		{"closed, of the fallback, to be sealed", Shard{2, true, 7, job}, 3, 1, Shard{3, true, 0, job}},
-		{"not sealed by an import that was overtaken (S11)", Shard{2, true, 7, job}, 4, 1, Shard{4, true, 0, job}},
-		{"sealed by an import that was overtaken (S11)", Shard{3, true, 0, job}, 4, 1, Shard{4, true, 0, job}},
+		{"fallback before the last Raft epoch (S12)", Shard{2, true, 7, job}, 5, 3, Shard{Epoch: 5}},
+		{"sealed by the last completed import (S12)", Shard{3, true, 0, job}, 5, 3, Shard{Epoch: 5}},
+		{"Raft epoch before a bump", Shard{3, true, 0, job}, 6, 5, Shard{Epoch: 6}},
+		{"sealing an open fallback shard (F2)", Shard{2, false, 0, job}, 3, 1, Shard{3, true, 0, job}},
+		{"sealing a closed fallback shard", Shard{2, true, 7, job}, 3, 1, Shard{3, true, 0, job}},
+		{"not sealed by a superseded import (S11)", Shard{2, true, 7, job}, 4, 1, Shard{4, true, 0, job}},
+		{"sealed by a superseded import (S11)", Shard{3, true, 0, job}, 4, 1, Shard{4, true, 0, job}},
 		{"sealed by the import before this one", Shard{3, true, 0, job}, 5, 1, Shard{5, true, 0, job}},
-		{"empty, but of the fallback (S14)", Shard{2, false, 0, nil}, 4, 1, Shard{4, true, 0, nil}},
+		{"empty fallback shard (S14)", Shard{2, false, 0, nil}, 4, 1, Shard{4, true, 0, nil}},
 		{"at that epoch", Shard{4, false, 7, job}, 4, 1, Shard{4, false, 7, job}},
 		{"beyond that epoch", Shard{5, false, 7, job}, 4, 4, Shard{5, false, 7, job}},
 	} {
@@ -381,60 +373,59 @@ func TestMoveShard(t *testing.T) {
 	}
 }
 
-// Each row has one rule switched off, and what goes wrong then. With all rules in
-// force it does not.
-func TestRulesOff(t *testing.T) {
+// Each case must show a violation if and only if its rule is disabled.
+func TestDisabledRulesCauseViolations(t *testing.T) {
 	five := reclaim(acquire("job", alice, try1), token(5))
 	bob1 := acquire("job", bob, try1)
-	grantAndRelease := of3(bob1, release("job", bob, tokens.New(fallback, 1)))
+	grantAndRelease := inFallback(bob1, release("job", bob, tokens.New(fallback, 1)))
 	for _, c := range []struct {
-		rule  rules.Rule
-		wrong func(set rules.Set) bool
+		rule     rules.Rule
+		violated func(set rules.Set) bool
 	}{
-		{rules.ShardCloses, func(set rules.Set) bool { // a lease comes back that was granted anew
-			table := OpenShard(set, Shard{Epoch: fallback}, 0, one, version)
+		{rules.ShardCloses, func(set rules.Set) bool { // a superseded lease is restored
+			table := OpenShard(set, Shard{Epoch: fallback}, 0, oneShard, version)
 			apply(table, grantAndRelease...)
-			return apply(table, of3(five)...).Outcome == Reclaimed
+			return apply(table, inFallback(five)...).Outcome == Reclaimed
 		}},
-		{rules.KeptShardCloses, func(set rules.Set) bool { // the same, where a node behind the times has granted
-			granted := apply(OpenShard(set, Shard{Epoch: fallback - 1}, 0, one, version), with(bob1, func(op *Op) { op.Epoch = fallback - 1 }))
+		{rules.KeptShardCloses, func(set rules.Set) bool { // the same, after a grant by a node in an old epoch
+			granted := apply(OpenShard(set, Shard{Epoch: fallback - 1}, 0, oneShard, version), with(bob1, func(op *Op) { op.Epoch = fallback - 1 }))
 			s := Shard{Epoch: fallback - 1, Closed: true, Counter: 1, Leases: []*leases.Lease{granted.Lease}}
-			table := OpenShard(set, MoveShard(set, s, fallback, 1), 0, one, version)
-			apply(table, of3(release("job", bob, granted.Lease.Token))...)
-			return apply(table, of3(five)...).Outcome == Reclaimed
+			table := OpenShard(set, MoveShard(set, s, fallback, 1), 0, oneShard, version)
+			apply(table, inFallback(release("job", bob, granted.Lease.Token))...)
+			return apply(table, inFallback(five)...).Outcome == Reclaimed
 		}},
-		{rules.MoveByRaftEpoch, func(set rules.Set) bool { // a lease comes back that Raft has seen end
+		{rules.MoveByRaftEpoch, func(set rules.Set) bool { // a lease that ended under Raft is restored
 			return len(MoveShard(set, Shard{Epoch: 2, Leases: []*leases.Lease{reclaimed(3)}}, 5, 4).Leases) > 0
 		}},
-		{rules.StampUnique, func(set rules.Set) bool { // a lease ends that was renewed since it was seen
-			seen := apply(OpenShard(set, Shard{Epoch: fallback}, 0, one, 5), of3(five)...).Lease.Stamp
-			table := OpenShard(set, Shard{Epoch: fallback}, 0, one, 9) // of a later fallback
-			return apply(table, of3(five, with(expire("job", token(5)), func(op *Op) { op.Stamp = seen }))...).Outcome == Freed
+		{rules.StampUnique, func(set rules.Set) bool { // a lease expires despite a renewal
+			seen := apply(OpenShard(set, Shard{Epoch: fallback}, 0, oneShard, 5), inFallback(five)...).Lease.Stamp
+			table := OpenShard(set, Shard{Epoch: fallback}, 0, oneShard, 9) // a later fallback
+			return apply(table, inFallback(five, with(expire("job", token(5)), func(op *Op) { op.Stamp = seen }))...).Outcome == Freed
 		}},
-		{rules.ImportGreater, func(set rules.Set) bool { // a token is handed out twice
+		{rules.ImportGreater, func(set rules.Set) bool { // a token is issued twice
 			table := New(set)
 			job := with(acquire("job", alice, try1), func(op *Op) { op.Epoch = 2 })
 			twice := []Op{part(2, imported("other", bob, token(1))), importAll(2, 1)}
-			first := apply(table, append([]Op{birth(1)}, append(twice, job)...)...).Lease
+			first := apply(table, append([]Op{bootstrap(1)}, append(twice, job)...)...).Lease
 			again := apply(table, append(twice, job)...)
 			return again.Outcome == Granted && again.Lease.Token == first.Token
 		}},
 		{rules.BumpGreater, func(set rules.Set) bool { // the same
 			table := New(set)
-			first := apply(table, birth(1), acquire("a", alice, try1)).Lease
+			first := apply(table, bootstrap(1), acquire("a", alice, try1)).Lease
 			again := apply(table, bump(1), acquire("b", bob, try1)).Lease
 			return again.Token == first.Token
 		}},
-		{rules.ReclaimEpoch, func(set rules.Set) bool { // a reclaim from before the takeover is taken for one of a living holder
-			table := OpenShard(set, Shard{Epoch: fallback}, 0, one, version)
+		{rules.ReclaimEpoch, func(set rules.Set) bool { // a reclaim from an earlier takeover is accepted
+			table := OpenShard(set, Shard{Epoch: fallback}, 0, oneShard, version)
 			return table.Apply(with(five, func(op *Op) { op.Epoch = fallback - 1 })).Outcome == Reclaimed
 		}},
 	} {
-		if c.wrong(rules.Set{}) {
-			t.Errorf("rule %d: it goes wrong with all rules in force", c.rule)
+		if c.violated(rules.Set{}) {
+			t.Errorf("rule %d: violation with all rules enabled", c.rule)
 		}
-		if !c.wrong(rules.Without(c.rule)) {
-			t.Errorf("rule %d: nothing goes wrong without it", c.rule)
+		if !c.violated(rules.Without(c.rule)) {
+			t.Errorf("rule %d: no violation with the rule disabled", c.rule)
 		}
 	}
 }

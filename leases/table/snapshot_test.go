@@ -25,10 +25,10 @@ import (
 
 var writeFixtures = flag.Bool("write-fixtures", false, "write the fixtures that do not exist yet")
 
-// sampleTable has something of everything.
+// sampleTable returns a table that uses every field.
 func sampleTable() *Table {
 	table := New(rules.Set{})
-	apply(table, with(birth(1), func(op *Op) { op.Shards = leases.Shards{Count: leases.DefaultShards, Bytes: leases.DefaultShardBytes} }))
+	apply(table, with(bootstrap(1), func(op *Op) { op.Shards = leases.Shards{Count: leases.DefaultShards, Bytes: leases.DefaultShardBytes} }))
 	for _, op := range sampleOps()[4:8] {
 		op.Epoch = 1
 		apply(table, op)
@@ -37,7 +37,7 @@ func sampleTable() *Table {
 		acquire("done", alice, try1), release("done", alice, token(4)), acquire("done", bob, try1), expire("done", token(5)),
 		acquire("job2", alice, try1), withdraw("job2", alice, try1), bump(7), with(acquire("später", bob, try2), func(op *Op) { op.Epoch = 7 }))
 	for _, op := range []Op{
-		breaks("j", token(2)), acquire("given", alice, try1), transfer(alice, tokens.New(7, 2), acquire("given", bob, try2)),
+		breakOp("j", token(2)), acquire("given", alice, try1), transfer(alice, tokens.New(7, 2), acquire("given", bob, try2)),
 		acquire("taken", alice, try1), breakNow("taken", tokens.New(7, 4)),
 	} {
 		op.Epoch = 7
@@ -49,7 +49,7 @@ func sampleTable() *Table {
 
 func TestTableRoundTrip(t *testing.T) {
 	for name, table := range map[string]*Table{
-		"not bootstrapped": New(rules.Set{}), "empty": func() *Table { t := New(rules.Set{}); apply(t, birth(3)); return t }(), "sample": sampleTable(),
+		"not bootstrapped": New(rules.Set{}), "empty": func() *Table { t := New(rules.Set{}); apply(t, bootstrap(3)); return t }(), "sample": sampleTable(),
 	} {
 		b := encoded(t, table)
 		got, err := Read(rules.Set{}, bytes.NewReader(b))
@@ -58,13 +58,13 @@ func TestTableRoundTrip(t *testing.T) {
 			continue
 		}
 		if !bytes.Equal(encoded(t, got), b) {
-			t.Errorf("%s: the read table has another encoding", name)
+			t.Errorf("%s: the read table has a different encoding", name)
 		}
 		if want, got := slices.Collect(table.All()), slices.Collect(got.All()); !reflect.DeepEqual(got, want) {
 			t.Errorf("%s: got leases %+v, want %+v", name, got, want)
 		}
 		if want, got := table.Snapshot().ended, got.Snapshot().ended; !slices.Equal(got, want) {
-			t.Errorf("%s: got endings %+v, want %+v", name, got, want)
+			t.Errorf("%s: got end records %+v, want %+v", name, got, want)
 		}
 		if got.held.shards != table.held.shards || !slices.Equal(got.Fill(), table.Fill()) || got.MaxTTL() != table.MaxTTL() {
 			t.Errorf("%s: got shards %v, filled %v, longest ttl %v", name, got.Shards(), got.Fill(), got.MaxTTL())
@@ -75,13 +75,12 @@ func TestTableRoundTrip(t *testing.T) {
 	}
 }
 
-// The encoding tells nothing of how the table came about: where the ring of
-// endings begins, or whether the table was restored in between.
+// The encoding must not depend on the history's ring offset or on earlier restores.
 func TestTableEncodingIsCanonical(t *testing.T) {
 	const kept, steps = 3, 20
 	straight, restored := newTable(kept), newTable(kept)
-	apply(straight, birth(1))
-	apply(restored, birth(1))
+	apply(straight, bootstrap(1))
+	apply(restored, bootstrap(1))
 	for n := uint32(1); n <= steps; n++ {
 		ops := []Op{acquire("job", alice, try1), release("job", alice, token(n))}
 		apply(straight, ops...)
@@ -97,10 +96,9 @@ func TestTableEncodingIsCanonical(t *testing.T) {
 	}
 }
 
-// A snapshot written while the table goes on is the table as it was.
-func TestSnapshotWhileApplying(t *testing.T) {
+func TestSnapshotIsIsolatedFromApply(t *testing.T) {
 	table := New(rules.Set{})
-	apply(table, birth(1))
+	apply(table, bootstrap(1))
 	counter := uint32(0)
 	step := func(n int) {
 		name := fmt.Sprintf("job%d", n%500)
@@ -117,14 +115,14 @@ func TestSnapshotWhileApplying(t *testing.T) {
 	var writers sync.WaitGroup
 	for round := range 8 {
 		want, snapshot := encoded(t, table), table.Snapshot()
-		for range 2 { // a snapshot may have several readers, too
+		for range 2 { // concurrent readers
 			writers.Go(func() {
 				var got bytes.Buffer
 				if _, err := snapshot.WriteTo(&got); err != nil {
 					t.Error(err)
 				}
 				if !bytes.Equal(got.Bytes(), want) {
-					t.Errorf("round %d: the snapshot is not the table as it was", round)
+					t.Errorf("round %d: the snapshot changed", round)
 				}
 			})
 		}
@@ -138,7 +136,7 @@ func TestSnapshotWhileApplying(t *testing.T) {
 	}
 }
 
-func TestReadTableTruncatedOrDamaged(t *testing.T) {
+func TestReadRejectsTruncationAndBitFlips(t *testing.T) {
 	b := encoded(t, sampleTable())
 	for n := range len(b) {
 		if _, err := Read(rules.Set{}, bytes.NewReader(b[:n])); !errors.Is(err, leases.ErrCorrupt) {
@@ -153,17 +151,16 @@ func TestReadTableTruncatedOrDamaged(t *testing.T) {
 		}
 	}
 	if _, err := Read(rules.Set{}, bytes.NewReader(append(b, 0))); !errors.Is(err, leases.ErrCorrupt) {
-		t.Errorf("with a byte behind it: got %v, want ErrCorrupt", err)
+		t.Errorf("with a trailing byte: got %v, want ErrCorrupt", err)
 	}
 }
 
-// sealed appends the checksum that b's content has.
-func sealed(b []byte) []byte {
+func withChecksum(b []byte) []byte {
 	return binary.BigEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
 }
 
-// What a later release writes is recognised whatever follows its header.
-func TestReadTableOfLaterRelease(t *testing.T) {
+// A newer format is detected from the header alone.
+func TestReadReportsNewerFormat(t *testing.T) {
 	b := append(AppendHeader(nil, tableMagic, 2, "0.4.0"), "something else"...)
 	_, err := Read(rules.Set{}, bytes.NewReader(b))
 	want := "lease table of version 2: this release reads up to 1; upgrade to 0.4.0 or later"
@@ -172,13 +169,13 @@ func TestReadTableOfLaterRelease(t *testing.T) {
 	}
 }
 
-// plain is a table's encoding by hand, with right checksum and counts.
-func plain(epoch, counter, revision uint64, list []*leases.Lease, ended []leases.EndRecord) []byte {
-	return plainStaging(epoch, counter, revision, list, ended, 0)
+// rawSnapshot encodes a snapshot by hand, with a correct checksum and counts.
+func rawSnapshot(epoch, counter, revision uint64, list []*leases.Lease, ended []leases.EndRecord) []byte {
+	return rawStagedSnapshot(epoch, counter, revision, list, ended, 0)
 }
 
-// plainStaging is plain with leases that are staged for an import to an epoch; 0: nothing is.
-func plainStaging(epoch, counter, revision uint64, list []*leases.Lease, ended []leases.EndRecord, to uint64, staged ...*leases.Lease) []byte {
+// rawStagedSnapshot also encodes a pending import to epoch to, unless that is 0.
+func rawStagedSnapshot(epoch, counter, revision uint64, list []*leases.Lease, ended []leases.EndRecord, to uint64, staged ...*leases.Lease) []byte {
 	b := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
 	b = append(b, cluster[:]...)
 	for _, n := range []uint64{3, epoch, counter, revision, 0, 0, uint64(len(list))} {
@@ -198,73 +195,73 @@ func plainStaging(epoch, counter, revision uint64, list []*leases.Lease, ended [
 	for _, l := range staged {
 		b = binenc.AppendBytes(b, appendStaged(nil, l))
 	}
-	return sealed(b)
+	return withChecksum(b)
 }
 
-// Tables that no ops lead to are refused although their checksum is right.
-func TestReadTableRefusesWhatNoTableIs(t *testing.T) {
+// All of these inputs have a correct checksum.
+func TestReadRejectsInvalidTables(t *testing.T) {
 	lease := func(name string, change func(*leases.Lease)) *leases.Lease {
-		r := apply(New(rules.Set{}), birth(1), acquire(name, alice, try1))
+		r := apply(New(rules.Set{}), bootstrap(1), acquire(name, alice, try1))
 		l := *r.Lease
 		if change != nil {
 			change(&l)
 		}
 		return &l
 	}
-	if _, err := Read(rules.Set{}, bytes.NewReader(plain(1, 9, 9, []*leases.Lease{lease("a", nil), lease("b", nil)}, []leases.EndRecord{{"c", token(2), leases.ReasonReleased, token(3)}}))); err != nil {
-		t.Fatalf("a good one: got %v", err)
+	if _, err := Read(rules.Set{}, bytes.NewReader(rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil), lease("b", nil)}, []leases.EndRecord{{Name: "c", Token: token(2), Reason: leases.ReasonReleased, Next: token(3)}}))); err != nil {
+		t.Fatalf("valid input: got %v", err)
 	}
-	if _, err := Read(rules.Set{}, bytes.NewReader(plainStaging(1, 9, 9, nil, nil, 3, lease("a", nil), lease("b", nil)))); err != nil {
-		t.Fatalf("a good one with leases staged: got %v", err)
+	if _, err := Read(rules.Set{}, bytes.NewReader(rawStagedSnapshot(1, 9, 9, nil, nil, 3, lease("a", nil), lease("b", nil)))); err != nil {
+		t.Fatalf("valid input with leases staged: got %v", err)
 	}
 	header := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
-	nobody := make([]byte, 16)
+	zeroID := make([]byte, 16)
 	for _, c := range []struct {
 		name string
 		in   []byte
 		want string
 	}{
-		{"another magic", sealed(AppendHeader(nil, 'L', 1, leases.FirstRelease)), "header: corrupt: it begins with 0x4c, not with 0x54"},
-		{"another release", sealed(AppendHeader(nil, tableMagic, SnapshotVersion, "0.1.1")), "version 1 came with release 0.1.0, not with 0.1.1"},
-		{"an epoch without a cluster", sealed(append(append(header, nobody...), 0, 1, 0, 0, 0, 0, 0, 0, 0)), "it has no cluster, but an epoch, founders, a counter, a revision or shards"},
-		{"shards without a cluster", sealed(append(append(header, nobody...), 0, 0, 0, 0, 1, 0x80, 8, 0, 0, 0)), "it has no cluster, but an epoch, founders, a counter, a revision or shards"},
-		{"shards that are too small", sealed(append(append(header, cluster[:]...), 3, 1, 0, 1, 1, 0xff, 7, 0, 0, 0)), `invalid shard bytes "1023": want 1024 to 262144`},
-		{"room but no shards", sealed(append(append(header, cluster[:]...), 3, 1, 0, 1, 0, 0x80, 8, 0, 0, 0)), `invalid shards "0": want 1 to 4096`},
-		{"a cluster without an epoch", plain(0, 0, 1, nil, nil), "it has a cluster, but no epoch, founders or revision"},
-		{"a cluster without a revision", plain(1, 0, 0, nil, nil), "it has a cluster, but no epoch, founders or revision"},
-		{"an epoch too great", plain(1<<21, 0, 1, nil, nil), "its epoch is 2097152: at most 2097151"},
-		{"a counter too great", plain(1, 1<<32, 1, nil, nil), "its counter is 4294967296: at most 4294967295"},
-		{"wrong order", plain(1, 9, 9, []*leases.Lease{lease("b", nil), lease("a", nil)}, nil), `lease "a" follows lease "b"`},
-		{"a name twice", plain(1, 9, 9, []*leases.Lease{lease("a", nil), lease("a", nil)}, nil), `lease "a" follows lease "a"`},
-		{"no name", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Name = "" })}, nil), `invalid name "0 bytes": want 1 to 512 bytes`},
-		{"no session", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })}, nil), `invalid session "none": want 16 bytes that are not all zero`},
-		{"no ttl", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.TTL = 0 })}, nil), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
-		{"no token", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Token = 0 })}, nil), `invalid token "0": want 1 to 9007199254740991`},
-		{"a token to come", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Token = token(10) })}, nil), `lease "a" has token 4294967306, beyond the table's 4294967305`},
-		{"no stamp", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 0 })}, nil), `lease "a" has stamp 0, outside of the table's revisions 1 to 9`},
-		{"a stamp to come", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 10 })}, nil), `lease "a" has stamp 10, outside of the table's revisions 1 to 9`},
-		{"a lease that goes on", plain(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Name = strings.Repeat("n", 513) })}, nil), "its name length is 513: at most 512"},
-		{"held and ended", plain(1, 9, 9, []*leases.Lease{lease("a", nil)}, []leases.EndRecord{{"a", token(1), leases.ReasonReleased, 0}}), `ended lease "a" has token 4294967297, but is held under 4294967297`},
-		{"ended after it was granted anew", plain(1, 9, 9, []*leases.Lease{lease("a", nil)}, []leases.EndRecord{{"a", token(2), leases.ReasonReleased, 0}}), `ended lease "a" has token 4294967298, but is held under 4294967297`},
-		{"ended twice", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(1), leases.ReasonReleased, 0}, {"a", token(1), leases.ReasonReleased, 0}}), `ended lease "a" has token 4294967297 after 4294967297`},
-		{"staged for its own epoch", plainStaging(2, 9, 9, nil, nil, 2), "an import to epoch 2 is staged, but its own is 2"},
-		{"staged for no token's epoch", plainStaging(2, 9, 9, nil, nil, 1<<21), "its staged epoch is 2097152: at most 2097151"},
-		{"staged before its birth", sealed(append(append(header, nobody...), 0, 0, 0, 0, 0, 0, 0, 0, 2, 0)), "an import to epoch 2 is staged, but its own is 0"},
-		{"staged in wrong order", plainStaging(1, 9, 9, nil, nil, 3, lease("b", nil), lease("a", nil)), `staged lease "a" follows staged lease "b"`},
-		{"staged of the epoch to begin", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Token = tokens.New(2, 1) })), `lease "a" of token 8589934593 is staged for epoch 2`},
-		{"staged under a reserved name", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Name = "@a" })), `lease "@a" of token 4294967297 is staged for epoch 2`},
-		{"staged for nobody", plainStaging(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })), `invalid session "none": want 16 bytes that are not all zero`},
-		{"ended for no reason", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(1), leases.ReasonUnknown, 0}}), `invalid why "0": want 1 to 5`},
-		{"ended for a later release's reason", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(1), leases.ReasonTransferred + 1, 0}}), `invalid why "6": want 1 to 5`},
-		{"ended before it was granted", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(10), leases.ReasonReleased, 0}}), `ended lease "a" has token 4294967306, then 0, beyond the table's 4294967305`},
-		{"a next token to come", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(1), leases.ReasonReleased, token(10)}}), `ended lease "a" has token 4294967297, then 4294967306, beyond the table's 4294967305`},
-		{"a next token from before", plain(1, 9, 9, nil, []leases.EndRecord{{"a", token(2), leases.ReasonReleased, token(1)}}), `ended lease "a" has token 4294967298, then 4294967297`},
-		{"too many ended", plain(1, maxEndRecords+1, 9, nil, manyEndings(maxEndRecords+1)), "its number of ended leases is 10001: at most 10000"},
-		{"more leases than memory", sealed(binary.AppendUvarint(plain(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxUint64)), "its number of leases is 18446744073709551615: at most 9223372036854775807"},
-		{"no leases where many are said", sealed(binary.AppendUvarint(plain(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxInt64)), ""},
-		{"a mark that is neither", sealed(markOther(plain(1, 9, 9, []*leases.Lease{lease("a", nil)}, nil))), "its mark broken is 2: at most 1"},
-		{"a record that is too long", sealed(withRecord(plain(1, 9, 9, nil, nil), make([]byte, maxRecord+1))), "its lease length is 4097: at most 4096"},
-		{"more than its fields", sealed(withRecord(plain(1, 9, 9, nil, nil), append(appendLease(nil, lease("a", nil)), 0))), "1 bytes follow the last field of a lease"},
+		{"another magic", withChecksum(AppendHeader(nil, 'L', 1, leases.FirstRelease)), "header: corrupt: magic byte is 0x4c, expected 0x54"},
+		{"another release", withChecksum(AppendHeader(nil, tableMagic, SnapshotVersion, "0.1.1")), "version 1 was introduced in release 0.1.0, not 0.1.1"},
+		{"an epoch without a cluster", withChecksum(append(append(header, zeroID...), 0, 1, 0, 0, 0, 0, 0, 0, 0)), "non-empty table has no cluster ID"},
+		{"shards without a cluster", withChecksum(append(append(header, zeroID...), 0, 0, 0, 0, 1, 0x80, 8, 0, 0, 0)), "non-empty table has no cluster ID"},
+		{"shards that are too small", withChecksum(append(append(header, cluster[:]...), 3, 1, 0, 1, 1, 0xff, 7, 0, 0, 0)), `invalid shard bytes "1023": want 1024 to 262144`},
+		{"shard size without a count", withChecksum(append(append(header, cluster[:]...), 3, 1, 0, 1, 0, 0x80, 8, 0, 0, 0)), `invalid shards "0": want 1 to 4096`},
+		{"a cluster without an epoch", rawSnapshot(0, 0, 1, nil, nil), "bootstrapped table has no epoch, initial voters or revision"},
+		{"a cluster without a revision", rawSnapshot(1, 0, 0, nil, nil), "bootstrapped table has no epoch, initial voters or revision"},
+		{"an epoch too high", rawSnapshot(1<<21, 0, 1, nil, nil), "epoch 2097152 exceeds the limit of 2097151"},
+		{"a counter too high", rawSnapshot(1, 1<<32, 1, nil, nil), "counter 4294967296 exceeds the limit of 4294967295"},
+		{"wrong order", rawSnapshot(1, 9, 9, []*leases.Lease{lease("b", nil), lease("a", nil)}, nil), `lease "a" is out of order after lease "b"`},
+		{"a name twice", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil), lease("a", nil)}, nil), `lease "a" is out of order after lease "a"`},
+		{"no name", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Name = "" })}, nil), `invalid name "0 bytes": want 1 to 512 bytes`},
+		{"no session", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })}, nil), `invalid session "none": want 16 bytes that are not all zero`},
+		{"no ttl", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.TTL = 0 })}, nil), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
+		{"no token", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Token = 0 })}, nil), `invalid token "0": want 1 to 9007199254740991`},
+		{"a future token", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Token = token(10) })}, nil), `lease "a" has token 4294967306, above the newest token 4294967305`},
+		{"no stamp", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 0 })}, nil), `lease "a" has stamp 0, outside revisions 1 to 9`},
+		{"a future stamp", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 10 })}, nil), `lease "a" has stamp 10, outside revisions 1 to 9`},
+		{"name too long", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Name = strings.Repeat("n", 513) })}, nil), "name length 513 exceeds the limit of 512"},
+		{"held and ended", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil)}, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonReleased}}), `ended lease "a" has token 4294967297, but is held under 4294967297`},
+		{"ended token above the held one", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil)}, []leases.EndRecord{{Name: "a", Token: token(2), Reason: leases.ReasonReleased}}), `ended lease "a" has token 4294967298, but is held under 4294967297`},
+		{"ended twice", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonReleased}, {Name: "a", Token: token(1), Reason: leases.ReasonReleased}}), `ended lease "a" has token 4294967297 after 4294967297`},
+		{"staged for its own epoch", rawStagedSnapshot(2, 9, 9, nil, nil, 2), "invalid staged epoch 2 for a table in epoch 2"},
+		{"staged epoch too high", rawStagedSnapshot(2, 9, 9, nil, nil, 1<<21), "staged epoch 2097152 exceeds the limit of 2097151"},
+		{"staged before bootstrap", withChecksum(append(append(header, zeroID...), 0, 0, 0, 0, 0, 0, 0, 0, 2, 0)), "invalid staged epoch 2 for a table in epoch 0"},
+		{"staged in wrong order", rawStagedSnapshot(1, 9, 9, nil, nil, 3, lease("b", nil), lease("a", nil)), `staged lease "a" is out of order after staged lease "b"`},
+		{"staged token from the import's epoch", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Token = tokens.New(2, 1) })), `lease "a" with token 8589934593 cannot be imported in epoch 2`},
+		{"staged under a reserved name", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Name = "@a" })), `lease "@a" with token 4294967297 cannot be imported in epoch 2`},
+		{"staged with no session", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })), `invalid session "none": want 16 bytes that are not all zero`},
+		{"ended for no reason", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonUnknown}}), `invalid end reason "0": want 1 to 5`},
+		{"ended for a later release's reason", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonTransferred + 1}}), `invalid end reason "6": want 1 to 5`},
+		{"ended before it was granted", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(10), Reason: leases.ReasonReleased}}), `ended lease "a" has token 4294967306 and next token 0, above the newest token 4294967305`},
+		{"a future next token", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonReleased, Next: token(10)}}), `ended lease "a" has token 4294967297 and next token 4294967306, above the newest token 4294967305`},
+		{"a lower next token", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(2), Reason: leases.ReasonReleased, Next: token(1)}}), `ended lease "a" has token 4294967298, not below its next token 4294967297`},
+		{"too many ended", rawSnapshot(1, maxEndRecords+1, 9, nil, manyEndRecords(maxEndRecords+1)), "number of ended leases 10001 exceeds the limit of 10000"},
+		{"more leases than memory", withChecksum(binary.AppendUvarint(rawSnapshot(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxUint64)), "number of leases 18446744073709551615 exceeds the limit of 9223372036854775807"},
+		{"huge count without leases", withChecksum(binary.AppendUvarint(rawSnapshot(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxInt64)), ""},
+		{"invalid flag", withChecksum(withInvalidFlag(rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil)}, nil))), "broken flag 2 exceeds the limit of 1"},
+		{"a record that is too long", withChecksum(withRecord(rawSnapshot(1, 9, 9, nil, nil), make([]byte, maxRecord+1))), "lease length 4097 exceeds the limit of 4096"},
+		{"trailing bytes", withChecksum(withRecord(rawSnapshot(1, 9, 9, nil, nil), append(appendLease(nil, lease("a", nil)), 0))), "1 trailing bytes"},
 	} {
 		_, err := Read(rules.Set{}, bytes.NewReader(c.in))
 		if !errors.Is(err, leases.ErrCorrupt) || !strings.HasPrefix(err.Error(), "lease table: ") || !strings.HasSuffix(err.Error(), c.want) {
@@ -273,28 +270,28 @@ func TestReadTableRefusesWhatNoTableIs(t *testing.T) {
 	}
 }
 
-func manyEndings(n uint32) (l []leases.EndRecord) {
+func manyEndRecords(n uint32) (l []leases.EndRecord) {
 	for i := range n {
-		l = append(l, leases.EndRecord{"a", token(i + 1), leases.ReasonReleased, 0})
+		l = append(l, leases.EndRecord{Name: "a", Token: token(i + 1), Reason: leases.ReasonReleased})
 	}
 	return l
 }
 
-// markOther sets the mark of the only lease to 2 and takes the checksum off.
-func markOther(b []byte) []byte {
+// withInvalidFlag sets the only lease's broken flag to 2 and removes the checksum.
+func withInvalidFlag(b []byte) []byte {
 	b = b[:len(b)-crc32.Size]
-	b[len(b)-4] = 2 // its stamp, no endings and no staging follow
+	b[len(b)-4] = 2 // followed by the stamp, history count and staged epoch
 	return b
 }
 
-// withRecord puts a lease's record into the empty table b and takes the checksum off.
+// withRecord inserts a lease record into the empty snapshot b and removes the checksum.
 func withRecord(b, record []byte) []byte {
 	b = b[:len(b)-crc32.Size-3]
 	b = append(b, 1)
 	return append(binenc.AppendBytes(b, record), 0, 0)
 }
 
-func TestReadTableFromSlowReaders(t *testing.T) {
+func TestReadHandlesShortReads(t *testing.T) {
 	b := encoded(t, sampleTable())
 	for name, r := range map[string]io.Reader{
 		"a byte at a time": iotest.OneByteReader(bytes.NewReader(b)),
@@ -308,7 +305,7 @@ func TestReadTableFromSlowReaders(t *testing.T) {
 	}
 }
 
-func TestReadTablePassesErrorsOn(t *testing.T) {
+func TestReadReturnsReaderErrors(t *testing.T) {
 	b, failure := encoded(t, sampleTable()), errors.New("the disk is on fire")
 	for n := range len(b) + 1 {
 		_, err := Read(rules.Set{}, io.MultiReader(bytes.NewReader(b[:n]), iotest.ErrReader(failure)))
@@ -318,13 +315,13 @@ func TestReadTablePassesErrorsOn(t *testing.T) {
 	}
 }
 
-// failing takes n bytes.
-type failing struct {
+// failingWriter fails after n bytes.
+type failingWriter struct {
 	n   int
 	err error
 }
 
-func (f *failing) Write(b []byte) (int, error) {
+func (f *failingWriter) Write(b []byte) (int, error) {
 	n := min(len(b), f.n)
 	f.n -= n
 	if n < len(b) {
@@ -333,7 +330,7 @@ func (f *failing) Write(b []byte) (int, error) {
 	return n, nil
 }
 
-func TestWriteToPassesErrorsOn(t *testing.T) {
+func TestWriteToReturnsWriterErrors(t *testing.T) {
 	table := sampleTable()
 	for n := range 200 { // more than the writer's buffer holds
 		apply(table, with(acquire(fmt.Sprintf("%d", n), alice, try1), func(op *Op) { op.Epoch, op.Attributes = 7, make([]byte, leases.MaxAttributes) }))
@@ -346,16 +343,15 @@ func TestWriteToPassesErrorsOn(t *testing.T) {
 	}
 	size, failure := len(encoded(t, table)), errors.New("the disk is full")
 	for _, n := range []int{0, 1, 100, size / 2, size - crc32.Size - 1, size - crc32.Size, size - 1} {
-		got, err := table.Snapshot().WriteTo(&failing{n: n, err: failure})
+		got, err := table.Snapshot().WriteTo(&failingWriter{n: n, err: failure})
 		if !errors.Is(err, failure) || got != int64(n) {
 			t.Errorf("a writer that takes %d of %d bytes: got %d, %v, want %d, %v", n, size, got, err, n, failure)
 		}
 	}
 }
 
-// The fixtures are what release 0.1.0 writes: every later one must read them, and
-// what it writes itself must stay what it was.
-func TestFixtures(t *testing.T) {
+// The fixtures were written by release 0.1.0. Every later release must read and reproduce them.
+func TestEncodingsMatchFixtures(t *testing.T) {
 	var ops []byte
 	for _, op := range sampleOps() {
 		ops = AppendOp(ops, op)
@@ -371,7 +367,7 @@ func TestFixtures(t *testing.T) {
 			t.Fatal(err)
 		}
 		if !bytes.Equal(b, want) {
-			t.Errorf("%s: this release encodes the same otherwise, without a new version", file)
+			t.Errorf("%s: the encoding changed without a new version", file)
 		}
 	}
 	b := fixture(t, "testdata/v1-all.table")
@@ -409,8 +405,8 @@ func FuzzReadTable(f *testing.F) {
 		f.Add(b[:len(b)-crc32.Size])
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		// With a right checksum, or it would keep the fuzzer out.
-		b = sealed(bytes.Clone(b))
+		// Add a valid checksum so that the fuzzer can get past it.
+		b = withChecksum(bytes.Clone(b))
 		table, err := Read(rules.Set{}, bytes.NewReader(b))
 		if err != nil {
 			if errors.Is(err, leases.ErrCorrupt) == errors.Is(err, leases.ErrUnreadable) {
@@ -419,7 +415,7 @@ func FuzzReadTable(f *testing.F) {
 			return
 		}
 		if !bytes.Equal(encoded(t, table), b) {
-			t.Fatal("the table has another encoding than the one it was read from")
+			t.Fatal("the table has a different encoding than the one it was read from")
 		}
 		before := table.Newest()
 		r := table.Apply(with(acquire("\U0010FFFF", bob, try2), func(op *Op) { op.Epoch = table.Epoch() }))
@@ -444,7 +440,7 @@ func FuzzReadTable(f *testing.F) {
 	})
 }
 
-// importStaged puts into force what is staged, ends every lease, and reads the table anew.
+// importStaged commits the pending import, expires every lease and round-trips the table.
 func importStaged(t *testing.T, table *Table) {
 	if table.staged.epoch == 0 {
 		return
