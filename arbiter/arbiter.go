@@ -1,6 +1,6 @@
-// Package arbiter defines the linearizable registers that decide who may bootstrap a
-// cluster, and that take it over when its quorum is lost. Any store with a
-// conditional write can become one; arbitertest is what each has to pass.
+// Package arbiter defines the linearizable registers that decide which node bootstraps a cluster
+// and that store its leases when Raft loses its quorum. Any store with a conditional write can
+// implement them. Package arbitertest has the conformance suite.
 package arbiter
 
 import (
@@ -14,90 +14,85 @@ import (
 )
 
 const (
-	// MaxData is how many bytes a register holds at most: an item of DynamoDB has
-	// 400 KB, its key and other attributes included.
+	// MaxData is the maximum size of a register's data in bytes. It leaves room for the key and
+	// other attributes in a 400 KB DynamoDB item.
 	MaxData = 399 << 10
-	// MaxKey is how many bytes a key has at most.
+	// MaxKey is the maximum length of a key in bytes.
 	MaxKey = 512
 )
 
-// Version counts the writes of a register: the first makes it 1, each other one
-// more. 0: there is no such register.
+// Version is the number of writes to a register. Zero means that the register does not exist.
 type Version uint64
 
-// Nonce tells one write from every other. It is drawn at random for one
-// CompareAndSwap and its repeats.
+// Nonce is a random ID for one write. Retries of the write use the same nonce.
 type Nonce [16]byte
 
-// NewNonce draws one.
+// NewNonce returns a random nonce.
 func NewNonce() (n Nonce) {
 	rand.Read(n[:])
 	return n
 }
 
-// String is 32 hexadecimal digits.
+// String returns the nonce as 32 hexadecimal digits.
 func (n Nonce) String() string { return hex.EncodeToString(n[:]) }
 
-// Register is what a register holds.
+// Register is the state of one register.
 type Register struct {
 	Version Version
-	Nonce   Nonce  // of the write that made it so
-	Data    []byte // not to be written to
+	Nonce   Nonce  // identifies the last write
+	Data    []byte // must not be modified
 }
 
-// Write is what a register is to hold.
+// Write is the new content of a register.
 type Write struct {
 	Nonce Nonce
-	Data  []byte // UTF-8 text, at most MaxData; not kept by the store
-	By    string // who writes, for people only: a store may leave it out or cut it
+	Data  []byte // UTF-8, at most MaxData bytes; the store must not retain the slice
+	By    string // the writer's name, informational; a store may omit or truncate it
 }
 
-// Store keeps registers by their keys: 1 to MaxKey bytes of UTF-8 text. It is safe
-// for concurrent use, and linearizable: a Load that begins after a write was
-// answered sees it, or a later one. Registers are never deleted, nor set back to
-// older contents.
+// Store holds registers by key. A key is 1 to MaxKey bytes of UTF-8. Implementations must be safe
+// for concurrent use and linearizable: a Load that starts after a write was acknowledged sees that
+// write or a later one. Registers must never be deleted or rolled back.
 //
-// A call whose ctx has ended before it began does nothing, and fails with ErrUnreachable.
+// A call whose context is already done has no effect and returns ErrUnreachable.
 type Store interface {
-	// Load returns what a register holds; one that was never written has version 0.
-	// Errors: ErrUnreachable.
+	// Load reads a register. One that was never written has version 0. Errors match ErrUnreachable.
 	Load(ctx context.Context, key string) (Register, error)
-	// CompareAndSwap writes a register that holds version from, which makes its
-	// version from+1. To repeat a write is to call again with the same arguments.
+	// CompareAndSwap writes the register if its version is from, and sets the version to from+1. To
+	// retry a write, call it again with the same arguments.
 	//
-	// nil: it is written, by this call or by one that it repeats. *ConflictError:
-	// certainly it was not, and will not be, by this call. ErrUnknown: it may have
-	// been, or may yet be, also long after the call has returned. Any other error,
-	// such as ErrUnreachable, ErrTooLarge and ErrInvalid: certainly it was not, and
-	// will not be. When ctx ends first, the error matches ErrUnknown or ErrUnreachable.
+	// It returns nil if this call or an earlier try applied the write. ErrUnknown means that the
+	// write may have been applied, or may still be applied long after the call returns. Any other
+	// error (*ConflictError, ErrUnreachable, ErrTooLarge, ErrInvalid) means that this call did not
+	// apply it and never will. If ctx ends first, the error matches ErrUnknown or ErrUnreachable.
 	CompareAndSwap(ctx context.Context, key string, from Version, w Write) error
 }
 
 var (
-	// ErrConflict: the register held another version. See *ConflictError.
-	ErrConflict = errors.New("the register holds another version")
-	// ErrUnknown: nobody knows whether a write took effect, or will. See *UnknownError.
-	ErrUnknown = errors.New("the outcome of the write is unknown")
-	// ErrUnreachable: the store did not answer, or would not, or not with a register;
-	// nothing was changed.
-	ErrUnreachable = errors.New("the arbiter gives no usable answer")
-	// ErrNotRegister: what the store has under a key is no register: something else has
-	// written it. It comes with ErrUnreachable, or with ErrUnknown.
+	// ErrConflict means that the register had a different version. See ConflictError.
+	ErrConflict = errors.New("register version conflict")
+	// ErrUnknown means that a write may or may not take effect. See UnknownError.
+	ErrUnknown = errors.New("outcome unknown")
+	// ErrUnreachable means that the store did not respond, rejected the request or returned invalid
+	// data. Nothing was changed.
+	ErrUnreachable = errors.New("arbiter unavailable")
+	// ErrNotRegister means that another program wrote the data under a key. The error also matches
+	// ErrUnreachable or ErrUnknown.
 	ErrNotRegister = errors.New("not a register")
-	// ErrTooLarge: the data exceed MaxData.
-	ErrTooLarge = errors.New("too large for a register")
-	// ErrInvalid: no register can have this key, or hold this.
-	ErrInvalid = errors.New("not for a register")
-	// ErrRolledBack: a register holds an older version than the caller has seen, which
-	// no write can bring about: it was deleted, or restored from a backup.
-	ErrRolledBack = errors.New("the register was set back")
+	// ErrTooLarge means that the data exceeds MaxData.
+	ErrTooLarge = errors.New("register data too large")
+	// ErrInvalid means that the key or the data is malformed.
+	ErrInvalid = errors.New("invalid register")
+	// ErrRolledBack means that a register's version is older than one the caller has seen. No write
+	// can cause this: the register was deleted or restored from a backup.
+	ErrRolledBack = errors.New("rolled back")
 )
 
-// ConflictError tells what a register held instead. It matches ErrConflict, and
-// ErrRolledBack if that is an older version than the one asked for.
+// ConflictError reports the register's state when a CompareAndSwap failed. It matches ErrConflict,
+// and also ErrRolledBack if the version found is older than the expected one.
 type ConflictError struct {
 	Key   string
-	From  Version // that was asked for
+	From  Version // the expected version
 	Found Register
 }
 
@@ -105,7 +100,7 @@ func (e *ConflictError) Error() string {
 	if e.Found.Version < e.From {
 		return RolledBack(e.Key, e.From, e.Found.Version).Error()
 	}
-	return fmt.Sprintf("register %s holds version %d, not %d", e.Key, e.Found.Version, e.From)
+	return fmt.Sprintf("register %s has version %d, expected %d", e.Key, e.Found.Version, e.From)
 }
 
 // Is matches ErrConflict and ErrRolledBack.
@@ -113,31 +108,29 @@ func (e *ConflictError) Is(target error) bool {
 	return target == ErrConflict || target == ErrRolledBack && e.Found.Version < e.From
 }
 
-// RolledBack returns an error that matches ErrRolledBack and says what was expected, and
-// what was found.
+// RolledBack returns an error that matches ErrRolledBack and names both versions.
 func RolledBack(key string, seen, found Version) error {
-	return fmt.Errorf("register %s: %w: it holds version %d, and has held %d: was it deleted, or its table restored from a backup?",
+	return fmt.Errorf("register %s was %w to version %d from %d; check whether it was deleted or restored from a backup",
 		key, ErrRolledBack, found, seen)
 }
 
-// UnknownError says why the outcome of a write is unknown. It matches ErrUnknown.
+// UnknownError reports why the outcome of a write is unknown. It matches ErrUnknown.
 type UnknownError struct {
 	Key string
-	// Found is what the register was seen to hold after the write was sent, if
-	// anything was (Version 0: nothing). A version beyond from+1 says that the write
-	// has no more effect to come, and nothing about whether it had one.
+	// Found is the state observed after the write was sent, or zero if none was. A version above
+	// from+1 means that the write can no longer take effect, although it may already have.
 	Found Register
 	Err   error
 }
 
 func (e *UnknownError) Error() string {
-	return fmt.Sprintf("write of register %s: %v: %v", e.Key, ErrUnknown, e.Err)
+	return fmt.Sprintf("write to register %s: %v: %v", e.Key, ErrUnknown, e.Err)
 }
 
 // Is matches ErrUnknown.
 func (e *UnknownError) Is(target error) bool { return target == ErrUnknown }
 
-// Unwrap is the error of the newest try.
+// Unwrap returns the error of the last try.
 func (e *UnknownError) Unwrap() error { return e.Err }
 
 // Unreachable returns an error that matches ErrUnreachable and err.
@@ -145,20 +138,19 @@ func Unreachable(key string, err error) error {
 	return fmt.Errorf("register %s: %w: %w", key, ErrUnreachable, err)
 }
 
-// ContextErr says why ctx has ended; nil: it has not. The error matches the cause. Whoever
-// bounds a call names the bound by a cause: see context.WithTimeoutCause.
+// ContextErr returns the cause of ctx's end, or nil if ctx is not done. It wraps the two standard
+// context errors in plainer messages. Use context.WithTimeoutCause to name a specific timeout.
 func ContextErr(ctx context.Context) error {
 	switch cause := context.Cause(ctx); cause {
 	case context.Canceled:
-		return &contextError{"the caller has given up", cause}
+		return &contextError{"request canceled", cause}
 	case context.DeadlineExceeded:
-		return &contextError{"no answer within the caller's time", cause}
+		return &contextError{"timed out waiting for a response", cause}
 	default:
 		return cause
 	}
 }
 
-// contextError is the end of a context that does not say why, in words.
 type contextError struct {
 	text  string
 	cause error
@@ -167,35 +159,28 @@ type contextError struct {
 func (e *contextError) Error() string { return e.text }
 func (e *contextError) Unwrap() error { return e.cause }
 
-// Validate returns an error if there can be no register with this key and data: it
-// matches ErrTooLarge or ErrInvalid.
+// Validate checks a register's key and data. Errors match ErrTooLarge or ErrInvalid.
 func Validate(key string, data []byte) error {
 	switch {
 	case key == "":
-		return fmt.Errorf("%w: its key is empty", ErrInvalid)
+		return fmt.Errorf("%w: key is empty", ErrInvalid)
 	case len(key) > MaxKey:
-		return fmt.Errorf("%w: its key, %.40q…, has %d bytes, at most %d", ErrInvalid, key, len(key), MaxKey)
+		return fmt.Errorf("%w: key %.40q… is %d bytes (limit %d)", ErrInvalid, key, len(key), MaxKey)
 	case !utf8.ValidString(key):
-		return fmt.Errorf("%w: its key, %q, is not UTF-8 text", ErrInvalid, key)
+		return fmt.Errorf("%w: key %q is not UTF-8", ErrInvalid, key)
 	case !utf8.Valid(data):
-		return fmt.Errorf("register %s: %w: the data are not UTF-8 text", key, ErrInvalid)
-	}
-	return checkSize(key, data)
-}
-
-// checkSize returns an error that matches ErrTooLarge if the data do not fit.
-func checkSize(key string, data []byte) error {
-	if len(data) > MaxData {
-		return fmt.Errorf("register %s: %w: %d bytes, at most %d", key, ErrTooLarge, len(data), MaxData)
+		return fmt.Errorf("write to %s: %w: data is not UTF-8", key, ErrInvalid)
+	case len(data) > MaxData:
+		return fmt.Errorf("write to %s: %w: %d bytes (limit %d)", key, ErrTooLarge, len(data), MaxData)
 	}
 	return nil
 }
 
-// Health is how a store has answered lately, for people and dashboards.
+// Health summarizes a store's recent calls for status output and metrics.
 type Health struct {
 	Store     string // such as "DynamoDB table coordd in eu-central-1"
-	Reachable bool   // the newest call was answered
+	Reachable bool   // whether the last call succeeded
 	RoundTrip time.Duration
-	Errors    uint64 // calls without an answer, since the start
-	Err       error  // the newest of them, while the store is not reachable
+	Errors    uint64 // total number of failed calls
+	Err       error  // the last error; nil while the store is reachable
 }

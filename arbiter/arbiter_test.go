@@ -10,12 +10,11 @@ import (
 	"github.com/coordd/coordd/arbiter/arbitertest"
 )
 
-func TestMemory(t *testing.T) {
+func TestMemoryConformance(t *testing.T) {
 	arbitertest.Run(t, func(*testing.T) arbiter.Store { return arbiter.NewMemory() })
 }
 
-// Each error matches its own sentinel and no other.
-func TestErrors(t *testing.T) {
+func TestErrorsMatchOnlyTheirSentinels(t *testing.T) {
 	sentinels := []error{
 		arbiter.ErrConflict, arbiter.ErrUnknown, arbiter.ErrUnreachable,
 		arbiter.ErrTooLarge, arbiter.ErrInvalid, arbiter.ErrRolledBack,
@@ -25,19 +24,19 @@ func TestErrors(t *testing.T) {
 		want []error
 		text string
 	}{
-		{&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 4}}, []error{arbiter.ErrConflict}, "register R holds version 4, not 3"},
-		{&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 2}}, []error{arbiter.ErrConflict, arbiter.ErrRolledBack}, "it holds version 2, and has held 3"},
-		{arbiter.RolledBack("R", 9, 0), []error{arbiter.ErrRolledBack}, "it holds version 0, and has held 9"},
-		{&arbiter.UnknownError{Key: "R", Err: errors.New("no answer")}, []error{arbiter.ErrUnknown}, "write of register R: the outcome of the write is unknown: no answer"},
-		{arbiter.Unreachable("R", errors.New("refused")), []error{arbiter.ErrUnreachable}, "register R: the arbiter gives no usable answer: refused"},
-		{arbiter.Validate("R", make([]byte, arbiter.MaxData+1)), []error{arbiter.ErrTooLarge}, "408577 bytes, at most 408576"},
+		{&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 4}}, []error{arbiter.ErrConflict}, "register R has version 4, expected 3"},
+		{&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 2}}, []error{arbiter.ErrConflict, arbiter.ErrRolledBack}, "rolled back to version 2 from 3"},
+		{arbiter.RolledBack("R", 9, 0), []error{arbiter.ErrRolledBack}, "rolled back to version 0 from 9"},
+		{&arbiter.UnknownError{Key: "R", Err: errors.New("no response")}, []error{arbiter.ErrUnknown}, "write to register R: outcome unknown: no response"},
+		{arbiter.Unreachable("R", errors.New("refused")), []error{arbiter.ErrUnreachable}, "register R: arbiter unavailable: refused"},
+		{arbiter.Validate("R", make([]byte, arbiter.MaxData+1)), []error{arbiter.ErrTooLarge}, "408577 bytes (limit 408576)"},
 		{arbiter.Validate("R", []byte("\xff")), []error{arbiter.ErrInvalid}, "not UTF-8"},
 		{arbiter.Validate("", nil), []error{arbiter.ErrInvalid}, "empty"},
-		{arbiter.Validate(strings.Repeat("k", 513), nil), []error{arbiter.ErrInvalid}, "513 bytes, at most 512"},
+		{arbiter.Validate(strings.Repeat("k", 513), nil), []error{arbiter.ErrInvalid}, "513 bytes (limit 512)"},
 		{arbiter.Validate("\xff", nil), []error{arbiter.ErrInvalid}, "not UTF-8"},
 	} {
 		if !strings.Contains(tt.err.Error(), tt.text) {
-			t.Errorf("got %q, want %q in it", tt.err, tt.text)
+			t.Errorf("got %q, want it to contain %q", tt.err, tt.text)
 		}
 		for _, sentinel := range sentinels {
 			want := false
@@ -54,20 +53,19 @@ func TestErrors(t *testing.T) {
 	}
 }
 
-// A context that does not say why it has ended is not told of in Go's words.
-func TestEnded(t *testing.T) {
-	named := errors.New("no answer within 2s")
+func TestContextErrRewordsStandardErrors(t *testing.T) {
+	named := errors.New("timed out after 2s")
 	for _, tt := range []struct {
 		cause, want error
 		text        string
 	}{
-		{context.DeadlineExceeded, context.DeadlineExceeded, "no answer within the caller's time"},
-		{context.Canceled, context.Canceled, "the caller has given up"},
-		{named, named, "no answer within 2s"},
+		{context.DeadlineExceeded, context.DeadlineExceeded, "timed out waiting for a response"},
+		{context.Canceled, context.Canceled, "request canceled"},
+		{named, named, "timed out after 2s"},
 	} {
 		ctx, cancel := context.WithCancelCause(t.Context())
 		if err := arbiter.ContextErr(ctx); err != nil {
-			t.Errorf("it has not ended: got %v", err)
+			t.Errorf("active context: got %v, want nil", err)
 		}
 		cancel(tt.cause)
 		if err := arbiter.ContextErr(ctx); !errors.Is(err, tt.want) || err.Error() != tt.text {
@@ -76,7 +74,7 @@ func TestEnded(t *testing.T) {
 	}
 }
 
-func TestNewNonce(t *testing.T) {
+func TestNoncesAreUnique(t *testing.T) {
 	a, b := arbiter.NewNonce(), arbiter.NewNonce()
 	if a == b || a == (arbiter.Nonce{}) {
 		t.Errorf("got nonces %v and %v", a, b)

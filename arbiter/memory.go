@@ -6,8 +6,7 @@ import (
 	"sync"
 )
 
-// Memory is a Store in this process's memory, for development and tests: it goes
-// with the process.
+// Memory is an in-memory Store for development and tests.
 type Memory struct {
 	mu        sync.Mutex // guards registers
 	registers map[string]Register
@@ -15,7 +14,7 @@ type Memory struct {
 
 var _ Store = (*Memory)(nil)
 
-// NewMemory returns a store without registers.
+// NewMemory returns an empty store.
 func NewMemory() *Memory { return &Memory{registers: map[string]Register{}} }
 
 // Load implements Store.
@@ -41,7 +40,7 @@ func (m *Memory) CompareAndSwap(ctx context.Context, key string, from Version, w
 	found := m.registers[key]
 	if found.Version != from {
 		if found.Version == from+1 && found.Nonce == w.Nonce {
-			return nil // a repeat
+			return nil // a retry of the last write
 		}
 		return &ConflictError{Key: key, From: from, Found: found}
 	}

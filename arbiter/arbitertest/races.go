@@ -16,8 +16,8 @@ const (
 	rounds  = 25
 )
 
-// each runs f n times at once and joins the errors.
-func each(n int, f func(i int) error) error {
+// concurrently runs f in n goroutines and joins the errors.
+func concurrently(n int, f func(i int) error) error {
 	errs := make([]error, n)
 	var wg sync.WaitGroup
 	for i := range n {
@@ -27,15 +27,15 @@ func each(n int, f func(i int) error) error {
 	return errors.Join(errs...)
 }
 
-// In each round all writers begin at the version that the one before has left.
-func race(ctx context.Context, s arbiter.Store) error {
-	key := freshKey()
+// In each round, all writers race from the same version.
+func checkRace(ctx context.Context, s arbiter.Store) error {
+	key := uniqueKey()
 	for from := range arbiter.Version(rounds) {
 		writes, results := make([]arbiter.Write, writers), make([]error, writers)
 		for i := range writes {
-			writes[i] = text(fmt.Sprintf("writer %d", i))
+			writes[i] = newWrite(fmt.Sprintf("writer %d", i))
 		}
-		_ = each(writers, func(i int) error {
+		_ = concurrently(writers, func(i int) error {
 			results[i] = s.CompareAndSwap(ctx, key, from, writes[i])
 			return nil
 		})
@@ -43,47 +43,46 @@ func race(ctx context.Context, s arbiter.Store) error {
 		for i, err := range results {
 			switch {
 			case err == nil && winner >= 0:
-				return fmt.Errorf("round %d: writers %d and %d have won", from, winner, i)
+				return fmt.Errorf("round %d: writers %d and %d both won", from, winner, i)
 			case err == nil:
 				winner = i
 			}
 		}
 		if winner < 0 {
-			return fmt.Errorf("round %d: nobody has won: %w", from, errors.Join(results...))
+			return fmt.Errorf("round %d: no writer won: %w", from, errors.Join(results...))
 		}
 		for i, err := range results {
 			if err == nil {
 				continue
 			}
-			c, err := lost(err)
+			c, err := asConflict(err)
 			if err != nil {
 				return fmt.Errorf("round %d, writer %d: %w", from, i, err)
 			}
-			if err := same("conflict", c.Found, from+1, writes[winner]); err != nil {
+			if err := expectRegister("conflict", c.Found, from+1, writes[winner]); err != nil {
 				return fmt.Errorf("round %d, writer %d: %w", from, i, err)
 			}
 		}
-		if err := holds(ctx, s, key, from+1, writes[winner]); err != nil {
+		if err := expectStored(ctx, s, key, from+1, writes[winner]); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// Writers and readers share a register. A call that begins after an answer was read
-// must not show a version below it, whoever made the calls.
-func linearizable(ctx context.Context, s arbiter.Store) error {
-	o := &onlookers{store: s, key: freshKey()}
-	var turns atomic.Int32
-	turns.Store(writers * rounds)
-	return each(writers+readers, func(i int) error {
-		for turns.Load() > 0 {
-			r, err := o.look(ctx)
-			if err == nil && i < writers && turns.Add(-1) >= 0 {
+// Once any goroutine has seen a version, no call that starts later may return a lower one.
+func checkLinearizable(ctx context.Context, s arbiter.Store) error {
+	o := &observer{store: s, key: uniqueKey()}
+	var remaining atomic.Int32
+	remaining.Store(writers * rounds)
+	return concurrently(writers+readers, func(i int) error {
+		for remaining.Load() > 0 {
+			r, err := o.load(ctx)
+			if err == nil && i < writers && remaining.Add(-1) >= 0 {
 				err = o.write(ctx, r.Version)
 			}
 			if err != nil {
-				turns.Store(0)
+				remaining.Store(0)
 				return err
 			}
 		}
@@ -91,54 +90,52 @@ func linearizable(ctx context.Context, s arbiter.Store) error {
 	})
 }
 
-// onlookers are all who use one register and compare what they see.
-type onlookers struct {
-	store arbiter.Store
-	key   string
-	shown atomic.Uint64 // the greatest version that an answer has shown
-	by    sync.Map      // the nonces of answered writes, by version
+// observer tracks what all goroutines have seen of one register.
+type observer struct {
+	store   arbiter.Store
+	key     string
+	highest atomic.Uint64 // highest version in any response
+	nonces  sync.Map      // nonces of acknowledged writes, by version
 }
 
-func (o *onlookers) see(v arbiter.Version) {
-	for old := o.shown.Load(); old < uint64(v) && !o.shown.CompareAndSwap(old, uint64(v)); old = o.shown.Load() {
+func (o *observer) observe(v arbiter.Version) {
+	for old := o.highest.Load(); old < uint64(v) && !o.highest.CompareAndSwap(old, uint64(v)); old = o.highest.Load() {
 	}
 }
 
-// look loads the register.
-func (o *onlookers) look(ctx context.Context) (arbiter.Register, error) {
-	floor := arbiter.Version(o.shown.Load())
+func (o *observer) load(ctx context.Context) (arbiter.Register, error) {
+	floor := arbiter.Version(o.highest.Load())
 	r, err := o.store.Load(ctx, o.key)
 	if err != nil {
 		return r, err
 	}
 	if r.Version < floor {
-		return r, fmt.Errorf("a load begun after version %d was shown got version %d", floor, r.Version)
+		return r, fmt.Errorf("load started after version %d was seen, but returned version %d", floor, r.Version)
 	}
-	if nonce, ok := o.by.Load(r.Version); ok && nonce != r.Nonce {
-		return r, fmt.Errorf("version %d: loaded nonce %v, but the write of nonce %v was answered", r.Version, r.Nonce, nonce)
+	if nonce, ok := o.nonces.Load(r.Version); ok && nonce != r.Nonce {
+		return r, fmt.Errorf("version %d: loaded nonce %v, but the acknowledged write had nonce %v", r.Version, r.Nonce, nonce)
 	}
-	o.see(r.Version)
+	o.observe(r.Version)
 	return r, nil
 }
 
-// write tries to write the register from a version that was seen.
-func (o *onlookers) write(ctx context.Context, from arbiter.Version) error {
-	w := text(fmt.Sprintf("version %d", from+1))
+func (o *observer) write(ctx context.Context, from arbiter.Version) error {
+	w := newWrite(fmt.Sprintf("version %d", from+1))
 	err := o.store.CompareAndSwap(ctx, o.key, from, w)
 	if err == nil {
-		if other, twice := o.by.LoadOrStore(from+1, w.Nonce); twice {
-			return fmt.Errorf("version %d: the writes of nonces %v and %v have both won", from+1, w.Nonce, other)
+		if other, twice := o.nonces.LoadOrStore(from+1, w.Nonce); twice {
+			return fmt.Errorf("version %d: writes with nonces %v and %v both succeeded", from+1, w.Nonce, other)
 		}
-		o.see(from + 1)
+		o.observe(from + 1)
 		return nil
 	}
-	c, err := lost(err)
+	c, err := asConflict(err)
 	if err != nil {
 		return err
 	}
 	if c.Found.Version <= from {
 		return fmt.Errorf("conflict from version %d: found version %d", from, c.Found.Version)
 	}
-	o.see(c.Found.Version)
+	o.observe(c.Found.Version)
 	return nil
 }

@@ -10,63 +10,63 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-func absent(ctx context.Context, s arbiter.Store) error {
-	key := freshKey()
-	if err := holds(ctx, s, key, 0, arbiter.Write{}); err != nil {
+func checkMissing(ctx context.Context, s arbiter.Store) error {
+	key := uniqueKey()
+	if err := expectStored(ctx, s, key, 0, arbiter.Write{}); err != nil {
 		return err
 	}
-	c, err := lost(s.CompareAndSwap(ctx, key, 1, text("from nothing")))
+	c, err := asConflict(s.CompareAndSwap(ctx, key, 1, newWrite("data")))
 	if err != nil {
 		return fmt.Errorf("compare and swap of an absent register from version 1: %w", err)
 	}
-	if err := same("conflict", c.Found, 0, arbiter.Write{}); err != nil {
+	if err := expectRegister("conflict", c.Found, 0, arbiter.Write{}); err != nil {
 		return err
 	}
 	if !errors.Is(c, arbiter.ErrRolledBack) {
-		return fmt.Errorf("a version below the one asked for: %v does not match ErrSetBack", c)
+		return fmt.Errorf("version lower than expected: %v does not match ErrRolledBack", c)
 	}
-	return holds(ctx, s, key, 0, arbiter.Write{})
+	return expectStored(ctx, s, key, 0, arbiter.Write{})
 }
 
-func versions(ctx context.Context, s arbiter.Store) error {
-	key := freshKey()
+func checkVersions(ctx context.Context, s arbiter.Store) error {
+	key := uniqueKey()
 	for v := arbiter.Version(1); v <= 12; v++ {
-		w := text(fmt.Sprintf(`{"write":%d}`, v))
+		w := newWrite(fmt.Sprintf(`{"write":%d}`, v))
 		if err := write(ctx, s, key, v-1, w); err != nil {
 			return err
 		}
-		if err := holds(ctx, s, key, v, w); err != nil {
+		if err := expectStored(ctx, s, key, v, w); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func conflict(ctx context.Context, s arbiter.Store) error {
-	key := freshKey()
-	first, second := text("first"), text("second")
+func checkConflict(ctx context.Context, s arbiter.Store) error {
+	key := uniqueKey()
+	first, second := newWrite("first"), newWrite("second")
 	if err := write(ctx, s, key, 0, first, second); err != nil {
 		return err
 	}
 	for _, from := range []arbiter.Version{0, 1, 3, 1 << 40} {
-		c, err := lost(s.CompareAndSwap(ctx, key, from, text("third")))
+		c, err := asConflict(s.CompareAndSwap(ctx, key, from, newWrite("third")))
 		if err != nil {
-			return fmt.Errorf("compare and swap from version %d of a register that holds 2: %w", from, err)
+			return fmt.Errorf("compare and swap from version %d of a register at version 2: %w", from, err)
 		}
 		if c.Key != key || c.From != from {
 			return fmt.Errorf("conflict: got key %s, from %d, want %s, %d", c.Key, c.From, key, from)
 		}
-		if err := same("conflict", c.Found, 2, second); err != nil {
+		if err := expectRegister("conflict", c.Found, 2, second); err != nil {
 			return err
 		}
 		if got, want := errors.Is(c, arbiter.ErrRolledBack), from > 2; got != want {
-			return fmt.Errorf("from version %d: %v matches ErrSetBack: got %v, want %v", from, c, got, want)
+			return fmt.Errorf("from version %d: %v matches ErrRolledBack: got %v, want %v", from, c, got, want)
 		}
 	}
-	return holds(ctx, s, key, 2, second)
+	return expectStored(ctx, s, key, 2, second)
 }
 
-func contents(ctx context.Context, s arbiter.Store) error {
+func checkContents(ctx context.Context, s arbiter.Store) error {
 	for _, data := range []string{
 		"",
 		"{}",
@@ -74,55 +74,55 @@ func contents(ctx context.Context, s arbiter.Store) error {
 		" leading and trailing \n",
 		strings.Repeat("x", arbiter.MaxData),
 	} {
-		key := freshKey()
+		key := uniqueKey()
 		key += strings.Repeat("k", arbiter.MaxKey-len(key))
-		w := text(data)
+		w := newWrite(data)
 		w.By = strings.Repeat("ü", 4096)
 		if err := write(ctx, s, key, 0, w); err != nil {
 			return fmt.Errorf("%d bytes of data: %w", len(data), err)
 		}
-		if err := holds(ctx, s, key, 1, w); err != nil {
+		if err := expectStored(ctx, s, key, 1, w); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func buffer(ctx context.Context, s arbiter.Store) error {
-	key := freshKey()
-	w := text("before")
+func checkBuffer(ctx context.Context, s arbiter.Store) error {
+	key := uniqueKey()
+	w := newWrite("before")
 	if err := write(ctx, s, key, 0, w); err != nil {
 		return err
 	}
 	want := arbiter.Write{Nonce: w.Nonce, Data: bytes.Clone(w.Data)}
 	copy(w.Data, "after!")
-	return holds(ctx, s, key, 1, want)
+	return expectStored(ctx, s, key, 1, want)
 }
 
-func repeat(ctx context.Context, s arbiter.Store) error {
-	key := freshKey()
+func checkRetry(ctx context.Context, s arbiter.Store) error {
+	key := uniqueKey()
 	for v := range arbiter.Version(3) {
-		w := text(fmt.Sprintf("write %d", v+1))
+		w := newWrite(fmt.Sprintf("write %d", v+1))
 		for range 3 {
 			if err := s.CompareAndSwap(ctx, key, v, w); err != nil {
-				return fmt.Errorf("write %d, or its repeat: %w", v+1, err)
+				return fmt.Errorf("write %d or its retry: %w", v+1, err)
 			}
 		}
-		if err := holds(ctx, s, key, v+1, w); err != nil {
+		if err := expectStored(ctx, s, key, v+1, w); err != nil {
 			return err
 		}
-		if _, err := lost(s.CompareAndSwap(ctx, key, v, text("another's"))); err != nil {
+		if _, err := asConflict(s.CompareAndSwap(ctx, key, v, newWrite("other"))); err != nil {
 			return fmt.Errorf("another write from the same version: %w", err)
 		}
 	}
 	return nil
 }
 
-// The repeat is a call of its own, so a store may say that it has certainly not
-// written; that it has, it cannot know.
-func overwritten(ctx context.Context, s arbiter.Store) error {
-	key := freshKey()
-	mine, other := text("mine"), text("other")
+// The store cannot know whether the first try succeeded, so it must not report success. It may
+// report a conflict, because the retry is a separate call.
+func checkOverwritten(ctx context.Context, s arbiter.Store) error {
+	key := uniqueKey()
+	mine, other := newWrite("mine"), newWrite("other")
 	if err := write(ctx, s, key, 0, mine, other); err != nil {
 		return err
 	}
@@ -131,67 +131,67 @@ func overwritten(ctx context.Context, s arbiter.Store) error {
 	if u, ok := errors.AsType[*arbiter.UnknownError](err); ok {
 		found = u.Found
 	} else {
-		c, err := lost(err)
+		c, err := asConflict(err)
 		if err != nil {
-			return fmt.Errorf("repeat of a write that was overwritten: %w", err)
+			return fmt.Errorf("retry of an overwritten write: %w", err)
 		}
 		found = c.Found
 	}
-	if err := same("repeat", found, 2, other); err != nil {
+	if err := expectRegister("repeat", found, 2, other); err != nil {
 		return err
 	}
-	return holds(ctx, s, key, 2, other)
+	return expectStored(ctx, s, key, 2, other)
 }
 
-func refused(ctx context.Context, s arbiter.Store) error {
-	key := freshKey()
-	kept := text("kept")
+func checkInvalid(ctx context.Context, s arbiter.Store) error {
+	key := uniqueKey()
+	kept := newWrite("kept")
 	if err := write(ctx, s, key, 0, kept); err != nil {
 		return err
 	}
 	for _, tt := range []struct {
-		what, key, data string
+		name, key, data string
 		want            error
 	}{
-		{"too many bytes", key, strings.Repeat("x", arbiter.MaxData+1), arbiter.ErrTooLarge},
-		{"no text", key, "\xff\xfe", arbiter.ErrInvalid},
-		{"an empty key", "", "x", arbiter.ErrInvalid},
-		{"a key too long", strings.Repeat("k", arbiter.MaxKey+1), "x", arbiter.ErrInvalid},
-		{"a key that is no text", "\xff", "x", arbiter.ErrInvalid},
+		{"oversized data", key, strings.Repeat("x", arbiter.MaxData+1), arbiter.ErrTooLarge},
+		{"non-UTF-8 data", key, "\xff\xfe", arbiter.ErrInvalid},
+		{"empty key", "", "x", arbiter.ErrInvalid},
+		{"oversized key", strings.Repeat("k", arbiter.MaxKey+1), "x", arbiter.ErrInvalid},
+		{"non-UTF-8 key", "\xff", "x", arbiter.ErrInvalid},
 	} {
-		err := s.CompareAndSwap(ctx, tt.key, 1, text(tt.data))
+		err := s.CompareAndSwap(ctx, tt.key, 1, newWrite(tt.data))
 		if !errors.Is(err, tt.want) || errors.Is(err, arbiter.ErrUnknown) {
-			return fmt.Errorf("%s: got %v, want %v", tt.what, err, tt.want)
+			return fmt.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
 		}
 	}
-	return holds(ctx, s, key, 1, kept)
+	return expectStored(ctx, s, key, 1, kept)
 }
 
-func ended(ctx context.Context, s arbiter.Store) error {
-	key := freshKey()
-	kept := text("kept")
+func checkCanceled(ctx context.Context, s arbiter.Store) error {
+	key := uniqueKey()
+	kept := newWrite("kept")
 	if err := write(ctx, s, key, 0, kept); err != nil {
 		return err
 	}
-	cause := errors.New("the caller has left")
-	over, cancel := context.WithCancelCause(ctx)
+	cause := errors.New("canceled by the test")
+	canceled, cancel := context.WithCancelCause(ctx)
 	cancel(cause)
-	if _, err := s.Load(over, key); !errors.Is(err, arbiter.ErrUnreachable) || !errors.Is(err, cause) {
+	if _, err := s.Load(canceled, key); !errors.Is(err, arbiter.ErrUnreachable) || !errors.Is(err, cause) {
 		return fmt.Errorf("load: got %v, want ErrUnreachable and the cause, %v", err, cause)
 	}
-	err := s.CompareAndSwap(over, key, 1, text("too late"))
+	err := s.CompareAndSwap(canceled, key, 1, newWrite("too late"))
 	if !errors.Is(err, arbiter.ErrUnreachable) || !errors.Is(err, cause) || errors.Is(err, arbiter.ErrUnknown) {
 		return fmt.Errorf("compare and swap: got %v, want ErrUnreachable and the cause, %v", err, cause)
 	}
-	return holds(ctx, s, key, 1, kept)
+	return expectStored(ctx, s, key, 1, kept)
 }
 
-func independent(ctx context.Context, s arbiter.Store) error {
-	base := freshKey()
+func checkIndependent(ctx context.Context, s arbiter.Store) error {
+	base := uniqueKey()
 	keys := []string{base, base + "/", base + "/1", base + "/2", strings.ToLower(base), base + " ", base + "ü"}
 	writes := make([]arbiter.Write, len(keys))
 	for i, key := range keys {
-		writes[i] = text("contents of " + key)
+		writes[i] = newWrite("contents of " + key)
 		for v := range arbiter.Version(i + 1) {
 			writes[i].Nonce = arbiter.NewNonce()
 			if err := write(ctx, s, key, v, writes[i]); err != nil {
@@ -200,7 +200,7 @@ func independent(ctx context.Context, s arbiter.Store) error {
 		}
 	}
 	for i, key := range keys {
-		if err := holds(ctx, s, key, arbiter.Version(i+1), writes[i]); err != nil {
+		if err := expectStored(ctx, s, key, arbiter.Version(i+1), writes[i]); err != nil {
 			return fmt.Errorf("register %q: %w", key, err)
 		}
 	}

@@ -10,60 +10,58 @@ import (
 )
 
 const (
-	// patience is how many calls in a row may bring no answer before the circuit opens.
-	patience = 3
-	// probeEvery is the time from one probe of an open circuit to the next.
-	probeEvery = time.Second
+	// openThreshold is the number of consecutive lost or throttled calls that opens the circuit.
+	openThreshold = 3
+	// probeInterval is the time between calls that an open circuit lets through.
+	probeInterval = time.Second
 )
 
-// circuitState sums up how a store's calls fare.
 type circuitState string
 
 const (
-	stateUnused  circuitState = "untried" // no call has ended
-	stateHealthy circuitState = "healthy" // the last call was answered
-	stateFailing circuitState = "failing" // the last call was not, or was refused
-	stateOpen    circuitState = "silent"  // several in a row were not: calls fail at once, but for one a second
+	stateUnused  circuitState = "unused"  // no call has finished yet
+	stateHealthy circuitState = "healthy" // the last call succeeded
+	stateFailing circuitState = "failing" // the last call failed or was rejected
+	stateOpen    circuitState = "open"    // calls fail immediately, except for one probe per second
 )
 
-// circuitStats tells how a store's calls have fared. The counts begin with the store.
+// circuitStats summarizes all calls since the store was opened.
 type circuitStats struct {
 	State     circuitState
-	RoundTrip time.Duration // of the last try that was answered; 0: none was
-	Failures  int           // calls in a row that were refused or not answered
-	Err       error         // of the last of them; nil: the last call was answered
+	RoundTrip time.Duration // latency of the last try that got a response, or 0
+	Failures  int           // consecutive failed calls
+	Err       error         // error of the last call, or nil
 
-	Calls   uint64 // that have ended, those of Skipped not among them
-	Failed  uint64 // of these, refused or not answered
-	Skipped uint64 // calls that failed at once since the store was silent
+	Calls   uint64 // finished calls, excluding Skipped
+	Failed  uint64 // finished calls that failed
+	Skipped uint64 // calls that the open circuit rejected
 }
 
-// circuit keeps calls from piling up before a store that does not answer: it opens,
-// and lets one call a second through to see whether that is over.
+// circuit is a circuit breaker that keeps calls from piling up on an unresponsive store. It is safe
+// for concurrent use.
 type circuit struct {
 	clock clock.Clock
 	log   *slog.Logger
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	stats   circuitStats
-	silent  int           // calls in a row without an answer
-	probing bool          // a probe is under way
-	next    clock.Instant // when the next may begin
+	misses  int           // consecutive lost or throttled calls
+	probing bool          // a probe is in flight
+	next    clock.Instant // earliest start of the next probe
 }
 
 func newCircuit(c clock.Clock, log *slog.Logger) *circuit {
 	return &circuit{clock: c, log: log, stats: circuitStats{State: stateUnused}}
 }
 
-// Stats is safe for concurrent use.
 func (c *circuit) Stats() circuitStats {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.stats
 }
 
-// begin lets a call through, or returns why not. A call that was let through ends
-// with end or leave, which want to know whether it is a probe.
+// begin admits a call, or returns an error if the circuit is open. The caller must pass probe to
+// end or abandon when the call finishes.
 func (c *circuit) begin() (probe bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -73,14 +71,14 @@ func (c *circuit) begin() (probe bool, err error) {
 	now := c.clock.Now()
 	if c.probing || now.Before(c.next) {
 		c.stats.Skipped++
-		return false, fmt.Errorf("not asked: the last %d calls had no answer, and one is tried each %v; the last: %v", c.silent, probeEvery, c.stats.Err)
+		return false, fmt.Errorf("request not sent after %d consecutive failures (retrying every %v); last error: %v", c.misses, probeInterval, c.stats.Err)
 	}
-	c.probing, c.next = true, now.Add(probeEvery)
+	c.probing, c.next = true, now.Add(probeInterval)
 	return true, nil
 }
 
-// leave ends a call that says nothing about the store.
-func (c *circuit) leave(probe bool) {
+// abandon finishes a call without counting it.
+func (c *circuit) abandon(probe bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if probe {
@@ -88,40 +86,39 @@ func (c *circuit) leave(probe bool) {
 	}
 }
 
-// end takes note of how a call has ended. A refusal is a failure, but an answer too.
-func (c *circuit) end(probe bool, v verdict, err error) {
-	c.leave(probe)
+// end records a call's outcome. A rejection counts as a failure but shows that the store responds.
+func (c *circuit) end(probe bool, v outcome, err error) {
+	c.abandon(probe)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	was := c.stats.State
+	previous := c.stats.State
 	c.stats.Calls++
 	c.stats.Err = err
 	switch v {
-	case answered:
-		c.silent, c.stats.Failures, c.stats.State = 0, 0, stateHealthy
-	case refused:
-		c.silent, c.stats.State = 0, stateFailing
+	case succeeded:
+		c.misses, c.stats.Failures, c.stats.State = 0, 0, stateHealthy
+	case rejected:
+		c.misses, c.stats.State = 0, stateFailing
 	default:
-		c.silent++
+		c.misses++
 		if c.stats.State != stateOpen {
 			c.stats.State = stateFailing
 		}
 	}
-	if v != answered {
+	if v != succeeded {
 		c.stats.Failures++
 		c.stats.Failed++
 	}
 	switch {
-	case c.silent >= patience && was != stateOpen:
-		c.stats.State, c.next = stateOpen, c.clock.Now().Add(probeEvery)
-		c.log.Warn("the arbiter does not answer, and is asked once a second from now on", "calls", c.silent, "error", err)
-	case was == stateOpen && c.stats.State != stateOpen:
-		c.log.Info("the arbiter answers again")
+	case c.misses >= openThreshold && previous != stateOpen:
+		c.stats.State, c.next = stateOpen, c.clock.Now().Add(probeInterval)
+		c.log.Warn("arbiter is not responding; probing once per second", "calls", c.misses, "error", err)
+	case previous == stateOpen && c.stats.State != stateOpen:
+		c.log.Info("arbiter is responding again")
 	}
 }
 
-// measured takes note of a round trip.
-func (c *circuit) measured(d time.Duration) {
+func (c *circuit) recordRoundTrip(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stats.RoundTrip = d

@@ -18,54 +18,53 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// DefaultTimeout bounds a call. It is well below the 2.5 s between two renewals of
-// an authority lease of 10 s. Under a shorter lease the callers' contexts bound it more.
+// DefaultTimeout limits a call. It is well below the 2.5 s renewal interval of the default 10 s
+// authority lease. With a shorter lease, the caller's context sets a tighter limit.
 const DefaultTimeout = 1500 * time.Millisecond
 
-// connections is how many idle ones are kept: a node that serves from the registers
-// has one write in flight for each shard.
-const connections = 64
+// maxIdleConns is high because a node in fallback mode has one write in flight per shard.
+const maxIdleConns = 64
 
-// Config says where the table is. Credentials come from the SDK's ordinary chain:
-// environment, profile, web identity, container, instance.
+// Config locates the table. Credentials come from the SDK's default chain: environment, profile,
+// web identity, container, instance.
 type Config struct {
 	Table    string
-	Endpoint string        // URL of another DynamoDB than the region's; empty: that one
-	Region   string        // empty: from AWS_REGION or the profile
-	Profile  string        // of the shared configuration; empty: AWS_PROFILE, or the default one
-	Timeout  time.Duration // of a call, with its retries, at most; 0: DefaultTimeout
-	Log      *slog.Logger  // nil: silent
-	Clock    clock.Clock   // nil: the system's
+	Endpoint string        // URL that overrides the regional endpoint
+	Region   string        // default: AWS_REGION or the profile's region
+	Profile  string        // shared config profile; default: AWS_PROFILE or "default"
+	Timeout  time.Duration // limit per call, including retries; default: DefaultTimeout
+	Log      *slog.Logger  // default: discard
+	Clock    clock.Clock   // default: the system clock
 }
 
-// Open returns a store. It reads the SDK's configuration and does not ask
-// DynamoDB anything: that the table is there, and is fit, Check tells.
+// Open loads the SDK configuration and returns a store. It sends no request to DynamoDB. Use
+// Store.Check to verify the table.
 func Open(ctx context.Context, c Config) (*Store, error) {
 	return open(ctx, c, nil)
 }
 
-// open is Open. If rt is not nil it takes the place of the network.
+// open is Open with an optional HTTP transport and SDK options, for tests.
 func open(ctx context.Context, c Config, rt http.RoundTripper, more ...func(*config.LoadOptions) error) (*Store, error) {
 	if err := c.complete(); err != nil {
 		return nil, err
 	}
 	sdkConfig, err := config.LoadDefaultConfig(ctx, append(more, c.options)...)
 	if err != nil {
-		return nil, fmt.Errorf("configuration of the AWS SDK: %w", err)
+		return nil, fmt.Errorf("cannot load the AWS configuration: %w", err)
 	}
 	if sdkConfig.Region == "" {
-		return nil, errors.New("no AWS region: give one, or set AWS_REGION, or the region of the profile")
+		return nil, errors.New("no AWS region: specify one, set AWS_REGION or add a region to the profile")
 	}
-	s := &Store{table: c.Table, region: sdkConfig.Region, timeout: c.Timeout, clock: c.Clock, log: c.Log, idle: func() {}}
+	s := &Store{table: c.Table, region: sdkConfig.Region, timeout: c.Timeout, clock: c.Clock, log: c.Log, closeIdle: func() {}}
 	s.circuit = newCircuit(c.Clock, c.Log.With("table", c.Table))
 	if rt == nil {
 		network := c.transport(sdkConfig.HTTPClient)
-		rt, s.idle = network, network.CloseIdleConnections
+		rt, s.closeIdle = network, network.CloseIdleConnections
 	}
 	s.client = sdk.NewFromConfig(sdkConfig, func(o *sdk.Options) {
 		o.Retryer = aws.NopRetryer{}
 		o.RetryMaxAttempts = 0
-		o.HTTPClient = wire{&http.Client{
+		o.HTTPClient = tracingClient{&http.Client{
 			Transport:     rt,
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		}}
@@ -76,19 +75,19 @@ func open(ctx context.Context, c Config, rt http.RoundTripper, more ...func(*con
 	return s, nil
 }
 
-// complete fills in the defaults and checks the rest.
+// complete validates c and fills in the defaults.
 func (c *Config) complete() error {
 	if c.Table == "" {
-		return errors.New("no name of a DynamoDB table")
+		return errors.New("DynamoDB table name is required")
 	}
 	if c.Endpoint != "" {
 		u, err := url.Parse(c.Endpoint)
 		if err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
-			return fmt.Errorf("endpoint %q: want a URL such as http://127.0.0.1:8000", c.Endpoint)
+			return fmt.Errorf("invalid endpoint %q: want a URL such as http://127.0.0.1:8000", c.Endpoint)
 		}
 	}
 	if c.Timeout < 0 {
-		return fmt.Errorf("timeout %v: want more than 0", c.Timeout)
+		return fmt.Errorf("invalid timeout %v: must not be negative", c.Timeout)
 	}
 	if c.Timeout == 0 {
 		c.Timeout = DefaultTimeout
@@ -102,7 +101,6 @@ func (c *Config) complete() error {
 	return nil
 }
 
-// options are for the SDK's own configuration.
 func (c *Config) options(o *config.LoadOptions) error {
 	o.Region = c.Region
 	o.SharedConfigProfile = c.Profile
@@ -112,9 +110,8 @@ func (c *Config) options(o *config.LoadOptions) error {
 	return nil
 }
 
-// transport is the SDK's, with its proxy and its certificates, but for HTTP/1.1
-// only: there a try that has no answer takes its connection with it, while the streams
-// of HTTP/2 would go on sharing a dead one.
+// transport returns the SDK's transport, with its proxy and certificates, restricted to HTTP/1.1. A
+// try that times out then closes its connection. HTTP/2 streams would keep sharing a dead one.
 func (c *Config) transport(client any) *http.Transport {
 	buildable, ok := client.(*awshttp.BuildableClient)
 	if !ok {
@@ -125,9 +122,9 @@ func (c *Config) transport(client any) *http.Transport {
 	t := buildable.GetTransport()
 	t.DialContext = dialer.DialContext
 	t.TLSHandshakeTimeout = c.Timeout
-	t.MaxIdleConnsPerHost = connections
+	t.MaxIdleConnsPerHost = maxIdleConns
 	t.Protocols = new(http.Protocols)
 	t.Protocols.SetHTTP1(true)
-	t.TLSClientConfig.NextProtos = []string{"http/1.1"} // the SDK's offers HTTP/2, as a copy does not forget
+	t.TLSClientConfig.NextProtos = []string{"http/1.1"} // the cloned TLS config still offers HTTP/2
 	return t
 }

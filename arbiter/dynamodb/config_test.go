@@ -15,7 +15,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// withoutAWS hides the AWS configuration of the machine and of whoever runs the tests.
+// withoutAWS hides the host's AWS configuration and returns an empty directory for a new one.
 func withoutAWS(t *testing.T) string {
 	t.Helper()
 	for _, pair := range os.Environ() {
@@ -31,23 +31,23 @@ func withoutAWS(t *testing.T) string {
 	return dir
 }
 
-func TestOpenRefuses(t *testing.T) {
+func TestOpenRejectsInvalidConfig(t *testing.T) {
 	withoutAWS(t)
 	for _, tt := range []struct {
 		name string
 		c    Config
 		want string
 	}{
-		{"no table", Config{Region: "eu-central-1"}, "no name"},
+		{"no table", Config{Region: "eu-central-1"}, "table name is required"},
 		{"no region", Config{Table: "t"}, "no AWS region"},
 		{"an endpoint without scheme", Config{Table: "t", Region: "r", Endpoint: "127.0.0.1:8000"}, "want a URL"},
-		{"an endpoint of files", Config{Table: "t", Region: "r", Endpoint: "file:///tmp"}, "want a URL"},
-		{"a negative timeout", Config{Table: "t", Region: "r", Timeout: -time.Second}, "want more than 0"},
-		{"a profile that is not there", Config{Table: "t", Region: "r", Profile: "nobody"}, "nobody"},
+		{"a file URL", Config{Table: "t", Region: "r", Endpoint: "file:///tmp"}, "want a URL"},
+		{"a negative timeout", Config{Table: "t", Region: "r", Timeout: -time.Second}, "must not be negative"},
+		{"an unknown profile", Config{Table: "t", Region: "r", Profile: "nobody"}, "nobody"},
 	} {
 		s, err := Open(t.Context(), tt.c)
 		if err == nil || !strings.Contains(err.Error(), tt.want) {
-			t.Errorf("%s: got %v, want %q in it", tt.name, err, tt.want)
+			t.Errorf("%s: got %v, want it to contain %q", tt.name, err, tt.want)
 		}
 		if s != nil {
 			s.Close()
@@ -55,7 +55,7 @@ func TestOpenRefuses(t *testing.T) {
 	}
 }
 
-// dynamo is an HTTP server that accepts every write and remembers who has signed.
+// dynamo starts an HTTP server that accepts every write and records the Authorization headers.
 func dynamo(t *testing.T) (url string, signed func() []string) {
 	t.Helper()
 	keys := make(chan string, 16)
@@ -75,9 +75,7 @@ func dynamo(t *testing.T) (url string, signed func() []string) {
 	}
 }
 
-// The ordinary chain of the SDK: a profile with its region, and a role by web
-// identity, whose token the platform keeps in a file.
-func TestCredentials(t *testing.T) {
+func TestCredentialsComeFromDefaultChain(t *testing.T) {
 	t.Run("profile", func(t *testing.T) {
 		dir := withoutAWS(t)
 		put(t, filepath.Join(dir, "config"), "[profile cluster]\nregion = eu-north-1\n")
@@ -110,7 +108,7 @@ func TestCredentials(t *testing.T) {
 			t.Errorf("got %q, want it signed with the role's key", got)
 		}
 	})
-	// No credentials at all: nothing is sent, and that is certain.
+	// Without credentials, no request is sent.
 	t.Run("none", func(t *testing.T) {
 		withoutAWS(t)
 		url, signed := dynamo(t)
@@ -126,10 +124,9 @@ func TestCredentials(t *testing.T) {
 	})
 }
 
-// The SDK's own settings reach the connections, such as a bundle of certificates.
-// What is spoken there is HTTP/1.1, also where more is offered, and no redirect is
-// followed: it would carry a signed request to another host.
-func TestConnections(t *testing.T) {
+// Connections use the SDK's CA bundle and HTTP/1.1 even if the server offers HTTP/2. They follow no
+// redirect, which would send a signed request to another host.
+func TestTransportUsesHTTP1WithoutRedirects(t *testing.T) {
 	dir := withoutAWS(t)
 	var elsewhere atomic.Int32
 	other := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { elsewhere.Add(1) }))

@@ -8,46 +8,46 @@ import (
 	"github.com/aws/smithy-go"
 )
 
-// Grade says how well something is.
+// Grade is the severity of a finding.
 type Grade string
 
 const (
 	Good    Grade = "ok"
-	Warning Grade = "warning" // it works, and should be mended
-	Bad     Grade = "failed"  // the table cannot be an arbiter like this
+	Warning Grade = "warning" // the table works, but the setting should be fixed
+	Bad     Grade = "failed"  // the table cannot serve as an arbiter
 )
 
-// Finding is what one call, or one property of the table, has shown.
+// Finding is the result of checking one operation or table setting.
 type Finding struct {
-	Check  string // such as "GetItem", or "deletion protection"
+	Check  string // such as "GetItem" or "deletion protection"
 	Grade  Grade
-	Detail string // what was found and, unless it is good, what to do
+	Detail string // what was found and how to fix it
 }
 
 func (f Finding) String() string { return fmt.Sprintf("%s: %s: %s", f.Check, f.Grade, f.Detail) }
 
-func good(what, format string, args ...any) Finding {
-	return Finding{what, Good, fmt.Sprintf(format, args...)}
+func good(name, format string, args ...any) Finding {
+	return Finding{name, Good, fmt.Sprintf(format, args...)}
 }
 
-func warning(what, format string, args ...any) Finding {
-	return Finding{what, Warning, fmt.Sprintf(format, args...)}
+func warning(name, format string, args ...any) Finding {
+	return Finding{name, Warning, fmt.Sprintf(format, args...)}
 }
 
-func bad(what, format string, args ...any) Finding {
-	return Finding{what, Bad, fmt.Sprintf(format, args...)}
+func bad(name, format string, args ...any) Finding {
+	return Finding{name, Bad, fmt.Sprintf(format, args...)}
 }
 
-// Report is what Check has found.
+// Report is the result of Store.Check.
 type Report struct {
 	Table    string
 	Findings []Finding
-	// Reads is how many reads the round trips are of; 0: they failed.
+	// Reads is the number of reads behind the round-trip times below, or 0 if a read failed.
 	Reads            int
 	Min, Median, Max time.Duration
 }
 
-// Grade is the worst one of the findings.
+// Grade returns the worst grade among the findings.
 func (r Report) Grade() Grade {
 	worst := Good
 	for _, f := range r.Findings {
@@ -58,14 +58,13 @@ func (r Report) Grade() Grade {
 	return worst
 }
 
-// Codes of errors that the SDK has no types for.
+// Error codes that have no type in the SDK.
 const (
-	codeUnknownOperation = "UnknownOperationException" // how DynamoDB Local answers what it cannot
+	codeUnknownOperation = "UnknownOperationException" // DynamoDB Local lacks the operation
 	codeAccessDenied     = "AccessDeniedException"
 )
 
-// coded reports whether err is an error of AWS with this code.
-func coded(err error, code string) bool {
-	named, ok := errors.AsType[smithy.APIError](err)
-	return ok && named.ErrorCode() == code
+func hasCode(err error, code string) bool {
+	apiErr, ok := errors.AsType[smithy.APIError](err)
+	return ok && apiErr.ErrorCode() == code
 }

@@ -12,18 +12,17 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// The attributes of an item. Together with the longest key and data they stay below
-// DynamoDB's 400 KB.
+// Item attributes. With the largest key and data, an item stays below DynamoDB's 400 KB limit.
 const (
 	keyAttribute     = "LockKey"   // string; the table's hash key
 	versionAttribute = "Version"   // number
 	nonceAttribute   = "Nonce"     // string, hexadecimal
 	valueAttribute   = "Value"     // string
-	byAttribute      = "UpdatedBy" // string, for people only
-	atAttribute      = "UpdatedAt" // string, for people only
+	byAttribute      = "UpdatedBy" // string, informational
+	atAttribute      = "UpdatedAt" // string, informational
 )
 
-// maxBy is how many bytes are kept of who has written.
+// maxBy is the length in bytes at which Write.By is truncated.
 const maxBy = 256
 
 type item = map[string]types.AttributeValue
@@ -36,7 +35,6 @@ func number(v arbiter.Version) types.AttributeValue {
 
 func keyOf(key string) item { return item{keyAttribute: text(key)} }
 
-// encode makes the item of a write.
 func encode(key string, v arbiter.Version, w arbiter.Write) item {
 	return item{
 		keyAttribute:     text(key),
@@ -44,12 +42,11 @@ func encode(key string, v arbiter.Version, w arbiter.Write) item {
 		nonceAttribute:   text(w.Nonce.String()),
 		valueAttribute:   text(string(w.Data)),
 		byAttribute:      text(strings.ToValidUTF8(w.By[:min(len(w.By), maxBy)], "")),
-		atAttribute:      text(time.Now().UTC().Format(time.RFC3339)), // nothing decides by it
+		atAttribute:      text(time.Now().UTC().Format(time.RFC3339)),
 	}
 }
 
-// decode returns the register that an item holds; no item: version 0. Its error says
-// what was found instead.
+// decode converts an item to a register. A missing item has version 0.
 func decode(i item) (arbiter.Register, error) {
 	if len(i) == 0 {
 		return arbiter.Register{}, nil
@@ -57,30 +54,29 @@ func decode(i item) (arbiter.Register, error) {
 	var r arbiter.Register
 	n, _ := i[versionAttribute].(*types.AttributeValueMemberN)
 	if n == nil {
-		return r, garbage(i, versionAttribute, "a number from 1")
+		return r, invalidAttribute(i, versionAttribute, "a positive integer")
 	}
 	v, err := strconv.ParseUint(n.Value, 10, 64)
 	if err != nil || v == 0 {
-		return r, garbage(i, versionAttribute, "a number from 1")
+		return r, invalidAttribute(i, versionAttribute, "a positive integer")
 	}
 	nonce, _ := i[nonceAttribute].(*types.AttributeValueMemberS)
 	if nonce == nil || len(nonce.Value) != hex.EncodedLen(len(r.Nonce)) {
-		return r, garbage(i, nonceAttribute, "a string of 32 hexadecimal digits")
+		return r, invalidAttribute(i, nonceAttribute, "a string of 32 hexadecimal digits")
 	}
 	if _, err := hex.Decode(r.Nonce[:], []byte(nonce.Value)); err != nil {
-		return r, garbage(i, nonceAttribute, "a string of 32 hexadecimal digits")
+		return r, invalidAttribute(i, nonceAttribute, "a string of 32 hexadecimal digits")
 	}
 	value, _ := i[valueAttribute].(*types.AttributeValueMemberS)
 	if value == nil {
-		return r, garbage(i, valueAttribute, "a string")
+		return r, invalidAttribute(i, valueAttribute, "a string")
 	}
 	r.Version, r.Data = arbiter.Version(v), []byte(value.Value)
 	return r, nil
 }
 
-// garbage says what an attribute is instead of what it has to be.
-func garbage(i item, attribute, want string) error {
-	return fmt.Errorf("its item is %w: attribute %s is %s, want %s; something else has written it: name another table, or another cluster in it", arbiter.ErrNotRegister, attribute, describe(i[attribute]), want)
+func invalidAttribute(i item, attribute, want string) error {
+	return fmt.Errorf("item is %w: attribute %s is %s, want %s; another program wrote it, so use a different table or cluster name", arbiter.ErrNotRegister, attribute, describe(i[attribute]), want)
 }
 
 func describe(a types.AttributeValue) string {

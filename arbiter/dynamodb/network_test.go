@@ -35,8 +35,8 @@ func staticCredentials(o *config.LoadOptions) error {
 	return nil
 }
 
-// openLocal opens a table of DynamoDB Local that does not exist yet. If faults is
-// not nil, it stands between.
+// openLocal opens a table in DynamoDB Local without creating it. Requests pass through faults if it
+// is not nil.
 func openLocal(t *testing.T, faults *network, table string) *Store {
 	t.Helper()
 	c := Config{Table: table, Endpoint: dynamolocal.Endpoint(t), Region: "eu-central-1", Timeout: 20 * time.Second}
@@ -44,7 +44,7 @@ func openLocal(t *testing.T, faults *network, table string) *Store {
 	if faults != nil {
 		transport := &http.Transport{}
 		t.Cleanup(transport.CloseIdleConnections)
-		faults.beyond = transport
+		faults.next = transport
 		rt = faults
 	}
 	s, err := open(t.Context(), c, rt, staticCredentials)
@@ -55,7 +55,7 @@ func openLocal(t *testing.T, faults *network, table string) *Store {
 	return s
 }
 
-// createLocal opens a table of DynamoDB Local that was made for this test.
+// createLocal creates and opens a unique table in DynamoDB Local.
 func createLocal(t *testing.T, faults *network) *Store {
 	t.Helper()
 	s := openLocal(t, faults, "registers-"+rand.Text())
@@ -65,7 +65,7 @@ func createLocal(t *testing.T, faults *network) *Store {
 	return s
 }
 
-// openFake opens a table whose DynamoDB is what n answers.
+// openFake opens a store whose requests are all handled by n.
 func openFake(t *testing.T, n *network, c Config) *Store {
 	t.Helper()
 	c.Table, c.Region = "registers", "eu-central-1"
@@ -77,31 +77,31 @@ func openFake(t *testing.T, n *network, c Config) *Store {
 	return s
 }
 
-// leg is one request on its way.
-type leg struct {
+// call is one intercepted request.
+type call struct {
 	*http.Request
-	n  int // the how manieth of its operation, from 1
+	n  int // sequence number among the requests for op, from 1
 	op string
 }
 
-// network is an http.RoundTripper that does with each request what a test says.
+// network is an http.RoundTripper that lets a test intercept requests.
 type network struct {
-	beyond http.RoundTripper // what is behind it, if anything
+	next http.RoundTripper // the real transport, if any
 
-	mu     sync.Mutex // guards what follows
-	do     func(leg) (*http.Response, error)
+	mu     sync.Mutex // guards the fields below
+	do     func(call) (*http.Response, error)
 	counts map[string]int
 }
 
-// on sets what is done with requests; nil: they are passed on.
-func (n *network) on(do func(leg) (*http.Response, error)) {
+// handle sets the request handler and resets the counts. A nil handler forwards requests.
+func (n *network) handle(do func(call) (*http.Response, error)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.do, n.counts = do, map[string]int{}
 }
 
-// seen is how many requests of an operation there were since the last on.
-func (n *network) seen(op string) int {
+// count returns the number of requests for op since the last call to handle.
+func (n *network) count(op string) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.counts[op]
@@ -114,35 +114,35 @@ func (n *network) RoundTrip(r *http.Request) (*http.Response, error) {
 		n.counts = map[string]int{}
 	}
 	n.counts[op]++
-	do, l := n.do, leg{r, n.counts[op], op}
+	do, l := n.do, call{r, n.counts[op], op}
 	n.mu.Unlock()
 	if do == nil {
-		return n.beyond.RoundTrip(r)
+		return n.next.RoundTrip(r)
 	}
 	return do(l)
 }
 
-// connected says that the request has got a connection, as http.Transport would.
-func (l leg) connected() {
+// connected fires the GotConn trace hook, as http.Transport would.
+func (l call) connected() {
 	if trace := httptrace.ContextClientTrace(l.Context()); trace != nil && trace.GotConn != nil {
 		trace.GotConn(httptrace.GotConnInfo{})
 	}
 }
 
-// reset is what a broken connection gives.
+// reset returns the error of a reset connection.
 func reset() error {
 	return &net.OpError{Op: "read", Net: "tcp", Err: os.NewSyscallError("read", syscall.ECONNRESET)}
 }
 
-// lose loses the request before the store sees it.
-func (l leg) lose() (*http.Response, error) {
+// drop loses the request before the store sees it.
+func (l call) drop() (*http.Response, error) {
 	l.connected()
 	return nil, reset()
 }
 
-// loseAnswer passes the request on and loses the answer.
-func (n *network) loseAnswer(l leg) (*http.Response, error) {
-	resp, err := n.beyond.RoundTrip(l.Request)
+// dropResponse forwards the request and loses the response.
+func (n *network) dropResponse(l call) (*http.Response, error) {
+	resp, err := n.next.RoundTrip(l.Request)
 	if err != nil {
 		return nil, err
 	}
@@ -151,8 +151,7 @@ func (n *network) loseAnswer(l leg) (*http.Response, error) {
 	return nil, reset()
 }
 
-// answer answers in DynamoDB's place.
-func (l leg) answer(status int, body string) (*http.Response, error) {
+func (l call) respond(status int, body string) (*http.Response, error) {
 	l.connected()
 	return &http.Response{
 		StatusCode: status, Status: fmt.Sprint(status), Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
@@ -162,13 +161,13 @@ func (l leg) answer(status int, body string) (*http.Response, error) {
 	}, nil
 }
 
-// exception answers with an error that DynamoDB names.
-func (l leg) exception(status int, name string) (*http.Response, error) {
-	return l.answer(status, fmt.Sprintf(`{"__type":"com.amazonaws.dynamodb.v20120810#%s","message":"so it is"}`, name))
+// exception responds with a named DynamoDB error.
+func (l call) exception(status int, name string) (*http.Response, error) {
+	return l.respond(status, fmt.Sprintf(`{"__type":"com.amazonaws.dynamodb.v20120810#%s","message":"injected"}`, name))
 }
 
-// hang never answers.
-func (l leg) hang() (*http.Response, error) {
+// hang never responds.
+func (l call) hang() (*http.Response, error) {
 	l.connected()
 	<-l.Context().Done()
 	return nil, l.Context().Err()

@@ -7,18 +7,17 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// resolve tells what it means for a write from version from that its condition has
-// failed on an item; lost: an earlier try of the same write may have taken effect.
+// resolve determines a write's outcome from the item returned with its failed condition. lost
+// reports whether an earlier try of the same write may have taken effect.
 //
-//   - The next version with the write's own nonce: an earlier try has won.
-//   - The next version with another nonce: another write has won from there, so this
-//     one has not, and cannot any more.
-//   - A later version: if an earlier try was lost, it may have won and been overwritten.
-//   - An older version is none that a sound table can show.
+//   - Version from+1 with this write's nonce: an earlier try succeeded.
+//   - Version from+1 with another nonce: another write won, so this one can never succeed.
+//   - A later version: a lost try may have succeeded and then been overwritten.
+//   - An older version: the table was rolled back.
 func resolve(key string, from arbiter.Version, nonce arbiter.Nonce, i item, lost bool) error {
 	found, err := decode(i)
 	if err == nil && found.Version == from {
-		err = errors.New("the condition of a write has failed, and yet the item that came with the failure has the version asked for, or none came")
+		err = errors.New("write condition failed, but the response has no item or an item with the expected version")
 	}
 	switch {
 	case err != nil && lost:
@@ -33,6 +32,6 @@ func resolve(key string, from arbiter.Version, nonce arbiter.Nonce, i item, lost
 		return &arbiter.UnknownError{Key: key, Found: found, Err: arbiter.RolledBack(key, from, found.Version)}
 	default:
 		return &arbiter.UnknownError{Key: key, Found: found, Err: fmt.Errorf(
-			"a try had no answer, and the register has come to version %d since, so it cannot be told who made version %d", found.Version, from+1)}
+			"a response was lost and the register is now at version %d, so the writer of version %d is unknown", found.Version, from+1)}
 	}
 }

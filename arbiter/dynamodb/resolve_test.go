@@ -7,20 +7,19 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// What a failed condition of a write from version 4 says.
-func TestResolve(t *testing.T) {
+func TestResolveClassifiesFailedCondition(t *testing.T) {
 	const from = 4
 	mine, other := write("mine"), write("other")
 	for _, tt := range []struct {
 		name  string
 		item  item
-		first error // no try before was lost
-		later error // one was
+		first error // if no earlier try was lost
+		later error // if an earlier try was lost
 	}{
-		{"the next version, mine", encode("k", 5, mine), nil, nil},
-		{"the next version, another's", encode("k", 5, other), arbiter.ErrConflict, arbiter.ErrConflict},
+		{"next version, same nonce", encode("k", 5, mine), nil, nil},
+		{"next version, different nonce", encode("k", 5, other), arbiter.ErrConflict, arbiter.ErrConflict},
 		{"a later version", encode("k", 6, other), arbiter.ErrConflict, arbiter.ErrUnknown},
-		{"a later version, with my nonce", encode("k", 6, mine), arbiter.ErrConflict, arbiter.ErrUnknown},
+		{"a later version, same nonce", encode("k", 6, mine), arbiter.ErrConflict, arbiter.ErrUnknown},
 		{"an older version", encode("k", 3, other), arbiter.ErrRolledBack, arbiter.ErrUnknown},
 		{"no item", nil, arbiter.ErrRolledBack, arbiter.ErrUnknown},
 		{"the same version", encode("k", 4, other), arbiter.ErrUnreachable, arbiter.ErrUnknown},
@@ -42,13 +41,13 @@ func TestResolve(t *testing.T) {
 				}
 			}
 			if n > 1 {
-				t.Errorf("%s, lost %v: %v is of %d classes", tt.name, lost, err, n)
+				t.Errorf("%s, lost %v: %v matches %d sentinels", tt.name, lost, err, n)
 			}
 		}
 	}
 }
 
-// A store that returns no item with a failed condition is told from an absent one.
+// A failed condition without an item must not be mistaken for a missing register.
 func TestResolveWithoutItem(t *testing.T) {
 	err := resolve("k", 0, arbiter.NewNonce(), nil, false)
 	if !errors.Is(err, arbiter.ErrUnreachable) || errors.Is(err, arbiter.ErrConflict) {

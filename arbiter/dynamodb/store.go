@@ -1,7 +1,6 @@
-// Package dynamodb keeps the arbiter's registers in a DynamoDB table, one item
-// each: strongly consistent reads, writes under a condition on the version. It
-// makes its own retries, since those of the SDK hide whether an earlier try may have
-// taken effect.
+// Package dynamodb stores the arbiter's registers in a DynamoDB table, one item per register. It
+// uses strongly consistent reads and conditional writes. It does its own retries, because the SDK's
+// retries hide whether an earlier try may have taken effect.
 package dynamodb
 
 import (
@@ -19,34 +18,31 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Store is an arbiter.Store in one table. It is to be closed. Beyond the contract:
+// Store is an arbiter.Store backed by one table. Call Close when done.
 //
-//   - a call takes no longer than Config.Timeout, its retries included, and one try no
-//     longer than half of that, or of the time that its context leaves, unless that is short;
-//   - a write that was throttled, or found no connection, was certainly not made:
-//     ErrUnreachable. Only where a request has left and no answer came is the
-//     outcome unknown;
-//   - when three calls in a row have brought no answer, calls fail at once with
-//     ErrUnreachable, but for one a second: see Health;
-//   - an item that is not a register is ErrUnreachable and ErrNotRegister, and the
-//     error says what it is.
+// A call takes at most Config.Timeout, including retries. A write that was throttled or could not
+// connect returns ErrUnreachable. Its outcome is unknown only if a request was sent and got no
+// definite response. An item that is not a register yields ErrUnreachable and ErrNotRegister.
+//
+// After three consecutive calls are lost or throttled, calls fail immediately with ErrUnreachable,
+// except for one probe per second.
 type Store struct {
-	client  *sdk.Client
-	idle    func() // closes connections that nobody uses
-	table   string
-	region  string
-	timeout time.Duration
-	clock   clock.Clock
-	log     *slog.Logger
-	circuit *circuit
+	client    *sdk.Client
+	closeIdle func()
+	table     string
+	region    string
+	timeout   time.Duration
+	clock     clock.Clock
+	log       *slog.Logger
+	circuit   *circuit
 }
 
 var _ arbiter.Store = (*Store)(nil)
 
-// Close closes idle connections. Calls under way go on.
-func (s *Store) Close() { s.idle() }
+// Close closes idle connections. It does not interrupt calls in flight.
+func (s *Store) Close() { s.closeIdle() }
 
-// Health tells how the calls have fared.
+// Health summarizes the store's recent calls.
 func (s *Store) Health() arbiter.Health {
 	h := s.circuit.Stats()
 	return arbiter.Health{
@@ -57,7 +53,7 @@ func (s *Store) Health() arbiter.Health {
 // Load implements arbiter.Store.
 func (s *Store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	var item item
-	if _, err := s.ask(ctx, func(ctx context.Context) error {
+	if _, err := s.do(ctx, func(ctx context.Context) error {
 		out, err := s.client.GetItem(ctx, &sdk.GetItemInput{
 			TableName:      &s.table,
 			Key:            keyOf(key),
@@ -87,12 +83,12 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 		Item:                                encode(key, from+1, w),
 		ReturnValuesOnConditionCheckFailure: types.ReturnValuesOnConditionCheckFailureAllOld,
 	}
-	condition(in, from)
+	setCondition(in, from)
 	var (
-		failed bool // the condition
+		failed bool // the write condition failed
 		item   item
 	)
-	lost, err := s.ask(ctx, func(ctx context.Context) error {
+	lost, err := s.do(ctx, func(ctx context.Context) error {
 		_, err := s.client.PutItem(ctx, in)
 		if c, ok := errors.AsType[*types.ConditionalCheckFailedException](err); ok {
 			failed, item = true, c.Item
@@ -112,8 +108,8 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	}
 }
 
-// condition lets a write through only where the register holds version from.
-func condition(in *sdk.PutItemInput, from arbiter.Version) {
+// setCondition makes the write conditional on the register having version from.
+func setCondition(in *sdk.PutItemInput, from arbiter.Version) {
 	if from == 0 {
 		in.ConditionExpression = aws.String("attribute_not_exists(#key)")
 		in.ExpressionAttributeNames = map[string]string{"#key": keyAttribute}
@@ -124,9 +120,9 @@ func condition(in *sdk.PutItemInput, from arbiter.Version) {
 	in.ExpressionAttributeValues = item{":from": number(from)}
 }
 
-// wire sends the requests, and notes for each try whether its request may have left.
-type wire struct{ client *http.Client }
+// tracingClient records for each try whether its request may have been sent.
+type tracingClient struct{ client *http.Client }
 
-func (w wire) Do(r *http.Request) (*http.Response, error) {
+func (w tracingClient) Do(r *http.Request) (*http.Response, error) {
 	return w.client.Do(r.WithContext(traced(r.Context())))
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -17,6 +16,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/arbitertest"
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 func TestConformance(t *testing.T) {
@@ -27,15 +27,14 @@ func TestConformance(t *testing.T) {
 	}
 }
 
-// Where each third answer is lost the store finds out by itself.
-func TestEachThirdAnswerIsLost(t *testing.T) {
+func TestRetriesRecoverLostResponses(t *testing.T) {
 	n := &network{}
 	s := createLocal(t, n)
-	n.on(func(l leg) (*http.Response, error) {
+	n.handle(func(l call) (*http.Response, error) {
 		if l.n%3 == 0 {
-			return n.loseAnswer(l)
+			return n.dropResponse(l)
 		}
-		return n.beyond.RoundTrip(l.Request)
+		return n.next.RoundTrip(l.Request)
 	})
 	const key = "k"
 	for v := range arbiter.Version(30) {
@@ -51,53 +50,52 @@ func TestEachThirdAnswerIsLost(t *testing.T) {
 			t.Fatalf("got %v, want a conflict", err)
 		}
 	}
-	if got := n.seen("PutItem"); got < 75 {
-		t.Errorf("got %d writes: no answer was lost", got)
+	if got := n.count("PutItem"); got < 75 {
+		t.Errorf("got only %d writes, so no response was lost", got)
 	}
 }
 
-// What a write says when some of its tries are lost, and others write meanwhile.
-func TestLostTries(t *testing.T) {
+func TestOutcomeAfterLostTriesAndCompetingWrites(t *testing.T) {
 	n := &network{}
 	s := createLocal(t, n)
-	pass := func(l leg) (*http.Response, error) { return n.beyond.RoundTrip(l.Request) }
-	before := func(l leg) (*http.Response, error) { return l.lose() }
+	pass := func(l call) (*http.Response, error) { return n.next.RoundTrip(l.Request) }
+	before := func(l call) (*http.Response, error) { return l.drop() }
 	for _, tt := range []struct {
 		name    string
-		tries   []func(leg) (*http.Response, error)
-		between int // writes of others after the first try
+		tries   []func(call) (*http.Response, error)
+		between int // competing writes after the first try
 		want    error
-		version arbiter.Version // that the register has then
-		mine    bool            // by this write
+		version arbiter.Version // final version of the register
+		mine    bool            // whether the tested write produced that version
 	}{
-		{"the request is lost once", []func(leg) (*http.Response, error){before, pass}, 0, nil, 2, true},
-		{"the answer is lost once", []func(leg) (*http.Response, error){n.loseAnswer, pass}, 0, nil, 2, true},
-		{"the answer is lost, then throttled", []func(leg) (*http.Response, error){
-			n.loseAnswer, func(l leg) (*http.Response, error) { return l.exception(400, "ThrottlingException") }, pass,
+		{"the request is lost once", []func(call) (*http.Response, error){before, pass}, 0, nil, 2, true},
+		{"the response is lost once", []func(call) (*http.Response, error){n.dropResponse, pass}, 0, nil, 2, true},
+		{"the response is lost, then throttled", []func(call) (*http.Response, error){
+			n.dropResponse, func(l call) (*http.Response, error) { return l.exception(400, "ThrottlingException") }, pass,
 		}, 0, nil, 2, true},
-		{"two answers are lost", []func(leg) (*http.Response, error){n.loseAnswer, n.loseAnswer, pass}, 0, nil, 2, true},
-		{"the request is lost, another wins", []func(leg) (*http.Response, error){before, pass}, 1, arbiter.ErrConflict, 2, false},
-		{"the request is lost, two others win", []func(leg) (*http.Response, error){before, pass}, 2, arbiter.ErrUnknown, 3, false},
-		{"the answer is lost, another overwrites", []func(leg) (*http.Response, error){n.loseAnswer, pass}, 1, arbiter.ErrUnknown, 3, false},
-		{"nothing is lost, two others win", []func(leg) (*http.Response, error){
-			func(l leg) (*http.Response, error) { return l.exception(400, "ThrottlingException") }, pass,
+		{"two responses are lost", []func(call) (*http.Response, error){n.dropResponse, n.dropResponse, pass}, 0, nil, 2, true},
+		{"the request is lost, another wins", []func(call) (*http.Response, error){before, pass}, 1, arbiter.ErrConflict, 2, false},
+		{"the request is lost, two others win", []func(call) (*http.Response, error){before, pass}, 2, arbiter.ErrUnknown, 3, false},
+		{"the response is lost, another overwrites", []func(call) (*http.Response, error){n.dropResponse, pass}, 1, arbiter.ErrUnknown, 3, false},
+		{"nothing is lost, two others win", []func(call) (*http.Response, error){
+			func(l call) (*http.Response, error) { return l.exception(400, "ThrottlingException") }, pass,
 		}, 2, arbiter.ErrConflict, 3, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			key := t.Name()
-			n.on(nil)
+			n.handle(nil)
 			if err := s.CompareAndSwap(t.Context(), key, 0, write("first")); err != nil {
 				t.Fatal(err)
 			}
 			direct := openLocal(t, nil, s.table)
-			n.on(func(l leg) (*http.Response, error) {
+			n.handle(func(l call) (*http.Response, error) {
 				resp, err := tt.tries[l.n-1](l)
 				for range tt.between * (2 - min(l.n, 2)) {
 					r, err := direct.Load(t.Context(), key)
 					if err != nil {
 						return nil, err
 					}
-					if err := direct.CompareAndSwap(t.Context(), key, r.Version, write("another's")); err != nil {
+					if err := direct.CompareAndSwap(t.Context(), key, r.Version, write("other")); err != nil {
 						return nil, err
 					}
 				}
@@ -115,21 +113,15 @@ func TestLostTries(t *testing.T) {
 			if u, ok := errors.AsType[*arbiter.UnknownError](err); ok && u.Found.Version != tt.version {
 				t.Errorf("got an unknown outcome with version %d found, want %d", u.Found.Version, tt.version)
 			}
-			if got := n.seen("PutItem"); got != len(tt.tries) {
+			if got := n.count("PutItem"); got != len(tt.tries) {
 				t.Errorf("got %d tries, want %d", got, len(tt.tries))
 			}
 		})
 	}
 }
 
-// Where no request leaves, nothing was written, and that is certain.
-func TestNoConnectionIsCertain(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	l.Close() // nobody listens there
-	s, err := open(t.Context(), Config{Table: "t", Region: "eu-central-1", Endpoint: "http://" + l.Addr().String(), Timeout: 400 * time.Millisecond}, nil, staticCredentials)
+func TestDialFailureIsUnreachable(t *testing.T) {
+	s, err := open(t.Context(), Config{Table: "t", Region: "eu-central-1", Endpoint: "http://" + ports.Address(t), Timeout: 400 * time.Millisecond}, nil, staticCredentials)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -139,18 +131,17 @@ func TestNoConnectionIsCertain(t *testing.T) {
 		t.Errorf("got %v, want ErrUnreachable", err)
 	}
 	if !strings.Contains(err.Error(), "connection refused") {
-		t.Errorf("got %v, want the reason in it", err)
+		t.Errorf("got %v, want the dial error", err)
 	}
 }
 
-// Over a real connection that has no answer, nothing is known.
-func TestNoAnswerIsUnknown(t *testing.T) {
-	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		_, _ = io.Copy(io.Discard, r.Body) // only then does the server notice that the client goes
+func TestNoResponseIsUnknown(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		_, _ = io.Copy(io.Discard, r.Body) // the server notices a disconnect only after reading the body
 		<-r.Context().Done()
 	}))
-	defer silent.Close()
-	s, err := open(t.Context(), Config{Table: "t", Region: "eu-central-1", Endpoint: silent.URL, Timeout: 400 * time.Millisecond}, nil, staticCredentials)
+	defer server.Close()
+	s, err := open(t.Context(), Config{Table: "t", Region: "eu-central-1", Endpoint: server.URL, Timeout: 400 * time.Millisecond}, nil, staticCredentials)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -158,21 +149,20 @@ func TestNoAnswerIsUnknown(t *testing.T) {
 	if err := s.CompareAndSwap(t.Context(), "k", 0, write("x")); !errors.Is(err, arbiter.ErrUnknown) {
 		t.Errorf("got %v, want ErrUnknown", err)
 	}
-	if _, err := s.Load(t.Context(), "k"); !errors.Is(err, arbiter.ErrUnreachable) || !strings.Contains(err.Error(), "the 400ms for a call are over") {
-		t.Errorf("got %v, want ErrUnreachable and its bound", err)
+	if _, err := s.Load(t.Context(), "k"); !errors.Is(err, arbiter.ErrUnreachable) || !strings.Contains(err.Error(), "call timed out after 400ms") {
+		t.Errorf("got %v, want ErrUnreachable naming the timeout", err)
 	}
 }
 
-// A connection lost while the request is written is no certainty either.
-func TestServerThatClosesIsUnknown(t *testing.T) {
-	rude := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+func TestClosedConnectionIsUnknown(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		conn, _, err := w.(http.Hijacker).Hijack()
 		if err == nil {
 			conn.Close()
 		}
 	}))
-	defer rude.Close()
-	s, err := open(t.Context(), Config{Table: "t", Region: "eu-central-1", Endpoint: rude.URL, Timeout: 400 * time.Millisecond}, nil, staticCredentials)
+	defer server.Close()
+	s, err := open(t.Context(), Config{Table: "t", Region: "eu-central-1", Endpoint: server.URL, Timeout: 400 * time.Millisecond}, nil, staticCredentials)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -182,10 +172,9 @@ func TestServerThatClosesIsUnknown(t *testing.T) {
 	}
 }
 
-// Items that something else has written are told, not guessed at.
-func TestGarbageItems(t *testing.T) {
+func TestMalformedItemsAreReported(t *testing.T) {
 	s := createLocal(t, nil)
-	whole := func(without string, other types.AttributeValue) item {
+	itemWith := func(without string, other types.AttributeValue) item {
 		i := encode("", 1, write("{}"))
 		delete(i, without)
 		if other != nil {
@@ -199,16 +188,16 @@ func TestGarbageItems(t *testing.T) {
 		want string
 	}{
 		{"only a key", item{}, "attribute Version is missing"},
-		{"no version", whole(versionAttribute, nil), "attribute Version is missing, want a number from 1"},
-		{"a version that is text", whole(versionAttribute, text("1")), `attribute Version is the string "1"`},
-		{"version 0", whole(versionAttribute, number(0)), "attribute Version is the number 0"},
-		{"a negative version", whole(versionAttribute, &types.AttributeValueMemberN{Value: "-1"}), "attribute Version is the number -1"},
-		{"half a version", whole(versionAttribute, &types.AttributeValueMemberN{Value: "1.5"}), "attribute Version is the number 1.5"},
-		{"no nonce", whole(nonceAttribute, nil), "attribute Nonce is missing"},
-		{"a short nonce", whole(nonceAttribute, text("abc")), `attribute Nonce is the string "abc", want a string of 32`},
-		{"a nonce of letters", whole(nonceAttribute, text(strings.Repeat("z", 32))), "attribute Nonce is the string"},
-		{"no value", whole(valueAttribute, nil), "attribute Value is missing"},
-		{"a binary value", whole(valueAttribute, &types.AttributeValueMemberB{Value: []byte("{}")}), "attribute Value is of type B"},
+		{"no version", itemWith(versionAttribute, nil), "attribute Version is missing, want a positive integer"},
+		{"a string version", itemWith(versionAttribute, text("1")), `attribute Version is the string "1"`},
+		{"version 0", itemWith(versionAttribute, number(0)), "attribute Version is the number 0"},
+		{"a negative version", itemWith(versionAttribute, &types.AttributeValueMemberN{Value: "-1"}), "attribute Version is the number -1"},
+		{"a fractional version", itemWith(versionAttribute, &types.AttributeValueMemberN{Value: "1.5"}), "attribute Version is the number 1.5"},
+		{"no nonce", itemWith(nonceAttribute, nil), "attribute Nonce is missing"},
+		{"a short nonce", itemWith(nonceAttribute, text("abc")), `attribute Nonce is the string "abc", want a string of 32`},
+		{"a non-hexadecimal nonce", itemWith(nonceAttribute, text(strings.Repeat("z", 32))), "attribute Nonce is the string"},
+		{"no value", itemWith(valueAttribute, nil), "attribute Value is missing"},
+		{"a binary value", itemWith(valueAttribute, &types.AttributeValueMemberB{Value: []byte("{}")}), "attribute Value is of type B"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			key := t.Name()
@@ -218,21 +207,20 @@ func TestGarbageItems(t *testing.T) {
 			}
 			_, err := s.Load(t.Context(), key)
 			if !errors.Is(err, arbiter.ErrUnreachable) || !strings.Contains(err.Error(), tt.want) {
-				t.Errorf("load: got %v, want %q in it", err, tt.want)
+				t.Errorf("load: got %v, want it to contain %q", err, tt.want)
 			}
 			err = s.CompareAndSwap(t.Context(), key, 0, write("x"))
 			if !errors.Is(err, arbiter.ErrUnreachable) || errors.Is(err, arbiter.ErrUnknown) || !strings.Contains(err.Error(), tt.want) {
-				t.Errorf("compare and swap: got %v, want %q in it", err, tt.want)
+				t.Errorf("compare and swap: got %v, want it to contain %q", err, tt.want)
 			}
 		})
 	}
 	if h := s.circuit.Stats(); h.State != stateHealthy {
-		t.Errorf("garbage is an answer: got health %+v", h)
+		t.Errorf("got health %+v, want healthy because the store responded", h)
 	}
 }
 
-// A register that was deleted, or set back, is told from one that was written.
-func TestSetBack(t *testing.T) {
+func TestDeletedRegisterIsReportedAsRolledBack(t *testing.T) {
 	s := createLocal(t, nil)
 	for v := range arbiter.Version(3) {
 		if err := s.CompareAndSwap(t.Context(), "k", v, write("x")); err != nil {
@@ -243,14 +231,13 @@ func TestSetBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	err := s.CompareAndSwap(t.Context(), "k", 3, write("x"))
-	if !errors.Is(err, arbiter.ErrRolledBack) || !strings.Contains(err.Error(), "holds version 0, and has held 3") {
-		t.Errorf("got %v, want ErrSetBack", err)
+	if !errors.Is(err, arbiter.ErrRolledBack) || !strings.Contains(err.Error(), "rolled back to version 0 from 3") {
+		t.Errorf("got %v, want ErrRolledBack", err)
 	}
 }
 
-// What the caller's end means depends on whether the request had left.
-func TestCallerLeaves(t *testing.T) {
-	left := make(chan struct{}, 1)
+func TestCanceledWriteIsUnknownOnlyIfSent(t *testing.T) {
+	started := make(chan struct{}, 1)
 	n := &network{}
 	s := openFake(t, n, Config{Timeout: time.Minute})
 	for _, tt := range []struct {
@@ -261,8 +248,8 @@ func TestCallerLeaves(t *testing.T) {
 		{"before a connection", false, arbiter.ErrUnreachable},
 		{"with the request sent", true, arbiter.ErrUnknown},
 	} {
-		n.on(func(l leg) (*http.Response, error) {
-			left <- struct{}{}
+		n.handle(func(l call) (*http.Response, error) {
+			started <- struct{}{}
 			if tt.sent {
 				return l.hang()
 			}
@@ -271,7 +258,7 @@ func TestCallerLeaves(t *testing.T) {
 		})
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() {
-			<-left
+			<-started
 			cancel()
 		}()
 		err := s.CompareAndSwap(ctx, "k", 0, write("x"))
@@ -279,7 +266,7 @@ func TestCallerLeaves(t *testing.T) {
 			t.Errorf("%s: got %v, want %v and context.Canceled", tt.name, err, tt.want)
 		}
 		if h := s.circuit.Stats(); h.Failures != 0 {
-			t.Errorf("%s: it counts as a failure of the store: %+v", tt.name, h)
+			t.Errorf("%s: cancellation counted as a store failure: %+v", tt.name, h)
 		}
 	}
 }

@@ -16,46 +16,45 @@ import (
 )
 
 const (
-	// adminLimit bounds one call about the table, with the SDK's own retries.
-	adminLimit = 15 * time.Second
-	// tableLimit bounds the wait for a table, and for its backups, to be ready.
-	tableLimit = 3 * time.Minute
-	tableEvery = 500 * time.Millisecond
+	// adminTimeout limits one table management call, including the SDK's retries.
+	adminTimeout = 15 * time.Second
+	// tableTimeout limits the wait for a table and its backups to become ready.
+	tableTimeout = 3 * time.Minute
+	pollInterval = 500 * time.Millisecond
 )
 
-// What findings are about.
+// Values of Finding.Check.
 const (
-	aboutTable      = "table"
-	aboutKey        = "key"
-	aboutProtection = "deletion protection"
-	aboutRecovery   = "point-in-time recovery"
+	findingTable      = "table"
+	findingKey        = "key"
+	findingProtection = "deletion protection"
+	findingRecovery   = "point-in-time recovery"
 )
 
-// patient lets the SDK repeat calls that may be repeated blindly.
-func patient(o *sdk.Options) { o.Retryer = retry.NewStandard() }
+// withRetries enables the SDK's retries. Use it only for idempotent calls.
+func withRetries(o *sdk.Options) { o.Retryer = retry.NewStandard() }
 
-// admin makes one call about the table.
+// admin makes one table management call.
 func admin[In, Out any](ctx context.Context, call func(context.Context, In, ...func(*sdk.Options)) (Out, error), in In) (Out, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, adminLimit, fmt.Errorf("no answer within %v", adminLimit))
+	ctx, cancel := context.WithTimeoutCause(ctx, adminTimeout, fmt.Errorf("timed out after %v", adminTimeout))
 	defer cancel()
-	return call(ctx, in, patient)
+	return call(ctx, in, withRetries)
 }
 
-// CreateTable creates the table: paid by the request, with point-in-time recovery
-// and deletion protection. If it exists, its key is checked, and the other two are
-// switched on if they are off. It waits until all is done, and returns what it did,
-// also when it fails. With emulator, it passes over what the store does not know, as
-// DynamoDB Local does not know point-in-time recovery.
+// CreateTable creates the table with on-demand billing, point-in-time recovery and deletion
+// protection, and waits until it is ready. If the table exists, CreateTable verifies its key and
+// enables recovery and protection. It returns the completed steps even on error. If emulator is
+// true, it skips unsupported operations, such as point-in-time recovery on DynamoDB Local.
 func (s *Store) CreateTable(ctx context.Context, emulator bool) (done []Finding, err error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, tableLimit, fmt.Errorf("it is not ready after %v", tableLimit))
+	ctx, cancel := context.WithTimeoutCause(ctx, tableTimeout, fmt.Errorf("not ready after %v", tableTimeout))
 	defer cancel()
-	for _, step := range []func(context.Context) (Finding, error){s.create, s.checkKey, s.protect, s.recoverable} {
+	for _, step := range []func(context.Context) (Finding, error){s.create, s.checkKey, s.enableProtection, s.enableRecovery} {
 		f, err := step(ctx)
 		switch {
-		case emulator && coded(err, codeUnknownOperation):
-			f = warning(f.Check, "passed over: this emulator does not know it")
-		case coded(err, codeUnknownOperation):
-			return done, fmt.Errorf("table %s: %s: this store does not know it; if it is an emulator, say so: %w", s.table, f.Check, err)
+		case emulator && hasCode(err, codeUnknownOperation):
+			f = warning(f.Check, "skipped: not supported by this emulator")
+		case hasCode(err, codeUnknownOperation):
+			return done, fmt.Errorf("table %s: %s is not supported by this endpoint (for an emulator, pass --emulator): %w", s.table, f.Check, err)
 		case err != nil:
 			return done, fmt.Errorf("table %s: %s: %w", s.table, f.Check, err)
 		}
@@ -64,12 +63,12 @@ func (s *Store) CreateTable(ctx context.Context, emulator bool) (done []Finding,
 	return done, nil
 }
 
-// create makes the table, if it is not there, and waits until it is active.
+// create creates the table if it is missing and waits until it is active.
 func (s *Store) create(ctx context.Context) (Finding, error) {
-	f := good(aboutTable, "it existed")
+	f := good(findingTable, "already exists")
 	_, err := s.describe(ctx)
 	if _, absent := errors.AsType[*types.ResourceNotFoundException](err); absent {
-		f = good(aboutTable, "created")
+		f = good(findingTable, "created")
 		_, err = admin(ctx, s.client.CreateTable, &sdk.CreateTableInput{
 			TableName:                 &s.table,
 			BillingMode:               types.BillingModePayPerRequest,
@@ -78,48 +77,48 @@ func (s *Store) create(ctx context.Context) (Finding, error) {
 			KeySchema:                 []types.KeySchemaElement{{AttributeName: aws.String(keyAttribute), KeyType: types.KeyTypeHash}},
 		})
 		if _, raced := errors.AsType[*types.ResourceInUseException](err); raced {
-			f, err = good(aboutTable, "another has created it just now"), nil
+			f, err = good(findingTable, "created concurrently by another client"), nil
 		}
 	}
 	if err != nil {
 		return f, err
 	}
-	return f, s.until(ctx, func() (bool, error) {
+	return f, s.poll(ctx, func() (bool, error) {
 		t, err := s.describe(ctx)
 		return err == nil && t.TableStatus == types.TableStatusActive, err
 	})
 }
 
 func (s *Store) checkKey(ctx context.Context) (Finding, error) {
-	f := good(aboutKey, "%s, a string", keyAttribute)
+	f := good(findingKey, "%s (string)", keyAttribute)
 	t, err := s.describe(ctx)
 	if err != nil {
 		return f, err
 	}
-	return f, wrongKey(t)
+	return f, validateKey(t)
 }
 
-func (s *Store) protect(ctx context.Context) (Finding, error) {
-	f := good(aboutProtection, "on")
+func (s *Store) enableProtection(ctx context.Context) (Finding, error) {
+	f := good(findingProtection, "on")
 	t, err := s.describe(ctx)
 	if err != nil || aws.ToBool(t.DeletionProtectionEnabled) {
 		return f, err
 	}
-	f.Detail = "switched on"
+	f.Detail = "enabled"
 	_, err = admin(ctx, s.client.UpdateTable, &sdk.UpdateTableInput{TableName: &s.table, DeletionProtectionEnabled: aws.Bool(true)})
 	return f, err
 }
 
-// recoverable switches point-in-time recovery on. A table that was just created is
-// not ready for that.
-func (s *Store) recoverable(ctx context.Context) (Finding, error) {
-	f := good(aboutRecovery, "on")
-	on, err := s.recovery(ctx)
+// enableRecovery enables point-in-time recovery. It retries because a new table is not ready at
+// first.
+func (s *Store) enableRecovery(ctx context.Context) (Finding, error) {
+	f := good(findingRecovery, "on")
+	on, err := s.recoveryEnabled(ctx)
 	if err != nil || on {
 		return f, err
 	}
-	f.Detail = "switched on"
-	return f, s.until(ctx, func() (bool, error) {
+	f.Detail = "enabled"
+	return f, s.poll(ctx, func() (bool, error) {
 		_, err := admin(ctx, s.client.UpdateContinuousBackups, &sdk.UpdateContinuousBackupsInput{
 			TableName:                        &s.table,
 			PointInTimeRecoverySpecification: &types.PointInTimeRecoverySpecification{PointInTimeRecoveryEnabled: aws.Bool(true)},
@@ -131,14 +130,14 @@ func (s *Store) recoverable(ctx context.Context) (Finding, error) {
 	})
 }
 
-// until repeats try, with pauses, until it is done, fails, or ctx ends.
-func (s *Store) until(ctx context.Context, try func() (done bool, err error)) error {
+// poll calls try periodically until it reports done, fails, or ctx ends.
+func (s *Store) poll(ctx context.Context, try func() (done bool, err error)) error {
 	for {
 		done, err := try()
 		if done || err != nil {
 			return err
 		}
-		if err := clock.Wait(ctx, s.clock, s.clock.Now().Add(tableEvery)); err != nil {
+		if err := clock.Wait(ctx, s.clock, s.clock.Now().Add(pollInterval)); err != nil {
 			return err
 		}
 	}
@@ -150,13 +149,12 @@ func (s *Store) describe(ctx context.Context) (*types.TableDescription, error) {
 	case err != nil:
 		return nil, err
 	case out.Table == nil:
-		return nil, errors.New("the answer to DescribeTable describes no table: is this DynamoDB?")
+		return nil, errors.New("DescribeTable returned no table; check that the endpoint is DynamoDB")
 	}
 	return out.Table, nil
 }
 
-// recovery reports whether point-in-time recovery is on.
-func (s *Store) recovery(ctx context.Context) (bool, error) {
+func (s *Store) recoveryEnabled(ctx context.Context) (bool, error) {
 	out, err := admin(ctx, s.client.DescribeContinuousBackups, &sdk.DescribeContinuousBackupsInput{TableName: &s.table})
 	if err != nil || out.ContinuousBackupsDescription == nil || out.ContinuousBackupsDescription.PointInTimeRecoveryDescription == nil {
 		return false, err
@@ -165,8 +163,7 @@ func (s *Store) recovery(ctx context.Context) (bool, error) {
 	return status == types.PointInTimeRecoveryStatusEnabled, nil
 }
 
-// wrongKey returns an error unless the table has the key that registers need.
-func wrongKey(t *types.TableDescription) error {
+func validateKey(t *types.TableDescription) error {
 	kinds := map[string]types.ScalarAttributeType{}
 	for _, a := range t.AttributeDefinitions {
 		kinds[aws.ToString(a.AttributeName)] = a.AttributeType
@@ -178,7 +175,7 @@ func wrongKey(t *types.TableDescription) error {
 	}
 	got, want := strings.Join(found, ", "), fmt.Sprintf("HASH %s (S)", keyAttribute)
 	if got != want {
-		return fmt.Errorf("it has the key %s, want %s: the key of a table cannot be changed, so name another table", got, want)
+		return fmt.Errorf("key is %s, want %s; a table's key cannot be changed, so use a different table", got, want)
 	}
 	return nil
 }

@@ -20,26 +20,25 @@ import (
 )
 
 const (
-	// maxTries bounds the tries of one call.
 	maxTries = 5
-	// pause is the longest wait before the second try. It doubles with each further one.
-	pause = 50 * time.Millisecond
+	// baseBackoff is the longest wait before the second try. It doubles with each further try.
+	baseBackoff = 50 * time.Millisecond
 )
 
-// verdict says what became of one try.
-type verdict int
+// outcome classifies the result of one try.
+type outcome int
 
 const (
-	answered verdict = iota
-	refused          // certainly not carried out, and the next try would not be either
-	deferred         // certainly not carried out: throttled, or never sent
-	lost             // nobody knows
+	succeeded outcome = iota
+	rejected          // not applied, and a retry would fail too
+	retryable         // not applied: throttled or never sent
+	lost              // may have been applied
 )
 
-// ask repeats a request until it is answered, refused, or the time is up. The
-// request fails only where it has no answer. missed: some try of it was lost, and may
-// have taken effect. A nil error says that the last one was answered.
-func (s *Store) ask(ctx context.Context, request func(context.Context) error) (missed bool, err error) {
+// do runs request through the circuit breaker, with retries. request must return nil for every
+// usable response, including a failed condition. anyLost reports whether a try may have taken
+// effect without a response. err is nil if the last try succeeded.
+func (s *Store) do(ctx context.Context, request func(context.Context) error) (anyLost bool, err error) {
 	if err := arbiter.ContextErr(ctx); err != nil {
 		return false, err
 	}
@@ -47,98 +46,93 @@ func (s *Store) ask(ctx context.Context, request func(context.Context) error) (m
 	if err != nil {
 		return false, err
 	}
-	v, missed, err := s.tries(ctx, request)
+	v, anyLost, err := s.retry(ctx, request)
 	if errors.Is(ctx.Err(), context.Canceled) && err != nil {
-		s.circuit.leave(probe) // the caller has left, which says nothing about the store
+		s.circuit.abandon(probe) // cancellation says nothing about the store's health
 	} else {
 		s.circuit.end(probe, v, err)
 	}
-	return missed, err
+	return anyLost, err
 }
 
-func (s *Store) tries(ctx context.Context, request func(context.Context) error) (v verdict, missed bool, err error) {
-	limit := s.limit(ctx)
-	ctx, cancel := context.WithTimeoutCause(ctx, s.timeout, fmt.Errorf("the %v for a call are over", s.timeout))
+func (s *Store) retry(ctx context.Context, request func(context.Context) error) (v outcome, anyLost bool, err error) {
+	limit := s.tryTimeout(ctx)
+	ctx, cancel := context.WithTimeoutCause(ctx, s.timeout, fmt.Errorf("call timed out after %v", s.timeout))
 	defer cancel()
 	for n := 1; ; n++ {
-		v, err = s.once(ctx, limit, request)
-		missed = missed || v == lost
-		if v == answered || v == refused {
-			return v, missed, err
+		v, err = s.tryOnce(ctx, limit, request)
+		anyLost = anyLost || v == lost
+		if v == succeeded || v == rejected {
+			return v, anyLost, err
 		}
 		err = fmt.Errorf("try %d of %d: %w", n, maxTries, err)
 		if n == maxTries || clock.Wait(ctx, s.clock, s.clock.Now().Add(backoff(n))) != nil {
 			break
 		}
 	}
-	if ended := arbiter.ContextErr(ctx); ended != nil && !errors.Is(err, context.Cause(ctx)) {
-		err = fmt.Errorf("%w; then: %w", err, ended)
+	if ctxErr := arbiter.ContextErr(ctx); ctxErr != nil && !errors.Is(err, context.Cause(ctx)) {
+		err = fmt.Errorf("%w; %w", err, ctxErr)
 	}
-	return v, missed, err
+	return v, anyLost, err
 }
 
-// backoff is a random time ("full jitter") before try n+1, so that many callers do
-// not come back together.
-func backoff(n int) time.Duration { return retry.FullJitter(n-1, pause, pause<<maxTries) + 1 }
+// backoff returns the wait before try n+1, with full jitter so that callers do not retry together.
+func backoff(n int) time.Duration { return retry.FullJitter(n-1, baseBackoff, baseBackoff<<maxTries) + 1 }
 
-// leastTry is what one try is given at least, where the call has that much: a store that is
-// merely slow is to answer.
-const leastTry = 400 * time.Millisecond
+// minTryTimeout gives a slow store time to respond, if the call's own deadline allows it.
+const minTryTimeout = 400 * time.Millisecond
 
-// limit is how long one try of a call may take: half of what the call may, so that one
-// that is lost leaves time for another, unless that is too short.
-func (s *Store) limit(ctx context.Context) time.Duration {
+// tryTimeout returns half of the call's remaining time, so that a lost try leaves time for another.
+func (s *Store) tryTimeout(ctx context.Context) time.Duration {
 	limit := s.timeout
-	if end, bounded := ctx.Deadline(); bounded {
+	if end, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(end).Round(time.Millisecond))
 	}
-	return min(limit, max(limit/2, leastTry))
+	return min(limit, max(limit/2, minTryTimeout))
 }
 
-// once makes one try, of at most limit.
-func (s *Store) once(ctx context.Context, limit time.Duration, request func(context.Context) error) (verdict, error) {
-	limited, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("no answer within %v", limit))
+func (s *Store) tryOnce(ctx context.Context, limit time.Duration, request func(context.Context) error) (outcome, error) {
+	limited, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("no response within %v", limit))
 	defer cancel()
 	t := &try{}
 	begin := s.clock.Now()
 	err := request(context.WithValue(limited, tryKey{}, t))
-	v := judge(err, t.left.Load())
-	if v == answered || v == refused {
-		s.circuit.measured(s.clock.Now().Sub(begin))
+	v := classify(err, t.sent.Load())
+	if v == succeeded || v == rejected {
+		s.circuit.recordRoundTrip(s.clock.Now().Sub(begin))
 		return v, err
 	}
-	if ended := arbiter.ContextErr(limited); ended != nil {
-		err = ended // what the SDK makes of it says less
+	if ctxErr := arbiter.ContextErr(limited); ctxErr != nil {
+		err = ctxErr // more specific than the SDK's error
 	}
-	s.log.Debug("dynamodb: a try has failed", "error", err, "sent", t.left.Load())
+	s.log.Debug("DynamoDB request failed", "error", err, "sent", t.sent.Load())
 	return v, err
 }
 
-// try is one request.
-type try struct{ left atomic.Bool } // it had a connection, so it may have been sent
+type try struct{ sent atomic.Bool } // the request got a connection, so it may have been sent
 
 type tryKey struct{}
 
-// traced notes on the try in ctx, if there is one, that its request has a connection.
+// traced returns a context that marks the try in ctx, if any, as sent once it gets a connection.
 func traced(ctx context.Context) context.Context {
 	t, ok := ctx.Value(tryKey{}).(*try)
 	if !ok {
 		return ctx
 	}
 	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GotConn: func(httptrace.GotConnInfo) { t.left.Store(true) },
+		GotConn: func(httptrace.GotConnInfo) { t.sent.Store(true) },
 	})
 }
 
-// judge tells what an error of the SDK says about its request. What was sent was
-// certainly not carried out only if DynamoDB says so: by a status of 4xx, with an
-// error that it names. Anything else, a 5xx too, may have come after the effect.
-func judge(err error, sent bool) verdict {
+// classify maps an SDK error to an outcome. A request that was sent is known not to be applied only
+// if DynamoDB returns a 4xx status with a named error. Anything else, including a 5xx, may have
+// followed a successful write.
+func classify(err error, sent bool) outcome {
 	if err == nil {
-		return answered
+		return succeeded
 	}
 	if !sent {
-		return deferred
+		return retryable
 	}
 	response, ok := errors.AsType[interface {
 		error
@@ -147,20 +141,19 @@ func judge(err error, sent bool) verdict {
 	if !ok || response.HTTPStatusCode()/100 != 4 || response.HTTPStatusCode() == http.StatusRequestTimeout {
 		return lost
 	}
-	named, ok := errors.AsType[smithy.APIError](err)
-	if !ok || named.ErrorCode() == "" || named.ErrorCode() == "UnknownError" {
+	apiErr, ok := errors.AsType[smithy.APIError](err)
+	if !ok || apiErr.ErrorCode() == "" || apiErr.ErrorCode() == "UnknownError" {
 		return lost
 	}
-	if passing(err) {
-		return deferred
+	if transient(err) {
+		return retryable
 	}
-	return refused
+	return rejected
 }
 
-// passing reports whether a refusal may be over at the next try: throttling, a
-// clock that the SDK has meanwhile allowed for, or another write of the same item that
-// is not a plain one.
-func passing(err error) bool {
+// transient reports whether a retry may succeed: after throttling, clock skew that the SDK has
+// since corrected, or a conflict with a transaction or replicated write.
+func transient(err error) bool {
 	if _, ok := errors.AsType[*types.TransactionConflictException](err); ok {
 		return true
 	}

@@ -13,21 +13,21 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-// actor is a client on a machine of its own. Whatever it asks, is told and believes is
-// recorded.
-type actor struct {
-	stage  *stage
-	name   string // of its machine too
+// drillClient is a client with its own clock and network host. Its requests, responses and holds
+// are recorded in the history.
+type drillClient struct {
+	runner *runner
+	name   string // also the name of its host
 	clock  *machineClock
 	client *client.Client
 	conn   *transport.Conn
 
 	mu   sync.Mutex // guards held
-	held []*hold    // that were not given back, in the order of their grants
+	held []*hold    // unreleased leases in grant order
 }
 
-// actor makes one. It is closed with the stage.
-func (s *stage) actor(name string) (*actor, error) {
+// newClient creates a client that is closed with the runner.
+func (s *runner) newClient(name string) (*drillClient, error) {
 	log := s.cfg.Log.With("client", name)
 	config := transport.DialConfig{Addrs: s.addresses(), Network: s.links.Host(name), Log: log}
 	if s.cfg.Staging != nil {
@@ -38,16 +38,16 @@ func (s *stage) actor(name string) (*actor, error) {
 		return nil, err
 	}
 	machine := newMachineClock(s.clock)
-	a := &actor{
-		stage: s, name: name, clock: machine, conn: conn,
+	a := &drillClient{
+		runner: s, name: name, clock: machine, conn: conn,
 		client: client.New(s.history.Backend(name, conn), client.WithClock(machine), client.WithOwner(leases.Owner{Label: name}), client.WithLogger(log)),
 	}
-	s.actors, s.cast = append(s.actors, a), append(s.cast, name)
+	s.clients, s.clientNames = append(s.clients, a), append(s.clientNames, name)
 	return a, nil
 }
 
-// close gives back what the actor holds, and ends it.
-func (a *actor) close(ctx context.Context) error {
+// close releases the client's leases and disconnects.
+func (a *drillClient) close(ctx context.Context) error {
 	a.mu.Lock()
 	held := a.held
 	a.mu.Unlock()
@@ -58,56 +58,53 @@ func (a *actor) close(ctx context.Context) error {
 	return errors.Join(append(errs, a.client.Close(ctx), a.conn.Close())...)
 }
 
-// hold is a lease that an actor relies on.
+// hold is a lease that a client considers valid.
 type hold struct {
 	*client.Lease
-	by     *actor
-	belief *history.ActiveHold
+	owner  *drillClient
+	record *history.ActiveHold
 }
 
-// acquire waits for a lease until ctx ends.
-func (a *actor) acquire(ctx context.Context, name string, opts ...client.LeaseOption) (*hold, error) {
+func (a *drillClient) acquire(ctx context.Context, name string, opts ...client.LeaseOption) (*hold, error) {
 	return a.hold(a.client.Acquire(ctx, name, opts...))
 }
 
-// try is acquire without a place in a queue.
-func (a *actor) try(ctx context.Context, name string, opts ...client.LeaseOption) (*hold, error) {
+func (a *drillClient) tryAcquire(ctx context.Context, name string, opts ...client.LeaseOption) (*hold, error) {
 	return a.hold(a.client.TryAcquire(ctx, name, opts...))
 }
 
-func (a *actor) hold(l *client.Lease, err error) (*hold, error) {
+func (a *drillClient) hold(l *client.Lease, err error) (*hold, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := a.stage.history.BeginHold(a.name, l.Name(), l.Token(), func() clock.Instant { return a.clock.toTrue(l.Deadline()) })
+	b := a.runner.history.BeginHold(a.name, l.Name(), l.Token(), func() clock.Instant { return a.clock.toReal(l.Deadline()) })
 	context.AfterFunc(l.Context(), b.End)
-	h := &hold{Lease: l, by: a, belief: b}
+	h := &hold{Lease: l, owner: a, record: b}
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.held = append(a.held, h)
 	return h, nil
 }
 
-// write writes to the register under the lease's token, and reports whether it was taken.
-func (h *hold) write() bool { return h.by.stage.register.write(h.by.name, h.Name(), h.Token()) }
+// write writes to the fenced store with the lease's token and reports whether it was accepted.
+func (h *hold) write() bool { return h.owner.runner.store.write(h.owner.name, h.Name(), h.Token()) }
 
-// release gives the lease up, and then tells the cluster.
+// release ends the recorded hold first, because the next grant can precede the response.
 func (h *hold) release(ctx context.Context) error {
-	h.belief.End()
-	h.by.mu.Lock()
-	h.by.held = slices.DeleteFunc(h.by.held, func(o *hold) bool { return o == h })
-	h.by.mu.Unlock()
+	h.record.End()
+	h.owner.mu.Lock()
+	h.owner.held = slices.DeleteFunc(h.owner.held, func(o *hold) bool { return o == h })
+	h.owner.mu.Unlock()
 	return h.Release(ctx)
 }
 
-// stop stops the actor's process, as SIGSTOP does: its clock shows nothing new, nothing
-// that it sends leaves, and nothing reaches it.
-func (a *actor) stop() {
-	a.clock.stop()
-	a.stage.links.Isolate(a.name)
+// pause simulates SIGSTOP: it freezes the client's clock and holds back its traffic.
+func (a *drillClient) pause() {
+	a.clock.pause()
+	a.runner.links.Isolate(a.name)
 }
 
-func (a *actor) goOn() {
-	a.clock.goOn()
-	a.stage.links.Reconnect(a.name)
+func (a *drillClient) resume() {
+	a.clock.resume()
+	a.runner.links.Reconnect(a.name)
 }

@@ -6,17 +6,16 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// machineClock is the clock of one machine of a drill: it runs at a rate of the true
-// one, and shows nothing new to a process that is stopped.
+// machineClock is the clock of one simulated machine. It can be paused or run at a different rate.
 type machineClock struct {
 	real clock.Clock
 
-	mu      sync.Mutex // guards what follows
-	rate    float64
-	since   clock.Instant // the true time at which the rate was set
-	origin  clock.Instant // what the clock showed then
-	stopped bool
-	at      clock.Instant // what it shows while it is stopped
+	mu     sync.Mutex // guards the fields below
+	rate   float64
+	since  clock.Instant // real time at which the rate was set
+	origin clock.Instant // this clock's reading at that time
+	paused bool
+	at     clock.Instant // this clock's reading while paused
 }
 
 func newMachineClock(real clock.Clock) *machineClock {
@@ -31,16 +30,16 @@ func (c *machineClock) Now() clock.Instant {
 	return c.now()
 }
 
-// now is called with mu held.
+// now requires mu.
 func (c *machineClock) now() clock.Instant {
-	if c.stopped {
+	if c.paused {
 		return c.at
 	}
 	return c.origin + clock.Instant(float64(c.real.Now()-c.since)*c.rate)
 }
 
-// toTrue is when, by the true clock, this one shows i, at the present rate.
-func (c *machineClock) toTrue(i clock.Instant) clock.Instant {
+// toReal converts a reading of this clock to real time, at the current rate.
+func (c *machineClock) toReal(i clock.Instant) clock.Instant {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.since + clock.Instant(float64(i-c.origin)/c.rate)
@@ -52,16 +51,15 @@ func (c *machineClock) setRate(rate float64) {
 	c.origin, c.since, c.rate = c.now(), c.real.Now(), rate
 }
 
-// stop is what a stopped process sees of the time: none passes. Once it goes on, all
-// that has passed shows at once.
-func (c *machineClock) stop() {
+// pause freezes the clock. On resume it jumps forward, as it does for a stopped process.
+func (c *machineClock) pause() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.at, c.stopped = c.now(), true
+	c.at, c.paused = c.now(), true
 }
 
-func (c *machineClock) goOn() {
+func (c *machineClock) resume() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.stopped = false
+	c.paused = false
 }

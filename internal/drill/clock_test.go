@@ -8,59 +8,58 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// hand is a clock that the test sets.
-type hand struct {
+type manualClock struct {
 	mu  sync.Mutex // guards now
 	now clock.Instant
 }
 
-func (h *hand) Now() clock.Instant {
+func (h *manualClock) Now() clock.Instant {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.now
 }
 
-func (h *hand) pass(d time.Duration) {
+func (h *manualClock) advance(d time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.now = h.now.Add(d)
 }
 
-func TestMachineClockRate(t *testing.T) {
-	real := &hand{now: 1000}
+func TestMachineClockFollowsRate(t *testing.T) {
+	real := &manualClock{now: 1000}
 	c := newMachineClock(real)
 	began := c.Now()
-	real.pass(time.Second)
+	real.advance(time.Second)
 	c.setRate(3)
-	real.pass(time.Second)
+	real.advance(time.Second)
 	if got, want := c.Now().Sub(began), 4*time.Second; got != want {
-		t.Errorf("got %v, want %v: a second, and another one three times as fast", got, want)
+		t.Errorf("got %v, want %v: one second at rate 1 and one at rate 3", got, want)
 	}
-	if got, want := c.toTrue(c.Now().Add(3*time.Second)), real.Now().Add(time.Second); got != want {
+	if got, want := c.toReal(c.Now().Add(3*time.Second)), real.Now().Add(time.Second); got != want {
 		t.Errorf("got %v, want %v", got, want)
 	}
 	c.setRate(1)
-	real.pass(time.Second)
+	real.advance(time.Second)
 	if got, want := c.Now().Sub(began), 5*time.Second; got != want {
-		t.Errorf("got %v, want %v: it never goes back", got, want)
+		t.Errorf("got %v, want %v after resetting the rate", got, want)
 	}
 }
 
-func TestMachineClockStops(t *testing.T) {
-	real := &hand{}
+func TestMachineClockCatchesUpAfterPause(t *testing.T) {
+	real := &manualClock{}
 	c := newMachineClock(real)
 	deadline := c.Now().Add(2 * time.Second)
-	c.stop()
+	c.pause()
 	at := c.Now()
-	real.pass(5 * time.Second)
+	real.advance(5 * time.Second)
 	if c.Now() != at {
-		t.Error("the clock of a stopped process shows something new")
+		t.Error("paused clock advanced")
 	}
-	if got, want := c.toTrue(deadline), clock.Instant(2*time.Second); got != want {
-		t.Errorf("got %v, want %v: a deadline does not wait for a stopped process", got, want)
+	if got, want := c.toReal(deadline), clock.Instant(2*time.Second); got != want {
+		t.Errorf("got deadline %v, want %v: a pause must not extend it", got, want)
 	}
-	c.goOn()
+	c.resume()
 	if got, want := c.Now().Sub(at), 5*time.Second; got != want {
-		t.Errorf("got %v, want %v: all that has passed shows at once", got, want)
+		t.Errorf("got %v, want %v: the clock must catch up on resume", got, want)
 	}
 }

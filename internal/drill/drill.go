@@ -1,12 +1,10 @@
-// Package drill runs failover drills: named scenarios in which a cluster with an
-// arbiter loses its leader, its quorum, its memory or its network, while workers go on
-// taking leases, and a record is kept of all that they were told. The record then says
-// whether the promises of the protocol were kept, and for how long nothing was granted
-// anew.
+// Package drill runs failover drills. In each scenario a cluster with an arbiter loses its leader,
+// quorum, data or network while workers keep acquiring leases. The recorded history shows whether
+// the protocol's guarantees held and for how long no new leases were granted.
 //
-// A drill starts a cluster of its own, in this process, over real sockets on loopback, or
-// is done to a staging cluster, whose nodes do the faults to themselves (package subject).
-// Its scenario, its workers and its verdicts are the same in both: see machine.
+// A drill runs against a local cluster, which it starts in this process on loopback, or against a
+// staging cluster, whose nodes inject the faults themselves (package subject). Scenarios, workers
+// and checks are the same for both.
 package drill
 
 import (
@@ -24,41 +22,37 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// The times of a cluster of the drill's own. They are short, so that a drill is: a real
-// cluster has an authority lease of 10 s.
+// Timings of a local cluster. They are shorter than the defaults to keep drills short.
 const (
-	ElectionTimeout  = 300 * time.Millisecond
-	AuthorityLease   = 2 * time.Second
+	electionTimeout  = 300 * time.Millisecond
+	authorityLease   = 2 * time.Second
 	MinGracePeriod   = 3 * time.Second
-	RebootstrapAfter = 3 * time.Second
-	WorkerTTL        = 3 * time.Second
-	// LongTTL is that of the one lease that is to last through everything: a takeover,
-	// and a search among nodes that do not answer, have to come within two thirds of it.
-	// It is the longest, so it is the ceiling of TTLs too.
-	LongTTL  = 9 * time.Second
+	rebootstrapAfter = 3 * time.Second
+	workerTTL        = 3 * time.Second
+	// longTTL is the TTL of the lease that must survive the whole drill. The takeover and the
+	// client's search for a responsive node must fit into two thirds of it. It is also the TTL
+	// ceiling.
+	longTTL  = 9 * time.Second
 	probeTTL = leases.MinTTL
 )
 
-// Workers is how many workers compete for a few names.
-const Workers = 6
+const workerCount = 6
 
-// Config says where and how drills run. The zero value is an arbiter in memory.
+// Config configures a drill. The zero value runs a local cluster with an in-memory arbiter.
 type Config struct {
-	// Staging is the cluster that is drilled; nil: one of the drill's own.
+	// Staging is the cluster to run against. If nil, the drill starts a local cluster.
 	Staging *Staging
-	// Store is the arbiter of one of its own; nil: one in memory, anew for each drill. It is
-	// not closed.
+	// Store is the local cluster's arbiter. Run does not close it. The default is a new in-memory
+	// store.
 	Store arbiter.Store
-	// Cluster begins the name under which a drill's cluster is in the store, and that of its
-	// leases in a staging cluster; the rest is drawn at random, since a drill needs what
-	// nobody else uses. Default "drill".
+	// Cluster is the prefix of a unique name, "drill" by default. The name identifies a local
+	// cluster in the arbiter, or the drill's leases in a staging cluster.
 	Cluster string
-	// Seed fixes what is chosen by chance: which nodes, which names, how long. It does
-	// not fix the timing.
+	// Seed determines the choice of nodes, lease names and job durations, but not the timing.
 	Seed uint64
 
-	Clock clock.Clock  // nil: the system's
-	Log   *slog.Logger // of nodes and clients; nil: silent
+	Clock clock.Clock  // default: the system clock
+	Log   *slog.Logger // for nodes and clients; default: discard
 }
 
 func (c *Config) setDefaults() {
@@ -77,29 +71,28 @@ func (c *Config) setDefaults() {
 	c.Cluster += "-" + strings.ToLower(crand.Text()[:8])
 }
 
-// Run carries out one drill. progress, if it is not nil, is called for each event as it
-// happens, one at a time, and must not block.
+// Run runs the named drill. If progress is not nil, Run calls it for each event, in order. It must
+// not block.
 //
-// The error says that the drill could not be run, or was ended by ctx: then there is no
-// result. That a promise was broken, or that the cluster did not do what the drill waited
-// for, is told by the result: see Result.Bad.
+// Run returns an error only if the drill could not start or ctx ended. Result.Failed reports a
+// violated guarantee or a cluster that did not recover.
 func Run(ctx context.Context, cfg Config, name string, progress func(Event)) (Result, error) {
 	sc, ok := find(name)
 	if !ok {
 		return Result{}, &leases.InvalidError{Field: "drill", Value: name, Want: strings.Join(names(), ", ")}
 	}
 	cfg.setDefaults()
-	s := newStage(cfg, sc.keeperTTL(), progress)
+	s := newRunner(cfg, sc.longJobTTL(), progress)
 	defer s.close()
-	if err := s.begin(ctx, sc); err != nil {
+	if err := s.start(ctx, sc); err != nil {
 		return Result{}, fmt.Errorf("drill %s: %w", name, err)
 	}
-	failure := s.play(ctx, sc)
+	failure := s.run(ctx, sc)
 	if ctx.Err() != nil {
 		return Result{}, fmt.Errorf("drill %s: %w", name, context.Cause(ctx))
 	}
 	return s.result(sc, failure), nil
 }
 
-// chance is the source of one part's choices.
-func (c *Config) chance(part uint64) *rand.Rand { return rand.New(rand.NewPCG(c.Seed, part)) }
+// newRand returns an independent random source for one component of the drill.
+func (c *Config) newRand(part uint64) *rand.Rand { return rand.New(rand.NewPCG(c.Seed, part)) }

@@ -11,9 +11,8 @@ import (
 	"github.com/coordd/coordd/internal/drill/subject"
 )
 
-// halves are the workers in two groups: those that go with one side of a partition, and
-// those that go with the other.
-func (s *stage) halves() (one, other []string) {
+// splitWorkers divides the workers between the two sides of a partition.
+func (s *runner) splitWorkers() (one, other []string) {
 	for i, w := range s.workers {
 		if i%2 == 0 {
 			one = append(one, w.name)
@@ -24,48 +23,45 @@ func (s *stage) halves() (one, other []string) {
 	return one, other
 }
 
-// leader waits for one, and returns its name.
-func (s *stage) leader(ctx context.Context) (name string, err error) {
-	err = s.until(ctx, s.times.recover(), "a node leads and has a window", func(v view) bool {
+// waitForLeader waits for a serving leader and returns its name.
+func (s *runner) waitForLeader(ctx context.Context) (name string, err error) {
+	err = s.waitFor(ctx, s.times.recoveryTimeout(), "a serving leader", func(v view) bool {
 		name = v.leader()
 		return name != ""
 	})
 	return name, err
 }
 
-// follower is a node that is not the leader, by chance.
-func (s *stage) follower(leader string) string {
+func (s *runner) randomFollower(leader string) string {
 	others := s.names(leader)
-	return others[s.cfg.chance(0).IntN(len(others))]
+	return others[s.cfg.newRand(0).IntN(len(others))]
 }
 
-// arbiter sets what becomes of some nodes' calls of the arbiter.
-func (s *stage) arbiter(ctx context.Context, w subject.ArbiterFault, names ...string) error {
-	return s.all(names, func(m *member) error {
+func (s *runner) setArbiterFault(ctx context.Context, w subject.ArbiterFault, names ...string) error {
+	return s.forEach(names, func(m *member) error {
 		m.faults.arbiter = w
 		return m.inject(ctx, m.faults)
 	})
 }
 
-// cutArbiter keeps some nodes from the arbiter.
-func (s *stage) cutArbiter(ctx context.Context, names ...string) error {
-	return s.arbiter(ctx, subject.Cut, names...)
+func (s *runner) cutArbiter(ctx context.Context, names ...string) error {
+	return s.setArbiterFault(ctx, subject.Cut, names...)
 }
 
-// isolate cuts some nodes off from everybody, and from the arbiter.
-func (s *stage) isolate(ctx context.Context, names ...string) error {
+// isolate disconnects nodes from all other nodes, the clients and the arbiter.
+func (s *runner) isolate(ctx context.Context, names ...string) error {
 	s.links.Isolate(names...)
-	return s.all(names, func(m *member) error {
-		m.faults.silent, m.faults.arbiter = true, subject.Cut
+	return s.forEach(names, func(m *member) error {
+		m.faults.isolated, m.faults.arbiter = true, subject.Cut
 		return m.inject(ctx, m.faults)
 	})
 }
 
-// partition cuts two groups of nodes and clients off from each other. The keeper and the
-// probe are on neither side: they reach both.
-func (s *stage) partition(ctx context.Context, one, other []string) error {
+// partition disconnects two groups of nodes and clients from each other. The long job and the probe
+// belong to neither group and reach both.
+func (s *runner) partition(ctx context.Context, one, other []string) error {
 	s.links.Cut(one, other)
-	return s.all(s.names(), func(m *member) error {
+	return s.forEach(s.names(), func(m *member) error {
 		from := other
 		if !slices.Contains(one, m.name) {
 			from = one
@@ -82,52 +78,51 @@ func (s *stage) partition(ctx context.Context, one, other []string) error {
 	})
 }
 
-// mend lets all nodes and clients reach each other, and the arbiter.
-func (s *stage) mend(ctx context.Context) error {
+// heal removes all network and arbiter faults.
+func (s *runner) heal(ctx context.Context) error {
 	s.links.Heal()
-	return s.all(s.names(), func(m *member) error {
+	return s.forEach(s.names(), func(m *member) error {
 		m.faults = faults{}
 		return m.inject(ctx, m.faults)
 	})
 }
 
-// kill ends some nodes. Those that nobody but themselves can start do so once others had
-// the time to lead.
-func (s *stage) kill(ctx context.Context, names ...string) error {
-	return s.all(names, func(m *member) error { return m.kill(ctx, s.times.down()) })
+// kill kills nodes. Staging nodes restart themselves after a new leader has had time to emerge.
+func (s *runner) kill(ctx context.Context, names ...string) error {
+	return s.forEach(names, func(m *member) error { return m.kill(ctx, s.times.downtime()) })
 }
 
-// startAll begins another life of some nodes.
-func (s *stage) startAll(ctx context.Context, names ...string) error {
-	ctx, cancel := context.WithTimeout(ctx, s.times.recover())
+// restart starts killed nodes, or waits for them to restart.
+func (s *runner) restart(ctx context.Context, names ...string) error {
+	ctx, cancel := context.WithTimeout(ctx, s.times.recoveryTimeout())
 	defer cancel()
-	return s.all(names, func(m *member) error { return m.start(ctx) })
+	return s.forEach(names, func(m *member) error { return m.start(ctx) })
 }
 
-// setRate lets the clock of a node in this process run at a rate of the true one.
-func (s *stage) setRate(name string, rate float64) {
-	if l, ok := s.member(name).machine.(*local); ok {
+// setRate sets the clock rate of a local node. It has no effect on a staging node.
+func (s *runner) setRate(name string, rate float64) {
+	if l, ok := s.member(name).machine.(*localNode); ok {
 		l.clock.setRate(rate)
 	}
 }
 
-// mode waits until leases are granted anew in that mode.
-func (s *stage) mode(ctx context.Context, mode authority.Mode) error {
-	if err := s.until(ctx, s.times.recover(), "leases are granted in mode "+string(mode), func(v view) bool { return v.in(mode) }); err != nil {
+// waitForMode waits until new leases are granted in the given mode.
+func (s *runner) waitForMode(ctx context.Context, mode authority.Mode) error {
+	if err := s.waitFor(ctx, s.times.recoveryTimeout(), "grants in mode "+string(mode), func(v view) bool { return v.grantsIn(mode) }); err != nil {
 		return err
 	}
-	return s.granted(ctx, s.times.recover())
+	return s.waitForGrant(ctx, s.times.recoveryTimeout())
 }
 
-// whole waits until all nodes vote in one group, and it grants leases.
-func (s *stage) whole(ctx context.Context) error {
-	if err := s.until(ctx, s.times.recover(), "all nodes vote, and one of them leads", view.whole); err != nil {
+// waitForHealthy waits until all nodes are voters in one Raft group and it grants leases.
+func (s *runner) waitForHealthy(ctx context.Context) error {
+	if err := s.waitFor(ctx, s.times.recoveryTimeout(), "a leader with all nodes as voters", view.healthy); err != nil {
 		return err
 	}
-	return s.granted(ctx, s.times.recover())
+	return s.waitForGrant(ctx, s.times.recoveryTimeout())
 }
 
-// steps carries out one after the other, until one fails.
+// steps calls the functions in order and stops at the first error.
 func steps(all ...func() error) error {
 	for _, step := range all {
 		if err := step(); err != nil {
@@ -137,32 +132,32 @@ func steps(all ...func() error) error {
 	return nil
 }
 
-// pass has an operator pass authority on, by whichever node carries it out.
-func (s *stage) pass(ctx context.Context, to authority.Mode) error {
-	ctx, cancel := context.WithTimeout(ctx, s.times.recover())
+// handoverLimit switches the mode as an operator would, retrying until the recovery timeout.
+func (s *runner) handOver(ctx context.Context, to authority.Mode) error {
+	ctx, cancel := context.WithTimeout(ctx, s.times.recoveryTimeout())
 	defer cancel()
 	for {
-		err := s.passOnce(ctx, to)
+		err := s.tryHandOver(ctx, to)
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
-		s.journal.note(NoteEvent, "authority was not passed on yet: %v", err)
-		s.rest(ctx, s.times.election)
+		s.events.record(NoteEvent, "handover failed, retrying: %v", err)
+		s.sleep(ctx, s.times.election)
 	}
 }
 
-func (s *stage) passOnce(ctx context.Context, to authority.Mode) error {
-	s.handed = true
+func (s *runner) tryHandOver(ctx context.Context, to authority.Mode) error {
+	s.pinned = true
 	change, err := s.anyMember(ctx).handOver(ctx, string(to))
 	if err == nil {
-		s.handed = to != authority.Raft
-		s.journal.note(AuthorityEvent, "authority was passed to %s, as planned: epoch %d", to, change.Epoch)
+		s.pinned = to != authority.Raft
+		s.events.record(AuthorityEvent, "handover to %s complete, epoch %d", to, change.Epoch)
 	}
 	return err
 }
 
-// anyMember is the leader, or where nobody leads the first that is up.
-func (s *stage) anyMember(ctx context.Context) *member {
+// anyMember returns the leader or, if there is none, the first member that is up.
+func (s *runner) anyMember(ctx context.Context) *member {
 	v := s.sampler.view(ctx)
 	if leader := v.leader(); leader != "" {
 		return s.member(leader)
@@ -175,8 +170,8 @@ func (s *stage) anyMember(ctx context.Context) *member {
 	return s.members[0]
 }
 
-// list is for people: "n1, n2 and n3".
-func list(names []string) string {
+// joinNames formats names as "n1, n2 and n3".
+func joinNames(names []string) string {
 	if len(names) < 2 {
 		return strings.Join(names, "")
 	}
@@ -184,8 +179,8 @@ func list(names []string) string {
 	return fmt.Sprintf("%s and %s", strings.Join(names[:last], ", "), names[last])
 }
 
-// settle lets a state that has been reached last for a while.
-func (s *stage) settle(ctx context.Context) error {
-	s.rest(ctx, time.Second)
+// settle lets the workload run in the current state for a second.
+func (s *runner) settle(ctx context.Context) error {
+	s.sleep(ctx, time.Second)
 	return ctx.Err()
 }

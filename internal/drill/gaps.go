@@ -9,12 +9,12 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// noticeable is how long nothing has to be granted for it to be drawn and told of.
-const noticeable = 500 * time.Millisecond
+// minReportedGap is the shortest time without new grants that appears in events and timelines.
+const minReportedGap = 500 * time.Millisecond
 
-// freshGrants is when each token was first told to whom it was granted, in order. A
-// repeat of a claim, which gets the same token again, is no fresh grant.
-func freshGrants(h history.History) (times []clock.Instant) {
+// grantTimes returns the sorted times at which each token first reached its client. A retry that
+// returns the same token is not a new grant.
+func grantTimes(h history.History) (times []clock.Instant) {
 	first := map[tokens.Token]clock.Instant{}
 	for _, e := range h.Events {
 		if e.Kind != history.Acquire || e.Outcome != history.Done {
@@ -31,12 +31,11 @@ func freshGrants(h history.History) (times []clock.Instant) {
 	return times
 }
 
-// interval is a time without fresh grants.
 type interval struct{ from, to clock.Instant }
 
 func (i interval) length() time.Duration { return i.to.Sub(i.from) }
 
-// gaps returns the intervals between from and to that the grants, which are sorted, leave.
+// gaps returns the intervals without grants between from and to. grants must be sorted.
 func gaps(grants []clock.Instant, from, to clock.Instant) (all []interval) {
 	last := from
 	for _, at := range grants {
@@ -49,7 +48,6 @@ func gaps(grants []clock.Instant, from, to clock.Instant) (all []interval) {
 	return append(all, interval{last, to})
 }
 
-// longest is the length of the longest of the gaps.
 func longest(all []interval) (d time.Duration) {
 	for _, i := range all {
 		d = max(d, i.length())

@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// seconds are instants.
+// seconds converts seconds to instants.
 func seconds(all ...float64) (times []clock.Instant) {
 	for _, s := range all {
 		times = append(times, clock.Instant(s*float64(time.Second)))
@@ -18,43 +18,42 @@ func seconds(all ...float64) (times []clock.Instant) {
 	return times
 }
 
-func TestGaps(t *testing.T) {
+func TestLongestGapWithinRange(t *testing.T) {
 	grants := seconds(1, 2, 5, 5.5, 9)
 	for _, tt := range []struct {
-		what     string
+		name     string
 		from, to float64
 		want     time.Duration
 	}{
-		{"all of it", 0, 10, 3500 * time.Millisecond},
+		{"whole range", 0, 10, 3500 * time.Millisecond},
 		{"between two grants", 2.5, 4.5, 2 * time.Second},
-		{"from a fault on", 2.5, 6, 2500 * time.Millisecond},
-		{"up to the end", 5, 7, 1500 * time.Millisecond},
-		{"nothing after the last", 9, 20, 11 * time.Second},
+		{"starting between grants", 2.5, 6, 2500 * time.Millisecond},
+		{"ending between grants", 5, 7, 1500 * time.Millisecond},
+		{"after the last grant", 9, 20, 11 * time.Second},
 	} {
 		edges := seconds(tt.from, tt.to)
 		if got := longest(gaps(grants, edges[0], edges[1])); got != tt.want {
-			t.Errorf("%s: got %v, want %v", tt.what, got, tt.want)
+			t.Errorf("%s: got %v, want %v", tt.name, got, tt.want)
 		}
 	}
 }
 
-// A fresh grant counts when it is first told of, and once.
-func TestFreshGrants(t *testing.T) {
-	c := &hand{}
+func TestGrantTimesCountEachTokenOnce(t *testing.T) {
+	c := &manualClock{}
 	r := history.NewRecorder(c)
 	attempt := leases.NewID()
-	ask := func(o history.Outcome, token int) {
+	acquire := func(o history.Outcome, token int) {
 		end := r.Begin(history.Event{Kind: history.Acquire, Client: "a", Name: "x", Attempt: attempt})
-		c.pass(time.Second)
+		c.advance(time.Second)
 		end(o, tokenOf(token), nil)
 	}
-	ask(history.Held, 0)
-	ask(history.Done, 7)    // at 2 s
-	ask(history.Done, 7)    // a repeat
-	ask(history.Unknown, 8) // nobody knows of it
-	ask(history.Done, 9)    // at 5 s
+	acquire(history.Held, 0)
+	acquire(history.Done, 7)    // at 2 s
+	acquire(history.Done, 7)    // a retry
+	acquire(history.Unknown, 8) // the client never learns of this grant
+	acquire(history.Done, 9)    // at 5 s
 	r.Begin(history.Event{Kind: history.Renew, Client: "a", Name: "x", Token: 9})(history.Done, 0, nil)
-	if got, want := freshGrants(r.History()), seconds(2, 5); !slices.Equal(got, want) {
+	if got, want := grantTimes(r.History()), seconds(2, 5); !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }

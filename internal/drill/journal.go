@@ -8,73 +8,72 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// journal is what was done to the cluster and what it did, in order. It is safe for
-// concurrent use.
-type journal struct {
-	clock clock.Clock
-	zero  clock.Instant // the drill's beginning
-	tell  func(Event)   // nil: nobody listens
+// eventLog records a drill's events, phases and faults in order. It is safe for concurrent use.
+type eventLog struct {
+	clock  clock.Clock
+	start  clock.Instant // start of the drill
+	notify func(Event)   // may be nil
 
-	mu     sync.Mutex // guards what follows; held while tell is called, so that events come in order
+	mu     sync.Mutex // guards the fields below; held during notify to keep events in order
 	events []Event
 	phases []phase
 	faults []*fault
 }
 
-// phase is a part of the drill; to is zero while it goes on.
+// phase is one part of a drill. to is zero until it ends.
 type phase struct {
 	name     string
 	from, to clock.Instant
-	bound    *Limit
+	limit    *Limit
 }
 
-// fault is something that is broken; to is zero until it is mended.
+// fault is an injected fault. to is zero until it is healed.
 type fault struct {
 	text     string
 	from, to clock.Instant
 }
 
-func newJournal(c clock.Clock, tell func(Event)) *journal {
-	return &journal{clock: c, zero: c.Now(), tell: tell}
+func newEventLog(c clock.Clock, notify func(Event)) *eventLog {
+	return &eventLog{clock: c, start: c.Now(), notify: notify}
 }
 
-// ms is how results tell an instant.
-func (j *journal) ms(at clock.Instant) int64 { return at.Sub(j.zero).Milliseconds() }
+// ms converts an instant to milliseconds since the start of the drill.
+func (j *eventLog) ms(at clock.Instant) int64 { return at.Sub(j.start).Milliseconds() }
 
-func (j *journal) note(kind EventKind, format string, args ...any) {
+func (j *eventLog) record(kind EventKind, format string, args ...any) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.add(j.clock.Now(), kind, fmt.Sprintf(format, args...))
 }
 
-// add is called with mu held.
-func (j *journal) add(at clock.Instant, kind EventKind, text string) {
+// add requires mu.
+func (j *eventLog) add(at clock.Instant, kind EventKind, text string) {
 	e := Event{AtMS: j.ms(at), Kind: kind, Text: text}
 	j.events = append(j.events, e)
-	if j.tell != nil {
-		j.tell(e)
+	if j.notify != nil {
+		j.notify(e)
 	}
 }
 
-// phase begins a part of the drill, and ends the one before.
-func (j *journal) phase(bound *Limit, name string) {
+// phase ends the current phase and starts a new one.
+func (j *eventLog) phase(limit *Limit, name string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	now := j.clock.Now()
 	j.endPhase(now)
-	j.phases = append(j.phases, phase{name: name, from: now, bound: bound})
+	j.phases = append(j.phases, phase{name: name, from: now, limit: limit})
 	j.add(now, PhaseEvent, name)
 }
 
-// endPhase is called with mu held.
-func (j *journal) endPhase(now clock.Instant) {
+// endPhase requires mu.
+func (j *eventLog) endPhase(now clock.Instant) {
 	if n := len(j.phases); n > 0 && j.phases[n-1].to == 0 {
 		j.phases[n-1].to = now
 	}
 }
 
-// fault notes that something is broken, until the returned function is called.
-func (j *journal) fault(format string, args ...any) (mended func(format string, args ...any)) {
+// fault records the start of a fault. The returned function records its end.
+func (j *eventLog) fault(format string, args ...any) (healed func(format string, args ...any)) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	f := &fault{text: fmt.Sprintf(format, args...), from: j.clock.Now()}
@@ -88,8 +87,8 @@ func (j *journal) fault(format string, args ...any) (mended func(format string, 
 	}
 }
 
-// end ends what goes on still, and returns when that was.
-func (j *journal) end() clock.Instant {
+// end ends the current phase and all open faults, and returns the time.
+func (j *eventLog) end() clock.Instant {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	now := j.clock.Now()
@@ -102,8 +101,8 @@ func (j *journal) end() clock.Instant {
 	return now
 }
 
-// read returns a copy of all.
-func (j *journal) read() (events []Event, phases []phase, faults []fault) {
+// read returns a copy of the log.
+func (j *eventLog) read() (events []Event, phases []phase, faults []fault) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	for _, f := range j.faults {

@@ -11,48 +11,43 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// nodeCount is how many nodes a cluster of the drill's own has: half of them at each of
-// two sites. They all vote: three are a majority.
+// nodeCount is the number of voters in a local cluster: two per site, so a quorum needs both sites.
 const nodeCount = 4
 
-// ownSites are where they are.
-var ownSites = [2]string{"east", "west"}
+var localSites = [2]string{"east", "west"}
 
-// shards is few: a drill has few leases, and each shard is written at each change of
-// authority.
+// shards is low because a drill has few leases and each change of authority writes every shard.
 const shards = 16
 
-// local is a node in this process, and its machine. What cuts it off from other nodes and
-// from clients is the network of the stage.
-type local struct {
+// localNode is a node in this process. The runner's network applies its network faults.
+type localNode struct {
 	*subject.Subject
 	clock *machineClock
-	addr  string // where it listens, in every life
+	addr  string // stays the same across restarts
 }
 
-// ownMembers are the nodes of a cluster of the drill's own, which were not started.
-func (s *stage) ownMembers() (all []*member) {
+// localMembers creates the members of a local cluster without starting them.
+func (s *runner) localMembers() (all []*member) {
 	for i := range nodeCount {
-		name, site, clock := fmt.Sprintf("n%d", i+1), ownSites[i*len(ownSites)/nodeCount], newMachineClock(s.clock)
+		name, site, clock := fmt.Sprintf("n%d", i+1), localSites[i*len(localSites)/nodeCount], newMachineClock(s.clock)
 		config := node.Config{
 			Name: name, Site: site, InMemory: true, Listen: "127.0.0.1:0",
-			ElectionTimeout: ElectionTimeout, RebootstrapAfter: RebootstrapAfter,
+			ElectionTimeout: electionTimeout, RebootstrapAfter: rebootstrapAfter,
 			Arbiter: s.cfg.Store, ArbiterName: s.cfg.Cluster,
-			Authority: node.AuthorityConfig{Lease: AuthorityLease, MinGracePeriod: MinGracePeriod, Shards: leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}},
+			Authority: node.AuthorityConfig{Lease: authorityLease, MinGracePeriod: MinGracePeriod, Shards: leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}},
 			Clock:     clock, Log: s.cfg.Log,
 		}
-		l := &local{Subject: subject.New(config, s.links, s.cfg.chance(uint64(100+i))), clock: clock}
+		l := &localNode{Subject: subject.New(config, s.links, s.cfg.newRand(uint64(100+i))), clock: clock}
 		all = append(all, &member{name: name, site: site, machine: l})
 	}
 	return all
 }
 
-// found starts all of them.
-func (s *stage) found(ctx context.Context) error {
-	if err := s.reach(ctx); err != nil {
+func (s *runner) bootstrap(ctx context.Context) error {
+	if err := s.pingArbiter(ctx); err != nil {
 		return err
 	}
-	s.journal.note(NoteEvent, "%d nodes start: n1 and n2 at site %s, n3 and n4 at site %s", nodeCount, ownSites[0], ownSites[1])
+	s.events.record(NoteEvent, "starting %d nodes: n1 and n2 at site %s, n3 and n4 at site %s", nodeCount, localSites[0], localSites[1])
 	for _, m := range s.members {
 		if err := m.start(ctx); err != nil {
 			return err
@@ -61,17 +56,16 @@ func (s *stage) found(ctx context.Context) error {
 	return nil
 }
 
-// reach makes sure that there is a way to the arbiter.
-func (s *stage) reach(ctx context.Context) error {
+func (s *runner) pingArbiter(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
 	defer cancel()
 	_, err := s.cfg.Store.Load(ctx, authority.RootKey(s.cfg.Cluster))
 	return err
 }
 
-func (l *local) address() string { return l.addr }
+func (l *localNode) address() string { return l.addr }
 
-func (l *local) look(context.Context) (node.Status, bool) {
+func (l *localNode) status(context.Context) (node.Status, bool) {
 	n := l.Node()
 	if n == nil {
 		return node.Status{}, false
@@ -79,17 +73,17 @@ func (l *local) look(context.Context) (node.Status, bool) {
 	return n.Status(), true
 }
 
-func (l *local) inject(_ context.Context, f faults) error {
+func (l *localNode) inject(_ context.Context, f faults) error {
 	l.SetArbiterFault(f.arbiter)
 	return nil
 }
 
-func (l *local) kill(context.Context, time.Duration) error {
+func (l *localNode) kill(context.Context, time.Duration) error {
 	l.Kill()
 	return nil
 }
 
-func (l *local) start(ctx context.Context) error {
+func (l *localNode) start(ctx context.Context) error {
 	if err := l.Start(ctx); err != nil {
 		return err
 	}
@@ -97,16 +91,15 @@ func (l *local) start(ctx context.Context) error {
 	return nil
 }
 
-func (l *local) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
+func (l *localNode) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
 	n := l.Node()
 	if n == nil {
-		return node.AuthorityChange{}, &leases.UnavailableError{Reason: "there is no such process"}
+		return node.AuthorityChange{}, &leases.UnavailableError{Reason: "node is not running"}
 	}
 	return n.HandOver(ctx, to)
 }
 
-// close ends the node, which keeps nothing.
-func (l *local) close() {
+func (l *localNode) close() {
 	l.Kill()
 	l.Wait()
 }

@@ -6,8 +6,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func TestRegister(t *testing.T) {
-	r := newRegister(&hand{})
+func TestFencedStoreRejectsStaleTokens(t *testing.T) {
+	r := newFencedStore(&manualClock{})
 	for i, w := range []struct {
 		name  string
 		token tokens.Token
@@ -16,14 +16,14 @@ func TestRegister(t *testing.T) {
 		{"a", 5, true}, {"a", 5, true}, {"a", 4, false}, {"b", 1, true}, {"a", 9, true}, {"a", 5, false},
 	} {
 		if got := r.write("w1", w.name, w.token); got != w.want {
-			t.Errorf("write %d to %s under %v: got %v, want %v", i, w.name, w.token, got, w.want)
+			t.Errorf("write %d to %s with token %v: got %v, want %v", i, w.name, w.token, got, w.want)
 		}
 	}
-	if r.last("a") != 9 || r.last("b") != 1 || r.last("c") != 0 {
-		t.Errorf("got %v, %v and %v", r.last("a"), r.last("b"), r.last("c"))
+	if r.fences["a"] != 9 || r.fences["b"] != 1 || r.fences["c"] != 0 {
+		t.Errorf("got %v, %v and %v", r.fences["a"], r.fences["b"], r.fences["c"])
 	}
 	all := r.all()
-	if len(all) != 6 || all[2].accepted || all[2].greatest != 5 || !all[4].accepted || all[5].greatest != 9 {
+	if len(all) != 6 || all[2].accepted || all[2].fence != 5 || !all[4].accepted || all[5].fence != 9 {
 		t.Errorf("got %+v", all)
 	}
 }

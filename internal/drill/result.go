@@ -2,30 +2,27 @@ package drill
 
 import "github.com/coordd/coordd/tokens"
 
-// Result is what came of one drill: plain data, from which texts and reports are made.
-// Times are milliseconds since the drill began.
+// Result is the outcome of one round of a drill. Times are milliseconds since the drill started.
 type Result struct {
 	Scenario string `json:"scenario"`
 	Seed     uint64 `json:"seed"`
 	TookMS   int64  `json:"took_ms"`
-	// Failure says what the cluster did not do in time, or not at all; empty: the drill
-	// went to its end.
+	// Failure is the reason the scenario did not finish, or empty if it did.
 	Failure  string    `json:"failure,omitempty"`
 	Verdicts []Verdict `json:"verdicts"`
-	// WithoutGrantsMS is the longest time in which nothing was granted anew.
+	// WithoutGrantsMS is the longest time without new grants.
 	WithoutGrantsMS int64   `json:"without_grants_ms"`
 	Phases          []Phase `json:"phases"`
-	// StallMS is the longest time for which this machine did not let the drill run. Where
-	// it is much of an election timeout, a leader may lose its term by that alone.
-	StallMS  int64    `json:"stall_ms"`
-	election int64    // the election timeout, in ms
+	// StallMS is the longest scheduling delay on the machine that ran the drill. A delay close to
+	// the election timeout can trigger an election.
+	StallMS  int64 `json:"stall_ms"`
+	times    timings
 	Counts   Counts   `json:"counts"`
 	Events   []Event  `json:"events"`
 	Timeline Timeline `json:"timeline"`
 }
 
-// Failed reports whether a promise was broken or could not be judged, or the drill did not
-// get to its end.
+// Failed reports whether a check was violated or inconclusive, or the scenario did not finish.
 func (r *Result) Failed() bool {
 	for _, v := range r.Verdicts {
 		if v.Outcome == Violated || v.Outcome == Inconclusive {
@@ -35,67 +32,67 @@ func (r *Result) Failed() bool {
 	return r.Failure != ""
 }
 
-// Stalled reports whether the machine was so late that it may have cost a leader its term.
+// Stalled reports whether the machine stalled long enough that it may have caused an election.
 func (r *Result) Stalled() bool {
-	return r.StallMS >= max(r.election, ElectionTimeout.Milliseconds())/3
+	return r.StallMS >= max(r.times.election, electionTimeout).Milliseconds()/3
 }
 
-// Phase is a part of a drill, from one fault, or its end, to the next.
+// Phase is one part of a drill. A new phase starts when a fault is injected or healed.
 type Phase struct {
 	Name   string `json:"name"`
 	FromMS int64  `json:"from_ms"`
 	ToMS   int64  `json:"to_ms"`
-	// WithoutGrantsMS is the longest time within the phase in which nothing was granted anew.
+	// WithoutGrantsMS is the longest time without new grants in this phase.
 	WithoutGrantsMS int64  `json:"without_grants_ms"`
-	Limit           *Limit `json:"limit,omitempty"` // nil: the design gives none
+	Limit           *Limit `json:"limit,omitempty"` // nil if there is no limit
 }
 
-// WithinLimit reports whether the phase kept to its bound; one without a bound does.
+// WithinLimit reports whether the phase met its limit or has none.
 func (p *Phase) WithinLimit() bool { return p.Limit == nil || p.WithoutGrantsMS <= p.Limit.MaxMS }
 
-// Limit is what the design says of the time without fresh grants.
+// Limit is the longest expected time without new grants.
 type Limit struct {
 	MaxMS  int64  `json:"max_ms"`
-	Reason string `json:"reason"` // how it is reckoned
+	Reason string `json:"reason"` // what the limit allows for
 }
 
-// Counts says how much has happened. A drill in which little did shows little.
+// Counts measures the activity during a drill. A drill with little activity proves little.
 type Counts struct {
-	Grants   int `json:"grants"` // fresh ones
+	Grants   int `json:"grants"` // excluding retries
 	Renewals int `json:"renewals"`
 	Releases int `json:"releases"`
-	Accepted int `json:"writes_accepted"` // by the register that checks tokens
+	Accepted int `json:"writes_accepted"` // writes that the fenced store accepted
 	Rejected int `json:"writes_rejected"`
-	Samples  int `json:"samples"` // looks at the status of a node
+	Samples  int `json:"samples"` // node status samples
 }
 
-// Event is something that happened.
+// Event is one entry in a drill's log.
 type Event struct {
 	AtMS int64     `json:"at_ms"`
 	Kind EventKind `json:"kind"`
 	Text string    `json:"text"`
 }
 
-// EventKind says what an event is about.
+// EventKind is the category of an event.
 type EventKind string
 
 // The kinds of events.
 const (
-	PhaseEvent     EventKind = "phase"     // a part of the drill begins
-	FaultEvent     EventKind = "fault"     // something is broken, or mended
-	AuthorityEvent EventKind = "authority" // who may grant has changed
-	GrantsEvent    EventKind = "grants"    // fresh grants have stopped, or begun again
-	LeaseEvent     EventKind = "lease"     // a lease of those that are watched has changed hands
+	PhaseEvent     EventKind = "phase"     // a phase started
+	FaultEvent     EventKind = "fault"     // a fault was injected or healed
+	AuthorityEvent EventKind = "authority" // the mode, epoch or leader changed
+	GrantsEvent    EventKind = "grants"    // new grants stopped or resumed
+	LeaseEvent     EventKind = "lease"     // a monitored lease was acquired or lost
 	NoteEvent      EventKind = "note"
 )
 
-// Timeline is what there is to draw.
+// Timeline is the data for a chart of one round.
 type Timeline struct {
-	Authority []Span `json:"authority"` // by the root register: its modes
+	Authority []Span `json:"authority"` // modes in the root register
 	Nodes     []Lane `json:"nodes"`
-	Holders   []Lane `json:"holders"` // the leases that each client relied on, and its refused writes
+	Holders   []Lane `json:"holders"` // each client's leases and rejected writes
 	Faults    []Span `json:"faults"`
-	Gaps      []Span `json:"gaps"` // times without fresh grants that somebody would notice
+	Gaps      []Span `json:"gaps"` // periods of at least 500 ms without new grants
 }
 
 // Lane is one row of a timeline.
@@ -106,7 +103,7 @@ type Lane struct {
 	Marks []Mark `json:"marks,omitempty"`
 }
 
-// Span is something that lasted.
+// Span is a period spent in one state.
 type Span struct {
 	FromMS int64    `json:"from_ms"`
 	ToMS   int64    `json:"to_ms"`
@@ -114,32 +111,32 @@ type Span struct {
 	Text   string   `json:"text"`
 }
 
-// SpanKind says what a span is about.
+// SpanKind is the state during a span.
 type SpanKind string
 
-// The kinds of spans.
+// Span kinds, grouped into states of the cluster, states of a node, and others.
 const (
-	SpanRaft      SpanKind = "raft"      // of the authority: its modes
-	SpanFallback  SpanKind = "fallback"  // the arbiter's registers, after the grace
-	SpanGrace     SpanKind = "grace"     // the registers, while nothing is granted anew; of a node too
-	SpanImporting SpanKind = "importing" // a group takes the leases over
+	SpanRaft      SpanKind = "raft"      // Raft mode
+	SpanFallback  SpanKind = "fallback"  // fallback mode after the grace period
+	SpanGrace     SpanKind = "grace"     // fallback mode during the grace period; also a node state
+	SpanImporting SpanKind = "importing" // a Raft group is importing the leases
 
-	SpanDown      SpanKind = "down"      // of a node: there is no such process, or it does not answer
-	SpanFollower  SpanKind = "follower"  // it knows a leader
-	SpanNoLeader  SpanKind = "no_leader" // it knows none
-	SpanLeader    SpanKind = "leader"    // it leads, without a window
-	SpanWindow    SpanKind = "window"    // it leads, with a window
-	SpanRegisters SpanKind = "registers" // it serves by the arbiter's registers
+	SpanDown      SpanKind = "down"      // not running or not responding
+	SpanFollower  SpanKind = "follower"  // following a leader
+	SpanNoLeader  SpanKind = "no_leader" // no leader known
+	SpanLeader    SpanKind = "leader"    // leader without an open window
+	SpanWindow    SpanKind = "window"    // leader with an open window
+	SpanRegisters SpanKind = "registers" // serving in fallback mode
 
-	SpanHeld  SpanKind = "held"  // of a client: it relied on a lease
-	SpanFault SpanKind = "fault" // something was broken
-	SpanGap   SpanKind = "gap"   // nothing was granted anew
+	SpanHeld  SpanKind = "held"  // a client considered a lease valid
+	SpanFault SpanKind = "fault" // a fault was active
+	SpanGap   SpanKind = "gap"   // no new grants
 )
 
-// Mark is a write that the register refused.
+// Mark is a write that the fenced store rejected.
 type Mark struct {
 	AtMS  int64        `json:"at_ms"`
 	Name  string       `json:"name"`
 	Token tokens.Token `json:"token"`
-	Fence tokens.Token `json:"fence"` // the greatest that had written before
+	Fence tokens.Token `json:"fence"` // highest token accepted before this write
 }

@@ -12,23 +12,23 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// One drill from end to end, over real sockets.
-func TestRun(t *testing.T) {
+func TestLeaderKilledDrillPasses(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
-	var told []Event
-	r, err := Run(ctx, Config{Seed: 1}, "leader-killed", func(e Event) { told = append(told, e) })
+	var events []Event
+	r, err := Run(ctx, Config{Seed: 1}, "leader-killed", func(e Event) { events = append(events, e) })
 	if err != nil {
 		t.Fatal(err)
 	}
 	if r.Failed() {
-		t.Errorf("got %q and %+v, want a drill in which nothing was broken", r.Failure, r.Verdicts)
+		t.Errorf("drill failed: %q, %+v", r.Failure, r.Verdicts)
 	}
-	if !slices.Equal(told, r.Events) {
-		t.Errorf("told of %d events while the drill ran, and of %d at its end", len(told), len(r.Events))
+	if !slices.Equal(events, r.Events) {
+		t.Errorf("progress reported %d events, but the result has %d", len(events), len(r.Events))
 	}
 	if c := r.Counts; c.Grants < 20 || c.Renewals == 0 || c.Accepted == 0 || c.Samples < 100 {
-		t.Errorf("got %+v: a drill in which so little happens shows nothing", c)
+		t.Errorf("too little activity: %+v", c)
 	}
 	checkPhases(t, r)
 	checkTimeline(t, r)
@@ -37,20 +37,20 @@ func TestRun(t *testing.T) {
 func checkPhases(t *testing.T, r Result) {
 	t.Helper()
 	if len(r.Phases) != 3 {
-		t.Fatalf("got %d phases, want calm, fault and return", len(r.Phases))
+		t.Fatalf("got %d phases, want baseline, fault and recovery", len(r.Phases))
 	}
 	killed := r.Phases[1]
 	if killed.WithoutGrantsMS < 100 || killed.Limit == nil || r.WithoutGrantsMS < killed.WithoutGrantsMS {
-		t.Errorf("got %+v, and %d ms at the longest: want that nothing is granted while nobody leads", killed, r.WithoutGrantsMS)
+		t.Errorf("got %+v and a longest gap of %d ms, want a gap in grants during the election", killed, r.WithoutGrantsMS)
 	}
 	for i, p := range r.Phases {
 		if p.ToMS < p.FromMS || i > 0 && p.FromMS != r.Phases[i-1].ToMS {
-			t.Errorf("phases are not one after the other: %+v", r.Phases)
+			t.Errorf("phases are not contiguous: %+v", r.Phases)
 		}
 	}
 }
 
-// checkTimeline looks for the killed leader in it.
+// checkTimeline verifies that the timeline shows the killed leader.
 func checkTimeline(t *testing.T, r Result) {
 	t.Helper()
 	down := 0
@@ -60,43 +60,42 @@ func checkTimeline(t *testing.T, r Result) {
 				down++
 			}
 			if s.ToMS < s.FromMS || s.ToMS > r.TookMS {
-				t.Errorf("%s: a span is not within the drill: %+v of %d ms", l.Name, s, r.TookMS)
+				t.Errorf("%s: span %+v is outside the drill's %d ms", l.Name, s, r.TookMS)
 			}
 		}
 	}
 	if down != 1 || len(r.Timeline.Nodes) != nodeCount || len(r.Timeline.Faults) != 1 || len(r.Timeline.Gaps) == 0 {
-		t.Errorf("got %+v, want %d nodes, one of which is down once, for one fault", r.Timeline, nodeCount)
+		t.Errorf("got %+v, want %d nodes, one down span and one fault", r.Timeline, nodeCount)
 	}
-	if got, want := len(r.Timeline.Holders), Workers+1; got != want || r.Timeline.Holders[0].Name != "keeper" {
-		t.Errorf("got %d lanes of clients, want %d, the keeper's first", got, want)
+	if got, want := len(r.Timeline.Holders), workerCount+1; got != want || r.Timeline.Holders[0].Name != "long-job" {
+		t.Errorf("got %d client lanes, want %d with the long job first", got, want)
 	}
 }
 
-func TestUnknownDrill(t *testing.T) {
+func TestRunRejectsUnknownDrill(t *testing.T) {
 	if _, err := Run(t.Context(), Config{}, "nosuch", nil); !errors.Is(err, leases.ErrInvalid) {
-		t.Errorf("got %v, want that there is no such drill", err)
+		t.Errorf("got %v, want ErrInvalid", err)
 	}
 }
 
-// Without its arbiter a drill does not begin.
-func TestArbiterIsNotReached(t *testing.T) {
+func TestRunFailsWithoutArbiter(t *testing.T) {
 	store := faulty.New(arbiter.NewMemory())
 	store.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Kind: faulty.Unreachable} })
 	if _, err := Run(t.Context(), Config{Store: store}, "planned", nil); !errors.Is(err, arbiter.ErrUnreachable) {
-		t.Errorf("got %v, want that the arbiter was not reached", err)
+		t.Errorf("got %v, want ErrUnreachable", err)
 	}
 }
 
-// Whoever ends a drill gets no result, and nothing stays behind.
-func TestRunIsEnded(t *testing.T) {
+func TestRunStopsOnCancel(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithCancelCause(t.Context())
-	cause := errors.New("enough")
+	cause := errors.New("canceled by the test")
 	_, err := Run(ctx, Config{}, "arbiter-out", func(e Event) {
 		if e.Kind == FaultEvent {
 			cancel(cause)
 		}
 	})
 	if !errors.Is(err, cause) {
-		t.Errorf("got %v, want the cause of the end", err)
+		t.Errorf("got %v, want the cancellation cause", err)
 	}
 }

@@ -10,31 +10,31 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// sampleEvery is how often every node is looked at.
+// Intervals between status samples.
 const (
-	sampleEvery = 20 * time.Millisecond
-	stagedEvery = 100 * time.Millisecond // where each look is a call
+	localPollInterval  = 20 * time.Millisecond
+	remotePollInterval = 100 * time.Millisecond // longer because each sample is an RPC
 )
 
-// sampler looks at every node again and again: it tells what changes, keeps what there
-// is to draw, and compares what the nodes claim with promise I1.
+// sampler polls every node's status. It logs changes, collects the timeline and checks that there
+// is one authority at a time (I1).
 type sampler struct {
-	stage   *stage
+	runner  *runner
 	members []*member
 
-	mu     sync.Mutex // guards what follows
-	newest view
-	looked chan struct{} // closed, and replaced, after each round of looks
-	count  int
-	late   time.Duration // the longest by which a look came later than it was to
-	checks authorityCheck
+	mu       sync.Mutex // guards the fields below
+	newest   view
+	updated  chan struct{} // closed and replaced after each new view
+	count    int
+	maxStall time.Duration // longest scheduling delay of a poll
+	checks   authorityCheck
 
-	lanes     []lane // of the members
+	lanes     []lane // one per member
 	authority lane
 	leader    string
 }
 
-// lane collects what changes over time.
+// lane is a sequence of state changes.
 type lane []change
 
 type change struct {
@@ -43,7 +43,7 @@ type change struct {
 	text string
 }
 
-// add notes a change, if it is one.
+// add appends the state if it differs from the last one, and reports whether it did.
 func (l *lane) add(at clock.Instant, kind SpanKind, text string) bool {
 	if n := len(*l); n > 0 && (*l)[n-1].kind == kind && (*l)[n-1].text == text {
 		return false
@@ -52,70 +52,68 @@ func (l *lane) add(at clock.Instant, kind SpanKind, text string) bool {
 	return true
 }
 
-func newSampler(s *stage, members []*member) *sampler {
-	return &sampler{stage: s, members: members, looked: make(chan struct{}), lanes: make([]lane, len(members))}
+func newSampler(s *runner, members []*member) *sampler {
+	return &sampler{runner: s, members: members, updated: make(chan struct{}), lanes: make([]lane, len(members))}
 }
 
-// run looks until ctx ends.
+// run polls until ctx ends.
 func (p *sampler) run(ctx context.Context) {
-	c, every := p.stage.clock, sampleEvery
-	if p.stage.setting.staged {
-		every = stagedEvery
+	c, interval := p.runner.clock, localPollInterval
+	if p.runner.env.staging {
+		interval = remotePollInterval
 	}
-	for next := c.Now(); clock.Wait(ctx, c, next) == nil; next = max(next.Add(every), c.Now()) {
-		p.delayed(c.Now().Sub(next))
-		if v := p.view(ctx); ctx.Err() == nil { // else they were not all looked at
-			p.take(v)
+	for next := c.Now(); clock.Wait(ctx, c, next) == nil; next = max(next.Add(interval), c.Now()) {
+		p.recordStall(c.Now().Sub(next))
+		if v := p.view(ctx); ctx.Err() == nil { // a canceled view is incomplete
+			p.record(v)
 		}
 	}
 }
 
-// delayed notes by how much this machine was late.
-func (p *sampler) delayed(d time.Duration) {
+func (p *sampler) recordStall(d time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.late = max(p.late, d)
+	p.maxStall = max(p.maxStall, d)
 }
 
-// view looks at each node once.
+// view samples all nodes concurrently.
 func (p *sampler) view(ctx context.Context) view {
 	v := make(view, len(p.members))
-	var looking sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, m := range p.members {
-		looking.Go(func() { v[i] = p.look(ctx, m) })
+		wg.Go(func() { v[i] = p.sample(ctx, m) })
 	}
-	looking.Wait()
+	wg.Wait()
 	return v
 }
 
-func (p *sampler) look(ctx context.Context, m *member) look {
-	before := p.stage.clock.Now()
-	status, up := m.look(ctx)
+func (p *sampler) sample(ctx context.Context, m *member) sample {
+	before := p.runner.clock.Now()
+	status, up := m.status(ctx)
 	if !up {
-		return look{node: m.name, before: before, after: before}
+		return sample{node: m.name, before: before, after: before}
 	}
-	return newLook(m.name, before, p.stage.clock.Now(), status)
+	return newSample(m.name, before, p.runner.clock.Now(), status)
 }
 
-// take notes what was seen.
-func (p *sampler) take(v view) {
+func (p *sampler) record(v view) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for i, l := range v {
 		if l.up {
 			p.count++
 		}
-		p.checks.take(l)
+		p.checks.record(l)
 		p.lanes[i].add(l.before, l.kind(), l.text())
 	}
-	p.tell(v)
+	p.logChanges(v)
 	p.newest = v
-	close(p.looked)
-	p.looked = make(chan struct{})
+	close(p.updated)
+	p.updated = make(chan struct{})
 }
 
-// text is what a span of the node's lane says.
-func (l look) text() string {
+// text returns the label for the node's span.
+func (l sample) text() string {
 	switch kind := l.kind(); kind {
 	case SpanWindow, SpanLeader:
 		return fmt.Sprintf("term %d", l.Term)
@@ -126,61 +124,60 @@ func (l look) text() string {
 	}
 }
 
-// tell notes changes of authority and of the leader. It is called with mu held.
-func (p *sampler) tell(v view) {
-	j := p.stage.journal
+// logChanges logs changes of mode, epoch and leader. It requires mu.
+func (p *sampler) logChanges(v view) {
+	j := p.runner.events
 	if root := v.newest(); root.Epoch > 0 {
-		kind, words := told(root)
+		kind, text := describeRoot(root)
 		if p.authority.add(v[0].before, kind, fmt.Sprintf("epoch %d", root.Epoch)) {
-			j.note(AuthorityEvent, "%s", words)
+			j.record(AuthorityEvent, "%s", text)
 		}
 	}
 	if leader := v.leader(); leader != p.leader && leader != "" {
 		p.leader = leader
 		for _, l := range v {
 			if l.node == leader {
-				j.note(AuthorityEvent, "%s leads and has a window, in term %d", leader, l.Term)
+				j.record(AuthorityEvent, "%s is the serving leader in term %d", leader, l.Term)
 			}
 		}
 	}
 }
 
-// told says what a root register means.
-func told(root authority.Root) (SpanKind, string) {
+// describeRoot returns the span kind and event text for a root register.
+func describeRoot(root authority.Root) (SpanKind, string) {
 	switch {
 	case root.Mode == authority.Raft:
-		return SpanRaft, fmt.Sprintf("mode raft, epoch %d: the leader of the Raft group grants", root.Epoch)
+		return SpanRaft, fmt.Sprintf("Raft mode, epoch %d: the leader grants leases", root.Epoch)
 	case root.Mode == authority.Importing:
-		return SpanImporting, fmt.Sprintf("mode importing, epoch %d: %s takes the leases over from the registers", root.Epoch, root.Owner.Node)
+		return SpanImporting, fmt.Sprintf("importing, epoch %d: %s imports the leases from the arbiter", root.Epoch, root.Owner.Node)
 	case !root.GraceDone:
-		return SpanGrace, fmt.Sprintf("mode fallback, epoch %d, by %s: holders renew and reclaim, nothing is granted anew yet", root.Epoch, root.Owner.Node)
+		return SpanGrace, fmt.Sprintf("fallback mode, epoch %d, started by %s: grace period, renewals and reclaims only", root.Epoch, root.Owner.Node)
 	default:
-		return SpanFallback, fmt.Sprintf("mode fallback, epoch %d: the nodes grant by the arbiter's registers", root.Epoch)
+		return SpanFallback, fmt.Sprintf("fallback mode, epoch %d: nodes grant leases through the arbiter", root.Epoch)
 	}
 }
 
-// latest returns the newest view and what is closed when there is another.
+// latest returns the newest view and a channel that is closed when the next one is ready.
 func (p *sampler) latest() (view, <-chan struct{}) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.newest, p.looked
+	return p.newest, p.updated
 }
 
-// authorityCheck compares looks with promise I1: never may a Raft leader with an open
-// window and a fallback epoch both grant or renew.
+// authorityCheck verifies that a Raft leader and a fallback epoch never serve at once (I1).
 type authorityCheck struct {
-	served   map[uint32]look // by fallback epoch: the first look that showed a node serve it
+	served   map[uint32]sample // first sample of a node serving each fallback epoch
 	evidence []string
-	broken   map[string]bool // pairs that were told already
+	reported map[string]bool // node and epoch pairs already reported
 }
 
-// take takes a look. An open window of an older epoch, seen after a fallback epoch was
-// seen to be served, breaks the promise: that epoch cannot have ended but for a later one.
-func (c *authorityCheck) take(l look) {
+// record checks one sample. Once a fallback epoch has been served, an open window in any older
+// epoch is a violation, because epochs never decrease.
+func (c *authorityCheck) record(l sample) {
 	if c.served == nil {
-		c.served, c.broken = map[uint32]look{}, map[string]bool{}
+		c.served, c.reported = map[uint32]sample{}, map[string]bool{}
 	}
-	if l.byRegisters {
+	if l.inFallback {
 		if _, ok := c.served[l.root.Epoch]; !ok {
 			c.served[l.root.Epoch] = l
 		}
@@ -190,12 +187,12 @@ func (c *authorityCheck) take(l look) {
 	}
 	for epoch, first := range c.served {
 		pair := fmt.Sprint(l.node, epoch)
-		if epoch <= l.root.Epoch || l.before.Before(first.after) || c.broken[pair] {
+		if epoch <= l.root.Epoch || l.before.Before(first.after) || c.reported[pair] {
 			continue
 		}
-		c.broken[pair] = true
+		c.reported[pair] = true
 		c.evidence = append(c.evidence, fmt.Sprintf(
-			"%s had an open window in epoch %d, term %d, %v after %s was seen to serve fallback epoch %d",
+			"%s had an open window in epoch %d, term %d, %v after %s served fallback epoch %d",
 			l.node, l.root.Epoch, l.Term, l.before.Sub(first.after).Round(time.Millisecond), first.node, epoch))
 	}
 }

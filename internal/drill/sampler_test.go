@@ -10,73 +10,73 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// looked is a look at a node at a second, which takes a tenth of it.
-func looked(name string, at float64, mode authority.Mode, epoch uint32, window time.Duration, serving bool) look {
+// sampleAt returns a sample that starts at the given second and takes 100 ms.
+func sampleAt(name string, at float64, mode authority.Mode, epoch uint32, window time.Duration, serving bool) sample {
 	t := seconds(at, at+0.1)
-	return newLook(name, t[0], t[1], node.Status{
+	return newSample(name, t[0], t[1], node.Status{
 		Node: name, Serving: serving, Term: 3, Leader: "n1",
 		Authority: &node.AuthorityStatus{Root: authority.Root{Mode: mode, Epoch: epoch, GraceDone: true}, Sequence: uint64(epoch), WindowRemaining: window},
 	})
 }
 
-func TestAuthorityCheck(t *testing.T) {
+func TestAuthorityCheckDetectsOverlap(t *testing.T) {
 	const open = time.Second
 	for _, tt := range []struct {
-		what  string
-		looks []look
-		bad   int
+		name       string
+		samples    []sample
+		violations int
 	}{
-		{"a window, then the registers", []look{
-			looked("n1", 1, authority.Raft, 1, open, true),
-			looked("n2", 2, authority.Fallback, 2, 0, true),
-			looked("n1", 3, authority.Raft, 1, 0, false),
+		{"window, then fallback", []sample{
+			sampleAt("n1", 1, authority.Raft, 1, open, true),
+			sampleAt("n2", 2, authority.Fallback, 2, 0, true),
+			sampleAt("n1", 3, authority.Raft, 1, 0, false),
 		}, 0},
-		{"a window of an older epoch after the registers", []look{
-			looked("n2", 2, authority.Fallback, 2, 0, true),
-			looked("n1", 3, authority.Raft, 1, open, true),
-			looked("n1", 4, authority.Raft, 1, open, true), // the same again
+		{"window in an older epoch after fallback", []sample{
+			sampleAt("n2", 2, authority.Fallback, 2, 0, true),
+			sampleAt("n1", 3, authority.Raft, 1, open, true),
+			sampleAt("n1", 4, authority.Raft, 1, open, true), // reported only once
 		}, 1},
-		{"a window of the next epoch", []look{
-			looked("n2", 2, authority.Fallback, 2, 0, true),
-			looked("n1", 3, authority.Raft, 3, open, true),
-			looked("n2", 4, authority.Fallback, 2, 0, true), // has not heard of it yet
+		{"window in the next epoch", []sample{
+			sampleAt("n2", 2, authority.Fallback, 2, 0, true),
+			sampleAt("n1", 3, authority.Raft, 3, open, true),
+			sampleAt("n2", 4, authority.Fallback, 2, 0, true), // n2 has not seen epoch 3 yet
 		}, 0},
-		{"a node that knows of the registers, and does not serve", []look{
-			looked("n2", 2, authority.Fallback, 2, 0, false),
-			looked("n1", 3, authority.Raft, 1, open, true),
+		{"node in fallback mode is not serving", []sample{
+			sampleAt("n2", 2, authority.Fallback, 2, 0, false),
+			sampleAt("n1", 3, authority.Raft, 1, open, true),
 		}, 0},
-		{"looks at the same time", []look{
-			looked("n2", 2, authority.Fallback, 2, 0, true),
-			looked("n1", 2.05, authority.Raft, 1, open, true),
+		{"overlapping samples", []sample{
+			sampleAt("n2", 2, authority.Fallback, 2, 0, true),
+			sampleAt("n1", 2.05, authority.Raft, 1, open, true),
 		}, 0},
 	} {
 		var c authorityCheck
-		for _, l := range tt.looks {
-			c.take(l)
+		for _, l := range tt.samples {
+			c.record(l)
 		}
-		if len(c.evidence) != tt.bad {
-			t.Errorf("%s: got %q, want %d", tt.what, c.evidence, tt.bad)
+		if len(c.evidence) != tt.violations {
+			t.Errorf("%s: got %q, want %d", tt.name, c.evidence, tt.violations)
 		}
 	}
 }
 
-func TestView(t *testing.T) {
-	down := look{node: "n4"}
-	fallback := view{looked("n1", 1, authority.Raft, 1, time.Second, true), looked("n2", 1, authority.Fallback, 2, 0, true), down}
-	if !fallback.in(authority.Fallback) || fallback.in(authority.Raft) || fallback.newest().Epoch != 2 {
+func TestViewUsesNewestRoot(t *testing.T) {
+	down := sample{node: "n4"}
+	fallback := view{sampleAt("n1", 1, authority.Raft, 1, time.Second, true), sampleAt("n2", 1, authority.Fallback, 2, 0, true), down}
+	if !fallback.grantsIn(authority.Fallback) || fallback.grantsIn(authority.Raft) || fallback.newest().Epoch != 2 {
 		t.Errorf("got %v, want the newest root register's mode", fallback)
 	}
-	raft := view{looked("n1", 1, authority.Raft, 3, time.Second, true), looked("n2", 1, authority.Fallback, 2, 0, true), down}
-	if !raft.in(authority.Raft) || raft.leader() != "n1" || raft.whole() {
-		t.Errorf("got %v, want that n1 leads, and that a node is missing", raft)
+	raft := view{sampleAt("n1", 1, authority.Raft, 3, time.Second, true), sampleAt("n2", 1, authority.Fallback, 2, 0, true), down}
+	if !raft.grantsIn(authority.Raft) || raft.leader() != "n1" || raft.healthy() {
+		t.Errorf("got %v, want leader n1 and an unhealthy cluster", raft)
 	}
 	if !strings.Contains(raft.String(), "n4: down") {
-		t.Errorf("got %q, want what each node does", raft)
+		t.Errorf("got %q, want the state of each node", raft)
 	}
 }
 
-func TestLane(t *testing.T) {
-	s := &stage{journal: newJournal(&hand{}, nil), over: clock.Instant(10 * time.Second)}
+func TestLaneMergesAndTruncatesSpans(t *testing.T) {
+	s := &runner{events: newEventLog(&manualClock{}, nil), endedAt: clock.Instant(10 * time.Second)}
 	var l lane
 	for _, c := range []struct {
 		at   float64

@@ -1,41 +1,47 @@
 package drill
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"time"
 )
 
-// Scenario is one drill, as it is told to people.
+// Scenario describes a drill to users.
 type Scenario struct {
 	Name        string `json:"name"`
-	Description string `json:"description"` // happens
-	Expected    string `json:"expected"`    // what is to be seen
-	// Limit is what the design says of the time without fresh grants.
+	Description string `json:"description"` // what the drill does
+	Expected    string `json:"expected"`    // how the cluster should react
+	// Limit is the longest expected time without new grants, such as "13.3s".
 	Limit string `json:"limit"`
-	// NotGuaranteed has the promises that are not made in this drill, and why.
+	// NotGuaranteed maps each invariant that does not apply in this drill to the reason.
 	NotGuaranteed map[Invariant]string `json:"not_guaranteed,omitempty"`
 }
 
-// scenario is one that can be carried out.
+// scenario is a runnable Scenario.
 type scenario struct {
 	Scenario
-	keeps time.Duration            // the keeper's TTL in a cluster of the drill's own; 0: LongTTL
-	unfit func(Environment) string // why it cannot be run there; empty: it can. nil: it always can
-	play  func(context.Context, *stage) error
+	ttl   time.Duration            // overrides longTTL in a local cluster
+	skip  func(Environment) string // optional; returns why the drill cannot run, or ""
+	limit func(timings) *Limit     // optional; its duration is prepended to Scenario.Limit
+	run   func(context.Context, *runner) error
 }
 
-func (s scenario) keeperTTL() time.Duration {
-	if s.keeps != 0 {
-		return s.keeps
+func (s scenario) longJobTTL() time.Duration { return cmp.Or(s.ttl, longTTL) }
+
+// describe returns the Scenario with its limit computed for the given timings.
+func (s scenario) describe(t timings) Scenario {
+	if s.limit != nil {
+		s.Limit = fmt.Sprintf("%.1fs%s", float64(s.limit(t).MaxMS)/1000, s.Limit)
 	}
-	return LongTTL
+	return s.Scenario
 }
 
-// Scenarios is all drills, in the order in which they are best read.
+// Scenarios returns all drills in presentation order, with the limits of a local cluster.
 func Scenarios() (all []Scenario) {
 	for _, s := range scenarios {
-		all = append(all, s.Scenario)
+		all = append(all, s.describe(localTimings(s.longJobTTL())))
 	}
 	return all
 }
@@ -55,7 +61,6 @@ func names() (all []string) {
 	return all
 }
 
-// scenarios is all of them.
 var scenarios = []scenario{
 	leaderKilled, quorumLost, arbiterMajority, arbiterMinority, arbiterNeither, arbiterOut, arbiterThrottled,
 	memoryLost, zombieWorker, planned, clockDrift,

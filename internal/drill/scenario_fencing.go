@@ -2,164 +2,164 @@ package drill
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/authority"
 )
 
-// ledger is the name of the lease that is followed in the drills about fencing.
+// ledger is the name of the contested lease in the fencing drills.
 const ledger = "ledger"
 
 var zombieWorker = scenario{
 	Scenario: Scenario{
 		Name:        "zombie-worker",
-		Description: "A worker is stopped between a look at its lease and a write, goes on long after the lease has passed to another, and writes.",
-		Expected:    "No lease can prevent that write. The register refuses it, since it has been written to under a greater token.",
-		Limit:       noneText,
+		Description: "A worker is paused between checking its lease and writing. It resumes and writes after another worker has acquired the lease.",
+		Expected:    "A lease alone cannot prevent the write. The store rejects it because it has seen a higher fencing token.",
+		Limit:       noInterruptionText,
 	},
-	play: func(ctx context.Context, s *stage) error {
-		zombie, err := s.actor("zombie")
+	run: func(ctx context.Context, s *runner) error {
+		zombie, err := s.newClient("zombie")
 		if err != nil {
 			return err
 		}
-		heir, err := s.actor("heir")
+		successor, err := s.newClient("successor")
 		if err != nil {
 			return err
 		}
-		held, err := zombie.ledger(ctx)
+		held, err := zombie.acquireLedger(ctx)
 		if err != nil {
 			return err
 		}
 		held.write()
-		s.journal.phase(noInterruption, "a worker is stopped")
-		if err := held.Err(); err != nil { // the worker looks whether it still has the lease, and it has
+		s.events.phase(noInterruption, "worker paused")
+		if err := held.Err(); err != nil { // the worker checks its lease, which is still valid
 			return err
 		}
-		mended := s.journal.fault("zombie is stopped, just before it writes")
-		zombie.stop()
-		next, err := heir.ledger(ctx)
+		healed := s.events.fault("zombie paused just before a write")
+		zombie.pause()
+		next, err := successor.acquireLedger(ctx)
 		if err != nil {
 			return err
 		}
 		next.write()
-		s.rest(ctx, time.Second)
-		s.journal.phase(noInterruption, "it goes on, and writes")
-		accepted := held.write() // it does not know that it was stopped
-		zombie.goOn()
-		mended("zombie goes on and writes under token %v: %s", held.Token(), verb(accepted))
+		s.sleep(ctx, time.Second)
+		s.events.phase(noInterruption, "worker resumed")
+		accepted := held.write() // the worker is unaware of the pause
+		zombie.resume()
+		healed("zombie resumed and wrote with token %v: %s", held.Token(), writeResult(accepted))
 		if accepted {
-			return &stuckError{"the register refuses a late write", 0, nil}
+			return errors.New("the store accepted a stale write")
 		}
-		err = s.ends(ctx, held)
+		err = s.waitForLoss(ctx, held)
 		next.write()
-		next.part()
+		next.finish()
 		return err
 	},
 }
 
-func verb(accepted bool) string {
+func writeResult(accepted bool) string {
 	if accepted {
-		return "the register takes it"
+		return "accepted"
 	}
-	return "the register refuses it"
+	return "rejected"
 }
 
-// ledger waits for the lease of that name.
-func (a *actor) ledger(ctx context.Context) (*hold, error) {
-	s := a.stage
-	ctx, cancel := context.WithTimeout(ctx, s.times.recover())
+func (a *drillClient) acquireLedger(ctx context.Context) (*hold, error) {
+	s := a.runner
+	ctx, cancel := context.WithTimeout(ctx, s.times.recoveryTimeout())
 	defer cancel()
-	h, err := a.acquire(ctx, s.lease(ledger), client.WithTTL(s.times.worker))
+	h, err := a.acquire(ctx, s.leaseName(ledger), client.WithTTL(s.times.worker))
 	if err == nil {
-		s.journal.note(LeaseEvent, "%s has the lease of %s, under token %v", a.name, ledger, h.Token())
+		s.events.record(LeaseEvent, "%s acquired %s with token %v", a.name, ledger, h.Token())
 	}
 	return h, err
 }
 
-// ends waits until the client knows that its lease has ended.
-func (s *stage) ends(ctx context.Context, h *hold) error {
-	return s.until(ctx, s.times.recover(), h.by.name+" notices that its lease has ended", func(view) bool { return h.Err() != nil })
+// waitForLoss waits until the holder notices that its lease has ended.
+func (s *runner) waitForLoss(ctx context.Context, h *hold) error {
+	return s.waitFor(ctx, s.times.recoveryTimeout(), h.owner.name+" to notice the loss of its lease", func(view) bool { return h.Err() != nil })
 }
 
-// tooFast is how many times as fast as it should the clock of the drill about clocks runs.
-const tooFast = 3
+// driftRate is the rate of the faulty clock in the clock-drift drill.
+const driftRate = 3
 
 var clockDrift = scenario{
 	Scenario: Scenario{
 		Name:        "clock-drift",
-		Description: "A node's clock runs three times as fast as it should. That node is cut off from the others, and it alone reaches the arbiter.",
-		Expected:    "It takes over too soon, while the leader still has a window, and grants a lease that somebody holds. Tokens depend on no clock: the register refuses the earlier holder's writes.",
-		Limit:       "none is given",
+		Description: "One node's clock runs at three times the normal rate. That node is cut off from the others, and only it reaches the arbiter.",
+		Expected:    "The node takes over too early and grants a lease that is still held. Fencing does not depend on clocks, so the store rejects the earlier holder's writes.",
+		Limit:       "none",
 		NotGuaranteed: map[Invariant]string{
-			Authority:  "clocks are assumed to run at the same rate but for 1 %",
-			Exclusion:  "clocks are assumed to run at the same rate but for 1 %",
-			Continuity: "clocks are assumed to run at the same rate but for 1 %",
+			Authority:  "clock drift exceeds the allowed 1%",
+			Exclusion:  "clock drift exceeds the allowed 1%",
+			Continuity: "clock drift exceeds the allowed 1%",
 		},
 	},
-	keeps: MinGracePeriod, // a short grace shows more
-	unfit: func(at Environment) string {
-		if at.staged {
-			return "it breaks the promises on purpose, for all clients of the cluster, by a clock that a node has for itself alone in a drill's own process"
+	ttl: MinGracePeriod, // a short grace period makes the overlap visible
+	skip: func(env Environment) string {
+		if env.staging {
+			return "it needs a simulated clock and would violate the guarantees for all clients"
 		}
 		return ""
 	},
-	play: func(ctx context.Context, s *stage) error {
-		leader, err := s.leader(ctx)
+	run: func(ctx context.Context, s *runner) error {
+		leader, err := s.waitForLeader(ctx)
 		if err != nil {
 			return err
 		}
-		fast := s.follower(leader)
-		earlier, err := s.actor("earlier")
+		fast := s.randomFollower(leader)
+		earlier, err := s.newClient("earlier")
 		if err != nil {
 			return err
 		}
-		later, err := s.actor("later")
+		later, err := s.newClient("later")
 		if err != nil {
 			return err
 		}
-		held, err := earlier.ledger(ctx)
+		held, err := earlier.acquireLedger(ctx)
 		if err != nil {
 			return err
 		}
 		writing, stop := context.WithCancel(ctx)
 		defer stop()
 		s.running.Go(func() { held.keepWriting(writing) })
-		s.journal.phase(nil, "one node, whose clock is too fast, alone reaches the arbiter")
-		mended := s.journal.fault("the clock of %s runs %d times as fast, and it alone reaches the arbiter", fast, tooFast)
-		s.setRate(fast, tooFast)
+		s.events.phase(nil, "only a node with a fast clock reaches the arbiter")
+		healed := s.events.fault("clock of %s runs %d times too fast; the other nodes lose the arbiter", fast, driftRate)
+		s.setRate(fast, driftRate)
 		err = steps(
-			func() error { return s.minority(ctx, fast) },
+			func() error { return s.partitionMinority(ctx, fast) },
 			func() error { return s.partition(ctx, []string{earlier.name}, []string{fast}) },
 			func() error { return s.partition(ctx, []string{later.name}, s.names(fast)) },
 		)
 		if err != nil {
 			return err
 		}
-		next, err := later.ledger(ctx)
+		next, err := later.acquireLedger(ctx)
 		if err != nil {
 			return err
 		}
 		next.write()
-		err = steps(func() error { return s.ends(ctx, held) }, func() error { return s.mode(ctx, authority.Fallback) })
+		err = steps(func() error { return s.waitForLoss(ctx, held) }, func() error { return s.waitForMode(ctx, authority.Fallback) })
 		if err != nil {
 			return err
 		}
-		next.part()
-		s.journal.phase(handOver, "clock and partition are mended")
+		next.finish()
+		s.events.phase(handoverLimit, "clock and partition healed")
 		s.setRate(fast, 1)
-		if err := s.mend(ctx); err != nil {
+		if err := s.heal(ctx); err != nil {
 			return err
 		}
-		mended("the clock of %s runs as it should, and all reach each other and the arbiter", fast)
-		return steps(func() error { return s.mode(ctx, authority.Raft) }, func() error { return s.whole(ctx) })
+		healed("clock of %s reset to the normal rate; connectivity restored", fast)
+		return steps(func() error { return s.waitForMode(ctx, authority.Raft) }, func() error { return s.waitForHealthy(ctx) })
 	},
 }
 
-// keepWriting writes under the lease as long as its holder relies on it.
+// keepWriting writes periodically while the holder considers its lease valid.
 func (h *hold) keepWriting(ctx context.Context) {
 	for ctx.Err() == nil && h.Err() == nil {
 		h.write()
-		h.by.stage.rest(ctx, writeEvery)
+		h.owner.runner.sleep(ctx, writeInterval)
 	}
 }

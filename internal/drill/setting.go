@@ -14,105 +14,102 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// Staging says where a cluster is whose nodes take part in drills.
+// Staging locates a cluster whose nodes run with --enable-drills.
 type Staging struct {
-	Addrs []string       // of any of its nodes; the others are found by them
-	TLS   *transport.TLS // nil: plaintext
+	Addrs []string       // addresses of one or more members; the rest are discovered
+	TLS   *transport.TLS // nil for plaintext
 }
 
-// Environment is what there is to drill.
+// Environment holds the properties of a cluster that determine which drills can run on it.
 type Environment struct {
-	staged   bool
-	forget   bool // all nodes keep everything in memory
-	divisive bool // one of two sites can be lost with the majority, and leaves two nodes
+	staging     bool
+	inMemory    bool // no node has a data directory
+	canLoseSite bool // losing one site leaves at least two nodes but no quorum
 }
 
-// SkipReason says why a drill of that name cannot be run there; empty: it can.
+// SkipReason returns the reason why the named drill cannot run, or "" if it can.
 func (s Environment) SkipReason(name string) string {
 	sc, ok := find(name)
-	if !ok || sc.unfit == nil {
+	if !ok || sc.skip == nil {
 		return ""
 	}
-	return sc.unfit(s)
+	return sc.skip(s)
 }
 
-// memory is what a node begins its next life with.
-func (s Environment) memory() string {
-	if s.forget {
-		return "an empty memory"
+// restartData describes the state that a node has after a restart.
+func (s Environment) restartData() string {
+	if s.inMemory {
+		return "no data"
 	}
-	return "what its folder holds"
+	return "its data directory"
 }
 
-// ownSetting is that of a cluster of the drill's own.
-func ownSetting() Environment { return Environment{forget: true, divisive: true} }
+func localEnvironment() Environment { return Environment{inMemory: true, canLoseSite: true} }
 
-// Inspect looks at a staging cluster: it can be drilled if there is an arbiter, and every
-// member answers and takes part in drills. The error says what is not so.
-func Inspect(ctx context.Context, at Staging) (Environment, error) {
-	cfg := Config{Staging: &at}
+// Inspect returns the environment of a staging cluster. It fails unless the cluster has an arbiter
+// and at least three members, all of them reachable voters with drills enabled.
+func Inspect(ctx context.Context, cluster Staging) (Environment, error) {
+	cfg := Config{Staging: &cluster}
 	cfg.setDefaults()
-	s := newStage(cfg, 0, nil)
+	s := newRunner(cfg, 0, nil)
 	defer s.close()
-	err := s.join(ctx)
-	return s.setting, err
+	err := s.connect(ctx)
+	return s.env, err
 }
 
-// join finds the members of a staging cluster, and makes sure that they can be drilled.
-func (s *stage) join(ctx context.Context) error {
-	at := s.cfg.Staging
-	c, err := askCluster(ctx, at)
+// connect discovers the members of a staging cluster and verifies that drills can run on it.
+func (s *runner) connect(ctx context.Context) error {
+	cluster := s.cfg.Staging
+	c, err := clusterStatus(ctx, cluster)
 	if err != nil {
 		return err
 	}
 	if c.GetAuthority().GetMode() == "" {
-		return &leases.InvalidError{Field: "cluster", Value: strings.Join(at.Addrs, ","), Want: "one with an arbiter that its nodes reach: a drill is about what an arbiter is for"}
+		return &leases.InvalidError{Field: "cluster", Value: strings.Join(cluster.Addrs, ","), Want: "a cluster with a reachable arbiter"}
 	}
 	addrs := map[string]string{}
 	for _, m := range c.GetMembers() {
 		addrs[m.GetName()] = m.GetAddress()
 		if !m.GetVoter() {
-			return &leases.UnavailableError{Reason: fmt.Sprintf("%s does not vote (%s): a drill begins when all members do", m.GetName(), m.GetNote())}
+			return &leases.UnavailableError{Reason: fmt.Sprintf("%s is not a voter (%s); wait until all members are voters", m.GetName(), m.GetNote())}
 		}
 	}
 	if len(addrs) < 3 {
-		return &leases.InvalidError{Field: "cluster", Value: fmt.Sprintf("%d members", len(addrs)), Want: "at least 3: coordd status tells which there are"}
+		return &leases.InvalidError{Field: "cluster", Value: fmt.Sprintf("%d members", len(addrs)), Want: "at least 3; run coordd status to list them"}
 	}
-	reform, err := s.enrol(ctx, c.GetMembers(), addrs)
+	rebootstrap, err := s.addMembers(ctx, c.GetMembers(), addrs)
 	if err != nil {
 		return err
 	}
 	a := c.GetAuthority()
-	s.times = timesOf(ofMillis(c.GetElectionTimeoutMs()), ofMillis(a.GetLeaseMs()), reform, ofMillis(a.GetTtlCeilingMs()))
-	s.setting.divisive = len(s.doomed()) > 0
+	s.times = stagingTimings(millis(c.GetElectionTimeoutMs()), millis(a.GetLeaseMs()), rebootstrap, millis(a.GetTtlCeilingMs()))
+	s.env.canLoseSite = len(s.losableSites()) > 0
 	return nil
 }
 
-func ofMillis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }
+func millis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }
 
-// askCluster is what a cluster tells of itself.
-func askCluster(ctx context.Context, at *Staging) (*coorddv1.ClusterStatus, error) {
-	conn, err := transport.Dial(transport.DialConfig{Addrs: at.Addrs, TLS: at.TLS})
+func clusterStatus(ctx context.Context, cluster *Staging) (*coorddv1.ClusterStatus, error) {
+	conn, err := transport.Dial(transport.DialConfig{Addrs: cluster.Addrs, TLS: cluster.TLS})
 	if err != nil {
 		return nil, err
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(ctx, askTime)
+	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
 	r, err := conn.Status(ctx, "")
 	return r.GetCluster(), err
 }
 
-// enrol makes the cluster's members those of the stage, in the order of their sites, and
-// asks each of them. It returns the longest time after which they form another group.
-func (s *stage) enrol(ctx context.Context, members []*coorddv1.Member, addrs map[string]string) (reform time.Duration, err error) {
+// addMembers connects to each member, in site order. It returns their longest rebootstrap delay.
+func (s *runner) addMembers(ctx context.Context, members []*coorddv1.Member, addrs map[string]string) (rebootstrap time.Duration, err error) {
 	slices.SortFunc(members, func(a, b *coorddv1.Member) int {
 		return cmp.Or(strings.Compare(a.GetSite(), b.GetSite()), strings.Compare(a.GetName(), b.GetName()))
 	})
-	s.setting = Environment{staged: true, forget: true}
+	s.env = Environment{staging: true, inMemory: true}
 	var errs []error
 	for _, m := range members {
-		machine, err := newStaged(m.GetName(), addrs, s.cfg.Staging.TLS, s.clock)
+		machine, err := newRemoteNode(m.GetName(), addrs, s.cfg.Staging.TLS, s.clock)
 		if err != nil {
 			return 0, err
 		}
@@ -120,15 +117,16 @@ func (s *stage) enrol(ctx context.Context, members []*coorddv1.Member, addrs map
 		s.links.Register(m.GetName(), m.GetAddress())
 		d, err := machine.describe(ctx)
 		errs = append(errs, err)
-		s.setting.forget = s.setting.forget && d.GetInMemory()
-		reform = max(reform, ofMillis(d.GetRebootstrapAfterMs()))
+		s.env.inMemory = s.env.inMemory && d.GetInMemory()
+		rebootstrap = max(rebootstrap, millis(d.GetRebootstrapAfterMs()))
 	}
-	s.sites = halve(s.members)
-	return reform, errors.Join(errs...)
+	s.sites = assignSites(s.members)
+	return rebootstrap, errors.Join(errs...)
 }
 
-// halve makes two sites of the members' own, or where they have not two, of halves.
-func halve(members []*member) (sites [2]string) {
+// assignSites returns the members' sites if there are exactly two. Otherwise it splits the members
+// into sites A and B.
+func assignSites(members []*member) (sites [2]string) {
 	sites = [2]string{members[0].site, members[len(members)-1].site}
 	two := !slices.ContainsFunc(members, func(m *member) bool { return m.site == "" || m.site != sites[0] && m.site != sites[1] })
 	if two && sites[0] != sites[1] {
@@ -141,10 +139,10 @@ func halve(members []*member) (sites [2]string) {
 	return sites
 }
 
-// doomed are the sites that can be lost with the majority, so that two nodes are left.
-func (s *stage) doomed() (sites []string) {
+// losableSites returns the sites whose loss leaves at least two nodes but no quorum.
+func (s *runner) losableSites() (sites []string) {
 	for _, site := range s.sites {
-		left := len(s.members) - len(s.at(site))
+		left := len(s.members) - len(s.namesAt(site))
 		if left >= 2 && 2*left <= len(s.members) {
 			sites = append(sites, site)
 		}

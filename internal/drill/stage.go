@@ -15,225 +15,211 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// stage is one run of a drill: the cluster, those who use it, and the record of both.
-// Its methods are for the scenario's goroutine, except where they say otherwise.
-type stage struct {
-	cfg      Config
-	clock    clock.Clock // the true one, in which all is recorded
-	links    *links.Network
-	setting  Environment
-	times    times
-	history  *history.Recorder
-	register *register
-	journal  *journal
-	sampler  *sampler
+// runner holds the cluster, the clients and the recorded data for one run of a drill. Unless noted
+// otherwise, its methods must be called from the scenario's goroutine.
+type runner struct {
+	cfg     Config
+	clock   clock.Clock // the real clock, used for all records
+	links   *links.Network
+	env     Environment
+	times   timings
+	history *history.Recorder
+	store   *fencedStore
+	events  *eventLog
+	sampler *sampler
 
-	members []*member
-	sites   [2]string
-	handed  bool // authority was passed to the registers, and not back yet
-	actors  []*actor
-	cast    []string // their names, also once they are gone
-	workers []*actor // those of actors that work
-	probe   *probe
-	keeper  *keeper
+	members     []*member
+	sites       [2]string
+	pinned      bool // the drill may have left the cluster pinned in fallback mode
+	clients     []*drillClient
+	clientNames []string       // kept after the clients are closed
+	workers     []*drillClient // subset of clients
+	probe       *probe
+	longJob     *longJob
 
-	measured clock.Instant // since when the time without grants counts
-	over     clock.Instant // until when; 0: the drill goes on
-	lost     error         // why the keeper had lost its lease by then; nil: it had not
-	running  sync.WaitGroup
-	stop     context.CancelFunc // ends what runs
+	startedAt  clock.Instant // start of the measurement of time without grants
+	endedAt    clock.Instant // end of the measurement; 0 while the drill runs
+	longJobErr error         // why the long job lost its lease, or nil
+	running    sync.WaitGroup
+	stop       context.CancelFunc // stops the goroutines in running
 }
 
-func newStage(cfg Config, keeps time.Duration, progress func(Event)) *stage {
-	s := &stage{
+func newRunner(cfg Config, ttl time.Duration, progress func(Event)) *runner {
+	s := &runner{
 		cfg: cfg, clock: cfg.Clock, links: links.New(), history: history.NewRecorder(cfg.Clock),
-		register: newRegister(cfg.Clock), journal: newJournal(cfg.Clock, progress),
+		store: newFencedStore(cfg.Clock), events: newEventLog(cfg.Clock, progress),
 	}
 	if cfg.Staging == nil {
-		s.setting, s.times, s.sites = ownSetting(), ownTimes(keeps), ownSites
-		s.members = s.ownMembers()
+		s.env, s.times, s.sites = localEnvironment(), localTimings(ttl), localSites
+		s.members = s.localMembers()
 	}
 	return s
 }
 
-// readyWithin bounds the start of the cluster and of those who use it, stopTimeout their end.
+// Timeouts for starting and stopping the cluster and its clients.
 const (
-	readyWithin = 30 * time.Second
-	stopTimeout = 10 * time.Second
+	startTimeout = 30 * time.Second
+	stopTimeout  = 10 * time.Second
 )
 
-// begin starts everything, or finds it, and waits until leases are granted.
-func (s *stage) begin(ctx context.Context, sc scenario) error {
-	open := s.found
+// start starts or connects to the cluster, starts the clients and waits for the first grant.
+func (s *runner) start(ctx context.Context, sc scenario) error {
+	open := s.bootstrap
 	if s.cfg.Staging != nil {
-		open = s.join
+		open = s.connect
 	}
 	if err := open(ctx); err != nil {
 		return err
 	}
-	if why := s.setting.SkipReason(sc.Name); why != "" {
-		return &leases.InvalidError{Field: "drill", Value: sc.Name, Want: "one that can be run there: " + why}
+	if reason := s.env.SkipReason(sc.Name); reason != "" {
+		return &leases.InvalidError{Field: "drill", Value: sc.Name, Want: "a drill that this cluster supports: " + reason}
 	}
 	s.sampler = newSampler(s, s.members)
 	running, stop := context.WithCancel(ctx)
 	s.stop = stop
 	s.running.Go(func() { s.sampler.run(running) })
-	if err := s.until(ctx, readyWithin, "all nodes vote, and one of them leads", view.whole); err != nil {
+	if err := s.waitFor(ctx, startTimeout, "a leader with all nodes as voters", view.healthy); err != nil {
 		return err
 	}
-	return s.engage(ctx, running)
+	return s.startClients(ctx, running)
 }
 
-// engage lets the keeper, the workers and the probe begin.
-func (s *stage) engage(ctx, running context.Context) error {
-	kept, err := s.actor("keeper")
+// startClients starts the long job, the workers and the probe.
+func (s *runner) startClients(ctx, running context.Context) error {
+	holder, err := s.newClient("long-job")
 	if err != nil {
 		return err
 	}
-	asks, cancel := context.WithTimeout(ctx, readyWithin)
+	acquireCtx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	h, err := kept.acquire(asks, s.lease("kept"), client.WithTTL(s.times.keeper))
+	h, err := holder.acquire(acquireCtx, s.leaseName("nightly"), client.WithTTL(s.times.longJob))
 	if err != nil {
 		return err
 	}
-	s.keeper = &keeper{kept, h}
-	s.running.Go(func() { s.keeper.watch(running) })
-	for i := range Workers {
-		w, err := s.actor(fmt.Sprintf("w%d", i+1))
+	s.longJob = &longJob{holder, h}
+	s.running.Go(func() { s.longJob.watch(running) })
+	for i := range workerCount {
+		w, err := s.newClient(fmt.Sprintf("w%d", i+1))
 		if err != nil {
 			return err
 		}
 		s.workers = append(s.workers, w)
-		chance := s.cfg.chance(uint64(i + 1))
-		s.running.Go(func() { w.work(running, chance) })
+		rng := s.cfg.newRand(uint64(i + 1))
+		s.running.Go(func() { w.work(running, rng) })
 	}
-	asker, err := s.actor(prober)
+	probeClient, err := s.newClient(probeName)
 	if err != nil {
 		return err
 	}
-	s.probe = &probe{actor: asker}
+	s.probe = &probe{drillClient: probeClient}
 	s.running.Go(func() { s.probe.run(running) })
-	if err := s.granted(ctx, readyWithin); err != nil {
+	if err := s.waitForGrant(ctx, startTimeout); err != nil {
 		return err
 	}
-	s.measured = s.clock.Now()
+	s.startedAt = s.clock.Now()
 	return nil
 }
 
-// addresses are where all nodes listen.
-func (s *stage) addresses() (all []string) {
+func (s *runner) addresses() (all []string) {
 	for _, m := range s.members {
 		all = append(all, m.address())
 	}
 	return all
 }
 
-// lease is the name of a lease of the drill. In a staging cluster there are others.
-func (s *stage) lease(name string) string {
-	if s.setting.staged {
+// leaseName adds a unique suffix in a staging cluster, which has other users.
+func (s *runner) leaseName(name string) string {
+	if s.env.staging {
 		return name + "." + s.cfg.Cluster
 	}
 	return name
 }
 
-// stuckError says what the cluster did not do.
-type stuckError struct {
-	what   string
-	within time.Duration
-	view   view
-}
-
-func (e *stuckError) Error() string {
-	return fmt.Sprintf("not within %v: %s (%v)", e.within, e.what, e.view)
-}
-
-// until waits until a view of the nodes satisfies a condition. Its error is a
-// *stuckError, or the cause of ctx's end.
-func (s *stage) until(ctx context.Context, within time.Duration, what string, is func(view) bool) error {
+// waitFor blocks until a view of the nodes satisfies cond, the timeout passes or ctx ends.
+func (s *runner) waitFor(ctx context.Context, timeout time.Duration, what string, cond func(view) bool) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer clock.AfterFunc(s.clock, s.clock.Now().Add(within), func() { cancel(errLate) }).Stop()
+	defer clock.AfterFunc(s.clock, s.clock.Now().Add(timeout), func() { cancel(errTimeout) }).Stop()
 	for {
 		v, more := s.sampler.latest()
-		if v != nil && is(v) {
+		if v != nil && cond(v) {
 			return nil
 		}
 		select {
 		case <-more:
 		case <-ctx.Done():
-			if cause := context.Cause(ctx); cause != errLate {
+			if cause := context.Cause(ctx); cause != errTimeout {
 				return cause
 			}
-			return &stuckError{what, within, v}
+			return fmt.Errorf("timed out after %v waiting for %s (%v)", timeout, what, v)
 		}
 	}
 }
 
-var errLate = errors.New("it takes too long")
+var errTimeout = errors.New("timed out")
 
-// granted waits for a fresh grant that is asked for from now on.
-func (s *stage) granted(ctx context.Context, within time.Duration) error {
+// waitForGrant waits until a probe request that starts after this call is granted.
+func (s *runner) waitForGrant(ctx context.Context, timeout time.Duration) error {
 	since := s.clock.Now()
-	return s.until(ctx, within, "something is granted anew", func(view) bool {
+	return s.waitFor(ctx, timeout, "a new grant", func(view) bool {
 		return since.Before(clock.Instant(s.probe.granted.Load()))
 	})
 }
 
-// rest lets time pass. It is safe for concurrent use.
-func (s *stage) rest(ctx context.Context, d time.Duration) {
-	_ = clock.Wait(ctx, s.clock, s.clock.Now().Add(d)) // whoever calls it looks at ctx
+// sleep waits for d or until ctx ends. It is safe for concurrent use.
+func (s *runner) sleep(ctx context.Context, d time.Duration) {
+	_ = clock.Wait(ctx, s.clock, s.clock.Now().Add(d)) // callers check ctx
 }
 
-// play carries out the scenario, and then lets everybody go home. It returns what kept
-// it from its end.
-func (s *stage) play(ctx context.Context, sc scenario) error {
-	s.journal.phase(noInterruption, "all is well")
-	s.rest(ctx, calm)
-	err := sc.play(ctx, s)
+// run runs the scenario and then stops the clients. It returns an error if the scenario did not
+// finish.
+func (s *runner) run(ctx context.Context, sc scenario) error {
+	s.events.phase(noInterruption, "baseline")
+	s.sleep(ctx, baselineTime)
+	err := sc.run(ctx, s)
 	if err == nil {
-		s.rest(ctx, calm)
-		err = s.granted(ctx, s.times.recover())
+		s.sleep(ctx, baselineTime)
+		err = s.waitForGrant(ctx, s.times.recoveryTimeout())
 	}
-	s.over, s.lost = s.journal.end(), s.keeper.lease.Err()
-	s.home()
+	s.endedAt, s.longJobErr = s.events.end(), s.longJob.lease.Err()
+	s.stopClients()
 	return err
 }
 
-// calm is for how long nothing is done to the cluster before the first fault, and after
-// the last.
-const calm = 1500 * time.Millisecond
+// baselineTime is how long the workload runs before the first fault and after the last.
+const baselineTime = 1500 * time.Millisecond
 
-// home mends everything, and ends the actors, so that they can give back what they hold.
-func (s *stage) home() {
+// stopClients heals all faults, so that the clients can release their leases, and closes them.
+func (s *runner) stopClients() {
 	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
-	_ = s.mend(ctx) // the faults of a node that cannot be told end by themselves
+	_ = s.heal(ctx) // faults on an unreachable node expire
 	for _, m := range s.members {
 		s.setRate(m.name, 1)
 	}
-	for _, a := range s.actors {
-		a.clock.goOn()
+	for _, a := range s.clients {
+		a.clock.resume()
 	}
 	if s.stop != nil {
 		s.stop()
 	}
 	s.running.Wait()
-	var leaving sync.WaitGroup
-	for _, a := range s.actors {
-		leaving.Go(func() { _ = a.close(ctx) }) // what is left of a lease lapses
+	var wg sync.WaitGroup
+	for _, a := range s.clients {
+		wg.Go(func() { _ = a.close(ctx) }) // unreleased leases expire
 	}
-	leaving.Wait()
-	s.actors = nil
+	wg.Wait()
+	s.clients = nil
 }
 
-// close ends everything that is left, also after a begin that has failed. A staging cluster
-// whose authority the drill has passed on gets it back.
-func (s *stage) close() {
-	s.home()
-	if s.handed && s.setting.staged {
-		_ = s.pass(context.Background(), authority.Raft) // coordd status tells if that has failed
+// close releases all resources, even after a failed start. It fails a staging cluster back to Raft
+// if the drill left it in fallback mode.
+func (s *runner) close() {
+	s.stopClients()
+	if s.pinned && s.env.staging {
+		_ = s.handOver(context.Background(), authority.Raft) // a failure shows in coordd status
 	}
-	_ = s.all(s.names(), func(m *member) error {
+	_ = s.forEach(s.names(), func(m *member) error {
 		m.close()
 		return nil
 	})

@@ -19,109 +19,106 @@ import (
 )
 
 const (
-	// faultTime is for how long a fault lasts when nobody tells the node of it again, as
-	// where the drill's process has ended; faultEvery is how often it is told.
-	faultTime  = 15 * time.Second
-	faultEvery = 5 * time.Second
-	// askTime bounds a call that tells a node of something, lookTime one that looks at it.
-	askTime  = 5 * time.Second
-	lookTime = time.Second
+	// A fault expires after faultTTL unless it is renewed, so nodes recover if the drill crashes.
+	faultTTL           = 15 * time.Second
+	faultRenewInterval = 5 * time.Second
+	rpcTimeout         = 5 * time.Second
+	statusTimeout      = time.Second
 )
 
-// staged is a node of a staging cluster, which does the faults to itself.
-type staged struct {
+// remoteNode controls a node of a staging cluster through its drill service.
+type remoteNode struct {
 	name, addr string
 	clock      clock.Clock
 	conn       *grpc.ClientConn
 	drills     drillv1.DrillClient
-	status     coorddv1.CoorddClient
-	addrs      map[string]string // of all nodes, by name
+	api        coorddv1.CoorddClient
+	addrs      map[string]string // addresses of all members by name
 
-	restarts uint32 // before the last kill
+	restarts uint32 // restart count before the last kill
 
-	telling sync.Mutex // held while the node is told of faults; guards what follows
-	faults  *drillv1.InjectRequest
+	mu     sync.Mutex // serializes Inject calls and guards faults
+	faults *drillv1.InjectRequest
 
 	running sync.WaitGroup
 	cancel  context.CancelFunc
 }
 
-// newStaged connects to a node. addrs has where all of them are.
-func newStaged(name string, addrs map[string]string, tls *transport.TLS, c clock.Clock) (*staged, error) {
+func newRemoteNode(name string, addrs map[string]string, tls *transport.TLS, c clock.Clock) (*remoteNode, error) {
 	conn, err := transport.NewClientConn(addrs[name], tls, transport.TCP())
 	if err != nil {
 		return nil, err
 	}
-	s := &staged{
+	s := &remoteNode{
 		name: name, addr: addrs[name], addrs: addrs, clock: c,
-		conn: conn, drills: drillv1.NewDrillClient(conn), status: coorddv1.NewCoorddClient(conn),
+		conn: conn, drills: drillv1.NewDrillClient(conn), api: coorddv1.NewCoorddClient(conn),
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	s.cancel = cancel
-	s.running.Go(func() { s.remind(ctx) })
+	s.running.Go(func() { s.renewFaults(ctx) })
 	return s, nil
 }
 
-// remind tells the node of its faults again and again, so that they last.
-func (s *staged) remind(ctx context.Context) {
-	for clock.Wait(ctx, s.clock, s.clock.Now().Add(faultEvery)) == nil {
-		s.telling.Lock()
+// renewFaults resends the current faults periodically so that they do not expire.
+func (s *remoteNode) renewFaults(ctx context.Context) {
+	for clock.Wait(ctx, s.clock, s.clock.Now().Add(faultRenewInterval)) == nil {
+		s.mu.Lock()
 		if s.faults != nil {
-			_ = s.tell(ctx, s.faults) // there is another time before they end
+			_ = s.sendFaults(ctx, s.faults) // the next renewal still comes before the expiry
 		}
-		s.telling.Unlock()
+		s.mu.Unlock()
 	}
 }
 
-// tell is called with telling held.
-func (s *staged) tell(ctx context.Context, f *drillv1.InjectRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, askTime)
+// sendFaults requires mu.
+func (s *remoteNode) sendFaults(ctx context.Context, f *drillv1.InjectRequest) error {
+	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
 	_, err := s.drills.Inject(ctx, f, grpc.WaitForReady(true))
-	return s.told(err)
+	return s.wrapErr(err)
 }
 
-// told names the node in an error of its.
-func (s *staged) told(err error) error {
+// wrapErr adds the node's name and address to err.
+func (s *remoteNode) wrapErr(err error) error {
 	if err == nil {
 		return nil
 	}
 	return fmt.Errorf("%s at %s: %w", s.name, s.addr, err)
 }
 
-// describe asks the node whether it takes part in drills.
-func (s *staged) describe(ctx context.Context) (*drillv1.DescribeResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, askTime)
+// describe verifies the node's name and that it has drills enabled.
+func (s *remoteNode) describe(ctx context.Context) (*drillv1.DescribeResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
 	d, err := s.drills.Describe(ctx, &drillv1.DescribeRequest{})
 	if err == nil && d.GetNode() != s.name {
-		err = &leases.InvalidError{Field: "node", Value: d.GetNode(), Want: s.name + ", which the cluster has at that address"}
+		err = &leases.InvalidError{Field: "node", Value: d.GetNode(), Want: s.name + ", the member registered at this address"}
 	}
-	return d, s.told(err)
+	return d, s.wrapErr(err)
 }
 
-func (s *staged) address() string { return s.addr }
+func (s *remoteNode) address() string { return s.addr }
 
-func (s *staged) look(ctx context.Context) (node.Status, bool) {
-	ctx, cancel := context.WithTimeout(ctx, lookTime)
+func (s *remoteNode) status(ctx context.Context) (node.Status, bool) {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	r, err := s.status.Status(ctx, &coorddv1.StatusRequest{})
+	r, err := s.api.Status(ctx, &coorddv1.StatusRequest{})
 	if err != nil {
-		s.conn.ResetConnectBackoff() // the node may be there again any moment
+		s.conn.ResetConnectBackoff() // reconnect as soon as the node is back
 		return node.Status{}, false
 	}
 	return fromStatus(r.GetCluster()), true
 }
 
-var ways = map[subject.ArbiterFault]drillv1.ArbiterFault{subject.NoFault: drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED, subject.Cut: drillv1.ArbiterFault_ARBITER_FAULT_CUT, subject.Throttled: drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED}
+var arbiterFaults = map[subject.ArbiterFault]drillv1.ArbiterFault{subject.NoFault: drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED, subject.Cut: drillv1.ArbiterFault_ARBITER_FAULT_CUT, subject.Throttled: drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED}
 
-func (s *staged) inject(ctx context.Context, f faults) error {
-	req := &drillv1.InjectRequest{Isolate: f.silent, Arbiter: ways[f.arbiter], DurationMs: uint32(faultTime.Milliseconds())}
+func (s *remoteNode) inject(ctx context.Context, f faults) error {
+	req := &drillv1.InjectRequest{Isolate: f.isolated, Arbiter: arbiterFaults[f.arbiter], DurationMs: uint32(faultTTL.Milliseconds())}
 	for _, name := range f.cut {
 		req.Cut = append(req.Cut, s.addrs[name])
 	}
-	s.telling.Lock()
-	defer s.telling.Unlock()
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	if f.none() && s.faults == nil {
 		return nil
 	}
@@ -129,47 +126,47 @@ func (s *staged) inject(ctx context.Context, f faults) error {
 	if f.none() {
 		s.faults = nil
 	}
-	return s.tell(ctx, req)
+	return s.sendFaults(ctx, req)
 }
 
-func (s *staged) kill(ctx context.Context, down time.Duration) error {
+func (s *remoteNode) kill(ctx context.Context, down time.Duration) error {
 	d, err := s.describe(ctx)
 	if err != nil {
 		return err
 	}
 	s.restarts = d.GetRestarts()
-	ctx, cancel := context.WithTimeout(ctx, askTime)
+	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
 	_, err = s.drills.Restart(ctx, &drillv1.RestartRequest{DownMs: uint32(min(down, subject.MaxFault).Milliseconds())})
-	return s.told(err)
+	return s.wrapErr(err)
 }
 
-// start waits until the node is there again.
-func (s *staged) start(ctx context.Context) error {
+// start waits until the node has restarted itself.
+func (s *remoteNode) start(ctx context.Context) error {
 	for {
 		d, err := s.describe(ctx)
 		if err == nil && d.GetRestarts() > s.restarts {
 			return nil
 		}
 		s.conn.ResetConnectBackoff()
-		if clock.Wait(ctx, s.clock, s.clock.Now().Add(stagedEvery)) != nil {
-			return fmt.Errorf("%s was not started again: %w (%w)", s.name, context.Cause(ctx), err)
+		if clock.Wait(ctx, s.clock, s.clock.Now().Add(remotePollInterval)) != nil {
+			return fmt.Errorf("%s did not restart: %w (%w)", s.name, context.Cause(ctx), err)
 		}
 	}
 }
 
-func (s *staged) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
+func (s *remoteNode) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
 	r, err := s.drills.Handover(ctx, &drillv1.HandoverRequest{To: to})
-	return node.AuthorityChange{Epoch: r.GetEpoch(), Took: time.Duration(r.GetPauseMs()) * time.Millisecond}, s.told(err)
+	return node.AuthorityChange{Epoch: r.GetEpoch(), Took: time.Duration(r.GetPauseMs()) * time.Millisecond}, s.wrapErr(err)
 }
 
-func (s *staged) close() {
+func (s *remoteNode) close() {
 	s.cancel()
 	s.running.Wait()
 	_ = s.conn.Close()
 }
 
-// fromStatus is what a node has told of itself, as far as a drill looks at it.
+// fromStatus converts the status fields that a drill uses.
 func fromStatus(c *coorddv1.ClusterStatus) node.Status {
 	s := node.Status{Node: c.GetNode(), State: c.GetState(), Serving: c.GetServing(), Leader: c.GetLeader(), Term: c.GetTerm()}
 	for _, m := range c.GetMembers() {

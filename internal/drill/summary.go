@@ -5,44 +5,44 @@ import (
 	"slices"
 )
 
-// Summary is what came of all rounds of one drill.
+// Summary aggregates all rounds of one drill.
 type Summary struct {
 	Scenario
-	// WithoutGrants is the longest time without fresh grants of each round.
+	// WithoutGrants aggregates each round's longest time without new grants.
 	WithoutGrants Spread         `json:"without_grants"`
 	Phases        []PhaseSummary `json:"phases"`
-	Verdicts      []Verdict      `json:"verdicts"` // of each promise the worst
+	Verdicts      []Verdict      `json:"verdicts"` // the worst verdict for each invariant
 	Rounds        []Result       `json:"rounds"`
 }
 
-// PhaseSummary is what came of one phase in all rounds.
+// PhaseSummary aggregates one phase over all rounds.
 type PhaseSummary struct {
 	Name          string `json:"name"`
 	WithoutGrants Spread `json:"without_grants"`
 	Limit         *Limit `json:"limit,omitempty"`
-	WithinLimit   bool   `json:"within_limit"` // in every round; true without a bound
+	WithinLimit   bool   `json:"within_limit"` // true if every round met the limit, or there is none
 }
 
-// Spread is the middle and the greatest of a few measurements.
+// Spread is the median and maximum of a set of durations.
 type Spread struct {
 	MedianMS int64 `json:"median_ms"`
 	MaxMS    int64 `json:"max_ms"`
 }
 
-// Failed reports whether any round was.
+// Failed reports whether any round failed.
 func (s *Summary) Failed() bool {
 	return slices.ContainsFunc(s.Rounds, func(r Result) bool { return r.Failed() })
 }
 
-// WithinLimit reports whether every phase kept to its bound.
+// WithinLimit reports whether every phase met its limit.
 func (s *Summary) WithinLimit() bool {
 	return !slices.ContainsFunc(s.Phases, func(p PhaseSummary) bool { return !p.WithinLimit })
 }
 
-// Summarize takes the rounds of one drill, at least one.
+// Summarize aggregates the rounds of one drill. rounds must not be empty.
 func Summarize(rounds []Result) Summary {
 	sc, _ := find(rounds[0].Scenario)
-	s := Summary{Scenario: sc.Scenario, Rounds: rounds}
+	s := Summary{Scenario: sc.describe(rounds[0].times), Rounds: rounds}
 	var longest []int64
 	for _, r := range rounds {
 		longest = append(longest, r.WithoutGrantsMS)
@@ -50,19 +50,19 @@ func Summarize(rounds []Result) Summary {
 	s.WithoutGrants = spread(longest)
 	furthest := slices.MaxFunc(rounds, func(a, b Result) int { return cmp.Compare(len(a.Phases), len(b.Phases)) })
 	for i := range furthest.Phases {
-		s.Phases = append(s.Phases, summarisePhase(rounds, i))
+		s.Phases = append(s.Phases, summarizePhase(rounds, i))
 	}
 	for i := range rounds[0].Verdicts {
 		worst := slices.MaxFunc(rounds, func(a, b Result) int {
-			return cmp.Compare(gravity(a.Verdicts[i].Outcome), gravity(b.Verdicts[i].Outcome))
+			return cmp.Compare(severity(a.Verdicts[i].Outcome), severity(b.Verdicts[i].Outcome))
 		})
 		s.Verdicts = append(s.Verdicts, worst.Verdicts[i])
 	}
 	return s
 }
 
-// summarisePhase takes the i-th phase of those rounds that have got so far.
-func summarisePhase(rounds []Result, i int) PhaseSummary {
+// summarizePhase aggregates phase i over the rounds that reached it.
+func summarizePhase(rounds []Result, i int) PhaseSummary {
 	s := PhaseSummary{WithinLimit: true}
 	var all []int64
 	for _, r := range rounds {
@@ -77,12 +77,12 @@ func summarisePhase(rounds []Result, i int) PhaseSummary {
 	return s
 }
 
-// gravity orders outcomes, the worst last.
-func gravity(o Outcome) int {
+// severity ranks outcomes from best to worst.
+func severity(o Outcome) int {
 	return slices.Index([]Outcome{Passed, NotGuaranteed, Inconclusive, Violated}, o)
 }
 
-// spread is that of at least one measurement.
+// spread sorts all, which must not be empty.
 func spread(all []int64) Spread {
 	slices.Sort(all)
 	n := len(all)

@@ -2,7 +2,7 @@ package drill
 
 import "testing"
 
-func TestSummarise(t *testing.T) {
+func TestSummarizeAggregatesRounds(t *testing.T) {
 	round := func(ms int64, o Outcome) Result {
 		return Result{
 			Scenario: "planned", WithoutGrantsMS: ms,
@@ -11,18 +11,18 @@ func TestSummarise(t *testing.T) {
 		}
 	}
 	cut := round(20, Passed)
-	cut.Phases = cut.Phases[:1] // it did not get to the second
+	cut.Phases = cut.Phases[:1] // this round never reached the second phase
 	s := Summarize([]Result{round(50, Passed), cut, round(10, Violated), round(30, NotGuaranteed)})
 	if s.Name != "planned" || s.Description == "" {
-		t.Errorf("got %+v, want what the drill is", s.Scenario)
+		t.Errorf("got %+v, want the scenario's description", s.Scenario)
 	}
 	if s.WithoutGrants != (Spread{MedianMS: 25, MaxMS: 50}) {
-		t.Errorf("got %+v, want the middle and the greatest", s.WithoutGrants)
+		t.Errorf("got %+v, want median 25 and maximum 50", s.WithoutGrants)
 	}
 	if s.Verdicts[0].Outcome != Violated || !s.Failed() {
 		t.Errorf("got %+v, want the worst verdict", s.Verdicts)
 	}
 	if len(s.Phases) != 2 || s.Phases[0].WithinLimit || !s.Phases[1].WithinLimit || s.WithinLimit() {
-		t.Errorf("got %+v, want that the first phase is over its bound once", s.Phases)
+		t.Errorf("got %+v, want only the first phase over its limit", s.Phases)
 	}
 }

@@ -14,40 +14,40 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Invariant is one of the protocol's promises.
+// Invariant names one of the protocol's guarantees.
 type Invariant string
 
-// The promises that a drill looks at (docs/design/protocol.md, section 1).
+// The invariants that a drill checks. See docs/design/protocol.md.
 const (
-	Authority  Invariant = "authority"  // never may a Raft leader with an open window and a fallback epoch both grant or renew
-	Exclusion  Invariant = "exclusion"  // at most one client relies on a lease at a time
-	Tokens     Invariant = "tokens"     // a later grant's token is greater
-	Continuity Invariant = "continuity" // a holder that renews keeps its lease and its token
+	Authority  Invariant = "authority"  // a Raft leader and a fallback epoch never serve at once (I1)
+	Exclusion  Invariant = "exclusion"  // at most one client considers a lease valid at a time (I2)
+	Tokens     Invariant = "tokens"     // a later grant has a higher token (I3)
+	Continuity Invariant = "continuity" // a holder that renews keeps its lease and token (I4)
 )
 
-// invariants is all of them, and what they promise in a few words.
+// invariants lists the invariants with their display names.
 var invariants = []struct {
 	Invariant
 	name string
 }{
 	{Authority, "one authority at a time"},
 	{Exclusion, "one holder at a time"},
-	{Tokens, "tokens only grow"},
-	{Continuity, "a lease that is renewed is kept"},
+	{Tokens, "tokens only increase"},
+	{Continuity, "renewed leases are kept"},
 }
 
-// Outcome says what a drill has shown of a promise.
+// Outcome is the result of checking an invariant.
 type Outcome string
 
 // The outcomes.
 const (
 	Passed        Outcome = "passed"
 	Violated      Outcome = "violated"
-	NotGuaranteed Outcome = "not guaranteed" // here, and Detail says why, and what was seen
-	Inconclusive  Outcome = "inconclusive"   // the check was not through in time
+	NotGuaranteed Outcome = "not guaranteed" // the invariant does not apply in this drill
+	Inconclusive  Outcome = "inconclusive"   // the check timed out
 )
 
-// Verdict is what a drill has shown of one promise.
+// Verdict is the result for one invariant, with supporting details.
 type Verdict struct {
 	Invariant Invariant `json:"invariant"`
 	Name      string    `json:"name"`
@@ -56,39 +56,38 @@ type Verdict struct {
 	Evidence  []string  `json:"evidence,omitempty"`
 }
 
-// maxEvidence is how many violations of one promise are told in full.
+// maxEvidence limits the violations that a verdict lists.
 const maxEvidence = 5
 
-// findings collects what speaks against each promise, and what was looked at.
+// findings collects the violations of each invariant and a summary of what was checked.
 type findings struct {
-	// apart says that two authorities may act at once: then the order of two grants in
-	// time says nothing of their tokens, and what speaks against it is I1's.
-	apart   bool
-	against map[Invariant][]string
-	unknown map[Invariant]string
-	looked  map[Invariant]string
+	// splitBrain is set if the scenario allows two authorities at once. Tokens granted out of order
+	// then count against Authority instead of Tokens.
+	splitBrain bool
+	violations map[Invariant][]string
+	unknown    map[Invariant]string
+	summary    map[Invariant]string
 }
 
 func newFindings() *findings {
-	return &findings{against: map[Invariant][]string{}, unknown: map[Invariant]string{}, looked: map[Invariant]string{}}
+	return &findings{violations: map[Invariant][]string{}, unknown: map[Invariant]string{}, summary: map[Invariant]string{}}
 }
 
 func (f *findings) add(i Invariant, evidence ...string) {
-	f.against[i] = append(f.against[i], evidence...)
+	f.violations[i] = append(f.violations[i], evidence...)
 }
 
-// verdicts says what was found. notPromised has the promises that the scenario does not
-// make, and why.
-func (f *findings) verdicts(notPromised map[Invariant]string) (all []Verdict) {
+// verdicts returns one verdict per invariant. notGuaranteed lists the ones the scenario waives.
+func (f *findings) verdicts(notGuaranteed map[Invariant]string) (all []Verdict) {
 	for _, i := range invariants {
-		v := Verdict{Invariant: i.Invariant, Name: i.name, Outcome: Passed, Detail: f.looked[i.Invariant]}
-		evidence := f.against[i.Invariant]
-		why, exempt := notPromised[i.Invariant]
+		v := Verdict{Invariant: i.Invariant, Name: i.name, Outcome: Passed, Detail: f.summary[i.Invariant]}
+		evidence := f.violations[i.Invariant]
+		reason, exempt := notGuaranteed[i.Invariant]
 		switch {
 		case exempt:
-			v.Outcome, v.Detail = NotGuaranteed, why+"; "+seen(len(evidence))
+			v.Outcome, v.Detail = NotGuaranteed, reason+"; "+countViolations(len(evidence))
 		case len(evidence) > 0:
-			v.Outcome, v.Detail = Violated, seen(len(evidence))
+			v.Outcome, v.Detail = Violated, countViolations(len(evidence))
 		case f.unknown[i.Invariant] != "":
 			v.Outcome, v.Detail = Inconclusive, f.unknown[i.Invariant]
 		}
@@ -98,49 +97,48 @@ func (f *findings) verdicts(notPromised map[Invariant]string) (all []Verdict) {
 	return all
 }
 
-func seen(violations int) string {
+func countViolations(violations int) string {
 	switch violations {
 	case 0:
-		return "nothing against it was seen"
+		return "no violations"
 	case 1:
-		return "broken once"
+		return "1 violation"
 	default:
-		return fmt.Sprintf("broken %d times", violations)
+		return fmt.Sprintf("%d violations", violations)
 	}
 }
 
-// historyTimeout bounds the search for an order that explains all answers.
+// historyTimeout limits the linearizability check.
 const historyTimeout = 20 * time.Second
 
-// history takes what the clients were told.
-func (f *findings) history(h history.History) {
-	for _, err := range leaves(h.Check(historyTimeout)) {
+func (f *findings) checkHistory(h history.History) {
+	for _, err := range flatten(h.Check(historyTimeout)) {
 		v, ok := errors.AsType[*history.Violation](err)
-		if !ok { // the search was not through
+		if !ok { // the check timed out
 			f.unknown[Exclusion] = err.Error()
 			continue
 		}
 		if v.Reason == history.TokenDecreased {
-			f.add(f.order(), v.Error())
+			f.add(f.orderInvariant(), v.Error())
 			continue
 		}
-		f.add(promise(v), v.Error())
+		f.add(invariantOf(v), v.Error())
 	}
-	f.epochs(h)
+	f.checkEpochs(h)
 	c := h.Counts()
-	f.looked[Exclusion] = fmt.Sprintf("%d beliefs in a lease, none beside another; %d requests, explained in one order", len(h.Holds), c.Events)
+	f.summary[Exclusion] = fmt.Sprintf("%d leases held without overlap; %d requests are linearizable", len(h.Holds), c.Events)
 }
 
-// order is the promise that a token breaks which is smaller than an earlier one.
-func (f *findings) order() Invariant {
-	if f.apart {
+// orderInvariant returns the invariant that a decreasing token violates.
+func (f *findings) orderInvariant() Invariant {
+	if f.splitBrain {
 		return Authority
 	}
 	return Tokens
 }
 
-// leaves are the errors that were joined to err.
-func leaves(err error) (all []error) {
+// flatten returns the leaves of a tree of joined errors.
+func flatten(err error) (all []error) {
 	joined, ok := err.(interface{ Unwrap() []error })
 	switch {
 	case err == nil:
@@ -149,14 +147,13 @@ func leaves(err error) (all []error) {
 		return []error{err}
 	}
 	for _, e := range joined.Unwrap() {
-		all = append(all, leaves(e)...)
+		all = append(all, flatten(e)...)
 	}
 	return all
 }
 
-// promise is the one that a violation breaks. Whatever else a history shows concerns
-// who holds a lease.
-func promise(v *history.Violation) Invariant {
+// invariantOf classifies a violation by its reason.
+func invariantOf(v *history.Violation) Invariant {
 	switch {
 	case strings.Contains(v.Reason, "token"):
 		return Tokens
@@ -167,22 +164,21 @@ func promise(v *history.Violation) Invariant {
 	}
 }
 
-// epochs finds grants of an older epoch that were asked for after one of a newer had
-// been answered: whoever granted them had lost its authority. For each epoch it tells of
-// the first.
-func (f *findings) epochs(h history.History) {
-	asked := map[leases.ID]clock.Instant{} // when each attempt was: a repeat gets the token of its first copy
+// checkEpochs finds grants in an old epoch that were requested after a newer epoch had granted. The
+// granting node must have lost its authority by then. It reports one violation per new epoch.
+func (f *findings) checkEpochs(h history.History) {
+	sent := map[leases.ID]clock.Instant{} // first send of each attempt; a retry returns the original token
 	for _, e := range h.Events {
-		if first, ok := asked[e.Attempt]; e.Kind == history.Acquire && (!ok || e.Invoke.Before(first)) {
-			asked[e.Attempt] = e.Invoke
+		if first, ok := sent[e.Attempt]; e.Kind == history.Acquire && (!ok || e.Invoke.Before(first)) {
+			sent[e.Attempt] = e.Invoke
 		}
 	}
-	for _, g := range firstOfEpochs(h) {
+	for _, g := range firstGrants(h) {
 		i := slices.IndexFunc(h.Events, func(e *history.Event) bool {
-			return granted(e) && g.Return.Before(asked[e.Attempt]) && e.Token.Epoch() < g.Token.Epoch()
+			return granted(e) && g.Return.Before(sent[e.Attempt]) && e.Token.Epoch() < g.Token.Epoch()
 		})
 		if i >= 0 {
-			f.add(Authority, fmt.Sprintf("a grant of epoch %d was answered, and then one of epoch %d was asked for and answered\n\t%v\n\t%v",
+			f.add(Authority, fmt.Sprintf("after a grant in epoch %d, a new request was granted in epoch %d\n\t%v\n\t%v",
 				g.Token.Epoch(), h.Events[i].Token.Epoch(), g, h.Events[i]))
 		}
 	}
@@ -190,8 +186,8 @@ func (f *findings) epochs(h history.History) {
 
 func granted(e *history.Event) bool { return e.Kind == history.Acquire && e.Outcome == history.Done }
 
-// firstOfEpochs is, for each epoch, the grant that was answered first.
-func firstOfEpochs(h history.History) (firsts []*history.Event) {
+// firstGrants returns the earliest acknowledged grant of each epoch.
+func firstGrants(h history.History) (firsts []*history.Event) {
 	byEpoch := map[uint32]*history.Event{}
 	for _, e := range h.Events {
 		if first := byEpoch[e.Token.Epoch()]; granted(e) && (first == nil || e.Return.Before(first.Return)) {
@@ -205,22 +201,20 @@ func firstOfEpochs(h history.History) (firsts []*history.Event) {
 	return firsts
 }
 
-// nodes takes what was seen of the nodes, in so many looks.
-func (f *findings) nodes(evidence []string, looks int) {
+func (f *findings) addSamples(evidence []string, samples int) {
 	f.add(Authority, evidence...)
-	f.looked[Authority] = fmt.Sprintf("%d looks at the nodes, none with an open window beside a later fallback epoch", looks)
+	f.summary[Authority] = fmt.Sprintf("no overlap of Raft and fallback in %d status samples", samples)
 }
 
-// keeper takes what has become of the lease that was to last through everything.
-func (f *findings) keeper(t tokens.Token, lost error) {
-	f.looked[Continuity] = fmt.Sprintf("the keeper has had its lease to the end, under token %v", t)
+func (f *findings) checkLongJob(t tokens.Token, lost error) {
+	f.summary[Continuity] = fmt.Sprintf("long-job kept its lease and token %v", t)
 	if lost != nil {
-		f.add(Continuity, fmt.Sprintf("the keeper has lost its lease, which it held under token %v: %v", t, lost))
+		f.add(Continuity, fmt.Sprintf("long-job lost its lease with token %v: %v", t, lost))
 	}
 }
 
-// register takes what the register that checks tokens has seen, beside what was granted.
-func (f *findings) register(writes []write, h history.History) {
+// checkWrites compares the writes to the fenced store with the grants.
+func (f *findings) checkWrites(writes []write, h history.History) {
 	first := map[tokens.Token]*history.Event{}
 	for _, e := range h.Events {
 		if granted(e) && first[e.Token] == nil {
@@ -230,20 +224,20 @@ func (f *findings) register(writes []write, h history.History) {
 	type use struct {
 		by, name string
 	}
-	users, refused := map[tokens.Token]use{}, 0
+	users, rejected := map[tokens.Token]use{}, 0
 	for _, w := range writes {
 		if u, ok := users[w.token]; ok && u != (use{w.by, w.name}) {
-			f.add(Tokens, fmt.Sprintf("the register was written to under token %v by %s for %q, and by %s for %q", w.token, u.by, u.name, w.by, w.name))
+			f.add(Tokens, fmt.Sprintf("token %v was used by %s for %q and by %s for %q", w.token, u.by, u.name, w.by, w.name))
 		}
 		users[w.token] = use{w.by, w.name}
 		if w.accepted {
 			continue
 		}
-		refused++
-		mine, greater := first[w.token], first[w.greatest]
+		rejected++
+		mine, greater := first[w.token], first[w.fence]
 		if mine != nil && greater != nil && greater.Return.Before(mine.Invoke) {
-			f.add(f.order(), fmt.Sprintf("the register refused %s's write to %q under token %v, although it was granted after %v", w.by, w.name, w.token, w.greatest))
+			f.add(f.orderInvariant(), fmt.Sprintf("the store rejected %s's write to %q with token %v, although it was granted after %v", w.by, w.name, w.token, w.fence))
 		}
 	}
-	f.looked[Tokens] = fmt.Sprintf("%d grants; the register took %d writes and refused %d under an older token", len(first), len(writes)-refused, refused)
+	f.summary[Tokens] = fmt.Sprintf("%d grants; %d writes accepted, %d rejected as stale", len(first), len(writes)-rejected, rejected)
 }

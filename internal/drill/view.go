@@ -1,6 +1,7 @@
 package drill
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/coordd/coordd/internal/authority"
@@ -8,49 +9,48 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// look is what one node was seen to know and do, between two readings of the true clock.
-type look struct {
-	node         string
-	before       clock.Instant // the look was not begun earlier
-	after        clock.Instant // nor was it over later
-	up           bool
-	node.Status  // zero where it is not up
-	root         authority.Root
-	sequence     uint64 // of root; 0: it was not read yet
-	window       bool   // the node leads, and may grant and renew by it
-	byRegisters  bool   // the node serves in the fallback epoch of root
-	voters, seen int    // of its group, as far as it knows
+// sample is one node's status, read at some time between before and after on the real clock.
+type sample struct {
+	node              string
+	before            clock.Instant
+	after             clock.Instant
+	up                bool
+	node.Status       // zero if the node is down
+	root              authority.Root
+	sequence          uint64 // version of root; 0 if the node has not read it yet
+	window            bool   // the node is a leader with an open window
+	inFallback        bool   // the node serves in root's fallback epoch
+	voters, reachable int    // in the node's own view of its Raft group
 }
 
-// newLook takes a status.
-func newLook(name string, before, after clock.Instant, s node.Status) look {
-	l := look{node: name, before: before, after: after, up: true, Status: s}
+func newSample(name string, before, after clock.Instant, s node.Status) sample {
+	l := sample{node: name, before: before, after: after, up: true, Status: s}
 	if a := s.Authority; a != nil {
 		l.root, l.sequence = a.Root, a.Sequence
 		l.window = a.WindowRemaining > 0
-		l.byRegisters = s.Serving && a.Sequence > 0 && a.Root.Mode == authority.Fallback
+		l.inFallback = s.Serving && a.Sequence > 0 && a.Root.Mode == authority.Fallback
 	}
 	for _, m := range s.Members {
 		if m.Voter {
 			l.voters++
 			if m.Reachable {
-				l.seen++
+				l.reachable++
 			}
 		}
 	}
 	return l
 }
 
-// kind is what to draw of the node at that moment.
-func (l look) kind() SpanKind {
+// kind returns the node's state for the timeline.
+func (l sample) kind() SpanKind {
 	switch {
 	case !l.up:
 		return SpanDown
 	case l.window:
 		return SpanWindow
-	case l.byRegisters && l.root.GraceDone:
+	case l.inFallback && l.root.GraceDone:
 		return SpanRegisters
-	case l.byRegisters:
+	case l.inFallback:
 		return SpanGrace
 	case l.Leader == l.node:
 		return SpanLeader
@@ -61,10 +61,10 @@ func (l look) kind() SpanKind {
 	}
 }
 
-// view is all nodes, each looked at after the one before.
-type view []look
+// view is one sample of every node.
+type view []sample
 
-// newest is the newest root register that any node knows; zero: none does.
+// newest returns the newest root register that any node has read, or the zero value.
 func (v view) newest() (root authority.Root) {
 	var sequence uint64
 	for _, l := range v {
@@ -75,7 +75,7 @@ func (v view) newest() (root authority.Root) {
 	return root
 }
 
-// leader is the node that leads with a window, in the newest term.
+// leader returns the node with an open window in the highest term, or "".
 func (v view) leader() (name string) {
 	var term uint64
 	for _, l := range v {
@@ -86,9 +86,8 @@ func (v view) leader() (name string) {
 	return name
 }
 
-// in reports whether the mode is that one, and leases are granted in it as far as the
-// nodes know.
-func (v view) in(mode authority.Mode) bool {
+// grantsIn reports whether the cluster is in the given mode and some node can grant new leases.
+func (v view) grantsIn(mode authority.Mode) bool {
 	root := v.newest()
 	switch {
 	case root.Mode != mode:
@@ -97,15 +96,15 @@ func (v view) in(mode authority.Mode) bool {
 		return v.leader() != ""
 	}
 	for _, l := range v {
-		if l.byRegisters && l.root.Epoch == root.Epoch && l.root.GraceDone {
+		if l.inFallback && l.root.Epoch == root.Epoch && l.root.GraceDone {
 			return true
 		}
 	}
 	return false
 }
 
-// whole reports whether all nodes are up and know one leader that has all votes.
-func (v view) whole() bool {
+// healthy reports whether all nodes are up, are voters and agree on a serving leader.
+func (v view) healthy() bool {
 	leader := v.leader()
 	for _, l := range v {
 		if !l.up || l.Leader != leader || l.voters != len(v) {
@@ -115,7 +114,7 @@ func (v view) whole() bool {
 	return leader != ""
 }
 
-// String is for people who want to know why a drill does not go on.
+// String describes the cluster for timeout errors.
 func (v view) String() string {
 	root := v.newest()
 	s := fmt.Sprintf("mode %s, epoch %d, grace done %v", root.Mode, root.Epoch, root.GraceDone)
@@ -125,14 +124,7 @@ func (v view) String() string {
 			s += "down"
 			continue
 		}
-		s += fmt.Sprintf("%s, term %d, leader %s, %d of %d voters heard, %s", l.kind(), l.Term, orNobody(l.Leader), l.seen, l.voters, l.State)
+		s += fmt.Sprintf("%s, term %d, leader %s, %d of %d voters reachable, %s", l.kind(), l.Term, cmp.Or(l.Leader, "none"), l.reachable, l.voters, l.State)
 	}
 	return s
-}
-
-func orNobody(name string) string {
-	if name == "" {
-		return "nobody"
-	}
-	return name
 }

@@ -11,102 +11,97 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// jobs are the names that the workers compete for.
+// jobs are the lease names that the workers compete for.
 var jobs = [...]string{"billing", "mailing", "reports"}
 
 const (
-	writeEvery = 100 * time.Millisecond // while a worker holds a lease
-	probeEvery = 25 * time.Millisecond  // between two fresh grants, where they are granted
-	askFor     = 10 * time.Second       // how long a worker waits for a lease
+	writeInterval  = 100 * time.Millisecond // while a worker holds a lease
+	probeInterval  = 25 * time.Millisecond
+	acquireTimeout = 10 * time.Second
 )
 
-// work takes one lease after the other, writes to the register under each, and gives it
-// back, until ctx ends.
-func (a *actor) work(ctx context.Context, chance *rand.Rand) {
+// work runs random jobs until ctx ends.
+func (a *drillClient) work(ctx context.Context, rng *rand.Rand) {
 	for ctx.Err() == nil {
-		a.job(ctx, jobs[chance.IntN(len(jobs))], some(chance, 500*time.Millisecond, 4*time.Second))
-		a.stage.rest(ctx, some(chance, 50*time.Millisecond, 400*time.Millisecond))
+		a.job(ctx, jobs[rng.IntN(len(jobs))], randomDuration(rng, 500*time.Millisecond, 4*time.Second))
+		a.runner.sleep(ctx, randomDuration(rng, 50*time.Millisecond, 400*time.Millisecond))
 	}
 }
 
-// job does one job, for so long, or until its lease ends.
-func (a *actor) job(ctx context.Context, name string, d time.Duration) {
-	waits, cancel := context.WithTimeout(ctx, askFor)
+// job acquires a lease and writes to the fenced store for d, or until the lease ends.
+func (a *drillClient) job(ctx context.Context, name string, d time.Duration) {
+	acquireCtx, cancel := context.WithTimeout(ctx, acquireTimeout)
 	defer cancel()
-	s := a.stage
-	h, err := a.acquire(waits, s.lease(name), client.WithTTL(s.times.worker))
+	s := a.runner
+	h, err := a.acquire(acquireCtx, s.leaseName(name), client.WithTTL(s.times.worker))
 	if err != nil {
-		return // held by others, or nobody grants: it is all in the history
+		return // the history has recorded the failure
 	}
 	for end := s.clock.Now().Add(d); ctx.Err() == nil && s.clock.Now().Before(end) && h.Err() == nil; {
 		h.write()
-		s.rest(ctx, writeEvery)
+		s.sleep(ctx, writeInterval)
 	}
-	h.part()
+	h.finish()
 }
 
-// part gives a lease back, and waits for the answer as long as the lease could last.
-func (h *hold) part() {
-	ctx, cancel := context.WithTimeout(context.Background(), h.by.stage.times.worker)
+// finish releases the lease, waiting at most one TTL for the response.
+func (h *hold) finish() {
+	ctx, cancel := context.WithTimeout(context.Background(), h.owner.runner.times.worker)
 	defer cancel()
-	_ = h.release(ctx) // without an answer it lapses
+	_ = h.release(ctx) // on failure the lease expires
 }
 
-// prober is the probe's name.
-const prober = "probe"
+const probeName = "probe"
 
-// probe is granted a new name again and again, so that the time can be told in which
-// nothing is granted anew. granted is when that was last.
+// probe acquires new names in a loop to measure the time without new grants.
 type probe struct {
-	*actor
-	granted atomic.Int64 // a clock.Instant: when the newest fresh grant was asked for
+	*drillClient
+	granted atomic.Int64 // clock.Instant at which the last granted request started
 }
 
 func (p *probe) run(ctx context.Context) {
-	s := p.stage
+	s := p.runner
 	for n := 1; ctx.Err() == nil; n++ {
-		p.ask(ctx, fmt.Sprintf("probe-%d", n))
-		s.rest(ctx, probeEvery)
+		p.acquireOnce(ctx, fmt.Sprintf("probe-%d", n))
+		s.sleep(ctx, probeInterval)
 	}
 }
 
-// ask is granted one name, and gives it back. Where nothing is granted anew it goes on
-// asking until something is, and tells of that.
-func (p *probe) ask(ctx context.Context, name string) {
-	s, asked := p.stage, p.stage.clock.Now()
-	late := clock.AfterFunc(s.clock, asked.Add(noticeable), func() {
-		s.journal.note(GrantsEvent, "nothing is granted anew")
+// acquireOnce acquires and releases one name. The client retries until the cluster grants again.
+func (p *probe) acquireOnce(ctx context.Context, name string) {
+	s, sent := p.runner, p.runner.clock.Now()
+	late := clock.AfterFunc(s.clock, sent.Add(minReportedGap), func() {
+		s.events.record(GrantsEvent, "new grants stopped")
 	})
-	h, err := p.try(ctx, s.lease(name), client.WithTTL(probeTTL))
+	h, err := p.tryAcquire(ctx, s.leaseName(name), client.WithTTL(probeTTL))
 	late.Stop()
 	if err != nil {
 		return
 	}
-	if took := s.clock.Now().Sub(asked); took >= noticeable {
-		s.journal.note(GrantsEvent, "something is granted anew, after %.1f s", took.Seconds())
+	if took := s.clock.Now().Sub(sent); took >= minReportedGap {
+		s.events.record(GrantsEvent, "new grants resumed after %.1fs", took.Seconds())
 	}
-	p.granted.Store(int64(asked))
+	p.granted.Store(int64(sent))
 	ctx, cancel := context.WithTimeout(ctx, probeTTL)
 	defer cancel()
-	_ = h.release(ctx) // without an answer it lapses
+	_ = h.release(ctx) // on failure the lease expires
 }
 
-// keeper holds one lease through everything.
-type keeper struct {
-	*actor
+// longJob holds one lease for the whole drill.
+type longJob struct {
+	*drillClient
 	lease *hold
 }
 
-// watch notes when the keeper's lease ends, which it is not to.
-func (k *keeper) watch(ctx context.Context) {
+// watch logs an event if the lease is lost.
+func (k *longJob) watch(ctx context.Context) {
 	select {
 	case <-k.lease.Done():
-		k.stage.journal.note(LeaseEvent, "the keeper has lost its lease: %v", context.Cause(k.lease.Context()))
+		k.runner.events.record(LeaseEvent, "long-job lost its lease: %v", context.Cause(k.lease.Context()))
 	case <-ctx.Done():
 	}
 }
 
-// some is a random time between two.
-func some(chance *rand.Rand, from, to time.Duration) time.Duration {
-	return from + time.Duration(chance.Int64N(int64(to-from)))
+func randomDuration(rng *rand.Rand, from, to time.Duration) time.Duration {
+	return from + time.Duration(rng.Int64N(int64(to-from)))
 }

@@ -1,6 +1,5 @@
-// Package faulty puts the faults of a real arbiter between a store and those who
-// use it: lost requests and answers, writes that take effect late, throttling,
-// latency. It is for tests, also in virtual time, and for drills.
+// Package faulty injects faults into an arbiter store: lost requests and responses, late writes,
+// throttling and latency. Drills and tests use it, in real or virtual time.
 package faulty
 
 import (
@@ -13,47 +12,45 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Kind says what befalls a call.
+// Kind is a type of fault.
 type Kind int
 
 const (
-	// None: the store carries the call out, and the caller has its answer.
+	// None lets the call complete normally.
 	None Kind = iota
-	// LostRequest: the store never sees the call. A caller that writes gets
-	// ErrUnknown, since it cannot tell this from LostResponse.
+	// LostRequest drops the request. A writer gets ErrUnknown, as it does for LostResponse.
 	LostRequest
-	// LostResponse: the store carries the call out, and the caller does not hear of it.
+	// LostResponse applies the call and drops the response.
 	LostResponse
-	// Late is LostResponse for a write that the store carries out only when it is
-	// released: see Store.Late. A Load that is late is lost.
+	// Late holds a write back until it is released (see Store.Late). A late Load is lost.
 	Late
-	// Unreachable: nothing was sent, and the caller knows.
+	// Unreachable fails the call before it is sent.
 	Unreachable
-	// Throttled: the store has refused, and the caller knows.
+	// Throttled rejects the call.
 	Throttled
 )
 
-var words = [...]string{"none", "lost request", "lost answer", "late", "unreachable", "throttled"}
+var kindNames = [...]string{"none", "lost request", "lost response", "late", "unreachable", "throttled"}
 
 func (k Kind) String() string {
-	if k < 0 || int(k) >= len(words) {
+	if k < 0 || int(k) >= len(kindNames) {
 		return "unknown fault"
 	}
-	return words[k]
+	return kindNames[k]
 }
 
-// What callers are told, within ErrUnknown or ErrUnreachable.
+// Causes that are wrapped in ErrUnknown or ErrUnreachable.
 var (
-	errLost      = errors.New("no answer came")
-	errNoWay     = errors.New("there is no way to the store")
-	errThrottled = errors.New("the store throttles")
+	errLost      = errors.New("no response")
+	errConnect   = errors.New("cannot connect to the store")
+	errThrottled = errors.New("request throttled")
 )
 
-// refused is why the caller knows that nothing was done; nil: it does not.
-func (k Kind) refused() error {
+// rejection returns the cause for faults that visibly prevent the call, and nil for the others.
+func (k Kind) rejection() error {
 	switch k {
 	case Unreachable:
-		return errNoWay
+		return errConnect
 	case Throttled:
 		return errThrottled
 	default:
@@ -61,33 +58,32 @@ func (k Kind) refused() error {
 	}
 }
 
-// Call is what a fault is chosen for.
+// Call describes a store call to a Plan.
 type Call struct {
 	Key  string
-	Swap bool // a CompareAndSwap, with the fields below; else a Load
+	Swap bool // true for CompareAndSwap, which also sets the fields below
 	From arbiter.Version
-	// Write is not to be changed, its Data not to be kept.
+	// Write must not be modified, and its Data must not be retained.
 	Write arbiter.Write
 }
 
-// Fault is what befalls one call. The zero value is none.
+// Fault is the fault for one call. The zero value injects nothing.
 type Fault struct {
 	Kind Kind
-	// Before and Back, if not nil, are called on the way to the store and on the way
-	// back, and take as long as these are to take; they are to return when ctx ends.
-	// A call whose ctx ends on the way there never arrives.
+	// Before and After, if set, delay the request and the response. They must return when ctx ends.
+	// A call whose context ends during Before never reaches the store.
 	Before, After func(ctx context.Context)
 }
 
-// Plan chooses a fault. It is called once for each call, by many callers at once.
+// Plan chooses the fault for each call. It must be safe for concurrent use.
 type Plan func(Call) Fault
 
-// Delay is for Fault's There and Back: it waits for d on a clock.
+// Delay returns a Fault.Before or Fault.After hook that waits for d.
 func Delay(c clock.Clock, d time.Duration) func(context.Context) {
 	return func(ctx context.Context) { _ = clock.Wait(ctx, c, c.Now().Add(d)) }
 }
 
-// Next is a plan for the next calls, in their order; those after them have no fault.
+// Next returns a plan that injects the given faults into the next calls, one per call.
 func Next(faults ...Kind) Plan {
 	var mu sync.Mutex // guards faults
 	return func(Call) Fault {
@@ -102,8 +98,8 @@ func Next(faults ...Kind) Plan {
 	}
 }
 
-// way calls f, if there is one, and says whether ctx has ended.
-func way(ctx context.Context, f func(context.Context)) error {
+// runHook calls f if it is not nil, and returns the context's error.
+func runHook(ctx context.Context, f func(context.Context)) error {
 	if f != nil {
 		f(ctx)
 	}

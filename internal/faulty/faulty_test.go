@@ -15,11 +15,11 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-func TestWithoutFaults(t *testing.T) {
+func TestConformanceWithoutFaults(t *testing.T) {
 	arbitertest.Run(t, func(*testing.T) arbiter.Store { return faulty.New(arbiter.NewMemory()) })
 }
 
-func text(data string) arbiter.Write {
+func newWrite(data string) arbiter.Write {
 	return arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte(data)}
 }
 
@@ -32,12 +32,12 @@ func version(t *testing.T, s arbiter.Store, key string) arbiter.Version {
 	return r.Version
 }
 
-func TestKinds(t *testing.T) {
+func TestErrorAndEffectOfEachFault(t *testing.T) {
 	for _, tt := range []struct {
 		kind    faulty.Kind
-		swap    error // what the writer is told
+		swap    error // error from CompareAndSwap
 		load    error
-		version arbiter.Version // that the store has then
+		version arbiter.Version // resulting version in the store
 	}{
 		{faulty.None, nil, nil, 1},
 		{faulty.LostRequest, arbiter.ErrUnknown, arbiter.ErrUnreachable, 0},
@@ -47,10 +47,10 @@ func TestKinds(t *testing.T) {
 		{faulty.Throttled, arbiter.ErrUnreachable, arbiter.ErrUnreachable, 0},
 	} {
 		t.Run(tt.kind.String(), func(t *testing.T) {
-			inside := arbiter.NewMemory()
-			s := faulty.New(inside)
+			inner := arbiter.NewMemory()
+			s := faulty.New(inner)
 			s.SetPlan(faulty.Next(tt.kind, tt.kind))
-			err := s.CompareAndSwap(t.Context(), "k", 0, text("x"))
+			err := s.CompareAndSwap(t.Context(), "k", 0, newWrite("x"))
 			if !errors.Is(err, tt.swap) {
 				t.Errorf("swap: got %v, want %v", err, tt.swap)
 			}
@@ -62,7 +62,7 @@ func TestKinds(t *testing.T) {
 			if _, err := s.Load(t.Context(), "k"); !errors.Is(err, tt.load) {
 				t.Errorf("load: got %v, want %v", err, tt.load)
 			}
-			if got := version(t, inside, "k"); got != tt.version {
+			if got := version(t, inner, "k"); got != tt.version {
 				t.Errorf("got version %d, want %d", got, tt.version)
 			}
 			if got := version(t, s, "k"); got != tt.version {
@@ -72,11 +72,10 @@ func TestKinds(t *testing.T) {
 	}
 }
 
-// A repeat after a lost answer is the caller's way to find out.
-func TestRepeatAfterLostAnswer(t *testing.T) {
+func TestRetrySucceedsAfterLostResponse(t *testing.T) {
 	s := faulty.New(arbiter.NewMemory())
 	s.SetPlan(faulty.Next(faulty.LostResponse, faulty.LostRequest))
-	w := text("x")
+	w := newWrite("x")
 	for try := range 2 {
 		if err := s.CompareAndSwap(t.Context(), "k", 0, w); !errors.Is(err, arbiter.ErrUnknown) {
 			t.Fatalf("try %d: got %v, want ErrUnknown", try, err)
@@ -87,68 +86,67 @@ func TestRepeatAfterLostAnswer(t *testing.T) {
 	}
 }
 
-func TestLateWrites(t *testing.T) {
+func TestLateWritesApplyOnRelease(t *testing.T) {
 	s := faulty.New(arbiter.NewMemory())
 	late := func(key, data string) *faulty.LateWrite {
 		s.SetPlan(faulty.Next(faulty.Late))
-		w := text(data)
+		w := newWrite(data)
 		if err := s.CompareAndSwap(t.Context(), key, 0, w); !errors.Is(err, arbiter.ErrUnknown) {
 			t.Fatalf("got %v, want ErrUnknown", err)
 		}
-		copy(w.Data, "----") // the buffer is the caller's
+		copy(w.Data, "----") // the caller may reuse its buffer
 		all := s.Late()
 		return all[len(all)-1]
 	}
-	a, b, c := late("a", "of a"), late("b", "of b"), late("c", "of c")
+	a, b, c := late("a", "aaaa"), late("b", "bbbb"), late("c", "cccc")
 	if got := len(s.Late()); got != 3 {
 		t.Fatalf("got %d late writes, want 3", got)
 	}
 
-	// Nobody came before it: it takes effect, once.
+	// Without a competing write, a late write takes effect once.
 	for range 2 {
 		if err := a.Release(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if r, _ := s.Load(t.Context(), "a"); r.Version != 1 || string(r.Data) != "of a" {
+	if r, _ := s.Load(t.Context(), "a"); r.Version != 1 || string(r.Data) != "aaaa" {
 		t.Errorf("got version %d, %q", r.Version, r.Data)
 	}
 
-	// Somebody did: it has no effect.
-	if err := s.CompareAndSwap(t.Context(), "b", 0, text("another's")); err != nil {
+	// After a competing write, it has no effect.
+	if err := s.CompareAndSwap(t.Context(), "b", 0, newWrite("other")); err != nil {
 		t.Fatal(err)
 	}
 	if err := b.Release(t.Context()); !errors.Is(err, arbiter.ErrConflict) {
 		t.Errorf("got %v, want ErrConflict", err)
 	}
-	if r, _ := s.Load(t.Context(), "b"); string(r.Data) != "another's" {
+	if r, _ := s.Load(t.Context(), "b"); string(r.Data) != "other" {
 		t.Errorf("got %q", r.Data)
 	}
 
-	// It never arrives.
+	// A dropped write never arrives.
 	c.Drop()
 	if err := c.Release(t.Context()); err != nil || version(t, s, "c") != 0 {
-		t.Errorf("a dropped write has arrived, or %v", err)
+		t.Errorf("a dropped write was applied (error: %v)", err)
 	}
 	if got := len(s.Late()); got != 0 {
 		t.Errorf("got %d late writes, want none", got)
 	}
 }
 
-func TestLateWritesAreBounded(t *testing.T) {
-	const bound = 1024
+func TestOldestLateWriteIsDroppedAtLimit(t *testing.T) {
+	const limit = 1024
 	s := faulty.New(arbiter.NewMemory())
 	s.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Kind: faulty.Late} })
-	for i := range bound + 3 {
-		_ = s.CompareAndSwap(t.Context(), fmt.Sprint(i), 0, text("x"))
+	for i := range limit + 3 {
+		_ = s.CompareAndSwap(t.Context(), fmt.Sprint(i), 0, newWrite("x"))
 	}
 	late := s.Late()
-	if len(late) != bound || late[0].Call().Key != "3" {
-		t.Errorf("got %d late writes, from %s on, want %d from 3 on", len(late), late[0].Call().Key, bound)
+	if len(late) != limit || late[0].Call().Key != "3" {
+		t.Errorf("got %d late writes starting at %s, want %d starting at 3", len(late), late[0].Call().Key, limit)
 	}
 }
 
-// The plan sees each call, and is told what it is.
 func TestPlanChoosesByCall(t *testing.T) {
 	s := faulty.New(arbiter.NewMemory())
 	s.SetPlan(func(c faulty.Call) faulty.Fault {
@@ -157,17 +155,17 @@ func TestPlanChoosesByCall(t *testing.T) {
 		}
 		return faulty.Fault{}
 	})
-	if err := s.CompareAndSwap(t.Context(), "R", 0, text("takeover")); err != nil {
+	if err := s.CompareAndSwap(t.Context(), "R", 0, newWrite("takeover")); err != nil {
 		t.Error(err)
 	}
-	if err := s.CompareAndSwap(t.Context(), "R", 1, text("takeover")); !errors.Is(err, arbiter.ErrUnreachable) {
+	if err := s.CompareAndSwap(t.Context(), "R", 1, newWrite("takeover")); !errors.Is(err, arbiter.ErrUnreachable) {
 		t.Errorf("got %v, want ErrUnreachable", err)
 	}
-	if err := s.CompareAndSwap(t.Context(), "R", 1, text("window")); err != nil {
+	if err := s.CompareAndSwap(t.Context(), "R", 1, newWrite("window")); err != nil {
 		t.Error(err)
 	}
 	s.SetPlan(nil)
-	if err := s.CompareAndSwap(t.Context(), "R", 2, text("takeover")); err != nil {
+	if err := s.CompareAndSwap(t.Context(), "R", 2, newWrite("takeover")); err != nil {
 		t.Error(err)
 	}
 }
@@ -175,25 +173,25 @@ func TestPlanChoosesByCall(t *testing.T) {
 func TestLatencyInVirtualTime(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := clock.NewRuntime()
-		inside := arbiter.NewMemory()
-		s := faulty.New(inside)
+		inner := arbiter.NewMemory()
+		s := faulty.New(inner)
 		s.SetPlan(func(faulty.Call) faulty.Fault {
 			return faulty.Fault{Before: faulty.Delay(c, 3*time.Second), After: faulty.Delay(c, 4*time.Second)}
 		})
 		start := c.Now()
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			if err := s.CompareAndSwap(t.Context(), "k", 0, text("x")); err != nil {
+			if err := s.CompareAndSwap(t.Context(), "k", 0, newWrite("x")); err != nil {
 				t.Error(err)
 			}
 		})
 		time.Sleep(2 * time.Second)
-		if got := version(t, inside, "k"); got != 0 {
-			t.Errorf("on its way there: got version %d, want 0", got)
+		if got := version(t, inner, "k"); got != 0 {
+			t.Errorf("request in flight: got version %d, want 0", got)
 		}
 		time.Sleep(2 * time.Second)
-		if got := version(t, inside, "k"); got != 1 {
-			t.Errorf("on its way back: got version %d, want 1", got)
+		if got := version(t, inner, "k"); got != 1 {
+			t.Errorf("response in flight: got version %d, want 1", got)
 		}
 		wg.Wait()
 		if got := c.Now().Sub(start); got != 7*time.Second {
@@ -202,31 +200,30 @@ func TestLatencyInVirtualTime(t *testing.T) {
 	})
 }
 
-// A caller that does not wait as long as the way takes knows nothing; what had
-// arrived by then has its effect.
-func TestCallerLeavesInVirtualTime(t *testing.T) {
+// The write takes effect only if it reached the store before the timeout.
+func TestTimeoutInFlightIsUnknown(t *testing.T) {
 	for _, tt := range []struct {
-		patience time.Duration
-		version  arbiter.Version
+		timeout time.Duration
+		version arbiter.Version
 	}{{time.Second, 0}, {4 * time.Second, 1}} {
 		bubble.Test(t, func(t *testing.T) {
 			c := clock.NewRuntime()
-			inside := arbiter.NewMemory()
-			s := faulty.New(inside)
+			inner := arbiter.NewMemory()
+			s := faulty.New(inner)
 			s.SetPlan(func(faulty.Call) faulty.Fault {
 				return faulty.Fault{Before: faulty.Delay(c, 3*time.Second), After: faulty.Delay(c, 3*time.Second)}
 			})
-			cause := errors.New("impatient")
-			ctx, cancel := context.WithTimeoutCause(t.Context(), tt.patience, cause)
+			cause := errors.New("timeout")
+			ctx, cancel := context.WithTimeoutCause(t.Context(), tt.timeout, cause)
 			defer cancel()
-			err := s.CompareAndSwap(ctx, "k", 0, text("x"))
+			err := s.CompareAndSwap(ctx, "k", 0, newWrite("x"))
 			if !errors.Is(err, arbiter.ErrUnknown) || !errors.Is(err, cause) {
 				t.Errorf("got %v, want ErrUnknown and its cause", err)
 			}
-			if got := version(t, inside, "k"); got != tt.version {
-				t.Errorf("after %v: got version %d, want %d", tt.patience, got, tt.version)
+			if got := version(t, inner, "k"); got != tt.version {
+				t.Errorf("after %v: got version %d, want %d", tt.timeout, got, tt.version)
 			}
-			ctx, cancel = context.WithTimeoutCause(t.Context(), tt.patience, cause)
+			ctx, cancel = context.WithTimeoutCause(t.Context(), tt.timeout, cause)
 			defer cancel()
 			if _, err := s.Load(ctx, "k"); !errors.Is(err, arbiter.ErrUnreachable) || !errors.Is(err, cause) {
 				t.Errorf("load: got %v, want ErrUnreachable and its cause", err)
@@ -245,7 +242,7 @@ func TestConcurrentUse(t *testing.T) {
 				s.SetPlan(faulty.Next(kinds[(i+n)%len(kinds)]))
 				r, err := s.Load(t.Context(), "k")
 				if err == nil {
-					_ = s.CompareAndSwap(t.Context(), "k", r.Version, text("x"))
+					_ = s.CompareAndSwap(t.Context(), "k", r.Version, newWrite("x"))
 				}
 				for _, l := range s.Late() {
 					_ = l.Release(t.Context())

@@ -6,19 +6,17 @@ import (
 	"slices"
 )
 
-// maxLate bounds the writes that wait to be released. Beyond it the oldest is
-// lost, as a network would lose it in the end.
+// maxLate limits the number of pending late writes. The oldest is dropped first.
 const maxLate = 1024
 
-// LateWrite is a write that is still under way to the store, while its caller has
-// been told ErrUnknown.
+// LateWrite is a write that is still in flight although its caller already got ErrUnknown.
 type LateWrite struct {
 	store *Store
 	call  Call
 }
 
-// keep puts a write among the late ones. The caller may use its buffer again.
-func (s *Store) keep(c Call) {
+// holdBack queues a copy of the write, so that the caller can reuse its buffer.
+func (s *Store) holdBack(c Call) {
 	c.Write.Data = bytes.Clone(c.Write.Data)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -28,32 +26,30 @@ func (s *Store) keep(c Call) {
 	s.late = append(s.late, &LateWrite{store: s, call: c})
 }
 
-// Late returns the writes that have not been released, the oldest first: the last
-// 1024 at most.
+// Late returns the pending late writes, oldest first.
 func (s *Store) Late() []*LateWrite {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.late)
 }
 
-// Call is the call that the write was sent by.
+// Call returns the call that sent the write.
 func (l *LateWrite) Call() Call { return l.call }
 
-// Release lets the write arrive: the store carries it out, or refuses it. It
-// returns the answer, which the write's caller does not get. Only the first Release
-// or Drop does anything.
+// Release delivers the write and returns the store's response. Only the first Release or Drop has
+// an effect.
 func (l *LateWrite) Release(ctx context.Context) error {
-	if !l.take() {
+	if !l.remove() {
 		return nil
 	}
-	return l.store.inside.CompareAndSwap(ctx, l.call.Key, l.call.From, l.call.Write)
+	return l.store.inner.CompareAndSwap(ctx, l.call.Key, l.call.From, l.call.Write)
 }
 
-// Drop loses the write for good.
-func (l *LateWrite) Drop() { l.take() }
+// Drop discards the write.
+func (l *LateWrite) Drop() { l.remove() }
 
-// take takes the write out of the late ones, and reports whether it was among them.
-func (l *LateWrite) take() bool {
+// remove dequeues the write and reports whether it was still pending.
+func (l *LateWrite) remove() bool {
 	s := l.store
 	s.mu.Lock()
 	defer s.mu.Unlock()

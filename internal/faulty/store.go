@@ -7,29 +7,29 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// Store is an arbiter.Store with faults. It starts no goroutine, and waits only
-// where the store inside or a Fault's There and Back do. It is safe for concurrent use.
+// Store is an arbiter.Store with injected faults. It starts no goroutines and blocks only in the
+// wrapped store or in a Fault's hooks. It is safe for concurrent use.
 type Store struct {
-	inside arbiter.Store
+	inner arbiter.Store
 
-	mu   sync.Mutex // guards what follows
+	mu   sync.Mutex // guards the fields below
 	plan Plan
-	late []*LateWrite // the oldest first
+	late []*LateWrite // oldest first
 }
 
 var _ arbiter.Store = (*Store)(nil)
 
-// New returns a store without faults over another.
-func New(inside arbiter.Store) *Store { return &Store{inside: inside} }
+// New wraps a store. It injects no faults until SetPlan is called.
+func New(inner arbiter.Store) *Store { return &Store{inner: inner} }
 
-// SetPlan decides about the calls that begin from now on; nil: they have no faults.
+// SetPlan sets the plan for subsequent calls. A nil plan injects no faults.
 func (s *Store) SetPlan(p Plan) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.plan = p
 }
 
-// fault asks the plan, outside of the lock.
+// fault calls the plan without holding mu.
 func (s *Store) fault(c Call) Fault {
 	s.mu.Lock()
 	plan := s.plan
@@ -46,25 +46,24 @@ func (s *Store) Load(ctx context.Context, key string) (arbiter.Register, error) 
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
 	f := s.fault(Call{Key: key})
-	r, err := s.load(ctx, key, f.Kind, way(ctx, f.Before))
-	if ended := way(ctx, f.After); ended != nil && err == nil {
-		return arbiter.Register{}, arbiter.Unreachable(key, ended)
+	r, err := s.load(ctx, key, f.Kind, runHook(ctx, f.Before))
+	if ctxErr := runHook(ctx, f.After); ctxErr != nil && err == nil {
+		return arbiter.Register{}, arbiter.Unreachable(key, ctxErr)
 	}
 	return r, err
 }
 
-// load goes on where the call arrives, or does not; ended is why ctx has ended on
-// the way.
-func (s *Store) load(ctx context.Context, key string, k Kind, ended error) (arbiter.Register, error) {
+// load applies fault k to a Load. ctxErr is set if ctx ended during the Before hook.
+func (s *Store) load(ctx context.Context, key string, k Kind, ctxErr error) (arbiter.Register, error) {
 	switch {
-	case k.refused() != nil:
-		return arbiter.Register{}, arbiter.Unreachable(key, k.refused())
-	case ended != nil:
-		return arbiter.Register{}, arbiter.Unreachable(key, ended)
+	case k.rejection() != nil:
+		return arbiter.Register{}, arbiter.Unreachable(key, k.rejection())
+	case ctxErr != nil:
+		return arbiter.Register{}, arbiter.Unreachable(key, ctxErr)
 	case k != None:
 		return arbiter.Register{}, arbiter.Unreachable(key, errLost)
 	}
-	return s.inside.Load(ctx, key)
+	return s.inner.Load(ctx, key)
 }
 
 // CompareAndSwap implements arbiter.Store.
@@ -77,27 +76,27 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	}
 	c := Call{Key: key, Swap: true, From: from, Write: w}
 	f := s.fault(c)
-	err := s.swap(ctx, c, f.Kind, way(ctx, f.Before))
-	if ended := way(ctx, f.After); ended != nil && f.Kind.refused() == nil {
-		return unknown(key, ended)
+	err := s.swap(ctx, c, f.Kind, runHook(ctx, f.Before))
+	if ctxErr := runHook(ctx, f.After); ctxErr != nil && f.Kind.rejection() == nil {
+		return unknown(key, ctxErr)
 	}
 	return err
 }
 
-// swap is to CompareAndSwap what load is to Load.
-func (s *Store) swap(ctx context.Context, c Call, k Kind, ended error) error {
+// swap applies fault k to a CompareAndSwap. ctxErr is set if ctx ended during the Before hook.
+func (s *Store) swap(ctx context.Context, c Call, k Kind, ctxErr error) error {
 	switch {
-	case k.refused() != nil:
-		return arbiter.Unreachable(c.Key, k.refused())
+	case k.rejection() != nil:
+		return arbiter.Unreachable(c.Key, k.rejection())
 	case k == Late:
-		s.keep(c)
+		s.holdBack(c)
 		return unknown(c.Key, errLost)
-	case ended != nil:
-		return unknown(c.Key, ended)
+	case ctxErr != nil:
+		return unknown(c.Key, ctxErr)
 	case k == LostRequest:
 		return unknown(c.Key, errLost)
 	}
-	err := s.inside.CompareAndSwap(ctx, c.Key, c.From, c.Write)
+	err := s.inner.CompareAndSwap(ctx, c.Key, c.From, c.Write)
 	if k == LostResponse {
 		return unknown(c.Key, errLost)
 	}

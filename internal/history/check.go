@@ -14,39 +14,31 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Check returns nil if the history keeps every promise, else an error that
-// names the events that break one:
+// Check returns a joined *Violation for each breach of these guarantees, or nil:
 //
-//   - nobody relies on a lease that somebody else relies on at that time, or
-//     that was not granted;
-//   - tokens of a name grow, and none is granted twice;
-//   - no lease is refused its renewal, or to be reclaimed, while its holder's own
-//     deadline has not passed;
-//   - nothing is reclaimed but what was granted to who reclaims it, in an epoch
-//     before, and under whose name nothing greater was granted before that began;
-//   - the answers are linearizable: there is one order of all requests, each
-//     between its sending and its answer, that explains them. A lease can go to
-//     somebody else only after its release, withdrawal or transfer, or if its
-//     holder's own deadline had passed when the next grant was answered.
+//   - Clients hold only leases that were granted to them, and holds of one name do not overlap.
+//   - The tokens of a name increase, and no token is granted twice.
+//   - No renewal or reclaim is rejected before the holder's deadline.
+//   - A client reclaims only its own lease from an earlier epoch, and not after a newer grant.
+//   - The responses are linearizable. A lease passes to another client only after its release,
+//     withdrawal or transfer, or after the holder's deadline.
 //
-// An operator's Break excuses what it is there for. From then on the lease is
-// not renewed, but it is held as before; one that frees the name now ends it,
-// and nobody is wronged if its holder still relies on it. A takeover may forget
-// either: the lease can then be reclaimed.
+// After a plain Break, renewals fail but the lease stays held. An immediate Break ends the lease
+// and allows its hold to overlap the next. A takeover may lose either kind of Break.
 //
-// A check that is not through after the timeout is an error. In a synctest
-// bubble the timeout does not work: there, Check is to be called outside.
+// Check returns an error if it exceeds the timeout. Call it outside any synctest bubble, because
+// the timeout does not work in one.
 func (h History) Check(timeout time.Duration) error {
-	return errors.Join(h.checkTokens(), h.checkOrder(), h.checkReclaims(), h.checkBeliefs(), h.checkRenewals(), h.checkLinearizable(timeout))
+	return errors.Join(h.checkTokens(), h.checkOrder(), h.checkReclaims(), h.checkHolds(), h.checkRenewals(), h.checkLinearizable(timeout))
 }
 
-// TokenDecreased is the What of a grant that came after one with a greater token.
-const TokenDecreased = "a token went back"
+// TokenDecreased is the Reason for a grant that followed one with a higher token.
+const TokenDecreased = "a token decreased"
 
-// Violation is an error of Check.
+// Violation describes one broken guarantee found by Check.
 type Violation struct {
 	Reason   string
-	Evidence []fmt.Stringer // the events and beliefs that show it
+	Evidence []fmt.Stringer // the events and holds that show it
 }
 
 func (v *Violation) Error() string {
@@ -58,8 +50,8 @@ func (v *Violation) Error() string {
 	return s.String()
 }
 
-func violation(what string, evidence ...fmt.Stringer) error {
-	return &Violation{Reason: what, Evidence: evidence}
+func violation(reason string, evidence ...fmt.Stringer) error {
+	return &Violation{Reason: reason, Evidence: evidence}
 }
 
 // grants returns the granted acquires.
@@ -90,38 +82,36 @@ func (h History) checkTokens() error {
 	return errors.Join(errs...)
 }
 
-// checkOrder finds grants that were asked for after a greater token of the
-// same name had been granted.
+// checkOrder finds grants that were requested after a higher token was granted for the name.
 func (h History) checkOrder() error {
 	var errs []error
-	for e, g := range h.overtaken(h.grants()) {
+	for e, g := range h.superseded(h.grants()) {
 		errs = append(errs, violation(TokenDecreased, g, e))
 	}
 	return errors.Join(errs...)
 }
 
-// overtaken goes through those events, in the order of their invocations, before
-// which a greater token of the same name had been granted, with such a grant.
-func (h History) overtaken(events []*Event) iter.Seq2[*Event, *Event] {
+// superseded yields each event that started after a higher token was granted for its name, along
+// with that grant. events must be in invocation order.
+func (h History) superseded(events []*Event) iter.Seq2[*Event, *Event] {
 	return func(yield func(e, grant *Event) bool) {
 		returned := slices.SortedFunc(slices.Values(h.grants()), func(a, b *Event) int { return cmp.Compare(a.returned, b.returned) })
-		greatest := map[string]*Event{} // of the grants that had returned
+		highest := map[string]*Event{} // among the completed grants
 		for _, e := range events {
 			for len(returned) > 0 && returned[0].returned < e.invoked {
-				if g := greatest[returned[0].Name]; g == nil || g.Token < returned[0].Token {
-					greatest[returned[0].Name] = returned[0]
+				if g := highest[returned[0].Name]; g == nil || g.Token < returned[0].Token {
+					highest[returned[0].Name] = returned[0]
 				}
 				returned = returned[1:]
 			}
-			if g := greatest[e.Name]; g != nil && g.Token > e.Token && !yield(e, g) {
+			if g := highest[e.Name]; g != nil && g.Token > e.Token && !yield(e, g) {
 				return
 			}
 		}
 	}
 }
 
-// checkReclaims finds leases that came back although their holder never had them,
-// or although their name had been granted anew (I5).
+// checkReclaims finds reclaims of leases that the client never held or that were superseded (I5).
 func (h History) checkReclaims() error {
 	var errs []error
 	granted, freed := h.granted(), h.freed()
@@ -140,13 +130,12 @@ func (h History) checkReclaims() error {
 			reclaims = append(reclaims, e)
 		}
 	}
-	for e, g := range h.overtaken(reclaims) {
-		errs = append(errs, violation("a lease came back that had been granted anew", g, e))
+	for e, g := range h.superseded(reclaims) {
+		errs = append(errs, violation("a lease was reclaimed after a newer grant", g, e))
 	}
 	return errors.Join(errs...)
 }
 
-// grant is what a client was granted.
 type grant struct {
 	client, name string
 	token        tokens.Token
@@ -160,13 +149,13 @@ func (h History) granted() map[grant]bool {
 	return granted
 }
 
-// checkBeliefs finds beliefs that nothing was granted for, and those that overlap.
-func (h History) checkBeliefs() error {
+// checkHolds finds holds that overlap or have no matching grant.
+func (h History) checkHolds() error {
 	var errs []error
 	granted, freed, byName := h.granted(), h.freed(), map[string][]*Hold{}
 	for _, b := range h.Holds {
 		if !granted[grant{b.Client, b.Name, b.Token}] {
-			errs = append(errs, violation("a lease was relied on that was not granted", b))
+			errs = append(errs, violation("a lease was held that was not granted", b))
 		}
 		if at, ok := freed[b.Token]; ok && at.Before(b.Until) {
 			part := *b
@@ -177,14 +166,13 @@ func (h History) checkBeliefs() error {
 			byName[b.Name] = append(byName[b.Name], b)
 		}
 	}
-	for _, beliefs := range byName {
-		errs = append(errs, overlaps(beliefs)...)
+	for _, holds := range byName {
+		errs = append(errs, overlaps(holds)...)
 	}
 	return errors.Join(errs...)
 }
 
-// freed returns when a Break was first sent that frees the name at once, by the
-// token that it names.
+// freed returns, by token, when the first immediate Break was sent.
 func (h History) freed() map[tokens.Token]clock.Instant {
 	first := map[tokens.Token]clock.Instant{}
 	for _, e := range h.Events {
@@ -200,13 +188,13 @@ func (e *Event) breaks() bool {
 	return e.Kind == Break && (e.Outcome == Done || e.Outcome == Unknown)
 }
 
-// overlaps compares each belief with the one before it that lasts longest.
-func overlaps(beliefs []*Hold) (errs []error) {
-	slices.SortFunc(beliefs, func(a, b *Hold) int { return cmp.Compare(a.From, b.From) })
-	longest := beliefs[0]
-	for _, b := range beliefs[1:] {
+// overlaps compares each hold with the earlier hold that ends last.
+func overlaps(holds []*Hold) (errs []error) {
+	slices.SortFunc(holds, func(a, b *Hold) int { return cmp.Compare(a.From, b.From) })
+	longest := holds[0]
+	for _, b := range holds[1:] {
 		if b.From.Before(longest.Until) {
-			errs = append(errs, violation("two relied on one lease at a time", longest, b))
+			errs = append(errs, violation("two clients held one lease at once", longest, b))
 		}
 		if longest.Until.Before(b.Until) {
 			longest = b
@@ -215,15 +203,14 @@ func overlaps(beliefs []*Hold) (errs []error) {
 	return errs
 }
 
-// checkRenewals finds leases that were lost although their holders renewed or
-// reclaimed them: refused before the holder's own deadline, and before it sent
-// their end or an operator sent a Break.
+// checkRenewals finds renewals and reclaims that were rejected before the holder's deadline, unless
+// the holder had already given up the lease or an operator had sent a Break.
 func (h History) checkRenewals() error {
-	own := h.deadlines()
-	over := map[tokens.Token]int{} // order of the first request after which a renewal may be refused
+	deadlines := h.deadlines()
+	endedAt := map[tokens.Token]int{} // order of the first request that may end the lease
 	note := func(t tokens.Token, order int) {
-		if first, ok := over[t]; !ok || order < first {
-			over[t] = order
+		if first, ok := endedAt[t]; !ok || order < first {
+			endedAt[t] = order
 		}
 	}
 	attempts := map[leases.ID][]tokens.Token{}
@@ -245,29 +232,29 @@ func (h History) checkRenewals() error {
 		if e.Kind != Renew && e.Kind != Reclaim || e.Outcome != NotHeld {
 			continue
 		}
-		belief := own[e.Token]
-		ended, hasEnded := over[e.Token]
-		if belief != nil && e.Return.Before(belief.Deadline) && (!hasEnded || ended > e.returned) {
-			errs = append(errs, violation("a lease was lost although its holder's own deadline had not passed", belief, e))
+		held := deadlines[e.Token]
+		ended, hasEnded := endedAt[e.Token]
+		if held != nil && e.Return.Before(held.Deadline) && (!hasEnded || ended > e.returned) {
+			errs = append(errs, violation("a lease was lost before its holder's deadline", held, e))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// deadlines returns for each token the belief with the latest deadline.
+// deadlines returns the hold with the latest deadline for each token.
 func (h History) deadlines() map[tokens.Token]*Hold {
-	own := map[tokens.Token]*Hold{}
+	deadlines := map[tokens.Token]*Hold{}
 	for _, b := range h.Holds {
-		if o := own[b.Token]; o == nil || o.Deadline.Before(b.Deadline) {
-			own[b.Token] = b
+		if o := deadlines[b.Token]; o == nil || o.Deadline.Before(b.Deadline) {
+			deadlines[b.Token] = b
 		}
 	}
-	return own
+	return deadlines
 }
 
-// passed reports whether the holder of t did not rely on it any more at the
-// instant, by its own deadline. Nobody relies on a token without a belief.
-func passed(own map[tokens.Token]*Hold, t tokens.Token, at clock.Instant) bool {
-	b := own[t]
+// expired reports whether the holder's deadline for t had passed. A token without a hold is
+// expired.
+func expired(deadlines map[tokens.Token]*Hold, t tokens.Token, at clock.Instant) bool {
+	b := deadlines[t]
 	return b == nil || !at.Before(b.Deadline)
 }

@@ -1,6 +1,5 @@
-// Package history records what clients asked for, what they were answered and
-// which leases they believed in, and checks the whole against what coordd
-// promises. It is for tests.
+// Package history records clients' requests, the responses and the periods in which they held
+// leases, and checks the record against coordd's guarantees. Tests and drills use it.
 package history
 
 import (
@@ -12,7 +11,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Kind is what a client asked for.
+// Kind is the type of a request.
 type Kind uint8
 
 // The requests of a leases.Session, and an operator's Break.
@@ -21,54 +20,51 @@ const (
 	Renew
 	Release
 	Withdraw
-	Transfer // to the checks a Release: what its heir was granted is told by the heir's Acquire
+	Transfer // checked like a Release; the successor's Acquire records the new grant
 	Break
 	Reclaim
 )
 
-// String is the request's name.
 func (k Kind) String() string {
 	return [...]string{"?", "acquire", "renew", "release", "withdraw", "transfer", "break", "reclaim"}[k]
 }
 
-// Outcome is what became of a request.
+// Outcome is the result of a request.
 type Outcome uint8
 
 // The outcomes.
 const (
-	Unknown  Outcome = iota // no answer: it takes effect at some time after its sending, or never
-	Done                    // granted, renewed, released, withdrawn, transferred, broken, reclaimed
-	Held                    // certainly refused: held by somebody else
-	NotHeld                 // certainly refused: not held under that token, or the attempt is over
-	NoEffect                // certainly without effect, and nothing is known
+	Unknown  Outcome = iota // no response; the request may take effect at any later time, or never
+	Done                    // succeeded
+	Held                    // rejected: another client holds the lease
+	NotHeld                 // rejected: not held with that token, or the attempt has ended
+	NoEffect                // failed without effect, and reveals nothing about the lease
 )
 
-// String is the outcome in words.
 func (o Outcome) String() string {
-	return [...]string{"no answer", "done", "held by another", "not held", "without effect"}[o]
+	return [...]string{"no response", "done", "held by another", "not held", "no effect"}[o]
 }
 
-// Event is one request and its answer.
+// Event is one request and its response.
 type Event struct {
 	Kind    Kind
-	Client  string // for people
+	Client  string // display name
 	Session leases.ID
 	Name    string
-	Attempt leases.ID     // of Acquire and Withdraw; of Transfer: the heir's
-	Token   tokens.Token  // of all but Acquire and Withdraw; of a granted Acquire
-	TTL     time.Duration // of Acquire
-	Now     bool          // of Break: the name is free at once
-	Epoch   uint32        // of Reclaim
+	Attempt leases.ID     // for Acquire and Withdraw; for Transfer, the successor's attempt
+	Token   tokens.Token  // unset for Withdraw and for an Acquire that was not granted
+	TTL     time.Duration // for Acquire
+	Now     bool          // for Break: free the name immediately
+	Epoch   uint32        // for Reclaim
 
-	Invoke, Return clock.Instant // Return is that of giving up where there was no answer
+	Invoke, Return clock.Instant // without a response, Return is when the client gave up
 	Outcome        Outcome
-	Err            error // what the client got
+	Err            error // the error returned to the client
 
-	// The order of all invocations and returns: finer than the clock.
+	// Positions in the total order of invocations and returns, which is finer than the clock.
 	invoked, returned int
 }
 
-// String tells all that a person needs to find the event.
 func (e *Event) String() string {
 	s := fmt.Sprintf("[%v–%v] %s: %v %q", at(e.Invoke), at(e.Return), e.Client, e.Kind, e.Name)
 	if !e.Attempt.IsZero() {
@@ -90,45 +86,43 @@ func (e *Event) String() string {
 	return s
 }
 
-// Hold is the time in which a client relied on a lease. It ends when the
-// client gave the lease up or was told of its loss, or at the latest at the
-// deadline, which is the client's own: the last one that it counted for itself.
+// Hold is the period in which a client considered a lease valid. It ends when the client gives the
+// lease up, learns of its loss, or reaches the last deadline that it computed.
 type Hold struct {
 	Client                string
 	Name                  string
 	Token                 tokens.Token
-	From, Until, Deadline clock.Instant // by the true clock; Until is no longer part of it
+	From, Until, Deadline clock.Instant // on the recorder's clock; Until is exclusive
 }
 
-// String tells all that a person needs to find the belief.
 func (b *Hold) String() string {
-	return fmt.Sprintf("[%v–%v, deadline %v] %s relied on %q under token %v", at(b.From), at(b.Until), at(b.Deadline), b.Client, b.Name, b.Token)
+	return fmt.Sprintf("[%v–%v, deadline %v] %s held %q with token %v", at(b.From), at(b.Until), at(b.Deadline), b.Client, b.Name, b.Token)
 }
 
-// at is how instants are printed: as the time since the clock's origin.
+// at converts an instant to the time since the clock's origin, for printing.
 func at(i clock.Instant) time.Duration { return time.Duration(i).Round(time.Microsecond) }
 
-// History is what was recorded.
+// History is a snapshot of a Recorder.
 type History struct {
-	Epoch  uint32   // the last one that the recorder was told of
-	Events []*Event // in the order of their invocations
+	Epoch  uint32   // highest epoch passed to Recorder.Epoch
+	Events []*Event // in invocation order
 	Holds  []*Hold
 }
 
-// Counts says how much a history holds, so that a test can refuse one that shows too little.
+// Counts measures the activity in a history, so that tests can reject one that proves too little.
 type Counts struct {
 	Events     int
-	Grants     int // tokens that were granted
-	Rejections int // acquires that were told who holds the lease
+	Grants     int // distinct tokens granted
+	Rejections int // acquires rejected because the lease was held
 	Renewals   int
 	Releases   int
-	Transfers  int // to somebody or not
+	Transfers  int // with or without a successor
 	Breaks     int
 	Reclaims   int
-	NoResponse int // attempts whose first copy got no answer
+	NoResponse int // attempts whose first request got no response
 }
 
-// Counts counts.
+// Counts tallies the history's events.
 func (h History) Counts() Counts {
 	c := Counts{Events: len(h.Events)}
 	granted, tried := map[tokens.Token]bool{}, map[leases.ID]bool{}

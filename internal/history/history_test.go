@@ -18,27 +18,25 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// manual is a clock that a test sets.
-type manual struct{ now clock.Instant }
+type manualClock struct{ now clock.Instant }
 
-func (m *manual) Now() clock.Instant { return m.now }
+func (m *manualClock) Now() clock.Instant { return m.now }
 
-// op is a planted request: who, what, from when to when, and its answer. Times
-// are in seconds, no two of a history alike.
+// op is a scripted request and its outcome. Times are seconds and must be unique in a history.
 type op struct {
 	from, to float64
 	client   byte
 	kind     Kind
-	attempt  byte // of Acquire and Withdraw
+	attempt  byte // for Acquire and Withdraw
 	token    tokens.Token
-	now      bool   // of Break
-	epoch    uint32 // of Reclaim
+	now      bool   // for Break
+	epoch    uint32 // for Reclaim
 	outcome  Outcome
-	name     string // "x" where empty
+	name     string // default "x"
 }
 
-// rely is a planted belief.
-type rely struct {
+// hold is a scripted Hold.
+type hold struct {
 	from, until, deadline float64
 	client                byte
 	token                 tokens.Token
@@ -46,9 +44,9 @@ type rely struct {
 
 func instant(s float64) clock.Instant { return clock.Instant(s * float64(time.Second)) }
 
-// plant records a history as a Recorder would have.
-func plant(ops []op, relies []rely) History {
-	var now manual
+// record replays a script through a Recorder.
+func record(ops []op, holds []hold) History {
+	var now manualClock
 	r := NewRecorder(&now)
 	type moment struct {
 		at float64
@@ -67,7 +65,7 @@ func plant(ops []op, relies []rely) History {
 		moments = append(moments, moment{o.from, func() { end = r.Begin(e) }},
 			moment{o.to, func() { end(o.outcome, o.token, nil) }})
 	}
-	for _, b := range relies {
+	for _, b := range holds {
 		var h *ActiveHold
 		deadline := func() clock.Instant { return instant(b.deadline) }
 		moments = append(moments, moment{b.from, func() { h = r.BeginHold(string(b.client), "x", b.token, deadline) }},
@@ -81,63 +79,63 @@ func plant(ops []op, relies []rely) History {
 	return r.History()
 }
 
-func TestCheck(t *testing.T) {
-	// A is granted 5 at once and relies on it to its deadline at 10.
+func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
+	// A gets token 5 and holds it until its deadline at 10.
 	aHas5 := []op{{from: 0, to: 1, client: 'A', kind: Acquire, attempt: 1, token: 5, outcome: Done}}
-	aRelies := rely{from: 1, until: 10, deadline: 10, client: 'A', token: 5}
+	aHolds := hold{from: 1, until: 10, deadline: 10, client: 'A', token: 5}
 	// A stops at 3 to release.
-	aStops := rely{from: 1, until: 3, deadline: 10, client: 'A', token: 5}
+	aStops := hold{from: 1, until: 3, deadline: 10, client: 'A', token: 5}
 	aReleases := op{from: 3, to: 3.5, client: 'A', kind: Release, token: 5, outcome: Done}
-	// A stops at 3 and passes its lease on to B, which waits.
+	// A stops at 3 and transfers its lease to the waiting B.
 	aTransfers := op{from: 3, to: 3.5, client: 'A', kind: Transfer, token: 5, outcome: Done}
 	bWaits := op{from: 2, to: 4, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}
-	// An operator breaks A's lease, and A is told so at its next renewal.
-	marked := op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: Done}
+	// An operator breaks A's lease, and A's next renewal is rejected.
+	broken := op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: Done}
 	brokenNow := op{from: 2, to: 3, client: 'O', kind: Break, token: 5, now: true, outcome: Done}
-	aIsRefused := op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: NotHeld}
-	// The arbiter takes over, and A reclaims its lease.
+	aIsRejected := op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: NotHeld}
+	// A reclaims its lease after a takeover.
 	aReclaims := op{from: 2, to: 3, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}
-	aReliesOn := rely{from: 1, until: 12, deadline: 12, client: 'A', token: 5}
+	aHoldsLonger := hold{from: 1, until: 12, deadline: 12, client: 'A', token: 5}
 	bHas6 := op{from: 3.2, to: 3.8, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}
 
 	for _, test := range []struct {
-		name   string
-		ops    []op
-		relies []rely
-		want   string // part of the error; empty: none
+		name  string
+		ops   []op
+		holds []hold
+		want  string // substring of the error; empty for a valid history
 	}{
-		{name: "nothing"},
+		{name: "empty history"},
 		{
-			name:   "one after the other",
-			ops:    append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{aStops, {from: 5, until: 14, deadline: 14, client: 'B', token: 6}},
+			name:  "sequential holders",
+			ops:   append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
+			holds: []hold{aStops, {from: 5, until: 14, deadline: 14, client: 'B', token: 6}},
 		},
 		{
-			name:   "a waiter is granted what was released meanwhile",
-			ops:    append(aHas5, aReleases, op{from: 2, to: 3.2, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{aStops, {from: 3.2, until: 12, deadline: 12, client: 'B', token: 6}},
+			name:  "waiter is granted a released lease",
+			ops:   append(aHas5, aReleases, op{from: 2, to: 3.2, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
+			holds: []hold{aStops, {from: 3.2, until: 12, deadline: 12, client: 'B', token: 6}},
 		},
 		{
-			name: "refused, renewed, expired, granted anew",
+			name: "rejected, renewed, expired, granted again",
 			ops: append(aHas5,
 				op{from: 2, to: 3, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 				op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done},
 				op{from: 11, to: 14.5, client: 'B', kind: Acquire, attempt: 2, token: 6, outcome: Done},
 				op{from: 15, to: 16, client: 'A', kind: Renew, token: 5, outcome: NotHeld},
 				op{from: 17, to: 18, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
-			relies: []rely{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}, {from: 14.5, until: 20, deadline: 20, client: 'B', token: 6}},
+			holds: []hold{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}, {from: 14.5, until: 20, deadline: 20, client: 'B', token: 6}},
 		},
 		{
-			name: "a repeat gets the same token",
+			name: "retry gets the same token",
 			ops: []op{
 				{from: 0, to: 2, client: 'A', kind: Acquire, attempt: 1, outcome: Unknown},
 				{from: 3, to: 4, client: 'A', kind: Acquire, attempt: 1, token: 5, outcome: Done},
 				{from: 3.1, to: 4.1, client: 'A', kind: Acquire, attempt: 1, token: 5, outcome: Done},
 			},
-			relies: []rely{{from: 4, until: 10, deadline: 10, client: 'A', token: 5}},
+			holds: []hold{{from: 4, until: 10, deadline: 10, client: 'A', token: 5}},
 		},
 		{
-			name: "an unanswered acquire may hold the name, late too",
+			name: "acquire with unknown outcome takes effect late",
 			ops: []op{
 				{from: 0, to: 2, client: 'A', kind: Acquire, attempt: 1, outcome: Unknown},
 				{from: 3, to: 4, client: 'B', kind: Acquire, attempt: 1, token: 5, outcome: Done},
@@ -147,27 +145,27 @@ func TestCheck(t *testing.T) {
 			},
 		},
 		{
-			name: "refused while another's grant is under way",
+			name: "rejected while another acquire is in flight",
 			ops: []op{
 				{from: 0, to: 4, client: 'A', kind: Acquire, attempt: 1, outcome: NoEffect},
 				{from: 1, to: 2, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 			},
 		},
 		{
-			name: "an unanswered release takes effect later, and only once",
+			name: "release with unknown outcome takes effect late and once",
 			ops: append(aHas5,
 				op{from: 3, to: 4, client: 'A', kind: Release, token: 5, outcome: Unknown},
 				op{from: 5, to: 6, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 				op{from: 7, to: 8, client: 'B', kind: Acquire, attempt: 2, token: 6, outcome: Done},
 				op{from: 8.5, to: 9, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
-			relies: []rely{aStops, {from: 8, until: 20, deadline: 20, client: 'B', token: 6}},
+			holds: []hold{aStops, {from: 8, until: 20, deadline: 20, client: 'B', token: 6}},
 		},
 		{
-			name: "an unanswered release never takes effect",
+			name: "release with unknown outcome never takes effect",
 			ops: append(aHas5,
 				op{from: 3, to: 4, client: 'A', kind: Release, token: 5, outcome: Unknown},
 				op{from: 5, to: 9, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aStops},
+			holds: []hold{aStops},
 		},
 		{
 			name: "a withdrawn grant frees the name",
@@ -175,434 +173,434 @@ func TestCheck(t *testing.T) {
 				op{from: 2, to: 3, client: 'A', kind: Withdraw, attempt: 1, outcome: Unknown},
 				op{from: 4, to: 5, client: 'A', kind: Withdraw, attempt: 1, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{{from: 1, until: 2, deadline: 10, client: 'A', token: 5}},
+			holds: []hold{{from: 1, until: 2, deadline: 10, client: 'A', token: 5}},
 		},
 		{
-			name: "an orphan that nobody relied on is granted over",
+			name: "orphan is replaced by a new grant",
 			ops:  append(aHas5, op{from: 2, to: 3, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
 		},
 		{
-			name: "names are apart",
+			name: "names are independent",
 			ops: append(aHas5,
 				op{name: "y", from: 0.1, to: 1.1, client: 'A', kind: Acquire, attempt: 2, token: 4, outcome: Done},
 				op{name: "y", from: 2, to: 3, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aRelies},
+			holds: []hold{aHolds},
 		},
 		{
-			name:   "a transfer to who waits, while a third asks",
-			ops:    append(aHas5, aTransfers, bWaits, op{from: 3.1, to: 3.9, client: 'C', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aStops, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
+			name:  "transfer to a waiter while a third client acquires",
+			ops:   append(aHas5, aTransfers, bWaits, op{from: 3.1, to: 3.9, client: 'C', kind: Acquire, attempt: 1, outcome: Held}),
+			holds: []hold{aStops, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
 		},
 		{
-			name: "an unanswered transfer takes effect, and its repeat finds nothing",
+			name: "transfer with unknown outcome takes effect and its retry is rejected",
 			ops: append(aHas5, op{from: 3, to: 3.5, client: 'A', kind: Transfer, token: 5, outcome: Unknown}, bWaits,
 				op{from: 4.5, to: 5, client: 'A', kind: Transfer, token: 5, outcome: NotHeld},
 				op{from: 6, to: 7, client: 'A', kind: Renew, token: 5, outcome: NotHeld}),
-			relies: []rely{aStops, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
+			holds: []hold{aStops, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
 		},
 		{
-			name: "an unanswered transfer never takes effect",
+			name: "transfer with unknown outcome never takes effect",
 			ops: append(aHas5, op{from: 3, to: 3.5, client: 'A', kind: Transfer, token: 5, outcome: Unknown},
 				op{from: 5, to: 9, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aStops},
+			holds: []hold{aStops},
 		},
 
 		{
-			name: "broken, refused, released, granted to another",
-			ops: append(aHas5, marked, aIsRefused, op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: Done},
+			name: "broken, renewal rejected, released, granted again",
+			ops: append(aHas5, broken, aIsRejected, op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: Done},
 				op{from: 3.5, to: 7.5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{{from: 1, until: 6, deadline: 10, client: 'A', token: 5}, {from: 7.5, until: 17, deadline: 17, client: 'B', token: 6}},
+			holds: []hold{{from: 1, until: 6, deadline: 10, client: 'A', token: 5}, {from: 7.5, until: 17, deadline: 17, client: 'B', token: 6}},
 		},
 		{
-			name: "broken, and relied on up to the deadline",
-			ops: append(aHas5, marked, aIsRefused,
+			name: "broken lease is held until its deadline",
+			ops: append(aHas5, broken, aIsRejected,
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 				op{from: 8, to: 11, client: 'B', kind: Acquire, attempt: 2, token: 6, outcome: Done}),
-			relies: []rely{aRelies, {from: 11, until: 21, deadline: 21, client: 'B', token: 6}},
+			holds: []hold{aHolds, {from: 11, until: 21, deadline: 21, client: 'B', token: 6}},
 		},
 		{
-			name:   "renewed while it is being broken",
-			ops:    append(aHas5, marked, op{from: 2.5, to: 4, client: 'A', kind: Renew, token: 5, outcome: Done}),
-			relies: []rely{{from: 1, until: 12, deadline: 12, client: 'A', token: 5}},
+			name:  "renewal concurrent with a break",
+			ops:   append(aHas5, broken, op{from: 2.5, to: 4, client: 'A', kind: Renew, token: 5, outcome: Done}),
+			holds: []hold{{from: 1, until: 12, deadline: 12, client: 'A', token: 5}},
 		},
 		{
-			name: "broken twice, then now, then in vain",
-			ops: append(aHas5, marked, op{from: 3.1, to: 3.2, client: 'O', kind: Break, token: 5, outcome: Done},
+			name: "two breaks, an immediate break and a rejected break",
+			ops: append(aHas5, broken, op{from: 3.1, to: 3.2, client: 'O', kind: Break, token: 5, outcome: Done},
 				op{from: 3.3, to: 3.4, client: 'O', kind: Break, token: 5, now: true, outcome: Done},
 				op{from: 3.5, to: 3.6, client: 'O', kind: Break, token: 5, outcome: NotHeld},
 				op{from: 5, to: 6, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{aStops},
+			holds: []hold{aStops},
 		},
 		{
-			name:   "broken now, granted to another while its holder still relies on it",
-			ops:    append(aHas5, brokenNow, bHas6, aIsRefused, op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
-			relies: []rely{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}, {from: 3.8, until: 13, deadline: 13, client: 'B', token: 6}},
+			name:  "immediate break allows an overlap",
+			ops:   append(aHas5, brokenNow, bHas6, aIsRejected, op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
+			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}, {from: 3.8, until: 13, deadline: 13, client: 'B', token: 6}},
 		},
 		{
-			name: "an unanswered break takes effect",
+			name: "break with unknown outcome takes effect",
 			ops: append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, now: true, outcome: Unknown},
 				op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{aRelies, {from: 7, until: 17, deadline: 17, client: 'B', token: 6}},
+			holds: []hold{aHolds, {from: 7, until: 17, deadline: 17, client: 'B', token: 6}},
 		},
 		{
-			name: "an unanswered break never takes effect",
+			name: "break with unknown outcome never takes effect",
 			ops: append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: Unknown},
 				op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done},
 				op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: Done}),
-			relies: []rely{{from: 1, until: 6, deadline: 14, client: 'A', token: 5}},
+			holds: []hold{{from: 1, until: 6, deadline: 14, client: 'A', token: 5}},
 		},
 		{
 			name: "broken before its holder knew of the grant",
 			ops: []op{
 				{from: 0, to: 1, client: 'A', kind: Acquire, attempt: 1, outcome: Unknown},
-				marked,
+				broken,
 				{from: 3.5, to: 3.6, client: 'A', kind: Acquire, attempt: 1, token: 5, outcome: Done},
-				aIsRefused,
+				aIsRejected,
 			},
-			relies: []rely{{from: 3.6, until: 5, deadline: 10, client: 'A', token: 5}},
+			holds: []hold{{from: 3.6, until: 5, deadline: 10, client: 'A', token: 5}},
 		},
 		{
-			name: "broken, and nobody ever knew of the grant",
+			name: "orphan is broken",
 			ops: []op{
 				{from: 0, to: 1, client: 'A', kind: Acquire, attempt: 1, outcome: Unknown},
-				marked, bHas6,
+				broken, bHas6,
 				{from: 4, to: 5, client: 'B', kind: Renew, token: 6, outcome: Done},
 			},
-			relies: []rely{{from: 3.8, until: 14, deadline: 14, client: 'B', token: 6}},
+			holds: []hold{{from: 3.8, until: 14, deadline: 14, client: 'B', token: 6}},
 		},
 		{
 			name: "a break of an older lease",
 			ops: append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 6, to: 7, client: 'O', kind: Break, token: 5, now: true, outcome: NotHeld},
 				op{from: 8, to: 9, client: 'B', kind: Renew, token: 6, outcome: Done}),
-			relies: []rely{aStops, {from: 5, until: 18, deadline: 18, client: 'B', token: 6}},
+			holds: []hold{aStops, {from: 5, until: 18, deadline: 18, client: 'B', token: 6}},
 		},
 
 		{
-			name: "reclaimed, renewed, released, granted anew",
+			name: "reclaimed, renewed, released, granted again",
 			ops: append(aHas5, aReclaims, op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done},
 				op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: Done},
 				op{from: 6.5, to: 8, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{{from: 1, until: 6, deadline: 14, client: 'A', token: 5}, {from: 8, until: 18, deadline: 18, client: 'B', token: 6}},
+			holds: []hold{{from: 1, until: 6, deadline: 14, client: 'A', token: 5}, {from: 8, until: 18, deadline: 18, client: 'B', token: 6}},
 		},
 		{
 			name: "reclaimed twice, in two epochs",
 			ops: append(aHas5, aReclaims, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 4, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aReliesOn},
+			holds: []hold{aHoldsLonger},
 		},
 		{
-			name: "an unanswered reclaim takes effect",
+			name: "reclaim with unknown outcome takes effect",
 			ops: append(aHas5, op{from: 2, to: 3, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown},
 				op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done}),
-			relies: []rely{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}},
+			holds: []hold{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}},
 		},
 		{
-			name: "not reclaimed, it goes to another when its holder's deadline has passed",
+			name: "unreclaimed lease is granted again after its deadline",
 			ops: append(aHas5, op{from: 9, to: 10.5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown},
 				op{from: 11, to: 12, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 13, to: 14, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld}),
-			relies: []rely{aRelies, {from: 12, until: 21, deadline: 21, client: 'B', token: 6}},
+			holds: []hold{aHolds, {from: 12, until: 21, deadline: 21, client: 'B', token: 6}},
 		},
 		{
-			name: "a takeover forgets the mark",
-			ops: append(aHas5, marked, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
+			name: "takeover loses a break",
+			ops: append(aHas5, broken, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 				op{from: 6, to: 7, client: 'A', kind: Renew, token: 5, outcome: Done}),
-			relies: []rely{{from: 1, until: 16, deadline: 16, client: 'A', token: 5}},
+			holds: []hold{{from: 1, until: 16, deadline: 16, client: 'A', token: 5}},
 		},
 		{
-			name: "a planned one hands it over",
-			ops: append(aHas5, marked, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld},
+			name: "handover preserves a break",
+			ops: append(aHas5, broken, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld},
 				op{from: 5.5, to: 6, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 				op{from: 6.5, to: 7, client: 'A', kind: Release, token: 5, outcome: Done}),
-			relies: []rely{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
+			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
 		},
 		{
-			name: "broken after it was reclaimed, it is not reclaimed again",
+			name: "lease broken after a reclaim cannot be reclaimed again",
 			ops: append(aHas5, aReclaims, op{from: 4, to: 5, client: 'O', kind: Break, token: 5, outcome: Done},
 				op{from: 6, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld}),
-			relies: []rely{{from: 1, until: 7, deadline: 12, client: 'A', token: 5}},
+			holds: []hold{{from: 1, until: 7, deadline: 12, client: 'A', token: 5}},
 		},
 		{
-			name: "broken now, and reclaimed since nobody knows that any more",
+			name: "takeover loses an immediate break",
 			ops: append(aHas5, brokenNow, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}},
+			holds: []hold{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}},
 		},
 		{
-			name: "broken now, granted anew, and both are reclaimed",
+			name: "both leases are reclaimed after an immediate break and a new grant",
 			ops: append(aHas5, brokenNow, bHas6, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Reclaim, token: 6, epoch: 2, outcome: Done},
 				op{from: 7.5, to: 8, client: 'A', kind: Renew, token: 5, outcome: NotHeld},
 				op{from: 8.5, to: 9, client: 'B', kind: Renew, token: 6, outcome: Done}),
-			relies: []rely{{from: 1, until: 8, deadline: 14, client: 'A', token: 5}, {from: 3.8, until: 18, deadline: 18, client: 'B', token: 6}},
+			holds: []hold{{from: 1, until: 8, deadline: 14, client: 'A', token: 5}, {from: 3.8, until: 18, deadline: 18, client: 'B', token: 6}},
 		},
 		{
 			name: "a reclaim that arrives after the release leaves an orphan",
 			ops: append(aHas5, op{from: 2, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}, aReleases,
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 				op{from: 8, to: 12, client: 'B', kind: Acquire, attempt: 2, token: 6, outcome: Done}),
-			relies: []rely{aStops, {from: 12, until: 18, deadline: 18, client: 'B', token: 6}},
+			holds: []hold{aStops, {from: 12, until: 18, deadline: 18, client: 'B', token: 6}},
 		},
 		{
-			name: "one without an answer too",
+			name: "late reclaim with unknown outcome leaves an orphan",
 			ops: append(aHas5, op{from: 2, to: 3, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown},
 				op{from: 3.1, to: 3.5, client: 'A', kind: Release, token: 5, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 				op{from: 8, to: 12, client: 'B', kind: Acquire, attempt: 2, token: 6, outcome: Done}),
-			relies: []rely{aStops, {from: 12, until: 18, deadline: 18, client: 'B', token: 6}},
+			holds: []hold{aStops, {from: 12, until: 18, deadline: 18, client: 'B', token: 6}},
 		},
 		{
-			name: "what was reclaimed is held under no attempt",
+			name: "reclaimed lease has no attempt",
 			ops: append(aHas5, aReclaims, op{from: 4, to: 5, client: 'A', kind: Acquire, attempt: 1, outcome: Held},
 				op{from: 5.5, to: 6, client: 'A', kind: Withdraw, attempt: 1, outcome: Done},
 				op{from: 7, to: 8, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aReliesOn},
+			holds: []hold{aHoldsLonger},
 		},
 
 		{
-			name: "a lease comes back after another grant",
+			name: "reclaim after a newer grant",
 			ops: append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Release, token: 6, outcome: Done},
 				op{from: 8, to: 9, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
-			relies: []rely{aStops, {from: 5, until: 6, deadline: 15, client: 'B', token: 6}},
-			want:   "a lease came back that had been granted anew",
+			holds: []hold{aStops, {from: 5, until: 6, deadline: 15, client: 'B', token: 6}},
+			want:  "a lease was reclaimed after a newer grant",
 		},
 		{
 			name: "a reclaim during another grant",
 			ops: append(aHas5, aReleases, op{from: 4, to: 6, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 5, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
-			relies: []rely{aStops, {from: 6, until: 15, deadline: 15, client: 'B', token: 6}},
-			want:   "not linearizable",
+			holds: []hold{aStops, {from: 6, until: 15, deadline: 15, client: 'B', token: 6}},
+			want:  "not linearizable",
 		},
 		{
-			name: "a grant of another while a lease is reclaimed",
+			name: "grant while a reclaimed lease is held",
 			ops: append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 				op{from: 8, to: 11, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}, {from: 11, until: 18, deadline: 18, client: 'B', token: 6}},
-			want:   "two relied on one lease at a time",
+			holds: []hold{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}, {from: 11, until: 18, deadline: 18, client: 'B', token: 6}},
+			want:  "two clients held one lease at once",
 		},
 		{
-			name: "a grant before the deadline of a reclaim, whose holder does not rely on it any more",
+			name: "grant before the deadline of an abandoned reclaimed lease",
 			ops: append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 				op{from: 8, to: 11, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{{from: 1, until: 7, deadline: 14, client: 'A', token: 5}},
-			want:   "not linearizable",
+			holds: []hold{{from: 1, until: 7, deadline: 14, client: 'A', token: 5}},
+			want:  "not linearizable",
 		},
 		{
-			name:   "a reclaim of what was never granted",
-			ops:    append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 6, epoch: 2, outcome: Done}),
-			relies: []rely{aRelies},
-			want:   "a lease was reclaimed that was not granted",
+			name:  "reclaim of a lease that was never granted",
+			ops:   append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 6, epoch: 2, outcome: Done}),
+			holds: []hold{aHolds},
+			want:  "a lease was reclaimed that was not granted",
 		},
 		{
-			name:   "a forged reclaim",
-			ops:    append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
-			relies: []rely{aStops},
-			want:   "a lease was reclaimed that was not granted",
+			name:  "a forged reclaim",
+			ops:   append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
+			holds: []hold{aStops},
+			want:  "a lease was reclaimed that was not granted",
 		},
 		{
-			name:   "a reclaim in the token's own epoch",
-			ops:    append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, outcome: Done}),
-			relies: []rely{aRelies},
-			want:   "a lease of epoch 0 was reclaimed in epoch 0",
+			name:  "a reclaim in the token's own epoch",
+			ops:   append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, outcome: Done}),
+			holds: []hold{aHolds},
+			want:  "a lease of epoch 0 was reclaimed in epoch 0",
 		},
 		{
-			name:   "a reclaim refused before the holder's own deadline",
-			ops:    append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld}),
-			relies: []rely{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
-			want:   "a lease was lost although its holder's own deadline had not passed",
+			name:  "reclaim rejected before the holder's deadline",
+			ops:   append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld}),
+			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
+			want:  "a lease was lost before its holder's deadline",
 		},
 		{
 			name: "a reclaim in the epoch in which it was broken",
 			ops: append(aHas5, aReclaims, op{from: 4, to: 5, client: 'O', kind: Break, token: 5, outcome: Done},
 				op{from: 6, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
-			relies: []rely{{from: 1, until: 16, deadline: 16, client: 'A', token: 5}},
-			want:   "not linearizable",
+			holds: []hold{{from: 1, until: 16, deadline: 16, client: 'A', token: 5}},
+			want:  "not linearizable",
 		},
 		{
-			name: "broken now, granted anew, and both are reclaimed in the wrong order",
+			name: "older lease is reclaimed after the newer one",
 			ops: append(aHas5, brokenNow, bHas6, op{from: 4, to: 5, client: 'B', kind: Reclaim, token: 6, epoch: 2, outcome: Done},
 				op{from: 6, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
-			relies: []rely{{from: 1, until: 7, deadline: 14, client: 'A', token: 5}, {from: 3.8, until: 18, deadline: 18, client: 'B', token: 6}},
-			want:   "not linearizable",
+			holds: []hold{{from: 1, until: 7, deadline: 14, client: 'A', token: 5}, {from: 3.8, until: 18, deadline: 18, client: 'B', token: 6}},
+			want:  "not linearizable",
 		},
 		{
-			name: "a refusal that no refused reclaim explains",
+			name: "rejected reclaim does not explain a rejected acquire",
 			ops: append(aHas5, op{from: 2, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld}, aReleases,
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aStops},
-			want:   "not linearizable",
+			holds: []hold{aStops},
+			want:  "not linearizable",
 		},
 		{
-			name: "nor one of another's",
+			name: "forged reclaim does not explain a rejected acquire",
 			ops: append(aHas5, op{from: 2, to: 5, client: 'C', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown}, aReleases,
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aStops},
-			want:   "not linearizable",
+			holds: []hold{aStops},
+			want:  "not linearizable",
 		},
 		{
-			name:   "a renewal of what was released before an unanswered reclaim of another epoch",
-			ops:    append(aHas5, aReleases, op{from: 5, to: 6, client: 'A', kind: Renew, token: 5, outcome: Done}, op{from: 6.5, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown}),
-			relies: []rely{aStops},
-			want:   "not linearizable",
-		},
-
-		{
-			name:   "a transfer while its giver goes on",
-			ops:    append(aHas5, aTransfers, bWaits),
-			relies: []rely{aRelies, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
-			want:   "two relied on one lease at a time",
-		},
-		{
-			name:   "a renewal of what was transferred",
-			ops:    append(aHas5, aTransfers, op{from: 5, to: 6, client: 'A', kind: Renew, token: 5, outcome: Done}),
-			relies: []rely{aStops},
-			want:   "not linearizable",
-		},
-		{
-			name:   "refused although the transfer has freed the name",
-			ops:    append(aHas5, aTransfers, op{from: 5, to: 6, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aStops},
-			want:   "not linearizable",
-		},
-		{
-			name:   "a forged transfer",
-			ops:    append(aHas5, op{from: 3, to: 3.5, client: 'C', kind: Transfer, token: 5, outcome: Done}, bWaits),
-			relies: []rely{aStops},
-			want:   "not linearizable",
-		},
-		{
-			name:   "a transfer without effect",
-			ops:    append(aHas5, op{from: 3, to: 3.5, client: 'A', kind: Transfer, token: 5, outcome: NoEffect}, bWaits),
-			relies: []rely{aStops},
-			want:   "not linearizable",
+			name:  "later reclaim does not explain the renewal of a released lease",
+			ops:   append(aHas5, aReleases, op{from: 5, to: 6, client: 'A', kind: Renew, token: 5, outcome: Done}, op{from: 6.5, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown}),
+			holds: []hold{aStops},
+			want:  "not linearizable",
 		},
 
 		{
-			name:   "a mark ends nothing",
-			ops:    append(aHas5, marked, bHas6),
-			relies: []rely{aStops},
-			want:   "not linearizable",
+			name:  "holder continues after a transfer",
+			ops:   append(aHas5, aTransfers, bWaits),
+			holds: []hold{aHolds, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
+			want:  "two clients held one lease at once",
 		},
 		{
-			name:   "a mark excuses no overlap",
-			ops:    append(aHas5, marked, bHas6),
-			relies: []rely{aRelies, {from: 3.8, until: 13, deadline: 13, client: 'B', token: 6}},
-			want:   "two relied on one lease at a time",
+			name:  "renewal after a transfer",
+			ops:   append(aHas5, aTransfers, op{from: 5, to: 6, client: 'A', kind: Renew, token: 5, outcome: Done}),
+			holds: []hold{aStops},
+			want:  "not linearizable",
 		},
 		{
-			name:   "a renewal after the mark",
-			ops:    append(aHas5, marked, op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done}),
-			relies: []rely{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}},
-			want:   "not linearizable",
+			name:  "acquire rejected after a transfer freed the name",
+			ops:   append(aHas5, aTransfers, op{from: 5, to: 6, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
+			holds: []hold{aStops},
+			want:  "not linearizable",
 		},
 		{
-			name: "a renewal after the mark that came before the grant was known",
+			name:  "a forged transfer",
+			ops:   append(aHas5, op{from: 3, to: 3.5, client: 'C', kind: Transfer, token: 5, outcome: Done}, bWaits),
+			holds: []hold{aStops},
+			want:  "not linearizable",
+		},
+		{
+			name:  "a transfer without effect",
+			ops:   append(aHas5, op{from: 3, to: 3.5, client: 'A', kind: Transfer, token: 5, outcome: NoEffect}, bWaits),
+			holds: []hold{aStops},
+			want:  "not linearizable",
+		},
+
+		{
+			name:  "plain break does not end the lease",
+			ops:   append(aHas5, broken, bHas6),
+			holds: []hold{aStops},
+			want:  "not linearizable",
+		},
+		{
+			name:  "plain break does not allow an overlap",
+			ops:   append(aHas5, broken, bHas6),
+			holds: []hold{aHolds, {from: 3.8, until: 13, deadline: 13, client: 'B', token: 6}},
+			want:  "two clients held one lease at once",
+		},
+		{
+			name:  "renewal after a break",
+			ops:   append(aHas5, broken, op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done}),
+			holds: []hold{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}},
+			want:  "not linearizable",
+		},
+		{
+			name: "renewal after a break that preceded the grant response",
 			ops: []op{
 				{from: 0, to: 1, client: 'A', kind: Acquire, attempt: 1, outcome: Unknown},
-				marked,
+				broken,
 				{from: 3.5, to: 3.6, client: 'A', kind: Acquire, attempt: 1, token: 5, outcome: Done},
 				{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done},
 			},
 			want: "not linearizable",
 		},
 		{
-			name:   "a renewal after the break that freed the name",
-			ops:    append(aHas5, brokenNow, op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done}),
-			relies: []rely{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}},
-			want:   "not linearizable",
+			name:  "renewal after an immediate break",
+			ops:   append(aHas5, brokenNow, op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done}),
+			holds: []hold{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}},
+			want:  "not linearizable",
 		},
 		{
-			name:   "a release that was refused although the mark ended nothing",
-			ops:    append(aHas5, marked, op{from: 4, to: 5, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
-			relies: []rely{aStops},
-			want:   "not linearizable",
+			name:  "release rejected after a plain break",
+			ops:   append(aHas5, broken, op{from: 4, to: 5, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
+			holds: []hold{aStops},
+			want:  "not linearizable",
 		},
 		{
-			name:   "refused before it was broken",
-			ops:    append(aHas5, op{from: 6, to: 7, client: 'O', kind: Break, token: 5, outcome: Done}, aIsRefused),
-			relies: []rely{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
-			want:   "a lease was lost although its holder's own deadline had not passed",
+			name:  "renewal rejected before the break",
+			ops:   append(aHas5, op{from: 6, to: 7, client: 'O', kind: Break, token: 5, outcome: Done}, aIsRejected),
+			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
+			want:  "a lease was lost before its holder's deadline",
 		},
 		{
-			name:   "refused although another lease was broken",
-			ops:    append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 4, outcome: Done}, aIsRefused),
-			relies: []rely{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
-			want:   "a lease was lost although its holder's own deadline had not passed",
+			name:  "renewal rejected after a break of another lease",
+			ops:   append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 4, outcome: Done}, aIsRejected),
+			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
+			want:  "a lease was lost before its holder's deadline",
 		},
 		{
-			name:   "refused although the break was",
-			ops:    append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: NoEffect}, aIsRefused),
-			relies: []rely{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
-			want:   "a lease was lost although its holder's own deadline had not passed",
+			name:  "renewal rejected after a failed break",
+			ops:   append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: NoEffect}, aIsRejected),
+			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
+			want:  "a lease was lost before its holder's deadline",
 		},
 		{
-			name:   "a break that found nothing although the lease was held",
-			ops:    append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: NotHeld}),
-			relies: []rely{aRelies},
-			want:   "not linearizable",
+			name:  "break rejected although the lease was held",
+			ops:   append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: NotHeld}),
+			holds: []hold{aHolds},
+			want:  "not linearizable",
 		},
 		{
-			name:   "an overlap from before the break",
-			ops:    append(aHas5, bWaits, op{from: 5, to: 6, client: 'O', kind: Break, token: 5, now: true, outcome: Done}),
-			relies: []rely{aRelies, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
-			want:   "two relied on one lease at a time",
+			name:  "an overlap from before the break",
+			ops:   append(aHas5, bWaits, op{from: 5, to: 6, client: 'O', kind: Break, token: 5, now: true, outcome: Done}),
+			holds: []hold{aHolds, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
+			want:  "two clients held one lease at once",
 		},
 		{
-			name: "an overlap of those who came after the broken one",
+			name: "overlap between later holders after a break",
 			ops:  append(aHas5, brokenNow, bHas6, op{from: 5, to: 6, client: 'C', kind: Acquire, attempt: 1, token: 7, outcome: Done}),
-			relies: []rely{
-				aRelies,
+			holds: []hold{
+				aHolds,
 				{from: 3.8, until: 13, deadline: 13, client: 'B', token: 6},
 				{from: 6, until: 16, deadline: 16, client: 'C', token: 7},
 			},
-			want: "two relied on one lease at a time",
+			want: "two clients held one lease at once",
 		},
 		{
 			name: "a break of an older lease frees nothing",
 			ops: append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 6, to: 7, client: 'O', kind: Break, token: 5, now: true, outcome: Done},
 				op{from: 8, to: 9, client: 'C', kind: Acquire, attempt: 1, token: 7, outcome: Done}),
-			relies: []rely{aStops, {from: 5, until: 5.5, deadline: 15, client: 'B', token: 6}},
-			want:   "not linearizable",
+			holds: []hold{aStops, {from: 5, until: 5.5, deadline: 15, client: 'B', token: 6}},
+			want:  "not linearizable",
 		},
 
 		{
-			name:   "overlap",
-			ops:    append(aHas5, op{from: 2, to: 3, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{aRelies, {from: 3, until: 12, deadline: 12, client: 'B', token: 6}},
-			want:   "two relied on one lease at a time",
+			name:  "overlap",
+			ops:   append(aHas5, op{from: 2, to: 3, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
+			holds: []hold{aHolds, {from: 3, until: 12, deadline: 12, client: 'B', token: 6}},
+			want:  "two clients held one lease at once",
 		},
 		{
-			name: "overlap with one that lasts long, others between",
+			name: "long hold overlaps several others",
 			ops: append(aHas5, op{from: 2, to: 3, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 5, to: 6, client: 'C', kind: Acquire, attempt: 1, token: 7, outcome: Done}),
-			relies: []rely{aRelies, {from: 3, until: 4, deadline: 12, client: 'B', token: 6}, {from: 6, until: 8, deadline: 14, client: 'C', token: 7}},
-			want:   "C relied on",
+			holds: []hold{aHolds, {from: 3, until: 4, deadline: 12, client: 'B', token: 6}, {from: 6, until: 8, deadline: 14, client: 'C', token: 7}},
+			want:  "C held",
 		},
 		{
-			name:   "a grant over an unreleased lease whose deadline has not passed",
-			ops:    append(aHas5, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{aStops},
-			want:   `the answers about "x" are not linearizable`,
+			name:  "grant before an unreleased lease expires",
+			ops:   append(aHas5, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
+			holds: []hold{aStops},
+			want:  `the responses for "x" are not linearizable`,
 		},
 		{
-			name: "a token goes back",
+			name: "token decreases",
 			ops: append(aHas5, aReleases,
 				op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 4, outcome: Done}),
-			relies: []rely{aStops},
-			want:   "a token went back",
+			holds: []hold{aStops},
+			want:  "a token decreased",
 		},
 		{
-			name: "a token twice, under one name",
+			name: "duplicate token for one name",
 			ops: append(aHas5, aReleases,
 				op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 5, outcome: Done}),
 			want: "a token was granted twice",
 		},
 		{
-			name: "a token twice, under two names",
+			name: "duplicate token for two names",
 			ops: append(aHas5,
 				op{name: "y", from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 5, outcome: Done}),
 			want: "a token was granted twice",
@@ -619,96 +617,96 @@ func TestCheck(t *testing.T) {
 			want: "not linearizable",
 		},
 		{
-			name:   "a lost grant",
-			ops:    append(aHas5, op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: NotHeld}),
-			relies: []rely{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
-			want:   "a lease was lost although its holder's own deadline had not passed",
+			name:  "a lost grant",
+			ops:   append(aHas5, op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: NotHeld}),
+			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
+			want:  "a lease was lost before its holder's deadline",
 		},
 		{
-			name: "a release that was refused while the lease was held",
+			name: "release rejected while the lease was held",
 			ops: append(aHas5,
 				op{from: 3, to: 4, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
-			relies: []rely{aStops},
-			want:   "not linearizable",
+			holds: []hold{aStops},
+			want:  "not linearizable",
 		},
 		{
 			name: "a forged release",
 			ops: append(aHas5,
 				op{from: 3, to: 4, client: 'B', kind: Release, token: 5, outcome: Done},
 				op{from: 11, to: 12, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{aRelies},
-			want:   "not linearizable",
+			holds: []hold{aHolds},
+			want:  "not linearizable",
 		},
 		{
-			name: "a forged release without an answer frees nothing",
+			name: "forged release with unknown outcome frees nothing",
 			ops: append(aHas5,
 				op{from: 3, to: 4, client: 'B', kind: Release, token: 5, outcome: Unknown},
 				op{from: 5, to: 6, client: 'C', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{aRelies},
-			want:   "not linearizable",
+			holds: []hold{aHolds},
+			want:  "not linearizable",
 		},
 		{
 			name: "a forged withdrawal",
 			ops: append(aHas5,
 				op{from: 3, to: 4, client: 'B', kind: Withdraw, attempt: 1, outcome: Done},
 				op{from: 5, to: 6, client: 'C', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			relies: []rely{aRelies},
-			want:   "not linearizable",
+			holds: []hold{aHolds},
+			want:  "not linearizable",
 		},
 		{
 			name: "a release of an older lease does not free the next",
 			ops: append(aHas5, op{from: 3, to: 4, client: 'A', kind: Release, token: 5, outcome: Unknown},
 				op{from: 5, to: 6, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 7, to: 8, client: 'C', kind: Acquire, attempt: 1, token: 7, outcome: Done}),
-			relies: []rely{aStops, {from: 6, until: 6.5, deadline: 15, client: 'B', token: 6}},
-			want:   "not linearizable",
+			holds: []hold{aStops, {from: 6, until: 6.5, deadline: 15, client: 'B', token: 6}},
+			want:  "not linearizable",
 		},
 		{
-			name: "refused although the name is free",
+			name: "acquire of a free name is rejected",
 			ops: append(aHas5, aReleases,
 				op{from: 5, to: 6, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aStops},
-			want:   "not linearizable",
+			holds: []hold{aStops},
+			want:  "not linearizable",
 		},
 		{
-			name: "refused for its own lease",
+			name: "retry by the holder is rejected",
 			ops: append(aHas5,
 				op{from: 5, to: 6, client: 'A', kind: Acquire, attempt: 1, outcome: Held}),
-			relies: []rely{aRelies},
-			want:   "not linearizable",
+			holds: []hold{aHolds},
+			want:  "not linearizable",
 		},
 		{
-			name:   "a renewal of what was released",
-			ops:    append(aHas5, aReleases, op{from: 5, to: 6, client: 'A', kind: Renew, token: 5, outcome: Done}),
-			relies: []rely{aStops},
-			want:   "not linearizable",
+			name:  "renewal after a release",
+			ops:   append(aHas5, aReleases, op{from: 5, to: 6, client: 'A', kind: Renew, token: 5, outcome: Done}),
+			holds: []hold{aStops},
+			want:  "not linearizable",
 		},
 		{
-			name:   "a belief without a grant",
-			ops:    aHas5,
-			relies: []rely{{from: 1, until: 10, deadline: 10, client: 'B', token: 5}},
-			want:   "a lease was relied on that was not granted",
+			name:  "hold without a grant",
+			ops:   aHas5,
+			holds: []hold{{from: 1, until: 10, deadline: 10, client: 'B', token: 5}},
+			want:  "a lease was held that was not granted",
 		},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			err := plant(test.ops, test.relies).Check(time.Minute)
+			err := record(test.ops, test.holds).Check(time.Minute)
 			switch {
 			case test.want == "" && err != nil:
 				t.Errorf("got %v, want nil", err)
 			case test.want != "" && (err == nil || !strings.Contains(err.Error(), test.want)):
-				t.Errorf("got %v, want one with %q", err, test.want)
+				t.Errorf("got %v, want an error containing %q", err, test.want)
 			}
 		})
 	}
 }
 
 func TestViolationNamesTheEvents(t *testing.T) {
-	err := plant([]op{
+	err := record([]op{
 		{from: 0, to: 1, client: 'A', kind: Acquire, attempt: 1, token: 5, outcome: Done},
 		{from: 2, to: 3, client: 'B', kind: Acquire, attempt: 2, token: 6, outcome: Done},
-	}, []rely{{from: 1, until: 10, deadline: 10, client: 'A', token: 5}}).Check(time.Minute)
-	const want = `the answers about "x" are not linearizable
-	explained in this order, the last few:
+	}, []hold{{from: 1, until: 10, deadline: 10, client: 'A', token: 5}}).Check(time.Minute)
+	const want = `the responses for "x" are not linearizable
+	end of the longest valid order:
 	[0s–1s] A: acquire "x" attempt 41010000 token 5: done
 	none of these can come next:
 	[2s–3s] B: acquire "x" attempt 42020000 token 6: done`
@@ -717,19 +715,19 @@ func TestViolationNamesTheEvents(t *testing.T) {
 	}
 	var v *Violation
 	if !errors.As(err, &v) {
-		t.Error("the error is no *Violation")
+		t.Error("error is not a *Violation")
 	}
 }
 
 func TestCheckThatTimesOutFails(t *testing.T) {
 	h := simulate(1, 4000, 1)
-	if err := h.Check(time.Nanosecond); err == nil || !strings.Contains(err.Error(), "not through after 1ns") {
-		t.Errorf("got %v, want an error about the time", err)
+	if err := h.Check(time.Nanosecond); err == nil || !strings.Contains(err.Error(), "timed out after 1ns") {
+		t.Errorf("got %v, want a timeout", err)
 	}
 }
 
-func TestCounts(t *testing.T) {
-	h := plant([]op{
+func TestCountsTallyEvents(t *testing.T) {
+	h := record([]op{
 		{from: 0, to: 1, client: 'A', kind: Acquire, attempt: 1, outcome: Unknown},
 		{from: 2, to: 3, client: 'A', kind: Acquire, attempt: 1, token: 5, outcome: Done},
 		{from: 3.1, to: 3.2, client: 'A', kind: Acquire, attempt: 1, outcome: Unknown},
@@ -748,8 +746,8 @@ func TestCounts(t *testing.T) {
 	}
 }
 
-// answers is a leases.Backend, and its session, that answer as they are told.
-type answers struct {
+// fakeBackend is a leases.Backend and leases.Session with preset responses.
+type fakeBackend struct {
 	leases.Reader
 	leases.Session
 	grant  leases.Grant
@@ -758,32 +756,32 @@ type answers struct {
 	on     func(leases.Event)
 }
 
-func (a *answers) Open(_ context.Context, _ leases.ID, on func(leases.Event)) (leases.Session, error) {
+func (a *fakeBackend) Open(_ context.Context, _ leases.ID, on func(leases.Event)) (leases.Session, error) {
 	a.on = on
 	return a, nil
 }
 
-func (a *answers) Acquire(context.Context, leases.AcquireRequest) (leases.Grant, error) {
+func (a *fakeBackend) Acquire(context.Context, leases.AcquireRequest) (leases.Grant, error) {
 	return a.grant, a.err
 }
-func (a *answers) Withdraw(context.Context, string, leases.ID) error { return a.err }
-func (a *answers) Release(context.Context, leases.Ref) error         { return a.err }
-func (a *answers) Transfer(context.Context, leases.Ref, leases.ID) (bool, error) {
+func (a *fakeBackend) Withdraw(context.Context, string, leases.ID) error { return a.err }
+func (a *fakeBackend) Release(context.Context, leases.Ref) error         { return a.err }
+func (a *fakeBackend) Transfer(context.Context, leases.Ref, leases.ID) (bool, error) {
 	return a.err == nil, a.err
 }
 
-func (a *answers) Renew(context.Context, []leases.Ref) ([]error, error) { return a.renews, a.err }
+func (a *fakeBackend) Renew(context.Context, []leases.Ref) ([]error, error) { return a.renews, a.err }
 
-func (a *answers) Reclaim(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
+func (a *fakeBackend) Reclaim(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
 	return a.renews, a.err
 }
 
-func TestBackendRecords(t *testing.T) {
-	var now manual
+func TestBackendRecordsEveryRequest(t *testing.T) {
+	var now manualClock
 	r := NewRecorder(&now)
-	a := &answers{grant: leases.Grant{Token: 7}}
-	told := 0
-	s, err := r.Backend("A", a).Open(t.Context(), leases.ID{1}, func(leases.Event) { told++ })
+	a := &fakeBackend{grant: leases.Grant{Token: 7}}
+	events := 0
+	s, err := r.Backend("A", a).Open(t.Context(), leases.ID{1}, func(leases.Event) { events++ })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -813,8 +811,8 @@ func TestBackendRecords(t *testing.T) {
 	a.on(leases.Queued{Name: "x", Attempt: leases.ID{3}, Position: 1})
 	a.on(leases.Ended{Ref: leases.Ref{Name: "x", Token: 7}, Err: &leases.NotHeldError{Name: "x"}})
 	a.on(leases.Breaking{Ref: leases.Ref{Name: "x", Token: 7}})
-	if told != 3 {
-		t.Errorf("told of %d events, want 3", told)
+	if events != 3 {
+		t.Errorf("got %d events, want 3", events)
 	}
 
 	type row struct {
@@ -849,7 +847,7 @@ func TestBackendRecords(t *testing.T) {
 			t.Errorf("%v: got session %v", e, e.Session)
 		}
 		if (e.Kind == Reclaim) != (e.Epoch == 3) {
-			t.Errorf("%v: got epoch %d, want 3 of a reclaim alone", e, e.Epoch)
+			t.Errorf("%v: got epoch %d, want 3 for reclaims only", e, e.Epoch)
 		}
 	}
 	if !slices.Equal(got, want) {
@@ -858,23 +856,23 @@ func TestBackendRecords(t *testing.T) {
 }
 
 func TestBreakIsRecorded(t *testing.T) {
-	var now manual
+	var now manualClock
 	r := NewRecorder(&now)
-	refused := &leases.NotHeldError{Name: "x", Token: 7}
-	for i, answer := range []error{nil, refused, leases.ErrUnknownOutcome} {
+	rejected := &leases.NotHeldError{Name: "x", Token: 7}
+	for i, response := range []error{nil, rejected, leases.ErrUnknownOutcome} {
 		now.now = instant(float64(i))
 		err := r.Break("x", 7, i == 0, func() error {
 			now.now = instant(float64(i) + 0.5)
-			return answer
+			return response
 		})
-		if err != answer {
-			t.Errorf("got %v, want %v", err, answer)
+		if err != response {
+			t.Errorf("got %v, want %v", err, response)
 		}
 	}
 	for i, e := range r.History().Events {
 		want := Event{
 			Kind: Break, Client: "operator", Name: "x", Token: 7, Now: i == 0, Outcome: []Outcome{Done, NotHeld, Unknown}[i],
-			Invoke: instant(float64(i)), Return: instant(float64(i) + 0.5), Err: []error{nil, refused, leases.ErrUnknownOutcome}[i],
+			Invoke: instant(float64(i)), Return: instant(float64(i) + 0.5), Err: []error{nil, rejected, leases.ErrUnknownOutcome}[i],
 			invoked: 2*i + 1, returned: 2*i + 2,
 		}
 		if *e != want {

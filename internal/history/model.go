@@ -14,15 +14,15 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// state is one name as an ideal lock service knows it.
+// state is the model's state for one name.
 type state struct {
-	attempt, session leases.ID // of the lease; zero: the name is free
+	attempt, session leases.ID // zero if the name is free
 	token            tokens.Token
-	broken           bool         // the lease is renewed no more
-	epoch            uint32       // in which it was reclaimed last
-	early            tokens.Token // of a lease that was broken before its holder knew of it
-	last             tokens.Token // the greatest that was granted under the name
-	closed           bool         // the history is over: what had no answer may be without effect
+	broken           bool         // renewals are rejected
+	epoch            uint32       // epoch of the last reclaim
+	early            tokens.Token // token that was broken before its holder learned of the grant
+	last             tokens.Token // highest token granted for the name
+	closed           bool         // the history has ended, so remaining unknown outcomes may have had no effect
 }
 
 func (s state) free() state { return state{early: s.early, last: s.last, closed: s.closed} }
@@ -34,51 +34,47 @@ func (s state) grant(r request) state {
 	}
 }
 
-// request is an event as the model sees it; one without a kind is the end of the
-// history.
+// request is an event annotated for the model. A request with no Kind marks the end of the history.
 type request struct {
 	*Event
-	// contended: somebody else was asking for the name too, or had asked and
-	// was never answered, and may have been granted it.
+	// contended is set if a concurrent acquire, or one with an unknown outcome, may hold the name.
 	contended bool
-	// last is the greatest token that a withdrawn attempt was granted under, and
-	// a released token itself: once a greater one is granted, there is nothing
-	// left to end.
+	// last is the released token, or the highest token of a withdrawn attempt. The request can have
+	// no effect once a higher token is granted.
 	last tokens.Token
-	// before is the token that was granted next before that of a granted Acquire,
-	// as far as anybody was told: the search need not try others in between.
+	// before is the known token that precedes a granted Acquire's token. It prunes the search.
 	before tokens.Token
-	// mine: the token of a Reclaim was granted to who sent it; freed: an operator's
-	// Break may have ended it at once, which a takeover forgets.
+	// For a Reclaim, mine is set if the token was granted to the sender. freed is set if an
+	// immediate Break may have ended the lease, which a takeover can undo.
 	mine, freed bool
-	// unknown: a Release or Transfer may have been answered as done since, in the
-	// grace after a takeover, nobody knew of the lease.
+	// unknown is set if a Release or Transfer may have succeeded without effect, because the lease
+	// had not been reclaimed after a takeover.
 	unknown bool
-	// unseen: the Break may have come before the Acquire that told of the grant,
-	// since an earlier copy of that got no answer.
+	// unseen is set if a Break may precede the Acquire that reported the grant, because an earlier
+	// try of that Acquire got no response.
 	unseen bool
 }
 
-// checkLinearizable searches an order of all requests that explains the answers.
+// checkLinearizable searches for an order of the requests that is consistent with the responses.
 func (h History) checkLinearizable(timeout time.Duration) error {
 	m, ops := h.model(), h.operations()
 	switch porcupine.CheckOperationsTimeout(m, ops, timeout) {
 	case porcupine.Ok:
 		return nil
 	case porcupine.Unknown:
-		return fmt.Errorf("the search for a linearization of %d requests was not through after %v: nothing is known", len(ops), timeout)
+		return fmt.Errorf("linearizability check of %d requests timed out after %v", len(ops), timeout)
 	}
 	for _, one := range m.Partition(ops) {
 		result, info := porcupine.CheckOperationsVerbose(m, one, timeout)
 		if result == porcupine.Illegal {
-			return stuck(one, info)
+			return explainFailure(one, info)
 		}
 	}
 	return violation("the history is not linearizable")
 }
 
-// stuck names the requests around the place where the search came no further.
-func stuck(ops []porcupine.Operation, info porcupine.LinearizationInfo) error {
+// explainFailure returns a violation with the requests around the point where the search failed.
+func explainFailure(ops []porcupine.Operation, info porcupine.LinearizationInfo) error {
 	var longest []porcupine.Operation
 	for _, p := range info.PartialLinearizationsOperations()[0] {
 		if len(p) > len(longest) {
@@ -90,7 +86,7 @@ func stuck(ops []porcupine.Operation, info porcupine.LinearizationInfo) error {
 		placed[op.Input.(request).Event] = true
 	}
 	name := ops[0].Input.(request).Name
-	evidence := []fmt.Stringer{text("explained in this order, the last few:")}
+	evidence := []fmt.Stringer{text("end of the longest valid order:")}
 	for _, op := range longest[max(0, len(longest)-6):] {
 		evidence = append(evidence, op.Input.(request))
 	}
@@ -102,7 +98,7 @@ func stuck(ops []porcupine.Operation, info porcupine.LinearizationInfo) error {
 			evidence = append(evidence, r)
 		}
 	}
-	return violation(fmt.Sprintf("the answers about %q are not linearizable", name), evidence...)
+	return violation(fmt.Sprintf("the responses for %q are not linearizable", name), evidence...)
 }
 
 type text string
@@ -111,22 +107,20 @@ func (t text) String() string { return string(t) }
 
 func (r request) String() string {
 	if r.Kind == 0 {
-		return "the end"
+		return "end of history"
 	}
 	return r.Event.String()
 }
 
-// operations translates the events that say something. Acquires without an
-// answer are not among them: nobody relies on what they may have been granted,
-// so anybody may be granted the name over it; they explain refusals alone, see
-// contended. Nor are renewals without an answer, breaks of leases that nobody
-// was told of, and what had no effect. A Reclaim without an answer is one, if it
-// may be its sender's: it may have brought the lease back.
+// operations converts the events that constrain the order. It omits requests without effect, breaks
+// of orphans, and acquires and renewals with unknown outcomes. Such an acquire creates at most an
+// orphan, which only explains rejections (see contended). A Reclaim with an unknown outcome is
+// included if its sender owned the token, because it may have restored the lease.
 func (h History) operations() []porcupine.Operation {
 	const end = math.MaxInt64 - 1
-	granted := map[leases.ID]tokens.Token{} // the greatest of each attempt
-	asked := map[tokens.Token]int{}         // order of the first Acquire that told of it
-	owner := map[tokens.Token]leases.ID{}   // session that it was granted to
+	granted := map[leases.ID]tokens.Token{} // highest token of each attempt
+	firstSent := map[tokens.Token]int{}     // order of the first Acquire that returned each token
+	owner := map[tokens.Token]leases.ID{}   // session that received each token
 	before, last := map[tokens.Token]tokens.Token{}, map[string]tokens.Token{}
 	for _, e := range slices.SortedFunc(slices.Values(h.grants()), func(a, b *Event) int { return cmp.Compare(a.Token, b.Token) }) {
 		if last[e.Name] != e.Token {
@@ -136,8 +130,8 @@ func (h History) operations() []porcupine.Operation {
 	for _, e := range h.grants() {
 		granted[e.Attempt] = max(granted[e.Attempt], e.Token)
 		owner[e.Token] = e.Session
-		if _, ok := asked[e.Token]; !ok {
-			asked[e.Token] = e.invoked
+		if _, ok := firstSent[e.Token]; !ok {
+			firstSent[e.Token] = e.invoked
 		}
 	}
 	contended, freed, epoch := h.contended(), h.freed(), h.epoch()
@@ -155,7 +149,7 @@ func (h History) operations() []porcupine.Operation {
 				continue
 			}
 		case e.Kind == Break:
-			first, ok := asked[e.Token]
+			first, ok := firstSent[e.Token]
 			if !ok {
 				continue
 			}
@@ -176,14 +170,14 @@ func (h History) operations() []porcupine.Operation {
 		ops = append(ops, porcupine.Operation{Input: r, Call: int64(e.invoked), Return: returned})
 		if !names[e.Name] {
 			names[e.Name] = true
-			over := request{Event: &Event{Name: e.Name}}
-			ops = append(ops, porcupine.Operation{Input: over, Call: end, Return: end})
+			marker := request{Event: &Event{Name: e.Name}}
+			ops = append(ops, porcupine.Operation{Input: marker, Call: end, Return: end})
 		}
 	}
 	return ops
 }
 
-// epoch is the last one that anybody tells of.
+// epoch returns the highest epoch that appears anywhere in the history.
 func (h History) epoch() uint32 {
 	last := h.Epoch
 	for _, e := range h.Events {
@@ -196,15 +190,15 @@ func (h History) epoch() uint32 {
 	return last
 }
 
-// rivals are the two attempts for a name that were under way longest.
-type rivals struct{ first, second rival }
+// contenders holds the two attempts for a name that completed last.
+type contenders struct{ first, second contender }
 
-type rival struct {
+type contender struct {
 	attempt leases.ID
-	until   int // order of the answer
+	until   int // order of the response
 }
 
-func (r *rivals) add(x rival) {
+func (r *contenders) add(x contender) {
 	switch {
 	case x.attempt == r.first.attempt:
 		r.first.until = max(r.first.until, x.until)
@@ -215,24 +209,24 @@ func (r *rivals) add(x rival) {
 	}
 }
 
-// contended returns the refusals that are explained although the name may have
-// been free: another attempt was under way, or had been sent without an answer.
+// contended returns the rejected acquires that are valid even if the model's name is free, because
+// another attempt was in flight or had an unknown outcome.
 func (h History) contended() map[*Event]bool {
-	var refusals []*Event
+	var rejections []*Event
 	for _, e := range h.Events {
 		if e.Kind == Acquire && e.Outcome == Held {
-			refusals = append(refusals, e)
+			rejections = append(rejections, e)
 		}
 	}
-	slices.SortFunc(refusals, func(a, b *Event) int { return cmp.Compare(a.returned, b.returned) })
-	set, byName, sent := map[*Event]bool{}, map[string]*rivals{}, h.Events
-	for _, e := range refusals {
+	slices.SortFunc(rejections, func(a, b *Event) int { return cmp.Compare(a.returned, b.returned) })
+	set, byName, sent := map[*Event]bool{}, map[string]*contenders{}, h.Events
+	for _, e := range rejections {
 		for ; len(sent) > 0 && sent[0].invoked < e.returned; sent = sent[1:] {
 			if x := sent[0]; x.Kind == Acquire && x.Outcome != Held {
 				if byName[x.Name] == nil {
-					byName[x.Name] = &rivals{}
+					byName[x.Name] = &contenders{}
 				}
-				byName[x.Name].add(rival{x.Attempt, x.end()})
+				byName[x.Name].add(contender{x.Attempt, x.end()})
 			}
 		}
 		if r := byName[e.Name]; r != nil {
@@ -246,7 +240,7 @@ func (h History) contended() map[*Event]bool {
 	return set
 }
 
-// end is the place of the answer in the order; without one it may still come.
+// end returns the order of the response, or math.MaxInt if the outcome is unknown.
 func (e *Event) end() int {
 	if e.Outcome == Unknown {
 		return math.MaxInt
@@ -254,14 +248,14 @@ func (e *Event) end() int {
 	return e.returned
 }
 
-// model is the ideal lock service, for each name by itself.
+// model returns the specification of a sequential lease service, partitioned by name.
 func (h History) model() porcupine.Model {
-	own := h.deadlines()
+	deadlines := h.deadlines()
 	return porcupine.Model{
 		Partition: byName,
 		Init:      func() any { return state{} },
 		Step: func(s, in, _ any) (bool, any) {
-			return step(own, s.(state), in.(request))
+			return step(deadlines, s.(state), in.(request))
 		},
 		Hash: func(s any) uint64 {
 			return uint64(s.(state).token)*31 + uint64(s.(state).last)
@@ -285,35 +279,35 @@ func byName(ops []porcupine.Operation) [][]porcupine.Operation {
 	return parts
 }
 
-// step says whether the ideal service can carry the request out with that
-// answer, and what it knows then.
-func step(own map[tokens.Token]*Hold, s state, r request) (bool, state) {
+// step reports whether the model allows the request's outcome in state s, and returns the next
+// state.
+func step(deadlines map[tokens.Token]*Hold, s state, r request) (bool, state) {
 	if r.Kind == 0 {
 		s.closed = true
 		return true, s
 	}
-	// takeable: nobody holds the name, or nobody can rely on it any more.
-	takeable := s.token == 0 || passed(own, s.token, r.Return)
+	// The name is available if it is free or its holder's deadline has passed.
+	available := s.token == 0 || expired(deadlines, s.token, r.Return)
 	mine := s.token != 0 && s.session == r.Session && (s.token == r.Token || r.Kind == Withdraw && s.attempt == r.Attempt)
 	switch {
 	case r.Kind == Acquire && r.Outcome == Done:
 		if s.token == r.Token && s.attempt == r.Attempt {
 			return true, s
 		}
-		if !takeable || r.before != s.last {
+		if !available || r.before != s.last {
 			return false, s
 		}
 		return true, s.grant(r)
-	case r.Kind == Acquire: // held by another
-		return s.token != 0 && s.attempt != r.Attempt || takeable && r.contended, s
+	case r.Kind == Acquire: // rejected as held
+		return s.token != 0 && s.attempt != r.Attempt || available && r.contended, s
 	case r.Kind == Break:
-		return breakLease(s, r, takeable)
+		return breakLease(s, r, available)
 	case r.Kind == Reclaim && r.Outcome != NotHeld:
 		return reclaim(s, r)
 	case (r.Kind == Renew || r.Kind == Reclaim) && mine && s.broken:
-		return r.Outcome == NotHeld, s // it is held nonetheless
+		return r.Outcome == NotHeld, s // a broken lease stays held
 	case r.Outcome == NotHeld:
-		if mine && takeable {
+		if mine && available {
 			return true, s.free()
 		}
 		return !mine, s
@@ -321,17 +315,16 @@ func step(own map[tokens.Token]*Hold, s state, r request) (bool, state) {
 		return mine, s
 	case mine:
 		return true, s.free()
-	default: // there is nothing to end
+	default: // no matching lease to end
 		return (r.Kind == Withdraw || r.unknown) && r.Outcome == Done || r.Outcome == Unknown && (s.closed || s.last > r.last), s
 	}
 }
 
-// breakLease is step for an operator's Break. One that finds nothing to break
-// has no effect, whatever its answer.
-func breakLease(s state, r request, takeable bool) (bool, state) {
+// breakLease is the step for a Break. A Break without a matching lease has no effect.
+func breakLease(s state, r request, available bool) (bool, state) {
 	switch held := s.token == r.Token; {
 	case held && r.Outcome == NotHeld:
-		return takeable, s.free()
+		return available, s.free()
 	case held && r.Now:
 		return true, s.free()
 	case held:
@@ -340,20 +333,19 @@ func breakLease(s state, r request, takeable bool) (bool, state) {
 	case r.Token > s.last && r.Outcome != NotHeld:
 		s.early = max(s.early, r.Token)
 		return r.unseen, s
-	default: // it has ended
+	default: // the lease has already ended
 		return r.Outcome != Unknown || s.closed, s
 	}
 }
 
-// reclaim is step for a Reclaim that was not refused. After a takeover the lease is
-// held again, whether it was known or not, by no attempt and without its mark. It
-// cannot be so with a mark that was set in the same epoch, or once the name was
-// granted in that epoch or a later one. Where nobody knows any more that an operator
-// had ended it, and another was granted the name, the greater token replaces it.
+// reclaim is the step for a Reclaim that was not rejected. It restores the lease without its
+// attempt or broken flag. That is invalid if the lease was broken in the same epoch, or if the name
+// was granted in that epoch or later. If a takeover lost an immediate Break, the old and the new
+// holder may both reclaim, and the higher token wins.
 func reclaim(s state, r request) (bool, state) {
-	marked := s.token == r.Token && s.broken && s.epoch == r.Epoch
+	broken := s.token == r.Token && s.broken && s.epoch == r.Epoch
 	forgotten := r.freed && (s.token <= r.Token || s.epoch != r.Epoch)
-	if r.mine && !marked && s.last.Epoch() < r.Epoch && (s.last == r.Token || s.last > r.Token && forgotten) {
+	if r.mine && !broken && s.last.Epoch() < r.Epoch && (s.last == r.Token || s.last > r.Token && forgotten) {
 		s.session, s.token, s.attempt = r.Session, r.Token, leases.ID{}
 		s.broken, s.epoch = false, r.Epoch
 		return true, s

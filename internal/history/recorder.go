@@ -11,23 +11,22 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Recorder writes a history down. It is safe for concurrent use.
+// Recorder records a history. It is safe for concurrent use.
 type Recorder struct {
 	clock clock.Clock
 
-	mu      sync.Mutex // guards what is below and every event and belief in it
-	order   int        // of the last invocation or return
-	epoch   uint32
-	events  []*Event
-	beliefs []*ActiveHold
+	mu     sync.Mutex // guards the fields below, including each event and hold
+	order  int        // position of the last invocation or return
+	epoch  uint32
+	events []*Event
+	holds  []*ActiveHold
 }
 
-// NewRecorder makes a recorder whose events carry c's time: the one true clock
-// that beliefs are told in.
+// NewRecorder returns a recorder that takes all times from c.
 func NewRecorder(c clock.Clock) *Recorder { return &Recorder{clock: c} }
 
-// Begin records that a client is about to send a request. The returned function
-// records the answer; the token counts for a granted Acquire alone.
+// Begin records that a client is about to send a request. The returned function records the
+// response. Its token is used only for a granted Acquire.
 func (r *Recorder) Begin(e Event) func(o Outcome, t tokens.Token, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -48,15 +47,14 @@ func (r *Recorder) Begin(e Event) func(o Outcome, t tokens.Token, err error) {
 	}
 }
 
-// Epoch records that an epoch has begun. Requests and answers tell of epochs too,
-// but not of each at once.
+// Epoch records the start of an epoch, which may not appear in any request or response yet.
 func (r *Recorder) Epoch(e uint32) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.epoch = max(r.epoch, e)
 }
 
-// Break records a Break that an operator has do carry out, and returns do's error.
+// Break calls do, records it as an operator's Break and returns its error.
 func (r *Recorder) Break(name string, t tokens.Token, now bool, do func() error) error {
 	end := r.Begin(Event{Kind: Break, Client: "operator", Name: name, Token: t, Now: now})
 	err := do()
@@ -64,40 +62,38 @@ func (r *Recorder) Break(name string, t tokens.Token, now bool, do func() error)
 	return err
 }
 
-// ActiveHold is a belief that lasts until End.
+// ActiveHold is a Hold that lasts until End is called.
 type ActiveHold struct {
 	r        *Recorder
-	belief   Hold
+	hold     Hold
 	deadline func() clock.Instant
 	ended    bool
 }
 
-// BeginHold records that from now on a client relies on a lease. deadline tells,
-// by the recorder's clock, how long at most; it is asked at the end, and must
-// not call the recorder.
+// BeginHold records that a client now considers a lease valid. deadline returns the client's
+// deadline on the recorder's clock. It is called when the hold ends and must not call the recorder.
 func (r *Recorder) BeginHold(client, name string, t tokens.Token, deadline func() clock.Instant) *ActiveHold {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	h := &ActiveHold{r: r, belief: Hold{Client: client, Name: name, Token: t, From: r.clock.Now()}, deadline: deadline}
-	r.beliefs = append(r.beliefs, h)
+	h := &ActiveHold{r: r, hold: Hold{Client: client, Name: name, Token: t, From: r.clock.Now()}, deadline: deadline}
+	r.holds = append(r.holds, h)
 	return h
 }
 
-// End records that the belief is over. It must come before the release is
-// sent. A second End does nothing.
+// End ends the hold. Call it before sending the release. Further calls do nothing.
 func (h *ActiveHold) End() {
 	deadline := h.deadline()
 	h.r.mu.Lock()
 	defer h.r.mu.Unlock()
 	if !h.ended {
 		h.ended = true
-		h.belief.Deadline = deadline
-		h.belief.Until = min(deadline, h.r.clock.Now())
+		h.hold.Deadline = deadline
+		h.hold.Until = min(deadline, h.r.clock.Now())
 	}
 }
 
-// History returns a copy of what was recorded so far. Requests without an
-// answer are unknown outcomes, beliefs without an end last to their deadline.
+// History returns a copy of the record so far. Pending requests have unknown outcomes, and active
+// holds last until their deadlines.
 func (r *Recorder) History() History {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -106,19 +102,18 @@ func (r *Recorder) History() History {
 		copied := *e
 		h.Events[i] = &copied
 	}
-	for _, b := range r.beliefs {
-		belief := b.belief
+	for _, b := range r.holds {
+		held := b.hold
 		if !b.ended {
-			belief.Deadline = b.deadline()
-			belief.Until = belief.Deadline
+			held.Deadline = b.deadline()
+			held.Until = held.Deadline
 		}
-		h.Holds = append(h.Holds, &belief)
+		h.Holds = append(h.Holds, &held)
 	}
 	return h
 }
 
-// Backend records every request that a client sends over b. That a lease has
-// ended, told without having been asked for, is recorded as a refused renewal.
+// Backend wraps b to record a client's requests. A leases.Ended event counts as a rejected renewal.
 func (r *Recorder) Backend(client string, b leases.Backend) leases.Backend {
 	return &backend{r: r, client: client, Backend: b}
 }
@@ -201,8 +196,7 @@ func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Recla
 	return results, err
 }
 
-// reclaimOutcome is OutcomeOf for a reclaim: of those answers that do not say what
-// became of it only ErrGrace, of another epoch, says that it had no effect.
+// reclaimOutcome is OutcomeOf for a reclaim, where only ErrGrace proves that there was no effect.
 func reclaimOutcome(err error) Outcome {
 	o := OutcomeOf(err)
 	if o == NoEffect && !errors.Is(err, leases.ErrGrace) {
@@ -225,7 +219,7 @@ func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (boo
 	return passed, err
 }
 
-// OutcomeOf says what an error of a leases.Session means.
+// OutcomeOf maps an error from a leases.Session to an outcome.
 func OutcomeOf(err error) Outcome {
 	if err == nil {
 		return Done

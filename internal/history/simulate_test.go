@@ -15,72 +15,72 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// simulation is a lock service without faults of its own, behind a network
-// that loses, delays and reorders requests and answers. Now and then it forgets all
-// leases, as in a takeover by the arbiter, and takes them back. What it does is legal.
+// simulation generates valid histories. It runs a correct lease service behind a network that
+// loses, delays and reorders messages. Occasional takeovers drop all leases until they are
+// reclaimed.
 type simulation struct {
-	rand   *rand.Rand
-	clock  manual
-	rec    *Recorder
-	names  []simName
-	flying []*flight
-	calm   int // of 20 requests or answers so many are not lost
-	last   tokens.Token
-	ids    uint64
+	rand      *rand.Rand
+	clock     manualClock
+	rec       *Recorder
+	names     []simName
+	inFlight  []*flight
+	delivered int // messages delivered out of 20
+	last      tokens.Token
+	ids       uint64
 
 	epoch    uint32
-	fallback bool          // the arbiter serves
-	fresh    clock.Instant // then: the end of its grace
+	fallback bool
+	graceEnd clock.Instant // end of the grace period in fallback mode
 }
 
 type simName struct {
 	name    string
 	clients []*simClient
 
-	// The lease; the deadline is the service's.
+	// The current lease, with the server's deadline.
 	holder   *simClient
 	attempt  leases.ID
 	token    tokens.Token
-	before   tokens.Token // the lease before it
+	before   tokens.Token // the previous lease
 	deadline clock.Instant
 	broken   bool
-	closed   bool // it was granted anew in this epoch: nothing is reclaimed
+	closed   bool // granted in this epoch, so reclaims fail
 }
 
-// simClient is a client that asks for one name again and again.
+// simClient repeatedly acquires one name.
 type simClient struct {
-	name     string
-	session  leases.ID
-	attempt  leases.ID
-	sent     clock.Instant // the first copy of the attempt
-	token    tokens.Token
-	deadline clock.Instant
-	holding  *ActiveHold
-	refused  bool   // its renewal was: it stops, and releases
-	told     bool   // its renewal was refused, but it goes on up to its deadline
-	epoch    uint32 // in which it is to reclaim its lease
+	name       string
+	session    leases.ID
+	attempt    leases.ID
+	sent       clock.Instant // first send of the attempt
+	token      tokens.Token
+	deadline   clock.Instant
+	holding    *ActiveHold
+	stopping   bool   // a renewal was rejected; the client stops and releases
+	continuing bool   // a renewal was rejected; the client continues until its deadline
+	epoch      uint32 // epoch in which to reclaim the lease
 }
 
-// flight is a request under way: first to the service, then back.
+// flight is a request or response in transit.
 type flight struct {
-	c       *simClient // nil: an operator's
-	name    *simName
-	event   Event
-	sent    clock.Instant
-	end     func(Outcome, tokens.Token, error)
-	applied bool
-	given   bool // the client has been told that there is no answer
-	outcome Outcome
-	token   tokens.Token
-	epoch   uint32 // in which the lease is to be reclaimed
+	c        *simClient // nil for an operator's request
+	name     *simName
+	event    Event
+	sent     clock.Instant
+	end      func(Outcome, tokens.Token, error)
+	applied  bool
+	timedOut bool // the client has already seen a timeout
+	outcome  Outcome
+	token    tokens.Token
+	epoch    uint32 // epoch in which to reclaim the lease
 }
 
 const simTTL = 10 * time.Second
 
-// simulate makes a history of about steps events under so many names.
+// simulate runs the given number of steps over the given number of names.
 func simulate(seed uint64, steps, names int) History {
 	s := &simulation{rand: rand.New(rand.NewPCG(seed, 0)), names: make([]simName, names), epoch: 1, last: tokens.New(1, 0)}
-	s.calm = 12 + s.rand.IntN(9)
+	s.delivered = 12 + s.rand.IntN(9)
 	s.rec = NewRecorder(&s.clock)
 	for i := range s.names {
 		s.names[i].name = fmt.Sprintf("n%d", i)
@@ -90,24 +90,24 @@ func simulate(seed uint64, steps, names int) History {
 	}
 	for range steps {
 		s.clock.now = s.clock.now.Add(time.Duration(s.rand.Int64N(int64(simTTL) / 20 / int64(names))))
-		s.change()
-		if len(s.flying) < 3*names && s.rand.IntN(2) == 0 {
+		s.maybeSwitchMode()
+		if len(s.inFlight) < 3*names && s.rand.IntN(2) == 0 {
 			s.send(&s.names[s.rand.IntN(names)])
-		} else if len(s.flying) > 0 {
-			s.move(s.rand.IntN(len(s.flying)))
+		} else if len(s.inFlight) > 0 {
+			s.move(s.rand.IntN(len(s.inFlight)))
 		}
 	}
 	return s.rec.History()
 }
 
-// change lets the arbiter take over from the leader now and then, and back.
-func (s *simulation) change() {
+// maybeSwitchMode occasionally simulates a takeover or a failback.
+func (s *simulation) maybeSwitchMode() {
 	switch n := s.rand.IntN(40 * len(s.names)); {
 	case !s.fallback && n == 0:
 		for i := range s.names {
 			s.names[i].holder = nil
 		}
-		s.fallback, s.fresh = true, s.clock.now.Add(simTTL)
+		s.fallback, s.graceEnd = true, s.clock.now.Add(simTTL)
 	case s.fallback && n <= 1 && !s.grace():
 		for i := range s.names {
 			s.names[i].deadline = s.clock.now.Add(simTTL)
@@ -124,8 +124,8 @@ func (s *simulation) change() {
 	}
 }
 
-// grace reports whether nothing is granted anew.
-func (s *simulation) grace() bool { return s.fallback && s.clock.now.Before(s.fresh) }
+// grace reports whether a grace period is in effect.
+func (s *simulation) grace() bool { return s.fallback && s.clock.now.Before(s.graceEnd) }
 
 func (s *simulation) id() leases.ID {
 	s.ids++
@@ -134,7 +134,7 @@ func (s *simulation) id() leases.ID {
 	return id
 }
 
-// send lets a client of n do something that a client may do.
+// send starts a random valid request for n.
 func (s *simulation) send(n *simName) {
 	if n.token != 0 && s.rand.IntN(12) == 0 {
 		s.sendBreak(n)
@@ -142,19 +142,19 @@ func (s *simulation) send(n *simName) {
 	}
 	c := n.clients[s.rand.IntN(len(n.clients))]
 	for _, other := range n.clients {
-		if other.holding != nil && s.rand.IntN(2) == 0 { // who holds the lease has more to do
+		if other.holding != nil && s.rand.IntN(2) == 0 { // favor the holder
 			c = other
 		}
 	}
 	e := Event{Client: c.name, Session: c.session, Name: n.name}
 	held := c.holding != nil && s.clock.now.Before(c.deadline)
 	switch {
-	case held && !c.refused && !c.told && c.epoch != 0 && s.rand.IntN(4) > 0:
+	case held && !c.stopping && !c.continuing && c.epoch != 0 && s.rand.IntN(4) > 0:
 		e.Kind, e.Token, e.Epoch = Reclaim, c.token, c.epoch
 		if s.rand.IntN(2) == 0 {
 			c.epoch = 0
 		}
-	case held && !c.refused && s.rand.IntN(8) > 0:
+	case held && !c.stopping && s.rand.IntN(8) > 0:
 		e.Kind, e.Token = Renew, c.token
 	case held:
 		e.Kind, e.Token = Release, c.token
@@ -163,7 +163,7 @@ func (s *simulation) send(n *simName) {
 		}
 		c.holding.End()
 		c.forget()
-	case c.holding != nil: // it has lapsed
+	case c.holding != nil: // the lease has expired
 		c.holding.End()
 		c.forget()
 		return
@@ -176,41 +176,41 @@ func (s *simulation) send(n *simName) {
 		e.Kind, e.Attempt = Withdraw, c.attempt
 		c.forget()
 	}
-	s.fly(c, n, e)
+	s.enqueue(c, n, e)
 }
 
-// sendBreak lets an operator break the lease of n, or mean the one before it.
+// sendBreak starts a Break of the current or the previous lease of n.
 func (s *simulation) sendBreak(n *simName) {
 	e := Event{Kind: Break, Client: "operator", Name: n.name, Token: n.token, Now: s.rand.IntN(3) > 0}
 	if n.before != 0 && s.rand.IntN(4) == 0 {
 		e.Token = n.before
 	}
-	s.fly(nil, n, e)
+	s.enqueue(nil, n, e)
 }
 
-func (s *simulation) fly(c *simClient, n *simName, e Event) {
-	s.flying = append(s.flying, &flight{c: c, name: n, event: e, sent: s.clock.now, end: s.rec.Begin(e)})
+func (s *simulation) enqueue(c *simClient, n *simName, e Event) {
+	s.inFlight = append(s.inFlight, &flight{c: c, name: n, event: e, sent: s.clock.now, end: s.rec.Begin(e)})
 }
 
-// forget ends the client's token and attempt: no answer counts any more.
+// forget clears the client's token and attempt, so that it ignores late responses.
 func (c *simClient) forget() {
-	c.attempt, c.token, c.holding, c.refused, c.told, c.epoch = leases.ID{}, 0, nil, false, false, 0
+	c.attempt, c.token, c.holding, c.stopping, c.continuing, c.epoch = leases.ID{}, 0, nil, false, false, 0
 }
 
-// move takes a request a step further.
+// move advances request i by one step.
 func (s *simulation) move(i int) {
-	f := s.flying[i]
-	lost := s.rand.IntN(20) >= s.calm
+	f := s.inFlight[i]
+	lost := s.rand.IntN(20) >= s.delivered
 	switch {
-	case f.applied || f.given && lost:
-		s.flying = slices.Delete(s.flying, i, i+1)
-		if !f.given && !lost {
-			s.answer(f)
-		} else if !f.given && s.rand.IntN(2) == 0 {
+	case f.applied || f.timedOut && lost:
+		s.inFlight = slices.Delete(s.inFlight, i, i+1)
+		if !f.timedOut && !lost {
+			s.respond(f)
+		} else if !f.timedOut && s.rand.IntN(2) == 0 {
 			f.end(Unknown, 0, nil)
 		}
-	case !f.given && lost:
-		f.given = true
+	case !f.timedOut && lost:
+		f.timedOut = true
 		f.end(Unknown, 0, nil)
 	default:
 		f.applied = true
@@ -218,7 +218,7 @@ func (s *simulation) move(i int) {
 	}
 }
 
-// apply is the service.
+// apply executes a request on the server.
 func (s *simulation) apply(f *flight) {
 	n, e := f.name, f.event
 	if n.holder != nil && !s.clock.now.Before(n.deadline) && s.rand.IntN(2) == 0 {
@@ -226,14 +226,14 @@ func (s *simulation) apply(f *flight) {
 	}
 	held := n.holder != nil && n.token == e.Token
 	mine := held && n.holder == f.c
-	unknown := s.grace() && (n.holder == nil || n.token < e.Token) // a lease that may be reclaimed
+	unknown := s.grace() && (n.holder == nil || n.token < e.Token) // the lease may still be reclaimed
 	f.outcome = Done
 	switch {
 	case e.Kind == Reclaim:
 		s.reclaim(f)
 	case e.Kind == Acquire && s.grace() && n.holder == nil, (e.Kind == Renew || e.Kind == Break) && unknown:
 		f.outcome, f.epoch = NoEffect, s.epoch
-	case (e.Kind == Release || e.Kind == Transfer) && unknown: // it is answered as done
+	case (e.Kind == Release || e.Kind == Transfer) && unknown: // succeeds without effect
 	case e.Kind == Acquire && n.holder == nil:
 		s.grant(f)
 	case e.Kind == Acquire && n.attempt == e.Attempt:
@@ -253,12 +253,11 @@ func (s *simulation) apply(f *flight) {
 	default: // the lease ends
 		n.holder = nil
 		if e.Kind == Transfer && !s.grace() {
-			s.pass(n, f.c)
+			s.transfer(n, f.c)
 		}
 	}
 }
 
-// reclaim takes back what f presents.
 func (s *simulation) reclaim(f *flight) {
 	n, e := f.name, f.event
 	mine := n.holder == f.c && n.token == e.Token
@@ -273,7 +272,7 @@ func (s *simulation) reclaim(f *flight) {
 	}
 }
 
-// grant gives the free name to who sent f.
+// grant gives the free name to the sender of f.
 func (s *simulation) grant(f *flight) {
 	n := f.name
 	s.last++
@@ -282,18 +281,18 @@ func (s *simulation) grant(f *flight) {
 	f.applied, f.outcome, f.token = true, Done, s.last
 }
 
-// pass grants what giver has given to another one whose request has come that far.
-func (s *simulation) pass(n *simName, giver *simClient) {
-	for _, f := range s.flying {
-		if f.name == n && f.event.Kind == Acquire && !f.applied && f.c != giver {
+// transfer grants the name to another client with a pending acquire, if there is one.
+func (s *simulation) transfer(n *simName, from *simClient) {
+	for _, f := range s.inFlight {
+		if f.name == n && f.event.Kind == Acquire && !f.applied && f.c != from {
 			s.grant(f)
 			return
 		}
 	}
 }
 
-// answer brings an answer to the client.
-func (s *simulation) answer(f *flight) {
+// respond delivers a response to the client.
+func (s *simulation) respond(f *flight) {
 	c, e, deadline := f.c, f.event, f.sent.Add(simTTL)
 	f.end(f.outcome, f.token, nil)
 	if c == nil {
@@ -313,11 +312,11 @@ func (s *simulation) answer(f *flight) {
 			c.deadline = max(c.deadline, deadline)
 		case f.outcome == NoEffect:
 			c.epoch = f.epoch
-		case s.rand.IntN(2) == 0: // else it uses the time that it has
+		case s.rand.IntN(2) == 0: // otherwise the client uses its remaining time
 			c.holding.End()
-			c.refused = true
+			c.stopping = true
 		default:
-			c.told = true
+			c.continuing = true
 		}
 	}
 }
@@ -326,7 +325,7 @@ func TestLegalHistoriesAreAccepted(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := drawLegal(t)
 		if err := h.Check(time.Minute); err != nil {
-			t.Fatalf("a legal history: %v", err)
+			t.Fatalf("valid history rejected: %v", err)
 		}
 	})
 }
@@ -335,10 +334,9 @@ func drawLegal(t *rapid.T) History {
 	return simulate(rapid.Uint64().Draw(t, "seed"), rapid.IntRange(100, 600).Draw(t, "steps"), rapid.IntRange(1, 4).Draw(t, "names"))
 }
 
-// flaws change a legal history so that it breaks a promise, and report whether
-// they found a place to.
-var flaws = map[string]func(History) bool{
-	"a token twice": func(h History) bool {
+// mutations each add a violation to a valid history, and report whether they found a place for it.
+var mutations = map[string]func(History) bool{
+	"a duplicate token": func(h History) bool {
 		for _, e := range h.grants()[min(1, len(h.grants())):] {
 			if first := h.grants()[0]; first.Attempt != e.Attempt {
 				e.Token = first.Token
@@ -347,7 +345,7 @@ var flaws = map[string]func(History) bool{
 		}
 		return false
 	},
-	"a token back": func(h History) bool {
+	"a decreasing token": func(h History) bool {
 		for _, a := range h.grants() {
 			for _, b := range h.grants() {
 				if a.Name == b.Name && a.returned < b.invoked && a.Token < b.Token {
@@ -361,7 +359,7 @@ var flaws = map[string]func(History) bool{
 	"an overlap": func(h History) bool {
 		for _, a := range h.Holds {
 			for _, b := range h.Holds {
-				if a.Name == b.Name && a.From < b.From && b.From < b.Until && !h.met(a.Token, Break) && !h.met(b.Token, Break) {
+				if a.Name == b.Name && a.From < b.From && b.From < b.Until && !h.affectedBy(a.Token, Break) && !h.affectedBy(b.Token, Break) {
 					a.Until = b.From + 1
 					return true
 				}
@@ -372,7 +370,7 @@ var flaws = map[string]func(History) bool{
 	"a lost grant": func(h History) bool {
 		for _, b := range h.Holds {
 			for _, e := range h.Events {
-				if e.Kind == Renew && e.Outcome == Done && e.Token == b.Token && b.From < e.Invoke && e.Return < b.Until && !h.met(e.Token, Break) {
+				if e.Kind == Renew && e.Outcome == Done && e.Token == b.Token && b.From < e.Invoke && e.Return < b.Until && !h.affectedBy(e.Token, Break) {
 					e.Outcome = NotHeld
 					return true
 				}
@@ -383,7 +381,7 @@ var flaws = map[string]func(History) bool{
 	"a renewal after a break": func(h History) bool {
 		for _, b := range h.Events {
 			for _, e := range h.Events {
-				if b.Kind == Break && b.Outcome == Done && e.Kind == Renew && e.Outcome == NotHeld && e.Token == b.Token && b.returned < e.invoked && !h.met(e.Token, Reclaim) {
+				if b.Kind == Break && b.Outcome == Done && e.Kind == Renew && e.Outcome == NotHeld && e.Token == b.Token && b.returned < e.invoked && !h.affectedBy(e.Token, Reclaim) {
 					e.Outcome = Done
 					return true
 				}
@@ -391,9 +389,9 @@ var flaws = map[string]func(History) bool{
 		}
 		return false
 	},
-	"a mark that ends the lease": func(h History) bool {
+	"a plain break that ends the lease": func(h History) bool {
 		for _, e := range h.Events {
-			if e.Kind == Break && e.Now && e.Outcome == Done && h.early(e.Token) && !h.met(e.Token, Release, Transfer) {
+			if e.Kind == Break && e.Now && e.Outcome == Done && h.regrantedEarly(e.Token) && !h.affectedBy(e.Token, Release, Transfer) {
 				for _, other := range h.Events {
 					if other.Token == e.Token {
 						other.Now = false
@@ -407,7 +405,7 @@ var flaws = map[string]func(History) bool{
 	"a lost reclaim": func(h History) bool {
 		for _, b := range h.Holds {
 			for _, e := range h.Events {
-				if e.Kind == Reclaim && e.Outcome == Done && e.Token == b.Token && e.Return < b.Until && !h.met(e.Token, Break) {
+				if e.Kind == Reclaim && e.Outcome == Done && e.Token == b.Token && e.Return < b.Until && !h.affectedBy(e.Token, Break) {
 					e.Outcome = NotHeld
 					return true
 				}
@@ -426,10 +424,10 @@ var flaws = map[string]func(History) bool{
 		}
 		return false
 	},
-	"a lease that comes back": func(h History) bool {
-		for e, g := range h.overtaken(h.Events) {
+	"a reclaim after a newer grant": func(h History) bool {
+		for e, g := range h.superseded(h.Events) {
 			for _, first := range h.grants() {
-				if e.Kind == Acquire && e.Outcome == Held && e.Name == first.Name && e.Session == first.Session && first.Token < g.Token && !h.met(first.Token, Break) {
+				if e.Kind == Acquire && e.Outcome == Held && e.Name == first.Name && e.Session == first.Session && first.Token < g.Token && !h.affectedBy(first.Token, Break) {
 					*e = Event{
 						Kind: Reclaim, Client: e.Client, Session: e.Session, Name: e.Name, Token: first.Token, Epoch: tokens.MaxEpoch, Outcome: Done,
 						Invoke: e.Invoke, Return: e.Return, invoked: e.invoked, returned: e.returned,
@@ -442,7 +440,7 @@ var flaws = map[string]func(History) bool{
 	},
 	"a transfer without effect": func(h History) bool {
 		for _, e := range h.Events {
-			if e.Kind == Transfer && e.Outcome == Done && h.early(e.Token) && !h.met(e.Token, Break, Release) {
+			if e.Kind == Transfer && e.Outcome == Done && h.regrantedEarly(e.Token) && !h.affectedBy(e.Token, Break, Release) {
 				e.Outcome = NoEffect
 				return true
 			}
@@ -451,22 +449,20 @@ var flaws = map[string]func(History) bool{
 	},
 }
 
-// met reports whether a request of those kinds may have taken effect on the lease
-// of token t.
-func (h History) met(t tokens.Token, kinds ...Kind) bool {
+// affectedBy reports whether a request of one of the kinds may have taken effect on token t.
+func (h History) affectedBy(t tokens.Token, kinds ...Kind) bool {
 	return slices.ContainsFunc(h.Events, func(e *Event) bool {
 		return e.Token == t && slices.Contains(kinds, e.Kind) && (e.Outcome == Done || e.Outcome == Unknown)
 	})
 }
 
-// early reports whether the name was granted anew before the deadline of the
-// holder of token t, who relied on it, and no late answer can explain that.
-func (h History) early(t tokens.Token) bool {
+// regrantedEarly reports whether the name was certainly granted again before the deadline for t.
+func (h History) regrantedEarly(t tokens.Token) bool {
 	b := h.deadlines()[t]
 	if b == nil {
 		return false
 	}
-	late := map[tokens.Token]bool{} // tokens of which something was told after the deadline
+	late := map[tokens.Token]bool{} // tokens with a response after the deadline
 	for _, e := range h.Events {
 		if !e.Return.Before(b.Deadline) {
 			late[e.Token] = true
@@ -481,30 +477,30 @@ func (h History) early(t tokens.Token) bool {
 	return next != 0 && !late[t] && !late[next]
 }
 
-// The seeds are fixed: few histories have a place for some flaws, and chance may draw none.
-func TestFlawsAreRejected(t *testing.T) {
-	for name, plant := range flaws {
+// The seeds are fixed because few histories allow some mutations, and random seeds may find none.
+func TestMutatedHistoriesAreRejected(t *testing.T) {
+	for name, mutate := range mutations {
 		t.Run(name, func(t *testing.T) {
 			const want, seeds = 40, 2000
-			planted := 0
-			for seed := 0; seed < seeds && planted < want; seed++ {
+			mutated := 0
+			for seed := 0; seed < seeds && mutated < want; seed++ {
 				h := simulate(uint64(seed), 100+seed*37%500, 1+seed%4)
-				if !plant(h) {
+				if !mutate(h) {
 					continue
 				}
-				planted++
+				mutated++
 				if err := h.Check(time.Minute); err == nil {
-					t.Fatalf("seed %d: the flaw was not found", seed)
+					t.Fatalf("seed %d: violation not detected", seed)
 				}
 			}
-			if planted < want {
-				t.Errorf("planted in %d of %d histories, want %d", planted, seeds, want)
+			if mutated < want {
+				t.Errorf("mutated %d of %d histories, want %d", mutated, seeds, want)
 			}
 		})
 	}
 }
 
-func TestUnknownOutcomesAreMany(t *testing.T) {
+func TestSimulationCoversAllRequestKinds(t *testing.T) {
 	h := simulate(1, 5000, 2)
 	unknown := 0
 	for _, e := range h.Events {
@@ -513,11 +509,11 @@ func TestUnknownOutcomesAreMany(t *testing.T) {
 		}
 	}
 	if c := h.Counts(); c.Grants < 50 || c.Rejections < 20 || c.Transfers < 10 || c.Breaks < 20 || c.Reclaims < 20 || unknown < 100 || len(h.Holds) < 30 {
-		t.Errorf("the simulation shows too little: %+v, %d unknown outcomes, %d beliefs", c, unknown, len(h.Holds))
+		t.Errorf("too little activity: %+v, %d unknown outcomes, %d holds", c, unknown, len(h.Holds))
 	}
 }
 
-func TestCheckIsFast(t *testing.T) {
+func TestCheckHandlesLargeHistory(t *testing.T) {
 	h := simulate(2, 40000, 16)
 	if len(h.Events) < 10000 {
 		t.Fatalf("%d events, want at least 10,000", len(h.Events))

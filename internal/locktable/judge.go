@@ -5,193 +5,177 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/coordd/coordd/leases"
 )
 
-// MaxListed is how many live locks, and how many names, Findings list; all are counted.
+// MaxListed limits the lists of live locks and invalid keys in Findings. The counts are exact.
 const MaxListed = 100
 
-// Findings are what a table was found to hold.
+// Findings summarizes a lock table.
 type Findings struct {
-	Locks            int    // items that are locks
-	MaxToken         uint64 // token in the table, the counter included; 0: there is none
-	MaxTokenKey      string // key of the item that has it
-	Counter          uint64 // of the generator's item, read last
-	IssuedDuringScan uint64 // tokens that were drawn while the table was read: workers run
-	Units            []Unit // of the times, each once, the coarsest first
+	Locks            int    // number of lock items
+	MaxToken         uint64 // highest token, including the counter; 0 if there is none
+	MaxTokenKey      string // key of the item with MaxToken
+	Counter          uint64 // value of the token counter after the scan
+	IssuedDuringScan uint64 // tokens issued during the scan, a sign that workers are running
+	Units            []Unit // distinct units of the expiry times, coarsest first
 
-	Live        int // locks that are held as of now
+	Live        int // number of locks that are currently held
 	LiveList    []Lock
-	Invalid     int // locks whose keys no lease can have as its name
+	Invalid     int // number of locks whose keys are not valid lease names
 	InvalidKeys []InvalidKey
 }
 
-// Lock is one lock.
+// Lock is one lock item.
 type Lock struct {
 	Key, Session string
 	Token        uint64
-	Expiry       time.Time // zero: for ever
-	Unit         Unit      // in which the table has Until; 0 where it has none
+	Expiry       time.Time // zero if the lock never expires
+	Unit         Unit      // unit of the stored expiry time, or 0 if there is none
 }
 
-// InvalidKey is a key that is no name of a lease.
+// InvalidKey is a lock key that is not a valid lease name.
 type InvalidKey struct {
 	Key string
 	Err error
 }
 
-// ErrNotImportable is matched by errors about what the table holds: it is no table of locks, or by
-// other names, or has tokens that a cluster's cannot exceed.
-var ErrNotImportable = errors.New("the table is not one of locks that can be imported")
+// ErrNotImportable means that the table is not a lock table, uses different attribute names, or has
+// tokens too high for a cluster to exceed.
+var ErrNotImportable = errors.New("cannot import the lock table")
 
-// itemError is one item that is not as a lock should be. It matches ErrNotImportable.
+// itemError describes a malformed item. It matches ErrNotImportable.
 type itemError struct {
 	Key, Attribute string
-	Value          Value // of the attribute; no Type: it is missing
-	Want           string
+	Value          Value // zero if the attribute is missing
+	Advice         string
 }
 
-// Error says what is wrong, and what to do.
 func (e *itemError) Error() string {
 	if e.Value.Type == "" {
-		return fmt.Sprintf("item %q has no attribute %s: %s", clip(e.Key), e.Attribute, e.Want)
+		return fmt.Sprintf("item %.60q has no attribute %s: %s", e.Key, e.Attribute, e.Advice)
 	}
-	return fmt.Sprintf("item %q: invalid %s %s (of type %s): %s", clip(e.Key), e.Attribute, clip(e.Value.Text), e.Value.Type, e.Want)
+	return fmt.Sprintf("item %.60q: invalid %s %.60s (of type %s): %s", e.Key, e.Attribute, e.Value.Text, e.Value.Type, e.Advice)
 }
 
-// Is makes it match ErrNotImportable.
 func (e *itemError) Is(target error) bool { return target == ErrNotImportable }
 
-// maxBad is how many bad items are told of.
-const maxBad = 10
+// maxErrors is the number of malformed items that are reported individually.
+const maxErrors = 10
 
-// analyzer takes the items of a table in any order, the generator's last, and says what is to
-// be known of them. It does no I/O. It is not safe for concurrent use.
+// analyzer computes Findings from a table's items. Call Add for each item in any order, then
+// Generator. It is not safe for concurrent use.
 type analyzer struct {
-	names Names
-	now   time.Time
-	found Findings
-	seen  uint64 // the counter, when the generator's item came among the others
-	known bool   // it did
-	bad   []error
-	more  int // bad ones that are not told of
+	names       Names
+	now         time.Time
+	found       Findings
+	scanCounter uint64 // value of the counter during the scan
+	sawCounter  bool   // whether the scan included the counter
+	errs        []error
+	omitted     int // errors beyond maxErrors
 }
 
-// newAnalyzer returns a Judge of a table as of now, by the time of day: the table's own times
-// are such.
+// newAnalyzer takes now as wall-clock time, because the table's expiry times are wall-clock times.
 func newAnalyzer(names Names, now time.Time) *analyzer { return &analyzer{names: names, now: now} }
 
-// Add takes an item.
-func (j *analyzer) Add(item Item) {
-	key := item[j.names.Key].Text
-	if key == j.names.Generator && key != "" {
-		if n, err := token(item[j.names.Counter]); err == nil { // Generator says what is wrong
-			j.seen, j.known = n, true
+func (an *analyzer) Add(item Item) {
+	key := item[an.names.Key].Text
+	if key == an.names.Generator && key != "" {
+		if n, err := token(item[an.names.Counter]); err == nil { // Generator reports a malformed counter
+			an.scanCounter, an.sawCounter = n, true
 		}
 		return
 	}
-	j.found.Locks++
-	if n, ok := j.token(key, item, j.names.Token, "name the attribute of the lock's token by --token-attribute"); ok {
-		j.lock(Lock{Key: key, Session: item[j.names.Session].Text, Token: n}, item)
+	an.found.Locks++
+	if n, ok := an.token(key, item, an.names.Token, "set --token-attribute to the attribute that holds the fencing token"); ok {
+		an.addLock(Lock{Key: key, Session: item[an.names.Session].Text, Token: n}, item)
 	}
 }
 
-// token reads a token of an item. missing says what to do where it has none.
-func (j *analyzer) token(key string, item Item, attribute, missing string) (uint64, bool) {
+// token parses a token attribute and tracks the highest. missing is the advice if it is absent.
+func (an *analyzer) token(key string, item Item, attribute, missing string) (uint64, bool) {
 	v, ok := item[attribute]
 	if !ok {
-		j.refuse(&itemError{key, attribute, v, missing})
+		an.addError(&itemError{key, attribute, v, missing})
 		return 0, false
 	}
 	n, err := token(v)
 	if err != nil {
-		j.refuse(&itemError{key, attribute, v, err.Error()})
+		an.addError(&itemError{key, attribute, v, err.Error()})
 		return 0, false
 	}
-	if n > j.found.MaxToken || j.found.MaxTokenKey == "" {
-		j.found.MaxToken, j.found.MaxTokenKey = n, key
+	if n > an.found.MaxToken || an.found.MaxTokenKey == "" {
+		an.found.MaxToken, an.found.MaxTokenKey = n, key
 	}
 	return n, true
 }
 
-// lock takes a lock whose token is known.
-func (j *analyzer) lock(l Lock, item Item) {
+func (an *analyzer) addLock(l Lock, item Item) {
 	if err := leases.ValidateName(l.Key); err != nil {
-		if j.found.Invalid++; j.found.Invalid <= MaxListed {
-			j.found.InvalidKeys = append(j.found.InvalidKeys, InvalidKey{l.Key, err})
+		if an.found.Invalid++; an.found.Invalid <= MaxListed {
+			an.found.InvalidKeys = append(an.found.InvalidKeys, InvalidKey{l.Key, err})
 		}
 	}
-	if v, ok := item[j.names.Expiry]; ok {
+	if v, ok := item[an.names.Expiry]; ok {
 		var err error
 		if l.Expiry, l.Unit, err = expiry(v); err != nil {
-			j.refuse(&itemError{l.Key, j.names.Expiry, v, err.Error()})
+			an.addError(&itemError{l.Key, an.names.Expiry, v, err.Error()})
 			return
 		}
-		if !slices.Contains(j.found.Units, l.Unit) {
-			j.found.Units = append(j.found.Units, l.Unit)
+		if !slices.Contains(an.found.Units, l.Unit) {
+			an.found.Units = append(an.found.Units, l.Unit)
 		}
-		// Free is a lock whose time is before now, both in whole units.
-		if !l.Expiry.Add(time.Duration(l.Unit)).After(j.now) {
+		// Workers compare whole units, so a lock stays held through the unit in which it expires.
+		if !l.Expiry.Add(time.Duration(l.Unit)).After(an.now) {
 			return
 		}
 	}
-	if j.found.Live++; j.found.Live <= MaxListed {
-		j.found.LiveList = append(j.found.LiveList, l)
+	if an.found.Live++; an.found.Live <= MaxListed {
+		an.found.LiveList = append(an.found.LiveList, l)
 	}
 }
 
-// Generator takes the item that counts the tokens, as it was read after all others; nil:
-// there is none.
-func (j *analyzer) Generator(item Item) {
-	if j.names.Generator == "" {
+// Generator records the counter item as read after the scan. item is nil if it does not exist.
+func (an *analyzer) Generator(item Item) {
+	if an.names.Generator == "" {
 		return
 	}
 	if item == nil {
-		j.refuse(&itemError{j.names.Generator, j.names.Counter, Value{}, "there is no such item. Name the one that counts the tokens by --generator, or say by --generator '' that there is none"})
+		an.addError(&itemError{an.names.Generator, an.names.Counter, Value{}, "item not found; set --generator to the key of the token counter, or to '' if there is none"})
 		return
 	}
-	n, ok := j.token(j.names.Generator, item, j.names.Counter, "name the attribute that counts the tokens by --counter-attribute")
+	n, ok := an.token(an.names.Generator, item, an.names.Counter, "set --counter-attribute to the attribute that holds the token counter")
 	if !ok {
 		return
 	}
-	j.found.Counter = n
-	if j.known && n > j.seen {
-		j.found.IssuedDuringScan = n - j.seen
+	an.found.Counter = n
+	if an.sawCounter && n > an.scanCounter {
+		an.found.IssuedDuringScan = n - an.scanCounter
 	}
 }
 
-func (j *analyzer) refuse(err error) {
-	if len(j.bad) == maxBad {
-		j.more++
+func (an *analyzer) addError(err error) {
+	if len(an.errs) == maxErrors {
+		an.omitted++
 		return
 	}
-	j.bad = append(j.bad, err)
+	an.errs = append(an.errs, err)
 }
 
-// Findings are those of what it was given. Errors match ErrNotImportable.
-func (j *analyzer) Findings() (Findings, error) {
-	slices.SortFunc(j.found.Units, func(a, b Unit) int { return cmp.Compare(b, a) })
+// Findings returns the result. Errors match ErrNotImportable.
+func (an *analyzer) Findings() (Findings, error) {
+	slices.SortFunc(an.found.Units, func(a, b Unit) int { return cmp.Compare(b, a) })
 	switch {
-	case len(j.bad) == 0 && j.names.Generator == "" && j.found.Locks == 0:
-		return Findings{}, fmt.Errorf("%w: it is empty, and is said to have no item that counts tokens, so that nothing can be told of those that were handed out", ErrNotImportable)
-	case len(j.bad) == 0:
-		return j.found, nil
+	case len(an.errs) == 0 && an.names.Generator == "" && an.found.Locks == 0:
+		return Findings{}, fmt.Errorf("%w: it is empty and has no token counter, so the highest issued token is unknown", ErrNotImportable)
+	case len(an.errs) == 0:
+		return an.found, nil
 	}
-	bad := j.bad
-	if j.more > 0 {
-		bad = append(slices.Clip(bad), fmt.Errorf("and %d more", j.more))
+	errs := an.errs
+	if an.omitted > 0 {
+		errs = append(slices.Clip(errs), fmt.Errorf("and %d more", an.omitted))
 	}
-	return Findings{}, errors.Join(bad...)
-}
-
-// clip shortens what is not the program's own for a message.
-func clip(s string) string {
-	const most = 60
-	if len(s) > most {
-		s = strings.ToValidUTF8(s[:most], "") + "…"
-	}
-	return s
+	return Findings{}, errors.Join(errs...)
 }

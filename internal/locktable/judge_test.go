@@ -14,7 +14,7 @@ var now = time.Unix(1_790_000_000, 500_000_000)
 func num(s any) Value     { return Value{Type: "N", Text: fmt.Sprint(s)} }
 func text(s string) Value { return Value{Type: "S", Text: s} }
 
-// lock is an item as a worker puts it.
+// lock returns an item as a worker writes it.
 func lock(key string, token, expires any) Item {
 	return Item{"LockKey": text(key), "SessionId": text("s-" + key), "FencingToken": num(token), "ExpirationTime": num(expires)}
 }
@@ -23,20 +23,20 @@ func generator(counter Value) Item {
 	return Item{"LockKey": text("FencingTokenGenerator"), "TokenValue": counter}
 }
 
-// judge judges a table, whose generator is the last item.
-func judge(names Names, items ...Item) (Findings, error) {
-	j := newAnalyzer(names, now)
+// analyze analyzes a table whose last item is the generator.
+func analyze(names Names, items ...Item) (Findings, error) {
+	an := newAnalyzer(names, now)
 	for _, item := range items {
-		j.Add(item)
+		an.Add(item)
 	}
-	j.Generator(items[len(items)-1])
-	return j.Findings()
+	an.Generator(items[len(items)-1])
+	return an.Findings()
 }
 
 const past = 1_789_999_000
 
-func TestFindings(t *testing.T) {
-	f, err := judge(DefaultNames(),
+func TestFindingsReportHighestToken(t *testing.T) {
+	f, err := analyze(DefaultNames(),
 		lock("a", 7, past), lock("b", 41, past), lock("@c", 3, past*1000), lock("nöt\nprintable", 4, 0), generator(num(40)))
 	if err != nil || f.Locks != 4 || f.MaxToken != 41 || f.MaxTokenKey != "b" || f.Counter != 40 || f.IssuedDuringScan != 0 || f.Live != 0 || f.Invalid != 2 {
 		t.Errorf("got %+v, %v", f, err)
@@ -45,30 +45,28 @@ func TestFindings(t *testing.T) {
 		t.Errorf("got units %v, want %v", f.Units, want)
 	}
 	if len(f.InvalidKeys) != 2 || f.InvalidKeys[0].Key != "@c" || f.InvalidKeys[0].Err == nil {
-		t.Errorf("got %+v, want the names that are none of leases", f.InvalidKeys)
+		t.Errorf("got %+v, want the two invalid keys", f.InvalidKeys)
 	}
-	// The counter is ahead of every lock: who draws need not get the lock.
-	if f, err := judge(DefaultNames(), lock("a", 7, past), generator(num(1e9))); err != nil || f.MaxToken != 1e9 || f.MaxTokenKey != "FencingTokenGenerator" {
-		t.Errorf("got %+v, %v, want the generator's", f, err)
+	// The counter can exceed every lock's token, because failed acquires use up tokens too.
+	if f, err := analyze(DefaultNames(), lock("a", 7, past), generator(num(1e9))); err != nil || f.MaxToken != 1e9 || f.MaxTokenKey != "FencingTokenGenerator" {
+		t.Errorf("got %+v, %v, want the counter's token", f, err)
 	}
-	if f, err := judge(DefaultNames(), generator(num(12))); err != nil || f.Locks != 0 || f.MaxToken != 12 {
-		t.Errorf("got %+v, %v, want the counter alone", f, err)
-	}
-}
-
-// The counter has grown while the table was read: workers run.
-func TestDrawn(t *testing.T) {
-	j := newAnalyzer(DefaultNames(), now)
-	j.Add(generator(num(10)))
-	j.Add(lock("a", 10, past))
-	j.Generator(generator(num(13)))
-	if f, err := j.Findings(); err != nil || f.IssuedDuringScan != 3 || f.MaxToken != 13 {
-		t.Errorf("got %+v, %v, want 3 drawn meanwhile", f, err)
+	if f, err := analyze(DefaultNames(), generator(num(12))); err != nil || f.Locks != 0 || f.MaxToken != 12 {
+		t.Errorf("got %+v, %v, want only the counter", f, err)
 	}
 }
 
-// A lock is free when its time is before now, in whole units: as its workers see it.
-func TestLive(t *testing.T) {
+func TestTokensIssuedDuringScanAreCounted(t *testing.T) {
+	an := newAnalyzer(DefaultNames(), now)
+	an.Add(generator(num(10)))
+	an.Add(lock("a", 10, past))
+	an.Generator(generator(num(13)))
+	if f, err := an.Findings(); err != nil || f.IssuedDuringScan != 3 || f.MaxToken != 13 {
+		t.Errorf("got %+v, %v, want 3 tokens issued during the scan", f, err)
+	}
+}
+
+func TestExpiryIsComparedInWholeUnits(t *testing.T) {
 	sec, ms := now.Unix(), now.UnixMilli()
 	for _, c := range []struct {
 		expires any
@@ -88,7 +86,7 @@ func TestLive(t *testing.T) {
 		{now.UnixNano() - 1, Nanoseconds, false},
 		{now.UnixNano() + 1, Nanoseconds, true},
 	} {
-		f, err := judge(DefaultNames(), lock("a", 1, c.expires), generator(num(1)))
+		f, err := analyze(DefaultNames(), lock("a", 1, c.expires), generator(num(1)))
 		if err != nil || (f.Live == 1) != c.live || f.Units[0] != c.unit {
 			t.Errorf("until %v: got %+v, %v, want live %v, in %v", c.expires, f, err, c.live, c.unit)
 		}
@@ -98,13 +96,12 @@ func TestLive(t *testing.T) {
 	}
 	forever := lock("a", 1, 0)
 	delete(forever, "ExpirationTime")
-	if f, err := judge(DefaultNames(), forever, generator(num(1))); err != nil || f.Live != 1 || !f.LiveList[0].Expiry.IsZero() {
-		t.Errorf("without a time: got %+v, %v, want it live for ever", f, err)
+	if f, err := analyze(DefaultNames(), forever, generator(num(1))); err != nil || f.Live != 1 || !f.LiveList[0].Expiry.IsZero() {
+		t.Errorf("no expiry: got %+v, %v, want a lock that never expires", f, err)
 	}
 }
 
-// What is no lock, or has a token that no cluster's exceeds, is refused with what to do.
-func TestBad(t *testing.T) {
+func TestMalformedItemsAreRejected(t *testing.T) {
 	without := func(attribute string) Item {
 		item := lock("a", 1, past)
 		delete(item, attribute)
@@ -117,34 +114,34 @@ func TestBad(t *testing.T) {
 	}
 	good := generator(num(1))
 	for _, c := range []struct {
-		what  string
+		name  string
 		items []Item
-		says  []string
+		want  []string
 	}{
 		{"no token", []Item{without("FencingToken"), good}, []string{`item "a" has no attribute FencingToken`, "--token-attribute"}},
 		{"a token beyond all epochs", []Item{lock("a", uint64(1)<<53, past), good}, []string{"9007199254740992", "at most 4503595331354623"}},
-		{"a token above the bound", []Item{lock("a", MaxToken+1, past), good}, []string{fmt.Sprint(MaxToken)}},
-		{"nanoseconds as a token", []Item{lock("a", now.UnixNano(), past), good}, []string{"1790000000500000000", "forget the old tokens"}},
+		{"a token above the limit", []Item{lock("a", MaxToken+1, past), good}, []string{fmt.Sprint(MaxToken)}},
+		{"nanoseconds as a token", []Item{lock("a", now.UnixNano(), past), good}, []string{"1790000000500000000", "reset the tokens"}},
 		{"a huge token", []Item{lock("a", "1E+125", past), good}, []string{"1E+125", "at most"}},
 		{"a fraction", []Item{lock("a", "7.5", past), good}, []string{"7.5", "whole number"}},
-		{"a negative one", []Item{lock("a", -7, past), good}, []string{"-7", "negative"}},
-		{"a text", []Item{with("FencingToken", text("7")), good}, []string{"of type S", "type N"}},
-		{"no number", []Item{with("FencingToken", Value{Type: "BOOL", Text: "true"}), good}, []string{"of type BOOL"}},
+		{"a negative token", []Item{lock("a", -7, past), good}, []string{"-7", "negative"}},
+		{"a string", []Item{with("FencingToken", text("7")), good}, []string{"of type S", "type N"}},
+		{"a boolean", []Item{with("FencingToken", Value{Type: "BOOL", Text: "true"}), good}, []string{"of type BOOL"}},
 		{"a date", []Item{with("ExpirationTime", text("2026-01-01")), good}, []string{"ExpirationTime", "2026-01-01", "since 1970"}},
-		{"a time before", []Item{lock("a", 1, -5), good}, []string{"-5", "since 1970"}},
-		{"a time after all", []Item{lock("a", 1, "1E+30"), good}, []string{"2255"}},
+		{"a negative time", []Item{lock("a", 1, -5), good}, []string{"-5", "since 1970"}},
+		{"a time out of range", []Item{lock("a", 1, "1E+30"), good}, []string{"2255"}},
 		{"a generator without a counter", []Item{{"LockKey": text("FencingTokenGenerator")}}, []string{"no attribute TokenValue", "--counter-attribute"}},
-		{"a counter that is a text", []Item{generator(text("7"))}, []string{`item "FencingTokenGenerator"`, "of type S"}},
-		{"no generator", []Item{lock("a", 1, past), nil}, []string{"there is no such item", "--generator"}},
+		{"a string counter", []Item{generator(text("7"))}, []string{`item "FencingTokenGenerator"`, "of type S"}},
+		{"no generator", []Item{lock("a", 1, past), nil}, []string{"item not found", "--generator"}},
 	} {
-		f, err := judge(DefaultNames(), c.items...)
+		f, err := analyze(DefaultNames(), c.items...)
 		if !errors.Is(err, ErrNotImportable) || f.MaxToken != 0 {
-			t.Errorf("%s: got %+v, %v, want it refused", c.what, f, err)
+			t.Errorf("%s: got %+v, %v, want ErrNotImportable", c.name, f, err)
 			continue
 		}
-		for _, want := range c.says {
+		for _, want := range c.want {
 			if !strings.Contains(err.Error(), want) {
-				t.Errorf("%s: got %q, want it to say %q", c.what, err, want)
+				t.Errorf("%s: got %q, want it to contain %q", c.name, err, want)
 			}
 		}
 	}
@@ -152,14 +149,14 @@ func TestBad(t *testing.T) {
 	for i := range 40 {
 		many = append(many, lock(fmt.Sprint("lock", i), -1, past))
 	}
-	_, err := judge(DefaultNames(), append(many, good)...)
+	_, err := analyze(DefaultNames(), append(many, good)...)
 	if got := strings.Count(fmt.Sprint(err), "\n"); got != 10 || !strings.Contains(fmt.Sprint(err), "and 30 more") {
-		t.Errorf("got %d lines, %v, want 10 and how many more", got+1, err)
+		t.Errorf("got %d lines, %v, want 10 errors and a count of the rest", got+1, err)
 	}
 }
 
-// A table that tells nothing is no proof that nothing was handed out.
-func TestNothingKnown(t *testing.T) {
+// An empty table does not prove that no tokens were issued.
+func TestEmptyTableWithoutCounterIsRejected(t *testing.T) {
 	names := DefaultNames()
 	names.Generator = ""
 	if _, err := newAnalyzer(names, time.Now()).Findings(); !errors.Is(err, ErrNotImportable) {
@@ -167,28 +164,26 @@ func TestNothingKnown(t *testing.T) {
 	}
 }
 
-func TestOtherNames(t *testing.T) {
+func TestCustomAttributeNames(t *testing.T) {
 	names := Names{Key: "id", Session: "who", Expiry: "until", Token: "fence"}
-	f, err := judge(names, Item{"id": text("a"), "who": text("w"), "until": num(now.Unix() + 9), "fence": num(99)})
+	f, err := analyze(names, Item{"id": text("a"), "who": text("w"), "until": num(now.Unix() + 9), "fence": num(99)})
 	if err != nil || f.MaxToken != 99 || f.Live != 1 || f.LiveList[0].Session != "w" {
 		t.Errorf("got %+v, %v", f, err)
 	}
 }
 
-// Many live locks are all counted, and some are told.
-func TestManyLive(t *testing.T) {
+func TestListsAreTruncatedButCountsAreExact(t *testing.T) {
 	var items []Item
 	for i := range 2 * MaxListed {
 		items = append(items, lock(fmt.Sprint("@", i), i, now.Unix()+5))
 	}
-	f, err := judge(DefaultNames(), append(items, generator(num(1)))...)
+	f, err := analyze(DefaultNames(), append(items, generator(num(1)))...)
 	if err != nil || f.Live != 2*MaxListed || len(f.LiveList) != MaxListed || f.Invalid != 2*MaxListed || len(f.InvalidKeys) != MaxListed {
-		t.Errorf("got %d live, %d told, %d unfit, %d told, %v", f.Live, len(f.LiveList), f.Invalid, len(f.InvalidKeys), err)
+		t.Errorf("got %d live (%d listed), %d invalid (%d listed), %v", f.Live, len(f.LiveList), f.Invalid, len(f.InvalidKeys), err)
 	}
 }
 
-// The epoch is the least whose tokens are all greater, by the margin too.
-func TestEpochAbove(t *testing.T) {
+func TestEpochAboveIsLowestSafeEpoch(t *testing.T) {
 	const epoch = 1 << 32
 	for token, want := range map[uint64]uint32{
 		0: 1, 1: 1, epoch - Margin - 1: 1, epoch - Margin: 2, epoch - 1: 2, epoch: 2, 2*epoch - Margin - 1: 2, 2*epoch - Margin: 3,

@@ -1,21 +1,20 @@
-// Package locktable reads a DynamoDB table with locks of the common form: one item a lock,
-// with whose it is, until when, and its fencing token, and one item that counts the tokens.
-// It tells which token a cluster has to exceed before it takes over from the table, and
-// what speaks against that. It writes nothing.
+// Package locktable reads a conventional DynamoDB lock table: one item per lock with its holder,
+// expiry time and fencing token, plus a counter item that issues the tokens. It finds the token
+// that a cluster must exceed to replace the table, and any obstacles. It never writes.
 package locktable
 
-// Names are the table's own names for what a lock is made of.
+// Names holds the table's attribute names and the key of its counter item.
 type Names struct {
-	Key     string // attribute: the name of the lock, the table's only key
-	Session string // attribute: whose the lock is; it may be missing
-	Expiry  string // attribute: until when, in seconds or finer since 1970; missing: for ever
-	Token   string // attribute: the fencing token
+	Key     string // the lock's name, which is the table's only key
+	Session string // the holder; optional in an item
+	Expiry  string // Unix time in seconds or finer; an item without it never expires
+	Token   string // the fencing token
 
-	Generator string // key of the item that counts the tokens; empty: there is none
-	Counter   string // attribute of that item: the last token that was drawn
+	Generator string // key of the counter item; empty if there is none
+	Counter   string // attribute of the counter item with the last issued token
 }
 
-// DefaultNames are those of the form that is most in use.
+// DefaultNames returns the most commonly used names.
 func DefaultNames() Names {
 	return Names{
 		Key: "LockKey", Session: "SessionId", Expiry: "ExpirationTime", Token: "FencingToken",
@@ -23,11 +22,11 @@ func DefaultNames() Names {
 	}
 }
 
-// Item is one item of the table, by its attributes.
+// Item maps attribute names to values.
 type Item map[string]Value
 
-// Value is an attribute: a number or a text, or of another type, which no lock has.
+// Value is an attribute value. Locks use only numbers and strings.
 type Value struct {
-	Type string // as DynamoDB calls it: N, S, BOOL, …
-	Text string // of a number, its decimal form
+	Type string // DynamoDB type: N, S, BOOL, …
+	Text string // the string, or the number in decimal
 }

@@ -17,39 +17,39 @@ import (
 	"github.com/aws/smithy-go/logging"
 )
 
-// Config says where the table is. Credentials come from the SDK's ordinary chain.
+// Config locates the table. Credentials come from the SDK's default chain.
 type Config struct {
 	Table    string
-	Endpoint string // URL of another DynamoDB than the region's; empty: that one
-	Region   string // empty: from AWS_REGION or the profile
-	Profile  string // of the shared configuration; empty: AWS_PROFILE, or the default one
+	Endpoint string // URL that overrides the regional endpoint
+	Region   string // default: AWS_REGION or the profile's region
+	Profile  string // shared config profile; default: AWS_PROFILE or "default"
 }
 
-// Table is a table of locks, for reading. It is to be closed.
+// Table is a read-only client for a lock table. Call Close when done.
 type Table struct {
-	client *sdk.Client
-	name   string
-	idle   func() // closes connections that nobody uses
+	client    *sdk.Client
+	name      string
+	closeIdle func()
 }
 
-// Close closes the connections.
-func (t *Table) Close() { t.idle() }
+// Close closes idle connections.
+func (t *Table) Close() { t.closeIdle() }
 
-// Open returns the table. It asks DynamoDB nothing yet.
+// Open loads the SDK configuration. It sends no request to DynamoDB.
 func Open(ctx context.Context, c Config) (*Table, error) {
 	if c.Endpoint != "" {
 		if u, err := url.Parse(c.Endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
-			return nil, fmt.Errorf("endpoint %q: want a URL such as http://127.0.0.1:8000", c.Endpoint)
+			return nil, fmt.Errorf("invalid endpoint %q: want a URL such as http://127.0.0.1:8000", c.Endpoint)
 		}
 	}
 	loaded, err := config.LoadDefaultConfig(ctx, config.WithRegion(c.Region), config.WithSharedConfigProfile(c.Profile), config.WithLogger(logging.Nop{}))
 	if err != nil {
-		return nil, fmt.Errorf("configuration of the AWS SDK: %w", err)
+		return nil, fmt.Errorf("cannot load the AWS configuration: %w", err)
 	}
 	if loaded.Region == "" {
-		return nil, errors.New("no AWS region: give one, or set AWS_REGION, or the region of the profile")
+		return nil, errors.New("no AWS region: specify one, set AWS_REGION or add a region to the profile")
 	}
-	network, ok := loaded.HTTPClient.(*awshttp.BuildableClient) // with the proxy and the certificates of the environment
+	network, ok := loaded.HTTPClient.(*awshttp.BuildableClient) // has the environment's proxy and certificates
 	if !ok {
 		network = awshttp.NewBuildableClient()
 	}
@@ -63,21 +63,21 @@ func Open(ctx context.Context, c Config) (*Table, error) {
 	return &Table{client, c.Table, transport.CloseIdleConnections}, nil
 }
 
-// patience is how long one call may take, its repeats included.
-const patience = 15 * time.Second
+// callTimeout limits one call, including retries.
+const callTimeout = 15 * time.Second
 
-// Read reads the whole table by consistent reads, the generator's item after all others,
-// and judges it as of now. It needs the permissions dynamodb:DescribeTable, Scan and
-// GetItem. Errors match ErrNotImportable where the table is not one that can be imported.
+// Read scans the table with consistent reads, then reads the counter again. now determines which
+// locks are live. Read needs dynamodb:DescribeTable, Scan and GetItem. Errors about the table's
+// schema or content match ErrNotImportable.
 func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings, error) {
-	if err := t.keyed(ctx, names); err != nil {
+	if err := t.checkKey(ctx, names); err != nil {
 		return Findings{}, err
 	}
-	judge := newAnalyzer(names, now)
+	an := newAnalyzer(names, now)
 	var after map[string]types.AttributeValue
 	for first := true; first || after != nil; first = false {
 		var page *sdk.ScanOutput
-		err := t.ask(ctx, func(ctx context.Context) (err error) {
+		err := t.do(ctx, func(ctx context.Context) (err error) {
 			page, err = t.client.Scan(ctx, &sdk.ScanInput{TableName: &t.name, ConsistentRead: aws.Bool(true), ExclusiveStartKey: after})
 			return err
 		})
@@ -85,13 +85,13 @@ func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings,
 			return Findings{}, err
 		}
 		for _, item := range page.Items {
-			judge.Add(itemOf(item))
+			an.Add(itemOf(item))
 		}
 		after = page.LastEvaluatedKey
 	}
 	if names.Generator != "" {
 		var got *sdk.GetItemOutput
-		err := t.ask(ctx, func(ctx context.Context) (err error) {
+		err := t.do(ctx, func(ctx context.Context) (err error) {
 			key := map[string]types.AttributeValue{names.Key: &types.AttributeValueMemberS{Value: names.Generator}}
 			got, err = t.client.GetItem(ctx, &sdk.GetItemInput{TableName: &t.name, ConsistentRead: aws.Bool(true), Key: key})
 			return err
@@ -99,15 +99,15 @@ func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings,
 		if err != nil {
 			return Findings{}, err
 		}
-		judge.Generator(itemOf(got.Item))
+		an.Generator(itemOf(got.Item))
 	}
-	return judge.Findings()
+	return an.Findings()
 }
 
-// keyed checks that locks are found by the key, and by nothing else.
-func (t *Table) keyed(ctx context.Context, names Names) error {
+// checkKey verifies that the table's only key is the string attribute names.Key.
+func (t *Table) checkKey(ctx context.Context, names Names) error {
 	var d *sdk.DescribeTableOutput
-	err := t.ask(ctx, func(ctx context.Context) (err error) {
+	err := t.do(ctx, func(ctx context.Context) (err error) {
 		d, err = t.client.DescribeTable(ctx, &sdk.DescribeTableInput{TableName: &t.name})
 		return err
 	})
@@ -118,35 +118,35 @@ func (t *Table) keyed(ctx context.Context, names Names) error {
 	hash := aws.ToString(keys[0].AttributeName)
 	switch {
 	case len(keys) > 1:
-		return fmt.Errorf("%w: %s has a sort key, %s, and each key of both would be a lock", ErrNotImportable, t.name, aws.ToString(keys[1].AttributeName))
+		return fmt.Errorf("%w: %s has sort key %s, but locks must have only a partition key", ErrNotImportable, t.name, aws.ToString(keys[1].AttributeName))
 	case hash != names.Key:
-		return fmt.Errorf("%w: the key of %s is %s, not %s; name it by --key-attribute", ErrNotImportable, t.name, hash, names.Key)
+		return fmt.Errorf("%w: the key of %s is %s, not %s; set --key-attribute", ErrNotImportable, t.name, hash, names.Key)
 	}
 	for _, a := range d.Table.AttributeDefinitions {
 		if aws.ToString(a.AttributeName) == hash && a.AttributeType != types.ScalarAttributeTypeS {
-			return fmt.Errorf("%w: the key of %s, %s, is no text (S) but of type %s", ErrNotImportable, t.name, hash, a.AttributeType)
+			return fmt.Errorf("%w: in %s, key %s has type %s, want S (string)", ErrNotImportable, t.name, hash, a.AttributeType)
 		}
 	}
 	return nil
 }
 
-// ask makes a call, and says in a few words what became of one that failed.
-func (t *Table) ask(ctx context.Context, call func(context.Context) error) error {
-	limited, cancel := context.WithTimeoutCause(ctx, patience, fmt.Errorf("no answer within %v", patience))
+// do runs call with a timeout and shortens the SDK's error message.
+func (t *Table) do(ctx context.Context, call func(context.Context) error) error {
+	limited, cancel := context.WithTimeoutCause(ctx, callTimeout, fmt.Errorf("timed out after %v", callTimeout))
 	defer cancel()
 	err := call(limited)
 	if err == nil {
 		return nil
 	}
-	if answer, ok := errors.AsType[smithy.APIError](err); ok {
-		err = fmt.Errorf("%s: %s", answer.ErrorCode(), answer.ErrorMessage())
+	if apiErr, ok := errors.AsType[smithy.APIError](err); ok {
+		err = fmt.Errorf("%s: %s", apiErr.ErrorCode(), apiErr.ErrorMessage())
 	} else if limited.Err() != nil {
 		err = context.Cause(limited)
 	}
-	return fmt.Errorf("table %s could not be read: %w", t.name, err)
+	return fmt.Errorf("cannot read table %s: %w", t.name, err)
 }
 
-// itemOf is an item without the SDK's types; nil: there is none.
+// itemOf converts an SDK item. It returns nil for a missing item.
 func itemOf(attributes map[string]types.AttributeValue) Item {
 	if attributes == nil {
 		return nil
@@ -175,5 +175,5 @@ func valueOf(a types.AttributeValue) Value {
 	case *types.AttributeValueMemberM:
 		return Value{Type: "M"}
 	}
-	return Value{Type: "a set"}
+	return Value{Type: "set"}
 }

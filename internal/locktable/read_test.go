@@ -12,7 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/locktabletest"
 )
 
-// credentials are such as an emulator takes.
+// credentials sets dummy credentials for the emulator.
 func credentials(t *testing.T) {
 	t.Helper()
 	t.Setenv("AWS_ACCESS_KEY_ID", "local")
@@ -31,8 +31,7 @@ func open(t *testing.T, name string) *Table {
 	return table
 }
 
-// A table of several pages is read to its end, and left as it is.
-func TestRead(t *testing.T) {
+func TestReadScansAllPagesWithoutWriting(t *testing.T) {
 	endpoint := dynamolocal.Endpoint(t)
 	credentials(t)
 	locks := locktabletest.New(t, endpoint, "pages", "")
@@ -61,23 +60,22 @@ func TestRead(t *testing.T) {
 	}
 }
 
-// What is not such a table is told apart from one that is not reached.
-func TestReadWhatIsNone(t *testing.T) {
+func TestReadDistinguishesWrongSchemaFromMissingTable(t *testing.T) {
 	endpoint := dynamolocal.Endpoint(t)
 	credentials(t)
 	locktabletest.New(t, endpoint, "sorted", "Sort")
 	locktabletest.New(t, endpoint, "empty", "")
-	for name, want := range map[string]string{"sorted": "sort key, Sort", "empty": "there is no such item"} {
+	for name, want := range map[string]string{"sorted": "sort key Sort", "empty": "item not found"} {
 		if _, err := open(t, name).Read(t.Context(), DefaultNames(), time.Now()); !errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: got %v, want it refused: %s", name, err, want)
+			t.Errorf("%s: got %v, want ErrNotImportable with %s", name, err, want)
 		}
 	}
 	names := DefaultNames()
 	names.Key = "id"
 	if _, err := open(t, "empty").Read(t.Context(), names, time.Now()); !errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), "LockKey, not id") {
-		t.Errorf("got %v, want what the key is", err)
+		t.Errorf("got %v, want an error that names the actual key", err)
 	}
 	if _, err := open(t, "nowhere").Read(t.Context(), DefaultNames(), time.Now()); err == nil || errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), "ResourceNotFoundException") {
-		t.Errorf("got %v, want that there is no table", err)
+		t.Errorf("got %v, want a missing table", err)
 	}
 }

@@ -1,19 +1,17 @@
-// Package version says which release of coordd this is.
+// Package version reports the version of coordd.
 package version
 
 import "runtime/debug"
 
-// Release is the release that this source belongs to. A build may set it:
+// Release is the version number. A build may override it:
 //
 //	go build -ldflags "-X github.com/coordd/coordd/internal/version.Release=0.1.1"
 var Release = "0.1.0"
 
-// commitDigits is how many digits of a commit people are shown.
 const commitDigits = 12
 
-// Commit is the beginning of the commit that the binary was built from,
-// followed by "+changes" if the working tree differed from it. It is empty
-// where the build recorded none, as in a test or outside of a repository.
+// Commit returns the abbreviated commit hash of the build, followed by "+changes" if the working
+// tree was modified. It returns "" if the build has no VCS information, as in tests.
 func Commit() string {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
@@ -38,7 +36,7 @@ func commit(settings []debug.BuildSetting) string {
 	return revision + suffix
 }
 
-// String is the release and, where it is known, the commit: "0.1.0 (1f0c2a9b7d3e)".
+// String returns the release and, if known, the commit: "0.1.0 (1f0c2a9b7d3e)".
 func String() string {
 	if c := Commit(); c != "" {
 		return Release + " (" + c + ")"

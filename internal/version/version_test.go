@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestCommit(t *testing.T) {
+func TestCommitFormatsBuildInfo(t *testing.T) {
 	revision := debug.BuildSetting{Key: "vcs.revision", Value: "0123456789abcdef0123456789abcdef01234567"}
 	for _, c := range []struct {
 		name     string
@@ -25,7 +25,7 @@ func TestCommit(t *testing.T) {
 	}
 }
 
-func TestString(t *testing.T) {
+func TestStringStartsWithRelease(t *testing.T) {
 	if got := String(); got[:len(Release)] != Release {
 		t.Errorf("got %q, want it to begin with %q", got, Release)
 	}

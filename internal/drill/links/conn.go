@@ -8,45 +8,44 @@ import (
 )
 
 const (
-	// window is how many bytes wait at a cut link before their writer does: about what a
-	// kernel buffers for a peer that it hears nothing of.
-	window = 64 << 10
-	// flushTime bounds the sending of what has waited.
-	flushTime = 5 * time.Second
+	// sendBuffer is the number of bytes a cut link buffers before writes block, similar to a
+	// socket.
+	sendBuffer = 64 << 10
+	// flushTimeout limits the write of buffered data after a link is healed.
+	flushTimeout = 5 * time.Second
 )
 
-// conn is one end of a connection. It holds back what arrives, and what is to leave, while
-// its link is cut; so the other end neither gets nor gives anything. One end does where
-// both are in this process: the one that dialled.
+// conn is one end of a connection. While its link is cut, it holds back data in both directions. If
+// both ends are in this process, only the dialing end does so.
 type conn struct {
 	net.Conn
 	host *Host
-	to   string // the host that was dialled; empty: not known, or this is the end that accepted
+	to   string // the dialed host; empty if unknown or if the connection was accepted
 
-	// The network's lock guards these.
-	closed          bool   // by its owner, or by Kill
-	spared          bool   // by Spare
-	unsent          []byte // what was written while the link was cut
-	readBy, writeBy time.Time
+	// Guarded by Network.mu.
+	closed                      bool   // set by Close or Network.Kill
+	exempt                      bool   // set by Network.Exempt
+	unsent                      []byte // written while the link was cut
+	readDeadline, writeDeadline time.Time
 
-	writes sync.Mutex // held by whoever writes to the socket
+	writeMu sync.Mutex // serializes writes to the socket
 
-	reads   sync.Mutex // held by a Read; guards what follows
-	held    []byte     // what has arrived while the link was cut
-	heldErr error      // and what comes after it
+	readMu  sync.Mutex // serializes Read and guards the fields below
+	held    []byte     // received while the link was cut
+	heldErr error      // the read error that follows held
 }
 
 func (c *conn) Read(b []byte) (int, error) {
-	c.reads.Lock()
-	defer c.reads.Unlock()
+	c.readMu.Lock()
+	defer c.readMu.Unlock()
 	if len(c.held) == 0 && c.heldErr == nil {
 		k, err := c.Conn.Read(b)
-		if timeout, ok := err.(net.Error); k == 0 && ok && timeout.Timeout() || c.passes() {
+		if timeout, ok := err.(net.Error); k == 0 && ok && timeout.Timeout() || c.deliverable() {
 			return k, err
 		}
 		c.held, c.heldErr = append(c.held[:0], b[:k]...), err
 	}
-	err := c.await(&c.readBy, func() bool { return !c.blocked() })
+	err := c.await(&c.readDeadline, func() bool { return !c.blocked() })
 	if err != nil {
 		return 0, err
 	}
@@ -59,22 +58,22 @@ func (c *conn) Read(b []byte) (int, error) {
 	return k, err
 }
 
-// Write returns when b is on its way, or waits for that in the window.
+// Write returns once b is sent or, on a cut link, buffered.
 func (c *conn) Write(b []byte) (n int, err error) {
-	c.writes.Lock()
-	defer c.writes.Unlock()
+	c.writeMu.Lock()
+	defer c.writeMu.Unlock()
 	blocked := false
-	err = c.await(&c.writeBy, func() bool {
+	err = c.await(&c.writeDeadline, func() bool {
 		if blocked = c.blocked(); !blocked {
 			return true
 		}
-		k := min(len(b)-n, window-len(c.unsent))
+		k := min(len(b)-n, sendBuffer-len(c.unsent))
 		c.unsent = append(c.unsent, b[n:n+k]...)
 		n += k
 		return n == len(b)
 	})
 	if err == nil && !blocked {
-		err = c.sendUnsent()
+		err = c.flush()
 	}
 	if err != nil || blocked {
 		return n, err
@@ -83,40 +82,40 @@ func (c *conn) Write(b []byte) (n int, err error) {
 	return n + k, err
 }
 
-// sendUnsent sends what has waited. It is called with writes held.
-func (c *conn) sendUnsent() error {
+// flush sends the buffered data. It requires writeMu.
+func (c *conn) flush() error {
 	n := c.host.n
 	n.mu.Lock()
-	waited, by := c.unsent, c.writeBy
+	data, deadline := c.unsent, c.writeDeadline
 	c.unsent = nil
 	n.mu.Unlock()
-	if len(waited) == 0 {
+	if len(data) == 0 {
 		return nil
 	}
-	if err := c.Conn.SetWriteDeadline(time.Now().Add(flushTime)); err != nil {
+	if err := c.Conn.SetWriteDeadline(time.Now().Add(flushTimeout)); err != nil {
 		return err
 	}
-	if _, err := c.Conn.Write(waited); err != nil {
+	if _, err := c.Conn.Write(data); err != nil {
 		return err
 	}
-	return c.Conn.SetWriteDeadline(by)
+	return c.Conn.SetWriteDeadline(deadline)
 }
 
-// mended sends what has waited at the link, and then closes the socket if that was to be.
-func (c *conn) mended() {
-	c.writes.Lock()
-	defer c.writes.Unlock()
-	_ = c.sendUnsent() // whoever reads or writes next hears of it
+// resume flushes the buffer of a healed link and completes a deferred Close.
+func (c *conn) resume() {
+	c.writeMu.Lock()
+	defer c.writeMu.Unlock()
+	_ = c.flush() // the next read or write reports the error
 	c.host.n.mu.Lock()
 	defer c.host.n.mu.Unlock()
 	if c.closed {
-		_ = c.drop()
+		_ = c.closeSocket()
 	}
 }
 
-// await waits until ready, which is called with the network's lock held.
-func (c *conn) await(by *time.Time, ready func() bool) error {
-	return c.host.n.await(context.Background(), func() time.Time { return *by }, func() (bool, error) {
+// await blocks until ready returns true. It calls ready with Network.mu held.
+func (c *conn) await(deadline *time.Time, ready func() bool) error {
+	return c.host.n.await(context.Background(), func() time.Time { return *deadline }, func() (bool, error) {
 		if c.closed {
 			return false, net.ErrClosed
 		}
@@ -124,14 +123,13 @@ func (c *conn) await(by *time.Time, ready func() bool) error {
 	})
 }
 
-func (c *conn) passes() bool {
+func (c *conn) deliverable() bool {
 	c.host.n.mu.Lock()
 	defer c.host.n.mu.Unlock()
 	return c.closed || !c.blocked()
 }
 
-// Close closes the connection. Over a cut link the other end hears of it when the link
-// is mended.
+// Close closes the connection. On a cut link, the peer notices only after the link is healed.
 func (c *conn) Close() error {
 	n := c.host.n
 	n.mu.Lock()
@@ -139,27 +137,27 @@ func (c *conn) Close() error {
 	if c.closed {
 		return net.ErrClosed
 	}
-	defer n.tell()
-	return c.end()
+	defer n.notify()
+	return c.closeLocked()
 }
 
 func (c *conn) SetDeadline(t time.Time) error {
-	c.limit(t, &c.readBy, &c.writeBy)
+	c.storeDeadline(t, &c.readDeadline, &c.writeDeadline)
 	return c.Conn.SetDeadline(t)
 }
 
 func (c *conn) SetReadDeadline(t time.Time) error {
-	c.limit(t, &c.readBy)
+	c.storeDeadline(t, &c.readDeadline)
 	return c.Conn.SetReadDeadline(t)
 }
 
 func (c *conn) SetWriteDeadline(t time.Time) error {
-	c.limit(t, &c.writeBy)
+	c.storeDeadline(t, &c.writeDeadline)
 	return c.Conn.SetWriteDeadline(t)
 }
 
-// limit notes a deadline, also for those that wait already.
-func (c *conn) limit(t time.Time, deadlines ...*time.Time) {
+// storeDeadline records a deadline and wakes blocked calls so that they observe it.
+func (c *conn) storeDeadline(t time.Time, deadlines ...*time.Time) {
 	n := c.host.n
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -167,36 +165,35 @@ func (c *conn) limit(t time.Time, deadlines ...*time.Time) {
 		*d = t
 	}
 	if c.blocked() {
-		n.tell()
+		n.notify()
 	}
 }
 
-// The methods below are called with the network's lock held.
+// The methods below require Network.mu.
 
 func (c *conn) blocked() bool {
-	return !c.spared && (c.to != "" || c.host.n.alone) && c.host.n.blocked(c.host.name, c.to)
+	return !c.exempt && (c.to != "" || c.host.n.singleHost) && c.host.n.blocked(c.host.name, c.to)
 }
 
-// end closes the connection, or leaves that to the mending of its link.
-func (c *conn) end() error {
+// closeLocked closes the socket, or defers that until the link is healed.
+func (c *conn) closeLocked() error {
 	c.closed = true
 	if c.blocked() {
-		return c.Conn.SetDeadline(time.Unix(1, 0)) // whoever reads or writes is done
+		return c.Conn.SetDeadline(time.Unix(1, 0)) // unblocks readers and writers
 	}
-	return c.drop()
+	return c.closeSocket()
 }
 
-// reset ends the connection as the end of a process that is killed does.
+// reset aborts the connection with a TCP reset, as if its process was killed.
 func (c *conn) reset() {
 	if tcp, ok := c.Conn.(*net.TCPConn); ok {
 		_ = tcp.SetLinger(0)
 	}
 	c.unsent = nil
-	_ = c.end()
+	_ = c.closeLocked()
 }
 
-// drop closes the socket.
-func (c *conn) drop() error {
+func (c *conn) closeSocket() error {
 	delete(c.host.n.conns, c)
 	return c.Conn.Close()
 }

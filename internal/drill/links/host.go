@@ -8,21 +8,19 @@ import (
 	"time"
 )
 
-// errKilled is what a dead host's calls fail with.
 var errKilled = errors.New("this host was killed")
 
-// Host is the network as one host sees it, until it is killed. It is a
-// transport.Network.
+// Host is one host's view of the network. It implements transport.Network until it is killed.
 type Host struct {
 	n    *Network
 	name string
 
-	// The network's lock guards these.
+	// Guarded by Network.mu.
 	listeners map[*listener]struct{}
 	dead      bool
 }
 
-// Listen accepts connections at an address of this machine.
+// Listen listens on a local TCP address.
 func (h *Host) Listen(ctx context.Context, address string) (net.Listener, error) {
 	inner, err := new(net.ListenConfig).Listen(ctx, "tcp", address)
 	if err != nil {
@@ -36,11 +34,11 @@ func (h *Host) Listen(ctx context.Context, address string) (net.Listener, error)
 	}
 	l := &listener{Listener: inner, host: h}
 	h.listeners[l] = struct{}{}
-	h.n.homes[inner.Addr().String()] = h.name
+	h.n.hostByAddr[inner.Addr().String()] = h.name
 	return l, nil
 }
 
-// Dial connects to an address. Over a cut link it waits until ctx ends.
+// Dial connects to an address. On a cut link it blocks until the link is healed or ctx ends.
 func (h *Host) Dial(ctx context.Context, address string) (net.Conn, error) {
 	n, to := h.n, ""
 	never := func() time.Time { return time.Time{} }
@@ -48,7 +46,7 @@ func (h *Host) Dial(ctx context.Context, address string) (net.Conn, error) {
 		if h.dead {
 			return false, errKilled
 		}
-		to = n.home(address)
+		to = n.hostAt(address)
 		return !n.blocked(h.name, to), nil
 	})
 	if err != nil {
@@ -58,12 +56,12 @@ func (h *Host) Dial(ctx context.Context, address string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return h.own(inner, to)
+	return h.track(inner, to)
 }
 
-// own makes a connection one of the host's, or resets it if the host is dead. to is
-// the host that was dialled; empty for a connection that was accepted.
-func (h *Host) own(inner net.Conn, to string) (*conn, error) {
+// track registers a connection, or resets it if the host is dead. to is the dialed host, or empty
+// for an accepted connection.
+func (h *Host) track(inner net.Conn, to string) (*conn, error) {
 	n := h.n
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -76,7 +74,7 @@ func (h *Host) own(inner net.Conn, to string) (*conn, error) {
 	return c, nil
 }
 
-// listener notes what it accepts, so that Kill can reset it.
+// listener tracks accepted connections so that Kill can reset them.
 type listener struct {
 	net.Listener
 	host *Host
@@ -87,7 +85,7 @@ func (l *listener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return l.host.own(inner, "")
+	return l.host.track(inner, "")
 }
 
 func (l *listener) Close() error {
@@ -97,8 +95,8 @@ func (l *listener) Close() error {
 	return l.Listener.Close()
 }
 
-// rest waits for a change, until ctx or at (zero: never), whichever is first.
-func rest(ctx context.Context, at time.Time, changed <-chan struct{}) error {
+// waitForChange blocks until changed is closed, ctx ends or the deadline at (if not zero) passes.
+func waitForChange(ctx context.Context, at time.Time, changed <-chan struct{}) error {
 	var alarm <-chan time.Time
 	if !at.IsZero() {
 		timer := time.NewTimer(time.Until(at))

@@ -15,16 +15,13 @@ import (
 
 var _ transport.Network = (*Host)(nil)
 
-// shortly is long for a loopback, and short for a test: that nothing happens within it
-// shows that something is held back.
-const shortly = 100 * time.Millisecond
+// quietPeriod is how long a test waits to conclude that no data arrives on loopback.
+const quietPeriod = 100 * time.Millisecond
 
-// soon bounds what is to happen.
-const soon = 5 * time.Second
+const testTimeout = 5 * time.Second
 
-// joined connects two hosts, and returns the ends: that which dialled, and that which
-// accepted.
-func joined(t *testing.T, n *Network, from, to string) (net.Conn, net.Conn) {
+// connect returns the dialing and the accepting end of a connection between two hosts.
+func connect(t *testing.T, n *Network, from, to string) (net.Conn, net.Conn) {
 	t.Helper()
 	l, err := n.Host(to).Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
@@ -51,7 +48,7 @@ func network(t *testing.T) *Network {
 
 func write(t *testing.T, c net.Conn, s string) {
 	t.Helper()
-	if err := c.SetWriteDeadline(time.Now().Add(soon)); err != nil {
+	if err := c.SetWriteDeadline(time.Now().Add(testTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := c.Write([]byte(s)); err != nil {
@@ -59,10 +56,9 @@ func write(t *testing.T, c net.Conn, s string) {
 	}
 }
 
-// reads reads len(want) bytes within soon.
-func reads(t *testing.T, c net.Conn, want string) {
+func expectRead(t *testing.T, c net.Conn, want string) {
 	t.Helper()
-	if err := c.SetReadDeadline(time.Now().Add(soon)); err != nil {
+	if err := c.SetReadDeadline(time.Now().Add(testTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	b := make([]byte, len(want))
@@ -71,10 +67,9 @@ func reads(t *testing.T, c net.Conn, want string) {
 	}
 }
 
-// deaf wants that a read gets nothing for a while.
-func deaf(t *testing.T, c net.Conn) {
+func expectNoData(t *testing.T, c net.Conn) {
 	t.Helper()
-	if err := c.SetReadDeadline(time.Now().Add(shortly)); err != nil {
+	if err := c.SetReadDeadline(time.Now().Add(quietPeriod)); err != nil {
 		t.Fatal(err)
 	}
 	if k, err := c.Read(make([]byte, 8)); k != 0 || !errors.Is(err, os.ErrDeadlineExceeded) {
@@ -82,60 +77,57 @@ func deaf(t *testing.T, c net.Conn) {
 	}
 }
 
-func TestOpenLink(t *testing.T) {
-	a, b := joined(t, network(t), "a", "b")
+func TestOpenLinkCarriesData(t *testing.T) {
+	a, b := connect(t, network(t), "a", "b")
 	write(t, a, "there")
-	reads(t, b, "there")
+	expectRead(t, b, "there")
 	write(t, b, "back")
-	reads(t, a, "back")
+	expectRead(t, a, "back")
 }
 
-// Over a cut link nothing arrives in either direction, and nothing is lost.
 func TestCutHoldsBothWays(t *testing.T) {
 	n := network(t)
-	a, b := joined(t, n, "a", "b")
+	a, b := connect(t, n, "a", "b")
 	n.Cut([]string{"x", "b"}, []string{"a"})
 	write(t, b, "back")
-	deaf(t, a)
+	expectNoData(t, a)
 	write(t, a, "the")
 	write(t, a, "re")
-	deaf(t, b)
+	expectNoData(t, b)
 	n.Heal()
-	reads(t, a, "back")
+	expectRead(t, a, "back")
 	write(t, a, ", again")
-	reads(t, b, "there, again")
+	expectRead(t, b, "there, again")
 }
 
-// What was written over a cut link arrives once it is mended, also if nobody writes more,
-// and before the end of the connection.
-func TestUnsentIsSent(t *testing.T) {
+// Buffered data arrives before EOF, without a further write to trigger the flush.
+func TestHealFlushesBufferedData(t *testing.T) {
 	n := network(t)
-	a, b := joined(t, n, "a", "b")
+	a, b := connect(t, n, "a", "b")
 	n.Cut([]string{"a"}, []string{"b"})
-	write(t, a, "last words")
+	write(t, a, "buffered")
 	if err := a.Close(); err != nil {
 		t.Fatal(err)
 	}
-	deaf(t, b)
+	expectNoData(t, b)
 	n.Heal()
-	reads(t, b, "last words")
+	expectRead(t, b, "buffered")
 	if k, err := b.Read(make([]byte, 1)); k != 0 || err != io.EOF {
-		t.Errorf("got %d bytes and %v, want the end", k, err)
+		t.Errorf("got %d bytes and %v, want EOF", k, err)
 	}
 }
 
-// A writer waits once there is no room for more, and goes on when the link is mended.
-func TestWindow(t *testing.T) {
+func TestWriteBlocksWhenBufferIsFull(t *testing.T) {
 	n := network(t)
-	a, b := joined(t, n, "a", "b")
+	a, b := connect(t, n, "a", "b")
 	n.Cut([]string{"a"}, []string{"b"})
-	text := strings.Repeat("0123456789abcdef", window/16+1)
-	if err := a.SetWriteDeadline(time.Now().Add(shortly)); err != nil {
+	text := strings.Repeat("0123456789abcdef", sendBuffer/16+1)
+	if err := a.SetWriteDeadline(time.Now().Add(quietPeriod)); err != nil {
 		t.Fatal(err)
 	}
 	k, err := a.Write([]byte(text))
-	if k != window || !errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Fatalf("got %d bytes and %v, want %d and a writer that waits", k, err, window)
+	if k != sendBuffer || !errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Fatalf("got %d bytes and %v, want %d and a timeout", k, err, sendBuffer)
 	}
 	if err := a.SetWriteDeadline(time.Time{}); err != nil {
 		t.Fatal(err)
@@ -146,16 +138,15 @@ func TestWindow(t *testing.T) {
 		written <- err
 	}()
 	n.Heal()
-	reads(t, b, text)
+	expectRead(t, b, text)
 	if err := <-written; err != nil {
 		t.Fatal(err)
 	}
 }
 
-// A read that waits when its link is cut gets what was sent afterwards once it is mended.
-func TestCutHoldsReadUnderWay(t *testing.T) {
+func TestCutBlocksPendingRead(t *testing.T) {
 	n := network(t)
-	a, b := joined(t, n, "a", "b")
+	a, b := connect(t, n, "a", "b")
 	got := make(chan string, 1)
 	go func() {
 		buf := make([]byte, 8)
@@ -167,44 +158,43 @@ func TestCutHoldsReadUnderWay(t *testing.T) {
 	select {
 	case s := <-got:
 		t.Fatalf("got %q over a cut link", s)
-	case <-time.After(shortly):
+	case <-time.After(quietPeriod):
 	}
 	n.Heal()
 	if s := <-got; s != "late" {
-		t.Fatalf("got %q, want what had waited", s)
+		t.Fatalf("got %q, want the buffered data", s)
 	}
 }
 
-func TestOtherLinksStay(t *testing.T) {
+func TestCutLeavesOtherLinksOpen(t *testing.T) {
 	n := network(t)
-	a, b := joined(t, n, "a", "b")
+	a, b := connect(t, n, "a", "b")
 	n.Cut([]string{"a"}, []string{"c"})
 	write(t, a, "x")
-	reads(t, b, "x")
+	expectRead(t, b, "x")
 }
 
-func TestSilence(t *testing.T) {
+func TestIsolateBlocksUntilReconnect(t *testing.T) {
 	n := network(t)
-	a, b := joined(t, n, "a", "b")
+	a, b := connect(t, n, "a", "b")
 	n.Isolate("b")
 	write(t, b, "back")
-	deaf(t, a)
+	expectNoData(t, a)
 	n.Reconnect("b")
-	reads(t, a, "back")
+	expectRead(t, a, "back")
 }
 
-// To dial over a cut link is to wait; it goes on when the link is mended.
-func TestDialOverCutLink(t *testing.T) {
+func TestDialBlocksUntilHeal(t *testing.T) {
 	n := network(t)
 	l, err := n.Host("b").Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	n.Cut([]string{"a"}, []string{"b"})
-	ctx, cancel := context.WithTimeout(t.Context(), shortly)
+	ctx, cancel := context.WithTimeout(t.Context(), quietPeriod)
 	defer cancel()
 	if c, err := n.Host("a").Dial(ctx, l.Addr().String()); err == nil || !errors.Is(err, context.DeadlineExceeded) {
-		t.Fatalf("got %v, %v, want the end of the context", c, err)
+		t.Fatalf("got %v, %v, want context.DeadlineExceeded", c, err)
 	}
 	dialled := make(chan error, 1)
 	go func() {
@@ -220,31 +210,29 @@ func TestDialOverCutLink(t *testing.T) {
 	}
 }
 
-// The end of a connection over a cut link is heard of when that is mended.
-func TestCloseOverCutLink(t *testing.T) {
+func TestPeerSeesCloseOnlyAfterHeal(t *testing.T) {
 	n := network(t)
-	a, b := joined(t, n, "a", "b")
+	a, b := connect(t, n, "a", "b")
 	n.Cut([]string{"a"}, []string{"b"})
 	if err := a.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := a.Write([]byte("x")); !errors.Is(err, net.ErrClosed) {
-		t.Errorf("got %v, want the end of its own connection", err)
+		t.Errorf("got %v, want net.ErrClosed", err)
 	}
-	deaf(t, b)
+	expectNoData(t, b)
 	n.Heal()
-	if err := b.SetReadDeadline(time.Now().Add(soon)); err != nil {
+	if err := b.SetReadDeadline(time.Now().Add(testTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	if k, err := b.Read(make([]byte, 1)); k != 0 || err != io.EOF {
-		t.Errorf("got %d bytes and %v, want the end", k, err)
+		t.Errorf("got %d bytes and %v, want EOF", k, err)
 	}
 }
 
-// Close ends a read that waits at a cut link.
-func TestCloseEndsRead(t *testing.T) {
+func TestCloseUnblocksRead(t *testing.T) {
 	n := network(t)
-	a, b := joined(t, n, "a", "b")
+	a, b := connect(t, n, "a", "b")
 	n.Cut([]string{"a"}, []string{"b"})
 	write(t, b, "held back")
 	ended := make(chan error, 1)
@@ -258,47 +246,46 @@ func TestCloseEndsRead(t *testing.T) {
 	select {
 	case err := <-ended:
 		if err == nil {
-			t.Error("a closed connection has read what a cut link held back")
+			t.Error("Read returned held-back data after Close")
 		}
-	case <-time.After(soon):
-		t.Fatal("the read goes on")
+	case <-time.After(testTimeout):
+		t.Fatal("Read is still blocked")
 	}
 }
 
-func TestKill(t *testing.T) {
+func TestKillResetsConnectionsAndFreesAddress(t *testing.T) {
 	n := network(t)
-	a, b := joined(t, n, "a", "b")
+	a, b := connect(t, n, "a", "b")
 	host := n.Host("b")
 	address := b.LocalAddr().String()
 	n.Kill("b")
-	if err := a.SetReadDeadline(time.Now().Add(soon)); err != nil {
+	if err := a.SetReadDeadline(time.Now().Add(testTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := a.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("got %v, want a reset", err)
 	}
 	if _, err := b.Write([]byte("x")); err == nil {
-		t.Error("the dead host's connection goes on")
+		t.Error("Write succeeded on a killed host")
 	}
 	if _, err := host.Dial(t.Context(), address); !errors.Is(err, errKilled) {
-		t.Errorf("got %v, want that a dead host cannot dial", err)
+		t.Errorf("Dial: got %v, want errKilled", err)
 	}
 	if _, err := host.Listen(t.Context(), "127.0.0.1:0"); !errors.Is(err, errKilled) {
-		t.Errorf("got %v, want that a dead host cannot listen", err)
+		t.Errorf("Listen: got %v, want errKilled", err)
 	}
 	if _, err := n.Host("a").Dial(t.Context(), address); err == nil || !strings.Contains(err.Error(), "refused") {
-		t.Errorf("got %v, want that nobody listens", err)
+		t.Errorf("got %v, want a refused connection", err)
 	}
 	l, err := n.Host("b").Listen(t.Context(), address)
 	if err != nil {
-		t.Fatalf("the next life cannot listen at the same address: %v", err)
+		t.Fatalf("restarted host cannot listen on the same address: %v", err)
 	}
 	_ = l.Close()
 }
 
-// alone is a server in a network of its own: what dials it is in another process, as far as
-// that is concerned.
-func alone(t *testing.T) (*Network, net.Listener) {
+// singleHost returns a single-host network and a listener on that host.
+func singleHost(t *testing.T) (*Network, net.Listener) {
 	t.Helper()
 	n := NewSingleHost()
 	t.Cleanup(n.Close)
@@ -309,10 +296,8 @@ func alone(t *testing.T) (*Network, net.Listener) {
 	return n, l
 }
 
-// Silence of a host whose peers are elsewhere holds back what it accepts too, but for the
-// one who can mend it.
-func TestAloneIsSilent(t *testing.T) {
-	n, l := alone(t)
+func TestSingleHostIsolationSkipsExemptConnections(t *testing.T) {
+	n, l := singleHost(t)
 	call := func() (net.Conn, net.Conn) {
 		outside, err := net.Dial("tcp", l.Addr().String())
 		if err != nil {
@@ -326,23 +311,22 @@ func TestAloneIsSilent(t *testing.T) {
 		return outside, inside
 	}
 	hung, in := call()
-	spared, its := call()
-	if !n.Exempt("a", spared.LocalAddr().String()) || n.Exempt("a", "192.0.2.1:1") {
-		t.Fatal("a connection that is there is not known, or one that is not there is")
+	exempt, exemptIn := call()
+	if !n.Exempt("a", exempt.LocalAddr().String()) || n.Exempt("a", "192.0.2.1:1") {
+		t.Fatal("Exempt must return true only for an existing connection")
 	}
 	n.Replace([]string{"a"}, nil, nil)
 	write(t, in, "late")
-	deaf(t, hung)
-	write(t, its, "there")
-	reads(t, spared, "there")
+	expectNoData(t, hung)
+	write(t, exemptIn, "there")
+	expectRead(t, exempt, "there")
 	n.Replace(nil, nil, nil)
-	reads(t, hung, "late")
+	expectRead(t, hung, "late")
 }
 
-// A link to a host elsewhere is cut by its address, also where it is in use, and what
-// replaces a cut by the same lets nothing through.
-func TestAloneCutsByAddress(t *testing.T) {
-	n, _ := alone(t)
+// The cut applies to open connections, and replacing it with the same cut leaks no data.
+func TestSingleHostCutsByAddress(t *testing.T) {
+	n, _ := singleHost(t)
 	elsewhere := network(t)
 	l, err := elsewhere.Host("b").Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
@@ -360,12 +344,12 @@ func TestAloneCutsByAddress(t *testing.T) {
 	n.Replace(nil, []string{"a"}, cut)
 	write(t, out, "late")
 	n.Replace(nil, []string{"a"}, cut)
-	deaf(t, in)
-	ctx, cancel := context.WithTimeout(t.Context(), shortly)
+	expectNoData(t, in)
+	ctx, cancel := context.WithTimeout(t.Context(), quietPeriod)
 	defer cancel()
 	if _, err := n.Host("a").Dial(ctx, cut[0]); !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("got %v, want that nothing is heard until the context ends", err)
+		t.Errorf("got %v, want context.DeadlineExceeded", err)
 	}
 	n.Replace(nil, nil, nil)
-	reads(t, in, "late")
+	expectRead(t, in, "late")
 }

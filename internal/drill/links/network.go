@@ -1,6 +1,5 @@
-// Package links is TCP between named hosts whose links can be cut, for drills. A host
-// stands for a machine. Either all of them are in this process, or one is, and the others
-// are known by their addresses: then each process cuts its own end of a link.
+// Package links provides TCP connections between named hosts, with links that a drill can cut.
+// Either all hosts are in one process, or each process has one host and cuts its own end of a link.
 package links
 
 import (
@@ -9,73 +8,69 @@ import (
 	"time"
 )
 
-// Network is what connects the hosts. It is safe for concurrent use.
+// Network connects the hosts. It is safe for concurrent use.
 //
-// A cut link is like a cable that is pulled: what is written waits, until there is no room
-// for more and the writer waits too, nothing that was sent arrives, and whoever dials over
-// it hears nothing until its context ends. The ends of connections are not told either.
+// A cut link behaves like an unplugged cable. Writes are buffered and then block, no data arrives,
+// dials hang, and neither end sees an error.
 type Network struct {
-	alone bool // what its hosts accept comes from other processes
+	singleHost bool // accepted connections come from other processes
 
-	mu      sync.Mutex // guards what follows, and all that hosts and connections hold
-	hosts   map[string]*Host
-	homes   map[string]string // the host that listens at an address, or did
-	cuts    map[pair]bool
-	silent  map[string]bool // hosts that are cut off from everybody
-	conns   map[*conn]struct{}
-	changed chan struct{} // closed, and replaced, whenever somebody who waits may go on
+	mu         sync.Mutex // guards the fields below and the state of all hosts and connections
+	hosts      map[string]*Host
+	hostByAddr map[string]string // the host that last listened on each address
+	cuts       map[pair]bool
+	isolated   map[string]bool // hosts that are cut off from all others
+	conns      map[*conn]struct{}
+	changed    chan struct{} // closed and replaced to wake blocked calls
 
-	sending sync.WaitGroup // of what has waited at links that were cut
+	sending sync.WaitGroup // flushes of healed links
 }
 
-// pair is two hosts in the order of their names: a link has no direction.
+// pair identifies an undirected link by its host names in sorted order.
 type pair struct{ a, b string }
 
 func between(a, b string) pair { return pair{min(a, b), max(a, b)} }
 
-// New returns a network without hosts, and with no link cut.
+// New returns an empty network.
 func New() *Network {
 	return &Network{
-		hosts: map[string]*Host{}, homes: map[string]string{}, cuts: map[pair]bool{}, silent: map[string]bool{},
+		hosts: map[string]*Host{}, hostByAddr: map[string]string{}, cuts: map[pair]bool{}, isolated: map[string]bool{},
 		conns: map[*conn]struct{}{}, changed: make(chan struct{}),
 	}
 }
 
-// NewSingleHost returns a network for a process with one host. The others are called by the
-// addresses at which they are dialled. A cut link holds back what the host has dialled,
-// since nobody can tell whose an accepted connection is: the other end cuts its own.
-// Silence holds back the accepted ones too, but for those that are spared.
+// NewSingleHost returns a network for a process with one host. Remote hosts are named by their
+// addresses. Cut affects only dialed connections, because the origin of an accepted connection is
+// unknown. Isolate also affects accepted connections, unless they are exempt.
 func NewSingleHost() *Network {
 	n := New()
-	n.alone = true
+	n.singleHost = true
 	return n
 }
 
-// Register says that a host of another process listens at an address. The same address again
-// replaces the host.
+// Register records that a host in another process listens on address, replacing any earlier one.
 func (n *Network) Register(host, address string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.homes[address] = host
+	n.hostByAddr[address] = host
 }
 
-// Exempt leaves the connection from a remote address that a host has accepted alone from
-// now on, whatever is cut: so whoever cuts links can mend them. It reports whether there
-// is one.
+// Exempt excludes the connection that host accepted from the remote address from all faults, so
+// that a drill can still heal them. It reports whether the connection exists.
 func (n *Network) Exempt(host, remote string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for c := range n.conns {
 		if c.host.name == host && c.to == "" && c.RemoteAddr().String() == remote {
-			c.spared = true
-			n.mended()
+			c.exempt = true
+			n.resume()
 			return true
 		}
 	}
 	return false
 }
 
-// Host returns the host of that name, and makes it first if there is none.
+// Host returns the named host, creating it if necessary.
 func (n *Network) Host(name string) *Host {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -85,54 +80,52 @@ func (n *Network) Host(name string) *Host {
 	return n.hosts[name]
 }
 
-// Cut cuts every link between a host of one group and one of the other.
+// Cut cuts every link between the two groups of hosts.
 func (n *Network) Cut(one, other []string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.cut(one, other)
 }
 
-// Isolate cuts hosts off from every other, until Heal: so it is for a machine that
-// hangs, or a process that is stopped.
+// Isolate cuts hosts off from all others, as if they hung, until Reconnect or Heal.
 func (n *Network) Isolate(hosts ...string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.silence(hosts)
+	n.isolate(hosts)
 }
 
-// Reconnect undoes Silence for some hosts. What waited goes on.
+// Reconnect undoes Isolate for the given hosts and delivers their buffered data.
 func (n *Network) Reconnect(hosts ...string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, h := range hosts {
-		delete(n.silent, h)
+		delete(n.isolated, h)
 	}
-	n.mended()
+	n.resume()
 }
 
-// Heal undoes every Cut and Silence. What waited goes on.
+// Heal undoes every Cut and Isolate and delivers the buffered data.
 func (n *Network) Heal() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	clear(n.cuts)
-	clear(n.silent)
-	n.mended()
+	clear(n.isolated)
+	n.resume()
 }
 
-// Replace undoes every Cut and Silence, but for what it cuts and silences itself: what
-// was cut before and still is lets nothing through meanwhile.
-func (n *Network) Replace(silent, one, other []string) {
+// Replace is an atomic Heal, Isolate and Cut. No data crosses a link that stays cut.
+func (n *Network) Replace(isolated, one, other []string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	clear(n.cuts)
-	clear(n.silent)
-	n.silence(silent)
+	clear(n.isolated)
+	n.isolate(isolated)
 	n.cut(one, other)
-	n.mended()
+	n.resume()
 }
 
-// Kill ends a host as a killed process ends: nobody listens there any more, and its
-// connections are reset. The *Host is dead for good; Host returns the next life.
+// Kill closes a host's listeners and resets its connections, as if its process was killed. The old
+// *Host stays dead, and the next call to Host creates a new one.
 func (n *Network) Kill(name string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -150,10 +143,10 @@ func (n *Network) Kill(name string) {
 			c.reset()
 		}
 	}
-	n.tell()
+	n.notify()
 }
 
-// Close ends everything that is left of all hosts.
+// Close kills all hosts and waits for pending flushes.
 func (n *Network) Close() {
 	n.mu.Lock()
 	names := make([]string, 0, len(n.hosts))
@@ -168,7 +161,7 @@ func (n *Network) Close() {
 	n.sending.Wait()
 }
 
-// The methods below are called with mu held.
+// The methods below, except await, require mu.
 
 func (n *Network) cut(one, other []string) {
 	for _, a := range one {
@@ -178,43 +171,43 @@ func (n *Network) cut(one, other []string) {
 	}
 }
 
-func (n *Network) silence(hosts []string) {
+func (n *Network) isolate(hosts []string) {
 	for _, h := range hosts {
-		n.silent[h] = true
+		n.isolated[h] = true
 	}
 }
 
-// home is the host that is dialled at an address; empty: it is not known.
-func (n *Network) home(address string) string {
-	if host := n.homes[address]; host != "" || !n.alone {
+// hostAt returns the name of the host at address, or "" if it is unknown.
+func (n *Network) hostAt(address string) string {
+	if host := n.hostByAddr[address]; host != "" || !n.singleHost {
 		return host
 	}
 	return address
 }
 
-// blocked reports whether nothing passes between two hosts. A host always reaches itself.
+// blocked reports whether the link between two hosts is down. An isolated host still reaches
+// itself.
 func (n *Network) blocked(a, b string) bool {
-	return n.cuts[between(a, b)] || a != b && (n.silent[a] || n.silent[b])
+	return n.cuts[between(a, b)] || a != b && (n.isolated[a] || n.isolated[b])
 }
 
-// mended lets go what was written while its link was cut, and ends the connections that
-// were closed meanwhile: only now does the other end hear of that.
-func (n *Network) mended() {
+// resume flushes buffered data and completes deferred closes on all links that are up.
+func (n *Network) resume() {
 	for c := range n.conns {
 		if !c.blocked() && (c.closed || len(c.unsent) > 0) {
-			n.sending.Go(c.mended)
+			n.sending.Go(c.resume)
 		}
 	}
-	n.tell()
+	n.notify()
 }
 
-func (n *Network) tell() {
+func (n *Network) notify() {
 	close(n.changed)
 	n.changed = make(chan struct{})
 }
 
-// await waits until ready returns true or an error, deadline (zero: never) or ctx
-// ends. ready is called with mu held; so is deadline, since it may move meanwhile.
+// await blocks until ready returns true or an error, the deadline (if not zero) passes, or ctx
+// ends. It calls ready and deadline with mu held on every wakeup, because the deadline can change.
 func (n *Network) await(ctx context.Context, deadline func() time.Time, ready func() (bool, error)) error {
 	for {
 		n.mu.Lock()
@@ -224,7 +217,7 @@ func (n *Network) await(ctx context.Context, deadline func() time.Time, ready fu
 		if done || err != nil {
 			return err
 		}
-		if err := rest(ctx, at, changed); err != nil {
+		if err := waitForChange(ctx, at, changed); err != nil {
 			return err
 		}
 	}

@@ -9,65 +9,61 @@ import (
 	"github.com/coordd/coordd/internal/drill"
 )
 
-// The shape of a chart, in the units of its picture: at a width of 1000 one unit is a
-// pixel.
+// Chart dimensions in SVG user units.
 const (
 	width     = 1000
-	left      = 96 // of the plot: lanes have their names there
+	left      = 96 // margin for the lane names
 	right     = 8
-	top       = 44 // the phases and the scale
+	top       = 44 // margin for the phase names and the time axis
 	rowHeight = 22
 	barHeight = 16
 	blockGap  = 10  // between groups of lanes
-	letter    = 6.1 // about how wide one is
+	charWidth = 6.1 // approximate width of a character
 )
 
-// chart is a timeline that is ready to be drawn.
+// chart is a timeline laid out for the template.
 type chart struct {
-	ID            string // of the chart, unlike all others of the page
+	ID            string // unique within the page
 	Title, About  string
 	Width, Height int
-	Plot          box // the part with the bars
+	Plot          box // the area that contains the bars
 	Ticks         []tick
 	Phases        []tick
-	Shades        []bar // faults, behind all lanes
+	Shades        []bar // faults, drawn behind all lanes
 	Lanes         []lane
-	Names         []legend // of the leases
+	Names         []legend // lease names
 }
 
 type box struct{ X, Y, W, H float64 }
 
-// Right is the plot's right edge, Bottom its lower one.
 func (b box) Right() float64  { return b.X + b.W }
 func (b box) Bottom() float64 { return b.Y + b.H }
 
-// tick is a line across all lanes.
+// tick is a vertical line across all lanes.
 type tick struct {
 	X    float64
 	Text string
 }
 
-// lane is one row.
 type lane struct {
 	Name  string
-	Y     float64 // of the text's base line
+	Y     float64 // text baseline
 	Bars  []bar
 	Marks []mark
 }
 
-// bar lasted from X on.
 type bar struct {
 	X, Y, W, H float64
 	Class      string
-	Title      string // is told when it is pointed at
-	Text       string // what fits into it
+	Title      string // tooltip
+	Text       string // label, truncated to fit
 }
 
-// TextX and TextY are where its text begins.
+// TextX and TextY return the position of the label.
 func (b bar) TextX() float64 { return b.X + 4 }
 func (b bar) TextY() float64 { return b.Y + b.H - 4.5 }
 
-// mark is a cross.
+// mark is a cross that shows a rejected write.
 type mark struct {
 	X, Y  float64
 	Title string
@@ -75,22 +71,22 @@ type mark struct {
 
 type legend struct{ Class, Name string }
 
-// builder draws one result.
+// builder lays out the chart for one result.
 type builder struct {
 	chart
 	r     drill.Result
-	y     float64           // of the next lane
-	names map[string]string // the class of each lease
+	y     float64           // top of the next lane
+	names map[string]string // CSS class by lease name
 }
 
-// newChart draws the timeline of the round-th round of the drill-th drill.
+// newChart lays out the timeline of one round. drillNo and round make its ID unique.
 func newChart(drillNo, round int, title string, r drill.Result) chart {
 	b := &builder{r: r, y: top, names: map[string]string{}}
 	b.ID, b.Title, b.Width = fmt.Sprintf("d%dr%d", drillNo, round), title, width
-	b.About = about(r)
+	b.About = describe(r)
 	b.addLane("faults", "", r.Timeline.Faults)
 	b.addLane("authority", "", r.Timeline.Authority)
-	b.addLane("fresh grants", "", granting(r))
+	b.addLane("new grants", "", grantSpans(r))
 	b.y += blockGap
 	for _, n := range r.Timeline.Nodes {
 		b.addLane(n.Name, n.Site, n.Spans)
@@ -109,19 +105,19 @@ func newChart(drillNo, round int, title string, r drill.Result) chart {
 	return b.chart
 }
 
-// about says in words what a picture shows.
-func about(r drill.Result) string {
+// describe returns the chart's description for screen readers.
+func describe(r drill.Result) string {
 	var parts []string
 	for _, e := range r.Events {
 		if e.Kind == drill.FaultEvent || e.Kind == drill.AuthorityEvent || e.Kind == drill.GrantsEvent {
 			parts = append(parts, fmt.Sprintf("after %s: %s", seconds(e.AtMS), e.Text))
 		}
 	}
-	return "Lanes of faults, authority, fresh grants, nodes and clients over time. " + strings.Join(parts, "; ") + "."
+	return "Timeline of faults, authority, new grants, nodes and clients. " + strings.Join(parts, "; ") + "."
 }
 
-// granting is when something was granted anew, and when nothing was.
-func granting(r drill.Result) (spans []drill.Span) {
+// grantSpans returns the alternating periods with and without new grants.
+func grantSpans(r drill.Result) (spans []drill.Span) {
 	last := int64(0)
 	if len(r.Phases) > 0 {
 		last = r.Phases[0].FromMS
@@ -136,10 +132,10 @@ func granting(r drill.Result) (spans []drill.Span) {
 	return append(spans, drill.Span{FromMS: last, ToMS: r.TookMS, Kind: granted, Text: "granted"})
 }
 
-// granted is the kind of the time in which there were fresh grants.
+// granted is the span kind for a period with new grants.
 const granted drill.SpanKind = "granted"
 
-// x is where a time is.
+// x returns the horizontal position of a time.
 func (b *builder) x(ms int64) float64 {
 	return left + (width-left-right)*float64(ms)/float64(max(b.r.TookMS, 1))
 }
@@ -149,22 +145,21 @@ func (b *builder) extent(s drill.Span) (x, w float64) {
 	return x, max(b.x(s.ToMS)-x, 1)
 }
 
-// addLane adds a lane of spans, which say for themselves what they are.
 func (b *builder) addLane(name, site string, spans []drill.Span) {
 	l := b.lane(strings.TrimSpace(name + " " + site))
 	for _, s := range spans {
-		l.Bars = append(l.Bars, b.bar(s, string(s.Kind), words(s)))
+		l.Bars = append(l.Bars, b.bar(s, string(s.Kind), label(s)))
 	}
 	b.Lanes = append(b.Lanes, l)
 }
 
-// addHolder adds a lane of a client: the leases that it relied on, and its refused writes.
+// addHolder adds a client's lane, with its leases and rejected writes.
 func (b *builder) addHolder(h drill.Lane) {
 	l := b.lane(h.Name)
 	for _, s := range h.Spans {
 		name, _, _ := strings.Cut(s.Text, ",")
-		held := b.bar(s, "held "+b.colour(name), s.Text)
-		if held.Text != s.Text { // rather the name alone
+		held := b.bar(s, "held "+b.color(name), s.Text)
+		if held.Text != s.Text { // too narrow, so omit the token
 			held.Text = fit(name, held.W)
 		}
 		l.Bars = append(l.Bars, held)
@@ -172,13 +167,13 @@ func (b *builder) addHolder(h drill.Lane) {
 	for _, m := range h.Marks {
 		l.Marks = append(l.Marks, mark{
 			X: b.x(m.AtMS), Y: b.y - rowHeight/2 - float64(rowHeight-barHeight)/4,
-			Title: fmt.Sprintf("after %s: the register refused a write to %s under token %v, since %v had written", seconds(m.AtMS), m.Name, m.Token, m.Fence),
+			Title: fmt.Sprintf("after %s: rejected a write to %s with stale token %v (fence %v)", seconds(m.AtMS), m.Name, m.Token, m.Fence),
 		})
 	}
 	b.Lanes = append(b.Lanes, l)
 }
 
-// lane begins a lane below the others.
+// lane starts a new lane below the existing ones.
 func (b *builder) lane(name string) lane {
 	l := lane{Name: name, Y: b.y + barHeight - 3}
 	b.y += rowHeight
@@ -193,12 +188,11 @@ func (b *builder) bar(s drill.Span, class, text string) bar {
 	}
 }
 
-// words is what a span says of itself.
-func words(s drill.Span) string {
+func label(s drill.Span) string {
 	kind := map[drill.SpanKind]string{
 		drill.SpanRaft: "raft", drill.SpanFallback: "fallback", drill.SpanGrace: "grace", drill.SpanImporting: "importing",
-		drill.SpanDown: "down", drill.SpanNoLeader: "no leader", drill.SpanFollower: "follows", drill.SpanLeader: "leads, no window", drill.SpanWindow: "leads",
-		drill.SpanRegisters: "by the registers",
+		drill.SpanDown: "down", drill.SpanNoLeader: "no leader", drill.SpanFollower: "follower", drill.SpanLeader: "leader without authority", drill.SpanWindow: "leader",
+		drill.SpanRegisters: "serving in fallback",
 	}[s.Kind]
 	switch {
 	case kind == "":
@@ -210,10 +204,9 @@ func words(s drill.Span) string {
 	}
 }
 
-// fit is as much of a text as a bar of that width has room for; nothing where that
-// would say nothing.
+// fit truncates text to a bar of width w. It returns "" if too little would remain to be useful.
 func fit(text string, w float64) string {
-	room := int((w - 8) / letter)
+	room := int((w - 8) / charWidth)
 	all := []rune(text)
 	switch {
 	case len(all) <= room:
@@ -224,22 +217,22 @@ func fit(text string, w float64) string {
 	return string(all[:room-1]) + "…"
 }
 
-// colours is how many classes the style sheet has for leases.
-const colours = 6
+// colors is the number of lease color classes in the style sheet.
+const colors = 6
 
-// colour is the class of a lease's bars, and notes it for the legend.
-func (b *builder) colour(name string) string {
+// color returns the CSS class for a lease and adds the lease to the legend.
+func (b *builder) color(name string) string {
 	if c, ok := b.names[name]; ok {
 		return c
 	}
-	c := fmt.Sprintf("c%d", len(b.names)%colours)
+	c := fmt.Sprintf("c%d", len(b.names)%colors)
 	b.names[name] = c
 	b.Names = append(b.Names, legend{c, name})
 	slices.SortFunc(b.Names, func(x, y legend) int { return cmp.Compare(x.Name, y.Name) })
 	return c
 }
 
-// scale puts marks at round seconds, at most a dozen, and at the beginnings of phases.
+// scale adds about a dozen time ticks at most, and a marker at the start of each phase.
 func (b *builder) scale() {
 	step := int64(1000)
 	for _, s := range []int64{1000, 2000, 5000, 10_000, 20_000, 60_000} {
@@ -248,7 +241,7 @@ func (b *builder) scale() {
 		}
 	}
 	for ms := int64(0); ms <= b.r.TookMS; ms += step {
-		b.Ticks = append(b.Ticks, tick{b.x(ms), fmt.Sprintf("%d s", ms/1000)})
+		b.Ticks = append(b.Ticks, tick{b.x(ms), fmt.Sprintf("%ds", ms/1000)})
 	}
 	for _, p := range b.r.Phases {
 		b.Phases = append(b.Phases, tick{b.x(p.FromMS), fit(p.Name, b.x(p.ToMS)-b.x(p.FromMS))})

@@ -1,6 +1,4 @@
-// Package report writes what came of drills as one HTML file for people, with a
-// timeline of each round. The file needs nothing else: no script, no font, no picture
-// from elsewhere.
+// Package report renders drill results as one self-contained HTML page with a timeline per round.
 package report
 
 import (
@@ -23,14 +21,14 @@ var page = template.Must(template.New("report").Funcs(template.FuncMap{
 	"inc":     func(i int) int { return i + 1 },
 }).Parse(source))
 
-// Header is what a report says of itself.
+// Header is the information at the top of a report.
 type Header struct {
-	Release string    // of coordd
-	Started time.Time // when the drills began
-	Target  string    // which arbiter they had
+	Release string    // coordd version
+	Started time.Time // start of the first drill
+	Target  string    // describes the cluster or arbiter used
 }
 
-// Write writes a report about drills, in their order.
+// Write writes a report on the given drills, in order.
 func Write(w io.Writer, head Header, drills []drill.Summary) error {
 	failed := 0
 	for _, d := range drills {
@@ -44,20 +42,19 @@ func Write(w io.Writer, head Header, drills []drill.Summary) error {
 		Failed int
 	}{head, drills, failed})
 	if err != nil {
-		return fmt.Errorf("write the report: %w", err)
+		return fmt.Errorf("cannot write the report: %w", err)
 	}
 	return nil
 }
 
-// seconds is how times are told.
 func seconds(ms int64) string {
 	if ms < 1000 {
-		return fmt.Sprintf("%d ms", ms)
+		return fmt.Sprintf("%dms", ms)
 	}
-	return fmt.Sprintf("%.1f s", float64(ms)/1000)
+	return fmt.Sprintf("%.1fs", float64(ms)/1000)
 }
 
-// class is an outcome's in the style sheet.
+// class returns the CSS class for an outcome.
 func class(o drill.Outcome) string {
 	switch o {
 	case drill.Passed:

@@ -15,19 +15,19 @@ import (
 
 const evil = `<script>alert("x")</script>`
 
-// round is one of 10 s in which a bit of everything has happened.
+// round returns a 10 s result that uses every feature of the report.
 func round() drill.Result {
 	return drill.Result{
-		Scenario: "planned", Seed: 7, TookMS: 10_000, Failure: "not within 30s: " + evil, WithoutGrantsMS: 2500, StallMS: 400,
+		Scenario: "planned", Seed: 7, TookMS: 10_000, Failure: "timed out after 30s: " + evil, WithoutGrantsMS: 2500, StallMS: 400,
 		Verdicts: []drill.Verdict{
-			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Passed, Detail: "looked"},
-			{Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: drill.Violated, Detail: "broken once", Evidence: []string{evil}},
-			{Invariant: drill.Tokens, Name: "tokens only grow", Outcome: drill.Inconclusive},
-			{Invariant: drill.Continuity, Name: "a lease that is renewed is kept", Outcome: drill.NotGuaranteed, Detail: evil},
+			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Passed, Detail: "checked"},
+			{Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: drill.Violated, Detail: "1 violation", Evidence: []string{evil}},
+			{Invariant: drill.Tokens, Name: "tokens only increase", Outcome: drill.Inconclusive},
+			{Invariant: drill.Continuity, Name: "renewed leases are kept", Outcome: drill.NotGuaranteed, Detail: evil},
 		},
 		Phases: []drill.Phase{
-			{Name: "all is well", FromMS: 1000, ToMS: 4000, WithoutGrantsMS: 40, Limit: &drill.Limit{MaxMS: 1000, Reason: evil}},
-			{Name: evil, FromMS: 4000, ToMS: 10_000, WithoutGrantsMS: 2500, Limit: &drill.Limit{MaxMS: 1000, Reason: "a bound"}},
+			{Name: "baseline", FromMS: 1000, ToMS: 4000, WithoutGrantsMS: 40, Limit: &drill.Limit{MaxMS: 1000, Reason: evil}},
+			{Name: evil, FromMS: 4000, ToMS: 10_000, WithoutGrantsMS: 2500, Limit: &drill.Limit{MaxMS: 1000, Reason: "a reason"}},
 		},
 		Events: []drill.Event{{AtMS: 4000, Kind: drill.FaultEvent, Text: evil}},
 		Timeline: drill.Timeline{
@@ -38,7 +38,7 @@ func round() drill.Result {
 				Marks: []drill.Mark{{AtMS: 9500, Name: evil, Token: 5, Fence: 6}},
 			}},
 			Faults: []drill.Span{{FromMS: 4000, ToMS: 8000, Kind: drill.SpanFault, Text: evil}},
-			Gaps:   []drill.Span{{FromMS: 4000, ToMS: 6500, Kind: drill.SpanGap, Text: "no fresh grants for 2.5 s"}},
+			Gaps:   []drill.Span{{FromMS: 4000, ToMS: 6500, Kind: drill.SpanGap, Text: "no new grants for 2.5s"}},
 		},
 	}
 }
@@ -52,48 +52,45 @@ func write(t *testing.T, drills ...drill.Summary) string {
 	return b.String()
 }
 
-func TestReportHasEverything(t *testing.T) {
+func TestReportContainsAllSections(t *testing.T) {
 	page := write(t, drill.Summarize([]drill.Result{round(), round()}))
 	for _, want := range []string{
-		"coordd 1.2.3", "1 January 1970", "In 1 of 1 drills a promise was broken",
-		`role="img"`, "Timeline of planned", ">n1 east<", ">authority<", ">fresh grants<", ">faults<",
+		"coordd 1.2.3", "1 January 1970", "1 of 1 drills failed",
+		`role="img"`, "Timeline of planned", ">n1 east<", ">authority<", ">new grants<", ">faults<",
 		`class="raft"`, `class="grace"`, `class="gap"`, `class="shade"`, `class="window"`, `class="down"`, `class="held c0"`, `class="cross"`,
-		"under token 5, since 6 had written", "2.5 s, over it", "not promised", "not known", "Round 2, seed 7", "prefers-color-scheme: dark",
-		"for up to 400 ms",
+		"stale token 5 (fence 6)", "2.5s, exceeded", "not guaranteed", "inconclusive", "Round 2, seed 7", "prefers-color-scheme: dark",
+		"for up to 400ms",
 	} {
 		if !strings.Contains(page, want) {
-			t.Errorf("the report does not have %q", want)
+			t.Errorf("report does not contain %q", want)
 		}
 	}
 }
 
-// Names and texts stay what they are, whatever is in them.
-func TestReportEscapes(t *testing.T) {
+func TestReportEscapesInput(t *testing.T) {
 	page := write(t, drill.Summarize([]drill.Result{round()}))
 	if strings.Contains(page, "<script") || strings.Contains(page, `onload="x`) {
-		t.Error("a text has become a part of the page")
+		t.Error("report contains unescaped input")
 	}
 	if got := strings.Count(page, "&lt;script&gt;"); got < 8 {
-		t.Errorf("got the text %d times, want it wherever it is told", got)
+		t.Errorf("escaped text appears %d times, want at least 8", got)
 	}
 }
 
-// The page needs nothing from elsewhere, and runs nothing.
 func TestReportIsSelfContained(t *testing.T) {
 	page := write(t, drill.Summarize([]drill.Result{round()}))
 	if found := regexp.MustCompile(`(?i)https?:|src=|url\(|@import|<link|<script|<iframe|javascript:`).FindAllString(page, -1); len(found) > 0 {
-		t.Errorf("the page refers to others, or runs something: %q", found)
+		t.Errorf("report contains scripts or external references: %q", found)
 	}
 }
 
-// Each picture is well-formed, has a title and a description, and ids that no other has.
-func TestPictures(t *testing.T) {
+func TestChartsAreWellFormedWithUniqueIDs(t *testing.T) {
 	page := write(t, drill.Summarize([]drill.Result{round(), round()}), drill.Summarize([]drill.Result{round()}))
-	pictures := regexp.MustCompile(`(?s)<svg.*?</svg>`).FindAllString(page, -1)
-	if len(pictures) != 3 {
-		t.Fatalf("got %d pictures, want one for each round", len(pictures))
+	charts := regexp.MustCompile(`(?s)<svg.*?</svg>`).FindAllString(page, -1)
+	if len(charts) != 3 {
+		t.Fatalf("got %d charts, want one per round", len(charts))
 	}
-	for _, p := range pictures {
+	for _, p := range charts {
 		for d := xml.NewDecoder(strings.NewReader(p)); ; {
 			if _, err := d.Token(); errors.Is(err, io.EOF) {
 				break
@@ -105,18 +102,17 @@ func TestPictures(t *testing.T) {
 	ids := map[string]int{}
 	for _, m := range regexp.MustCompile(`id="([^"]*)"`).FindAllStringSubmatch(page, -1) {
 		if ids[m[1]]++; ids[m[1]] > 1 {
-			t.Errorf("two have the id %s", m[1])
+			t.Errorf("duplicate id %s", m[1])
 		}
 	}
 	for _, m := range regexp.MustCompile(`aria-labelledby="(\S+) (\S+)"`).FindAllStringSubmatch(page, -1) {
 		if ids[m[1]] != 1 || ids[m[2]] != 1 {
-			t.Errorf("%s and %s name nothing", m[1], m[2])
+			t.Errorf("aria-labelledby refers to a missing id: %s or %s", m[1], m[2])
 		}
 	}
 }
 
-// Every bar is within the plot, as wide as what it stands for has lasted.
-func TestBars(t *testing.T) {
+func TestBarsAreScaledToThePlot(t *testing.T) {
 	c := newChart(0, 0, "planned", round())
 	bars := c.Shades
 	for _, l := range c.Lanes {
@@ -129,14 +125,14 @@ func TestBars(t *testing.T) {
 	}
 	fault := c.Lanes[0].Bars[0]
 	if want := c.Plot.W * 0.4; fault.W < want-0.1 || fault.W > want+0.1 {
-		t.Errorf("got %.1f for 4 s of 10, want %.1f", fault.W, want)
+		t.Errorf("got width %.1f for 4s out of 10s, want %.1f", fault.W, want)
 	}
 	if float64(c.Height) < c.Plot.Bottom() {
-		t.Errorf("the picture is %d high, its plot ends at %.0f", c.Height, c.Plot.Bottom())
+		t.Errorf("chart height is %d, but the plot ends at %.0f", c.Height, c.Plot.Bottom())
 	}
 }
 
-func TestFit(t *testing.T) {
+func TestFitTruncatesLabels(t *testing.T) {
 	for _, tt := range []struct {
 		text  string
 		width float64

@@ -19,16 +19,15 @@ import (
 )
 
 const (
-	// maxCut bounds the addresses that a node is cut off from.
+	// maxCut limits the number of addresses in an Inject request.
 	maxCut = node.MaxMembers
-	// answerTime is how long a node that is to be restarted lives on, so that the answer arrives.
-	answerTime = 50 * time.Millisecond
-	// startTimeout bounds the start of a node's next life.
-	startTimeout = 10 * time.Second
+	// responseDelay postpones the kill so that the response to Restart can be sent.
+	responseDelay = 50 * time.Millisecond
+	startTimeout  = 10 * time.Second
 )
 
-// Service is a node that takes the calls of coordd drill, in the place of a *node.Node: so
-// Start, Done, Err and Close are as there. It is safe for concurrent use.
+// Service runs a node and serves the RPCs of coordd drill. Start, Done, Err and Close behave like
+// the methods of node.Node. It is safe for concurrent use.
 type Service struct {
 	drillv1.UnimplementedDrillServer
 	subject *Subject
@@ -37,23 +36,22 @@ type Service struct {
 	clock   clock.Clock
 	log     *slog.Logger
 
-	ctx     context.Context // ends with Close
+	ctx     context.Context // canceled by Close
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 	fatal   chan struct{}
 
-	mu         sync.Mutex // guards what follows
-	err        error      // why fatal is closed
+	mu         sync.Mutex // guards the fields below
+	err        error      // set when fatal is closed
 	restarting bool
 	restarts   uint32
-	faults     int           // how often they were replaced
-	told       string        // what they are, in the log
-	end        *clock.Timer  // of the faults; nil: there never were any
-	left       chan struct{} // closed when the present life is over
+	generation int           // incremented whenever the faults are replaced
+	logged     string        // the faults as last logged
+	expiry     *clock.Timer  // expires the faults; nil before the first fault
+	replaced   chan struct{} // closed when a restart replaces the current node
 }
 
-// NewService returns a Service that does nothing yet. It takes its connections and those
-// to its arbiter from config, whose Network is not used. The error joins every problem.
+// NewService validates config and returns a service that is not started. It ignores config.Network.
 func NewService(config node.Config) (*Service, error) {
 	if err := config.Validate(); err != nil {
 		return nil, err
@@ -68,7 +66,7 @@ func NewService(config node.Config) (*Service, error) {
 	return s, nil
 }
 
-// Start begins the node's first life.
+// Start starts the node.
 func (s *Service) Start(ctx context.Context) error {
 	if err := s.subject.Start(ctx); err != nil {
 		return err
@@ -77,17 +75,17 @@ func (s *Service) Start(ctx context.Context) error {
 	return nil
 }
 
-// watch ends the service with the present life, unless Restart or Close ends that.
+// watch fails the service if the current node stops for any reason other than Restart or Close.
 func (s *Service) watch() {
-	n, left := s.subject.Node(), make(chan struct{})
+	n, replaced := s.subject.Node(), make(chan struct{})
 	s.mu.Lock()
-	s.left = left
+	s.replaced = replaced
 	s.mu.Unlock()
 	s.running.Go(func() {
 		select {
 		case <-n.Done():
 			s.fail(n.Err())
-		case <-left:
+		case <-replaced:
 		case <-s.ctx.Done():
 		}
 	})
@@ -102,20 +100,20 @@ func (s *Service) fail(err error) {
 	}
 }
 
-// Done is closed when the node cannot go on; Err then tells why.
+// Done returns a channel that is closed when the node fails. Err then returns the cause.
 func (s *Service) Done() <-chan struct{} { return s.fatal }
 
-// Err is nil until Done is closed.
+// Err returns nil until Done is closed.
 func (s *Service) Err() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.err
 }
 
-// Close mends the node, and closes it.
+// Close removes all faults and closes the node.
 func (s *Service) Close(ctx context.Context) error {
 	s.cancel()
-	s.mend()
+	s.clearFaults()
 	closed := make(chan error, 1)
 	go func() {
 		s.running.Wait()
@@ -131,13 +129,13 @@ func (s *Service) Close(ctx context.Context) error {
 	case err := <-closed:
 		return err
 	case <-ctx.Done():
-		return fmt.Errorf("what a drill has killed has not ended in time: %w", context.Cause(ctx))
+		return fmt.Errorf("timed out waiting for the node to stop: %w", context.Cause(ctx))
 	}
 }
 
 // Describe implements drillv1.DrillServer.
 func (s *Service) Describe(ctx context.Context, _ *drillv1.DescribeRequest) (*drillv1.DescribeResponse, error) {
-	s.spare(ctx)
+	s.exemptCaller(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return &drillv1.DescribeResponse{
@@ -145,8 +143,8 @@ func (s *Service) Describe(ctx context.Context, _ *drillv1.DescribeRequest) (*dr
 	}, nil
 }
 
-// spare leaves the caller's connection alone, whatever faults there are.
-func (s *Service) spare(ctx context.Context) {
+// exemptCaller keeps faults from affecting the caller's connection.
+func (s *Service) exemptCaller(ctx context.Context) {
 	if p, ok := peer.FromContext(ctx); ok {
 		s.links.Exempt(s.config.Name, p.Addr.String())
 	}
@@ -154,30 +152,30 @@ func (s *Service) spare(ctx context.Context) {
 
 // Inject implements drillv1.DrillServer.
 func (s *Service) Inject(ctx context.Context, req *drillv1.InjectRequest) (*drillv1.InjectResponse, error) {
-	way, err := wayOf(req)
+	fault, err := validateInject(req)
 	if err != nil {
 		return nil, err
 	}
-	s.spare(ctx)
+	s.exemptCaller(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.ctx.Err() != nil {
 		return nil, &leases.UnavailableError{Reason: s.config.Name + " is stopping"}
 	}
-	s.replace(req.GetIsolate(), req.GetCut(), way)
-	if s.end != nil {
-		s.end.Stop()
+	s.setFaults(req.GetIsolate(), req.GetCut(), fault)
+	if s.expiry != nil {
+		s.expiry.Stop()
 	}
-	if !none(req) {
-		mine := s.faults
-		s.end = clock.AfterFunc(s.clock, s.clock.Now().Add(millis(req.GetDurationMs())), func() { s.lapse(mine) })
+	if !noFaults(req) {
+		generation := s.generation
+		s.expiry = clock.AfterFunc(s.clock, s.clock.Now().Add(millis(req.GetDurationMs())), func() { s.expire(generation) })
 	}
 	return &drillv1.InjectResponse{}, nil
 }
 
-// wayOf is that of the arbiter, once all of a request was found right.
-func wayOf(req *drillv1.InjectRequest) (ArbiterFault, error) {
-	if d := millis(req.GetDurationMs()); !none(req) && (d < MinFault || d > MaxFault) {
+// validateInject validates req and returns its arbiter fault.
+func validateInject(req *drillv1.InjectRequest) (ArbiterFault, error) {
+	if d := millis(req.GetDurationMs()); !noFaults(req) && (d < MinFault || d > MaxFault) {
 		return 0, &leases.InvalidError{Field: "for", Value: d.String(), Want: fmt.Sprintf("%v to %v", MinFault, MaxFault)}
 	}
 	if n := len(req.GetCut()); n > maxCut {
@@ -188,53 +186,52 @@ func wayOf(req *drillv1.InjectRequest) (ArbiterFault, error) {
 			return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%.80s", a), Want: "host:port"}
 		}
 	}
-	ways := map[drillv1.ArbiterFault]ArbiterFault{drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED: NoFault, drillv1.ArbiterFault_ARBITER_FAULT_CUT: Cut, drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED: Throttled}
-	way, ok := ways[req.GetArbiter()]
+	faults := map[drillv1.ArbiterFault]ArbiterFault{drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED: NoFault, drillv1.ArbiterFault_ARBITER_FAULT_CUT: Cut, drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED: Throttled}
+	fault, ok := faults[req.GetArbiter()]
 	if !ok {
-		return 0, &leases.InvalidError{Field: "arbiter", Value: req.GetArbiter().String(), Want: "a way that this release knows"}
+		return 0, &leases.InvalidError{Field: "arbiter", Value: req.GetArbiter().String(), Want: "an arbiter fault that this version supports"}
 	}
-	return way, nil
+	return fault, nil
 }
 
-// none reports whether a request mends the node.
-func none(req *drillv1.InjectRequest) bool {
+// noFaults reports whether req clears all faults.
+func noFaults(req *drillv1.InjectRequest) bool {
 	return !req.GetIsolate() && len(req.GetCut()) == 0 && req.GetArbiter() == drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED
 }
 
 func millis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }
 
-// replace is called with mu held.
-func (s *Service) replace(silent bool, cut []string, way ArbiterFault) {
-	var mute []string
-	if silent {
-		mute = []string{s.config.Name}
+// setFaults requires mu.
+func (s *Service) setFaults(isolated bool, cut []string, fault ArbiterFault) {
+	var hosts []string
+	if isolated {
+		hosts = []string{s.config.Name}
 	}
-	s.faults++
-	s.links.Replace(mute, []string{s.config.Name}, cut)
-	s.subject.SetArbiterFault(way)
-	if now := fmt.Sprint(silent, cut, way); now != s.told { // and not a renewal
-		s.told = now
-		s.log.Warn("DRILL: faults", "silent", silent, "cut off from", cut, "arbiter", way)
-	}
-}
-
-// lapse ends the faults, unless there have been others since.
-func (s *Service) lapse(faults int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.faults == faults {
-		s.log.Warn("DRILL: the faults have ended by themselves")
-		s.replace(false, nil, NoFault)
+	s.generation++
+	s.links.Replace(hosts, []string{s.config.Name}, cut)
+	s.subject.SetArbiterFault(fault)
+	if now := fmt.Sprint(isolated, cut, fault); now != s.logged { // do not log renewals
+		s.logged = now
+		s.log.Warn("DRILL: faults changed", "isolated", isolated, "cut", cut, "arbiter", fault)
 	}
 }
 
-// mend ends all faults.
-func (s *Service) mend() {
+// expire clears the faults unless they have been replaced since the given generation.
+func (s *Service) expire(generation int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.end != nil {
-		s.end.Stop()
-		s.replace(false, nil, NoFault)
+	if s.generation == generation {
+		s.log.Warn("DRILL: faults expired")
+		s.setFaults(false, nil, NoFault)
+	}
+}
+
+func (s *Service) clearFaults() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.expiry != nil {
+		s.expiry.Stop()
+		s.setFaults(false, nil, NoFault)
 	}
 }
 
@@ -244,22 +241,22 @@ func (s *Service) Restart(ctx context.Context, req *drillv1.RestartRequest) (*dr
 	if down > MaxFault {
 		return nil, &leases.InvalidError{Field: "down", Value: down.String(), Want: fmt.Sprintf("at most %v", MaxFault)}
 	}
-	s.spare(ctx)
+	s.exemptCaller(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.restarting || s.ctx.Err() != nil {
-		return nil, &leases.UnavailableError{Reason: s.config.Name + " is being restarted, or stopped"}
+		return nil, &leases.UnavailableError{Reason: s.config.Name + " is restarting or stopping"}
 	}
 	s.restarting = true
-	close(s.left)
-	s.log.Warn("DRILL: this node is killed, and started again", "down for", down)
+	close(s.replaced)
+	s.log.Warn("DRILL: killing and restarting this node", "downtime", down)
 	s.running.Go(func() { s.restart(down) })
 	return &drillv1.RestartResponse{}, nil
 }
 
-// restart ends a life of the node and begins the next, which ends the service if it cannot.
+// restart kills the node and starts a new one after down. If the start fails, the service fails.
 func (s *Service) restart(down time.Duration) {
-	if s.wait(answerTime) != nil {
+	if s.wait(responseDelay) != nil {
 		return
 	}
 	s.subject.Kill()
@@ -272,7 +269,7 @@ func (s *Service) restart(down time.Duration) {
 	defer cancel()
 	if err := s.subject.Start(ctx); err != nil {
 		if s.ctx.Err() == nil {
-			s.fail(fmt.Errorf("not started again after a drill: %w", err))
+			s.fail(fmt.Errorf("cannot restart the node after a drill: %w", err))
 		}
 		return
 	}
@@ -283,19 +280,19 @@ func (s *Service) restart(down time.Duration) {
 	s.restarts++
 }
 
-// wait lets time pass. The error says that the service ends.
+// wait sleeps for d. It returns an error if the service is closed first.
 func (s *Service) wait(d time.Duration) error {
 	return clock.Wait(s.ctx, s.clock, s.clock.Now().Add(d))
 }
 
 // Handover implements drillv1.DrillServer.
 func (s *Service) Handover(ctx context.Context, req *drillv1.HandoverRequest) (*drillv1.HandoverResponse, error) {
-	s.spare(ctx)
+	s.exemptCaller(ctx)
 	n := s.subject.Node()
 	if n == nil {
-		return nil, &leases.UnavailableError{Reason: s.config.Name + " is being restarted"}
+		return nil, &leases.UnavailableError{Reason: s.config.Name + " is restarting"}
 	}
-	s.log.Warn("DRILL: authority is passed on", "to", req.GetTo())
+	s.log.Warn("DRILL: starting a handover", "to", req.GetTo())
 	c, err := n.HandOver(ctx, req.GetTo())
 	return &drillv1.HandoverResponse{Epoch: c.Epoch, PauseMs: uint32(c.Took.Milliseconds())}, err
 }

@@ -16,18 +16,18 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-const soon = 10 * time.Second
+const testTimeout = 10 * time.Second
 
-// store is an arbiter that tells of itself.
+// store is an arbiter that reports its health.
 type store struct{ *arbiter.Memory }
 
 func (store) Health() arbiter.Health { return arbiter.Health{Store: "a store", Reachable: true} }
 
-// served is a cluster of one that takes part in drills, and keeps everything in memory.
-func served(t *testing.T) *Service { return servedFrom(t, "") }
+// startService starts a single in-memory node with drills enabled.
+func startService(t *testing.T) *Service { return startServiceIn(t, "") }
 
-// servedFrom is one that keeps it in a data folder, if there is one.
-func servedFrom(t *testing.T, data string) *Service {
+// startServiceIn is startService with a data directory, unless data is empty.
+func startServiceIn(t *testing.T, data string) *Service {
 	t.Helper()
 	s, err := NewService(node.Config{
 		Name: "n1", InMemory: data == "", DataDir: data, Listen: "127.0.0.1:0", Arbiter: store{arbiter.NewMemory()}, ElectionTimeout: 300 * time.Millisecond, RebootstrapAfter: time.Second,
@@ -40,7 +40,7 @@ func servedFrom(t *testing.T, data string) *Service {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), soon)
+		ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 		defer cancel()
 		if err := s.Close(ctx); err != nil {
 			t.Error(err)
@@ -49,14 +49,14 @@ func servedFrom(t *testing.T, data string) *Service {
 	return s
 }
 
-// caller is a connection of its own.
+// caller is a client with its own connection.
 type caller struct {
 	t *testing.T
 	drillv1.DrillClient
 	coorddv1.CoorddClient
 }
 
-func call(t *testing.T, s *Service) caller {
+func dial(t *testing.T, s *Service) caller {
 	t.Helper()
 	conn, err := transport.NewClientConn(s.subject.Node().Address(), nil, transport.TCP())
 	if err != nil {
@@ -66,7 +66,6 @@ func call(t *testing.T, s *Service) caller {
 	return caller{t, drillv1.NewDrillClient(conn), coorddv1.NewCoorddClient(conn)}
 }
 
-// status is what the node answers within a time.
 func (c caller) status(within time.Duration) (*coorddv1.ClusterStatus, error) {
 	ctx, cancel := context.WithTimeout(c.t.Context(), within)
 	defer cancel()
@@ -74,10 +73,10 @@ func (c caller) status(within time.Duration) (*coorddv1.ClusterStatus, error) {
 	return r.GetCluster(), err
 }
 
-// eventually asks again and again until the answer is as wanted.
+// eventually polls the node's status until wanted returns true.
 func (c caller) eventually(what string, wanted func(*coorddv1.ClusterStatus) bool) {
 	c.t.Helper()
-	deadline, tick := time.After(soon), time.NewTicker(20*time.Millisecond)
+	deadline, tick := time.After(testTimeout), time.NewTicker(20*time.Millisecond)
 	defer tick.Stop()
 	for {
 		if s, err := c.status(time.Second); err == nil && wanted(s) {
@@ -86,71 +85,71 @@ func (c caller) eventually(what string, wanted func(*coorddv1.ClusterStatus) boo
 		select {
 		case <-tick.C:
 		case <-deadline:
-			c.t.Fatalf("not within %v: %s", soon, what)
+			c.t.Fatalf("timed out after %v waiting until %s", testTimeout, what)
 		}
 	}
 }
 
 func serves(c *coorddv1.ClusterStatus) bool { return c.GetServing() }
 
-// A silent node answers nobody but the drill, and lets all go on by itself after the time.
-func TestSilence(t *testing.T) {
-	s := served(t)
-	drill, other := call(t, s), call(t, s)
-	if c, err := other.status(soon); err != nil || !c.GetDrills() {
-		t.Fatalf("got %v (%v), want that the node says that it takes part in drills", c, err)
+func TestIsolationExemptsDrillAndExpires(t *testing.T) {
+	t.Parallel()
+	s := startService(t)
+	drill, other := dial(t, s), dial(t, s)
+	if c, err := other.status(testTimeout); err != nil || !c.GetDrills() {
+		t.Fatalf("got %v (%v), want a status with drills enabled", c, err)
 	}
 	if _, err := drill.Inject(t.Context(), &drillv1.InjectRequest{DurationMs: 1000, Isolate: true}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := drill.status(soon); err != nil {
-		t.Errorf("the drill gets %v", err)
+	if _, err := drill.status(testTimeout); err != nil {
+		t.Errorf("status on the drill's connection: %v", err)
 	}
 	if _, err := other.status(300 * time.Millisecond); err == nil {
-		t.Error("another gets an answer of a silent node")
+		t.Error("isolated node responded to another client")
 	}
-	if _, err := other.status(soon); err != nil {
-		t.Errorf("after its time: %v", err)
+	if _, err := other.status(testTimeout); err != nil {
+		t.Errorf("after the fault expired: %v", err)
 	}
 }
 
-// A node that is cut off from its arbiter says so, and is mended by nothing.
-func TestArbiterIsCut(t *testing.T) {
-	s := served(t)
-	c := call(t, s)
+func TestArbiterCutShowsInStatus(t *testing.T) {
+	t.Parallel()
+	s := startService(t)
+	c := dial(t, s)
 	reaches := func(want bool) func(*coorddv1.ClusterStatus) bool {
 		return func(c *coorddv1.ClusterStatus) bool {
 			a := c.GetAuthority().GetArbiter()
 			return a.GetStore() == "a store" && a.GetReachable() == want && (a.GetError() == errCut.Error()) == !want
 		}
 	}
-	c.eventually("the arbiter is reached", reaches(true))
+	c.eventually("the arbiter is reachable", reaches(true))
 	if _, err := c.Inject(t.Context(), &drillv1.InjectRequest{DurationMs: 60_000, Arbiter: drillv1.ArbiterFault_ARBITER_FAULT_CUT}); err != nil {
 		t.Fatal(err)
 	}
-	c.eventually("the arbiter is not reached", reaches(false))
+	c.eventually("the arbiter is unreachable", reaches(false))
 	if _, err := s.subject.faulty.Load(t.Context(), "any"); !errors.Is(err, arbiter.ErrUnreachable) {
-		t.Errorf("got %v, want that there is no way", err)
+		t.Errorf("got %v, want ErrUnreachable", err)
 	}
 	if _, err := c.Inject(t.Context(), &drillv1.InjectRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	c.eventually("the arbiter is reached again", reaches(true))
+	c.eventually("the arbiter is reachable again", reaches(true))
 }
 
-// A node that was killed comes back by itself, with an empty memory, at the same address.
-func TestRestart(t *testing.T) {
-	s := served(t)
-	c := call(t, s)
-	c.eventually("it serves", serves)
+func TestInMemoryRestartChangesIncarnation(t *testing.T) {
+	t.Parallel()
+	s := startService(t)
+	c := dial(t, s)
+	c.eventually("the node serves", serves)
 	before := s.subject.Node().Status().Members
 	if _, err := c.Restart(t.Context(), &drillv1.RestartRequest{DownMs: 300}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := c.Restart(t.Context(), &drillv1.RestartRequest{}); !errors.Is(err, leases.ErrUnavailable) {
-		t.Errorf("got %v, want that it is being restarted already", err)
+		t.Errorf("second Restart: got %v, want ErrUnavailable", err)
 	}
-	c.eventually("it serves again, as another", func(c *coorddv1.ClusterStatus) bool {
+	c.eventually("the node serves with a new incarnation", func(c *coorddv1.ClusterStatus) bool {
 		return c.GetServing() && len(c.GetMembers()) == 1 && c.GetMembers()[0].GetServerId() != before[0].ServerID
 	})
 	if d, err := c.Describe(t.Context(), &drillv1.DescribeRequest{}); err != nil || d.GetRestarts() != 1 || !d.GetInMemory() || d.GetNode() != "n1" {
@@ -158,33 +157,33 @@ func TestRestart(t *testing.T) {
 	}
 }
 
-// One with a data folder comes back as who it was, from its log.
-func TestRestartFromTheFolder(t *testing.T) {
-	s := servedFrom(t, t.TempDir())
-	c := call(t, s)
-	c.eventually("it serves", serves)
+func TestRestartWithDataDirKeepsIdentity(t *testing.T) {
+	t.Parallel()
+	s := startServiceIn(t, t.TempDir())
+	c := dial(t, s)
+	c.eventually("the node serves", serves)
 	before := s.subject.Node().Status()
 	if _, err := c.Restart(t.Context(), &drillv1.RestartRequest{DownMs: 100}); err != nil {
 		t.Fatal(err)
 	}
-	c.eventually("it was started again, and serves", func(c *coorddv1.ClusterStatus) bool {
+	c.eventually("the restarted node serves", func(c *coorddv1.ClusterStatus) bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		return s.restarts == 1 && c.GetServing()
 	})
 	after := s.subject.Node().Status()
 	if after.Members[0].ServerID != before.Members[0].ServerID || after.Cluster != before.Cluster || after.Term <= before.Term || after.Revision < before.Revision {
-		t.Errorf("got %+v, want what there was before, in a later term: %+v", after, before)
+		t.Errorf("got %+v, want the same identity and a later term than %+v", after, before)
 	}
 	if d, err := c.Describe(t.Context(), &drillv1.DescribeRequest{}); err != nil || d.GetRestarts() != 1 || d.GetInMemory() {
-		t.Errorf("got %v (%v), want one restart, of a node that keeps its memory", d, err)
+		t.Errorf("got %v (%v), want one restart of a persistent node", d, err)
 	}
 }
 
-// What is wrong is refused before anything is done.
-func TestRefusals(t *testing.T) {
-	s := served(t)
-	c := call(t, s)
+func TestInvalidRequestsHaveNoEffect(t *testing.T) {
+	t.Parallel()
+	s := startService(t)
+	c := dial(t, s)
 	for _, req := range []*drillv1.InjectRequest{
 		{Isolate: true, DurationMs: 999},
 		{Isolate: true, DurationMs: 300_001},
@@ -193,19 +192,19 @@ func TestRefusals(t *testing.T) {
 		{DurationMs: 1000, Arbiter: 9},
 	} {
 		if _, err := c.Inject(t.Context(), req); !errors.Is(err, leases.ErrInvalid) {
-			t.Errorf("%v: got %v, want that it is refused", req, err)
+			t.Errorf("%v: got %v, want ErrInvalid", req, err)
 		}
 	}
 	if _, err := c.Restart(t.Context(), &drillv1.RestartRequest{DownMs: 300_001}); !errors.Is(err, leases.ErrInvalid) {
-		t.Errorf("got %v, want that it is refused", err)
+		t.Errorf("got %v, want ErrInvalid", err)
 	}
-	if s.faults != 0 || s.subject.Node() == nil {
-		t.Error("something was done")
+	if s.generation != 0 || s.subject.Node() == nil {
+		t.Error("an invalid request had an effect")
 	}
 }
 
-// A node that takes no part in drills says so, to each call.
-func TestNoDrills(t *testing.T) {
+func TestRPCsFailUnlessDrillsAreEnabled(t *testing.T) {
+	t.Parallel()
 	n, err := node.New(node.Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Bootstrap: true})
 	if err != nil {
 		t.Fatal(err)
@@ -226,27 +225,28 @@ func TestNoDrills(t *testing.T) {
 	_, handed := c.Handover(ctx, &drillv1.HandoverRequest{To: "fallback"})
 	for _, err := range []error{described, injected, restarted, handed} {
 		if invalid, ok := errors.AsType[*leases.InvalidError](err); !ok || invalid.Value != "n1" {
-			t.Errorf("got %v, want that n1 takes no part", err)
+			t.Errorf("got %v, want an InvalidError for n1", err)
 		}
 	}
 }
 
-// The end of the process need not wait for a node that is down, and leaves nothing.
+// The cleanup closes the service, which must not wait for the downtime to end.
 func TestCloseWhileDown(t *testing.T) {
-	s := served(t)
-	c := call(t, s)
+	t.Parallel()
+	s := startService(t)
+	c := dial(t, s)
 	if _, err := c.Restart(t.Context(), &drillv1.RestartRequest{DownMs: 300_000}); err != nil {
 		t.Fatal(err)
 	}
 	addr := s.subject.Node().Address()
-	deadline, tick := time.After(soon), time.NewTicker(20*time.Millisecond)
+	deadline, tick := time.After(testTimeout), time.NewTicker(20*time.Millisecond)
 	defer tick.Stop()
 	for conn, err := net.Dial("tcp", addr); err == nil; conn, err = net.Dial("tcp", addr) {
 		conn.Close()
 		select {
 		case <-tick.C:
 		case <-deadline:
-			t.Fatal("it is not down")
+			t.Fatal("node is still listening")
 		}
 	}
 }

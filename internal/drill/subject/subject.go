@@ -1,6 +1,5 @@
-// Package subject is a node that drills are done to: its lives, and the faults between
-// it and the others, and between it and the arbiter. A drill has several in its own
-// process; coordd serve --enable-drills runs one, as a Service.
+// Package subject wraps a node so that a drill can kill it, restart it and inject network and
+// arbiter faults. A local drill runs several Subjects. coordd serve --enable-drills runs a Service.
 package subject
 
 import (
@@ -16,62 +15,61 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// ArbiterFault is what becomes of a node's calls of the arbiter.
+// ArbiterFault is a fault that affects a node's calls to the arbiter.
 type ArbiterFault int
 
-var ways = [...]string{"open", "cut", "throttled"}
+var faultNames = [...]string{"none", "cut", "throttled"}
 
-func (w ArbiterFault) String() string { return ways[w] }
+func (w ArbiterFault) String() string { return faultNames[w] }
 
 const (
-	// NoFault: they are carried out.
+	// NoFault lets all calls through.
 	NoFault ArbiterFault = iota
-	// Cut: none arrives.
+	// Cut fails all calls.
 	Cut
-	// Throttled: nine of ten are refused, and the others are slow.
+	// Throttled rejects 90% of calls and delays the rest.
 	Throttled
 )
 
-// MinFault and MaxFault bound for how long a fault lasts, by one call of a drill.
+// MinFault and MaxFault limit the duration of a fault set by one request.
 const (
 	MinFault = time.Second
 	MaxFault = 5 * time.Minute
 )
 
-// buryTimeout bounds what is left of a node that was killed.
-const buryTimeout = 10 * time.Second
+// closeTimeout limits the cleanup of a killed node.
+const closeTimeout = 10 * time.Second
 
-// Subject is one node, in one life after the other. It is safe for concurrent use.
+// Subject is a restartable node with injectable faults. It is safe for concurrent use.
 type Subject struct {
 	links *links.Network
-	store arbiter.Store // nil: there is no arbiter
+	store arbiter.Store // nil without an arbiter
 
-	mu     sync.Mutex  // guards what follows
-	config node.Config // of the next life, but for network and arbiter
-	node   *node.Node  // nil: there is no process
-	faulty *faulty.Store
-	way    ArbiterFault // in every life
-	rand   *rand.Rand
-	graves sync.WaitGroup // the closing of nodes that were killed
+	mu      sync.Mutex  // guards the fields below
+	config  node.Config // for the next start, which replaces Network and Arbiter
+	node    *node.Node  // nil while the node is down
+	faulty  *faulty.Store
+	fault   ArbiterFault // persists across restarts
+	rand    *rand.Rand
+	closing sync.WaitGroup // cleanup of killed nodes
 }
 
-// New returns a subject without a life. The network of its nodes is the host of config's
-// Name in net, and config's arbiter gets faults. chance is that of the arbiter's refusals.
-func New(config node.Config, net *links.Network, chance *rand.Rand) *Subject {
-	return &Subject{links: net, store: config.Arbiter, config: config, rand: chance}
+// New returns a subject that is not started. Its node uses the host config.Name in net. rng selects
+// the calls to throttle.
+func New(config node.Config, net *links.Network, rng *rand.Rand) *Subject {
+	return &Subject{links: net, store: config.Arbiter, config: config, rand: rng}
 }
 
-// Start begins a life of the node, with what its configuration lets it remember. It
-// listens where it listened before.
+// Start starts a new node. After a Kill, it listens on the same address as before.
 func (s *Subject) Start(ctx context.Context) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	config, way := s.config, faulty.New(s.store)
+	config, store := s.config, faulty.New(s.store)
 	config.Network = s.links.Host(config.Name)
 	if s.store != nil {
-		config.Arbiter = s.wayTo(way)
+		config.Arbiter = s.withHealth(store)
 	}
-	way.SetPlan(s.plan())
+	store.SetPlan(s.plan())
 	n, err := node.New(config)
 	if err != nil {
 		return err
@@ -79,22 +77,21 @@ func (s *Subject) Start(ctx context.Context) error {
 	if err := n.Start(ctx); err != nil {
 		return err
 	}
-	s.node, s.faulty = n, way
+	s.node, s.faulty = n, store
 	if config.Advertise == "" {
 		s.config.Listen = n.Address()
 	}
 	return nil
 }
 
-// Node returns the node of the present life; nil: there is none.
+// Node returns the running node, or nil.
 func (s *Subject) Node() *node.Node {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.node
 }
 
-// Kill ends the node as SIGKILL ends a process, its memory with it. What it has begun
-// to send to the arbiter may still arrive, and nothing after that.
+// Kill simulates SIGKILL. Arbiter calls already in flight may still arrive, but no later ones do.
 func (s *Subject) Kill() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -105,32 +102,31 @@ func (s *Subject) Kill() {
 	s.node = nil
 	s.faulty.SetPlan(cut)
 	s.links.Kill(s.config.Name)
-	s.graves.Go(func() { bury(n) })
+	s.closing.Go(func() { closeKilled(n) })
 }
 
-// Wait waits until nothing is left of the nodes that were killed: no port, no lock.
-func (s *Subject) Wait() { s.graves.Wait() }
+// Wait blocks until all killed nodes have released their ports and file locks.
+func (s *Subject) Wait() { s.closing.Wait() }
 
-// bury releases what a node that is cut off from everything still has.
-func bury(n *node.Node) {
-	ctx, cancel := context.WithTimeout(context.Background(), buryTimeout)
+func closeKilled(n *node.Node) {
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	_ = n.Close(ctx) // a dead process has nobody to tell
+	_ = n.Close(ctx) // a killed process reports no errors
 }
 
-// SetArbiterFault sets what befalls the node's calls of the arbiter from now on.
+// SetArbiterFault sets the fault for subsequent arbiter calls.
 func (s *Subject) SetArbiterFault(w ArbiterFault) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.way = w
+	s.fault = w
 	if s.node != nil {
 		s.faulty.SetPlan(s.plan())
 	}
 }
 
-// plan is called with mu held.
+// plan requires mu.
 func (s *Subject) plan() faulty.Plan {
-	switch s.way {
+	switch s.fault {
 	case Cut:
 		return cut
 	case Throttled:
@@ -140,11 +136,8 @@ func (s *Subject) plan() faulty.Plan {
 	}
 }
 
-// cut is the plan of a node that is cut off from the arbiter.
 func cut(faulty.Call) faulty.Fault { return faulty.Fault{Kind: faulty.Unreachable} }
 
-// throttled is the plan of a node whose arbiter refuses most calls, and is slow with
-// the others.
 func (s *Subject) throttled(faulty.Call) faulty.Fault {
 	s.mu.Lock()
 	defer s.mu.Unlock()

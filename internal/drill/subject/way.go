@@ -7,33 +7,31 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 )
 
-// health is what some stores tell of themselves.
-type health interface{ Health() arbiter.Health }
+type healthReporter interface{ Health() arbiter.Health }
 
-// wayTo is a store with faults that tells of itself what the one inside does.
-func (s *Subject) wayTo(f *faulty.Store) arbiter.Store {
-	inside, ok := s.store.(health)
+// withHealth adds a Health method to f if the underlying store has one.
+func (s *Subject) withHealth(f *faulty.Store) arbiter.Store {
+	inner, ok := s.store.(healthReporter)
 	if !ok {
 		return f
 	}
-	return &told{f, s, inside}
+	return &healthStore{f, s, inner}
 }
 
-// told is a store with faults, and the health of the one inside.
-type told struct {
+type healthStore struct {
 	*faulty.Store
 	subject *Subject
-	inside  health
+	inner   healthReporter
 }
 
-var errCut = errors.New("a drill cuts this node off from it")
+var errCut = errors.New("connection cut by a drill")
 
-// Health is that of the store inside, unless nothing gets there.
-func (t *told) Health() arbiter.Health {
-	h := t.inside.Health()
+// Health returns the underlying store's health, marked unreachable while the connection is cut.
+func (t *healthStore) Health() arbiter.Health {
+	h := t.inner.Health()
 	t.subject.mu.Lock()
 	defer t.subject.mu.Unlock()
-	if t.subject.way == Cut {
+	if t.subject.fault == Cut {
 		h.Reachable, h.Err = false, errCut
 	}
 	return h

@@ -1,13 +1,10 @@
-// Package bubble runs tests in virtual time, in a way that the race detector
-// survives.
+// Package bubble runs tests in virtual time without crashing the race detector.
 //
-// Go 1.26 fires a bubble's timer that is due already on the thread of whoever
-// sets or reads it, but under one state of the race detector for the whole bubble
-// (unlockAndRun in runtime/time.go). Two threads that do so at once corrupt it, and
-// the process dies of SIGSEGV or of "ThreadSanitizer: CHECK failed"; compare
-// https://go.dev/issue/78156. gRPC and Raft set timers too, so no care of ours
-// avoids it. This package can go when its TestTimersThatAreDue passes with
-// synctest.Test.
+// Go 1.26 fires an already due timer in a synctest bubble on the thread that sets or reads it, but
+// uses one race detector context for the whole bubble (unlockAndRun in runtime/time.go). Two
+// threads doing so at once corrupt the context, and the process dies with SIGSEGV or
+// "ThreadSanitizer: CHECK failed"; compare https://go.dev/issue/78156. gRPC and Raft set such
+// timers too. Remove this package when TestDueTimersDoNotCrash passes with synctest.Test.
 package bubble
 
 import (
@@ -19,9 +16,8 @@ import (
 	"github.com/coordd/coordd/internal/testing/race"
 )
 
-// Test is synctest.Test. With the race detector the whole process runs one goroutine
-// at a time meanwhile; races are still found, since it judges by what
-// happens before what, not by what ran at once. Parallel tests may call it.
+// Test wraps synctest.Test. Under the race detector it sets GOMAXPROCS to 1 while f runs. The
+// detector still finds races, because it tracks happens-before order. Parallel tests may call Test.
 func Test(t *testing.T, f func(*testing.T)) {
 	t.Helper()
 	if race.Enabled {
@@ -32,9 +28,9 @@ func Test(t *testing.T, f func(*testing.T)) {
 }
 
 var (
-	mu      sync.Mutex // guards the two below
-	running int        // bubbles
-	procs   int        // GOMAXPROCS before the first of them
+	mu      sync.Mutex // guards the variables below
+	running int        // number of active bubbles
+	procs   int        // GOMAXPROCS before the first bubble
 )
 
 func enter() {

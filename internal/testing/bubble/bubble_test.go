@@ -11,8 +11,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// With synctest.Test, the race detector and two cores this ends the process.
-func TestTimersThatAreDue(t *testing.T) {
+// With plain synctest.Test, the race detector and two cores, this test crashes the process.
+func TestDueTimersDoNotCrash(t *testing.T) {
 	Test(t, func(*testing.T) {
 		var wg sync.WaitGroup
 		for range 8 {
@@ -29,7 +29,7 @@ func TestTimersThatAreDue(t *testing.T) {
 	})
 }
 
-func TestLastBubbleGivesTheThreadsBack(t *testing.T) {
+func TestLastBubbleRestoresGOMAXPROCS(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(3))
 	for i, step := range []struct {
 		do   func()

@@ -9,43 +9,42 @@ import (
 	"strings"
 )
 
-// maxBody bounds a request: an item has at most 400 KB.
+// maxBody limits the request size. An item is at most 400 KB.
 const maxBody = 1 << 20
 
-// api is the prefix of what X-Amz-Target names.
-const api = "DynamoDB_20120810."
+// targetPrefix precedes the operation name in the X-Amz-Target header.
+const targetPrefix = "DynamoDB_20120810."
 
-// ServeHTTP answers one call.
+// ServeHTTP handles one DynamoDB API call.
 func (t *Table) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	answer, err := t.call(strings.TrimPrefix(r.Header.Get("X-Amz-Target"), api), http.MaxBytesReader(w, r.Body, maxBody))
+	response, err := t.call(strings.TrimPrefix(r.Header.Get("X-Amz-Target"), targetPrefix), http.MaxBytesReader(w, r.Body, maxBody))
 	w.Header().Set("Content-Type", "application/x-amz-json-1.0")
 	if err != nil {
 		w.WriteHeader(http.StatusBadRequest)
-		answer = err
+		response = err
 	}
-	_ = json.NewEncoder(w).Encode(answer) // whoever has left needs no answer
+	_ = json.NewEncoder(w).Encode(response) // fails only if the client disconnected
 }
 
-// refusal is the body of an error.
-type refusal struct {
+// apiError is the body of an error response.
+type apiError struct {
 	Type    string `json:"__type"`
 	Message string `json:"message"`
-	Item    Item   `json:",omitempty"` // of ConditionalCheckFailedException
+	Item    Item   `json:",omitempty"` // set for ConditionalCheckFailedException
 }
 
-func (r *refusal) Error() string { return r.Type + ": " + r.Message }
+func (r *apiError) Error() string { return r.Type + ": " + r.Message }
 
-func refuse(kind, format string, args ...any) *refusal {
-	return &refusal{Type: "com.amazonaws.dynamodb.v20120810#" + kind, Message: fmt.Sprintf(format, args...)}
+func newError(kind, format string, args ...any) *apiError {
+	return &apiError{Type: "com.amazonaws.dynamodb.v20120810#" + kind, Message: fmt.Sprintf(format, args...)}
 }
 
-// invalid refuses what DynamoDB refuses, or what it knows and a Table does not.
-func invalid(format string, args ...any) *refusal {
-	return refuse("ValidationException", format, args...)
+// invalid returns the error for a request that is malformed or that the fake does not support.
+func invalid(format string, args ...any) *apiError {
+	return newError("ValidationException", format, args...)
 }
 
-// call carries out one operation.
-func (t *Table) call(operation string, body io.Reader) (any, *refusal) {
+func (t *Table) call(operation string, body io.Reader) (any, *apiError) {
 	var in input
 	d := json.NewDecoder(body)
 	d.DisallowUnknownFields()
@@ -53,7 +52,7 @@ func (t *Table) call(operation string, body io.Reader) (any, *refusal) {
 		return nil, invalid("%s: %v", operation, err)
 	}
 	if in.TableName != t.name {
-		return nil, refuse("ResourceNotFoundException", "Requested resource not found: Table: %s not found", in.TableName)
+		return nil, newError("ResourceNotFoundException", "Requested resource not found: Table: %s not found", in.TableName)
 	}
 	switch operation {
 	case "GetItem":
@@ -65,10 +64,10 @@ func (t *Table) call(operation string, body io.Reader) (any, *refusal) {
 	case "DescribeTimeToLive":
 		return object{"TimeToLiveDescription": object{"TimeToLiveStatus": "DISABLED"}}, nil
 	}
-	return nil, refuse("UnknownOperationException", "%q", operation)
+	return nil, newError("UnknownOperationException", "%q", operation)
 }
 
-// input is the parameters of all operations.
+// input is the union of all operations' parameters.
 type input struct {
 	TableName                           string
 	Key, Item                           Item
@@ -81,8 +80,8 @@ type input struct {
 
 type object map[string]any
 
-// getItem refuses reads that may be old: a register must never be read like that.
-func (t *Table) getItem(in input) (any, *refusal) {
+// getItem rejects eventually consistent reads, which are never safe for a register.
+func (t *Table) getItem(in input) (any, *apiError) {
 	if !in.ConsistentRead {
 		return nil, invalid("GetItem without ConsistentRead may return an old item")
 	}
@@ -96,29 +95,28 @@ func (t *Table) getItem(in input) (any, *refusal) {
 	return object{"Item": item}, nil
 }
 
-// putItem refuses writes without a condition: they could undo another's.
-func (t *Table) putItem(in input) (any, *refusal) {
+// putItem rejects unconditional writes, which could overwrite another node's write.
+func (t *Table) putItem(in input) (any, *apiError) {
 	if in.Item.key() == "" {
-		return nil, invalid("the item has no %s, a string", Key)
+		return nil, invalid("the item has no %s string attribute", Key)
 	}
-	holds, err := in.condition()
+	cond, err := in.condition()
 	if err != nil {
 		return nil, err
 	}
-	old, done := t.putIf(in.Item, holds)
+	old, done := t.putIf(in.Item, cond)
 	if done {
 		return object{}, nil
 	}
-	failed := refuse("ConditionalCheckFailedException", "The conditional request failed")
+	failed := newError("ConditionalCheckFailedException", "The conditional request failed")
 	if in.ReturnValuesOnConditionCheckFailure == "ALL_OLD" {
 		failed.Item = old
 	}
 	return nil, failed
 }
 
-// condition is what the item that is there has to satisfy: that there is none, or that
-// an attribute of it has a value.
-func (in *input) condition() (holds func(Item) bool, err *refusal) {
+// condition parses the write condition. It supports attribute_not_exists of the key, and equality.
+func (in *input) condition() (cond func(Item) bool, err *apiError) {
 	expression := in.ConditionExpression
 	for placeholder, name := range in.ExpressionAttributeNames {
 		switch expression {
@@ -137,7 +135,7 @@ func (in *input) condition() (holds func(Item) bool, err *refusal) {
 	return nil, invalid("the condition is %q, want attribute_not_exists(#key) or #name = :value", expression)
 }
 
-// describe tells of a table as coordd arbiter create-table makes it.
+// describe reports the settings that coordd arbiter create-table would apply.
 func (t *Table) describe() any {
 	return object{"Table": object{
 		"TableName":                 t.name,

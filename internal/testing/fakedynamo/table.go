@@ -1,7 +1,6 @@
-// Package fakedynamo serves, to tests that run real processes, a DynamoDB table with
-// as much of DynamoDB as arbiter/dynamodb asks for. It needs nothing but this module,
-// and refuses what it does not know, so it proves nothing about DynamoDB itself: for
-// that there is internal/testing/dynamolocal.
+// Package fakedynamo is an in-memory DynamoDB server for tests with real processes. It implements
+// only what arbiter/dynamodb uses and rejects everything else. To test against DynamoDB's actual
+// behavior, use package dynamolocal.
 package fakedynamo
 
 import (
@@ -10,18 +9,16 @@ import (
 	"sync"
 )
 
-// Key is the attribute that is the table's hash key, a string.
+// Key is the name of the table's hash key, a string attribute.
 const Key = "LockKey"
 
-// Value is an attribute's: its type, "S" or "N", and what it is.
+// Value maps an attribute's type, "S" or "N", to its value.
 type Value map[string]string
 
-// Item is the attributes of one item.
+// Item maps attribute names to values.
 type Item map[string]Value
 
-// Table is one table, in memory. As an http.Handler it is the DynamoDB that has this
-// table and no other; an httptest.Server is enough around it. It is safe for
-// concurrent use.
+// Table is an http.Handler that serves a single table. It is safe for concurrent use.
 type Table struct {
 	name string
 
@@ -32,34 +29,33 @@ type Table struct {
 // New returns an empty table.
 func New(name string) *Table { return &Table{name: name, items: map[string]Item{}} }
 
-// Get returns the item of a key; nil: there is none.
+// Get returns the item with the given key, or nil.
 func (t *Table) Get(key string) Item {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.items[key].clone()
 }
 
-// Put writes an item, whatever was there, as somebody else's program may.
+// Put writes an item unconditionally, as another program might.
 func (t *Table) Put(item Item) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.items[item.key()] = item.clone()
 }
 
-// Keys returns those of all items, sorted.
+// Keys returns the sorted keys of all items.
 func (t *Table) Keys() []string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return slices.Sorted(maps.Keys(t.items))
 }
 
-// putIf writes an item if what is there satisfies the condition. It returns what was
-// there before.
-func (t *Table) putIf(item Item, holds func(old Item) bool) (old Item, done bool) {
+// putIf writes item if the existing item satisfies the condition. It returns the existing item.
+func (t *Table) putIf(item Item, cond func(old Item) bool) (old Item, done bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	old = t.items[item.key()].clone()
-	if !holds(old) {
+	if !cond(old) {
 		return old, false
 	}
 	t.items[item.key()] = item.clone()
@@ -68,5 +64,5 @@ func (t *Table) putIf(item Item, holds func(old Item) bool) (old Item, done bool
 
 func (i Item) key() string { return i[Key]["S"] }
 
-// clone shares nothing that is written to: values are never changed in place.
+// A shallow copy is enough because values are never modified in place.
 func (i Item) clone() Item { return maps.Clone(i) }

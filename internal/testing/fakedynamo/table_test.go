@@ -13,7 +13,7 @@ import (
 	"github.com/coordd/coordd/arbiter/dynamodb"
 )
 
-// open returns DynamoDB's client for a table that is served.
+// open serves table over HTTP and returns a store connected to it.
 func open(t *testing.T, table *Table, name string) *dynamodb.Store {
 	t.Helper()
 	server := httptest.NewServer(table)
@@ -30,12 +30,11 @@ func open(t *testing.T, table *Table, name string) *dynamodb.Store {
 	return s
 }
 
-func TestTableIsAnArbiter(t *testing.T) {
+func TestConformance(t *testing.T) {
 	arbitertest.Run(t, func(t *testing.T) arbiter.Store { return open(t, New("coordd"), "coordd") })
 }
 
-// What a node's own check of a table asks for is there.
-func TestTableIsFit(t *testing.T) {
+func TestTablePassesCheck(t *testing.T) {
 	report := open(t, New("coordd"), "coordd").Check(t.Context(), "a test")
 	for _, f := range report.Findings {
 		if f.Grade != dynamodb.Good && !strings.Contains(f.Detail, "an emulator") {
@@ -47,31 +46,29 @@ func TestTableIsFit(t *testing.T) {
 func TestUnknownTable(t *testing.T) {
 	_, err := open(t, New("coordd"), "other").Load(t.Context(), "a")
 	if !errors.Is(err, arbiter.ErrUnreachable) || !strings.Contains(err.Error(), "Table: other not found") {
-		t.Errorf("got %v, want that there is no such table", err)
+		t.Errorf("got %v, want a missing table", err)
 	}
 }
 
-// Whatever somebody has put there is found, and stays.
-func TestPut(t *testing.T) {
+func TestForeignItemIsNotOverwritten(t *testing.T) {
 	table := New("coordd")
-	strange := Item{Key: {"S": "a"}, "Version": {"S": "one"}}
-	table.Put(strange)
+	foreign := Item{Key: {"S": "a"}, "Version": {"S": "one"}}
+	table.Put(foreign)
 	s := open(t, table, "coordd")
 	if _, err := s.Load(t.Context(), "a"); err == nil || !strings.Contains(err.Error(), "attribute Version") {
-		t.Errorf("got %v, want that it is no register", err)
+		t.Errorf("got %v, want a malformed register", err)
 	}
 	for _, from := range []arbiter.Version{0, 1} {
 		if err := s.CompareAndSwap(t.Context(), "a", from, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("x")}); !errors.Is(err, arbiter.ErrUnreachable) {
-			t.Errorf("from version %d: got %v, want that nothing was written", from, err)
+			t.Errorf("from version %d: got %v, want ErrUnreachable", from, err)
 		}
 	}
-	if got := table.Get("a"); !reflect.DeepEqual(got, strange) || len(table.Keys()) != 1 {
-		t.Errorf("got %v and the keys %q, want %v alone", got, table.Keys(), strange)
+	if got := table.Get("a"); !reflect.DeepEqual(got, foreign) || len(table.Keys()) != 1 {
+		t.Errorf("got %v and keys %q, want only %v", got, table.Keys(), foreign)
 	}
 }
 
-// Calls that coordd must never make are refused.
-func TestRefusals(t *testing.T) {
+func TestUnsupportedCallsAreRejected(t *testing.T) {
 	const (
 		item  = `"Item":{"LockKey":{"S":"a"}}`
 		key   = `"Key":{"LockKey":{"S":"a"}}`
@@ -88,7 +85,7 @@ func TestRefusals(t *testing.T) {
 		{"GetItem", `{"TableName":"other"}`, "ResourceNotFoundException"},
 	} {
 		r := httptest.NewRequest("POST", "/", strings.NewReader(c.body))
-		r.Header.Set("X-Amz-Target", api+c.operation)
+		r.Header.Set("X-Amz-Target", targetPrefix+c.operation)
 		w := httptest.NewRecorder()
 		New("coordd").ServeHTTP(w, r)
 		if w.Code != 400 || !strings.Contains(w.Body.String(), c.want) {

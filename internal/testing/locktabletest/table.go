@@ -1,5 +1,4 @@
-// Package locktabletest makes tables of locks in DynamoDB Local, for tests, and has workers
-// in them that take locks as the common recipe does.
+// Package locktabletest creates conventional lock tables in DynamoDB Local and simulates workers.
 package locktabletest
 
 import (
@@ -20,13 +19,13 @@ import (
 // Item is an item of the table.
 type Item = map[string]types.AttributeValue
 
-// N is a number, S a text.
+// N returns a number attribute.
 func N(number string) types.AttributeValue { return &types.AttributeValueMemberN{Value: number} }
 
-// S is a text.
+// S returns a string attribute.
 func S(text string) types.AttributeValue { return &types.AttributeValueMemberS{Value: text} }
 
-// Table is a table of locks, keyed by LockKey.
+// Table is a lock table keyed by LockKey.
 type Table struct {
 	Name string
 
@@ -34,8 +33,7 @@ type Table struct {
 	client *sdk.Client
 }
 
-// New makes a table at the endpoint of a DynamoDB Local; sort: with a sort key too, if it
-// is not empty.
+// New creates a table in the DynamoDB Local at endpoint. If sort is not empty, it names a sort key.
 func New(t testing.TB, endpoint, name, sort string) *Table {
 	t.Helper()
 	transport := &http.Transport{}
@@ -61,7 +59,7 @@ func New(t testing.TB, endpoint, name, sort string) *Table {
 	return table
 }
 
-// Put writes an item, whatever is there.
+// Put writes an item unconditionally.
 func (l *Table) Put(item Item) {
 	l.t.Helper()
 	if _, err := l.client.PutItem(l.t.Context(), &sdk.PutItemInput{TableName: &l.Name, Item: item}); err != nil {
@@ -69,8 +67,8 @@ func (l *Table) Put(item Item) {
 	}
 }
 
-// NextToken draws the next token, as every try of a worker does first. It may be called by any
-// goroutine.
+// NextToken increments the counter, as a worker does before an acquire. It is safe for concurrent
+// use.
 func (l *Table) NextToken(ctx context.Context) (uint64, error) {
 	out, err := l.client.UpdateItem(ctx, &sdk.UpdateItemInput{
 		TableName: &l.Name, Key: Item{"LockKey": S("FencingTokenGenerator")},
@@ -84,8 +82,8 @@ func (l *Table) NextToken(ctx context.Context) (uint64, error) {
 	return strconv.ParseUint(out.Attributes["TokenValue"].(*types.AttributeValueMemberN).Value, 10, 64)
 }
 
-// Acquire takes a lock as a worker does, until then in whole seconds: it draws a token, and
-// puts the lock's item there if it is free. It returns the token, and whether it has it.
+// Acquire gets a token and writes the lock's item if the lock is free. Times are truncated to
+// seconds. It returns the token and whether the lock was acquired.
 func (l *Table) Acquire(lock, session string, now, until time.Time) (token uint64, ok bool) {
 	l.t.Helper()
 	token, err := l.NextToken(l.t.Context())
@@ -110,7 +108,7 @@ func (l *Table) Acquire(lock, session string, now, until time.Time) (token uint6
 	return token, true
 }
 
-// Content is all that the table holds, in one order.
+// Content returns all items as a string, in a stable order.
 func (l *Table) Content() string {
 	l.t.Helper()
 	var items []string

@@ -1,2 +1,2 @@
-// Package race tells tests whether they were built with the race detector.
+// Package race reports whether the race detector is enabled.
 package race

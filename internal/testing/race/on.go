@@ -2,5 +2,5 @@
 
 package race
 
-// Enabled is whether the race detector is built in.
+// Enabled is true in builds with the race detector.
 const Enabled = true

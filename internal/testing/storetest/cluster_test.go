@@ -24,8 +24,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(dynamolocal.Main(m)) }
 
-// table makes a table for one test, and returns how to open it.
-func table(t *testing.T) func() *dynamodb.Store {
+// createTable creates a unique table and returns a function that opens it.
+func createTable(t *testing.T) func() *dynamodb.Store {
 	t.Helper()
 	endpoint := dynamolocal.Endpoint(t)
 	t.Setenv("AWS_ACCESS_KEY_ID", "local")
@@ -45,19 +45,19 @@ func table(t *testing.T) func() *dynamodb.Store {
 	return open
 }
 
-// cluster is a number of nodes in this process, on loopback, with one arbiter.
+// cluster is a set of in-process nodes that share one arbiter.
 type cluster struct {
-	t     *testing.T
-	name  string
-	store arbiter.Store // as it is
-	ways  []*faulty.Store
-	nodes []*node.Node
+	t      *testing.T
+	name   string
+	store  arbiter.Store // direct access, without faults
+	faults []*faulty.Store
+	nodes  []*node.Node
 }
 
 func newCluster(t *testing.T, name string, size int, open func() *dynamodb.Store) *cluster {
 	c := &cluster{t: t, name: name, store: open(), nodes: make([]*node.Node, size)}
 	for range size {
-		c.ways = append(c.ways, faulty.New(open()))
+		c.faults = append(c.faults, faulty.New(open()))
 	}
 	t.Cleanup(func() {
 		for i := range c.nodes {
@@ -74,7 +74,7 @@ func (c *cluster) start(i int) {
 	}
 	n, err := node.New(node.Config{
 		Name: fmt.Sprintf("n%d", i+1), InMemory: true, Listen: "127.0.0.1:0", ElectionTimeout: 200 * time.Millisecond,
-		Arbiter: c.ways[i], ArbiterName: c.name, RebootstrapAfter: 2 * time.Second,
+		Arbiter: c.faults[i], ArbiterName: c.name, RebootstrapAfter: 2 * time.Second,
 		Authority: node.AuthorityConfig{Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second},
 	})
 	if err != nil {
@@ -92,7 +92,7 @@ func (c *cluster) startAll() {
 	}
 }
 
-// stop ends node i without a word to the others, and with all that it has in memory.
+// stop closes node i, which loses its in-memory state.
 func (c *cluster) stop(i int) {
 	if c.nodes[i] == nil {
 		return
@@ -112,7 +112,6 @@ func (c *cluster) addresses() (all []string) {
 	return all
 }
 
-// eventually waits for a condition.
 func (c *cluster) eventually(what string, condition func() bool) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
@@ -125,12 +124,12 @@ func (c *cluster) eventually(what string, condition func() bool) {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			c.t.Fatalf("not within a minute: %s\n%s", what, c.state())
+			c.t.Fatalf("timed out waiting until %s\n%s", what, c.state())
 		}
 	}
 }
 
-// state is what each node does, for people.
+// state describes each node for failure messages.
 func (c *cluster) state() string {
 	var b strings.Builder
 	for _, n := range c.nodes {
@@ -138,7 +137,7 @@ func (c *cluster) state() string {
 			s := n.Status()
 			fmt.Fprintf(&b, "%s: %s; serving %v, leader %s, %d members", s.Node, s.State, s.Serving, s.Leader, len(s.Members))
 			if a := s.Authority; a != nil {
-				fmt.Fprintf(&b, ", %s, epoch %d, grace left %v", a.Root.Mode, a.Root.Epoch, a.GraceRemaining)
+				fmt.Fprintf(&b, ", %s, epoch %d, grace remaining %v", a.Root.Mode, a.Root.Epoch, a.GraceRemaining)
 			}
 			b.WriteByte('\n')
 		}
@@ -158,12 +157,12 @@ func (c *cluster) root() authority.Root {
 	return root
 }
 
-func (c *cluster) mode(m authority.Mode) {
+func (c *cluster) waitForMode(m authority.Mode) {
 	c.t.Helper()
 	c.eventually("mode "+string(m), func() bool { return c.root().Mode == m })
 }
 
-// leader waits until a node leads and serves.
+// leader waits for a serving leader and returns its index.
 func (c *cluster) leader() (leader int) {
 	c.t.Helper()
 	c.eventually("a leader serves", func() bool {
@@ -181,10 +180,9 @@ func (c *cluster) leader() (leader int) {
 	return leader
 }
 
-// allVote waits until every node is a voter.
-func (c *cluster) allVote() {
+func (c *cluster) waitForVoters() {
 	c.t.Helper()
-	c.eventually("all vote", func() bool {
+	c.eventually("all nodes are voters", func() bool {
 		s := c.nodes[c.leader()].Status()
 		votes := 0
 		for _, m := range s.Members {
@@ -196,7 +194,7 @@ func (c *cluster) allVote() {
 	})
 }
 
-// client returns a client that asks every node.
+// client returns a client that knows every node's address.
 func (c *cluster) client() *client.Client {
 	c.t.Helper()
 	conn, err := transport.Dial(transport.DialConfig{Addrs: c.addresses()})
@@ -213,23 +211,23 @@ func (c *cluster) client() *client.Client {
 	return k
 }
 
-// grantable waits until a fresh lease can be had.
-func (c *cluster) grantable() {
+// waitForGrant waits until a new lease can be acquired.
+func (c *cluster) waitForGrant() {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
 	defer cancel()
 	l, err := c.client().Acquire(ctx, "fresh", client.WithTTL(time.Second))
 	if err != nil {
-		c.t.Fatalf("nothing is granted: %v\n%s", err, c.state())
+		c.t.Fatalf("cannot acquire a lease: %v\n%s", err, c.state())
 	}
 	l.Release(ctx)
 }
 
-// lose lets one call of a step go wrong.
-func (c *cluster) lose(plan func(faulty.Call) faulty.Kind) (lost func() bool) {
+// injectOnce injects the first fault that plan returns. The result reports whether there was one.
+func (c *cluster) injectOnce(plan func(faulty.Call) faulty.Kind) (injected func() bool) {
 	var mu sync.Mutex
 	done := false
-	for _, w := range c.ways {
+	for _, w := range c.faults {
 		w.SetPlan(func(call faulty.Call) faulty.Fault {
 			kind := plan(call)
 			mu.Lock()

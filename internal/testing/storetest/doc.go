@@ -1,3 +1,2 @@
-// Package storetest has the tests of whole nodes with a real arbiter: they need
-// DynamoDB Local, and belong to make test-stores.
+// Package storetest tests whole nodes against DynamoDB Local, in the integration tier.
 package storetest

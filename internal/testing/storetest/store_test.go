@@ -13,29 +13,28 @@ import (
 	"github.com/coordd/coordd/internal/testing/nodetest"
 )
 
-// Two nodes race for the birth of a cluster, a hundred times: it is always one.
-func TestBirthRace(t *testing.T) {
-	open := table(t)
+func TestConcurrentBootstrapFormsOneCluster(t *testing.T) {
+	open := createTable(t)
 	for round := range 20 {
-		var births sync.WaitGroup
+		var starts sync.WaitGroup
 		clusters := make([]*cluster, 5)
 		for i := range clusters {
-			clusters[i] = newCluster(t, fmt.Sprintf("birth-%d-%d", round, i), 2, open)
+			clusters[i] = newCluster(t, fmt.Sprintf("bootstrap-%d-%d", round, i), 2, open)
 		}
 		for _, c := range clusters {
 			for i := range c.nodes {
-				births.Go(func() { c.start(i) })
+				starts.Go(func() { c.start(i) })
 			}
 		}
-		births.Wait()
+		starts.Wait()
 		for _, c := range clusters {
-			c.allVote()
+			c.waitForVoters()
 			one, two := c.nodes[0].Status(), c.nodes[1].Status()
 			if one.Cluster != two.Cluster || one.Cluster.IsZero() || one.Cluster != c.root().Cluster {
-				t.Fatalf("got clusters %v and %v, the arbiter knows %v", one.Cluster, two.Cluster, c.root().Cluster)
+				t.Fatalf("got clusters %v and %v, the arbiter has %v", one.Cluster, two.Cluster, c.root().Cluster)
 			}
 			if h := c.root().History; h[0].Reason != authority.Bootstrap || len(h) != 2 {
-				t.Errorf("got the history %+v, want a birth and its import", h)
+				t.Errorf("got history %+v, want a bootstrap and its import", h)
 			}
 			for i := range c.nodes {
 				c.stop(i)
@@ -44,35 +43,34 @@ func TestBirthRace(t *testing.T) {
 	}
 }
 
-// Each kind of call is lost once, before its effect and after it, on the way from birth
-// through a takeover, a failback, a hand-over and back; a lease is kept all the same.
-func TestLostAnswers(t *testing.T) {
-	open := table(t)
+// Each subtest loses the request or the response of one kind of arbiter call, once.
+func TestLeaseSurvivesLostArbiterCalls(t *testing.T) {
+	open := createTable(t)
 	for _, kind := range []faulty.Kind{faulty.LostRequest, faulty.LostResponse} {
 		for _, step := range nodetest.Steps {
 			t.Run(fmt.Sprintf("%s/%v", step, kind), func(t *testing.T) {
 				t.Parallel()
 				c := newCluster(t, fmt.Sprintf("lost-%x-%d", step, kind), 3, open)
-				lost := c.lose(func(call faulty.Call) faulty.Kind {
+				injected := c.injectOnce(func(call faulty.Call) faulty.Kind {
 					if nodetest.Step(t.Context(), c.store, call) == step {
 						return kind
 					}
 					return faulty.None
 				})
-				throughAll(c)
-				if !lost() {
-					t.Error("no such call was made")
+				runTransitions(c)
+				if !injected() {
+					t.Error("the fault was never injected")
 				}
 			})
 		}
 	}
 }
 
-// throughAll takes a lease through a takeover, a failback, a hand-over and back.
-func throughAll(c *cluster) {
+// runTransitions holds a lease through a takeover, a failback, a handover and a second failback.
+func runTransitions(c *cluster) {
 	c.t.Helper()
 	c.startAll()
-	c.allVote()
+	c.waitForVoters()
 	ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Minute)
 	defer cancel()
 	kept, err := c.client().Acquire(ctx, "kept", client.WithTTL(20*time.Second))
@@ -84,26 +82,26 @@ func throughAll(c *cluster) {
 	second := (first + 1) % len(c.nodes)
 	c.stop(first)
 	c.stop(second)
-	c.mode(authority.Fallback)
+	c.waitForMode(authority.Fallback)
 	c.start(first)
 	c.start(second)
-	c.mode(authority.Raft)
-	c.allVote()
-	c.grantable()
+	c.waitForMode(authority.Raft)
+	c.waitForVoters()
+	c.waitForGrant()
 	c.handOver(ctx, authority.Fallback)
-	c.grantable()
+	c.waitForGrant()
 	c.handOver(ctx, authority.Raft)
-	c.grantable()
+	c.waitForGrant()
 	if err := kept.Err(); err != nil || kept.Token() != token {
-		c.t.Errorf("the lease was lost, or has another token: %v\n%s", err, c.state())
+		c.t.Errorf("the lease was lost or its token changed: %v\n%s", err, c.state())
 	}
 	kept.Release(ctx)
 }
 
-// handOver passes authority on as an operator does, again where it could not be done.
+// handOver switches the mode as an operator would, retrying until it succeeds.
 func (c *cluster) handOver(ctx context.Context, to authority.Mode) {
 	c.t.Helper()
-	c.eventually("authority is with "+string(to), func() bool {
+	c.eventually("the mode is "+string(to), func() bool {
 		if c.root().Mode == to {
 			return true
 		}
