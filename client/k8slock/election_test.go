@@ -466,7 +466,7 @@ func (e *electorate) trouble() {
 		time.Sleep(lasts)
 		e.HealAll()
 	case 5:
-		e.Note("%s resigns", e.clients[k].Name)
+		e.Logf("%s resigns", e.clients[k].Name)
 		e.runners[k].giveUp()
 	}
 	time.Sleep(time.Duration(e.Rand.Int64N(int64(leaseDuration))))

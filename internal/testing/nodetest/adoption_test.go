@@ -15,24 +15,22 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// unadopted is a cluster of three nodes that were given an arbiter, which its log has not
-// adopted.
+// unadopted returns three nodes that are configured with an arbiter but have not adopted it.
 func unadopted() Config {
 	cfg := arbitrated()
 	cfg.Nodes, cfg.Unadopted = 3, true
 	return cfg
 }
 
-// progress is how far an adoption has come.
+// progress describes the state of an adoption.
 type progress struct {
-	adopt   bool            // Adopt is on the disks of a majority
-	governs bool            // the leader knows that it is committed
-	root    arbiter.Version // how often the root register was written
-	bump    bool            // Bump is on the disks of a majority
-	epoch   uint32          // of the leader's table
+	adopt   bool            // a majority has stored the Adopt op
+	applied bool            // the leader has applied the Adopt op
+	root    arbiter.Version // number of writes to the root register
+	bump    bool            // a majority has stored the Bump op
+	epoch   uint32          // epoch of the leader's table
 }
 
-// progress is that of an adoption by that leader.
 func (c *Cluster) progress(leader int) progress {
 	c.t.Helper()
 	reg, err := c.arbiter.Load(c.t.Context(), authority.RootKey("coordd"))
@@ -40,26 +38,25 @@ func (c *Cluster) progress(leader int) progress {
 		c.t.Fatal(err)
 	}
 	s := c.Node(leader).Status()
-	return progress{adopt: c.onDisks(table.KindAdopt), governs: s.Authority != nil, root: reg.Version, bump: c.onDisks(table.KindBump), epoch: s.Epoch}
+	return progress{adopt: c.onDisks(table.KindAdopt), applied: s.Authority != nil, root: reg.Version, bump: c.onDisks(table.KindBump), epoch: s.Epoch}
 }
 
-// onDisks reports whether a majority has an op of that kind in its log.
+// onDisks reports whether a majority of nodes has stored an op of the given kind.
 func (c *Cluster) onDisks(kind table.Kind) bool {
 	count := 0
 	for _, m := range c.members {
-		if m.disk.journal.has(kind) {
+		if m.disk.archive.has(kind) {
 			count++
 		}
 	}
 	return count > len(c.members)/2
 }
 
-// has reports whether an entry has an op of that kind.
-func (j *journal) has(kind table.Kind) bool {
+func (j *logArchive) has(kind table.Kind) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	for _, l := range j.entries {
-		e, err := fsm.DecodeEntry(l.Data) // which fails for entries of Raft's own
+		e, err := fsm.DecodeEntry(l.Data) // fails for Raft's internal entries
 		for _, op := range e.Ops {
 			if err == nil && op.Kind == kind {
 				return true
@@ -69,38 +66,37 @@ func (j *journal) has(kind table.Kind) bool {
 	return false
 }
 
-// adoptionDeath is a step of an adoption at which its leader is killed.
-type adoptionDeath struct {
+// adoptionCrash is a step of an adoption at which the leader is killed.
+type adoptionCrash struct {
 	name    string
-	at      progress // then
-	creates bool     // the root register is that leader's in the end
-	// hold keeps the leader from getting beyond the step, and returns how to tell that it is
-	// there.
+	at      progress // expected state at the crash
+	creates bool     // the killed leader's write creates the root register
+	// hold blocks the leader at the step. reached reports whether it has got there.
 	hold func(c *Cluster, leader int) (reached func() bool)
 }
 
-var adoptionDeaths = []adoptionDeath{
+var adoptionCrashes = []adoptionCrash{
 	{
 		name: "before Adopt is proposed", at: progress{epoch: 1},
 		hold: (*Cluster).holdAdopt,
 	},
 	{
-		name: "Adopt is in the log, which the leader does not know", at: progress{adopt: true, epoch: 1},
+		name: "Adopt is stored but not acknowledged", at: progress{adopt: true, epoch: 1},
 		hold: func(c *Cluster, leader int) func() bool {
-			return c.unheard(leader, table.KindAdopt, c.holdAdopt(leader))
+			return c.delayAcks(leader, table.KindAdopt, c.holdAdopt(leader))
 		},
 	},
 	{
-		name: "before the root register is created", at: progress{adopt: true, governs: true, epoch: 1},
+		name: "before the root register is created", at: progress{adopt: true, applied: true, epoch: 1},
 		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, creation, faulty.LostRequest) },
 	},
 	{
-		name: "it will be created late, just before the next leader's attempt", at: progress{adopt: true, governs: true, epoch: 1}, creates: true,
+		name: "creation is delayed until the next leader tries", at: progress{adopt: true, applied: true, epoch: 1}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool {
 			reached := c.holdRoot(leader, creation, faulty.Late)
 			for i := range c.Size() {
 				if i != leader {
-					c.Way(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
+					c.ArbiterLink(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
 						if creation(call) {
 							f.Before = func(context.Context) { c.releaseLate() }
 						}
@@ -112,30 +108,30 @@ var adoptionDeaths = []adoptionDeath{
 		},
 	},
 	{
-		name: "it is created, which the leader does not know", at: progress{adopt: true, governs: true, root: 1, epoch: 1}, creates: true,
+		name: "the root register is created but not acknowledged", at: progress{adopt: true, applied: true, root: 1, epoch: 1}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, creation, faulty.LostResponse) },
 	},
 	{
-		name: "before Bump is proposed", at: progress{adopt: true, governs: true, root: 1, epoch: 1}, creates: true,
+		name: "before Bump is proposed", at: progress{adopt: true, applied: true, root: 1, epoch: 1}, creates: true,
 		hold: (*Cluster).holdBump,
 	},
 	{
-		name: "Bump is in the log, which the leader does not know", at: progress{adopt: true, governs: true, root: 1, bump: true, epoch: 1}, creates: true,
+		name: "Bump is stored but not acknowledged", at: progress{adopt: true, applied: true, root: 1, bump: true, epoch: 1}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool {
-			return c.unheard(leader, table.KindBump, c.holdBump(leader))
+			return c.delayAcks(leader, table.KindBump, c.holdBump(leader))
 		},
 	},
 	{
-		name: "before the first window is written", at: progress{adopt: true, governs: true, root: 1, bump: true, epoch: 2}, creates: true,
+		name: "before the first window is written", at: progress{adopt: true, applied: true, root: 1, bump: true, epoch: 2}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, update, faulty.LostRequest) },
 	},
 	{
-		name: "the first window is written, which the leader does not know", at: progress{adopt: true, governs: true, root: 2, bump: true, epoch: 2}, creates: true,
+		name: "the first window is written but not acknowledged", at: progress{adopt: true, applied: true, root: 2, bump: true, epoch: 2}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, update, faulty.LostResponse) },
 	},
 }
 
-// creation and update are the writes of the root register.
+// creation and update classify writes of the root register.
 func creation(call faulty.Call) bool { return rootSwap(call) && call.From == 0 }
 func update(call faulty.Call) bool   { return rootSwap(call) && call.From > 0 }
 
@@ -143,12 +139,11 @@ func rootSwap(call faulty.Call) bool {
 	return call.Swap && call.Key == authority.RootKey("coordd")
 }
 
-// holdRoot holds the first such write of a node for as long as the node waits, on its way
-// back: what has become of it by then is the fault's.
-func (c *Cluster) holdRoot(node int, which func(faulty.Call) bool, kind faulty.Kind) (reached func() bool) {
+// holdRoot injects a fault into the node's first matching write and blocks it until it times out.
+func (c *Cluster) holdRoot(node int, match func(faulty.Call) bool, kind faulty.Kind) (reached func() bool) {
 	var held atomic.Bool
-	c.Way(node).SetPlan(func(call faulty.Call) faulty.Fault {
-		if !which(call) || held.Load() {
+	c.ArbiterLink(node).SetPlan(func(call faulty.Call) faulty.Fault {
+		if !match(call) || held.Load() {
 			return faulty.Fault{}
 		}
 		return faulty.Fault{Kind: kind, After: func(ctx context.Context) {
@@ -159,17 +154,16 @@ func (c *Cluster) holdRoot(node int, which func(faulty.Call) bool, kind faulty.K
 	return held.Load
 }
 
-// holdAdopt holds what the leader proposes: all that comes before takes far less time than
-// it waits for here.
+// holdAdopt blocks the leader's proposals. The earlier steps take much less than 100ms.
 func (c *Cluster) holdAdopt(leader int) (reached func() bool) {
 	c.HoldProposals(leader)
 	from := c.True.Now()
 	return func() bool { return c.True.Now().Sub(from) > 100*time.Millisecond }
 }
 
-// holdBump holds what the leader proposes once it has created the root register.
+// holdBump blocks the leader's proposals once it has created the root register.
 func (c *Cluster) holdBump(leader int) (reached func() bool) {
-	c.Way(leader).SetPlan(func(call faulty.Call) (f faulty.Fault) {
+	c.ArbiterLink(leader).SetPlan(func(call faulty.Call) (f faulty.Fault) {
 		if creation(call) {
 			f.After = func(context.Context) { c.HoldProposals(leader) }
 		}
@@ -181,9 +175,8 @@ func (c *Cluster) holdBump(leader int) (reached func() bool) {
 	}
 }
 
-// unheard lets go what is held, once that is reached, and has the leader hear late that the
-// others have it.
-func (c *Cluster) unheard(leader int, kind table.Kind, held func() bool) (reached func() bool) {
+// delayAcks releases the blocked proposal once held returns true, and delays its acknowledgments.
+func (c *Cluster) delayAcks(leader int, kind table.Kind, held func() bool) (reached func() bool) {
 	released := false
 	return func() bool {
 		if !released && held() {
@@ -198,62 +191,62 @@ func (c *Cluster) unheard(leader int, kind table.Kind, held func() bool) (reache
 }
 
 // kill begins an adoption and kills its leader at the step.
-func (d adoptionDeath) kill(c *Cluster) (leader int) {
+func (d adoptionCrash) kill(c *Cluster) (leader int) {
 	c.t.Helper()
 	leader = c.Leader()
 	reached := d.hold(c, leader)
 	ctx, cancel := context.WithCancel(context.Background())
-	said := make(chan error, 1)
+	result := make(chan error, 1)
 	go func() {
 		_, err := c.Node(leader).Adopt(ctx, c.cfg.Arbiter.Shards)
-		said <- err
+		result <- err
 	}()
-	c.eventually("the adoption has come to the step: "+d.name, func() bool { return len(said) > 0 || reached() })
-	if len(said) > 0 {
-		c.Broken("the adoption has not come to the step %q, it was over before", d.name)
+	c.eventually("the adoption reaches step: "+d.name, func() bool { return len(result) > 0 || reached() })
+	if len(result) > 0 {
+		c.Violationf("adoption finished before step %q", d.name)
 	} else if s, at := c.Node(leader).Status(), c.progress(leader); at != d.at || s.Leader != s.Node {
-		c.Broken("%s is to be killed %s: got %+v, %s leads, want %+v", s.Node, d.name, at, s.Leader, d.at)
+		c.Violationf("killing %s at step %q: got %+v with leader %s, want %+v", s.Node, d.name, at, s.Leader, d.at)
 	}
 	c.Crash(leader)
 	cancel()
-	c.Note("%s was killed %s; it says: %v", c.Host(leader), d.name, <-said)
+	c.Logf("killed %s at step %q; Adopt returned %v", c.Host(leader), d.name, <-result)
 	c.Net.DelayAll(c.cfg.Delay, c.cfg.Jitter)
 	return leader
 }
 
-// run kills the leader of an adoption at the step. It is finished all the same: by the
-// operator's repeat where nothing was in the log, else by the next leader alone.
-func (d adoptionDeath) run(c *Cluster) {
+// run kills the leader at the step and checks that the adoption still completes. The operator must
+// retry if nothing reached the log. Otherwise the next leader finishes it.
+func (d adoptionCrash) run(c *Cluster) {
 	var held []*Hold
 	for i := range 4 {
-		held = append(held, c.keeper(fmt.Sprintf("keeper%d", i), fmt.Sprintf("kept%d", i), time.Duration(8+i)*time.Second))
+		held = append(held, c.mustAcquire(fmt.Sprintf("keeper%d", i), fmt.Sprintf("kept%d", i), time.Duration(8+i)*time.Second))
 	}
 	l := startLoad(c, 4, 2, 2*time.Second)
-	time.Sleep(2 * time.Second) // until every voter has come to report that it reaches the arbiter
+	time.Sleep(2 * time.Second) // let every voter report that it can reach the arbiter
 	killed := d.kill(c)
 	if !d.at.adopt {
-		c.Leader() // another one
+		c.Leader() // wait for a new leader
 		c.Restart(killed)
 		c.adopt()
 	}
-	c.finished(killed, d.creates)
-	c.keptTokens(held)
+	c.waitAdopted(killed, d.creates)
+	c.checkTokens(held)
 	c.Restart(killed)
-	c.AllVote()
-	c.MendArbiter()
-	c.grantedFrom("adopted", 2)
+	c.WaitVoters()
+	c.HealArbiter()
+	c.checkGrantEpoch("adopted", 2)
 	throughTakeover(c, held)
 	l.end()
-	c.sameTables()
+	c.waitSameTables()
 	for _, h := range held {
 		h.Release(context.Background())
 	}
 }
 
-// finished waits until a leader serves by the arbiter, which was adopted once.
-func (c *Cluster) finished(killed int, creates bool) {
+// waitAdopted waits for an open window and checks that the arbiter was adopted exactly once.
+func (c *Cluster) waitAdopted(killed int, creates bool) {
 	c.t.Helper()
-	c.eventually("a leader serves by the arbiter", func() bool {
+	c.eventually("a leader has an open window", func() bool {
 		i, ok := c.Serving()
 		if !ok {
 			return false
@@ -261,52 +254,51 @@ func (c *Cluster) finished(killed int, creates bool) {
 		s := c.Node(i).Status()
 		return s.Authority != nil && s.Authority.WindowRemaining > 0 && s.Epoch == 2 && c.Root().Owner.Node == s.Node
 	})
-	root := c.Mode(authority.Raft)
+	root := c.WaitMode(authority.Raft)
 	if h := root.History; root.Epoch != 2 || len(h) != 1 || h[0].Reason != authority.Adopted || (h[0].Node == c.Host(killed)) != creates {
-		c.Broken("got %s, epoch %d, history %+v, want one adoption in epoch 2, by the killed %s: %v", root.Mode, root.Epoch, h, c.Host(killed), creates)
+		c.Violationf("got %s, epoch %d, history %+v; want one adoption in epoch 2 (written by %s = %v)", root.Mode, root.Epoch, h, c.Host(killed), creates)
 	}
 }
 
-// keptTokens breaks a promise if a lease has been lost, or is under another token.
-func (c *Cluster) keptTokens(held []*Hold) {
+// checkTokens checks that the cluster still has each lease with its original token.
+func (c *Cluster) checkTokens(held []*Hold) {
 	c.t.Helper()
 	k := c.Client("reader", ClientConfig{})
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	defer k.Close(ctx)
 	for _, h := range held {
-		c.kept(h)
-		c.eventually("the token of "+h.Name()+" is known", func() bool {
+		c.checkHeld(h)
+		c.eventually("the token of "+h.Name()+" can be read", func() bool {
 			s, err := k.Get(ctx, h.Name())
 			if err == nil && (!s.Held || s.Token != h.Token()) {
-				c.Broken("%s: got %+v, want it held under token %v", h.Name(), s, h.Token())
+				c.Violationf("%s: got %+v, want it held with token %v", h.Name(), s, h.Token())
 			}
 			return err == nil
 		})
 	}
 }
 
-// throughTakeover takes leases through a takeover and a failback of an adopted cluster.
+// throughTakeover checks that the leases survive a takeover and a failback.
 func throughTakeover(c *Cluster, held []*Hold) {
-	time.Sleep(4 * time.Second) // until all are renewed: leaders have died just now
+	time.Sleep(4 * time.Second) // let the holders renew after the last leader change
 	c.Crash(c.Leader())
 	c.Crash(c.Leader())
-	c.Mode(authority.Fallback)
-	c.grantable("in-fallback")
-	c.keptTokens(held)
+	c.WaitMode(authority.Fallback)
+	c.waitGrantable("in-fallback")
+	c.checkTokens(held)
 	for i := range c.Size() {
 		c.Restart(i)
 	}
-	c.Mode(authority.Raft)
-	c.grantable("at-the-end")
-	c.keptTokens(held)
+	c.WaitMode(authority.Raft)
+	c.waitGrantable("at-the-end")
+	c.checkTokens(held)
 }
 
-// A running cluster gets an arbiter, under load, and its leader is killed at each step.
-func TestAdoptionKilledAtEachStep(t *testing.T) {
-	for _, d := range adoptionDeaths {
+func TestAdoptionSurvivesLeaderCrashAtEachStep(t *testing.T) {
+	for _, d := range adoptionCrashes {
 		t.Run(d.name, func(t *testing.T) {
-			explore(t, scenario{config: unadopted(), heavy: 25, run: d.run, least: history.Counts{Grants: 8, Renewals: 20, Releases: 4}})
+			explore(t, scenario{config: unadopted(), cost: 25, run: d.run, minCounts: history.Counts{Grants: 8, Renewals: 20, Releases: 4}})
 		})
 	}
 }

@@ -1,34 +1,30 @@
 package nodetest
 
 import (
-	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
 )
 
-// Arbiter is what all nodes' ways lead to. It is safe for concurrent use.
-func (c *Cluster) Arbiter() *arbiter.Memory { return c.arbiter }
+// ArbiterLink returns the fault injector between node i and the arbiter.
+func (c *Cluster) ArbiterLink(i int) *faulty.Store { return c.members[i].arbiterLink }
 
-// Way is node i's way to the arbiter.
-func (c *Cluster) Way(i int) *faulty.Store { return c.members[i].way }
-
-// CutArbiter keeps nodes from the arbiter, until MendArbiter.
+// CutArbiter makes the arbiter unreachable from the given nodes until HealArbiter.
 func (c *Cluster) CutArbiter(nodes ...int) {
-	c.Note("cut the arbiter off from %v", nodes)
+	c.Logf("cut the arbiter off from %v", nodes)
 	for _, i := range nodes {
-		c.members[i].way.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Kind: faulty.Unreachable} })
+		c.members[i].arbiterLink.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Kind: faulty.Unreachable} })
 	}
 }
 
-// MendArbiter lets all nodes reach the arbiter.
-func (c *Cluster) MendArbiter() {
-	c.Note("mend the ways to the arbiter")
+// HealArbiter removes all arbiter faults.
+func (c *Cluster) HealArbiter() {
+	c.Logf("heal the arbiter links")
 	for _, m := range c.members {
-		m.way.SetPlan(nil)
+		m.arbiterLink.SetPlan(nil)
 	}
 }
 
-// Root is the root register.
+// Root returns the root register, or the zero Root if it does not exist.
 func (c *Cluster) Root() authority.Root {
 	c.t.Helper()
 	reg, err := c.arbiter.Load(c.t.Context(), authority.RootKey("coordd"))
@@ -42,14 +38,14 @@ func (c *Cluster) Root() authority.Root {
 	return root
 }
 
-// Mode waits until the root register shows a mode, and returns it then.
-func (c *Cluster) Mode(mode authority.Mode) (root authority.Root) {
+// WaitMode waits until the root register has the given mode and returns it.
+func (c *Cluster) WaitMode(mode authority.Mode) (root authority.Root) {
 	c.t.Helper()
 	c.eventually("the mode is "+string(mode), func() bool {
 		root = c.Root()
 		return root.Mode == mode
 	})
-	c.Note("the mode is %s, epoch %d", root.Mode, root.Epoch)
+	c.Logf("the mode is %s, epoch %d", root.Mode, root.Epoch)
 	c.History.Epoch(root.Epoch)
 	return root
 }

@@ -15,62 +15,60 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// bounds notes how long each call of a node's way to the arbiter may take.
-type bounds struct {
-	mu   sync.Mutex // guards what follows
-	took map[time.Duration]int
+// timeoutRecorder counts a node's arbiter requests by timeout.
+type timeoutRecorder struct {
+	mu     sync.Mutex // guards counts
+	counts map[time.Duration]int
 }
 
-func (b *bounds) plan(faulty.Call) faulty.Fault {
+func (b *timeoutRecorder) plan(faulty.Call) faulty.Fault {
 	return faulty.Fault{Before: func(ctx context.Context) {
-		end, bounded := ctx.Deadline()
+		end, ok := ctx.Deadline()
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		if !bounded {
-			b.took[0]++
+		if !ok {
+			b.counts[0]++
 			return
 		}
-		b.took[time.Until(end).Round(time.Millisecond)]++
+		b.counts[time.Until(end).Round(time.Millisecond)]++
 	}}
 }
 
-// The authority lease is the root register's: a member that was started with another one
-// gives its calls the time that the cluster has.
-func TestTimeoutsGoByTheRootRegister(t *testing.T) {
+// A node configured with a different authority lease must use the cluster's for its timeouts.
+func TestArbiterTimeoutsFollowRootRegister(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		cfg := arbitrated()
-		born := *cfg.Arbiter
-		born.Lease = 10 * time.Second
-		cfg.Nodes, cfg.Arbiter, cfg.Disks = 1, &born, true
+		params := *cfg.Arbiter
+		params.Lease = 10 * time.Second
+		cfg.Nodes, cfg.Arbiter, cfg.Disks = 1, &params, true
 		c := New(t, cfg)
 		c.Crash(c.Leader())
-		born.Lease = time.Second // of the next life
-		b := &bounds{took: map[time.Duration]int{}}
-		c.Way(0).SetPlan(b.plan)
+		params.Lease = time.Second // takes effect on restart
+		b := &timeoutRecorder{counts: map[time.Duration]int{}}
+		c.ArbiterLink(0).SetPlan(b.plan)
 		c.Restart(0)
 		c.Leader()
 		if got := c.Root().Params.Lease(); got != 10*time.Second {
 			t.Fatalf("the root register's lease is %v", got)
 		}
 		b.mu.Lock()
-		first := b.took[authority.CallTimeout(time.Second)]
-		clear(b.took)
+		first := b.counts[authority.CallTimeout(time.Second)]
+		clear(b.counts)
 		b.mu.Unlock()
 		if first == 0 {
-			t.Error("no call went by the node's own lease before the root register was known")
+			t.Error("no request used the configured lease before the root register was read")
 		}
 		time.Sleep(10 * time.Second)
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		if want := authority.CallTimeout(10 * time.Second); b.took[want] == 0 || len(b.took) != 1 {
-			t.Errorf("got calls bounded by %v, want all by %v", b.took, want)
+		if want := authority.CallTimeout(10 * time.Second); b.counts[want] == 0 || len(b.counts) != 1 {
+			t.Errorf("got timeouts %v, want only %v", b.counts, want)
 		}
 	})
 }
 
-// A leader that cannot finish what it has begun hands nothing over, and says so: nothing
-// about that is unknown.
-func TestHandOverNotDrained(t *testing.T) {
+// A leader that cannot drain its proposals must report a definite failure and keep serving.
+func TestHandoverAbortsWhenDrainTimesOut(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		cfg := arbitrated()
 		cfg.Nodes = 3
@@ -80,9 +78,9 @@ func TestHandOverNotDrained(t *testing.T) {
 		c.HoldProposals(leader)
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
-		claimed := make(chan struct{})
+		acquired := make(chan struct{})
 		go func() {
-			defer close(claimed)
+			defer close(acquired)
 			if h, err := c.Client("h", ClientConfig{}).Acquire(ctx, "held-up", client.WithTTL(3*time.Second)); err == nil {
 				h.Release(ctx)
 			}
@@ -90,18 +88,18 @@ func TestHandOverNotDrained(t *testing.T) {
 		time.Sleep(100 * time.Millisecond)
 		_, err := c.Node(leader).HandOver(ctx, string(authority.Fallback))
 		if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) || errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("got %v, want ErrUnavailable alone", err)
+			t.Errorf("got %v, want only ErrUnavailable", err)
 		}
-		for _, words := range []string{"handover aborted", "within 1s"} {
-			if err == nil || !strings.Contains(err.Error(), words) {
-				t.Errorf("got %v, want %q in it", err, words)
+		for _, want := range []string{"handover aborted", "within 1s"} {
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("got %v, want %q in it", err, want)
 			}
 		}
 		if root := c.Root(); root.Mode != authority.Raft {
 			t.Errorf("the mode is %s", root.Mode)
 		}
 		c.ReleaseProposals(leader)
-		<-claimed
-		c.grantable("as before")
+		<-acquired
+		c.waitGrantable("as before")
 	})
 }

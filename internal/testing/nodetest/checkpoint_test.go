@@ -33,13 +33,13 @@ func twoByTwo() Config {
 	return Config{Nodes: 4, Sites: []string{"aws", "aws", "azure", "azure"}, ElectionTimeout: 300 * time.Millisecond}
 }
 
-// withArbiter adds an arbiter with short times to it.
+// withArbiter adds the arbiter settings of arbitrated to c.
 func withArbiter(c Config) Config {
-	c.Arbiter, c.ReformAfter = arbitrated().Arbiter, 3*time.Second
+	c.Arbiter, c.RebootstrapAfter = arbitrated().Arbiter, 3*time.Second
 	return c
 }
 
-// writer saves like a client's handle.
+// writer tracks the causal context of its writes, as a client does.
 type writer struct {
 	c       *Cluster
 	id      checkpoints.Writer
@@ -52,7 +52,7 @@ func (c *Cluster) writer(id byte) *writer {
 	return &writer{c: c, id: checkpoints.Writer{15: id}}
 }
 
-// put saves at a node, and waits for so long.
+// put saves data through node at, with a timeout of wait.
 func (w *writer) put(at int, token tokens.Token, data string, want peers.Confirmation, wait time.Duration) error {
 	w.n++
 	return w.save(at, checkpoints.Put{Key: job, Token: token, Writer: w.id, N: w.n, Data: []byte(data), Context: w.context, Read: w.read}, want, wait)
@@ -67,7 +67,7 @@ func (w *writer) save(at int, p checkpoints.Put, want peers.Confirmation, wait t
 	ctx, cancel := context.WithTimeout(context.Background(), wait)
 	defer cancel()
 	r, err := w.c.Node(at).Checkpoints().Put(ctx, p, want)
-	w.c.Note("%s is asked to save %q under token %v, n %d: %v", w.c.Host(at), p.Data, p.Token, p.N, err)
+	w.c.Logf("put at %s: %q with token %v, n %d: %v", w.c.Host(at), p.Data, p.Token, p.N, err)
 	var stored *peers.UnconfirmedError
 	if errors.As(err, &stored) {
 		r = stored.Receipt
@@ -78,20 +78,19 @@ func (w *writer) save(at int, p checkpoints.Put, want peers.Confirmation, wait t
 	return err
 }
 
-// get reads at a node.
 func (c *Cluster) get(at int, complete bool, wait time.Duration) (checkpoints.ReadResult, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), wait)
 	defer cancel()
 	return c.Node(at).Checkpoints().Get(ctx, job, checkpoints.ReadRequest{Complete: complete})
 }
 
-// read reads completely, and goes on from there.
+// readAt performs a complete read and adopts its causal context.
 func (w *writer) readAt(at int) (string, error) {
 	f, err := w.c.get(at, true, 20*time.Second)
 	if err == nil && !f.Complete {
 		err = &checkpoints.IncompleteError{Missing: f.Missing}
 	}
-	w.c.Note("%s is read completely: %s, %v", w.c.Host(at), shown(f.View), err)
+	w.c.Logf("complete read at %s: %s, %v", w.c.Host(at), formatView(f.View), err)
 	if err != nil {
 		return "", err
 	}
@@ -103,8 +102,8 @@ func (w *writer) readAt(at int) (string, error) {
 	return string(f.View.Winner.Value.Data), nil
 }
 
-// shown is a view for people.
-func shown(v checkpoints.View) string {
+// formatView lists the winning version and its siblings.
+func formatView(v checkpoints.View) string {
 	text := "nothing"
 	if v.Winner != nil {
 		text = fmt.Sprintf("%q", v.Winner.Value.Data)
@@ -113,20 +112,20 @@ func shown(v checkpoints.View) string {
 		}
 	}
 	for _, o := range v.Others {
-		text += fmt.Sprintf(" against %q", o.Value.Data)
+		text += fmt.Sprintf(" with sibling %q", o.Value.Data)
 	}
 	return text
 }
 
-// agreed waits until all nodes that are up show the same.
-func (c *Cluster) agreed(want string) {
+// waitConverged waits until all running nodes have the given view.
+func (c *Cluster) waitConverged(want string) {
 	c.t.Helper()
 	c.eventually("all nodes show "+want, func() bool {
 		for i := range c.Size() {
 			if c.Node(i) == nil {
 				continue
 			}
-			if f, err := c.get(i, false, time.Second); err != nil || shown(f.View) != want {
+			if f, err := c.get(i, false, time.Second); err != nil || formatView(f.View) != want {
 				return false
 			}
 		}
@@ -134,8 +133,8 @@ func (c *Cluster) agreed(want string) {
 	})
 }
 
-// granted acquires the lease of the job for somebody, who keeps it.
-func (c *Cluster) granted(host string, ttl time.Duration) *Hold {
+// acquireJob acquires the job's lease with a new client, which keeps renewing it.
+func (c *Cluster) acquireJob(host string, ttl time.Duration) *Hold {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
@@ -146,8 +145,8 @@ func (c *Cluster) granted(host string, ttl time.Duration) *Hold {
 	return h
 }
 
-// synced waits until every node that is up is.
-func (c *Cluster) synced() {
+// waitSynced waits until every running node is synced.
+func (c *Cluster) waitSynced() {
 	c.t.Helper()
 	c.eventually("all nodes are synced", func() bool {
 		for i := range c.Size() {
@@ -159,60 +158,59 @@ func (c *Cluster) synced() {
 	})
 }
 
-func (c *Cluster) expect(what string, err, want error) {
+func (c *Cluster) expect(desc string, err, want error) {
 	if want == nil && err != nil || want != nil && !errors.Is(err, want) {
-		c.Broken("%s: got %v, want %v", what, err, want)
+		c.Violationf("%s: got %v, want %v", desc, err, want)
 	}
 }
 
-// A partition: who is cut off saves under the token that it knows, and loses to the next
-// holder's; everybody lists it, until it is resolved.
-func TestCheckpointsOfAPartition(t *testing.T) {
-	explore(t, scenario{config: twoSites(), heavy: 10, run: func(c *Cluster) {
-		c.synced()
-		h := c.granted("first", 3*time.Second)
+// A partitioned holder's write loses to the next holder's and remains as a sibling until dropped.
+func TestPartitionedCheckpointBecomesSibling(t *testing.T) {
+	explore(t, scenario{config: twoSites(), cost: 10, run: func(c *Cluster) {
+		c.waitSynced()
+		h := c.acquireJob("first", 3*time.Second)
 		old := h.Token()
 		w, zombie := c.writer(1), c.writer(2)
 		c.expect("the first value", w.put(0, old, "one", peers.All, 10*time.Second), nil)
 		if _, err := zombie.readAt(2); err != nil {
-			c.Broken("read: %v", err)
+			c.Violationf("read: %v", err)
 		}
 
-		c.sameTables()
+		c.waitSameTables()
 		c.Partition([]string{"n1", "n2"}, []string{"n3", "first"})
-		c.expect("saved where no other is heard", zombie.put(2, old, "zombie", peers.TwoSites, 2*time.Second), peers.ErrUnconfirmed)
-		next := c.granted("second", 3*time.Second)
-		c.expect("a newer token than the table has, and nobody to ask", c.writer(4).put(2, next.Token(), "too new", peers.Local, 3*time.Second), leases.ErrUnavailable)
+		c.expect("write in the minority", zombie.put(2, old, "zombie", peers.TwoSites, 2*time.Second), peers.ErrUnconfirmed)
+		next := c.acquireJob("second", 3*time.Second)
+		c.expect("token that the minority cannot verify", c.writer(4).put(2, next.Token(), "too new", peers.Local, 3*time.Second), leases.ErrUnavailable)
 		w2 := c.writer(3)
 		if f, err := c.get(0, true, 3*time.Second); err != nil || !f.Complete {
-			c.Broken("all of one site are heard, and all of another are not: got %+v, %v", f, err)
+			c.Violationf("read with one whole site reachable: got %+v, %v; want a complete read", f, err)
 		}
 		if got, err := w2.readAt(0); err != nil || got != "one" {
-			c.Broken("got %q, %v", got, err)
+			c.Violationf("got %q, %v", got, err)
 		}
 		c.expect("the next holder's value", w2.put(0, next.Token(), "two", peers.Local, 2*time.Second), nil)
 
 		c.HealAll()
-		c.agreed(`"two" against "zombie"`)
-		c.expect("a late write that is known to be one", zombie.put(0, old, "later", peers.Local, time.Second), checkpoints.ErrStale)
-		c.expect("the same at the node that was cut off", zombie.put(2, old, "later", peers.Local, time.Second), checkpoints.ErrStale)
-		c.expect("the holder goes on", w2.put(2, next.Token(), "three", peers.All, 5*time.Second), nil)
-		c.agreed(`"three" against "zombie"`)
+		c.waitConverged(`"two" with sibling "zombie"`)
+		c.expect("write with a stale token", zombie.put(0, old, "later", peers.Local, time.Second), checkpoints.ErrStale)
+		c.expect("stale token at the formerly partitioned node", zombie.put(2, old, "later", peers.Local, time.Second), checkpoints.ErrStale)
+		c.expect("write by the current holder", w2.put(2, next.Token(), "three", peers.All, 5*time.Second), nil)
+		c.waitConverged(`"three" with sibling "zombie"`)
 
 		f, err := c.get(1, false, time.Second)
 		if err != nil || len(f.View.Others) != 1 {
-			c.Broken("got %v, %v", shown(f.View), err)
+			c.Violationf("got %v, %v", formatView(f.View), err)
 			return
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
 		if _, err := c.Node(1).Checkpoints().Drop(ctx, job, []vclock.Dot{f.View.Others[0].Dot}, peers.All); err != nil {
-			c.Broken("resolve: %v", err)
+			c.Violationf("resolve: %v", err)
 		}
-		c.expect("the holder, who did not read", w2.put(0, next.Token(), "four", peers.All, 5*time.Second), nil)
-		c.agreed(`"four"`)
+		c.expect("write without reading the resolution", w2.put(0, next.Token(), "four", peers.All, 5*time.Second), nil)
+		c.waitConverged(`"four"`)
 		c.expect("deleted", w2.delete(1, next.Token(), peers.All), nil)
-		c.eventually("nothing is left of it", func() bool {
+		c.eventually("all nodes have dropped the key", func() bool {
 			for i := range c.Size() {
 				if c.Node(i).CheckpointStatus().Keys > 0 {
 					return false
@@ -223,45 +221,44 @@ func TestCheckpointsOfAPartition(t *testing.T) {
 	}})
 }
 
-// The door: what is let in, by whom, in each state of the cluster.
-func TestCheckpointDoor(t *testing.T) {
-	explore(t, scenario{config: withArbiter(twoSites()), heavy: 10, run: func(c *Cluster) {
-		c.synced()
-		h := c.granted("first", 20*time.Second)
+func TestCheckpointTokensAreVerifiedInEveryMode(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoSites()), cost: 10, run: func(c *Cluster) {
+		c.waitSynced()
+		h := c.acquireJob("first", 20*time.Second)
 		token := h.Token()
 		other, err := c.Client("other", ClientConfig{}).Acquire(context.Background(), "another lease", client.WithTTL(20*time.Second))
 		if err != nil {
 			c.t.Fatal(err)
 		}
-		// Each is tried by a writer of its own, who has read nothing.
+		// Each try uses a new writer with an empty causal context.
 		try := func(at int, token tokens.Token) error {
 			return c.writer(9).put(at, token, "made up", peers.Local, 3*time.Second)
 		}
-		stale, unknown := checkpoints.ErrStale, leases.ErrUnavailable // it is wrong for certain, or nobody can say
-		closed := func(state string, at int, never, others, lower error) {
+		stale, unknown := checkpoints.ErrStale, leases.ErrUnavailable // known to be invalid; cannot be verified
+		checkRejected := func(state string, at int, never, others, lower error) {
 			c.expect(state+": never granted", try(at, 1<<53-1), never)
-			c.expect(state+": of another lease", try(at, other.Token()), others)
-			c.expect(state+": a lower one", try(at, token-1), lower)
+			c.expect(state+": another lease's token", try(at, other.Token()), others)
+			c.expect(state+": lower token", try(at, token-1), lower)
 			if f, _ := c.get(at, false, time.Second); f.View.Winner != nil && string(f.View.Winner.Value.Data) == "made up" {
-				c.Broken("%s: it was saved all the same", state)
+				c.Violationf("%s: a rejected write was stored", state)
 			}
 		}
-		c.sameTables()
+		c.waitSameTables()
 		w := c.writer(1)
 		for at := range 3 {
-			closed("raft", at, stale, stale, stale)
+			checkRejected("raft", at, stale, stale, stale)
 			c.expect("raft", w.put(at, token, "raft", peers.TwoSites, 5*time.Second), nil)
 		}
 
-		// Without quorum: the one node that is left has it in its table.
+		// Without a quorum, the surviving node verifies the token from its own table.
 		c.Crash(0)
 		c.Crash(1)
-		closed("no quorum", 2, unknown, unknown, stale)
-		c.expect("no quorum: the newest", w.put(2, token, "alone", peers.Local, 3*time.Second), nil)
+		checkRejected("no quorum", 2, unknown, unknown, stale)
+		c.expect("no quorum: current token", w.put(2, token, "alone", peers.Local, 3*time.Second), nil)
 
-		c.Mode(authority.Fallback)
-		closed("grace", 2, stale, unknown, stale) // of an epoch to come; of one whose grants are not all told yet; below what is saved
-		c.grantable("fresh")
+		c.WaitMode(authority.Fallback)
+		checkRejected("grace", 2, stale, unknown, stale) // a future epoch; could still be reclaimed; below the stored token
+		c.waitGrantable("fresh")
 		for range 100 {
 			if err = w.put(2, token, "fallback", peers.Local, time.Second); err == nil {
 				break
@@ -269,9 +266,9 @@ func TestCheckpointDoor(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 		}
 		c.expect("the lease was reclaimed", err, nil)
-		closed("fallback", 2, stale, stale, stale)
+		checkRejected("fallback", 2, stale, stale, stale)
 
-		// A node that knows nothing, and hears nobody.
+		// An isolated node with an empty table cannot verify any token.
 		c.Partition([]string{"n1"}, []string{"n2", "n3", "first", "other"})
 		c.CutArbiter(0)
 		c.Restart(0)
@@ -279,100 +276,97 @@ func TestCheckpointDoor(t *testing.T) {
 	}})
 }
 
-// Quorum is lost with the whole site of the holder, the other site takes over and forms a
-// Raft group anew; the next holder goes on from what was last confirmed.
-func TestCheckpointsThroughTakeover(t *testing.T) {
-	explore(t, scenario{config: withArbiter(twoByTwo()), heavy: 10, run: func(c *Cluster) {
-		c.synced()
-		h := c.granted("first", 3*time.Second)
+// After the holder's site is lost, the next holder resumes from the last confirmed checkpoint.
+func TestCheckpointsSurviveSiteLoss(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoByTwo()), cost: 10, run: func(c *Cluster) {
+		c.waitSynced()
+		h := c.acquireJob("first", 3*time.Second)
 		w := c.writer(1)
 		last := ""
 		for i := range 20 {
 			value := fmt.Sprint(i)
 			if err := w.put(i%2, h.Token(), value, peers.TwoSites, 5*time.Second); err != nil {
-				c.Broken("put %s: %v", value, err)
+				c.Violationf("put %s: %v", value, err)
 			}
 			last = value
 		}
 		c.Partition([]string{"first"}, []string{"n1", "n2", "n3", "n4"})
 		c.Crash(0)
 		c.Crash(1)
-		next := c.granted("second", 3*time.Second)
+		next := c.acquireJob("second", 3*time.Second)
 		w2 := c.writer(2)
 		if got, err := w2.readAt(2); err != nil || got != last {
-			c.Broken("the next holder reads %q, %v, want %q", got, err, last)
+			c.Violationf("the next holder reads %q, %v, want %q", got, err, last)
 		}
 		c.expect("the next holder saves", w2.put(2, next.Token(), "on", peers.Local, 3*time.Second), nil)
 
-		// The nodes form a group of their own, under other server ids.
-		c.Mode(authority.Raft)
-		c.AllVote()
+		// The survivors rebootstrap with new server IDs.
+		c.WaitMode(authority.Raft)
+		c.WaitVoters()
 		c.expect("in the new group", w2.put(2, next.Token(), "and on", peers.Local, 3*time.Second), nil)
 		c.expect("the former holder", w.put(2, h.Token(), "late", peers.Local, 3*time.Second), checkpoints.ErrStale)
 
 		for i := range c.Size() {
-			c.Restart(i) // with nothing
+			c.Restart(i) // without data
 		}
-		c.AllVote()
-		c.synced()
-		c.agreed(`"and on"`)
+		c.WaitVoters()
+		c.waitSynced()
+		c.waitConverged(`"and on"`)
 		c.expect("confirmed by both sites", w2.put(0, next.Token(), "whole", peers.All, 5*time.Second), nil)
 	}})
 }
 
-// A memory-only cluster is restarted one by one, under Puts: nothing that was confirmed
-// is lost, nor what was put just before a node ended.
-func TestCheckpointsThroughRollingRestart(t *testing.T) {
-	explore(t, scenario{config: withArbiter(twoSites()), heavy: 10, run: func(c *Cluster) {
-		c.synced()
-		h := c.granted("holder", 20*time.Second)
+// A rolling restart of a memory-only cluster keeps even the local writes made just before a stop.
+func TestCheckpointsSurviveRollingRestart(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoSites()), cost: 10, run: func(c *Cluster) {
+		c.waitSynced()
+		h := c.acquireJob("holder", 20*time.Second)
 		w := c.writer(1)
 		for i := range c.Size() {
 			c.expect("before", w.put(i, h.Token(), fmt.Sprint("confirmed ", i), peers.TwoSites, 5*time.Second), nil)
-			c.expect("just before the end", w.put(i, h.Token(), fmt.Sprint("local ", i), peers.Local, time.Second), nil)
+			c.expect("just before the stop", w.put(i, h.Token(), fmt.Sprint("local ", i), peers.Local, time.Second), nil)
 			c.Stop(i)
 			c.Restart(i)
-			c.AllVote()
-			c.synced()
+			c.WaitVoters()
+			c.waitSynced()
 			if got, err := w.readAt(i); err != nil || got != fmt.Sprint("local ", i) {
-				c.Broken("after the restart of %s it reads %q, %v", c.Host(i), got, err)
+				c.Violationf("read after restarting %s: got %q, %v", c.Host(i), got, err)
 			}
 		}
 		if err := h.Err(); err != nil {
-			c.Broken("the lease was lost: %w", err)
+			c.Violationf("the lease was lost: %w", err)
 		}
 	}})
 }
 
-// A member that is down for good keeps tombstones from being dropped, also when the group was
-// formed anew without it, until an operator removes it.
-func TestCheckpointsWaitForMembersOfAFormerGroup(t *testing.T) {
-	explore(t, scenario{config: withArbiter(twoByTwo()), heavy: 20, run: func(c *Cluster) {
-		c.synced()
-		h := c.granted("holder", 3*time.Second)
+// A dead member blocks tombstone removal, even after a rebootstrap, until an operator removes it.
+func TestTombstonesWaitForMembersOfOldGroup(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoByTwo()), cost: 20, run: func(c *Cluster) {
+		c.waitSynced()
+		h := c.acquireJob("holder", 3*time.Second)
 		w := c.writer(1)
 		c.expect("put", w.put(0, h.Token(), "value", peers.All, 5*time.Second), nil)
 		c.Crash(0)
 		c.Crash(1)
-		c.Mode(authority.Fallback)
-		c.Mode(authority.Raft)
+		c.WaitMode(authority.Fallback)
+		c.WaitMode(authority.Raft)
 		c.Restart(1)
-		c.AllVote()
+		c.WaitVoters()
 		for deadline := c.True.Now().Add(30 * time.Second); ; {
 			err := w.delete(2, h.Token(), peers.TwoSites)
 			if err == nil {
 				break
 			}
 			if c.True.Now() > deadline {
-				c.Broken("delete: %v; the lease: %v", err, h.Err())
+				c.Violationf("delete: %v; the lease: %v", err, h.Err())
 				return
 			}
 		}
 		time.Sleep(time.Minute)
 		if s := c.Node(2).CheckpointStatus(); s.Keys != 1 {
-			c.Broken("with a member of the former group down the tombstone was dropped: %+v", s)
+			c.Violationf("tombstone was dropped while a member of the old group is down: %+v", s)
 		} else if len(s.Waiting) != 1 || s.Waiting[0] != "n1" {
-			c.Broken("it waits for %q, want n1", s.Waiting)
+			c.Violationf("compaction waits for %q, want n1", s.Waiting)
 		}
 		c.remove("n1")
 		c.eventually("the tombstone is dropped", func() bool {
@@ -381,8 +375,7 @@ func TestCheckpointsWaitForMembersOfAFormerGroup(t *testing.T) {
 	}})
 }
 
-// remove takes a member out for good, as an operator does who calls another member, again
-// while the leader has just heard it.
+// remove removes a member. It retries because the leader rejects removal of a recently seen member.
 func (c *Cluster) remove(name string) {
 	c.t.Helper()
 	c.eventually(name+" is removed", func() bool {
@@ -391,13 +384,13 @@ func (c *Cluster) remove(name string) {
 			return false
 		}
 		by := slices.IndexFunc(c.members, func(m *member) bool { return m.node.Load() != nil && m != c.members[leader] })
-		err := c.removalBy(leader, by, name)
-		c.Note("remove %s: %v", name, err)
+		err := c.forwardRemove(leader, by, name)
+		c.Logf("remove %s: %v", name, err)
 		return err == nil
 	})
 }
 
-func (c *Cluster) removalBy(leader, by int, name string) error {
+func (c *Cluster) forwardRemove(leader, by int, name string) error {
 	conn, err := transport.NewClientConn(c.Addr(leader), nil, c.Net.Host("operator"))
 	if err != nil {
 		return err
@@ -409,10 +402,10 @@ func (c *Cluster) removalBy(leader, by int, name string) error {
 	return err
 }
 
-// forgotten waits until no node that is up has a member of that name.
-func (c *Cluster) forgotten(name string) {
+// waitRemoved waits until no running node lists the member.
+func (c *Cluster) waitRemoved(name string) {
 	c.t.Helper()
-	c.eventually("nobody counts "+name+" in", func() bool {
+	c.eventually("no node lists "+name, func() bool {
 		for i := range c.Size() {
 			if n := c.Node(i); n != nil && slices.ContainsFunc(n.Status().Members, func(m node.Member) bool { return m.Name == name }) {
 				return false
@@ -422,12 +415,11 @@ func (c *Cluster) forgotten(name string) {
 	})
 }
 
-// All members of a memory-only cluster are replaced one by one, at the same sites: what was
-// confirmed is found at each step, also where the one that goes was the first to have it.
-func TestCheckpointsThroughReplacement(t *testing.T) {
+// All members of a memory-only cluster are replaced in turn, each just after it accepted a write.
+func TestCheckpointsSurviveMemberReplacement(t *testing.T) {
 	config := Config{Nodes: 3, Spare: 3, Sites: []string{"aws", "aws", "azure", "aws", "aws", "azure"}, ElectionTimeout: 300 * time.Millisecond}
-	explore(t, scenario{config: config, heavy: 20, run: func(c *Cluster) {
-		c.synced()
+	explore(t, scenario{config: config, cost: 20, run: func(c *Cluster) {
+		c.waitSynced()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
 		h, err := c.Client("holder", ClientConfig{Nodes: []int{0, 1, 2, 3, 4, 5}}).Acquire(ctx, job.Lease, client.WithTTL(20*time.Second))
@@ -435,32 +427,32 @@ func TestCheckpointsThroughReplacement(t *testing.T) {
 			c.t.Fatal(err)
 		}
 		w := c.writer(1)
-		for goes := range config.Nodes {
-			comes := goes + config.Nodes
-			c.Start(comes)
-			c.Note("start %s", c.Host(comes))
-			c.expect("saved while one comes", w.put(goes, h.Token(), fmt.Sprint("with ", comes), peers.TwoSites, 5*time.Second), nil)
-			c.AllVote()
-			c.synced()
-			last := fmt.Sprint("before the end of ", goes)
-			c.expect("saved at the one that goes", w.put(goes, h.Token(), last, peers.TwoSites, 5*time.Second), nil)
+		for leaving := range config.Nodes {
+			joining := leaving + config.Nodes
+			c.Start(joining)
+			c.Logf("start %s", c.Host(joining))
+			c.expect("write during a join", w.put(leaving, h.Token(), fmt.Sprint("with ", joining), peers.TwoSites, 5*time.Second), nil)
+			c.WaitVoters()
+			c.waitSynced()
+			last := fmt.Sprint("before the end of ", leaving)
+			c.expect("write at the departing node", w.put(leaving, h.Token(), last, peers.TwoSites, 5*time.Second), nil)
 			if c.Rand.IntN(2) == 0 {
-				c.Stop(goes)
+				c.Stop(leaving)
 			} else {
-				c.Crash(goes)
+				c.Crash(leaving)
 			}
-			c.remove(c.Host(goes))
-			c.forgotten(c.Host(goes))
-			c.synced()
-			if got, err := w.readAt(comes); err != nil || got != last {
-				c.Broken("%s has replaced %s: it reads %q, %v, want %q", c.Host(comes), c.Host(goes), got, err, last)
+			c.remove(c.Host(leaving))
+			c.waitRemoved(c.Host(leaving))
+			c.waitSynced()
+			if got, err := w.readAt(joining); err != nil || got != last {
+				c.Violationf("%s replaced %s: read %q, %v; want %q", c.Host(joining), c.Host(leaving), got, err, last)
 			}
 		}
-		c.agreed(fmt.Sprintf("%q", "before the end of 2"))
-		c.expect("saved at last", w.put(5, h.Token(), "new", peers.All, 5*time.Second), nil)
-		c.agreed(`"new"`)
+		c.waitConverged(fmt.Sprintf("%q", "before the end of 2"))
+		c.expect("final write", w.put(5, h.Token(), "new", peers.All, 5*time.Second), nil)
+		c.waitConverged(`"new"`)
 		if err := h.Err(); err != nil {
-			c.Broken("the lease was lost: %w", err)
+			c.Violationf("the lease was lost: %w", err)
 		}
 	}})
 }

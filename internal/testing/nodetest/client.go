@@ -14,29 +14,28 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-// ClientConfig says what a Client is like. Its zero value knows all nodes.
+// ClientConfig configures a Client. The zero value is valid.
 type ClientConfig struct {
-	Nodes   []int     // whose addresses it is given; nil: all
-	Session leases.ID // zero: a random one
-	Owner   string    // its label; empty: its name
-	Rate    float64   // of its clock; 0: 1
-	// Backend, where it is not nil, wraps what the requests go to.
+	Nodes   []int     // nodes to dial; nil means all
+	Session leases.ID // zero means random
+	Owner   string    // owner label; defaults to the client's name
+	Rate    float64   // clock rate; 0 means 1
+	// Backend, if not nil, wraps the connection to the cluster.
 	Backend func(leases.Backend) leases.Backend
 }
 
-// Client is a client.Client with a host and a clock of its own, whose requests
-// and beliefs are recorded.
+// Client is a client.Client with its own host and clock. Its requests and leases are recorded.
 type Client struct {
 	*client.Client
-	Name  string // of its host too
+	Name  string // also its host name
 	Clock *Clock
 
 	cluster *Cluster
 	conn    io.Closer
 }
 
-// Client returns a client on a host of its own. The cluster closes it, if
-// nobody has before. It is safe for concurrent use.
+// Client creates a client on a new host. It is closed with the cluster. This method is safe for
+// concurrent use.
 func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 	addrs := c.Addrs()
 	if cfg.Nodes != nil {
@@ -76,18 +75,18 @@ func (k *Client) Close(ctx context.Context) error {
 	return err
 }
 
-// Hold is a lease that a client relies on.
+// Hold is a lease whose period of validity is recorded in the history.
 type Hold struct {
 	*client.Lease
-	belief *history.ActiveHold
+	record *history.ActiveHold
 }
 
-// Acquire is the client's, with what it believes recorded.
+// Acquire calls client.Client.Acquire and records the hold.
 func (k *Client) Acquire(ctx context.Context, name string, opts ...client.LeaseOption) (*Hold, error) {
 	return k.hold(k.Client.Acquire(ctx, name, opts...))
 }
 
-// TryAcquire is the client's, with what it believes recorded.
+// TryAcquire calls client.Client.TryAcquire and records the hold.
 func (k *Client) TryAcquire(ctx context.Context, name string, opts ...client.LeaseOption) (*Hold, error) {
 	return k.hold(k.Client.TryAcquire(ctx, name, opts...))
 }
@@ -101,20 +100,19 @@ func (k *Client) hold(l *client.Lease, err error) (*Hold, error) {
 	return &Hold{l, b}, nil
 }
 
-// Release gives the lease up, and then tells the cluster.
+// Release ends the recorded hold and then releases the lease.
 func (h *Hold) Release(ctx context.Context) error {
-	h.belief.End()
+	h.record.End()
 	return h.Lease.Release(ctx)
 }
 
-// Transfer gives the lease up, and then passes it on to whoever waits under that
-// attempt.
+// Transfer ends the recorded hold and then transfers the lease to the given waiting attempt.
 func (h *Hold) Transfer(ctx context.Context, to leases.ID) (bool, error) {
-	h.belief.End()
+	h.record.End()
 	return h.Lease.Transfer(ctx, to)
 }
 
-// pause stops the client as SIGSTOP stops a process.
+// pause simulates SIGSTOP.
 func (k *Client) pause() {
 	k.Clock.pause()
 	k.cluster.Net.Pause(k.Name)

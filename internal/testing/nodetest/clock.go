@@ -6,22 +6,19 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Clock is a machine's clock: it runs a little faster or slower than the true
-// one, and shows nothing new to a process that is paused.
+// Clock is a host's clock. It can drift, and its reading is frozen while the host is paused.
 //
-// A paused process is one that gets no further than its next send, receive or
-// disk write; what it computes until then it computes with the time at which it
-// stopped. (It must not be blocked in the reading itself: it may hold a lock,
-// and virtual time does not pass while somebody waits for a sync.Mutex.)
+// A paused process runs until its next network or disk operation. Now must not block instead: the
+// caller may hold a mutex, and virtual time stops while any goroutine waits for one.
 type Clock struct {
 	real clock.Clock
 
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	rate   float64
 	since  clock.Instant // the true time at which the rate was set
-	origin clock.Instant // what the clock showed then
+	origin clock.Instant // the reading at that time
 	paused bool
-	at     clock.Instant // what it shows while paused
+	at     clock.Instant // the reading while paused
 }
 
 func newClock(real clock.Clock) *Clock { return &Clock{real: real, rate: 1} }
@@ -33,7 +30,7 @@ func (c *Clock) Now() clock.Instant {
 	return c.now()
 }
 
-// now is called with mu held.
+// now requires mu to be held.
 func (c *Clock) now() clock.Instant {
 	if c.paused {
 		return c.at
@@ -41,7 +38,7 @@ func (c *Clock) now() clock.Instant {
 	return c.origin + clock.Instant(float64(c.real.Now()-c.since)*c.rate)
 }
 
-// True is when, by the true clock, this one shows i, at the present rate.
+// True converts a reading of this clock to true time, using the current rate.
 func (c *Clock) True(i clock.Instant) clock.Instant {
 	c.mu.Lock()
 	defer c.mu.Unlock()

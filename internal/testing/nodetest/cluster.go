@@ -1,8 +1,6 @@
-// Package nodetest runs a whole cluster in one process, over a network in
-// memory, with the faults of networks, machines and disks at hand, and records
-// what its clients were told. It is meant for virtual time: make the cluster
-// inside of a testing/synctest bubble. With the race detector of Go 1.26 run such
-// tests with -cpu 1: it crashes when two threads fire timers of one bubble at once.
+// Package nodetest runs a whole cluster in one process over an in-memory network. It injects
+// network, process and disk faults and records the clients' history. Create clusters inside
+// bubble.Test so that they run in virtual time.
 package nodetest
 
 import (
@@ -33,85 +31,84 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// Config says what a Cluster is like. Its zero value is three nodes.
+// Config configures a Cluster. The zero value is three nodes without an arbiter.
 type Config struct {
 	Nodes           int           // default 3
-	Spare           int           // further ones, which are not started
-	Seed            uint64        // fixes Rand and the delays of the network
+	Spare           int           // additional nodes that New does not start
+	Seed            uint64        // seeds Rand and the network delays
 	ElectionTimeout time.Duration // default 1 s
-	Rules           rules.Set     // of nodes and clients
-	Sites           []string      // of the nodes, in their order; nil: none has one
-	Delay, Jitter   time.Duration // of every link; the default is 1 ms each
-	Keep            int           // entries of the log behind a snapshot, which is taken whenever there are twice as many; 0: the nodes' own
-	Log             *slog.Logger  // of the nodes; nil: silent
-	// Arbiter gives the cluster an arbiter in memory, with this authority; nil: none. Its
-	// nodes then keep nothing from one life to the next, unless Disks is set.
-	Arbiter     *node.AuthorityConfig
-	Disks       bool
-	Unadopted   bool // the cluster is founded as without the arbiter; it implies Disks
-	ReformAfter time.Duration
-	Lose        func(*Cluster) // called before the first node starts, to plan faults of the ways to the arbiter
+	Rules           rules.Set     // used by nodes and clients
+	Sites           []string      // site of each node; optional
+	Delay, Jitter   time.Duration // per link; default 1ms each
+	SnapshotEvery   int           // snapshot threshold and trailing log entries; 0 keeps the defaults
+	Log             *slog.Logger  // for the nodes; nil disables logging
+	// Arbiter, if not nil, adds an in-memory arbiter. Nodes then lose their data on each restart
+	// unless Disks is set.
+	Arbiter          *node.AuthorityConfig
+	Disks            bool
+	Unadopted        bool // bootstrap without the arbiter; implies Disks
+	RebootstrapAfter time.Duration
+	BeforeStart      func(*Cluster) // called before any node starts, to set up faults
 }
 
-// Cluster is a number of nodes and the world around them. Nodes are numbered
-// from 0; the host of node i is Host(i). Its methods are for one goroutine,
-// except where they say otherwise.
+// Cluster is a set of nodes, numbered from 0, with their network and clients. Its methods are not
+// safe for concurrent use unless they say so.
 type Cluster struct {
 	Net     *memnet.Fabric
-	Rand    *rand.Rand        // for the schedule; for one goroutine
-	True    clock.Clock       // the one that the history is told in
-	History *history.Recorder // what the clients were told
+	Rand    *rand.Rand        // for choosing faults; not safe for concurrent use
+	True    clock.Clock       // true time, used in the history
+	History *history.Recorder // client requests and responses
 
 	t       testing.TB
 	cfg     Config
 	members []*member
 	arbiter *arbiter.Memory
-	graves  sync.WaitGroup // the closing of lives that have crashed
+	crashed sync.WaitGroup // crashed nodes that are still closing
 
-	mu       sync.Mutex // guards what follows
-	clients  []*Client
-	conns    []io.Closer // of others than clients
-	schedule []string
-	broken   []error // promises that a scenario has seen broken
-	claims   map[string]int
+	mu         sync.Mutex // guards the fields below
+	clients    []*Client
+	conns      []io.Closer // operator connections
+	schedule   []string
+	violations []error // recorded by Violationf
+	acquires   map[string]int
 }
 
 type member struct {
-	host  string
-	disk  *disk
-	clock *Clock
-	way   *faulty.Store // to the arbiter; nil without one
+	host        string
+	disk        *disk
+	clock       *Clock
+	arbiterLink *faulty.Store // nil without an arbiter
 
-	electionTimeout time.Duration // of its next life
+	electionTimeout time.Duration // used at the next start
 
-	// One life.
-	node      atomic.Pointer[node.Node] // nil: it is down
-	writes    *gate                     // to the disk
+	// State of the current process.
+	node      atomic.Pointer[node.Node] // nil while down
+	writes    *gate                     // disk writes
 	proposals *gate
 	paused    atomic.Bool
 }
 
-// New starts a cluster and waits until it serves. It closes it when the test ends.
+// New starts a cluster and waits until it is serving. The cluster is closed when the test ends.
 func New(t testing.TB, cfg Config) *Cluster {
 	t.Helper()
 	c := newCluster(t, cfg)
-	if cfg.Lose != nil {
-		cfg.Lose(c)
+	if cfg.BeforeStart != nil {
+		cfg.BeforeStart(c)
 	}
 	for i := range c.cfg.Nodes {
 		c.Start(i)
 	}
 	c.Leader()
-	c.AllVote()
+	c.WaitVoters()
 	return c
 }
 
-// AllVote waits until every node that is up is a voter.
-func (c *Cluster) AllVote() {
+// WaitVoters waits until every running node is a voter.
+func (c *Cluster) WaitVoters() {
 	c.t.Helper()
 	c.eventually("all nodes vote", func() bool {
 		for _, m := range c.members {
-			if n := m.node.Load(); n != nil && !votes(n) {
+			if n := m.node.Load(); n != nil && !isVoter(n) {
 				return false
 			}
 		}
@@ -131,7 +128,7 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 	}
 	c := &Cluster{
 		Net: memnet.New(cfg.Seed), Rand: rand.New(rand.NewPCG(cfg.Seed, 1)), True: clock.NewRuntime(),
-		t: t, cfg: cfg, claims: map[string]int{},
+		t: t, cfg: cfg, acquires: map[string]int{},
 	}
 	c.Net.DelayAll(cfg.Delay, cfg.Jitter)
 	c.History = history.NewRecorder(c.True)
@@ -141,15 +138,15 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 	if cfg.Arbiter != nil {
 		c.arbiter = arbiter.NewMemory()
 		for _, m := range c.members {
-			m.way = faulty.New(c.arbiter)
+			m.arbiterLink = faulty.New(c.arbiter)
 		}
 	}
 	t.Cleanup(c.close)
 	return c
 }
 
-// votes reports whether a node knows that it is a voter.
-func votes(n *node.Node) bool {
+// isVoter reports whether n lists itself as a voter.
+func isVoter(n *node.Node) bool {
 	s := n.Status()
 	for _, m := range s.Members {
 		if m.Name == s.Node {
@@ -159,13 +156,13 @@ func votes(n *node.Node) bool {
 	return false
 }
 
-// Size is how many nodes there are.
+// Size returns the number of nodes, including spares.
 func (c *Cluster) Size() int { return len(c.members) }
 
-// Host is the name of node i and of its host.
+// Host returns the name of node i, which is also its host name.
 func (c *Cluster) Host(i int) string { return c.members[i].host }
 
-// Addrs are the addresses of all nodes but the spare ones.
+// Addrs returns the addresses of all nodes except the spares.
 func (c *Cluster) Addrs() (addrs []string) {
 	for i := range c.cfg.Nodes {
 		addrs = append(addrs, c.Addr(i))
@@ -173,13 +170,13 @@ func (c *Cluster) Addrs() (addrs []string) {
 	return addrs
 }
 
-// Addr is the address of node i.
+// Addr returns the address of node i.
 func (c *Cluster) Addr(i int) string { return c.members[i].host + ":7420" }
 
-// Node is node i; nil while it is down. It is safe for concurrent use.
+// Node returns node i, or nil while it is down. It is safe for concurrent use.
 func (c *Cluster) Node(i int) *node.Node { return c.members[i].node.Load() }
 
-// Start begins a life of node i.
+// Start starts node i.
 func (c *Cluster) Start(i int) {
 	m := c.members[i]
 	m.writes, m.proposals = newGate(), newGate()
@@ -191,17 +188,17 @@ func (c *Cluster) Start(i int) {
 	hooks := nodehook.Hooks{
 		Rules: c.cfg.Rules, Storage: m.disk.mount(m.writes),
 		Log:  func(l fsm.Log) fsm.Log { return &proposals{l, proposed, c} },
-		Raft: c.keep,
+		Raft: c.configureRaft,
 	}
 	if c.cfg.Sites != nil {
 		cfg.Site = c.cfg.Sites[i]
 	}
-	if m.way != nil {
+	if m.arbiterLink != nil {
 		if !c.cfg.Disks && !c.cfg.Unadopted {
 			m.disk = newDisk()
 			hooks.Storage = m.disk.mount(m.writes)
 		}
-		cfg.Arbiter, cfg.Authority, cfg.RebootstrapAfter = m.way, *c.cfg.Arbiter, c.cfg.ReformAfter
+		cfg.Arbiter, cfg.Authority, cfg.RebootstrapAfter = m.arbiterLink, *c.cfg.Arbiter, c.cfg.RebootstrapAfter
 		if !c.cfg.Unadopted {
 			cfg.Bootstrap, cfg.Join = false, nil
 		}
@@ -217,14 +214,14 @@ func (c *Cluster) Start(i int) {
 	m.node.Store(n)
 }
 
-// keep lets the log be compacted as the cluster's configuration says.
-func (c *Cluster) keep(r *raft.Config) {
-	if n := uint64(c.cfg.Keep); n > 0 {
+// configureRaft applies Config.SnapshotEvery.
+func (c *Cluster) configureRaft(r *raft.Config) {
+	if n := uint64(c.cfg.SnapshotEvery); n > 0 {
 		r.SnapshotInterval, r.SnapshotThreshold, r.TrailingLogs = 500*time.Millisecond, n, n
 	}
 }
 
-// Leader waits until a node serves, and returns the one with the newest term.
+// Leader waits until Serving succeeds and returns its result.
 func (c *Cluster) Leader() (leader int) {
 	c.t.Helper()
 	c.eventually("a node serves", func() (ok bool) {
@@ -234,8 +231,8 @@ func (c *Cluster) Leader() (leader int) {
 	return leader
 }
 
-// Serving returns the node that serves in the newest term, if there is one. A
-// node that is paused is not asked. It is safe for concurrent use.
+// Serving returns the serving node with the highest term, ignoring paused nodes. It is safe for
+// concurrent use.
 func (c *Cluster) Serving() (leader int, ok bool) {
 	var newest uint64
 	for i, m := range c.members {
@@ -250,8 +247,8 @@ func (c *Cluster) Serving() (leader int, ok bool) {
 	return leader, newest > 0
 }
 
-// eventually looks every 10 ms of virtual time.
-func (c *Cluster) eventually(what string, condition func() bool) {
+// eventually polls condition for up to a minute of virtual time.
+func (c *Cluster) eventually(desc string, condition func() bool) {
 	c.t.Helper()
 	for range 60_000 / 10 {
 		if condition() {
@@ -259,69 +256,67 @@ func (c *Cluster) eventually(what string, condition func() bool) {
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
-	c.t.Fatalf("not within a minute: %s\n%s", what, c.Schedule())
+	c.t.Fatalf("timed out after 1m waiting until %s\n%s", desc, c.Schedule())
 }
 
-// Schedule is what was done to the cluster, and when.
+// Schedule returns the seed and a timestamped log of the injected faults.
 func (c *Cluster) Schedule() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return fmt.Sprintf("seed %d\n%s", c.cfg.Seed, strings.Join(c.schedule, "\n"))
 }
 
-// Note adds a line to the schedule. It is safe for concurrent use.
-func (c *Cluster) Note(format string, args ...any) {
+// Logf adds a line to the schedule. It is safe for concurrent use.
+func (c *Cluster) Logf(format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	at := time.Duration(c.True.Now()).Round(time.Millisecond)
 	c.schedule = append(c.schedule, fmt.Sprintf("%9v %s", at, fmt.Sprintf(format, args...)))
 }
 
-// Claims is how many claims of a name were proposed by leaders. It is safe for
-// concurrent use.
-func (c *Cluster) Claims(name string) int {
+// Acquires returns the number of acquire ops proposed for name. It is safe for concurrent use.
+func (c *Cluster) Acquires(name string) int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.claims[name]
+	return c.acquires[name]
 }
 
-// proposed counts the claims in an entry of the log.
+// proposed counts the acquire ops in a log entry.
 func (c *Cluster) proposed(entry []byte) {
 	e, err := fsm.DecodeEntry(entry)
 	if err != nil {
-		c.Broken("a leader proposes what cannot be read: %w", err)
+		c.Violationf("cannot decode a proposed entry: %w", err)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, op := range e.Ops {
 		if op.Kind == table.KindAcquire {
-			c.claims[op.Name]++
+			c.acquires[op.Name]++
 		}
 	}
 }
 
-// Broken notes that a promise was broken which the history does not tell of. It
-// is safe for concurrent use.
-func (c *Cluster) Broken(format string, args ...any) {
+// Violationf records a failure for Check to return. It does not fail the test, because tests with a
+// disabled rule expect failures. It is safe for concurrent use.
+func (c *Cluster) Violationf(format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.broken = append(c.broken, fmt.Errorf("at %v: "+format, append([]any{time.Duration(c.True.Now()).Round(time.Millisecond)}, args...)...))
+	c.violations = append(c.violations, fmt.Errorf("at %v: "+format, append([]any{time.Duration(c.True.Now()).Round(time.Millisecond)}, args...)...))
 }
 
-// Check returns nil if every promise was kept. It is to be called outside of the
-// synctest bubble.
+// Check returns the recorded violations and those in the history. Call it outside the bubble,
+// because timeout is in real time.
 func (c *Cluster) Check(timeout time.Duration) error {
-	return errors.Join(c.brokenPromises(), c.History.History().Check(timeout))
+	return errors.Join(c.recordedViolations(), c.History.History().Check(timeout))
 }
 
-// brokenPromises are those that Broken has noted.
-func (c *Cluster) brokenPromises() error {
+func (c *Cluster) recordedViolations() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return errors.Join(c.broken...)
+	return errors.Join(c.violations...)
 }
 
-// close ends everything: the clients in order, then the nodes.
+// close shuts down the clients and then the nodes.
 func (c *Cluster) close() {
 	c.Net.HealAll()
 	for i, m := range c.members {
@@ -344,18 +339,18 @@ func (c *Cluster) close() {
 	}
 	for _, m := range c.members {
 		if n := m.node.Load(); n != nil {
-			closing.Go(func() { c.bury(n) })
+			closing.Go(func() { c.closeNode(n) })
 		}
 	}
 	closing.Wait()
-	c.graves.Wait()
+	c.crashed.Wait()
 }
 
-// bury closes a node, which may have lost everything around it.
-func (c *Cluster) bury(n *node.Node) {
+// closeNode closes n. Errors are only logged, because its network and disk may be gone.
+func (c *Cluster) closeNode(n *node.Node) {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	if err := n.Close(ctx); err != nil && !errors.Is(err, leases.ErrClosed) {
-		c.Note("close %s: %v", n.Status().Node, err)
+		c.Logf("close %s: %v", n.Status().Node, err)
 	}
 }

@@ -12,28 +12,28 @@ import (
 	"github.com/coordd/coordd/internal/nodehook"
 )
 
-// disk is what a node's lives share. It is in memory, and outlives a crash.
+// disk is a node's in-memory storage. It survives crashes.
 type disk struct {
 	store     *raft.InmemStore
 	snapshots *raft.InmemSnapshotStore
 	identity  *identity.Memory
-	journal   *journal
+	archive   *logArchive
 }
 
 func newDisk() *disk {
 	return &disk{
 		store: raft.NewInmemStore(), snapshots: raft.NewInmemSnapshotStore(), identity: identity.NewMemory(),
-		journal: &journal{entries: map[uint64]*raft.Log{}},
+		archive: &logArchive{entries: map[uint64]*raft.Log{}},
 	}
 }
 
-// mount returns the disk as one life of the node sees it. Writes wait for the gate.
+// mount returns the storage for one run of the node. Writes block while g is closed.
 func (d *disk) mount(g *gate) *nodehook.Storage {
-	m := &mounted{InmemStore: d.store, gate: g, journal: d.journal}
+	m := &mounted{InmemStore: d.store, gate: g, archive: d.archive}
 	s := &nodehook.Storage{Logs: m, Stable: m, Snapshots: d.snapshots, Identity: d.identity}
 	s.Wipe = func() error {
 		d.store, d.snapshots = raft.NewInmemStore(), raft.NewInmemSnapshotStore()
-		m = &mounted{InmemStore: d.store, gate: g, journal: d.journal}
+		m = &mounted{InmemStore: d.store, gate: g, archive: d.archive}
 		s.Logs, s.Stable, s.Snapshots = m, m, d.snapshots
 		return nil
 	}
@@ -43,14 +43,14 @@ func (d *disk) mount(g *gate) *nodehook.Storage {
 type mounted struct {
 	*raft.InmemStore
 	gate    *gate
-	journal *journal
+	archive *logArchive
 }
 
 func (m *mounted) StoreLog(l *raft.Log) error { return m.StoreLogs([]*raft.Log{l}) }
 
 func (m *mounted) StoreLogs(l []*raft.Log) error {
 	return m.gate.pass(func() error {
-		m.journal.add(l)
+		m.archive.add(l)
 		return m.InmemStore.StoreLogs(l)
 	})
 }
@@ -67,7 +67,7 @@ func (m *mounted) SetUint64(key []byte, value uint64) error {
 	return m.gate.pass(func() error { return m.InmemStore.SetUint64(key, value) })
 }
 
-// proposals is the log that a leader proposes to, behind a gate.
+// proposals wraps a leader's log so that a test can block proposals.
 type proposals struct {
 	fsm.Log
 	gate    *gate
@@ -83,37 +83,35 @@ func (p *proposals) Apply(entry []byte, timeout time.Duration) (f raft.ApplyFutu
 	return f
 }
 
-// failed is the future of an entry that was never proposed.
+// failed is the future of an entry that never reached the log.
 type failed struct{ err error }
 
 func (f failed) Error() error { return f.err }
 func (failed) Response() any  { return nil }
 func (failed) Index() uint64  { return 0 }
 
-// gate is where what one life of a node does waits: its writes while it is
-// paused or its disk stalls, its proposals while they are held. After the end
-// of that life nothing passes.
+// gate blocks a node's disk writes or proposals while it is closed, and fails them after a crash.
 type gate struct {
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	dead    bool
-	shut    int // how many want it shut
+	closed  int // calls of close not yet matched by open
 	changed chan struct{}
 }
 
 func newGate() *gate { return &gate{changed: make(chan struct{})} }
 
-var errDead = errors.New("this life of the node is over")
+var errDead = errors.New("node has crashed")
 
 // pass calls f as soon as the gate is open.
 func (g *gate) pass(f func() error) error {
 	for {
 		g.mu.Lock()
-		dead, shut, changed := g.dead, g.shut > 0, g.changed
+		dead, closed, changed := g.dead, g.closed > 0, g.changed
 		g.mu.Unlock()
 		switch {
 		case dead:
 			return errDead
-		case !shut:
+		case !closed:
 			return f()
 		}
 		<-changed
@@ -128,7 +126,7 @@ func (g *gate) set(change func()) {
 	g.changed = make(chan struct{})
 }
 
-func (g *gate) close()   { g.set(func() { g.shut++ }) }
-func (g *gate) open()    { g.set(func() { g.shut = max(g.shut-1, 0) }) }
-func (g *gate) openAll() { g.set(func() { g.shut = 0 }) }
+func (g *gate) close()   { g.set(func() { g.closed++ }) }
+func (g *gate) open()    { g.set(func() { g.closed = max(g.closed-1, 0) }) }
+func (g *gate) openAll() { g.set(func() { g.closed = 0 }) }
 func (g *gate) kill()    { g.set(func() { g.dead = true }) }

@@ -15,35 +15,35 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// scenario is something that happens to a cluster and its clients. It must
-// leave every promise kept, and must not call t.Fatal for one that is broken.
+// scenario is a randomized sequence of faults and requests. run must report violations with
+// Violationf, not t.Fatal, so that it can also be used with a rule disabled.
 type scenario struct {
 	config Config
 	run    func(c *Cluster)
-	// least is what a history must hold on average to show anything.
-	least history.Counts
-	// heavy is how many times as long as others it takes, and so how many times
-	// fewer seeds it is run with; 0: 1.
-	heavy uint64
+	// minCounts is the minimum average activity per seed. An idle history would prove nothing.
+	minCounts history.Counts
+	// cost is the relative run time, by which the number of seeds is divided. 0 means 1.
+	cost uint64
 }
 
-// share is how many of so many seeds the scenario is run with.
-func (s scenario) share(seeds uint64) uint64 { return max(seeds/max(s.heavy, 1), 1) }
+func (s scenario) scale(seeds uint64) uint64 { return max(seeds/max(s.cost, 1), 1) }
 
-// seeds is how many seeds each scenario is run with: under the race detector
-// fewer, since it makes a seed six times as slow and its verdict no surer.
+// seeds returns the number of seeds for a scenario of cost 1.
 func seeds(t *testing.T) uint64 {
+	if race.Enabled {
+		return tier.Seeds(t, 1, 100)
+	}
 	return tier.Seeds(t, 3, 100)
 }
 
-// searched is how many seeds are tried to show what a rule is for.
-const searched = 100
+// searchLimit is the number of seeds to try when looking for a particular outcome.
+const searchLimit = 100
 
-// notRaced skips what takes minutes under the race detector, which makes its verdict no surer.
-func notRaced(t *testing.T) {
+// skipUnderRace skips tests that are slow under the race detector and add no new concurrency.
+func skipUnderRace(t *testing.T) {
 	t.Helper()
 	if race.Enabled {
-		t.Skip("runs without the race detector: make test-scenarios")
+		t.Skip("too slow with the race detector; runs in make test")
 	}
 }
 
@@ -53,54 +53,56 @@ func (s scenario) play(t *testing.T, seed uint64, set rules.Set) *Cluster {
 	cfg := s.config
 	cfg.Seed, cfg.Rules = seed, set
 	var c *Cluster
-	through := false
+	completed := false
 	bubble.Test(t, func(t *testing.T) {
 		c = New(t, cfg)
 		s.run(c)
-		through = true
+		completed = true
 	})
-	if !through {
-		t.Fatalf("the scenario could not be run with seed %d", seed)
+	if !completed {
+		t.Fatalf("scenario did not complete with seed %d", seed)
 	}
 	return c
 }
 
-// explore runs a scenario with many seeds: none may break a promise.
+// explore runs a scenario with several seeds and fails on any violation. A small sample can miss
+// minCounts by chance, so it adds seeds until the average is reached or the search limit is hit.
 func explore(t *testing.T, s scenario) {
 	t.Parallel()
-	var all, least history.Counts
-	for seed := range s.share(seeds(t)) {
+	var all, want history.Counts
+	n := s.scale(seeds(t))
+	for seed := uint64(0); seed < n || below(all, want) && seed < s.scale(searchLimit); seed++ {
 		c := s.play(t, seed, rules.Set{})
 		if err := c.Check(time.Minute); err != nil {
 			t.Fatalf("%v\n%s", err, c.Schedule())
 		}
 		add(&all, c.History.History().Counts())
-		add(&least, s.least)
+		add(&want, s.minCounts)
 	}
-	if t.Logf("in all: %+v", all); short(all, least) {
-		t.Errorf("the histories show too little: want at least %+v", least)
+	if t.Logf("totals: %+v", all); below(all, want) {
+		t.Errorf("too little activity: want at least %+v", want)
 	}
 }
 
-// needs shows that a scenario breaks a promise with some seed once the rules
-// are switched off. The search may take many seeds, so it goes without the race detector.
-func needs(t *testing.T, s scenario, off ...rules.Rule) {
-	notRaced(t)
+// requireViolation checks that the scenario detects a disabled rule. It starts at a seed known to
+// do so. A seed does not fix goroutine scheduling, so it continues with further seeds if necessary.
+func requireViolation(t *testing.T, s scenario, off rules.Rule, first uint64) {
+	skipUnderRace(t)
 	t.Parallel()
-	for seed := range s.share(searched) {
-		c := s.play(t, seed, rules.Without(off...))
+	for seed := first; seed < first+s.scale(searchLimit); seed++ {
+		c := s.play(t, seed, rules.Without(off))
 		if err := c.Check(time.Minute); err != nil {
-			t.Logf("as it must: %v\n%s", err, c.Schedule())
+			t.Logf("expected violation: %v\n%s", err, c.Schedule())
 			return
 		}
 	}
-	t.Errorf("no promise was broken with %d seeds: is the rule needed, or does the scenario miss it?", s.share(searched))
+	t.Errorf("no violation in %d seeds with the rule disabled", s.scale(searchLimit))
 }
 
-func short(got, least history.Counts) bool {
-	return got.Events < least.Events || got.Grants < least.Grants || got.Rejections < least.Rejections ||
-		got.Renewals < least.Renewals || got.Releases < least.Releases || got.NoResponse < least.NoResponse ||
-		got.Transfers < least.Transfers || got.Breaks < least.Breaks
+func below(got, want history.Counts) bool {
+	return got.Events < want.Events || got.Grants < want.Grants || got.Rejections < want.Rejections ||
+		got.Renewals < want.Renewals || got.Releases < want.Releases || got.NoResponse < want.NoResponse ||
+		got.Transfers < want.Transfers || got.Breaks < want.Breaks
 }
 
 func add(sum *history.Counts, c history.Counts) {

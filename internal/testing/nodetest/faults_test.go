@@ -9,12 +9,12 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// some is a random duration.
-func (c *Cluster) some(from, to time.Duration) time.Duration {
+// between returns a random duration in [from, to).
+func (c *Cluster) between(from, to time.Duration) time.Duration {
 	return from + time.Duration(c.Rand.Int64N(int64(to-from)))
 }
 
-// others are the hosts of all nodes but node i.
+// others returns the hosts of all nodes except node i.
 func (c *Cluster) others(i int) (hosts []string) {
 	for j := range c.members {
 		if j != i {
@@ -24,12 +24,11 @@ func (c *Cluster) others(i int) (hosts []string) {
 	return hosts
 }
 
-// underLoad lets workers compete for two names while faults happen, and for a
-// while after the last one.
+// underLoad runs workers that compete for two names before, during and after the faults.
 func underLoad(ttl time.Duration, faults func(c *Cluster)) func(*Cluster) {
 	return func(c *Cluster) {
 		l := startLoad(c, 6, 2, ttl)
-		time.Sleep(c.some(0, 2*ttl))
+		time.Sleep(c.between(0, 2*ttl))
 		faults(c)
 		c.HealAll()
 		time.Sleep(2*ttl + 5*time.Second)
@@ -39,13 +38,12 @@ func underLoad(ttl time.Duration, faults func(c *Cluster)) func(*Cluster) {
 
 var someEvents = history.Counts{Grants: 5, Renewals: 5, Releases: 2}
 
-func TestNoFaults(t *testing.T) {
-	explore(t, scenario{run: underLoad(3*time.Second, func(*Cluster) {}), least: someEvents})
+func TestSafeWithoutFaults(t *testing.T) {
+	explore(t, scenario{run: underLoad(3*time.Second, func(*Cluster) {}), minCounts: someEvents})
 }
 
-// Links between nodes, and between nodes and clients, are cut in one direction
-// or both, broken and slow.
-func TestPartitions(t *testing.T) {
+// Links to nodes and clients are cut in one or both directions, and connections are reset.
+func TestSafeUnderPartitions(t *testing.T) {
 	explore(t, scenario{
 		config: Config{ElectionTimeout: 500 * time.Millisecond},
 		run: underLoad(3*time.Second, func(c *Cluster) {
@@ -69,67 +67,66 @@ func TestPartitions(t *testing.T) {
 					}
 				case 3:
 					for _, o := range append(c.others(i), c.someClient()) {
-						c.Note("break %s - %s", c.Host(i), o)
+						c.Logf("break %s - %s", c.Host(i), o)
 						c.Net.Break(c.Host(i), o)
 					}
 				}
-				time.Sleep(c.some(0, 3*time.Second))
+				time.Sleep(c.between(0, 3*time.Second))
 				if c.Rand.IntN(3) > 0 {
 					c.HealAll()
-					time.Sleep(c.some(0, 2*time.Second))
+					time.Sleep(c.between(0, 2*time.Second))
 				}
 			}
 		}),
-		least: someEvents,
+		minCounts: someEvents,
 	})
 }
 
-// someClient is the host of a client that has not been closed, or was lately.
+// someClient returns the host of one of the six newest clients.
 func (c *Cluster) someClient() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.clients[len(c.clients)-1-c.Rand.IntN(min(6, len(c.clients)))].Name
 }
 
-func TestPausedFollower(t *testing.T) {
+func TestSafeWithPausedFollower(t *testing.T) {
 	explore(t, scenario{
 		run: underLoad(3*time.Second, func(c *Cluster) {
 			for range 3 {
 				i := (c.Leader() + 1 + c.Rand.IntN(c.Size()-1)) % c.Size()
 				c.Pause(i)
-				time.Sleep(c.some(0, 6*time.Second))
+				time.Sleep(c.between(0, 6*time.Second))
 				c.Resume(i)
-				time.Sleep(c.some(0, 2*time.Second))
+				time.Sleep(c.between(0, 2*time.Second))
 			}
 		}),
-		least: someEvents,
+		minCounts: someEvents,
 	})
 }
 
-// lead makes the first node lead, with Raft timers so long that it goes on
-// believing so for 5 s after it has heard of nobody any more.
-func (c *Cluster) lead() {
+// makeFirstLeader makes node 0 the leader, with timeouts that keep it leader for 5s without a
+// quorum.
+func (c *Cluster) makeFirstLeader() {
 	c.SetElectionTimeout(0, node.MaxElectionTimeout)
 	c.Stop(0)
 	c.Restart(0)
 	for c.Leader() != 0 {
-		time.Sleep(300 * time.Millisecond) // it catches up
+		time.Sleep(300 * time.Millisecond) // let node 0 catch up
 		i := c.Leader()
-		c.Stop(i) // which hands its leadership to the first that is caught up
+		c.Stop(i) // transfers leadership to the first up-to-date voter
 		c.Leader()
 		c.Restart(i)
 	}
-	c.AllVote()
+	c.WaitVoters()
 }
 
-// The leader is paused, the others elect another, and it wakes while it still
-// believes that it leads: it must neither renew nor grant. One client reaches
-// that leader alone, another all but that one.
+// A paused leader resumes after another was elected. It must neither renew nor grant. Client a
+// reaches only the old leader, and b only the other nodes.
 var pausedLeader = scenario{
 	config: Config{ElectionTimeout: 300 * time.Millisecond},
 	run: func(c *Cluster) {
 		const ttl = 5 * time.Second
-		c.lead()
+		c.makeFirstLeader()
 		a, b := c.Client("a", ClientConfig{Nodes: []int{0}}), c.Client("b", ClientConfig{Nodes: []int{1, 2}})
 		held := a.acquire(10*time.Second, ttl)
 		if held == nil {
@@ -138,27 +135,29 @@ var pausedLeader = scenario{
 		c.Partition([]string{"a"}, c.others(0))
 		c.Partition([]string{"b"}, c.nodes(0))
 		l := startLoad(c, 3, 2, ttl)
-		time.Sleep(c.some(0, ttl))
+		time.Sleep(c.between(0, ttl))
 		c.Pause(0)
 		go b.acquire(3*ttl, ttl)
-		time.Sleep(c.some(time.Second, 5*time.Second))
-		if c.Rand.IntN(4) > 0 { // it does not hear of the other at once
+		time.Sleep(c.between(time.Second, 5*time.Second))
+		if c.Rand.IntN(4) > 0 { // hide the new term from the old leader
 			c.cutAll(c.others(0), c.nodes(0))
 		}
 		c.Resume(0)
 		a.acquire(time.Second, ttl)
-		time.Sleep(c.some(ttl, 2*ttl))
+		time.Sleep(c.between(ttl, 2*ttl))
 		c.HealAll()
 		time.Sleep(ttl)
 		l.end()
 	},
-	least: someGrants,
+	minCounts: someGrants,
 }
 
-func TestPausedLeader(t *testing.T)           { explore(t, pausedLeader) }
-func TestPausedLeaderNeedsRound(t *testing.T) { needs(t, pausedLeader, rules.QuorumCheck) }
+func TestSafeWithPausedLeader(t *testing.T) { explore(t, pausedLeader) }
+func TestPausedLeaderNeedsQuorumCheck(t *testing.T) {
+	requireViolation(t, pausedLeader, rules.QuorumCheck, 0)
+}
 
-func TestStalledDisk(t *testing.T) {
+func TestSafeWithStalledDisk(t *testing.T) {
 	explore(t, scenario{
 		config: Config{ElectionTimeout: 500 * time.Millisecond},
 		run: underLoad(3*time.Second, func(c *Cluster) {
@@ -167,26 +166,25 @@ func TestStalledDisk(t *testing.T) {
 				i = (i + 1) % c.Size()
 			}
 			c.StallDisk(i)
-			time.Sleep(c.some(0, 4*time.Second))
+			time.Sleep(c.between(0, 4*time.Second))
 			if c.Rand.IntN(2) == 0 {
-				c.UnstallDisk(i) // the late write lands
+				c.UnstallDisk(i) // the blocked write completes
 			}
 			select {
 			case <-c.Node(i).Done():
-				c.Note("%s has ended: %v", c.Host(i), c.Node(i).Err())
+				c.Logf("%s has stopped: %v", c.Host(i), c.Node(i).Err())
 				c.Crash(i)
-				time.Sleep(c.some(0, 2*time.Second))
+				time.Sleep(c.between(0, 2*time.Second))
 				c.Restart(i)
 			default:
 				c.UnstallDisk(i)
 			}
 		}),
-		least: someEvents,
+		minCounts: someEvents,
 	})
 }
 
-// Nodes are killed and come back, now and then without their disk.
-func TestCrashes(t *testing.T) {
+func TestSafeUnderCrashesAndDiskLoss(t *testing.T) {
 	explore(t, scenario{
 		config: Config{ElectionTimeout: 500 * time.Millisecond},
 		run: underLoad(3*time.Second, func(c *Cluster) {
@@ -201,21 +199,20 @@ func TestCrashes(t *testing.T) {
 					c.Crash(i)
 				}
 				if c.Rand.IntN(4) == 0 {
-					c.Wipe(i) // its next life is another server
+					c.Wipe(i) // it rejoins as a new incarnation
 				}
-				time.Sleep(c.some(0, 3*time.Second))
+				time.Sleep(c.between(0, 3*time.Second))
 				c.Restart(i)
-				// With one of three gone for good, the next must wait for its successor.
-				c.AllVote()
-				time.Sleep(c.some(0, 2*time.Second))
+				// Wiping a second node before this one votes again would lose the quorum.
+				c.WaitVoters()
+				time.Sleep(c.between(0, 2*time.Second))
 			}
 		}),
-		least: someEvents,
+		minCounts: someEvents,
 	})
 }
 
-// The leader changes, and its successor knows of no renewal: it must give every
-// lease its full time again.
+// Renewals are not replicated, so a new leader must give every lease a full TTL.
 var leaderChange = scenario{
 	config: Config{ElectionTimeout: 300 * time.Millisecond},
 	run: underLoad(5*time.Second, func(c *Cluster) {
@@ -226,21 +223,20 @@ var leaderChange = scenario{
 			} else {
 				c.Crash(i)
 			}
-			time.Sleep(c.some(0, 2*time.Second))
+			time.Sleep(c.between(0, 2*time.Second))
 			c.Restart(i)
-			time.Sleep(c.some(time.Second, 4*time.Second))
+			time.Sleep(c.between(time.Second, 4*time.Second))
 		}
 	}),
-	least: someEvents,
+	minCounts: someEvents,
 }
 
-func TestLeaderChange(t *testing.T) { explore(t, leaderChange) }
+func TestSafeAcrossLeaderChanges(t *testing.T) { explore(t, leaderChange) }
 func TestLeaderChangeNeedsNewTermDeadlines(t *testing.T) {
-	needs(t, leaderChange, rules.NewTermDeadlines)
+	requireViolation(t, leaderChange, rules.NewTermDeadlines, 0)
 }
 
-// Machines' clocks differ by as much as they may.
-func TestSkewedClocks(t *testing.T) {
+func TestSafeUnderClockDrift(t *testing.T) {
 	explore(t, scenario{
 		config: Config{ElectionTimeout: 500 * time.Millisecond},
 		run: func(c *Cluster) {
@@ -250,10 +246,10 @@ func TestSkewedClocks(t *testing.T) {
 			underLoad(3*time.Second, func(c *Cluster) {
 				i := c.Leader()
 				c.Crash(i)
-				time.Sleep(c.some(0, 3*time.Second))
+				time.Sleep(c.between(0, 3*time.Second))
 				c.Restart(i)
 			})(c)
 		},
-		least: someEvents,
+		minCounts: someEvents,
 	})
 }

@@ -13,11 +13,10 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// A root register that is not the cluster's is said to be so, and never overwritten.
-func TestForeignRoot(t *testing.T) {
+func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 	for name, tt := range map[string]struct {
 		data string
-		want string // in what the node is doing
+		want string // substring of Status.State
 		kind error
 	}{
 		"garbage":       {"hello", `cannot parse "hello"`, authority.ErrForeign},
@@ -38,10 +37,10 @@ func TestForeignRoot(t *testing.T) {
 				time.Sleep(time.Minute)
 				s := c.Node(0).Status()
 				if s.Serving || !strings.Contains(s.State, tt.want) {
-					t.Errorf("serving %v, doing %q, want %q in it", s.Serving, s.State, tt.want)
+					t.Errorf("serving = %v, state %q; want not serving and a state containing %q", s.Serving, s.State, tt.want)
 				}
 				if advice := "use a different cluster name or arbiter table"; !strings.Contains(s.State, advice) {
-					t.Errorf("doing %q, want %q in it", s.State, advice)
+					t.Errorf("state %q does not contain %q", s.State, advice)
 				}
 				if s.Authority == nil || !errors.Is(s.Authority.Err, tt.kind) {
 					t.Errorf("authority: %+v, want an error that matches %v", s.Authority, tt.kind)
@@ -54,8 +53,7 @@ func TestForeignRoot(t *testing.T) {
 	}
 }
 
-// A running cluster does not adopt an arbiter that knows another one.
-func TestAdoptionOfAForeignArbiter(t *testing.T) {
+func TestAdoptionRejectsAnotherClustersRoot(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		cfg := arbitrated()
 		cfg.Nodes, cfg.Unadopted = 3, true
@@ -70,11 +68,11 @@ func TestAdoptionOfAForeignArbiter(t *testing.T) {
 		}
 		_, err := c.Node(c.Leader()).Adopt(t.Context(), c.cfg.Arbiter.Shards)
 		if !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), root.Cluster.String()) {
-			t.Errorf("got %v, want a refusal that names cluster %v", err, root.Cluster)
+			t.Errorf("got %v, want ErrInvalid that mentions cluster %v", err, root.Cluster)
 		}
 		if reg, _ := c.arbiter.Load(t.Context(), key); reg.Version != 1 || !bytes.Equal(reg.Data, data) {
 			t.Errorf("the register was changed to %q", reg.Data)
 		}
-		c.grantable("as before")
+		c.waitGrantable("as before")
 	})
 }

@@ -11,11 +11,11 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// What a node read before it was cut off from the arbiter is no answer to an operator.
-func TestOperatorIsNotAnsweredByAnOldRoot(t *testing.T) {
+// A node that cannot reach the arbiter must not respond from its stale copy of the root register.
+func TestFailoverCommandsRequireArbiter(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, arbitrated())
-		c.AllVote()
+		c.WaitVoters()
 		cut := (c.Leader() + 1) % c.Size()
 		time.Sleep(5 * time.Second)
 		c.CutArbiter(cut)
@@ -26,7 +26,7 @@ func TestOperatorIsNotAnsweredByAnOldRoot(t *testing.T) {
 		_, forced := c.Node(cut).TakeOver(ctx)
 		for call, err := range map[string]error{"HandOver": back, "TakeOver": forced} {
 			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "does not reach the arbiter") {
-				t.Errorf("%s: got %v, want ErrUnavailable, for the arbiter is not reached", call, err)
+				t.Errorf("%s: got %v, want ErrUnavailable because the arbiter is unreachable", call, err)
 			}
 		}
 	})

@@ -12,14 +12,13 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// journal is every entry that was ever written to a node's log: the newest of
-// each index, also where the log has been compacted since.
-type journal struct {
-	mu      sync.Mutex // guards entries, whose own entries never change
+// logArchive keeps the latest entry written at each index of a node's log, despite compaction.
+type logArchive struct {
+	mu      sync.Mutex // guards the map; the entries are immutable
 	entries map[uint64]*raft.Log
 }
 
-func (j *journal) add(entries []*raft.Log) {
+func (j *logArchive) add(entries []*raft.Log) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	for _, e := range entries {
@@ -28,37 +27,35 @@ func (j *journal) add(entries []*raft.Log) {
 	}
 }
 
-func (j *journal) at(index uint64) *raft.Log {
+func (j *logArchive) at(index uint64) *raft.Log {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.entries[index]
 }
 
-// log is the log of node i from its first entry on. What the node has been sent
-// as a snapshot is taken from others that had the same entry behind it, and so
-// the same ones before.
+// log reconstructs node i's full log. Entries that it received as a snapshot come from other nodes,
+// using Raft's log matching property.
 func (c *Cluster) log(i int) (log []*raft.Log) {
 	last, err := c.members[i].disk.store.LastIndex()
 	if err != nil {
 		c.t.Error(err)
 	}
-	behind := c.members[i].disk.journal.at(last)
-	for at := last; at > 0 && behind != nil; at-- {
-		log = append(log, behind)
+	entry := c.members[i].disk.archive.at(last)
+	for at := last; at > 0 && entry != nil; at-- {
+		log = append(log, entry)
 		var before *raft.Log
 		for _, m := range c.members {
-			if e := m.disk.journal.at(at); e != nil && e.Term == behind.Term && before == nil {
-				before = m.disk.journal.at(at - 1)
+			if e := m.disk.archive.at(at); e != nil && e.Term == entry.Term && before == nil {
+				before = m.disk.archive.at(at - 1)
 			}
 		}
-		behind = before
+		entry = before
 	}
 	slices.Reverse(log)
 	return log
 }
 
-// Applied replays node i's log up to a revision, and returns the table as of then
-// and all changes of leases on the way.
+// Applied replays node i's log up to revision. It returns the resulting table and all changes.
 func (c *Cluster) Applied(i int, revision uint64) (*table.Table, []leases.Change) {
 	tbl := table.New(rules.Set{})
 	var changes []leases.Change
@@ -68,7 +65,7 @@ func (c *Cluster) Applied(i int, revision uint64) (*table.Table, []leases.Change
 		}
 		entry, err := fsm.DecodeEntry(l.Data)
 		if err != nil {
-			c.Broken("entry %d of the log: %w", l.Index, err)
+			c.Violationf("entry %d of the log: %w", l.Index, err)
 			break
 		}
 		for _, op := range entry.Ops {

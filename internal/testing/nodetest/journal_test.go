@@ -18,9 +18,9 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// noted is what the journal has at a node: how often each node says a thing.
-func (c *Cluster) noted(at int) map[string]int {
-	said := map[string]int{}
+// journalCounts reads the journal at a node and counts identical events.
+func (c *Cluster) journalCounts(at int) map[string]int {
+	counts := map[string]int{}
 	err := c.Node(at).Topics().Subscribe(context.Background(), topics.Journal, vclock.Context{}, false, func(e topics.Event) error {
 		var n node.Event
 		if e.Message == nil {
@@ -30,45 +30,45 @@ func (c *Cluster) noted(at int) map[string]int {
 			return err
 		}
 		if n.Node != e.Message.Node {
-			return fmt.Errorf("%s speaks for %s", e.Message.Node, n.Node)
+			return fmt.Errorf("%s published an event for %s", e.Message.Node, n.Node)
 		}
 		switch n.Kind {
 		case node.EventAuthority:
-			said[fmt.Sprintf("%s: %s in epoch %d, %s", n.Node, n.Mode, n.Epoch, n.Reason)]++
+			counts[fmt.Sprintf("%s: %s in epoch %d, %s", n.Node, n.Mode, n.Epoch, n.Reason)]++
 		default:
-			said[fmt.Sprintf("%s: %s %s", n.Node, n.Kind, n.Lease)]++
+			counts[fmt.Sprintf("%s: %s %s", n.Node, n.Kind, n.Lease)]++
 		}
 		return nil
 	})
 	if err != nil {
-		c.Broken("journal of %s: %v", c.Host(at), err)
+		c.Violationf("journal of %s: %v", c.Host(at), err)
 	}
-	return said
+	return counts
 }
 
-// A site is lost, the other takes over, forms a group anew and takes the leases back:
-// each of its nodes notes each change once, and what is granted and refused meanwhile.
-func TestJournalThroughTakeover(t *testing.T) {
-	explore(t, scenario{config: withArbiter(twoByTwo()), heavy: 20, run: func(c *Cluster) {
-		c.synced()
-		first := c.granted("first", 3*time.Second)
+// After a site is lost, each survivor records every change of authority once. The journal also
+// shows the grant and the stale writes in fallback mode.
+func TestJournalRecordsTakeoverEventsOnce(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoByTwo()), cost: 20, run: func(c *Cluster) {
+		c.waitSynced()
+		first := c.acquireJob("first", 3*time.Second)
 		since := len(c.Root().History)
 		c.Partition([]string{"first"}, []string{"n1", "n2", "n3", "n4"})
 		c.Crash(0)
 		c.Crash(1)
-		c.Mode(authority.Fallback)
+		c.WaitMode(authority.Fallback)
 		h, err := c.Client("second", ClientConfig{}).Acquire(context.Background(), job.Lease, client.WithTTL(3*time.Second))
 		if err != nil {
 			c.t.Fatal(err)
 		}
 		for n := range 3 {
 			w := c.writer(byte(n + 1))
-			c.expect("a stale one", w.put(2, first.Token(), "late", peers.Local, time.Second), checkpoints.ErrStale)
+			c.expect("stale write", w.put(2, first.Token(), "late", peers.Local, time.Second), checkpoints.ErrStale)
 		}
-		root := c.Mode(authority.Raft)
-		c.AllVote()
+		root := c.WaitMode(authority.Raft)
+		c.WaitVoters()
 		if err := h.Err(); err != nil {
-			c.Broken("the lease was lost: %v", err)
+			c.Violationf("the lease was lost: %v", err)
 		}
 
 		want := map[string]int{"n3: stale job": 1}
@@ -78,24 +78,24 @@ func TestJournalThroughTakeover(t *testing.T) {
 			}
 		}
 		grants := func(m map[string]int) int { return m["n3: granted job"] + m["n4: granted job"] }
-		c.eventually("both have noted all", func() bool {
-			return slices.ContainsFunc([]int{2, 3}, func(at int) bool { return len(c.noted(at)) >= len(want)+1 })
+		c.eventually("the journal has all events", func() bool {
+			return slices.ContainsFunc([]int{2, 3}, func(at int) bool { return len(c.journalCounts(at)) >= len(want)+1 })
 		})
-		time.Sleep(5 * time.Second) // so that what is noted twice would be there
+		time.Sleep(5 * time.Second) // leave time for duplicates to appear
 		for _, at := range []int{2, 3} {
-			got := c.noted(at)
+			got := c.journalCounts(at)
 			if n := grants(got); n != 1 {
-				c.Broken("%s has %d grants in the journal, want the one by the registers: %v", c.Host(at), n, got)
+				c.Violationf("%s has %d grants in the journal, want 1: %v", c.Host(at), n, got)
 			}
 			delete(got, "n3: granted job")
 			delete(got, "n4: granted job")
-			for what := range got { // what was seen before the takeover
-				if n := got[what]; want[what] == 0 && n == 1 {
-					delete(got, what)
+			for desc := range got { // ignore events from before the takeover
+				if n := got[desc]; want[desc] == 0 && n == 1 {
+					delete(got, desc)
 				}
 			}
 			if !maps.Equal(got, want) {
-				c.Broken("the journal of %s: got %v, want %v", c.Host(at), got, want)
+				c.Violationf("the journal of %s: got %v, want %v", c.Host(at), got, want)
 			}
 		}
 	}})

@@ -8,71 +8,70 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// lateEnds is a network that, for a while, holds every Release and Transfer and
-// brings it later; meanwhile the client hears nothing of it.
-type lateEnds struct {
+// delayingBackend can delay Release and Transfer requests. The caller then gets no response.
+type delayingBackend struct {
 	leases.Backend
-	bring sync.WaitGroup
+	pending sync.WaitGroup
 
 	mu    sync.Mutex // guards until
 	until time.Time
 }
 
-// hold holds what is sent within d from now, until then.
-func (l *lateEnds) hold(d time.Duration) {
+// hold delays all requests sent in the next d until d has passed.
+func (l *delayingBackend) hold(d time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.until = time.Now().Add(d)
 }
 
-func (l *lateEnds) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
+func (l *delayingBackend) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
 	s, err := l.Backend.Open(ctx, id, on)
 	if err != nil {
 		return nil, err
 	}
-	return &lateSession{s, l, id}, nil
+	return &delayingSession{s, l, id}, nil
 }
 
-type lateSession struct {
+type delayingSession struct {
 	leases.Session
-	late *lateEnds
+	late *delayingBackend
 	id   leases.ID
 }
 
-func (s *lateSession) Release(ctx context.Context, h leases.Ref) error {
+func (s *delayingSession) Release(ctx context.Context, h leases.Ref) error {
 	_, err := s.send(ctx, releasing(h))
 	return err
 }
 
-func (s *lateSession) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
+func (s *delayingSession) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	return s.send(ctx, transferring(h, to))
 }
 
-// ending is a request that ends a lease.
-type ending func(context.Context, leases.Session) (passedOn bool, err error)
+// endRequest sends a Release or Transfer.
+type endRequest func(context.Context, leases.Session) (transferred bool, err error)
 
-func releasing(h leases.Ref) ending {
+func releasing(h leases.Ref) endRequest {
 	return func(ctx context.Context, s leases.Session) (bool, error) { return false, s.Release(ctx, h) }
 }
 
-func transferring(h leases.Ref, to leases.ID) ending {
+func transferring(h leases.Ref, to leases.ID) endRequest {
 	return func(ctx context.Context, s leases.Session) (bool, error) { return s.Transfer(ctx, h, to) }
 }
 
-func (s *lateSession) send(ctx context.Context, e ending) (bool, error) {
+func (s *delayingSession) send(ctx context.Context, e endRequest) (bool, error) {
 	s.late.mu.Lock()
 	held := time.Until(s.late.until)
 	s.late.mu.Unlock()
 	if held <= 0 {
 		return e(ctx, s.Session)
 	}
-	s.late.bring.Go(func() { bring(s.late.Backend, held, s.id, e) })
+	s.late.pending.Go(func() { sendLater(s.late.Backend, held, s.id, e) })
 	<-ctx.Done()
 	return false, leases.ErrUnknownOutcome
 }
 
-// bring brings a copy after a time, over whatever conversation there is then.
-func bring(b leases.Backend, after time.Duration, id leases.ID, e ending) {
+// sendLater sends a request on a new session stream after a delay.
+func sendLater(b leases.Backend, after time.Duration, id leases.ID, e endRequest) {
 	time.Sleep(after)
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	defer cancel()

@@ -11,8 +11,7 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// load is a number of workers that want a few names again and again: they wait,
-// try, renew, cancel, release, and now and then die.
+// load runs workers that repeatedly acquire, renew and release a few names, and sometimes crash.
 type load struct {
 	c       *Cluster
 	names   int
@@ -20,20 +19,18 @@ type load struct {
 	workers sync.WaitGroup
 	stop    context.CancelFunc
 
-	// Where they are not nil: what a worker's requests go to, and how it holds a
-	// lease and gives it back.
+	// Optional overrides for a worker's connection and for how it uses and ends a lease.
 	backend func(leases.Backend) leases.Backend
 	hold    func(context.Context, *Client, *Hold, *rand.Rand)
 }
 
-// startLoad starts workers that go on until the end of the load or of the test.
+// startLoad starts workers that run until end is called or the test finishes.
 func startLoad(c *Cluster, workers, names int, ttl time.Duration) *load {
 	l := &load{c: c, names: names, ttl: ttl}
 	l.start(workers)
 	return l
 }
 
-// start starts the workers.
 func (l *load) start(workers int) {
 	ctx, stop := context.WithCancel(context.Background())
 	c := l.c
@@ -45,20 +42,20 @@ func (l *load) start(workers int) {
 	c.t.Cleanup(l.end)
 }
 
-// end ends the load. What is held is released first.
+// end stops the workers and waits for them to release their leases.
 func (l *load) end() {
 	l.stop()
 	l.workers.Wait()
 }
 
 func (l *load) work(ctx context.Context, i int, r *rand.Rand) {
-	for life := 0; ctx.Err() == nil; life++ {
-		host := fmt.Sprintf("c%d.%d", i, life)
+	for generation := 0; ctx.Err() == nil; generation++ {
+		host := fmt.Sprintf("c%d.%d", i, generation)
 		k := l.c.Client(host, ClientConfig{Rate: 1 + (r.Float64()-0.5)*0.01, Backend: l.backend})
 		for ctx.Err() == nil && r.IntN(20) > 0 {
 			l.once(ctx, k, r)
 		}
-		if ctx.Err() == nil { // it dies, with all that it holds
+		if ctx.Err() == nil { // crash without releasing
 			l.c.Net.Crash(host)
 		}
 		end, cancel := context.WithTimeout(context.Background(), time.Second)
@@ -75,8 +72,8 @@ func (l *load) once(ctx context.Context, k *Client, r *rand.Rand) {
 	if r.IntN(3) == 0 {
 		acquire = k.TryAcquire
 	}
-	patience, cancel := context.WithTimeout(ctx, upTo(2*l.ttl))
-	h, err := acquire(patience, name, client.WithTTL(l.ttl))
+	acquireCtx, cancel := context.WithTimeout(ctx, upTo(2*l.ttl))
+	h, err := acquire(acquireCtx, name, client.WithTTL(l.ttl))
 	cancel()
 	if err != nil {
 		pause(ctx, upTo(l.ttl/4))
@@ -88,14 +85,14 @@ func (l *load) once(ctx context.Context, k *Client, r *rand.Rand) {
 	}
 	pause(h.Context(), upTo(2*l.ttl))
 	if r.IntN(10) == 0 {
-		return // it forgets to release; the client goes on renewing
+		return // leak the lease; the client keeps renewing it
 	}
-	soon, cancel := context.WithTimeout(context.Background(), upTo(l.ttl))
-	h.Release(soon)
+	callCtx, cancel := context.WithTimeout(context.Background(), upTo(l.ttl))
+	h.Release(callCtx)
 	cancel()
 }
 
-// pause waits for d or for the end of ctx.
+// pause sleeps for d or until ctx is done.
 func pause(ctx context.Context, d time.Duration) {
 	t := time.NewTimer(d)
 	defer t.Stop()

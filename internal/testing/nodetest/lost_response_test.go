@@ -12,14 +12,14 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/rules"
-	"github.com/coordd/coordd/internal/testing/race"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 )
 
-// lose lets that many calls of one step go wrong, whichever node makes them.
-func (c *Cluster) lose(step string, kind faulty.Kind, times int) {
+// injectFault fails the first few arbiter requests of one step, on whichever node.
+func (c *Cluster) injectFault(step string, kind faulty.Kind, times int) {
 	var mu sync.Mutex
-	c.Note("lose %d × %s: %v", times, step, kind)
+	c.Logf("lose %d × %s: %v", times, step, kind)
 	plan := func(call faulty.Call) faulty.Fault {
 		if Step(c.t.Context(), c.arbiter, call) != step {
 			return faulty.Fault{}
@@ -30,17 +30,16 @@ func (c *Cluster) lose(step string, kind faulty.Kind, times int) {
 			return faulty.Fault{}
 		}
 		times--
-		c.Note("lost: %s", step)
+		c.Logf("lost: %s", step)
 		return faulty.Fault{Kind: kind}
 	}
 	for _, m := range c.members {
-		m.way.SetPlan(plan)
+		m.arbiterLink.SetPlan(plan)
 	}
 }
 
-// Every call of the arbiter is lost once, before and after its effect, or takes
-// effect late; a lease is kept through takeover, failback and hand-over all the same.
-func TestLostAnswers(t *testing.T) {
+// For each kind of arbiter request, one is dropped, loses its response or takes effect late.
+func TestLeaseSurvivesFaultAtEachArbiterStep(t *testing.T) {
 	for _, kind := range []faulty.Kind{faulty.LostRequest, faulty.LostResponse, faulty.Late} {
 		for _, step := range Steps {
 			if kind == faulty.Late && strings.HasPrefix(step, "read") {
@@ -51,12 +50,12 @@ func TestLostAnswers(t *testing.T) {
 				lost := false
 				cfg := arbitrated()
 				cfg.Nodes = 3
-				cfg.Lose = func(c *Cluster) { c.lose(step, kind, 1) }
+				cfg.BeforeStart = func(c *Cluster) { c.injectFault(step, kind, 1) }
 				s := scenario{config: cfg, run: func(c *Cluster) {
 					throughAll(c)
 					if kind == faulty.Late {
 						c.releaseLate()
-						c.grantable("after what was late")
+						c.waitGrantable("after-late-write")
 					}
 					lost = strings.Contains(c.Schedule(), "lost: "+step)
 				}}
@@ -65,46 +64,46 @@ func TestLostAnswers(t *testing.T) {
 					t.Fatalf("%v\n%s", err, c.Schedule())
 				}
 				if !lost {
-					t.Errorf("no such call was made\n%s", c.Schedule())
+					t.Errorf("the step never occurred\n%s", c.Schedule())
 				}
 			})
 		}
 	}
 }
 
-// releaseLate lets the writes that are late arrive.
+// releaseLate applies the delayed writes.
 func (c *Cluster) releaseLate() {
 	for _, m := range c.members {
-		for _, w := range m.way.Late() {
+		for _, w := range m.arbiterLink.Late() {
 			_ = w.Release(c.t.Context())
 		}
 	}
 }
 
-// throughAll takes a lease through a takeover, a failback, a hand-over and back.
+// throughAll checks that a lease survives a takeover, a failback, a handover and another failback.
 func throughAll(c *Cluster) {
-	h := c.keeper("keeper", "kept", 8*time.Second)
+	h := c.mustAcquire("keeper", "kept", 8*time.Second)
 	c.Crash(c.Leader())
 	c.Crash(c.Leader())
-	c.Mode(authority.Fallback)
-	c.grantable("in-fallback")
-	c.kept(h)
+	c.WaitMode(authority.Fallback)
+	c.waitGrantable("in-fallback")
+	c.checkHeld(h)
 	for i := range c.Size() {
 		c.Restart(i)
 	}
-	c.Mode(authority.Raft)
-	c.AllVote()
-	c.grantable("after-failback")
-	c.kept(h)
+	c.WaitMode(authority.Raft)
+	c.WaitVoters()
+	c.waitGrantable("after-failback")
+	c.checkHeld(h)
 	c.handOver("fallback")
-	c.grantable("after-hand-over")
+	c.waitGrantable("after-handover")
 	c.handOver("raft")
-	c.grantable("at-the-end")
-	c.kept(h)
+	c.waitGrantable("at-the-end")
+	c.checkHeld(h)
 	h.Release(context.Background())
 }
 
-// handOver passes authority on as an operator does, again where it could not be done.
+// handOver retries HandOver until the cluster is in the given mode.
 func (c *Cluster) handOver(to string) {
 	c.t.Helper()
 	want := authority.Mode(to)
@@ -119,17 +118,14 @@ func (c *Cluster) handOver(to string) {
 		ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 		defer cancel()
 		_, err := c.Node(i).HandOver(ctx, to)
-		c.Note("%s hands over to %s: %v", c.Host(i), to, err)
+		c.Logf("%s hands over to %s: %v", c.Host(i), to, err)
 		return c.Root().Mode == want
 	})
 }
 
-// Ten thousand leases are kept through all of it.
-func TestManyLeasesThroughEverything(t *testing.T) {
-	count := 10_000
-	if race.Enabled {
-		count = 1_000
-	}
+func TestManyLeasesSurviveEveryAuthorityChange(t *testing.T) {
+	t.Parallel()
+	count := tier.Size(1_000, 10_000)
 	cfg := arbitrated()
 	cfg.Arbiter.Shards = leases.Shards{Count: 256, Bytes: leases.DefaultShardBytes}
 	s := scenario{config: cfg, run: func(c *Cluster) {
@@ -145,7 +141,7 @@ func TestManyLeasesThroughEverything(t *testing.T) {
 				defer func() { <-gate }()
 				h, err := k.Acquire(ctx, fmt.Sprintf("job/%05d", i), client.WithTTL(20*time.Second))
 				if err != nil {
-					c.Broken("acquire: %w", err)
+					c.Violationf("acquire: %w", err)
 					return
 				}
 				held[i] = h
@@ -155,12 +151,12 @@ func TestManyLeasesThroughEverything(t *testing.T) {
 		throughAll(c)
 		for _, h := range held {
 			if h != nil {
-				c.kept(h)
+				c.checkHeld(h)
 			}
 		}
 	}}
 	c := s.play(t, 1, rules.Set{})
-	if err := c.brokenPromises(); err != nil { // the check of so long a history takes minutes
+	if err := c.recordedViolations(); err != nil { // checking this history would take minutes
 		t.Fatalf("%v\n%s", err, c.Schedule())
 	}
 }

@@ -14,12 +14,12 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// Operator is somebody who breaks leases, from a host of its own: as a member
-// passes an operator's call on to the leader. It is safe for concurrent use.
+// Operator breaks leases from its own host, using the RPC with which members forward such requests
+// to the leader. It is safe for concurrent use.
 type Operator struct {
 	cluster *Cluster
 	host    string
-	late    sync.WaitGroup // copies that are still to come
+	late    sync.WaitGroup // pending duplicates
 
 	mu    sync.Mutex // guards conns
 	conns map[string]*grpc.ClientConn
@@ -34,49 +34,47 @@ func (c *Cluster) Operator(host string) *Operator {
 	return o
 }
 
-// Break asks a node to break a lease, and records it. If again is not 0 a copy
-// of the request comes so much later, to whoever serves then.
+// Break sends a break request to a node and records it. If again is not 0, a duplicate goes to the
+// serving node after that delay.
 func (o *Operator) Break(ctx context.Context, node int, h leases.Ref, now bool, again time.Duration) (b leases.BreakResult, err error) {
-	o.cluster.Note("%s breaks %v of %s, now %v, by %s", o.host, h.Token, h.Name, now, o.cluster.Host(node))
+	o.cluster.Logf("%s breaks %v of %s, now %v, by %s", o.host, h.Token, h.Name, now, o.cluster.Host(node))
 	err = o.cluster.History.Break(h.Name, h.Token, now, func() error {
 		b, err = o.send(ctx, node, h, now)
 		if again != 0 {
-			o.late.Go(func() { o.bring(again, h, now) })
-			err = copied(err)
+			o.late.Go(func() { o.sendLater(again, h, now) })
+			err = duplicatedError(err)
 		}
 		return err
 	})
-	o.cluster.Note("%s: %+v, %v", o.host, b, err)
+	o.cluster.Logf("%s: %+v, %v", o.host, b, err)
 	return b, err
 }
 
-// bring brings a copy of a break.
-func (o *Operator) bring(after time.Duration, h leases.Ref, now bool) {
+func (o *Operator) sendLater(after time.Duration, h leases.Ref, now bool) {
 	time.Sleep(after)
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	defer cancel()
 	if node, ok := o.cluster.Serving(); ok {
 		_, err := o.send(ctx, node, h, now)
-		o.cluster.Note("a copy of the break of %v: %v", h.Token, err)
+		o.cluster.Logf("duplicate break of %v: %v", h.Token, err)
 	}
 }
 
-// copied is the error of a request of which a copy comes later: that may take
-// effect where the first certainly had none.
-func copied(err error) error {
+// duplicatedError turns a definite failure into an unknown outcome, since the duplicate may
+// succeed.
+func duplicatedError(err error) error {
 	if history.OutcomeOf(err) == history.NoEffect {
-		return fmt.Errorf("%w: a copy comes later (%w)", leases.ErrUnknownOutcome, err)
+		return fmt.Errorf("%w: a duplicate is pending (%w)", leases.ErrUnknownOutcome, err)
 	}
 	return err
 }
 
-// send sends a break once.
 func (o *Operator) send(ctx context.Context, node int, h leases.Ref, now bool) (leases.BreakResult, error) {
 	conn, err := o.dial(o.cluster.Addr(node))
 	if err != nil {
 		return leases.BreakResult{}, err
 	}
-	by := o.cluster.serverID((node + 1) % o.cluster.Size()) // which passes it on
+	by := o.cluster.serverID((node + 1) % o.cluster.Size()) // the member to impersonate
 	r, err := peerv1.NewPeerClient(conn).Break(ctx, &peerv1.BreakRequest{ForwardedBy: by, Name: h.Name, Token: uint64(h.Token), Now: now})
 	return leases.BreakResult{Ended: r.GetEnded(), MaxRemaining: time.Duration(r.GetMaxRemainingMs()) * time.Millisecond}, transport.FromGRPC(err)
 }
@@ -94,7 +92,7 @@ func (o *Operator) dial(address string) (*grpc.ClientConn, error) {
 	return conn, err
 }
 
-// Close waits for the copies that are still to come and closes the connections.
+// Close waits for pending duplicates and closes the connections.
 func (o *Operator) Close() error {
 	o.late.Wait()
 	o.mu.Lock()
@@ -106,7 +104,7 @@ func (o *Operator) Close() error {
 	return nil
 }
 
-// serverID is that of node i, as its disk has it.
+// serverID reads node i's server ID from its disk.
 func (c *Cluster) serverID(i int) string {
 	self, _, _ := c.members[i].disk.identity.Load()
 	return self.ServerID()

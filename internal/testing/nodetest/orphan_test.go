@@ -13,21 +13,20 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// lossy loses the answers of some acquires: the request is carried out, and its
-// conversation breaks before the answer comes.
+// lossy is a backend that drops the responses to most successful acquires.
 type lossy struct {
 	leases.Backend
 
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards the fields below
 	rand      *rand.Rand
-	committed map[leases.ID]bool // attempts that were granted and did not hear of it
+	committed map[leases.ID]bool // granted attempts whose response was lost
 }
 
-// loses decides whether the answer to an attempt that was granted is lost.
-func (l *lossy) loses(attempt leases.ID, unheard bool) bool {
+// loses decides whether to drop the response to a granted attempt.
+func (l *lossy) loses(attempt leases.ID, canceled bool) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	lost := unheard || l.rand.IntN(4) > 0
+	lost := canceled || l.rand.IntN(4) > 0
 	if lost {
 		l.committed[attempt] = true
 	}
@@ -54,23 +53,23 @@ type lossySession struct {
 }
 
 func (s *lossySession) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
-	// The request is under way whether its sender still listens or not.
-	type answer struct {
+	// A request that has been sent continues even if the caller cancels.
+	type response struct {
 		grant leases.Grant
 		err   error
 	}
-	got := make(chan answer, 1)
+	got := make(chan response, 1)
 	go func() {
 		g, err := s.Session.Acquire(context.WithoutCancel(ctx), c)
 		if err == nil && ctx.Err() != nil {
 			s.lossy.loses(c.Attempt, true)
 		}
-		got <- answer{g, err}
+		got <- response{g, err}
 	}()
 	select {
 	case a := <-got:
 		if a.err == nil && s.lossy.loses(c.Attempt, false) {
-			return leases.Grant{}, fmt.Errorf("%w: the answer was lost", leases.ErrUnknownOutcome)
+			return leases.Grant{}, fmt.Errorf("%w: response lost", leases.ErrUnknownOutcome)
 		}
 		return a.grant, a.err
 	case <-ctx.Done():
@@ -78,9 +77,8 @@ func (s *lossySession) Acquire(ctx context.Context, c leases.AcquireRequest) (le
 	}
 }
 
-// Of acquires whose answer is lost or whose context is cancelled at a random
-// moment no orphan is left: within a second nobody holds the name, or the retry
-// under the same attempt has it.
+// After a lost response or a cancellation, either a retry gets the lease or the name becomes free
+// within a second.
 func TestNoAcquireLeavesAnOrphan(t *testing.T) {
 	const names, atLeast = 200, 50
 	for seed := range uint64(3) {
@@ -97,37 +95,37 @@ func TestNoAcquireLeavesAnOrphan(t *testing.T) {
 				watcher.connect()
 				var all sync.WaitGroup
 				for i := range names {
-					moment := time.Duration(c.Rand.IntN(300_000)) * time.Microsecond
-					all.Go(func() { lose(t, k, watcher, fmt.Sprintf("job-%d", i), moment) })
+					timeout := time.Duration(c.Rand.IntN(300_000)) * time.Microsecond
+					all.Go(func() { checkNoOrphan(t, k, watcher, fmt.Sprintf("job-%d", i), timeout) })
 				}
 				all.Wait()
 				got := lossy.count()
-				t.Logf("%d of %d acquires had been granted when their answer was lost", got, names)
+				t.Logf("%d of %d acquires were granted but lost their response", got, names)
 				if got < atLeast {
-					t.Errorf("grants without an answer: got %d, want at least %d", got, atLeast)
+					t.Errorf("grants with a lost response: got %d, want at least %d", got, atLeast)
 				}
 			})
 		})
 	}
 }
 
-// lose acquires a name for a moment and then looks who holds it.
-func lose(t *testing.T, k, watcher *Client, name string, moment time.Duration) {
-	ctx, cancel := context.WithTimeout(context.Background(), moment)
+// checkNoOrphan acquires name with a short timeout and then checks who holds it.
+func checkNoOrphan(t *testing.T, k, watcher *Client, name string, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	long, done := context.WithTimeout(context.Background(), time.Minute)
 	defer done()
 	h, err := k.Acquire(ctx, name, client.WithTTL(time.Minute))
-	if err == nil { // a retry under the same attempt has it
+	if err == nil { // the request or a retry succeeded
 		if other, err := watcher.TryAcquire(long, name); err == nil {
-			t.Errorf("%s: two hold it, under tokens %v and %v", name, h.Token(), other.Token())
+			t.Errorf("%s: held twice, with tokens %v and %v", name, h.Token(), other.Token())
 		}
 		if err := h.Release(long); err != nil {
 			t.Errorf("%s: release: %v", name, err)
 		}
 		return
 	}
-	given := time.Now()
+	canceledAt := time.Now()
 	for {
 		other, err := watcher.TryAcquire(long, name)
 		if err == nil {
@@ -136,8 +134,8 @@ func lose(t *testing.T, k, watcher *Client, name string, moment time.Duration) {
 			}
 			return
 		}
-		if time.Since(given) > time.Second {
-			t.Errorf("%s: an orphan holds it %v after its acquire was given up: %v", name, time.Since(given), err)
+		if time.Since(canceledAt) > time.Second {
+			t.Errorf("%s: still held %v after the acquire was canceled: %v", name, time.Since(canceledAt), err)
 			return
 		}
 		pause(long, 10*time.Millisecond)

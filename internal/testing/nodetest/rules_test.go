@@ -11,19 +11,19 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// The name that the clients of these scenarios compete for.
+// name is the lease that the clients compete for.
 const name = "x"
 
-// acquire waits for the lease for up to d; nil: it did not get it.
+// acquire waits up to d for the lease. It returns nil on failure.
 func (k *Client) acquire(d, ttl time.Duration) *Hold {
 	ctx, cancel := context.WithTimeout(context.Background(), d)
 	defer cancel()
 	h, err := k.Acquire(ctx, name, client.WithTTL(ttl))
 	if err != nil {
-		k.cluster.Note("%s gets no lease: %v", k.Name, err)
+		k.cluster.Logf("%s failed to acquire: %v", k.Name, err)
 		return nil
 	}
-	k.cluster.Note("%s has token %v", k.Name, h.Token())
+	k.cluster.Logf("%s has token %v", k.Name, h.Token())
 	return h
 }
 
@@ -36,15 +36,15 @@ func (k *Client) connect() {
 	}
 }
 
-// nodes are the hosts of some nodes.
-func (c *Cluster) nodes(some ...int) (hosts []string) {
-	for _, i := range some {
+// nodes returns the hosts of the given nodes.
+func (c *Cluster) nodes(indexes ...int) (hosts []string) {
+	for _, i := range indexes {
 		hosts = append(hosts, c.Host(i))
 	}
 	return hosts
 }
 
-// cutAll cuts every link from a host of one group to one of the other.
+// cutAll cuts every link from the hosts in from to those in to.
 func (c *Cluster) cutAll(from, to []string) {
 	for _, f := range from {
 		for _, t := range to {
@@ -61,8 +61,7 @@ func (c *Cluster) healAll(from, to []string) {
 	}
 }
 
-// renewed waits for the next renewal of a lease.
-func renewed(h *Hold) {
+func waitRenewal(h *Hold) {
 	select {
 	case <-h.Renewed():
 	default:
@@ -75,52 +74,53 @@ func renewed(h *Hold) {
 
 var someGrants = history.Counts{Grants: 1}
 
-// quick is a cluster whose elections take less time than its leases.
+// quick has elections that are much shorter than the scenarios' TTLs.
 var quick = Config{ElectionTimeout: 300 * time.Millisecond}
 
-// S41. The leader sees a deadline pass and decides an expiry, but has lost its
-// term to another, which renews the lease. Before the expiry is proposed, it
-// wins the next term.
-var decidedEarlier = scenario{
+// A deposed leader decides to expire a lease that the new leader is renewing. It is re-elected
+// before the expiry is proposed (S41).
+var staleExpiry = scenario{
 	config: quick,
 	run: func(c *Cluster) {
 		const ttl = 4 * time.Second
-		c.lead()
+		c.makeFirstLeader()
 		a, b := c.Client("a", ClientConfig{}), c.Client("b", ClientConfig{})
 		held := a.acquire(10*time.Second, ttl)
 		if held == nil {
 			return
 		}
-		renewed(held)
-		time.Sleep(c.some(0, time.Second))
+		waitRenewal(held)
+		time.Sleep(c.between(0, time.Second))
 		c.HoldProposals(0)
 		c.Partition(c.nodes(0), []string{"n2", "n3", "a", "b"})
-		time.Sleep(leases.AddDrift(ttl) + c.some(50*time.Millisecond, 500*time.Millisecond))
+		time.Sleep(leases.AddDrift(ttl) + c.between(50*time.Millisecond, 500*time.Millisecond))
 		c.HealAll()
 		go b.acquire(20*time.Second, ttl)
-		time.Sleep(c.some(300*time.Millisecond, time.Second))
+		time.Sleep(c.between(300*time.Millisecond, time.Second))
 		second := c.Leader()
-		c.Stop(second) // the first server of the configuration, which is caught up, succeeds it
-		time.Sleep(c.some(50*time.Millisecond, 300*time.Millisecond))
+		c.Stop(second) // leadership goes to node 0, the first up-to-date voter
+		time.Sleep(c.between(50*time.Millisecond, 300*time.Millisecond))
 		c.ReleaseProposals(0)
 		time.Sleep(2 * ttl)
 		c.Restart(second)
 		time.Sleep(ttl)
 	},
-	least: someGrants,
+	minCounts: someGrants,
 }
 
-func TestDecidedEarlier(t *testing.T)                 { explore(t, decidedEarlier) }
-func TestDecidedEarlierNeedsDecidedTerm(t *testing.T) { needs(t, decidedEarlier, rules.DecidedTerm) }
+func TestExpiryFromEarlierTermIsIgnored(t *testing.T) { explore(t, staleExpiry) }
+func TestStaleExpiryNeedsDecidedTerm(t *testing.T) {
+	requireViolation(t, staleExpiry, rules.DecidedTerm, 0)
+}
 
-// S19. A round has been answered by a voter that then votes for another leader;
-// the answer is late. A renewal that came in meanwhile must not use it.
-var staleRound = scenario{
+// A voter's response to a quorum check is delayed until it has elected another leader. A renewal
+// that arrived in between must not rely on it (S19).
+var staleQuorumCheck = scenario{
 	config: quick,
 	run: func(c *Cluster) {
 		const ttl = 5 * time.Second
-		c.lead()
-		c.Net.Break(c.Host(0), c.Host(1)) // what may be left of the connections of a former leader
+		c.makeFirstLeader()
+		c.Net.Break(c.Host(0), c.Host(1)) // reset connections from earlier terms
 		a, b := c.Client("a", ClientConfig{Nodes: []int{0}}), c.Client("b", ClientConfig{Nodes: []int{1, 2}})
 		held := a.acquire(10*time.Second, ttl)
 		if held == nil {
@@ -128,42 +128,41 @@ var staleRound = scenario{
 		}
 		c.Partition([]string{"b"}, c.nodes(0))
 		c.Partition([]string{"a"}, c.nodes(1, 2))
-		renewed(held)
+		waitRenewal(held)
 		time.Sleep(ttl/3 - ttl/30 - 50*time.Millisecond) // just before the next renewal
-		// The leader hears nobody any more; its question still arrives at the voter.
+		// The leader receives nothing from now on, but its request still reaches one voter.
 		c.cutAll(c.nodes(1, 2), c.nodes(0))
 		c.Cut(c.Host(0), c.Host(2))
-		time.Sleep(c.some(230*time.Millisecond, 300*time.Millisecond))
+		time.Sleep(c.between(230*time.Millisecond, 300*time.Millisecond))
 		c.Cut(c.Host(0), c.Host(1))
 		go b.acquire(15*time.Second, ttl)
-		time.Sleep(c.some(2*time.Second, 3*time.Second))
-		c.Heal(c.Host(1), c.Host(0)) // the voter's old answer
+		time.Sleep(c.between(2*time.Second, 3*time.Second))
+		c.Heal(c.Host(1), c.Host(0)) // deliver the voter's old response
 		time.Sleep(2 * ttl)
 		c.HealAll()
 		time.Sleep(time.Second)
 	},
-	least: someGrants,
+	minCounts: someGrants,
 }
 
-func TestStaleRound(t *testing.T) { explore(t, staleRound) }
-func TestStaleRoundNeedsRoundFreshness(t *testing.T) {
-	needs(t, staleRound, rules.QuorumCheckFreshness)
+func TestRenewalIgnoresEarlierQuorumCheck(t *testing.T) { explore(t, staleQuorumCheck) }
+func TestRenewalNeedsQuorumCheckFreshness(t *testing.T) {
+	requireViolation(t, staleQuorumCheck, rules.QuorumCheckFreshness, 0)
 }
 
-// S43. The leader is cut off from the other voters, with a follower that does
-// not vote: that one's answers must not count in a round.
+// The leader is partitioned together with a nonvoter, which must not count toward a quorum (S43).
 var nonVoter = scenario{
 	config: Config{Spare: 1, ElectionTimeout: quick.ElectionTimeout},
 	run: func(c *Cluster) {
 		const ttl = 3 * time.Second
-		c.lead()
+		c.makeFirstLeader()
 		a, b := c.Client("a", ClientConfig{Nodes: []int{0}}), c.Client("b", ClientConfig{Nodes: []int{1, 2}})
 		held := a.acquire(10*time.Second, ttl)
 		if held == nil {
 			return
 		}
 		c.Start(3)
-		c.eventually("the leader has a follower that does not vote", func() bool {
+		c.eventually("the new node is a nonvoter", func() bool {
 			for _, m := range c.Node(0).Status().Members {
 				if m.Name == c.Host(3) {
 					return !m.Voter
@@ -171,22 +170,24 @@ var nonVoter = scenario{
 			}
 			return false
 		})
-		time.Sleep(c.some(50*time.Millisecond, time.Second))
+		time.Sleep(c.between(50*time.Millisecond, time.Second))
 		c.Partition([]string{"n1", "n4", "a"}, []string{"n2", "n3", "b"})
 		b.acquire(10*time.Second, ttl)
 		time.Sleep(ttl)
 		c.HealAll()
 		time.Sleep(time.Second)
 	},
-	least: someGrants,
+	minCounts: someGrants,
 }
 
-func TestNonVoter(t *testing.T)                 { explore(t, nonVoter) }
-func TestNonVoterNeedsRoundVoters(t *testing.T) { needs(t, nonVoter, rules.QuorumCheckVoters) }
+func TestNonVoterDoesNotCountTowardQuorum(t *testing.T) { explore(t, nonVoter) }
+func TestNonVoterNeedsQuorumCheckVoters(t *testing.T) {
+	requireViolation(t, nonVoter, rules.QuorumCheckVoters, 0)
+}
 
-// S40. The answer to an acquire is lost, and the repeat that is answered comes
-// late: the lease counts from the first sending.
-var repeatedLate = scenario{
+// The response to an acquire is lost and a much later retry succeeds. The client must measure the
+// TTL from its first request (S40).
+var lateRetry = scenario{
 	run: func(c *Cluster) {
 		ttl := []time.Duration{5 * time.Second, 60 * time.Second}[c.Rand.IntN(2)]
 		a, b := c.Client("a", ClientConfig{}), c.Client("b", ClientConfig{})
@@ -195,26 +196,25 @@ var repeatedLate = scenario{
 		all := c.nodes(0, 1, 2)
 		c.cutAll(all, []string{"a"})
 		go a.acquire(2*ttl, ttl)
-		time.Sleep(c.some(100*time.Millisecond, time.Second))
+		time.Sleep(c.between(100*time.Millisecond, time.Second))
 		go b.acquire(3*ttl, ttl)
-		time.Sleep(c.some(ttl/4, ttl))
+		time.Sleep(c.between(ttl/4, ttl))
 		c.healAll(all, []string{"a"})
 		time.Sleep(2 * ttl)
 	},
-	least: someGrants,
+	minCounts: someGrants,
 }
 
-func TestRepeatedLate(t *testing.T)                  { explore(t, repeatedLate) }
-func TestRepeatedLateNeedsFirstSending(t *testing.T) { needs(t, repeatedLate, rules.FirstSend) }
+func TestLateRetryDoesNotExtendLease(t *testing.T) { explore(t, lateRetry) }
+func TestLateRetryNeedsFirstSend(t *testing.T)     { requireViolation(t, lateRetry, rules.FirstSend, 0) }
 
-// S45. A grant that waited has a short first deadline, whatever its TTL: it must
-// be confirmed before it is believed in. Now and then the waiter is cut off
-// when it is granted, so that the first answer it gets is that to a repeat.
-var waited = scenario{
+// A queued grant has a short first deadline, so the client must confirm it before use. In some runs
+// the client misses the grant and learns of it from a retry (S45).
+var queuedGrant = scenario{
 	run: func(c *Cluster) {
 		ttl := []time.Duration{5 * time.Second, 60 * time.Second}[c.Rand.IntN(2)]
 		wait := []time.Duration{time.Second, ttl / 2, 2 * ttl}[c.Rand.IntN(3)]
-		c.Note("ttl %v, wait %v", ttl, wait)
+		c.Logf("ttl %v, wait %v", ttl, wait)
 		a, b, d := c.Client("a", ClientConfig{}), c.Client("b", ClientConfig{}), c.Client("d", ClientConfig{})
 		first := a.acquire(10*time.Second, ttl)
 		if first == nil {
@@ -230,9 +230,9 @@ var waited = scenario{
 			if c.Rand.IntN(2) == 0 {
 				c.cutAll([]string{"b"}, all)
 			}
-			time.AfterFunc(c.some(500*time.Millisecond, 8*time.Second), func() {
+			time.AfterFunc(c.between(500*time.Millisecond, 8*time.Second), func() {
 				for _, n := range all {
-					if lost { // what is under way to it, too
+					if lost { // also drop the responses in flight
 						c.Net.Break(n, "b")
 					}
 				}
@@ -242,18 +242,20 @@ var waited = scenario{
 		ctx, cancel := context.WithTimeout(context.Background(), ttl)
 		defer cancel()
 		first.Release(ctx)
-		c.Note("a has released")
+		c.Logf("a has released")
 		time.Sleep(10*time.Second + ttl/2)
 	},
-	least: history.Counts{Grants: 2},
+	minCounts: history.Counts{Grants: 2},
 }
 
-func TestWaited(t *testing.T)                   { explore(t, waited) }
-func TestWaitedNeedsConfirm(t *testing.T)       { needs(t, waited, rules.Confirm) }
-func TestWaitedNeedsWaitedRepeats(t *testing.T) { needs(t, waited, rules.WaitedRepeats) }
+func TestQueuedGrantIsConfirmedBeforeUse(t *testing.T) { explore(t, queuedGrant) }
+func TestQueuedGrantNeedsConfirm(t *testing.T) { requireViolation(t, queuedGrant, rules.Confirm, 0) }
 
-// S47, withdrawn. The caller gives up; the answer of the grant comes, and only
-// then does the Withdraw arrive.
+func TestQueuedGrantNeedsWaitedRepeats(t *testing.T) {
+	requireViolation(t, queuedGrant, rules.WaitedRepeats, 0)
+}
+
+// The caller cancels an acquire. The grant reaches it before its withdrawal reaches the node (S47).
 var withdrawn = scenario{
 	run: func(c *Cluster) {
 		const ttl = 12 * time.Second
@@ -262,75 +264,80 @@ var withdrawn = scenario{
 		b.connect()
 		all, alone := c.nodes(0, 1, 2), []string{"a"}
 		c.cutAll(all, alone)
-		gaveUp := c.some(50*time.Millisecond, 500*time.Millisecond)
+		gaveUp := c.between(50*time.Millisecond, 500*time.Millisecond)
 		go a.acquire(gaveUp, ttl)
 		time.Sleep(gaveUp / 2)
 		go b.acquire(3*ttl, ttl)
 		time.Sleep(gaveUp/2 - time.Millisecond)
 		c.cutAll(alone, all)
-		time.Sleep(c.some(10*time.Millisecond, 900*time.Millisecond))
+		time.Sleep(c.between(10*time.Millisecond, 900*time.Millisecond))
 		c.healAll(all, alone)
-		time.Sleep(c.some(10*time.Millisecond, 500*time.Millisecond))
+		time.Sleep(c.between(10*time.Millisecond, 500*time.Millisecond))
 		c.HealAll()
 		time.Sleep(ttl)
 	},
-	least: someGrants,
+	minCounts: someGrants,
 }
 
-func TestWithdrawn(t *testing.T)                 { explore(t, withdrawn) }
-func TestWithdrawnNeedsAttemptOver(t *testing.T) { needs(t, withdrawn, rules.AttemptFinal) }
+func TestGrantAfterWithdrawalIsIgnored(t *testing.T) { explore(t, withdrawn) }
+func TestWithdrawalNeedsAttemptFinal(t *testing.T) {
+	requireViolation(t, withdrawn, rules.AttemptFinal, 0)
+}
 
-// S47, released. The release hangs in the network while its client wants the
-// lease again.
+// A release is delayed in the network while the same client acquires the name again (S47).
 var releasedLate = scenario{
 	run: func(c *Cluster) {
 		const ttl = 10 * time.Second
-		late := &lateEnds{}
+		late := &delayingBackend{}
 		a := c.Client("a", ClientConfig{Backend: func(b leases.Backend) leases.Backend { late.Backend = b; return late }})
 		b := c.Client("b", ClientConfig{})
 		held := a.acquire(10*time.Second, ttl)
 		if held == nil {
 			return
 		}
-		time.Sleep(c.some(0, ttl))
-		late.hold(c.some(500*time.Millisecond, 4*time.Second))
+		time.Sleep(c.between(0, ttl))
+		late.hold(c.between(500*time.Millisecond, 4*time.Second))
 		ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 		held.Release(ctx)
 		cancel()
-		c.Note("a has sent its release")
+		c.Logf("a has sent its release")
 		go b.acquire(2*ttl, ttl)
 		if c.Rand.IntN(2) == 0 {
-			time.Sleep(c.some(0, time.Second))
+			time.Sleep(c.between(0, time.Second))
 		}
 		go a.acquire(2*ttl, ttl)
 		time.Sleep(2 * ttl)
-		late.bring.Wait()
+		late.pending.Wait()
 	},
-	least: someGrants,
+	minCounts: someGrants,
 }
 
-func TestReleasedLate(t *testing.T)                 { explore(t, releasedLate) }
-func TestReleasedLateNeedsAttemptOver(t *testing.T) { needs(t, releasedLate, rules.AttemptFinal) }
+func TestSafeWithDelayedRelease(t *testing.T) { explore(t, releasedLate) }
+func TestDelayedReleaseNeedsAttemptFinal(t *testing.T) {
+	requireViolation(t, releasedLate, rules.AttemptFinal, 0)
+}
 
-// S52. Two processes use one session id.
+// Two processes use the same session ID (S52).
 var reusedSession = scenario{
 	run: func(c *Cluster) {
 		const ttl = 5 * time.Second
 		id := leases.ID{1}
 		a, b := c.Client("a", ClientConfig{Session: id}), c.Client("b", ClientConfig{Session: id, Owner: "a"})
 		go a.acquire(10*time.Second, ttl)
-		time.Sleep(c.some(0, 20*time.Millisecond))
+		time.Sleep(c.between(0, 20*time.Millisecond))
 		if c.Rand.IntN(2) == 0 {
-			time.Sleep(c.some(0, ttl))
+			time.Sleep(c.between(0, ttl))
 		}
-		if c.Rand.IntN(2) == 0 { // the first life hangs
+		if c.Rand.IntN(2) == 0 { // the first process hangs
 			c.Partition([]string{"a"}, c.nodes(0, 1, 2))
 		}
 		b.acquire(3*ttl, ttl)
 		time.Sleep(ttl)
 	},
-	least: someGrants,
+	minCounts: someGrants,
 }
 
-func TestReusedSession(t *testing.T)                   { explore(t, reusedSession) }
-func TestReusedSessionNeedsAttemptRandom(t *testing.T) { needs(t, reusedSession, rules.AttemptRandom) }
+func TestSafeWithReusedSessionID(t *testing.T) { explore(t, reusedSession) }
+func TestReusedSessionNeedsAttemptRandom(t *testing.T) {
+	requireViolation(t, reusedSession, rules.AttemptRandom, 0)
+}

@@ -10,27 +10,26 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// Steps are what Step says of the calls that a cluster makes on its way from birth
-// through a takeover, a failback, a hand-over and back.
+// Steps lists the values of Step that occur during bootstrap, takeover, failback and handover.
 var Steps = []string{
-	"birth", "window", "takeover", "move", "write of a shard", "read of a shard", "read of the root", "end of the grace",
-	"failback", "import", "imported", "hand-over", "release",
+	"bootstrap", "window", "takeover", "move", "write shard", "read shard", "read root", "end of grace period",
+	"failback", "import", "imported", "handover", "unpin",
 }
 
-// Step names what a call of a cluster's arbiter is for, by what the store holds now.
+// Step classifies an arbiter request by comparing it with the store's current contents.
 func Step(ctx context.Context, store arbiter.Store, call faulty.Call) string {
 	before, err := store.Load(ctx, call.Key)
 	switch shard := strings.Contains(call.Key, "/shard/"); {
 	case err != nil:
 		return "unknown"
 	case shard && !call.Swap:
-		return "read of a shard"
+		return "read shard"
 	case !call.Swap:
-		return "read of the root"
+		return "read root"
 	case shard:
 		return stepOfShard(before.Data, call.Write.Data)
 	case call.From == 0:
-		return "birth"
+		return "bootstrap"
 	}
 	return stepOfRoot(before.Data, call.Write.Data)
 }
@@ -42,8 +41,8 @@ func stepOfShard(before, after []byte) string {
 	case err1 != nil || err2 != nil:
 		return "unknown"
 	case was.Epoch == is.Epoch:
-		return "write of a shard"
-	case len(is.Leases) == len(was.Leases) && is.Closed: // sealed, or moved with what it had
+		return "write shard"
+	case len(is.Leases) == len(was.Leases) && is.Closed: // sealed, or moved with its leases
 		return "import"
 	}
 	return "move"
@@ -59,13 +58,13 @@ func stepOfRoot(before, after []byte) string {
 	case was.Mode == authority.Raft && is.Mode == authority.Raft:
 		return "window"
 	case same && was.GraceDone != is.GraceDone:
-		return "end of the grace"
+		return "end of grace period"
 	case same && was.Pinned && !is.Pinned:
-		return "release"
+		return "unpin"
 	case same:
 		return "other"
 	case is.Pinned && !was.Pinned:
-		return "hand-over"
+		return "handover"
 	case is.Mode == authority.Fallback:
 		return "takeover"
 	case is.Mode == authority.Importing:

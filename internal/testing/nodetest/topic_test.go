@@ -16,7 +16,7 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// publisher publishes the numbers from 1 on.
+// publisher publishes the numbers 1, 2, 3, ...
 type publisher struct {
 	c     *Cluster
 	id    topics.ID
@@ -37,14 +37,14 @@ func (p *publisher) publish(at int, want peers.Confirmation) error {
 		return err
 	}
 	p.after = vclock.Dots(r.Dot)
-	// A client that has lost the answer repeats the message at another node.
+	// Retry as a client would after a lost response.
 	if _, err := p.c.Node(at).Topics().Publish(ctx, m, peers.Local); err != nil {
-		return fmt.Errorf("repeated: %w", err)
+		return fmt.Errorf("retry: %w", err)
 	}
 	return nil
 }
 
-// reader adds up what it is told, and saves its position with the sum.
+// reader sums the messages that it receives and tracks its position.
 type reader struct {
 	sum      int
 	position vclock.Context
@@ -53,12 +53,12 @@ type reader struct {
 
 var errEnough = errors.New("enough")
 
-// read reads at a node until the newest message, or so many messages.
-func (r *reader) read(c *Cluster, at, most int) error {
+// read consumes up to limit available events at a node.
+func (r *reader) read(c *Cluster, at, limit int) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	err := c.Node(at).Topics().Subscribe(ctx, "stock", r.position, false, func(e topics.Event) error {
-		if most--; most < 0 {
+		if limit--; limit < 0 {
 			return errEnough
 		}
 		r.position = e.Position
@@ -79,18 +79,17 @@ func (r *reader) read(c *Cluster, at, most int) error {
 	return err
 }
 
-// Messages are published on both sides of a partition; a subscriber that goes from one
-// site to the other and back, and has its position saved with its sum, counts each once.
-func TestTopicsThroughPartition(t *testing.T) {
-	explore(t, scenario{config: twoSites(), heavy: 10, run: func(c *Cluster) {
-		c.synced()
+// Both sides of a partition publish. A subscriber that moves between sites sees each message once.
+func TestTopicDeliversOnceAcrossPartition(t *testing.T) {
+	explore(t, scenario{config: twoSites(), cost: 10, run: func(c *Cluster) {
+		c.waitSynced()
 		a := &publisher{c: c, id: topics.ID{Publisher: [16]byte{1}}}
 		b := &publisher{c: c, id: topics.ID{Publisher: [16]byte{2}}}
 		want := 0
 		publish := func(times int) {
 			for range times {
 				if err := errors.Join(a.publish(c.Rand.IntN(2), peers.TwoSites), b.publish(2, peers.TwoSites)); err != nil {
-					c.Broken("publish: %w", err)
+					c.Violationf("publish: %w", err)
 				}
 				want += int(a.id.Count) + int(b.id.Count)
 			}
@@ -100,7 +99,7 @@ func TestTopicsThroughPartition(t *testing.T) {
 		c.expect("read", r.read(c, 0, 7), nil)
 		c.Partition([]string{"n1", "n2"}, []string{"n3"})
 		for range 5 {
-			// Both go on, and learn nothing of each other.
+			// Both sides keep publishing independently.
 			c.expect("publish", errors.Join(a.publish(c.Rand.IntN(2), peers.Local), b.publish(2, peers.Local)), nil)
 			want += int(a.id.Count) + int(b.id.Count)
 		}
@@ -112,17 +111,17 @@ func TestTopicsThroughPartition(t *testing.T) {
 			return err == nil && r.sum >= want
 		})
 		if r.sum != want || r.missed != 0 {
-			c.Broken("the sum is %d, want %d; missed %d", r.sum, want, r.missed)
+			c.Violationf("the sum is %d, want %d; missed %d", r.sum, want, r.missed)
 		}
 	}})
 }
 
-// Each side of a partition fills the topic, and what it took first goes first, so later no
-// two nodes keep the same. At each of them a reader is told what any of them keeps.
-func TestTopicDroppedApart(t *testing.T) {
-	notRaced(t)
-	explore(t, scenario{config: twoSites(), heavy: 100, run: func(c *Cluster) {
-		c.synced()
+// Each side of a partition fills the topic, so they later discard different messages. A reader at
+// any node must still receive every message that some node retains.
+func TestSubscriberGetsMessagesRetainedByPeers(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: twoSites(), cost: 100, run: func(c *Cluster) {
+		c.waitSynced()
 		c.Partition([]string{"n1", "n2"}, []string{"n3"})
 		const each = topics.MaxPayload
 		count := int(topics.DefaultLimits().Bytes) / each
@@ -134,7 +133,7 @@ func TestTopicDroppedApart(t *testing.T) {
 			}
 		}
 		c.HealAll()
-		c.eventually("every node has or had all", func() bool {
+		c.eventually("every node has seen all messages", func() bool {
 			for i := range c.Size() {
 				all, err := c.Node(i).Topics().Topics(context.Background(), "stock")
 				if err != nil || len(all) != 1 || all[0].Has.Count() != uint64(2*count) {
@@ -148,7 +147,7 @@ func TestTopicDroppedApart(t *testing.T) {
 			var r reader
 			c.expect("read", r.read(c, i, 3*count), nil)
 			if r.sum+int(r.missed) != 2*count || r.sum <= count || i > 0 && r.sum != first.sum {
-				c.Broken("at n%d a reader is told %d messages and missed %d of %d, at n1 %d", i+1, r.sum, r.missed, 2*count, first.sum)
+				c.Violationf("reader at n%d got %d and missed %d of %d messages; reader at n1 got %d", i+1, r.sum, r.missed, 2*count, first.sum)
 			}
 			if i == 0 {
 				first = r
@@ -157,31 +156,30 @@ func TestTopicDroppedApart(t *testing.T) {
 	}})
 }
 
-// What one node has seen of a change of authority all can read in the journal.
-func TestJournalOfATakeover(t *testing.T) {
-	explore(t, scenario{config: withArbiter(twoSites()), heavy: 20, run: func(c *Cluster) {
-		c.synced()
+func TestJournalReplicatesHandoverEvents(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoSites()), cost: 20, run: func(c *Cluster) {
+		c.waitSynced()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
 		if _, err := c.Node(c.Leader()).HandOver(ctx, "fallback"); err != nil {
-			c.Broken("hand-over: %w", err)
+			c.Violationf("handover: %w", err)
 		}
-		c.Mode(authority.Fallback)
-		c.eventually("every node has noted it, and every node tells", func() bool {
+		c.WaitMode(authority.Fallback)
+		c.eventually("every node has the events of all nodes", func() bool {
 			for i := range c.Size() {
-				var noted []string
+				var reporters []string
 				err := c.Node(i).Topics().Subscribe(ctx, topics.Journal, vclock.Context{}, false, func(e topics.Event) error {
 					var n node.Event
 					if err := json.Unmarshal(e.Message.Payload, &n); err != nil {
 						return err
 					}
 					if n.Kind == node.EventAuthority && n.Mode == string(authority.Fallback) {
-						noted = append(noted, n.Node)
+						reporters = append(reporters, n.Node)
 					}
 					return nil
 				})
-				slices.Sort(noted)
-				if err != nil || !slices.Equal(noted, []string{"n1", "n2", "n3"}) {
+				slices.Sort(reporters)
+				if err != nil || !slices.Equal(reporters, []string{"n1", "n2", "n3"}) {
 					return false
 				}
 			}

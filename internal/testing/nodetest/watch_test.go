@@ -24,49 +24,47 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// mirror is what one who watches makes of a list and the changes after it.
+// mirror maintains a copy of the lease table from a list and a watch.
 type mirror struct {
 	cluster *Cluster
-	who     string
+	client  string
 	prefix  string
-	spoil   func(leases.Batch) leases.Batch // what a test makes of each batch; nil: nothing
-	slow    <-chan struct{}                 // it takes changes only once this is closed; nil: at once
+	corrupt func(leases.Batch) leases.Batch // if not nil, alters each batch
+	slow    <-chan struct{}                 // if not nil, changes block until it is closed
 
-	mu      sync.Mutex // guards what follows
-	held    map[string]image
-	watches []*told
+	mu      sync.Mutex // guards the fields below
+	held    map[string]mirroredLease
+	watches []*watchRecord
 }
 
-// image is a lease in a mirror.
-type image struct {
+type mirroredLease struct {
 	token  tokens.Token
 	broken bool
 }
 
-// told is what one watch told.
-type told struct {
+// watchRecord holds what one watch delivered.
+type watchRecord struct {
 	from, at leases.Position
 	changes  []leases.Change
-	listed   bool // it began with a list
+	listed   bool // the watch followed a list
 }
 
-// begin begins a watch from a place, with what was listed there; no list: nil.
-func (m *mirror) begin(from leases.Position, held map[string]image) {
+// begin records the start of a watch. held is the result of the preceding list, or nil.
+func (m *mirror) begin(from leases.Position, held map[string]mirroredLease) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.held = held
-	m.watches = append(m.watches, &told{from: from, at: from, listed: held != nil})
+	m.watches = append(m.watches, &watchRecord{from: from, at: from, listed: held != nil})
 }
 
-// take takes a batch.
-func (m *mirror) take(b leases.Batch) error {
+func (m *mirror) apply(b leases.Batch) error {
 	if m.slow != nil && len(b.Changes) > 0 {
 		<-m.slow
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.spoil != nil {
-		b = m.spoil(b)
+	if m.corrupt != nil {
+		b = m.corrupt(b)
 	}
 	w := m.watches[len(m.watches)-1]
 	if w.from == (leases.Position{}) {
@@ -75,7 +73,7 @@ func (m *mirror) take(b leases.Batch) error {
 	last := w.at.Revision
 	for _, c := range b.Changes {
 		if c.Revision <= last || c.Revision > b.At.Revision || !strings.HasPrefix(c.Name, m.prefix) {
-			m.cluster.Broken("%s is told of %+v after revision %d, in a batch up to %v", m.who, c, last, b.At)
+			m.cluster.Violationf("%s received %+v after revision %d, in a batch ending at %v", m.client, c, last, b.At)
 		}
 		last = c.Revision
 		if m.held == nil {
@@ -85,22 +83,22 @@ func (m *mirror) take(b leases.Batch) error {
 		case c.Free:
 			delete(m.held, c.Name)
 		case c.Kind == leases.ChangeGranted:
-			m.held[c.Name] = image{token: c.Token}
+			m.held[c.Name] = mirroredLease{token: c.Token}
 		case c.Kind == leases.ChangeTransferred:
-			m.held[c.Name] = image{token: c.Next}
+			m.held[c.Name] = mirroredLease{token: c.Next}
 		default:
-			m.held[c.Name] = image{c.Token, true}
+			m.held[c.Name] = mirroredLease{c.Token, true}
 		}
 	}
 	if b.At.Revision < w.at.Revision || b.At.Epoch < w.at.Epoch {
-		m.cluster.Broken("%s comes from %v to %v", m.who, w.at, b.At)
+		m.cluster.Violationf("%s moved backward from %v to %v", m.client, w.at, b.At)
 	}
 	w.at, w.changes = b.At, append(w.changes, b.Changes...)
 	return nil
 }
 
-// place is how far the newest watch has come.
-func (m *mirror) place() leases.Position {
+// position returns the position of the latest watch.
+func (m *mirror) position() leases.Position {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if len(m.watches) == 0 {
@@ -109,8 +107,7 @@ func (m *mirror) place() leases.Position {
 	return m.watches[len(m.watches)-1].at
 }
 
-// caughtUp reports whether the newest watch has told all changes, and the mirror
-// shows the table.
+// caughtUp reports whether the latest watch has all changes. If so, it also verifies the copy.
 func (m *mirror) caughtUp(table *table.Table, applied []leases.Change) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -121,28 +118,27 @@ func (m *mirror) caughtUp(table *table.Table, applied []leases.Change) bool {
 	if len(w.changes) < len(m.after(w.from, applied)) {
 		return false
 	}
-	held := map[string]image{}
+	held := map[string]mirroredLease{}
 	for l := range table.From(m.prefix, "") {
-		held[l.Name] = image{l.Token, l.Broken}
+		held[l.Name] = mirroredLease{l.Token, l.Broken}
 	}
 	if w.listed && !maps.Equal(held, m.held) {
-		m.cluster.Broken("%s shows %v, and held is %v", m.who, m.held, held)
+		m.cluster.Violationf("%s has leases %v, want %v", m.client, m.held, held)
 	}
 	return true
 }
 
-// after are the changes after a place that concern the mirror.
-func (m *mirror) after(from leases.Position, applied []leases.Change) (some []leases.Change) {
+// after returns the changes after from that match the mirror's prefix.
+func (m *mirror) after(from leases.Position, applied []leases.Change) (matching []leases.Change) {
 	for _, c := range applied {
 		if c.Revision > from.Revision && strings.HasPrefix(c.Name, m.prefix) {
-			some = append(some, c)
+			matching = append(matching, c)
 		}
 	}
-	return some
+	return matching
 }
 
-// check checks that each watch told every change from where it began, in order,
-// up to where it ended, and nothing else.
+// check verifies that each watch delivered exactly the changes in its range, in order.
 func (m *mirror) check(applied []leases.Change) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -150,65 +146,64 @@ func (m *mirror) check(applied []leases.Change) {
 		want := m.after(w.from, applied)
 		n := len(w.changes)
 		if n > len(want) {
-			m.cluster.Broken("%s was told %d changes after %v, and there were %d", m.who, n, w.from, len(want))
+			m.cluster.Violationf("%s received %d changes after %v, but there were only %d", m.client, n, w.from, len(want))
 			n = len(want)
 		}
 		for i, c := range w.changes[:n] {
-			if !same(c, want[i]) {
-				m.cluster.Broken("%s was told %+v, and the next change after %v was %+v", m.who, c, w.from, want[i])
+			if !equalChanges(c, want[i]) {
+				m.cluster.Violationf("%s received %+v in the watch from %v, want %+v", m.client, c, w.from, want[i])
 				return
 			}
 		}
 		if n < len(want) && want[n].Revision <= w.at.Revision {
-			m.cluster.Broken("%s has come to %v and was not told %+v", m.who, w.at, want[n])
+			m.cluster.Violationf("%s reached %v without receiving %+v", m.client, w.at, want[n])
 		}
 	}
 }
 
-// same compares two changes; on its way one loses how its time and its
-// attributes are held.
-func same(a, b leases.Change) bool {
+// equalChanges ignores differences of representation that encoding introduces.
+func equalChanges(a, b leases.Change) bool {
 	times, attributes := a.AcquiredAt.Equal(b.AcquiredAt), bytes.Equal(a.Attributes, b.Attributes)
 	a.AcquiredAt, b.AcquiredAt, a.Attributes, b.Attributes = time.Time{}, time.Time{}, nil, nil
 	return times && attributes && reflect.DeepEqual(a, b)
 }
 
-// mirrors are those of one scenario.
+// mirrors manages a scenario's mirrors.
 type mirrors struct {
-	cluster *Cluster
-	ctx     context.Context
-	stop    context.CancelFunc
-	all     []*mirror
-	lives   map[int]*life
-	spoil   func(leases.Batch) leases.Batch
-	running sync.WaitGroup
+	cluster     *Cluster
+	ctx         context.Context
+	stop        context.CancelFunc
+	all         []*mirror
+	nodeWatches map[int]*nodeWatch
+	corrupt     func(leases.Batch) leases.Batch
+	running     sync.WaitGroup
 }
 
 func newMirrors(c *Cluster) *mirrors {
-	m := &mirrors{cluster: c, lives: map[int]*life{}}
+	m := &mirrors{cluster: c, nodeWatches: map[int]*nodeWatch{}}
 	m.ctx, m.stop = context.WithCancel(context.Background())
 	c.t.Cleanup(func() { m.stop(); m.running.Wait() })
 	return m
 }
 
-func (m *mirrors) add(who, prefix string) *mirror {
-	one := &mirror{cluster: m.cluster, who: who, prefix: prefix, spoil: m.spoil}
-	m.all = append(m.all, one)
-	return one
+func (m *mirrors) add(clientName, prefix string) *mirror {
+	mr := &mirror{cluster: m.cluster, client: clientName, prefix: prefix, corrupt: m.corrupt}
+	m.all = append(m.all, mr)
+	return mr
 }
 
-// client lists and watches as a client does, wherever that finds a node.
-func (m *mirrors) client(who, prefix string) { m.follow(m.add(who, prefix)) }
+// client adds a mirror that lists and watches through a client.
+func (m *mirrors) client(clientName, prefix string) { m.follow(m.add(clientName, prefix)) }
 
-func (m *mirrors) follow(one *mirror) {
-	k := m.cluster.Client(one.who, ClientConfig{})
+func (m *mirrors) follow(mr *mirror) {
+	k := m.cluster.Client(mr.client, ClientConfig{})
 	m.running.Go(func() {
 		for m.ctx.Err() == nil {
-			switch err := one.mirror(m.ctx, k); {
+			switch err := mr.mirror(m.ctx, k); {
 			case errors.Is(err, leases.ErrMissed):
-				m.cluster.Note("%s has missed changes", one.who)
+				m.cluster.Logf("%s has missed changes", mr.client)
 			case m.ctx.Err() == nil:
-				m.cluster.Broken("the watch of %s ends: %w", one.who, err)
+				m.cluster.Violationf("watch of %s failed: %w", mr.client, err)
 				return
 			}
 		}
@@ -217,7 +212,7 @@ func (m *mirrors) follow(one *mirror) {
 
 func (m *mirror) mirror(ctx context.Context, k *Client) error {
 	var from leases.Position
-	held := map[string]image{}
+	held := map[string]mirroredLease{}
 	for page, err := range k.Pages(ctx, m.prefix) {
 		if err != nil {
 			return err
@@ -226,7 +221,7 @@ func (m *mirror) mirror(ctx context.Context, k *Client) error {
 			from = page.At
 		}
 		for _, s := range page.Leases {
-			held[s.Name] = image{s.Token, s.Broken}
+			held[s.Name] = mirroredLease{s.Token, s.Broken}
 		}
 	}
 	m.begin(from, held)
@@ -234,28 +229,27 @@ func (m *mirror) mirror(ctx context.Context, k *Client) error {
 		if err != nil {
 			return err
 		}
-		if err := m.take(b); err != nil {
+		if err := m.apply(b); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// life is the watch in the process of one life of a node.
-type life struct {
+// nodeWatch is an in-process watch that resumes across restarts of a node.
+type nodeWatch struct {
 	*mirror
 	end  context.CancelFunc
 	done chan struct{}
 }
 
-// node watches in the process of node i, which has just been started: from where
-// the watch of its life before was.
+// node starts or resumes the in-process watch on node i, which has just started.
 func (m *mirrors) node(i int) {
-	l := m.lives[i]
+	l := m.nodeWatches[i]
 	if l == nil {
-		l = &life{mirror: m.add("the watch in "+m.cluster.Host(i), "")}
+		l = &nodeWatch{mirror: m.add("the watch in "+m.cluster.Host(i), "")}
 		l.begin(leases.Position{}, nil)
-		m.lives[i] = l
+		m.nodeWatches[i] = l
 	} else {
 		l.end()
 		<-l.done
@@ -270,71 +264,69 @@ func (m *mirrors) node(i int) {
 	})
 }
 
-// inside watches in the process of node i, which lives as long as the scenario.
-func (m *mirrors) inside(i int, one *mirror) {
-	one.begin(leases.Position{}, nil)
+// inProcess starts a watch on node i, which must not restart.
+func (m *mirrors) inProcess(i int, mr *mirror) {
+	mr.begin(leases.Position{}, nil)
 	n := m.cluster.Node(i)
-	m.running.Go(func() { one.watch(m.ctx, n) })
+	m.running.Go(func() { mr.watch(m.ctx, n) })
 }
 
-// watch watches in the process of a node until ctx ends.
+// watch runs an in-process watch until ctx is done.
 func (m *mirror) watch(ctx context.Context, n *node.Node) {
 	for ctx.Err() == nil {
-		switch err := n.Watch(ctx, "", m.place(), m.take); {
-		case errors.Is(err, leases.ErrMissed): // or the node has restarted from a snapshot, or was sent one
-			m.cluster.Note("%s has missed changes", m.who)
+		switch err := n.Watch(ctx, "", m.position(), m.apply); {
+		case errors.Is(err, leases.ErrMissed): // also after a snapshot restore
+			m.cluster.Logf("%s has missed changes", m.client)
 			m.begin(leases.Position{}, nil)
 		case ctx.Err() != nil || errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrClosed):
-			pause(ctx, 50*time.Millisecond) // it is cut off, or over
+			pause(ctx, 50*time.Millisecond) // the node is partitioned or closed
 		default:
-			m.cluster.Broken("%s ends: %w", m.who, err)
+			m.cluster.Violationf("%s failed: %w", m.client, err)
 			return
 		}
 	}
 }
 
-// end waits until every watch has told all that was applied, ends them, and
-// checks what they have told.
+// end waits for every watch to catch up, then stops and verifies them all.
 func (m *mirrors) end() {
 	c := m.cluster
 	leader := c.Leader()
 	s := c.Node(leader).Status()
 	table, applied := c.Applied(leader, s.Revision)
 	if table.Revision() != s.Revision || table.Epoch() != s.Epoch || table.Len() != s.Leases {
-		c.Broken("the log makes revision %d of %d", table.Revision(), s.Revision)
+		c.Violationf("replayed log (revision %d) does not match the table (revision %d)", table.Revision(), s.Revision)
 	}
-	for _, one := range m.all {
+	for _, mr := range m.all {
 		ok := false
 		for range 1000 {
-			if ok = one.caughtUp(table, applied); ok {
+			if ok = mr.caughtUp(table, applied); ok {
 				break
 			}
 			time.Sleep(10 * time.Millisecond)
 		}
 		if !ok {
-			c.Broken("%s, who is at %v, is not told all up to %v", one.who, one.place(), s.Revision)
+			c.Violationf("%s is stuck at %v, want revision %v", mr.client, mr.position(), s.Revision)
 		}
 	}
 	m.stop()
 	m.running.Wait()
-	for _, one := range m.all {
-		one.check(applied)
+	for _, mr := range m.all {
+		mr.check(applied)
 	}
 }
 
-// Sixteen write, the leader changes, members are cut off, restarted from
-// snapshots and sent them. Whoever lists and then watches, over the network or in
-// a member, is told each change once and in order, or that it has missed some.
+// Sixteen clients write during leader changes, partitions and snapshot restores. Every watch must
+// deliver each change once and in order, or report that it missed some.
 var watched = watching(nil)
 
-// watching is the scenario with what a test makes of each batch on its way.
-func watching(spoil func(leases.Batch) leases.Batch) scenario {
+// watching returns the watch scenario. If corrupt is not nil, it alters each batch.
+func watching(corrupt func(leases.Batch) leases.Batch) scenario {
 	return scenario{
-		config: Config{ElectionTimeout: 500 * time.Millisecond, Keep: 20},
+		config: Config{ElectionTimeout: 500 * time.Millisecond, SnapshotEvery: 20},
 		run: func(c *Cluster) {
 			const ttl = 2 * time.Second
 			w := newMirrors(c)
-			w.spoil = spoil
+			w.corrupt = corrupt
 			for i := range c.Size() {
 				w.node(i)
 			}
@@ -342,13 +334,13 @@ func watching(spoil func(leases.Batch) leases.Batch) scenario {
 			l := &load{c: c, names: 8, ttl: ttl}
 			l.hold = func(ctx context.Context, k *Client, h *Hold, r *rand.Rand) {
 				pause(h.Context(), time.Duration(r.Int64N(int64(ttl/2))))
-				soon, cancel := context.WithTimeout(ctx, ttl)
+				callCtx, cancel := context.WithTimeout(ctx, ttl)
 				defer cancel()
-				if q, err := k.Queue(soon, h.Name()); err == nil && len(q) > 0 && r.IntN(3) == 0 {
-					_, _ = h.Transfer(soon, q[0].Attempt)
+				if q, err := k.Queue(callCtx, h.Name()); err == nil && len(q) > 0 && r.IntN(3) == 0 {
+					_, _ = h.Transfer(callCtx, q[0].Attempt)
 					return
 				}
-				_ = h.Release(soon)
+				_ = h.Release(callCtx)
 			}
 			l.start(16)
 			o := c.Operator("operator")
@@ -357,7 +349,7 @@ func watching(spoil func(leases.Batch) leases.Batch) scenario {
 			breaking.Go(func() { l.breaker(ctx, o, rand.New(rand.NewPCG(c.cfg.Seed, 4))) })
 			w.client("one name", "x1")
 			for range 3 {
-				time.Sleep(c.some(0, 3*time.Second))
+				time.Sleep(c.between(0, 3*time.Second))
 				i := c.Rand.IntN(c.Size())
 				if c.Rand.IntN(2) == 0 {
 					i = c.Leader()
@@ -365,11 +357,11 @@ func watching(spoil func(leases.Batch) leases.Batch) scenario {
 				switch c.Rand.IntN(4) {
 				case 0:
 					c.Partition(c.nodes(i), c.others(i))
-					time.Sleep(c.some(0, 4*time.Second))
+					time.Sleep(c.between(0, 4*time.Second))
 					c.HealAll()
 				case 1:
 					c.Crash(i)
-					time.Sleep(c.some(0, 4*time.Second))
+					time.Sleep(c.between(0, 4*time.Second))
 					c.Restart(i)
 					w.node(i)
 				case 2:
@@ -378,30 +370,29 @@ func watching(spoil func(leases.Batch) leases.Batch) scenario {
 					w.node(i)
 				case 3:
 					c.cutAll(c.others(i), []string{"early", "one name"})
-					time.Sleep(c.some(0, 3*time.Second))
+					time.Sleep(c.between(0, 3*time.Second))
 					c.HealAll()
 				}
-				c.AllVote()
+				c.WaitVoters()
 			}
 			w.client("late", "")
-			time.Sleep(c.some(0, 3*time.Second))
+			time.Sleep(c.between(0, 3*time.Second))
 			stop()
 			breaking.Wait()
 			l.end()
-			time.Sleep(2 * ttl) // what was left behind has expired
+			time.Sleep(2 * ttl) // let the remaining leases expire
 			w.end()
 		},
-		least: history.Counts{Grants: 30, Releases: 15, Breaks: 1},
-		heavy: 3,
+		minCounts: history.Counts{Grants: 30, Releases: 15, Breaks: 1},
+		cost:      3,
 	}
 }
 
-func TestWatched(t *testing.T) { explore(t, watched) }
+func TestWatchDeliversEveryChangeInOrder(t *testing.T) { explore(t, watched) }
 
-// What a watch could do wrong is seen.
-func TestWatchedWrongly(t *testing.T) {
+func TestMirrorDetectsCorruptedWatch(t *testing.T) {
 	t.Parallel()
-	for what, spoil := range map[string]func(leases.Batch) leases.Batch{
+	for desc, corrupt := range map[string]func(leases.Batch) leases.Batch{
 		"a change is lost": func(b leases.Batch) leases.Batch {
 			for i, c := range b.Changes {
 				if c.Revision%32 == 0 {
@@ -411,20 +402,20 @@ func TestWatchedWrongly(t *testing.T) {
 			}
 			return b
 		},
-		"a change is told twice": func(b leases.Batch) leases.Batch {
+		"a change is duplicated": func(b leases.Batch) leases.Batch {
 			if n := len(b.Changes); n > 0 && b.At.Revision%32 == 0 {
 				b.Changes = append(slices.Clone(b.Changes), b.Changes[n-1])
 			}
 			return b
 		},
-		"changes are told in another order": func(b leases.Batch) leases.Batch {
+		"changes are reordered": func(b leases.Batch) leases.Batch {
 			if len(b.Changes) > 1 {
 				b.Changes = slices.Clone(b.Changes)
 				slices.Reverse(b.Changes)
 			}
 			return b
 		},
-		"a change is another": func(b leases.Batch) leases.Batch {
+		"a change is altered": func(b leases.Batch) leases.Batch {
 			b.Changes = slices.Clone(b.Changes)
 			for i := range b.Changes {
 				if b.Changes[i].Revision%32 == 0 {
@@ -434,15 +425,14 @@ func TestWatchedWrongly(t *testing.T) {
 			return b
 		},
 	} {
-		c := watching(spoil).play(t, 1, rules.Set{})
+		c := watching(corrupt).play(t, 1, rules.Set{})
 		if err := c.Check(time.Minute); err == nil {
-			t.Errorf("%s: nothing was seen", what)
+			t.Errorf("%s: not detected", desc)
 		}
 	}
 }
 
-// Whoever reads slowly holds up nobody, and is told what it has missed: nothing
-// is left out in silence. It lists anew, and goes on.
+// A slow watcher must not block others. It gets ErrMissed, lists again and continues.
 var slowReader = scenario{
 	run: func(c *Cluster) {
 		w := newMirrors(c)
@@ -453,21 +443,21 @@ var slowReader = scenario{
 		gate := make(chan struct{})
 		open := sync.OnceFunc(func() { close(gate) })
 		defer open()
-		slow := []*mirror{w.add("slow", ""), w.add("slow, in a member", ""), w.add("slow, of some names", "x1")}
-		for _, one := range slow {
-			one.slow = gate
+		slow := []*mirror{w.add("slow", ""), w.add("slow, in process", ""), w.add("slow, with prefix", "x1")}
+		for _, mr := range slow {
+			mr.slow = gate
 		}
 		w.follow(slow[0])
-		w.inside(0, slow[1])
+		w.inProcess(0, slow[1])
 		w.follow(slow[2])
-		c.eventually("all have begun", func() bool {
-			return !slices.ContainsFunc(w.all, func(one *mirror) bool { return one.place() == leases.Position{} })
+		c.eventually("all watches have started", func() bool {
+			return !slices.ContainsFunc(w.all, func(mr *mirror) bool { return mr.position() == leases.Position{} })
 		})
-		c.write(8 * fsm.RetainedChanges / 10)
+		c.churn(8 * fsm.RetainedChanges / 10)
 		_, applied := c.Applied(c.Leader(), c.Node(c.Leader()).Status().Revision)
-		c.eventually("all but the slow ones are told", func() bool {
-			for _, one := range w.all {
-				if one.slow == nil && !one.told(len(applied)) {
+		c.eventually("the fast watches have caught up", func() bool {
+			for _, mr := range w.all {
+				if mr.slow == nil && !mr.received(len(applied)) {
 					return false
 				}
 			}
@@ -475,17 +465,17 @@ var slowReader = scenario{
 		})
 		open()
 		w.end()
-		for _, one := range slow[:2] { // what the third was told may all have been on its way
-			if len(one.watches) < 2 {
-				c.Broken("%s has missed nothing", one.who)
+		for _, mr := range slow[:2] { // the third's changes may all fit in its buffers
+			if len(mr.watches) < 2 {
+				c.Violationf("%s never got ErrMissed", mr.client)
 			}
 		}
 	},
-	heavy: 25,
+	cost: 25,
 }
 
-// write takes and gives back leases, so many in all.
-func (c *Cluster) write(many int) {
+// churn acquires and releases count leases.
+func (c *Cluster) churn(count int) {
 	const writers = 100
 	leader := c.Node(c.Leader())
 	var writing sync.WaitGroup
@@ -495,18 +485,18 @@ func (c *Cluster) write(many int) {
 			defer cancel()
 			s, err := leader.Open(ctx, leases.NewID(), func(leases.Event) {})
 			if err != nil {
-				c.Broken("open: %w", err)
+				c.Violationf("open: %w", err)
 				return
 			}
 			defer s.Close()
-			for range many / writers {
+			for range count / writers {
 				h := leases.Ref{Name: fmt.Sprint("x", i)}
 				g, err := s.Acquire(ctx, leases.AcquireRequest{Name: h.Name, Attempt: leases.NewID(), TTL: leases.MaxTTL, Attributes: make([]byte, leases.MaxAttributes)})
 				if h.Token = g.Token; err == nil {
 					err = s.Release(ctx, h)
 				}
 				if err != nil {
-					c.Broken("a writer: %w", err)
+					c.Violationf("a writer: %w", err)
 					return
 				}
 			}
@@ -515,11 +505,11 @@ func (c *Cluster) write(many int) {
 	writing.Wait()
 }
 
-// told reports whether the newest watch has told so many changes.
-func (m *mirror) told(many int) bool {
+// received reports whether the latest watch has delivered count changes.
+func (m *mirror) received(count int) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return len(m.watches) > 0 && len(m.watches[len(m.watches)-1].changes) >= many
+	return len(m.watches) > 0 && len(m.watches[len(m.watches)-1].changes) >= count
 }
 
-func TestSlowReader(t *testing.T) { explore(t, slowReader) }
+func TestSlowWatcherDoesNotBlockOthers(t *testing.T) { explore(t, slowReader) }
