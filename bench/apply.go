@@ -9,17 +9,15 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Applier is the role of a member of a plain Raft group, as the library has it
-// by default: in memory, its own transport, one op in each entry. Its state
-// machine does nothing.
+// Applier is a member of a plain hashicorp/raft group with default settings: in-memory log, TCP
+// transport and one op per entry. Its state machine does nothing.
 type Applier struct {
 	Base
 	raft      *raft.Raft
 	transport *raft.NetworkTransport
 }
 
-// Start begins to take part under the address it listens on, which is its
-// server id too.
+// Start starts the member and returns its address, which is also its server ID.
 func (a *Applier) Start(_ None, addr *string) error {
 	transport, err := raft.NewTCPTransport("127.0.0.1:0", nil, 3, 10*time.Second, io.Discard)
 	if err != nil {
@@ -29,14 +27,14 @@ func (a *Applier) Start(_ None, addr *string) error {
 	c := raft.DefaultConfig()
 	c.LocalID = raft.ServerID(transport.LocalAddr())
 	c.Logger = hclog.NewNullLogger()
-	c.SnapshotInterval = 2 * time.Second // by default the log in memory would grow without end
-	a.raft, err = raft.NewRaft(c, idle{}, raft.NewInmemStore(), raft.NewInmemStore(), raft.NewInmemSnapshotStore(), transport)
+	c.SnapshotInterval = 2 * time.Second // keeps the in-memory log small
+	a.raft, err = raft.NewRaft(c, noopFSM{}, raft.NewInmemStore(), raft.NewInmemStore(), raft.NewInmemSnapshotStore(), transport)
 	*addr = string(transport.LocalAddr())
 	return err
 }
 
-// Found makes a group of the servers at addrs.
-func (a *Applier) Found(addrs []string, _ *None) error {
+// Bootstrap forms a group from the servers at addrs.
+func (a *Applier) Bootstrap(addrs []string, _ *None) error {
 	var c raft.Configuration
 	for _, addr := range addrs {
 		c.Servers = append(c.Servers, raft.Server{ID: raft.ServerID(addr), Address: raft.ServerAddress(addr)})
@@ -44,14 +42,14 @@ func (a *Applier) Found(addrs []string, _ *None) error {
 	return a.raft.BootstrapCluster(c).Error()
 }
 
-// Leads tells whether this member leads.
-func (a *Applier) Leads(_ int, yes *bool) error {
+// IsLeader reports whether this member is the leader.
+func (a *Applier) IsLeader(_ int, yes *bool) error {
 	*yes = a.raft.State() == raft.Leader
 	return nil
 }
 
-// Load lets the workers apply ops to the log.
-func (a *Applier) Load(l Load, _ *None) error { return a.begin(l.Workers, applies{a.raft}, nil) }
+// Load starts workers that call raft.Apply.
+func (a *Applier) Load(l Load, _ *None) error { return a.begin(l.Workers, applyTarget{a.raft}, nil) }
 
 func (a *Applier) close() {
 	a.Base.close()
@@ -61,11 +59,11 @@ func (a *Applier) close() {
 	}
 }
 
-type applies struct{ raft *raft.Raft }
+type applyTarget struct{ raft *raft.Raft }
 
-func (a applies) worker(context.Context, int) (worker, error) {
-	op := make([]byte, packet)
-	apply := func() error { return a.raft.Apply(op, endTime).Error() }
+func (a applyTarget) worker(context.Context, int) (worker, error) {
+	op := make([]byte, packetSize)
+	apply := func() error { return a.raft.Apply(op, stopTimeout).Error() }
 	return func(context.Context) (time.Duration, error) {
 		began := time.Now()
 		if err := apply(); err != nil {
@@ -76,13 +74,12 @@ func (a applies) worker(context.Context, int) (worker, error) {
 	}, nil
 }
 
-func (applies) close() error { return nil }
+func (applyTarget) close() error { return nil }
 
-// idle is a raft.FSM that keeps nothing.
-type idle struct{}
+type noopFSM struct{}
 
-func (idle) Apply(*raft.Log) any                  { return nil }
-func (idle) Snapshot() (raft.FSMSnapshot, error)  { return idle{}, nil }
-func (idle) Restore(r io.ReadCloser) error        { return r.Close() }
-func (idle) Persist(sink raft.SnapshotSink) error { return sink.Close() }
-func (idle) Release()                             {}
+func (noopFSM) Apply(*raft.Log) any                  { return nil }
+func (noopFSM) Snapshot() (raft.FSMSnapshot, error)  { return noopFSM{}, nil }
+func (noopFSM) Restore(r io.ReadCloser) error        { return r.Close() }
+func (noopFSM) Persist(sink raft.SnapshotSink) error { return sink.Close() }
+func (noopFSM) Release()                             {}

@@ -1,9 +1,9 @@
 package main
 
-// Driver is the role that puts loads on servers in other processes.
+// Driver generates load for servers in other processes.
 type Driver struct{ Base }
 
-// Load puts a load on the servers at its addresses.
+// Load starts a load against l.Addrs.
 func (d *Driver) Load(l Load, _ *None) error {
 	var t target
 	var err error

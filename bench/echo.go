@@ -9,20 +9,20 @@ import (
 	"time"
 )
 
-// packet is the size of a request and of its reply in the floors.
-const packet = 64
+// packetSize is the size in bytes of a request or response in the baseline cells.
+const packetSize = 64
 
-// listener is the part of a role that serves TCP connections on 127.0.0.1.
+// listener serves TCP connections on loopback.
 type listener struct {
 	net.Listener
 	run sync.WaitGroup
 
-	mu    sync.Mutex // guards what follows
-	conns map[net.Conn]struct{}
-	ended bool
+	mu     sync.Mutex // guards the fields below
+	conns  map[net.Conn]struct{}
+	closed bool
 }
 
-// listen serves each connection by serve until one of its ends is closed.
+// listen calls serve in a new goroutine for each accepted connection.
 func (l *listener) listen(serve func(net.Conn) error) (addr string, err error) {
 	if l.Listener, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
 		return "", err
@@ -34,12 +34,12 @@ func (l *listener) listen(serve func(net.Conn) error) (addr string, err error) {
 			if err != nil {
 				return
 			}
-			if !l.keep(conn) {
+			if !l.track(conn) {
 				conn.Close()
 				return
 			}
 			l.run.Go(func() {
-				_ = serve(conn) // it ends with an error always
+				_ = serve(conn) // always returns an error when the connection closes
 				l.drop(conn)
 			})
 		}
@@ -47,13 +47,13 @@ func (l *listener) listen(serve func(net.Conn) error) (addr string, err error) {
 	return l.Addr().String(), nil
 }
 
-func (l *listener) keep(conn net.Conn) bool {
+func (l *listener) track(conn net.Conn) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if !l.ended {
+	if !l.closed {
 		l.conns[conn] = struct{}{}
 	}
-	return !l.ended
+	return !l.closed
 }
 
 func (l *listener) drop(conn net.Conn) {
@@ -69,7 +69,7 @@ func (l *listener) close() {
 	}
 	l.Listener.Close()
 	l.mu.Lock()
-	l.ended = true
+	l.closed = true
 	for conn := range l.conns {
 		conn.Close()
 	}
@@ -77,16 +77,16 @@ func (l *listener) close() {
 	l.run.Wait()
 }
 
-// Echo is the role that sends back each packet.
+// Echo sends each packet back.
 type Echo struct {
 	Base
 	listener listener
 }
 
-// Start begins to listen.
+// Start starts listening.
 func (e *Echo) Start(_ None, addr *string) (err error) {
 	*addr, err = e.listener.listen(func(conn net.Conn) error {
-		for b := make([]byte, packet); ; {
+		for b := make([]byte, packetSize); ; {
 			if err := receive(conn, b); err != nil {
 				return err
 			}
@@ -105,15 +105,14 @@ func receive(conn net.Conn, b []byte) error {
 	return err
 }
 
-// Replicator is the role that answers a packet when one of two followers, which
-// are Echos, has: the least that a replicated service does. Each client's
-// connection has its own goroutine and connections to the followers.
+// Replicator is a minimal replicated service. It forwards each packet to two Echo followers and
+// responds after one replies. Each client gets its own goroutine and follower connections.
 type Replicator struct {
 	Base
 	listener listener
 }
 
-// Start begins to listen.
+// Start starts listening.
 func (r *Replicator) Start(followers []string, addr *string) (err error) {
 	*addr, err = r.listener.listen(func(conn net.Conn) error { return replicate(conn, followers) })
 	return err
@@ -129,7 +128,7 @@ func replicate(conn net.Conn, followers []string) error {
 		defer other.Close()
 		others = append(others, other)
 	}
-	for b := make([]byte, packet); ; {
+	for b := make([]byte, packetSize); ; {
 		if err := receive(conn, b); err != nil {
 			return err
 		}
@@ -144,7 +143,7 @@ func replicate(conn net.Conn, followers []string) error {
 		if _, err := conn.Write(b); err != nil {
 			return err
 		}
-		for _, other := range others[1:] { // has come meanwhile, mostly
+		for _, other := range others[1:] { // these replies have usually arrived by now
 			if err := receive(other, b); err != nil {
 				return err
 			}
@@ -166,7 +165,7 @@ func (p *pings) worker(ctx context.Context, _ int) (worker, error) {
 		return nil, err
 	}
 	p.conns = append(p.conns, conn)
-	b := make([]byte, packet)
+	b := make([]byte, packetSize)
 	ping := func() error {
 		if _, err := conn.Write(b); err != nil {
 			return err

@@ -5,16 +5,16 @@ import (
 	"slices"
 )
 
-// goal is a ratio of two cells that coordd is held to. The cells were measured
-// one after the other, so that what else the machine does weighs on both.
+// goal is a target ratio between a cell and a baseline. Both are measured close together in time,
+// so that background load affects them equally.
 type goal struct {
-	what   string
-	cell   string
-	floors []string // the greatest value of them counts
-	value  func(Result) float64
-	bound  float64
-	least  bool // the ratio is to be at least the bound; else at most
-	shown  bool // only shown: the bound is another row's to keep
+	description string
+	cell        string
+	baselines   []string // the highest value among them is used
+	value       func(Result) float64
+	target      float64
+	atLeast     bool // target is a minimum instead of a maximum
+	infoOnly    bool // reported for comparison only
 }
 
 func rate(r Result) float64 { return r.Rate }
@@ -23,37 +23,37 @@ func p50(r Result) float64  { return r.P50 }
 var echoes512 = []string{"floor/stream/512", "floor/coalesced/512"}
 
 var goals = []goal{
-	{what: "pairs/s with 512 workers ÷ the faster stream echo", cell: "remote/memory/512", floors: echoes512, value: rate, bound: 0.35, least: true},
-	{what: "the same without package client", cell: "remote/memory/session/512", floors: echoes512, value: rate, bound: 0.35, least: true, shown: true},
-	{what: "p50 with 1 worker ÷ client + replication", cell: "remote/memory/1", floors: []string{"floor/replication/1"}, value: p50, bound: 4},
-	{what: "the same without package client", cell: "remote/memory/session/1", floors: []string{"floor/replication/1"}, value: p50, bound: 4, shown: true},
+	{description: "pairs/s with 512 workers ÷ the faster stream echo", cell: "remote/memory/512", baselines: echoes512, value: rate, target: 0.35, atLeast: true},
+	{description: "the same without package client", cell: "remote/memory/session/512", baselines: echoes512, value: rate, target: 0.35, atLeast: true, infoOnly: true},
+	{description: "p50 with 1 worker ÷ client + replication", cell: "remote/memory/1", baselines: []string{"floor/replication/1"}, value: p50, target: 4},
+	{description: "the same without package client", cell: "remote/memory/session/1", baselines: []string{"floor/replication/1"}, value: p50, target: 4, infoOnly: true},
 }
 
-// Verdict is what a goal came to.
+// Verdict is the result for one goal.
 type Verdict struct {
-	What   string    `json:"what"`
-	Cell   string    `json:"cell"`
-	Floors []string  `json:"floors"`
-	Bound  float64   `json:"bound"`
-	Least  bool      `json:"at_least"` // else at most
-	Goal   bool      `json:"goal"`     // else only to compare
-	Median float64   `json:"median"`
-	Rounds []float64 `json:"rounds"` // the ratio within each round
-	Met    bool      `json:"met"`
+	Description string    `json:"description"`
+	Cell        string    `json:"cell"`
+	Baselines   []string  `json:"baselines"`
+	Target      float64   `json:"target"`
+	AtLeast     bool      `json:"at_least"` // otherwise Target is a maximum
+	Goal        bool      `json:"goal"`     // false if reported for comparison only
+	Median      float64   `json:"median"`
+	Rounds      []float64 `json:"rounds"` // the ratio within each round
+	Met         bool      `json:"met"`
 }
 
-// judge compares round by round; false: there is no round with all of the cells.
-func (g goal) judge(cells map[string]*Cell, rounds int) (Verdict, bool) {
-	v := Verdict{What: g.what, Cell: g.cell, Floors: g.floors, Bound: g.bound, Least: g.least, Goal: !g.shown}
+// evaluate computes the ratio for each round. It returns false if no round has all the cells.
+func (g goal) evaluate(cells map[string]*Cell, rounds int) (Verdict, bool) {
+	v := Verdict{Description: g.description, Cell: g.cell, Baselines: g.baselines, Target: g.target, AtLeast: g.atLeast, Goal: !g.infoOnly}
 	for n := range rounds {
 		if ratio, ok := g.ratio(cells, n); ok {
 			v.Rounds = append(v.Rounds, ratio)
 		}
 	}
 	v.Median = median(v.Rounds)
-	v.Met = v.Median <= g.bound
-	if g.least {
-		v.Met = v.Median >= g.bound
+	v.Met = v.Median <= g.target
+	if g.atLeast {
+		v.Met = v.Median >= g.target
 	}
 	return v, len(v.Rounds) > 0
 }
@@ -71,28 +71,28 @@ func (g goal) ratio(cells map[string]*Cell, round int) (float64, bool) {
 	if !ok {
 		return 0, false
 	}
-	var floors []float64
-	for _, name := range g.floors {
-		floor, ok := value(name)
-		if !ok || floor == 0 {
+	var baselines []float64
+	for _, name := range g.baselines {
+		baseline, ok := value(name)
+		if !ok || baseline == 0 {
 			return 0, false
 		}
-		floors = append(floors, floor)
+		baselines = append(baselines, baseline)
 	}
-	return measured / slices.Max(floors), true
+	return measured / slices.Max(baselines), true
 }
 
 func (v Verdict) String() string {
-	sign, word := "≤", "met"
-	if v.Least {
+	sign, status := "≤", "met"
+	if v.AtLeast {
 		sign = "≥"
 	}
 	switch {
 	case !v.Goal:
-		word = "for comparison"
+		status = "for comparison"
 	case !v.Met:
-		word = "MISSED"
+		status = "MISSED"
 	}
 	return fmt.Sprintf("%s: %s: %.2f (from %.2f to %.2f; goal %s %.2f): %s",
-		v.Cell, v.What, v.Median, slices.Min(v.Rounds), slices.Max(v.Rounds), sign, v.Bound, word)
+		v.Cell, v.Description, v.Median, slices.Min(v.Rounds), slices.Max(v.Rounds), sign, v.Target, status)
 }

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestMedian(t *testing.T) {
+func TestMedianOfOddAndEvenCounts(t *testing.T) {
 	for _, tt := range []struct {
 		values []float64
 		want   float64
@@ -18,15 +18,15 @@ func TestMedian(t *testing.T) {
 	}
 }
 
-func TestQuietRoundsCount(t *testing.T) {
-	noisy := func(rate float64) Result { return Result{Rate: rate, Others: quietBound + 1} }
+func TestSummaryPrefersQuietRounds(t *testing.T) {
+	noisy := func(rate float64) Result { return Result{Rate: rate, Others: quietLimit + 1} }
 	for _, tt := range []struct {
 		rounds []Result
 		want   float64
 		quiet  bool
 	}{
 		{[]Result{noisy(1), noisy(2), noisy(9)}, 2, false},
-		{[]Result{noisy(1), {Rate: 7, Others: quietBound}, noisy(9)}, 7, true},
+		{[]Result{noisy(1), {Rate: 7, Others: quietLimit}, noisy(9)}, 7, true},
 		{[]Result{{Rate: 7, Others: -2}, {Rate: 9}, noisy(1)}, 8, true},
 	} {
 		if m, quiet := summary(tt.rounds); m.Rate != tt.want || quiet != tt.quiet {
@@ -35,16 +35,16 @@ func TestQuietRoundsCount(t *testing.T) {
 	}
 }
 
-func TestGoals(t *testing.T) {
-	g := goal{what: "pairs/s", cell: "a", floors: []string{"f", "g"}, value: rate, bound: .5, least: true}
-	most := g
-	most.least = false
+func TestGoalsUsePerRoundRatios(t *testing.T) {
+	g := goal{description: "pairs/s", cell: "a", baselines: []string{"f", "g"}, value: rate, target: .5, atLeast: true}
+	atMost := g
+	atMost.atLeast = false
 	cells := func(a, f, g []float64) map[string]*Cell {
 		m := map[string]*Cell{}
 		for name, rates := range map[string][]float64{"a": a, "f": f, "g": g} {
 			m[name] = &Cell{}
 			for round, rate := range rates {
-				if rate > 0 { // else the round failed
+				if rate > 0 { // 0 stands for a failed round
 					m[name].add(round, Result{Rate: rate})
 				}
 			}
@@ -58,14 +58,14 @@ func TestGoals(t *testing.T) {
 		want    float64
 		met, ok bool
 	}{
-		{"the greater floor counts", g, cells([]float64{5}, []float64{5}, []float64{10}), .5, true, true},
+		{"the higher baseline is used", g, cells([]float64{5}, []float64{5}, []float64{10}), .5, true, true},
 		{"missed", g, cells([]float64{4}, []float64{5}, []float64{10}), .4, false, true},
-		{"at most", most, cells([]float64{6}, []float64{5}, []float64{10}), .6, false, true},
+		{"at most", atMost, cells([]float64{6}, []float64{5}, []float64{10}), .6, false, true},
 		{"within each round", g, cells([]float64{5, 90, 1}, []float64{10, 100, 10}, []float64{1, 1, 1}), .5, true, true},
 		{"failed rounds do not count", g, cells([]float64{9, 4, 4}, []float64{10, 10, 10}, []float64{0, 1, 1}), .4, false, true},
 		{"nothing to compare", g, cells([]float64{5}, nil, []float64{10}), 0, false, false},
 	} {
-		v, ok := tt.goal.judge(tt.cells, 3)
+		v, ok := tt.goal.evaluate(tt.cells, 3)
 		if ok != tt.ok || ok && (v.Median != tt.want || v.Met != tt.met) {
 			t.Errorf("%s: got %v, met %v, %v; want %v, met %v, %v", tt.name, v.Median, v.Met, ok, tt.want, tt.met, tt.ok)
 		}
@@ -75,8 +75,7 @@ func TestGoals(t *testing.T) {
 	}
 }
 
-// What is compared has to be measured.
-func TestGoalsNameCells(t *testing.T) {
+func TestGoalsReferToMeasuredCells(t *testing.T) {
 	for _, args := range [][]string{nil, {"-quick"}} {
 		s, err := parse(args, t.Output())
 		if err != nil {
@@ -85,17 +84,17 @@ func TestGoalsNameCells(t *testing.T) {
 		names := map[string]bool{}
 		for _, c := range s.cells() {
 			if names[c.String()] {
-				t.Errorf("%q: cell %s is there twice", args, c)
+				t.Errorf("%q: duplicate cell %s", args, c)
 			}
 			names[c.String()] = true
 			if rigs[c.rig] == nil {
-				t.Errorf("cell %s: there is no rig %q", c, c.rig)
+				t.Errorf("cell %s: unknown rig %q", c, c.rig)
 			}
 		}
 		for _, g := range goals {
-			for _, name := range append(g.floors, g.cell) {
+			for _, name := range append(g.baselines, g.cell) {
 				if !names[name] {
-					t.Errorf("%q: goal %q names the cell %s, which is not measured", args, g.what, name)
+					t.Errorf("%q: goal %q names the cell %s, which is not measured", args, g.description, name)
 				}
 			}
 		}

@@ -7,24 +7,24 @@ import (
 	"time"
 )
 
-// Each power of two of nanoseconds has 1<<subBits buckets, so that a value is
-// known to within 0.4 %; what is longer than maxTook counts as that.
+// Each power of two has 1<<subBits buckets, which gives a precision of 0.4%. Durations are clamped
+// to maxDuration.
 const (
-	subBits = 7
-	maxTook = time.Hour
+	subBits     = 7
+	maxDuration = time.Hour
 )
 
-// histogram counts durations. Its zero value is ready, and safe for concurrent use.
+// histogram counts durations. The zero value is ready to use. It is safe for concurrent use.
 type histogram struct {
 	buckets [(42 - subBits + 1) << subBits]atomic.Uint64
 }
 
 func (h *histogram) add(d time.Duration) { h.buckets[bucket(d)].Add(1) }
 
-// bucket is the index of d's bucket: exact below 1<<subBits, and from there on
-// the power of two and the subBits bits after the first.
+// bucket returns the index for d. Values below 1<<subBits nanoseconds are exact. Larger ones are
+// indexed by their exponent and the subBits bits after the leading one.
 func bucket(d time.Duration) int {
-	v := uint64(min(max(d, 0), maxTook))
+	v := uint64(min(max(d, 0), maxDuration))
 	if v < 1<<subBits {
 		return int(v)
 	}
@@ -32,7 +32,7 @@ func bucket(d time.Duration) int {
 	return shift<<subBits + int(v>>shift)
 }
 
-// middle is the duration that the bucket i stands for.
+// middle returns the midpoint of bucket i.
 func middle(i int) time.Duration {
 	if i < 1<<subBits {
 		return time.Duration(i)
@@ -42,7 +42,6 @@ func middle(i int) time.Duration {
 	return time.Duration(low + 1<<shift/2)
 }
 
-// count is how many durations were added.
 func (h *histogram) count() (n uint64) {
 	for i := range h.buckets {
 		n += h.buckets[i].Load()
@@ -50,8 +49,7 @@ func (h *histogram) count() (n uint64) {
 	return n
 }
 
-// quantile is the least duration that a fraction q of all do not exceed; 0 if
-// there are none.
+// quantile returns the q-quantile for q in (0, 1], or 0 if the histogram is empty.
 func (h *histogram) quantile(q float64) time.Duration {
 	rank := uint64(math.Ceil(q * float64(h.count())))
 	var seen uint64

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-func TestQuantiles(t *testing.T) {
+func TestQuantilesMatchSortedValues(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	var h histogram
 	var all []time.Duration
@@ -28,9 +28,9 @@ func TestQuantiles(t *testing.T) {
 	}
 }
 
-func TestBuckets(t *testing.T) {
+func TestBucketsAreContiguousAndPrecise(t *testing.T) {
 	last := -1
-	for d := time.Duration(0); d < maxTook; d += 1 + d/300 {
+	for d := time.Duration(0); d < maxDuration; d += 1 + d/300 {
 		i := bucket(d)
 		if i != last && i != last+1 {
 			t.Fatalf("bucket(%d): got %d after %d", d, i, last)
@@ -44,11 +44,11 @@ func TestBuckets(t *testing.T) {
 		last = i
 	}
 	var h histogram
-	for _, d := range []time.Duration{-time.Second, maxTook, 24 * time.Hour} {
+	for _, d := range []time.Duration{-time.Second, maxDuration, 24 * time.Hour} {
 		h.add(d) // must not be out of range
 	}
-	if got := h.quantile(1); bucket(got) != bucket(maxTook) {
-		t.Errorf("the longest: got %v, want about %v", got, maxTook)
+	if got := h.quantile(1); bucket(got) != bucket(maxDuration) {
+		t.Errorf("maximum: got %v, want about %v", got, maxDuration)
 	}
 }
 

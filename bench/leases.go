@@ -13,12 +13,10 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-// keepTTL is the TTL of the leases that a client keeps: it renews each about
-// once a second.
+// keepTTL makes a client renew each lease about once per second.
 const keepTTL = 3 * time.Second
 
-// openLeases opens what l.Kind asks for over node or, if that is nil, over
-// connections to l.Addrs.
+// openLeases opens the target for l.Kind on node or, if node is nil, on connections to l.Addrs.
 func openLeases(l Load, node leases.Backend) (target, error) {
 	b := &backends{node: node}
 	for range min(l.Conns, l.Workers) {
@@ -42,10 +40,10 @@ func openLeases(l Load, node leases.Backend) (target, error) {
 		}
 		return s, nil
 	}
-	return nil, errors.Join(fmt.Errorf("no load is of kind %q", l.Kind), b.close())
+	return nil, errors.Join(fmt.Errorf("unknown load kind %q", l.Kind), b.close())
 }
 
-// backends is what the workers share: connections, or an embedded node as often.
+// backends holds the connections that the workers share, or the same embedded node several times.
 type backends struct {
 	node leases.Backend
 	all  []leases.Backend
@@ -76,9 +74,8 @@ func (b *backends) close() error {
 
 func key(i int) string { return fmt.Sprintf("bench/%06d", i) }
 
-// clients is the load that users make: each worker acquires and releases its
-// own lease over a client.Client or, where they are kept, waits for each of its
-// renewals.
+// clients is a target that uses client.Client. Each worker acquires and releases its own lease or,
+// if kept is set, holds it and counts its renewals.
 type clients struct {
 	*backends
 	kept bool
@@ -112,27 +109,27 @@ func (c *clients) worker(_ context.Context, i int) (worker, error) {
 	}, nil
 }
 
-// hold lets the first client acquire n leases, and keep them.
+// hold acquires n background leases on the first client.
 func (c *clients) hold(n int) error {
-	ctx, cancel := context.WithTimeout(context.Background(), prepareTime)
+	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
 	errs := make([]error, n)
 	inParallel(n, func(i int) {
 		l, err := c.all[0].Acquire(ctx, "held/"+key(i), client.WithTTL(leases.MaxTTL))
 		if errs[i] = err; err == nil {
-			c.keeps(l)
+			c.track(l)
 		}
 	})
 	return errors.Join(errs...)
 }
 
-func (c *clients) keeps(l *client.Lease) {
+func (c *clients) track(l *client.Lease) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.held = append(c.held, l)
 }
 
-// keep is a worker whose step is to wait for a renewal of its lease.
+// keep returns a worker whose step waits for the next renewal of its lease.
 func (c *clients) keep(one *client.Client, name string) worker {
 	var l *client.Lease
 	return func(ctx context.Context) (time.Duration, error) {
@@ -141,7 +138,7 @@ func (c *clients) keep(one *client.Client, name string) worker {
 			if l, err = one.Acquire(ctx, name, client.WithTTL(keepTTL)); err != nil {
 				return 0, err
 			}
-			c.keeps(l)
+			c.track(l)
 		}
 		select {
 		case <-l.Renewed():
@@ -155,9 +152,9 @@ func (c *clients) keep(one *client.Client, name string) worker {
 }
 
 func (c *clients) close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), endTime)
+	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
-	inParallel(len(c.held), func(i int) { _ = c.held[i].Release(ctx) }) // it lapses, if not
+	inParallel(len(c.held), func(i int) { _ = c.held[i].Release(ctx) }) // on failure the lease expires
 	var errs []error
 	for _, one := range c.all {
 		errs = append(errs, one.Close(ctx))
@@ -165,25 +162,24 @@ func (c *clients) close() error {
 	return errors.Join(append(errs, c.backends.close())...)
 }
 
-// sessions is the load without what package client adds: each worker acquires
-// and releases its own lease or, where there are leases to renew, renews all of
-// its own at once.
+// sessions is a target that bypasses package client. Each worker acquires and releases its own
+// lease or, if renewed is set, renews a batch of leases.
 type sessions struct {
 	*backends
-	renewed int // leases of each worker
+	renewed int // batch size per worker
 	all     []leases.Session
-	held    []lot
+	held    []batch
 }
 
-// lot is the leases that a worker renews.
-type lot struct {
+// batch is the set of leases that one worker renews.
+type batch struct {
 	session leases.Session
 	held    []leases.Ref
 }
 
 func openSessions(b *backends, renewed int) (*sessions, error) {
 	s := &sessions{backends: b, renewed: renewed}
-	ctx, cancel := context.WithTimeout(context.Background(), prepareTime)
+	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
 	for _, one := range b.all {
 		session, err := one.Open(ctx, leases.NewID(), func(leases.Event) {})
@@ -217,8 +213,7 @@ func acquire(ctx context.Context, s leases.Session, name string, ttl time.Durati
 	return leases.Ref{Name: name, Token: g.Token}, err
 }
 
-// acquireAll acquires n leases that nothing need renew for a while, key(from)
-// and on.
+// acquireAll acquires n leases with the maximum TTL, starting at key(from).
 func acquireAll(ctx context.Context, s leases.Session, from, n int) ([]leases.Ref, error) {
 	held, errs := make([]leases.Ref, n), make([]error, n)
 	inParallel(n, func(i int) { held[i], errs[i] = acquire(ctx, s, key(from+i), leases.MaxTTL) })
@@ -227,11 +222,11 @@ func acquireAll(ctx context.Context, s leases.Session, from, n int) ([]leases.Re
 
 // inParallel calls f with 0 to n-1 in up to 512 goroutines.
 func inParallel(n int, f func(i int)) {
-	const most = 512
+	const limit = 512
 	var running sync.WaitGroup
-	for first := range min(n, most) {
+	for first := range min(n, limit) {
 		running.Go(func() {
-			for i := first; i < n; i += most {
+			for i := first; i < n; i += limit {
 				f(i)
 			}
 		})
@@ -239,26 +234,26 @@ func inParallel(n int, f func(i int)) {
 	running.Wait()
 }
 
-// renew is a worker whose step is to renew all of its leases.
+// renew returns a worker whose step renews its whole batch.
 func (s *sessions) renew(ctx context.Context, one leases.Session, i int) (worker, error) {
 	held, err := acquireAll(ctx, one, i*s.renewed, s.renewed)
 	if err != nil {
 		return nil, err
 	}
-	s.held = append(s.held, lot{one, held})
+	s.held = append(s.held, batch{one, held})
 	return func(ctx context.Context) (time.Duration, error) {
 		began := time.Now()
-		refused, err := one.Renew(ctx, held)
+		results, err := one.Renew(ctx, held)
 		took := time.Since(began)
-		if i := slices.IndexFunc(refused, func(err error) bool { return err != nil }); i >= 0 {
-			err = refused[i]
+		if i := slices.IndexFunc(results, func(err error) bool { return err != nil }); i >= 0 {
+			err = results[i]
 		}
 		return took, err
 	}, nil
 }
 
 func (s *sessions) close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), endTime)
+	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
 	var errs []error
 	for _, l := range s.held {

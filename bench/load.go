@@ -9,58 +9,56 @@ import (
 	"time"
 )
 
-// Load says what a process is to do over and over. Each worker is a goroutine
-// that does one step at a time.
+// Load describes a closed-loop workload. Each worker is a goroutine that runs one step at a time.
 type Load struct {
-	Kind    string   // of the target, see the roles' Load
-	Addrs   []string // where it is
+	Kind    string   // selects the target; see each role's Load method
+	Addrs   []string // server addresses
 	Workers int
-	Conns   int // connections, streams and clients that the workers share, at most
-	Leases  int // of each worker's to renew, or to hold meanwhile
+	Conns   int // maximum number of connections, streams or clients that the workers share
+	Leases  int // leases that each worker renews, or that the client holds in the background
 }
 
-// target is what a load is put on.
+// target is the system under load.
 type target interface {
-	// worker prepares the worker i.
+	// worker creates worker i.
 	worker(ctx context.Context, i int) (worker, error)
 	close() error
 }
 
-// worker does one step, and tells how long its first part took: of a pair of
-// acquire and release that is the acquire.
+// worker runs one step and returns the latency of its first request, such as the acquire of a pair.
 type worker func(context.Context) (time.Duration, error)
 
-// endTime bounds the last steps of a load, prepareTime its first.
+// Timeouts for finishing and starting a load.
 const (
-	endTime     = 5 * time.Second
-	prepareTime = 30 * time.Second
+	stopTimeout  = 5 * time.Second
+	startTimeout = 30 * time.Second
 )
 
-// load is the workers at work.
+// load is a running Load.
 type load struct {
-	target target
-	counts atomic.Pointer[histogram] // of the steps
-	ending atomic.Bool               // a worker that sees it ends after its step
-	ctx    context.Context
-	cancel context.CancelCauseFunc // the cause is the first worker's trouble
-	run    sync.WaitGroup
+	target   target
+	counts   atomic.Pointer[histogram] // step latencies
+	stopping atomic.Bool               // tells workers to exit after their current step
+	ctx      context.Context
+	cancel   context.CancelCauseFunc // the cause is the first worker error
+	run      sync.WaitGroup
 }
 
-var errEnded = errors.New("the load is over")
+var errStopped = errors.New("load stopped")
 
-// startLoad returns when each worker has done its first step.
+// startLoad returns once every worker has completed its first step.
 func startLoad(workers int, t target) (*load, error) {
 	l := &load{target: t}
 	l.ctx, l.cancel = context.WithCancelCause(context.Background())
 	l.counts.Store(new(histogram))
 	if err := l.start(workers); err != nil {
-		return nil, errors.Join(err, l.end())
+		return nil, errors.Join(err, l.stop())
 	}
 	return l, nil
 }
 
 func (l *load) start(workers int) error {
-	ctx, cancel := context.WithTimeoutCause(l.ctx, prepareTime, fmt.Errorf("the load did not begin within %v", prepareTime))
+	ctx, cancel := context.WithTimeoutCause(l.ctx, startTimeout, fmt.Errorf("load did not start within %v", startTimeout))
 	defer cancel()
 	var prepared []worker
 	for i := range workers {
@@ -85,7 +83,7 @@ func (l *load) start(workers int) error {
 }
 
 func (l *load) work(w worker, stepped chan<- struct{}) {
-	for first := true; !l.ending.Load(); first = false {
+	for first := true; !l.stopping.Load(); first = false {
 		took, err := w(l.ctx)
 		if err != nil {
 			l.cancel(err)
@@ -98,32 +96,31 @@ func (l *load) work(w worker, stepped chan<- struct{}) {
 	}
 }
 
-// stepped waits for a step since the counts began anew, on a machine that is
-// busy with something else.
-func (l *load) stepped() {
-	for began := time.Now(); l.counts.Load().count() == 0 && l.ctx.Err() == nil && time.Since(began) < prepareTime; {
+// waitForStep waits until the current sample has a step. On a busy machine it may have none yet.
+func (l *load) waitForStep() {
+	for began := time.Now(); l.counts.Load().count() == 0 && l.ctx.Err() == nil && time.Since(began) < startTimeout; {
 		time.Sleep(time.Millisecond)
 	}
 }
 
-// trouble is why the load has ended by itself, or empty.
-func (l *load) trouble() string {
+// failure returns the error that aborted the load, or "".
+func (l *load) failure() string {
 	if l.ctx.Err() == nil {
 		return ""
 	}
 	return context.Cause(l.ctx).Error()
 }
 
-// end lets every worker finish its step, within endTime.
-func (l *load) end() error {
-	l.ending.Store(true)
-	late := time.AfterFunc(endTime, func() { l.cancel(errEnded) })
+// stop lets every worker finish its step, for up to stopTimeout, and closes the target.
+func (l *load) stop() error {
+	l.stopping.Store(true)
+	late := time.AfterFunc(stopTimeout, func() { l.cancel(errStopped) })
 	defer late.Stop()
-	if l.ctx.Err() != nil { // some worker had trouble: the others may wait in vain
+	if l.ctx.Err() != nil { // a worker failed, so close the target to unblock the others
 		defer l.run.Wait()
 		return l.target.close()
 	}
 	l.run.Wait()
-	l.cancel(errEnded)
+	l.cancel(errStopped)
 	return l.target.close()
 }

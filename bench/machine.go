@@ -15,20 +15,19 @@ const tick = 10 * time.Millisecond
 
 var cores = runtime.NumCPU()
 
-// busy is how long the machine's cores have worked since it was started, for
-// whomever. Where the system does not tell it is 0.
+// busy returns the total CPU time used since boot, or 0 if /proc/stat is not available.
 func busy() time.Duration {
 	stat, err := os.ReadFile("/proc/stat")
 	if err != nil {
 		return 0
 	}
-	return busyIn(string(stat))
+	return parseBusy(string(stat))
 }
 
-// busyIn reads the first line of a /proc/stat: cpu, and the ticks spent in user,
-// nice, system, idle, iowait, irq, softirq and steal; what follows is in user
-// already.
-func busyIn(stat string) (d time.Duration) {
+// parseBusy sums the first line of /proc/stat, except idle and iowait. The fields are cpu, user,
+// nice, system, idle, iowait, irq, softirq and steal. The guest times after them are already
+// included.
+func parseBusy(stat string) (d time.Duration) {
 	line, _, _ := strings.Cut(stat, "\n")
 	for i, field := range strings.Fields(line) {
 		if ticks, err := strconv.ParseInt(field, 10, 64); err == nil && i <= 8 && i != 4 && i != 5 {
@@ -38,9 +37,9 @@ func busyIn(stat string) (d time.Duration) {
 	return d
 }
 
-// Machine says what was measured, and on what.
+// Machine identifies the code and the hardware of a run.
 type Machine struct {
-	Commit string `json:"commit"` // "+" behind it: with changes that are not committed
+	Commit string `json:"commit"` // ends in "+" if there were uncommitted changes
 	CPU    string `json:"cpu"`
 	Cores  int    `json:"cores"`
 	Memory string `json:"memory"`
@@ -65,9 +64,9 @@ func (m Machine) String() string {
 	return fmt.Sprintf("commit %s; %d × %s, %s, %s, %s", m.Commit, m.Cores, m.CPU, m.Memory, m.System, m.Go)
 }
 
-// field is the value of the first line "name : value" of a file.
+// field returns the value from the first "name : value" line of a file.
 func field(file, name string) string {
-	content, _ := os.ReadFile(file) // no other system has it
+	content, _ := os.ReadFile(file) // exists only on Linux
 	for line := range strings.Lines(string(content)) {
 		if key, value, ok := strings.Cut(line, ":"); ok && strings.TrimSpace(key) == name {
 			return strings.TrimSpace(value)

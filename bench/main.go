@@ -1,10 +1,8 @@
-// Command bench measures coordd beside the floors of the machine that it runs
-// on: how long a lease takes to get and what it costs, embedded and remote, in
-// memory and on disk, and how far that is from bare TCP, gRPC and Raft in the
-// same minute. README.md says how to read what it prints.
+// Command bench measures coordd's latency, throughput and CPU cost, embedded and remote, in memory
+// and on disk. It compares them with baselines of plain TCP, gRPC and Raft on the same machine.
+// README.md explains the output.
 //
-// The servers, and what loads them, are processes of their own, which are this
-// program in another role; so the CPU of each is its own.
+// The program re-executes itself for each server and load generator, to account for CPU separately.
 package main
 
 import (
@@ -22,12 +20,12 @@ import (
 )
 
 func main() {
-	if play() {
+	if serveRole() {
 		return
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	context.AfterFunc(ctx, stop) // a second signal ends the bench at once, and its processes with it
+	context.AfterFunc(ctx, stop) // a second signal exits immediately
 	switch err := run(ctx, os.Args[1:], os.Stdout, os.Stderr); {
 	case errors.Is(err, flag.ErrHelp):
 	case err != nil:
@@ -36,7 +34,6 @@ func main() {
 	}
 }
 
-// settings are the flags.
 type settings struct {
 	time   time.Duration
 	warm   time.Duration
@@ -56,31 +53,31 @@ func parse(args []string, stderr io.Writer) (settings, error) {
 	f := flag.NewFlagSet("bench", flag.ContinueOnError)
 	f.SetOutput(stderr)
 	f.DurationVar(&s.time, "time", 3*time.Second, "how long to measure each cell in each round")
-	f.IntVar(&s.rounds, "rounds", 3, "how often to measure each cell")
-	f.IntVar(&s.conns, "conns", 4, "connections, streams and clients that the workers of a remote cell share, at most")
-	f.IntVar(&s.leases, "leases", 100_000, "the greatest number of leases to measure memory and snapshots with")
-	f.BoolVar(&s.quick, "quick", false, "one round of 0.3 s, with 1 and 512 workers: to see that it runs")
+	f.IntVar(&s.rounds, "rounds", 3, "number of times to measure each cell")
+	f.IntVar(&s.conns, "conns", 4, "maximum number of connections that the workers of a remote cell share")
+	f.IntVar(&s.leases, "leases", 100_000, "largest number of leases for the memory and snapshot measurements")
+	f.BoolVar(&s.quick, "quick", false, "smoke test: one round of 0.3s with 1 and 512 workers")
 	only := f.String("only", "", "measure only the cells whose name matches this regular expression")
-	f.BoolVar(&s.list, "list", false, "print the names of the cells and measure nothing")
-	f.StringVar(&s.json, "json", "", "write all that is measured to this file")
-	f.StringVar(&s.pprof, "pprof", "", "write profiles of the CPU and of allocations of each process and cell into this folder")
-	f.StringVar(&s.dir, "dir", "", "the folder for a folder of data on disk, removed at the end (default: the system's for temporary files)")
+	f.BoolVar(&s.list, "list", false, "list the cells and exit")
+	f.StringVar(&s.json, "json", "", "write all measurements to this file")
+	f.StringVar(&s.pprof, "pprof", "", "write CPU and allocation profiles for each process and cell to this directory")
+	f.StringVar(&s.dir, "dir", "", "parent of the temporary data directory (default: the system's temporary directory)")
 	if err := f.Parse(args); err != nil {
 		return s, err
 	}
 	if f.NArg() > 0 {
-		return s, fmt.Errorf("argument %q: there are none beside flags", f.Arg(0))
+		return s, fmt.Errorf("unexpected argument %q", f.Arg(0))
 	}
 	if s.quick {
 		s.time, s.rounds, s.leases = 300*time.Millisecond, 1, min(s.leases, 1000)
 	}
 	s.warm = min(s.time/4, 500*time.Millisecond)
 	for _, b := range []struct {
-		flag        string
-		value, most int
+		flag       string
+		value, max int
 	}{{"rounds", s.rounds, 1000}, {"conns", s.conns, 512}, {"leases", s.leases, 10_000_000}} {
-		if b.value < 1 || b.value > b.most {
-			return s, fmt.Errorf("-%s %d: want 1 to %d", b.flag, b.value, b.most)
+		if b.value < 1 || b.value > b.max {
+			return s, fmt.Errorf("-%s %d: want 1 to %d", b.flag, b.value, b.max)
 		}
 	}
 	if s.time < 50*time.Millisecond || s.time > time.Hour {
@@ -90,30 +87,29 @@ func parse(args []string, stderr io.Writer) (settings, error) {
 	if s.only, err = regexp.Compile(*only); err != nil {
 		return s, fmt.Errorf("-only: %w", err)
 	}
-	if s.pprof != "" { // the processes write there
+	if s.pprof != "" {
 		s.pprof, err = filepath.Abs(s.pprof)
 	}
 	return s, err
 }
 
-// cells are those to measure in each round: for each load all rows one after
-// the other, so that a row and its floors are measured in the same minute.
+// cells returns the selected cells, grouped by worker count so that each is close to its baselines.
 func (s settings) cells() (chosen []cell) {
 	take := func(c cell) {
 		if s.only.MatchString(c.String()) {
 			chosen = append(chosen, c)
 		}
 	}
-	workers := loads
+	workers := workerCounts
 	if s.quick {
-		workers = []int{loads[0], loads[len(loads)-1]}
+		workers = []int{workerCounts[0], workerCounts[len(workerCounts)-1]}
 	}
 	for _, n := range workers {
 		for _, r := range rows {
 			take(cell{row: r, workers: n})
 		}
 	}
-	for _, c := range singles {
+	for _, c := range fixedCells {
 		if c.held() < 10_000 || !s.quick {
 			take(c)
 		}
@@ -121,7 +117,7 @@ func (s settings) cells() (chosen []cell) {
 	return chosen
 }
 
-// sizes are the numbers of leases to measure memory and snapshots with.
+// sizes returns the lease counts for the memory and snapshot measurements.
 func (s settings) sizes() (chosen []int) {
 	for n := 1000; n <= s.leases; n *= 10 {
 		if s.only.MatchString(sizeName(n)) {
@@ -133,8 +129,8 @@ func (s settings) sizes() (chosen []int) {
 
 func sizeName(n int) string { return fmt.Sprintf("leases/%d", n) }
 
-// longest is an ample bound of a run.
-func (s settings) longest(cells, sizes int) time.Duration {
+// timeout returns a generous limit for the whole run.
+func (s settings) timeout(cells, sizes int) time.Duration {
 	return time.Duration(cells*s.rounds)*(s.time+s.warm+5*time.Second) + time.Duration(sizes)*5*time.Minute + 2*time.Minute
 }
 
@@ -146,7 +142,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err erro
 	cells, sizes := s.cells(), s.sizes()
 	if s.list {
 		for _, c := range cells {
-			fmt.Fprintf(stdout, "%s: %s\n", c, c.what)
+			fmt.Fprintf(stdout, "%s: %s\n", c, c.description)
 		}
 		for _, n := range sizes {
 			fmt.Fprintf(stdout, "%s: memory and snapshots\n", sizeName(n))
@@ -154,10 +150,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err erro
 		return nil
 	}
 	if len(cells)+len(sizes) == 0 {
-		return fmt.Errorf("-only %q matches no cell; -list tells their names", s.only)
+		return fmt.Errorf("-only %q matches no cell; run with -list to see the names", s.only)
 	}
-	longest := s.longest(len(cells), len(sizes))
-	ctx, cancel := context.WithTimeoutCause(ctx, longest, fmt.Errorf("the run is not done within %v, several times of what it should take", longest))
+	timeout := s.timeout(len(cells), len(sizes))
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("benchmark timed out after %v", timeout))
 	defer cancel()
 	dir, err := os.MkdirTemp(s.dir, "coordd-bench-")
 	if err != nil {
@@ -165,12 +161,12 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err erro
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	fleet := newFleet(dir, stderr)
-	defer func() { err = errors.Join(err, fleet.end()) }() // in a panic too
+	defer func() { err = errors.Join(err, fleet.stop()) }() // also runs on panic
 	r := &Report{Machine: thisMachine(), At: time.Now(), Time: s.time, Warm: s.warm, Rounds: s.rounds, Conns: s.conns, Disk: filepath.Dir(dir)}
-	if err := r.fill(ctx, fleet, s, cells, sizes, stderr); err != nil {
+	if err := r.measureAll(ctx, fleet, s, cells, sizes, stderr); err != nil {
 		return err
 	}
-	r.judge()
+	r.evaluate()
 	r.write(stdout)
 	if s.json != "" {
 		if err := r.save(s.json); err != nil {
@@ -183,10 +179,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err erro
 	return nil
 }
 
-// fill measures everything.
-func (r *Report) fill(ctx context.Context, f *fleet, s settings, cells []cell, sizes []int, progress io.Writer) error {
+func (r *Report) measureAll(ctx context.Context, f *fleet, s settings, cells []cell, sizes []int, progress io.Writer) error {
 	for _, c := range cells {
-		r.Cells = append(r.Cells, &Cell{Name: c.String(), What: c.what, Workers: c.workers, cell: c})
+		r.Cells = append(r.Cells, &Cell{Name: c.String(), Description: c.description, Workers: c.workers, cell: c})
 	}
 	for round := range s.rounds {
 		for i, c := range cells {
@@ -201,10 +196,10 @@ func (r *Report) fill(ctx context.Context, f *fleet, s settings, cells []cell, s
 				continue
 			}
 			r.Cells[i].add(round, result)
-			fmt.Fprintf(progress, "%s %7.0f/s, p50 %6.0f µs, others %2.0f %% of the CPU\n", prefix, result.Rate, result.P50, result.Others)
+			fmt.Fprintf(progress, "%s %7.0f/s, p50 %6.0f µs, background CPU %2.0f%%\n", prefix, result.Rate, result.P50, result.Others)
 		}
 	}
-	if err := f.end(); err != nil { // nothing else runs meanwhile
+	if err := f.stop(); err != nil { // the size measurements need an idle machine
 		return err
 	}
 	for _, n := range sizes {
@@ -229,6 +224,6 @@ func (f *fleet) size(ctx context.Context, n int) (size Size, err error) {
 		return size, err
 	}
 	f.all = append(f.all, p)
-	err = p.call(ctx, "Measure", Holding{Leases: n, Dir: dir}, &size)
-	return size, errors.Join(err, f.end())
+	err = p.call(ctx, "Measure", SizeRequest{Leases: n, Dir: dir}, &size)
+	return size, errors.Join(err, f.stop())
 }

@@ -8,15 +8,14 @@ import (
 	"go.uber.org/goleak"
 )
 
-// benchVariable lets a process of the tests be the bench itself.
+// benchVariable makes the test binary run main.
 const benchVariable = "COORDD_BENCH_MAIN"
 
-// The processes that tests start are this binary, in a role or as the bench. In
-// a role it has to leave no goroutine either.
+// The tests re-execute this binary as a role or as main. Roles are checked for leaks too.
 func TestMain(m *testing.M) {
 	switch {
-	case play():
-		// The Raft library leaves accepted connections to the other end.
+	case serveRole():
+		// hashicorp/raft does not close the connections that it accepted.
 		library := goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*NetworkTransport).handleConn")
 		if err := goleak.Find(library); err != nil {
 			fmt.Fprintln(os.Stderr, os.Getenv(roleVariable), err)

@@ -17,28 +17,28 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// Size is what a number of leases needs.
+// Size is the memory and snapshot cost of a number of leases.
 type Size struct {
 	Leases    int     `json:"leases"`
-	TableEach float64 `json:"table_bytes_each"` // heap of a leasetable.Table
-	NodeEach  float64 `json:"node_bytes_each"`  // heap of a leader with all that it knows of them
+	TableEach float64 `json:"table_bytes_each"` // heap per lease in a bare table
+	NodeEach  float64 `json:"node_bytes_each"`  // heap per lease in a leader
 	Encoded   float64 `json:"snapshot_bytes_each"`
-	TakeUS    float64 `json:"take_us"`    // a snapshot, while nothing is applied
-	WriteMS   float64 `json:"write_ms"`   // it to the disk, meanwhile ops go on
-	RestoreMS float64 `json:"restore_ms"` // it from the disk
+	TakeUS    float64 `json:"take_us"`    // time to take a snapshot, which blocks ops
+	WriteMS   float64 `json:"write_ms"`   // time to write it to disk, which does not
+	RestoreMS float64 `json:"restore_ms"` // time to restore it from disk
 }
 
-// Measurer is the role of a fresh process that holds leases, to see what they need.
+// Measurer measures a Size in a fresh process.
 type Measurer struct{ Base }
 
-// Holding says how many leases to hold, and where to write their snapshots.
-type Holding struct {
+// SizeRequest gives the number of leases and the directory for their snapshots.
+type SizeRequest struct {
 	Leases int
 	Dir    string
 }
 
-// Measure measures everything of a Size.
-func (*Measurer) Measure(h Holding, s *Size) error {
+// Measure fills in s.
+func (*Measurer) Measure(h SizeRequest, s *Size) error {
 	*s = Size{Leases: h.Leases}
 	s.TableEach = tableBytes(h.Leases)
 	var err error
@@ -50,7 +50,6 @@ func (*Measurer) Measure(h Holding, s *Size) error {
 
 var session = leases.NewID()
 
-// acquireOp is the op of the i-th of many leases.
 func acquireOp(i int) leasetable.Op {
 	return leasetable.Op{
 		Kind: leasetable.KindAcquire, Epoch: 1, Name: key(i), Session: session, Attempt: leases.NewID(), TTL: leases.MaxTTL,
@@ -58,14 +57,14 @@ func acquireOp(i int) leasetable.Op {
 	}
 }
 
-func birthOp() leasetable.Op {
+func bootstrapOp() leasetable.Op {
 	return leasetable.Op{Kind: leasetable.KindBootstrap, Epoch: 1, Cluster: session, InitialVoters: 1}
 }
 
-// heap is what is in use after a collection.
+// heap returns the live heap size in bytes.
 func heap() float64 {
 	runtime.GC()
-	runtime.GC() // what the first has found finalizers of
+	runtime.GC() // frees objects that had finalizers
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	return float64(m.HeapAlloc)
@@ -74,12 +73,12 @@ func heap() float64 {
 func tableBytes(n int) float64 {
 	before := heap()
 	t := leasetable.New(rules.Set{})
-	t.Apply(birthOp())
+	t.Apply(bootstrapOp())
 	for i := range n {
-		// As it comes out of an entry of the log: its strings are its own.
+		// Round-trip the op so that it owns its strings, as it would after reading the log.
 		op, _, err := leasetable.DecodeOp(leasetable.AppendOp(nil, acquireOp(i)))
 		if err != nil {
-			panic(err) // what AppendOp wrote
+			panic(err)
 		}
 		t.Apply(op)
 	}
@@ -88,24 +87,24 @@ func tableBytes(n int) float64 {
 	return (after - before) / float64(n)
 }
 
-// nodeBytes acquires leases from an embedded node that is alone in its cluster.
+// nodeBytes returns the heap per lease of a single-node cluster.
 func nodeBytes(n int) (each float64, err error) {
-	lone, err := node.New(node.Config{Name: "alone", InMemory: true, Listen: "127.0.0.1:0", Bootstrap: true, MaxInflightAcquires: 1 << 20})
+	single, err := node.New(node.Config{Name: "alone", InMemory: true, Listen: "127.0.0.1:0", Bootstrap: true, MaxInflightAcquires: 1 << 20})
 	if err != nil {
 		return 0, err
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), 10*prepareTime)
+	ctx, cancel := context.WithTimeout(context.Background(), 10*startTimeout)
 	defer cancel()
-	if err := lone.Start(ctx); err != nil {
+	if err := single.Start(ctx); err != nil {
 		return 0, err
 	}
-	defer func() { err = errors.Join(err, lone.Close(ctx)) }()
-	for !lone.Status().Serving {
+	defer func() { err = errors.Join(err, single.Close(ctx)) }()
+	for !single.Status().Serving {
 		if err := pause(ctx, 10*time.Millisecond); err != nil {
 			return 0, err
 		}
 	}
-	s, err := lone.Open(ctx, session, func(leases.Event) {})
+	s, err := single.Open(ctx, session, func(leases.Event) {})
 	if err != nil {
 		return 0, err
 	}
@@ -117,12 +116,12 @@ func nodeBytes(n int) (each float64, err error) {
 	return (heap() - before) / float64(n), nil
 }
 
-// tries is how often what is short is measured, for a median.
+// tries is the number of snapshots from which the medians are taken.
 const tries = 5
 
-func (s *Size) snapshots(h Holding) error {
-	f := fsm.New(rules.Set{}, func(err error) { panic(err) }) // of an entry that cannot be read
-	entry := fsm.Entry{Term: 1, Ops: []leasetable.Op{birthOp()}}
+func (s *Size) snapshots(h SizeRequest) error {
+	f := fsm.New(rules.Set{}, func(err error) { panic(err) })
+	entry := fsm.Entry{Term: 1, Ops: []leasetable.Op{bootstrapOp()}}
 	for i := range h.Leases {
 		entry.Ops = append(entry.Ops, acquireOp(i))
 		if len(entry.Ops) == 1000 || i == h.Leases-1 {

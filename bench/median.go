@@ -2,19 +2,18 @@ package main
 
 import "slices"
 
-// quietBound is the CPU, in percent of the machine, that others may use in a
-// quiet round.
-const quietBound = 10
+// quietLimit is the highest background CPU use, in percent, at which a round counts as quiet.
+const quietLimit = 10
 
-// Cell is all that was measured of one cell.
+// Cell holds all measurements of one cell.
 type Cell struct {
-	Name    string   `json:"name"`
-	What    string   `json:"what"`
-	Workers int      `json:"workers"`
-	Quiet   bool     `json:"quiet"` // at least one round was; then only quiet rounds are in Median
-	Median  Result   `json:"median"`
-	Rounds  []Result `json:"rounds"`
-	Failed  []string `json:"failed,omitempty"` // rounds that were not measured, and why
+	Name        string   `json:"name"`
+	Description string   `json:"description"`
+	Workers     int      `json:"workers"`
+	Quiet       bool     `json:"quiet"` // some round was quiet, and Median uses only quiet rounds
+	Median      Result   `json:"median"`
+	Rounds      []Result `json:"rounds"`
+	Failed      []string `json:"failed,omitempty"` // errors of failed rounds
 
 	cell    cell
 	byRound map[int]Result
@@ -29,11 +28,11 @@ func (c *Cell) add(round int, r Result) {
 	c.Median, c.Quiet = summary(c.Rounds)
 }
 
-// summary is the median of each value, of the quiet rounds if there are any.
+// summary returns the median of each field. It uses only the quiet rounds if there are any.
 func summary(rounds []Result) (m Result, quiet bool) {
-	calm := slices.DeleteFunc(slices.Clone(rounds), func(r Result) bool { return r.Others > quietBound })
-	if quiet = len(calm) > 0; quiet {
-		rounds = calm
+	quietRounds := slices.DeleteFunc(slices.Clone(rounds), func(r Result) bool { return r.Others > quietLimit })
+	if quiet = len(quietRounds) > 0; quiet {
+		rounds = quietRounds
 	}
 	of := func(value func(Result) float64) float64 {
 		var values []float64
@@ -55,7 +54,7 @@ func summary(rounds []Result) (m Result, quiet bool) {
 	}, quiet
 }
 
-// median is the middle value, or the mean of the two in the middle; 0 of none.
+// median returns 0 for an empty slice.
 func median(values []float64) float64 {
 	values = slices.Sorted(slices.Values(values))
 	switch n := len(values); {

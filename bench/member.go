@@ -8,20 +8,20 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// MemberConfig says how a member of a cluster starts.
+// MemberConfig configures a Member.
 type MemberConfig struct {
 	Name string
-	Data string // the data folder; empty: in memory
-	Join string // the address of another member; empty: it founds the cluster
+	Data string // data directory; empty for an in-memory node
+	Join string // address of another member; empty to bootstrap
 }
 
-// Member is the role of a member of a coordd cluster.
+// Member is a member of a coordd cluster.
 type Member struct {
 	Base
 	node *node.Node
 }
 
-// Start starts the node on a port of the kernel's choice.
+// Start starts the node on a free port.
 func (m *Member) Start(c MemberConfig, addr *string) error {
 	config := node.Config{Name: c.Name, DataDir: c.Data, InMemory: c.Data == "", Listen: "127.0.0.1:0", Bootstrap: c.Join == ""}
 	if c.Join != "" {
@@ -31,7 +31,7 @@ func (m *Member) Start(c MemberConfig, addr *string) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), prepareTime)
+	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
 	if err := n.Start(ctx); err != nil {
 		return err
@@ -40,8 +40,8 @@ func (m *Member) Start(c MemberConfig, addr *string) error {
 	return nil
 }
 
-// Leads tells whether this member leads and serves, and so many members vote.
-func (m *Member) Leads(members int, yes *bool) error {
+// IsLeader reports whether this member is serving and has the given number of reachable voters.
+func (m *Member) IsLeader(members int, yes *bool) error {
 	status := m.node.Status()
 	voters := 0
 	for _, other := range status.Members {
@@ -53,7 +53,7 @@ func (m *Member) Leads(members int, yes *bool) error {
 	return m.node.Err()
 }
 
-// Load puts a load on the node as an embedded one.
+// Load starts a load on the embedded node.
 func (m *Member) Load(l Load, _ *None) error {
 	t, err := openLeases(l, m.node)
 	return m.begin(l.Workers, t, err)
@@ -64,9 +64,9 @@ func (m *Member) close() {
 	if m.node == nil {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), closeTime/2)
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout/2)
 	defer cancel()
 	if err := m.node.Close(ctx); err != nil {
-		fmt.Fprintln(os.Stderr, "a member was not closed cleanly:", err)
+		fmt.Fprintln(os.Stderr, "cannot close member:", err)
 	}
 }

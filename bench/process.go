@@ -13,17 +13,17 @@ import (
 	"time"
 )
 
-// process is one of the bench's own processes, in a role.
+// process is a child process that runs one role.
 type process struct {
 	role  string
 	cmd   *exec.Cmd
 	rpc   *rpc.Client
-	ended chan struct{} // closed when it has, and exit is set
+	ended chan struct{} // closed after exit is set
 	exit  error
 }
 
-// launch starts this program once more, in a role. It is in a process group of
-// its own, so that a Ctrl-C comes to the bench alone.
+// launch re-executes this program in a role. The child gets its own process group, so that Ctrl-C
+// reaches only the parent.
 func launch(role string, stderr io.Writer) (*process, error) {
 	self, err := os.Executable()
 	if err != nil {
@@ -46,13 +46,13 @@ func launch(role string, stderr io.Writer) (*process, error) {
 	}
 	p.rpc = rpc.NewClient(stdio{out, in})
 	go func() {
-		p.exit = p.cmd.Wait() // calls that it had not answered fail
+		p.exit = p.cmd.Wait() // closes the pipes, which fails pending calls
 		close(p.ended)
 	}()
 	return p, nil
 }
 
-// call calls the role until ctx ends.
+// call makes an RPC to the process.
 func (p *process) call(ctx context.Context, method string, args, reply any) error {
 	if reply == nil {
 		reply = new(None)
@@ -65,28 +65,27 @@ func (p *process) call(ctx context.Context, method string, args, reply any) erro
 		}
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("%s of %s (process %d): no answer: %w", method, p.role, p.cmd.Process.Pid, context.Cause(ctx))
+		return fmt.Errorf("%s of %s (process %d): no response: %w", method, p.role, p.cmd.Process.Pid, context.Cause(ctx))
 	}
 }
 
-// end lets the process end, and kills it if it does not. The error is of one
-// that did not end well.
-func (p *process) end() error {
-	p.rpc.Close() // its standard input
+// stop asks the process to exit and kills it after a timeout. It returns an error on an unclean
+// exit.
+func (p *process) stop() error {
+	p.rpc.Close() // closes the child's standard input
 	select {
 	case <-p.ended:
-	case <-time.After(closeTime + time.Second):
+	case <-time.After(closeTimeout + time.Second):
 		_ = p.cmd.Process.Kill()
 		<-p.ended
 	}
 	if p.exit != nil {
-		return fmt.Errorf("process %d, a %s, has ended with: %w", p.cmd.Process.Pid, p.role, p.exit)
+		return fmt.Errorf("process %d (%s) failed: %w", p.cmd.Process.Pid, p.role, p.exit)
 	}
 	return nil
 }
 
-// fleet is all processes of the bench, started when they are first needed. One
-// goroutine uses it.
+// fleet manages the child processes and starts them on demand. It is not safe for concurrent use.
 type fleet struct {
 	dir    string // for the members' data
 	stderr io.Writer
@@ -108,27 +107,25 @@ func (f *fleet) start(ctx context.Context, role string, args any) (p *process, a
 	return p, addr, p.call(ctx, "Start", args, &addr)
 }
 
-// each calls a method of all processes at once. reply makes a place for the
-// answer of each.
-func (f *fleet) each(ctx context.Context, method string, args func(*process) any, reply func(*process) any) error {
-	var calling sync.WaitGroup
+// callAll calls a method on all processes concurrently. reply returns each one's response value.
+func (f *fleet) callAll(ctx context.Context, method string, args func(*process) any, reply func(*process) any) error {
+	var wg sync.WaitGroup
 	errs := make([]error, len(f.all))
 	for i, p := range f.all {
 		a, r := args(p), reply(p)
-		calling.Go(func() { errs[i] = p.call(ctx, method, a, r) })
+		wg.Go(func() { errs[i] = p.call(ctx, method, a, r) })
 	}
-	calling.Wait()
+	wg.Wait()
 	return errors.Join(errs...)
 }
 
-// end ends every process.
-func (f *fleet) end() error {
-	var ending sync.WaitGroup
+func (f *fleet) stop() error {
+	var wg sync.WaitGroup
 	errs := make([]error, len(f.all))
 	for i, p := range f.all {
-		ending.Go(func() { errs[i] = p.end() })
+		wg.Go(func() { errs[i] = p.stop() })
 	}
-	ending.Wait()
+	wg.Wait()
 	f.all, f.driver, f.rigs = nil, nil, map[string]*rig{}
 	return errors.Join(errs...)
 }

@@ -10,7 +10,7 @@ import (
 	"unicode/utf8"
 )
 
-// Report is everything that a run found out.
+// Report holds the results of a run.
 type Report struct {
 	Machine  Machine       `json:"machine"`
 	At       time.Time     `json:"at"`
@@ -18,27 +18,27 @@ type Report struct {
 	Warm     time.Duration `json:"warm_ns"`
 	Rounds   int           `json:"rounds"`
 	Conns    int           `json:"conns"`
-	Disk     string        `json:"disk"` // the folder of the members' data
+	Disk     string        `json:"disk"` // parent of the members' data directories
 	Cells    []*Cell       `json:"cells"`
 	Sizes    []Size        `json:"sizes"`
 	Verdicts []Verdict     `json:"verdicts"`
 }
 
-// judge compares what there is to compare.
-func (r *Report) judge() {
+// evaluate computes a verdict for each goal whose cells were measured.
+func (r *Report) evaluate() {
 	cells := map[string]*Cell{}
 	for _, c := range r.Cells {
 		cells[c.Name] = c
 	}
 	r.Verdicts = nil
 	for _, g := range goals {
-		if v, ok := g.judge(cells, r.Rounds); ok {
+		if v, ok := g.evaluate(cells, r.Rounds); ok {
 			r.Verdicts = append(r.Verdicts, v)
 		}
 	}
 }
 
-// failed is how many measurements have failed.
+// failed returns the number of failed measurements.
 func (r *Report) failed() (n int) {
 	for _, c := range r.Cells {
 		n += len(c.Failed)
@@ -46,53 +46,53 @@ func (r *Report) failed() (n int) {
 	return n
 }
 
-// write writes the tables for people, as Markdown.
+// write prints the report as Markdown.
 func (r *Report) write(w io.Writer) {
 	fmt.Fprintf(w, "%v\n\n", r.Machine)
-	fmt.Fprintf(w, "%s; each cell %d × %v, after %v to warm up each time; medians; data in %s. ~: others used more than %d %% of the CPU each time.\n",
-		r.At.UTC().Format("2 Jan 2006 15:04 MST"), r.Rounds, r.Time, r.Warm, r.Disk, quietBound)
-	var pairs, floors, renewed []*Cell
+	fmt.Fprintf(w, "%s; medians of %d × %v per cell, each after a %v warm-up; data in %s. ~ marks cells with more than %d%% background CPU in every round.\n",
+		r.At.UTC().Format("2 Jan 2006 15:04 MST"), r.Rounds, r.Time, r.Warm, r.Disk, quietLimit)
+	var pairs, baselines, renewed []*Cell
 	for _, c := range r.Cells {
 		switch {
 		case len(c.Rounds) == 0:
-		case c.cell.floor():
-			floors = append(floors, c)
+		case c.cell.isBaseline():
+			baselines = append(baselines, c)
 		case c.cell.renews():
 			renewed = append(renewed, c)
 		default:
 			pairs = append(pairs, c)
 		}
 	}
-	if all := append(floors, pairs...); len(all) > 0 {
-		fmt.Fprintf(w, "\nPairs of acquire and release; of a floor, two round trips or entries. Latency is the first one's.\n\n")
+	if all := append(baselines, pairs...); len(all) > 0 {
+		fmt.Fprintf(w, "\nAcquire/release pairs (two round trips or log entries for a baseline). Latency is that of the first request.\n\n")
 		writeCells(w, "pairs/s", "pairs", all)
 		legend(w, all)
 	}
 	if len(renewed) > 0 {
-		fmt.Fprintf(w, "\nRenewals. Latency is a request's.\n\n")
+		fmt.Fprintf(w, "\nRenewals. Latency is per request.\n\n")
 		writeCells(w, "leases/s", "renewals", renewed)
 		legend(w, renewed)
 	}
 	if len(r.Sizes) > 0 {
-		fmt.Fprintf(w, "\nMemory of a lease, and its snapshot.\n\n")
+		fmt.Fprintf(w, "\nMemory and snapshot cost.\n\n")
 		writeSizes(w, r.Sizes)
 	}
 	if len(r.Verdicts) > 0 {
-		fmt.Fprintf(w, "\nRatios, within each round.\n\n")
+		fmt.Fprintf(w, "\nRatios, computed within each round.\n\n")
 		for _, v := range r.Verdicts {
 			fmt.Fprintf(w, "- %v\n", v)
 		}
 	}
 	for _, c := range r.Cells {
-		for _, why := range c.Failed {
-			fmt.Fprintf(w, "\nFAILED: %s: %s\n", c.Name, why)
+		for _, reason := range c.Failed {
+			fmt.Fprintf(w, "\nFAILED: %s: %s\n", c.Name, reason)
 		}
 	}
 }
 
 func writeCells(w io.Writer, per, units string, cells []*Cell) {
 	t := table{{
-		"what", "p50 µs", "p99 µs", "p99.9 µs", per, "server CPU s / 10k " + units, "client CPU s / 10k", "server allocs each", "client allocs each", "others' CPU %",
+		"cell", "p50 µs", "p99 µs", "p99.9 µs", per, "server CPU s / 10k " + units, "client CPU s / 10k", "server allocs each", "client allocs each", "other CPU %",
 	}}
 	for _, c := range cells {
 		m, name := c.Median, c.Name
@@ -101,11 +101,11 @@ func writeCells(w io.Writer, per, units string, cells []*Cell) {
 		}
 		client := []string{number(m.ClientCPU), number(m.ClientAllocs)}
 		if c.cell.embedded {
-			client = []string{"", ""} // it is in the server's
+			client = []string{"", ""} // included in the server columns
 		}
 		latency := []string{number(m.P50), number(m.P99), number(m.P999)}
 		if c.cell.kind == "keep" {
-			latency = []string{"", "", ""} // nobody waits
+			latency = []string{"", "", ""} // renewals run in the background
 		}
 		t = append(t, []string{
 			name, latency[0], latency[1], latency[2], number(m.Rate), number(m.ServerCPU), client[0], number(m.ServerAllocs), client[1], fmt.Sprintf("%.0f", m.Others),
@@ -114,14 +114,14 @@ func writeCells(w io.Writer, per, units string, cells []*Cell) {
 	t.write(w)
 }
 
-// legend explains the rows of cells.
+// legend prints the description of each row once.
 func legend(w io.Writer, cells []*Cell) {
 	fmt.Fprintln(w)
-	told := map[string]bool{}
+	printed := map[string]bool{}
 	for _, c := range cells {
-		if !told[c.cell.name] {
-			told[c.cell.name] = true
-			fmt.Fprintf(w, "- %s: %s.\n", c.cell.name, c.What)
+		if !printed[c.cell.name] {
+			printed[c.cell.name] = true
+			fmt.Fprintf(w, "- %s: %s.\n", c.cell.name, c.Description)
 		}
 	}
 }
@@ -136,7 +136,7 @@ func writeSizes(w io.Writer, sizes []Size) {
 	t.write(w)
 }
 
-// number has three digits, or more before the point.
+// number formats x with about three significant digits, without rounding the integer part away.
 func number(x float64) string {
 	switch {
 	case x == 0:
@@ -151,10 +151,10 @@ func number(x float64) string {
 	return fmt.Sprintf("%.0f", x)
 }
 
-// table is rows of columns, the first of which is the heading.
+// table is a list of rows. The first row is the header.
 type table [][]string
 
-// write writes the table as Markdown, its columns aligned.
+// write prints the table as Markdown with aligned columns.
 func (t table) write(w io.Writer) {
 	width := make([]int, len(t[0]))
 	for _, row := range t {

@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-func TestBusy(t *testing.T) {
+func TestParseBusySkipsIdleTime(t *testing.T) {
 	const stat = "cpu  100 10 20 9000 800 3 4 5 77 0\ncpu0 1 1 1 1 1 1 1 1 1 1\n"
-	if got, want := busyIn(stat), (100+10+20+3+4+5)*tick; got != want {
+	if got, want := parseBusy(stat), (100+10+20+3+4+5)*tick; got != want {
 		t.Errorf("got %v, want %v", got, want)
 	}
-	if got := busyIn(""); got != 0 {
-		t.Errorf("nothing: got %v, want 0", got)
+	if got := parseBusy(""); got != 0 {
+		t.Errorf("empty input: got %v, want 0", got)
 	}
 }
 
@@ -30,7 +30,7 @@ func TestTableIsAligned(t *testing.T) {
 	}
 }
 
-func TestNumber(t *testing.T) {
+func TestNumberKeepsSignificantDigits(t *testing.T) {
 	for x, want := range map[float64]string{0: "0", .0123: "0.0123", .5: "0.50", 9.94: "9.94", 12.34: "12.3", 99.4: "99.4", 99.9: "100", 123456.7: "123457"} {
 		if got := number(x); got != want {
 			t.Errorf("number(%v): got %q, want %q", x, got, want)
@@ -38,8 +38,7 @@ func TestNumber(t *testing.T) {
 	}
 }
 
-// A process's rates are by its own clock.
-func TestResult(t *testing.T) {
+func TestRatesUseEachProcessDuration(t *testing.T) {
 	driver, one, two := new(process), new(process), new(process)
 	samples := map[*process]*Sample{
 		driver: {Took: 2 * time.Second, Steps: 40_000, CPU: time.Second, Mallocs: 200_000, P50: 1500 * time.Nanosecond},

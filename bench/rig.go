@@ -8,14 +8,13 @@ import (
 	"time"
 )
 
-// rig is the servers that rows of the bench have in common.
+// rig is a set of servers that several rows share.
 type rig struct {
 	servers []*process
-	addrs   []string // what a driver is given
-	members bool     // one of the servers leads, and Leads tells which
+	addrs   []string // addresses for the driver
+	members bool     // the servers elect a leader and implement IsLeader
 }
 
-// rigs are by what their processes are.
 var rigs = map[string]func(context.Context, *fleet) (*rig, error){
 	"echo":        echoRig,
 	"replication": replicationRig,
@@ -27,7 +26,7 @@ var rigs = map[string]func(context.Context, *fleet) (*rig, error){
 
 const members = 3
 
-// rig returns a rig, started when it is first asked for.
+// rig returns the named rig, starting it on first use.
 func (f *fleet) rig(ctx context.Context, name string) (*rig, error) {
 	if r := f.rigs[name]; r != nil {
 		return r, nil
@@ -74,7 +73,7 @@ func raftRig(ctx context.Context, f *fleet) (*rig, error) {
 		}
 		r.servers, r.addrs = append(r.servers, p), append(r.addrs, addr)
 	}
-	return r, r.servers[0].call(ctx, "Found", r.addrs, nil)
+	return r, r.servers[0].call(ctx, "Bootstrap", r.addrs, nil)
 }
 
 func clusterRig(ctx context.Context, f *fleet, disk bool) (*rig, error) {
@@ -99,14 +98,14 @@ func clusterRig(ctx context.Context, f *fleet, disk bool) (*rig, error) {
 	return r, nil
 }
 
-// leader waits until a member leads and the others vote, and returns it.
+// leader waits until the rig has a leader and all members are voters.
 func (r *rig) leader(ctx context.Context) (*process, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, prepareTime, fmt.Errorf("no member led the %d others within %v", members-1, prepareTime))
+	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("no leader with %d followers after %v", members-1, startTimeout))
 	defer cancel()
 	for {
 		for _, p := range r.servers {
 			var leads bool
-			if err := p.call(ctx, "Leads", members, &leads); err != nil {
+			if err := p.call(ctx, "IsLeader", members, &leads); err != nil {
 				return nil, err
 			}
 			if leads {
@@ -119,9 +118,8 @@ func (r *rig) leader(ctx context.Context) (*process, error) {
 	}
 }
 
-// from returns the process that is to make a load on the rig: embedded ones are
-// made by the leader itself.
-func (f *fleet) from(ctx context.Context, r *rig, embedded bool) (*process, error) {
+// driverFor returns the process that generates the load. For embedded rows, that is the leader.
+func (f *fleet) driverFor(ctx context.Context, r *rig, embedded bool) (*process, error) {
 	if r.members {
 		leader, err := r.leader(ctx)
 		if err != nil || embedded {
@@ -138,7 +136,7 @@ func (f *fleet) from(ctx context.Context, r *rig, embedded bool) (*process, erro
 	return f.driver, nil
 }
 
-// pause waits for d or for ctx.
+// pause sleeps for d or until ctx ends.
 func pause(ctx context.Context, d time.Duration) error {
 	select {
 	case <-time.After(d):

@@ -14,12 +14,10 @@ import (
 	"time"
 )
 
-// roleVariable, in a process's environment, is the role that it plays. It then
-// serves RPC on its standard input and output, and ends when that does: so none
-// outlives the bench, however that ends.
+// roleVariable is the environment variable that selects a child's role. The child serves RPCs on
+// its standard input and output and exits at EOF, so it cannot outlive the parent.
 const roleVariable = "COORDD_BENCH_ROLE"
 
-// roles are what a process of the bench can be.
 var roles = map[string]func() role{
 	"driver":   func() role { return new(Driver) },
 	"echo":     func() role { return new(Echo) },
@@ -30,57 +28,56 @@ var roles = map[string]func() role{
 	"measurer": func() role { return new(Measurer) },
 }
 
-// role is a part in the bench: a receiver of net/rpc. close ends what it has started.
+// role is the net/rpc receiver of a child process.
 type role interface{ close() }
 
-// None is the argument or the reply of a call that has none.
+// None is an empty RPC argument or reply.
 type None struct{}
 
-// closeTime bounds how long a role may take to close.
-const closeTime = 5 * time.Second
+const closeTimeout = 5 * time.Second
 
-// play serves the role of this process, if it has one, and reports whether it had.
-func play() bool {
+// serveRole runs this process's role. It returns false if the process has none.
+func serveRole() bool {
 	name, ok := os.LookupEnv(roleVariable)
 	if !ok {
 		return false
 	}
-	signal.Ignore(os.Interrupt) // the bench ends its processes itself
+	signal.Ignore(os.Interrupt) // the parent stops its children
 	in, out := &input{File: os.Stdin, role: name}, os.Stdout
-	os.Stdout = os.Stderr // what is printed must not get into the RPC
+	os.Stdout = os.Stderr // keeps stray output out of the RPC stream
 	r := roles[name]()
 	server := rpc.NewServer()
 	if err := server.RegisterName("Role", r); err != nil {
 		fmt.Fprintf(os.Stderr, "role %s: %v\n", name, err)
 		os.Exit(1)
 	}
-	server.ServeConn(stdio{in, out}) // until in has ended and the calls are answered
+	server.ServeConn(stdio{in, out}) // returns after EOF, once pending calls have finished
 	r.close()
-	if in.late != nil {
-		in.late.Stop()
+	if in.timer != nil {
+		in.timer.Stop()
 	}
 	return true
 }
 
-// input is a role's standard input. From its end on the process has closeTime.
+// input wraps standard input and forces an exit closeTimeout after EOF.
 type input struct {
 	*os.File
-	role string
-	late *time.Timer
+	role  string
+	timer *time.Timer
 }
 
 func (i *input) Read(p []byte) (int, error) {
 	n, err := i.File.Read(p)
-	if err != nil && i.late == nil {
-		i.late = time.AfterFunc(closeTime, func() {
-			fmt.Fprintf(os.Stderr, "role %s: it did not close within %v\n", i.role, closeTime)
+	if err != nil && i.timer == nil {
+		i.timer = time.AfterFunc(closeTimeout, func() {
+			fmt.Fprintf(os.Stderr, "role %s: shutdown timed out after %v\n", i.role, closeTimeout)
 			os.Exit(1)
 		})
 	}
 	return n, err
 }
 
-// stdio is both ways of a conversation over pipes.
+// stdio combines two pipes into an io.ReadWriteCloser.
 type stdio struct {
 	io.ReadCloser
 	out io.WriteCloser
@@ -89,11 +86,11 @@ type stdio struct {
 func (s stdio) Write(p []byte) (int, error) { return s.out.Write(p) }
 func (s stdio) Close() error                { return errors.Join(s.out.Close(), s.ReadCloser.Close()) }
 
-// Usage is what a process has used since its start.
+// Usage is a process's resource usage since it started.
 type Usage struct {
-	At      time.Duration // by its own monotonic clock
+	At      time.Duration // monotonic time
 	CPU     time.Duration // user and system
-	Mallocs uint64        // objects on the heap
+	Mallocs uint64        // heap objects
 }
 
 var started = time.Now()
@@ -101,34 +98,31 @@ var started = time.Now()
 func usage() Usage {
 	var r syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &r); err != nil {
-		panic(err) // it fails for bad arguments only
+		panic(err) // fails only on invalid arguments
 	}
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	return Usage{At: time.Since(started), CPU: time.Duration(r.Utime.Nano() + r.Stime.Nano()), Mallocs: m.Mallocs}
 }
 
-// Sample is what a process did between Begin and End.
+// Sample is a process's activity between Begin and End.
 type Sample struct {
-	Took           time.Duration // by its own clock
+	Took           time.Duration
 	CPU            time.Duration
 	Mallocs        uint64
-	Steps          uint64 // of the load that it made
+	Steps          uint64 // steps completed by this process's load
 	P50, P99, P999 time.Duration
-	Trouble        string // what went wrong with the load
+	Failure        string // the error that aborted the load, if any
 }
 
-// Base is the part that all roles have: they load, if they are told to, and
-// measure themselves. Calls come one at a time.
+// Base provides load control and sampling for all roles. The parent makes one call at a time.
 type Base struct {
 	began   Usage
-	profile *os.File // of the CPU, while one is taken
+	profile *os.File // the CPU profile in progress
 	load    *load
 }
 
-// Begin begins a sample and, with a path, a profile of the CPU at
-// path.cpu.pprof; End writes what was allocated since the process's start
-// beside it.
+// Begin starts a sample. If path is not empty, it also starts a CPU profile in path.cpu.pprof.
 func (b *Base) Begin(path string, _ *None) error {
 	if path != "" {
 		if err := os.MkdirAll(filepath.Dir(path), 0o777); err != nil {
@@ -150,17 +144,18 @@ func (b *Base) Begin(path string, _ *None) error {
 	return nil
 }
 
-// End ends the sample, not before a worker is done with a step.
+// End finishes the sample once it has a step. When profiling, it writes all allocations since the
+// process started to path.allocs.pprof.
 func (b *Base) End(path string, s *Sample) error {
 	if b.load != nil {
-		b.load.stepped()
+		b.load.waitForStep()
 	}
 	now := usage()
 	*s = Sample{Took: now.At - b.began.At, CPU: now.CPU - b.began.CPU, Mallocs: now.Mallocs - b.began.Mallocs}
 	if b.load != nil {
 		h := b.load.counts.Load()
 		s.Steps, s.P50, s.P99, s.P999 = h.count(), h.quantile(.5), h.quantile(.99), h.quantile(.999)
-		s.Trouble = b.load.trouble()
+		s.Failure = b.load.failure()
 	}
 	if b.profile == nil {
 		return nil
@@ -179,7 +174,7 @@ func (b *Base) End(path string, s *Sample) error {
 	return pprof.Lookup("allocs").WriteTo(f, 0)
 }
 
-// begin starts a load on t, which is closed with it.
+// begin starts a load on t unless err is set. Stopping the load closes t.
 func (b *Base) begin(workers int, t target, err error) error {
 	if err != nil {
 		return err
@@ -188,14 +183,14 @@ func (b *Base) begin(workers int, t target, err error) error {
 	return err
 }
 
-// Unload ends the load.
+// Unload stops the load.
 func (b *Base) Unload(None, *None) error {
 	if b.load == nil {
 		return nil
 	}
 	l := b.load
 	b.load = nil
-	return l.end()
+	return l.stop()
 }
 
 func (b *Base) close() { _ = b.Unload(None{}, nil) }

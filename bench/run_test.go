@@ -13,15 +13,17 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-// patience is ample on a loaded machine.
-const patience = 60 * time.Second
+const testTimeout = 60 * time.Second
 
-// One cell over a cluster, one floor, one renewal and one size, with all that
-// the bench writes. run fails if one of its processes leaves a goroutine behind.
-func TestQuick(t *testing.T) {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+// run also fails if a child process leaks a goroutine.
+func TestQuickRunWritesAllOutputs(t *testing.T) {
+	tier.Require(t, tier.Integration)
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	dir := t.TempDir()
 	file, profiles := filepath.Join(dir, "report.json"), filepath.Join(dir, "profiles")
@@ -32,7 +34,7 @@ func TestQuick(t *testing.T) {
 	}
 	for _, want := range []string{"| remote/memory/1", "remote/memory/1: p50 with 1 worker ÷ client + replication", "| 1000 "} {
 		if !strings.Contains(strings.ReplaceAll(out.String(), "~", ""), want) {
-			t.Errorf("got no %q in:\n%s", want, &out)
+			t.Errorf("missing %q in:\n%s", want, &out)
 		}
 	}
 	b, err := os.ReadFile(file)
@@ -61,12 +63,14 @@ func TestQuick(t *testing.T) {
 		}
 	}
 	if left, err := filepath.Glob(filepath.Join(dir, "coordd-bench-*")); err != nil || len(left) > 0 {
-		t.Errorf("data left: got %v, %v", left, err)
+		t.Errorf("data directory was not removed: %v, %v", left, err)
 	}
 }
 
 func TestEmbeddedOnDisk(t *testing.T) {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	tier.Require(t, tier.Integration)
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	var out bytes.Buffer
 	if err := run(ctx, []string{"-quick", "-only", "^(embedded/disk|floor/raft)/1$", "-dir", t.TempDir()}, &out, t.Output()); err != nil {
@@ -74,14 +78,13 @@ func TestEmbeddedOnDisk(t *testing.T) {
 	}
 	for _, want := range []string{"embedded/disk/1", "floor/raft/1"} {
 		if !strings.Contains(out.String(), want) {
-			t.Errorf("got no %q in:\n%s", want, &out)
+			t.Errorf("missing %q in:\n%s", want, &out)
 		}
 	}
 }
 
-// A bench that ends in whatever way takes its processes with it: each has its
-// standard error, which is at its end only when the last of them has ended.
-func TestProcessesEndWithTheBench(t *testing.T) {
+// All children inherit the parent's standard error, so EOF on it shows that all have exited.
+func TestChildrenExitWithParent(t *testing.T) {
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)
@@ -100,25 +103,25 @@ func TestProcessesEndWithTheBench(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer func() {
-				_ = bench.Process.Kill() // it has ended, mostly
+				_ = bench.Process.Kill() // usually it has already exited
 				_ = bench.Wait()
 			}()
 			write.Close()
-			_ = read.SetReadDeadline(time.Now().Add(patience))
-			var said []byte
-			for b := make([]byte, 1024); !measured.Match(said); {
+			_ = read.SetReadDeadline(time.Now().Add(testTimeout))
+			var output []byte
+			for b := make([]byte, 1024); !measured.Match(output); {
 				n, err := read.Read(b)
 				if err != nil {
-					t.Fatalf("%v after %s", err, said)
+					t.Fatalf("%v after %s", err, output)
 				}
-				said = append(said, b[:n]...)
+				output = append(output, b[:n]...)
 			}
 			if err := bench.Process.Signal(signal); err != nil {
 				t.Fatal(err)
 			}
 			rest, err := io.ReadAll(read)
 			if err != nil {
-				t.Errorf("some process has not ended: %v; they wrote:\n%s%s", err, said, rest)
+				t.Errorf("a child is still running: %v; output:\n%s%s", err, output, rest)
 			}
 		})
 	}

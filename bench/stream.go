@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
-// The flow control windows of package transport.
+// The same flow control windows as in package transport.
 const (
 	streamWindow = 1 << 20
 	connWindow   = 4 << 20
@@ -38,14 +38,14 @@ var echoStream = grpc.StreamDesc{
 
 const echoService = "coordd.bench.Echo"
 
-// Streamer is the role that echoes the messages of gRPC streams.
+// Streamer echoes messages on gRPC streams.
 type Streamer struct {
 	Base
 	server *grpc.Server
 	run    sync.WaitGroup
 }
 
-// Start begins to listen.
+// Start starts listening.
 func (s *Streamer) Start(_ None, addr *string) error {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -53,7 +53,7 @@ func (s *Streamer) Start(_ None, addr *string) error {
 	}
 	s.server = grpc.NewServer(grpc.StaticStreamWindowSize(streamWindow), grpc.StaticConnWindowSize(connWindow), grpc.WaitForHandlers(true))
 	s.server.RegisterService(&grpc.ServiceDesc{ServiceName: echoService, HandlerType: (*any)(nil), Streams: []grpc.StreamDesc{echoStream}}, nil)
-	s.run.Go(func() { _ = s.server.Serve(l) }) // it ends with an error always
+	s.run.Go(func() { _ = s.server.Serve(l) })
 	*addr = l.Addr().String()
 	return nil
 }
@@ -71,17 +71,16 @@ type streams struct {
 	run  sync.WaitGroup
 }
 
-// stream sends the packets of its workers, which begin with the worker's index:
-// each in a message of its own or, coalesced, together with all that wait while
-// the message before it is being sent, as package transport does.
+// stream carries its workers' packets, each of which starts with the worker's index. In coalesced
+// mode, packets that queue up during a send share the next message, as in package transport.
 type stream struct {
 	conn   *grpc.ClientConn
 	stream grpc.ClientStream
 	cancel context.CancelFunc
-	wake   chan struct{} // has room for one; nil: not coalesced
-	ended  chan struct{} // closed when nothing is received any more
+	wake   chan struct{} // capacity 1; nil unless coalesced
+	ended  chan struct{} // closed when receive returns
 
-	mu      sync.Mutex // guards waiting and unsent, and the sending where not coalesced
+	mu      sync.Mutex // guards the fields below and serializes sends if not coalesced
 	waiting []chan struct{}
 	unsent  []byte
 }
@@ -123,21 +122,21 @@ func openStream(l Load) (*stream, error) {
 
 func (s *streams) worker(_ context.Context, i int) (worker, error) {
 	one := s.open[i%len(s.open)]
-	answered := make(chan struct{}, 1)
+	replies := make(chan struct{}, 1)
 	one.mu.Lock()
-	b := make([]byte, packet)
+	b := make([]byte, packetSize)
 	binary.BigEndian.PutUint32(b, uint32(len(one.waiting)))
-	one.waiting = append(one.waiting, answered)
+	one.waiting = append(one.waiting, replies)
 	one.mu.Unlock()
 	ping := func(ctx context.Context) error {
 		if err := one.queue(b); err != nil {
 			return err
 		}
 		select {
-		case <-answered:
+		case <-replies:
 			return nil
 		case <-one.ended:
-			return errors.New("the stream has ended")
+			return errors.New("stream closed")
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -152,7 +151,7 @@ func (s *streams) worker(_ context.Context, i int) (worker, error) {
 	}, nil
 }
 
-// queue sends b, or leaves it to send.
+// queue sends b directly or, in coalesced mode, hands it to the send goroutine.
 func (s *stream) queue(b []byte) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -179,7 +178,7 @@ func (s *stream) send() {
 		s.unsent = nil
 		s.mu.Unlock()
 		if len(b) > 0 && s.stream.SendMsg(&wrapperspb.BytesValue{Value: b}) != nil {
-			return // the receiver ends too
+			return // receive fails too
 		}
 	}
 }
@@ -194,7 +193,7 @@ func (s *stream) receive() {
 		s.mu.Lock()
 		waiting := s.waiting
 		s.mu.Unlock()
-		for b := msg.Value; len(b) >= packet; b = b[packet:] {
+		for b := msg.Value; len(b) >= packetSize; b = b[packetSize:] {
 			waiting[binary.BigEndian.Uint32(b)] <- struct{}{}
 		}
 	}

@@ -14,14 +14,13 @@ import (
 	blobguard "github.com/coordd/coordd/tokens/guard/blob"
 )
 
-// The variables with an account's name and key, as Azure's own tools call them. Without a key
-// the credentials are found as those tools find them.
+// Azure's standard environment variables. Without a key, the default Azure credential is used.
 const (
 	blobAccount = "AZURE_STORAGE_ACCOUNT"
 	blobKey     = "AZURE_STORAGE_KEY"
 )
 
-// blobLedger is a publication in a container.
+// blobLedger is an objectLedger in Azure Blob Storage.
 type blobLedger struct {
 	objectLedger
 	client *container.Client
@@ -30,7 +29,7 @@ type blobLedger struct {
 
 func openBlob(_ context.Context, o *options) (ledger, error) {
 	if o.at == "" {
-		return nil, errors.New("--at is missing: want the URL of the account's Blob service")
+		return nil, errors.New("--at is required: pass the URL of the account's Blob service")
 	}
 	client, err := blobClient(strings.TrimSuffix(o.at, "/") + "/" + o.table)
 	if err != nil {
@@ -75,5 +74,5 @@ func (l *blobLedger) readBlob(ctx context.Context, name string) ([]byte, error) 
 }
 
 func (l *blobLedger) String() string {
-	return "Azure Blob Storage, by the blob " + l.key + " in container " + l.name
+	return "Azure blob " + l.key + " in container " + l.name
 }

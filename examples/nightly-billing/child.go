@@ -13,18 +13,17 @@ import (
 	"time"
 )
 
-// child is a process that was started here. What it says is passed on. On Linux it ends with
-// this process at the latest.
+// child is a subprocess whose output is forwarded. On Linux it is killed when this process exits.
 type child struct {
-	cmd   *exec.Cmd
-	in    io.WriteCloser
-	lines chan string // what it has said, closed when it has said all
-	ended chan struct{}
+	cmd    *exec.Cmd
+	in     io.WriteCloser
+	lines  chan string // lines of standard output; closed at EOF
+	exited chan struct{}
 }
 
 func start(out io.Writer, cmd *exec.Cmd) (*child, error) {
-	c := &child{cmd: cmd, lines: make(chan string, 100), ended: make(chan struct{})} // it says less
-	said, err := cmd.StdoutPipe()
+	c := &child{cmd: cmd, lines: make(chan string, 100), exited: make(chan struct{})} // more than any child prints
+	output, err := cmd.StdoutPipe()
 	if err != nil {
 		return nil, err
 	}
@@ -34,16 +33,16 @@ func start(out io.Writer, cmd *exec.Cmd) (*child, error) {
 	if cmd.Stderr == nil {
 		cmd.Stderr = os.Stderr
 	}
-	bind(cmd)
+	killWithParent(cmd)
 	started := make(chan error)
 	go func() {
-		// The kernel ends the process with the thread that has started it.
+		// Pdeathsig fires when the starting thread exits, so keep the thread alive.
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 		err := cmd.Start()
 		started <- err
 		if err == nil {
-			c.listen(out, said)
+			c.forward(out, output)
 		}
 	}()
 	if err := <-started; err != nil {
@@ -52,45 +51,45 @@ func start(out io.Writer, cmd *exec.Cmd) (*child, error) {
 	return c, nil
 }
 
-// listen passes on what the process says, until it has ended.
-func (c *child) listen(out io.Writer, said io.Reader) {
-	for s := bufio.NewScanner(said); s.Scan(); c.lines <- s.Text() {
+// forward copies the process's output and then waits for it to exit.
+func (c *child) forward(out io.Writer, output io.Reader) {
+	for s := bufio.NewScanner(output); s.Scan(); c.lines <- s.Text() {
 		fmt.Fprintln(out, s.Text())
 	}
 	close(c.lines)
 	_ = c.cmd.Wait() // the exit code is in ProcessState
-	close(c.ended)
+	close(c.exited)
 }
 
-// until waits for a line with that text in it.
-func (c *child) until(ctx context.Context, text string) (line string, err error) {
+// waitForLine returns the next output line that contains text.
+func (c *child) waitForLine(ctx context.Context, text string) (line string, err error) {
 	for {
 		select {
 		case line, ok := <-c.lines:
 			if !ok {
-				return "", fmt.Errorf("%s has ended before it said %q", c.cmd, text)
+				return "", fmt.Errorf("%s exited before printing %q", c.cmd, text)
 			}
 			if strings.Contains(line, text) {
 				return line, nil
 			}
 		case <-ctx.Done():
-			return "", fmt.Errorf("waiting until %s says %q: %w", c.cmd, text, context.Cause(ctx))
+			return "", fmt.Errorf("waiting for %s to print %q: %w", c.cmd, text, context.Cause(ctx))
 		}
 	}
 }
 
-// wait waits for the end, and returns the exit code.
+// wait waits for the process to exit and returns its exit code.
 func (c *child) wait(ctx context.Context) (code int, err error) {
 	select {
-	case <-c.ended:
+	case <-c.exited:
 		return c.cmd.ProcessState.ExitCode(), nil
 	case <-ctx.Done():
-		return 0, fmt.Errorf("waiting for the end of %s: %w", c.cmd, context.Cause(ctx))
+		return 0, fmt.Errorf("waiting for %s to exit: %w", c.cmd, context.Cause(ctx))
 	}
 }
 
-// stop stops all of the process, and returns when that is done.
-func (c *child) stop() error {
+// suspend sends SIGSTOP and waits until the process has stopped.
+func (c *child) suspend() error {
 	if err := c.cmd.Process.Signal(syscall.SIGSTOP); err != nil {
 		return err
 	}
@@ -99,31 +98,30 @@ func (c *child) stop() error {
 		return err
 	}
 	if !status.Stopped() {
-		return fmt.Errorf("%s has ended", c.cmd)
+		return fmt.Errorf("%s has exited", c.cmd)
 	}
 	return nil
 }
 
 func (c *child) resume() error { return c.cmd.Process.Signal(syscall.SIGCONT) }
 
-// enter gives it a line at its standard input.
+// enter writes a newline to the process's standard input.
 func (c *child) enter() error {
 	_, err := io.WriteString(c.in, "\n")
 	return err
 }
 
-// end asks it to end, and waits until it has.
-func (c *child) end() {
-	_ = c.cmd.Process.Signal(syscall.SIGTERM) // it has ended already, perhaps
+// terminate sends SIGTERM and waits for the exit. It kills the process after 10 seconds.
+func (c *child) terminate() {
+	_ = c.cmd.Process.Signal(syscall.SIGTERM) // it may have exited already
 	select {
-	case <-c.ended:
+	case <-c.exited:
 	case <-time.After(10 * time.Second):
 		c.kill()
 	}
 }
 
-// kill ends it in any case.
 func (c *child) kill() {
 	_ = c.cmd.Process.Kill()
-	<-c.ended
+	<-c.exited
 }

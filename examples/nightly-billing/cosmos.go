@@ -17,14 +17,14 @@ import (
 	"github.com/coordd/coordd/tokens/guard/cosmos"
 )
 
-// cosmosKey is the variable with an account's key. Without it the credentials are found as
-// Azure's own tools find them; then database and container have to be there.
+// cosmosKey is the environment variable for the account key. Without it, the default Azure
+// credential is used, and the database and container must already exist.
 const cosmosKey = "COSMOS_KEY"
 
-// cosmosDatabase has the container, which is partitioned by /night.
+// cosmosDatabase holds the container, which is partitioned by /night.
 const cosmosDatabase = "billing"
 
-// cosmosLedger has a document for each invoice of a night, and one that says which comes next.
+// cosmosLedger stores one document per invoice and a cursor document with the next customer.
 type cosmosLedger struct {
 	client    *azcosmos.Client
 	container *azcosmos.ContainerClient
@@ -33,7 +33,7 @@ type cosmosLedger struct {
 	night     string
 }
 
-// cosmosDocument is an invoice, or with Next the cursor.
+// cosmosDocument is an invoice, or the cursor if Next is set.
 type cosmosDocument struct {
 	ID    string       `json:"id"`
 	Night string       `json:"night"`
@@ -94,14 +94,14 @@ func (l *cosmosLedger) prepare(ctx context.Context) error {
 }
 
 func status(err error) int {
-	if answer, ok := errors.AsType[*azcore.ResponseError](err); ok {
-		return answer.StatusCode
+	if response, ok := errors.AsType[*azcore.ResponseError](err); ok {
+		return response.StatusCode
 	}
 	return 0
 }
 
 func (l *cosmosLedger) next(ctx context.Context) (int, error) {
-	content, err := l.guard.Get(ctx, "cursor") // claims first
+	content, err := l.guard.Get(ctx, "cursor") // Get claims the fence before it reads
 	if errors.Is(err, guard.ErrNotFound) {
 		return 1, nil
 	}
@@ -160,5 +160,5 @@ func (l *cosmosLedger) close() error {
 }
 
 func (l *cosmosLedger) String() string {
-	return "Cosmos DB, by the fence's document in partition " + l.night
+	return "Cosmos DB partition " + l.night
 }

@@ -15,22 +15,22 @@ import (
 	"time"
 )
 
-// held is the customer whose invoice worker A has in hand when it is stopped.
-const held = 4
+// pausedAt is the customer that worker A is about to bill when it is suspended.
+const pausedAt = 4
 
-// demo plays the story by itself, with the workers as processes of their own.
+// demo runs the zombie scenario with each worker in its own process.
 func demo(ctx context.Context, o *options) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
 	if o.store == "sqlite" && o.at == "" {
-		folder, err := os.MkdirTemp("", "nightly-billing-")
+		dir, err := os.MkdirTemp("", "nightly-billing-")
 		if err != nil {
 			return err
 		}
-		defer os.RemoveAll(folder)
-		o.at = sqliteFile(filepath.Join(folder, "billing.db"))
+		defer os.RemoveAll(dir)
+		o.at = sqliteFile(filepath.Join(dir, "billing.db"))
 	}
-	o.night = time.Now().Format("2006-01-02T15:04:05") // each time another
+	o.night = time.Now().Format("2006-01-02T15:04:05") // unique for each run
 	l, err := open(ctx, o)
 	if err != nil {
 		return err
@@ -41,34 +41,34 @@ func demo(ctx context.Context, o *options) error {
 		if err != nil {
 			return err
 		}
-		defer cluster.end()
+		defer cluster.terminate()
 		o.addr = addr
 	}
-	if err := play(ctx, os.Stdout, o); err != nil {
+	if err := runWorkers(ctx, os.Stdout, o); err != nil {
 		return err
 	}
 	return show(ctx, os.Stdout, l)
 }
 
-// sqliteFile is a data source name. Who finds the file locked waits.
+// sqliteFile returns a data source name that waits if the database is locked.
 func sqliteFile(path string) string { return "file:" + path + "?_pragma=busy_timeout(10000)" }
 
-// startCluster starts one of three members, and another at other ports where one of them is taken.
+// startCluster runs coordd dev on random ports. It retries in case a port is in use.
 func startCluster(ctx context.Context, coordd string) (cluster *child, addr string, err error) {
 	for range 3 {
-		port := 10000 + rand.IntN(20000)
+		port := 10000 + rand.IntN(10000)
 		var addrs []string
 		for i := range 3 {
 			addrs = append(addrs, net.JoinHostPort("127.0.0.1", strconv.Itoa(port+10*i)))
 		}
 		cluster, err = start(io.Discard, exec.Command(coordd, "dev", "--listen", addrs[0]))
 		if err != nil {
-			return nil, "", fmt.Errorf("%w: name the program by --coordd, or a running cluster by --addr", err)
+			return nil, "", fmt.Errorf("%w; pass --coordd with the path of the binary, or --addr for a running cluster", err)
 		}
-		if _, err = cluster.until(ctx, "Three members"); err == nil {
+		if _, err = cluster.waitForLine(ctx, addrs[0]); err == nil { // printed once the cluster is ready
 			return cluster, strings.Join(addrs, ","), nil
 		}
-		cluster.end()
+		cluster.terminate()
 		if ctx.Err() != nil {
 			break
 		}
@@ -76,7 +76,6 @@ func startCluster(ctx context.Context, coordd string) (cluster *child, addr stri
 	return nil, "", err
 }
 
-// startWorker starts one in a process of its own.
 func startWorker(out io.Writer, o options) (*child, error) {
 	cmd, err := workerCommand(o)
 	if err != nil {
@@ -94,19 +93,18 @@ func workerCommand(o options) (*exec.Cmd, error) {
 		"--store", o.store, "--at", o.at, "--table", o.table, "--night", o.night, "--name", o.name, "--pause", strconv.Itoa(o.pause)), nil
 }
 
-// play stops worker A for longer than its lease, with a write in hand, and lets worker B
-// do the rest meanwhile. Then A wakes.
-func play(ctx context.Context, out io.Writer, o *options) error {
-	say := func(format string, args ...any) { fmt.Fprintf(out, "\n--- "+format+"\n", args...) }
+// runWorkers suspends worker A just before a write, lets worker B finish the job, and resumes A.
+func runWorkers(ctx context.Context, out io.Writer, o *options) error {
+	printf := func(format string, args ...any) { fmt.Fprintf(out, "\n--- "+format+"\n", args...) }
 	first, second := *o, *o
-	first.name, first.pause = "A", held
+	first.name, first.pause = "A", pausedAt
 	second.name = "B"
 	a, err := startWorker(out, first)
 	if err != nil {
 		return err
 	}
 	defer a.kill()
-	if _, err := a.until(ctx, "holds the lease"); err != nil {
+	if _, err := a.waitForLine(ctx, "acquired the lease"); err != nil {
 		return err
 	}
 	b, err := startWorker(out, second)
@@ -114,61 +112,60 @@ func play(ctx context.Context, out io.Writer, o *options) error {
 		return err
 	}
 	defer b.kill()
-	if _, err := a.until(ctx, "is about to bill"); err != nil {
+	if _, err := a.waitForLine(ctx, "is about to bill"); err != nil {
 		return err
 	}
-	say("Worker A is stopped (SIGSTOP) with the invoice of customer %d in hand. Its lease of %v runs out.", held, o.ttl)
-	if err := errors.Join(a.stop(), a.enter()); err != nil {
+	printf("Suspending worker A (SIGSTOP) before it bills customer %d. Its %v lease will expire.", pausedAt, o.ttl)
+	if err := errors.Join(a.suspend(), a.enter()); err != nil {
 		return err
 	}
-	if _, err := b.until(ctx, "has billed all customers"); err != nil {
+	if _, err := b.waitForLine(ctx, "billed all customers"); err != nil {
 		return err
 	}
-	say("Worker A wakes (SIGCONT). It does not look at its lease again, and sends what it has in hand.")
+	printf("Resuming worker A (SIGCONT). It sends its write without checking the lease again.")
 	if err := a.resume(); err != nil {
 		return err
 	}
-	if _, err := a.until(ctx, "is REFUSED"); err != nil {
+	if _, err := a.waitForLine(ctx, "was REJECTED"); err != nil {
 		return err
 	}
 	_, err = a.wait(ctx)
 	return err
 }
 
-// show lists what is in the store, and returns an error if anybody is billed twice, or by
-// the wrong worker.
+// show prints the stored invoices and checks them.
 func show(ctx context.Context, out io.Writer, l ledger) error {
 	all, err := l.invoices(ctx)
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(out, "\n--- What is in the store:\n")
+	fmt.Fprintf(out, "\n--- Invoices in the store:\n")
 	for _, i := range all {
-		fmt.Fprintf(out, "customer %d was billed by %s, under token %v\n", i.Customer, i.By, i.Token)
+		fmt.Fprintf(out, "customer %d was billed by %s with token %v\n", i.Customer, i.By, i.Token)
 	}
 	if err := check(all); err != nil {
 		return err
 	}
-	fmt.Fprintf(out, "Everybody has been billed, and nobody twice.\n")
+	fmt.Fprintf(out, "Every customer was billed exactly once.\n")
 	return nil
 }
 
-// check compares a night's invoices with those of the story.
+// check verifies that each customer was billed once: by A before pausedAt, and by B from then on.
 func check(all []invoice) error {
 	if len(all) != customers {
 		return fmt.Errorf("%d invoices for %d customers", len(all), customers)
 	}
 	for n, i := range all {
 		by, same := "A", all[0]
-		if i.Customer >= held {
-			by, same = "B", all[held-1]
+		if i.Customer >= pausedAt {
+			by, same = "B", all[pausedAt-1]
 		}
 		if i.Customer != n+1 || i.By != by || i.Token != same.Token {
-			return fmt.Errorf("invoice %d is of customer %d by %s under token %v, want customer %d by %s under token %v", n+1, i.Customer, i.By, i.Token, n+1, by, same.Token)
+			return fmt.Errorf("invoice %d is for customer %d by %s with token %v, want customer %d by %s with token %v", n+1, i.Customer, i.By, i.Token, n+1, by, same.Token)
 		}
 	}
-	if all[0].Token >= all[held-1].Token {
-		return fmt.Errorf("token %v came before %v", all[0].Token, all[held-1].Token)
+	if all[0].Token >= all[pausedAt-1].Token {
+		return fmt.Errorf("token %v came before %v", all[0].Token, all[pausedAt-1].Token)
 	}
 	return nil
 }

@@ -10,18 +10,17 @@ import (
 	"time"
 )
 
-// The demo plays by itself, as README.md shows it.
-func TestDemo(t *testing.T) {
-	t.Parallel() // it waits, mostly
+func TestDemoOutputMatchesREADME(t *testing.T) {
+	t.Parallel()
 	path, _ := coordd(t)
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	demo := exec.CommandContext(ctx, self, "--coordd", path)
-	demo.Cancel = func() error { return demo.Process.Signal(os.Interrupt) } // so that it ends what it has started
+	demo.Cancel = func() error { return demo.Process.Signal(os.Interrupt) } // lets the demo stop its children
 	demo.WaitDelay = 20 * time.Second
 	out, err := demo.CombinedOutput()
 	if err != nil {
@@ -33,19 +32,17 @@ func TestDemo(t *testing.T) {
 	}
 	_, shown, _ := strings.Cut(string(readme), "```text\n")
 	shown, _, _ = strings.Cut(shown, "```\n")
-	if got, want := inOrder(string(out)), inOrder(shown); got != want || want == "" {
+	if got, want := stableLines(string(out)), stableLines(shown); got != want || want == "" {
 		t.Errorf("the demo printed\n%s\nREADME.md shows\n%s", out, shown)
 	}
 }
 
-// inOrder is what a demo has printed without what may differ: when worker B begins to wait, and
-// what worker A says to the standard error.
-func inOrder(out string) string {
-	return regexp.MustCompile(`(?m)^(worker B waits|worker: ).*\n`).ReplaceAllString(out, "")
+// stableLines removes the lines whose position varies: B's first line and A's standard error.
+func stableLines(out string) string {
+	return regexp.MustCompile(`(?m)^(worker B is waiting|worker: ).*\n`).ReplaceAllString(out, "")
 }
 
-// What is not as in the story is noticed.
-func TestCheck(t *testing.T) {
+func TestCheckDetectsWrongInvoices(t *testing.T) {
 	right := []invoice{{1, "A", 5}, {2, "A", 5}, {3, "A", 5}, {4, "B", 6}, {5, "B", 6}, {6, "B", 6}}
 	if err := check(right); err != nil {
 		t.Error(err)
@@ -56,7 +53,7 @@ func TestCheck(t *testing.T) {
 		"the zombie overwrites": func(all []invoice) []invoice { all[3] = invoice{4, "A", 5}; return all },
 		"an older token":        func(all []invoice) []invoice { all[4].Token = 5; return all },
 		"the wrong order":       func(all []invoice) []invoice { all[0], all[1] = all[1], all[0]; return all },
-		"tokens that fall": func(all []invoice) []invoice {
+		"decreasing tokens": func(all []invoice) []invoice {
 			for i := range 3 {
 				all[i].Token = 7
 			}
@@ -64,18 +61,18 @@ func TestCheck(t *testing.T) {
 		},
 	} {
 		if check(change(append([]invoice(nil), right...))) == nil {
-			t.Errorf("%s: nothing was noticed", what)
+			t.Errorf("%s: check passed", what)
 		}
 	}
 }
 
-func TestParse(t *testing.T) {
+func TestInvalidArgumentsSetExitCode(t *testing.T) {
 	for _, args := range [][]string{{"--no-such"}, {"demo", "worker"}, {"--ttl", "x"}} {
 		if code := run(args); code != 2 {
-			t.Errorf("%q: got the exit code %d, want 2", args, code)
+			t.Errorf("%q: got exit code %d, want 2", args, code)
 		}
 	}
 	if code := run([]string{"worker", "--store", "punched cards"}); code != 1 {
-		t.Errorf("an unknown store: got the exit code %d, want 1", code)
+		t.Errorf("unknown store: got exit code %d, want 1", code)
 	}
 }

@@ -14,23 +14,22 @@ import (
 	"sync"
 )
 
-// What a worker's process is told by its environment.
+// Environment variables that instrument a worker process.
 const (
-	// journalVariable names a file for what goes over its connections.
-	journalVariable = "TEST_JOURNAL"
-	// holdVariable is the number of the transaction whose first statement is held on its
-	// way, until there is a line at the standard input.
+	// traceVariable names a file that receives a trace of all SQL statements.
+	traceVariable = "TEST_TRACE"
+	// holdVariable is the number of the transaction whose first statement blocks until the worker
+	// reads a line from standard input.
 	holdVariable = "TEST_HOLD"
-	// mutantVariable has the fence not looked at: whatever it is at, the answer is what it was
-	// at first.
+	// mutantVariable disables fencing: every fence check returns the first token seen.
 	mutantVariable = "TEST_MUTANT"
 )
 
-const onItsWay = "a statement is on its way"
+const heldMessage = "statement held"
 
-// openRecorded is sql.Open, with a look at what goes over the connections.
+// openRecorded is sql.Open with statement tracing.
 func openRecorded(name, dsn string) (*sql.DB, error) {
-	path := os.Getenv(journalVariable)
+	path := os.Getenv(traceVariable)
 	if path == "" {
 		return sql.Open(name, dsn)
 	}
@@ -38,55 +37,55 @@ func openRecorded(name, dsn string) (*sql.DB, error) {
 	if err != nil {
 		return nil, err
 	}
-	db, err := sql.Open(name, dsn) // for its driver alone
+	db, err := sql.Open(name, dsn) // only to obtain the driver
 	if err != nil {
 		return nil, err
 	}
 	defer db.Close()
-	j := &journal{driver: db.Driver(), dsn: dsn, file: file, mutant: os.Getenv(mutantVariable) != ""}
-	j.hold, _ = strconv.Atoi(os.Getenv(holdVariable)) // none: 0
+	j := &tracer{driver: db.Driver(), dsn: dsn, file: file, mutant: os.Getenv(mutantVariable) != ""}
+	j.hold, _ = strconv.Atoi(os.Getenv(holdVariable)) // 0 if unset
 	return sql.OpenDB(j), nil
 }
 
-// journal makes connections that write down what goes over them.
-type journal struct {
+// tracer is a driver.Connector whose connections log their statements.
+type tracer struct {
 	driver driver.Driver
 	dsn    string
 	mutant bool
 
-	mu    sync.Mutex // guards what follows
-	file  *os.File
-	hold  int
-	looks int    // at the fence, to share it
-	first string // what it was at first
+	mu     sync.Mutex // guards the fields below
+	file   *os.File
+	hold   int
+	checks int    // number of fence checks so far
+	first  string // result of the first fence check
 }
 
-func (j *journal) Driver() driver.Driver { return j.driver }
+func (j *tracer) Driver() driver.Driver { return j.driver }
 
-func (j *journal) Connect(context.Context) (driver.Conn, error) {
+func (j *tracer) Connect(context.Context) (driver.Conn, error) {
 	c, err := j.driver.Open(j.dsn)
 	return recorded{c, j}, err
 }
 
-func (j *journal) write(format string, args ...any) {
+func (j *tracer) write(format string, args ...any) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	fmt.Fprintf(j.file, format+"\n", args...)
 }
 
-// looksAtFence reports whether a statement is the first of a transaction.
-func looksAtFence(query string) bool {
+// isFenceCheck reports whether query is the guard's first statement in a transaction.
+func isFenceCheck(query string) bool {
 	return strings.Contains(query, " FOR SHARE") || strings.HasSuffix(query, " LOCK IN SHARE MODE") || strings.HasSuffix(query, " RETURNING token")
 }
 
-// look returns the statement that looks at the fence, when it may go on its way.
-func (j *journal) look(query string) string {
+// beforeCheck applies holdVariable and mutantVariable to a fence check.
+func (j *tracer) beforeCheck(query string) string {
 	j.mu.Lock()
-	j.looks++
-	holds, first := j.looks == j.hold, j.first
+	j.checks++
+	holds, first := j.checks == j.hold, j.first
 	j.mu.Unlock()
 	if holds {
-		fmt.Println(onItsWay)
+		fmt.Println(heldMessage)
 		_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
 	}
 	if j.mutant && first != "" {
@@ -95,8 +94,8 @@ func (j *journal) look(query string) string {
 	return query
 }
 
-// looked notes what the fence is at.
-func (j *journal) looked(token string) {
+// afterCheck records the result of the first fence check.
+func (j *tracer) afterCheck(token string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if j.first == "" {
@@ -104,16 +103,16 @@ func (j *journal) looked(token string) {
 	}
 }
 
-// recorded is a connection. All statements are prepared, so that there is one way only.
+// recorded is a traced connection. It hides the driver's shortcuts, so every statement is prepared.
 type recorded struct {
 	driver.Conn
-	journal *journal
+	tracer *tracer
 }
 
 func (c recorded) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
 	tx, err := c.Conn.(driver.ConnBeginTx).BeginTx(ctx, opts)
-	c.journal.write("BEGIN")
-	return recordedTx{tx, c.journal}, err
+	c.tracer.write("BEGIN")
+	return recordedTx{tx, c.tracer}, err
 }
 
 func (c recorded) ResetSession(ctx context.Context) error {
@@ -129,48 +128,48 @@ func (c recorded) IsValid() bool {
 }
 
 func (c recorded) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
-	looks := looksAtFence(query)
-	if looks {
-		query = c.journal.look(query)
+	isCheck := isFenceCheck(query)
+	if isCheck {
+		query = c.tracer.beforeCheck(query)
 	}
 	s, err := c.Conn.(driver.ConnPrepareContext).PrepareContext(ctx, query)
-	return recordedStmt{s, c.journal, query, looks}, err
+	return recordedStmt{s, c.tracer, query, isCheck}, err
 }
 
 type recordedTx struct {
 	driver.Tx
-	journal *journal
+	tracer *tracer
 }
 
 func (t recordedTx) Commit() error {
 	err := t.Tx.Commit()
-	t.journal.write("COMMIT: %v", err)
+	t.tracer.write("COMMIT: %v", err)
 	return err
 }
 
 func (t recordedTx) Rollback() error {
 	err := t.Tx.Rollback()
-	t.journal.write("ROLLBACK")
+	t.tracer.write("ROLLBACK")
 	return err
 }
 
 type recordedStmt struct {
 	driver.Stmt
-	journal *journal
+	tracer  *tracer
 	query   string
-	looks   bool
+	isCheck bool
 }
 
 func (s recordedStmt) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
 	r, err := s.Stmt.(driver.StmtExecContext).ExecContext(ctx, args)
-	s.journal.write("%s: %v", s.query, err)
+	s.tracer.write("%s: %v", s.query, err)
 	return r, err
 }
 
 func (s recordedStmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driver.Rows, error) {
 	rows, err := s.Stmt.(driver.StmtQueryContext).QueryContext(ctx, args)
 	if err != nil {
-		s.journal.write("%s: %v", s.query, err)
+		s.tracer.write("%s: %v", s.query, err)
 		return nil, err
 	}
 	return recordedRows{rows, s}, nil
@@ -178,7 +177,7 @@ func (s recordedStmt) QueryContext(ctx context.Context, args []driver.NamedValue
 
 type recordedRows struct {
 	driver.Rows
-	of recordedStmt
+	stmt recordedStmt
 }
 
 func (r recordedRows) Next(row []driver.Value) error {
@@ -186,9 +185,9 @@ func (r recordedRows) Next(row []driver.Value) error {
 	if errors.Is(err, io.EOF) {
 		return err
 	}
-	r.of.journal.write("%s: %v %v", r.of.query, row, err)
-	if r.of.looks && err == nil && len(row) == 1 {
-		r.of.journal.looked(fmt.Sprint(row[0]))
+	r.stmt.tracer.write("%s: %v %v", r.stmt.query, row, err)
+	if r.stmt.isCheck && err == nil && len(row) == 1 {
+		r.stmt.tracer.afterCheck(fmt.Sprint(row[0]))
 	}
 	return err
 }

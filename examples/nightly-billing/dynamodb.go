@@ -17,7 +17,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/dynamodb"
 )
 
-// dynamoLedger has an item for each invoice, and one that says which comes next.
+// dynamoLedger stores one item per invoice and a cursor item with the next customer.
 type dynamoLedger struct {
 	client *sdk.Client
 	table  string
@@ -25,9 +25,9 @@ type dynamoLedger struct {
 	night  string
 }
 
-// openDynamoDB finds region and credentials as Amazon's own tools do.
+// openDynamoDB uses the AWS SDK's default region and credentials.
 func openDynamoDB(ctx context.Context, o *options) (ledger, error) {
-	c, err := config.LoadDefaultConfig(ctx, config.WithLogger(logging.Nop{})) // it complains of each refusal by DynamoDB Local
+	c, err := config.LoadDefaultConfig(ctx, config.WithLogger(logging.Nop{})) // the SDK logs a warning for each DynamoDB Local error
 	if err != nil {
 		return nil, err
 	}
@@ -46,14 +46,14 @@ func (l *dynamoLedger) prepare(ctx context.Context) error {
 		AttributeDefinitions: []types.AttributeDefinition{{AttributeName: aws.String("id"), AttributeType: types.ScalarAttributeTypeS}},
 		KeySchema:            []types.KeySchemaElement{{AttributeName: aws.String("id"), KeyType: types.KeyTypeHash}},
 	})
-	if _, there := errors.AsType[*types.ResourceInUseException](err); err != nil && !there {
+	if _, exists := errors.AsType[*types.ResourceInUseException](err); err != nil && !exists {
 		return err
 	}
 	return sdk.NewTableExistsWaiter(l.client).Wait(ctx, &sdk.DescribeTableInput{TableName: &l.table}, time.Minute)
 }
 
 func (l *dynamoLedger) next(ctx context.Context) (int, error) {
-	cursor, err := l.guard.Get(ctx, l.id("cursor")) // claims first
+	cursor, err := l.guard.Get(ctx, l.id("cursor")) // Get claims the fence before it reads
 	if errors.Is(err, guard.ErrNotFound) {
 		return 1, nil
 	}
@@ -118,5 +118,5 @@ func (l *dynamoLedger) fence() guard.Guard { return l.guard }
 func (l *dynamoLedger) close() error { return nil }
 
 func (l *dynamoLedger) String() string {
-	return "DynamoDB, by the fence's item in table " + l.table
+	return "DynamoDB table " + l.table
 }

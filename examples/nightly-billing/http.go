@@ -11,8 +11,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/http"
 )
 
-// httpLedger is a service, as serve starts it, which sees to the rest. The token goes with
-// each request.
+// httpLedger is a client of the service in serve.go. Its transport adds the token to each request.
 type httpLedger struct {
 	client *http.Client
 	url    string
@@ -39,8 +38,7 @@ func (l *httpLedger) invoices(ctx context.Context) (all []invoice, err error) {
 	return all, err
 }
 
-// do sends a request with what to send, if there is anything, and reads the answer into
-// what to read it into, if there is anything.
+// do sends send as JSON and decodes the response into receive. Either may be nil.
 func (l *httpLedger) do(ctx context.Context, method, path string, send, receive any) error {
 	var body bytes.Buffer
 	if send != nil {
@@ -57,12 +55,12 @@ func (l *httpLedger) do(ctx context.Context, method, path string, send, receive 
 		return err
 	}
 	defer resp.Body.Close()
-	if err := httpguard.ErrorFromResponse(resp); err != nil { // a *guard.StaleError where the token is stale
+	if err := httpguard.ErrorFromResponse(resp); err != nil { // a *guard.StaleError for a stale token
 		return err
 	}
 	if resp.StatusCode >= http.StatusMultipleChoices {
-		why, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<10))
-		return fmt.Errorf("%s: %s: %s", r.URL, resp.Status, why)
+		reason, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<10))
+		return fmt.Errorf("%s: %s: %s", r.URL, resp.Status, reason)
 	}
 	if receive == nil {
 		return nil

@@ -9,27 +9,26 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// customers are billed each night, from 1 to this one.
+// customers is the number of customers to bill each night. They are numbered from 1.
 const customers = 6
 
-// invoice is what a customer gets, once a night.
+// invoice records which worker billed a customer, and with which token.
 type invoice struct {
 	Customer int          `json:"customer"`
 	By       string       `json:"by"`
 	Token    tokens.Token `json:"token"`
 }
 
-// ledger is where the invoices go: a store, with the lease's guard before it. The token
-// comes with ctx.
+// ledger stores invoices behind a fencing guard. Its methods take the token from ctx.
 type ledger interface {
-	// prepare creates what is not there yet.
+	// prepare creates any missing tables, buckets or containers.
 	prepare(ctx context.Context) error
-	// next returns the first customer of the night without an invoice. It claims before it
-	// reads: no former holder adds to what it has seen.
+	// next returns the first customer without an invoice for this night. It claims the fence before
+	// reading, so that an earlier holder cannot add an invoice afterwards.
 	next(ctx context.Context) (int, error)
-	// bill writes a customer's invoice, in one transaction with all that belongs to it.
+	// bill writes a customer's invoice and related data atomically.
 	bill(ctx context.Context, customer int, by string) error
-	// invoices returns those of the night. It needs no token.
+	// invoices returns this night's invoices. It needs no token.
 	invoices(ctx context.Context) ([]invoice, error)
 	close() error
 	fmt.Stringer

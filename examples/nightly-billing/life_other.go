@@ -4,5 +4,5 @@ package main
 
 import "os/exec"
 
-// bind does nothing: where this process is killed its children stay.
-func bind(*exec.Cmd) {}
+// killWithParent does nothing on this platform. Children survive if this process is killed.
+func killWithParent(*exec.Cmd) {}

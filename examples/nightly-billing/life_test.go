@@ -11,13 +11,12 @@ import (
 	"time"
 )
 
-// What the demo has started does not outlive it, be it that it is killed.
-func TestEndsWithItsParent(t *testing.T) {
+func TestChildrenExitWhenDemoIsKilled(t *testing.T) {
 	if runtime.GOOS != "linux" {
-		t.Skip("only Linux ends a process with its parent")
+		t.Skip("requires Linux")
 	}
 	cluster := filepath.Join(t.TempDir(), "coordd")
-	if err := os.WriteFile(cluster, []byte("#!/bin/sh\necho there >&2\nexec sleep 60\n"), 0o700); err != nil {
+	if err := os.WriteFile(cluster, []byte("#!/bin/sh\necho started >&2\nexec sleep 60\n"), 0o700); err != nil {
 		t.Fatal(err)
 	}
 	self, err := os.Executable()
@@ -33,19 +32,19 @@ func TestEndsWithItsParent(t *testing.T) {
 		t.Fatal(err)
 	}
 	demo := exec.CommandContext(t.Context(), self, "--coordd", cluster, "--at", sqliteFile(filepath.Join(t.TempDir(), "x.db")))
-	demo.Stderr = w // its child's too
+	demo.Stderr = w // inherited by the demo's child
 	err = demo.Start()
 	w.Close()
 	if err != nil {
 		t.Fatal(err)
 	}
-	said := bufio.NewReader(r)
-	if line, err := said.ReadString('\n'); err != nil || line != "there\n" {
-		t.Errorf("got %q, %v, want that the cluster is there", line, err)
+	output := bufio.NewReader(r)
+	if line, err := output.ReadString('\n'); err != nil || line != "started\n" {
+		t.Errorf("got %q, %v, want the fake cluster's first line", line, err)
 	}
 	_ = demo.Process.Kill()
 	_ = demo.Wait()
-	if _, err := io.Copy(io.Discard, said); err != nil { // until nobody has it open
-		t.Errorf("the cluster is still there: %v", err)
+	if _, err := io.Copy(io.Discard, output); err != nil { // EOF means that all writers have exited
+		t.Errorf("the cluster is still running: %v", err)
 	}
 }

@@ -1,6 +1,5 @@
-// Nightly-billing bills customers once a night, by workers of whom one at a time holds the
-// lease "nightly-billing". Its demo stops one of them in the middle, for longer than its
-// lease, and shows what becomes of the write that it had in hand. See README.md.
+// Nightly-billing is an example job that bills customers while it holds a lease. Its demo suspends
+// a worker until the lease expires and shows the store rejecting its late write. See README.md.
 package main
 
 import (
@@ -15,15 +14,15 @@ import (
 
 // options are the flags of all commands.
 type options struct {
-	// Where the cluster is, and which lease; for demo also which program starts a cluster.
+	// The cluster's addresses, the coordd binary for the demo, and the lease name.
 	addr, coordd, lease string
 	ttl                 time.Duration
-	// Where the invoices go: a store, where that is, and its table, bucket or container.
+	// The store's type, location and table (or bucket or container), and the night to bill.
 	store, at, table, night string
-	// A worker's name, and the customer before whom it waits for a line at its input.
+	// The worker's name, and the customer before which it waits for a line on standard input.
 	name  string
 	pause int
-	// Where the service listens.
+	// The service's listen address.
 	listen string
 }
 
@@ -38,7 +37,7 @@ func run(args []string) int {
 	}
 	o, err := parse(args)
 	if err != nil {
-		return 2 // it has been said
+		return 2 // parse has printed the error
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -56,17 +55,17 @@ func parse(args []string) (*options, error) {
 		fmt.Fprintln(f.Output(), "usage: nightly-billing [demo|worker|serve] [flags]")
 		f.PrintDefaults()
 	}
-	f.StringVar(&o.addr, "addr", "", "`addresses` of the cluster, comma separated (demo: without it a cluster is started)")
-	f.StringVar(&o.coordd, "coordd", "coordd", "demo: the `program` that starts a cluster")
-	f.StringVar(&o.lease, "lease", "nightly-billing", "the lease")
-	f.DurationVar(&o.ttl, "ttl", 5*time.Second, "how long the lease outlives its last renewal")
-	f.StringVar(&o.store, "store", "sqlite", "sqlite, postgres, mariadb, dynamodb, cosmos, s3, blob, or http: a service started by serve")
-	f.StringVar(&o.at, "at", "", "data source name or `URL` of the store (demo with sqlite: without it a temporary file; dynamodb, s3: without it Amazon's)")
-	f.StringVar(&o.table, "table", "nightly-billing", "the table (dynamodb), the bucket (s3), or the container (blob; cosmos: of the database billing)")
-	f.StringVar(&o.night, "night", time.Now().Format(time.DateOnly), "the night that is billed")
-	f.StringVar(&o.name, "name", "A", "worker: its name")
-	f.IntVar(&o.pause, "pause", 0, "worker: before this customer, wait for a line at the standard input")
-	f.StringVar(&o.listen, "listen", "127.0.0.1:8480", "serve: where to listen")
+	f.StringVar(&o.addr, "addr", "", "comma-separated cluster `addresses` (demo default: start a cluster)")
+	f.StringVar(&o.coordd, "coordd", "coordd", "demo: `path` of the coordd binary")
+	f.StringVar(&o.lease, "lease", "nightly-billing", "lease name")
+	f.DurationVar(&o.ttl, "ttl", 5*time.Second, "lease TTL")
+	f.StringVar(&o.store, "store", "sqlite", "sqlite, postgres, mariadb, dynamodb, cosmos, s3, blob, or http (a service started by serve)")
+	f.StringVar(&o.at, "at", "", "data source name or `URL` of the store (default: a temporary file for the sqlite demo, AWS for dynamodb and s3)")
+	f.StringVar(&o.table, "table", "nightly-billing", "table (dynamodb), bucket (s3) or container (blob, cosmos)")
+	f.StringVar(&o.night, "night", time.Now().Format(time.DateOnly), "the night to bill")
+	f.StringVar(&o.name, "name", "A", "worker: name to record on invoices")
+	f.IntVar(&o.pause, "pause", 0, "worker: wait for a line on standard input before billing this customer")
+	f.StringVar(&o.listen, "listen", "127.0.0.1:8480", "serve: listen address")
 	if err := f.Parse(args); err != nil {
 		return nil, err
 	}

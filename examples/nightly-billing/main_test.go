@@ -15,9 +15,10 @@ import (
 	"github.com/coordd/coordd/internal/testing/cosmoslocal"
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
 	"github.com/coordd/coordd/internal/testing/sqllocal"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-// asProgram lets the test's own binary be the program.
+// asProgram makes the test binary run as the example program.
 const asProgram = "TEST_RUNS_AS_NIGHTLY_BILLING"
 
 func TestMain(m *testing.M) {
@@ -25,7 +26,7 @@ func TestMain(m *testing.M) {
 		openDB = openRecorded
 		os.Exit(run(os.Args[1:]))
 	}
-	for _, v := range os.Environ() { // the tests' own, and none of the caller's
+	for _, v := range os.Environ() { // ignore the caller's configuration
 		for _, prefix := range []string{"COORDD_", "AWS_", "AZURE_"} {
 			if name, _, _ := strings.Cut(v, "="); strings.HasPrefix(name, prefix) {
 				os.Unsetenv(name)
@@ -35,13 +36,15 @@ func TestMain(m *testing.M) {
 	for name, value := range map[string]string{
 		asProgram: "1", cosmosKey: cosmoslocal.Key, blobAccount: azuritelocal.Account, blobKey: azuritelocal.Key,
 		"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy", "AWS_REGION": "local", "AWS_EC2_METADATA_DISABLED": "true",
+		"GORACE": "atexit_sleep_ms=0", // by default each child would sleep for a second on exit
 	} {
 		os.Setenv(name, value)
 	}
+	tier.SetParallelism(6) // the scenarios mostly wait for a lease to expire
 	goleak.VerifyTestMain(sqllocal.Main(cosmoslocal.Main(azuritelocal.Main(cluster(dynamolocal.Main(m))))))
 }
 
-// cluster is what runs the tests, and ends the cluster that they share.
+// cluster wraps m to stop the shared cluster after the tests.
 func cluster(m interface{ Run() int }) interface{ Run() int } { return withCluster{m} }
 
 type withCluster struct{ m interface{ Run() int } }
@@ -49,43 +52,44 @@ type withCluster struct{ m interface{ Run() int } }
 func (w withCluster) Run() int {
 	defer func() {
 		if shared.cluster != nil {
-			shared.cluster.end()
+			shared.cluster.terminate()
 		}
-		os.RemoveAll(shared.folder)
+		os.RemoveAll(shared.dir)
 	}()
 	return w.m.Run()
 }
 
-// shared is coordd, built from this source, and a cluster of it. once guards the rest.
+// shared holds the coordd binary and cluster that all tests use. once guards the other fields.
 var shared struct {
 	once    sync.Once
-	folder  string
+	dir     string
 	cluster *child
 	addr    string
 	err     error
 }
 
-// coordd returns the path of the program, and the addresses of a cluster that runs.
+// coordd returns the path of the binary and the addresses of the shared cluster.
 func coordd(t *testing.T) (path, addr string) {
 	t.Helper()
+	tier.Require(t, tier.Integration)
 	shared.once.Do(func() {
-		if shared.folder, shared.err = os.MkdirTemp("", "nightly-billing-test-"); shared.err != nil {
+		if shared.dir, shared.err = os.MkdirTemp("", "nightly-billing-test-"); shared.err != nil {
 			return
 		}
-		build := exec.Command("go", "build", "-C", "../..", "-o", shared.folder, "./cmd/coordd")
+		build := exec.Command("go", "build", "-C", "../..", "-o", shared.dir, "./cmd/coordd")
 		if out, err := build.CombinedOutput(); err != nil {
 			shared.err = fmt.Errorf("build coordd: %w\n%s", err, out)
 			return
 		}
-		shared.cluster, shared.addr, shared.err = startCluster(t.Context(), filepath.Join(shared.folder, "coordd"))
+		shared.cluster, shared.addr, shared.err = startCluster(t.Context(), filepath.Join(shared.dir, "coordd"))
 	})
 	if shared.err != nil {
 		t.Fatal(shared.err)
 	}
-	return filepath.Join(shared.folder, "coordd"), shared.addr
+	return filepath.Join(shared.dir, "coordd"), shared.addr
 }
 
-// log is what processes have said.
+// log collects the output of child processes.
 type log struct {
 	mu sync.Mutex // guards b
 	b  strings.Builder
@@ -103,12 +107,12 @@ func (l *log) String() string {
 	return l.b.String()
 }
 
-// newLog shows what was said if the test has failed.
+// newLog returns a log that is printed if the test fails.
 func newLog(t *testing.T) *log {
 	l := new(log)
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Logf("the processes have said:\n%s", l)
+			t.Logf("process output:\n%s", l)
 		}
 	})
 	return l

@@ -11,37 +11,36 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// objectLedger is a publication in an object store: a night's invoices, and the letters that
-// go with them, in two files. All who read see both as they were written together.
+// objectLedger publishes a night's invoices and letters as two files in an object store. Readers
+// always see a matching pair.
 type objectLedger struct {
 	guard publisher
 	key   string
-	// read reads an object as a whole.
+	// read returns the content of an object.
 	read func(ctx context.Context, object string) ([]byte, error)
 }
 
-// publisher is a guard of S3 or of Azure Blob Storage.
+// publisher is implemented by the S3 and Azure Blob Storage guards.
 type publisher interface {
 	guard.Guard
 	Publish(ctx context.Context, key string, files map[string]io.ReadSeeker) error
 	Published(ctx context.Context, key string) (guard.Publication, error)
 }
 
-// invoicesFile is the file that is read again.
 const invoicesFile = "invoices.json"
 
 func publication(night string) (key string) { return "billing/" + night }
 
 func (l *objectLedger) next(ctx context.Context) (int, error) {
-	if err := l.guard.Claim(ctx, l.key); err != nil { // reading what is published claims nothing
+	if err := l.guard.Claim(ctx, l.key); err != nil { // Published does not claim the fence
 		return 0, err
 	}
 	all, err := l.invoices(ctx)
 	return len(all) + 1, err
 }
 
-// bill publishes all invoices of the night anew. Since next has claimed, nobody but a newer
-// holder has added any, and then the guard refuses these.
+// bill republishes all of the night's invoices. After the claim in next, only a newer holder can
+// have changed them, and in that case the guard rejects this write.
 func (l *objectLedger) bill(ctx context.Context, customer int, by string) error {
 	f, err := guard.From(ctx, l.guard.Scope())
 	if err != nil {
@@ -84,7 +83,7 @@ func (l *objectLedger) invoices(ctx context.Context) (all []invoice, err error) 
 		}
 		return all, json.Unmarshal(content, &all)
 	}
-	return nil, fmt.Errorf("no file %q in what is published under %q", invoicesFile, l.key)
+	return nil, fmt.Errorf("file %q is missing from publication %q", invoicesFile, l.key)
 }
 
 func (l *objectLedger) close() error { return nil }

@@ -21,8 +21,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// billing is a run of the worker in Python.
-func billing(o options) (*exec.Cmd, error) {
+// pythonCommand returns the command for a Python worker.
+func pythonCommand(o options) (*exec.Cmd, error) {
 	cmd := exec.Command("python3", "../python-worker/billing.py", "--lease", o.lease, "--ttl", strconv.FormatFloat(o.ttl.Seconds(), 'f', -1, 64),
 		"--store", o.store, "--at", o.at, "--night", o.night, "--name", o.name, "--pause", strconv.Itoa(o.pause))
 	var urls []string
@@ -41,63 +41,62 @@ func billing(o options) (*exec.Cmd, error) {
 	return cmd, nil
 }
 
-// The story of the zombie with workers in Python, and with one in each language on one
-// file: they share its fence.
-func TestZombieInPython(t *testing.T) {
+// The mixed cases show that Go and Python workers share a fence in one SQLite file.
+func TestPythonZombieWriteIsRejected(t *testing.T) {
+	t.Parallel()
 	gatewaytest.Need(t, "python3")
 	mixed := func(python string) func(options) (*exec.Cmd, error) {
 		return func(o options) (*exec.Cmd, error) {
 			if o.name == python {
-				return billing(o)
+				return pythonCommand(o)
 			}
 			return workerCommand(o)
 		}
 	}
 	for name, worker := range map[string]func(options) (*exec.Cmd, error){
-		"both": billing, "A": mixed("A"), "B": mixed("B"),
+		"both": pythonCommand, "A": mixed("A"), "B": mixed("B"),
 	} {
 		t.Run("SQLite, "+name, func(t *testing.T) {
-			t.Parallel() // it waits, mostly
-			s := store{name: "sqlite", fresh: freshSQLite, worker: worker, between: direct}
-			o := begin(t, s)
-			if err := tell(t, o, s, inHand); err != nil {
+			t.Parallel()
+			s := store{name: "sqlite", fresh: freshSQLite, worker: worker, intercept: direct}
+			o := newOptions(t, s)
+			if err := runScenario(t, o, s, unsent); err != nil {
 				t.Error(err)
 			}
 		})
 	}
-	for _, f := range []form{inHand, onTheWay} {
+	for _, f := range []writeState{unsent, inFlight} {
 		t.Run("a service, "+string(f), func(t *testing.T) {
-			t.Parallel() // it waits, mostly
-			o := begin(t, stores[0])
+			t.Parallel()
+			o := newOptions(t, stores[0])
 			s := replicas(t, o)
-			s.worker = billing
-			if err := tell(t, o, s, f); err != nil {
+			s.worker = pythonCommand
+			if err := runScenario(t, o, s, f); err != nil {
 				t.Error(err)
 			}
 		})
 	}
 }
 
-// direct is nothing between a worker and its store.
-func direct(*testing.T, *options, form) between {
-	return between{refusal: func(tokens.Token) error { return nil }}
+// direct connects a worker to its store without interception.
+func direct(*testing.T, *options, writeState) interceptor {
+	return interceptor{checkRejected: func(tokens.Token) error { return nil }}
 }
 
-// After a table of locks, whose tokens the database has seen, a worker is refused until the
-// import; then it bills.
-func TestPythonAfterATableOfLocks(t *testing.T) {
+// The database has seen the old lock table's tokens, which are higher than a new cluster's.
+func TestPythonWorkerIsRejectedUntilImport(t *testing.T) {
 	gatewaytest.Need(t, "python3")
 	endpoint := dynamolocal.Endpoint(t)
-	t.Parallel() // it waits, mostly
+	t.Parallel()
 	path, _ := coordd(t)
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	cluster, addr, err := startCluster(ctx, path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(cluster.end)
-	line, err := cluster.until(ctx, " --admin-socket ")
+	t.Cleanup(cluster.terminate)
+	line, err := cluster.waitForLine(ctx, " --admin-socket ")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -107,28 +106,27 @@ func TestPythonAfterATableOfLocks(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	greatest := oldWorker(t, endpoint, o)
-	if code, said := bills(t, o); code != 76 || !strings.Contains(said, greatest+" has been there") {
-		t.Errorf("before the import: got the exit code %d and %q, want 76 and that %s has been there", code, said, greatest)
+	highest := oldWorker(t, endpoint, o)
+	if code, output := runPython(t, o); code != 76 || !strings.Contains(output, "(fence is at "+highest+")") {
+		t.Errorf("before the import: got exit code %d and %q, want 76 and a fence at %s", code, output, highest)
 	}
 	out, err := exec.CommandContext(ctx, path, "import", "dynamodb-locks", "--table", oldTable, "--endpoint", endpoint, "--region", "local", "--admin-socket", socket).CombinedOutput()
 	if err != nil {
 		t.Fatalf("coordd import: %v\n%s", err, out)
 	}
-	if code, said := bills(t, o); code != 0 || !strings.Contains(said, "has billed all customers") {
-		t.Errorf("after the import: got the exit code %d and %q, want 0 and that it has billed", code, said)
+	if code, output := runPython(t, o); code != 0 || !strings.Contains(output, "billed all customers") {
+		t.Errorf("after the import: got exit code %d and %q, want 0 and a completed run", code, output)
 	}
 }
 
 const oldTable = "MulticloudDistributedLocks"
 
-// oldWorker has held a lock of a table whose tokens are far above a new cluster's, and has
-// written under its token.
+// oldWorker simulates a past write by a lock table worker and returns its very high token.
 func oldWorker(t *testing.T, endpoint string, o *options) (token string) {
 	t.Helper()
 	table := locktabletest.New(t, endpoint, oldTable, "")
 	table.Put(locktabletest.Item{"LockKey": locktabletest.S("FencingTokenGenerator"), "TokenValue": locktabletest.N("70000000000")})
-	then := time.Now().Add(-time.Hour) // as the table's times are
+	then := time.Now().Add(-time.Hour)
 	n, ok := table.Acquire(o.lease, "old", then, then.Add(time.Minute))
 	if !ok {
 		t.Fatal("the lock is held")
@@ -139,32 +137,32 @@ func oldWorker(t *testing.T, endpoint string, o *options) (token string) {
 	return token
 }
 
-// What is wrong with its store is said without a traceback, by an exit code.
-func TestPythonExitCodes(t *testing.T) {
+func TestPythonReportsStoreErrorsByExitCode(t *testing.T) {
+	t.Parallel()
 	gatewaytest.Need(t, "python3")
 	https := httptest.NewUnstartedServer(http.NotFoundHandler())
-	https.Config.ErrorLog = stdlog.New(io.Discard, "", 0) // nobody here knows its certificate
+	https.Config.ErrorLog = stdlog.New(io.Discard, "", 0) // the worker rejects the certificate
 	https.StartTLS()
 	t.Cleanup(https.Close)
 	text := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "no", http.StatusPreconditionFailed) }))
 	t.Cleanup(text.Close)
 	for what, tt := range map[string]struct {
 		store, at string
-		trigger   string // of the table of fences
+		trigger   string // SQL to run after an insert into the fence table
 		code      int
-		said      string
+		output    string
 	}{
-		"a folder that is not there": {"sqlite", "/no/such/folder/billing.db", "", 69, "unable to open database file"},
-		"no database":                {"sqlite", "python_test.go", "", 69, "file is not a database"},
-		"a fence that is lost":       {"sqlite", "", "UPDATE coordd_fence SET token = 1", 65, "is lost: it is at 1,"},
-		"a fence that is gone":       {"sqlite", "", "DELETE FROM coordd_fence", 65, "is lost: it is at nothing,"},
-		"another scheme":             {"http", "ftp://127.0.0.1/", "", 64, "want the URL of the service"},
-		"a port that is no number":   {"http", "http://a:b", "", 64, "want the URL of the service"},
-		"no URL":                     {"http", "billing.db", "", 64, "want the URL of the service"},
-		"a certificate of nobody's":  {"http", https.URL, "", 69, "CERTIFICATE_VERIFY_FAILED"},
-		"a 412 of something else's":  {"http", text.URL, "", 69, "412 no"},
+		"missing directory":     {"sqlite", "/no/such/folder/billing.db", "", 69, "unable to open database file"},
+		"not a database":        {"sqlite", "python_test.go", "", 69, "file is not a database"},
+		"fence rolled back":     {"sqlite", "", "UPDATE coordd_fence SET token = 1", 65, "is lost: found 1,"},
+		"fence deleted":         {"sqlite", "", "DELETE FROM coordd_fence", 65, "is lost: found no token,"},
+		"unsupported scheme":    {"http", "ftp://127.0.0.1/", "", 64, "want the URL of the service"},
+		"invalid port":          {"http", "http://a:b", "", 64, "want the URL of the service"},
+		"not a URL":             {"http", "billing.db", "", 64, "want the URL of the service"},
+		"untrusted certificate": {"http", https.URL, "", 69, "CERTIFICATE_VERIFY_FAILED"},
+		"unrelated 412":         {"http", text.URL, "", 69, "412 no"},
 	} {
-		o := begin(t, stores[0])
+		o := newOptions(t, stores[0])
 		o.store = tt.store
 		if tt.at != "" {
 			o.at = tt.at
@@ -174,16 +172,16 @@ func TestPythonExitCodes(t *testing.T) {
 			create(t, "sqlite", o.at, `CREATE TABLE coordd_fence (scope TEXT NOT NULL PRIMARY KEY, token INTEGER NOT NULL)`)
 			create(t, "sqlite", o.at, "CREATE TRIGGER loses AFTER INSERT ON coordd_fence BEGIN "+tt.trigger+"; END")
 		}
-		if code, said := bills(t, o); code != tt.code || !strings.Contains(said, tt.said) || strings.Contains(said, "Traceback") {
-			t.Errorf("%s: got the exit code %d and %q, want %d and %q", what, code, said, tt.code, tt.said)
+		if code, output := runPython(t, o); code != tt.code || !strings.Contains(output, tt.output) || strings.Contains(output, "Traceback") {
+			t.Errorf("%s: got exit code %d and %q, want %d and %q", what, code, output, tt.code, tt.output)
 		}
 	}
 }
 
-// bills runs a worker to its end.
-func bills(t *testing.T, o *options) (code int, said string) {
+// runPython runs a Python worker to completion.
+func runPython(t *testing.T, o *options) (code int, output string) {
 	t.Helper()
-	cmd, err := billing(*o)
+	cmd, err := pythonCommand(*o)
 	if err != nil {
 		t.Fatal(err)
 	}

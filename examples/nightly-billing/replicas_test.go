@@ -10,16 +10,16 @@ import (
 	"github.com/coordd/coordd/tokens/guard/http"
 )
 
-// The story of the zombie through a service of two replicas before one store: worker A asks
-// the first, B the second, and the first is started anew before A wakes. What the new
-// process refuses it knows from the store alone.
-func TestZombieThroughReplicas(t *testing.T) {
-	for _, state := range stores[:5] { // those that have one fence for the lease
-		for _, f := range []form{inHand, onTheWay} {
+// Workers A and B use different replicas of the service. A's replica restarts before A resumes, so
+// only the fence in the shared store can reject the write.
+func TestRestartedReplicaRejectsZombieWrite(t *testing.T) {
+	t.Parallel()
+	for _, state := range stores[:5] { // the stores with one fence per lease
+		for _, f := range []writeState{unsent, inFlight} {
 			t.Run(state.name+", "+string(f), func(t *testing.T) {
-				t.Parallel() // it waits, mostly
-				o := begin(t, state)
-				if err := tell(t, o, replicas(t, o), f); err != nil {
+				t.Parallel()
+				o := newOptions(t, state)
+				if err := runScenario(t, o, replicas(t, o), f); err != nil {
 					t.Error(err)
 				}
 			})
@@ -27,22 +27,22 @@ func TestZombieThroughReplicas(t *testing.T) {
 	}
 }
 
-// replicas starts two before the store that o tells, and points o to the second. A proxy
-// leads to the first, which is started anew in the middle of the story.
+// replicas starts two replicas on o's store and points o at the second. Worker A reaches the first
+// through a proxy.
 func replicas(t *testing.T, o *options) store {
 	first, second := newReplica(t, o), newReplica(t, o)
 	p := newProxy(t, first.url, func(r *http.Request) bool { return r.Method == http.MethodPost })
 	o.store, o.at = "http", second.url
 	return store{
 		name: "http",
-		between: func(t *testing.T, o *options, _ form) between {
+		intercept: func(t *testing.T, o *options, _ writeState) interceptor {
 			o.at = p.url
 			return overProxy(t, p, "412 ", httpguard.TypeStale)
 		},
-		meanwhile: func() {
-			first.end()
+		beforeResume: func() {
+			first.terminate()
 			first = newReplica(t, first.options)
-			p.lead(first.url)
+			p.setTarget(first.url)
 		},
 	}
 }
@@ -60,15 +60,15 @@ func newReplica(t *testing.T, o *options) *replica {
 	if err != nil {
 		t.Fatal(err)
 	}
-	said := newLog(t)
+	output := newLog(t)
 	cmd := exec.Command(self, "serve", "--listen", "127.0.0.1:0", "--lease", o.lease, "--store", o.store, "--at", o.at, "--table", o.table, "--night", o.night)
-	cmd.Stderr = said
-	c, err := start(said, cmd)
+	cmd.Stderr = output
+	c, err := start(output, cmd)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(c.kill)
-	line, err := c.until(t.Context(), "serves at ")
+	line, err := c.waitForLine(t.Context(), "listening on ")
 	if err != nil {
 		t.Fatal(err)
 	}

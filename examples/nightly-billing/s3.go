@@ -12,14 +12,14 @@ import (
 	s3guard "github.com/coordd/coordd/tokens/guard/s3"
 )
 
-// s3Ledger is a publication in a bucket.
+// s3Ledger is an objectLedger in an S3 bucket.
 type s3Ledger struct {
 	objectLedger
 	client *sdk.Client
 	bucket string
 }
 
-// openS3 finds region and credentials as Amazon's own tools do.
+// openS3 uses the AWS SDK's default region and credentials.
 func openS3(ctx context.Context, o *options) (ledger, error) {
 	c, err := config.LoadDefaultConfig(ctx)
 	if err != nil {
@@ -41,7 +41,7 @@ func (l *s3Ledger) prepare(ctx context.Context) error {
 		return err
 	}
 	in := &sdk.CreateBucketInput{Bucket: &l.bucket}
-	if region := l.client.Options().Region; region != "us-east-1" { // which must not be named
+	if region := l.client.Options().Region; region != "us-east-1" { // S3 rejects this region as a constraint
 		in.CreateBucketConfiguration = &types.CreateBucketConfiguration{LocationConstraint: types.BucketLocationConstraint(region)}
 	}
 	_, err = l.client.CreateBucket(ctx, in)
@@ -58,5 +58,5 @@ func (l *s3Ledger) readObject(ctx context.Context, object string) ([]byte, error
 }
 
 func (l *s3Ledger) String() string {
-	return "S3, by the manifest " + l.key + " in bucket " + l.bucket
+	return "S3 manifest " + l.key + " in bucket " + l.bucket
 }

@@ -12,14 +12,14 @@ import (
 	"github.com/coordd/coordd/tokens/guard/http"
 )
 
-// order is what a worker asks the service for.
+// order is a request to bill one customer.
 type order struct {
 	Customer int    `json:"customer"`
 	By       string `json:"by"`
 }
 
-// serve runs the service until ctx ends. Several of them may stand before one store: what
-// each admits is decided by the fence there, so that it holds for all, and after a restart.
+// serve runs the billing service until ctx ends. The fence is kept in the store, so it applies to
+// all replicas of the service and survives restarts.
 func serve(ctx context.Context, o *options) error {
 	l, err := open(ctx, o)
 	if err != nil {
@@ -28,7 +28,7 @@ func serve(ctx context.Context, o *options) error {
 	defer l.close()
 	fenced, ok := l.(interface{ fence() guard.Guard })
 	if !ok {
-		return fmt.Errorf("--store %s has no fence of its own", o.store)
+		return fmt.Errorf("cannot serve from --store %s: use a SQL database, dynamodb or cosmos", o.store)
 	}
 	if err := l.prepare(ctx); err != nil {
 		return err
@@ -37,7 +37,7 @@ func serve(ctx context.Context, o *options) error {
 	if err != nil {
 		return err
 	}
-	fmt.Printf("serves at http://%s\n", listener.Addr())
+	fmt.Printf("listening on http://%s\n", listener.Addr())
 	s := &http.Server{Handler: service(l, fenced.fence()), ReadHeaderTimeout: 10 * time.Second}
 	ended := make(chan error, 1)
 	go func() { ended <- s.Serve(listener) }()
@@ -51,17 +51,16 @@ func serve(ctx context.Context, o *options) error {
 	}
 }
 
-// service lets nobody in who has no token, or one that is not the newest. What it writes
-// is fenced once more, by the token in the request's context: a request that was let in
-// may still be overtaken on its way to the store.
+// service rejects requests with a missing or stale token. The ledger checks the token again when it
+// writes, because a newer holder may claim the fence after a request was admitted.
 func service(l ledger, fence guard.Guard) http.Handler {
 	guarded := httpguard.New(httpguard.FixedScope(fence.Scope()),
 		func(string) guard.Guard { return fence },
-		httpguard.AllMethods()) // what a holder reads, it reads to write
+		httpguard.AllMethods()) // guard reads too, because writes depend on them
 	mux := http.NewServeMux()
 	mux.Handle("GET /next", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		customer, err := l.next(r.Context())
-		answer(w, r, customer, err)
+		respond(w, r, customer, err)
 	})))
 	mux.Handle("POST /invoices", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var o order
@@ -69,21 +68,21 @@ func service(l ledger, fence guard.Guard) http.Handler {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
 		}
-		answer(w, r, o, l.bill(r.Context(), o.Customer, o.By))
+		respond(w, r, o, l.bill(r.Context(), o.Customer, o.By))
 	})))
 	mux.HandleFunc("GET /invoices", func(w http.ResponseWriter, r *http.Request) {
 		all, err := l.invoices(r.Context())
-		answer(w, r, all, err)
+		respond(w, r, all, err)
 	})
 	return mux
 }
 
-func answer(w http.ResponseWriter, r *http.Request, content any, err error) {
+func respond(w http.ResponseWriter, r *http.Request, content any, err error) {
 	switch {
 	case err == nil:
 		w.Header().Set("Content-Type", "application/json")
-		json.NewEncoder(w).Encode(content) // who does not take it is gone
-	case httpguard.WriteError(w, r, err): // it was overtaken on its way
+		json.NewEncoder(w).Encode(content) // fails only if the client disconnected
+	case httpguard.WriteError(w, r, err): // the token became stale after admission
 	default:
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 	}

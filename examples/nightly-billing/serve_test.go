@@ -14,8 +14,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// overtaken is a ledger to which somebody newer comes between the moment at which a request is
-// admitted and its write.
+// overtaken is a ledger in which a newer holder claims the fence just before each write.
 type overtaken struct{ ledger }
 
 func (l overtaken) bill(ctx context.Context, customer int, by string) error {
@@ -28,7 +27,7 @@ func (l overtaken) bill(ctx context.Context, customer int, by string) error {
 
 func (l overtaken) fence() guard.Guard { return l.ledger.(*sqlLedger).guard }
 
-// overtaking starts a service of which each write is overtaken.
+// overtaking starts a service on an overtaken ledger.
 func overtaking(t *testing.T, o *options) (url string) {
 	t.Helper()
 	l, err := open(t.Context(), o)
@@ -44,9 +43,7 @@ func overtaking(t *testing.T, o *options) (url string) {
 	return s.URL
 }
 
-// A worker whose request was admitted, and overtaken on its way to the store, is told that it is
-// refused, in both languages.
-func TestOvertakenAtTheStore(t *testing.T) {
+func TestWriteOvertakenAfterAdmissionIsStale(t *testing.T) {
 	o, err := parse(nil)
 	if err != nil {
 		t.Fatal(err)
@@ -68,27 +65,26 @@ func TestOvertakenAtTheStore(t *testing.T) {
 	}
 }
 
-func TestOvertakenInPython(t *testing.T) {
+func TestPythonReportsOvertakenWrite(t *testing.T) {
 	gatewaytest.Need(t, "python3")
-	o := begin(t, stores[0])
+	o := newOptions(t, stores[0])
 	o.store, o.at = "http", overtaking(t, o)
-	code, said := bills(t, o)
-	if want := "is REFUSED by the service at " + o.at; code != 76 || !strings.Contains(said, want) || !strings.Contains(said, tokens.Max.String()+" has been there") {
-		t.Errorf("got the exit code %d and %q, want 76 and %q", code, said, want)
+	code, output := runPython(t, o)
+	if want := "was REJECTED by the service at " + o.at; code != 76 || !strings.Contains(output, want) || !strings.Contains(output, "(fence is at "+tokens.Max.String()+")") {
+		t.Errorf("got exit code %d and %q, want 76 and %q", code, output, want)
 	}
 }
 
-// The story through a service, as README.md has it played: with a cluster whose earlier workers
-// the store has seen.
+// This runs the command from README.md, on a store that earlier workers have written to.
 func TestDemoThroughAService(t *testing.T) {
-	t.Parallel() // it waits, mostly
+	t.Parallel()
 	args := strings.Fields(readmeCommand(t, "go run . demo ", "--store http"))[3:]
 	shown, err := parse(args[1:])
 	if err != nil {
 		t.Fatal(err)
 	}
-	o := begin(t, stores[0])
-	for range 2 { // as by hand before it
+	o := newOptions(t, stores[0])
+	for range 2 { // the two workers from the README's previous step
 		worker, err := workerCommand(*o)
 		if err != nil {
 			t.Fatal(err)
@@ -110,14 +106,14 @@ func TestDemoThroughAService(t *testing.T) {
 		t.Fatal(err)
 	}
 	demo := exec.CommandContext(t.Context(), self, append(args, "--lease", o.lease, "--ttl", o.ttl.String())...)
-	demo.Cancel = func() error { return demo.Process.Signal(os.Interrupt) } // so that it ends what it has started
-	demo.WaitDelay = patience
-	if out, err := demo.CombinedOutput(); err != nil || !strings.Contains(string(out), "nobody twice") {
+	demo.Cancel = func() error { return demo.Process.Signal(os.Interrupt) } // lets the demo stop its children
+	demo.WaitDelay = testTimeout
+	if out, err := demo.CombinedOutput(); err != nil || !strings.Contains(string(out), "billed exactly once") {
 		t.Errorf("%v: %v\n%s", demo, err, out)
 	}
 }
 
-// readmeCommand returns the line of README.md that begins so and contains that.
+// readmeCommand returns the first line of README.md with the given prefix and substring.
 func readmeCommand(t *testing.T, begin, contains string) string {
 	t.Helper()
 	readme, err := os.ReadFile("README.md")

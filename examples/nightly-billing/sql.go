@@ -15,7 +15,7 @@ import (
 	sqlguard "github.com/coordd/coordd/tokens/guard/sql"
 )
 
-// database is what differs from one to the other.
+// database holds the settings that differ between SQL databases.
 type database struct {
 	name, driver string
 	dialect      sqlguard.Dialect
@@ -27,8 +27,7 @@ var databases = map[string]database{
 	"mariadb":  {"MariaDB", "mysql", sqlguard.MySQL},
 }
 
-// sqlLedger has two tables beside the guard's: what is billed, and letters to be sent,
-// which somebody does who takes them out.
+// sqlLedger has a table of invoices and an outbox table of letters for another job to send.
 type sqlLedger struct {
 	database
 	db    *sql.DB
@@ -41,12 +40,12 @@ var tables = []string{
 	`CREATE TABLE IF NOT EXISTS letter (night varchar(40) NOT NULL, customer int NOT NULL, content varchar(200) NOT NULL)`,
 }
 
-// openDB is sql.Open, but in tests that look at what goes over a connection.
+// openDB is a variable so that tests can trace statements.
 var openDB = sql.Open
 
 func openSQL(_ context.Context, o *options) (ledger, error) {
 	if o.at == "" {
-		return nil, errors.New("--at is missing: want the data source name of the database")
+		return nil, errors.New("--at is required: pass the data source name of the database")
 	}
 	d := databases[o.store]
 	db, err := openDB(d.driver, o.at)
@@ -107,7 +106,7 @@ func (l *sqlLedger) invoices(ctx context.Context) (all []invoice, err error) {
 	return all, rows.Err()
 }
 
-// query numbers the parameters, as PostgreSQL has them.
+// query rewrites ? placeholders as $1, $2 and so on for PostgreSQL.
 func (l *sqlLedger) query(q string) string {
 	for n := 1; l.dialect == sqlguard.PostgreSQL && strings.Contains(q, "?"); n++ {
 		q = strings.Replace(q, "?", fmt.Sprintf("$%d", n), 1)
@@ -119,4 +118,4 @@ func (l *sqlLedger) fence() guard.Guard { return l.guard }
 
 func (l *sqlLedger) close() error { return l.db.Close() }
 
-func (l *sqlLedger) String() string { return l.name + `, by its table coordd_fence` }
+func (l *sqlLedger) String() string { return l.name }

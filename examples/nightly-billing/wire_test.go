@@ -15,60 +15,59 @@ import (
 	"time"
 )
 
-// wire is the way of a worker's requests to a store. It can hold one on the way.
-type wire struct {
-	arrived chan struct{} // closed when one is held
-	gate    chan struct{} // closed when it may go on
+// gate can block one request on its way to a store.
+type gate struct {
+	arrived  chan struct{} // closed when a request is blocked
+	released chan struct{} // closed to unblock it
 
-	mu     sync.Mutex // guards what follows
-	holds  bool       // the next that contains the marker
+	mu     sync.Mutex // guards the fields below
+	holds  bool       // block the next request that contains marker
 	marker string
-	opened bool // the gate
+	opened bool // released is closed
 }
 
-func newWire() *wire { return &wire{arrived: make(chan struct{}), gate: make(chan struct{})} }
+func newGate() *gate { return &gate{arrived: make(chan struct{}), released: make(chan struct{})} }
 
-// hold has the next request that contains the marker held. It is called once at most.
-func (w *wire) hold(marker string) {
+// hold blocks the next request that contains marker. Call it at most once.
+func (w *gate) hold(marker string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.holds, w.marker = true, marker
 }
 
-// pass returns when what was sent may go on.
-func (w *wire) pass(sent []byte) {
+// pass blocks if sent is the request to hold.
+func (w *gate) pass(sent []byte) {
 	w.mu.Lock()
 	holds := w.holds && bytes.Contains(sent, []byte(w.marker))
 	w.holds = w.holds && !holds
 	w.mu.Unlock()
 	if holds {
 		close(w.arrived)
-		<-w.gate
+		<-w.released
 	}
 }
 
-// await returns when a request is held.
-func (w *wire) await(ctx context.Context) error {
+// await waits until a request is blocked.
+func (w *gate) await(ctx context.Context) error {
 	select {
 	case <-w.arrived:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("waiting for the request that is to be held: %w", context.Cause(ctx))
+		return fmt.Errorf("waiting for the request to hold: %w", context.Cause(ctx))
 	}
 }
 
-// release lets it go on.
-func (w *wire) release() {
+func (w *gate) release() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if !w.opened {
-		close(w.gate)
+		close(w.released)
 	}
 	w.opened = true
 }
 
-// tcp makes the wire one of TCP, to an address.
-func (w *wire) tcp(t *testing.T, to string) (address string) {
+// tcp starts a TCP proxy to the given address that sends requests through the gate.
+func (w *gate) tcp(t *testing.T, to string) (address string) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -123,67 +122,65 @@ func (w *wire) tcp(t *testing.T, to string) (address string) {
 	return l.Addr().String()
 }
 
-// proxy is an HTTP proxy before a store that writes down what the store answers.
+// proxy is an HTTP proxy that records a store's responses.
 type proxy struct {
-	*wire
-	url string // with the store's path
+	*gate
+	url string // includes the store's path
 
-	mu      sync.Mutex // guards what follows
-	to      string     // the store, without its path
-	answers []string
+	mu        sync.Mutex // guards the fields below
+	to        string     // the store's URL without its path
+	responses []string
 }
 
-// newProxy returns one for the store at a URL. writes tells which requests
-// can be held, and whose answers are written down.
+// newProxy starts a proxy to a URL. writes selects the requests that are gated and recorded.
 func newProxy(t *testing.T, to string, writes func(*http.Request) bool) *proxy {
 	u, err := url.Parse(to)
 	if err != nil {
 		t.Fatal(err)
 	}
-	p := &proxy{wire: newWire(), to: "http://" + u.Host}
-	transport := &http.Transport{DisableKeepAlives: true} // the store may be started anew
+	p := &proxy{gate: newGate(), to: "http://" + u.Host}
+	transport := &http.Transport{DisableKeepAlives: true} // the store may restart
 	s := httptest.NewServer(http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(r.Body)
 		if err != nil {
-			return // the worker is gone
+			return // the worker disconnected
 		}
 		isWrite := writes(r)
 		if isWrite {
 			p.pass(body)
 		}
-		status, header, answer, err := p.forward(transport, r, body)
+		status, header, response, err := p.forward(transport, r, body)
 		if err != nil {
 			http.Error(rw, err.Error(), http.StatusBadGateway)
 			return
 		}
 		if isWrite {
 			p.mu.Lock()
-			p.answers = append(p.answers, fmt.Sprintf("%d %s", status, answer))
+			p.responses = append(p.responses, fmt.Sprintf("%d %s", status, response))
 			p.mu.Unlock()
 		}
 		for name, values := range header {
 			rw.Header()[name] = values
 		}
-		rw.Header().Del("Content-Length") // of what is now another text, perhaps
+		rw.Header().Del("Content-Length") // forward may have changed the body
 		rw.WriteHeader(status)
-		io.WriteString(rw, answer)
+		io.WriteString(rw, response)
 	}))
 	t.Cleanup(func() {
 		p.release()
 		s.CloseClientConnections()
 		s.Close()
 	})
-	p.url = s.URL + u.Path // which is signed
+	p.url = s.URL + u.Path // the path is part of the request signature
 	return p
 }
 
-// forward sends a request on. Where the store tells its own address, the answer tells the
-// proxy's.
-func (p *proxy) forward(transport http.RoundTripper, r *http.Request, body []byte) (status int, header http.Header, answer string, err error) {
+// forward sends a request to the store and replaces the store's address in the response.
+func (p *proxy) forward(transport http.RoundTripper, r *http.Request, body []byte) (status int, header http.Header, response string, err error) {
 	p.mu.Lock()
 	to := p.to
 	p.mu.Unlock()
-	// The worker is stopped for a while, and its request goes on all the same.
+	// The request must reach the store even if the worker has disconnected.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), time.Minute)
 	defer cancel()
 	sent, err := http.NewRequestWithContext(ctx, r.Method, to+r.URL.RequestURI(), bytes.NewReader(body))
@@ -203,16 +200,14 @@ func (p *proxy) forward(transport http.RoundTripper, r *http.Request, body []byt
 	return resp.StatusCode, resp.Header, hosts.Replace(string(content)), err
 }
 
-// lead leads to another URL from now on.
-func (p *proxy) lead(to string) {
+func (p *proxy) setTarget(to string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.to = to
 }
 
-// answered returns what has been written down.
-func (p *proxy) answered() []string {
+func (p *proxy) recorded() []string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return append([]string(nil), p.answers...)
+	return append([]string(nil), p.responses...)
 }

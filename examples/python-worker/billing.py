@@ -1,16 +1,15 @@
 #!/usr/bin/env python3
-"""Bills customers once a night, while it holds a lease of coordd, and writes fenced.
+"""Bill customers while holding a coordd lease, with a fencing token on every write.
 
     python3 billing.py --store sqlite --at billing.db
     python3 billing.py --store http --at http://127.0.0.1:8480
 
-It needs Python 3.8 or later and nothing else; SQLite is 3.24 or later. The lease is
-that of worker.py, over HTTP (COORDD_URL); here is how its token gets to what is written.
+Requires Python 3.8 and SQLite 3.24 or later. worker.py acquires and renews the lease over HTTP
+(COORDD_URL). This file shows how to pass its token to a data store.
 
-Exit codes: 0 all are billed; 2 a flag is wrong; 64 a value is wrong; 65 the database's
-fence is lost, and somebody has to repair it; 69 no node, or not the service or the
-database, has done what it was asked for, or that is not known: run it again; 75 somebody
-else holds the lease; 76 the lease was lost, or the store has seen a newer holder.
+Exit codes: 0 success; 2 invalid flag; 64 invalid value; 65 the fence is lost and needs repair;
+69 the cluster or the store is unavailable, so run it again; 75 another client holds the lease;
+76 the lease was lost or its token is stale.
 """
 import argparse
 import contextlib
@@ -24,30 +23,30 @@ import sqlite3
 import sys
 import urllib.parse
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "docs" / "examples"))
-import worker  # examples/http-worker/worker.py; to copy this, put it beside
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "http-worker"))
+import worker  # if you copy this file, copy worker.py next to it
 
-CUSTOMERS = 6  # from 1 on
+CUSTOMERS = 6  # numbered from 1
 
 
 class Stale(Exception):
-    """A newer holder has been there. Nothing was written."""
+    """The store has seen a higher token. Nothing was written."""
 
     def __init__(self, seen):
-        super().__init__(f"{seen} has been there")
+        super().__init__(f"fence is at {seen}")
 
 
 class FenceLost(Exception):
-    """The fence is below where it was: nobody is refused that should be. Nothing was written."""
+    """The fence was lowered or deleted, so it no longer protects the data. Nothing was written."""
 
 
 class SQLite:
-    """A database, whose fence is a row for each lease in the table coordd_fence."""
+    """A SQLite ledger. The table coordd_fence has one fence per lease name."""
 
     def __init__(self, at, lease, night):
         self.scope, self.night = lease.name, night
         self.token = int(lease.token)
-        # With isolation_level None transactions begin and end where it says so here.
+        # isolation_level=None disables implicit transactions.
         self.db = sqlite3.connect(f"file:{at}" if "file:" not in at else at, uri=True, timeout=10, isolation_level=None)
         self.db.execute("""CREATE TABLE IF NOT EXISTS coordd_fence (
             scope TEXT NOT NULL PRIMARY KEY,
@@ -56,35 +55,35 @@ class SQLite:
             night TEXT NOT NULL, customer INTEGER NOT NULL, billed_by TEXT NOT NULL, token INTEGER NOT NULL)""")
 
     def __str__(self):
-        return "SQLite, by its table coordd_fence"
+        return "SQLite"
 
     def claim(self):
-        """Raise the fence, never lower it. From here on no older token writes."""
+        """Raise the fence to our token, which locks out earlier holders."""
         self.db.execute("""INSERT INTO coordd_fence AS f (scope, token) VALUES (?, ?)
             ON CONFLICT (scope) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token""", (self.scope, self.token))
         if self.seen() != self.token:
-            self.refuse()
+            self.reject()
 
     def seen(self):
         found = self.db.execute("SELECT token FROM coordd_fence WHERE scope = ?", (self.scope,)).fetchone()
         return found[0] if found else 0
 
-    def refuse(self):
+    def reject(self):
         seen = self.seen()
         if seen > self.token:
             raise Stale(seen)
-        raise FenceLost(f"the fence of {self.scope} is lost: it is at {seen or 'nothing'}, and was at {self.token}: it was deleted, or "
-                        "set back by a backup; see Repair in docs/guides/guards.md")
+        raise FenceLost(f"the fence of {self.scope} is lost: found {seen or 'no token'}, expected {self.token}; it was deleted or "
+                        "restored from a backup (see docs/guides/guards.md)")
 
     @contextlib.contextmanager
     def fenced(self):
-        """A transaction under the fence: its first statement writes to the fence's row, if
-        that is at our token exactly, and so has the database's lock to its end."""
+        """Run a fenced transaction. Its first statement updates the fence only if it equals our
+        token, and takes the database's write lock until the transaction ends."""
         self.db.execute("BEGIN")
         try:
             mine = self.db.execute("UPDATE coordd_fence SET token = token WHERE scope = ? AND token = ?", (self.scope, self.token))
             if mine.rowcount != 1:
-                self.refuse()
+                self.reject()
             yield self.db
             self.db.execute("COMMIT")
         except BaseException:
@@ -102,7 +101,7 @@ class SQLite:
 
 
 class Service:
-    """A service behind a guard, such as examples/nightly-billing runs by its command serve."""
+    """A client of a guarded HTTP service, such as `nightly-billing serve`."""
 
     STALE = "https://pkg.go.dev/github.com/coordd/coordd/tokens/guard/http#TypeStale"
 
@@ -115,56 +114,56 @@ class Service:
     def __str__(self):
         return f"the service at {self.at}"
 
-    def ask(self, method, path, body=None):
+    def request(self, method, path, body=None):
         conn = self.CONNECTIONS[self.url.scheme](self.url.netloc, timeout=30)
         try:
             conn.request(method, self.url.path.rstrip("/") + path, json.dumps(body) if body else None, dict(self.headers, **{"Content-Type": "application/json"}))
-            answer = conn.getresponse()
-            status, content = answer.status, answer.read()
+            response = conn.getresponse()
+            status, content = response.status, response.read()
         except (OSError, http.client.HTTPException) as err:
-            raise worker.Unanswered(f"{self.at}: {err}") from err  # it may have been billed: the next run looks
+            raise worker.Unanswered(f"{self.at}: {err}") from err  # outcome unknown; the next run rereads the ledger
         finally:
             conn.close()
         try:
-            said = json.loads(content)
+            data = json.loads(content)
         except ValueError:
-            said = None
-        if status == 412 and isinstance(said, dict) and said.get("type") == self.STALE:
-            raise Stale(said.get("seen") or "a greater one")
-        if status != 200 or said is None:
+            data = None
+        if status == 412 and isinstance(data, dict) and data.get("type") == self.STALE:
+            raise Stale(data.get("seen") or "a higher token")
+        if status != 200 or data is None:
             raise worker.Unanswered(f"{self.at}: {status} {content.decode(errors='replace')}")
-        return said
+        return data
 
     def next(self):
-        return self.ask("GET", "/next")
+        return self.request("GET", "/next")
 
     def bill(self, customer, name):
-        self.ask("POST", "/invoices", {"customer": customer, "by": name})
+        self.request("POST", "/invoices", {"customer": customer, "by": name})
 
 
 def bill_all(lease, ledger, name, pause):
     for customer in range(ledger.next(), CUSTOMERS + 1):
-        if lease.left() < 1:  # the last look at the lease before it writes
-            raise worker.Lost(lease.over or "too little of it is left")
+        if lease.left() < 1:  # last check of the lease before the write
+            raise worker.Lost(lease.over or "the lease is about to expire")
         if customer == pause:
             print(f"worker {name} is about to bill customer {customer}", flush=True)
             sys.stdin.readline()
         ledger.bill(customer, name)
-        print(f"worker {name} has billed customer {customer}", flush=True)
-    print(f"worker {name} has billed all customers", flush=True)
+        print(f"worker {name} billed customer {customer}", flush=True)
+    print(f"worker {name} billed all customers", flush=True)
 
 
 def run(args):
     nodes = worker.Nodes(os.environ.get("COORDD_URL", "http://127.0.0.1:7421").split(","))
-    print(f'worker {args.name} waits for the lease "{args.lease}"', flush=True)
+    print(f'worker {args.name} is waiting for lease "{args.lease}"', flush=True)
     lease = worker.acquire(nodes, args.lease, args.ttl, args.wait)
     try:
-        print(f"worker {args.name} holds the lease, under token {lease.token}", flush=True)
+        print(f"worker {args.name} acquired the lease with token {lease.token}", flush=True)
         ledger = {"sqlite": SQLite, "http": Service}[args.store](args.at, lease, args.night)
         try:
             bill_all(lease, ledger, args.name, args.pause)
         except Stale as err:
-            print(f"worker {args.name} is REFUSED by {ledger}: it came with token {lease.token}, and {err}", flush=True)
+            print(f"worker {args.name} was REJECTED by {ledger}: token {lease.token} is stale ({err})", flush=True)
             raise
     finally:
         lease.release()
@@ -178,8 +177,8 @@ def is_service(at):
         return False
 
 
-def wrong(args):
-    """What is wrong with the flags' values, if anything."""
+def validate(args):
+    """Return an error message for an invalid flag value, or None."""
     if not 1 <= args.ttl <= 300:
         return f"--ttl {args.ttl:g}: want 1 to 300 seconds"
     if not 0 <= args.wait <= 86400:
@@ -192,19 +191,19 @@ def wrong(args):
 def main():
     parser = argparse.ArgumentParser(description="Bill customers while holding a lease.")
     parser.add_argument("--lease", default="nightly-billing")
-    parser.add_argument("--ttl", type=float, default=15, help="seconds for which the lease is good without a renewal")
-    parser.add_argument("--wait", type=float, default=60, help="seconds to stand in line")
+    parser.add_argument("--ttl", type=float, default=15, help="lease TTL in seconds")
+    parser.add_argument("--wait", type=float, default=60, help="seconds to wait for the lease")
     parser.add_argument("--store", choices=["sqlite", "http"], default="sqlite")
     parser.add_argument("--at", default="billing.db", help="path of the database, or URL of the service")
-    parser.add_argument("--night", default=datetime.date.today().isoformat(), help="that is billed; a service knows it itself")
+    parser.add_argument("--night", default=datetime.date.today().isoformat(), help="the night to bill (ignored with --store http)")
     parser.add_argument("--name", default="A")
-    parser.add_argument("--pause", type=int, default=0, help="wait for a line at the standard input before this customer")
+    parser.add_argument("--pause", type=int, default=0, help="wait for a line on standard input before billing this customer")
     args = parser.parse_args()
-    if why := wrong(args):
-        print(f"billing: {why}", file=sys.stderr)
+    if problem := validate(args):
+        print(f"billing: {problem}", file=sys.stderr)
         return 64
     for sig in signal.SIGINT, signal.SIGTERM:
-        signal.signal(sig, lambda n, _: sys.exit(128 + n))  # by way of finally
+        signal.signal(sig, lambda n, _: sys.exit(128 + n))  # runs the finally block that releases the lease
     try:
         run(args)
         return 0

@@ -17,12 +17,16 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(dynamolocal.Main(m)) }
+func TestMain(m *testing.M) {
+	tier.SetParallelism(4)
+	goleak.VerifyTestMain(dynamolocal.Main(m))
+}
 
 // createTable creates a unique table and returns a function that opens it.
 func createTable(t *testing.T) func() *dynamodb.Store {

@@ -11,11 +11,12 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/testing/nodetest"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
 func TestConcurrentBootstrapFormsOneCluster(t *testing.T) {
 	open := createTable(t)
-	for round := range 20 {
+	for round := range tier.Size(2, 20) {
 		var starts sync.WaitGroup
 		clusters := make([]*cluster, 5)
 		for i := range clusters {
