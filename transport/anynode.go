@@ -31,8 +31,8 @@ func isFinalForRead(err error) bool { return errors.Is(err, leases.ErrInvalid) }
 
 // isFinalForWrite reports whether a write that failed with err must not be retried elsewhere.
 func isFinalForWrite(err error) bool {
-	for _, word := range []error{checkpoints.ErrStale, peers.ErrUnconfirmed, leases.ErrInvalid, leases.ErrExhausted} {
-		if errors.Is(err, word) && !errors.Is(err, leases.ErrUnknownOutcome) {
+	for _, sentinel := range []error{checkpoints.ErrStale, peers.ErrUnconfirmed, leases.ErrInvalid, leases.ErrExhausted} {
+		if errors.Is(err, sentinel) && !errors.Is(err, leases.ErrUnknownOutcome) {
 			return true
 		}
 	}
@@ -81,11 +81,11 @@ func (c *Conn) newAnyNodeSearch() *search {
 }
 
 // recordAnyNodeResult makes the next call start at addr if it responded, and after addr otherwise.
-func (c *Conn) recordAnyNodeResult(addr string, answered bool) {
+func (c *Conn) recordAnyNodeResult(addr string, responded bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	i := slices.Index(c.cfg.Addrs, addr)
-	if !answered {
+	if !responded {
 		i++
 	}
 	if i >= 0 {

@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -26,15 +27,14 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// inVirtualTime runs f with a connection to nodes n1, n2, … that serve the stores. What
-// hangs in one is freed at the end.
+// inVirtualTime runs f with a connection to one node per store. It closes store.freed at the end.
 func inVirtualTime(t *testing.T, f func(t *testing.T, c *transport.Conn), all ...*store) {
 	bubble.Test(t, func(t *testing.T) {
 		network := memnet.New(1)
 		var addrs []string
 		for i, s := range all {
 			host := network.Host("n" + string(rune('1'+i)))
-			defer serveOn(t, host, &backend{}, saving(s))()
+			defer serveOn(t, host, &backend{}, withCheckpoints(s))()
 			addrs = append(addrs, host.Name()+":7420")
 			s.freed = make(chan struct{})
 		}
@@ -52,9 +52,8 @@ func inVirtualTime(t *testing.T, f func(t *testing.T, c *transport.Conn), all ..
 	})
 }
 
-// A node that hangs costs a client its patience once: the next call, even one that is
-// given less time than that, begins elsewhere.
-func TestHangingNodesArePassedBy(t *testing.T) {
+// After one timeout at a hung node, later calls start at another node.
+func TestCallsSkipHungNodes(t *testing.T) {
 	hung := func() *store {
 		s := &store{}
 		hang := func() error { <-s.freed; return leases.ErrUnknownOutcome }
@@ -96,7 +95,7 @@ func TestHangingNodesArePassedBy(t *testing.T) {
 					t.Errorf("the first call: %v", err)
 				}
 			}, hung(), hung(), &store{})
-			// Calls that are given little time come to the third node too.
+			// Calls with short deadlines also reach the third node eventually.
 			inVirtualTime(t, func(t *testing.T, conn *transport.Conn) {
 				var err error
 				for range 3 {
@@ -109,16 +108,15 @@ func TestHangingNodesArePassedBy(t *testing.T) {
 				}
 				began := time.Now()
 				if err := call(t.Context(), conn.Checkpoints()); err != nil || time.Since(began) > time.Second {
-					t.Errorf("the fourth call: got %v after %v, want an answer at once", err, time.Since(began))
+					t.Errorf("the fourth call: got %v after %v, want a response immediately", err, time.Since(began))
 				}
 			}, hung(), hung(), &store{})
 		})
 	}
 }
 
-// What was reached is told a little before the caller's time is over.
-func TestAnswersComeBeforeTheDeadline(t *testing.T) {
-	receipt := memberpeers.Receipt{Dot: dot(1, 5), Context: shown, Confirmed: memberpeers.Local, Missing: []string{"n2"}}
+func TestPartialResultsArriveBeforeTheDeadline(t *testing.T) {
+	receipt := memberpeers.Receipt{Dot: dot(1, 5), Context: gappedContext, Confirmed: memberpeers.Local, Missing: []string{"n2"}}
 	found := checkpoints.ReadResult{View: someView(), Missing: []string{"n2"}}
 	slow := func() *store {
 		return &store{
@@ -148,8 +146,8 @@ func TestAnswersComeBeforeTheDeadline(t *testing.T) {
 			defer cancel()
 			began := time.Now()
 			f, err := conn.Checkpoints().Get(ctx, someKey, checkpoints.ReadRequest{Complete: true})
-			if err != nil || !reflect.DeepEqual(f, found) || second.asked() != 1 {
-				t.Errorf("Get within %v: got %+v, %v, want what there is, of both nodes", limit, f, err)
+			if err != nil || !reflect.DeepEqual(f, found) || second.takeCalls() != 1 {
+				t.Errorf("Get within %v: got %+v, %v, want a partial result after trying both nodes", limit, f, err)
 			}
 			if took := time.Since(began); took > limit || took < limit-2*wire.ResponseMargin && took < limit*4/5 {
 				t.Errorf("Get within %v: it took %v", limit, took)
@@ -158,28 +156,27 @@ func TestAnswersComeBeforeTheDeadline(t *testing.T) {
 	}
 }
 
-// A complete read is another node's where the first one hears too few.
-func TestCompleteReadsGoOnElsewhere(t *testing.T) {
+func TestIncompleteReadIsRetriedAtAnotherNode(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	whole, part := checkpoints.ReadResult{View: someView(), Complete: true}, checkpoints.ReadResult{View: checkpoints.View{Key: someKey}, Missing: []string{"n3"}}
-	answer := func(f checkpoints.ReadResult) *store {
+	result := func(f checkpoints.ReadResult) *store {
 		return &store{get: func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 			return f, nil
 		}}
 	}
 	reading := checkpoints.ReadRequest{Complete: true}
-	if f, err := dialStores(t, answer(part), answer(whole)).Checkpoints().Get(ctx, someKey, reading); err != nil || !reflect.DeepEqual(f, whole) {
+	if f, err := dialStores(t, result(part), result(whole)).Checkpoints().Get(ctx, someKey, reading); err != nil || !reflect.DeepEqual(f, whole) {
 		t.Errorf("got %+v, %v, want the complete one", f, err)
 	}
 	failing := &store{get: func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 		return checkpoints.ReadResult{}, leases.ErrClosed
 	}}
-	if f, err := dialStores(t, answer(part), failing).Checkpoints().Get(ctx, someKey, reading); err != nil || !reflect.DeepEqual(f, part) {
-		t.Errorf("got %+v, %v, want what there is", f, err)
+	if f, err := dialStores(t, result(part), failing).Checkpoints().Get(ctx, someKey, reading); err != nil || !reflect.DeepEqual(f, part) {
+		t.Errorf("got %+v, %v, want the partial result", f, err)
 	}
 }
 
-// stream is one of those that any node can answer.
+// stream is a streaming call that any node can serve.
 type stream func(ctx context.Context, c *transport.Conn, on func() error) error
 
 func streams() map[string]stream {
@@ -193,13 +190,13 @@ func streams() map[string]stream {
 	}
 }
 
-// flowing is a node with both services that tells n things, of bytes each, and then ends with err;
-// nil: it stays until its context ends.
-func flowing(n, bytes int, err error, note func()) func(*server.Config) {
-	flow := func(ctx context.Context, tell func() error) error {
+// withStreams makes watches and subscriptions send n items of the given size and then fail with
+// err. If err is nil, they stay open.
+func withStreams(n, bytes int, err error, note func()) func(*server.Config) {
+	flow := func(ctx context.Context, emit func() error) error {
 		note()
 		for range n {
-			if err := tell(); err != nil {
+			if err := emit(); err != nil {
 				return err
 			}
 		}
@@ -215,38 +212,38 @@ func flowing(n, bytes int, err error, note func()) func(*server.Config) {
 		cfg.Checkpoints = &store{watch: func(ctx context.Context, _ string, on func(*checkpoints.View) error) error {
 			return flow(ctx, func() error { return on(&v) })
 		}}
-		cfg.Topics = &board{subscribe: func(ctx context.Context, _ string, _ vclock.Context, _ bool, on func(topics.Event) error) error {
+		cfg.Topics = &topicStore{subscribe: func(ctx context.Context, _ string, _ vclock.Context, _ bool, on func(topics.Event) error) error {
 			return flow(ctx, func() error {
-				return on(topics.Event{Position: shown, Message: &topics.Message{Topic: "stock", Dot: dot(0, 1), Payload: make([]byte, bytes)}})
+				return on(topics.Event{Position: gappedContext, Message: &topics.Message{Topic: "stock", Dot: dot(0, 1), Payload: make([]byte, bytes)}})
 			})
 		}}
 	}
 }
 
-func TestStreamsOfBrokenNodes(t *testing.T) {
+func TestStreamsRotateNodesAfterFailure(t *testing.T) {
 	ctx := timeout(t, 60*time.Second)
 	for name, stream := range streams() {
 		for how, err := range map[string]error{"closed": leases.ErrClosed, "stopping": &leases.UnavailableError{Reason: "stopping"}, "a fault": errors.New("boom")} {
-			var asked []int
+			var called []int
 			var addrs []string
 			for i := range 3 {
-				addrs = append(addrs, serve(t, &backend{}, flowing(2, 10, err, func() { asked = append(asked, i) })).addr)
+				addrs = append(addrs, serve(t, &backend{}, withStreams(2, 10, err, func() { called = append(called, i) })).addr)
 			}
-			c := dial(t, transport.DialConfig{Addrs: append([]string{dead(t)}, addrs...)})
+			c := dial(t, transport.DialConfig{Addrs: append([]string{ports.Address(t)}, addrs...)})
 			for range 4 {
-				told := 0
-				if err := stream(ctx, c, func() error { told++; return nil }); !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) || told != 2 {
-					t.Errorf("%s, %s: got %v after %d, want unavailable after 2", name, how, err, told)
+				received := 0
+				if err := stream(ctx, c, func() error { received++; return nil }); !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) || received != 2 {
+					t.Errorf("%s, %s: got %v after %d, want unavailable after 2", name, how, err, received)
 				}
 			}
-			if !slices.Equal(asked, []int{0, 1, 2, 0}) {
-				t.Errorf("%s, %s: asked %v, want one after another", name, how, asked)
+			if !slices.Equal(called, []int{0, 1, 2, 0}) {
+				t.Errorf("%s, %s: called %v, want one after another", name, how, called)
 			}
 		}
 	}
 }
 
-func TestEndOfStreams(t *testing.T) {
+func TestStreamsReportWhyTheyEnded(t *testing.T) {
 	for name, stream := range streams() {
 		for how, end := range map[string]struct {
 			do   func(n *node, c *transport.Conn, cancel func())
@@ -257,11 +254,11 @@ func TestEndOfStreams(t *testing.T) {
 			"the server is closed":     {func(n *node, _ *transport.Conn, _ func()) { n.stop() }, leases.ErrUnavailable},
 		} {
 			ctx, cancel := context.WithCancel(timeout(t, 20*time.Second))
-			n := serve(t, &backend{}, flowing(1, 10, nil, func() {}))
+			n := serve(t, &backend{}, withStreams(1, 10, nil, func() {}))
 			c := dial(t, transport.DialConfig{Addrs: []string{n.addr}})
-			begun, ended := make(chan struct{}, 1), make(chan error, 1)
-			go func() { ended <- stream(ctx, c, func() error { begun <- struct{}{}; return nil }) }()
-			within(t, "the beginning", begun)
+			started, ended := make(chan struct{}, 1), make(chan error, 1)
+			go func() { ended <- stream(ctx, c, func() error { started <- struct{}{}; return nil }) }()
+			within(t, "the start", started)
 			end.do(n, c, cancel)
 			if err := within(t, "the end", ended); !errors.Is(err, end.want) {
 				t.Errorf("%s, %s: got %v, want %v", name, how, err, end.want)
@@ -272,42 +269,40 @@ func TestEndOfStreams(t *testing.T) {
 				t.Errorf("%s afterwards: got %v, want closed", name, err)
 			}
 		}
-		c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}, flowing(2, 10, nil, func() {})).addr}})
+		c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}, withStreams(2, 10, nil, func() {})).addr}})
 		if err := stream(timeout(t, 20*time.Second), c, func() error { return errEnough }); err != errEnough {
-			t.Errorf("%s that is left: got %v", name, err)
+			t.Errorf("%s stopped by its callback: got %v", name, err)
 		}
 	}
 }
 
-// Who does not take what it is told holds nobody up, and the node is asked for no more.
-func TestSlowStreams(t *testing.T) {
+func TestSlowStreamDoesNotBlockOthers(t *testing.T) {
 	const many = 300
 	for name, stream := range streams() {
 		ctx := timeout(t, 60*time.Second)
-		c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}, flowing(many, 60<<10, leases.ErrClosed, func() {})).addr}})
+		c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}, withStreams(many, 60<<10, leases.ErrClosed, func() {})).addr}})
 		reading, entered, slow := make(chan struct{}), make(chan struct{}, many), make(chan error, 1)
 		go func() {
 			slow <- stream(ctx, c, func() error { entered <- struct{}{}; <-reading; return nil })
 		}()
-		within(t, "the slow one's beginning", entered)
-		told := 0
-		if err := stream(ctx, c, func() error { told++; return nil }); !errors.Is(err, leases.ErrUnavailable) || told != many {
-			t.Errorf("%s beside it: got %d and %v, want all %d", name, told, err, many)
+		within(t, "the slow reader's start", entered)
+		received := 0
+		if err := stream(ctx, c, func() error { received++; return nil }); !errors.Is(err, leases.ErrUnavailable) || received != many {
+			t.Errorf("concurrent %s: got %d and %v, want all %d", name, received, err, many)
 		}
 		select {
 		case err := <-slow:
-			t.Errorf("%s: the slow one has ended: %v", name, err)
+			t.Errorf("%s: the slow reader has ended: %v", name, err)
 		default:
 		}
 		close(reading)
-		if err := within(t, "the slow one's end", slow); !errors.Is(err, leases.ErrUnavailable) || len(entered) != many-1 {
+		if err := within(t, "the slow reader's end", slow); !errors.Is(err, leases.ErrUnavailable) || len(entered) != many-1 {
 			t.Errorf("%s, slow: got %v after %d, want all %d", name, err, len(entered)+1, many)
 		}
 	}
 }
 
-// Another cluster is asked nothing, and what it answers is not taken.
-func TestOtherClustersAreAskedNothing(t *testing.T) {
+func TestNoCallsReachAnotherCluster(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	foreign := func(cfg *server.Config) {
 		cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
@@ -315,9 +310,9 @@ func TestOtherClustersAreAskedNothing(t *testing.T) {
 		}
 	}
 	for name, set := range map[string]rules.Set{"on": {}, "off": rules.Without(rules.ClusterPin)} {
-		theirs, board := &store{}, &board{}
-		other := serve(t, &backend{}, foreign, saving(theirs), telling(board))
-		mine := serve(t, &backend{}, saving(&store{}))
+		theirs, topicsFake := &store{}, &topicStore{}
+		other := serve(t, &backend{}, foreign, withCheckpoints(theirs), withTopics(topicsFake))
+		mine := serve(t, &backend{}, withCheckpoints(&store{}))
 		n := newNetwork()
 		n.point("coordd:1", mine.addr)
 		conn := dial(t, transport.DialConfig{Addrs: []string{"coordd:1"}, Network: n})
@@ -328,76 +323,76 @@ func TestOtherClustersAreAskedNothing(t *testing.T) {
 		}
 		n.point("coordd:1", other.addr)
 		mine.stop()
-		c.List(ctx, checkpoints.ListRequest{Limit: 1}) // may be what finds out that the connection is another one
-		theirs.asked()
+		c.List(ctx, checkpoints.ListRequest{Limit: 1}) // lets the client notice the reconnect
+		theirs.takeCalls()
 		_, put := c.Put(ctx, somePut(), memberpeers.Local)
 		_, drop := c.Drop(ctx, someKey, []vclock.Dot{dot(0, 1)}, memberpeers.Local)
 		_, get := c.Get(ctx, someKey, checkpoints.ReadRequest{})
 		_, list := c.List(ctx, checkpoints.ListRequest{Limit: 1})
 		watch := c.Watch(ctx, "", func(*checkpoints.View) error { return errEnough })
 		subscribe := conn.Topics().Subscribe(ctx, "stock", vclock.Context{}, false, nil)
-		asked := theirs.asked() + board.asked()
-		if name == "off" && (put != nil || watch != errEnough || asked != 6) {
-			t.Errorf("without the rule: got %v and %v, and %d calls", put, watch, asked)
+		called := theirs.takeCalls() + topicsFake.takeCalls()
+		if name == "off" && (put != nil || watch != errEnough || called != 6) {
+			t.Errorf("without the rule: got %v and %v, and %d calls", put, watch, called)
 		}
 		for what, err := range map[string]error{"Put": put, "Drop": drop, "Get": get, "List": list, "Watch": watch, "Subscribe": subscribe} {
 			if name == "on" && !errors.Is(err, leases.ErrWrongCluster) {
 				t.Errorf("%s: got %v, want the wrong cluster", what, err)
 			}
 		}
-		if name == "on" && asked != 0 {
-			t.Errorf("the other cluster was asked %d times", asked)
+		if name == "on" && called != 0 {
+			t.Errorf("the other cluster was called %d times", called)
 		}
 	}
 }
 
-// swindler answers what no node does.
-type swindler struct {
+// malformedStateServer returns malformed checkpoint and topic responses.
+type malformedStateServer struct {
 	coorddv1.UnimplementedCheckpointsServer
 	coorddv1.UnimplementedTopicsServer
 	version *coorddv1.CheckpointVersion
 	context string
 }
 
-func (s *swindler) checkpoint() *coorddv1.Checkpoint {
+func (s *malformedStateServer) checkpoint() *coorddv1.Checkpoint {
 	return &coorddv1.Checkpoint{Lease: "a", Key: "b", Winner: s.version, Context: s.context}
 }
 
-func (s *swindler) PutCheckpoint(context.Context, *coorddv1.PutCheckpointRequest) (*coorddv1.PutCheckpointResponse, error) {
+func (s *malformedStateServer) PutCheckpoint(context.Context, *coorddv1.PutCheckpointRequest) (*coorddv1.PutCheckpointResponse, error) {
 	return &coorddv1.PutCheckpointResponse{Receipt: &coorddv1.Receipt{Dot: s.version.GetDot(), Context: s.context}}, nil
 }
 
-func (s *swindler) GetCheckpoint(context.Context, *coorddv1.GetCheckpointRequest) (*coorddv1.GetCheckpointResponse, error) {
+func (s *malformedStateServer) GetCheckpoint(context.Context, *coorddv1.GetCheckpointRequest) (*coorddv1.GetCheckpointResponse, error) {
 	return &coorddv1.GetCheckpointResponse{Checkpoint: s.checkpoint()}, nil
 }
 
-func (s *swindler) ListCheckpoints(context.Context, *coorddv1.ListCheckpointsRequest) (*coorddv1.ListCheckpointsResponse, error) {
+func (s *malformedStateServer) ListCheckpoints(context.Context, *coorddv1.ListCheckpointsRequest) (*coorddv1.ListCheckpointsResponse, error) {
 	return &coorddv1.ListCheckpointsResponse{Checkpoints: []*coorddv1.Checkpoint{s.checkpoint()}}, nil
 }
 
-func (s *swindler) WatchCheckpoints(_ *coorddv1.WatchCheckpointsRequest, stream grpc.ServerStreamingServer[coorddv1.WatchCheckpointsResponse]) error {
+func (s *malformedStateServer) WatchCheckpoints(_ *coorddv1.WatchCheckpointsRequest, stream grpc.ServerStreamingServer[coorddv1.WatchCheckpointsResponse]) error {
 	return stream.Send(&coorddv1.WatchCheckpointsResponse{Checkpoint: s.checkpoint()})
 }
 
-func (s *swindler) Subscribe(_ *coorddv1.SubscribeRequest, stream grpc.ServerStreamingServer[coorddv1.SubscribeResponse]) error {
+func (s *malformedStateServer) Subscribe(_ *coorddv1.SubscribeRequest, stream grpc.ServerStreamingServer[coorddv1.SubscribeResponse]) error {
 	return stream.Send(&coorddv1.SubscribeResponse{Position: s.context, Message: &coorddv1.Message{Id: s.version.GetDot()}})
 }
 
-func (s *swindler) ListTopics(context.Context, *coorddv1.ListTopicsRequest) (*coorddv1.ListTopicsResponse, error) {
+func (s *malformedStateServer) ListTopics(context.Context, *coorddv1.ListTopicsRequest) (*coorddv1.ListTopicsResponse, error) {
 	return &coorddv1.ListTopicsResponse{Topics: []*coorddv1.TopicStatus{{Topic: "stock", Position: s.context}}}, nil
 }
 
-func TestAnswersOfCheckpointsAreValidated(t *testing.T) {
+func TestMalformedStateResponsesAreRejected(t *testing.T) {
 	ctx := timeout(t, 60*time.Second)
 	good := func() *coorddv1.CheckpointVersion {
 		return &coorddv1.CheckpointVersion{Dot: dot(0, 1).String(), Writer: leases.NewID().String(), Token: 1, N: 1}
 	}
-	for name, s := range map[string]*swindler{
-		"a context that is none": {version: good(), context: "1.!"},
-		"a context too wide":     {version: good(), context: wide(wire.MaxPosition + 1).String()},
-		"a dot that is none":     {version: &coorddv1.CheckpointVersion{Dot: "a:0", Writer: leases.NewID().String()}},
+	for name, s := range map[string]*malformedStateServer{
+		"malformed context": {version: good(), context: "1.!"},
+		"oversized context": {version: good(), context: wide(wire.MaxPosition + 1).String()},
+		"malformed dot":     {version: &coorddv1.CheckpointVersion{Dot: "a:0", Writer: leases.NewID().String()}},
 	} {
-		c := pose(t, &impostor{}, func(server *grpc.Server) {
+		c := dialFake(t, &malformedServer{}, func(server *grpc.Server) {
 			coorddv1.RegisterCheckpointsServer(server, s)
 			coorddv1.RegisterTopicsServer(server, s)
 		})
@@ -406,7 +401,7 @@ func TestAnswersOfCheckpointsAreValidated(t *testing.T) {
 		watch := c.Checkpoints().Watch(ctx, "", func(*checkpoints.View) error { return nil })
 		subscribe := c.Topics().Subscribe(ctx, "stock", vclock.Context{}, true, func(topics.Event) error { return nil })
 		for what, err := range map[string]error{"Get": get, "List": list, "Watch": watch, "Subscribe": subscribe} {
-			if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "makes no sense") {
+			if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "malformed response") {
 				t.Errorf("%s: %s: got %v, want unavailable", name, what, err)
 			}
 		}
@@ -419,8 +414,7 @@ func TestAnswersOfCheckpointsAreValidated(t *testing.T) {
 	}
 }
 
-// A node of an earlier release does not know the calls.
-func TestNodesWithoutCheckpoints(t *testing.T) {
+func TestMissingServicesAreUnavailable(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}).addr}})
 	_, put := c.Checkpoints().Put(ctx, somePut(), memberpeers.Local)
@@ -432,23 +426,21 @@ func TestNodesWithoutCheckpoints(t *testing.T) {
 	}
 }
 
-// A node that does not answer is said not to have done so, and for how long: not in a
-// context's own words.
-func TestSilenceIsSaidInWords(t *testing.T) {
-	over := make(chan struct{})
-	b := &backend{get: func(context.Context, string) (leases.State, error) { <-over; return leases.State{}, nil }}
+func TestTimeoutReportsTheContextCause(t *testing.T) {
+	unblock := make(chan struct{})
+	b := &backend{get: func(context.Context, string) (leases.State, error) { <-unblock; return leases.State{}, nil }}
 	s := &store{
 		put: func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
-			<-over
+			<-unblock
 			return memberpeers.Receipt{}, nil
 		},
 		get: func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
-			<-over
+			<-unblock
 			return checkpoints.ReadResult{}, nil
 		},
 	}
-	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, b, saving(s)).addr}})
-	defer close(over)
+	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, b, withCheckpoints(s)).addr}})
+	defer close(unblock)
 	for name, call := range map[string]func(context.Context) error{
 		"Get": func(ctx context.Context) error { _, err := c.Get(ctx, "a"); return err },
 		"Put": func(ctx context.Context) error {
@@ -461,22 +453,22 @@ func TestSilenceIsSaidInWords(t *testing.T) {
 		},
 	} {
 		for _, late := range []time.Duration{0, 100 * time.Millisecond} {
-			ctx, cancel := context.WithTimeoutCause(t.Context(), 200*time.Millisecond+late, errors.New("no answer within 200ms"))
-			if err := call(tardy{ctx, late}); err == nil || !strings.Contains(err.Error(), "no answer within 200ms") || strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
-				t.Errorf("%s, ended %v late: got %v, want the bound, in words", name, late, err)
+			ctx, cancel := context.WithTimeoutCause(t.Context(), 200*time.Millisecond+late, errors.New("no response within 200ms"))
+			if err := call(lateContext{ctx, late}); err == nil || !strings.Contains(err.Error(), "no response within 200ms") || strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
+				t.Errorf("%s, canceled %v late: got %v, want the context's cause", name, late, err)
 			}
 			cancel()
 		}
 	}
 }
 
-// tardy is a context that ends some time after its deadline, as on a busy machine.
-type tardy struct {
+// lateContext is canceled some time after its deadline, as on a busy machine.
+type lateContext struct {
 	context.Context
 	by time.Duration
 }
 
-func (c tardy) Deadline() (time.Time, bool) {
+func (c lateContext) Deadline() (time.Time, bool) {
 	end, ok := c.Context.Deadline()
 	return end.Add(-c.by), ok
 }

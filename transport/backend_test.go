@@ -3,12 +3,10 @@ package transport_test
 import (
 	"bytes"
 	"context"
-	"fmt"
 	"log/slog"
 	"net"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -23,8 +21,7 @@ import (
 
 var cluster = leases.ID{1, 2, 3}
 
-// backend is a leases.Backend out of functions; a nil one does what a node with
-// nothing to object would do.
+// backend is a fake leases.Backend. Calls whose function is nil succeed.
 type backend struct {
 	cluster  leases.ID
 	open     func(ctx context.Context) error
@@ -104,7 +101,7 @@ func (b *backend) last() *backendSession {
 	return b.sessions[len(b.sessions)-1]
 }
 
-// opened are all sessions that were opened.
+// opened returns all sessions opened so far.
 func (b *backend) opened() []*backendSession {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -175,7 +172,7 @@ func (s *backendSession) Done() <-chan struct{} { return s.done }
 func (s *backendSession) Err() error            { return s.err }
 func (s *backendSession) Close() error          { s.once.Do(func() { close(s.closed) }); return nil }
 
-// lose ends the session as a node does that no longer serves.
+// lose ends the session as if the node had stopped serving.
 func (s *backendSession) lose(err error) {
 	s.err = err
 	close(s.done)
@@ -193,7 +190,7 @@ func (peers) Hello(context.Context, *peerv1.HelloRequest) (*peerv1.HelloResponse
 	return &peerv1.HelloResponse{Version: "test"}, nil
 }
 
-// node is a server on a port of its own.
+// node is a server on a loopback port.
 type node struct {
 	*server.Server
 	addr string
@@ -201,8 +198,7 @@ type node struct {
 	stop func()
 }
 
-// serve runs a server for b until the test ends. Each change is applied to its
-// configuration before.
+// serve runs a server for b, with the given config changes, until the test ends.
 func serve(t testing.TB, b *backend, changes ...func(*server.Config)) *node {
 	t.Helper()
 	n := launch(t, b, changes...)
@@ -262,7 +258,7 @@ func dial(t testing.TB, cfg transport.DialConfig) *transport.Conn {
 	return c
 }
 
-// open opens a session over a connection of its own to addrs.
+// open opens a session on a new connection.
 func open(t testing.TB, on func(leases.Event), addrs ...string) leases.Session {
 	t.Helper()
 	s, err := dial(t, transport.DialConfig{Addrs: addrs}).Open(timeout(t, 10*time.Second), leases.NewID(), on)
@@ -279,23 +275,23 @@ func timeout(t testing.TB, d time.Duration) context.Context {
 	return ctx
 }
 
-func claim(name string) leases.AcquireRequest {
+func acquireRequest(name string) leases.AcquireRequest {
 	return leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: 15 * time.Second}
 }
 
-// within fails the test unless done is closed or sent to soon.
+// within receives from done, or fails the test after 20s.
 func within[T any](t testing.TB, what string, done <-chan T) (v T) {
 	t.Helper()
 	select {
 	case v = <-done:
 	case <-time.After(20 * time.Second):
-		t.Fatalf("%s: it did not happen within 20 s", what)
+		t.Fatalf("%s: timed out after 20s", what)
 	}
 	return v
 }
 
-// silent is a port that accepts connections and never says a word.
-func silent(t testing.TB) string {
+// hungAddr returns an address that accepts connections but never responds.
+func hungAddr(t testing.TB) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -320,23 +316,6 @@ func silent(t testing.TB) string {
 		}
 	})
 	return l.Addr().String()
-}
-
-var deadPorts atomic.Uint32
-
-// dead is an address at which nobody listens. Its port is below those that the kernel
-// chooses, one of which the next listener might get.
-func dead(t testing.TB) string {
-	t.Helper()
-	for range 100 {
-		addr := fmt.Sprintf("127.0.0.1:%d", 31000+deadPorts.Add(1)%1000)
-		if l, err := net.Listen("tcp", addr); err == nil {
-			l.Close()
-			return addr
-		}
-	}
-	t.Fatal("no free port found")
-	return ""
 }
 
 func withLimits(l server.Limits) func(*server.Config) {

@@ -10,9 +10,9 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-// BenchmarkAcquire measures the wire alone: the backend answers at once.
+// BenchmarkAcquire measures transport overhead with a backend that responds immediately.
 func BenchmarkAcquire(b *testing.B) {
-	ca := newAuthority(b)
+	ca := newTestCA(b)
 	for _, secured := range []bool{false, true} {
 		for _, callers := range []int{1, 512} {
 			b.Run(fmt.Sprintf("tls=%v/callers=%d", secured, callers), func(b *testing.B) {
@@ -30,7 +30,7 @@ func BenchmarkAcquire(b *testing.B) {
 				var running sync.WaitGroup
 				for i := range callers {
 					running.Go(func() {
-						c := claim("a")
+						c := acquireRequest("a")
 						for range (b.N + i) / callers {
 							if _, err := s.Acquire(context.Background(), c); err != nil {
 								b.Error(err)

@@ -15,22 +15,21 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// Each answer comes from the leader, to which a follower points, as it was given.
-func TestCheck(t *testing.T) {
+func TestCheckReturnsTheLeadersResult(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	const token = tokens.Token(1<<32 + 7)
-	var answer leases.CheckResult
+	var result leases.CheckResult
 	leader := serve(t, &backend{check: func(_ context.Context, name string, n tokens.Token) (leases.CheckResult, error) {
-		if name != answer.Name || n != token {
-			t.Errorf("the backend was asked for token %v of %q", n, name)
+		if name != result.Name || n != token {
+			t.Errorf("the backend got a request for token %v of %q", n, name)
 		}
-		return answer, nil
+		return result, nil
 	}})
-	away := &leases.NotLeaderError{Node: "n2", Leader: leader.addr}
+	redirect := &leases.NotLeaderError{Node: "n2", Leader: leader.addr}
 	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{check: func(context.Context, string, tokens.Token) (leases.CheckResult, error) {
-		return leases.CheckResult{}, away
+		return leases.CheckResult{}, redirect
 	}}).addr}})
-	for _, answer = range []leases.CheckResult{
+	for _, result = range []leases.CheckResult{
 		{TokenState: leases.TokenHeld, Newest: token},
 		{TokenState: leases.TokenHeld, Newest: token, Broken: true},
 		{TokenState: leases.TokenSuperseded, Newest: tokens.Max, Reason: leases.ReasonTransferred},
@@ -40,31 +39,29 @@ func TestCheck(t *testing.T) {
 		{TokenState: leases.TokenNeverIssued, Newest: token - 1},
 		{TokenState: leases.TokenNeverIssued},
 	} {
-		answer.Name, answer.Token = "jobs/ü", token
-		if got, err := c.Check(ctx, answer.Name, token); err != nil || got != answer {
-			t.Errorf("got %+v, %v, want %+v", got, err, answer)
+		result.Name, result.Token = "jobs/ü", token
+		if got, err := c.Check(ctx, result.Name, token); err != nil || got != result {
+			t.Errorf("got %+v, %v, want %+v", got, err, result)
 		}
 	}
 }
 
-// nonsense answers a Check with what is told it.
-type nonsense struct {
+// fixedCheckServer returns a fixed response to Check.
+type fixedCheckServer struct {
 	coorddv1.UnimplementedCoorddServer
-	answer *coorddv1.CheckResponse // nil: the call is not known
+	response *coorddv1.CheckResponse // nil: unimplemented
 }
 
-func (n *nonsense) Check(ctx context.Context, r *coorddv1.CheckRequest) (*coorddv1.CheckResponse, error) {
-	if n.answer == nil {
+func (n *fixedCheckServer) Check(ctx context.Context, r *coorddv1.CheckRequest) (*coorddv1.CheckResponse, error) {
+	if n.response == nil {
 		return n.UnimplementedCoorddServer.Check(ctx, r)
 	}
-	return n.answer, nil
+	return n.response, nil
 }
 
-// Of an answer that no node of this release gives nothing is known, nor where a node of
-// an earlier one knows no such call.
-func TestCheckAnswersThatMakeNoSense(t *testing.T) {
+func TestMalformedCheckResponsesAreRejected(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	n := &nonsense{}
+	n := &fixedCheckServer{}
 	l, err := transport.TCP().Listen(ctx, "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -76,24 +73,24 @@ func TestCheckAnswersThatMakeNoSense(t *testing.T) {
 	t.Cleanup(func() { server.Stop(); <-served })
 	c := dial(t, transport.DialConfig{Addrs: []string{l.Addr().String()}})
 	for _, tt := range []struct {
-		answer *coorddv1.CheckResponse
-		says   string
+		answer   *coorddv1.CheckResponse
+		wantText string
 	}{
 		{nil, "another release"},
-		{&coorddv1.CheckResponse{}, "makes no sense"},
-		{&coorddv1.CheckResponse{TokenState: 5}, "makes no sense"},
-		{&coorddv1.CheckResponse{TokenState: -1}, "makes no sense"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_HELD}, "makes no sense"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_HELD, NewestToken: 6}, "makes no sense"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED}, "makes no sense"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: 5}, "makes no sense"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: uint64(tokens.Max) + 1}, "makes no sense"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_ENDED, NewestToken: 6}, "makes no sense"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_NEVER_ISSUED, NewestToken: 6}, "makes no sense"},
+		{&coorddv1.CheckResponse{}, "malformed response"},
+		{&coorddv1.CheckResponse{TokenState: 5}, "malformed response"},
+		{&coorddv1.CheckResponse{TokenState: -1}, "malformed response"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_HELD}, "malformed response"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_HELD, NewestToken: 6}, "malformed response"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED}, "malformed response"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: 5}, "malformed response"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: uint64(tokens.Max) + 1}, "malformed response"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_ENDED, NewestToken: 6}, "malformed response"},
+		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_NEVER_ISSUED, NewestToken: 6}, "malformed response"},
 	} {
-		n.answer = tt.answer
-		if _, err := c.Check(ctx, "a", 5); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), tt.says) {
-			t.Errorf("%v: got %v, want unavailable, and %q", tt.answer, err, tt.says)
+		n.response = tt.answer
+		if _, err := c.Check(ctx, "a", 5); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), tt.wantText) {
+			t.Errorf("%v: got %v, want unavailable, and %q", tt.answer, err, tt.wantText)
 		}
 	}
 	for _, h := range []leases.Ref{{Name: "@a", Token: 1}, {Token: 1}, {Name: "a"}, {Name: "a", Token: tokens.Max + 1}} {

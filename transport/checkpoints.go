@@ -38,9 +38,9 @@ func (c checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peer
 }
 
 // write performs a write at any node.
-func (c *Conn) write(ctx context.Context, final func(error) bool, ask func(context.Context, *link) (peers.Receipt, error)) (r peers.Receipt, err error) {
+func (c *Conn) write(ctx context.Context, final func(error) bool, rpc func(context.Context, *link) (peers.Receipt, error)) (r peers.Receipt, err error) {
 	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, fullDeadline: true, final: final, call: func(ctx context.Context, l *link) (err error) {
-		r, err = ask(ctx, l)
+		r, err = rpc(ctx, l)
 		return err
 	}})
 	return r, err
@@ -72,12 +72,12 @@ func (c checkpointBackend) Drop(ctx context.Context, k checkpoints.Key, dots []v
 
 // Get implements checkpoints.Backend. It retries an incomplete read at the other nodes, which may
 // reach more members.
-func (c checkpointBackend) Get(ctx context.Context, k checkpoints.Key, reading checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+func (c checkpointBackend) Get(ctx context.Context, k checkpoints.Key, req checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	timeout := nodeTimeout
-	if reading.Complete {
+	if req.Complete {
 		timeout = completeReadTimeout
 	}
-	request := &coorddv1.GetCheckpointRequest{Lease: k.Lease, Key: k.Name, Complete: reading.Complete, Seen: wire.ToContext(reading.Seen)}
+	request := &coorddv1.GetCheckpointRequest{Lease: k.Lease, Key: k.Name, Complete: req.Complete, Seen: wire.ToContext(req.Seen)}
 	var found *checkpoints.ReadResult
 	err := c.callAnyNode(ctx, anyNodeCall{timeout: timeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
 		resp, err := coorddv1.NewCheckpointsClient(l.cc).GetCheckpoint(ctx, request, largeMessages...)
@@ -89,7 +89,7 @@ func (c checkpointBackend) Get(ctx context.Context, k checkpoints.Key, reading c
 			return wire.BadResponse(err)
 		}
 		found = &checkpoints.ReadResult{View: v, Complete: resp.Complete, Missing: resp.Missing}
-		if reading.Complete && !resp.Complete {
+		if req.Complete && !resp.Complete {
 			return &checkpoints.IncompleteError{Missing: resp.Missing}
 		}
 		return nil
@@ -101,11 +101,11 @@ func (c checkpointBackend) Get(ctx context.Context, k checkpoints.Key, reading c
 }
 
 // List implements checkpoints.Backend.
-func (c checkpointBackend) List(ctx context.Context, listing checkpoints.ListRequest) (p checkpoints.Page, err error) {
-	if err := listing.Validate(); err != nil {
+func (c checkpointBackend) List(ctx context.Context, req checkpoints.ListRequest) (p checkpoints.Page, err error) {
+	if err := req.Validate(); err != nil {
 		return p, err
 	}
-	request := &coorddv1.ListCheckpointsRequest{Prefix: listing.Prefix, AfterLease: listing.After.Lease, AfterKey: listing.After.Name, Limit: uint32(listing.Limit), Deleted: listing.Deleted}
+	request := &coorddv1.ListCheckpointsRequest{Prefix: req.Prefix, AfterLease: req.After.Lease, AfterKey: req.After.Name, Limit: uint32(req.Limit), Deleted: req.Deleted}
 	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
 		resp, err := coorddv1.NewCheckpointsClient(l.cc).ListCheckpoints(ctx, request, largeMessages...)
 		if err != nil {

@@ -22,7 +22,7 @@ import (
 // somePut has every field.
 func somePut() checkpoints.Put {
 	return checkpoints.Put{
-		Key: someKey, Token: tokens.New(3, 7), Writer: checkpoints.Writer{7, 8}, N: 1 << 50, Data: []byte{0, 255, '\n'}, Context: shown, Read: tokens.New(2, 1),
+		Key: someKey, Token: tokens.New(3, 7), Writer: checkpoints.Writer{7, 8}, N: 1 << 50, Data: []byte{0, 255, '\n'}, Context: gappedContext, Read: tokens.New(2, 1),
 	}
 }
 
@@ -35,10 +35,10 @@ func someVersion(actor int, data []byte) checkpoints.Version {
 func someView() checkpoints.View {
 	winner, gone := someVersion(0, []byte("half")), someVersion(1, nil)
 	gone.Value.Deleted = true
-	return checkpoints.View{Key: someKey, Winner: &winner, Others: []checkpoints.Version{gone, someVersion(2, []byte("a third"))}, Context: shown, N: 4}
+	return checkpoints.View{Key: someKey, Winner: &winner, Others: []checkpoints.Version{gone, someVersion(2, []byte("a third"))}, Context: gappedContext, N: 4}
 }
 
-func TestCheckpointCalls(t *testing.T) {
+func TestCheckpointCallsRoundTrip(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	s := &store{}
 	c := dialStores(t, s).Checkpoints()
@@ -62,10 +62,10 @@ func TestCheckpointCalls(t *testing.T) {
 	}
 
 	dots := []vclock.Dot{dot(1, 9), dot(2, 9)}
-	dropped := memberpeers.Receipt{Context: shown, Confirmed: memberpeers.All} // there is no version of it
+	dropped := memberpeers.Receipt{Context: gappedContext, Confirmed: memberpeers.All} // a drop creates no version
 	s.drop = func(_ context.Context, k checkpoints.Key, got []vclock.Dot, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
 		if k != someKey || !slices.Equal(got, dots) || want != memberpeers.All {
-			t.Errorf("the backend was asked to drop %v of %v, by %v", got, k, want)
+			t.Errorf("the backend got a request to drop %v of %v, by %v", got, k, want)
 		}
 		return dropped, nil
 	}
@@ -81,7 +81,7 @@ func TestCheckpointCalls(t *testing.T) {
 		reading := checkpoints.ReadRequest{Complete: found.Complete, Seen: found.View.Context}
 		s.get = func(_ context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 			if k != someKey || !reflect.DeepEqual(r, reading) {
-				t.Errorf("the backend was asked for %v, %+v, want %+v", k, r, reading)
+				t.Errorf("the backend got a request for %v, %+v, want %+v", k, r, reading)
 			}
 			return found, nil
 		}
@@ -91,7 +91,7 @@ func TestCheckpointCalls(t *testing.T) {
 	}
 
 	full := someView()
-	bare := checkpoints.View{Key: someKey, Context: shown, N: 4}
+	bare := checkpoints.View{Key: someKey, Context: gappedContext, N: 4}
 	for _, v := range append([]checkpoints.Version{*full.Winner}, full.Others...) {
 		v.Value.Data = nil
 		if v.Dot == full.Winner.Dot {
@@ -104,7 +104,7 @@ func TestCheckpointCalls(t *testing.T) {
 	next := checkpoints.Key{Lease: "jobs/ü", Name: "progress"}
 	s.list = func(_ context.Context, l checkpoints.ListRequest) (checkpoints.Page, error) {
 		if l != listing {
-			t.Errorf("the backend was asked to list %+v", l)
+			t.Errorf("the backend got a request to list %+v", l)
 		}
 		return checkpoints.Page{Entries: []checkpoints.ListEntry{{View: full, Bytes: 4}}, Next: next}, nil
 	}
@@ -115,7 +115,7 @@ func TestCheckpointCalls(t *testing.T) {
 
 	s.watch = func(_ context.Context, prefix string, on func(*checkpoints.View) error) error {
 		if prefix != "jobs/" {
-			t.Errorf("the backend was asked to watch %q", prefix)
+			t.Errorf("the backend got a request to watch %q", prefix)
 		}
 		for _, v := range []*checkpoints.View{&full, nil, &bare} {
 			if err := on(v); err != nil {
@@ -124,15 +124,14 @@ func TestCheckpointCalls(t *testing.T) {
 		}
 		return leases.ErrClosed
 	}
-	var told []*checkpoints.View
-	err := c.Watch(ctx, "jobs/", func(v *checkpoints.View) error { told = append(told, v); return nil })
-	if !errors.Is(err, leases.ErrUnavailable) || !reflect.DeepEqual(told, []*checkpoints.View{&full, nil, &bare}) {
-		t.Errorf("Watch: got %v and %+v, want all three, and that the node is closing", err, told)
+	var received []*checkpoints.View
+	err := c.Watch(ctx, "jobs/", func(v *checkpoints.View) error { received = append(received, v); return nil })
+	if !errors.Is(err, leases.ErrUnavailable) || !reflect.DeepEqual(received, []*checkpoints.View{&full, nil, &bare}) {
+		t.Errorf("Watch: got %v and %+v, want all three updates and then unavailable", err, received)
 	}
 }
 
-// What a node says of a checkpoint is the same at the client.
-func TestErrorsOfCheckpoints(t *testing.T) {
+func TestOnlyTransientCheckpointErrorsAreRetried(t *testing.T) {
 	ctx := timeout(t, 60*time.Second)
 	receipt := memberpeers.Receipt{Dot: dot(1, 5), Context: somePut().Next(dot(1, 5)), Confirmed: memberpeers.Local, Missing: []string{"n2", "n3"}}
 	for _, want := range []error{
@@ -157,13 +156,13 @@ func TestErrorsOfCheckpoints(t *testing.T) {
 				t.Errorf("%s: got %#v, want %#v", what, err, want)
 			}
 		}
-		if n := other.asked(); n != 0 {
-			t.Errorf("%v: another node was asked %d times, want that it is final", want, n)
+		if n := other.takeCalls(); n != 0 {
+			t.Errorf("%v: made %d calls to another node, want none", want, n)
 		}
 	}
-	// These another node may better.
+	// These errors are retried at another node.
 	for _, want := range []error{
-		&memberpeers.BehindError{Missing: []string{"n2"}}, &leases.UnavailableError{Reason: "nobody can be asked about the token"},
+		&memberpeers.BehindError{Missing: []string{"n2"}}, &leases.UnavailableError{Reason: "cannot verify the token"},
 		leases.ErrUnknownOutcome, leases.ErrClosed, errors.New("boom"),
 	} {
 		s, other := &store{}, &store{}
@@ -174,11 +173,11 @@ func TestErrorsOfCheckpoints(t *testing.T) {
 			return checkpoints.ReadResult{}, want
 		}
 		c := dialStores(t, s, other).Checkpoints()
-		if _, err := c.Put(ctx, somePut(), memberpeers.All); err != nil || other.asked() != 1 {
-			t.Errorf("Put after %v: got %v, want the answer of the other node", want, err)
+		if _, err := c.Put(ctx, somePut(), memberpeers.All); err != nil || other.takeCalls() != 1 {
+			t.Errorf("Put after %v: got %v, want the response of the other node", want, err)
 		}
-		if _, err := dialStores(t, s, other).Checkpoints().Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil || other.asked() != 1 {
-			t.Errorf("Get after %v: got %v, want the answer of the other node", want, err)
+		if _, err := dialStores(t, s, other).Checkpoints().Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil || other.takeCalls() != 1 {
+			t.Errorf("Get after %v: got %v, want the response of the other node", want, err)
 		}
 		alone := dialStores(t, s).Checkpoints()
 		_, put := alone.Put(ctx, somePut(), memberpeers.All)
@@ -187,7 +186,7 @@ func TestErrorsOfCheckpoints(t *testing.T) {
 			t.Errorf("Put after %v alone: got %v, want an unknown outcome: %v", want, put, unknown)
 		}
 		if errors.Is(get, leases.ErrUnknownOutcome) || get == nil {
-			t.Errorf("Get after %v alone: got %v, want an error that is none of outcome: it changes nothing", want, get)
+			t.Errorf("Get after %v alone: got %v, want an error other than an unknown outcome", want, get)
 		}
 		if behind := (*memberpeers.BehindError)(nil); errors.Is(want, memberpeers.ErrBehind) && (!errors.As(get, &behind) || behind.Missing[0] != "n2") {
 			t.Errorf("Get after %v alone: got %#v", want, get)
@@ -195,8 +194,7 @@ func TestErrorsOfCheckpoints(t *testing.T) {
 	}
 }
 
-// One node may have taken the change, whatever those after it said.
-func TestUnknownOutcomesAreNotForgotten(t *testing.T) {
+func TestUnknownOutcomeSurvivesFailedRetries(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	lost := &store{put: func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
 		return memberpeers.Receipt{}, leases.ErrUnknownOutcome
@@ -211,8 +209,7 @@ func TestUnknownOutcomesAreNotForgotten(t *testing.T) {
 	}
 }
 
-// A repeat at the next node is the same Put.
-func TestLostAnswersAreRepeatedElsewhere(t *testing.T) {
+func TestPutIsRetriedUnchangedAfterLostResponse(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	var got []checkpoints.Put
 	note := func(err error) func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
@@ -227,13 +224,12 @@ func TestLostAnswersAreRepeatedElsewhere(t *testing.T) {
 	}
 	got = nil
 	if _, err := c.Put(ctx, somePut(), memberpeers.All); err != nil || len(got) != 1 {
-		t.Errorf("the next one: got %v at %d nodes, want it at the one that has answered", err, len(got))
+		t.Errorf("next Put: got %v at %d nodes, want only the node that responded", err, len(got))
 	}
 }
 
-// An error travels in a header. The context that has no room there is made anew from
-// what the client has.
-func TestUnconfirmedWithALongContext(t *testing.T) {
+// Errors travel in a size-limited header, so the client must rebuild a long context.
+func TestUnconfirmedErrorRestoresLongContext(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	p := somePut()
 	p.Context = wide(1000)
@@ -254,10 +250,8 @@ func TestUnconfirmedWithALongContext(t *testing.T) {
 	}
 }
 
-// The greatest messages come through: as many siblings as two sides of a partition may
-// take, and a value with the widest context.
-func TestLongCheckpoints(t *testing.T) {
-	ctx := timeout(t, 60*time.Second)
+// The size tests use virtual time, so that slow encoding cannot trigger the per-node timeout.
+func TestLargestCheckpointFitsInAMessage(t *testing.T) {
 	value := bytes.Repeat([]byte{1}, checkpoints.MaxValue)
 	v := checkpoints.View{Key: someKey, Context: wide(checkpoints.MaxContext)}
 	for i := range 32 {
@@ -280,63 +274,65 @@ func TestLongCheckpoints(t *testing.T) {
 			return memberpeers.Receipt{Dot: dot(0, 1), Context: p.Context}, nil
 		},
 	}
-	c := dialStores(t, s).Checkpoints()
-	for range 2 {
-		if f, err := c.Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil || len(f.View.Others) != 31 || len(f.View.Others[30].Value.Data) != len(value) {
-			t.Errorf("Get: got %d others, %v, want all 31", len(f.View.Others), err)
+	inVirtualTime(t, func(t *testing.T, conn *transport.Conn) {
+		ctx, c := t.Context(), conn.Checkpoints()
+		for range 2 {
+			if f, err := c.Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil || len(f.View.Others) != 31 || len(f.View.Others[30].Value.Data) != len(value) {
+				t.Errorf("Get: got %d others, %v, want all 31", len(f.View.Others), err)
+			}
 		}
-	}
-	if err := c.Watch(ctx, "", func(got *checkpoints.View) error {
-		if len(got.Others) != 31 {
-			t.Errorf("Watch: got %d others, want all 31", len(got.Others))
+		if err := c.Watch(ctx, "", func(got *checkpoints.View) error {
+			if len(got.Others) != 31 {
+				t.Errorf("Watch: got %d others, want all 31", len(got.Others))
+			}
+			return errEnough
+		}); err != errEnough {
+			t.Errorf("Watch: got %v", err)
 		}
-		return errEnough
-	}); err != errEnough {
-		t.Errorf("Watch: got %v", err)
-	}
-	p := somePut()
-	p.Data, p.Context = value, wide(checkpoints.MaxContext)
-	if r, err := c.Put(ctx, p, memberpeers.Local); err != nil || taken != checkpoints.MaxValue+checkpoints.MaxContext || !r.Context.Equal(p.Context) {
-		t.Errorf("Put: got %v, and the node %d bytes and intervals", err, taken)
-	}
+		p := somePut()
+		p.Data, p.Context = value, wide(checkpoints.MaxContext)
+		if r, err := c.Put(ctx, p, memberpeers.Local); err != nil || taken != checkpoints.MaxValue+checkpoints.MaxContext || !r.Context.Equal(p.Context) {
+			t.Errorf("Put: got %v, and the node %d bytes and intervals", err, taken)
+		}
+	}, s)
 }
 
-// A page of many long keys.
-func TestLongListOfCheckpoints(t *testing.T) {
+func TestFullCheckpointPageFitsInAMessage(t *testing.T) {
 	listed := make([]checkpoints.ListEntry, checkpoints.MaxPage)
 	for i := range listed {
 		listed[i] = checkpoints.ListEntry{View: someView(), Bytes: 5}
 		listed[i].Context = wide(150)
 	}
-	c := dialStores(t, &store{list: func(context.Context, checkpoints.ListRequest) (checkpoints.Page, error) {
+	s := &store{list: func(context.Context, checkpoints.ListRequest) (checkpoints.Page, error) {
 		return checkpoints.Page{Entries: listed}, nil
-	}}).Checkpoints()
-	if p, err := c.List(timeout(t, 60*time.Second), checkpoints.ListRequest{Limit: checkpoints.MaxPage}); err != nil || len(p.Entries) != checkpoints.MaxPage {
-		t.Errorf("got %d keys, %v", len(p.Entries), err)
-	}
+	}}
+	inVirtualTime(t, func(t *testing.T, conn *transport.Conn) {
+		if p, err := conn.Checkpoints().List(t.Context(), checkpoints.ListRequest{Limit: checkpoints.MaxPage}); err != nil || len(p.Entries) != checkpoints.MaxPage {
+			t.Errorf("got %d keys, %v", len(p.Entries), err)
+		}
+	}, s)
 }
 
-// What a node that is closing has stored alone is the same change at another one: it sends
-// it there. A message without an id would be another message.
-func TestClosingNodeSendsChangesAway(t *testing.T) {
+// Publish is not redirected, because a retry without an ID would duplicate the message.
+func TestClosingNodeRedirectsUnconfirmedWrites(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
-	begun := make(chan string, 4)
+	started := make(chan string, 4)
 	alone := func(ctx context.Context, what string) (memberpeers.Receipt, error) {
-		begun <- what
+		started <- what
 		<-ctx.Done()
 		return memberpeers.Receipt{}, &memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(0, 1), Confirmed: memberpeers.Local, Missing: []string{"n2"}}}
 	}
-	n := serve(t, &backend{}, saving(&store{
+	n := serve(t, &backend{}, withCheckpoints(&store{
 		put: func(ctx context.Context, _ checkpoints.Put, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			return alone(ctx, "put")
 		},
 		drop: func(ctx context.Context, _ checkpoints.Key, _ []vclock.Dot, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			return alone(ctx, "drop")
 		},
-	}), telling(&board{publish: func(ctx context.Context, _ topics.Publish, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
+	}), withTopics(&topicStore{publish: func(ctx context.Context, _ topics.Publish, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
 		return alone(ctx, "publish")
 	}}))
-	c := dial(t, transport.DialConfig{Addrs: []string{n.addr, serve(t, &backend{}, saving(&store{})).addr}})
+	c := dial(t, transport.DialConfig{Addrs: []string{n.addr, serve(t, &backend{}, withCheckpoints(&store{})).addr}})
 	cc := clientConn(t, n.addr, nil)
 	calls := map[string]func() error{
 		"Put": func() error { _, err := c.Checkpoints().Put(ctx, somePut(), memberpeers.TwoSites); return err },
@@ -344,8 +340,8 @@ func TestClosingNodeSendsChangesAway(t *testing.T) {
 			_, err := c.Checkpoints().Drop(ctx, someKey, []vclock.Dot{dot(1, 1)}, memberpeers.TwoSites)
 			return err
 		},
-		"PutCheckpoint": func() error { return invoke(ctx, cc, "PutCheckpoint", goodSaving()["PutCheckpoint"]) },
-		"Publish":       func() error { return invoke(ctx, cc, "Publish", goodSaving()["Publish"]) },
+		"PutCheckpoint": func() error { return invoke(ctx, cc, "PutCheckpoint", goodStateRequests()["PutCheckpoint"]) },
+		"Publish":       func() error { return invoke(ctx, cc, "Publish", goodStateRequests()["Publish"]) },
 	}
 	type end struct {
 		call string
@@ -356,18 +352,19 @@ func TestClosingNodeSendsChangesAway(t *testing.T) {
 		go func() { ends <- end{name, call()} }()
 	}
 	for range calls {
-		within(t, "a call", begun)
+		within(t, "a call", started)
 	}
 	n.stop()
 	for range calls {
 		switch e := within(t, "a call's end", ends); e.call {
 		case "Put", "Drop":
 			if e.err != nil {
-				t.Errorf("%s: got %v, want that it was done at the other node", e.call, e.err)
+				t.Errorf("%s: got %v, want success at the other node", e.call, e.err)
 			}
 		case "PutCheckpoint":
-			if !errors.Is(e.err, leases.ErrUnknownOutcome) || !strings.Contains(e.err.Error(), "the node is closing: repeat it at another one (stored here only: not confirmed by n2") {
-				t.Errorf("%s: got %v, want why, and what to do", e.call, e.err)
+			if !errors.Is(e.err, leases.ErrUnknownOutcome) || !strings.Contains(e.err.Error(), "shutting down") ||
+				!strings.Contains(e.err.Error(), "n2") || !strings.Contains(e.err.Error(), "); retry at another node") {
+				t.Errorf("%s: got %v, want the cause and the next step", e.call, e.err)
 			}
 		case "Publish":
 			if !errors.Is(e.err, memberpeers.ErrUnconfirmed) {

@@ -127,7 +127,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 		}
 	}
 	var best *coorddv1.StatusResponse
-	look := func(r *coorddv1.StatusResponse) {
+	consider := func(r *coorddv1.StatusResponse) {
 		if best == nil || best.GetCluster().GetLeader() == "" && r.GetCluster().GetLeader() != "" {
 			best = r
 		}
@@ -138,7 +138,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			// A node that cannot read the lease may still describe the cluster.
 			if name != "" {
 				if view, err := c.nodeStatus(ctx, l, ""); err == nil {
-					look(view)
+					consider(view)
 				}
 			}
 			return err
@@ -147,7 +147,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			best = r
 			return nil
 		}
-		look(r)
+		consider(r)
 		s.hint(r.GetCluster().GetLeaderAddress())
 		return &leases.UnavailableError{Reason: "node is not serving: " + r.GetCluster().GetState()}
 	})

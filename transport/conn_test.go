@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -31,10 +32,10 @@ func TestDialChecksItsAddresses(t *testing.T) {
 	}
 }
 
-// network counts the dials, and looks addresses up in a table first.
+// network records dials and resolves fake host names.
 type network struct {
 	transport.Network
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	dials []string
 	hosts map[string]string
 }
@@ -60,7 +61,7 @@ func (n *network) point(name, addr string) {
 	n.hosts[name] = addr
 }
 
-// dialed returns the addresses dialed so far, and forgets them.
+// dialed returns and resets the list of dialed addresses.
 func (n *network) dialed() string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -69,7 +70,7 @@ func (n *network) dialed() string {
 	return s
 }
 
-// follower does not serve and points at the leader.
+// follower redirects to the leader.
 func follower(leader string) *backend {
 	return &backend{open: func(context.Context) error { return &leases.NotLeaderError{Node: "n2", Leader: leader} }}
 }
@@ -77,14 +78,14 @@ func follower(leader string) *backend {
 func TestOpenFindsTheLeader(t *testing.T) {
 	leader := serve(t, &backend{}).addr
 	for name, addrs := range map[string][]string{
-		"it is the only one":         {leader},
-		"the first is dead":          {dead(t), leader},
-		"the first hangs":            {silent(t), leader},
-		"a hint leads there":         {serve(t, follower(leader)).addr},
-		"a hint leads astray":        {serve(t, follower(dead(t))).addr, leader},
-		"a hint of a hint":           {serve(t, follower(serve(t, follower(leader)).addr)).addr},
+		"single node":                {leader},
+		"the first is dead":          {ports.Address(t), leader},
+		"the first hangs":            {hungAddr(t), leader},
+		"redirect":                   {serve(t, follower(leader)).addr},
+		"redirect to a dead node":    {serve(t, follower(ports.Address(t))).addr, leader},
+		"two redirects":              {serve(t, follower(serve(t, follower(leader)).addr)).addr},
 		"a follower knows no leader": {serve(t, follower("")).addr, leader},
-		"all of it":                  {dead(t), silent(t), serve(t, follower("")).addr, leader},
+		"several failures":           {ports.Address(t), hungAddr(t), serve(t, follower("")).addr, leader},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -96,8 +97,8 @@ func TestOpenFindsTheLeader(t *testing.T) {
 	}
 }
 
-func TestOpenFails(t *testing.T) {
-	gone, hangs := dead(t), silent(t)
+func TestOpenReportsEachNodesFailure(t *testing.T) {
+	gone, hangs := ports.Address(t), hungAddr(t)
 	lost := serve(t, &backend{open: func(context.Context) error { return leases.ErrNoQuorum }}).addr
 	young := serve(t, &backend{open: func(context.Context) error { return &leases.UnavailableError{Reason: "starting"} }}).addr
 	closed := serve(t, &backend{open: func(context.Context) error { return leases.ErrClosed }}).addr
@@ -106,17 +107,17 @@ func TestOpenFails(t *testing.T) {
 	t.Cleanup(web.Close)
 	other := web.Listener.Addr().String()
 	for _, c := range []struct {
-		name  string
-		addrs []string
-		want  error
-		says  []string
+		name     string
+		addrs    []string
+		want     error
+		wantText []string
 	}{
-		{"another protocol", []string{other}, leases.ErrUnavailable, []string{other + ": unavailable: what listens there is no coordd node"}},
-		{"dead", []string{gone}, leases.ErrUnavailable, []string{gone + ": unavailable: connect: connection refused"}},
-		{"hanging", []string{hangs, gone}, leases.ErrUnavailable, []string{hangs + ": unavailable: no answer within 1s", gone}},
-		{"no quorum", []string{gone, lost, idle}, leases.ErrNoQuorum, []string{gone, lost + ": no quorum", idle}},
-		{"starting", []string{young}, leases.ErrUnavailable, []string{young + ": unavailable: starting"}},
-		{"closing", []string{closed}, leases.ErrUnavailable, []string{"the node is closing"}},
+		{"another protocol", []string{other}, leases.ErrUnavailable, []string{other + " (not a coordd node"}},
+		{"dead", []string{gone}, leases.ErrUnavailable, []string{gone + " (connection refused)"}},
+		{"hanging", []string{hangs, gone}, leases.ErrUnavailable, []string{hangs + " (timed out after 1s)", gone}},
+		{"no quorum", []string{gone, lost, idle}, leases.ErrNoQuorum, []string{gone, lost + " (no quorum", idle}},
+		{"starting", []string{young}, leases.ErrUnavailable, []string{young + " (starting)"}},
+		{"closing", []string{closed}, leases.ErrUnavailable, []string{"node is shutting down"}},
 		{"no leader", []string{idle, young}, leases.ErrNotLeader, []string{"n2 is not the leader and no leader is known"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -125,9 +126,9 @@ func TestOpenFails(t *testing.T) {
 			if !errors.Is(err, c.want) || errors.Is(err, leases.ErrClosed) {
 				t.Fatalf("got %v, want %v", err, c.want)
 			}
-			for _, s := range c.says {
+			for _, s := range c.wantText {
 				if !strings.Contains(err.Error(), s) {
-					t.Errorf("got %q, want it to say %q", err, s)
+					t.Errorf("got %q, want it to contain %q", err, s)
 				}
 			}
 			if strings.Contains(err.Error(), "\n") || strings.Contains(err.Error(), "rpc error") || strings.Contains(err.Error(), "desc = ") {
@@ -137,38 +138,38 @@ func TestOpenFails(t *testing.T) {
 	}
 }
 
-func TestOpenIsBoundedByItsContext(t *testing.T) {
-	c := dial(t, transport.DialConfig{Addrs: []string{silent(t), silent(t), silent(t)}})
+func TestOpenHonorsItsDeadline(t *testing.T) {
+	c := dial(t, transport.DialConfig{Addrs: []string{hungAddr(t), hungAddr(t), hungAddr(t)}})
 	start := time.Now()
 	_, err := c.Open(timeout(t, 200*time.Millisecond), leases.NewID(), nil)
 	if took := time.Since(start); took > 5*time.Second {
 		t.Errorf("it took %v, want about 200 ms", took)
 	}
-	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "no answer in time") {
-		t.Errorf("got %v, want unavailable: no answer in time", err)
+	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "timed out") {
+		t.Errorf("got %v, want a timeout", err)
 	}
 }
 
-func TestOpenFollowsFewHints(t *testing.T) {
-	// Each follower names another one, and the last the first.
+func TestOpenLimitsRedirects(t *testing.T) {
+	// The followers redirect to each other in a ring.
 	hops := make([]string, 10)
-	var asked atomic.Int32
+	var called atomic.Int32
 	for i := range hops {
 		hops[i] = serve(t, &backend{open: func(context.Context) error {
-			asked.Add(1)
+			called.Add(1)
 			return &leases.NotLeaderError{Node: "n", Leader: hops[(i+1)%len(hops)]}
 		}}).addr
 	}
 	_, err := dial(t, transport.DialConfig{Addrs: hops[:1]}).Open(timeout(t, 10*time.Second), leases.NewID(), nil)
-	if !errors.Is(err, leases.ErrNotLeader) || asked.Load() != 4 {
-		t.Errorf("got %v after asking %d nodes, want not leader after the first and three more", err, asked.Load())
+	if !errors.Is(err, leases.ErrNotLeader) || called.Load() != 4 {
+		t.Errorf("got %v after calling %d nodes, want not leader after the first and three more", err, called.Load())
 	}
 }
 
-func TestNamesAreResolvedAnew(t *testing.T) {
+func TestHostNamesAreResolvedOnEachDial(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	n := newNetwork()
-	n.point("coordd:7420", dead(t))
+	n.point("coordd:7420", ports.Address(t))
 	c := dial(t, transport.DialConfig{Addrs: []string{"coordd:7420"}, Network: n})
 	if _, err := c.Open(ctx, leases.NewID(), nil); !errors.Is(err, leases.ErrUnavailable) {
 		t.Fatalf("got %v, want unavailable", err)
@@ -177,25 +178,25 @@ func TestNamesAreResolvedAnew(t *testing.T) {
 	n.point("coordd:7420", first.addr)
 	s, err := c.Open(ctx, leases.NewID(), nil)
 	if err != nil {
-		t.Fatalf("after the name has got an address: %v", err)
+		t.Fatalf("after the name resolves: %v", err)
 	}
 	n.point("coordd:7420", serve(t, &backend{}).addr)
 	first.stop()
 	within(t, "Done", s.Done())
 	if _, err := c.Open(ctx, leases.NewID(), nil); err != nil {
-		t.Fatalf("after the name has got another address: %v", err)
+		t.Fatalf("after the address changed: %v", err)
 	}
 }
 
 func TestNextOpenPrefersAnotherNode(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b1, b2 := &backend{}, &backend{}
-	asked := make(chan string, 2)
-	answers := func(b *backend, name string, err error) {
-		b.open = func(context.Context) error { asked <- name; return err }
+	called := make(chan string, 2)
+	results := func(b *backend, name string, err error) {
+		b.open = func(context.Context) error { called <- name; return err }
 	}
-	answers(b1, "n1", nil)
-	answers(b2, "n2", nil)
+	results(b1, "n1", nil)
+	results(b2, "n2", nil)
 	n := newNetwork()
 	n.point("n1:1", serve(t, b1).addr)
 	n.point("n2:1", serve(t, b2).addr)
@@ -207,35 +208,34 @@ func TestNextOpenPrefersAnotherNode(t *testing.T) {
 			t.Fatal(err)
 		}
 		var got []string
-		for len(asked) > 0 {
-			got = append(got, <-asked)
+		for len(called) > 0 {
+			got = append(got, <-called)
 		}
 		if !slices.Equal(got, want) {
-			t.Fatalf("asked %q, want %q", got, want)
+			t.Fatalf("called %q, want %q", got, want)
 		}
 		return s
 	}
 	s := next("n1")
-	s.Close() // as a client does that got no answer: the node may hang
+	s.Close() // as a client does after a timeout
 	s = next("n2")
 	b2.last().lose(&leases.NotLeaderError{Node: "n2", Leader: "n1:1"})
 	within(t, "Done", s.Done())
 	s = next("n1")
 	b1.last().lose(leases.ErrNoQuorum)
 	within(t, "Done", s.Done())
-	answers(b2, "n2", &leases.NotLeaderError{Node: "n2", Leader: "n1:1"})
-	next("n2", "n1") // the one that broke last, but still
+	results(b2, "n2", &leases.NotLeaderError{Node: "n2", Leader: "n1:1"})
+	next("n2", "n1") // the failed node is still tried, but last
 }
 
-// As long as no node serves, a client asks all of them again and again, and
-// needs no new connections for that; a node that hung is connected to anew.
+// Repeated searches reuse their connections, except to a node that hung.
 func TestSearchesShareConnections(t *testing.T) {
 	t.Parallel()
 	ctx := timeout(t, 20*time.Second)
 	n := newNetwork()
 	n.point("n1:1", serve(t, follower("")).addr)
 	n.point("n2:1", serve(t, &backend{open: func(context.Context) error { return &leases.UnavailableError{Reason: "starting"} }}).addr)
-	n.point("n3:1", silent(t))
+	n.point("n3:1", hungAddr(t))
 	c := dial(t, transport.DialConfig{Addrs: []string{"n1:1", "n2:1", "n3:1"}, Network: n})
 	for range 2 {
 		if _, err := c.Open(ctx, leases.NewID(), nil); !errors.Is(err, leases.ErrNotLeader) {
@@ -296,19 +296,19 @@ func TestWrongClusterDoesNotHideTheRightOne(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.Close() // so the other one is asked first
+	s.Close() // so the other one is called first
 	if s, err = c.Open(ctx, leases.NewID(), nil); err != nil || s.Info().Cluster != cluster {
-		t.Fatalf("got %v, want a conversation with the right cluster", err)
+		t.Fatalf("got %v, want a session with the right cluster", err)
 	}
 	right.stop()
 	within(t, "Done", s.Done())
 	if _, err = c.Open(ctx, leases.NewID(), nil); !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrWrongCluster) {
-		t.Errorf("with the right one gone: got %v, want unavailable: it may come back", err)
+		t.Errorf("with the right cluster down: got %v, want unavailable", err)
 	}
 }
 
-func TestCloseOfTheConn(t *testing.T) {
-	c := dial(t, transport.DialConfig{Addrs: []string{silent(t)}})
+func TestCallsFailAfterConnClose(t *testing.T) {
+	c := dial(t, transport.DialConfig{Addrs: []string{hungAddr(t)}})
 	opened := make(chan error, 1)
 	go func() {
 		_, err := c.Open(context.Background(), leases.NewID(), nil)
@@ -344,11 +344,11 @@ func statusOf(serving bool, state, leader, leaderAddr string) func(*server.Confi
 	}
 }
 
-func TestStatus(t *testing.T) {
+func TestStatusPrefersTheServingNode(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	leader := serve(t, &backend{}, statusOf(true, "leading", "n1", "")).addr
 	lonely := serve(t, &backend{}, statusOf(false, "lonely", "", "")).addr
-	behind := serve(t, &backend{}, statusOf(false, "behind", "n1", dead(t))).addr
+	behind := serve(t, &backend{}, statusOf(false, "behind", "n1", ports.Address(t))).addr
 	pointing := serve(t, &backend{}, statusOf(false, "pointing", "n1", leader)).addr
 	for _, c := range []struct {
 		name, of string
@@ -356,13 +356,13 @@ func TestStatus(t *testing.T) {
 		state    string
 		lease    bool
 	}{
-		{"the leader", "", []string{leader}, "leading", false},
-		{"the leader of a lease", "a", []string{dead(t), leader}, "leading", true},
-		{"by a hint", "", []string{pointing}, "leading", false},
-		{"by a hint, of a lease", "a", []string{pointing}, "leading", true},
+		{"leader", "", []string{leader}, "leading", false},
+		{"leader, with lease", "a", []string{ports.Address(t), leader}, "leading", true},
+		{"redirect", "", []string{pointing}, "leading", false},
+		{"redirect, with lease", "a", []string{pointing}, "leading", true},
 		{"no leader", "", []string{lonely, behind}, "behind", false},
-		{"no leader, of a lease", "a", []string{behind, lonely}, "behind", false},
-		{"one that hangs", "a", []string{silent(t), lonely}, "lonely", false},
+		{"no leader, with lease", "a", []string{behind, lonely}, "behind", false},
+		{"hung node", "a", []string{hungAddr(t), lonely}, "lonely", false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			r, err := dial(t, transport.DialConfig{Addrs: c.addrs}).Status(ctx, c.of)
@@ -371,29 +371,29 @@ func TestStatus(t *testing.T) {
 			}
 		})
 	}
-	gone, hangs := dead(t), silent(t)
+	gone, hangs := ports.Address(t), hungAddr(t)
 	_, err := dial(t, transport.DialConfig{Addrs: []string{hangs, gone}}).Status(ctx, "a")
-	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), gone+": unavailable: connect: connection refused") || !strings.Contains(err.Error(), hangs+": unavailable: no answer") {
-		t.Errorf("nobody there: got %v, want unavailable with what each said", err)
+	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), gone+" (connection refused)") || !strings.Contains(err.Error(), hangs+" (timed out") {
+		t.Errorf("no reachable node: got %v, want unavailable with each cause", err)
 	}
 	if _, err := dial(t, transport.DialConfig{Addrs: []string{leader}}).Status(ctx, "@a"); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("a bad name: got %v, want invalid", err)
 	}
 }
 
-// cutter is a relay to addr whose connections can be cut.
-type cutter struct {
+// proxy forwards TCP connections and can cut them.
+type proxy struct {
 	addr string
 	cut  func()
 }
 
-func newCutter(t *testing.T, to string) *cutter {
+func newProxy(t *testing.T, to string) *proxy {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &cutter{addr: l.Addr().String()}
+	c := &proxy{addr: l.Addr().String()}
 	var mu sync.Mutex
 	var conns []net.Conn
 	c.cut = func() {
@@ -434,28 +434,28 @@ func newCutter(t *testing.T, to string) *cutter {
 	return c
 }
 
-func TestConnectionBreaks(t *testing.T) {
+func TestBrokenConnectionFailsCallsInFlight(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &backend{}
-	relay := newCutter(t, serve(t, b).addr)
+	relay := newProxy(t, serve(t, b).addr)
 	s := open(t, nil, relay.addr)
-	asked := make(chan struct{}, 1)
+	called := make(chan struct{}, 1)
 	b.renew = func(ctx context.Context, held []leases.Ref) ([]error, error) {
-		asked <- struct{}{}
+		called <- struct{}{}
 		<-ctx.Done()
 		return nil, leases.ErrUnavailable
 	}
-	answers := waitFor(t, 3, b, s)
+	results := startWaiters(t, 3, b, s)
 	renewed := make(chan error, 1)
 	go func() {
 		_, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}})
 		renewed <- err
 	}()
-	within(t, "the renewal's arrival", asked)
+	within(t, "the renewal's arrival", called)
 	relay.cut()
 	within(t, "Done", s.Done())
 	for range 3 {
-		if err := within(t, "an answer", answers); !errors.Is(err, leases.ErrUnknownOutcome) || !strings.Contains(err.Error(), "connection to node n1 broke") {
+		if err := within(t, "a response", results); !errors.Is(err, leases.ErrUnknownOutcome) || !strings.Contains(err.Error(), "lost connection to node n1") {
 			t.Errorf("an acquire in flight: got %v, want an unknown outcome", err)
 		}
 	}
@@ -466,17 +466,16 @@ func TestConnectionBreaks(t *testing.T) {
 		t.Errorf("Err: got %v, want unavailable", s.Err())
 	}
 	within(t, "the end of the backend's session", b.last().closed)
-	if _, err := s.Acquire(ctx, claim("a")); !errors.Is(err, leases.ErrUnavailable) {
+	if _, err := s.Acquire(ctx, acquireRequest("a")); !errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("an acquire afterwards: got %v, want unavailable", err)
 	}
 }
 
-// A node that does not read takes no more calls at some point. What was never
-// handed to the network has certainly changed nothing.
+// Calls that are stuck behind flow control were never sent, so their outcome is not unknown.
 func TestUnsentCallsAreUnavailable(t *testing.T) {
 	b := &backend{}
 	s := open(t, nil, serve(t, b).addr)
-	// The node stops reading when so many renewals wait; then the window fills.
+	// The node stops reading at MaxRenews pending renewals. Further ones fill the window.
 	const few, many = wire.MaxRenews, 300
 	arrived := make(chan struct{}, few+many)
 	b.renew = func(ctx context.Context, held []leases.Ref) ([]error, error) {
@@ -502,11 +501,11 @@ func TestUnsentCallsAreUnavailable(t *testing.T) {
 		within(t, "a renewal's arrival", arrived)
 	}
 	renew(many, 16)
-	// Until the node has read the first of these, it reads an acquire too.
+	// Acquires succeed until the node has stopped reading.
 	acquire := func() error {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 		defer cancel()
-		_, err := s.Acquire(ctx, claim("a"))
+		_, err := s.Acquire(ctx, acquireRequest("a"))
 		return err
 	}
 	err := acquire()
@@ -519,7 +518,7 @@ func TestUnsentCallsAreUnavailable(t *testing.T) {
 	s.Close()
 	var unknown, unavailable int
 	for range few + many {
-		switch err := within(t, "an answer", errs); {
+		switch err := within(t, "a response", errs); {
 		case errors.Is(err, leases.ErrUnknownOutcome):
 			unknown++
 		case errors.Is(err, leases.ErrUnavailable):

@@ -27,7 +27,7 @@ import (
 	memberpeers "github.com/coordd/coordd/vclock/peers"
 )
 
-// sentinels are all that the packages of clients have; TestEverySentinelIsListed keeps it so.
+// sentinels lists the errors that have a status code. TestEverySentinelIsListed keeps it complete.
 var sentinels = map[string]error{
 	"ErrHeld": leases.ErrHeld, "ErrNotHeld": leases.ErrNotHeld, "ErrLost": leases.ErrLost, "ErrExpired": leases.ErrExpired,
 	"ErrReleased": leases.ErrReleased, "ErrNotLeader": leases.ErrNotLeader, "ErrNoQuorum": leases.ErrNoQuorum,
@@ -37,14 +37,13 @@ var sentinels = map[string]error{
 	"ErrStale": checkpoints.ErrStale, "ErrIncomplete": checkpoints.ErrIncomplete, "ErrUnconfirmed": memberpeers.ErrUnconfirmed, "ErrBehind": memberpeers.ErrBehind,
 }
 
-// local are the sentinels that end a node, whose clients see it gone.
+// local lists the sentinels that never reach a client.
 var local = map[string]error{
 	"ErrUnreadable": leases.ErrUnreadable, "ErrCorrupt": leases.ErrCorrupt,
-	"ErrMalformed": topicsync.ErrMalformed, // what members say to each other
+	"ErrMalformed": topicsync.ErrMalformed, // only between members
 }
 
-// unavailable are the sentinels that cross the wire as leases.ErrUnavailable:
-// clients do the same for all of them, they ask another node.
+// unavailable lists the sentinels that are sent as leases.ErrUnavailable.
 var unavailable = map[string]error{"ErrNoMember": memberpeers.ErrNotMember}
 
 func TestEverySentinelIsListed(t *testing.T) {
@@ -69,11 +68,11 @@ func TestEverySentinelIsListed(t *testing.T) {
 	}
 	for _, name := range declared {
 		if sentinels[name] == nil && local[name] == nil && unavailable[name] == nil {
-			t.Errorf("%s is not in this test: give it a row in the table of errors, and add it here", name)
+			t.Errorf("%s is not listed: add it to errorMappings and to this test", name)
 		}
 	}
 	for name, err := range unavailable {
-		for how, got := range overTheWire(t, err) {
+		for how, got := range roundTrip(t, err) {
 			if !errors.Is(got, leases.ErrUnavailable) || got.Error() != err.Error() {
 				t.Errorf("%s is %v (%s) on the other side, want leases.ErrUnavailable with its text", name, got, how)
 			}
@@ -100,9 +99,8 @@ func parse(t *testing.T, dir string) (files []*ast.File) {
 	return files
 }
 
-// overTheWire is what err is on the other side: as a status, as a gRPC status,
-// and as a gRPC status that has been serialized.
-func overTheWire(t *testing.T, err error) map[string]error {
+// roundTrip returns err after encoding and decoding it in each supported way.
+func roundTrip(t *testing.T, err error) map[string]error {
 	t.Helper()
 	b, failed := proto.Marshal(wire.ToStatus(err))
 	if failed != nil {
@@ -116,7 +114,7 @@ func overTheWire(t *testing.T, err error) map[string]error {
 	return map[string]error{
 		"status":         wire.FromStatus(s),
 		"gRPC":           wire.FromGRPC(st.Err()),
-		"gRPC, wrapped":  wire.FromGRPC(fmt.Errorf("asked n1: %w", st.Err())),
+		"gRPC, wrapped":  wire.FromGRPC(fmt.Errorf("called n1: %w", st.Err())),
 		"back and forth": wire.FromStatus(wire.ToStatus(wire.FromStatus(s))),
 	}
 }
@@ -129,11 +127,11 @@ func TestSentinelsCrossTheWire(t *testing.T) {
 			"joined":  errors.Join(sentinel, context.DeadlineExceeded),
 		} {
 			if code := status.Code(wire.ToGRPC(err)); code == codes.OK || code == codes.Unknown || code == codes.Internal {
-				t.Errorf("%s of %s: gRPC code %v, want one of its own", how, name, code)
+				t.Errorf("%s of %s: gRPC code %v, want a specific code", how, name, code)
 			}
-			for way, got := range overTheWire(t, err) {
+			for way, got := range roundTrip(t, err) {
 				if !errors.Is(got, sentinel) {
-					t.Errorf("%s of %s as %s: got %q, which is not it", how, name, way, got)
+					t.Errorf("%s of %s as %s: got %q, which does not match the sentinel", how, name, way, got)
 				}
 				if got.Error() != err.Error() {
 					t.Errorf("%s of %s as %s: got the text %q, want %q", how, name, way, got, err)
@@ -168,19 +166,19 @@ func TestTypedErrorsCrossTheWire(t *testing.T) {
 		&checkpoints.StaleError{Lease: "a", Token: 5},
 		&checkpoints.IncompleteError{Missing: []string{"n2", "n3"}},
 		&checkpoints.IncompleteError{},
-		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(1, 5), Context: shown, Confirmed: memberpeers.Local, Missing: []string{"n2"}}},
-		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Confirmed: memberpeers.TwoSites}}, // of what makes no version
+		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(1, 5), Context: gappedContext, Confirmed: memberpeers.Local, Missing: []string{"n2"}}},
+		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Confirmed: memberpeers.TwoSites}}, // a write without a version
 		&memberpeers.BehindError{Missing: []string{"n2", "n3"}},
 		&memberpeers.BehindError{},
-		&wire.InternalError{Reason: "what nobody thought of"},
+		&wire.InternalError{Reason: "unexpected failure"},
 	} {
-		for way, got := range overTheWire(t, err) {
+		for way, got := range roundTrip(t, err) {
 			if !reflect.DeepEqual(got, err) {
 				t.Errorf("%T as %s: got %#v, want %#v", err, way, got, err)
 			}
 		}
 		wrapped := fmt.Errorf("renewing: %w", err)
-		for way, got := range overTheWire(t, wrapped) {
+		for way, got := range roundTrip(t, wrapped) {
 			typed := reflect.New(reflect.TypeOf(err))
 			if !errors.As(got, typed.Interface()) {
 				t.Errorf("%T, wrapped, as %s: got %#v, which has none in its tree", err, way, got)
@@ -192,35 +190,35 @@ func TestTypedErrorsCrossTheWire(t *testing.T) {
 	}
 }
 
-func TestEveryWhyCrossesTheWire(t *testing.T) {
-	for why := leases.ReasonUnknown; why <= leases.ReasonTransferred; why++ {
-		got := wire.FromStatus(wire.ToStatus(&leases.NotHeldError{Name: "a", Reason: why}))
+func TestEveryEndReasonRoundTrips(t *testing.T) {
+	for reason := leases.ReasonUnknown; reason <= leases.ReasonTransferred; reason++ {
+		got := wire.FromStatus(wire.ToStatus(&leases.NotHeldError{Name: "a", Reason: reason}))
 		var e *leases.NotHeldError
-		if !errors.As(got, &e) || e.Reason != why {
-			t.Errorf("got %v, want why %v", got, why)
+		if !errors.As(got, &e) || e.Reason != reason {
+			t.Errorf("got %v, want reason %v", got, reason)
 		}
 	}
 	if name := (leases.ReasonTransferred + 1).String(); name != "unknown" {
-		t.Errorf("there is a further Why, %q: the wire needs it too", name)
+		t.Errorf("end reason %q has no wire value", name)
 	}
 }
 
-func TestErrorsWithoutARowKeepTheirText(t *testing.T) {
-	for way, got := range overTheWire(t, errors.New("boom")) {
+func TestUnmappedErrorsKeepTheirText(t *testing.T) {
+	for way, got := range roundTrip(t, errors.New("boom")) {
 		if !errors.Is(got, leases.ErrUnknownOutcome) || got.Error() != "internal error: boom" {
-			t.Errorf("as %s: got %q, want an unknown outcome that says boom", way, got)
+			t.Errorf("as %s: got %q, want an unknown outcome containing boom", way, got)
 		}
 	}
 	if s := wire.ToStatus(errors.New("boom")); s.Code != coorddv1.Code_CODE_INTERNAL {
 		t.Errorf("got code %v, want CODE_INTERNAL", s.Code)
 	}
-	got := wire.FromStatus(&coorddv1.Status{Code: 4711, Reason: "of tomorrow"})
-	if !errors.Is(got, leases.ErrUnknownOutcome) || !strings.Contains(got.Error(), "4711") || !strings.Contains(got.Error(), "of tomorrow") {
-		t.Errorf("of a code that is not known: got %q, want an unknown outcome with code and reason", got)
+	got := wire.FromStatus(&coorddv1.Status{Code: 4711, Reason: "from a later release"})
+	if !errors.Is(got, leases.ErrUnknownOutcome) || !strings.Contains(got.Error(), "4711") || !strings.Contains(got.Error(), "from a later release") {
+		t.Errorf("unknown code: got %q, want an unknown outcome with code and reason", got)
 	}
 }
 
-func TestNoErrorIsNone(t *testing.T) {
+func TestNilErrorRoundTrips(t *testing.T) {
 	if s := wire.ToStatus(nil); s != nil {
 		t.Errorf("ToStatus(nil): got %v, want nil", s)
 	}
@@ -233,18 +231,18 @@ func TestNoErrorIsNone(t *testing.T) {
 
 func TestContextErrorsAreUnknownOutcomes(t *testing.T) {
 	for _, err := range []error{context.Canceled, context.DeadlineExceeded, fmt.Errorf("reading: %w", context.DeadlineExceeded)} {
-		for way, got := range overTheWire(t, err) {
-			if !errors.Is(got, leases.ErrUnknownOutcome) || got.Error() == err.Error() || !strings.Contains(got.Error(), "answer") {
-				t.Errorf("%v as %s: got %q, want an unknown outcome that says that there was no answer", err, way, got)
+		for way, got := range roundTrip(t, err) {
+			if !errors.Is(got, leases.ErrUnknownOutcome) || got.Error() == err.Error() || !strings.Contains(got.Error(), "response") {
+				t.Errorf("%v as %s: got %q, want an unknown outcome that mentions the missing response", err, way, got)
 			}
 			if bare := errors.Unwrap(err) == nil; bare && strings.Contains(got.Error(), err.Error()) {
-				t.Errorf("%v as %s: got %q, want it in other words", err, way, got)
+				t.Errorf("%v as %s: got %q, want no raw context error", err, way, got)
 			}
 		}
 	}
 	for _, err := range []error{context.Canceled, status.FromContextError(context.DeadlineExceeded).Err(), status.Error(codes.Unavailable, "EOF")} {
 		if got := wire.FromGRPC(err); !errors.Is(got, leases.ErrUnknownOutcome) || strings.Contains(got.Error(), "context ") {
-			t.Errorf("%v: got %q, want an unknown outcome, in words", err, got)
+			t.Errorf("%v: got %q, want an unknown outcome without the raw context error", err, got)
 		}
 	}
 }
@@ -293,8 +291,8 @@ func TestStatusesAreValidUTF8AndBounded(t *testing.T) {
 	}
 }
 
-// Nobody is sent to ask for a fresh grant too early.
-func TestFreshInIsNeverShortened(t *testing.T) {
+// Rounding down would make clients retry before the grace period ends.
+func TestGraceRemainingIsRoundedUp(t *testing.T) {
 	for _, want := range []struct{ from, to time.Duration }{
 		{time.Second + time.Nanosecond, time.Second + time.Millisecond},
 		{time.Nanosecond, time.Millisecond},
@@ -310,7 +308,7 @@ func TestFreshInIsNeverShortened(t *testing.T) {
 	}
 }
 
-func TestAtMostIsNeverShortened(t *testing.T) {
+func TestMaxRemainingIsRoundedUp(t *testing.T) {
 	got := wire.FromStatus(wire.ToStatus(&leases.HeldError{Name: "a", MaxRemaining: time.Second + time.Nanosecond}))
 	var held *leases.HeldError
 	if !errors.As(got, &held) || held.MaxRemaining < time.Second+time.Nanosecond {

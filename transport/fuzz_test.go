@@ -22,7 +22,7 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// FuzzPort throws bytes at a node's port. The node stays up.
+// FuzzPort checks that a node survives arbitrary bytes on its port.
 func FuzzPort(f *testing.F) {
 	const http2 = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 	hello := append([]byte("coordd-raft/1\n\x00\x24"), make([]byte, 36)...)
@@ -67,8 +67,7 @@ func FuzzPort(f *testing.F) {
 	})
 }
 
-// FuzzSession sends messages that are none, or strange ones, in a conversation.
-// It ends with an error or goes on, and the node stays up.
+// FuzzSession checks that a node survives arbitrary messages in a session stream.
 func FuzzSession(f *testing.F) {
 	id := leases.NewID()
 	for _, m := range []*coorddv1.SessionRequest{
@@ -93,7 +92,7 @@ func FuzzSession(f *testing.F) {
 	f.Add([]byte("\xff\xff\xff\xff"), true)
 	n := serve(f, &backend{})
 	cc := clientConn(f, n.addr, nil)
-	opening, err := proto.Marshal(streamOpener())
+	opening, err := proto.Marshal(openRequest())
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -104,7 +103,7 @@ func FuzzSession(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte, opened bool) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, coorddv1.Coordd_Session_FullMethodName, grpc.ForceCodec(anything{}))
+		stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, coorddv1.Coordd_Session_FullMethodName, grpc.ForceCodec(rawCodec{}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -112,7 +111,7 @@ func FuzzSession(f *testing.F) {
 			stream.SendMsg(opening)
 		}
 		stream.SendMsg(b)
-		stream.SendMsg(closing) // breaks a rule in any case, so that the stream ends
+		stream.SendMsg(closing) // a protocol violation, to end the stream
 		for err == nil {
 			err = stream.RecvMsg(nil)
 		}
@@ -125,8 +124,7 @@ func FuzzSession(f *testing.F) {
 	})
 }
 
-// FuzzUnary makes any call with any bytes for its request. It is answered, with
-// the answer or an error of the table, and nothing panics.
+// FuzzUnary checks that any unary request either succeeds or is rejected as invalid.
 func FuzzUnary(f *testing.F) {
 	service := server.NewService(server.ServiceConfig{
 		Backend: &backend{get: func(_ context.Context, name string) (leases.State, error) { return leases.State{Name: name}, nil }},
@@ -172,22 +170,21 @@ func FuzzUnary(f *testing.F) {
 		switch {
 		case err == undecodable:
 		case err == nil && resp == nil:
-			t.Errorf("%s: neither answer nor error", m.MethodName)
+			t.Errorf("%s: neither response nor error", m.MethodName)
 		case err != nil && !errors.Is(wire.FromGRPC(err), leases.ErrInvalid):
-			t.Errorf("%s: got %v, want the answer, or what is invalid", m.MethodName, err)
+			t.Errorf("%s: got %v, want success or an invalid error", m.MethodName, err)
 		}
 	})
 }
 
-// FuzzAnswers: whatever a node answers, a client returns something of a known
-// name and a valid token, or an error.
-func FuzzAnswers(f *testing.F) {
-	node := &answers{}
+// FuzzResponses checks that a client never returns an invalid name or token from a response.
+func FuzzResponses(f *testing.F) {
+	node := &rawServer{}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		f.Fatal(err)
 	}
-	s := grpc.NewServer(grpc.ForceServerCodec(anything{}), grpc.UnknownServiceHandler(node.handle))
+	s := grpc.NewServer(grpc.ForceServerCodec(rawCodec{}), grpc.UnknownServiceHandler(node.handle))
 	var serving sync.WaitGroup
 	serving.Go(func() { s.Serve(l) })
 	f.Cleanup(func() { s.Stop(); serving.Wait() })
@@ -241,19 +238,19 @@ func FuzzAnswers(f *testing.F) {
 	})
 }
 
-// answers answers every call with the same bytes.
-type answers struct {
+// rawServer responds to every call with the same bytes.
+type rawServer struct {
 	mu    sync.Mutex // guards bytes
 	bytes []byte
 }
 
-func (a *answers) set(b []byte) {
+func (a *rawServer) set(b []byte) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.bytes = bytes.Clone(b)
 }
 
-func (a *answers) handle(_ any, stream grpc.ServerStream) error {
+func (a *rawServer) handle(_ any, stream grpc.ServerStream) error {
 	if err := stream.RecvMsg(nil); err != nil {
 		return err
 	}
@@ -263,8 +260,7 @@ func (a *answers) handle(_ any, stream grpc.ServerStream) error {
 	return stream.SendMsg(b)
 }
 
-// FuzzStatus: whatever a status says, it becomes an error with a bounded text,
-// and that one a status again.
+// FuzzStatus checks that any status decodes to an error that can be encoded again.
 func FuzzStatus(f *testing.F) {
 	for _, err := range sentinels {
 		b, _ := proto.Marshal(wire.ToStatus(err))

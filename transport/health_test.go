@@ -18,8 +18,8 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// stock is a connection as any program makes it.
-func stock(t testing.TB, addr string) *grpc.ClientConn {
+// plainConn returns a gRPC connection with default options.
+func plainConn(t testing.TB, addr string) *grpc.ClientConn {
 	t.Helper()
 	cc, err := grpc.NewClient(addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
@@ -29,11 +29,11 @@ func stock(t testing.TB, addr string) *grpc.ClientConn {
 	return cc
 }
 
-func TestHealth(t *testing.T) {
+func TestHealthReportsServingUntilShutdown(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	// A node that follows is as healthy as one that leads.
+	// Followers are healthy too.
 	n := serve(t, follower("127.0.0.1:1"))
-	c := healthv1.NewHealthClient(stock(t, n.addr))
+	c := healthv1.NewHealthClient(plainConn(t, n.addr))
 	services := []string{"", "coordd.v1.Coordd"}
 	var watches []healthv1.Health_WatchClient
 	for _, service := range services {
@@ -58,7 +58,7 @@ func TestHealth(t *testing.T) {
 		t.Fatal(err)
 	}
 	if r, err := w.Recv(); err != nil || r.Status != healthv1.HealthCheckResponse_SERVICE_UNKNOWN {
-		t.Errorf("watching another service: got %v, %v, want that it is unknown", r, err)
+		t.Errorf("watching another service: got %v, %v, want SERVICE_UNKNOWN", r, err)
 	}
 	all, err := c.List(ctx, &healthv1.HealthListRequest{})
 	if err != nil || len(all.Statuses) != len(services) {
@@ -67,7 +67,7 @@ func TestHealth(t *testing.T) {
 	n.stop()
 	for i, w := range watches {
 		if r, err := w.Recv(); err != nil || r.Status != healthv1.HealthCheckResponse_NOT_SERVING {
-			t.Errorf("watching %q: got %v, %v after the closing has begun, want it not to be serving", services[i], r, err)
+			t.Errorf("watching %q: got %v, %v after shutdown, want NOT_SERVING", services[i], r, err)
 		}
 		if _, err := w.Recv(); !errors.Is(wire.FromGRPC(err), leases.ErrUnavailable) {
 			t.Errorf("watching %q: got %v at the end, want unavailable", services[i], err)
@@ -75,20 +75,20 @@ func TestHealth(t *testing.T) {
 	}
 }
 
-func TestReflection(t *testing.T) {
+func TestReflectionIsOptIn(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	ask := func(n *node) (*reflectionv1.ServerReflectionResponse, error) {
-		stream, err := reflectionv1.NewServerReflectionClient(stock(t, n.addr)).ServerReflectionInfo(ctx)
+	rpc := func(n *node) (*reflectionv1.ServerReflectionResponse, error) {
+		stream, err := reflectionv1.NewServerReflectionClient(plainConn(t, n.addr)).ServerReflectionInfo(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}
 		stream.Send(&reflectionv1.ServerReflectionRequest{MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}})
 		return stream.Recv()
 	}
-	if _, err := ask(serve(t, &backend{})); grpcstatus.Code(err) != codes.Unimplemented {
-		t.Errorf("not asked for: got %v, want Unimplemented", err)
+	if _, err := rpc(serve(t, &backend{})); grpcstatus.Code(err) != codes.Unimplemented {
+		t.Errorf("disabled: got %v, want Unimplemented", err)
 	}
-	r, err := ask(serve(t, &backend{}, func(cfg *server.Config) { cfg.Reflection = true }))
+	r, err := rpc(serve(t, &backend{}, func(cfg *server.Config) { cfg.Reflection = true }))
 	if err != nil {
 		t.Fatal(err)
 	}

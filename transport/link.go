@@ -53,7 +53,7 @@ type link struct {
 }
 
 // newLink returns a link that disconnects after the idle time (0: never) and reconnects on demand.
-func newLink(addr string, t *TLS, n Network, spare time.Duration) (*link, error) {
+func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) {
 	l := &link{addr: addr}
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
 		l.dials.Add(1)
@@ -73,7 +73,7 @@ func newLink(addr string, t *TLS, n Network, spare time.Duration) (*link, error)
 			MinConnectTimeout: wire.ConnectTimeout,
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: wire.ClientPing, Timeout: wire.PingTimeout, PermitWithoutStream: true}),
-		grpc.WithIdleTimeout(spare),
+		grpc.WithIdleTimeout(idle),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithMaxHeaderListSize(wire.MaxHeaders),
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow),
@@ -125,8 +125,8 @@ func (l *link) connectError(ctx context.Context, err error) error {
 func trimConnectError(message string) string {
 	message = strings.TrimSuffix(strings.TrimPrefix(message, `connection error: desc = "`), `"`)
 	message = strings.TrimPrefix(message, "transport: Error while dialing: ")
-	if why, ok := strings.CutPrefix(message, "error reading server preface: "); ok {
-		return "not a coordd node (" + why + ")"
+	if reason, ok := strings.CutPrefix(message, "error reading server preface: "); ok {
+		return "not a coordd node (" + reason + ")"
 	}
 	return message
 }
@@ -134,7 +134,7 @@ func trimConnectError(message string) string {
 // contextDone reports whether ctx is done. A node can notice the deadline before the local timer
 // fires, so it waits for an overdue timer. Otherwise the timeout would be blamed on the next node.
 func contextDone(ctx context.Context) bool {
-	if end, bounded := ctx.Deadline(); bounded && time.Until(end) <= 0 {
+	if end, hasDeadline := ctx.Deadline(); hasDeadline && time.Until(end) <= 0 {
 		<-ctx.Done()
 	}
 	return ctx.Err() != nil
@@ -191,12 +191,12 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 // releaseLink drops a reference to l. If discard is true, l is not reused. Otherwise idle links to
 // configured addresses stay open, because all clients search repeatedly during an election and each
 // new connection costs a handshake.
-func (c *Conn) releaseLink(l *link, spoiled bool) {
+func (c *Conn) releaseLink(l *link, discard bool) {
 	c.mu.Lock()
 	l.refs--
 	unused := l.refs == 0
 	current := c.links[l.addr] == l
-	if current && (spoiled || unused && !slices.Contains(c.cfg.Addrs, l.addr)) {
+	if current && (discard || unused && !slices.Contains(c.cfg.Addrs, l.addr)) {
 		delete(c.links, l.addr)
 		current = false
 	}
@@ -208,7 +208,7 @@ func (c *Conn) releaseLink(l *link, spoiled bool) {
 
 // needsRedial reports whether l should be replaced. A new link resolves the host name again and
 // skips gRPC's backoff.
-func (l *link) needsRedial(silent bool) bool {
+func (l *link) needsRedial(timedOut bool) bool {
 	state := l.cc.GetState()
-	return silent || state != connectivity.Ready && state != connectivity.Idle
+	return timedOut || state != connectivity.Ready && state != connectivity.Idle
 }

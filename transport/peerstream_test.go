@@ -27,27 +27,27 @@ import (
 )
 
 var (
-	callerOpens   = server.PeerHandshake{Cluster: cluster, From: "a.1", To: "b.2", Actor: vclock.Actor{1}, Epoch: 3}
-	acceptorOpens = server.PeerHandshake{Cluster: cluster, From: "b.2", Actor: vclock.Actor{2}, Epoch: 4}
+	callerHandshake   = server.PeerHandshake{Cluster: cluster, From: "a.1", To: "b.2", Actor: vclock.Actor{1}, Epoch: 3}
+	acceptorHandshake = server.PeerHandshake{Cluster: cluster, From: "b.2", Actor: vclock.Actor{2}, Epoch: 4}
 )
 
-// acceptor is a member that accepts streams, or answers them by a function.
+// acceptor is a member that accepts peer streams.
 type acceptor struct {
 	peerv1.UnimplementedPeerServer
-	admit    func(server.PeerHandshake) error
+	verify   func(server.PeerHandshake) error
 	accepted chan *server.PeerStream
-	answer   func(peerv1.Peer_StreamServer) error // instead; nil: none
+	handler  func(peerv1.Peer_StreamServer) error // if set, replaces the default handler
 }
 
 func newAcceptor() *acceptor {
-	return &acceptor{admit: func(server.PeerHandshake) error { return nil }, accepted: make(chan *server.PeerStream, 1)}
+	return &acceptor{verify: func(server.PeerHandshake) error { return nil }, accepted: make(chan *server.PeerStream, 1)}
 }
 
 func (a *acceptor) Stream(stream peerv1.Peer_StreamServer) error {
-	if a.answer != nil {
-		return a.answer(stream)
+	if a.handler != nil {
+		return a.handler(stream)
 	}
-	s, err := server.AcceptPeerStream(stream, acceptorOpens, a.admit)
+	s, err := server.AcceptPeerStream(stream, acceptorHandshake, a.verify)
 	if err != nil {
 		return err
 	}
@@ -56,9 +56,8 @@ func (a *acceptor) Stream(stream peerv1.Peer_StreamServer) error {
 	return s.Err()
 }
 
-// virtually runs a test in virtual time, with a member "b" that accepts streams and
-// a connection to it from "a".
-func virtually(t *testing.T, a *acceptor, test func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn)) {
+// withPeerConn runs test in virtual time with a connection from "a" to the acceptor "b".
+func withPeerConn(t *testing.T, a *acceptor, test func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn)) {
 	t.Helper()
 	bubble.Test(t, func(t *testing.T) {
 		f := memnet.New(1)
@@ -72,34 +71,32 @@ func virtually(t *testing.T, a *acceptor, test func(t *testing.T, f *memnet.Fabr
 	})
 }
 
-// joined opens a stream and returns both its ends.
-func joined(t *testing.T, conn *grpc.ClientConn, a *acceptor) (calling, accepting *server.PeerStream) {
+// openPair opens a stream and returns both ends.
+func openPair(t *testing.T, conn *grpc.ClientConn, a *acceptor) (calling, accepting *server.PeerStream) {
 	t.Helper()
-	calling, err := server.OpenPeerStream(t.Context(), conn, callerOpens)
+	calling, err := server.OpenPeerStream(t.Context(), conn, callerHandshake)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return calling, <-a.accepted
 }
 
-func TestPeerStreamIntroduces(t *testing.T) {
+func TestPeerStreamExchangesHandshakes(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		calling, accepting := joined(t, conn, a)
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+		calling, accepting := openPair(t, conn, a)
 		defer calling.Close(nil)
-		if got := accepting.Peer(); got != callerOpens {
-			t.Errorf("the accepting end: got %+v, want %+v", got, callerOpens)
+		if got := accepting.Peer(); got != callerHandshake {
+			t.Errorf("the accepting end: got %+v, want %+v", got, callerHandshake)
 		}
-		want := acceptorOpens
-		want.To = callerOpens.From
+		want := acceptorHandshake
+		want.To = callerHandshake.From
 		if got := calling.Peer(); got != want {
 			t.Errorf("the calling end: got %+v, want %+v", got, want)
 		}
 	})
 }
 
-// Whole messages come in the order of their channel, and no more and no less of them,
-// both ways at once.
 func TestPeerStreamKeepsOrder(t *testing.T) {
 	const messages = 60
 	message := func(c server.Channel, i int) []byte {
@@ -107,8 +104,8 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 		return bytes.Repeat([]byte{byte(c), byte(i)}, 1+r.IntN(1+r.IntN(200_000)))
 	}
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		calling, accepting := joined(t, conn, a)
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+		calling, accepting := openPair(t, conn, a)
 		defer calling.Close(nil)
 		var talking sync.WaitGroup
 		for _, end := range []*server.PeerStream{calling, accepting} {
@@ -140,12 +137,11 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 	})
 }
 
-// A short message does not wait for the end of a long one of the other channel, which
-// was there first.
+// A short message overtakes a long one on the other channel.
 func TestPeerStreamIsFair(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		calling, accepting := joined(t, conn, a)
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+		calling, accepting := openPair(t, conn, a)
 		defer calling.Close(nil)
 		var sending sync.WaitGroup
 		send := func(c server.Channel, size int) {
@@ -154,7 +150,7 @@ func TestPeerStreamIsFair(t *testing.T) {
 					t.Errorf("channel %d: %v", c, err)
 				}
 			})
-			synctest.Wait() // it is on its way as far as it gets
+			synctest.Wait() // wait until it blocks
 		}
 		send(server.Checkpoints, 17<<20)
 		send(server.Topics, 100)
@@ -167,11 +163,10 @@ func TestPeerStreamIsFair(t *testing.T) {
 	})
 }
 
-// Who does not receive is sent little, and whoever sends waits, until the end.
-func TestPeerStreamHoldsBack(t *testing.T) {
+func TestPeerStreamAppliesBackpressure(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		calling, accepting := joined(t, conn, a)
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+		calling, accepting := openPair(t, conn, a)
 		ended := make(chan error, 2)
 		for _, end := range []*server.PeerStream{calling, accepting} {
 			sent := 0
@@ -186,26 +181,25 @@ func TestPeerStreamHoldsBack(t *testing.T) {
 			}()
 			synctest.Wait()
 			if sent < 4 || sent > 12 {
-				t.Errorf("%d messages of 128 KiB were sent to somebody who does not receive, want some 8", sent)
+				t.Errorf("sent %d messages of 128 KiB to a stalled receiver, want about 8", sent)
 			}
 		}
 		accepting.Close(&leases.HeldError{Name: "x"})
 		var err error
-		for err == nil { // what was sent before comes first
+		for err == nil { // drain the earlier messages
 			_, _, err = calling.Receive(func(uint32) {})
 		}
 		for _, err := range []error{err, <-ended, <-ended} {
 			if !errors.Is(err, leases.ErrHeld) {
-				t.Errorf("got %v, want what the stream was closed with", err)
+				t.Errorf("got %v, want the close reason", err)
 			}
 		}
 	})
 }
 
-// Whoever accepted tells the other end why it ends the stream; the first reason counts.
-func TestPeerStreamCloses(t *testing.T) {
+func TestPeerStreamReportsFirstCloseReason(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		ended := func(what string, s *server.PeerStream, want error) {
 			t.Helper()
 			if _, _, err := s.Receive(func(uint32) {}); !errors.Is(err, want) || !errors.Is(s.Err(), want) {
@@ -216,23 +210,23 @@ func TestPeerStreamCloses(t *testing.T) {
 				t.Errorf("%s: Send: got %v, want %v", what, err, want)
 			}
 		}
-		calling, accepting := joined(t, conn, a)
+		calling, accepting := openPair(t, conn, a)
 		accepting.Close(&leases.InvalidError{Field: "digest", Value: "1", Want: "2"})
 		accepting.Close(nil)
 		ended("the end that closes", accepting, leases.ErrInvalid)
-		ended("the end that is told", calling, leases.ErrInvalid)
+		ended("the remote end", calling, leases.ErrInvalid)
 
-		calling, accepting = joined(t, conn, a)
+		calling, accepting = openPair(t, conn, a)
 		calling.Close(nil)
 		ended("the calling end", calling, leases.ErrClosed)
 		ended("the accepting end", accepting, leases.ErrUnavailable)
 	})
 }
 
-func TestPeerStreamTellsEpochs(t *testing.T) {
+func TestPeerStreamDeliversEpochs(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		calling, accepting := joined(t, conn, a)
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+		calling, accepting := openPair(t, conn, a)
 		defer calling.Close(nil)
 		for _, epoch := range []uint32{5, tokens.MaxEpoch} {
 			if err := calling.SendEpoch(epoch); err != nil {
@@ -240,24 +234,23 @@ func TestPeerStreamTellsEpochs(t *testing.T) {
 			}
 		}
 		if err := calling.SendEpoch(tokens.MaxEpoch + 1); !errors.Is(err, leases.ErrInvalid) {
-			t.Errorf("an epoch beyond the greatest: got %v, want %v", err, leases.ErrInvalid)
+			t.Errorf("an epoch out of range: got %v, want %v", err, leases.ErrInvalid)
 		}
 		if err := calling.Send(server.Topics, []byte("x")); err != nil {
 			t.Fatal(err)
 		}
-		var heard []uint32
-		c, m, err := accepting.Receive(func(epoch uint32) { heard = append(heard, epoch) })
-		if err != nil || c != server.Topics || string(m) != "x" || fmt.Sprint(heard) != fmt.Sprint([]uint32{5, tokens.MaxEpoch}) {
-			t.Errorf("got %q of channel %d, %v after the epochs %d", m, c, err, heard)
+		var epochs []uint32
+		c, m, err := accepting.Receive(func(epoch uint32) { epochs = append(epochs, epoch) })
+		if err != nil || c != server.Topics || string(m) != "x" || fmt.Sprint(epochs) != fmt.Sprint([]uint32{5, tokens.MaxEpoch}) {
+			t.Errorf("got %q of channel %d, %v after the epochs %d", m, c, err, epochs)
 		}
 	})
 }
 
-// What cannot be sent is refused, and the stream goes on.
-func TestPeerStreamSendBounds(t *testing.T) {
+func TestPeerStreamSurvivesInvalidSends(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		calling, accepting := joined(t, conn, a)
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+		calling, accepting := openPair(t, conn, a)
 		defer calling.Close(nil)
 		for name, err := range map[string]error{
 			"no channel":         calling.Send(0, []byte("x")),
@@ -276,7 +269,7 @@ func TestPeerStreamSendBounds(t *testing.T) {
 	})
 }
 
-func opens(change func(*peerv1.StreamHandshake)) *peerv1.StreamFrame {
+func handshakeFrame(change func(*peerv1.StreamHandshake)) *peerv1.StreamFrame {
 	o := &peerv1.StreamHandshake{Cluster: cluster[:], From: "a.1", To: "b.2", Actor: bytes.Repeat([]byte{1}, 16), Epoch: 3}
 	change(o)
 	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Handshake{Handshake: o}}
@@ -286,59 +279,57 @@ func fragment(channel uint32, size int) *peerv1.StreamFrame {
 	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Fragment{Fragment: &peerv1.StreamFragment{Channel: channel, Data: make([]byte, size)}}}
 }
 
-var badOpenings = []struct {
-	name  string
-	frame *peerv1.StreamFrame
-	want  error
-	says  string
+var badHandshakes = []struct {
+	name     string
+	frame    *peerv1.StreamFrame
+	want     error
+	wantText string
 }{
-	{"no opening", fragment(1, 10), leases.ErrInvalid, "first frame"},
+	{"no handshake", fragment(1, 10), leases.ErrInvalid, "first frame"},
 	{"nothing", &peerv1.StreamFrame{}, leases.ErrInvalid, "first frame"},
-	{"no cluster", opens(func(o *peerv1.StreamHandshake) { o.Cluster = nil }), leases.ErrInvalid, "cluster"},
-	{"a short cluster", opens(func(o *peerv1.StreamHandshake) { o.Cluster = o.Cluster[1:] }), leases.ErrInvalid, "cluster"},
-	{"zeros for a cluster", opens(func(o *peerv1.StreamHandshake) { o.Cluster = make([]byte, 16) }), leases.ErrInvalid, "cluster"},
-	{"another cluster", opens(func(o *peerv1.StreamHandshake) { o.Cluster = bytes.Repeat([]byte{9}, 16) }), leases.ErrWrongCluster, ""},
-	{"no sender", opens(func(o *peerv1.StreamHandshake) { o.From = "" }), leases.ErrInvalid, "server id"},
-	{"a long sender", opens(func(o *peerv1.StreamHandshake) { o.From = strings.Repeat("a", 129) }), leases.ErrInvalid, "server id"},
-	{"the node itself", opens(func(o *peerv1.StreamHandshake) { o.From = "b.2" }), leases.ErrInvalid, "addressee"},
-	{"no addressee", opens(func(o *peerv1.StreamHandshake) { o.To = "" }), leases.ErrInvalid, "addressee"},
-	{"a long addressee", opens(func(o *peerv1.StreamHandshake) { o.To = strings.Repeat("b", 500_000) }), leases.ErrInvalid, "addressee"},
-	{"an earlier incarnation", opens(func(o *peerv1.StreamHandshake) { o.To = "b.1" }), leases.ErrInvalid, "addressee"},
-	{"no actor", opens(func(o *peerv1.StreamHandshake) { o.Actor = nil }), leases.ErrInvalid, "actor"},
-	{"a long actor", opens(func(o *peerv1.StreamHandshake) { o.Actor = append(o.Actor, 1) }), leases.ErrInvalid, "actor"},
-	{"zeros for an actor", opens(func(o *peerv1.StreamHandshake) { o.Actor = make([]byte, 16) }), leases.ErrInvalid, "actor"},
-	{"an epoch beyond the greatest", opens(func(o *peerv1.StreamHandshake) { o.Epoch = tokens.MaxEpoch + 1 }), leases.ErrInvalid, "epoch"},
+	{"no cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = nil }), leases.ErrInvalid, "cluster"},
+	{"a short cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = o.Cluster[1:] }), leases.ErrInvalid, "cluster"},
+	{"zeros for a cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = make([]byte, 16) }), leases.ErrInvalid, "cluster"},
+	{"another cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = bytes.Repeat([]byte{9}, 16) }), leases.ErrWrongCluster, ""},
+	{"no sender", handshakeFrame(func(o *peerv1.StreamHandshake) { o.From = "" }), leases.ErrInvalid, "server id"},
+	{"a long sender", handshakeFrame(func(o *peerv1.StreamHandshake) { o.From = strings.Repeat("a", 129) }), leases.ErrInvalid, "server id"},
+	{"the node itself", handshakeFrame(func(o *peerv1.StreamHandshake) { o.From = "b.2" }), leases.ErrInvalid, "recipient"},
+	{"no recipient", handshakeFrame(func(o *peerv1.StreamHandshake) { o.To = "" }), leases.ErrInvalid, "recipient"},
+	{"a long recipient", handshakeFrame(func(o *peerv1.StreamHandshake) { o.To = strings.Repeat("b", 500_000) }), leases.ErrInvalid, "recipient"},
+	{"an earlier incarnation", handshakeFrame(func(o *peerv1.StreamHandshake) { o.To = "b.1" }), leases.ErrInvalid, "recipient"},
+	{"no actor", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Actor = nil }), leases.ErrInvalid, "actor"},
+	{"a long actor", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Actor = append(o.Actor, 1) }), leases.ErrInvalid, "actor"},
+	{"zeros for an actor", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Actor = make([]byte, 16) }), leases.ErrInvalid, "actor"},
+	{"an epoch out of range", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Epoch = tokens.MaxEpoch + 1 }), leases.ErrInvalid, "epoch"},
 }
 
-// A bad opening is refused before anybody is asked about it.
-func TestPeerStreamRefusesOpenings(t *testing.T) {
+func TestPeerStreamRejectsBadHandshakes(t *testing.T) {
 	a := newAcceptor()
-	a.admit = func(o server.PeerHandshake) error {
-		t.Errorf("asked about %+v", o)
+	a.verify = func(o server.PeerHandshake) error {
+		t.Errorf("verify was called with %+v", o)
 		return nil
 	}
-	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		for _, tt := range badOpenings {
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+		for _, tt := range badHandshakes {
 			stream, err := peerv1.NewPeerClient(conn).Stream(t.Context())
 			if err != nil {
 				t.Fatal(err)
 			}
 			stream.Send(tt.frame)
 			_, err = stream.Recv()
-			if err = wire.FromGRPC(err); !errors.Is(err, tt.want) || !strings.Contains(err.Error(), tt.says) || len(err.Error()) > 500 {
-				t.Errorf("%s: got %.600v, want %v that names the %s", tt.name, err, tt.want, tt.says)
+			if err = wire.FromGRPC(err); !errors.Is(err, tt.want) || !strings.Contains(err.Error(), tt.wantText) || len(err.Error()) > 500 {
+				t.Errorf("%s: got %.600v, want %v that names the %s", tt.name, err, tt.want, tt.wantText)
 			}
 		}
 	})
 }
 
-// Nor does whoever calls believe an answer that is not the one it asked for.
-func TestPeerStreamRefusesAnswers(t *testing.T) {
+func TestPeerStreamRejectsBadHandshakeResponses(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
-		answered := opens(func(o *peerv1.StreamHandshake) { o.From, o.To = "b.2", "a.1" })
-		for _, tt := range append(badOpenings[:len(badOpenings):len(badOpenings)], badOpenings[0]) {
-			a.answer = func(stream peerv1.Peer_StreamServer) error {
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+		responded := handshakeFrame(func(o *peerv1.StreamHandshake) { o.From, o.To = "b.2", "a.1" })
+		for _, tt := range append(badHandshakes[:len(badHandshakes):len(badHandshakes)], badHandshakes[0]) {
+			a.handler = func(stream peerv1.Peer_StreamServer) error {
 				f := proto.Clone(tt.frame).(*peerv1.StreamFrame)
 				if o := f.GetHandshake(); o != nil {
 					o.From, o.To = o.To, o.From
@@ -349,17 +340,17 @@ func TestPeerStreamRefusesAnswers(t *testing.T) {
 				<-stream.Context().Done()
 				return nil
 			}
-			if s, err := server.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, tt.want) || s != nil {
+			if s, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err, tt.want) || s != nil {
 				t.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
 			}
 		}
-		a.answer = func(stream peerv1.Peer_StreamServer) error { return stream.Send(answered) }
-		s, err := server.OpenPeerStream(t.Context(), conn, callerOpens)
+		a.handler = func(stream peerv1.Peer_StreamServer) error { return stream.Send(responded) }
+		s, err := server.OpenPeerStream(t.Context(), conn, callerHandshake)
 		if err != nil {
-			t.Fatalf("the right answer: %v", err)
+			t.Fatalf("the right response: %v", err)
 		}
 		s.Close(nil)
-		bad := callerOpens
+		bad := callerHandshake
 		bad.Actor = vclock.Actor{}
 		if _, err := server.OpenPeerStream(t.Context(), conn, bad); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("without an actor: got %v, want %v", err, leases.ErrInvalid)
@@ -367,28 +358,27 @@ func TestPeerStreamRefusesAnswers(t *testing.T) {
 	})
 }
 
-func TestPeerStreamTellsWhyItIsRefused(t *testing.T) {
+func TestPeerStreamReportsRejectionReason(t *testing.T) {
 	a := newAcceptor()
-	a.admit = func(server.PeerHandshake) error { return &leases.UnavailableError{Reason: "a.1 is no member yet"} }
-	virtually(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
-		_, err := server.OpenPeerStream(t.Context(), conn, callerOpens)
+	a.verify = func(server.PeerHandshake) error { return &leases.UnavailableError{Reason: "a.1 is not a member yet"} }
+	withPeerConn(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
+		_, err := server.OpenPeerStream(t.Context(), conn, callerHandshake)
 		var unavailable *leases.UnavailableError
-		if !errors.As(err, &unavailable) || unavailable.Reason != "a.1 is no member yet" {
+		if !errors.As(err, &unavailable) || unavailable.Reason != "a.1 is not a member yet" {
 			t.Errorf("got %v, want the other's reason", err)
 		}
 		f.Refuse("a", "b")
 		f.Break("a", "b")
 		synctest.Wait()
-		if _, err := server.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "connection refused") {
-			t.Errorf("where nobody is: got %v, want it to say so", err)
+		if _, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "connection refused") {
+			t.Errorf("unreachable peer: got %v, want connection refused", err)
 		}
 	})
 }
 
-// An opening, or its answer, is not waited for for ever.
-func TestPeerStreamOpensSoon(t *testing.T) {
+func TestPeerStreamHandshakeTimesOut(t *testing.T) {
 	a := newAcceptor()
-	virtually(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
+	withPeerConn(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
 		start := time.Now()
 		stream, err := peerv1.NewPeerClient(conn).Stream(t.Context())
 		if err != nil {
@@ -396,68 +386,66 @@ func TestPeerStreamOpensSoon(t *testing.T) {
 		}
 		_, err = stream.Recv()
 		if err = wire.FromGRPC(err); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) != 5*time.Second {
-			t.Errorf("no opening: got %v after %v, want an end after 5s", err, time.Since(start))
+			t.Errorf("no handshake: got %v after %v, want an end after 5s", err, time.Since(start))
 		}
-		a.answer = func(stream peerv1.Peer_StreamServer) error {
+		a.handler = func(stream peerv1.Peer_StreamServer) error {
 			<-stream.Context().Done()
 			return nil
 		}
 		start = time.Now()
-		if _, err := server.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) != 5*time.Second {
-			t.Errorf("no answer: got %v after %v, want an end after 5s", err, time.Since(start))
+		if _, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) != 5*time.Second {
+			t.Errorf("no response: got %v after %v, want an end after 5s", err, time.Since(start))
 		}
 		f.Partition([]string{"a"}, []string{"b"})
 		f.Break("a", "b")
 		synctest.Wait()
 		start = time.Now()
-		if _, err := server.OpenPeerStream(t.Context(), conn, callerOpens); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) > 5*time.Second {
+		if _, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) > 5*time.Second {
 			t.Errorf("no connection: got %v after %v, want an end after 5s", err, time.Since(start))
 		}
 	})
 }
 
-// Frames that break a rule of the stream end it, and their sender is told which.
-func TestPeerStreamRefusesFrames(t *testing.T) {
+func TestPeerStreamEndsOnInvalidFrame(t *testing.T) {
 	for _, tt := range []struct {
-		name  string
-		frame *peerv1.StreamFrame
-		says  string
+		name     string
+		frame    *peerv1.StreamFrame
+		wantText string
 	}{
-		{"another opening", opens(func(*peerv1.StreamHandshake) {}), "opening"},
+		{"a second handshake", handshakeFrame(func(*peerv1.StreamHandshake) {}), "handshake"},
 		{"nothing", &peerv1.StreamFrame{}, "frame"},
 		{"no channel", fragment(0, 1), "channel"},
 		{"an unknown channel", fragment(3, 1), "channel"},
 		{"an enormous channel", fragment(1<<32-1, 1), "channel"},
 		{"no data", fragment(1, 0), "fragment"},
 		{"a long fragment", fragment(1, 64<<10+1), "fragment"},
-		{"an epoch beyond the greatest", &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Epoch{Epoch: tokens.MaxEpoch + 1}}, "epoch"},
+		{"an epoch out of range", &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Epoch{Epoch: tokens.MaxEpoch + 1}}, "epoch"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			a := newAcceptor()
-			virtually(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+			withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 				stream, err := peerv1.NewPeerClient(conn).Stream(t.Context())
 				if err != nil {
 					t.Fatal(err)
 				}
-				stream.Send(opens(func(*peerv1.StreamHandshake) {}))
+				stream.Send(handshakeFrame(func(*peerv1.StreamHandshake) {}))
 				accepting := <-a.accepted
 				stream.Recv()
 				stream.Send(tt.frame)
 				stream.Send(fragment(1, 1))
-				if _, m, err := accepting.Receive(func(uint32) {}); !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), tt.says) {
-					t.Errorf("got the message %q, %v, want one that is invalid and names the %s", m, err, tt.says)
+				if _, m, err := accepting.Receive(func(uint32) {}); !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), tt.wantText) {
+					t.Errorf("got the message %q, %v, want one that is invalid and names the %s", m, err, tt.wantText)
 				}
 				_, err = stream.Recv()
 				if err = wire.FromGRPC(err); !errors.Is(err, leases.ErrInvalid) {
-					t.Errorf("the sender is told %v, want %v", err, leases.ErrInvalid)
+					t.Errorf("the sender got %v, want %v", err, leases.ErrInvalid)
 				}
 			})
 		})
 	}
 }
 
-// Both ends notice that the other is gone, at once or within the time of two pings.
-func TestPeerStreamIsCut(t *testing.T) {
+func TestPeerStreamDetectsNetworkFailure(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
 		cut    func(*memnet.Fabric)
@@ -465,14 +453,14 @@ func TestPeerStreamIsCut(t *testing.T) {
 	}{
 		{"reset", func(f *memnet.Fabric) { f.Break("a", "b") }, 0},
 		{"partition", func(f *memnet.Fabric) { f.Partition([]string{"a"}, []string{"b"}) }, 15 * time.Second},
-		{"deaf", func(f *memnet.Fabric) { f.Cut("b", "a") }, 15 * time.Second},
-		{"mute", func(f *memnet.Fabric) { f.Cut("a", "b") }, 15 * time.Second},
+		{"cut inbound", func(f *memnet.Fabric) { f.Cut("b", "a") }, 15 * time.Second},
+		{"cut outbound", func(f *memnet.Fabric) { f.Cut("a", "b") }, 15 * time.Second},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			a := newAcceptor()
-			virtually(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
-				calling, accepting := joined(t, conn, a)
-				time.Sleep(time.Minute) // a stream that is quiet lives on
+			withPeerConn(t, a, func(t *testing.T, f *memnet.Fabric, conn *grpc.ClientConn) {
+				calling, accepting := openPair(t, conn, a)
+				time.Sleep(time.Minute) // an idle stream stays open
 				if calling.Err() != nil || accepting.Err() != nil {
 					t.Fatalf("before: got %v and %v, want both ends open", calling.Err(), accepting.Err())
 				}
@@ -495,8 +483,7 @@ func TestPeerStreamIsCut(t *testing.T) {
 	}
 }
 
-// FuzzPeerStream sends frames that are none, or strange ones, in a stream. It ends with
-// an error or goes on, and the node stays up.
+// FuzzPeerStream checks that a node survives arbitrary frames.
 func FuzzPeerStream(f *testing.F) {
 	add := func(frame *peerv1.StreamFrame) {
 		b, err := proto.Marshal(frame)
@@ -506,7 +493,7 @@ func FuzzPeerStream(f *testing.F) {
 		f.Add(b, true)
 		f.Add(b, false)
 	}
-	for _, o := range badOpenings {
+	for _, o := range badHandshakes {
 		if proto.Size(o.frame) < 1000 {
 			add(o.frame)
 		}
@@ -515,8 +502,8 @@ func FuzzPeerStream(f *testing.F) {
 	add(fragment(3, 1))
 	add(&peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Epoch{Epoch: 7}})
 	a := newAcceptor()
-	a.answer = func(stream peerv1.Peer_StreamServer) error {
-		s, err := server.AcceptPeerStream(stream, acceptorOpens, func(server.PeerHandshake) error { return nil })
+	a.handler = func(stream peerv1.Peer_StreamServer) error {
+		s, err := server.AcceptPeerStream(stream, acceptorHandshake, func(server.PeerHandshake) error { return nil })
 		for err == nil {
 			var m []byte
 			if _, m, err = s.Receive(func(uint32) {}); err == nil && len(m) == 0 {
@@ -527,14 +514,14 @@ func FuzzPeerStream(f *testing.F) {
 	}
 	n := serve(f, &backend{}, func(cfg *server.Config) { cfg.Peer = a })
 	cc := clientConn(f, n.addr, nil)
-	opening, err := proto.Marshal(opens(func(*peerv1.StreamHandshake) {}))
+	opening, err := proto.Marshal(handshakeFrame(func(*peerv1.StreamHandshake) {}))
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Fuzz(func(t *testing.T, b []byte, opened bool) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, peerv1.Peer_Stream_FullMethodName, grpc.ForceCodec(anything{}))
+		stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, peerv1.Peer_Stream_FullMethodName, grpc.ForceCodec(rawCodec{}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -543,7 +530,7 @@ func FuzzPeerStream(f *testing.F) {
 		}
 		stream.SendMsg(b)
 		stream.SendMsg(opening)
-		stream.SendMsg(opening) // one too many in any case
+		stream.SendMsg(opening) // a second handshake ends the stream
 		for err == nil {
 			err = stream.RecvMsg(nil)
 		}

@@ -15,8 +15,8 @@ import (
 	"time"
 )
 
-// authority issues certificates into a folder of its own.
-type authority struct {
+// testCA issues certificates into a temporary directory.
+type testCA struct {
 	t      testing.TB
 	cert   *x509.Certificate
 	key    *ecdsa.PrivateKey
@@ -24,9 +24,9 @@ type authority struct {
 	caFile string
 }
 
-func newAuthority(t testing.TB) *authority {
+func newTestCA(t testing.TB) *testCA {
 	t.Helper()
-	a := &authority{t: t, key: newKey(t), dir: t.TempDir()}
+	a := &testCA{t: t, key: newKey(t), dir: t.TempDir()}
 	a.cert = &x509.Certificate{
 		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "test CA"}, IsCA: true, BasicConstraintsValid: true,
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour), KeyUsage: x509.KeyUsageCertSign,
@@ -44,7 +44,7 @@ func newKey(t testing.TB) *ecdsa.PrivateKey {
 	return key
 }
 
-func (a *authority) sign(cert *x509.Certificate, key *ecdsa.PrivateKey) []byte {
+func (a *testCA) sign(cert *x509.Certificate, key *ecdsa.PrivateKey) []byte {
 	a.t.Helper()
 	der, err := x509.CreateCertificate(rand.Reader, cert, a.cert, &key.PublicKey, a.key)
 	if err != nil {
@@ -53,7 +53,7 @@ func (a *authority) sign(cert *x509.Certificate, key *ecdsa.PrivateKey) []byte {
 	return der
 }
 
-func (a *authority) write(name, kind string, der []byte) string {
+func (a *testCA) write(name, kind string, der []byte) string {
 	a.t.Helper()
 	path := filepath.Join(a.dir, name)
 	if err := os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600); err != nil {
@@ -63,7 +63,7 @@ func (a *authority) write(name, kind string, der []byte) string {
 }
 
 // issue writes a certificate for 127.0.0.1 and its key, after the changes.
-func (a *authority) issue(name string, changes ...func(*x509.Certificate)) (certFile, keyFile string) {
+func (a *testCA) issue(name string, changes ...func(*x509.Certificate)) (certFile, keyFile string) {
 	a.t.Helper()
 	serial, _ := rand.Int(rand.Reader, big.NewInt(1<<62))
 	cert := &x509.Certificate{

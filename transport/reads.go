@@ -56,21 +56,21 @@ func (c *Conn) Queue(ctx context.Context, name string) (waiters []leases.Waiter,
 }
 
 // callServingNode performs a read at the serving node. It does not retry an invalid request.
-func (c *Conn) callServingNode(ctx context.Context, ask func(context.Context, coorddv1.CoorddClient) error) error {
-	var refused error
+func (c *Conn) callServingNode(ctx context.Context, rpc func(context.Context, coorddv1.CoorddClient) error) error {
+	var rejected error
 	err := c.search(ctx, func(ctx context.Context, l *link, _ *search) error {
-		err := ask(ctx, coorddv1.NewCoorddClient(l.cc))
+		err := rpc(ctx, coorddv1.NewCoorddClient(l.cc))
 		if err == nil {
 			err = c.verifyCluster(ctx, l)
 		}
 		if errors.Is(err, leases.ErrInvalid) {
-			refused = err
+			rejected = err
 			return nil
 		}
 		return wire.ReadError(err)
 	})
 	if err == nil {
-		err = refused
+		err = rejected
 	}
 	return err
 }

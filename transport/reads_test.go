@@ -14,6 +14,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
@@ -30,8 +33,7 @@ func heldState(name string) leases.State {
 	}
 }
 
-// Each answer comes from the leader, to which a follower points.
-func TestDirectory(t *testing.T) {
+func TestReadsFollowRedirectToLeader(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	full := heldState("jobs/ü")
 	full.Waiters, full.Last = 3, leases.EndRecord{Token: 5, Reason: leases.ReasonTransferred, Next: 6}
@@ -53,41 +55,39 @@ func TestDirectory(t *testing.T) {
 		},
 		list: func(_ context.Context, prefix, after string, limit int) (leases.Page, error) {
 			if prefix != "jobs/" || after != "jobs/a" || limit != 7 {
-				t.Errorf("the backend was asked to list %q after %q, %d of them", prefix, after, limit)
+				t.Errorf("the backend got a request to list %q after %q, %d of them", prefix, after, limit)
 			}
 			return page, nil
 		},
 		queue: func(_ context.Context, name string) ([]leases.Waiter, error) {
 			if name != "a" {
-				t.Errorf("the backend was asked for the queue of %q", name)
+				t.Errorf("the backend got a request for the queue of %q", name)
 			}
 			return waiters, nil
 		},
 	}
-	away := &leases.NotLeaderError{Node: "n2", Leader: serve(t, b).addr}
+	redirect := &leases.NotLeaderError{Node: "n2", Leader: serve(t, b).addr}
 	pointing := &backend{
-		get:   func(context.Context, string) (leases.State, error) { return leases.State{}, away },
-		list:  func(context.Context, string, string, int) (leases.Page, error) { return leases.Page{}, away },
-		queue: func(context.Context, string) ([]leases.Waiter, error) { return nil, away },
+		get:   func(context.Context, string) (leases.State, error) { return leases.State{}, redirect },
+		list:  func(context.Context, string, string, int) (leases.Page, error) { return leases.Page{}, redirect },
+		queue: func(context.Context, string) ([]leases.Waiter, error) { return nil, redirect },
 	}
 	pointingAddr := serve(t, pointing).addr
-	directory := func() *transport.Conn { return dial(t, transport.DialConfig{Addrs: []string{pointingAddr}}) }
+	newConn := func() *transport.Conn { return dial(t, transport.DialConfig{Addrs: []string{pointingAddr}}) }
 	for _, want := range []leases.State{full, free, {Name: "unknown"}} {
-		if got, err := directory().Get(ctx, want.Name); err != nil || !reflect.DeepEqual(got, want) {
+		if got, err := newConn().Get(ctx, want.Name); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("Get: got %+v, %v, want %+v", got, err, want)
 		}
 	}
-	if got, err := directory().List(ctx, "jobs/", "jobs/a", 7); err != nil || !reflect.DeepEqual(got, page) {
+	if got, err := newConn().List(ctx, "jobs/", "jobs/a", 7); err != nil || !reflect.DeepEqual(got, page) {
 		t.Errorf("List: got %+v, %v, want %+v", got, err, page)
 	}
-	if got, err := directory().Queue(ctx, "a"); err != nil || !reflect.DeepEqual(got, waiters) {
+	if got, err := newConn().Queue(ctx, "a"); err != nil || !reflect.DeepEqual(got, waiters) {
 		t.Errorf("Queue: got %+v, %v, want %+v", got, err, waiters)
 	}
 }
 
-// The longest answers fit into a message.
-func TestLongAnswers(t *testing.T) {
-	ctx := timeout(t, 30*time.Second)
+func TestLargestReadResponsesFitInAMessage(t *testing.T) {
 	longest := heldState(strings.Repeat("n", leases.MaxName))
 	longest.Owner = leases.Owner{Label: strings.Repeat("l", leases.MaxLabel), Site: strings.Repeat("s", leases.MaxLabel), Host: strings.Repeat("h", leases.MaxLabel), PID: math.MaxUint32}
 	longest.Attributes = make([]byte, leases.MaxAttributes)
@@ -99,25 +99,31 @@ func TestLongAnswers(t *testing.T) {
 	for i := range queue {
 		queue[i] = leases.Waiter{Position: i + 1, Attempt: leases.NewID(), Owner: longest.Owner, Waiting: leases.Forever}
 	}
-	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{
+	b := &backend{
 		list:  func(context.Context, string, string, int) (leases.Page, error) { return page, nil },
 		queue: func(context.Context, string) ([]leases.Waiter, error) { return queue, nil },
-	}).addr}})
-	if got, err := c.List(ctx, "", "", leases.MaxPage); err != nil || len(got.Leases) != leases.MaxPage {
-		t.Errorf("List: got %d leases, %v", len(got.Leases), err)
 	}
-	got, err := c.Queue(ctx, "a")
-	if err != nil || len(got) != wire.MaxQueue {
-		t.Fatalf("Queue: got %d waiters, %v, want the first %d", len(got), err, wire.MaxQueue)
-	}
-	if last := got[len(got)-1]; last.Position != wire.MaxQueue {
-		t.Errorf("the last waiter told is number %d, want %d", last.Position, wire.MaxQueue)
-	}
+	bubble.Test(t, func(t *testing.T) { // slow encoding must not trigger the per-node timeout
+		ctx, f := t.Context(), memnet.New(1)
+		defer serveOn(t, f.Host("n1"), b)()
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420"}, Network: f.Host("client")})
+		defer c.Close()
+		if got, err := c.List(ctx, "", "", leases.MaxPage); err != nil || len(got.Leases) != leases.MaxPage {
+			t.Errorf("List: got %d leases, %v", len(got.Leases), err)
+		}
+		got, err := c.Queue(ctx, "a")
+		if err != nil || len(got) != wire.MaxQueue {
+			t.Fatalf("Queue: got %d waiters, %v, want the first %d", len(got), err, wire.MaxQueue)
+		}
+		if last := got[len(got)-1]; last.Position != wire.MaxQueue {
+			t.Errorf("the last waiter has position %d, want %d", last.Position, wire.MaxQueue)
+		}
+	})
 }
 
-func TestErrorsOfADirectory(t *testing.T) {
+func TestReadErrorsAreNeverUnknownOutcomes(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
-	gone := dead(t)
+	gone := ports.Address(t)
 	failing := func(err error) *backend {
 		return &backend{get: func(context.Context, string) (leases.State, error) { return leases.State{}, err }}
 	}
@@ -126,24 +132,24 @@ func TestErrorsOfADirectory(t *testing.T) {
 		return leases.State{}, leases.ErrUnknownOutcome
 	}}
 	for name, c := range map[string]struct {
-		addr string
-		want error
-		says string
+		addr     string
+		want     error
+		wantText string
 	}{
-		"dead":            {gone, leases.ErrUnavailable, gone + ": unavailable: connect: connection refused"},
-		"hanging":         {serve(t, hanging).addr, leases.ErrUnavailable, "no answer"},
+		"dead":            {gone, leases.ErrUnavailable, gone + " (connection refused)"},
+		"hanging":         {serve(t, hanging).addr, leases.ErrUnavailable, "timed out"},
 		"no quorum":       {serve(t, failing(leases.ErrNoQuorum)).addr, leases.ErrNoQuorum, "no quorum"},
 		"no leader":       {serve(t, failing(&leases.NotLeaderError{Node: "n1"})).addr, leases.ErrNotLeader, "no leader is known"},
 		"unknown outcome": {serve(t, failing(leases.ErrUnknownOutcome)).addr, leases.ErrUnavailable, ""},
-		"closed":          {serve(t, failing(leases.ErrClosed)).addr, leases.ErrUnavailable, "closing"},
+		"closed":          {serve(t, failing(leases.ErrClosed)).addr, leases.ErrUnavailable, "shutting down"},
 		"internal":        {serve(t, failing(errors.New("boom"))).addr, leases.ErrUnavailable, "boom"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			conn := dial(t, transport.DialConfig{Addrs: []string{c.addr}})
 			_, err := conn.Get(timeout(t, 20*time.Second), "a")
-			if !errors.Is(err, c.want) || errors.Is(err, leases.ErrUnknownOutcome) || !strings.Contains(err.Error(), c.says) {
-				t.Errorf("got %v, want %v that says %q", err, c.want, c.says)
+			if !errors.Is(err, c.want) || errors.Is(err, leases.ErrUnknownOutcome) || !strings.Contains(err.Error(), c.wantText) {
+				t.Errorf("got %v, want %v containing %q", err, c.want, c.wantText)
 			}
 		})
 	}
@@ -158,14 +164,14 @@ func TestErrorsOfADirectory(t *testing.T) {
 	e8 := conn.Watch(ctx, "", leases.Position{Revision: 1}, nil)
 	for i, err := range []error{e1, e2, e3, e4, e5, e6, e7, e8} {
 		if invalid := (*leases.InvalidError)(nil); !errors.As(err, &invalid) || invalid.Want == "" {
-			t.Errorf("case %d: got %v, want an invalid error with its bounds", i+1, err)
+			t.Errorf("case %d: got %v, want an invalid error with its limits", i+1, err)
 		}
 	}
-	// What a node certainly refuses is not asked for elsewhere.
-	picky := failing(&leases.InvalidError{Field: "name", Value: "a", Want: "another"})
-	conn = dial(t, transport.DialConfig{Addrs: []string{serve(t, picky).addr, gone}})
+	// An invalid request is not retried at another node.
+	rejecting := failing(&leases.InvalidError{Field: "name", Value: "a", Want: "another"})
+	conn = dial(t, transport.DialConfig{Addrs: []string{serve(t, rejecting).addr, gone}})
 	if _, err := conn.Get(ctx, "a"); !errors.Is(err, leases.ErrInvalid) || strings.Contains(err.Error(), gone) {
-		t.Errorf("refused for good: got %v, want invalid, and nobody else asked", err)
+		t.Errorf("invalid request: got %v, want invalid from the first node only", err)
 	}
 	conn.Close()
 	if _, err := conn.Get(ctx, "a"); !errors.Is(err, leases.ErrClosed) {
@@ -176,9 +182,8 @@ func TestErrorsOfADirectory(t *testing.T) {
 	}
 }
 
-// A link that leads to another cluster all of a sudden is noticed, although the
-// answers do not say whose they are, and no conversation was ever opened.
-func TestDirectoryOfAnotherCluster(t *testing.T) {
+// Read responses carry no cluster ID, so the client must check it again after a reconnect.
+func TestReadsDetectAnotherCluster(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	foreign := func(cfg *server.Config) {
 		cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
@@ -208,31 +213,31 @@ func TestDirectoryOfAnotherCluster(t *testing.T) {
 	}
 }
 
-// impostor answers what no node does.
-type impostor struct {
+// malformedServer returns malformed lease responses.
+type malformedServer struct {
 	coorddv1.UnimplementedCoorddServer
 	lease   *coorddv1.LeaseStatus
 	waiter  *coorddv1.Waiter
 	changes []*coorddv1.WatchResponse
 }
 
-func (i *impostor) Status(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+func (i *malformedServer) Status(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 	return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: cluster.String()}}, nil
 }
 
-func (i *impostor) Get(context.Context, *coorddv1.GetRequest) (*coorddv1.GetResponse, error) {
+func (i *malformedServer) Get(context.Context, *coorddv1.GetRequest) (*coorddv1.GetResponse, error) {
 	return &coorddv1.GetResponse{Lease: i.lease}, nil
 }
 
-func (i *impostor) List(context.Context, *coorddv1.ListRequest) (*coorddv1.ListResponse, error) {
+func (i *malformedServer) List(context.Context, *coorddv1.ListRequest) (*coorddv1.ListResponse, error) {
 	return &coorddv1.ListResponse{Leases: []*coorddv1.LeaseStatus{i.lease}}, nil
 }
 
-func (i *impostor) Queue(context.Context, *coorddv1.QueueRequest) (*coorddv1.QueueResponse, error) {
+func (i *malformedServer) Queue(context.Context, *coorddv1.QueueRequest) (*coorddv1.QueueResponse, error) {
 	return &coorddv1.QueueResponse{Waiters: []*coorddv1.Waiter{i.waiter}}, nil
 }
 
-func (i *impostor) Watch(_ *coorddv1.WatchRequest, stream grpc.ServerStreamingServer[coorddv1.WatchResponse]) error {
+func (i *malformedServer) Watch(_ *coorddv1.WatchRequest, stream grpc.ServerStreamingServer[coorddv1.WatchResponse]) error {
 	for _, r := range i.changes {
 		if err := stream.Send(r); err != nil {
 			return err
@@ -241,8 +246,8 @@ func (i *impostor) Watch(_ *coorddv1.WatchRequest, stream grpc.ServerStreamingSe
 	return nil
 }
 
-// pose lets i listen, beside what else is registered, and returns a connection to it.
-func pose(t testing.TB, i *impostor, beside ...func(*grpc.Server)) *transport.Conn {
+// dialFake serves i and any extra services, and returns a connection to them.
+func dialFake(t testing.TB, i *malformedServer, extra ...func(*grpc.Server)) *transport.Conn {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -250,7 +255,7 @@ func pose(t testing.TB, i *impostor, beside ...func(*grpc.Server)) *transport.Co
 	}
 	s := grpc.NewServer()
 	coorddv1.RegisterCoorddServer(s, i)
-	for _, register := range beside {
+	for _, register := range extra {
 		register(s)
 	}
 	var serving sync.WaitGroup
@@ -259,60 +264,60 @@ func pose(t testing.TB, i *impostor, beside ...func(*grpc.Server)) *transport.Co
 	return dial(t, transport.DialConfig{Addrs: []string{l.Addr().String()}})
 }
 
-func TestAnswersAreValidated(t *testing.T) {
+func TestMalformedReadResponsesAreRejected(t *testing.T) {
 	ctx := timeout(t, 60*time.Second)
 	beyond := uint64(tokens.Max) + 1
 	for name, l := range map[string]*coorddv1.LeaseStatus{
-		"none":                         nil,
-		"without a name":               {Held: true, Token: 1},
-		"held under no token":          {Name: "a", Held: true},
-		"a token out of range":         {Name: "a", Held: true, Token: beyond},
-		"a last token out of range":    {Name: "a", Last: &coorddv1.NotHeld{Token: beyond}},
-		"a token after it, out of it":  {Name: "a", Last: &coorddv1.NotHeld{Token: 1, NextToken: beyond}},
-		"a token beyond what can be":   {Name: "a", Held: true, Token: 1<<64 - 1},
-		"a name that nothing can have": {Name: "@a", Held: true, Token: 1},
+		"none":                      nil,
+		"without a name":            {Held: true, Token: 1},
+		"held under no token":       {Name: "a", Held: true},
+		"a token out of range":      {Name: "a", Held: true, Token: beyond},
+		"a last token out of range": {Name: "a", Last: &coorddv1.NotHeld{Token: beyond}},
+		"a next token out of range": {Name: "a", Last: &coorddv1.NotHeld{Token: 1, NextToken: beyond}},
+		"the largest uint64 token":  {Name: "a", Held: true, Token: 1<<64 - 1},
+		"a reserved name":           {Name: "@a", Held: true, Token: 1},
 	} {
-		c := pose(t, &impostor{lease: l})
+		c := dialFake(t, &malformedServer{lease: l})
 		_, e1 := c.Get(ctx, "a")
 		_, e2 := c.List(ctx, "", "", 1)
 		for _, err := range []error{e1, e2} {
-			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "makes no sense") {
+			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "malformed response") {
 				t.Errorf("a lease %s: got %v, want unavailable", name, err)
 			}
 		}
 	}
 	for name, w := range map[string]*coorddv1.Waiter{"without an attempt": {Position: 1}, "an attempt of zeros": {Attempt: leases.ID{}.String()}} {
-		if _, err := pose(t, &impostor{waiter: w}).Queue(ctx, "a"); !errors.Is(err, leases.ErrUnavailable) {
+		if _, err := dialFake(t, &malformedServer{waiter: w}).Queue(ctx, "a"); !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("a waiter %s: got %v, want unavailable", name, err)
 		}
 	}
 	for name, c := range map[string]*coorddv1.Change{
-		"of no kind": {Name: "a", Token: 1}, "of a kind that cannot be": {Name: "a", Token: 1, Kind: 256}, "of a negative kind": {Name: "a", Token: 1, Kind: -1},
+		"of no kind": {Name: "a", Token: 1}, "of an oversized kind": {Name: "a", Token: 1, Kind: 256}, "of a negative kind": {Name: "a", Token: 1, Kind: -1},
 		"without a name": {Kind: 1, Token: 1}, "without a token": {Kind: 1, Name: "a"},
 		"a token out of range": {Kind: 1, Name: "a", Token: beyond}, "a next token out of range": {Kind: 6, Name: "a", Token: 1, NextToken: beyond},
 	} {
-		conn := pose(t, &impostor{changes: []*coorddv1.WatchResponse{{Epoch: 1}, {Epoch: 1, Revision: 2, Changes: []*coorddv1.Change{c}}}})
-		told := 0
-		err := conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { told++; return nil })
-		if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "makes no sense") || told != 1 {
-			t.Errorf("a change %s: got %v after %d batches, want unavailable after one", name, err, told)
+		conn := dialFake(t, &malformedServer{changes: []*coorddv1.WatchResponse{{Epoch: 1}, {Epoch: 1, Revision: 2, Changes: []*coorddv1.Change{c}}}})
+		received := 0
+		err := conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { received++; return nil })
+		if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "malformed response") || received != 1 {
+			t.Errorf("a change %s: got %v after %d batches, want unavailable after one", name, err, received)
 		}
 	}
-	// Of a later release: what it does not know it passes on, or leaves out.
-	conn := pose(t, &impostor{
+	// Values from a later release are passed through or ignored.
+	conn := dialFake(t, &malformedServer{
 		lease:   &coorddv1.LeaseStatus{Name: "a", Last: &coorddv1.NotHeld{Token: 1, Reason: 99}},
 		waiter:  &coorddv1.Waiter{Attempt: leases.NewID().String(), WaitingMs: 1<<64 - 1},
 		changes: []*coorddv1.WatchResponse{{Changes: []*coorddv1.Change{{Kind: 99, Name: "a", Token: 1, Free: true}}}},
 	})
 	if s, err := conn.Get(ctx, "a"); err != nil || s.Last.Reason != leases.ReasonUnknown {
-		t.Errorf("an end of tomorrow: got %+v, %v", s, err)
+		t.Errorf("unknown end reason: got %+v, %v", s, err)
 	}
 	if q, err := conn.Queue(ctx, "a"); err != nil || q[0].Waiting != leases.Forever {
-		t.Errorf("a wait without end: got %+v, %v", q, err)
+		t.Errorf("overflowing wait: got %+v, %v", q, err)
 	}
 	conn.Watch(ctx, "", leases.Position{}, func(b leases.Batch) error {
 		if len(b.Changes) != 1 || b.Changes[0].Kind != 99 || !b.Changes[0].Free {
-			t.Errorf("a change of tomorrow: got %+v", b)
+			t.Errorf("unknown change kind: got %+v", b)
 		}
 		return nil
 	})

@@ -108,41 +108,41 @@ func (s *search) err() error {
 	if len(s.failures) == 0 {
 		return &leases.UnavailableError{Reason: "timed out before any node was tried"}
 	}
-main := slices.MaxFunc(s.failures, func(a, b failure) int { return relevance(a.err) - relevance(b.err) }).err
-var redirect *leases.NotLeaderError
-errors.As(main, &redirect)
+	main := slices.MaxFunc(s.failures, func(a, b failure) int { return relevance(a.err) - relevance(b.err) }).err
+	var redirect *leases.NotLeaderError
+	errors.As(main, &redirect)
 
-var causes []string
-addrs := make(map[string][]string) // by cause
-for _, f := range s.failures {
-cause := causeOf(f.err)
-if redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
-return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, nextStep(f.err)), main)
-}
-if addrs[cause] == nil {
-causes = append(causes, cause)
-}
-addrs[cause] = append(addrs[cause], f.addr)
-}
-for i, cause := range causes {
-causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
-}
-return wire.WithMessage("no "+s.wanted+" at "+strings.Join(causes, ", ")+nextStep(main), main)
+	var causes []string
+	addrs := make(map[string][]string) // by cause
+	for _, f := range s.failures {
+		cause := causeOf(f.err)
+		if redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
+			return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, nextStep(f.err)), main)
+		}
+		if addrs[cause] == nil {
+			causes = append(causes, cause)
+		}
+		addrs[cause] = append(addrs[cause], f.addr)
+	}
+	for i, cause := range causes {
+		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
+	}
+	return wire.WithMessage("no "+s.wanted+" at "+strings.Join(causes, ", ")+nextStep(main), main)
 }
 
 // causeOf returns err's text without the "unavailable" prefix, for use inside another error.
 func causeOf(err error) string {
-return strings.TrimPrefix(err.Error(), leases.ErrUnavailable.Error()+": ")
+	return strings.TrimPrefix(err.Error(), leases.ErrUnavailable.Error()+": ")
 }
 
 func nextStep(err error) string {
-switch {
-case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrNotLeader):
-return "; check that a majority of the voters is running"
-case errors.Is(err, leases.ErrUnavailable):
-return "; check the nodes, their addresses and the network"
-}
-return ""
+	switch {
+	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrNotLeader):
+		return "; check that a majority of the voters is running"
+	case errors.Is(err, leases.ErrUnavailable):
+		return "; check the nodes, their addresses and the network"
+	}
+	return ""
 }
 
 func relevance(err error) int {
@@ -189,7 +189,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, 
 			s.recordFailure(addr, err)
 			continue
 		}
-		if end, bounded := ctx.Deadline(); bounded && !s.fullDeadline { // leave time for the other addresses
+		if end, hasDeadline := ctx.Deadline(); hasDeadline && !s.fullDeadline { // leave time for the other addresses
 			limit = min(limit, time.Until(end)/time.Duration(len(s.queue)+1))
 		}
 		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
@@ -39,7 +40,7 @@ func clientConn(t testing.TB, addr string, tls *transport.TLS) *grpc.ClientConn 
 
 type rawStream = grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse]
 
-// rawSession begins a stream without saying anything.
+// rawSession opens a stream without sending anything.
 func rawSession(t testing.TB, addr string) rawStream {
 	t.Helper()
 	stream, err := coorddv1.NewCoorddClient(clientConn(t, addr, nil)).Session(timeout(t, 20*time.Second))
@@ -49,7 +50,7 @@ func rawSession(t testing.TB, addr string) rawStream {
 	return stream
 }
 
-func streamOpener() *coorddv1.SessionRequest {
+func openRequest() *coorddv1.SessionRequest {
 	id := leases.NewID()
 	return &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}}
 }
@@ -60,9 +61,9 @@ func renewal(id uint64) *coorddv1.Call {
 	return &coorddv1.Call{Id: id, Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Leases: []*coorddv1.LeaseRef{{Name: "a", Token: 1}}}}}
 }
 
-// ending reads the stream to its end and returns its final status, which the
-// gRPC status must repeat.
-func ending(t *testing.T, stream rawStream) error {
+// finalStatus reads to the end of the stream and checks that the gRPC status matches the last
+// message.
+func finalStatus(t *testing.T, stream rawStream) error {
 	t.Helper()
 	var last error
 	for {
@@ -82,7 +83,7 @@ func ending(t *testing.T, stream rawStream) error {
 	}
 }
 
-func TestBrokenRulesEndTheStream(t *testing.T) {
+func TestProtocolViolationsEndTheStream(t *testing.T) {
 	n := serve(t, &backend{})
 	many := make([]*coorddv1.Call, wire.MaxCalls+1)
 	for i := range many {
@@ -92,39 +93,39 @@ func TestBrokenRulesEndTheStream(t *testing.T) {
 	long.GetRenew().Leases[0].Name = strings.Repeat("n", 2<<20)
 	longish := renewal(1)
 	longish.GetRenew().Leases[0].Name = strings.Repeat("n", 1<<20)
-	zeros := streamOpener()
+	zeros := openRequest()
 	zeros.Open.Session = make([]byte, 16)
-	short := streamOpener()
+	short := openRequest()
 	short.Open.Session = short.Open.Session[:15]
-	foreign := streamOpener()
+	foreign := openRequest()
 	foreign.Open.Cluster = bytes.Repeat([]byte{9}, 16)
-	halfPinned := streamOpener()
+	halfPinned := openRequest()
 	halfPinned.Open.Cluster = []byte{9}
-	both := streamOpener()
+	both := openRequest()
 	both.Calls = []*coorddv1.Call{renewal(1)}
 	for _, c := range []struct {
-		name string
-		sent []*coorddv1.SessionRequest
-		want error
-		says string
+		name     string
+		sent     []*coorddv1.SessionRequest
+		want     error
+		wantText string
 	}{
-		{"no Open", []*coorddv1.SessionRequest{calls(renewal(1))}, leases.ErrInvalid, "an Open and nothing else"},
-		{"an empty first message", []*coorddv1.SessionRequest{{}}, leases.ErrInvalid, "an Open and nothing else"},
-		{"calls beside the Open", []*coorddv1.SessionRequest{both}, leases.ErrInvalid, "an Open and nothing else"},
-		{"a second Open", []*coorddv1.SessionRequest{streamOpener(), streamOpener()}, leases.ErrInvalid, "a second Open"},
+		{"no Open", []*coorddv1.SessionRequest{calls(renewal(1))}, leases.ErrInvalid, "only an Open"},
+		{"an empty first message", []*coorddv1.SessionRequest{{}}, leases.ErrInvalid, "only an Open"},
+		{"calls with the Open", []*coorddv1.SessionRequest{both}, leases.ErrInvalid, "only an Open"},
+		{"a second Open", []*coorddv1.SessionRequest{openRequest(), openRequest()}, leases.ErrInvalid, "a second Open"},
 		{"no session id", []*coorddv1.SessionRequest{zeros}, leases.ErrInvalid, "session"},
 		{"a short session id", []*coorddv1.SessionRequest{short}, leases.ErrInvalid, "15 bytes"},
 		{"a short cluster id", []*coorddv1.SessionRequest{halfPinned}, leases.ErrInvalid, "cluster"},
 		{"another cluster", []*coorddv1.SessionRequest{foreign}, leases.ErrWrongCluster, cluster.String()},
-		{"an id of zero", []*coorddv1.SessionRequest{streamOpener(), calls(renewal(0))}, leases.ErrInvalid, "call id"},
-		{"an id twice", []*coorddv1.SessionRequest{streamOpener(), calls(renewal(5)), calls(renewal(5))}, leases.ErrInvalid, "greater than 5"},
-		{"an id that goes back", []*coorddv1.SessionRequest{streamOpener(), calls(renewal(5), renewal(4))}, leases.ErrInvalid, "greater than 5"},
-		{"too many calls", []*coorddv1.SessionRequest{streamOpener(), calls(many...)}, leases.ErrInvalid, "at most 512 calls"},
-		{"a message that is too long", []*coorddv1.SessionRequest{streamOpener(), calls(longish)}, leases.ErrUnknownOutcome, "want at most 1048576"},
-		{"a message that is too long for a checkpoint too", []*coorddv1.SessionRequest{streamOpener(), calls(long)}, leases.ErrExhausted, "2097152"},
+		{"an id of zero", []*coorddv1.SessionRequest{openRequest(), calls(renewal(0))}, leases.ErrInvalid, "call id"},
+		{"an id twice", []*coorddv1.SessionRequest{openRequest(), calls(renewal(5)), calls(renewal(5))}, leases.ErrInvalid, "greater than 5"},
+		{"an id that goes back", []*coorddv1.SessionRequest{openRequest(), calls(renewal(5), renewal(4))}, leases.ErrInvalid, "greater than 5"},
+		{"too many calls", []*coorddv1.SessionRequest{openRequest(), calls(many...)}, leases.ErrInvalid, "at most 512 calls"},
+		{"a message that is too long", []*coorddv1.SessionRequest{openRequest(), calls(longish)}, leases.ErrUnknownOutcome, "exceeds the limit of 1048576"},
+		{"a message that is too long for a checkpoint too", []*coorddv1.SessionRequest{openRequest(), calls(long)}, leases.ErrExhausted, "2097152"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			// Without the client's own bound on what it sends.
+			// Lift the client's own send limit.
 			cc := clientConn(t, n.addr, nil)
 			stream, err := coorddv1.NewCoorddClient(cc).Session(timeout(t, 20*time.Second), grpc.MaxCallSendMsgSize(8<<20))
 			if err != nil {
@@ -135,19 +136,19 @@ func TestBrokenRulesEndTheStream(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			if err := ending(t, stream); !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.says) {
-				t.Errorf("got %v, want %v that says %q", err, c.want, c.says)
+			if err := finalStatus(t, stream); !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.wantText) {
+				t.Errorf("got %v, want %v containing %q", err, c.want, c.wantText)
 			}
 		})
 	}
 }
 
-// anything is sent as the bytes that it is.
-type anything struct{}
+// rawCodec sends bytes unchanged.
+type rawCodec struct{}
 
-func (anything) Marshal(v any) ([]byte, error) { return v.([]byte), nil }
-func (anything) Unmarshal([]byte, any) error   { return nil }
-func (anything) Name() string                  { return "proto" }
+func (rawCodec) Marshal(v any) ([]byte, error) { return v.([]byte), nil }
+func (rawCodec) Unmarshal([]byte, any) error   { return nil }
+func (rawCodec) Name() string                  { return "proto" }
 
 func TestUndecodableMessagesEndTheStream(t *testing.T) {
 	n := serve(t, &backend{})
@@ -157,7 +158,7 @@ func TestUndecodableMessagesEndTheStream(t *testing.T) {
 	for name, msg := range map[string][]byte{"garbage": {0xff, 0xff, 0xff}, "a name that is not UTF-8": badUTF8} {
 		cc := clientConn(t, n.addr, nil)
 		desc := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
-		stream, err := cc.NewStream(timeout(t, 10*time.Second), desc, coorddv1.Coordd_Session_FullMethodName, grpc.ForceCodec(anything{}))
+		stream, err := cc.NewStream(timeout(t, 10*time.Second), desc, coorddv1.Coordd_Session_FullMethodName, grpc.ForceCodec(rawCodec{}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -168,7 +169,7 @@ func TestUndecodableMessagesEndTheStream(t *testing.T) {
 			err = stream.RecvMsg(nil)
 		}
 		if got := wire.FromGRPC(err); !strings.Contains(got.Error(), "failed to unmarshal the received message") {
-			t.Errorf("%s: got %v, want it to say so", name, got)
+			t.Errorf("%s: got %v, want an unmarshal error", name, got)
 		}
 	}
 	if _, err := open(t, nil, n.addr).Renew(timeout(t, 10*time.Second), []leases.Ref{{Name: "a", Token: 1}}); err != nil {
@@ -176,14 +177,14 @@ func TestUndecodableMessagesEndTheStream(t *testing.T) {
 	}
 }
 
-func TestBadCallsAreAnswered(t *testing.T) {
+func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 	n := serve(t, &backend{
 		acquire: func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
-			t.Error("a bad acquire came through")
+			t.Error("a bad acquire reached the backend")
 			return leases.Grant{}, nil
 		},
 		reclaim: func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
-			t.Error("a bad reclaim came through")
+			t.Error("a bad reclaim reached the backend")
 			return nil, nil
 		},
 	})
@@ -199,7 +200,7 @@ func TestBadCallsAreAnswered(t *testing.T) {
 	transfer := func(held *coorddv1.LeaseRef, to []byte) *coorddv1.Call {
 		return &coorddv1.Call{Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Lease: held, To: to}}}
 	}
-	// One bad lease behind a good one.
+	// An invalid lease after a valid one.
 	claimed := func(change func(*coorddv1.ReclaimLease)) *coorddv1.Call {
 		bad := &coorddv1.ReclaimLease{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, TtlMs: 5000}
 		good := proto.CloneOf(bad)
@@ -227,16 +228,16 @@ func TestBadCallsAreAnswered(t *testing.T) {
 		{"a long TTL", "ttl", acquire(func(a *coorddv1.Acquire) { a.TtlMs = 300_001 })},
 		{"a long label", "owner label", acquire(func(a *coorddv1.Acquire) { a.Owner = &coorddv1.Owner{Label: strings.Repeat("l", 129)} })},
 		{"long attributes", "attributes", acquire(func(a *coorddv1.Acquire) { a.Attributes = make([]byte, 513) })},
-		{"nothing to renew", "held", renew()},
-		{"too much to renew", "held", renew(make([]*coorddv1.LeaseRef, wire.MaxRenewLeases+1)...)},
+		{"nothing to renew", "leases", renew()},
+		{"too much to renew", "leases", renew(make([]*coorddv1.LeaseRef, wire.MaxRenewLeases+1)...)},
 		{"a renewal without a name", "name", renew(&coorddv1.LeaseRef{Token: 1})},
 		{"a renewal without a token", "token", renew(&coorddv1.LeaseRef{Name: "a"})},
 		{"a token out of range", "token", renew(&coorddv1.LeaseRef{Name: "a", Token: uint64(tokens.Max) + 1})},
-		{"nothing to reclaim", "claimed", reclaim(2, 0)},
-		{"too much to reclaim", "claimed", reclaim(2, wire.MaxReclaimLeases+1)},
+		{"nothing to reclaim", "leases", reclaim(2, 0)},
+		{"too much to reclaim", "leases", reclaim(2, wire.MaxReclaimLeases+1)},
 		{"a reclaim without an epoch", "epoch", reclaim(0, 1)},
 		{"a reclaim in an epoch out of range", "epoch", reclaim(tokens.MaxEpoch+1, 1)},
-		{"a reclaim of nothing in particular", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease = nil })},
+		{"a reclaim without a lease", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease = nil })},
 		{"a reclaim without a name", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "" })},
 		{"a reclaim of a reserved name", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "@a" })},
 		{"a reclaim without a token", "token", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Token = 0 })},
@@ -250,7 +251,7 @@ func TestBadCallsAreAnswered(t *testing.T) {
 		{"a release of nothing", "name", &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{}}}},
 		{"a transfer of nothing", "name", transfer(nil, id)},
 		{"a transfer without a token", "token", transfer(&coorddv1.LeaseRef{Name: "a"}, id)},
-		{"a transfer to nobody", "to", transfer(&coorddv1.LeaseRef{Name: "a", Token: 1}, nil)},
+		{"a transfer without a successor", "to", transfer(&coorddv1.LeaseRef{Name: "a", Token: 1}, nil)},
 		{"a transfer to zeros", "to", transfer(&coorddv1.LeaseRef{Name: "a", Token: 1}, make([]byte, 16))},
 		{"a withdrawal of nothing", "attempt", &coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: "a"}}}},
 		{"a withdrawal without a name", "name", &coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Attempt: id}}}},
@@ -263,7 +264,7 @@ func TestBadCallsAreAnswered(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	send(streamOpener())
+	send(openRequest())
 	if r, err := stream.Recv(); err != nil || r.Opened == nil {
 		t.Fatalf("got %v, %v, want Opened", r, err)
 	}
@@ -276,7 +277,7 @@ func TestBadCallsAreAnswered(t *testing.T) {
 		}
 		var invalid *leases.InvalidError
 		if err := wire.FromStatus(r.Replies[0].Status); !errors.As(err, &invalid) || invalid.Field != c.field || invalid.Want == "" {
-			t.Errorf("%s: got %v, want it to say that %s is invalid, and the bounds", c.name, err, c.field)
+			t.Errorf("%s: got %v, want field %s reported as invalid with its limits", c.name, err, c.field)
 		}
 	}
 	send(calls(renewal(1000)))
@@ -307,7 +308,7 @@ func TestUnaryCallsHaveTypedErrors(t *testing.T) {
 	}
 	var internal *wire.InternalError
 	if _, err := client.Status(ctx, &coorddv1.StatusRequest{Name: "panic"}); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
-		t.Errorf("a panic: got %v, want an internal error that says ouch", err)
+		t.Errorf("a panic: got %v, want an internal error containing ouch", err)
 	}
 	if r, err := peerv1.NewPeerClient(clientConn(t, n.addr, nil)).Hello(ctx, &peerv1.HelloRequest{}); err != nil || r.Version != "test" {
 		t.Errorf("the peer service: got %v, %v", r, err)
@@ -317,7 +318,7 @@ func TestUnaryCallsHaveTypedErrors(t *testing.T) {
 	}
 }
 
-func TestUnaryCallsSayWhetherTheyLeft(t *testing.T) {
+func TestUnaryErrorsDistinguishUnsentRequests(t *testing.T) {
 	entered := make(chan struct{}, 1)
 	n := serve(t, &backend{}, func(cfg *server.Config) {
 		cfg.Status = func(ctx context.Context, _ *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
@@ -326,7 +327,7 @@ func TestUnaryCallsSayWhetherTheyLeft(t *testing.T) {
 			return nil, ctx.Err()
 		}
 	})
-	for name, addr := range map[string]string{"refused": dead(t), "hanging": silent(t)} {
+	for name, addr := range map[string]string{"rejected": ports.Address(t), "hanging": hungAddr(t)} {
 		_, err := coorddv1.NewCoorddClient(clientConn(t, addr, nil)).Status(timeout(t, 100*time.Millisecond), &coorddv1.StatusRequest{})
 		if !errors.Is(err, leases.ErrUnavailable) || strings.Contains(err.Error(), "rpc error") {
 			t.Errorf("%s: got %v, want unavailable", name, err)
@@ -336,14 +337,14 @@ func TestUnaryCallsSayWhetherTheyLeft(t *testing.T) {
 	go func() { <-entered; cancel() }()
 	_, err := coorddv1.NewCoorddClient(clientConn(t, n.addr, nil)).Status(ctx, &coorddv1.StatusRequest{})
 	if !errors.Is(err, leases.ErrUnknownOutcome) || errors.Is(err, leases.ErrUnavailable) {
-		t.Errorf("given up on the way: got %v, want an unknown outcome", err)
+		t.Errorf("canceled in flight: got %v, want an unknown outcome", err)
 	}
 	if _, ok := grpcstatus.FromError(err); ok {
 		t.Errorf("got the gRPC status %v, want an error of package leases", err)
 	}
 }
 
-func TestStockClientsGetAStatus(t *testing.T) {
+func TestUnknownMethodAndNoQuorumAreUnavailable(t *testing.T) {
 	n := serve(t, &backend{}, func(cfg *server.Config) {
 		cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			return nil, leases.ErrNoQuorum
@@ -369,37 +370,36 @@ func TestServerCloseWithoutStart(t *testing.T) {
 	}
 }
 
-func TestServerCloseIsBounded(t *testing.T) {
+func TestServerCloseHonorsItsDeadline(t *testing.T) {
 	b := &backend{}
 	n := serve(t, b)
 	s := open(t, nil, n.addr)
 	stuck, entered := make(chan struct{}), make(chan struct{})
 	b.acquire = func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
 		close(entered)
-		<-stuck // whatever its context says
+		<-stuck // ignores its context
 		return leases.Grant{}, leases.ErrUnavailable
 	}
-	go s.Acquire(context.Background(), claim("a"))
+	go s.Acquire(context.Background(), acquireRequest("a"))
 	within(t, "the acquire's arrival", entered)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	if err := n.Close(ctx); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "did not end in time") {
-		t.Errorf("got %v, want an error that says what did not end", err)
+	if err := n.Close(ctx); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "to finish") {
+		t.Errorf("got %v, want an error about the unfinished calls", err)
 	}
 	close(stuck)
 	n.stop()
 	within(t, "Done", s.Done())
 }
 
-// A client that is stopped, or plays dead, keeps nobody from closing.
-func TestServerCloseWithIdleAndDeafClients(t *testing.T) {
+func TestStalledClientsDoNotBlockServerClose(t *testing.T) {
 	n := serve(t, &backend{})
-	deaf := rawSession(t, n.addr)
-	if err := deaf.Send(streamOpener()); err != nil {
+	stalled := rawSession(t, n.addr)
+	if err := stalled.Send(openRequest()); err != nil {
 		t.Fatal(err)
 	}
-	mute := rawSession(t, n.addr) // never opens its session
-	defer mute.CloseSend()
+	unopened := rawSession(t, n.addr) // never opens its session
+	defer unopened.CloseSend()
 	if _, err := dial(t, transport.DialConfig{Addrs: []string{n.addr}}).Status(t.Context(), ""); err != nil {
 		t.Fatal(err)
 	}
@@ -410,7 +410,7 @@ func TestServerCloseWithIdleAndDeafClients(t *testing.T) {
 	}
 }
 
-func TestRaftConnections(t *testing.T) {
+func TestRaftConnectionsAreVerifiedAndClosed(t *testing.T) {
 	n := serve(t, &backend{}, func(cfg *server.Config) {
 		cfg.AcceptRaft = func(h mux.Hello) error {
 			if h.To != "n1.1" {
@@ -421,9 +421,9 @@ func TestRaftConnections(t *testing.T) {
 	})
 	ctx := timeout(t, 10*time.Second)
 	_, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, nil, mux.Hello{Cluster: cluster, Group: cluster, To: "n1.0", From: "n2.1"})
-	var refused *mux.RefusedError
-	if !errors.As(err, &refused) || refused.Reason != "this is n1.1" {
-		t.Errorf("for another server: got %v, want it refused", err)
+	var rejected *mux.RefusedError
+	if !errors.As(err, &rejected) || rejected.Reason != "this is n1.1" {
+		t.Errorf("for another server: got %v, want it rejected", err)
 	}
 	conn, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, nil, mux.Hello{Cluster: cluster, Group: cluster, To: "n1.1", From: "n2.1"})
 	if err != nil {

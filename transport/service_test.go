@@ -20,8 +20,7 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// embed serves b on a gRPC server in memory, as a gateway does, whose service
-// the test closes.
+// embed serves b on an in-memory gRPC server, as the gateway does.
 func embed(t *testing.T, b *backend) (*server.Service, coorddv1.CoorddClient) {
 	t.Helper()
 	service := server.NewService(server.ServiceConfig{Backend: b, Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
@@ -49,8 +48,7 @@ func embed(t *testing.T, b *backend) (*server.Service, coorddv1.CoorddClient) {
 	return service, coorddv1.NewCoorddClient(cc)
 }
 
-// A Service ends what it serves by itself, while its gRPC server goes on.
-func TestServiceClose(t *testing.T) {
+func TestServiceCloseEndsCallsWithoutStoppingGRPC(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	id := leases.NewID().String()
 	waitingThere, slow := make(chan struct{}), make(chan struct{})
@@ -59,13 +57,13 @@ func TestServiceClose(t *testing.T) {
 			waitingThere <- struct{}{}
 			return waiting(ctx, c)
 		},
-		release: func(context.Context, leases.Ref) error { // is still let finish
+		release: func(context.Context, leases.Ref) error { // is allowed to finish
 			slow <- struct{}{}
 			slow <- struct{}{}
 			return nil
 		},
 		watch: func(ctx context.Context, _ string, _ leases.Position, on func(leases.Batch) error) error {
-			for { // to one who does not read
+			for { // the client does not read
 				if err := on(leases.Batch{Changes: []leases.Change{{Kind: leases.ChangeGranted, Name: "a", Token: 1, Attributes: make([]byte, 512)}}}); err != nil {
 					return err
 				}
@@ -80,7 +78,7 @@ func TestServiceClose(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	mute, err := c.Session(ctx) // never opens its conversation
+	unopened, err := c.Session(ctx) // never opens its session
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -107,42 +105,42 @@ func TestServiceClose(t *testing.T) {
 	if err := within(t, "the end of Close", closed); err != nil {
 		t.Errorf("Close: %v", err)
 	}
-	if err := ending(t, mute); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "the node is closing") {
-		t.Errorf("the conversation: got %v, want that the node is closing", err)
+	if err := finalStatus(t, unopened); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "node is shutting down") {
+		t.Errorf("the session: got %v, want a shutdown error", err)
 	}
 	_, err = c.Get(ctx, &coorddv1.GetRequest{Name: "a"})
-	if err := wire.FromGRPC(err); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "the node is closing") {
-		t.Errorf("a call afterwards: got %v, want that the node is closing", err)
+	if err := wire.FromGRPC(err); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "node is shutting down") {
+		t.Errorf("a call afterwards: got %v, want a shutdown error", err)
 	}
 	late, err := c.Session(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := ending(t, late); !errors.Is(err, leases.ErrUnavailable) {
-		t.Errorf("a conversation afterwards: got %v, want unavailable", err)
+	if err := finalStatus(t, late); !errors.Is(err, leases.ErrUnavailable) {
+		t.Errorf("a session afterwards: got %v, want unavailable", err)
 	}
 }
 
-func TestServiceCloseIsBounded(t *testing.T) {
+func TestServiceCloseHonorsItsDeadline(t *testing.T) {
 	entered, stuck := make(chan struct{}), make(chan struct{})
 	service, c := embed(t, &backend{get: func(context.Context, string) (leases.State, error) {
 		close(entered)
-		<-stuck // whatever its context says
+		<-stuck // ignores its context
 		return leases.State{Name: "a"}, nil
 	}})
-	answered := make(chan error, 1)
+	responded := make(chan error, 1)
 	go func() {
 		_, err := c.Get(context.Background(), &coorddv1.GetRequest{Name: "a"})
-		answered <- err
+		responded <- err
 	}()
 	within(t, "the call's arrival", entered)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	if err := service.Close(ctx); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "did not end in time") {
-		t.Errorf("got %v, want an error that says what did not end", err)
+	if err := service.Close(ctx); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "to finish") {
+		t.Errorf("got %v, want an error about the unfinished calls", err)
 	}
 	close(stuck)
-	if err := within(t, "the answer", answered); err != nil {
+	if err := within(t, "the response", responded); err != nil {
 		t.Errorf("the call that was stuck: %v", err)
 	}
 }

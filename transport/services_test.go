@@ -24,15 +24,14 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// badSaving are requests of the services Checkpoints and Topics that are refused for one
-// of their fields.
-func badSaving() []bad {
+// badStateRequests returns checkpoint and topic requests with one invalid field each.
+func badStateRequests() []badRequest {
 	id := leases.NewID().String()
 	longer := strings.Repeat("n", leases.MaxName+1)
-	var all []bad
-	add := func(method, field, bounds string, requests ...proto.Message) {
+	var all []badRequest
+	add := func(method, field, limits string, requests ...proto.Message) {
 		for _, r := range requests {
-			all = append(all, bad{method, field, r, bounds})
+			all = append(all, badRequest{method, field, r, limits})
 		}
 	}
 	put := func(change func(*coorddv1.PutCheckpointRequest)) proto.Message {
@@ -67,7 +66,7 @@ func badSaving() []bad {
 		add("PutCheckpoint", "writer", "32 hexadecimal digits", put(func(r *coorddv1.PutCheckpointRequest) { r.Writer = x }))
 		add("Publish", "publisher", "32 hexadecimal digits", publish(func(r *coorddv1.PublishRequest) { r.Publisher = x }))
 	}
-	for _, c := range []string{"1", "1.", "2.AA", "1.!", shown.String() + "AA", strings.ToUpper(shown.String()), wide(wire.MaxPosition + 1).String(), strings.Repeat("1", 500_000)} {
+	for _, c := range []string{"1", "1.", "2.AA", "1.!", gappedContext.String() + "AA", strings.ToUpper(gappedContext.String()), wide(wire.MaxPosition + 1).String(), strings.Repeat("1", 500_000)} {
 		add("PutCheckpoint", "context", "intervals", put(func(r *coorddv1.PutCheckpointRequest) { r.Context = c }))
 		add("Publish", "after", "intervals", publish(func(r *coorddv1.PublishRequest) { r.After = c }))
 		add("Subscribe", "from", "intervals", &coorddv1.SubscribeRequest{Topic: "stock", From: c})
@@ -79,11 +78,11 @@ func badSaving() []bad {
 		add("ResolveCheckpoint", "confirm", "local, two sites or all", resolve(func(r *coorddv1.ResolveCheckpointRequest) { r.Confirm = c }))
 	}
 	for _, drop := range [][]string{nil, {""}, {"1"}, {dot(0, 1).String(), "a:1"}, {strings.Repeat("0", 32) + ":0"}, {dot(0, 1).String() + " "}} {
-		bounds := "actor:counter"
+		limits := "actor:counter"
 		if drop == nil {
-			bounds = "in conflict with the winner"
+			limits = "siblings"
 		}
-		add("ResolveCheckpoint", "drop", bounds, resolve(func(r *coorddv1.ResolveCheckpointRequest) { r.Drop = drop }))
+		add("ResolveCheckpoint", "drop", limits, resolve(func(r *coorddv1.ResolveCheckpointRequest) { r.Drop = drop }))
 	}
 	add("ListCheckpoints", "prefix", "at most 512 bytes", &coorddv1.ListCheckpointsRequest{Prefix: longer})
 	add("ListCheckpoints", "after", "at most 512 bytes", &coorddv1.ListCheckpointsRequest{AfterLease: longer})
@@ -100,41 +99,41 @@ func badSaving() []bad {
 	return all
 }
 
-// judged are the fields that the backend judges, and those that take every value.
-var judged = []string{
-	"PutCheckpointRequest.token", "PutCheckpointRequest.n", "PutCheckpointRequest.data", "PutCheckpointRequest.read", "PublishRequest.payload", "PublishRequest.count",
+// uncheckedFields are validated by the backend or accept any value.
+var uncheckedFields = []string{
+	"PutCheckpointRequest.token", "PutCheckpointRequest.n", "PutCheckpointRequest.data", "PutCheckpointRequest.read_token", "PublishRequest.payload", "PublishRequest.count",
 	"PutCheckpointRequest.delete", "GetCheckpointRequest.complete", "ListCheckpointsRequest.deleted", "SubscribeRequest.follow",
-	// Under another name in the error: leases and their prefixes are called so there.
+	// Errors report these under another field name.
 	"PutCheckpointRequest.lease", "GetCheckpointRequest.lease", "ResolveCheckpointRequest.lease", "ListCheckpointsRequest.after_lease", "ListCheckpointsRequest.after_key",
 }
 
-func TestBadRequestsToSave(t *testing.T) {
-	s, b := &store{}, &board{}
-	cc := clientConn(t, serve(t, &backend{}, saving(s), telling(b)).addr, nil)
+func TestInvalidStateRequestsAreRejected(t *testing.T) {
+	s, b := &store{}, &topicStore{}
+	cc := clientConn(t, serve(t, &backend{}, withCheckpoints(s), withTopics(b)).addr, nil)
 	ctx := timeout(t, 60*time.Second)
 	covered := map[string]bool{}
-	for _, field := range judged {
+	for _, field := range uncheckedFields {
 		covered[field] = true
 	}
-	for i, c := range badSaving() {
+	for i, c := range badStateRequests() {
 		covered[fieldOf(c.request, c.field)] = true
 		err := invoke(ctx, cc, c.method, c.request)
 		var invalid *leases.InvalidError
-		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Want, c.bounds) || invalid.Want == "" || len(invalid.Value) > 512 {
-			t.Errorf("case %d, %s of %.200v: got %v, want it to say that %s is invalid, and the bounds %q", i, c.method, c.request, err, c.field, c.bounds)
+		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Want, c.limits) || invalid.Want == "" || len(invalid.Value) > 512 {
+			t.Errorf("case %d, %s of %.200v: got %v, want field %s reported as invalid with its limits %q", i, c.method, c.request, err, c.field, c.limits)
 		}
 	}
-	if n := s.asked() + b.asked(); n != 0 {
-		t.Errorf("%d bad requests came through", n)
+	if n := s.takeCalls() + b.takeCalls(); n != 0 {
+		t.Errorf("%d bad requests reached the backend", n)
 	}
-	for _, service := range savingServices(t) {
+	for _, service := range stateServices(t) {
 		for i := range service.Methods().Len() {
 			checkCovered(t, service.Methods().Get(i).Input(), covered)
 		}
 	}
 }
 
-func savingServices(t *testing.T) (all []protoreflect.ServiceDescriptor) {
+func stateServices(t *testing.T) (all []protoreflect.ServiceDescriptor) {
 	t.Helper()
 	for _, name := range []string{coorddv1.Checkpoints_ServiceDesc.ServiceName, coorddv1.Topics_ServiceDesc.ServiceName} {
 		d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(name))
@@ -146,8 +145,7 @@ func savingServices(t *testing.T) (all []protoreflect.ServiceDescriptor) {
 	return all
 }
 
-// invoke makes any call of the two services and returns its error, of a stream that of
-// its first answer.
+// invoke calls a checkpoint or topic method. For a stream it returns the first response's error.
 func invoke(ctx context.Context, cc *grpc.ClientConn, method string, req proto.Message) error {
 	service := coorddv1.Checkpoints_ServiceDesc.ServiceName
 	if slices.Contains([]string{"Publish", "Subscribe", "ListTopics"}, method) {
@@ -163,10 +161,10 @@ func invoke(ctx context.Context, cc *grpc.ClientConn, method string, req proto.M
 	if err := stream.CloseSend(); err != nil {
 		return err
 	}
-	return wire.FromGRPC(stream.RecvMsg(answerOf(service, method)))
+	return wire.FromGRPC(stream.RecvMsg(newResponse(service, method)))
 }
 
-func answerOf(service, method string) proto.Message {
+func newResponse(service, method string) proto.Message {
 	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service + "." + method))
 	if err != nil {
 		panic(err)
@@ -178,8 +176,8 @@ func answerOf(service, method string) proto.Message {
 	return kind.New().Interface()
 }
 
-// goodSaving is a request of each call.
-func goodSaving() map[string]proto.Message {
+// goodStateRequests returns a valid request for each method.
+func goodStateRequests() map[string]proto.Message {
 	id := leases.NewID().String()
 	return map[string]proto.Message{
 		"PutCheckpoint": &coorddv1.PutCheckpointRequest{Lease: "a", Key: "k", Token: 1, Writer: id, N: 1}, "GetCheckpoint": &coorddv1.GetCheckpointRequest{Lease: "a", Key: "k"},
@@ -189,14 +187,13 @@ func goodSaving() map[string]proto.Message {
 	}
 }
 
-// Every call is counted by Close, and refused after it; a panic is an error of the call.
-func TestEverySavingCallIsServed(t *testing.T) {
+func TestStateCallsHandlePanicsAndShutdown(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
-	s, b := &store{}, &board{}
-	n := serve(t, &backend{}, saving(s), telling(b))
+	s, b := &store{}, &topicStore{}
+	n := serve(t, &backend{}, withCheckpoints(s), withTopics(b))
 	cc := clientConn(t, n.addr, nil)
-	good := goodSaving()
-	for _, service := range savingServices(t) {
+	good := goodStateRequests()
+	for _, service := range stateServices(t) {
 		for i := range service.Methods().Len() {
 			if name := string(service.Methods().Get(i).Name()); good[name] == nil {
 				t.Errorf("%s is not tried", name)
@@ -205,7 +202,7 @@ func TestEverySavingCallIsServed(t *testing.T) {
 	}
 	for method, r := range good {
 		if err := invoke(ctx, cc, method, r); err != nil {
-			t.Errorf("%s: got %v, want an answer", method, err)
+			t.Errorf("%s: got %v, want a response", method, err)
 		}
 	}
 	panics := func() { panic("ouch") }
@@ -253,25 +250,24 @@ func TestEverySavingCallIsServed(t *testing.T) {
 	n.stop()
 	for range want {
 		e := within(t, "a call's end", ends)
-		if want := want[e.method]; want != nil && (!errors.Is(e.err, want) || !strings.Contains(e.err.Error(), "the node is closing")) || e.err == nil {
+		if want := want[e.method]; want != nil && (!errors.Is(e.err, want) || !strings.Contains(e.err.Error(), "node is shutting down")) || e.err == nil {
 			t.Errorf("%s of a node that is closing: got %v, want %v", e.method, e.err, want)
 		}
 	}
 }
 
-// Watches and subscriptions share a bound with the watches of leases.
-func TestStreamsAreBounded(t *testing.T) {
+func TestSubscriptionsShareTheWatchLimit(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	n := serve(t, &backend{}, saving(&store{}), telling(&board{}), withLimits(server.Limits{UnaryAcquires: 1, Watches: 1}))
+	n := serve(t, &backend{}, withCheckpoints(&store{}), withTopics(&topicStore{}), withLimits(server.Limits{UnaryAcquires: 1, Watches: 1}))
 	c := dial(t, transport.DialConfig{Addrs: []string{n.addr}})
-	begun, ended := make(chan struct{}), make(chan error, 1)
+	started, ended := make(chan struct{}), make(chan error, 1)
 	watching, stop := context.WithCancel(ctx)
 	go func() {
-		ended <- c.Checkpoints().Watch(watching, "", func(*checkpoints.View) error { begun <- struct{}{}; return nil })
+		ended <- c.Checkpoints().Watch(watching, "", func(*checkpoints.View) error { started <- struct{}{}; return nil })
 	}()
-	within(t, "a watch", begun)
+	within(t, "a watch", started)
 	if err := c.Topics().Subscribe(ctx, "stock", vclock.Context{}, true, nil); !errors.Is(err, leases.ErrExhausted) {
-		t.Errorf("got %v, want an error that names the bound", err)
+		t.Errorf("got %v, want an error that names the limit", err)
 	}
 	stop()
 	within(t, "its end", ended)

@@ -19,7 +19,7 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-func TestConversation(t *testing.T) {
+func TestSessionCallsAndEventsRoundTrip(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	want := leases.AcquireRequest{
 		Name: "jobs/ü", Attempt: leases.NewID(), TTL: 15 * time.Second, Wait: leases.Forever,
@@ -30,42 +30,42 @@ func TestConversation(t *testing.T) {
 	b := &backend{}
 	b.acquire = func(_ context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		if !reflect.DeepEqual(c, want) {
-			t.Errorf("the backend got the claim %+v, want %+v", c, want)
+			t.Errorf("the backend got the request %+v, want %+v", c, want)
 		}
 		b.last().on(leases.Queued{Name: c.Name, Attempt: c.Attempt, Position: 3})
 		return leases.Grant{Token: held.Token, AcquiredAt: time.UnixMilli(1_700_000_000_123), Waited: true}, nil
 	}
 	b.renew = func(_ context.Context, h []leases.Ref) ([]error, error) {
 		if !slices.Equal(h, []leases.Ref{held, {Name: "other", Token: 5}}) {
-			t.Errorf("the backend was asked to renew %v", h)
+			t.Errorf("the backend got a request to renew %v", h)
 		}
 		return []error{nil, lost}, nil
 	}
-	believed := []leases.ReclaimRequest{
+	reclaims := []leases.ReclaimRequest{
 		{Ref: held, TTL: 15 * time.Second, Owner: want.Owner, Attributes: []byte{0, 255}, AcquiredAt: time.UnixMilli(1_700_000_000_123)},
 		{Ref: leases.Ref{Name: "other", Token: 5}, TTL: time.Second},
 	}
 	b.reclaim = func(_ context.Context, epoch uint32, c []leases.ReclaimRequest) ([]error, error) {
-		if epoch != 2 || !reflect.DeepEqual(c, believed) {
-			t.Errorf("the backend was asked to reclaim %+v in epoch %d, want %+v in 2", c, epoch, believed)
+		if epoch != 2 || !reflect.DeepEqual(c, reclaims) {
+			t.Errorf("the backend got a request to reclaim %+v in epoch %d, want %+v in 2", c, epoch, reclaims)
 		}
 		return []error{nil, lost}, nil
 	}
 	b.withdraw = func(_ context.Context, name string, attempt leases.ID) error {
 		if name != want.Name || attempt != want.Attempt {
-			t.Errorf("the backend was asked to withdraw %q, %v", name, attempt)
+			t.Errorf("the backend got a request to withdraw %q, %v", name, attempt)
 		}
 		return &leases.UnavailableError{Reason: "starting"}
 	}
 	b.release = func(_ context.Context, h leases.Ref) error {
 		if h != held {
-			t.Errorf("the backend was asked to release %v", h)
+			t.Errorf("the backend got a request to release %v", h)
 		}
 		return lost
 	}
-	heir := leases.NewID()
+	successor := leases.NewID()
 	b.transfer = func(_ context.Context, h leases.Ref, to leases.ID) (bool, error) {
-		if to != heir {
+		if to != successor {
 			return false, lost
 		}
 		return h == held, nil
@@ -87,7 +87,7 @@ func TestConversation(t *testing.T) {
 	if err != nil || len(each) != 2 || each[0] != nil || !reflect.DeepEqual(each[1], error(lost)) {
 		t.Errorf("Renew: got %v, %v", each, err)
 	}
-	each, err = s.Reclaim(ctx, 2, believed)
+	each, err = s.Reclaim(ctx, 2, reclaims)
 	if err != nil || len(each) != 2 || each[0] != nil || !reflect.DeepEqual(each[1], error(lost)) {
 		t.Errorf("Reclaim: got %v, %v", each, err)
 	}
@@ -98,7 +98,7 @@ func TestConversation(t *testing.T) {
 		t.Errorf("Release: got %v, want %v", err, lost)
 	}
 	for h, want := range map[leases.Ref]bool{held: true, {Name: "other", Token: 5}: false} {
-		if transferred, err := s.Transfer(ctx, h, heir); transferred != want || err != nil {
+		if transferred, err := s.Transfer(ctx, h, successor); transferred != want || err != nil {
 			t.Errorf("Transfer of %v: got %v, %v, want %v", h, transferred, err, want)
 		}
 	}
@@ -118,7 +118,7 @@ func TestConversation(t *testing.T) {
 	}
 }
 
-func TestAnswersComeOutOfOrder(t *testing.T) {
+func TestRepliesMayArriveOutOfOrder(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	first := make(chan struct{})
 	s := open(t, nil, serve(t, &backend{acquire: func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
@@ -130,30 +130,30 @@ func TestAnswersComeOutOfOrder(t *testing.T) {
 		}
 		return leases.Grant{Token: tokens.New(1, uint32(len(c.Name)))}, nil
 	}}).addr)
-	answered := make(chan leases.Grant, 1)
+	responded := make(chan leases.Grant, 1)
 	go func() {
-		g, _ := s.Acquire(ctx, claim("first"))
-		answered <- g
+		g, _ := s.Acquire(ctx, acquireRequest("first"))
+		responded <- g
 	}()
 	for range 3 {
-		if g, err := s.Acquire(ctx, claim("second")); err != nil || g.Token != tokens.New(1, 6) {
+		if g, err := s.Acquire(ctx, acquireRequest("second")); err != nil || g.Token != tokens.New(1, 6) {
 			t.Fatalf("the second acquire: got %+v, %v", g, err)
 		}
 	}
 	select {
-	case <-answered:
-		t.Error("the first acquire was answered before it was granted")
+	case <-responded:
+		t.Error("the first acquire returned before it was granted")
 	default:
 	}
 	close(first)
-	if g := within(t, "the first answer", answered); g.Token != tokens.New(1, 5) {
+	if g := within(t, "the first response", responded); g.Token != tokens.New(1, 5) {
 		t.Errorf("the first acquire: got %+v", g)
 	}
 }
 
 func TestManyConcurrentAcquires(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
-	// Nothing is granted before all have arrived: they do not wait for each other.
+	// Grant nothing until all have arrived, to prove that they run concurrently.
 	const callers = 512
 	var arrived atomic.Int32
 	all := make(chan struct{})
@@ -172,7 +172,7 @@ func TestManyConcurrentAcquires(t *testing.T) {
 	var callersDone sync.WaitGroup
 	for i := range uint32(callers) {
 		callersDone.Go(func() {
-			if g, err := s.Acquire(ctx, claim(fmt.Sprint(i))); err != nil || g.Token != tokens.New(1, i+1) {
+			if g, err := s.Acquire(ctx, acquireRequest(fmt.Sprint(i))); err != nil || g.Token != tokens.New(1, i+1) {
 				t.Errorf("acquire %d: got %+v, %v", i, g, err)
 			}
 		})
@@ -180,31 +180,31 @@ func TestManyConcurrentAcquires(t *testing.T) {
 	callersDone.Wait()
 }
 
-// waitFor starts n acquires that wait, and returns when all have arrived.
-func waitFor(t testing.TB, n int, b *backend, s leases.Session) (errs <-chan error) {
+// startWaiters starts n acquires that wait, and returns when all have arrived.
+func startWaiters(t testing.TB, n int, b *backend, s leases.Session) (errs <-chan error) {
 	t.Helper()
-	arrived, answers := make(chan struct{}), make(chan error, n)
+	arrived, results := make(chan struct{}), make(chan error, n)
 	b.acquire = func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		arrived <- struct{}{}
 		return waiting(ctx, c)
 	}
 	for range n {
 		go func() {
-			_, err := s.Acquire(context.Background(), claim("a"))
-			answers <- err
+			_, err := s.Acquire(context.Background(), acquireRequest("a"))
+			results <- err
 		}()
 	}
 	for range n {
 		within(t, "the acquires' arrival", arrived)
 	}
-	return answers
+	return results
 }
 
-func TestAThousandWaitingAcquiresHoldNothingUp(t *testing.T) {
+func TestWaitingAcquiresDoNotBlockOtherCalls(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	b := &backend{}
 	s := open(t, nil, serve(t, b).addr)
-	answers := waitFor(t, 1000, b, s)
+	results := startWaiters(t, 1000, b, s)
 	held := leases.Ref{Name: "a", Token: 1}
 	for range 10 {
 		if each, err := s.Renew(ctx, []leases.Ref{held}); err != nil || each[0] != nil {
@@ -225,30 +225,30 @@ func TestAThousandWaitingAcquiresHoldNothingUp(t *testing.T) {
 	}
 	s.Close()
 	for range 1000 {
-		if err := within(t, "an answer", answers); !errors.Is(err, leases.ErrUnknownOutcome) {
+		if err := within(t, "a response", results); !errors.Is(err, leases.ErrUnknownOutcome) {
 			t.Fatalf("an acquire that was waiting: got %v, want an unknown outcome", err)
 		}
 	}
 	within(t, "the end of the backend's session", b.last().closed)
 }
 
-func TestUnansweredAcquiresAreBounded(t *testing.T) {
+func TestPendingAcquiresAreLimited(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	b := &backend{}
 	n := serve(t, b, withLimits(server.Limits{SessionAcquires: 10}))
 	s := open(t, nil, n.addr)
-	waitFor(t, 10, b, s)
-	_, err := s.Acquire(ctx, claim("a"))
+	startWaiters(t, 10, b, s)
+	_, err := s.Acquire(ctx, acquireRequest("a"))
 	var full *leases.ExhaustedError
 	if !errors.As(err, &full) || full.Limit != 10 || full.Resource == "" {
-		t.Errorf("one acquire too many: got %v, want an error that names the bound of 10", err)
+		t.Errorf("one acquire too many: got %v, want an error that names the limit of 10", err)
 	}
 	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); err != nil {
-		t.Errorf("Renew with the bound full: %v", err)
+		t.Errorf("Renew at the limit: %v", err)
 	}
 }
 
-func TestRenewsOfAnyLength(t *testing.T) {
+func TestLargeRenewalsAreSplit(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	b := &backend{renew: func(_ context.Context, held []leases.Ref) ([]error, error) {
 		each := make([]error, len(held))
@@ -278,23 +278,22 @@ func TestRenewsOfAnyLength(t *testing.T) {
 	}
 }
 
-// A lease is presented in full: the longest ones have to fit into a message too.
-func TestReclaimsOfAnyLength(t *testing.T) {
+func TestLargeReclaimsAreSplit(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	long := strings.Repeat("l", leases.MaxLabel)
 	full := leases.ReclaimRequest{
 		Ref: leases.Ref{Name: strings.Repeat("n", leases.MaxName)}, TTL: leases.MaxTTL, AcquiredAt: time.UnixMilli(253402300799999),
 		Owner: leases.Owner{Label: long, Site: long, Host: long, PID: 1<<32 - 1}, Attributes: make([]byte, leases.MaxAttributes),
 	}
-	least := leases.ReclaimRequest{Ref: leases.Ref{Name: "a"}, TTL: leases.MinTTL}
-	var most atomic.Int32
+	minimal := leases.ReclaimRequest{Ref: leases.Ref{Name: "a"}, TTL: leases.MinTTL}
+	var largest atomic.Int32
 	b := &backend{reclaim: func(_ context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
-		most.Store(max(most.Load(), int32(len(held))))
+		largest.Store(max(largest.Load(), int32(len(held))))
 		each := make([]error, len(held))
 		for i, c := range held {
 			want := full
-			if c.Name == least.Name {
-				want = least
+			if c.Name == minimal.Name {
+				want = minimal
 			}
 			want.Token = c.Token
 			if !reflect.DeepEqual(c, want) || epoch != tokens.MaxEpoch {
@@ -307,7 +306,7 @@ func TestReclaimsOfAnyLength(t *testing.T) {
 		return each, nil
 	}}
 	s := open(t, nil, serve(t, b).addr)
-	for n, lease := range map[int]leases.ReclaimRequest{0: least, 1: least, wire.MaxReclaimLeases: full, wire.MaxReclaimLeases + 1: least, 3*wire.MaxReclaimLeases + 7: full} {
+	for n, lease := range map[int]leases.ReclaimRequest{0: minimal, 1: minimal, wire.MaxReclaimLeases: full, wire.MaxReclaimLeases + 1: minimal, 3*wire.MaxReclaimLeases + 7: full} {
 		held := make([]leases.ReclaimRequest, n)
 		for i := range held {
 			held[i] = lease
@@ -323,12 +322,11 @@ func TestReclaimsOfAnyLength(t *testing.T) {
 			}
 		}
 	}
-	if most.Load() != wire.MaxReclaimLeases {
-		t.Errorf("the greatest call had %d leases, want %d", most.Load(), wire.MaxReclaimLeases)
+	if largest.Load() != wire.MaxReclaimLeases {
+		t.Errorf("the largest call had %d leases, want %d", largest.Load(), wire.MaxReclaimLeases)
 	}
 }
 
-// What is said of one lease says nothing of the others.
 func TestEachLeaseHasItsOwnError(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	want := []error{
@@ -341,29 +339,29 @@ func TestEachLeaseHasItsOwnError(t *testing.T) {
 		reclaim: func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) { return want, nil },
 	}
 	s := open(t, nil, serve(t, b).addr)
-	held, believed := make([]leases.Ref, len(want)), make([]leases.ReclaimRequest, len(want))
+	held, reclaims := make([]leases.Ref, len(want)), make([]leases.ReclaimRequest, len(want))
 	for i := range want {
 		held[i] = leases.Ref{Name: "a", Token: 1}
-		believed[i] = leases.ReclaimRequest{Ref: held[i], TTL: time.Second}
+		reclaims[i] = leases.ReclaimRequest{Ref: held[i], TTL: time.Second}
 	}
 	if got, err := s.Renew(ctx, held); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("Renew: got %v, %v, want %v", got, err, want)
 	}
-	if got, err := s.Reclaim(ctx, 2, believed); err != nil || !reflect.DeepEqual(got, want) {
+	if got, err := s.Reclaim(ctx, 2, reclaims); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("Reclaim: got %v, %v, want %v", got, err, want)
 	}
 }
 
 func TestRenewFailsAsAWhole(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	believed := []leases.ReclaimRequest{{Ref: leases.Ref{Name: "a", Token: 1}, TTL: time.Second}, {Ref: leases.Ref{Name: "b", Token: 2}, TTL: time.Second}}
+	reclaims := []leases.ReclaimRequest{{Ref: leases.Ref{Name: "a", Token: 1}, TTL: time.Second}, {Ref: leases.Ref{Name: "b", Token: 2}, TTL: time.Second}}
 	for _, c := range []struct {
 		name string
 		each []error
 		err  error
 		want error
 	}{
-		{"unavailable", nil, &leases.UnavailableError{Reason: "no round"}, leases.ErrUnavailable},
+		{"unavailable", nil, &leases.UnavailableError{Reason: "quorum check failed"}, leases.ErrUnavailable},
 		{"no quorum", nil, leases.ErrNoQuorum, leases.ErrNoQuorum},
 		{"grace", nil, &leases.GraceError{Epoch: 3}, leases.ErrGrace},
 		{"too few results", []error{nil}, nil, leases.ErrUnknownOutcome},
@@ -373,7 +371,7 @@ func TestRenewFailsAsAWhole(t *testing.T) {
 			renew:   func(context.Context, []leases.Ref) ([]error, error) { return c.each, c.err },
 			reclaim: func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) { return c.each, c.err },
 		}).addr)
-		if each, err := s.Reclaim(ctx, 2, believed); each != nil || !errors.Is(err, c.want) {
+		if each, err := s.Reclaim(ctx, 2, reclaims); each != nil || !errors.Is(err, c.want) {
 			t.Errorf("%s, reclaimed: got %v, %v, want nothing and %v", c.name, each, err, c.want)
 		}
 		if each, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}, {Name: "b", Token: 2}}); each != nil || !errors.Is(err, c.want) {
@@ -382,7 +380,7 @@ func TestRenewFailsAsAWhole(t *testing.T) {
 	}
 }
 
-func TestBadValuesNeverLeave(t *testing.T) {
+func TestInvalidCallsAreNotSent(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &backend{
 		acquire: func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
@@ -395,9 +393,9 @@ func TestBadValuesNeverLeave(t *testing.T) {
 		},
 	}
 	s := open(t, nil, serve(t, b).addr)
-	bad := claim("\xff")
+	bad := acquireRequest("\xff")
 	_, e1 := s.Acquire(ctx, bad)
-	bad = claim("a")
+	bad = acquireRequest("a")
 	bad.Wait = 50 * 24 * time.Hour
 	_, e2 := s.Acquire(ctx, bad)
 	_, e3 := s.Renew(ctx, []leases.Ref{{Name: "@a", Token: 1}})
@@ -420,7 +418,7 @@ func TestBadValuesNeverLeave(t *testing.T) {
 	e13 := reclaim(2, func(c *leases.ReclaimRequest) { c.AcquiredAt = time.UnixMilli(-1) })
 	for i, err := range []error{e1, e2, e3, e4, e5, e6, e7, e8, e9, e10, e11, e12, e13} {
 		if invalid := (*leases.InvalidError)(nil); !errors.As(err, &invalid) || invalid.Want == "" {
-			t.Errorf("case %d: got %v, want an invalid error with its bounds", i+1, err)
+			t.Errorf("case %d: got %v, want an invalid error with its limits", i+1, err)
 		}
 	}
 	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); err != nil {
@@ -431,7 +429,7 @@ func TestBadValuesNeverLeave(t *testing.T) {
 func TestContextEndsACall(t *testing.T) {
 	b := &backend{}
 	s := open(t, nil, serve(t, b).addr)
-	waitFor(t, 1, b, s)
+	startWaiters(t, 1, b, s)
 	arrived := make(chan struct{}, 1)
 	b.acquire = func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 		arrived <- struct{}{}
@@ -443,7 +441,7 @@ func TestContextEndsACall(t *testing.T) {
 		<-arrived
 		cancel(cause)
 	}()
-	_, err := s.Acquire(ctx, claim("b"))
+	_, err := s.Acquire(ctx, acquireRequest("b"))
 	if !errors.Is(err, leases.ErrUnknownOutcome) || !errors.Is(err, cause) || errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("Acquire: got %v, want an unknown outcome with the context's cause", err)
 	}
@@ -452,12 +450,12 @@ func TestContextEndsACall(t *testing.T) {
 	}
 	late, cancelLate := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancelLate()
-	if _, err := s.Acquire(late, claim("c")); !errors.Is(err, context.DeadlineExceeded) || err.Error() == context.DeadlineExceeded.Error() {
+	if _, err := s.Acquire(late, acquireRequest("c")); !errors.Is(err, context.DeadlineExceeded) || err.Error() == context.DeadlineExceeded.Error() {
 		t.Errorf("Acquire beyond its deadline: got %v, want it joined with the deadline", err)
 	}
 }
 
-func TestEndOfTheConversation(t *testing.T) {
+func TestEndedSessionFailsItsCalls(t *testing.T) {
 	for name, end := range map[string]func(n *node, c *transport.Conn, s leases.Session, b *backendSession){
 		"the session is closed":    func(_ *node, _ *transport.Conn, s leases.Session, _ *backendSession) { s.Close() },
 		"the connection is closed": func(_ *node, c *transport.Conn, _ leases.Session, _ *backendSession) { c.Close() },
@@ -465,8 +463,8 @@ func TestEndOfTheConversation(t *testing.T) {
 		"the node stops serving": func(_ *node, _ *transport.Conn, _ leases.Session, b *backendSession) {
 			b.lose(&leases.NotLeaderError{Node: "n1", Leader: "127.0.0.1:1"})
 		},
-		"the node stops serving without a word": func(_ *node, _ *transport.Conn, _ leases.Session, b *backendSession) { b.lose(nil) },
-		"the node is closed":                    func(_ *node, _ *transport.Conn, _ leases.Session, b *backendSession) { b.lose(leases.ErrClosed) },
+		"the node stops serving without an error": func(_ *node, _ *transport.Conn, _ leases.Session, b *backendSession) { b.lose(nil) },
+		"the node is closed":                      func(_ *node, _ *transport.Conn, _ leases.Session, b *backendSession) { b.lose(leases.ErrClosed) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := &backend{}
@@ -476,11 +474,11 @@ func TestEndOfTheConversation(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			answers := waitFor(t, 5, b, s)
+			results := startWaiters(t, 5, b, s)
 			end(n, c, s, b.last())
 			within(t, "Done", s.Done())
 			for range 5 {
-				if err := within(t, "an answer", answers); !errors.Is(err, leases.ErrUnknownOutcome) {
+				if err := within(t, "a response", results); !errors.Is(err, leases.ErrUnknownOutcome) {
 					t.Errorf("an acquire that was waiting: got %v, want an unknown outcome", err)
 				}
 			}
@@ -495,7 +493,7 @@ func TestEndOfTheConversation(t *testing.T) {
 			if !errors.Is(s.Err(), want) {
 				t.Errorf("Err: got %v, want %v", s.Err(), want)
 			}
-			if _, err := s.Acquire(timeout(t, time.Second), claim("a")); !errors.Is(err, leases.ErrUnavailable) {
+			if _, err := s.Acquire(timeout(t, time.Second), acquireRequest("a")); !errors.Is(err, leases.ErrUnavailable) {
 				t.Errorf("an acquire afterwards: got %v, want unavailable", err)
 			}
 			if _, err := s.Renew(timeout(t, time.Second), []leases.Ref{{Name: "a", Token: 1}}); !errors.Is(err, leases.ErrUnavailable) {
@@ -506,8 +504,7 @@ func TestEndOfTheConversation(t *testing.T) {
 	}
 }
 
-// What the backend says of its calls when it stops serving reaches the client.
-func TestLastAnswersArrive(t *testing.T) {
+func TestFinalRepliesArriveBeforeSessionEnds(t *testing.T) {
 	b := &backend{}
 	s := open(t, nil, serve(t, b).addr)
 	arrived := make(chan struct{})
@@ -516,15 +513,15 @@ func TestLastAnswersArrive(t *testing.T) {
 		<-b.last().done
 		return leases.Grant{}, &leases.UnavailableError{Reason: "never proposed"}
 	}
-	answer := make(chan error, 1)
+	result := make(chan error, 1)
 	go func() {
-		_, err := s.Acquire(context.Background(), claim("a"))
-		answer <- err
+		_, err := s.Acquire(context.Background(), acquireRequest("a"))
+		result <- err
 	}()
 	within(t, "the acquire's arrival", arrived)
 	b.last().lose(leases.ErrNoQuorum)
-	if err := within(t, "the answer", answer); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "never proposed") {
-		t.Errorf("got %v, want the backend's word", err)
+	if err := within(t, "the response", result); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "never proposed") {
+		t.Errorf("got %v, want the backend's error", err)
 	}
 	within(t, "Done", s.Done())
 	if !errors.Is(s.Err(), leases.ErrNoQuorum) {
@@ -532,25 +529,25 @@ func TestLastAnswersArrive(t *testing.T) {
 	}
 }
 
-func TestPanicsAreAnswers(t *testing.T) {
+func TestSessionPanicsBecomeErrors(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &backend{acquire: func(context.Context, leases.AcquireRequest) (leases.Grant, error) { panic("ouch") }}
 	n := serve(t, b)
 	s := open(t, nil, n.addr)
 	var internal *wire.InternalError
-	if _, err := s.Acquire(ctx, claim("a")); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
-		t.Errorf("Acquire: got %v, want an internal error that says ouch", err)
+	if _, err := s.Acquire(ctx, acquireRequest("a")); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
+		t.Errorf("Acquire: got %v, want an internal error containing ouch", err)
 	}
 	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); err != nil {
 		t.Errorf("the session afterwards: %v", err)
 	}
 	n.stop()
 	if !strings.Contains(n.log.String(), "ouch") {
-		t.Errorf("the log says nothing of the panic: %s", n.log)
+		t.Errorf("the panic was not logged: %s", n.log)
 	}
 	b.open = func(context.Context) error { panic("ouch") }
 	_, err := dial(t, transport.DialConfig{Addrs: []string{serve(t, b).addr}}).Open(ctx, leases.NewID(), nil)
 	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "ouch") {
-		t.Errorf("Open: got %v, want an error that says ouch", err)
+		t.Errorf("Open: got %v, want an error containing ouch", err)
 	}
 }

@@ -16,13 +16,13 @@ import (
 var (
 	actors  = []vclock.Actor{{1}, {2}, {3}}
 	someKey = checkpoints.Key{Lease: "jobs/ü", Name: "progress"}
-	// shown is a context with a hole.
-	shown = vclock.NewContext(vclock.Interval{Actor: actors[0], From: 1, To: 4}, vclock.Interval{Actor: actors[0], From: 6, To: 9}, vclock.Interval{Actor: actors[1], From: 3, To: 3})
+	// gappedContext is a context with a gap.
+	gappedContext = vclock.NewContext(vclock.Interval{Actor: actors[0], From: 1, To: 4}, vclock.Interval{Actor: actors[0], From: 6, To: 9}, vclock.Interval{Actor: actors[1], From: 3, To: 3})
 )
 
 func dot(actor int, n uint64) vclock.Dot { return vclock.Dot{Actor: actors[actor], Counter: n} }
 
-// wide is a context of n intervals, as many as a text can hold.
+// wide returns a context of n intervals with the longest possible encoding.
 func wide(n int) vclock.Context {
 	all := make([]vclock.Interval, n)
 	for i := range all {
@@ -31,8 +31,7 @@ func wide(n int) vclock.Context {
 	return vclock.NewContext(all...)
 }
 
-// store is a checkpoints.Backend out of functions; a nil one does what a node with
-// nothing to object would do. It counts its calls.
+// store is a fake checkpoints.Backend. Calls whose function is nil succeed.
 type store struct {
 	put   func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error)
 	drop  func(context.Context, checkpoints.Key, []vclock.Dot, memberpeers.Confirmation) (memberpeers.Receipt, error)
@@ -41,23 +40,22 @@ type store struct {
 	watch func(ctx context.Context, prefix string, on func(*checkpoints.View) error) error
 
 	freed chan struct{} // see inVirtualTime
-	counted
+	callCounter
 }
 
-// counted counts calls.
-type counted struct {
+type callCounter struct {
 	mu    sync.Mutex // guards calls
 	calls int
 }
 
-func (c *counted) count() {
+func (c *callCounter) count() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.calls++
 }
 
-// asked is how many calls there were since it was called last.
-func (c *counted) asked() int {
+// takeCalls returns and resets the call count.
+func (c *callCounter) takeCalls() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.calls
@@ -109,16 +107,16 @@ func (s *store) Watch(ctx context.Context, prefix string, on func(*checkpoints.V
 	return context.Cause(ctx)
 }
 
-// board is a topics.Backend, as store is one of checkpoints.
-type board struct {
+// topicStore is a fake topics.Backend. Calls whose function is nil succeed.
+type topicStore struct {
 	publish   func(context.Context, topics.Publish, memberpeers.Confirmation) (memberpeers.Receipt, error)
 	subscribe func(ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error) error
 	topics    func(ctx context.Context, prefix string) ([]topics.Topic, error)
 
-	counted
+	callCounter
 }
 
-func (b *board) Publish(ctx context.Context, p topics.Publish, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
+func (b *topicStore) Publish(ctx context.Context, p topics.Publish, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
 	b.count()
 	if b.publish == nil {
 		return memberpeers.Receipt{Dot: dot(0, 1), Context: p.After.Union(vclock.Dots(dot(0, 1))), Confirmed: want}, nil
@@ -126,7 +124,7 @@ func (b *board) Publish(ctx context.Context, p topics.Publish, want memberpeers.
 	return b.publish(ctx, p, want)
 }
 
-func (b *board) Subscribe(ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error) error {
+func (b *topicStore) Subscribe(ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error) error {
 	b.count()
 	if b.subscribe != nil {
 		return b.subscribe(ctx, topic, from, follow, on)
@@ -138,7 +136,7 @@ func (b *board) Subscribe(ctx context.Context, topic string, from vclock.Context
 	return context.Cause(ctx)
 }
 
-func (b *board) Topics(ctx context.Context, prefix string) ([]topics.Topic, error) {
+func (b *topicStore) Topics(ctx context.Context, prefix string) ([]topics.Topic, error) {
 	b.count()
 	if b.topics == nil {
 		return nil, nil
@@ -146,30 +144,29 @@ func (b *board) Topics(ctx context.Context, prefix string) ([]topics.Topic, erro
 	return b.topics(ctx, prefix)
 }
 
-// saving and telling let a server serve them.
-func saving(s *store) func(*server.Config) {
+func withCheckpoints(s *store) func(*server.Config) {
 	return func(cfg *server.Config) { cfg.Checkpoints = s }
 }
 
-func telling(b *board) func(*server.Config) {
+func withTopics(b *topicStore) func(*server.Config) {
 	return func(cfg *server.Config) { cfg.Topics = b }
 }
 
-// dialStores is a connection to a node for each of some stores, in this order.
+// dialStores starts one node per store and connects to them in order.
 func dialStores(t testing.TB, all ...*store) *transport.Conn {
 	t.Helper()
 	addrs := make([]string, len(all))
 	for i, s := range all {
-		addrs[i] = serve(t, &backend{}, saving(s)).addr
+		addrs[i] = serve(t, &backend{}, withCheckpoints(s)).addr
 	}
 	return dial(t, transport.DialConfig{Addrs: addrs})
 }
 
-func dialBoards(t testing.TB, all ...*board) *transport.Conn {
+func dialTopicStores(t testing.TB, all ...*topicStore) *transport.Conn {
 	t.Helper()
 	addrs := make([]string, len(all))
 	for i, b := range all {
-		addrs[i] = serve(t, &backend{}, telling(b)).addr
+		addrs[i] = serve(t, &backend{}, withTopics(b)).addr
 	}
 	return dial(t, transport.DialConfig{Addrs: addrs})
 }

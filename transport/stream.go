@@ -110,8 +110,8 @@ func (t *responseStream[R]) end() {
 }
 
 func (t *responseStream[R]) streamError(err error) error {
-	if word := wire.FromGRPC(err); !errors.Is(word, leases.ErrUnknownOutcome) {
-		return wire.ReadError(word)
+	if remoteErr := wire.FromGRPC(err); !errors.Is(remoteErr, leases.ErrUnknownOutcome) {
+		return wire.ReadError(remoteErr)
 	}
 	return &leases.UnavailableError{Reason: fmt.Sprintf("lost connection to node at %s: %s", t.link.addr, status.Convert(err).Message())}
 }

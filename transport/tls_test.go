@@ -21,8 +21,8 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// load loads a certificate that a issues.
-func (a *authority) load(name string, changes ...func(*x509.Certificate)) *transport.TLS {
+// load issues a certificate and loads it.
+func (a *testCA) load(name string, changes ...func(*x509.Certificate)) *transport.TLS {
 	a.t.Helper()
 	certFile, keyFile := a.issue(name, changes...)
 	t, err := transport.LoadTLS(certFile, keyFile, a.caFile)
@@ -36,9 +36,9 @@ func withTLS(t *transport.TLS) func(*server.Config) {
 	return func(cfg *server.Config) { cfg.TLS = t }
 }
 
-func TestMutualTLS(t *testing.T) {
+func TestMutualTLSCarriesGRPCAndRaft(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	ca := newAuthority(t)
+	ca := newTestCA(t)
 	caller := make(chan string, 1)
 	n := serve(t, &backend{}, withTLS(ca.load("n1")), func(cfg *server.Config) {
 		cfg.Status = func(ctx context.Context, _ *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
@@ -53,7 +53,7 @@ func TestMutualTLS(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := s.Acquire(ctx, claim("a")); err != nil {
+	if _, err := s.Acquire(ctx, acquireRequest("a")); err != nil {
 		t.Errorf("Acquire: %v", err)
 	}
 	if _, err := c.Status(ctx, ""); err != nil {
@@ -78,8 +78,8 @@ func TestMutualTLS(t *testing.T) {
 	}
 }
 
-func TestTLSMismatches(t *testing.T) {
-	ca, other := newAuthority(t), newAuthority(t)
+func TestTLSMismatchesAreExplained(t *testing.T) {
+	ca, other := newTestCA(t), newTestCA(t)
 	secure, plain := serve(t, &backend{}, withTLS(ca.load("n1"))).addr, serve(t, &backend{}).addr
 	elsewhere := serve(t, &backend{}, withTLS(ca.load("n2", func(c *x509.Certificate) { c.IPAddresses, c.DNSNames = nil, []string{"n2.example"} }))).addr
 	mine := ca.load("client")
@@ -96,25 +96,25 @@ func TestTLSMismatches(t *testing.T) {
 	old.Client.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &expired, nil }
 
 	for _, c := range []struct {
-		name string
-		tls  *transport.TLS
-		addr string
-		says string
+		name     string
+		tls      *transport.TLS
+		addr     string
+		wantText string
 	}{
-		{"a plaintext client", nil, secure, "the server requires TLS, and this side speaks plaintext"},
-		{"a plaintext server", mine, plain, "the server speaks plaintext, and this side wants TLS"},
-		{"no certificate", half(), secure, "requires a client certificate issued by its CA, and this side sent none"},
-		{"no client half", &transport.TLS{}, secure, "was not issued by the CA that this side trusts"},
-		{"a certificate of another CA", foreign, secure, "does not accept this side's certificate: another CA has issued it"},
-		{"a certificate that has expired", old, secure, "does not accept this side's certificate: it has expired"},
-		{"a server of another CA", other.load("lost"), secure, "was not issued by the CA that this side trusts"},
+		{"a plaintext client", nil, secure, "the server requires TLS, but the client uses plaintext"},
+		{"a plaintext server", mine, plain, "the server uses plaintext, but the client requires TLS"},
+		{"no certificate", half(), secure, "requires a client certificate issued by its CA"},
+		{"no client config", &transport.TLS{}, secure, "was not issued by the configured CA"},
+		{"a certificate of another CA", foreign, secure, "rejected the client certificate because another CA issued it"},
+		{"a certificate that has expired", old, secure, "rejected the client certificate because it has expired"},
+		{"a server of another CA", other.load("lost"), secure, "was not issued by the configured CA"},
 		{"a server of another name", mine, elsewhere, "127.0.0.1"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			check := func(what string, err error) {
 				t.Helper()
-				if err == nil || !strings.Contains(err.Error(), c.says) || strings.Contains(err.Error(), "\n") || strings.Contains(err.Error(), "rpc error") {
-					t.Errorf("%s: got %v, want one line that says %q", what, err, c.says)
+				if err == nil || !strings.Contains(err.Error(), c.wantText) || strings.Contains(err.Error(), "\n") || strings.Contains(err.Error(), "rpc error") {
+					t.Errorf("%s: got %v, want one line containing %q", what, err, c.wantText)
 				}
 			}
 			ctx := timeout(t, 10*time.Second)
@@ -153,7 +153,7 @@ func TestTLSMismatches(t *testing.T) {
 }
 
 func TestServerNameIsTheDialedHost(t *testing.T) {
-	ca := newAuthority(t)
+	ca := newTestCA(t)
 	n := newNetwork()
 	n.point("n2.example:7420", serve(t, &backend{}, withTLS(ca.load("n2", func(c *x509.Certificate) { c.IPAddresses, c.DNSNames = nil, []string{"n2.example"} }))).addr)
 	c := dial(t, transport.DialConfig{Addrs: []string{"n2.example:7420"}, TLS: ca.load("client"), Network: n})
@@ -162,28 +162,28 @@ func TestServerNameIsTheDialedHost(t *testing.T) {
 	}
 }
 
-func TestAServerHalfThatIsMissingIsNotPlaintext(t *testing.T) {
+func TestMissingServerConfigDoesNotAllowPlaintext(t *testing.T) {
 	n := serve(t, &backend{}, withTLS(&transport.TLS{}))
 	if _, err := dial(t, transport.DialConfig{Addrs: []string{n.addr}}).Open(timeout(t, 10*time.Second), leases.NewID(), nil); err == nil {
-		t.Error("a server without its half of TLS speaks plaintext")
+		t.Error("a server without TLS.Server accepted plaintext")
 	}
 }
 
-func TestLoadTLSNamesWhatIsWrong(t *testing.T) {
-	ca := newAuthority(t)
+func TestLoadTLSErrorsNameTheFile(t *testing.T) {
+	ca := newTestCA(t)
 	cert, key := ca.issue("n1")
 	_, otherKey := ca.issue("n2")
 	expired, expiredKey := ca.issue("n3", func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) })
 	early, earlyKey := ca.issue("n4", func(c *x509.Certificate) { c.NotBefore = time.Now().Add(time.Minute) })
 	garbage := ca.write("garbage.pem", "CERTIFICATE", []byte("?"))
-	oldCA := newAuthority(t)
+	oldCA := newTestCA(t)
 	oldCA.cert.NotAfter = time.Now().Add(-time.Minute)
 	oldCA.cert.Subject = pkix.Name{CommonName: "old CA"}
 	oldFile := oldCA.write("old.pem", "CERTIFICATE", oldCA.sign(oldCA.cert, oldCA.key))
 	for _, c := range []struct {
 		name          string
 		cert, key, ca string
-		says          []string
+		wantText      []string
 	}{
 		{"no certificate given", "", key, ca.caFile, []string{"no certificate file"}},
 		{"no key given", cert, "", ca.caFile, []string{"no key file"}},
@@ -194,7 +194,7 @@ func TestLoadTLSNamesWhatIsWrong(t *testing.T) {
 		{"a key for a certificate", key, key, ca.caFile, []string{key}},
 		{"a key that does not fit", cert, otherKey, ca.caFile, []string{cert, otherKey, "does not match"}},
 		{"a certificate that has expired", expired, expiredKey, ca.caFile, []string{expired, "expired on", "n3"}},
-		{"a certificate of tomorrow", early, earlyKey, ca.caFile, []string{early, "not valid before"}},
+		{"a certificate that is not yet valid", early, earlyKey, ca.caFile, []string{early, "not valid before"}},
 		{"a key for a CA", cert, key, key, []string{key, "no certificate in PEM form"}},
 		{"garbage for a CA", cert, key, garbage, []string{garbage}},
 		{"a CA that has expired", cert, key, oldFile, []string{oldFile, "expired on", "old CA"}},
@@ -204,16 +204,16 @@ func TestLoadTLSNamesWhatIsWrong(t *testing.T) {
 			t.Errorf("%s: no error", c.name)
 			continue
 		}
-		for _, s := range c.says {
+		for _, s := range c.wantText {
 			if !strings.Contains(err.Error(), s) {
-				t.Errorf("%s: got %q, want it to say %q", c.name, err, s)
+				t.Errorf("%s: got %q, want it to contain %q", c.name, err, s)
 			}
 		}
 	}
 }
 
-func TestCertificatesAreReadAnew(t *testing.T) {
-	ca := newAuthority(t)
+func TestCertificatesAreReloaded(t *testing.T) {
+	ca := newTestCA(t)
 	certFile, keyFile := ca.issue("n1")
 	loaded, err := transport.LoadTLS(certFile, keyFile, ca.caFile)
 	if err != nil {
@@ -227,13 +227,13 @@ func TestCertificatesAreReadAnew(t *testing.T) {
 		}
 		client, err := loaded.Client.GetClientCertificate(nil)
 		if err != nil || client != server {
-			t.Errorf("the client half has another certificate: %v", err)
+			t.Errorf("the client config has another certificate: %v", err)
 		}
 		return server.Leaf.Subject.CommonName
 	}
 	replace := func(file string, with []byte) {
 		t.Helper()
-		// Renamed, as rotation does, so that no other reader sees half a file.
+		// Rename, so that no reader sees a partial file.
 		if err := os.WriteFile(file+".new", with, 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -268,21 +268,20 @@ func TestCertificatesAreReadAnew(t *testing.T) {
 	}
 }
 
-// A client's certificate opens conversations, but speaks no Raft.
-func TestClientSpeaksNoRaft(t *testing.T) {
+func TestClientCertificateCannotUseRaft(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	ca := newAuthority(t)
+	ca := newTestCA(t)
 	n := serve(t, &backend{}, withTLS(ca.load("n1")))
-	for name, usages := range map[string][]x509.ExtKeyUsage{"client": {x509.ExtKeyUsageClientAuth}, "of no usage": nil} {
+	for name, usages := range map[string][]x509.ExtKeyUsage{"client": {x509.ExtKeyUsageClientAuth}, "no key usage": nil} {
 		theirs := ca.load("client", func(c *x509.Certificate) { c.ExtKeyUsage = usages })
 		c := dial(t, transport.DialConfig{Addrs: []string{n.addr}, TLS: theirs})
 		if _, err := c.Open(ctx, leases.NewID(), nil); err != nil {
 			t.Errorf("%s: Open: %v", name, err)
 		}
 		_, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, theirs.Client, mux.Hello{To: "n1", From: "n2"})
-		var refused *mux.RefusedError
-		if !errors.As(err, &refused) || !strings.Contains(refused.Reason, "serverAuth") {
-			t.Errorf("%s: DialRaft: got %v, want a refusal that names what the certificate lacks", name, err)
+		var rejected *mux.RefusedError
+		if !errors.As(err, &rejected) || !strings.Contains(rejected.Reason, "serverAuth") {
+			t.Errorf("%s: DialRaft: got %v, want a rejection that names what the certificate lacks", name, err)
 		}
 	}
 }

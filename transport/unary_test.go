@@ -29,9 +29,9 @@ func client(t testing.TB, n *node) coorddv1.CoorddClient {
 	return coorddv1.NewCoorddClient(clientConn(t, n.addr, nil))
 }
 
-func TestUnaryCalls(t *testing.T) {
+func TestUnaryCallsRoundTrip(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	session, attempt, heir := leases.NewID(), leases.NewID(), leases.NewID()
+	session, attempt, successor := leases.NewID(), leases.NewID(), leases.NewID()
 	held := leases.Ref{Name: "jobs/ü", Token: tokens.New(1, 7)}
 	b := &backend{}
 	b.acquire = func(_ context.Context, c leases.AcquireRequest) (leases.Grant, error) {
@@ -40,21 +40,21 @@ func TestUnaryCalls(t *testing.T) {
 			Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, Attributes: []byte{0, 255},
 		}
 		if !reflect.DeepEqual(c, want) {
-			t.Errorf("the backend got the claim %+v, want %+v", c, want)
+			t.Errorf("the backend got the request %+v, want %+v", c, want)
 		}
-		b.last().on(leases.Queued{Name: c.Name, Attempt: c.Attempt, Position: 3}) // for nobody
+		b.last().on(leases.Queued{Name: c.Name, Attempt: c.Attempt, Position: 3}) // ignored without a stream
 		return leases.Grant{Token: held.Token, AcquiredAt: time.UnixMilli(1_700_000_000_123), Waited: true}, nil
 	}
 	b.withdraw = func(_ context.Context, name string, a leases.ID) error {
 		if name != held.Name || a != attempt {
-			t.Errorf("the backend was asked to withdraw %q, %v", name, a)
+			t.Errorf("the backend got a request to withdraw %q, %v", name, a)
 		}
 		return nil
 	}
 	given := func(what string) func(context.Context, leases.Ref) error {
 		return func(_ context.Context, h leases.Ref) error {
 			if h != held {
-				t.Errorf("the backend was asked to %s %v", what, h)
+				t.Errorf("the backend got a request to %s %v", what, h)
 			}
 			return nil
 		}
@@ -63,18 +63,18 @@ func TestUnaryCalls(t *testing.T) {
 	b.renew = func(ctx context.Context, h []leases.Ref) ([]error, error) {
 		return []error{given("renew")(ctx, h[0])}, nil
 	}
-	believed := leases.ReclaimRequest{
+	reclaims := leases.ReclaimRequest{
 		Ref: held, TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, Attributes: []byte{0, 255},
 		AcquiredAt: time.UnixMilli(1_700_000_000_123),
 	}
 	b.reclaim = func(_ context.Context, epoch uint32, c []leases.ReclaimRequest) ([]error, error) {
-		if epoch != 2 || !reflect.DeepEqual(c, []leases.ReclaimRequest{believed}) {
-			t.Errorf("the backend was asked to reclaim %+v in epoch %d, want %+v in 2", c, epoch, believed)
+		if epoch != 2 || !reflect.DeepEqual(c, []leases.ReclaimRequest{reclaims}) {
+			t.Errorf("the backend got a request to reclaim %+v in epoch %d, want %+v in 2", c, epoch, reclaims)
 		}
 		return []error{nil}, nil
 	}
 	b.transfer = func(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
-		return to == heir, given("transfer")(ctx, h)
+		return to == successor, given("transfer")(ctx, h)
 	}
 	c := client(t, serve(t, b))
 
@@ -104,7 +104,7 @@ func TestUnaryCalls(t *testing.T) {
 	if _, err := c.Release(ctx, &coorddv1.ReleaseRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token)}); err != nil {
 		t.Errorf("Release: %v", err)
 	}
-	for to, want := range map[leases.ID]bool{heir: true, attempt: false} {
+	for to, want := range map[leases.ID]bool{successor: true, attempt: false} {
 		r, err := c.Transfer(ctx, &coorddv1.TransferRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token), To: to.String()})
 		if err != nil || r.Transferred != want {
 			t.Errorf("Transfer: got %v, %v, want %v", r, err, want)
@@ -112,13 +112,13 @@ func TestUnaryCalls(t *testing.T) {
 	}
 	for _, s := range b.opened() {
 		if s.id != session {
-			t.Errorf("the backend was asked in the name of %v, want %v", s.id, session)
+			t.Errorf("the backend got session %v, want %v", s.id, session)
 		}
 		within(t, "the end of the backend's session", s.closed)
 	}
 }
 
-func TestErrorsOfUnaryCalls(t *testing.T) {
+func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &backend{}
 	c := client(t, serve(t, b))
@@ -177,7 +177,7 @@ func TestErrorsOfUnaryCalls(t *testing.T) {
 			}
 		}
 	}
-	fail(leases.ErrClosed) // of the node, not of the client
+	fail(leases.ErrClosed) // the node closed, not the client
 	for name, call := range calls {
 		if want := slices.Contains(reads, name); errors.Is(call(), leases.ErrUnavailable) != want || errors.Is(call(), leases.ErrUnknownOutcome) == want {
 			t.Errorf("%s of a node that is closed: got %v, want it unavailable: %v, else an unknown outcome", name, call(), want)
@@ -200,7 +200,7 @@ func TestErrorsOfUnaryCalls(t *testing.T) {
 	}
 	b.open = func(context.Context) error { return leases.ErrClosed }
 	for name, call := range calls {
-		if err := call(); !slices.Contains(reads, name) && (!errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "closing")) {
+		if err := call(); !slices.Contains(reads, name) && (!errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "shutting down")) {
 			t.Errorf("%s, nothing opened: got %v, want unavailable", name, err)
 		}
 	}
@@ -209,7 +209,7 @@ func TestErrorsOfUnaryCalls(t *testing.T) {
 	}
 }
 
-func TestIDsThatTheNodeDraws(t *testing.T) {
+func TestNodeGeneratesMissingIDs(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &backend{}
 	c := client(t, serve(t, b))
@@ -225,14 +225,14 @@ func TestIDsThatTheNodeDraws(t *testing.T) {
 			}
 		}
 		if got := b.last().id.String(); got != r.Session {
-			t.Errorf("the backend was asked in the name of %s, the answer says %s", got, r.Session)
+			t.Errorf("the backend got session %s, the response says %s", got, r.Session)
 		}
 		return r
 	}
 	mine := leases.NewID().String()
 	first, second := acquire("", ""), acquire("", "")
 	if first.Session == second.Session || first.Attempt == second.Attempt || first.Session == first.Attempt {
-		t.Errorf("got %v and %v, want ids of their own", first, second)
+		t.Errorf("got %v and %v, want distinct IDs", first, second)
 	}
 	if r := acquire(mine, ""); r.Session != mine || r.Attempt == mine {
 		t.Errorf("with a session: got %v", r)
@@ -242,20 +242,20 @@ func TestIDsThatTheNodeDraws(t *testing.T) {
 	}
 }
 
-// bad is a request that is refused for one of its fields.
-type bad struct {
+// badRequest has one invalid field.
+type badRequest struct {
 	method, field string
 	request       proto.Message
-	bounds        string
+	limits        string
 }
 
-func badRequests() []bad {
+func badRequests() []badRequest {
 	id := leases.NewID().String()
 	long, longer := strings.Repeat("n", leases.MaxName), strings.Repeat("n", leases.MaxName+1)
-	var all []bad
-	add := func(method, field, bounds string, requests ...proto.Message) {
+	var all []badRequest
+	add := func(method, field, limits string, requests ...proto.Message) {
 		for _, r := range requests {
-			all = append(all, bad{method, field, r, bounds})
+			all = append(all, badRequest{method, field, r, limits})
 		}
 	}
 	acquire := func(change func(*coorddv1.AcquireRequest)) proto.Message {
@@ -280,9 +280,9 @@ func badRequests() []bad {
 		add("Check", "name", "1 to 512 bytes", &coorddv1.CheckRequest{Name: name, Token: 1})
 	}
 	for _, x := range []string{"", "abc", id + "0", strings.Repeat("x", 32), strings.Repeat("0", 32)} {
-		// With an attempt of the client's own, the session is too.
+		// An explicit attempt requires a session.
 		add("Acquire", "session", "32 hexadecimal digits", acquire(func(r *coorddv1.AcquireRequest) { r.Session = x }))
-		if x != "" { // then the node draws it
+		if x != "" { // an empty attempt is generated
 			add("Acquire", "attempt", "32 hexadecimal digits", acquire(func(r *coorddv1.AcquireRequest) { r.Attempt = x }))
 		}
 		add("Withdraw", "session", "32 hexadecimal digits", &coorddv1.WithdrawRequest{Name: "a", Session: x, Attempt: id})
@@ -304,7 +304,7 @@ func badRequests() []bad {
 		add("Acquire", "ttl_ms", "from 1000 to 300000, or 0 for 15000", acquire(func(r *coorddv1.AcquireRequest) { r.TtlMs = ttl }))
 	}
 	for _, ttl := range []uint32{0, 999, 300_001, 1<<32 - 1} {
-		add("Reclaim", "ttl_ms", "from 1000 to 300000, as the answer to the acquire said", reclaim(func(r *coorddv1.ReclaimRequest) { r.TtlMs = ttl }))
+		add("Reclaim", "ttl_ms", "from 1000 to 300000, as returned by the acquire", reclaim(func(r *coorddv1.ReclaimRequest) { r.TtlMs = ttl }))
 	}
 	for _, epoch := range []uint32{0, tokens.MaxEpoch + 1, 1<<32 - 1} {
 		add("Reclaim", "epoch", "from 1 to 2097151", reclaim(func(r *coorddv1.ReclaimRequest) { r.Epoch = epoch }))
@@ -328,32 +328,32 @@ func badRequests() []bad {
 	return all
 }
 
-// anyValue has the fields that take every value.
+// anyValue lists the fields that accept any value.
 var anyValue = map[string]bool{
 	"AcquireRequest.wait_ms": true, "AcquireRequest.owner": true, "ReclaimRequest.owner": true, "Owner.pid": true, "WatchRequest.revision": true,
 }
 
-func TestBadRequests(t *testing.T) {
+func TestInvalidUnaryRequestsAreRejected(t *testing.T) {
 	b := &backend{
-		open: func(context.Context) error { t.Error("a bad request came through"); return nil },
+		open: func(context.Context) error { t.Error("a bad request reached the backend"); return nil },
 		get: func(context.Context, string) (leases.State, error) {
-			t.Error("a bad Get came through")
+			t.Error("a bad Get reached the backend")
 			return leases.State{}, nil
 		},
 		list: func(context.Context, string, string, int) (leases.Page, error) {
-			t.Error("a bad List came through")
+			t.Error("a bad List reached the backend")
 			return leases.Page{}, nil
 		},
 		queue: func(context.Context, string) ([]leases.Waiter, error) {
-			t.Error("a bad Queue came through")
+			t.Error("a bad Queue reached the backend")
 			return nil, nil
 		},
 		check: func(context.Context, string, tokens.Token) (leases.CheckResult, error) {
-			t.Error("a bad Check came through")
+			t.Error("a bad Check reached the backend")
 			return leases.CheckResult{}, nil
 		},
 		watch: func(context.Context, string, leases.Position, func(leases.Batch) error) error {
-			t.Error("a bad Watch came through")
+			t.Error("a bad Watch reached the backend")
 			return nil
 		},
 	}
@@ -363,10 +363,10 @@ func TestBadRequests(t *testing.T) {
 	covered := maps.Clone(anyValue)
 	for i, c := range badRequests() {
 		covered[fieldOf(c.request, c.field)] = true
-		_, err := ask(ctx, cc, c.method, c.request)
+		_, err := callMethod(ctx, cc, c.method, c.request)
 		var invalid *leases.InvalidError
-		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Want, c.bounds) || len(invalid.Value) > 100 {
-			t.Errorf("case %d, %s of %v: got %v, want it to say that %s is invalid, and the bounds %q", i, c.method, c.request, err, c.field, c.bounds)
+		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Want, c.limits) || len(invalid.Value) > 100 {
+			t.Errorf("case %d, %s of %v: got %v, want field %s reported as invalid with its limits %q", i, c.method, c.request, err, c.field, c.limits)
 		}
 	}
 	for _, m := range unaryMethods() {
@@ -388,7 +388,7 @@ func unaryMethods() (methods []protoreflect.MethodDescriptor) {
 	return methods
 }
 
-// fieldOf is a field's name with its message's; path may lead into a part.
+// fieldOf returns "Message.field" for a possibly nested path.
 func fieldOf(m proto.Message, path string) string {
 	d := m.ProtoReflect().Descriptor()
 	name, rest, nested := strings.Cut(path, ".")
@@ -412,8 +412,8 @@ func checkCovered(t *testing.T, d protoreflect.MessageDescriptor, covered map[st
 	}
 }
 
-// ask makes any call by its name and returns its answer, of a Watch the first.
-func ask(ctx context.Context, cc *grpc.ClientConn, method string, req proto.Message) (proto.Message, error) {
+// callMethod calls a method by name. For Watch it returns the first response.
+func callMethod(ctx context.Context, cc *grpc.ClientConn, method string, req proto.Message) (proto.Message, error) {
 	if method == "Watch" {
 		stream, err := coorddv1.NewCoorddClient(cc).Watch(ctx, req.(*coorddv1.WatchRequest))
 		if err != nil {
@@ -434,7 +434,7 @@ func ask(ctx context.Context, cc *grpc.ClientConn, method string, req proto.Mess
 	return resp, cc.Invoke(ctx, "/"+coorddv1.Coordd_ServiceDesc.ServiceName+"/"+method, req, resp)
 }
 
-func TestListLimits(t *testing.T) {
+func TestListLimitHasADefault(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	var got int
 	b := &backend{list: func(_ context.Context, _, _ string, limit int) (leases.Page, error) {
@@ -444,12 +444,12 @@ func TestListLimits(t *testing.T) {
 	c := client(t, serve(t, b))
 	for limit, want := range map[uint32]int{0: 100, 1: 1, 1000: 1000} {
 		if _, err := c.List(ctx, &coorddv1.ListRequest{Limit: limit}); err != nil || got != want {
-			t.Errorf("a limit of %d: the backend was asked for %d, want %d; %v", limit, got, want, err)
+			t.Errorf("a limit of %d: the backend got a request for %d, want %d; %v", limit, got, want, err)
 		}
 	}
 }
 
-func TestPanicsOfUnaryCalls(t *testing.T) {
+func TestUnaryPanicsBecomeErrors(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &backend{
 		get:   func(context.Context, string) (leases.State, error) { panic("ouch") },
@@ -463,13 +463,13 @@ func TestPanicsOfUnaryCalls(t *testing.T) {
 		"Renew": &coorddv1.RenewRequest{Name: "a", Session: leases.NewID().String(), Token: 1},
 	} {
 		var internal *wire.InternalError
-		if _, err := ask(ctx, cc, method, r); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
-			t.Errorf("%s: got %v, want an internal error that says ouch", method, err)
+		if _, err := callMethod(ctx, cc, method, r); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
+			t.Errorf("%s: got %v, want an internal error containing ouch", method, err)
 		}
 	}
 	within(t, "the end of the backend's session", b.last().closed)
 	n.stop()
 	if !strings.Contains(n.log.String(), "ouch") {
-		t.Errorf("the log says nothing of the panics: %s", n.log)
+		t.Errorf("the panics were not logged: %s", n.log)
 	}
 }

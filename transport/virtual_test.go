@@ -22,8 +22,7 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// In virtual time, over a network in memory: a client that is cut off in
-// silence is noticed by both ends, and finds the other node.
+// Both ends detect a silent partition, and the client moves to the other node.
 func TestPartitionIsNoticed(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := memnet.New(1)
@@ -40,19 +39,19 @@ func TestPartitionIsNoticed(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		answers := waitFor(t, 1, backends["n1"], s)
+		results := startWaiters(t, 1, backends["n1"], s)
 
 		f.Partition([]string{"client"}, []string{"n1"})
 		start := time.Now()
 		<-backends["n1"].last().closed
 		if took := time.Since(start); took > 10*time.Second {
-			t.Errorf("the node let go of the waiter after %v, want at most 10s", took)
+			t.Errorf("the node dropped the waiter after %v, want at most 10s", took)
 		}
 		<-s.Done()
 		if took := time.Since(start); took > 15*time.Second {
 			t.Errorf("the client noticed after %v, want at most 15s", took)
 		}
-		if err := <-answers; !errors.Is(err, leases.ErrUnknownOutcome) {
+		if err := <-results; !errors.Is(err, leases.ErrUnknownOutcome) {
 			t.Errorf("the acquire in flight: got %v, want an unknown outcome", err)
 		}
 		start = time.Now()
@@ -65,7 +64,7 @@ func TestPartitionIsNoticed(t *testing.T) {
 	})
 }
 
-func TestSilenceEndsTheStream(t *testing.T) {
+func TestStreamWithoutOpenTimesOut(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := memnet.New(1)
 		defer serveOn(t, f.Host("n1"), &backend{})()
@@ -79,8 +78,8 @@ func TestSilenceEndsTheStream(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := ending(t, stream); !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "an Open within 5s") {
-			t.Errorf("got %v, want it to ask for an Open", err)
+		if err := finalStatus(t, stream); !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "an Open within 5s") {
+			t.Errorf("got %v, want a missing Open error", err)
 		}
 		if took := time.Since(start); took != 5*time.Second {
 			t.Errorf("it ended after %v, want 5s", took)
@@ -88,8 +87,7 @@ func TestSilenceEndsTheStream(t *testing.T) {
 	})
 }
 
-// A client that asks as often as Conn does whether the node is still there is
-// not sent away, with a stream or without one; one that asks all the time is.
+// The server accepts pings at Conn's rate and disconnects clients that ping much faster.
 func TestPingsAreTolerated(t *testing.T) {
 	for every, want := range map[time.Duration]bool{wire.ClientPing: true, 100 * time.Millisecond: false} {
 		bubble.Test(t, func(t *testing.T) {
@@ -103,8 +101,8 @@ func TestPingsAreTolerated(t *testing.T) {
 			io.WriteString(conn, http2.ClientPreface)
 			framer := http2.NewFramer(conn, conn)
 			framer.WriteSettings()
-			next := time.Now().Add(every) // whatever the node sends: its own pings would keep a gRPC client from asking
-			for answered := 0; answered < 100; {
+			next := time.Now().Add(every) // ping on a fixed schedule, regardless of other traffic
+			for responded := 0; responded < 100; {
 				conn.SetReadDeadline(next)
 				frame, err := framer.ReadFrame()
 				if errors.Is(err, os.ErrDeadlineExceeded) {
@@ -115,25 +113,24 @@ func TestPingsAreTolerated(t *testing.T) {
 				_, goAway := frame.(*http2.GoAwayFrame)
 				if err != nil || goAway {
 					if want {
-						t.Errorf("asked every %v, the node sent %v, %v after %d answers", every, frame, err, answered)
+						t.Errorf("pinging every %v: the node sent %v, %v after %d acks", every, frame, err, responded)
 					}
 					return
 				}
 				if ping, ok := frame.(*http2.PingFrame); ok && ping.IsAck() {
-					answered++
+					responded++
 				} else if ok {
 					framer.WritePing(true, ping.Data)
 				}
 			}
 			if !want {
-				t.Errorf("the node can be asked every %v", every)
+				t.Errorf("the node accepted a ping every %v", every)
 			}
 		})
 	}
 }
 
-// serveOn runs a server on a host until the returned function is called.
-// Each change is applied to its configuration before.
+// serveOn runs a server on h, with the given config changes, until stop is called.
 func serveOn(t *testing.T, h *memnet.Host, b *backend, changes ...func(*server.Config)) (stop func()) {
 	t.Helper()
 	l, err := h.Listen(t.Context(), h.Name()+":7420")
@@ -160,4 +157,26 @@ func serveOn(t *testing.T, h *memnet.Host, b *backend, changes ...func(*server.C
 
 func logTo(log *lockedBuffer) func(*server.Config) {
 	return func(cfg *server.Config) { cfg.Log = slog.New(slog.NewTextHandler(log, nil)) }
+}
+
+func TestSearchErrorStatesEachCauseOnce(t *testing.T) {
+	const advice = "; check the nodes, their addresses and the network"
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		for _, name := range []string{"n1", "n3", "n4"} {
+			f.Host(name)
+		}
+		f.Cut("client", "n1")
+		defer serveOn(t, f.Host("n2"), follower("n1:7420"))()
+		for addrs, want := range map[string]string{
+			"n2:7420":                 "cannot reach the leader at n1:7420 (timed out after 3s)" + advice,
+			"n3:7420 n1:7420 n4:7420": "no serving node at n3:7420, n4:7420 (connection refused), n1:7420 (timed out after 1s)" + advice,
+		} {
+			c := dial(t, transport.DialConfig{Addrs: strings.Fields(addrs), Network: f.Host("client")})
+			if _, err := c.Open(t.Context(), leases.NewID(), nil); err == nil || err.Error() != want {
+				t.Errorf("got %q, want %q", err, want)
+			}
+			c.Close()
+		}
+	})
 }

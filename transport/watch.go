@@ -23,19 +23,19 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 		return coorddv1.NewCoorddClient(cc).Watch(ctx, &coorddv1.WatchRequest{Prefix: prefix, Epoch: from.Epoch, Revision: from.Revision})
 	}
 	w := &watch{conn: c}
-	left := false
+	stopped := false
 	err := readStream(ctx, c, w.find, open, func(r *coorddv1.WatchResponse) error {
 		b, err := wire.FromWatchResponse(r)
 		if err == nil {
 			err = on(b)
-			left = err != nil
+			stopped = err != nil
 		}
 		return err
 	})
 	if err == nil {
 		err = &leases.UnavailableError{Reason: fmt.Sprintf("the node at %s ended the watch", w.addr)}
 	}
-	if !left && ctx.Err() == nil && !errors.Is(err, leases.ErrMissed) {
+	if !stopped && ctx.Err() == nil && !errors.Is(err, leases.ErrMissed) {
 		w.avoidNode()
 	}
 	return err
@@ -54,20 +54,20 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 	s := newSearch(c.cfg.Addrs, "", c.watchAvoid)
 	c.mu.Unlock()
 	s.wanted = "available node"
-	var refused error
+	var rejected error
 	addr, err := c.walk(ctx, s, func(try context.Context, l *link, _ *search) error {
 		err := begin(try, l)
 		if err == nil {
 			err = c.verifyCluster(try, l)
 		}
 		if errors.Is(err, leases.ErrMissed) || errors.Is(err, leases.ErrInvalid) {
-			refused = err // keep the last rejection
+			rejected = err // keep the last rejection
 		}
 		return err
 	})
 	w.addr = addr
-	if err != nil && refused != nil {
-		return refused
+	if err != nil && rejected != nil {
+		return rejected
 	}
 	return err
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
@@ -25,9 +26,9 @@ import (
 // errEnough is how a test ends a watch.
 var errEnough = errors.New("enough")
 
-// tell is a backend's Watch that tells batches and then ends with err; nil: it
-// stays until its context ends.
-func tell(err error, batches ...leases.Batch) func(context.Context, string, leases.Position, func(leases.Batch) error) error {
+// sendBatches returns a fake Watch that sends batches and then fails with err, or stays open if err
+// is nil.
+func sendBatches(err error, batches ...leases.Batch) func(context.Context, string, leases.Position, func(leases.Batch) error) error {
 	return func(ctx context.Context, _ string, _ leases.Position, on func(leases.Batch) error) error {
 		for _, b := range batches {
 			if err := on(b); err != nil {
@@ -46,14 +47,14 @@ func at(revision uint64) leases.Batch {
 	return leases.Batch{At: leases.Position{Epoch: 1, Revision: revision}}
 }
 
-// bulky is a batch of 64 KiB.
-func bulky(revision uint64) leases.Batch {
+// largeBatch is a batch of 64 KiB.
+func largeBatch(revision uint64) leases.Batch {
 	b := at(revision)
 	b.Changes = []leases.Change{{Revision: revision, Kind: leases.ChangeGranted, Name: "a", Token: 1, Attributes: make([]byte, 64<<10)}}
 	return b
 }
 
-func TestWatch(t *testing.T) {
+func TestWatchBatchesRoundTrip(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	from := leases.Position{Epoch: 1, Revision: 5}
 	want := []leases.Batch{{At: from}, {At: leases.Position{Epoch: 2, Revision: 9}, Changes: []leases.Change{
@@ -66,9 +67,9 @@ func TestWatch(t *testing.T) {
 	}}}
 	b := &backend{watch: func(ctx context.Context, prefix string, p leases.Position, on func(leases.Batch) error) error {
 		if prefix != "jobs/" || p != from {
-			t.Errorf("the backend was asked for the changes of %q since %v", prefix, p)
+			t.Errorf("the backend got a request for the changes of %q since %v", prefix, p)
 		}
-		return tell(nil, want...)(ctx, prefix, p, on)
+		return sendBatches(nil, want...)(ctx, prefix, p, on)
 	}}
 	var got []leases.Batch
 	err := dial(t, transport.DialConfig{Addrs: []string{serve(t, b).addr}}).Watch(ctx, "jobs/", from, func(b leases.Batch) error {
@@ -95,52 +96,52 @@ func TestEveryKindOfChangeCrossesTheWire(t *testing.T) {
 	}
 }
 
-func TestEndOfAWatch(t *testing.T) {
+func TestWatchReportsWhyItEnded(t *testing.T) {
 	missed := &leases.MissedError{From: leases.Position{Epoch: 1, Revision: 1}, Oldest: leases.Position{Epoch: 1, Revision: 50}, Newest: leases.Position{Epoch: 1, Revision: 90}}
 	for _, c := range []struct {
-		name string
-		end  func(n *node, conn *transport.Conn, cancel func())
-		err  error // with which the backend ends it
-		want error
-		says string
+		name     string
+		end      func(n *node, conn *transport.Conn, cancel func())
+		err      error // returned by the backend
+		want     error
+		wantText string
 	}{
-		{"its context ends", func(_ *node, _ *transport.Conn, cancel func()) { cancel() }, nil, context.Canceled, "given up"},
-		{"the connection is closed", func(_ *node, conn *transport.Conn, _ func()) { go conn.Close() }, nil, leases.ErrClosed, "the connection to the cluster was closed"},
-		{"the server is closed", func(n *node, _ *transport.Conn, _ func()) { n.stop() }, nil, leases.ErrUnavailable, "the node is closing"},
+		{"its context ends", func(_ *node, _ *transport.Conn, cancel func()) { cancel() }, nil, context.Canceled, "watch stopped"},
+		{"the connection is closed", func(_ *node, conn *transport.Conn, _ func()) { go conn.Close() }, nil, leases.ErrClosed, "connection is no longer usable"},
+		{"the server is closed", func(n *node, _ *transport.Conn, _ func()) { n.stop() }, nil, leases.ErrUnavailable, "node is shutting down"},
 		{"it falls behind", nil, missed, leases.ErrMissed, "list the leases again"},
-		{"the node is closed", nil, leases.ErrClosed, leases.ErrUnavailable, "the node is closing"},
+		{"the node is closed", nil, leases.ErrClosed, leases.ErrUnavailable, "node is shutting down"},
 		{"the node stops", nil, &leases.UnavailableError{Reason: "n1 is stopping"}, leases.ErrUnavailable, "n1 is stopping"},
 		{"the node has a fault", nil, errors.New("boom"), leases.ErrUnavailable, "boom"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			b, begun := &backend{watch: tell(c.err, at(5), at(6))}, make(chan struct{}, 2)
+			b, started := &backend{watch: sendBatches(c.err, at(5), at(6))}, make(chan struct{}, 2)
 			n := serve(t, b)
 			conn := dial(t, transport.DialConfig{Addrs: []string{n.addr}})
 			ctx, cancel := context.WithCancel(timeout(t, 20*time.Second))
 			defer cancel()
-			var told []leases.Batch
+			var received []leases.Batch
 			ended := make(chan error, 1)
 			go func() {
 				ended <- conn.Watch(ctx, "", leases.Position{Epoch: 1, Revision: 1}, func(b leases.Batch) error {
-					told = append(told, b)
-					begun <- struct{}{}
+					received = append(received, b)
+					started <- struct{}{}
 					return nil
 				})
 			}()
-			within(t, "the first batch", begun)
-			within(t, "the second batch", begun)
+			within(t, "the first batch", started)
+			within(t, "the second batch", started)
 			if c.end != nil {
 				c.end(n, conn, cancel)
 			}
 			err := within(t, "the end of the watch", ended)
-			if !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.says) {
-				t.Errorf("got %v, want %v that says %q", err, c.want, c.says)
+			if !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.wantText) {
+				t.Errorf("got %v, want %v containing %q", err, c.want, c.wantText)
 			}
 			if c.want != leases.ErrUnavailable && errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) {
-				t.Errorf("got %v, which asks to go on elsewhere or is an unknown outcome", err)
+				t.Errorf("got %v, which wrongly matches unavailable or unknown outcome", err)
 			}
-			if !reflect.DeepEqual(told, []leases.Batch{at(5), at(6)}) {
-				t.Errorf("got %v before that, want all that the node told", told)
+			if !reflect.DeepEqual(received, []leases.Batch{at(5), at(6)}) {
+				t.Errorf("got %v before the error, want both batches", received)
 			}
 			if got := (*leases.MissedError)(nil); c.err == missed && (!errors.As(err, &got) || *got != *missed) {
 				t.Errorf("got %#v, want %#v", err, missed)
@@ -149,44 +150,43 @@ func TestEndOfAWatch(t *testing.T) {
 	}
 }
 
-// The changes go on at another node, which remembers them too.
 func TestNextWatchPrefersAnotherNode(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	n := newNetwork()
-	var asked []string
+	var called []string
 	names := []string{"n1:1", "n2:1", "n3:1"}
 	var mu sync.Mutex
-	errs := map[string]error{} // with which a node refuses
+	errs := map[string]error{} // each node's rejection
 	for i, name := range names {
 		b := &backend{}
 		b.watch = func(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 			mu.Lock()
-			asked = append(asked, name)
+			called = append(called, name)
 			err := errs[name]
 			mu.Unlock()
 			if err != nil {
 				return err
 			}
-			return tell(&leases.UnavailableError{Reason: name + " breaks"}, at(uint64(10*i)))(ctx, prefix, from, on)
+			return sendBatches(&leases.UnavailableError{Reason: name + " breaks"}, at(uint64(10*i)))(ctx, prefix, from, on)
 		}
 		n.point(name, serve(t, b).addr)
 	}
 	c := dial(t, transport.DialConfig{Addrs: names, Network: n})
 	watch := func(want error, nodes ...string) {
 		t.Helper()
-		asked = nil
+		called = nil
 		err := c.Watch(ctx, "", leases.Position{Epoch: 1, Revision: 3}, func(leases.Batch) error { return nil })
 		if !errors.Is(err, want) {
 			t.Errorf("got %v, want %v", err, want)
 		}
-		if !slices.Equal(asked, nodes) {
-			t.Errorf("asked %q, want %q", asked, nodes)
+		if !slices.Equal(called, nodes) {
+			t.Errorf("called %q, want %q", called, nodes)
 		}
 	}
 	watch(leases.ErrUnavailable, "n1:1")
 	watch(leases.ErrUnavailable, "n2:1")
 	watch(leases.ErrUnavailable, "n1:1")
-	// One that does not remember enough is not the last word.
+	// If one node lacks the history, the others are tried.
 	missed := &leases.MissedError{From: leases.Position{Epoch: 1, Revision: 3}, Oldest: leases.Position{Epoch: 1, Revision: 7}, Newest: leases.Position{Epoch: 1, Revision: 9}}
 	errs["n2:1"] = missed
 	watch(leases.ErrUnavailable, "n2:1", "n3:1")
@@ -195,20 +195,20 @@ func TestNextWatchPrefersAnotherNode(t *testing.T) {
 	watch(leases.ErrMissed, "n1:1", "n2:1", "n3:1")
 	errs["n2:1"], errs["n3:1"] = errs["n1:1"], errs["n1:1"]
 	err := c.Watch(ctx, "", leases.Position{}, nil)
-	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "no node that tells changes found") || !strings.Contains(err.Error(), "n2:1: unavailable: starting") {
-		t.Errorf("nobody tells: got %v, want unavailable with what each said", err)
+	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "no available node") || !strings.Contains(err.Error(), "n1:1, n2:1, n3:1 (starting)") {
+		t.Errorf("all nodes starting: got %v, want unavailable with the cause", err)
 	}
 }
 
 func TestWatchFindsAReachableNode(t *testing.T) {
-	c := dial(t, transport.DialConfig{Addrs: []string{dead(t), silent(t), serve(t, &backend{}).addr}})
-	told := 0
-	if err := c.Watch(timeout(t, 20*time.Second), "", leases.Position{}, func(b leases.Batch) error { told++; return errEnough }); err != errEnough || told != 1 {
-		t.Errorf("got %v after %d batches, want one of the third node", err, told)
+	c := dial(t, transport.DialConfig{Addrs: []string{ports.Address(t), hungAddr(t), serve(t, &backend{}).addr}})
+	received := 0
+	if err := c.Watch(timeout(t, 20*time.Second), "", leases.Position{}, func(b leases.Batch) error { received++; return errEnough }); err != errEnough || received != 1 {
+		t.Errorf("got %v after %d batches, want one of the third node", err, received)
 	}
 }
 
-// A call that hangs spoils a connection for those to come, not for a watch.
+// A timeout discards the link for new calls, but a running watch keeps it.
 func TestWatchOutlivesACallThatHangs(t *testing.T) {
 	more := make(chan leases.Batch)
 	b := &backend{
@@ -227,38 +227,36 @@ func TestWatchOutlivesACallThatHangs(t *testing.T) {
 		},
 	}
 	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, b).addr}})
-	told, ended := make(chan leases.Batch, 2), make(chan error, 1)
+	received, ended := make(chan leases.Batch, 2), make(chan error, 1)
 	go func() {
 		ended <- c.Watch(timeout(t, 20*time.Second), "", leases.Position{}, func(b leases.Batch) error {
-			if told <- b; b.At == at(2).At {
+			if received <- b; b.At == at(2).At {
 				return errEnough
 			}
 			return nil
 		})
 	}()
-	within(t, "the first batch", told)
+	within(t, "the first batch", received)
 	if _, err := c.Get(timeout(t, 50*time.Millisecond), "a"); !errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("Get: got %v, want unavailable", err)
 	}
 	more <- at(2)
 	if err := within(t, "the end of the watch", ended); err != errEnough {
-		t.Errorf("got %v, want that the watch went on", err)
+		t.Errorf("got %v, want the watch to continue", err)
 	}
 }
 
-// Who does not take its batches holds nobody up, and is told at last that it has
-// missed some.
-func TestSlowWatcher(t *testing.T) {
+func TestSlowWatcherDoesNotBlockOthers(t *testing.T) {
 	ctx := timeout(t, 60*time.Second)
-	const fills = 200 // batches: far more than lies between the two ends
+	const fills = 200 // far more batches than the buffers hold
 	missed := &leases.MissedError{Newest: leases.Position{Epoch: 1, Revision: fills}}
-	asked := make(chan uint64, 2*fills)
+	called := make(chan uint64, 2*fills)
 	b := &backend{watch: func(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 		for r := range uint64(fills) {
 			if prefix == "slow" {
-				asked <- r
+				called <- r
 			}
-			if err := on(bulky(r)); err != nil {
+			if err := on(largeBatch(r)); err != nil {
 				return err
 			}
 		}
@@ -266,55 +264,55 @@ func TestSlowWatcher(t *testing.T) {
 	}}
 	conn := dial(t, transport.DialConfig{Addrs: []string{serve(t, b).addr}}) // they share a connection
 	reading, entered := make(chan struct{}), make(chan struct{}, fills)
-	slow, slowTold := make(chan error, 1), 0
+	slow, slowReceived := make(chan error, 1), 0
 	go func() {
 		slow <- conn.Watch(ctx, "slow", leases.Position{}, func(leases.Batch) error {
-			slowTold++
+			slowReceived++
 			entered <- struct{}{}
 			<-reading
 			return nil
 		})
 	}()
-	within(t, "the slow one's first batch", entered)
+	within(t, "the slow reader's first batch", entered)
 	for range 3 {
-		told := 0
-		if err := conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { told++; return nil }); !errors.Is(err, leases.ErrMissed) || told != fills {
-			t.Fatalf("beside it: got %d batches and %v, want all %d", told, err, fills)
+		received := 0
+		if err := conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { received++; return nil }); !errors.Is(err, leases.ErrMissed) || received != fills {
+			t.Fatalf("concurrent watch: got %d batches and %v, want all %d", received, err, fills)
 		}
 		if _, err := conn.Get(ctx, "a"); err == nil || !errors.Is(err, leases.ErrUnavailable) { // the fake has no name
-			t.Fatalf("another call beside it: got %v", err)
+			t.Fatalf("concurrent call: got %v", err)
 		}
 	}
-	if n := len(asked); n == fills {
-		t.Error("the backend was asked for everything, although nobody takes it")
+	if n := len(called); n == fills {
+		t.Error("the slow watcher applied no backpressure")
 	}
 	select {
 	case err := <-slow:
-		t.Fatalf("the slow one has ended: %v", err)
+		t.Fatalf("the slow reader has ended: %v", err)
 	default:
 	}
 	close(reading)
-	if err := within(t, "the slow one's end", slow); !errors.Is(err, leases.ErrMissed) || slowTold != fills {
-		t.Errorf("the slow one: got %v after %d batches, want that it has missed some after all %d", err, slowTold, fills)
+	if err := within(t, "the slow reader's end", slow); !errors.Is(err, leases.ErrMissed) || slowReceived != fills {
+		t.Errorf("slow watcher: got %v after %d batches, want ErrMissed after %d", err, slowReceived, fills)
 	}
 }
 
-func TestWatchesAreBounded(t *testing.T) {
+func TestWatchesAreLimited(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	n := serve(t, &backend{}, withLimits(server.Limits{UnaryAcquires: 1, Watches: 2}))
 	conn := dial(t, transport.DialConfig{Addrs: []string{n.addr}})
 	watching, stop := context.WithCancel(ctx)
-	begun, ended := make(chan struct{}), make(chan error, 2)
+	started, ended := make(chan struct{}), make(chan error, 2)
 	for range 2 {
 		go func() {
-			ended <- conn.Watch(watching, "", leases.Position{}, func(leases.Batch) error { begun <- struct{}{}; return nil })
+			ended <- conn.Watch(watching, "", leases.Position{}, func(leases.Batch) error { started <- struct{}{}; return nil })
 		}()
 	}
-	within(t, "a watch", begun)
-	within(t, "a watch", begun)
+	within(t, "a watch", started)
+	within(t, "a watch", started)
 	err := conn.Watch(ctx, "", leases.Position{}, nil)
 	if exhausted := (*leases.ExhaustedError)(nil); !errors.As(err, &exhausted) || exhausted.Limit != 2 || exhausted.Resource != "watches" {
-		t.Errorf("one watch too many: got %v, want an error that names the bound of 2", err)
+		t.Errorf("one watch too many: got %v, want an error that names the limit of 2", err)
 	}
 	stop()
 	for range 2 {
@@ -325,8 +323,8 @@ func TestWatchesAreBounded(t *testing.T) {
 	})
 }
 
-func TestCloseOfTheConnEndsASearchForChanges(t *testing.T) {
-	c := dial(t, transport.DialConfig{Addrs: []string{silent(t)}})
+func TestConnCloseEndsAConnectingWatch(t *testing.T) {
+	c := dial(t, transport.DialConfig{Addrs: []string{hungAddr(t)}})
 	ended := make(chan error, 1)
 	go func() { ended <- c.Watch(context.Background(), "", leases.Position{}, nil) }()
 	c.Close()
@@ -335,9 +333,7 @@ func TestCloseOfTheConnEndsASearchForChanges(t *testing.T) {
 	}
 }
 
-// In virtual time: a watch and an idle connection outlive a long silence; an end
-// that is cut off without a word is noticed by both.
-func TestSilentWatchLives(t *testing.T) {
+func TestIdleWatchLastsUntilPartition(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := memnet.New(1)
 		more, ended := make(chan leases.Batch), make(chan struct{})
@@ -361,19 +357,19 @@ func TestSilentWatchLives(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		told, watched := make(chan leases.Batch), make(chan error, 1)
+		received, watched := make(chan leases.Batch), make(chan error, 1)
 		if _, err := c.List(t.Context(), "", "", 1); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(50 * time.Second) // nothing uses the connection, but it is kept so long
+		time.Sleep(50 * time.Second) // less than the idle timeout
 		go func() {
-			watched <- c.Watch(t.Context(), "", leases.Position{}, func(b leases.Batch) error { told <- b; return nil })
+			watched <- c.Watch(t.Context(), "", leases.Position{}, func(b leases.Batch) error { received <- b; return nil })
 		}()
-		<-told
+		<-received
 		for i := range 3 {
 			time.Sleep(time.Hour)
 			more <- at(uint64(i))
-			<-told
+			<-received
 		}
 		if dials := strings.Fields(n.dialed()); len(dials) != 1 {
 			t.Errorf("dialed %v, want one connection all the time", dials)
@@ -382,7 +378,7 @@ func TestSilentWatchLives(t *testing.T) {
 		f.Partition([]string{"client"}, []string{"n1"})
 		<-ended
 		if took := time.Since(start); took > 10*time.Second {
-			t.Errorf("the node let go of the watch after %v, want at most 10s", took)
+			t.Errorf("the node dropped the watch after %v, want at most 10s", took)
 		}
 		if err := <-watched; !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("got %v, want unavailable", err)
@@ -393,33 +389,32 @@ func TestSilentWatchLives(t *testing.T) {
 	})
 }
 
-// Close ends all that can wait at a server, and leaves no orphan behind that the
-// node is to answer for.
-func TestServerCloseWithManyWaiting(t *testing.T) {
+// Close ends all waiting calls and withdraws the attempts that the node generated.
+func TestServerCloseEndsWaitingCalls(t *testing.T) {
 	const each = 100
 	b := &backend{}
 	var arrived atomic.Int32
-	k := keep(b, func(ctx context.Context) error {
+	k := logAttempts(b, func(ctx context.Context) error {
 		arrived.Add(1)
 		<-ctx.Done()
-		return errUnheard
+		return errLostGrant
 	})
 	n := serve(t, b)
 	c := client(t, n)
 	ctx := timeout(t, 60*time.Second)
-	begun, closed := make(chan struct{}, 2*each), make(chan struct{})
-	watches, idle, acquires, claims := make(chan error, each), make(chan error, each), make(chan error, each), make(chan error, each)
+	started, closed := make(chan struct{}, 2*each), make(chan struct{})
+	watches, idle, acquires, sessionAcquires := make(chan error, each), make(chan error, each), make(chan error, each), make(chan error, each)
 	conn := dial(t, transport.DialConfig{Addrs: []string{n.addr}})
 	for i := range each {
 		go func() {
-			watches <- conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { begun <- struct{}{}; return nil })
+			watches <- conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { started <- struct{}{}; return nil })
 		}()
 		go func() {
 			stream, err := c.Watch(ctx, &coorddv1.WatchRequest{})
 			if err == nil {
 				_, err = stream.Recv()
-				begun <- struct{}{}
-				<-closed // it reads no more until then
+				started <- struct{}{}
+				<-closed // stop reading until the server has closed
 			}
 			for err == nil {
 				_, err = stream.Recv()
@@ -435,43 +430,42 @@ func TestServerCloseWithManyWaiting(t *testing.T) {
 		s := open(t, nil, n.addr)
 		for range 10 {
 			go func() {
-				_, err := s.Acquire(ctx, claim("a"))
-				claims <- err
+				_, err := s.Acquire(ctx, acquireRequest("a"))
+				sessionAcquires <- err
 			}()
 		}
 	}
 	for range 2 * each {
-		within(t, "the watches", begun)
+		within(t, "the watches", started)
 	}
 	eventually(t, "all acquires wait", func() bool { return arrived.Load() == 2*each })
 	n.stop()
 	close(closed)
 	for range each {
 		for what, ended := range map[string]<-chan error{"a watch": watches, "a watch that is not read": idle} {
-			if err := within(t, what, ended); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "the node is closing") {
-				t.Fatalf("%s: got %v, want that the node is closing", what, err)
+			if err := within(t, what, ended); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "node is shutting down") {
+				t.Fatalf("%s: got %v, want a shutdown error", what, err)
 			}
 		}
-		for what, ended := range map[string]<-chan error{"an acquire": acquires, "one of a conversation": claims} {
+		for what, ended := range map[string]<-chan error{"an acquire": acquires, "a session acquire": sessionAcquires} {
 			if err := within(t, what, ended); !errors.Is(err, leases.ErrUnknownOutcome) {
 				t.Fatalf("%s: got %v, want an unknown outcome", what, err)
 			}
 		}
 	}
 	if granted, withdrawn := k.counts(); granted != each || withdrawn != each {
-		t.Errorf("%d leases are left and %d attempts withdrawn, want the %d that clients drew and as many that the node did", granted, withdrawn, each)
+		t.Errorf("%d leases are left and %d attempts withdrawn, want %d of each", granted, withdrawn, each)
 	}
 	if err := n.Close(t.Context()); err != nil {
 		t.Errorf("the second Close: %v", err)
 	}
 }
 
-// A client that reads nothing of a flood keeps nobody from closing.
-func TestServerCloseWithDeafWatchers(t *testing.T) {
+func TestStalledWatchersDoNotBlockServerClose(t *testing.T) {
 	full := make(chan struct{}, 1)
 	n := serve(t, &backend{watch: func(ctx context.Context, _ string, _ leases.Position, on func(leases.Batch) error) error {
 		for r := uint64(0); ; r++ {
-			if err := on(bulky(r)); err != nil {
+			if err := on(largeBatch(r)); err != nil {
 				return err
 			}
 			if r == 10 {

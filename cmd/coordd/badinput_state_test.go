@@ -40,17 +40,17 @@ var (
 		invalidSet
 		as string
 	}{
-		"lease":   {invalidSet{"1 to 512 bytes of printable UTF-8", append([]any{""}, wrongParts.values...)}, "name"},
-		"key":     {invalidSet{fmt.Sprintf("1 to %d bytes of printable ASCII", checkpoints.MaxName), []any{"", strings.Repeat("k", 129), "a b", "\x00", "ä"}}, ""},
-		"read":    {invalidSet{"0 to 9007199254740991", []any{uint64(tokens.Max) + 1}}, "token that was read"},
-		"writer":  {invalidSet{wrongIDs.valid, append([]any{""}, wrongIDs.values...)}, ""},
-		"n":       {invalidSet{"1 to ", []any{uint64(0), uint64(1 << 63)}}, ""},
-		"context": {wrongContexts, ""},
-		"seen":    {wrongContexts, ""},
-		"after":   {wrongContexts, ""},
-		"from":    {wrongContexts, ""},
-		"confirm": {invalidSet{"", []any{protoreflect.EnumNumber(4), protoreflect.EnumNumber(-1)}}, "confirm"},
-		"prefix":  {wrongParts, ""},
+		"lease":      {invalidSet{"1 to 512 bytes of printable UTF-8", append([]any{""}, wrongParts.values...)}, "name"},
+		"key":        {invalidSet{fmt.Sprintf("1 to %d bytes of printable ASCII", checkpoints.MaxName), []any{"", strings.Repeat("k", 129), "a b", "\x00", "ä"}}, ""},
+		"read_token": {invalidSet{"0 to 9007199254740991", []any{uint64(tokens.Max) + 1}}, "token that was read"},
+		"writer":     {invalidSet{wrongIDs.valid, append([]any{""}, wrongIDs.values...)}, ""},
+		"n":          {invalidSet{"1 to ", []any{uint64(0), uint64(1 << 63)}}, ""},
+		"context":    {wrongContexts, ""},
+		"seen":       {wrongContexts, ""},
+		"after":      {wrongContexts, ""},
+		"from":       {wrongContexts, ""},
+		"confirm":    {invalidSet{"", []any{protoreflect.EnumNumber(4), protoreflect.EnumNumber(-1)}}, "confirm"},
+		"prefix":     {wrongParts, ""},
 
 		"Topics/ListTopics.prefix": {invalidSet{"", []any{strings.Repeat("t", topics.MaxTopic+1), "a b", "\x00"}}, ""},
 		"after_lease":              {wrongParts, "after"},

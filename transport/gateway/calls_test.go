@@ -216,7 +216,7 @@ func TestEveryCall(t *testing.T) {
 		},
 		{
 			name: "put checkpoint", method: "POST", path: "/v1/checkpoint/put",
-			body: `{"lease":"a/b","key":"k","token":` + tokenJSON + `,"writer":"` + session + `","n":"9007199254740993","data":"AAH/","context":"1.AA","confirm":"CONFIRMATION_ALL","read":` + tokenJSON + `}`,
+			body: `{"lease":"a/b","key":"k","token":` + tokenJSON + `,"writer":"` + session + `","n":"9007199254740993","data":"AAH/","context":"1.AA","confirm":"CONFIRMATION_ALL","read_token":` + tokenJSON + `}`,
 			want: &coorddv1.PutCheckpointRequest{
 				Lease: "a/b", Key: "k", Token: token, Writer: session, N: 1<<53 + 1, Data: []byte{0, 1, 255}, Context: "1.AA", Confirm: coorddv1.Confirmation_CONFIRMATION_ALL, ReadToken: token,
 			},

@@ -114,12 +114,12 @@ func (c *serverStream) startAcquire(id uint64, a *coorddv1.Acquire) bool {
 	if c.async == nil {
 		return false
 	}
-	claim, err := wire.FromAcquire(a)
+	req, err := wire.FromAcquire(a)
 	if err != nil {
 		return false
 	}
 	return c.startAsync("Acquire", id, c.acquires, func(s *asyncCall) bool {
-		return c.async.StartAcquire(claim, func(g leases.Grant, err error) {
+		return c.async.StartAcquire(req, func(g leases.Grant, err error) {
 			if err != nil {
 				s.reply(&coorddv1.Reply{Id: id, Status: callStatus(err)})
 				return
@@ -134,12 +134,12 @@ func (c *serverStream) startRelease(id uint64, x *coorddv1.Release) bool {
 	if c.async == nil {
 		return false
 	}
-	held, err := wire.FromRef(x.Lease)
+	ref, err := wire.FromRef(x.Lease)
 	if err != nil {
 		return false
 	}
 	return c.startAsync("Release", id, c.others, func(s *asyncCall) bool {
-		return c.async.StartRelease(held, func(err error) {
+		return c.async.StartRelease(ref, func(err error) {
 			s.reply(&coorddv1.Reply{Id: id, Status: callStatus(err)})
 		})
 	})
@@ -153,7 +153,7 @@ type asyncCall struct {
 }
 
 // startAsync runs start and reports whether the call will get a reply, which includes a panic.
-func (c *serverStream) startAsync(method string, id uint64, slot chan struct{}, start func(*asyncCall) bool) (begun bool) {
+func (c *serverStream) startAsync(method string, id uint64, slot chan struct{}, start func(*asyncCall) bool) (started bool) {
 	if !c.beginCall() {
 		return false
 	}
@@ -161,13 +161,13 @@ func (c *serverStream) startAsync(method string, id uint64, slot chan struct{}, 
 	defer func() {
 		if p := recover(); p != nil {
 			s.reply(&coorddv1.Reply{Id: id, Status: wire.ToStatus(panicError(c.log, method, p))})
-			begun = true
+			started = true
 		}
 	}()
-	if begun = start(s); !begun {
+	if started = start(s); !started {
 		c.endCall()
 	}
-	return begun
+	return started
 }
 
 func (s *asyncCall) reply(r *coorddv1.Reply) {
@@ -180,10 +180,10 @@ func (s *asyncCall) reply(r *coorddv1.Reply) {
 func callStatus(err error) *coorddv1.Status { return wire.ToStatus(writeError(err)) }
 
 func (c *serverStream) acquire(a *coorddv1.Acquire, r *coorddv1.Reply) {
-	claim, err := wire.FromAcquire(a)
+	req, err := wire.FromAcquire(a)
 	if err == nil {
 		var g leases.Grant
-		if g, err = c.session.Acquire(c.ctx, claim); err == nil {
+		if g, err = c.session.Acquire(c.ctx, req); err == nil {
 			r.Granted = wire.ToGranted(g)
 		}
 	}
@@ -199,52 +199,52 @@ func (c *serverStream) withdraw(w *coorddv1.Withdraw, r *coorddv1.Reply) {
 }
 
 func (c *serverStream) release(x *coorddv1.Release, r *coorddv1.Reply) {
-	held, err := wire.FromRef(x.Lease)
+	ref, err := wire.FromRef(x.Lease)
 	if err == nil {
-		err = c.session.Release(c.ctx, held)
+		err = c.session.Release(c.ctx, ref)
 	}
 	r.Status = callStatus(err)
 }
 
 func (c *serverStream) transfer(x *coorddv1.Transfer, r *coorddv1.Reply) {
-	held, to, err := wire.FromTransfer(x)
+	ref, to, err := wire.FromTransfer(x)
 	if err == nil {
-		r.Transferred, err = c.session.Transfer(c.ctx, held, to)
+		r.Transferred, err = c.session.Transfer(c.ctx, ref, to)
 	}
 	r.Status = callStatus(err)
 }
 
 func (c *serverStream) renew(x *coorddv1.Renew, r *coorddv1.Reply) {
-	held, err := wire.FromRenew(x)
+	ref, err := wire.FromRenew(x)
 	if err != nil {
 		r.Status = wire.ToStatus(err)
 		return
 	}
-	each, err := c.session.Renew(c.ctx, held)
-	setResults(r, len(held), each, err)
+	results, err := c.session.Renew(c.ctx, ref)
+	setResults(r, len(ref), results, err)
 }
 
 func (c *serverStream) reclaim(x *coorddv1.Reclaim, r *coorddv1.Reply) {
-	held, err := wire.FromReclaim(x)
+	ref, err := wire.FromReclaim(x)
 	if err != nil {
 		r.Status = wire.ToStatus(err)
 		return
 	}
-	each, err := c.session.Reclaim(c.ctx, x.Epoch, held)
-	setResults(r, len(held), each, err)
+	results, err := c.session.Reclaim(c.ctx, x.Epoch, ref)
+	setResults(r, len(ref), results, err)
 }
 
 // setResults fills in the reply to a batch call for n leases.
-func setResults(r *coorddv1.Reply, n int, each []error, err error) {
-	if err == nil && len(each) != n {
-		err = &wire.InternalError{Reason: fmt.Sprintf("%d results for %d leases", len(each), n)}
+func setResults(r *coorddv1.Reply, n int, results []error, err error) {
+	if err == nil && len(results) != n {
+		err = &wire.InternalError{Reason: fmt.Sprintf("%d results for %d leases", len(results), n)}
 	}
 	if err != nil {
 		r.Status = callStatus(err)
 		return
 	}
 	r.Renewed = make([]*coorddv1.Status, n)
-	for i, err := range each {
+	for i, err := range results {
 		if r.Renewed[i] = wire.ToStatus(err); err == nil {
 			r.Renewed[i] = &coorddv1.Status{}
 		}

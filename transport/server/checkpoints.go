@@ -29,8 +29,8 @@ func (s *Service) Checkpoints(b checkpoints.Backend) coorddv1.CheckpointsServer 
 
 // withResponseMargin shortens ctx's deadline so that a partial result still reaches the caller.
 func withResponseMargin(ctx context.Context) (context.Context, context.CancelFunc) {
-	end, bounded := ctx.Deadline()
-	if !bounded {
+	end, hasDeadline := ctx.Deadline()
+	if !hasDeadline {
 		return context.WithCancel(ctx)
 	}
 	return context.WithDeadlineCause(ctx, end.Add(-min(wire.ResponseMargin, time.Until(end)/10)), errDeadlineNear)
@@ -79,15 +79,15 @@ func (s *checkpointService) ResolveCheckpoint(ctx context.Context, r *coorddv1.R
 	err := checkpoints.ValidateKey(k)
 	var dots []vclock.Dot
 	for _, text := range r.Drop {
-		d, failed := wire.FromDot("drop", text)
-		if failed != nil && err == nil {
-			err = failed
+		d, parseErr := wire.FromDot("drop", text)
+		if parseErr != nil && err == nil {
+			err = parseErr
 		}
 		dots = append(dots, d)
 	}
-	want, failed := wire.FromConfirmation(r.Confirm)
+	want, parseErr := wire.FromConfirmation(r.Confirm)
 	if err == nil {
-		err = failed
+		err = parseErr
 	}
 	if err == nil && len(dots) == 0 {
 		err = &leases.InvalidError{Field: "drop", Value: "none", Want: "the dots of the winner's siblings"}
@@ -106,9 +106,9 @@ func (s *checkpointService) GetCheckpoint(ctx context.Context, r *coorddv1.GetCh
 	resp := &coorddv1.GetCheckpointResponse{}
 	k := checkpoints.Key{Lease: r.Lease, Name: r.Key}
 	err := checkpoints.ValidateKey(k)
-	seen, failed := wire.FromContext("seen", r.Seen)
+	seen, parseErr := wire.FromContext("seen", r.Seen)
 	if err == nil {
-		err = failed
+		err = parseErr
 	}
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {

@@ -70,23 +70,23 @@ func fromHandshake(f *peerv1.StreamFrame) (PeerHandshake, error) {
 }
 
 // checkRequest verifies that an incoming handshake is addressed to this member.
-func (o PeerHandshake) checkRequest(theirs PeerHandshake) error {
+func (o PeerHandshake) checkRequest(remote PeerHandshake) error {
 	switch {
-	case theirs.Cluster != o.Cluster:
-		return &leases.WrongClusterError{Want: theirs.Cluster, Got: o.Cluster}
-	case theirs.To != o.From:
-		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(theirs.To, 40), Want: "this node's server ID, " + o.From}
+	case remote.Cluster != o.Cluster:
+		return &leases.WrongClusterError{Want: remote.Cluster, Got: o.Cluster}
+	case remote.To != o.From:
+		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(remote.To, 40), Want: "this node's server ID, " + o.From}
 	}
 	return nil
 }
 
 // checkResponse verifies that the response came from the member that was dialed.
-func (o PeerHandshake) checkResponse(theirs PeerHandshake) error {
+func (o PeerHandshake) checkResponse(remote PeerHandshake) error {
 	switch {
-	case theirs.Cluster != o.Cluster:
-		return &leases.WrongClusterError{Want: o.Cluster, Got: theirs.Cluster}
-	case theirs.From != o.To || theirs.To != o.From:
-		return &leases.InvalidError{Field: "response", Value: wire.Truncate(theirs.From+" to "+theirs.To, 100), Want: o.To + " to " + o.From}
+	case remote.Cluster != o.Cluster:
+		return &leases.WrongClusterError{Want: o.Cluster, Got: remote.Cluster}
+	case remote.From != o.To || remote.To != o.From:
+		return &leases.InvalidError{Field: "response", Value: wire.Truncate(remote.From+" to "+remote.To, 100), Want: o.To + " to " + o.From}
 	}
 	return nil
 }

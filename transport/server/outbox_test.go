@@ -32,22 +32,22 @@ func TestOutboxIsBounded(t *testing.T) {
 	for i := range wire.MaxEvents + 10 {
 		o.event(leases.Ended{Ref: leases.Ref{Name: "a", Token: 1}, Err: leases.ErrNotHeld})
 		if i == 0 {
-			o.event(nil) // of a kind that this release does not know
+			o.event(nil) // an unknown event type
 		}
 	}
 	if o.droppedEvents() != 10 {
 		t.Errorf("%d events were dropped, want 10", o.droppedEvents())
 	}
 	slot := make(chan struct{}, 2000)
-	each := make([]*coorddv1.Status, wire.MaxRenewLeases)
-	for i := range each {
-		each[i] = wire.ToStatus(&leases.NotHeldError{Name: "a", Token: 1, Reason: leases.ReasonExpired})
+	results := make([]*coorddv1.Status, wire.MaxRenewLeases)
+	for i := range results {
+		results[i] = wire.ToStatus(&leases.NotHeldError{Name: "a", Token: 1, Reason: leases.ReasonExpired})
 	}
 	for id := range uint64(1000) {
 		slot <- struct{}{}
 		r := &coorddv1.Reply{Id: id + 1}
 		if id%100 == 0 {
-			r.Renewed = each
+			r.Renewed = results
 		}
 		o.reply(r, slot)
 	}

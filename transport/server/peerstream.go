@@ -62,21 +62,21 @@ var errHandshakeTimeout = &leases.UnavailableError{Reason: fmt.Sprintf("peer han
 // OpenPeerStream opens a stream over conn, which the caller still owns. Canceling ctx ends the
 // stream. It returns a *leases.UnavailableError if the peer does not respond within 5s, or the
 // peer's error, such as a *leases.WrongClusterError or *leases.InvalidError.
-func OpenPeerStream(ctx context.Context, conn grpc.ClientConnInterface, mine PeerHandshake) (*PeerStream, error) {
-	if err := mine.Validate(); err != nil {
+func OpenPeerStream(ctx context.Context, conn grpc.ClientConnInterface, local PeerHandshake) (*PeerStream, error) {
+	if err := local.Validate(); err != nil {
 		return nil, err
 	}
 	ctx, end := context.WithCancelCause(ctx)
-	late := time.AfterFunc(openTimeout, func() { end(errHandshakeTimeout) })
-	defer late.Stop()
+	timer := time.AfterFunc(openTimeout, func() { end(errHandshakeTimeout) })
+	defer timer.Stop()
 	stream, err := peerv1.NewPeerClient(conn).Stream(ctx)
 	s := newPeerStream(ctx, end, stream)
 	if err != nil {
 		return nil, s.fail(err)
 	}
-	_ = stream.Send(mine.frame()) // Recv reports any error
+	_ = stream.Send(local.frame()) // Recv reports any error
 	if s.remote, err = s.readHandshake(); err == nil {
-		err = mine.checkResponse(s.remote)
+		err = local.checkResponse(s.remote)
 	}
 	if err != nil {
 		return nil, s.fail(err)
@@ -87,21 +87,21 @@ func OpenPeerStream(ctx context.Context, conn grpc.ClientConnInterface, mine Pee
 // AcceptPeerStream completes the handshake of an incoming stream, filling in local.To. It calls
 // verify, which must have no side effects, if the handshake is addressed to this node. The gRPC
 // handler should return AcceptPeerStream's error, or else wait for Done and return Err.
-func AcceptPeerStream(stream peerv1.Peer_StreamServer, mine PeerHandshake, admit func(theirs PeerHandshake) error) (*PeerStream, error) {
+func AcceptPeerStream(stream peerv1.Peer_StreamServer, local PeerHandshake, verify func(remote PeerHandshake) error) (*PeerStream, error) {
 	ctx, end := context.WithCancelCause(stream.Context())
-	late := time.AfterFunc(openTimeout, func() { end(errHandshakeTimeout) })
-	defer late.Stop()
+	timer := time.AfterFunc(openTimeout, func() { end(errHandshakeTimeout) })
+	defer timer.Stop()
 	s := newPeerStream(ctx, end, stream)
-	theirs, err := s.readHandshake()
+	remote, err := s.readHandshake()
 	if err == nil {
-		err = mine.checkRequest(theirs)
+		err = local.checkRequest(remote)
 	}
 	if err == nil {
-		err = admit(theirs)
+		err = verify(remote)
 	}
 	if err == nil {
-		s.remote, mine.To = theirs, theirs.From
-		err = stream.Send(mine.frame())
+		s.remote, local.To = remote, remote.From
+		err = stream.Send(local.frame())
 	}
 	if err != nil {
 		return nil, s.fail(err)
@@ -178,9 +178,9 @@ func (s *PeerStream) SendEpoch(epoch uint32) error {
 	return s.send(&peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Epoch{Epoch: epoch}})
 }
 
-func (s *PeerStream) lock(turn chan struct{}) error {
+func (s *PeerStream) lock(sem chan struct{}) error {
 	select {
-	case turn <- struct{}{}:
+	case sem <- struct{}{}:
 		return nil
 	case <-s.ctx.Done():
 		return s.Err()
@@ -208,7 +208,7 @@ func (s *PeerStream) send(f *peerv1.StreamFrame) error {
 
 // Receive returns the next message, which the caller may keep. It calls onEpoch synchronously for
 // each epoch that arrives first. Any error, including a protocol violation, ends the stream.
-func (s *PeerStream) Receive(heard func(epoch uint32)) (Channel, []byte, error) {
+func (s *PeerStream) Receive(onEpoch func(epoch uint32)) (Channel, []byte, error) {
 	for {
 		f, err := s.frames.Recv()
 		if err == nil {
@@ -230,7 +230,7 @@ func (s *PeerStream) Receive(heard func(epoch uint32)) (Channel, []byte, error) 
 			if err := validateEpoch(f.Epoch); err != nil {
 				return 0, nil, s.fail(err)
 			}
-			heard(f.Epoch)
+			onEpoch(f.Epoch)
 		case *peerv1.StreamFrame_Handshake:
 			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "handshake", Want: "a handshake only in the first frame"})
 		default:
@@ -241,11 +241,11 @@ func (s *PeerStream) Receive(heard func(epoch uint32)) (Channel, []byte, error) 
 
 // Close ends the stream without waiting. A nil reason means leases.ErrClosed. The first reason is
 // kept, and is sent to the peer if the peer opened the stream.
-func (s *PeerStream) Close(why error) {
-	if why == nil {
-		why = leases.ErrClosed
+func (s *PeerStream) Close(reason error) {
+	if reason == nil {
+		reason = leases.ErrClosed
 	}
-	s.end(why)
+	s.end(reason)
 }
 
 // Done is closed when the stream has ended.

@@ -82,7 +82,7 @@ func (s *Service) Watch(r *coorddv1.WatchRequest, stream grpc.ServerStreamingSer
 
 // stream runs a streaming call until ctx is done or s closes. A slow client blocks Send, which
 // applies backpressure to the backend.
-func (s *Service) stream(ctx context.Context, method string, tell func(context.Context) error) error {
+func (s *Service) stream(ctx context.Context, method string, send func(context.Context) error) error {
 	if err := s.enter(); err != nil {
 		return wire.ToGRPC(err)
 	}
@@ -97,18 +97,18 @@ func (s *Service) stream(ctx context.Context, method string, tell func(context.C
 	ended := make(chan error, 1)
 	s.running.Go(func() {
 		defer func() { <-s.watches }()
-		ended <- s.runStream(ctx, method, tell)
+		ended <- s.runStream(ctx, method, send)
 	})
 	return wire.ToGRPC(s.awaitWatch(ctx, ended))
 }
 
-func (s *Service) runStream(ctx context.Context, method string, tell func(context.Context) error) (err error) {
+func (s *Service) runStream(ctx context.Context, method string, send func(context.Context) error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = panicError(s.log, method, p)
 		}
 	}()
-	return tell(ctx)
+	return send(ctx)
 }
 
 // awaitWatch returns the reason why a watch ended. After ctx is done it waits only briefly, because

@@ -9,17 +9,16 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// A message is put together up to its bound, of either channel by itself.
-func TestAssemblyBounds(t *testing.T) {
+func TestReassemblerLimitsMessageSize(t *testing.T) {
 	var a reassembler
 	full := &peerv1.StreamFragment{Channel: uint32(Topics), Data: make([]byte, maxFragment), More: true}
 	for range MaxPeerMessage/maxFragment - 1 {
 		if _, m, err := a.add(full); m != nil || err != nil {
-			t.Fatalf("got a message of %d bytes, %v, want that there is more to come", len(m), err)
+			t.Fatalf("got a message of %d bytes, %v, want none yet", len(m), err)
 		}
 	}
 	if c, m, err := a.add(&peerv1.StreamFragment{Channel: uint32(Checkpoints), Data: []byte("x")}); c != Checkpoints || string(m) != "x" || err != nil {
-		t.Errorf("a message between: got %q of channel %d, %v", m, c, err)
+		t.Errorf("interleaved message: got %q of channel %d, %v", m, c, err)
 	}
 	whole := a
 	if _, m, err := whole.add(&peerv1.StreamFragment{Channel: uint32(Topics), Data: make([]byte, maxFragment)}); len(m) != MaxPeerMessage || err != nil {
@@ -33,8 +32,8 @@ func TestAssemblyBounds(t *testing.T) {
 	}
 }
 
-// FuzzAssembly: what comes out of fragments, whatever they are, is what went in.
-func FuzzAssembly(f *testing.F) {
+// FuzzReassembler checks that each message equals the concatenation of its fragments.
+func FuzzReassembler(f *testing.F) {
 	f.Add([]byte{1, 3, 0x81, 2, 2, 1, 0x82, 5, 1, 2})
 	f.Add([]byte{0x81, 0, 3, 1})
 	f.Fuzz(func(t *testing.T, script []byte) {

@@ -89,12 +89,12 @@ func fromWithdrawRequest(r *coorddv1.WithdrawRequest) (w withdrawal, err error) 
 
 // parseHolder validates the fields that identify a lease and its holder.
 func parseHolder(session, name string, token uint64) (leases.ID, leases.Ref, error) {
-	held := leases.Ref{Name: name, Token: tokens.Token(token)}
-	if err := held.Validate(); err != nil {
-		return leases.ID{}, held, err
+	ref := leases.Ref{Name: name, Token: tokens.Token(token)}
+	if err := ref.Validate(); err != nil {
+		return leases.ID{}, ref, err
 	}
 	id, err := wire.ParseID("session", session)
-	return id, held, err
+	return id, ref, err
 }
 
 func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.ReclaimRequest, error) {

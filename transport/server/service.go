@@ -126,8 +126,8 @@ func (s *Service) untilClosed(ctx context.Context, grace time.Duration) (context
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-func limitError(what string, slots chan struct{}) error {
-	return &leases.ExhaustedError{Resource: what, Limit: uint64(cap(slots))}
+func limitError(resource string, slots chan struct{}) error {
+	return &leases.ExhaustedError{Resource: resource, Limit: uint64(cap(slots))}
 }
 
 // ErrClosing is returned during shutdown. It matches leases.ErrUnavailable rather than

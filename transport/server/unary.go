@@ -48,10 +48,10 @@ func (s *Service) Withdraw(ctx context.Context, r *coorddv1.WithdrawRequest) (*c
 
 // Renew restarts a lease's TTL.
 func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv1.RenewResponse, error) {
-	session, held, err := parseHolder(r.Session, r.Name, r.Token)
+	session, ref, err := parseHolder(r.Session, r.Name, r.Token)
 	if err == nil {
 		err = s.sessionCall(ctx, session, func(ctx context.Context, b leases.Session) error {
-			return singleResult(b.Renew(ctx, []leases.Ref{held}))
+			return singleResult(b.Renew(ctx, []leases.Ref{ref}))
 		})
 	}
 	return respond(&coorddv1.RenewResponse{}, err)
@@ -69,28 +69,28 @@ func (s *Service) Reclaim(ctx context.Context, r *coorddv1.ReclaimRequest) (*coo
 }
 
 // singleResult returns the result of a batch of one lease.
-func singleResult(each []error, err error) error {
+func singleResult(results []error, err error) error {
 	switch {
 	case err != nil:
 		return err
-	case len(each) != 1:
-		return &wire.InternalError{Reason: fmt.Sprintf("%d results for 1 lease", len(each))}
+	case len(results) != 1:
+		return &wire.InternalError{Reason: fmt.Sprintf("%d results for 1 lease", len(results))}
 	}
-	return each[0]
+	return results[0]
 }
 
 // Release ends a lease.
 func (s *Service) Release(ctx context.Context, r *coorddv1.ReleaseRequest) (*coorddv1.ReleaseResponse, error) {
-	session, held, err := parseHolder(r.Session, r.Name, r.Token)
+	session, ref, err := parseHolder(r.Session, r.Name, r.Token)
 	if err == nil {
-		err = s.sessionCall(ctx, session, func(ctx context.Context, b leases.Session) error { return b.Release(ctx, held) })
+		err = s.sessionCall(ctx, session, func(ctx context.Context, b leases.Session) error { return b.Release(ctx, ref) })
 	}
 	return respond(&coorddv1.ReleaseResponse{}, err)
 }
 
 // Transfer releases a lease and grants it to a waiter.
 func (s *Service) Transfer(ctx context.Context, r *coorddv1.TransferRequest) (*coorddv1.TransferResponse, error) {
-	session, held, err := parseHolder(r.Session, r.Name, r.Token)
+	session, ref, err := parseHolder(r.Session, r.Name, r.Token)
 	var to leases.ID
 	if err == nil {
 		to, err = wire.ParseID("to", r.To)
@@ -98,7 +98,7 @@ func (s *Service) Transfer(ctx context.Context, r *coorddv1.TransferRequest) (*c
 	resp := &coorddv1.TransferResponse{}
 	if err == nil {
 		err = s.sessionCall(ctx, session, func(ctx context.Context, b leases.Session) (err error) {
-			resp.Transferred, err = b.Transfer(ctx, held, to)
+			resp.Transferred, err = b.Transfer(ctx, ref, to)
 			return err
 		})
 	}

@@ -82,11 +82,11 @@ func definitelyNotGranted(err error) bool {
 	if errors.Is(err, leases.ErrUnknownOutcome) {
 		return false
 	}
-	for _, certain := range []error{
+	for _, sentinel := range []error{
 		leases.ErrHeld, leases.ErrNotHeld, leases.ErrInvalid, leases.ErrExhausted,
 		leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrUnavailable, leases.ErrGrace,
 	} {
-		if errors.Is(err, certain) {
+		if errors.Is(err, sentinel) {
 			return true
 		}
 	}

@@ -29,9 +29,9 @@ func FromConfirmation(c coorddv1.Confirmation) (peers.Confirmation, error) {
 	if c == coorddv1.Confirmation_CONFIRMATION_UNSPECIFIED {
 		return peers.TwoSites, nil
 	}
-	for mine, theirs := range confirmations {
-		if theirs == c {
-			return mine, nil
+	for level, encoded := range confirmations {
+		if encoded == c {
+			return level, nil
 		}
 	}
 	return 0, &leases.InvalidError{Field: "confirm", Value: c.String(), Want: "local, two sites or all"}

@@ -156,8 +156,8 @@ func ToGRPC(err error) error {
 			st = status.New(r.grpc, s.Reason)
 		}
 	}
-	detailed, failed := st.WithDetails(s)
-	if failed != nil {
+	detailed, detailErr := st.WithDetails(s)
+	if detailErr != nil {
 		return st.Err()
 	}
 	return detailed.Err()
@@ -362,16 +362,16 @@ const (
 	maxErrorContext = 3072
 )
 
-func truncateNames(all []string) (some []string) {
+func truncateNames(all []string) (kept []string) {
 	n := 0
 	for _, name := range all {
 		name = Truncate(name, MaxDetail)
 		if n += len(name); n > maxNames {
 			break
 		}
-		some = append(some, name)
+		kept = append(kept, name)
 	}
-	return some
+	return kept
 }
 
 func encodeUnconfirmed(err error, s *coorddv1.Status) {
