@@ -77,7 +77,9 @@ func (s *Store) retry(ctx context.Context, request func(context.Context) error) 
 }
 
 // backoff returns the wait before try n+1, with full jitter so that callers do not retry together.
-func backoff(n int) time.Duration { return retry.FullJitter(n-1, baseBackoff, baseBackoff<<maxTries) + 1 }
+func backoff(n int) time.Duration {
+	return retry.FullJitter(n-1, baseBackoff, baseBackoff<<maxTries) + 1
+}
 
 // minTryTimeout gives a slow store time to respond, if the call's own deadline allows it.
 const minTryTimeout = 400 * time.Millisecond
