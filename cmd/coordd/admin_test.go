@@ -24,6 +24,7 @@ func (s *testCluster) data(i int) string { return filepath.Join(s.dir, s.name(i)
 
 // Admin commands work through any member's socket, not only the leader's.
 func TestTransferLeadershipAndRemoveMember(t *testing.T) {
+	integration(t, light)
 	s := newTestCluster(t)
 	for i := range s.members {
 		s.start(i)
@@ -54,7 +55,7 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 	s.members[removed].signal(syscall.SIGKILL)
 	s.members[removed].wait(5 * time.Second)
 	wantFailure(t, command(t, "remove", s.name(removed), "--data-dir", s.data(removed)), cli.ExitUnavailable, "nothing is listening on "+s.data(removed))
-	t.Setenv("COORDD_DATA_DIR", s.data(leader))
+	setenv(t, "COORDD_DATA_DIR", s.data(leader))
 	eventually(t, 10*time.Second, "the dead member is removed", func() bool {
 		got = command(t, "remove", s.name(removed))
 		return got.code == 0
@@ -84,6 +85,7 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 }
 
 func TestAdminCommandWaitsForLeader(t *testing.T) {
+	integration(t, light)
 	s := newTestCluster(t)
 	for i := range s.members {
 		s.start(i)

@@ -19,6 +19,7 @@ import (
 )
 
 func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
+	integration(t, light)
 	useDynamoDBLocal(t)
 	got := command(t, "arbiter", "check")
 	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "fix the failed checks: table") {
@@ -44,7 +45,7 @@ func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
 	if got.code != 0 || got.stdout != "cluster coordd not found: register coordd/root does not exist\n" {
 		t.Errorf("got %+v, want no cluster", got)
 	}
-	t.Setenv("COORDD_ARBITER_ENDPOINT", "http://"+nowhere)
+	setenv(t, "COORDD_ARBITER_ENDPOINT", "http://"+nowhere)
 	for _, cmd := range []string{"check", "create-table", "show"} {
 		if got := command(t, "arbiter", cmd); got.code != cli.ExitUnavailable || strings.Count(got.stderr, "\n") != 1 {
 			t.Errorf("%s: got %+v, want code %d and one line on stderr", cmd, got, cli.ExitUnavailable)
@@ -55,6 +56,7 @@ func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
 // An in-memory cluster loses its quorum. The survivor takes over, and the cluster rebootstraps when
 // the others return.
 func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
+	integration(t, light)
 	useDynamoDBLocal(t)
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)
@@ -113,6 +115,7 @@ func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
 }
 
 func TestJobSurvivesArbiterAdoption(t *testing.T) {
+	integration(t, light)
 	useDynamoDBLocal(t)
 	s := newTestCluster(t)
 	for i := range s.members {
@@ -168,8 +171,6 @@ func TestArbiterCheckUsesMemberTimeout(t *testing.T) {
 		}
 	}))
 	defer silent.Close()
-	t.Setenv("AWS_ACCESS_KEY_ID", "local")
-	t.Setenv("AWS_SECRET_ACCESS_KEY", "local")
 	for lease, limit := range map[string]string{"10s": "1.5s", "2s": "400ms"} {
 		got := inProcess(t, "arbiter", "check", "--endpoint", silent.URL, "--region", "local", "--authority-lease", lease)
 		if words := "the " + limit + " for a call are over"; got.code != cli.ExitUnavailable || !strings.Contains(got.stdout, words) {

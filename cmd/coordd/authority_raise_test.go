@@ -39,6 +39,7 @@ func (s *testCluster) grant(name string) tokens.Token {
 }
 
 func TestRaiseEpochRaisesTokens(t *testing.T) {
+	integration(t, light)
 	s := startSingle(t)
 	raise := []string{"authority", "raise-epoch", "--data-dir", s.data(0)}
 	for _, to := range []string{"0", "1048576"} {

@@ -36,6 +36,7 @@ import (
 
 // Every method and port rejects invalid input with a clear error, and the member keeps serving.
 func TestInvalidInputIsRejected(t *testing.T) {
+	integration(t, heavy)
 	s := startStable(t)
 	urls := urlsLeaderFirst(t, s.addrs)
 	b, other := newBadInput(t, s, urls[0]), newBadInput(t, s, urls[1])

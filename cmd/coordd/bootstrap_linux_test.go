@@ -4,25 +4,26 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/testing/tier"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 func TestConcurrentNodesBootstrapOneCluster(t *testing.T) {
-	eachStore(t, func(t *testing.T, at table) {
-		for _, name := range []string{"a", "b", "c", "d", "e"} {
-			t.Run(name, func(t *testing.T) {
-				t.Setenv("COORDD_ARBITER_NAME", name)
-				q := newTwoSites(t, at).startAll()
-				_, leading := q.leader()
-				q.waitFor("all belong to the leader's cluster and group", q.nodes, func(c *coorddv1.ClusterStatus) bool {
-					return c.GetCluster() == leading.GetCluster() && c.GetLeader() == leading.GetLeader() && len(c.GetMembers()) == len(q.nodes)
-				})
-				q.wantChanges(authority.Bootstrap, authority.Imported)
-				if got := command(t, "run", "--addr", q.addrs[0], "job", "true"); got != (result{}) {
-					t.Errorf("got %+v, want success", got)
-				}
-				q.checkAlive()
+	integration(t, heavy)
+	at, _ := emptyTable(t)
+	for _, name := range []string{"a", "b", "c", "d", "e"}[:tier.Size(2, 5)] {
+		t.Run(name, func(t *testing.T) {
+			setenv(t, "COORDD_ARBITER_NAME", name)
+			q := newTwoSites(t, at).startAll()
+			_, leading := q.leader()
+			q.waitFor("all belong to the leader's cluster and group", q.nodes, func(c *coorddv1.ClusterStatus) bool {
+				return c.GetCluster() == leading.GetCluster() && c.GetLeader() == leading.GetLeader() && len(c.GetMembers()) == len(q.nodes)
 			})
-		}
-	})
+			q.wantChanges(authority.Bootstrap, authority.Imported)
+			if got := command(t, "run", "--addr", q.addrs[0], "job", "true"); got != (result{}) {
+				t.Errorf("got %+v, want success", got)
+			}
+			q.checkAlive()
+		})
+	}
 }

@@ -14,6 +14,7 @@ import (
 
 // After all members are killed, they recover the last confirmed value or the one in flight.
 func TestCheckpointsSurviveClusterCrash(t *testing.T) {
+	integration(t, light)
 	s := newTestCluster(t)
 	begin := func() {
 		for i := range s.members {

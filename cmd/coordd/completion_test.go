@@ -30,6 +30,7 @@ func TestCompletionScripts(t *testing.T) {
 }
 
 func TestBashCompletion(t *testing.T) {
+	integration(t, light)
 	if _, err := exec.LookPath("bash"); err != nil {
 		t.Skip("no bash")
 	}

@@ -83,6 +83,7 @@ func TestSampleConfigIsValid(t *testing.T) {
 }
 
 func TestServeReadsConfigFile(t *testing.T) {
+	integration(t, light)
 	addr := ports.Loopback(freePorts(t, 1))
 	file := tempFile(t, "name: n1\nbootstrap: true\nlisten: "+addr+"\nelection-timeout: 300ms\nlog-format: json\ndata-dir: "+filepath.Join(t.TempDir(), "data")+"\n")
 	m := launch(t, "serve", "--config", file, "--name", "n7")

@@ -83,8 +83,8 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	if info, err := os.Stat(filepath.Dir(socket)); err != nil || info.Mode() != fs.ModeDir|0o700 {
 		t.Fatalf("got %v (%v), want a directory with mode 0700", info, err)
 	}
-	t.Setenv("COORDD_ADMIN_SOCKET", socket)
-	t.Setenv("COORDD_ADDR", addr)
+	setenv(t, "COORDD_ADMIN_SOCKET", socket)
+	setenv(t, "COORDD_ADDR", addr)
 	c, err := client.Dial([]string{addr})
 	if err != nil {
 		t.Fatal(err)
@@ -179,6 +179,7 @@ func testStatusOfLease(t *testing.T, addr string) {
 }
 
 func TestDevExitsOnSIGTERM(t *testing.T) {
+	integration(t, light)
 	dev := launch(t, "dev", "--listen", ports.Loopback(freePorts(t, devSize)), "-v")
 	dev.waitOutput("level=INFO", 10*time.Second)
 	dev.signal(syscall.SIGTERM)

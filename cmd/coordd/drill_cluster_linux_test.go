@@ -70,6 +70,7 @@ func TestEnableDrillsNeedsTLS(t *testing.T) {
 }
 
 func TestStagingClusterRecoversFromDrills(t *testing.T) {
+	integration(t, heavy)
 	addrs, members := startStaging(t, "n1", "n2", "n3")
 	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") || !strings.Contains(members[0].out.String(), "DRILLS: any client can") {
 		t.Errorf("got %+v, want a warning that drills are enabled", text)
@@ -91,6 +92,7 @@ func TestStagingClusterRecoversFromDrills(t *testing.T) {
 }
 
 func TestStagingDrillNeedsAllMembers(t *testing.T) {
+	integration(t, light)
 	addrs, members := startStaging(t, "n1", "n2")
 	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
 		t.Errorf("got %+v, want code %d because n3 has drills disabled", got, cli.ExitUsage)
@@ -107,6 +109,7 @@ func TestStagingDrillNeedsAllMembers(t *testing.T) {
 }
 
 func TestFaultsExpireWhenDrillIsKilled(t *testing.T) {
+	integration(t, light)
 	addrs, members := startStaging(t, "n1", "n2", "n3")
 	for _, name := range []string{"quorum-lost", "clock-drift"} {
 		if _, got := runDrills(t, addrs[0], name); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {

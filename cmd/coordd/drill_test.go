@@ -55,8 +55,6 @@ func TestDrillUsage(t *testing.T) {
 }
 
 func TestDrillFailsWithUnreachableArbiter(t *testing.T) {
-	t.Setenv("AWS_ACCESS_KEY_ID", "x")
-	t.Setenv("AWS_SECRET_ACCESS_KEY", "y")
 	got := inProcess(t, "drill", "run", "planned", "--arbiter", "dynamodb", "--arbiter-region", "local", "--arbiter-endpoint", "http://127.0.0.1:1")
 	if got.code != cli.ExitUnavailable || got.stdout != "" {
 		t.Errorf("got %+v, want code %d", got, cli.ExitUnavailable)
@@ -64,6 +62,7 @@ func TestDrillFailsWithUnreachableArbiter(t *testing.T) {
 }
 
 func TestDrillInterrupted(t *testing.T) {
+	integration(t, light)
 	m := startProcess(t, selfCommand(t, "drill", "run", "arbiter-out", "-v"))
 	m.waitOutput("serving", 20*time.Second)
 	m.signal(syscall.SIGINT)
@@ -75,27 +74,30 @@ func TestDrillInterrupted(t *testing.T) {
 
 // A pause above its limit is only logged, because the machine may be loaded.
 func TestDrillsPass(t *testing.T) {
-	if testing.Short() {
-		t.Skip("takes minutes")
-	}
-	runAllDrills(t)
+	tier.Require(t, tier.Soak)
+	runLocalDrills(t, "all", len(drill.Scenarios()))
 }
 
 func TestDrillsOnDynamoDB(t *testing.T) {
-	tier.Require(t, tier.Integration)
+	tier.Require(t, tier.Soak)
 	useDynamoDBLocal(t)
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)
 	}
-	runAllDrills(t, "--arbiter", "dynamodb")
+	runLocalDrills(t, "all", len(drill.Scenarios()), "--arbiter", "dynamodb")
 }
 
-func runAllDrills(t *testing.T, more ...string) {
+func TestShortDrillWritesReport(t *testing.T) {
+	integration(t, heavy)
+	runLocalDrills(t, "zombie-worker", 1)
+}
+
+func runLocalDrills(t *testing.T, name string, count int, more ...string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute)
 	defer cancel()
 	page := filepath.Join(t.TempDir(), "drills.html")
-	cmd := selfCommand(t, append([]string{"drill", "run", "all", "--seed", "1", "--report", page, "-o", "json"}, more...)...)
+	cmd := selfCommand(t, append([]string{"drill", "run", name, "--seed", "1", "--report", page, "-o", "json"}, more...)...)
 	var stdout, stderr strings.Builder
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	if err := cmd.Start(); err != nil {
@@ -111,8 +113,8 @@ func runAllDrills(t *testing.T, more ...string) {
 	if err != nil || stderr.Len() > 0 || !view.OK {
 		t.Errorf("got %v, ok %v and %q, want all drills to pass", err, view.OK, stderr.String())
 	}
-	if len(view.Drills) != len(drill.Scenarios()) {
-		t.Errorf("got %d drills, want all", len(view.Drills))
+	if len(view.Drills) != count {
+		t.Errorf("got %d drills, want %d", len(view.Drills), count)
 	}
 	for _, s := range view.Drills {
 		checkDrill(t, s)

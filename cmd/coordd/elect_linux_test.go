@@ -20,8 +20,8 @@ import (
 // Each candidate's command appends its token to a shared file. Whether a member, a command or a
 // candidate fails, a successor takes over and the writes never interleave.
 func TestElectedCommandsNeverOverlap(t *testing.T) {
+	integration(t, light)
 	s := newTestCluster(t)
-	s.dir = memoryDir(t)
 	for i := range s.members {
 		s.start(i)
 	}
@@ -162,6 +162,7 @@ func (e *election) end(except int) {
 }
 
 func TestRunElect(t *testing.T) {
+	integration(t, light)
 	addr := devCluster(t)
 	for name, f := range map[string]func(*testing.T, string){
 		"again":    testElectAgain,

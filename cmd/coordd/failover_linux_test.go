@@ -11,6 +11,7 @@ import (
 )
 
 func TestFailoverShowsProgressOnTerminal(t *testing.T) {
+	integration(t, light)
 	path := filepath.Join(t.TempDir(), "admin.sock")
 	silent, err := net.Listen("unix", path) // never responds
 	if err != nil {

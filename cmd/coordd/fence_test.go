@@ -46,6 +46,7 @@ func TestFenceCheckUsage(t *testing.T) {
 
 // The checks go through a follower, across a release, a leader change and a loss of quorum.
 func TestFenceCheckTracksTokenState(t *testing.T) {
+	integration(t, light)
 	s, leader := startCluster(t)
 	follower, third := (leader+1)%3, (leader+2)%3
 	check := func(code int, token, wantText string, more ...string) {

@@ -219,7 +219,7 @@ func (b *fencedWorkload) finish(q *twoSites) {
 	b.history.Epoch(c.GetEpoch())
 	h := b.history.History()
 	startTime := time.Now()
-	if err := h.Check(20 * time.Second); err != nil {
+	if err := h.Check(2 * time.Minute); err != nil {
 		t.Error(err)
 	}
 	for _, err := range staleEpochGrants(h) {

@@ -48,7 +48,7 @@ func TestGossipFlags(t *testing.T) {
 		{"no file", []string{"--gossip", "127.0.0.1:7422", "--gossip-keyring", ring + ".none"}, "invalid --gossip-keyring"},
 		{"a host name", []string{"--gossip", "localhost:7422"}, "an IP address"},
 	} {
-		got := command(t, append(base, c.flags...)...)
+		got := inProcess(t, append(base, c.flags...)...)
 		if c.wantText == "" {
 			if got.code != 0 {
 				t.Errorf("%s: got %+v, want success", c.name, got)
@@ -62,6 +62,7 @@ func TestGossipFlags(t *testing.T) {
 }
 
 func TestGossipKeyRotationPersists(t *testing.T) {
+	integration(t, light)
 	data, ring := filepath.Join(t.TempDir(), "data"), gossipKey(t, "keys", 1)
 	port := freePorts(t, 1)
 	line := []string{
@@ -108,6 +109,7 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 }
 
 func TestGossipKeyNeedsKeyring(t *testing.T) {
+	integration(t, light)
 	data := filepath.Join(t.TempDir(), "data")
 	m := launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", ports.Loopback(freePorts(t, 1)), "--bootstrap")
 	m.waitOutput("serving", 20*time.Second)

@@ -66,9 +66,8 @@ func (s *testCluster) signalOthers(sig syscall.Signal, except int) {
 }
 
 func TestHTTPErrorsDuringOutages(t *testing.T) {
-	t.Parallel()
+	integration(t, light)
 	s := newTestCluster(t)
-	s.dir = memoryDir(t)
 	s.startHTTP(0)
 	s.members[0].waitOutput("waiting to found a cluster", 20*time.Second)
 	testWithoutCluster(t, s.url(0))

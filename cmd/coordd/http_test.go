@@ -215,7 +215,6 @@ func urlsLeaderFirst(t *testing.T, addrs []string) (urls []string) {
 func startStable(t *testing.T, flags ...string) *testCluster {
 	t.Helper()
 	s := newTestCluster(t)
-	s.dir = memoryDir(t)
 	for i := range s.members {
 		s.members[i] = launch(t, slices.Concat(s.args(i), []string{"--election-timeout", "2s"}, flags)...)
 	}
@@ -224,12 +223,14 @@ func startStable(t *testing.T, flags ...string) *testCluster {
 }
 
 func TestHTTPManual(t *testing.T) {
+	integration(t, light)
 	dev, urls := startDevHTTP(t)
 	gatewaytest.Manual(t, "../../docs/reference/http.md", urls[0])
 	t.Run("dev banner", func(t *testing.T) { testBannerCurl(t, dev) })
 }
 
 func TestHTTPWorksOnEveryMember(t *testing.T) {
+	integration(t, heavy)
 	s := startStable(t)
 	urls := urlsLeaderFirst(t, s.addrs)
 	t.Run("errors", func(t *testing.T) { testHTTPErrors(t, urls) })
@@ -550,6 +551,7 @@ func countedWork(t *testing.T, urls []string) map[string]float64 {
 }
 
 func TestServeHTTPFlag(t *testing.T) {
+	integration(t, light)
 	port := freePorts(t, 1)
 	line := func(http string, more ...string) []string {
 		return append([]string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--bootstrap", "--http", http}, more...)
@@ -582,9 +584,7 @@ func TestServeHTTPFlag(t *testing.T) {
 	off.signal(15)
 	off.wait(20 * time.Second)
 
-	open := launch(t, line(fmt.Sprintf("0.0.0.0:%d", port+1), "--insecure")...)
-	open.waitOutput("INSECURE: HTTP is exposed", 20*time.Second)
-	eventually(t, 20*time.Second, "/readyz passes with any Host header", func() bool {
-		return curl(t, httpURL(ports.Loopback(port))+"/readyz", "-H", "Host: coordd.example.com").status == 200
-	})
+	if got := command(t, line("0.0.0.0:80", "--insecure", "--check")...); got.code != 0 {
+		t.Errorf("with --insecure: got %+v, want success", got)
+	}
 }

@@ -11,6 +11,7 @@ import (
 // All nodes lose their state. The example worker reclaims its lease and keeps its token through the
 // grace period and the rebootstrap.
 func TestHTTPWorkerSurvivesTakeover(t *testing.T) {
+	integration(t, light)
 	at, _ := emptyTable(t)
 	q := newTwoSites(t, at).startAll()
 	var urls []string

@@ -55,7 +55,7 @@ func startWorker(t *testing.T, journal, urls, name string, flags ...string) *wor
 	gatewaytest.Need(t, "python3")
 	args := []string{"-c", workerScript, journal, name, "--ttl", "4", "--wait", "60", "--seconds", "0.1"}
 	w := &worker{Cmd: exec.CommandContext(t.Context(), "python3", append(args, flags...)...), t: t, out: new(syncBuffer), ended: make(chan struct{})}
-	w.Env = append(os.Environ(), "COORDD_URL="+urls, "PYTHONDONTWRITEBYTECODE=1")
+	w.Env = append(environ(t), "COORDD_URL="+urls, "PYTHONDONTWRITEBYTECODE=1")
 	w.Stdout, w.Stderr = w.out, w.out
 	if err := w.Start(); err != nil {
 		t.Fatal(err)
@@ -184,7 +184,7 @@ func TestOverlappingSpansAreDetected(t *testing.T) {
 }
 
 func TestHTTPWorkerStopsAtDeadline(t *testing.T) {
-	t.Parallel()
+	integration(t, light)
 	dev, urls := startDevHTTP(t)
 	t.Run("with a cluster", func(t *testing.T) {
 		for name, f := range map[string]func(*testing.T, []string){"works": testWorkerWorks, "cut off": testWorkerCutOff, "stopped": testWorkerStopped} {
@@ -343,9 +343,8 @@ func testWorkerAlone(t *testing.T, dev *process, urls []string) {
 }
 
 func TestHTTPWorkersSurviveTheLeader(t *testing.T) {
-	t.Parallel()
+	integration(t, light)
 	s := newTestCluster(t)
-	s.dir = memoryDir(t)
 	var urls []string
 	for i := range s.members {
 		s.start(i)

@@ -76,8 +76,8 @@ func (l *locks) putExpired(key, token string) {
 }
 
 func TestImportDynamoDBLocks(t *testing.T) {
+	integration(t, light)
 	dynamolocal.Endpoint(t)
-	useDynamoDBLocal(t) // for the credentials
 	s := startSingle(t, "--arbiter", "none")
 	before := time.Now().Add(-time.Hour)
 
@@ -197,6 +197,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 }
 
 func TestImportIsRejectedInFallbackMode(t *testing.T) {
+	integration(t, light)
 	useDynamoDBLocal(t)
 	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
 		t.Fatalf("got %+v, want a table", got)

@@ -7,6 +7,7 @@ import (
 )
 
 func TestBreakNowNeedsConfirmation(t *testing.T) {
+	integration(t, light)
 	for _, c := range []struct {
 		typed, wantText string
 		code            int

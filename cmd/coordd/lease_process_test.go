@@ -79,7 +79,7 @@ eval "$vars"
 "$coordd" lease release "$COORDD_LEASE"
 "$coordd" lease release "$COORDD_LEASE"
 "$coordd" lease renew "$COORDD_LEASE"`)
-	sh.Env = append(os.Environ(), "coordd="+binary(t), "COORDD_ADDR="+s.all())
+	sh.Env = append(environ(t), "coordd="+binary(t), "COORDD_ADDR="+s.all())
 	out, err := sh.CombinedOutput()
 	if sh.ProcessState.ExitCode() != cli.ExitLost {
 		t.Errorf("got %v, want code %d of the last line", err, cli.ExitLost)
@@ -124,7 +124,7 @@ func testLeaseRepeat(t *testing.T, s *testCluster) {
 	args := []string{"acquire", "repeat", "--session", leases.NewID().String(), "--attempt", leases.NewID().String()}
 	first := leaseJSON[leasecmd.AcquiredView](s, args...)
 	sh := exec.Command("sh", append([]string{"-c", `"$coordd" lease "$@" -o json; exit $?`, "sh"}, args...)...) // from another parent process
-	sh.Env = append(os.Environ(), "coordd="+binary(t), "COORDD_ADDR="+s.all())
+	sh.Env = append(environ(t), "coordd="+binary(t), "COORDD_ADDR="+s.all())
 	out, err := sh.CombinedOutput()
 	var second leasecmd.AcquiredView
 	if err := errors.Join(err, json.Unmarshal(out, &second)); err != nil || first.Token != second.Token || first.Attempt != second.Attempt {
@@ -287,6 +287,7 @@ func testLeaseBreak(t *testing.T, s *testCluster, by int) {
 }
 
 func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
+	integration(t, light)
 	s, leader := startCluster(t)
 	addrs := slices.Concat([]string{s.addrs[leader]}, slices.Delete(slices.Clone(s.addrs), leader, leader+1))
 	before := leaseJSON[leasecmd.AcquiredView](s, "acquire", "watch/before", "--ttl", "5m")

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
 // asCoordd makes the test binary act as coordd. Unlike a separate build, it then includes the race
@@ -32,6 +34,11 @@ func TestMain(m *testing.M) {
 			os.Unsetenv(name)
 		}
 	}
+	os.Setenv("AWS_ACCESS_KEY_ID", "local")
+	os.Setenv("AWS_SECRET_ACCESS_KEY", "local")
+	os.Setenv("AWS_CONFIG_FILE", os.DevNull)
+	os.Setenv("AWS_SHARED_CREDENTIALS_FILE", os.DevNull)
+	tier.SetParallelism(128) // the pools below set the real limits
 	code := dynamolocal.Main(m).Run()
 	if built.dir != "" {
 		os.RemoveAll(built.dir)
@@ -39,7 +46,45 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// built is the one binary that all black-box tests run. once guards the rest.
+// pool limits how many integration tests of one kind run at once.
+type pool chan struct{}
+
+var (
+	light = make(pool, 3) // tests that mostly wait
+	heavy = make(pool, 2) // tests that generate load or run nodes under the race detector
+)
+
+// integration marks t as an integration test and runs it in parallel, within the limit of p.
+func integration(t *testing.T, p pool) {
+	t.Helper()
+	tier.Require(t, tier.Integration)
+	t.Parallel()
+	binary(t)
+	p <- struct{}{}
+	t.Cleanup(func() { <-p })
+}
+
+// testEnv maps a test's name to the environment of its processes, a []string.
+var testEnv sync.Map
+
+// setenv sets a variable for the processes of t and its subtests. Unlike t.Setenv, it works in
+// parallel tests.
+func setenv(t *testing.T, name, value string) {
+	testEnv.Store(t.Name(), append(environ(t), name+"="+value))
+	t.Cleanup(func() { testEnv.Delete(t.Name()) })
+}
+
+// environ returns the environment for a process of t.
+func environ(t testing.TB) []string {
+	for name := t.Name(); name != "."; name = filepath.Dir(name) {
+		if env, ok := testEnv.Load(name); ok {
+			return slices.Clone(env.([]string))
+		}
+	}
+	return os.Environ()
+}
+
+// built is the binary that all black-box tests share. once guards the other fields.
 var built struct {
 	once sync.Once
 	dir  string
@@ -72,7 +117,7 @@ func selfCommand(t testing.TB, args ...string) *exec.Cmd {
 		t.Fatal(err)
 	}
 	cmd := exec.Command(path, args...)
-	cmd.Env = append(os.Environ(), asCoordd+"=1")
+	cmd.Env = append(environ(t), asCoordd+"=1")
 	return cmd
 }
 

@@ -47,13 +47,14 @@ func (l *syncBuffer) String() string {
 func launch(t *testing.T, args ...string) *process {
 	t.Helper()
 	cmd := exec.Command(binary(t), args...)
+	cmd.Env = environ(t)
 	if args[0] == "dev" { // a killed coordd dev leaves its socket directory behind
 		dir, err := os.MkdirTemp("", "coordd-") // a socket's path must be short
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { os.RemoveAll(dir) })
-		cmd.Env = append(os.Environ(), "TMPDIR="+dir)
+		cmd.Env = append(environ(t), "TMPDIR="+dir)
 	}
 	return startProcess(t, cmd)
 }
@@ -129,6 +130,7 @@ func command(t *testing.T, args ...string) result {
 	t.Helper()
 	var stdout, stderr strings.Builder
 	cmd := exec.CommandContext(t.Context(), binary(t), args...)
+	cmd.Env = environ(t)
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	if err := cmd.Run(); cmd.ProcessState == nil {
 		t.Fatal(err)

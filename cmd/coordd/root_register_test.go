@@ -39,6 +39,7 @@ func startWithArbiter(t *testing.T, at table, more ...string) (m *process, addr 
 
 // The node must not overwrite the register. It does not serve, and reports what it found.
 func TestUnreadableRootRegisterIsPreserved(t *testing.T) {
+	integration(t, light)
 	another := rootItem("{}")
 	another["Version"] = fake.Value{"S": "seven"}
 	for name, c := range map[string]struct {
@@ -84,6 +85,7 @@ func wantNotServing(t *testing.T, addr string, wantText []string) {
 
 // This applies both to a running member and to one that restarts with its data.
 func TestForeignRootRegisterStopsServing(t *testing.T) {
+	integration(t, light)
 	data := []string{"--data-dir", filepath.Join(t.TempDir(), "n1")}
 	at, table := emptyTable(t)
 	m, addr := startWithArbiter(t, at, data...)

@@ -54,6 +54,7 @@ func (h *wrapper) resumedFrom() (n int) {
 }
 
 func TestRunCheckpoint(t *testing.T) {
+	integration(t, heavy)
 	addr := devCluster(t)
 	for name, f := range map[string]func(*testing.T, string){
 		"resumes":        testCheckpointResumes,
@@ -400,6 +401,7 @@ func testCheckpointOtherCode(t *testing.T, addr string) {
 // The failed save is reported along with the lost lease. The next run leaves the files alone until
 // it can read the checkpoint.
 func TestRunCheckpointLosesCluster(t *testing.T) {
+	integration(t, light)
 	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
 	dev.waitOutput("Type this", 30*time.Second)

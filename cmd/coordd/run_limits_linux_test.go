@@ -39,6 +39,7 @@ func entries(t *testing.T, journal string) []string {
 }
 
 func TestRunAtLeast(t *testing.T) {
+	integration(t, light)
 	addr := devCluster(t)
 	for name, f := range map[string]func(*testing.T, string){
 		"skewed":      testAtLeastSkewed,
@@ -155,6 +156,7 @@ func testAtLeastNotStarted(t *testing.T, addr string) {
 }
 
 func TestLossDuringAtLeastKeepsExitCode(t *testing.T) {
+	integration(t, light)
 	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
 	dev.waitOutput("Type this", 30*time.Second)
@@ -170,6 +172,7 @@ func TestLossDuringAtLeastKeepsExitCode(t *testing.T) {
 }
 
 func TestAtMostKillsProcessTree(t *testing.T) {
+	integration(t, light)
 	victim := filepath.Join(t.TempDir(), "victim")
 	if out, err := exec.Command("gcc", "-O1", "-o", victim, "internal/supervisor/testdata/victim.c").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)

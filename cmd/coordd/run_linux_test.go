@@ -36,7 +36,7 @@ func startRun(t *testing.T, addr string, args ...string) *wrapper {
 	t.Helper()
 	h := &wrapper{t: t, stderr: new(syncBuffer), ended: make(chan struct{})}
 	h.Cmd = exec.Command(binary(t), append([]string{"run"}, args...)...)
-	h.Env = append(os.Environ(), "COORDD_ADDR="+addr)
+	h.Env = append(environ(t), "COORDD_ADDR="+addr)
 	h.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // detach from the test's terminal
 	r, w, err := os.Pipe()
 	if err != nil {
@@ -151,7 +151,7 @@ func TestRunHoldsLeaseForCommand(t *testing.T) {
 func testRunCommand(t *testing.T, addr string) {
 	cmd := exec.Command(binary(t), "run", "--addr", addr, "command", "--", "sh", "-c",
 		`echo "$COORDD_LEASE $COORDD_FENCING_TOKEN $COORDD_ADDR $1"; cat; echo oops >&2; exit 7`, "sh", "--an argument")
-	cmd.Env = append(os.Environ(), "COORDD_LEASE=another")
+	cmd.Env = append(environ(t), "COORDD_LEASE=another")
 	cmd.Stdin = strings.NewReader("input\n")
 	var stderr syncBuffer
 	cmd.Stderr = &stderr
@@ -293,6 +293,7 @@ func testRunNoInterpreter(t *testing.T, addr string) {
 }
 
 func TestRunWithoutCluster(t *testing.T) {
+	integration(t, light)
 	got := command(t, "run", "--addr", nowhere, "--timeout", "500ms", "--wait", "forever", "job", "true")
 	if got.code != cli.ExitUnavailable || strings.Count(got.stderr, "\n") != 1 ||
 		!strings.Contains(got.stderr, nowhere) || !strings.Contains(got.stderr, "--timeout") {
@@ -307,6 +308,7 @@ func TestRunWithoutCluster(t *testing.T) {
 }
 
 func TestRunWarnsAboutShortTTL(t *testing.T) {
+	integration(t, light)
 	addr := ports.Loopback(freePorts(t, 1))
 	launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap", "--election-timeout", "400ms")
 	got := command(t, "run", "--addr", addr, "--timeout", "60s", "--ttl", "3s", "job", "true")
@@ -322,6 +324,7 @@ func TestRunWarnsAboutShortTTL(t *testing.T) {
 }
 
 func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
+	integration(t, light)
 	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
 	dev.waitOutput("Type this", 30*time.Second)
@@ -342,6 +345,7 @@ func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 }
 
 func TestRunTerminatesCommandOnBreak(t *testing.T) {
+	integration(t, light)
 	addr, data := ports.Loopback(freePorts(t, 1)), t.TempDir()
 	launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", addr, "--bootstrap", "--election-timeout", "300ms")
 	h := startRun(t, addr, "--timeout", "60s", "--ttl", "5m", "broken", "-q", "--", "sh", "-c",
@@ -367,6 +371,7 @@ func TestRunTerminatesCommandOnBreak(t *testing.T) {
 // A daemonized child keeps writing timestamps. However its holder fails, the last write must
 // precede the next holder's start.
 func TestRunLeavesNoWriter(t *testing.T) {
+	integration(t, light)
 	victim := filepath.Join(t.TempDir(), "victim")
 	if out, err := exec.Command("gcc", "-O1", "-o", victim, "internal/supervisor/testdata/victim.c").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)

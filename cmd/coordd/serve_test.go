@@ -26,7 +26,7 @@ type testCluster struct {
 
 func newTestCluster(t *testing.T) *testCluster {
 	t.Helper()
-	s := &testCluster{t: t, dir: t.TempDir(), members: make([]*process, 3)}
+	s := &testCluster{t: t, dir: memoryDir(t), members: make([]*process, 3)}
 	port := freePorts(t, len(s.members))
 	for i := range s.members {
 		s.addrs = append(s.addrs, ports.Loopback(port+i*portStep))
@@ -63,6 +63,7 @@ func (s *testCluster) ready(timeout time.Duration) (view admincmd.ClusterView) {
 }
 
 func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
+	integration(t, light)
 	s := newTestCluster(t)
 	s.start(0)
 	s.members[0].waitOutput("waiting to found a cluster", 10*time.Second)
@@ -100,6 +101,7 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 
 // A leader with no reachable successor still exits in time, and immediately on a second signal.
 func TestIsolatedLeaderStops(t *testing.T) {
+	integration(t, light)
 	for _, c := range []struct {
 		name  string
 		twice bool
@@ -141,6 +143,7 @@ func serverIDs(view admincmd.ClusterView) []string {
 }
 
 func TestServeNeedsJoinOrBootstrap(t *testing.T) {
+	integration(t, light)
 	got := command(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:0")
 	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, "--join") || !strings.Contains(got.stderr, "bootstrap") {
 		t.Errorf("got %+v, want a usage error that names --join and --bootstrap", got)
@@ -151,6 +154,7 @@ func TestServeNeedsJoinOrBootstrap(t *testing.T) {
 }
 
 func TestServeAddressInUse(t *testing.T) {
+	integration(t, light)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -164,6 +168,7 @@ func TestServeAddressInUse(t *testing.T) {
 }
 
 func TestPublicPlaintextNeedsInsecure(t *testing.T) {
+	integration(t, light)
 	port := freePorts(t, 1)
 	args := []string{
 		"serve", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--log-format", "json",
@@ -172,7 +177,10 @@ func TestPublicPlaintextNeedsInsecure(t *testing.T) {
 	if got := command(t, args...); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "--insecure") {
 		t.Errorf("got %+v, want an error that names --insecure", got)
 	}
-	insecure := launch(t, append(args, "--insecure")...)
+	if got := command(t, append(args, "--insecure", "--check")...); got.code != 0 {
+		t.Errorf("with --insecure: got %+v, want success", got)
+	}
+	insecure := launch(t, append(args, "--insecure", "--listen", ports.Loopback(port))...)
 	insecure.waitOutput(`"level":"WARN","msg":"INSECURE: TLS is off`, 10*time.Second)
 	eventually(t, 10*time.Second, "a cluster of one serves", func() bool {
 		_, ok := clusterStatus(t, ports.Loopback(port))
@@ -187,7 +195,7 @@ func TestPublicPlaintextNeedsInsecure(t *testing.T) {
 func TestStatusWithoutCluster(t *testing.T) {
 	addr := ports.Loopback(freePorts(t, 1))
 	startTime := time.Now()
-	got := command(t, "status", "--addr", addr, "--timeout", "500ms")
+	got := inProcess(t, "status", "--addr", addr, "--timeout", "500ms")
 	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, addr) || strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want code %d and one line that names %s", got, cli.ExitUnavailable, addr)
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/history"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -26,13 +27,13 @@ import (
 
 // The leader is killed three times and suspended once under load, and the history must stay
 // correct. The tests of internal/history show that incorrect histories are rejected.
+//
+// The faults are paced by the workload's progress, so a slow machine only makes the test longer.
 func TestLeasesSurviveTheirLeader(t *testing.T) {
+	tier.Require(t, tier.Integration) // not parallel: it can use all of two cores
 	const (
 		clients = 64
 		names   = 16
-		load    = 30 * time.Second
-		longest = 45 * time.Second // on a machine so busy that it grants little
-		stopped = 10 * time.Second
 	)
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
@@ -46,22 +47,30 @@ func TestLeasesSurviveTheirLeader(t *testing.T) {
 		seed: seed, longHolds: rateLimit{every: 3 * time.Second}, crashes: rateLimit{every: 2 * time.Second},
 	}
 	c.connect(clients, s.addrs, own)
-	k := newKeeper(c, c.name(0))
-	startTime := time.Now()
-	at := func(after time.Duration) { cli.Sleep(t.Context(), time.Until(startTime.Add(after))) }
+	k := newKeeper(&workload{t: t, conns: c.conns, history: c.history, ttl: 16 * tlsElection}, c.name(0))
+	progress := func() {
+		target := c.grants.Load() + minGrants/5
+		eventually(t, time.Minute, "the workload makes progress", func() bool { return c.grants.Load() >= target })
+	}
 	c.start(clients - 1)
-	for _, after := range []time.Duration{3 * time.Second, 7 * time.Second} {
-		at(after)
+	for range 2 {
+		progress()
 		s.kill()
 	}
-	at(12 * time.Second)
+	progress()
 	i := s.signalLeader(syscall.SIGSTOP)
-	at(12*time.Second + stopped)
+	cli.Sleep(t.Context(), 2*c.ttl) // the workload's leases in the suspended leader's table expire
 	s.members[i].signal(syscall.SIGCONT)
-	at(24 * time.Second)
+	progress()
 	s.kill()
-	for at(load); c.grants.Load() < minGrants && time.Since(startTime) < longest; {
-		cli.Sleep(t.Context(), 100*time.Millisecond)
+	progress()
+	// How many responses a kill loses is a matter of chance.
+	for extra := 0; extra < 5 && lostResponses(c.history.History()) < minLostResponses; extra++ {
+		s.kill()
+		progress()
+	}
+	for extra := 0; extra < 20 && expiries(c.history.History()) < minExpiries; extra++ {
+		progress()
 	}
 	c.end()
 
@@ -83,7 +92,7 @@ const (
 func checkSurvival(t *testing.T, h history.History, changes int) {
 	t.Helper()
 	startTime := time.Now()
-	if err := h.Check(20 * time.Second); err != nil {
+	if err := h.Check(2 * time.Minute); err != nil {
 		t.Error(err)
 	}
 	t.Logf("checked in %v: %+v", time.Since(startTime).Round(time.Millisecond), h.Counts())
@@ -214,6 +223,10 @@ func acquireAll(c *workload) {
 	g.shutdown()
 }
 
+// tlsElection leaves time for heartbeats while all clients repeat their TLS handshakes under the race
+// detector. With a shorter timeout, each election can cause the next.
+const tlsElection = 600 * time.Millisecond
+
 // tlsCluster is a cluster of three processes with TLS, and with the race detector if the test has
 // it.
 type tlsCluster struct {
@@ -227,7 +240,6 @@ type tlsCluster struct {
 func startTLSCluster(t *testing.T, ca *certAuthority, own *transport.TLS) *tlsCluster {
 	t.Helper()
 	s := &tlsCluster{testCluster: newTestCluster(t), tls: ca.issue("node").flags(), terms: map[uint64]bool{}}
-	s.dir = memoryDir(t)
 	conn, err := transport.Dial(transport.DialConfig{Addrs: s.addrs, TLS: own})
 	if err != nil {
 		t.Fatal(err)
@@ -255,14 +267,14 @@ func memoryDir(t *testing.T) string {
 
 func (s *tlsCluster) start(i int) {
 	s.t.Helper()
-	s.members[i] = startProcess(s.t, selfCommand(s.t, slices.Concat(s.args(i), s.tls)...))
+	s.members[i] = startProcess(s.t, selfCommand(s.t, slices.Concat(s.args(i), s.tls, []string{"--election-timeout", tlsElection.String()})...))
 }
 
 // waitServing waits for a serving leader, in the last seen term or later, whose status satisfies
 // the condition.
 func (s *tlsCluster) waitServing(what string, wanted func(*coorddv1.ClusterStatus) bool) (c *coorddv1.ClusterStatus) {
 	s.t.Helper()
-	eventually(s.t, 15*time.Second, what, func() bool {
+	eventually(s.t, time.Minute, what, func() bool {
 		ctx, cancel := context.WithTimeout(s.t.Context(), 5*time.Second)
 		defer cancel()
 		r, err := s.conn.Status(ctx, "")

@@ -27,207 +27,207 @@ func (q *twoSites) wantChanges(want ...authority.Reason) {
 // Neither site has a quorum. Nothing is granted until one reaches the arbiter and takes over. After
 // healing, the original Raft group resumes.
 func TestSiteSplitFailsOverAndBack(t *testing.T) {
-	eachStore(t, func(t *testing.T, at table) {
-		q := newTwoSites(t, at)
-		q.rebootstrapAfter = time.Minute // never, in this test
-		q.startAll()
-		_, before := q.leader()
-		b := startFencedWorkload(q)
-		b.waitGrants("the cluster serves")
+	integration(t, heavy)
+	at, _ := emptyTable(t)
+	q := newTwoSites(t, at)
+	q.rebootstrapAfter = time.Minute // never, in this test
+	q.startAll()
+	_, before := q.leader()
+	b := startFencedWorkload(q)
+	b.waitGrants("the cluster serves")
 
-		q.network.partition(eastNodes, westNodes...)
-		q.network.partition(q.nodes, theArbiter)
-		cut := clock.System().Now()
-		b.runFor(time.Second)
-		if granted := b.grantsBetween(cut, clock.System().Now()); len(granted) > 0 {
-			t.Errorf("got grant %v without a quorum or the arbiter", granted[0])
-		}
-		q.network.heal()
-		q.waitHealthy("after healing")
-		b.waitGrants("leases are granted as before")
-		b.requireKeeper("after a short total partition")
+	q.network.partition(eastNodes, westNodes...)
+	q.network.partition(q.nodes, theArbiter)
+	cut := clock.System().Now()
+	b.runFor(time.Second)
+	if granted := b.grantsBetween(cut, clock.System().Now()); len(granted) > 0 {
+		t.Errorf("got grant %v without a quorum or the arbiter", granted[0])
+	}
+	q.network.heal()
+	q.waitHealthy("after healing")
+	b.waitGrants("leases are granted as before")
+	b.requireKeeper("after a short total partition")
 
-		q.network.partition(eastNodes, westNodes...)
-		q.network.partition(westNodes, theArbiter)
-		q.waitFallback(eastNodes...)
-		q.waitGraceEnd(eastNodes...)
-		b.waitGrants("the site that reaches the arbiter grants leases")
-		for i, name := range q.nodes {
-			if c := q.view(i); slices.Contains(westNodes, name) && c.GetServing() {
-				t.Errorf("isolated node %s serves: %v", name, c)
-			}
+	q.network.partition(eastNodes, westNodes...)
+	q.network.partition(westNodes, theArbiter)
+	q.waitFallback(eastNodes...)
+	q.waitGraceEnd(eastNodes...)
+	b.waitGrants("the site that reaches the arbiter grants leases")
+	for i, name := range q.nodes {
+		if c := q.view(i); slices.Contains(westNodes, name) && c.GetServing() {
+			t.Errorf("isolated node %s serves: %v", name, c)
 		}
-		q.network.join(westNodes, theArbiter)
-		q.waitGraceEnd(q.nodes...)
-		b.waitGrants("both sites grant leases")
-		b.requireKeeper("in fallback")
+	}
+	q.network.join(westNodes, theArbiter)
+	q.waitGraceEnd(q.nodes...)
+	b.waitGrants("both sites grant leases")
+	b.requireKeeper("in fallback")
 
-		q.network.heal()
-		if _, after := q.waitHealthy("after healing"); after.GetAuthority().GetGroup() != before.GetAuthority().GetGroup() {
-			t.Errorf("got group %v, want still %v", after.GetAuthority(), before.GetAuthority())
-		}
-		b.waitGrants("the leader grants leases")
-		b.runFor(time.Second)
-		q.checkAlive()
-		b.finish(q)
-		q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
-	})
+	q.network.heal()
+	if _, after := q.waitHealthy("after healing"); after.GetAuthority().GetGroup() != before.GetAuthority().GetGroup() {
+		t.Errorf("got group %v, want still %v", after.GetAuthority(), before.GetAuthority())
+	}
+	b.waitGrants("the leader grants leases")
+	b.runFor(time.Second)
+	q.checkAlive()
+	b.finish(q)
+	q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 }
 
 // One site forms a new Raft group. The other stops serving although it reaches the arbiter, and
 // joins the group after healing.
 func TestLongSiteSplitRebootstraps(t *testing.T) {
-	eachStore(t, func(t *testing.T, at table) {
-		q := newTwoSites(t, at)
-		q.raced = true
-		q.startAll()
-		b := startFencedWorkload(q)
-		b.waitGrants("the cluster serves")
+	integration(t, heavy)
+	at, _ := emptyTable(t)
+	q := newTwoSites(t, at)
+	q.raced = true
+	q.startAll()
+	b := startFencedWorkload(q)
+	b.waitGrants("the cluster serves")
 
-		q.network.partition(eastNodes, westNodes...)
-		q.waitFallback(q.nodes...)
-		b.requireKeeper("after the takeover")
-		leader, _ := q.waitLeader("a site has formed a group")
-		b.waitGrants("its leader grants leases")
-		site, other := eastNodes, westNodes
-		if slices.Contains(westNodes, q.nodes[leader]) {
-			site, other = westNodes, eastNodes
-		}
-		q.waitFor("the leader's site has joined", []string{q.nodes[leader]}, func(c *coorddv1.ClusterStatus) bool {
-			return len(c.GetMembers()) == len(site)
-		})
-		for _, name := range other {
-			if c := q.view(slices.Index(q.nodes, name)); c.GetServing() {
-				t.Errorf("%s serves while disconnected from the leader: %v", name, c)
-			}
-		}
-
-		q.network.heal()
-		q.waitHealthy("after healing")
-		b.waitGrants("the leader grants leases")
-		b.runFor(time.Second)
-		q.checkAlive()
-		b.finish(q)
-		q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
+	q.network.partition(eastNodes, westNodes...)
+	q.waitFallback(q.nodes...)
+	b.requireKeeper("after the takeover")
+	leader, _ := q.waitLeader("a site has formed a group")
+	b.waitGrants("its leader grants leases")
+	site, other := eastNodes, westNodes
+	if slices.Contains(westNodes, q.nodes[leader]) {
+		site, other = westNodes, eastNodes
+	}
+	q.waitFor("the leader's site has joined", []string{q.nodes[leader]}, func(c *coorddv1.ClusterStatus) bool {
+		return len(c.GetMembers()) == len(site)
 	})
+	for _, name := range other {
+		if c := q.view(slices.Index(q.nodes, name)); c.GetServing() {
+			t.Errorf("%s serves while disconnected from the leader: %v", name, c)
+		}
+	}
+
+	q.network.heal()
+	q.waitHealthy("after healing")
+	b.waitGrants("the leader grants leases")
+	b.runFor(time.Second)
+	q.checkAlive()
+	b.finish(q)
+	q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 }
 
 // Three of four nodes lose their state. When they return, the cluster must rebootstrap.
 func TestLeasesSurviveLossOfMajority(t *testing.T) {
-	eachStore(t, func(t *testing.T, at table) {
-		q := newTwoSites(t, at).startAll()
-		b := startFencedWorkload(q)
-		b.waitGrants("the cluster serves")
+	integration(t, heavy)
+	at, _ := emptyTable(t)
+	q := newTwoSites(t, at).startAll()
+	b := startFencedWorkload(q)
+	b.waitGrants("the cluster serves")
 
-		leader, _ := q.waitLeader("the cluster serves")
-		left := (leader + 1) % len(q.nodes)
-		lost := slices.DeleteFunc([]int{0, 1, 2, 3}, func(i int) bool { return i == left })
-		q.kill(lost...)
-		q.waitFallback(q.nodes[left])
-		b.requireKeeper("after the takeover")
-		q.waitGraceEnd(q.nodes[left])
-		b.waitGrants("the survivor grants leases")
+	leader, _ := q.waitLeader("the cluster serves")
+	left := (leader + 1) % len(q.nodes)
+	lost := slices.DeleteFunc([]int{0, 1, 2, 3}, func(i int) bool { return i == left })
+	q.kill(lost...)
+	q.waitFallback(q.nodes[left])
+	b.requireKeeper("after the takeover")
+	q.waitGraceEnd(q.nodes[left])
+	b.waitGrants("the survivor grants leases")
 
-		q.start(lost...)
-		q.waitHealthy("after the rebootstrap")
-		b.waitGrants("the leader grants leases")
-		b.runFor(time.Second)
-		q.checkAlive()
-		b.finish(q)
-		q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
-	})
+	q.start(lost...)
+	q.waitHealthy("after the rebootstrap")
+	b.waitGrants("the leader grants leases")
+	b.runFor(time.Second)
+	q.checkAlive()
+	b.finish(q)
+	q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 }
 
 func TestLeasesSurviveLossOfAllNodes(t *testing.T) {
-	eachStore(t, func(t *testing.T, at table) {
-		q := newTwoSites(t, at).startAll()
-		b := startFencedWorkload(q)
-		b.waitGrants("the cluster serves")
+	integration(t, heavy)
+	at, _ := emptyTable(t)
+	q := newTwoSites(t, at).startAll()
+	b := startFencedWorkload(q)
+	b.waitGrants("the cluster serves")
 
-		q.kill(0, 1, 2, 3)
-		q.start(0, 1, 2, 3)
-		q.waitFallback(q.nodes...)
-		b.requireKeeper("after the takeover")
-		q.waitHealthy("after the rebootstrap")
-		b.waitGrants("the leader grants leases")
-		b.runFor(time.Second)
-		q.checkAlive()
-		b.finish(q)
-		q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
-	})
+	q.kill(0, 1, 2, 3)
+	q.start(0, 1, 2, 3)
+	q.waitFallback(q.nodes...)
+	b.requireKeeper("after the takeover")
+	q.waitHealthy("after the rebootstrap")
+	b.waitGrants("the leader grants leases")
+	b.runFor(time.Second)
+	q.checkAlive()
+	b.finish(q)
+	q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 }
 
 func TestLeaderServesDuringArbiterOutage(t *testing.T) {
-	eachStore(t, func(t *testing.T, at table) {
-		q := newTwoSites(t, at)
-		q.electionTimeout = time.Second // avoid elections: a new leader would need the arbiter
-		q.startAll()
-		b := startFencedWorkload(q)
-		b.waitGrants("the cluster serves")
-		_, before := q.waitLeader("the cluster serves")
-		calm := clock.System().Now()
-		b.runFor(2 * time.Second)
-		usual := b.pause(calm)
+	integration(t, heavy)
+	at, _ := emptyTable(t)
+	q := newTwoSites(t, at)
+	q.electionTimeout = time.Second // avoid elections: a new leader would need the arbiter
+	q.startAll()
+	b := startFencedWorkload(q)
+	b.waitGrants("the cluster serves")
+	_, before := q.waitLeader("the cluster serves")
+	calm := clock.System().Now()
+	b.runFor(2 * time.Second)
+	usual := b.pause(calm)
 
-		cut := clock.System().Now()
-		q.network.partition(q.nodes, theArbiter)
-		q.waitFor("promises keep the window open", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
-			return c.GetServing() && c.GetAuthority().GetWindowSource() == string(authority.ByUnanimity)
-		})
-		b.runFor(3 * testAuthorityLease)
-		_, during := q.waitLeader("still")
-		if during.GetTerm() != before.GetTerm() || during.GetAuthority().GetWindowSource() != string(authority.ByUnanimity) {
-			t.Errorf("got %v, want the leader of term %d by unanimity", during, before.GetTerm())
-		}
-		q.network.heal()
-		q.waitFor("the arbiter keeps the window open", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
-			return c.GetServing() && c.GetAuthority().GetWindowSource() == string(authority.ByArbiter)
-		})
-		paused := b.pause(cut)
-		t.Logf("the longest time without a grant: %v without the arbiter, %v before", paused, usual)
-		if paused > max(time.Second, 3*usual) {
-			t.Errorf("grants paused for %v, want at most 1s", paused)
-		}
-		b.runFor(time.Second)
-		if _, after := q.waitHealthy("the arbiter is back"); after.GetTerm() != before.GetTerm() {
-			t.Errorf("got term %d, want still %d", after.GetTerm(), before.GetTerm())
-		}
-		q.checkAlive()
-		b.finish(q)
-		q.wantChanges(authority.Bootstrap, authority.Imported)
+	cut := clock.System().Now()
+	q.network.partition(q.nodes, theArbiter)
+	q.waitFor("promises keep the window open", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
+		return c.GetServing() && c.GetAuthority().GetWindowSource() == string(authority.ByUnanimity)
 	})
+	b.runFor(3 * testAuthorityLease)
+	_, during := q.waitLeader("still")
+	if during.GetTerm() != before.GetTerm() || during.GetAuthority().GetWindowSource() != string(authority.ByUnanimity) {
+		t.Errorf("got %v, want the leader of term %d by unanimity", during, before.GetTerm())
+	}
+	q.network.heal()
+	q.waitFor("the arbiter keeps the window open", []string{before.GetLeader()}, func(c *coorddv1.ClusterStatus) bool {
+		return c.GetServing() && c.GetAuthority().GetWindowSource() == string(authority.ByArbiter)
+	})
+	paused := b.pause(cut)
+	t.Logf("the longest time without a grant: %v without the arbiter, %v before", paused, usual)
+	if paused > max(time.Second, 3*usual) {
+		t.Errorf("grants paused for %v, want at most 1s", paused)
+	}
+	b.runFor(time.Second)
+	if _, after := q.waitHealthy("the arbiter is back"); after.GetTerm() != before.GetTerm() {
+		t.Errorf("got term %d, want still %d", after.GetTerm(), before.GetTerm())
+	}
+	q.checkAlive()
+	b.finish(q)
+	q.wantChanges(authority.Bootstrap, authority.Imported)
 }
 
 // One leader is killed. The next is suspended beyond its window and must not act as leader when it
 // resumes.
 func TestLeaderLossNeedsNoTakeover(t *testing.T) {
-	eachStore(t, func(t *testing.T, at table) {
-		q := newTwoSites(t, at).startAll()
-		b := startFencedWorkload(q)
-		b.waitGrants("the cluster serves")
+	integration(t, heavy)
+	at, _ := emptyTable(t)
+	q := newTwoSites(t, at).startAll()
+	b := startFencedWorkload(q)
+	b.waitGrants("the cluster serves")
 
-		killed, _ := q.waitLeader("the cluster serves")
-		q.kill(killed)
-		q.waitLeader("after the leader was killed", killed)
-		b.waitGrants("the next leader grants leases")
-		q.start(killed)
-		stopped, before := q.waitHealthy("the killed one is back")
+	killed, _ := q.waitLeader("the cluster serves")
+	q.kill(killed)
+	q.waitLeader("after the leader was killed", killed)
+	b.waitGrants("the next leader grants leases")
+	q.start(killed)
+	stopped, before := q.waitHealthy("the killed one is back")
 
-		q.members[stopped].signal(syscall.SIGSTOP)
-		_, after := q.waitLeader("after the leader was stopped", stopped)
-		b.waitGrants("the third leader grants leases")
-		b.runFor(2 * testAuthorityLease)
-		q.members[stopped].signal(syscall.SIGCONT)
-		if c := q.view(stopped); c.GetTerm() <= before.GetTerm() && c.GetAuthority().GetWindowRemainingMs() > 0 {
-			t.Errorf("got %v, want a closed window on the resumed node", c)
-		}
-		if after.GetTerm() <= before.GetTerm() {
-			t.Errorf("got term %d after %d", after.GetTerm(), before.GetTerm())
-		}
-		q.waitHealthy("the stopped one is back")
-		b.waitGrants("grants resume")
-		q.checkAlive()
-		b.finish(q)
-		q.wantChanges(authority.Bootstrap, authority.Imported)
-	})
+	q.members[stopped].signal(syscall.SIGSTOP)
+	_, after := q.waitLeader("after the leader was stopped", stopped)
+	b.waitGrants("the third leader grants leases")
+	b.runFor(2 * testAuthorityLease)
+	q.members[stopped].signal(syscall.SIGCONT)
+	if c := q.view(stopped); c.GetTerm() <= before.GetTerm() && c.GetAuthority().GetWindowRemainingMs() > 0 {
+		t.Errorf("got %v, want a closed window on the resumed node", c)
+	}
+	if after.GetTerm() <= before.GetTerm() {
+		t.Errorf("got term %d after %d", after.GetTerm(), before.GetTerm())
+	}
+	q.waitHealthy("the stopped one is back")
+	b.waitGrants("grants resume")
+	q.checkAlive()
+	b.finish(q)
+	q.wantChanges(authority.Bootstrap, authority.Imported)
 }

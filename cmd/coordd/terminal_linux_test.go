@@ -92,6 +92,7 @@ func (p *ptySession) wait() syscall.WaitStatus {
 }
 
 func TestRunSharesTerminalWithCommand(t *testing.T) {
+	integration(t, light)
 	addr := devCluster(t)
 	for name, f := range map[string]func(*testing.T, string){
 		"command":         testTerminalCommand,

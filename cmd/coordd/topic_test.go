@@ -52,11 +52,12 @@ func TestTopicUsage(t *testing.T) {
 }
 
 func TestTopicsAndEventsReachAllMembers(t *testing.T) {
+	integration(t, light)
 	port := freePorts(t, devSize)
 	dev := launch(t, "dev", "--listen", ports.Loopback(port), "--topic-messages", "3")
 	dev.waitOutput("Type this in two other terminals", 15*time.Second)
 	at := func(i int) string { return ports.Loopback(port + i*portStep) }
-	t.Setenv("COORDD_ADDR", at(0))
+	setenv(t, "COORDD_ADDR", at(0))
 	publish := func(node int, text string, flags ...string) (view statecmd.PublishedView) {
 		t.Helper()
 		got := command(t, append([]string{"topic", "publish", "stock", tempFile(t, text), "--addr", at(node), "-o", "json"}, flags...)...)

@@ -131,6 +131,7 @@ func SimilarFlags(fs *pflag.FlagSet, name string) []string {
 	return flags.SuggestionsFor(name)
 }
 
+// DidYouMean formats suggestions as a suffix for an error message.
 func DidYouMean(suggestions []string) string {
 	if len(suggestions) == 0 {
 		return ""

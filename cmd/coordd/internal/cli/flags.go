@@ -155,6 +155,7 @@ func (a *Addresses) Set(s string) error {
 
 var errAddress = errors.New("want host:port, such as 10.0.0.1:7420, with a port from 1 to 65535")
 
+// SplitAddress parses host:port. It allows an empty host and port 0.
 func SplitAddress(s string) (host string, port uint64, err error) {
 	host, text, err := net.SplitHostPort(s)
 	if err == nil {
@@ -172,6 +173,7 @@ type Choice struct {
 	Options []string
 }
 
+// NewChoice returns a Choice whose default is the first option.
 func NewChoice(options ...string) Choice { return Choice{Value: options[0], Options: options} }
 
 func (c *Choice) String() string { return c.Value }
@@ -258,6 +260,7 @@ func (k *KeyFlag) Register(fs *pflag.FlagSet) {
 	fs.StringVar((*string)(k), "name", client.DefaultCheckpoint, "checkpoint `name` within the lease")
 }
 
+// Key returns the validated key of the selected checkpoint.
 func (k KeyFlag) Key(lease string) (checkpoints.Key, error) {
 	key := checkpoints.Key{Lease: lease, Name: string(k)}
 	return key, checkpoints.ValidateKey(key)

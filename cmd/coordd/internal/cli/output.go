@@ -30,6 +30,7 @@ type shellDocument interface {
 // Output holds the --output flag.
 type Output struct{ Format Choice }
 
+// Register adds --output with the formats text and json.
 func (o *Output) Register(cmd *cobra.Command) { o.RegisterFormats(cmd, "text", "json") }
 
 // RegisterFormats adds --output with the given formats. The first is the default.
@@ -40,6 +41,7 @@ func (o *Output) RegisterFormats(cmd *cobra.Command, formats ...string) {
 
 func (o *Output) JSON() bool { return o.Format.Value == "json" }
 
+// Print writes d in the selected format, with a single write.
 func (o *Output) Print(w io.Writer, d Document) error {
 	var b bytes.Buffer
 	switch o.Format.Value {

@@ -3,6 +3,7 @@ package servecmd
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -169,4 +170,16 @@ func tempFile(t *testing.T, text string) string {
 		t.Fatal(err)
 	}
 	return file
+}
+
+func TestPublicListenersAreLogged(t *testing.T) {
+	for addr, want := range map[string]bool{"127.0.0.1:1": false, "0.0.0.0:1": true} {
+		var logs strings.Builder
+		warnInsecure(node.Config{HTTP: addr, Gossip: addr, Log: slog.New(slog.NewTextHandler(&logs, nil))})
+		for _, warning := range []string{"INSECURE: HTTP", "INSECURE: gossip"} {
+			if got := strings.Contains(logs.String(), warning); got != want {
+				t.Errorf("%s: logged %q: got %t, want %t", addr, warning, got, want)
+			}
+		}
+	}
 }

@@ -194,8 +194,7 @@ func newService(config node.Config, drills bool) (service, error) {
 	return subject.NewService(config)
 }
 
-// serve runs a node until a signal arrives or the node fails.
-func serve(ctx context.Context, config node.Config, drills bool) error {
+func warnInsecure(config node.Config) {
 	if config.TLS == nil && config.Insecure {
 		config.Log.Warn("INSECURE: TLS is off, so anyone who can connect can take any lease; set --cert, --key and --ca",
 			"listen", config.Listen)
@@ -206,6 +205,11 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	if host, _, err := cli.SplitAddress(config.Gossip); err == nil && !isLoopback(host) && config.GossipKeyring == "" {
 		config.Log.Warn("INSECURE: gossip is unencrypted, so anyone who can connect can impersonate a member; set --gossip-keyring", "gossip", config.Gossip)
 	}
+}
+
+// serve runs a node until a signal arrives or the node fails.
+func serve(ctx context.Context, config node.Config, drills bool) error {
+	warnInsecure(config)
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	n, err := newService(config, drills)
