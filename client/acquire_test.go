@@ -14,15 +14,15 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-func TestAcquire(t *testing.T) {
+func TestAcquireReturnsConfiguredLease(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.set(on("acquire", fault{slow: time.Second}))
+		defer closeClient(t, a)
+		c.setFault(on("acquire", fault{responseDelay: time.Second}))
 		start := a.clock.Now()
 		l := acquire(t, a, "x", WithTTL(20*time.Second), WithAttributes([]byte("blue")), WithLeaseOwner(leases.Owner{Label: "me"}))
 		if got, want := l.Deadline(), start.Add(leases.SubDrift(20*time.Second)); got != want {
-			t.Errorf("Deadline: got %d, want %d, counted from before the sending", got, want)
+			t.Errorf("Deadline: got %d, want %d, counted from the send time", got, want)
 		}
 		if l.Name() != "x" || l.Token() != c.holder("x") {
 			t.Errorf("got lease %q under token %v, want \"x\" under %v", l.Name(), l.Token(), c.holder("x"))
@@ -46,11 +46,11 @@ func TestAcquire(t *testing.T) {
 	})
 }
 
-func TestContextHasValuesAndNoEnd(t *testing.T) {
+func TestLeaseContextInheritsValuesButNotCancellation(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		type key struct{}
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		ctx, cancel := context.WithCancel(context.WithValue(t.Context(), key{}, "value"))
 		l, err := a.Acquire(ctx, "x")
 		if err != nil {
@@ -65,10 +65,10 @@ func TestContextHasValuesAndNoEnd(t *testing.T) {
 	})
 }
 
-func TestInvalidIsRefusedAtOnce(t *testing.T) {
+func TestInvalidAcquireFailsLocally(t *testing.T) {
 	c := newCluster()
 	a := c.client()
-	defer closing(t, a)
+	defer closeClient(t, a)
 	for name, try := range map[string]func() (*Lease, error){
 		"name":  func() (*Lease, error) { return a.Acquire(t.Context(), "@x") },
 		"ttl":   func() (*Lease, error) { return a.Acquire(t.Context(), "x", WithTTL(time.Millisecond)) },
@@ -78,15 +78,15 @@ func TestInvalidIsRefusedAtOnce(t *testing.T) {
 		mustBe(t, name, err, leases.ErrInvalid)
 	}
 	if c.opened != 0 {
-		t.Errorf("%d conversations were opened, want none", c.opened)
+		t.Errorf("%d sessions were opened, want none", c.opened)
 	}
 }
 
-func TestTryAcquire(t *testing.T) {
+func TestTryAcquireReportsHolder(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(WithOwner(leases.Owner{Label: "first"})), c.client()
-		defer closing(t, a)
-		defer closing(t, b)
+		defer closeClient(t, a)
+		defer closeClient(t, b)
 		l := acquire(t, a, "x")
 		for _, other := range []*Client{b, a} {
 			start := time.Now()
@@ -96,55 +96,55 @@ func TestTryAcquire(t *testing.T) {
 				t.Errorf("TryAcquire: got %v, want a *HeldError that names the holder", err)
 			}
 			if d := time.Since(start); d != 0 {
-				t.Errorf("TryAcquire took %v, want it at once", d)
+				t.Errorf("TryAcquire took %v, want no delay", d)
 			}
 		}
-		if n := len(c.made("withdraw")); n != 0 {
-			t.Errorf("%d attempts were withdrawn that were certainly not granted, want none", n)
+		if n := len(c.callsOf("withdraw")); n != 0 {
+			t.Errorf("%d rejected attempts were withdrawn, want none", n)
 		}
 		release(t, l)
 	})
 }
 
-func TestTryAcquireGoesOnWhileUnavailable(t *testing.T) {
+func TestTryAcquireRetriesWhileUnavailable(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.opening(func(context.Context, int) error {
-			if time.Since(epoch) < 10*time.Second {
+		defer closeClient(t, a)
+		c.onOpen(func(context.Context, int) error {
+			if time.Since(bubbleStart) < 10*time.Second {
 				return leases.ErrNoQuorum
 			}
 			return nil
 		})
-		c.set(first(1, "acquire", fault{err: &leases.NotLeaderError{Node: "n"}}))
+		c.setFault(first(1, "acquire", fault{err: &leases.NotLeaderError{Node: "n"}}))
 		l, err := a.TryAcquire(t.Context(), "x")
 		if err != nil {
 			t.Fatalf("TryAcquire: got %v, want a lease as soon as a node serves", err)
 		}
-		if d := time.Since(epoch); d > 12*time.Second {
+		if d := time.Since(bubbleStart); d > 12*time.Second {
 			t.Errorf("it took %v, want little more than 10 s", d)
 		}
 		if c.opened > 100 {
-			t.Errorf("%d tries in 10 s: want them to back off", c.opened)
+			t.Errorf("%d tries in 10 s, want backoff", c.opened)
 		}
 		release(t, l)
 	})
 }
 
-// epoch is when every bubble's time begins.
-var epoch = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)
+// bubbleStart is the initial virtual time.
+var bubbleStart = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)
 
-func TestAcquireWaitsItsTurn(t *testing.T) {
+func TestWaitersAreGrantedInFIFOOrder(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		var order []int
-		var places [3][]int
+		var positions [3][]int
 		done := make(chan int)
 		for i := range 3 {
 			go func() {
-				l, err := a.Acquire(t.Context(), "x", OnQueued(func(p int) { places[i] = append(places[i], p) }))
+				l, err := a.Acquire(t.Context(), "x", OnQueued(func(p int) { positions[i] = append(positions[i], p) }))
 				if err != nil {
 					t.Error(err)
 				}
@@ -154,7 +154,7 @@ func TestAcquireWaitsItsTurn(t *testing.T) {
 			}()
 			time.Sleep(time.Second)
 		}
-		time.Sleep(time.Minute) // they are asked after now and then, and keep their places
+		time.Sleep(time.Minute) // periodic resends must keep the queue order
 		release(t, l)
 		for range 3 {
 			<-done
@@ -162,18 +162,18 @@ func TestAcquireWaitsItsTurn(t *testing.T) {
 		if !slices.Equal(order, []int{0, 1, 2}) {
 			t.Errorf("order: got %v, want [0 1 2]", order)
 		}
-		for i, p := range places {
+		for i, p := range positions {
 			if !slices.Equal(p, []int{i + 1}) {
-				t.Errorf("waiter %d: was told places %v, want [%d]", i, p, i+1)
+				t.Errorf("waiter %d: got positions %v, want [%d]", i, p, i+1)
 			}
 		}
-		if n := len(c.made("acquire")); n < 4+3*7 || n > 4+3*16 {
-			t.Errorf("%d copies were sent in a minute, want each repeated about every 6 s", n)
+		if n := len(c.callsOf("acquire")); n < 4+3*7 || n > 4+3*16 {
+			t.Errorf("%d requests were sent in a minute, want each resent about every 6 s", n)
 		}
 	})
 }
 
-func TestAcquireGivesUp(t *testing.T) {
+func TestCanceledAcquireReportsLastFailure(t *testing.T) {
 	tests := []struct {
 		name string
 		with func(c *cluster)
@@ -189,24 +189,24 @@ func TestAcquireGivesUp(t *testing.T) {
 			return ctx, cancel
 		}, []error{leases.ErrHeld, context.Canceled}},
 		{"no node serves", func(c *cluster) {
-			c.opening(func(context.Context, int) error { return leases.ErrNoQuorum })
+			c.onOpen(func(context.Context, int) error { return leases.ErrNoQuorum })
 			c.breakAll(leases.ErrUnavailable)
 		}, func(ctx context.Context) (context.Context, context.CancelFunc) {
 			return context.WithTimeout(ctx, 10*time.Second)
 		}, []error{leases.ErrNoQuorum, context.DeadlineExceeded}},
-		{"no node answers", func(c *cluster) {
-			c.opening(func(ctx context.Context, _ int) error { <-ctx.Done(); return context.Cause(ctx) })
+		{"no node responds", func(c *cluster) {
+			c.onOpen(func(ctx context.Context, _ int) error { <-ctx.Done(); return context.Cause(ctx) })
 			c.breakAll(leases.ErrUnavailable)
 		}, func(ctx context.Context) (context.Context, context.CancelFunc) {
 			return context.WithTimeout(ctx, 10*time.Second)
 		}, []error{leases.ErrUnavailable, context.DeadlineExceeded}},
-		{"of another cluster", func(c *cluster) {
-			c.opening(func(context.Context, int) error { return &leases.WrongClusterError{} })
+		{"wrong cluster", func(c *cluster) {
+			c.onOpen(func(context.Context, int) error { return &leases.WrongClusterError{} })
 		}, func(ctx context.Context) (context.Context, context.CancelFunc) {
 			return context.WithTimeout(ctx, 10*time.Second)
 		}, []error{leases.ErrWrongCluster, context.DeadlineExceeded}},
 		{
-			"answers are lost", func(c *cluster) { c.set(on("acquire", fault{lost: true})) },
+			"responses are lost", func(c *cluster) { c.setFault(on("acquire", fault{dropRequest: true})) },
 			func(ctx context.Context) (context.Context, context.CancelFunc) {
 				return context.WithTimeout(ctx, 10*time.Second)
 			},
@@ -230,30 +230,30 @@ func TestAcquireGivesUp(t *testing.T) {
 					t.Errorf("it waited for %v, want 10 s", d)
 				}
 				if err != nil && strings.HasPrefix(err.Error(), "context") {
-					t.Errorf("the error begins with the context's: %v", err)
+					t.Errorf("the error starts with the context's cause: %v", err)
 				}
-				c.set(nil)
-				c.opening(nil)
+				c.setFault(nil)
+				c.onOpen(nil)
 				time.Sleep(time.Second)
 				if n := c.waiters("x"); n != 0 {
 					t.Errorf("%d waiters are left after a second, want none", n)
 				}
 				release(t, l)
-				closing(t, a)
-				closing(t, holder)
+				closeClient(t, a)
+				closeClient(t, holder)
 			})
 		})
 	}
 }
 
-// The holder is named, though the answer takes a while.
-func TestAcquireGivesUpAndSaysWhoHolds(t *testing.T) {
+// This must work despite network latency.
+func TestAcquireTimeoutReportsHolder(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(WithOwner(leases.Owner{Label: "first"})), c.client()
-		defer closing(t, a)
-		defer closing(t, b)
+		defer closeClient(t, a)
+		defer closeClient(t, b)
 		l := acquire(t, a, "x")
-		c.set(everything(fault{late: 20 * time.Millisecond, slow: 20 * time.Millisecond}))
+		c.setFault(everything(fault{requestDelay: 20 * time.Millisecond, responseDelay: 20 * time.Millisecond}))
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		_, err := b.Acquire(ctx, "x")
@@ -265,24 +265,24 @@ func TestAcquireGivesUpAndSaysWhoHolds(t *testing.T) {
 	})
 }
 
-func TestExhaustedFailsAtOnce(t *testing.T) {
+func TestAcquireDoesNotRetryExhausted(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.set(on("acquire", fault{err: &leases.ExhaustedError{Resource: "waiters", Limit: 1}}))
+		defer closeClient(t, a)
+		c.setFault(on("acquire", fault{err: &leases.ExhaustedError{Resource: "waiters", Limit: 1}}))
 		_, err := a.Acquire(t.Context(), "x")
 		mustBe(t, "Acquire", err, leases.ErrExhausted)
-		if n := len(c.made("withdraw")); n != 0 {
+		if n := len(c.callsOf("withdraw")); n != 0 {
 			t.Errorf("%d withdrawals, want none", n)
 		}
 	})
 }
 
-func TestClosedBackendFailsAtOnce(t *testing.T) {
+func TestClosedBackendIsNotRetried(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
-		c.opening(func(context.Context, int) error { return leases.ErrClosed })
+		c.onOpen(func(context.Context, int) error { return leases.ErrClosed })
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		_, err := a.Acquire(t.Context(), "x")
 		mustBe(t, "Acquire", err, leases.ErrClosed)
 		_, err = a.Info(t.Context())
@@ -290,11 +290,11 @@ func TestClosedBackendFailsAtOnce(t *testing.T) {
 	})
 }
 
-func TestInfo(t *testing.T) {
+func TestInfoRetriesUntilConnected(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.opening(func(_ context.Context, try int) error {
+		defer closeClient(t, a)
+		c.onOpen(func(_ context.Context, try int) error {
 			if try < 3 {
 				return leases.ErrUnavailable
 			}
@@ -305,7 +305,7 @@ func TestInfo(t *testing.T) {
 			t.Errorf("Info: got %+v, %v", info, err)
 		}
 		c.breakAll(leases.ErrUnavailable)
-		c.opening(func(context.Context, int) error { return leases.ErrNoQuorum })
+		c.onOpen(func(context.Context, int) error { return leases.ErrNoQuorum })
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		_, err = a.Info(ctx)
@@ -313,34 +313,33 @@ func TestInfo(t *testing.T) {
 	})
 }
 
-// A lost answer: the attempt is repeated at another node, and counts from its
-// first sending (S40).
-func TestLostAnswer(t *testing.T) {
+// The retry goes to another node, and the TTL counts from the first send (S40).
+func TestAcquireRetriesWithSameAttempt(t *testing.T) {
 	for name, f := range map[string]fault{
-		"mute":    {mute: true},
-		"lost":    {lost: true},
-		"broken":  {closed: true},
-		"unknown": {err: leases.ErrUnknownOutcome},
+		"response lost": {dropResponse: true},
+		"lost":          {dropRequest: true},
+		"broken":        {closed: true},
+		"unknown":       {err: leases.ErrUnknownOutcome},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
-				defer closing(t, a)
-				c.set(first(2, "acquire", f))
+				defer closeClient(t, a)
+				c.setFault(first(2, "acquire", f))
 				start := a.clock.Now()
 				l := acquire(t, a, "x", WithTTL(20*time.Second))
-				made := c.made("acquire")
-				if len(made) != 3 || made[0].attempt != made[1].attempt || made[0].attempt != made[2].attempt {
-					t.Fatalf("got %d copies %v, want 3 of one attempt", len(made), made)
+				calls := c.callsOf("acquire")
+				if len(calls) != 3 || calls[0].attempt != calls[1].attempt || calls[0].attempt != calls[2].attempt {
+					t.Fatalf("got %d requests %v, want 3 of one attempt", len(calls), calls)
 				}
-				if made[0].link == made[2].link {
-					t.Error("all copies went to one node, want another one asked")
+				if calls[0].conn == calls[2].conn {
+					t.Error("all requests went to one node, want a switch")
 				}
-				if name == "mute" && made[1].at.Sub(made[0].at) < 2*time.Second {
-					t.Errorf("the first copy was repeated after %v, want 2 s or more", made[1].at.Sub(made[0].at))
+				if name == "response lost" && calls[1].at.Sub(calls[0].at) < 2*time.Second {
+					t.Errorf("the first retry came after %v, want 2 s or more", calls[1].at.Sub(calls[0].at))
 				}
 				if got, want := l.Deadline(), start.Add(leases.SubDrift(20*time.Second)); got != want {
-					t.Errorf("Deadline: got %v, want %v from the first sending", got, want)
+					t.Errorf("Deadline: got %v, want %v from the first send time", got, want)
 				}
 				if n := c.grants; n != 1 {
 					t.Errorf("%d grants, want 1", n)
@@ -354,26 +353,26 @@ func TestLostAnswer(t *testing.T) {
 func TestLateGrantIsConfirmed(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.set(func(k call) fault {
+		defer closeClient(t, a)
+		c.setFault(func(k call) fault {
 			switch {
-			case k.op == "acquire" && time.Since(epoch) < 5*time.Second:
-				return fault{mute: true}
+			case k.op == "acquire" && time.Since(bubbleStart) < 5*time.Second:
+				return fault{dropResponse: true}
 			case k.op == "renew":
-				return fault{slow: 300 * time.Millisecond}
+				return fault{responseDelay: 300 * time.Millisecond}
 			}
 			return fault{}
 		})
 		l := acquire(t, a, "x", WithTTL(8*time.Second))
-		renewals := c.made("renew")
+		renewals := c.callsOf("renew")
 		if len(renewals) != 1 {
 			t.Fatalf("%d renewals before Acquire returned, want 1", len(renewals))
 		}
-		if got, want := l.Deadline(), clock.Instant(renewals[0].at.Sub(epoch)).Add(leases.SubDrift(8*time.Second)); got != want {
-			t.Errorf("Deadline: got %v, want %v, from the confirmation's sending", got, want)
+		if got, want := l.Deadline(), clock.Instant(renewals[0].at.Sub(bubbleStart)).Add(leases.SubDrift(8*time.Second)); got != want {
+			t.Errorf("Deadline: got %v, want %v, from the confirmation's send time", got, want)
 		}
 		if now := time.Now(); !now.Equal(renewals[0].at.Add(300 * time.Millisecond)) {
-			t.Errorf("Acquire returned at %v, want with the answer to the renewal", now)
+			t.Errorf("Acquire returned at %v, want when the renewal completed", now)
 		}
 		release(t, l)
 	})
@@ -382,38 +381,37 @@ func TestLateGrantIsConfirmed(t *testing.T) {
 func TestWaitedGrantIsConfirmed(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x", WithTTL(time.Minute))
 		time.AfterFunc(time.Second, func() { l.Release(context.Background()) })
-		// Two confirmations are lost, and with them some seconds.
-		c.set(first(2, "renew", fault{lost: true}))
+		// The first two confirmations are lost.
+		c.setFault(first(2, "renew", fault{dropRequest: true}))
 		b := acquire(t, a, "x", WithTTL(time.Minute))
-		renewals := c.made("renew")
+		renewals := c.callsOf("renew")
 		if len(renewals) != 3 {
 			t.Fatalf("%d renewals before Acquire returned, want 3", len(renewals))
 		}
-		if got, want := b.Deadline(), clock.Instant(renewals[2].at.Sub(epoch)).Add(leases.SubDrift(time.Minute)); got != want {
-			t.Errorf("Deadline: got %v, want %v, from the confirmation's sending", got, want)
+		if got, want := b.Deadline(), clock.Instant(renewals[2].at.Sub(bubbleStart)).Add(leases.SubDrift(time.Minute)); got != want {
+			t.Errorf("Deadline: got %v, want %v, from the confirmation's send time", got, want)
 		}
 		release(t, b)
 	})
 }
 
-// A grant that is lost before it is confirmed: the attempt is over, another is
-// made.
-func TestRefusedConfirmationBeginsAnew(t *testing.T) {
+// The first grant expires before it is confirmed.
+func TestRejectedConfirmationStartsNewAttempt(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		time.AfterFunc(time.Second, func() { l.Release(context.Background()) })
-		c.set(func(k call) fault {
-			return fault{lost: k.op == "renew" && time.Since(epoch) < 8*time.Second}
+		c.setFault(func(k call) fault {
+			return fault{dropRequest: k.op == "renew" && time.Since(bubbleStart) < 8*time.Second}
 		})
 		b := acquire(t, a, "x")
-		made := c.made("acquire")
-		if made[1].attempt == made[len(made)-1].attempt {
-			t.Error("the attempt that was over was used again")
+		calls := c.callsOf("acquire")
+		if calls[1].attempt == calls[len(calls)-1].attempt {
+			t.Error("final errored attempt was reused")
 		}
 		if c.expired != 1 || c.grants != 3 {
 			t.Errorf("%d expired, %d grants, want 1 and 3", c.expired, c.grants)
@@ -425,37 +423,36 @@ func TestRefusedConfirmationBeginsAnew(t *testing.T) {
 	})
 }
 
-func TestWithdrawnAttemptBeginsAnew(t *testing.T) {
+func TestWithdrawnAttemptIsReplaced(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.set(first(1, "acquire", fault{err: &leases.NotHeldError{Name: "x", Reason: leases.ReasonWithdrawn}}))
+		defer closeClient(t, a)
+		c.setFault(first(1, "acquire", fault{err: &leases.NotHeldError{Name: "x", Reason: leases.ReasonWithdrawn}}))
 		l := acquire(t, a, "x")
-		if made := c.made("acquire"); len(made) != 2 || made[0].attempt == made[1].attempt {
-			t.Errorf("got %v, want two attempts", made)
+		if calls := c.callsOf("acquire"); len(calls) != 2 || calls[0].attempt == calls[1].attempt {
+			t.Errorf("got %v, want two attempts", calls)
 		}
 		release(t, l)
 	})
 }
 
-// A waiter whose node falls silent asks another, with the same attempt.
-func TestHungNodeOfAWaiter(t *testing.T) {
+func TestWaiterLeavesHungNode(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, a)
-		defer closing(t, b)
+		defer closeClient(t, a)
+		defer closeClient(t, b)
 		l := acquire(t, a, "x", WithTTL(time.Minute))
 		got := make(chan *Lease)
 		go func() { got <- acquire(t, b, "x") }()
 		time.Sleep(time.Second)
-		hung := c.made("acquire")[1].link
-		c.set(func(k call) fault { return fault{lost: k.link == hung} })
+		hung := c.callsOf("acquire")[1].conn
+		c.setFault(func(k call) fault { return fault{dropRequest: k.conn == hung} })
 		time.Sleep(resendInterval + resendInterval + 3*time.Second)
 		if n := c.waiters("x"); n != 1 {
 			t.Errorf("%d waiters, want 1", n)
 		}
-		made := c.made("acquire")
-		if last := made[len(made)-1]; last.link == hung || last.attempt != made[1].attempt {
+		calls := c.callsOf("acquire")
+		if last := calls[len(calls)-1]; last.conn == hung || last.attempt != calls[1].attempt {
 			t.Errorf("got %+v, want the same attempt at another node", last)
 		}
 		release(t, l)
@@ -463,13 +460,12 @@ func TestHungNodeOfAWaiter(t *testing.T) {
 	})
 }
 
-// Over a change of the leader the holder keeps its lease and token, and who
-// waits queues anew with the same attempt.
-func TestLeaderChange(t *testing.T) {
+// The waiter requeues with the same attempt ID.
+func TestLeaseAndWaiterSurviveLeaderChange(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, a)
-		defer closing(t, b)
+		defer closeClient(t, a)
+		defer closeClient(t, b)
 		l := acquire(t, a, "x", WithTTL(10*time.Second))
 		token := l.Token()
 		got := make(chan *Lease)
@@ -477,7 +473,7 @@ func TestLeaderChange(t *testing.T) {
 		for range 5 {
 			time.Sleep(3 * time.Second)
 			until := time.Now().Add(2 * time.Second)
-			c.opening(func(context.Context, int) error {
+			c.onOpen(func(context.Context, int) error {
 				if time.Now().Before(until) {
 					return leases.ErrNoQuorum
 				}
@@ -490,7 +486,7 @@ func TestLeaderChange(t *testing.T) {
 			t.Errorf("got %v, token %v, want the lease kept under %v", l.Err(), l.Token(), token)
 		}
 		attempts := map[leases.ID]bool{}
-		for _, k := range c.made("acquire") {
+		for _, k := range c.callsOf("acquire") {
 			attempts[k.attempt] = true
 		}
 		if len(attempts) != 2 || c.waiters("x") != 1 {
@@ -501,13 +497,11 @@ func TestLeaderChange(t *testing.T) {
 	})
 }
 
-// The lease of an Acquire that ends just when its answer comes is either
-// returned or withdrawn.
-func TestGrantAtTheVeryEnd(t *testing.T) {
+func TestGrantRacingWithTimeoutIsNotOrphaned(t *testing.T) {
 	for range 50 {
 		inBubble(t, func(t *testing.T, c *cluster) {
 			a := c.client()
-			c.set(on("acquire", fault{slow: time.Second}))
+			c.setFault(on("acquire", fault{responseDelay: time.Second}))
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			l, err := a.Acquire(ctx, "x")
@@ -518,7 +512,23 @@ func TestGrantAtTheVeryEnd(t *testing.T) {
 			if c.holder("x") != 0 {
 				t.Errorf("the lease is held after Acquire's %v", err)
 			}
-			closing(t, a)
+			closeClient(t, a)
 		})
 	}
+}
+
+func TestConnectErrorIsNotWrappedTwice(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		a := c.client()
+		defer closeClient(t, a)
+		c.onOpen(func(ctx context.Context, _ int) error {
+			<-ctx.Done()
+			return &leases.UnavailableError{Reason: "cannot reach n1"}
+		})
+		_, err := a.Acquire(within(t, 15*time.Second), "x")
+		const want = `acquire lease "x": unavailable: cannot reach n1: context deadline exceeded`
+		if err == nil || err.Error() != want {
+			t.Errorf("got %v, want %s", err, want)
+		}
+	})
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// instant is a Backend that grants everything at once, and its own Session: what
-// is left is what the client itself costs.
+// instant is a Backend and Session that grants everything immediately, to isolate the client's
+// cost.
 type instant struct {
 	leases.Backend
 	leases.Session
@@ -36,7 +36,7 @@ func (i *instant) Info() leases.Info                         { return leases.Inf
 func (i *instant) Done() <-chan struct{}                     { return nil }
 func (i *instant) Close() error                              { return nil }
 
-// holding returns a client that holds n leases, and its end.
+// holding returns a client that holds n leases, and a cleanup function.
 func holding(tb testing.TB, n int) (c *Client, end func()) {
 	tb.Helper()
 	c = New(&instant{})
@@ -71,7 +71,7 @@ func pair(ctx context.Context, tb testing.TB, c *Client) {
 	}
 }
 
-// BenchmarkPair is an acquire and a release by a client that holds other leases.
+// BenchmarkPair measures an acquire and a release while other leases are held.
 func BenchmarkPair(b *testing.B) {
 	for _, held := range []int{0, 20_000} {
 		b.Run(fmt.Sprintf("held=%d", held), func(b *testing.B) {
@@ -85,7 +85,7 @@ func BenchmarkPair(b *testing.B) {
 	}
 }
 
-// BenchmarkPairs is the same by many at once.
+// BenchmarkPairs measures concurrent acquires and releases.
 func BenchmarkPairs(b *testing.B) {
 	c, end := holding(b, 0)
 	defer end()
@@ -107,12 +107,11 @@ func BenchmarkPairs(b *testing.B) {
 	})
 }
 
-// A pair makes few objects; what is needed only when somebody waits, or asks for
-// the lease's context, is made then.
+// State for waiting and the lease's context must be allocated lazily.
 func TestPairAllocations(t *testing.T) {
 	c, end := holding(t, 100)
 	defer end()
-	if got, most := testing.AllocsPerRun(1000, func() { pair(t.Context(), t, c) }), 24.0; got > most {
-		t.Errorf("%v allocations for an acquire and a release, want %v at most", got, most)
+	if got, limit := testing.AllocsPerRun(1000, func() { pair(t.Context(), t, c) }), 24.0; got > limit {
+		t.Errorf("%v allocations for an acquire and a release, want %v at most", got, limit)
 	}
 }

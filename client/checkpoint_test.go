@@ -31,9 +31,8 @@ func put(t *testing.T, k *Checkpoint, data string) {
 	}
 }
 
-// The next holder goes on from what the one before has saved.
-func TestCheckpoint(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestNextHolderResumesFromCheckpoint(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		l := acquire(t, a, "x")
 		k := checkpoint(t, a, l)
 		if k.Data() != nil || k.View().Winner != nil || k.Positions() != nil {
@@ -43,7 +42,7 @@ func TestCheckpoint(t *testing.T) {
 		if err := k.Put(t.Context(), data); err != nil {
 			t.Fatal(err)
 		}
-		data[0] = 'X' // it is the caller's
+		data[0] = 'X' // Put must have copied it
 		put(t, k, "whole")
 		release(t, l)
 		next := acquire(t, a, "x")
@@ -58,7 +57,7 @@ func TestCheckpoint(t *testing.T) {
 		put(t, n, "again")
 		other := checkpoint(t, a, next, WithKey("other"), WithConfirmation(peers.All))
 		put(t, other, "apart")
-		of, err := a.CheckpointOf(t.Context(), "x", next.Token()) // as a process that the holder has started
+		of, err := a.CheckpointOf(t.Context(), "x", next.Token()) // as a child process would
 		if err != nil || string(of.Data()) != "again" {
 			t.Errorf("CheckpointOf: got %q, %v", of.Data(), err)
 		}
@@ -68,43 +67,42 @@ func TestCheckpoint(t *testing.T) {
 			seen = append(seen, string(p.Data))
 			writers[p.Writer] = true
 			if want := []uint64{1, 2, 1, 2, 3, 1}[i]; p.N != want {
-				t.Errorf("put %d: n is %d, want %d: it grows within one token", i, p.N, want)
+				t.Errorf("put %d: got sequence number %d, want %d", i, p.N, want)
 			}
 		}
 		if want := []string{"half", "whole", "and more", "", "again", "apart"}; !slices.Equal(seen, want) || len(writers) != 3 {
 			t.Errorf("the puts were %q by %d writers, want %q by one for each handle", seen, len(writers), want)
 		}
 		if s.puts[0].Read != 0 || s.puts[1].Read != l.Token() || s.puts[2].Read != l.Token() || s.puts[3].Read != next.Token() {
-			t.Error("a put does not tell the token of what was read")
+			t.Error("a put does not carry the token of the value it read")
 		}
 		if state := s.store.State(n.key); len(state.Versions) != 1 {
-			t.Errorf("%d versions are left, want that each has replaced the one before", len(state.Versions))
+			t.Errorf("got %d versions, want 1", len(state.Versions))
 		}
 		release(t, next)
 	})
 }
 
-// Answers that are lost, late or none are asked for again, as the same Put.
-func TestPutsAreRepeated(t *testing.T) {
+func TestPutRetriesAreIdempotent(t *testing.T) {
 	for name, f := range map[string]fault{
-		"unavailable": {err: &leases.UnavailableError{Reason: "nobody can be asked about the token"}},
-		"behind":      {err: &peers.BehindError{}},
-		"mute":        {slow: time.Minute},
-		"lost":        {lost: true},
-		"unknown":     {err: leases.ErrUnknownOutcome},
+		"unavailable":   {err: &leases.UnavailableError{Reason: "cannot verify the token"}},
+		"behind":        {err: &peers.BehindError{}},
+		"response lost": {responseDelay: time.Minute},
+		"lost":          {dropRequest: true},
+		"unknown":       {err: leases.ErrUnknownOutcome},
 	} {
 		t.Run(name, func(t *testing.T) {
-			shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+			inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 				l := acquire(t, a, "x")
 				k := checkpoint(t, a, l)
-				s.set(first(3, "put", f))
+				s.setFault(first(3, "put", f))
 				put(t, k, "half")
-				if len(s.made("put")) != 4 || len(s.store.State(k.key).Versions) != 1 {
-					t.Errorf("%d requests and %d versions, want 4 and one", len(s.made("put")), len(s.store.State(k.key).Versions))
+				if len(s.callsOf("put")) != 4 || len(s.store.State(k.key).Versions) != 1 {
+					t.Errorf("%d requests and %d versions, want 4 and one", len(s.callsOf("put")), len(s.store.State(k.key).Versions))
 				}
 				for _, p := range s.puts {
 					if p.N != 1 || p.Writer != s.puts[0].Writer {
-						t.Errorf("a repeat is another Put: %+v", p)
+						t.Errorf("a retry differs from the original Put: %+v", p)
 					}
 				}
 				release(t, l)
@@ -113,40 +111,39 @@ func TestPutsAreRepeated(t *testing.T) {
 	}
 }
 
-func TestEndsOfPuts(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestPutStopsOnPermanentErrorOrTimeout(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		l := acquire(t, a, "x")
 		k := checkpoint(t, a, l)
 		for _, err := range []error{
 			&checkpoints.StaleError{Lease: "x", Token: 1, Known: 2}, &leases.ExhaustedError{Resource: "bytes"}, &leases.InvalidError{Field: "n"},
 		} {
-			before := len(s.made("put"))
-			s.set(on("put", fault{err: err}))
-			if got := k.Put(within(t, time.Minute), []byte("half")); !errors.Is(got, err) || len(s.made("put")) != before+1 {
-				t.Errorf("%v: got %v after %d requests, want it at once", err, got, len(s.made("put"))-before)
+			before := len(s.callsOf("put"))
+			s.setFault(on("put", fault{err: err}))
+			if got := k.Put(within(t, time.Minute), []byte("half")); !errors.Is(got, err) || len(s.callsOf("put")) != before+1 {
+				t.Errorf("%v: got %v after %d requests, want no delay", err, got, len(s.callsOf("put"))-before)
 			}
 			if k.Data() != nil {
-				t.Errorf("%v: the data are %q, want nothing that is not saved", err, k.Data())
+				t.Errorf("%v: Data returns the unsaved value %q", err, k.Data())
 			}
 		}
-		s.set(on("put", fault{err: &leases.UnavailableError{Reason: "starting"}}))
+		s.setFault(on("put", fault{err: &leases.UnavailableError{Reason: "starting"}}))
 		start := time.Now()
 		mustBe(t, "unavailable", k.Put(within(t, time.Minute), []byte("half")), leases.ErrUnavailable, context.DeadlineExceeded)
 		if took := time.Since(start); took != time.Minute {
 			t.Errorf("it took %v, want a minute", took)
 		}
-		s.set(nil)
+		s.setFault(nil)
 		put(t, k, "half")
 		if n := s.puts[len(s.puts)-1].N; n != 5 {
-			t.Errorf("n is %d, want one that was never used", n)
+			t.Errorf("got sequence number %d, want an unused one", n)
 		}
 		release(t, l)
 	})
 }
 
-// What is stored at one member only is what the writer goes on from.
-func TestUnconfirmedPuts(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestUnconfirmedPutBecomesCurrentValue(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		l := acquire(t, a, "x")
 		k := checkpoint(t, a, l)
 		s.unconfirmed = true
@@ -154,20 +151,20 @@ func TestUnconfirmedPuts(t *testing.T) {
 			err := k.Put(t.Context(), []byte(data))
 			var stored *peers.UnconfirmedError
 			if !errors.As(err, &stored) || stored.Receipt.Missing[0] != "n2" || string(k.Data()) != data {
-				t.Errorf("got %v and %q, want it unconfirmed, and the data there", err, k.Data())
+				t.Errorf("got %v and %q, want an UnconfirmedError and the new data", err, k.Data())
 			}
 		}
 		s.unconfirmed = false
 		put(t, k, "whole")
-		if v := s.store.State(k.key).Versions; len(v) != 1 || len(s.made("put")) != 3 {
-			t.Errorf("%d versions after %d requests, want that each has replaced the one before", len(v), len(s.made("put")))
+		if v := s.store.State(k.key).Versions; len(v) != 1 || len(s.callsOf("put")) != 3 {
+			t.Errorf("got %d versions after %d requests, want 1 and 3", len(v), len(s.callsOf("put")))
 		}
 		release(t, l)
 	})
 }
 
-func TestCompleteReads(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestReadWaitsUntilComplete(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		l := acquire(t, a, "x")
 		put(t, checkpoint(t, a, l), "half")
 		s.missing = []string{"n2", "n3"}
@@ -175,17 +172,17 @@ func TestCompleteReads(t *testing.T) {
 		_, err := a.Checkpoint(within(t, time.Minute), l)
 		var incomplete *checkpoints.IncompleteError
 		if !errors.As(err, &incomplete) || !slices.Equal(incomplete.Missing, s.missing) || !errors.Is(err, context.DeadlineExceeded) || time.Since(start) != time.Minute {
-			t.Errorf("got %v after %v, want who is missing, after a minute", err, time.Since(start))
+			t.Errorf("got %v after %v, want the missing members after a minute", err, time.Since(start))
 		}
 		k, err := a.Checkpoint(within(t, time.Minute), l, WithAnyRead())
 		if err != nil || string(k.Data()) != "half" || k.Complete() {
-			t.Errorf("any read: got %v and %q, want what there is", err, k.Data())
+			t.Errorf("WithAnyRead: got %v and %q, want the incomplete result", err, k.Data())
 		}
-		s.set(on("read", fault{err: leases.ErrUnavailable}))
+		s.setFault(on("read", fault{err: leases.ErrUnavailable}))
 		_, err = a.Checkpoint(within(t, time.Minute), l, WithAnyRead())
-		mustBe(t, "any read of nobody", err, leases.ErrUnavailable)
-		s.set(nil)
-		go func() { // somebody comes back
+		mustBe(t, "WithAnyRead without any node", err, leases.ErrUnavailable)
+		s.setFault(nil)
+		go func() { // the missing members return
 			time.Sleep(20 * time.Second)
 			s.mu.Lock()
 			s.missing = nil
@@ -193,37 +190,37 @@ func TestCompleteReads(t *testing.T) {
 		}()
 		start = time.Now()
 		if k := checkpoint(t, a, l, WithAnyRead()); !k.Complete() || time.Since(start) < 20*time.Second || time.Since(start) > 25*time.Second {
-			t.Errorf("it took %v, complete %t, want it soon after all were heard", time.Since(start), k.Complete())
+			t.Errorf("took %v, complete %t, want a complete read soon after 20s", time.Since(start), k.Complete())
 		}
 		release(t, l)
 	})
 }
 
-func TestConflicts(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestTakeResolvesSibling(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		l := acquire(t, a, "x")
 		one, two := checkpoint(t, a, l), checkpoint(t, a, l)
 		put(t, one, "one")
 		put(t, one, "one more")
-		put(t, two, "two") // which has not read that
+		put(t, two, "two") // concurrent with the writes above
 		if err := two.Read(t.Context()); err != nil || string(two.Data()) != "one more" || len(two.View().Others) != 1 {
-			t.Fatalf("got %v, %q and %+v, want one in conflict", err, two.Data(), two.View().Others)
+			t.Fatalf("got %v, %q and %+v, want one sibling", err, two.Data(), two.View().Others)
 		}
-		put(t, two, "goes on") // the other stays
+		put(t, two, "next") // the sibling remains
 		if n := len(two.View().Others); n != 1 {
-			t.Fatalf("%d are in conflict after a put, want one", n)
+			t.Fatalf("got %d siblings after a put, want 1", n)
 		}
 		other := two.View().Others[0].Dot
-		mustBe(t, "a version that is none", two.Take(t.Context(), vclock.Dot{Actor: vclock.Actor{9}, Counter: 1}), leases.ErrInvalid)
-		s.set(on("put", fault{err: &checkpoints.StaleError{Lease: "x", Token: 1, Known: 2}}))
-		mustBe(t, "a take that is refused", two.Take(t.Context(), other), checkpoints.ErrStale)
-		s.set(nil)
-		put(t, two, "goes on again")
+		mustBe(t, "unknown version", two.Take(t.Context(), vclock.Dot{Actor: vclock.Actor{9}, Counter: 1}), leases.ErrInvalid)
+		s.setFault(on("put", fault{err: &checkpoints.StaleError{Lease: "x", Token: 1, Known: 2}}))
+		mustBe(t, "rejected Take", two.Take(t.Context(), other), checkpoints.ErrStale)
+		s.setFault(nil)
+		put(t, two, "next again")
 		if n := len(s.store.State(two.key).Versions); n != 2 {
-			t.Errorf("%d versions after a take that was refused, want that the other is still there", n)
+			t.Errorf("got %d versions after a rejected Take, want 2", n)
 		}
 		s.unconfirmed = true
-		mustBe(t, "a take", two.Take(t.Context(), other), peers.ErrUnconfirmed)
+		mustBe(t, "unconfirmed Take", two.Take(t.Context(), other), peers.ErrUnconfirmed)
 		s.unconfirmed = false
 		if string(two.Data()) != "two" || len(two.View().Others) != 0 || len(s.store.State(two.key).Versions) != 1 {
 			t.Errorf("after a take: got %q, %d others and %d versions, want the one that was taken", two.Data(), len(two.View().Others), len(s.store.State(two.key).Versions))
@@ -232,8 +229,8 @@ func TestConflicts(t *testing.T) {
 	})
 }
 
-func TestPositionsOfACheckpoint(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestCheckpointPositionsRoundTrip(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		l := acquire(t, a, "x")
 		k := checkpoint(t, a, l)
 		positions := map[string]Position{"stock": vclock.UpTo(vclock.Actor{7}, 9), "orders": {}, "a \"topic\"\n": vclock.UpTo(vclock.Actor{8}, 1)}
@@ -246,14 +243,14 @@ func TestPositionsOfACheckpoint(t *testing.T) {
 			if string(n.Data()) != data || !equal(n.Positions()) {
 				t.Errorf("%q: read %q and %v", data, n.Data(), n.Positions())
 			}
-			clear(n.Positions()) // it is the caller's
+			clear(n.Positions()) // must be a copy
 			if !equal(n.Positions()) {
 				t.Error("the positions are shared")
 			}
 			if stored := string(s.winner(k).Data); !strings.HasPrefix(stored, "coordd-positions/1 {") || !strings.HasSuffix(stored, "}\n"+data) {
 				t.Errorf("%q is stored as %q", data, stored)
 			}
-			// Plain values are stored as they are, whatever they look like.
+			// Values without positions round-trip even if they look like a header.
 			put(t, k, data)
 			if n := checkpoint(t, a, l); string(n.Data()) != data || len(n.Positions()) != 0 {
 				t.Errorf("plain %q: read %q and %v", data, n.Data(), n.Positions())
@@ -269,9 +266,7 @@ func TestPositionsOfACheckpoint(t *testing.T) {
 	})
 }
 
-// What another program has written is refused where it says that it has positions, and
-// has none.
-func TestPositionsThatAreNone(t *testing.T) {
+func TestSplitValueRejectsMalformedHeader(t *testing.T) {
 	good := `{"stock":"` + vclock.UpTo(vclock.Actor{7}, 9).String() + `"}`
 	if data, positions, err := SplitValue([]byte("coordd-positions/1 " + good + "\nhalf")); err != nil || string(data) != "half" || len(positions) != 1 {
 		t.Errorf("got %q, %v, %v", data, positions, err)
@@ -281,7 +276,7 @@ func TestPositionsThatAreNone(t *testing.T) {
 		"coordd-positions/1 []\nx", `coordd-positions/1 {"stock":"x"}` + "\n", `coordd-positions/1 {"stock":1}` + "\n", "coordd-positions/1 " + good + "x\n", "coordd-positions/01 {}\n",
 	} {
 		if data, positions, err := SplitValue([]byte(value)); !errors.Is(err, leases.ErrInvalid) || data != nil || positions != nil {
-			t.Errorf("%q: got %q, %v, %v, want it refused", value, data, positions, err)
+			t.Errorf("%q: got %q, %v, %v, want it rejected", value, data, positions, err)
 		}
 	}
 	for _, value := range []string{"", "coordd-position/1 {}\n", "x coordd-positions/1 {}\n", " coordd-positions/1 {}\n"} {
@@ -291,23 +286,23 @@ func TestPositionsThatAreNone(t *testing.T) {
 	}
 }
 
-func TestCheckpointsThatCannotBe(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestCheckpointFailsIfInvalidClosedOrUnsupported(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		_, err := a.CheckpointOf(t.Context(), "@x", 1)
-		mustBe(t, "a lease that is none", err, leases.ErrInvalid)
+		mustBe(t, "invalid lease name", err, leases.ErrInvalid)
 		_, err = a.CheckpointOf(t.Context(), "x", 1, WithKey("a b"))
-		mustBe(t, "a key that is none", err, leases.ErrInvalid)
+		mustBe(t, "invalid key", err, leases.ErrInvalid)
 		l := acquire(t, a, "x")
 		k := checkpoint(t, a, l)
 		release(t, l)
-		s.set(everything(fault{lost: true}))
-		closing(t, a)
+		s.setFault(everything(fault{dropRequest: true}))
+		closeClient(t, a)
 		mustBe(t, "Put afterwards", k.Put(t.Context(), nil), leases.ErrClosed)
 		mustBe(t, "Read afterwards", k.Read(t.Context()), leases.ErrClosed)
 	})
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		_, err := a.CheckpointOf(t.Context(), "x", 1)
 		mustBe(t, "a backend without checkpoints", err, leases.ErrUnavailable)
 		_, err = a.Publish(t.Context(), "stock", nil)
@@ -315,27 +310,26 @@ func TestCheckpointsThatCannotBe(t *testing.T) {
 	})
 }
 
-// The last tries before the end have no time for an answer: what is told is who was not
-// heard, and not that they failed.
-func TestHurriedReadsSayNothing(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+// Tries just before the deadline time out. Their errors must not hide the missing members.
+func TestReadKeepsErrorFromBeforeDeadline(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		l := acquire(t, a, "x")
 		s.missing = []string{"n2", "n3"}
-		for range 20 { // when the tries are made is drawn
+		for range 20 { // retry times are random
 			ctx := within(t, 400*time.Millisecond)
-			s.set(func(k call) fault {
+			s.setFault(func(k call) fault {
 				if end, _ := ctx.Deadline(); k.op == "read" && time.Until(end) < 100*time.Millisecond {
-					return fault{err: &leases.UnavailableError{Reason: "no answer in time"}}
+					return fault{err: &leases.UnavailableError{Reason: "no response in time"}}
 				}
 				return fault{}
 			})
 			_, err := a.Checkpoint(ctx, l)
 			mustBe(t, "a read that is not complete", err, checkpoints.ErrIncomplete, context.DeadlineExceeded)
 			if !strings.Contains(err.Error(), "n2, n3") || errors.Is(err, leases.ErrUnavailable) {
-				t.Errorf("got %q, want who was not heard", err)
+				t.Errorf("got %q, want the missing members", err)
 			}
 		}
-		s.set(nil)
+		s.setFault(nil)
 		release(t, l)
 	})
 }

@@ -17,7 +17,7 @@ func within(t *testing.T, d time.Duration) context.Context {
 	return ctx
 }
 
-func TestCloseUnused(t *testing.T) {
+func TestCallsFailAfterClose(t *testing.T) {
 	c := newCluster()
 	a := c.client()
 	for range 2 {
@@ -34,10 +34,10 @@ func TestCloseUnused(t *testing.T) {
 	mustBe(t, "Run", a.Run(t.Context(), "x", nil), leases.ErrClosed)
 }
 
-func TestCloseEndsWaits(t *testing.T) {
+func TestCloseCancelsPendingAcquires(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		other, a := c.client(), c.client()
-		defer closing(t, other)
+		defer closeClient(t, other)
 		l := acquire(t, other, "x")
 		var wg sync.WaitGroup
 		for range 3 {
@@ -53,7 +53,7 @@ func TestCloseEndsWaits(t *testing.T) {
 		if n := c.waiters("x"); n != 0 {
 			t.Errorf("%d waiters are left, want none", n)
 		}
-		if n := len(c.made("withdraw")); n != 3 {
+		if n := len(c.callsOf("withdraw")); n != 3 {
 			t.Errorf("%d withdrawals, want 3", n)
 		}
 		wg.Wait()
@@ -61,8 +61,7 @@ func TestCloseEndsWaits(t *testing.T) {
 	})
 }
 
-// Close cancels the contexts, renews while the work goes on, and returns when
-// all is released.
+// Close cancels the contexts, and keeps renewing until every lease is released.
 func TestCloseWaitsForTheWork(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
@@ -73,7 +72,7 @@ func TestCloseWaitsForTheWork(t *testing.T) {
 				close(started)
 				<-ctx.Done()
 				mustBe(t, "the work's cause", context.Cause(ctx), leases.ErrClosed)
-				time.Sleep(time.Minute) // tidying up takes longer than the TTL
+				time.Sleep(time.Minute) // cleanup takes longer than the TTL
 				return nil
 			})
 		}()
@@ -102,12 +101,14 @@ func TestCloseWaitsForTheWork(t *testing.T) {
 	})
 }
 
-func TestCloseNamesWhatIsLeft(t *testing.T) {
+func TestCloseReportsUnsettledLeases(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		endless, asked := acquire(t, a, "endless"), acquire(t, a, "asked")
-		c.set(func(k call) fault { return fault{lost: k.op == "release" || k.op == "withdraw" || k.name == "waiting"} })
-		go asked.Release(context.Background())
+		endless, releasing := acquire(t, a, "endless"), acquire(t, a, "releasing")
+		c.setFault(func(k call) fault {
+			return fault{dropRequest: k.op == "release" || k.op == "withdraw" || k.name == "waiting"}
+		})
+		go releasing.Release(context.Background())
 		go a.Acquire(context.Background(), "waiting")
 		time.Sleep(time.Second)
 		start := time.Now()
@@ -117,9 +118,9 @@ func TestCloseNamesWhatIsLeft(t *testing.T) {
 		}
 		mustBe(t, "Close", err, context.DeadlineExceeded)
 		for _, want := range []string{
-			`lease "endless", token 4294967297, lapses within 15.15s: its work has not ended`,
-			`lease "asked", token 4294967298, lapses within 15.15s: its release is not answered`,
-			`lease "waiting", token 0, lapses within 15.15s: its withdrawal is not answered`,
+			`lease "endless" (token 4294967297) expires within 15.15s: the application has not released it`,
+			`lease "releasing" (token 4294967298) expires within 15.15s: no response to its release`,
+			`lease "waiting" (token 0) expires within 15.15s: no response to its withdrawal`,
 		} {
 			if err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("Close: got %v, want it to say %q", err, want)
@@ -129,7 +130,7 @@ func TestCloseNamesWhatIsLeft(t *testing.T) {
 			t.Errorf("another Close: got %v, want the same error", again)
 		}
 		if endless.Err() == nil || endless.holder.Stage() != holder.Ended {
-			t.Error("the lease is not over, though nobody renews it")
+			t.Error("the abandoned lease has not ended")
 		}
 		before := len(c.calls)
 		mustBe(t, "Release", endless.Release(t.Context()), leases.ErrClosed)
@@ -138,7 +139,7 @@ func TestCloseNamesWhatIsLeft(t *testing.T) {
 			t.Errorf("%d requests after Close, want none", n)
 		}
 		if c.holder("endless") != 0 {
-			t.Error("the lease has not lapsed")
+			t.Error("the lease has not expired")
 		}
 	})
 }
@@ -146,8 +147,8 @@ func TestCloseNamesWhatIsLeft(t *testing.T) {
 func TestCloseWaitsForWithdrawals(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		c.set(func(k call) fault {
-			return fault{mute: k.op == "acquire", lost: k.op == "withdraw" && k.n <= 3}
+		c.setFault(func(k call) fault {
+			return fault{dropResponse: k.op == "acquire", dropRequest: k.op == "withdraw" && k.n <= 3}
 		})
 		if _, err := a.Acquire(within(t, time.Second), "x"); err == nil {
 			t.Error("Acquire: got a lease, want an error")
@@ -161,7 +162,7 @@ func TestCloseWaitsForWithdrawals(t *testing.T) {
 	})
 }
 
-func TestCloseTwiceAtOnce(t *testing.T) {
+func TestConcurrentCloseWaitsForFirst(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		l := acquire(t, a, "x")
@@ -172,7 +173,7 @@ func TestCloseTwiceAtOnce(t *testing.T) {
 			}
 		})
 		time.Sleep(time.Second)
-		mustBe(t, "a Close without patience", a.Close(within(t, time.Second)), context.DeadlineExceeded)
+		mustBe(t, "Close with a short timeout", a.Close(within(t, time.Second)), context.DeadlineExceeded)
 		wg.Go(func() {
 			if err := a.Close(within(t, time.Minute)); err != nil {
 				t.Errorf("the other Close: got %v, want nil", err)
@@ -184,12 +185,11 @@ func TestCloseTwiceAtOnce(t *testing.T) {
 	})
 }
 
-// Whatever Close interrupts, nothing hangs and nothing is left behind.
-func TestCloseAtAnyMoment(t *testing.T) {
+func TestCloseAtAnyTimeLeavesNoOrphans(t *testing.T) {
 	for i := range 40 {
 		inBubble(t, func(t *testing.T, c *cluster) {
 			a := c.client()
-			c.set(everything(fault{late: 50 * time.Millisecond, slow: 50 * time.Millisecond}))
+			c.setFault(everything(fault{requestDelay: 50 * time.Millisecond, responseDelay: 50 * time.Millisecond}))
 			var wg sync.WaitGroup
 			for _, name := range []string{"x", "x", "y"} {
 				wg.Go(func() {

@@ -12,10 +12,10 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// What the fake cluster tells about its leases.
+// This file implements leases.Reader for the fake cluster.
 
 func (c *cluster) Get(ctx context.Context, name string) (leases.State, error) {
-	return consulted(c, ctx, call{op: "get", name: name}, func() leases.State {
+	return serveRead(c, ctx, call{op: "get", name: name}, func() leases.State {
 		s := leases.State{Name: name}
 		if g := c.held[name]; g != nil {
 			s = g.state()
@@ -26,7 +26,7 @@ func (c *cluster) Get(ctx context.Context, name string) (leases.State, error) {
 }
 
 func (c *cluster) List(ctx context.Context, prefix, after string, limit int) (leases.Page, error) {
-	return consulted(c, ctx, call{op: "list", name: prefix, size: limit}, func() leases.Page {
+	return serveRead(c, ctx, call{op: "list", name: prefix, size: limit}, func() leases.Page {
 		page := leases.Page{At: c.position()}
 		for _, name := range slices.Sorted(maps.Keys(c.held)) {
 			switch {
@@ -43,7 +43,7 @@ func (c *cluster) List(ctx context.Context, prefix, after string, limit int) (le
 }
 
 func (c *cluster) Queue(ctx context.Context, name string) ([]leases.Waiter, error) {
-	return consulted(c, ctx, call{op: "queue", name: name}, func() (all []leases.Waiter) {
+	return serveRead(c, ctx, call{op: "queue", name: name}, func() (all []leases.Waiter) {
 		for i, w := range c.queues[name] {
 			all = append(all, leases.Waiter{Position: i + 1, Attempt: w.Attempt, Owner: w.Owner})
 		}
@@ -52,7 +52,7 @@ func (c *cluster) Queue(ctx context.Context, name string) ([]leases.Waiter, erro
 }
 
 func (c *cluster) Check(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
-	return consulted(c, ctx, call{op: "check", name: name}, func() leases.CheckResult {
+	return serveRead(c, ctx, call{op: "check", name: name}, func() leases.CheckResult {
 		r := leases.CheckResult{Name: name, Token: token, TokenState: leases.TokenEnded}
 		if g := c.held[name]; g != nil {
 			if r.Newest, r.TokenState = g.token, leases.TokenSuperseded; g.token == token {
@@ -63,40 +63,39 @@ func (c *cluster) Check(ctx context.Context, name string, token tokens.Token) (l
 	})
 }
 
-// consulted is do for a question that needs no conversation. answer is called
-// with mu held.
-func consulted[T any](c *cluster, ctx context.Context, k call, answer func() T) (told T, err error) {
-	f := c.note(k)
+// serveRead is like fakeSession.do for calls that need no session. handle runs with mu held.
+func serveRead[T any](c *cluster, ctx context.Context, k call, handle func() T) (result T, err error) {
+	f := c.recordCall(k)
 	if f.err != nil {
-		return told, f.err
+		return result, f.err
 	}
-	answered := make(chan T, 1)
-	if !f.lost && !f.mute {
+	results := make(chan T, 1)
+	if !f.dropRequest && !f.dropResponse {
 		c.network.Go(func() {
-			time.Sleep(f.late)
+			time.Sleep(f.requestDelay)
 			c.mu.Lock()
-			a := answer()
+			a := handle()
 			c.mu.Unlock()
-			time.Sleep(f.slow)
-			answered <- a
+			time.Sleep(f.responseDelay)
+			results <- a
 		})
 	}
 	select {
-	case told = <-answered:
-		return told, nil
+	case result = <-results:
+		return result, nil
 	case <-ctx.Done():
-		return told, fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
+		return result, fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
 	}
 }
 
-// Watch implements leases.Directory. Of its faults closed breaks it after its
-// first batch of changes; slow is the time that each batch takes.
+// Watch implements leases.Reader. fault.closed ends it after the first non-empty batch, and
+// fault.responseDelay delays each batch.
 func (c *cluster) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
-	f := c.note(call{op: "watch", name: prefix, from: from})
+	f := c.recordCall(call{op: "watch", name: prefix, from: from})
 	if f.err != nil {
 		return f.err
 	}
-	if f.lost {
+	if f.dropRequest {
 		<-ctx.Done()
 		return context.Cause(ctx)
 	}
@@ -107,7 +106,7 @@ func (c *cluster) Watch(ctx context.Context, prefix string, from leases.Position
 	}
 	c.mu.Unlock()
 	for batch := (leases.Batch{At: begin}); ; {
-		time.Sleep(f.slow)
+		time.Sleep(f.responseDelay)
 		if err := on(batch); err != nil {
 			return err
 		}
@@ -134,7 +133,7 @@ func (c *cluster) Watch(ctx context.Context, prefix string, from leases.Position
 	}
 }
 
-// since returns the changes after from, 3 at most.
+// since returns up to 3 changes after from.
 func (c *cluster) since(prefix string, from leases.Position) (b leases.Batch, more <-chan struct{}, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -156,7 +155,7 @@ func (c *cluster) since(prefix string, from leases.Position) (b leases.Batch, mo
 // position is called with mu held.
 func (c *cluster) position() leases.Position { return leases.Position{Epoch: 1, Revision: c.revision} }
 
-// record remembers what has happened to a lease. It is called with mu held.
+// record appends a change to the history. The caller must hold mu.
 func (c *cluster) record(g *grant, change leases.Change) {
 	c.revision++
 	change.Revision, change.Name = c.revision, g.Name
@@ -166,9 +165,8 @@ func (c *cluster) record(g *grant, change leases.Change) {
 	c.more = make(chan struct{})
 }
 
-// forget lets the changes so far, and the next one, be remembered no more: so
-// whoever watches misses one.
-func (c *cluster) forget() {
+// compact discards the history, including the next change, so that every watcher misses one.
+func (c *cluster) compact() {
 	c.mu.Lock()
 	c.changes, c.floor = nil, c.revision+1
 	c.mu.Unlock()

@@ -14,58 +14,57 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// sharing is a cluster of one member that keeps checkpoints, by the true Store, and
-// topics. What c.mu guards is guarded by it here too.
-type sharing struct {
+// stateCluster adds a real checkpoint store and fake topics to the fake cluster. cluster.mu guards
+// its fields.
+type stateCluster struct {
 	*cluster
 	store *checkpointsync.Store
 	actor vclock.Actor
 
-	puts        []checkpoints.Put // that have arrived, in order
-	missing     []string          // whom a complete read does not hear; nil: nobody
-	unconfirmed bool              // nothing comes further than this member
+	puts        []checkpoints.Put // in arrival order
+	missing     []string          // members that reads cannot reach
+	unconfirmed bool              // writes are stored but not confirmed
 
 	messages  []*topics.Message
-	arrived   []topics.Publish // in order
+	arrived   []topics.Publish // in arrival order
 	more      chan struct{}    // closed at the next message
 	severed   chan struct{}    // closed when all subscriptions break
-	asked     []vclock.Context // from where they began
-	forgotten vclock.Context   // messages that are kept no longer
+	starts    []vclock.Context // starting position of each subscription
+	discarded vclock.Context   // messages no longer retained
 }
 
-func shareInBubble(t *testing.T, f func(t *testing.T, s *sharing, a *Client)) {
+func inStateBubble(t *testing.T, f func(t *testing.T, s *stateCluster, a *Client)) {
 	t.Helper()
 	inBubble(t, func(t *testing.T, c *cluster) {
 		actor := vclock.Actor{1}
-		s := &sharing{cluster: c, store: checkpointsync.NewStore(actor, checkpoints.DefaultLimits(), nil), actor: actor, more: make(chan struct{}), severed: make(chan struct{})}
+		s := &stateCluster{cluster: c, store: checkpointsync.NewStore(actor, checkpoints.DefaultLimits(), nil), actor: actor, more: make(chan struct{}), severed: make(chan struct{})}
 		a := New(s, WithClock(clock.NewRuntime()))
-		defer closing(t, a)
+		defer closeClient(t, a)
 		f(t, s, a)
 	})
 }
 
-func (s *sharing) Checkpoints() checkpoints.Backend { return savingOf{s} }
-func (s *sharing) Topics() topics.Backend           { return tellingOf{s} }
+func (s *stateCluster) Checkpoints() checkpoints.Backend { return fakeCheckpoints{s} }
+func (s *stateCluster) Topics() topics.Backend           { return fakeTopics{s} }
 
-// answered is an answer with an error in it.
-type answered[T any] struct {
+type valueOrError[T any] struct {
 	value T
 	err   error
 }
 
-// served is consulted of what may be refused.
-func served[T any](s *sharing, ctx context.Context, op string, answer func() (T, error)) (T, error) {
-	a, err := consulted(s.cluster, ctx, call{op: op}, func() answered[T] {
-		v, err := answer()
-		return answered[T]{v, err}
+// serveState is serveRead for handlers that can fail.
+func serveState[T any](s *stateCluster, ctx context.Context, op string, handle func() (T, error)) (T, error) {
+	a, err := serveRead(s.cluster, ctx, call{op: op}, func() valueOrError[T] {
+		v, err := handle()
+		return valueOrError[T]{v, err}
 	})
 	return a.value, errors.Join(err, a.err)
 }
 
-type savingOf struct{ *sharing }
+type fakeCheckpoints struct{ *stateCluster }
 
-func (s savingOf) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
-	return served(s.sharing, ctx, "put", func() (peers.Receipt, error) {
+func (s fakeCheckpoints) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
+	return serveState(s.stateCluster, ctx, "put", func() (peers.Receipt, error) {
 		s.puts = append(s.puts, p)
 		v, err := s.store.Put(p, "n1", "aws", 1)
 		if err != nil {
@@ -75,7 +74,7 @@ func (s savingOf) Put(ctx context.Context, p checkpoints.Put, want peers.Confirm
 	})
 }
 
-func (s *sharing) confirm(r peers.Receipt, want peers.Confirmation) (peers.Receipt, error) {
+func (s *stateCluster) confirm(r peers.Receipt, want peers.Confirmation) (peers.Receipt, error) {
 	if s.unconfirmed {
 		r.Confirmed, r.Missing = peers.Local, []string{"n2"}
 		return peers.Receipt{}, &peers.UnconfirmedError{Receipt: r}
@@ -84,40 +83,40 @@ func (s *sharing) confirm(r peers.Receipt, want peers.Confirmation) (peers.Recei
 	return r, nil
 }
 
-func (s savingOf) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
-	return served(s.sharing, ctx, "read", func() (checkpoints.ReadResult, error) {
+func (s fakeCheckpoints) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+	return serveState(s.stateCluster, ctx, "read", func() (checkpoints.ReadResult, error) {
 		v := checkpoints.NewView(k, s.store.State(k))
 		if !r.Complete || !s.store.State(k).Context.Covers(r.Seen) {
-			return checkpoints.ReadResult{}, errors.New("a read that is not as it is to be")
+			return checkpoints.ReadResult{}, errors.New("unexpected read options")
 		}
 		return checkpoints.ReadResult{View: v, Complete: s.missing == nil, Missing: s.missing}, nil
 	})
 }
 
-func (s savingOf) Drop(_ context.Context, k checkpoints.Key, dots []vclock.Dot, _ peers.Confirmation) (peers.Receipt, error) {
+func (s fakeCheckpoints) Drop(_ context.Context, k checkpoints.Key, dots []vclock.Dot, _ peers.Confirmation) (peers.Receipt, error) {
 	return peers.Receipt{}, s.store.Drop(k, dots...)
 }
 
-func (s savingOf) List(context.Context, checkpoints.ListRequest) (checkpoints.Page, error) {
+func (s fakeCheckpoints) List(context.Context, checkpoints.ListRequest) (checkpoints.Page, error) {
 	return checkpoints.Page{}, nil
 }
 
-func (s savingOf) Watch(ctx context.Context, _ string, _ func(*checkpoints.View) error) error {
+func (s fakeCheckpoints) Watch(ctx context.Context, _ string, _ func(*checkpoints.View) error) error {
 	<-ctx.Done()
 	return context.Cause(ctx)
 }
 
-// winner is what the member has.
-func (s *sharing) winner(k *Checkpoint) checkpoints.Value {
+// winner returns the stored winning value.
+func (s *stateCluster) winner(k *Checkpoint) checkpoints.Value {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return checkpoints.NewView(k.key, s.store.State(k.key)).Winner.Value
 }
 
-type tellingOf struct{ *sharing }
+type fakeTopics struct{ *stateCluster }
 
-func (s tellingOf) Publish(ctx context.Context, p topics.Publish, want peers.Confirmation) (peers.Receipt, error) {
-	return served(s.sharing, ctx, "publish", func() (peers.Receipt, error) {
+func (s fakeTopics) Publish(ctx context.Context, p topics.Publish, want peers.Confirmation) (peers.Receipt, error) {
+	return serveState(s.stateCluster, ctx, "publish", func() (peers.Receipt, error) {
 		s.arrived = append(s.arrived, p)
 		i := slices.IndexFunc(s.messages, func(m *topics.Message) bool { return m.ID == p.ID })
 		if i < 0 {
@@ -134,7 +133,7 @@ func (s tellingOf) Publish(ctx context.Context, p topics.Publish, want peers.Con
 }
 
 // sever breaks all subscriptions.
-func (s *sharing) sever() {
+func (s *stateCluster) sever() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	close(s.severed)
@@ -143,9 +142,9 @@ func (s *sharing) sever() {
 
 var errSevered = errors.New("the connection broke")
 
-func (s tellingOf) Subscribe(ctx context.Context, _ string, from vclock.Context, follow bool, on func(topics.Event) error) error {
-	_, err := served(s.sharing, ctx, "subscribe", func() (struct{}, error) {
-		s.asked = append(s.asked, from)
+func (s fakeTopics) Subscribe(ctx context.Context, _ string, from vclock.Context, follow bool, on func(topics.Event) error) error {
+	_, err := serveState(s.stateCluster, ctx, "subscribe", func() (struct{}, error) {
+		s.starts = append(s.starts, from)
 		return struct{}{}, nil
 	})
 	if err != nil {
@@ -156,7 +155,7 @@ func (s tellingOf) Subscribe(ctx context.Context, _ string, from vclock.Context,
 	s.mu.Unlock()
 	for {
 		s.mu.Lock()
-		all, more, missed := slices.Clone(s.messages), s.more, s.forgotten.Minus(from)
+		all, more, missed := slices.Clone(s.messages), s.more, s.discarded.Minus(from)
 		s.mu.Unlock()
 		if !missed.IsEmpty() {
 			from = from.Union(missed)
@@ -186,4 +185,4 @@ func (s tellingOf) Subscribe(ctx context.Context, _ string, from vclock.Context,
 	}
 }
 
-func (s tellingOf) Topics(context.Context, string) ([]topics.Topic, error) { return nil, nil }
+func (s fakeTopics) Topics(context.Context, string) ([]topics.Topic, error) { return nil, nil }

@@ -7,19 +7,17 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// What the fake cluster does when the arbiter takes over (section 5): its leases
-// are then in one shard.
+// This file implements fallback mode for the fake cluster, with a single shard.
 
 // arbiter is guarded by the cluster's mutex.
 type arbiter struct {
-	serves bool      // the mode is fallback
-	fresh  time.Time // when the grace ends
-	closed bool      // something was granted anew: nothing is reclaimed any more
-	lax    bool      // it takes reclaims of any epoch: a rule of its own is off
+	active   bool // in fallback mode
+	graceEnd time.Time
+	closed   bool // a new grant has ended reclaims
+	lax      bool // accept reclaims from any epoch, which violates the protocol
 }
 
-// takeOver lets the arbiter take over: all leases and waiters are forgotten, and
-// nothing is granted anew for so long. Conversations go on.
+// takeOver drops all leases and waiters and starts a grace period. Sessions stay open.
 func (c *cluster) takeOver(grace time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -28,12 +26,12 @@ func (c *cluster) takeOver(grace time.Duration) {
 	}
 	for _, q := range c.queues {
 		for _, w := range q {
-			w.answer <- reply{err: &leases.UnavailableError{Reason: "the window has closed"}}
+			w.response <- reply{err: &leases.UnavailableError{Reason: "the window has closed"}}
 		}
 	}
-	c.held, c.queues, c.gone = map[string]*grant{}, map[string][]*waiter{}, map[leases.ID]bool{}
-	c.begin(true)
-	c.arbiter.fresh = time.Now().Add(grace)
+	c.held, c.queues, c.withdrawn = map[string]*grant{}, map[string][]*waiter{}, map[leases.ID]bool{}
+	c.startEpoch(true)
+	c.arbiter.graceEnd = time.Now().Add(grace)
 	epoch := c.epoch
 	c.network.Go(func() {
 		time.Sleep(grace)
@@ -47,66 +45,64 @@ func (c *cluster) takeOver(grace time.Duration) {
 	})
 }
 
-// failBack lets a leader serve again: it has all leases, with their full TTLs, and
-// for simplicity the waiters too.
+// failBack returns to Raft mode and resets all TTLs. For simplicity, it keeps the waiters.
 func (c *cluster) failBack() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.begin(false)
+	c.startEpoch(false)
 	for _, g := range c.held {
-		c.until(g, leases.AddDrift(g.TTL))
+		c.expireAfter(g, leases.AddDrift(g.TTL))
 	}
 }
 
-// changeAuthority lets whoever serves be followed by another: a leader by the next
-// one or the arbiter, and that, after the grace, by a leader.
+// changeAuthority performs a leader change or takeover in Raft mode, or a failback after the grace
+// period.
 func (c *cluster) changeAuthority(takeover bool) {
 	c.mu.Lock()
-	serves, grace := c.arbiter.serves, c.grace()
+	active, grace := c.arbiter.active, c.grace()
 	c.mu.Unlock()
 	switch {
-	case !serves && !takeover:
+	case !active && !takeover:
 		c.changeLeader()
-	case !serves:
+	case !active:
 		c.takeOver(leases.AddDrift(13 * time.Second)) // the longest TTL in chaos
 	case grace == 0:
 		c.failBack()
 	}
 }
 
-// begin begins an epoch. It is called with mu held.
-func (c *cluster) begin(serves bool) {
+// startEpoch requires mu to be held.
+func (c *cluster) startEpoch(active bool) {
 	c.epoch++
 	c.last = 0
-	c.arbiter.serves, c.arbiter.closed, c.arbiter.fresh = serves, false, time.Time{}
+	c.arbiter.active, c.arbiter.closed, c.arbiter.graceEnd = active, false, time.Time{}
 }
 
-// grace is how long nothing is granted anew. It is called with mu held.
+// grace returns the rest of the grace period. The caller must hold mu.
 func (c *cluster) grace() time.Duration {
-	if !c.arbiter.serves {
+	if !c.arbiter.active {
 		return 0
 	}
-	return max(0, time.Until(c.arbiter.fresh))
+	return max(0, time.Until(c.arbiter.graceEnd))
 }
 
 func (c *cluster) graceError() error {
 	return &leases.GraceError{Epoch: c.epoch, Remaining: c.grace()}
 }
 
-// lost reports whether a lease that is not known may have been forgotten. It is
-// called with mu held.
+// lost reports whether an unknown lease may have been dropped by the takeover. The caller must hold
+// mu.
 func (c *cluster) lost(h leases.Ref) bool {
 	g := c.held[h.Name]
 	return c.grace() > 0 && (g == nil || g.token < h.Token)
 }
 
-// reclaim takes a lease back that its holder presents.
 func (c *cluster) reclaim(session leases.ID, epoch uint32, h leases.ReclaimRequest) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g := c.held[h.Name]
 	mine := g != nil && g.token == h.Token && g.session == session
-	refused := &leases.NotHeldError{Name: h.Name, Token: h.Token}
+	rejected := &leases.NotHeldError{Name: h.Name, Token: h.Token}
 	switch {
 	case h.Validate() != nil:
 		return h.Validate()
@@ -114,19 +110,19 @@ func (c *cluster) reclaim(session leases.ID, epoch uint32, h leases.ReclaimReque
 		return c.graceError()
 	case mine && (epoch != c.epoch || c.arbiter.closed):
 		return &leases.UnavailableError{Reason: "another epoch, or closed"}
-	case epoch != c.epoch && !c.arbiter.lax, !c.arbiter.serves, c.arbiter.closed, h.Token.Epoch() >= c.epoch:
-		return refused
+	case epoch != c.epoch && !c.arbiter.lax, !c.arbiter.active, c.arbiter.closed, h.Token.Epoch() >= c.epoch:
+		return rejected
 	case mine && g.broken:
-		refused.Reason = leases.ReasonBroken
-		return refused
+		rejected.Reason = leases.ReasonBroken
+		return rejected
 	case g != nil && g.token >= h.Token && !mine:
-		return refused
+		return rejected
 	case g != nil:
 		g.timer.Stop()
 	}
-	claim := leases.AcquireRequest{Name: h.Name, TTL: h.TTL, Owner: h.Owner, Attributes: h.Attributes}
-	g = &grant{AcquireRequest: claim, session: session, token: h.Token, at: h.AcquiredAt}
+	req := leases.AcquireRequest{Name: h.Name, TTL: h.TTL, Owner: h.Owner, Attributes: h.Attributes}
+	g = &grant{AcquireRequest: req, session: session, token: h.Token, at: h.AcquiredAt}
 	c.held[h.Name] = g
-	c.until(g, leases.AddDrift(h.TTL))
+	c.expireAfter(g, leases.AddDrift(h.TTL))
 	return nil
 }

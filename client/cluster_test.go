@@ -16,64 +16,63 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// cluster is a Backend that keeps the leader's rules of section 3 and 4 in its
-// memory, in virtual time, over a network whose faults a test decides on.
+// cluster is an in-memory Backend that follows sections 3 and 4 of the protocol. It runs in virtual
+// time, and tests inject network faults into it.
 type cluster struct {
-	network sync.WaitGroup // what is on its way
+	network sync.WaitGroup // requests in flight
 
-	mu      sync.Mutex // guards what follows
-	held    map[string]*grant
-	queues  map[string][]*waiter
-	gone    map[leases.ID]bool // withdrawn attempts
-	epoch   uint32
-	last    uint32         // counter of the epoch's newest token
-	links   map[*link]bool // those that are open
-	calls   []call         // all that were made, in order
-	counts  map[string]int // of them, by op
-	opened  int            // tries
-	grants  int
-	expired int
-	arbiter arbiter
+	mu        sync.Mutex // guards the fields below
+	held      map[string]*grant
+	queues    map[string][]*waiter
+	withdrawn map[leases.ID]bool // withdrawn attempts
+	epoch     uint32
+	last      uint32                // counter of the epoch's newest token
+	sessions  map[*fakeSession]bool // open sessions
+	calls     []call                // in order
+	counts    map[string]int        // calls per op
+	opened    int                   // calls to Open
+	grants    int
+	expired   int
+	arbiter   arbiter
 
-	revision uint64
-	changes  []leases.Change // that are remembered, the oldest first
-	floor    uint64          // those up to it are not
-	more     chan struct{}   // closed at the next change
-	broke    chan struct{}   // closed when all watches break
-	passed   map[tokens.Token]tokens.Token
-	pageSize int // the most that a page has
+	revision  uint64
+	changes   []leases.Change // retained history, oldest first
+	floor     uint64          // last discarded revision
+	more      chan struct{}   // closed at the next change
+	broke     chan struct{}   // closed when all watches break
+	transfers map[tokens.Token]tokens.Token
+	pageSize  int
 
-	// fault decides what the network does to a call; nil: nothing. It is called
-	// with mu held.
+	// fault, if set, chooses the fault for each call. It runs with mu held.
 	fault func(call) fault
-	// open decides whether a try to open a conversation fails; nil: it does not.
+	// open, if set, can make Open fail.
 	open func(ctx context.Context, try int) error
 }
 
 // call is one request that a client made.
 type call struct {
 	op      string // acquire, withdraw, renew, reclaim, release, transfer, get, list, queue, watch
-	name    string // the first one's of a renewal or reclaim
+	name    string // for a batch, the first lease
 	attempt leases.ID
 	token   tokens.Token
 	wait    time.Duration
 	from    leases.Position
-	link    int    // the number of the conversation, from 1; 0: it needs none
-	n       int    // how many of that op there were, this one included
+	conn    int    // session number from 1; 0 for reads
+	n       int    // 1-based count of calls with this op
 	size    int    // leases in a renewal or reclaim
-	epoch   uint32 // of a reclaim
+	epoch   uint32 // for a reclaim
 	at      time.Time
 }
 
-// fault is what happens to a call on its way.
+// fault describes what the network does to a call.
 type fault struct {
-	lost   bool          // it never arrives
-	late   time.Duration // it arrives so much later
-	mute   bool          // its answer never arrives
-	slow   time.Duration // its answer arrives so much later
-	err    error         // it is answered with that, and not carried out
-	each   error         // of a renewal or reclaim: every lease is answered with that, and not renewed
-	closed bool          // the conversation breaks when it would be answered
+	dropRequest   bool
+	requestDelay  time.Duration
+	dropResponse  bool
+	responseDelay time.Duration
+	err           error // returned without executing the call
+	perLease      error // returned for each lease in a batch, without executing it
+	closed        bool  // the session breaks instead of responding
 }
 
 type grant struct {
@@ -89,19 +88,19 @@ type grant struct {
 
 type waiter struct {
 	leases.AcquireRequest
-	link   *link
-	answer chan reply
+	conn     *fakeSession
+	response chan reply
 }
 
 type reply struct {
-	grant  leases.Grant
-	err    error
-	errs   []error
-	passed bool // of a transfer
+	grant       leases.Grant
+	err         error
+	errs        []error
+	transferred bool
 }
 
-// link is a Session.
-type link struct {
+// fakeSession implements leases.Session.
+type fakeSession struct {
 	cluster *cluster
 	number  int
 	session leases.ID
@@ -113,29 +112,29 @@ type link struct {
 
 func newCluster() *cluster {
 	return &cluster{
-		held:     map[string]*grant{},
-		queues:   map[string][]*waiter{},
-		gone:     map[leases.ID]bool{},
-		links:    map[*link]bool{},
-		counts:   map[string]int{},
-		epoch:    1,
-		pageSize: leases.MaxPage,
-		passed:   map[tokens.Token]tokens.Token{},
-		more:     make(chan struct{}),
-		broke:    make(chan struct{}),
+		held:      map[string]*grant{},
+		queues:    map[string][]*waiter{},
+		withdrawn: map[leases.ID]bool{},
+		sessions:  map[*fakeSession]bool{},
+		counts:    map[string]int{},
+		epoch:     1,
+		pageSize:  leases.MaxPage,
+		transfers: map[tokens.Token]tokens.Token{},
+		more:      make(chan struct{}),
+		broke:     make(chan struct{}),
 	}
 }
 
-// inBubble runs f, which closes its clients, with a new cluster in virtual time,
-// and waits for what f has left in the network.
+// inBubble runs f with a new cluster in virtual time, then waits for requests in flight. f must
+// close its clients.
 func inBubble(t *testing.T, f func(t *testing.T, c *cluster)) {
 	t.Helper()
 	bubble.Test(t, func(t *testing.T) {
 		c := newCluster()
 		f(t, c)
 		c.network.Wait()
-		if n := len(c.links); n != 0 {
-			t.Errorf("%d conversations are left open, want none", n)
+		if n := len(c.sessions); n != 0 {
+			t.Errorf("%d sessions are left open, want none", n)
 		}
 	})
 }
@@ -157,51 +156,51 @@ func (c *cluster) Open(ctx context.Context, session leases.ID, on func(leases.Ev
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	l := &link{cluster: c, number: try, session: session, on: on, done: make(chan struct{})}
-	c.links[l] = true
+	l := &fakeSession{cluster: c, number: try, session: session, on: on, done: make(chan struct{})}
+	c.sessions[l] = true
 	return l, nil
 }
 
-func (l *link) Info() leases.Info {
+func (l *fakeSession) Info() leases.Info {
 	return leases.Info{Cluster: leases.ID{1}, Node: fmt.Sprintf("node%d", l.number), MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}
 }
 
-func (l *link) Done() <-chan struct{} { return l.done }
-func (l *link) Err() error            { return l.err }
-func (l *link) Close() error          { l.end(leases.ErrClosed); return nil }
+func (l *fakeSession) Done() <-chan struct{} { return l.done }
+func (l *fakeSession) Err() error            { return l.err }
+func (l *fakeSession) Close() error          { l.end(leases.ErrClosed); return nil }
 
-// end breaks the conversation: its waiters go.
-func (l *link) end(err error) {
+// end breaks the session and dequeues its waiters.
+func (l *fakeSession) end(err error) {
 	l.once.Do(func() { l.err = err; close(l.done) })
 	c := l.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	delete(c.links, l)
+	delete(c.sessions, l)
 	for name, q := range c.queues {
 		c.queues[name] = slices.DeleteFunc(q, func(w *waiter) bool {
-			gone := w.link == l
+			gone := w.conn == l
 			if gone {
-				w.answer <- reply{err: leases.ErrUnavailable}
+				w.response <- reply{err: leases.ErrUnavailable}
 			}
 			return gone
 		})
 	}
 }
 
-// breakAll breaks all conversations, as a leader that loses its term does.
+// breakAll breaks all sessions and watches, as a leader does when it steps down.
 func (c *cluster) breakAll(err error) {
 	c.mu.Lock()
-	links := slices.Collect(maps.Keys(c.links))
+	sessions := slices.Collect(maps.Keys(c.sessions))
 	close(c.broke)
 	c.broke = make(chan struct{})
 	c.mu.Unlock()
-	for _, l := range links {
+	for _, l := range sessions {
 		l.end(err)
 	}
 }
 
-// note notes a call and returns what the network does to it.
-func (c *cluster) note(k call) fault {
+// recordCall records k and returns its fault.
+func (c *cluster) recordCall(k call) fault {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.counts[k.op]++
@@ -213,54 +212,54 @@ func (c *cluster) note(k call) fault {
 	return c.fault(k)
 }
 
-// do brings a call over the network, has it carried out and brings the answer back.
-func (l *link) do(ctx context.Context, k call, carryOut func() reply) reply {
-	k.link = l.number
+// do executes a call over the simulated network.
+func (l *fakeSession) do(ctx context.Context, k call, execute func() reply) reply {
+	k.conn = l.number
 	c := l.cluster
-	f := c.note(k)
-	answer := make(chan reply, 1)
+	f := c.recordCall(k)
+	result := make(chan reply, 1)
 	switch {
 	case f.err != nil:
-		answer <- reply{err: f.err}
-	case f.each != nil:
-		answer <- reply{errs: slices.Repeat([]error{f.each}, k.size)}
-	case !f.lost:
+		result <- reply{err: f.err}
+	case f.perLease != nil:
+		result <- reply{errs: slices.Repeat([]error{f.perLease}, k.size)}
+	case !f.dropRequest:
 		c.network.Go(func() {
-			time.Sleep(f.late)
-			r := carryOut()
-			time.Sleep(f.slow)
+			time.Sleep(f.requestDelay)
+			r := execute()
+			time.Sleep(f.responseDelay)
 			switch {
 			case f.closed:
 				l.end(errors.New("connection reset"))
-			case !f.mute:
-				answer <- r
+			case !f.dropResponse:
+				result <- r
 			}
 		})
 	}
 	select {
-	case r := <-answer:
+	case r := <-result:
 		return r
 	case <-ctx.Done():
 		return reply{err: fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, context.Cause(ctx))}
 	case <-l.done:
-		return reply{err: fmt.Errorf("%w: the conversation broke", leases.ErrUnknownOutcome)}
+		return reply{err: fmt.Errorf("%w: the session broke", leases.ErrUnknownOutcome)}
 	}
 }
 
-func (l *link) Acquire(ctx context.Context, claim leases.AcquireRequest) (leases.Grant, error) {
-	r := l.do(ctx, call{op: "acquire", name: claim.Name, attempt: claim.Attempt, wait: claim.Wait}, func() reply {
-		return l.cluster.acquire(l, claim)
+func (l *fakeSession) Acquire(ctx context.Context, req leases.AcquireRequest) (leases.Grant, error) {
+	r := l.do(ctx, call{op: "acquire", name: req.Name, attempt: req.Attempt, wait: req.Wait}, func() reply {
+		return l.cluster.acquire(l, req)
 	})
 	return r.grant, r.err
 }
 
-func (l *link) Withdraw(ctx context.Context, name string, attempt leases.ID) error {
+func (l *fakeSession) Withdraw(ctx context.Context, name string, attempt leases.ID) error {
 	return l.do(ctx, call{op: "withdraw", name: name, attempt: attempt}, func() reply {
 		return reply{err: l.cluster.withdraw(l.session, name, attempt)}
 	}).err
 }
 
-func (l *link) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
+func (l *fakeSession) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	k := call{op: "renew", size: len(held)}
 	if len(held) > 0 {
 		k.name, k.token = held[0].Name, held[0].Token
@@ -275,7 +274,7 @@ func (l *link) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
 	return r.errs, r.err
 }
 
-func (l *link) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
+func (l *fakeSession) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	k := call{op: "reclaim", epoch: epoch, size: len(held), name: held[0].Name, token: held[0].Token}
 	r := l.do(ctx, k, func() reply {
 		errs := make([]error, len(held))
@@ -287,80 +286,80 @@ func (l *link) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimR
 	return r.errs, r.err
 }
 
-func (l *link) Release(ctx context.Context, h leases.Ref) error {
+func (l *fakeSession) Release(ctx context.Context, h leases.Ref) error {
 	return l.do(ctx, call{op: "release", name: h.Name, token: h.Token}, func() reply {
 		return reply{err: l.cluster.release(l.session, h)}
 	}).err
 }
 
-func (l *link) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
+func (l *fakeSession) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	r := l.do(ctx, call{op: "transfer", name: h.Name, token: h.Token, attempt: to}, func() reply {
 		passed, err := l.cluster.transfer(l.session, h, to)
-		return reply{passed: passed, err: err}
+		return reply{transferred: passed, err: err}
 	})
-	return r.passed, r.err
+	return r.transferred, r.err
 }
 
-// acquire answers a claim, if need be after a wait.
-func (c *cluster) acquire(l *link, claim leases.AcquireRequest) reply {
-	w, r := c.claim(l, claim)
+// acquire handles a request, waiting in the queue if necessary.
+func (c *cluster) acquire(l *fakeSession, req leases.AcquireRequest) reply {
+	w, r := c.grantOrQueue(l, req)
 	if w == nil {
 		return r
 	}
-	var over <-chan time.Time
-	if claim.Wait < time.Hour {
-		timer := time.NewTimer(claim.Wait)
+	var timeout <-chan time.Time
+	if req.Wait < time.Hour {
+		timer := time.NewTimer(req.Wait)
 		defer timer.Stop()
-		over = timer.C
+		timeout = timer.C
 	}
 	select {
-	case r := <-w.answer:
+	case r := <-w.response:
 		return r
-	case <-over:
+	case <-timeout:
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		i := slices.Index(c.queues[claim.Name], w)
+		i := slices.Index(c.queues[req.Name], w)
 		if i < 0 {
-			return <-w.answer
+			return <-w.response
 		}
-		c.queues[claim.Name] = slices.Delete(c.queues[claim.Name], i, i+1)
-		return reply{err: c.refusal(claim.Name)}
+		c.queues[req.Name] = slices.Delete(c.queues[req.Name], i, i+1)
+		return reply{err: c.rejection(req.Name)}
 	}
 }
 
-// claim answers a claim, or returns its place in the queue.
-func (c *cluster) claim(l *link, claim leases.AcquireRequest) (*waiter, reply) {
+// grantOrQueue returns either a queued waiter or an immediate reply.
+func (c *cluster) grantOrQueue(l *fakeSession, req leases.AcquireRequest) (*waiter, reply) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	g, q := c.held[claim.Name], c.queues[claim.Name]
+	g, q := c.held[req.Name], c.queues[req.Name]
 	switch {
-	case c.gone[claim.Attempt]:
-		return nil, reply{err: &leases.NotHeldError{Name: claim.Name, Reason: leases.ReasonWithdrawn}}
-	case g != nil && g.Attempt == claim.Attempt && g.session == l.session:
+	case c.withdrawn[req.Attempt]:
+		return nil, reply{err: &leases.NotHeldError{Name: req.Name, Reason: leases.ReasonWithdrawn}}
+	case g != nil && g.Attempt == req.Attempt && g.session == l.session:
 		return nil, reply{grant: leases.Grant{Token: g.token, Waited: g.waited}}
 	case g == nil && len(q) == 0 && c.grace() == 0:
-		return nil, reply{grant: c.grant(l.session, claim, false)}
-	case claim.Wait == 0:
-		return nil, reply{err: c.refusal(claim.Name)}
+		return nil, reply{grant: c.grant(l.session, req, false)}
+	case req.Wait == 0:
+		return nil, reply{err: c.rejection(req.Name)}
 	}
-	if !c.links[l] {
+	if !c.sessions[l] {
 		return nil, reply{err: leases.ErrUnavailable}
 	}
-	w := &waiter{claim, l, make(chan reply, 1)}
-	i := slices.IndexFunc(q, func(o *waiter) bool { return o.Attempt == claim.Attempt })
+	w := &waiter{req, l, make(chan reply, 1)}
+	i := slices.IndexFunc(q, func(o *waiter) bool { return o.Attempt == req.Attempt })
 	if i < 0 {
 		i = len(q)
-		c.queues[claim.Name] = append(q, w)
+		c.queues[req.Name] = append(q, w)
 	} else {
-		q[i].answer <- reply{err: &leases.UnavailableError{Reason: "displaced by a newer copy"}}
+		q[i].response <- reply{err: &leases.UnavailableError{Reason: "superseded by a retry"}}
 		q[i] = w
 	}
-	l.on(leases.Queued{Name: claim.Name, Attempt: claim.Attempt, Position: i + 1})
+	l.on(leases.Queued{Name: req.Name, Attempt: req.Attempt, Position: i + 1})
 	return w, reply{}
 }
 
-// refusal says why a name is not granted. It is called with mu held.
-func (c *cluster) refusal(name string) error {
+// rejection returns the error for a name that cannot be granted. The caller must hold mu.
+func (c *cluster) rejection(name string) error {
 	g := c.held[name]
 	if g == nil && c.grace() > 0 {
 		return c.graceError()
@@ -373,29 +372,29 @@ func (c *cluster) refusal(name string) error {
 }
 
 // grant is called with mu held.
-func (c *cluster) grant(session leases.ID, claim leases.AcquireRequest, waited bool) leases.Grant {
-	g := c.insert(session, claim, waited)
+func (c *cluster) grant(session leases.ID, req leases.AcquireRequest, waited bool) leases.Grant {
+	g := c.insert(session, req, waited)
 	c.record(g, leases.Change{Kind: leases.ChangeGranted, Token: g.token})
 	return leases.Grant{Token: g.token, AcquiredAt: g.at, Waited: waited}
 }
 
-// insert is grant without a change. It is called with mu held.
-func (c *cluster) insert(session leases.ID, claim leases.AcquireRequest, waited bool) *grant {
+// insert is like grant, but records no change. The caller must hold mu.
+func (c *cluster) insert(session leases.ID, req leases.AcquireRequest, waited bool) *grant {
 	c.last++
 	c.grants++
 	c.arbiter.closed = true
-	g := &grant{AcquireRequest: claim, session: session, token: tokens.New(c.epoch, c.last), waited: waited, at: time.Now()}
-	c.held[claim.Name] = g
-	life := claim.TTL
+	g := &grant{AcquireRequest: req, session: session, token: tokens.New(c.epoch, c.last), waited: waited, at: time.Now()}
+	c.held[req.Name] = g
+	life := req.TTL
 	if waited {
 		life = min(life, leases.FirstDeadline)
 	}
-	c.until(g, leases.AddDrift(life))
+	c.expireAfter(g, leases.AddDrift(life))
 	return g
 }
 
-// until sets a lease's deadline. It is called with mu held.
-func (c *cluster) until(g *grant, d time.Duration) {
+// expireAfter sets a lease's deadline. The caller must hold mu.
+func (c *cluster) expireAfter(g *grant, d time.Duration) {
 	g.deadline = time.Now().Add(d)
 	if g.timer != nil {
 		g.timer.Stop()
@@ -410,10 +409,10 @@ func (c *cluster) until(g *grant, d time.Duration) {
 	})
 }
 
-// free ends a lease as its release does. It is called with mu held.
+// free ends a lease as released. The caller must hold mu.
 func (c *cluster) free(g *grant) { c.end(g, leases.ChangeReleased) }
 
-// end ends a lease; the next in turn gets the name. It is called with mu held.
+// end ends a lease and serves the queue. The caller must hold mu.
 func (c *cluster) end(g *grant, kind leases.ChangeKind) {
 	g.timer.Stop()
 	delete(c.held, g.Name)
@@ -421,19 +420,19 @@ func (c *cluster) end(g *grant, kind leases.ChangeKind) {
 	c.next(g.Name)
 }
 
-// next lets the next in turn have a name that is free. It is called with mu held.
+// next grants a free name to the first waiter. The caller must hold mu.
 func (c *cluster) next(name string) {
 	if q := c.queues[name]; len(q) > 0 && c.grace() == 0 {
 		w := q[0]
 		c.queues[name] = slices.Delete(q, 0, 1)
-		w.answer <- reply{grant: c.grant(w.link.session, w.AcquireRequest, true)}
+		w.response <- reply{grant: c.grant(w.conn.session, w.AcquireRequest, true)}
 	}
 }
 
 func (c *cluster) find(session leases.ID, h leases.Ref) (*grant, error) {
 	g := c.held[h.Name]
 	if g == nil || g.token != h.Token || g.session != session {
-		gone := &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: c.passed[h.Token]}
+		gone := &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: c.transfers[h.Token]}
 		if gone.Next != 0 {
 			gone.Reason = leases.ReasonTransferred
 		}
@@ -456,7 +455,7 @@ func (c *cluster) renew(session leases.ID, h leases.Ref) error {
 		return &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 	}
 	g.waited = false
-	c.until(g, leases.AddDrift(g.TTL))
+	c.expireAfter(g, leases.AddDrift(g.TTL))
 	return nil
 }
 
@@ -493,21 +492,21 @@ func (c *cluster) transfer(session leases.ID, h leases.Ref, to leases.ID) (bool,
 	successor := q[i]
 	c.queues[h.Name] = slices.Delete(q, i, i+1)
 	g.timer.Stop()
-	next := c.insert(successor.link.session, successor.AcquireRequest, true)
-	c.passed[g.token] = next.token
+	next := c.insert(successor.conn.session, successor.AcquireRequest, true)
+	c.transfers[g.token] = next.token
 	c.record(next, leases.Change{Kind: leases.ChangeTransferred, Token: g.token, Next: next.token})
-	successor.answer <- reply{grant: leases.Grant{Token: next.token, Waited: true}}
+	successor.response <- reply{grant: leases.Grant{Token: next.token, Waited: true}}
 	return true, nil
 }
 
 func (c *cluster) withdraw(session leases.ID, name string, attempt leases.ID) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.gone[attempt] = true
+	c.withdrawn[attempt] = true
 	c.queues[name] = slices.DeleteFunc(c.queues[name], func(w *waiter) bool {
 		gone := w.Attempt == attempt
 		if gone {
-			w.answer <- reply{err: &leases.NotHeldError{Name: name, Reason: leases.ReasonWithdrawn}}
+			w.response <- reply{err: &leases.NotHeldError{Name: name, Reason: leases.ReasonWithdrawn}}
 		}
 		return gone
 	})
@@ -517,30 +516,28 @@ func (c *cluster) withdraw(session leases.ID, name string, attempt leases.ID) er
 	return nil
 }
 
-// changeLeader begins a new term: conversations break, waiters go, and every
-// lease has a full TTL again.
+// changeLeader breaks all sessions, drops the waiters and resets all TTLs.
 func (c *cluster) changeLeader() {
 	c.breakAll(leases.ErrUnavailable)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.gone = map[leases.ID]bool{}
+	c.withdrawn = map[leases.ID]bool{}
 	for _, g := range c.held {
-		c.until(g, leases.AddDrift(g.TTL))
+		c.expireAfter(g, leases.AddDrift(g.TTL))
 	}
 }
 
-// endLease ends a lease against its holder's will, and tells it.
+// endLease breaks a lease immediately and notifies its holder.
 func (c *cluster) endLease(name string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g := c.held[name]
 	c.end(g, leases.ChangeBroken)
-	c.tell(g, leases.Ended{Ref: g.id(), Err: &leases.NotHeldError{Name: name, Token: g.token, Reason: leases.ReasonBroken}})
+	c.notify(g, leases.Ended{Ref: g.id(), Err: &leases.NotHeldError{Name: name, Token: g.token, Reason: leases.ReasonBroken}})
 }
 
-// breakLease lets a lease, if there is one, be renewed no more; told: its holder
-// hears of it at once.
-func (c *cluster) breakLease(name string, told bool) {
+// breakLease blocks renewals of a lease, if it is held, and optionally notifies its holder.
+func (c *cluster) breakLease(name string, notified bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g := c.held[name]
@@ -549,14 +546,14 @@ func (c *cluster) breakLease(name string, told bool) {
 	}
 	g.broken = true
 	c.record(g, leases.Change{Kind: leases.ChangeBroken, Token: g.token})
-	if told {
-		c.tell(g, leases.Breaking{Ref: g.id()})
+	if notified {
+		c.notify(g, leases.Breaking{Ref: g.id()})
 	}
 }
 
-// tell tells the holder of a lease. It is called with mu held.
-func (c *cluster) tell(g *grant, e leases.Event) {
-	for l := range c.links {
+// notify sends e to the lease's holder. The caller must hold mu.
+func (c *cluster) notify(g *grant, e leases.Event) {
+	for l := range c.sessions {
 		if l.session == g.session {
 			l.on(e)
 		}
@@ -565,34 +562,33 @@ func (c *cluster) tell(g *grant, e leases.Event) {
 
 func (g *grant) id() leases.Ref { return leases.Ref{Name: g.Name, Token: g.token} }
 
-// set changes the faults.
-func (c *cluster) set(f func(call) fault) {
+func (c *cluster) setFault(f func(call) fault) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.fault = f
 }
 
-// opening decides from now on whether conversations can be opened.
-func (c *cluster) opening(f func(ctx context.Context, try int) error) {
+// onOpen sets the function that can make Open fail.
+func (c *cluster) onOpen(f func(ctx context.Context, try int) error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.open = f
 }
 
-// made returns the calls of one kind so far.
-func (c *cluster) made(op string) []call {
+// callsOf returns the calls made so far with the given op.
+func (c *cluster) callsOf(op string) []call {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	var made []call
+	var calls []call
 	for _, k := range c.calls {
 		if k.op == op {
-			made = append(made, k)
+			calls = append(calls, k)
 		}
 	}
-	return made
+	return calls
 }
 
-// holder returns the token that a name is held under; zero: it is free.
+// holder returns the name's current token, or zero if it is free.
 func (c *cluster) holder(name string) tokens.Token {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -608,7 +604,7 @@ func (c *cluster) waiters(name string) int {
 	return len(c.queues[name])
 }
 
-// on makes a fault of the calls of one kind.
+// on applies f to all calls with the given op.
 func on(op string, f fault) func(call) fault {
 	return func(k call) fault {
 		if k.op == op {
@@ -618,7 +614,7 @@ func on(op string, f fault) func(call) fault {
 	}
 }
 
-// first makes a fault of the first n calls of one kind.
+// first applies f to the first n calls with the given op.
 func first(n int, op string, f fault) func(call) fault {
 	return func(k call) fault {
 		if k.op == op && k.n <= n {
@@ -628,11 +624,11 @@ func first(n int, op string, f fault) func(call) fault {
 	}
 }
 
-// everything makes a fault of every call.
+// everything applies f to every call.
 func everything(f fault) func(call) fault { return func(call) fault { return f } }
 
-// closing closes a client in time.
-func closing(t *testing.T, c *Client) {
+// closeClient closes c and checks that no renewals remain scheduled.
+func closeClient(t *testing.T, c *Client) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()

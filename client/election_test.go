@@ -13,17 +13,17 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func TestElection(t *testing.T) {
+func TestElectionYieldsTermsWithIncreasingTokens(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		type key struct{}
 		e := a.Elect(context.WithValue(t.Context(), key{}, "value"), "x", WithLabel("candidate"))
 		var last tokens.Token
 		terms := 0
 		for term := range e.Terms() {
 			if term.Context().Err() != nil || term.Token() != c.holder("x") || term.Token() <= last {
-				t.Errorf("term %d: got %v, token %v, want the one that x is held under, greater than %v", terms, term.Context().Err(), term.Token(), last)
+				t.Errorf("term %d: got %v, token %v, want the current token, above %v", terms, term.Context().Err(), term.Token(), last)
 			}
 			if l, ok := FromContext(term.Context()); !ok || l != term.Lease() || term.Context().Value(key{}) != "value" {
 				t.Errorf("the term's context has lease %v, %v", l, ok)
@@ -37,16 +37,16 @@ func TestElection(t *testing.T) {
 			}
 		}
 		if err := e.Err(); err != nil || terms != 3 {
-			t.Errorf("after the loop was left: got %v, %d terms, want nil, 3", err, terms)
+			t.Errorf("after breaking out of the loop: got %v, %d terms, want nil, 3", err, terms)
 		}
 		if c.holder("x") != 0 {
-			t.Error("the lease is held after the loop was left")
+			t.Error("the lease is held after breaking out of the loop")
 		}
 	})
 }
 
-// Candidates lead in turn: who leaves a term stands behind the others.
-func TestElectionTakesTurns(t *testing.T) {
+// A former leader rejoins at the back of the queue.
+func TestCandidatesLeadInRotation(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
@@ -57,14 +57,14 @@ func TestElectionTakesTurns(t *testing.T) {
 		for i := range 3 {
 			wg.Go(func() {
 				a := c.client()
-				defer closing(t, a)
+				defer closeClient(t, a)
 				time.Sleep(time.Duration(i) * time.Second)
 				e := a.Elect(ctx, "x")
 				for term := range e.Terms() {
 					mu.Lock()
 					order = append(order, i)
 					if leading++; leading != 1 {
-						t.Errorf("%d lead at once", leading)
+						t.Errorf("%d concurrent leaders", leading)
 					}
 					mu.Unlock()
 					workFor(term.Context(), 10*time.Second)
@@ -87,7 +87,7 @@ func TestElectionTakesTurns(t *testing.T) {
 	})
 }
 
-// workFor takes d, or until ctx ends.
+// workFor sleeps for d or until ctx ends.
 func workFor(ctx context.Context, d time.Duration) {
 	select {
 	case <-time.After(d):
@@ -95,8 +95,7 @@ func workFor(ctx context.Context, d time.Duration) {
 	}
 }
 
-// However a lease is lost, its term ends, and another is stood for.
-func TestElectionAfterALoss(t *testing.T) {
+func TestElectionCampaignsAgainAfterLoss(t *testing.T) {
 	for name, test := range map[string]struct {
 		lose func(c *cluster)
 		want error
@@ -104,13 +103,13 @@ func TestElectionAfterALoss(t *testing.T) {
 		"ended":  {func(c *cluster) { c.endLease("x") }, leases.ErrLost},
 		"broken": {func(c *cluster) { c.breakLease("x", true) }, leases.ErrLost},
 		"expired": {func(c *cluster) {
-			c.set(func(call) fault { return fault{lost: time.Since(epoch) < time.Minute} })
+			c.setFault(func(call) fault { return fault{dropRequest: time.Since(bubbleStart) < time.Minute} })
 		}, leases.ErrExpired},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
-				defer closing(t, a)
+				defer closeClient(t, a)
 				var terms []tokens.Token
 				e := a.Elect(t.Context(), "x")
 				for term := range e.Terms() {
@@ -125,18 +124,18 @@ func TestElectionAfterALoss(t *testing.T) {
 					t.Errorf("got terms %v, %v, want two, nil", terms, e.Err())
 				}
 				if c.holder("x") != 0 {
-					t.Error("the lease is held after the loop was left")
+					t.Error("the lease is held after breaking out of the loop")
 				}
 			})
 		})
 	}
 }
 
-func TestResign(t *testing.T) {
+func TestResignReleasesImmediately(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, b)
-		defer closing(t, a)
+		defer closeClient(t, b)
+		defer closeClient(t, a)
 		got := make(chan *Lease)
 		for term := range a.Elect(t.Context(), "x").Terms() {
 			go func() { got <- acquire(t, b, "x") }()
@@ -145,10 +144,10 @@ func TestResign(t *testing.T) {
 				t.Errorf("Resign: got %v, want nil", err)
 			}
 			mustBe(t, "the term's cause", context.Cause(term.Context()), leases.ErrReleased)
-			release(t, <-got) // though the body goes on
+			release(t, <-got) // granted while the loop body is still running
 			break
 		}
-		if n := len(c.made("release")); n != 2 {
+		if n := len(c.callsOf("release")); n != 2 {
 			t.Errorf("%d releases, want one of each", n)
 		}
 	})
@@ -157,8 +156,8 @@ func TestResign(t *testing.T) {
 func TestElectionEndsWithItsContext(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, b)
-		defer closing(t, a)
+		defer closeClient(t, b)
+		defer closeClient(t, a)
 		ctx, cancel := context.WithCancelCause(t.Context())
 		leader, other := a.Elect(ctx, "x"), b.Elect(ctx, "x")
 		time.AfterFunc(time.Minute, func() { cancel(errWork) })
@@ -172,12 +171,12 @@ func TestElectionEndsWithItsContext(t *testing.T) {
 			}()
 			<-term.Context().Done()
 			mustBe(t, "the term's cause", context.Cause(term.Context()), errWork)
-			mustBe(t, "Err of who waits", <-done, errWork)
+			mustBe(t, "Err of the waiting candidate", <-done, errWork)
 		}
 		mustBe(t, "Err", leader.Err(), errWork)
 		time.Sleep(time.Second)
 		if c.holder("x") != 0 || c.waiters("x") != 0 {
-			t.Error("the election has left something behind")
+			t.Error("the election left a lease or waiter")
 		}
 		for range leader.Terms() {
 			t.Error("a term began after the end")
@@ -185,7 +184,7 @@ func TestElectionEndsWithItsContext(t *testing.T) {
 	})
 }
 
-func TestElectionEndsForGood(t *testing.T) {
+func TestElectionStopsOnPermanentError(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		e := a.Elect(t.Context(), "@x")
@@ -208,12 +207,12 @@ func TestElectionEndsForGood(t *testing.T) {
 	})
 }
 
-func TestElectionOutlivesExhaustion(t *testing.T) {
+func TestElectionRetriesExhausted(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.set(func(k call) fault {
-			if k.op == "acquire" && time.Since(epoch) < time.Minute {
+		defer closeClient(t, a)
+		c.setFault(func(k call) fault {
+			if k.op == "acquire" && time.Since(bubbleStart) < time.Minute {
 				return fault{err: &leases.ExhaustedError{Resource: "waiters", Limit: 1}}
 			}
 			return fault{}
@@ -221,21 +220,20 @@ func TestElectionOutlivesExhaustion(t *testing.T) {
 		for range a.Elect(t.Context(), "x").Terms() {
 			break
 		}
-		if d := time.Since(epoch); d < time.Minute || d > time.Minute+backoffCap {
+		if d := time.Since(bubbleStart); d < time.Minute || d > time.Minute+backoffCap {
 			t.Errorf("it was elected after %v, want within a second of the minute", d)
 		}
-		if n := len(c.made("acquire")); n < 30 || n > 200 {
-			t.Errorf("%d tries in a minute, want some, and them to back off", n)
+		if n := len(c.callsOf("acquire")); n < 30 || n > 200 {
+			t.Errorf("%d tries in a minute, want retries with backoff", n)
 		}
 	})
 }
 
-// A body that returns at once, or a lease that is lost at once, is no busy loop;
-// after a term that has lasted the next one begins at once.
+// Very short terms must not cause a busy loop. Long terms need no backoff.
 func TestElectionBacksOff(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		terms := 0
 		for term := range a.Elect(within(t, time.Minute), "x").Terms() {
 			if terms++; terms%2 == 0 {
@@ -244,12 +242,12 @@ func TestElectionBacksOff(t *testing.T) {
 			}
 		}
 		if terms < 30 || terms > 200 {
-			t.Errorf("%d terms in a minute, want some, and them to back off", terms)
+			t.Errorf("%d terms in a minute, want retries with backoff", terms)
 		}
 		var left time.Time
 		for term := range a.Elect(within(t, time.Minute), "x").Terms() {
 			if d := time.Since(left); !left.IsZero() && d > 2*backoffBase {
-				t.Errorf("the next term began after %v, want almost at once", d)
+				t.Errorf("the next term began after %v, want almost immediately", d)
 			}
 			workFor(term.Context(), 5*time.Second)
 			left = time.Now()
@@ -257,11 +255,10 @@ func TestElectionBacksOff(t *testing.T) {
 	})
 }
 
-// A release without an answer holds up the election 10 s at most.
-func TestElectionAndAnUnansweredRelease(t *testing.T) {
+func TestElectionLimitsWaitForRelease(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		var left time.Time
 		for range a.Elect(t.Context(), "x", WithTTL(time.Minute)).Terms() {
 			if !left.IsZero() {
@@ -271,15 +268,15 @@ func TestElectionAndAnUnansweredRelease(t *testing.T) {
 				break
 			}
 			left = time.Now()
-			c.set(func(k call) fault { return fault{lost: k.op == "release" && time.Since(left) < releaseTimeout} })
+			c.setFault(func(k call) fault { return fault{dropRequest: k.op == "release" && time.Since(left) < releaseTimeout} })
 		}
 	})
 }
 
-func TestElectionPanics(t *testing.T) {
+func TestElectionReleasesOnPanic(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		var ctx context.Context
 		func() {
 			defer func() {

@@ -11,7 +11,7 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-func TestDefaultOwner(t *testing.T) {
+func TestDefaultOwnerDescribesProcess(t *testing.T) {
 	if o := newOptions(nil).Owner; o.Label != "client.test" || o.PID != uint32(os.Getpid()) {
 		t.Errorf("got %+v, want the program's name and this process's id", o)
 	}
@@ -19,11 +19,11 @@ func TestDefaultOwner(t *testing.T) {
 	defer func() { os.Args[0] = program }()
 	os.Args[0] = strings.Repeat("long", 100)
 	if got, want := newOptions(nil).Owner, (leases.Owner{PID: uint32(os.Getpid())}); got != want {
-		t.Errorf("with a name that cannot be shown: got %+v, want %+v", got, want)
+		t.Errorf("with an invalid program name: got %+v, want %+v", got, want)
 	}
 }
 
-func TestOptions(t *testing.T) {
+func TestOptionsOverrideDefaults(t *testing.T) {
 	id := leases.NewID()
 	o := newOptions([]Option{clienttest.WithSession(id), WithLogger(nil), WithOwner(leases.Owner{Label: "me"})})
 	if o.Session != id || o.Owner.Label != "me" || o.Logger == nil {
@@ -47,7 +47,7 @@ func TestAttributesAreCopied(t *testing.T) {
 	}
 }
 
-func TestLabelKeepsTheRest(t *testing.T) {
+func TestWithLabelKeepsOtherOwnerFields(t *testing.T) {
 	w := leaseOptions{owner: leases.Owner{Label: "program", Host: "host7", PID: 12}}
 	WithLabel("billing")(&w)
 	if want := (leases.Owner{Label: "billing", Host: "host7", PID: 12}); w.owner != want {
@@ -55,7 +55,7 @@ func TestLabelKeepsTheRest(t *testing.T) {
 	}
 }
 
-func TestDial(t *testing.T) {
+func TestDialValidatesWithoutConnecting(t *testing.T) {
 	_, err := Dial(nil)
 	mustBe(t, "Dial without addresses", err, leases.ErrInvalid)
 	start := time.Now()
@@ -63,5 +63,5 @@ func TestDial(t *testing.T) {
 	if err != nil || time.Since(start) > 5*time.Second {
 		t.Fatalf("Dial: got %v after %v, want no error and no I/O", err, time.Since(start))
 	}
-	closing(t, c)
+	closeClient(t, c)
 }

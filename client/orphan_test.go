@@ -9,28 +9,28 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 )
 
-// Acquires whose answer is lost, or whose context ends at a random moment,
-// leave no lease and no waiter behind.
-func TestNoOrphans(t *testing.T) {
+// Responses are lost and contexts end at random times.
+func TestFailedAcquiresLeaveNoOrphans(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	const names = 200
 	inBubble(t, func(t *testing.T, c *cluster) {
-		rnd := rand.New(rand.NewPCG(seed, 1)) // under the cluster's lock
+		rnd := rand.New(rand.NewPCG(seed, 1)) // guarded by c.mu
 		ms := func(n int64) time.Duration { return time.Duration(rnd.Int64N(n)) * time.Millisecond }
 		a := c.client()
-		defer closing(t, a)
-		c.set(func(k call) fault {
-			f := fault{late: ms(40), slow: ms(40)}
+		defer closeClient(t, a)
+		c.setFault(func(k call) fault {
+			f := fault{requestDelay: ms(40), responseDelay: ms(40)}
 			if k.op == "acquire" || k.op == "withdraw" {
 				switch rnd.IntN(8) {
 				case 0:
-					f.mute = true
+					f.dropResponse = true
 				case 1:
-					f.lost = true
+					f.dropRequest = true
 				case 2:
 					f.closed = rnd.IntN(20) == 0
 				}
@@ -57,14 +57,14 @@ func TestNoOrphans(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		c.set(nil)
+		c.setFault(nil)
 		time.Sleep(5 * time.Second)
 		if orphans := int32(c.grants) - kept.Load(); orphans < 20 {
-			t.Errorf("%d grants had no taker, want 20 or more for the test to mean anything", orphans)
+			t.Errorf("only %d grants were abandoned, want at least 20 to exercise withdrawal", orphans)
 		}
 		for i := range names {
 			if token := c.holder(fmt.Sprint(i)); token != 0 {
-				t.Errorf("lease %d is held under %v by nobody", i, token)
+				t.Errorf("lease %d is orphaned with token %v", i, token)
 			}
 		}
 		if c.expired != 0 {
@@ -73,46 +73,42 @@ func TestNoOrphans(t *testing.T) {
 	})
 }
 
-// Clients that wait, try, keep, pass on and abandon, over a network that delays,
-// loses and breaks, under leaders that change, an arbiter that takes over and
-// operators that break leases, never hold one lease two at a time.
-func TestChaos(t *testing.T) {
-	first, seeds := rand.Uint64N(1<<32), uint64(20)
-	if testing.Short() {
-		seeds = 3
-	}
+// Clients acquire, transfer and abandon leases during network faults, leader changes, takeovers and
+// breaks.
+func TestMutualExclusionUnderRandomFaults(t *testing.T) {
+	first, seeds := rand.Uint64N(1<<32), tier.Seeds(t, 20, 20)
 	reclaimed := 0
 	for seed := first; seed < first+seeds; seed++ {
 		t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				chaos(t, c, seed)
-				reclaimed += len(c.made("reclaim"))
+				reclaimed += len(c.callsOf("reclaim"))
 			})
 		})
 	}
 	if reclaimed < int(seeds) {
-		t.Errorf("%d reclaims in %d runs, want one in each or more for the test to mean anything", reclaimed, seeds)
+		t.Errorf("only %d reclaims in %d runs, want at least one per run", reclaimed, seeds)
 	}
 }
 
 func chaos(t *testing.T, c *cluster, seed uint64) {
-	rnd := rand.New(rand.NewPCG(seed, 2)) // under the cluster's lock
+	rnd := rand.New(rand.NewPCG(seed, 2)) // guarded by c.mu
 	random := func(d time.Duration) time.Duration {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		return time.Duration(rnd.Int64N(int64(d)))
 	}
-	c.set(func(k call) fault {
-		f := fault{late: time.Duration(rnd.Int64N(20)) * time.Millisecond, slow: time.Duration(rnd.Int64N(20)) * time.Millisecond}
+	c.setFault(func(k call) fault {
+		f := fault{requestDelay: time.Duration(rnd.Int64N(20)) * time.Millisecond, responseDelay: time.Duration(rnd.Int64N(20)) * time.Millisecond}
 		switch rnd.IntN(40) {
 		case 0:
-			f.lost = true
+			f.dropRequest = true
 		case 1:
-			f.mute = true
+			f.dropResponse = true
 		case 2:
-			f.late = time.Duration(rnd.Int64N(8000)) * time.Millisecond
+			f.requestDelay = time.Duration(rnd.Int64N(8000)) * time.Millisecond
 		case 3:
-			f.slow = time.Duration(rnd.Int64N(8000)) * time.Millisecond
+			f.responseDelay = time.Duration(rnd.Int64N(8000)) * time.Millisecond
 		case 4:
 			f.closed = true
 		case 5:
@@ -122,7 +118,7 @@ func chaos(t *testing.T, c *cluster, seed uint64) {
 	})
 	end := time.Now().Add(3 * time.Minute)
 	names := []string{"x", "y"}
-	believers := map[string]*belief{"x": {}, "y": {}}
+	checkers := map[string]*exclusionChecker{"x": {}, "y": {}}
 	var clients, workers sync.WaitGroup
 	var held, passed atomic.Int32
 	for range 4 {
@@ -138,7 +134,7 @@ func chaos(t *testing.T, c *cluster, seed uint64) {
 					continue
 				}
 				held.Add(1)
-				believers[name].begin(t, l)
+				checkers[name].begin(t, l)
 				select {
 				case <-l.Done():
 				case <-time.After(random(10 * time.Second)):
@@ -169,23 +165,23 @@ func chaos(t *testing.T, c *cluster, seed uint64) {
 	}
 	clients.Wait()
 	if held.Load() < 10 || passed.Load() == 0 {
-		t.Errorf("%d leases were held, %d passed on, want 10 and 1 or more for the test to mean anything", held.Load(), passed.Load())
+		t.Errorf("only %d grants and %d transfers, want at least 10 and 1", held.Load(), passed.Load())
 	}
 }
 
-// belief watches over the holders of one name.
-type belief struct {
+// exclusionChecker checks the successive holders of one name.
+type exclusionChecker struct {
 	mu   sync.Mutex
 	last *Lease
 }
 
-// begin notes that l is believed in now.
-func (b *belief) begin(t *testing.T, l *Lease) {
+// begin records that l has just been acquired.
+func (b *exclusionChecker) begin(t *testing.T, l *Lease) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.last != nil {
 		if b.last.Err() == nil && l.Err() == nil {
-			t.Errorf("lease %q is believed in under tokens %v and %v at once", l.Name(), b.last.Token(), l.Token())
+			t.Errorf("lease %q is held with both tokens %v and %v", l.Name(), b.last.Token(), l.Token())
 		}
 		if b.last.Token() >= l.Token() {
 			t.Errorf("lease %q was granted under token %v after %v", l.Name(), l.Token(), b.last.Token())

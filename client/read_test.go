@@ -11,10 +11,10 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func TestGet(t *testing.T) {
+func TestGetReturnsLeaseState(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x", WithLabel("night"), WithAttributes([]byte("blue")))
 		s, err := a.Get(t.Context(), "x")
 		if err != nil || !s.Held || s.Token != l.Token() || s.Owner.Label != "night" || string(s.Attributes) != "blue" {
@@ -27,14 +27,14 @@ func TestGet(t *testing.T) {
 	})
 }
 
-func TestQueue(t *testing.T) {
+func TestQueueListsWaiters(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
-		a, b := c.client(), c.client(WithOwner(leases.Owner{Label: "heir"}))
-		defer closing(t, b)
-		defer closing(t, a)
+		a, b := c.client(), c.client(WithOwner(leases.Owner{Label: "successor"}))
+		defer closeClient(t, b)
+		defer closeClient(t, a)
 		w := queueUp(t, a, b)
 		queue, err := a.Queue(t.Context(), "x")
-		if err != nil || len(queue) != 2 || queue[0].Owner.Label != "heir" || queue[0].Position != 1 {
+		if err != nil || len(queue) != 2 || queue[0].Owner.Label != "successor" || queue[0].Position != 1 {
 			t.Errorf("Queue: got %+v, %v", queue, err)
 		}
 		release(t, w.lease)
@@ -44,10 +44,10 @@ func TestQueue(t *testing.T) {
 	})
 }
 
-func TestCheck(t *testing.T) {
+func TestCheckReturnsTokenState(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		want := leases.CheckResult{Name: "x", Token: l.Token(), Newest: l.Token(), TokenState: leases.TokenHeld}
 		if got, err := a.Check(t.Context(), "x", l.Token()); err != nil || got != want {
@@ -60,17 +60,17 @@ func TestCheck(t *testing.T) {
 	})
 }
 
-func TestList(t *testing.T) {
+func TestListFetchesPagesLazily(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		var all []*Lease
 		for _, name := range []string{"a", "job/5", "job/1", "job/3", "job/2", "job/4", "z"} {
 			all = append(all, acquire(t, a, name))
 		}
 		c.pageSize = 2
-		c.set(func(k call) fault {
-			if k.n%2 == 1 { // each page only at the second try
+		c.setFault(func(k call) fault {
+			if k.n%2 == 1 { // the first try for each page fails
 				return fault{err: leases.ErrNoQuorum}
 			}
 			return fault{}
@@ -94,25 +94,25 @@ func TestList(t *testing.T) {
 		if fmt.Sprint(sizes) != "[2 2 2 1]" {
 			t.Errorf("pages: got %v leases, want [2 2 2 1]", sizes)
 		}
-		before := len(c.made("list"))
+		before := len(c.callsOf("list"))
 		for range a.List(t.Context(), "") {
 			break
 		}
 		for range a.Pages(t.Context(), "") {
 			break
 		}
-		if n := len(c.made("list")) - before; n > 4 {
-			t.Errorf("%d requests, want a page each for a loop that is left", n)
+		if n := len(c.callsOf("list")) - before; n > 4 {
+			t.Errorf("%d requests, want one page per abandoned loop", n)
 		}
-		c.set(nil)
+		c.setFault(nil)
 		for _, l := range all {
 			release(t, l)
 		}
 	})
 }
 
-// questions are all that is asked without a conversation, but for a watch.
-var questions = map[string]func(context.Context, *Client) error{
+// reads lists the unary read calls.
+var reads = map[string]func(context.Context, *Client) error{
 	"get":   func(ctx context.Context, a *Client) error { _, err := a.Get(ctx, "x"); return err },
 	"queue": func(ctx context.Context, a *Client) error { _, err := a.Queue(ctx, "x"); return err },
 	"check": func(ctx context.Context, a *Client) error { _, err := a.Check(ctx, "x", 1); return err },
@@ -124,25 +124,25 @@ var questions = map[string]func(context.Context, *Client) error{
 	},
 }
 
-func TestQuestionsAreRepeated(t *testing.T) {
-	for op, ask := range questions {
+func TestReadsRetryTransientErrors(t *testing.T) {
+	for op, read := range reads {
 		for name, f := range map[string]fault{
 			"unavailable": {err: leases.ErrUnavailable},
 			"not leader":  {err: &leases.NotLeaderError{Node: "n"}},
 			"no quorum":   {err: leases.ErrNoQuorum},
 			"unknown":     {err: leases.ErrUnknownOutcome},
-			"other":       {err: errors.New("a program's fault")},
-			"hung":        {lost: true},
+			"other":       {err: errors.New("unexpected error")},
+			"hung":        {dropRequest: true},
 		} {
 			t.Run(op+"/"+name, func(t *testing.T) {
 				inBubble(t, func(t *testing.T, c *cluster) {
 					a := c.client()
-					defer closing(t, a)
-					c.set(first(3, op, f))
-					if err := ask(t.Context(), a); err != nil {
+					defer closeClient(t, a)
+					c.setFault(first(3, op, f))
+					if err := read(t.Context(), a); err != nil {
 						t.Errorf("got %v, want nil", err)
 					}
-					if n := len(c.made(op)); n != 4 {
+					if n := len(c.callsOf(op)); n != 4 {
 						t.Errorf("%d requests, want 4", n)
 					}
 				})
@@ -151,15 +151,15 @@ func TestQuestionsAreRepeated(t *testing.T) {
 	}
 }
 
-func TestQuestionsEnd(t *testing.T) {
-	for op, ask := range questions {
+func TestReadsStopOnPermanentErrorOrTimeout(t *testing.T) {
+	for op, read := range reads {
 		for name, test := range map[string]struct {
 			f    fault
 			took time.Duration
 			want []error
 		}{
 			"no quorum": {fault{err: leases.ErrNoQuorum}, time.Minute, []error{leases.ErrNoQuorum, context.DeadlineExceeded}},
-			"hung":      {fault{lost: true}, time.Minute, []error{leases.ErrUnknownOutcome, context.DeadlineExceeded}},
+			"hung":      {fault{dropRequest: true}, time.Minute, []error{leases.ErrUnknownOutcome, context.DeadlineExceeded}},
 			"invalid":   {fault{err: &leases.InvalidError{Field: "prefix"}}, 0, []error{leases.ErrInvalid}},
 			"exhausted": {fault{err: &leases.ExhaustedError{Resource: "calls"}}, 0, []error{leases.ErrExhausted}},
 			"closed":    {fault{err: leases.ErrClosed}, 0, []error{leases.ErrClosed}},
@@ -167,15 +167,15 @@ func TestQuestionsEnd(t *testing.T) {
 			t.Run(op+"/"+name, func(t *testing.T) {
 				inBubble(t, func(t *testing.T, c *cluster) {
 					a := c.client()
-					defer closing(t, a)
-					c.set(on(op, test.f))
+					defer closeClient(t, a)
+					c.setFault(on(op, test.f))
 					start := time.Now()
-					mustBe(t, op, ask(within(t, time.Minute), a), test.want...)
+					mustBe(t, op, read(within(t, time.Minute), a), test.want...)
 					if d := time.Since(start); d != test.took {
 						t.Errorf("it took %v, want %v", d, test.took)
 					}
-					if n := len(c.made(op)); n > 150 {
-						t.Errorf("%d requests in a minute: want them to back off", n)
+					if n := len(c.callsOf(op)); n > 150 {
+						t.Errorf("%d requests in a minute, want backoff", n)
 					}
 				})
 			})
@@ -183,40 +183,39 @@ func TestQuestionsEnd(t *testing.T) {
 	}
 }
 
-// A way that takes long is given the time.
-func TestQuestionsOverASlowWay(t *testing.T) {
+func TestReadTimeoutAdaptsToSlowNetwork(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.set(on("get", fault{slow: 5 * time.Second}))
+		defer closeClient(t, a)
+		c.setFault(on("get", fault{responseDelay: 5 * time.Second}))
 		if _, err := a.Get(within(t, time.Minute), "x"); err != nil {
 			t.Errorf("Get: got %v, want nil", err)
 		}
 	})
 }
 
-func TestQuestionsUnheard(t *testing.T) {
-	for op, ask := range questions {
+func TestHungReadsEndWithContextOrClose(t *testing.T) {
+	for op, read := range reads {
 		t.Run(op, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
-				c.set(everything(fault{lost: true}))
-				mustBe(t, op, ask(within(t, time.Second), a), leases.ErrUnavailable, context.DeadlineExceeded)
+				c.setFault(everything(fault{dropRequest: true}))
+				mustBe(t, op, read(within(t, time.Second), a), leases.ErrUnavailable, context.DeadlineExceeded)
 				done := make(chan error)
-				go func() { done <- ask(context.Background(), a) }()
+				go func() { done <- read(context.Background(), a) }()
 				time.Sleep(time.Second)
-				closing(t, a)
+				closeClient(t, a)
 				mustBe(t, op+" while the client is closed", <-done, leases.ErrClosed)
-				mustBe(t, op+" after that", ask(context.Background(), a), leases.ErrClosed)
+				mustBe(t, op+" after that", read(context.Background(), a), leases.ErrClosed)
 			})
 		})
 	}
 }
 
-func TestQuestionsAboutNoName(t *testing.T) {
+func TestInvalidReadsFailLocally(t *testing.T) {
 	c := newCluster()
 	a := c.client()
-	defer closing(t, a)
+	defer closeClient(t, a)
 	_, err := a.Get(t.Context(), "@x")
 	mustBe(t, "Get", err, leases.ErrInvalid)
 	_, err = a.Queue(t.Context(), "")

@@ -10,49 +10,49 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-func TestReleaseEndsTheLeaseAtOnce(t *testing.T) {
+func TestReleaseEndsLeaseBeforeResponse(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
-		c.set(on("release", fault{late: 20 * time.Second, slow: time.Second}))
-		before := len(c.made("renew"))
+		c.setFault(on("release", fault{requestDelay: 20 * time.Second, responseDelay: time.Second}))
+		before := len(c.callsOf("renew"))
 		done := make(chan error)
 		go func() { done <- l.Release(t.Context()) }()
 		synctest.Wait()
-		mustBe(t, "Err while the release is under way", l.Err(), leases.ErrReleased)
+		mustBe(t, "Err while the release is in flight", l.Err(), leases.ErrReleased)
 		mustBe(t, "Context's cause", context.Cause(l.Context()), leases.ErrReleased)
 		if err := <-done; err == nil {
 			t.Error("Release: got nil, want an error: the lease had expired before it arrived")
 		}
-		if n := len(c.made("renew")) - before; n != 0 {
+		if n := len(c.callsOf("renew")) - before; n != 0 {
 			t.Errorf("%d renewals after the release was sent, want none", n)
 		}
 	})
 }
 
-func TestReleaseIsRepeated(t *testing.T) {
+func TestReleaseIsRetried(t *testing.T) {
 	tests := []struct {
 		name string
 		f    fault
 		want error // nil: none
 	}{
-		{"request lost", fault{lost: true}, nil},
-		{"answer lost", fault{mute: true}, nil}, // then the repeat says "not held"
+		{"request lost", fault{dropRequest: true}, nil},
+		{"response lost", fault{dropResponse: true}, nil}, // the retry gets ErrNotHeld
 		{"broken", fault{closed: true}, nil},
 		{"unknown", fault{err: leases.ErrUnknownOutcome}, nil},
 		{"unavailable", fault{err: leases.ErrUnavailable}, nil},
 		{"exhausted", fault{err: &leases.ExhaustedError{}}, nil},
-		{"released by a copy", fault{err: &leases.NotHeldError{Reason: leases.ReasonReleased}}, nil},
+		{"released by a duplicate", fault{err: &leases.NotHeldError{Reason: leases.ReasonReleased}}, nil},
 		{"expired", fault{err: &leases.NotHeldError{Reason: leases.ReasonExpired}}, leases.ErrNotHeld},
 	}
 	for _, test := range tests {
 		t.Run(test.name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
-				defer closing(t, a)
+				defer closeClient(t, a)
 				l := acquire(t, a, "x")
-				c.set(first(2, "release", test.f))
+				c.setFault(first(2, "release", test.f))
 				err := l.Release(t.Context())
 				if test.want == nil && err != nil {
 					t.Errorf("Release: got %v, want nil", err)
@@ -61,7 +61,7 @@ func TestReleaseIsRepeated(t *testing.T) {
 				} else if test.f.err == nil && c.holder("x") != 0 {
 					t.Error("the lease is held after its release")
 				}
-				for _, k := range c.made("release") {
+				for _, k := range c.callsOf("release") {
 					if k.token != l.Token() {
 						t.Errorf("a release named token %v, want %v", k.token, l.Token())
 					}
@@ -71,13 +71,13 @@ func TestReleaseIsRepeated(t *testing.T) {
 	}
 }
 
-// Only a copy that may have been carried out explains that the lease is not held.
-func TestReleaseThatCameTooLate(t *testing.T) {
+// ErrNotHeld counts as success only if an earlier try may have been applied.
+func TestReleaseOfEndedLeaseReportsLoss(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
-		c.set(func(k call) fault {
+		c.setFault(func(k call) fault {
 			if k.op == "release" && k.n == 1 {
 				c.free(c.held["x"])
 				return fault{err: leases.ErrUnavailable}
@@ -88,12 +88,12 @@ func TestReleaseThatCameTooLate(t *testing.T) {
 	})
 }
 
-func TestReleaseGoesOnBeyondItsContext(t *testing.T) {
+func TestReleaseWithCanceledContextRunsInBackground(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
-		c.set(first(2, "release", fault{lost: true}))
+		c.setFault(first(2, "release", fault{dropRequest: true}))
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		err := l.Release(ctx)
@@ -104,42 +104,41 @@ func TestReleaseGoesOnBeyondItsContext(t *testing.T) {
 			t.Error("the lease is still held 5 s later")
 		}
 		if err := l.Release(ctx); err != nil {
-			t.Errorf("another Release, after the answer: got %v, want nil", err)
+			t.Errorf("another Release, after the response: got %v, want nil", err)
 		}
 	})
 }
 
-// The first request ends with the caller's wait; it is made anew without it.
+// The caller's context cancels the first request. The retry runs in the background.
 func TestReleaseOutlivesItsContext(t *testing.T) {
-	for name, f := range map[string]fault{"on its way": {late: 3 * time.Second}, "carried out": {slow: 3 * time.Second}} {
+	for name, f := range map[string]fault{"in transit": {requestDelay: 3 * time.Second}, "applied": {responseDelay: 3 * time.Second}} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
-				defer closing(t, a)
+				defer closeClient(t, a)
 				l := acquire(t, a, "x")
-				c.set(first(1, "release", f))
+				c.setFault(first(1, "release", f))
 				err := l.Release(within(t, 500*time.Millisecond))
 				mustBe(t, "Release", err, leases.ErrUnknownOutcome, context.DeadlineExceeded)
-				if got := time.Since(epoch); got != 500*time.Millisecond {
+				if got := time.Since(bubbleStart); got != 500*time.Millisecond {
 					t.Errorf("Release took %v, want as long as its context", got)
 				}
 				if err := l.Release(t.Context()); err != nil {
 					t.Errorf("another Release: got %v, want nil", err)
 				}
-				if n := len(c.made("release")); n != 2 || c.holder("x") != 0 || c.opened != 1 {
-					t.Errorf("%d releases over %d conversations, held under %v, want 2 over 1, 0", n, c.opened, c.holder("x"))
+				if n := len(c.callsOf("release")); n != 2 || c.holder("x") != 0 || c.opened != 1 {
+					t.Errorf("%d releases over %d sessions, held under %v, want 2 over 1, 0", n, c.opened, c.holder("x"))
 				}
 			})
 		})
 	}
 }
 
-// A Close whose time is over ends a Release that waits for its answer.
 func TestReleaseEndsWithItsClient(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		l := acquire(t, a, "x")
-		c.set(on("release", fault{lost: true}))
+		c.setFault(on("release", fault{dropRequest: true}))
 		released := make(chan error)
 		go func() { released <- l.Release(context.Background()) }()
 		time.Sleep(100 * time.Millisecond)
@@ -149,55 +148,54 @@ func TestReleaseEndsWithItsClient(t *testing.T) {
 		case err := <-released:
 			mustBe(t, "Release", err, leases.ErrClosed)
 		default:
-			t.Error("Release waits on after Close has returned")
+			t.Error("Release is still waiting after Close returned")
 			<-released
 		}
 	})
 }
 
-func TestReleaseNeverAnswered(t *testing.T) {
+func TestReleaseStopsRetryingAtExpiry(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x", WithTTL(10*time.Second))
-		c.set(everything(fault{lost: true}))
+		c.setFault(everything(fault{dropRequest: true}))
 		err := l.Release(t.Context())
 		mustBe(t, "Release", err, leases.ErrUnknownOutcome)
-		if got, want := time.Since(epoch), leases.AddDrift(10*time.Second); got != want {
+		if got, want := time.Since(bubbleStart), leases.AddDrift(10*time.Second); got != want {
 			t.Errorf("it was tried for %v, want %v", got, want)
 		}
 	})
 }
 
-func TestReleaseByMany(t *testing.T) {
+func TestConcurrentReleasesSendOneRequest(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
-		c.set(on("release", fault{slow: time.Second}))
+		c.setFault(on("release", fault{responseDelay: time.Second}))
 		var wg sync.WaitGroup
 		for range 10 {
 			wg.Go(func() { release(t, l) })
 		}
 		wg.Wait()
-		if n := len(c.made("release")); n != 1 {
+		if n := len(c.callsOf("release")); n != 1 {
 			t.Errorf("%d releases were sent, want 1", n)
 		}
 	})
 }
 
-// A copy of the claim that is still under way when the lease is released must
-// not be granted after that.
-func TestReleaseCatchesLateCopies(t *testing.T) {
+// An acquire request that is still in transit must not be granted after the release.
+func TestReleaseWithdrawsUnresolvedAcquire(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.set(first(1, "acquire", fault{late: 10 * time.Second}))
+		defer closeClient(t, a)
+		c.setFault(first(1, "acquire", fault{requestDelay: 10 * time.Second}))
 		l := acquire(t, a, "x", WithTTL(time.Minute))
 		release(t, l)
 		time.Sleep(15 * time.Second)
 		if c.holder("x") != 0 {
-			t.Error("a late copy of the claim was granted")
+			t.Error("a delayed acquire request was granted")
 		}
 	})
 }

@@ -12,22 +12,21 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Each of these schedules makes two clients believe in one lease, unless the
-// rule that it is about is in force.
-func TestRulesAreNeeded(t *testing.T) {
+// Each schedule produces two concurrent holders if and only if its rule is disabled.
+func TestDisabledRulesBreakMutualExclusion(t *testing.T) {
 	tests := []struct {
 		name     string
 		rule     rules.Rule
 		schedule func(t *testing.T, c *cluster, r rules.Set) (twoAtOnce bool)
 	}{
-		{"a grant counts from the first sending (S40)", rules.FirstSend, countedFromTheRepeat},
-		{"a grant that waited is confirmed (S45)", rules.Confirm, believedUnconfirmed},
-		{"a withdrawn attempt is over (S47 a)", rules.AttemptFinal, takenAfterWithdraw},
-		{"a released attempt is over (S47 b)", rules.AttemptFinal, repeatedAfterRelease},
-		{"a transferred lease is over (S47 c, S48)", rules.AttemptFinal, goneOnAfterTransfer},
-		{"only what is believed in is reclaimed (S46)", rules.ReclaimValid, reclaimedUnconfirmed},
-		{"a late answer revives nothing (S13)", rules.LateResponse, revivedByLateReclaim},
-		{"an attempt is drawn at random (S52)", rules.AttemptRandom, sharedSession},
+		{"TTL counts from the first send (S40)", rules.FirstSend, ttlCountedFromRetry},
+		{"queued grant needs confirmation (S45)", rules.Confirm, unconfirmedGrantUsed},
+		{"withdrawal is final (S47 a)", rules.AttemptFinal, grantAfterWithdraw},
+		{"release is final (S47 b)", rules.AttemptFinal, retryAfterRelease},
+		{"transfer is final (S47 c, S48)", rules.AttemptFinal, usedAfterTransfer},
+		{"only valid leases are reclaimed (S46)", rules.ReclaimValid, reclaimedUnconfirmed},
+		{"late responses are ignored (S13)", rules.LateResponse, revivedByLateReclaim},
+		{"attempt IDs are random (S52)", rules.AttemptRandom, sharedSession},
 	}
 	for _, test := range tests {
 		for _, on := range []bool{true, false} {
@@ -38,7 +37,7 @@ func TestRulesAreNeeded(t *testing.T) {
 						r = rules.Without(test.rule)
 					}
 					if got := test.schedule(t, c, r); got == on {
-						t.Errorf("two believe at once: got %v, want %v", got, !on)
+						t.Errorf("two concurrent holders: got %v, want %v", got, !on)
 					}
 				})
 			})
@@ -46,16 +45,14 @@ func TestRulesAreNeeded(t *testing.T) {
 	}
 }
 
-// both reports whether two leases are believed in.
-func both(a, b *Lease) bool { return a != nil && b != nil && a.Err() == nil && b.Err() == nil }
+func bothValid(a, b *Lease) bool { return a != nil && b != nil && a.Err() == nil && b.Err() == nil }
 
-// cut loses all renewals of a lease.
-func cut(c *cluster, l *Lease) {
-	c.set(func(k call) fault { return fault{lost: k.op == "renew" && k.token == l.Token()} })
+func dropRenewals(c *cluster, l *Lease) {
+	c.setFault(func(k call) fault { return fault{dropRequest: k.op == "renew" && k.token == l.Token()} })
 }
 
-// next lets another client wait for x and calls f when it has it.
-func next(t *testing.T, b *Client, f func(*Lease)) (done chan struct{}) {
+// acquireAsync acquires x in the background, calls f and releases it.
+func acquireAsync(t *testing.T, b *Client, f func(*Lease)) (done chan struct{}) {
 	done = make(chan struct{})
 	go func() {
 		defer close(done)
@@ -66,66 +63,66 @@ func next(t *testing.T, b *Client, f func(*Lease)) (done chan struct{}) {
 	return done
 }
 
-func countedFromTheRepeat(t *testing.T, c *cluster, r rules.Set) (two bool) {
+func ttlCountedFromRetry(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	a, b := c.client(clienttest.WithRules(r)), c.client()
-	defer closing(t, b)
-	defer closing(t, a)
-	c.set(first(1, "acquire", fault{mute: true}))
+	defer closeClient(t, b)
+	defer closeClient(t, a)
+	c.setFault(first(1, "acquire", fault{dropResponse: true}))
 	l := acquire(t, a, "x", WithTTL(8*time.Second))
-	cut(c, l)
-	<-next(t, b, func(m *Lease) { two = both(l, m) })
+	dropRenewals(c, l)
+	<-acquireAsync(t, b, func(m *Lease) { two = bothValid(l, m) })
 	l.Release(context.Background())
 	return two
 }
 
-func believedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
+func unconfirmedGrantUsed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	a, b, third := c.client(), c.client(clienttest.WithRules(r)), c.client()
-	defer closing(t, third)
-	defer closing(t, b)
-	defer closing(t, a)
+	defer closeClient(t, third)
+	defer closeClient(t, b)
+	defer closeClient(t, a)
 	l := acquire(t, a, "x")
 	time.AfterFunc(time.Second, func() { l.Release(context.Background()) })
 	m := acquire(t, b, "x", WithTTL(30*time.Second))
-	waits := next(t, third, func(n *Lease) { two = both(m, n) })
+	waits := acquireAsync(t, third, func(n *Lease) { two = bothValid(m, n) })
 	time.Sleep(8 * time.Second)
 	m.Release(context.Background())
 	<-waits
 	return two
 }
 
-func takenAfterWithdraw(t *testing.T, c *cluster, r rules.Set) (two bool) {
+func grantAfterWithdraw(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	a, b := c.client(clienttest.WithRules(r)), c.client()
-	defer closing(t, b)
-	defer closing(t, a)
-	c.set(func(k call) fault {
+	defer closeClient(t, b)
+	defer closeClient(t, a)
+	c.setFault(func(k call) fault {
 		switch {
 		case k.op == "acquire" && k.n == 1:
-			return fault{slow: time.Second}
+			return fault{responseDelay: time.Second}
 		case k.op == "withdraw":
-			return fault{late: 1500 * time.Millisecond}
+			return fault{requestDelay: 1500 * time.Millisecond}
 		}
 		return fault{}
 	})
 	ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 	defer cancel()
 	l, _ := a.Acquire(ctx, "x")
-	<-next(t, b, func(m *Lease) { two = both(l, m) })
+	<-acquireAsync(t, b, func(m *Lease) { two = bothValid(l, m) })
 	if l != nil {
 		l.Release(context.Background())
 	}
 	return two
 }
 
-func repeatedAfterRelease(t *testing.T, c *cluster, r rules.Set) (two bool) {
+func retryAfterRelease(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	a, b := c.client(clienttest.WithRules(r)), c.client()
-	defer closing(t, b)
-	defer closing(t, a)
+	defer closeClient(t, b)
+	defer closeClient(t, a)
 	l := acquire(t, a, "x")
-	c.set(first(1, "release", fault{late: time.Second}))
+	c.setFault(first(1, "release", fault{requestDelay: time.Second}))
 	released := make(chan error)
 	go func() { released <- l.Release(context.Background()) }()
 	time.Sleep(100 * time.Millisecond)
-	waits := next(t, b, func(*Lease) { time.Sleep(time.Second) })
+	waits := acquireAsync(t, b, func(*Lease) { time.Sleep(time.Second) })
 	time.Sleep(100 * time.Millisecond)
 	ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 	defer cancel()
@@ -140,13 +137,13 @@ func repeatedAfterRelease(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	return two
 }
 
-func goneOnAfterTransfer(t *testing.T, c *cluster, r rules.Set) (two bool) {
+func usedAfterTransfer(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	a, b := c.client(clienttest.WithRules(r)), c.client()
-	defer closing(t, b)
-	defer closing(t, a)
+	defer closeClient(t, b)
+	defer closeClient(t, a)
 	l := acquire(t, a, "x")
-	c.set(on("transfer", fault{slow: 2 * time.Second}))
-	waits := next(t, b, func(m *Lease) { two = both(l, m) })
+	c.setFault(on("transfer", fault{responseDelay: 2 * time.Second}))
+	waits := acquireAsync(t, b, func(m *Lease) { two = bothValid(l, m) })
 	time.Sleep(100 * time.Millisecond)
 	queue, err := a.Queue(t.Context(), "x")
 	if err != nil || len(queue) != 1 {
@@ -160,11 +157,11 @@ func goneOnAfterTransfer(t *testing.T, c *cluster, r rules.Set) (two bool) {
 func sharedSession(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	session := clienttest.WithSession(leases.NewID())
 	a, b := c.client(session, clienttest.WithRules(r)), c.client(session, clienttest.WithRules(r))
-	defer closing(t, b)
-	defer closing(t, a)
+	defer closeClient(t, b)
+	defer closeClient(t, a)
 	l := acquire(t, a, "x")
 	m, err := b.TryAcquire(t.Context(), "x")
-	two = both(l, m)
+	two = bothValid(l, m)
 	if err == nil {
 		m.Release(context.Background())
 	}
@@ -172,30 +169,30 @@ func sharedSession(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	return two
 }
 
-// b's grant is not confirmed, expires and goes to the third; then the arbiter takes
-// over, and b asks first.
+// b's grant expires unconfirmed and the third client gets the lease. After a takeover, b reclaims
+// first.
 func reclaimedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	a, b, third := c.client(), c.client(clienttest.WithRules(r)), c.client()
-	defer closing(t, third)
-	defer closing(t, b)
-	defer closing(t, a)
+	defer closeClient(t, third)
+	defer closeClient(t, b)
+	defer closeClient(t, a)
 	l := acquire(t, a, "x")
 	got := make(chan *Lease, 1)
 	go func() { got <- acquire(t, b, "x", WithTTL(30*time.Second)) }()
 	time.Sleep(100 * time.Millisecond)
-	c.set(func(k call) fault {
+	c.setFault(func(k call) fault {
 		if k.op == "renew" && k.token == tokens.New(1, 2) {
 			return fault{err: leases.ErrUnavailable}
 		}
 		return fault{}
 	})
-	waits := next(t, third, func(n *Lease) {
+	waits := acquireAsync(t, third, func(n *Lease) {
 		c.takeOver(leases.AddDrift(30 * time.Second))
-		c.set(nil)
+		c.setFault(nil)
 		time.Sleep(3 * time.Second)
 		select {
 		case m := <-got:
-			two = both(m, n)
+			two = bothValid(m, n)
 			got <- m
 		default:
 		}
@@ -207,33 +204,33 @@ func reclaimedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	return two
 }
 
-// a's reclaim is under way when its lease lapses; the grace ends, b is granted the
-// lease, and the arbiter takes over once more and, being lax, accepts the reclaim.
+// a's lease expires while its reclaim is in transit. b gets the lease after the grace period. After
+// a second takeover, the lax cluster accepts the old reclaim.
 func revivedByLateReclaim(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	const ttl = 16 * time.Second
 	a, b := c.client(clienttest.WithRules(r)), c.client()
-	defer closing(t, b)
-	defer closing(t, a)
+	defer closeClient(t, b)
+	defer closeClient(t, a)
 	c.arbiter.lax = true
 	l := acquire(t, a, "x", WithTTL(ttl))
 	grace := leases.AddDrift(ttl)
 	c.takeOver(grace)
 	again := grace + 200*time.Millisecond
-	c.set(func(k call) fault {
-		switch sent := time.Since(epoch); {
+	c.setFault(func(k call) fault {
+		switch sent := time.Since(bubbleStart); {
 		case k.op == "renew" && k.token == l.Token() && sent < leases.SubDrift(ttl)-1100*time.Millisecond:
 			return fault{err: leases.ErrUnavailable}
 		case k.op == "reclaim" && k.token == l.Token():
-			return fault{late: again + time.Millisecond - sent}
+			return fault{requestDelay: again + time.Millisecond - sent}
 		}
 		return fault{}
 	})
-	<-next(t, b, func(m *Lease) {
-		time.Sleep(again - time.Since(epoch))
+	<-acquireAsync(t, b, func(m *Lease) {
+		time.Sleep(again - time.Since(bubbleStart))
 		c.failBack()
 		c.takeOver(leases.AddDrift(30 * time.Second))
 		time.Sleep(100 * time.Millisecond)
-		two = both(l, m)
+		two = bothValid(l, m)
 	})
 	l.Release(context.Background())
 	return two

@@ -13,7 +13,7 @@ import (
 
 var errWork = errors.New("the work failed")
 
-func TestRun(t *testing.T) {
+func TestRunCombinesWorkAndLeaseErrors(t *testing.T) {
 	tests := []struct {
 		name  string
 		f     func(c *cluster, ctx context.Context) error
@@ -44,7 +44,7 @@ func TestRun(t *testing.T) {
 			return errWork
 		}, []error{errWork, leases.ErrLost}, nil},
 		{"expired", func(c *cluster, ctx context.Context) error {
-			c.set(everything(fault{lost: true}))
+			c.setFault(everything(fault{dropRequest: true}))
 			<-ctx.Done()
 			return nil
 		}, []error{leases.ErrLost, leases.ErrExpired}, nil},
@@ -57,14 +57,14 @@ func TestRun(t *testing.T) {
 			c.breakLease("x", false)
 			return nil
 		}, nil, nil},
-		{"broken, release unanswered", func(c *cluster, ctx context.Context) error {
+		{"broken, release timed out", func(c *cluster, ctx context.Context) error {
 			c.breakLease("x", true)
 			<-ctx.Done()
-			c.set(everything(fault{lost: true}))
+			c.setFault(everything(fault{dropRequest: true}))
 			return nil
 		}, []error{leases.ErrLost, leases.ErrNotHeld}, nil},
-		{"release unanswered", func(c *cluster, ctx context.Context) error {
-			c.set(everything(fault{lost: true}))
+		{"release timed out", func(c *cluster, ctx context.Context) error {
+			c.setFault(everything(fault{dropRequest: true}))
 			return nil
 		}, nil, nil},
 	}
@@ -72,7 +72,7 @@ func TestRun(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
-				defer closing(t, a)
+				defer closeClient(t, a)
 				err := a.Run(t.Context(), "x", func(ctx context.Context) error {
 					if l, ok := FromContext(ctx); !ok || l.Token() != c.holder("x") {
 						t.Errorf("FromContext: got %v, %v, want the lease", l, ok)
@@ -88,7 +88,7 @@ func TestRun(t *testing.T) {
 						t.Errorf("Run: got %v, want none that matches %v", err, never)
 					}
 				}
-				if c.set(nil); c.holder("x") != 0 && !strings.HasSuffix(test.name, "release unanswered") && test.name != "expired" {
+				if c.setFault(nil); c.holder("x") != 0 && !strings.HasSuffix(test.name, "release timed out") && test.name != "expired" {
 					t.Error("the lease is held after Run")
 				}
 			})
@@ -96,10 +96,10 @@ func TestRun(t *testing.T) {
 	}
 }
 
-func TestRunWithoutLease(t *testing.T) {
+func TestRunSkipsWorkIfAcquireFails(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -109,11 +109,11 @@ func TestRunWithoutLease(t *testing.T) {
 	})
 }
 
-// The work ends with the caller's context, and the lease is released all the same.
+// The lease must still be released.
 func TestRunEndsWithItsContext(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		ctx, cancel := context.WithCancelCause(t.Context())
 		time.AfterFunc(time.Minute, func() { cancel(errWork) })
 		err := a.Run(ctx, "x", func(ctx context.Context) error {
@@ -129,10 +129,10 @@ func TestRunEndsWithItsContext(t *testing.T) {
 	})
 }
 
-func TestRunPanics(t *testing.T) {
+func TestRunReleasesOnPanic(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		func() {
 			defer func() {
 				if p := recover(); p != "boom" {

@@ -15,24 +15,23 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// An agenda hands out what is due, each turn at its newest instant, the earliest
-// first, and its alarm is never later than the first.
-func TestAgenda(t *testing.T) {
+// Entries pop in deadline order, and the timer is never set later than the earliest one.
+func TestTimerQueueMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a := timerQueue{clock: clock.NewRuntime(), onTimer: func() {}}
 		defer a.stop()
 		all := make([]timerEntry, 20)
 		due := map[*timerEntry]clock.Instant{}
-		far := clock.Instant(time.Hour) // the alarm does not ring meanwhile
+		far := clock.Instant(time.Hour) // so that the timer never fires
 		instant := rapid.Int64Range(0, 100)
 		t.Repeat(map[string]func(*rapid.T){
 			"put": func(t *rapid.T) {
-				one, at := &all[rapid.IntRange(0, len(all)-1).Draw(t, "turn")], far+clock.Instant(instant.Draw(t, "at"))
+				one, at := &all[rapid.IntRange(0, len(all)-1).Draw(t, "entry")], far+clock.Instant(instant.Draw(t, "at"))
 				a.schedule(one, at)
 				due[one] = at
 			},
 			"drop": func(t *rapid.T) {
-				one := &all[rapid.IntRange(0, len(all)-1).Draw(t, "turn")]
+				one := &all[rapid.IntRange(0, len(all)-1).Draw(t, "entry")]
 				a.remove(one)
 				delete(due, one)
 			},
@@ -41,28 +40,28 @@ func TestAgenda(t *testing.T) {
 				for one := a.popDue(then); one != nil; one = a.popDue(then) {
 					at, ok := due[one]
 					if !ok || at != one.at || at > then || at < last {
-						t.Fatalf("by %d got a turn at %d after one at %d, want one of %v", then, one.at, last, due)
+						t.Fatalf("cutoff %d: popped %d after %d, want one of %v", then, one.at, last, due)
 					}
 					last = at
 					delete(due, one)
 				}
 				for _, at := range due {
 					if at <= then {
-						t.Fatalf("a turn at %d is left by %d", at, then)
+						t.Fatalf("entry at %d remains after cutoff %d", at, then)
 					}
 				}
 				a.rearm()
 			},
 			"": func(t *rapid.T) {
 				if len(a.entries) != len(due) {
-					t.Fatalf("%d turns, want %d", len(a.entries), len(due))
+					t.Fatalf("%d entries, want %d", len(a.entries), len(due))
 				}
 				for one, at := range due {
 					if one.position == 0 || a.entries[one.position-1] != one {
-						t.Fatalf("the turn at %d is not where it says", at)
+						t.Fatalf("the entry at %d has the wrong heap index", at)
 					}
 					if !a.armed || a.firesAt > at {
-						t.Fatalf("the alarm is set: %v, to %d; want %d or before", a.armed, a.firesAt, at)
+						t.Fatalf("timer armed: %v, for %d; want %d or earlier", a.armed, a.firesAt, at)
 					}
 				}
 			},
@@ -70,20 +69,19 @@ func TestAgenda(t *testing.T) {
 	})
 }
 
-// Each lease's turn comes at its instant, wherever it was moved to, and but once.
-func TestWatcherIsPunctual(t *testing.T) {
+func TestSchedulerFiresOnceAtDeadline(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	bubble.Test(t, func(t *testing.T) {
 		rnd := rand.New(rand.NewPCG(seed, 3))
 		now := clock.NewRuntime()
-		want := map[*Lease]clock.Instant{} // of those that are watched
+		want := map[*Lease]clock.Instant{} // pending deadlines
 		var mu sync.Mutex
 		w := newScheduler(now, func(l *Lease) {
 			mu.Lock()
 			defer mu.Unlock()
 			if at, ok := want[l]; !ok || at != now.Now() {
-				t.Errorf("rung at %d, want at %d: %v", now.Now(), at, ok)
+				t.Errorf("fired at %d, want %d (scheduled: %v)", now.Now(), at, ok)
 			}
 			delete(want, l)
 		})
@@ -108,7 +106,7 @@ func TestWatcherIsPunctual(t *testing.T) {
 		mu.Lock()
 		defer mu.Unlock()
 		if len(want) != 0 {
-			t.Errorf("%d turns have not come", len(want))
+			t.Errorf("%d entries never fired", len(want))
 		}
 	})
 }
@@ -124,14 +122,13 @@ func (c *counted) Now() clock.Instant {
 	return c.Clock.Now()
 }
 
-// However many leases are held, the clock is read at least twice a second, as
-// the deadlines need it, and hardly more often.
-func TestHoldingManyIsCheap(t *testing.T) {
+// The client polls the clock a few times per second, regardless of the number of leases.
+func TestLeasesShareClockPolling(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		const n = 1000
 		now := &counted{Clock: clock.NewRuntime()}
 		a := c.client(WithClock(now))
-		defer closing(t, a)
+		defer closeClient(t, a)
 		all := make([]*Lease, n)
 		for i := range all {
 			all[i] = acquire(t, a, fmt.Sprint(i), WithTTL(leases.MaxTTL))
@@ -144,7 +141,7 @@ func TestHoldingManyIsCheap(t *testing.T) {
 		before = now.readings.Load()
 		release(t, acquire(t, a, "another"))
 		if got := now.readings.Load() - before; got > 10 {
-			t.Errorf("a pair read the clock %d times, want 10 at most", got)
+			t.Errorf("an acquire and release read the clock %d times, want 10 at most", got)
 		}
 		for _, l := range all {
 			release(t, l)

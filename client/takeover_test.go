@@ -16,15 +16,14 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// grace is that of a cluster whose longest TTL is 15 s.
+// grace is the grace period for a TTL ceiling of 15s.
 var grace = leases.AddDrift(15 * time.Second)
 
-// inEpoch fails unless so many reclaims of epoch were asked for in all, in any
-// number of requests, and none of another.
-func inEpoch(t *testing.T, c *cluster, epoch uint32, want int) {
+// checkReclaims checks that want leases were reclaimed in total, all in epoch.
+func checkReclaims(t *testing.T, c *cluster, epoch uint32, want int) {
 	t.Helper()
 	got := 0
-	for _, k := range c.made("reclaim") {
+	for _, k := range c.callsOf("reclaim") {
 		if got += k.size; k.epoch != epoch {
 			t.Errorf("%d leases were reclaimed in epoch %d, want epoch %d", k.size, k.epoch, epoch)
 		}
@@ -34,11 +33,11 @@ func inEpoch(t *testing.T, c *cluster, epoch uint32, want int) {
 	}
 }
 
-// untilReclaimed waits until a reclaim is under way.
-func untilReclaimed(t *testing.T, c *cluster) {
+// awaitReclaim waits until a reclaim has been sent.
+func awaitReclaim(t *testing.T, c *cluster) {
 	t.Helper()
 	for range 1000 {
-		if len(c.made("reclaim")) > 0 {
+		if len(c.callsOf("reclaim")) > 0 {
 			return
 		}
 		time.Sleep(10 * time.Millisecond)
@@ -46,15 +45,14 @@ func untilReclaimed(t *testing.T, c *cluster) {
 	t.Fatal("no lease was reclaimed within 10 s")
 }
 
-// A lease is kept, with its token and all that people see of it, over a takeover
-// and the way back.
-func TestTakeover(t *testing.T) {
-	for name, breaks := range map[string]bool{"conversation goes on": false, "conversation breaks": true} {
+// The lease keeps its token and metadata.
+func TestLeaseSurvivesTakeoverAndFailback(t *testing.T) {
+	for name, breaks := range map[string]bool{"session survives": false, "session breaks": true} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				var log bytes.Buffer
 				a := c.client(WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
-				defer closing(t, a)
+				defer closeClient(t, a)
 				time.Sleep(time.Second)
 				l := acquire(t, a, "x", WithAttributes([]byte("blue")), WithLeaseOwner(leases.Owner{Label: "me", PID: 7}))
 				token, acquired, before := l.Token(), time.Now(), l.Deadline()
@@ -76,10 +74,10 @@ func TestTakeover(t *testing.T) {
 				c.failBack()
 				time.Sleep(time.Minute)
 				if l.Err() != nil || c.holder("x") != token {
-					t.Errorf("after the way back: got %v, held under %v, want it kept", l.Err(), c.holder("x"))
+					t.Errorf("after failback: got %v, held under %v, want it kept", l.Err(), c.holder("x"))
 				}
-				inEpoch(t, c, 2, 1)
-				const line = `level=INFO msg="the arbiter has taken over: reclaiming leases" epoch=2 leases=1`
+				checkReclaims(t, c, 2, 1)
+				const line = `level=INFO msg="reclaiming leases after a takeover" epoch=2 leases=1`
 				if got := log.String(); strings.Count(got, line) != 1 {
 					t.Errorf("log: got\n%swant once: %s", got, line)
 				}
@@ -92,30 +90,29 @@ func TestTakeover(t *testing.T) {
 	}
 }
 
-func TestTakeoverWithNobodyServing(t *testing.T) {
+func TestLeaseExpiresIfReclaimIsImpossible(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
-		c.opening(func(context.Context, int) error { return leases.ErrUnavailable })
+		c.onOpen(func(context.Context, int) error { return leases.ErrUnavailable })
 		c.takeOver(grace)
 		c.breakAll(leases.ErrUnavailable)
 		<-l.Done()
-		if got, want := time.Since(epoch), leases.SubDrift(DefaultTTL); got != want {
+		if got, want := time.Since(bubbleStart), leases.SubDrift(DefaultTTL); got != want {
 			t.Errorf("it ended after %v, want its own deadline, %v", got, want)
 		}
 		mustBe(t, "Err", l.Err(), leases.ErrExpired)
-		c.opening(nil)
+		c.onOpen(nil)
 		time.Sleep(time.Minute)
-		inEpoch(t, c, 2, 0)
+		checkReclaims(t, c, 2, 0)
 	})
 }
 
-// What is given back in the grace is not reclaimed.
-func TestReleaseInGrace(t *testing.T) {
+func TestReleasedLeaseIsNotReclaimed(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l, m, n := acquire(t, a, "x"), acquire(t, a, "y"), acquire(t, a, "z")
 		c.takeOver(grace)
 		release(t, l)
@@ -125,7 +122,7 @@ func TestReleaseInGrace(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second) // z is reclaimed
 		release(t, n)
-		inEpoch(t, c, 2, 1)
+		checkReclaims(t, c, 2, 1)
 		for _, name := range []string{"x", "y", "z"} {
 			if token := c.holder(name); token != 0 {
 				t.Errorf("%s is held under %v, want it free", name, token)
@@ -135,24 +132,23 @@ func TestReleaseInGrace(t *testing.T) {
 	})
 }
 
-// What is given back while it is being reclaimed stays given back, though the
-// reclaim may arrive after all and leave an orphan.
-func TestReleaseWhileReclaimed(t *testing.T) {
+// The delayed reclaim leaves an orphan, which expires normally.
+func TestReleaseDuringReclaimIsFinal(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		c.takeOver(grace)
-		c.set(on("reclaim", fault{late: time.Second}))
-		untilReclaimed(t, c)
+		c.setFault(on("reclaim", fault{requestDelay: time.Second}))
+		awaitReclaim(t, c)
 		release(t, l)
-		before := len(c.made("renew"))
+		before := len(c.callsOf("renew"))
 		time.Sleep(5 * time.Second)
 		mustBe(t, "Err", l.Err(), leases.ErrReleased)
 		if c.holder("x") != l.Token() {
-			t.Errorf("held under %v, want the orphan, for the test to mean anything", c.holder("x"))
+			t.Errorf("held under %v, want the orphan's token", c.holder("x"))
 		}
-		if n := len(c.made("renew")) - before; n != 0 {
+		if n := len(c.callsOf("renew")) - before; n != 0 {
 			t.Errorf("%d renewals after the release, want none", n)
 		}
 		time.Sleep(leases.AddDrift(DefaultTTL))
@@ -162,11 +158,11 @@ func TestReleaseWhileReclaimed(t *testing.T) {
 	})
 }
 
-func TestTryAcquireInGrace(t *testing.T) {
+func TestTryAcquireRetriesDuringGracePeriod(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, b)
-		defer closing(t, a)
+		defer closeClient(t, b)
+		defer closeClient(t, a)
 		held := acquire(t, a, "held")
 		c.takeOver(grace)
 		_, err := b.TryAcquire(within(t, 8*time.Second), "x")
@@ -174,33 +170,33 @@ func TestTryAcquireInGrace(t *testing.T) {
 		if e, ok := errors.AsType[*leases.GraceError](err); !ok || e.Epoch != 2 || e.Remaining != grace-8*time.Second {
 			t.Errorf("TryAcquire: got %v, want a *GraceError of epoch 2 and %v", err, grace-8*time.Second)
 		}
-		made := c.made("acquire")[1:]
-		if len(made) < 8 || len(made) > 60 {
-			t.Errorf("%d tries in 8 s, want them to rest for a second at most", len(made))
+		calls := c.callsOf("acquire")[1:]
+		if len(calls) < 8 || len(calls) > 60 {
+			t.Errorf("%d tries in 8s, want 8 to 60", len(calls))
 		}
-		for i, k := range made[1:] {
-			if d := k.at.Sub(made[i].at); d > time.Second || k.attempt != made[0].attempt {
-				t.Errorf("try %d came %v after the one before, attempt %v, want 1 s at most, %v", i+2, d, k.attempt, made[0].attempt)
+		for i, k := range calls[1:] {
+			if d := k.at.Sub(calls[i].at); d > time.Second || k.attempt != calls[0].attempt {
+				t.Errorf("try %d came %v after the one before, attempt %v, want 1 s at most, %v", i+2, d, k.attempt, calls[0].attempt)
 			}
 		}
-		if n := len(c.made("withdraw")); n != 0 {
-			t.Errorf("%d attempts were withdrawn that were certainly not granted, want none", n)
+		if n := len(c.callsOf("withdraw")); n != 0 {
+			t.Errorf("%d rejected attempts were withdrawn, want none", n)
 		}
 		if n := c.opened; n != 2 {
-			t.Errorf("%d conversations were opened, want 2: a node in a grace is a good one", n)
+			t.Errorf("%d sessions were opened, want 2: ErrGrace must not cause a reconnect", n)
 		}
-		// The other one is reclaimed by now.
+		// The held lease has been reclaimed by now.
 		start := time.Now()
 		_, err = b.TryAcquire(t.Context(), "held")
-		mustBe(t, "TryAcquire of what was reclaimed", err, leases.ErrHeld)
+		mustBe(t, "TryAcquire of a reclaimed lease", err, leases.ErrHeld)
 		if d := time.Since(start); d != 0 {
-			t.Errorf("TryAcquire of what was reclaimed took %v, want it at once", d)
+			t.Errorf("TryAcquire of a reclaimed lease took %v, want no delay", d)
 		}
 		l, err := b.TryAcquire(t.Context(), "x")
 		if err != nil {
-			t.Fatalf("TryAcquire: got %v, want the lease after the grace", err)
+			t.Fatalf("TryAcquire: got %v, want the lease after the grace period", err)
 		}
-		if d := time.Since(epoch); d < grace || d > grace+time.Second {
+		if d := time.Since(bubbleStart); d < grace || d > grace+time.Second {
 			t.Errorf("it was granted after %v, want within a second of %v", d, grace)
 		}
 		if l.Token().Epoch() != 2 {
@@ -211,29 +207,27 @@ func TestTryAcquireInGrace(t *testing.T) {
 	})
 }
 
-// Near the end of the grace the rest is no longer than that.
-func TestTryAcquireAtTheEndOfGrace(t *testing.T) {
+func TestBackoffIsLimitedByGracePeriod(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		const short = 50 * time.Millisecond
 		c.takeOver(short)
 		l, err := a.TryAcquire(t.Context(), "x")
 		if err != nil {
 			t.Fatal(err)
 		}
-		if d := time.Since(epoch); d > 2*short {
+		if d := time.Since(bubbleStart); d > 2*short {
 			t.Errorf("it was granted after %v, want %v at most", d, 2*short)
 		}
 		release(t, l)
 	})
 }
 
-// Who waits, waits through the grace, in order.
-func TestAcquireInGrace(t *testing.T) {
+func TestWaitersKeepOrderDuringGracePeriod(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		got := make(chan int)
 		var wg sync.WaitGroup
@@ -241,30 +235,30 @@ func TestAcquireInGrace(t *testing.T) {
 			wg.Go(func() {
 				l := acquire(t, a, "x")
 				got <- i
-				if d := time.Since(epoch); d < grace {
-					t.Errorf("waiter %d was granted the lease after %v, in the grace", i, d)
+				if d := time.Since(bubbleStart); d < grace {
+					t.Errorf("waiter %d was granted the lease after %v, in the grace period", i, d)
 				}
 				release(t, l)
 			})
 			time.Sleep(100 * time.Millisecond)
 		}
 		wait(0) // before the takeover
-		c.takeOver(grace - time.Since(epoch))
+		c.takeOver(grace - time.Since(bubbleStart))
 		release(t, l)
 		time.Sleep(time.Second)
 		wait(1)
 		wait(2)
 		for want := range 3 {
 			if i := <-got; i != want {
-				t.Errorf("waiter %d came, want %d", i, want)
+				t.Errorf("granted to waiter %d, want %d", i, want)
 			}
 		}
 		wg.Wait()
-		if d := time.Since(epoch); d != grace {
-			t.Errorf("all had it after %v, want it at the end of the grace, %v", d, grace)
+		if d := time.Since(bubbleStart); d != grace {
+			t.Errorf("all waiters finished after %v, want %v", d, grace)
 		}
 		attempts := map[leases.ID]bool{}
-		for _, k := range c.made("acquire") {
+		for _, k := range c.callsOf("acquire") {
 			attempts[k.attempt] = true
 		}
 		if len(attempts) != 4 {
@@ -273,12 +267,12 @@ func TestAcquireInGrace(t *testing.T) {
 	})
 }
 
-func TestAcquireGivesUpInGrace(t *testing.T) {
+func TestAcquireTimesOutDuringGracePeriod(t *testing.T) {
 	for name, held := range map[string]bool{"free": false, "held": true} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
-				defer closing(t, a)
+				defer closeClient(t, a)
 				l := acquire(t, a, "x")
 				c.takeOver(grace)
 				want := leases.ErrHeld
@@ -286,7 +280,7 @@ func TestAcquireGivesUpInGrace(t *testing.T) {
 					release(t, l)
 					want = leases.ErrGrace
 				}
-				c.set(everything(fault{late: 20 * time.Millisecond, slow: 20 * time.Millisecond}))
+				c.setFault(everything(fault{requestDelay: 20 * time.Millisecond, responseDelay: 20 * time.Millisecond}))
 				_, err := a.Acquire(within(t, 10*time.Second), "x")
 				mustBe(t, "Acquire", err, want, context.DeadlineExceeded)
 				time.Sleep(time.Second)
@@ -301,63 +295,62 @@ func TestAcquireGivesUpInGrace(t *testing.T) {
 	}
 }
 
-// A grant that was not confirmed before the takeover is not reclaimed: the attempt
-// is over, and another one stands in line (S46).
-func TestTakeoverBeforeItIsConfirmed(t *testing.T) {
+// The client queues again with a new attempt (S46).
+func TestUnconfirmedGrantIsNotReclaimed(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, b)
-		defer closing(t, a)
+		defer closeClient(t, b)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		got := make(chan *Lease)
 		go func() { got <- acquire(t, b, "x") }()
 		time.Sleep(time.Second)
-		c.set(on("renew", fault{err: leases.ErrUnavailable}))
+		c.setFault(on("renew", fault{err: leases.ErrUnavailable}))
 		release(t, l)
 		time.Sleep(time.Second)
 		unconfirmed := c.holder("x")
 		c.takeOver(grace)
-		c.set(nil)
+		c.setFault(nil)
 		m := <-got
 		if unconfirmed != tokens.New(1, 2) || m.Token() != tokens.New(2, 1) {
 			t.Errorf("got token %v after %v, want the first of epoch 2", m.Token(), unconfirmed)
 		}
-		inEpoch(t, c, 2, 0)
-		made := c.made("acquire")
-		if made[1].attempt == made[len(made)-1].attempt {
-			t.Error("the attempt that was over was used again")
+		checkReclaims(t, c, 2, 0)
+		calls := c.callsOf("acquire")
+		if calls[1].attempt == calls[len(calls)-1].attempt {
+			t.Error("final errored attempt was reused")
 		}
-		if n := len(c.made("withdraw")); n != 1 {
-			t.Errorf("%d attempts were withdrawn, want 1: a planned takeover may hand its grant over", n)
+		if n := len(c.callsOf("withdraw")); n != 1 {
+			t.Errorf("%d attempts were withdrawn, want 1: a handover may preserve the grant", n)
 		}
 		release(t, m)
 	})
 }
 
-func TestTakeoverOfBrokenLease(t *testing.T) {
-	t.Run("told", func(t *testing.T) {
+func TestLeaseKnownToBeBrokenIsNotReclaimed(t *testing.T) {
+	t.Run("notified", func(t *testing.T) {
 		inBubble(t, func(t *testing.T, c *cluster) {
 			a := c.client()
-			defer closing(t, a)
+			defer closeClient(t, a)
 			l := acquire(t, a, "x")
 			c.breakLease("x", true)
 			<-l.Done()
 			c.takeOver(grace)
 			time.Sleep(5 * time.Second)
-			inEpoch(t, c, 2, 0)
+			checkReclaims(t, c, 2, 0)
 			mustBeBroken(t, "Release", l.Release(t.Context()))
 		})
 	})
 	t.Run("forgotten", func(t *testing.T) {
 		inBubble(t, func(t *testing.T, c *cluster) {
 			a := c.client()
-			defer closing(t, a)
+			defer closeClient(t, a)
 			l := acquire(t, a, "x")
 			c.breakLease("x", false)
 			c.takeOver(grace)
 			time.Sleep(time.Minute)
 			if l.Err() != nil {
-				t.Errorf("got %v, want it kept: a takeover forgets the mark", l.Err())
+				t.Errorf("got %v, want it kept: a takeover loses the broken flag", l.Err())
 			}
 			c.breakLease("x", false)
 			<-l.Done()
@@ -365,20 +358,20 @@ func TestTakeoverOfBrokenLease(t *testing.T) {
 			mustBeBroken(t, "Release", l.Release(t.Context()))
 		})
 	})
-	t.Run("reclaim refused", func(t *testing.T) {
+	t.Run("reclaim rejected", func(t *testing.T) {
 		inBubble(t, func(t *testing.T, c *cluster) {
 			a := c.client()
-			defer closing(t, a)
+			defer closeClient(t, a)
 			l := acquire(t, a, "x")
 			c.takeOver(grace)
 			time.Sleep(6 * time.Second)
 			c.breakLease("x", false)
-			// An answer that was given before the first reclaim comes last.
-			c.set(on("renew", fault{each: &leases.GraceError{Epoch: 2}}))
+			// Simulate a delayed response from before the first reclaim.
+			c.setFault(on("renew", fault{perLease: &leases.GraceError{Epoch: 2}}))
 			<-l.Done()
 			mustBeBroken(t, "Err", l.Err())
-			inEpoch(t, c, 2, 2)
-			c.set(nil)
+			checkReclaims(t, c, 2, 2)
+			c.setFault(nil)
 			mustBeBroken(t, "Release", l.Release(t.Context()))
 			if c.holder("x") != 0 {
 				t.Error("its release has not freed it")
@@ -387,10 +380,10 @@ func TestTakeoverOfBrokenLease(t *testing.T) {
 	})
 }
 
-func TestTwoTakeovers(t *testing.T) {
+func TestLeaseSurvivesRepeatedTakeovers(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		for range 3 {
 			c.takeOver(grace)
@@ -402,7 +395,7 @@ func TestTwoTakeovers(t *testing.T) {
 			t.Errorf("got %v, held under %v, want it kept under its first token", l.Err(), c.holder("x"))
 		}
 		var epochs []uint32
-		for _, k := range c.made("reclaim") {
+		for _, k := range c.callsOf("reclaim") {
 			epochs = append(epochs, k.epoch)
 		}
 		if fmt.Sprint(epochs) != "[2 4 6]" {
@@ -412,22 +405,20 @@ func TestTwoTakeovers(t *testing.T) {
 	})
 }
 
-// A reclaim that arrives in a later epoch than it names is answered so, and made
-// anew in that one at once.
-func TestTakeoverDuringReclaim(t *testing.T) {
+func TestReclaimIsRetriedInNewerEpoch(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		c.takeOver(grace)
-		c.set(first(1, "reclaim", fault{late: time.Second}))
-		untilReclaimed(t, c)
+		c.setFault(first(1, "reclaim", fault{requestDelay: time.Second}))
+		awaitReclaim(t, c)
 		c.failBack()
 		c.takeOver(grace)
 		time.Sleep(2 * time.Second)
-		made := c.made("reclaim")
-		if len(made) != 2 || made[0].epoch != 2 || made[1].epoch != 4 || made[1].at.Sub(made[0].at) != time.Second {
-			t.Errorf("got %+v, want a reclaim in epoch 2, and one in epoch 4 as soon as it is answered", made)
+		calls := c.callsOf("reclaim")
+		if len(calls) != 2 || calls[0].epoch != 2 || calls[1].epoch != 4 || calls[1].at.Sub(calls[0].at) != time.Second {
+			t.Errorf("got %+v, want a reclaim in epoch 2, immediately followed by one in epoch 4", calls)
 		}
 		time.Sleep(time.Minute)
 		if l.Err() != nil || c.holder("x") != l.Token() {
@@ -437,28 +428,27 @@ func TestTakeoverDuringReclaim(t *testing.T) {
 	})
 }
 
-// A reclaim that is not answered, or with nothing known, is no loss: the lease is
-// renewed again, and so reclaimed.
-func TestTroubleWithReclaim(t *testing.T) {
+// The next renewal triggers another reclaim.
+func TestLeaseSurvivesTransientReclaimErrors(t *testing.T) {
 	for name, f := range map[string]fault{
-		"lost":       {lost: true},
-		"mute":       {mute: true},
-		"broken":     {closed: true},
-		"none":       {err: leases.ErrUnavailable},
-		"each":       {each: leases.ErrUnavailable},
-		"no quorum":  {each: leases.ErrNoQuorum},
-		"invalid":    {each: &leases.InvalidError{Field: "ttl"}},
-		"same epoch": {each: &leases.GraceError{Epoch: 2}},
-		"an older":   {each: &leases.GraceError{Epoch: 1}},
+		"lost":          {dropRequest: true},
+		"response lost": {dropResponse: true},
+		"broken":        {closed: true},
+		"none":          {err: leases.ErrUnavailable},
+		"each":          {perLease: leases.ErrUnavailable},
+		"no quorum":     {perLease: leases.ErrNoQuorum},
+		"invalid":       {perLease: &leases.InvalidError{Field: "ttl"}},
+		"same epoch":    {perLease: &leases.GraceError{Epoch: 2}},
+		"older epoch":   {perLease: &leases.GraceError{Epoch: 1}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
-				defer closing(t, a)
+				defer closeClient(t, a)
 				l := acquire(t, a, "x", WithTTL(20*time.Second))
 				c.takeOver(leases.AddDrift(20 * time.Second))
-				c.set(func(k call) fault { // the first renewal is due by 6.7 s, the lease ends at 19.8 s
-					if k.op == "reclaim" && time.Since(epoch) < 17*time.Second {
+				c.setFault(func(k call) fault { // the first renewal is due by 6.7 s, the lease ends at 19.8 s
+					if k.op == "reclaim" && time.Since(bubbleStart) < 17*time.Second {
 						return f
 					}
 					return fault{}
@@ -467,8 +457,8 @@ func TestTroubleWithReclaim(t *testing.T) {
 				if l.Err() != nil || c.holder("x") != l.Token() {
 					t.Errorf("got %v, held under %v, want it kept under %v", l.Err(), c.holder("x"), l.Token())
 				}
-				if n := len(c.made("reclaim")); n > 50 {
-					t.Errorf("%d reclaims: want them to back off", n)
+				if n := len(c.callsOf("reclaim")); n > 50 {
+					t.Errorf("%d reclaims, want backoff", n)
 				}
 				release(t, l)
 			})
@@ -476,13 +466,13 @@ func TestTroubleWithReclaim(t *testing.T) {
 	}
 }
 
-// Many leases are reclaimed in few requests, and told of in one line.
-func TestTakeoverOfManyLeases(t *testing.T) {
+// The takeover is also logged only once.
+func TestReclaimsAreBatched(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		const n = 1000
 		var log bytes.Buffer
 		a := c.client(WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
-		defer closing(t, a)
+		defer closeClient(t, a)
 		all := make([]*Lease, n)
 		var wg sync.WaitGroup
 		for i := range all {
@@ -495,18 +485,18 @@ func TestTakeoverOfManyLeases(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		c.takeOver(grace)
 		time.Sleep(20 * time.Second)
-		made := c.made("reclaim")
+		calls := c.callsOf("reclaim")
 		reclaimed := 0
-		for _, k := range made {
+		for _, k := range calls {
 			if reclaimed += k.size; k.size > maxBatch {
 				t.Errorf("%d leases in one request, want %d at most", k.size, maxBatch)
 			}
 		}
-		if reclaimed != n || len(made) > 6 {
-			t.Errorf("%d leases were reclaimed in %d requests, want %d in 6 at most", reclaimed, len(made), n)
+		if reclaimed != n || len(calls) > 6 {
+			t.Errorf("%d leases were reclaimed in %d requests, want %d in 6 at most", reclaimed, len(calls), n)
 		}
-		if got := strings.Count(log.String(), "the arbiter has taken over"); got != 1 {
-			t.Errorf("the takeover was told %d times, want once", got)
+		if got := strings.Count(log.String(), "reclaiming leases after a takeover"); got != 1 {
+			t.Errorf("the takeover was logged %d times, want once", got)
 		}
 		for _, l := range all {
 			if l.Err() != nil || c.holder(l.Name()) != l.Token() || l.Token().Epoch() != 1 {
@@ -518,26 +508,25 @@ func TestTakeoverOfManyLeases(t *testing.T) {
 	})
 }
 
-// A node that says of each lease that nothing is known may be cut off from the
-// arbiter: another one is asked.
-func TestNodeCutOffFromTheArbiter(t *testing.T) {
+// Such a node returns a transient error for each lease.
+func TestClientLeavesNodeWithoutArbiter(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l, m := acquire(t, a, "x"), acquire(t, a, "y")
-		c.set(func(k call) fault {
-			if k.op == "renew" && k.link == 1 {
-				return fault{each: &leases.UnavailableError{Reason: "the arbiter does not answer"}}
+		c.setFault(func(k call) fault {
+			if k.op == "renew" && k.conn == 1 {
+				return fault{perLease: &leases.UnavailableError{Reason: "the arbiter is unreachable"}}
 			}
 			return fault{}
 		})
 		c.takeOver(grace)
 		time.Sleep(8 * time.Second)
-		made := c.made("renew")
-		if len(made) < 3 || made[1].link != 1 || made[maxStrikes].link != 2 {
-			t.Fatalf("got %+v, want another node asked after %d answers that say nothing", made, maxStrikes)
+		calls := c.callsOf("renew")
+		if len(calls) < 3 || calls[1].conn != 1 || calls[maxStrikes].conn != 2 {
+			t.Fatalf("got %+v, want a node switch after %d transient errors", calls, maxStrikes)
 		}
-		inEpoch(t, c, 2, 2)
+		checkReclaims(t, c, 2, 2)
 		synctest.Wait()
 		if l.Err() != nil || m.Err() != nil {
 			t.Errorf("got %v, %v, want both kept", l.Err(), m.Err())
@@ -547,23 +536,22 @@ func TestNodeCutOffFromTheArbiter(t *testing.T) {
 	})
 }
 
-// Some answers that say nothing among others are no sign against the node.
-func TestSomeUnknownAreNoStrike(t *testing.T) {
+func TestPartialFailureKeepsSession(t *testing.T) {
 	unknown := leases.ErrUnavailable
-	refused := &leases.NotHeldError{Name: "x"}
+	rejected := &leases.NotHeldError{Name: "x"}
 	for _, test := range []struct {
-		answers []error
+		results []error
 		want    error
 	}{
 		{[]error{nil}, nil},
 		{[]error{unknown}, unknown},
 		{[]error{unknown, leases.ErrNoQuorum}, unknown},
 		{[]error{unknown, nil}, nil},
-		{[]error{unknown, refused}, nil},
+		{[]error{unknown, rejected}, nil},
 		{[]error{unknown, &leases.GraceError{Epoch: 2}}, nil},
 	} {
-		if got := allTransient(test.answers); got != test.want {
-			t.Errorf("%v: got %v, want %v", test.answers, got, test.want)
+		if got := allTransient(test.results); got != test.want {
+			t.Errorf("%v: got %v, want %v", test.results, got, test.want)
 		}
 	}
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-func TestPublisher(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestPublisherOrdersItsMessages(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		p := a.Publisher("stock")
 		read := vclock.UpTo(vclock.Actor{9}, 4)
 		first, err := p.Publish(t.Context(), []byte("one"))
@@ -24,7 +24,7 @@ func TestPublisher(t *testing.T) {
 		}
 		second, err := p.Publish(t.Context(), []byte("two"), After(read), ConfirmedBy(peers.All))
 		if err != nil || !second.Equal(read.Union(vclock.UpTo(s.actor, 2))) {
-			t.Errorf("got %v, %v, want it after what was read, and after the first", second, err)
+			t.Errorf("got %v, %v, want a position that includes the dependencies and both messages", second, err)
 		}
 		if _, err := p.Publish(t.Context(), []byte("three")); err != nil {
 			t.Error(err)
@@ -37,40 +37,40 @@ func TestPublisher(t *testing.T) {
 				t.Errorf("message %d has the id %v", i+1, m.ID)
 			}
 		}
-		if _, err := a.Publish(t.Context(), "stock", []byte("of another")); err != nil || s.arrived[3].ID.Publisher == s.arrived[0].ID.Publisher || s.arrived[3].ID.Count != 1 {
+		if _, err := a.Publish(t.Context(), "stock", []byte("other")); err != nil || s.arrived[3].ID.Publisher == s.arrived[0].ID.Publisher || s.arrived[3].ID.Count != 1 {
 			t.Errorf("another publisher: got %v and the id %v", err, s.arrived[3].ID)
 		}
 	})
 }
 
-func TestPublishesAreRepeated(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
-		s.set(first(3, "publish", fault{slow: time.Minute}))
+func TestPublishRetriesAreIdempotent(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
+		s.setFault(first(3, "publish", fault{responseDelay: time.Minute}))
 		if _, err := a.Publisher("stock").Publish(within(t, time.Minute), []byte("one")); err != nil || len(s.arrived) != 4 || len(s.messages) != 1 {
 			t.Errorf("got %v, %d requests and %d messages, want one message", err, len(s.arrived), len(s.messages))
 		}
 	})
 }
 
-// A message that was given up may come later: those that follow are another publisher's,
-// or it would come between them. They are after what is known.
-func TestPublishesThatAreGivenUp(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+// An abandoned message may still arrive, so later messages use a new publisher ID. They remain
+// ordered after the last known message.
+func TestAbandonedPublishResetsPublisherID(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		p := a.Publisher("stock")
 		if _, err := p.Publish(t.Context(), []byte("one")); err != nil {
 			t.Fatal(err)
 		}
-		s.set(on("publish", fault{lost: true}))
+		s.setFault(on("publish", fault{dropRequest: true}))
 		_, err := p.Publish(within(t, time.Minute), []byte("lost"))
 		mustBe(t, "a lost message", err, leases.ErrUnknownOutcome, context.DeadlineExceeded)
-		s.set(nil)
+		s.setFault(nil)
 		for i := range 2 {
 			if _, err := p.Publish(t.Context(), []byte("next")); err != nil {
 				t.Fatal(err)
 			}
 			m := s.arrived[len(s.arrived)-1]
 			if m.ID.Publisher == s.arrived[0].ID.Publisher || m.ID.Count != uint64(i+1) || !m.After.Has(vclock.Dot{Actor: s.actor, Counter: uint64(i + 1)}) {
-				t.Errorf("message %d has the id %v and is after %v, want another publisher's, after the last that is known", i+1, m.ID, m.After)
+				t.Errorf("message %d has ID %v and follows %v, want a new publisher that follows the last known message", i+1, m.ID, m.After)
 			}
 		}
 		s.unconfirmed = true
@@ -83,7 +83,7 @@ func TestPublishesThatAreGivenUp(t *testing.T) {
 		if _, err := p.Publish(t.Context(), []byte("on")); err != nil || s.arrived[len(s.arrived)-1].ID.Count != 4 {
 			t.Errorf("after that: got %v and %v, want the same publisher", err, s.arrived[len(s.arrived)-1].ID)
 		}
-		s.set(on("publish", fault{err: &leases.ExhaustedError{Resource: "bytes"}}))
+		s.setFault(on("publish", fault{err: &leases.ExhaustedError{Resource: "bytes"}}))
 		_, err = p.Publish(within(t, time.Minute), nil)
 		mustBe(t, "exhausted", err, leases.ErrExhausted)
 	})
@@ -98,9 +98,8 @@ func publish(t *testing.T, p *Publisher, payloads ...string) {
 	}
 }
 
-// Whatever breaks, each message comes once, and the loop goes on from where it was.
-func TestSubscribe(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestSubscribeResumesWithoutGapsOrDuplicates(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		p := a.Publisher("stock")
 		publish(t, p, "0", "1", "2")
 		var got []string
@@ -117,7 +116,7 @@ func TestSubscribe(t *testing.T) {
 			ended <- last
 		}()
 		for n := 3; n < 20; n++ {
-			s.set(first(n, "subscribe", fault{err: leases.ErrUnavailable})) // now and then nobody answers
+			s.setFault(first(n, "subscribe", fault{err: leases.ErrUnavailable})) // some reconnects fail
 			time.Sleep(10 * time.Second)
 			publish(t, p, fmt.Sprint(n))
 			s.sever()
@@ -139,9 +138,9 @@ func TestSubscribe(t *testing.T) {
 		enough := errors.New("enough")
 		cancel(enough)
 		end := <-ended
-		mustBe(t, "the end", end, enough)
+		mustBe(t, "final error", end, enough)
 		if errors.Is(end, errSevered) {
-			t.Errorf("the end: got %v, want no trouble in it that is over", end)
+			t.Errorf("final error %v includes a failure that was recovered from", end)
 		}
 		for m, err := range a.Subscribe(t.Context(), "stock", UntilNewest(), FromPosition(vclock.UpTo(s.actor, 19))) {
 			if err != nil {
@@ -151,7 +150,7 @@ func TestSubscribe(t *testing.T) {
 			got = append(got, string(m.Payload))
 		}
 		if rest := got[21:]; !slices.Equal(rest, []string{"19", "20"}) {
-			t.Errorf("from a position: got %q, want what is not in it", rest)
+			t.Errorf("from a position: got %q, want only the later messages", rest)
 		}
 		if last.ID != (vclock.Dot{Actor: s.actor, Counter: 21}) || !last.Position.Equal(vclock.UpTo(s.actor, 21)) || last.Node != "n1" || last.Site != "aws" || !last.At.Equal(time.UnixMilli(7)) {
 			t.Errorf("got %+v", last)
@@ -159,14 +158,14 @@ func TestSubscribe(t *testing.T) {
 	})
 }
 
-func TestSubscribeUntilNewest(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestSubscribeReportsDiscardedMessages(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		publish(t, a.Publisher("stock"), "0", "1", "2")
-		s.forgotten = vclock.UpTo(s.actor, 2)
-		s.set(first(3, "subscribe", fault{err: errSevered}))
+		s.discarded = vclock.UpTo(s.actor, 2)
+		s.setFault(first(3, "subscribe", fault{err: errSevered}))
 		var got []Message
 		both := a.Subscribe(within(t, time.Minute), "stock", UntilNewest())
-		for range 2 { // each loop begins in the same place
+		for range 2 { // the iterator is reusable
 			for m, err := range both {
 				if err != nil {
 					t.Fatal(err)
@@ -174,17 +173,17 @@ func TestSubscribeUntilNewest(t *testing.T) {
 				got = append(got, m)
 			}
 		}
-		if len(got) != 4 || !got[0].Missed.Equal(s.forgotten) || got[0].Payload != nil || string(got[1].Payload) != "2" || !got[0].Position.Equal(s.forgotten) {
-			t.Errorf("got %+v, want what is missed and then the third message, twice", got)
+		if len(got) != 4 || !got[0].Missed.Equal(s.discarded) || got[0].Payload != nil || string(got[1].Payload) != "2" || !got[0].Position.Equal(s.discarded) {
+			t.Errorf("got %+v, want a gap and then the third message, twice", got)
 		}
 		if got[0].Concurrent(got[1]) || got[1].Concurrent(got[1]) {
-			t.Error("a message is concurrent with itself, or with what is missed")
+			t.Error("a message is concurrent with itself or with a gap")
 		}
 	})
 }
 
-func TestConcurrentMessages(t *testing.T) {
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+func TestMessageConcurrentFollowsDependencies(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		publish(t, a.Publisher("stock"), "0")
 		publish(t, a.Publisher("stock"), "1")
 		if _, err := a.Publish(t.Context(), "stock", nil, After(vclock.UpTo(s.actor, 1))); err != nil {
@@ -205,7 +204,7 @@ func TestConcurrentMessages(t *testing.T) {
 	})
 }
 
-func TestSubscribeEnds(t *testing.T) {
+func TestSubscribeEndsOnErrorBreakOrClose(t *testing.T) {
 	ends := func(a *Client, ctx context.Context, topic string) (last error) {
 		for _, err := range a.Subscribe(ctx, topic) {
 			last = err
@@ -218,22 +217,22 @@ func TestSubscribeEnds(t *testing.T) {
 		want []error
 	}{
 		"unavailable": {fault{err: &leases.UnavailableError{Reason: "starting"}}, time.Minute, []error{leases.ErrUnavailable, context.DeadlineExceeded}},
-		"hung":        {fault{lost: true}, time.Minute, []error{context.DeadlineExceeded}},
+		"hung":        {fault{dropRequest: true}, time.Minute, []error{context.DeadlineExceeded}},
 		"invalid":     {fault{err: &leases.InvalidError{Field: "topic"}}, 0, []error{leases.ErrInvalid}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
-				s.set(on("subscribe", test.f))
+			inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
+				s.setFault(on("subscribe", test.f))
 				start := time.Now()
 				mustBe(t, name, ends(a, within(t, time.Minute), "stock"), test.want...)
-				if took := time.Since(start); took != test.took || len(s.made("subscribe")) > 150 {
-					t.Errorf("it took %v and %d requests, want %v and that they back off", took, len(s.made("subscribe")), test.took)
+				if took := time.Since(start); took != test.took || len(s.callsOf("subscribe")) > 150 {
+					t.Errorf("took %v and %d requests, want %v and at most 150", took, len(s.callsOf("subscribe")), test.took)
 				}
 			})
 		})
 	}
-	// The loop is left, also while the client is closed in its body.
-	shareInBubble(t, func(t *testing.T, s *sharing, a *Client) {
+	// The loop body may break or close the client.
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		publish(t, a.Publisher("stock"), "0", "1")
 		for range a.Subscribe(t.Context(), "stock") {
 			break
@@ -241,13 +240,13 @@ func TestSubscribeEnds(t *testing.T) {
 		n := 0
 		for _, err := range a.Subscribe(t.Context(), "stock") {
 			if n++; n == 1 {
-				closing(t, a)
+				closeClient(t, a)
 			} else {
 				mustBe(t, "after the close", err, leases.ErrClosed)
 			}
 		}
 		if n != 2 {
-			t.Errorf("%d rounds, want a message and the end", n)
+			t.Errorf("%d iterations, want a message and an error", n)
 		}
 		mustBe(t, "afterwards", ends(a, t.Context(), "stock"), leases.ErrClosed)
 	})

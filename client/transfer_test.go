@@ -9,16 +9,16 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// three are a holder of x and two clients that wait for it, in their order.
-type three struct {
-	lease  *Lease
-	heirs  [2]leases.ID
-	leases [2]chan *Lease
+// contended is a held lease x and its two waiters, in queue order.
+type contended struct {
+	lease   *Lease
+	waiters [2]leases.ID
+	leases  [2]chan *Lease
 }
 
-func queueUp(t *testing.T, a, b *Client, opts ...LeaseOption) *three {
+func queueUp(t *testing.T, a, b *Client, opts ...LeaseOption) *contended {
 	t.Helper()
-	w := &three{lease: acquire(t, a, "x", opts...)}
+	w := &contended{lease: acquire(t, a, "x", opts...)}
 	for i := range w.leases {
 		w.leases[i] = make(chan *Lease, 1)
 		go func() { w.leases[i] <- acquire(t, b, "x", opts...) }()
@@ -28,32 +28,32 @@ func queueUp(t *testing.T, a, b *Client, opts ...LeaseOption) *three {
 	if err != nil || len(queue) != 2 {
 		t.Fatalf("Queue: got %v, %v, want two waiters", queue, err)
 	}
-	w.heirs = [2]leases.ID{queue[0].Attempt, queue[1].Attempt}
+	w.waiters = [2]leases.ID{queue[0].Attempt, queue[1].Attempt}
 	return w
 }
 
-func TestTransfer(t *testing.T) {
+func TestTransferBypassesQueue(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, b)
-		defer closing(t, a)
+		defer closeClient(t, b)
+		defer closeClient(t, a)
 		w := queueUp(t, a, b)
-		transferred, err := w.lease.Transfer(t.Context(), w.heirs[1])
+		transferred, err := w.lease.Transfer(t.Context(), w.waiters[1])
 		if !transferred || err != nil {
 			t.Errorf("Transfer: got %v, %v, want true, nil", transferred, err)
 		}
 		mustBe(t, "Err", w.lease.Err(), leases.ErrReleased)
 		successor := <-w.leases[1]
 		if successor.Token() != c.holder("x") || successor.Token() <= w.lease.Token() {
-			t.Errorf("the heir has token %v, x is held under %v, want the same, greater than %v", successor.Token(), c.holder("x"), w.lease.Token())
+			t.Errorf("the successor has token %v, x is held under %v, want the same, higher than %v", successor.Token(), c.holder("x"), w.lease.Token())
 		}
 		for range 2 {
-			if transferred, err := w.lease.Transfer(t.Context(), w.heirs[0]); !transferred || err != nil {
-				t.Errorf("another Transfer: got %v, %v, want the first one's answer", transferred, err)
+			if transferred, err := w.lease.Transfer(t.Context(), w.waiters[0]); !transferred || err != nil {
+				t.Errorf("another Transfer: got %v, %v, want the first one's response", transferred, err)
 			}
 			release(t, w.lease)
 		}
-		if n := len(c.made("transfer")) + len(c.made("release")); n != 1 {
+		if n := len(c.callsOf("transfer")) + len(c.callsOf("release")); n != 1 {
 			t.Errorf("%d requests, want 1", n)
 		}
 		release(t, successor)
@@ -61,19 +61,19 @@ func TestTransfer(t *testing.T) {
 	})
 }
 
-func TestTransferToNobody(t *testing.T) {
+func TestTransferToUnknownWaiterReleases(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
 		_, err := l.Transfer(t.Context(), leases.ID{})
-		mustBe(t, "Transfer to none", err, leases.ErrInvalid)
+		mustBe(t, "Transfer to the zero ID", err, leases.ErrInvalid)
 		if l.Err() != nil {
-			t.Errorf("Err after a Transfer that was refused here: got %v, want nil", l.Err())
+			t.Errorf("Err after an invalid Transfer: got %v, want nil", l.Err())
 		}
 		transferred, err := l.Transfer(t.Context(), leases.NewID())
 		if transferred || err != nil {
-			t.Errorf("Transfer to one who does not wait: got %v, %v, want false, nil", transferred, err)
+			t.Errorf("Transfer to an unknown waiter: got %v, %v, want false, nil", transferred, err)
 		}
 		mustBe(t, "Err", l.Err(), leases.ErrReleased)
 		if c.holder("x") != 0 {
@@ -82,15 +82,15 @@ func TestTransferToNobody(t *testing.T) {
 	})
 }
 
-func TestTransferAfterRelease(t *testing.T) {
+func TestTransferAfterReleaseHasNoEffect(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, b)
-		defer closing(t, a)
+		defer closeClient(t, b)
+		defer closeClient(t, a)
 		w := queueUp(t, a, b)
 		release(t, w.lease)
-		if transferred, err := w.lease.Transfer(t.Context(), w.heirs[1]); transferred || err != nil {
-			t.Errorf("Transfer: got %v, %v, want the answer to the Release, false, nil", transferred, err)
+		if transferred, err := w.lease.Transfer(t.Context(), w.waiters[1]); transferred || err != nil {
+			t.Errorf("Transfer: got %v, %v, want the response to the Release, false, nil", transferred, err)
 		}
 		for i := range w.leases {
 			release(t, <-w.leases[i])
@@ -98,34 +98,34 @@ func TestTransferAfterRelease(t *testing.T) {
 	})
 }
 
-func TestTransferIsRepeated(t *testing.T) {
+func TestTransferIsRetried(t *testing.T) {
 	for name, f := range map[string]fault{
-		"request lost": {lost: true},
-		"answer lost":  {mute: true}, // then the repeat says what became of it
-		"broken":       {closed: true},
-		"unknown":      {err: leases.ErrUnknownOutcome},
-		"unavailable":  {err: leases.ErrUnavailable},
-		"not leader":   {err: &leases.NotLeaderError{Node: "n"}},
+		"request lost":  {dropRequest: true},
+		"response lost": {dropResponse: true}, // the retry reports the result
+		"broken":        {closed: true},
+		"unknown":       {err: leases.ErrUnknownOutcome},
+		"unavailable":   {err: leases.ErrUnavailable},
+		"not leader":    {err: &leases.NotLeaderError{Node: "n"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a, b := c.client(), c.client()
-				defer closing(t, b)
-				defer closing(t, a)
+				defer closeClient(t, b)
+				defer closeClient(t, a)
 				w := queueUp(t, a, b)
-				c.set(first(2, "transfer", f))
-				transferred, err := w.lease.Transfer(t.Context(), w.heirs[1])
+				c.setFault(first(2, "transfer", f))
+				transferred, err := w.lease.Transfer(t.Context(), w.waiters[1])
 				if !transferred || err != nil {
 					t.Errorf("Transfer: got %v, %v, want true, nil", transferred, err)
 				}
-				made := c.made("transfer")
-				for _, k := range made {
-					if k.token != w.lease.Token() || k.attempt != w.heirs[1] {
-						t.Errorf("got %+v, want copies of one request", k)
+				calls := c.callsOf("transfer")
+				for _, k := range calls {
+					if k.token != w.lease.Token() || k.attempt != w.waiters[1] {
+						t.Errorf("got %+v, want identical retries", k)
 					}
 				}
-				if last := made[len(made)-1]; last.link == made[0].link {
-					t.Error("all copies went to one node, want another one asked")
+				if last := calls[len(calls)-1]; last.conn == calls[0].conn {
+					t.Error("all requests went to one node, want a switch")
 				}
 				release(t, <-w.leases[1])
 				release(t, <-w.leases[0])
@@ -134,33 +134,33 @@ func TestTransferIsRepeated(t *testing.T) {
 	}
 }
 
-// A Transfer goes on beyond its context, and however it goes its giver does not.
-func TestTransferNeverGoesOn(t *testing.T) {
+// The transfer continues in the background after its context ends.
+func TestTransferEndsLeaseBeforeResponse(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, b)
-		defer closing(t, a)
+		defer closeClient(t, b)
+		defer closeClient(t, a)
 		w := queueUp(t, a, b)
-		before := len(c.made("renew"))
-		c.set(on("transfer", fault{late: time.Second, slow: 500 * time.Millisecond}))
+		before := len(c.callsOf("renew"))
+		c.setFault(on("transfer", fault{requestDelay: time.Second, responseDelay: 500 * time.Millisecond}))
 		done := make(chan error)
 		go func() {
 			ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 			defer cancel()
-			transferred, err := w.lease.Transfer(ctx, w.heirs[0])
+			transferred, err := w.lease.Transfer(ctx, w.waiters[0])
 			if transferred {
-				t.Error("Transfer: got true, before there was an answer")
+				t.Error("Transfer: got true, before there was a response")
 			}
 			done <- err
 		}()
 		synctest.Wait()
-		mustBe(t, "Err while the transfer is under way", w.lease.Err(), leases.ErrReleased)
+		mustBe(t, "Err while the transfer is in flight", w.lease.Err(), leases.ErrReleased)
 		mustBe(t, "Transfer", <-done, leases.ErrUnknownOutcome, context.DeadlineExceeded)
 		successor := <-w.leases[0]
-		if transferred, err := w.lease.Transfer(t.Context(), w.heirs[0]); !transferred || err != nil {
-			t.Errorf("Transfer after the answer: got %v, %v, want true, nil", transferred, err)
+		if transferred, err := w.lease.Transfer(t.Context(), w.waiters[0]); !transferred || err != nil {
+			t.Errorf("Transfer after the response: got %v, %v, want true, nil", transferred, err)
 		}
-		for _, k := range c.made("renew")[before:] {
+		for _, k := range c.callsOf("renew")[before:] {
 			if k.token == w.lease.Token() {
 				t.Error("the lease was renewed after the transfer was sent")
 			}
@@ -170,17 +170,17 @@ func TestTransferNeverGoesOn(t *testing.T) {
 	})
 }
 
-func TestTransferTooLate(t *testing.T) {
+func TestTransferOfExpiredLeaseFailsLocally(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		l := acquire(t, a, "x")
-		c.set(everything(fault{lost: true}))
+		c.setFault(everything(fault{dropRequest: true}))
 		time.Sleep(time.Minute)
 		transferred, err := l.Transfer(t.Context(), leases.NewID())
 		mustBe(t, "Transfer", err, leases.ErrNotHeld, leases.ErrExpired)
-		if transferred || len(c.made("transfer")) != 0 {
-			t.Errorf("got %v, %d requests, want false, none", transferred, len(c.made("transfer")))
+		if transferred || len(c.callsOf("transfer")) != 0 {
+			t.Errorf("got %v, %d requests, want false, none", transferred, len(c.callsOf("transfer")))
 		}
 	})
 }

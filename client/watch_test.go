@@ -16,16 +16,16 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// heard is what a watch has told so far.
-type heard struct {
-	mu      sync.Mutex // guards what follows
+// watchLog collects the output of a watch.
+type watchLog struct {
+	mu      sync.Mutex // guards the fields below
 	batches []leases.Batch
 	err     error
 }
 
-// listen loops over a watch in a goroutine until it ends.
-func listen(ctx context.Context, a *Client, prefix string, opts ...WatchOption) *heard {
-	h := &heard{}
+// listen runs a watch in the background.
+func listen(ctx context.Context, a *Client, prefix string, opts ...WatchOption) *watchLog {
+	h := &watchLog{}
 	go func() {
 		for b, err := range a.Watch(ctx, prefix, opts...) {
 			h.mu.Lock()
@@ -40,9 +40,8 @@ func listen(ctx context.Context, a *Client, prefix string, opts ...WatchOption) 
 	return h
 }
 
-// now waits until nothing happens any more, and returns the changes and the
-// place that they lead up to.
-func (h *heard) now() (changes []leases.Change, at leases.Position, err error) {
+// now waits until all goroutines are idle, and returns the changes, last position and error.
+func (h *watchLog) now() (changes []leases.Change, at leases.Position, err error) {
 	synctest.Wait()
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -52,19 +51,19 @@ func (h *heard) now() (changes []leases.Change, at leases.Position, err error) {
 	return changes, at, h.err
 }
 
-// words are changes in a few words, such as "granted x".
-func words(changes []leases.Change) (all []string) {
+// summarize formats changes as strings such as "granted x".
+func summarize(changes []leases.Change) (all []string) {
 	for _, c := range changes {
 		all = append(all, c.Kind.String()+" "+c.Name)
 	}
 	return all
 }
 
-func TestWatch(t *testing.T) {
+func TestWatchYieldsMatchingChanges(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client()
-		defer closing(t, b)
-		defer closing(t, a)
+		defer closeClient(t, b)
+		defer closeClient(t, a)
 		before := acquire(t, a, "x0")
 		ctx, cancel := context.WithCancelCause(t.Context())
 		w := listen(ctx, a, "x")
@@ -76,34 +75,34 @@ func TestWatch(t *testing.T) {
 		ends := queueUp(t, a, b)
 		c.breakLease("x", true)
 		<-ends.lease.Done()
-		ends.lease.Transfer(t.Context(), ends.heirs[1])
+		ends.lease.Transfer(t.Context(), ends.waiters[1])
 		successor := <-ends.leases[1]
 		c.endLease("x")
 		last := <-ends.leases[0]
 		changes, at, err := w.now()
 		want := []string{"released x0", "granted x", "broken x", "transferred x", "broken x", "granted x"}
-		if got := words(changes); !slices.Equal(got, want) || err != nil {
+		if got := summarize(changes); !slices.Equal(got, want) || err != nil {
 			t.Errorf("got %q, %v, want %q", got, err, want)
 		}
 		if at.Revision != changes[len(changes)-1].Revision {
 			t.Errorf("got position %v after revision %d", at, changes[len(changes)-1].Revision)
 		}
-		if handedOver := changes[3]; handedOver.Token != ends.lease.Token() || handedOver.Next != successor.Token() {
-			t.Errorf("got %+v, want it to name both tokens", handedOver)
+		if transfer := changes[3]; transfer.Token != ends.lease.Token() || transfer.Next != successor.Token() {
+			t.Errorf("got %+v, want it to name both tokens", transfer)
 		}
 		cancel(errWork)
 		if _, _, err := w.now(); !errors.Is(err, errWork) || errors.Is(err, leases.ErrUnavailable) {
-			t.Errorf("the end: got %v, want the context's cause alone", err)
+			t.Errorf("final error: got %v, want the context's cause alone", err)
 		}
 		release(t, last)
 		release(t, other)
 	})
 }
 
-func TestWatchFrom(t *testing.T) {
+func TestWatchStartsAtGivenPosition(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		for i := range 10 {
 			release(t, acquire(t, a, fmt.Sprint(i)))
 		}
@@ -113,36 +112,35 @@ func TestWatchFrom(t *testing.T) {
 			t.Errorf("got %d changes up to %v, %v, want those from 5 to 20", len(changes), at, err)
 		}
 		if first := w.batches[0]; first.At.Revision != 4 || len(first.Changes) != 0 {
-			t.Errorf("got %v first, want the place where it begins", first)
+			t.Errorf("got first batch %v, want the starting position", first)
 		}
 		time.Sleep(time.Minute)
 		if _, _, err := w.now(); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("the end: got %v, want the deadline", err)
+			t.Errorf("final error: got %v, want the deadline", err)
 		}
 	})
 }
 
-// Whatever happens on its way, a watch tells every change once and in order.
-func TestWatchMissesAndRepeatsNothing(t *testing.T) {
+func TestWatchResumesWithoutGapsOrDuplicates(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	inBubble(t, func(t *testing.T, c *cluster) {
-		rnd := rand.New(rand.NewPCG(seed, 3)) // under the cluster's lock
+		rnd := rand.New(rand.NewPCG(seed, 3)) // guarded by c.mu
 		a := c.client()
-		defer closing(t, a)
-		c.set(func(k call) fault {
+		defer closeClient(t, a)
+		c.setFault(func(k call) fault {
 			if k.op != "watch" {
 				return fault{}
 			}
 			switch rnd.IntN(6) {
 			case 0:
-				return fault{err: &leases.UnavailableError{Reason: "no leader is heard"}}
+				return fault{err: &leases.UnavailableError{Reason: "no leader"}}
 			case 1:
-				return fault{lost: true}
+				return fault{dropRequest: true}
 			case 2:
 				return fault{closed: true}
 			case 3:
-				return fault{slow: time.Duration(rnd.Int64N(500)) * time.Millisecond}
+				return fault{responseDelay: time.Duration(rnd.Int64N(500)) * time.Millisecond}
 			}
 			return fault{}
 		})
@@ -156,52 +154,50 @@ func TestWatchMissesAndRepeatsNothing(t *testing.T) {
 			}
 			release(t, l)
 		}
-		c.set(nil)
+		c.setFault(nil)
 		time.Sleep(time.Minute)
 		changes, _, err := w.now()
 		if len(changes) != 400 || err != nil {
-			t.Fatalf("%d changes were told, %v, want 400, nil", len(changes), err)
+			t.Fatalf("got %d changes, %v, want 400, nil", len(changes), err)
 		}
 		for i, change := range changes {
 			if change.Revision != uint64(i+1) {
 				t.Fatalf("change %d has revision %d, want %d", i, change.Revision, i+1)
 			}
 		}
-		if n := len(c.made("watch")); n < 10 {
-			t.Errorf("%d watches were begun, want 10 or more for the test to mean anything", n)
+		if n := len(c.callsOf("watch")); n < 10 {
+			t.Errorf("only %d watches were started, want at least 10 to exercise resumption", n)
 		}
 		cancel()
 		w.now()
 	})
 }
 
-// A watch that begins now begins where its first batch said, not where it was
-// taken up again.
-func TestWatchFromNowOn(t *testing.T) {
+func TestWatchResumesFromInitialPosition(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
-		c.set(first(3, "watch", fault{err: leases.ErrNoQuorum}))
+		defer closeClient(t, a)
+		c.setFault(first(3, "watch", fault{err: leases.ErrNoQuorum}))
 		ctx, cancel := context.WithCancel(t.Context())
 		w := listen(ctx, a, "")
 		time.Sleep(time.Second)
 		w.now()
-		c.set(on("watch", fault{err: leases.ErrUnavailable}))
+		c.setFault(on("watch", fault{err: leases.ErrUnavailable}))
 		c.breakAll(leases.ErrUnavailable)
 		release(t, acquire(t, a, "x"))
-		c.set(nil)
+		c.setFault(nil)
 		time.Sleep(2 * time.Second)
 		if changes, _, err := w.now(); len(changes) != 2 || err != nil {
-			t.Errorf("got %q, %v, want what happened while no node told", words(changes), err)
+			t.Errorf("got %q, %v, want the changes made during the outage", summarize(changes), err)
 		}
 		cancel()
 		if _, _, err := w.now(); !errors.Is(err, context.Canceled) || errors.Is(err, leases.ErrUnavailable) {
-			t.Errorf("the end: got %v, want no trouble in it that is over", err)
+			t.Errorf("got final error %v, want only the cancellation", err)
 		}
 	})
 }
 
-func TestWatchEnds(t *testing.T) {
+func TestWatchStopsOnPermanentError(t *testing.T) {
 	for name, test := range map[string]struct {
 		err  error
 		want error
@@ -214,64 +210,63 @@ func TestWatchEnds(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
-				defer closing(t, a)
-				c.set(on("watch", fault{err: test.err}))
+				defer closeClient(t, a)
+				c.setFault(on("watch", fault{err: test.err}))
 				n := 0
 				for _, err := range a.Watch(t.Context(), "") {
 					n++
 					mustBe(t, "Watch", err, test.want)
 				}
-				if n != 1 || len(c.made("watch")) != 1 {
-					t.Errorf("%d times round, %d requests, want 1 and 1", n, len(c.made("watch")))
+				if n != 1 || len(c.callsOf("watch")) != 1 {
+					t.Errorf("%d iterations, %d requests, want 1 and 1", n, len(c.callsOf("watch")))
 				}
 			})
 		})
 	}
 }
 
-// A node that has no room for a watch that has begun is not its end.
-func TestWatchGoesOnElsewhere(t *testing.T) {
+func TestStartedWatchRetriesExhausted(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		w := listen(t.Context(), a, "")
 		w.now()
-		c.set(on("watch", fault{err: &leases.ExhaustedError{Resource: "watches"}}))
+		c.setFault(on("watch", fault{err: &leases.ExhaustedError{Resource: "watches"}}))
 		c.breakAll(leases.ErrUnavailable)
 		time.Sleep(time.Minute)
-		if n := len(c.made("watch")); n < 10 || n > 200 {
-			t.Errorf("%d watches in a minute, want some, and them to back off", n)
+		if n := len(c.callsOf("watch")); n < 10 || n > 200 {
+			t.Errorf("%d watches in a minute, want retries with backoff", n)
 		}
-		c.set(nil)
+		c.setFault(nil)
 		time.Sleep(10 * time.Second)
 		release(t, acquire(t, a, "x"))
 		if changes, _, err := w.now(); len(changes) != 2 || err != nil {
-			t.Errorf("got %q, %v, want 2 changes, nil", words(changes), err)
+			t.Errorf("got %q, %v, want 2 changes, nil", summarize(changes), err)
 		}
-		closing(t, a)
+		closeClient(t, a)
 		if _, _, err := w.now(); !errors.Is(err, leases.ErrClosed) {
-			t.Errorf("the end: got %v, want the client's", err)
+			t.Errorf("got final error %v, want ErrClosed", err)
 		}
 	})
 }
 
-// A node that breaks off as soon as it has answered is not asked in a loop.
+// A node that disconnects right after its first response must not cause a busy loop.
 func TestWatchBacksOff(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		a.reader = brief{c}
 		for _, err := range a.Watch(within(t, time.Minute), "") {
 			if err != nil {
 				mustBe(t, "Watch", err, leases.ErrUnavailable, context.DeadlineExceeded)
 			}
 		}
-		if n := len(c.made("watch")); n < 10 || n > 200 {
-			t.Errorf("%d watches in a minute, want some, and them to back off", n)
+		if n := len(c.callsOf("watch")); n < 10 || n > 200 {
+			t.Errorf("%d watches in a minute, want retries with backoff", n)
 		}
 	})
 }
 
-// brief is a directory whose watches end when they have begun.
+// brief is a Reader whose watches end after the first batch.
 type brief struct{ *cluster }
 
 func (b brief) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
@@ -288,12 +283,12 @@ func (b brief) Watch(ctx context.Context, prefix string, from leases.Position, o
 	return err
 }
 
-func TestWatchIsLeft(t *testing.T) {
+func TestWatchLoopMayBreakPanicOrClose(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		watch := a.Watch(t.Context(), "", From(leases.Position{Epoch: 1}))
-		for i := range 2 { // each loop begins in the same place
+		for i := range 2 { // the iterator is reusable
 			release(t, acquire(t, a, "x"))
 			for b, err := range watch {
 				if err != nil {
@@ -317,7 +312,7 @@ func TestWatchIsLeft(t *testing.T) {
 				panic("boom")
 			}
 		}()
-		for _, err := range watch { // the body may end what tells it
+		for _, err := range watch { // the loop body may close the client
 			if a.Close(t.Context()); err != nil {
 				mustBe(t, "Watch", err, leases.ErrClosed)
 			}
@@ -325,8 +320,7 @@ func TestWatchIsLeft(t *testing.T) {
 	})
 }
 
-// mirror keeps held as the leases are, as the comment on Watch says, until it
-// falls too far behind or ctx ends.
+// mirror keeps held up to date as documented on Watch, until it misses changes or ctx ends.
 func mirror(ctx context.Context, a *Client, held map[string]tokens.Token) error {
 	clear(held)
 	var from leases.Position
@@ -359,17 +353,17 @@ func mirror(ctx context.Context, a *Client, held map[string]tokens.Token) error 
 	return nil
 }
 
-func TestMirror(t *testing.T) {
+func TestListAndWatchMirrorConverges(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		defer closing(t, a)
+		defer closeClient(t, a)
 		c.pageSize = 2
-		c.set(func(k call) fault {
+		c.setFault(func(k call) fault {
 			switch k.op {
 			case "list":
-				return fault{late: 300 * time.Millisecond}
+				return fault{requestDelay: 300 * time.Millisecond}
 			case "watch":
-				return fault{slow: 100 * time.Millisecond, closed: k.n%2 == 0}
+				return fault{responseDelay: 100 * time.Millisecond, closed: k.n%2 == 0}
 			}
 			return fault{}
 		})
@@ -398,13 +392,13 @@ func TestMirror(t *testing.T) {
 			}
 			time.Sleep(time.Duration(rand.IntN(200)) * time.Millisecond)
 			if i%100 == 50 {
-				c.forget()
+				c.compact()
 			}
 		}
 		time.Sleep(time.Minute)
 		cancel()
 		if missed := <-done; missed < 3 {
-			t.Errorf("the mirror was made anew %d times, want 3 or more", missed)
+			t.Errorf("the mirror was rebuilt %d times, want 3 or more", missed)
 		}
 		if len(held) != len(all) {
 			t.Errorf("the mirror has %d leases, want %d", len(held), len(all))

@@ -14,27 +14,27 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// cluster grants leases in its memory.
+// cluster is an in-memory fake of a coordd cluster.
 type cluster struct {
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	held    map[string]*grant
 	last    map[string]leases.EndRecord
 	granted uint32
 }
 
 type grant struct {
-	claim      leases.AcquireRequest
-	token      tokens.Token
-	at, end    time.Time
-	broken     bool
-	breakingTo func(leases.Event)
+	req     leases.AcquireRequest
+	token   tokens.Token
+	at, end time.Time
+	broken  bool
+	notify  func(leases.Event)
 }
 
 func newCluster() *cluster {
 	return &cluster{held: map[string]*grant{}, last: map[string]leases.EndRecord{}}
 }
 
-// get returns the grant of a name that is held. It is called with mu held.
+// get returns the name's current grant, or nil. The caller must hold mu.
 func (c *cluster) get(name string) *grant {
 	g := c.held[name]
 	if g != nil && !time.Now().Before(g.end) {
@@ -45,14 +45,13 @@ func (c *cluster) get(name string) *grant {
 }
 
 // free is called with mu held.
-func (c *cluster) free(g *grant, why leases.EndReason) {
-	delete(c.held, g.claim.Name)
-	c.last[g.claim.Name] = leases.EndRecord{Name: g.claim.Name, Token: g.token, Reason: why}
+func (c *cluster) free(g *grant, reason leases.EndReason) {
+	delete(c.held, g.req.Name)
+	c.last[g.req.Name] = leases.EndRecord{Name: g.req.Name, Token: g.token, Reason: reason}
 }
 
-// under returns the grant of h; nil, and why, if there is none. It is called
-// with mu held.
-func (c *cluster) under(h leases.Ref) (*grant, error) {
+// lookup returns the grant for h, or a NotHeldError. The caller must hold mu.
+func (c *cluster) lookup(h leases.Ref) (*grant, error) {
 	if g := c.get(h.Name); g != nil && g.token == h.Token {
 		return g, nil
 	}
@@ -62,7 +61,7 @@ func (c *cluster) under(h leases.Ref) (*grant, error) {
 	return nil, &leases.NotHeldError{Name: h.Name, Token: h.Token}
 }
 
-// breakLease ends a lease as an operator does; free: at once.
+// breakLease breaks a lease. If free is set, the name is freed immediately.
 func (c *cluster) breakLease(name string, free bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -70,22 +69,22 @@ func (c *cluster) breakLease(name string, free bool) {
 	h := leases.Ref{Name: name, Token: g.token}
 	if g.broken = true; free {
 		c.free(g, leases.ReasonBroken)
-		g.breakingTo(leases.Ended{Ref: h, Err: c.last[name].Err()})
+		g.notify(leases.Ended{Ref: h, Err: c.last[name].Err()})
 		return
 	}
-	g.breakingTo(leases.Breaking{Ref: h})
+	g.notify(leases.Breaking{Ref: h})
 }
 
-// site is a Backend: the way of one client to the cluster.
+// site is one client's Backend. It can be partitioned from the cluster.
 type site struct {
 	*cluster
 
 	cutMu sync.Mutex
-	cut   chan struct{} // closed as soon as requests get through
+	cut   chan struct{} // closed while connected
 }
 
-// set cuts the way, so that nothing is answered, or mends it.
-func (s *site) set(cut bool) {
+// setCut partitions or reconnects the site.
+func (s *site) setCut(cut bool) {
 	s.cutMu.Lock()
 	defer s.cutMu.Unlock()
 	if cut {
@@ -95,7 +94,7 @@ func (s *site) set(cut bool) {
 	}
 }
 
-// pass takes a request to the cluster, as soon as it gets through.
+// pass blocks while the site is partitioned.
 func (s *site) pass(ctx context.Context) error {
 	s.cutMu.Lock()
 	cut := s.cut
@@ -120,8 +119,8 @@ func (s *site) Get(ctx context.Context, name string) (leases.State, error) {
 	defer s.mu.Unlock()
 	state := leases.State{Name: name}
 	if g := s.get(name); g != nil {
-		state.Held, state.Token, state.Owner, state.Attributes = true, g.token, g.claim.Owner, g.claim.Attributes
-		state.TTL, state.AcquiredAt, state.MaxRemaining, state.Broken = g.claim.TTL, g.at, time.Until(g.end), g.broken
+		state.Held, state.Token, state.Owner, state.Attributes = true, g.token, g.req.Owner, g.req.Attributes
+		state.TTL, state.AcquiredAt, state.MaxRemaining, state.Broken = g.req.TTL, g.at, time.Until(g.end), g.broken
 	}
 	state.Last = s.last[name]
 	return state, nil
@@ -170,10 +169,10 @@ func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.
 	case g == nil:
 		s.granted++
 		now := time.Now()
-		g = &grant{claim: c, token: tokens.New(1, s.granted), at: now, end: now.Add(leases.AddDrift(c.TTL)), breakingTo: s.on}
+		g = &grant{req: c, token: tokens.New(1, s.granted), at: now, end: now.Add(leases.AddDrift(c.TTL)), notify: s.on}
 		s.held[c.Name] = g
-	case g.claim.Attempt != c.Attempt:
-		return leases.Grant{}, &leases.HeldError{Name: c.Name, Holder: g.claim.Owner}
+	case g.req.Attempt != c.Attempt:
+		return leases.Grant{}, &leases.HeldError{Name: c.Name, Holder: g.req.Owner}
 	}
 	return leases.Grant{Token: g.token, AcquiredAt: g.at}, nil
 }
@@ -184,7 +183,7 @@ func (s *session) Withdraw(ctx context.Context, name string, attempt leases.ID) 
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if g := s.get(name); g != nil && g.claim.Attempt == attempt {
+	if g := s.get(name); g != nil && g.req.Attempt == attempt {
 		s.free(g, leases.ReasonWithdrawn)
 	}
 	return nil
@@ -196,19 +195,19 @@ func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	answers := make([]error, len(held))
+	results := make([]error, len(held))
 	for i, h := range held {
-		g, err := s.under(h)
+		g, err := s.lookup(h)
 		switch {
 		case err != nil:
-			answers[i] = err
+			results[i] = err
 		case g.broken:
-			answers[i] = &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
+			results[i] = &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 		default:
-			g.end = time.Now().Add(leases.AddDrift(g.claim.TTL))
+			g.end = time.Now().Add(leases.AddDrift(g.req.TTL))
 		}
 	}
-	return answers, nil
+	return results, nil
 }
 
 func (*session) Reclaim(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
@@ -221,7 +220,7 @@ func (s *session) Release(ctx context.Context, h leases.Ref) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	g, err := s.under(h)
+	g, err := s.lookup(h)
 	if err != nil {
 		return err
 	}
@@ -233,7 +232,7 @@ func (s *session) Transfer(context.Context, leases.Ref, leases.ID) (bool, error)
 	return false, leases.ErrUnavailable
 }
 
-// candidate is a lock with a client and a way to the cluster of its own.
+// candidate is a lock with its own client and site.
 type candidate struct {
 	*Lock
 	t    *testing.T
@@ -246,11 +245,11 @@ func inBubble(t *testing.T, f func(t *testing.T, c *cluster)) {
 	bubble.Test(t, func(t *testing.T) { f(t, newCluster()) })
 }
 
-// candidate returns one for the lease x, whose client is closed with the test.
+// candidate returns a candidate for lease x. Its client is closed when the test ends.
 func (c *cluster) candidate(t *testing.T, identity string, opts ...Option) *candidate {
 	t.Helper()
 	s := &site{cluster: c, cut: make(chan struct{})}
-	s.set(false)
+	s.setCut(false)
 	clock := clock.NewRuntime()
 	l, err := New(client.New(s, client.WithClock(clock)), "x", append(opts, Identity(identity))...)
 	if err != nil {
@@ -262,7 +261,7 @@ func (c *cluster) candidate(t *testing.T, identity string, opts ...Option) *cand
 	return k
 }
 
-// close closes the client. What it cannot give back lapses.
+// close closes the client, leaving any unreleased lease to expire.
 func (k *candidate) close() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()

@@ -19,31 +19,30 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// arena is where leaders meet: it sees when two lead, and has a register that
-// refuses old tokens.
-type arena struct {
-	byClock bool // timers may be late: who knows that its lease has ended does not lead
+// checker detects concurrent leaders, and models a store that rejects stale tokens.
+type checker struct {
+	byClock bool // also consult Lease.Err, because real timers can fire late
 
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	leading  map[*leadership]bool
-	newest   tokens.Token // that was written under
-	began    []*leadership
+	newest   tokens.Token // highest token written
+	history  []*leadership
 	problems []string
 }
 
 // leadership is one call of OnStartedLeading.
 type leadership struct {
-	ctx   context.Context
-	lock  *Lock
-	lease *client.Lease
-	by    string
-	token tokens.Token
+	ctx      context.Context
+	lock     *Lock
+	lease    *client.Lease
+	identity string
+	token    tokens.Token
 }
 
-func newArena() *arena { return &arena{leading: map[*leadership]bool{}} }
+func newChecker() *checker { return &checker{leading: map[*leadership]bool{}} }
 
-// lead is a leader's work.
-func (a *arena) lead(ctx context.Context, lock *Lock) {
+// lead is the leader's workload.
+func (a *checker) lead(ctx context.Context, lock *Lock) {
 	lease, _ := client.FromContext(lock.Context())
 	l := &leadership{ctx, lock, lease, lock.Identity(), lock.Token()}
 	a.enter(l)
@@ -59,43 +58,43 @@ func (a *arena) lead(ctx context.Context, lock *Lock) {
 	}
 }
 
-func (a *arena) enter(l *leadership) {
+func (a *checker) enter(l *leadership) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if !a.leads(l) {
-		return // it began late, when all was over
+		return // the term ended before the callback ran
 	}
 	a.leading[l] = true
-	a.began = append(a.began, l)
+	a.history = append(a.history, l)
 }
 
-// leads reports whether l does. It is called with mu held.
-func (a *arena) leads(l *leadership) bool {
+// leads reports whether l is still leading. The caller must hold mu.
+func (a *checker) leads(l *leadership) bool {
 	return l.ctx.Err() == nil && (!a.byClock || l.lease.Err() == nil)
 }
 
-func (a *arena) leave(l *leadership) {
+func (a *checker) leave(l *leadership) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	delete(a.leading, l)
 }
 
-// write checks that l leads alone, and writes to the register.
-func (a *arena) write(l *leadership) {
+// write checks that l is the only leader, and writes its token to the store.
+func (a *checker) write(l *leadership) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for other := range a.leading {
-		// l is looked at last: so both lead at the time of the first look.
+		// Checking l last proves that both were leading at the time of the first check.
 		if other != l && a.leads(other) && a.leads(l) {
-			a.problem("%s leads under %v while %s does under %v", l.by, l.token, other.by, other.token)
+			a.problem("%s leads under %v while %s does under %v", l.identity, l.token, other.identity, other.token)
 		}
 	}
 	if now := l.lock.Token(); now != l.token && a.leads(l) {
-		a.problem("%s leads under %v, and its lock has %v", l.by, l.token, now)
+		a.problem("%s leads under %v, and its lock has %v", l.identity, l.token, now)
 	}
 	if l.token < a.newest {
 		if a.leads(l) {
-			a.problem("%s leads under %v, and the register has seen %v", l.by, l.token, a.newest)
+			a.problem("%s leads under %v, and the register has seen %v", l.identity, l.token, a.newest)
 		}
 		return
 	}
@@ -103,24 +102,23 @@ func (a *arena) write(l *leadership) {
 }
 
 // problem is called with mu held.
-func (a *arena) problem(format string, args ...any) {
+func (a *checker) problem(format string, args ...any) {
 	a.problems = append(a.problems, fmt.Sprintf(format, args...))
 }
 
-// stopped is told that OnStoppedLeading was called for a candidate: its leader's
-// context must have ended before.
-func (a *arena) stopped(by string) {
+// stopped checks, from OnStoppedLeading, that the candidate's leader context has ended.
+func (a *checker) stopped(identity string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for l := range a.leading {
-		if l.by == by && l.ctx.Err() == nil {
-			a.problem("%s stopped leading while its leader goes on under %v", by, l.token)
+		if l.identity == identity && l.ctx.Err() == nil {
+			a.problem("%s stopped leading, but its context for token %v is still live", identity, l.token)
 		}
 	}
 }
 
-// leader returns who leads; nil: nobody.
-func (a *arena) leader() *leadership {
+// leader returns the current leader, or nil.
+func (a *checker) leader() *leadership {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for l := range a.leading {
@@ -131,51 +129,51 @@ func (a *arena) leader() *leadership {
 	return nil
 }
 
-// check fails the test if two have led.
-func (a *arena) check(t *testing.T) {
+// check reports recorded violations and checks that tokens increased.
+func (a *checker) check(t *testing.T) {
 	t.Helper()
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, p := range a.problems {
 		t.Error(p)
 	}
-	for i := 1; i < len(a.began); i++ {
-		if before, after := a.began[i-1], a.began[i]; after.token <= before.token {
-			t.Errorf("%s led under %v after %s had under %v", after.by, after.token, before.by, before.token)
+	for i := 1; i < len(a.history); i++ {
+		if before, after := a.history[i-1], a.history[i]; after.token <= before.token {
+			t.Errorf("%s led under %v after %s had under %v", after.identity, after.token, before.identity, before.token)
 		}
 	}
 }
 
-func (a *arena) terms() int {
+func (a *checker) terms() int {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return len(a.began)
+	return len(a.history)
 }
 
-// runner stands for election again and again.
+// runner campaigns resently.
 type runner struct {
-	lock  *Lock
-	arena *arena
-	bind  bool // the lease ends the election
+	lock    *Lock
+	checker *checker
+	bind    bool // use Lock.Bind
 	leaderelection.LeaderElectionConfig
 
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	resign   context.CancelFunc
 	resigned bool
 }
 
-// run stands for election until ctx ends.
+// run campaigns until ctx ends.
 func (r *runner) run(ctx context.Context) {
 	r.Lock = r.lock
 	r.Callbacks = leaderelection.LeaderCallbacks{
-		OnStartedLeading: func(ctx context.Context) { r.arena.lead(ctx, r.lock) },
-		OnStoppedLeading: func() { r.arena.stopped(r.lock.Identity()) },
+		OnStartedLeading: func(ctx context.Context) { r.checker.lead(ctx, r.lock) },
+		OnStoppedLeading: func() { r.checker.stopped(r.lock.Identity()) },
 	}
 	ctx = klog.NewContext(ctx, logr.Discard())
 	for ctx.Err() == nil {
 		if r.once(ctx); r.gaveUp() {
 			select {
-			case <-time.After(3 * r.RetryPeriod): // it lets others go first
+			case <-time.After(3 * r.RetryPeriod): // let other candidates win
 			case <-ctx.Done():
 			}
 		}
@@ -196,7 +194,7 @@ func (r *runner) once(ctx context.Context) {
 	leaderelection.RunOrDie(ctx, r.LeaderElectionConfig)
 }
 
-// giveUp cancels the present Run.
+// giveUp cancels the current Run.
 func (r *runner) giveUp() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -210,15 +208,15 @@ func (r *runner) gaveUp() bool {
 	return r.resigned
 }
 
-// usual are the times that Kubernetes' own components use.
-func usual() leaderelection.LeaderElectionConfig {
+// defaultTimings returns the settings that Kubernetes components use.
+func defaultTimings() leaderelection.LeaderElectionConfig {
 	return leaderelection.LeaderElectionConfig{LeaseDuration: leaseDuration, RenewDeadline: renewDeadline, RetryPeriod: retryPeriod}
 }
 
-// electorate is three candidates over a cluster of three nodes, in virtual time.
-type electorate struct {
+// simElection runs three candidates on a three-node cluster in virtual time.
+type simElection struct {
 	*nodetest.Cluster
-	*arena
+	*checker
 	t       *testing.T
 	clients []*nodetest.Client
 	runners []*runner
@@ -226,9 +224,9 @@ type electorate struct {
 	stop    context.CancelFunc
 }
 
-// elect begins an election.
-func elect(t *testing.T, seed uint64, configure func(i int, r *runner)) *electorate {
-	e := &electorate{Cluster: nodetest.New(t, nodetest.Config{Seed: seed}), arena: newArena(), t: t}
+// elect starts an election.
+func elect(t *testing.T, seed uint64, configure func(i int, r *runner)) *simElection {
+	e := &simElection{Cluster: nodetest.New(t, nodetest.Config{Seed: seed}), checker: newChecker(), t: t}
 	ctx, cancel := context.WithCancel(t.Context())
 	e.stop = cancel
 	for i, name := range []string{"a", "b", "c"} {
@@ -238,7 +236,7 @@ func elect(t *testing.T, seed uint64, configure func(i int, r *runner)) *elector
 			t.Fatal(err)
 		}
 		lock.clock = k.Clock
-		r := &runner{lock: lock, arena: e.arena, resign: func() {}, LeaderElectionConfig: usual()}
+		r := &runner{lock: lock, checker: e.checker, resign: func() {}, LeaderElectionConfig: defaultTimings()}
 		configure(i, r)
 		e.clients, e.runners = append(e.clients, k), append(e.runners, r)
 		e.running.Go(func() { r.run(ctx) })
@@ -246,38 +244,36 @@ func elect(t *testing.T, seed uint64, configure func(i int, r *runner)) *elector
 	return e
 }
 
-// end ends the election, and checks it.
-func (e *electorate) end() {
+// end stops the election and checks it.
+func (e *simElection) end() {
 	e.t.Helper()
 	e.stop()
 	e.HealAll()
 	e.running.Wait()
-	e.arena.check(e.t)
+	e.checker.check(e.t)
 	if e.t.Failed() {
 		e.t.Log(e.Schedule())
 	}
 }
 
-// led waits until somebody leads under another token than before, and returns
-// who.
-func (e *electorate) led(before tokens.Token, atMost time.Duration) *leadership {
+// awaitLeader waits for a leader whose token differs from before.
+func (e *simElection) awaitLeader(before tokens.Token, limit time.Duration) *leadership {
 	e.t.Helper()
-	for began := time.Now(); time.Since(began) < atMost; time.Sleep(10 * time.Millisecond) {
+	for start := time.Now(); time.Since(start) < limit; time.Sleep(10 * time.Millisecond) {
 		if l := e.leader(); l != nil && l.token != before {
 			return l
 		}
 	}
-	e.t.Fatalf("nobody leads within %v\n%s", atMost, e.Schedule())
+	e.t.Fatalf("no leader within %v\n%s", limit, e.Schedule())
 	return nil
 }
 
-// of is the runner that leads.
-func (e *electorate) of(l *leadership) *runner {
+func (e *simElection) runnerOf(l *leadership) *runner {
 	return e.runners[slices.IndexFunc(e.runners, func(r *runner) bool { return r.lock == l.lock })]
 }
 
 // cutOff separates a candidate from all nodes.
-func (e *electorate) cutOff(name string) {
+func (e *simElection) cutOff(name string) {
 	var hosts []string
 	for i := range e.Size() {
 		hosts = append(hosts, e.Host(i))
@@ -285,56 +281,53 @@ func (e *electorate) cutOff(name string) {
 	e.Partition([]string{name}, hosts)
 }
 
-// takeover is how long it takes at most until another candidate leads after one
-// has died: its lease lapses, and a candidate looks.
+// maxFailover is the time for a dead leader's lease to expire and another candidate to poll.
 const (
-	jittered = retryPeriod + retryPeriod*12/10 // leaderelection's RetryPeriod, at most
-	takeover = leaseDuration*101/100 + jittered + time.Second
-	election = 10 * time.Second // of a leader of the cluster's own
+	jittered     = retryPeriod + retryPeriod*12/10 // RetryPeriod with maximum jitter
+	maxFailover  = leaseDuration*101/100 + jittered + time.Second
+	raftElection = 10 * time.Second // allowance for a Raft election
 )
 
-// Whatever dies, one candidate leads again in time, and never two.
-func TestAnotherLeadsInTime(t *testing.T) {
+func TestFailoverCompletesInTime(t *testing.T) {
 	for _, tt := range []struct {
-		what   string
-		happen func(e *electorate, leader *leadership)
-		atMost time.Duration
+		name  string
+		fault func(e *simElection, leader *leadership)
+		limit time.Duration
 	}{
-		{"the leader dies", func(e *electorate, leader *leadership) { e.cutOff(leader.by) }, takeover},
-		{"the leader and that of the cluster die", func(e *electorate, leader *leadership) {
+		{"the leader dies", func(e *simElection, leader *leadership) { e.cutOff(leader.identity) }, maxFailover},
+		{"the leader and the Raft leader die", func(e *simElection, leader *leadership) {
 			e.Crash(e.Leader())
-			e.cutOff(leader.by)
-		}, takeover + election},
-		{"the leader resigns", func(e *electorate, leader *leadership) { e.of(leader).giveUp() }, jittered + time.Second},
+			e.cutOff(leader.identity)
+		}, maxFailover + raftElection},
+		{"the leader resigns", func(e *simElection, leader *leadership) { e.runnerOf(leader).giveUp() }, jittered + time.Second},
 	} {
 		for _, bind := range []bool{false, true} {
-			t.Run(fmt.Sprintf("%s, bound %v", tt.what, bind), func(t *testing.T) {
+			t.Run(fmt.Sprintf("%s, bind %v", tt.name, bind), func(t *testing.T) {
 				bubble.Test(t, func(t *testing.T) {
 					e := elect(t, 1, func(_ int, r *runner) { r.bind, r.ReleaseOnCancel = bind, true })
 					defer e.end()
-					first := e.led(0, time.Minute)
+					first := e.awaitLeader(0, time.Minute)
 					time.Sleep(time.Minute)
 					if l := e.leader(); l != first {
 						t.Fatalf("the leader changed without a reason: got %+v after %+v", l, first)
 					}
-					began := time.Now()
-					tt.happen(e, first)
-					if l := e.led(first.token, tt.atMost); l.by == first.by {
-						t.Errorf("%s leads again, want another", l.by)
+					start := time.Now()
+					tt.fault(e, first)
+					if l := e.awaitLeader(first.token, tt.limit); l.identity == first.identity {
+						t.Errorf("%s leads again, want another", l.identity)
 					}
-					t.Logf("another led after %v", time.Since(began))
+					t.Logf("another led after %v", time.Since(start))
 				})
 			})
 		}
 	}
 }
 
-// A change of the cluster's own leader goes unnoticed.
-func TestLeaderOutlivesTheClusters(t *testing.T) {
+func TestLeaderSurvivesRaftLeaderChanges(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		e := elect(t, 1, func(int, *runner) {})
 		defer e.end()
-		first := e.led(0, time.Minute)
+		first := e.awaitLeader(0, time.Minute)
 		for range 5 {
 			i := e.Leader()
 			e.Crash(i)
@@ -348,17 +341,15 @@ func TestLeaderOutlivesTheClusters(t *testing.T) {
 	})
 }
 
-// An operator can take the leadership from whoever has it, who stops before it,
-// or another, leads anew.
-func TestBreak(t *testing.T) {
+func TestBreakEndsTerm(t *testing.T) {
 	for _, bind := range []bool{false, true} {
-		t.Run(fmt.Sprintf("bound %v", bind), func(t *testing.T) {
+		t.Run(fmt.Sprintf("bind %v", bind), func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				e := elect(t, 1, func(_ int, r *runner) { r.bind = bind })
 				defer e.end()
 				operator, before := e.Operator("o"), tokens.Token(0)
 				for range 4 {
-					l := e.led(before, time.Minute)
+					l := e.awaitLeader(before, time.Minute)
 					if _, err := operator.Break(t.Context(), e.Leader(), leases.Ref{Name: "x", Token: l.token}, false, 0); err != nil {
 						t.Fatal(err)
 					}
@@ -369,15 +360,14 @@ func TestBreak(t *testing.T) {
 	}
 }
 
-// A leader whose lease is free all of a sudden, and whom nobody else wants to
-// follow, stops before it leads anew.
-func TestBreakAtOnce(t *testing.T) {
+// Even without competitors, the leader must stop before it starts a new term.
+func TestImmediateBreakEndsTerm(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		e := elect(t, 1, func(int, *runner) {})
 		defer e.end()
-		operator, l := e.Operator("o"), e.led(0, time.Minute)
+		operator, l := e.Operator("o"), e.awaitLeader(0, time.Minute)
 		for _, k := range e.clients {
-			if k.Name != l.by {
+			if k.Name != l.identity {
 				e.cutOff(k.Name)
 			}
 		}
@@ -385,36 +375,35 @@ func TestBreakAtOnce(t *testing.T) {
 			if _, err := operator.Break(t.Context(), e.Leader(), leases.Ref{Name: "x", Token: l.token}, true, 0); err != nil {
 				t.Fatal(err)
 			}
-			l = e.led(l.token, time.Minute)
+			l = e.awaitLeader(l.token, time.Minute)
 		}
 	})
 }
 
-// All see who leads, and how often that has changed.
-func TestTransitions(t *testing.T) {
+func TestObserverSeesLeaderAndTransitions(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		e := elect(t, 1, func(_ int, r *runner) { r.ReleaseOnCancel = true })
 		defer e.end()
-		onlooker, err := New(e.Client("d", nodetest.ClientConfig{}).Client, "x")
+		observer, err := New(e.Client("d", nodetest.ClientConfig{}).Client, "x")
 		if err != nil {
 			t.Fatal(err)
 		}
 		var before tokens.Token
 		for n := range 5 {
-			l := e.led(before, time.Minute)
-			if r, _, err := onlooker.Get(t.Context()); err != nil || r.HolderIdentity != l.by || r.LeaderTransitions != n {
-				t.Errorf("got %+v, %v, want %s as the leader after %d transitions", r, err, l.by, n)
+			l := e.awaitLeader(before, time.Minute)
+			if r, _, err := observer.Get(t.Context()); err != nil || r.HolderIdentity != l.identity || r.LeaderTransitions != n {
+				t.Errorf("got %+v, %v, want %s as the leader after %d transitions", r, err, l.identity, n)
 			}
-			time.Sleep(time.Minute) // all have looked
-			e.of(l).giveUp()
+			time.Sleep(time.Minute) // let every candidate poll
+			e.runnerOf(l).giveUp()
 			before = l.token
 		}
 	})
 }
 
-// Through crashes, partitions, pauses and resignations never two lead, with and
-// without Bind and ReleaseOnCancel; and one leads when it is over.
-func TestNeverTwoLead(t *testing.T) {
+// This covers crashes, partitions, pauses and resignations, with and without Bind and
+// ReleaseOnCancel. A leader must emerge once the faults end.
+func TestSingleLeaderUnderRandomFaults(t *testing.T) {
 	terms := 0
 	for seed := range uint64(seeds) {
 		bubble.Test(t, func(t *testing.T) {
@@ -423,29 +412,29 @@ func TestNeverTwoLead(t *testing.T) {
 			})
 			defer e.end()
 			for range 20 {
-				e.trouble()
+				e.injectFault()
 			}
 			e.HealAll()
-			e.led(0, time.Minute)
+			e.awaitLeader(0, time.Minute)
 			terms += e.terms()
 		})
 	}
 	t.Logf("%d terms", terms)
 	if terms < 4*seeds {
-		t.Errorf("%d terms in %d elections: that shows too little", terms, seeds)
+		t.Errorf("only %d terms in %d elections, want at least 4 per election", terms, seeds)
 	}
 }
 
 const seeds = 8
 
-// trouble is some trouble for a while.
-func (e *electorate) trouble() {
+// injectFault applies a random fault for a random time.
+func (e *simElection) injectFault() {
 	i, k := e.Rand.IntN(e.Size()), e.Rand.IntN(len(e.clients))
 	if serving, ok := e.Serving(); ok && e.Rand.IntN(2) == 0 {
 		i = serving
 	}
 	if l := e.leader(); l != nil && e.Rand.IntN(4) > 0 {
-		k = slices.Index(e.runners, e.of(l))
+		k = slices.Index(e.runners, e.runnerOf(l))
 	}
 	lasts := time.Duration(e.Rand.Int64N(int64(2 * leaseDuration)))
 	switch e.Rand.IntN(6) {
@@ -462,7 +451,7 @@ func (e *electorate) trouble() {
 		time.Sleep(lasts)
 		e.HealAll()
 	case 4:
-		e.Cut(e.Host(i), e.clients[k].Name) // no answers
+		e.Cut(e.Host(i), e.clients[k].Name) // drop responses only
 		time.Sleep(lasts)
 		e.HealAll()
 	case 5:

@@ -16,18 +16,18 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// controller does what the controller is there for, until ctx ends.
+// controller stands in for the leader's work.
 func controller(ctx context.Context, token tokens.Token) {
-	// It passes the token to the stores that it writes to.
+	// A real controller passes the token with each write to its data stores.
 	fmt.Println("leading under token", token)
 	<-ctx.Done()
 }
 
 func Example() {
-	c, stop := embedded() // or client.Dial, to a cluster elsewhere
+	c, stop := embedded()
 	defer stop()
 
-	// Instead of resourcelock.New, this line changes:
+	// This replaces resourcelock.New.
 	lock, err := k8slock.New(c, "my-controller", k8slock.Identity("pod-1"))
 	if err != nil {
 		log.Fatal(err)
@@ -37,7 +37,7 @@ func Example() {
 	defer cancel()
 	ctx = klog.NewContext(ctx, logr.Discard()) // to keep the example quiet
 
-	// With these two, the leader's context ends with the lease at the latest.
+	// End the leader's context as soon as the lease ends.
 	ctx, done := lock.Bind(ctx)
 	defer done()
 

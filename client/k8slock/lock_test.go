@@ -21,15 +21,15 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// The times of the tests are the usual ones.
+// The Kubernetes defaults.
 const (
 	leaseDuration = 15 * time.Second
 	renewDeadline = 10 * time.Second
 	retryPeriod   = 2 * time.Second
 )
 
-// write is the record of a candidate that leads or is about to.
-func (k *candidate) write(transitions int) resourcelock.LeaderElectionRecord {
+// record returns an election record that names this candidate.
+func (k *candidate) record(transitions int) resourcelock.LeaderElectionRecord {
 	now := metav1.Now()
 	return resourcelock.LeaderElectionRecord{
 		HolderIdentity: k.Identity(), LeaseDurationSeconds: int(leaseDuration / time.Second),
@@ -37,43 +37,41 @@ func (k *candidate) write(transitions int) resourcelock.LeaderElectionRecord {
 	}
 }
 
-// lead takes the lease.
+// lead acquires the lease.
 func (k *candidate) lead(transitions int) {
 	k.t.Helper()
-	if err := k.Create(k.t.Context(), k.write(transitions)); err != nil {
+	if err := k.Create(k.t.Context(), k.record(transitions)); err != nil {
 		k.t.Fatalf("%s is not granted the lease: %v", k.identity, err)
 	}
 	k.RecordEvent("became leader")
 }
 
-// update is Update within the time that leaderelection gives it.
+// update calls Update with the timeout that leaderelection uses.
 func (k *candidate) update(r resourcelock.LeaderElectionRecord) error {
 	ctx, cancel := context.WithTimeout(k.t.Context(), renewDeadline)
 	defer cancel()
 	return k.Update(ctx, r)
 }
 
-// sees is what the candidate gets.
-func (k *candidate) sees() (*resourcelock.LeaderElectionRecord, []byte) {
+func (k *candidate) mustGet() (*resourcelock.LeaderElectionRecord, []byte) {
 	k.t.Helper()
 	r, raw, err := k.Get(k.t.Context())
 	if err != nil {
-		k.t.Fatalf("%s gets: %v", k.identity, err)
+		k.t.Fatalf("%s: Get: %v", k.identity, err)
 	}
 	return r, raw
 }
 
-// left is how long the candidate's newest lease lasts.
-func (k *candidate) left() time.Duration { return k.latest.Deadline().Sub(k.clock.Now()) }
+// remaining returns the time until the latest lease expires.
+func (k *candidate) remaining() time.Duration { return k.latest.Deadline().Sub(k.clock.Now()) }
 
-// isFree reports whether a name is.
 func (c *cluster) isFree(name string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.get(name) == nil
 }
 
-func TestNewRefuses(t *testing.T) {
+func TestNewRejectsInvalidNameOrIdentity(t *testing.T) {
 	c := client.New(&site{cluster: newCluster()})
 	for _, tt := range []struct{ name, identity, field string }{
 		{"", "a", "name"},
@@ -85,12 +83,12 @@ func TestNewRefuses(t *testing.T) {
 		_, err := New(c, tt.name, Identity(tt.identity))
 		var invalid *leases.InvalidError
 		if !errors.As(err, &invalid) || invalid.Field != tt.field {
-			t.Errorf("New(%q, %q): got %v, want the %s refused", tt.name, tt.identity, err, tt.field)
+			t.Errorf("New(%q, %q): got %v, want the %s rejected", tt.name, tt.identity, err, tt.field)
 		}
 	}
 }
 
-func TestIdentity(t *testing.T) {
+func TestDefaultIdentitiesAreUnique(t *testing.T) {
 	c := client.New(&site{cluster: newCluster()})
 	a, err := New(c, "x")
 	if err != nil {
@@ -108,44 +106,43 @@ func TestIdentity(t *testing.T) {
 	}
 }
 
-func TestGet(t *testing.T) {
+func TestGetReflectsLeaseState(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "b")
 		if _, _, err := b.Get(t.Context()); !apierrors.IsNotFound(err) {
 			t.Errorf("a name that was never held: got %v, want not found", err)
 		}
-		began := time.Now()
+		start := time.Now()
 		a.lead(6)
-		r, raw := b.sees()
-		if r.HolderIdentity != "a" || r.LeaseDurationSeconds != 15 || r.LeaderTransitions != 6 || !r.AcquireTime.Time.Equal(began) {
-			t.Errorf("of a leader: got %+v", r)
+		r, raw := b.mustGet()
+		if r.HolderIdentity != "a" || r.LeaseDurationSeconds != 15 || r.LeaderTransitions != 6 || !r.AcquireTime.Time.Equal(start) {
+			t.Errorf("another candidate leads: got %+v", r)
 		}
 		time.Sleep(leaseDuration / 2)
-		later, again := b.sees()
+		later, again := b.mustGet()
 		if bytes.Equal(raw, again) || !later.RenewTime.After(r.RenewTime.Time) || later.RenewTime.After(time.Now()) {
 			t.Errorf("after renewals: got %s after %s, want a change in the time of renewal", again, raw)
 		}
-		if own, _ := a.sees(); own.HolderIdentity != "a" || own.LeaderTransitions != 6 {
-			t.Errorf("of itself: got %+v", own)
+		if own, _ := a.mustGet(); own.HolderIdentity != "a" || own.LeaderTransitions != 6 {
+			t.Errorf("own record: got %+v", own)
 		}
 		if err := a.update(resourcelock.LeaderElectionRecord{}); err != nil {
 			t.Fatal(err)
 		}
-		if r, _ := b.sees(); r.HolderIdentity != "" || r.LeaderTransitions != 6 {
-			t.Errorf("once it is given back: got %+v, want no holder, and the same transitions", r)
+		if r, _ := b.mustGet(); r.HolderIdentity != "" || r.LeaderTransitions != 6 {
+			t.Errorf("once it is released: got %+v, want no holder, and the same transitions", r)
 		}
-		if r, _ := c.candidate(t, "c").sees(); r.HolderIdentity != "" || r.LeaderTransitions != 0 {
-			t.Errorf("where the transitions are not known: got %+v", r)
+		if r, _ := c.candidate(t, "c").mustGet(); r.HolderIdentity != "" || r.LeaderTransitions != 0 {
+			t.Errorf("with unknown transitions: got %+v", r)
 		}
 		b.lead(7)
-		if r, _ := c.candidate(t, "d").sees(); r.HolderIdentity != "b" || r.LeaderTransitions != 7 {
-			t.Errorf("of the next leader: got %+v", r)
+		if r, _ := c.candidate(t, "d").mustGet(); r.HolderIdentity != "b" || r.LeaderTransitions != 7 {
+			t.Errorf("next leader: got %+v", r)
 		}
 	})
 }
 
-// Whoever holds the lease leads, as far as candidates are concerned.
-func TestGetOfAnotherHolder(t *testing.T) {
+func TestGetReportsForeignHolderAsLeader(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "b")
 		owner := leases.Owner{Label: "by hand", Host: "h", PID: 7}
@@ -154,7 +151,7 @@ func TestGetOfAnotherHolder(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if r, _ := b.sees(); r.HolderIdentity != "by hand on h (pid 7)" || r.LeaseDurationSeconds != 2 {
+			if r, _ := b.mustGet(); r.HolderIdentity != "by hand on h (pid 7)" || r.LeaseDurationSeconds != 2 {
 				t.Errorf("with attributes %q: got %+v", attributes, r)
 			}
 			if err := lease.Release(t.Context()); err != nil {
@@ -164,21 +161,21 @@ func TestGetOfAnotherHolder(t *testing.T) {
 	})
 }
 
-func TestGetWithoutAnswer(t *testing.T) {
+func TestRequestsTimeOut(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.candidate(t, "a")
-		a.site.set(true)
-		began := time.Now()
+		a.site.setCut(true)
+		start := time.Now()
 		if _, _, err := a.Get(t.Context()); err == nil || apierrors.IsNotFound(err) {
-			t.Errorf("got %v, want an error that does not say it is free", err)
+			t.Errorf("got %v, want an error other than NotFound", err)
 		}
-		if took := time.Since(began); took != requestTimeout {
+		if took := time.Since(start); took != requestTimeout {
 			t.Errorf("it took %v, want %v", took, requestTimeout)
 		}
-		if err := a.Create(t.Context(), a.write(0)); !errors.Is(err, context.DeadlineExceeded) {
+		if err := a.Create(t.Context(), a.record(0)); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("create: got %v, want the deadline", err)
 		}
-		a.site.set(false)
+		a.site.setCut(false)
 		time.Sleep(time.Second)
 		if !c.isFree("x") {
 			t.Error("an attempt that failed holds the lease")
@@ -186,7 +183,7 @@ func TestGetWithoutAnswer(t *testing.T) {
 	})
 }
 
-func TestUpdateTakesTheLease(t *testing.T) {
+func TestUpdateAcquiresLease(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "b")
 		a.lead(0)
@@ -199,17 +196,17 @@ func TestUpdateTakesTheLease(t *testing.T) {
 		}
 		for what, write := range map[string]func(context.Context, resourcelock.LeaderElectionRecord) error{"create": b.Create, "update": b.Update} {
 			var held *leases.HeldError
-			if err := write(t.Context(), b.write(1)); !apierrors.IsConflict(err) || !errors.As(err, &held) || held.Holder.Label != "a" {
+			if err := write(t.Context(), b.record(1)); !apierrors.IsConflict(err) || !errors.As(err, &held) || held.Holder.Label != "a" {
 				t.Errorf("%s by another: got %v, want a conflict that says who holds the lease", what, err)
 			}
 		}
-		if err := b.Update(t.Context(), a.write(1)); !errors.Is(err, leases.ErrInvalid) {
+		if err := b.Update(t.Context(), a.record(1)); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("under another's identity: got %v, want %v", err, leases.ErrInvalid)
 		}
 		if err := b.Update(t.Context(), resourcelock.LeaderElectionRecord{}); err != nil || c.isFree("x") {
-			t.Errorf("what b does not hold is given back: %v", err)
+			t.Errorf("release by a non-holder failed or freed the lease: %v", err)
 		}
-		short := b.write(1)
+		short := b.record(1)
 		short.LeaseDurationSeconds = 0
 		if err := b.Update(t.Context(), short); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("for less than a second: got %v, want %v", err, leases.ErrInvalid)
@@ -217,39 +214,37 @@ func TestUpdateTakesTheLease(t *testing.T) {
 	})
 }
 
-// Two candidates of one identity are not one leader.
-func TestUpdateUnderTheSameIdentity(t *testing.T) {
+func TestSameIdentityDoesNotShareLease(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "a")
 		a.lead(0)
-		if err := b.Update(t.Context(), b.write(0)); !errors.Is(err, leases.ErrHeld) {
+		if err := b.Update(t.Context(), b.record(0)); !errors.Is(err, leases.ErrHeld) {
 			t.Errorf("got %v, want %v", err, leases.ErrHeld)
 		}
 	})
 }
 
-// An Update that succeeds allows leaderelection to go on without asking for
-// RetryPeriod plus RenewDeadline.
-func TestUpdateOutlastsTheElection(t *testing.T) {
+// After a successful Update, leaderelection may lead for RetryPeriod plus RenewDeadline.
+func TestUpdateWaitsForSufficientLeaseTime(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.candidate(t, "a")
 		a.lead(0)
 		for range 20 {
-			if err := a.update(a.write(0)); err != nil {
+			if err := a.update(a.record(0)); err != nil {
 				t.Fatal(err)
 			}
-			if left := a.left(); left < retryPeriod+renewDeadline {
+			if left := a.remaining(); left < retryPeriod+renewDeadline {
 				t.Errorf("after a renewal: the lease lasts %v, want more than %v", left, retryPeriod+renewDeadline)
 			}
 			time.Sleep(retryPeriod)
 		}
-		// Where leaderelection gives up sooner nothing is waited for.
+		// With a short RenewDeadline, Update does not need to wait.
 		for range 20 {
 			ctx, cancel := context.WithTimeout(t.Context(), leaseDuration/5)
-			began := time.Now()
-			err := a.Update(ctx, a.write(0))
-			if took := time.Since(began); err != nil || took != 0 {
-				t.Errorf("got %v after %v, want nil at once", err, took)
+			start := time.Now()
+			err := a.Update(ctx, a.record(0))
+			if took := time.Since(start); err != nil || took != 0 {
+				t.Errorf("got %v after %v, want nil immediately", err, took)
 			}
 			cancel()
 			time.Sleep(retryPeriod)
@@ -257,32 +252,32 @@ func TestUpdateOutlastsTheElection(t *testing.T) {
 	})
 }
 
-// A renewal that fails fails for good, also where leaderelection asks twice, and
-// the lease is not given back before its leader is told to stop.
-func TestUpdateWithoutAnswer(t *testing.T) {
+// leaderelection's second Update must fail too, and the lease must not be released before the
+// leader stops.
+func TestRenewalTimeoutPreventsRelease(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "b")
 		a.lead(0)
 		ctx, cancel := context.WithTimeout(t.Context(), renewDeadline)
 		defer cancel()
-		time.AfterFunc(time.Second, func() { a.site.set(true) })
+		time.AfterFunc(time.Second, func() { a.site.setCut(true) })
 		time.Sleep(2 * time.Second)
 		for range 2 {
-			if err := a.Update(ctx, a.write(0)); !errors.Is(err, context.DeadlineExceeded) {
+			if err := a.Update(ctx, a.record(0)); !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("got %v, want the deadline", err)
 			}
-			a.sees()
+			a.mustGet()
 		}
-		if a.left() <= 0 {
-			t.Fatal("the lease has ended, so the test shows nothing")
+		if a.remaining() <= 0 {
+			t.Fatal("setup failed: the lease has already ended")
 		}
-		a.site.set(false)
+		a.site.setCut(false)
 		if err := a.update(resourcelock.LeaderElectionRecord{}); !errors.Is(err, errUnsafeRelease) || c.isFree("x") {
-			t.Errorf("it is given back: %v", err)
+			t.Errorf("got %v, want errUnsafeRelease and the lease still held", err)
 		}
 		a.RecordEvent(stoppedLeading)
-		time.Sleep(a.left() - time.Millisecond)
-		if err := b.Update(t.Context(), b.write(1)); !errors.Is(err, leases.ErrHeld) {
+		time.Sleep(a.remaining() - time.Millisecond)
+		if err := b.Update(t.Context(), b.record(1)); !errors.Is(err, leases.ErrHeld) {
 			t.Errorf("before the deadline: got %v, want %v", err, leases.ErrHeld)
 		}
 		time.Sleep(time.Second)
@@ -290,16 +285,16 @@ func TestUpdateWithoutAnswer(t *testing.T) {
 	})
 }
 
-// loses is how a leader may lose its lease.
-var loses = map[string]func(*cluster, *candidate){
-	"broken by an operator":         func(c *cluster, _ *candidate) { c.breakLease("x", false) },
-	"broken by an operator at once": func(c *cluster, _ *candidate) { c.breakLease("x", true) },
+// lossCases lists the ways in which a leader can lose its lease.
+var lossCases = map[string]func(*cluster, *candidate){
+	"broken by an operator":             func(c *cluster, _ *candidate) { c.breakLease("x", false) },
+	"broken by an operator immediately": func(c *cluster, _ *candidate) { c.breakLease("x", true) },
 	"not renewed": func(_ *cluster, k *candidate) {
-		k.site.set(true)
+		k.site.setCut(true)
 		time.Sleep(2 * leaseDuration)
-		k.site.set(false)
+		k.site.setCut(false)
 	},
-	"given back by hand": func(_ *cluster, k *candidate) {
+	"released directly": func(_ *cluster, k *candidate) {
 		lease, _ := client.FromContext(k.Context())
 		if err := lease.Release(k.t.Context()); err != nil {
 			k.t.Error(err)
@@ -307,27 +302,26 @@ var loses = map[string]func(*cluster, *candidate){
 	},
 }
 
-// A lease that was lost is not taken anew as if nothing had happened.
-func TestUpdateAfterALoss(t *testing.T) {
-	for how, cancelLoss := range loses {
+func TestLostLeaseIsNotReacquiredInSameTerm(t *testing.T) {
+	for how, lose := range lossCases {
 		t.Run(how, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.candidate(t, "a")
 				a.lead(0)
 				before := a.Token()
-				cancelLoss(c, a)
+				lose(c, a)
 				time.Sleep(2 * leaseDuration)
 				synctest.Wait()
 				if !c.isFree("x") || a.Context().Err() == nil {
-					t.Fatal("the lease is held, so the test shows nothing")
+					t.Fatal("setup failed: the lease is still held")
 				}
 				for range 3 {
 					if _, _, err := a.Get(t.Context()); err == nil || apierrors.IsNotFound(err) {
-						t.Errorf("get: got %v, want that the lease was lost", err)
+						t.Errorf("Get: got %v, want a lost-lease error", err)
 					}
 					for _, write := range []func(context.Context, resourcelock.LeaderElectionRecord) error{a.Update, a.Create} {
-						if err := write(t.Context(), a.write(1)); err == nil || errors.Is(err, leases.ErrHeld) {
-							t.Errorf("got %v, want that the lease was lost", err)
+						if err := write(t.Context(), a.record(1)); err == nil || errors.Is(err, leases.ErrHeld) {
+							t.Errorf("got %v, want a lost-lease error", err)
 						}
 					}
 				}
@@ -338,7 +332,7 @@ func TestUpdateAfterALoss(t *testing.T) {
 					t.Errorf("token: got %v, want %v", got, before)
 				}
 				a.RecordEvent(stoppedLeading)
-				if err := a.Update(t.Context(), a.write(1)); err != nil && !errors.Is(err, leases.ErrLost) { // a first try
+				if err := a.Update(t.Context(), a.record(1)); err != nil && !errors.Is(err, leases.ErrLost) { // may fail once
 					t.Error(err)
 				}
 				a.RecordEvent(stoppedLeading)
@@ -351,9 +345,7 @@ func TestUpdateAfterALoss(t *testing.T) {
 	}
 }
 
-// Whose lease an operator has broken gives it back before the next term, and lets
-// others take it.
-func TestUpdateAfterABreak(t *testing.T) {
+func TestBrokenLeaderYieldsToOthers(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "b")
 		a.lead(0)
@@ -361,19 +353,19 @@ func TestUpdateAfterABreak(t *testing.T) {
 		a.RecordEvent(stoppedLeading)
 		time.Sleep(time.Second)
 		if c.isFree("x") {
-			t.Error("it was given back although its leader may be at work")
+			t.Error("the lease was released while the leader may still be working")
 		}
-		if err := a.Update(t.Context(), a.write(1)); !errors.Is(err, leases.ErrLost) {
+		if err := a.Update(t.Context(), a.record(1)); !errors.Is(err, leases.ErrLost) {
 			t.Errorf("the first try of the next term: got %v, want %v", err, leases.ErrLost)
 		}
 		b.lead(1)
-		if err := a.Update(t.Context(), a.write(1)); !errors.Is(err, leases.ErrHeld) {
+		if err := a.Update(t.Context(), a.record(1)); !errors.Is(err, leases.ErrHeld) {
 			t.Errorf("the second try: got %v, want %v", err, leases.ErrHeld)
 		}
 	})
 }
 
-func TestUpdateGivesTheLeaseBack(t *testing.T) {
+func TestEmptyRecordReleasesLease(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "b")
 		a.lead(0)
@@ -384,24 +376,24 @@ func TestUpdateGivesTheLeaseBack(t *testing.T) {
 			t.Errorf("the lease ended by %v, want %v", err, leases.ErrReleased)
 		}
 		b.lead(1)
-		if err := a.update(a.write(0)); !errors.Is(err, leases.ErrReleased) {
+		if err := a.update(a.record(0)); !errors.Is(err, leases.ErrReleased) {
 			t.Errorf("a renewal after that: got %v, want %v", err, leases.ErrReleased)
 		}
 		a.RecordEvent(stoppedLeading)
-		if err := a.update(a.write(2)); !errors.Is(err, leases.ErrHeld) {
+		if err := a.update(a.record(2)); !errors.Is(err, leases.ErrHeld) {
 			t.Errorf("the next term: got %v, want %v", err, leases.ErrHeld)
 		}
 	})
 }
 
-// A lease that is not given back does not stay with a client that goes on.
-func TestStopWithoutRelease(t *testing.T) {
+// The client must not keep renewing the lease after the term.
+func TestStopReleasesAtDeadline(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "b")
 		a.lead(0)
 		time.Sleep(leaseDuration)
 		a.RecordEvent(stoppedLeading)
-		time.Sleep(a.left() - time.Millisecond) // its deadline moves
+		time.Sleep(a.remaining() - time.Millisecond) // later renewals must not postpone the release
 		if c.isFree("x") {
 			t.Error("the lease is free before its deadline")
 		}
@@ -413,22 +405,21 @@ func TestStopWithoutRelease(t *testing.T) {
 	})
 }
 
-func TestStopThenClose(t *testing.T) {
+func TestCloseAfterStopReleasesImmediately(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.candidate(t, "a")
 		a.lead(0)
 		a.RecordEvent(stoppedLeading)
-		began := time.Now()
+		start := time.Now()
 		a.close()
-		if took := time.Since(began); !c.isFree("x") || took > time.Second {
-			t.Errorf("after the client was closed for %v the lease is free: %v", took, c.isFree("x"))
+		if took := time.Since(start); !c.isFree("x") || took > time.Second {
+			t.Errorf("Close took %v, lease free: %v; want a prompt release", took, c.isFree("x"))
 		}
 	})
 }
 
-// A client that is closed under a leader gives the lease back when the leader
-// has had the time to stop.
-func TestCloseThenStop(t *testing.T) {
+// The leader needs the time to stop.
+func TestCloseBeforeStopReleasesAtDeadline(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.candidate(t, "a")
 		a.lead(0)
@@ -438,11 +429,11 @@ func TestCloseThenStop(t *testing.T) {
 			a.close()
 		}()
 		<-a.Context().Done()
-		if err := a.update(a.write(0)); !errors.Is(err, leases.ErrClosed) {
+		if err := a.update(a.record(0)); !errors.Is(err, leases.ErrClosed) {
 			t.Errorf("got %v, want %v", err, leases.ErrClosed)
 		}
 		a.RecordEvent(stoppedLeading)
-		time.Sleep(a.left() - time.Millisecond)
+		time.Sleep(a.remaining() - time.Millisecond)
 		if c.isFree("x") {
 			t.Error("the lease is free before its deadline")
 		}
@@ -453,14 +444,14 @@ func TestCloseThenStop(t *testing.T) {
 	})
 }
 
-func TestEachTermHasATokenOfItsOwn(t *testing.T) {
+func TestEachTermHasNewToken(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.candidate(t, "a")
 		if got := a.Token(); got != 0 {
 			t.Errorf("at first: got token %v, want none", got)
 		}
 		if err := context.Cause(a.Context()); !errors.Is(err, leases.ErrNotHeld) {
-			t.Errorf("at first: got a context that has ended by %v, want %v", err, leases.ErrNotHeld)
+			t.Errorf("before the first term: got cause %v, want %v", err, leases.ErrNotHeld)
 		}
 		a.lead(0)
 		first, ctx := a.Token(), a.Context()
@@ -478,8 +469,8 @@ func TestEachTermHasATokenOfItsOwn(t *testing.T) {
 	})
 }
 
-func TestBind(t *testing.T) {
-	for how, cancelLoss := range loses {
+func TestBindCancelsOnLoss(t *testing.T) {
+	for how, lose := range lossCases {
 		t.Run(how, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.candidate(t, "a")
@@ -488,14 +479,14 @@ func TestBind(t *testing.T) {
 				a.lead(0)
 				time.Sleep(time.Minute)
 				if ctx.Err() != nil {
-					t.Fatalf("it has ended under a lease that is held: %v", context.Cause(ctx))
+					t.Fatalf("context ended while the lease is held: %v", context.Cause(ctx))
 				}
 				context.AfterFunc(ctx, func() {
-					if a.left() < 0 {
-						t.Errorf("it ended %v after the deadline", -a.left())
+					if a.remaining() < 0 {
+						t.Errorf("it ended %v after the deadline", -a.remaining())
 					}
 				})
-				cancelLoss(c, a)
+				lose(c, a)
 				synctest.Wait()
 				if cause, want := context.Cause(ctx), context.Cause(a.Context()); want == nil || !errors.Is(cause, want) {
 					t.Errorf("it has ended with %v, want the lease's %v", cause, want)
@@ -525,7 +516,7 @@ func TestBindEndsWithItsContext(t *testing.T) {
 		ctx, cancel = a.Bind(t.Context())
 		cancel()
 		if ctx.Err() == nil {
-			t.Error("it goes on after its cancel")
+			t.Error("the context is live after cancel")
 		}
 	})
 }
@@ -538,7 +529,7 @@ func (r *recorder) Eventf(object runtime.Object, kind, reason, format string, ar
 	r.events = append(r.events, fmt.Sprintf("%s %s %s: "+format, append([]any{pod.Name, kind, reason}, args...)...))
 }
 
-func TestRecordEvent(t *testing.T) {
+func TestRecordEventForwardsToRecorder(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		r := &recorder{}
 		a := c.candidate(t, "a", Events(r, &corev1.Pod{ObjectMeta: metav1.ObjectMeta{Name: "p"}}))

@@ -8,7 +8,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	if role := os.Getenv(asProcess); role != "" {
+	if role := os.Getenv(roleEnv); role != "" {
 		roles[role](os.Args[1:])
 	}
 	goleak.VerifyTestMain(m)

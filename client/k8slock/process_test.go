@@ -29,21 +29,21 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// asProcess lets the test's own binary be a node or a candidate, to be killed.
-const asProcess = "TEST_RUNS_AS"
+// roleEnv makes the test binary run as a node or a candidate that the test can kill.
+const roleEnv = "TEST_RUNS_AS"
 
-// roles never return.
-var roles = map[string]func(args []string){"node": beNode, "candidate": beCandidate}
+// These functions never return.
+var roles = map[string]func(args []string){"node": runNode, "candidate": runCandidate}
 
-// short are the times of an election between processes.
-func short() leaderelection.LeaderElectionConfig {
+// shortTimings returns settings for elections in real time.
+func shortTimings() leaderelection.LeaderElectionConfig {
 	return leaderelection.LeaderElectionConfig{
 		LeaseDuration: 6 * time.Second, RenewDeadline: 4500 * time.Millisecond, RetryPeriod: 500 * time.Millisecond, ReleaseOnCancel: true,
 	}
 }
 
-// beNode is a member of a cluster: its name, its address, and all members'.
-func beNode(args []string) {
+// runNode runs a cluster member. args are its name, its address and all members' addresses.
+func runNode(args []string) {
 	n, err := node.New(node.Config{
 		Name: args[0], Listen: args[1], Join: strings.Split(args[2], ","),
 		InMemory: true, Bootstrap: true, ElectionTimeout: 500 * time.Millisecond,
@@ -54,12 +54,11 @@ func beNode(args []string) {
 	if err := n.Start(context.Background()); err != nil {
 		log.Fatal(err)
 	}
-	outlived()
+	exitWithParent()
 }
 
-// beCandidate stands for election at the cluster of all members given, and says
-// when it leads.
-func beCandidate(args []string) {
+// runCandidate campaigns on the cluster at args[0], and prints its token when it leads.
+func runCandidate(args []string) {
 	c, err := client.Dial(strings.Split(args[0], ","))
 	if err != nil {
 		log.Fatal(err)
@@ -68,27 +67,27 @@ func beCandidate(args []string) {
 	if err != nil {
 		log.Fatal(err)
 	}
-	config := short()
+	config := shortTimings()
 	config.Lock = lock
 	config.Callbacks = leaderelection.LeaderCallbacks{
 		OnStartedLeading: func(context.Context) { fmt.Println("leading under", lock.Token()) },
 		OnStoppedLeading: func() { log.Fatal("stopped leading") },
 	}
 	go leaderelection.RunOrDie(klog.NewContext(context.Background(), logr.Discard()), config)
-	outlived()
+	exitWithParent()
 }
 
-// outlived ends the process when the test has ended.
-func outlived() {
+// exitWithParent exits when the test process closes stdin.
+func exitWithParent() {
 	_, _ = io.Copy(io.Discard, os.Stdin)
 	os.Exit(1)
 }
 
-// process is one of the test's, ended with it.
+// process is a child process that is killed when the test ends.
 type process struct {
 	t     *testing.T
 	cmd   *exec.Cmd
-	ended chan struct{} // closed when it has
+	ended chan struct{} // closed on exit
 
 	mu  sync.Mutex // guards out
 	out bytes.Buffer
@@ -100,7 +99,7 @@ func (p *process) Write(b []byte) (int, error) {
 	return p.out.Write(b)
 }
 
-func (p *process) wrote() string {
+func (p *process) output() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.out.String()
@@ -114,7 +113,7 @@ func launch(t *testing.T, role string, args ...string) *process {
 		t.Fatal(err)
 	}
 	p := &process{t: t, cmd: exec.Command(self, args...), ended: make(chan struct{})}
-	p.cmd.Env = append(os.Environ(), asProcess+"="+role)
+	p.cmd.Env = append(os.Environ(), roleEnv+"="+role)
 	p.cmd.Stdout, p.cmd.Stderr = p, p
 	if _, err := p.cmd.StdinPipe(); err != nil { // closed when this process ends
 		t.Fatal(err)
@@ -123,21 +122,21 @@ func launch(t *testing.T, role string, args ...string) *process {
 		t.Fatal(err)
 	}
 	go func() {
-		_ = p.cmd.Wait() // killed, mostly
+		_ = p.cmd.Wait() // normally killed
 		close(p.ended)
 	}()
 	t.Cleanup(func() {
 		p.kill()
-		if out := p.wrote(); t.Failed() || strings.Contains(out, "DATA RACE") {
+		if out := p.output(); t.Failed() || strings.Contains(out, "DATA RACE") {
 			t.Errorf("%s %v wrote:\n%s", role, args, out)
 		}
 	})
 	return p
 }
 
-// kill ends the process by SIGKILL.
+// kill sends SIGKILL and waits for the exit.
 func (p *process) kill() {
-	_ = p.cmd.Process.Kill() // it may have ended
+	_ = p.cmd.Process.Kill() // it may have exited already
 	<-p.ended
 }
 
@@ -152,7 +151,7 @@ func eventually(t *testing.T, what string, condition func() bool) {
 		select {
 		case <-tick.C:
 		case <-deadline.C:
-			t.Fatalf("not within 30 s: %s", what)
+			t.Fatalf("timed out after 30s waiting until %s", what)
 		}
 	}
 }
@@ -199,7 +198,7 @@ func newNodes(t *testing.T) *nodes {
 	}
 	t.Cleanup(func() { _ = conn.Close() })
 	n.conn = conn
-	n.serves("with three voters", func(c *coorddv1.ClusterStatus) bool {
+	n.awaitServing("with three voters", func(c *coorddv1.ClusterStatus) bool {
 		return len(c.GetMembers()) == 3 && !slices.ContainsFunc(c.GetMembers(), func(m *coorddv1.Member) bool { return !m.GetVoter() || !m.GetReachable() })
 	})
 	return n
@@ -207,8 +206,8 @@ func newNodes(t *testing.T) *nodes {
 
 func (n *nodes) all() string { return strings.Join(n.addrs, ",") }
 
-// serves waits until a leader serves as wanted.
-func (n *nodes) serves(how string, wanted func(*coorddv1.ClusterStatus) bool) (c *coorddv1.ClusterStatus) {
+// awaitServing waits until the cluster is serving and its status satisfies wanted.
+func (n *nodes) awaitServing(how string, wanted func(*coorddv1.ClusterStatus) bool) (c *coorddv1.ClusterStatus) {
 	n.t.Helper()
 	eventually(n.t, "the cluster serves, "+how, func() bool {
 		ctx, cancel := context.WithTimeout(n.t.Context(), 5*time.Second)
@@ -220,28 +219,28 @@ func (n *nodes) serves(how string, wanted func(*coorddv1.ClusterStatus) bool) (c
 	return c
 }
 
-// killLeader kills the node that serves, and waits until another does.
+// killLeader kills the Raft leader and waits for a new one.
 func (n *nodes) killLeader() {
 	n.t.Helper()
-	before := n.serves("before its leader dies", func(*coorddv1.ClusterStatus) bool { return true })
+	before := n.awaitServing("before its leader dies", func(*coorddv1.ClusterStatus) bool { return true })
 	n.processes[slices.Index(n.addrs, before.GetLeaderAddress())].kill()
-	n.serves("after its leader died", func(c *coorddv1.ClusterStatus) bool {
+	n.awaitServing("after its leader died", func(c *coorddv1.ClusterStatus) bool {
 		return c.GetTerm() > before.GetTerm() && c.GetLeader() != before.GetLeader()
 	})
 }
 
-// wire is TCP that can be cut.
-type wire struct {
+// cuttableNetwork is a TCP network that can be disconnected.
+type cuttableNetwork struct {
 	transport.Network
 
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	isCut bool
 	conns []net.Conn
 }
 
-var errCut = errors.New("the wire is cut")
+var errCut = errors.New("network is disconnected")
 
-func (w *wire) Dial(ctx context.Context, addr string) (net.Conn, error) {
+func (w *cuttableNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	c, err := w.Network.Dial(ctx, addr)
 	if err != nil {
 		return nil, err
@@ -256,7 +255,7 @@ func (w *wire) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return c, nil
 }
 
-func (w *wire) set(cut bool) {
+func (w *cuttableNetwork) setCut(cut bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.isCut = cut; !cut {
@@ -268,23 +267,23 @@ func (w *wire) set(cut bool) {
 	w.conns = nil
 }
 
-// crowd is three candidates in this process.
-type crowd struct {
+// candidates is a group of three candidates in this process.
+type candidates struct {
 	t *testing.T
-	*arena
-	wires   map[string]*wire
-	runners map[string]*runner
+	*checker
+	networks map[string]*cuttableNetwork
+	runners  map[string]*runner
 }
 
-// stand lets three candidates stand for election until the test ends.
-func stand(t *testing.T, addrs []string) *crowd {
-	c := &crowd{t: t, arena: newArena(), wires: map[string]*wire{}, runners: map[string]*runner{}}
+// campaign runs three candidates until the test ends.
+func campaign(t *testing.T, addrs []string) *candidates {
+	c := &candidates{t: t, checker: newChecker(), networks: map[string]*cuttableNetwork{}, runners: map[string]*runner{}}
 	c.byClock = true
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	var clients []*client.Client
 	for i, name := range []string{"a", "b", "c"} {
-		w := &wire{Network: transport.TCP()}
+		w := &cuttableNetwork{Network: transport.TCP()}
 		k, err := client.Dial(addrs, client.WithNetwork(w))
 		if err != nil {
 			t.Fatal(err)
@@ -293,9 +292,9 @@ func stand(t *testing.T, addrs []string) *crowd {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r := &runner{lock: lock, arena: c.arena, bind: i == 0, resign: func() {}, LeaderElectionConfig: short()}
+		r := &runner{lock: lock, checker: c.checker, bind: i == 0, resign: func() {}, LeaderElectionConfig: shortTimings()}
 		clients = append(clients, k)
-		c.wires[name], c.runners[name] = w, r
+		c.networks[name], c.runners[name] = w, r
 		running.Go(func() { r.run(ctx) })
 	}
 	t.Cleanup(func() {
@@ -313,40 +312,38 @@ func stand(t *testing.T, addrs []string) *crowd {
 	return c
 }
 
-// next waits until somebody leads under a newer token than before.
-func (c *crowd) next(before tokens.Token, after string) (l *leadership) {
+// next waits for a leader with a token above before.
+func (c *candidates) next(before tokens.Token, after string) (l *leadership) {
 	c.t.Helper()
-	began := time.Now()
+	start := time.Now()
 	eventually(c.t, "a candidate leads after "+after, func() bool {
 		l = c.leader()
 		return l != nil && l.token > before
 	})
-	c.t.Logf("%s led under %v, %v after %s", l.by, l.token, time.Since(began).Round(time.Millisecond), after)
+	c.t.Logf("%s led under %v, %v after %s", l.identity, l.token, time.Since(start).Round(time.Millisecond), after)
 	return l
 }
 
-// Real processes: a leader that is killed, a cluster whose leader is, a leader
-// that hears nobody any more, and one that resigns. The next leads within
-// LeaseDuration and some RetryPeriods; how long that took is logged, and bounded
-// by what the busiest of machines may add.
-func TestElectionThroughKills(t *testing.T) {
+// With real processes, kill the leader, then kill the Raft leader and partition the new leader,
+// then resign. Failover times are logged, with a generous limit for loaded machines.
+func TestElectionSurvivesProcessKills(t *testing.T) {
 	n := newNodes(t)
 	first := launch(t, "candidate", n.all())
-	eventually(t, "a process leads", func() bool { return strings.Contains(first.wrote(), "leading under") })
+	eventually(t, "a process leads", func() bool { return strings.Contains(first.output(), "leading under") })
 	var token tokens.Token
-	if _, err := fmt.Sscanf(first.wrote(), "leading under %d", &token); err != nil {
+	if _, err := fmt.Sscanf(first.output(), "leading under %d", &token); err != nil {
 		t.Fatal(err)
 	}
-	c := stand(t, n.addrs)
+	c := campaign(t, n.addrs)
 	first.kill()
 	l := c.next(token, "the first leader was killed")
 
 	n.killLeader()
-	c.wires[l.by].set(true)
+	c.networks[l.identity].setCut(true)
 	cut := l
-	l = c.next(l.token, "the cluster's leader was killed, and the candidates' cut off")
-	c.wires[cut.by].set(false)
+	l = c.next(l.token, "the Raft leader was killed and the leading candidate partitioned")
+	c.networks[cut.identity].setCut(false)
 
-	c.runners[l.by].giveUp()
+	c.runners[l.identity].giveUp()
 	c.next(l.token, "the leader resigned")
 }

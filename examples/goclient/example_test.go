@@ -1,4 +1,6 @@
-package client_test
+// These examples of package client run against an embedded node. They are kept out of that package
+// so that its importers do not depend on Raft. Run them with go test -v.
+package goclient_test
 
 import (
 	"context"
@@ -16,8 +18,7 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// embedded starts a cluster of one node in this process, in memory. stop ends
-// it; whoever uses it closes its clients before.
+// embedded starts an in-memory, single-node cluster. Close its clients before calling stop.
 func embedded() (n *node.Node, stop func()) {
 	n, err := node.New(node.Config{
 		Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Bootstrap: true, ElectionTimeout: 300 * time.Millisecond,
@@ -28,11 +29,11 @@ func embedded() (n *node.Node, stop func()) {
 	if err := n.Start(context.Background()); err != nil {
 		log.Fatal(err)
 	}
-	return n, func() { closing(n) }
+	return n, func() { closeWithTimeout(n) }
 }
 
-// closing ends a client or a node, in bounded time.
-func closing(c interface{ Close(context.Context) error }) {
+// closeWithTimeout closes a client or node.
+func closeWithTimeout(c interface{ Close(context.Context) error }) {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	if err := c.Close(ctx); err != nil {
@@ -43,10 +44,10 @@ func closing(c interface{ Close(context.Context) error }) {
 func ExampleClient_Acquire() {
 	n, stop := embedded()
 	defer stop()
-	c := client.New(n) // or Dial, to a cluster elsewhere
-	defer closing(c)
+	c := client.New(n) // or client.Dial for a remote cluster
+	defer closeWithTimeout(c)
 
-	ctx := context.Background() // with a deadline it would give up
+	ctx := context.Background() // add a deadline to limit the wait
 	lease, err := c.Acquire(ctx, "nightly-report", client.WithTTL(30*time.Second), client.WithLabel("reporter"))
 	if err != nil {
 		log.Fatal(err)
@@ -58,7 +59,7 @@ func ExampleClient_Acquire() {
 		fmt.Println("held by", held.Holder.Label)
 	}
 
-	// Work as long as lease.Context() goes on, and pass lease.Token() to stores.
+	// Work until lease.Context() ends, passing lease.Token() to data stores.
 
 	if err := lease.Release(ctx); err != nil {
 		log.Print(err)
@@ -77,12 +78,12 @@ func ExampleClient_Run() {
 	n, stop := embedded()
 	defer stop()
 	c := client.New(n)
-	defer closing(c)
+	defer closeWithTimeout(c)
 
 	err := c.Run(context.Background(), "nightly-report", func(ctx context.Context) error {
 		lease, _ := client.FromContext(ctx)
 		fmt.Println("reporting under token", lease.Token())
-		return ctx.Err() // it ends when the lease does
+		return ctx.Err() // ctx ends when the lease does
 	})
 	fmt.Println("error:", err)
 	// Output:
@@ -94,33 +95,33 @@ func ExampleClient_Elect() {
 	n, stop := embedded()
 	defer stop()
 	c := client.New(n)
-	defer closing(c)
+	defer closeWithTimeout(c)
 
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	e := c.Elect(ctx, "scheduler", client.WithLabel("replica 1"))
 	var last tokens.Token
-	for term := range e.Terms() { // once for each time that this replica leads
-		fmt.Println("leading, under a greater token than before:", term.Token() > last)
+	for term := range e.Terms() { // once per term of leadership
+		fmt.Println("leading with a higher token:", term.Token() > last)
 		if last != 0 {
-			cancel() // enough: leave the election
+			cancel() // leave the election
 		}
 		last = term.Token()
-		// Here it would lead until <-term.Context().Done().
+		// A real leader would work until term.Context() ends.
 	}
 	fmt.Println(e.Err())
 	// Output:
-	// leading, under a greater token than before: true
-	// leading, under a greater token than before: true
+	// leading with a higher token: true
+	// leading with a higher token: true
 	// election "scheduler": context canceled
 }
 
 func ExampleLease_Transfer() {
 	n, stop := embedded()
 	defer stop()
-	old, young := client.New(n), client.New(n)
-	defer closing(old)
-	defer closing(young)
+	old, standby := client.New(n), client.New(n)
+	defer closeWithTimeout(old)
+	defer closeWithTimeout(standby)
 
 	ctx := context.Background()
 	lease, err := old.Acquire(ctx, "primary")
@@ -131,7 +132,7 @@ func ExampleLease_Transfer() {
 	go func() {
 		defer close(successor)
 		defer close(queued)
-		l, err := young.Acquire(ctx, "primary", client.WithLabel("young"), client.OnQueued(func(position int) {
+		l, err := standby.Acquire(ctx, "primary", client.WithLabel("standby"), client.OnQueued(func(position int) {
 			select {
 			case queued <- position:
 			default:
@@ -143,38 +144,37 @@ func ExampleLease_Transfer() {
 		}
 		successor <- l
 	}()
-	fmt.Println("place in the queue:", <-queued)
+	fmt.Println("queue position:", <-queued)
 
 	waiters, err := old.Queue(ctx, "primary")
 	if err != nil {
 		log.Fatal(err)
 	}
 	for _, w := range waiters {
-		if w.Owner.Label != "young" {
+		if w.Owner.Label != "standby" {
 			continue
 		}
-		transferred, err := lease.Transfer(ctx, w.Attempt) // from here on the lease is over
-		fmt.Println("passed on:", transferred, err)
+		transferred, err := lease.Transfer(ctx, w.Attempt) // the old holder must have stopped working
+		fmt.Println("transferred:", transferred, err)
 		break
 	}
 	if l := <-successor; l != nil {
-		fmt.Println("the heir has a greater token:", l.Token() > lease.Token())
+		fmt.Println("the successor has a higher token:", l.Token() > lease.Token())
 		if err := l.Release(ctx); err != nil {
 			log.Print(err)
 		}
 	}
 	// Output:
-	// place in the queue: 1
-	// passed on: true <nil>
-	// the heir has a greater token: true
+	// queue position: 1
+	// transferred: true <nil>
+	// the successor has a higher token: true
 }
 
-// mirror is under which tokens leases are held, by their names.
+// mirror maps held lease names to their tokens.
 type mirror map[string]tokens.Token
 
-// keep keeps the mirror as the leases are whose names begin with prefix, until
-// ctx ends. It calls changed whenever it may have changed.
-func (m mirror) keep(ctx context.Context, c *client.Client, prefix string, changed func()) error {
+// run mirrors the leases under prefix until ctx ends, and calls changed after each batch.
+func (m mirror) run(ctx context.Context, c *client.Client, prefix string, changed func()) error {
 	for {
 		if err := m.follow(ctx, c, prefix, changed); !errors.Is(err, leases.ErrMissed) {
 			return err
@@ -182,7 +182,7 @@ func (m mirror) keep(ctx context.Context, c *client.Client, prefix string, chang
 	}
 }
 
-// follow is keep until changes are missed.
+// follow lists the leases once and then applies changes until the watch fails.
 func (m mirror) follow(ctx context.Context, c *client.Client, prefix string, changed func()) error {
 	clear(m)
 	var from leases.Position
@@ -191,7 +191,7 @@ func (m mirror) follow(ctx context.Context, c *client.Client, prefix string, cha
 			return err
 		}
 		if from == (leases.Position{}) {
-			from = page.At // of the first one: later pages may be newer
+			from = page.At // use the first page, which is the oldest
 		}
 		for _, lease := range page.Leases {
 			m[lease.Name] = lease.Token
@@ -216,12 +216,12 @@ func (m mirror) follow(ctx context.Context, c *client.Client, prefix string, cha
 	return nil
 }
 
-// A mirror of the leases: list them, then watch from the list's place on.
+// To mirror the leases, list them and then watch from the list's position.
 func ExampleClient_Watch() {
 	n, stop := embedded()
 	defer stop()
 	c := client.New(n)
-	defer closing(c)
+	defer closeWithTimeout(c)
 
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -238,7 +238,7 @@ func ExampleClient_Watch() {
 	go func() {
 		defer close(names)
 		held := mirror{}
-		ended <- held.keep(ctx, c, "job/", func() { names <- slices.Sorted(maps.Keys(held)) })
+		ended <- held.run(ctx, c, "job/", func() { names <- slices.Sorted(maps.Keys(held)) })
 	}()
 	fmt.Println(<-names)
 	second := acquire("job/2")
@@ -261,18 +261,18 @@ func ExampleClient_Watch() {
 	// watch leases "job/": context canceled
 }
 
-// The next holder goes on from where the one before has come.
+// Each holder resumes from the previous holder's checkpoint.
 func ExampleClient_Checkpoint() {
 	n, stop := embedded()
 	defer stop()
 	c := client.New(n)
-	defer closing(c)
+	defer closeWithTimeout(c)
 
 	ctx := context.Background()
 	work := func(rows int) error {
 		return c.Run(ctx, "nightly-report", func(ctx context.Context) error {
 			lease, _ := client.FromContext(ctx)
-			// Without WithConfirmation a member of another site has what Put returns from.
+			// By default, Put also waits for a member at another site.
 			done, err := c.Checkpoint(ctx, lease, client.WithConfirmation(peers.Local))
 			if err != nil {
 				return err
@@ -292,17 +292,17 @@ func ExampleClient_Checkpoint() {
 	// done so far: "74 rows"
 }
 
-// What was made of the messages, and how far they were read, are saved in one. After a
-// crash each message counts once.
+// Saving the result and the topic position together counts each message exactly once, even after a
+// crash.
 func ExampleClient_Subscribe() {
 	n, stop := embedded()
 	defer stop()
 	c := client.New(n)
-	defer closing(c)
+	defer closeWithTimeout(c)
 
 	ctx := context.Background()
 	stock := c.Publisher("stock")
-	tell := func(change string) {
+	publish := func(change string) {
 		if _, err := stock.Publish(ctx, []byte(change), client.ConfirmedBy(peers.Local)); err != nil {
 			log.Fatal(err)
 		}
@@ -326,12 +326,12 @@ func ExampleClient_Subscribe() {
 		fmt.Printf("%s\n", total.Data())
 		return nil
 	}
-	tell("+3")
-	tell("-1")
+	publish("+3")
+	publish("-1")
 	if err := c.Run(ctx, "stock-count", count); err != nil {
 		log.Fatal(err)
 	}
-	tell("+5")
+	publish("+5")
 	if err := c.Run(ctx, "stock-count", count); err != nil {
 		log.Fatal(err)
 	}
