@@ -12,6 +12,7 @@ import (
 	"k8s.io/client-go/tools/leaderelection/resourcelock"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/client/k8slock/internal/testhook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -43,6 +44,8 @@ type Lock struct {
 }
 
 var _ resourcelock.Interface = (*Lock)(nil)
+
+func init() { testhook.SetClock = func(l any, c clock.Clock) { l.(*Lock).clock = c } }
 
 // Option configures a Lock.
 type Option func(*Lock)

@@ -1,4 +1,4 @@
-package k8slock
+package e2e
 
 import (
 	"context"
@@ -13,8 +13,11 @@ import (
 	"k8s.io/klog/v2"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/client/k8slock"
+	"github.com/coordd/coordd/client/k8slock/internal/testhook"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/nodetest"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -33,7 +36,7 @@ type checker struct {
 // leadership is one call of OnStartedLeading.
 type leadership struct {
 	ctx      context.Context
-	lock     *Lock
+	lock     *k8slock.Lock
 	lease    *client.Lease
 	identity string
 	token    tokens.Token
@@ -42,7 +45,7 @@ type leadership struct {
 func newChecker() *checker { return &checker{leading: map[*leadership]bool{}} }
 
 // lead is the leader's workload.
-func (a *checker) lead(ctx context.Context, lock *Lock) {
+func (a *checker) lead(ctx context.Context, lock *k8slock.Lock) {
 	lease, _ := client.FromContext(lock.Context())
 	l := &leadership{ctx, lock, lease, lock.Identity(), lock.Token()}
 	a.enter(l)
@@ -152,7 +155,7 @@ func (a *checker) terms() int {
 
 // runner campaigns resently.
 type runner struct {
-	lock    *Lock
+	lock    *k8slock.Lock
 	checker *checker
 	bind    bool // use Lock.Bind
 	leaderelection.LeaderElectionConfig
@@ -208,7 +211,13 @@ func (r *runner) gaveUp() bool {
 	return r.resigned
 }
 
-// defaultTimings returns the settings that Kubernetes components use.
+// The Kubernetes defaults.
+const (
+	leaseDuration = 15 * time.Second
+	renewDeadline = 10 * time.Second
+	retryPeriod   = 2 * time.Second
+)
+
 func defaultTimings() leaderelection.LeaderElectionConfig {
 	return leaderelection.LeaderElectionConfig{LeaseDuration: leaseDuration, RenewDeadline: renewDeadline, RetryPeriod: retryPeriod}
 }
@@ -231,11 +240,11 @@ func elect(t *testing.T, seed uint64, configure func(i int, r *runner)) *simElec
 	e.stop = cancel
 	for i, name := range []string{"a", "b", "c"} {
 		k := e.Client(name, nodetest.ClientConfig{})
-		lock, err := New(k.Client, "x", Identity(name))
+		lock, err := k8slock.New(k.Client, "x", k8slock.Identity(name))
 		if err != nil {
 			t.Fatal(err)
 		}
-		lock.clock = k.Clock
+		testhook.SetClock(lock, k.Clock)
 		r := &runner{lock: lock, checker: e.checker, resign: func() {}, LeaderElectionConfig: defaultTimings()}
 		configure(i, r)
 		e.clients, e.runners = append(e.clients, k), append(e.runners, r)
@@ -384,7 +393,7 @@ func TestObserverSeesLeaderAndTransitions(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		e := elect(t, 1, func(_ int, r *runner) { r.ReleaseOnCancel = true })
 		defer e.end()
-		observer, err := New(e.Client("d", nodetest.ClientConfig{}).Client, "x")
+		observer, err := k8slock.New(e.Client("d", nodetest.ClientConfig{}).Client, "x")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -404,8 +413,8 @@ func TestObserverSeesLeaderAndTransitions(t *testing.T) {
 // This covers crashes, partitions, pauses and resignations, with and without Bind and
 // ReleaseOnCancel. A leader must emerge once the faults end.
 func TestSingleLeaderUnderRandomFaults(t *testing.T) {
-	terms := 0
-	for seed := range uint64(seeds) {
+	terms, seeds := 0, tier.Seeds(t, 2, 8)
+	for seed := range seeds {
 		bubble.Test(t, func(t *testing.T) {
 			e := elect(t, seed, func(i int, r *runner) {
 				r.bind, r.ReleaseOnCancel = (seed>>i)&1 == 0, (seed>>(i+1))&1 == 0
@@ -420,12 +429,10 @@ func TestSingleLeaderUnderRandomFaults(t *testing.T) {
 		})
 	}
 	t.Logf("%d terms", terms)
-	if terms < 4*seeds {
+	if terms < 4*int(seeds) {
 		t.Errorf("only %d terms in %d elections, want at least 4 per election", terms, seeds)
 	}
 }
-
-const seeds = 8
 
 // injectFault applies a random fault for a random time.
 func (e *simElection) injectFault() {

@@ -1,4 +1,4 @@
-package k8slock
+package e2e
 
 import (
 	"bytes"
@@ -7,14 +7,12 @@ import (
 	"fmt"
 	"io"
 	"log"
-	"math/rand/v2"
 	"net"
 	"os"
 	"os/exec"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -23,6 +21,9 @@ import (
 	"k8s.io/klog/v2"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/client/k8slock"
+	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
@@ -63,7 +64,7 @@ func runCandidate(args []string) {
 	if err != nil {
 		log.Fatal(err)
 	}
-	lock, err := New(c, "x")
+	lock, err := k8slock.New(c, "x")
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -156,26 +157,6 @@ func eventually(t *testing.T, what string, condition func() bool) {
 	}
 }
 
-// ports counts the ports that were given out, from a random one on.
-var ports atomic.Uint32
-
-func init() { ports.Store(rand.Uint32()) }
-
-// freeAddress returns a loopback address that nobody listens on, with a port
-// below those that the system gives to connections by itself.
-func freeAddress(t *testing.T) string {
-	t.Helper()
-	for range 100 {
-		address := fmt.Sprintf("127.0.0.1:%d", 10000+ports.Add(1)%20000)
-		if l, err := net.Listen("tcp", address); err == nil {
-			_ = l.Close()
-			return address
-		}
-	}
-	t.Fatal("no free port found")
-	return ""
-}
-
 // nodes is a cluster of three processes.
 type nodes struct {
 	t         *testing.T
@@ -187,7 +168,7 @@ type nodes struct {
 func newNodes(t *testing.T) *nodes {
 	n := &nodes{t: t}
 	for range 3 {
-		n.addrs = append(n.addrs, freeAddress(t))
+		n.addrs = append(n.addrs, ports.Address(t))
 	}
 	for i, a := range n.addrs {
 		n.processes = append(n.processes, launch(t, "node", fmt.Sprintf("n%d", i+1), a, n.all()))
@@ -288,7 +269,7 @@ func campaign(t *testing.T, addrs []string) *candidates {
 		if err != nil {
 			t.Fatal(err)
 		}
-		lock, err := New(k, "x", Identity(name))
+		lock, err := k8slock.New(k, "x", k8slock.Identity(name))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -327,6 +308,7 @@ func (c *candidates) next(before tokens.Token, after string) (l *leadership) {
 // With real processes, kill the leader, then kill the Raft leader and partition the new leader,
 // then resign. Failover times are logged, with a generous limit for loaded machines.
 func TestElectionSurvivesProcessKills(t *testing.T) {
+	tier.Require(t, tier.Integration)
 	n := newNodes(t)
 	first := launch(t, "candidate", n.all())
 	eventually(t, "a process leads", func() bool { return strings.Contains(first.output(), "leading under") })
