@@ -25,7 +25,7 @@ type AuthorityStatus struct {
 }
 
 // notRaftError returns an error unless the root register is known and in Raft mode.
-func (a *arbitration) elsewhere() error {
+func (a *authorityDriver) notRaftError() error {
 	root, known := a.root()
 	name := a.node.cfg.Name
 	switch {
@@ -39,10 +39,9 @@ func (a *arbitration) elsewhere() error {
 	return nil
 }
 
-func (a *arbitration) status(term uint64, t *tenure) *AuthorityStatus {
-	s := &AuthorityStatus{}
-	s.Err = a.err()
-	a.with(func(m *authority.Machine, now clock.Instant) {
+func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthorityStatus {
+	s := &AuthorityStatus{ShardUsage: shardUsage, Err: a.err()}
+	a.view(func(m *authority.Machine, now clock.Instant) {
 		root, version, _ := m.Root()
 		s.Root, s.Sequence = root, uint64(version)
 		s.WindowRemaining, s.WindowSource = m.Window(now, term)
@@ -51,9 +50,6 @@ func (a *arbitration) status(term uint64, t *tenure) *AuthorityStatus {
 	})
 	if h, ok := a.store.(interface{ Health() arbiter.Health }); ok {
 		s.Arbiter = h.Health()
-	}
-	if t != nil {
-		s.ShardUsage = t.fill()
 	}
 	return s
 }

@@ -13,28 +13,28 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/nodehook"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 )
 
-// heldStore is a store whose first reading waits for the test.
-type heldStore struct {
+// blockingStore blocks its first read until the test releases it.
+type blockingStore struct {
 	*raft.InmemStore
 	once    sync.Once
 	reached chan struct{}
 	release chan struct{}
 }
 
-func (s *heldStore) GetUint64(key []byte) (uint64, error) {
+func (s *blockingStore) GetUint64(key []byte) (uint64, error) {
 	s.once.Do(func() { close(s.reached); <-s.release })
 	return s.InmemStore.GetUint64(key)
 }
 
-// A node that is closed while it is founding a cluster leaves nothing behind: a
-// Raft group that went on would vote.
+// Closing a node during bootstrap must stop Raft, which would otherwise keep voting.
 func TestCloseWhileTheGroupStarts(t *testing.T) {
 	before := goleak.IgnoreCurrent()
-	store := &heldStore{InmemStore: raft.NewInmemStore(), reached: make(chan struct{}), release: make(chan struct{})}
+	store := &blockingStore{InmemStore: raft.NewInmemStore(), reached: make(chan struct{}), release: make(chan struct{})}
 	cfg := node.Config{
 		Name: "n1", Listen: "127.0.0.1:0", Bootstrap: true, ElectionTimeout: node.MinElectionTimeout, Log: testLog(t),
 	}
@@ -66,9 +66,8 @@ func TestCloseWhileTheGroupStarts(t *testing.T) {
 	}
 }
 
-// A client in the process of a node that was closed is told so at once.
-func TestClientOfAClosedNode(t *testing.T) {
-	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: freeAddress(t), Bootstrap: true})
+func TestClosedNodeFailsClientImmediately(t *testing.T) {
+	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true})
 	serving(t, []*node.Node{n})
 	stop(t, n)
 	c := client.New(n)

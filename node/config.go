@@ -23,6 +23,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
+	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -163,19 +164,19 @@ var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 func (c *Config) Validate() error {
 	c.setDefaults()
 	var problems []error
-	refuse := func(field, value, bounds string) {
-		problems = append(problems, &leases.InvalidError{Field: field, Value: value, Want: bounds})
+	reject := func(field, value, want string) {
+		problems = append(problems, &leases.InvalidError{Field: field, Value: value, Want: want})
 	}
 	if !validName.MatchString(c.Name) {
-		refuse("name", c.Name, "1 to 63 letters, digits, - and _")
+		reject("name", c.Name, "1 to 63 letters, digits, - and _")
 	}
 	if len(c.Site) > 63 {
-		refuse("site", c.Site[:63], "at most 63 bytes")
+		reject("site", c.Site[:63], "at most 63 bytes")
 	}
 	if (c.DataDir == "") != c.InMemory && c.hooks.Storage == nil {
-		refuse("data", c.DataDir, "either DataDir or InMemory")
+		reject("data", c.DataDir, "either DataDir or InMemory")
 	}
-	c.validateAuthority(refuse)
+	c.validateAuthority(reject)
 	problems = append(problems, c.validateGossip()...)
 	for _, err := range []error{c.Checkpoints.Validate(), c.Topics.Validate(), c.Topics.ValidateTotals(c.MaxTopics, c.MaxTopicBytes), c.Journal.Validate()} {
 		if err != nil {
@@ -183,62 +184,62 @@ func (c *Config) Validate() error {
 		}
 	}
 	if c.FirstEpoch > tokens.MaxEpoch/2 {
-		refuse("first epoch", fmt.Sprint(c.FirstEpoch), fmt.Sprintf("1 to %d", tokens.MaxEpoch/2))
+		reject("first epoch", fmt.Sprint(c.FirstEpoch), fmt.Sprintf("1 to %d", tokens.MaxEpoch/2))
 	}
 	if c.ElectionTimeout < MinElectionTimeout || c.ElectionTimeout > MaxElectionTimeout {
-		refuse("election timeout", c.ElectionTimeout.String(), fmt.Sprintf("%v to %v", MinElectionTimeout, MaxElectionTimeout))
+		reject("election timeout", c.ElectionTimeout.String(), fmt.Sprintf("%v to %v", MinElectionTimeout, MaxElectionTimeout))
 	}
 	if len(c.Join) > maxJoin {
-		refuse("join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
+		reject("join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
 	}
 	for _, a := range append([]string{c.Listen}, c.Join...) {
 		if _, _, err := net.SplitHostPort(a); err != nil {
-			refuse("address", a, "host:port")
+			reject("address", a, "host:port")
 		}
 	}
 	if host, _, err := net.SplitHostPort(c.Listen); err == nil && c.Advertise == "" && unspecified(host) {
-		refuse("advertised address", "none", "the host:port at which other members can reach this node, because it listens on all interfaces")
+		reject("advertised address", "none", "the host:port at which other members can reach this node, because it listens on all interfaces")
 	}
 	for _, b := range []struct {
 		field string
 		value int
 	}{{"max inflight acquires", c.MaxInflightAcquires}, {"max waiters", c.MaxWaiters}, {"max waiters per name", c.MaxWaitersPerName}} {
 		if b.value < 1 || b.value > 10_000_000 {
-			refuse(b.field, fmt.Sprint(b.value), "1 to 10000000")
+			reject(b.field, fmt.Sprint(b.value), "1 to 10000000")
 		}
 	}
 	if c.TLS == nil && !c.Insecure && c.Network == nil && !loopback(c.Listen) {
-		refuse("listen address", c.Listen, "a loopback address, TLS or Insecure: without TLS, anyone who can reach the port can acquire any lease")
+		reject("listen address", c.Listen, "a loopback address, TLS or Insecure: without TLS, anyone who can reach the port can acquire any lease")
 	}
 	if c.HTTP != "" {
 		if _, _, err := net.SplitHostPort(c.HTTP); err != nil {
-			refuse("http", c.HTTP, "host:port")
+			reject("http", c.HTTP, "host:port")
 		} else if !c.Insecure && !loopback(c.HTTP) {
-			refuse("http", c.HTTP, "a loopback address or Insecure: anyone who can reach this port can acquire any lease")
+			reject("http", c.HTTP, "a loopback address or Insecure: anyone who can reach this port can acquire any lease")
 		}
 	}
 	return errors.Join(problems...)
 }
 
-func (c *Config) validateAuthority(refuse func(field, value, bounds string)) {
+func (c *Config) validateAuthority(reject func(field, value, want string)) {
 	a := c.Authority
 	if !validName.MatchString(c.ArbiterName) {
-		refuse("arbiter name", c.ArbiterName, "1 to 63 letters, digits, - and _")
+		reject("arbiter name", c.ArbiterName, "1 to 63 letters, digits, - and _")
 	}
 	if a.Lease < authority.MinLease || a.Lease > authority.MaxLease || a.Lease%time.Millisecond != 0 {
-		refuse("authority lease", a.Lease.String(), fmt.Sprintf("%v to %v, in whole milliseconds", authority.MinLease, authority.MaxLease))
+		reject("authority lease", a.Lease.String(), fmt.Sprintf("%v to %v, in whole milliseconds", authority.MinLease, authority.MaxLease))
 	}
 	if a.Shards.Count < 1 || a.Shards.Count > leases.MaxShards {
-		refuse("shards", fmt.Sprint(a.Shards.Count), fmt.Sprintf("1 to %d", leases.MaxShards))
+		reject("shards", fmt.Sprint(a.Shards.Count), fmt.Sprintf("1 to %d", leases.MaxShards))
 	}
 	if a.Shards.Bytes < leases.MinShardBytes || a.Shards.Bytes > leases.MaxShardBytes {
-		refuse("shard bytes", fmt.Sprint(a.Shards.Bytes), fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
+		reject("shard bytes", fmt.Sprint(a.Shards.Bytes), fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
 	}
 	if a.MinGracePeriod < leases.MinTTL || a.MinGracePeriod > leases.MaxTTL || a.MinGracePeriod%time.Millisecond != 0 {
-		refuse("min grace period", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
+		reject("min grace period", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
 	}
 	if c.RebootstrapAfter < time.Second || c.RebootstrapAfter > time.Hour {
-		refuse("rebootstrap after", c.RebootstrapAfter.String(), "1s to 1h")
+		reject("rebootstrap after", c.RebootstrapAfter.String(), "1s to 1h")
 	}
 }
 
@@ -305,8 +306,38 @@ func unspecified(host string) bool {
 	return host == "" || ip != nil && ip.IsUnspecified()
 }
 
-func random() uint64 {
+func newNonce() uint64 {
 	var b [8]byte
 	rand.Read(b[:])
 	return binary.BigEndian.Uint64(b[:])
+}
+
+func (c *Config) gossip(cluster leases.ID, actor vclock.Actor) gossip.Config {
+	return gossip.Config{
+		Cluster: cluster, Name: c.Name, Site: c.Site, Address: cmp.Or(c.Advertise, c.Listen), Actor: actor,
+		Bind: c.Gossip, Advertise: c.GossipAdvertise, Keyring: c.gossipKeys, Insecure: c.Insecure, WAN: c.GossipWAN,
+	}
+}
+
+// validateGossip loads the keyring and returns all problems with the gossip settings.
+func (c *Config) validateGossip() []error {
+	if c.Gossip == "" {
+		if c.GossipAdvertise != "" || c.GossipKeyring != "" || c.GossipWAN {
+			return []error{&leases.InvalidError{Field: "gossip address", Want: "the IP address and port to listen on, because other gossip options are set"}}
+		}
+		return nil
+	}
+	c.gossipKeys = nil
+	if c.GossipKeyring != "" {
+		keys, err := gossip.LoadKeyring(c.GossipKeyring)
+		if err != nil {
+			return []error{&leases.InvalidError{Field: "gossip keyring", Value: c.GossipKeyring, Want: "a file of keys: " + err.Error()}}
+		}
+		c.gossipKeys = keys
+	}
+	_, err := gossip.New(c.gossip(leases.ID{1}, vclock.Actor{1}))
+	if all, joined := err.(interface{ Unwrap() []error }); joined {
+		return all.Unwrap()
+	}
+	return nil
 }

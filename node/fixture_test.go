@@ -17,14 +17,14 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-var writeFixture = flag.Bool("write-fixture", false, "write testdata/0.1.0 anew, if it is missing")
+var writeFixture = flag.Bool("write-fixture", false, "create testdata/0.1.0 if it is missing")
 
-// fixture is the data folder of a one-node cluster, with a snapshot and entries
-// behind it, as release 0.1.0 writes them. Later releases must read it.
+// fixture is a single-node data directory from release 0.1.0, with a snapshot and later log
+// entries. Later releases must be able to read it.
 const fixture = "testdata/0.1.0"
 
-// alone starts a one-node cluster over a data folder and waits until it serves.
-func alone(t *testing.T, data string) *Node {
+// startSingle starts a single-node cluster and waits until it serves.
+func startSingle(t *testing.T, data string) *Node {
 	t.Helper()
 	n, err := New(Config{Name: "n1", DataDir: data, Listen: "127.0.0.1:0", Bootstrap: true, FirstEpoch: 3, ElectionTimeout: 500 * time.Millisecond})
 	if err != nil {
@@ -35,7 +35,7 @@ func alone(t *testing.T, data string) *Node {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	for c := n.clock; !n.Status().Serving || n.hears() == nil; {
+	for c := n.clock; !n.Status().Serving || n.watchContext() == nil; {
 		if err := clock.Wait(ctx, c, c.Now().Add(5*time.Millisecond)); err != nil {
 			t.Fatalf("the node does not serve: %v", err)
 		}
@@ -52,7 +52,6 @@ func shutDown(t *testing.T, n *Node) {
 	}
 }
 
-// table is the node's whole table as a snapshot has it.
 func encodedTable(t *testing.T, n *Node) []byte {
 	t.Helper()
 	var b bytes.Buffer
@@ -60,9 +59,8 @@ func encodedTable(t *testing.T, n *Node) []byte {
 	return b.Bytes()
 }
 
-// fill takes three leases, of which one is given back, snapshots, and takes and
-// gives back some more.
-func fill(t *testing.T, n *Node) {
+// populate acquires and releases leases before and after a snapshot.
+func populate(t *testing.T, n *Node) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -81,12 +79,12 @@ func fill(t *testing.T, n *Node) {
 	}
 	take("kept")
 	take("kept too")
-	release(take("given back"))
-	if err := n.group.raft.Snapshot().Error(); err != nil {
+	release(take("released"))
+	if err := n.group.Raft.Snapshot().Error(); err != nil {
 		t.Fatal(err)
 	}
 	take("after the snapshot")
-	release(take("given back"))
+	release(take("released"))
 	gone, cancel := context.WithCancel(ctx)
 	cancel()
 	_ = c.Close(gone) // its leases stay in the table
@@ -94,15 +92,15 @@ func fill(t *testing.T, n *Node) {
 
 func TestRestartRestoresTheTable(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
-	n := alone(t, data)
-	fill(t, n)
+	n := startSingle(t, data)
+	populate(t, n)
 	before := encodedTable(t, n)
 	shutDown(t, n)
 	snapshots, err := filepath.Glob(filepath.Join(data, "snapshots", "*"))
 	if err != nil || len(snapshots) != 1 {
 		t.Fatalf("snapshots: got %v, %v, want one", snapshots, err)
 	}
-	n = alone(t, data)
+	n = startSingle(t, data)
 	defer shutDown(t, n)
 	if after := encodedTable(t, n); !bytes.Equal(after, before) {
 		t.Errorf("the table after a restart differs:\n got %x\nwant %x", after, before)
@@ -112,8 +110,8 @@ func TestRestartRestoresTheTable(t *testing.T) {
 func TestFixtureIsRead(t *testing.T) {
 	if _, err := os.Stat(fixture); os.IsNotExist(err) && *writeFixture {
 		data := filepath.Join(t.TempDir(), "data")
-		n := alone(t, data)
-		fill(t, n)
+		n := startSingle(t, data)
+		populate(t, n)
 		want := encodedTable(t, n)
 		shutDown(t, n)
 		if err := os.Remove(filepath.Join(data, AdminSocketName)); err != nil && !os.IsNotExist(err) {
@@ -134,13 +132,13 @@ func TestFixtureIsRead(t *testing.T) {
 	if err := os.CopyFS(data, os.DirFS(fixture)); err != nil {
 		t.Fatal(err)
 	}
-	n := alone(t, data)
+	n := startSingle(t, data)
 	defer shutDown(t, n)
 	got := encodedTable(t, n)
 	if bytes.Equal(got, want) {
 		return
 	}
-	// A later release may write the table in another way: then its contents count.
+	// A later release may encode the table differently, so compare after re-encoding.
 	old, err := table.Read(rules.Set{}, bytes.NewReader(want))
 	if err != nil {
 		t.Fatal(err)
@@ -150,6 +148,6 @@ func TestFixtureIsRead(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !bytes.Equal(got, again.Bytes()) {
-		t.Errorf("the log and snapshot of 0.1.0 are read as another table:\n got %x\nwant %x", got, again.Bytes())
+		t.Errorf("the 0.1.0 data restores to a different table:\n got %x\nwant %x", got, again.Bytes())
 	}
 }

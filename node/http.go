@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node/internal/raftgroup"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/gateway"
 	"github.com/coordd/coordd/transport/server"
@@ -46,17 +47,17 @@ func (n *Node) listenHTTP(ctx context.Context) error {
 
 // statusAnywhere is like handleStatus, but forwards lease queries to the leader.
 func (n *Node) statusAnywhere(ctx context.Context, r *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
-	resp, err := n.answerStatus(ctx, r)
-	elsewhere, ok := err.(*leases.NotLeaderError)
-	if !ok || elsewhere.Leader == "" {
+	resp, err := n.handleStatus(ctx, r)
+	notLeader, ok := err.(*leases.NotLeaderError)
+	if !ok || notLeader.Leader == "" {
 		return resp, err
 	}
-	conn, err := n.forwardTo(elsewhere.Leader)
+	conn, err := n.forwardTo(notLeader.Leader)
 	if err != nil {
 		return nil, err
 	}
 	if resp, err = conn.Status(ctx, r.GetName()); err == nil && resp.GetLease() == nil {
-		err = elsewhere // that node is not serving either
+		err = notLeader // that node is not serving either
 	}
 	return resp, err
 }
@@ -68,20 +69,20 @@ func (n *Node) HTTPAddress() string {
 
 // ready returns nil if the node is synced and can serve or forward requests.
 func (n *Node) ready(context.Context) error {
-	switch names := n.shared.ready(); {
+	switch names := n.syncer.InitialUnsynced(); {
 	case len(names) == 1 && names[0] == n.cfg.Name:
 		return &leases.UnavailableError{Reason: n.cfg.Name + " is not a member yet: " + n.notServing().Error()}
 	case len(names) > 0:
 		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is not synced: waiting to exchange checkpoints and messages with %s", n.cfg.Name, peers.Names(names))}
 	}
-	if n.leads() != nil {
+	if n.activeLessor() != nil {
 		return nil
 	}
-	if err := n.votes(); err != nil {
+	if err := n.checkPromoted(); err != nil {
 		return err
 	}
 	err := n.notServing()
-	if elsewhere, ok := err.(*leases.NotLeaderError); ok && elsewhere.Leader != "" {
+	if notLeader, ok := err.(*leases.NotLeaderError); ok && notLeader.Leader != "" {
 		return nil // requests are forwarded
 	}
 	return err
@@ -89,13 +90,13 @@ func (n *Node) ready(context.Context) error {
 
 // checkPromoted fails while this node waits to become a voter, because the group tolerates fewer
 // failures until then. This does not matter in fallback mode.
-func (n *Node) votes() error {
-	g := n.member()
+func (n *Node) checkPromoted() error {
+	g := n.raftGroup()
 	if root, known := n.authorityRoot(); g == nil || known && root.Mode == authority.Fallback {
 		return nil
 	}
-	server, in := g.server(n.who().ServerID())
-	if in && server.Suffrage != raft.Voter && voters(g.servers()) < MaxVoters {
+	server, in := g.Server(n.identity().ServerID())
+	if in && server.Suffrage != raft.Voter && raftgroup.Voters(g.Servers()) < MaxVoters {
 		return &leases.UnavailableError{Reason: n.cfg.Name + " is catching up and is not a voter yet"}
 	}
 	return nil

@@ -11,7 +11,7 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// get returns the status and the body of a page, of which there must be one.
+// get returns the status code and body of a URL.
 func get(t *testing.T, url string) (int, string) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
@@ -31,10 +31,9 @@ func get(t *testing.T, url string) (int, string) {
 	return resp.StatusCode, string(body)
 }
 
-// Any member answers over HTTP: one that does not serve passes calls on. Its
-// metrics are its own, and leave the registry with it.
-func TestHTTP(t *testing.T) {
-	configs := site(t)
+// Followers forward requests. Each node has its own metrics and unregisters them on Close.
+func TestEveryMemberServesHTTP(t *testing.T) {
+	configs := threeConfigs(t)
 	registries := make([]*prometheus.Registry, len(configs))
 	nodes := make([]*node.Node, len(configs))
 	for i, c := range configs {
@@ -42,13 +41,13 @@ func TestHTTP(t *testing.T) {
 		c.HTTP, c.Metrics = "127.0.0.1:0", registries[i]
 		nodes[i] = start(t, c)
 	}
-	allVote(t, nodes...)
+	waitAllVoters(t, nodes...)
 	c := dial(t, addressesOf(nodes)...)
 	acquire(t, c, "job")
 	for _, n := range nodes {
 		url := "http://" + n.HTTPAddress()
 		eventually(t, n.Status().Node+" is ready", func() bool { code, _ := get(t, url+"/readyz"); return code == http.StatusOK })
-		eventually(t, "any member tells of the lease", func() bool {
+		eventually(t, "the member reports the lease", func() bool {
 			code, body := get(t, url+"/v1/lease?name=job")
 			return code == http.StatusOK && strings.Contains(body, "END_REASON_RELEASED")
 		})
@@ -72,15 +71,14 @@ func TestHTTP(t *testing.T) {
 	}
 }
 
-// What listens for HTTP beyond loopback asks nobody who they are.
-func TestHTTPBeyondLoopbackIsRefused(t *testing.T) {
-	c := site(t)[0]
+func TestHTTPRequiresLoopback(t *testing.T) {
+	c := threeConfigs(t)[0]
 	c.HTTP = "0.0.0.0:0"
 	if _, err := node.New(c); err == nil || !strings.Contains(err.Error(), "http") || !strings.Contains(err.Error(), "loopback") {
-		t.Errorf("got %v, want a refusal that says why", err)
+		t.Errorf("got %v, want an error about loopback", err)
 	}
 	c.HTTP = "nonsense"
 	if _, err := node.New(c); err == nil || !strings.Contains(err.Error(), "host:port") {
-		t.Errorf("got %v, want a refusal that says what is wanted", err)
+		t.Errorf("got %v, want an error about host:port", err)
 	}
 }

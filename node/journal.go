@@ -41,34 +41,34 @@ const (
 // of the journal's 10,000 messages. Each kind gets a burst and then one event per refillInterval.
 // That is fewer than 400 events per node within journalAge.
 const (
-	noteEvery  = 2 * time.Hour
-	maxRefused = 48 // also limited to one per lease per refillInterval
-	maxGrants  = 64
-	journalAge = 7 * 24 * time.Hour
+	refillInterval = 2 * time.Hour
+	staleBurst     = 48 // also limited to one per lease per refillInterval
+	grantBurst     = 64
+	journalAge     = 7 * 24 * time.Hour
 )
 
 // journal records this node's events for operators, on a best-effort basis.
 type journal struct {
 	node *Node
 
-	mu       sync.Mutex // guards what follows
-	refused  map[string]clock.Instant
-	refusals allowance
-	granted  grantNotes
-	seen     *authority.Transition // the last transition recorded, or present at startup
+	mu           sync.Mutex // guards the fields below
+	lastStale    map[string]clock.Instant
+	staleLimiter rateLimiter
+	granted      grantEvents
+	seen         *authority.Transition // the last transition recorded, or present at startup
 }
 
 // rateLimiter is a token bucket that gains one token per refillInterval.
-type allowance struct {
+type rateLimiter struct {
 	spent int
 	since clock.Instant // time of the last refill
 }
 
-func (a *allowance) spend(now clock.Instant, most int) bool {
-	back := now.Sub(a.since) / noteEvery
-	a.since = a.since.Add(back * noteEvery)
-	a.spent = max(a.spent-int(back), 0)
-	if a.spent == most {
+func (a *rateLimiter) allow(now clock.Instant, burst int) bool {
+	refilled := now.Sub(a.since) / refillInterval
+	a.since = a.since.Add(refilled * refillInterval)
+	a.spent = max(a.spent-int(refilled), 0)
+	if a.spent == burst {
 		return false
 	}
 	a.spent++
@@ -76,71 +76,69 @@ func (a *allowance) spend(now clock.Instant, most int) bool {
 }
 
 // grantEvents buffers the grants of fallback mode.
-type grantNotes struct {
-	next  []Event
-	told  allowance
-	more  int
-	since clock.Instant // time of the first suppressed grant
+type grantEvents struct {
+	next       []Event
+	limiter    rateLimiter
+	suppressed int
+	since      clock.Instant // time of the first suppressed grant
 }
 
 // journalLimits extends the retention to at least journalAge.
-func journalBounds(b topics.Limits) topics.Limits {
+func journalLimits(b topics.Limits) topics.Limits {
 	b.Age = max(b.Age, journalAge)
 	return b
 }
 
-func (n *Node) note(e Event) {
+func (n *Node) recordEvent(e Event) {
 	e.Node = n.cfg.Name
 	payload, err := json.Marshal(e)
 	if err != nil {
 		n.log.Error("failed to encode event", "err", err)
 		return
 	}
-	n.shared.links.with(func() {
-		_, err = n.shared.topics.PublishReserved(topics.Journal, payload, time.Now().UnixMilli())
-	})
-	if err != nil {
+	if err := n.syncer.PublishJournal(payload); err != nil {
 		n.log.Warn("failed to record event in the journal", "kind", e.Kind, "err", err)
 	}
 }
 
 // RecordRejected implements statesync.Journal.
-func (n *Node) refused(p checkpoints.Put, err error) {
+func (j *journal) RecordRejected(p checkpoints.Put, err error) {
+	n := j.node
 	stale, ok := errors.AsType[*checkpoints.StaleError](err)
 	if !ok {
 		return
 	}
 	n.metrics.stalePuts.Inc()
-	if n.journal.first(p.Key.Lease, n.clock.Now()) {
-		n.note(Event{Kind: EventStale, Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Known: uint64(stale.Known)})
+	if j.allowStale(p.Key.Lease, n.clock.Now()) {
+		n.recordEvent(Event{Kind: EventStale, Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Known: uint64(stale.Known)})
 	}
 }
 
 // allowStale reports whether the rate limits allow a stale-token event for the lease.
-func (j *journal) first(lease string, now clock.Instant) bool {
+func (j *journal) allowStale(lease string, now clock.Instant) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	for name, at := range j.refused {
-		if now.Sub(at) >= noteEvery {
-			delete(j.refused, name)
+	for name, at := range j.lastStale {
+		if now.Sub(at) >= refillInterval {
+			delete(j.lastStale, name)
 		}
 	}
-	if _, lately := j.refused[lease]; lately || !j.refusals.spend(now, maxRefused) {
+	if _, recent := j.lastStale[lease]; recent || !j.staleLimiter.allow(now, staleBurst) {
 		return false
 	}
-	j.refused[lease] = now
+	j.lastStale[lease] = now
 	return true
 }
 
 // recordGrant buffers a grant until the next Flush, because its caller holds the lessor's mutex.
-func (j *journal) grant(l *leases.Lease) { j.granting(l, j.node.clock.Now()) }
+func (j *journal) recordGrant(l *leases.Lease) { j.recordGrantAt(l, j.node.clock.Now()) }
 
-func (j *journal) granting(l *leases.Lease, now clock.Instant) {
+func (j *journal) recordGrantAt(l *leases.Lease, now clock.Instant) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	g := &j.granted
-	if !g.told.spend(now, maxGrants) {
-		if g.more++; g.more == 1 {
+	if !g.limiter.allow(now, grantBurst) {
+		if g.suppressed++; g.suppressed == 1 {
 			g.since = now
 		}
 		return
@@ -150,41 +148,41 @@ func (j *journal) granting(l *leases.Lease, now clock.Instant) {
 }
 
 // take returns and clears the buffered events. The caller must hold journal.mu.
-func (g *grantNotes) take(now clock.Instant) []Event {
+func (g *grantEvents) take(now clock.Instant) []Event {
 	next := g.next
 	g.next = nil
-	if g.more > 0 && now.Sub(g.since) >= noteEvery {
-		next = append(next, Event{Kind: EventGrant, More: g.more})
-		g.more = 0
+	if g.suppressed > 0 && now.Sub(g.since) >= refillInterval {
+		next = append(next, Event{Kind: EventGrant, More: g.suppressed})
+		g.suppressed = 0
 	}
 	return next
 }
 
 // Flush publishes buffered grants and new authority changes. It reads the changes from the root
 // register's history, so it also sees those that happened between two calls.
-func (j *journal) look() {
+func (j *journal) Flush() {
 	root, _ := j.node.authorityRoot()
 	j.mu.Lock()
-	notes := append(j.changes(root.History), j.granted.take(j.node.clock.Now())...)
+	events := append(j.changes(root.History), j.granted.take(j.node.clock.Now())...)
 	j.mu.Unlock()
-	for _, e := range notes {
-		j.node.note(e)
+	for _, e := range events {
+		j.node.recordEvent(e)
 	}
 }
 
 // changes returns the transitions since the last call. It skips those from before startup, which
 // other nodes have recorded. The caller must hold mu.
-func (j *journal) changes(history []authority.Transition) (notes []Event) {
+func (j *journal) changes(history []authority.Transition) (events []Event) {
 	if len(history) == 0 {
 		return nil
 	}
 	if j.seen != nil {
 		last := slices.IndexFunc(history, func(c authority.Transition) bool { return c.Epoch == j.seen.Epoch && c.Mode == j.seen.Mode })
 		for _, c := range history[last+1:] {
-			notes = append(notes, Event{Kind: EventAuthority, Epoch: c.Epoch, Mode: string(c.Mode), By: c.Node, Reason: string(c.Reason)})
+			events = append(events, Event{Kind: EventAuthority, Epoch: c.Epoch, Mode: string(c.Mode), By: c.Node, Reason: string(c.Reason)})
 		}
 	}
 	newest := history[len(history)-1]
 	j.seen = &newest
-	return notes
+	return events
 }

@@ -17,8 +17,7 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// Each change of authority is noted once, in order, however many come between two looks.
-func TestJournalChanges(t *testing.T) {
+func TestJournalRecordsEachTransitionOnce(t *testing.T) {
 	history := []authority.Transition{
 		{Epoch: 1, Mode: authority.Raft, Node: "n1", Reason: authority.Bootstrap},
 		{Epoch: 2, Mode: authority.Fallback, Node: "n2", Reason: authority.Takeover},
@@ -34,56 +33,54 @@ func TestJournalChanges(t *testing.T) {
 		}
 	}
 	look(0, 0) // nothing was read yet
-	look(0, 1) // it was so before
+	look(0, 1) // predates startup
 	look(0, 1)
 	look(0, 4)
 	look(0, 4)
-	look(2, 5) // the register remembers less
+	look(2, 5) // the history was truncated
 	want := []string{"2 fallback takeover by n2", "3 importing failback by n3", "3 raft imported by n3", "4 fallback handover by n1"}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
 
-// So many grants are told of one by one, then one each noteEvery, and how many more there were.
-func TestJournalGrants(t *testing.T) {
+func TestJournalRateLimitsGrants(t *testing.T) {
 	var j journal
-	now := clock.Instant(100 * noteEvery)
+	now := clock.Instant(100 * refillInterval)
 	grants := func(n int) {
 		for i := range n {
-			j.granting(&leases.Lease{Name: fmt.Sprint("job", i), Token: tokens.Token(4<<32 + i + 1)}, now)
+			j.recordGrantAt(&leases.Lease{Name: fmt.Sprint("job", i), Token: tokens.Token(4<<32 + i + 1)}, now)
 		}
 	}
-	grants(maxGrants + 7)
+	grants(grantBurst + 7)
 	if first := j.granted.next[0]; first.Lease != "job0" || first.Epoch != 4 || first.Token != 4<<32+1 || first.Kind != EventGrant {
 		t.Errorf("got %+v, want the lease and its token", first)
 	}
 	for _, c := range []struct {
-		after                 time.Duration
-		granted, told, untold int
-	}{{0, 0, maxGrants, 0}, {time.Second, 5, 0, 0}, {noteEvery, 1, 1, 12}, {0, 9, 0, 0}, {3 * noteEvery, 4, 3, 10}} {
+		after                         time.Duration
+		granted, recorded, suppressed int
+	}{{0, 0, grantBurst, 0}, {time.Second, 5, 0, 0}, {refillInterval, 1, 1, 12}, {0, 9, 0, 0}, {3 * refillInterval, 4, 3, 10}} {
 		now = now.Add(c.after)
 		grants(c.granted)
-		told, untold := 0, 0
+		recorded, suppressed := 0, 0
 		for _, e := range j.granted.take(now) {
-			if untold += e.More; e.More == 0 {
-				told++
+			if suppressed += e.More; e.More == 0 {
+				recorded++
 			}
 		}
-		if told != c.told || untold != c.untold {
-			t.Errorf("after %v: got %d told and %d more, want %d and %d", c.after, told, untold, c.told, c.untold)
+		if recorded != c.recorded || suppressed != c.suppressed {
+			t.Errorf("after %v: got %d recorded and %d suppressed, want %d and %d", c.after, recorded, suppressed, c.recorded, c.suppressed)
 		}
 	}
 }
 
-// Of one lease a refusal is told once in noteEvery, and of so many leases at once.
-func TestJournalRefusals(t *testing.T) {
-	j := journal{refused: map[string]clock.Instant{}}
-	now := clock.Instant(100 * noteEvery)
-	told := func(leases int) (n int) {
+func TestJournalRateLimitsStaleTokens(t *testing.T) {
+	j := journal{lastStale: map[string]clock.Instant{}}
+	now := clock.Instant(100 * refillInterval)
+	recorded := func(leases int) (n int) {
 		for i := range leases {
 			for range 3 {
-				if j.first(fmt.Sprint("job", i), now) {
+				if j.allowStale(fmt.Sprint("job", i), now) {
 					n++
 				}
 			}
@@ -93,23 +90,22 @@ func TestJournalRefusals(t *testing.T) {
 	for _, c := range []struct {
 		after        time.Duration
 		leases, want int
-	}{{0, 1, 1}, {noteEvery - 1, 1, 0}, {1, 1, 1}, {0, 1000, maxRefused - 1}, {noteEvery, 1000, 1}} {
+	}{{0, 1, 1}, {refillInterval - 1, 1, 0}, {1, 1, 1}, {0, 1000, staleBurst - 1}, {refillInterval, 1000, 1}} {
 		now = now.Add(c.after)
-		if got := told(c.leases); got != c.want {
-			t.Errorf("after %v: got %d told of %d leases, want %d", c.after, got, c.leases, c.want)
+		if got := recorded(c.leases); got != c.want {
+			t.Errorf("after %v: got %d events for %d leases, want %d", c.after, got, c.leases, c.want)
 		}
 	}
 }
 
-// Whatever clients do at nine members for a week, all that is noted stays: what came before
-// it, such as a change of authority, too. The names are as long as they can be.
+// A week of client-triggered events with maximum-length names on nine members evicts nothing.
 func TestJournalIsNotFlooded(t *testing.T) {
 	const members = 9
-	r := topicsync.New(topicsync.Config{Self: peers.Member{ID: "n1"}, Journal: journalBounds(topics.DefaultLimits())})
+	r := topicsync.New(topicsync.Config{Self: peers.Member{ID: "n1"}, Journal: journalLimits(topics.DefaultLimits())})
 	var now clock.Instant
-	noted := 0
+	total := 0
 	note := func(e Event) {
-		noted++
+		total++
 		payload, err := json.Marshal(e)
 		if err == nil {
 			_, err = r.PublishReserved(topics.Journal, payload, 0)
@@ -123,7 +119,7 @@ func TestJournalIsNotFlooded(t *testing.T) {
 	label := strings.Repeat("<", leases.MaxLabel)
 	var all [members]journal
 	for i := range all {
-		all[i].refused = map[string]clock.Instant{}
+		all[i].lastStale = map[string]clock.Instant{}
 	}
 	for minute := range int(journalAge / time.Minute) {
 		now = clock.Instant(minute) * clock.Instant(time.Minute)
@@ -132,8 +128,8 @@ func TestJournalIsNotFlooded(t *testing.T) {
 			j := &all[i]
 			for k := range 3 {
 				lease := fmt.Sprintf("%s%08d", long, 3*minute+k)
-				j.granting(&leases.Lease{Name: lease, Token: 1, Owner: leases.Owner{Label: label, Site: label, Host: label}}, now)
-				if j.first(lease, now) {
+				j.recordGrantAt(&leases.Lease{Name: lease, Token: 1, Owner: leases.Owner{Label: label, Site: label, Host: label}}, now)
+				if j.allowStale(lease, now) {
 					note(Event{Kind: EventStale, Lease: lease, Key: label})
 				}
 			}
@@ -142,11 +138,11 @@ func TestJournalIsNotFlooded(t *testing.T) {
 			}
 		}
 	}
-	if kept := r.Topics()[0].Messages; kept != noted || noted < 2000 {
-		t.Errorf("%d of %d are kept, want all", kept, noted)
+	if kept := r.Topics()[0].Messages; kept != total || total < 2000 {
+		t.Errorf("%d of %d are kept, want all", kept, total)
 	}
 	r.Tick(now.Add(2 * time.Hour))
-	if kept := r.Topics()[0].Messages; kept == noted {
-		t.Error("nothing is too old")
+	if kept := r.Topics()[0].Messages; kept == total {
+		t.Error("no event expired")
 	}
 }

@@ -2,7 +2,6 @@ package node
 
 import (
 	"errors"
-	"io"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -12,29 +11,24 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/lessor"
+	"github.com/coordd/coordd/node/internal/metrics"
 )
 
 // nodeMetrics is the node's Prometheus collector. No label depends on lease names.
-type metrics struct {
-	clock clock.Clock
+type nodeMetrics struct {
+	clock  clock.Clock
+	lessor *lessor.Metrics
 
-	grants    prometheus.Counter
-	endings   [leases.ReasonTransferred + 1]prometheus.Counter // by why
-	refusals  *prometheus.CounterVec                           // of claims, by reason
-	renewals  *prometheus.CounterVec                           // by outcome
-	reclaims  *prometheus.CounterVec                           // by outcome
-	stale     prometheus.Counter
-	breaks    prometheus.Counter
-	rounds    *prometheus.CounterVec // by outcome
-	round     prometheus.Histogram
-	batch     prometheus.Histogram
-	commit    prometheus.Histogram
-	apply     prometheus.Histogram
-	lag       prometheus.Histogram
-	snapshots prometheus.Counter
-	snapshot  prometheus.Histogram
-	watchers  prometheus.Gauge
-	dropped   prometheus.Counter
+	quorumChecks    *prometheus.CounterVec // by outcome
+	quorumCheckTime prometheus.Histogram
+	batch           prometheus.Histogram
+	commit          prometheus.Histogram
+	apply           prometheus.Histogram
+	snapshots       prometheus.Counter
+	snapshot        prometheus.Histogram
+	watchers        prometheus.Gauge
+	dropped         prometheus.Counter
 
 	arbiterErrors *prometheus.CounterVec // by call
 	arbiterCall   prometheus.Histogram
@@ -42,129 +36,108 @@ type metrics struct {
 
 	stalePuts prometheus.Counter
 
-	all    []prometheus.Collector
-	gauges []gauge
-	status func() Status
+	all        metrics.Set
+	fromStatus []statusMetric
+	status     func() Status
 }
 
-// Buckets of seconds: a hop on loopback to a disk that stalls.
-var (
-	seconds = prometheus.ExponentialBuckets(50e-6, 2.5, 13)
-	sizes   = prometheus.ExponentialBuckets(1, 4, 7)
-)
-
-func newMetrics(c clock.Clock, status func() Status) *metrics {
-	m := &metrics{clock: c}
-	counter := func(name, help string) prometheus.Counter {
-		c := prometheus.NewCounter(prometheus.CounterOpts{Namespace: "coordd", Name: name, Help: help})
-		m.all = append(m.all, c)
-		return c
-	}
-	counters := func(name, label, help string) *prometheus.CounterVec {
-		c := prometheus.NewCounterVec(prometheus.CounterOpts{Namespace: "coordd", Name: name, Help: help}, []string{label})
-		m.all = append(m.all, c)
-		return c
-	}
-	histogram := func(name, help string, buckets []float64) prometheus.Histogram {
-		h := prometheus.NewHistogram(prometheus.HistogramOpts{Namespace: "coordd", Name: name, Help: help, Buckets: buckets})
-		m.all = append(m.all, h)
-		return h
-	}
-	m.grants = counter("grants_total", "Leases granted.")
-	ended := counters("leases_ended_total", "reason", "Leases that ended, by reason.")
-	for why := leases.ReasonReleased; why <= leases.ReasonTransferred; why++ {
-		m.endings[why] = ended.WithLabelValues(why.String())
-	}
-	m.refusals = counters("acquire_failures_total", "reason", "Acquire requests that failed or had an unknown outcome, by reason.")
-	m.renewals = counters("renewals_total", "outcome", "Lease renewals, by outcome.")
-	m.reclaims = counters("reclaims_total", "outcome", "Lease reclaims after a takeover, by outcome.")
-	m.stale = counter("stale_ops_total", "Ops rejected because the epoch changed.")
-	m.breaks = counter("breaks_total", "Leases broken by an operator.")
-	m.rounds = counters("quorum_checks_total", "outcome", "Quorum checks by the leader, by outcome.")
-	m.round = histogram("quorum_check_duration_seconds", "Duration of quorum checks.", seconds)
-	m.batch = histogram("batch_ops", "Ops per applied log entry.", sizes)
-	m.commit = histogram("commit_seconds", "Time from proposing a log entry to applying it on the leader.", seconds)
-	m.apply = histogram("apply_seconds", "Time to apply a log entry to the lease table.", seconds)
-	m.lag = histogram("expiry_lag_seconds", "Time from a lease's deadline to its expiry.", seconds)
-	m.snapshots = counter("snapshots_total", "Snapshots of the lease table written.")
-	m.snapshot = histogram("snapshot_seconds", "Time to write a snapshot.", prometheus.ExponentialBuckets(1e-3, 4, 9))
-	m.arbiterErrors = counters("arbiter_errors_total", "call", "Failed root register calls, by type.")
-	m.arbiterCall = histogram("arbiter_seconds", "Duration of root register calls.", seconds)
-	m.changes = counters("authority_changes_total", "reason", "Authority changes seen by this node, by reason.")
-	m.stalePuts = counter("checkpoints_stale_total", "Checkpoints rejected for a stale fencing token.")
+func newMetrics(c clock.Clock, status func() Status) *nodeMetrics {
+	m := &nodeMetrics{clock: c}
+	m.lessor = lessor.NewMetrics(&m.all)
+	m.quorumChecks = m.all.CounterVec("quorum_checks_total", "outcome", "Quorum checks by the leader, by outcome.")
+	m.quorumCheckTime = m.all.Histogram("quorum_check_duration_seconds", "Duration of quorum checks.", metrics.LatencyBuckets)
+	m.batch = m.all.Histogram("batch_ops", "Ops per applied log entry.", prometheus.ExponentialBuckets(1, 4, 7))
+	m.commit = m.all.Histogram("commit_seconds", "Time from proposing a log entry to applying it on the leader.", metrics.LatencyBuckets)
+	m.apply = m.all.Histogram("apply_seconds", "Time to apply a log entry to the lease table.", metrics.LatencyBuckets)
+	m.snapshots = m.all.Counter("snapshots_total", "Snapshots of the lease table written.")
+	m.snapshot = m.all.Histogram("snapshot_seconds", "Time to write a snapshot.", prometheus.ExponentialBuckets(1e-3, 4, 9))
+	m.arbiterErrors = m.all.CounterVec("arbiter_errors_total", "call", "Failed root register calls, by type.")
+	m.arbiterCall = m.all.Histogram("arbiter_seconds", "Duration of root register calls.", metrics.LatencyBuckets)
+	m.changes = m.all.CounterVec("authority_changes_total", "reason", "Authority changes seen by this node, by reason.")
+	m.stalePuts = m.all.Counter("checkpoints_stale_total", "Checkpoints rejected for a stale fencing token.")
 	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "coordd", Name: "watchers", Help: "Active watches on this node."})
-	m.dropped = counter("watchers_dropped_total", "Watches ended because the changes they needed were no longer retained.")
+	m.dropped = m.all.Counter("watchers_dropped_total", "Watches ended because the changes they needed were no longer retained.")
 	m.all = append(m.all, m.watchers)
 	m.status = status
-	for name, g := range map[string]gauge{
-		"leases":         {help: "Held leases known to this node.", of: func(s Status) float64 { return float64(s.Leases) }},
-		"waiters":        {help: "Queued acquire requests.", of: func(s Status) float64 { return float64(s.Waiters) }},
-		"serving":        {help: "1 if this node can grant leases.", of: func(s Status) float64 { return one(s.Serving) }},
-		"term":           {help: "Current Raft term.", of: func(s Status) float64 { return float64(s.Term) }},
-		"epoch":          {help: "Epoch of the fencing tokens.", of: func(s Status) float64 { return float64(s.Epoch) }},
-		"revision":       {help: "Ops applied since bootstrap.", of: func(s Status) float64 { return float64(s.Revision) }},
-		"voters":         {help: "Voters known to this node.", of: func(s Status) float64 { return float64(s.voters()) }},
-		"authority_mode": {help: "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.", of: func(s Status) float64 { return s.Authority.mode() }},
-		"window_remaining_seconds": {help: "Time left in the leader's authority window.", of: func(s Status) float64 {
+	for name, g := range map[string]statusMetric{
+		"leases":         {help: "Held leases known to this node.", value: func(s Status) float64 { return float64(s.Leases) }},
+		"waiters":        {help: "Queued acquire requests.", value: func(s Status) float64 { return float64(s.Waiters) }},
+		"serving":        {help: "1 if this node can grant leases.", value: func(s Status) float64 { return boolValue(s.Serving) }},
+		"term":           {help: "Current Raft term.", value: func(s Status) float64 { return float64(s.Term) }},
+		"epoch":          {help: "Epoch of the fencing tokens.", value: func(s Status) float64 { return float64(s.Epoch) }},
+		"revision":       {help: "Ops applied since bootstrap.", value: func(s Status) float64 { return float64(s.Revision) }},
+		"voters":         {help: "Voters known to this node.", value: func(s Status) float64 { return float64(s.voters()) }},
+		"authority_mode": {help: "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.", value: func(s Status) float64 { return s.Authority.mode() }},
+		"window_remaining_seconds": {help: "Time left in the leader's authority window.", value: func(s Status) float64 {
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.WindowRemaining })
 		}},
-		"grace_remaining_seconds": {help: "Time left in the grace period.", of: func(s Status) float64 {
+		"grace_remaining_seconds": {help: "Time left in the grace period.", value: func(s Status) float64 {
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.GraceRemaining })
 		}},
-		"ttl_ceiling_seconds": {help: "The TTL ceiling, which determines the length of a grace period.", of: func(s Status) float64 {
+		"ttl_ceiling_seconds": {help: "The TTL ceiling, which determines the length of a grace period.", value: func(s Status) float64 {
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.Root.Ceiling() })
 		}},
-		"arbiter_reachable":   {help: "1 if this node can reach the arbiter.", of: func(s Status) float64 { return one(s.Authority != nil && s.Authority.Arbiter.Reachable) }},
-		"fullest_shard_ratio": {help: "Utilization of the fullest shard. At 1, new leases in that shard are rejected.", of: func(s Status) float64 { return s.Authority.fullest() }},
+		"arbiter_reachable":   {help: "1 if this node can reach the arbiter.", value: func(s Status) float64 { return boolValue(s.Authority != nil && s.Authority.Arbiter.Reachable) }},
+		"fullest_shard_ratio": {help: "Utilization of the fullest shard. At 1, new leases in that shard are rejected.", value: func(s Status) float64 { return s.Authority.fullest() }},
 	} {
-		m.show(name, g)
+		m.addStatusMetric(name, g)
 	}
-	for name, g := range shownShared {
-		m.show(name, g)
+	for name, g := range stateSyncMetrics {
+		m.addStatusMetric(name, g)
 	}
-	for name, g := range shownGossip {
-		m.show(name, g)
+	for name, g := range gossipMetrics {
+		m.addStatusMetric(name, g)
 	}
 	return m
 }
 
-var shownShared = map[string]gauge{
-	"checkpoints":                {help: "Stored checkpoints, including tombstones.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Keys) }},
-	"checkpoint_bytes":           {help: "Bytes of all checkpoints.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Bytes) }},
-	"checkpoints_unconfirmed":    {help: "Checkpoint writes waiting for confirmation.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Unconfirmed) }},
-	"checkpoints_droppable":      {help: "Checkpoints waiting for compaction.", of: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Droppable) }},
-	"compaction_pending_members": {help: "Members that have not acknowledged a pending compaction.", of: func(s Status) float64 { return float64(len(s.StateSync.Checkpoints.Waiting)) }},
-	"synced":                     {help: "1 if this member has caught up with its peers since it started.", of: func(s Status) float64 { return one(s.StateSync.Synced) }},
-	"topics":                     {help: "Topics with retained messages, excluding the journal.", of: func(s Status) float64 { return float64(s.StateSync.Topics) }},
-	"topic_messages":             {help: "Retained messages, excluding the journal.", of: func(s Status) float64 { return float64(s.StateSync.Messages) }},
-	"topic_bytes":                {help: "Bytes of retained messages, excluding the journal.", of: func(s Status) float64 { return float64(s.StateSync.TopicBytes) }},
-	"streams_connected":          {help: "Members with an open peer stream.", of: func(s Status) float64 { return float64(s.StateSync.Connected) }},
-	"streams_opened_total":       {help: "Peer streams opened.", of: func(s Status) float64 { return float64(s.StateSync.Opened) }, counts: true},
-	"streams_rejected_total":     {help: "Incoming peer streams rejected.", of: func(s Status) float64 { return float64(s.StateSync.Rejected) }, counts: true},
-	"streams_failed_total":       {help: "Peer streams closed because of an invalid message.", of: func(s Status) float64 { return float64(s.StateSync.Failed) }, counts: true},
+var stateSyncMetrics = map[string]statusMetric{
+	"checkpoints":                {help: "Stored checkpoints, including tombstones.", value: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Keys) }},
+	"checkpoint_bytes":           {help: "Bytes of all checkpoints.", value: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Bytes) }},
+	"checkpoints_unconfirmed":    {help: "Checkpoint writes waiting for confirmation.", value: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Unconfirmed) }},
+	"checkpoints_droppable":      {help: "Checkpoints waiting for compaction.", value: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Droppable) }},
+	"compaction_pending_members": {help: "Members that have not acknowledged a pending compaction.", value: func(s Status) float64 { return float64(len(s.StateSync.Checkpoints.Waiting)) }},
+	"synced":                     {help: "1 if this member has caught up with its peers since it started.", value: func(s Status) float64 { return boolValue(s.StateSync.Synced) }},
+	"topics":                     {help: "Topics with retained messages, excluding the journal.", value: func(s Status) float64 { return float64(s.StateSync.Topics) }},
+	"topic_messages":             {help: "Retained messages, excluding the journal.", value: func(s Status) float64 { return float64(s.StateSync.Messages) }},
+	"topic_bytes":                {help: "Bytes of retained messages, excluding the journal.", value: func(s Status) float64 { return float64(s.StateSync.TopicBytes) }},
+	"streams_connected":          {help: "Members with an open peer stream.", value: func(s Status) float64 { return float64(s.StateSync.Connected) }},
+	"streams_opened_total":       {help: "Peer streams opened.", value: func(s Status) float64 { return float64(s.StateSync.Opened) }, counter: true},
+	"streams_rejected_total":     {help: "Incoming peer streams rejected.", value: func(s Status) float64 { return float64(s.StateSync.Rejected) }, counter: true},
+	"streams_failed_total":       {help: "Peer streams closed because of an invalid message.", value: func(s Status) float64 { return float64(s.StateSync.Failed) }, counter: true},
+}
+
+var gossipMetrics = map[string]statusMetric{
+	"gossip_members":           {help: "Live members according to gossip, including this one. 0 if gossip is disabled.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Members) }},
+	"gossip_hints_total":       {help: "Checkpoint syncs triggered by gossip.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Hints) }, counter: true},
+	"gossip_rejected_total":    {help: "Gossip messages rejected as malformed or for a wrong cluster or key.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejected) }, counter: true},
+	"gossip_dropped_total":     {help: "Gossip messages dropped because a queue was full.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Dropped) }, counter: true},
+	"gossip_rejoins_total":     {help: "Attempts to contact members missing from gossip, counted per address.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejoins) }, counter: true},
+	"gossip_udp_blocked_total": {help: "Probes that succeeded only over TCP, which suggests that UDP is blocked.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.UDPBlocked) }, counter: true},
+	"gossip_conflicts_total":   {help: "Announcements that used a live member's name with a different address.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Conflicts) }, counter: true},
 }
 
 // statusMetric is a metric derived from Status at collection time.
-type gauge struct {
-	help   string
-	of     func(Status) float64
-	counts bool // a gauge otherwise
-	desc   *prometheus.Desc
+type statusMetric struct {
+	help    string
+	value   func(Status) float64
+	counter bool // a gauge otherwise
+	desc    *prometheus.Desc
 }
 
-func (m *metrics) show(name string, g gauge) {
+func (m *nodeMetrics) addStatusMetric(name string, g statusMetric) {
 	g.desc = prometheus.NewDesc("coordd_"+name, g.help, nil, nil)
-	m.gauges = append(m.gauges, g)
+	m.fromStatus = append(m.fromStatus, g)
 }
 
-func (g gauge) kind() prometheus.ValueType {
-	if g.counts {
+func (g statusMetric) kind() prometheus.ValueType {
+	if g.counter {
 		return prometheus.CounterValue
 	}
 	return prometheus.GaugeValue
 }
 
-func one(yes bool) float64 {
+func boolValue(yes bool) float64 {
 	if yes {
 		return 1
 	}
@@ -181,105 +154,45 @@ func (s Status) voters() (n int) {
 }
 
 // Describe implements prometheus.Collector.
-func (m *metrics) Describe(to chan<- *prometheus.Desc) {
+func (m *nodeMetrics) Describe(to chan<- *prometheus.Desc) {
 	for _, c := range m.all {
 		c.Describe(to)
 	}
-	for _, g := range m.gauges {
+	for _, g := range m.fromStatus {
 		to <- g.desc
 	}
 }
 
 // Collect implements prometheus.Collector.
-func (m *metrics) Collect(to chan<- prometheus.Metric) {
+func (m *nodeMetrics) Collect(to chan<- prometheus.Metric) {
 	for _, c := range m.all {
 		c.Collect(to)
 	}
 	s := m.status()
-	for _, g := range m.gauges {
-		to <- prometheus.MustNewConstMetric(g.desc, g.kind(), g.of(s))
+	for _, g := range m.fromStatus {
+		to <- prometheus.MustNewConstMetric(g.desc, g.kind(), g.value(s))
 	}
 }
 
-func (m *metrics) since(then clock.Instant) float64 { return m.clock.Now().Sub(then).Seconds() }
+func (m *nodeMetrics) since(then clock.Instant) float64 { return m.clock.Now().Sub(then).Seconds() }
 
-func (m *metrics) claim(err error) {
-	if err != nil {
-		m.refusals.WithLabelValues(reason(err)).Inc()
-	}
-}
-
-// failureReason returns the metric label for an error.
-func reason(err error) string {
-	for _, row := range []struct {
-		sentinel error
-		reason   string
-	}{
-		{leases.ErrUnknownOutcome, "unknown_outcome"},
-		{leases.ErrHeld, "held"},
-		{leases.ErrNotHeld, "withdrawn"},
-		{leases.ErrInvalid, "invalid"},
-		{leases.ErrExhausted, "exhausted"},
-		{leases.ErrNoQuorum, "no_quorum"},
-		{leases.ErrClosed, "closed"},
-		{leases.ErrGrace, "grace"},
-	} {
-		if errors.Is(err, row.sentinel) {
-			return row.reason
-		}
-	}
-	return "unavailable"
-}
-
-func (m *metrics) arbiter(call string, sent clock.Instant, err error) {
+func (m *nodeMetrics) observeArbiterCall(call string, sent clock.Instant, err error) {
 	m.arbiterCall.Observe(m.since(sent))
 	if err != nil && !errors.Is(err, arbiter.ErrConflict) {
 		m.arbiterErrors.WithLabelValues(call).Inc()
 	}
 }
 
-func (m *metrics) missed(err error) {
+func (m *nodeMetrics) countDroppedWatch(err error) {
 	if errors.Is(err, leases.ErrMissed) {
 		m.dropped.Inc()
 	}
 }
 
-// renewed counts the answers to a renewal of n leases.
-func (m *metrics) renewed(n int, answers []error, err error) {
-	kept(m.renewals, "renewed", n, answers, err)
-}
-
-// reclaimed counts the answers to a reclaim of n leases.
-func (m *metrics) reclaimed(n int, answers []error, err error) {
-	kept(m.reclaims, "reclaimed", n, answers, err)
-}
-
-// countOutcomes counts the results of renewing or reclaiming n leases.
-func kept(by *prometheus.CounterVec, yes string, n int, answers []error, err error) {
-	if err != nil {
-		by.WithLabelValues("unknown").Add(float64(n))
-		return
-	}
-	for _, answer := range answers {
-		switch {
-		case answer == nil:
-			continue
-		case errors.Is(answer, leases.ErrNotHeld):
-			by.WithLabelValues("rejected").Inc()
-		case errors.Is(answer, leases.ErrGrace):
-			by.WithLabelValues("grace").Inc()
-		default:
-			by.WithLabelValues("unknown").Inc()
-		}
-		n--
-	}
-	by.WithLabelValues(yes).Add(float64(n))
-}
-
 // measuredFSM records apply and snapshot metrics.
 type measuredFSM struct {
 	*fsm.FSM
-	m *metrics
+	m *nodeMetrics
 }
 
 // Apply implements raft.FSM.
@@ -302,12 +215,9 @@ func (f measuredFSM) Snapshot() (raft.FSMSnapshot, error) {
 	return measuredSnapshot{s, f.m}, nil
 }
 
-// Restore implements raft.FSM.
-func (f measuredFSM) Restore(r io.ReadCloser) error { return f.FSM.Restore(r) }
-
 type measuredSnapshot struct {
 	raft.FSMSnapshot
-	m *metrics
+	m *nodeMetrics
 }
 
 // Persist implements raft.FSMSnapshot.
@@ -324,7 +234,7 @@ func (s measuredSnapshot) Persist(sink raft.SnapshotSink) error {
 // measuredLog records commit latency.
 type measuredLog struct {
 	fsm.Log
-	m *metrics
+	m *nodeMetrics
 }
 
 // Apply implements fsm.Log.
@@ -334,7 +244,7 @@ func (l measuredLog) Apply(entry []byte, timeout time.Duration) raft.ApplyFuture
 
 type measuredEntry struct {
 	raft.ApplyFuture
-	m     *metrics
+	m     *nodeMetrics
 	began clock.Instant
 }
 

@@ -24,7 +24,10 @@ import (
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/node/internal/stall"
+	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/transport/gateway"
 	"github.com/coordd/coordd/transport/server"
@@ -48,43 +51,42 @@ type Node struct {
 	cfg         Config
 	log         *slog.Logger
 	clock       clock.Clock
-	book        *book
+	addresses   *addressBook
 	fsm         *fsm.FSM
-	folder      nodehook.IdentityStore
-	locked      io.Closer  // nil without a data directory
-	saves       sync.Mutex // serializes updateIdentity
+	identities  nodehook.IdentityStore
+	dirLock     io.Closer  // nil without a data directory
+	saveMu      sync.Mutex // serializes updateIdentity
 	server      *server.Server
-	metrics     *metrics
+	metrics     *nodeMetrics
 	service     *server.Service // backs the HTTP gateway
 	http        *gateway.Server // nil if disabled
 	httpAddress string
 	admin       *grpc.Server // nil if disabled
-	blank       bool         // started without a saved identity, so it may bootstrap
-	knew        []string     // member addresses loaded at startup
+	firstStart  bool         // started without a saved identity, so it may bootstrap
+	savedPeers  []string     // member addresses loaded at startup
 	started     clock.Instant
-	arbitration *arbitration // nil without an arbiter
-	epochs      epochs
-	shared      *shared
+	driver      *authorityDriver // nil without an arbiter
+	syncer      *statesync.Syncer
 	journal     journal
-	departed    departures
+	removed     removedSet
 	raftEnded   chan struct{} // closed when the Raft listener stops
 
-	ctx    context.Context // ends when the node stops
-	cancel context.CancelCauseFunc
-	loops  sync.WaitGroup
-	joins  chan struct{} // semaphore that serializes membership changes
-	fatal  chan struct{}
-	closed sync.Once
+	ctx           context.Context // ends when the node stops
+	cancel        context.CancelCauseFunc
+	loops         sync.WaitGroup
+	membershipSem chan struct{} // semaphore that serializes membership changes
+	fatal         chan struct{}
+	closed        sync.Once
 
-	mu      sync.Mutex // guards what follows
-	self    identity.Identity
-	group   *group  // nil until the node belongs to a cluster
-	leaving *group  // the previous group, until its shutdown completes
-	serving *tenure // nil unless this node is serving
-	doing   string  // see Status.State
-	err     error
-	hearing context.Context            // canceled and set to nil when the node is isolated
-	forward map[string]*transport.Conn // connections to leaders, by address
+	mu       sync.Mutex // guards the fields below
+	self     identity.Identity
+	group    *group         // nil until the node belongs to a cluster
+	leaving  *group         // the previous group, until its shutdown completes
+	serving  *lessor.Lessor // nil unless this node is serving
+	state    string         // see Status.State
+	err      error
+	watchCtx context.Context            // canceled and set to nil when the node is isolated
+	forward  map[string]*transport.Conn // connections to leaders, by address
 }
 
 // New validates cfg and returns a node that is not started yet. The error lists every problem.
@@ -96,13 +98,13 @@ func New(cfg Config) (*Node, error) {
 		cfg.Network = transport.TCP()
 	}
 	n := &Node{
-		cfg: cfg, log: cfg.Log.With("node", cfg.Name), clock: cfg.Clock, fatal: make(chan struct{}), raftEnded: make(chan struct{}), joins: make(chan struct{}, 1),
-		doing: "not started", forward: map[string]*transport.Conn{},
+		cfg: cfg, log: cfg.Log.With("node", cfg.Name), clock: cfg.Clock, fatal: make(chan struct{}), raftEnded: make(chan struct{}), membershipSem: make(chan struct{}, 1),
+		state: "not started", forward: map[string]*transport.Conn{},
 	}
-	n.epochs.node, n.journal = n, journal{node: n, refused: map[string]clock.Instant{}}
+	n.journal = journal{node: n, lastStale: map[string]clock.Instant{}}
 	n.ctx, n.cancel = context.WithCancelCause(context.Background())
-	n.fsm = fsm.New(cfg.hooks.Rules, n.die)
-	n.shared = newShared(n)
+	n.fsm = fsm.New(cfg.hooks.Rules, n.fail)
+	n.syncer = n.newSyncer()
 	n.metrics = newMetrics(n.clock, n.Status)
 	if cfg.Metrics != nil {
 		if err := cfg.Metrics.Register(n.metrics); err != nil {
@@ -117,7 +119,7 @@ func New(cfg Config) (*Node, error) {
 // releases all resources.
 func (n *Node) Start(ctx context.Context) error {
 	if err := n.start(ctx); err != nil {
-		n.shut(err)
+		n.abortStart(err)
 		return fmt.Errorf("node %s: %w", n.cfg.Name, err)
 	}
 	return nil
@@ -125,14 +127,14 @@ func (n *Node) Start(ctx context.Context) error {
 
 func (n *Node) start(ctx context.Context) error {
 	n.started = n.clock.Now()
-	if err := n.identify(); err != nil {
+	if err := n.loadIdentity(); err != nil {
 		return err
 	}
-	if err := n.shared.restore(); err != nil {
+	if err := n.restoreCheckpoints(); err != nil {
 		return err
 	}
 	if n.cfg.Arbiter != nil { // before any request can arrive
-		n.arbitration = newArbitration(n)
+		n.driver = newAuthorityDriver(n)
 	}
 	if err := n.listen(ctx); err != nil {
 		return err
@@ -143,35 +145,31 @@ func (n *Node) start(ctx context.Context) error {
 	if err := n.listenHTTP(ctx); err != nil {
 		return err
 	}
-	self := n.who()
+	self := n.identity()
 	// With Join set, the other members may belong to a cluster that has not adopted the arbiter.
-	arbitrated := n.arbitration != nil && (self.Arbitrated || self.Cluster.IsZero() && len(n.cfg.Join) == 0)
-	if self.Cluster.IsZero() && len(n.cfg.Join)+len(n.knew) == 0 && !n.cfg.Bootstrap && !arbitrated {
+	useArbiter := n.driver != nil && (self.HasArbiter || self.Cluster.IsZero() && len(n.cfg.Join) == 0)
+	if self.Cluster.IsZero() && len(n.cfg.Join)+len(n.savedPeers) == 0 && !n.cfg.Bootstrap && !useArbiter {
 		return &leases.InvalidError{Field: "join", Value: "no addresses", Want: "the addresses of other members, or bootstrap"}
 	}
 	if !self.Cluster.IsZero() {
-		if err := n.discard(); err != nil {
+		if err := n.discardLog(); err != nil {
 			return err
 		}
 		if err := n.startGroup(); err != nil {
 			return err
 		}
 	}
-	n.loops.Go(func() { n.dispatch(n.server.Raft()) })
-	if arbitrated {
-		n.govern()
+	n.loops.Go(func() { n.dispatchRaft(n.server.Raft()) })
+	if useArbiter {
+		n.enableArbiter()
 	} else {
-		n.loops.Go(n.belong)
-		if n.arbitration != nil {
-			n.loops.Go(n.arbitration.await)
+		n.loops.Go(n.bootstrapOrJoin)
+		if n.driver != nil {
+			n.loops.Go(n.driver.awaitAdoption)
 		}
 	}
-	n.loops.Go(n.greet)
-	n.loops.Go(n.shared.run)
-	n.loops.Go(func() { n.shared.flusher.run(n.ctx) })
-	if n.shared.gossip != nil {
-		n.loops.Go(n.shared.gossip.run)
-	}
+	n.loops.Go(n.probePeers)
+	n.syncer.Run(&n.loops)
 	n.loops.Go(func() {
 		<-n.ctx.Done()
 		if err := n.Err(); err != nil {
@@ -182,11 +180,11 @@ func (n *Node) start(ctx context.Context) error {
 }
 
 // loadIdentity loads the node's identity or creates a new one.
-func (n *Node) identify() error {
-	if err := n.openFolder(); err != nil {
+func (n *Node) loadIdentity() error {
+	if err := n.openDataDir(); err != nil {
 		return err
 	}
-	self, known, err := n.folder.Load()
+	self, known, err := n.identities.Load()
 	if err != nil {
 		return err
 	}
@@ -196,33 +194,33 @@ func (n *Node) identify() error {
 	if err := self.CheckName(n.cfg.Name); err != nil {
 		return err
 	}
-	self.Starts++
+	self.StartCount++
 	if known {
-		if err := n.folder.Save(self); err != nil {
+		if err := n.identities.Save(self); err != nil {
 			return err
 		}
 	}
-	n.self, n.blank = self, !known
-	n.book = newBook(self.ServerID(), n.clock)
+	n.self, n.firstStart = self, !known
+	n.addresses = newAddressBook(self.ServerID(), n.clock)
 	for _, m := range self.Members {
-		n.book.hint(m)
-		n.knew = append(n.knew, m.Address)
+		n.addresses.hint(m)
+		n.savedPeers = append(n.savedPeers, m.Address)
 	}
 	return nil
 }
 
-func (n *Node) openFolder() error {
+func (n *Node) openDataDir() error {
 	switch {
 	case n.cfg.hooks.Storage != nil:
-		n.folder = n.cfg.hooks.Storage.Identity
+		n.identities = n.cfg.hooks.Storage.Identity
 	case n.cfg.InMemory:
-		n.folder = identity.NewMemory()
+		n.identities = identity.NewMemory()
 	default:
-		folder, err := identity.Open(n.cfg.DataDir, n.cfg.Name)
+		dataDir, err := identity.Open(n.cfg.DataDir, n.cfg.Name)
 		if err != nil {
 			return err
 		}
-		n.folder, n.locked = folder, folder
+		n.identities, n.dirLock = dataDir, dataDir
 	}
 	return nil
 }
@@ -237,32 +235,32 @@ func (n *Node) listen(ctx context.Context) error {
 	}
 	n.server = server.New(server.Config{
 		Listener: listener, TLS: n.cfg.TLS, Log: n.log,
-		Sessions: local{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Reflection: n.cfg.Reflection, Status: n.answerStatus, Peer: &peer{node: n}, Drill: n.drills(), AcceptRaft: n.acceptRaft,
+		Sessions: localBackend{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Reflection: n.cfg.Reflection, Status: n.handleStatus, Peer: &peerServer{node: n}, Drill: n.drills(), AcceptRaft: n.acceptRaft,
 	})
 	n.server.Start()
 	return nil
 }
 
-func (n *Node) who() identity.Identity {
+func (n *Node) identity() identity.Identity {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.self
 }
 
 // identityAndGroup returns a consistent pair of identity and Raft group.
-func (n *Node) here() (identity.Identity, *group) {
+func (n *Node) identityAndGroup() (identity.Identity, *group) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.self, n.group
 }
 
 // updateIdentity persists a change to the identity before making it visible.
-func (n *Node) become(change func(*identity.Identity)) error {
-	n.saves.Lock()
-	defer n.saves.Unlock()
-	self := n.who()
+func (n *Node) updateIdentity(change func(*identity.Identity)) error {
+	n.saveMu.Lock()
+	defer n.saveMu.Unlock()
+	self := n.identity()
 	change(&self)
-	if err := n.folder.Save(self); err != nil {
+	if err := n.identities.Save(self); err != nil {
 		return err
 	}
 	n.mu.Lock()
@@ -272,27 +270,27 @@ func (n *Node) become(change func(*identity.Identity)) error {
 }
 
 // raftGroup returns the Raft group, or nil if the node has none.
-func (n *Node) member() *group {
+func (n *Node) raftGroup() *group {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.group
 }
 
 // activeLessor returns the lessor, or nil if the node is not serving.
-func (n *Node) leads() *tenure {
+func (n *Node) activeLessor() *lessor.Lessor {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.serving
 }
 
 // setState sets Status.State and logs changes.
-func (n *Node) say(doing string) {
+func (n *Node) setState(state string) {
 	n.mu.Lock()
-	changed := n.doing != doing
-	n.doing = doing
+	changed := n.state != state
+	n.state = state
 	n.mu.Unlock()
 	if changed {
-		n.log.Info(doing)
+		n.log.Info(state)
 	}
 }
 
@@ -311,7 +309,7 @@ func (n *Node) Err() error {
 
 // fail stops the node permanently. Any goroutine may call it, including Raft's. It neither blocks
 // nor logs, because the log output may be on a stalled disk.
-func (n *Node) die(err error) {
+func (n *Node) fail(err error) {
 	n.mu.Lock()
 	first := n.err == nil
 	if first {
@@ -322,7 +320,7 @@ func (n *Node) die(err error) {
 	g := n.group
 	n.mu.Unlock()
 	if first && g != nil {
-		g.shutdown() // does not wait, because this may be Raft's own goroutine
+		g.Abort()
 	}
 }
 
@@ -330,18 +328,18 @@ func (n *Node) die(err error) {
 // end of ctx, even if a disk write hangs. The node remains a cluster member. Close is idempotent.
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
-		if g := n.member(); g != nil && n.Err() == nil {
-			n.shared.depart(ctx)
-			g.handOver(ctx, n.log)
+		if g := n.raftGroup(); g != nil && n.Err() == nil {
+			n.syncer.Depart(ctx)
+			g.StepDown(ctx, n.log)
 		}
 		err = n.release(ctx)
 	})
 	return err
 }
 
-func (n *Node) shut(why error) {
+func (n *Node) abortStart(reason error) {
 	n.closed.Do(func() {
-		n.cancel(why)
+		n.cancel(reason)
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
 		_ = n.release(ctx)
@@ -371,41 +369,25 @@ func (n *Node) release(ctx context.Context) error {
 	if n.admin != nil {
 		var stopping sync.WaitGroup
 		stopping.Go(n.admin.Stop)
-		errs = append(errs, wait(ctx, &stopping, "admin requests"))
+		errs = append(errs, await.Group(ctx, &stopping, "admin requests"))
 	}
 	if g != nil {
-		errs = append(errs, g.close(ctx))
+		errs = append(errs, g.Close(ctx))
 	}
 	if n.server != nil {
 		errs = append(errs, n.server.Close(ctx))
 	}
 	if g != nil {
-		errs = append(errs, g.streams.drain(ctx))
+		errs = append(errs, g.CloseConns(ctx))
 	}
-	if n.shared != nil {
-		errs = append(errs, n.shared.gossip.close(ctx), n.shared.links.close(ctx))
+	errs = append(errs, n.syncer.Close(ctx))
+	errs = append(errs, await.Group(ctx, &n.loops, "background tasks"))
+	errs = append(errs, n.syncer.CloseFile())
+	if n.addresses != nil {
+		n.addresses.close()
 	}
-	errs = append(errs, wait(ctx, &n.loops, "background tasks"))
-	if n.shared != nil {
-		errs = append(errs, n.shared.flusher.close())
-	}
-	if n.book != nil {
-		n.book.close()
-	}
-	if n.locked != nil && !stalled { // after a stall, keep the lock until the process exits
-		errs = append(errs, n.locked.Close())
+	if n.dirLock != nil && !stalled { // after a stall, keep the lock until the process exits
+		errs = append(errs, n.dirLock.Close())
 	}
 	return errors.Join(errs...)
-}
-
-// Group waits for group until ctx ends. what names the goroutines in the error.
-func wait(ctx context.Context, group *sync.WaitGroup, what string) error {
-	done := make(chan struct{})
-	go func() { group.Wait(); close(done) }()
-	select {
-	case <-done:
-		return nil
-	case <-ctx.Done():
-		return fmt.Errorf("timed out waiting for %s to stop: %w", what, context.Cause(ctx))
-	}
 }

@@ -5,41 +5,18 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
-	"net"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
-
-// ports counts the ports that were given to tests, from a random one on.
-var ports atomic.Uint32
-
-func init() { ports.Store(rand.Uint32()) }
-
-// freeAddress returns a loopback address that nobody listens on, and that was
-// not returned before. Its port is below those that the system gives to
-// connections by itself.
-func freeAddress(t *testing.T) string {
-	t.Helper()
-	for range 100 {
-		address := fmt.Sprintf("127.0.0.1:%d", 10000+ports.Add(1)%20000)
-		if l, err := net.Listen("tcp", address); err == nil {
-			l.Close()
-			return address
-		}
-	}
-	t.Fatal("no free port found")
-	return ""
-}
 
 // testLog writes a node's log into the test's output.
 func testLog(t *testing.T) *slog.Logger {
@@ -79,7 +56,7 @@ func cluster(t *testing.T, size int) []*node.Node {
 	t.Helper()
 	var addresses []string
 	for range size {
-		addresses = append(addresses, freeAddress(t))
+		addresses = append(addresses, ports.Address(t))
 	}
 	var nodes []*node.Node
 	for i, a := range addresses {
@@ -205,11 +182,10 @@ func TestLeaseSurvivesItsLeader(t *testing.T) {
 	}
 }
 
-// A node that is closed while it founds its cluster leaves nothing behind, as
-// TestMain checks.
-func TestCloseWhileFounding(t *testing.T) {
+// TestMain checks for leaked goroutines.
+func TestCloseDuringBootstrap(t *testing.T) {
 	for range 10 {
-		stop(t, start(t, node.Config{Name: "n1", InMemory: true, Listen: freeAddress(t), Bootstrap: true}))
+		stop(t, start(t, node.Config{Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true}))
 	}
 }
 

@@ -10,37 +10,37 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// A founder says that it will found a cluster, or that it has. Who is told neither, in the
-// moment of founding, founds a second one (N1).
-func TestHelloWhileFounding(t *testing.T) {
+// Hello must report either a cluster or the intent to bootstrap one. If it reported neither during
+// a bootstrap, the caller would create a second cluster (N1).
+func TestHelloIsConsistentDuringBootstrap(t *testing.T) {
 	n, err := New(Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:1", Advertise: "127.0.0.1:1", Bootstrap: true})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer n.Close(t.Context())
-	if err := n.identify(); err != nil {
+	if err := n.loadIdentity(); err != nil {
 		t.Fatal(err)
 	}
-	var founder sync.WaitGroup
-	defer founder.Wait()
+	var wg sync.WaitGroup
+	defer wg.Wait()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	founder.Go(func() { // that moment, again and again
+	wg.Go(func() { // repeat the transition
 		for i := 0; ctx.Err() == nil; i++ {
-			if err := n.become(func(self *identity.Identity) { self.Cluster = leases.ID{byte(i % 2)} }); err != nil {
+			if err := n.updateIdentity(func(self *identity.Identity) { self.Cluster = leases.ID{byte(i % 2)} }); err != nil {
 				t.Error(err)
 				return
 			}
 		}
 	})
-	asked, req := &peer{node: n}, &peerv1.HelloRequest{Self: n.introduction()}
+	srv, req := &peerServer{node: n}, &peerv1.HelloRequest{Self: n.nodeInfo()}
 	for range 50_000 {
-		resp, err := asked.Hello(ctx, req)
+		resp, err := srv.Hello(ctx, req)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if has := len(resp.GetCluster()) > 0; has == resp.GetBootstrap() {
-			t.Fatalf("got a cluster: %v, founds one: %v; want one of the two", has, resp.GetBootstrap())
+			t.Fatalf("has cluster: %v, will bootstrap: %v; want exactly one", has, resp.GetBootstrap())
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/nodehook"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/stalltest"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -18,15 +19,14 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// A node whose disk hangs ends with ErrDiskStalled, in time, and for good: it
-// acknowledges nothing, although the late write lands, and Close returns while
-// the write still hangs.
-func TestStalledDiskEndsTheNode(t *testing.T) {
+// The node acknowledges nothing, even after the write completes. Close returns while the write
+// hangs.
+func TestStalledDiskStopsNode(t *testing.T) {
 	gate := &stalltest.Gate{}
 	store := raft.NewInmemStore()
 	const electionTimeout = 500 * time.Millisecond
 	cfg := node.Config{
-		Name: "n1", InMemory: true, Listen: freeAddress(t), Bootstrap: true, ElectionTimeout: electionTimeout, Log: testLog(t),
+		Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true, ElectionTimeout: electionTimeout, Log: testLog(t),
 	}
 	nodehook.Set(&cfg, nodehook.Hooks{Storage: &nodehook.Storage{
 		Logs: gate.Logs(store), Stable: gate.Stable(store), Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory(),
@@ -54,32 +54,30 @@ func TestStalledDiskEndsTheNode(t *testing.T) {
 	select {
 	case <-n.Done():
 	case <-ctx.Done():
-		t.Fatal("the node goes on with a disk that hangs")
+		t.Fatal("the node kept running with a hung disk")
 	}
 	if !errors.Is(n.Err(), node.ErrDiskStalled) {
 		t.Errorf("got %v, want %v", n.Err(), node.ErrDiskStalled)
 	}
 	if gate.Held() == 0 {
-		t.Error("no write hangs: the test shows nothing")
+		t.Error("no write was blocked")
 	}
 	closing, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	if err := n.Close(closing); closing.Err() != nil {
 		t.Errorf("Close did not return while the write hangs: %v", err)
 	}
-	gate.Open() // the late write lands
+	gate.Open() // the late write completes
 	if err := <-result; err == nil || errors.Is(err, leases.ErrHeld) {
-		t.Errorf("acquire: got %v, want that nothing is known", err)
+		t.Errorf("acquire: got %v, want an indeterminate error", err)
 	}
 	gone, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	_ = c.Close(gone)
 }
 
-// A round counts answers by server id and term alone: whoever is not the
-// addressee, or is in another term, says no (N4).
-func TestConfirm(t *testing.T) {
-	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: freeAddress(t), Bootstrap: true})
+func TestConfirmRequiresMatchingIDAndTerm(t *testing.T) {
+	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true})
 	serving(t, []*node.Node{n})
 	conn, err := transport.NewClientConn(n.Address(), nil, transport.TCP())
 	if err != nil {
@@ -93,7 +91,7 @@ func TestConfirm(t *testing.T) {
 		req  *peerv1.ConfirmRequest
 		want bool
 	}{
-		{"the addressee in its term", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: self, Term: s.Term, Nonce: 7}, true},
+		{"matching ID and term", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: self, Term: s.Term, Nonce: 7}, true},
 		{"an earlier term", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: self, Term: s.Term - 1, Nonce: 7}, false},
 		{"a later term", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: self, Term: s.Term + 1, Nonce: 7}, false},
 		{"its predecessor", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: "n1.0123456789abcdef", Term: s.Term, Nonce: 7}, false},

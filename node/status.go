@@ -12,9 +12,11 @@ import (
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/node/internal/lessor"
+	"github.com/coordd/coordd/node/internal/raftgroup"
+	"github.com/coordd/coordd/node/internal/statesync"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/server"
-	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // Status is one node's view of its cluster, for monitoring. It may be stale.
@@ -47,59 +49,44 @@ type Member struct {
 	Unsynced                      bool          // as reported by the member
 }
 
-// Status describes the replication of checkpoints and topics on one node.
-type StateSyncStatus struct {
-	Checkpoints checkpoints.Status
-	Synced      bool     // the node has caught up with its peers since it started
-	Unsynced    []string // names of the members it must still sync with
+// StateSyncStatus describes the replication of checkpoints and topics on one node.
+type StateSyncStatus = statesync.Status
 
-	Topics, Messages int // excluding the journal
-	TopicBytes       uint64
-
-	Connected                int    // members with an open stream
-	Opened, Rejected, Failed uint64 // stream counts since the node started
-
-	Gossip GossipStatus
-}
+// GossipStatus describes gossip activity since the node started.
+type GossipStatus = statesync.GossipStatus
 
 // Status returns this node's view.
 func (n *Node) Status() Status {
-	self := n.who()
+	self := n.identity()
 	n.mu.Lock()
-	s := Status{Cluster: self.Cluster, Node: self.Name, State: n.doing, Serving: n.serving != nil, ElectionTimeout: n.cfg.ElectionTimeout, Drills: n.cfg.Drills != nil}
-	g, t, shared := n.group, n.serving, n.shared
+	s := Status{Cluster: self.Cluster, Node: self.Name, State: n.state, Serving: n.serving != nil, ElectionTimeout: n.cfg.ElectionTimeout, Drills: n.cfg.Drills != nil}
+	g, le := n.group, n.serving
 	n.mu.Unlock()
 	n.fsm.View(func(table *table.Table) {
 		s.Epoch, s.Revision, s.Leases = table.Epoch(), table.Revision(), table.Len()
 	})
-	if shared != nil {
-		s.StateSync = shared.status()
+	var stats lessor.Stats
+	if le != nil {
+		stats = le.Stats()
 	}
-	if t != nil {
-		t.mu.Lock()
-		s.Waiters = t.waiters
-		t.mu.Unlock()
-	}
+	s.StateSync, s.Waiters = n.syncer.Status(), stats.Waiters
 	if g != nil {
-		s.Term = g.raft.CurrentTerm()
+		s.Term = g.Raft.CurrentTerm()
 	}
-	if n.governed() {
-		s.Authority = n.arbitration.status(s.Term, t)
+	if n.usesArbiter() {
+		s.Authority = n.driver.status(s.Term, stats.ShardUsage)
 		if root := s.Authority.Root; root.Mode == authority.Fallback { // the Raft table is out of date
-			s.Epoch, s.Revision, s.Leases = root.Epoch, 0, 0
-			if t != nil {
-				s.Leases = t.known()
-			}
+			s.Epoch, s.Revision, s.Leases = root.Epoch, 0, stats.Leases
 		}
 	}
 	if g == nil {
 		return s
 	}
-	_, leader := g.raft.LeaderWithID()
+	_, leader := g.Raft.LeaderWithID()
 	s.LeaderAddress = n.addressOf(string(leader))
-	servers := g.servers()
+	servers := g.Servers()
 	for _, server := range servers {
-		m := n.memberStatus(server, voters(servers))
+		m := n.memberStatus(server, raftgroup.Voters(servers))
 		m.Leader = server.ID == leader
 		if m.Leader {
 			s.Leader = m.Name
@@ -111,10 +98,10 @@ func (n *Node) Status() Status {
 
 func (n *Node) memberStatus(server raft.Server, voters int) Member {
 	m := Member{Name: identity.NameOf(string(server.ID)), ServerID: string(server.ID), Voter: server.Suffrage == raft.Voter}
-	if m.ServerID == n.who().ServerID() {
-		m.Address, m.Site, m.Reachable, m.Unsynced = n.cfg.Advertise, n.cfg.Site, true, !n.shared.synced()
+	if m.ServerID == n.identity().ServerID() {
+		m.Address, m.Site, m.Reachable, m.Unsynced = n.cfg.Advertise, n.cfg.Site, true, !n.syncer.Synced()
 	} else {
-		e, alive := n.book.alive(m.ServerID, 2*n.cfg.ElectionTimeout)
+		e, alive := n.addresses.alive(m.ServerID, 2*n.cfg.ElectionTimeout)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.address, e.site, alive, e.roundTrip, e.unsynced
 	}
 	switch {
@@ -130,12 +117,12 @@ func (n *Node) memberStatus(server raft.Server, voters int) Member {
 }
 
 // handleStatus serves the Status RPC. Only a serving node can report on a lease (N5).
-func (n *Node) answerStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+func (n *Node) handleStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 	resp := &coorddv1.StatusResponse{Cluster: n.Status().proto()}
 	if req.GetName() == "" {
 		return resp, nil
 	}
-	lease, err := local{n}.Get(ctx, req.GetName())
+	lease, err := localBackend{n}.Get(ctx, req.GetName())
 	if err != nil {
 		return nil, err
 	}
@@ -147,7 +134,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	p := &coorddv1.ClusterStatus{
 		Node: s.Node, Version: version.Release, Leader: s.Leader, LeaderAddress: s.LeaderAddress, Serving: s.Serving,
 		State: s.State, Term: s.Term, Epoch: s.Epoch, Revision: s.Revision, Leases: uint64(s.Leases),
-		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, JobState: s.StateSync.proto(),
+		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, JobState: stateSyncProto(s.StateSync),
 	}
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()
@@ -162,7 +149,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 }
 
 // stateSyncProto returns nil until the node is a member.
-func (s StateSyncStatus) proto() *coorddv1.JobState {
+func stateSyncProto(s StateSyncStatus) *coorddv1.JobState {
 	c := s.Checkpoints
 	if !c.Member {
 		return nil

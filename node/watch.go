@@ -9,10 +9,10 @@ import (
 
 // isolatedAfter is how many election timeouts a member serves watches without a leader. Elections
 // take less time, and ending a watch is better than letting it silently miss changes.
-const deafAfter = 8
+const isolatedAfter = 8
 
 // leaderPolls is the number of checks for a leader per election timeout.
-const lookOften = 4
+const leaderPolls = 4
 
 // Watch implements leases.Reader. Every member serves watches from its own recent history. On an
 // isolated member the watch ends with leases.ErrNoQuorum.
@@ -23,17 +23,17 @@ func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, o
 	if n.ctx.Err() != nil {
 		return fmt.Errorf("%w: %w", leases.ErrClosed, n.notServing())
 	}
-	hearing := n.hears()
+	watchCtx := n.watchContext()
 	switch {
-	case hearing != nil:
-	case n.member() == nil:
+	case watchCtx != nil:
+	case n.raftGroup() == nil:
 		return n.notServing()
 	default:
 		return fmt.Errorf("%w: %s has no leader", leases.ErrNoQuorum, n.cfg.Name)
 	}
 	at, err := n.fsm.WatchStart(from)
 	if err != nil {
-		n.metrics.missed(err)
+		n.metrics.countDroppedWatch(err)
 		return err
 	}
 	if at == (leases.Position{}) { // resuming from zero would mean "from now" and skip changes
@@ -41,7 +41,7 @@ func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, o
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer context.AfterFunc(hearing, func() { cancel(context.Cause(hearing)) })()
+	defer context.AfterFunc(watchCtx, func() { cancel(context.Cause(watchCtx)) })()
 	n.metrics.watchers.Inc()
 	defer n.metrics.watchers.Dec()
 	for b := (leases.Batch{At: at}); ; {
@@ -49,7 +49,7 @@ func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, o
 			return err
 		}
 		if b, err = n.fsm.Changes(ctx, prefix, b.At); err != nil {
-			n.metrics.missed(err)
+			n.metrics.countDroppedWatch(err)
 			return err
 		}
 	}
@@ -57,48 +57,48 @@ func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, o
 
 // watchContext returns a context that ends when the node stops or becomes isolated. It returns nil
 // if the node is isolated or has no cluster.
-func (n *Node) hears() context.Context {
+func (n *Node) watchContext() context.Context {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.hearing
+	return n.watchCtx
 }
 
 // monitorLeader ends all watches when the node has had no leader for too long.
-func (n *Node) attend(g *group) {
-	var deafen context.CancelCauseFunc
-	for silent := 0; g.ctx.Err() == nil; n.pause(n.cfg.ElectionTimeout / lookOften) {
-		_, leader := g.raft.LeaderWithID()
+func (n *Node) monitorLeader(g *group) {
+	var cancel context.CancelCauseFunc
+	for misses := 0; g.Context().Err() == nil; n.pause(n.cfg.ElectionTimeout / leaderPolls) {
+		_, leader := g.Raft.LeaderWithID()
 		switch {
 		case leader == "":
-			silent++
-		case deafen == nil:
-			deafen = n.hear()
+			misses++
+		case cancel == nil:
+			cancel = n.enableWatches()
 			fallthrough
 		default:
-			silent = 0
+			misses = 0
 		}
-		if silent == deafAfter*lookOften && deafen != nil {
-			n.deaf()
-			deafen(fmt.Errorf("%w: %s has had no leader for %v", leases.ErrNoQuorum, n.cfg.Name, deafAfter*n.cfg.ElectionTimeout))
-			deafen = nil
+		if misses == isolatedAfter*leaderPolls && cancel != nil {
+			n.disableWatches()
+			cancel(fmt.Errorf("%w: %s has had no leader for %v", leases.ErrNoQuorum, n.cfg.Name, isolatedAfter*n.cfg.ElectionTimeout))
+			cancel = nil
 		}
 	}
-	n.deaf()
-	if deafen != nil {
-		deafen(n.notServing())
+	n.disableWatches()
+	if cancel != nil {
+		cancel(n.notServing())
 	}
 }
 
-func (n *Node) hear() context.CancelCauseFunc {
+func (n *Node) enableWatches() context.CancelCauseFunc {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.hearing = ctx
+	n.watchCtx = ctx
 	return cancel
 }
 
-func (n *Node) deaf() {
+func (n *Node) disableWatches() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.hearing = nil
+	n.watchCtx = nil
 }

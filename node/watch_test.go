@@ -9,11 +9,9 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// A member that is cut off ends its watches, rather than let them stay silent:
-// there is no telling what happens at the others. Once it hears a leader again
-// the watch goes on from where it was.
-func TestWatchAtAMemberThatIsCutOff(t *testing.T) {
-	configs := site(t)
+// An isolated member ends its watches. They can resume once it has a leader again.
+func TestIsolatedMemberEndsWatches(t *testing.T) {
+	configs := threeConfigs(t)
 	nodes := make([]*node.Node, 3)
 	for i, c := range configs {
 		nodes[i] = start(t, c)
@@ -34,7 +32,7 @@ func TestWatchAtAMemberThatIsCutOff(t *testing.T) {
 	if err := <-ended; !errors.Is(err, leases.ErrNoQuorum) {
 		t.Errorf("the watch ended with %v, want %v", err, leases.ErrNoQuorum)
 	}
-	never := func(leases.Batch) error { t.Error("a batch was told"); return nil }
+	never := func(leases.Batch) error { t.Error("unexpected batch"); return nil }
 	if err := nodes[0].Watch(t.Context(), "", at, never); !errors.Is(err, leases.ErrNoQuorum) {
 		t.Errorf("another watch: got %v, want %v", err, leases.ErrNoQuorum)
 	}
@@ -42,21 +40,21 @@ func TestWatchAtAMemberThatIsCutOff(t *testing.T) {
 	acquire(t, dial(t, configs[0].Listen, configs[1].Listen), "job")
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	var told []leases.ChangeKind
-	eventually(t, "the watch goes on", func() bool {
+	var events []leases.ChangeKind
+	eventually(t, "the watch resumes", func() bool {
 		err := nodes[0].Watch(ctx, "", at, func(b leases.Batch) error {
 			for _, c := range b.Changes {
-				told = append(told, c.Kind)
+				events = append(events, c.Kind)
 			}
-			if len(told) < 2 {
+			if len(events) < 2 {
 				return nil
 			}
 			return errEnough
 		})
 		return errors.Is(err, errEnough)
 	})
-	if len(told) != 2 || told[0] != leases.ChangeGranted || told[1] != leases.ChangeReleased {
-		t.Errorf("got %v, want the grant and the release, once", told)
+	if len(events) != 2 || events[0] != leases.ChangeGranted || events[1] != leases.ChangeReleased {
+		t.Errorf("got %v, want the grant and the release, once", events)
 	}
 	stop(t, nodes[0])
 	if err := nodes[0].Watch(t.Context(), "", at, never); !errors.Is(err, leases.ErrClosed) {
@@ -64,4 +62,4 @@ func TestWatchAtAMemberThatIsCutOff(t *testing.T) {
 	}
 }
 
-var errEnough = errors.New("enough was told")
+var errEnough = errors.New("received enough changes")

@@ -58,11 +58,11 @@ func (id Identity) Validate() error {
 		return err
 	}
 	if b, err := hex.DecodeString(id.Incarnation); err != nil || len(b) != 8 || hex.EncodeToString(b) != id.Incarnation {
-		return fmt.Errorf("invalid incarnation %.40q: want 16 lower-case hexadecimal digits", clip(id.Incarnation))
+		return fmt.Errorf("invalid incarnation %.40q: want 16 lower-case hexadecimal digits", id.Incarnation)
 	}
 	for _, m := range id.Members {
 		if m.ServerID == "" || m.Address == "" {
-			return fmt.Errorf("invalid member %.40q at %.40q: want a server ID and an address", clip(m.ServerID), clip(m.Address))
+			return fmt.Errorf("invalid member %.40q at %.40q: want a server ID and an address", m.ServerID, m.Address)
 		}
 	}
 	return nil
@@ -75,14 +75,7 @@ func ValidateName(name string) error {
 		ok = ok && unicode.IsPrint(r) && r != ' ' && r != '/'
 	}
 	if !ok {
-		return fmt.Errorf("invalid node name %.40q: want 1 to %d bytes of printable UTF-8 without spaces or slashes", clip(name), MaxName)
+		return fmt.Errorf("invalid node name %.40q: want 1 to %d bytes of printable UTF-8 without spaces or slashes", name, MaxName)
 	}
 	return nil
-}
-
-func clip(s string) string {
-	if len(s) > 40 {
-		return s[:40] + "…"
-	}
-	return s
 }

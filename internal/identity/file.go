@@ -9,21 +9,21 @@ import (
 	"path/filepath"
 )
 
-func readBounded(path string, bound int64) ([]byte, error) {
+func readLimited(path string, limit int64) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return nil, err
 	}
 	defer f.Close()
-	b, err := io.ReadAll(io.LimitReader(f, bound+1))
-	if err == nil && int64(len(b)) > bound {
-		err = fmt.Errorf("file is longer than %d bytes", bound)
+	b, err := io.ReadAll(io.LimitReader(f, limit+1))
+	if err == nil && int64(len(b)) > limit {
+		err = fmt.Errorf("file is longer than %d bytes", limit)
 	}
 	return b, err
 }
 
 // nonEmpty reports whether path is a non-empty file or directory.
-func holds(path string) (bool, error) {
+func nonEmpty(path string) (bool, error) {
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil

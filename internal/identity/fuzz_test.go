@@ -6,8 +6,7 @@ import (
 	"testing"
 )
 
-// FuzzDecode: whatever is in the file, reading it ends in an error or in a valid
-// identity that is written and read back as the same.
+// Any input must decode to an error, or to a valid identity that round-trips.
 func FuzzDecode(f *testing.F) {
 	for _, id := range []Identity{New("a"), member()} {
 		b, err := encode(id)

@@ -13,18 +13,18 @@ import (
 // Identity identifies a node. The incarnation is tied to the log: a node that lost its log has
 // forgotten its votes, and could vote twice in one term under its old incarnation.
 type Identity struct {
-	Name        string     `json:"name"`
-	Incarnation string     `json:"incarnation"`           // 16 hexadecimal digits
-	Cluster     leases.ID  `json:"cluster,omitzero"`      // zero until the node has a cluster
-	Group       leases.ID  `json:"group,omitzero"`        // the Raft group within the cluster
-	Arbitrated  bool       `json:"arbitrated,omitempty"`  // the cluster has a root register
-	Discard     bool       `json:"discard,omitempty"`     // the log is an earlier incarnation's and must be discarded
-	Founding    bool       `json:"founding,omitempty"`    // a bootstrap is in progress
-	Founders    uint32     `json:"founders,omitempty"`    // number of nodes at bootstrap
-	FirstEpoch  uint32     `json:"first_epoch,omitempty"` // epoch at bootstrap
-	Recovered   *Recovered `json:"recovered,omitempty"`   // set while a recovery is in progress
-	Starts      uint64     `json:"starts"`                // number of starts of this incarnation
-	Members     []Member   `json:"members,omitempty"`     // last known peers
+	Name          string     `json:"name"`
+	Incarnation   string     `json:"incarnation"`           // 16 hexadecimal digits
+	Cluster       leases.ID  `json:"cluster,omitzero"`      // zero until the node has a cluster
+	Group         leases.ID  `json:"group,omitzero"`        // the Raft group within the cluster
+	HasArbiter    bool       `json:"arbitrated,omitempty"`  // the cluster has a root register
+	Discard       bool       `json:"discard,omitempty"`     // the log is an earlier incarnation's and must be discarded
+	Bootstrapping bool       `json:"founding,omitempty"`    // a bootstrap is in progress
+	InitialVoters uint32     `json:"founders,omitempty"`    // number of nodes at bootstrap
+	FirstEpoch    uint32     `json:"first_epoch,omitempty"` // epoch at bootstrap
+	Recovered     *Recovered `json:"recovered,omitempty"`   // set while a recovery is in progress
+	StartCount    uint64     `json:"starts"`                // number of starts of this incarnation
+	Members       []Member   `json:"members,omitempty"`     // last known peers
 }
 
 // Recovered holds the steps that remain before a node can serve from a recovered log.
@@ -35,11 +35,11 @@ type Recovered struct {
 
 // Member is the last known state of a peer.
 type Member struct {
-	ServerID string `json:"server_id"`
-	Address  string `json:"address"`
-	Starts   uint64 `json:"starts"` // a higher count means a newer address
-	Site     string `json:"site,omitempty"`
-	Sited    bool   `json:"sited,omitempty"`
+	ServerID   string `json:"server_id"`
+	Address    string `json:"address"`
+	StartCount uint64 `json:"starts"` // a higher count means a newer address
+	Site       string `json:"site,omitempty"`
+	SiteKnown  bool   `json:"sited,omitempty"`
 }
 
 // New returns an identity with a random incarnation and no cluster.

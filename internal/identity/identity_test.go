@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestNewDrawsAnIncarnation(t *testing.T) {
+func TestNewCreatesUniqueIncarnation(t *testing.T) {
 	a, b := New("a"), New("a")
 	if a.Incarnation == b.Incarnation {
 		t.Errorf("two new nodes got the same incarnation %s", a.Incarnation)
@@ -16,7 +16,7 @@ func TestNewDrawsAnIncarnation(t *testing.T) {
 		t.Errorf("a new identity is invalid: %v", err)
 	}
 	if got, want := a.ServerID(), "a."+a.Incarnation; got != want {
-		t.Errorf("server id: got %q, want %q", got, want)
+		t.Errorf("server ID: got %q, want %q", got, want)
 	}
 }
 
@@ -38,9 +38,9 @@ func TestSortMembers(t *testing.T) {
 
 func TestValidate(t *testing.T) {
 	tests := []struct {
-		name   string
-		change func(*Identity)
-		says   string
+		name    string
+		change  func(*Identity)
+		message string
 	}{
 		{"no name", func(id *Identity) { id.Name = "" }, "name"},
 		{"long name", func(id *Identity) { id.Name = strings.Repeat("x", MaxName+1) }, "name"},
@@ -58,8 +58,8 @@ func TestValidate(t *testing.T) {
 			id := New("a")
 			tt.change(&id)
 			err := id.Validate()
-			if err == nil || !strings.Contains(err.Error(), tt.says) {
-				t.Fatalf("got %v, want an error that names the %s", err, tt.says)
+			if err == nil || !strings.Contains(err.Error(), tt.message) {
+				t.Fatalf("got %v, want an error that names the %s", err, tt.message)
 			}
 			if len(err.Error()) > 300 {
 				t.Errorf("the message grows with bad input: %d bytes", len(err.Error()))

@@ -10,7 +10,7 @@ import (
 // Gate blocks writes to the stores it wraps while it is shut. Reads always pass. The zero value is
 // open. A Gate is safe for concurrent use.
 type Gate struct {
-	mu   sync.Mutex    // guards what follows
+	mu   sync.Mutex    // guards the fields below
 	shut chan struct{} // closed when the gate opens; nil while it is open
 	held int
 }
@@ -42,7 +42,7 @@ func (g *Gate) Held() int {
 }
 
 // Wait blocks until the gate is open.
-func (g *Gate) pass() {
+func (g *Gate) Wait() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for g.shut != nil {
@@ -56,10 +56,10 @@ func (g *Gate) pass() {
 }
 
 // Logs puts a log store behind the gate.
-func (g *Gate) Logs(inside raft.LogStore) raft.LogStore { return &logStore{inside, g} }
+func (g *Gate) Logs(inner raft.LogStore) raft.LogStore { return &logStore{inner, g} }
 
 // Stable puts a stable store behind the gate.
-func (g *Gate) Stable(inside raft.StableStore) raft.StableStore { return &stableStore{inside, g} }
+func (g *Gate) Stable(inner raft.StableStore) raft.StableStore { return &stableStore{inner, g} }
 
 type logStore struct {
 	raft.LogStore
@@ -67,17 +67,17 @@ type logStore struct {
 }
 
 func (s *logStore) StoreLog(log *raft.Log) error {
-	s.gate.pass()
+	s.gate.Wait()
 	return s.LogStore.StoreLog(log)
 }
 
 func (s *logStore) StoreLogs(logs []*raft.Log) error {
-	s.gate.pass()
+	s.gate.Wait()
 	return s.LogStore.StoreLogs(logs)
 }
 
 func (s *logStore) DeleteRange(first, last uint64) error {
-	s.gate.pass()
+	s.gate.Wait()
 	return s.LogStore.DeleteRange(first, last)
 }
 
@@ -87,11 +87,11 @@ type stableStore struct {
 }
 
 func (s *stableStore) Set(key, value []byte) error {
-	s.gate.pass()
+	s.gate.Wait()
 	return s.StableStore.Set(key, value)
 }
 
 func (s *stableStore) SetUint64(key []byte, value uint64) error {
-	s.gate.pass()
+	s.gate.Wait()
 	return s.StableStore.SetUint64(key, value)
 }

@@ -20,7 +20,7 @@ var (
 	ErrCorrupt = errors.New("log is corrupt")
 )
 
-const patience = time.Second
+const lockTimeout = time.Second
 
 // openFile opens or creates a log file.
 func openFile(path string) (*raftboltdb.BoltStore, error) {
@@ -30,7 +30,7 @@ func openFile(path string) (*raftboltdb.BoltStore, error) {
 		store, err = raftboltdb.New(raftboltdb.Options{
 			Path: path,
 			BoltOptions: &bbolt.Options{
-				Timeout:        patience,
+				Timeout:        lockTimeout,
 				NoFreelistSync: true, // otherwise each commit rewrites a list that never shrinks
 				FreelistType:   bbolt.FreelistMapType,
 			},
@@ -66,7 +66,7 @@ func check(path string) (err error) {
 			err = fmt.Errorf("%v", p)
 		}
 	}()
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: patience})
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: lockTimeout})
 	if err != nil {
 		return err
 	}

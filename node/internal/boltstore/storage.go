@@ -57,7 +57,7 @@ func Memory() Storage {
 
 // Reset durably replaces the closed storage in dir with an empty one. After an error or a crash,
 // old data may remain and Reset must be called again. It returns the same errors as Open.
-func Renew(dir string, log hclog.Logger) error {
+func Reset(dir string, log hclog.Logger) error {
 	err := errors.Join(os.RemoveAll(filepath.Join(dir, identity.SnapshotsDir)), removeFile(filepath.Join(dir, identity.LogFile)))
 	if err != nil {
 		return err

@@ -27,7 +27,7 @@ func open(t *testing.T, dir string) Storage {
 	return s
 }
 
-func closed(t *testing.T, s Storage) {
+func mustClose(t *testing.T, s Storage) {
 	t.Helper()
 	if err := s.Close(); err != nil {
 		t.Fatalf("Close: %v", err)
@@ -56,7 +56,7 @@ func TestLogSurvivesARestart(t *testing.T) {
 	must(t, s.Logs.DeleteRange(1, 10))
 	must(t, s.Stable.SetUint64([]byte("CurrentTerm"), 3))
 	must(t, s.Stable.Set([]byte("LastVoteCand"), []byte("a.01")))
-	closed(t, s)
+	mustClose(t, s)
 
 	s = open(t, dir)
 	first, err := s.Logs.FirstIndex()
@@ -81,13 +81,13 @@ func TestLogSurvivesARestart(t *testing.T) {
 	if vote, err := s.Stable.Get([]byte("LastVoteCand")); err != nil || string(vote) != "a.01" {
 		t.Errorf("vote: got %q, %v, want a.01", vote, err)
 	}
-	// Raft tells "no vote yet" from a failure by this very text.
+	// Raft matches this exact text to detect a missing vote.
 	if _, err := s.Stable.Get([]byte("nothing")); err == nil || err.Error() != "not found" {
 		t.Errorf("missing key: got %v, want %q", err, "not found")
 	}
 }
 
-func TestFiles(t *testing.T) {
+func TestFileLocationsAndMode(t *testing.T) {
 	dir := t.TempDir()
 	open(t, dir)
 	if _, err := os.Stat(filepath.Join(dir, identity.SnapshotsDir)); err != nil {
@@ -109,19 +109,19 @@ func TestLogInUse(t *testing.T) {
 	}
 }
 
-func TestMissingFolder(t *testing.T) {
+func TestOpenFailsWithoutDirectory(t *testing.T) {
 	_, err := Open(filepath.Join(t.TempDir(), "none"), hclog.NewNullLogger())
 	if !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("got %v, want %v", err, fs.ErrNotExist)
 	}
 }
 
-func TestDamagedLog(t *testing.T) {
+func TestOpenRejectsCorruptLog(t *testing.T) {
 	dir := t.TempDir()
 	s := open(t, dir)
 	must(t, s.Logs.StoreLogs(entries(1, 500)))
 	must(t, s.Stable.SetUint64([]byte("CurrentTerm"), 3))
-	closed(t, s)
+	mustClose(t, s)
 	whole, err := os.ReadFile(filepath.Join(dir, identity.LogFile))
 	must(t, err)
 
@@ -156,9 +156,9 @@ func TestDamagedLog(t *testing.T) {
 			if !errors.Is(err, ErrCorrupt) {
 				t.Fatalf("got %v, want %v", err, ErrCorrupt)
 			}
-			for _, says := range []string{path, "move the whole folder away"} {
-				if !strings.Contains(err.Error(), says) {
-					t.Errorf("got %q, want it to say %q", err, says)
+			for _, want := range []string{path, "move the data directory away"} {
+				if !strings.Contains(err.Error(), want) {
+					t.Errorf("got %q, want it to contain %q", err, want)
 				}
 			}
 			after, err := os.ReadFile(path)
@@ -170,13 +170,12 @@ func TestDamagedLog(t *testing.T) {
 	}
 }
 
-// TestAnyDamagedPage damages one page after the other. The log opens whole where
-// the page was a free one or a meta page, of which there are two, else not.
-func TestAnyDamagedPage(t *testing.T) {
+// With any one page zeroed, the log must either be intact or fail the check.
+func TestCorruptPageIsDetected(t *testing.T) {
 	dir := t.TempDir()
 	s := open(t, dir)
 	must(t, s.Logs.StoreLogs(entries(1, 60)))
-	closed(t, s)
+	mustClose(t, s)
 	path := filepath.Join(dir, identity.LogFile)
 	whole, err := os.ReadFile(path)
 	must(t, err)
@@ -199,7 +198,7 @@ func TestAnyDamagedPage(t *testing.T) {
 				t.Fatalf("page %d is damaged, the log opens, but entry %d: %v", i, index, err)
 			}
 		}
-		closed(t, s)
+		mustClose(t, s)
 	}
 	if damaged == 0 {
 		t.Error("no damage was noticed")
@@ -239,7 +238,7 @@ func TestMemory(t *testing.T) {
 	if last, err := s.Logs.LastIndex(); err != nil || last != 3 {
 		t.Errorf("last index: got %d, %v, want 3", last, err)
 	}
-	closed(t, s)
+	mustClose(t, s)
 	if last, err := Memory().Logs.LastIndex(); err != nil || last != 0 {
 		t.Errorf("another storage: last index: got %d, %v, want 0", last, err)
 	}

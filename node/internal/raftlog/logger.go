@@ -19,11 +19,11 @@ const LevelTrace = slog.LevelDebug - 4
 // New returns a logger that adds the attribute component=raft. It logs the same warning or error
 // about a peer at most once every ten seconds. The slog handler controls the level; SetLevel does
 // nothing.
-func New(to *slog.Logger) hclog.Logger { return &logger{to: to, name: "raft", sparse: &sparse{}} }
+func New(to *slog.Logger) hclog.Logger { return &logger{to: to, name: "raft", throttle: &throttle{}} }
 
 // logger is immutable except for its throttle, so Raft's goroutines can share it.
 type logger struct {
-	*sparse
+	*throttle
 	to   *slog.Logger
 	name string // the component; Named appends to it
 	args []any  // from With
@@ -35,15 +35,15 @@ func (l *logger) Log(level hclog.Level, msg string, args ...any) {
 	if !ok || !l.to.Enabled(ctx, at) {
 		return
 	}
-	pass, leftOut := l.pass(at, msg, args)
+	pass, suppressed := l.allow(at, msg, args)
 	if !pass {
 		return
 	}
 	attrs := append(make([]slog.Attr, 0, 2+(len(l.args)+len(args)+1)/2), slog.String("component", l.name))
 	attrs = appendAttrs(attrs, l.args)
 	attrs = appendAttrs(attrs, args)
-	if leftOut > 0 {
-		attrs = append(attrs, slog.Int("suppressed", leftOut))
+	if suppressed > 0 {
+		attrs = append(attrs, slog.Int("suppressed", suppressed))
 	}
 	l.to.LogAttrs(ctx, at, msg, attrs...)
 }
@@ -68,7 +68,7 @@ func (l *logger) enabled(level hclog.Level) bool {
 func (l *logger) ImpliedArgs() []any { return slices.Clone(l.args) }
 
 func (l *logger) With(args ...any) hclog.Logger {
-	return &logger{sparse: l.sparse, to: l.to, name: l.name, args: slices.Concat(l.args, pairs(args))}
+	return &logger{throttle: l.throttle, to: l.to, name: l.name, args: slices.Concat(l.args, pairs(args))}
 }
 
 func (l *logger) Name() string { return l.name }
@@ -81,7 +81,7 @@ func (l *logger) Named(name string) hclog.Logger {
 }
 
 func (l *logger) ResetNamed(name string) hclog.Logger {
-	return &logger{sparse: l.sparse, to: l.to, name: name, args: l.args}
+	return &logger{throttle: l.throttle, to: l.to, name: name, args: l.args}
 }
 
 func (l *logger) SetLevel(hclog.Level) {}

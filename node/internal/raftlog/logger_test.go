@@ -41,7 +41,7 @@ func TestMessages(t *testing.T) {
 		{"no level", func(l hclog.Logger) { l.Log(hclog.NoLevel, "m") }, "level=INFO msg=m component=raft"},
 		{"off", func(l hclog.Logger) { l.Log(hclog.Off, "m") }, ""},
 		{"with", func(l hclog.Logger) { l.With("a", 1).With("b", 2).Info("m", "c", 3) }, "level=INFO msg=m component=raft a=1 b=2 c=3"},
-		{"with, complaint", func(l hclog.Logger) { l.With("a", 1).Error("m") }, "level=ERROR msg=m component=raft a=1"},
+		{"with, error", func(l hclog.Logger) { l.With("a", 1).Error("m") }, "level=ERROR msg=m component=raft a=1"},
 		{"named", func(l hclog.Logger) { l.Named("snapshot").Warn("m") }, "level=WARN msg=m component=raft.snapshot"},
 		{"renamed", func(l hclog.Logger) { l.ResetNamed("other").Named("x").Info("m") }, "level=INFO msg=m component=other.x"},
 		{"odd", func(l hclog.Logger) { l.Info("m", "k", "v", "alone") }, "level=INFO msg=m component=raft k=v EXTRA_VALUE_AT_END=alone"},
@@ -114,18 +114,18 @@ func TestWithDoesNotChangeItsParent(t *testing.T) {
 	}
 }
 
-func TestComplaintsAreBounded(t *testing.T) {
+func TestThrottleMemoryIsLimited(t *testing.T) {
 	l, _ := recorder(slog.LevelInfo)
 	var wg sync.WaitGroup
 	for i := range 2 {
 		wg.Go(func() {
-			for k := range maxComplaints {
+			for k := range maxTracked {
 				l.Error("m", "peer", 2*k+i)
 			}
 		})
 	}
 	wg.Wait()
-	if n := len(l.(*logger).last); n > maxComplaints {
-		t.Errorf("%d complaints are remembered, want at most %d", n, maxComplaints)
+	if n := len(l.(*logger).last); n > maxTracked {
+		t.Errorf("%d messages are tracked, want at most %d", n, maxTracked)
 	}
 }

@@ -14,6 +14,7 @@ import (
 	bolterrors "go.etcd.io/bbolt/errors"
 
 	"github.com/coordd/coordd/internal/checkpointsync"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
@@ -29,7 +30,7 @@ var (
 	ErrVersion = errors.New("checkpoint file is from a newer release")
 )
 
-const patience = time.Second
+const lockTimeout = time.Second
 
 // Record is a key and its full state. The zero State means that the key is absent.
 type Record struct {
@@ -45,9 +46,9 @@ type Content struct {
 
 // The file has one bucket for checkpoints and one for metadata.
 var (
-	saved    = []byte("checkpoints")
-	about    = []byte("about")
-	ownerKey = []byte("owner")
+	checkpointsBucket = []byte("checkpoints")
+	metaBucket        = []byte("about")
+	ownerKey          = []byte("owner")
 )
 
 // File is an open checkpoint file. It is safe for concurrent use; writes are serialized.
@@ -61,14 +62,14 @@ func Open(dir string) (*File, Content, error) {
 	var db *bbolt.DB
 	if err == nil {
 		db, err = bbolt.Open(path, 0o600, &bbolt.Options{
-			Timeout:        patience,
+			Timeout:        lockTimeout,
 			NoFreelistSync: true, // otherwise each commit rewrites a list that never shrinks
 			FreelistType:   bbolt.FreelistMapType,
 		})
 	}
 	switch {
 	case err == nil:
-		if err := syncDir(dir); err != nil { // the file may be new
+		if err := identity.SyncDir(dir); err != nil { // the file may be new
 			return nil, Content{}, errors.Join(fmt.Errorf("open the checkpoints: %w", err), db.Close())
 		}
 		return &File{db}, content, nil
@@ -99,7 +100,7 @@ func read(path string) (content Content, err error) {
 			content, err = Content{}, fmt.Errorf("%v", p)
 		}
 	}()
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: patience})
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: lockTimeout})
 	if err != nil {
 		return Content{}, err
 	}
@@ -114,10 +115,10 @@ func read(path string) (content Content, err error) {
 }
 
 func (c *Content) read(tx *bbolt.Tx) error {
-	if known := tx.Bucket(about); known != nil {
-		c.Owner = string(known.Get(ownerKey))
+	if meta := tx.Bucket(metaBucket); meta != nil {
+		c.Owner = string(meta.Get(ownerKey))
 	}
-	all := tx.Bucket(saved)
+	all := tx.Bucket(checkpointsBucket)
 	if all == nil {
 		return nil // nothing was written yet
 	}
@@ -131,7 +132,7 @@ func (c *Content) read(tx *bbolt.Tx) error {
 // Write stores the records atomically and durably. It also sets the owner, unless owner is empty.
 func (f *File) Write(owner string, records []Record) error {
 	return f.db.Update(func(tx *bbolt.Tx) error {
-		all, err := tx.CreateBucketIfNotExists(saved)
+		all, err := tx.CreateBucketIfNotExists(checkpointsBucket)
 		if err != nil {
 			return err
 		}
@@ -149,11 +150,11 @@ func (f *File) Write(owner string, records []Record) error {
 		if owner == "" {
 			return nil
 		}
-		known, err := tx.CreateBucketIfNotExists(about)
+		meta, err := tx.CreateBucketIfNotExists(metaBucket)
 		if err != nil {
 			return err
 		}
-		return known.Put(ownerKey, []byte(owner))
+		return meta.Put(ownerKey, []byte(owner))
 	})
 }
 
@@ -166,13 +167,4 @@ func Remove(dir string) error {
 		return fmt.Errorf("remove the checkpoints: %w", err)
 	}
 	return nil
-}
-
-// syncDir makes that a file in dir is there durable.
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
 }

@@ -24,7 +24,7 @@ func must(t *testing.T, err error) {
 
 func key(name string) checkpoints.Key { return checkpoints.Key{Lease: "job", Name: name} }
 
-// state is one with so many versions of so many bytes.
+// state returns a state with the given number and size of versions.
 func state(versions, size int) (s checkpoints.State) {
 	for i := range versions {
 		d := vclock.Dot{Actor: vclock.Actor{1, byte(i), byte(i >> 8)}, Counter: 7}
@@ -34,8 +34,7 @@ func state(versions, size int) (s checkpoints.State) {
 	return s
 }
 
-// holds opens a file, looks what it has, and closes it.
-func holds(t *testing.T, dir string, want Content) {
+func checkContent(t *testing.T, dir string, want Content) {
 	t.Helper()
 	f, got, err := Open(dir)
 	must(t, err)
@@ -45,7 +44,7 @@ func holds(t *testing.T, dir string, want Content) {
 	}
 }
 
-func TestFile(t *testing.T) {
+func TestWritesSurviveReopen(t *testing.T) {
 	dir := t.TempDir()
 	f, content, err := Open(dir)
 	must(t, err)
@@ -55,13 +54,13 @@ func TestFile(t *testing.T) {
 	a, b := Record{key("a"), state(2, 100)}, Record{key("b"), state(1, checkpoints.MaxValue)}
 	must(t, f.Write("", []Record{a}))
 	must(t, f.Close())
-	holds(t, dir, Content{Records: []Record{a}})
+	checkContent(t, dir, Content{Records: []Record{a}})
 
 	f, _, err = Open(dir)
 	must(t, err)
 	must(t, f.Write("n1.1", []Record{b, {Key: key("never")}}))
 	must(t, f.Close())
-	holds(t, dir, Content{Owner: "n1.1", Records: []Record{a, b}})
+	checkContent(t, dir, Content{Owner: "n1.1", Records: []Record{a, b}})
 
 	f, _, err = Open(dir)
 	must(t, err)
@@ -69,14 +68,14 @@ func TestFile(t *testing.T) {
 	must(t, f.Write("", []Record{a, {Key: b.Key}}))
 	must(t, f.Write("n1.2", nil))
 	must(t, f.Close())
-	holds(t, dir, Content{Owner: "n1.2", Records: []Record{a}})
+	checkContent(t, dir, Content{Owner: "n1.2", Records: []Record{a}})
 
 	must(t, Remove(dir))
 	must(t, Remove(dir))
-	holds(t, dir, Content{})
+	checkContent(t, dir, Content{})
 }
 
-// What members have joined from all sides of a partition exceeds what a message carries.
+// A state merged after a partition can exceed the limits for one message.
 func TestLargeState(t *testing.T) {
 	dir := t.TempDir()
 	f, _, err := Open(dir)
@@ -84,11 +83,11 @@ func TestLargeState(t *testing.T) {
 	large := Record{key("large"), state(checkpointsync.DefaultDecodeLimits().Versions+1, 1)}
 	must(t, f.Write("n1.1", []Record{large}))
 	must(t, f.Close())
-	holds(t, dir, Content{Owner: "n1.1", Records: []Record{large}})
+	checkContent(t, dir, Content{Owner: "n1.1", Records: []Record{large}})
 }
 
-// A process that ends right after a write has it: the file is copied while it is open.
-func TestCrash(t *testing.T) {
+// Copying the open file simulates a crash right after a write.
+func TestWritesSurviveCrash(t *testing.T) {
 	dir, copied := t.TempDir(), t.TempDir()
 	f, _, err := Open(dir)
 	must(t, err)
@@ -101,7 +100,7 @@ func TestCrash(t *testing.T) {
 		b, err := os.ReadFile(filepath.Join(dir, Name))
 		must(t, err)
 		must(t, os.WriteFile(filepath.Join(copied, Name), b, 0o600))
-		holds(t, copied, want)
+		checkContent(t, copied, want)
 	}
 }
 
@@ -115,15 +114,14 @@ func TestLocked(t *testing.T) {
 	}
 }
 
-func TestNoFolder(t *testing.T) {
+func TestOpenFailsWithoutDirectory(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "missing")
 	if _, _, err := Open(dir); !errors.Is(err, os.ErrNotExist) || !strings.Contains(err.Error(), dir) {
 		t.Errorf("got %v, want %v", err, os.ErrNotExist)
 	}
 }
 
-// filled is a file with many records, as bytes.
-func filled(t *testing.T) (b []byte, want Content) {
+func populatedFile(t *testing.T) (b []byte, want Content) {
 	t.Helper()
 	dir := t.TempDir()
 	f, _, err := Open(dir)
@@ -139,9 +137,9 @@ func filled(t *testing.T) (b []byte, want Content) {
 	return b, want
 }
 
-// damaged opens a file of these bytes; an error must be ErrCorrupt, name it and say what to
-// do, and leave it alone.
-func damaged(t *testing.T, b []byte) (Content, error) {
+// openCorrupt opens a file with the given bytes. Any error must be an ErrCorrupt with the path and
+// instructions, and must leave the file unchanged.
+func openCorrupt(t *testing.T, b []byte) (Content, error) {
 	t.Helper()
 	dir := t.TempDir()
 	path := filepath.Join(dir, Name)
@@ -154,9 +152,9 @@ func damaged(t *testing.T, b []byte) (Content, error) {
 	if !errors.Is(err, ErrCorrupt) {
 		t.Fatalf("got %v, want %v", err, ErrCorrupt)
 	}
-	for _, says := range []string{path, "move it away and start the node again"} {
-		if !strings.Contains(err.Error(), says) {
-			t.Errorf("got %q, want it to say %q", err, says)
+	for _, want := range []string{path, "move it away and restart"} {
+		if !strings.Contains(err.Error(), want) {
+			t.Errorf("got %q, want it to contain %q", err, want)
 		}
 	}
 	if after, err := os.ReadFile(path); err != nil || !bytes.Equal(after, b) {
@@ -166,7 +164,7 @@ func damaged(t *testing.T, b []byte) (Content, error) {
 }
 
 func TestDamagedFile(t *testing.T) {
-	whole, _ := filled(t)
+	whole, _ := populatedFile(t)
 	page := os.Getpagesize()
 	noMeta := append([]byte(nil), whole...)
 	clear(noMeta[:2*page])
@@ -179,36 +177,35 @@ func TestDamagedFile(t *testing.T) {
 		"the first two":  whole[:2*page],
 	} {
 		t.Run(name, func(t *testing.T) {
-			if _, err := damaged(t, b); err == nil {
+			if _, err := openCorrupt(t, b); err == nil {
 				t.Error("it was opened")
 			}
 		})
 	}
 }
 
-// One page after the other is emptied, or a bit of it turned: all records are there, or the
-// file is refused.
-func TestAnyDamagedPage(t *testing.T) {
-	whole, want := filled(t)
-	page, refused := os.Getpagesize(), 0
+// With any one page zeroed or one bit flipped, the file must either be intact or be rejected.
+func TestCorruptPageIsDetected(t *testing.T) {
+	whole, want := populatedFile(t)
+	page, rejected := os.Getpagesize(), 0
 	for i := 2; i < len(whole)/page; i++ {
-		for _, harm := range []func(p []byte){
+		for _, corrupt := range []func(p []byte){
 			func(p []byte) { clear(p) },
 			func(p []byte) { p[len(p)/2] ^= 4 },
 		} {
 			b := append([]byte(nil), whole...)
-			if harm(b[i*page : (i+1)*page]); bytes.Equal(b, whole) {
+			if corrupt(b[i*page : (i+1)*page]); bytes.Equal(b, whole) {
 				continue
 			}
-			got, err := damaged(t, b)
+			got, err := openCorrupt(t, b)
 			if err != nil {
-				refused++
+				rejected++
 			} else if !reflect.DeepEqual(got, want) {
 				t.Fatalf("page %d is damaged, and the file opens with other records", i)
 			}
 		}
 	}
-	if refused == 0 {
+	if rejected == 0 {
 		t.Error("no damage was noticed")
 	}
 }

@@ -23,7 +23,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // unlimited accepts any merged state, which can exceed the limits for one message. The record's
 // length still limits allocations.
-var unbounded = checkpointsync.DecodeLimits{Value: checkpoints.MaxValue, Versions: math.MaxInt, Intervals: math.MaxInt}
+var unlimited = checkpointsync.DecodeLimits{Value: checkpoints.MaxValue, Versions: math.MaxInt, Intervals: math.MaxInt}
 
 func encode(key []byte, s checkpoints.State) []byte {
 	b := make([]byte, headSize, headSize+64)
@@ -58,7 +58,7 @@ func decode(key, value []byte) (Record, error) {
 	if err != nil || len(rest) > 0 {
 		return fail("invalid key")
 	}
-	s, rest, err := checkpointsync.ReadState(value[headSize:], unbounded)
+	s, rest, err := checkpointsync.ReadState(value[headSize:], unlimited)
 	switch {
 	case err != nil:
 		return fail(err.Error())

@@ -15,7 +15,7 @@ func encoded(r Record) (key, value []byte) {
 	return key, encode(key, r.State)
 }
 
-// Whatever bit turns, of the key or of the value, the record is refused.
+// Every single-bit flip in the key or the value is detected.
 func TestDamagedRecord(t *testing.T) {
 	r := Record{key("a"), state(2, 20)}
 	k, v := encoded(r)
@@ -26,7 +26,7 @@ func TestDamagedRecord(t *testing.T) {
 		for i := range 8 * len(part) {
 			part[i/8] ^= 1 << (i % 8)
 			if _, err := decode(k, v); err == nil || errors.Is(err, ErrVersion) {
-				t.Errorf("with bit %d turned: got %v, want that it is damaged", i, err)
+				t.Errorf("with bit %d flipped: got %v, want a corruption error", i, err)
 			}
 			part[i/8] ^= 1 << (i % 8)
 		}
@@ -38,7 +38,6 @@ func TestDamagedRecord(t *testing.T) {
 	}
 }
 
-// A record of a later release names that as what to do.
 func TestNewerRecord(t *testing.T) {
 	k, v := encoded(Record{key("a"), state(1, 1)})
 	v[0] = version + 1
@@ -49,7 +48,7 @@ func TestNewerRecord(t *testing.T) {
 }
 
 // The format of release 0.1.0.
-func TestRecordIsFixed(t *testing.T) {
+func TestRecordEncodingIsStable(t *testing.T) {
 	k, v := encoded(Record{key("a"), state(1, 2)})
 	const want = "01b141c6a101010000000000000000000000000000000106" + // head; context
 		"0101000000000000000000000000000000" + "07" + // one version, its dot
@@ -73,7 +72,7 @@ func FuzzDecode(f *testing.F) {
 			return
 		}
 		if again, value := encoded(r); string(again) != string(k) || string(value[headSize:]) != string(v[headSize:]) {
-			t.Errorf("%q, %q are read as %v, and written otherwise", k, v, r)
+			t.Errorf("%q, %q decode to %v, which encodes differently", k, v, r)
 		}
 	})
 }

@@ -59,5 +59,5 @@ func (w write) String() string {
 	return fmt.Sprintf("%s log entries %d to %d", w.verb, w.first, w.last)
 }
 
-// concerns reports whether the write may have changed the log entry at index.
-func (w write) concerns(index uint64) bool { return w.first <= index && index <= w.last }
+// affects reports whether the write may have changed the log entry at index.
+func (w write) affects(index uint64) bool { return w.first <= index && index <= w.last }

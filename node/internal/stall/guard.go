@@ -26,13 +26,13 @@ import (
 // Time during which the process is stopped or suspended does not count. Reads have no limit. A
 // Guard is safe for concurrent use and serializes writes.
 type Guard struct {
-	logs   raft.LogStore
-	stable raft.StableStore
-	limit  time.Duration
-	onEnd  func(error)
+	logs    raft.LogStore
+	stable  raft.StableStore
+	limit   time.Duration
+	onFatal func(error)
 
 	// sem is held during a write. It is never released after a fatal write or Close.
-	turn   chan struct{}
+	sem    chan struct{}
 	start  sync.Once         // starts the writer goroutine
 	writes chan func() error // closed by the last holder of sem
 	done   chan error        // buffered, to hold the result of a late write
@@ -44,10 +44,10 @@ type Guard struct {
 
 // New returns a guard for two stores, which may be the same. After a fatal write it calls onFatal
 // once in a new goroutine. The caller must close the guard.
-func New(logs raft.LogStore, stable raft.StableStore, limit time.Duration, onEnd func(error)) *Guard {
+func New(logs raft.LogStore, stable raft.StableStore, limit time.Duration, onFatal func(error)) *Guard {
 	return &Guard{
-		logs: logs, stable: stable, limit: limit, onEnd: onEnd,
-		turn: make(chan struct{}, 1), writes: make(chan func() error), done: make(chan error, 1),
+		logs: logs, stable: stable, limit: limit, onFatal: onFatal,
+		sem: make(chan struct{}, 1), writes: make(chan func() error), done: make(chan error, 1),
 		ended: make(chan struct{}),
 	}
 }
@@ -73,10 +73,10 @@ func (g *Guard) Err() error {
 func (g *Guard) Close() error {
 	select {
 	case <-g.ended:
-	case g.turn <- struct{}{}:
+	case g.sem <- struct{}{}:
 		g.end(write{}, ErrClosed)
 	}
-	if landed := len(g.done) > 0; errors.Is(g.err, ErrStalled) && !landed {
+	if completed := len(g.done) > 0; errors.Is(g.err, ErrStalled) && !completed {
 		return g.err
 	}
 	return nil
@@ -86,16 +86,16 @@ func (g *Guard) do(w write, store func() error) error {
 	select {
 	case <-g.ended:
 		return g.err
-	case g.turn <- struct{}{}:
+	case g.sem <- struct{}{}:
 	}
 	g.start.Do(func() { go g.work() })
 	g.writes <- store
-	if landed, err := Await(g.done, g.limit); !landed || err != nil {
+	if completed, err := Await(g.done, g.limit); !completed || err != nil {
 		g.end(w, &WriteError{Write: w.String(), Limit: g.limit, Cause: err})
-		go g.onEnd(g.err) // it could hang if it logs to the same disk
+		go g.onFatal(g.err) // it could hang if it logs to the same disk
 		return g.err
 	}
-	<-g.turn
+	<-g.sem
 	return nil
 }
 
@@ -112,7 +112,7 @@ const ticks = 8
 
 // Await waits for a write's result on done, and returns false after limit. It uses runtime timers
 // because they stop during suspend.
-func Await(done <-chan error, limit time.Duration) (landed bool, err error) {
+func Await(done <-chan error, limit time.Duration) (completed bool, err error) {
 	tick := time.NewTicker(max(limit/ticks, 1))
 	defer tick.Stop()
 	for range ticks {
@@ -158,7 +158,7 @@ func (s *logStore) DeleteRange(first, last uint64) error {
 }
 
 func (s *logStore) GetLog(index uint64, log *raft.Log) error {
-	if err := s.Err(); err != nil && s.fatal.concerns(index) {
+	if err := s.Err(); err != nil && s.fatal.affects(index) {
 		return err
 	}
 	return s.store.GetLog(index, log)

@@ -22,20 +22,20 @@ const limit = 2 * time.Second
 
 var term = []byte("CurrentTerm")
 
-// bench is a guard over a gate over a store in memory.
-type bench struct {
+// fixture is a guard around a gated in-memory store.
+type fixture struct {
 	gate   stalltest.Gate
-	inside *raft.InmemStore
+	inner  *raft.InmemStore
 	guard  *Guard
 	logs   raft.LogStore
 	stable raft.StableStore
-	ends   atomic.Int32 // how often onEnd was called
+	ends   atomic.Int32 // how often onFatal was called
 	end    atomic.Pointer[error]
 }
 
-func newBench(t *testing.T) *bench {
-	b := &bench{inside: raft.NewInmemStore()}
-	b.guard = New(b.gate.Logs(b.inside), b.gate.Stable(b.inside), limit, func(err error) {
+func newFixture(t *testing.T) *fixture {
+	b := &fixture{inner: raft.NewInmemStore()}
+	b.guard = New(b.gate.Logs(b.inner), b.gate.Stable(b.inner), limit, func(err error) {
 		b.ends.Add(1)
 		b.end.Store(&err)
 	})
@@ -61,8 +61,7 @@ func entries(first, last uint64) []*raft.Log {
 	return logs
 }
 
-// returns reports whether f returns rather than ends its goroutine, and with
-// what.
+// returns runs f and reports whether it returned rather than calling runtime.Goexit.
 func returns(f func() error) (err error, ok bool) {
 	done := make(chan struct{})
 	go func() {
@@ -76,22 +75,22 @@ func returns(f func() error) (err error, ok bool) {
 
 // storeOp is one way to write.
 type storeOp struct {
-	name string
-	do   func(*bench) error
-	says string // what the error calls it
-	goes bool   // it ends its goroutine instead of returning the error
+	name    string
+	do      func(*fixture) error
+	message string // expected in the error
+	exits   bool   // it ends its goroutine instead of returning the error
 }
 
 var storeOps = []storeOp{
-	{"StoreLog", func(b *bench) error { return b.logs.StoreLog(entries(10, 10)[0]) }, "storing log entry 10", false},
-	{"StoreLogs", func(b *bench) error { return b.logs.StoreLogs(entries(10, 12)) }, "storing log entries 10 to 12", false},
-	{"DeleteRange", func(b *bench) error { return b.logs.DeleteRange(1, 4) }, "deleting log entries 1 to 4", false},
-	{"Set", func(b *bench) error { return b.stable.Set([]byte("LastVoteCand"), []byte("a")) }, "saving LastVoteCand", true},
-	{"SetUint64", func(b *bench) error { return b.stable.SetUint64(term, 8) }, "saving CurrentTerm", true},
+	{"StoreLog", func(b *fixture) error { return b.logs.StoreLog(entries(10, 10)[0]) }, "storing log entry 10", false},
+	{"StoreLogs", func(b *fixture) error { return b.logs.StoreLogs(entries(10, 12)) }, "storing log entries 10 to 12", false},
+	{"DeleteRange", func(b *fixture) error { return b.logs.DeleteRange(1, 4) }, "deleting log entries 1 to 4", false},
+	{"Set", func(b *fixture) error { return b.stable.Set([]byte("LastVoteCand"), []byte("a")) }, "saving LastVoteCand", true},
+	{"SetUint64", func(b *fixture) error { return b.stable.SetUint64(term, 8) }, "saving CurrentTerm", true},
 }
 
 func TestWritesPass(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	for _, op := range storeOps {
 		if err, ok := returns(func() error { return op.do(b) }); err != nil || !ok {
 			t.Errorf("%s: got %v, returned %v", op.name, err, ok)
@@ -111,7 +110,7 @@ func TestWritesPass(t *testing.T) {
 	if got, err := b.stable.Get([]byte("LastVoteCand")); err != nil || string(got) != "a" {
 		t.Errorf("vote: got %q, %v, want a", got, err)
 	}
-	// Raft tells "not found" from a failure by these very values.
+	// Raft compares against these exact values to detect "not found".
 	if err := b.logs.GetLog(99, new(raft.Log)); err != raft.ErrLogNotFound {
 		t.Errorf("missing entry: got %v, want %v", err, raft.ErrLogNotFound)
 	}
@@ -125,8 +124,8 @@ func TestWritesPass(t *testing.T) {
 
 func TestSlowWritesPass(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		b := newBench(t)
-		for range 3 { // no write is held against the next
+		b := newFixture(t)
+		for range 3 { // each write has its own limit
 			b.gate.Shut()
 			time.AfterFunc(limit-time.Millisecond, b.gate.Open)
 			if err := b.logs.StoreLog(entries(10, 10)[0]); err != nil {
@@ -136,60 +135,59 @@ func TestSlowWritesPass(t *testing.T) {
 	})
 }
 
-func TestStall(t *testing.T) {
+func TestStalledWriteIsFatal(t *testing.T) {
 	for _, op := range storeOps {
 		t.Run(op.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
-				b := newBench(t)
+				b := newFixture(t)
 				b.gate.Shut()
 				start := time.Now()
 				err, ok := returns(func() error { return op.do(b) })
 				if took := time.Since(start); took != limit {
-					t.Errorf("answered after %v, want %v", took, limit)
+					t.Errorf("returned after %v, want %v", took, limit)
 				}
 				synctest.Wait()
-				if op.goes == ok || !op.goes && err != b.guard.Err() {
-					t.Errorf("returned %v with %v, want it to end its goroutine: %v", ok, err, op.goes)
+				if op.exits == ok || !op.exits && err != b.guard.Err() {
+					t.Errorf("returned %v with %v, want it to end its goroutine: %v", ok, err, op.exits)
 				}
-				checkEnded(t, b, ErrStalled, op.says, limit.String())
+				checkEnded(t, b, ErrStalled, op.message, limit.String())
 				if held := b.gate.Held(); held != 1 {
-					t.Errorf("%d writes hang, want 1: none may be begun after a stall", held)
+					t.Errorf("%d writes hang, want 1: none may start after a stall", held)
 				}
 				if err := b.guard.Close(); !errors.Is(err, ErrStalled) {
 					t.Errorf("Close while the write hangs: got %v, want %v", err, ErrStalled)
 				}
 				b.gate.Open()
 				synctest.Wait()
-				checkEnded(t, b, ErrStalled, op.says)
+				checkEnded(t, b, ErrStalled, op.message)
 				if ends := b.ends.Load(); ends != 1 {
-					t.Errorf("the node was told %d times, want once", ends)
+					t.Errorf("onFatal was called %d times, want once", ends)
 				}
 				if err := b.guard.Close(); err != nil {
-					t.Errorf("Close after the write has landed: %v", err)
+					t.Errorf("Close after the write has completed: %v", err)
 				}
 			})
 		})
 	}
 }
 
-// checkEnded checks that the guard has ended with an error that matches want
-// and says what, and that nothing works any more.
-func checkEnded(t *testing.T, b *bench, want error, says ...string) {
+// checkEnded checks the guard's fatal error and that all calls now fail with it.
+func checkEnded(t *testing.T, b *fixture, want error, messages ...string) {
 	t.Helper()
 	fatal := b.guard.Err()
 	if end := b.end.Load(); end == nil || *end != fatal {
-		t.Fatalf("the node was told %v, want %v", end, fatal)
+		t.Fatalf("onFatal received %v, want %v", end, fatal)
 	}
 	if !errors.Is(fatal, want) {
 		t.Fatalf("got %v, want %v", fatal, want)
 	}
-	for _, s := range says {
+	for _, s := range messages {
 		if !strings.Contains(fatal.Error(), s) {
-			t.Errorf("got %q, want it to say %q", fatal, s)
+			t.Errorf("got %q, want it to contain %q", fatal, s)
 		}
 	}
 	for _, op := range storeOps {
-		if err, ok := returns(func() error { return op.do(b) }); op.goes == ok || !op.goes && err != fatal {
+		if err, ok := returns(func() error { return op.do(b) }); op.exits == ok || !op.exits && err != fatal {
 			t.Errorf("%s after the end: returned %v with %v", op.name, ok, err)
 		}
 	}
@@ -209,7 +207,7 @@ func checkEnded(t *testing.T, b *bench, want error, says ...string) {
 
 func TestGetLogAfterAStall(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		b := newBench(t)
+		b := newFixture(t)
 		b.gate.Shut()
 		fatal := b.logs.StoreLogs(entries(10, 12))
 		for _, late := range []bool{false, true} {
@@ -220,22 +218,22 @@ func TestGetLogAfterAStall(t *testing.T) {
 			for index := uint64(1); index <= 12; index++ {
 				var want error
 				if index >= 10 {
-					want = fatal // even when it has landed
+					want = fatal // even when it has completed
 				}
 				if err := b.logs.GetLog(index, new(raft.Log)); err != want {
-					t.Errorf("entry %d, write landed %v: got %v, want %v", index, late, err, want)
+					t.Errorf("entry %d, write completed %v: got %v, want %v", index, late, err, want)
 				}
 			}
 		}
-		if last, _ := b.inside.LastIndex(); last != 12 {
-			t.Errorf("the late write has not landed: last entry %d", last)
+		if last, _ := b.inner.LastIndex(); last != 12 {
+			t.Errorf("the late write did not complete: last entry %d", last)
 		}
 	})
 }
 
-func TestStallEndsWhoWaitsForItsTurn(t *testing.T) {
+func TestStallFailsQueuedWrites(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		b := newBench(t)
+		b := newFixture(t)
 		b.gate.Shut()
 		errs := make(chan error, 2)
 		go func() { errs <- b.logs.DeleteRange(1, 4) }()
@@ -243,7 +241,7 @@ func TestStallEndsWhoWaitsForItsTurn(t *testing.T) {
 		go func() { errs <- b.logs.StoreLogs(entries(10, 12)) }()
 		synctest.Wait()
 		if held := b.gate.Held(); held != 1 {
-			t.Fatalf("%d writes are under way, want 1 at a time", held)
+			t.Fatalf("%d writes are in flight, want 1 at a time", held)
 		}
 		for range 2 {
 			if err := <-errs; !errors.Is(err, ErrStalled) || !strings.Contains(err.Error(), "deleting") {
@@ -252,7 +250,7 @@ func TestStallEndsWhoWaitsForItsTurn(t *testing.T) {
 		}
 		b.gate.Open()
 		synctest.Wait()
-		if last, _ := b.inside.LastIndex(); last != 9 {
+		if last, _ := b.inner.LastIndex(); last != 9 {
 			t.Errorf("a write that waited was made after the stall: last entry %d, want 9", last)
 		}
 	})
@@ -273,16 +271,16 @@ func TestFailedWriteIsFatal(t *testing.T) {
 	for _, op := range storeOps {
 		t.Run(op.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
-				b := newBench(t)
+				b := newFixture(t)
 				defer b.guard.Close()
-				full := broken{b.inside}
-				b.guard = New(full, full, limit, b.guard.onEnd)
+				full := broken{b.inner}
+				b.guard = New(full, full, limit, b.guard.onFatal)
 				b.logs, b.stable = b.guard.Logs(), b.guard.Stable()
-				if err, ok := returns(func() error { return op.do(b) }); op.goes == ok || !op.goes && !errors.Is(err, errFull) {
+				if err, ok := returns(func() error { return op.do(b) }); op.exits == ok || !op.exits && !errors.Is(err, errFull) {
 					t.Errorf("returned %v with %v, want %v", ok, err, errFull)
 				}
 				synctest.Wait()
-				checkEnded(t, b, ErrFailed, op.says, errFull.Error())
+				checkEnded(t, b, ErrFailed, op.message, errFull.Error())
 				if err := b.guard.Err(); !errors.Is(err, errFull) || errors.Is(err, ErrStalled) {
 					t.Errorf("got %v, want %v and not %v", err, errFull, ErrStalled)
 				}
@@ -295,7 +293,7 @@ func TestFailedWriteIsFatal(t *testing.T) {
 }
 
 func TestClose(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	for range 2 {
 		if err := b.guard.Close(); err != nil {
 			t.Fatal(err)
@@ -305,9 +303,9 @@ func TestClose(t *testing.T) {
 		t.Errorf("write after Close: got %v, want %v", err, ErrClosed)
 	}
 	if b.ends.Load() != 0 {
-		t.Error("Close was taken for a fault")
+		t.Error("Close called onFatal")
 	}
-	if err := New(b.inside, b.inside, limit, nil).Close(); err != nil {
+	if err := New(b.inner, b.inner, limit, nil).Close(); err != nil {
 		t.Errorf("Close of an unused guard: %v", err)
 	}
 }
@@ -316,7 +314,7 @@ type monotonic struct{ *raft.InmemStore }
 
 func (monotonic) IsMonotonic() bool { return true }
 
-func TestOptionalInterfacesShow(t *testing.T) {
+func TestIsMonotonicIsForwarded(t *testing.T) {
 	store := raft.NewInmemStore()
 	for _, tt := range []struct {
 		store raft.LogStore
@@ -334,7 +332,7 @@ func TestOptionalInterfacesShow(t *testing.T) {
 
 func TestRun(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		b := newBench(t)
+		b := newFixture(t)
 		plain := errors.New("plain")
 		if err := b.guard.Run(func() error { return plain }); err != plain {
 			t.Errorf("got %v, want %v", err, plain)

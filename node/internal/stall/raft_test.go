@@ -34,27 +34,26 @@ func (empty) Persist(sink raft.SnapshotSink) error { return sink.Close() }
 func (empty) Release()                             {}
 
 type member struct {
-	id     raft.ServerID
-	gate   stalltest.Gate
-	inside *raft.InmemStore
-	guard  *Guard
-	fsm    machine
-	trans  *raft.InmemTransport
-	raft   *raft.Raft
-	ended  atomic.Bool
+	id    raft.ServerID
+	gate  stalltest.Gate
+	inner *raft.InmemStore
+	guard *Guard
+	fsm   machine
+	trans *raft.InmemTransport
+	raft  *raft.Raft
+	ended atomic.Bool
 }
 
-// newGroup starts a Raft group of n members, each with its stores behind gate
-// and guard. Nobody shuts a member down when its guard ends: what the guard
-// does by itself must be enough.
+// newGroup starts n Raft members with gated and guarded stores. It does not shut a member down
+// after a fatal write, because the guard alone must be enough.
 func newGroup(t *testing.T, n int, limit time.Duration) []*member {
 	t.Helper()
 	var members []*member
 	var conf raft.Configuration
 	for i := range n {
-		m := &member{id: raft.ServerID(fmt.Sprint("n", i)), inside: raft.NewInmemStore()}
+		m := &member{id: raft.ServerID(fmt.Sprint("n", i)), inner: raft.NewInmemStore()}
 		_, m.trans = raft.NewInmemTransport(raft.ServerAddress(m.id))
-		m.guard = New(m.gate.Logs(m.inside), m.gate.Stable(m.inside), limit, func(error) { m.ended.Store(true) })
+		m.guard = New(m.gate.Logs(m.inner), m.gate.Stable(m.inner), limit, func(error) { m.ended.Store(true) })
 		for _, o := range members {
 			m.trans.Connect(o.trans.LocalAddr(), o.trans)
 			o.trans.Connect(m.trans.LocalAddr(), m.trans)
@@ -91,8 +90,7 @@ func (m *member) start(t *testing.T, conf raft.Configuration) {
 	}
 }
 
-// stop ends every member that has not been stopped before. That of a stalled one
-// ends like any other.
+// stop shuts members down, including stalled ones.
 func stop(t *testing.T, members ...*member) {
 	t.Helper()
 	for _, m := range members {
@@ -176,8 +174,8 @@ func TestStalledLeaderIsReplaced(t *testing.T) {
 			commit(t, next)
 		}
 
-		old.gate.Open() // the late write lands
-		within(t, election, "the late write", func() bool { last, _ := old.inside.LastIndex(); return last > acked })
+		old.gate.Open() // the late write completes
+		within(t, election, "the late write", func() bool { last, _ := old.inner.LastIndex(); return last > acked })
 		for range 5 {
 			commit(t, next)
 		}
@@ -202,17 +200,14 @@ func TestStalledLeaderIsReplaced(t *testing.T) {
 	})
 }
 
-// TestStallWhileCompacting: the write that hangs comes from the goroutine that
-// takes snapshots, and has emptied the cache of the log. When the main loop then
-// hears that an entry is committed it has to read it, and would panic if it
-// could not.
+// The hung write comes from the snapshot goroutine and has emptied the log cache. The main loop
+// must still be able to read a newly committed entry, or it would panic.
 func TestStallWhileCompacting(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		members := newGroup(t, 3, election/4)
 		lead := leader(t, members...)
 		follower := others(members, lead)[0]
-		// Cut the follower off when it has an entry and does not know yet that it
-		// is committed: it hears so with the next one, or a little later.
+		// Disconnect the follower while it has an entry that it does not yet know is committed.
 		within(t, 100*election, "an entry that the follower does not know to be committed", func() bool {
 			commit(t, lead)
 			synctest.Wait()
@@ -233,8 +228,8 @@ func TestStallWhileCompacting(t *testing.T) {
 	})
 }
 
-// TestStallOfTheTerm: where Raft cannot save its term it would panic.
-func TestStallOfTheTerm(t *testing.T) {
+// Raft would panic if saving its term returned an error.
+func TestStallWhileSavingTerm(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		members := newGroup(t, 3, 2*election)
 		lead := leader(t, members...)
@@ -243,12 +238,12 @@ func TestStallOfTheTerm(t *testing.T) {
 		stalled := rest[0]
 		before := stalled.raft.CurrentTerm()
 		stalled.gate.Shut()
-		stop(t, lead) // now the others want a newer term, which nobody else can grant
+		stop(t, lead) // the others now need each other's votes
 		within(t, 20*election, "the end of the stalled member", stalled.ended.Load)
 		stalled.gate.Open()
 		time.Sleep(20 * election)
 		if got := rest[1].raft.State(); got == raft.Leader {
-			t.Error("a member was elected by one that never answered for its vote")
+			t.Error("a member was elected with a vote that was never acknowledged")
 		}
 		if got := stalled.raft.CurrentTerm(); got != before {
 			t.Errorf("the stalled member is in term %d, want still %d", got, before)
@@ -260,16 +255,15 @@ func TestStallOfTheTerm(t *testing.T) {
 	})
 }
 
-// TestStallOfALeadersTerm: the leader learns of a newer term and cannot save it.
-// It must not go on to send heartbeats, which would keep the others loyal.
-func TestStallOfALeadersTerm(t *testing.T) {
+// A leader that cannot save a newer term must stop its heartbeats, which would prevent an election.
+func TestLeaderStepsDownIfSavingTermStalls(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		members := newGroup(t, 3, 2*election)
 		old := leader(t, members...)
 		commit(t, old)
 		old.gate.Shut()
 		rest := others(members, old)
-		// A vote for a newer term, as a member that was cut off might ask for it.
+		// Request a vote for a newer term, as a partitioned member might.
 		req := &raft.RequestVoteRequest{
 			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(rest[0].id), Addr: []byte(rest[0].id)},
 			Term:      old.raft.CurrentTerm() + 1, LastLogIndex: 1000, LastLogTerm: 1000, LeadershipTransfer: true,

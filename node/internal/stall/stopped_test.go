@@ -19,8 +19,7 @@ const (
 	stoppedLimit = 800 * time.Millisecond
 )
 
-// TestStoppedProcess: a process that was stopped for longer than the limit, in
-// the middle of a write, goes on: its disk has done nothing wrong.
+// Stopping the process during a write for longer than the limit must not count as a stall.
 func TestStoppedProcess(t *testing.T) {
 	cmd := exec.Command(os.Args[0], "-test.run=^TestWriter$")
 	cmd.Env = append(os.Environ(), writerEnv+"=1")
@@ -54,7 +53,7 @@ func TestStoppedProcess(t *testing.T) {
 	}
 }
 
-// slow takes its time for each write.
+// slow delays each write.
 type slow struct{ *raft.InmemStore }
 
 func (s slow) StoreLogs(logs []*raft.Log) error {
@@ -62,7 +61,7 @@ func (s slow) StoreLogs(logs []*raft.Log) error {
 	return s.InmemStore.StoreLogs(logs)
 }
 
-// TestWriter is the process of TestStoppedProcess: it writes without a break.
+// TestWriter is the child process of TestStoppedProcess. It writes continuously.
 func TestWriter(t *testing.T) {
 	if os.Getenv(writerEnv) == "" {
 		t.Skip("runs in a process of its own")

@@ -1,0 +1,261 @@
+package identity
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+
+	"golang.org/x/sys/unix"
+)
+
+// File names in a data directory.
+const (
+	LogFile      = "raft.db"       // Raft's log, term and vote
+	SnapshotsDir = "snapshots"     // Raft's snapshots
+	identityFile = "identity.json" // the node's identity
+	lockFile     = "lock"          // locked by the process that uses the directory
+)
+
+// maxFile is the size limit for an identity file in bytes.
+const maxFile = 1 << 20
+
+var (
+	// ErrLocked means that another node is using the directory. See LockedError.
+	ErrLocked = errors.New("data directory is in use")
+	// ErrUnusable means that the directory's contents are invalid. See UnusableError.
+	ErrUnusable = errors.New("data directory cannot be used")
+	// ErrName means that the directory belongs to a node with another name. See NameError.
+	ErrName = errors.New("data directory belongs to another node")
+)
+
+// LockedError identifies the process that uses a directory. It matches ErrLocked.
+type LockedError struct {
+	Dir string
+	PID int // 0 if unknown
+}
+
+func (e *LockedError) Error() string {
+	by := "another process"
+	switch e.PID {
+	case 0:
+	case os.Getpid():
+		by = fmt.Sprintf("another node in this process (pid %d)", e.PID)
+	default:
+		by = fmt.Sprintf("the process with pid %d", e.PID)
+	}
+	return fmt.Sprintf("data directory %s is in use by %s: stop it first, or use another directory", e.Dir, by)
+}
+
+// Is matches ErrLocked.
+func (e *LockedError) Is(target error) bool { return target == ErrLocked }
+
+// UnusableError describes invalid directory contents. It matches ErrUnusable.
+type UnusableError struct {
+	Dir   string
+	Cause error
+}
+
+func (e *UnusableError) Error() string {
+	return fmt.Sprintf("cannot use data directory %s: %v; if files were moved, put them back (never restore an older copy); otherwise move the data directory away and restart to join as a new member", e.Dir, e.Cause)
+}
+
+// Is matches ErrUnusable.
+func (e *UnusableError) Is(target error) bool { return target == ErrUnusable }
+
+// Unwrap returns the cause.
+func (e *UnusableError) Unwrap() error { return e.Cause }
+
+// NameError reports that a node's name differs from its saved name. It matches ErrName.
+type NameError struct{ Want, Found string }
+
+func (e *NameError) Error() string {
+	return fmt.Sprintf("the data directory belongs to node %q, not %q: use that name or another directory", e.Found, e.Want)
+}
+
+// Is matches ErrName.
+func (e *NameError) Is(target error) bool { return target == ErrName }
+
+// Dir is a locked data directory. It is safe for concurrent use.
+type Dir struct {
+	dir  string
+	mu   sync.Mutex // guards lock and serializes saves
+	lock *os.File   // nil once closed
+}
+
+// Open locks the named node's data directory, creating it with mode 0700 if needed.
+//
+// If the log is missing, the node gets a new incarnation that has no cluster but keeps the member
+// addresses. The exception is an identity with Bootstrapping or Discard set, which may not have a
+// log yet.
+//
+// Open returns ErrLocked, ErrName, a file system error, or ErrUnusable if the identity is
+// unreadable or a log exists without one.
+func Open(dir, name string) (*Dir, error) {
+	dir, err := filepath.Abs(dir)
+	if err != nil {
+		return nil, fmt.Errorf("data directory: %w", err)
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return nil, fmt.Errorf("data directory: %w", err)
+	}
+	lock, err := takeLock(dir)
+	if err != nil {
+		return nil, err
+	}
+	f := &Dir{dir: dir, lock: lock}
+	if err := f.reconcile(name); err != nil {
+		return nil, errors.Join(err, f.Close())
+	}
+	return f, nil
+}
+
+// Peek reads the identity in a data directory without locking it.
+func Peek(dir string) (Identity, bool, error) { return (&Dir{dir: dir}).Load() }
+
+// HasLog reports whether there is a log in a data directory.
+func HasLog(dir string) (bool, error) { return nonEmpty(filepath.Join(dir, LogFile)) }
+
+func takeLock(dir string) (*os.File, error) {
+	lock, err := os.OpenFile(filepath.Join(dir, lockFile), os.O_RDWR|os.O_CREATE, 0o600)
+	if err != nil {
+		return nil, fmt.Errorf("data directory: %w", err)
+	}
+	err = unix.Flock(int(lock.Fd()), unix.LOCK_EX|unix.LOCK_NB)
+	if errors.Is(err, unix.EWOULDBLOCK) {
+		err = &LockedError{Dir: dir, PID: readPID(lock)}
+	} else if err != nil {
+		err = fmt.Errorf("data directory: lock %s: %w", lock.Name(), err)
+	} else {
+		err = writePID(lock)
+	}
+	if err != nil {
+		lock.Close()
+		return nil, err
+	}
+	return lock, nil
+}
+
+// readPID returns 0 if the lock holder has not written its PID yet.
+func readPID(lock *os.File) int {
+	b := make([]byte, 32)
+	n, _ := lock.ReadAt(b, 0)
+	pid, _ := strconv.Atoi(strings.TrimSpace(string(b[:n])))
+	return pid
+}
+
+func writePID(lock *os.File) error {
+	if err := lock.Truncate(0); err != nil {
+		return fmt.Errorf("data directory: %w", err)
+	}
+	if _, err := lock.WriteAt(fmt.Appendln(nil, os.Getpid()), 0); err != nil {
+		return fmt.Errorf("data directory: %w", err)
+	}
+	return nil
+}
+
+// reconcile makes the identity consistent with the log.
+func (f *Dir) reconcile(name string) error {
+	id, found, err := f.Load()
+	if err != nil {
+		return err
+	}
+	hasLog, err := HasLog(f.dir)
+	if err != nil {
+		return err
+	}
+	hasSnapshots, err := nonEmpty(filepath.Join(f.dir, SnapshotsDir))
+	if err != nil {
+		return err
+	}
+	switch {
+	case !found && hasLog:
+		return &UnusableError{Dir: f.dir, Cause: fmt.Errorf("it has a log (%s) but no %s", LogFile, identityFile)}
+	case !found && hasSnapshots:
+		return &UnusableError{Dir: f.dir, Cause: fmt.Errorf("it has snapshots (%s) but no %s", SnapshotsDir, identityFile)}
+	case !found:
+		return nil
+	}
+	if err := id.CheckName(name); err != nil {
+		return fmt.Errorf("data directory %s: %w", f.dir, err)
+	}
+	if hasLog || id.Discard || id.Bootstrapping && !hasSnapshots {
+		return nil
+	}
+	return f.reincarnate(id)
+}
+
+// reincarnate replaces the identity of a node that lost its log. It deletes the snapshots last,
+// because they are the evidence that a log existed.
+func (f *Dir) reincarnate(old Identity) error {
+	id := New(old.Name)
+	id.Members = old.Members
+	if err := f.Save(id); err != nil {
+		return err
+	}
+	err := os.RemoveAll(filepath.Join(f.dir, SnapshotsDir))
+	if err == nil {
+		err = SyncDir(f.dir)
+	}
+	if err != nil {
+		return fmt.Errorf("data directory: cannot remove the snapshots of a lost log: %w", err)
+	}
+	return nil
+}
+
+// Path is the folder's absolute path.
+func (f *Dir) Path() string { return f.dir }
+
+// Load returns the saved identity, or false if there is none. Errors match ErrUnusable, and also
+// ErrVersion if a newer release wrote the file.
+func (f *Dir) Load() (Identity, bool, error) {
+	path := filepath.Join(f.dir, identityFile)
+	b, err := readLimited(path, maxFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return Identity{}, false, nil
+	}
+	var id Identity
+	if err == nil {
+		id, err = decode(b)
+	}
+	if err != nil {
+		return Identity{}, false, &UnusableError{Dir: f.dir, Cause: fmt.Errorf("%s cannot be read: %w", identityFile, err)}
+	}
+	return id, true, nil
+}
+
+// Save replaces the identity atomically and durably.
+func (f *Dir) Save(id Identity) error {
+	if err := id.Validate(); err != nil {
+		return err
+	}
+	b, err := encode(id)
+	if err != nil {
+		return fmt.Errorf("data directory: %w", err)
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.lock == nil {
+		return fmt.Errorf("data directory %s is closed", f.dir)
+	}
+	if err := replace(f.dir, identityFile, b); err != nil {
+		return fmt.Errorf("data directory: cannot save the node's identity: %w", err)
+	}
+	return nil
+}
+
+// Close unlocks the directory. Close the log first. It is idempotent.
+func (f *Dir) Close() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.lock == nil {
+		return nil
+	}
+	lock := f.lock
+	f.lock = nil
+	return lock.Close()
+}

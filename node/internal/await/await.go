@@ -1,0 +1,93 @@
+// Package await waits for goroutines, Raft futures and proposals until a context ends.
+package await
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
+)
+
+// Group waits for group until ctx ends. what names the goroutines in the error.
+func Group(ctx context.Context, group *sync.WaitGroup, what string) error {
+	done := make(chan struct{})
+	go func() { group.Wait(); close(done) }()
+	select {
+	case <-done:
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("timed out waiting for %s to stop: %w", what, context.Cause(ctx))
+	}
+}
+
+// Future waits for f until ctx ends. No other goroutine may wait for f.
+func Future(ctx context.Context, f raft.Future) error {
+	done := make(chan error, 1)
+	go func() { done <- f.Error() }()
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+// Result returns a callback for one op and a function that waits for the callback's result.
+func Result() (callback fsm.Callback, wait func(context.Context) (table.Result, error)) {
+	type outcome struct {
+		result table.Result
+		err    error
+	}
+	done := make(chan outcome, 1)
+	callback = func(r table.Result, err error) { done <- outcome{r, err} }
+	wait = func(ctx context.Context) (table.Result, error) {
+		select {
+		case o := <-done:
+			return o.result, o.err
+		case <-ctx.Done():
+			return table.Result{}, Unknown(ctx)
+		}
+	}
+	return callback, wait
+}
+
+// Propose proposes op and waits for its result.
+func Propose(ctx context.Context, p *fsm.Proposer, op table.Op) (table.Result, error) {
+	callback, wait := Result()
+	if err := p.Propose(op, callback); err != nil {
+		return table.Result{}, err
+	}
+	return wait(ctx)
+}
+
+// CallContext returns a child of ctx that also ends, as unavailable, when the named node stops.
+func CallContext(ctx, nodeCtx context.Context, name string) (context.Context, func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	stop := context.AfterFunc(nodeCtx, func() { cancel(&leases.UnavailableError{Reason: name + " is stopping"}) })
+	return ctx, func() { stop(); cancel(nil) }
+}
+
+// Unknown returns the error for a request whose context ended before its result was known. It
+// matches leases.ErrUnknownOutcome and the context's cause.
+func Unknown(ctx context.Context) error {
+	return fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, noResponse{context.Cause(ctx)})
+}
+
+type noResponse struct{ cause error }
+
+func (e noResponse) Unwrap() error { return e.cause }
+
+func (e noResponse) Error() string {
+	switch e.cause {
+	case context.DeadlineExceeded:
+		return "timed out waiting for a response"
+	case context.Canceled:
+		return "canceled while waiting for a response"
+	}
+	return "no response: " + e.cause.Error()
+}

@@ -1,0 +1,43 @@
+package lessor
+
+import (
+	"context"
+	"errors"
+
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
+)
+
+// Break revokes a lease (W7). It requires the token, so that a delayed duplicate cannot revoke a
+// later lease (S51).
+func (le *Lessor) Break(ctx context.Context, h leases.Ref, now bool) (leases.BreakResult, error) {
+	if err := h.Validate(); err != nil {
+		return leases.BreakResult{}, err
+	}
+	if l := le.find(h.Name); l != nil && !le.cfg.Rules.On(rules.BreakToken) {
+		h.Token = l.Token
+	}
+	le.cfg.Log.Info("breaking lease", "lease", h.Name, "token", uint64(h.Token), "now", now)
+	r, err := le.proposeAndWait(ctx, table.Op{Kind: table.KindBreak, Name: h.Name, Token: h.Token, Now: now})
+	if err == nil && (r.Outcome == table.Marked || r.Outcome == table.Freed && !r.Lease.Broken) {
+		le.cfg.Metrics.breaks.Inc()
+	}
+	switch {
+	case errors.Is(err, leases.ErrGrace):
+		return leases.BreakResult{}, &leases.UnavailableError{Reason: err.Error()}
+	case err != nil:
+		return leases.BreakResult{}, err
+	case r.Outcome == table.Freed:
+		return leases.BreakResult{Ended: true}, nil
+	case r.Outcome == table.Marked, r.Outcome == table.Repeated:
+		le.mu.Lock()
+		defer le.mu.Unlock()
+		if l := le.find(h.Name); l != nil && l.Token == h.Token {
+			return leases.BreakResult{MaxRemaining: le.replicator.maxRemaining(l)}, nil
+		}
+		return leases.BreakResult{Ended: true}, nil // it ended in the meantime
+	default:
+		return leases.BreakResult{}, notHeld(h, r.End)
+	}
+}

@@ -1,0 +1,90 @@
+package lessor
+
+import (
+	"errors"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node/internal/metrics"
+)
+
+// Metrics holds the lease metrics, which all of a node's lessors share. Only the node that serves a
+// request counts it, so sums across members are correct.
+type Metrics struct {
+	grants   prometheus.Counter
+	ended    [leases.ReasonTransferred + 1]prometheus.Counter // by reason
+	failures *prometheus.CounterVec                           // by reason
+	renewals *prometheus.CounterVec                           // by outcome
+	reclaims *prometheus.CounterVec                           // by outcome
+	stale    prometheus.Counter
+	breaks   prometheus.Counter
+	lag      prometheus.Histogram
+}
+
+// NewMetrics creates the lease metrics in set.
+func NewMetrics(set *metrics.Set) *Metrics {
+	m := &Metrics{}
+	m.grants = set.Counter("grants_total", "Leases granted.")
+	ended := set.CounterVec("leases_ended_total", "reason", "Leases that ended, by reason.")
+	for reason := leases.ReasonReleased; reason <= leases.ReasonTransferred; reason++ {
+		m.ended[reason] = ended.WithLabelValues(reason.String())
+	}
+	m.failures = set.CounterVec("acquire_failures_total", "reason", "Acquire requests that failed or had an unknown outcome, by reason.")
+	m.renewals = set.CounterVec("renewals_total", "outcome", "Lease renewals, by outcome.")
+	m.reclaims = set.CounterVec("reclaims_total", "outcome", "Lease reclaims after a takeover, by outcome.")
+	m.stale = set.Counter("stale_ops_total", "Ops rejected because the epoch changed.")
+	m.breaks = set.Counter("breaks_total", "Leases broken by an operator.")
+	m.lag = set.Histogram("expiry_lag_seconds", "Time from a lease's deadline to its expiry.", metrics.LatencyBuckets)
+	return m
+}
+
+func (m *Metrics) countAcquire(err error) {
+	if err != nil {
+		m.failures.WithLabelValues(failureReason(err)).Inc()
+	}
+}
+
+// failureReason returns the metric label for an error.
+func failureReason(err error) string {
+	for _, row := range []struct {
+		sentinel error
+		reason   string
+	}{
+		{leases.ErrUnknownOutcome, "unknown_outcome"},
+		{leases.ErrHeld, "held"},
+		{leases.ErrNotHeld, "withdrawn"},
+		{leases.ErrInvalid, "invalid"},
+		{leases.ErrExhausted, "exhausted"},
+		{leases.ErrNoQuorum, "no_quorum"},
+		{leases.ErrClosed, "closed"},
+		{leases.ErrGrace, "grace"},
+	} {
+		if errors.Is(err, row.sentinel) {
+			return row.reason
+		}
+	}
+	return "unavailable"
+}
+
+// countOutcomes counts the results of renewing or reclaiming n leases.
+func countOutcomes(by *prometheus.CounterVec, success string, n int, results []error, err error) {
+	if err != nil {
+		by.WithLabelValues("unknown").Add(float64(n))
+		return
+	}
+	for _, result := range results {
+		switch {
+		case result == nil:
+			continue
+		case errors.Is(result, leases.ErrNotHeld):
+			by.WithLabelValues("rejected").Inc()
+		case errors.Is(result, leases.ErrGrace):
+			by.WithLabelValues("grace").Inc()
+		default:
+			by.WithLabelValues("unknown").Inc()
+		}
+		n--
+	}
+	by.WithLabelValues(success).Add(float64(n))
+}

@@ -1,0 +1,76 @@
+package lessor
+
+import (
+	"context"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+// Waiters are notified of their position when they are queued and when it changes. One release
+// moves every waiter, so updates are sent in batches, at most once per positionInterval.
+const (
+	positionInterval = 250 * time.Millisecond
+	positionBatch    = 4096
+)
+
+// positionUpdates tracks the queues whose positions changed. Lessor.mu guards it.
+type positionUpdates struct {
+	names map[string]struct{}
+	wake  chan struct{} // capacity 1
+}
+
+func newPositionUpdates() positionUpdates {
+	return positionUpdates{names: map[string]struct{}{}, wake: make(chan struct{}, 1)}
+}
+
+func (p *positionUpdates) moved(name string) {
+	p.names[name] = struct{}{}
+	select {
+	case p.wake <- struct{}{}:
+	default:
+	}
+}
+
+// notifyPosition sends a waiter its 1-based position if it changed.
+func (c *pendingAcquire) notifyPosition(position int) {
+	if c.position != position {
+		c.position = position
+		c.session.notify(leases.Queued{Name: c.Name, Attempt: c.Attempt, Position: position})
+	}
+}
+
+// positionLoop sends position updates until ctx ends.
+func (le *Lessor) positionLoop(ctx context.Context) {
+	for {
+		select {
+		case <-le.positions.wake:
+		case <-ctx.Done():
+			return
+		}
+		if clock.Wait(ctx, le.cfg.Clock, le.cfg.Clock.Now().Add(positionInterval)) != nil {
+			return
+		}
+		le.sendPositions()
+	}
+}
+
+func (le *Lessor) sendPositions() {
+	le.mu.Lock()
+	defer le.mu.Unlock()
+	sent := 0
+	for name := range le.positions.names {
+		if sent >= positionBatch {
+			le.positions.moved(name) // continue with the next batch
+			return
+		}
+		delete(le.positions.names, name)
+		if q := le.queues[name]; q != nil {
+			for i, c := range q.waiting {
+				c.notifyPosition(i + 1)
+			}
+			sent += len(q.waiting)
+		}
+	}
+}

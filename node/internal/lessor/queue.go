@@ -1,0 +1,479 @@
+package lessor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/node/internal/await"
+)
+
+// waitQueue holds the pending acquires for one name in FIFO order. At most one is in flight.
+type waitQueue struct {
+	proposed   *pendingAcquire
+	waiting    []*pendingAcquire
+	backingOff bool // waiting for retryDelay before the next proposal
+}
+
+// pendingAcquire is an acquire request that has no response yet.
+type pendingAcquire struct {
+	leases.AcquireRequest
+	request
+	seq      uint64        // arrival order within this lessor
+	waited   bool          // it has been queued
+	since    clock.Instant // when it was first queued
+	until    clock.Instant // when its wait ends, unless Wait is leases.Forever
+	position int           // the queue position last sent to the session
+}
+
+// newAcquire creates a pending acquire. done must not block.
+func (s *session) newAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) *pendingAcquire {
+	pending := &pendingAcquire{AcquireRequest: c, request: request{session: s, done: done}}
+	if c.Wait != leases.Forever {
+		pending.until = s.lessor.cfg.Clock.Now().Add(c.Wait)
+	}
+	return pending
+}
+
+type acquireResult struct {
+	grant leases.Grant
+	err   error
+}
+
+// acquire blocks until the request is granted or rejected, its wait times out, or ctx ends.
+func (le *Lessor) acquire(ctx context.Context, s *session, c leases.AcquireRequest) (leases.Grant, error) {
+	if err := c.Validate(); err != nil {
+		return leases.Grant{}, err
+	}
+	callback := make(chan acquireResult, 1)
+	pending := s.newAcquire(c, func(g leases.Grant, err error) { callback <- acquireResult{g, err} })
+	if err := le.precheck(ctx, pending); err != nil {
+		return leases.Grant{}, err
+	}
+	if err := le.start(pending); err != nil {
+		return leases.Grant{}, err
+	}
+	select {
+	case a := <-callback:
+		return a.grant, a.err
+	case <-ctx.Done():
+		le.mu.Lock()
+		le.cancelWait(pending)
+		pending.reply(leases.Grant{}, await.Unknown(ctx)) // no-op if it just completed
+		le.mu.Unlock()
+		a := <-callback
+		return a.grant, a.err
+	}
+}
+
+// precheck runs the checks that may block before a request is admitted.
+func (le *Lessor) precheck(ctx context.Context, c *pendingAcquire) error {
+	if le.authority == nil && c.Wait > 0 {
+		return nil
+	}
+	ctx, done := c.session.callContext(ctx)
+	defer done()
+	if le.authority != nil {
+		if err := le.authority.WaitForTTL(ctx, c.TTL); err != nil {
+			return err
+		}
+	}
+	if c.Wait > 0 {
+		return nil
+	}
+	return le.failIfTaken(ctx, c)
+}
+
+// start admits a request. If it returns nil, the request gets a response no later than the end of
+// its session.
+func (le *Lessor) start(c *pendingAcquire) error {
+	le.mu.Lock()
+	defer le.mu.Unlock()
+	if err := le.admit(&c.request, c); err != nil {
+		return err
+	}
+	if le.authority != nil && !le.authority.TTLAllowed(c.TTL) { // recheck under mu: the ceiling may have been lowered (W5)
+		c.forget()
+		return &leases.UnavailableError{Reason: "the TTL ceiling was just lowered; try again"}
+	}
+	if err := le.enqueue(c); err != nil {
+		c.forget()
+		return err
+	}
+	return nil
+}
+
+// failIfTaken rejects a non-waiting request once it has confirmed that the name is taken.
+func (le *Lessor) failIfTaken(ctx context.Context, c *pendingAcquire) error {
+	if !le.takenNow(c) {
+		return nil
+	}
+	if err := le.replicator.confirmRead(ctx, c.Name); err != nil {
+		return err
+	}
+	le.mu.Lock()
+	defer le.mu.Unlock()
+	if !le.taken(c) {
+		return nil
+	}
+	return le.heldError(c.Name)
+}
+
+func (le *Lessor) takenNow(c *pendingAcquire) bool {
+	le.mu.Lock()
+	defer le.mu.Unlock()
+	return le.taken(c)
+}
+
+// taken reports whether c would have to wait. The caller must hold mu.
+func (le *Lessor) taken(c *pendingAcquire) bool {
+	l := le.find(c.Name)
+	if l != nil {
+		return !grantedTo(l, c)
+	}
+	q := le.queues[c.Name]
+	return q != nil && !(q.proposed != nil && q.proposed.Attempt == c.Attempt)
+}
+
+func grantedTo(l *leases.Lease, c *pendingAcquire) bool {
+	return l.Attempt == c.Attempt && l.Session == c.session.id
+}
+
+func (le *Lessor) confirmedHeldError(ctx context.Context, name string) error {
+	if err := le.replicator.confirmRead(ctx, name); err != nil {
+		return err
+	}
+	le.mu.Lock()
+	defer le.mu.Unlock()
+	return le.heldError(name)
+}
+
+// heldError explains why a name was not granted. The caller must hold mu and must have confirmed
+// the name's state.
+func (le *Lessor) heldError(name string) error {
+	e := &leases.HeldError{Name: name}
+	q := le.queues[name]
+	if q != nil {
+		e.Waiters = len(q.waiting)
+	}
+	switch l := le.find(name); {
+	case l != nil:
+		e.Holder, e.Since, e.MaxRemaining = l.Owner, l.AcquiredAt, le.replicator.maxRemaining(l)
+	case q != nil && q.proposed != nil:
+		e.Holder = q.proposed.Owner
+	default:
+		if grace := le.graceError(); grace != nil {
+			return grace
+		}
+	}
+	return e
+}
+
+// enqueue queues a request, or proposes it if it is first. The caller must hold mu.
+func (le *Lessor) enqueue(c *pendingAcquire) error {
+	if err := le.withdrawnError(c); err != nil {
+		return err
+	}
+	q := le.queues[c.Name]
+	if q == nil {
+		q = &waitQueue{}
+		le.queues[c.Name] = q
+	}
+	defer le.deleteIfEmpty(c.Name)
+	if old := q.find(c.session.id, c.Attempt); old != nil { // a retry keeps the original position (S53)
+		if err := old.mismatch(c); err != nil {
+			return err
+		}
+		le.replace(q, old, c)
+		return nil
+	}
+	le.lastSeq++
+	c.seq = le.lastSeq
+	l, grace := le.find(c.Name), le.graceError()
+	first := l == nil && grace == nil && q.proposed == nil && len(q.waiting) == 0
+	switch {
+	case l != nil && grantedTo(l, c):
+		go le.repeatGrant(c)
+		return nil
+	case l == nil && grace != nil && c.Wait == 0:
+		return grace
+	case first && le.inflight >= le.cfg.Limits.Inflight:
+		return &leases.ExhaustedError{Resource: "in-flight acquires", Limit: uint64(le.cfg.Limits.Inflight), Flag: "--max-inflight-acquires"}
+	case first:
+		le.submit(q, c)
+		return nil
+	case len(q.waiting) >= le.cfg.Limits.WaitersPerName:
+		return &leases.ExhaustedError{Resource: "waiters for one name", Limit: uint64(le.cfg.Limits.WaitersPerName), Flag: "--max-waiters-per-name"}
+	case le.waiters >= le.cfg.Limits.Waiters:
+		return &leases.ExhaustedError{Resource: "total waiters", Limit: uint64(le.cfg.Limits.Waiters), Flag: "--max-waiters"}
+	}
+	le.insert(q, c)
+	return nil
+}
+
+// insert queues a request in arrival order, so a requeued request regains its position. The caller
+// must hold mu.
+func (le *Lessor) insert(q *waitQueue, c *pendingAcquire) {
+	i, _ := slices.BinarySearchFunc(q.waiting, c.seq, func(other *pendingAcquire, seq uint64) int { return cmp.Compare(other.seq, seq) })
+	if !le.cfg.Rules.On(rules.FIFO) {
+		i = 0
+	}
+	q.waiting = slices.Insert(q.waiting, i, c)
+	le.waiters++
+	le.ttls.add(c.TTL)
+	if len(q.waiting) == 1 {
+		le.replicator.setHasWaiters(c.Name, true)
+	}
+	if !c.waited {
+		c.waited, c.since = true, le.cfg.Clock.Now()
+	}
+	le.startWaitTimer(c)
+	c.notifyPosition(i + 1)
+	if i < len(q.waiting)-1 {
+		le.positions.moved(c.Name)
+	}
+}
+
+// removeAt removes and returns the waiter at an index. The caller must hold mu.
+func (le *Lessor) removeAt(q *waitQueue, i int) *pendingAcquire {
+	c := q.waiting[i]
+	q.waiting = slices.Delete(q.waiting, i, i+1)
+	le.waiters--
+	le.ttls.remove(c.TTL)
+	if len(q.waiting) == 0 {
+		le.replicator.setHasWaiters(c.Name, false)
+	}
+	if i < len(q.waiting) {
+		le.positions.moved(c.Name)
+	}
+	return c
+}
+
+// find returns the proposed or waiting request for an attempt, or nil.
+func (q *waitQueue) find(session, attempt leases.ID) *pendingAcquire {
+	same := func(c *pendingAcquire) bool { return c.Attempt == attempt && c.session.id == session }
+	if q.proposed != nil && same(q.proposed) {
+		return q.proposed
+	}
+	if i := slices.IndexFunc(q.waiting, same); i >= 0 {
+		return q.waiting[i]
+	}
+	return nil
+}
+
+// replace fails old and gives its position to c. The caller must hold mu.
+func (le *Lessor) replace(q *waitQueue, old, c *pendingAcquire) {
+	old.reply(leases.Grant{}, &leases.UnavailableError{Reason: "superseded by a retry of the same attempt"})
+	c.since, c.seq, c.waited = old.since, old.seq, old.waited
+	if q.proposed == old {
+		q.proposed = c // the result goes to the latest retry
+		return
+	}
+	i := slices.Index(q.waiting, old)
+	q.waiting[i] = c
+	le.startWaitTimer(c)
+	c.notifyPosition(i + 1)
+}
+
+// startWaitTimer enforces a request's wait limit. Safety does not depend on it, so it uses a cheap
+// runtime timer that stops during suspend. The caller must hold mu.
+func (le *Lessor) startWaitTimer(c *pendingAcquire) {
+	if c.timer != nil || c.Wait == leases.Forever {
+		return
+	}
+	c.timer = time.AfterFunc(c.until.Sub(le.cfg.Clock.Now()), func() {
+		le.mu.Lock()
+		removed := le.cancelWait(c)
+		le.mu.Unlock()
+		if !removed {
+			return // already proposed or completed
+		}
+		err := le.confirmedHeldError(c.session.ctx, c.Name)
+		le.mu.Lock()
+		defer le.mu.Unlock()
+		c.reply(leases.Grant{}, err)
+	})
+}
+
+// mismatch rejects a retry whose parameters differ from the original request.
+func (c *pendingAcquire) mismatch(retry *pendingAcquire) error {
+	switch {
+	case c.TTL != retry.TTL:
+		return &leases.InvalidError{Field: "ttl", Value: retry.TTL.String(), Want: "the attempt's original value, " + c.TTL.String()}
+	case string(c.Attributes) != string(retry.Attributes):
+		return &leases.InvalidError{Field: "attributes", Value: "others", Want: "the attempt's original value"}
+	case c.Owner != retry.Owner:
+		return &leases.InvalidError{Field: "owner", Value: retry.Owner.String(), Want: "the attempt's original value, " + c.Owner.String()}
+	}
+	return nil
+}
+
+// cancelWait removes a request from its queue and reports whether it was queued. It also keeps an
+// in-flight request from being requeued. The caller must hold mu.
+func (le *Lessor) cancelWait(c *pendingAcquire) bool {
+	c.Wait = 0
+	q := le.queues[c.Name]
+	if q == nil {
+		return false
+	}
+	return le.drop(q, c)
+}
+
+// drop must be called with mu held.
+func (le *Lessor) drop(q *waitQueue, c *pendingAcquire) bool {
+	i := slices.Index(q.waiting, c)
+	if i < 0 {
+		return false
+	}
+	le.removeAt(q, i)
+	le.deleteIfEmpty(c.Name)
+	return true
+}
+
+// deleteIfEmpty must be called with mu held.
+func (le *Lessor) deleteIfEmpty(name string) {
+	if q := le.queues[name]; q != nil && q.proposed == nil && len(q.waiting) == 0 {
+		delete(le.queues, name)
+	}
+}
+
+// advance proposes the first waiter if the name can be granted. After the lessor stops, the
+// sessions fail their own waiters. The caller must hold mu.
+func (le *Lessor) advance(name string) {
+	defer le.deleteIfEmpty(name)
+	q := le.queues[name]
+	for q != nil && q.proposed == nil && !q.backingOff && len(q.waiting) > 0 && le.checkServing() == nil && le.find(name) == nil && le.graceError() == nil {
+		le.submit(q, le.removeAt(q, 0))
+	}
+}
+
+// submit proposes the request at the head of q. The caller must hold mu.
+func (le *Lessor) submit(q *waitQueue, c *pendingAcquire) {
+	q.proposed = c
+	le.proposeGrant(c.op(table.KindAcquire), func(r table.Result, err error) { le.finishAcquire(q, r, err) })
+}
+
+// proposeGrant proposes an acquire or transfer and counts it as in flight. The caller must hold mu.
+func (le *Lessor) proposeGrant(op table.Op, callback fsm.Callback) {
+	le.inflight++
+	le.ttls.add(op.TTL)
+	ttl := op.TTL // avoids capturing all of op
+	le.propose(op, func(r table.Result, err error) {
+		le.inflight--
+		le.ttls.remove(ttl)
+		callback(r, err)
+	})
+}
+
+// op returns the op that grants the request.
+func (c *pendingAcquire) op(kind table.Kind) table.Op {
+	return table.Op{
+		Kind: kind, Name: c.Name, Session: c.session.id, Attempt: c.Attempt, TTL: c.TTL,
+		Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now(),
+	}
+}
+
+// repeatGrant responds to a retry of a granted attempt with the same token and no extra time (S40).
+// It proposes no op, because an op ordered after a release would be granted ahead of the waiters.
+func (le *Lessor) repeatGrant(c *pendingAcquire) {
+	err := le.replicator.confirmRead(c.session.ctx, c.Name)
+	le.mu.Lock()
+	defer le.mu.Unlock()
+	l := le.find(c.Name)
+	switch {
+	case err != nil:
+		c.reply(leases.Grant{}, err)
+	case l == nil || !grantedTo(l, c):
+		c.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the attempt's lease has just ended"})
+	default:
+		granted := &pendingAcquire{AcquireRequest: leases.AcquireRequest{TTL: l.TTL, Owner: l.Owner, Attributes: l.Attributes}}
+		if err := granted.mismatch(c); err != nil {
+			c.reply(leases.Grant{}, err)
+			return
+		}
+		c.reply(le.grant(c, table.Result{Outcome: table.Repeated, Lease: l}), nil)
+	}
+}
+
+// acquireError returns the error for an acquire that failed although the name was not taken.
+func (le *Lessor) acquireError(name string, r table.Result, err error) error {
+	switch {
+	case err != nil:
+		return err
+	case r.Outcome == table.Mismatch:
+		return &leases.InvalidError{Field: r.Field, Value: "another", Want: "the attempt's original value"}
+	case r.Outcome == table.TokensExhausted:
+		return &leases.ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}
+	case r.Outcome == table.ShardFull:
+		s, _ := le.replicator.shards()
+		return &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of leases in arbiter shard %d", s.Of(name)), Limit: uint64(s.Bytes)}
+	default:
+		return &leases.UnavailableError{Reason: "unexpected lease table outcome: " + r.Outcome.String()}
+	}
+}
+
+// finishAcquire handles the result of q's in-flight request. The caller must hold mu.
+func (le *Lessor) finishAcquire(q *waitQueue, r table.Result, err error) {
+	c := q.proposed
+	q.proposed = nil
+	taken := err == nil && r.Outcome == table.Rejected // another grant came first
+	transient := le.isTransient(c, err)
+	switch {
+	case err == nil && (r.Outcome == table.Granted || r.Outcome == table.Repeated):
+		c.reply(le.grant(c, r), nil)
+	case (taken || transient) && le.withdrawnError(c) != nil:
+		c.reply(leases.Grant{}, le.withdrawnError(c))
+	case taken && c.Wait == 0:
+		c.reply(leases.Grant{}, le.heldError(c.Name))
+	case taken, transient && c.Wait != 0: // back to the head of the queue
+		le.insert(q, c)
+	default:
+		c.reply(leases.Grant{}, le.acquireError(c.Name, r, err))
+	}
+	if transient {
+		le.backOff(q, c.Name)
+	}
+	le.advance(c.Name)
+}
+
+// isTransient reports whether err is temporary, such as a busy Raft leader or shard. Such errors
+// must not empty the queue. The caller must hold mu.
+func (le *Lessor) isTransient(c *pendingAcquire, err error) bool {
+	switch {
+	case le.ctx.Err() != nil:
+		return false
+	case errors.Is(err, leases.ErrGrace): // the grace period has ended here but not yet in the shard
+		return true
+	}
+	return c.waited && (errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrExhausted))
+}
+
+// backOff pauses a queue for retryDelay. The caller must hold mu.
+func (le *Lessor) backOff(q *waitQueue, name string) {
+	q.backingOff = true
+	clock.AfterFunc(le.cfg.Clock, le.cfg.Clock.Now().Add(retryDelay), func() {
+		le.mu.Lock()
+		defer le.mu.Unlock()
+		q.backingOff = false
+		le.advance(name)
+	})
+}
+
+// grant builds the response to a granted request. A retry gets the same token and no extra time
+// (S40). The caller must hold mu.
+func (le *Lessor) grant(c *pendingAcquire, r table.Result) leases.Grant {
+	if r.Outcome == table.Granted || r.Outcome == table.Transferred {
+		le.replicator.granted(r.Lease, c.waited)
+		le.cfg.Metrics.grants.Inc()
+	}
+	waited := c.waited || le.replicator.unconfirmed(r.Lease)
+	return leases.Grant{Token: r.Lease.Token, AcquiredAt: r.Lease.AcquiredAt, Waited: waited}
+}

@@ -1,0 +1,30 @@
+// Package metrics creates Prometheus collectors in the coordd namespace.
+package metrics
+
+import "github.com/prometheus/client_golang/prometheus"
+
+// LatencyBuckets range from a loopback round trip to a stalled disk, in seconds.
+var LatencyBuckets = prometheus.ExponentialBuckets(50e-6, 2.5, 13)
+
+// Set accumulates collectors, so that a node can register and unregister them together.
+type Set []prometheus.Collector
+
+// Counter adds a counter.
+func (s *Set) Counter(name, help string) prometheus.Counter {
+	return add(s, prometheus.NewCounter(prometheus.CounterOpts{Namespace: "coordd", Name: name, Help: help}))
+}
+
+// CounterVec adds a counter with one label.
+func (s *Set) CounterVec(name, label, help string) *prometheus.CounterVec {
+	return add(s, prometheus.NewCounterVec(prometheus.CounterOpts{Namespace: "coordd", Name: name, Help: help}, []string{label}))
+}
+
+// Histogram adds a histogram.
+func (s *Set) Histogram(name, help string, buckets []float64) prometheus.Histogram {
+	return add(s, prometheus.NewHistogram(prometheus.HistogramOpts{Namespace: "coordd", Name: name, Help: help, Buckets: buckets}))
+}
+
+func add[C prometheus.Collector](s *Set, c C) C {
+	*s = append(*s, c)
+	return c
+}

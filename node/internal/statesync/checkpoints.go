@@ -1,0 +1,224 @@
+package statesync
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+type checkpointBackend struct{ *Syncer }
+
+var _ checkpoints.Backend = checkpointBackend{}
+
+// Checkpoints returns the checkpoint API.
+func (s *Syncer) Checkpoints() checkpoints.Backend { return checkpointBackend{s} }
+
+// confirmTimeout limits the wait for a confirmation. After it, the caller learns that the write is
+// not confirmed.
+const confirmTimeout = 10 * time.Second
+
+type writeResult struct {
+	receipt peers.Receipt
+	err     error
+	stored  <-chan struct{} // closed when the write is on disk; nil if it already is
+}
+
+// confirm applies a change to a key and waits until it is confirmed or ctx ends. It reports a
+// change as stored locally only once it is on disk.
+func (s *Syncer) confirm(ctx context.Context, k checkpoints.Key, change func(done func(peers.Receipt, error)) (cancel func())) (peers.Receipt, error) {
+	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
+	defer stop()
+	ctx, cancelTimeout := context.WithTimeoutCause(ctx, confirmTimeout, fmt.Errorf("timed out after %v", confirmTimeout))
+	defer cancelTimeout()
+	s.Refresh() // a member that just joined may confirm the change
+	results := make(chan writeResult, 1)
+	var cancel func()
+	s.links.update(func() {
+		cancel = change(func(r peers.Receipt, err error) { results <- writeResult{r, err, s.flusher.storedKey(k)} })
+	})
+	var a writeResult
+	select {
+	case a = <-results:
+	case <-ctx.Done():
+		s.links.update(cancel)
+		a = <-results // from cancel, unless the write completed first
+	}
+	if changed := a.err == nil || errors.Is(a.err, peers.ErrUnconfirmed); changed && !a.waitStored(ctx) {
+		return peers.Receipt{}, await.Unknown(ctx)
+	}
+	return a.receipt, a.err
+}
+
+// waitStored waits until the write is on disk. It returns false if ctx ends first.
+func (a writeResult) waitStored(ctx context.Context) bool {
+	if a.stored == nil {
+		return true
+	}
+	select {
+	case <-a.stored:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// Put implements checkpoints.Backend.
+func (s checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
+	if err := checkpoints.ValidateKey(p.Key); err != nil {
+		return peers.Receipt{}, err
+	}
+	if p.Token == 0 || p.Token > tokens.Max {
+		return peers.Receipt{}, &leases.InvalidError{Field: "token", Value: fmt.Sprint(uint64(p.Token)), Want: fmt.Sprintf("1 to %d", uint64(tokens.Max))}
+	}
+	if err := s.cfg.Tokens.Verify(ctx, p.Key.Lease, p.Token); err != nil {
+		s.cfg.Journal.RecordRejected(p, err)
+		return peers.Receipt{}, err
+	}
+	r, err := s.confirm(ctx, p.Key, func(done func(peers.Receipt, error)) func() {
+		return s.checkpoints.Put(p, time.Now().UnixMilli(), want, done)
+	})
+	s.cfg.Journal.RecordRejected(p, err)
+	return r, err
+}
+
+// Drop implements checkpoints.Backend.
+func (s checkpointBackend) Drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error) {
+	if err := checkpoints.ValidateKey(k); err != nil {
+		return peers.Receipt{}, err
+	}
+	return s.confirm(ctx, k, func(done func(peers.Receipt, error)) func() { return s.checkpoints.Drop(k, dots, want, done) })
+}
+
+// Get implements checkpoints.Backend.
+func (s checkpointBackend) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+	if err := checkpoints.ValidateKey(k); err != nil {
+		return checkpoints.ReadResult{}, err
+	}
+	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
+	defer stop()
+	ctx, cancelTimeout := context.WithTimeoutCause(ctx, confirmTimeout, fmt.Errorf("timed out after %v", confirmTimeout))
+	defer cancelTimeout()
+	results := make(chan checkpoints.ReadResult, 1)
+	var cancel func()
+	s.links.update(func() {
+		cancel = s.checkpoints.Read(k, r.Seen, r.Complete, func(f checkpoints.ReadResult) { results <- f })
+	})
+	var f checkpoints.ReadResult
+	select {
+	case f = <-results:
+	case <-ctx.Done():
+		s.links.update(cancel)
+		f = <-results
+	}
+	if !r.Complete && len(f.Missing) > 0 {
+		return f, &peers.BehindError{Missing: f.Missing}
+	}
+	return f, nil
+}
+
+// List implements checkpoints.Backend.
+func (s checkpointBackend) List(_ context.Context, l checkpoints.ListRequest) (page checkpoints.Page, err error) {
+	if err := l.Validate(); err != nil {
+		return page, err
+	}
+	keys := s.keys(l.Prefix, l.After, l.Deleted, l.Limit+1)
+	if len(keys) > l.Limit {
+		keys = keys[:l.Limit]
+		page.Next = keys[l.Limit-1]
+	}
+	for _, v := range s.views(keys) {
+		listed := checkpoints.ListEntry{View: v}
+		if v.Winner != nil {
+			listed.Bytes = len(v.Winner.Value.Data)
+		}
+		page.Entries = append(page.Entries, listed)
+	}
+	return page, nil
+}
+
+// keys returns up to limit sorted keys that follow after and whose lease name has the prefix. It
+// includes keys that have only tombstones if deleted is set.
+func (s *Syncer) keys(prefix string, after checkpoints.Key, deleted bool, limit int) (keys []checkpoints.Key) {
+	s.links.locked(func() {
+		for k, state := range s.checkpoints.Store().After(prefix, after) {
+			if len(keys) == limit {
+				return
+			}
+			if deleted || hasLiveVersion(state) {
+				keys = append(keys, k)
+			}
+		}
+	})
+	return keys
+}
+
+// NewestToken returns the highest token among a lease's checkpoints, or 0.
+func (s *Syncer) NewestToken(lease string) (t tokens.Token) {
+	s.links.locked(func() { t = s.checkpoints.Store().Newest(lease) })
+	return t
+}
+
+func (s *Syncer) views(keys []checkpoints.Key) []checkpoints.View {
+	views := make([]checkpoints.View, len(keys))
+	s.links.locked(func() {
+		for i, k := range keys {
+			views[i] = checkpoints.NewView(k, s.checkpoints.Store().State(k))
+		}
+	})
+	return views
+}
+
+func hasLiveVersion(s checkpoints.State) bool {
+	return slices.ContainsFunc(s.Versions, func(v checkpoints.Version) bool { return !v.Value.Deleted })
+}
+
+// Watch implements checkpoints.Backend.
+func (s checkpointBackend) Watch(ctx context.Context, prefix string, on func(*checkpoints.View) error) error {
+	if err := leases.ValidateList(prefix, "", 1); err != nil {
+		return err
+	}
+	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
+	defer stop()
+	f, unsubscribe := s.keyChanges.subscribe(func(k checkpoints.Key) bool { return strings.HasPrefix(k.Lease, prefix) })
+	defer unsubscribe()
+	if err := s.sendViews(ctx, s.keys(prefix, checkpoints.Key{}, false, math.MaxInt), on); err != nil {
+		return err
+	}
+	if err := on(nil); err != nil {
+		return err
+	}
+	for {
+		keys, err := s.keyChanges.take(ctx, f)
+		if err != nil {
+			return fmt.Errorf("watch ended: %w", err)
+		}
+		slices.SortFunc(keys, checkpoints.Key.Compare)
+		if err := s.sendViews(ctx, keys, on); err != nil {
+			return err
+		}
+	}
+}
+
+// sendViews sends the current state of the keys to a watcher.
+func (s checkpointBackend) sendViews(ctx context.Context, keys []checkpoints.Key, on func(*checkpoints.View) error) error {
+	for chunk := range slices.Chunk(keys, batchSize) {
+		for _, v := range s.views(chunk) {
+			if err := cmp.Or(context.Cause(ctx), on(&v)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

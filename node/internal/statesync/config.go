@@ -1,0 +1,74 @@
+// Package statesync replicates checkpoints and topics between members without a quorum. It connects
+// their state machines to peer streams, the disk, gossip and the clock.
+package statesync
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/coordd/coordd/internal/gossip"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
+)
+
+// Config configures a Syncer. Only TLS and Gossip may be nil.
+type Config struct {
+	Name, Site      string
+	ElectionTimeout time.Duration
+	TLS             *transport.TLS
+	Network         transport.Network
+
+	CheckpointLimits           checkpoints.Limits
+	TopicLimits, JournalLimits topics.Limits
+	MaxTopics                  int
+	MaxTopicBytes              uint64
+
+	Membership Membership
+	Tokens     TokenVerifier
+	Journal    Journal
+	// VerifyPeer returns an error unless the gRPC caller in ctx is the given member.
+	VerifyPeer func(ctx context.Context, id, address string) error
+	// Gossip returns the gossip settings once the cluster ID is known.
+	Gossip func(cluster leases.ID, actor vclock.Actor) gossip.Config
+	Fail   func(error) // called after a fatal disk write; must not block
+	Clock  clock.Clock
+	Log    *slog.Logger
+}
+
+// Membership is the node's current view of the cluster.
+type Membership interface {
+	Identity() identity.Identity
+	Members() []peers.Member    // sorted by name
+	AddressOf(id string) string // empty if unknown
+	Hint(identity.Member)       // records an address learned through gossip
+	GossipSeeds() []string
+}
+
+// TokenVerifier checks the fencing tokens of checkpoint writes.
+type TokenVerifier interface {
+	// Verify returns nil if token is the lease's newest grant, a *checkpoints.StaleError if it is
+	// not, and leases.ErrUnavailable if that cannot be determined now.
+	Verify(ctx context.Context, lease string, token tokens.Token) error
+	// Issued reports whether the local lease table has reached token. It must not call the Syncer.
+	Issued(token tokens.Token) bool
+	// NewestEpoch returns the highest epoch that the node has seen.
+	NewestEpoch() uint32
+	// ObserveEpoch records an epoch reported by a peer. It must not block.
+	ObserveEpoch(epoch uint32)
+}
+
+// Journal records cluster events. Its methods may call Syncer.PublishJournal.
+type Journal interface {
+	// RecordRejected receives the result of a Put, and records it if the token was stale.
+	RecordRejected(p checkpoints.Put, err error)
+	// Flush is called on every tick.
+	Flush()
+}

@@ -1,0 +1,79 @@
+package statesync
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"github.com/coordd/coordd/leases"
+)
+
+// notifier tells subscribers which items changed, without blocking on slow subscribers.
+type notifier[T comparable] struct {
+	mu          *sync.Mutex // guards the subscribers; acquired after linkSet.mu
+	subscribers map[*subscriber[T]]struct{}
+}
+
+// subscriber collects up to maxBacklog changed items.
+type subscriber[T comparable] struct {
+	wake    chan struct{} // signals pending changes
+	match   func(T) bool
+	changed map[T]struct{} // nil after an overflow
+}
+
+const maxBacklog = 10_000
+
+func newNotifier[T comparable]() notifier[T] {
+	return notifier[T]{mu: &sync.Mutex{}, subscribers: map[*subscriber[T]]struct{}{}}
+}
+
+func (a notifier[T]) changed(t T) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for f := range a.subscribers {
+		if f.changed == nil || !f.match(t) {
+			continue
+		}
+		if f.changed[t] = struct{}{}; len(f.changed) > maxBacklog {
+			f.changed = nil
+		}
+		select {
+		case f.wake <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// subscribe collects the changes that match until the returned function is called.
+func (a notifier[T]) subscribe(match func(T) bool) (*subscriber[T], func()) {
+	f := &subscriber[T]{wake: make(chan struct{}, 1), match: match, changed: map[T]struct{}{}}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.subscribers[f] = struct{}{}
+	return f, func() {
+		a.mu.Lock()
+		defer a.mu.Unlock()
+		delete(a.subscribers, f)
+	}
+}
+
+// take waits for changes and returns all of them. After an overflow it returns
+// leases.ErrUnavailable, and the caller must subscribe again.
+func (a notifier[T]) take(ctx context.Context, f *subscriber[T]) ([]T, error) {
+	select {
+	case <-f.wake:
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if f.changed == nil {
+		return nil, &leases.UnavailableError{Reason: fmt.Sprintf("fell behind by more than %d changes: restart the watch, and read faster or watch fewer keys", maxBacklog)}
+	}
+	all := make([]T, 0, len(f.changed))
+	for t := range f.changed {
+		all = append(all, t)
+	}
+	clear(f.changed)
+	return all, nil
+}

@@ -1,0 +1,141 @@
+package statesync
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/coordd/coordd/internal/topicsync"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
+)
+
+type topicBackend struct{ *Syncer }
+
+var _ topics.Backend = topicBackend{}
+
+// Topics returns the topic API.
+func (s *Syncer) Topics() topics.Backend { return topicBackend{s} }
+
+// PublishJournal appends a message to the journal topic without waiting for confirmation.
+func (s *Syncer) PublishJournal(payload []byte) (err error) {
+	s.links.update(func() {
+		_, err = s.topics.PublishReserved(topics.Journal, payload, time.Now().UnixMilli())
+	})
+	return err
+}
+
+// confirmDeadline returns when to stop waiting for confirmation, in time to respond before ctx
+// ends.
+func (s *Syncer) confirmDeadline(ctx context.Context) clock.Instant {
+	wait := confirmTimeout
+	if end, ok := ctx.Deadline(); ok {
+		wait = min(wait, max(time.Until(end)-tickInterval-100*time.Millisecond, 0))
+	}
+	return s.cfg.Clock.Now().Add(wait)
+}
+
+// Publish implements topics.Backend.
+func (s topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.Confirmation) (peers.Receipt, error) {
+	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
+	defer stop()
+	s.Refresh()
+	results := make(chan writeResult, 1)
+	p.At = time.Now().UnixMilli()
+	until := s.confirmDeadline(ctx)
+	s.links.update(func() {
+		s.topics.Publish(p, want, until, func(r peers.Receipt, err error) { results <- writeResult{receipt: r, err: err} })
+	})
+	select {
+	case a := <-results:
+		return a.receipt, a.err
+	case <-ctx.Done():
+		return peers.Receipt{}, await.Unknown(ctx)
+	}
+}
+
+// batchSize is the number of messages or keys read per lock acquisition.
+const batchSize = 256
+
+// Subscribe implements topics.Backend.
+func (s topicBackend) Subscribe(ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error) error {
+	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
+	defer stop()
+	f, unsubscribe := s.topicChanges.subscribe(func(t string) bool { return t == topic })
+	defer unsubscribe()
+	if err := s.catchUp(ctx, topic, from); err != nil {
+		return err
+	}
+	var reader *topicsync.Reader
+	s.links.locked(func() { reader = s.topics.Reader(topic, from) })
+	for {
+		b, err := s.sendBatch(reader, on)
+		switch {
+		case err != nil:
+			return err
+		case b.More:
+		case !follow && !b.Blocked:
+			return nil
+		default:
+			if _, err := s.topicChanges.take(ctx, f); err != nil {
+				return fmt.Errorf("subscription ended: %w", err)
+			}
+		}
+		if ctx.Err() != nil {
+			return fmt.Errorf("subscription ended: %w", context.Cause(ctx))
+		}
+	}
+}
+
+// catchUp waits briefly for the messages that the subscriber read on other members, so that
+// duplicate publishes are not delivered again. Delivery stays in causal order if it times out.
+func (s topicBackend) catchUp(ctx context.Context, topic string, from vclock.Context) error {
+	results := make(chan error, 1)
+	until := s.cfg.Clock.Now().Add(2 * time.Second)
+	s.links.update(func() { s.topics.Await(topic, from, until, func(err error) { results <- err }) })
+	select {
+	case err := <-results:
+		if errors.Is(err, peers.ErrBehind) {
+			return nil
+		}
+		return err
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+func (s topicBackend) sendBatch(reader *topicsync.Reader, on func(topics.Event) error) (b topicsync.Batch, err error) {
+	var before vclock.Context
+	s.links.update(func() {
+		before = reader.Position()
+		b = reader.Read(batchSize)
+	})
+	if !b.Missed.IsEmpty() {
+		if err := on(topics.Event{Position: before.Union(b.Missed), Missed: b.Missed}); err != nil {
+			return b, err
+		}
+	}
+	for _, d := range b.Deliveries {
+		if err := on(topics.Event{Position: d.Position, Message: d.Message}); err != nil {
+			return b, err
+		}
+	}
+	return b, nil
+}
+
+// Topics implements topics.Backend.
+func (s topicBackend) Topics(_ context.Context, prefix string) (all []topics.Topic, err error) {
+	s.links.locked(func() {
+		for _, t := range s.topics.Topics() {
+			if strings.HasPrefix(t.Name, prefix) {
+				all = append(all, t)
+			}
+		}
+	})
+	return all, nil
+}

@@ -1,0 +1,89 @@
+package node
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/node/internal/statesync"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
+)
+
+// Checkpoints returns this node's checkpoint backend. It is valid until the node is closed.
+func (n *Node) Checkpoints() checkpoints.Backend { return n.syncer.Checkpoints() }
+
+// Topics returns this node's topic backend. It is valid until the node is closed.
+func (n *Node) Topics() topics.Backend { return n.syncer.Topics() }
+
+// Unsynced returns the names of the members that this node must still exchange checkpoints and
+// messages with before it is synced.
+func (n *Node) Unsynced() []string { return n.syncer.Unsynced() }
+
+// CheckpointStatus returns the state of this node's checkpoint store.
+func (n *Node) CheckpointStatus() checkpoints.Status { return n.syncer.Status().Checkpoints }
+
+func (n *Node) newSyncer() *statesync.Syncer {
+	c := &n.cfg
+	cfg := statesync.Config{
+		Name: c.Name, Site: c.Site, ElectionTimeout: c.ElectionTimeout, TLS: c.TLS, Network: c.Network,
+		CheckpointLimits: c.Checkpoints, TopicLimits: c.Topics, JournalLimits: journalLimits(c.Journal),
+		MaxTopics: c.MaxTopics, MaxTopicBytes: c.MaxTopicBytes,
+		Membership: membership{n}, Tokens: &tokenVerifier{Node: n}, Journal: &n.journal,
+		VerifyPeer: verifyPeerCert, Fail: n.fail, Clock: n.clock, Log: n.log,
+	}
+	if c.Gossip != "" {
+		cfg.Gossip = c.gossip
+	}
+	return statesync.New(n.ctx, cfg)
+}
+
+// membership implements statesync.Membership.
+type membership struct{ *Node }
+
+func (n membership) Identity() identity.Identity { return n.identity() }
+func (n membership) AddressOf(id string) string  { return n.addressOf(id) }
+func (n membership) Hint(m identity.Member)      { n.addresses.hint(m) }
+func (n membership) GossipSeeds() []string       { return n.addresses.gossipAddresses() }
+
+// Members returns the committed Raft configuration plus any other members in the root register.
+// Those are from a previous group and may still hold data. In fallback mode the root register's
+// entry for a name is the newer one.
+func (n membership) Members() []peers.Member {
+	by := map[string]peers.Member{}
+	if g := n.raftGroup(); g != nil {
+		for _, s := range g.Committed() {
+			m := n.asPeer(string(s.ID), "")
+			by[m.Name] = m
+		}
+	}
+	if root, known := n.authorityRoot(); known {
+		for _, m := range root.Members {
+			if _, in := by[m.Name]; !in || root.Mode == authority.Fallback {
+				by[m.Name] = n.asPeer(m.ServerID, m.Site)
+			}
+		}
+	}
+	all := make([]peers.Member, 0, len(by))
+	for _, m := range by {
+		all = append(all, m)
+	}
+	slices.SortFunc(all, func(a, b peers.Member) int { return strings.Compare(a.Name, b.Name) })
+	return all
+}
+
+// asPeer describes a member for the replicas. An unknown site counts as a site of its own.
+func (n *Node) asPeer(id, site string) peers.Member {
+	m := peers.Member{ID: id, Name: identity.NameOf(id), Site: site}
+	switch e, known := n.addresses.get(id); {
+	case id == n.identity().ServerID():
+		m.Site = n.cfg.Site
+	case known && e.siteKnown:
+		m.Site = e.site
+	case site == "":
+		m.Site = statesync.UnknownSite + m.Name
+	}
+	return m
+}
