@@ -9,6 +9,7 @@ import (
 	"hash/crc32"
 	"io"
 	"log/slog"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -492,6 +493,28 @@ func TestReleasedLeasesNeedNoMemory(t *testing.T) {
 		synctest.Wait()
 		if le.find("kept") != nil {
 			t.Error("the lease that was kept has not expired")
+		}
+	})
+}
+
+// A grant is visible in the table before the lessor tracks its deadline. A renewal in between must
+// be retryable and must not report lost leadership.
+func TestRenewalBeforeDeadlineIsTracked(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		le, log, _ := startLessor(t)
+		s := openSession(t, le)
+		goAcquire(t.Context(), s, newRequest(0))
+		entry := log.next()
+		entry.apply()
+		held := []leases.Ref{le.find("x").Ref()}
+		errs, err := s.Renew(t.Context(), held)
+		if err != nil || !errors.Is(errs[0], leases.ErrUnavailable) || !strings.Contains(errs[0].Error(), "still being granted") {
+			t.Errorf("got %v, %v, want ErrUnavailable for a grant in progress", errs, err)
+		}
+		entry.close()
+		synctest.Wait()
+		if errs, err := s.Renew(t.Context(), held); err != nil || errs[0] != nil {
+			t.Errorf("retry: got %v, %v", errs, err)
 		}
 	})
 }

@@ -2,6 +2,7 @@ package lessor
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -84,7 +85,7 @@ func (r *raftReplicator) extendOne(session leases.ID, h leases.Ref, start, now c
 	case l == nil || l.Token != h.Token || l.Session != session:
 		return notHeld(h, r.endRecord(h))
 	case w == nil || w.token != h.Token: // applied, but not tracked yet
-		return r.stoppedError()
+		return &leases.UnavailableError{Reason: fmt.Sprintf("lease %q is still being granted; try again", h.Name)}
 	case l.Broken:
 		return notHeld(h, leases.EndRecord{Reason: leases.ReasonBroken})
 	case w.expiring || !now.Before(w.deadline):
