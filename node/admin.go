@@ -21,6 +21,7 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	"github.com/coordd/coordd/transport/server"
@@ -78,7 +79,7 @@ func (a *adminServer) Remove(ctx context.Context, req *adminv1.RemoveRequest) (*
 		return nil, err
 	}
 	resp, err := leader.Remove(ctx, &peerv1.RemoveRequest{ForwardedBy: n.identity().ServerID(), Name: req.GetName(), Force: req.GetForce()})
-	return &adminv1.RemoveResponse{ServerId: resp.GetServerId()}, fromGRPC(err)
+	return &adminv1.RemoveResponse{ServerId: resp.GetServerId()}, transport.FromGRPC(err)
 }
 
 // TransferLeadership implements adminv1.AdminServer.
@@ -93,7 +94,7 @@ func (a *adminServer) TransferLeadership(ctx context.Context, req *adminv1.Trans
 		return nil, err
 	}
 	resp, err := leader.TransferLeadership(ctx, &peerv1.TransferLeadershipRequest{ForwardedBy: n.identity().ServerID(), To: req.GetTo()})
-	return &adminv1.TransferLeadershipResponse{Leader: resp.GetLeader()}, fromGRPC(err)
+	return &adminv1.TransferLeadershipResponse{Leader: resp.GetLeader()}, transport.FromGRPC(err)
 }
 
 // Break implements adminv1.AdminServer.
@@ -108,7 +109,7 @@ func (a *adminServer) Break(ctx context.Context, req *adminv1.BreakRequest) (*ad
 		return nil, err
 	}
 	resp, err := leader.Break(ctx, &peerv1.BreakRequest{ForwardedBy: n.identity().ServerID(), Name: req.GetName(), Token: req.GetToken(), Now: req.GetNow()})
-	return &adminv1.BreakResponse{Ended: resp.GetEnded(), MaxRemainingMs: resp.GetMaxRemainingMs()}, fromGRPC(err)
+	return &adminv1.BreakResponse{Ended: resp.GetEnded(), MaxRemainingMs: resp.GetMaxRemainingMs()}, transport.FromGRPC(err)
 }
 
 // Break handles a forwarded admin request.
@@ -196,7 +197,7 @@ func (p *peerServer) verifyForwarded(ctx context.Context, by string) (*group, er
 	}
 	e, known := n.addresses.get(by)
 	if _, in := g.Server(by); !in || !known {
-		return nil, &leases.InvalidError{Field: "member", Value: clip(by), Want: "the server ID of a cluster member"}
+		return nil, &leases.InvalidError{Field: "member", Value: truncate(by), Want: "the server ID of a cluster member"}
 	}
 	if err := verifyPeerCert(ctx, by, e.address); err != nil {
 		return nil, err
@@ -221,7 +222,7 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 	server, err := g.ServerByName(name)
 	if former, known := n.formerMember(name); err != nil && known {
 		if e, alive := n.isReachable(former); alive && !force {
-			return "", &leases.InvalidError{Field: "member", Value: name, Want: "one that is gone: this one, of a former Raft group, was just heard at " + e.address + "; stop it first, or use force"}
+			return "", invalidf("cannot remove %q of a previous Raft group: it is still reachable at %s; stop it first or use --force", name, e.address)
 		}
 		n.log.Info("removing member of a previous Raft group", "member", former)
 		n.removed.add(former)
@@ -232,13 +233,13 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 	}
 	id := string(server.ID)
 	if id == n.identity().ServerID() {
-		return "", &leases.InvalidError{Field: "member", Value: name, Want: "another than the leader: transfer the leadership first"}
+		return "", invalidf("cannot remove leader %q: run coordd transfer-leadership first", name)
 	}
 	if e, alive := n.isReachable(id); alive && !force {
-		return "", &leases.InvalidError{Field: "member", Value: name, Want: "one that is gone: this one was just heard at " + e.address + "; stop it first, or use force" + n.unsyncedWarning(g, id)}
+		return "", invalidf("cannot remove %q: it is still reachable at %s; stop it first or use --force%s", name, e.address, n.unsyncedWarning(g, id))
 	}
 	if reachable, all := n.quorumWithout(g, server.ID); reachable < all/2+1 {
-		return "", &leases.InvalidError{Field: "member", Value: name, Want: fmt.Sprintf("one that the others can do without: %d of the %d voters that remain are heard, and %d are needed; bring others back, or remove the silent ones, first", reachable, all, all/2+1)}
+		return "", invalidf("cannot remove %q: only %d of the %d remaining voters are reachable, need %d; restart or remove the unreachable ones first", name, reachable, all, all/2+1)
 	}
 	n.log.Info("removing member", "member", id, "force", force)
 	if err := n.awaitConfigChange(ctx, g.Raft.RemoveServer(server.ID, 0, n.cfg.ElectionTimeout)); err != nil {
@@ -247,6 +248,14 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 	n.removed.add(id)
 	return id, nil
 }
+
+// invalidError is a free-form error that matches leases.ErrInvalid.
+type invalidError string
+
+func invalidf(format string, args ...any) error { return invalidError(fmt.Sprintf(format, args...)) }
+
+func (e invalidError) Error() string { return string(e) }
+func (e invalidError) Unwrap() error { return leases.ErrInvalid }
 
 // unsyncedWarning returns a warning if any other member is not synced, because the member being
 // removed may then hold the only copy of confirmed writes.

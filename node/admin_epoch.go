@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
@@ -132,7 +133,7 @@ func (a *adminServer) RaiseEpoch(ctx context.Context, req *adminv1.RaiseEpochReq
 		return nil, err
 	}
 	resp, err := leader.RaiseEpoch(ctx, &peerv1.RaiseEpochRequest{ForwardedBy: n.identity().ServerID(), To: req.GetTo()})
-	return &adminv1.RaiseEpochResponse{Epoch: resp.GetEpoch(), PreviousEpoch: resp.GetPreviousEpoch(), NextToken: resp.GetNextToken()}, fromGRPC(err)
+	return &adminv1.RaiseEpochResponse{Epoch: resp.GetEpoch(), PreviousEpoch: resp.GetPreviousEpoch(), NextToken: resp.GetNextToken()}, transport.FromGRPC(err)
 }
 
 // RaiseEpoch handles a forwarded admin request.

@@ -20,6 +20,7 @@ func (o operator) raiseEpoch(to uint32) (*adminv1.RaiseEpochResponse, error) {
 
 // Any member accepts the request, which is idempotent. Held leases keep their tokens.
 func TestRaiseEpoch(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for _, c := range configs {
@@ -57,6 +58,7 @@ func TestRaiseEpoch(t *testing.T) {
 }
 
 func TestRaiseEpochFailsWithoutQuorum(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for _, c := range configs {

@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	"github.com/coordd/coordd/transport/server"
@@ -72,7 +73,7 @@ func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error)
 			return AuthorityChange{}, await.Unknown(ctx)
 		}
 	default:
-		return AuthorityChange{}, &leases.InvalidError{Field: "to", Value: clip(to), Want: "fallback or raft"}
+		return AuthorityChange{}, &leases.InvalidError{Field: "to", Value: truncate(to), Want: "fallback or raft"}
 	}
 	root, _ := a.root()
 	return AuthorityChange{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
@@ -115,7 +116,7 @@ func (a *adminServer) Handover(ctx context.Context, req *adminv1.HandoverRequest
 		return nil, err
 	}
 	resp, err := leader.Handover(ctx, &peerv1.HandoverRequest{ForwardedBy: n.identity().ServerID(), To: req.GetTo()})
-	return &adminv1.HandoverResponse{Epoch: resp.GetEpoch(), PauseMs: resp.GetPauseMs()}, fromGRPC(err)
+	return &adminv1.HandoverResponse{Epoch: resp.GetEpoch(), PauseMs: resp.GetPauseMs()}, transport.FromGRPC(err)
 }
 
 // Handover handles a forwarded admin request.

@@ -137,6 +137,7 @@ func waitFatal(t *testing.T, n *node.Node) error {
 }
 
 func TestRemoveADeadMember(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for _, c := range configs {
@@ -173,6 +174,7 @@ func TestRemoveADeadMember(t *testing.T) {
 // A removed member stops, even if it was down during the removal. It can rejoin only without its
 // data.
 func TestRemovedMemberStops(t *testing.T) {
+	t.Parallel()
 	for _, alive := range []bool{true, false} {
 		t.Run(fmt.Sprintf("alive %v", alive), func(t *testing.T) {
 			t.Parallel()
@@ -217,6 +219,7 @@ func checkRemoved(t *testing.T, err error) {
 }
 
 func TestRemoveKeepsAQuorum(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for _, c := range configs {
@@ -248,6 +251,7 @@ func TestRemoveKeepsAQuorum(t *testing.T) {
 }
 
 func TestTransferLeadership(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for _, c := range configs {
@@ -335,6 +339,7 @@ func checkBroken(t *testing.T, what string, err error) {
 
 // Any member accepts a break. A delayed duplicate does not affect the next holder.
 func TestBreakThroughAnyMember(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for _, c := range configs {
@@ -414,6 +419,7 @@ func TestBreakThroughAnyMember(t *testing.T) {
 }
 
 func TestBreakFailsWithoutQuorum(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for _, c := range configs {
@@ -437,6 +443,7 @@ func TestBreakFailsWithoutQuorum(t *testing.T) {
 }
 
 func TestAdminAPIIsNotServedOverTCP(t *testing.T) {
+	t.Parallel()
 	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true})
 	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
@@ -461,6 +468,7 @@ func TestAdminAPIIsNotServedOverTCP(t *testing.T) {
 
 // Under TLS, a client certificate is not enough to forward an admin request.
 func TestOnlyMembersCanForwardAdminRequests(t *testing.T) {
+	t.Parallel()
 	issue := newCA(t)
 	configs := threeConfigs(t)
 	var nodes []*node.Node
@@ -580,6 +588,7 @@ func key(t *testing.T) *ecdsa.PrivateKey {
 }
 
 func TestEighthMemberWaitsForVoterSlot(t *testing.T) {
+	t.Parallel()
 	var addresses []string
 	for range node.MaxVoters + 1 {
 		addresses = append(addresses, ports.Address(t))
@@ -647,6 +656,7 @@ func member(n *node.Node, name string) node.Member {
 }
 
 func TestJoinRejectsNameOfLiveMember(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for _, c := range configs {
@@ -673,6 +683,7 @@ func TestJoinRejectsNameOfLiveMember(t *testing.T) {
 }
 
 func TestOnlyVoterCannotTransferLeadership(t *testing.T) {
+	t.Parallel()
 	c := node.Config{Name: "n1", DataDir: filepath.Join(t.TempDir(), "data"), Listen: ports.Address(t), Bootstrap: true}
 	n := start(t, c)
 	serving(t, []*node.Node{n})

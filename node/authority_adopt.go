@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
@@ -236,7 +237,7 @@ func (a *adminServer) Adopt(ctx context.Context, req *adminv1.AdoptRequest) (*ad
 		return nil, err
 	}
 	resp, err := leader.Adopt(ctx, &peerv1.AdoptRequest{ForwardedBy: n.identity().ServerID(), Shards: shards.Count, ShardBytes: shards.Bytes, LeaseMs: req.GetLeaseMs()})
-	return &adminv1.AdoptResponse{Epoch: resp.GetEpoch()}, fromGRPC(err)
+	return &adminv1.AdoptResponse{Epoch: resp.GetEpoch()}, transport.FromGRPC(err)
 }
 
 // adoptionShards validates a requested shard layout. Zero values select the node's configuration.

@@ -35,6 +35,7 @@ func failed[T any](_ T, err error) error { return err }
 
 // Followers forward in-process reads and redirect remote ones. Every member serves watches.
 func TestReadsOnEveryMember(t *testing.T) {
+	t.Parallel()
 	nodes := cluster(t, 3)
 	leader := waitAllVoters(t, nodes...)
 	a, b := holderOf(t, leader), holderOf(t, leader)
@@ -186,6 +187,7 @@ func isIndeterminate(err error) bool {
 
 // Reads fail even before the leader notices that it is isolated.
 func TestReadsFailWithoutQuorum(t *testing.T) {
+	t.Parallel()
 	nodes := cluster(t, 3)
 	leader := waitAllVoters(t, nodes...)
 	if _, err := holderOf(t, leader).acquire("job", 0); err != nil {

@@ -67,6 +67,7 @@ func TestCloseWhileTheGroupStarts(t *testing.T) {
 }
 
 func TestClosedNodeFailsClientImmediately(t *testing.T) {
+	t.Parallel()
 	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true})
 	serving(t, []*node.Node{n})
 	stop(t, n)

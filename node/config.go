@@ -244,45 +244,23 @@ func (c *Config) validateAuthority(reject func(field, value, want string)) {
 }
 
 func (c *Config) setDefaults() {
-	if c.ArbiterName == "" {
-		c.ArbiterName = "coordd"
-	}
-	if c.Authority.Lease == 0 {
-		c.Authority.Lease = authority.DefaultLease
-	}
-	if c.Authority.Shards.Count == 0 {
-		c.Authority.Shards.Count = leases.DefaultShards
-	}
-	if c.Authority.Shards.Bytes == 0 {
-		c.Authority.Shards.Bytes = leases.DefaultShardBytes
-	}
-	if c.Authority.MinGracePeriod == 0 {
-		c.Authority.MinGracePeriod = authority.DefaultCeiling
-	}
-	if c.RebootstrapAfter == 0 {
-		c.RebootstrapAfter = DefaultRebootstrapAfter
-	}
+	c.ArbiterName = cmp.Or(c.ArbiterName, "coordd")
+	c.Authority.Lease = cmp.Or(c.Authority.Lease, authority.DefaultLease)
+	c.Authority.Shards.Count = cmp.Or(c.Authority.Shards.Count, leases.DefaultShards)
+	c.Authority.Shards.Bytes = cmp.Or(c.Authority.Shards.Bytes, leases.DefaultShardBytes)
+	c.Authority.MinGracePeriod = cmp.Or(c.Authority.MinGracePeriod, authority.DefaultCeiling)
+	c.RebootstrapAfter = cmp.Or(c.RebootstrapAfter, DefaultRebootstrapAfter)
 	if c.AdminSocket == "" && c.DataDir != "" {
 		c.AdminSocket = filepath.Join(c.DataDir, AdminSocketName)
 	}
-	if c.FirstEpoch == 0 {
-		c.FirstEpoch = 1
-	}
+	c.FirstEpoch = cmp.Or(c.FirstEpoch, 1)
 	c.Checkpoints = cmp.Or(c.Checkpoints, checkpoints.DefaultLimits())
 	c.Topics, c.Journal = cmp.Or(c.Topics, topics.DefaultLimits()), cmp.Or(c.Journal, topics.DefaultLimits())
 	c.MaxTopics, c.MaxTopicBytes = cmp.Or(c.MaxTopics, topics.DefaultTopics), cmp.Or(c.MaxTopicBytes, topics.DefaultTotal)
-	if c.ElectionTimeout == 0 {
-		c.ElectionTimeout = DefaultElectionTimeout
-	}
-	if c.MaxInflightAcquires == 0 {
-		c.MaxInflightAcquires = DefaultMaxInflightAcquires
-	}
-	if c.MaxWaiters == 0 {
-		c.MaxWaiters = DefaultMaxWaiters
-	}
-	if c.MaxWaitersPerName == 0 {
-		c.MaxWaitersPerName = DefaultMaxWaitersPerName
-	}
+	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, DefaultElectionTimeout)
+	c.MaxInflightAcquires = cmp.Or(c.MaxInflightAcquires, DefaultMaxInflightAcquires)
+	c.MaxWaiters = cmp.Or(c.MaxWaiters, DefaultMaxWaiters)
+	c.MaxWaitersPerName = cmp.Or(c.MaxWaitersPerName, DefaultMaxWaitersPerName)
 	if c.Clock == nil {
 		c.Clock = clock.System()
 	}

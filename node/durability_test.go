@@ -203,6 +203,7 @@ func (p *diskCluster) hasValue(at int, name string) bool {
 
 // After a power failure, every member has all confirmed writes, including deletes.
 func TestCheckpointsSurvivePowerFailure(t *testing.T) {
+	t.Parallel()
 	p := newDiskCluster(t, false)
 	token := p.acquire()
 	var names []string
@@ -256,6 +257,7 @@ func (p *diskCluster) delete(token tokens.Token, name string) error {
 // A node with a hung disk confirms nothing, for clients or for peers. With the rule disabled, a
 // confirmed write is lost.
 func TestNothingIsConfirmedBeforeItIsWritten(t *testing.T) {
+	t.Parallel()
 	for _, c := range []struct {
 		name    string
 		slow    []int // nodes whose disks hang
@@ -268,6 +270,7 @@ func TestNothingIsConfirmedBeforeItIsWritten(t *testing.T) {
 	} {
 		for _, early := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, early %v", c.name, early), func(t *testing.T) {
+				t.Parallel()
 				p := newDiskCluster(t, early)
 				token := p.acquire()
 				if err := p.put(0, token, "before", peers.All, 10*time.Second); err != nil {
@@ -301,6 +304,7 @@ func TestNothingIsConfirmedBeforeItIsWritten(t *testing.T) {
 }
 
 func TestFullDiskStopsNode(t *testing.T) {
+	t.Parallel()
 	p := newDiskCluster(t, false)
 	token := p.acquire()
 	full := errors.New("no space left on device")
@@ -315,6 +319,7 @@ func TestFullDiskStopsNode(t *testing.T) {
 }
 
 func TestNodeWithoutClusterDropsCheckpoints(t *testing.T) {
+	t.Parallel()
 	data, _ := populatedDir(t)
 	if err := os.Remove(filepath.Join(data, identity.LogFile)); err != nil {
 		t.Fatal(err)

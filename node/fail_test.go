@@ -30,6 +30,7 @@ func (s *blockingSnapshots) Create(version raft.SnapshotVersion, index, term uin
 
 // Raft panics if its log is closed while it is still running.
 func TestFailedNodeClosesStorageAfterRaft(t *testing.T) {
+	t.Parallel()
 	store := raft.NewInmemStore()
 	snapshots := &blockingSnapshots{raft.NewInmemSnapshotStore(), make(chan struct{}), make(chan struct{})}
 	n, err := New(Config{

@@ -91,6 +91,7 @@ func populate(t *testing.T, n *Node) {
 }
 
 func TestRestartRestoresTheTable(t *testing.T) {
+	t.Parallel()
 	data := filepath.Join(t.TempDir(), "data")
 	n := startSingle(t, data)
 	populate(t, n)
@@ -108,6 +109,7 @@ func TestRestartRestoresTheTable(t *testing.T) {
 }
 
 func TestFixtureIsRead(t *testing.T) {
+	t.Parallel()
 	if _, err := os.Stat(fixture); os.IsNotExist(err) && *writeFixture {
 		data := filepath.Join(t.TempDir(), "data")
 		n := startSingle(t, data)

@@ -33,6 +33,7 @@ func get(t *testing.T, url string) (int, string) {
 
 // Followers forward requests. Each node has its own metrics and unregisters them on Close.
 func TestEveryMemberServesHTTP(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	registries := make([]*prometheus.Registry, len(configs))
 	nodes := make([]*node.Node, len(configs))
@@ -72,6 +73,7 @@ func TestEveryMemberServesHTTP(t *testing.T) {
 }
 
 func TestHTTPRequiresLoopback(t *testing.T) {
+	t.Parallel()
 	c := threeConfigs(t)[0]
 	c.HTTP = "0.0.0.0:0"
 	if _, err := node.New(c); err == nil || !strings.Contains(err.Error(), "http") || !strings.Contains(err.Error(), "loopback") {

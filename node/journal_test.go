@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -100,6 +101,9 @@ func TestJournalRateLimitsStaleTokens(t *testing.T) {
 
 // A week of client-triggered events with maximum-length names on nine members evicts nothing.
 func TestJournalIsNotFlooded(t *testing.T) {
+	if race.Enabled {
+		t.Skip("single-goroutine bulk work")
+	}
 	const members = 9
 	r := topicsync.New(topicsync.Config{Self: peers.Member{ID: "n1"}, Journal: journalLimits(topics.DefaultLimits())})
 	var now clock.Instant

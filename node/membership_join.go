@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
@@ -183,7 +184,7 @@ func (n *Node) join() error {
 	defer cancel()
 	self := n.identity()
 	_, err = client.Join(ctx, &peerv1.JoinRequest{Self: n.nodeInfo(), Cluster: self.Cluster[:], MaxOpVersion: table.OpVersion, Group: self.Group[:]})
-	return fromGRPC(err)
+	return transport.FromGRPC(err)
 }
 
 func (n *Node) leaderAddress(others []*peerv1.HelloResponse) string {

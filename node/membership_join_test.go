@@ -80,6 +80,7 @@ func oneCluster(t *testing.T, nodes ...*node.Node) leases.ID {
 
 // Nodes with identical flags form exactly one cluster (N1).
 func TestBootstrapInAnyStartOrder(t *testing.T) {
+	t.Parallel()
 	for _, order := range [][]int{{0, 1, 2}, {0, 2, 1}, {1, 0, 2}, {1, 2, 0}, {2, 0, 1}, {2, 1, 0}} {
 		t.Run(fmt.Sprint(order), func(t *testing.T) {
 			t.Parallel()
@@ -94,6 +95,7 @@ func TestBootstrapInAnyStartOrder(t *testing.T) {
 }
 
 func TestBootstrapResumesAfterCrash(t *testing.T) {
+	t.Parallel()
 	for _, step := range []string{"identity saved", "log created", "log bootstrapped"} {
 		t.Run(step, func(t *testing.T) {
 			t.Parallel()
@@ -156,6 +158,7 @@ func bootstrap(s boltstore.Storage, id string) error {
 // The node that bootstrapped a cluster rejoins it after losing its disk (S42). With the rule
 // disabled it creates a second cluster, whose tokens start over.
 func TestBootstrapNodeRejoinsAfterDiskLoss(t *testing.T) {
+	t.Parallel()
 	for _, off := range []bool{false, true} {
 		t.Run(fmt.Sprintf("rule off %v", off), func(t *testing.T) {
 			t.Parallel()
@@ -189,6 +192,7 @@ func TestBootstrapNodeRejoinsAfterDiskLoss(t *testing.T) {
 
 // A client pins the cluster ID from its first response.
 func TestClientRejectsAnotherCluster(t *testing.T) {
+	t.Parallel()
 	one := start(t, node.Config{Name: "one", InMemory: true, Listen: ports.Address(t), Bootstrap: true})
 	serving(t, []*node.Node{one})
 	address := one.Address()
@@ -225,6 +229,7 @@ func TestClientRejectsAnotherCluster(t *testing.T) {
 // A member that kept its identity but lost its log contacts its known peers. Without any, it waits
 // for an operator (N1).
 func TestMemberWithoutLogDoesNotBootstrap(t *testing.T) {
+	t.Parallel()
 	t.Run("with peers", func(t *testing.T) {
 		t.Parallel()
 		configs := threeConfigs(t)

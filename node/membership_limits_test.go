@@ -61,6 +61,7 @@ func TestHelloDoesNotRecordNonMembers(t *testing.T) {
 // A client certificate is valid for no address, so it can neither change a member's address nor
 // join.
 func TestClientCannotImpersonateMember(t *testing.T) {
+	t.Parallel()
 	issue := newCA(t)
 	configs := threeConfigs(t)
 	var nodes []*node.Node

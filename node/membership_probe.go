@@ -86,7 +86,7 @@ func (n *Node) hello(address string) (*peerv1.HelloResponse, error) {
 		Self: n.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: n.mayBootstrap(self), MaxOpVersion: table.OpVersion,
 	})
 	if err != nil {
-		return nil, fromGRPC(err)
+		return nil, transport.FromGRPC(err)
 	}
 	if err := validateNode(resp.GetSelf()); err != nil {
 		return nil, err
@@ -235,11 +235,4 @@ func (n *Node) mayVote(name string) (candidate bool) {
 	}
 	n.driver.view(func(m *authority.Machine, _ clock.Instant) { candidate = m.IsCandidate(name) })
 	return candidate
-}
-
-func fromGRPC(err error) error {
-	if err == nil {
-		return nil
-	}
-	return transport.FromGRPC(err)
 }

@@ -105,6 +105,7 @@ func recordRebootstrap(t *testing.T, data string, form bool) (next identity.Iden
 // After a crash at any step, the node has either its old identity and log, or its new identity and
 // an empty log. It always keeps its checkpoints and any vote cast under the new identity.
 func TestRebootstrapIsCrashSafe(t *testing.T) {
+	t.Parallel()
 	data, old := populatedDir(t)
 	log, snapshots := identity.LogFile, identity.SnapshotsDir
 	without := func(names ...string) func(string) error {

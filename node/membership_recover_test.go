@@ -18,6 +18,7 @@ import (
 // The recovered member issues higher tokens. A former member with its old log learns that it was
 // removed, and one with an empty directory joins.
 func TestRecoverFromOneLog(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	nodes := make([]*node.Node, 3)
 	for i, c := range configs {
@@ -78,6 +79,7 @@ func TestRecoverFromOneLog(t *testing.T) {
 
 // A recovered node neither serves nor adds members until unknown leases must have expired.
 func TestRecoveredNodeWaits(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	configs[0].Join = nil
 	n := start(t, configs[0])
@@ -109,6 +111,7 @@ func TestRecoveredNodeWaits(t *testing.T) {
 
 // A cluster can be recovered before its first grant, and to an explicit epoch.
 func TestRecoverUnusedCluster(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	nodes := make([]*node.Node, 3)
 	for i, c := range configs {
@@ -140,6 +143,7 @@ func TestRecoverUnusedCluster(t *testing.T) {
 
 // The recovery epoch starts before the node serves, and the root register follows it.
 func TestRecoverWithAnArbiter(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)[:2]
 	registers := arbiter.NewMemory()
 	for i := range configs {
@@ -171,6 +175,7 @@ func TestRecoverWithAnArbiter(t *testing.T) {
 
 // A log marked for discarding belongs to another group.
 func TestRecoverRejectsDiscardedLog(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	self := identity.New("n1")
 	self.Cluster, self.Group, self.Discard = leases.NewID(), leases.NewID(), true
@@ -181,6 +186,7 @@ func TestRecoverRejectsDiscardedLog(t *testing.T) {
 }
 
 func TestRecoverNeedsALog(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	_, err := node.OpenRecovery(dir, nil)
 	if !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), dir) {

@@ -39,6 +39,7 @@ func acquire(t *testing.T, c *client.Client, name string) tokens.Token {
 // acknowledges a grant that n2 never saw, and then loses its log. With the handshake disabled, n3
 // elects n2, which would issue the same token again.
 func TestNodeWithoutItsLogIsAnotherServer(t *testing.T) {
+	t.Parallel()
 	for _, off := range []bool{false, true} {
 		t.Run(fmt.Sprintf("handshake off %v", off), func(t *testing.T) {
 			t.Parallel()
@@ -109,6 +110,7 @@ func never(t *testing.T, within time.Duration, what string, condition func() boo
 }
 
 func TestClusterSurvivesChangeOfAllAddresses(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	nodes := make([]*node.Node, 3)
 	for i, c := range configs {

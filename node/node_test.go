@@ -12,11 +12,15 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	tier.SetParallelism(6)
+	goleak.VerifyTestMain(m)
+}
 
 // testLog writes a node's log into the test's output.
 func testLog(t *testing.T) *slog.Logger {
@@ -122,6 +126,7 @@ func addressesOf(nodes []*node.Node) (addresses []string) {
 }
 
 func TestLeaseSurvivesItsLeader(t *testing.T) {
+	t.Parallel()
 	nodes := cluster(t, 3)
 	eventually(t, "all three vote", func() bool {
 		voters := 0
@@ -184,6 +189,7 @@ func TestLeaseSurvivesItsLeader(t *testing.T) {
 
 // TestMain checks for leaked goroutines.
 func TestCloseDuringBootstrap(t *testing.T) {
+	t.Parallel()
 	for range 10 {
 		stop(t, start(t, node.Config{Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true}))
 	}
@@ -191,6 +197,7 @@ func TestCloseDuringBootstrap(t *testing.T) {
 
 // The same client works over an embedded node, on the leader and on a follower.
 func TestEmbedded(t *testing.T) {
+	t.Parallel()
 	nodes := cluster(t, 3)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()

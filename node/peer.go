@@ -220,20 +220,21 @@ func verifyPeerCert(ctx context.Context, id, address string) error {
 func validateNode(p *peerv1.Node) error {
 	switch {
 	case !validName.MatchString(p.GetName()):
-		return &leases.InvalidError{Field: "node name", Value: clip(p.GetName()), Want: "1 to 63 letters, digits, - and _"}
+		return &leases.InvalidError{Field: "node name", Value: truncate(p.GetName()), Want: "1 to 63 letters, digits, - and _"}
 	case len(p.GetServerId()) > 128 || identity.NameOf(p.GetServerId()) != p.GetName():
-		return &leases.InvalidError{Field: "server ID", Value: clip(p.GetServerId()), Want: "name.incarnation"}
+		return &leases.InvalidError{Field: "server ID", Value: truncate(p.GetServerId()), Want: "name.incarnation"}
 	case p.GetAddress() == "" || len(p.GetAddress()) > 300:
-		return &leases.InvalidError{Field: "address", Value: clip(p.GetAddress()), Want: "host:port of at most 300 bytes"}
+		return &leases.InvalidError{Field: "address", Value: truncate(p.GetAddress()), Want: "host:port of at most 300 bytes"}
 	case len(p.GetGossip()) > 300:
-		return &leases.InvalidError{Field: "gossip address", Value: clip(p.GetGossip()), Want: "host:port of at most 300 bytes"}
+		return &leases.InvalidError{Field: "gossip address", Value: truncate(p.GetGossip()), Want: "host:port of at most 300 bytes"}
 	case len(p.GetSite()) > 63:
-		return &leases.InvalidError{Field: "site", Value: clip(p.GetSite()), Want: "at most 63 bytes"}
+		return &leases.InvalidError{Field: "site", Value: truncate(p.GetSite()), Want: "at most 63 bytes"}
 	}
 	return nil
 }
 
-func clip(s string) string { return s[:min(len(s), 40)] }
+// truncate limits untrusted input that is stored in an error.
+func truncate(s string) string { return s[:min(len(s), 40)] }
 
 // parseID parses a cluster or group ID. Empty input yields the zero ID.
 func parseID(b []byte) (leases.ID, error) {

@@ -22,6 +22,7 @@ import (
 // The node acknowledges nothing, even after the write completes. Close returns while the write
 // hangs.
 func TestStalledDiskStopsNode(t *testing.T) {
+	t.Parallel()
 	gate := &stalltest.Gate{}
 	store := raft.NewInmemStore()
 	const electionTimeout = 500 * time.Millisecond
@@ -77,6 +78,7 @@ func TestStalledDiskStopsNode(t *testing.T) {
 }
 
 func TestConfirmRequiresMatchingIDAndTerm(t *testing.T) {
+	t.Parallel()
 	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true})
 	serving(t, []*node.Node{n})
 	conn, err := transport.NewClientConn(n.Address(), nil, transport.TCP())

@@ -14,6 +14,7 @@ import (
 
 // A node without a table has no position to watch from. Position zero would skip changes.
 func TestWatchFailsBeforeBootstrap(t *testing.T) {
+	t.Parallel()
 	n, err := New(Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Bootstrap: true})
 	if err != nil {
 		t.Fatal(err)
@@ -31,6 +32,7 @@ func TestWatchFailsBeforeBootstrap(t *testing.T) {
 
 // After a restart, history starts at the snapshot. Watchers from before it must list again.
 func TestWatchAfterARestart(t *testing.T) {
+	t.Parallel()
 	data := filepath.Join(t.TempDir(), "data")
 	n := startSingle(t, data)
 	before := n.fsm.Position()

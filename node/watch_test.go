@@ -11,6 +11,7 @@ import (
 
 // An isolated member ends its watches. They can resume once it has a leader again.
 func TestIsolatedMemberEndsWatches(t *testing.T) {
+	t.Parallel()
 	configs := threeConfigs(t)
 	nodes := make([]*node.Node, 3)
 	for i, c := range configs {

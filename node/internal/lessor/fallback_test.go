@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/fallback"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -560,7 +561,7 @@ func TestSealedShardsStopService(t *testing.T) {
 
 // Clients on several nodes all get the lease, one at a time and with increasing tokens.
 func TestMutualExclusionAcrossNodes(t *testing.T) {
-	for seed := range uint64(20) {
+	for seed := range tier.Seeds(t, 5, 20) {
 		bubble.Test(t, func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 3))
 			f := newFallbackCluster(t, 3, true)

@@ -21,6 +21,7 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
@@ -477,7 +478,7 @@ func TestReleasedLeasesNeedNoMemory(t *testing.T) {
 		kept := newRequest(0)
 		kept.Name = "kept"
 		mustGrant(t, log, s, kept)
-		for range 10_000 {
+		for range tier.Size(2000, 10_000) {
 			g := mustGrant(t, log, s, newRequest(0))
 			release(s, g.Token)
 			log.next().commit()

@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -418,11 +419,7 @@ func (c *workload) check() {
 }
 
 func TestQueueInvariantsUnderRandomLoad(t *testing.T) {
-	seeds := uint64(60)
-	if testing.Short() {
-		seeds = 10
-	}
-	for seed := range seeds {
+	for seed := range tier.Seeds(t, 10, 60) {
 		bubble.Test(t, func(t *testing.T) {
 			c := &workload{t: t, rand: rand.New(rand.NewPCG(seed, 1))}
 			c.lessor, c.log, _ = startLessor(t)

@@ -19,6 +19,7 @@ import (
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
@@ -572,7 +573,7 @@ func TestLinksStayClosedAfterClose(t *testing.T) {
 
 // Each stream delivers a gap-free prefix of its messages. After the network heals, all arrive.
 func TestLinksUnderFaults(t *testing.T) {
-	for seed := range uint64(8) {
+	for seed := range tier.Seeds(t, 3, 8) {
 		bubble.Test(t, func(t *testing.T) {
 			f := memnet.New(seed)
 			r := rand.New(rand.NewPCG(seed, 1))
