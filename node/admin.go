@@ -181,7 +181,7 @@ func (n *Node) changeGossipKeys(change func(*gossip.Keyring) error) ([]string, e
 
 // withKey calls f with the key that has the given fingerprint.
 func withKey(k *gossip.Keyring, fingerprint string, f func([]byte) error) error {
-	key, err := k.Named(fingerprint)
+	key, err := k.Lookup(fingerprint)
 	if err != nil {
 		return err
 	}

@@ -421,7 +421,7 @@ func TestRaftConnectionsAreVerifiedAndClosed(t *testing.T) {
 	})
 	ctx := timeout(t, 10*time.Second)
 	_, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, nil, mux.Hello{Cluster: cluster, Group: cluster, To: "n1.0", From: "n2.1"})
-	var rejected *mux.RefusedError
+	var rejected *mux.RejectedError
 	if !errors.As(err, &rejected) || rejected.Reason != "this is n1.1" {
 		t.Errorf("for another server: got %v, want it rejected", err)
 	}

@@ -279,7 +279,7 @@ func TestClientCertificateCannotUseRaft(t *testing.T) {
 			t.Errorf("%s: Open: %v", name, err)
 		}
 		_, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, theirs.Client, mux.Hello{To: "n1", From: "n2"})
-		var rejected *mux.RefusedError
+		var rejected *mux.RejectedError
 		if !errors.As(err, &rejected) || !strings.Contains(rejected.Reason, "serverAuth") {
 			t.Errorf("%s: DialRaft: got %v, want a rejection that names what the certificate lacks", name, err)
 		}

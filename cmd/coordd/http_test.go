@@ -36,7 +36,7 @@ type response struct {
 
 func curlCommand(t *testing.T, args ...string) *exec.Cmd {
 	t.Helper()
-	gatewaytest.Need(t, "curl")
+	gatewaytest.RequireTools(t, "curl")
 	return exec.CommandContext(t.Context(), "curl", append([]string{"-sS", "--noproxy", "*"}, args...)...)
 }
 
@@ -225,7 +225,7 @@ func startStable(t *testing.T, flags ...string) *testCluster {
 func TestHTTPManual(t *testing.T) {
 	integration(t, light)
 	dev, urls := startDevHTTP(t)
-	gatewaytest.Manual(t, "../../docs/reference/http.md", urls[0])
+	gatewaytest.CheckDocs(t, "../../docs/guides/http.md", urls[0])
 	t.Run("dev banner", func(t *testing.T) { testBannerCurl(t, dev) })
 }
 

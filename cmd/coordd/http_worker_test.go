@@ -52,7 +52,7 @@ type worker struct {
 // startWorker starts a worker, by default with a TTL of 4s.
 func startWorker(t *testing.T, journal, urls, name string, flags ...string) *worker {
 	t.Helper()
-	gatewaytest.Need(t, "python3")
+	gatewaytest.RequireTools(t, "python3")
 	args := []string{"-c", workerScript, journal, name, "--ttl", "4", "--wait", "60", "--seconds", "0.1"}
 	w := &worker{Cmd: exec.CommandContext(t.Context(), "python3", append(args, flags...)...), t: t, out: new(syncBuffer), ended: make(chan struct{})}
 	w.Env = append(environ(t), "COORDD_URL="+urls, "PYTHONDONTWRITEBYTECODE=1")

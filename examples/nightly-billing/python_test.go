@@ -44,7 +44,7 @@ func pythonCommand(o options) (*exec.Cmd, error) {
 // The mixed cases show that Go and Python workers share a fence in one SQLite file.
 func TestPythonZombieWriteIsRejected(t *testing.T) {
 	t.Parallel()
-	gatewaytest.Need(t, "python3")
+	gatewaytest.RequireTools(t, "python3")
 	mixed := func(python string) func(options) (*exec.Cmd, error) {
 		return func(o options) (*exec.Cmd, error) {
 			if o.name == python {
@@ -85,7 +85,7 @@ func direct(*testing.T, *options, writeState) interceptor {
 
 // The database has seen the old lock table's tokens, which are higher than a new cluster's.
 func TestPythonWorkerIsRejectedUntilImport(t *testing.T) {
-	gatewaytest.Need(t, "python3")
+	gatewaytest.RequireTools(t, "python3")
 	endpoint := dynamolocal.Endpoint(t)
 	t.Parallel()
 	path, _ := coordd(t)
@@ -139,7 +139,7 @@ func oldWorker(t *testing.T, endpoint string, o *options) (token string) {
 
 func TestPythonReportsStoreErrorsByExitCode(t *testing.T) {
 	t.Parallel()
-	gatewaytest.Need(t, "python3")
+	gatewaytest.RequireTools(t, "python3")
 	https := httptest.NewUnstartedServer(http.NotFoundHandler())
 	https.Config.ErrorLog = stdlog.New(io.Discard, "", 0) // the worker rejects the certificate
 	https.StartTLS()

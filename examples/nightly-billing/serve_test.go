@@ -66,7 +66,7 @@ func TestWriteOvertakenAfterAdmissionIsStale(t *testing.T) {
 }
 
 func TestPythonReportsOvertakenWrite(t *testing.T) {
-	gatewaytest.Need(t, "python3")
+	gatewaytest.RequireTools(t, "python3")
 	o := newOptions(t, stores[0])
 	o.store, o.at = "http", overtaking(t, o)
 	code, output := runPython(t, o)

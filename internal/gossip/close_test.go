@@ -31,7 +31,7 @@ func TestCloseWithoutStart(t *testing.T) {
 func TestStartTwice(t *testing.T) {
 	g := start(t, config("n1"), nil)
 	if err := g.Start(t.Context()); err == nil {
-		t.Error("a second start was taken")
+		t.Error("a second Start succeeded")
 	}
 }
 
@@ -45,15 +45,15 @@ func TestCloseAfterFailedStart(t *testing.T) {
 	cfg.Bind = taken.Addr().String()
 	g := prepare(t, cfg, nil)
 	if err := g.Start(t.Context()); err == nil {
-		t.Error("it listens on a port that is taken")
+		t.Error("Start succeeded on a port in use")
 	}
 	stop(t, g)
 }
 
-func TestCloseOfManyAtOnce(t *testing.T) {
+func TestConcurrentCloseIsSafe(t *testing.T) {
 	n1 := start(t, config("n1"), nil)
 	n2 := start(t, config("n2", n1), nil)
-	await(t, "they see each other", func() bool { return meet(n1, n2) })
+	await(t, "they see each other", func() bool { return converged(n1, n2) })
 	var closers sync.WaitGroup
 	for range 4 {
 		closers.Go(func() { stop(t, n1) })
@@ -66,21 +66,19 @@ func TestCloseWithEndedContext(t *testing.T) {
 	t.Parallel()
 	n1 := start(t, config("n1"), nil)
 	n2 := start(t, config("n2", n1), nil)
-	await(t, "they see each other", func() bool { return meet(n1, n2) })
+	await(t, "they see each other", func() bool { return converged(n1, n2) })
 	crash(t, n2)
-	await(t, "n1 finds out by itself", func() bool { return alone(n1) })
+	await(t, "n1 detects the failure", func() bool { return alone(n1) })
 }
 
-// A seed that takes connections and never answers must not hold up Close, nor a
-// stranger's connection that says nothing.
-func TestCloseIsBounded(t *testing.T) {
+func TestHungConnectionsDoNotBlockClose(t *testing.T) {
 	silent, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer silent.Close()
 	cfg := config("n1")
-	cfg.WAN = true // with its long times
+	cfg.WAN = true // long timeouts
 	cfg.Seeds = func() []string { return []string{silent.Addr().String()} }
 	g := start(t, cfg, func(u *tuning) { u.list = nil })
 	conn, err := silent.Accept()
@@ -88,18 +86,18 @@ func TestCloseIsBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	mute, err := net.Dial("tcp", g.Address())
+	idle, err := net.Dial("tcp", g.Address())
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer mute.Close()
+	defer idle.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	if err := g.Close(ctx); err != nil {
 		t.Error(err)
 	}
 	if _, err := net.Dial("tcp", g.Address()); err == nil {
-		t.Error("it listens after Close")
+		t.Error("still listening after Close")
 	}
 }
 
@@ -119,6 +117,6 @@ func TestNoDialAfterShutdown(t *testing.T) {
 		}
 	}
 	if _, err := s.DialAddressTimeout(memberlist.Address{Addr: peer.Addr().String()}, time.Second); err == nil {
-		t.Error("it dials after Shutdown")
+		t.Error("dial succeeded after Shutdown")
 	}
 }

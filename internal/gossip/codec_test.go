@@ -50,16 +50,16 @@ func TestDecodeMeta(t *testing.T) {
 		{"too long", append(slices.Clone(good), 0), false},
 		{"empty", nil, false},
 		{"version 0", append([]byte{0}, good[1:]...), false},
-		{"cut in the ids", good[:20], false},
-		{"cut in the texts", good[:len(good)-1], false},
-		{"cut between the texts", good[:37], false},
+		{"truncated ID", good[:20], false},
+		{"truncated string", good[:len(good)-1], false},
+		{"missing string", good[:37], false},
 		{"no cluster", with(func(m *meta) { m.Cluster = [16]byte{} }), false},
 		{"no actor", with(func(m *meta) { m.Actor = [16]byte{} }), false},
 		{"no address", with(func(m *meta) { m.Address = "" }), false},
 		{"no port", with(func(m *meta) { m.Address = "host" }), false},
 		{"long site", with(func(m *meta) { m.Site = strings.Repeat("s", maxSite+1) }), false},
 		{"site with a line end", with(func(m *meta) { m.Site = "a\nb" }), false},
-		{"site that is no text", with(func(m *meta) { m.Site = "\xff" }), false},
+		{"site with invalid UTF-8", with(func(m *meta) { m.Site = "\xff" }), false},
 		{"long server id", with(func(m *meta) { m.ServerID = strings.Repeat("s", maxServerID+1) }), false},
 		{"neither site nor server id", with(func(m *meta) { m.Site, m.ServerID = "", "" }), true},
 	} {
@@ -86,11 +86,11 @@ func TestDecodeSums(t *testing.T) {
 	for _, tt := range []struct {
 		name string
 		b    []byte
-		want int // -1: refused
+		want int // -1: rejected
 	}{
 		{"none", []byte{1}, 0},
 		{"one", one, 1},
-		{"as many as there may be", many[:len(many)-sumBytes], maxSums},
+		{"at the limit", many[:len(many)-sumBytes], maxSums},
 		{"one too many", many, -1},
 		{"empty", nil, -1},
 		{"another version", append([]byte{2}, one[1:]...), -1},
@@ -117,7 +117,7 @@ func FuzzDecodeMeta(f *testing.F) {
 		}
 		again := m.encode()
 		if len(again) > maxMeta {
-			t.Fatalf("a meta of %d bytes was taken: %+v", len(again), m)
+			t.Fatalf("accepted a meta of %d bytes: %+v", len(again), m)
 		}
 		if b[0] == metaVersion && !bytes.Equal(again, b) {
 			t.Errorf("got %x, want %x again", again, b)

@@ -58,51 +58,51 @@ type Config struct {
 // validate returns all problems as joined *leases.InvalidError values.
 func (c *Config) validate() error {
 	var problems []error
-	refuse := func(field, value, bounds string) {
-		problems = append(problems, &leases.InvalidError{Field: field, Value: clip(value), Want: bounds})
+	reject := func(field, value, want string) {
+		problems = append(problems, &leases.InvalidError{Field: field, Value: truncate(value), Want: want})
 	}
 	if c.Cluster.IsZero() {
-		refuse("cluster", "", "a cluster ID")
+		reject("cluster", "", "a cluster ID")
 	}
 	if !validName(c.Name) {
-		refuse("name", c.Name, fmt.Sprintf("1 to %d bytes of printable UTF-8 without spaces or slashes", maxName))
+		reject("name", c.Name, fmt.Sprintf("1 to %d bytes of printable UTF-8 without spaces or slashes", maxName))
 	}
 	if !printable(c.Site, maxSite) {
-		refuse("site", c.Site, fmt.Sprintf("at most %d bytes of printable UTF-8", maxSite))
+		reject("site", c.Site, fmt.Sprintf("at most %d bytes of printable UTF-8", maxSite))
 	}
 	if !validAddress(c.Address) {
-		refuse("address", c.Address, fmt.Sprintf("host:port of at most %d bytes", maxAddress))
+		reject("address", c.Address, fmt.Sprintf("host:port of at most %d bytes", maxAddress))
 	}
 	if !printable(c.ServerID, maxServerID) {
-		refuse("server id", c.ServerID, fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID))
+		reject("server id", c.ServerID, fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID))
 	}
 	if c.Actor == [16]byte{} {
-		refuse("actor", "", "16 random bytes")
+		reject("actor", "", "16 random bytes")
 	}
-	c.validateNetwork(refuse)
+	c.validateNetwork(reject)
 	return errors.Join(problems...)
 }
 
-func (c *Config) validateNetwork(refuse func(field, value, bounds string)) {
+func (c *Config) validateNetwork(reject func(field, value, want string)) {
 	bind, err := netip.ParseAddrPort(c.Bind)
 	if err != nil || bind.Addr().Zone() != "" {
-		refuse("gossip address", c.Bind, "an IP address without a zone, and a port")
+		reject("gossip address", c.Bind, "an IP address without a zone, and a port")
 		return
 	}
 	local := bind.Addr().Unmap().IsLoopback()
 	if c.Advertise == "" && bind.Addr().IsUnspecified() {
-		refuse("advertised gossip address", "", "a host:port that other members can reach, because this member listens on every address")
+		reject("advertised gossip address", "", "a host:port that other members can reach, because this member listens on every address")
 	}
 	if c.Advertise != "" {
 		host, port, err := net.SplitHostPort(c.Advertise)
 		if _, bad := strconv.ParseUint(port, 10, 16); err != nil || bad != nil || host == "" {
-			refuse("advertised gossip address", c.Advertise, "host:port")
+			reject("advertised gossip address", c.Advertise, "host:port")
 		}
 		ip, err := netip.ParseAddr(host)
 		local = local && err == nil && ip.IsLoopback()
 	}
 	if c.Keyring == nil && !c.Insecure && !local {
-		refuse("gossip address", c.Bind, "a loopback address, a keyring, or insecure mode (which lets anyone impersonate a member)")
+		reject("gossip address", c.Bind, "a loopback address, a keyring, or insecure mode (which lets anyone impersonate a member)")
 	}
 }
 
@@ -129,17 +129,17 @@ func validAddress(s string) bool {
 	return err == nil && printable(s, maxAddress)
 }
 
-func printable(s string, bound int) bool {
+func printable(s string, limit int) bool {
 	for _, r := range s {
 		if !unicode.IsPrint(r) {
 			return false
 		}
 	}
-	return len(s) <= bound && utf8.ValidString(s)
+	return len(s) <= limit && utf8.ValidString(s)
 }
 
 // truncate limits the size of an invalid value that is stored in an error.
-func clip(s string) string {
+func truncate(s string) string {
 	if len(s) > 40 {
 		return s[:40] + "…"
 	}

@@ -62,12 +62,12 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 
 func (d delegate) NotifyJoin(n *memberlist.Node) {
 	if m, err := decodeMeta(n.Meta); err == nil { // already validated by NotifyAlive
-		d.view.appear(n.Name, hostPort(n.Addr, n.Port), m)
+		d.view.markAlive(n.Name, hostPort(n.Addr, n.Port), m)
 	}
 }
 
 func (d delegate) NotifyUpdate(n *memberlist.Node) { d.NotifyJoin(n) }
 
-func (d delegate) NotifyLeave(n *memberlist.Node) { d.view.vanish(n.Name) }
+func (d delegate) NotifyLeave(n *memberlist.Node) { d.view.markMissing(n.Name) }
 
 func (d delegate) NotifyConflict(_, _ *memberlist.Node) { d.counts.conflicts.Add(1) }

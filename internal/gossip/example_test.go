@@ -9,8 +9,7 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Two members on one machine; between machines each needs a Keyring. What n1
-// hears is a hint: here, that it should ask n2 for what has changed.
+// n1 learns n2's state hash. Members on different machines also need a Keyring.
 func Example() {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()

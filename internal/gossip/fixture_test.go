@@ -14,25 +14,24 @@ import (
 
 var cluster = leases.ID{1, 2, 3}
 
-// patience bounds every wait of these tests.
-const patience = 15 * time.Second
+const waitTimeout = 15 * time.Second
 
 // await polls until cond holds.
 func await(t *testing.T, what string, cond func() bool) {
 	t.Helper()
-	deadline := time.NewTimer(patience)
+	deadline := time.NewTimer(waitTimeout)
 	defer deadline.Stop()
 	for !cond() {
 		tick := time.NewTimer(5 * time.Millisecond)
 		select {
 		case <-deadline.C:
-			t.Fatalf("not within %v: %s", patience, what)
+			t.Fatalf("timed out after %v waiting until %s", waitTimeout, what)
 		case <-tick.C:
 		}
 	}
 }
 
-// fast has times for a network that is one machine, but a busy one.
+// fast sets short intervals that still tolerate a busy machine.
 func fast(c *memberlist.Config) {
 	c.ProbeInterval = 200 * time.Millisecond
 	c.ProbeTimeout = 100 * time.Millisecond
@@ -45,7 +44,7 @@ func fast(c *memberlist.Config) {
 	c.TCPTimeout = 2 * time.Second
 }
 
-// config returns one for a member of the cluster on loopback.
+// config returns a member configuration on loopback.
 func config(name string, seeds ...*Gossip) Config {
 	c := Config{
 		Cluster: cluster, Name: name, Site: "site-" + name, Address: name + ".example:7000", ServerID: name + "-1",
@@ -79,7 +78,7 @@ func prepare(t *testing.T, cfg Config, change func(*tuning)) *Gossip {
 	return g
 }
 
-// start is prepare, and Start; the test's end closes it.
+// start prepares and starts a member, and closes it when the test ends.
 func start(t *testing.T, cfg Config, change func(*tuning)) *Gossip {
 	t.Helper()
 	g := prepare(t, cfg, change)
@@ -97,7 +96,7 @@ func stop(t *testing.T, g *Gossip) {
 	}
 }
 
-// crash ends g without a farewell.
+// crash stops g without a leave message.
 func crash(t *testing.T, g *Gossip) {
 	t.Helper()
 	ended, end := context.WithCancel(context.Background())
@@ -106,8 +105,8 @@ func crash(t *testing.T, g *Gossip) {
 	stop(t, g)
 }
 
-// three starts n1, n2 and n3, of which the later know the earlier, and waits until all see all.
-func three(t *testing.T, of func(name string) (Config, func(*tuning))) []*Gossip {
+// startThree starts n1, n2 and n3 and waits until they see each other.
+func startThree(t *testing.T, of func(name string) (Config, func(*tuning))) []*Gossip {
 	t.Helper()
 	var all []*Gossip
 	for _, name := range []string{"n1", "n2", "n3"} {
@@ -116,12 +115,12 @@ func three(t *testing.T, of func(name string) (Config, func(*tuning))) []*Gossip
 		cfg.Seeds = func() []string { return addresses(known...) }
 		all = append(all, start(t, cfg, change))
 	}
-	await(t, "three members see each other", func() bool { return meet(all...) })
+	await(t, "three members see each other", func() bool { return converged(all...) })
 	return all
 }
 
-// meet reports whether each of these sees just these.
-func meet(all ...*Gossip) bool {
+// converged reports whether each given member sees exactly the given members.
+func converged(all ...*Gossip) bool {
 	for _, g := range all {
 		hints := g.Members()
 		if len(hints) != len(all) {
@@ -137,8 +136,8 @@ func meet(all ...*Gossip) bool {
 	return true
 }
 
-// alone reports whether g sees nobody but itself.
-func alone(g *Gossip) bool { return meet(g) }
+// alone reports whether g sees only itself.
+func alone(g *Gossip) bool { return converged(g) }
 
 func find(hints []Hint, name string) (Hint, bool) {
 	for _, h := range hints {
@@ -149,21 +148,21 @@ func find(hints []Hint, name string) (Hint, bool) {
 	return Hint{}, false
 }
 
-// hashOf is what g has heard of name's store.
+// hashOf returns the named member's hash as seen by g.
 func hashOf(g *Gossip, name string) uint64 {
 	h, _ := find(g.Members(), name)
 	return h.Hash
 }
 
-// cuts is a network with partitions: a side for each address.
+// cuts simulates partitions by assigning each address to a side.
 type cuts struct {
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	side     map[string]int
-	udp      bool // packets are lost, all of them
-	attempts int  // packets and connections that a cut has stopped
+	udp      bool // drop all packets
+	attempts int  // packets and connections blocked so far
 }
 
-// allow returns the rule for g's sockets; g is set before the first packet goes.
+// allow returns the traffic filter for g, which must be set before the first packet.
 func (c *cuts) allow(g func() *Gossip) func(string, bool) bool {
 	return func(to string, stream bool) bool {
 		from := g().Address()

@@ -103,8 +103,8 @@ func (g *Gossip) Start(ctx context.Context) error {
 	g.started, g.list = true, list
 	running, end := context.WithCancel(context.Background())
 	g.end = end
-	g.running.Go(func() { g.search(running, list) })
-	g.running.Go(func() { g.tell(running, list) })
+	g.running.Go(func() { g.rejoinLoop(running, list) })
+	g.running.Go(func() { g.announceLoop(running, list) })
 	return nil
 }
 
@@ -166,10 +166,10 @@ func (g *Gossip) Close(ctx context.Context) error {
 	g.mu.Lock()
 	if !g.closed {
 		g.closed = true
-		patience := g.patience(ctx)
+		timeout := g.leaveTimeout(ctx)
 		go func() {
 			defer close(g.stopped)
-			g.stop(patience)
+			g.stop(timeout)
 		}()
 	}
 	g.mu.Unlock()
@@ -182,7 +182,7 @@ func (g *Gossip) Close(ctx context.Context) error {
 }
 
 // leaveTimeout returns the time available for the leave message. Zero or less skips the message.
-func (g *Gossip) patience(ctx context.Context) time.Duration {
+func (g *Gossip) leaveTimeout(ctx context.Context) time.Duration {
 	if ctx.Err() != nil {
 		return 0
 	}
@@ -193,7 +193,7 @@ func (g *Gossip) patience(ctx context.Context) time.Duration {
 }
 
 // stop is called once, after closed was set.
-func (g *Gossip) stop(patience time.Duration) {
+func (g *Gossip) stop(timeout time.Duration) {
 	g.mu.Lock()
 	list, end := g.list, g.end
 	g.mu.Unlock()
@@ -201,8 +201,8 @@ func (g *Gossip) stop(patience time.Duration) {
 		return
 	}
 	end()
-	if patience > 0 {
-		g.guarded("leave", func() error { return list.Leave(patience) })
+	if timeout > 0 {
+		g.guarded("leave", func() error { return list.Leave(timeout) })
 	}
 	g.guarded("shut down", list.Shutdown)
 	g.running.Wait()
@@ -235,7 +235,7 @@ func (g *Gossip) SetHash(hash uint64) { g.view.set(hash) }
 // SetServerID announces a new server ID of at most 127 bytes.
 func (g *Gossip) SetServerID(id string) error {
 	if !printable(id, maxServerID) {
-		return &leases.InvalidError{Field: "server id", Value: clip(id), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID)}
+		return &leases.InvalidError{Field: "server id", Value: truncate(id), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID)}
 	}
 	g.view.setServerID(id)
 	select {

@@ -13,7 +13,7 @@ import (
 )
 
 func TestMembersFindEachOther(t *testing.T) {
-	all := three(t, func(name string) (Config, func(*tuning)) { return config(name), nil })
+	all := startThree(t, func(name string) (Config, func(*tuning)) { return config(name), nil })
 	h, _ := find(all[0].Members(), "n3")
 	c := all[2].cfg
 	want := Hint{Name: "n3", Site: "site-n3", Address: "n3.example:7000", ServerID: "n3-1", Gossip: all[2].Address(), Actor: c.Actor}
@@ -41,20 +41,19 @@ func TestMembersFindEachOther(t *testing.T) {
 	all[1].SetHash(7)
 	select {
 	case <-all[0].Changed():
-	case <-time.After(patience):
-		t.Error("a change of a hash was not told")
+	case <-time.After(waitTimeout):
+		t.Error("a hash change was not signaled")
 	}
 }
 
-// Where nobody ever finds out that somebody is dead, a farewell tells.
-func TestFarewell(t *testing.T) {
-	pair := pairOver(t, &cuts{}, func(c *memberlist.Config) { c.ProbeInterval, c.PushPullInterval = time.Hour, time.Hour })
+// Probes are disabled, so only the leave message can remove the member.
+func TestLeaveRemovesMember(t *testing.T) {
+	pair := startPair(t, &cuts{}, func(c *memberlist.Config) { c.ProbeInterval, c.PushPullInterval = time.Hour, time.Hour })
 	stop(t, pair[1])
-	await(t, "who has left is gone", func() bool { return alone(pair[0]) })
+	await(t, "the member is removed", func() bool { return alone(pair[0]) })
 }
 
-// A change must not have to wait for an exchange, nor depend on packets.
-func TestHashesTakeBothWays(t *testing.T) {
+func TestHashesSpreadByPacketOrExchange(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		name string
@@ -65,31 +64,31 @@ func TestHashesTakeBothWays(t *testing.T) {
 		{"exchanges", &cuts{udp: true}, func(*memberlist.Config) {}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			pair := pairOver(t, tt.cut, tt.list)
+			pair := startPair(t, tt.cut, tt.list)
 			pair[0].SetHash(5)
 			await(t, "a hash spreads", func() bool { return hashOf(pair[1], "n1") == 5 })
 		})
 	}
 }
 
-// pairOver starts n1 and n2 on a network with cuts.
-func pairOver(t *testing.T, cut *cuts, list func(*memberlist.Config)) []*Gossip {
+// startPair starts n1 and n2 on a network with cuts.
+func startPair(t *testing.T, cut *cuts, list func(*memberlist.Config)) []*Gossip {
 	t.Helper()
 	var pair []*Gossip
 	for _, name := range []string{"n1", "n2"} {
 		pair = append(pair, nil)
 		mine := &pair[len(pair)-1]
-		g := startOver(t, cut, config(name, pair[:len(pair)-1]...), func(u *tuning) {
+		g := startWithCuts(t, cut, config(name, pair[:len(pair)-1]...), func(u *tuning) {
 			u.list = func(c *memberlist.Config) { fast(c); list(c) }
 		})
 		*mine = g
 	}
-	await(t, "two members see each other", func() bool { return meet(pair...) })
+	await(t, "two members see each other", func() bool { return converged(pair...) })
 	return pair
 }
 
-// startOver is start on a network with cuts.
-func startOver(t *testing.T, cut *cuts, cfg Config, change func(*tuning)) *Gossip {
+// startWithCuts is start on a network with cuts.
+func startWithCuts(t *testing.T, cut *cuts, cfg Config, change func(*tuning)) *Gossip {
 	t.Helper()
 	var g *Gossip
 	g = prepare(t, cfg, func(u *tuning) {
@@ -106,9 +105,9 @@ func startOver(t *testing.T, cut *cuts, cfg Config, change func(*tuning)) *Gossi
 func TestBlockedUDPIsCounted(t *testing.T) {
 	t.Parallel()
 	cut := &cuts{udp: true}
-	pair := pairOver(t, cut, func(*memberlist.Config) {})
-	await(t, "that only TCP works is counted", func() bool { return pair[0].Counts().UDPBlocked > 1 })
-	if !meet(pair...) {
+	pair := startPair(t, cut, func(*memberlist.Config) {})
+	await(t, "blocked UDP is counted", func() bool { return pair[0].Counts().UDPBlocked > 1 })
+	if !converged(pair...) {
 		t.Error("members that reach each other over TCP lost each other")
 	}
 }
@@ -118,13 +117,13 @@ func TestFullQueueIsCounted(t *testing.T) {
 		u.list = func(c *memberlist.Config) { fast(c); c.HandoffQueueDepth = 0 }
 	})
 	n2 := start(t, config("n2", n1), nil)
-	await(t, "n1 sees n2", func() bool { return meet(n1, n2) })
+	await(t, "n1 sees n2", func() bool { return converged(n1, n2) })
 	n2.SetHash(1)
 	await(t, "dropped messages are counted", func() bool { return n1.Counts().Dropped > 0 })
 	await(t, "an exchange makes up for them", func() bool { return hashOf(n1, "n2") == 1 })
 }
 
-func TestStrangersNeverJoin(t *testing.T) {
+func TestWrongClusterOrKeyCannotJoin(t *testing.T) {
 	t.Parallel()
 	key := func(b byte) []byte { return []byte(strings.Repeat(string(rune(b)), 32)) }
 	ring := func(keys ...[]byte) *Keyring {
@@ -146,33 +145,33 @@ func TestStrangersNeverJoin(t *testing.T) {
 		{"a key where none is used", nil, func(c *Config) { c.Keyring = ring(key('b')) }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			withoutVeto := func(u *tuning) { u.withoutVeto = true } // label and key have to do alone
+			withoutVeto := func(u *tuning) { u.withoutVeto = true } // test the label and key on their own
 			cfg := config("n1")
 			cfg.Keyring = tt.keys
 			n1 := start(t, cfg, withoutVeto)
 			friend := config("n2", n1)
 			friend.Keyring = tt.keys
 			n2 := start(t, friend, withoutVeto)
-			cfg = config("stranger", n1, n2)
+			cfg = config("outsider", n1, n2)
 			tt.change(&cfg)
-			stranger := start(t, cfg, withoutVeto)
-			await(t, "n1 and n2 see each other, and have refused the stranger twice", func() bool {
-				return meet(n1, n2) && n1.Counts().Rejected > 1 && n2.Counts().Rejected > 1
+			outsider := start(t, cfg, withoutVeto)
+			await(t, "n1 and n2 see each other and have rejected the outsider twice", func() bool {
+				return converged(n1, n2) && n1.Counts().Rejected > 1 && n2.Counts().Rejected > 1
 			})
-			if !meet(n1, n2) || !alone(stranger) {
-				t.Errorf("n1 sees %v, the stranger %v", n1.Members(), stranger.Members())
+			if !converged(n1, n2) || !alone(outsider) {
+				t.Errorf("n1 sees %v, the outsider %v", n1.Members(), outsider.Members())
 			}
 		})
 	}
 }
 
-// foreigner announces a meta of its own choice, under the cluster's label.
-type foreigner struct {
+// forgedMeta announces arbitrary metadata under the cluster's label.
+type forgedMeta struct {
 	delegate
 	meta []byte
 }
 
-func (f foreigner) NodeMeta(int) []byte { return f.meta }
+func (f forgedMeta) NodeMeta(int) []byte { return f.meta }
 
 func TestForeignAnnouncementsAreVetoed(t *testing.T) {
 	t.Parallel()
@@ -199,15 +198,15 @@ func TestForeignAnnouncementsAreVetoed(t *testing.T) {
 				u.list = func(c *memberlist.Config) {
 					fast(c)
 					c.Name = tt.as
-					c.Delegate = foreigner{delegate: c.Delegate.(delegate), meta: tt.meta}
+					c.Delegate = forgedMeta{delegate: c.Delegate.(delegate), meta: tt.meta}
 					c.Alive = nil
 				}
 			})
 			if tt.joins {
-				await(t, "it is let in", func() bool { _, ok := find(n1.Members(), tt.as); return ok })
+				await(t, "it joins", func() bool { _, ok := find(n1.Members(), tt.as); return ok })
 				return
 			}
-			await(t, "it is refused twice", func() bool { return n1.Counts().Rejected > 1 })
+			await(t, "it is rejected twice", func() bool { return n1.Counts().Rejected > 1 })
 			if !alone(n1) {
 				t.Errorf("n1 sees %v", n1.Members())
 			}
@@ -215,8 +214,7 @@ func TestForeignAnnouncementsAreVetoed(t *testing.T) {
 	}
 }
 
-// After a partition that both sides have given up on, memberlist alone does
-// nothing any more; looking for who is missing heals it.
+// memberlist alone never recovers once both sides have declared each other dead.
 func TestLongPartitionHeals(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
@@ -226,7 +224,7 @@ func TestLongPartitionHeals(t *testing.T) {
 	}{
 		{"by former addresses", false, true},
 		{"by seeds", false, false},
-		{"not without looking for each other", true, true},
+		{"not without rejoin", true, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -241,19 +239,19 @@ func partition(t *testing.T, withoutRejoin, forgetSeeds bool) {
 	for i := range all {
 		known := addresses(all[:i]...)
 		cfg := config(fmt.Sprint("n", i+1))
-		asked := 0
+		calls := 0
 		cfg.Seeds = func() []string {
-			if asked++; asked > 1 && forgetSeeds {
+			if calls++; calls > 1 && forgetSeeds {
 				return nil
 			}
 			return known
 		}
-		all[i] = startOver(t, cut, cfg, func(u *tuning) { u.withoutRejoin = withoutRejoin })
+		all[i] = startWithCuts(t, cut, cfg, func(u *tuning) { u.withoutRejoin = withoutRejoin })
 	}
-	await(t, "three members see each other", func() bool { return meet(all...) })
+	await(t, "three members see each other", func() bool { return converged(all...) })
 
 	cut.set(map[string]int{all[2].Address(): 1})
-	await(t, "both sides have given up", func() bool { return meet(all[0], all[1]) && alone(all[2]) })
+	await(t, "each side considers the other dead", func() bool { return converged(all[0], all[1]) && alone(all[2]) })
 	for _, g := range all {
 		if !forgetSeeds {
 			g.view.mu.Lock()
@@ -264,30 +262,29 @@ func partition(t *testing.T, withoutRejoin, forgetSeeds bool) {
 	if withoutRejoin {
 		awaitSilence(t, cut)
 	} else {
-		await(t, "they go on looking for each other", func() bool { return all[2].Counts().Rejoins > 8 })
+		await(t, "rejoin attempts continue", func() bool { return all[2].Counts().Rejoins > 8 })
 	}
 	cut.set(nil)
 	if !withoutRejoin {
-		await(t, "the partition heals", func() bool { return meet(all...) })
+		await(t, "the partition heals", func() bool { return converged(all...) })
 		return
 	}
 	healed := time.After(time.Second) // five exchanges, fifty rounds of gossip
-	for !meet(all...) {
+	for !converged(all...) {
 		select {
 		case <-healed:
 			return
 		case <-time.After(10 * time.Millisecond):
 		}
 	}
-	t.Error("it heals without looking for each other too: the test shows nothing")
+	t.Error("the partition healed without rejoin, so the other cases prove nothing")
 }
 
-// awaitSilence waits until nobody tries to cross the cut for longer than
-// memberlist gossips to the dead, and has dropped them.
+// awaitSilence waits until memberlist has stopped contacting the dead members.
 func awaitSilence(t *testing.T, cut *cuts) {
 	t.Helper()
 	stopped, since := cut.stopped(), time.Now()
-	await(t, "nobody tries to cross the cut", func() bool {
+	await(t, "traffic across the partition stops", func() bool {
 		if now := cut.stopped(); now != stopped {
 			stopped, since = now, time.Now()
 		}
@@ -295,30 +292,29 @@ func awaitSilence(t *testing.T, cut *cuts) {
 	})
 }
 
-func TestRestartElsewhere(t *testing.T) {
+func TestMemberRejoinsAtNewAddress(t *testing.T) {
 	t.Parallel()
 	n1 := start(t, config("n1"), nil)
 	n2 := start(t, config("n2", n1), nil)
-	await(t, "two members see each other", func() bool { return meet(n1, n2) })
+	await(t, "two members see each other", func() bool { return converged(n1, n2) })
 	n2.SetHash(1)
 	await(t, "the hash is known", func() bool { return hashOf(n1, "n2") == 1 })
 
 	crash(t, n2)
 	again := start(t, config("n2", n1), nil) // another port and actor
-	await(t, "it is taken after a crash", func() bool { return meet(n1, again) })
+	await(t, "it rejoins after a crash", func() bool { return converged(n1, again) })
 	if h, _ := find(n1.Members(), "n2"); h.Gossip != again.Address() || h.Changes != 0 {
 		t.Errorf("got %+v, want the new address, and no hash of the old process", h)
 	}
 	stop(t, again)
 	third := start(t, config("n2", n1), nil)
-	await(t, "it is taken after a farewell", func() bool { return meet(n1, third) })
+	await(t, "it rejoins after leaving", func() bool { return converged(n1, third) })
 }
 
-// A second process under a living name is refused, and counted.
-func TestTwoOfOneName(t *testing.T) {
+func TestDuplicateNameIsRejected(t *testing.T) {
 	n1 := start(t, config("n1"), nil)
 	n2 := start(t, config("n2", n1), nil)
-	await(t, "two members see each other", func() bool { return meet(n1, n2) })
+	await(t, "two members see each other", func() bool { return converged(n1, n2) })
 	start(t, config("n2", n1), nil)
 	await(t, "the conflict is counted", func() bool { return n1.Counts().Conflicts > 1 })
 	if h, ok := find(n1.Members(), "n2"); !ok || h.Actor != n2.cfg.Actor {
@@ -326,29 +322,26 @@ func TestTwoOfOneName(t *testing.T) {
 	}
 }
 
-// Without the time after which a name may come back, it cannot, for as long as
-// the others remember the dead.
-func TestReclaimIsNeeded(t *testing.T) {
+func TestNewAddressRequiresReclaimTime(t *testing.T) {
 	t.Parallel()
 	n1 := start(t, config("n1"), func(u *tuning) {
 		u.reclaim = 0
 		u.list = func(c *memberlist.Config) { fast(c); c.GossipToTheDeadTime = time.Hour }
 	})
 	n2 := start(t, config("n2", n1), nil)
-	await(t, "two members see each other", func() bool { return meet(n1, n2) })
+	await(t, "two members see each other", func() bool { return converged(n1, n2) })
 	crash(t, n2)
 	await(t, "n2 is dead", func() bool { return alone(n1) })
 	before := n1.Counts().Conflicts
 	start(t, config("n2", n1), nil)
-	await(t, "it is refused several times", func() bool { return n1.Counts().Conflicts > before+3 })
+	await(t, "it is rejected several times", func() bool { return n1.Counts().Conflicts > before+3 })
 	if !alone(n1) {
-		t.Error("it is taken all the same: the other tests show nothing")
+		t.Error("it rejoined without the reclaim time, so the restart test proves nothing")
 	}
 }
 
-// What a member says about itself fits into one packet even where packets are
-// small, encrypted, and it says all that it may: an exchange would come too late.
-func TestWANMembersMeet(t *testing.T) {
+// The WAN exchange interval exceeds the test's timeout, so the update must arrive by packet.
+func TestLargestMetadataFitsInWANPacket(t *testing.T) {
 	t.Parallel()
 	ring, err := NewKeyring(testKey(1))
 	if err != nil {
@@ -363,7 +356,7 @@ func TestWANMembersMeet(t *testing.T) {
 	}
 	n1 := start(t, wan("n1"), func(u *tuning) { u.list = nil })
 	n2 := start(t, wan("n2", n1), func(u *tuning) { u.list = nil })
-	await(t, "two members see each other", func() bool { return meet(n1, n2) })
+	await(t, "two members see each other", func() bool { return converged(n1, n2) })
 	id := strings.Repeat("j", maxServerID)
 	if err := n2.SetServerID(id); err != nil {
 		t.Fatal(err)
@@ -375,7 +368,7 @@ func TestWANMembersMeet(t *testing.T) {
 	})
 }
 
-func TestNewRefuses(t *testing.T) {
+func TestNewValidatesConfig(t *testing.T) {
 	ring, err := NewKeyring(make([]byte, 16))
 	if err != nil {
 		t.Fatal(err)
@@ -384,7 +377,7 @@ func TestNewRefuses(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
 		change func(*Config)
-		want   string // empty: taken
+		want   string // empty: valid
 	}{
 		{"good", func(*Config) {}, ""},
 		{"no cluster", func(c *Config) { c.Cluster = leases.ID{} }, "cluster"},
@@ -398,14 +391,14 @@ func TestNewRefuses(t *testing.T) {
 		{"host name to bind", func(c *Config) { c.Bind = "localhost:0" }, "gossip address"},
 		{"zone", func(c *Config) { c.Bind = "[fe80::1%eth0]:0" }, "gossip address"},
 		{"nothing to bind", func(c *Config) { c.Bind = "" }, "gossip address"},
-		{"everywhere, unsaid where", func(c *Config) { c.Bind, c.Keyring = "0.0.0.0:0", ring }, "advertised gossip address"},
+		{"wildcard without advertise", func(c *Config) { c.Bind, c.Keyring = "0.0.0.0:0", ring }, "advertised gossip address"},
 		{"everywhere", func(c *Config) { c.Bind, c.Keyring, c.Advertise = "0.0.0.0:0", ring, "10.0.0.1:7946" }, ""},
 		{"advertised without a port", func(c *Config) { c.Advertise = "127.0.0.1" }, "advertised gossip address"},
 		{"no key beyond loopback", func(c *Config) { c.Bind = "10.0.0.1:0" }, "keyring"},
 		{"no key, advertised beyond loopback", func(c *Config) { c.Advertise = "10.0.0.1:1" }, "keyring"},
 		{"no key, advertised by a name", func(c *Config) { c.Advertise = "localhost:1" }, "keyring"},
 		{"no key, everywhere", func(c *Config) { c.Bind, c.Advertise = "[::]:0", "127.0.0.1:1" }, "keyring"},
-		{"no key, said aloud", func(c *Config) { c.Bind, c.Insecure = "10.0.0.1:0", true }, ""},
+		{"no key, insecure", func(c *Config) { c.Bind, c.Insecure = "10.0.0.1:0", true }, ""},
 		{"key beyond loopback", func(c *Config) { c.Bind, c.Keyring = "10.0.0.1:0", ring }, ""},
 		{"IPv6 loopback", func(c *Config) { c.Bind = "[::1]:0" }, ""},
 	} {
@@ -435,5 +428,5 @@ func TestAdvertisedNameIsLookedUp(t *testing.T) {
 		return []string{"nonsense", "localhost:" + n1.Address()[strings.LastIndex(n1.Address(), ":")+1:]}
 	}
 	n2 := start(t, cfg, nil)
-	await(t, "they see each other", func() bool { return meet(n1, n2) })
+	await(t, "they see each other", func() bool { return converged(n1, n2) })
 }

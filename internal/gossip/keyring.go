@@ -18,10 +18,10 @@ import (
 )
 
 const (
-	maxKeys     = 16
-	maxKeyFile  = 16 << 10
-	keyBounds   = "16, 24 or 32 bytes"
-	fingerBytes = 8
+	maxKeys          = 16
+	maxKeyFile       = 16 << 10
+	keySizes         = "16, 24 or 32 bytes"
+	fingerprintBytes = 8
 )
 
 // Keyring holds the AES-GCM keys for gossip. The first (primary) key encrypts, and all keys
@@ -40,7 +40,7 @@ func NewKeyring(keys ...[]byte) (*Keyring, error) {
 		if err := validateKey(key); err != nil {
 			return nil, err
 		}
-		if holds(keys[:i], key) {
+		if containsKey(keys[:i], key) {
 			return nil, &leases.InvalidError{Field: "keyring", Value: Fingerprint(key), Want: "each key once"}
 		}
 	}
@@ -68,7 +68,7 @@ func (k *Keyring) Add(key []byte) error {
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if keys := k.ring.GetKeys(); !holds(keys, key) && len(keys) >= maxKeys {
+	if keys := k.ring.GetKeys(); !containsKey(keys, key) && len(keys) >= maxKeys {
 		return &leases.ExhaustedError{Resource: "keys in a keyring", Limit: maxKeys}
 	}
 	return k.ring.AddKey(slices.Clone(key))
@@ -78,7 +78,7 @@ func (k *Keyring) Add(key []byte) error {
 func (k *Keyring) Use(key []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if !holds(k.ring.GetKeys(), key) {
+	if !containsKey(k.ring.GetKeys(), key) {
 		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Want: "an installed key; add it first, on every member"}
 	}
 	return k.ring.UseKey(key)
@@ -116,47 +116,6 @@ func (k *Keyring) remove(key []byte) error {
 	return nil
 }
 
-// Reload reads the file as LoadKeyring does and makes the keyring the same. It
-// refuses, and changes nothing, what would cut this member off from others that are a step behind or ahead:
-// a first key that the keyring has not had, and the lack of the key that is in use.
-func (k *Keyring) Reload(path string) error {
-	next, err := readKeys(path)
-	if err != nil {
-		return err
-	}
-	if _, err := NewKeyring(next...); err != nil {
-		return err
-	}
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	now := slices.Clone(k.ring.GetKeys())
-	refuse := func(key []byte, bounds string) error {
-		return &leases.InvalidError{Field: "keyring file", Value: path, Want: fmt.Sprintf(bounds, Fingerprint(key))}
-	}
-	switch {
-	case !holds(now, next[0]):
-		return refuse(next[0], "key %s further down: it is new, so let every member read it before any writes with it")
-	case !holds(next, now[0]):
-		return refuse(now[0], "key %s among the others: it is in use, so let every member write with another one before it is removed")
-	}
-	for _, key := range next {
-		if err := k.ring.AddKey(key); err != nil {
-			return fmt.Errorf("reload %s: %w", path, err)
-		}
-	}
-	if err := k.ring.UseKey(next[0]); err != nil {
-		return fmt.Errorf("reload %s: %w", path, err)
-	}
-	for _, key := range now {
-		if !holds(next, key) {
-			if err := k.remove(key); err != nil {
-				return fmt.Errorf("reload %s: %w", path, err)
-			}
-		}
-	}
-	return nil
-}
-
 // Fingerprints returns the fingerprints of the keys, primary key first.
 func (k *Keyring) Fingerprints() []string {
 	var names []string
@@ -171,16 +130,16 @@ func Fingerprint(key []byte) string {
 	hash := sha256.New()
 	hash.Write([]byte("coordd gossip key\x00"))
 	hash.Write(key)
-	return hex.EncodeToString(hash.Sum(nil)[:fingerBytes])
+	return hex.EncodeToString(hash.Sum(nil)[:fingerprintBytes])
 }
 
-func holds(keys [][]byte, key []byte) bool {
+func containsKey(keys [][]byte, key []byte) bool {
 	return slices.ContainsFunc(keys, func(have []byte) bool { return bytes.Equal(have, key) })
 }
 
 func validateKey(key []byte) error {
 	if err := memberlist.ValidateKey(key); err != nil {
-		return &leases.InvalidError{Field: "key", Value: fmt.Sprintf("%d bytes", len(key)), Want: keyBounds}
+		return &leases.InvalidError{Field: "key", Value: fmt.Sprintf("%d bytes", len(key)), Want: keySizes}
 	}
 	return nil
 }
@@ -200,7 +159,7 @@ func readKeys(path string) ([][]byte, error) {
 		}
 		key, err := base64.StdEncoding.Strict().DecodeString(line)
 		if err != nil || validateKey(key) != nil {
-			return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, line %d", path, n), Want: "a key of " + keyBounds + " in base64"}
+			return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, line %d", path, n), Want: "a key of " + keySizes + " in base64"}
 		}
 		keys = append(keys, key)
 	}

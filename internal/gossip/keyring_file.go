@@ -12,13 +12,13 @@ import (
 )
 
 // Lookup returns a copy of the key with the given fingerprint.
-func (k *Keyring) Named(fingerprint string) ([]byte, error) {
+func (k *Keyring) Lookup(fingerprint string) ([]byte, error) {
 	for _, key := range k.ring.GetKeys() {
 		if Fingerprint(key) == fingerprint {
 			return append([]byte(nil), key...), nil
 		}
 	}
-	return nil, &leases.InvalidError{Field: "key", Value: clip(fingerprint), Want: "one of " + strings.Join(k.Fingerprints(), ", ")}
+	return nil, &leases.InvalidError{Field: "key", Value: truncate(fingerprint), Want: "one of " + strings.Join(k.Fingerprints(), ", ")}
 }
 
 // Save atomically replaces the file at path with the keys, in LoadKeyring's format.

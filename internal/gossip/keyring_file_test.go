@@ -11,7 +11,6 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// What is saved is what is loaded, and nobody else may read it.
 func TestKeyringIsSaved(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "keys")
 	keyFile(t, path, testKey(1), testKey(2))
@@ -33,22 +32,22 @@ func TestKeyringIsSaved(t *testing.T) {
 		t.Errorf("got keys %v, want %v", got, want)
 	}
 	if err := k.Save(filepath.Join(path, "below a file")); err == nil {
-		t.Error("it was saved where there is no folder")
+		t.Error("Save succeeded without a directory")
 	}
 	if left, err := os.ReadDir(filepath.Dir(path)); err != nil || len(left) != 1 {
-		t.Errorf("got files %v, %v, want the keyring's alone", left, err)
+		t.Errorf("got files %v, %v, want only the keyring", left, err)
 	}
 }
 
-func TestKeyByItsFingerprint(t *testing.T) {
+func TestLookupFindsKeyByFingerprint(t *testing.T) {
 	k, err := NewKeyring(testKey(1), testKey(2))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if key, err := k.Named(Fingerprint(testKey(2))); err != nil || !bytes.Equal(key, testKey(2)) {
+	if key, err := k.Lookup(Fingerprint(testKey(2))); err != nil || !bytes.Equal(key, testKey(2)) {
 		t.Errorf("got %v, %v", key, err)
 	}
-	if _, err := k.Named(Fingerprint(testKey(3))); !errors.Is(err, leases.ErrInvalid) {
+	if _, err := k.Lookup(Fingerprint(testKey(3))); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("got %v, want %v", err, leases.ErrInvalid)
 	}
 }

@@ -18,7 +18,7 @@ func testKey(n byte) []byte { return slices.Repeat([]byte{n}, 32) }
 func keyFile(t *testing.T, path string, keys ...[]byte) {
 	t.Helper()
 	var b strings.Builder
-	b.WriteString("# first is written with\n\n")
+	b.WriteString("# primary key first\n\n")
 	for _, key := range keys {
 		b.WriteString(base64.StdEncoding.EncodeToString(key) + "\n")
 	}
@@ -27,26 +27,26 @@ func keyFile(t *testing.T, path string, keys ...[]byte) {
 	}
 }
 
-// counting counts who leaves.
-type counting struct {
+// leaveCounter counts leave events.
+type leaveCounter struct {
 	memberlist.EventDelegate
 	mu   *sync.Mutex
 	left *int
 }
 
-func (c counting) NotifyLeave(n *memberlist.Node) {
+func (c leaveCounter) NotifyLeave(n *memberlist.Node) {
 	c.mu.Lock()
 	*c.left++
 	c.mu.Unlock()
 	c.EventDelegate.NotifyLeave(n)
 }
 
-func TestKeysChangeWhileItRuns(t *testing.T) {
+func TestKeyRotationKeepsAllMembers(t *testing.T) {
 	dir := t.TempDir()
 	path := func(name string) string { return filepath.Join(dir, name) }
 	var mu sync.Mutex
 	left := 0
-	all := three(t, func(name string) (Config, func(*tuning)) {
+	all := startThree(t, func(name string) (Config, func(*tuning)) {
 		keyFile(t, path(name), testKey(1))
 		ring, err := LoadKeyring(path(name))
 		if err != nil {
@@ -58,7 +58,7 @@ func TestKeysChangeWhileItRuns(t *testing.T) {
 			u.list = func(c *memberlist.Config) {
 				fast(c)
 				c.SuspicionMult = 6
-				c.Events = counting{c.Events, &mu, &left}
+				c.Events = leaveCounter{c.Events, &mu, &left}
 			}
 		}
 	})
@@ -76,22 +76,23 @@ func TestKeysChangeWhileItRuns(t *testing.T) {
 		}
 	}
 	spreads()
-	for _, step := range [][][]byte{
-		{testKey(1), testKey(2)}, {testKey(2), testKey(1)}, {testKey(2)},
-	} {
+	for _, step := range []struct {
+		do   func(*Keyring, []byte) error
+		key  byte
+		keys int
+	}{{(*Keyring).Add, 2, 2}, {(*Keyring).Use, 2, 2}, {(*Keyring).Remove, 1, 1}} {
 		for _, g := range all {
-			keyFile(t, path(g.cfg.Name), step...)
-			if err := g.cfg.Keyring.Reload(path(g.cfg.Name)); err != nil {
+			if err := step.do(g.cfg.Keyring, testKey(step.key)); err != nil {
 				t.Fatal(err)
 			}
-			spreads() // between the members too
+			spreads() // also while members are at different steps
 		}
-		if got, want := len(all[0].cfg.Keyring.Fingerprints()), len(step); got != want {
+		if got, want := len(all[0].cfg.Keyring.Fingerprints()), step.keys; got != want {
 			t.Errorf("%d keys, want %d", got, want)
 		}
 	}
 	mu.Lock()
-	if left > 0 || !meet(all...) {
+	if left > 0 || !converged(all...) {
 		t.Errorf("members were lost %d times", left)
 	}
 	mu.Unlock()
@@ -104,17 +105,15 @@ func TestKeysChangeWhileItRuns(t *testing.T) {
 	cfg.Keyring = old
 	late := start(t, cfg, nil)
 	before := all[0].Counts().Rejected
-	await(t, "the old key is refused", func() bool { return all[0].Counts().Rejected > before+1 })
-	if !alone(late) || !meet(all...) {
-		t.Error("the old key still opens the door")
+	await(t, "the old key is rejected", func() bool { return all[0].Counts().Rejected > before+1 })
+	if !alone(late) || !converged(all...) {
+		t.Error("a member with the old key joined")
 	}
 }
 
-// The steps have to be done in their order: writing with a key that somebody
-// lacks loses that one.
 func TestSkippedStepLosesMembers(t *testing.T) {
 	t.Parallel()
-	all := three(t, func(name string) (Config, func(*tuning)) {
+	all := startThree(t, func(name string) (Config, func(*tuning)) {
 		ring, err := NewKeyring(testKey(1))
 		if err != nil {
 			t.Fatal(err)
@@ -173,12 +172,12 @@ func TestKeyringChanges(t *testing.T) {
 		}
 	}
 	if err := k.Add(testKey(99)); err == nil {
-		t.Errorf("more than %d keys were taken", maxKeys)
+		t.Errorf("accepted more than %d keys", maxKeys)
 	}
 }
 
-// memberlist reads the keys at any time (for the race detector).
-func TestKeysAreReadMeanwhile(t *testing.T) {
+// memberlist reads the keys concurrently. This test relies on the race detector.
+func TestKeyringAllowsConcurrentReads(t *testing.T) {
 	k, err := NewKeyring(testKey(1), testKey(2), testKey(3), testKey(4))
 	if err != nil {
 		t.Fatal(err)
@@ -213,60 +212,13 @@ func TestKeysAreReadMeanwhile(t *testing.T) {
 	readers.Wait()
 }
 
-func TestReloadTakesOneStepAtATime(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "keys")
-	for _, tt := range []struct {
-		name string
-		file []byte // numbers of keys
-		ok   bool
-	}{
-		{"the same", []byte{1, 2}, true},
-		{"one more", []byte{1, 2, 3}, true},
-		{"another one used", []byte{2, 1}, true},
-		{"another one used, one more", []byte{2, 1, 3}, true},
-		{"one less", []byte{1}, true},
-		{"one for another", []byte{1, 3}, true},
-		{"a new one used", []byte{3, 1, 2}, false},
-		{"the one in use dropped", []byte{2}, false},
-		{"all new", []byte{3}, false},
-		{"none", nil, false},
-		{"one twice", []byte{1, 1}, false},
-	} {
-		k, err := NewKeyring(testKey(1), testKey(2))
-		if err != nil {
-			t.Fatal(err)
-		}
-		var keys [][]byte
-		for _, n := range tt.file {
-			keys = append(keys, testKey(n))
-		}
-		keyFile(t, path, keys...)
-		before := k.Fingerprints()
-		err = k.Reload(path)
-		if (err == nil) != tt.ok {
-			t.Errorf("%s: got %v, want ok %v", tt.name, err, tt.ok)
-		}
-		want := before
-		if tt.ok {
-			want = nil
-			for _, key := range keys {
-				want = append(want, Fingerprint(key))
-			}
-		}
-		got := k.Fingerprints()
-		if got[0] != want[0] || !slices.Equal(slices.Sorted(slices.Values(got)), slices.Sorted(slices.Values(want))) {
-			t.Errorf("%s: got %v, want %v", tt.name, got, want)
-		}
-	}
-}
-
-func TestKeyringFiles(t *testing.T) {
+func TestLoadKeyringValidatesFile(t *testing.T) {
 	dir := t.TempDir()
 	secret := base64.StdEncoding.EncodeToString(testKey(1))
 	for _, tt := range []struct {
 		name, content string
 		mode          os.FileMode
-		want          string // in the error; empty: read
+		want          string // error substring; empty: valid
 	}{
 		{"good", secret + "\n", 0o600, ""},
 		{"read only", secret, 0o400, ""},
@@ -283,7 +235,7 @@ func TestKeyringFiles(t *testing.T) {
 		if err := os.WriteFile(path, []byte(tt.content), tt.mode); err != nil {
 			t.Fatal(err)
 		}
-		if err := os.Chmod(path, tt.mode); err != nil { // past the umask
+		if err := os.Chmod(path, tt.mode); err != nil { // override the umask
 			t.Fatal(err)
 		}
 		_, err := LoadKeyring(path)
@@ -291,11 +243,11 @@ func TestKeyringFiles(t *testing.T) {
 			t.Errorf("%s: got %v, want %q", tt.name, err, tt.want)
 		}
 		if err != nil && strings.Contains(err.Error(), secret[1:20]) {
-			t.Errorf("%s: the error tells the key: %v", tt.name, err)
+			t.Errorf("%s: the error reveals the key: %v", tt.name, err)
 		}
 	}
 	if _, err := LoadKeyring(dir); err == nil {
-		t.Error("a folder was read as a keyring")
+		t.Error("a directory was read as a keyring")
 	}
 	if _, err := LoadKeyring(filepath.Join(dir, "missing")); err == nil {
 		t.Error("a file that is not there was read")

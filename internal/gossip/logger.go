@@ -22,21 +22,21 @@ const (
 
 // logAdapter converts memberlist's log lines to rate-limited warnings and debug records. It also
 // counts events that memberlist reports only in its log.
-type lines struct {
+type logAdapter struct {
 	to     *slog.Logger
 	counts *counters
 
-	mu   sync.Mutex // guards the fields below
-	last map[string]time.Time
-	left map[string]int // lines suppressed since last
+	mu         sync.Mutex // guards the fields below
+	last       map[string]time.Time
+	suppressed map[string]int // lines suppressed since last
 }
 
 func newLogger(to *slog.Logger, counts *counters) *log.Logger {
-	return log.New(&lines{to: to, counts: counts, last: map[string]time.Time{}, left: map[string]int{}}, "", 0)
+	return log.New(&logAdapter{to: to, counts: counts, last: map[string]time.Time{}, suppressed: map[string]int{}}, "", 0)
 }
 
 // Write handles one complete line from log.Logger.
-func (l *lines) Write(b []byte) (int, error) {
+func (l *logAdapter) Write(b []byte) (int, error) {
 	line := strings.TrimSpace(string(b))
 	level := slog.LevelWarn
 	if tag, rest, ok := strings.Cut(line, "] "); ok && strings.HasPrefix(tag, "[") {
@@ -48,19 +48,19 @@ func (l *lines) Write(b []byte) (int, error) {
 	attrs := []slog.Attr{slog.String("component", "gossip")}
 	if level == slog.LevelWarn {
 		l.count(line)
-		ok, leftOut := l.pass(line)
+		ok, suppressed := l.allow(line)
 		if !ok {
 			return len(b), nil
 		}
-		if leftOut > 0 {
-			attrs = append(attrs, slog.Int("suppressed", leftOut))
+		if suppressed > 0 {
+			attrs = append(attrs, slog.Int("suppressed", suppressed))
 		}
 	}
 	l.to.LogAttrs(context.Background(), level, line, attrs...)
 	return len(b), nil
 }
 
-func (l *lines) count(line string) {
+func (l *logAdapter) count(line string) {
 	for _, c := range []struct {
 		text string
 		n    *atomic.Uint64
@@ -81,21 +81,21 @@ func (l *lines) count(line string) {
 }
 
 // allow reports whether to log a warning now, and how many similar ones were suppressed.
-func (l *lines) pass(line string) (ok bool, leftOut int) {
+func (l *logAdapter) allow(line string) (ok bool, suppressed int) {
 	kind := line[:min(len(line), kindBytes)]
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
 	if last, seen := l.last[kind]; seen && now.Sub(last) < interval {
-		l.left[kind]++
+		l.suppressed[kind]++
 		return false, 0
 	}
 	if len(l.last) >= maxKinds {
 		clear(l.last)
-		clear(l.left)
+		clear(l.suppressed)
 	}
-	leftOut = l.left[kind]
+	suppressed = l.suppressed[kind]
 	l.last[kind] = now
-	delete(l.left, kind)
-	return true, leftOut
+	delete(l.suppressed, kind)
+	return true, suppressed
 }

@@ -33,7 +33,7 @@ func TestLogLevels(t *testing.T) {
 	}
 }
 
-func TestComplaintsAreSparseButCounted(t *testing.T) {
+func TestWarningsAreRateLimitedButCounted(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		counts := &counters{}
@@ -48,7 +48,7 @@ func TestComplaintsAreSparseButCounted(t *testing.T) {
 		time.Sleep(interval)
 		l.Print("[ERR] memberlist: discarding packet with unacceptable label \"y\"")
 		if !strings.Contains(out.String(), "suppressed=4") {
-			t.Errorf("it does not say how many were left out:\n%s", out.String())
+			t.Errorf("the suppressed count is missing:\n%s", out.String())
 		}
 		if udp, rejected := counts.udpBlocked.Load(), counts.rejected.Load(); udp != 5 || rejected != 6 {
 			t.Errorf("counted %d and %d, want 5 and 6", udp, rejected)
@@ -57,9 +57,9 @@ func TestComplaintsAreSparseButCounted(t *testing.T) {
 }
 
 func TestKindsAreBounded(t *testing.T) {
-	l := &lines{last: map[string]time.Time{}, left: map[string]int{}}
+	l := &logAdapter{last: map[string]time.Time{}, suppressed: map[string]int{}}
 	for n := range 10 * maxKinds {
-		l.pass(strings.Repeat("x", n%kindBytes) + string(rune('a'+n/kindBytes)))
+		l.allow(strings.Repeat("x", n%kindBytes) + string(rune('a'+n/kindBytes)))
 		if len(l.last) > maxKinds {
 			t.Fatalf("%d kinds are remembered, want at most %d", len(l.last), maxKinds)
 		}

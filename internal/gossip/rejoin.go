@@ -15,7 +15,7 @@ import (
 const (
 	maxSeeds = 64
 	// maxRejoinAddrs limits the addresses contacted in one attempt.
-	maxRound = 8
+	maxRejoinAddrs = 8
 	// resolveTimeout covers the lookup of all seeds.
 	resolveTimeout = 5 * time.Second
 	// announceTimeout is minimal because memberlist sends an update whether or not anyone waits.
@@ -23,9 +23,9 @@ const (
 )
 
 // rejoinLoop contacts missing members, with exponential backoff, until ctx is done.
-func (g *Gossip) search(ctx context.Context, list *memberlist.Memberlist) {
+func (g *Gossip) rejoinLoop(ctx context.Context, list *memberlist.Memberlist) {
 	for delay := g.tune.first; ; delay = min(2*delay, g.tune.rejoin) {
-		g.round(ctx, list)
+		g.rejoin(ctx, list)
 		if g.tune.withoutRejoin {
 			return
 		}
@@ -40,7 +40,7 @@ func (g *Gossip) search(ctx context.Context, list *memberlist.Memberlist) {
 }
 
 // announceLoop broadcasts changes to the local metadata until ctx is done.
-func (g *Gossip) tell(ctx context.Context, list *memberlist.Memberlist) {
+func (g *Gossip) announceLoop(ctx context.Context, list *memberlist.Memberlist) {
 	for {
 		select {
 		case <-ctx.Done():
@@ -55,13 +55,13 @@ func (g *Gossip) tell(ctx context.Context, list *memberlist.Memberlist) {
 func jitter(d time.Duration) time.Duration { return d*3/4 + rand.N(d/2+1) }
 
 // rejoin concurrently exchanges state with a few addresses that have no live member.
-func (g *Gossip) round(ctx context.Context, list *memberlist.Memberlist) {
+func (g *Gossip) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 	seeds := g.cfg.Seeds()
-	wanted := g.view.wanted(resolve(ctx, seeds[:min(len(seeds), maxSeeds)]))
-	wanted = slices.DeleteFunc(wanted, func(address string) bool { return address == g.bound || address == g.advertised })
-	rand.Shuffle(len(wanted), func(i, j int) { wanted[i], wanted[j] = wanted[j], wanted[i] })
+	targets := g.view.rejoinTargets(resolve(ctx, seeds[:min(len(seeds), maxSeeds)]))
+	targets = slices.DeleteFunc(targets, func(address string) bool { return address == g.bound || address == g.advertised })
+	rand.Shuffle(len(targets), func(i, j int) { targets[i], targets[j] = targets[j], targets[i] })
 	var tries sync.WaitGroup
-	for _, address := range wanted[:min(len(wanted), maxRound)] {
+	for _, address := range targets[:min(len(targets), maxRejoinAddrs)] {
 		tries.Go(func() {
 			g.counts.rejoins.Add(1)
 			if _, err := list.Join([]string{address}); err != nil {

@@ -67,7 +67,7 @@ func (s *sockets) pump() {
 		select {
 		case conn := <-s.NetTransport.StreamCh():
 			select {
-			case s.streams <- s.remember(conn):
+			case s.streams <- s.track(conn):
 			case <-s.done:
 			}
 		case <-s.done:
@@ -97,7 +97,7 @@ func (s *sockets) DialAddressTimeout(to memberlist.Address, timeout time.Duratio
 	if err != nil {
 		return nil, err
 	}
-	return s.remember(conn), nil
+	return s.track(conn), nil
 }
 
 // Shutdown closes all sockets and waits for their goroutines. It is idempotent.
@@ -139,8 +139,8 @@ func (s *sockets) drain(shut <-chan struct{}) {
 }
 
 // track registers conn for Shutdown, or closes it if Shutdown has already run.
-func (s *sockets) remember(conn net.Conn) net.Conn {
-	c := &stream{Conn: conn, of: s}
+func (s *sockets) track(conn net.Conn) net.Conn {
+	c := &stream{Conn: conn, owner: s}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
@@ -154,13 +154,13 @@ func (s *sockets) remember(conn net.Conn) net.Conn {
 // stream is a connection that Shutdown closes.
 type stream struct {
 	net.Conn
-	of *sockets
+	owner *sockets
 }
 
 // Close closes the connection.
 func (c *stream) Close() error {
-	c.of.mu.Lock()
-	delete(c.of.conns, c)
-	c.of.mu.Unlock()
+	c.owner.mu.Lock()
+	delete(c.owner.conns, c)
+	c.owner.mu.Unlock()
 	return c.Conn.Close()
 }

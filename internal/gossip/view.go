@@ -12,7 +12,7 @@ import (
 
 const (
 	// maxMissing limits the number of missing members that are remembered.
-	maxFormer = 64
+	maxMissing = 64
 	// maxTries limits the attempts to contact a missing member: one every 30s for a week.
 	maxTries = 7 * 24 * 120
 	// Each change is sent to retransmit * log10(members) random members.
@@ -30,7 +30,7 @@ type Hint struct {
 	Changes    uint64   // version of Hash; 0 if unknown
 }
 
-type former struct {
+type missingMember struct {
 	address string // gossip IP:port
 	tries   int
 }
@@ -43,13 +43,13 @@ type view struct {
 
 	mu      sync.Mutex // guards the fields below
 	self    meta
-	mine    sum             // changes is 0 until the first SetHash
+	local   sum             // changes is 0 until the first SetHash
 	members map[string]Hint // by name; Hash and Changes are in sums
-	missing map[string]former
+	missing map[string]missingMember
 	sums    map[[16]byte]sum // other members' sums, by actor
 	// pending counts the transmissions of each sum that is still being broadcast. It replaces
 	// memberlist's queue, which can lose one of two messages of equal length.
-	news map[[16]byte]int
+	pending map[[16]byte]int
 }
 
 func newView(self meta, counts *counters) *view {
@@ -57,15 +57,15 @@ func newView(self meta, counts *counters) *view {
 		changed: make(chan struct{}, 1),
 		counts:  counts,
 		self:    self,
-		mine:    sum{actor: self.Actor},
+		local:   sum{actor: self.Actor},
 		members: map[string]Hint{},
-		missing: map[string]former{},
+		missing: map[string]missingMember{},
 		sums:    map[[16]byte]sum{},
-		news:    map[[16]byte]int{},
+		pending: map[[16]byte]int{},
 	}
 }
 
-func (v *view) note() {
+func (v *view) notify() {
 	select {
 	case v.changed <- struct{}{}:
 	default:
@@ -73,19 +73,19 @@ func (v *view) note() {
 }
 
 // markAlive records a live member or its new metadata.
-func (v *view) appear(name, gossip string, m meta) {
+func (v *view) markAlive(name, gossip string, m meta) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.members[name] = Hint{Name: name, Site: m.Site, Address: m.Address, ServerID: m.ServerID, Gossip: gossip, Actor: m.Actor}
 	delete(v.missing, name)
-	if v.mine.changes > 0 { // the member may have missed the last broadcast
-		v.news[v.mine.actor] = 0
+	if v.local.changes > 0 { // the member may have missed the last broadcast
+		v.pending[v.local.actor] = 0
 	}
-	v.note()
+	v.notify()
 }
 
 // markMissing records that a member has failed or left.
-func (v *view) vanish(name string) {
+func (v *view) markMissing(name string) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	h, ok := v.members[name]
@@ -93,24 +93,24 @@ func (v *view) vanish(name string) {
 		return
 	}
 	delete(v.members, name)
-	for len(v.missing) >= maxFormer {
+	for len(v.missing) >= maxMissing {
 		tried := func(a, b string) int { return cmp.Compare(v.missing[a].tries, v.missing[b].tries) }
 		delete(v.missing, slices.MaxFunc(slices.Collect(maps.Keys(v.missing)), tried))
 	}
-	v.missing[name] = former{address: h.Gossip}
-	v.note()
+	v.missing[name] = missingMember{address: h.Gossip}
+	v.notify()
 }
 
 // set records the local hash.
 func (v *view) set(hash uint64) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.mine.changes > 0 && v.mine.hash == hash {
+	if v.local.changes > 0 && v.local.hash == hash {
 		return
 	}
-	v.mine.changes++
-	v.mine.hash = hash
-	v.news[v.mine.actor] = 0
+	v.local.changes++
+	v.local.hash = hash
+	v.pending[v.local.actor] = 0
 }
 
 // merge records received sums and rebroadcasts the new ones. It is commutative and idempotent.
@@ -118,18 +118,18 @@ func (v *view) merge(sums []sum) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	for _, s := range sums {
-		if s.actor == v.self.Actor || s.changes <= v.sums[s.actor].changes || !v.room(s.actor) {
+		if s.actor == v.self.Actor || s.changes <= v.sums[s.actor].changes || !v.makeRoom(s.actor) {
 			continue
 		}
 		v.sums[s.actor] = s
-		v.news[s.actor] = 0
-		v.note()
+		v.pending[s.actor] = 0
+		v.notify()
 	}
 }
 
 // makeRoom reports whether the actor's sum can be stored, evicting those of stopped actors if
 // necessary. The caller holds mu.
-func (v *view) room(actor [16]byte) bool {
+func (v *view) makeRoom(actor [16]byte) bool {
 	if _, known := v.sums[actor]; known || len(v.sums) < maxSums {
 		return true
 	}
@@ -150,19 +150,19 @@ func (v *view) room(actor [16]byte) bool {
 func (v *view) broadcasts(overhead, limit int) [][]byte {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if len(v.news) == 0 {
+	if len(v.pending) == 0 {
 		return nil
 	}
-	fewest := func(a, b [16]byte) int { return cmp.Compare(v.news[a], v.news[b]) }
-	actors := slices.SortedFunc(maps.Keys(v.news), fewest)
+	fewest := func(a, b [16]byte) int { return cmp.Compare(v.pending[a], v.pending[b]) }
+	actors := slices.SortedFunc(maps.Keys(v.pending), fewest)
 	times := retransmit * int(math.Ceil(math.Log10(float64(len(v.members)+1))))
 	var messages [][]byte
 	for _, actor := range actors[:min(len(actors), max(limit, 0)/(overhead+1+sumBytes))] {
 		if s := v.sum(actor); s.changes > 0 {
 			messages = append(messages, encodeSums(s))
 		}
-		if v.news[actor]++; v.news[actor] >= times {
-			delete(v.news, actor)
+		if v.pending[actor]++; v.pending[actor] >= times {
+			delete(v.pending, actor)
 		}
 	}
 	return messages
@@ -171,7 +171,7 @@ func (v *view) broadcasts(overhead, limit int) [][]byte {
 // sum returns the actor's newest sum, or zero. The caller holds mu.
 func (v *view) sum(actor [16]byte) sum {
 	if actor == v.self.Actor {
-		return v.mine
+		return v.local
 	}
 	return v.sums[actor]
 }
@@ -181,8 +181,8 @@ func (v *view) known() []sum {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	sums := slices.Collect(maps.Values(v.sums))
-	if v.mine.changes > 0 {
-		sums = append(sums, v.mine)
+	if v.local.changes > 0 {
+		sums = append(sums, v.local)
 	}
 	return sums[:min(len(sums), maxSums)]
 }
@@ -203,7 +203,7 @@ func (v *view) hints() []Hint {
 
 // rejoinTargets returns the addresses of seeds and missing members that have no live member. It
 // counts one attempt for each missing member.
-func (v *view) wanted(seeds []string) []string {
+func (v *view) rejoinTargets(seeds []string) []string {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	found := map[string]bool{}

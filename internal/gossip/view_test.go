@@ -18,8 +18,7 @@ func actor(n int) (a [16]byte) {
 	return a
 }
 
-// Messages come late, twice, last first (memberlist's queue is a stack): what
-// is known in the end must not depend on it.
+// Messages can be delayed, duplicated and reordered (memberlist's queue is LIFO).
 func TestMergesCommute(t *testing.T) {
 	const seed = 1
 	r := rand.New(rand.NewPCG(seed, 0))
@@ -46,7 +45,7 @@ func TestMergesCommute(t *testing.T) {
 	}
 }
 
-func TestNewsTakeThePlaceOfOlder(t *testing.T) {
+func TestNewerSumReplacesPendingBroadcast(t *testing.T) {
 	v, _ := newTestView()
 	for n := range 100 {
 		v.set(uint64(n))
@@ -55,7 +54,7 @@ func TestNewsTakeThePlaceOfOlder(t *testing.T) {
 	v.merge([]sum{{actor: actor(1), changes: 1}, {actor: actor(2), changes: 1}})
 	v.merge([]sum{{actor: actor(1), changes: 3}})
 	v.merge([]sum{{actor: actor(1), changes: 2}}) // late
-	if got := len(v.news); got != 3 {
+	if got := len(v.pending); got != 3 {
 		t.Errorf("%d broadcasts wait, want one for each of 3 actors", got)
 	}
 	newest := map[[16]byte]uint64{}
@@ -71,16 +70,16 @@ func TestNewsTakeThePlaceOfOlder(t *testing.T) {
 	}
 }
 
-func TestNewsFitAndEnd(t *testing.T) {
+func TestBroadcastsRespectSizeAndRetransmitLimits(t *testing.T) {
 	v, _ := newTestView()
-	v.appear("n1", "127.0.0.1:1", v.self)
-	v.appear("n2", "127.0.0.1:2", example())
+	v.markAlive("n1", "127.0.0.1:1", v.self)
+	v.markAlive("n2", "127.0.0.1:2", example())
 	for n := range 100 {
 		v.merge([]sum{{actor: actor(n), changes: 1}})
 	}
 	const overhead, limit = 3, 1000
 	sent := map[string]int{}
-	for round := 0; len(v.news) > 0 && round < 100; round++ {
+	for round := 0; len(v.pending) > 0 && round < 100; round++ {
 		bytes := 0
 		for _, b := range v.broadcasts(overhead, limit) {
 			bytes += overhead + len(b)
@@ -109,13 +108,13 @@ func TestNewsFitAndEnd(t *testing.T) {
 	}
 }
 
-func TestNobodySpeaksForAnother(t *testing.T) {
+func TestRemoteSumCannotReplaceLocalHash(t *testing.T) {
 	v, _ := newTestView()
-	v.appear("n1", "127.0.0.1:1", v.self)
+	v.markAlive("n1", "127.0.0.1:1", v.self)
 	v.set(5)
 	v.merge([]sum{{actor: v.self.Actor, changes: 1000, hash: 6}})
 	if h := v.hints()[0]; h.Hash != 5 || h.Changes != 1 {
-		t.Errorf("got %+v, want the own hash 5 after 1 change", h)
+		t.Errorf("got %+v, want the local hash 5 after 1 change", h)
 	}
 }
 
@@ -123,7 +122,7 @@ func TestSumsAreBounded(t *testing.T) {
 	v, counts := newTestView()
 	m := example()
 	m.Actor = actor(0)
-	v.appear("n2", "127.0.0.1:2", m)
+	v.markAlive("n2", "127.0.0.1:2", m)
 	for n := range 3 * maxSums {
 		v.merge([]sum{{actor: actor(n), changes: 1}})
 		if len(v.sums) > maxSums {
@@ -134,7 +133,7 @@ func TestSumsAreBounded(t *testing.T) {
 		t.Error("the sum of a member that is alive was forgotten")
 	}
 	if got := counts.dropped.Load(); got != 0 {
-		t.Errorf("%d were dropped while there were others to forget", got)
+		t.Errorf("dropped %d sums instead of evicting old ones", got)
 	}
 	if b := encodeSums(v.known()...); len(b) > 1+maxSums*sumBytes {
 		t.Errorf("an exchange carries %d bytes", len(b))
@@ -145,14 +144,14 @@ func TestSumsAreBounded(t *testing.T) {
 
 func TestMissingAreBounded(t *testing.T) {
 	v, _ := newTestView()
-	for n := range 2 * maxFormer {
+	for n := range 2 * maxMissing {
 		name := fmt.Sprint("n", n)
-		v.appear(name, fmt.Sprintf("127.0.0.1:%d", n), example())
-		v.vanish(name)
-		v.vanish(name)
+		v.markAlive(name, fmt.Sprintf("127.0.0.1:%d", n), example())
+		v.markMissing(name)
+		v.markMissing(name)
 	}
-	if got := len(v.missing); got != maxFormer {
-		t.Errorf("%d missing members are remembered, want %d", got, maxFormer)
+	if got := len(v.missing); got != maxMissing {
+		t.Errorf("%d missing members are remembered, want %d", got, maxMissing)
 	}
 	if got := len(v.members); got != 0 {
 		t.Errorf("%d are alive, want none", got)
@@ -161,31 +160,31 @@ func TestMissingAreBounded(t *testing.T) {
 		f.tries = maxTries - 1
 		v.missing[name] = f
 	}
-	if got := v.wanted(nil); len(got) != maxFormer {
-		t.Errorf("%d are looked for at the last try, want %d", len(got), maxFormer)
+	if got := v.rejoinTargets(nil); len(got) != maxMissing {
+		t.Errorf("got %d targets at the last try, want %d", len(got), maxMissing)
 	}
-	if got := v.wanted(nil); len(got) != 0 || len(v.missing) != 0 {
-		t.Errorf("%d are looked for after %d tries", len(got), maxTries)
+	if got := v.rejoinTargets(nil); len(got) != 0 || len(v.missing) != 0 {
+		t.Errorf("got %d targets after %d tries", len(got), maxTries)
 	}
 }
 
-func TestWanted(t *testing.T) {
+func TestRejoinTargetsExcludeLiveMembers(t *testing.T) {
 	v, _ := newTestView()
-	v.appear("n2", "127.0.0.1:2", example())
-	v.appear("n3", "127.0.0.1:3", example())
-	v.vanish("n3")
-	got := v.wanted([]string{"127.0.0.1:2", "127.0.0.1:4", "127.0.0.1:4"})
+	v.markAlive("n2", "127.0.0.1:2", example())
+	v.markAlive("n3", "127.0.0.1:3", example())
+	v.markMissing("n3")
+	got := v.rejoinTargets([]string{"127.0.0.1:2", "127.0.0.1:4", "127.0.0.1:4"})
 	if want := []string{"127.0.0.1:4", "127.0.0.1:3"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
-	v.appear("n3", "127.0.0.1:33", example()) // elsewhere
-	if got := v.wanted(nil); len(got) != 0 {
+	v.markAlive("n3", "127.0.0.1:33", example()) // elsewhere
+	if got := v.rejoinTargets(nil); len(got) != 0 {
 		t.Errorf("got %q, want none: n3 is back", got)
 	}
 }
 
 // memberlist uses a message's buffer again as soon as NotifyMsg has returned.
-func TestNothingOfABufferIsKept(t *testing.T) {
+func TestNotifyMsgDoesNotRetainBuffer(t *testing.T) {
 	v, counts := newTestView()
 	d := delegate{view: v, counts: counts}
 	b := encodeSums(sum{actor: actor(1), changes: 1, hash: 7})
@@ -206,13 +205,13 @@ func TestNothingOfABufferIsKept(t *testing.T) {
 func TestChangesCoalesce(t *testing.T) {
 	v, _ := newTestView()
 	for n := range 10 { // nobody reads: must not block
-		v.appear(fmt.Sprint("n", n), "127.0.0.1:1", example())
+		v.markAlive(fmt.Sprint("n", n), "127.0.0.1:1", example())
 		v.merge([]sum{{actor: actor(n), changes: 1}})
 	}
 	<-v.changed
 	select {
 	case <-v.changed:
-		t.Error("changes that nobody has looked at were told twice")
+		t.Error("unread changes were signaled twice")
 	default:
 	}
 }

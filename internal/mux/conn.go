@@ -48,20 +48,20 @@ func (r *route) deliver(ctx context.Context, c net.Conn) bool {
 
 // tlsConn has a non-blocking Close. tls.Conn.Close sends close_notify first, which takes up to 5s
 // if the peer is not reading.
-type secured struct {
+type tlsConn struct {
 	*tls.Conn
 	raw net.Conn
 }
 
-func (c secured) Close() error { return c.raw.Close() }
+func (c tlsConn) Close() error { return c.raw.Close() }
 
 // replayConn first returns the bytes that protocol detection consumed.
-type replay struct {
+type replayConn struct {
 	net.Conn
 	head []byte // used only by the single reader
 }
 
-func (c *replay) Read(p []byte) (int, error) {
+func (c *replayConn) Read(p []byte) (int, error) {
 	if len(c.head) > 0 {
 		n := copy(p, c.head)
 		c.head = c.head[n:]
@@ -71,13 +71,13 @@ func (c *replay) Read(p []byte) (int, error) {
 }
 
 // trackedConn removes itself from its Mux when it is closed.
-type tracked struct {
+type trackedConn struct {
 	net.Conn
 	raw net.Conn
 	mux *Mux
 }
 
-func (c *tracked) Close() error {
-	c.mux.drop(c.raw)
+func (c *trackedConn) Close() error {
+	c.mux.untrack(c.raw)
 	return c.raw.Close()
 }

@@ -31,7 +31,7 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 		return nil, err
 	}
 	if t == nil {
-		return &dialed{Conn: raw, plaintext: true}, nil
+		return &dialedConn{Conn: raw, plaintext: true}, nil
 	}
 	t = t.Clone()
 	t.MinVersion = tls.VersionTLS13
@@ -51,7 +51,7 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 		raw.Close()
 		return nil, fmt.Errorf("the server does not support protocol %q", proto)
 	}
-	return &dialed{Conn: secured{tc, raw}}, nil
+	return &dialedConn{Conn: tlsConn{tc, raw}}, nil
 }
 
 // DialRaft opens a Raft connection within 5s. It returns a *RejectedError if the server rejects h.
@@ -64,7 +64,7 @@ func DialRaft(ctx context.Context, dial DialFunc, addr string, t *tls.Config, h 
 	}
 	// Interrupt blocked I/O when ctx is done.
 	stop := context.AfterFunc(ctx, func() { conn.SetDeadline(time.Unix(1, 0)) })
-	err = sayHello(conn, t == nil, h)
+	err = sendHello(conn, t == nil, h)
 	if !stop() {
 		err = fmt.Errorf("no response to the hello: %w", context.Cause(ctx))
 	}
@@ -75,7 +75,7 @@ func DialRaft(ctx context.Context, dial DialFunc, addr string, t *tls.Config, h 
 	return conn, nil
 }
 
-func sayHello(conn net.Conn, plaintext bool, h Hello) error {
+func sendHello(conn net.Conn, plaintext bool, h Hello) error {
 	body, err := h.encode()
 	if err != nil {
 		return err
@@ -87,7 +87,7 @@ func sayHello(conn net.Conn, plaintext bool, h Hello) error {
 	if _, err := conn.Write(appendFrame(b, body)); err != nil {
 		return err
 	}
-	err = readAnswer(conn)
+	err = readResponse(conn)
 	if errors.Is(err, io.EOF) {
 		return fmt.Errorf("the server closed the connection after the hello: %w", err)
 	}
@@ -95,18 +95,18 @@ func sayHello(conn net.Conn, plaintext bool, h Hello) error {
 }
 
 // dialedConn checks its first read for a rejection.
-type dialed struct {
+type dialedConn struct {
 	net.Conn
 	plaintext bool
-	answered  atomic.Bool
+	checked   atomic.Bool
 }
 
-func (c *dialed) Read(p []byte) (int, error) {
+func (c *dialedConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	if c.answered.Load() || n == 0 && err == nil {
+	if c.checked.Load() || n == 0 && err == nil {
 		return n, err
 	}
-	c.answered.Store(true)
+	c.checked.Store(true)
 	switch {
 	// A valid first frame starts with a length whose high byte is too small to look like an alert.
 	case n > 0 && c.plaintext && p[0] == tlsAlert[0]:
@@ -135,12 +135,12 @@ func explain(err error) error {
 		return fmt.Errorf("the server closed the connection during the TLS handshake and may not use TLS: %w", err)
 	// crypto/tls does not export its alert type.
 	case errors.As(err, &op) && op.Op == "remote error":
-		return fmt.Errorf("the server %s (%w)", objection(op.Err.Error()), err)
+		return fmt.Errorf("the server %s (%w)", describeAlert(op.Err.Error()), err)
 	}
 	return err
 }
 
-func objection(alert string) string {
+func describeAlert(alert string) string {
 	switch {
 	case strings.Contains(alert, "certificate required"):
 		return "requires a client certificate issued by its CA"

@@ -26,22 +26,22 @@ type Hello struct {
 }
 
 // RejectedError reports that the server rejected a Raft connection.
-type RefusedError struct{ Reason string }
+type RejectedError struct{ Reason string }
 
-func (e *RefusedError) Error() string { return "raft connection rejected: " + e.Reason }
+func (e *RejectedError) Error() string { return "raft connection rejected: " + e.Reason }
 
 func appendFrame(b, body []byte) []byte {
 	return append(binary.BigEndian.AppendUint16(b, uint16(len(body))), body...)
 }
 
-func readFrame(r io.Reader, bound int) ([]byte, error) {
+func readFrame(r io.Reader, limit int) ([]byte, error) {
 	var head [2]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return nil, err
 	}
 	n := int(binary.BigEndian.Uint16(head[:]))
-	if n > bound {
-		return nil, fmt.Errorf("frame of %d bytes exceeds the limit of %d", n, bound)
+	if n > limit {
+		return nil, fmt.Errorf("frame of %d bytes exceeds the limit of %d", n, limit)
 	}
 	body := make([]byte, n)
 	if _, err := io.ReadFull(r, body); err != nil {
@@ -92,35 +92,35 @@ func readHello(r io.Reader) (Hello, error) {
 
 // The first byte of the response to a Hello. A rejection is followed by its reason.
 const (
-	answerYes = 0
-	answerNo  = 1
+	responseAccepted = 0
+	responseRejected = 1
 )
 
-func writeAnswer(w io.Writer, refusal error) error {
-	body := []byte{answerYes}
-	if refusal != nil {
-		body = append([]byte{answerNo}, readable(refusal.Error())...)
+func writeResponse(w io.Writer, reason error) error {
+	body := []byte{responseAccepted}
+	if reason != nil {
+		body = append([]byte{responseRejected}, sanitize(reason.Error())...)
 	}
 	_, err := w.Write(appendFrame(nil, body))
 	return err
 }
 
 // readResponse returns nil, a *RejectedError or a read error.
-func readAnswer(r io.Reader) error {
+func readResponse(r io.Reader) error {
 	b, err := readFrame(r, 1+maxReason)
 	switch {
 	case err != nil:
 		return err
-	case len(b) == 1 && b[0] == answerYes:
+	case len(b) == 1 && b[0] == responseAccepted:
 		return nil
-	case len(b) > 0 && b[0] == answerNo:
-		return &RefusedError{Reason: readable(string(b[1:]))}
+	case len(b) > 0 && b[0] == responseRejected:
+		return &RejectedError{Reason: sanitize(string(b[1:]))}
 	}
 	return errors.New("malformed response to the hello")
 }
 
 // sanitize returns s as one printable line of at most maxReason bytes.
-func readable(s string) string {
+func sanitize(s string) string {
 	s = strings.Map(func(r rune) rune {
 		if unicode.IsPrint(r) {
 			return r

@@ -30,12 +30,12 @@ func FuzzHello(f *testing.F) {
 	})
 }
 
-func FuzzAnswer(f *testing.F) {
+func FuzzResponse(f *testing.F) {
 	f.Add([]byte{0, 1, 0})
 	f.Add([]byte{0, 3, 1, 'n', 'o'})
 	f.Add([]byte{4, 2, 1})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if err := readAnswer(bytes.NewReader(b)); err != nil && len(err.Error()) > 2*maxReason {
+		if err := readResponse(bytes.NewReader(b)); err != nil && len(err.Error()) > 2*maxReason {
 			t.Errorf("got an error of %d bytes", len(err.Error()))
 		}
 	})

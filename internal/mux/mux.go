@@ -66,8 +66,8 @@ type Mux struct {
 	cfg        Config
 	grpc, raft *route
 	opening    chan struct{} // semaphore for connections that are not yet delivered
-	strangers  sparse
-	refusals   sparse
+	debugLog   limitedLog
+	warnLog    limitedLog
 	done       chan struct{}
 	running    sync.WaitGroup
 
@@ -88,14 +88,14 @@ func New(cfg Config) *Mux {
 		cfg.TLS.NextProtos = []string{ProtoGRPC, ProtoRaft}
 	}
 	return &Mux{
-		cfg:       cfg,
-		grpc:      newRoute(cfg.Listener.Addr()),
-		raft:      newRoute(cfg.Listener.Addr()),
-		opening:   make(chan struct{}, maxOpening),
-		strangers: sparse{log: cfg.Log, level: slog.LevelDebug},
-		refusals:  sparse{log: cfg.Log, level: slog.LevelWarn},
-		done:      make(chan struct{}),
-		conns:     make(map[net.Conn]struct{}),
+		cfg:      cfg,
+		grpc:     newRoute(cfg.Listener.Addr()),
+		raft:     newRoute(cfg.Listener.Addr()),
+		opening:  make(chan struct{}, maxOpening),
+		debugLog: limitedLog{log: cfg.Log, level: slog.LevelDebug},
+		warnLog:  limitedLog{log: cfg.Log, level: slog.LevelWarn},
+		done:     make(chan struct{}),
+		conns:    make(map[net.Conn]struct{}),
 	}
 }
 
@@ -144,7 +144,7 @@ func (m *Mux) stop() error {
 }
 
 // track registers c for Close. It returns false if the Mux is already closed.
-func (m *Mux) keep(c net.Conn) bool {
+func (m *Mux) track(c net.Conn) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
@@ -154,7 +154,7 @@ func (m *Mux) keep(c net.Conn) bool {
 	return true
 }
 
-func (m *Mux) drop(c net.Conn) {
+func (m *Mux) untrack(c net.Conn) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	delete(m.conns, c)
@@ -184,7 +184,7 @@ func (m *Mux) accept() {
 			return
 		}
 		// Assume a temporary error, such as too many open files.
-		m.refusals.note("cannot accept connections", "err", err, "retry_in", pause)
+		m.warnLog.print("cannot accept connections", "err", err, "retry_in", pause)
 		select {
 		case <-time.After(pause):
 			pause = min(2*pause, longest)
@@ -196,7 +196,7 @@ func (m *Mux) accept() {
 
 // open delivers conn to its route or closes it.
 func (m *Mux) open(conn net.Conn) {
-	if !m.keep(conn) {
+	if !m.track(conn) {
 		conn.Close()
 		return
 	}
@@ -206,7 +206,7 @@ func (m *Mux) open(conn net.Conn) {
 	defer func() {
 		if p := recover(); p != nil {
 			m.cfg.Log.Error("opening a connection panicked", "remote", conn.RemoteAddr(), "panic", p, "stack", string(debug.Stack()))
-			m.drop(conn)
+			m.untrack(conn)
 			conn.Close()
 		}
 	}()
@@ -223,30 +223,30 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		var notTLS tls.RecordHeaderError
 		switch {
 		case errors.As(err, &notTLS) && notTLS.Conn != nil:
-			m.strangers.note("rejected plaintext connection on a TLS port", "remote", conn.RemoteAddr())
+			m.debugLog.print("rejected plaintext connection on a TLS port", "remote", conn.RemoteAddr())
 			conn.Write(tlsAlert)
 		case errors.Is(err, io.EOF):
-			m.strangers.note("connection ended before its TLS handshake", "remote", conn.RemoteAddr())
+			m.debugLog.print("connection ended before its TLS handshake", "remote", conn.RemoteAddr())
 		default:
-			m.refusals.note("TLS handshake failed", "remote", conn.RemoteAddr(), "err", err)
+			m.warnLog.print("TLS handshake failed", "remote", conn.RemoteAddr(), "err", err)
 		}
-		m.refuse(conn)
+		m.reject(conn)
 		return
 	}
 	switch proto := tc.ConnectionState().NegotiatedProtocol; proto {
 	case ProtoGRPC:
-		m.toGRPC(ctx, conn, secured{tc, conn})
+		m.toGRPC(ctx, conn, tlsConn{tc, conn})
 	case ProtoRaft:
-		if !member(tc.ConnectionState()) {
-			m.refusals.note("raft connection rejected", "remote", conn.RemoteAddr(), "err", errNotMember)
-			writeAnswer(tc, errNotMember)
-			m.refuse(conn)
+		if !isMember(tc.ConnectionState()) {
+			m.warnLog.print("raft connection rejected", "remote", conn.RemoteAddr(), "err", errNotMember)
+			writeResponse(tc, errNotMember)
+			m.reject(conn)
 			return
 		}
-		m.toRaft(ctx, conn, secured{tc, conn})
+		m.toRaft(ctx, conn, tlsConn{tc, conn})
 	default:
-		m.strangers.note("connection closed: no protocol negotiated", "remote", conn.RemoteAddr())
-		m.refuse(conn)
+		m.debugLog.print("connection closed: no protocol negotiated", "remote", conn.RemoteAddr())
+		m.reject(conn)
 	}
 }
 
@@ -254,7 +254,7 @@ var errNotMember = errors.New("not a member certificate: it lacks the extended k
 
 // isMember reports whether the verified peer certificate allows serverAuth. Client certificates do
 // not, which keeps clients out of Raft.
-func member(s tls.ConnectionState) bool {
+func isMember(s tls.ConnectionState) bool {
 	return len(s.PeerCertificates) > 0 && slices.Contains(s.PeerCertificates[0].ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 }
 
@@ -262,16 +262,16 @@ func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {
 	head, err := readPreface(conn)
 	switch {
 	case string(head) == grpcPreface:
-		m.toGRPC(ctx, conn, &replay{Conn: conn, head: head})
+		m.toGRPC(ctx, conn, &replayConn{Conn: conn, head: head})
 	case string(head) == raftPreface:
 		m.toRaft(ctx, conn, conn)
 	case bytes.HasPrefix(head, tlsHandshake):
-		m.strangers.note("rejected TLS connection on a plaintext port", "remote", conn.RemoteAddr())
+		m.debugLog.print("rejected TLS connection on a plaintext port", "remote", conn.RemoteAddr())
 		conn.Write(plaintextNotice)
-		m.refuse(conn)
+		m.reject(conn)
 	default:
-		m.strangers.note("connection closed: neither gRPC nor Raft", "remote", conn.RemoteAddr(), "first", head, "err", err)
-		m.refuse(conn)
+		m.debugLog.print("connection closed: neither gRPC nor Raft", "remote", conn.RemoteAddr(), "first", head, "err", err)
+		m.reject(conn)
 	}
 }
 
@@ -296,7 +296,7 @@ func hasPrefix(s string, p []byte) bool { return len(p) <= len(s) && s[:len(p)] 
 func (m *Mux) toGRPC(ctx context.Context, raw, conn net.Conn) {
 	raw.SetDeadline(time.Time{})
 	// gRPC now owns the connection.
-	m.drop(raw)
+	m.untrack(raw)
 	if !m.grpc.deliver(ctx, conn) {
 		raw.Close()
 	}
@@ -305,34 +305,34 @@ func (m *Mux) toGRPC(ctx context.Context, raw, conn net.Conn) {
 func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 	hello, err := readHello(conn)
 	if err != nil {
-		m.strangers.note("raft connection closed: no hello", "remote", raw.RemoteAddr(), "err", err)
-		m.refuse(raw)
+		m.debugLog.print("raft connection closed: no hello", "remote", raw.RemoteAddr(), "err", err)
+		m.reject(raw)
 		return
 	}
 	if err := m.cfg.AcceptRaft(hello); err != nil {
-		m.refusals.note("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From, "to", hello.To, "err", err)
-		writeAnswer(conn, err)
-		m.refuse(raw)
+		m.warnLog.print("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From, "to", hello.To, "err", err)
+		writeResponse(conn, err)
+		m.reject(raw)
 		return
 	}
-	if err := writeAnswer(conn, nil); err != nil {
-		m.refuse(raw)
+	if err := writeResponse(conn, nil); err != nil {
+		m.reject(raw)
 		return
 	}
 	raw.SetDeadline(time.Time{})
-	if !m.raft.deliver(ctx, &tracked{Conn: conn, raw: raw, mux: m}) {
-		m.drop(raw)
+	if !m.raft.deliver(ctx, &trackedConn{Conn: conn, raw: raw, mux: m}) {
+		m.untrack(raw)
 		raw.Close()
 	}
 }
 
 // reject closes conn after giving the peer time to read the reason.
-func (m *Mux) refuse(conn net.Conn) {
+func (m *Mux) reject(conn net.Conn) {
 	if c, ok := conn.(interface{ CloseWrite() error }); ok {
 		c.CloseWrite()
 		conn.SetReadDeadline(time.Now().Add(lingerTime))
 		io.CopyN(io.Discard, conn, lingerBytes)
 	}
-	m.drop(conn)
+	m.untrack(conn)
 	conn.Close()
 }

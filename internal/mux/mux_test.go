@@ -22,7 +22,7 @@ func dialTCP(ctx context.Context, addr string) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "tcp", addr)
 }
 
-// start runs a mux on a port of its own until the test ends.
+// start runs a mux on a loopback port until the test ends.
 func start(t testing.TB, accept func(mux.Hello) error) (m *mux.Mux, addr string) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -39,7 +39,7 @@ func start(t testing.TB, accept func(mux.Hello) error) (m *mux.Mux, addr string)
 	return m, l.Addr().String()
 }
 
-func yes(mux.Hello) error { return nil }
+func acceptAll(mux.Hello) error { return nil }
 
 func timeout(t testing.TB, d time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), d)
@@ -47,7 +47,7 @@ func timeout(t testing.TB, d time.Duration) context.Context {
 	return ctx
 }
 
-func TestRoutes(t *testing.T) {
+func TestConnectionsAreRoutedByPreface(t *testing.T) {
 	want := mux.Hello{Cluster: leases.NewID(), Group: leases.NewID(), To: "n1.abc", From: strings.Repeat("n", 255)}
 	m, addr := start(t, func(h mux.Hello) error {
 		if h != want {
@@ -79,21 +79,21 @@ func TestRoutes(t *testing.T) {
 	}
 	for _, c := range []struct {
 		route net.Listener
-		says  string
+		data  string
 	}{{m.Raft(), "vote for me"}, {m.GRPC(), "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"}} {
 		conn, err := c.route.Accept()
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer conn.Close()
-		b := make([]byte, len(c.says))
-		if _, err := io.ReadFull(conn, b); err != nil || string(b) != c.says {
-			t.Errorf("got %q, %v, want %q", b, err, c.says)
+		b := make([]byte, len(c.data))
+		if _, err := io.ReadFull(conn, b); err != nil || string(b) != c.data {
+			t.Errorf("got %q, %v, want %q", b, err, c.data)
 		}
 	}
 }
 
-func TestRefusal(t *testing.T) {
+func TestRejectionReasonIsSanitized(t *testing.T) {
 	for _, c := range []struct{ reason, want string }{
 		{"this is n1.2, not n1.1", "this is n1.2, not n1.1"},
 		{"two\nlines\x00and \xff", "two lines and \uFFFD"},
@@ -102,26 +102,26 @@ func TestRefusal(t *testing.T) {
 	} {
 		_, addr := start(t, func(mux.Hello) error { return errors.New(c.reason) })
 		conn, err := mux.DialRaft(timeout(t, 10*time.Second), dialTCP, addr, nil, mux.Hello{To: "n1.1"})
-		var refused *mux.RefusedError
-		if !errors.As(err, &refused) || refused.Reason != c.want {
-			t.Errorf("got %v, %v, want it refused: %q", conn, err, c.want)
+		var rejected *mux.RejectedError
+		if !errors.As(err, &rejected) || rejected.Reason != c.want {
+			t.Errorf("got %v, %v, want it rejected: %q", conn, err, c.want)
 		}
 	}
 }
 
-func TestHelloIsBounded(t *testing.T) {
+func TestLongServerIDsAreRejected(t *testing.T) {
 	_, addr := start(t, func(mux.Hello) error { return errors.New("it arrived") })
 	long := strings.Repeat("n", 256)
 	for _, h := range []mux.Hello{{To: long}, {From: long}} {
-		if _, err := mux.DialRaft(timeout(t, 10*time.Second), dialTCP, addr, nil, h); err == nil || !strings.Contains(err.Error(), "256 bytes: the bound is 255") {
-			t.Errorf("got %v, want the bound", err)
+		if _, err := mux.DialRaft(timeout(t, 10*time.Second), dialTCP, addr, nil, h); err == nil || !strings.Contains(err.Error(), "256 bytes exceeds the limit of 255") {
+			t.Errorf("got %v, want the limit", err)
 		}
 	}
 }
 
-func TestStrangersAreClosed(t *testing.T) {
-	m, addr := start(t, func(mux.Hello) error { t.Error("a stranger's hello came through"); return nil })
-	for _, said := range []string{
+func TestUnknownProtocolsAreClosed(t *testing.T) {
+	m, addr := start(t, func(mux.Hello) error { t.Error("an invalid hello reached AcceptRaft"); return nil })
+	for _, input := range []string{
 		"GET / HTTP/1.1\r\nHost: a\r\n\r\n", "PRI * HTTP/1.0\r\n\r\n", "coordd-raft/2\n", "\x00", "\x16\x04", "PX",
 		"coordd-raft/1\n\xff\xff", "coordd-raft/1\n\x00\x00", "coordd-raft/1\n\x00\x02ab", "coordd-raft/1\n\x00\x23" + strings.Repeat("x", 35),
 	} {
@@ -129,11 +129,11 @@ func TestStrangersAreClosed(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		io.WriteString(conn, said)
+		io.WriteString(conn, input)
 		conn.(*net.TCPConn).CloseWrite()
 		conn.SetReadDeadline(time.Now().Add(10 * time.Second))
 		if b, err := io.ReadAll(conn); err != nil || len(b) > 0 {
-			t.Errorf("after %q: got %q, %v, want the end", said, b, err)
+			t.Errorf("after %q: got %q, %v, want the end", input, b, err)
 		}
 		conn.Close()
 	}
@@ -142,8 +142,8 @@ func TestStrangersAreClosed(t *testing.T) {
 	}
 }
 
-func TestTLSClientsAreToldOfPlaintext(t *testing.T) {
-	_, addr := start(t, yes)
+func TestTLSClientGetsPlaintextNotice(t *testing.T) {
+	_, addr := start(t, acceptAll)
 	conn, err := net.Dial("tcp", addr)
 	if err != nil {
 		t.Fatal(err)
@@ -151,12 +151,12 @@ func TestTLSClientsAreToldOfPlaintext(t *testing.T) {
 	defer conn.Close()
 	io.WriteString(conn, "\x16\x03\x01\x02\x00"+strings.Repeat("x", 0x200))
 	conn.SetReadDeadline(time.Now().Add(10 * time.Second))
-	if b, err := io.ReadAll(conn); err != nil || string(b) != "coordd: this port speaks plaintext, not TLS\n" {
+	if b, err := io.ReadAll(conn); err != nil || string(b) != "coordd: this port uses plaintext, not TLS\n" {
 		t.Errorf("got %q, %v", b, err)
 	}
 }
 
-func TestDialRaftGivesUp(t *testing.T) {
+func TestDialRaftHonorsItsContext(t *testing.T) {
 	silent, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -166,16 +166,16 @@ func TestDialRaftGivesUp(t *testing.T) {
 	cause := errors.New("enough")
 	cancelled, cancel := context.WithCancelCause(t.Context())
 	time.AfterFunc(20*time.Millisecond, func() { cancel(cause) })
-	if _, err := mux.DialRaft(cancelled, dialTCP, addr, nil, mux.Hello{}); !errors.Is(err, cause) || !strings.Contains(err.Error(), "no answer to the hello") {
-		t.Errorf("got %v, want that there was no answer, and the cause", err)
+	if _, err := mux.DialRaft(cancelled, dialTCP, addr, nil, mux.Hello{}); !errors.Is(err, cause) || !strings.Contains(err.Error(), "no response to the hello") {
+		t.Errorf("got %v, want a missing response and the cause", err)
 	}
 	if _, err := mux.DialRaft(timeout(t, 20*time.Millisecond), dialTCP, addr, nil, mux.Hello{}); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), addr) {
-		t.Errorf("got %v, want that the time was up at %s", err, addr)
+		t.Errorf("got %v, want a timeout at %s", err, addr)
 	}
 }
 
 func TestCloseClosesRaftConnections(t *testing.T) {
-	m, addr := start(t, yes)
+	m, addr := start(t, acceptAll)
 	var reading sync.WaitGroup
 	for range 3 {
 		dialed, err := mux.DialRaft(timeout(t, 10*time.Second), dialTCP, addr, nil, mux.Hello{})
@@ -189,12 +189,12 @@ func TestCloseClosesRaftConnections(t *testing.T) {
 		}
 		reading.Go(func() {
 			if _, err := conn.Read(make([]byte, 1)); err == nil {
-				t.Error("the read brought something")
+				t.Error("the read succeeded")
 			}
 			conn.Close()
 		})
 	}
-	half, err := net.Dial("tcp", addr) // in its opening
+	half, err := net.Dial("tcp", addr) // stops in the middle of its handshake
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -208,7 +208,7 @@ func TestCloseClosesRaftConnections(t *testing.T) {
 	}()
 	select {
 	case <-closed:
-	case <-time.After(4 * time.Second): // less than an opening may take
+	case <-time.After(4 * time.Second): // less than the handshake timeout
 		t.Fatal("Close did not close everything")
 	}
 	for _, route := range []net.Listener{m.Raft(), m.GRPC()} {
@@ -218,8 +218,8 @@ func TestCloseClosesRaftConnections(t *testing.T) {
 	}
 }
 
-func TestALateAcceptIsNoLeak(t *testing.T) {
-	m, addr := start(t, yes)
+func TestUndeliveredConnectionIsClosed(t *testing.T) {
+	m, addr := start(t, acceptAll)
 	m.Raft().Close() // nobody will accept
 	conn, err := mux.DialRaft(timeout(t, 10*time.Second), dialTCP, addr, nil, mux.Hello{})
 	if err != nil {
@@ -232,8 +232,7 @@ func TestALateAcceptIsNoLeak(t *testing.T) {
 	}
 }
 
-// pipes is a listener whose connections are pipes, for virtual time. It fails
-// first, as often as it is told.
+// pipes is a net.Pipe listener for virtual time. Its first few Accept calls can fail.
 type pipes struct {
 	conns    chan net.Conn
 	failures int
@@ -267,37 +266,37 @@ func (p *pipes) Dial(context.Context, string) (net.Conn, error) {
 	return here, nil
 }
 
-func TestSilenceIsCutAfterFiveSeconds(t *testing.T) {
+func TestHandshakeTimesOut(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		l := newPipes(0)
-		m := mux.New(mux.Config{Listener: l, AcceptRaft: yes})
+		m := mux.New(mux.Config{Listener: l, AcceptRaft: acceptAll})
 		m.Start()
 		defer m.Close()
-		for _, said := range []string{"", "PRI", "coordd-raft/1\n", "coordd-raft/1\n\x00\x22half"} {
+		for _, input := range []string{"", "PRI", "coordd-raft/1\n", "coordd-raft/1\n\x00\x22half"} {
 			conn, _ := l.Dial(t.Context(), "")
 			start := time.Now()
-			io.WriteString(conn, said)
+			io.WriteString(conn, input)
 			if _, err := conn.Read(make([]byte, 1)); err == nil {
-				t.Errorf("after %q: got something", said)
+				t.Errorf("after %q: got something", input)
 			}
 			if took := time.Since(start); took != 5*time.Second {
-				t.Errorf("after %q: cut after %v, want 5s", said, took)
+				t.Errorf("after %q: cut after %v, want 5s", input, took)
 			}
 			conn.Close()
 		}
 	})
 }
 
-func TestAcceptGoesOnAfterErrors(t *testing.T) {
+func TestAcceptRetriesWithBackoff(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		l := newPipes(20)
 		var log bytes.Buffer
-		m := mux.New(mux.Config{Listener: l, AcceptRaft: yes, Log: slog.New(slog.NewTextHandler(&log, nil))})
+		m := mux.New(mux.Config{Listener: l, AcceptRaft: acceptAll, Log: slog.New(slog.NewTextHandler(&log, nil))})
 		m.Start()
 		start := time.Now()
 		conn, _ := l.Dial(t.Context(), "")
 		conn.Close()
-		// 20 pauses from 5 ms on, of at most a second.
+		// 20 backoff delays, growing from 5ms to 1s.
 		if took := time.Since(start); took < 5*time.Second || took > 20*time.Second {
 			t.Errorf("accepted after %v, want pauses that grow to a second", took)
 		}
@@ -308,11 +307,10 @@ func TestAcceptGoesOnAfterErrors(t *testing.T) {
 	})
 }
 
-// At most 1024 connections are in their opening; the next one waits its turn.
-func TestOpeningsAreBounded(t *testing.T) {
+func TestPendingHandshakesAreLimited(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		l := newPipes(0)
-		m := mux.New(mux.Config{Listener: l, AcceptRaft: yes})
+		m := mux.New(mux.Config{Listener: l, AcceptRaft: acceptAll})
 		m.Start()
 		defer m.Close()
 		start := time.Now()
@@ -331,7 +329,7 @@ func TestOpeningsAreBounded(t *testing.T) {
 	})
 }
 
-func TestAPanicCostsOneConnection(t *testing.T) {
+func TestPanicClosesOnlyOneConnection(t *testing.T) {
 	first := true
 	m, addr := start(t, func(mux.Hello) error {
 		if first {

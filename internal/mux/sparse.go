@@ -8,28 +8,28 @@ import (
 )
 
 // limitedLog writes at most one line per second, so that remote hosts cannot fill the disk.
-type sparse struct {
+type limitedLog struct {
 	log   *slog.Logger
 	level slog.Level
 
-	mu   sync.Mutex // guards the fields below
-	next time.Time
-	left int
+	mu         sync.Mutex // guards the fields below
+	next       time.Time
+	suppressed int
 }
 
-func (s *sparse) note(msg string, args ...any) {
+func (s *limitedLog) print(msg string, args ...any) {
 	s.mu.Lock()
 	now := time.Now()
 	if now.Before(s.next) {
-		s.left++
+		s.suppressed++
 		s.mu.Unlock()
 		return
 	}
-	left := s.left
-	s.next, s.left = now.Add(time.Second), 0
+	suppressed := s.suppressed
+	s.next, s.suppressed = now.Add(time.Second), 0
 	s.mu.Unlock()
-	if left > 0 {
-		args = append(args, "suppressed", left)
+	if suppressed > 0 {
+		args = append(args, "suppressed", suppressed)
 	}
 	s.log.Log(context.Background(), s.level, msg, args...)
 }

@@ -17,8 +17,8 @@ import (
 // client is the gRPC client that grpc-gateway calls. It overrides Acquire and Watch.
 type client struct {
 	coorddv1.CoorddClient
-	cluster coorddv1.CoorddServer
-	around  grpc.UnaryServerInterceptor
+	cluster   coorddv1.CoorddServer
+	intercept grpc.UnaryServerInterceptor
 }
 
 func newClient(conn *grpc.ClientConn, cfg Config) client {
@@ -30,7 +30,7 @@ func newClient(conn *grpc.ClientConn, cfg Config) client {
 // sees the disconnect or the grant is written to the client.
 func (c client) Acquire(ctx context.Context, r *coorddv1.AcquireRequest, _ ...grpc.CallOption) (*coorddv1.AcquireResponse, error) {
 	info := &grpc.UnaryServerInfo{Server: c.cluster, FullMethod: coorddv1.Coordd_Acquire_FullMethodName}
-	resp, err := c.around(ctx, r, info, func(ctx context.Context, _ any) (any, error) {
+	resp, err := c.intercept(ctx, r, info, func(ctx context.Context, _ any) (any, error) {
 		resp, err := c.cluster.Acquire(ctx, r)
 		if err != nil && err == ctx.Err() {
 			err = status.FromContextError(err).Err() // as a gRPC connection would
@@ -45,24 +45,24 @@ func (c client) Acquire(ctx context.Context, r *coorddv1.AcquireRequest, _ ...gr
 
 // Watch waits for the first response, so that a rejection gets an HTTP error status instead of 200.
 func (c client) Watch(ctx context.Context, r *coorddv1.WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[coorddv1.WatchResponse], error) {
-	return begin(c.CoorddClient.Watch(ctx, r, opts...))
+	return peek(c.CoorddClient.Watch(ctx, r, opts...))
 }
 
 // checkpointClient and topicClient do the same for their streams.
 type checkpointClient struct{ coorddv1.CheckpointsClient }
 
 func (c checkpointClient) WatchCheckpoints(ctx context.Context, r *coorddv1.WatchCheckpointsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[coorddv1.WatchCheckpointsResponse], error) {
-	return begin(c.CheckpointsClient.WatchCheckpoints(ctx, r, opts...))
+	return peek(c.CheckpointsClient.WatchCheckpoints(ctx, r, opts...))
 }
 
 type topicClient struct{ coorddv1.TopicsClient }
 
 func (c topicClient) Subscribe(ctx context.Context, r *coorddv1.SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[coorddv1.SubscribeResponse], error) {
-	return begin(c.TopicsClient.Subscribe(ctx, r, opts...))
+	return peek(c.TopicsClient.Subscribe(ctx, r, opts...))
 }
 
 // peek reads a stream's first message, which the server sends immediately.
-func begin[R any](stream grpc.ServerStreamingClient[R], err error) (grpc.ServerStreamingClient[R], error) {
+func peek[R any](stream grpc.ServerStreamingClient[R], err error) (grpc.ServerStreamingClient[R], error) {
 	if err != nil {
 		return nil, err
 	}
@@ -73,16 +73,16 @@ func begin[R any](stream grpc.ServerStreamingClient[R], err error) (grpc.ServerS
 	if err != nil {
 		return nil, err
 	}
-	return &begun[R]{stream, first}, nil
+	return &peekedStream[R]{stream, first}, nil
 }
 
 // peekedStream replays the message that peek read.
-type begun[R any] struct {
+type peekedStream[R any] struct {
 	grpc.ServerStreamingClient[R]
 	first *R // nil once returned
 }
 
-func (s *begun[R]) Recv() (*R, error) {
+func (s *peekedStream[R]) Recv() (*R, error) {
 	if m := s.first; m != nil {
 		s.first = nil
 		return m, nil

@@ -19,8 +19,8 @@ import (
 	"github.com/coordd/coordd/transport/gateway"
 )
 
-// cluster is a CoorddServer out of functions; a nil one answers with an empty
-// message, and a nil watch begins and goes on until it is ended.
+// cluster fakes the gRPC services. A nil function returns an empty message, and a nil stream
+// function also keeps the stream open.
 type cluster struct {
 	coorddv1.UnimplementedCoorddServer
 	coorddv1.UnimplementedCheckpointsServer
@@ -133,7 +133,7 @@ func (c *cluster) ResolveCheckpoint(ctx context.Context, r *coorddv1.ResolveChec
 }
 
 func (c *cluster) WatchCheckpoints(r *coorddv1.WatchCheckpointsRequest, stream checkpointStream) error {
-	return flow(c.watchCheckpoints, r, stream)
+	return callStream(c.watchCheckpoints, r, stream)
 }
 
 func (c *cluster) Publish(ctx context.Context, r *coorddv1.PublishRequest) (*coorddv1.PublishResponse, error) {
@@ -141,15 +141,15 @@ func (c *cluster) Publish(ctx context.Context, r *coorddv1.PublishRequest) (*coo
 }
 
 func (c *cluster) Subscribe(r *coorddv1.SubscribeRequest, stream messageStream) error {
-	return flow(c.subscribe, r, stream)
+	return callStream(c.subscribe, r, stream)
 }
 
 func (c *cluster) ListTopics(ctx context.Context, r *coorddv1.ListTopicsRequest) (*coorddv1.ListTopicsResponse, error) {
 	return call(ctx, c.listTopics, r)
 }
 
-// flow is call of a stream.
-func flow[Q, R any](f func(*Q, grpc.ServerStreamingServer[R]) error, r *Q, stream grpc.ServerStreamingServer[R]) error {
+// callStream is call for streams.
+func callStream[Q, R any](f func(*Q, grpc.ServerStreamingServer[R]) error, r *Q, stream grpc.ServerStreamingServer[R]) error {
 	if f != nil {
 		return f(r, stream)
 	}
@@ -160,7 +160,7 @@ func flow[Q, R any](f func(*Q, grpc.ServerStreamingServer[R]) error, r *Q, strea
 	return context.Cause(stream.Context())
 }
 
-// server is a gateway on a port of its own, and a client of it.
+// testServer is a gateway and an HTTP client for it.
 type testServer struct {
 	*gateway.Server
 	url    string
@@ -170,8 +170,7 @@ type testServer struct {
 	stop   func()
 }
 
-// serve runs a gateway for c until the test ends. Each change is applied to its
-// configuration before.
+// serve runs a gateway for c, with the given config changes, until the test ends.
 func serve(t testing.TB, c coorddv1.CoorddServer, changes ...func(*gateway.Config)) *testServer {
 	t.Helper()
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
@@ -183,16 +182,16 @@ func serve(t testing.TB, c coorddv1.CoorddServer, changes ...func(*gateway.Confi
 	return s
 }
 
-// serveOn makes a gateway and a client of it.
+// serveOn creates a gateway on l without starting it.
 func serveOn(t testing.TB, l net.Listener, c coorddv1.CoorddServer, changes ...func(*gateway.Config)) *testServer {
 	t.Helper()
 	log := new(lockedBuffer)
 	cfg := gateway.Config{Listener: l, Cluster: c, Ready: func(context.Context) error { return nil }, Log: slog.New(slog.NewTextHandler(log, nil))}
-	if saves, ok := c.(coorddv1.CheckpointsServer); ok {
-		cfg.Checkpoints = saves
+	if cs, ok := c.(coorddv1.CheckpointsServer); ok {
+		cfg.Checkpoints = cs
 	}
-	if tells, ok := c.(coorddv1.TopicsServer); ok {
-		cfg.Topics = tells
+	if ts, ok := c.(coorddv1.TopicsServer); ok {
+		cfg.Topics = ts
 	}
 	for _, change := range changes {
 		change(&cfg)
@@ -236,7 +235,7 @@ func (s *testServer) request(t testing.TB, method, path, body string) *http.Requ
 	return r
 }
 
-// do sends r and returns the answer's status and body.
+// do sends r and returns the response's status and body.
 func (s *testServer) do(t testing.TB, r *http.Request) (*http.Response, string) {
 	t.Helper()
 	resp, err := s.client.Do(r)
@@ -246,7 +245,7 @@ func (s *testServer) do(t testing.TB, r *http.Request) (*http.Response, string) 
 	defer resp.Body.Close()
 	b, err := io.ReadAll(resp.Body)
 	if err != nil {
-		t.Fatalf("%s %s: the answer breaks off after %q: %v", r.Method, r.URL, b, err)
+		t.Fatalf("%s %s: response truncated after %q: %v", r.Method, r.URL, b, err)
 	}
 	return resp, string(b)
 }
@@ -259,18 +258,18 @@ func (s *testServer) get(t testing.TB, path string) (int, string) {
 
 func (s *testServer) post(t testing.TB, path, body string) (int, string) {
 	t.Helper()
-	resp, answer := s.do(t, s.request(t, http.MethodPost, path, body))
-	return resp.StatusCode, answer
+	resp, reply := s.do(t, s.request(t, http.MethodPost, path, body))
+	return resp.StatusCode, reply
 }
 
-// failure is what every error is answered with.
+// failure is the body of an error response.
 type failure struct {
 	Code, Message string
 	Details       map[string]any
 }
 
-// failed reads an error's body, strictly.
-func failed(t testing.TB, body string) failure {
+// parseError decodes an error body strictly.
+func parseError(t testing.TB, body string) failure {
 	t.Helper()
 	var f struct{ Error *failure }
 	d := json.NewDecoder(strings.NewReader(body))
@@ -281,14 +280,14 @@ func failed(t testing.TB, body string) failure {
 	return *f.Error
 }
 
-// within returns what comes over c.
+// within receives from c, or fails the test after 20s.
 func within[T any](t testing.TB, what string, c <-chan T) T {
 	t.Helper()
 	select {
 	case v := <-c:
 		return v
 	case <-time.After(20 * time.Second):
-		t.Fatalf("%s did not come", what)
+		t.Fatalf("timed out waiting for %s", what)
 		panic("not reached")
 	}
 }

@@ -51,7 +51,7 @@ func (codec) Marshal(v any) ([]byte, error) {
 		return append(append([]byte(`{"result":`), b...), '}'), nil
 	case map[string]proto.Message: // a stream's final error
 		if s, ok := v["error"].(*spb.Status); ok {
-			return failure(toStatus(status.FromProto(s))), nil
+			return errorBody(toStatus(status.FromProto(s))), nil
 		}
 	}
 	return nil, fmt.Errorf("%T is not a protobuf message", v)

@@ -48,7 +48,7 @@ var statuses = map[coorddv1.Code]int{
 }
 
 // errorBody returns the JSON body of an error response.
-func failure(s *coorddv1.Status) []byte {
+func errorBody(s *coorddv1.Status) []byte {
 	var body struct {
 		Error struct {
 			Code    string          `json:"code"`
@@ -84,27 +84,27 @@ func details(s *coorddv1.Status) proto.Message {
 }
 
 // reject responds with err and an explicit HTTP status.
-func refuse(w http.ResponseWriter, status int, err error) {
-	writeJSON(w, status, failure(wire.ToStatus(err)))
+func reject(w http.ResponseWriter, status int, err error) {
+	writeJSON(w, status, errorBody(wire.ToStatus(err)))
 }
 
 // handleError responds with an error from a call or from grpc-gateway itself.
 func handleError(ctx context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error) {
-	st := status.Convert(cutOff(ctx, r.Method, err))
+	st := status.Convert(shutdownError(ctx, r.Method, err))
 	s := toStatus(st)
 	if st.Code() == codes.InvalidArgument && len(st.Details()) == 0 { // a parse error from grpc-gateway
-		s = unreadable(r.Method, st.Message())
+		s = parseErrorStatus(r.Method, st.Message())
 	}
 	retryAfter(ctx, w.Header(), s)
-	answer(w, s)
+	writeStatus(w, s)
 }
 
-func answer(w http.ResponseWriter, s *coorddv1.Status) {
+func writeStatus(w http.ResponseWriter, s *coorddv1.Status) {
 	code, ok := statuses[s.Code]
 	if !ok {
 		code = http.StatusInternalServerError
 	}
-	writeJSON(w, code, failure(s))
+	writeJSON(w, code, errorBody(s))
 }
 
 // retryAfter sets Retry-After for an acquire rejected during a grace period. Renewals and reclaims
@@ -118,11 +118,11 @@ func retryAfter(ctx context.Context, h http.Header, s *coorddv1.Status) {
 
 // handleStreamError returns the error that becomes a stream's last line.
 func handleStreamError(ctx context.Context, err error) *status.Status {
-	return status.Convert(cutOff(ctx, http.MethodGet, err))
+	return status.Convert(shutdownError(ctx, http.MethodGet, err))
 }
 
 // shutdownError replaces the error of a call that Close canceled. A write's outcome is unknown.
-func cutOff(ctx context.Context, method string, err error) error {
+func shutdownError(ctx context.Context, method string, err error) error {
 	if status.Code(err) != codes.Canceled || !errors.Is(context.Cause(ctx), server.ErrClosing) {
 		return err
 	}
@@ -143,12 +143,12 @@ func toStatus(st *status.Status) *coorddv1.Status {
 }
 
 // parseErrorStatus returns the status for a body or query that cannot be parsed.
-func unreadable(method, why string) *coorddv1.Status {
+func parseErrorStatus(method, reason string) *coorddv1.Status {
 	where := "body"
 	if method == http.MethodGet {
 		where = "query"
 	}
-	s := wire.ToStatus(fmt.Errorf("%w %s: %s", leases.ErrInvalid, where, why))
+	s := wire.ToStatus(fmt.Errorf("%w %s: %s", leases.ErrInvalid, where, reason))
 	s.Details = &coorddv1.Status_Invalid{Invalid: &coorddv1.Invalid{Field: where}}
 	return s
 }

@@ -26,38 +26,38 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// refusing is a cluster that answers every call with what err returns.
-func refusing(err func() error) *cluster {
+// failing returns a cluster whose calls all return err().
+func failing(err func() error) *cluster {
 	return &cluster{
-		acquire:  refuse[coorddv1.AcquireRequest, coorddv1.AcquireResponse](err),
-		withdraw: refuse[coorddv1.WithdrawRequest, coorddv1.WithdrawResponse](err),
-		renew:    refuse[coorddv1.RenewRequest, coorddv1.RenewResponse](err),
-		reclaim:  refuse[coorddv1.ReclaimRequest, coorddv1.ReclaimResponse](err),
-		release:  refuse[coorddv1.ReleaseRequest, coorddv1.ReleaseResponse](err),
-		transfer: refuse[coorddv1.TransferRequest, coorddv1.TransferResponse](err),
-		get:      refuse[coorddv1.GetRequest, coorddv1.GetResponse](err),
-		list:     refuse[coorddv1.ListRequest, coorddv1.ListResponse](err),
-		queue:    refuse[coorddv1.QueueRequest, coorddv1.QueueResponse](err),
-		check:    refuse[coorddv1.CheckRequest, coorddv1.CheckResponse](err),
-		status:   refuse[coorddv1.StatusRequest, coorddv1.StatusResponse](err),
+		acquire:  failCall[coorddv1.AcquireRequest, coorddv1.AcquireResponse](err),
+		withdraw: failCall[coorddv1.WithdrawRequest, coorddv1.WithdrawResponse](err),
+		renew:    failCall[coorddv1.RenewRequest, coorddv1.RenewResponse](err),
+		reclaim:  failCall[coorddv1.ReclaimRequest, coorddv1.ReclaimResponse](err),
+		release:  failCall[coorddv1.ReleaseRequest, coorddv1.ReleaseResponse](err),
+		transfer: failCall[coorddv1.TransferRequest, coorddv1.TransferResponse](err),
+		get:      failCall[coorddv1.GetRequest, coorddv1.GetResponse](err),
+		list:     failCall[coorddv1.ListRequest, coorddv1.ListResponse](err),
+		queue:    failCall[coorddv1.QueueRequest, coorddv1.QueueResponse](err),
+		check:    failCall[coorddv1.CheckRequest, coorddv1.CheckResponse](err),
+		status:   failCall[coorddv1.StatusRequest, coorddv1.StatusResponse](err),
 		watch:    func(*coorddv1.WatchRequest, watchStream) error { return err() },
 
-		putCheckpoint:     refuse[coorddv1.PutCheckpointRequest, coorddv1.PutCheckpointResponse](err),
-		getCheckpoint:     refuse[coorddv1.GetCheckpointRequest, coorddv1.GetCheckpointResponse](err),
-		listCheckpoints:   refuse[coorddv1.ListCheckpointsRequest, coorddv1.ListCheckpointsResponse](err),
-		resolveCheckpoint: refuse[coorddv1.ResolveCheckpointRequest, coorddv1.ResolveCheckpointResponse](err),
+		putCheckpoint:     failCall[coorddv1.PutCheckpointRequest, coorddv1.PutCheckpointResponse](err),
+		getCheckpoint:     failCall[coorddv1.GetCheckpointRequest, coorddv1.GetCheckpointResponse](err),
+		listCheckpoints:   failCall[coorddv1.ListCheckpointsRequest, coorddv1.ListCheckpointsResponse](err),
+		resolveCheckpoint: failCall[coorddv1.ResolveCheckpointRequest, coorddv1.ResolveCheckpointResponse](err),
 		watchCheckpoints:  func(*coorddv1.WatchCheckpointsRequest, checkpointStream) error { return err() },
-		publish:           refuse[coorddv1.PublishRequest, coorddv1.PublishResponse](err),
+		publish:           failCall[coorddv1.PublishRequest, coorddv1.PublishResponse](err),
 		subscribe:         func(*coorddv1.SubscribeRequest, messageStream) error { return err() },
-		listTopics:        refuse[coorddv1.ListTopicsRequest, coorddv1.ListTopicsResponse](err),
+		listTopics:        failCall[coorddv1.ListTopicsRequest, coorddv1.ListTopicsResponse](err),
 	}
 }
 
-func refuse[Q, R any](err func() error) func(context.Context, *Q) (*R, error) {
+func failCall[Q, R any](err func() error) func(context.Context, *Q) (*R, error) {
 	return func(context.Context, *Q) (*R, error) { return nil, err() }
 }
 
-// everyCall are a method and a path of each call. EVENTS is GET for server-sent events.
+// everyCall lists the method and path of each call. EVENTS is a GET for server-sent events.
 var everyCall = []string{
 	"POST /v1/acquire", "POST /v1/withdraw", "POST /v1/renew", "POST /v1/reclaim", "POST /v1/release", "POST /v1/transfer",
 	"GET /v1/lease?name=a", "GET /v1/leases", "GET /v1/queue?name=a", "GET /v1/check?name=a&token=1", "GET /v1/watch", "GET /v1/status",
@@ -82,14 +82,14 @@ func (s *testServer) send(t testing.TB, call string) (*http.Response, string) {
 	return s.do(t, s.request(t, method, path, body))
 }
 
-// ask makes one of everyCall.
-func (s *testServer) ask(t testing.TB, call string) (int, string) {
+// sendJSON is like send, and checks that the response is JSON.
+func (s *testServer) sendJSON(t testing.TB, call string) (int, string) {
 	t.Helper()
-	resp, answer := s.send(t, call)
+	resp, reply := s.send(t, call)
 	if kind := resp.Header.Get("Content-Type"); kind != "application/json" {
 		t.Errorf("%s: got the Content-Type %q, want application/json", call, kind)
 	}
-	return resp.StatusCode, answer
+	return resp.StatusCode, reply
 }
 
 func TestEveryCodeHasAStatus(t *testing.T) {
@@ -98,7 +98,7 @@ func TestEveryCodeHasAStatus(t *testing.T) {
 		want, ok := gateway.Statuses[code]
 		if code == coorddv1.Code_CODE_UNSPECIFIED {
 			if ok {
-				t.Errorf("%s: got a status, want none: it is no error", name)
+				t.Errorf("%s: got a status for the success code", name)
 			}
 			continue
 		}
@@ -110,10 +110,10 @@ func TestEveryCodeHasAStatus(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s := serve(t, refusing(st.Err))
+		s := serve(t, failing(st.Err))
 		for _, call := range everyCall {
-			got, body := s.ask(t, call)
-			f := failed(t, body)
+			got, body := s.sendJSON(t, call)
+			f := parseError(t, body)
 			if got != want || "CODE_"+f.Code != name || f.Message != "why <it> is\nso" || len(f.Details) != 0 {
 				t.Errorf("%s, %s: got %d %+v, want %d", name, call, got, f, want)
 			}
@@ -122,20 +122,19 @@ func TestEveryCodeHasAStatus(t *testing.T) {
 	}
 }
 
-// The table of the manual is the table of the code.
-func TestManualHasEveryCode(t *testing.T) {
-	manual, err := os.ReadFile("../../docs/reference/http.md")
+func TestReferenceListsEveryCode(t *testing.T) {
+	doc, err := os.ReadFile("../../docs/reference/http.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	rows := regexp.MustCompile("(?m)^\\| `([A-Z_]+)` \\| (\\d+) \\|").FindAllStringSubmatch(string(manual), -1)
+	rows := regexp.MustCompile("(?m)^\\| `([A-Z_]+)` \\| (\\d+) \\|").FindAllStringSubmatch(string(doc), -1)
 	if len(rows) != len(gateway.Statuses) {
 		t.Errorf("got %d rows, want %d", len(rows), len(gateway.Statuses))
 	}
 	for _, row := range rows {
 		code, ok := coorddv1.Code_value["CODE_"+row[1]]
 		if got, _ := strconv.Atoi(row[2]); !ok || got != gateway.Statuses[coorddv1.Code(code)] {
-			t.Errorf("%s: the manual says %s, the code %d", row[1], row[2], gateway.Statuses[coorddv1.Code(code)])
+			t.Errorf("%s: documented as %s, want %d", row[1], row[2], gateway.Statuses[coorddv1.Code(code)])
 		}
 	}
 }
@@ -181,12 +180,12 @@ func TestErrorsHaveDetails(t *testing.T) {
 		{leases.ErrNoQuorum, 503, "NO_QUORUM", map[string]any{}},
 		{fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, leases.ErrUnavailable), 504, "UNKNOWN_OUTCOME", map[string]any{}},
 		{errors.New("a fault"), 500, "INTERNAL", map[string]any{}},
-		{fmt.Errorf("%w: no more is known of it", leases.ErrInvalid), 400, "INVALID", map[string]any{}},
+		{fmt.Errorf("%w: no details", leases.ErrInvalid), 400, "INVALID", map[string]any{}},
 	} {
-		s := serve(t, refusing(func() error { return tt.err }))
+		s := serve(t, failing(func() error { return tt.err }))
 		for _, call := range everyCall {
-			got, body := s.ask(t, call)
-			f := failed(t, body)
+			got, body := s.sendJSON(t, call)
+			f := parseError(t, body)
 			if got != tt.status || f.Code != tt.code || !reflect.DeepEqual(f.Details, tt.details) || f.Message != tt.err.Error() {
 				t.Errorf("%v, %s: got %d %+v, want %d %s %v", tt.err, call, got, f, tt.status, tt.code, tt.details)
 			}
@@ -195,21 +194,19 @@ func TestErrorsHaveDetails(t *testing.T) {
 	}
 }
 
-// An acquire that a grace has refused is told when to come again. Whoever renews
-// or reclaims then must not wait so long, and no other error says when it is over.
-func TestRetryAfter(t *testing.T) {
+func TestRetryAfterIsSetOnlyForAcquiresInGracePeriod(t *testing.T) {
 	for _, tt := range []struct {
 		err  error
-		want string // of an acquire
+		want string // for an acquire
 	}{
 		{&leases.GraceError{Epoch: 2, Remaining: 4 * time.Second}, "4"},
 		{&leases.GraceError{Epoch: 2, Remaining: 4*time.Second + 1}, "5"},
 		{&leases.GraceError{Epoch: 2, Remaining: time.Millisecond}, "1"},
 		{&leases.GraceError{Epoch: 2}, "0"},
-		{leases.ErrGrace, ""}, // it does not say
+		{leases.ErrGrace, ""}, // no duration
 		{&leases.UnavailableError{Reason: "starting"}, ""},
 	} {
-		s := serve(t, refusing(func() error { return wire.ToGRPC(tt.err) }))
+		s := serve(t, failing(func() error { return wire.ToGRPC(tt.err) }))
 		for _, call := range everyCall {
 			want := ""
 			if call == "POST /v1/acquire" {
@@ -224,8 +221,7 @@ func TestRetryAfter(t *testing.T) {
 	}
 }
 
-// What gRPC itself has to say has the same form.
-func TestErrorsOfGRPC(t *testing.T) {
+func TestGRPCErrorsUseTheSameFormat(t *testing.T) {
 	for _, tt := range []struct {
 		err    error
 		status int
@@ -238,9 +234,9 @@ func TestErrorsOfGRPC(t *testing.T) {
 		{context.DeadlineExceeded, 504, "UNKNOWN_OUTCOME"},
 		{context.Canceled, 504, "UNKNOWN_OUTCOME"},
 	} {
-		s := serve(t, refusing(func() error { return tt.err }))
+		s := serve(t, failing(func() error { return tt.err }))
 		for _, call := range everyCall {
-			if got, body := s.ask(t, call); got != tt.status || failed(t, body).Code != tt.code {
+			if got, body := s.sendJSON(t, call); got != tt.status || parseError(t, body).Code != tt.code {
 				t.Errorf("%v, %s: got %d %s, want %d %s", tt.err, call, got, body, tt.status, tt.code)
 			}
 		}
@@ -249,11 +245,11 @@ func TestErrorsOfGRPC(t *testing.T) {
 }
 
 func TestPanicsAreErrors(t *testing.T) {
-	s := serve(t, refusing(func() error { panic("ouch") }))
+	s := serve(t, failing(func() error { panic("ouch") }))
 	for _, call := range everyCall {
-		got, body := s.ask(t, call)
-		if f := failed(t, body); got != http.StatusInternalServerError || f.Code != "INTERNAL" || !strings.Contains(f.Message, "ouch") {
-			t.Errorf("%s: got %d %+v, want 500 and what it was", call, got, f)
+		got, body := s.sendJSON(t, call)
+		if f := parseError(t, body); got != http.StatusInternalServerError || f.Code != "INTERNAL" || !strings.Contains(f.Message, "ouch") {
+			t.Errorf("%s: got %d %+v, want 500 and the panic value", call, got, f)
 		}
 	}
 	if n := strings.Count(s.log.String(), "ouch"); n < len(everyCall) {

@@ -30,12 +30,12 @@ type events struct{ topics topicClient }
 func (e events) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	request, err := subscription(r)
 	if err != nil {
-		refuse(w, http.StatusBadRequest, err)
+		reject(w, http.StatusBadRequest, err)
 		return
 	}
 	stream, err := e.topics.Subscribe(r.Context(), request)
 	if err != nil {
-		answer(w, toStatus(status.Convert(cutOff(r.Context(), http.MethodGet, err))))
+		writeStatus(w, toStatus(status.Convert(shutdownError(r.Context(), http.MethodGet, err))))
 		return
 	}
 	w.Header().Set("Content-Type", typeEvents)
@@ -47,8 +47,8 @@ func (e events) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		case errors.Is(err, io.EOF):
 			return
 		case err != nil:
-			s := toStatus(status.Convert(cutOff(r.Context(), http.MethodGet, err)))
-			fmt.Fprintf(w, "event: error\ndata: %s\n\n", failure(s))
+			s := toStatus(status.Convert(shutdownError(r.Context(), http.MethodGet, err)))
+			fmt.Fprintf(w, "event: error\ndata: %s\n\n", errorBody(s))
 			return
 		}
 		if err := writeEvent(w, m); err != nil {

@@ -13,10 +13,10 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// event is a server-sent event, as the fields say that a browser reads.
+// event is a parsed server-sent event.
 type event struct{ id, kind, data string }
 
-// next returns the next event, the zero one at the end.
+// event returns the next event, or the zero value at the end.
 func (w *lines) event(t testing.TB) (e event) {
 	t.Helper()
 	for line := w.next(t); line != ""; line = w.next(t) {
@@ -29,7 +29,7 @@ func (w *lines) event(t testing.TB) (e event) {
 		case "data":
 			e.data = value
 		default:
-			t.Errorf("got the line %q, want a field that is known", line)
+			t.Errorf("unknown field in line %q", line)
 		}
 	}
 	return e
@@ -46,52 +46,51 @@ func (s *testServer) eventSource(t testing.TB, path, last string) *lines {
 	})
 }
 
-func TestEvents(t *testing.T) {
+func TestSubscriptionStreamsServerSentEvents(t *testing.T) {
 	var got proto.Message
-	answers := make(chan *coorddv1.SubscribeResponse, 1)
+	responses := make(chan *coorddv1.SubscribeResponse, 1)
 	s := serve(t, &cluster{subscribe: func(r *coorddv1.SubscribeRequest, stream messageStream) error {
 		got = r
-		for m := range answers {
+		for m := range responses {
 			if err := stream.Send(m); err != nil {
 				return err
 			}
 		}
 		return &leases.UnavailableError{Reason: "n1 is\nstopping"}
 	}})
-	answers <- &coorddv1.SubscribeResponse{}
+	responses <- &coorddv1.SubscribeResponse{}
 	w := s.eventSource(t, "/v1/subscribe?topic=stock", "")
 	if e := w.event(t); e != (event{"", "begin", "{}"}) {
-		t.Errorf("got %+v, want the beginning", e)
+		t.Errorf("got %+v, want a begin event", e)
 	}
 	if want := (&coorddv1.SubscribeRequest{Topic: "stock", Follow: true}); !proto.Equal(got, want) {
-		t.Errorf("the cluster was asked %v, want %v", got, want)
+		t.Errorf("the cluster got %v, want %v", got, want)
 	}
-	answers <- &coorddv1.SubscribeResponse{Position: "1.AA", Message: &coorddv1.Message{Id: "a:1", After: "x\r\n\r\nevent: y", Payload: []byte("x\n\nid: 7"), Node: "\u2028"}}
+	responses <- &coorddv1.SubscribeResponse{Position: "1.AA", Message: &coorddv1.Message{Id: "a:1", After: "x\r\n\r\nevent: y", Payload: []byte("x\n\nid: 7"), Node: "\u2028"}}
 	e := w.event(t)
 	var m struct{ ID, After, Node, Payload string }
 	if err := json.Unmarshal([]byte(e.data), &m); err != nil || e.id != "1.AA" || e.kind != "message" || m.ID != "a:1" || m.After != "x\r\n\r\nevent: y" || m.Node != "\u2028" {
 		t.Errorf("got %+v (%v), want the message, and the position after it", e, err)
 	}
-	answers <- &coorddv1.SubscribeResponse{Position: "1.BB", Missed: &coorddv1.MissedRange{Range: "1.AA", Messages: 3}}
+	responses <- &coorddv1.SubscribeResponse{Position: "1.BB", Missed: &coorddv1.MissedRange{Range: "1.AA", Messages: 3}}
 	if e := w.event(t); e != (event{"1.BB", "missed", `{"range":"1.AA","messages":"3"}`}) {
-		t.Errorf("got %+v, want what was missed", e)
+		t.Errorf("got %+v, want a missed event", e)
 	}
-	close(answers)
+	close(responses)
 	e = w.event(t)
-	if f := failed(t, e.data); e.id != "" || e.kind != "error" || f.Code != "UNAVAILABLE" || !strings.Contains(f.Message, "n1 is\nstopping") {
+	if f := parseError(t, e.data); e.id != "" || e.kind != "error" || f.Code != "UNAVAILABLE" || !strings.Contains(f.Message, "n1 is\nstopping") {
 		t.Errorf("got %+v, want the error, and no position", e)
 	}
 	w.ended(t)
 }
 
-// A client that has lost its connection goes on by itself.
-func TestEventsGoOn(t *testing.T) {
+func TestEventsResumeFromLastEventID(t *testing.T) {
 	var got *coorddv1.SubscribeRequest
 	s := serve(t, &cluster{subscribe: func(r *coorddv1.SubscribeRequest, stream messageStream) error {
 		got = r
 		return stream.Send(&coorddv1.SubscribeResponse{Position: r.From})
 	}})
-	long := "1." + strings.Repeat("A", 60_000)
+	tooLong := "1." + strings.Repeat("A", 60_000)
 	for _, tt := range []struct {
 		query, last, from string
 		follow            bool
@@ -102,43 +101,42 @@ func TestEventsGoOn(t *testing.T) {
 		{"&follow=false", "1.BB", "1.BB", false},
 		{"&follow=0", "", "", false},
 		{"&follow=true", "", "", true},
-		{"", long, long, true},
+		{"", tooLong, tooLong, true},
 	} {
 		w := s.eventSource(t, "/v1/subscribe?topic=a"+tt.query, tt.last)
 		if e := w.event(t); e != (event{tt.from, "begin", "{}"}) {
-			t.Errorf("%s after %.10q: got %.100v, want where it begins", tt.query, tt.last, e)
+			t.Errorf("%s after %.10q: got %.100v, want a begin event", tt.query, tt.last, e)
 		}
 		if got.From != tt.from || got.Follow != tt.follow {
-			t.Errorf("%s after %.10q: the cluster was asked from %.10q, follow %v", tt.query, tt.last, got.From, got.Follow)
+			t.Errorf("%s after %.10q: the cluster got from %.10q, follow %v", tt.query, tt.last, got.From, got.Follow)
 		}
 		w.ended(t)
 	}
 }
 
-// Events that cannot begin are answered with an HTTP status, which ends an EventSource.
-func TestEventsThatDoNotBegin(t *testing.T) {
+// An HTTP error status stops an EventSource from reconnecting.
+func TestRejectedEventStreamGetsHTTPStatus(t *testing.T) {
 	for err, want := range map[error]int{
 		&leases.InvalidError{Field: "from", Value: "x", Want: "y"}: http.StatusBadRequest,
 		leases.ErrUnavailable: http.StatusServiceUnavailable, error(nil): http.StatusServiceUnavailable,
 	} {
-		s := serve(t, refusing(func() error { return err }))
+		s := serve(t, failing(func() error { return err }))
 		resp, body := s.send(t, "EVENTS /v1/subscribe?topic=a")
-		if failed(t, body); resp.StatusCode != want {
+		if parseError(t, body); resp.StatusCode != want {
 			t.Errorf("%v: got %d %s, want %d", err, resp.StatusCode, body, want)
 		}
 		s.stop()
 	}
-	s := serve(t, untouchable(t))
+	s := serve(t, unusedCluster(t))
 	for _, query := range []string{"follow=maybe", "follow=", "follow=TRue", "x=y", "topic=a&topic=b", "from=%ff"} {
 		resp, body := s.send(t, "EVENTS /v1/subscribe?"+query)
-		if f := failed(t, body); resp.StatusCode != http.StatusBadRequest || f.Code != "INVALID" {
+		if f := parseError(t, body); resp.StatusCode != http.StatusBadRequest || f.Code != "INVALID" {
 			t.Errorf("%s: got %d %+v, want 400", query, resp.StatusCode, f)
 		}
 	}
 }
 
-// Only a subscription has events, and nobody gets them who has not asked for them.
-func TestWhoGetsEvents(t *testing.T) {
+func TestEventsRequireAcceptHeader(t *testing.T) {
 	s := serve(t, &cluster{subscribe: func(_ *coorddv1.SubscribeRequest, stream messageStream) error {
 		return stream.Send(&coorddv1.SubscribeResponse{})
 	}})
@@ -162,7 +160,6 @@ func TestWhoGetsEvents(t *testing.T) {
 	}
 }
 
-// Close ends events with a word.
 func TestCloseEndsEvents(t *testing.T) {
 	s := serve(t, &cluster{})
 	w := s.eventSource(t, "/v1/subscribe?topic=a", "")
@@ -170,8 +167,8 @@ func TestCloseEndsEvents(t *testing.T) {
 	stopped := make(chan struct{})
 	go func() { defer close(stopped); s.Close(context.Background()) }()
 	e := w.event(t)
-	if f := failed(t, e.data); e.kind != "error" || f.Code != "UNAVAILABLE" || !strings.Contains(f.Message, "closing") {
-		t.Errorf("got %+v, want that the node is closing", e)
+	if f := parseError(t, e.data); e.kind != "error" || f.Code != "UNAVAILABLE" || !strings.Contains(f.Message, "shutting down") {
+		t.Errorf("got %+v, want a shutdown error", e)
 	}
 	w.ended(t)
 	within(t, "Close", stopped)

@@ -1,15 +1,14 @@
 package gateway
 
-// What the tests look into.
 var (
 	Statuses = statuses
 	OpenAPI  = openAPI
 )
 
 const (
-	MaxBody     = maxBody
-	MaxHeader   = maxHeader
-	ReadTime    = readTime
-	WriteTime   = writeTime
-	PartingTime = partingTime
+	MaxBody         = maxBody
+	MaxHeader       = maxHeader
+	ReadTimeout     = readTimeout
+	WriteTimeout    = writeTimeout
+	ShutdownTimeout = shutdownTimeout
 )

@@ -12,7 +12,7 @@ import (
 	"unicode/utf8"
 )
 
-// FuzzPort throws bytes at the port. The gateway stays up.
+// FuzzPort checks that the gateway survives arbitrary bytes.
 func FuzzPort(f *testing.F) {
 	for _, seed := range []string{
 		"", "G", "GET / HTTP/1.1\r\n\r\n", "GET /v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n", "GET /v1/watch HTTP/1.1\r\nHost: localhost\r\n\r\n",
@@ -38,8 +38,7 @@ func FuzzPort(f *testing.F) {
 	})
 }
 
-// FuzzRequest sends requests. Each is answered with JSON: what the cluster has
-// said, or an error that has every field.
+// FuzzRequest checks that every request gets valid JSON or a well-formed error.
 func FuzzRequest(f *testing.F) {
 	for _, call := range everyCall {
 		method, path, _ := strings.Cut(call, " ")
@@ -55,12 +54,12 @@ func FuzzRequest(f *testing.F) {
 	f.Add("POST", "/v1/publish", "", "application/json", []byte(`{"topic":"stock","payload":"AAH/","after":"1.AA","publisher":"`+session+`","count":"3"}`))
 	f.Add("GET", "/v1/subscribe", "topic=stock&from=1.AA&follow=true", "", []byte(nil))
 	f.Add("HEAD", "/v1/openapi.json", "", "text/plain", []byte("x"))
-	c := refusing(func() error { return nil })
-	c.acquire, c.renew, c.putCheckpoint, c.publish = nil, nil, nil, nil // so that some are answered with a message
+	c := failing(func() error { return nil })
+	c.acquire, c.renew, c.putCheckpoint, c.publish = nil, nil, nil, nil // let some calls succeed
 	s := serve(f, c)
 	f.Fuzz(func(t *testing.T, method, path, query, kind string, body []byte) {
 		if strings.ContainsAny(method+path, " \r\n\t") || !utf8.ValidString(method+path) || method == "CONNECT" {
-			return // it would be another request
+			return // would change the request line
 		}
 		r := httptest.NewRequest(http.MethodGet, "http://"+s.addr, strings.NewReader(string(body))).WithContext(t.Context())
 		r.RequestURI, r.Method, r.URL.Path, r.URL.RawQuery = "", method, "/"+strings.TrimPrefix(path, "/"), query
@@ -72,20 +71,20 @@ func FuzzRequest(f *testing.F) {
 		}
 		resp, err := s.client.Do(r)
 		if err != nil {
-			return // it is none that could be sent
+			return // the client rejected it
 		}
 		defer resp.Body.Close()
-		answer, err := io.ReadAll(resp.Body)
+		reply, err := io.ReadAll(resp.Body)
 		if err != nil {
-			t.Fatalf("the answer breaks off after %q: %v", answer, err)
+			t.Fatalf("response truncated after %q: %v", reply, err)
 		}
 		switch {
-		case resp.Header.Get("Content-Type") == "text/plain; charset=utf-8" && resp.StatusCode == http.StatusBadRequest: // no HTTP, says net/http
+		case resp.Header.Get("Content-Type") == "text/plain; charset=utf-8" && resp.StatusCode == http.StatusBadRequest: // rejected by net/http
 		case method == http.MethodHead:
 		case resp.StatusCode != http.StatusOK:
-			failed(t, string(answer))
+			parseError(t, string(reply))
 		default:
-			for lines := bufio.NewScanner(strings.NewReader(string(answer))); lines.Scan() && path != "/v1/openapi.json"; {
+			for lines := bufio.NewScanner(strings.NewReader(string(reply))); lines.Scan() && path != "/v1/openapi.json"; {
 				if !json.Valid(lines.Bytes()) {
 					t.Errorf("got the line %q, want JSON", lines.Bytes())
 				}

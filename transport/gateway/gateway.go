@@ -30,14 +30,14 @@ const (
 	maxBody   = 64 << 10
 	maxHeader = 64 << 10
 	// readTimeout applies to the headers and again to the body. writeTimeout applies to each write.
-	readTime  = 10 * time.Second
-	writeTime = 30 * time.Second
-	idleTime  = 2 * time.Minute
-	readyTime = 5 * time.Second
+	readTimeout  = 10 * time.Second
+	writeTimeout = 30 * time.Second
+	idleTimeout  = 2 * time.Minute
+	readyTimeout = 5 * time.Second
 	// shutdownTimeout is how long Close waits for calls, before and again after canceling them.
-	partingTime = time.Second
+	shutdownTimeout = time.Second
 	// pipeSize is the buffer size of the in-memory connection.
-	pipe = 256 << 10
+	pipeSize = 256 << 10
 )
 
 // Config configures a Server. Listener, Cluster and Ready are required.
@@ -75,8 +75,8 @@ type Server struct {
 	closing              sync.Once
 	closed               chan struct{} // closed when shutdown is complete
 
-	mu   sync.Mutex // prevents running.Add after stopped is set
-	shut bool
+	mu      sync.Mutex // prevents running.Add after stopped is set
+	stopped bool
 }
 
 // New returns a Server that is ready to Start. A missing field yields a *leases.InvalidError.
@@ -89,7 +89,7 @@ func New(cfg Config) (*Server, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	s := &Server{cfg: cfg, local: onLoopback(cfg.Listener.Addr()), pipe: bufconn.Listen(pipe), closed: make(chan struct{})}
+	s := &Server{cfg: cfg, local: onLoopback(cfg.Listener.Addr()), pipe: bufconn.Listen(pipeSize), closed: make(chan struct{})}
 	s.streams, s.endStreams = context.WithCancelCause(context.Background())
 	s.calls, s.endCalls = context.WithCancelCause(context.Background())
 	s.grpc = server.NewGRPC(cfg.Log)
@@ -111,8 +111,8 @@ func New(cfg Config) (*Server, error) {
 	s.http = &http.Server{
 		Handler:                      http.HandlerFunc(s.serve),
 		DisableGeneralOptionsHandler: true,
-		ReadHeaderTimeout:            readTime,
-		IdleTimeout:                  idleTime,
+		ReadHeaderTimeout:            readTimeout,
+		IdleTimeout:                  idleTimeout,
 		MaxHeaderBytes:               maxHeader,
 		ErrorLog:                     slog.NewLogLogger(cfg.Log.Handler(), slog.LevelWarn),
 	}
@@ -130,11 +130,11 @@ func (s *Server) dial() (*grpc.ClientConn, error) {
 
 // Start serves in the background. It must be called at most once, and not after Close.
 func (s *Server) Start() {
-	s.serving.Go(func() { s.ended("gRPC", s.grpc.Serve(s.pipe)) })
-	s.serving.Go(func() { s.ended("HTTP", s.http.Serve(s.cfg.Listener)) })
+	s.serving.Go(func() { s.logServeError("gRPC", s.grpc.Serve(s.pipe)) })
+	s.serving.Go(func() { s.logServeError("HTTP", s.http.Serve(s.cfg.Listener)) })
 }
 
-func (s *Server) ended(what string, err error) {
+func (s *Server) logServeError(what string, err error) {
 	if err != nil && !errors.Is(err, http.ErrServerClosed) && !errors.Is(err, grpc.ErrServerStopped) && !errors.Is(err, net.ErrClosed) {
 		s.cfg.Log.Error("gateway stopped serving", "protocol", what, "err", err)
 	}
@@ -145,7 +145,7 @@ func (s *Server) ended(what string, err error) {
 func (s *Server) Close(ctx context.Context) error {
 	s.closing.Do(func() {
 		s.mu.Lock()
-		s.shut = true
+		s.stopped = true
 		s.mu.Unlock()
 		s.endStreams(server.ErrClosing)
 		go func() {
@@ -176,7 +176,7 @@ func (s *Server) close() {
 
 // shutdown waits briefly for requests to finish.
 func (s *Server) shutdown() {
-	ctx, cancel := context.WithTimeout(context.Background(), partingTime)
+	ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 	defer cancel()
 	s.http.Shutdown(ctx)
 }
@@ -185,7 +185,7 @@ func (s *Server) shutdown() {
 func (s *Server) enter() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.shut {
+	if s.stopped {
 		return server.ErrClosing
 	}
 	s.running.Add(1)

@@ -17,7 +17,7 @@ import (
 	"github.com/coordd/coordd/transport/gateway"
 )
 
-func TestNewRefusesWhatIsMissing(t *testing.T) {
+func TestNewRejectsMissingFields(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -33,14 +33,14 @@ func TestNewRefusesWhatIsMissing(t *testing.T) {
 		drop(&cfg)
 		var invalid *leases.InvalidError
 		if _, err := gateway.New(cfg); !errors.As(err, &invalid) || invalid.Field != field {
-			t.Errorf("without a %s: got %v, want it refused", field, err)
+			t.Errorf("without a %s: got %v, want it rejected", field, err)
 		}
 	}
 }
 
-func TestPages(t *testing.T) {
+func TestHealthReadinessAndMetricsAreServed(t *testing.T) {
 	var mu sync.Mutex
-	var why error
+	var reason error
 	s := serve(t, &cluster{}, func(cfg *gateway.Config) {
 		cfg.Ready = func(ctx context.Context) error {
 			if _, ok := ctx.Deadline(); !ok {
@@ -48,7 +48,7 @@ func TestPages(t *testing.T) {
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			return why
+			return reason
 		}
 		cfg.Metrics = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			fmt.Fprintf(w, "up 1\n# for %s\n", r.Header.Get("Accept"))
@@ -65,7 +65,7 @@ func TestPages(t *testing.T) {
 	r := s.request(t, "GET", "/metrics", "")
 	r.Header.Set("Accept", "text/plain")
 	if resp, body := s.do(t, r); resp.StatusCode != http.StatusOK || body != "up 1\n# for text/plain\n" {
-		t.Errorf("/metrics: got %d %q, want what the handler says", resp.StatusCode, body)
+		t.Errorf("/metrics: got %d %q, want the handler's output", resp.StatusCode, body)
 	}
 	for err, code := range map[error]string{
 		leases.ErrNoQuorum:       "NO_QUORUM",
@@ -73,10 +73,10 @@ func TestPages(t *testing.T) {
 		&leases.InvalidError{Field: "join", Value: "x", Want: "y"}: "INVALID",
 	} {
 		mu.Lock()
-		why = err
+		reason = err
 		mu.Unlock()
 		got, body := s.get(t, "/readyz")
-		if f := failed(t, body); got != http.StatusServiceUnavailable || f.Code != code || f.Message != err.Error() {
+		if f := parseError(t, body); got != http.StatusServiceUnavailable || f.Code != code || f.Message != err.Error() {
 			t.Errorf("not ready: got %d %+v, want 503 %s: %v", got, f, code, err)
 		}
 		if got, _ := s.get(t, "/healthz"); got != http.StatusOK {
@@ -100,30 +100,29 @@ func TestCloseWithoutStart(t *testing.T) {
 	}
 }
 
-func TestCloseOfAnIdleOne(t *testing.T) {
+func TestIdleConnectionsDoNotBlockClose(t *testing.T) {
 	s := serve(t, &cluster{})
 	if code, _ := s.get(t, "/v1/leases"); code != http.StatusOK {
 		t.Errorf("got %d, want 200", code)
 	}
-	mute, err := net.Dial("tcp", s.addr) // says nothing
+	idle, err := net.Dial("tcp", s.addr) // sends nothing
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer mute.Close()
-	begun, err := net.Dial("tcp", s.addr) // does not end its request
+	defer idle.Close()
+	partial, err := net.Dial("tcp", s.addr) // sends a partial request
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer begun.Close()
-	io.WriteString(begun, "POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{")
+	defer partial.Close()
+	io.WriteString(partial, "POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{")
 	s.stop()
 	if _, err := net.Dial("tcp", s.addr); err == nil {
 		t.Error("the port is still open")
 	}
 }
 
-// Close tells each call what is known of it.
-func TestCloseWithCalls(t *testing.T) {
+func TestCloseReportsEachCallsOutcome(t *testing.T) {
 	arrived := make(chan string, 20)
 	quick := make(chan struct{})
 	c := &cluster{
@@ -144,16 +143,16 @@ func TestCloseWithCalls(t *testing.T) {
 		},
 	}
 	s := serve(t, c)
-	type answer struct {
+	type reply struct {
 		code int
 		body string
 	}
-	ask := func(r *http.Request) <-chan answer {
-		got := make(chan answer, 1)
+	send := func(r *http.Request) <-chan reply {
+		got := make(chan reply, 1)
 		go func() {
 			resp, err := s.client.Do(r)
 			if err != nil {
-				got <- answer{body: err.Error()}
+				got <- reply{body: err.Error()}
 				return
 			}
 			defer resp.Body.Close()
@@ -161,19 +160,19 @@ func TestCloseWithCalls(t *testing.T) {
 			if err != nil {
 				b = append(b, err.Error()...)
 			}
-			got <- answer{resp.StatusCode, string(b)}
+			got <- reply{resp.StatusCode, string(b)}
 		}()
 		return got
 	}
-	acquire := ask(s.request(t, "POST", "/v1/acquire", "{}"))
-	list := ask(s.request(t, "GET", "/v1/leases", ""))
-	renew := ask(s.request(t, "POST", "/v1/renew", "{}"))
+	acquire := send(s.request(t, "POST", "/v1/acquire", "{}"))
+	list := send(s.request(t, "GET", "/v1/leases", ""))
+	renew := send(s.request(t, "POST", "/v1/renew", "{}"))
 	for range 3 {
 		within(t, "the calls' arrival", arrived)
 	}
-	var watches []<-chan answer
+	var watches []<-chan reply
 	for range 5 {
-		watches = append(watches, ask(s.request(t, "GET", "/v1/watch", "")))
+		watches = append(watches, send(s.request(t, "GET", "/v1/watch", "")))
 	}
 	first := s.watch(t, "/v1/watch")
 	first.next(t)
@@ -183,38 +182,38 @@ func TestCloseWithCalls(t *testing.T) {
 		defer close(closed)
 		s.stop()
 	}()
-	if f := failed(t, first.next(t)); f.Code != "UNAVAILABLE" || f.Message != "unavailable: the node is closing" {
-		t.Errorf("a watch: got %+v as its last line, want that the node is closing", f)
+	if f := parseError(t, first.next(t)); f.Code != "UNAVAILABLE" || f.Message != "unavailable: node is shutting down" {
+		t.Errorf("a watch: got %+v as its last line, want a shutdown error", f)
 	}
 	first.ended(t)
 	close(quick)
-	if got := within(t, "the renewal's answer", renew); got.code != http.StatusOK {
-		t.Errorf("what is answered soon: got %d %s, want 200", got.code, got.body)
+	if got := within(t, "the renewal's response", renew); got.code != http.StatusOK {
+		t.Errorf("a quick call: got %d %s, want 200", got.code, got.body)
 	}
-	if got := within(t, "the acquire's answer", acquire); got.code != http.StatusGatewayTimeout || failed(t, got.body).Code != "UNKNOWN_OUTCOME" || !strings.Contains(got.body, "the node is closing") {
+	if got := within(t, "the acquire's response", acquire); got.code != http.StatusGatewayTimeout || parseError(t, got.body).Code != "UNKNOWN_OUTCOME" || !strings.Contains(got.body, "node is shutting down") {
 		t.Errorf("an acquire: got %d %s, want 504 UNKNOWN_OUTCOME", got.code, got.body)
 	}
-	if got := within(t, "the list's answer", list); got.code != http.StatusServiceUnavailable || failed(t, got.body).Code != "UNAVAILABLE" {
+	if got := within(t, "the list's response", list); got.code != http.StatusServiceUnavailable || parseError(t, got.body).Code != "UNAVAILABLE" {
 		t.Errorf("a list: got %d %s, want 503 UNAVAILABLE", got.code, got.body)
 	}
 	for _, w := range watches { // some may not have arrived in time
-		if got := within(t, "a watch's end", w); got.code == http.StatusOK && !strings.Contains(got.body, "the node is closing") {
-			t.Errorf("a watch: got %d %s, want that the node is closing", got.code, got.body)
+		if got := within(t, "a watch's end", w); got.code == http.StatusOK && !strings.Contains(got.body, "node is shutting down") {
+			t.Errorf("a watch: got %d %s, want a shutdown error", got.code, got.body)
 		}
 	}
 	within(t, "the end of Close", closed)
 }
 
-func TestCloseIsBounded(t *testing.T) {
+func TestCloseHonorsItsDeadline(t *testing.T) {
 	stuck, entered := make(chan struct{}), make(chan struct{})
 	s := serve(t, &cluster{release: func(context.Context, *coorddv1.ReleaseRequest) (*coorddv1.ReleaseResponse, error) {
 		close(entered)
-		<-stuck // whatever its context says
+		<-stuck // ignores its context
 		return nil, leases.ErrUnavailable
 	}})
-	answered := make(chan struct{})
+	responded := make(chan struct{})
 	go func() {
-		defer close(answered)
+		defer close(responded)
 		if resp, err := s.client.Do(s.request(t, "POST", "/v1/release", "{}")); err == nil {
 			resp.Body.Close()
 		}
@@ -222,30 +221,29 @@ func TestCloseIsBounded(t *testing.T) {
 	within(t, "the call's arrival", entered)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	if err := s.Close(ctx); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "did not end in time") {
-		t.Errorf("got %v, want an error that says what did not end", err)
+	if err := s.Close(ctx); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "to finish") {
+		t.Errorf("got %v, want an error about the unfinished calls", err)
 	}
-	within(t, "the call's end", answered) // its client need not wait
+	within(t, "the call's end", responded) // the client is not kept waiting
 	close(stuck)
 	s.stop()
 }
 
-// A listener that fails does not end the process, and is told.
-func TestABrokenListener(t *testing.T) {
+func TestListenerFailureIsLogged(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := serveOn(t, broken{l}, &cluster{})
+	s := serveOn(t, brokenListener{l}, &cluster{})
 	s.Start()
 	for deadline := time.Now().Add(20 * time.Second); !strings.Contains(s.log.String(), "out of order"); <-time.After(time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("got the log %q, want why nothing is accepted", s.log)
+			t.Fatalf("got the log %q, want the accept error", s.log)
 		}
 	}
 	s.stop()
 }
 
-type broken struct{ net.Listener }
+type brokenListener struct{ net.Listener }
 
-func (broken) Accept() (net.Conn, error) { return nil, errors.New("out of order") }
+func (brokenListener) Accept() (net.Conn, error) { return nil, errors.New("out of order") }

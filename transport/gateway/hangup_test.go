@@ -12,63 +12,63 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// hanging is a cluster whose calls tell that they have come and go on until
-// their contexts end.
-func hanging(come, gone chan<- string) *cluster {
+// hanging returns a cluster whose calls report their start, block until canceled, and report their
+// end.
+func hanging(started, ended chan<- string) *cluster {
 	return &cluster{
-		acquire:  hang[coorddv1.AcquireRequest, coorddv1.AcquireResponse]("acquire", come, gone),
-		withdraw: hang[coorddv1.WithdrawRequest, coorddv1.WithdrawResponse]("withdraw", come, gone),
-		renew:    hang[coorddv1.RenewRequest, coorddv1.RenewResponse]("renew", come, gone),
-		reclaim:  hang[coorddv1.ReclaimRequest, coorddv1.ReclaimResponse]("reclaim", come, gone),
-		release:  hang[coorddv1.ReleaseRequest, coorddv1.ReleaseResponse]("release", come, gone),
-		transfer: hang[coorddv1.TransferRequest, coorddv1.TransferResponse]("transfer", come, gone),
-		get:      hang[coorddv1.GetRequest, coorddv1.GetResponse]("lease", come, gone),
-		list:     hang[coorddv1.ListRequest, coorddv1.ListResponse]("leases", come, gone),
-		queue:    hang[coorddv1.QueueRequest, coorddv1.QueueResponse]("queue", come, gone),
-		check:    hang[coorddv1.CheckRequest, coorddv1.CheckResponse]("check?", come, gone),
-		status:   hang[coorddv1.StatusRequest, coorddv1.StatusResponse]("status", come, gone),
+		acquire:  hang[coorddv1.AcquireRequest, coorddv1.AcquireResponse]("acquire", started, ended),
+		withdraw: hang[coorddv1.WithdrawRequest, coorddv1.WithdrawResponse]("withdraw", started, ended),
+		renew:    hang[coorddv1.RenewRequest, coorddv1.RenewResponse]("renew", started, ended),
+		reclaim:  hang[coorddv1.ReclaimRequest, coorddv1.ReclaimResponse]("reclaim", started, ended),
+		release:  hang[coorddv1.ReleaseRequest, coorddv1.ReleaseResponse]("release", started, ended),
+		transfer: hang[coorddv1.TransferRequest, coorddv1.TransferResponse]("transfer", started, ended),
+		get:      hang[coorddv1.GetRequest, coorddv1.GetResponse]("lease", started, ended),
+		list:     hang[coorddv1.ListRequest, coorddv1.ListResponse]("leases", started, ended),
+		queue:    hang[coorddv1.QueueRequest, coorddv1.QueueResponse]("queue", started, ended),
+		check:    hang[coorddv1.CheckRequest, coorddv1.CheckResponse]("check?", started, ended),
+		status:   hang[coorddv1.StatusRequest, coorddv1.StatusResponse]("status", started, ended),
 		watch: func(r *coorddv1.WatchRequest, stream watchStream) error {
-			for range r.Revision { // so many lines before it hangs
+			for range r.Revision { // lines to send before blocking
 				if err := stream.Send(&coorddv1.WatchResponse{}); err != nil {
 					return err
 				}
 			}
-			_, err := hang[coorddv1.WatchRequest, coorddv1.WatchResponse]("watch", come, gone)(stream.Context(), r)
+			_, err := hang[coorddv1.WatchRequest, coorddv1.WatchResponse]("watch", started, ended)(stream.Context(), r)
 			return err
 		},
 
-		putCheckpoint:     hang[coorddv1.PutCheckpointRequest, coorddv1.PutCheckpointResponse]("checkpoint/put", come, gone),
-		getCheckpoint:     hang[coorddv1.GetCheckpointRequest, coorddv1.GetCheckpointResponse]("checkpoint?", come, gone),
-		listCheckpoints:   hang[coorddv1.ListCheckpointsRequest, coorddv1.ListCheckpointsResponse]("checkpoints", come, gone),
-		resolveCheckpoint: hang[coorddv1.ResolveCheckpointRequest, coorddv1.ResolveCheckpointResponse]("resolve", come, gone),
+		putCheckpoint:     hang[coorddv1.PutCheckpointRequest, coorddv1.PutCheckpointResponse]("checkpoint/put", started, ended),
+		getCheckpoint:     hang[coorddv1.GetCheckpointRequest, coorddv1.GetCheckpointResponse]("checkpoint?", started, ended),
+		listCheckpoints:   hang[coorddv1.ListCheckpointsRequest, coorddv1.ListCheckpointsResponse]("checkpoints", started, ended),
+		resolveCheckpoint: hang[coorddv1.ResolveCheckpointRequest, coorddv1.ResolveCheckpointResponse]("resolve", started, ended),
 		watchCheckpoints: func(r *coorddv1.WatchCheckpointsRequest, stream checkpointStream) error {
-			_, err := hang[coorddv1.WatchCheckpointsRequest, coorddv1.WatchCheckpointsResponse]("checkpoints/watch", come, gone)(stream.Context(), r)
+			_, err := hang[coorddv1.WatchCheckpointsRequest, coorddv1.WatchCheckpointsResponse]("checkpoints/watch", started, ended)(stream.Context(), r)
 			return err
 		},
-		publish: hang[coorddv1.PublishRequest, coorddv1.PublishResponse]("publish", come, gone),
+		publish: hang[coorddv1.PublishRequest, coorddv1.PublishResponse]("publish", started, ended),
 		subscribe: func(r *coorddv1.SubscribeRequest, stream messageStream) error {
-			if r.From == "" { // from a position on it hangs before it says anything
+			if r.From == "" { // with a position, block before the first response
 				if err := stream.Send(&coorddv1.SubscribeResponse{}); err != nil {
 					return err
 				}
 			}
-			_, err := hang[coorddv1.SubscribeRequest, coorddv1.SubscribeResponse]("subscribe", come, gone)(stream.Context(), r)
+			_, err := hang[coorddv1.SubscribeRequest, coorddv1.SubscribeResponse]("subscribe", started, ended)(stream.Context(), r)
 			return err
 		},
-		listTopics: hang[coorddv1.ListTopicsRequest, coorddv1.ListTopicsResponse]("topics", come, gone),
+		listTopics: hang[coorddv1.ListTopicsRequest, coorddv1.ListTopicsResponse]("topics", started, ended),
 	}
 }
 
-func hang[Q, R any](name string, come, gone chan<- string) func(context.Context, *Q) (*R, error) {
+func hang[Q, R any](name string, started, ended chan<- string) func(context.Context, *Q) (*R, error) {
 	return func(ctx context.Context, _ *Q) (*R, error) {
-		come <- name
+		started <- name
 		<-ctx.Done()
-		gone <- name
+		ended <- name
 		return nil, ctx.Err()
 	}
 }
 
-// raw begins a request on a connection of its own.
+// raw sends a request on a new connection.
 func (s *testServer) raw(t testing.TB, method, path, body string) *net.TCPConn {
 	t.Helper()
 	conn, err := net.Dial("tcp", s.addr)
@@ -90,37 +90,36 @@ func (s *testServer) raw(t testing.TB, method, path, body string) *net.TCPConn {
 	return conn.(*net.TCPConn)
 }
 
-func TestHangUpsEndEveryCall(t *testing.T) {
-	come, gone := make(chan string, 1), make(chan string, 1)
-	s := serve(t, hanging(come, gone))
-	for how, hangUp := range map[string]func(*net.TCPConn){
-		"closed":          func(c *net.TCPConn) { c.Close() },
-		"reset":           func(c *net.TCPConn) { c.SetLinger(0); c.Close() },
-		"closed half way": func(c *net.TCPConn) { c.CloseWrite() },
+func TestDisconnectCancelsEveryCall(t *testing.T) {
+	started, ended := make(chan string, 1), make(chan string, 1)
+	s := serve(t, hanging(started, ended))
+	for how, disconnect := range map[string]func(*net.TCPConn){
+		"closed":      func(c *net.TCPConn) { c.Close() },
+		"reset":       func(c *net.TCPConn) { c.SetLinger(0); c.Close() },
+		"half-closed": func(c *net.TCPConn) { c.CloseWrite() },
 	} {
 		for _, call := range append(everyCall, "GET /v1/watch?revision=1", "GET /v1/watch?revision=100", "EVENTS /v1/subscribe?from=x") {
 			method, path, _ := strings.Cut(call, " ")
 			conn := s.raw(t, method, path, "{}")
-			name := within(t, call, come)
+			name := within(t, call, started)
 			if !strings.Contains(path, name) {
 				t.Fatalf("%s: got the call %s", call, name)
 			}
-			hangUp(conn)
-			if got := within(t, call+"'s end, "+how, gone); got != name {
+			disconnect(conn)
+			if got := within(t, call+"'s end, "+how, ended); got != name {
 				t.Errorf("%s, %s: got the end of %s", call, how, got)
 			}
 		}
 	}
 }
 
-// An acquire whose caller is still there when it is granted is answered, whatever
-// the caller does then: the node, which has drawn its attempt, would not know
-// that nobody has heard of it.
-func TestGrantsAreAnswered(t *testing.T) {
+// If the service did not see the disconnect, it does not withdraw the grant. The gateway must then
+// write the response.
+func TestGrantIsWrittenUnlessServiceSawDisconnect(t *testing.T) {
 	granted := make(chan bool, 1)
-	come := make(chan struct{}, 1)
+	started := make(chan struct{}, 1)
 	s := serve(t, &cluster{acquire: func(ctx context.Context, r *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
-		come <- struct{}{}
+		started <- struct{}{}
 		for range r.WaitMs {
 			runtime.Gosched()
 		}
@@ -128,12 +127,12 @@ func TestGrantsAreAnswered(t *testing.T) {
 		granted <- err == nil
 		return &coorddv1.AcquireResponse{Name: r.Name}, err
 	}})
-	there := 0
+	connected := 0
 	for i := range 1000 {
 		conn := s.raw(t, "POST", "/v1/acquire", fmt.Sprintf(`{"wait_ms": %d}`, i%50))
-		<-come
+		<-started
 		conn.CloseWrite()
-		answer, err := io.ReadAll(conn)
+		reply, err := io.ReadAll(conn)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -141,19 +140,18 @@ func TestGrantsAreAnswered(t *testing.T) {
 		if !within(t, "the call's end", granted) {
 			continue
 		}
-		if there++; !strings.HasPrefix(string(answer), "HTTP/1.1 200 ") {
-			t.Fatalf("got %q, want the grant", answer)
+		if connected++; !strings.HasPrefix(string(reply), "HTTP/1.1 200 ") {
+			t.Fatalf("got %q, want the grant", reply)
 		}
 	}
-	t.Logf("%d of 1000 callers were still there", there)
-	if there == 0 {
-		t.Error("every caller was gone too early")
+	t.Logf("%d of 1000 callers were still connected", connected)
+	if connected == 0 {
+		t.Error("every caller disconnected too early")
 	}
 }
 
-// One whose request is not whole yet has asked for nothing.
-func TestHangUpsBeforeTheCall(t *testing.T) {
-	s := serve(t, untouchable(t))
+func TestPartialRequestIsNotForwarded(t *testing.T) {
+	s := serve(t, unusedCluster(t))
 	const request = "POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 12\r\n\r\n{\"name\":\"a\"}"
 	for n := 1; n < len(request); n++ {
 		conn, err := net.Dial("tcp", s.addr)
@@ -166,15 +164,14 @@ func TestHangUpsBeforeTheCall(t *testing.T) {
 	s.stop() // waits for all of them
 }
 
-// A watcher that goes while a line is being written to it.
-func TestHangUpWhileALineIsWritten(t *testing.T) {
-	gone := make(chan error, 1)
+func TestDisconnectDuringWriteEndsWatch(t *testing.T) {
+	ended := make(chan error, 1)
 	s := serve(t, &cluster{watch: func(_ *coorddv1.WatchRequest, stream watchStream) error {
 		m := &coorddv1.WatchResponse{Changes: []*coorddv1.Change{{Name: strings.Repeat("n", 100_000)}}}
 		for {
 			if err := stream.Send(m); err != nil {
 				<-stream.Context().Done()
-				gone <- err
+				ended <- err
 				return err
 			}
 		}
@@ -184,8 +181,8 @@ func TestHangUpWhileALineIsWritten(t *testing.T) {
 		t.Fatal(err)
 	}
 	conn.Close()
-	within(t, "the watch's end", gone)
+	within(t, "the watch's end", ended)
 	if log := s.log.String(); log != "" {
-		t.Errorf("a hang-up is logged: %s", log)
+		t.Errorf("a disconnect was logged: %s", log)
 	}
 }

@@ -13,7 +13,7 @@ func onLoopback(a net.Addr) bool {
 
 // isLoopbackHost reports whether a Host header is a loopback name or address. The check prevents
 // DNS rebinding, in which a web page reaches the gateway under its own domain name.
-func namesLoopback(host string) bool {
+func isLoopbackHost(host string) bool {
 	if h, _, err := net.SplitHostPort(host); err == nil {
 		host = h
 	}

@@ -17,16 +17,16 @@ import (
 	"github.com/coordd/coordd/transport/gateway"
 )
 
-// untouchable is a cluster that must not be asked.
-func untouchable(t *testing.T) *cluster {
-	return refusing(func() error {
-		t.Error("the cluster was asked")
+// unusedCluster fails the test if it is called.
+func unusedCluster(t *testing.T) *cluster {
+	return failing(func() error {
+		t.Error("the cluster was called")
 		return nil
 	})
 }
 
-func TestBadBodies(t *testing.T) {
-	s := serve(t, untouchable(t))
+func TestMalformedBodiesAreRejected(t *testing.T) {
+	s := serve(t, unusedCluster(t))
 	for _, tt := range []struct{ name, body, want string }{
 		{"empty", ``, "unexpected token"},
 		{"null", `null`, "unexpected token"},
@@ -41,7 +41,7 @@ func TestBadBodies(t *testing.T) {
 		{"NUL", "{\"name\": \"a\x00\"}", "invalid character"},
 		{"an unknown field", `{"name": "a", "ttl": 1000}`, `unknown field "ttl"`},
 		{"an unknown field within", `{"owner": {"name": "a"}}`, `unknown field "name"`},
-		{"a case of its own", `{"Name": "a"}`, `unknown field "Name"`},
+		{"wrong case", `{"Name": "a"}`, `unknown field "Name"`},
 		{"an extension", `{"[coordd.x]": 1}`, `coordd.x`},
 		{"a field twice", `{"name": "a", "name": "b"}`, `duplicate field "name"`},
 		{"a field under both names", `{"ttl_ms": 1000, "ttlMs": 1000}`, `duplicate field "ttlMs"`},
@@ -66,9 +66,9 @@ func TestBadBodies(t *testing.T) {
 		{"deep", strings.Repeat(`{"owner":`, 5000) + "1" + strings.Repeat("}", 5000), `unknown field "owner"`},
 	} {
 		code, body := s.post(t, "/v1/acquire", tt.body)
-		f := failed(t, body)
+		f := parseError(t, body)
 		if code != http.StatusBadRequest || f.Code != "INVALID" || !strings.Contains(f.Message, tt.want) || !strings.HasPrefix(f.Message, "invalid body: ") || f.Details["field"] != "body" {
-			t.Errorf("%s: got %d %+v, want 400 INVALID that says %q", tt.name, code, f, tt.want)
+			t.Errorf("%s: got %d %+v, want 400 INVALID containing %q", tt.name, code, f, tt.want)
 		}
 	}
 	for _, tt := range []struct{ name, body, want string }{
@@ -80,56 +80,55 @@ func TestBadBodies(t *testing.T) {
 	} {
 		for _, path := range []string{"/v1/renew", "/v1/reclaim", "/v1/release", "/v1/transfer"} {
 			code, body := s.post(t, path, tt.body)
-			if f := failed(t, body); code != http.StatusBadRequest || f.Code != "INVALID" || !strings.Contains(f.Message, tt.want) {
-				t.Errorf("%s, %s: got %d %+v, want 400 INVALID that says %q", path, tt.name, code, f, tt.want)
+			if f := parseError(t, body); code != http.StatusBadRequest || f.Code != "INVALID" || !strings.Contains(f.Message, tt.want) {
+				t.Errorf("%s, %s: got %d %+v, want 400 INVALID containing %q", path, tt.name, code, f, tt.want)
 			}
 		}
 	}
 }
 
-func TestLongBodies(t *testing.T) {
-	asked := 0
+func TestBodySizeIsLimited(t *testing.T) {
+	calls := 0
 	s := serve(t, &cluster{acquire: func(_ context.Context, r *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
-		asked++
+		calls++
 		return &coorddv1.AcquireResponse{Name: r.Name}, nil
 	}})
 	fill := func(n int) string {
 		const around = `{"name":""}`
 		return strings.Replace(around, `""`, `"`+strings.Repeat("n", n-len(around))+`"`, 1)
 	}
-	if code, body := s.post(t, "/v1/acquire", fill(gateway.MaxBody)); code != http.StatusOK || asked != 1 {
-		t.Errorf("as long as may be: got %d %.100s, want 200", code, body)
+	if code, body := s.post(t, "/v1/acquire", fill(gateway.MaxBody)); code != http.StatusOK || calls != 1 {
+		t.Errorf("at the limit: got %d %.100s, want 200", code, body)
 	}
 	code, body := s.post(t, "/v1/acquire", fill(gateway.MaxBody+1))
-	if f := failed(t, body); code != http.StatusRequestEntityTooLarge || f.Code != "INVALID" || !strings.Contains(f.Message, "at most 65536 bytes") || asked != 1 {
-		t.Errorf("one byte more: got %d %+v, want 413 and the bound", code, f)
+	if f := parseError(t, body); code != http.StatusRequestEntityTooLarge || f.Code != "INVALID" || !strings.Contains(f.Message, "at most 65536 bytes") || calls != 1 {
+		t.Errorf("one byte more: got %d %+v, want 413 and the limit", code, f)
 	}
 	r := s.request(t, "POST", "/v1/acquire", fill(gateway.MaxBody+1))
 	r.ContentLength = -1 // in chunks
-	if resp, body := s.do(t, r); resp.StatusCode != http.StatusRequestEntityTooLarge || asked != 1 {
+	if resp, body := s.do(t, r); resp.StatusCode != http.StatusRequestEntityTooLarge || calls != 1 {
 		t.Errorf("in chunks: got %d %.100s, want 413", resp.StatusCode, body)
 	}
 	code, body = s.post(t, "/v1/acquire", `{"`+strings.Repeat("f", 50_000)+`":1}`)
-	if f := failed(t, body); code != http.StatusBadRequest || len(f.Message) > 3000 {
+	if f := parseError(t, body); code != http.StatusBadRequest || len(f.Message) > 3000 {
 		t.Errorf("a long unknown field: got %d and a message of %d bytes, want it cut", code, len(f.Message))
 	}
 }
 
-// What carries data in base64 may be longer, and only that.
-func TestLongBodiesOfData(t *testing.T) {
+func TestDataCallsHaveLargerBodyLimits(t *testing.T) {
 	var got proto.Message
-	s := serve(t, heard(&got))
+	s := serve(t, recording(&got))
 	data := func(n int) string { return base64.StdEncoding.EncodeToString(make([]byte, n)) }
-	for path, tt := range map[string]struct{ most, much string }{
+	for path, tt := range map[string]struct{ atLimit, overLimit string }{
 		"/v1/checkpoint/put": {`{"data":"` + data(1<<20) + `","context":"` + strings.Repeat("A", 300_000) + `"}`, `{"data":"` + data(1<<20+600_000) + `"}`},
 		"/v1/publish":        {`{"payload":"` + data(64<<10) + `","after":"` + strings.Repeat("A", 90_000) + `"}`, `{"payload":"` + data(200<<10) + `"}`},
 	} {
-		if code, body := s.post(t, path, tt.most); code != http.StatusOK {
-			t.Errorf("%s, as long as may be: got %d %.100s, want 200", path, code, body)
+		if code, body := s.post(t, path, tt.atLimit); code != http.StatusOK {
+			t.Errorf("%s, at the limit: got %d %.100s, want 200", path, code, body)
 		}
-		code, body := s.post(t, path, tt.much)
-		if f := failed(t, body); code != http.StatusRequestEntityTooLarge || f.Code != "INVALID" || !strings.Contains(f.Message, "at most") {
-			t.Errorf("%s, longer: got %d %+v, want 413 and the bound", path, code, f)
+		code, body := s.post(t, path, tt.overLimit)
+		if f := parseError(t, body); code != http.StatusRequestEntityTooLarge || f.Code != "INVALID" || !strings.Contains(f.Message, "at most") {
+			t.Errorf("%s, longer: got %d %+v, want 413 and the limit", path, code, f)
 		}
 	}
 	if code, _ := s.post(t, "/v1/checkpoint/resolve", `{"drop":["`+strings.Repeat("a", gateway.MaxBody)+`"]}`); code != http.StatusRequestEntityTooLarge {
@@ -137,8 +136,8 @@ func TestLongBodiesOfData(t *testing.T) {
 	}
 }
 
-func TestBadQueries(t *testing.T) {
-	s := serve(t, untouchable(t))
+func TestMalformedQueriesAreRejected(t *testing.T) {
+	s := serve(t, unusedCluster(t))
 	for _, tt := range []struct{ path, field, want string }{
 		{"/v1/lease?nam=a", "query parameter", `invalid query parameter "nam": want one of name`},
 		{"/v1/lease?name=a&x=", "query parameter", `"x"`},
@@ -172,29 +171,29 @@ func TestBadQueries(t *testing.T) {
 		{"/v1/subscribe?topic=a&follow=maybe", "query", `parsing field "follow"`},
 		{"/v1/subscribe?topic=a&position=1", "query parameter", "topic, from, follow"},
 		{"/v1/topics?topic=a", "query parameter", "prefix"},
-		{"/healthz?verbose", "query parameter", "none here"},
-		{"/v1/openapi.json?v=1", "query parameter", "none here"},
+		{"/healthz?verbose", "query parameter", "no parameters"},
+		{"/v1/openapi.json?v=1", "query parameter", "no parameters"},
 	} {
 		code, body := s.get(t, tt.path)
-		f := failed(t, body)
+		f := parseError(t, body)
 		if code != http.StatusBadRequest || f.Code != "INVALID" || f.Details["field"] != tt.field || !strings.Contains(f.Message, tt.want) {
-			t.Errorf("%s: got %d %+v, want 400 INVALID for %s that says %q", tt.path, code, f, tt.field, tt.want)
+			t.Errorf("%s: got %d %+v, want 400 INVALID for %s containing %q", tt.path, code, f, tt.field, tt.want)
 		}
 	}
-	for _, path := range []string{"/v1/lease?", "/v1/lease?name=%zz&", "/v1/lease?name=a&name=", "/"} { // however long, it is said what is wanted
+	for _, path := range []string{"/v1/lease?", "/v1/lease?name=%zz&", "/v1/lease?name=a&name=", "/"} { // long values are truncated
 		code, body := s.get(t, path+strings.Repeat("é", 1000))
-		if f := failed(t, body); code == http.StatusOK || f.Code != "INVALID" || !strings.HasSuffix(f.Message, fmt.Sprint(": want ", f.Details["expected"])) || len(f.Message) > 400 {
-			t.Errorf("%s with 2000 bytes: got %d %+v, want a short error that says what is wanted", path, code, f)
+		if f := parseError(t, body); code == http.StatusOK || f.Code != "INVALID" || !strings.HasSuffix(f.Message, fmt.Sprint(": want ", f.Details["expected"])) || len(f.Message) > 400 {
+			t.Errorf("%s with 2000 bytes: got %d %+v, want a short error with the expected value", path, code, f)
 		}
 	}
 	code, body := s.post(t, "/v1/acquire?name=a", `{}`)
-	if f := failed(t, body); code != http.StatusBadRequest || f.Details["field"] != "query parameter" {
+	if f := parseError(t, body); code != http.StatusBadRequest || f.Details["field"] != "query parameter" {
 		t.Errorf("a query with POST: got %d %+v, want 400", code, f)
 	}
 }
 
-func TestBadRequests(t *testing.T) {
-	s := serve(t, untouchable(t))
+func TestBadPathMethodOrContentTypeIsRejected(t *testing.T) {
+	s := serve(t, unusedCluster(t))
 	for _, tt := range []struct {
 		method, path, kind, body string
 		status                   int
@@ -239,14 +238,14 @@ func TestBadRequests(t *testing.T) {
 			r.Header.Set("Content-Type", tt.kind)
 		}
 		resp, body := s.do(t, r)
-		if f := failed(t, body); resp.StatusCode != tt.status || f.Code != "INVALID" || f.Details["field"] != tt.field || resp.Header.Get("Allow") != tt.allow {
+		if f := parseError(t, body); resp.StatusCode != tt.status || f.Code != "INVALID" || f.Details["field"] != tt.field || resp.Header.Get("Allow") != tt.allow {
 			t.Errorf("%s %s as %s: got %d %+v, want %d for its %s", tt.method, tt.path, tt.kind, resp.StatusCode, f, tt.status, tt.field)
 		}
 	}
 }
 
-// say sends bytes and returns the first answer's status and body.
-func (s *testServer) say(t testing.TB, request string) (int, string) {
+// sendRaw sends bytes and returns the first response's status and body.
+func (s *testServer) sendRaw(t testing.TB, request string) (int, string) {
 	t.Helper()
 	conn, err := net.Dial("tcp", s.addr)
 	if err != nil {
@@ -268,7 +267,7 @@ func (s *testServer) say(t testing.TB, request string) (int, string) {
 	return resp.StatusCode, string(b)
 }
 
-func TestHost(t *testing.T) {
+func TestLoopbackListenerChecksHostHeader(t *testing.T) {
 	s := serve(t, &cluster{})
 	for host, ok := range map[string]bool{
 		"localhost": true, "LOCALHOST:7421": true, "127.0.0.1": true, "127.0.0.1:1": true, "127.8.7.6:7421": true, "[::1]": true, "[::1]:7421": true,
@@ -276,36 +275,36 @@ func TestHost(t *testing.T) {
 		"[::2]:80": false, "0.0.0.0": false, "localhost:80:80": false, "127.1": false, "xlocalhost": false,
 	} {
 		for _, path := range []string{"/v1/leases", "/healthz", "/nonsense"} {
-			code, body := s.say(t, fmt.Sprintf("GET %s HTTP/1.1\r\nHost: %s\r\n\r\n", path, host))
+			code, body := s.sendRaw(t, fmt.Sprintf("GET %s HTTP/1.1\r\nHost: %s\r\n\r\n", path, host))
 			if (code != http.StatusForbidden) != ok {
-				t.Errorf("%s at %q: got %d %s, want it let in: %v", path, host, code, body, ok)
+				t.Errorf("%s at %q: got %d %s, want allowed: %v", path, host, code, body, ok)
 			}
 			if !ok {
-				if f := failed(t, body); f.Code != "INVALID" || f.Details["field"] != "host" {
+				if f := parseError(t, body); f.Code != "INVALID" || f.Details["field"] != "host" {
 					t.Errorf("%s at %q: got %+v, want INVALID for its host", path, host, f)
 				}
 			}
 		}
 	}
-	if code, body := s.say(t, "GET http://example.com/v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n"); code != http.StatusForbidden {
+	if code, body := s.sendRaw(t, "GET http://example.com/v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n"); code != http.StatusForbidden {
 		t.Errorf("another host in the request line: got %d %s, want 403", code, body)
 	}
 }
 
-// elsewhere is a listener whose address is not on loopback.
-type elsewhere struct{ net.Listener }
+// publicListener pretends to have a non-loopback address.
+type publicListener struct{ net.Listener }
 
-func (elsewhere) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 7421} }
+func (publicListener) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 7421} }
 
-func TestHostBeyondLoopback(t *testing.T) {
-	s := serve(t, &cluster{}, func(cfg *gateway.Config) { cfg.Listener = elsewhere{cfg.Listener} })
-	if code, body := s.say(t, "GET /v1/leases HTTP/1.1\r\nHost: coordd.example.com\r\n\r\n"); code != http.StatusOK {
-		t.Errorf("got %d %s, want 200: the name of this machine is not known", code, body)
+func TestPublicListenerAcceptsAnyHost(t *testing.T) {
+	s := serve(t, &cluster{}, func(cfg *gateway.Config) { cfg.Listener = publicListener{cfg.Listener} })
+	if code, body := s.sendRaw(t, "GET /v1/leases HTTP/1.1\r\nHost: coordd.example.com\r\n\r\n"); code != http.StatusOK {
+		t.Errorf("got %d %s, want 200", code, body)
 	}
 }
 
-func TestWhatIsNoHTTP(t *testing.T) {
-	s := serve(t, untouchable(t))
+func TestMalformedHTTPIsRejected(t *testing.T) {
+	s := serve(t, unusedCluster(t))
 	for request, want := range map[string]int{
 		"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 2*gateway.MaxHeader) + "\r\n\r\n": 431,
 		"GET /" + strings.Repeat("x", 2*gateway.MaxHeader) + " HTTP/1.1\r\nHost: localhost\r\n\r\n":        431,
@@ -314,10 +313,10 @@ func TestWhatIsNoHTTP(t *testing.T) {
 		"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: x\r\n\r\n":                   501,
 		"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\nnonsense\r\n": 400,
 		"OPTIONS * HTTP/1.1\r\nHost: localhost\r\n\r\n":                                                                                    404,
-		"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n":                                                                                                 403, // it names no host
+		"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n":                                                                                                 403, // no Host header
 		"GET /healthz HTTP/2.0\r\nHost: localhost\r\n\r\n":                                                                                 505,
 	} {
-		if code, body := s.say(t, request); code != want {
+		if code, body := s.sendRaw(t, request); code != want {
 			t.Errorf("%.60q: got %d %s, want %d", request, code, body, want)
 		}
 	}

@@ -25,20 +25,20 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithCancelCause(r.Context())
 	defer cancel(nil)
 	control := http.NewResponseController(w)
-	control.SetWriteDeadline(time.Now().Add(writeTime)) // the previous request's may have expired
-	control.SetReadDeadline(time.Now().Add(readTime))
+	control.SetWriteDeadline(time.Now().Add(writeTimeout)) // the previous request's may have expired
+	control.SetReadDeadline(time.Now().Add(readTimeout))
 	if err := s.enter(); err != nil {
-		refuse(w, http.StatusServiceUnavailable, err)
+		reject(w, http.StatusServiceUnavailable, err)
 		return
 	}
 	defer s.running.Done()
-	route, body, status, err := s.admit(w, r)
+	route, body, status, err := s.checkRequest(w, r)
 	if err != nil {
-		refuse(w, status, err)
+		reject(w, status, err)
 		return
 	}
 	control.SetReadDeadline(time.Time{}) // further reads only detect a disconnect
-	stop := context.AfterFunc(route.ends, func() { cancel(server.ErrClosing) })
+	stop := context.AfterFunc(route.ctx, func() { cancel(server.ErrClosing) })
 	defer stop()
 	r = r.WithContext(ctx)
 	r.Body = io.NopCloser(bytes.NewReader(body))
@@ -53,8 +53,8 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 }
 
 // checkRequest returns the route and body of r, or an HTTP status and error to reject it with.
-func (s *Server) admit(w http.ResponseWriter, r *http.Request) (rt route, body []byte, status int, err error) {
-	if s.local && !namesLoopback(r.Host) {
+func (s *Server) checkRequest(w http.ResponseWriter, r *http.Request) (rt route, body []byte, status int, err error) {
+	if s.local && !isLoopbackHost(r.Host) {
 		return rt, nil, http.StatusForbidden, invalid("host", r.Host, "localhost or a loopback address, because the gateway listens on loopback")
 	}
 	rt, ok := s.routes[r.URL.Path]
@@ -87,11 +87,11 @@ func checkQuery(query string, rt route) error {
 	for name, all := range values {
 		switch {
 		case !slices.Contains(rt.query, name):
-			bounds := "one of " + strings.Join(rt.query, ", ")
+			want := "one of " + strings.Join(rt.query, ", ")
 			if len(rt.query) == 0 {
-				bounds = "no parameters"
+				want = "no parameters"
 			}
-			return invalid("query parameter", name, bounds)
+			return invalid("query parameter", name, want)
 		case len(all) != 1:
 			return invalid(name, strings.Join(all, ", "), "one value")
 		case !utf8.ValidString(all[0]):
@@ -103,17 +103,17 @@ func checkQuery(query string, rt route) error {
 
 // readBody requires the JSON content type to prevent cross-site requests. Browsers send it to
 // another origin only after a CORS preflight, which the gateway never approves.
-func readBody(w http.ResponseWriter, r *http.Request, most int64) (body []byte, status int, err error) {
+func readBody(w http.ResponseWriter, r *http.Request, limit int64) (body []byte, status int, err error) {
 	if kind, _, err := mime.ParseMediaType(r.Header.Get("Content-Type")); err != nil || kind != typeJSON {
 		return nil, http.StatusUnsupportedMediaType, invalid("content-type", r.Header.Get("Content-Type"), typeJSON)
 	}
-	body, err = io.ReadAll(http.MaxBytesReader(w, r.Body, most))
-	var long *http.MaxBytesError
+	body, err = io.ReadAll(http.MaxBytesReader(w, r.Body, limit))
+	var tooLong *http.MaxBytesError
 	switch {
-	case errors.As(err, &long):
-		return nil, http.StatusRequestEntityTooLarge, invalid("body", "too large", fmt.Sprintf("at most %d bytes", most))
+	case errors.As(err, &tooLong):
+		return nil, http.StatusRequestEntityTooLarge, invalid("body", "too large", fmt.Sprintf("at most %d bytes", limit))
 	case err != nil:
-		return nil, http.StatusBadRequest, invalid("body", "incomplete", fmt.Sprintf("the complete body within %v (%v)", readTime, err))
+		return nil, http.StatusBadRequest, invalid("body", "incomplete", fmt.Sprintf("the complete body within %v (%v)", readTimeout, err))
 	}
 	return body, 0, nil
 }
@@ -121,9 +121,9 @@ func readBody(w http.ResponseWriter, r *http.Request, most int64) (body []byte, 
 // maxValue limits how many bytes of an invalid value an error repeats.
 const maxValue = 100
 
-func invalid(field, value, bounds string) error {
+func invalid(field, value, want string) error {
 	if len(value) > maxValue {
 		value = strings.ToValidUTF8(value[:maxValue], "") + "…"
 	}
-	return &leases.InvalidError{Field: field, Value: value, Want: bounds}
+	return &leases.InvalidError{Field: field, Value: value, Want: want}
 }

@@ -11,13 +11,13 @@ import (
 type response struct {
 	http.ResponseWriter
 	control *http.ResponseController
-	hangUp  context.CancelCauseFunc
+	cancel  context.CancelCauseFunc
 }
 
 func (w *response) Write(b []byte) (int, error) {
-	w.control.SetWriteDeadline(time.Now().Add(writeTime))
+	w.control.SetWriteDeadline(time.Now().Add(writeTimeout))
 	if _, err := w.ResponseWriter.Write(b); err != nil {
-		w.hangUp(err)
+		w.cancel(err)
 	}
 	return len(b), nil
 }
@@ -25,7 +25,7 @@ func (w *response) Write(b []byte) (int, error) {
 // FlushError is called by http.ResponseController.
 func (w *response) FlushError() error {
 	if err := w.control.Flush(); err != nil {
-		w.hangUp(err)
+		w.cancel(err)
 	}
 	return nil
 }

@@ -24,14 +24,14 @@ type route struct {
 	method  string
 	query   []string        // allowed parameters
 	body    int64           // size limit in bytes
-	ends    context.Context // cancels its requests at shutdown
+	ctx     context.Context // cancels its requests at shutdown
 	page    bool            // not a coordd.v1 call
 	handler http.Handler
 	events  http.Handler // optional handler for server-sent events
 }
 
 // bodyLimits overrides maxBody for the paths that carry base64 data.
-var bodies = map[string]int64{"/v1/checkpoint/put": 2 << 20, "/v1/publish": 256 << 10}
+var bodyLimits = map[string]int64{"/v1/checkpoint/put": 2 << 20, "/v1/publish": 256 << 10}
 
 // newRoutes returns the routes by path. It reads the API calls from the OpenAPI file.
 func (s *Server) newRoutes() (map[string]route, error) {
@@ -39,8 +39,8 @@ func (s *Server) newRoutes() (map[string]route, error) {
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, codec{}),
 		runtime.WithErrorHandler(handleError),
 		runtime.WithStreamErrorHandler(handleStreamError),
-		runtime.WithOutgoingHeaderMatcher(nothing),
-		runtime.WithOutgoingTrailerMatcher(nothing),
+		runtime.WithOutgoingHeaderMatcher(dropHeader),
+		runtime.WithOutgoingTrailerMatcher(dropHeader),
 		runtime.WithDisableChunkedEncoding(), // net/http handles chunking
 	)
 	if err := gatewayv1.RegisterCoorddHandlerClient(context.Background(), mux, newClient(s.conn, s.cfg)); err != nil {
@@ -63,21 +63,21 @@ func (s *Server) newRoutes() (map[string]route, error) {
 		return nil, fmt.Errorf("parse the OpenAPI file: %w", err)
 	}
 	page := func(h http.Handler) route {
-		return route{method: http.MethodGet, ends: s.calls, page: true, handler: h}
+		return route{method: http.MethodGet, ctx: s.calls, page: true, handler: h}
 	}
 	routes := map[string]route{
 		"/healthz":         page(http.HandlerFunc(s.health)),
 		"/readyz":          page(http.HandlerFunc(s.ready)),
-		"/v1/openapi.json": page(http.HandlerFunc(describe)),
+		"/v1/openapi.json": page(http.HandlerFunc(serveOpenAPI)),
 	}
 	if s.cfg.Metrics != nil {
 		routes["/metrics"] = page(s.cfg.Metrics)
 	}
 	for path, ops := range doc.Paths {
 		for method, op := range ops {
-			r := route{method: strings.ToUpper(method), ends: s.calls, handler: mux, body: cmp.Or(bodies[path], maxBody)}
+			r := route{method: strings.ToUpper(method), ctx: s.calls, handler: mux, body: cmp.Or(bodyLimits[path], maxBody)}
 			if slices.Contains(op.Produces, typeLines) {
-				r.ends = s.streams
+				r.ctx = s.streams
 			}
 			if slices.Contains(op.Produces, typeEvents) {
 				r.events = events{topics}
@@ -94,19 +94,19 @@ func (s *Server) newRoutes() (map[string]route, error) {
 }
 
 // dropHeader keeps gRPC metadata out of HTTP responses.
-func nothing(string) (string, bool) { return "", false }
+func dropHeader(string) (string, bool) { return "", false }
 
-func describe(w http.ResponseWriter, _ *http.Request) { writeJSON(w, http.StatusOK, openAPI) }
+func serveOpenAPI(w http.ResponseWriter, _ *http.Request) { writeJSON(w, http.StatusOK, openAPI) }
 
 func (s *Server) health(w http.ResponseWriter, _ *http.Request) {
 	writeJSON(w, http.StatusOK, []byte(`{"healthy":true}`))
 }
 
 func (s *Server) ready(w http.ResponseWriter, r *http.Request) {
-	ctx, cancel := context.WithTimeout(r.Context(), readyTime)
+	ctx, cancel := context.WithTimeout(r.Context(), readyTimeout)
 	defer cancel()
 	if err := s.cfg.Ready(ctx); err != nil {
-		refuse(w, http.StatusServiceUnavailable, err)
+		reject(w, http.StatusServiceUnavailable, err)
 		return
 	}
 	writeJSON(w, http.StatusOK, []byte(`{"ready":true}`))

@@ -11,11 +11,10 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Over the true service: what it refuses is named as a client has written it.
-func TestValuesOutOfBounds(t *testing.T) {
-	b := newToy()
-	s := serveToy(t, b)
-	long := strings.Repeat("n", leases.MaxName+1)
+func TestValidationErrorsNameTheJSONField(t *testing.T) {
+	b := newMemBackend()
+	s := serveBackend(t, b)
+	tooLong := strings.Repeat("n", leases.MaxName+1)
 	for _, tt := range []struct{ path, body, field string }{
 		{"/v1/acquire", `{}`, "name"},
 		{"/v1/acquire", `{"name":""}`, "name"},
@@ -23,7 +22,7 @@ func TestValuesOutOfBounds(t *testing.T) {
 		{"/v1/acquire", `{"name":"@a"}`, "name"},
 		{"/v1/acquire", `{"name":"a\nb"}`, "name"},
 		{"/v1/acquire", `{"name":"a\u0000"}`, "name"},
-		{"/v1/acquire", `{"name":"` + long + `"}`, "name"},
+		{"/v1/acquire", `{"name":"` + tooLong + `"}`, "name"},
 		{"/v1/acquire", `{"name":"a","ttl_ms":1}`, "ttl_ms"},
 		{"/v1/acquire", `{"name":"a","ttl_ms":999}`, "ttl_ms"},
 		{"/v1/acquire", `{"name":"a","ttl_ms":300001}`, "ttl_ms"},
@@ -44,9 +43,9 @@ func TestValuesOutOfBounds(t *testing.T) {
 		{"/v1/withdraw", `{"name":"a","session":"` + session + `"}`, "attempt"},
 		{"/v1/lease", ``, "name"},
 		{"/v1/lease?name=%40a", ``, "name"},
-		{"/v1/lease?name=" + long, ``, "name"},
+		{"/v1/lease?name=" + tooLong, ``, "name"},
 		{"/v1/leases?limit=1001", ``, "limit"},
-		{"/v1/leases?prefix=" + long, ``, "prefix"},
+		{"/v1/leases?prefix=" + tooLong, ``, "prefix"},
 		{"/v1/queue", ``, "name"},
 		{"/v1/check?token=1", ``, "name"},
 		{"/v1/check?name=%40a&token=1", ``, "name"},
@@ -67,7 +66,7 @@ func TestValuesOutOfBounds(t *testing.T) {
 		{"/v1/checkpoint?lease=a", ``, "key"},
 		{"/v1/checkpoint?lease=a&key=b&seen=x", ``, "seen"},
 		{"/v1/checkpoints?limit=1001", ``, "limit"},
-		{"/v1/checkpoints/watch?prefix=" + long, ``, "prefix"},
+		{"/v1/checkpoints/watch?prefix=" + tooLong, ``, "prefix"},
 		{"/v1/publish", `{}`, "topic"},
 		{"/v1/publish", `{"topic":"coordd/journal"}`, "topic"},
 		{"/v1/publish", `{"topic":"a","publisher":"x"}`, "publisher"},
@@ -82,21 +81,20 @@ func TestValuesOutOfBounds(t *testing.T) {
 			method = http.MethodPost
 		}
 		resp, body := s.do(t, s.request(t, method, tt.path, tt.body))
-		f := failed(t, body)
+		f := parseError(t, body)
 		if resp.StatusCode != http.StatusBadRequest || f.Code != "INVALID" || f.Details["field"] != tt.field || f.Details["expected"] == "" {
 			t.Errorf("%s %.100s: got %d %+v, want 400 INVALID for %s", tt.path, tt.body, resp.StatusCode, f, tt.field)
 		}
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if n := b.table.Revision(); n != 1 { // its birth
+	if n := b.table.Revision(); n != 1 { // the bootstrap op
 		t.Errorf("got %d ops, want none", n-1)
 	}
 }
 
-// Any name that leases permit comes through, in bodies and in queries.
-func TestNames(t *testing.T) {
-	s := serveToy(t, newToy())
+func TestSpecialCharactersInNamesRoundTrip(t *testing.T) {
+	s := serveBackend(t, newMemBackend())
 	for i, name := range []string{"a", "a/b", "/", "//a//", "..", "a:b", "a b", "100%", "%2F", "a&b=c", "a+b", "a?b#c", `"\`, "<a>", "dü", "日本", "🔒", "a;b", "{a}", strings.Repeat("ü", 256)} {
 		quoted, err := json.Marshal(name)
 		if err != nil {
@@ -119,17 +117,15 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// A waiter goes with its connection; a lease that comes too late for it is
-// withdrawn where the node has drawn the attempt.
-func TestHangUpOfAWaiter(t *testing.T) {
-	b := newToy()
-	s := serveToy(t, b)
+func TestDisconnectRemovesWaiter(t *testing.T) {
+	b := newMemBackend()
+	s := serveBackend(t, b)
 	_, held := b.holder(t)
 	for range 5 {
 		conn := s.raw(t, "POST", "/v1/acquire", `{"name":"nightly","ttl_ms":1000,"wait_ms":4294967295}`)
-		b.await(t, "it waits", func() bool { return len(b.waiting) == 1 })
+		b.await(t, "one waiter is queued", func() bool { return len(b.waiting) == 1 })
 		conn.Close()
-		b.await(t, "nobody waits", func() bool { return len(b.waiting) == 0 })
+		b.await(t, "the queue is empty", func() bool { return len(b.waiting) == 0 })
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()

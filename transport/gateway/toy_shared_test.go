@@ -13,18 +13,17 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// toySaved and toyTold are what a cluster of one shares with nobody: checkpoints in the
-// true Store, and messages in a list. All is confirmed at once.
-type toySaved struct {
+// memCheckpoints and memTopics are single-node backends that confirm every write immediately.
+type memCheckpoints struct {
 	mu    sync.Mutex // guards store
 	store *checkpointsync.Store
 }
 
-func newToySaved() *toySaved {
-	return &toySaved{store: checkpointsync.NewStore(vclock.NewActor(), checkpoints.DefaultLimits(), nil)}
+func newMemCheckpoints() *memCheckpoints {
+	return &memCheckpoints{store: checkpointsync.NewStore(vclock.NewActor(), checkpoints.DefaultLimits(), nil)}
 }
 
-func (t *toySaved) Put(_ context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
+func (t *memCheckpoints) Put(_ context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	v, err := t.store.Put(p, "n1", "", 1767225600000)
@@ -34,19 +33,19 @@ func (t *toySaved) Put(_ context.Context, p checkpoints.Put, want peers.Confirma
 	return peers.Receipt{Dot: v.Dot, Context: p.Next(v.Dot), Confirmed: want}, nil
 }
 
-func (t *toySaved) Drop(_ context.Context, k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error) {
+func (t *memCheckpoints) Drop(_ context.Context, k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return peers.Receipt{Context: checkpoints.NewView(k, t.store.State(k)).Context, Confirmed: want}, t.store.Drop(k, dots...)
 }
 
-func (t *toySaved) Get(_ context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+func (t *memCheckpoints) Get(_ context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return checkpoints.ReadResult{View: checkpoints.NewView(k, t.store.State(k)), Complete: r.Complete}, nil
 }
 
-func (t *toySaved) List(_ context.Context, l checkpoints.ListRequest) (p checkpoints.Page, err error) {
+func (t *memCheckpoints) List(_ context.Context, l checkpoints.ListRequest) (p checkpoints.Page, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for k, state := range t.store.Keys() {
@@ -58,7 +57,7 @@ func (t *toySaved) List(_ context.Context, l checkpoints.ListRequest) (p checkpo
 	return p, nil
 }
 
-func (t *toySaved) Watch(ctx context.Context, prefix string, on func(*checkpoints.View) error) error {
+func (t *memCheckpoints) Watch(ctx context.Context, prefix string, on func(*checkpoints.View) error) error {
 	p, _ := t.List(ctx, checkpoints.ListRequest{Prefix: prefix, Limit: checkpoints.MaxPage})
 	for _, l := range p.Entries {
 		if err := on(&l.View); err != nil {
@@ -72,14 +71,14 @@ func (t *toySaved) Watch(ctx context.Context, prefix string, on func(*checkpoint
 	return context.Cause(ctx)
 }
 
-type toyTold struct {
+type memTopics struct {
 	actor vclock.Actor
 
-	mu  sync.Mutex // guards all, of one topic
+	mu  sync.Mutex // guards all; there is only one topic
 	all []*topics.Message
 }
 
-func (t *toyTold) Publish(_ context.Context, p topics.Publish, want peers.Confirmation) (peers.Receipt, error) {
+func (t *memTopics) Publish(_ context.Context, p topics.Publish, want peers.Confirmation) (peers.Receipt, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	d := vclock.Dot{Actor: t.actor, Counter: uint64(len(t.all) + 1)}
@@ -87,7 +86,7 @@ func (t *toyTold) Publish(_ context.Context, p topics.Publish, want peers.Confir
 	return peers.Receipt{Dot: d, Context: p.After.Union(vclock.Dots(d)), Confirmed: want}, nil
 }
 
-func (t *toyTold) Subscribe(ctx context.Context, _ string, from vclock.Context, follow bool, on func(topics.Event) error) error {
+func (t *memTopics) Subscribe(ctx context.Context, _ string, from vclock.Context, follow bool, on func(topics.Event) error) error {
 	t.mu.Lock()
 	all := slices.Clone(t.all)
 	t.mu.Unlock()
@@ -107,7 +106,7 @@ func (t *toyTold) Subscribe(ctx context.Context, _ string, from vclock.Context, 
 	return context.Cause(ctx)
 }
 
-func (t *toyTold) Topics(context.Context, string) ([]topics.Topic, error) {
+func (t *memTopics) Topics(context.Context, string) ([]topics.Topic, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return []topics.Topic{{Name: "stock", Messages: len(t.all), Bytes: 1, Has: vclock.UpTo(t.actor, uint64(len(t.all)))}}, nil

@@ -18,43 +18,41 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// toy is a cluster of one in memory, without deadlines: a leases.Backend over
-// the true Table.
-type toy struct {
-	mu      sync.Mutex // guards what follows
-	table   *table.Table
-	waiting []*waiter // of all names, the first come first
-	changes []leases.Change
-	news    chan struct{} // closed at the next change
-	renewed int
-	broken  error // what renewals are answered with; nil: as usual
+// memBackend is a single-node leases.Backend on a real lease table. Its leases never expire.
+type memBackend struct {
+	mu       sync.Mutex // guards the fields below
+	table    *table.Table
+	waiting  []*waiter // FIFO, for all names
+	changes  []leases.Change
+	changed  chan struct{} // closed at the next change
+	renewed  int
+	renewErr error // if set, renewals fail with it
 
-	// grace is that of a takeover: an arbiter has the lease that is reclaimed, and no
-	// other; nil: there is none.
+	// grace, if set, simulates the grace period after a takeover.
 	grace     *leases.GraceError
-	refused   int                     // acquires, in a grace
-	reclaimed []leases.ReclaimRequest // in the epoch of this one
+	rejected  int                     // acquires rejected in a grace period
+	reclaimed []leases.ReclaimRequest // in the current grace period
 }
 
 type waiter struct {
-	claim   leases.AcquireRequest
+	request leases.AcquireRequest
 	session leases.ID
 	since   time.Time
 	granted chan leases.Grant
 }
 
-func newToy() *toy {
-	t := &toy{table: table.New(rules.Set{}), news: make(chan struct{})}
+func newMemBackend() *memBackend {
+	t := &memBackend{table: table.New(rules.Set{}), changed: make(chan struct{})}
 	t.table.Apply(table.Op{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.NewID(), InitialVoters: 1})
 	return t
 }
 
-// serveToy runs a gateway for a toy, over the true service.
-func serveToy(t testing.TB, b *toy) *testServer {
+// serveBackend runs a gateway with the real service on top of b.
+func serveBackend(t testing.TB, b *memBackend) *testServer {
 	t.Helper()
 	service := server.NewService(server.ServiceConfig{Backend: b, Status: b.status})
 	s := serve(t, service, func(cfg *gateway.Config) {
-		cfg.Checkpoints, cfg.Topics = service.Checkpoints(newToySaved()), service.Topics(&toyTold{actor: vclock.NewActor()})
+		cfg.Checkpoints, cfg.Topics = service.Checkpoints(newMemCheckpoints()), service.Topics(&memTopics{actor: vclock.NewActor()})
 	})
 	t.Cleanup(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
@@ -67,13 +65,13 @@ func serveToy(t testing.TB, b *toy) *testServer {
 }
 
 // apply is called with t.mu held.
-func (t *toy) apply(op table.Op) table.Result {
+func (t *memBackend) apply(op table.Op) table.Result {
 	op.Epoch = t.table.Epoch()
 	r := t.table.Apply(op)
 	if c, ok := table.ChangeOf(r, t.table.Revision()); ok {
 		t.changes = append(t.changes, c)
-		close(t.news)
-		t.news = make(chan struct{})
+		close(t.changed)
+		t.changed = make(chan struct{})
 		if c.Free {
 			t.next(c.Name)
 		}
@@ -81,17 +79,16 @@ func (t *toy) apply(op table.Op) table.Result {
 	return r
 }
 
-// next grants a free name to who has waited for it longest. It is called with
-// t.mu held.
-func (t *toy) next(name string) {
-	if i := slices.IndexFunc(t.waiting, func(w *waiter) bool { return w.claim.Name == name }); i >= 0 {
+// next grants a free name to its first waiter. The caller holds t.mu.
+func (t *memBackend) next(name string) {
+	if i := slices.IndexFunc(t.waiting, func(w *waiter) bool { return w.request.Name == name }); i >= 0 {
 		w := t.leave(i)
-		r := t.apply(acquisition(w.session, w.claim))
+		r := t.apply(acquisition(w.session, w.request))
 		w.granted <- leases.Grant{Token: r.Lease.Token, AcquiredAt: r.Lease.AcquiredAt, Waited: true}
 	}
 }
 
-func (t *toy) leave(i int) *waiter {
+func (t *memBackend) leave(i int) *waiter {
 	w := t.waiting[i]
 	t.waiting = slices.Delete(t.waiting, i, i+1)
 	return w
@@ -101,27 +98,27 @@ func acquisition(session leases.ID, c leases.AcquireRequest) table.Op {
 	return table.Op{Kind: table.KindAcquire, Name: c.Name, Session: session, Attempt: c.Attempt, TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now()}
 }
 
-func (t *toy) Open(_ context.Context, id leases.ID, _ func(leases.Event)) (leases.Session, error) {
-	return &toySession{t, id, make(chan struct{})}, nil
+func (t *memBackend) Open(_ context.Context, id leases.ID, _ func(leases.Event)) (leases.Session, error) {
+	return &memSession{t, id, make(chan struct{})}, nil
 }
 
-func (t *toy) state(l *leases.Lease) leases.State {
+func (t *memBackend) state(l *leases.Lease) leases.State {
 	return leases.State{
 		Name: l.Name, Held: true, Token: l.Token, Owner: l.Owner, Attributes: l.Attributes, TTL: l.TTL, AcquiredAt: l.AcquiredAt,
 		MaxRemaining: leases.AddDrift(l.TTL), Broken: l.Broken, Waiters: len(t.queue(l.Name)),
 	}
 }
 
-func (t *toy) queue(name string) (all []leases.Waiter) {
+func (t *memBackend) queue(name string) (all []leases.Waiter) {
 	for _, w := range t.waiting {
-		if w.claim.Name == name {
-			all = append(all, leases.Waiter{Position: len(all) + 1, Attempt: w.claim.Attempt, Owner: w.claim.Owner, Waiting: time.Since(w.since)})
+		if w.request.Name == name {
+			all = append(all, leases.Waiter{Position: len(all) + 1, Attempt: w.request.Attempt, Owner: w.request.Owner, Waiting: time.Since(w.since)})
 		}
 	}
 	return all
 }
 
-func (t *toy) Get(_ context.Context, name string) (leases.State, error) {
+func (t *memBackend) Get(_ context.Context, name string) (leases.State, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if l, ok := t.table.Get(name); ok {
@@ -131,7 +128,7 @@ func (t *toy) Get(_ context.Context, name string) (leases.State, error) {
 	return leases.State{Name: name, Last: last}, nil
 }
 
-func (t *toy) List(_ context.Context, prefix, after string, limit int) (leases.Page, error) {
+func (t *memBackend) List(_ context.Context, prefix, after string, limit int) (leases.Page, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	p := leases.Page{At: t.at()}
@@ -145,23 +142,23 @@ func (t *toy) List(_ context.Context, prefix, after string, limit int) (leases.P
 	return p, nil
 }
 
-func (t *toy) at() leases.Position {
+func (t *memBackend) at() leases.Position {
 	return leases.Position{Epoch: t.table.Epoch(), Revision: t.table.Revision()}
 }
 
-func (t *toy) Queue(_ context.Context, name string) ([]leases.Waiter, error) {
+func (t *memBackend) Queue(_ context.Context, name string) ([]leases.Waiter, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.queue(name), nil
 }
 
-func (t *toy) Check(_ context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
+func (t *memBackend) Check(_ context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.table.Check(name, token), nil
 }
 
-func (t *toy) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
+func (t *memBackend) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 	if from == (leases.Position{}) {
 		t.mu.Lock()
 		from = t.at()
@@ -172,7 +169,7 @@ func (t *toy) Watch(ctx context.Context, prefix string, from leases.Position, on
 			return err
 		}
 		t.mu.Lock()
-		news, at := t.news, t.at()
+		changed, at := t.changed, t.at()
 		b.Changes = nil
 		for _, c := range t.changes {
 			if c.Revision > b.At.Revision {
@@ -185,27 +182,27 @@ func (t *toy) Watch(ctx context.Context, prefix string, from leases.Position, on
 			continue
 		}
 		select {
-		case <-news:
+		case <-changed:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
 	}
 }
 
-func (t *toy) status(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+func (t *memBackend) status(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 	return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Node: "n1", Serving: true, Members: []*coorddv1.Member{{Name: "n1"}}}}, nil
 }
 
-type toySession struct {
-	*toy
+type memSession struct {
+	*memBackend
 	id   leases.ID
 	done chan struct{}
 }
 
-func (s *toySession) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
+func (s *memSession) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	s.mu.Lock()
 	if g := s.grace; g != nil {
-		s.refused++
+		s.rejected++
 		s.mu.Unlock()
 		return leases.Grant{}, g
 	}
@@ -219,15 +216,15 @@ func (s *toySession) Acquire(ctx context.Context, c leases.AcquireRequest) (leas
 		s.mu.Unlock()
 		return leases.Grant{}, fmt.Errorf("outcome %v", r.Outcome)
 	}
-	w := &waiter{claim: c, session: s.id, since: time.Now(), granted: make(chan leases.Grant, 1)}
+	w := &waiter{request: c, session: s.id, since: time.Now(), granted: make(chan leases.Grant, 1)}
 	s.waiting = append(s.waiting, w)
 	s.mu.Unlock()
-	over := time.NewTimer(c.Wait)
-	defer over.Stop()
+	timer := time.NewTimer(c.Wait)
+	defer timer.Stop()
 	select {
 	case g := <-w.granted:
 		return g, nil
-	case <-over.C:
+	case <-timer.C:
 	case <-ctx.Done():
 	}
 	s.mu.Lock()
@@ -244,19 +241,19 @@ func (s *toySession) Acquire(ctx context.Context, c leases.AcquireRequest) (leas
 	return leases.Grant{}, &leases.HeldError{Name: c.Name, Holder: l.Owner, Since: l.AcquiredAt, MaxRemaining: leases.AddDrift(l.TTL), Waiters: len(s.queue(c.Name))}
 }
 
-func (s *toySession) Withdraw(_ context.Context, name string, attempt leases.ID) error {
+func (s *memSession) Withdraw(_ context.Context, name string, attempt leases.ID) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.apply(table.Op{Kind: table.KindWithdraw, Name: name, Session: s.id, Attempt: attempt})
 	return nil
 }
 
-func (s *toySession) Renew(_ context.Context, held []leases.Ref) ([]error, error) {
+func (s *memSession) Renew(_ context.Context, held []leases.Ref) ([]error, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
-	case s.broken != nil:
-		return []error{s.broken}, nil
+	case s.renewErr != nil:
+		return []error{s.renewErr}, nil
 	case s.grace != nil && len(s.reclaimed) == 0:
 		return []error{s.grace}, nil
 	}
@@ -264,7 +261,7 @@ func (s *toySession) Renew(_ context.Context, held []leases.Ref) ([]error, error
 }
 
 // renew is called with s.mu held.
-func (s *toySession) renew(held leases.Ref) error {
+func (s *memSession) renew(held leases.Ref) error {
 	l, ok := s.table.Get(held.Name)
 	if !ok || l.Session != s.id || l.Token != held.Token {
 		ending, _ := s.table.Ended(held.Name, held.Token)
@@ -275,11 +272,11 @@ func (s *toySession) renew(held leases.Ref) error {
 	return nil
 }
 
-func (s *toySession) Reclaim(_ context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
+func (s *memSession) Reclaim(_ context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if g := s.grace; g == nil || g.Epoch != epoch {
-		return []error{fmt.Errorf("a reclaim in epoch %d, where the grace is %v", epoch, g)}, nil
+		return []error{fmt.Errorf("reclaim in epoch %d, but the grace period is %v", epoch, g)}, nil
 	}
 	err := s.renew(held[0].Ref)
 	if err == nil {
@@ -288,7 +285,7 @@ func (s *toySession) Reclaim(_ context.Context, epoch uint32, held []leases.Recl
 	return []error{err}, nil
 }
 
-func (s *toySession) Release(_ context.Context, h leases.Ref) error {
+func (s *memSession) Release(_ context.Context, h leases.Ref) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if r := s.apply(table.Op{Kind: table.KindRelease, Name: h.Name, Session: s.id, Token: h.Token}); r.Outcome != table.Freed {
@@ -297,16 +294,16 @@ func (s *toySession) Release(_ context.Context, h leases.Ref) error {
 	return nil
 }
 
-func (s *toySession) Transfer(_ context.Context, h leases.Ref, to leases.ID) (bool, error) {
+func (s *memSession) Transfer(_ context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	i := slices.IndexFunc(s.waiting, func(w *waiter) bool { return w.claim.Name == h.Name && w.claim.Attempt == to })
+	i := slices.IndexFunc(s.waiting, func(w *waiter) bool { return w.request.Name == h.Name && w.request.Attempt == to })
 	if i < 0 {
 		s.apply(table.Op{Kind: table.KindRelease, Name: h.Name, Session: s.id, Token: h.Token})
 		return false, nil
 	}
 	w := s.leave(i)
-	op := acquisition(s.id, w.claim)
+	op := acquisition(s.id, w.request)
 	op.Kind, op.Token, op.Successor = table.KindTransfer, h.Token, w.session
 	r := s.apply(op)
 	if r.Outcome != table.Transferred {
@@ -316,7 +313,7 @@ func (s *toySession) Transfer(_ context.Context, h leases.Ref, to leases.ID) (bo
 	return true, nil
 }
 
-func (s *toySession) Info() leases.Info     { return leases.Info{} }
-func (s *toySession) Done() <-chan struct{} { return s.done }
-func (s *toySession) Err() error            { return nil }
-func (s *toySession) Close() error          { return nil }
+func (s *memSession) Info() leases.Info     { return leases.Info{} }
+func (s *memSession) Done() <-chan struct{} { return s.done }
+func (s *memSession) Err() error            { return nil }
+func (s *memSession) Close() error          { return nil }

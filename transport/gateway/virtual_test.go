@@ -37,8 +37,8 @@ func virtual(t *testing.T, c coorddv1.CoorddServer, f func(t *testing.T, s *test
 	})
 }
 
-// until returns what conn says until the other side closes it, and after how long.
-func until(t *testing.T, conn net.Conn) (string, time.Duration) {
+// readAll reads until the server closes conn, and returns the data and the elapsed time.
+func readAll(t *testing.T, conn net.Conn) (string, time.Duration) {
 	t.Helper()
 	start := time.Now()
 	conn.SetReadDeadline(start.Add(time.Hour))
@@ -51,25 +51,25 @@ func until(t *testing.T, conn net.Conn) (string, time.Duration) {
 
 const post = "POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n"
 
-func TestSlowClientsAreSentAway(t *testing.T) {
+func TestSlowClientsAreDisconnected(t *testing.T) {
 	for _, tt := range []struct {
-		name, says, want string
-		after            time.Duration
+		name, input, want string
+		after             time.Duration
 	}{
-		{"says nothing", "", "", gateway.ReadTime},
-		{"half a header", "GET /v1/leases HTTP/1.1\r\nHo", "HTTP/1.1 400 ", gateway.ReadTime},
-		{"no body", post, "HTTP/1.1 400 ", gateway.ReadTime},
-		{"half a body", post + `{"name":"`, "HTTP/1.1 400 ", gateway.ReadTime},
-		{"a body that nobody wants", strings.Replace(post, "acquire", "nonsense", 1), "HTTP/1.1 404 ", gateway.ReadTime},
-		{"a body with GET", strings.Replace(strings.Replace(post, "POST", "GET", 1), "acquire", "leases", 1), "HTTP/1.1 400 ", gateway.ReadTime},
+		{"no data", "", "", gateway.ReadTimeout},
+		{"half a header", "GET /v1/leases HTTP/1.1\r\nHo", "HTTP/1.1 400 ", gateway.ReadTimeout},
+		{"no body", post, "HTTP/1.1 400 ", gateway.ReadTimeout},
+		{"half a body", post + `{"name":"`, "HTTP/1.1 400 ", gateway.ReadTimeout},
+		{"a body for an unknown path", strings.Replace(post, "acquire", "nonsense", 1), "HTTP/1.1 404 ", gateway.ReadTimeout},
+		{"a body with GET", strings.Replace(strings.Replace(post, "POST", "GET", 1), "acquire", "leases", 1), "HTTP/1.1 400 ", gateway.ReadTimeout},
 		{"no second request", "GET /v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n", "HTTP/1.1 200 ", 2 * time.Minute},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			virtual(t, &cluster{}, func(t *testing.T, _ *testServer, dial func() net.Conn) {
 				conn := dial()
 				defer conn.Close()
-				io.WriteString(conn, tt.says)
-				got, after := until(t, conn)
+				io.WriteString(conn, tt.input)
+				got, after := readAll(t, conn)
 				if !strings.HasPrefix(got, tt.want) || tt.want == "" && got != "" || after > tt.after+2*time.Second {
 					t.Errorf("got %q after %v, want %q and the end after %v", got, after, tt.want, tt.after)
 				}
@@ -78,12 +78,10 @@ func TestSlowClientsAreSentAway(t *testing.T) {
 	}
 }
 
-// A watch may be silent for as long as nothing happens; one that is not read is
-// ended.
-func TestPatientAndDeafWatchers(t *testing.T) {
+func TestIdleWatchStaysOpenButStalledWatchEnds(t *testing.T) {
 	c := new(cluster)
 	virtual(t, c, func(t *testing.T, s *testServer, dial func() net.Conn) {
-		batches, ended := make(chan *coorddv1.WatchResponse), make(chan struct{}) // of the bubble
+		batches, ended := make(chan *coorddv1.WatchResponse), make(chan struct{}) // must be created in the bubble
 		watch := watching(batches, nil).watch
 		c.watch = func(r *coorddv1.WatchRequest, stream watchStream) error {
 			defer close(ended)
@@ -95,7 +93,7 @@ func TestPatientAndDeafWatchers(t *testing.T) {
 		for range 3 {
 			batches <- &coorddv1.WatchResponse{}
 			if _, err := conn.Read(make([]byte, 1000)); err != nil {
-				t.Fatalf("after a while without a line: %v", err)
+				t.Fatalf("after an idle period: %v", err)
 			}
 			time.Sleep(time.Hour)
 		}
@@ -108,14 +106,13 @@ func TestPatientAndDeafWatchers(t *testing.T) {
 				open = false
 			}
 		}
-		if took := time.Since(start); took < gateway.WriteTime || took > gateway.WriteTime+5*time.Second {
-			t.Errorf("a watcher that does not read was ended after %v, want %v", took, gateway.WriteTime)
+		if took := time.Since(start); took < gateway.WriteTimeout || took > gateway.WriteTimeout+5*time.Second {
+			t.Errorf("a watcher that does not read was ended after %v, want %v", took, gateway.WriteTimeout)
 		}
 	})
 }
 
-// A slow call is not cut off by any of the bounds on reading and writing.
-func TestLongCalls(t *testing.T) {
+func TestLongCallsOutlastIOTimeouts(t *testing.T) {
 	c := &cluster{acquire: func(ctx context.Context, _ *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
 		select {
 		case <-time.After(24 * time.Hour):
@@ -132,14 +129,13 @@ func TestLongCalls(t *testing.T) {
 			b := make([]byte, 1000)
 			n, err := conn.Read(b)
 			if got := string(b[:n]); err != nil || !strings.HasPrefix(got, "HTTP/1.1 200 ") || !strings.Contains(got, `"waited":true`) {
-				t.Errorf("got %q (%v), want the answer", got, err)
+				t.Errorf("got %q (%v), want the response", got, err)
 			}
 		}
 	})
 }
 
-// While it closes, nothing new is begun, and what goes on is told why it ends.
-func TestRequestsDuringClose(t *testing.T) {
+func TestNoCallStartsDuringClose(t *testing.T) {
 	c := &cluster{
 		acquire: func(ctx context.Context, _ *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
 			<-ctx.Done()
@@ -157,13 +153,13 @@ func TestRequestsDuringClose(t *testing.T) {
 		io.WriteString(busy, strings.Replace(post, "100", "2", 1)+"{}")
 		synctest.Wait()
 		go s.Close(t.Context())
-		time.Sleep(gateway.PartingTime / 2)
+		time.Sleep(gateway.ShutdownTimeout / 2)
 		io.WriteString(late, "GET /v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n")
-		if got, _ := until(t, late); got != "" && !strings.HasPrefix(got, "HTTP/1.1 503 ") {
+		if got, _ := readAll(t, late); got != "" && !strings.HasPrefix(got, "HTTP/1.1 503 ") {
 			t.Errorf("a new request: got %q, want none or 503", got)
 		}
-		if got, after := until(t, busy); !strings.HasPrefix(got, "HTTP/1.1 504 ") || !strings.Contains(got, "the node is closing") || after > 2*gateway.PartingTime {
-			t.Errorf("the call under way: got %q after %v, want 504", got, after)
+		if got, after := readAll(t, busy); !strings.HasPrefix(got, "HTTP/1.1 504 ") || !strings.Contains(got, "node is shutting down") || after > 2*gateway.ShutdownTimeout {
+			t.Errorf("the call in progress: got %q after %v, want 504", got, after)
 		}
 		s.stop()
 	})

@@ -15,11 +15,11 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// lines is a watch as a client reads it.
+// lines reads a streaming response.
 type lines struct {
-	read chan string // a line each, without its end; closed at the end
-	err  error       // how it ended; once read is closed
-	stop func()      // hangs up
+	read chan string // lines without their newline; closed at the end
+	err  error       // valid once read is closed
+	stop func()      // disconnects
 }
 
 // watch begins to read path until the test ends.
@@ -79,8 +79,7 @@ func (w *lines) ended(t testing.TB) {
 	}
 }
 
-// watching is a cluster whose watches tell what comes over batches, until it is
-// closed, and then end with err.
+// watching returns a cluster whose watches forward batches until it is closed, then return err.
 func watching(batches <-chan *coorddv1.WatchResponse, err error) *cluster {
 	return &cluster{watch: func(_ *coorddv1.WatchRequest, stream watchStream) error {
 		for {
@@ -99,8 +98,7 @@ func watching(batches <-chan *coorddv1.WatchResponse, err error) *cluster {
 	}}
 }
 
-// Every line comes as soon as it is there, and an error as the last one.
-func TestWatch(t *testing.T) {
+func TestWatchFlushesEachLineAndFinalError(t *testing.T) {
 	batches := make(chan *coorddv1.WatchResponse, 1)
 	s := serve(t, watching(batches, &leases.MissedError{Newest: leases.Position{Epoch: 2, Revision: 7}}))
 	batches <- &coorddv1.WatchResponse{Epoch: 1, Revision: 3}
@@ -123,45 +121,43 @@ func TestWatch(t *testing.T) {
 		}
 	}
 	close(batches)
-	f := failed(t, w.next(t))
+	f := parseError(t, w.next(t))
 	if f.Code != "MISSED" || f.Details["newest"].(map[string]any)["revision"] != "7" {
 		t.Errorf("the last line: got %+v, want MISSED with the positions", f)
 	}
 	w.ended(t)
 }
 
-func TestWatchesThatDoNotBegin(t *testing.T) {
+func TestRejectedWatchGetsHTTPStatus(t *testing.T) {
 	for err, want := range map[error]int{
 		&leases.MissedError{}: http.StatusGone,
 		leases.ErrUnavailable: http.StatusServiceUnavailable,
 		&leases.InvalidError{Field: "prefix", Value: "x", Want: "y"}: http.StatusBadRequest,
 		error(nil): http.StatusServiceUnavailable,
 	} {
-		s := serve(t, refusing(func() error { return err }))
+		s := serve(t, failing(func() error { return err }))
 		code, body := s.get(t, "/v1/watch")
-		if failed(t, body); code != want {
+		if parseError(t, body); code != want {
 			t.Errorf("%v: got %d %s, want %d", err, code, body, want)
 		}
 		s.stop()
 	}
 }
 
-// A panic in the middle is an error like any other.
-func TestWatchThatPanics(t *testing.T) {
+func TestWatchPanicBecomesFinalError(t *testing.T) {
 	s := serve(t, &cluster{watch: func(_ *coorddv1.WatchRequest, stream watchStream) error {
 		stream.Send(&coorddv1.WatchResponse{})
 		panic("ouch")
 	}})
 	w := s.watch(t, "/v1/watch")
 	w.next(t)
-	if f := failed(t, w.next(t)); f.Code != "INTERNAL" || !strings.Contains(f.Message, "ouch") {
-		t.Errorf("the last line: got %+v, want what it was", f)
+	if f := parseError(t, w.next(t)); f.Code != "INTERNAL" || !strings.Contains(f.Message, "ouch") {
+		t.Errorf("the last line: got %+v, want the panic value", f)
 	}
 	w.ended(t)
 }
 
-// Who does not read keeps nobody else from being served.
-func TestDeafWatchers(t *testing.T) {
+func TestStalledWatchersDoNotBlockOtherCalls(t *testing.T) {
 	flood := func(_ *coorddv1.WatchRequest, stream watchStream) error {
 		m := &coorddv1.WatchResponse{Changes: []*coorddv1.Change{{Name: strings.Repeat("n", 10_000)}}}
 		for {
@@ -187,5 +183,5 @@ func TestDeafWatchers(t *testing.T) {
 			t.Fatalf("a renewal meanwhile: got %d %s, want 200", code, body)
 		}
 	}
-	s.stop() // nor from closing
+	s.stop() // must not block either
 }

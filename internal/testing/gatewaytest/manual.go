@@ -1,6 +1,5 @@
-// Package gatewaytest checks the examples in docs/reference/http.md against a running gateway.
+// Package gatewaytest checks the examples in docs/guides/http.md against a running gateway.
 package gatewaytest
-
 
 import (
 	"bytes"
@@ -21,7 +20,7 @@ import (
 // example is a shell block and its documented output.
 type example struct {
 	commands string
-	prints   []string // lines; nil if no output is documented
+	output   []string // lines; nil if no output is documented
 }
 
 var examples = regexp.MustCompile("(?ms)^```sh\n(.*?)^```\n(?:\n```json\n(.*?)^```\n)?")
@@ -29,9 +28,9 @@ var examples = regexp.MustCompile("(?ms)^```sh\n(.*?)^```\n(?:\n```json\n(.*?)^`
 // CheckDocs runs the shell blocks of file in order, in one shell, against the gateway at url. It
 // compares the JSON field names and types with the documented output, and the values of
 // exactFields. It runs only in the integration tier.
-func Manual(t *testing.T, file, url string) {
+func CheckDocs(t *testing.T, file, url string) {
 	t.Helper()
-	Need(t, "bash", "curl")
+	RequireTools(t, "bash", "curl")
 	content, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
@@ -40,7 +39,7 @@ func Manual(t *testing.T, file, url string) {
 	for _, m := range examples.FindAllStringSubmatch(string(content), -1) {
 		e := example{commands: strings.ReplaceAll(m[1], "http://127.0.0.1:7421", url)}
 		if m[2] != "" {
-			e.prints = strings.Split(strings.TrimSpace(m[2]), "\n")
+			e.output = strings.Split(strings.TrimSpace(m[2]), "\n")
 		}
 		all = append(all, e)
 	}
@@ -48,16 +47,16 @@ func Manual(t *testing.T, file, url string) {
 		t.Fatalf("found only %d shell blocks in %s", len(all), file)
 	}
 	for i, printed := range run(t, all) {
-		if err := compare(all[i].prints, printed); err != nil {
-			t.Errorf("%v\n%sprinted\n%s\nbut the docs show\n%s", err, all[i].commands, printed, strings.Join(all[i].prints, "\n"))
+		if err := compare(all[i].output, printed); err != nil {
+			t.Errorf("%v\n%sprinted\n%s\nbut the docs show\n%s", err, all[i].commands, printed, strings.Join(all[i].output, "\n"))
 		}
 	}
 }
 
 // RequireTools skips the test in the fast tier or if a tool is missing. In CI a missing tool fails.
-func Need(t *testing.T, tools ...string) {
+func RequireTools(t *testing.T, tools ...string) {
 	t.Helper()
-tier.Require(t, tier.Integration)
+	tier.Require(t, tier.Integration)
 	for _, tool := range tools {
 		if _, err := exec.LookPath(tool); err != nil {
 			if os.Getenv("CI") != "" {
@@ -114,7 +113,7 @@ func compare(want []string, printed string) error {
 	for _, line := range lines {
 		known := false
 		for i, w := range want {
-			err := alike(w, line)
+			err := compareLine(w, line)
 			known = known || err == nil
 			found[i] = found[i] || err == nil
 			if err != nil {
@@ -131,7 +130,7 @@ func compare(want []string, printed string) error {
 	return nil
 }
 
-func alike(want, got string) error {
+func compareLine(want, got string) error {
 	var w, g any
 	if err := json.Unmarshal([]byte(want), &w); err != nil {
 		return fmt.Errorf("%q: %w", want, err)
@@ -142,19 +141,19 @@ func alike(want, got string) error {
 	if n, ok := w.(float64); ok && n != g {
 		return fmt.Errorf("got %v, want %v", g, w)
 	}
-	return same("", w, g)
+	return compareShape("", w, g)
 }
 
 // exactFields are compared by value. That includes queue positions but not topic positions.
-var exact = []string{"code", "reason", "waited", "transferred", "ready", "held", "position", "complete", "deleted", "confirmed", "n"}
+var exactFields = []string{"code", "reason", "waited", "transferred", "ready", "held", "position", "complete", "deleted", "confirmed", "n"}
 
 func isExact(field string, value any) bool {
 	_, text := value.(string)
-	return slices.Contains(exact, field) && !(field == "position" && text)
+	return slices.Contains(exactFields, field) && !(field == "position" && text)
 }
 
 // compareShape compares JSON types recursively. null matches any object.
-func same(where string, want, got any) error {
+func compareShape(where string, want, got any) error {
 	switch w := want.(type) {
 	case map[string]any:
 		g, ok := got.(map[string]any)
@@ -172,7 +171,7 @@ func same(where string, want, got any) error {
 			case isExact(field, value) && other != value:
 				return fmt.Errorf("%s.%s: got %v, want %v", where, field, other, value)
 			}
-			if err := same(where+"."+field, value, other); err != nil {
+			if err := compareShape(where+"."+field, value, other); err != nil {
 				return err
 			}
 		}
@@ -183,7 +182,7 @@ func same(where string, want, got any) error {
 			return fmt.Errorf("%s: got %v, want one like %v", where, got, want)
 		}
 		for i, element := range g {
-			if err := same(fmt.Sprintf("%s[%d]", where, i), w[0], element); err != nil {
+			if err := compareShape(fmt.Sprintf("%s[%d]", where, i), w[0], element); err != nil {
 				return err
 			}
 		}

@@ -20,16 +20,16 @@ type conn struct {
 	peer          *conn
 	link          *link // to the peer
 
-	queue   []packet // from the peer, not read yet
-	size    int      // bytes in queue
-	last    time.Time
-	eof     time.Time // when the peer's Close arrives; zero until it closes
-	dead    error     // the error of all further calls; nil while open
-	told    bool      // the peer sees a reset instead of EOF
-	writing bool      // a Write is in progress
+	queue    []packet // from the peer, not read yet
+	size     int      // bytes in queue
+	last     time.Time
+	eof      time.Time // when the peer's Close arrives; zero until it closes
+	dead     error     // the error of all further calls; nil while open
+	wasReset bool      // the peer sees a reset instead of EOF
+	writing  bool      // a Write is in progress
 
-	readBy, writeBy    time.Time
-	readable, writable signal
+	readDeadline, writeDeadline time.Time
+	readable, writable          signal
 }
 
 // packet is written data and its arrival time.
@@ -45,8 +45,8 @@ func (a addr) String() string  { return string(a) }
 
 // pair creates both ends of a connection. The caller holds f.mu.
 func (f *Fabric) pair(from, to *Host, fromAddr, toAddr addr) (*conn, *conn) {
-	a := &conn{f: f, host: from, local: fromAddr, remote: toAddr, link: f.link(way{from.name, to.name})}
-	b := &conn{f: f, host: to, local: toAddr, remote: fromAddr, link: f.link(way{to.name, from.name}), peer: a}
+	a := &conn{f: f, host: from, local: fromAddr, remote: toAddr, link: f.link(direction{from.name, to.name})}
+	b := &conn{f: f, host: to, local: toAddr, remote: fromAddr, link: f.link(direction{to.name, from.name}), peer: a}
 	a.peer = b
 	f.conns[a], f.conns[b] = struct{}{}, struct{}{}
 	f.stats.Conns++
@@ -60,7 +60,7 @@ var errBlocked = errors.New("blocked")
 func (c *conn) Read(b []byte) (n int, err error) {
 	c.f.mu.Lock()
 	defer c.f.mu.Unlock()
-	err = c.await("read", &c.readable, &c.readBy, func(now time.Time) (at time.Time, err error) {
+	err = c.await("read", &c.readable, &c.readDeadline, func(now time.Time) (at time.Time, err error) {
 		n, at, err = c.take(b, now)
 		return at, err
 	})
@@ -71,17 +71,17 @@ func (c *conn) Read(b []byte) (n int, err error) {
 func (c *conn) Write(b []byte) (n int, err error) {
 	c.f.mu.Lock()
 	defer c.f.mu.Unlock()
-	mine := false
-	err = c.await("write", &c.writable, &c.writeBy, func(now time.Time) (time.Time, error) {
-		if c.writing && !mine {
+	owner := false
+	err = c.await("write", &c.writable, &c.writeDeadline, func(now time.Time) (time.Time, error) {
+		if c.writing && !owner {
 			return time.Time{}, errBlocked
 		}
-		mine, c.writing = true, true
+		owner, c.writing = true, true
 		k, err := c.put(b[n:], now)
 		n += k
 		return time.Time{}, err
 	})
-	if mine {
+	if owner {
 		c.writing = false
 		c.writable.fire()
 	}
@@ -116,7 +116,7 @@ func (c *conn) take(b []byte, now time.Time) (n int, at time.Time, err error) {
 	if c.peer.link.cut {
 		return 0, time.Time{}, errBlocked
 	}
-	if c.peer.told {
+	if c.peer.wasReset {
 		return 0, time.Time{}, syscall.ECONNRESET
 	}
 	for len(c.queue) > 0 && n < len(b) && !now.Before(c.queue[0].at) {
@@ -149,7 +149,7 @@ func (c *conn) take(b []byte, now time.Time) (n int, at time.Time, err error) {
 func (c *conn) put(b []byte, now time.Time) (n int, err error) {
 	p := c.peer
 	if p.dead != nil && !p.link.cut {
-		if p.told {
+		if p.wasReset {
 			return 0, syscall.ECONNRESET
 		}
 		return 0, syscall.EPIPE
@@ -192,7 +192,7 @@ func (c *conn) Close() error {
 // reset aborts this end. The peer sees the reset once the link is not cut.
 func (c *conn) reset() {
 	if c.dead == nil {
-		c.told = true
+		c.wasReset = true
 		c.f.stats.Resets++
 		c.end(syscall.ECONNRESET)
 	}
@@ -218,13 +218,15 @@ func (c *conn) LocalAddr() net.Addr { return c.local }
 func (c *conn) RemoteAddr() net.Addr { return c.remote }
 
 // SetDeadline sets the read and the write deadline.
-func (c *conn) SetDeadline(t time.Time) error { return c.setDeadlines(t, &c.readBy, &c.writeBy) }
+func (c *conn) SetDeadline(t time.Time) error {
+	return c.setDeadlines(t, &c.readDeadline, &c.writeDeadline)
+}
 
 // SetReadDeadline makes reads fail from t on; zero: never.
-func (c *conn) SetReadDeadline(t time.Time) error { return c.setDeadlines(t, &c.readBy) }
+func (c *conn) SetReadDeadline(t time.Time) error { return c.setDeadlines(t, &c.readDeadline) }
 
 // SetWriteDeadline makes writes fail from t on; zero: never.
-func (c *conn) SetWriteDeadline(t time.Time) error { return c.setDeadlines(t, &c.writeBy) }
+func (c *conn) SetWriteDeadline(t time.Time) error { return c.setDeadlines(t, &c.writeDeadline) }
 
 func (c *conn) setDeadlines(t time.Time, which ...*time.Time) error {
 	c.f.mu.Lock()

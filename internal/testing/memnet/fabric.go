@@ -14,14 +14,14 @@ import (
 // Link faults are directional. They may name hosts that do not exist yet, or a host's link to
 // itself.
 type Fabric struct {
-	mu      sync.Mutex // guards the fields below and all hosts, listeners and connections
-	rand    *rand.Rand
-	hosts   map[string]*Host
-	links   map[way]*link
-	usual   link               // initial settings of new links
-	conns   map[*conn]struct{} // all open connection ends
-	changed signal             // fires whenever a fault begins or ends
-	stats   Stats
+	mu       sync.Mutex // guards the fields below and all hosts, listeners and connections
+	rand     *rand.Rand
+	hosts    map[string]*Host
+	links    map[direction]*link
+	defaults link               // initial settings of new links
+	conns    map[*conn]struct{} // all open connection ends
+	changed  signal             // fires whenever a fault begins or ends
+	stats    Stats
 }
 
 // Stats holds totals since New.
@@ -37,7 +37,7 @@ type Stats struct {
 	Pauses  int
 }
 
-type way struct{ from, to string }
+type direction struct{ from, to string }
 
 type link struct {
 	cut, refuse   bool
@@ -49,7 +49,7 @@ func New(seed uint64) *Fabric {
 	return &Fabric{
 		rand:  rand.New(rand.NewPCG(seed, 0)),
 		hosts: map[string]*Host{},
-		links: map[way]*link{},
+		links: map[direction]*link{},
 		conns: map[*conn]struct{}{},
 	}
 }
@@ -73,21 +73,21 @@ func (f *Fabric) Stats() Stats {
 
 // Cut silently stops delivery in one direction until Heal. Writes block once the buffer is full,
 // and dials block in both directions.
-func (f *Fabric) Cut(from, to string) { f.each(f.cut, way{from, to}) }
+func (f *Fabric) Cut(from, to string) { f.each(f.cut, direction{from, to}) }
 
 // Partition cuts every link between a host of a and one of b, both ways.
 func (f *Fabric) Partition(a, b []string) {
-	var ways []way
+	var directions []direction
 	for _, x := range a {
 		for _, y := range b {
-			ways = append(ways, way{x, y}, way{y, x})
+			directions = append(directions, direction{x, y}, direction{y, x})
 		}
 	}
-	f.each(f.cut, ways...)
+	f.each(f.cut, directions...)
 }
 
 // Heal undoes Cut and Refuse in one direction. Buffered data then arrives in order.
-func (f *Fabric) Heal(from, to string) { f.each(f.heal, way{from, to}) }
+func (f *Fabric) Heal(from, to string) { f.each(f.heal, direction{from, to}) }
 
 // HealAll undoes every Cut, Partition and Refuse. Delays stay.
 func (f *Fabric) HealAll() {
@@ -101,19 +101,19 @@ func (f *Fabric) HealAll() {
 
 // Refuse makes new dials in one direction fail immediately.
 func (f *Fabric) Refuse(from, to string) {
-	f.each(func(w way) { f.link(w).refuse = true }, way{from, to})
+	f.each(func(w direction) { f.link(w).refuse = true }, direction{from, to})
 }
 
 // Delay sets a link's latency to d plus a random part of jitter. Data is never reordered.
 func (f *Fabric) Delay(from, to string, d, jitter time.Duration) {
-	f.each(func(w way) { l := f.link(w); l.delay, l.jitter = d, jitter }, way{from, to})
+	f.each(func(w direction) { l := f.link(w); l.delay, l.jitter = d, jitter }, direction{from, to})
 }
 
 // DelayAll applies Delay to all current and future links between different hosts.
 func (f *Fabric) DelayAll(d, jitter time.Duration) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.usual = link{delay: d, jitter: jitter}
+	f.defaults = link{delay: d, jitter: jitter}
 	for w, l := range f.links {
 		if w.from != w.to {
 			l.delay, l.jitter = d, jitter
@@ -143,7 +143,7 @@ func (f *Fabric) Crash(name string) {
 	}
 	f.stats.Crashes++
 	f.hosts[name] = f.newHost(name)
-	h.die()
+	h.crash()
 	f.wakeAll()
 }
 
@@ -170,10 +170,10 @@ func (f *Fabric) Resume(name string) {
 }
 
 // each changes the given links and wakes all blocked calls.
-func (f *Fabric) each(change func(way), ways ...way) {
+func (f *Fabric) each(change func(direction), directions ...direction) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for _, w := range ways {
+	for _, w := range directions {
 		change(w)
 	}
 	f.wakeAll()
@@ -181,26 +181,26 @@ func (f *Fabric) each(change func(way), ways ...way) {
 
 // The methods below are called with mu held.
 
-func (f *Fabric) cut(w way) {
+func (f *Fabric) cut(w direction) {
 	if l := f.link(w); !l.cut {
 		l.cut = true
 		f.stats.Cuts++
 	}
 }
 
-func (f *Fabric) heal(w way) {
+func (f *Fabric) heal(w direction) {
 	if l := f.link(w); l.cut || l.refuse {
 		l.cut, l.refuse = false, false
 		f.stats.Heals++
 	}
 }
 
-func (f *Fabric) link(w way) *link {
+func (f *Fabric) link(w direction) *link {
 	l := f.links[w]
 	if l == nil {
 		l = &link{}
 		if w.from != w.to {
-			*l = f.usual
+			*l = f.defaults
 		}
 		f.links[w] = l
 	}

@@ -21,8 +21,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// connect returns both ends of a connection from a to b, and a function that
-// closes all.
+// connect returns both ends of a connection from a to b, and closes them when the test ends.
 func connect(t *testing.T, f *memnet.Fabric, a, b string) (net.Conn, net.Conn) {
 	t.Helper()
 	l, err := f.Host(b).Listen(t.Context(), ":0")
@@ -83,8 +82,8 @@ func receive(t *testing.T, c net.Conn, want string) {
 	}
 }
 
-// silent checks that nothing arrives within a minute.
-func silent(t *testing.T, c net.Conn) {
+// expectNoData checks that nothing arrives within a minute.
+func expectNoData(t *testing.T, c net.Conn) {
 	t.Helper()
 	c.SetReadDeadline(time.Now().Add(time.Minute))
 	defer c.SetReadDeadline(time.Time{})
@@ -98,7 +97,7 @@ func TestCutHoldsBytesUntilHeal(t *testing.T) {
 		send(t, a, "one ")
 		f.Cut("a", "b")
 		send(t, a, "two ")
-		silent(t, b)
+		expectNoData(t, b)
 		send(t, b, "back")
 		receive(t, a, "back")
 		f.Heal("a", "b")
@@ -107,13 +106,13 @@ func TestCutHoldsBytesUntilHeal(t *testing.T) {
 	})
 }
 
-func TestCutHoldsTheEnd(t *testing.T) {
+func TestCutDelaysEOF(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *memnet.Fabric, a, b net.Conn) {
 		f.Cut("a", "b")
 		send(t, a, "last words")
 		a.Close()
-		silent(t, b)
-		send(t, b, "unheard")
+		expectNoData(t, b)
+		send(t, b, "dropped")
 		f.Heal("a", "b")
 		if got, err := io.ReadAll(b); err != nil || string(got) != "last words" {
 			t.Errorf("read: got %q, %v, want %q", got, err, "last words")
@@ -368,7 +367,7 @@ func TestBacklogIsBounded(t *testing.T) {
 	})
 }
 
-func TestPauseStopsTheHostsCode(t *testing.T) {
+func TestPauseBlocksNetworkCalls(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *memnet.Fabric, a, b net.Conn) {
 		l, err := f.Host("b").Listen(t.Context(), ":80")
 		if err != nil {
@@ -388,13 +387,13 @@ func TestPauseStopsTheHostsCode(t *testing.T) {
 			_, err := f.Host("b").Dial(ctx, "nowhere:80")
 			returned <- fmt.Sprint("dial: ", err)
 		}()
-		// The system of a stopped process still completes connections to it.
+		// The kernel still accepts connections for a stopped process.
 		c, err := f.Host("a").Dial(t.Context(), "b:80")
 		if err != nil {
 			t.Fatal(err)
 		}
-		silent(t, a)
-		silent(t, c)
+		expectNoData(t, a)
+		expectNoData(t, c)
 		go func() { returned <- fmt.Sprint("close: ", l.Close()) }()
 		synctest.Wait()
 		if len(returned) > 0 {
@@ -410,7 +409,7 @@ func TestPauseStopsTheHostsCode(t *testing.T) {
 	})
 }
 
-func TestCrash(t *testing.T) {
+func TestCrashResetsConnections(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *memnet.Fabric, a, b net.Conn) {
 		old := f.Host("b")
 		l, err := old.Listen(t.Context(), ":80")
@@ -433,7 +432,7 @@ func TestCrash(t *testing.T) {
 		if _, err := old.Listen(t.Context(), ":80"); !errors.Is(err, net.ErrClosed) {
 			t.Errorf("listen of the dead host: got %v, want %v", err, net.ErrClosed)
 		}
-		silent(t, a)
+		expectNoData(t, a)
 		f.Heal("b", "a")
 		if _, err := a.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
 			t.Errorf("read of the other end: got %v, want %v", err, syscall.ECONNRESET)
@@ -442,8 +441,8 @@ func TestCrash(t *testing.T) {
 			t.Errorf("dial to the dead host: got %v, want %v", err, syscall.ECONNREFUSED)
 		}
 		c, d := connect(t, f, "a", "b")
-		send(t, c, "the next life")
-		receive(t, d, "the next life")
+		send(t, c, "restarted")
+		receive(t, d, "restarted")
 	})
 }
 

@@ -56,12 +56,12 @@ func (h *Host) listen(address string) (*listener, error) {
 	}
 	h.f.mu.Lock()
 	defer h.f.mu.Unlock()
-	h.stopWhilePaused()
+	h.waitWhilePaused()
 	if h.dead {
 		return nil, errCrashed
 	}
 	if port == 0 {
-		port = h.draw()
+		port = h.freePort()
 	}
 	if h.listeners[port] != nil {
 		return nil, syscall.EADDRINUSE
@@ -89,10 +89,10 @@ func (h *Host) dial(ctx context.Context, address string) (*conn, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.stats.Dials++
-	there, back := f.link(way{h.name, name}), f.link(way{name, h.name})
-	answer := time.Now().Add(f.latency(there) + f.latency(back))
+	out, back := f.link(direction{h.name, name}), f.link(direction{name, h.name})
+	connectedAt := time.Now().Add(f.latency(out) + f.latency(back))
 	for {
-		h.stopWhilePaused()
+		h.waitWhilePaused()
 		target, now := f.hosts[name], time.Now()
 		switch {
 		case h.dead:
@@ -101,14 +101,14 @@ func (h *Host) dial(ctx context.Context, address string) (*conn, error) {
 			return nil, context.Cause(ctx)
 		case target == nil:
 			return nil, &net.DNSError{Err: "no such host in this fabric", Name: name, IsNotFound: true}
-		case there.refuse:
+		case out.refuse:
 			f.stats.Refused++
 			return nil, syscall.ECONNREFUSED
-		case there.cut || back.cut:
+		case out.cut || back.cut:
 			f.wait(ctx.Done(), time.Time{}, &f.changed)
 			continue
-		case now.Before(answer):
-			f.wait(ctx.Done(), answer, &f.changed)
+		case now.Before(connectedAt):
+			f.wait(ctx.Done(), connectedAt, &f.changed)
 			continue
 		}
 		l := target.listeners[port]
@@ -125,14 +125,14 @@ func (h *Host) dial(ctx context.Context, address string) (*conn, error) {
 
 // The methods below are called with the fabric's lock held.
 
-func (h *Host) stopWhilePaused() {
+func (h *Host) waitWhilePaused() {
 	for h.paused {
 		h.f.wait(nil, time.Time{}, &h.f.changed)
 	}
 }
 
 // freePort returns an ephemeral port without a listener.
-func (h *Host) draw() int {
+func (h *Host) freePort() int {
 	for {
 		port := h.port
 		if h.port++; h.port > maxPort {
@@ -144,7 +144,7 @@ func (h *Host) draw() int {
 	}
 }
 
-func (h *Host) die() {
+func (h *Host) crash() {
 	h.dead, h.paused = true, false
 	for _, l := range h.listeners {
 		l.end(errCrashed)
@@ -181,7 +181,7 @@ type listener struct {
 
 // connect makes a connection from h and queues its other end for Accept.
 func (l *listener) connect(h *Host) *conn {
-	from := addr(net.JoinHostPort(h.name, strconv.Itoa(h.draw())))
+	from := addr(net.JoinHostPort(h.name, strconv.Itoa(h.freePort())))
 	ours, theirs := h.f.pair(h, l.host, from, l.addr())
 	l.waiting = append(l.waiting, theirs)
 	l.changed.fire()
@@ -194,7 +194,7 @@ func (l *listener) Accept() (net.Conn, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for {
-		l.host.stopWhilePaused()
+		l.host.waitWhilePaused()
 		if l.dead != nil {
 			return nil, &net.OpError{Op: "accept", Net: "memnet", Addr: l.addr(), Err: l.dead}
 		}
@@ -212,7 +212,7 @@ func (l *listener) Accept() (net.Conn, error) {
 func (l *listener) Close() error {
 	l.host.f.mu.Lock()
 	defer l.host.f.mu.Unlock()
-	l.host.stopWhilePaused()
+	l.host.waitWhilePaused()
 	l.end(net.ErrClosed)
 	return nil
 }
