@@ -6,26 +6,24 @@ import (
 	"encoding/binary"
 )
 
-// MaxCounter bounds the counter of an actor: JSON carries it exactly. Whoever counts
-// stops there.
+// MaxCounter is the highest counter value. JSON numbers represent it exactly.
 const MaxCounter = 1<<53 - 1
 
-// Actor is one start of one process. It is drawn at each start and never stored: one
-// that came back with its memory gone would count from 1 again, and its new events
-// would pass for seen.
+// Actor identifies one run of a process. Generate a new one at each start and never persist it. A
+// reused actor would count from 1 again, and its new events would be treated as already seen.
 type Actor [16]byte
 
-// NewActor draws an actor at random.
+// NewActor returns a random actor.
 func NewActor() Actor {
 	var a Actor
 	rand.Read(a[:])
 	return a
 }
 
-// IsZero reports whether a is nobody.
+// IsZero reports whether a is unset.
 func (a Actor) IsZero() bool { return a == Actor{} }
 
-// Compare orders actors by their bytes, for canonical forms. It says nothing of time.
+// Compare orders actors by their bytes. The order has no causal meaning.
 func (a Actor) Compare(b Actor) int {
 	if c := cmp.Compare(binary.BigEndian.Uint64(a[:8]), binary.BigEndian.Uint64(b[:8])); c != 0 {
 		return c
@@ -33,14 +31,13 @@ func (a Actor) Compare(b Actor) int {
 	return cmp.Compare(binary.BigEndian.Uint64(a[8:]), binary.BigEndian.Uint64(b[8:]))
 }
 
-// Dot is one event: the Counter-th of its actor, from 1 to MaxCounter.
+// Dot identifies one event by its actor and a counter from 1 to MaxCounter.
 type Dot struct {
 	Actor   Actor
 	Counter uint64
 }
 
-// Compare orders dots by actor, then counter, for canonical forms. It says nothing of
-// time between actors.
+// Compare orders dots by actor, then counter. The order between actors has no causal meaning.
 func (d Dot) Compare(e Dot) int {
 	if c := d.Actor.Compare(e.Actor); c != 0 {
 		return c
@@ -48,5 +45,5 @@ func (d Dot) Compare(e Dot) int {
 	return cmp.Compare(d.Counter, e.Counter)
 }
 
-// IsZero reports whether d is no event.
+// IsZero reports whether d is unset.
 func (d Dot) IsZero() bool { return d == Dot{} }

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// pair is two concurrent clocks of the same n actors.
+// pair returns two concurrent clocks with the same n actors.
 func pair(n int) (Clock, Clock) {
 	rng := rand.New(rand.NewPCG(uint64(n), 3))
 	a, b := make([]Entry, n), make([]Entry, n)
@@ -19,7 +19,7 @@ func pair(n int) (Clock, Clock) {
 
 var sizes = []int{4, 16, 64, 256, 1024, 4096}
 
-// Compare at its longest: b knows more, by its last entry alone.
+// BenchmarkCompare measures the worst case: the clocks differ only in their last entry.
 func BenchmarkCompare(b *testing.B) {
 	for _, n := range sizes {
 		b.Run(fmt.Sprintf("entries=%d", n), func(b *testing.B) {
@@ -48,8 +48,7 @@ func BenchmarkMerge(b *testing.B) {
 	}
 }
 
-// What a clock costs a message, on a stream on which its sender has heard of three other
-// actors' events between two messages.
+// BenchmarkMessage reports the encoded size of a clock when four entries change between messages.
 func BenchmarkMessage(b *testing.B) {
 	for _, n := range sizes {
 		for _, deltas := range []bool{false, true} {
@@ -78,8 +77,8 @@ func BenchmarkMessage(b *testing.B) {
 	}
 }
 
-// What the context of a key costs a message after its writers' process has restarted
-// often, with and without compaction after each restart.
+// BenchmarkContext reports the encoded size of a context after many restarts, with and without
+// compaction.
 func BenchmarkContext(b *testing.B) {
 	for _, starts := range sizes {
 		for _, compacted := range []bool{false, true} {

@@ -5,21 +5,20 @@ import (
 	"slices"
 )
 
-// Entry is how many events of an actor are known.
+// Entry is the number of events seen from one actor.
 type Entry struct {
 	Actor   Actor
 	Counter uint64 // 1 to MaxCounter
 }
 
-// Clock counts, for each actor, the events that are known, from its first on (Fidge:
-// "Timestamps in Message-Passing Systems That Preserve the Partial Ordering", 1988;
-// Mattern 1989). An actor that is absent counts 0. The zero Clock is empty.
+// Clock is a vector clock (Fidge, "Timestamps in Message-Passing Systems That Preserve the Partial
+// Ordering", 1988). An absent actor has counter 0. The zero Clock is empty.
 type Clock struct {
-	entries []Entry // by actor; no counter is 0
+	entries []Entry // sorted by actor; no zero counters
 }
 
-// NewClock returns the clock with some entries, in any order; of several for one
-// actor the greatest counts.
+// NewClock returns a clock from entries in any order. For a repeated actor, the highest counter
+// wins.
 func NewClock(entries ...Entry) Clock {
 	all := slices.DeleteFunc(slices.Clone(entries), func(e Entry) bool { return e.Counter == 0 })
 	slices.SortFunc(all, func(a, b Entry) int { return Dot(a).Compare(Dot(b)) })
@@ -34,7 +33,7 @@ func NewClock(entries ...Entry) Clock {
 	return Clock{out}
 }
 
-// Get is the counter of an actor, 0 where it is absent.
+// Get returns the counter of a, or 0 if it is absent.
 func (c Clock) Get(a Actor) uint64 {
 	i, found := c.find(a)
 	if !found {
@@ -47,10 +46,10 @@ func (c Clock) find(a Actor) (int, bool) {
 	return slices.BinarySearchFunc(c.entries, a, func(e Entry, a Actor) int { return e.Actor.Compare(a) })
 }
 
-// Has reports whether the event d is known.
+// Has reports whether c includes the event d.
 func (c Clock) Has(d Dot) bool { return d.Counter > 0 && d.Counter <= c.Get(d.Actor) }
 
-// With is c with at least n events of an actor.
+// With returns c with the counter of a raised to at least n.
 func (c Clock) With(a Actor, n uint64) Clock {
 	i, found := c.find(a)
 	switch {
@@ -66,15 +65,14 @@ func (c Clock) With(a Actor, n uint64) Clock {
 	return Clock{out}
 }
 
-// All yields the entries by actor.
+// All iterates over the entries in actor order.
 func (c Clock) All() iter.Seq[Entry] { return slices.Values(c.entries) }
 
-// Len is the number of entries.
+// Len returns the number of entries.
 func (c Clock) Len() int { return len(c.entries) }
 
-// Merge takes each actor's greater counter: it is the least clock that knows all that
-// either does. Merge is idempotent, commutative and associative (Mattern: "Virtual Time
-// and Global States of Distributed Systems", 1989).
+// Merge returns the entry-wise maximum of c and o. It is idempotent, commutative and associative
+// (Mattern, "Virtual Time and Global States of Distributed Systems", 1989).
 func (c Clock) Merge(o Clock) Clock {
 	switch c.Compare(o) {
 	case Equal, After:
@@ -93,7 +91,7 @@ func (c Clock) Merge(o Clock) Clock {
 		case i == len(a):
 			*e = b[j]
 			j++
-		case a[i].Actor == b[j].Actor: // most often
+		case a[i].Actor == b[j].Actor: // common case
 			e.Actor, e.Counter = a[i].Actor, max(a[i].Counter, b[j].Counter)
 			i, j = i+1, j+1
 		case a[i].Actor.Compare(b[j].Actor) < 0:
@@ -107,7 +105,7 @@ func (c Clock) Merge(o Clock) Clock {
 	return Clock{out}
 }
 
-// common is how many actors are in both.
+// common counts the actors that are in both a and b.
 func common(a, b []Entry) int {
 	n := 0
 	for i, j := 0, 0; i < len(a) && j < len(b); {
@@ -122,10 +120,10 @@ func common(a, b []Entry) int {
 	return n
 }
 
-// Order is how two clocks, or two events, lie to each other.
+// Order is the causal relation between two clocks or events.
 type Order uint8
 
-// The orders. Concurrent: neither knew of the other.
+// The possible relations. Concurrent means that neither precedes the other.
 const (
 	Equal Order = iota
 	Before
@@ -133,21 +131,20 @@ const (
 	Concurrent
 )
 
-// String returns the order's word.
+// String returns the order's name in lower case.
 func (o Order) String() string {
 	return [...]string{"equal", "before", "after", "concurrent"}[o&3]
 }
 
-// Compare tells how c lies to o: Before, if o knows all that c knows, and more. That is
-// a partial order (antisymmetric, transitive), and c is Before or Equal to o exactly
-// where merging c into o changes nothing (Mattern 1989).
+// Compare returns the relation of c to o. It is Before if o includes all events of c and at least
+// one more. This is a partial order (Mattern 1989).
 func (c Clock) Compare(o Clock) Order {
-	var less, more bool // c lacks something of o's; it has something that o lacks
+	var less, more bool // some entry of c is lower, or higher, than in o
 	a, b := c.entries, o.entries
 	i, j := 0, 0
 	for i < len(a) && j < len(b) && !(less && more) {
 		x, y := &a[i], &b[j]
-		if x.Actor == y.Actor { // most often
+		if x.Actor == y.Actor { // common case
 			less = less || x.Counter < y.Counter
 			more = more || x.Counter > y.Counter
 			i, j = i+1, j+1

@@ -16,7 +16,7 @@ func clock(counters ...uint64) Clock {
 	return c
 }
 
-func TestCompare(t *testing.T) {
+func TestCompareOrdersClocks(t *testing.T) {
 	for _, c := range []struct {
 		a, b Clock
 		want Order
@@ -88,7 +88,7 @@ func TestClockLaws(t *testing.T) {
 		}
 		m := a.Merge(b)
 		if o := a.Compare(m); o != Before && o != Equal {
-			t.Errorf("merged it is %v", o)
+			t.Errorf("clock compares as %v to the merge result", o)
 		}
 		if (ab == Before || ab == Equal) != equal(m, b) {
 			t.Errorf("%v to %v is %v, and merged %v", a, b, ab, m)
@@ -96,14 +96,14 @@ func TestClockLaws(t *testing.T) {
 		if !equal(a.Merge(a), a) || !equal(m, b.Merge(a)) || !equal(m.Merge(c), a.Merge(b.Merge(c))) {
 			t.Errorf("Merge breaks a law: %v, %v, %v", a, b, c)
 		}
-		// It is the least of all that know both.
-		if over := c.Merge(m); m.Compare(over) != Before && !equal(m, over) {
-			t.Errorf("merged it is more than %v", over)
+		// Merging more can only increase the clock.
+		if upper := c.Merge(m); m.Compare(upper) != Before && !equal(m, upper) {
+			t.Errorf("merge result exceeds %v", upper)
 		}
 	})
 }
 
-func TestTransitive(t *testing.T) {
+func TestCompareIsTransitive(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a := drawClock(t)
 		b := a.Merge(drawClock(t))
@@ -114,8 +114,7 @@ func TestTransitive(t *testing.T) {
 	})
 }
 
-// A clock is a value: what is made from it does not change it.
-func TestClockIsAValue(t *testing.T) {
+func TestClockIsImmutable(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a, b := drawClock(t), drawClock(t)
 		before := slices.Clone(a.entries)
@@ -128,7 +127,7 @@ func TestClockIsAValue(t *testing.T) {
 	})
 }
 
-func TestActorOrder(t *testing.T) {
+func TestActorsCompareAsBytes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		draw := func() (a Actor) {
 			copy(a[:], rapid.SliceOfN(rapid.SampledFrom([]byte{0, 1, 127, 128, 255}), 16, 16).Draw(t, "actor"))
@@ -164,11 +163,10 @@ func TestContextLaws(t *testing.T) {
 	})
 }
 
-// What exceeds MaxCounter names no event.
-func TestContextBound(t *testing.T) {
-	const most = ^uint64(0)
+func TestContextIsCappedAtMaxCounter(t *testing.T) {
+	const limit = ^uint64(0)
 	a := Actor{1}
-	got := NewContext(Interval{a, 5, most}, Interval{a, MaxCounter + 1, most}, Interval{a, 7, most})
+	got := NewContext(Interval{a, 5, limit}, Interval{a, MaxCounter + 1, limit}, Interval{a, 7, limit})
 	if want := NewContext(Interval{a, 5, MaxCounter}); !got.Equal(want) || got.Len() != 1 {
 		t.Errorf("got %v, want %v", list(got), list(want))
 	}
@@ -177,9 +175,9 @@ func TestContextBound(t *testing.T) {
 	}
 }
 
-// Kept events are compared by dot: then leaving entries out can only make ordered events
-// look concurrent. By whole clocks it can make concurrent ones look ordered.
-func TestComparedByDot(t *testing.T) {
+// When events are compared by dot, pruning entries can only make ordered events look concurrent.
+// Comparing whole clocks can also make concurrent events look ordered.
+func TestComparingByDotSurvivesPruning(t *testing.T) {
 	a, b := Actor{1}, Actor{2}
 	dot := Dot{a, 2}
 	own, other := NewClock(Entry{a, 2}), NewClock(Entry{a, 1}, Entry{b, 1})
@@ -191,11 +189,11 @@ func TestComparedByDot(t *testing.T) {
 		t.Errorf("%v has %v", other, dot)
 	}
 	if got := own.Compare(other); got != Before {
-		t.Errorf("by whole clocks: got %v, want the false %v", got, Before)
+		t.Errorf("comparing whole clocks: got %v, want the incorrect %v", got, Before)
 	}
 }
 
-func TestAllocations(t *testing.T) {
+func TestCompareAndMergeLimitAllocations(t *testing.T) {
 	a, b := pair(16)
 	if got := testing.AllocsPerRun(100, func() { a.Compare(b) }); got != 0 {
 		t.Errorf("Compare: got %v allocations, want none", got)

@@ -6,12 +6,10 @@ import (
 	"fmt"
 )
 
-// MaxEntries bounds the entries of a Clock, and the intervals of a Context, that are
-// decoded.
+// MaxEntries limits the entries of a decoded Clock and the intervals of a decoded Context.
 const MaxEntries = 65536
 
-// ErrMalformed: bytes or text that are no canonical form of this package, or more of
-// it than the reader allows.
+// ErrMalformed means that input is not a canonical encoding or exceeds a limit.
 var ErrMalformed = errors.New("malformed")
 
 // AppendBinary appends the canonical form of c: equal contexts have equal bytes.
@@ -25,23 +23,23 @@ func (c Context) AppendBinary(b []byte) []byte {
 	return b
 }
 
-// ReadContext reads the canonical form at the beginning of b and returns what follows
-// it. Anything but the canonical form is ErrMalformed: unsorted, overlapping or
-// adjoining intervals, counters beyond MaxCounter, more than most intervals.
-func ReadContext(b []byte, most int) (Context, []byte, error) {
-	n, b, err := readCount(b, most)
+// ReadContext decodes a context from the start of b and returns the remaining input. It returns
+// ErrMalformed for unsorted, overlapping or adjacent intervals, counters above MaxCounter, or more
+// than limit intervals.
+func ReadContext(b []byte, limit int) (Context, []byte, error) {
+	n, b, err := readCount(b, limit)
 	if err != nil {
 		return Context{}, nil, fmt.Errorf("context: %w", err)
 	}
 	intervals := make([]Interval, 0, min(n, len(b)/18+1))
 	for range n {
 		var i Interval
-		if i.Actor, b, err = ReadActor(b); err != nil {
+		if i.Actor, b, err = readActor(b); err != nil {
 			return Context{}, nil, fmt.Errorf("context: %w", err)
 		}
 		var length uint64
-		if i.From, b, err = ReadUvarint(b); err == nil {
-			length, b, err = ReadUvarint(b)
+		if i.From, b, err = readUvarint(b); err == nil {
+			length, b, err = readUvarint(b)
 		}
 		if err != nil || i.From == 0 || i.From > MaxCounter || length > MaxCounter-i.From {
 			return Context{}, nil, fmt.Errorf("context: %w interval", ErrMalformed)
@@ -66,27 +64,26 @@ func (d Dot) AppendBinary(b []byte) []byte {
 	return binary.AppendUvarint(append(b, d.Actor[:]...), d.Counter)
 }
 
-// ReadDot reads what Dot.AppendBinary wrote and returns what follows it.
+// ReadDot decodes the output of Dot.AppendBinary and returns the remaining input.
 func ReadDot(b []byte) (d Dot, rest []byte, err error) {
-	if d.Actor, b, err = ReadActor(b); err != nil {
+	if d.Actor, b, err = readActor(b); err != nil {
 		return Dot{}, nil, err
 	}
-	if d.Counter, b, err = ReadUvarint(b); err != nil || d.Counter == 0 || d.Counter > MaxCounter {
+	if d.Counter, b, err = readUvarint(b); err != nil || d.Counter == 0 || d.Counter > MaxCounter {
 		return Dot{}, nil, fmt.Errorf("dot: %w", ErrMalformed)
 	}
 	return d, b, nil
 }
 
-// ReadActor reads the 16 bytes of an actor and returns what follows them.
-func ReadActor(b []byte) (a Actor, rest []byte, err error) {
+func readActor(b []byte) (a Actor, rest []byte, err error) {
 	if len(b) < len(a) {
-		return Actor{}, nil, fmt.Errorf("actor: %w: cut short", ErrMalformed)
+		return Actor{}, nil, fmt.Errorf("actor: %w: truncated", ErrMalformed)
 	}
 	return Actor(b), b[len(a):], nil
 }
 
-// ReadUvarint reads a number in its shortest form and returns what follows it.
-func ReadUvarint(b []byte) (n uint64, rest []byte, err error) {
+// readUvarint accepts only the shortest encoding.
+func readUvarint(b []byte) (n uint64, rest []byte, err error) {
 	n, size := binary.Uvarint(b)
 	if size <= 0 || size > 1 && b[size-1] == 0 {
 		return 0, nil, fmt.Errorf("number: %w", ErrMalformed)
@@ -94,19 +91,18 @@ func ReadUvarint(b []byte) (n uint64, rest []byte, err error) {
 	return n, b[size:], nil
 }
 
-func readCount(b []byte, most int) (int, []byte, error) {
-	n, b, err := ReadUvarint(b)
+func readCount(b []byte, limit int) (int, []byte, error) {
+	n, b, err := readUvarint(b)
 	if err != nil {
 		return 0, nil, err
 	}
-	if limit := entries(most); n > uint64(limit) {
-		return 0, nil, fmt.Errorf("%w: %d entries, at most %d are allowed", ErrMalformed, n, limit)
+	if allowed := clampLimit(limit); n > uint64(allowed) {
+		return 0, nil, fmt.Errorf("%w: %d entries exceed the limit of %d", ErrMalformed, n, allowed)
 	}
 	return int(n), b, nil
 }
 
-// entries is how many of them a reader allows that says most.
-func entries(most int) int { return min(max(most, 0), MaxEntries) }
+func clampLimit(limit int) int { return min(max(limit, 0), MaxEntries) }
 
 // AppendBinary appends the canonical form of c: equal clocks have equal bytes.
 func (c Clock) AppendBinary(b []byte) []byte {
@@ -117,10 +113,10 @@ func (c Clock) AppendBinary(b []byte) []byte {
 	return b
 }
 
-// ReadClock reads the canonical form at the beginning of b and returns what follows
-// it. Anything else is ErrMalformed, as is a clock of more than most entries.
-func ReadClock(b []byte, most int) (Clock, []byte, error) {
-	n, b, err := readCount(b, most)
+// ReadClock decodes a clock from the start of b and returns the remaining input. It returns
+// ErrMalformed for non-canonical input or more than limit entries.
+func ReadClock(b []byte, limit int) (Clock, []byte, error) {
+	n, b, err := readCount(b, limit)
 	if err != nil {
 		return Clock{}, nil, fmt.Errorf("clock: %w", err)
 	}

@@ -11,8 +11,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// Equal values have equal bytes, and equal bytes are equal values.
-func TestCodec(t *testing.T) {
+func TestBinaryEncodingIsCanonical(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a, b := drawClock(t), drawClock(t)
 		if got, rest, err := ReadClock(append(a.AppendBinary(nil), 7), MaxEntries); err != nil || !equal(got, a) || len(rest) != 1 {
@@ -35,8 +34,8 @@ func TestCodec(t *testing.T) {
 	})
 }
 
-// joined is some bytes and numbers as the codec writes them.
-func joined(parts ...any) []byte {
+// encode concatenates actors, varints and raw bytes.
+func encode(parts ...any) []byte {
 	var b []byte
 	for _, p := range parts {
 		switch p := p.(type) {
@@ -51,30 +50,30 @@ func joined(parts ...any) []byte {
 	return b
 }
 
-func TestReadContextRefuses(t *testing.T) {
+func TestReadContextRejectsMalformedInput(t *testing.T) {
 	a, b := Actor{1}, Actor{2}
 	for _, c := range []struct {
 		name string
 		b    []byte
 	}{
 		{"nothing", nil},
-		{"a number without an end", []byte{0x80}},
-		{"a number in a longer form", joined([]byte{0x81, 0}, a, 1, 0)},
+		{"truncated varint", []byte{0x80}},
+		{"overlong varint", encode([]byte{0x81, 0}, a, 1, 0)},
 		{"a number of 70 bits", bytes.Repeat([]byte{0xff}, 11)},
 		{"too many", NewContext(Interval{a, 1, 1}, Interval{a, 3, 3}, Interval{a, 5, 5}, Interval{a, 7, 7}, Interval{b, 1, 1}).AppendBinary(nil)},
-		{"far too many", joined(math.MaxInt, a, 1, 0)},
-		{"fewer than it says", joined(2, a, 1, 0)},
-		{"half an actor", joined(1, a)[:9]},
-		{"no counter", joined(1, a)},
-		{"counter 0", joined(1, a, 0, 0)},
-		{"a counter beyond MaxCounter", joined(1, a, MaxCounter+1, 0)},
-		{"actors out of order", joined(2, b, 1, 0, a, 1, 0)},
-		{"the same interval twice", joined(2, a, 1, 0, a, 1, 0)},
-		{"adjoining intervals", joined(2, a, 1, 2, a, 4, 0)},
-		{"overlapping intervals", joined(2, a, 1, 5, a, 4, 0)},
-		{"intervals out of order", joined(2, a, 4, 0, a, 1, 0)},
-		{"an interval beyond MaxCounter", joined(1, a, 2, MaxCounter-1)},
-		{"an interval without its length", joined(1, a, 2)},
+		{"far too many", encode(math.MaxInt, a, 1, 0)},
+		{"missing interval", encode(2, a, 1, 0)},
+		{"half an actor", encode(1, a)[:9]},
+		{"no counter", encode(1, a)},
+		{"counter 0", encode(1, a, 0, 0)},
+		{"a counter beyond MaxCounter", encode(1, a, MaxCounter+1, 0)},
+		{"actors out of order", encode(2, b, 1, 0, a, 1, 0)},
+		{"the same interval twice", encode(2, a, 1, 0, a, 1, 0)},
+		{"adjoining intervals", encode(2, a, 1, 2, a, 4, 0)},
+		{"overlapping intervals", encode(2, a, 1, 5, a, 4, 0)},
+		{"intervals out of order", encode(2, a, 4, 0, a, 1, 0)},
+		{"an interval beyond MaxCounter", encode(1, a, 2, MaxCounter-1)},
+		{"an interval without its length", encode(1, a, 2)},
 	} {
 		if got, _, err := ReadContext(c.b, 4); !errors.Is(err, ErrMalformed) {
 			t.Errorf("%s: got %v, %v, want an error that matches ErrMalformed", c.name, list(got), err)
@@ -82,23 +81,23 @@ func TestReadContextRefuses(t *testing.T) {
 	}
 }
 
-func TestReadClockRefuses(t *testing.T) {
+func TestReadClockRejectsMalformedInput(t *testing.T) {
 	a, b := Actor{1}, Actor{2}
 	for _, c := range []struct {
 		name string
 		b    []byte
 	}{
 		{"nothing", nil},
-		{"a number in a longer form", joined([]byte{0x81, 0}, a, 1)},
+		{"overlong varint", encode([]byte{0x81, 0}, a, 1)},
 		{"too many", clock(1, 1, 1, 1, 1).AppendBinary(nil)},
-		{"far too many", joined(math.MaxInt, a, 1)},
-		{"fewer than it says", joined(2, a, 1)},
-		{"half an actor", joined(1, a)[:9]},
-		{"no counter", joined(1, a)},
-		{"counter 0", joined(1, a, 0)},
-		{"a counter beyond MaxCounter", joined(1, a, MaxCounter+1)},
-		{"actors out of order", joined(2, b, 1, a, 1)},
-		{"an actor twice", joined(2, a, 1, a, 2)},
+		{"far too many", encode(math.MaxInt, a, 1)},
+		{"missing entry", encode(2, a, 1)},
+		{"half an actor", encode(1, a)[:9]},
+		{"no counter", encode(1, a)},
+		{"counter 0", encode(1, a, 0)},
+		{"a counter beyond MaxCounter", encode(1, a, MaxCounter+1)},
+		{"actors out of order", encode(2, b, 1, a, 1)},
+		{"an actor twice", encode(2, a, 1, a, 2)},
 	} {
 		if got, _, err := ReadClock(c.b, 4); !errors.Is(err, ErrMalformed) {
 			t.Errorf("%s: got %v, %v, want an error that matches ErrMalformed", c.name, got, err)
@@ -106,15 +105,14 @@ func TestReadClockRefuses(t *testing.T) {
 	}
 }
 
-// A bound below 0 allows nothing, and none allows more than MaxEntries.
-func TestReadBounds(t *testing.T) {
+func TestReadLimitIsClamped(t *testing.T) {
 	one := UpTo(Actor{1}, 1).AppendBinary(nil)
-	for _, most := range []int{-1, math.MinInt, 0} {
-		if _, _, err := ReadContext(one, most); !errors.Is(err, ErrMalformed) {
-			t.Errorf("at most %d: got %v", most, err)
+	for _, limit := range []int{-1, math.MinInt, 0} {
+		if _, _, err := ReadContext(one, limit); !errors.Is(err, ErrMalformed) {
+			t.Errorf("limit %d: got %v", limit, err)
 		}
-		if _, err := ParseClock(clock(1).String(), most); !errors.Is(err, ErrMalformed) {
-			t.Errorf("at most %d: got %v", most, err)
+		if _, err := ParseClock(clock(1).String(), limit); !errors.Is(err, ErrMalformed) {
+			t.Errorf("limit %d: got %v", limit, err)
 		}
 	}
 	all := make([]Interval, MaxEntries+1)
@@ -129,9 +127,9 @@ func TestReadBounds(t *testing.T) {
 	}
 }
 
-// A few bytes that announce many entries get no memory for them.
-func TestReadAllocatesWhatIsThere(t *testing.T) {
-	b := joined(MaxEntries, Actor{1}, 1, 0)
+// A short input with a large count must not cause a large allocation.
+func TestReadLimitsAllocation(t *testing.T) {
+	b := encode(MaxEntries, Actor{1}, 1, 0)
 	var d Decoder
 	for name, read := range map[string]func() error{
 		"context": func() error { _, _, err := ReadContext(b, MaxEntries); return err },
@@ -139,14 +137,14 @@ func TestReadAllocatesWhatIsThere(t *testing.T) {
 		"delta":   func() error { _, _, err := d.Read(append([]byte{0}, b...), MaxEntries); return err },
 		"changes": func() error { _, _, err := d.Read(b, MaxEntries); return err },
 	} {
-		if got := memory(t, read); got > 1024 {
-			t.Errorf("%s: got %d bytes of memory for %d", name, got, len(b))
+		if got := allocatedBytes(t, read); got > 1024 {
+			t.Errorf("%s: allocated %d bytes for %d bytes of input", name, got, len(b))
 		}
 	}
 }
 
-// memory is how many bytes a read allocates, which must fail.
-func memory(t *testing.T, read func() error) uint64 {
+// allocatedBytes returns the average allocation of read, which must fail.
+func allocatedBytes(t *testing.T, read func() error) uint64 {
 	t.Helper()
 	const times = 1000
 	var before, after runtime.MemStats
@@ -164,8 +162,8 @@ func FuzzReadContext(f *testing.F) {
 	f.Add([]byte{})
 	f.Add(Context{}.AppendBinary(nil))
 	f.Add(NewContext(Interval{Actor{1}, 1, 4}, Interval{Actor{1}, 6, 300}, Interval{Actor{2}, 7, MaxCounter}).AppendBinary(nil))
-	f.Add(joined(2, Actor{1}, 1, 2, Actor{1}, 4, 0))
-	f.Add(joined(math.MaxInt, Actor{1}))
+	f.Add(encode(2, Actor{1}, 1, 2, Actor{1}, 4, 0))
+	f.Add(encode(math.MaxInt, Actor{1}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		c, rest, err := ReadContext(b, 16)
 		if err != nil {
@@ -181,8 +179,8 @@ func FuzzReadClock(f *testing.F) {
 	f.Add([]byte{})
 	f.Add(Clock{}.AppendBinary(nil))
 	f.Add(clock(1, 0, 300, MaxCounter).AppendBinary(nil))
-	f.Add(joined(2, Actor{2}, 1, Actor{1}, 4))
-	f.Add(joined(math.MaxInt, Actor{1}))
+	f.Add(encode(2, Actor{2}, 1, Actor{1}, 4))
+	f.Add(encode(math.MaxInt, Actor{1}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		c, rest, err := ReadClock(b, 16)
 		if err != nil {

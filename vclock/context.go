@@ -6,21 +6,20 @@ import (
 	"slices"
 )
 
-// Interval is the dots From to To of one actor, both of them included.
+// Interval is an inclusive range of one actor's dots.
 type Interval struct {
 	Actor    Actor
 	From, To uint64
 }
 
-// Context is a set of dots: those that somebody has ever seen of one thing, such as a
-// key or a topic. Unlike a Clock it may have holes: of the siblings a:1 and a:2, whoever
-// has taken only a:2 has not seen a:1. The zero Context is empty.
+// Context is a causal context: the set of dots seen for one key or topic. Unlike a Clock it can
+// have gaps, so it can contain the sibling a:2 without a:1. The zero Context is empty.
 type Context struct {
-	intervals []Interval // by actor, then From; not empty, disjoint, and none adjoins the next of its actor
+	intervals []Interval // sorted by actor and From; non-empty, disjoint and non-adjacent
 }
 
-// NewContext returns the set of all dots in some intervals, in any order, which may
-// overlap. Empty ones are left out, and what exceeds MaxCounter: it names no event.
+// NewContext returns the union of the intervals, which may be unsorted and may overlap. It ignores
+// empty intervals, intervals that start at 0, and counters above MaxCounter.
 func NewContext(intervals ...Interval) Context {
 	all := slices.Clone(intervals)
 	for i := range all {
@@ -30,11 +29,11 @@ func NewContext(intervals ...Interval) Context {
 	slices.SortFunc(all, func(a, b Interval) int {
 		return cmp.Or(a.Actor.Compare(b.Actor), cmp.Compare(a.From, b.From))
 	})
-	return Context{merged(all)}
+	return Context{coalesce(all)}
 }
 
-// merged joins, in place, intervals that are in order.
-func merged(all []Interval) []Interval {
+// coalesce merges sorted intervals in place.
+func coalesce(all []Interval) []Interval {
 	out := all[:0]
 	for _, i := range all {
 		if n := len(out); n > 0 && out[n-1].Actor == i.Actor && i.From <= out[n-1].To+1 {
@@ -46,10 +45,10 @@ func merged(all []Interval) []Interval {
 	return out
 }
 
-// UpTo is the dots 1 to n of an actor: what it has itself seen of its own.
+// UpTo returns the dots 1 to n of an actor.
 func UpTo(a Actor, n uint64) Context { return NewContext(Interval{a, 1, n}) }
 
-// Dots is a set of single dots.
+// Dots returns the set of the given dots.
 func Dots(dots ...Dot) Context {
 	intervals := make([]Interval, len(dots))
 	for i, d := range dots {
@@ -58,13 +57,13 @@ func Dots(dots ...Dot) Context {
 	return NewContext(intervals...)
 }
 
-// All yields the intervals in canonical order: by actor, then From, disjoint.
+// All iterates over the disjoint intervals, sorted by actor and then From.
 func (c Context) All() iter.Seq[Interval] { return slices.Values(c.intervals) }
 
-// Len is the number of intervals.
+// Len returns the number of intervals.
 func (c Context) Len() int { return len(c.intervals) }
 
-// IsEmpty reports whether there is no dot in c.
+// IsEmpty reports whether c has no dots.
 func (c Context) IsEmpty() bool { return len(c.intervals) == 0 }
 
 // Equal reports whether c and o are the same set.
@@ -81,7 +80,7 @@ func (c Context) Has(d Dot) bool {
 	return i > 0 && c.intervals[i-1].Actor == d.Actor && d.Counter <= c.intervals[i-1].To
 }
 
-// Union is every dot of either set: idempotent, commutative and associative.
+// Union returns the dots that are in c or o.
 func (c Context) Union(o Context) Context {
 	switch {
 	case o.IsEmpty():
@@ -98,10 +97,10 @@ func (c Context) Union(o Context) Context {
 			all, b = append(all, b[0]), b[1:]
 		}
 	}
-	return Context{merged(append(append(all, a...), b...))}
+	return Context{coalesce(append(append(all, a...), b...))}
 }
 
-// Minus is every dot of c that is not in o.
+// Minus returns the dots of c that are not in o.
 func (c Context) Minus(o Context) Context {
 	if o.IsEmpty() || c.IsEmpty() {
 		return c
@@ -137,12 +136,12 @@ func before(i, j Interval) bool {
 // Covers reports whether every dot of o is in c.
 func (c Context) Covers(o Context) bool { return o.Minus(c).IsEmpty() }
 
-// Only is the dots of those actors that keep says.
+// Only returns the dots whose actor satisfies keep.
 func (c Context) Only(keep func(Actor) bool) Context {
 	return Context{slices.DeleteFunc(slices.Clone(c.intervals), func(i Interval) bool { return !keep(i.Actor) })}
 }
 
-// Count is how many dots there are; it stops at MaxCounter.
+// Count returns the number of dots, capped at MaxCounter.
 func (c Context) Count() uint64 {
 	var n uint64
 	for _, i := range c.intervals {

@@ -6,19 +6,15 @@ import (
 	"slices"
 )
 
-// Encoder writes the clocks of one ordered stream, each as what has changed since the
-// one before it on that stream (Singhal, Kshemkalyani: "An Efficient Implementation of
-// Vector Clocks", 1992); the first travels whole. A new stream takes a new Encoder, even
-// to the same peer: what was on its way in the old one may be lost, and a peer that
-// restarted knows none of it.
+// Encoder encodes each clock on an ordered stream as a delta from the previous one (Singhal and
+// Kshemkalyani, "An Efficient Implementation of Vector Clocks", 1992). Use a new Encoder for each
+// stream, even to the same peer, which may have missed messages or restarted.
 //
-// The zero Encoder begins a stream. It is not safe for concurrent use: the order of the
-// calls of Append is the order on the stream.
+// The zero value is ready to use. It is not safe for concurrent use.
 type Encoder struct{ last Clock }
 
-// Append appends c to b. The clocks of a stream may be in any relation: entries that are
-// gone, or lower than before, are changes too. What was appended has to be sent; if it
-// cannot be, the stream has ended.
+// Append appends the delta for c to b. Counters may decrease or disappear between calls. The caller
+// must send every result in order, or close the stream.
 func (e *Encoder) Append(b []byte, c Clock) []byte {
 	changed, added := e.last.changes(c)
 	e.last = c
@@ -32,13 +28,13 @@ func (e *Encoder) Append(b []byte, c Clock) []byte {
 	return Clock{added}.AppendBinary(b)
 }
 
-// change is how an entry's counter differs from the one in the clock before.
+// change is the difference in one entry between consecutive clocks.
 type change struct {
-	index int   // of the entry in the clock before
-	by    int64 // what is 0 then is gone
+	index int   // index in the previous clock
+	by    int64 // an entry that reaches 0 is removed
 }
 
-// changes is what makes o of c.
+// changes returns the delta from c to o.
 func (c Clock) changes(o Clock) (changed []change, added []Entry) {
 	b := o.entries
 	for i, e := range c.entries {
@@ -56,35 +52,35 @@ func (c Clock) changes(o Clock) (changed []change, added []Entry) {
 	return changed, append(added, b...)
 }
 
-// Decoder reads what the Encoder of one stream wrote, from its first clock on. The zero
-// Decoder begins a stream. It is not safe for concurrent use.
+// Decoder decodes the output of one Encoder. The zero value is ready for the start of a stream. It
+// is not safe for concurrent use.
 type Decoder struct{ last Clock }
 
-// Read reads the next clock at the beginning of b and returns what follows it. Anything
-// but what an Encoder writes is ErrMalformed, as is a clock of more than most entries.
-// After an error the stream has to end: what comes next builds on what was not read.
-func (d *Decoder) Read(b []byte, most int) (c Clock, rest []byte, err error) {
+// Read decodes the next clock from the start of b and returns the remaining input. It returns
+// ErrMalformed for non-canonical input or more than limit entries. Close the stream after an error,
+// because later deltas depend on this one.
+func (d *Decoder) Read(b []byte, limit int) (c Clock, rest []byte, err error) {
 	kept, b, err := d.readChanges(b)
 	if err != nil {
 		return Clock{}, nil, fmt.Errorf("delta: %w", err)
 	}
-	added, b, err := ReadClock(b, most)
+	added, b, err := ReadClock(b, limit)
 	if err != nil {
 		return Clock{}, nil, fmt.Errorf("delta: %w", err)
 	}
 	for _, e := range added.entries {
 		if _, known := d.last.find(e.Actor); known {
-			return Clock{}, nil, fmt.Errorf("delta: %w: it adds %v, which the clock before has", ErrMalformed, e.Actor)
+			return Clock{}, nil, fmt.Errorf("delta: %w: added actor %v is already in the previous clock", ErrMalformed, e.Actor)
 		}
 	}
-	if n, limit := kept.Len()+added.Len(), entries(most); n > limit {
-		return Clock{}, nil, fmt.Errorf("delta: %w: %d entries, at most %d are allowed", ErrMalformed, n, limit)
+	if n, allowed := kept.Len()+added.Len(), clampLimit(limit); n > allowed {
+		return Clock{}, nil, fmt.Errorf("delta: %w: %d entries exceed the limit of %d", ErrMalformed, n, allowed)
 	}
 	d.last = kept.Merge(added)
 	return d.last, b, nil
 }
 
-// readChanges returns the clock before with the changes made.
+// readChanges returns the previous clock with the changes applied.
 func (d *Decoder) readChanges(b []byte) (Clock, []byte, error) {
 	n, b, err := readCount(b, d.last.Len())
 	if err != nil || n == 0 {
@@ -93,11 +89,11 @@ func (d *Decoder) readChanges(b []byte) (Clock, []byte, error) {
 	all := slices.Clone(d.last.entries)
 	for next := uint64(0); n > 0; n-- {
 		var gap uint64
-		if gap, b, err = ReadUvarint(b); err != nil {
+		if gap, b, err = readUvarint(b); err != nil {
 			return Clock{}, nil, err
 		}
 		if gap >= uint64(len(all))-next {
-			return Clock{}, nil, fmt.Errorf("%w: it changes an entry that the clock before lacks", ErrMalformed)
+			return Clock{}, nil, fmt.Errorf("%w: changed entry is not in the previous clock", ErrMalformed)
 		}
 		e := &all[next+gap]
 		if e.Counter, b, err = readChange(b, e.Counter); err != nil {
@@ -108,15 +104,15 @@ func (d *Decoder) readChanges(b []byte) (Clock, []byte, error) {
 	return Clock{slices.DeleteFunc(all, func(e Entry) bool { return e.Counter == 0 })}, b, nil
 }
 
-// readChange reads how a counter changes, and returns what it is then.
+// readChange decodes a difference and returns the new counter.
 func readChange(b []byte, from uint64) (uint64, []byte, error) {
-	z, b, err := ReadUvarint(b)
+	z, b, err := readUvarint(b)
 	if err != nil {
 		return 0, nil, err
 	}
-	by := int64(z>>1) ^ -int64(z&1)                                     // as AppendVarint has it
-	if to := int64(from) + by; by != 0 && to >= 0 && to <= MaxCounter { // a sum that overflows is below 0
+	by := int64(z>>1) ^ -int64(z&1)                                     // zigzag encoding
+	if to := int64(from) + by; by != 0 && to >= 0 && to <= MaxCounter { // an overflow is negative
 		return uint64(to), b, nil
 	}
-	return 0, nil, fmt.Errorf("%w: it changes a counter of %d by %d", ErrMalformed, from, by)
+	return 0, nil, fmt.Errorf("%w: cannot change counter %d by %d", ErrMalformed, from, by)
 }

@@ -8,7 +8,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// drawNext draws a clock that may follow c on a stream: most often one that knows more.
+// drawNext draws the next clock on a stream, usually a later one than c.
 func drawNext(t *rapid.T, c Clock) Clock {
 	switch rapid.IntRange(0, 3).Draw(t, "next") {
 	case 0:
@@ -19,7 +19,7 @@ func drawNext(t *rapid.T, c Clock) Clock {
 	return c.Merge(drawClock(t))
 }
 
-func TestDeltas(t *testing.T) {
+func TestDeltasRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var e Encoder
 		var d Decoder
@@ -32,7 +32,7 @@ func TestDeltas(t *testing.T) {
 			if err != nil || !equal(got, c) || string(rest) != "rest" {
 				t.Fatalf("got %v, %q, %v, want %v", got, rest, err, c)
 			}
-			// The form is canonical: no other bytes say the same after the same clock.
+			// The encoding is canonical.
 			if again := (&Encoder{before.last}).Append(nil, got); !bytes.Equal(again, b[:len(b)-len(rest)]) {
 				t.Fatalf("got %x, want %x", again, b)
 			}
@@ -40,37 +40,36 @@ func TestDeltas(t *testing.T) {
 	})
 }
 
-// A stream that begins anew starts whole: a peer with nothing can read it.
-func TestNewStreamStartsWhole(t *testing.T) {
+func TestNewStreamStartsWithFullClock(t *testing.T) {
 	c := clock(3, 4, 5)
 	b := new(Encoder).Append(nil, c)
 	if got, _, err := new(Decoder).Read(b, 3); err != nil || !equal(got, c) {
 		t.Errorf("got %v, %v, want %v", got, err, c)
 	}
-	// What builds on a clock that the peer has never had is refused, not misread.
+	// A delta against an unknown clock is rejected.
 	e := Encoder{last: c}
 	if got, _, err := new(Decoder).Read(e.Append(nil, clock(3, 5, 5)), 3); !errors.Is(err, ErrMalformed) {
 		t.Errorf("got %v, %v, want an error", got, err)
 	}
 }
 
-func TestDecoderRefuses(t *testing.T) {
+func TestDecoderRejectsMalformedInput(t *testing.T) {
 	added := func(c Clock) []byte { return c.AppendBinary(nil) }
 	for _, c := range []struct {
 		name string
 		b    []byte
 	}{
 		{"nothing", nil},
-		{"cut short", []byte{1, 0}},
+		{"truncated", []byte{1, 0}},
 		{"more changes than entries", append([]byte{4, 0, 2, 0, 2, 0, 2, 0, 2}, added(Clock{})...)},
-		{"an entry too far", append([]byte{1, 3, 2}, added(Clock{})...)},
-		{"a gap that runs over", append([]byte{2, 0, 2, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 2}, added(Clock{})...)},
+		{"index out of range", append([]byte{1, 3, 2}, added(Clock{})...)},
+		{"index overflow", append([]byte{2, 0, 2, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 2}, added(Clock{})...)},
 		{"no change", append([]byte{1, 0, 0}, added(Clock{})...)},
 		{"below 0", append([]byte{1, 0, 3}, added(Clock{})...)},
 		{"beyond MaxCounter", append(append([]byte{1, 0}, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x1f), added(Clock{})...)},
-		{"far beyond", append(append([]byte{1, 0}, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1), added(Clock{})...)},
-		{"adds what is there", append([]byte{0}, added(clock(0, 7))...)},
-		{"adds what it takes away", append([]byte{1, 0, 1}, added(clock(7))...)},
+		{"counter overflow", append(append([]byte{1, 0}, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1), added(Clock{})...)},
+		{"adds an existing actor", append([]byte{0}, added(clock(0, 7))...)},
+		{"adds a removed actor", append([]byte{1, 0, 1}, added(clock(7))...)},
 		{"too many", append([]byte{0}, added(clock(0, 0, 0, 1, 1))...)},
 	} {
 		d := Decoder{last: clock(1, 1, 1)}
@@ -83,7 +82,6 @@ func TestDecoderRefuses(t *testing.T) {
 	}
 }
 
-// The clock of a stream takes a few bytes where little has changed.
 func TestDeltaIsSmall(t *testing.T) {
 	var e Encoder
 	a, _ := pair(1024)

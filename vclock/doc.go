@@ -1,8 +1,6 @@
-// Package vclock orders state and messages by what their writers knew, where no
-// clock and no leader can: clocks of processes, dots, versions with siblings, and
-// policies that choose among them. It orders partially; package tokens orders
-// grants, totally. A vector clock is never used as a fence.
+// Package vclock provides vector clocks, causal contexts, and versioned values with siblings. They
+// order events by causality without a leader or synchronized clocks. The order is partial, so it
+// cannot be used for fencing; see package tokens for that.
 //
-// All but Process, Encoder and Decoder are values: an operation returns a new one and
-// changes none, so they are safe for concurrent use.
+// All types except Process, Encoder and Decoder are immutable values and safe for concurrent use.
 package vclock

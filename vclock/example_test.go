@@ -8,10 +8,10 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// Real actors are drawn at random, by NewActor; these are for short output.
+// Fixed actors keep the output stable. Real programs use NewActor.
 var x, y, z = vclock.Actor{1}, vclock.Actor{2}, vclock.Actor{3}
 
-// vector is a clock's counters of x, y and z.
+// vector returns the counters of x, y and z.
 func vector(c vclock.Clock) []uint64 { return []uint64{c.Get(x), c.Get(y), c.Get(z)} }
 
 func ExampleClock_Compare() {
@@ -47,7 +47,7 @@ func ExampleProcess() {
 	// z's event is concurrent to it
 }
 
-// Two clients write through one node, and a third takes only one of the siblings.
+// Two clients write concurrently through one node. A third replaces only one of the siblings.
 func ExampleState() {
 	show := func(s vclock.State[string]) {
 		var values []string
@@ -62,12 +62,12 @@ func ExampleState() {
 	atX = atX.Write(nothing, vclock.Dot{Actor: x, Counter: 2}, "green")
 	show(atX)
 
-	// Who takes green has seen all but red.
+	// A context without red's dot replaces only green.
 	seen := atX.Context.Minus(vclock.Dots(atX.Versions[0].Dot))
 	atY = atY.Write(seen, vclock.Dot{Actor: y, Counter: 1}, "dark green")
 	show(atX.Join(atY))
 
-	// Who takes both replaces both.
+	// The full context replaces both siblings.
 	both := atX.Join(atY)
 	show(both.Write(both.Context, vclock.Dot{Actor: y, Counter: 2}, "brown").Join(atX))
 	// Output:

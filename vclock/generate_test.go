@@ -2,7 +2,7 @@ package vclock
 
 import "pgregory.net/rapid"
 
-// The values that tests draw: few actors and small counters, so that they meet.
+// The generators favor few actors and small counters, so that values overlap.
 
 func drawActor(t *rapid.T) Actor { return Actor{byte(rapid.IntRange(0, 5).Draw(t, "actor"))} }
 
@@ -30,7 +30,7 @@ func drawContext(t *rapid.T) Context {
 	return NewContext(all...)
 }
 
-// dots is c as a plain set of the dots that drawContext makes, apart from great ones.
+// dots expands the small dots of c into a map.
 func dots(c Context) map[Dot]bool {
 	all := map[Dot]bool{}
 	for actor := range byte(6) {

@@ -8,8 +8,7 @@ import (
 	"strconv"
 )
 
-// MarshalJSON writes an object, actor to counter, by actor. Every counter is a number
-// that a double keeps exactly.
+// MarshalJSON encodes c as an object that maps actors to counters, sorted by actor.
 func (c Clock) MarshalJSON() ([]byte, error) {
 	b := []byte{'{'}
 	for i, e := range c.entries {
@@ -22,9 +21,8 @@ func (c Clock) MarshalJSON() ([]byte, error) {
 	return append(b, '}'), nil
 }
 
-// UnmarshalJSON reads an object of up to MaxEntries actors, each once, in any order.
-// Counters are decimal integers from 1 to MaxCounter. As usual, null changes nothing;
-// nor does what is refused.
+// UnmarshalJSON decodes an object with up to MaxEntries distinct actors in any order. Counters are
+// integers from 1 to MaxCounter. On null or an error, c is unchanged.
 func (c *Clock) UnmarshalJSON(b []byte) error {
 	if string(b) == "null" {
 		return nil
@@ -32,7 +30,7 @@ func (c *Clock) UnmarshalJSON(b []byte) error {
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.UseNumber()
 	if t, err := d.Token(); err != nil || t != json.Delim('{') {
-		return fmt.Errorf("clock: %w JSON: want an object, actor to counter", ErrMalformed)
+		return fmt.Errorf("clock: %w JSON: want an object that maps actors to counters", ErrMalformed)
 	}
 	var all []Entry
 	for d.More() {
@@ -46,17 +44,17 @@ func (c *Clock) UnmarshalJSON(b []byte) error {
 		all = append(all, e)
 	}
 	if _, err := d.Token(); err != nil || d.InputOffset() != int64(len(b)) {
-		return fmt.Errorf("clock: %w JSON: want one object and nothing else", ErrMalformed)
+		return fmt.Errorf("clock: %w JSON: want exactly one object", ErrMalformed)
 	}
 	clock := NewClock(all...)
 	if clock.Len() != len(all) {
-		return fmt.Errorf("clock: %w: an actor comes twice", ErrMalformed)
+		return fmt.Errorf("clock: %w: duplicate actor", ErrMalformed)
 	}
 	*c = clock
 	return nil
 }
 
-// nextEntry reads one member of the object that d is in.
+// nextEntry decodes one key and value.
 func nextEntry(d *json.Decoder) (Entry, error) {
 	key, err := d.Token()
 	if err != nil {

@@ -5,16 +5,15 @@ import (
 	"slices"
 )
 
-// Policy chooses among the siblings of a key, given all of them: the order in which they
-// came, and whether some came twice, makes no difference. Chosen pair by pair, as they
-// come, it would: "of one writer the later, else the greater dot" has cycles.
+// Policy chooses among the siblings of a key. The result must not depend on their order or on
+// duplicates, and is empty if there are no siblings. A policy receives all siblings at once,
+// because pairwise rules can have cycles.
 //
-// A policy belongs to the reader. It looks only at what no write ever changes, and its
-// result is not stored: two nodes that stored theirs would make siblings of them.
-// Of no siblings it returns none.
+// Readers apply policies, using only the versions themselves. Do not store the result
+// automatically: two nodes doing so would create new siblings.
 type Policy[V any] func(siblings []Version[V]) []Version[V]
 
-// Greatest takes the greatest by an order; of equals, that with the greatest dot.
+// Greatest returns a policy that chooses the maximum under compare, breaking ties by dot.
 func Greatest[V any](compare func(a, b Version[V]) int) Policy[V] {
 	return func(siblings []Version[V]) []Version[V] {
 		if len(siblings) == 0 {
@@ -26,10 +25,9 @@ func Greatest[V any](compare func(a, b Version[V]) int) Policy[V] {
 	}
 }
 
-// Preferred takes what comes from the first of some sources, such as sites, that any
-// sibling comes from, and of several the greatest, as Greatest does. Where none of them
-// is a source, all siblings count. A sibling's source is part of it: looked up
-// elsewhere it may be another tomorrow.
+// Preferred returns a policy that chooses the greatest sibling from the first source in order that
+// has one, or else the greatest overall. source, which typically returns a site, must depend only
+// on the version.
 func Preferred[V any, S comparable](source func(Version[V]) S, order []S, compare func(a, b Version[V]) int) Policy[V] {
 	order = slices.Clone(order)
 	rank := func(v Version[V]) int {
@@ -43,10 +41,9 @@ func Preferred[V any, S comparable](source func(Version[V]) S, order []S, compar
 	})
 }
 
-// Merged merges all values into one. merge has to be commutative, associative and
-// idempotent (a union or a maximum is, a sum or a list is not): a value that was merged
-// from some siblings may be among those it is merged with later, so a sum would count
-// them twice. Only a single sibling keeps its dot: no write made what is merged.
+// Merged returns a policy that combines all values. merge must be commutative, associative and
+// idempotent, because a result may later be merged with its own inputs. A union or maximum
+// qualifies; a sum does not. The result has a dot only if there is a single sibling.
 func Merged[V any](merge func(a, b V) V) Policy[V] {
 	return func(siblings []Version[V]) []Version[V] {
 		all := KeepAll(siblings)
@@ -61,8 +58,7 @@ func Merged[V any](merge func(a, b V) V) Policy[V] {
 	}
 }
 
-// KeepAll is the Policy that keeps every sibling, each once, by dot: the reader asks, or
-// looks for itself.
+// KeepAll is the Policy that returns all distinct siblings, sorted by dot.
 func KeepAll[V any](siblings []Version[V]) []Version[V] {
 	all := slices.Clone(siblings)
 	slices.SortFunc(all, func(a, b Version[V]) int { return a.Dot.Compare(b.Dot) })

@@ -7,7 +7,6 @@ import (
 	"testing"
 )
 
-// saved is what the policies of these tests choose among.
 type saved struct {
 	token, n int
 	site     string
@@ -35,8 +34,7 @@ func siblings() []Version[saved] {
 	}
 }
 
-// arrivals calls yield with every order of some siblings, with each of them once more
-// at the end.
+// arrivals yields every permutation of all, with and without each possible trailing duplicate.
 func arrivals[V any](all []Version[V], yield func([]Version[V])) {
 	var permute func(done, left []Version[V])
 	permute = func(done, left []Version[V]) {
@@ -54,20 +52,20 @@ func arrivals[V any](all []Version[V], yield func([]Version[V])) {
 	permute(nil, all)
 }
 
-// choices is every result of a policy over the arrivals.
+// choices returns the distinct results of p over all arrival orders.
 func choices[V any](p Policy[V], all []Version[V]) map[string]bool {
 	results := map[string]bool{}
 	arrivals(all, func(arrived []Version[V]) {
 		before := fmt.Sprint(arrived)
 		results[fmt.Sprint(p(arrived))] = true
 		if fmt.Sprint(arrived) != before {
-			results["it changes what it is given"] = true
+			results["policy modified its input"] = true
 		}
 	})
 	return results
 }
 
-func TestPolicies(t *testing.T) {
+func TestPoliciesIgnoreOrderAndDuplicates(t *testing.T) {
 	all := siblings()
 	for _, c := range []struct {
 		name string
@@ -76,8 +74,8 @@ func TestPolicies(t *testing.T) {
 	}{
 		{"greatest", Greatest(byToken), all[3:]},
 		{"preferred", Preferred(bySite, []string{"south", "east", "west"}, byToken), all[1:2]},
-		{"preferred, of several the greatest", Preferred(bySite, []string{"west", "east"}, byToken), all[2:3]},
-		{"preferred, none of them there", Preferred(bySite, []string{"south"}, byToken), all[3:]},
+		{"preferred, several matches", Preferred(bySite, []string{"west", "east"}, byToken), all[2:3]},
+		{"preferred, no match", Preferred(bySite, []string{"south"}, byToken), all[3:]},
 		{"merged", Merged(unite), []Version[saved]{{Value: saved{files: []string{"a", "b", "c"}}}}},
 		{"all", KeepAll[saved], []Version[saved]{all[1], all[2], all[3], all[0]}},
 	} {
@@ -86,36 +84,33 @@ func TestPolicies(t *testing.T) {
 			t.Errorf("%s: got %v, want only %v", c.name, got, want)
 		}
 		if got := c.p(nil); len(got) != 0 {
-			t.Errorf("%s: of none got %v", c.name, got)
+			t.Errorf("%s: no siblings: got %v", c.name, got)
 		}
 		if got := c.p(all[:1]); fmt.Sprint(got) != fmt.Sprint(all[:1]) {
-			t.Errorf("%s: of one got %v", c.name, got)
+			t.Errorf("%s: one sibling: got %v", c.name, got)
 		}
 		if got := c.p([]Version[saved]{all[0], all[0]}); fmt.Sprint(got) != fmt.Sprint(all[:1]) {
-			t.Errorf("%s: of one that came twice got %v", c.name, got)
+			t.Errorf("%s: duplicated sibling: got %v", c.name, got)
 		}
 	}
 }
 
-// "Of one writer the later, else the greater dot", pair by pair, has a cycle: with z's
-// earlier write, m's, and z's later one there is no greatest.
 func TestPairwiseHasCycles(t *testing.T) {
-	all := []Version[written]{
-		{Dot{Actor{9}, 1}, written{writer: 1, n: 1}},
-		{Dot{Actor{5}, 1}, written{writer: 2, n: 1}},
-		{Dot{Actor{1}, 1}, written{writer: 1, n: 2}},
+	all := []Version[testValue]{
+		{Dot{Actor{9}, 1}, testValue{writer: 1, n: 1}},
+		{Dot{Actor{5}, 1}, testValue{writer: 2, n: 1}},
+		{Dot{Actor{1}, 1}, testValue{writer: 1, n: 2}},
 	}
 	if got := choices(pairwise, all); len(got) < 2 {
-		t.Errorf("pair by pair: got only %v", got)
+		t.Errorf("pairwise: got only %v", got)
 	}
 	if got := choices(newest, all); len(got) != 1 {
-		t.Errorf("over all: got %v", got)
+		t.Errorf("whole set: got %v", got)
 	}
 }
 
-// What was merged from some meets the others, and they each other: a union ends in one
-// value, a sum counts twice.
-func TestMergedOfMerged(t *testing.T) {
+// A union is unaffected by merging overlapping partial results, but a sum counts the overlap twice.
+func TestMergedRequiresIdempotence(t *testing.T) {
 	values := []Version[int]{{Dot{Actor{1}, 1}, 1}, {Dot{Actor{2}, 1}, 2}, {Dot{Actor{3}, 1}, 4}}
 	inParts := func(merge func(a, b int) int) int {
 		p := Merged(merge)

@@ -6,9 +6,8 @@ import (
 	"testing"
 )
 
-// Processes send each other messages, in any order, some twice. Of each two events the
-// clocks tell what the graph of events tells.
-func TestProcessAgainstGraph(t *testing.T) {
+// Messages are reordered and duplicated. The clocks must match the happened-before graph.
+func TestProcessClocksMatchEventGraph(t *testing.T) {
 	type happened struct {
 		clock  Clock
 		before set // all events that could have caused it
@@ -21,7 +20,7 @@ func TestProcessAgainstGraph(t *testing.T) {
 			processes[i] = NewProcess(randomActor(rng))
 		}
 		var events []happened
-		var messages []int // events that sent one
+		var messages []int // indexes of send events
 		for range 120 {
 			i := rng.IntN(len(processes))
 			p := processes[i]
@@ -62,12 +61,12 @@ func TestProcessAgainstGraph(t *testing.T) {
 	}
 }
 
-func TestReceiveRefuses(t *testing.T) {
+func TestReceiveRejectsFutureLocalEvents(t *testing.T) {
 	p := NewProcess(Actor{1})
 	p.Tick()
 	before := p.Clock()
 	if _, err := p.Receive(NewClock(Entry{Actor{1}, 2}, Entry{Actor{2}, 5})); !errors.Is(err, ErrMalformed) {
-		t.Errorf("a clock that counts an event of the process that was not: got %v", err)
+		t.Errorf("clock with a future local event: got %v", err)
 	}
 	if got := p.Clock(); got.Compare(before) != Equal {
 		t.Errorf("got %v, want %v", got, before)
@@ -87,7 +86,7 @@ func TestProcessStopsAtMaxCounter(t *testing.T) {
 	p.Tick()
 }
 
-func TestProcessConcurrently(t *testing.T) {
+func TestProcessIsSafeForConcurrentUse(t *testing.T) {
 	p, done := NewProcess(Actor{1}), make(chan error)
 	const each = 100
 	for i := range 4 {

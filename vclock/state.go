@@ -2,29 +2,27 @@ package vclock
 
 import "slices"
 
-// Version is one value of a key, and the dot of the write that made it.
+// Version is a value and the dot of the write that created it.
 type Version[V any] struct {
 	Dot   Dot
 	Value V
 }
 
-// State is all that is known of one key: the versions that no later write has
-// replaced (siblings, where there are several), and every dot ever seen for the key.
-// It is a dotted version vector set (Preguiça, Baquero, Almeida, Fonte, Gonçalves:
-// "Dotted Version Vectors", 2012) as a delta-state CRDT (Almeida, Shoker, Baquero:
-// "Delta State Replicated Data Types", 2018): Join is idempotent, commutative and
-// associative. A State always travels whole.
+// State holds a key's current versions (siblings, if there are several) and every dot seen for it.
+// Always replicate the context together with the versions.
+//
+// It is a dotted version vector set (Preguiça et al., "Dotted Version Vectors", 2012) in the form
+// of a delta-state CRDT (Almeida, Shoker and Baquero, "Delta State Replicated Data Types", 2018).
 type State[V any] struct {
 	Context  Context
-	Versions []Version[V] // by dot; each is in Context
+	Versions []Version[V] // sorted by dot; Context contains each dot
 }
 
-// IsZero reports whether nothing is known of the key.
+// IsZero reports whether s has no versions and an empty context.
 func (s State[V]) IsZero() bool { return len(s.Versions) == 0 && s.Context.IsEmpty() }
 
-// Join is what is known to either side: a version stays if both have it, or if the
-// other's context lacks its dot. A dot names one write, so of a version that both
-// have it does not matter whose is taken.
+// Join merges two states. A version survives if both have it, or if the other state has not seen
+// its dot. Join is idempotent, commutative and associative.
 func (s State[V]) Join(o State[V]) State[V] {
 	var all []Version[V]
 	a, b := s.Versions, o.Versions
@@ -58,12 +56,10 @@ func compareHeads[V any](a, b []Version[V]) int {
 	return a[0].Dot.Compare(b[0].Dot)
 }
 
-// Write adds a version in place of those that its writer had read: seen is the context
-// that came with them. d is new; its actor is who carries the write out, and has seen
-// all of its own dots up to it, so 1 to d.Counter of them are seen from then on.
-// That holds if one lock draws d and carries the write out, so that no greater dot is
-// in s already; if the counter runs over all keys, since that of a key alone would begin
-// again once the key is forgotten; and if the actor ends when its states are lost.
+// Write replaces the versions in seen with a new version. It adds all dots of d.Actor up to d to
+// the context, which is correct only under three conditions. Dots are allocated and written under
+// one lock. The counter is shared by all keys, so that it does not restart when a key is removed. A
+// process that loses its states uses a new actor.
 func (s State[V]) Write(seen Context, d Dot, v V) State[V] {
 	out := s.Drop(seen)
 	i, _ := slices.BinarySearchFunc(out.Versions, d, func(v Version[V], d Dot) int { return v.Dot.Compare(d) })
@@ -72,14 +68,13 @@ func (s State[V]) Write(seen Context, d Dot, v V) State[V] {
 	return out
 }
 
-// Drop removes the versions whose dots are in seen, without a new one in their place.
-// What else is in seen counts as seen: a version that arrives later does not come back.
+// Drop removes the versions in seen. It adds seen to the context, so they cannot reappear.
 func (s State[V]) Drop(seen Context) State[V] {
 	left := slices.DeleteFunc(slices.Clone(s.Versions), func(v Version[V]) bool { return seen.Has(v.Dot) })
 	return State[V]{s.Context.Union(seen), left}
 }
 
-// Get returns the version with a dot.
+// Get returns the value of the version with dot d.
 func (s State[V]) Get(d Dot) (V, bool) {
 	i, found := slices.BinarySearchFunc(s.Versions, d, func(v Version[V], d Dot) int { return v.Dot.Compare(d) })
 	if !found {
@@ -89,12 +84,12 @@ func (s State[V]) Get(d Dot) (V, bool) {
 	return s.Versions[i].Value, true
 }
 
-// Compact drops from the context what names no version and belongs to an actor that
-// ended says. The caller knows that no copy with an older version of theirs is left
-// anywhere, nor on its way: else that version would come back.
-func (s State[V]) Compact(ended func(Actor) bool) State[V] {
+// Compact removes retired actors from the context, unless they still have a version. The caller
+// must ensure that none of their replaced versions is stored or in flight anywhere, because it
+// would reappear.
+func (s State[V]) Compact(retired func(Actor) bool) State[V] {
 	live := func(a Actor) bool {
 		return slices.ContainsFunc(s.Versions, func(v Version[V]) bool { return v.Dot.Actor == a })
 	}
-	return State[V]{s.Context.Only(func(a Actor) bool { return live(a) || !ended(a) }), s.Versions}
+	return State[V]{s.Context.Only(func(a Actor) bool { return live(a) || !retired(a) }), s.Versions}
 }

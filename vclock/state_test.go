@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestCompact(t *testing.T) {
+func TestCompactRemovesRetiredActors(t *testing.T) {
 	x, y, z := Actor{1}, Actor{2}, Actor{3}
 	s := State[string]{}.Write(Context{}, Dot{x, 1}, "old")
 	s = s.Write(s.Context, Dot{y, 5}, "mine").Write(Context{}, Dot{z, 2}, "theirs")
@@ -14,26 +14,25 @@ func TestCompact(t *testing.T) {
 		t.Errorf("got %v and %v, want %v and %v", list(got.Context), got.Versions, list(want), s.Versions)
 	}
 	if got := s.Drop(s.Context).Compact(func(a Actor) bool { return a != z }); !got.Context.Equal(UpTo(z, 2)) || len(got.Versions) != 0 || got.IsZero() {
-		t.Errorf("got %v and %v, want what z has seen", list(got.Context), got.Versions)
+		t.Errorf("got %v and %v, want only the dots of z", list(got.Context), got.Versions)
 	}
 	if got := s.Drop(s.Context).Compact(func(Actor) bool { return true }); !got.IsZero() {
 		t.Errorf("got %v, want nothing", got)
 	}
 }
 
-func TestGet(t *testing.T) {
+func TestGetFindsOnlyLiveVersions(t *testing.T) {
 	d := Dot{Actor{1}, 2}
 	s := State[string]{}.Write(Context{}, d, "v")
 	if got, found := s.Get(d); got != "v" || !found {
 		t.Errorf("got %q, %v", got, found)
 	}
 	if got, found := s.Get(Dot{Actor{1}, 1}); got != "" || found {
-		t.Errorf("of a dot that is only seen: got %q, %v", got, found)
+		t.Errorf("dot without a version: got %q, %v", got, found)
 	}
 }
 
-// A state is a value: what is made from it does not change it.
-func TestStateIsAValue(t *testing.T) {
+func TestStateIsImmutable(t *testing.T) {
 	s := State[int]{}
 	for i := range 4 {
 		s = s.Write(Context{}, Dot{Actor{1}, uint64(i + 1)}, i)
@@ -48,7 +47,7 @@ func TestStateIsAValue(t *testing.T) {
 	}
 }
 
-func TestCount(t *testing.T) {
+func TestContextCountsAndFiltersDots(t *testing.T) {
 	c := UpTo(Actor{1}, 3).Union(Dots(Dot{Actor{1}, 7}, Dot{Actor{2}, 7}))
 	if got := c.Count(); got != 5 {
 		t.Errorf("got %d, want 5", got)

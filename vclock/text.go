@@ -16,16 +16,16 @@ func ParseActor(s string) (Actor, error) {
 			return a, nil
 		}
 	}
-	return Actor{}, fmt.Errorf("%w actor %q: want %d lower-case hexadecimal digits", ErrMalformed, clip(s), 2*len(a))
+	return Actor{}, fmt.Errorf("%w actor %.40q: want %d lower-case hexadecimal digits", ErrMalformed, s, 2*len(a))
 }
 
 // String returns the text form, which ParseActor reads.
 func (a Actor) String() string { return hex.EncodeToString(a[:]) }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler.
 func (a Actor) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, a[:]), nil }
 
-// UnmarshalText reads what MarshalText writes. It changes a only if it succeeds.
+// UnmarshalText is like ParseActor. On error, a is unchanged.
 func (a *Actor) UnmarshalText(b []byte) error { return unmarshal(a, b, ParseActor) }
 
 // ParseDot reads the text form, "actor:counter".
@@ -45,7 +45,7 @@ func ParseDot(s string) (Dot, error) {
 func parseCounter(s string) (uint64, error) {
 	n, err := strconv.ParseUint(s, 10, 64)
 	if err != nil || n == 0 || n > MaxCounter || s[0] == '0' {
-		return 0, fmt.Errorf("%w counter %q: want a decimal number from 1 to %d", ErrMalformed, clip(s), uint64(MaxCounter))
+		return 0, fmt.Errorf("%w counter %.40q: want a decimal number from 1 to %d", ErrMalformed, s, uint64(MaxCounter))
 	}
 	return n, nil
 }
@@ -58,21 +58,21 @@ func (d Dot) appendText(b []byte) []byte {
 	return strconv.AppendUint(b, d.Counter, 10)
 }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler.
 func (d Dot) MarshalText() ([]byte, error) { return d.appendText(nil), nil }
 
-// UnmarshalText reads what MarshalText writes. It changes d only if it succeeds.
+// UnmarshalText is like ParseDot. On error, d is unchanged.
 func (d *Dot) UnmarshalText(b []byte) error { return unmarshal(d, b, ParseDot) }
 
-// ParseClock reads the text form: "actor:counter" with commas between, by actor; the
-// empty clock is the empty text. More than most entries are ErrMalformed.
-func ParseClock(s string, most int) (Clock, error) {
+// ParseClock parses comma-separated "actor:counter" entries, sorted by actor. The empty string is
+// the empty clock. It returns ErrMalformed for invalid input or more than limit entries.
+func ParseClock(s string, limit int) (Clock, error) {
 	if s == "" {
 		return Clock{}, nil
 	}
 	n := strings.Count(s, ",") + 1
-	if limit := entries(most); n > limit {
-		return Clock{}, fmt.Errorf("clock: %w: %d entries, at most %d are allowed", ErrMalformed, n, limit)
+	if allowed := clampLimit(limit); n > allowed {
+		return Clock{}, fmt.Errorf("clock: %w: %d entries exceed the limit of %d", ErrMalformed, n, allowed)
 	}
 	all := make([]Entry, 0, min(n, len(s)/len("00112233445566778899aabbccddeeff:1")+1))
 	for part := range strings.SplitSeq(s, ",") {
@@ -88,7 +88,7 @@ func ParseClock(s string, most int) (Clock, error) {
 	return Clock{all}, nil
 }
 
-// String returns the text form, which ParseClock reads: equal clocks have equal texts.
+// String returns the canonical text form, which ParseClock reads.
 func (c Clock) String() string { return string(c.appendText(nil)) }
 
 func (c Clock) appendText(b []byte) []byte {
@@ -101,63 +101,59 @@ func (c Clock) appendText(b []byte) []byte {
 	return b
 }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler.
 func (c Clock) MarshalText() ([]byte, error) { return c.appendText(nil), nil }
 
-// UnmarshalText reads what MarshalText writes, up to MaxEntries entries. It changes c
-// only if it succeeds.
+// UnmarshalText is like ParseClock with a limit of MaxEntries. On error, c is unchanged.
 func (c *Clock) UnmarshalText(b []byte) error {
 	return unmarshal(c, b, func(s string) (Clock, error) { return ParseClock(s, MaxEntries) })
 }
 
-// contextVersion begins the text of a context.
+// contextVersion is the prefix of a context's text form.
 const contextVersion = "1."
 
-// MaxContextText is the greatest length of the text of a context with MaxEntries
-// intervals.
-const MaxContextText = len(contextVersion) + (3+MaxEntries*(16+8+8))*4/3 + 1
+// maxContextText is the maximum text length of a context with MaxEntries intervals.
+const maxContextText = len(contextVersion) + (3+MaxEntries*(16+8+8))*4/3 + 1
 
-// contextText is strict: no two texts are one context.
+// contextText is strict, so that each context has only one text form.
 var contextText = base64.RawURLEncoding.Strict()
 
-// ParseContext reads the text form. One of more than most bytes is ErrMalformed.
-func ParseContext(s string, most int) (Context, error) {
-	if len(s) > most {
-		return Context{}, fmt.Errorf("context: %w: %d bytes of text, at most %d are allowed", ErrMalformed, len(s), most)
+// ParseContext parses the text form. It returns ErrMalformed if s is invalid or longer than limit.
+func ParseContext(s string, limit int) (Context, error) {
+	if len(s) > limit {
+		return Context{}, fmt.Errorf("context: %w: %d bytes exceed the limit of %d", ErrMalformed, len(s), limit)
 	}
 	encoded, known := strings.CutPrefix(s, contextVersion)
 	if !known {
-		return Context{}, fmt.Errorf("context: %w text %q: want one that begins with %q", ErrMalformed, clip(s), contextVersion)
+		return Context{}, fmt.Errorf("context: %w text %.40q: want the prefix %q", ErrMalformed, s, contextVersion)
 	}
 	// The decoder would skip line breaks.
 	b, err := contextText.DecodeString(encoded)
 	if err != nil || strings.ContainsAny(encoded, "\r\n") {
-		return Context{}, fmt.Errorf("context: %w text %q: want URL-safe base64 without padding after %q", ErrMalformed, clip(s), contextVersion)
+		return Context{}, fmt.Errorf("context: %w text %.40q: want URL-safe base64 without padding after %q", ErrMalformed, s, contextVersion)
 	}
 	c, rest, err := ReadContext(b, MaxEntries)
 	if err != nil {
 		return Context{}, err
 	}
 	if len(rest) > 0 {
-		return Context{}, fmt.Errorf("context: %w: %d bytes follow it", ErrMalformed, len(rest))
+		return Context{}, fmt.Errorf("context: %w: %d trailing bytes", ErrMalformed, len(rest))
 	}
 	return c, nil
 }
 
-// String returns the text form, which ParseContext reads: the version "1.", then the
-// canonical binary form in URL-safe base64 without padding. Equal contexts have equal
-// texts. A text needs no escape in a URL or a header, or as the id of a server-sent event.
+// String returns the canonical text form: "1." followed by the binary form in unpadded, URL-safe
+// base64. It needs no escaping in URLs, headers or server-sent event IDs.
 func (c Context) String() string {
 	return contextVersion + contextText.EncodeToString(c.AppendBinary(nil))
 }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler.
 func (c Context) MarshalText() ([]byte, error) { return []byte(c.String()), nil }
 
-// UnmarshalText reads what MarshalText writes, up to MaxContextText bytes. It changes c
-// only if it succeeds.
+// UnmarshalText is like ParseContext, for up to MaxEntries intervals. On error, c is unchanged.
 func (c *Context) UnmarshalText(b []byte) error {
-	return unmarshal(c, b, func(s string) (Context, error) { return ParseContext(s, MaxContextText) })
+	return unmarshal(c, b, func(s string) (Context, error) { return ParseContext(s, maxContextText) })
 }
 
 func unmarshal[T any](to *T, b []byte, parse func(string) (T, error)) error {
@@ -168,5 +164,3 @@ func unmarshal[T any](to *T, b []byte, parse func(string) (T, error)) error {
 	*to = v
 	return nil
 }
-
-func clip(s string) string { return s[:min(len(s), 40)] }

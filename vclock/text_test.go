@@ -14,7 +14,7 @@ const (
 	text2 = "ff000000000000000000000000000000"
 )
 
-func TestTextForms(t *testing.T) {
+func TestTextFormsAreStable(t *testing.T) {
 	if got := NewClock(Entry{Actor{255}, 20}, Entry{Actor{1}, 3}).String(); got != text1+":3,"+text2+":20" {
 		t.Errorf("clock: got %s", got)
 	}
@@ -59,44 +59,43 @@ func TestTextRoundTrip(t *testing.T) {
 	})
 }
 
-func TestParseRefuses(t *testing.T) {
-	refused := func(what, s string, err error) {
+func TestParseRejectsMalformedText(t *testing.T) {
+	rejected := func(what, s string, err error) {
 		t.Helper()
 		if !errors.Is(err, ErrMalformed) {
 			t.Errorf("%s %.50q: got %v, want an error that matches ErrMalformed", what, s, err)
 		} else if len(err.Error()) > 250 {
-			t.Errorf("%s of %d bytes: the message has %d", what, len(s), len(err.Error()))
+			t.Errorf("%s of %d bytes: error message has %d bytes", what, len(s), len(err.Error()))
 		}
 	}
 	for _, s := range []string{"", "0", text1[1:], text1 + "0", strings.ToUpper(text2), "0x" + text1[2:], strings.Repeat("é", 16), strings.Repeat("f", 1e6)} {
 		_, err := ParseActor(s)
-		refused("actor", s, err)
+		rejected("actor", s, err)
 	}
 	for _, s := range []string{
 		"", ":", text1, text1 + ":", text1 + ":0", text1 + ":01", text1 + ":+1", text1 + ":1 ", text1 + ":1:1", text1 + ":1e3", text1 + ":-1",
 		text1 + ":9007199254740992", text1 + ":18446744073709551617", ":1", strings.Repeat("1", 1e6),
 	} {
 		_, err := ParseDot(s)
-		refused("dot", s, err)
+		rejected("dot", s, err)
 	}
 	for _, s := range []string{
 		",", text1, text1 + ":1,", "," + text1 + ":1", text1 + ":1, " + text2 + ":1", text2 + ":1," + text1 + ":1", text1 + ":1," + text1 + ":2",
 		strings.Repeat(",", 1e6), strings.Repeat(",", 3),
 	} {
 		_, err := ParseClock(s, 4)
-		refused("clock", s, err)
+		rejected("clock", s, err)
 	}
 	for _, s := range []string{
 		"", "1", "1.", "AA", "2.AA", "1.AA=", "1.AA==", "1.AB", "1.AAA", "1.AA\n", "1.\r\nAA", "1.A", "1.AQEAAAAAAAAAAAAAAAAAAAAB", "1.+/8", " 1.AA",
 		"1." + strings.Repeat("A", 1e6),
 	} {
 		_, err := ParseContext(s, 100)
-		refused("context", s, err)
+		rejected("context", s, err)
 	}
 }
 
-// The text of every context that ReadContext allows can be read.
-func TestMaxContextText(t *testing.T) {
+func TestLargestContextRoundTripsAsText(t *testing.T) {
 	all := make([]Interval, MaxEntries)
 	for i := range all {
 		all[i] = Interval{Actor{byte(i), byte(i >> 8), byte(i >> 16)}, MaxCounter / 2, MaxCounter}
@@ -104,12 +103,12 @@ func TestMaxContextText(t *testing.T) {
 	c := NewContext(all...)
 	var got Context
 	text, _ := c.MarshalText()
-	if err := got.UnmarshalText(text); err != nil || !got.Equal(c) || len(text) > MaxContextText || len(text) < MaxContextText-4 {
-		t.Errorf("got %d bytes of at most %d, %v", len(text), MaxContextText, err)
+	if err := got.UnmarshalText(text); err != nil || !got.Equal(c) || len(text) > maxContextText || len(text) < maxContextText-4 {
+		t.Errorf("got %d bytes of at most %d, %v", len(text), maxContextText, err)
 	}
 }
 
-func TestJSON(t *testing.T) {
+func TestJSONRoundTrip(t *testing.T) {
 	type doc struct {
 		Actor   Actor       `json:"actor"`
 		Dot     Dot         `json:"dot"`
@@ -133,7 +132,7 @@ func TestJSON(t *testing.T) {
 	}
 }
 
-func TestClockJSON(t *testing.T) {
+func TestClockValidatesJSON(t *testing.T) {
 	for in, want := range map[string]Clock{
 		`{}`: {},
 		` { "` + text2 + `" : 2 , "` + text1 + `" : 1 } `: NewClock(Entry{Actor{1}, 1}, Entry{Actor{255}, 2}),
@@ -155,7 +154,7 @@ func TestClockJSON(t *testing.T) {
 			t.Errorf("%s: got %v, %v, want an error and no change", in, got, err)
 		}
 	}
-	// The decoder never passes on broken JSON, but UnmarshalJSON is exported.
+	// json.Unmarshal rejects invalid JSON first, but UnmarshalJSON can be called directly.
 	for _, in := range []string{``, `{`, one, one + `1`, one + `1}}`, one + `1}{}`, one + `1} x`} {
 		var got Clock
 		if err := got.UnmarshalJSON([]byte(in)); !errors.Is(err, ErrMalformed) {

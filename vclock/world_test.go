@@ -9,39 +9,38 @@ import (
 	"slices"
 )
 
-// A world of nodes that keep states, and of clients that read and write at any of them.
-// Beside each state it keeps the plain set of events that have come to it, and beside
-// each event the set of those before it: a causal history, which needs no clock, counter
-// or context. What a state must hold follows from these sets alone.
+// This file simulates nodes that store states and clients that read and write at any node. The
+// reference model is an explicit causal history: the set of events at each node, and the set that
+// precedes each event. It uses no clocks or contexts.
 
-// rule is one of those that the laws rest on; a world can have one of them off.
+// rule is a rule switch. A simulation can disable one rule.
 type rule uint8
 
 const (
-	allRules    rule = iota
-	drawnActor       // an actor is drawn at each start; off: it is kept, and counts from 1
-	statesActor      // an actor ends with its states; off: it is kept, and counts on
-	oneCounter       // an actor counts over all keys; off: over each key, by its state
-	holes            // a context may have holes; off: it is a plain vector
-	wholeStates      // a state travels whole; off: only its versions do
-	wholeSet         // a policy is given all siblings; off: it chooses pair by pair
+	allRules        rule = iota
+	newActorOnStart      // disabled: a restart reuses the actor and resets its counter
+	newActorOnLoss       // disabled: a restart loses state but keeps actor and counter
+	oneCounter           // disabled: each key has its own counter
+	gaps                 // disabled: contexts are plain vectors
+	wholeStates          // disabled: versions are sent without their context
+	wholeSet             // disabled: the policy compares siblings pairwise
 )
 
-// What a world finds wrong.
+// Violations that the simulation detects.
 var (
-	errLost   = errors.New("lost update")
-	errFalse  = errors.New("false sibling")
-	errForm   = errors.New("not a well-formed state")
-	errPolicy = errors.New("a policy's choice depends on the order of arrival")
-	errWinner = errors.New("what was replaced wins")
-	errJoin   = errors.New("Join breaks a law")
-	errSplit  = errors.New("nodes differ after they have exchanged")
+	errLost         = errors.New("lost update")
+	errFalseSibling = errors.New("false sibling")
+	errForm         = errors.New("not a well-formed state")
+	errPolicy       = errors.New("a policy's choice depends on the order of arrival")
+	errWinner       = errors.New("a replaced version wins")
+	errJoin         = errors.New("Join breaks a law")
+	errDiverged     = errors.New("nodes differ after they have exchanged")
 )
 
 const (
-	worldNodes   = 3
-	worldClients = 4
-	worldKeys    = 2
+	numNodes   = 3
+	numClients = 4
+	numKeys    = 2
 )
 
 // set is a set of events, by their number.
@@ -67,68 +66,68 @@ func (s set) each(o set, f func(a, b uint64) uint64) set {
 	return s
 }
 
-// event is one attempt at a write, or a Drop, which makes no version.
+// event is one write attempt or one Drop.
 type event struct {
-	before set // the events that its client had seen, and did not leave
+	before set // the events that it replaces
 	n      int // 0 for a Drop
 }
 
-// written is what a version holds. A repeated write is another event with all else equal.
-type written struct {
+// testValue is a version's value. Retries of a write differ only in event.
+type testValue struct {
 	event, writer, n int
 	deleted          bool
 }
 
-// held is what a node knows of one key.
-type held struct {
-	state State[written]
-	known set // what has come to it: by a client's knowledge, or from other nodes
+// nodeKey is a node's state and model for one key.
+type nodeKey struct {
+	state State[testValue]
+	known set // events learned from clients and other nodes
 }
 
-type worldNode struct {
+type simNode struct {
 	actor   Actor
 	counter uint64
-	keys    [worldKeys]held
+	keys    [numKeys]nodeKey
 }
 
-// seen is what a client knows of one key.
-type seen struct {
+// clientKey is a client's state for one key.
+type clientKey struct {
 	context Context
 	events  set
-	lost    *attempt // a write whose answer was lost
+	lost    *attempt // a write whose response was lost
 }
 
 type attempt struct {
-	written
+	testValue
 	context Context
 	before  set
 }
 
-type worldClient struct {
-	n    int // exceeds all that it has used or read
-	keys [worldKeys]seen
+type simClient struct {
+	n    int // highest n used or read
+	keys [numKeys]clientKey
 }
 
-// transfer is a state on its way.
+// transfer is a state in flight.
 type transfer struct {
 	to, key int
-	held
+	nodeKey
 }
 
-type world struct {
+type simulation struct {
 	off     rule
 	rng     *rand.Rand
-	nodes   [worldNodes]worldNode
-	clients [worldClients]worldClient
+	nodes   [numNodes]simNode
+	clients [numClients]simClient
 	events  []event
 	sent    []transfer
-	old     [worldKeys][]State[written] // some states of all times
-	story   []func() string
-	err     error // the first thing wrong
+	old     [numKeys][]State[testValue] // a sample of past states
+	trace   []func() string
+	err     error // the first violation
 }
 
-func newWorld(seed uint64, off rule) *world {
-	w := &world{off: off, rng: rand.New(rand.NewPCG(seed, 1))}
+func newSimulation(seed uint64, off rule) *simulation {
+	w := &simulation{off: off, rng: rand.New(rand.NewPCG(seed, 1))}
 	for i := range w.nodes {
 		w.nodes[i].actor = randomActor(w.rng)
 	}
@@ -143,30 +142,30 @@ func randomActor(rng *rand.Rand) Actor {
 	return a
 }
 
-func (w *world) tell(format string, args ...any) {
-	w.story = append(w.story, func() string { return fmt.Sprintf(format, args...) })
+func (w *simulation) logf(format string, args ...any) {
+	w.trace = append(w.trace, func() string { return fmt.Sprintf(format, args...) })
 }
 
-func (w *world) fail(kind error, format string, args ...any) {
+func (w *simulation) fail(kind error, format string, args ...any) {
 	if w.err != nil {
 		return
 	}
 	text := fmt.Sprintf(format, args...) + ", after"
-	for _, line := range w.story {
+	for _, line := range w.trace {
 		text += "\n  " + line()
 	}
 	w.err = fmt.Errorf("%w: %s", kind, text)
 }
 
-// happens adds an event and returns its number.
-func (w *world) happens(e event) int {
+// addEvent returns the index of the new event.
+func (w *simulation) addEvent(e event) int {
 	w.events = append(w.events, e)
 	return len(w.events) - 1
 }
 
-// asContext is a client's context, as the rule of holes has it.
-func (w *world) asContext(c Context) Context {
-	if w.off != holes {
+// asContext fills the gaps in c if the gaps rule is disabled.
+func (w *simulation) asContext(c Context) Context {
+	if w.off != gaps {
 		return c
 	}
 	var all []Interval
@@ -176,19 +175,19 @@ func (w *world) asContext(c Context) Context {
 	return NewContext(all...)
 }
 
-// read has a client read a key at a node and take every version but those that leave
-// names. It forgets what it knew of the key, or adds to it.
-func (w *world) read(client, node, key int, add bool, leave func(Version[written]) bool) {
+// read reads all versions except those that match skip. If add is set, it extends the client's
+// context instead of replacing it.
+func (w *simulation) read(client, node, key int, add bool, skip func(Version[testValue]) bool) {
 	c, h := &w.clients[client], &w.nodes[node].keys[key]
 	var dots []Dot
 	var left set
 	for _, v := range h.state.Versions {
 		c.n = max(c.n, v.Value.n)
-		if leave(v) {
+		if skip(v) {
 			dots, left = append(dots, v.Dot), left.with(v.Value.event)
 		}
 	}
-	w.tell("client %d reads key %d at node %d, takes all but %v", client, key, node, dots)
+	w.logf("client %d reads key %d at node %d, skipping %v", client, key, node, dots)
 	k := &c.keys[key]
 	if !add {
 		k.context, k.events = Context{}, set{}
@@ -197,25 +196,25 @@ func (w *world) read(client, node, key int, add bool, leave func(Version[written
 	k.events = k.events.or(h.known.not(left))
 }
 
-func takeAll(Version[written]) bool { return false }
+func skipNone(Version[testValue]) bool { return false }
 
-// write has a client write a key at a node: again, if its last answer was lost.
-func (w *world) write(client, node, key int, deleted, answered bool) {
+// write performs a new write, or retries the previous one if its response was lost.
+func (w *simulation) write(client, node, key int, deleted, acked bool) {
 	c, n := &w.clients[client], &w.nodes[node]
 	k, h := &c.keys[key], &n.keys[key]
 	a := k.lost
 	if a == nil {
 		c.n++
-		a = &attempt{written{writer: client, n: c.n, deleted: deleted}, k.context, k.events}
+		a = &attempt{testValue{writer: client, n: c.n, deleted: deleted}, k.context, k.events}
 	}
 	d := w.dot(n, key)
-	v := a.written
-	v.event = w.happens(event{a.before, v.n})
-	w.tell("client %d writes key %d at node %d: event %d, %v, having seen %v; n %d, deleted %v, answered %v", client, key, node, v.event, d, list(a.context), v.n, v.deleted, answered)
+	v := a.testValue
+	v.event = w.addEvent(event{a.before, v.n})
+	w.logf("client %d writes key %d at node %d: event %d, %v, having seen %v; n %d, deleted %v, acked %v", client, key, node, v.event, d, list(a.context), v.n, v.deleted, acked)
 	h.state = h.state.Write(a.context, d, v)
 	h.known = h.known.or(a.before).with(v.event)
 	w.check(node, key)
-	if k.lost = a; answered {
+	if k.lost = a; acked {
 		k.lost = nil
 		k.context = w.asContext(k.context.Union(a.context).Union(Dots(d)))
 		k.events = k.events.or(a.before).with(v.event)
@@ -224,7 +223,7 @@ func (w *world) write(client, node, key int, deleted, answered bool) {
 
 func list(c Context) []Interval { return slices.Collect(c.All()) }
 
-func (w *world) dot(n *worldNode, key int) Dot {
+func (w *simulation) dot(n *simNode, key int) Dot {
 	if w.off != oneCounter {
 		n.counter++
 		return Dot{n.actor, n.counter}
@@ -238,8 +237,8 @@ func (w *world) dot(n *worldNode, key int) Dot {
 	return Dot{n.actor, last + 1}
 }
 
-// resolve drops, at a node, the versions of a key that do not win.
-func (w *world) resolve(node, key int) {
+// resolve drops the losing versions of a key at a node.
+func (w *simulation) resolve(node, key int) {
 	h := &w.nodes[node].keys[key]
 	var losers []Dot
 	var before set
@@ -248,29 +247,29 @@ func (w *world) resolve(node, key int) {
 			losers, before = append(losers, v.Dot), before.with(v.Value.event)
 		}
 	}
-	drop := w.happens(event{before: before})
-	w.tell("node %d drops %v of key %d: event %d", node, losers, key, drop)
+	drop := w.addEvent(event{before: before})
+	w.logf("node %d drops %v of key %d: event %d", node, losers, key, drop)
 	h.state, h.known = h.state.Drop(Dots(losers...)), h.known.with(drop)
 	w.check(node, key)
 }
 
-// push puts a node's state of a key on its way to another.
-func (w *world) push(from, to, key int) {
-	w.tell("node %d sends key %d to node %d", from, key, to)
+// push sends a key's state to another node.
+func (w *simulation) push(from, to, key int) {
+	w.logf("node %d sends key %d to node %d", from, key, to)
 	w.sent = append(w.sent, transfer{to, key, w.nodes[from].keys[key]})
 }
 
-// deliver joins the i-th state that is on its way; it stays there, or not.
-func (w *world) deliver(i int, again bool) {
+// deliver merges the i-th state in flight. If again is set, it can be delivered again.
+func (w *simulation) deliver(i int, again bool) {
 	t := w.sent[i]
 	if !again {
 		w.sent = slices.Delete(w.sent, i, i+1)
 	}
-	w.tell("node %d gets key %d", t.to, t.key)
+	w.logf("node %d gets key %d", t.to, t.key)
 	w.join(t)
 }
 
-func (w *world) join(t transfer) {
+func (w *simulation) join(t transfer) {
 	if w.off == wholeStates {
 		var dots []Dot
 		for _, v := range t.state.Versions {
@@ -283,71 +282,70 @@ func (w *world) join(t transfer) {
 	w.check(t.to, t.key)
 }
 
-// exchange gives each of two nodes all that the other has.
-func (w *world) exchange(a, b int) {
-	w.tell("nodes %d and %d exchange", a, b)
-	for key := range worldKeys {
+// exchange syncs two nodes in both directions.
+func (w *simulation) exchange(a, b int) {
+	w.logf("nodes %d and %d exchange", a, b)
+	for key := range numKeys {
 		w.join(transfer{a, key, w.nodes[b].keys[key]})
 		w.join(transfer{b, key, w.nodes[a].keys[key]})
 	}
 }
 
-// restart ends a node with all that it has in memory, and starts it again. What it had
-// sent is on its way still.
-func (w *world) restart(node int) {
+// restart clears a node's memory. States that it already sent stay in flight.
+func (w *simulation) restart(node int) {
 	n := &w.nodes[node]
-	w.tell("node %d restarts", node)
-	next := worldNode{actor: randomActor(w.rng)}
+	w.logf("node %d restarts", node)
+	next := simNode{actor: randomActor(w.rng)}
 	switch w.off {
-	case drawnActor:
+	case newActorOnStart:
 		next.actor = n.actor
-	case statesActor:
+	case newActorOnLoss:
 		next.actor, next.counter = n.actor, n.counter
 	}
 	*n = next
 }
 
-// settle gives all nodes the same state of a key, with none on its way. Then nothing of
-// a key that was deleted is kept, and of others nothing of actors that have ended.
-func (w *world) settle(key int) {
+// compact syncs all nodes and discards the key's states in flight. It then removes the key if it is
+// deleted, and otherwise its retired actors.
+func (w *simulation) compact(key int) {
 	w.sent = slices.DeleteFunc(w.sent, func(t transfer) bool { return t.key == key })
 	w.exchangeAll()
 	state := w.nodes[0].keys[key].state
 	for i := range w.nodes {
 		if !same(state, w.nodes[i].keys[key].state) {
-			w.fail(errSplit, "key %d", key)
+			w.fail(errDiverged, "key %d", key)
 			return
 		}
 	}
-	deleted := !slices.ContainsFunc(state.Versions, func(v Version[written]) bool { return !v.Value.deleted })
-	w.tell("key %d is settled; forgotten: %v", key, deleted)
+	deleted := !slices.ContainsFunc(state.Versions, func(v Version[testValue]) bool { return !v.Value.deleted })
+	w.logf("key %d is compacted; removed: %v", key, deleted)
 	for i := range w.nodes {
 		h := &w.nodes[i].keys[key]
 		if deleted {
-			*h = held{}
+			*h = nodeKey{}
 			continue
 		}
 		h.state = h.state.Compact(func(a Actor) bool {
-			return !slices.ContainsFunc(w.nodes[:], func(n worldNode) bool { return n.actor == a })
+			return !slices.ContainsFunc(w.nodes[:], func(n simNode) bool { return n.actor == a })
 		})
 		w.check(i, key)
 	}
 }
 
-func (w *world) exchangeAll() {
+func (w *simulation) exchangeAll() {
 	for range 2 {
 		for i := range w.nodes {
-			w.exchange(i, (i+1)%worldNodes)
+			w.exchange(i, (i+1)%numNodes)
 		}
 	}
 }
 
-func same(a, b State[written]) bool {
+func same(a, b State[testValue]) bool {
 	return a.Context.Equal(b.Context) && slices.Equal(a.Versions, b.Versions)
 }
 
-// check looks at what a node holds of a key.
-func (w *world) check(node, key int) {
+// check compares a node's state of a key with the model.
+func (w *simulation) check(node, key int) {
 	h := w.nodes[node].keys[key]
 	var live, replaced, got set
 	greatest := 0
@@ -372,7 +370,7 @@ func (w *world) check(node, key int) {
 		w.fail(errLost, "event %d of key %d at node %d", i, key, node)
 	}
 	if i := got.not(live).first(); i >= 0 {
-		w.fail(errFalse, "event %d of key %d at node %d", i, key, node)
+		w.fail(errFalseSibling, "event %d of key %d at node %d", i, key, node)
 	}
 	if winner := newest(h.state.Versions); len(winner) > 0 && winner[0].Value.n != greatest {
 		w.fail(errWinner, "n %d, not %d, of key %d at node %d", winner[0].Value.n, greatest, key, node)
@@ -381,13 +379,13 @@ func (w *world) check(node, key int) {
 	w.checkJoin(key, h.state)
 }
 
-// newest is the default policy of what clients write.
-var newest = Greatest(func(a, b Version[written]) int {
+// newest is the default policy.
+var newest = Greatest(func(a, b Version[testValue]) int {
 	return cmp.Or(cmp.Compare(a.Value.n, b.Value.n), cmp.Compare(a.Value.writer, b.Value.writer))
 })
 
-// pairwise chooses as they come: of one writer the later, else the greater dot.
-func pairwise(siblings []Version[written]) []Version[written] {
+// pairwise is a faulty policy. It compares by n within a writer and by dot between writers.
+func pairwise(siblings []Version[testValue]) []Version[testValue] {
 	winner := siblings[0]
 	for _, v := range siblings[1:] {
 		order := v.Dot.Compare(winner.Dot)
@@ -398,10 +396,10 @@ func pairwise(siblings []Version[written]) []Version[written] {
 			winner = v
 		}
 	}
-	return []Version[written]{winner}
+	return []Version[testValue]{winner}
 }
 
-func (w *world) checkPolicy(versions []Version[written]) {
+func (w *simulation) checkPolicy(versions []Version[testValue]) {
 	if len(versions) == 0 {
 		return
 	}
@@ -421,8 +419,8 @@ func (w *world) checkPolicy(versions []Version[written]) {
 	}
 }
 
-// checkJoin tries the laws on s and states of other nodes and times.
-func (w *world) checkJoin(key int, s State[written]) {
+// checkJoin checks the CRDT laws on s and two past states.
+func (w *simulation) checkJoin(key int, s State[testValue]) {
 	old := &w.old[key]
 	if len(*old) < 8 {
 		*old = append(*old, s)

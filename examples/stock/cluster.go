@@ -10,15 +10,15 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// member is one of the cluster's, with the part that keeps checkpoints alone. Whether a
-// token is its lease's newest, which a whole member asks at its door, the story knows.
+// member simulates a cluster member with only the checkpoint replica. A real member also verifies
+// tokens against the lease table.
 type member struct {
 	peers.Member
 	actor   vclock.Actor
 	replica *checkpointsync.Replica
 }
 
-// cluster is a member in each of two sites, and the stream between them.
+// cluster simulates two members at different sites and the stream between them.
 type cluster struct {
 	east, west *member
 	now        clock.Instant
@@ -29,42 +29,42 @@ func newCluster() *cluster {
 	west := peers.Member{ID: "n2.1", Name: "n2", Site: "west"}
 	c := &cluster{}
 	for _, m := range []struct {
-		at **member
-		is peers.Member
+		at   **member
+		info peers.Member
 	}{{&c.east, east}, {&c.west, west}} {
 		actor := vclock.NewActor()
-		r := checkpointsync.NewReplica(checkpointsync.ReplicaConfig{Self: m.is, Actor: actor, Limits: checkpoints.DefaultLimits()})
+		r := checkpointsync.NewReplica(checkpointsync.ReplicaConfig{Self: m.info, Actor: actor, Limits: checkpoints.DefaultLimits()})
 		r.SetMembers([]peers.Member{east, west})
-		*m.at = &member{m.is, actor, r}
+		*m.at = &member{m.info, actor, r}
 	}
 	return c
 }
 
-// connect opens the stream. The members exchange what they have.
+// connect opens the stream and lets the members sync.
 func (c *cluster) connect() error {
 	c.east.replica.Connected(c.west.ID, c.west.actor)
 	c.west.replica.Connected(c.east.ID, c.east.actor)
 	c.now = c.now.Add(checkpointsync.DefaultInterval)
 	c.east.replica.Tick(c.now)
 	c.west.replica.Tick(c.now)
-	return c.settle()
+	return c.deliver()
 }
 
-// cut ends it.
-func (c *cluster) cut() {
+// partition closes the stream.
+func (c *cluster) partition() {
 	c.east.replica.Disconnected(c.west.ID)
 	c.west.replica.Disconnected(c.east.ID)
 }
 
-// settle carries all that the members have to say to each other.
-func (c *cluster) settle() error {
-	for from, to, silent := c.east, c.west, 0; silent < 2; from, to = to, from {
+// deliver passes messages between the members until both are idle.
+func (c *cluster) deliver() error {
+	for from, to, idle := c.east, c.west, 0; idle < 2; from, to = to, from {
 		message, ok := from.replica.Next(to.ID)
 		if !ok {
-			silent++
+			idle++
 			continue
 		}
-		silent = 0
+		idle = 0
 		if err := to.replica.Receive(from.ID, message); err != nil {
 			return err
 		}
@@ -72,12 +72,12 @@ func (c *cluster) settle() error {
 	return nil
 }
 
-// confirmed lets a change travel as far as it comes now, and says how far that is.
-func (c *cluster) confirmed(change func(done func(peers.Receipt, error)) (cancel func())) (peers.Receipt, error) {
+// replicate runs a write, replicates it as far as currently possible, and returns its receipt.
+func (c *cluster) replicate(change func(done func(peers.Receipt, error)) (cancel func())) (peers.Receipt, error) {
 	var receipt peers.Receipt
 	var err error
 	cancel := change(func(r peers.Receipt, e error) { receipt, err = r, e })
-	if e := c.settle(); e != nil {
+	if e := c.deliver(); e != nil {
 		return receipt, e
 	}
 	cancel()
@@ -87,7 +87,7 @@ func (c *cluster) confirmed(change func(done func(peers.Receipt, error)) (cancel
 	return receipt, err
 }
 
-// read is what a member shows of a key.
+// read returns the member's local view of k.
 func (m *member) read(k checkpoints.Key) checkpoints.View {
 	return checkpoints.NewView(k, m.replica.Store().State(k))
 }

@@ -11,18 +11,18 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-var update = flag.Bool("update", false, "write testdata anew")
+var update = flag.Bool("update", false, "rewrite the golden file")
 
-// The story is the same each time, whatever actors and writers are drawn.
-func TestStory(t *testing.T) {
+// The output must not depend on the random actors and writers.
+func TestOutputMatchesGoldenFile(t *testing.T) {
 	const golden = "testdata/story.txt"
 	for range 8 {
-		var told bytes.Buffer
-		if err := tell(&told); err != nil {
+		var out bytes.Buffer
+		if err := run(&out); err != nil {
 			t.Fatal(err)
 		}
 		if *update {
-			if err := os.WriteFile(golden, told.Bytes(), 0o644); err != nil {
+			if err := os.WriteFile(golden, out.Bytes(), 0o644); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -30,8 +30,8 @@ func TestStory(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if !bytes.Equal(told.Bytes(), want) {
-			t.Fatalf("got\n%s\nwant\n%s\ngo test ./examples/stock -update writes it anew", told.Bytes(), want)
+		if !bytes.Equal(out.Bytes(), want) {
+			t.Fatalf("got\n%s\nwant\n%s\nto accept the change, run go test ./examples/stock -update", out.Bytes(), want)
 		}
 	}
 }

@@ -9,22 +9,21 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// shop sells from the stock at one site, as the holder of the lease under a token. It is
-// what client.Checkpoint is to a worker, without a network: that reads, puts and repeats.
+// shop is a lease holder at one site. It is a simplified client.Checkpoint.
 type shop struct {
 	cluster *cluster
 	at      *member
 	token   tokens.Token
 	writer  checkpoints.Writer
-	view    checkpoints.View // as it was read or put last
+	view    checkpoints.View // from the last read or write
 }
 
-// open takes the stock over. Its read is complete: no version is missing in it that was
-// ever confirmed, at this member or another. What was stored at one site only may be.
+// open starts a shop with a complete read. It sees every confirmed write, but may miss writes that
+// were stored at only one site.
 func (c *cluster) open(at *member, token tokens.Token) (*shop, error) {
 	var found checkpoints.ReadResult
 	cancel := at.replica.Read(key, vclock.Context{}, true, func(f checkpoints.ReadResult) { found = f })
-	if err := c.settle(); err != nil {
+	if err := c.deliver(); err != nil {
 		return nil, err
 	}
 	cancel()
@@ -36,23 +35,22 @@ func (c *cluster) open(at *member, token tokens.Token) (*shop, error) {
 	return s, nil
 }
 
-// stock is what the shop goes on from: the winner.
+// stock returns the winning version.
 func (s *shop) stock() stock {
 	if s.view.Winner == nil {
-		return stock{Pieces: pieces}
+		return stock{Items: initialItems}
 	}
 	return decode(s.view.Winner.Value.Data)
 }
 
-// put saves the stock in place of what the shop has read or put last. What it has not
-// read stays.
-func (s *shop) put(is stock) (peers.Receipt, error) {
+// put replaces the version that the shop last read or wrote. Unread versions remain as siblings.
+func (s *shop) put(next stock) (peers.Receipt, error) {
 	s.view.N++
-	p := checkpoints.Put{Key: key, Token: s.token, Writer: s.writer, N: s.view.N, Data: is.encode(), Context: s.view.Context}
+	p := checkpoints.Put{Key: key, Token: s.token, Writer: s.writer, N: s.view.N, Data: next.encode(), Context: s.view.Context}
 	if s.view.Winner != nil {
 		p.Read = s.view.Winner.Value.Token
 	}
-	r, err := s.cluster.confirmed(func(done func(peers.Receipt, error)) func() {
+	r, err := s.cluster.replicate(func(done func(peers.Receipt, error)) func() {
 		return s.at.replica.Put(p, 0, peers.TwoSites, done)
 	})
 	if !r.Dot.IsZero() {
@@ -62,13 +60,13 @@ func (s *shop) put(is stock) (peers.Receipt, error) {
 	return r, err
 }
 
-// drop ends versions that are in conflict with what the shop has put.
+// drop removes conflicting versions.
 func (s *shop) drop(versions []checkpoints.Version) error {
 	dots := make([]vclock.Dot, len(versions))
 	for i, v := range versions {
 		dots[i] = v.Dot
 	}
-	_, err := s.cluster.confirmed(func(done func(peers.Receipt, error)) func() {
+	_, err := s.cluster.replicate(func(done func(peers.Receipt, error)) func() {
 		return s.at.replica.Drop(key, dots, peers.TwoSites, done)
 	})
 	return err

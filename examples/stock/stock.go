@@ -8,17 +8,16 @@ import (
 	"strings"
 )
 
-// stock is what the shops save: how many pieces there were, and who has bought how many.
-// Sales are kept by customer and never changed, so two stocks merge without a loss. What
-// is left is computed: a number that each side counts down for itself could not be merged.
+// stock is the saved state: the initial item count and the sales by customer. Sales are immutable,
+// so two stocks merge without loss. A counter of remaining items could not be merged.
 type stock struct {
-	Pieces int            `json:"pieces"`
-	Sold   map[string]int `json:"sold"`
+	Items int            `json:"items"`
+	Sold  map[string]int `json:"sold"`
 }
 
 func decode(data []byte) (s stock) {
 	if err := json.Unmarshal(data, &s); err != nil {
-		panic(fmt.Sprintf("this program has put what it cannot read: %v", err))
+		panic(fmt.Sprintf("cannot decode stock: %v", err))
 	}
 	return s
 }
@@ -32,20 +31,20 @@ func (s stock) encode() []byte {
 	return data
 }
 
-// with is s and one sale more.
-func (s stock) with(customer string, pieces int) stock {
+// with returns a copy of s with one more sale.
+func (s stock) with(customer string, items int) stock {
 	sold := maps.Clone(s.Sold)
 	if sold == nil {
 		sold = map[string]int{}
 	}
-	sold[customer] = pieces
-	return stock{s.Pieces, sold}
+	sold[customer] = items
+	return stock{s.Items, sold}
 }
 
-// union has every sale of two stocks. It is commutative, associative and idempotent, as
-// checkpoints.Merge wants it: of a sale that both have, the greater counts.
+// union combines the sales of two stocks, keeping the larger amount for each customer. It is
+// commutative, associative and idempotent, as checkpoints.Merge requires.
 func union(a, b stock) stock {
-	out := stock{Pieces: max(a.Pieces, b.Pieces), Sold: map[string]int{}}
+	out := stock{Items: max(a.Items, b.Items), Sold: map[string]int{}}
 	for _, side := range []stock{a, b} {
 		for customer, n := range side.Sold {
 			out.Sold[customer] = max(out.Sold[customer], n)
@@ -54,11 +53,11 @@ func union(a, b stock) stock {
 	return out
 }
 
-// merge is union of what is saved.
+// merge applies union to encoded stocks.
 func merge(a, b []byte) []byte { return union(decode(a), decode(b)).encode() }
 
 func (s stock) left() int {
-	left := s.Pieces
+	left := s.Items
 	for _, n := range s.Sold {
 		left -= n
 	}
@@ -74,7 +73,7 @@ func (s stock) String() string {
 		sales = []string{"nothing sold"}
 	}
 	if left := s.left(); left < 0 {
-		return fmt.Sprintf("%s; %d more than there were", strings.Join(sales, ", "), -left)
+		return fmt.Sprintf("%s; oversold by %d", strings.Join(sales, ", "), -left)
 	}
-	return fmt.Sprintf("%s; %d of %d left", strings.Join(sales, ", "), s.left(), s.Pieces)
+	return fmt.Sprintf("%s; %d of %d left", strings.Join(sales, ", "), s.left(), s.Items)
 }

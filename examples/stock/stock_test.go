@@ -7,20 +7,20 @@ import (
 	"testing"
 )
 
-// drawn is a stock of a few customers, some of whom others have too.
-func drawn(r *rand.Rand) []byte {
-	s := stock{Pieces: pieces}
+// randomStock uses few customers, so that stocks overlap.
+func randomStock(r *rand.Rand) []byte {
+	s := stock{Items: initialItems}
 	for range r.IntN(4) {
 		s = s.with(fmt.Sprint("customer ", r.IntN(4)), 1+r.IntN(3))
 	}
 	return s.encode()
 }
 
-// broken says which law a merge breaks; empty: none that was found.
-func broken(merge func(a, b []byte) []byte, seed uint64) string {
+// violatedLaw describes a law that merge violates, or returns "" if it finds none.
+func violatedLaw(merge func(a, b []byte) []byte, seed uint64) string {
 	r := rand.New(rand.NewPCG(seed, 0))
 	for range 500 {
-		a, b, c := drawn(r), drawn(r), drawn(r)
+		a, b, c := randomStock(r), randomStock(r), randomStock(r)
 		switch {
 		case !bytes.Equal(merge(a, b), merge(b, a)):
 			return fmt.Sprintf("not commutative: %s, %s", a, b)
@@ -35,14 +35,13 @@ func broken(merge func(a, b []byte) []byte, seed uint64) string {
 
 func TestMergeLaws(t *testing.T) {
 	const seed = 1
-	if law := broken(merge, seed); law != "" {
-		t.Errorf("seed %d: it is %s", seed, law)
+	if law := violatedLaw(merge, seed); law != "" {
+		t.Errorf("seed %d: merge is %s", seed, law)
 	}
 }
 
-// A sum counts twice what both sides have, and a later one wins only where the order is
-// the same for all.
-func TestMergeLawsFindOthers(t *testing.T) {
+// A sum is not idempotent, and last-write-wins is not commutative.
+func TestLawCheckDetectsInvalidMerges(t *testing.T) {
 	for name, other := range map[string]func(a, b []byte) []byte{
 		"sum": func(a, b []byte) []byte {
 			s := decode(b)
@@ -53,8 +52,8 @@ func TestMergeLawsFindOthers(t *testing.T) {
 		},
 		"last": func(_, b []byte) []byte { return b },
 	} {
-		if broken(other, 1) == "" {
-			t.Errorf("%s passes for a merge", name)
+		if violatedLaw(other, 1) == "" {
+			t.Errorf("%s: no violation found", name)
 		}
 	}
 }

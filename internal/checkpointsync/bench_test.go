@@ -9,25 +9,25 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-const benchmarked = 100_000 // checkpoints, of 1 KiB
+const benchKeys = 100_000 // 1 KiB each
 
-// filled is a store with all of them, 100 to a lease, and the hands that put them.
-func filled(b *testing.B) (*Store, []*hand) {
+// filledStore returns a store with benchKeys keys, 100 per lease, and the handles that wrote them.
+func filledStore(b *testing.B) (*Store, []*handle) {
 	b.Helper()
 	s := NewStore(vclock.Actor{1}, checkpoints.DefaultLimits(), nil)
-	hands := make([]*hand, benchmarked)
+	handles := make([]*handle, benchKeys)
 	data := string(make([]byte, 1024))
-	for i := range hands {
-		h := newHand(checkpoints.Key{Lease: fmt.Sprintf("job-%04d", i/100), Name: fmt.Sprintf("part-%02d", i%100)}, 5, 1)
-		hands[i] = h
+	for i := range handles {
+		h := newHandle(checkpoints.Key{Lease: fmt.Sprintf("job-%04d", i/100), Name: fmt.Sprintf("part-%02d", i%100)}, 5, 1)
+		handles[i] = h
 		p := h.next(data)
 		v, err := s.Put(p, "node-a", "site-a", 1)
 		if err != nil {
 			b.Fatal(err)
 		}
-		h.took(p, v)
+		h.accepted(p, v)
 	}
-	return s, hands
+	return s, handles
 }
 
 func heap() uint64 {
@@ -37,14 +37,13 @@ func heap() uint64 {
 	return m.HeapAlloc
 }
 
-// What a checkpoint takes in memory, as its store counts it, and as it came from another
-// member.
+// BenchmarkMemory reports the real and the accounted size of local and replicated checkpoints.
 func BenchmarkMemory(b *testing.B) {
 	for b.Loop() {
 		empty := heap()
-		s, _ := filled(b)
-		b.ReportMetric(float64(heap()-empty)/benchmarked, "B/checkpoint") // the hands are gone
-		b.ReportMetric(float64(s.Bytes())/benchmarked, "counted-B/checkpoint")
+		s, _ := filledStore(b)
+		b.ReportMetric(float64(heap()-empty)/benchKeys, "B/checkpoint") // excludes the handles
+		b.ReportMetric(float64(s.Bytes())/benchKeys, "counted-B/checkpoint")
 
 		before := heap()
 		joined := NewStore(vclock.Actor{2}, checkpoints.DefaultLimits(), nil)
@@ -61,37 +60,35 @@ func BenchmarkMemory(b *testing.B) {
 			}
 			joined.Join(key, read)
 		}
-		b.ReportMetric(float64(heap()-before)/benchmarked, "joined-B/checkpoint")
+		b.ReportMetric(float64(heap()-before)/benchKeys, "joined-B/checkpoint")
 		runtime.KeepAlive(s)
 		runtime.KeepAlive(joined)
 	}
 }
 
-// A Put that replaces one of 100,000.
 func BenchmarkPut(b *testing.B) {
-	s, hands := filled(b)
+	s, handles := filledStore(b)
 	data := string(make([]byte, 1024))
 	b.ReportAllocs()
 	i := 0
 	for b.Loop() {
-		h := hands[i%benchmarked]
+		h := handles[i%benchKeys]
 		i += 7919
 		p := h.next(data)
 		v, err := s.Put(p, "node-a", "site-a", 1)
 		if err != nil {
 			b.Fatal(err)
 		}
-		h.took(p, v)
+		h.accepted(p, v)
 	}
 }
 
-// A join of what another member has put last, and one of nothing new.
 func BenchmarkJoin(b *testing.B) {
-	s, hands := filled(b)
+	s, handles := filledStore(b)
 	other := NewStore(vclock.Actor{2}, checkpoints.DefaultLimits(), nil)
-	h := hands[0]
+	h := handles[0]
 	other.Join(h.key, s.State(h.key))
-	h.see(other)
+	h.readFrom(other)
 	if _, err := other.Put(h.next("next"), "node-b", "site-b", 1); err != nil {
 		b.Fatal(err)
 	}
@@ -111,12 +108,12 @@ func BenchmarkJoin(b *testing.B) {
 }
 
 func BenchmarkCodec(b *testing.B) {
-	s, hands := filled(b)
-	encoded := AppendState(nil, s.State(hands[0].key))
+	s, handles := filledStore(b)
+	encoded := AppendState(nil, s.State(handles[0].key))
 	b.Run("append", func(b *testing.B) {
 		var out []byte
 		for b.Loop() {
-			out = AppendState(out[:0], s.State(hands[0].key))
+			out = AppendState(out[:0], s.State(handles[0].key))
 		}
 	})
 	b.Run("read", func(b *testing.B) {

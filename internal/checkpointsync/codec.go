@@ -29,9 +29,9 @@ func DefaultDecodeLimits() DecodeLimits {
 }
 
 const (
-	maxSiblings  = 16 * checkpoints.MaxSiblings // versions of one key in a message
-	maxPlace     = 63                           // bytes in a node or site name
-	leastVersion = 40                           // bytes in the smallest encoded version
+	maxSiblings    = 16 * checkpoints.MaxSiblings // versions of one key in a message
+	maxNodeName    = 63                           // bytes in a node or site name
+	minVersionSize = 40                           // bytes in the smallest encoded version
 )
 
 // AppendKey appends the canonical encoding of k.
@@ -92,7 +92,7 @@ func (r *reader) value(limit int) (v checkpoints.Value) {
 	copy(v.Writer[:], r.Fixed("writer", len(v.Writer)))
 	v.N, v.Deleted = r.Uvarint("n", vclock.MaxCounter), r.Bool("deleted flag")
 	v.Data = append([]byte(nil), r.Bytes("data", limit)...)
-	v.Node, v.Site = intern(r.Bytes("node", maxPlace)), intern(r.Bytes("site", maxPlace))
+	v.Node, v.Site = intern(r.Bytes("node", maxNodeName)), intern(r.Bytes("site", maxNodeName))
 	at := r.Uvarint("time", math.MaxUint64)
 	v.At = int64(at>>1) ^ -int64(at&1) // zigzag encoding, as in binary.Varint
 	switch {
@@ -110,7 +110,7 @@ func (r *reader) state(l DecodeLimits) (s checkpoints.State) {
 	})
 	n := int(r.Uvarint("version count", uint64(l.Versions)))
 	if n > 0 {
-		s.Versions = make([]checkpoints.Version, 0, min(n, r.Len()/leastVersion+1))
+		s.Versions = make([]checkpoints.Version, 0, min(n, r.Len()/minVersionSize+1))
 	}
 	for i := 0; i < n && r.Err() == nil; i++ {
 		v := checkpoints.Version{Dot: binenc.Read(&r.Reader, vclock.ReadDot), Value: r.value(l.Value)}

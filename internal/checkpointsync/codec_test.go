@@ -17,12 +17,10 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// value is one of the plainest.
 func value(data string) checkpoints.Value {
 	return checkpoints.Value{Token: 5, Writer: checkpoints.Writer{1}, N: 1, Data: []byte(data), Node: "node-a", Site: "a", At: 1}
 }
 
-// twoVersions is a state whose encoding tests spoil.
 func twoVersions() checkpoints.State {
 	return checkpoints.State{}.Write(vclock.Context{}, vclock.Dot{Actor: vclock.Actor{1}, Counter: 1}, value("one")).
 		Write(vclock.Context{}, vclock.Dot{Actor: vclock.Actor{2}, Counter: 3}, value("two"))
@@ -33,8 +31,8 @@ func drawValue(t *rapid.T) checkpoints.Value {
 		Token:  tokens.Token(rapid.Uint64Range(1, uint64(tokens.Max)).Draw(t, "token")),
 		Writer: checkpoints.Writer{1 + rapid.Byte().Draw(t, "writer")%255},
 		N:      rapid.Uint64Range(1, vclock.MaxCounter).Draw(t, "n"),
-		Node:   rapid.StringN(-1, -1, maxPlace).Draw(t, "node"),
-		Site:   rapid.StringN(-1, -1, maxPlace).Draw(t, "site"),
+		Node:   rapid.StringN(-1, -1, maxNodeName).Draw(t, "node"),
+		Site:   rapid.StringN(-1, -1, maxNodeName).Draw(t, "site"),
 		At:     rapid.Int64().Draw(t, "at"),
 	}
 	if v.Deleted = rapid.Bool().Draw(t, "deleted"); !v.Deleted {
@@ -59,8 +57,6 @@ func drawState(t *rapid.T) checkpoints.State {
 	return s
 }
 
-// What was written is read again, with what follows it left over, and only equal states
-// have equal bytes.
 func TestStateRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a, b := drawState(t), drawState(t)
@@ -93,8 +89,7 @@ func TestKeyRoundTrip(t *testing.T) {
 	}
 }
 
-// Nothing but what AppendState writes is read.
-func TestReadStateRefuses(t *testing.T) {
+func TestReadStateRejectsMalformedInput(t *testing.T) {
 	edit := func(f func(*checkpoints.State)) []byte {
 		s := twoVersions()
 		f(&s)
@@ -111,26 +106,26 @@ func TestReadStateRefuses(t *testing.T) {
 	long := edit(func(s *checkpoints.State) { s.Versions = nil; s.Context = vclock.Context{} })
 	for what, b := range map[string][]byte{
 		"unsorted":                 edit(func(s *checkpoints.State) { s.Versions[0], s.Versions[1] = s.Versions[1], s.Versions[0] }),
-		"a dot twice":              edit(func(s *checkpoints.State) { s.Versions[1] = s.Versions[0] }),
+		"duplicate dot":            edit(func(s *checkpoints.State) { s.Versions[1] = s.Versions[0] }),
 		"a dot not in the context": edit(func(s *checkpoints.State) { s.Context = vclock.Dots(s.Versions[0].Dot) }),
 		"an empty context":         edit(func(s *checkpoints.State) { s.Context = vclock.Context{} }),
 		"too many versions": edit(func(s *checkpoints.State) {
 			*s = s.Write(vclock.Context{}, vclock.Dot{Actor: vclock.Actor{2}, Counter: 4}, value("x"))
 		}),
-		"too many intervals":        edit(func(s *checkpoints.State) { s.Context = s.Context.Union(vclock.UpTo(vclock.Actor{9}, 1)) }),
-		"no token":                  inValue(func(v *checkpoints.Value) { v.Token = 0 }),
-		"a token beyond the bound":  inValue(func(v *checkpoints.Value) { v.Token = tokens.Max + 1 }),
-		"no writer":                 inValue(func(v *checkpoints.Value) { v.Writer = checkpoints.Writer{} }),
-		"no n":                      inValue(func(v *checkpoints.Value) { v.N = 0 }),
-		"an n beyond the bound":     inValue(func(v *checkpoints.Value) { v.N = vclock.MaxCounter + 1 }),
-		"a delete with data":        inValue(func(v *checkpoints.Value) { v.Deleted = true }),
-		"a value beyond the bound":  inValue(func(v *checkpoints.Value) { v.Data = make([]byte, 11) }),
-		"a node's name beyond it":   inValue(func(v *checkpoints.Value) { v.Node = strings.Repeat("n", maxPlace+1) }),
-		"a site's name beyond it":   inValue(func(v *checkpoints.Value) { v.Site = strings.Repeat("n", maxPlace+1) }),
-		"a count in a longer form":  append(long[:1:1], 0x80, 0),
-		"a time in a longer form":   append(whole[:len(whole)-1:len(whole)-1], 0x82, 0),
-		"a kind of neither":         bytes.Replace(whole, append([]byte{1, 0, 3}, "two"...), append([]byte{1, 2, 3}, "two"...), 1),
-		"more versions than follow": append(vclock.Context{}.AppendBinary(nil), 1),
+		"too many intervals":    edit(func(s *checkpoints.State) { s.Context = s.Context.Union(vclock.UpTo(vclock.Actor{9}, 1)) }),
+		"no token":              inValue(func(v *checkpoints.Value) { v.Token = 0 }),
+		"token too large":       inValue(func(v *checkpoints.Value) { v.Token = tokens.Max + 1 }),
+		"no writer":             inValue(func(v *checkpoints.Value) { v.Writer = checkpoints.Writer{} }),
+		"no n":                  inValue(func(v *checkpoints.Value) { v.N = 0 }),
+		"n too large":           inValue(func(v *checkpoints.Value) { v.N = vclock.MaxCounter + 1 }),
+		"a delete with data":    inValue(func(v *checkpoints.Value) { v.Deleted = true }),
+		"value too large":       inValue(func(v *checkpoints.Value) { v.Data = make([]byte, 11) }),
+		"node name too long":    inValue(func(v *checkpoints.Value) { v.Node = strings.Repeat("n", maxNodeName+1) }),
+		"site name too long":    inValue(func(v *checkpoints.Value) { v.Site = strings.Repeat("n", maxNodeName+1) }),
+		"overlong count varint": append(long[:1:1], 0x80, 0),
+		"overlong time varint":  append(whole[:len(whole)-1:len(whole)-1], 0x82, 0),
+		"invalid deleted flag":  bytes.Replace(whole, append([]byte{1, 0, 3}, "two"...), append([]byte{1, 2, 3}, "two"...), 1),
+		"missing version":       append(vclock.Context{}.AppendBinary(nil), 1),
 	} {
 		if _, _, err := ReadState(b, limits); !errors.Is(err, vclock.ErrMalformed) {
 			t.Errorf("%s: got %v, want ErrMalformed", what, err)
@@ -138,13 +133,12 @@ func TestReadStateRefuses(t *testing.T) {
 	}
 	for i := range whole {
 		if _, _, err := ReadState(whole[:i], limits); !errors.Is(err, vclock.ErrMalformed) {
-			t.Errorf("cut at %d: got %v, want ErrMalformed", i, err)
+			t.Errorf("truncated at %d: got %v, want ErrMalformed", i, err)
 		}
 	}
 }
 
-// What was read shares nothing with the message that it came in.
-func TestReadStateCopies(t *testing.T) {
+func TestReadStateDoesNotAliasInput(t *testing.T) {
 	b := AppendState(nil, twoVersions())
 	s, _, err := ReadState(b, DefaultDecodeLimits())
 	if err != nil {
@@ -156,22 +150,22 @@ func TestReadStateCopies(t *testing.T) {
 	}
 }
 
-// A short message that claims to be long does not make the reader allocate much.
-func TestReadStateAllocates(t *testing.T) {
-	claims := binary.AppendUvarint(nil, vclock.MaxEntries)
+// A short message with a large count must not cause a large allocation.
+func TestReadStateLimitsAllocation(t *testing.T) {
+	intervals := binary.AppendUvarint(nil, vclock.MaxEntries)
 	versions := binary.AppendUvarint(vclock.Context{}.AppendBinary(nil), uint64(DefaultDecodeLimits().Versions))
-	for what, b := range map[string][]byte{"intervals": claims, "versions": versions} {
+	for what, b := range map[string][]byte{"intervals": intervals, "versions": versions} {
 		const rounds = 1000
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
 		for range rounds {
 			if _, _, err := ReadState(b, DefaultDecodeLimits()); err == nil {
-				t.Fatal("it was read")
+				t.Fatal("ReadState succeeded, want an error")
 			}
 		}
 		runtime.ReadMemStats(&after)
 		if each := (after.TotalAlloc - before.TotalAlloc) / rounds; each > 2000 {
-			t.Errorf("%s: %d bytes are allocated for %d", what, each, len(b))
+			t.Errorf("%s: allocated %d bytes for %d bytes of input", what, each, len(b))
 		}
 	}
 }
@@ -193,7 +187,7 @@ func FuzzReadState(f *testing.F) {
 		}
 		read := data[:len(data)-len(rest)]
 		if again := AppendState(nil, s); !bytes.Equal(again, read) {
-			t.Errorf("%x is read as what encodes as %x", read, again)
+			t.Errorf("%x re-encodes as %x", read, again)
 		}
 		if joined := s.Join(s); !equalStates(joined, s) {
 			t.Errorf("joined with itself: got %+v, want %+v", joined, s)
@@ -210,7 +204,7 @@ func FuzzReadKey(f *testing.F) {
 			return
 		}
 		if again := AppendKey(nil, k); !bytes.Equal(again, data[:len(data)-len(rest)]) || checkpoints.ValidateKey(k) != nil {
-			t.Errorf("%x is read as %+v", data, k)
+			t.Errorf("%x decodes to %+v", data, k)
 		}
 	})
 }

@@ -11,23 +11,21 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// Compaction drops what nobody needs any more: from the context of a key the dots of
-// ended actors that have no version there, and wholly a key of which only tombstones are
-// left. Once every member knows such a dot, no copy of its version is anywhere and none
-// can come back. It takes two steps (after Sarin, Lynch: "Discarding Obsolete Information
-// in a Replicated Database System", 1987).
+// Compaction removes garbage: keys that hold only tombstones, and the context entries of retired
+// actors that have no version in the key. Once every member has seen such a dot, no copy of its
+// version can reappear. There are two phases (Sarin and Lynch, "Discarding Obsolete Information in
+// a Replicated Database System", 1987):
 //
-// First, what is to be dropped is settled: this member has exchanged with every other one
-// since that changed here, so each of them has it. Then every other one has shown, since
-// it was settled here, that it is the same process, counts the same processes as members'
-// and has nothing unsettled of it: at the moment when it was settled here, all of them knew
-// it at once, and none has handed out an older copy since. That they have settled it too
-// is for the sake of an end: who has not would hand back what is dropped here.
+// First, garbage becomes stable once this member has completed an exchange with every peer since
+// the garbage last changed. At that point every peer has it.
+//
+// Second, it is removed once every peer has since reported the same generation and no unstable
+// copy. This proves that all members held it at the same time, so none has sent out an older copy
+// since. It also ensures termination: a peer with an unstable copy would send it back.
 
-// numBuckets is how many parts the keys are hashed in.
 const numBuckets = 64
 
-// hash is the half of a SHA-256.
+// hash is the first half of a SHA-256 sum.
 type hash [16]byte
 
 func (h *hash) xor(o hash) {
@@ -36,7 +34,7 @@ func (h *hash) xor(o hash) {
 	}
 }
 
-// bucketOf is FNV-1a, the same at every member.
+// bucketOf uses FNV-1a, so that all members agree on the bucket.
 func bucketOf(k checkpoints.Key) int {
 	h := uint64(14695981039346656037)
 	for _, s := range [...]string{k.Lease, "\x00", k.Name} {
@@ -47,44 +45,42 @@ func bucketOf(k checkpoints.Key) int {
 	return int((h ^ h>>32) % numBuckets)
 }
 
-// entry is what a replica notes of a key beside its state. Instants are numbers of the
-// replica's own events.
+// entry holds the replication metadata for a key. Times are values of Replica.seq.
 type entry struct {
 	bucket  int
-	hash    hash   // as it is in the bucket's sum
-	changed uint64 // when the state changed last
+	hash    hash   // contribution to the bucket's sum
+	changed uint64 // when the state last changed
 
-	dead    bool           // only tombstones are left
-	old     vclock.Context // what may be dropped: of a dead key all
-	since   uint64         // when old became more than it was
-	settled uint64         // when it was found settled; 0: it is not
+	deleted  bool           // only tombstones remain
+	garbage  vclock.Context // removable dots; the whole context for a deleted key
+	since    uint64         // when garbage last grew
+	stableAt uint64         // when garbage became stable; 0 if it is not
 }
 
-// calm reports whether there is nothing unsettled to drop.
-func (e *entry) calm() bool { return e.old.IsEmpty() || e.settled > 0 }
+// isStable reports whether the key has no unstable garbage.
+func (e *entry) isStable() bool { return e.garbage.IsEmpty() || e.stableAt > 0 }
 
-// hidden reports whether a key counts as absent towards the others.
-func (e *entry) hidden() bool { return e.dead && e.settled > 0 }
+// hidden reports whether exchanges treat the key as absent.
+func (e *entry) hidden() bool { return e.deleted && e.stableAt > 0 }
 
-func isDead(s checkpoints.State) bool {
+func isDeleted(s checkpoints.State) bool {
 	return !slices.ContainsFunc(s.Versions, func(v checkpoints.Version) bool { return !v.Value.Deleted })
 }
 
-// era is a set of members and their present processes. What was exchanged and shown
-// counts within one.
-type era struct {
-	id     hash // equal at those members that see the same; zero: not all actors are known
+// generation is a set of members and their current actors. Compaction starts over when it changes.
+type generation struct {
+	id     hash // hash of the set; zero until all actors are known
 	actors map[vclock.Actor]bool
 }
 
-func (e era) known() bool { return e.id != hash{} }
+func (e generation) known() bool { return e.id != hash{} }
 
-// ended reports whether an actor is none of the members' present ones.
-func (e era) ended(a vclock.Actor) bool { return e.known() && !e.actors[a] }
+// retired reports whether a is known not to be the current actor of any member.
+func (e generation) retired(a vclock.Actor) bool { return e.known() && !e.actors[a] }
 
-// renew begins another era if members or actors are not what they were.
-func (r *Replica) renew() {
-	next := era{actors: map[vclock.Actor]bool{r.cfg.Actor: true}}
+// updateGeneration starts a new generation if the members or their actors have changed.
+func (r *Replica) updateGeneration() {
+	next := generation{actors: map[vclock.Actor]bool{r.cfg.Actor: true}}
 	var b []byte
 	known := r.member
 	for _, id := range r.ids {
@@ -99,8 +95,8 @@ func (r *Replica) renew() {
 	if sum := sha256.Sum256(b); known {
 		next.id = hash(sum[:])
 	}
-	same := next.id == r.era.id
-	if r.era = next; same {
+	same := next.id == r.gen.id
+	if r.gen = next; same {
 		return
 	}
 	for _, p := range r.peers {
@@ -108,17 +104,17 @@ func (r *Replica) renew() {
 	}
 	for _, bucket := range r.buckets {
 		for k, e := range bucket {
-			shown := e.settled == 0
-			e.old, e.since, e.settled = vclock.Context{}, 0, 0
-			r.weigh(k, e)
-			if !shown {
+			unstable := e.stableAt == 0
+			e.garbage, e.since, e.stableAt = vclock.Context{}, 0, 0
+			r.updateGarbage(k, e)
+			if !unstable {
 				r.rehash(k, e)
 			}
 		}
 	}
 }
 
-// changed is called by the store after every change of a key.
+// changed is the store's change callback.
 func (r *Replica) changed(k checkpoints.Key) {
 	r.seq++
 	e := r.entry(k)
@@ -127,51 +123,50 @@ func (r *Replica) changed(k checkpoints.Key) {
 		r.buckets[e.bucket][k] = e
 	}
 	e.changed = r.seq
-	r.weigh(k, e)
+	r.updateGarbage(k, e)
 	r.rehash(k, e)
 	r.cfg.Changed(k)
 }
 
 func (r *Replica) entry(k checkpoints.Key) *entry { return r.buckets[bucketOf(k)][k] }
 
-// weigh finds what may be dropped of a key.
-func (r *Replica) weigh(k checkpoints.Key, e *entry) {
+func (r *Replica) updateGarbage(k checkpoints.Key, e *entry) {
 	s := r.store.State(k)
-	e.dead = isDead(s)
-	old := s.Context
-	if !e.dead {
+	e.deleted = isDeleted(s)
+	garbage := s.Context
+	if !e.deleted {
 		live := map[vclock.Actor]bool{}
 		for _, v := range s.Versions {
 			live[v.Dot.Actor] = true
 		}
-		old = old.Only(func(a vclock.Actor) bool { return r.era.ended(a) && !live[a] })
+		garbage = garbage.Only(func(a vclock.Actor) bool { return r.gen.retired(a) && !live[a] })
 	}
-	// Of a key that goes on only the part counts that is to be dropped: else one that is
-	// put again and again would never be settled.
-	if !e.old.Covers(old) || e.dead && e.changed > e.since {
-		e.since, e.settled = e.changed, 0
+	// For a live key, only new garbage resets stability. Otherwise a frequently written key would
+	// never become stable.
+	if !e.garbage.Covers(garbage) || e.deleted && e.changed > e.since {
+		e.since, e.stableAt = e.changed, 0
 	}
-	e.old = old
-	if old.IsEmpty() {
-		e.settled = 0
-		delete(r.waiting, k)
+	e.garbage = garbage
+	if garbage.IsEmpty() {
+		e.stableAt = 0
+		delete(r.compactable, k)
 	} else {
-		r.waiting[k] = e
+		r.compactable[k] = e
 	}
 }
 
-// rehash puts a key into its bucket's sum, without what is settled and may be dropped.
+// rehash updates the key's contribution to its bucket's sum. Stable garbage is excluded.
 func (r *Replica) rehash(k checkpoints.Key, e *entry) {
 	var now hash
 	if !e.hidden() {
 		s := r.store.State(k)
 		context := s.Context
-		if e.settled > 0 {
-			context = context.Minus(e.old)
+		if e.stableAt > 0 {
+			context = context.Minus(e.garbage)
 		}
 		b := context.AppendBinary(AppendKey(nil, k))
 		for _, v := range s.Versions {
-			b = v.Dot.AppendBinary(b) // a dot names one write
+			b = v.Dot.AppendBinary(b) // the dot identifies the value
 		}
 		sum := sha256.Sum256(b)
 		now = hash(sum[:])
@@ -181,42 +176,41 @@ func (r *Replica) rehash(k checkpoints.Key, e *entry) {
 	e.hash = now
 }
 
-// settle takes both steps, as far as they are due.
-func (r *Replica) settle() {
-	if !r.era.known() || len(r.waiting) == 0 {
+// compact advances both phases as far as possible.
+func (r *Replica) compact() {
+	if !r.gen.known() || len(r.compactable) == 0 {
 		return
 	}
 	low := uint64(math.MaxUint64)
 	for _, p := range r.peers {
 		low = min(low, p.exchanged)
 	}
-	for k, e := range r.waiting {
-		if e.settled == 0 && e.since <= low {
+	for k, e := range r.compactable {
+		if e.stableAt == 0 && e.since <= low {
 			r.seq++
-			e.settled = r.seq
+			e.stableAt = r.seq
 			r.rehash(k, e)
 		}
-		if e.settled > 0 && r.shown(e) && r.passed(k, e) {
-			r.drop(k, e, e.old)
+		if e.stableAt > 0 && r.stableAtPeers(e) && r.tokensIssued(k, e) {
+			r.drop(k, e, e.garbage)
 		}
 	}
 }
 
-// shown reports whether every other member has shown since that it has nothing unsettled
-// of what may be dropped.
-func (r *Replica) shown(e *entry) bool {
+// stableAtPeers reports whether every peer has reported no unstable copy since e became stable.
+func (r *Replica) stableAtPeers(e *entry) bool {
 	for _, p := range r.peers {
-		if p.clean[e.bucket] < e.settled && !r.cfg.without.steps {
+		if p.clean[e.bucket] < e.stableAt && !r.cfg.without.twoPhases {
 			return false
 		}
 	}
 	return true
 }
 
-// passed reports whether the lease table knows of the grants of a dead key's tokens: the
-// door looks there, once the key is gone.
-func (r *Replica) passed(k checkpoints.Key, e *entry) bool {
-	if !e.dead {
+// tokensIssued reports whether the lease table has caught up with a deleted key's tokens. Once the
+// key is removed, only the table can reject stale writes.
+func (r *Replica) tokensIssued(k checkpoints.Key, e *entry) bool {
+	if !e.deleted {
 		return true
 	}
 	var greatest tokens.Token
@@ -226,17 +220,17 @@ func (r *Replica) passed(k checkpoints.Key, e *entry) bool {
 	return greatest == 0 || r.cfg.TokenIssued(k.Lease, greatest)
 }
 
-// drop drops some of what may be dropped. The hash stays as it is.
-func (r *Replica) drop(k checkpoints.Key, e *entry, gone vclock.Context) {
+// drop removes part of a key's stable garbage, which does not change its hash.
+func (r *Replica) drop(k checkpoints.Key, e *entry, removed vclock.Context) {
 	s := r.store.State(k)
-	left := checkpoints.State{Context: s.Context.Minus(gone)}
+	left := checkpoints.State{Context: s.Context.Minus(removed)}
 	for _, v := range s.Versions {
-		if !gone.Has(v.Dot) {
+		if !removed.Has(v.Dot) {
 			left.Versions = append(left.Versions, v)
 		}
 	}
-	for i := range gone.All() {
-		if r.era.ended(i.Actor) {
+	for i := range removed.All() {
+		if r.gen.retired(i.Actor) {
 			r.dropped[i.Actor] = true
 		}
 	}
@@ -245,26 +239,25 @@ func (r *Replica) drop(k checkpoints.Key, e *entry, gone vclock.Context) {
 	if left.IsZero() {
 		r.sums[e.bucket].xor(e.hash)
 		delete(r.buckets[e.bucket], k)
-		delete(r.waiting, k)
+		delete(r.compactable, k)
 		return
 	}
-	if e.old = e.old.Minus(gone); e.old.IsEmpty() {
-		e.settled = 0
-		delete(r.waiting, k)
+	if e.garbage = e.garbage.Minus(removed); e.garbage.IsEmpty() {
+		e.stableAt = 0
+		delete(r.compactable, k)
 	}
 }
 
-// take joins what another member has sent of a key.
-func (r *Replica) take(from *peer, c carried) {
+// merge applies a state received from a peer.
+func (r *Replica) merge(from *peer, c keyState) {
 	e := r.entry(c.Key)
-	if e == nil && isDead(c.State) && (c.Settled || r.cfg.without.lacking) {
-		return // this member had it, and has dropped it since
+	if e == nil && isDeleted(c.State) && (c.Stable || r.cfg.without.tombstones) {
+		return // already compacted here
 	}
-	if e != nil && e.settled > 0 && r.era.actors[from.actor] && c.Extent == whole {
-		// What is settled the other had. If it has it no longer, it has seen that all
-		// have settled it.
-		if gone := e.old.Minus(c.State.Context); !gone.IsEmpty() {
-			r.drop(c.Key, e, gone)
+	if e != nil && e.stableAt > 0 && r.gen.actors[from.actor] && c.Extent == whole {
+		// The peer had all stable garbage. If some is missing, the peer has finished phase two.
+		if removed := e.garbage.Minus(c.State.Context); !removed.IsEmpty() {
+			r.drop(c.Key, e, removed)
 		}
 	}
 	r.store.Join(c.Key, c.State)

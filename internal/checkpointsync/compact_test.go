@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -14,37 +15,35 @@ var names = []string{"a", "b", "c", "d", "e", "f", "g", "h"}
 
 func siteOf(i int) string { return [...]string{"north", "south", "west"}[i%3] }
 
-// churn lets processes come, write and go under eight names, of which four are removed for
-// good at the end.
-func churn(t testing.TB, seed uint64, starts int, set func(*world)) *world {
+// churn runs eight members with random writes and faults until the given number of process starts.
+func churn(t testing.TB, seed uint64, starts int, set func(*cluster)) *cluster {
 	var members []peers.Member
 	for i, n := range names {
 		members = append(members, member(n, 0, siteOf(i)))
 	}
-	w := newWorld(t, seed, members...)
+	w := newCluster(t, seed, members...)
 	if set != nil {
 		set(w)
 	}
 	for _, m := range members {
 		w.start(m, 0)
 	}
-	down := map[string]int{} // members without a process, and what they had applied
+	down := map[string]int{} // applied configuration of each stopped member
 	for w.starts < starts && w.failed == nil {
 		w.step()
-		w.disturb(down)
+		w.randomAction(down)
 	}
 	w.split(true)
 	clear(w.cut)
 	for _, m := range w.members() {
-		if applied, is := down[m.ID]; is {
+		if applied, ok := down[m.ID]; ok {
 			w.start(m, applied)
 		}
 	}
 	return w
 }
 
-// disturb does one thing at random.
-func (w *world) disturb(down map[string]int) {
+func (w *cluster) randomAction(down map[string]int) {
 	if len(w.procs) == 0 {
 		clear(w.cut)
 	}
@@ -58,7 +57,7 @@ func (w *world) disturb(down map[string]int) {
 		down[p.ID] = p.applied
 	case n < 62:
 		for _, m := range w.members() {
-			if applied, is := down[m.ID]; is {
+			if applied, ok := down[m.ID]; ok {
 				w.start(m, applied)
 				delete(down, m.ID)
 				break
@@ -75,12 +74,12 @@ func (w *world) disturb(down map[string]int) {
 		w.run(20 * time.Second)
 	}
 	if w.rand.IntN(10) == 0 {
-		w.relations()
+		w.checkContexts()
 	}
 }
 
-// write changes something at a node, mostly as one that has read there.
-func (w *world) write(p *proc) {
+// write makes a random change at p, usually based on a local read.
+func (w *cluster) write(p *proc) {
 	k := keyOf(w.rand.IntN(12))
 	none := func(peers.Receipt, error) {}
 	switch n := w.rand.IntN(10); {
@@ -90,15 +89,15 @@ func (w *world) write(p *proc) {
 		w.put(p, k, true, peers.Local, none)
 	case n < 9:
 		w.resolve(p, k)
-	default: // it has read elsewhere
+	default: // use a context read at another node
 		q := w.procs[w.rand.IntN(len(w.procs))]
 		v := checkpoints.NewView(k, q.Store().State(k))
 		w.putWith(p, k, v.Context, v.N+1, w.rand.IntN(2) == 0, peers.Local, none)
 	}
 }
 
-// replace removes a member and lets another come under its name.
-func (w *world) replace(down map[string]int) {
+// replace gives a random member a new incarnation.
+func (w *cluster) replace(down map[string]int) {
 	all := slices.Clone(w.members())
 	i := w.rand.IntN(len(all))
 	old := all[i]
@@ -111,8 +110,8 @@ func (w *world) replace(down map[string]int) {
 	down[all[i].ID] = len(w.configs) - 1
 }
 
-// remove takes members out for good.
-func (w *world) remove(ids ...string) {
+// remove removes members permanently.
+func (w *cluster) remove(ids ...string) {
 	left := slices.DeleteFunc(slices.Clone(w.members()), func(m peers.Member) bool { return slices.Contains(ids, m.ID) })
 	w.configs = append(w.configs, left)
 	for _, id := range ids {
@@ -122,8 +121,8 @@ func (w *world) remove(ids ...string) {
 	}
 }
 
-// clean reports whether nothing is left anywhere that nobody needs.
-func (w *world) clean() bool {
+// compacted reports whether all members agree and hold no garbage.
+func (w *cluster) compacted() bool {
 	present := map[vclock.Actor]bool{}
 	for _, p := range w.procs {
 		present[p.actor] = true
@@ -146,10 +145,9 @@ func (w *world) clean() bool {
 	return true
 }
 
-// finish drops conflicts, so that a tombstone stands alone or is replaced, and waits until
-// all is clean.
-func (w *world) finish() {
-	w.until("all have the same", func() bool {
+// finish resolves all conflicts, waits for compaction, and checks the result against the model.
+func (w *cluster) finish() {
+	w.until("convergence", func() bool {
 		return !slices.ContainsFunc(w.procs, func(p *proc) bool { return p.Hash() != w.procs[0].Hash() || p.applied < len(w.configs)-1 })
 	})
 	for i := range 12 {
@@ -157,8 +155,8 @@ func (w *world) finish() {
 			w.resolve(w.procs[0], keyOf(i))
 		}
 	}
-	w.until("nothing is left that nobody needs", w.clean)
-	w.relations()
+	w.until("compaction", w.compacted)
+	w.checkContexts()
 	for k := range w.procs[0].Store().Keys() {
 		var all set
 		for _, p := range w.procs {
@@ -166,20 +164,20 @@ func (w *world) finish() {
 		}
 		for _, p := range w.procs {
 			if want, got := w.alive(k, all), alive(p.Store().State(k)); !slices.Equal(want, got) {
-				w.fail("in the end %s has versions %v of %v, want %v", p.ID, got, k, want)
+				w.fail("final state: %s has versions %v of %v, want %v", p.ID, got, k, want)
 			}
 		}
 	}
 }
 
-func TestCompaction(t *testing.T) {
-	for seed := range seeds(3) {
+func TestCompactionRemovesGarbageUnderChurn(t *testing.T) {
+	for seed := range tier.Seeds(t, 1, 3) {
 		w := churn(t, seed, 200, nil)
-		var gone []string
+		var removed []string
 		for _, m := range w.members()[:4] {
-			gone = append(gone, m.ID)
+			removed = append(removed, m.ID)
 		}
-		w.remove(gone...)
+		w.remove(removed...)
 		w.finish()
 		if w.failed != nil {
 			t.Error(w.failed)
@@ -187,23 +185,22 @@ func TestCompaction(t *testing.T) {
 	}
 }
 
-// TestCompactionNeeds lifts a rule, or breaks what the replicas are promised, and finds a
-// schedule in which something comes back or goes.
-func TestCompactionNeeds(t *testing.T) {
+// Each case disables a rule or breaks an assumption, and must lose or resurrect a version.
+func TestCompactionFailsWithoutEachRule(t *testing.T) {
 	for _, c := range []struct {
 		name string
-		set  func(*world)
+		set  func(*cluster)
 	}{
-		{"members of the configuration, not those in reach", func(w *world) { w.gossip = true }},
-		{"an ordered stream", func(w *world) { w.late = true }},
-		{"tombstones for who lacks the key", func(w *world) { w.without.lacking = true }},
-		{"both steps", func(w *world) { w.without.steps = true }},
+		{"membership includes unreachable members", func(w *cluster) { w.reachableOnly = true }},
+		{"ordered streams", func(w *cluster) { w.replay = true }},
+		{"tombstones replicate to members without the key", func(w *cluster) { w.without.tombstones = true }},
+		{"two phases", func(w *cluster) { w.without.twoPhases = true }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := range uint64(20) {
 				w := churn(t, seed, 80, c.set)
 				if w.failed == nil {
-					w.gossip, w.late = false, false
+					w.reachableOnly, w.replay = false, false
 					w.finish()
 				}
 				if w.failed != nil {
@@ -211,19 +208,17 @@ func TestCompactionNeeds(t *testing.T) {
 					return
 				}
 			}
-			t.Error("nothing failed")
+			t.Error("no seed detected the fault")
 		})
 	}
 }
 
-// TestCompactionWaits has a member down: nothing is dropped, the others name it, and
-// without it they go on.
-func TestCompactionWaits(t *testing.T) {
-	for seed := range seeds(5) {
+func TestCompactionWaitsUntilDownMemberIsRemoved(t *testing.T) {
+	for seed := range tier.Seeds(t, 1, 5) {
 		w := churn(t, seed, 40, nil)
 		w.finish()
-		gone := w.procs[w.rand.IntN(len(w.procs))]
-		w.stop(gone)
+		removed := w.procs[w.rand.IntN(len(w.procs))]
+		w.stop(removed)
 		k := checkpoints.Key{Lease: "jobs/late", Name: "k"}
 		p := w.procs[0]
 		w.put(p, k, false, peers.Local, func(peers.Receipt, error) {})
@@ -231,14 +226,14 @@ func TestCompactionWaits(t *testing.T) {
 		w.put(p, k, true, peers.Local, func(peers.Receipt, error) {})
 		w.run(2 * time.Minute)
 		for _, p := range w.procs {
-			if got := p.Waiting(); !slices.Equal(got, []string{gone.Name}) {
-				w.fail("%s waits for %v, want %s", p.ID, got, gone.Name)
+			if got := p.Waiting(); !slices.Equal(got, []string{removed.Name}) {
+				w.fail("%s waits for %v, want %s", p.ID, got, removed.Name)
 			}
 			if p.Store().State(k).IsZero() {
-				w.fail("%s has dropped a tombstone that %s does not know", p.ID, gone.ID)
+				w.fail("%s removed a tombstone that %s has not seen", p.ID, removed.ID)
 			}
 		}
-		w.remove(gone.ID)
+		w.remove(removed.ID)
 		w.finish()
 		if w.failed != nil {
 			t.Error(w.failed)

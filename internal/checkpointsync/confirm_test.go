@@ -7,42 +7,43 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// saver puts and reads in a world, and checks that what was confirmed is found.
-type saver struct {
-	*world
-	confirmed map[checkpoints.Key][]int // deeds
-	plain     bool                      // reads ask nobody
-	reads     int                       // that were complete
+// workload writes and reads in a simulated cluster, and checks that reads see confirmed writes.
+type workload struct {
+	*cluster
+	confirmed map[checkpoints.Key][]int // indexes into ops
+	plain     bool                      // use local reads instead of complete reads
+	reads     int                       // number of complete reads
 	open      []func()
 }
 
-func newSaver(t testing.TB, seed uint64, without exempt, sites ...string) *saver {
-	return newSaverWith(t, seed, func(w *world) { w.without = without }, sites...)
+func newWorkload(t testing.TB, seed uint64, without replicaRules, sites ...string) *workload {
+	return newWorkloadWith(t, seed, func(w *cluster) { w.without = without }, sites...)
 }
 
-func newSaverWith(t testing.TB, seed uint64, set func(*world), sites ...string) *saver {
+func newWorkloadWith(t testing.TB, seed uint64, set func(*cluster), sites ...string) *workload {
 	var members []peers.Member
 	for i, s := range sites {
 		members = append(members, member(names[i], 0, s))
 	}
-	w := newWorld(t, seed, members...)
-	w.never = true
+	w := newCluster(t, seed, members...)
+	w.noTokens = true
 	set(w)
 	for _, m := range members {
 		w.start(m, 0)
 	}
-	s := &saver{world: w, confirmed: map[checkpoints.Key][]int{}}
-	s.until("all are synced", s.synced)
+	s := &workload{cluster: w, confirmed: map[checkpoints.Key][]int{}}
+	s.until("all members to sync", s.synced)
 	return s
 }
 
 // synced reports whether all members run and are synced.
-func (s *saver) synced() bool {
+func (s *workload) synced() bool {
 	for _, m := range s.members() {
 		if p := s.proc(m.ID); p == nil || p.applied < len(s.configs)-1 || !p.Synced() {
 			return false
@@ -51,8 +52,8 @@ func (s *saver) synced() bool {
 	return true
 }
 
-// any is a running member.
-func (s *saver) any() *proc {
+// randomProc returns a running member.
+func (s *workload) randomProc() *proc {
 	for {
 		p := s.procs[s.rand.IntN(len(s.procs))]
 		if slices.ContainsFunc(s.members(), func(m peers.Member) bool { return m.ID == p.ID }) {
@@ -61,9 +62,9 @@ func (s *saver) any() *proc {
 	}
 }
 
-// save puts and notes what is confirmed.
-func (s *saver) save(p *proc, k checkpoints.Key, want peers.Confirmation) {
-	id := len(s.deeds[k])
+// save writes k and records the write if it is confirmed.
+func (s *workload) save(p *proc, k checkpoints.Key, want peers.Confirmation) {
+	id := len(s.ops[k])
 	done := func(_ peers.Receipt, err error) {
 		if err == nil {
 			s.confirmed[k] = append(s.confirmed[k], id)
@@ -76,22 +77,21 @@ func (s *saver) save(p *proc, k checkpoints.Key, want peers.Confirmation) {
 	}
 }
 
-// read reads completely and checks the answer.
-func (s *saver) read(p *proc, k checkpoints.Key) {
-	must := slices.Clone(s.confirmed[k])
+// read starts a complete read and checks its result.
+func (s *workload) read(p *proc, k checkpoints.Key) {
+	required := slices.Clone(s.confirmed[k])
 	s.open = append(s.open, p.Read(k, vclock.Context{}, !s.plain, func(f checkpoints.ReadResult) {
 		if f.Complete || s.plain {
 			s.reads++
-			s.check(p, f, must)
+			s.check(p, f, required)
 		} else if len(f.Missing) == 0 {
-			s.fail("%s: a read of %v is not complete, and names nobody", p.ID, k)
+			s.fail("%s: incomplete read of %v lists no missing members", p.ID, k)
 		}
 	}))
 }
 
-// check looks whether an answer has some deeds, or what came after them, and of all it has
-// those versions that nothing it has came after.
-func (s *saver) check(p *proc, f checkpoints.ReadResult, must []int) {
+// check verifies that f contains each required write, or a write that replaced it.
+func (s *workload) check(p *proc, f checkpoints.ReadResult, required []int) {
 	k := f.View.Key
 	var got []vclock.Dot
 	if f.View.Winner != nil {
@@ -99,29 +99,29 @@ func (s *saver) check(p *proc, f checkpoints.ReadResult, must []int) {
 			got = append(got, v.Dot)
 		}
 	}
-	var has, gone set
-	for i := len(s.deeds[k]) - 1; i >= 0; i-- {
-		d := s.deeds[k][i]
-		if f.View.Context.Has(d.dot) || slices.Contains(got, d.dot) || gone.has(i) {
-			has, gone = has.with(i), gone.union(d.kills)
+	var has, removed set
+	for i := len(s.ops[k]) - 1; i >= 0; i-- {
+		d := s.ops[k][i]
+		if f.View.Context.Has(d.dot) || slices.Contains(got, d.dot) || removed.has(i) {
+			has, removed = has.with(i), removed.union(d.replaces)
 		}
 	}
-	for _, i := range must {
-		if d := s.deeds[k][i]; !has.has(i) {
-			s.fail("%s reads %v completely without %v, which is confirmed", p.ID, k, d.dot)
-		} else if !gone.has(i) && !slices.Contains(got, d.dot) {
-			s.fail("%s reads %v completely, and %v, which is confirmed, is gone", p.ID, k, d.dot)
+	for _, i := range required {
+		if d := s.ops[k][i]; !has.has(i) {
+			s.fail("%s: complete read of %v has not seen confirmed write %v", p.ID, k, d.dot)
+		} else if !removed.has(i) && !slices.Contains(got, d.dot) {
+			s.fail("%s: complete read of %v lost confirmed write %v", p.ID, k, d.dot)
 		}
 	}
 }
 
-// hurt cuts, pauses and ends at random.
-func (s *saver) hurt() {
+// injectFault randomly partitions, pauses, heals or restarts members.
+func (s *workload) injectFault() {
 	switch s.rand.IntN(8) {
 	case 0:
 		s.split(false)
 	case 1: // a site is lost
-		site := s.any().Site
+		site := s.randomProc().Site
 		s.split(true)
 		for _, p := range s.procs {
 			for _, q := range s.procs {
@@ -131,18 +131,18 @@ func (s *saver) hurt() {
 			}
 		}
 	case 2:
-		s.paused[s.any().ID] = true
+		s.paused[s.randomProc().ID] = true
 	case 3, 4:
 		s.split(true)
 	case 5:
 		clear(s.paused)
 	case 6, 7:
-		s.restart(s.any())
+		s.restart(s.randomProc())
 	}
 }
 
-// restart ends a process and starts another, if all others are synced.
-func (s *saver) restart(p *proc) {
+// restart restarts p if all other members are synced.
+func (s *workload) restart(p *proc) {
 	for _, m := range s.members() {
 		if q := s.proc(m.ID); m.ID != p.ID && (q == nil || !q.Synced()) {
 			return
@@ -156,8 +156,8 @@ func (s *saver) restart(p *proc) {
 	s.start(p.Member, p.applied)
 }
 
-// schedule is one at random.
-func (s *saver) schedule() {
+// runRandom runs a random mix of writes, reads and faults.
+func (s *workload) runRandom() {
 	for range 40 {
 		for range s.rand.IntN(6) {
 			s.step()
@@ -165,11 +165,11 @@ func (s *saver) schedule() {
 		k := keyOf(s.rand.IntN(2))
 		switch s.rand.IntN(5) {
 		case 0, 1:
-			s.save(s.any(), k, peers.TwoSites)
+			s.save(s.randomProc(), k, peers.TwoSites)
 		case 2, 3:
-			s.read(s.any(), k)
+			s.read(s.randomProc(), k)
 		default:
-			s.hurt()
+			s.injectFault()
 		}
 		if s.failed != nil {
 			return
@@ -178,14 +178,14 @@ func (s *saver) schedule() {
 	s.finish()
 }
 
-// finish heals all and reads everything everywhere.
-func (s *saver) finish() {
+// finish heals the cluster and reads every key at every member.
+func (s *workload) finish() {
 	for _, cancel := range s.open {
 		cancel()
 	}
 	s.split(true)
 	clear(s.paused)
-	s.until("all are synced again", s.synced)
+	s.until("all members to resync", s.synced)
 	before := s.reads
 	for k := range s.confirmed {
 		for _, m := range s.members() {
@@ -193,16 +193,16 @@ func (s *saver) finish() {
 			before++
 		}
 	}
-	s.until("all reads are complete", func() bool { return s.reads >= before })
+	s.until("all reads to complete", func() bool { return s.reads >= before })
 }
 
-var shapes = [][]string{{"north", "north", "south"}, {"north", "north", "south", "south"}, {"north", "south", "west"}, {"north", "north", "north"}}
+var topologies = [][]string{{"north", "north", "south"}, {"north", "north", "south", "south"}, {"north", "south", "west"}, {"north", "north", "north"}}
 
-func TestConfirmation(t *testing.T) {
+func TestCompleteReadsSeeConfirmedWrites(t *testing.T) {
 	reads, confirmed := 0, 0
-	for seed := range seeds(1000) {
-		s := newSaver(t, seed, exempt{}, shapes[seed%4]...)
-		s.schedule()
+	for seed := range tier.Seeds(t, 100, 1000) {
+		s := newWorkload(t, seed, replicaRules{}, topologies[seed%4]...)
+		s.runRandom()
 		if s.failed != nil {
 			t.Fatal(s.failed)
 		}
@@ -214,48 +214,47 @@ func TestConfirmation(t *testing.T) {
 	t.Logf("%d complete reads, %d confirmed puts", reads, confirmed)
 }
 
-func TestConfirmationNeeds(t *testing.T) {
+func TestCompleteReadsFailWithoutEachRule(t *testing.T) {
 	for _, c := range []struct {
 		name    string
-		without exempt
+		without replicaRules
 		plain   bool
 	}{
-		{"synced members", exempt{synced: true}, false},
-		{"a complete read", exempt{}, true},
+		{"synced members", replicaRules{synced: true}, false},
+		{"a complete read", replicaRules{}, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := range uint64(400) {
-				s := newSaver(t, seed, c.without, shapes[seed%4]...)
+				s := newWorkload(t, seed, c.without, topologies[seed%4]...)
 				s.plain = c.plain
-				s.schedule()
+				s.runRandom()
 				if s.failed != nil {
 					t.Log(s.failed)
 					return
 				}
 			}
-			t.Error("nothing failed")
+			t.Error("no seed detected the fault")
 		})
 	}
 }
 
-// TestRolling restarts all members of a cluster that is memory only, one after the other,
-// while clients put. What is put locally just before a departure is kept too.
-func TestRolling(t *testing.T) {
-	for seed := range seeds(40) {
-		s := newSaver(t, seed, exempt{}, shapes[seed%4]...)
+// The members have no disks. Even a Local write made just before Drain must survive.
+func TestRollingRestartLosesNoWrites(t *testing.T) {
+	for seed := range tier.Seeds(t, 4, 40) {
+		s := newWorkload(t, seed, replicaRules{}, topologies[seed%4]...)
 		for _, m := range s.members() {
-			s.busy(20)
+			s.runClients(20)
 			p := s.proc(m.ID)
-			id := len(s.deeds[keyOf(1)])
+			id := len(s.ops[keyOf(1)])
 			s.put(p, keyOf(1), false, peers.Local, func(peers.Receipt, error) {})
-			departed := false
-			p.Drain(func() { departed = true })
-			s.until("it has departed", func() bool { return departed })
+			drained := false
+			p.Drain(func() { drained = true })
+			s.until("drain", func() bool { return drained })
 			s.stop(p)
 			s.confirmed[keyOf(1)] = append(s.confirmed[keyOf(1)], id)
-			s.busy(10)
+			s.runClients(10)
 			s.start(m, len(s.configs)-1)
-			s.until("all are synced", func() bool { s.busy(1); return s.synced() })
+			s.until("all members to sync", func() bool { s.runClients(1); return s.synced() })
 		}
 		s.finish()
 		if s.failed != nil {
@@ -264,40 +263,40 @@ func TestRolling(t *testing.T) {
 	}
 }
 
-// busy lets clients put and read for some steps.
-func (s *saver) busy(steps int) {
+// runClients issues random writes and reads for the given number of steps.
+func (s *workload) runClients(steps int) {
 	for range steps {
 		s.step()
 		if s.rand.IntN(3) == 0 {
-			s.save(s.any(), keyOf(s.rand.IntN(2)), peers.TwoSites)
+			s.save(s.randomProc(), keyOf(s.rand.IntN(2)), peers.TwoSites)
 		}
 		if s.rand.IntN(3) == 0 {
-			s.read(s.any(), keyOf(s.rand.IntN(2)))
+			s.read(s.randomProc(), keyOf(s.rand.IntN(2)))
 		}
 	}
 }
 
-// replaceAll puts others in the place of all members: each joins, becomes synced, and the one
-// before is removed, once all others are synced. Others may be cut off meanwhile.
-func (s *saver) replaceAll() {
+// replaceAll replaces each member in turn, under random partitions. The old member is removed once
+// the new one has joined and all are synced.
+func (s *workload) replaceAll() {
 	for i, m := range slices.Clone(s.members()) {
 		next := member(m.Name, i+1, m.Site)
 		s.configs = append(s.configs, append(slices.Clone(s.members()), next))
 		s.start(next, len(s.configs)-1)
-		s.until("all are synced", func() bool { s.busy(1); return s.synced() })
+		s.until("all members to sync", func() bool { s.runClients(1); return s.synced() })
 		if s.rand.IntN(2) == 0 {
 			s.split(false)
 		}
-		s.busy(s.rand.IntN(20))
+		s.runClients(s.rand.IntN(20))
 		old := s.proc(m.ID)
 		s.configs = append(s.configs, slices.DeleteFunc(slices.Clone(s.members()), func(o peers.Member) bool { return o.ID == m.ID }))
-		s.busy(s.rand.IntN(20))
+		s.runClients(s.rand.IntN(20))
 		if s.rand.IntN(2) == 0 {
 			s.split(false)
 		}
-		s.busy(s.rand.IntN(20))
+		s.runClients(s.rand.IntN(20))
 		s.split(true)
-		s.until("all are synced again", func() bool { s.busy(1); return s.synced() })
+		s.until("all members to resync", func() bool { s.runClients(1); return s.synced() })
 		s.stop(old)
 		if s.failed != nil {
 			return
@@ -306,9 +305,9 @@ func (s *saver) replaceAll() {
 	s.finish()
 }
 
-func TestReplaceAll(t *testing.T) {
-	for seed := range seeds(40) {
-		s := newSaver(t, seed, exempt{}, shapes[seed%4]...)
+func TestReplacingAllMembersLosesNoWrites(t *testing.T) {
+	for seed := range tier.Seeds(t, 4, 40) {
+		s := newWorkload(t, seed, replicaRules{}, topologies[seed%4]...)
 		s.replaceAll()
 		if s.failed != nil {
 			t.Fatal(s.failed)
@@ -316,46 +315,45 @@ func TestReplaceAll(t *testing.T) {
 	}
 }
 
-func TestReplaceAllNeeds(t *testing.T) {
-	for name, without := range map[string]exempt{"to become synced again": {regained: true}, "that fresh members do not count": {fresh: true}} {
+func TestReplacingMembersFailsWithoutEachRule(t *testing.T) {
+	for name, without := range map[string]replicaRules{"resync after removal": {resync: true}, "new members do not confirm": {newMembers: true}} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(400) {
-				s := newSaver(t, seed, without, shapes[seed%4]...)
+				s := newWorkload(t, seed, without, topologies[seed%4]...)
 				s.replaceAll()
 				if s.failed != nil {
 					t.Log(s.failed)
 					return
 				}
 			}
-			t.Error("nothing failed")
+			t.Error("no seed detected the fault")
 		})
 	}
 }
 
-// TestUnconfirmed gives up waiting.
-func TestUnconfirmed(t *testing.T) {
-	s := newSaver(t, 1, exempt{}, "north", "north", "south")
+func TestCanceledPutIsUnconfirmedAndRetryable(t *testing.T) {
+	s := newWorkload(t, 1, replicaRules{}, "north", "north", "south")
 	a, b, c := s.procs[0], s.procs[1], s.procs[2]
 	s.cut[pair(a.ID, c.ID)] = true
 	put := checkpoints.Put{Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{1}, N: 1}
-	s.deeds[put.Key] = []deed{{dot: vclock.Dot{Actor: a.actor, Counter: 1}}}
+	s.ops[put.Key] = []op{{dot: vclock.Dot{Actor: a.actor, Counter: 1}}}
 	a.known[put.Key] = set{1}
 	var got peers.Receipt
 	var err error
 	cancel := a.Put(put, 0, peers.TwoSites, func(r peers.Receipt, e error) { got, err = r, e })
 	s.run(30 * time.Second)
 	if err != nil || got.Dot != (vclock.Dot{}) {
-		t.Fatalf("got %v, %v, want no answer yet", got, err)
+		t.Fatalf("got %v, %v, want no response yet", got, err)
 	}
 	cancel()
 	cancel()
 	if !errors.Is(err, peers.ErrUnconfirmed) || got.Confirmed != peers.Local || fmt.Sprint(got.Missing) != "[c]" {
-		t.Errorf("got %v, %v; want what is local, without c", got, err)
+		t.Errorf("got %v, %v, want Local with c missing", got, err)
 	}
-	// Repeated at another member it is the same Put, which goes on from there.
+	// A retry at another member confirms the original write.
 	b.Put(put, 0, peers.All, func(r peers.Receipt, e error) { got, err = r, e })
 	s.split(true)
-	s.until("all have it", func() bool { return err == nil })
+	s.until("confirmation by all members", func() bool { return err == nil })
 	if got.Confirmed != peers.All || got.Dot.Actor != a.actor {
 		t.Errorf("got %v, %v", got, err)
 	}
@@ -364,7 +362,7 @@ func TestUnconfirmed(t *testing.T) {
 	}
 }
 
-// outcome is what became of a Put.
+// outcome is the result of a Put.
 type outcome struct {
 	peers.Receipt
 	err  error
@@ -381,20 +379,20 @@ func onePut() checkpoints.Put {
 	return checkpoints.Put{Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{1}, N: 1}
 }
 
-// TestNewSite cuts off the lagging before they know of a member that has come: what that
-// one confirms they would read completely without.
-func TestNewSite(t *testing.T) {
+// Lagging members are partitioned before they learn of member d. Their complete reads would miss
+// any write that d confirms.
+func TestNewMemberCannotConfirmUntilKnown(t *testing.T) {
 	for name, tt := range map[string]struct{ y, z, d string }{
-		"the first of its site":       {"A", "B", "C"},
-		"the first beside one site":   {"A", "A", "B"},
-		"another of the reader's":     {"A", "B", "B"},
-		"another of the confirming's": {"A", "A", "A"},
+		"joins a third site":      {"A", "B", "C"},
+		"joins a second site":     {"A", "A", "B"},
+		"joins the reader's site": {"A", "B", "B"},
+		"joins the writer's site": {"A", "A", "A"},
 	} {
-		lost := func(without exempt) bool {
+		lost := func(without replicaRules) bool {
 			l, y, z, d := member("l", 0, "A"), member("y", 0, tt.y), member("z", 0, tt.z), member("d", 0, tt.d)
 			old, all := []peers.Member{l, y, z}, []peers.Member{l, y, z, d}
 			rl, ry, rz := replica("l", without, old...), replica("y", without, old...), replica("z", without, old...)
-			lagging := []*Replica{rz} // it is enough for a complete read
+			lagging := []*Replica{rz} // enough members for a complete read
 			if tt.z == "A" {
 				lagging = append(lagging, ry)
 			}
@@ -424,10 +422,10 @@ func TestNewSite(t *testing.T) {
 				pump(t, ry, rz)
 			}
 			if !found.Complete {
-				t.Fatalf("%s: the lagging do not read completely", name)
+				t.Fatalf("%s: read at the lagging members is incomplete", name)
 			}
-			was := put.done
-			for _, r := range lagging { // they come back, and learn of it
+			prev := put.done
+			for _, r := range lagging { // they reconnect and learn of d
 				r.SetMembers(all)
 				connect(rl, r)
 				exchange(t, rl, r)
@@ -435,23 +433,22 @@ func TestNewSite(t *testing.T) {
 			if !put.done || put.err != nil {
 				t.Errorf("%s: got %+v once all know of d", name, put)
 			}
-			return was
+			return prev
 		}
-		if lost(exempt{}) {
-			t.Errorf("%s: a confirmed Put is not in a complete read", name)
+		if lost(replicaRules{}) {
+			t.Errorf("%s: complete read missed a confirmed Put", name)
 		}
-		if !lost(exempt{fresh: true}) {
-			t.Errorf("%s: the fresh may count", name)
+		if !lost(replicaRules{newMembers: true}) {
+			t.Errorf("%s: disabling the new-member rule lost no write", name)
 		}
 	}
 }
 
-// TestNewcomerInItsPlace: who comes for one of its name counts at once, also while another
-// lags. That one waits for the one before.
-func TestNewcomerInItsPlace(t *testing.T) {
+// This is safe because a lagging member still waits for the previous incarnation.
+func TestReplacementMemberConfirmsImmediately(t *testing.T) {
 	l, y, z := member("l", 0, "A"), member("y", 0, "B"), member("z", 0, "C")
-	rl, rz := replica("l", exempt{}, l, y, z), replica("z", exempt{}, l, y, z)
-	for _, p := range [][2]*Replica{{rl, replica("y", exempt{}, l, y, z)}, {rl, rz}} {
+	rl, rz := replica("l", replicaRules{}, l, y, z), replica("z", replicaRules{}, l, y, z)
+	for _, p := range [][2]*Replica{{rl, replica("y", replicaRules{}, l, y, z)}, {rl, rz}} {
 		connect(p[0], p[1])
 		exchange(t, p[0], p[1])
 	}
@@ -459,7 +456,7 @@ func TestNewcomerInItsPlace(t *testing.T) {
 	rz.Disconnected(l.ID)
 	next := member("y", 1, "B")
 	rl.SetMembers([]peers.Member{l, next, z})
-	ry := replica("y", exempt{}, l, next, z)
+	ry := replica("y", replicaRules{}, l, next, z)
 	connect(rl, ry)
 	exchange(t, rl, ry)
 	put := putFor(rl, onePut(), peers.TwoSites)
@@ -467,14 +464,13 @@ func TestNewcomerInItsPlace(t *testing.T) {
 	if !put.done || put.Confirmed != peers.TwoSites {
 		t.Errorf("got %+v, want it confirmed", put)
 	}
-	rz.Read(keyOf(1), vclock.Context{}, true, func(f checkpoints.ReadResult) { t.Errorf("z reads completely alone: %+v", f) })
+	rz.Read(keyOf(1), vclock.Context{}, true, func(f checkpoints.ReadResult) { t.Errorf("z completed a read alone: %+v", f) })
 }
 
-// TestAnotherProcess: what a process had, the next one under the same id has not, also where
-// not all actors are known.
-func TestAnotherProcess(t *testing.T) {
+// This must hold even while some actors are unknown and the generation does not change.
+func TestPeerRestartResetsConfirmation(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south")
-	ra, rc := replica("a", exempt{}, a, b, c), replica("c", exempt{}, a, b, c)
+	ra, rc := replica("a", replicaRules{}, a, b, c), replica("c", replicaRules{}, a, b, c)
 	connect(ra, rc)
 	put := putFor(ra, onePut(), peers.TwoSites)
 	exchange(t, ra, rc)
@@ -485,7 +481,7 @@ func TestAnotherProcess(t *testing.T) {
 	again.SetMembers([]peers.Member{a, b, c})
 	connect(ra, again)
 	if put = putFor(ra, onePut(), peers.TwoSites); put.done {
-		t.Errorf("confirmed by %d keys of the other site", again.Store().Len())
+		t.Errorf("confirmed although the other site has %d keys", again.Store().Len())
 	}
 	exchange(t, ra, again)
 	if !put.done || again.Store().Len() != 1 {
@@ -493,16 +489,15 @@ func TestAnotherProcess(t *testing.T) {
 	}
 }
 
-// TestConfirmedByAllWhileRenamed: a member under another id has no peers until the others
-// know it by that. It is not all there is.
-func TestConfirmedByAllWhileRenamed(t *testing.T) {
+// During an ID change a member has no peers, which must not count as confirmation by all.
+func TestIDChangeDoesNotConfirmPendingWrites(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 	put := putFor(ra, onePut(), peers.All)
 	ra.SetID("a.9")
 	ra.SetMembers([]peers.Member{a, b})
 	if put.done {
-		t.Fatalf("got %+v, and nobody has heard of it", put)
+		t.Fatalf("got %+v before replication", put)
 	}
 	a.ID = "a.9"
 	ra.SetMembers([]peers.Member{a, b})
@@ -514,13 +509,12 @@ func TestConfirmedByAllWhileRenamed(t *testing.T) {
 	}
 }
 
-// TestRemovalNamesTheDead: after one of two dead members is removed, what was confirmed with
-// it may be at the other one only, which is named.
-func TestRemovalNamesTheDead(t *testing.T) {
+// After one of two failed members is removed, the other may hold the only copy of a write.
+func TestRemovalRequiresResync(t *testing.T) {
 	a, b, c, d := member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south")
-	ra := replica("a", exempt{}, a, b, c, d)
+	ra := replica("a", replicaRules{}, a, b, c, d)
 	for _, n := range []string{"b", "c", "d"} {
-		r := replica(n, exempt{}, a, b, c, d)
+		r := replica(n, replicaRules{}, a, b, c, d)
 		connect(ra, r)
 		exchange(t, ra, r)
 	}
@@ -531,6 +525,6 @@ func TestRemovalNamesTheDead(t *testing.T) {
 	}
 	ra.SetMembers([]peers.Member{a, b, d})
 	if got := ra.Unsynced(); ra.Synced() || !slices.Equal(got, []string{"d"}) {
-		t.Errorf("synced but for %v, want d", got)
+		t.Errorf("Unsynced() = %v, want [d]", got)
 	}
 }

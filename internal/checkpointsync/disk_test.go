@@ -4,22 +4,22 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// disk is what the processes of a node keep: they write all that has changed before they
-// say of anything that it is stored.
+// disk simulates a node's storage. A process flushes its changes before it sends a message.
 type disk struct {
 	states map[checkpoints.Key]checkpoints.State
 	known  map[checkpoints.Key]set
-	dirty  map[checkpoints.Key]bool // of the process that runs
+	dirty  map[checkpoints.Key]bool // keys that the running process has not flushed
 }
 
-// keep gives all nodes disks, before their processes start.
-func (w *world) keep() { w.disks = map[string]*disk{} }
+// enableDisks must be called before any process starts.
+func (w *cluster) enableDisks() { w.disks = map[string]*disk{} }
 
-// mount lets a process go on from its node's disk.
-func (w *world) mount(p *proc, c *ReplicaConfig) {
+// mount attaches the node's disk to a new process.
+func (w *cluster) mount(p *proc, c *ReplicaConfig) {
 	if w.disks == nil {
 		return
 	}
@@ -30,13 +30,13 @@ func (w *world) mount(p *proc, c *ReplicaConfig) {
 	}
 	d.dirty = map[checkpoints.Key]bool{}
 	c.Changed, c.Dropped = func(k checkpoints.Key) { d.dirty[k] = true }, func(k checkpoints.Key) { d.dirty[k] = true }
-	if w.deaf {
+	if w.ignoreDropped {
 		c.Dropped = nil
 	}
 }
 
-// load joins what is on its disk into a process that has not begun.
-func (w *world) load(p *proc) {
+// load restores a new process's store from its disk.
+func (w *cluster) load(p *proc) {
 	if w.disks == nil {
 		return
 	}
@@ -50,8 +50,8 @@ func (w *world) load(p *proc) {
 	clear(d.dirty)
 }
 
-// flush writes what has changed. All of the disk is then as the store.
-func (w *world) flush(p *proc) {
+// flush writes the dirty keys.
+func (w *cluster) flush(p *proc) {
 	if w.disks == nil || len(w.disks[p.ID].dirty) == 0 {
 		return
 	}
@@ -68,21 +68,21 @@ func (w *world) flush(p *proc) {
 	}
 }
 
-// compare looks whether a disk has what the store has.
-func (w *world) compare(p *proc) {
+// compare checks that the disk matches the store.
+func (w *cluster) compare(p *proc) {
 	d := w.disks[p.ID]
 	for k, s := range d.states {
 		if string(AppendState(nil, s)) != string(AppendState(nil, p.Store().State(k))) {
-			w.fail("%s keeps another state of %v than it has", p.ID, k)
+			w.fail("%s: %v differs between disk and memory", p.ID, k)
 		}
 	}
 	if len(d.states) != p.Store().Len() {
-		w.fail("%s keeps %d keys, and has %d", p.ID, len(d.states), p.Store().Len())
+		w.fail("%s has %d keys on disk and %d in memory", p.ID, len(d.states), p.Store().Len())
 	}
 }
 
-// blackout ends all processes at once, some members' for longer, and starts them again.
-func (s *saver) blackout() {
+// blackout stops all processes at once and restarts them after random delays.
+func (s *workload) blackout() {
 	procs := slices.Clone(s.procs)
 	for _, p := range procs {
 		s.stop(p)
@@ -96,26 +96,25 @@ func (s *saver) blackout() {
 	}
 }
 
-// newDurable is a saver whose members have disks.
-func newDurable(t testing.TB, seed uint64, set func(*world)) *saver {
-	return newSaverWith(t, seed, func(w *world) { w.keep(); set(w) }, shapes[seed%4]...)
+// newDurable returns a workload whose members have disks.
+func newDurable(t testing.TB, seed uint64, set func(*cluster)) *workload {
+	return newWorkloadWith(t, seed, func(w *cluster) { w.enableDisks(); set(w) }, topologies[seed%4]...)
 }
 
-// dark is a schedule in which all members end at once, again and again, and any of them
-// at any time.
-func (s *saver) dark() {
+// runBlackouts mixes repeated full outages with partitions and single restarts.
+func (s *workload) runBlackouts() {
 	for range 4 {
-		s.busy(s.rand.IntN(20))
+		s.runClients(s.rand.IntN(20))
 		switch s.rand.IntN(3) {
 		case 0:
 			s.split(s.rand.IntN(2) == 0)
-		case 1: // nobody is waited for
-			p := s.any()
+		case 1: // restart without waiting for sync
+			p := s.randomProc()
 			s.stop(p)
-			s.busy(s.rand.IntN(10))
+			s.runClients(s.rand.IntN(10))
 			s.start(p.Member, p.applied)
 		}
-		s.busy(s.rand.IntN(20))
+		s.runClients(s.rand.IntN(20))
 		s.blackout()
 		if s.failed != nil {
 			return
@@ -124,13 +123,11 @@ func (s *saver) dark() {
 	s.finish()
 }
 
-// TestBlackout ends all members at once, in the midst of everything. With disks all become
-// synced again, and what was confirmed is there.
-func TestBlackout(t *testing.T) {
+func TestConfirmedWritesSurviveFullOutage(t *testing.T) {
 	reads, confirmed := 0, 0
-	for seed := range seeds(300) {
-		s := newDurable(t, seed, func(*world) {})
-		s.dark()
+	for seed := range tier.Seeds(t, 40, 300) {
+		s := newDurable(t, seed, func(*cluster) {})
+		s.runBlackouts()
 		if s.failed != nil {
 			t.Fatal(s.failed)
 		}
@@ -145,42 +142,39 @@ func TestBlackout(t *testing.T) {
 	}
 }
 
-// TestBlackoutNeeds has members that say of something that it is stored before it is, and
-// those that have no disks.
-func TestBlackoutNeeds(t *testing.T) {
+func TestFullOutageLosesWritesWithoutEachRule(t *testing.T) {
 	for _, c := range []struct {
 		name string
-		set  func(*world)
+		set  func(*cluster)
 	}{
-		{"to be written before it is said", func(w *world) { w.hasty = true }},
-		{"disks", func(w *world) { w.disks = nil }},
+		{"flush before send", func(w *cluster) { w.lateFlush = true }},
+		{"disks", func(w *cluster) { w.disks = nil }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := range uint64(400) {
 				s := newDurable(t, seed, c.set)
-				s.dark()
+				s.runBlackouts()
 				if s.failed != nil {
 					t.Log(s.failed)
 					return
 				}
 			}
-			t.Error("nothing failed")
+			t.Error("no seed detected the fault")
 		})
 	}
 }
 
-// TestCompactionOfDisks lets processes end at any time, and go on from their disks: nothing
-// that was deleted comes back, and nothing is kept for ever.
-func TestCompactionOfDisks(t *testing.T) {
-	for seed := range seeds(3) {
-		w := churn(t, seed, 150, (*world).keep)
+// Across restarts from disk, deleted keys must not reappear and garbage must be removed.
+func TestCompactionIsPersisted(t *testing.T) {
+	for seed := range tier.Seeds(t, 1, 3) {
+		w := churn(t, seed, 150, (*cluster).enableDisks)
 		w.finish()
 		for _, p := range w.procs {
 			w.flush(p)
 			w.compare(p)
 			for k, s := range w.disks[p.ID].states {
 				if len(alive(s)) == 0 {
-					w.fail("%s keeps %v, which was deleted", p.ID, k)
+					w.fail("%s still has deleted key %v on disk", p.ID, k)
 				}
 			}
 		}
@@ -190,19 +184,17 @@ func TestCompactionOfDisks(t *testing.T) {
 	}
 }
 
-// TestCompactionOfDisksNeeds has them say more than they have written, and not hear what is
-// dropped.
-func TestCompactionOfDisksNeeds(t *testing.T) {
+func TestPersistedCompactionFailsWithoutEachRule(t *testing.T) {
 	for _, c := range []struct {
 		name string
-		set  func(*world)
+		set  func(*cluster)
 	}{
-		{"to be written before it is said", func(w *world) { w.hasty = true }},
-		{"to write what was dropped", func(w *world) { w.deaf = true }},
+		{"flush before send", func(w *cluster) { w.lateFlush = true }},
+		{"persist compaction", func(w *cluster) { w.ignoreDropped = true }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := range uint64(20) {
-				w := churn(t, seed, 100, func(w *world) { w.keep(); c.set(w) })
+				w := churn(t, seed, 100, func(w *cluster) { w.enableDisks(); c.set(w) })
 				if w.failed == nil {
 					w.finish()
 				}
@@ -211,7 +203,7 @@ func TestCompactionOfDisksNeeds(t *testing.T) {
 					return
 				}
 			}
-			t.Error("nothing failed")
+			t.Error("no seed detected the fault")
 		})
 	}
 }

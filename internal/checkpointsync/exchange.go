@@ -9,31 +9,31 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// An exchange lets each of two members have, at its end, at least what the other had at its
-// beginning. One begins it:
+// An exchange is one round of anti-entropy. When it ends, each member has at least what the other
+// had when it started. The initiator is on the left:
 //
-//	begin   ->          the sums of its buckets
-//	        <-  reply   which differ; where none does, the beginner is through
-//	keys    ->          its keys of these, a part at a time
-//	        <-  return  states that the beginner lacks, or has another one of
-//	        <-  want    which of its own the other lacks, or has another one of
-//	give    ->          those; then the next part
-//	end     ->          the beginner has joined all; the other is through
-//	        <-  done    the other has too; the beginner is through
+//	begin   ->          bucket sums
+//	        <-  reply   buckets that differ; if none do, the initiator is finished
+//	keys    ->          one page of the initiator's keys in those buckets
+//	        <-  return  states that are missing or different at the initiator
+//	        <-  want    keys that are missing or different at the responder
+//	give    ->          their states; repeat from keys for the next page
+//	end     ->          the initiator has merged everything
+//	        <-  done    the responder has merged everything
 //
-// Each can be in two at once, one that it has begun and one that the other has.
+// A pair of members can run one exchange in each direction at the same time.
 
-// outgoing is an exchange that this member has begun.
+// outgoing is the initiator's side of an exchange.
 type outgoing struct {
 	stage outStage
-	began uint64 // by events here
-	era   hash   // here, at the beginning
+	began uint64 // Replica.seq at the start
+	gen   hash   // local generation at the start
 
 	theirs  reply
-	walk    walk
-	batch   []checkpoints.Key // of the last list
-	last    bool              // it was
-	send    sending           // that the other wants
+	iter    keyIterator
+	batch   []checkpoints.Key // keys in the latest page
+	last    bool              // that page was the final one
+	send    sendQueue         // keys that the peer requested
 	unclean uint64
 }
 
@@ -41,25 +41,25 @@ type outStage byte
 
 const (
 	outBegin outStage = iota
-	outWait           // for the reply
+	outWait           // waiting for reply
 	outList
-	outWant // waits for the answer to a list
+	outWant // waiting for want
 	outGive
 	outEnd
-	outDone // waits for it
+	outDone // waiting for done
 )
 
-// incoming is an exchange that the other has begun.
+// incoming is the responder's side of an exchange.
 type incoming struct {
-	stage inStage
-	began uint64
-	era   hash
-	reply reply
-	heard []known // the other's members
+	stage   inStage
+	began   uint64
+	gen     hash
+	reply   reply
+	members []memberInfo // the peer's member list
 
-	walk    walk
+	iter    keyIterator
 	last    bool
-	send    sending
+	send    sendQueue
 	wanted  []bool
 	unclean uint64
 }
@@ -68,27 +68,26 @@ type inStage byte
 
 const (
 	inReply inStage = iota
-	inWait          // for a list, states or the end
+	inWait          // waiting for keys, give or end
 	inReturn
 	inDone
 )
 
-// walk goes over the own keys of some buckets, in order of bucket and key.
-type walk struct {
-	left   uint64 // buckets to come, by bit
-	bucket int
-	keys   []checkpoints.Key // of the present one
+// keyIterator visits the local keys in a set of buckets, ordered by bucket and key.
+type keyIterator struct {
+	remaining uint64 // bitmap of unvisited buckets
+	bucket    int
+	keys      []checkpoints.Key // unvisited keys in the current bucket
 }
 
-// peek returns the key that the walk has come to.
-func (w *walk) peek(r *Replica) (checkpoints.Key, bool) {
+func (w *keyIterator) peek(r *Replica) (checkpoints.Key, bool) {
 	for len(w.keys) == 0 {
-		if w.left == 0 {
+		if w.remaining == 0 {
 			return checkpoints.Key{}, false
 		}
-		for w.bucket = 0; w.left>>w.bucket&1 == 0; w.bucket++ {
+		for w.bucket = 0; w.remaining>>w.bucket&1 == 0; w.bucket++ {
 		}
-		w.left &^= 1 << w.bucket
+		w.remaining &^= 1 << w.bucket
 		w.keys = w.keys[:0]
 		for k := range r.buckets[w.bucket] {
 			w.keys = append(w.keys, k)
@@ -98,14 +97,14 @@ func (w *walk) peek(r *Replica) (checkpoints.Key, bool) {
 	return w.keys[0], true
 }
 
-func (w *walk) step() { w.keys = w.keys[1:] }
+func (w *keyIterator) step() { w.keys = w.keys[1:] }
 
-// compareListed orders keys as a walk does.
+// compareListed orders keys as keyIterator does.
 func compareListed(a, b checkpoints.Key) int {
 	return cmp.Or(cmp.Compare(bucketOf(a), bucketOf(b)), a.Compare(b))
 }
 
-// nextOut is what an exchange that was begun here sends next.
+// nextOut returns the initiator's next message, or nil.
 func (r *Replica) nextOut(p *peer) []byte {
 	x := p.out
 	if x == nil {
@@ -113,11 +112,11 @@ func (r *Replica) nextOut(p *peer) []byte {
 	}
 	switch x.stage {
 	case outBegin:
-		x.stage, x.began, x.era = outWait, r.seq, r.era.id
-		return begin{Era: x.era, Members: r.known(), Sums: r.sums}.encode()
+		x.stage, x.began, x.gen = outWait, r.seq, r.gen.id
+		return begin{Gen: x.gen, Members: r.memberList(), Sums: r.sums}.encode()
 	case outList:
 		x.stage = outWant
-		return r.list(x).encode()
+		return r.nextKeyPage(x).encode()
 	case outGive:
 		if b := r.batch(kindGive, &x.send); b != nil {
 			return b
@@ -130,39 +129,38 @@ func (r *Replica) nextOut(p *peer) []byte {
 		if x.stage = outDone; x.theirs.Differ == 0 {
 			p.out = nil
 		}
-		return append([]byte{byte(kindEnd)}, r.era.id[:]...)
+		return append([]byte{byte(kindEnd)}, r.gen.id[:]...)
 	}
 	return nil
 }
 
-// list is the next part of the own keys.
-func (r *Replica) list(x *outgoing) (m keys) {
+func (r *Replica) nextKeyPage(x *outgoing) (m keyPage) {
 	x.batch = x.batch[:0]
-	for size := 64; ; x.walk.step() {
-		k, ok := x.walk.peek(r)
+	for size := 64; ; x.iter.step() {
+		k, ok := x.iter.peek(r)
 		if !ok {
 			m.Last, x.last = true, true
 			return m
 		}
 		e := r.entry(k)
-		if e == nil || e.hidden() { // or dropped meanwhile
+		if e == nil || e.hidden() { // nil if compacted during the exchange
 			continue
 		}
-		l := listed{k, e.calm(), e.hash}
+		l := keySummary{k, e.isStable(), e.hash}
 		if size += l.size(); size > maxBatch {
 			return m
 		}
-		m.Listed, x.batch = append(m.Listed, l), append(x.batch, k)
+		m.Keys, x.batch = append(m.Keys, l), append(x.batch, k)
 	}
 }
 
-// batch is the states of the first of some keys, or a part of one; nil: none is left.
-func (r *Replica) batch(as kind, send *sending) []byte {
+// batch encodes as many queued states as fit in one message. It returns nil if none remain.
+func (r *Replica) batch(as kind, send *sendQueue) []byte {
 	var b []byte
 	for len(send.keys) > 0 && len(b) <= maxBatch {
 		c := send.next(r)
-		if c.State.IsZero() { // dropped meanwhile
-			send.went(c)
+		if c.State.IsZero() { // compacted since it was queued
+			send.markSent(c)
 			continue
 		}
 		if b == nil {
@@ -172,33 +170,32 @@ func (r *Replica) batch(as kind, send *sending) []byte {
 		if b = c.append(b); len(b) > maxBatch && before > 1 {
 			return b[:before]
 		}
-		send.went(c)
+		send.markSent(c)
 	}
 	return b
 }
 
-// begun takes the beginning of an exchange.
-func (r *Replica) begun(p *peer, b []byte) error {
+func (r *Replica) handleBegin(p *peer, b []byte) error {
 	m, err := readBegin(b)
 	switch {
 	case err != nil:
 		return err
 	case p.in != nil:
-		return errOrder
+		return errUnexpected
 	}
-	x := &incoming{began: r.seq, era: r.era.id, heard: m.Members}
-	x.reply = reply{Era: r.era.id, Members: r.known()}
+	x := &incoming{began: r.seq, gen: r.gen.id, members: m.Members}
+	x.reply = reply{Gen: r.gen.id, Members: r.memberList()}
 	for i := range m.Sums {
 		if m.Sums[i] != r.sums[i] {
 			x.reply.Differ |= 1 << i
 		}
 	}
-	x.walk.left = x.reply.Differ
+	x.iter.remaining = x.reply.Differ
 	p.in = x
 	return nil
 }
 
-// nextIn is what an exchange that the other has begun sends next.
+// nextIn returns the responder's next message, or nil.
 func (r *Replica) nextIn(p *peer) []byte {
 	x := p.in
 	if x == nil {
@@ -221,62 +218,63 @@ func (r *Replica) nextIn(p *peer) []byte {
 	return nil
 }
 
-func (r *Replica) replied(p *peer, b []byte) error {
+func (r *Replica) handleReply(p *peer, b []byte) error {
 	m, err := readReply(b)
 	x := p.out
 	switch {
 	case err != nil:
 		return err
 	case x == nil || x.stage != outWait:
-		return errOrder
+		return errUnexpected
 	}
-	x.theirs, x.walk.left = m, m.Differ
+	x.theirs, x.iter.remaining = m, m.Differ
 	if x.stage = outList; m.Differ == 0 {
 		x.stage = outEnd
-		r.through(p, x.began, x.era, m.Era, 0, m.Members)
+		r.finishExchange(p, x.began, x.gen, m.Gen, 0, m.Members)
 	}
 	return nil
 }
 
-// listed compares a part of the other's keys with the own ones.
-func (r *Replica) listed(p *peer, b []byte) error {
+// handleKeys compares a page of the peer's keys with the local keys.
+func (r *Replica) handleKeys(p *peer, b []byte) error {
 	m, err := readKeys(b)
 	if err != nil {
 		return err
 	}
 	x := p.in
 	if x == nil || x.stage != inWait || x.last || x.reply.Differ == 0 {
-		return errOrder
+		return errUnexpected
 	}
-	for i, l := range m.Listed {
-		if x.reply.Differ>>bucketOf(l.Key)&1 == 0 || i > 0 && compareListed(m.Listed[i-1].Key, l.Key) >= 0 {
+	for i, l := range m.Keys {
+		if x.reply.Differ>>bucketOf(l.Key)&1 == 0 || i > 0 && compareListed(m.Keys[i-1].Key, l.Key) >= 0 {
 			return fmt.Errorf("%w: keys are out of order", vclock.ErrMalformed)
 		}
 	}
-	x.stage, x.last, x.send, x.wanted = inReturn, m.Last, sending{}, make([]bool, len(m.Listed))
-	for i, l := range m.Listed {
+	x.stage, x.last, x.send, x.wanted = inReturn, m.Last, sendQueue{}, make([]bool, len(m.Keys))
+	for i, l := range m.Keys {
 		x.wanted[i] = r.compare(x, l)
 	}
 	for m.Last {
-		k, ok := x.walk.peek(r)
+		k, ok := x.iter.peek(r)
 		if !ok {
 			break
 		}
-		r.lacks(x, k)
-		x.walk.step()
+		r.queueUnlisted(x, k)
+		x.iter.step()
 	}
 	return nil
 }
 
-// compare reports whether a key that the other has listed is wanted.
-func (r *Replica) compare(x *incoming, l listed) bool {
+// compare advances to l, queues the local keys that the peer needs, and reports whether to request
+// l.
+func (r *Replica) compare(x *incoming, l keySummary) bool {
 	for {
-		k, ok := x.walk.peek(r)
+		k, ok := x.iter.peek(r)
 		if !ok || compareListed(k, l.Key) > 0 {
 			break
 		}
-		if x.walk.step(); k != l.Key {
-			r.lacks(x, k)
+		if x.iter.step(); k != l.Key {
+			r.queueUnlisted(x, k)
 		}
 	}
 	e := r.entry(l.Key)
@@ -286,36 +284,35 @@ func (r *Replica) compare(x *incoming, l listed) bool {
 	if e.hash == l.Hash {
 		return false
 	}
-	if e.settled > 0 && (e.dead || !l.Settled) {
+	if e.stableAt > 0 && (e.deleted || !l.Stable) {
 		x.unclean |= 1 << e.bucket
 	}
 	x.send.keys = append(x.send.keys, l.Key)
 	return true
 }
 
-// lacks takes an own key that the other has not listed.
-func (r *Replica) lacks(x *incoming, k checkpoints.Key) {
+// queueUnlisted queues a local key that the peer did not list.
+func (r *Replica) queueUnlisted(x *incoming, k checkpoints.Key) {
 	e := r.entry(k)
-	if e == nil || e.hidden() { // the other has it settled too, or has dropped it
+	if e == nil || e.hidden() { // the peer's copy is also stable, or already removed
 		return
 	}
-	if e.settled > 0 {
+	if e.stableAt > 0 {
 		x.unclean |= 1 << e.bucket
 	}
 	x.send.keys = append(x.send.keys, k)
 }
 
-// wanted takes which of the listed keys the other wants.
-func (r *Replica) wanted(p *peer, b []byte) error {
+func (r *Replica) handleWant(p *peer, b []byte) error {
 	x := p.out
 	if x == nil || x.stage != outWant {
-		return errOrder
+		return errUnexpected
 	}
 	wanted, err := readWant(b, len(x.batch))
 	if err != nil {
 		return err
 	}
-	x.stage, x.send = outGive, sending{}
+	x.stage, x.send = outGive, sendQueue{}
 	for i, w := range wanted {
 		if w {
 			x.send.keys = append(x.send.keys, x.batch[i])
@@ -324,23 +321,21 @@ func (r *Replica) wanted(p *peer, b []byte) error {
 	return nil
 }
 
-// returned takes states from who has answered a list.
-func (r *Replica) returned(p *peer, b []byte) error {
+func (r *Replica) handleReturn(p *peer, b []byte) error {
 	if p.out == nil || p.out.stage != outWant {
-		return errOrder
+		return errUnexpected
 	}
-	return r.joinAll(p, b, &p.out.unclean)
+	return r.mergeAll(p, b, &p.out.unclean)
 }
 
-// given takes states from who has begun the exchange.
-func (r *Replica) given(p *peer, b []byte) error {
+func (r *Replica) handleGive(p *peer, b []byte) error {
 	if p.in == nil || p.in.stage != inWait || p.in.reply.Differ == 0 {
-		return errOrder
+		return errUnexpected
 	}
-	return r.joinAll(p, b, &p.in.unclean)
+	return r.mergeAll(p, b, &p.in.unclean)
 }
 
-func (r *Replica) joinAll(p *peer, b []byte, unclean *uint64) error {
+func (r *Replica) mergeAll(p *peer, b []byte, unclean *uint64) error {
 	all, err := readStates(b)
 	if err == nil {
 		err = r.check(all...)
@@ -349,48 +344,47 @@ func (r *Replica) joinAll(p *peer, b []byte, unclean *uint64) error {
 		return err
 	}
 	for _, c := range all {
-		if e := r.entry(c.Key); e != nil && e.settled > 0 && (e.dead || !c.Settled) {
+		if e := r.entry(c.Key); e != nil && e.stableAt > 0 && (e.deleted || !c.Stable) {
 			*unclean |= 1 << e.bucket
 		}
-		r.take(p, c)
+		r.merge(p, c)
 		r.progressReads(c.Key)
 	}
 	return nil
 }
 
-// ended says that the other has joined all that it lacked.
-func (r *Replica) ended(p *peer, b []byte) error {
-	era, err := readEra(b)
+func (r *Replica) handleEnd(p *peer, b []byte) error {
+	gen, err := readGeneration(b)
 	x := p.in
 	switch {
 	case err != nil:
 		return err
 	case x == nil || x.stage != inWait || x.reply.Differ != 0 && !x.last:
-		return errOrder
+		return errUnexpected
 	}
 	if x.stage = inDone; x.reply.Differ == 0 {
 		p.in = nil
 	}
-	r.through(p, x.began, x.era, era, x.unclean, x.heard)
+	r.finishExchange(p, x.began, x.gen, gen, x.unclean, x.members)
 	return nil
 }
 
-func (r *Replica) done(p *peer, b []byte) error {
+func (r *Replica) handleDone(p *peer, b []byte) error {
 	x := p.out
 	if x == nil || x.stage != outDone || len(b) > 0 {
-		return errOrder
+		return errUnexpected
 	}
 	p.out = nil
-	r.through(p, x.began, x.era, x.theirs.Era, x.unclean, x.theirs.Members)
+	r.finishExchange(p, x.began, x.gen, x.theirs.Gen, x.unclean, x.theirs.Members)
 	return nil
 }
 
-// through notes that an exchange is through that began at event began, here in era ours,
-// there in era theirs. What was shown was shown after it began.
-func (r *Replica) through(p *peer, began uint64, ours, theirs hash, unclean uint64, heard []known) {
+// finishExchange records a completed exchange that started at sequence number began. ours and
+// theirs are the two generations. unclean marks the buckets in which the peer had unstable garbage.
+func (r *Replica) finishExchange(p *peer, began uint64, ours, theirs hash, unclean uint64, members []memberInfo) {
 	p.exchanged = max(p.exchanged, began)
-	r.hear(p, heard)
-	if r.era.known() && ours == r.era.id && (ours == theirs || r.cfg.without.eras) {
+	r.recordMembers(p, members)
+	if r.gen.known() && ours == r.gen.id && (ours == theirs || r.cfg.without.generations) {
 		for i := range p.clean {
 			if unclean>>i&1 == 0 {
 				p.clean[i] = max(p.clean[i], began)
@@ -401,8 +395,8 @@ func (r *Replica) through(p *peer, began uint64, ours, theirs hash, unclean uint
 	if r.cfg.Self.ID > p.ID {
 		p.due = p.due.Add(r.cfg.Interval / 2)
 	}
-	r.settle()
-	r.left(p, began)
-	r.joined(p, func(c *claim) bool { return c.seq <= began })
+	r.compact()
+	r.recordDrain(p, began)
+	r.markAcked(p, func(c *pendingWrite) bool { return c.seq <= began })
 	r.progress()
 }

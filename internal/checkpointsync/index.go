@@ -9,33 +9,33 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// order is a store's keys in order, brought up to date when it is asked for: a page of a
-// list then costs no more than the page, and the keys that came since the one before.
-type order struct {
-	sorted []checkpoints.Key // some may be gone, or be in come again
-	come   []checkpoints.Key // since, in no order
+// keyIndex is a lazily sorted list of keys. Listing a page sorts only the keys added since the
+// previous page.
+type keyIndex struct {
+	sorted []checkpoints.Key // may contain removed keys, and keys that are also in added
+	added  []checkpoints.Key // added since the last update, unsorted
 }
 
-// slackOrder is how many keys that are gone an order may have beside as many as are there.
-const slackOrder = 64
+// indexSlack is how far the index may exceed twice the number of live keys.
+const indexSlack = 64
 
-// add notes a key that has come to those in all.
-func (o *order) add(k checkpoints.Key, all map[checkpoints.Key]checkpoints.State) {
-	o.come = append(o.come, k)
-	if len(o.come) > 2*len(all)+slackOrder { // they come and go, and nobody asks
-		o.sorted, o.come = nil, slices.Collect(maps.Keys(all))
+// add records a key that was just added to all.
+func (o *keyIndex) add(k checkpoints.Key, all map[checkpoints.Key]checkpoints.State) {
+	o.added = append(o.added, k)
+	if len(o.added) > 2*len(all)+indexSlack { // limit growth if update is never called
+		o.sorted, o.added = nil, slices.Collect(maps.Keys(all))
 	}
 }
 
-// update returns the keys in order: all that are there, and some that are gone.
-func (o *order) update(all map[checkpoints.Key]checkpoints.State) []checkpoints.Key {
-	if len(o.come) == 0 && len(o.sorted) <= 2*len(all)+slackOrder {
+// update returns all keys in order. The result may include removed keys.
+func (o *keyIndex) update(all map[checkpoints.Key]checkpoints.State) []checkpoints.Key {
+	if len(o.added) == 0 && len(o.sorted) <= 2*len(all)+indexSlack {
 		return o.sorted
 	}
-	slices.SortFunc(o.come, checkpoints.Key.Compare)
-	merged := make([]checkpoints.Key, 0, len(o.sorted)+len(o.come))
+	slices.SortFunc(o.added, checkpoints.Key.Compare)
+	merged := make([]checkpoints.Key, 0, len(o.sorted)+len(o.added))
 	rest := o.sorted
-	for _, k := range slices.Compact(o.come) {
+	for _, k := range slices.Compact(o.added) {
 		i, found := slices.BinarySearchFunc(rest, k, checkpoints.Key.Compare)
 		merged, rest = append(merged, rest[:i]...), rest[i:]
 		if !found {
@@ -43,18 +43,18 @@ func (o *order) update(all map[checkpoints.Key]checkpoints.State) []checkpoints.
 		}
 	}
 	merged = append(merged, rest...)
-	if len(merged) > 2*len(all)+slackOrder {
-		merged = slices.DeleteFunc(merged, func(k checkpoints.Key) bool { _, is := all[k]; return !is })
+	if len(merged) > 2*len(all)+indexSlack {
+		merged = slices.DeleteFunc(merged, func(k checkpoints.Key) bool { _, ok := all[k]; return !ok })
 	}
-	o.sorted, o.come = merged, nil
+	o.sorted, o.added = merged, nil
 	return merged
 }
 
-// After yields the keys that come after a key, and whose lease begins with prefix, in
-// order, each with its state. Nothing may be changed meanwhile.
+// After iterates in order over the keys greater than after whose lease name starts with prefix. The
+// store must not be modified during iteration.
 func (s *Store) After(prefix string, after checkpoints.Key) iter.Seq2[checkpoints.Key, checkpoints.State] {
 	return func(yield func(checkpoints.Key, checkpoints.State) bool) {
-		keys := s.order.update(s.keys)
+		keys := s.index.update(s.keys)
 		from, found := slices.BinarySearchFunc(keys, after, checkpoints.Key.Compare)
 		if found {
 			from++
@@ -64,7 +64,7 @@ func (s *Store) After(prefix string, after checkpoints.Key) iter.Seq2[checkpoint
 			if !strings.HasPrefix(k.Lease, prefix) {
 				return
 			}
-			if state, is := s.keys[k]; is && !yield(k, state) {
+			if state, ok := s.keys[k]; ok && !yield(k, state) {
 				return
 			}
 		}

@@ -7,13 +7,13 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// TestAfter compares what After yields with all keys, while keys come, go and come again.
-func TestAfter(t *testing.T) {
-	for seed := range uint64(50) {
+func TestAfterStaysSortedAsKeysChange(t *testing.T) {
+	for seed := range tier.Seeds(t, 5, 50) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		s := NewStore(vclock.Actor{1}, checkpoints.DefaultLimits(), nil)
 		draw := func() checkpoints.Key {
@@ -46,14 +46,14 @@ func TestAfter(t *testing.T) {
 			if !slices.Equal(got, want) {
 				t.Fatalf("seed %d: after %v with %q: got %v, want %v", seed, after, prefix, got, want)
 			}
-			if most := 4*s.Len() + 4*slackOrder; len(s.order.sorted)+len(s.order.come) > most {
-				t.Fatalf("seed %d: %d and %d keys are kept, of %d", seed, len(s.order.sorted), len(s.order.come), s.Len())
+			if limit := 4*s.Len() + 4*indexSlack; len(s.index.sorted)+len(s.index.added) > limit {
+				t.Fatalf("seed %d: index has %d sorted and %d added entries for %d keys", seed, len(s.index.sorted), len(s.index.added), s.Len())
 			}
 		}
 	}
 }
 
-// BenchmarkPage lists 1000 of 100,000 keys, each time after one has come.
+// BenchmarkPage adds one key and then lists 1,000 of 100,000.
 func BenchmarkPage(b *testing.B) {
 	s := NewStore(vclock.Actor{1}, checkpoints.DefaultLimits(), nil)
 	put := func(i int) {

@@ -10,20 +10,20 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// mesh is the stores of a few members, each in a site of its own, that are joined by hand.
+// mesh is a set of stores, one per site, that tests merge directly.
 type mesh []*Store
 
-func newMesh(members int, bounds checkpoints.Limits) mesh {
+func newMesh(members int, limits checkpoints.Limits) mesh {
 	var m mesh
 	for i := range members {
-		m = append(m, NewStore(vclock.Actor{byte(i + 1)}, bounds, nil))
+		m = append(m, NewStore(vclock.Actor{byte(i + 1)}, limits, nil))
 	}
 	return m
 }
 
 func site(member int) string { return string(rune('a' + member)) }
 
-// join gives one member all that another has.
+// join merges one store into another.
 func (m mesh) join(to, from int) (changed bool) {
 	for k, s := range m[from].Keys() {
 		changed = m[to].Join(k, s) || changed
@@ -31,11 +31,11 @@ func (m mesh) join(to, from int) (changed bool) {
 	return changed
 }
 
-// heal joins along some ways, again and again, until all have the same.
-func (m mesh) heal(ways [][2]int) {
+// heal merges along the given edges until nothing changes.
+func (m mesh) heal(edges [][2]int) {
 	for changed := true; changed; {
 		changed = false
-		for _, w := range ways {
+		for _, w := range edges {
 			changed = m.join(w[0], w[1]) || changed
 		}
 	}
@@ -44,7 +44,7 @@ func (m mesh) heal(ways [][2]int) {
 func (m mesh) clone() mesh {
 	var out mesh
 	for _, s := range m {
-		c := NewStore(s.actor, s.bounds, nil)
+		c := NewStore(s.actor, s.limits, nil)
 		c.counter = s.counter
 		for k, state := range s.Keys() {
 			c.Replace(k, state)
@@ -54,8 +54,8 @@ func (m mesh) clone() mesh {
 	return out
 }
 
-// ways are those between all pairs, both ways.
-func (m mesh) ways() (all [][2]int) {
+// edges returns all ordered pairs of members.
+func (m mesh) edges() (all [][2]int) {
 	for to := range m {
 		for from := range m {
 			if to != from {
@@ -66,8 +66,8 @@ func (m mesh) ways() (all [][2]int) {
 	return all
 }
 
-// inEveryOrder calls f with each permutation of all.
-func inEveryOrder[T any](all []T, f func([]T)) {
+// forEachPermutation calls f with each permutation of all.
+func forEachPermutation[T any](all []T, f func([]T)) {
 	var next func(done int)
 	next = func(done int) {
 		if done == len(all) {
@@ -83,7 +83,7 @@ func inEveryOrder[T any](all []T, f func([]T)) {
 	next(0)
 }
 
-// agree checks that all members show the same of a key, in the form of show.
+// agree checks that all members have the same state for k, and that show formats it as want.
 func (m mesh) agree(t *testing.T, k checkpoints.Key, want string) {
 	t.Helper()
 	for i, s := range m {
@@ -91,12 +91,12 @@ func (m mesh) agree(t *testing.T, k checkpoints.Key, want string) {
 			t.Fatalf("member %s: got %q, want %q", site(i), got, want)
 		}
 		if first := AppendState(nil, m[0].State(k)); string(first) != string(AppendState(nil, s.State(k))) {
-			t.Fatalf("member %s has another state than a", site(i))
+			t.Fatalf("member %s differs from member a", site(i))
 		}
 	}
 }
 
-// show is a view in short: the winner, then the others.
+// show formats a view as "winner | other | ...".
 func show(v checkpoints.View) string {
 	if v.Winner == nil {
 		return "nothing"
@@ -115,8 +115,8 @@ func text(v checkpoints.Value) string {
 	return fmt.Sprintf("%v %s", v.Token, v.Data)
 }
 
-// hand is a client's handle of one key: what it has read of it, and where it is.
-type hand struct {
+// handle is a client's state for one key.
+type handle struct {
 	key     checkpoints.Key
 	writer  checkpoints.Writer
 	token   tokens.Token
@@ -125,12 +125,12 @@ type hand struct {
 	context vclock.Context
 }
 
-func newHand(k checkpoints.Key, token tokens.Token, writer byte) *hand {
-	return &hand{key: k, token: token, writer: checkpoints.Writer{writer}}
+func newHandle(k checkpoints.Key, token tokens.Token, writer byte) *handle {
+	return &handle{key: k, token: token, writer: checkpoints.Writer{writer}}
 }
 
-// see takes in what a member shows.
-func (h *hand) see(s *Store) checkpoints.View {
+// readFrom updates the handle with the view at s.
+func (h *handle) readFrom(s *Store) checkpoints.View {
 	v := checkpoints.NewView(h.key, s.State(h.key))
 	h.n, h.context = max(h.n, v.N), h.context.Union(v.Context)
 	if v.Winner != nil {
@@ -139,26 +139,26 @@ func (h *hand) see(s *Store) checkpoints.View {
 	return v
 }
 
-// next is the handle's next Put; without data it is a Delete.
-func (h *hand) next(data string) checkpoints.Put {
+// next returns the handle's next Put. Empty data makes it a delete.
+func (h *handle) next(data string) checkpoints.Put {
 	h.n++
 	return checkpoints.Put{Key: h.key, Token: h.token, Writer: h.writer, N: h.n, Delete: data == "", Data: []byte(data), Context: h.context, Read: h.read}
 }
 
-// took takes in what became of a Put.
-func (h *hand) took(p checkpoints.Put, v checkpoints.Version) {
+// accepted updates the handle after a successful Put.
+func (h *handle) accepted(p checkpoints.Put, v checkpoints.Version) {
 	h.context, h.read = p.Next(v.Dot), max(h.read, p.Token)
 }
 
-// put puts at a member that has to take it.
-func (m mesh) put(t *testing.T, member int, h *hand, data string) checkpoints.Put {
+// put writes at a member and fails the test on error.
+func (m mesh) put(t *testing.T, member int, h *handle, data string) checkpoints.Put {
 	t.Helper()
 	p := h.next(data)
-	h.took(p, m.repeat(t, member, p))
+	h.accepted(p, m.apply(t, member, p))
 	return p
 }
 
-func (m mesh) repeat(t *testing.T, member int, p checkpoints.Put) checkpoints.Version {
+func (m mesh) apply(t *testing.T, member int, p checkpoints.Put) checkpoints.Version {
 	t.Helper()
 	v, err := m[member].Put(p, "node-"+site(member), site(member), 1)
 	if err != nil {
@@ -167,7 +167,7 @@ func (m mesh) repeat(t *testing.T, member int, p checkpoints.Put) checkpoints.Ve
 	return v
 }
 
-// others are the dots of what a member lists beside the winner.
+// others returns the dots of the conflicting versions at a member.
 func (m mesh) others(member int, k checkpoints.Key) []vclock.Dot {
 	var dots []vclock.Dot
 	for _, o := range checkpoints.NewView(k, m[member].State(k)).Others {

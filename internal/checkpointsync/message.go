@@ -11,121 +11,115 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// Messages between two members. Each is one kind, then its fields, and nothing after
-// them. The stream that carries them is ordered and drops nothing while it lasts.
+// A message is a kind byte followed by its fields. Streams deliver messages reliably and in order
+// until they close.
 
-// Bounds of messages.
 const (
-	// maxMessage bounds a message in bytes. Only a state that is large itself comes near,
-	// or a part of it: what carries more than one stays below maxBatch.
+	// maxMessage limits a message in bytes. Only a message with a single state can exceed maxBatch.
 	maxMessage = 8 << 20
 
 	maxBatch   = 256 << 10
 	maxMembers = 1024
-	maxID      = 256 // bytes of a server id
-	leastKey   = 4 + 1 + len(hash{})
+	maxID      = 256 // bytes in a server ID
+	minKeySize = 4 + 1 + len(hash{})
 )
 
 type kind byte
 
 const (
-	_          kind = iota
-	kindPush        // a key that a client has changed at the sender
-	kindAck         // of pushes
-	kindBegin       // an exchange; its sender is the one that begins it
-	kindReply       // the other's
-	kindKeys        // the beginner's, of the buckets that differ
-	kindWant        // the other's: which of those it lacks
-	kindGive        // states, the beginner's
-	kindReturn      // states, the other's
-	kindEnd         // the beginner has joined all
-	kindDone        // the other has, too
-	kindAsk         // for a key
-	kindAnswer
+	_         kind = iota
+	kindPush       // a key that a client changed
+	kindAck        // acknowledges pushes
+	kindBegin      // kindBegin to kindDone make up an exchange; see exchange.go
+	kindReply
+	kindKeys
+	kindWant
+	kindGive
+	kindReturn
+	kindEnd
+	kindDone
+	kindQuery // reads one key
+	kindResponse
 )
 
 func (k kind) String() string {
-	words := [...]string{"nothing", "push", "ack", "begin", "reply", "keys", "want", "give", "return", "end", "done", "ask", "answer"}
-	if int(k) < len(words) {
-		return words[k]
+	names := [...]string{"none", "push", "ack", "begin", "reply", "keys", "want", "give", "return", "end", "done", "query", "response"}
+	if int(k) < len(names) {
+		return names[k]
 	}
 	return fmt.Sprintf("kind %d", byte(k))
 }
 
-// carried is a key's state on its way, or a part of it.
-type carried struct {
-	Key     checkpoints.Key
-	Extent  extent
-	Settled bool // the sender has nothing to drop of it that is not settled; not said of parts
-	State   checkpoints.State
+// keyState is the state of a key, or part of it, in a message.
+type keyState struct {
+	Key    checkpoints.Key
+	Extent extent
+	Stable bool // the sender has no unstable garbage; set only for whole states
+	State  checkpoints.State
 }
 
-// known is a member as another one knows it.
-type known struct {
-	ID    string
-	Fresh bool // see isFresh
+// memberInfo is an entry in the sender's member list.
+type memberInfo struct {
+	ID  string
+	New bool // see isNew
 }
 
-// begin opens an exchange.
 type begin struct {
-	Era     hash
-	Members []known // of the sender's configuration, by id
+	Gen     hash
+	Members []memberInfo // sorted by ID
 	Sums    [numBuckets]hash
 }
 
-// reply tells which buckets differ.
 type reply struct {
-	Era     hash
-	Members []known
-	Differ  uint64 // by bit
+	Gen     hash
+	Members []memberInfo
+	Differ  uint64 // bitmap of the buckets that differ
 }
 
-// listed is a key in a list.
-type listed struct {
-	Key     checkpoints.Key
-	Settled bool
-	Hash    hash
+type keySummary struct {
+	Key    checkpoints.Key
+	Stable bool
+	Hash   hash
 }
 
-// keys lists the sender's keys of the buckets that differ, from after the last key of the
-// list before up to the last one of this, or to the end.
-type keys struct {
-	Listed []listed
-	Last   bool
+// keyPage lists the sender's keys in the differing buckets. It covers the range from the previous
+// page to its last key, or to the end if Last is set.
+type keyPage struct {
+	Keys []keySummary
+	Last bool
 }
 
-// ask wants a key's state.
-type ask struct {
+// query requests the state of a key.
+type query struct {
 	ID  uint64
 	Key checkpoints.Key
 }
 
-// answer is that of an ask.
-type answer struct {
+type response struct {
 	ID      uint64
 	Synced  bool
-	Members []known
-	Carried carried
+	Members []memberInfo
+	Result  keyState
 }
 
-func (c carried) append(b []byte) []byte {
+func (c keyState) append(b []byte) []byte {
 	b = append(AppendKey(b, c.Key), byte(c.Extent))
 	if c.Extent == whole {
-		b = binenc.AppendBool(b, c.Settled)
+		b = binenc.AppendBool(b, c.Stable)
 	}
 	return AppendState(b, c.State)
 }
 
-func appendMembers(b []byte, all []known) []byte {
+func appendMembers(b []byte, all []memberInfo) []byte {
 	b = binary.AppendUvarint(b, uint64(len(all)))
 	for _, m := range all {
-		b = binenc.AppendBool(binenc.AppendBytes(b, m.ID), m.Fresh)
+		b = binenc.AppendBool(binenc.AppendBytes(b, m.ID), m.New)
 	}
 	return b
 }
 
 func (m begin) encode() []byte {
-	b := appendMembers(append([]byte{byte(kindBegin)}, m.Era[:]...), m.Members)
+	b := appendMembers(append([]byte{byte(kindBegin)}, m.Gen[:]...), m.Members)
 	for _, s := range m.Sums {
 		b = append(b, s[:]...)
 	}
@@ -133,22 +127,22 @@ func (m begin) encode() []byte {
 }
 
 func (m reply) encode() []byte {
-	b := appendMembers(append([]byte{byte(kindReply)}, m.Era[:]...), m.Members)
+	b := appendMembers(append([]byte{byte(kindReply)}, m.Gen[:]...), m.Members)
 	return binary.AppendUvarint(b, m.Differ)
 }
 
-func (m keys) encode() []byte {
+func (m keyPage) encode() []byte {
 	b := binenc.AppendBool([]byte{byte(kindKeys)}, m.Last)
-	for _, l := range m.Listed {
-		b = append(binenc.AppendBool(AppendKey(b, l.Key), l.Settled), l.Hash[:]...)
+	for _, l := range m.Keys {
+		b = append(binenc.AppendBool(AppendKey(b, l.Key), l.Stable), l.Hash[:]...)
 	}
 	return b
 }
 
-// size is what a key takes in a list, at most.
-func (l listed) size() int { return 4 + len(l.Key.Lease) + len(l.Key.Name) + 1 + len(l.Hash) }
+// size returns an upper limit on the encoded size.
+func (l keySummary) size() int { return 4 + len(l.Key.Lease) + len(l.Key.Name) + 1 + len(l.Hash) }
 
-// encodeWant has a bit for each key of a list.
+// encodeWant encodes one bit for each key in a page.
 func encodeWant(wanted []bool) []byte {
 	b := make([]byte, 1+(len(wanted)+7)/8)
 	b[0] = byte(kindWant)
@@ -160,16 +154,16 @@ func encodeWant(wanted []bool) []byte {
 	return b
 }
 
-func (m ask) encode() []byte {
-	return AppendKey(binary.AppendUvarint([]byte{byte(kindAsk)}, m.ID), m.Key)
+func (m query) encode() []byte {
+	return AppendKey(binary.AppendUvarint([]byte{byte(kindQuery)}, m.ID), m.Key)
 }
 
-func (m answer) encode() []byte {
-	b := binenc.AppendBool(binary.AppendUvarint([]byte{byte(kindAnswer)}, m.ID), m.Synced)
-	if b = appendMembers(b, m.Members); m.Carried.State.IsZero() {
-		return b // nothing is known of the key
+func (m response) encode() []byte {
+	b := binenc.AppendBool(binary.AppendUvarint([]byte{byte(kindResponse)}, m.ID), m.Synced)
+	if b = appendMembers(b, m.Members); m.Result.State.IsZero() {
+		return b // unknown key
 	}
-	return m.Carried.append(b)
+	return m.Result.append(b)
 }
 
 func (r *reader) hash() (h hash) {
@@ -177,20 +171,20 @@ func (r *reader) hash() (h hash) {
 	return h
 }
 
-func (r *reader) members() (all []known) {
+func (r *reader) members() (all []memberInfo) {
 	for n := r.Uvarint("member count", maxMembers); n > 0 && r.Err() == nil; n-- {
 		id := r.String("member ID", maxID)
 		if len(all) > 0 && all[len(all)-1].ID >= id {
 			r.Failf("members are out of order")
 		}
-		all = append(all, known{id, r.Bool("flag")})
+		all = append(all, memberInfo{id, r.Bool("flag")})
 	}
 	return all
 }
 
-func (r *reader) carried() (c carried) {
+func (r *reader) keyState() (c keyState) {
 	if c.Key, c.Extent = r.key(), extent(r.Uvarint("extent", uint64(last))); c.Extent == whole {
-		c.Settled = r.Bool("flag")
+		c.Stable = r.Bool("flag")
 	}
 	if c.State = r.state(DefaultDecodeLimits()); c.State.IsZero() {
 		r.Failf("empty state")
@@ -200,7 +194,7 @@ func (r *reader) carried() (c carried) {
 
 func readBegin(b []byte) (m begin, err error) {
 	r := newReader(b)
-	m.Era, m.Members = r.hash(), r.members()
+	m.Gen, m.Members = r.hash(), r.members()
 	for i := range m.Sums {
 		m.Sums[i] = r.hash()
 	}
@@ -209,20 +203,20 @@ func readBegin(b []byte) (m begin, err error) {
 
 func readReply(b []byte) (m reply, err error) {
 	r := newReader(b)
-	m.Era, m.Members, m.Differ = r.hash(), r.members(), r.Uvarint("number", math.MaxUint64)
+	m.Gen, m.Members, m.Differ = r.hash(), r.members(), r.Uvarint("number", math.MaxUint64)
 	return m, r.Finish()
 }
 
-func readKeys(b []byte) (m keys, err error) {
+func readKeys(b []byte) (m keyPage, err error) {
 	r := newReader(b)
 	if m.Last = r.Bool("flag"); len(b) > maxBatch {
 		r.Failf("key list is too long")
 	}
-	m.Listed = make([]listed, 0, r.Len()/leastKey)
+	m.Keys = make([]keySummary, 0, r.Len()/minKeySize)
 	for r.Len() > 0 {
-		m.Listed = append(m.Listed, listed{r.key(), r.Bool("flag"), r.hash()})
+		m.Keys = append(m.Keys, keySummary{r.key(), r.Bool("flag"), r.hash()})
 	}
-	if len(m.Listed) == 0 && !m.Last {
+	if len(m.Keys) == 0 && !m.Last {
 		r.Failf("no keys")
 	}
 	return m, r.Finish()
@@ -240,16 +234,16 @@ func readWant(b []byte, n int) ([]bool, error) {
 	return wanted, nil
 }
 
-func readCarried(b []byte) (c carried, err error) {
+func readKeyState(b []byte) (c keyState, err error) {
 	r := newReader(b)
-	c = r.carried()
+	c = r.keyState()
 	return c, r.Finish()
 }
 
-func readStates(b []byte) (all []carried, err error) {
+func readStates(b []byte) (all []keyState, err error) {
 	r := newReader(b)
 	for r.Len() > 0 {
-		all = append(all, r.carried())
+		all = append(all, r.keyState())
 	}
 	if len(all) == 0 {
 		r.Failf("no states")
@@ -257,19 +251,19 @@ func readStates(b []byte) (all []carried, err error) {
 	return all, r.Finish()
 }
 
-func readAsk(b []byte) (m ask, err error) {
+func readQuery(b []byte) (m query, err error) {
 	r := newReader(b)
 	m.ID, m.Key = r.Uvarint("number", math.MaxUint64), r.key()
 	return m, r.Finish()
 }
 
-func readAnswer(b []byte) (m answer, err error) {
+func readResponse(b []byte) (m response, err error) {
 	r := newReader(b)
 	m.ID, m.Synced, m.Members = r.Uvarint("number", math.MaxUint64), r.Bool("flag"), r.members()
 	if r.Err() == nil && r.Len() == 0 {
 		return m, nil
 	}
-	m.Carried = r.carried()
+	m.Result = r.keyState()
 	return m, r.Finish()
 }
 
@@ -279,7 +273,7 @@ func readNumber(b []byte) (uint64, error) {
 	return n, r.Finish()
 }
 
-func readEra(b []byte) (hash, error) {
+func readGeneration(b []byte) (hash, error) {
 	r := newReader(b)
 	h := r.hash()
 	return h, r.Finish()

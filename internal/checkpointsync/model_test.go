@@ -18,32 +18,31 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// event is a Put or a Drop as the model keeps it: with every event that it replaces by
-// name, for ever.
+// event is a Put or Drop in the model, with an explicit set of the events that it replaces.
 type event struct {
 	id    int
 	key   checkpoints.Key
-	put   *checkpoints.Put // nil: a Drop
+	put   *checkpoints.Put // nil for a Drop
 	dot   vclock.Dot
 	after map[int]bool // ids of the puts that it replaces
 }
 
-// model is what the members have to show, told another way: each has a set of events, to
-// join is to unite, and a put is there unless an event that is there replaces it.
+// model is a reference implementation. Each member has a set of events, and a join is a set union.
+// A put is visible unless another event in the set replaces it.
 type model struct {
 	events []event
 	has    []map[int]bool // by member
 }
 
-// versions are the puts of a key that a member has, the greatest first.
+// versions returns the visible puts of k at a member, greatest first.
 func (m *model) versions(member int, k checkpoints.Key) []event {
-	gone := map[int]bool{}
+	removed := map[int]bool{}
 	for id := range m.has[member] {
-		maps.Copy(gone, m.events[id].after)
+		maps.Copy(removed, m.events[id].after)
 	}
 	var all []event
 	for id := range m.has[member] {
-		if e := m.events[id]; e.put != nil && e.key == k && !gone[id] {
+		if e := m.events[id]; e.put != nil && e.key == k && !removed[id] {
 			all = append(all, e)
 		}
 	}
@@ -61,8 +60,7 @@ func (m *model) versions(member int, k checkpoints.Key) []event {
 	return all
 }
 
-// seen are the events that a reader at a member has read: the puts of the key and what
-// they have replaced, but not those in conflict with the winner.
+// seen returns a reader's context: all puts of k and those they replaced, except for conflicts.
 func (m *model) seen(member int, k checkpoints.Key) map[int]bool {
 	seen := map[int]bool{}
 	for id := range m.has[member] {
@@ -81,8 +79,7 @@ func (m *model) seen(member int, k checkpoints.Key) map[int]bool {
 	return seen
 }
 
-// replaced are the events that a Put replaces at a member: what its writer has read, and
-// other copies of what it replaces there.
+// replaced returns the events that p replaces at a member, including duplicates.
 func (m *model) replaced(member int, p sent) map[int]bool {
 	after := maps.Clone(p.seen)
 	all := m.versions(member, p.put.Key)
@@ -97,7 +94,7 @@ func (m *model) replaced(member int, p sent) map[int]bool {
 	return after
 }
 
-// newest is the greatest token of a lease's events that a member has.
+// newest returns the highest token of a lease at a member.
 func (m *model) newest(member int, lease string) (newest tokens.Token) {
 	for id := range m.has[member] {
 		if e := m.events[id]; e.put != nil && e.key.Lease == lease {
@@ -113,9 +110,9 @@ func (m *model) add(member int, e event) {
 	m.has[member][e.id] = true
 }
 
-// simulated is a handle, with what it has read as the model names it.
-type simulated struct {
-	*hand
+// modelHandle is a handle together with its context in the model.
+type modelHandle struct {
+	*handle
 	seen map[int]bool
 	sent []sent
 }
@@ -125,23 +122,23 @@ type sent struct {
 	seen map[int]bool
 }
 
-// simulation is some members and clients; what they do is drawn by choose.
+// simulation runs stores and the model side by side. choose picks each action.
 type simulation struct {
-	choose  func(n int) int
-	stores  mesh
-	model   model
-	hands   []*simulated
-	granted map[string]tokens.Token
-	best    map[string]tokens.Token // by member and key, the winner's
-	counts  map[string]int
-	answers bool // what members answer is compared with the model too
-	against error
+	choose       func(n int) int
+	stores       mesh
+	model        model
+	handles      []*modelHandle
+	granted      map[string]tokens.Token
+	best         map[string]tokens.Token // the winner's token, by member and key
+	counts       map[string]int
+	checkResults bool // also compare the results of Put with the model
+	err          error
 }
 
 var simulatedKeys = []checkpoints.Key{{Lease: "a", Name: "1"}, {Lease: "a", Name: "2"}, {Lease: "b", Name: "1"}}
 
-func newSimulation(choose func(n int) int, without lifted) *simulation {
-	s := &simulation{choose: choose, answers: true, stores: newMesh(3, checkpoints.DefaultLimits()), granted: map[string]tokens.Token{}, best: map[string]tokens.Token{}, counts: map[string]int{}}
+func newSimulation(choose func(n int) int, without storeRules) *simulation {
+	s := &simulation{choose: choose, checkResults: true, stores: newMesh(3, checkpoints.DefaultLimits()), granted: map[string]tokens.Token{}, best: map[string]tokens.Token{}, counts: map[string]int{}}
 	for _, store := range s.stores {
 		store.without = without
 		s.model.has = append(s.model.has, map[int]bool{})
@@ -161,86 +158,86 @@ func (s *simulation) run(steps int) error {
 		case 6:
 			s.put(true)
 		case 7:
-			s.again()
+			s.retry()
 		case 8:
 			s.drop()
 		default:
 			s.join(s.choose(3), s.choose(3))
 		}
-		if s.check(); s.against != nil {
-			return s.against
+		if s.check(); s.err != nil {
+			return s.err
 		}
 	}
 	for range 3 {
-		for _, w := range s.stores.ways() {
+		for _, w := range s.stores.edges() {
 			s.join(w[0], w[1])
 		}
 	}
 	for _, k := range simulatedKeys {
 		for _, store := range s.stores {
 			if a, b := AppendState(nil, s.stores[0].State(k)), AppendState(nil, store.State(k)); !bytes.Equal(a, b) {
-				return fmt.Errorf("%v: members differ in the end", k)
+				return fmt.Errorf("%v: members did not converge", k)
 			}
 		}
 	}
 	s.check()
-	return s.against
+	return s.err
 }
 
-// grant makes a new holder, or a second handle of the last; those before go on as zombies.
+// grant adds a new holder or a second handle for the current one. Former holders keep writing.
 func (s *simulation) grant() {
 	k := simulatedKeys[s.choose(len(simulatedKeys))]
 	if s.granted[k.Lease] == 0 || s.choose(2) == 0 {
 		s.granted[k.Lease]++
 	}
-	s.hands = append(s.hands, &simulated{hand: newHand(k, s.granted[k.Lease], byte(1+len(s.hands)%200)), seen: map[int]bool{}})
+	s.handles = append(s.handles, &modelHandle{handle: newHandle(k, s.granted[k.Lease], byte(1+len(s.handles)%200)), seen: map[int]bool{}})
 	s.counts["grants"]++
 }
 
-// hand draws one of the last few.
-func (s *simulation) hand() *simulated {
-	if len(s.hands) == 0 {
+// pickHandle picks one of the most recent handles.
+func (s *simulation) pickHandle() *modelHandle {
+	if len(s.handles) == 0 {
 		s.grant()
 	}
-	return s.hands[len(s.hands)-1-s.choose(min(len(s.hands), 6))]
+	return s.handles[len(s.handles)-1-s.choose(min(len(s.handles), 6))]
 }
 
 func (s *simulation) read() {
-	h, member := s.hand(), s.choose(len(s.stores))
+	h, member := s.pickHandle(), s.choose(len(s.stores))
 	n := h.n
-	h.see(s.stores[member])
-	if store := s.stores[member]; store.without.apart {
+	h.readFrom(s.stores[member])
+	if store := s.stores[member]; store.without.excludeConflicts {
 		h.context = h.context.Union(store.State(h.key).Context)
 	}
 	maps.Copy(h.seen, s.model.seen(member, h.key))
 	if s.choose(2) == 0 {
-		h.n = n // a client that does not count what it reads
+		h.n = n // a faulty client that ignores the N it read
 	}
 }
 
 func (s *simulation) put(remove bool) {
-	h := s.hand()
+	h := s.pickHandle()
 	data := fmt.Sprint("data ", len(s.model.events))
 	if remove {
 		data = ""
 	}
 	p := sent{h.next(data), maps.Clone(h.seen)}
 	h.sent = append(h.sent, p)
-	s.offer(h, s.choose(len(s.stores)), p)
+	s.submit(h, s.choose(len(s.stores)), p)
 }
 
-func (s *simulation) again() {
-	if h := s.hand(); len(h.sent) > 0 {
-		s.offer(h, s.choose(len(s.stores)), h.sent[len(h.sent)-1-s.choose(min(len(h.sent), 3))])
+func (s *simulation) retry() {
+	if h := s.pickHandle(); len(h.sent) > 0 {
+		s.submit(h, s.choose(len(s.stores)), h.sent[len(h.sent)-1-s.choose(min(len(h.sent), 3))])
 	}
 }
 
-// offer lets a member and the model judge a Put.
-func (s *simulation) offer(h *simulated, member int, p sent) {
-	want, known := s.judge(member, p)
+// submit applies a Put to both a store and the model.
+func (s *simulation) submit(h *modelHandle, member int, p sent) {
+	want, known := s.expected(member, p)
 	after := s.model.replaced(member, p)
 	v, err := s.stores[member].Put(p.put, "node", site(member), 1)
-	got := "taken"
+	got := "accepted"
 	switch {
 	case errors.Is(err, checkpoints.ErrStale):
 		got = "stale"
@@ -251,22 +248,22 @@ func (s *simulation) offer(h *simulated, member int, p sent) {
 	case v.Dot == known:
 		got = "known"
 	}
-	if s.counts[got]++; got != want && s.answers {
-		s.against = fmt.Errorf("member %s, put of token %v, n %d: got %s, want %s", site(member), p.put.Token, p.put.N, got, want)
+	if s.counts[got]++; got != want && s.checkResults {
+		s.err = fmt.Errorf("member %s, put of token %v, n %d: got %s, want %s", site(member), p.put.Token, p.put.N, got, want)
 		return
 	}
-	if got != "taken" {
+	if got != "accepted" {
 		return
 	}
 	s.model.add(member, event{key: p.put.Key, put: &p.put, dot: v.Dot, after: after})
-	if s.choose(4) > 0 { // else the answer is lost
+	if s.choose(4) > 0 { // otherwise the response is lost
 		h.context, h.read = h.context.Union(p.put.Next(v.Dot)), max(h.read, p.put.Token)
 		h.seen[len(s.model.events)-1] = true
 	}
 }
 
-// judge says what a member has to do with a Put, and under which dot it has it already.
-func (s *simulation) judge(member int, p sent) (string, vclock.Dot) {
+// expected returns the model's result for p and, for a duplicate, the existing dot.
+func (s *simulation) expected(member int, p sent) (string, vclock.Dot) {
 	all := s.model.versions(member, p.put.Key)
 	for _, e := range all {
 		if e.put.Writer == p.put.Writer && e.put.N >= p.put.N {
@@ -286,7 +283,7 @@ func (s *simulation) judge(member int, p sent) (string, vclock.Dot) {
 			return "invalid", vclock.Dot{}
 		}
 	}
-	return "taken", vclock.Dot{}
+	return "accepted", vclock.Dot{}
 }
 
 func (s *simulation) drop() {
@@ -302,15 +299,15 @@ func (s *simulation) drop() {
 		return
 	}
 	drop := others[s.choose(len(others))]
-	gone := map[int]bool{}
+	removed := map[int]bool{}
 	for _, e := range others {
-		gone[e.id] = e.put.Token == drop.put.Token && e.put.Writer == drop.put.Writer && e.put.N == drop.put.N
+		removed[e.id] = e.put.Token == drop.put.Token && e.put.Writer == drop.put.Writer && e.put.N == drop.put.N
 	}
-	maps.DeleteFunc(gone, func(_ int, is bool) bool { return !is })
+	maps.DeleteFunc(removed, func(_ int, ok bool) bool { return !ok })
 	if err := s.stores[member].Drop(k, drop.dot); err != nil {
-		s.against = fmt.Errorf("drop %v: %w", drop.dot, err)
+		s.err = fmt.Errorf("drop %v: %w", drop.dot, err)
 	}
-	s.model.add(member, event{key: k, after: gone})
+	s.model.add(member, event{key: k, after: removed})
 	s.counts["drops"]++
 }
 
@@ -321,15 +318,15 @@ func (s *simulation) join(to, from int) {
 	maps.Copy(s.model.has[to], s.model.has[from])
 }
 
-// check compares all members with the model, and each winner with the one before it.
+// check compares all stores with the model and verifies that winning tokens never decrease.
 func (s *simulation) check() {
 	for i, store := range s.stores {
-		if err := recount(store); err != nil && s.against == nil {
-			s.against = fmt.Errorf("member %s: %w", site(i), err)
+		if err := recount(store); err != nil && s.err == nil {
+			s.err = fmt.Errorf("member %s: %w", site(i), err)
 		}
 		for _, k := range simulatedKeys {
-			if err := s.checkKey(i, k); err != nil && s.against == nil {
-				s.against = fmt.Errorf("member %s, %v: %w", site(i), k, err)
+			if err := s.checkKey(i, k); err != nil && s.err == nil {
+				s.err = fmt.Errorf("member %s, %v: %w", site(i), k, err)
 			}
 		}
 	}
@@ -351,11 +348,11 @@ func (s *simulation) checkKey(member int, k checkpoints.Key) error {
 		}
 		return nil
 	}
-	place := fmt.Sprint(member, k)
-	if best, now := s.best[place], v.Winner.Value.Token; now < best {
+	id := fmt.Sprint(member, k)
+	if best, now := s.best[id], v.Winner.Value.Token; now < best {
 		return fmt.Errorf("token %v has replaced token %v", now, best)
 	}
-	s.best[place] = v.Winner.Value.Token
+	s.best[id] = v.Winner.Value.Token
 	if v.Winner.Dot != want[0] {
 		return fmt.Errorf("winner: got %v, want %v", v.Winner.Dot, want[0])
 	}
@@ -382,27 +379,26 @@ func (s *simulation) checkOthers(v checkpoints.View, all []event) error {
 	return nil
 }
 
-// The store does what the model does, and what fails is made small.
-func TestModel(t *testing.T) {
+func TestStoreMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		choice := rapid.IntRange(0, 1<<20)
-		s := newSimulation(func(n int) int { return choice.Draw(t, "") % n }, lifted{})
+		s := newSimulation(func(n int) int { return choice.Draw(t, "") % n }, storeRules{})
 		if err := s.run(rapid.IntRange(10, 50).Draw(t, "steps")); err != nil {
 			t.Fatal(err)
 		}
 	})
 }
 
-func seeded(seed uint64, without lifted) *simulation {
+func seeded(seed uint64, without storeRules) *simulation {
 	r := rand.New(rand.NewPCG(seed, 1))
 	return newSimulation(r.IntN, without)
 }
 
-// Longer runs, which must have shown enough.
-func TestModelSeeds(t *testing.T) {
+// These longer runs must exercise every kind of outcome.
+func TestStoreMatchesModelInLongRuns(t *testing.T) {
 	total := map[string]int{}
 	for seed := range uint64(60) {
-		s := seeded(seed, lifted{})
+		s := seeded(seed, storeRules{})
 		if err := s.run(100); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
@@ -410,30 +406,29 @@ func TestModelSeeds(t *testing.T) {
 			total[what] += n
 		}
 	}
-	for _, what := range []string{"grants", "taken", "known", "stale", "invalid", "drops", "joins", "conflicts"} {
+	for _, what := range []string{"grants", "accepted", "known", "stale", "invalid", "drops", "joins", "conflicts"} {
 		if total[what] < 10 {
 			t.Errorf("%s: %d times, want more: %v", what, total[what], total)
 		}
 	}
 }
 
-// Without any of these rules the simulation finds something wrong.
-func TestModelNeedsRules(t *testing.T) {
+func TestModelDetectsEachDisabledRule(t *testing.T) {
 	for name, tt := range map[string]struct {
-		without lifted
+		without storeRules
 		finds   string
 	}{
-		"door":  {lifted{door: true}, "got taken, want stale"},
-		"late":  {lifted{late: true}, "got taken, want known"},
-		"read":  {lifted{read: true}, "has replaced token"},
-		"grows": {lifted{grows: true}, "got taken, want invalid"},
-		"apart": {lifted{apart: true}, "versions: got"},
-		"again": {lifted{again: true}, "versions: got"},
+		"stale token":        {storeRules{staleToken: true}, "got accepted, want stale"},
+		"deduplicate":        {storeRules{deduplicate: true}, "got accepted, want known"},
+		"read token":         {storeRules{readToken: true}, "has replaced token"},
+		"increasing n":       {storeRules{increasingN: true}, "got accepted, want invalid"},
+		"exclude conflicts":  {storeRules{excludeConflicts: true}, "versions: got"},
+		"replace duplicates": {storeRules{replaceDuplicates: true}, "versions: got"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(1000) {
 				s := seeded(seed, tt.without)
-				s.answers = strings.Contains(tt.finds, "want")
+				s.checkResults = strings.Contains(tt.finds, "want")
 				if err := s.run(60); err != nil {
 					if !strings.Contains(err.Error(), tt.finds) {
 						t.Errorf("seed %d: got %v, want %q", seed, err, tt.finds)
@@ -441,7 +436,7 @@ func TestModelNeedsRules(t *testing.T) {
 					return
 				}
 			}
-			t.Error("nothing wrong was found")
+			t.Error("no seed detected the fault")
 		})
 	}
 }

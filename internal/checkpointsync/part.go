@@ -5,14 +5,13 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// A state that is too large for one message travels in parts. Each is a state of its own,
-// a delta to be joined (Almeida, Shoker, Baquero: "Delta State Replicated Data Types", 2018):
-// some versions with nothing but their dots for a context, and in the end the rest of
-// the context. So no part counts a version of another part as replaced; and what was
-// replaced goes only after all that has come in its place. Together they are at least the
-// state as it was when the last one was made.
+// A state that is too large for one message is sent in parts. Each part is a delta state (Almeida,
+// Shoker and Baquero, "Delta State Replicated Data Types", 2018). Its context covers only its own
+// versions, so it cannot replace those of another part. The last part carries the rest of the
+// context, so old versions disappear only after their replacements arrive. Together the parts cover
+// the state at the time the last one was built.
 
-// maxPart bounds the versions of a part in bytes, but that each has one at least.
+// maxPart limits the version bytes in a part. A part always has room for one version.
 const maxPart = 4 << 20
 
 // extent is how much of a state a message carries.
@@ -20,21 +19,21 @@ type extent byte
 
 const (
 	whole extent = iota
-	part         // there are more to come
-	last         // of several
+	part         // more parts follow
+	last         // the final part
 )
 
-// sending is keys that are to be sent one after the other, each at once or in parts.
-type sending struct {
+// sendQueue holds keys to send in order, whole or in parts.
+type sendQueue struct {
 	keys []checkpoints.Key
-	sent vclock.Context // the versions of the first key that are on their way
+	sent vclock.Context // versions of the first key that were already sent
 }
 
-// next is what is to be sent of the first key. It is zero where the key was dropped.
-func (s *sending) next(r *Replica) carried { return r.carry(s.keys[0], s.sent) }
+// next returns the next part of the first key. Its State is zero if the key was compacted.
+func (s *sendQueue) next(r *Replica) keyState { return r.nextPart(s.keys[0], s.sent) }
 
-// went notes that this was sent, and reports whether that was all of the key.
-func (s *sending) went(c carried) bool {
+// markSent records that c was sent, and reports whether it completed the key.
+func (s *sendQueue) markSent(c keyState) bool {
 	if c.Extent == part {
 		s.sent = s.sent.Union(c.State.Context)
 		return false
@@ -43,24 +42,22 @@ func (s *sending) went(c carried) bool {
 	return true
 }
 
-// carry is a key as it is to be sent, or the next part of it, if some of its versions were
-// sent already.
-func (r *Replica) carry(k checkpoints.Key, sent vclock.Context) carried {
+// nextPart returns the whole state of k if it fits, and otherwise the part that follows sent.
+func (r *Replica) nextPart(k checkpoints.Key, sent vclock.Context) keyState {
 	s := r.store.State(k)
-	if sent.IsEmpty() && weight(s) <= uint64(r.cfg.part) && len(s.Versions) <= maxSiblings {
+	if sent.IsEmpty() && versionBytes(s) <= uint64(r.cfg.part) && len(s.Versions) <= maxSiblings {
 		e := r.entry(k)
-		return carried{Key: k, Settled: e == nil || e.calm(), State: s}
+		return keyState{Key: k, Stable: e == nil || e.isStable(), State: s}
 	}
 	piece, rest := split(s, sent, r.cfg.part)
 	if rest {
-		return carried{Key: k, Extent: part, State: piece}
+		return keyState{Key: k, Extent: part, State: piece}
 	}
-	return carried{Key: k, Extent: last, State: piece}
+	return keyState{Key: k, Extent: last, State: piece}
 }
 
-// split is the next part of a state, of whose versions some were sent already, and whether
-// there are more.
-func split(s checkpoints.State, sent vclock.Context, most int) (piece checkpoints.State, rest bool) {
+// split returns the part of s that follows sent, and whether more parts remain.
+func split(s checkpoints.State, sent vclock.Context, limit int) (piece checkpoints.State, rest bool) {
 	size := 0
 	var here, before []vclock.Dot
 	for _, v := range s.Versions {
@@ -69,7 +66,7 @@ func split(s checkpoints.State, sent vclock.Context, most int) (piece checkpoint
 			continue
 		}
 		size += versionCost + len(v.Value.Data)
-		if n := len(piece.Versions); n > 0 && (size > most || n == maxSiblings) {
+		if n := len(piece.Versions); n > 0 && (size > limit || n == maxSiblings) {
 			return checkpoints.State{Context: vclock.Dots(here...), Versions: piece.Versions}, true
 		}
 		piece.Versions, here = append(piece.Versions, v), append(here, v.Dot)

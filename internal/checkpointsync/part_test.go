@@ -12,7 +12,6 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// randomState is one of a few actors' dots, of whose versions some are left.
 func randomState(r *rand.Rand) (s checkpoints.State) {
 	for range 1 + r.IntN(12) {
 		d := vclock.Dot{Actor: vclock.Actor{byte(1 + r.IntN(3))}, Counter: uint64(1 + r.IntN(9))}
@@ -25,11 +24,10 @@ func randomState(r *rand.Rand) (s checkpoints.State) {
 	return s
 }
 
-// parts is all there is to send of a state.
-func parts(s checkpoints.State, most int) (all []checkpoints.State) {
+func parts(s checkpoints.State, limit int) (all []checkpoints.State) {
 	var sent vclock.Context
 	for {
-		piece, rest := split(s, sent, most)
+		piece, rest := split(s, sent, limit)
 		if all = append(all, piece); !rest {
 			return all
 		}
@@ -37,13 +35,12 @@ func parts(s checkpoints.State, most int) (all []checkpoints.State) {
 	}
 }
 
-// TestParts: joined to whatever there is, all parts of a state are the state, in any order;
-// and up to the last one nothing is gone whose successor is not there.
-func TestParts(t *testing.T) {
+// The parts can be merged in any order. In send order, only the last part may remove a version.
+func TestPartsMergeToWholeState(t *testing.T) {
 	for seed := range uint64(500) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		s, other := randomState(r), randomState(r)
-		for i, v := range other.Versions { // a dot names one write
+		for i, v := range other.Versions { // equal dots must have equal values
 			if w, both := s.Get(v.Dot); both {
 				other.Versions[i].Value = w
 			}
@@ -56,7 +53,7 @@ func TestParts(t *testing.T) {
 		got := other
 		for i, piece := range all {
 			if i < len(all)-1 && slices.ContainsFunc(other.Versions, func(v checkpoints.Version) bool { _, left := got.Get(v.Dot); return !left }) {
-				t.Fatalf("seed %d: a version is gone before the last part", seed)
+				t.Fatalf("seed %d: a version was removed before the last part", seed)
 			}
 			got = got.Join(piece)
 		}
@@ -66,18 +63,16 @@ func TestParts(t *testing.T) {
 			shuffled = shuffled.Join(piece)
 		}
 		if !bytes.Equal(AppendState(nil, got), want) || !bytes.Equal(AppendState(nil, shuffled), want) {
-			t.Fatalf("seed %d: the parts are not the state", seed)
+			t.Fatalf("seed %d: merged parts differ from the whole state", seed)
 		}
 	}
 }
 
-// TestPartsOfWhatChanges: the state goes on changing between its parts. In the end the other
-// one has what is there then, and what was replaced meanwhile is gone.
-func TestPartsOfWhatChanges(t *testing.T) {
+func TestStateCanChangeBetweenParts(t *testing.T) {
 	for seed := range uint64(200) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		a, b := member("a", 0, "north"), member("b", 0, "south")
-		ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 		ra.cfg.part, rb.cfg.part = 1, 1
 		save := func() {
 			p := checkpoints.Put{Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{byte(1 + r.IntN(200)), byte(r.IntN(200))}, N: 1}
@@ -111,16 +106,16 @@ func TestPartsOfWhatChanges(t *testing.T) {
 			}
 		}
 		if ra.Hash() != rb.Hash() || rb.Store().Len() != 1 || !read {
-			t.Fatalf("seed %d: a has %v, b %v; b has read completely: %v", seed, alive(ra.Store().State(keyOf(1))), alive(rb.Store().State(keyOf(1))), read)
+			t.Fatalf("seed %d: a has %v, b has %v; complete read at b: %v", seed, alive(ra.Store().State(keyOf(1))), alive(rb.Store().State(keyOf(1))), read)
 		}
 	}
 }
 
-// TestLargeState: 45 MiB of siblings, 15 from each of three that were cut off from each
-// other, come to all, in messages that a stream takes. What is confirmed is there whole.
-func TestLargeState(t *testing.T) {
+// Three partitioned members each write 15 MiB of siblings. The 45 MiB state must replicate within
+// the message limit, and a write is confirmed only after all parts arrive.
+func TestLargeStateReplicatesInParts(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
-	rs := []*Replica{replica("a", exempt{}, a, b, c), replica("b", exempt{}, a, b, c), replica("c", exempt{}, a, b, c)}
+	rs := []*Replica{replica("a", replicaRules{}, a, b, c), replica("b", replicaRules{}, a, b, c), replica("c", replicaRules{}, a, b, c)}
 	data := make([]byte, checkpoints.MaxValue)
 	for i, r := range rs {
 		for j := range 15 {
@@ -131,8 +126,8 @@ func TestLargeState(t *testing.T) {
 	}
 	check := func(sizes []int) {
 		t.Helper()
-		if most := slices.Max(sizes); most > maxPart+checkpoints.MaxValue {
-			t.Errorf("a message of %d bytes", most)
+		if limit := slices.Max(sizes); limit > maxPart+checkpoints.MaxValue {
+			t.Errorf("message of %d bytes exceeds the limit", limit)
 		}
 	}
 	for i := range rs {
@@ -150,7 +145,7 @@ func TestLargeState(t *testing.T) {
 	for !put.done {
 		m, ok := rs[0].Next(b.ID)
 		if !ok {
-			t.Fatal("nothing is left to send, and it is not confirmed")
+			t.Fatal("write is unconfirmed with nothing left to send")
 		}
 		if err := fresh.Receive(a.ID, m); err != nil {
 			t.Fatal(err)
@@ -166,7 +161,7 @@ func TestLargeState(t *testing.T) {
 		t.Errorf("confirmed after %d messages, with %d versions, want 45", parts, len(s.Versions))
 	}
 	if fresh.Hash() != rs[0].Hash() {
-		t.Error("the two differ")
+		t.Error("replicas differ")
 	}
 }
 
@@ -176,10 +171,9 @@ func exchangeWith(t testing.TB, a, b *Replica) []int {
 	return exchange(t, a, b)
 }
 
-// TestManyVersions: what is small may have more versions than travel together.
-func TestManyVersions(t *testing.T) {
+func TestManySmallVersionsReplicateInParts(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 	s := checkpoints.State{Context: vclock.UpTo(vclock.Actor{7}, maxSiblings+10)}
 	for i := range maxSiblings + 10 {
 		d := vclock.Dot{Actor: vclock.Actor{7}, Counter: uint64(i + 1)}
@@ -188,15 +182,15 @@ func TestManyVersions(t *testing.T) {
 	ra.Store().Join(keyOf(1), s)
 	exchangeWith(t, ra, rb)
 	if got := len(rb.Store().State(keyOf(1)).Versions); got != maxSiblings+10 || ra.Hash() != rb.Hash() {
-		t.Errorf("%d versions have come", got)
+		t.Errorf("received %d versions", got)
 	}
 }
 
-// TestPartsSayNothingOfTheRest: what a part lacks its sender may have. Nothing is dropped for
-// that, and tombstones that are part of what goes on are taken.
-func TestPartsSayNothingOfTheRest(t *testing.T) {
+// A dot that is missing from a part does not imply compaction at the sender. Likewise, a part that
+// holds only tombstones does not imply a deleted key.
+func TestPartsDoNotTriggerCompaction(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 	for _, r := range []*Replica{ra, rb} {
 		r.cfg.TokenIssued = func(string, tokens.Token) bool { return false }
 	}
@@ -206,19 +200,19 @@ func TestPartsSayNothingOfTheRest(t *testing.T) {
 		exchange(t, ra, rb)
 		exchange(t, rb, ra)
 	}
-	if e := ra.entry(keyOf(1)); e == nil || e.settled == 0 {
-		t.Fatal("not settled")
+	if e := ra.entry(keyOf(1)); e == nil || e.stableAt == 0 {
+		t.Fatal("tombstone is not stable")
 	}
 	before := ra.Store().State(keyOf(1))
 	d := vclock.Dot{Actor: rb.cfg.Actor, Counter: 7}
 	s := checkpoints.State{Context: vclock.Dots(d), Versions: []checkpoints.Version{{Dot: d, Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{2}, N: 1, Deleted: true}}}}
 	for _, k := range []checkpoints.Key{keyOf(1), keyOf(2)} {
-		ra.take(ra.peers[b.ID], carried{Key: k, Extent: part, State: s})
-		if _, is := ra.Store().State(k).Get(d); !is {
-			t.Errorf("%v: a part was not taken", k)
+		ra.merge(ra.peers[b.ID], keyState{Key: k, Extent: part, State: s})
+		if _, ok := ra.Store().State(k).Get(d); !ok {
+			t.Errorf("%v: part was not merged", k)
 		}
 	}
 	if !ra.Store().State(keyOf(1)).Context.Covers(before.Context) {
-		t.Error("something was dropped because a part lacks it")
+		t.Error("dots missing from a part were compacted")
 	}
 }

@@ -13,62 +13,61 @@ import (
 // peer is another member.
 type peer struct {
 	peers.Member
-	actor vclock.Actor // of the process that the newest stream goes to; zero: there was none yet
+	actor vclock.Actor // actor of the latest stream; zero if never connected
 
-	// Within an era, by events here: the beginning of the last exchange with it; and, for
-	// each bucket, of the last in which it has shown nothing unsettled of what is settled here.
+	// Replica.seq at the start of the last exchange and, per bucket, of the last exchange in which
+	// the peer had no unstable copy of stable garbage. Both reset with each generation.
 	exchanged uint64
 	clean     [numBuckets]uint64
 
-	heard []known // its members at the last exchange; nil: there was none
+	members []memberInfo // its member list in the last exchange; nil before the first
 
-	due, earliest clock.Instant // of the next exchange, and of one in a hurry
-	hurry         bool
+	due, earliest clock.Instant // times of the next periodic and the next urgent exchange
+	urgent        bool
 
 	stream
 }
 
-// stream is what belongs to a stream, and ends with it.
+// stream holds the state that is discarded when a stream closes.
 type stream struct {
 	connected bool
 
-	dirty   sending // to be pushed, in order, each once
-	isDirty map[checkpoints.Key]bool
-	pushes  []pushed // sent and not acknowledged
-	sent    uint64   // pushes
-	got     uint64   // pushes of the other's
-	gotTold uint64   // of these that were acknowledged
+	dirty    sendQueue // keys to push, without duplicates
+	isDirty  map[checkpoints.Key]bool
+	pushes   []pendingPush // sent but not acknowledged
+	sent     uint64        // number of pushes sent
+	received uint64        // number of pushes received
+	lastAck  uint64        // value of received in the last ack
 
-	asks []ask          // the other's, to be answered
-	told vclock.Context // the versions that were sent in answer to the first
-	open int            // own ones without an answer
+	queries     []query        // queries from the peer, awaiting a response
+	partsSent   vclock.Context // versions already sent in response to queries[0]
+	outstanding int            // queries sent to the peer, awaiting a response
 
-	out *outgoing // the exchange that was begun here
-	in  *incoming // and there
+	out *outgoing // exchange initiated by this member
+	in  *incoming // exchange initiated by the peer
 }
 
-// pushed is a push on its way.
-type pushed struct {
+type pendingPush struct {
 	key checkpoints.Key
-	seq uint64 // here, when it was sent; 0: it was a part, and more follow
+	seq uint64 // Replica.seq when it was sent; 0 if more parts follow
 }
 
 func newPeer(m peers.Member) *peer { return &peer{Member: m} }
 
-// Bounds of what waits on one stream.
+// Queue limits per stream.
 const (
-	maxDirty  = 1024 // keys; with more an exchange is cheaper
-	maxPushes = 256
-	maxAsks   = 64
+	maxDirty   = 1024 // above this, an exchange is cheaper
+	maxPushes  = 256
+	maxQueries = 64
 )
 
-// push lets a key be sent to all.
+// push queues k for all connected peers.
 func (r *Replica) push(k checkpoints.Key) {
-	for _, p := range r.order {
+	for _, p := range r.sortedPeers {
 		switch {
 		case !p.connected || p.isDirty[k]:
 		case len(p.dirty.keys) == maxDirty:
-			p.hurry = true
+			p.urgent = true
 		default:
 			if p.isDirty == nil {
 				p.isDirty = map[checkpoints.Key]bool{}
@@ -81,8 +80,8 @@ func (r *Replica) push(k checkpoints.Key) {
 func (r *Replica) nextPush(p *peer) []byte {
 	for len(p.dirty.keys) > 0 && len(p.pushes) < maxPushes {
 		c := p.dirty.next(r)
-		push := pushed{key: c.Key}
-		if p.dirty.went(c) {
+		push := pendingPush{key: c.Key}
+		if p.dirty.markSent(c) {
 			push.seq = r.seq
 			delete(p.isDirty, c.Key)
 		}
@@ -96,43 +95,43 @@ func (r *Replica) nextPush(p *peer) []byte {
 	return nil
 }
 
-func (r *Replica) pushed(p *peer, b []byte) error {
-	c, err := readCarried(b)
+func (r *Replica) handlePush(p *peer, b []byte) error {
+	c, err := readKeyState(b)
 	if err == nil {
 		err = r.check(c)
 	}
 	if err != nil {
 		return err
 	}
-	p.got++
-	r.take(p, c)
+	p.received++
+	r.merge(p, c)
 	r.progressReads(c.Key)
 	return nil
 }
 
 func (r *Replica) nextAck(p *peer) []byte {
-	if p.got == p.gotTold {
+	if p.received == p.lastAck {
 		return nil
 	}
-	p.gotTold = p.got
-	return binary.AppendUvarint([]byte{byte(kindAck)}, p.got)
+	p.lastAck = p.received
+	return binary.AppendUvarint([]byte{byte(kindAck)}, p.received)
 }
 
-// acked takes the number of pushes that the other has joined.
-func (r *Replica) acked(p *peer, b []byte) error {
+// handleAck handles a cumulative count of the pushes that the peer has merged.
+func (r *Replica) handleAck(p *peer, b []byte) error {
 	n, err := readNumber(b)
 	if err != nil {
 		return err
 	}
-	first := p.sent - uint64(len(p.pushes)) // acknowledged before
+	first := p.sent - uint64(len(p.pushes)) // already acknowledged
 	if n <= first || n > p.sent {
-		return fmt.Errorf("%w: of push %d, %d to %d are expected", errOrder, n, first+1, p.sent)
+		return fmt.Errorf("%w: ack for push %d, want %d to %d", errUnexpected, n, first+1, p.sent)
 	}
-	joined := map[checkpoints.Key]uint64{}
+	acked := map[checkpoints.Key]uint64{}
 	for _, q := range p.pushes[:n-first] {
-		joined[q.key] = max(joined[q.key], q.seq)
+		acked[q.key] = max(acked[q.key], q.seq)
 	}
 	p.pushes = p.pushes[n-first:]
-	r.joined(p, func(c *claim) bool { return c.seq <= joined[c.key] })
+	r.markAcked(p, func(c *pendingWrite) bool { return c.seq <= acked[c.key] })
 	return nil
 }

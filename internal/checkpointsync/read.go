@@ -9,115 +9,111 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// reading is a read that waits for answers.
-type reading struct {
+// pendingRead is a read awaiting responses from peers.
+type pendingRead struct {
 	id       uint64
 	key      checkpoints.Key
 	seen     vclock.Context
 	complete bool
 	done     func(checkpoints.ReadResult)
 
-	asks  map[string]*asking // by the ids of members
-	extra checkpoints.State  // what was answered
+	queries map[string]*peerQuery // by member ID
+	remote  checkpoints.State     // merged responses
 }
 
-// asking is how far one member has come with its answer.
-type asking struct {
-	sent, answered bool
-	by             vclock.Actor // the process that answered
-	synced         bool         // the member was, when it answered
-	members        []known
-	again          clock.Instant // when one that does not count is asked for again
+// peerQuery tracks one peer's response to a read.
+type peerQuery struct {
+	sent, responded bool
+	actor           vclock.Actor // the process that responded
+	synced          bool         // the peer was synced when it responded
+	members         []memberInfo
+	retryAt         clock.Instant // when to retry if the response does not count
 }
 
-// counts reports whether a member has answered and had every confirmed version that it was
-// told of. Where its configuration has somebody whom the own one lacks, what was confirmed
-// with that one may be neither here nor there.
-func (r *Replica) counts(a *asking) bool {
-	return a.answered && (a.synced && r.knows(a.members) || r.cfg.without.synced)
+// counts reports whether a response counts toward a complete read. The peer must be synced. It must
+// also list no unknown member, because a write confirmed by that member could be missed.
+func (r *Replica) counts(a *peerQuery) bool {
+	return a.responded && (a.synced && r.knows(a.members) || r.cfg.without.synced)
 }
 
-// Read reads a key. A complete read asks all members, and is answered when so many have
-// answered that every confirmed version is among what they have: every member of all sites but
-// one (where there is one site, all members but one), each synced; for dots of seen that are
-// not known here it waits for those in reach too. Any other read is
-// answered at once, unless seen has dots that are not known here: then the others are
-// asked, and Missing names those that were not heard if the dots are not there either.
-// Dots that were certainly dropped, by all, do not count for that. Of some nobody is left
-// who can tell: those of an actor that ended before this process began, while a member is
-// not heard.
+// Read reads a key and calls done, possibly before it returns. cancel stops the wait and passes the
+// result so far to done.
 //
-// done is called with the answer, maybe at once. cancel ends the waiting: then done gets
-// what there is.
+// A complete read waits for synced responses from every member of all sites but one, or from all
+// members but one in a single-site cluster. Other reads are served locally.
+//
+// If seen contains unknown dots, either kind also waits for the connected peers. If the dots are
+// still unknown, a plain read lists the peers that did not respond in Missing. Dots known to be
+// compacted are ignored. That cannot be determined if a member is unreachable and the actor retired
+// before this process started.
 func (r *Replica) Read(k checkpoints.Key, seen vclock.Context, complete bool, done func(checkpoints.ReadResult)) (cancel func()) {
-	r.asked++
-	d := &reading{id: r.asked, key: k, seen: seen, complete: complete, done: done, asks: map[string]*asking{}}
+	r.lastReadID++
+	d := &pendingRead{id: r.lastReadID, key: k, seen: seen, complete: complete, done: done, queries: map[string]*peerQuery{}}
 	r.reads = append(r.reads, d)
-	r.finish(d)
-	return func() { r.answerRead(d) }
+	r.tryFinishRead(d)
+	return func() { r.finishRead(d) }
 }
 
-// state is what is known here, and what was answered.
-func (r *Replica) state(d *reading) checkpoints.State { return r.store.State(d.key).Join(d.extra) }
+// state returns the local state merged with the responses.
+func (r *Replica) state(d *pendingRead) checkpoints.State { return r.store.State(d.key).Join(d.remote) }
 
-// of returns how far a member has come.
-func (d *reading) of(p *peer) *asking {
-	a := d.asks[p.ID]
+func (d *pendingRead) queryFor(p *peer) *peerQuery {
+	a := d.queries[p.ID]
 	if a == nil {
-		a = &asking{}
-		d.asks[p.ID] = a
+		a = &peerQuery{}
+		d.queries[p.ID] = a
 	}
 	return a
 }
 
-// finish answers a read that has all it needs.
-func (r *Replica) finish(d *reading) {
+// tryFinishRead completes d if it has enough responses.
+func (r *Replica) tryFinishRead(d *pendingRead) {
 	if d.complete && !r.isComplete(d) {
 		return
 	}
-	if r.state(d).Context.Covers(d.seen) || !slices.ContainsFunc(r.order, func(p *peer) bool { return p.connected && !d.of(p).answered }) {
-		r.answerRead(d)
+	if r.state(d).Context.Covers(d.seen) || !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return p.connected && !d.queryFor(p).responded }) {
+		r.finishRead(d)
 	}
 }
 
-// progressReads looks at reads of a key that may have changed.
+// progressReads rechecks the pending reads of k.
 func (r *Replica) progressReads(k checkpoints.Key) {
 	for _, d := range slices.Clone(r.reads) {
 		if d.key == k {
-			r.finish(d)
+			r.tryFinishRead(d)
 		}
 	}
 }
 
-// isComplete reports whether all confirmed versions are among what was answered: each is at
-// two sites, or at two members of the only one.
-func (r *Replica) isComplete(d *reading) bool {
+// isComplete reports whether the responses must include every confirmed write. Each such write is
+// stored at two sites, or at two members of a single-site cluster.
+func (r *Replica) isComplete(d *pendingRead) bool {
 	if !r.member {
 		return false
 	}
 	sites := r.sites()
 	missing := map[string]bool{}
-	without := 0
-	lack := func(site string) { missing[site] = true; without++ }
-	if !r.full() {
-		lack(r.cfg.Self.Site)
+	unavailable := 0
+	markMissing := func(site string) { missing[site] = true; unavailable++ }
+	if !r.countsSelf() {
+		markMissing(r.cfg.Self.Site)
 	}
-	for _, p := range r.order {
-		if !r.counts(d.of(p)) {
-			lack(p.Site)
+	for _, p := range r.sortedPeers {
+		if !r.counts(d.queryFor(p)) {
+			markMissing(p.Site)
 		}
 	}
 	if len(sites) == 1 {
-		return without <= min(1, len(r.peers))
+		return unavailable <= min(1, len(r.peers))
 	}
 	return len(missing) <= 1
 }
 
-// full reports whether this member has every confirmed version that it was told of.
-func (r *Replica) full() bool { return r.synced || r.cfg.without.synced }
+// countsSelf reports whether the local store counts toward a complete read.
+func (r *Replica) countsSelf() bool { return r.synced || r.cfg.without.synced }
 
-// answerRead answers a read with what there is.
-func (r *Replica) answerRead(d *reading) {
+// finishRead completes d with the responses received so far.
+func (r *Replica) finishRead(d *pendingRead) {
 	i := slices.Index(r.reads, d)
 	if i < 0 {
 		return
@@ -125,13 +121,13 @@ func (r *Replica) answerRead(d *reading) {
 	r.reads = slices.Delete(r.reads, i, i+1)
 	s := r.state(d)
 	f := checkpoints.ReadResult{View: checkpoints.NewView(d.key, s), Complete: r.isComplete(d)}
-	behind := !s.Context.Covers(d.seen.Only(func(a vclock.Actor) bool { return !r.toldAll(d, a) }))
-	if d.complete && !f.Complete && !r.full() {
+	behind := !s.Context.Covers(d.seen.Only(func(a vclock.Actor) bool { return !r.hasAllFrom(d, a) }))
+	if d.complete && !f.Complete && !r.countsSelf() {
 		f.Missing = append(f.Missing, r.cfg.Self.Name)
 	}
-	for _, p := range r.order {
-		a := d.of(p)
-		if d.complete && !f.Complete && !r.counts(a) || !d.complete && behind && !a.answered {
+	for _, p := range r.sortedPeers {
+		a := d.queryFor(p)
+		if d.complete && !f.Complete && !r.counts(a) || !d.complete && behind && !a.responded {
 			f.Missing = append(f.Missing, p.Name)
 		}
 	}
@@ -139,106 +135,106 @@ func (r *Replica) answerRead(d *reading) {
 	d.done(f)
 }
 
-// toldAll reports whether nothing of an actor's is unknown here that anybody keeps: it is
-// this one or has answered itself, and a process knows its own dots, unless it was removed
-// and has come back, and is not synced; or it had ended before what it had was dropped here. An actor that is merely not known may be a member's
-// that has started anew out of reach.
-func (r *Replica) toldAll(d *reading, a vclock.Actor) bool {
-	if r.cfg.without.behind {
+// hasAllFrom reports whether d has every surviving write of actor a. That holds if a is this
+// process or has responded, and is synced (a removed and re-added process has lost its writes). It
+// also holds if a is retired and was compacted here. An unknown actor does not qualify: it may be
+// an unreachable member that has restarted.
+func (r *Replica) hasAllFrom(d *pendingRead, a vclock.Actor) bool {
+	if r.cfg.without.ignoreCompacted {
 		return false
 	}
-	answered := func(p *peer) bool { return d.of(p).answered && d.of(p).synced && d.of(p).by == a }
-	return a == r.cfg.Actor && r.full() || r.dropped[a] || slices.ContainsFunc(r.order, answered)
+	responded := func(p *peer) bool { return d.queryFor(p).responded && d.queryFor(p).synced && d.queryFor(p).actor == a }
+	return a == r.cfg.Actor && r.countsSelf() || r.dropped[a] || slices.ContainsFunc(r.sortedPeers, responded)
 }
 
-// unask lets a member be asked again over another stream.
-func (r *Replica) unask(p *peer) {
+// resetQueries marks outstanding queries to p for resending on the next stream.
+func (r *Replica) resetQueries(p *peer) {
 	for _, d := range r.reads {
-		if a := d.of(p); a.sent && !a.answered {
+		if a := d.queryFor(p); a.sent && !a.responded {
 			a.sent = false
 		}
 	}
 }
 
-// repeat asks a member again whose answer does not count.
-func (d *reading) repeat(r *Replica, p *peer) {
-	if a := d.of(p); d.complete && a.answered && !r.counts(a) && !r.now.Before(a.again) {
-		*a = asking{}
+// retry queries p again if its response did not count.
+func (d *pendingRead) retry(r *Replica, p *peer) {
+	if a := d.queryFor(p); d.complete && a.responded && !r.counts(a) && !r.now.Before(a.retryAt) {
+		*a = peerQuery{}
 	}
 }
 
-func (r *Replica) nextAsk(p *peer) []byte {
-	if p.open == maxAsks {
+func (r *Replica) nextQuery(p *peer) []byte {
+	if p.outstanding == maxQueries {
 		return nil
 	}
 	for _, d := range r.reads {
-		if a := d.of(p); !a.sent {
+		if a := d.queryFor(p); !a.sent {
 			a.sent = true
-			p.open++
-			return ask{d.id, d.key}.encode()
+			p.outstanding++
+			return query{d.id, d.key}.encode()
 		}
 	}
 	return nil
 }
 
-func (r *Replica) askedFor(p *peer, b []byte) error {
-	m, err := readAsk(b)
+func (r *Replica) handleQuery(p *peer, b []byte) error {
+	m, err := readQuery(b)
 	switch {
 	case err != nil:
 		return err
-	case len(p.asks) == maxAsks:
-		return errOrder
+	case len(p.queries) == maxQueries:
+		return errUnexpected
 	}
-	p.asks = append(p.asks, m)
+	p.queries = append(p.queries, m)
 	return nil
 }
 
-func (r *Replica) nextAnswer(p *peer) []byte {
-	if len(p.asks) == 0 {
+func (r *Replica) nextResponse(p *peer) []byte {
+	if len(p.queries) == 0 {
 		return nil
 	}
-	q := p.asks[0]
-	m := answer{ID: q.ID, Synced: r.synced, Members: r.known(), Carried: r.carry(q.Key, p.told)}
-	if m.Carried.Extent == part {
-		p.told = p.told.Union(m.Carried.State.Context)
+	q := p.queries[0]
+	m := response{ID: q.ID, Synced: r.synced, Members: r.memberList(), Result: r.nextPart(q.Key, p.partsSent)}
+	if m.Result.Extent == part {
+		p.partsSent = p.partsSent.Union(m.Result.State.Context)
 	} else {
-		p.asks, p.told = p.asks[1:], vclock.Context{}
+		p.queries, p.partsSent = p.queries[1:], vclock.Context{}
 	}
 	return m.encode()
 }
 
-func (r *Replica) answered(p *peer, b []byte) error {
-	m, err := readAnswer(b)
+func (r *Replica) handleResponse(p *peer, b []byte) error {
+	m, err := readResponse(b)
 	if err == nil {
-		err = r.check(m.Carried)
+		err = r.check(m.Result)
 	}
 	if err != nil {
 		return err
 	}
-	if p.open == 0 || m.ID == 0 || m.ID > r.asked {
-		return errOrder
+	if p.outstanding == 0 || m.ID == 0 || m.ID > r.lastReadID {
+		return errUnexpected
 	}
-	i := slices.IndexFunc(r.reads, func(d *reading) bool { return d.id == m.ID })
-	has := !m.Carried.State.IsZero()
-	if i >= 0 && has && m.Carried.Key != r.reads[i].key {
-		return fmt.Errorf("%w: another key", vclock.ErrMalformed)
+	i := slices.IndexFunc(r.reads, func(d *pendingRead) bool { return d.id == m.ID })
+	has := !m.Result.State.IsZero()
+	if i >= 0 && has && m.Result.Key != r.reads[i].key {
+		return fmt.Errorf("%w: response is for a different key", vclock.ErrMalformed)
 	}
-	all := m.Carried.Extent != part
+	all := m.Result.Extent != part
 	if all {
-		p.open--
+		p.outstanding--
 	}
 	if has {
-		r.take(p, m.Carried)
+		r.merge(p, m.Result)
 	}
 	if i < 0 {
-		return nil // it was cancelled
+		return nil // the read already finished or was canceled
 	}
 	d := r.reads[i]
-	d.extra = d.extra.Join(m.Carried.State)
+	d.remote = d.remote.Join(m.Result.State)
 	if all {
-		a := d.of(p)
-		a.answered, a.by, a.synced, a.members, a.again = true, p.actor, m.Synced, m.Members, r.now.Add(r.cfg.Interval/10)
-		r.finish(d)
+		a := d.queryFor(p)
+		a.responded, a.actor, a.synced, a.members, a.retryAt = true, p.actor, m.Synced, m.Members, r.now.Add(r.cfg.Interval/10)
+		r.tryFinishRead(d)
 	}
 	return nil
 }

@@ -15,79 +15,74 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// DefaultInterval is how often two members exchange when nothing else makes them.
+// DefaultInterval is the default time between periodic exchanges with a peer.
 const DefaultInterval = 5 * time.Second
 
-// ReplicaConfig is what a Replica is made with.
+// ReplicaConfig configures a Replica.
 type ReplicaConfig struct {
 	Self     peers.Member
-	Actor    vclock.Actor // drawn for this start of the process
+	Actor    vclock.Actor // unique to this start of the process
 	Limits   checkpoints.Limits
-	Interval time.Duration // 0: DefaultInterval
-	// TokenIssued reports whether the own lease table has handed out this token of a lease, or a
-	// later one. nil: it never has.
+	Interval time.Duration // 0 means DefaultInterval
+	// TokenIssued reports whether the local lease table has issued t or a later token. If it is
+	// nil, tombstones are never removed.
 	TokenIssued func(lease string, t tokens.Token) bool
-	// Changed is called after each change of a key's state, but not when something is
-	// dropped that nobody needs. May be nil.
+	// Changed, if not nil, is called after each change to a key, except by compaction.
 	Changed func(checkpoints.Key)
-	// Dropped is called after something of a key's state was dropped that nobody needs, or
-	// all of it. May be nil. A driver that keeps the store on disk writes what either tells of.
+	// Dropped, if not nil, is called after compaction shrinks or removes a key. A caller that
+	// persists the store must handle both callbacks.
 	Dropped func(checkpoints.Key)
 
-	without exempt
-	part    int // bytes, see maxPart
+	without replicaRules
+	part    int // overrides maxPart in tests
 }
 
-// exempt has the rules that a test has switched off, to show that they are needed.
-type exempt struct {
-	lacking  bool // a tombstone is sent to who lacks the key, unless it is settled
-	synced   bool // who is not synced does not count as heard by a complete read
-	regained bool // after a removal a member has to become synced again
-	fresh    bool // a member that has come counts only once all others know of it
-	unheard  bool // a Put replaces only what is known where it is put
-	steps    bool // what is settled here is dropped only when all have shown it settled
-	eras     bool // and only if they count the same processes as members'
-	behind   bool // what a reader shows, and all have dropped, does not make this member behind
+// replicaRules holds the replica's rule switches. Tests set a field to disable its rule.
+type replicaRules struct {
+	tombstones      bool // unstable tombstones replicate to members that lack the key
+	synced          bool // only synced members count toward a complete read
+	resync          bool // members must sync again after a removal
+	newMembers      bool // new members do not count toward a confirmation
+	unknownDots     bool // a Put replaces only locally known versions
+	twoPhases       bool // garbage is removed only once it is stable at every peer
+	generations     bool // peers must agree on the generation before garbage is removed
+	ignoreCompacted bool // compacted dots in a reader's context do not make a member behind
 }
 
-// Replica is one member's part in the exchange of checkpoints with the others, as a pure
-// state machine: its driver tells it what happens and sends what Next returns. It is not
-// safe for concurrent use, and its callbacks must not call it. All of them are made
-// within a call of a method; each done exactly once.
+// Replica replicates checkpoints for one member. It is not safe for concurrent use. Callbacks run
+// synchronously and must not call the Replica. Each done callback runs exactly once.
 //
-// There is one ordered stream for each pair of members. What Next returns says of all that
-// was received and put before that it is stored: a driver that keeps the store on disk
-// writes it through before it sends.
+// Each pair of members shares one ordered stream. A message returned by Next implies that all
+// earlier changes are stored, so a caller that persists the store must flush before sending it.
 type Replica struct {
 	cfg   ReplicaConfig
 	store *Store
-	now   clock.Instant // of the newest Tick
+	now   clock.Instant // time of the latest Tick
 
-	member  bool                    // this node is one
-	ids     []string                // of the configuration's members, this one included, sorted
-	names   map[string]string       // the same members', by id
-	peers   map[string]*peer        // the other members
-	order   []*peer                 // the same, by id
-	streams map[string]vclock.Actor // that are open, also to who is no member
+	member      bool                    // this node is in the configuration
+	ids         []string                // sorted IDs of all members, including this one
+	names       map[string]string       // member names by ID
+	peers       map[string]*peer        // other members by ID
+	sortedPeers []*peer                 // peers sorted by ID
+	streams     map[string]vclock.Actor // open streams, including those to non-members
 
-	seq     uint64 // of events here: changes, beginnings of exchanges, settlements
-	buckets [numBuckets]map[checkpoints.Key]*entry
-	sums    [numBuckets]hash
-	waiting map[checkpoints.Key]*entry // those of which something may be dropped
-	dropped map[vclock.Actor]bool      // ended ones of which something was dropped
-	era     era
-	look    clock.Instant // when it is to be looked again what may be dropped
+	seq            uint64 // logical clock; advances when a key changes or becomes stable
+	buckets        [numBuckets]map[checkpoints.Key]*entry
+	sums           [numBuckets]hash
+	compactable    map[checkpoints.Key]*entry // keys that have garbage
+	dropped        map[vclock.Actor]bool      // retired actors whose dots were compacted
+	gen            generation
+	nextCompaction clock.Instant
 
-	synced bool
-	fresh  map[string]bool // ids; see isFresh
-	claims []*claim        // changes that wait for a confirmation
-	reads  []*reading
-	asked  uint64 // the ID of the newest reading
-	depart *departure
+	synced     bool
+	newMembers map[string]bool // by ID; see isNew
+	writes     []*pendingWrite
+	reads      []*pendingRead
+	lastReadID uint64
+	drain      *drainState
 }
 
-// NewReplica returns the replica of a process that has just been started. It takes no part
-// before Members names it.
+// NewReplica returns an empty replica. It is inactive until SetMembers includes it.
 func NewReplica(cfg ReplicaConfig) *Replica {
 	if cfg.Interval == 0 {
 		cfg.Interval = DefaultInterval
@@ -105,7 +100,7 @@ func NewReplica(cfg ReplicaConfig) *Replica {
 		cfg.Dropped = func(checkpoints.Key) {}
 	}
 	r := &Replica{
-		cfg: cfg, peers: map[string]*peer{}, streams: map[string]vclock.Actor{}, fresh: map[string]bool{}, waiting: map[checkpoints.Key]*entry{}, dropped: map[vclock.Actor]bool{},
+		cfg: cfg, peers: map[string]*peer{}, streams: map[string]vclock.Actor{}, newMembers: map[string]bool{}, compactable: map[checkpoints.Key]*entry{}, dropped: map[vclock.Actor]bool{},
 	}
 	for i := range r.buckets {
 		r.buckets[i] = map[checkpoints.Key]*entry{}
@@ -114,38 +109,37 @@ func NewReplica(cfg ReplicaConfig) *Replica {
 	return r
 }
 
-// Store is what the replica keeps, to be read. Only what a data folder has kept may be
-// joined into it by others, before the first Members.
+// Store returns the store for reading. Before the first SetMembers, the caller may also join states
+// loaded from disk into it.
 func (r *Replica) Store() *Store { return r.store }
 
-// SetMembers takes the members of the newest configuration that this node has applied, itself
-// included if it is one, each with its site: what two of one site have counts as lost with
-// it. Streams to others are of no use: they are to be closed. A node
-// whose name is none of theirs was removed, and drops its store. One that goes on under
-// another id, see Rename, keeps it, and is no member until it is one under that.
+// SetMembers applies a cluster configuration. The caller should close streams to non-members.
+//
+// If no member has this node's name, the node was removed and its store is cleared. If only the ID
+// differs (see SetID), it keeps the store but is inactive until its ID appears.
 func (r *Replica) SetMembers(all []peers.Member) {
-	was := r.ids
+	prev := r.ids
 	r.ids = nil
 	named := map[string]peers.Member{}
 	for _, m := range all {
-		if _, twice := named[m.ID]; !twice {
+		if _, duplicate := named[m.ID]; !duplicate {
 			named[m.ID] = m
 			r.ids = append(r.ids, m.ID)
 		}
 	}
 	slices.Sort(r.ids)
-	_, is := named[r.cfg.Self.ID]
+	_, isMember := named[r.cfg.Self.ID]
 	same := func(p *peer) bool { return named[p.ID] == p.Member }
-	if slices.Equal(was, r.ids) && is == r.member && !slices.ContainsFunc(r.order, func(p *peer) bool { return !same(p) }) {
+	if slices.Equal(prev, r.ids) && isMember == r.member && !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !same(p) }) {
 		return
 	}
-	r.member = is
-	if !is && !slices.ContainsFunc(all, func(m peers.Member) bool { return m.Name == r.cfg.Self.Name }) {
+	r.member = isMember
+	if !isMember && !slices.ContainsFunc(all, func(m peers.Member) bool { return m.Name == r.cfg.Self.Name }) {
 		r.leave()
 	}
 	delete(named, r.cfg.Self.ID)
 	for id := range r.peers {
-		if _, stays := named[id]; !stays || !is {
+		if _, ok := named[id]; !ok || !isMember {
 			delete(r.peers, id)
 		}
 	}
@@ -153,31 +147,31 @@ func (r *Replica) SetMembers(all []peers.Member) {
 		if p := r.peers[id]; p != nil {
 			p.Member = m // its site may have become known
 		}
-		if is && r.peers[id] == nil {
+		if isMember && r.peers[id] == nil {
 			r.peers[id] = newPeer(m)
 			if actor, open := r.streams[id]; open {
 				r.open(r.peers[id], actor)
 			}
 		}
 	}
-	r.order = slices.SortedFunc(maps.Values(r.peers), func(a, b *peer) int { return strings.Compare(a.ID, b.ID) })
+	r.sortedPeers = slices.SortedFunc(maps.Values(r.peers), func(a, b *peer) int { return strings.Compare(a.ID, b.ID) })
 	names := map[string]string{}
 	for _, m := range all {
 		names[m.ID] = m.Name
 	}
-	r.succeed(was, names)
-	r.renew()
-	r.settle()
+	r.diffMembers(prev, names)
+	r.updateGeneration()
+	r.compact()
 	r.progress()
 }
 
-// leave drops everything: this node is no member any more.
+// leave discards all state after this node is removed from the cluster.
 func (r *Replica) leave() {
 	for _, d := range slices.Clone(r.reads) {
-		r.answerRead(d) // some are of a Put, which is refused
+		r.finishRead(d) // also rejects any Put that is waiting for this read
 	}
-	for _, c := range slices.Clone(r.claims) {
-		r.cancelClaim(c)
+	for _, c := range slices.Clone(r.writes) {
+		r.cancelWrite(c)
 	}
 	for _, k := range slices.Collect(maps.Keys(r.store.keys)) {
 		r.store.Replace(k, checkpoints.State{})
@@ -186,12 +180,12 @@ func (r *Replica) leave() {
 	for i := range r.buckets {
 		r.buckets[i], r.sums[i] = map[checkpoints.Key]*entry{}, hash{}
 	}
-	clear(r.waiting)
+	clear(r.compactable)
 	clear(r.dropped)
 }
 
-// Connected says that a stream to a process of that server id is open, and that whatever was
-// on its way in the one before is dropped, both ways.
+// Connected reports a new stream to the given server. Messages in flight on the previous stream
+// must be discarded in both directions.
 func (r *Replica) Connected(id string, actor vclock.Actor) {
 	r.streams[id] = actor
 	if p := r.peers[id]; p != nil {
@@ -200,42 +194,40 @@ func (r *Replica) Connected(id string, actor vclock.Actor) {
 	}
 }
 
-// Disconnected says that there is no stream to that server id any more.
+// Disconnected reports that the stream to the given server has closed.
 func (r *Replica) Disconnected(id string) {
 	delete(r.streams, id)
 	if p := r.peers[id]; p != nil {
 		p.stream = stream{}
-		r.unask(p)
+		r.resetQueries(p)
 		r.progress()
 	}
 }
 
-// open begins a stream.
 func (r *Replica) open(p *peer, actor vclock.Actor) {
 	p.stream = stream{connected: true}
-	r.unask(p)
-	if p.actor != actor { // another process, which has nothing of what the other one had
+	r.resetQueries(p)
+	if p.actor != actor { // the peer restarted and may have lost its state
 		p.actor, p.exchanged, p.clean = actor, 0, [numBuckets]uint64{}
-		for _, c := range r.claims {
-			delete(c.joined, p.ID)
+		for _, c := range r.writes {
+			delete(c.acked, p.ID)
 		}
-		r.renew()
+		r.updateGeneration()
 	}
 	p.due = r.now
-	if r.cfg.Self.ID > p.ID { // one of the two begins
+	if r.cfg.Self.ID > p.ID { // let the lower ID initiate first
 		p.due = r.now.Add(r.cfg.Interval / 2)
 	}
 }
 
-// Hint says that a member has other checkpoints than this one.
+// Hint requests an early exchange with a member whose Hash differs.
 func (r *Replica) Hint(id string) {
 	if p := r.peers[id]; p != nil {
-		p.hurry = true
+		p.urgent = true
 	}
 }
 
-// Hash is the same at two members only if they have the same checkpoints, apart from what
-// nobody needs.
+// Hash returns a hash of all checkpoints, excluding stable garbage.
 func (r *Replica) Hash() (h [16]byte) {
 	for _, s := range r.sums {
 		(*hash)(&h).xor(s)
@@ -243,50 +235,47 @@ func (r *Replica) Hash() (h [16]byte) {
 	return h
 }
 
-// Tick lets exchanges begin that are due. It is to be called about every 100 ms, and after
-// Connected.
+// Tick starts the exchanges that are due. Call it about every 100 ms and after Connected.
 func (r *Replica) Tick(now clock.Instant) {
 	r.now = max(r.now, now)
-	for _, p := range r.order {
+	for _, p := range r.sortedPeers {
 		if p.connected && p.out == nil && r.due(p) {
-			p.out, p.hurry = &outgoing{}, false
+			p.out, p.urgent = &outgoing{}, false
 			p.earliest = r.now.Add(r.cfg.Interval / 10)
 		}
 		for _, d := range r.reads {
-			d.repeat(r, p)
+			d.retry(r, p)
 		}
 	}
-	if !r.now.Before(r.look) {
-		r.look = r.now.Add(r.cfg.Interval)
-		r.settle() // the lease table may have passed a token
+	if !r.now.Before(r.nextCompaction) {
+		r.nextCompaction = r.now.Add(r.cfg.Interval)
+		r.compact() // the lease table may have caught up
 	}
 }
 
 func (r *Replica) due(p *peer) bool {
-	if r.depart != nil {
+	if r.drain != nil {
 		return true
 	}
-	return !r.now.Before(p.due) || p.hurry && !r.now.Before(p.earliest)
+	return !r.now.Before(p.due) || p.urgent && !r.now.Before(p.earliest)
 }
 
-// errStranger refuses what comes from who is no member.
-var errStranger = errors.New("not a member by the newest configuration that was applied here")
+var errNotMember = errors.New("sender is not a member of the current configuration")
 
-// Receive takes a message from a member, in the order of the stream. After an error, which
-// says that the other has broken the protocol, nothing was changed and the stream is to be
-// closed.
+// Receive handles the next message on a member's stream. An error indicates a protocol violation:
+// nothing was changed, and the caller must close the stream.
 func (r *Replica) Receive(from string, message []byte) error {
 	p := r.peers[from]
 	switch {
 	case p == nil || !p.connected:
-		return fmt.Errorf("%s: %w", from, errStranger)
+		return fmt.Errorf("%s: %w", from, errNotMember)
 	case len(message) == 0 || len(message) > maxMessage:
-		return fmt.Errorf("%s: %w: %d bytes, 1 to %d are allowed", from, vclock.ErrMalformed, len(message), maxMessage)
+		return fmt.Errorf("%s: %w: message has %d bytes, want 1 to %d", from, vclock.ErrMalformed, len(message), maxMessage)
 	}
 	k := kind(message[0])
 	handlers := [...]func(*peer, []byte) error{
-		kindPush: r.pushed, kindAck: r.acked, kindBegin: r.begun, kindReply: r.replied, kindKeys: r.listed, kindWant: r.wanted,
-		kindGive: r.given, kindReturn: r.returned, kindEnd: r.ended, kindDone: r.done, kindAsk: r.askedFor, kindAnswer: r.answered,
+		kindPush: r.handlePush, kindAck: r.handleAck, kindBegin: r.handleBegin, kindReply: r.handleReply, kindKeys: r.handleKeys, kindWant: r.handleWant,
+		kindGive: r.handleGive, kindReturn: r.handleReturn, kindEnd: r.handleEnd, kindDone: r.handleDone, kindQuery: r.handleQuery, kindResponse: r.handleResponse,
 	}
 	if int(k) >= len(handlers) || handlers[k] == nil {
 		return fmt.Errorf("%s: %w: %v", from, vclock.ErrMalformed, k)
@@ -297,29 +286,28 @@ func (r *Replica) Receive(from string, message []byte) error {
 	return nil
 }
 
-// errOrder refuses a message that its sender could not send now.
-var errOrder = errors.New("not its turn")
+var errUnexpected = errors.New("unexpected message")
 
-// check refuses versions of this process that it has not made.
-func (r *Replica) check(all ...carried) error {
+// check rejects versions that are attributed to this process but that it never wrote.
+func (r *Replica) check(all ...keyState) error {
 	for _, c := range all {
 		for _, v := range c.State.Versions {
 			if v.Dot.Actor == r.cfg.Actor && v.Dot.Counter > r.store.counter {
-				return fmt.Errorf("%w: version %v, which was never made here", vclock.ErrMalformed, v.Dot)
+				return fmt.Errorf("%w: this member never wrote version %v", vclock.ErrMalformed, v.Dot)
 			}
 		}
 	}
 	return nil
 }
 
-// Next returns what is to be sent next to a member, if there is something. It is to be called
-// when the stream has room, and to be sent at once or not at all: then the stream ends.
+// Next returns the next message for a member, if any. Call it only when the stream has room. The
+// caller must send the message promptly or close the stream.
 func (r *Replica) Next(to string) (message []byte, ok bool) {
 	p := r.peers[to]
 	if p == nil || !p.connected {
 		return nil, false
 	}
-	for _, next := range [...]func(*peer) []byte{r.nextAck, r.nextAnswer, r.nextAsk, r.nextPush, r.nextIn, r.nextOut} {
+	for _, next := range [...]func(*peer) []byte{r.nextAck, r.nextResponse, r.nextQuery, r.nextPush, r.nextIn, r.nextOut} {
 		if m := next(p); m != nil {
 			return m, true
 		}
@@ -327,33 +315,31 @@ func (r *Replica) Next(to string) (message []byte, ok bool) {
 	return nil, false
 }
 
-// progress looks at everything that may be done after members, streams or what was heard of
-// them has changed.
+// progress rechecks all pending operations after a change to the members or their streams.
 func (r *Replica) progress() {
-	r.sync()
-	for _, c := range slices.Clone(r.claims) {
+	r.updateSynced()
+	for _, c := range slices.Clone(r.writes) {
 		r.confirm(c)
 	}
 	for _, d := range slices.Clone(r.reads) {
-		r.finish(d)
+		r.tryFinishRead(d)
 	}
-	r.departed()
+	r.checkDrained()
 }
 
-// sites is the others by site; the own one is there too.
+// sites groups the peers by site. The local site is always present.
 func (r *Replica) sites() map[string][]*peer {
 	all := map[string][]*peer{r.cfg.Self.Site: nil}
-	for _, p := range r.order {
+	for _, p := range r.sortedPeers {
 		all[p.Site] = append(all[p.Site], p)
 	}
 	return all
 }
 
-// across is the members with whom what one takes has to be shared: those of other sites, or
-// all others, where there is one site.
-func (r *Replica) across() (all []*peer) {
+// remotePeers returns the peers at other sites, or all peers in a single-site cluster.
+func (r *Replica) remotePeers() (all []*peer) {
 	one := len(r.sites()) == 1
-	for _, p := range r.order {
+	for _, p := range r.sortedPeers {
 		if one || p.Site != r.cfg.Self.Site {
 			all = append(all, p)
 		}
@@ -361,40 +347,39 @@ func (r *Replica) across() (all []*peer) {
 	return all
 }
 
-// sync notes when this process has exchanged with every member of every other site. The
-// other's configuration at that exchange must have nobody whom the own one has not: with
-// a removed one it might have confirmed something yet that came after.
-func (r *Replica) sync() {
+// updateSynced marks the replica synced once it has exchanged with all remote peers. A peer that
+// still lists a removed member does not count, because the two could confirm further writes.
+func (r *Replica) updateSynced() {
 	if r.synced || !r.member {
 		return
 	}
 	r.synced = len(r.Unsynced()) == 0
 }
 
-// Synced reports whether this process has, beside what it has taken itself, every version
-// that was confirmed before its start, or before a member was removed: it has exchanged
-// since with every member of every other site (with every other member, where there is one site).
+// Synced reports whether this process has every write that was confirmed before it started or
+// before the last member removal. That requires an exchange with every member at the other sites,
+// or with every peer in a single-site cluster.
 func (r *Replica) Synced() bool { return r.synced }
 
-// Unsynced is the names of the members with whom it has to exchange to become synced.
+// Unsynced returns the names of the members that the replica must still sync with.
 func (r *Replica) Unsynced() (names []string) {
 	if r.synced {
 		return nil
 	}
-	for _, p := range r.across() {
-		if p.heard == nil || !r.knows(p.heard) && !r.cfg.without.regained {
+	for _, p := range r.remotePeers() {
+		if p.members == nil || !r.knows(p.members) && !r.cfg.without.resync {
 			names = append(names, p.Name)
 		}
 	}
 	return names
 }
 
-// Waiting is the names of the members that compaction waits for. It is empty where nothing
-// waits. One that stays down stops compaction until it is removed.
+// Waiting returns the names of the members that compaction is waiting for. A member that is down
+// blocks compaction until it returns or is removed.
 func (r *Replica) Waiting() (names []string) {
-	for _, p := range r.order {
-		for _, e := range r.waiting {
-			if p.actor.IsZero() || e.settled == 0 && p.exchanged < e.since || e.settled > 0 && p.clean[e.bucket] < e.settled {
+	for _, p := range r.sortedPeers {
+		for _, e := range r.compactable {
+			if p.actor.IsZero() || e.stableAt == 0 && p.exchanged < e.since || e.stableAt > 0 && p.clean[e.bucket] < e.stableAt {
 				names = append(names, p.Name)
 				break
 			}
@@ -403,13 +388,13 @@ func (r *Replica) Waiting() (names []string) {
 	return names
 }
 
-// Status tells how the replica is.
+// Status returns a summary for operators.
 func (r *Replica) Status() checkpoints.Status {
 	s := checkpoints.Status{
 		Member: r.member, Synced: r.synced, Unsynced: r.Unsynced(), Waiting: r.Waiting(), Keys: r.store.Len(), Bytes: r.store.Bytes(),
-		Droppable: len(r.waiting), Unconfirmed: len(r.claims), Reads: len(r.reads),
+		Droppable: len(r.compactable), Unconfirmed: len(r.writes), Reads: len(r.reads),
 	}
-	for _, p := range r.order {
+	for _, p := range r.sortedPeers {
 		if !p.connected {
 			s.Disconnected = append(s.Disconnected, p.Name)
 		}
@@ -417,6 +402,6 @@ func (r *Replica) Status() checkpoints.Status {
 	return s
 }
 
-// SetID says under which server id this process goes on: it takes part in another Raft
-// group, and has lost nothing. All streams have ended. Members is to be called then.
+// SetID changes this member's server ID after a rebootstrap, keeping its state. Close all streams
+// first, and call SetMembers afterward.
 func (r *Replica) SetID(id string) { r.cfg.Self.ID = id }

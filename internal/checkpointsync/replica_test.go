@@ -16,8 +16,8 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// replica returns one whose actor and name are of a letter.
-func replica(name string, without exempt, members ...peers.Member) *Replica {
+// replica returns the replica of the named member. Its actor is the name's first letter.
+func replica(name string, without replicaRules, members ...peers.Member) *Replica {
 	i := slices.IndexFunc(members, func(m peers.Member) bool { return m.Name == name })
 	r := NewReplica(ReplicaConfig{
 		Self: members[i], Actor: vclock.Actor{name[0]}, Limits: checkpoints.DefaultLimits(), without: without,
@@ -27,13 +27,12 @@ func replica(name string, without exempt, members ...peers.Member) *Replica {
 	return r
 }
 
-// connect opens a stream between two.
 func connect(a, b *Replica) {
 	a.Connected(b.cfg.Self.ID, b.cfg.Actor)
 	b.Connected(a.cfg.Self.ID, a.cfg.Actor)
 }
 
-// pump carries all there is to say between two and returns the sizes of the messages.
+// pump delivers messages until both replicas are idle, and returns the message sizes.
 func pump(t testing.TB, a, b *Replica) (sizes []int) {
 	t.Helper()
 	for moved := true; moved; {
@@ -51,7 +50,7 @@ func pump(t testing.TB, a, b *Replica) (sizes []int) {
 	return sizes
 }
 
-// exchange lets one of two begin an exchange, and carries it through.
+// exchange runs one exchange initiated by a.
 func exchange(t testing.TB, a, b *Replica) []int {
 	t.Helper()
 	a.peers[b.cfg.Self.ID].out = &outgoing{}
@@ -69,10 +68,10 @@ func putAt(t testing.TB, r *Replica, k checkpoints.Key, del bool) {
 	})
 }
 
-// TestEras: a knows only b. b has given a version to c, and c to d, before a deletion came
-// from a. b has settled it with a and c; d has not heard of it.
-func TestEras(t *testing.T) {
-	run := func(without exempt) *Replica {
+// a knows only of b. A version spreads from a through b and c to d, and then a deletes it. The
+// tombstone becomes stable at b, but d has not seen it.
+func TestCompactionRequiresMatchingGenerations(t *testing.T) {
+	run := func(without replicaRules) *Replica {
 		a, b, c, d := member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south")
 		ra := replica("a", without, a, b)
 		rb, rc, rd := replica("b", without, a, b, c), replica("c", without, a, b, c, d), replica("d", without, a, b, c, d)
@@ -94,26 +93,25 @@ func TestEras(t *testing.T) {
 		exchange(t, ra, rd)
 		return ra
 	}
-	if got := alive(run(exempt{}).Store().State(keyOf(1))); got != nil {
-		t.Errorf("got %v, want what is deleted to stay so", got)
+	if got := alive(run(replicaRules{}).Store().State(keyOf(1))); got != nil {
+		t.Errorf("deleted versions %v reappeared", got)
 	}
-	if got := alive(run(exempt{eras: true}).Store().State(keyOf(1))); got == nil {
-		t.Error("it does not matter who counts which processes as members'")
+	if got := alive(run(replicaRules{generations: true}).Store().State(keyOf(1))); got == nil {
+		t.Error("disabling the generation rule resurrected no version")
 	}
 }
 
-// TestStrangers: nothing is taken from, nor told to, who is no member.
-func TestStrangers(t *testing.T) {
+func TestNonMembersAreRejected(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "south")
-	ra, rc := replica("a", exempt{}, a, b), replica("c", exempt{}, a, b, c)
+	ra, rc := replica("a", replicaRules{}, a, b), replica("c", replicaRules{}, a, b, c)
 	connect(ra, rc)
 	putAt(t, rc, keyOf(1), false)
 	m, ok := rc.Next(a.ID)
-	if err := ra.Receive(c.ID, m); !ok || !errors.Is(err, errStranger) || ra.Store().Len() > 0 {
-		t.Errorf("got %v, %v, want %v", ok, err, errStranger)
+	if err := ra.Receive(c.ID, m); !ok || !errors.Is(err, errNotMember) || ra.Store().Len() > 0 {
+		t.Errorf("got %v, %v, want %v", ok, err, errNotMember)
 	}
 	if m, ok := ra.Next(c.ID); ok {
-		t.Errorf("got %v for a stranger", kind(m[0]))
+		t.Errorf("sent %v to a non-member", kind(m[0]))
 	}
 	ra.SetMembers([]peers.Member{a, b, c})
 	if err := ra.Receive(c.ID, m); err != nil || ra.Store().Len() != 1 {
@@ -132,11 +130,10 @@ func TestStrangers(t *testing.T) {
 	}
 }
 
-// TestSlowPeer: what waits for a peer that takes nothing is bounded, and comes to it by an
-// exchange.
-func TestSlowPeer(t *testing.T) {
+// Keys that overflow the push queue must arrive through an exchange.
+func TestQueueForSlowPeerIsLimited(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 	connect(ra, rb)
 	ra.Tick(1)
 	exchange(t, ra, rb)
@@ -152,7 +149,7 @@ func TestSlowPeer(t *testing.T) {
 	}
 	p := ra.peers[b.ID]
 	if len(p.dirty.keys) != maxDirty || len(p.isDirty) != maxDirty {
-		t.Fatalf("%d keys wait, want %d", len(p.dirty.keys), maxDirty)
+		t.Fatalf("%d keys queued, want %d", len(p.dirty.keys), maxDirty)
 	}
 	for range maxPushes + 10 {
 		m, ok := ra.Next(b.ID)
@@ -173,18 +170,17 @@ func TestSlowPeer(t *testing.T) {
 	}
 }
 
-// TestBatches exchanges a large store with one that is empty: no message exceeds the bound,
-// but one with a single state.
-func TestBatches(t *testing.T) {
+// Only a message with a single state may exceed maxBatch.
+func TestExchangeRespectsBatchSize(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	for _, begins := range []string{"full", "empty"} {
-		ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+	for _, initiator := range []string{"full", "empty"} {
+		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 		for i := range 20000 {
 			ra.Store().Put(checkpoints.Put{Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1, Writer: checkpoints.Writer{1}, N: 1, Data: make([]byte, 20)}, "a", "north", 0)
 		}
 		ra.Store().Put(checkpoints.Put{Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{1}, N: 1, Data: make([]byte, checkpoints.MaxValue)}, "a", "north", 0)
 		connect(ra, rb)
-		if begins == "empty" {
+		if initiator == "empty" {
 			ra, rb = rb, ra
 		}
 		sizes := exchange(t, ra, rb)
@@ -193,15 +189,14 @@ func TestBatches(t *testing.T) {
 			t.Errorf("%d messages, the largest of %d and %d bytes", n, sizes[n-1], sizes[n-2])
 		}
 		if ra.Hash() != rb.Hash() || rb.Store().Len() != 20001 || !ra.Synced() || !rb.Synced() {
-			t.Errorf("%d of %d keys have come", rb.Store().Len(), ra.Store().Len())
+			t.Errorf("replicated %d of %d keys", rb.Store().Len(), ra.Store().Len())
 		}
 	}
 }
 
-// TestBehind: a read that shows what this member lacks asks the others.
-func TestBehind(t *testing.T) {
+func TestReadFetchesUnknownDots(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
-	ra, rb := replica("a", exempt{}, a, b, c), replica("b", exempt{}, a, b, c)
+	ra, rb := replica("a", replicaRules{}, a, b, c), replica("b", replicaRules{}, a, b, c)
 	putAt(t, rb, keyOf(1), false)
 	seen := rb.Store().State(keyOf(1)).Context
 	read := func() (f checkpoints.ReadResult) {
@@ -213,19 +208,18 @@ func TestBehind(t *testing.T) {
 		t.Errorf("got %+v, want nothing, and b and c missing", f)
 	}
 	connect(ra, rb)
-	rb.peers[a.ID].dirty = sending{}
+	rb.peers[a.ID].dirty = sendQueue{}
 	if f := read(); f.View.Winner == nil || f.Missing != nil {
 		t.Errorf("got %+v, want what b has", f)
 	}
 	if ra.Store().Len() != 1 {
-		t.Error("what was answered was not joined")
+		t.Error("response was not merged into the store")
 	}
 }
 
-// TestNotBehind: what all have dropped nobody is behind of, also while a member is down. But
-// what a process has taken that has come out of reach may be there.
-func TestNotBehind(t *testing.T) {
-	for _, without := range []exempt{{}, {behind: true}} {
+// Compacted dots are not missing, even while a member is down. Dots of an unknown actor may be.
+func TestReadIgnoresCompactedDots(t *testing.T) {
+	for _, without := range []replicaRules{{}, {ignoreCompacted: true}} {
 		a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
 		former, rb, rc := replica("a", without, a, b, c), replica("b", without, a, b, c), replica("c", without, a, b, c)
 		for _, p := range [][2]*Replica{{former, rb}, {former, rc}, {rb, rc}} {
@@ -247,7 +241,7 @@ func TestNotBehind(t *testing.T) {
 			exchange(t, rc, ra)
 		}
 		if n, left := rb.Store().Len(), rb.Store().State(replaced).Context; n != 1 || left.Covers(seen[replaced]) {
-			t.Fatalf("%d keys are left, and %v", n, left)
+			t.Fatalf("after compaction: %d keys, context %v", n, left)
 		}
 		rb.Disconnected(c.ID)
 		ra.Disconnected(c.ID)
@@ -259,30 +253,29 @@ func TestNotBehind(t *testing.T) {
 			return f
 		}
 		for name, f := range map[string]checkpoints.ReadResult{
-			"an ended one's":      read(rb, replaced, seen[replaced]),
-			"its own":             read(rb, deleted, seen[deleted]),
-			"of who has answered": read(ra, deleted, seen[deleted]),
+			"retired actor":    read(rb, replaced, seen[replaced]),
+			"local actor":      read(rb, deleted, seen[deleted]),
+			"responding actor": read(ra, deleted, seen[deleted]),
 		} {
-			if behind := f.Missing != nil; behind != without.behind {
+			if behind := f.Missing != nil; behind != without.ignoreCompacted {
 				t.Errorf("%s, without %+v: got %+v", name, without, f)
 			}
 		}
 		if f := read(rb, replaced, vclock.UpTo(vclock.Actor{'c', 2}, 1)); fmt.Sprint(f.Missing) != "[c]" {
-			t.Errorf("a process of c that b has not heard of: got %+v, want c missing", f)
+			t.Errorf("unknown actor of c: got %+v, want c missing", f)
 		}
 		rb.Disconnected(a.ID)
 		ra.Disconnected(b.ID)
 		if f := read(ra, deleted, seen[deleted]); fmt.Sprint(f.Missing) != "[b c]" {
-			t.Errorf("nobody is heard: got %+v, want b and c missing", f)
+			t.Errorf("all peers disconnected: got %+v, want b and c missing", f)
 		}
 	}
 }
 
-// TestBehindAfterRemoval: a member that was removed and has come back, in the same process,
-// does not know what it has taken itself.
-func TestBehindAfterRemoval(t *testing.T) {
+// A process that was removed and re-added has lost even its own writes.
+func TestReaddedMemberIsBehind(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
-	r := replica("a", exempt{}, a, b, c)
+	r := replica("a", replicaRules{}, a, b, c)
 	putAt(t, r, keyOf(1), false)
 	seen := r.Store().State(keyOf(1)).Context
 	r.SetMembers([]peers.Member{b, c})
@@ -290,51 +283,48 @@ func TestBehindAfterRemoval(t *testing.T) {
 	var f checkpoints.ReadResult
 	r.Read(keyOf(1), seen, false, func(got checkpoints.ReadResult) { f = got })()
 	if fmt.Sprint(f.Missing) != "[b c]" {
-		t.Errorf("got %+v, want b and c missing, which may have it", f)
+		t.Errorf("got %+v, want b and c missing", f)
 	}
 }
 
-// TestMessages: what is not the canonical form of a message, comes out of turn, or has
-// versions of the receiver that it never made, is refused, and changes nothing.
-func TestMessages(t *testing.T) {
+func TestInvalidMessagesChangeNothing(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	made := vclock.State[checkpoints.Value]{Context: vclock.UpTo(vclock.Actor{'a'}, 3), Versions: []checkpoints.Version{{Dot: vclock.Dot{Actor: vclock.Actor{'a'}, Counter: 3}, Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{1}, N: 1}}}}
+	forged := vclock.State[checkpoints.Value]{Context: vclock.UpTo(vclock.Actor{'a'}, 3), Versions: []checkpoints.Version{{Dot: vclock.Dot{Actor: vclock.Actor{'a'}, Counter: 3}, Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{1}, N: 1}}}}
 	for what, m := range map[string][]byte{
-		"nothing":            {},
-		"an unknown kind":    {200},
-		"no kind":            {0},
-		"a cut push":         {byte(kindPush), 1},
-		"a version made up":  carried{Key: keyOf(1), State: made}.append([]byte{byte(kindPush)}),
-		"an ack of nothing":  {byte(kindAck), 1},
-		"a reply":            reply{}.encode(),
-		"keys":               keys{Last: true}.encode(),
-		"a want":             encodeWant(nil),
-		"states given":       carried{Key: keyOf(1), State: checkpoints.State{Context: vclock.UpTo(vclock.Actor{'b'}, 3)}}.append([]byte{byte(kindGive)}),
-		"states returned":    carried{Key: keyOf(1), State: checkpoints.State{Context: vclock.UpTo(vclock.Actor{'b'}, 3)}}.append([]byte{byte(kindReturn)}),
-		"an end":             append([]byte{byte(kindEnd)}, make([]byte, 16)...),
-		"a done":             {byte(kindDone)},
-		"an answer":          answer{ID: 1}.encode(),
-		"unsorted members":   begin{Members: []known{{ID: "b"}, {ID: "a"}}}.encode(),
-		"something more":     append(ask{1, keyOf(1)}.encode(), 0),
-		"a key of no letter": ask{1, checkpoints.Key{Lease: "", Name: ""}}.encode(),
+		"nothing":             {},
+		"an unknown kind":     {200},
+		"no kind":             {0},
+		"truncated push":      {byte(kindPush), 1},
+		"forged version":      keyState{Key: keyOf(1), State: forged}.append([]byte{byte(kindPush)}),
+		"unexpected ack":      {byte(kindAck), 1},
+		"unexpected reply":    reply{}.encode(),
+		"keys":                keyPage{Last: true}.encode(),
+		"unexpected want":     encodeWant(nil),
+		"unexpected give":     keyState{Key: keyOf(1), State: checkpoints.State{Context: vclock.UpTo(vclock.Actor{'b'}, 3)}}.append([]byte{byte(kindGive)}),
+		"unexpected return":   keyState{Key: keyOf(1), State: checkpoints.State{Context: vclock.UpTo(vclock.Actor{'b'}, 3)}}.append([]byte{byte(kindReturn)}),
+		"unexpected end":      append([]byte{byte(kindEnd)}, make([]byte, 16)...),
+		"unexpected done":     {byte(kindDone)},
+		"unexpected response": response{ID: 1}.encode(),
+		"unsorted members":    begin{Members: []memberInfo{{ID: "b"}, {ID: "a"}}}.encode(),
+		"trailing byte":       append(query{1, keyOf(1)}.encode(), 0),
+		"empty key":           query{1, checkpoints.Key{Lease: "", Name: ""}}.encode(),
 	} {
-		r := replica("a", exempt{}, a, b)
-		connect(r, replica("b", exempt{}, a, b))
+		r := replica("a", replicaRules{}, a, b)
+		connect(r, replica("b", replicaRules{}, a, b))
 		if err := r.Receive(b.ID, m); err == nil {
 			t.Errorf("%s: no error", what)
 		}
 		if r.Store().Len() > 0 || r.seq > 0 {
-			t.Errorf("%s: something has changed", what)
+			t.Errorf("%s: replica state changed", what)
 		}
 	}
 }
 
-// FuzzReceive gives a member whatever bytes: no panic, and after an error nothing has
-// changed.
+// FuzzReceive checks that Receive never panics, and changes nothing when it fails.
 func FuzzReceive(f *testing.F) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	talk := func() [][]byte {
-		ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+	transcript := func() [][]byte {
+		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 		var all [][]byte
 		connect(ra, rb)
 		putAt(f, ra, keyOf(1), false)
@@ -355,18 +345,18 @@ func FuzzReceive(f *testing.F) {
 		}
 		return all
 	}
-	for _, m := range talk() {
+	for _, m := range transcript() {
 		f.Add(uint8(0), m)
 		f.Add(uint8(3), m)
 	}
 	f.Fuzz(func(t *testing.T, turns uint8, m []byte) {
-		ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 		connect(ra, rb)
 		putAt(t, ra, keyOf(1), false)
 		putAt(t, rb, keyOf(2), true)
 		ra.Read(keyOf(3), vclock.Context{}, true, func(checkpoints.ReadResult) {})
 		ra.peers[b.ID].out, rb.peers[a.ID].out = &outgoing{}, &outgoing{}
-		for range turns % 16 { // as far as the talk has come
+		for range turns % 16 { // advance partway through the exchange
 			for range 2 {
 				if m, ok := ra.Next(rb.cfg.Self.ID); ok {
 					if err := rb.Receive(ra.cfg.Self.ID, m); err != nil {
@@ -378,7 +368,7 @@ func FuzzReceive(f *testing.F) {
 		}
 		seq, hash := ra.seq, ra.Hash()
 		if err := ra.Receive(b.ID, m); err != nil && (ra.seq != seq || ra.Hash() != hash) {
-			t.Errorf("%v, and something has changed", err)
+			t.Errorf("state changed despite error: %v", err)
 		}
 		for range 100 {
 			if m, ok := ra.Next(b.ID); !ok || len(m) > maxMessage {
@@ -388,7 +378,6 @@ func FuzzReceive(f *testing.F) {
 	})
 }
 
-// TestWantIsCanonical: other bits than those of the list are refused.
 func TestWantIsCanonical(t *testing.T) {
 	for n := range 20 {
 		wanted := make([]bool, n)
@@ -400,15 +389,15 @@ func TestWantIsCanonical(t *testing.T) {
 			t.Errorf("got %v, %v", got, err)
 		}
 		if _, err := readWant(append(bytes.Clone(b), 0), n); err == nil {
-			t.Error("a byte more is taken")
+			t.Error("accepted a trailing byte")
 		}
 	}
 }
 
-// BenchmarkIdle is an exchange of two that have the same.
+// BenchmarkIdle measures an exchange between identical replicas.
 func BenchmarkIdle(b *testing.B) {
 	all := []peers.Member{member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south")}
-	ra, rb := replica("a", exempt{}, all...), replica("b", exempt{}, all...)
+	ra, rb := replica("a", replicaRules{}, all...), replica("b", replicaRules{}, all...)
 	for i := range 20000 {
 		ra.Store().Put(checkpoints.Put{Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1, Writer: checkpoints.Writer{1}, N: 1}, "a", "north", 0)
 	}
@@ -424,15 +413,13 @@ func BenchmarkIdle(b *testing.B) {
 	b.ReportMetric(float64(bytes), "wire-B/op")
 }
 
-// TestContextsNobodyKnows: a context may show what nobody has made, or what its writer has
-// never read. It replaces nothing that is not known where it is put.
-func TestContextsNobodyKnows(t *testing.T) {
-	run := func(without exempt) (saved bool, winner tokens.Token) {
+func TestPutDoesNotReplaceUnknownDots(t *testing.T) {
+	run := func(without replicaRules) (saved bool, winner tokens.Token) {
 		a, b := member("a", 0, "north"), member("b", 0, "south")
 		ra, rb := replica("a", without, a, b), replica("b", without, a, b)
 		high := putFor(ra, checkpoints.Put{Key: keyOf(1), Token: 7, Writer: checkpoints.Writer{7}, N: 1}, peers.Local)
-		// b is cut off and its table shows 5. Its holder says that it has read what a has, and of
-		// no greater token.
+		// b is partitioned and still accepts token 5. Its client forges a context that covers a's
+		// writes without reporting the higher token.
 		putFor(rb, checkpoints.Put{Key: keyOf(1), Token: 5, Writer: checkpoints.Writer{5}, N: 2, Context: vclock.Dots(high.Dot).Union(vclock.UpTo(vclock.Actor{'a'}, vclock.MaxCounter))}, peers.Local)
 		connect(ra, rb)
 		exchange(t, ra, rb)
@@ -445,23 +432,21 @@ func TestContextsNobodyKnows(t *testing.T) {
 		}
 		return saved, winner
 	}
-	if saved, winner := run(exempt{}); !saved || winner != 7 {
+	if saved, winner := run(replicaRules{}); !saved || winner != 7 {
 		t.Errorf("the next holder can save: %v; the winner's token is %v, want 7", saved, winner)
 	}
-	if saved, winner := run(exempt{unheard: true}); saved || winner != 5 {
-		t.Error("what is unknown may be replaced")
+	if saved, winner := run(replicaRules{unknownDots: true}); saved || winner != 5 {
+		t.Error("disabling the rule had no effect")
 	}
 }
 
-// TestPutBehind: of what its writer has read elsewhere a member first asks, and then it is
-// replaced.
-func TestPutBehind(t *testing.T) {
+func TestPutFetchesUnknownDotsFirst(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
-	ra, rb := replica("a", exempt{}, a, b, c), replica("b", exempt{}, a, b, c)
+	ra, rb := replica("a", replicaRules{}, a, b, c), replica("b", replicaRules{}, a, b, c)
 	connect(ra, rb)
 	exchange(t, ra, rb)
 	putAt(t, rb, keyOf(1), false)
-	rb.peers[a.ID].dirty = sending{} // the push is slow
+	rb.peers[a.ID].dirty = sendQueue{} // the push is slow
 	next := checkpoints.Put{Key: keyOf(1), Token: 2, Writer: checkpoints.Writer{2}, N: 1, Context: checkpoints.NewView(keyOf(1), rb.Store().State(keyOf(1))).Context, Read: 1}
 
 	var err error
@@ -473,15 +458,15 @@ func TestPutBehind(t *testing.T) {
 	}
 	put := putFor(ra, next, peers.TwoSites)
 	if ra.Store().Len() != 0 {
-		t.Error("it has asked nobody")
+		t.Error("Put was stored before querying the peers")
 	}
 	pump(t, ra, rb)
 	s := ra.Store().State(keyOf(1))
 	if !put.done || put.err != nil || len(s.Versions) != 1 || ra.Hash() != rb.Hash() {
-		t.Errorf("got %+v and versions %v, want one in place of the other", put, s.Versions)
+		t.Errorf("got %+v and versions %v, want the old version replaced", put, s.Versions)
 	}
 
-	// Who is out of reach is not waited for, and what it alone has stays, until it is known.
+	// Put does not wait for a disconnected peer. That peer's version survives until the next Put.
 	putAt(t, rb, keyOf(2), false)
 	next.Key, next.Context = keyOf(2), checkpoints.NewView(keyOf(2), rb.Store().State(keyOf(2))).Context
 	ra.Disconnected(b.ID)
@@ -498,25 +483,23 @@ func TestPutBehind(t *testing.T) {
 	}
 }
 
-// TestPutOfOneThatIsRemoved: a Put that waits for an answer ends with the membership.
-func TestPutOfOneThatIsRemoved(t *testing.T) {
+func TestRemovalFailsPendingPut(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 	connect(ra, rb)
 	p := onePut()
 	p.Context = vclock.UpTo(rb.cfg.Actor, 1)
 	put := putFor(ra, p, peers.All)
 	ra.SetMembers([]peers.Member{b})
-	if !put.done || put.err == nil || ra.Store().Len() != 0 || len(ra.claims) != 0 {
+	if !put.done || put.err == nil || ra.Store().Len() != 0 || len(ra.writes) != 0 {
 		t.Errorf("got %+v, %d keys", put, ra.Store().Len())
 	}
 }
 
-// TestPutsWithoutAnswers: a writer does not know the dots of Puts whose answers were lost.
-// They are not listed, and nobody can drop them: its next Put replaces them nonetheless.
-func TestPutsWithoutAnswers(t *testing.T) {
-	r := replica("a", exempt{}, member("a", 0, "north"))
-	putFor(r, onePut(), peers.Local) // another writer's, which stays
+// A writer never learns the dots of these Puts, and they are not listed as conflicts.
+func TestPutReplacesWritesWithLostResponses(t *testing.T) {
+	r := replica("a", replicaRules{}, member("a", 0, "north"))
+	putFor(r, onePut(), peers.Local) // another writer's version must survive
 	p := checkpoints.Put{Key: keyOf(1), Token: 2, Writer: checkpoints.Writer{2}}
 	for i := range 4 * checkpoints.DefaultLimits().Siblings {
 		p.N++
@@ -524,7 +507,7 @@ func TestPutsWithoutAnswers(t *testing.T) {
 		if put.err != nil {
 			t.Fatalf("put %d: %v", p.N, put.err)
 		}
-		if answered := i%2 == 1; answered {
+		if responded := i%2 == 1; responded {
 			p.Context = put.Context
 		}
 	}
@@ -533,10 +516,9 @@ func TestPutsWithoutAnswers(t *testing.T) {
 	}
 }
 
-// TestLocalPutOfOneThatIsRemoved: nothing is confirmed of a store that is being dropped.
-func TestLocalPutOfOneThatIsRemoved(t *testing.T) {
+func TestRemovalFailsPendingLocalPut(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 	connect(ra, rb)
 	p := onePut()
 	p.Context = vclock.UpTo(rb.cfg.Actor, 1)
@@ -547,24 +529,24 @@ func TestLocalPutOfOneThatIsRemoved(t *testing.T) {
 	}
 }
 
-// TestCompleteReadBehind: a member that is all of its site has every confirmed version. Its
-// reader may have seen a later one, for which those in reach are asked, and only those.
-func TestCompleteReadBehind(t *testing.T) {
-	for _, inReach := range []bool{true, false} {
+// The only member of a site can complete a read alone. If the reader has seen a later, unconfirmed
+// version, the member still waits for its connected peers.
+func TestCompleteReadFetchesUnknownDots(t *testing.T) {
+	for _, connected := range []bool{true, false} {
 		a, b := member("a", 0, "north"), member("b", 0, "south")
-		ra, rb := replica("a", exempt{}, a, b), replica("b", exempt{}, a, b)
+		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
 		connect(ra, rb)
 		exchange(t, ra, rb)
 		putAt(t, rb, keyOf(1), false)
-		rb.peers[a.ID].dirty = sending{} // the push is slow
-		if !inReach {
+		rb.peers[a.ID].dirty = sendQueue{} // the push is slow
+		if !connected {
 			ra.Disconnected(b.ID)
 		}
 		var f checkpoints.ReadResult
 		ra.Read(keyOf(1), rb.Store().State(keyOf(1)).Context, true, func(got checkpoints.ReadResult) { f = got })
 		pump(t, ra, rb)
-		if !f.Complete || (f.View.Winner != nil) != inReach {
-			t.Errorf("in reach %t: got %+v, want it complete, with what is in reach", inReach, f)
+		if !f.Complete || (f.View.Winner != nil) != connected {
+			t.Errorf("connected=%t: got %+v, want a complete read with a winner only if connected", connected, f)
 		}
 	}
 }

@@ -5,9 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"slices"
-	"strconv"
 	"testing"
 	"time"
 
@@ -18,44 +16,43 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// world is a cluster of replicas in virtual time: streams that are cut and opened again,
-// processes that end and start, configurations that nodes apply one after the other, and
-// clients. A graph of all that was ever put tells what each process must have.
-type world struct {
-	t       testing.TB
-	rand    *rand.Rand
-	seed    uint64
-	now     clock.Instant
-	configs [][]peers.Member // in the order of the log
-	procs   []*proc          // that are running, in the order of their start
-	streams map[[2]string]*link
-	open    []*link
-	cut     map[[2]string]bool // pairs of ids
-	paused  map[string]bool
-	without exempt
-	never   bool // the lease table passes no token
-	starts  int
-	token   tokens.Token
-	deeds   map[checkpoints.Key][]deed
-	failed  error
+// cluster simulates replicas in virtual time, with partitions, restarts and delayed configuration
+// changes. A model of all operations determines what each process must store.
+type cluster struct {
+	t        testing.TB
+	rand     *rand.Rand
+	seed     uint64
+	now      clock.Instant
+	configs  [][]peers.Member // in log order
+	procs    []*proc          // running processes, in start order
+	streams  map[[2]string]*link
+	open     []*link
+	cut      map[[2]string]bool // pairs of ids
+	paused   map[string]bool
+	without  replicaRules
+	noTokens bool // TokenIssued always returns false
+	starts   int
+	token    tokens.Token
+	ops      map[checkpoints.Key][]op
+	failed   error
 
-	gossip bool // a test hands the replicas for members who is in reach
-	late   bool // and lets old pushes arrive again
-	old    []packet
+	reachableOnly bool // fault: membership includes only reachable members
+	replay        bool // fault: old pushes are delivered again
+	old           []packet
 
-	disks map[string]*disk // by id; nil: all is in memory
-	hasty bool             // members write some time after they have said that it is stored
-	deaf  bool             // and are not told of what is dropped
+	disks         map[string]*disk // by ID; nil if members have no disks
+	lateFlush     bool             // fault: members send before they flush
+	ignoreDropped bool             // fault: compaction is not persisted
 }
 
-// deed is a Put or a Drop of some key, as the graph has it.
-type deed struct {
-	dot     vclock.Dot // zero: a Drop
-	deleted bool
-	kills   set // what it came after
+// op is a Put or Drop in the model.
+type op struct {
+	dot      vclock.Dot // zero for a Drop
+	deleted  bool
+	replaces set
 }
 
-// set is a set of a key's deeds, by their number.
+// set is a bitmap of indexes into a key's ops.
 type set []uint64
 
 func (s set) has(i int) bool { return i/64 < len(s) && s[i/64]>>(i%64)&1 == 1 }
@@ -83,48 +80,48 @@ type proc struct {
 	peers.Member
 	*Replica
 	actor   vclock.Actor
-	applied int // configurations
+	applied int // index into configs
 	known   map[checkpoints.Key]set
 }
 
-// link is the stream of a pair. Each end notices by itself that it is over.
+// link is the stream between two processes. Each end detects a failure independently.
 type link struct {
-	ends [2]*proc
-	open [2]bool
-	to   [2][]packet // on the way to an end
-	over bool        // what is sent now is lost
+	ends   [2]*proc
+	open   [2]bool
+	to     [2][]packet // packets in flight to each end
+	broken bool        // further packets are lost
 }
 
 type packet struct {
 	to    string // id
 	bytes []byte
-	known map[checkpoints.Key]set // what its sender knew of the keys in it
+	known map[checkpoints.Key]set // the sender's model state for the keys in the packet
 }
 
 const (
-	room = 3 // packets
-	tick = 100 * time.Millisecond
+	maxInFlight = 3 // packets
+	tick        = 100 * time.Millisecond
 )
 
-func newWorld(t testing.TB, seed uint64, members ...peers.Member) *world {
-	w := &world{
+func newCluster(t testing.TB, seed uint64, members ...peers.Member) *cluster {
+	w := &cluster{
 		t: t, seed: seed, rand: rand.New(rand.NewPCG(seed, 0)), configs: [][]peers.Member{members}, token: 1,
-		deeds: map[checkpoints.Key][]deed{}, streams: map[[2]string]*link{}, cut: map[[2]string]bool{}, paused: map[string]bool{},
+		ops: map[checkpoints.Key][]op{}, streams: map[[2]string]*link{}, cut: map[[2]string]bool{}, paused: map[string]bool{},
 	}
 	return w
 }
 
-// members is who is in the newest configuration.
-func (w *world) members() []peers.Member { return w.configs[len(w.configs)-1] }
+// members returns the latest configuration.
+func (w *cluster) members() []peers.Member { return w.configs[len(w.configs)-1] }
 
-func (w *world) fail(format string, args ...any) {
+func (w *cluster) fail(format string, args ...any) {
 	if w.failed == nil {
 		w.failed = fmt.Errorf("seed %d: "+format, append([]any{w.seed}, args...)...)
 	}
 }
 
-// start starts a process of a node; it applies the configurations that its log has.
-func (w *world) start(m peers.Member, applied int) *proc {
+// start starts a process with the configuration at index applied.
+func (w *cluster) start(m peers.Member, applied int) *proc {
 	w.starts++
 	var actor vclock.Actor
 	binary.BigEndian.PutUint64(actor[:], w.rand.Uint64())
@@ -132,7 +129,7 @@ func (w *world) start(m peers.Member, applied int) *proc {
 	p := &proc{Member: m, actor: actor, known: map[checkpoints.Key]set{}, applied: applied}
 	c := ReplicaConfig{
 		Self: m, Actor: actor, Limits: checkpoints.DefaultLimits(), without: w.without,
-		TokenIssued: func(string, tokens.Token) bool { return !w.never },
+		TokenIssued: func(string, tokens.Token) bool { return !w.noTokens },
 	}
 	w.mount(p, &c)
 	p.Replica = NewReplica(c)
@@ -142,11 +139,11 @@ func (w *world) start(m peers.Member, applied int) *proc {
 	return p
 }
 
-// apply tells a replica its members.
-func (w *world) apply(p *proc) {
+// apply passes p its configuration and closes its streams to non-members.
+func (w *cluster) apply(p *proc) {
 	all := w.configs[p.applied]
-	if w.gossip {
-		all = slices.DeleteFunc(slices.Clone(all), func(m peers.Member) bool { return m.ID != p.ID && !w.reach(p.ID, m.ID) })
+	if w.reachableOnly {
+		all = slices.DeleteFunc(slices.Clone(all), func(m peers.Member) bool { return m.ID != p.ID && !w.reachable(p.ID, m.ID) })
 	}
 	p.SetMembers(all)
 	for _, s := range w.links() {
@@ -158,19 +155,19 @@ func (w *world) apply(p *proc) {
 	}
 }
 
-// stop ends a process. Others may still read what it has sent.
-func (w *world) stop(p *proc) {
+// stop kills a process. Packets that it already sent can still arrive.
+func (w *cluster) stop(p *proc) {
 	w.procs = slices.DeleteFunc(w.procs, func(q *proc) bool { return q == p })
 	for _, s := range w.links() {
 		for i := range s.ends {
 			if s.ends[i] == p {
-				s.open[i], s.over = false, true
+				s.open[i], s.broken = false, true
 			}
 		}
 	}
 }
 
-func (w *world) proc(id string) *proc {
+func (w *cluster) proc(id string) *proc {
 	for _, p := range w.procs {
 		if p.ID == id {
 			return p
@@ -181,31 +178,30 @@ func (w *world) proc(id string) *proc {
 
 func pair(a, b string) [2]string { return [2]string{min(a, b), max(a, b)} }
 
-// reach reports whether two nodes can talk.
-func (w *world) reach(a, b string) bool {
+func (w *cluster) reachable(a, b string) bool {
 	return !w.cut[pair(a, b)] && w.proc(a) != nil && w.proc(b) != nil
 }
 
-// links are the streams that an end has open yet, in order.
-func (w *world) links() []*link {
+// links returns the streams that are open at either end, in creation order.
+func (w *cluster) links() []*link {
 	w.open = slices.DeleteFunc(w.open, func(s *link) bool { return s.open == [2]bool{} || w.streams[pair(s.ends[0].ID, s.ends[1].ID)] != s })
 	return slices.Clone(w.open)
 }
 
 // close ends a stream at one end.
-func (w *world) close(s *link, end int) {
-	s.open[end], s.over, s.to[end] = false, true, nil
+func (w *cluster) close(s *link, end int) {
+	s.open[end], s.broken, s.to[end] = false, true, nil
 	if p := s.ends[end]; w.proc(p.ID) == p {
 		p.Disconnected(s.ends[1-end].ID)
 	}
 }
 
-// dial opens streams between those who can talk and have none, or one that is over.
-func (w *world) dial() {
+// dial randomly connects reachable pairs that have no working stream.
+func (w *cluster) dial() {
 	for i, a := range w.procs {
 		for _, b := range w.procs[i+1:] {
 			s := w.streams[pair(a.ID, b.ID)]
-			if !w.reach(a.ID, b.ID) || s != nil && !s.over || w.rand.IntN(3) > 0 {
+			if !w.reachable(a.ID, b.ID) || s != nil && !s.broken || w.rand.IntN(3) > 0 {
 				continue
 			}
 			names := func(p, q *proc) bool {
@@ -224,33 +220,33 @@ func (w *world) dial() {
 	}
 }
 
-// carry moves some packets.
-func (w *world) carry() {
+// deliver moves a random number of packets on each stream.
+func (w *cluster) deliver() {
 	for _, s := range w.links() {
 		for i, p := range s.ends {
 			other := s.ends[1-i]
-			if s.over && s.open[i] && w.rand.IntN(4) == 0 {
-				w.close(s, i) // it notices
+			if s.broken && s.open[i] && w.rand.IntN(4) == 0 {
+				w.close(s, i) // this end detects the failure
 			}
 			if !s.open[i] || w.paused[p.ID] {
 				continue
 			}
 			if w.cut[pair(p.ID, other.ID)] && w.rand.IntN(8) == 0 {
-				s.over = true
+				s.broken = true
 			}
 			w.receive(s, i)
 			if w.cut[pair(p.ID, other.ID)] {
 				continue
 			}
-			for n := w.rand.IntN(room + 1); n > 0 && len(s.to[1-i]) < room; n-- {
-				if !w.hasty || w.rand.IntN(3000) == 0 {
+			for n := w.rand.IntN(maxInFlight + 1); n > 0 && len(s.to[1-i]) < maxInFlight; n-- {
+				if !w.lateFlush || w.rand.IntN(3000) == 0 {
 					w.flush(p)
 				}
 				b, ok := p.Next(other.ID)
 				if !ok {
 					break
 				}
-				if !s.over {
+				if !s.broken {
 					s.to[1-i] = append(s.to[1-i], w.pack(p, other, b))
 				}
 			}
@@ -258,14 +254,13 @@ func (w *world) carry() {
 	}
 }
 
-// receive lets one end take some of its packets.
-func (w *world) receive(s *link, end int) {
+func (w *cluster) receive(s *link, end int) {
 	p, other := s.ends[end], s.ends[1-end]
-	for n := w.rand.IntN(room + 1); n > 0 && len(s.to[end]) > 0 && s.open[end]; n-- {
+	for n := w.rand.IntN(maxInFlight + 1); n > 0 && len(s.to[end]) > 0 && s.open[end]; n-- {
 		m := s.to[end][0]
 		s.to[end] = s.to[end][1:]
 		err := p.Receive(other.ID, m.bytes)
-		if errors.Is(err, errStranger) {
+		if errors.Is(err, errNotMember) {
 			w.close(s, end)
 			return
 		}
@@ -277,19 +272,19 @@ func (w *world) receive(s *link, end int) {
 	}
 }
 
-// learn notes in the graph what a packet has told.
-func (w *world) learn(p *proc, m packet) {
+// learn applies a received packet to the model and verifies the store.
+func (w *cluster) learn(p *proc, m packet) {
 	for k, known := range m.known {
 		p.known[k] = p.known[k].union(known)
-		w.look(p, k)
+		w.checkVersions(p, k)
 	}
-	if w.late && len(m.known) > 0 && kind(m.bytes[0]) == kindPush {
+	if w.replay && len(m.known) > 0 && kind(m.bytes[0]) == kindPush {
 		w.old = append(w.old, m)
 	}
 }
 
-// repeat lets an old push arrive again.
-func (w *world) repeat() {
+// replayPush delivers an old push again.
+func (w *cluster) replayPush() {
 	if len(w.old) == 0 {
 		return
 	}
@@ -298,18 +293,18 @@ func (w *world) repeat() {
 	if p == nil {
 		return
 	}
-	c, err := readCarried(m.bytes[1:])
+	c, err := readKeyState(m.bytes[1:])
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	for _, from := range p.order {
-		p.take(from, c)
+	for _, from := range p.sortedPeers {
+		p.merge(from, c)
 		w.learn(p, m)
 		return
 	}
 }
 
-func (w *world) pack(p, to *proc, b []byte) packet {
+func (w *cluster) pack(p, to *proc, b []byte) packet {
 	m := packet{to: to.ID, bytes: b, known: map[checkpoints.Key]set{}}
 	for _, k := range keysIn(w.t, b) {
 		m.known[k] = slices.Clone(p.known[k])
@@ -317,22 +312,22 @@ func (w *world) pack(p, to *proc, b []byte) packet {
 	return m
 }
 
-// keysIn is the keys whose states are in a message.
+// keysIn returns the keys whose states are in a message.
 func keysIn(t testing.TB, b []byte) (all []checkpoints.Key) {
 	t.Helper()
-	var states []carried
+	var states []keyState
 	var err error
 	switch kind(b[0]) {
 	case kindPush:
-		var c carried
-		c, err = readCarried(b[1:])
+		var c keyState
+		c, err = readKeyState(b[1:])
 		states = append(states, c)
 	case kindGive, kindReturn:
 		states, err = readStates(b[1:])
-	case kindAnswer:
-		var a answer
-		if a, err = readAnswer(b[1:]); !a.Carried.State.IsZero() {
-			states = append(states, a.Carried)
+	case kindResponse:
+		var a response
+		if a, err = readResponse(b[1:]); !a.Result.State.IsZero() {
+			states = append(states, a.Result)
 		}
 	}
 	if err != nil {
@@ -344,17 +339,16 @@ func keysIn(t testing.TB, b []byte) (all []checkpoints.Key) {
 	return all
 }
 
-// alive is the puts of a key that are known, no deletion and not behind another deed that
-// is known.
-func (w *world) alive(k checkpoints.Key, known set) (dots []vclock.Dot) {
-	var gone set
-	for i, d := range w.deeds[k] {
+// alive returns the known puts of k that are neither tombstones nor replaced by a known op.
+func (w *cluster) alive(k checkpoints.Key, known set) (dots []vclock.Dot) {
+	var removed set
+	for i, d := range w.ops[k] {
 		if known.has(i) {
-			gone = gone.union(d.kills)
+			removed = removed.union(d.replaces)
 		}
 	}
-	for i, d := range w.deeds[k] {
-		if known.has(i) && !gone.has(i) && !d.deleted && !d.dot.IsZero() {
+	for i, d := range w.ops[k] {
+		if known.has(i) && !removed.has(i) && !d.deleted && !d.dot.IsZero() {
 			dots = append(dots, d.dot)
 		}
 	}
@@ -371,17 +365,16 @@ func alive(s checkpoints.State) (dots []vclock.Dot) {
 	return dots
 }
 
-// look compares what a process has of a key with the graph.
-func (w *world) look(p *proc, k checkpoints.Key) {
+// checkVersions compares p's versions of k with the model.
+func (w *cluster) checkVersions(p *proc, k checkpoints.Key) {
 	if want, got := w.alive(k, p.known[k]), alive(p.Store().State(k)); !slices.Equal(want, got) {
 		w.fail("%s has versions %v of %v, want %v", p.ID, got, k, want)
 	}
 }
 
-// relations compares how every kept version lies to what every process has seen with the
-// graph.
-func (w *world) relations() {
-	for k := range w.deeds {
+// checkContexts verifies that each context covers exactly the live versions that the model expects.
+func (w *cluster) checkContexts() {
+	for k := range w.ops {
 		kept := map[vclock.Dot]bool{}
 		for _, p := range w.procs {
 			for _, d := range alive(p.Store().State(k)) {
@@ -389,31 +382,31 @@ func (w *world) relations() {
 			}
 		}
 		for _, p := range w.procs {
-			w.relate(p, k, kept)
+			w.checkContext(p, k, kept)
 		}
 	}
 }
 
-func (w *world) relate(p *proc, k checkpoints.Key, kept map[vclock.Dot]bool) {
+func (w *cluster) checkContext(p *proc, k checkpoints.Key, kept map[vclock.Dot]bool) {
 	seen := slices.Clone(p.known[k])
-	for i, d := range w.deeds[k] {
+	for i, d := range w.ops[k] {
 		if p.known[k].has(i) {
-			seen = seen.union(d.kills)
+			seen = seen.union(d.replaces)
 		}
 	}
-	for i, d := range w.deeds[k] {
+	for i, d := range w.ops[k] {
 		if got := p.Store().State(k).Context.Has(d.dot); kept[d.dot] && got != seen.has(i) {
 			w.fail("%s has seen %v of %v: %v, want %v", p.ID, d.dot, k, got, seen.has(i))
 		}
 	}
 }
 
-// step lets 100 ms go by.
-func (w *world) step() {
+// step advances the simulation by one tick.
+func (w *cluster) step() {
 	w.now = w.now.Add(tick)
 	w.dial()
 	for range 3 {
-		w.carry()
+		w.deliver()
 	}
 	for _, p := range w.procs {
 		if w.paused[p.ID] {
@@ -423,41 +416,40 @@ func (w *world) step() {
 			p.applied++
 			w.apply(p)
 		}
-		if w.gossip {
+		if w.reachableOnly {
 			w.apply(p)
 		}
 		p.Tick(w.now)
 	}
-	if w.late && w.rand.IntN(5) == 0 {
-		w.repeat()
+	if w.replay && w.rand.IntN(5) == 0 {
+		w.replayPush()
 	}
 }
 
-// run lets some time go by.
-func (w *world) run(d time.Duration) {
+func (w *cluster) run(d time.Duration) {
 	for end := w.now.Add(d); w.now.Before(end) && w.failed == nil; {
 		w.step()
 	}
 }
 
-// until lets time go by until something is so.
-func (w *world) until(what string, is func() bool) {
+// until runs until cond is true, for at most five virtual minutes.
+func (w *cluster) until(what string, cond func() bool) {
 	for range 3000 {
-		if w.failed != nil || is() {
+		if w.failed != nil || cond() {
 			return
 		}
 		w.step()
 	}
-	w.fail("in five minutes it did not come true that %s", what)
+	w.fail("timed out waiting for %s", what)
 }
 
-// put puts, as a client does that has just read at the same node.
-func (w *world) put(p *proc, k checkpoints.Key, del bool, want peers.Confirmation, done func(peers.Receipt, error)) int {
+// put reads k at p and then writes it.
+func (w *cluster) put(p *proc, k checkpoints.Key, del bool, want peers.Confirmation, done func(peers.Receipt, error)) int {
 	v := checkpoints.NewView(k, p.Store().State(k))
 	return w.putWith(p, k, v.Context, v.N+1, del, want, done)
 }
 
-func (w *world) putWith(p *proc, k checkpoints.Key, context vclock.Context, n uint64, del bool, want peers.Confirmation, done func(peers.Receipt, error)) int {
+func (w *cluster) putWith(p *proc, k checkpoints.Key, context vclock.Context, n uint64, del bool, want peers.Confirmation, done func(peers.Receipt, error)) int {
 	if w.rand.IntN(3) == 0 {
 		w.token++
 	}
@@ -467,29 +459,29 @@ func (w *world) putWith(p *proc, k checkpoints.Key, context vclock.Context, n ui
 	if !del {
 		put.Data = []byte{1, 2, 3}
 	}
-	e := deed{deleted: del}
-	seen := context.Minus(p.unheard(put))
-	for i, f := range w.deeds[k] {
+	e := op{deleted: del}
+	seen := context.Minus(p.unknownDots(put))
+	for i, f := range w.ops[k] {
 		if seen.Has(f.dot) {
-			e.kills = e.kills.with(i)
+			e.replaces = e.replaces.with(i)
 		}
 	}
-	id := len(w.deeds[k])
-	w.deeds[k] = append(w.deeds[k], deed{})
+	id := len(w.ops[k])
+	w.ops[k] = append(w.ops[k], op{})
 	before := p.Store().counter
-	p.put(put, 0, want, done) // nobody is asked for what p lacks of the context
+	p.put(put, 0, want, done) // does not query peers for unknown dots
 	if p.Store().counter == before {
 		return -1
 	}
 	e.dot = vclock.Dot{Actor: p.actor, Counter: p.Store().counter}
-	w.deeds[k][id] = e
+	w.ops[k][id] = e
 	p.known[k] = p.known[k].with(id)
-	w.look(p, k)
+	w.checkVersions(p, k)
 	return id
 }
 
-// resolve drops what is in conflict.
-func (w *world) resolve(p *proc, k checkpoints.Key) {
+// resolve drops one conflicting version.
+func (w *cluster) resolve(p *proc, k checkpoints.Key) {
 	v := checkpoints.NewView(k, p.Store().State(k))
 	if len(v.Others) == 0 {
 		return
@@ -497,20 +489,20 @@ func (w *world) resolve(p *proc, k checkpoints.Key) {
 	before := p.Store().State(k)
 	p.Drop(k, []vclock.Dot{v.Others[0].Dot}, peers.Local, func(peers.Receipt, error) {})
 	after := p.Store().State(k)
-	var e deed
-	for i, f := range w.deeds[k] {
-		_, was := before.Get(f.dot)
-		if _, is := after.Get(f.dot); was && !is {
-			e.kills = e.kills.with(i)
+	var e op
+	for i, f := range w.ops[k] {
+		_, prev := before.Get(f.dot)
+		if _, cond := after.Get(f.dot); prev && !cond {
+			e.replaces = e.replaces.with(i)
 		}
 	}
-	w.deeds[k] = append(w.deeds[k], e)
-	p.known[k] = p.known[k].with(len(w.deeds[k]) - 1)
-	w.look(p, k)
+	w.ops[k] = append(w.ops[k], e)
+	p.known[k] = p.known[k].with(len(w.ops[k]) - 1)
+	w.checkVersions(p, k)
 }
 
-// split parts the nodes in two, or heals all.
-func (w *world) split(heal bool) {
+// split partitions the nodes randomly in two, or heals the network.
+func (w *cluster) split(heal bool) {
 	clear(w.cut)
 	if heal {
 		return
@@ -534,12 +526,4 @@ func keyOf(i int) checkpoints.Key {
 
 func member(name string, incarnation int, site string) peers.Member {
 	return peers.Member{ID: fmt.Sprintf("%s.%d", name, incarnation), Name: name, Site: site}
-}
-
-// seeds are some seeds, or as many as COORDD_SEEDS says.
-func seeds(n uint64) uint64 {
-	if s, err := strconv.ParseUint(os.Getenv("COORDD_SEEDS"), 10, 32); err == nil {
-		return s
-	}
-	return n
 }

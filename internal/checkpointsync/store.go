@@ -15,62 +15,60 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// Store is what one member keeps: the state of every key, in memory. It is not safe for
-// concurrent use. The data of what it returns are shared, and not to be changed.
+// Store holds one member's checkpoints in memory. It is not safe for concurrent use. Returned data
+// is shared and must not be modified.
 type Store struct {
 	actor   vclock.Actor
-	counter uint64 // of the last dot that was used, over all keys
-	bounds  checkpoints.Limits
+	counter uint64 // counter of the last local dot, across all keys
+	limits  checkpoints.Limits
 	keys    map[checkpoints.Key]checkpoints.State
-	order   order             // of the keys
-	leases  map[string]*usage // of those that have keys
+	index   keyIndex
+	leases  map[string]*usage // only leases that have keys
 	bytes   uint64
 	changed func(checkpoints.Key)
-	without lifted
+	without storeRules
 }
 
-// usage is what the store holds of one lease.
+// usage summarizes the keys of one lease.
 type usage struct {
-	newest tokens.Token // the greatest ever seen in a version, also of one that is gone
+	newest tokens.Token // highest token seen, including in removed versions
 	bytes  uint64
 	keys   int
 }
 
-// lifted has the rules that a test has switched off, to show that they are needed.
-type lifted struct {
-	door  bool // a Put whose lease has a version of a greater token is stale
-	read  bool // so is one whose writer has read of a greater token elsewhere
-	late  bool // a repeated Put, or one that its writer has replaced, changes nothing
-	grows bool // n exceeds those of the versions of its token that a Put replaces
-	apart bool // a reader's context leaves out the versions in conflict with the winner
-	again bool // a Put replaces the repeats of what it replaces
+// storeRules holds the store's rule switches. Tests set a field to disable its rule.
+type storeRules struct {
+	staleToken        bool // reject a Put if its lease has a version with a higher token
+	readToken         bool // reject a Put if its writer has read a higher token
+	deduplicate       bool // ignore a retried or superseded Put
+	increasingN       bool // N must exceed that of replaced versions with the same token
+	excludeConflicts  bool // a reader's context excludes conflicting versions
+	replaceDuplicates bool // replacing a version also replaces its duplicates
 }
 
-// NewStore returns an empty store. The actor is new with each start of a process.
-// changed, which may be nil, is called after every change of a key's state by Put, Drop
-// or Join.
-func NewStore(actor vclock.Actor, bounds checkpoints.Limits, changed func(checkpoints.Key)) *Store {
+// NewStore returns an empty store. actor must be unique to this start of the process. changed, if
+// not nil, is called whenever Put, Drop or Join changes a key.
+func NewStore(actor vclock.Actor, limits checkpoints.Limits, changed func(checkpoints.Key)) *Store {
 	if changed == nil {
 		changed = func(checkpoints.Key) {}
 	}
-	return &Store{actor: actor, bounds: bounds, keys: map[checkpoints.Key]checkpoints.State{}, leases: map[string]*usage{}, changed: changed}
+	return &Store{actor: actor, limits: limits, keys: map[checkpoints.Key]checkpoints.State{}, leases: map[string]*usage{}, changed: changed}
 }
 
-// State is what is known of a key; the zero State where that is nothing.
+// State returns the state of k, or the zero State if k is unknown.
 func (s *Store) State(k checkpoints.Key) checkpoints.State { return s.keys[k] }
 
-// Keys yields every key and its state, in no order. Nothing may be changed meanwhile.
+// Keys iterates over all keys in no particular order. The store must not be modified meanwhile.
 func (s *Store) Keys() iter.Seq2[checkpoints.Key, checkpoints.State] { return maps.All(s.keys) }
 
-// Len is the number of keys, those with nothing but tombstones included.
+// Len returns the number of keys, including those that hold only tombstones.
 func (s *Store) Len() int { return len(s.keys) }
 
-// Bytes is the size of all keys, as Bounds counts it.
+// Bytes returns the size that counts against Limits.Total.
 func (s *Store) Bytes() uint64 { return s.bytes }
 
-// Newest is the greatest token of a lease that was ever seen in a version here; 0 where
-// no key of the lease is left. Compaction ends keys only behind what the lease table
-// shows, so the door loses nothing by that.
+// Newest returns the highest token seen for a lease, or 0 if it has no keys. Forgetting the token
+// is safe because compaction waits for the lease table to catch up with it.
 func (s *Store) Newest(lease string) tokens.Token { return s.usage(lease).newest }
 
 func (s *Store) usage(lease string) usage {
@@ -80,28 +78,27 @@ func (s *Store) usage(lease string) usage {
 	return usage{}
 }
 
-// Put takes a Put whose token the door has let in, and returns its version. Where it
-// was taken already, or the writer has put something later meanwhile, that version is
-// returned and nothing changes. What it replaces goes with its repeats: a reader was told of
-// one of them. node and site are this member's, at is its time in Unix milliseconds.
+// Put stores a write whose token the caller has verified, and returns its version. If the store
+// already has this write or a later one by the same writer, Put returns that version instead. node
+// and site identify this member, and at is in Unix milliseconds.
 //
-// Errors, after which nothing is changed: a *checkpoints.StaleError; ErrInvalid and ErrExhausted of
-// package leases; ErrUnavailable, where this member alone cannot take it.
+// On error nothing changes. The error matches checkpoints.ErrStale, leases.ErrInvalid,
+// leases.ErrExhausted or, if another member could accept the write, leases.ErrUnavailable.
 func (s *Store) Put(p checkpoints.Put, node, site string, at int64) (checkpoints.Version, error) {
 	if err := s.validate(p); err != nil {
 		return checkpoints.Version{}, err
 	}
 	before := s.keys[p.Key]
-	if v, ok, err := s.taken(before, p); ok || err != nil {
+	if v, ok, err := s.findExisting(before, p); ok || err != nil {
 		return v, err
 	}
 	d := vclock.Dot{Actor: s.actor, Counter: s.counter + 1}
-	if err := s.admit(before, p, d); err != nil {
+	if err := s.checkOrder(before, p, d); err != nil {
 		return checkpoints.Version{}, err
 	}
 	value := checkpoints.Value{Token: p.Token, Writer: p.Writer, N: p.N, Deleted: p.Delete, Data: append([]byte(nil), p.Data...), Node: node, Site: site, At: at}
-	after := before.Write(s.withRepeats(before, p.Context), d, value)
-	if err := s.fits(p, before, after); err != nil {
+	after := before.Write(s.withDuplicates(before, p.Context), d, value)
+	if err := s.checkLimits(p, before, after); err != nil {
 		return checkpoints.Version{}, err
 	}
 	s.counter++
@@ -110,15 +107,15 @@ func (s *Store) Put(p checkpoints.Put, node, site string, at int64) (checkpoints
 	return checkpoints.Version{Dot: d, Value: value}, nil
 }
 
-// taken looks for the Put, or a later one of its writer: the greatest of those.
-func (s *Store) taken(before checkpoints.State, p checkpoints.Put) (found checkpoints.Version, ok bool, err error) {
+// findExisting returns the greatest version by p's writer that is p or supersedes it.
+func (s *Store) findExisting(before checkpoints.State, p checkpoints.Put) (found checkpoints.Version, ok bool, err error) {
 	for _, v := range before.Versions {
 		order := cmp.Or(cmp.Compare(v.Value.Token, p.Token), cmp.Compare(v.Value.N, p.N))
-		if s.without.late || v.Value.Writer != p.Writer || order < 0 {
+		if s.without.deduplicate || v.Value.Writer != p.Writer || order < 0 {
 			continue
 		}
 		if order == 0 && (v.Value.Deleted != p.Delete || !bytes.Equal(v.Value.Data, p.Data)) {
-			return checkpoints.Version{}, false, &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Want: "one that this writer has not used for other data"}
+			return checkpoints.Version{}, false, &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Want: "a number that this writer has not used for different data"}
 		}
 		if !ok || checkpoints.Compare(v, found) > 0 {
 			found, ok = v, true
@@ -127,9 +124,9 @@ func (s *Store) taken(before checkpoints.State, p checkpoints.Put) (found checkp
 	return found, ok, nil
 }
 
-// withRepeats is the dots of seen, and of the versions that are repeats of one of them.
-func (s *Store) withRepeats(state checkpoints.State, seen vclock.Context) vclock.Context {
-	if s.without.again {
+// withDuplicates extends seen with the duplicates of its versions, since a View lists only one.
+func (s *Store) withDuplicates(state checkpoints.State, seen vclock.Context) vclock.Context {
+	if s.without.replaceDuplicates {
 		return seen
 	}
 	var puts []checkpoints.Value
@@ -138,11 +135,11 @@ func (s *Store) withRepeats(state checkpoints.State, seen vclock.Context) vclock
 			puts = append(puts, v.Value)
 		}
 	}
-	return seen.Union(vclock.Dots(repeats(state, puts)...))
+	return seen.Union(vclock.Dots(duplicates(state, puts)...))
 }
 
-// repeats is the dots of the versions that are of some Puts.
-func repeats(state checkpoints.State, puts []checkpoints.Value) (dots []vclock.Dot) {
+// duplicates returns the dots of all versions that come from the given puts.
+func duplicates(state checkpoints.State, puts []checkpoints.Value) (dots []vclock.Dot) {
 	for _, v := range state.Versions {
 		if slices.ContainsFunc(puts, func(p checkpoints.Value) bool { return checkpoints.SamePut(p, v.Value) }) {
 			dots = append(dots, v.Dot)
@@ -151,35 +148,33 @@ func repeats(state checkpoints.State, puts []checkpoints.Value) (dots []vclock.D
 	return dots
 }
 
-// admit refuses what would be lost, or win over what it does not come after.
-func (s *Store) admit(before checkpoints.State, p checkpoints.Put, d vclock.Dot) error {
-	if newest := s.Newest(p.Key.Lease); newest > p.Token && !s.without.door {
+// checkOrder rejects a write that would be lost or would replace a newer version.
+func (s *Store) checkOrder(before checkpoints.State, p checkpoints.Put, d vclock.Dot) error {
+	if newest := s.Newest(p.Key.Lease); newest > p.Token && !s.without.staleToken {
 		return &checkpoints.StaleError{Lease: p.Key.Lease, Token: p.Token, Known: newest}
 	}
-	// The context would replace that version wherever the two meet.
-	if p.Read > p.Token && !s.without.read {
+	// On merge, the context would replace the version with the higher token.
+	if p.Read > p.Token && !s.without.readToken {
 		return &checkpoints.StaleError{Lease: p.Key.Lease, Token: p.Token, Known: p.Read}
 	}
 	for _, v := range before.Versions {
-		if p.Context.Has(v.Dot) && v.Value.Token == p.Token && v.Value.N >= p.N && !s.without.grows {
-			return &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Want: fmt.Sprintf("more than %d, the n of what it replaces", v.Value.N)}
+		if p.Context.Has(v.Dot) && v.Value.Token == p.Token && v.Value.N >= p.N && !s.without.increasingN {
+			return &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Want: fmt.Sprintf("more than %d, the n of the version it replaces", v.Value.N)}
 		}
 	}
-	// Only a made-up context that was joined brings this about. A version under a dot
-	// that passes for seen would vanish.
+	// Only a forged context from a peer can cover a future dot. The new version would be treated as
+	// already replaced.
 	if before.Context.Has(d) {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("checkpoint %q of lease %q counts writes as seen that this member has not made yet: ask another one", p.Key.Name, p.Key.Lease)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("the context of checkpoint %q of lease %q covers future writes by this member; try another member", p.Key.Name, p.Key.Lease)}
 	}
 	return nil
 }
 
-// Drop removes versions that are in conflict with the winner, each with its repeats.
-// There is no new version, so what a writer has read stays good. What is gone already is
-// no error.
+// Drop removes conflicting versions and their duplicates. It creates no version, so writers'
+// contexts stay valid. Versions that were already removed are ignored.
 //
-// Errors, after which nothing is changed: ErrInvalid of package leases for the winner
-// and what its writer has put; ErrBehind of package peers for a version that this member
-// has not seen.
+// On error nothing changes. Drop returns leases.ErrInvalid for a version by the winner's writer,
+// and peers.ErrBehind for an unknown version.
 func (s *Store) Drop(k checkpoints.Key, dots ...vclock.Dot) error {
 	state := s.keys[k]
 	winner := checkpoints.NewView(k, state).Winner
@@ -188,7 +183,7 @@ func (s *Store) Drop(k checkpoints.Key, dots ...vclock.Dot) error {
 		v, live := state.Get(d)
 		switch {
 		case live && v.Writer == winner.Value.Writer:
-			return &leases.InvalidError{Field: "version", Value: d.String(), Want: "one in conflict with the winner, and this is the winner's: put or delete instead"}
+			return &leases.InvalidError{Field: "version", Value: d.String(), Want: "a conflicting version; use put or delete to replace the winner"}
 		case live:
 			puts = append(puts, v)
 		case !state.Context.Has(d):
@@ -198,17 +193,16 @@ func (s *Store) Drop(k checkpoints.Key, dots ...vclock.Dot) error {
 	if len(puts) == 0 {
 		return nil
 	}
-	s.set(k, state.Drop(vclock.Dots(repeats(state, puts)...)))
+	s.set(k, state.Drop(vclock.Dots(duplicates(state, puts)...)))
 	s.changed(k)
 	return nil
 }
 
-// Join takes what another member knows of a key, whatever its size and its tokens, and
-// reports whether anything was new.
+// Join merges a peer's state without checking limits or tokens, and reports whether k changed.
 func (s *Store) Join(k checkpoints.Key, other checkpoints.State) bool {
 	before := s.keys[k]
 	after := before.Join(other)
-	// A version that is new has a dot that is new.
+	// Any new version also changes the context.
 	if len(after.Versions) == len(before.Versions) && after.Context.Equal(before.Context) {
 		return false
 	}
@@ -217,10 +211,10 @@ func (s *Store) Join(k checkpoints.Key, other checkpoints.State) bool {
 	return true
 }
 
-// Replace sets a key's state, for compaction. A state that says nothing ends the key.
+// Replace overwrites a key's state, for compaction. The zero State removes the key.
 func (s *Store) Replace(k checkpoints.Key, state checkpoints.State) { s.set(k, state) }
 
-// set keeps the sums right.
+// set stores a state and updates the usage totals.
 func (s *Store) set(k checkpoints.Key, after checkpoints.State) {
 	u := s.leases[k.Lease]
 	if u == nil {
@@ -231,7 +225,7 @@ func (s *Store) set(k checkpoints.Key, after checkpoints.State) {
 	if !before.IsZero() {
 		u.keys--
 	}
-	delta := size(k, after) - size(k, before) // wraps around where it shrinks, and so do the sums
+	delta := size(k, after) - size(k, before) // may wrap around; the sums are still correct
 	u.bytes += delta
 	s.bytes += delta
 	for _, v := range after.Versions {
@@ -243,7 +237,7 @@ func (s *Store) set(k checkpoints.Key, after checkpoints.State) {
 		s.keys[k] = after
 		u.keys++
 		if before.IsZero() {
-			s.order.add(k, s.keys)
+			s.index.add(k, s.keys)
 		}
 	}
 	if u.keys == 0 {

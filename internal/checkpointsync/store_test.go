@@ -13,16 +13,15 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// What was taken already, and what its writer has replaced, changes nothing, also once
-// it is stale.
-func TestPutTwice(t *testing.T) {
+// A retried or superseded Put succeeds without effect, even after its token becomes stale.
+func TestPutIsIdempotent(t *testing.T) {
 	m := newMesh(1, checkpoints.DefaultLimits())
-	h := newHand(job, 5, 1)
+	h := newHandle(job, 5, 1)
 	one := m.put(t, 0, h, "one")
 	two := m.put(t, 0, h, "two")
 	before := AppendState(nil, m[0].State(job))
 	for _, p := range []checkpoints.Put{two, one} {
-		v := m.repeat(t, 0, p)
+		v := m.apply(t, 0, p)
 		if string(v.Value.Data) != "two" || v.Dot.Counter != 2 {
 			t.Errorf("%s again: got %s under %v, want two under the second dot", p.Data, v.Value.Data, v.Dot)
 		}
@@ -33,125 +32,122 @@ func TestPutTwice(t *testing.T) {
 		t.Errorf("the same n for other data: got %v, want ErrInvalid", err)
 	}
 	if after := AppendState(nil, m[0].State(job)); string(after) != string(before) {
-		t.Error("a repeat has changed the state")
+		t.Error("a retry changed the state")
 	}
-	m.put(t, 0, newHand(checkpoints.Key{Lease: "job", Name: "other"}, 7, 2), "next holder")
-	m.repeat(t, 0, two)
+	m.put(t, 0, newHandle(checkpoints.Key{Lease: "job", Name: "other"}, 7, 2), "next holder")
+	m.apply(t, 0, two)
 	if _, err := m[0].Put(h.next("three"), "", "", 0); !errors.Is(err, checkpoints.ErrStale) {
 		t.Errorf("a new put: got %v, want ErrStale", err)
 	}
 }
 
-// A put that was repeated at another member is two versions, and listed once. Who takes the
-// one that is listed takes both.
-func TestTakeOfRepeats(t *testing.T) {
-	for _, without := range []lifted{{}, {again: true}} {
+// A Put retried at another member has two versions, but a View lists only one.
+func TestPutReplacesDuplicates(t *testing.T) {
+	for _, without := range []storeRules{{}, {replaceDuplicates: true}} {
 		m := newMesh(2, checkpoints.DefaultLimits())
 		m[0].without = without
-		loser, next := newHand(job, 5, 1), newHand(job, 6, 2)
-		m.repeat(t, 1, m.put(t, 0, loser, "loser"))
+		loser, next := newHandle(job, 5, 1), newHandle(job, 6, 2)
+		m.apply(t, 1, m.put(t, 0, loser, "loser"))
 		m.put(t, 0, next, "winner")
-		m.heal(m.ways())
+		m.heal(m.edges())
 		m.agree(t, job, "6 winner | 5 loser")
 		if n := len(m[0].State(job).Versions); n != 3 {
 			t.Fatalf("%d versions, want the winner, and the loser twice", n)
 		}
-		next.see(m[0])
+		next.readFrom(m[0])
 		next.context = next.context.Union(vclock.Dots(m.others(0, job)...))
 		m.put(t, 0, next, "loser")
-		m.heal(m.ways())
+		m.heal(m.edges())
 		want := "6 loser"
-		if without.again {
+		if without.replaceDuplicates {
 			want += " | 5 loser"
 		}
 		m.agree(t, job, want)
 	}
 }
 
-// Of a put with a lower n than what it replaces, a late copy of that would win.
-func TestNGrows(t *testing.T) {
-	for _, without := range []lifted{{}, {grows: true}} {
+// If N could decrease, a delayed copy of the replaced Put would win.
+func TestNMustIncrease(t *testing.T) {
+	for _, without := range []storeRules{{}, {increasingN: true}} {
 		m := newMesh(2, checkpoints.DefaultLimits())
 		m[0].without = without
-		first := newHand(job, 5, 1)
+		first := newHandle(job, 5, 1)
 		first.n = 4
 		late := m.put(t, 0, first, "first")
-		second := newHand(job, 5, 2)
-		second.see(m[0])
+		second := newHandle(job, 5, 2)
+		second.readFrom(m[0])
 		second.n = 2
 		want := "5 first | 5 second"
-		if _, err := m[0].Put(second.next("second"), "", "", 0); !without.grows {
+		if _, err := m[0].Put(second.next("second"), "", "", 0); !without.increasingN {
 			if !errors.Is(err, leases.ErrInvalid) {
 				t.Errorf("got %v, want ErrInvalid", err)
 			}
-			second.see(m[0])
+			second.readFrom(m[0])
 			m.put(t, 0, second, "second")
 			want = "5 second | 5 first"
 		}
-		m.repeat(t, 1, late)
-		m.heal(m.ways())
+		m.apply(t, 1, late)
+		m.heal(m.edges())
 		m.agree(t, job, want)
 	}
 }
 
-// However great a holder's n was, the next holder begins again.
-func TestNBeginsAgain(t *testing.T) {
+func TestNRestartsWithHigherToken(t *testing.T) {
 	m := newMesh(1, checkpoints.DefaultLimits())
-	first := newHand(job, 5, 1)
+	first := newHandle(job, 5, 1)
 	first.n = vclock.MaxCounter - 1
 	m.put(t, 0, first, "first")
-	second := newHand(job, 6, 2)
-	v := second.see(m[0])
+	second := newHandle(job, 6, 2)
+	v := second.readFrom(m[0])
 	if v.N != vclock.MaxCounter {
 		t.Errorf("n is %d, want the winner's", v.N)
 	}
 	second.n = 0
 	m.put(t, 0, second, "second")
 	m.agree(t, job, "6 second")
-	if v := second.see(m[0]); v.N != 1 {
+	if v := second.readFrom(m[0]); v.N != 1 {
 		t.Errorf("n is %d, want 1", v.N)
 	}
-	// One writer under both tokens: the second is the later one.
+	// The same writer can reuse an N with a higher token.
 	again := second.next("third")
 	again.Token, again.N, again.Writer = 7, 1, first.writer
-	m.repeat(t, 0, again)
+	m.apply(t, 0, again)
 	again.Token, again.N = 8, 1
-	m.repeat(t, 0, again)
+	m.apply(t, 0, again)
 	m.agree(t, job, "8 third")
 }
 
-// The data are the store's own.
-func TestPutCopies(t *testing.T) {
+func TestPutCopiesData(t *testing.T) {
 	m := newMesh(1, checkpoints.DefaultLimits())
-	p := newHand(job, 5, 1).next("one")
-	m.repeat(t, 0, p)
+	p := newHandle(job, 5, 1).next("one")
+	m.apply(t, 0, p)
 	p.Data[0] = 'X'
 	if got := show(checkpoints.NewView(job, m[0].State(job))); got != "5 one" {
 		t.Errorf("got %q", got)
 	}
 }
 
-func TestStale(t *testing.T) {
+func TestPutRejectsStaleToken(t *testing.T) {
 	other := checkpoints.Key{Lease: job.Lease, Name: "other"}
 	for _, tt := range []struct {
 		name string
-		seen func(*testing.T, mesh, *hand)
+		seen func(*testing.T, mesh, *handle)
 	}{
-		{"a version of a greater token", func(t *testing.T, m mesh, _ *hand) { m.put(t, 0, newHand(job, 7, 2), "new") }},
-		{"a delete of a greater token", func(t *testing.T, m mesh, _ *hand) { m.put(t, 0, newHand(job, 7, 2), "") }},
-		{"another key of the lease", func(t *testing.T, m mesh, _ *hand) { m.put(t, 0, newHand(other, 7, 2), "") }},
-		{"a joined one", func(t *testing.T, m mesh, _ *hand) {
-			m.put(t, 1, newHand(other, 7, 2), "new")
+		{"put with a higher token", func(t *testing.T, m mesh, _ *handle) { m.put(t, 0, newHandle(job, 7, 2), "new") }},
+		{"delete with a higher token", func(t *testing.T, m mesh, _ *handle) { m.put(t, 0, newHandle(job, 7, 2), "") }},
+		{"another key of the lease", func(t *testing.T, m mesh, _ *handle) { m.put(t, 0, newHandle(other, 7, 2), "") }},
+		{"replicated put", func(t *testing.T, m mesh, _ *handle) {
+			m.put(t, 1, newHandle(other, 7, 2), "new")
 			m.join(0, 1)
 		}},
-		{"a greater token, read elsewhere", func(t *testing.T, m mesh, h *hand) {
-			m.put(t, 1, newHand(job, 7, 2), "new")
-			h.see(m[1])
+		{"higher token read elsewhere", func(t *testing.T, m mesh, h *handle) {
+			m.put(t, 1, newHandle(job, 7, 2), "new")
+			h.readFrom(m[1])
 		}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			m := newMesh(2, checkpoints.DefaultLimits())
-			h := newHand(job, 5, 1)
+			h := newHandle(job, 5, 1)
 			tt.seen(t, m, h)
 			before := AppendState(nil, m[0].State(job))
 			var stale *checkpoints.StaleError
@@ -160,26 +156,25 @@ func TestStale(t *testing.T) {
 				t.Errorf("got %v", err)
 			}
 			if string(before) != string(AppendState(nil, m[0].State(job))) || m[0].counter > 1 {
-				t.Error("a stale put has changed something")
+				t.Error("a stale put changed the store")
 			}
-			m.put(t, 0, newHand(checkpoints.Key{Lease: "another", Name: "state"}, 1, 1), "fine")
+			m.put(t, 0, newHandle(checkpoints.Key{Lease: "another", Name: "state"}, 1, 1), "fine")
 		})
 	}
 }
 
-// Until the last key of a lease is gone its greatest token is remembered.
-func TestNewest(t *testing.T) {
+func TestNewestTokenLastsUntilLastKeyIsRemoved(t *testing.T) {
 	m := newMesh(1, checkpoints.DefaultLimits())
 	first, second := checkpoints.Key{Lease: "job", Name: "first"}, checkpoints.Key{Lease: "job", Name: "second"}
-	m.put(t, 0, newHand(first, 5, 1), "")
-	m.put(t, 0, newHand(second, 7, 2), "")
+	m.put(t, 0, newHandle(first, 5, 1), "")
+	m.put(t, 0, newHandle(second, 7, 2), "")
 	for _, step := range []struct {
 		end  checkpoints.Key
 		want tokens.Token
 	}{{end: checkpoints.Key{Lease: "another", Name: "key"}, want: 7}, {second, 7}, {first, 0}, {first, 0}} {
 		m[0].Replace(step.end, checkpoints.State{})
 		if got := m[0].Newest("job"); got != step.want {
-			t.Errorf("after the end of %v: got %v, want %v", step.end, got, step.want)
+			t.Errorf("after removing %v: got %v, want %v", step.end, got, step.want)
 		}
 	}
 	if m[0].Len() != 0 || m[0].Bytes() != 0 || len(m[0].leases) != 0 {
@@ -187,27 +182,27 @@ func TestNewest(t *testing.T) {
 	}
 }
 
-// A put whose dot passes for seen would be lost at the next join.
-func TestMadeUpContext(t *testing.T) {
+// A Put whose dot is already in the context would be lost at the next merge.
+func TestPutRejectsFutureLocalDots(t *testing.T) {
 	m := newMesh(2, checkpoints.DefaultLimits())
-	h := newHand(job, 5, 1)
+	h := newHandle(job, 5, 1)
 	h.context = vclock.UpTo(m[1].actor, vclock.MaxCounter)
 	m.put(t, 0, h, "one")
 	m.join(1, 0)
 	if _, err := m[1].Put(h.next("two"), "", "", 0); !errors.Is(err, leases.ErrInvalid) {
-		t.Errorf("a context of what this member has not made: got %v, want ErrInvalid", err)
+		t.Errorf("future dots in the request: got %v, want ErrInvalid", err)
 	}
 	h.context = vclock.Context{}
 	if _, err := m[1].Put(h.next("two"), "", "", 0); !errors.Is(err, leases.ErrUnavailable) {
-		t.Errorf("a dot that passes for seen: got %v, want ErrUnavailable", err)
+		t.Errorf("future dots in the stored context: got %v, want ErrUnavailable", err)
 	}
 	m.put(t, 0, h, "two")
 }
 
-func TestValidate(t *testing.T) {
+func TestPutRejectsInvalidFields(t *testing.T) {
 	for _, tt := range []struct {
-		field string
-		spoil func(*checkpoints.Put)
+		field  string
+		mutate func(*checkpoints.Put)
 	}{
 		{"name", func(p *checkpoints.Put) { p.Key.Lease = "" }},
 		{"name", func(p *checkpoints.Put) { p.Key.Lease = strings.Repeat("n", leases.MaxName+1) }},
@@ -217,32 +212,32 @@ func TestValidate(t *testing.T) {
 		{"key", func(p *checkpoints.Put) { p.Key.Name = strings.Repeat("n", checkpoints.MaxName+1) }},
 		{"token", func(p *checkpoints.Put) { p.Token = 0 }},
 		{"token", func(p *checkpoints.Put) { p.Token = tokens.Max + 1 }},
-		{"token that was read", func(p *checkpoints.Put) { p.Read = tokens.Max + 1 }},
+		{"read token", func(p *checkpoints.Put) { p.Read = tokens.Max + 1 }},
 		{"writer", func(p *checkpoints.Put) { p.Writer = checkpoints.Writer{} }},
 		{"n", func(p *checkpoints.Put) { p.N = 0 }},
 		{"n", func(p *checkpoints.Put) { p.N = vclock.MaxCounter + 1 }},
 		{"data", func(p *checkpoints.Put) { p.Delete = true }},
-		{"context", func(p *checkpoints.Put) { p.Context = scattered(checkpoints.MaxContext + 1) }},
+		{"context", func(p *checkpoints.Put) { p.Context = sparseContext(checkpoints.MaxContext + 1) }},
 	} {
 		m := newMesh(1, checkpoints.DefaultLimits())
-		p := newHand(job, 5, 1).next("data")
-		tt.spoil(&p)
+		p := newHandle(job, 5, 1).next("data")
+		tt.mutate(&p)
 		var invalid *leases.InvalidError
 		if _, err := m[0].Put(p, "", "", 0); !errors.As(err, &invalid) || invalid.Field != tt.field || invalid.Want == "" {
 			t.Errorf("%s: got %v", tt.field, err)
 		}
 		if m[0].Len() != 0 || m[0].counter != 0 {
-			t.Errorf("%s: a refused put has changed something", tt.field)
+			t.Errorf("%s: a rejected put changed the store", tt.field)
 		}
 	}
 	m := newMesh(1, checkpoints.DefaultLimits())
-	h := newHand(checkpoints.Key{Lease: strings.Repeat("n", leases.MaxName), Name: strings.Repeat("~", checkpoints.MaxName)}, tokens.Max, 1)
-	h.n, h.context = vclock.MaxCounter-1, scattered(maxGrown-1)
-	m.put(t, 0, h, "all at their bounds")
+	h := newHandle(checkpoints.Key{Lease: strings.Repeat("n", leases.MaxName), Name: strings.Repeat("~", checkpoints.MaxName)}, tokens.Max, 1)
+	h.n, h.context = vclock.MaxCounter-1, sparseContext(maxStoredContext-1)
+	m.put(t, 0, h, "every field at its limit")
 }
 
-// scattered is a context of so many intervals.
-func scattered(intervals int) vclock.Context {
+// sparseContext returns a context with the given number of intervals.
+func sparseContext(intervals int) vclock.Context {
 	var all []vclock.Interval
 	for i := range uint64(intervals) {
 		all = append(all, vclock.Interval{Actor: vclock.Actor{0xff}, From: 2*i + 1, To: 2*i + 1})
@@ -250,7 +245,7 @@ func scattered(intervals int) vclock.Context {
 	return vclock.NewContext(all...)
 }
 
-func TestChanged(t *testing.T) {
+func TestCallbackFiresOnlyOnChange(t *testing.T) {
 	var changed []string
 	a := NewStore(vclock.Actor{1}, checkpoints.DefaultLimits(), func(k checkpoints.Key) { changed = append(changed, k.Name) })
 	m := mesh{a, NewStore(vclock.Actor{2}, checkpoints.DefaultLimits(), nil)}
@@ -261,15 +256,15 @@ func TestChanged(t *testing.T) {
 		}
 		changed = nil
 	}
-	p := m.put(t, 0, newHand(checkpoints.Key{Lease: "job", Name: "put"}, 5, 1), "one")
+	p := m.put(t, 0, newHandle(checkpoints.Key{Lease: "job", Name: "put"}, 5, 1), "one")
 	expect("put", "put")
-	m.repeat(t, 0, p)
+	m.apply(t, 0, p)
 	expect("repeat")
-	m.put(t, 1, newHand(checkpoints.Key{Lease: "job", Name: "put"}, 4, 2), "old")
+	m.put(t, 1, newHandle(checkpoints.Key{Lease: "job", Name: "put"}, 4, 2), "old")
 	m.join(0, 1)
 	expect("join", "put")
 	m.join(0, 1)
-	expect("join of nothing new")
+	expect("redundant join")
 	if err := a.Drop(p.Key, m.others(0, p.Key)...); err != nil {
 		t.Fatal(err)
 	}
@@ -278,7 +273,7 @@ func TestChanged(t *testing.T) {
 	expect("replace")
 }
 
-// recount says what is wrong with the sums.
+// recount verifies the store's usage totals.
 func recount(s *Store) error {
 	var total uint64
 	keys, bytes := map[string]int{}, map[string]uint64{}

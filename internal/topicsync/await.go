@@ -8,115 +8,113 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// wait is for what a position has and this member lacks.
-type wait struct {
+// waiter is a call that is waiting for this member to reach a position.
+type waiter struct {
 	log      *log
 	position vclock.Context
-	ask      uint64 // which members in reach are to answer
-	until    clock.Instant
+	query    uint64 // query that the connected peers must respond to
+	deadline clock.Instant
 	done     func(error)
 }
 
-// Await calls done, perhaps before it returns, once this member has all of a position,
-// or every member has said that it lacks the rest: then that was lost with the process
-// that had taken it. Where somebody who may have it is not heard, it is a *BehindError.
-// A subscriber may read on nonetheless, see Reader.
-func (r *Replica) Await(topic string, position vclock.Context, until clock.Instant, done func(error)) {
+// Await calls done, possibly before it returns, once this member has reached position. It also
+// succeeds if all members report that they lack the remaining messages, which were then lost in a
+// crash. If a member that might have them does not respond, done receives a *peers.BehindError. The
+// caller can still read in that case; see Reader.
+func (r *Replica) Await(topic string, position vclock.Context, deadline clock.Instant, done func(error)) {
 	err := topics.ValidateName(topic)
 	if err == nil {
 		err = r.validatePosition(topic, position)
 	}
 	if err == nil {
-		err = r.room(topic)
+		err = r.checkWaitLimits(topic)
 	}
 	if err != nil {
 		done(err)
 		return
 	}
-	r.await(topic, position, until, done)
-	r.settle()
+	r.await(topic, position, deadline, done)
+	r.advance()
 }
 
-func (r *Replica) await(topic string, position vclock.Context, until clock.Instant, done func(error)) {
+func (r *Replica) await(topic string, position vclock.Context, deadline clock.Instant, done func(error)) {
 	l := r.log(topic)
-	w := &wait{log: l, position: position, until: until, done: done}
+	w := &waiter{log: l, position: position, deadline: deadline, done: done}
 	if !l.has.Covers(position) {
-		w.ask = r.ask(l)
+		w.query = r.query(l)
 	}
-	r.waits = append(r.waits, w)
-	l.waits++
+	r.waiters = append(r.waiters, w)
+	l.waiters++
 	r.dirty[topic] = true
 }
 
-// What may wait at a time: all publishes and subscriptions, and those of one topic that
-// wait for what is lacking.
+// Limits on all waiting calls, and on the waiters of one topic.
 const (
 	maxWaiting      = 1 << 14
 	maxTopicWaiting = 1 << 12
 )
 
-// room refuses one more wait than there may be.
-func (r *Replica) room(topic string) error {
-	if len(r.pending)+len(r.waits) >= maxWaiting {
-		return &leases.ExhaustedError{Resource: "publishes and subscriptions that wait", Limit: maxWaiting}
+func (r *Replica) checkWaitLimits(topic string) error {
+	if len(r.pending)+len(r.waiters) >= maxWaiting {
+		return &leases.ExhaustedError{Resource: "pending publishes and subscriptions", Limit: maxWaiting}
 	}
-	if l := r.logs[topic]; l != nil && l.waits >= maxTopicWaiting {
-		return &leases.ExhaustedError{Resource: "publishes and subscriptions of a topic that wait", Limit: maxTopicWaiting}
+	if l := r.logs[topic]; l != nil && l.waiters >= maxTopicWaiting {
+		return &leases.ExhaustedError{Resource: "pending publishes and subscriptions for one topic", Limit: maxTopicWaiting}
 	}
 	return nil
 }
 
-// settleWaits ends the waits that are over, for topics of which something has changed.
-func (r *Replica) settleWaits(touched map[string]bool) {
-	all := r.waits
-	r.waits = nil
+// advanceWaiters completes the waiters that have timed out or are satisfied by a changed topic.
+func (r *Replica) advanceWaiters(touched map[string]bool) {
+	all := r.waiters
+	r.waiters = nil
 	for _, w := range all {
-		var over bool
+		var finished bool
 		var err error
-		if touched[w.log.topic] || r.now >= w.until {
-			over, err = r.over(w)
+		if touched[w.log.topic] || r.now >= w.deadline {
+			finished, err = r.waitResult(w)
 		}
-		if over {
-			w.log.waits--
-			r.dirty[w.log.topic] = true // it may end
+		if finished {
+			w.log.waiters--
+			r.dirty[w.log.topic] = true // the topic may now be unused
 			w.done(err)
 		} else {
-			r.waits = append(r.waits, w)
+			r.waiters = append(r.waiters, w)
 		}
 	}
 }
 
-// reachable reports whether a member in reach has some of what is lacking.
-func (r *Replica) reachable(topic string, lacking vclock.Context) bool {
-	for _, p := range r.order {
-		if v := p.views[topic]; p.connected && v != nil && !lacking.Minus(v.has).Equal(lacking) {
+// reachable reports whether a connected peer has any of the missing dots.
+func (r *Replica) reachable(topic string, needed vclock.Context) bool {
+	for _, p := range r.sortedPeers {
+		if v := p.views[topic]; p.connected && v != nil && !needed.Minus(v.has).Equal(needed) {
 			return true
 		}
 	}
 	return false
 }
 
-// over reports whether a wait is, and how it ended.
-func (r *Replica) over(w *wait) (bool, error) {
-	lacking := w.position.Minus(w.log.has)
-	if lacking.IsEmpty() {
+// waitResult reports whether w is finished, and with which error.
+func (r *Replica) waitResult(w *waiter) (bool, error) {
+	needed := w.position.Minus(w.log.has)
+	if needed.IsEmpty() {
 		return true, nil
 	}
-	late := r.now >= w.until
+	timedOut := r.now >= w.deadline
 	var missing []string
-	for _, p := range r.order {
-		if p.answers(w.log.topic, w.ask) {
+	for _, p := range r.sortedPeers {
+		if p.hasResponded(w.log.topic, w.query) {
 			continue
 		}
 		missing = append(missing, p.Name)
-		if p.connected && !late {
+		if p.connected && !timedOut {
 			return false, nil
 		}
 	}
-	if r.reachable(w.log.topic, lacking) && !late {
+	if r.reachable(w.log.topic, needed) && !timedOut {
 		return false, nil
 	}
-	if len(missing) > 0 || late {
+	if len(missing) > 0 || timedOut {
 		return true, &peers.BehindError{Missing: missing}
 	}
 	return true, nil

@@ -8,20 +8,20 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// lent is what was dropped here of a topic and others keep, got back for readers that
-// lack it, and forgotten when they no longer do. It counts as dropped for everybody else.
-type lent struct {
-	sought   vclock.Context    // what readers wait for
-	wanted   vclock.Context    // what the pull under way asks for of it
-	messages []*topics.Message // those of each pull in an order that causality allows
-	has      vclock.Context    // their dots
-	ids      map[topics.ID][]vclock.Dot
-	until    clock.Instant // when it is forgotten
-	passed   bool          // the newest pull was from another member than keeps what is sought
-	awaited  bool          // a reader waits for any change
+// backfill temporarily holds locally discarded messages that were fetched from peers for slow
+// readers. For all other purposes they remain discarded.
+type backfill struct {
+	needed        vclock.Context    // dots that readers are waiting for
+	requested     vclock.Context    // the subset requested by the current pull
+	messages      []*topics.Message // in causal order within each pull
+	has           vclock.Context    // dots of messages
+	ids           map[topics.ID][]vclock.Dot
+	deadline      clock.Instant // expiry time
+	skipped       bool          // the last pull went to a peer other than the backfill source
+	readerBlocked bool          // a reader is blocked until the next change
 }
 
-func (t *lent) add(m *topics.Message) {
+func (t *backfill) add(m *topics.Message) {
 	if t.ids == nil {
 		t.ids = map[topics.ID][]vclock.Dot{}
 	}
@@ -32,104 +32,101 @@ func (t *lent) add(m *topics.Message) {
 	}
 }
 
-// keep forgets all but what is in kept.
-func (t *lent) keep(kept vclock.Context) {
-	gone := t.has.Minus(kept)
-	if gone.IsEmpty() {
+// keep discards the messages that are not in kept.
+func (t *backfill) keep(kept vclock.Context) {
+	discarded := t.has.Minus(kept)
+	if discarded.IsEmpty() {
 		return
 	}
-	t.has = t.has.Minus(gone)
+	t.has = t.has.Minus(discarded)
 	t.messages = slices.DeleteFunc(t.messages, func(m *topics.Message) bool {
-		if gone.Has(m.Dot) {
-			forget(t.ids, m)
+		if discarded.Has(m.Dot) {
+			removeID(t.ids, m)
 			return true
 		}
 		return false
 	})
 }
 
-// lacked puts the end off if a reader that lacks c needs some of it.
-func (t *lent) lacked(c vclock.Context, now clock.Instant) {
-	if !meet(c, t.has.Union(t.sought)).IsEmpty() {
-		t.until = now.Add(patience)
+// touch postpones expiry if any dot in c is held or needed.
+func (t *backfill) touch(c vclock.Context, now clock.Instant) {
+	if !intersect(c, t.has.Union(t.needed)).IsEmpty() {
+		t.deadline = now.Add(peerTimeout)
 	}
 }
 
-// meet is what is in both.
-func meet(a, b vclock.Context) vclock.Context { return a.Minus(a.Minus(b)) }
+func intersect(a, b vclock.Context) vclock.Context { return a.Minus(a.Minus(b)) }
 
-// elsewhere is what members in reach keep of c, and was not got back.
-func (r *Replica) elsewhere(l *log, c vclock.Context) vclock.Context {
-	left := c.Minus(l.lent.has)
+// fetchable returns the dots in c that connected peers retain and that are not yet backfilled.
+func (r *Replica) fetchable(l *log, c vclock.Context) vclock.Context {
+	left := c.Minus(l.backfill.has)
 	if left.IsEmpty() {
 		return left
 	}
 	var kept vclock.Context
-	for _, p := range r.order {
-		if p.lends(l.topic) {
-			kept = kept.Union(p.views[l.topic].kept())
+	for _, p := range r.sortedPeers {
+		if p.canBackfill(l.topic) {
+			kept = kept.Union(p.views[l.topic].retained())
 		}
 	}
-	return meet(left, kept)
+	return intersect(left, kept)
 }
 
-// lends reports whether the member may be asked for what it keeps of a topic.
-func (p *peer) lends(topic string) bool {
-	return p.connected && p.views[topic] != nil && !p.late[topic]
+func (p *peer) canBackfill(topic string) bool {
+	return p.connected && p.views[topic] != nil && !p.unresponsive[topic]
 }
 
-// borrow has what readers lack got back from others. What is sought already costs nothing.
-func (r *Replica) borrow(l *log, c vclock.Context) {
-	if !l.lent.sought.Covers(c) {
-		l.lent.sought = l.lent.sought.Union(c)
-		l.lent.lacked(c, r.now)
+// requestBackfill starts fetching c, unless it was already requested.
+func (r *Replica) requestBackfill(l *log, c vclock.Context) {
+	if !l.backfill.needed.Covers(c) {
+		l.backfill.needed = l.backfill.needed.Union(c)
+		l.backfill.touch(c, r.now)
 		r.dirty[l.topic] = true
-		r.settle()
+		r.advance()
 	}
 }
 
-// lender is a member that keeps some of what readers wait for.
-func (r *Replica) lender(l *log) *peer {
-	l.lent.sought = r.elsewhere(l, l.lent.sought)
-	for _, p := range r.order {
-		if p.lends(l.topic) && !meet(l.lent.sought, p.views[l.topic].kept()).IsEmpty() {
+// backfillSource returns a peer that retains messages that readers need, or nil.
+func (r *Replica) backfillSource(l *log) *peer {
+	l.backfill.needed = r.fetchable(l, l.backfill.needed)
+	for _, p := range r.sortedPeers {
+		if p.canBackfill(l.topic) && !intersect(l.backfill.needed, p.views[l.topic].retained()).IsEmpty() {
 			return p
 		}
 	}
 	return nil
 }
 
-// want adds what readers wait for to a pull that begins. What no member keeps any more, as
-// far as they have told, makes room: all that was got back is never more than what others
-// keep, and what one pull brings.
-func (r *Replica) want(l *log) {
-	l.lent.wanted = l.lent.sought
+// prepareBackfill adds the needed dots to a new pull. It discards messages that no peer retains any
+// longer, which limits the backfill to what peers retain plus one pull.
+func (r *Replica) prepareBackfill(l *log) {
+	l.backfill.requested = l.backfill.needed
 	var kept vclock.Context
-	for _, p := range r.order {
+	for _, p := range r.sortedPeers {
 		if v := p.views[l.topic]; v != nil {
-			kept = kept.Union(v.kept())
+			kept = kept.Union(v.retained())
 		}
 	}
-	l.lent.keep(kept)
+	l.backfill.keep(kept)
 }
 
-// learn takes the end of a pull: what was wanted and did not come the member does not keep,
-// whatever it told before. Its answer shows that it is not the end of an earlier one.
-func (l *log) learn(p *peer) {
-	if !l.lent.wanted.IsEmpty() && p.answers(l.topic, l.pull) {
+// finishBackfill records that p has discarded the requested messages that it did not send. The
+// query ID distinguishes the end of this pull from that of an earlier one.
+func (l *log) finishBackfill(p *peer) {
+	if !l.backfill.requested.IsEmpty() && p.hasResponded(l.topic, l.pullQuery) {
 		v := p.view(l.topic)
-		v.floor = v.floor.Union(meet(l.lent.wanted, v.has).Minus(l.lent.has))
+		v.floor = v.floor.Union(intersect(l.backfill.requested, v.has).Minus(l.backfill.has))
 	}
-	l.lent.wanted = vclock.Context{}
+	l.backfill.requested = vclock.Context{}
 }
 
-// release forgets what no reader has needed for a while.
-func (r *Replica) release(l *log) {
-	awaited := l.lent.awaited
-	if r.now >= l.lent.until {
-		l.lent = lent{awaited: awaited}
+// expireBackfill discards the backfill if no reader has needed it recently.
+func (r *Replica) expireBackfill(l *log) {
+	blocked := l.backfill.readerBlocked
+	if r.now >= l.backfill.deadline {
+		l.backfill = backfill{readerBlocked: blocked}
 	}
-	if awaited { // its time may be over
+	if blocked { // the reader may have timed out
 		r.dirty[l.topic] = true
 	}
 }

@@ -7,25 +7,24 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// telling is a reader's batch in the making.
-type telling struct {
+// batchBuilder assembles the result of one Read.
+type batchBuilder struct {
 	*Reader
 	log   *log
 	batch Batch
-	most  int
+	limit int
 	bytes int
-	// here is what can be told and was not yet; unknown what was dropped since the reader has
-	// looked, and what was found to be after that.
-	here, unknown vclock.Context
-	found         map[vclock.Dot]*topics.Message // what can be told, once something was looked for
+	// available holds the undelivered dots whose messages are in memory. unknown holds the dots
+	// discarded since the reader's last check, and those found to depend on them.
+	available, unknown vclock.Context
+	byDot              map[vclock.Dot]*topics.Message // built lazily by find
 }
 
-func (t *telling) full() bool { return len(t.batch.Deliveries) >= t.most || t.bytes >= maxBatch }
+func (t *batchBuilder) full() bool { return len(t.batch.Deliveries) >= t.limit || t.bytes >= maxBatch }
 
-// dropped tells what the reader has looked for and was got back, and what was held. It
-// reports whether the log can be told next: not if there was no room, nor if more was dropped
-// since the reader has looked.
-func (t *telling) dropped() bool {
+// addDiscarded adds the backfilled and held messages. It reports whether the log can follow, which
+// is not the case if the batch is full or more was discarded since the reader's last check.
+func (t *batchBuilder) addDiscarded() bool {
 	l := t.log
 	left := l.floor.Minus(t.position)
 	if t.replica.broken.noFloors || left.IsEmpty() {
@@ -35,26 +34,27 @@ func (t *telling) dropped() bool {
 	for _, m := range t.held {
 		held = append(held, m.Dot)
 	}
-	t.here = l.has.Minus(l.floor).Union(l.lent.has).Union(vclock.Dots(held...)).Minus(t.position)
-	t.unknown = left.Minus(t.here)
-	for _, m := range l.lent.messages {
-		if t.gone.Has(m.Dot) && !t.tell(m) {
+	t.available = l.has.Minus(l.floor).Union(l.backfill.has).Union(vclock.Dots(held...)).Minus(t.position)
+	t.unknown = left.Minus(t.available)
+	for _, m := range l.backfill.messages {
+		if t.discarded.Has(m.Dot) && !t.addWithDependencies(m) {
 			return false
 		}
 	}
 	for _, m := range t.held {
-		if !t.tell(m) {
+		if !t.addWithDependencies(m) {
 			return false
 		}
 	}
-	t.gone = vclock.Context{} // look again
+	t.discarded = vclock.Context{} // check again on the next Read
 	return l.floor.Minus(t.position).IsEmpty()
 }
 
-// tell tells m, and first what it is after, but not what is after unknown ones. It reports
-// whether there was room. That is a depth-first search; it comes to each message once.
-func (t *telling) tell(m *topics.Message) bool {
-	if !t.here.Has(m.Dot) {
+// addWithDependencies adds m after its dependencies, in a depth-first search that visits each
+// message once. It skips messages that depend on unknown dots. It returns false if the batch is
+// full.
+func (t *batchBuilder) addWithDependencies(m *topics.Message) bool {
+	if !t.available.Has(m.Dot) {
 		return true
 	}
 	for path := []*topics.Message{m}; len(path) > 0; {
@@ -62,10 +62,10 @@ func (t *telling) tell(m *topics.Message) bool {
 			return false
 		}
 		m := path[len(path)-1]
-		t.here = t.here.Minus(vclock.Dots(m.Dot))
-		if !meet(m.After, t.unknown).IsEmpty() {
+		t.available = t.available.Minus(vclock.Dots(m.Dot))
+		if !intersect(m.After, t.unknown).IsEmpty() {
 			t.unknown = t.unknown.Union(vclock.Dots(m.Dot))
-		} else if before := t.find(meet(m.After, t.here)); before != nil {
+		} else if before := t.find(intersect(m.After, t.available)); before != nil {
 			path = append(path, before)
 			continue
 		} else {
@@ -76,26 +76,26 @@ func (t *telling) tell(m *topics.Message) bool {
 	return true
 }
 
-// find returns the first message of some; nil: there is none.
-func (t *telling) find(some vclock.Context) *topics.Message {
-	if t.found == nil && !some.IsEmpty() {
-		t.found = map[vclock.Dot]*topics.Message{}
+// find returns an available message from dots, or nil.
+func (t *batchBuilder) find(dots vclock.Context) *topics.Message {
+	if t.byDot == nil && !dots.IsEmpty() {
+		t.byDot = map[vclock.Dot]*topics.Message{}
 		for m := range t.messages() {
-			t.found[m.Dot] = m
+			t.byDot[m.Dot] = m
 		}
 	}
-	for i := range some.All() {
-		if m := t.found[vclock.Dot{Actor: i.Actor, Counter: i.From}]; m != nil {
+	for i := range dots.All() {
+		if m := t.byDot[vclock.Dot{Actor: i.Actor, Counter: i.From}]; m != nil {
 			return m
 		}
 	}
 	return nil
 }
 
-// messages is all that can be told, some of it twice.
-func (t *telling) messages() iter.Seq[*topics.Message] {
+// messages iterates over all messages in memory, possibly with duplicates.
+func (t *batchBuilder) messages() iter.Seq[*topics.Message] {
 	return func(yield func(*topics.Message) bool) {
-		for _, m := range t.log.lent.messages {
+		for _, m := range t.log.backfill.messages {
 			if !yield(m) {
 				return
 			}
@@ -113,27 +113,27 @@ func (t *telling) messages() iter.Seq[*topics.Message] {
 	}
 }
 
-// kept tells what the log has, and reports whether that was all.
-func (t *telling) kept() bool {
-	records, place := t.log.from(t.next)
+// addRetained adds messages from the log and reports whether it reached the end.
+func (t *batchBuilder) addRetained() bool {
+	records, index := t.log.from(t.next)
 	for i, r := range records {
 		if t.full() {
 			return false
 		}
-		t.next = place + uint64(i) + 1
+		t.next = index + uint64(i) + 1
 		t.add(r.Message)
 	}
 	return true
 }
 
-func (t *telling) add(m *topics.Message) {
+func (t *batchBuilder) add(m *topics.Message) {
 	if t.position.Has(m.Dot) {
 		return
 	}
 	broken := t.replica.broken
-	again := !broken.noRepeats && t.log.repeats(m, t.position)
+	duplicate := !broken.noDedup && t.log.isDuplicate(m, t.position)
 	t.position = broken.vector(t.position.Union(vclock.Dots(m.Dot)))
-	if !again {
+	if !duplicate {
 		t.batch.Deliveries = append(t.batch.Deliveries, Delivery{m, t.position})
 		t.bytes += len(m.Payload)
 	}

@@ -10,10 +10,10 @@ import (
 
 var payload = make([]byte, 100)
 
-// BenchmarkPublish publishes into a full topic at one of five members that are all connected.
+// BenchmarkPublish publishes to a full topic in a cluster of five members.
 func BenchmarkPublish(b *testing.B) {
-	w := newWorld(1, breach{}, testBounds, twoSites...)
-	w.flow()
+	w := newCluster(1, brokenRules{}, testLimits, twoSites...)
+	w.deliverAll()
 	var own vclock.Context
 	for n := uint64(1); b.Loop(); n++ {
 		r, err, _ := w.nodes[n%5].publish(topics.Publish{Topic: "t", Payload: payload, After: own, ID: topics.ID{Publisher: [16]byte{1}, Count: n}}, peers.Local)
@@ -21,42 +21,42 @@ func BenchmarkPublish(b *testing.B) {
 			b.Fatal(err)
 		}
 		own = vclock.Dots(r.Dot)
-		w.flow()
+		w.deliverAll()
 	}
 }
 
-// BenchmarkPull lets a member that starts empty get 10,000 messages of five others.
+// BenchmarkPull measures an empty member fetching 10,000 messages from five peers.
 func BenchmarkPull(b *testing.B) {
 	sites := append([]string{"west"}, twoSites...)
-	w := newWorld(1, breach{}, testBounds, sites...)
-	w.part(func(n *node) bool { return n == w.nodes[0] })
+	w := newCluster(1, brokenRules{}, testLimits, sites...)
+	w.partition(func(n *node) bool { return n == w.nodes[0] })
 	for i := range 10_000 {
 		n := w.nodes[1+i%5]
-		n.must("t", string(payload), n.log("t").has)
+		n.mustPublish("t", string(payload), n.log("t").has)
 		if i%10 == 0 {
-			w.flow()
+			w.deliverAll()
 		}
 	}
-	w.rest()
+	w.quiesce()
 	for b.Loop() {
-		w.restart(w.nodes[0], breach{})
+		w.restart(w.nodes[0], brokenRules{})
 		w.bytes = 0
 		w.heal(func(n *node) bool { return n == w.nodes[0] })
-		w.flow()
+		w.deliverAll()
 		if got := len(w.nodes[0].contents("t")); got != 10_000 {
 			b.Fatalf("got %d messages, want 10000", got)
 		}
 		b.ReportMetric(float64(w.bytes)/10_000-float64(len(payload)), "overhead-B/msg")
-		w.part(func(n *node) bool { return n == w.nodes[0] })
+		w.partition(func(n *node) bool { return n == w.nodes[0] })
 	}
 }
 
-// BenchmarkRead reads 10,000 messages by a hundred.
+// BenchmarkRead reads 10,000 messages in batches of 100.
 func BenchmarkRead(b *testing.B) {
-	w := newWorld(1, breach{}, testBounds, "east")
+	w := newCluster(1, brokenRules{}, testLimits, "east")
 	n := w.nodes[0]
 	for range 10_000 {
-		n.must("t", string(payload), none)
+		n.mustPublish("t", string(payload), none)
 	}
 	for b.Loop() {
 		count := 0

@@ -5,145 +5,139 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// catchUp is how far a member has come in getting what it lacks of a topic.
+// catchUp tracks the fetching of a topic's missing messages.
 type catchUp struct {
-	source   *peer         // a pull from it is under way; nil: none is
-	pulledAt clock.Instant // the newest sign of it
-	with     uint64        // the version of the log at its beginning
-	pull     uint64        // the ask that went with it
-	asked    uint64        // the newest ask; 0: nobody waits for answers
-	gone     uint64        // the ask by which it is to be known that messages are gone; 0: none
-	goneAt   clock.Instant
+	source      *peer         // peer of the current pull; nil if there is none
+	pulledAt    clock.Instant // when the pull last made progress
+	pullVersion uint64        // log version when the pull started
+	pullQuery   uint64        // query sent with the pull
+	lastQuery   uint64        // latest query sent to all peers; 0 if none
+	lostQuery   uint64        // query that checks whether messages are lost; 0 if none
+	lostQueryAt clock.Instant
 }
 
-// pulled takes the end of a pull. One that brought nothing is not repeated before
-// something has changed.
-func (l *log) pulled() {
-	l.learn(l.source)
-	if l.version == l.with {
-		l.source.tried[l.topic] = l.version + 1
+// finishPull ends the current pull. An empty pull is not retried until something changes.
+func (l *log) finishPull() {
+	l.finishBackfill(l.source)
+	if l.version == l.pullVersion {
+		l.source.emptyPull[l.topic] = l.version + 1
 	}
 	l.source = nil
 }
 
-// seek does what can be done about what a topic lacks here and others are known to have.
+// startPull pulls messages that a peer retains and that the log or a reader needs.
 //
-// What some dropped and nobody in reach keeps is let count as seen, once all have been
-// asked. A member that is out of reach may keep it still; but a subscriber must not
-// wait for ever, and order stands: those messages never come into this log any more, and
-// subscribers are told so, unless somebody who keeps them is in reach again. What others
-// keep of it is pulled first, so nothing is given up that is in reach.
-//
-// What readers lack and others keep is pulled too, though it was dropped here.
-func (r *Replica) seek(l *log) {
-	if l.lent.awaited {
-		l.lent.awaited = false
+// Messages that no connected peer retains are marked as seen after all peers have been queried. A
+// disconnected member may still have them, but subscribers cannot wait forever. To preserve causal
+// order they never enter this log later. Readers can still get them by backfill if that member
+// reconnects.
+func (r *Replica) startPull(l *log) {
+	if l.backfill.readerBlocked {
+		l.backfill.readerBlocked = false
 		r.cfg.Changed(l.topic)
 	}
 	if l.source != nil {
 		return
 	}
-	p := r.choose(l)
+	p := r.chooseSource(l)
 	if p == nil {
 		return
 	}
-	r.asks++
-	l.source, l.pulledAt, l.with, l.pull = p, r.now, l.version, r.asks
-	d := p.owe(l.topic)
-	d.want, d.ask = true, l.pull
-	r.want(l)
+	r.lastQueryID++
+	l.source, l.pulledAt, l.pullVersion, l.pullQuery = p, r.now, l.version, r.lastQueryID
+	d := p.queueDigest(l.topic)
+	d.want, d.query = true, l.pullQuery
+	r.prepareBackfill(l)
 }
 
-// choose returns whom to pull from: by turns who keeps what readers wait for and who keeps
-// what is lacking here, where there are both.
-func (r *Replica) choose(l *log) *peer {
-	lender := r.lender(l)
-	if !r.giveUp(l) {
-		return lender
+// chooseSource picks the peer to pull from, alternating between backfill and catch-up.
+func (r *Replica) chooseSource(l *log) *peer {
+	backfillPeer := r.backfillSource(l)
+	if !r.skipLost(l) {
+		return backfillPeer
 	}
-	source := r.sourceOf(l)
-	if source == nil || lender != nil && l.lent.passed {
-		l.lent.passed = false
-		return lender
+	source := r.catchUpSource(l)
+	if source == nil || backfillPeer != nil && l.backfill.skipped {
+		l.backfill.skipped = false
+		return backfillPeer
 	}
-	l.lent.passed = lender != source
+	l.backfill.skipped = backfillPeer != source
 	return source
 }
 
-// giveUp lets count as seen what nobody in reach keeps, and reports whether there is
-// nothing of that left.
-func (r *Replica) giveUp(l *log) bool {
-	gone := r.gone(l)
-	if gone.IsEmpty() {
-		l.gone = 0
+// skipLost marks lost messages as seen. It returns false while it is still waiting for peers.
+func (r *Replica) skipLost(l *log) bool {
+	discarded := r.lost(l)
+	if discarded.IsEmpty() {
+		l.lostQuery = 0
 		return true
 	}
-	if l.gone == 0 {
-		l.gone, l.goneAt = r.ask(l), r.now
+	if l.lostQuery == 0 {
+		l.lostQuery, l.lostQueryAt = r.query(l), r.now
 	}
-	if !r.answered(l) {
+	if !r.lostQueryDone(l) {
 		return false
 	}
-	l.take(gone)
-	l.gone = 0
+	l.markSeen(discarded)
+	l.lostQuery = 0
 	r.changed(l)
 	return true
 }
 
-// gone is what members in reach have dropped, is not here, and none of them keeps.
-func (r *Replica) gone(l *log) vclock.Context {
+// lost returns the missing dots that a connected peer has discarded and none retains.
+func (r *Replica) lost(l *log) vclock.Context {
 	var kept, floor vclock.Context
-	for _, p := range r.order {
+	for _, p := range r.sortedPeers {
 		if v := p.views[l.topic]; v != nil && p.connected {
-			kept, floor = kept.Union(v.kept()), floor.Union(v.floor)
+			kept, floor = kept.Union(v.retained()), floor.Union(v.floor)
 		}
 	}
 	return floor.Minus(l.has).Minus(kept)
 }
 
-// answered reports whether every member has answered the ask, or had its time to.
-func (r *Replica) answered(l *log) bool {
-	if r.now.Sub(l.goneAt) >= patience {
+// lostQueryDone reports whether every peer has responded to l.lostQuery or it has timed out.
+func (r *Replica) lostQueryDone(l *log) bool {
+	if r.now.Sub(l.lostQueryAt) >= peerTimeout {
 		return true
 	}
-	for _, p := range r.order {
-		if !p.answers(l.topic, l.gone) {
+	for _, p := range r.sortedPeers {
+		if !p.hasResponded(l.topic, l.lostQuery) {
 			return false
 		}
 	}
 	return true
 }
 
-// answers reports whether the member has answered an ask, over the stream that is open.
-func (p *peer) answers(topic string, ask uint64) bool {
-	return p.connected && p.answered[topic] >= ask
+// hasResponded reports whether p is connected and has responded to the query.
+func (p *peer) hasResponded(topic string, query uint64) bool {
+	return p.connected && p.responded[topic] >= query
 }
 
-// sourceOf chooses from whom to pull: who keeps something that is lacking here, and of
-// those who dropped least of what is lacking.
-func (r *Replica) sourceOf(l *log) (best *peer) {
-	var least uint64
-	for _, p := range r.order {
+// catchUpSource returns a peer that retains missing messages, preferring the one that has discarded
+// the fewest of them.
+func (r *Replica) catchUpSource(l *log) (best *peer) {
+	var fewest uint64
+	for _, p := range r.sortedPeers {
 		v := p.views[l.topic]
-		if v == nil || !p.connected || p.tried[l.topic] == l.version+1 || l.has.Covers(v.kept()) {
+		if v == nil || !p.connected || p.emptyPull[l.topic] == l.version+1 || l.has.Covers(v.retained()) {
 			continue
 		}
-		if n := v.floor.Minus(l.has).Count(); best == nil || n < least {
-			best, least = p, n
+		if n := v.floor.Minus(l.has).Count(); best == nil || n < fewest {
+			best, fewest = p, n
 		}
 	}
 	return best
 }
 
-// ask asks all members in reach what they have of a topic now, and others when they
-// come into reach.
-func (r *Replica) ask(l *log) uint64 {
-	r.asks++
-	l.asked = r.asks
-	for _, p := range r.order {
+// query requests a current digest from every peer and returns the query ID. Disconnected peers are
+// queried when they connect.
+func (r *Replica) query(l *log) uint64 {
+	r.lastQueryID++
+	l.lastQuery = r.lastQueryID
+	for _, p := range r.sortedPeers {
 		if p.connected {
-			p.owe(l.topic).ask = l.asked
+			p.queueDigest(l.topic).query = l.lastQuery
 		}
 	}
-	return l.asked
+	return l.lastQuery
 }

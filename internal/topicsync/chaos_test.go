@@ -5,27 +5,28 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// wanderer reads at one member after another, from the position that it has come to.
-type wanderer struct {
-	place  vclock.Context
-	missed vclock.Context
-	told   vclock.Context
-	at     *Replica
-	reader *Reader // waits there for what others keep
+// roamingReader moves between members, resuming from its position.
+type roamingReader struct {
+	position  vclock.Context
+	missed    vclock.Context
+	delivered vclock.Context
+	at        *Replica
+	reader    *Reader // may be blocked on backfill
 }
 
-// read checks one batch against the log that it came from, and reports whether there was one.
-func (v *wanderer) read(w *world, n *node, topic string, most int) bool {
+// read reads and verifies one batch. It returns false if the reader is blocked.
+func (v *roamingReader) read(w *cluster, n *node, topic string, limit int) bool {
 	if v.at != n.Replica {
-		v.at, v.reader = n.Replica, n.Reader(topic, v.place)
+		v.at, v.reader = n.Replica, n.Reader(topic, v.position)
 	}
-	l, before := n.log(topic), v.place
-	b := v.reader.Read(most)
+	l, before := n.log(topic), v.position
+	b := v.reader.Read(limit)
 	if b.Blocked {
 		return false
 	}
@@ -33,10 +34,10 @@ func (v *wanderer) read(w *world, n *node, topic string, most int) bool {
 		w.fail("at %s a reader missed %v, of which %v was not dropped", n.Name, b.Missed, b.Missed.Minus(l.floor.Minus(before)))
 	}
 	for _, o := range w.nodes {
-		if p := n.peers[o.ID]; !w.reach(n, o) || p.late[topic] || n.now.Sub(v.reader.since) >= patience && !v.at.broken.ownFloors {
-			continue // one that does not answer for long counts as out of reach
+		if p := n.peers[o.ID]; !w.reachable(n, o) || p.unresponsive[topic] || n.now.Sub(v.reader.since) >= peerTimeout && !v.at.broken.noBackfill {
+			continue // an unresponsive peer counts as unreachable
 		}
-		if kept := meet(b.Missed, o.kept(topic)); !kept.IsEmpty() {
+		if kept := intersect(b.Missed, o.retained(topic)); !kept.IsEmpty() {
 			w.fail("at %s a reader missed %v, which %s keeps", n.Name, kept, o.Name)
 		}
 	}
@@ -46,73 +47,73 @@ func (v *wanderer) read(w *world, n *node, topic string, most int) bool {
 		m := d.Message
 		switch {
 		case at.Has(m.Dot):
-			w.fail("at %s a reader was told %v twice", n.Name, m.Dot)
+			w.fail("at %s a reader received %v twice", n.Name, m.Dot)
 		case !at.Union(m.After.Minus(l.has)).Covers(m.After):
-			w.fail("at %s a reader was told %v before %v", n.Name, m.Dot, m.After.Minus(at))
+			w.fail("at %s a reader received %v before %v", n.Name, m.Dot, m.After.Minus(at))
 		case !d.Position.Has(m.Dot) || !d.Position.Covers(at):
 			w.fail("at %s the position after %v is %v", n.Name, m.Dot, d.Position)
 		}
 		at = d.Position
-		v.told = v.told.Union(vclock.Dots(m.Dot))
+		v.delivered = v.delivered.Union(vclock.Dots(m.Dot))
 	}
 	if got := b.Position.Minus(before).Count(); got != b.Missed.Count()+uint64(len(b.Deliveries)) {
-		w.fail("at %s the position grew by %d, want %d missed and %d told", n.Name, got, b.Missed.Count(), len(b.Deliveries))
+		w.fail("at %s the position grew by %d, want %d missed and %d delivered", n.Name, got, b.Missed.Count(), len(b.Deliveries))
 	}
 	if !b.More && !b.Position.Covers(l.has) {
-		w.fail("at %s a reader lacks %v, and there is no more", n.Name, l.has.Minus(b.Position))
+		w.fail("at %s a reader lacks %v, but More is false", n.Name, l.has.Minus(b.Position))
 	}
-	v.place = b.Position
+	v.position = b.Position
 	return true
 }
 
-// ordeal is members of small memory that publish, part, crash and start anew.
-type ordeal struct {
-	*world
-	broken  breach
-	parted  bool
-	topics  []string
-	readers map[string]*wanderer // by topic
+// chaosRun publishes and reads under partitions, restarts and low retention limits.
+type chaosRun struct {
+	*cluster
+	broken      brokenRules
+	partitioned bool
+	topics      []string
+	readers     map[string]*roamingReader // by topic
 }
 
-func (o *ordeal) act() {
-	n, topic := o.any(), o.topics[o.IntN(len(o.topics))]
+func (o *chaosRun) act() {
+	n, topic := o.randomNode(), o.topics[o.IntN(len(o.topics))]
 	switch k := o.IntN(100); {
 	case k < 25:
-		v, most := o.readers[topic], 1+o.IntN(8)
+		v, limit := o.readers[topic], 1+o.IntN(8)
 		for _, at := range o.nodes {
 			if at.Replica == v.at && o.IntN(4) > 0 {
-				n = at // it may wait there
+				n = at // stay, since the reader may be blocked there
 			}
 		}
-		v.read(o.world, n, topic, most)
+		v.read(o.cluster, n, topic, limit)
 	case k < 40 && topic == topics.Journal:
 		if _, err := n.PublishReserved(topic, nil, 0); err != nil {
-			o.fail("note: %v", err)
+			o.fail("PublishReserved: %v", err)
 		}
 	case k < 40:
-		p := topics.Publish{Topic: topic, Payload: make([]byte, o.IntN(100)), After: o.readers[topic].place}
+		p := topics.Publish{Topic: topic, Payload: make([]byte, o.IntN(100)), After: o.readers[topic].position}
 		n.Publish(p, peers.Confirmation(o.IntN(3)), o.now.Add(time.Second), func(peers.Receipt, error) {})
 	case k == 40 && o.IntN(4) == 0:
 		o.restart(n, o.broken)
 	case k == 41 && o.IntN(3) == 0:
-		if o.parted = !o.parted; o.parted {
-			o.part(eastern)
+		if o.partitioned = !o.partitioned; o.partitioned {
+			o.partition(eastern)
 		} else {
 			o.heal(eastern)
 		}
 	case k == 42:
-		o.pass(3 * time.Second)
+		o.advanceTime(3 * time.Second)
 	}
 }
 
-// chaos is an ordeal from one seed. It returns what went wrong.
-func chaos(seed uint64, broken breach) error {
-	o := &ordeal{
-		world:  newWorld(seed, broken, topics.Limits{Messages: 12, Bytes: 1 << 20, Age: time.Minute}, twoSites...),
-		broken: broken, topics: []string{"t", "u", topics.Journal}, readers: map[string]*wanderer{},
+// chaos runs one seed and returns the first violation.
+func chaos(seed uint64, broken brokenRules) error {
+	o := &chaosRun{
+		cluster: newCluster(seed, broken, topics.Limits{Messages: 12, Bytes: 1 << 20, Age: time.Minute}, twoSites...),
+		broken:  broken, topics: []string{"t", "u", topics.Journal}, readers: map[string]*roamingReader{},
 	}
 	for _, topic := range o.topics {
-		o.readers[topic] = &wanderer{}
+		o.readers[topic] = &roamingReader{}
 	}
 	for i := 0; i < 3000 && o.err == nil; i++ {
 		o.step()
@@ -120,45 +121,43 @@ func chaos(seed uint64, broken breach) error {
 		o.act()
 	}
 	o.heal(eastern)
-	o.rest()
+	o.quiesce()
 	for _, topic := range o.topics {
-		o.same(topic)
-		o.causal(topic)
+		o.checkConverged(topic)
+		o.checkCausal(topic)
 		v := o.readers[topic]
 		for range 20 {
-			if !v.read(o.world, o.nodes[0], topic, 20) {
-				o.flow()
+			if !v.read(o.cluster, o.nodes[0], topic, 20) {
+				o.deliverAll()
 			}
 		}
-		if !v.place.Covers(o.nodes[0].log(topic).has) {
-			o.fail("in topic %s a reader lacks %v in the end", topic, o.nodes[0].log(topic).has.Minus(v.place))
+		if !v.position.Covers(o.nodes[0].log(topic).has) {
+			o.fail("topic %s: final position lacks %v", topic, o.nodes[0].log(topic).has.Minus(v.position))
 		}
-		if both := v.told.Minus(v.told.Minus(v.missed)); !both.IsEmpty() {
-			o.fail("in topic %s a reader was told %v, and that it missed them", topic, both)
+		if both := v.delivered.Minus(v.delivered.Minus(v.missed)); !both.IsEmpty() {
+			o.fail("topic %s: %v were both delivered and missed", topic, both)
 		}
 	}
 	for _, n := range o.nodes {
-		if len(n.waits)+len(n.pending) > 0 {
-			o.fail("%s still has %d waits and %d publishes", n.Name, len(n.waits), len(n.pending))
+		if len(n.waiters)+len(n.pending) > 0 {
+			o.fail("%s still has %d waiters and %d publishes", n.Name, len(n.waiters), len(n.pending))
 		}
 	}
 	return o.err
 }
 
-// Whatever happens, a reader is told of each message once: that, or that it missed it.
-func TestChaos(t *testing.T) {
-	for seed := range seeds(t, 25) {
-		if err := chaos(seed, breach{}); err != nil {
+func TestEachMessageIsDeliveredOrMissedOnce(t *testing.T) {
+	for seed := range tier.Seeds(t, 5, 25) {
+		if err := chaos(seed, brokenRules{}); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
 	}
 }
 
-// The same seed makes the same history.
-func TestDeterministic(t *testing.T) {
-	tell := func() string {
-		s := newStory(3, breach{}, 100, false)
-		err := s.tell()
+func TestSimulationIsDeterministic(t *testing.T) {
+	run := func() string {
+		s := newWorkload(3, brokenRules{}, 100, false)
+		err := s.run()
 		all := fmt.Sprint(err, s.bytes, s.now)
 		for _, n := range s.nodes {
 			for _, m := range n.contents(s.topic) {
@@ -167,7 +166,7 @@ func TestDeterministic(t *testing.T) {
 		}
 		return all
 	}
-	if a, b := tell(), tell(); a != b {
-		t.Errorf("got two histories of %d and %d bytes, want one", len(a), len(b))
+	if a, b := run(), run(); a != b {
+		t.Errorf("histories differ (%d and %d bytes)", len(a), len(b))
 	}
 }

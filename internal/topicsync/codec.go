@@ -20,42 +20,40 @@ const (
 	maxTopics = 8 * topics.MaxTopicNames // per peer; partitioned members may each reach the limit
 )
 
-// What members send each other is a sequence of frames, each a kind and its fields.
-// Numbers are the shortest unsigned varints; strings carry their length before them.
-// Whatever else is read is ErrMalformed.
+// A batch is a sequence of frames. Each frame is a kind byte followed by its fields, encoded as in
+// package binenc.
 type frame interface{ append(b []byte) []byte }
 
 const (
 	kindDigest byte = iota + 1
 	kindRecords
-	kindGreeted
+	kindInitDone
 )
 
-// digest tells what a member has of a topic.
+// digest summarizes a member's copy of a topic.
 type digest struct {
 	topic      string
-	has, floor vclock.Context // the floor is in has
-	ask        uint64         // asks to be told the same, under this number; 0: does not
-	answer     uint64         // the newest number that it was asked under; 0: none
-	want       bool           // asks for the records that it lacks
-	end        bool           // of what was wanted
+	has, floor vclock.Context // has covers floor
+	query      uint64         // if not 0, requests a digest in response
+	response   uint64         // the latest query that this digest responds to, or 0
+	want       bool           // requests the records that are not in has
+	end        bool           // ends the response to a pull
 }
 
-// records are some of a member's log, in its order.
+// records carries messages in log order.
 type records struct {
-	topic string
-	aged  []aged
+	topic    string
+	messages []agedMessage
 }
 
-// aged is a message and for how long members have had it.
-type aged struct {
+// agedMessage is a message and the time since a member first accepted it.
+type agedMessage struct {
 	*topics.Message
 	age time.Duration // in whole milliseconds
 }
 
-// greeted ends what a member tells at the opening of a stream: the digest of each of
-// its topics.
-type greeted struct{}
+// initDone follows the digests of all topics at the start of a stream.
+type initDone struct{}
 
 const (
 	flagWant byte = 1 << iota
@@ -66,7 +64,7 @@ const (
 func (d *digest) append(b []byte) []byte {
 	b = binenc.AppendBytes(append(b, kindDigest), d.topic)
 	b = d.floor.AppendBinary(d.has.AppendBinary(b))
-	b = binary.AppendUvarint(binary.AppendUvarint(b, d.ask), d.answer)
+	b = binary.AppendUvarint(binary.AppendUvarint(b, d.query), d.response)
 	var flags byte
 	if d.want {
 		flags |= flagWant
@@ -79,17 +77,17 @@ func (d *digest) append(b []byte) []byte {
 
 func (s *records) append(b []byte) []byte {
 	b = binenc.AppendBytes(append(b, kindRecords), s.topic)
-	b = binary.AppendUvarint(b, uint64(len(s.aged)))
-	for _, a := range s.aged {
+	b = binary.AppendUvarint(b, uint64(len(s.messages)))
+	for _, a := range s.messages {
 		b = binary.AppendUvarint(b, uint64(a.age.Milliseconds()))
 		b = appendMessage(b, a.Message)
 	}
 	return b
 }
 
-func (greeted) append(b []byte) []byte { return append(b, kindGreeted) }
+func (initDone) append(b []byte) []byte { return append(b, kindInitDone) }
 
-// appendMessage leaves the topic out, which the frame names.
+// appendMessage omits the topic, which is in the frame.
 func appendMessage(b []byte, m *topics.Message) []byte {
 	b = m.After.AppendBinary(m.Dot.AppendBinary(b))
 	b = binary.AppendUvarint(b, m.ID.Count)
@@ -101,15 +99,15 @@ func appendMessage(b []byte, m *topics.Message) []byte {
 	return binenc.AppendBytes(b, m.Payload)
 }
 
-// most is how many bytes a message's encoding takes at most, about.
-func most(m *topics.Message) int {
+// maxEncodedSize returns an upper limit on the encoded size of m.
+func maxEncodedSize(m *topics.Message) int {
 	return len(m.Payload) + len(m.Node) + len(m.Site) + m.After.Len()*32 + 96
 }
 
-// decode reads all frames of what a member has sent.
+// decode returns the frames of a batch.
 func decode(b []byte) ([]frame, error) {
 	if len(b) > maxBatch {
-		return nil, fmt.Errorf("%w: %d bytes, at most %d are allowed", ErrMalformed, len(b), maxBatch)
+		return nil, fmt.Errorf("%w: batch of %d bytes exceeds the limit of %d", ErrMalformed, len(b), maxBatch)
 	}
 	d := decoder{binenc.NewReader(b, ErrMalformed)}
 	var all []frame
@@ -119,10 +117,10 @@ func decode(b []byte) ([]frame, error) {
 			all = append(all, d.digest())
 		case kindRecords:
 			all = append(all, d.records())
-		case kindGreeted:
-			all = append(all, greeted{})
+		case kindInitDone:
+			all = append(all, initDone{})
 		default:
-			d.Failf("a frame of kind %d", kind)
+			d.Failf("unknown frame kind %d", kind)
 		}
 	}
 	return all, d.Err()
@@ -133,13 +131,13 @@ type decoder struct{ binenc.Reader }
 
 func (d *decoder) digest() *digest {
 	g := &digest{topic: d.topic(), has: d.context(), floor: d.context()}
-	g.ask, g.answer = d.Uvarint("query", vclock.MaxCounter), d.Uvarint("response", vclock.MaxCounter)
+	g.query, g.response = d.Uvarint("query", vclock.MaxCounter), d.Uvarint("response", vclock.MaxCounter)
 	flags := d.Byte("flags")
 	switch {
 	case flags&^flagsKnown != 0:
-		d.Failf("flags %x of a digest", flags)
+		d.Failf("unknown digest flags %x", flags)
 	case !g.has.Covers(g.floor):
-		d.Failf("a floor beyond what is had")
+		d.Failf("digest floor contains unseen dots")
 	}
 	g.want, g.end = flags&flagWant != 0, flags&flagEnd != 0
 	return g
@@ -150,7 +148,7 @@ func (d *decoder) records() *records {
 	n := d.Uvarint("record count", maxBatch)
 	for i := uint64(0); i < n && d.Err() == nil; i++ {
 		age := time.Duration(d.Uvarint("age", 1<<42)) * time.Millisecond
-		s.aged = append(s.aged, aged{d.message(s.topic), age})
+		s.messages = append(s.messages, agedMessage{d.message(s.topic), age})
 	}
 	return s
 }
@@ -168,7 +166,7 @@ func (d *decoder) message(topic string) *topics.Message {
 	m.Payload = append([]byte(nil), d.Bytes("payload", topics.MaxPayload)...)
 	for i := range m.After.All() {
 		if i.Actor == m.Dot.Actor && i.To >= m.Dot.Counter {
-			d.Failf("message %v is after %v:%d", m.Dot, i.Actor, i.To)
+			d.Failf("message %v cannot depend on %v:%d", m.Dot, i.Actor, i.To)
 		}
 	}
 	if m.ID.Count > 0 && m.ID.Publisher == [16]byte{} {
@@ -180,7 +178,7 @@ func (d *decoder) message(topic string) *topics.Message {
 func (d *decoder) topic() string {
 	name := d.String("topic", topics.MaxTopic)
 	if topics.ValidateName(name) != nil {
-		d.Failf("topic %.40q", name)
+		d.Failf("invalid topic %.40q", name)
 	}
 	return name
 }
@@ -191,17 +189,17 @@ func (d *decoder) context() vclock.Context {
 	})
 }
 
-// firsts is c, or as much of it as a digest carries. To tell less than there is makes
-// others send or keep more, and is never wrong.
-func firsts(c vclock.Context) vclock.Context {
+// truncateContext limits c to what a digest can carry. Underreporting is safe: it only makes peers
+// send or retain more.
+func truncateContext(c vclock.Context) vclock.Context {
 	if c.Len() <= topics.MaxContext {
 		return c
 	}
-	var some []vclock.Interval
+	var kept []vclock.Interval
 	for i := range c.All() {
-		if len(some) < topics.MaxContext {
-			some = append(some, i)
+		if len(kept) < topics.MaxContext {
+			kept = append(kept, i)
 		}
 	}
-	return vclock.NewContext(some...)
+	return vclock.NewContext(kept...)
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// encode is the bytes of some frames.
 func encode(frames ...frame) (b []byte) {
 	for _, f := range frames {
 		b = f.append(b)
@@ -28,31 +27,31 @@ var (
 	seven          = vclock.UpTo(actorX, 7)
 )
 
-func someMessage() *topics.Message {
+func sampleMessage() *topics.Message {
 	return &topics.Message{
 		Topic: "t", Dot: vclock.Dot{Actor: actorX, Counter: 8}, After: seven.Union(vclock.UpTo(actorY, 1)), ID: topics.ID{Publisher: [16]byte{7}, Count: 3},
 		Payload: []byte("payload"), Node: "m0", Site: "east", At: 1_700_000_000_000,
 	}
 }
 
-func TestFramesComeBack(t *testing.T) {
+func TestFramesRoundTrip(t *testing.T) {
 	all := []frame{
-		&digest{topic: "t", has: seven, floor: vclock.UpTo(actorX, 2), ask: 5, answer: 9, want: true, end: true},
+		&digest{topic: "t", has: seven, floor: vclock.UpTo(actorX, 2), query: 5, response: 9, want: true, end: true},
 		&digest{topic: topics.Journal},
-		&records{topic: "t", aged: []aged{{someMessage(), time.Second}, {&topics.Message{Topic: "t", Dot: vclock.Dot{Actor: actorY, Counter: 1}}, 0}}},
-		greeted{},
+		&records{topic: "t", messages: []agedMessage{{sampleMessage(), time.Second}, {&topics.Message{Topic: "t", Dot: vclock.Dot{Actor: actorY, Counter: 1}}, 0}}},
+		initDone{},
 	}
 	b := encode(all...)
 	got, err := decode(b)
 	if err != nil || len(got) != len(all) || !bytes.Equal(encode(got...), b) {
 		t.Fatalf("got %d frames, %v, want those that were encoded", len(got), err)
 	}
-	m := got[2].(*records).aged[0]
-	want(t, "message", *m.Message, *someMessage())
+	m := got[2].(*records).messages[0]
+	want(t, "message", *m.Message, *sampleMessage())
 	want(t, "age", m.age, time.Second)
 	for n := range len(b) {
-		if some, err := decode(b[:n]); err == nil && !bytes.Equal(encode(some...), b[:n]) {
-			t.Errorf("the first %d bytes of %d: got %d frames, want an error or what is there", n, len(b), len(some))
+		if frames, err := decode(b[:n]); err == nil && !bytes.Equal(encode(frames...), b[:n]) {
+			t.Errorf("first %d of %d bytes: got %d frames, want an error or a valid prefix", n, len(b), len(frames))
 		}
 	}
 }
@@ -66,38 +65,36 @@ func drawContext(t *rapid.T, actors ...vclock.Actor) vclock.Context {
 	return vclock.NewContext(all...)
 }
 
-// Whatever members have to say comes back as it was.
 func TestFramesAreCanonical(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		d := &digest{topic: rapid.StringMatching(`[a-z/]{1,20}`).Draw(t, "topic"), has: drawContext(t, actorX, actorY), ask: rapid.Uint64Max(vclock.MaxCounter).Draw(t, "ask"), want: rapid.Bool().Draw(t, "want")}
+		d := &digest{topic: rapid.StringMatching(`[a-z/]{1,20}`).Draw(t, "topic"), has: drawContext(t, actorX, actorY), query: rapid.Uint64Max(vclock.MaxCounter).Draw(t, "query"), want: rapid.Bool().Draw(t, "want")}
 		d.floor = d.has.Minus(drawContext(t, actorX, actorY))
 		m := &topics.Message{
 			Topic: d.topic, Dot: vclock.Dot{Actor: actorX, Counter: rapid.Uint64Range(100, vclock.MaxCounter).Draw(t, "counter")}, After: drawContext(t, actorX, actorY),
 			Payload: rapid.SliceOfN(rapid.Byte(), 1, 100).Draw(t, "payload"), Site: rapid.StringN(0, 9, 30).Draw(t, "site"), At: rapid.Int64Range(0, vclock.MaxCounter).Draw(t, "at"),
 		}
-		b := encode(d, &records{topic: d.topic, aged: []aged{{m, time.Minute}}}, greeted{})
+		b := encode(d, &records{topic: d.topic, messages: []agedMessage{{m, time.Minute}}}, initDone{})
 		got, err := decode(b)
 		if err != nil || !bytes.Equal(encode(got...), b) {
 			t.Fatalf("got %d frames, %v, want those that were encoded", len(got), err)
 		}
-		if g := *got[0].(*digest); !g.has.Equal(d.has) || !g.floor.Equal(d.floor) || g.topic != d.topic || g.ask != d.ask || g.want != d.want {
+		if g := *got[0].(*digest); !g.has.Equal(d.has) || !g.floor.Equal(d.floor) || g.topic != d.topic || g.query != d.query || g.want != d.want {
 			t.Fatalf("got %+v, want %+v", g, *d)
 		}
-		if g := got[1].(*records).aged[0].Message; fmt.Sprint(*g) != fmt.Sprint(*m) {
+		if g := got[1].(*records).messages[0].Message; fmt.Sprint(*g) != fmt.Sprint(*m) {
 			t.Fatalf("got %v, want %v", *g, *m)
 		}
-		if n := len(appendMessage(nil, m)); n > most(m) {
-			t.Fatalf("a message takes %d bytes, want at most %d", n, most(m))
+		if n := len(appendMessage(nil, m)); n > maxEncodedSize(m) {
+			t.Fatalf("a message takes %d bytes, want at most %d", n, maxEncodedSize(m))
 		}
 	})
 }
 
-// hostile is what no member sends.
-func hostile(own vclock.Actor) map[string][]byte {
+func malformedFrames(own vclock.Actor) map[string][]byte {
 	message := func(change func(*topics.Message)) []byte {
-		m := someMessage()
+		m := sampleMessage()
 		change(m)
-		return encode(&records{topic: "t", aged: []aged{{m, 0}}})
+		return encode(&records{topic: "t", messages: []agedMessage{{m, 0}}})
 	}
 	header := append([]byte{kindDigest}, "\x01t"...)
 	interval := func(a vclock.Actor, from, more uint64) []byte {
@@ -107,59 +104,58 @@ func hostile(own vclock.Actor) map[string][]byte {
 		return append(append(append([]byte(nil), header...), byte(len(intervals))), bytes.Join(append(intervals, []byte{0, 0, 0, 0}), nil)...)
 	}
 	return map[string][]byte{
-		"a kind":                 {99},
+		"unknown kind":           {99},
 		"flags":                  append(encode(&digest{topic: "t"})[:7], 8),
 		"no name":                {kindDigest, 0, 0, 0, 0, 0, 0},
-		"a name":                 encode(&digest{topic: "a b"}),
+		"invalid name":           encode(&digest{topic: "a b"}),
 		"unsorted":               has(interval(actorY, 1, 0), interval(actorX, 1, 0)),
 		"overlapping":            has(interval(actorX, 1, 5), interval(actorX, 3, 5)),
 		"adjoining":              has(interval(actorX, 1, 5), interval(actorX, 7, 5)),
 		"huge":                   has(interval(actorX, 1, vclock.MaxCounter)),
 		"many intervals":         append(append([]byte(nil), header...), 0xff, 0xff, 0x3),
-		"a floor beyond":         encode(&digest{topic: "t", has: seven, floor: vclock.UpTo(actorX, 8)}),
-		"an own dot in a digest": encode(&digest{topic: "t", has: vclock.UpTo(own, 2)}),
-		"an own dot after":       message(func(m *topics.Message) { m.After = vclock.UpTo(own, 2) }),
-		"an own message":         message(func(m *topics.Message) { m.Dot = vclock.Dot{Actor: own, Counter: 2} }),
-		"after itself":           message(func(m *topics.Message) { m.After = vclock.UpTo(actorX, 8) }),
-		"after its next":         message(func(m *topics.Message) { m.After = vclock.Dots(vclock.Dot{Actor: actorX, Counter: 9}) }),
+		"floor exceeds has":      encode(&digest{topic: "t", has: seven, floor: vclock.UpTo(actorX, 8)}),
+		"future dot in digest":   encode(&digest{topic: "t", has: vclock.UpTo(own, 2)}),
+		"future dot in After":    message(func(m *topics.Message) { m.After = vclock.UpTo(own, 2) }),
+		"future message":         message(func(m *topics.Message) { m.Dot = vclock.Dot{Actor: own, Counter: 2} }),
+		"depends on itself":      message(func(m *topics.Message) { m.After = vclock.UpTo(actorX, 8) }),
+		"depends on a later dot": message(func(m *topics.Message) { m.After = vclock.Dots(vclock.Dot{Actor: actorX, Counter: 9}) }),
 		"no publisher":           message(func(m *topics.Message) { m.ID.Publisher = [16]byte{} }),
 		"a long payload":         message(func(m *topics.Message) { m.Payload = make([]byte, topics.MaxPayload+1) }),
 		"a long site":            message(func(m *topics.Message) { m.Site = string(make([]byte, maxName+1)) }),
-		"nobody's message":       message(func(m *topics.Message) { m.Dot.Actor = vclock.Actor{} }),
+		"no actor":               message(func(m *topics.Message) { m.Dot.Actor = vclock.Actor{} }),
 		"too long":               make([]byte, maxBatch+1),
 	}
 }
 
-// victim is a member with a message, and a stream to another.
-func victim() *node {
-	w := newWorld(1, breach{}, testBounds, "east", "west")
-	w.nodes[0].must("t", "x", none)
-	w.flow()
+// newReceiver returns a member with one message and one connected peer.
+func newReceiver() *node {
+	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w.nodes[0].mustPublish("t", "x", none)
+	w.deliverAll()
 	return w.nodes[0]
 }
 
-// looks is all of a replica that a stream may change.
-func (n *node) looks() string {
+// snapshot formats the state that Receive can change.
+func (n *node) snapshot() string {
 	p := n.peers["id1"]
-	s := fmt.Sprint(n.Topics(), len(n.logs), len(p.views), p.out.queue, len(p.out.serving), n.bytes)
+	s := fmt.Sprint(n.Topics(), len(n.logs), len(p.views), p.out.queue, len(p.out.pulls), n.bytes)
 	for topic, v := range p.views {
 		s += fmt.Sprint(topic, *v)
 	}
 	return s
 }
 
-// What is not what a member sends is refused before anything changes, whatever good
-// frames come before it.
-func TestHostileFrames(t *testing.T) {
-	n := victim()
+// One malformed frame rejects the whole batch, including valid frames before it.
+func TestMalformedBatchChangesNothing(t *testing.T) {
+	n := newReceiver()
 	good := encode(&digest{topic: "other", has: seven, want: true})
-	before := n.looks()
-	for name, b := range hostile(n.actor) {
+	before := n.snapshot()
+	for name, b := range malformedFrames(n.actor) {
 		for _, all := range [][]byte{b, append(good[:len(good):len(good)], b...)} {
 			if err := n.Receive("id1", all); !errors.Is(err, ErrMalformed) {
 				t.Errorf("%s: got %v, want ErrMalformed", name, err)
 			}
-			want(t, name, n.looks(), before)
+			want(t, name, n.snapshot(), before)
 		}
 	}
 	if err := n.Receive("id1", good); err != nil {
@@ -168,22 +164,22 @@ func TestHostileFrames(t *testing.T) {
 }
 
 func FuzzReceive(f *testing.F) {
-	n := victim()
-	for _, b := range hostile(n.actor) {
+	n := newReceiver()
+	for _, b := range malformedFrames(n.actor) {
 		f.Add(b)
 	}
-	f.Add(encode(&digest{topic: "t", has: seven, ask: 5, want: true}, greeted{}))
-	f.Add(encode(&records{topic: "t", aged: []aged{{someMessage(), time.Second}}}))
+	f.Add(encode(&digest{topic: "t", has: seven, query: 5, want: true}, initDone{}))
+	f.Add(encode(&records{topic: "t", messages: []agedMessage{{sampleMessage(), time.Second}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		n := victim()
-		before := n.looks()
+		n := newReceiver()
+		before := n.snapshot()
 		if err := n.Receive("id1", b); err != nil {
-			want(t, "after an error", n.looks(), before)
+			want(t, "after an error", n.snapshot(), before)
 			return
 		}
 		frames, err := decode(b)
 		if err != nil || !bytes.Equal(encode(frames...), b) {
-			t.Fatalf("it was taken and is not canonical (%v)", err)
+			t.Fatalf("accepted non-canonical input (%v)", err)
 		}
 		for range 10 {
 			n.Tick(n.now.Add(time.Second))
@@ -192,42 +188,40 @@ func FuzzReceive(f *testing.F) {
 				continue
 			}
 			if _, err := decode(m); err != nil {
-				t.Fatalf("what it sends then: %v", err)
+				t.Fatalf("sent an invalid batch: %v", err)
 			}
 		}
 	})
 }
 
-// A log of messages of all sizes fits into batches, and a context that is too large to
-// be told is told in part.
-func TestBatches(t *testing.T) {
-	w := newWorld(1, breach{}, testBounds, "east", "west")
+// Messages of any size fit in batches, and an oversized context is truncated.
+func TestBatchesRespectSizeLimit(t *testing.T) {
+	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
-	w.part(eastern)
+	w.partition(eastern)
 	r := rand.New(rand.NewPCG(1, 1))
 	for range 200 {
 		if _, err, _ := a.publish(topics.Publish{Topic: "t", Payload: make([]byte, r.IntN(topics.MaxPayload+1))}, 1); err != nil {
 			t.Fatal(err)
 		}
 	}
-	var holes []vclock.Interval
+	var sparse []vclock.Interval
 	for i := range uint64(2 * topics.MaxContext) {
-		holes = append(holes, vclock.Interval{Actor: actorX, From: 2*i + 1, To: 2*i + 1})
+		sparse = append(sparse, vclock.Interval{Actor: actorX, From: 2*i + 1, To: 2*i + 1})
 	}
-	a.must("holes", "x", none) // that it has, and did not drop
-	a.log("holes").take(vclock.NewContext(holes...))
+	a.mustPublish("gaps", "x", none) // one retained message
+	a.log("gaps").markSeen(vclock.NewContext(sparse...))
 	w.heal(eastern)
-	w.rest()
+	w.quiesce()
 	w.check(t)
 	want(t, "messages", len(b.contents("t")), 200)
-	want(t, "told", b.log("holes").has.Len(), topics.MaxContext)
+	want(t, "received", b.log("gaps").has.Len(), topics.MaxContext)
 }
 
-// A queue that is full becomes an exchange.
-func TestFullQueue(t *testing.T) {
-	w := newWorld(1, breach{}, testBounds, "east", "west")
+func TestPushOverflowFallsBackToPull(t *testing.T) {
+	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
-	w.flow()
+	w.deliverAll()
 	for range 100 {
 		if _, err, _ := a.publish(topics.Publish{Topic: "t", Payload: make([]byte, topics.MaxPayload)}, 1); err != nil {
 			t.Fatal(err)
@@ -236,7 +230,7 @@ func TestFullQueue(t *testing.T) {
 			t.Fatalf("got %d bytes in the queue, want at most %d", n, maxPushed)
 		}
 	}
-	w.flow()
+	w.deliverAll()
 	w.check(t)
 	want(t, "messages", len(b.contents("t")), 100)
 }

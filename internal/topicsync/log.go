@@ -9,35 +9,34 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// log is what one member has of a topic: messages in an order that causality allows,
-// and the dots of those that are gone.
+// log holds one topic's retained messages in causal order, and the dots of discarded ones.
 type log struct {
 	topic   string
-	bounds  topics.Limits
+	limits  topics.Limits
 	records []record
-	base    uint64         // the place of records[0]: how many were dropped before it
-	has     vclock.Context // every dot that was ever joined or counts as seen; causally closed
-	floor   vclock.Context // those of them that are not in records
-	counter uint64         // of the last own dot
+	base    uint64         // index of records[0]
+	has     vclock.Context // all dots appended or marked as seen; causally closed
+	floor   vclock.Context // dots in has that are not in records
+	counter uint64         // counter of the last local dot
 	bytes   uint64
-	ids     map[topics.ID][]vclock.Dot // of records; a message that was published again has several
-	version uint64                     // counts changes
-	waits   int                        // how many there are for it
+	ids     map[topics.ID][]vclock.Dot // dots in records; a retried message can have several
+	version uint64                     // incremented on every change
+	waiters int
 
 	catchUp
-	lent lent
+	backfill backfill
 }
 
 type record struct {
 	*topics.Message
-	since clock.Instant // when a member took it, as far as the time on the wire is left out
+	since clock.Instant // when a member first accepted it, ignoring network delay
 }
 
 func newLog(topic string, b topics.Limits) *log {
-	return &log{topic: topic, bounds: b, ids: map[topics.ID][]vclock.Dot{}}
+	return &log{topic: topic, limits: b, ids: map[topics.ID][]vclock.Dot{}}
 }
 
-// append takes a message; has covers its After.
+// append adds a message. l.has must cover m.After.
 func (l *log) append(m *topics.Message, since clock.Instant) {
 	l.records = append(l.records, record{m, since})
 	l.has = l.has.Union(vclock.Dots(m.Dot))
@@ -48,20 +47,20 @@ func (l *log) append(m *topics.Message, since clock.Instant) {
 	l.version++
 }
 
-// trim drops from the front what exceeds the bounds. The front is causally closed, and
-// so the floor is.
+// trim discards the oldest messages that exceed the limits, and reports whether there were any.
+// Every prefix of the log is causally closed, so the floor is too.
 func (l *log) trim(now clock.Instant) bool {
 	n := 0
-	var gone []vclock.Dot
+	var discarded []vclock.Dot
 	for left := len(l.records); left > 0; left-- {
 		r := l.records[n]
-		over := left > 1 && (left > l.bounds.Messages || l.bytes > l.bounds.Bytes)
-		if !over && now.Sub(r.since) <= l.bounds.Age {
+		exceeded := left > 1 && (left > l.limits.Messages || l.bytes > l.limits.Bytes)
+		if !exceeded && now.Sub(r.since) <= l.limits.Age {
 			break
 		}
 		l.bytes -= size(r.Message)
-		forget(l.ids, r.Message)
-		gone = append(gone, r.Dot)
+		removeID(l.ids, r.Message)
+		discarded = append(discarded, r.Dot)
 		l.records[n] = record{}
 		n++
 	}
@@ -69,16 +68,15 @@ func (l *log) trim(now clock.Instant) bool {
 		return false
 	}
 	if l.records = l.records[n:]; len(l.records) == 0 {
-		l.records = nil // a topic of which only the floor is left is small
+		l.records = nil // free the backing array
 	}
 	l.base += uint64(n)
-	l.floor = l.floor.Union(vclock.Dots(gone...))
+	l.floor = l.floor.Union(vclock.Dots(discarded...))
 	l.version++
 	return true
 }
 
-// forget takes a message out of ids.
-func forget(ids map[topics.ID][]vclock.Dot, m *topics.Message) {
+func removeID(ids map[topics.ID][]vclock.Dot, m *topics.Message) {
 	left := slices.DeleteFunc(ids[m.ID], func(d vclock.Dot) bool { return d == m.Dot })
 	if len(left) == 0 {
 		delete(ids, m.ID)
@@ -87,11 +85,11 @@ func forget(ids map[topics.ID][]vclock.Dot, m *topics.Message) {
 	ids[m.ID] = left
 }
 
-// goes is the size of what goes out of the log for m.
-func (l *log) goes(m *topics.Message) (bytes uint64) {
+// evictedBy returns the number of bytes that appending m would discard.
+func (l *log) evictedBy(m *topics.Message) (bytes uint64) {
 	for i, r := range l.records {
 		left := len(l.records) + 1 - i
-		if left <= l.bounds.Messages && l.bytes+size(m)-bytes <= l.bounds.Bytes {
+		if left <= l.limits.Messages && l.bytes+size(m)-bytes <= l.limits.Bytes {
 			break
 		}
 		bytes += size(r.Message)
@@ -99,29 +97,29 @@ func (l *log) goes(m *topics.Message) (bytes uint64) {
 	return bytes
 }
 
-// take lets dots that nobody keeps count as seen.
-func (l *log) take(gone vclock.Context) {
-	l.has = l.has.Union(gone)
-	l.floor = l.floor.Union(gone)
+// markSeen adds lost dots to the floor.
+func (l *log) markSeen(discarded vclock.Context) {
+	l.has = l.has.Union(discarded)
+	l.floor = l.floor.Union(discarded)
 	l.version++
 }
 
-// from returns the records from a place on, and the place of the first of them.
-func (l *log) from(place uint64) ([]record, uint64) {
-	place = max(place, l.base)
-	return l.records[min(place-l.base, uint64(len(l.records))):], place
+// from returns the retained records at or after index, and the index of the first one.
+func (l *log) from(index uint64) ([]record, uint64) {
+	index = max(index, l.base)
+	return l.records[min(index-l.base, uint64(len(l.records))):], index
 }
 
-// end is the place after the last record.
+// end returns the index after the last record.
 func (l *log) end() uint64 { return l.base + uint64(len(l.records)) }
 
-// repeats reports whether m is in a position, under whichever dot.
-func (l *log) repeats(m *topics.Message, position vclock.Context) bool {
-	return slices.ContainsFunc(l.ids[m.ID], position.Has) || slices.ContainsFunc(l.lent.ids[m.ID], position.Has)
+// isDuplicate reports whether position contains any copy of m.
+func (l *log) isDuplicate(m *topics.Message, position vclock.Context) bool {
+	return slices.ContainsFunc(l.ids[m.ID], position.Has) || slices.ContainsFunc(l.backfill.ids[m.ID], position.Has)
 }
 
-// copy is the dot of a kept message with that id.
-func (l *log) copy(id topics.ID) (vclock.Dot, bool) {
+// lookup returns the dot of a retained message with the given ID.
+func (l *log) lookup(id topics.ID) (vclock.Dot, bool) {
 	if dots := l.ids[id]; !id.IsZero() && len(dots) > 0 {
 		return dots[0], true
 	}

@@ -8,46 +8,45 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// peer is another member, and the stream with it.
+// peer is another member and the stream to it. All maps are keyed by topic.
 type peer struct {
 	peers.Member
-	actor     vclock.Actor
-	views     map[string]*view  // by topic of which it has something, as this actor has told
-	answered  map[string]uint64 // by topic that is known here: the newest ask that this actor has answered
-	synced    bool              // all that it had, at some time since the start, is here
-	connected bool              // what follows is of the stream that is open
-	greeted   bool              // it has told all its topics
-	told      map[string]uint64 // by topic: the version of the log that it was told
-	tried     map[string]uint64 // by topic: the version of the log, plus 1, with which a pull brought nothing
-	late      map[string]bool   // by topic: it did not answer for patience, and nothing has come since
-	out       outbox
+	actor        vclock.Actor
+	views        map[string]*view  // the non-empty topics that this actor has reported
+	responded    map[string]uint64 // latest query that this actor responded to
+	synced       bool              // this process has caught up with the peer at least once
+	connected    bool              // the fields below belong to the current stream
+	initDone     bool              // the peer has sent its initial digests
+	sentVersion  map[string]uint64 // log version in the last digest sent
+	emptyPull    map[string]uint64 // log version of the last empty pull, plus 1
+	unresponsive map[string]bool   // the peer timed out and has sent no digest since
+	out          outbox
 }
 
-// view is what a member is known to have of a topic.
+// view is the last known state of a topic at a peer.
 type view struct {
 	has, floor vclock.Context
 }
 
-// kept is what the member has and did not drop.
-func (v *view) kept() vclock.Context { return v.has.Minus(v.floor) }
+func (v *view) retained() vclock.Context { return v.has.Minus(v.floor) }
 
 func newPeer(m peers.Member) *peer {
-	return &peer{Member: m, views: map[string]*view{}, answered: map[string]uint64{}}
+	return &peer{Member: m, views: map[string]*view{}, responded: map[string]uint64{}}
 }
 
-// open begins a stream. What the same process has told stays true: it only ever has more.
+// open starts a stream. Views of the same actor remain valid, because its contexts only grow.
 func (p *peer) open(actor vclock.Actor) {
 	if actor != p.actor {
-		p.actor, p.views, p.answered = actor, map[string]*view{}, map[string]uint64{}
+		p.actor, p.views, p.responded = actor, map[string]*view{}, map[string]uint64{}
 	}
-	p.connected, p.greeted = true, false
-	p.told, p.tried, p.late = map[string]uint64{}, map[string]uint64{}, map[string]bool{}
-	p.out = outbox{digests: map[string]*digest{}, greet: true}
+	p.connected, p.initDone = true, false
+	p.sentVersion, p.emptyPull, p.unresponsive = map[string]uint64{}, map[string]uint64{}, map[string]bool{}
+	p.out = outbox{digests: map[string]*digest{}, sendInitDone: true}
 }
 
 func (p *peer) close() { p.connected, p.out = false, outbox{} }
 
-// view is never nil.
+// view returns the view of a topic, creating it if needed.
 func (p *peer) view(topic string) *view {
 	v := p.views[topic]
 	if v == nil {
@@ -57,67 +56,65 @@ func (p *peer) view(topic string) *view {
 	return v
 }
 
-// hear takes what the member has of a topic. That it has nothing is the same as that it has
-// not told of it.
-func (p *peer) hear(d *digest) {
-	delete(p.late, d.topic)
+// applyDigest updates the view. An empty digest does not create one.
+func (p *peer) applyDigest(d *digest) {
+	delete(p.unresponsive, d.topic)
 	if d.has.IsEmpty() {
 		return
 	}
 	v := p.view(d.topic)
 	if !v.has.Covers(d.has) || !v.floor.Covers(d.floor) {
-		delete(p.tried, d.topic)
+		delete(p.emptyPull, d.topic)
 	}
 	v.has, v.floor = v.has.Union(d.has), v.floor.Union(d.floor)
 }
 
-// forget takes back what was kept and owed for a topic that has ended, but for an answer.
+// forget discards the state for an unused topic, except for a pending response.
 func (p *peer) forget(topic string) {
-	delete(p.told, topic)
-	delete(p.answered, topic)
-	delete(p.late, topic)
+	delete(p.sentVersion, topic)
+	delete(p.responded, topic)
+	delete(p.unresponsive, topic)
 	d := p.out.digests[topic]
 	switch {
 	case d == nil:
-	case d.answer > 0:
-		d.ask, d.want = 0, false
+	case d.response > 0:
+		d.query, d.want = 0, false
 	default:
 		delete(p.out.digests, topic)
 		p.out.queue = slices.DeleteFunc(p.out.queue, func(t string) bool { return t == topic })
 	}
 }
 
-// knows notes that the member has a message.
-func (p *peer) knows(topic string, d vclock.Dot) {
+// markHas records that the peer has a message.
+func (p *peer) markHas(topic string, d vclock.Dot) {
 	if v := p.view(topic); !v.has.Has(d) {
 		v.has = v.has.Union(vclock.Dots(d))
-		delete(p.tried, topic)
+		delete(p.emptyPull, topic)
 	}
 }
 
-// outbox is what is to be sent over a stream. Pushes have a bound; of the rest there is
-// one for each topic.
+// outbox holds a stream's unsent data: up to maxPushed bytes of pushes, and at most one digest and
+// one pull per topic.
 type outbox struct {
-	pushes  []record
-	size    int                // of pushes
-	queue   []string           // topics with an entry in digests, in order
-	digests map[string]*digest // owed; has and floor are filled in when it is sent
-	serving []serving
-	greet   bool // say so once the digests are sent
+	pushes       []record
+	size         int                // bytes in pushes
+	queue        []string           // topics with an entry in digests, in order
+	digests      map[string]*digest // has and floor are filled in at send time
+	pulls        []peerPull
+	sendInitDone bool // send initDone after the digests
 }
 
-// maxPushed bounds the bytes that wait to be pushed to a member.
 const maxPushed = 4 << 20
 
-// serving is a pull by the other member.
-type serving struct {
+// peerPull is a pull that this member is serving.
+type peerPull struct {
 	topic string
-	has   vclock.Context // what it asked with
-	next  uint64         // the place in the log
+	has   vclock.Context // dots that the peer does not need
+	next  uint64         // log index
 }
 
-// owe owes the member a digest, to which the caller may add a wish.
-func (p *peer) owe(topic string) *digest {
+// queueDigest queues a digest and returns it, so that the caller can set its request fields.
+func (p *peer) queueDigest(topic string) *digest {
 	d := p.out.digests[topic]
 	if d == nil {
 		d = &digest{topic: topic}
@@ -127,32 +124,30 @@ func (p *peer) owe(topic string) *digest {
 	return d
 }
 
-// push sends a message on. If the queue is full it is dropped: the member finds in the
-// digests what it lacks, and pulls.
+// push queues a message. On overflow it replaces the queue with digests, which make the peer pull.
 func (p *peer) push(m record) {
-	n := most(m.Message)
+	n := maxEncodedSize(m.Message)
 	if p.out.size+n <= maxPushed {
 		p.out.pushes, p.out.size = append(p.out.pushes, m), p.out.size+n
 		return
 	}
 	for _, r := range append(p.out.pushes, m) {
-		p.owe(r.Topic)
+		p.queueDigest(r.Topic)
 	}
 	p.out.pushes, p.out.size = nil, 0
 }
 
 func (p *peer) serve(topic string, has vclock.Context) {
-	s := serving{topic: topic, has: has}
-	if i := slices.IndexFunc(p.out.serving, func(s serving) bool { return s.topic == topic }); i >= 0 {
-		p.out.serving[i] = s
+	s := peerPull{topic: topic, has: has}
+	if i := slices.IndexFunc(p.out.pulls, func(s peerPull) bool { return s.topic == topic }); i >= 0 {
+		p.out.pulls[i] = s
 		return
 	}
-	p.out.serving = append(p.out.serving, s)
+	p.out.pulls = append(p.out.pulls, s)
 }
 
-// Next returns what is to be sent next to a member, at most maxBatch bytes; ok is false
-// where nothing is. A driver that takes from it only what its stream can carry bounds
-// what waits.
+// Next returns the next batch for a member, if any, of at most 256 KiB. To limit buffering, call it
+// only when the stream has room.
 func (r *Replica) Next(to string) (b []byte, ok bool) {
 	p := r.peers[to]
 	if p == nil || !p.connected {
@@ -160,38 +155,40 @@ func (r *Replica) Next(to string) (b []byte, ok bool) {
 	}
 	b = r.sendPushes(p, b)
 	b = r.sendDigests(p, b)
-	if len(p.out.queue) == 0 && p.out.greet && len(b) < maxBatch {
-		p.out.greet = false
-		b = greeted{}.append(b)
+	if len(p.out.queue) == 0 && p.out.sendInitDone && len(b) < maxBatch {
+		p.out.sendInitDone = false
+		b = initDone{}.append(b)
 	}
 	if len(p.out.pushes) == 0 && len(p.out.queue) == 0 {
-		b = r.sendServing(p, b)
+		b = r.sendPulls(p, b)
 	}
 	return b, len(b) > 0
 }
 
-// sendPushes goes before the digests that tell of the same messages.
+// sendPushes runs first, so that messages arrive before the digests that list them.
 func (r *Replica) sendPushes(p *peer, b []byte) []byte {
 	for len(p.out.pushes) > 0 {
-		some, room := &records{topic: p.out.pushes[0].Topic}, maxBatch-len(b)-topics.MaxTopic-8
+		batch, room := &records{topic: p.out.pushes[0].Topic}, maxBatch-len(b)-topics.MaxTopic-8
 		for _, m := range p.out.pushes {
-			if room -= most(m.Message); room < 0 || m.Topic != some.topic {
+			if room -= maxEncodedSize(m.Message); room < 0 || m.Topic != batch.topic {
 				break
 			}
-			some.aged = append(some.aged, r.aged(m))
-			p.out.size -= most(m.Message)
+			batch.messages = append(batch.messages, r.withAge(m))
+			p.out.size -= maxEncodedSize(m.Message)
 		}
-		if len(some.aged) == 0 {
+		if len(batch.messages) == 0 {
 			return b
 		}
-		clear(p.out.pushes[:len(some.aged)])
-		p.out.pushes = p.out.pushes[len(some.aged):]
-		b = some.append(b)
+		clear(p.out.pushes[:len(batch.messages)])
+		p.out.pushes = p.out.pushes[len(batch.messages):]
+		b = batch.append(b)
 	}
 	return b
 }
 
-func (r *Replica) aged(m record) aged { return aged{m.Message, max(r.now.Sub(m.since), 0)} }
+func (r *Replica) withAge(m record) agedMessage {
+	return agedMessage{m.Message, max(r.now.Sub(m.since), 0)}
+}
 
 func (r *Replica) sendDigests(p *peer, b []byte) []byte {
 	for len(p.out.queue) > 0 {
@@ -209,33 +206,32 @@ func (r *Replica) sendDigests(p *peer, b []byte) []byte {
 	return b
 }
 
-// fill tells what is had now.
+// fill sets d.has and d.floor from the current log.
 func (r *Replica) fill(p *peer, d *digest) {
 	l := r.logs[d.topic]
 	if l == nil {
 		return
 	}
-	p.told[d.topic] = l.version
+	p.sentVersion[d.topic] = l.version
 	has := l.has
-	if d.want && l.source == p && !l.lent.wanted.IsEmpty() {
-		has = has.Minus(l.lent.wanted)
-		delete(p.told, d.topic) // the rest is to be told
+	if d.want && l.source == p && !l.backfill.requested.IsEmpty() {
+		has = has.Minus(l.backfill.requested)
+		delete(p.sentVersion, d.topic) // a full digest is still due
 	}
-	d.has, d.floor = firsts(has), firsts(l.floor)
+	d.has, d.floor = truncateContext(has), truncateContext(l.floor)
 	if r.broken.noFloors {
 		d.floor = vclock.Context{}
 	}
-	d.floor = d.floor.Minus(d.floor.Minus(d.has)) // what was left out of one is left out of the other
+	d.floor = d.floor.Minus(d.floor.Minus(d.has)) // keep floor within has after truncation
 }
 
-// sendServing answers a pull: what the other lacks, in the order of this log, then a
-// digest of what was sent.
-func (r *Replica) sendServing(p *peer, b []byte) []byte {
-	for len(p.out.serving) > 0 {
-		s := &p.out.serving[0]
-		some, done := r.lacking(p, s, maxBatch-len(b)-topics.MaxTopic-8)
-		if len(some.aged) > 0 {
-			b = some.append(b)
+// sendPulls responds to each pull with the missing messages in log order, followed by a digest.
+func (r *Replica) sendPulls(p *peer, b []byte) []byte {
+	for len(p.out.pulls) > 0 {
+		s := &p.out.pulls[0]
+		batch, done := r.nextRecords(p, s, maxBatch-len(b)-topics.MaxTopic-8)
+		if len(batch.messages) > 0 {
+			b = batch.append(b)
 		}
 		if !done {
 			return b
@@ -246,34 +242,33 @@ func (r *Replica) sendServing(p *peer, b []byte) []byte {
 		if len(more) > maxBatch {
 			return b
 		}
-		b, p.out.serving = more, p.out.serving[1:]
+		b, p.out.pulls = more, p.out.pulls[1:]
 	}
 	return b
 }
 
-// lacking returns the next records for a pull that fit into room, and whether those were
-// all.
-func (r *Replica) lacking(p *peer, s *serving, room int) (*records, bool) {
-	some := &records{topic: s.topic}
+// nextRecords returns up to room bytes of records for a pull, and whether they complete it.
+func (r *Replica) nextRecords(p *peer, s *peerPull, room int) (*records, bool) {
+	batch := &records{topic: s.topic}
 	l := r.logs[s.topic]
 	if l == nil {
-		return some, true
+		return batch, true
 	}
-	all, place := l.from(s.next)
+	all, index := l.from(s.next)
 	if r.broken.anyOrder {
 		all = slices.Clone(all)
 		slices.Reverse(all)
 	}
 	for i, m := range all {
-		s.next = place + uint64(i)
+		s.next = index + uint64(i)
 		if s.has.Has(m.Dot) {
 			continue
 		}
-		if room -= most(m.Message); room < 0 {
-			return some, false
+		if room -= maxEncodedSize(m.Message); room < 0 {
+			return batch, false
 		}
-		some.aged = append(some.aged, r.aged(m))
+		batch.messages = append(batch.messages, r.withAge(m))
 	}
 	s.next = l.end()
-	return some, true
+	return batch, true
 }

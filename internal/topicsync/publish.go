@@ -14,99 +14,93 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// pending is a message that is to be confirmed.
+// pending is a message awaiting confirmation.
 type pending struct {
 	topic    string
 	dot      vclock.Dot
-	position vclock.Context // of the publisher that has it
+	position vclock.Context // the publisher's position, including dot
 	want     peers.Confirmation
-	until    clock.Instant
+	deadline clock.Instant
 	done     func(peers.Receipt, error)
 }
 
-// Publish takes a message, once all that it is after is here, and calls done when it is
-// confirmed as far as is wanted, perhaps before it returns. A message that is known by
-// its ID is not taken again, and confirmed by its first dot; where that was dropped
-// meanwhile, nobody knows, and it is another message.
+// Publish waits for the messages in p.After, appends p, and calls done once it is confirmed,
+// possibly before returning. Dots that no member has were lost in a crash and are omitted from
+// After. If a message with the same ID is still retained, Publish confirms that one instead.
 //
-// What every member says that it lacks is left out of After: it was lost with the process
-// that had taken it.
+// The receipt's Context is After plus the new dot. A publisher that chains receipts without reading
+// gains an interval for each interleaved message, and eventually exceeds topics.MaxContext. See
+// topics.Publish.After.
 //
-// The receipt's Context is After and the message's own dot. Who goes on from one to the
-// next, and reads nothing, gains a hole for each message that somebody else publishes in
-// between, and is refused at topics.MaxContext intervals; see Publish.After for what to leave out.
-//
-// Errors: ErrInvalid, ErrExhausted, *BehindError, ErrUnavailable where this node is no
-// member, and nothing was changed; *UnconfirmedError at the instant until.
-func (r *Replica) Publish(p topics.Publish, want peers.Confirmation, until clock.Instant, done func(peers.Receipt, error)) {
+// After leases.ErrInvalid, leases.ErrExhausted, peers.ErrBehind or peers.ErrNotMember, nothing was
+// changed. If confirmation misses the deadline, done receives a *peers.UnconfirmedError.
+func (r *Replica) Publish(p topics.Publish, want peers.Confirmation, deadline clock.Instant, done func(peers.Receipt, error)) {
 	err := topics.ValidateTopic(p.Topic)
 	if err == nil {
 		err = r.validate(p, want)
 	}
 	if err == nil {
-		err = cmp.Or(r.admit(), r.room(p.Topic))
+		err = cmp.Or(r.checkMember(), r.checkWaitLimits(p.Topic))
 	}
 	if err != nil {
 		done(peers.Receipt{}, err)
 		return
 	}
-	r.await(p.Topic, p.After, until, func(err error) {
+	r.await(p.Topic, p.After, deadline, func(err error) {
 		var d vclock.Dot
-		if err = cmp.Or(err, r.admit()); err == nil {
+		if err = cmp.Or(err, r.checkMember()); err == nil {
 			d, err = r.publish(p)
 		}
 		if err != nil {
 			done(peers.Receipt{}, err)
 			return
 		}
-		r.pending = append(r.pending, &pending{p.Topic, d, p.After.Union(vclock.Dots(d)), want, until, done})
+		r.pending = append(r.pending, &pending{p.Topic, d, p.After.Union(vclock.Dots(d)), want, deadline, done})
 		if d.Actor != r.cfg.Actor && want != peers.Local {
-			r.ask(r.logs[p.Topic]) // nobody acknowledges another's message unasked
+			r.query(r.logs[p.Topic]) // peers acknowledge only to the original member
 		}
 	})
-	r.settle()
+	r.advance()
 }
 
-// admit refuses what clients publish at a node that is no member.
-func (r *Replica) admit() error {
-	if r.stranger() {
+func (r *Replica) checkMember() error {
+	if r.nonMember() {
 		return peers.ErrNotMember
 	}
 	return nil
 }
 
-// stranger reports whether this node is no member.
-func (r *Replica) stranger() bool { return !r.member && !r.broken.strangers }
+func (r *Replica) nonMember() bool { return !r.member && !r.broken.nonMembers }
 
-// PublishReserved publishes what this member itself saw into a reserved topic, after all that it
-// has of that. Who is no member notes it for when it is one.
+// PublishReserved publishes to a reserved topic. The message depends on all messages that this
+// member has in the topic. A non-member stores it and replicates it after joining.
 func (r *Replica) PublishReserved(topic string, payload []byte, at int64) (vclock.Dot, error) {
 	if !isReserved(topic) {
 		return vclock.Dot{}, &leases.InvalidError{Field: "topic", Value: topic, Want: fmt.Sprintf("a name that begins with %q", topics.ReservedPrefix)}
 	}
 	p := topics.Publish{Topic: topic, Payload: payload, At: at}
 	if l := r.logs[topic]; l != nil {
-		p.After = firsts(l.has)
+		p.After = truncateContext(l.has)
 	}
 	if err := r.validate(p, peers.Local); err != nil {
 		return vclock.Dot{}, err
 	}
 	d, err := r.publish(p)
-	r.settle()
+	r.advance()
 	return d, err
 }
 
-// validate refuses what no member ever takes.
+// validate checks p against the hard limits.
 func (r *Replica) validate(p topics.Publish, want peers.Confirmation) error {
-	invalid := func(field, value, bounds string) error {
-		return &leases.InvalidError{Field: field, Value: value, Want: bounds}
+	invalid := func(field, value, expected string) error {
+		return &leases.InvalidError{Field: field, Value: value, Want: expected}
 	}
 	if err := topics.ValidateName(p.Topic); err != nil {
 		return err
 	}
 	switch {
 	case len(p.Payload) > topics.MaxPayload:
-		return &leases.ExhaustedError{Resource: "bytes of a message", Limit: topics.MaxPayload}
+		return &leases.ExhaustedError{Resource: "bytes in a message", Limit: topics.MaxPayload}
 	case want > peers.All:
 		return invalid("confirmation", fmt.Sprint(uint8(want)), "local, two-sites or all")
 	case (p.ID.Publisher == [16]byte{}) != (p.ID.Count == 0) || p.ID.Count > vclock.MaxCounter:
@@ -119,30 +113,30 @@ func (r *Replica) validate(p topics.Publish, want peers.Confirmation) error {
 
 func (r *Replica) validatePosition(topic string, c vclock.Context) error {
 	if c.Len() > topics.MaxContext {
-		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("%d intervals", c.Len()), Want: fmt.Sprintf("at most %d: leave out own messages but the last, and read what is between", topics.MaxContext)}
+		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("%d intervals", c.Len()), Want: fmt.Sprintf("at most %d; include only your latest message, or read the messages in the gaps", topics.MaxContext)}
 	}
-	if n := newest(c, r.cfg.Actor); n > r.counter(topic) {
-		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("message %d of this member", n), Want: fmt.Sprintf("one that was read in topic %.40q, of which it took %d", topic, r.counter(topic))}
+	if n := maxCounter(c, r.cfg.Actor); n > r.counter(topic) {
+		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("message %d from this member", n), Want: fmt.Sprintf("a position from topic %.40q, in which this member has accepted %d messages", topic, r.counter(topic))}
 	}
 	return nil
 }
 
-// publish takes a message whose After is here but for what is lost, or finds it.
+// publish appends p or returns the dot of an existing copy. The caller has waited for p.After.
 func (r *Replica) publish(p topics.Publish) (vclock.Dot, error) {
 	l := r.log(p.Topic)
-	if d, ok := l.copy(p.ID); ok && !r.broken.noRepeats {
-		return d, l.sameAs(d, p)
+	if d, ok := l.lookup(p.ID); ok && !r.broken.noDedup {
+		return d, l.checkDuplicate(d, p)
 	}
 	m := &topics.Message{
-		Topic: p.Topic, Dot: vclock.Dot{Actor: r.cfg.Actor, Counter: l.counter + 1}, After: r.after(l, p.After), ID: p.ID,
+		Topic: p.Topic, Dot: vclock.Dot{Actor: r.cfg.Actor, Counter: l.counter + 1}, After: r.dependencies(l, p.After), ID: p.ID,
 		Payload: bytes.Clone(p.Payload), Node: r.cfg.Self.Name, Site: r.cfg.Self.Site, At: p.At,
 	}
-	if err := r.fits(l, m); err != nil {
+	if err := r.checkLimits(l, m); err != nil {
 		return vclock.Dot{}, err
 	}
 	l.counter++
-	r.join(m, 0)
-	for _, o := range r.order {
+	r.add(m, 0)
+	for _, o := range r.sortedPeers {
 		if o.connected {
 			o.push(record{m, r.now})
 		}
@@ -150,32 +144,32 @@ func (r *Replica) publish(p topics.Publish) (vclock.Dot, error) {
 	return m.Dot, nil
 }
 
-// sameAs refuses another message under the id of one that is kept.
-func (l *log) sameAs(d vclock.Dot, p topics.Publish) error {
+// checkDuplicate rejects the reuse of an ID with a different payload.
+func (l *log) checkDuplicate(d vclock.Dot, p topics.Publish) error {
 	i := slices.IndexFunc(l.records, func(r record) bool { return r.Dot == d })
 	if bytes.Equal(l.records[i].Payload, p.Payload) {
 		return nil
 	}
-	return &leases.InvalidError{Field: "count", Value: fmt.Sprint(p.ID.Count), Want: "one that the publisher has not used for another message"}
+	return &leases.InvalidError{Field: "count", Value: fmt.Sprint(p.ID.Count), Want: "a count that this publisher has not used for a different message"}
 }
 
-// after is what a new message says that it is after: what is here of the position, but
-// for the intervals that every member has dropped. How kept messages lie to each other
-// can be told without them; an ended process's leave all new messages in this way.
-func (r *Replica) after(l *log, position vclock.Context) vclock.Context {
+// dependencies returns After for a new message: the known dots in position, minus the intervals
+// that every member has discarded. Those are not needed to order retained messages, and omitting
+// them eventually removes old actors.
+func (r *Replica) dependencies(l *log, position vclock.Context) vclock.Context {
 	switch {
 	case r.broken.nodeClock:
 		return l.has
 	case r.broken.vectors:
 		return r.broken.vector(position)
 	}
-	here := position.Minus(position.Minus(l.has))
-	dropped := r.dropped(l)
+	known := position.Minus(position.Minus(l.has))
+	dropped := r.discardedByAll(l)
 	if dropped.IsEmpty() {
-		return here
+		return known
 	}
 	var left []vclock.Interval
-	for i := range here.All() {
+	for i := range known.All() {
 		if !dropped.Covers(vclock.NewContext(i)) {
 			left = append(left, i)
 		}
@@ -183,11 +177,11 @@ func (r *Replica) after(l *log, position vclock.Context) vclock.Context {
 	return vclock.NewContext(left...)
 }
 
-// dropped is what every member is known to keep no longer. What a member has once dropped it
-// never keeps again, so what it told last is good though it is out of reach.
-func (r *Replica) dropped(l *log) vclock.Context {
+// discardedByAll returns the dots that every member has discarded. Floors only grow, so the last
+// report from a disconnected peer is still valid.
+func (r *Replica) discardedByAll(l *log) vclock.Context {
 	dropped := l.floor
-	for _, p := range r.order {
+	for _, p := range r.sortedPeers {
 		v := p.views[l.topic]
 		if v == nil || dropped.IsEmpty() {
 			return vclock.Context{}
@@ -197,31 +191,29 @@ func (r *Replica) dropped(l *log) vclock.Context {
 	return dropped
 }
 
-// fits looks at the bounds over all topics. What goes out of this topic for the message
-// makes room for it; no other topic loses anything. A topic of which every message is gone
-// leaves its place to another one, and only its floor counts, against a far larger bound.
-func (r *Replica) fits(l *log, m *topics.Message) error {
+// checkLimits enforces the limits across all topics. A message can evict only from its own topic. A
+// topic with no retained messages counts only against topics.MaxTopicNames.
+func (r *Replica) checkLimits(l *log, m *topics.Message) error {
 	if isReserved(l.topic) {
 		return nil
 	}
 	if len(l.records) == 0 {
-		known, kept := r.topics()
+		known, kept := r.countTopics()
 		if kept >= r.cfg.Topics {
 			return &leases.ExhaustedError{Resource: "topics", Limit: uint64(r.cfg.Topics), Flag: "--max-topics"}
 		}
 		if l.has.IsEmpty() && known >= topics.MaxTopicNames {
-			return &leases.ExhaustedError{Resource: "names of topics, those included of which every message is gone", Limit: topics.MaxTopicNames}
+			return &leases.ExhaustedError{Resource: "topic names, including expired topics", Limit: topics.MaxTopicNames}
 		}
 	}
-	if is := r.bytes + size(m) - l.goes(m); is > r.cfg.Total && is > r.bytes {
-		return &leases.ExhaustedError{Resource: "bytes of all topics", Limit: r.cfg.Total, Flag: "--topic-total-bytes"}
+	if total := r.bytes + size(m) - l.evictedBy(m); total > r.cfg.Total && total > r.bytes {
+		return &leases.ExhaustedError{Resource: "bytes in all topics", Limit: r.cfg.Total, Flag: "--topic-total-bytes"}
 	}
 	return nil
 }
 
-// topics is of how many there was ever a message here, and of how many one is kept, without
-// the reserved ones.
-func (r *Replica) topics() (known, kept int) {
+// countTopics counts the unreserved topics that ever had a message, and those that retain one.
+func (r *Replica) countTopics() (known, kept int) {
 	for name, l := range r.logs {
 		if isReserved(name) || l.has.IsEmpty() {
 			continue
@@ -236,13 +228,12 @@ func (r *Replica) topics() (known, kept int) {
 
 func isReserved(topic string) bool { return strings.HasPrefix(topic, topics.ReservedPrefix) }
 
-// settlePending answers what is confirmed, of topics of which something has changed, and
-// what has waited for long enough.
-func (r *Replica) settlePending(touched map[string]bool) {
+// advancePending completes the publishes that are confirmed or have timed out.
+func (r *Replica) advancePending(touched map[string]bool) {
 	all := r.pending
 	r.pending = nil
 	for _, p := range all {
-		if !touched[p.topic] && r.now < p.until {
+		if !touched[p.topic] && r.now < p.deadline {
 			r.pending = append(r.pending, p)
 			continue
 		}
@@ -250,7 +241,7 @@ func (r *Replica) settlePending(touched map[string]bool) {
 		switch receipt := (peers.Receipt{Dot: p.dot, Context: p.position, Confirmed: p.want, Missing: missing}); {
 		case ok:
 			p.done(receipt, nil)
-		case r.now >= p.until:
+		case r.now >= p.deadline:
 			receipt.Confirmed = peers.Local
 			p.done(receipt, &peers.UnconfirmedError{Receipt: receipt})
 		default:
@@ -259,25 +250,25 @@ func (r *Replica) settlePending(touched map[string]bool) {
 	}
 }
 
-// confirmed reports who has not joined a message, and whether enough have.
+// confirmed returns the peers that lack the message, and whether enough peers have it.
 func (r *Replica) confirmed(p *pending) (missing []string, ok bool) {
-	var another, sites, elsewhere bool
-	for _, o := range r.order {
-		far := o.Site != r.cfg.Self.Site
-		sites = sites || far
+	var atPeer, multiSite, atRemoteSite bool
+	for _, o := range r.sortedPeers {
+		remote := o.Site != r.cfg.Self.Site
+		multiSite = multiSite || remote
 		if v := o.views[p.topic]; v == nil || !v.has.Has(p.dot) {
 			missing = append(missing, o.Name)
 			continue
 		}
-		another, elsewhere = true, elsewhere || far
+		atPeer, atRemoteSite = true, atRemoteSite || remote
 	}
 	switch {
 	case p.want == peers.Local:
 		return missing, true
-	case r.stranger(): // it may not know who the members are
+	case r.nonMember(): // the peer list may be incomplete
 		return missing, false
 	case p.want == peers.All:
 		return missing, len(missing) == 0
 	}
-	return missing, elsewhere || another && !sites
+	return missing, atRemoteSite || atPeer && !multiSite
 }

@@ -10,148 +10,144 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// Reader reads a topic at one member from a position on. It is the driver's, which calls
-// it under the Replica's lock.
+// Reader reads a topic from a position. Calls must be serialized with calls to its Replica.
 type Reader struct {
-	replica  *Replica
-	topic    string
-	position vclock.Context
-	next     uint64            // the place in the log up to which all is in position
-	gone     vclock.Context    // what it lacked and was dropped here when it looked
-	held     []*topics.Message // the next of the log, as it was then
-	since    clock.Instant     // when it looked, or began to wait for others
-	ask      uint64            // the first since then by which members are asked what they have; 0: none
-	askedAt  clock.Instant     // the last time
+	replica   *Replica
+	topic     string
+	position  vclock.Context
+	next      uint64            // position covers all records before this log index
+	discarded vclock.Context    // unread dots that were below the floor at the last check
+	held      []*topics.Message // the next retained messages at that time
+	since     clock.Instant     // time of that check, or when waiting for peers began
+	query     uint64            // first query since then; 0 if none
+	queriedAt clock.Instant     // time of the latest query
 }
 
-// Delivery is a message and the position of a reader that has it.
+// Delivery is a message and the reader's position after it.
 type Delivery struct {
 	Message  *topics.Message
 	Position vclock.Context
 }
 
-// Batch is what a reader is told at a time: first what it missed, then messages.
+// Batch is the result of one Read. Missed logically precedes Deliveries.
 type Batch struct {
-	// Missed is exactly what was dropped here, no member in reach keeps, and the position
-	// had not: it counts as seen from here on.
+	// Missed holds the unread messages that no reachable member retains. They now count as seen.
 	Missed     vclock.Context
 	Deliveries []Delivery
-	Position   vclock.Context // after all of it
-	More       bool           // there is more to read already
-	Blocked    bool           // nothing is told before others have answered: read again when the topic has changed
+	Position   vclock.Context // position after the batch
+	More       bool           // more can be read immediately
+	Blocked    bool           // waiting for peers; read again after Config.Changed fires
 }
 
-// Reader returns a reader of a topic from a position on, whether or not there is such
-// a topic yet. A message comes once: neither one whose dot is in the position, nor one
-// that was published again and came under another dot. If that was dropped meanwhile,
-// nobody knows that it was the same: then it comes again, recognisable by its ID.
+// Reader returns a reader that starts after from. The topic need not exist yet. Each message is
+// delivered once, except that a retried message can repeat, with the same ID, if its first copy was
+// discarded.
 //
-// The position may have dots that this member lacks: what it has comes in causal order
-// nonetheless. Await first, so as not to be told again what was published twice.
+// Delivery is in causal order even if from has dots that this member lacks. Call Await first, so
+// that duplicates of those messages are recognized.
 func (r *Replica) Reader(topic string, from vclock.Context) *Reader {
 	return &Reader{replica: r, topic: topic, position: from}
 }
 
-// Position is what was read.
+// Position returns the dots read so far.
 func (d *Reader) Position() vclock.Context { return d.position }
 
-// Read returns the next messages, most of them at most and about maxBatch bytes. What was
-// dropped here is got from who keeps it, and missed only where no member in reach does.
-func (d *Reader) Read(most int) Batch {
+// Read returns up to limit messages and about 256 KiB. It fetches locally discarded messages from
+// peers, and reports them as missed only if no reachable peer retains them.
+func (d *Reader) Read(limit int) Batch {
 	l := d.replica.logs[d.topic]
 	if l == nil {
 		return Batch{Position: d.position}
 	}
-	if !d.seek(l, most) {
-		l.lent.awaited = true
+	if !d.prepare(l, limit) {
+		l.backfill.readerBlocked = true
 		return Batch{Position: d.position, Blocked: true}
 	}
-	t := telling{Reader: d, log: l, most: most}
-	t.batch.Missed = d.gone.Minus(l.lent.has)
+	t := batchBuilder{Reader: d, log: l, limit: limit}
+	t.batch.Missed = d.discarded.Minus(l.backfill.has)
 	d.position = d.position.Union(t.batch.Missed)
-	t.batch.More = !t.dropped() || !t.kept()
+	t.batch.More = !t.addDiscarded() || !t.addRetained()
 	t.batch.Position = d.position
 	return t.batch
 }
 
-// askEvery is how often a reader has those members asked that it waits for.
-const askEvery = time.Second
+// queryInterval is how often a blocked reader queries the peers.
+const queryInterval = time.Second
 
-// judged reports whether each member in reach is known to keep or to have dropped all of c:
-// one that has not may just be getting some.
-func (r *Replica) judged(topic string, c vclock.Context) bool {
-	return !slices.ContainsFunc(r.order, func(p *peer) bool {
-		return p.connected && !p.late[topic] && (p.views[topic] == nil || !p.views[topic].has.Covers(c))
+// seenByPeers reports whether every responsive peer retains or has discarded all of c. Any other
+// peer may be about to receive some of it.
+func (r *Replica) seenByPeers(topic string, c vclock.Context) bool {
+	return !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool {
+		return p.connected && !p.unresponsive[topic] && (p.views[topic] == nil || !p.views[topic].has.Covers(c))
 	})
 }
 
-// seek reports whether it is known what of the dropped ones nobody keeps, and the others
-// are here. A member that does not answer for patience counts as out of reach.
-func (d *Reader) seek(l *log, most int) bool {
+// prepare reports whether each unread, discarded message is either backfilled or known to be lost.
+// A peer that does not respond within peerTimeout is treated as unreachable.
+func (d *Reader) prepare(l *log, limit int) bool {
 	r := d.replica
 	if r.broken.noFloors {
 		return true
 	}
-	gone := l.floor.Minus(d.position)
-	if d.gone = meet(d.gone, gone); d.gone.IsEmpty() {
+	discarded := l.floor.Minus(d.position)
+	if d.discarded = intersect(d.discarded, discarded); d.discarded.IsEmpty() {
 		d.held = nil
 	}
-	if gone.IsEmpty() {
+	if discarded.IsEmpty() {
 		return true
 	}
-	if r.broken.ownFloors {
-		d.gone = gone
+	if r.broken.noBackfill {
+		d.discarded = discarded
 		return true
 	}
-	if d.gone.IsEmpty() {
-		d.gone, d.since, d.ask = gone, r.now, 0
-		d.hold(l, most)
+	if d.discarded.IsEmpty() {
+		d.discarded, d.since, d.query = discarded, r.now, 0
+		d.hold(l, limit)
 	}
-	l.lent.lacked(gone, r.now)
-	if d.waits(l) {
+	l.backfill.touch(discarded, r.now)
+	if d.awaitPeers(l) {
 		return false
 	}
-	r.borrow(l, r.elsewhere(l, d.gone))
-	return r.elsewhere(l, d.gone).IsEmpty()
+	r.requestBackfill(l, r.fetchable(l, d.discarded))
+	return r.fetchable(l, d.discarded).IsEmpty()
 }
 
-// waits reports whether others are to tell first what they have of what was dropped.
-func (d *Reader) waits(l *log) bool {
+// awaitPeers reports whether the reader must wait for digests from peers.
+func (d *Reader) awaitPeers(l *log) bool {
 	r := d.replica
-	if r.judged(l.topic, d.gone) {
-		d.ask = 0 // who comes into reach later has its own time
+	if r.seenByPeers(l.topic, d.discarded) {
+		d.query = 0 // a peer that connects later gets a full timeout
 		return false
 	}
-	if d.ask == 0 {
+	if d.query == 0 {
 		d.since = r.now
 	}
-	if r.now.Sub(d.since) < patience {
-		d.inquire(l)
+	if r.now.Sub(d.since) < peerTimeout {
+		d.pollPeers(l)
 		return true
 	}
-	for _, p := range r.order { // who is silent is not waited for again
-		if p.connected && !p.answers(l.topic, d.ask) {
-			p.late[l.topic] = true
+	for _, p := range r.sortedPeers { // do not wait for unresponsive peers again
+		if p.connected && !p.hasResponded(l.topic, d.query) {
+			p.unresponsive[l.topic] = true
 		}
 	}
 	return false
 }
 
-// inquire asks members in reach what they have, now and then.
-func (d *Reader) inquire(l *log) {
+func (d *Reader) pollPeers(l *log) {
 	r := d.replica
-	if d.ask == 0 || r.now.Sub(d.askedAt) >= askEvery {
-		d.ask, d.askedAt = cmp.Or(d.ask, r.ask(l)), r.now
+	if d.query == 0 || r.now.Sub(d.queriedAt) >= queryInterval {
+		d.query, d.queriedAt = cmp.Or(d.query, r.query(l)), r.now
 	}
 }
 
-// hold keeps the next messages until others have answered, so that a reader at the floor
-// comes on, however fast that is.
-func (d *Reader) hold(l *log, most int) {
+// hold pins the next messages while the reader waits for peers, so that it makes progress however
+// fast the floor advances.
+func (d *Reader) hold(l *log, limit int) {
 	records, _ := l.from(d.next)
 	bytes := 0
 	for _, r := range records {
-		if len(d.held) >= most || bytes >= maxBatch {
+		if len(d.held) >= limit || bytes >= maxBatch {
 			return
 		}
 		if !d.position.Has(r.Dot) {

@@ -13,48 +13,44 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// Config is what a Replica is made with.
+// Config configures a Replica.
 type Config struct {
 	Self    peers.Member
-	Actor   vclock.Actor  // this start of this process
-	Limits  topics.Limits // of each topic
-	Journal topics.Limits // of each reserved topic
-	Topics  int           // of which messages are kept, at the door
-	Total   uint64        // bytes of all topics but the reserved ones, at the door
+	Actor   vclock.Actor  // unique to this start of the process
+	Limits  topics.Limits // retention per topic
+	Journal topics.Limits // retention per reserved topic
+	Topics  int           // limit on topics with retained messages, checked on publish
+	Total   uint64        // limit on bytes in unreserved topics, checked on publish
 	Changed func(topic string)
 }
 
-// How long things take.
 const (
-	tellEvery = 5 * time.Second // between digests of what has changed
-	// patience is how long a member is waited for that does not answer, before it counts
-	// as out of reach.
-	patience = 5 * time.Second
+	digestInterval = 5 * time.Second // between digests of changed topics
+	// peerTimeout is how long to wait before treating a connected peer as unreachable.
+	peerTimeout = 5 * time.Second
 )
 
-// Replica is one member's topics and its part in the exchange. Its driver tells it what
-// happens and takes from Next what is to be sent. It is not safe for concurrent use; no
-// callback may call it back.
+// Replica stores and replicates topics for one member. It is not safe for concurrent use, and
+// callbacks must not call it.
 type Replica struct {
-	cfg     Config
-	now     clock.Instant
-	member  bool // this node is one
-	synced  bool // see Synced; it stays
-	logs    map[string]*log
-	bytes   uint64           // of all logs but the reserved ones
-	peers   map[string]*peer // the other members, by id
-	order   []*peer          // the same, by id
-	waits   []*wait
-	pending []*pending
-	asks    uint64 // the number of the newest
-	told    clock.Instant
-	dirty   map[string]bool // topics that may be able to go on
-	depart  func()
-	broken  breach
+	cfg         Config
+	now         clock.Instant
+	member      bool // this node is in the configuration
+	synced      bool // see Synced; never reset
+	logs        map[string]*log
+	bytes       uint64           // total size of the unreserved logs
+	peers       map[string]*peer // other members by ID
+	sortedPeers []*peer          // peers sorted by ID
+	waiters     []*waiter
+	pending     []*pending
+	lastQueryID uint64
+	lastDigests clock.Instant
+	dirty       map[string]bool // topics that advance must recheck
+	onDrained   func()
+	broken      brokenRules
 }
 
-// New returns the replica of a process that has just been started: it has nothing, and
-// is no member before Members names it.
+// New returns an empty replica. It is not a member until SetMembers includes it.
 func New(cfg Config) *Replica {
 	if cfg.Changed == nil {
 		cfg.Changed = func(string) {}
@@ -85,26 +81,26 @@ func (r *Replica) SetMembers(all []peers.Member) {
 			r.Disconnected(id)
 		}
 	}
-	r.succeed(current)
+	r.inheritSynced(current)
 	r.peers = current
-	r.order = slices.SortedFunc(maps.Values(current), func(a, b *peer) int { return cmp.Compare(a.ID, b.ID) })
+	r.sortedPeers = slices.SortedFunc(maps.Values(current), func(a, b *peer) int { return cmp.Compare(a.ID, b.ID) })
 	r.touchAll()
-	r.settle()
+	r.advance()
 }
 
-// succeed lets a member that takes the place of one of its name count for what that one
-// had: it has begun with nothing of its own.
-func (r *Replica) succeed(now map[string]*peer) {
-	for _, was := range r.order {
+// SetMembers applies a cluster configuration and disconnects removed peers. If this node is not a
+// member, it keeps its messages and still serves reads.
+func (r *Replica) inheritSynced(now map[string]*peer) {
+	for _, old := range r.sortedPeers {
 		for id, p := range now {
-			if now[was.ID] == nil && r.peers[id] == nil && p.Name == was.Name {
-				p.synced = was.synced
+			if now[old.ID] == nil && r.peers[id] == nil && p.Name == old.Name {
+				p.synced = old.synced
 			}
 		}
 	}
 }
 
-// Connected takes the opening of a stream with a member, in place of the one before.
+// Connected reports a new stream to a member, which replaces any previous one.
 func (r *Replica) Connected(id string, actor vclock.Actor) {
 	p := r.peers[id]
 	if p == nil {
@@ -113,13 +109,13 @@ func (r *Replica) Connected(id string, actor vclock.Actor) {
 	r.Disconnected(id)
 	p.open(actor)
 	for _, name := range r.names() {
-		p.owe(name).ask = r.logs[name].asked
+		p.queueDigest(name).query = r.logs[name].lastQuery
 	}
 	r.touchAll()
-	r.settle()
+	r.advance()
 }
 
-// Disconnected takes the end of a stream: what was in it is lost.
+// Disconnected reports that a stream has closed. Messages in flight are lost.
 func (r *Replica) Disconnected(id string) {
 	p := r.peers[id]
 	if p == nil || !p.connected {
@@ -132,59 +128,56 @@ func (r *Replica) Disconnected(id string) {
 		}
 	}
 	r.touchAll()
-	r.settle()
+	r.advance()
 }
 
-// Tick takes the time. It is to be called every second or more often: ages and waiting
-// are counted no finer than that.
+// Tick advances the clock. Call it at least once a second; it sets the resolution of all timeouts.
 func (r *Replica) Tick(now clock.Instant) {
 	r.now = now
 	for _, name := range r.names() {
 		l := r.logs[name]
 		r.trim(l)
-		if l.source != nil && now.Sub(l.pulledAt) >= patience {
-			l.source.tried[name] = l.version + 1
-			l.source.late[name] = !l.source.answers(name, l.pull) // one that has answered has much else to send
+		if l.source != nil && now.Sub(l.pulledAt) >= peerTimeout {
+			l.source.emptyPull[name] = l.version + 1
+			l.source.unresponsive[name] = !l.source.hasResponded(name, l.pullQuery) // otherwise it is only busy
 			l.source = nil
 			r.dirty[name] = true
 		}
-		r.release(l)
-		if l.gone > 0 {
+		r.expireBackfill(l)
+		if l.lostQuery > 0 {
 			r.dirty[name] = true
 		}
 	}
-	if now.Sub(r.told) >= tellEvery {
-		r.told = now
-		for _, p := range r.order {
-			r.tell(p)
+	if now.Sub(r.lastDigests) >= digestInterval {
+		r.lastDigests = now
+		for _, p := range r.sortedPeers {
+			r.run(p)
 		}
 	}
-	r.settle()
+	r.advance()
 }
 
-// tell owes a member the digests of what has changed since it was told.
-func (r *Replica) tell(p *peer) {
+// queueChanged queues a digest for each topic that changed since p last received one.
+func (r *Replica) run(p *peer) {
 	for _, name := range r.names() {
-		if p.connected && p.told[name] != r.logs[name].version {
-			p.owe(name)
+		if p.connected && p.sentVersion[name] != r.logs[name].version {
+			p.queueDigest(name)
 		}
 	}
 }
 
-// names is those of all topics, in order: what a replica does follows from what it was
-// told alone.
+// names returns the topic names, sorted to keep the replica deterministic.
 func (r *Replica) names() []string { return slices.Sorted(maps.Keys(r.logs)) }
 
 func (r *Replica) trim(l *log) {
 	before := l.bytes
 	if l.trim(r.now) {
-		r.count(l, before)
+		r.updateBytes(l, before)
 		r.changed(l)
 	}
 }
 
-// count keeps the sum right.
-func (r *Replica) count(l *log, before uint64) {
+func (r *Replica) updateBytes(l *log, before uint64) {
 	if !isReserved(l.topic) {
 		r.bytes += l.bytes - before
 	}
@@ -201,42 +194,41 @@ func (r *Replica) touchAll() {
 	}
 }
 
-// settle lets everything go on that can.
-func (r *Replica) settle() {
+// advance drives pulls and pending calls until none can make further progress.
+func (r *Replica) advance() {
 	for again := true; again; again = len(r.dirty) > 0 {
 		touched := maps.Clone(r.dirty)
 		names := slices.Sorted(maps.Keys(touched))
 		clear(r.dirty)
 		for _, name := range names {
 			if l := r.logs[name]; l != nil {
-				r.seek(l)
+				r.startPull(l)
 			}
 		}
-		r.settleWaits(touched)
-		r.settlePending(touched)
+		r.advanceWaiters(touched)
+		r.advancePending(touched)
 		for _, name := range names {
-			r.end(name)
+			r.removeIfUnused(name)
 		}
 	}
-	r.settleSynced()
-	r.settleDepart()
+	r.updateSynced()
+	r.checkDrained()
 }
 
-// end forgets a topic of which nothing has come: that a client has named it costs nothing
-// that lasts. One of which something has come stays, for its floor has to be told, and its
-// counter must not begin again.
-func (r *Replica) end(topic string) {
+// removeIfUnused removes a topic that never had a message, so that merely naming a topic uses no
+// memory. Other topics remain, because their floors and counters must be preserved.
+func (r *Replica) removeIfUnused(topic string) {
 	l := r.logs[topic]
-	if l == nil || !l.has.IsEmpty() || l.source != nil || l.gone > 0 || l.waits > 0 {
+	if l == nil || !l.has.IsEmpty() || l.source != nil || l.lostQuery > 0 || l.waiters > 0 {
 		return
 	}
 	delete(r.logs, topic)
-	for _, p := range r.order {
+	for _, p := range r.sortedPeers {
 		p.forget(topic)
 	}
 }
 
-// log returns the log of a topic, which begins where there was none.
+// log returns the log of a topic, creating it if needed.
 func (r *Replica) log(topic string) *log {
 	l := r.logs[topic]
 	if l == nil {
@@ -250,9 +242,8 @@ func (r *Replica) log(topic string) *log {
 	return l
 }
 
-// join takes a message, of this member or of another, and reports whether all that it
-// is after is here.
-func (r *Replica) join(m *topics.Message, age time.Duration) bool {
+// add appends m unless it is already known. It returns false if a dependency is missing.
+func (r *Replica) add(m *topics.Message, age time.Duration) bool {
 	l := r.log(m.Topic)
 	if l.has.Has(m.Dot) {
 		return true
@@ -263,17 +254,17 @@ func (r *Replica) join(m *topics.Message, age time.Duration) bool {
 	before := l.bytes
 	l.append(m, r.now.Add(-age))
 	l.trim(r.now)
-	r.count(l, before)
+	r.updateBytes(l, before)
 	r.changed(l)
 	return true
 }
 
-// Receive takes what a member has sent over the stream that is open. An error says that
-// it is not what a member sends: nothing has changed, and the stream is to be closed.
+// Receive handles the next batch on a member's stream. An error indicates a protocol violation:
+// nothing was changed, and the caller must close the stream.
 func (r *Replica) Receive(from string, b []byte) error {
 	p := r.peers[from]
 	if p == nil || !p.connected {
-		return fmt.Errorf("topics: no stream is open with member %q", from)
+		return fmt.Errorf("topics: no open stream to member %q", from)
 	}
 	frames, err := decode(b)
 	if err != nil {
@@ -287,46 +278,46 @@ func (r *Replica) Receive(from string, b []byte) error {
 	for _, f := range frames {
 		switch f := f.(type) {
 		case *digest:
-			r.heard(p, f)
+			r.handleDigest(p, f)
 		case *records:
-			r.received(p, f)
-		case greeted:
-			p.greeted = true
+			r.handleRecords(p, f)
+		case initDone:
+			p.initDone = true
 			r.touchAll()
 		}
 	}
-	r.settle()
+	r.advance()
 	return nil
 }
 
-// check refuses what tells of own messages that this process never took.
+// check rejects a frame that exceeds maxTopics or refers to local dots that were never issued.
 func (r *Replica) check(p *peer, f frame) error {
 	var topic string
-	var said []vclock.Context
+	var contexts []vclock.Context
 	switch f := f.(type) {
 	case *digest:
-		topic, said = f.topic, []vclock.Context{f.has}
+		topic, contexts = f.topic, []vclock.Context{f.has}
 	case *records:
 		topic = f.topic
-		for _, a := range f.aged {
-			said = append(said, a.After, vclock.Dots(a.Dot))
+		for _, a := range f.messages {
+			contexts = append(contexts, a.After, vclock.Dots(a.Dot))
 		}
 	default:
 		return nil
 	}
-	news := slices.ContainsFunc(said, func(c vclock.Context) bool { return !c.IsEmpty() })
-	if news && p.views[topic] == nil && len(p.views) >= maxTopics {
-		return fmt.Errorf("%w: it tells of more than %d topics", ErrMalformed, maxTopics)
+	nonEmpty := slices.ContainsFunc(contexts, func(c vclock.Context) bool { return !c.IsEmpty() })
+	if nonEmpty && p.views[topic] == nil && len(p.views) >= maxTopics {
+		return fmt.Errorf("%w: peer reports more than %d topics", ErrMalformed, maxTopics)
 	}
-	for _, c := range said {
-		if n := newest(c, r.cfg.Actor); n > r.counter(topic) {
-			return fmt.Errorf("%w: it tells of message %d of this member in topic %q, which took %d", ErrMalformed, n, topic, r.counter(topic))
+	for _, c := range contexts {
+		if n := maxCounter(c, r.cfg.Actor); n > r.counter(topic) {
+			return fmt.Errorf("%w: peer reports message %d from this member in topic %q, but the latest is %d", ErrMalformed, n, topic, r.counter(topic))
 		}
 	}
 	return nil
 }
 
-// counter is how many messages of a topic this process took.
+// counter returns the number of messages that this process has accepted in a topic.
 func (r *Replica) counter(topic string) uint64 {
 	if l := r.logs[topic]; l != nil {
 		return l.counter
@@ -334,8 +325,8 @@ func (r *Replica) counter(topic string) uint64 {
 	return 0
 }
 
-// newest is the greatest counter of an actor in c.
-func newest(c vclock.Context, a vclock.Actor) (n uint64) {
+// maxCounter returns the highest counter of a in c.
+func maxCounter(c vclock.Context, a vclock.Actor) (n uint64) {
 	for i := range c.All() {
 		if i.Actor == a {
 			n = i.To
@@ -344,21 +335,20 @@ func newest(c vclock.Context, a vclock.Actor) (n uint64) {
 	return n
 }
 
-// heard takes a digest.
-func (r *Replica) heard(p *peer, d *digest) {
-	p.hear(d)
+func (r *Replica) handleDigest(p *peer, d *digest) {
+	p.applyDigest(d)
 	l := r.logs[d.topic]
-	if l != nil && d.answer > 0 {
-		p.answered[d.topic] = max(p.answered[d.topic], d.answer)
+	if l != nil && d.response > 0 {
+		p.responded[d.topic] = max(p.responded[d.topic], d.response)
 	}
-	if d.ask > 0 {
-		p.owe(d.topic).answer = d.ask
+	if d.query > 0 {
+		p.queueDigest(d.topic).response = d.query
 	}
 	if d.want {
 		p.serve(d.topic, d.has)
 	}
 	if d.end && l != nil && l.source == p {
-		l.pulled()
+		l.finishPull()
 	}
 	if l == nil && !d.has.IsEmpty() {
 		r.log(d.topic)
@@ -366,22 +356,22 @@ func (r *Replica) heard(p *peer, d *digest) {
 	r.dirty[d.topic] = true
 }
 
-// received takes messages, in the order in which they may be joined. What is early counts
-// as not received: it is asked for again, in its place. Who took a message is told that it
-// has come, whoever it came from.
-func (r *Replica) received(p *peer, s *records) {
-	taken := map[vclock.Actor]bool{p.actor: true}
-	for _, a := range s.aged {
-		p.knows(s.topic, a.Dot)
-		if l := r.logs[s.topic]; l != nil && l.source == p && l.lent.wanted.Has(a.Dot) && !l.lent.has.Has(a.Dot) {
-			l.lent.add(a.Message)
-			l.lent.until = r.now.Add(patience)
+// handleRecords appends messages in order. A message with missing dependencies is ignored and
+// pulled later. Both the sender and each message's original member get a digest as an
+// acknowledgment.
+func (r *Replica) handleRecords(p *peer, s *records) {
+	ack := map[vclock.Actor]bool{p.actor: true}
+	for _, a := range s.messages {
+		p.markHas(s.topic, a.Dot)
+		if l := r.logs[s.topic]; l != nil && l.source == p && l.backfill.requested.Has(a.Dot) && !l.backfill.has.Has(a.Dot) {
+			l.backfill.add(a.Message)
+			l.backfill.deadline = r.now.Add(peerTimeout)
 		}
-		taken[a.Dot.Actor] = r.join(a.Message, a.age) || taken[a.Dot.Actor]
+		ack[a.Dot.Actor] = r.add(a.Message, a.age) || ack[a.Dot.Actor]
 	}
-	for _, o := range r.order {
-		if o.connected && taken[o.actor] {
-			o.owe(s.topic)
+	for _, o := range r.sortedPeers {
+		if o.connected && ack[o.actor] {
+			o.queueDigest(s.topic)
 		}
 	}
 	if l := r.logs[s.topic]; l != nil && l.source == p {
@@ -390,6 +380,6 @@ func (r *Replica) received(p *peer, s *records) {
 	r.dirty[s.topic] = true
 }
 
-// SetID says under which server id this process goes on. All streams have ended. Members
-// is to be called then.
+// SetID changes this member's server ID after a rebootstrap, keeping its state. Close all streams
+// first, and call SetMembers afterward.
 func (r *Replica) SetID(id string) { r.cfg.Self.ID = id }

@@ -2,19 +2,19 @@ package topicsync
 
 import "github.com/coordd/coordd/vclock"
 
-// breach names rules that a test breaks, to show that each is needed.
-type breach struct {
-	vectors   bool // positions without holes
-	nodeClock bool // a message is after all that its member has
-	anyOrder  bool // members pull, and join, in any order
-	noFloors  bool // nobody tells what was dropped
-	ownFloors bool // a reader misses what this member has dropped, whoever keeps it
-	noRepeats bool // a message that was published again is another
-	strangers bool // who is no member publishes, and confirms for the others
+// brokenRules holds the rule switches. Tests set a field to enable the faulty behavior.
+type brokenRules struct {
+	vectors    bool // positions cannot have gaps
+	nodeClock  bool // a message depends on everything its member has
+	anyOrder   bool // members send and append messages in any order
+	noFloors   bool // digests omit the floor
+	noBackfill bool // readers miss locally discarded messages even if a peer has them
+	noDedup    bool // retried messages are not deduplicated
+	nonMembers bool // non-members accept and confirm messages
 }
 
-// vector fills the holes of a position, where that rule is broken.
-func (b breach) vector(c vclock.Context) vclock.Context {
+// vector fills the gaps in c if b.vectors is set.
+func (b brokenRules) vector(c vclock.Context) vclock.Context {
 	if !b.vectors {
 		return c
 	}

@@ -12,38 +12,37 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// world is some members and the ordered streams between them, in virtual time from one
-// seed.
-type world struct {
+// cluster is a deterministic simulation of members and their ordered streams, in virtual time.
+type cluster struct {
 	*rand.Rand
 	now    clock.Instant
 	nodes  []*node
-	queues map[[2]string][][]byte // by sender and receiver: what is on its way
-	cut    map[[2]string]bool     // no stream
+	queues map[[2]string][][]byte // batches in flight, by sender and receiver
+	cut    map[[2]string]bool     // partitioned pairs
 	actors byte
-	bytes  int // that were delivered
+	bytes  int // total delivered
 	err    error
 }
 
-// node is one member; its replica is gone while it is down.
+// node is one member. Its Replica is nil while it is down.
 type node struct {
 	peers.Member
 	*Replica
-	cfg   Config
-	actor vclock.Actor
-	world *world
+	cfg     Config
+	actor   vclock.Actor
+	cluster *cluster
 }
 
-// queued bounds what is on its way on one stream.
-const queued = 4
+// maxInFlight limits the batches in flight on one stream.
+const maxInFlight = 4
 
-var testBounds = topics.Limits{Messages: 10_000, Bytes: 16 << 20, Age: 24 * time.Hour}
+var testLimits = topics.Limits{Messages: 10_000, Bytes: 16 << 20, Age: 24 * time.Hour}
 
-// newWorld has members m0, m1, …, one at each of the sites that are named.
-func newWorld(seed uint64, broken breach, b topics.Limits, sites ...string) *world {
-	w := &world{Rand: rand.New(rand.NewPCG(seed, 7)), queues: map[[2]string][][]byte{}, cut: map[[2]string]bool{}}
+// newCluster creates members m0, m1 and so on, one for each entry in sites.
+func newCluster(seed uint64, broken brokenRules, b topics.Limits, sites ...string) *cluster {
+	w := &cluster{Rand: rand.New(rand.NewPCG(seed, 7)), queues: map[[2]string][][]byte{}, cut: map[[2]string]bool{}}
 	for i, site := range sites {
-		n := &node{Member: peers.Member{ID: fmt.Sprintf("id%d", i), Name: fmt.Sprintf("m%d", i), Site: site}, world: w}
+		n := &node{Member: peers.Member{ID: fmt.Sprintf("id%d", i), Name: fmt.Sprintf("m%d", i), Site: site}, cluster: w}
 		n.cfg = Config{Self: n.Member, Limits: b, Journal: b, Topics: 100, Total: 1 << 30}
 		w.nodes = append(w.nodes, n)
 		w.start(n, broken)
@@ -54,8 +53,8 @@ func newWorld(seed uint64, broken breach, b topics.Limits, sites ...string) *wor
 	return w
 }
 
-// start starts a process with an empty memory.
-func (w *world) start(n *node, broken breach) {
+// start gives n a new, empty replica.
+func (w *cluster) start(n *node, broken brokenRules) {
 	w.actors++
 	n.actor = vclock.Actor{w.actors}
 	n.cfg.Actor = n.actor
@@ -74,20 +73,20 @@ func (w *world) start(n *node, broken breach) {
 	}
 }
 
-// connect opens streams between n and all others that it reaches.
-func (w *world) connect(n *node) {
+// connect opens streams from n to all reachable members.
+func (w *cluster) connect(n *node) {
 	for _, o := range w.nodes {
-		if w.reach(n, o) {
+		if w.reachable(n, o) {
 			w.open(n, o)
 		}
 	}
 }
 
-func (w *world) reach(a, b *node) bool {
+func (w *cluster) reachable(a, b *node) bool {
 	return a != b && a.Replica != nil && b.Replica != nil && !w.cut[[2]string{a.ID, b.ID}]
 }
 
-func (w *world) open(a, b *node) {
+func (w *cluster) open(a, b *node) {
 	w.close(a, b)
 	var all []peers.Member
 	for _, n := range w.nodes {
@@ -99,7 +98,7 @@ func (w *world) open(a, b *node) {
 	b.Connected(a.ID, a.actor)
 }
 
-func (w *world) close(a, b *node) {
+func (w *cluster) close(a, b *node) {
 	delete(w.queues, [2]string{a.ID, b.ID})
 	delete(w.queues, [2]string{b.ID, a.ID})
 	for _, p := range [][2]*node{{a, b}, {b, a}} {
@@ -109,8 +108,7 @@ func (w *world) close(a, b *node) {
 	}
 }
 
-// crash ends a process and its streams.
-func (w *world) crash(n *node) {
+func (w *cluster) crash(n *node) {
 	for _, o := range w.nodes {
 		if o != n {
 			w.close(n, o)
@@ -119,18 +117,17 @@ func (w *world) crash(n *node) {
 	n.Replica = nil
 }
 
-// restart starts n anew, with an empty memory.
-func (w *world) restart(n *node, broken breach) {
+func (w *cluster) restart(n *node, broken brokenRules) {
 	w.crash(n)
 	w.start(n, broken)
 	w.connect(n)
 }
 
-// part cuts every stream between members that differ in side; heal opens them again.
-func (w *world) part(side func(*node) bool) { w.each(side, w.close, true) }
-func (w *world) heal(side func(*node) bool) { w.each(side, w.open, false) }
+// partition closes the streams between members for which side differs. heal reopens them.
+func (w *cluster) partition(side func(*node) bool) { w.each(side, w.close, true) }
+func (w *cluster) heal(side func(*node) bool)      { w.each(side, w.open, false) }
 
-func (w *world) each(side func(*node) bool, do func(a, b *node), cut bool) {
+func (w *cluster) each(side func(*node) bool, do func(a, b *node), cut bool) {
 	for i, a := range w.nodes {
 		for _, b := range w.nodes[i+1:] {
 			if side(a) != side(b) {
@@ -143,14 +140,14 @@ func (w *world) each(side func(*node) bool, do func(a, b *node), cut bool) {
 	}
 }
 
-// carry takes one step of one stream and reports whether there was one to take.
-func (w *world) carry(a, b *node) bool {
-	if !w.reach(a, b) {
+// deliver advances the stream from a to b by one step and reports whether it did anything.
+func (w *cluster) deliver(a, b *node) bool {
+	if !w.reachable(a, b) {
 		return false
 	}
 	k := [2]string{a.ID, b.ID}
 	moved := false
-	if len(w.queues[k]) < queued {
+	if len(w.queues[k]) < maxInFlight {
 		if m, ok := a.Next(b.ID); ok {
 			if len(m) > maxBatch {
 				w.fail("%s sends %d bytes, more than %d", a.Name, len(m), maxBatch)
@@ -170,24 +167,24 @@ func (w *world) carry(a, b *node) bool {
 	return moved
 }
 
-func (w *world) fail(format string, args ...any) {
+func (w *cluster) fail(format string, args ...any) {
 	if w.err == nil {
 		w.err = fmt.Errorf(format, args...)
 	}
 }
 
-// step lets some stream go on, and a little time pass.
-func (w *world) step() {
-	a, b := w.any(), w.any()
-	w.carry(a, b)
+// step advances a random stream, and sometimes the clock.
+func (w *cluster) step() {
+	a, b := w.randomNode(), w.randomNode()
+	w.deliver(a, b)
 	if w.IntN(20) == 0 {
-		w.pass(time.Duration(w.IntN(50)) * time.Millisecond)
+		w.advanceTime(time.Duration(w.IntN(50)) * time.Millisecond)
 	}
 }
 
-func (w *world) any() *node { return w.nodes[w.IntN(len(w.nodes))] }
+func (w *cluster) randomNode() *node { return w.nodes[w.IntN(len(w.nodes))] }
 
-func (w *world) pass(d time.Duration) {
+func (w *cluster) advanceTime(d time.Duration) {
 	w.now = w.now.Add(d)
 	for _, n := range w.nodes {
 		if n.Replica != nil {
@@ -196,44 +193,44 @@ func (w *world) pass(d time.Duration) {
 	}
 }
 
-// flow lets all streams go on until they rest.
-func (w *world) flow() {
+// deliverAll runs all streams until they are idle.
+func (w *cluster) deliverAll() {
 	for moved, rounds := true, 0; moved && w.err == nil; rounds++ {
 		moved = false
 		for _, a := range w.nodes {
 			for _, b := range w.nodes {
-				moved = w.carry(a, b) || moved
+				moved = w.deliver(a, b) || moved
 			}
 		}
 		if rounds > 100_000 {
-			w.fail("the members do not come to rest")
+			w.fail("streams never became idle")
 		}
 	}
 }
 
-// rest lets everything settle, those waits too that time ends.
-func (w *world) rest() {
+// quiesce is like deliverAll, but also lets timeouts expire.
+func (w *cluster) quiesce() {
 	for range 4 {
-		w.flow()
-		w.pass(tellEvery)
+		w.deliverAll()
+		w.advanceTime(digestInterval)
 	}
-	w.flow()
+	w.deliverAll()
 }
 
-// Read reads once, as soon as it can be.
-func (n *node) Read(topic string, from vclock.Context, most int) Batch {
+// Read returns one batch, running the cluster while the reader is blocked.
+func (n *node) Read(topic string, from vclock.Context, limit int) Batch {
 	d := n.Reader(topic, from)
-	b := d.Read(most)
+	b := d.Read(limit)
 	for i := 0; b.Blocked && i < 20; i++ {
-		n.world.flow()
-		if b = d.Read(most); b.Blocked {
-			n.world.pass(time.Second)
+		n.cluster.deliverAll()
+		if b = d.Read(limit); b.Blocked {
+			n.cluster.advanceTime(time.Second)
 		}
 	}
 	return b
 }
 
-// contents is the messages of a topic at a member, in its order.
+// contents returns the retained messages in log order.
 func (n *node) contents(topic string) (all []*topics.Message) {
 	if l := n.logs[topic]; l != nil {
 		for _, r := range l.records {
@@ -243,16 +240,16 @@ func (n *node) contents(topic string) (all []*topics.Message) {
 	return all
 }
 
-// kept is the dots of the messages of a topic at a member that is up.
-func (n *node) kept(topic string) vclock.Context {
+// retained returns the dots of the retained messages, or none if n is down.
+func (n *node) retained(topic string) vclock.Context {
 	if n.Replica == nil || n.logs[topic] == nil {
 		return vclock.Context{}
 	}
 	return n.logs[topic].has.Minus(n.logs[topic].floor)
 }
 
-// same fails unless all members that are up have the same of a topic.
-func (w *world) same(topic string) {
+// checkConverged verifies that all running members have seen the same dots.
+func (w *cluster) checkConverged(topic string) {
 	var first *node
 	for _, n := range w.nodes {
 		switch {
@@ -265,8 +262,8 @@ func (w *world) same(topic string) {
 	}
 }
 
-// causal fails unless the log of each member is in an order that causality allows.
-func (w *world) causal(topic string) {
+// checkCausal verifies that every log is in causal order.
+func (w *cluster) checkCausal(topic string) {
 	for _, n := range w.nodes {
 		if n.Replica == nil {
 			continue
@@ -280,19 +277,19 @@ func (w *world) causal(topic string) {
 			seen = seen.Union(vclock.Dots(r.Dot))
 		}
 		if !seen.Equal(l.has) {
-			w.fail("%s has %v, but keeps or dropped %v", n.Name, l.has, seen)
+			w.fail("%s has %v, but its records and floor cover %v", n.Name, l.has, seen)
 		}
 	}
 }
 
-// publish publishes at a member and returns the receipt, if there is one already.
+// publish calls Publish. done reports whether it completed synchronously.
 func (n *node) publish(p topics.Publish, want peers.Confirmation) (receipt peers.Receipt, err error, done bool) {
 	n.Publish(p, want, n.now.Add(time.Minute), func(r peers.Receipt, e error) { receipt, err, done = r, e, true })
 	return receipt, err, done
 }
 
-// must publishes locally what cannot fail.
-func (n *node) must(topic, payload string, after vclock.Context) vclock.Dot {
+// mustPublish publishes with Local confirmation and panics on failure.
+func (n *node) mustPublish(topic, payload string, after vclock.Context) vclock.Dot {
 	r, err, done := n.publish(topics.Publish{Topic: topic, Payload: []byte(payload), After: after}, peers.Local)
 	if err != nil || !done {
 		panic(fmt.Sprintf("publish at %s: %v, done: %v", n.Name, err, done))
@@ -300,7 +297,7 @@ func (n *node) must(topic, payload string, after vclock.Context) vclock.Dot {
 	return r.Dot
 }
 
-// texts is the payloads of a batch.
+// texts returns the payloads.
 func (b Batch) texts() (all []string) {
 	for _, d := range b.Deliveries {
 		all = append(all, string(d.Message.Payload))
@@ -312,8 +309,7 @@ func eastern(n *node) bool { return n.Site == "east" }
 
 var twoSites = []string{"east", "east", "east", "west", "west"}
 
-// shuffled is all nodes in some order.
-func (w *world) shuffled() []*node {
+func (w *cluster) shuffled() []*node {
 	all := slices.Clone(w.nodes)
 	w.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all

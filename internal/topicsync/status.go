@@ -6,7 +6,7 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// Topics tells of each topic that this member knows, by name.
+// Topics returns the topics that have had a message, sorted by name.
 func (r *Replica) Topics() []topics.Topic {
 	var all []topics.Topic
 	for _, name := range r.names() {
@@ -17,18 +17,18 @@ func (r *Replica) Topics() []topics.Topic {
 	return all
 }
 
-// Bytes is the size of all messages that are kept, but for the reserved topics.
+// Bytes returns the size of the retained messages in unreserved topics.
 func (r *Replica) Bytes() uint64 { return r.bytes }
 
-// Synced reports whether this process has got, since its start, what each member of
-// every other site had; where there is one site, each other member. If not, it names those
-// that are missing. It stays so: a member that comes later, or starts anew, has begun with
-// nothing. A node that was never a member is not synced.
+// Synced reports whether this process has caught up with every member at the other sites, or with
+// every peer in a single-site cluster. If not, it names the remaining members. Once true it stays
+// true, because new and restarted members start empty. A node that was never a member is not
+// synced.
 func (r *Replica) Synced() (missing []string, ok bool) {
 	if r.synced {
 		return nil, true
 	}
-	for _, p := range r.far() {
+	for _, p := range r.remotePeers() {
 		if !p.synced {
 			missing = append(missing, p.Name)
 		}
@@ -36,28 +36,27 @@ func (r *Replica) Synced() (missing []string, ok bool) {
 	return missing, false
 }
 
-// far is the members of other sites; where there is one site, the other members.
-func (r *Replica) far() (all []*peer) {
-	for _, p := range r.order {
+// remotePeers returns the peers at other sites, or all peers in a single-site cluster.
+func (r *Replica) remotePeers() (all []*peer) {
+	for _, p := range r.sortedPeers {
 		if p.Site != r.cfg.Self.Site {
 			all = append(all, p)
 		}
 	}
 	if all == nil {
-		return r.order
+		return r.sortedPeers
 	}
 	return all
 }
 
-// settleSynced notes with whom an exchange is complete, and when it is with all.
-func (r *Replica) settleSynced() {
-	for _, p := range r.order {
-		if p.greeted && !p.synced {
+func (r *Replica) updateSynced() {
+	for _, p := range r.sortedPeers {
+		if p.initDone && !p.synced {
 			p.synced = r.hasAll(p)
 		}
 	}
-	lacks := func(p *peer) bool { return !p.synced }
-	r.synced = r.synced || r.member && !slices.ContainsFunc(r.far(), lacks)
+	unsynced := func(p *peer) bool { return !p.synced }
+	r.synced = r.synced || r.member && !slices.ContainsFunc(r.remotePeers(), unsynced)
 }
 
 func (r *Replica) hasAll(p *peer) bool {
@@ -69,37 +68,36 @@ func (r *Replica) hasAll(p *peer) bool {
 	return true
 }
 
-// Drain calls done once a member of each other site has all that this one has; where
-// there is one site, another member. The driver gives it a bounded time: a site out of reach
-// never has it.
+// Drain calls done once a member at each other site has all local messages. In a single-site
+// cluster, any peer is enough. The caller needs a timeout, because a site may be unreachable.
 func (r *Replica) Drain(done func()) {
-	r.depart = done
+	r.onDrained = done
 	for _, l := range r.logs {
-		r.ask(l)
+		r.query(l)
 	}
-	r.settle()
+	r.advance()
 }
 
-func (r *Replica) settleDepart() {
-	if r.depart == nil {
+func (r *Replica) checkDrained() {
+	if r.onDrained == nil {
 		return
 	}
 	safe := map[string]bool{}
-	for _, p := range r.far() {
-		safe[p.Site] = safe[p.Site] || r.passedOn(p)
+	for _, p := range r.remotePeers() {
+		safe[p.Site] = safe[p.Site] || r.replicatedTo(p)
 	}
 	for _, ok := range safe {
 		if !ok {
 			return
 		}
 	}
-	done := r.depart
-	r.depart = nil
+	done := r.onDrained
+	r.onDrained = nil
 	done()
 }
 
-// passedOn reports whether a member is known to have all that this one has.
-func (r *Replica) passedOn(p *peer) bool {
+// replicatedTo reports whether p is known to have all local messages.
+func (r *Replica) replicatedTo(p *peer) bool {
 	for name, l := range r.logs {
 		if v := p.views[name]; !l.has.IsEmpty() && (!p.connected || v == nil || !v.has.Covers(l.has)) {
 			return false

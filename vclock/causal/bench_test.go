@@ -8,7 +8,7 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// group is a clock of so many actors that have published before.
+// group returns a clock with the given number of actors.
 func group(actors int) vclock.Clock {
 	var entries []vclock.Entry
 	for range actors {
@@ -17,18 +17,17 @@ func group(actors int) vclock.Clock {
 	return vclock.NewClock(entries...)
 }
 
-// What one process delivers of another, in order, with so many actors in the clocks.
+// BenchmarkDeliver measures in-order delivery for several clock sizes.
 func BenchmarkDeliver(b *testing.B) {
 	for _, actors := range []int{5, 100, 1000} {
 		b.Run(fmt.Sprintf("actors=%d", actors), func(b *testing.B) { deliver(b, group(actors), 256, false) })
 	}
 }
 
-// The same where of any 256 messages the first comes last.
+// BenchmarkDeliverHeld receives each block of 256 messages in reverse.
 func BenchmarkDeliverHeld(b *testing.B) { deliver(b, group(5), 256, true) }
 
-// deliver hands messages over in blocks, which may be turned round.
-func deliver(b *testing.B, seen vclock.Clock, block int, turned bool) {
+func deliver(b *testing.B, seen vclock.Clock, block int, reversed bool) {
 	from, to := endpoint(b, Config{Seen: seen}), endpoint(b, Config{Seen: seen})
 	payload := make([]byte, 256)
 	b.ReportAllocs()
@@ -39,7 +38,7 @@ func deliver(b *testing.B, seen vclock.Clock, block int, turned bool) {
 		for i := range frames {
 			_, frames[i], _ = from.Publish(payload)
 		}
-		if turned {
+		if reversed {
 			slices.Reverse(frames)
 		}
 		b.StartTimer()

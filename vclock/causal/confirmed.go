@@ -2,16 +2,15 @@ package causal
 
 import "slices"
 
-// maxSpans bounds what is remembered of confirmations: each span ends at messages that
-// all who answered had missed.
+// maxSpans limits the confirmation history. Each gap is a run of messages that all peers missed.
 const maxSpans = 1024
 
 // spans is a set of counters.
-type spans []span // in order; none adjoins the next
+type spans []span // sorted and non-adjacent
 
-type span struct{ from, to uint64 } // both included
+type span struct{ from, to uint64 } // inclusive
 
-// with adds counters. Beyond the bound it forgets the lowest.
+// with adds n. Above maxSpans, it discards the lowest spans.
 func (s spans) with(n span) spans {
 	if n.from > n.to {
 		return s

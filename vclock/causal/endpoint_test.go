@@ -13,7 +13,7 @@ func actor(b byte) vclock.Actor { return vclock.Actor{b} }
 
 func dot(b byte, n uint64) vclock.Dot { return vclock.Dot{Actor: actor(b), Counter: n} }
 
-// clock is the counters of actors 'a', 'b' and so on.
+// clock returns a clock with counters for actors 'a', 'b' and so on.
 func clock(counters ...uint64) vclock.Clock {
 	var entries []vclock.Entry
 	for i, n := range counters {
@@ -40,8 +40,8 @@ func publish(t testing.TB, e *Endpoint, payload string) []byte {
 	return frame
 }
 
-// receive hands frames over and returns what was delivered, as payloads and ranges.
-func receive(t testing.TB, e *Endpoint, frames ...[]byte) (told []string) {
+// receive passes frames to e and returns the delivered payloads and missed ranges.
+func receive(t testing.TB, e *Endpoint, frames ...[]byte) (delivered []string) {
 	t.Helper()
 	for _, f := range frames {
 		out, _, err := e.Receive(f)
@@ -50,14 +50,14 @@ func receive(t testing.TB, e *Endpoint, frames ...[]byte) (told []string) {
 		}
 		for _, d := range out {
 			for _, r := range d.Missed {
-				told = append(told, fmt.Sprintf("%c:%d-%d", r.Actor[0], r.From, r.To))
+				delivered = append(delivered, fmt.Sprintf("%c:%d-%d", r.Actor[0], r.From, r.To))
 			}
 			if len(d.Missed) == 0 {
-				told = append(told, string(d.Message.Payload))
+				delivered = append(delivered, string(d.Message.Payload))
 			}
 		}
 	}
-	return told
+	return delivered
 }
 
 func want(t *testing.T, got []string, want ...string) {
@@ -67,28 +67,27 @@ func want(t *testing.T, got []string, want ...string) {
 	}
 }
 
-// exchange lets rounds pass at all of some processes, without a fault, and returns what
-// the first one was told.
-func exchange(t *testing.T, rounds int, all ...*Endpoint) (told []string) {
+// exchange runs fault-free rounds and returns the deliveries at the first endpoint.
+func exchange(t *testing.T, rounds int, all ...*Endpoint) (delivered []string) {
 	t.Helper()
 	for range rounds {
 		for _, from := range all {
 			digest := from.Round()
 			for _, to := range all {
-				_, answers, err := to.Receive(digest)
+				_, responses, err := to.Receive(digest)
 				if err != nil {
 					t.Fatal(err)
 				}
-				for _, a := range answers {
+				for _, a := range responses {
 					got := receive(t, from, a.Frame)
 					if from == all[0] {
-						told = append(told, got...)
+						delivered = append(delivered, got...)
 					}
 				}
 			}
 		}
 	}
-	return told
+	return delivered
 }
 
 func TestDeliversInCausalOrderOnce(t *testing.T) {
@@ -96,30 +95,30 @@ func TestDeliversInCausalOrderOnce(t *testing.T) {
 	question := publish(t, a, "question")
 	again := publish(t, a, "again")
 	want(t, receive(t, b, question), "question")
-	answer := publish(t, b, "answer")
+	reply := publish(t, b, "reply")
 
-	want(t, receive(t, c, answer, again, answer)) // both depend on the question
+	want(t, receive(t, c, reply, again, reply)) // both depend on the question
 	if c.Clock().Len() != 0 {
 		t.Errorf("got %v, want held messages to be in no clock", c.Clock())
 	}
 	got := receive(t, c, question)
-	if slices.Sort(got[1:]); !slices.Equal(got, []string{"question", "again", "answer"}) {
+	if slices.Sort(got[1:]); !slices.Equal(got, []string{"question", "again", "reply"}) {
 		t.Errorf("got %q", got)
 	}
-	want(t, receive(t, c, question, again, answer))
-	want(t, receive(t, a, question)) // its own, back from the broker
+	want(t, receive(t, c, question, again, reply))
+	want(t, receive(t, a, question)) // echoed by the broker
 	if order := c.Clock().Compare(clock(2, 1)); order != vclock.Equal {
-		t.Errorf("got a clock %v its own", order)
+		t.Errorf("clock compares as %v, want equal", order)
 	}
 }
 
-func TestHoldsNoMoreThanItsBound(t *testing.T) {
+func TestHoldBackBufferIsLimited(t *testing.T) {
 	a, b := endpoint(t, Config{Actor: actor('a')}), endpoint(t, Config{Actor: actor('b'), HoldBack: 2})
 	var frames [][]byte
 	for n := range 5 {
 		frames = append(frames, publish(t, a, fmt.Sprint(n)))
 	}
-	want(t, receive(t, b, frames[4])) // four too early: not worth a place
+	want(t, receive(t, b, frames[4])) // too far ahead to buffer
 	if n := len(b.held.held); n != 0 {
 		t.Errorf("got %d held, want none", n)
 	}
@@ -130,26 +129,25 @@ func TestHoldsNoMoreThanItsBound(t *testing.T) {
 	d := endpoint(t, Config{Actor: actor('d')})
 	publish(t, c, "c0")
 	publish(t, d, "d0")
-	want(t, receive(t, b, publish(t, c, "c1"), publish(t, d, "d1"))) // the oldest, 3, goes
+	want(t, receive(t, b, publish(t, c, "c1"), publish(t, d, "d1"))) // evicts the oldest, 3
 	want(t, receive(t, b, frames[2]), "2")
 }
 
-func TestConfirmsWhatWasDelivered(t *testing.T) {
+func TestOnlyDeliveredMessagesAreConfirmed(t *testing.T) {
 	a, b := endpoint(t, Config{Actor: actor('a')}), endpoint(t, Config{Actor: actor('b')})
 	first, second := publish(t, a, "1"), publish(t, a, "2")
 	receive(t, b, second)
 	receive(t, a, b.Round())
 	if a.Confirmed(dot('a', 1)) || a.Confirmed(dot('a', 2)) {
-		t.Error("a message is confirmed that is only held")
+		t.Error("a buffered message was confirmed")
 	}
 	receive(t, b, first)
 	receive(t, a, b.Round())
 	if !a.Confirmed(dot('a', 1)) || !a.Confirmed(dot('a', 2)) || a.Confirmed(dot('a', 3)) || a.Confirmed(dot('b', 1)) {
-		t.Error("want the two that were delivered, and no other, to be confirmed")
+		t.Error("want exactly the two delivered messages to be confirmed")
 	}
 }
 
-// Who has missed a message has seen it, but does not confirm it.
 func TestMissedIsNotConfirmed(t *testing.T) {
 	a, b := endpoint(t, Config{Actor: actor('a'), Keep: 2}), endpoint(t, Config{Actor: actor('b')})
 	for n := range 5 {
@@ -163,32 +161,30 @@ func TestMissedIsNotConfirmed(t *testing.T) {
 	}
 }
 
-func TestMissesOnlyWhatNobodyInReachKeeps(t *testing.T) {
+func TestRetainedMessagesAreNotMissed(t *testing.T) {
 	a, b := endpoint(t, Config{Actor: actor('a'), Keep: 1}), endpoint(t, Config{Actor: actor('b')})
 	for n := range 3 {
 		receive(t, b, publish(t, a, fmt.Sprint(n)))
 	}
-	receive(t, a, b.Round()) // what is confirmed may go
+	receive(t, a, b.Round()) // confirmed messages can be evicted
 	c := endpoint(t, Config{Actor: actor('c')})
 	want(t, exchange(t, 40, c, a, b), "0", "1", "2")
 	d := endpoint(t, Config{Actor: actor('d')})
 	want(t, exchange(t, 40, d, a), "a:1-2", "2")
 }
 
-// While nothing tells of it, a message whose publisher died keeps nobody waiting.
-func TestMessageThatDiedWithItsPublisher(t *testing.T) {
+func TestLostMessageDoesNotBlockGroup(t *testing.T) {
 	a, b, c := endpoint(t, Config{Actor: actor('a')}), endpoint(t, Config{Actor: actor('b')}), endpoint(t, Config{Actor: actor('c')})
 	publish(t, a, "lost")
 	want(t, receive(t, b, publish(t, a, "depends on it")))
-	want(t, receive(t, c, publish(t, b, "goes on")), "goes on")
+	want(t, receive(t, c, publish(t, b, "independent")), "independent")
 	want(t, exchange(t, 50, b, c))
 	if len(b.waiting) > 0 || len(c.waiting) > 0 || b.Clock().Compare(c.Clock()) != vclock.Equal {
-		t.Errorf("got %v and %v waited for", b.waiting, c.waiting)
+		t.Errorf("still waiting for %v and %v", b.waiting, c.waiting)
 	}
 }
 
-// Its own message that nobody has is the last to go.
-func TestKeepsWhatNobodyElseHas(t *testing.T) {
+func TestUnconfirmedMessageIsEvictedLast(t *testing.T) {
 	a, b := endpoint(t, Config{Actor: actor('a'), Keep: 3}), endpoint(t, Config{Actor: actor('b')})
 	publish(t, a, "only here")
 	for n := range 10 {
@@ -197,7 +193,7 @@ func TestKeepsWhatNobodyElseHas(t *testing.T) {
 	want(t, exchange(t, 3, b, a), "only here")
 }
 
-func TestGoesOnFromSavedClock(t *testing.T) {
+func TestResumesFromSavedClock(t *testing.T) {
 	a, b := endpoint(t, Config{Actor: actor('a')}), endpoint(t, Config{Actor: actor('b')})
 	receive(t, b, publish(t, a, "0"), publish(t, a, "1"))
 	publish(t, a, "2")
@@ -205,7 +201,7 @@ func TestGoesOnFromSavedClock(t *testing.T) {
 	want(t, exchange(t, 3, restarted, a), "2")
 }
 
-func TestPublishRefuses(t *testing.T) {
+func TestPublishEnforcesLimits(t *testing.T) {
 	e := endpoint(t, Config{})
 	if _, _, err := e.Publish(make([]byte, MaxPayload+1)); !errors.Is(err, ErrInvalid) {
 		t.Errorf("got %v, want ErrInvalid", err)
@@ -233,12 +229,12 @@ func TestPublishRefuses(t *testing.T) {
 	}
 }
 
-func TestNewRefuses(t *testing.T) {
+func TestNewRejectsInvalidConfig(t *testing.T) {
 	for _, c := range []Config{
 		{HoldBack: -1},
 		{Keep: MaxKeep + 1},
 		{KeepBytes: 1},
-		{Patience: -1},
+		{TimeoutRounds: -1},
 		{Actor: actor('a'), Seen: clock(1)},
 	} {
 		if _, err := New(c); !errors.Is(err, ErrInvalid) {
@@ -246,49 +242,48 @@ func TestNewRefuses(t *testing.T) {
 		}
 	}
 	if e := endpoint(t, Config{}); e.Actor().IsZero() {
-		t.Error("got nobody, want an actor to be drawn")
+		t.Error("got the zero actor, want a random one")
 	}
 }
 
-// hostile are frames that no process of the group can have sent, to one that is 'a',
-// has published one message and seen one of 'b'.
-func hostile() map[string][]byte {
+// inconsistentFrames targets an endpoint 'a' that has published one message and seen one from 'b'.
+func inconsistentFrames() map[string][]byte {
 	messages := func(m ...Message) []byte { return appendMessages(nil, vclock.Clock{}, m...) }
 	return map[string][]byte{
-		"a message that depends on itself":         messages(Message{Dot: dot('b', 2), Clock: clock(0, 2)}),
-		"a message that depends on a later one":    messages(Message{Dot: dot('b', 2), Clock: clock(0, 9)}),
-		"a message without its own past":           messages(Message{Dot: dot('b', 2)}),
-		"a good message before a bad one":          messages(Message{Dot: dot('b', 2), Clock: clock(0, 1)}, Message{Dot: dot('b', 3)}),
-		"a message of ours that we do not know":    messages(Message{Dot: dot('a', 2), Clock: clock(1)}),
-		"a message after one of ours":              messages(Message{Dot: dot('c', 1), Clock: clock(2)}),
-		"a message of nobody":                      messages(Message{Dot: dot(0, 1)}),
-		"a message after one of nobody":            messages(Message{Dot: dot('c', 1), Clock: vclock.Clock{}.With(actor(0), 1)}),
-		"a floor over what we never published":     appendMessages(nil, clock(2)),
-		"a digest of nobody":                       appendDigest(nil, digest{}),
-		"a digest with more of ours":               appendDigest(nil, digest{sender: actor('b'), seen: clock(2)}),
-		"a floor above what was seen":              appendDigest(nil, digest{sender: actor('b'), seen: clock(1), floor: clock(1, 1)}),
-		"missed above the floor":                   appendDigest(nil, digest{sender: actor('b'), seen: clock(1), missed: clock(1)}),
-		"a digest that keeps more than any may":    appendDigest(nil, digest{sender: actor('b'), seen: clock(0, MaxKeep+1)}),
-		"a digest that jumps to the last counters": appendDigest(nil, digest{sender: actor('b'), seen: clock(0, vclock.MaxCounter, vclock.MaxCounter)}),
+		"a message that depends on itself":      messages(Message{Dot: dot('b', 2), Clock: clock(0, 2)}),
+		"a message that depends on a later one": messages(Message{Dot: dot('b', 2), Clock: clock(0, 9)}),
+		"a message without its predecessor":     messages(Message{Dot: dot('b', 2)}),
+		"a good message before a bad one":       messages(Message{Dot: dot('b', 2), Clock: clock(0, 1)}, Message{Dot: dot('b', 3)}),
+		"a future local message":                messages(Message{Dot: dot('a', 2), Clock: clock(1)}),
+		"a dependency on a future message":      messages(Message{Dot: dot('c', 1), Clock: clock(2)}),
+		"a message from the zero actor":         messages(Message{Dot: dot(0, 1)}),
+		"a dependency on the zero actor":        messages(Message{Dot: dot('c', 1), Clock: vclock.Clock{}.With(actor(0), 1)}),
+		"a floor with future local messages":    appendMessages(nil, clock(2)),
+		"a digest without a sender":             appendDigest(nil, digest{}),
+		"a digest with future local messages":   appendDigest(nil, digest{sender: actor('b'), seen: clock(2)}),
+		"a floor above what was seen":           appendDigest(nil, digest{sender: actor('b'), seen: clock(1), floor: clock(1, 1)}),
+		"missed above the floor":                appendDigest(nil, digest{sender: actor('b'), seen: clock(1), missed: clock(1)}),
+		"a digest above MaxKeep":                appendDigest(nil, digest{sender: actor('b'), seen: clock(0, MaxKeep+1)}),
+		"a digest with maximum counters":        appendDigest(nil, digest{sender: actor('b'), seen: clock(0, vclock.MaxCounter, vclock.MaxCounter)}),
 	}
 }
 
-func TestRefusesWhatNoProcessSends(t *testing.T) {
+func TestInconsistentFramesChangeNothing(t *testing.T) {
 	e := endpoint(t, Config{Actor: actor('a')})
 	publish(t, e, "mine")
 	receive(t, e, appendMessages(nil, vclock.Clock{}, Message{Dot: dot('b', 1)}))
 	before := fmt.Sprint(e.seen, e.kept.own, e.kept.others, e.held, e.peers)
-	for what, frame := range hostile() {
-		if _, _, err := e.Receive(frame); !errors.Is(err, ErrClaim) {
+	for what, frame := range inconsistentFrames() {
+		if _, _, err := e.Receive(frame); !errors.Is(err, ErrInconsistent) {
 			t.Errorf("%s: got %v, want ErrClaim", what, err)
 		}
 		if after := fmt.Sprint(e.seen, e.kept.own, e.kept.others, e.held, e.peers); after != before {
-			t.Fatalf("%s: it was refused, and changed %s to %s", what, before, after)
+			t.Fatalf("%s: rejected frame changed %s to %s", what, before, after)
 		}
 	}
 }
 
-func TestRefusesMorePeersThanActors(t *testing.T) {
+func TestPeerCountIsLimited(t *testing.T) {
 	e := endpoint(t, Config{})
 	for range MaxActors {
 		receive(t, e, endpoint(t, Config{}).Round())
@@ -301,11 +296,11 @@ func TestRefusesMorePeersThanActors(t *testing.T) {
 	}
 	receive(t, e, endpoint(t, Config{}).Round())
 	if n := len(e.peers); n != 1 {
-		t.Errorf("got %d peers in reach, want 1", n)
+		t.Errorf("got %d active peers, want 1", n)
 	}
 }
 
-func TestReceiveKeepsNoFrame(t *testing.T) {
+func TestPayloadsAreCopied(t *testing.T) {
 	a, b := endpoint(t, Config{}), endpoint(t, Config{})
 	payload := []byte("payload")
 	m, frame, err := a.Publish(payload)
@@ -323,7 +318,7 @@ func TestReceiveKeepsNoFrame(t *testing.T) {
 	}
 }
 
-func TestSpans(t *testing.T) {
+func TestSpansMergeAndStayLimited(t *testing.T) {
 	var s spans
 	for _, n := range []span{{5, 6}, {1, 2}, {9, 9}, {8, 7}, {3, 3}, {7, 8}} {
 		s = s.with(n)

@@ -32,9 +32,9 @@ func (b *broker) broadcast(frame []byte) {
 		if b.frames++; b.frames%7 == 3 {
 			continue
 		}
-		deliveries, answers, err := s.Receive(frame)
+		deliveries, responses, err := s.Receive(frame)
 		if err != nil {
-			fmt.Println("refused:", err)
+			fmt.Println("rejected:", err)
 		}
 		for _, d := range deliveries {
 			if len(d.Missed) > 0 {
@@ -43,7 +43,7 @@ func (b *broker) broadcast(frame []byte) {
 			}
 			fmt.Printf("%s gets %q\n", s.name, d.Message.Payload)
 		}
-		for _, a := range answers {
+		for _, a := range responses {
 			b.broadcast(a.Frame) // a broker with a queue for each process would send it to a.To
 		}
 	}
@@ -58,26 +58,27 @@ func (b *broker) publish(s *subscriber, text string) causal.Message {
 	return m
 }
 
-// Carla is not sent Anna's question, so she gets Ben's answer after she has asked for it.
+// The broker drops Anna's question on its way to Carla. Ben's reply is held back until Carla has
+// fetched the question.
 func Example() {
 	topic := &broker{}
 	anna, ben, carla := topic.subscribe("Anna"), topic.subscribe("Ben"), topic.subscribe("Carla")
 
 	question := topic.publish(anna, "Is batch 7 closed?")
-	answer := topic.publish(ben, "Yes.")
-	fmt.Println("the answer depends on the question:", answer.Clock.Has(question.Dot))
+	reply := topic.publish(ben, "Yes.")
+	fmt.Println("the reply depends on the question:", reply.Clock.Has(question.Dot))
 
 	for range 4 { // as a ticker would
 		for _, s := range []*subscriber{anna, ben, carla} {
 			topic.broadcast(s.Round())
 		}
 	}
-	fmt.Println("the answer is somewhere else too:", ben.Confirmed(answer.Dot))
+	fmt.Println("the reply is confirmed:", ben.Confirmed(reply.Dot))
 	// Output:
 	// Ben gets "Is batch 7 closed?"
 	// Anna gets "Yes."
-	// the answer depends on the question: true
+	// the reply depends on the question: true
 	// Carla gets "Is batch 7 closed?"
 	// Carla gets "Yes."
-	// the answer is somewhere else too: true
+	// the reply is confirmed: true
 }

@@ -5,23 +5,22 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/coordd/coordd/internal/testing/race"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 )
 
-// life is what five processes with so many messages go through: one is cut off within
-// the retention, one beyond it, one restarts empty, one dies after a message that only
-// it had.
-type life struct {
+// scenario runs five processes. One has a short partition, one a partition that outlasts retention,
+// one restarts empty, and one crashes with an unreplicated message.
+type scenario struct {
 	seed      uint64
-	messages  int // each keeps a tenth of them for others
+	messages  int // total; each process retains a tenth
 	off       switches
 	sameActor bool // the restarted process counts from 1 under its old actor
 }
 
-func (l life) run() *world {
+func (l scenario) run() *simulation {
 	tenth := l.messages / 10
-	w := newWorld(l.seed, 5, Config{HoldBack: 16, Keep: tenth, Patience: 8, off: l.off})
+	w := newSimulation(l.seed, 5, Config{HoldBack: 16, Keep: tenth, TimeoutRounds: 8, off: l.off})
 	short, long, restarts, dies := w.procs[1], w.procs[2], w.procs[3], w.procs[4]
 	for n := range l.messages {
 		switch n {
@@ -38,12 +37,12 @@ func (l life) run() *world {
 			restarts.dead = true
 			l.restart(w, restarts)
 		case 8 * tenth:
-			die(w, dies)
+			crash(w, dies)
 		}
-		living := w.living()
-		by := living[w.rng.IntN(len(living))]
+		running := w.running()
+		by := running[w.rng.IntN(len(running))]
 		if long.cut && w.rng.IntN(3) == 0 {
-			by = long // more than it keeps
+			by = long // overflow its retention
 		}
 		w.broadcast(by, w.publish(by))
 		w.tick()
@@ -51,12 +50,12 @@ func (l life) run() *world {
 			w.checkConfirmed()
 		}
 	}
-	w.settle(2000)
+	w.converge(2000)
 	w.checkConfirmed()
 	return w
 }
 
-func (l life) restart(w *world, p *process) {
+func (l scenario) restart(w *simulation, p *process) {
 	if l.sameActor {
 		w.start(p.Actor())
 		return
@@ -64,9 +63,8 @@ func (l life) restart(w *world, p *process) {
 	w.start(w.actor())
 }
 
-// die ends a process after two messages: one that nobody gets, and one that depends on
-// it, which another process gets.
-func die(w *world, p *process) {
+// crash stops p after it publishes two messages. The first is lost, and one peer gets the second.
+func crash(w *simulation, p *process) {
 	holder := w.procs[0]
 	for range 1000 {
 		if holder.counts[p.Actor()] == p.counts[p.Actor()] {
@@ -84,85 +82,80 @@ func die(w *world, p *process) {
 	}
 }
 
-func TestLifeOfGroup(t *testing.T) {
-	messages, seeds := 10000, uint64(3)
-	if race.Enabled {
-		messages, seeds = 4000, 1
-	}
-	for seed := range seeds {
-		w := life{seed: seed, messages: messages}.run()
+func TestCausalDeliverySurvivesFaults(t *testing.T) {
+	messages := tier.Size(4000, 10000)
+	for seed := range tier.Seeds(t, 1, 3) {
+		w := scenario{seed: seed, messages: messages}.run()
 		short, long, dead, restarted := w.procs[1], w.procs[2], w.procs[4], w.procs[5]
 		w.report(t, seed)
 		for _, tt := range []struct {
-			who, of *process
-			why     string
+			receiver, sender *process
+			reason           string
 		}{
-			{short, long, "who was cut off published more than it keeps"},
-			{long, short, "it was cut off for more than is kept"},
-			{restarted, short, "it began when more than is kept had been published"},
+			{short, long, "the partitioned publisher overflowed its retention"},
+			{long, short, "its partition outlasted retention"},
+			{restarted, short, "it started after messages were discarded"},
 		} {
-			if len(tt.who.missed[tt.of.Actor()]) == 0 {
-				t.Errorf("seed %d: %v missed nothing of %v, and %s", seed, tt.who.Actor(), tt.of.Actor(), tt.why)
+			if len(tt.receiver.missed[tt.sender.Actor()]) == 0 {
+				t.Errorf("seed %d: %v missed nothing from %v, although %s", seed, tt.receiver.Actor(), tt.sender.Actor(), tt.reason)
 			}
 		}
-		if w.early*10 > w.gone {
-			t.Errorf("seed %d: of %d missed messages %d were still kept by somebody in reach", seed, w.gone, w.early)
+		if w.early*10 > w.missed {
+			t.Errorf("seed %d: of %d missed messages, %d were still retained by a reachable peer", seed, w.missed, w.early)
 		}
-		for _, p := range w.living() {
-			if got, most := p.counts[dead.Actor()], dead.counts[dead.Actor()]-2; got > most {
-				t.Errorf("seed %d: %v has seen %d of who died, which published %d before the one that only it had", seed, p.Actor(), got, most)
+		for _, p := range w.running() {
+			if got, limit := p.counts[dead.Actor()], dead.counts[dead.Actor()]-2; got > limit {
+				t.Errorf("seed %d: %v has seen %d messages from the crashed process, want at most %d", seed, p.Actor(), got, limit)
 			}
 			if len(p.got) < len(w.sent)/10 {
-				t.Errorf("seed %d: %v was delivered %d of %d messages", seed, p.Actor(), len(p.got), len(w.sent))
+				t.Errorf("seed %d: %v delivered only %d of %d messages", seed, p.Actor(), len(p.got), len(w.sent))
 			}
 		}
 	}
 }
 
-func (w *world) report(t *testing.T, seed uint64) {
+func (w *simulation) report(t *testing.T, seed uint64) {
 	t.Helper()
-	for _, wrong := range w.wrong[:min(len(w.wrong), 10)] {
-		t.Errorf("seed %d: %s", seed, wrong)
+	for _, violation := range w.violations[:min(len(w.violations), 10)] {
+		t.Errorf("seed %d: %s", seed, violation)
 	}
 	if t.Failed() {
-		t.Logf("seed %d: %d faults, %d ticks, %d messages", seed, len(w.wrong), w.now, len(w.sent))
+		t.Logf("seed %d: %d faults, %d ticks, %d messages", seed, len(w.violations), w.now, len(w.sent))
 	}
 }
 
-// Each rule is needed: without it the same life goes wrong.
-func TestLifeOfGroupWithoutRule(t *testing.T) {
+func TestSimulationDetectsEachDisabledRule(t *testing.T) {
 	const (
 		waits     = "neither delivered nor missed"
 		order     = "depends on"
-		confirmed = "is confirmed, and nobody has delivered it"
+		confirmed = "confirmed but was never delivered"
 	)
 	for _, tt := range []struct {
-		name  string
-		life  life
-		wants []string
+		name     string
+		scenario scenario
+		wants    []string
 	}{
-		{"all rules", life{}, nil},
-		{"held messages count as received", life{off: switches{heldIsUnseen: true}}, []string{waits, confirmed}},
-		{"no floors", life{off: switches{floors: true}}, []string{waits}},
-		{"floors that are not closed", life{off: switches{closed: true}}, []string{order}},
-		{"a restart under the old actor", life{sameActor: true}, []string{waits}},
+		{"all rules", scenario{}, nil},
+		{"held messages count as received", scenario{off: switches{heldIsUnseen: true}}, []string{waits, confirmed}},
+		{"no floors", scenario{off: switches{floors: true}}, []string{waits}},
+		{"floors that are not closed", scenario{off: switches{closed: true}}, []string{order}},
+		{"a restart under the old actor", scenario{sameActor: true}, []string{waits}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			tt.life.messages = 1500
-			w := tt.life.run()
+			tt.scenario.messages = 1500
+			w := tt.scenario.run()
 			for _, want := range []string{waits, order, confirmed} {
-				got := slices.ContainsFunc(w.wrong, func(s string) bool { return strings.Contains(s, want) })
+				got := slices.ContainsFunc(w.violations, func(s string) bool { return strings.Contains(s, want) })
 				if slices.Contains(tt.wants, want) && !got || tt.wants == nil && got {
-					t.Errorf("%q: got %v in %d faults: %.3q", want, got, len(w.wrong), w.wrong)
+					t.Errorf("%q: got %v in %d faults: %.3q", want, got, len(w.violations), w.violations)
 				}
 			}
 		})
 	}
 }
 
-// The same seed is the same life, so that a failure can be looked into.
-func TestLifeIsDeterministic(t *testing.T) {
-	a, b := life{seed: 1, messages: 500}.run(), life{seed: 1, messages: 500}.run()
+func TestSimulationIsDeterministic(t *testing.T) {
+	a, b := scenario{seed: 1, messages: 500}.run(), scenario{seed: 1, messages: 500}.run()
 	if a.now != b.now || a.procs[0].Clock().Compare(b.procs[0].Clock()) != vclock.Equal || len(a.procs[2].got) != len(b.procs[2].got) {
 		t.Errorf("got %d and %d ticks, %d and %d messages", a.now, b.now, len(a.procs[2].got), len(b.procs[2].got))
 	}

@@ -1,78 +1,71 @@
 package causal
 
 import (
-	"bytes"
 	"encoding/binary"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/binenc"
 	"github.com/coordd/coordd/vclock"
 )
 
-// Bounds of what goes over the wire.
+// Protocol limits.
 const (
-	MaxPayload = 64 << 10  // bytes of a message's payload
-	MaxFrame   = 128 << 10 // bytes of a frame
-	MaxActors  = 1024      // actors in a clock: starts of processes over the life of a group
-	MaxKeep    = 1 << 20   // messages that a process keeps for others
+	MaxPayload = 64 << 10  // bytes in a payload
+	MaxFrame   = 128 << 10 // bytes in a frame
+	MaxActors  = 1024      // actors in a clock; each process start adds one
+	MaxKeep    = 1 << 20   // messages that a process retains for peers
 )
 
-// A frame is version, kind and a body: messages, behind a floor or not, or a digest. It
-// has one form, and whatever else is read is refused.
+// A frame is a version byte, a kind byte and a canonically encoded body.
 const (
 	version      = 1
 	kindMessages = 1
 	kindDigest   = 2
 
-	batchBytes   = 64 << 10 // what an answer's frame is filled up to; one message may take more
-	minimalBytes = 19       // of a message: dot, empty clock, no payload
+	batchBytes     = 64 << 10 // target size of a response frame; one message may exceed it
+	minMessageSize = 19       // a dot, an empty clock and an empty payload
 )
 
-// frame is what was read; messages and floor are of one kind, the digest of the other.
+// frame is a decoded frame. Depending on kind, either floor and messages or digest is set.
 type frame struct {
 	kind     byte
-	floor    vclock.Clock // its sender's, where the messages come after it
+	floor    vclock.Clock // the sender's floor, if the requester is skipping to it
 	messages []Message
 	digest   digest
 }
 
-// digest tells what its sender has seen and keeps, and whom it asks for the rest.
+// digest summarizes the sender's state and can request missing messages from one peer.
 type digest struct {
 	sender vclock.Actor
-	asks   vclock.Actor // zero: nobody
-	skips  bool         // it asks for what comes after the other's floor
+	target vclock.Actor // the peer that should respond; zero for none
+	skip   bool         // skip to that peer's floor
 	seen   vclock.Clock // delivered or missed
-	floor  vclock.Clock // part of seen: keeps nothing up to here, and everything above
-	missed vclock.Clock // part of floor: above it, all of seen was delivered
+	floor  vclock.Clock // the discarded part of seen
+	missed vclock.Clock // within floor; everything seen above it was delivered
 }
 
 func appendDigest(b []byte, d digest) []byte {
 	b = append(b, version, kindDigest)
 	b = append(b, d.sender[:]...)
-	b = append(b, d.asks[:]...)
-	skips := byte(0)
-	if d.skips {
-		skips = 1
-	}
-	return d.missed.AppendBinary(d.floor.AppendBinary(d.seen.AppendBinary(append(b, skips))))
+	b = append(b, d.target[:]...)
+	return d.missed.AppendBinary(d.floor.AppendBinary(d.seen.AppendBinary(binenc.AppendBool(b, d.skip))))
 }
 
 func readDigest(b []byte) (d digest, err error) {
-	if d.sender, b, err = vclock.ReadActor(b); err != nil {
-		return digest{}, err
+	r := binenc.NewReader(b, vclock.ErrMalformed)
+	copy(d.sender[:], r.Fixed("sender", len(d.sender)))
+	copy(d.target[:], r.Fixed("target", len(d.target)))
+	if d.skip = r.Bool("skip flag"); d.skip && d.target.IsZero() {
+		r.Failf("skip request has no target")
 	}
-	if d.asks, b, err = vclock.ReadActor(b); err != nil {
-		return digest{}, err
-	}
-	if len(b) == 0 || b[0] > 1 || b[0] == 1 && d.asks.IsZero() {
-		return digest{}, fmt.Errorf("%w: digest", vclock.ErrMalformed)
-	}
-	d.skips, b = b[0] == 1, b[1:]
-	for _, c := range []*vclock.Clock{&d.seen, &d.floor, &d.missed} {
-		if *c, b, err = vclock.ReadClock(b, MaxActors); err != nil {
-			return digest{}, err
-		}
-	}
-	return d, ended(b)
+	d.seen, d.floor, d.missed = readClock(&r), readClock(&r), readClock(&r)
+	return d, r.Finish()
+}
+
+func readClock(r *binenc.Reader) vclock.Clock {
+	return binenc.Read(r, func(b []byte) (vclock.Clock, []byte, error) {
+		return vclock.ReadClock(b, MaxActors)
+	})
 }
 
 func appendMessages(b []byte, floor vclock.Clock, messages ...Message) []byte {
@@ -86,7 +79,7 @@ func appendMessages(b []byte, floor vclock.Clock, messages ...Message) []byte {
 	return b
 }
 
-// batches are the frames of an answer, each with the floor: any may come first.
+// batches splits a response into frames. Each carries the floor, because they may be reordered.
 func batches(floor vclock.Clock, messages []Message) (frames [][]byte) {
 	if len(messages) == 0 && floor.Len() > 0 {
 		return [][]byte{appendMessages(nil, floor)}
@@ -104,41 +97,19 @@ func batches(floor vclock.Clock, messages []Message) (frames [][]byte) {
 }
 
 func readMessages(b []byte) (floor vclock.Clock, messages []Message, err error) {
-	if floor, b, err = vclock.ReadClock(b, MaxActors); err != nil {
-		return vclock.Clock{}, nil, err
-	}
-	n, b, err := vclock.ReadUvarint(b)
-	if err != nil {
-		return vclock.Clock{}, nil, err
-	}
-	if n > uint64(len(b)/minimalBytes) || n == 0 && floor.Len() == 0 {
-		return vclock.Clock{}, nil, fmt.Errorf("%w: %d messages in %d bytes", vclock.ErrMalformed, n, len(b))
+	r := binenc.NewReader(b, vclock.ErrMalformed)
+	floor = readClock(&r)
+	n := r.Uvarint("message count", uint64(r.Len()/minMessageSize))
+	if n == 0 && floor.Len() == 0 {
+		r.Failf("no messages and no floor")
 	}
 	messages = make([]Message, n)
 	for i := range messages {
-		if messages[i], b, err = readMessage(b); err != nil {
-			return vclock.Clock{}, nil, err
-		}
+		m := &messages[i]
+		m.Dot, m.Clock = binenc.Read(&r, vclock.ReadDot), readClock(&r)
+		m.Payload = append([]byte{}, r.Bytes("payload", MaxPayload)...) // the caller owns b
 	}
-	return floor, messages, ended(b)
-}
-
-func readMessage(b []byte) (m Message, rest []byte, err error) {
-	if m.Dot, b, err = vclock.ReadDot(b); err != nil {
-		return Message{}, nil, err
-	}
-	if m.Clock, b, err = vclock.ReadClock(b, MaxActors); err != nil {
-		return Message{}, nil, err
-	}
-	n, b, err := vclock.ReadUvarint(b)
-	if err != nil {
-		return Message{}, nil, err
-	}
-	if n > MaxPayload || n > uint64(len(b)) {
-		return Message{}, nil, fmt.Errorf("%w: a payload of %d bytes: at most %d, and what is there", vclock.ErrMalformed, n, MaxPayload)
-	}
-	m.Payload = bytes.Clone(b[:n]) // the frame is its caller's
-	return m, b[n:], nil
+	return floor, messages, r.Finish()
 }
 
 func readFrame(b []byte) (f frame, err error) {
@@ -146,24 +117,17 @@ func readFrame(b []byte) (f frame, err error) {
 	case len(b) < 2 || len(b) > MaxFrame:
 		err = fmt.Errorf("%w: %d bytes, want 2 to %d", vclock.ErrMalformed, len(b), MaxFrame)
 	case b[0] != version:
-		err = fmt.Errorf("%w: version %d, this release reads %d", vclock.ErrMalformed, b[0], version)
+		err = fmt.Errorf("%w: unsupported version %d, want %d", vclock.ErrMalformed, b[0], version)
 	case b[1] == kindMessages:
 		f.floor, f.messages, err = readMessages(b[2:])
 	case b[1] == kindDigest:
 		f.digest, err = readDigest(b[2:])
 	default:
-		err = fmt.Errorf("%w: kind %d", vclock.ErrMalformed, b[1])
+		err = fmt.Errorf("%w: unknown kind %d", vclock.ErrMalformed, b[1])
 	}
 	if err != nil {
 		return frame{}, fmt.Errorf("frame: %w", err)
 	}
 	f.kind = b[1]
 	return f, nil
-}
-
-func ended(b []byte) error {
-	if len(b) != 0 {
-		return fmt.Errorf("%w: %d bytes follow", vclock.ErrMalformed, len(b))
-	}
-	return nil
 }

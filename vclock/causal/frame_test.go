@@ -20,11 +20,11 @@ func samples() [][]byte {
 		appendMessages(nil, clock(0, 1), m),
 		appendMessages(nil, clock(0, 127, 128)),
 		appendDigest(nil, digest{sender: actor('b')}),
-		appendDigest(nil, digest{sender: actor('b'), asks: actor('a'), skips: true, seen: clock(1, 200, 3), floor: clock(0, 3, 2), missed: clock(0, 1)}),
+		appendDigest(nil, digest{sender: actor('b'), target: actor('a'), skip: true, seen: clock(1, 200, 3), floor: clock(0, 3, 2), missed: clock(0, 1)}),
 	}
 }
 
-// appendFrame writes what readFrame has read.
+// appendFrame is the inverse of readFrame.
 func appendFrame(f frame) []byte {
 	if f.kind == kindDigest {
 		return appendDigest(nil, f.digest)
@@ -44,12 +44,12 @@ func TestFrameRoundTrip(t *testing.T) {
 			}
 		}
 		if _, err := readFrame(append(slices.Clone(b), 0)); !errors.Is(err, vclock.ErrMalformed) {
-			t.Errorf("%x and a byte: got %v, want ErrMalformed", b, err)
+			t.Errorf("%x with a trailing byte: got %v, want ErrMalformed", b, err)
 		}
 	}
 }
 
-func TestReadFrameRefuses(t *testing.T) {
+func TestReadFrameRejectsMalformedInput(t *testing.T) {
 	digest := appendDigest(nil, digest{sender: actor('b')})
 	with := func(b []byte, i int, v byte) []byte {
 		b = slices.Clone(b)
@@ -57,14 +57,14 @@ func TestReadFrameRefuses(t *testing.T) {
 		return b
 	}
 	for what, b := range map[string][]byte{
-		"another version":     with(digest, 0, 2),
-		"another kind":        with(digest, 1, 3),
-		"skips, asks nobody":  with(digest, 34, 1),
-		"neither yes nor no":  with(digest, 34, 2),
-		"no message":          {version, kindMessages, 0, 0},
-		"a giant count":       {version, kindMessages, 0, 0xff, 0xff, 0xff, 0x7f},
-		"too long":            append(digest, make([]byte, MaxFrame)...),
-		"a payload too large": appendMessages(nil, vclock.Clock{}, Message{Dot: dot('b', 1), Payload: make([]byte, MaxPayload+1)}),
+		"another version":       with(digest, 0, 2),
+		"another kind":          with(digest, 1, 3),
+		"skip without a target": with(digest, 34, 1),
+		"invalid skip flag":     with(digest, 34, 2),
+		"no message":            {version, kindMessages, 0, 0},
+		"a giant count":         {version, kindMessages, 0, 0xff, 0xff, 0xff, 0x7f},
+		"too long":              append(digest, make([]byte, MaxFrame)...),
+		"a payload too large":   appendMessages(nil, vclock.Clock{}, Message{Dot: dot('b', 1), Payload: make([]byte, MaxPayload+1)}),
 	} {
 		if _, err := readFrame(b); !errors.Is(err, vclock.ErrMalformed) {
 			t.Errorf("%s: got %v, want ErrMalformed", what, err)
@@ -72,8 +72,7 @@ func TestReadFrameRefuses(t *testing.T) {
 	}
 }
 
-// However large the messages, what a process sends another one reads.
-func TestBatchesAreWithinBounds(t *testing.T) {
+func TestBatchesRespectFrameLimit(t *testing.T) {
 	var entries []vclock.Entry
 	for range MaxActors {
 		entries = append(entries, vclock.Entry{Actor: vclock.NewActor(), Counter: vclock.MaxCounter})
@@ -96,27 +95,27 @@ func TestBatchesAreWithinBounds(t *testing.T) {
 	}
 }
 
-// Whatever arrives is refused without any change, or leaves a state in which clocks and
-// floors are as they must be. What is read has one form.
+// FuzzReceive checks that a rejected frame changes nothing, and that an accepted frame is canonical
+// and preserves the invariants.
 func FuzzReceive(f *testing.F) {
 	for _, b := range samples() {
 		f.Add(b, samples()[0])
 	}
-	for _, b := range hostile() {
+	for _, b := range inconsistentFrames() {
 		f.Add(b, b)
 	}
 	f.Fuzz(func(t *testing.T, first, second []byte) {
-		e := endpoint(t, Config{Actor: actor('a'), HoldBack: 4, Keep: 2, Patience: 1})
+		e := endpoint(t, Config{Actor: actor('a'), HoldBack: 4, Keep: 2, TimeoutRounds: 1})
 		publish(t, e, "mine")
 		for range 4 {
 			for _, b := range [][]byte{first, second} {
 				before := e.Clock()
 				out, _, err := e.Receive(b)
 				if err != nil && (len(out) > 0 || e.Clock().Compare(before) != vclock.Equal) {
-					t.Fatalf("%v, and it changed", err)
+					t.Fatalf("state changed despite error: %v", err)
 				}
 				if frame, err := readFrame(b); err == nil && !bytes.Equal(appendFrame(frame), b) {
-					t.Fatalf("%x is read as what is written as %x", b, appendFrame(frame))
+					t.Fatalf("%x re-encodes as %x", b, appendFrame(frame))
 				}
 				if !covers(e.seen, before) || !covers(e.seen, e.kept.floor) || !covers(e.kept.floor, e.missed) || e.seen.Get(e.actor) != 1 {
 					t.Fatalf("seen %v, floor %v, missed %v", e.seen, e.kept.floor, e.missed)

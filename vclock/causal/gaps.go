@@ -7,11 +7,11 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// tries is how often one peer is asked for what comes after its floor.
-const tries = 4
+// skipAttempts is the number of skip requests sent to one peer before trying the next.
+const skipAttempts = 4
 
-// wait notes which messages come next of all that others have seen, and since when.
-func (e *Endpoint) wait() {
+// updateWaiting records the next missing message of each actor.
+func (e *Endpoint) updateWaiting() {
 	waiting := map[vclock.Dot]uint64{}
 	for newest := range e.peers.known().All() {
 		next := vclock.Dot{Actor: newest.Actor, Counter: e.seen.Get(newest.Actor) + 1}
@@ -27,28 +27,28 @@ func (e *Endpoint) wait() {
 	e.waiting = waiting
 }
 
-// ask chooses who is asked for what is lacking, and whether for what comes after its
-// floor. After some rounds it is another one: any may be out of reach one way.
-func (e *Endpoint) ask() (whom vclock.Actor, skips bool) {
-	longest := e.lacking()
-	if longest == 0 { // what became known since the last round is probably on its way
+// chooseTarget picks the peer to request missing messages from, and whether to skip to its floor.
+// It rotates between peers, because a link may fail in only one direction.
+func (e *Endpoint) chooseTarget() (target vclock.Actor, skip bool) {
+	longest := e.longestWait()
+	if longest == 0 { // messages noticed in this round are probably in flight
 		return vclock.Actor{}, false
 	}
-	can := e.peers.those(func(p *peer) bool { return e.gaveUp(p.floor) })
-	if len(can) > 0 {
-		slices.SortStableFunc(can, func(a, b vclock.Actor) int {
+	candidates := e.peers.filter(func(p *peer) bool { return e.shouldSkip(p.floor) })
+	if len(candidates) > 0 {
+		slices.SortStableFunc(candidates, func(a, b vclock.Actor) int {
 			return cmp.Compare(e.loss(e.peers[a].floor), e.loss(e.peers[b].floor))
 		})
-		return can[(longest-e.patience)/tries%uint64(len(can))], true
+		return candidates[(longest-e.timeout)/skipAttempts%uint64(len(candidates))], true
 	}
-	can = e.peers.those(func(p *peer) bool { return p.keepsNext(e.seen) })
-	if len(can) == 0 {
+	candidates = e.peers.filter(func(p *peer) bool { return p.retainsNext(e.seen) })
+	if len(candidates) == 0 {
 		return vclock.Actor{}, false
 	}
-	return can[e.round%uint64(len(can))], false
+	return candidates[e.round%uint64(len(candidates))], false
 }
 
-// loss is how many messages are missed with a floor.
+// loss returns the number of messages that skipping to floor would miss.
 func (e *Endpoint) loss(floor vclock.Clock) (n uint64) {
 	for to := range floor.All() {
 		if seen := e.seen.Get(to.Actor); to.Counter > seen {
@@ -58,8 +58,8 @@ func (e *Endpoint) loss(floor vclock.Clock) (n uint64) {
 	return n
 }
 
-// lacking is for how many rounds something has been lacking.
-func (e *Endpoint) lacking() (longest uint64) {
+// longestWait returns the age in rounds of the oldest gap.
+func (e *Endpoint) longestWait() (longest uint64) {
 	for d, since := range e.waiting {
 		if !e.seen.Has(d) {
 			longest = max(longest, e.round-since)
@@ -68,13 +68,14 @@ func (e *Endpoint) lacking() (longest uint64) {
 	return longest
 }
 
-// gaveUp reports whether a floor is to be taken: a message under it has been lacking for
-// long enough, and nobody in reach keeps it. What somebody keeps of the rest under it is
-// waited for, unless that too has been lacking for so long: then it seems to depend on
-// what will not come. And that wait has an end, for under the floor of who keeps little
-// there is always something that is just arriving.
-func (e *Endpoint) gaveUp(floor vclock.Clock) bool {
-	longest, arriving := uint64(0), false // the longest that something which nobody keeps has been lacking
+// shouldSkip reports whether to skip to floor. That requires a message below it that has timed out
+// and that no reachable peer retains.
+//
+// Other messages below the floor delay the skip until they time out too, which suggests that they
+// depend on a lost message. The delay is capped, because a fast-moving floor always has recent
+// gaps.
+func (e *Endpoint) shouldSkip(floor vclock.Clock) bool {
+	longest, arriving := uint64(0), false // longest counts only messages that no peer retains
 	for to := range floor.All() {
 		next := vclock.Dot{Actor: to.Actor, Counter: e.seen.Get(to.Actor) + 1}
 		if next.Counter > to.Counter {
@@ -85,22 +86,21 @@ func (e *Endpoint) gaveUp(floor vclock.Clock) bool {
 		if known {
 			rounds = e.round - since
 		}
-		if known && !e.peers.keeps(next) {
+		if known && !e.peers.retains(next) {
 			longest = max(longest, rounds)
 		} else {
-			arriving = arriving || rounds < e.patience
+			arriving = arriving || rounds < e.timeout
 		}
 	}
-	if e.off.floors || longest < e.patience {
+	if e.off.floors || longest < e.timeout {
 		return false
 	}
-	return !arriving || longest >= 4*e.patience
+	return !arriving || longest >= 4*e.timeout
 }
 
-// skip takes all under a peer's floor as seen, if it is to be taken, and delivers what
-// waited for that.
+// skip marks everything below floor as seen, if shouldSkip allows, and delivers unblocked messages.
 func (e *Endpoint) skip(floor vclock.Clock) []Delivery {
-	if !e.gaveUp(floor) || e.seen.Merge(floor).Len() > MaxActors {
+	if !e.shouldSkip(floor) || e.seen.Merge(floor).Len() > MaxActors {
 		return nil
 	}
 	if e.off.closed {
@@ -118,7 +118,7 @@ func (e *Endpoint) skip(floor vclock.Clock) []Delivery {
 	return e.release([]Delivery{{Missed: missed}})
 }
 
-// withoutCauses leaves of a floor only one actor of whom something is lacking.
+// withoutCauses reduces floor to one actor, which breaks causal closure. Only tests use it.
 func (e *Endpoint) withoutCauses(floor vclock.Clock) vclock.Clock {
 	for to := range floor.All() {
 		if to.Counter > e.seen.Get(to.Actor) {

@@ -6,25 +6,24 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// holdBack has the messages that came before something that they depend on.
+// holdBack buffers messages that arrived before their dependencies.
 type holdBack struct {
-	most     int
-	held     []holding // by dot
+	limit    int
+	held     []heldMessage // sorted by dot
 	arrivals uint64
 }
 
-type holding struct {
+type heldMessage struct {
 	Message
 	arrival uint64
 }
 
-// add holds a message, if need be in place of the one that has been held for longest:
-// that may be one which nobody can ever deliver.
+// add buffers m. If the buffer is full it evicts the oldest entry, which may be undeliverable.
 func (h *holdBack) add(m Message) {
 	if _, found := h.find(m.Dot); found {
 		return
 	}
-	if len(h.held) == h.most {
+	if len(h.held) == h.limit {
 		oldest := 0
 		for i := range h.held {
 			if h.held[i].arrival < h.held[oldest].arrival {
@@ -35,11 +34,10 @@ func (h *holdBack) add(m Message) {
 	}
 	h.arrivals++
 	i, _ := h.find(m.Dot)
-	h.held = slices.Insert(h.held, i, holding{m, h.arrivals})
+	h.held = slices.Insert(h.held, i, heldMessage{m, h.arrivals})
 }
 
-// pop takes out a message that can be delivered next. On its way it drops those that
-// have been seen meanwhile.
+// pop removes and returns a deliverable message. It also discards messages that were already seen.
 func (h *holdBack) pop(seen vclock.Clock) (Message, bool) {
 	for i := 0; i < len(h.held); {
 		actor := h.held[i].Dot.Actor
@@ -57,5 +55,5 @@ func (h *holdBack) pop(seen vclock.Clock) (Message, bool) {
 }
 
 func (h *holdBack) find(d vclock.Dot) (int, bool) {
-	return slices.BinarySearchFunc(h.held, d, func(m holding, d vclock.Dot) int { return m.Dot.Compare(d) })
+	return slices.BinarySearchFunc(h.held, d, func(m heldMessage, d vclock.Dot) int { return m.Dot.Compare(d) })
 }

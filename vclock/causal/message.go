@@ -6,17 +6,16 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// Message is what a process published. It is shared by all who have it: nobody changes
-// its payload.
+// Message is a published message. Its payload is shared and must not be modified.
 type Message struct {
 	Dot vclock.Dot
-	// Clock is all that its publisher had delivered or missed, its own earlier messages
-	// included. So m comes before o if and only if o.Clock.Has(m.Dot).
+	// Clock covers everything that the publisher had delivered, published or missed. A message m
+	// precedes o if and only if o.Clock.Has(m.Dot).
 	Clock   vclock.Clock
 	Payload []byte // at most MaxPayload bytes
 }
 
-// Range is the messages From to To of an actor, both of them included.
+// Range is an inclusive range of one actor's messages.
 type Range struct {
 	Actor    vclock.Actor
 	From, To uint64
@@ -25,20 +24,19 @@ type Range struct {
 // String returns "actor:from-to".
 func (r Range) String() string { return fmt.Sprintf("%v:%d-%d", r.Actor, r.From, r.To) }
 
-// Delivery is a message, or, where Missed is not empty, messages that will not be
-// delivered any more (see the package's comment on floors). Either follows the deliveries of all that its
-// messages depend on, unless the same Missed tells of those too.
+// Delivery is either a message or, if Missed is not empty, a set of messages that will never be
+// delivered. Their dependencies appear in earlier deliveries or in the same Missed.
 type Delivery struct {
 	Message Message
-	Missed  []Range // by actor, one for each
+	Missed  []Range // one range per actor, sorted
 }
 
-// ready reports whether a process that has seen so much can deliver m next.
+// ready reports whether m can be delivered next, given seen.
 func ready(seen vclock.Clock, m Message) bool {
 	return m.Dot.Counter == seen.Get(m.Dot.Actor)+1 && covers(seen, m.Clock)
 }
 
-// covers reports whether all that is in o is in c.
+// covers reports whether c includes every event in o.
 func covers(c, o vclock.Clock) bool {
 	order := o.Compare(c)
 	return order == vclock.Before || order == vclock.Equal

@@ -6,24 +6,23 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// retention keeps the newest messages for peers that lack them: all that was seen and
-// is not under the floor.
+// retention stores every seen message above the floor, for retransmission.
 type retention struct {
-	most, mostBytes int
-	onlyHere        func(Message) bool // of an own message: nobody else is known to have it
+	limit, byteLimit int
+	unconfirmed      func(Message) bool // reports whether a local message may be the only copy
 
 	own, others queue
-	count       uint64 // messages ever kept
+	count       uint64 // total messages added
 	bytes       int
-	floor       vclock.Clock // closed under causality: it grows by what has its causes there, or by a closed clock
+	floor       vclock.Clock // always causally closed
 }
 
-// queue has messages in the order of delivery.
+// queue holds messages in delivery order.
 type queue []retained
 
 type retained struct {
 	Message
-	at uint64 // in the order of delivery of all
+	at uint64 // delivery order across both queues
 }
 
 func (r *retention) add(m Message, own bool) {
@@ -34,20 +33,20 @@ func (r *retention) add(m Message, own bool) {
 	} else {
 		r.others = append(r.others, retained{m, r.count})
 	}
-	for len(r.own)+len(r.others) > r.most || r.bytes > r.mostBytes {
+	for len(r.own)+len(r.others) > r.limit || r.bytes > r.byteLimit {
 		r.drop()
 	}
 }
 
-// drop drops the oldest message. Where that is perhaps nowhere else, another process's
-// oldest goes in its place, if it does not depend on what is kept.
+// drop evicts the oldest message. If that one is local and unconfirmed, it evicts the oldest remote
+// message instead, provided that the floor stays causally closed.
 func (r *retention) drop() {
 	q := &r.own
-	if r.before(r.others, r.own) || len(r.others) > 0 && r.onlyHere(r.own[0].Message) && covers(r.floor, r.others[0].Clock) {
+	if r.before(r.others, r.own) || len(r.others) > 0 && r.unconfirmed(r.own[0].Message) && covers(r.floor, r.others[0].Clock) {
 		q = &r.others
 	}
 	m := (*q)[0].Message
-	(*q)[0] = retained{} // its payload is not held on to
+	(*q)[0] = retained{} // release the payload
 	*q = (*q)[1:]
 	r.bytes -= size(m)
 	r.floor = r.floor.With(m.Dot.Actor, m.Dot.Counter)
@@ -58,7 +57,7 @@ func (r *retention) before(q, o queue) bool {
 	return len(q) > 0 && (len(o) == 0 || q[0].at < o[0].at)
 }
 
-// raise drops all that is under a closed floor.
+// raise discards the messages below floor, which must be causally closed.
 func (r *retention) raise(floor vclock.Clock) {
 	r.floor = r.floor.Merge(floor)
 	for _, q := range []*queue{&r.own, &r.others} {
@@ -72,9 +71,9 @@ func (r *retention) raise(floor vclock.Clock) {
 	}
 }
 
-// after returns what a process that has seen so much can deliver at once, in order, up
-// to some bytes: more would only fill its buffer.
-func (r *retention) after(seen vclock.Clock, most int) (out []Message) {
+// after returns about limit bytes of messages that a peer at seen can deliver immediately, in
+// order. Other messages would only fill its buffer.
+func (r *retention) after(seen vclock.Clock, limit int) (out []Message) {
 	for own, others := r.own, r.others; len(own)+len(others) > 0; {
 		q := &own
 		if r.before(others, own) {
@@ -85,7 +84,7 @@ func (r *retention) after(seen vclock.Clock, most int) (out []Message) {
 		if !ready(seen, m) {
 			continue
 		}
-		if most -= size(m); most < 0 && len(out) > 0 {
+		if limit -= size(m); limit < 0 && len(out) > 0 {
 			break
 		}
 		out = append(out, m)
@@ -94,5 +93,5 @@ func (r *retention) after(seen vclock.Clock, most int) (out []Message) {
 	return out
 }
 
-// size is about how many bytes a message takes in memory, and no less than in a frame.
+// size estimates the memory used by m. It is at least the encoded size.
 func size(m Message) int { return 80 + 24*m.Clock.Len() + len(m.Payload) }

@@ -10,37 +10,36 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// world is a group of processes over a broker that loses, repeats, reorders and delays
-// up to 30 % of all frames, in virtual ticks, all from one seed. It keeps its own
-// account of what happened before what, and never looks at a message's clock for it.
-type world struct {
-	rng    *rand.Rand
-	config Config
-	now    int
-	wire   wire
-	procs  []*process // the living and the dead
-	sent   []*event   // by the number in the payload
-	faults int        // per cent
-	gone   int        // messages that were missed
-	early  int        // of them, those that a living process in reach still kept
-	wrong  []string
+// simulation runs a group deterministically over a broker that loses, duplicates, reorders and
+// delays up to 30% of frames. It tracks causality independently of the messages' clocks.
+type simulation struct {
+	rng        *rand.Rand
+	config     Config
+	now        int
+	wire       wire
+	procs      []*process // includes crashed processes
+	sent       []*event   // by the number in the payload
+	faults     int        // percent
+	missed     int        // messages that were missed
+	early      int        // missed messages that a reachable process still retained
+	violations []string
 }
 
-// event is one message, as it was really published.
+// event is the model's record of a published message.
 type event struct {
 	by     *process
 	dot    vclock.Dot
-	causes []vclock.Dot // what its publisher had seen since its message before, and that
+	causes []vclock.Dot // the publisher's previous message and those seen since
 	got    int          // how many others have delivered it
 }
 
 type process struct {
 	*Endpoint
 	dead, cut bool
-	counts    map[vclock.Actor]uint64  // seen of each
+	counts    map[vclock.Actor]uint64  // messages seen per actor
 	got       map[uint64]bool          // delivered, by the number in the payload
-	missed    map[vclock.Actor][]Range // told as missed
-	since     []vclock.Dot             // seen since the last message of its own
+	missed    map[vclock.Actor][]Range // reported as missed
+	since     []vclock.Dot             // seen since its last publish
 }
 
 type packet struct {
@@ -64,21 +63,21 @@ func (w *wire) Pop() any {
 	return p
 }
 
-func newWorld(seed uint64, n int, c Config) *world {
-	w := &world{rng: rand.New(rand.NewPCG(seed, 0)), config: c, faults: 30}
+func newSimulation(seed uint64, n int, c Config) *simulation {
+	w := &simulation{rng: rand.New(rand.NewPCG(seed, 0)), config: c, faults: 30}
 	for range n {
 		w.start(w.actor())
 	}
 	return w
 }
 
-// actor draws an actor from the seed.
-func (w *world) actor() (a vclock.Actor) {
+// actor returns a pseudorandom actor.
+func (w *simulation) actor() (a vclock.Actor) {
 	binary.BigEndian.PutUint64(a[:], w.rng.Uint64())
 	return a
 }
 
-func (w *world) start(a vclock.Actor) *process {
+func (w *simulation) start(a vclock.Actor) *process {
 	c := w.config
 	c.Actor = a
 	e, err := New(c)
@@ -90,21 +89,21 @@ func (w *world) start(a vclock.Actor) *process {
 	return p
 }
 
-func (w *world) fail(format string, args ...any) {
-	w.wrong = append(w.wrong, fmt.Sprintf("tick %d: ", w.now)+fmt.Sprintf(format, args...))
+func (w *simulation) fail(format string, args ...any) {
+	w.violations = append(w.violations, fmt.Sprintf("tick %d: ", w.now)+fmt.Sprintf(format, args...))
 }
 
-func (w *world) living() (all []*process) {
+func (w *simulation) running() (all []*process) {
 	return slices.DeleteFunc(slices.Clone(w.procs), func(p *process) bool { return p.dead })
 }
 
-func (w *world) broadcast(from *process, frame []byte) {
-	for _, p := range w.living() {
-		w.send(from, p, frame) // itself too: brokers do that
+func (w *simulation) broadcast(from *process, frame []byte) {
+	for _, p := range w.running() {
+		w.send(from, p, frame) // brokers also echo to the sender
 	}
 }
 
-func (w *world) send(from, to *process, frame []byte) {
+func (w *simulation) send(from, to *process, frame []byte) {
 	copies := 1
 	if w.chance() {
 		copies = 0
@@ -114,25 +113,24 @@ func (w *world) send(from, to *process, frame []byte) {
 	for range copies {
 		delay := 1
 		if w.chance() {
-			delay += w.rng.IntN(5) // overtaken by those behind
+			delay += w.rng.IntN(5) // reorder
 		}
 		if w.chance() {
-			delay += w.rng.IntN(60) // for some rounds
+			delay += w.rng.IntN(60) // delay by several rounds
 		}
 		w.put(packet{at: w.now + delay, from: from, to: to, frame: frame})
 	}
 }
 
-func (w *world) put(p packet) {
+func (w *simulation) put(p packet) {
 	p.order = w.rng.Int()
 	heap.Push(&w.wire, p)
 }
 
-func (w *world) chance() bool { return w.rng.IntN(100) < w.faults }
+func (w *simulation) chance() bool { return w.rng.IntN(100) < w.faults }
 
-// tick moves time by one: some frames arrive, and every 20th tick of a process is a
-// round of its own.
-func (w *world) tick() {
+// tick delivers the frames that are due. Each process runs a round every 20 ticks.
+func (w *simulation) tick() {
 	w.now++
 	for len(w.wire) > 0 && w.wire[0].at <= w.now {
 		p := heap.Pop(&w.wire).(packet)
@@ -147,14 +145,14 @@ func (w *world) tick() {
 	}
 }
 
-func (w *world) receive(p *process, frame []byte) {
-	out, answers, err := p.Receive(frame)
+func (w *simulation) receive(p *process, frame []byte) {
+	out, responses, err := p.Receive(frame)
 	if err != nil {
-		w.fail("refused: %v", err)
+		w.fail("rejected: %v", err)
 	}
 	w.deliver(p, out)
-	for _, a := range answers {
-		for _, to := range w.living() {
+	for _, a := range responses {
+		for _, to := range w.running() {
 			if to.Actor() == a.To {
 				w.send(p, to, a.Frame)
 			}
@@ -166,14 +164,14 @@ func (w *world) receive(p *process, frame []byte) {
 }
 
 // publish sends one more message and returns its frame.
-func (w *world) publish(p *process) []byte {
+func (w *simulation) publish(p *process) []byte {
 	m, frame, err := p.Publish(binary.BigEndian.AppendUint64(nil, uint64(len(w.sent))))
 	if err != nil {
 		w.fail("publish: %v", err)
 		return nil
 	}
 	if got, want := m.Clock, clockOf(p.counts); got.Compare(want) != vclock.Equal {
-		w.fail("message %v has another clock than what its publisher has seen", m.Dot)
+		w.fail("clock of message %v does not match what its publisher has seen", m.Dot)
 	}
 	w.sent = append(w.sent, &event{by: p, dot: m.Dot, causes: p.since})
 	p.got[uint64(len(w.sent)-1)] = true
@@ -190,8 +188,8 @@ func clockOf(counts map[vclock.Actor]uint64) vclock.Clock {
 	return vclock.NewClock(entries...)
 }
 
-// deliver checks what a process is told: each once, after all that it depends on.
-func (w *world) deliver(p *process, out []Delivery) {
+// deliver checks that each message is delivered once, after its dependencies.
+func (w *simulation) deliver(p *process, out []Delivery) {
 	for _, d := range out {
 		if len(d.Missed) > 0 {
 			w.miss(p, d.Missed)
@@ -213,8 +211,8 @@ func (w *world) deliver(p *process, out []Delivery) {
 	}
 }
 
-// miss checks ranges: what the messages in them depend on was told before, or is in them.
-func (w *world) miss(p *process, ranges []Range) {
+// miss checks that the dependencies of missed messages were seen earlier or are also missed.
+func (w *simulation) miss(p *process, ranges []Range) {
 	for _, r := range ranges {
 		w.see(p, vclock.Dot{Actor: r.Actor, Counter: r.From}, vclock.Dot{Actor: r.Actor, Counter: r.To})
 		p.missed[r.Actor] = append(p.missed[r.Actor], r)
@@ -224,7 +222,7 @@ func (w *world) miss(p *process, ranges []Range) {
 		if !slices.ContainsFunc(ranges, func(r Range) bool { return within(r, e.dot) }) {
 			continue
 		}
-		w.gone++
+		w.missed++
 		if kept[e.dot] {
 			w.early++
 		}
@@ -236,10 +234,10 @@ func (w *world) miss(p *process, ranges []Range) {
 	}
 }
 
-// kept has the messages that can still be had from somebody who is not cut off.
-func (w *world) kept() map[vclock.Dot]bool {
+// kept returns the messages that a reachable process retains.
+func (w *simulation) kept() map[vclock.Dot]bool {
 	kept := map[vclock.Dot]bool{}
-	for _, p := range w.living() {
+	for _, p := range w.running() {
 		for _, q := range []queue{p.Endpoint.kept.own, p.Endpoint.kept.others} {
 			for _, m := range q {
 				kept[m.Dot] = !p.cut || kept[m.Dot]
@@ -249,9 +247,9 @@ func (w *world) kept() map[vclock.Dot]bool {
 	return kept
 }
 
-func (w *world) see(p *process, from, to vclock.Dot) {
+func (w *simulation) see(p *process, from, to vclock.Dot) {
 	if p.counts[from.Actor]+1 != from.Counter {
-		w.fail("%v is told after %d", from, p.counts[from.Actor])
+		w.fail("%v is reported after counter %d", from, p.counts[from.Actor])
 	}
 	p.counts[from.Actor] = to.Counter
 	p.since = append(p.since, to)
@@ -261,56 +259,54 @@ func within(r Range, d vclock.Dot) bool {
 	return r.Actor == d.Actor && r.From <= d.Counter && d.Counter <= r.To
 }
 
-// checkNothingMissed fails where a message was missed.
-func (w *world) checkNothingMissed() {
-	for _, p := range w.living() {
+func (w *simulation) checkNothingMissed() {
+	for _, p := range w.running() {
 		if len(p.missed) > 0 {
-			w.fail("%v missed something that was kept: %v", p.Actor(), p.missed)
+			w.fail("%v missed retained messages: %v", p.Actor(), p.missed)
 		}
 	}
 }
 
-// checkConfirmed fails where a send is confirmed that no other process has delivered.
-func (w *world) checkConfirmed() {
+// checkConfirmed verifies that each confirmed message was delivered by another process.
+func (w *simulation) checkConfirmed() {
 	for n, e := range w.sent {
 		if e.got == 0 && e.by.Confirmed(e.dot) {
-			w.fail("message %d is confirmed, and nobody has delivered it", n)
+			w.fail("message %d is confirmed but was never delivered", n)
 		}
 	}
 }
 
-// settle lets time pass, with all its faults, until all clocks are the same, and
-// checks that nobody waits for anything.
-func (w *world) settle(ticks int) {
+// converge runs until all clocks are equal, and checks that every message is accounted for.
+func (w *simulation) converge(ticks int) {
 	for range ticks {
-		if w.even() && len(w.unconfirmed()) == 0 {
+		if w.converged() && len(w.unconfirmed()) == 0 {
 			break
 		}
 		w.tick()
 	}
-	if !w.even() {
+	if !w.converged() {
 		w.fail("the clocks are not the same")
 	}
 	if n := len(w.unconfirmed()); n > 0 {
 		w.fail("%d messages that were delivered are not confirmed", n)
 	}
 	for n, e := range w.sent {
-		for _, p := range w.living() {
-			told := p.got[uint64(n)] || slices.ContainsFunc(p.missed[e.dot.Actor], func(r Range) bool { return within(r, e.dot) })
-			if !told && (!e.by.dead || e.got > 0 && !w.died(e)) {
+		for _, p := range w.running() {
+			delivered := p.got[uint64(n)] || slices.ContainsFunc(p.missed[e.dot.Actor], func(r Range) bool { return within(r, e.dot) })
+			if !delivered && (!e.by.dead || e.got > 0 && !w.lost(e)) {
 				w.fail("message %d is neither delivered nor missed by %v", n, p.Actor())
 			}
 		}
 	}
 }
 
-// died reports whether no living process has delivered a message.
-func (w *world) died(e *event) bool {
-	return !slices.ContainsFunc(w.living(), func(p *process) bool { return p.counts[e.dot.Actor] >= e.dot.Counter })
+// lost reports whether no running process has seen e.
+func (w *simulation) lost(e *event) bool {
+	return !slices.ContainsFunc(w.running(), func(p *process) bool { return p.counts[e.dot.Actor] >= e.dot.Counter })
 }
 
-func (w *world) even() bool {
-	all := w.living()
+func (w *simulation) converged() bool {
+	all := w.running()
 	for _, p := range all[1:] {
 		if p.Clock().Compare(all[0].Clock()) != vclock.Equal {
 			return false
@@ -319,14 +315,14 @@ func (w *world) even() bool {
 	return true
 }
 
-// unconfirmed has messages of the living that another living process has delivered
-// after all that it missed of them.
-func (w *world) unconfirmed() (all []*event) {
+// unconfirmed returns the messages that should be confirmed but are not: another running process
+// delivered them and missed no later message from their publisher.
+func (w *simulation) unconfirmed() (all []*event) {
 	for n, e := range w.sent {
 		if e.by.dead || e.by.Confirmed(e.dot) {
 			continue
 		}
-		for _, p := range w.living() {
+		for _, p := range w.running() {
 			ranges := p.missed[e.dot.Actor]
 			if p != e.by && p.got[uint64(n)] && (len(ranges) == 0 || ranges[len(ranges)-1].To < e.dot.Counter) {
 				all = append(all, e)

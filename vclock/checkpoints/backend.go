@@ -9,50 +9,48 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// Backend is whatever a client saves to: a connection to a cluster, or a node in the
-// same process. It is safe for concurrent use. Any member answers, with or without a
-// quorum.
+// Backend stores checkpoints. It is a connection to a cluster or a node in the same process, and is
+// safe for concurrent use. Any member can serve these calls, even without a quorum.
 type Backend interface {
-	// Put saves a value, or deletes it. A repeat, at whichever member, is the same Put.
-	// Errors: ErrStale, ErrInvalid, ErrExhausted and ErrUnavailable, where nothing was
-	// changed (nobody can be asked about the token, say); ErrUnconfirmed, where it is
-	// stored at one member; ErrUnknownOutcome.
+	// Put saves or deletes a value. It can safely be retried at any member.
+	//
+	// After ErrStale, leases.ErrInvalid, leases.ErrExhausted or leases.ErrUnavailable, nothing was
+	// changed. After peers.ErrUnconfirmed, at least one member has stored the value. Put can also
+	// return leases.ErrUnknownOutcome.
 	Put(ctx context.Context, p Put, want peers.Confirmation) (peers.Receipt, error)
-	// Get reads a key. A complete read waits for the others until ctx ends, and then
-	// returns what there is, with Complete false and no error. ErrBehind: the member lacks
-	// dots of seen, and could not get them.
+	// Get reads a key. A complete read waits for other members until ctx is done, and then returns
+	// what it has, with Complete false and no error. Get returns peers.ErrBehind if the member is
+	// missing dots in r.Seen and cannot fetch them.
 	Get(ctx context.Context, k Key, r ReadRequest) (ReadResult, error)
-	// List tells which keys there are at one member, whose lease begins with prefix and
-	// that come after after; at most limit of them, from 1 to MaxPage. Versions are
-	// without their data. Keys with nothing but tombstones only where deleted is set.
+	// List returns one page of the keys stored at one member.
 	List(ctx context.Context, l ListRequest) (Page, error)
-	// Watch calls on for every key whose lease begins with prefix, then once with nil
-	// when all that there was at the beginning has been told, and then for each change,
-	// until ctx ends or on returns an error: it never returns nil. Of a key that changes fast only
-	// the newest state is told.
+	// Watch calls on for each existing key whose lease name starts with prefix, then once with nil,
+	// and then for each change. Rapid changes to a key may be coalesced. It runs until ctx is done
+	// or on returns an error, and never returns nil.
 	Watch(ctx context.Context, prefix string, on func(*View) error) error
-	// Drop removes versions that are in conflict with the winner.
+	// Drop removes versions that conflict with the winner.
 	Drop(ctx context.Context, k Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error)
 }
 
-// ReadRequest is how a key is to be read.
+// ReadRequest holds the options for Get.
 type ReadRequest struct {
-	Complete bool           // by all members of all sites but one: who takes over reads so
-	Seen     vclock.Context // that the reader was shown before: the answer is not older
+	Complete bool           // see every confirmed write; a new lease holder needs this
+	Seen     vclock.Context // the result must be at least as recent as this context
 }
 
-// MaxPage is how many keys a List tells at most.
+// MaxPage is the maximum number of keys that List returns.
 const MaxPage = 1000
 
-// ListRequest is what a List is asked for.
+// ListRequest selects up to Limit keys (1 to MaxPage) that sort after After. Keys that hold only
+// tombstones are included if Deleted is set.
 type ListRequest struct {
-	Prefix  string // of the lease's name
+	Prefix  string // lease name prefix
 	After   Key
 	Limit   int
 	Deleted bool
 }
 
-// Validate returns an ErrInvalid.
+// Validate returns an error matching leases.ErrInvalid if a field is out of range.
 func (l ListRequest) Validate() error {
 	if err := leases.ValidateList(l.Prefix, l.After.Lease, min(l.Limit, MaxPage)); err != nil {
 		return err
@@ -66,14 +64,14 @@ func (l ListRequest) Validate() error {
 	return nil
 }
 
-// Page is a part of a list, by key.
+// Page is one page of List results, sorted by key.
 type Page struct {
 	Entries []ListEntry
-	Next    Key // the zero Key: this is the last page
+	Next    Key // After for the next page; zero on the last page
 }
 
-// ListEntry is a key as a List tells it. Its versions' data need not be there.
+// ListEntry describes one key. Its versions may omit their data.
 type ListEntry struct {
 	View
-	Bytes int // of the winner's data
+	Bytes int // size of the winner's data
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// Key names a checkpoint: a lease's name, and a name among those of the lease.
+// Key identifies a checkpoint by its lease name and a name within that lease.
 type Key struct{ Lease, Name string }
 
 // Compare orders keys by lease, then name.
@@ -16,30 +16,30 @@ func (k Key) Compare(o Key) int {
 	return cmp.Or(cmp.Compare(k.Lease, o.Lease), cmp.Compare(k.Name, o.Name))
 }
 
-// Writer is one handle of a client's: 16 bytes that it drew at random.
+// Writer is the random ID of one client handle.
 type Writer [16]byte
 
-// Value is one Put, or a Delete. Its fields never change.
+// Value is the immutable content of one put or delete.
 type Value struct {
-	Token   tokens.Token // of the lease's grant under which it was put
+	Token   tokens.Token // fencing token of the write
 	Writer  Writer
-	N       uint64 // exceeds every n of its token that the writer had used or read
-	Deleted bool   // a Delete: there are no Data
+	N       uint64 // higher than any N the writer had used or read under this token
+	Deleted bool   // a tombstone, which has no Data
 	Data    []byte
 
-	// Where it was taken: for people, and for the policy of preferred sites.
+	// The member that accepted the write. PreferSites uses Site.
 	Node, Site string
-	At         int64 // Unix milliseconds by that node's clock, for people only
+	At         int64 // Unix milliseconds on that member's clock, for display only
 }
 
-// Version is a Value and the dot under which a member took it. A Put that was repeated
-// at another member is two versions with the same token, writer and n.
+// Version is a Value and the dot that a member assigned to it. A Put that is retried at another
+// member can produce two versions with the same token, writer and N.
 type Version = vclock.Version[Value]
 
-// State is all that a member knows of a key.
+// State holds a key's versions and causal context.
 type State = vclock.State[Value]
 
-// Compare orders versions by token, n, writer, dot: the greatest wins.
+// Compare orders versions by token, N, writer and dot. The greatest version is the winner.
 func Compare(a, b Version) int {
 	return cmp.Or(
 		cmp.Compare(a.Value.Token, b.Value.Token),
@@ -49,20 +49,19 @@ func Compare(a, b Version) int {
 	)
 }
 
-// SamePut reports whether two versions are of one Put.
+// SamePut reports whether a and b come from the same Put.
 func SamePut(a, b Value) bool { return a.Token == b.Token && a.Writer == b.Writer && a.N == b.N }
 
-// View is what a reader is told of a key. It owns nothing: the data are shared and
-// not to be changed.
+// View is the result of reading a key. Its data is shared and must not be modified.
 type View struct {
 	Key     Key
-	Winner  *Version       // the greatest of token, n, writer, dot, a Delete too; nil: the key was never put, or nothing is left of it
-	Others  []Version      // in conflict with it: by other writers, the greatest first; a repeated Put is listed once
-	Context vclock.Context // all that was seen, except the others: what the reader's next Put replaces
-	N       uint64         // the winner's, the greatest under its token: that of a Put under the same token exceeds it, under a greater one it may begin again
+	Winner  *Version       // greatest version, possibly a tombstone; nil if there is none
+	Others  []Version      // conflicting versions by other writers, greatest first, one per Put
+	Context vclock.Context // what the reader's next Put replaces: every dot seen except Others
+	N       uint64         // the winner's N; the next Put with the same token must exceed it
 }
 
-// NewView is a state as a reader is told of it.
+// NewView returns a reader's view of s.
 func NewView(k Key, s State) View {
 	v := View{Key: k, Context: s.Context}
 	if len(s.Versions) == 0 {
@@ -70,7 +69,7 @@ func NewView(k Key, s State) View {
 	}
 	all := slices.SortedFunc(slices.Values(s.Versions), func(a, b Version) int { return Compare(b, a) })
 	v.Winner, v.N = &all[0], all[0].Value.N
-	var others []vclock.Dot // repeats included
+	var others []vclock.Dot // includes duplicates
 	for _, o := range all {
 		if o.Value.Writer == v.Winner.Value.Writer {
 			continue
@@ -84,7 +83,7 @@ func NewView(k Key, s State) View {
 	return v
 }
 
-// Put is what a client asks for.
+// Put is a request to save or delete a checkpoint.
 type Put struct {
 	Key     Key
 	Token   tokens.Token
@@ -92,17 +91,16 @@ type Put struct {
 	N       uint64
 	Delete  bool
 	Data    []byte
-	Context vclock.Context // of what the writer has read of the key; empty: nothing
-	Read    tokens.Token   // the greatest among what it has read, the winner's; 0: none
+	Context vclock.Context // versions that the writer has read, which this Put replaces
+	Read    tokens.Token   // highest token that the writer has read; 0 if none
 }
 
-// Next is the context of the writer's next Put, once this one was taken as a dot. It has
-// nothing that the writer has not read.
-func (p Put) Next(taken vclock.Dot) vclock.Context { return p.Context.Union(vclock.Dots(taken)) }
+// Next returns the context for the writer's next Put, given the dot assigned to p.
+func (p Put) Next(dot vclock.Dot) vclock.Context { return p.Context.Union(vclock.Dots(dot)) }
 
-// ReadResult is what a read is answered with.
+// ReadResult is the response to a read.
 type ReadResult struct {
 	View     View
-	Complete bool     // every confirmed version is in it
-	Missing  []string // names of members that were not heard, or are not synced
+	Complete bool     // the view reflects every confirmed write
+	Missing  []string // names of members that did not respond or are not synced
 }

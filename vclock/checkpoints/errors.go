@@ -8,38 +8,36 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// Sentinels. Those of package leases are used beside them: ErrInvalid, ErrExhausted
-// for a bound, ErrUnavailable where nothing was changed, ErrUnknownOutcome; and those of package
-// peers: ErrUnconfirmed, ErrBehind.
+// Checkpoint errors. A Backend also returns errors from packages leases and peers.
 var (
-	// ErrStale: a greater token of the lease is known, or its token was never granted.
+	// ErrStale means that the lease has a higher token, or that the token was never granted.
 	ErrStale = errors.New("stale token")
-	// ErrIncomplete: what was read may lack confirmed versions.
+	// ErrIncomplete means that a read may be missing confirmed writes.
 	ErrIncomplete = errors.New("incomplete read")
 )
 
-// StaleError says that a token is not its lease's newest grant. Nothing was changed.
+// StaleError reports that a write was rejected because its token is not the lease's latest.
 type StaleError struct {
 	Lease string
-	Token tokens.Token // that was offered
-	Known tokens.Token // the newest that is known; 0: none was ever granted
+	Token tokens.Token // the rejected token
+	Known tokens.Token // the latest known token; 0 if the lease was never granted
 }
 
 func (e *StaleError) Error() string {
 	if e.Known == 0 {
 		return fmt.Sprintf("%v: lease %q was never granted token %v", ErrStale, e.Lease, e.Token)
 	}
-	return fmt.Sprintf("%v: %v of lease %q: the newest that is known is %v", ErrStale, e.Token, e.Lease, e.Known)
+	return fmt.Sprintf("%v %v for lease %q: the latest token is %v", ErrStale, e.Token, e.Lease, e.Known)
 }
 
 // Is matches ErrStale.
 func (e *StaleError) Is(target error) bool { return target == ErrStale }
 
-// IncompleteError says whose answers are missing.
+// IncompleteError names the members that prevented a complete read.
 type IncompleteError struct{ Missing []string }
 
 func (e *IncompleteError) Error() string {
-	return fmt.Sprintf("%v: not heard, or not synced yet: %s", ErrIncomplete, peers.Names(e.Missing))
+	return fmt.Sprintf("%v: members unreachable or not synced: %s", ErrIncomplete, peers.Names(e.Missing))
 }
 
 // Is matches ErrIncomplete.

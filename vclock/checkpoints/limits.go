@@ -6,33 +6,33 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// What no member ever takes more of, whatever its Bounds.
+// Hard limits, which apply regardless of Limits.
 const (
-	MaxName     = 128     // bytes of a checkpoint's name
-	MaxValue    = 1 << 20 // bytes of a value
-	MaxContext  = 4096    // intervals of the context that a client shows
-	MaxSiblings = 64      // as Bounds.Siblings
+	MaxName     = 128     // bytes in a checkpoint name
+	MaxValue    = 1 << 20 // bytes in a value
+	MaxContext  = 4096    // intervals in a context sent by a client
+	MaxSiblings = 64      // highest value of Limits.Siblings
 )
 
-// Limits are what a member takes from clients. What other members have taken is joined
-// whatever its size; nothing is evicted. What replaces no less than itself always goes in.
+// Limits restrict what a member accepts from clients. They do not apply to data replicated from
+// other members, or to a write that is no larger than what it replaces. Nothing is evicted.
 type Limits struct {
-	Value    int    // bytes of one value, at most MaxValue
-	Lease    uint64 // bytes of all keys of a lease
-	Total    uint64 // bytes of all keys
+	Value    int    // bytes in one value, at most MaxValue
+	Lease    uint64 // bytes in all keys of one lease
+	Total    uint64 // bytes in all keys
 	Siblings int    // versions of one key, at most MaxSiblings
 }
 
-// DefaultLimits are those of a member that was told no others.
+// DefaultLimits returns the limits that a member uses unless configured otherwise.
 func DefaultLimits() Limits {
 	return Limits{Value: MaxValue, Lease: 16 << 20, Total: 1 << 30, Siblings: 16}
 }
 
-// Validate returns nil or an *InvalidError of package leases.
+// Validate returns a *leases.InvalidError if a limit is out of range.
 func (b Limits) Validate() error {
-	check := func(flag string, value, least, most uint64) error {
-		if value < least || value > most {
-			return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Want: fmt.Sprintf("%d to %d", least, most)}
+	check := func(flag string, value, lo, hi uint64) error {
+		if value < lo || value > hi {
+			return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Want: fmt.Sprintf("%d to %d", lo, hi)}
 		}
 		return nil
 	}
@@ -49,8 +49,7 @@ func (b Limits) Validate() error {
 	return nil
 }
 
-// ValidateKey looks at the bounds of a key. It returns nil or an *InvalidError of package
-// leases.
+// ValidateKey returns a *leases.InvalidError if either part of k is invalid.
 func ValidateKey(k Key) error {
 	if err := leases.ValidateName(k.Lease); err != nil {
 		return err

@@ -6,12 +6,12 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// Policy chooses among the versions of a key, given all of them in any order. It is the
-// reader's; nobody stores its result. Of what one writer has put only the last counts.
+// Policy chooses among the versions of a key, which it receives in any order. It runs in the reader
+// and its result is not stored. The policies in this package consider only each writer's latest
+// version.
 type Policy = vclock.Policy[Value]
 
-// Choose applies a policy to what the reader was told. Nothing is left where the key was
-// never put.
+// Choose applies p to the view's versions. It returns nil if there are none.
 func (v View) Choose(p Policy) []Version {
 	if v.Winner == nil {
 		return nil
@@ -19,21 +19,21 @@ func (v View) Choose(p Policy) []Version {
 	return p(append([]Version{*v.Winner}, v.Others...))
 }
 
-// HighestToken takes the winner: the greatest of token, n, writer, dot. It is the
-// default, and what every View says.
+// HighestToken returns the default policy, which chooses the same version as View.Winner.
 func HighestToken() Policy { return vclock.Greatest(Compare) }
 
-// PreferSites takes what was taken in the first of some sites that any version is from,
-// of several the greatest as HighestToken does; where no version is from any of them,
-// the greatest of all. A lower token may win: use it only for what a zombie may write.
+// PreferSites returns a policy that chooses the greatest version from the first listed site that
+// has one, or else the greatest overall. A lower token can win, so use it only for data that a
+// former holder may safely write.
 func PreferSites(sites ...string) Policy {
-	return ofWriters(vclock.Preferred(func(v Version) string { return v.Value.Site }, sites, Compare))
+	return latestPerWriter(vclock.Preferred(func(v Version) string { return v.Value.Site }, sites, Compare))
 }
 
-// Merge makes one of the data of all versions. merge has to be commutative, associative
-// and idempotent, and must not change what it is given. What else there is to the result
-// is the winner's, but that it has no dot where it is of several versions: it was never
-// put. Deletes are left out, unless the winner is one: then that is the result.
+// Merge returns a policy that combines the data of all versions. The merge function must be
+// commutative, associative and idempotent, and must not modify its arguments.
+//
+// The result has the winner's metadata, but no dot if it combines several versions. If the winner
+// is a tombstone, it is the result. Other tombstones are ignored.
 func Merge(merge func(a, b []byte) []byte) Policy {
 	merged := vclock.Merged(func(a, b Value) Value {
 		if Compare(Version{Value: a}, Version{Value: b}) < 0 {
@@ -42,7 +42,7 @@ func Merge(merge func(a, b []byte) []byte) Policy {
 		a.Data = merge(a.Data, b.Data)
 		return a
 	})
-	return ofWriters(func(all []Version) []Version {
+	return latestPerWriter(func(all []Version) []Version {
 		winner := vclock.Greatest(Compare)(all)
 		if len(winner) == 0 || winner[0].Value.Deleted {
 			return winner
@@ -51,19 +51,19 @@ func Merge(merge func(a, b []byte) []byte) Policy {
 	})
 }
 
-// KeepAll takes every writer's last version, the greatest first: the reader asks.
+// KeepAll returns a policy that keeps each writer's latest version, greatest first.
 func KeepAll() Policy {
-	return ofWriters(func(all []Version) []Version {
+	return latestPerWriter(func(all []Version) []Version {
 		return slices.SortedFunc(slices.Values(all), func(a, b Version) int { return Compare(b, a) })
 	})
 }
 
-// ofWriters gives a policy the last version of each writer.
-func ofWriters(p Policy) Policy {
+// latestPerWriter passes only each writer's latest version to p.
+func latestPerWriter(p Policy) Policy {
 	return func(siblings []Version) []Version {
 		last := map[Writer]Version{}
 		for _, v := range siblings {
-			if had, ok := last[v.Value.Writer]; !ok || Compare(v, had) > 0 {
+			if prev, ok := last[v.Value.Writer]; !ok || Compare(v, prev) > 0 {
 				last[v.Value.Writer] = v
 			}
 		}

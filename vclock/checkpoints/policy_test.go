@@ -12,7 +12,7 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// union takes the letters of both, each once.
+// union returns the distinct bytes of a and b, sorted.
 func union(a, b []byte) []byte {
 	all := slices.Concat(a, b)
 	slices.Sort(all)
@@ -25,8 +25,7 @@ func policies() map[string]Policy {
 	}
 }
 
-// In whatever order the versions came, and however often, each policy chooses the same.
-func TestPoliciesChooseOneValue(t *testing.T) {
+func TestPoliciesIgnoreOrderAndDuplicates(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var all []Version
 		for i := range rapid.IntRange(0, 6).Draw(t, "versions") {
@@ -54,11 +53,10 @@ func equalVersions(a, b Version) bool {
 	return a.Dot == b.Dot && SamePut(a.Value, b.Value) && a.Value.Deleted == b.Value.Deleted && a.Value.Site == b.Value.Site && bytes.Equal(a.Value.Data, b.Value.Data)
 }
 
-// The default is what every View says, and the others choose from what it tells.
-func TestChoose(t *testing.T) {
+func TestChooseAppliesEachPolicy(t *testing.T) {
 	state := siblings(
 		Value{Token: 5, Writer: Writer{1}, N: 1, Site: "b", Data: []byte("b5")},
-		Value{Token: 5, Writer: Writer{1}, N: 2, Site: "c", Data: []byte("c5")}, // of the same writer: the last counts
+		Value{Token: 5, Writer: Writer{1}, N: 2, Site: "c", Data: []byte("c5")}, // supersedes b5
 		Value{Token: 7, Writer: Writer{2}, N: 1, Site: "a", Data: []byte("a7")},
 		Value{Token: 7, Writer: Writer{3}, N: 1, Site: "b", Data: []byte("b7")},
 	)
@@ -71,7 +69,7 @@ func TestChoose(t *testing.T) {
 		{"site a", PreferSites("a"), "7 a7"},
 		{"site b", PreferSites("b"), "7 b7"},
 		{"site c, then b", PreferSites("c", "b"), "5 c5"},
-		{"no site of them", PreferSites("x", "y"), "7 b7"},
+		{"no matching site", PreferSites("x", "y"), "7 b7"},
 		{"merge", Merge(union), "7 57abc"},
 		{"keep all", KeepAll(), "7 b7, 7 a7, 5 c5"},
 	} {
@@ -85,16 +83,15 @@ func TestChoose(t *testing.T) {
 		}
 		whole := tt.policy(state.Versions)
 		if !slices.EqualFunc(whole, v.Choose(tt.policy), equalVersions) {
-			t.Errorf("%s: chooses otherwise from all versions", tt.name)
+			t.Errorf("%s: result differs between the view and the full state", tt.name)
 		}
 	}
 	if got := (View{}).Choose(HighestToken()); got != nil {
-		t.Errorf("nothing: got %v", got)
+		t.Errorf("empty view: got %v", got)
 	}
 }
 
-// A Delete is merged with nothing, and only the winner's counts.
-func TestMergeDeletes(t *testing.T) {
+func TestMergeIgnoresLosingTombstones(t *testing.T) {
 	old := Value{Token: 5, Writer: Writer{1}, N: 1, Data: []byte("old")}
 	deleted := Value{Token: 7, Writer: Writer{2}, N: 1, Deleted: true}
 	v := NewView(Key{}, siblings(old, deleted))

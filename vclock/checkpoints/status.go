@@ -1,15 +1,15 @@
 package checkpoints
 
-// Status is what there is to tell people.
+// Status describes checkpoint replication at one member. The lists contain member names.
 type Status struct {
-	Member       bool // by the newest configuration that was applied here
+	Member       bool // this node is in the latest configuration that it has applied
 	Synced       bool
-	Unsynced     []string // names of members: with whom it has to exchange to become synced
-	Disconnected []string // to whom there is no stream
-	Waiting      []string // that compaction waits for
-	Keys         int      // all, those with only tombstones included
+	Unsynced     []string // members that it must still sync with
+	Disconnected []string // members that it has no stream to
+	Waiting      []string // members that compaction is waiting for
+	Keys         int      // includes keys that hold only tombstones
 	Bytes        uint64
-	Droppable    int // keys of which something will be dropped
-	Unconfirmed  int // changes that wait for their confirmation
-	Reads        int // that wait for answers
+	Droppable    int // keys awaiting compaction
+	Unconfirmed  int // writes awaiting confirmation
+	Reads        int // reads awaiting responses
 }

@@ -1,5 +1,4 @@
-// Package peers has what the exchanges between members have in common: who the members
-// are, how far a change has come among them, and what is said when that is not far enough.
+// Package peers defines the member, confirmation and error types shared by checkpoints and topics.
 package peers
 
 import (
@@ -11,28 +10,26 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// Member is a member of the cluster's newest configuration.
+// Member identifies a cluster member.
 type Member struct {
-	ID   string // server id, name.incarnation
+	ID   string // server ID, in the form name.incarnation
 	Name string
 	Site string
 }
 
-// Confirmation is how far a change has to have come before it is answered. It means
-// memories of processes.
+// Confirmation specifies which members must store a write before it is acknowledged.
 type Confirmation uint8
 
 const (
-	// TwoSites: a member of another site has joined it; where there is one site, another
-	// member.
+	// TwoSites waits for a member at another site, or for a second member if there is one site.
 	TwoSites Confirmation = iota
-	// Local: the member that was asked has it.
+	// Local waits only for the member that received the request.
 	Local
-	// All: every member has joined it.
+	// All waits for every member.
 	All
 )
 
-// String returns the confirmation's word, which ParseConfirmation reads.
+// String returns "two-sites", "local" or "all".
 func (c Confirmation) String() string {
 	switch c {
 	case TwoSites:
@@ -45,7 +42,7 @@ func (c Confirmation) String() string {
 	return "unknown"
 }
 
-// ParseConfirmation reads a confirmation's word.
+// ParseConfirmation is the inverse of Confirmation.String.
 func ParseConfirmation(s string) (Confirmation, error) {
 	for _, c := range []Confirmation{TwoSites, Local, All} {
 		if c.String() == s {
@@ -55,47 +52,47 @@ func ParseConfirmation(s string) (Confirmation, error) {
 	return 0, &leases.InvalidError{Field: "confirmation", Value: s[:min(len(s), 40)], Want: "local, two-sites or all"}
 }
 
-// Receipt tells what became of a change.
+// Receipt describes a stored write.
 type Receipt struct {
 	Dot       vclock.Dot
-	Context   vclock.Context // what its writer goes on from
-	Confirmed Confirmation   // that was reached
-	Missing   []string       // names of members that have not joined it, as far as is known
+	Context   vclock.Context // context for the writer's next write
+	Confirmed Confirmation   // the level that was reached
+	Missing   []string       // names of members not known to have stored the write
 }
 
 var (
-	// ErrUnconfirmed: the change is stored here, but the confirmation that was asked for
-	// was not reached. It may be repeated, at any member. See *UnconfirmedError.
-	ErrUnconfirmed = errors.New("stored here only")
-	// ErrBehind: the member lacks what the caller has seen elsewhere, and not all who may
-	// have it were heard. Nothing was changed. See *BehindError.
-	ErrBehind = errors.New("behind")
+	// ErrUnconfirmed means that a write was stored but did not reach the requested confirmation. It
+	// can be retried at any member. See UnconfirmedError.
+	ErrUnconfirmed = errors.New("stored but not confirmed")
+	// ErrBehind means that the member is missing data that the caller has seen, and cannot reach
+	// all members that might have it. Nothing was changed. See BehindError.
+	ErrBehind = errors.New("member is behind")
 )
 
-// ErrNotMember: a change at a node that is no member. Nothing was changed.
-var ErrNotMember error = &leases.UnavailableError{Reason: "this node is not a member by the newest configuration that it has applied: ask another one"}
+// ErrNotMember means that a node rejected a write because it is not a cluster member.
+var ErrNotMember error = &leases.UnavailableError{Reason: "this node is not a cluster member; try another node"}
 
-// UnconfirmedError says how far a change has come.
+// UnconfirmedError carries the receipt of an unconfirmed write.
 type UnconfirmedError struct{ Receipt Receipt }
 
 func (e *UnconfirmedError) Error() string {
-	return fmt.Sprintf("%v: not confirmed by %s; it is passed on as soon as they are heard", ErrUnconfirmed, Names(e.Receipt.Missing))
+	return fmt.Sprintf("%v by %s; replication continues in the background", ErrUnconfirmed, Names(e.Receipt.Missing))
 }
 
 // Is matches ErrUnconfirmed.
 func (e *UnconfirmedError) Is(target error) bool { return target == ErrUnconfirmed }
 
-// BehindError says who may have what a member lacks.
-type BehindError struct{ Missing []string } // names of members that were not heard
+// BehindError names the members that might have the missing data.
+type BehindError struct{ Missing []string }
 
 func (e *BehindError) Error() string {
-	return fmt.Sprintf("%v: this member lacks what you have seen elsewhere, and has not heard %s; ask again, or another member", ErrBehind, Names(e.Missing))
+	return fmt.Sprintf("%v: cannot fetch previously read data from %s; retry or use another member", ErrBehind, Names(e.Missing))
 }
 
 // Is matches ErrBehind.
 func (e *BehindError) Is(target error) bool { return target == ErrBehind }
 
-// Names lists members for people.
+// Names formats a list of member names for an error message.
 func Names(names []string) string {
 	if len(names) == 0 {
 		return "any other member"

@@ -10,28 +10,28 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-func TestConfirmations(t *testing.T) {
-	words := map[string]bool{}
+func TestConfirmationNamesRoundTrip(t *testing.T) {
+	names := map[string]bool{}
 	for _, c := range []peers.Confirmation{peers.TwoSites, peers.Local, peers.All} {
 		got, err := peers.ParseConfirmation(c.String())
 		if err != nil || got != c {
-			t.Errorf("%v: read as %v, %v", c, got, err)
+			t.Errorf("%v: parsed as %v, %v", c, got, err)
 		}
-		words[c.String()] = true
+		names[c.String()] = true
 	}
-	if len(words) != 3 || words["unknown"] {
-		t.Errorf("got the words %v, want one for each", words)
+	if len(names) != 3 || names["unknown"] {
+		t.Errorf("got the names %v, want one for each", names)
 	}
 	if peers.Confirmation(0) != peers.TwoSites {
-		t.Error("what is not said is not two sites")
+		t.Error("the zero Confirmation is not TwoSites")
 	}
-	if word := (peers.All + 1).String(); word != "unknown" {
-		t.Errorf("there is a further confirmation, %q: the wire needs it too", word)
+	if name := (peers.All + 1).String(); name != "unknown" {
+		t.Errorf("new confirmation %q must also be added to the wire format", name)
 	}
-	for _, word := range []string{"", "unknown", "All", "two sites", strings.Repeat("x", 1000)} {
+	for _, name := range []string{"", "unknown", "All", "two sites", strings.Repeat("x", 1000)} {
 		var invalid *leases.InvalidError
-		if _, err := peers.ParseConfirmation(word); !errors.As(err, &invalid) || invalid.Want == "" || len(invalid.Value) > 40 {
-			t.Errorf("%.20q: got %v, want it refused with the bounds", word, err)
+		if _, err := peers.ParseConfirmation(name); !errors.As(err, &invalid) || invalid.Want == "" || len(invalid.Value) > 40 {
+			t.Errorf("%.20q: got %v, want an error listing the valid values", name, err)
 		}
 	}
 }

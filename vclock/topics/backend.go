@@ -7,28 +7,29 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// Backend is whatever a client talks to: a connection to a cluster, or a node in the same
-// process. It is safe for concurrent use. Any member answers, with or without a quorum.
+// Backend provides access to topics. It is a connection to a cluster or a node in the same process,
+// and is safe for concurrent use. Any member can serve these calls, even without a quorum.
 type Backend interface {
-	// Publish tells a message; the receipt's Context is the position of who has it and what
-	// it is after. Errors: ErrInvalid, ErrExhausted, ErrBehind and
-	// ErrUnavailable, where nothing was told; ErrUnconfirmed, where one member has it;
-	// ErrUnknownOutcome. A repeat under the same ID is the same message.
+	// Publish publishes a message. The receipt's Context is p.After plus the new dot. Retries with
+	// the same ID are deduplicated.
+	//
+	// After leases.ErrInvalid, leases.ErrExhausted, leases.ErrUnavailable or peers.ErrBehind,
+	// nothing was published. After peers.ErrUnconfirmed, at least one member has the message.
+	// Publish can also return leases.ErrUnknownOutcome.
 	Publish(ctx context.Context, p Publish, want peers.Confirmation) (peers.Receipt, error)
-	// Subscribe calls on for what is not in from, each message once and none before one
-	// that it is after. With follow it goes on with what comes, until ctx ends or on
-	// returns an error; without, it returns nil after the newest. ErrUnavailable: go on at
-	// another member, from the last position.
+	// Subscribe calls on once for each message that is not in from, in causal order. If follow is
+	// set, it runs until ctx is done or on returns an error. Otherwise it returns nil after the
+	// newest message. After leases.ErrUnavailable, resume from the last position at another member.
 	Subscribe(ctx context.Context, topic string, from vclock.Context, follow bool, on func(Event) error) error
-	// Topics tells which topics that begin with prefix one member keeps messages of.
+	// Topics lists one member's topics whose names start with prefix.
 	Topics(ctx context.Context, prefix string) ([]Topic, error)
 }
 
-// Event is what a subscriber is told: a message, or what is kept no longer.
+// Event delivers a message to a subscriber, or reports messages that it missed.
 type Event struct {
-	Position vclock.Context // when it has been handled
-	Message  *Message       // nil: Missed is not empty
-	Missed   vclock.Context // exactly what no member in reach keeps and the position had not
+	Position vclock.Context // position after this event
+	Message  *Message       // nil if Missed is set
+	Missed   vclock.Context // unread messages that no reachable member retains
 }
 
 // Publish is a request to publish one message.

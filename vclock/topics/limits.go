@@ -8,27 +8,26 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Limits are what a member keeps of one topic: what exceeds one of them goes from the
-// front of the log. The newest message stays whatever its size, until it is too old.
+// Limits control how much of one topic a member retains. When a limit is exceeded, the oldest
+// messages are discarded. Only Age can discard the newest message.
 type Limits struct {
 	Messages int
 	Bytes    uint64
-	Age      time.Duration // since a member took it
+	Age      time.Duration // measured from when a member first accepted the message
 }
 
-// DefaultLimits are those of a member that was told no others.
+// DefaultLimits returns the limits that a member uses unless configured otherwise.
 func DefaultLimits() Limits {
 	return Limits{Messages: 10_000, Bytes: 16 << 20, Age: 24 * time.Hour}
 }
 
-// The bounds over all topics of a member that was told no others. Those count of which
-// messages are kept.
+// Default limits across all topics. Only topics with retained messages count.
 const (
 	DefaultTopics = 1024
 	DefaultTotal  = 512 << 20 // bytes
 )
 
-// The flags that set the bounds.
+// Flags named in validation errors.
 const (
 	flagMessages = "--topic-messages"
 	flagBytes    = "--topic-bytes"
@@ -37,40 +36,39 @@ const (
 	flagTotal    = "--topic-total-bytes"
 )
 
-// MinAge is the shortest Age.
+// MinAge is the lowest allowed value of Limits.Age.
 const MinAge = time.Second
 
-// What the bounds can be at most.
+// Highest allowed limits.
 const (
-	maxBoundMessages = 1_000_000
-	maxBoundBytes    = 1 << 50
-	maxAge           = 366 * 24 * time.Hour
+	maxMessages = 1_000_000
+	maxBytes    = 1 << 50
+	maxAge      = 366 * 24 * time.Hour
 )
 
-// Validate returns nil or an *InvalidError of package leases. A message of MaxPayload
-// bytes has to have room.
+// Validate returns a *leases.InvalidError if a limit is out of range. Bytes must leave room for a
+// message of MaxPayload bytes.
 func (b Limits) Validate() error {
 	if b.Age < MinAge || b.Age > maxAge {
 		return &leases.InvalidError{Field: flagAge, Value: b.Age.String(), Want: fmt.Sprintf("%v to %v", MinAge, maxAge)}
 	}
 	return cmp.Or(
-		within(flagMessages, uint64(max(b.Messages, 0)), 1, maxBoundMessages),
-		within(flagBytes, b.Bytes, 2*MaxPayload, maxBoundBytes),
+		checkRange(flagMessages, uint64(max(b.Messages, 0)), 1, maxMessages),
+		checkRange(flagBytes, b.Bytes, 2*MaxPayload, maxBytes),
 	)
 }
 
-// ValidateTotals is Validate for the bounds over all topics, of each of which b are those.
-// A topic counts while a message of it is kept.
+// ValidateTotals validates the limits on topic count and total size, given the per-topic limits b.
 func (b Limits) ValidateTotals(topics int, bytes uint64) error {
 	return cmp.Or(
-		within(flagCount, uint64(max(topics, 0)), 1, MaxTopicNames),
-		within(flagTotal, bytes, b.Bytes, maxBoundBytes),
+		checkRange(flagCount, uint64(max(topics, 0)), 1, MaxTopicNames),
+		checkRange(flagTotal, bytes, b.Bytes, maxBytes),
 	)
 }
 
-func within(flag string, value, least, most uint64) error {
-	if value < least || value > most {
-		return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Want: fmt.Sprintf("%d to %d", least, most)}
+func checkRange(flag string, value, lo, hi uint64) error {
+	if value < lo || value > hi {
+		return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Want: fmt.Sprintf("%d to %d", lo, hi)}
 	}
 	return nil
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-func TestBoundsValidate(t *testing.T) {
+func TestLimitsRejectOutOfRangeValues(t *testing.T) {
 	good := DefaultLimits()
 	if err := errors.Join(good.Validate(), good.ValidateTotals(DefaultTopics, DefaultTotal)); err != nil {
 		t.Errorf("the defaults: got %v", err)
@@ -24,7 +24,7 @@ func TestBoundsValidate(t *testing.T) {
 		change(&b, &topics, &total)
 		invalid, ok := errors.AsType[*leases.InvalidError](errors.Join(b.Validate(), b.ValidateTotals(topics, total)))
 		if !ok || invalid.Field != field || invalid.Want == "" {
-			t.Errorf("%s: got %v, want it refused, and within what it has to be", field, invalid)
+			t.Errorf("%s: got %v, want an error with the valid range", field, invalid)
 		}
 	}
 }

@@ -8,49 +8,47 @@ import (
 	"github.com/coordd/coordd/vclock"
 )
 
-// Bounds that are fixed.
+// Hard limits.
 const (
-	MaxTopic   = 128      // bytes of a topic's name
+	MaxTopic   = 128      // bytes in a topic name
 	MaxPayload = 64 << 10 // bytes
-	MaxContext = 2048     // intervals of a position
-	// MaxTopicNames bounds the topics of which there was ever a message, at the door: what was
-	// dropped of each has to be told as long as members live.
+	MaxContext = 2048     // intervals in a position
+	// MaxTopicNames limits the topics that have ever had a message. Members keep the floor of each
+	// one for as long as they run.
 	MaxTopicNames = 1 << 15
 )
 
-// Journal is the topic in which each member tells what it saw itself. Names that begin
-// like it are reserved.
+// Journal is the topic in which members record cluster events. Clients cannot publish to topics
+// that start with ReservedPrefix.
 const (
 	Journal        = ReservedPrefix + "journal"
 	ReservedPrefix = "coordd/"
 )
 
-// ID is a message's identity, whoever took it: which handle of a client published it,
-// and as its how-manyth. The zero ID is none: a repeat is then another message.
+// ID identifies a message across retries at any member. The zero ID disables deduplication.
 type ID struct {
-	Publisher [16]byte // drawn at random by the handle
-	Count     uint64   // from 1
+	Publisher [16]byte // random ID of the publisher
+	Count     uint64   // sequence number, starting at 1
 }
 
-// IsZero reports whether there is no identity.
+// IsZero reports whether i is unset.
 func (i ID) IsZero() bool { return i == ID{} }
 
-// Message is one message of a topic. Its fields never change, and its slices are shared.
+// Message is a published message. It is shared and must not be modified.
 type Message struct {
 	Topic   string
-	Dot     vclock.Dot     // the member that took it, and its counter over this topic
-	After   vclock.Context // what its publisher had been delivered or had published
+	Dot     vclock.Dot     // the accepting member's actor and its counter for this topic
+	After   vclock.Context // messages that the publisher had received or published
 	ID      ID
 	Payload []byte
 
-	// Where and when it was taken, for people.
+	// The member that accepted the message, for display only.
 	Node, Site string
-	At         int64 // Unix milliseconds by that member's clock
+	At         int64 // Unix milliseconds on that member's clock
 }
 
-// Order tells how m lies to another message of its topic: Before, if m's dot is in what
-// o is after. Equal: they are the same, or one is the other published again. Where a
-// message was published twice, Replica.Order knows its other dots.
+// Order returns the causal order of m relative to o, which must be in the same topic. Copies of a
+// retried message are Equal. A message that depends on one copy may appear concurrent with another.
 func (m *Message) Order(o *Message) vclock.Order {
 	switch {
 	case m.Dot == o.Dot || !m.ID.IsZero() && m.ID == o.ID:
@@ -72,17 +70,18 @@ func (m *Message) follows(o *Message) bool {
 	return m.After.Has(o.Dot)
 }
 
-// Concurrent reports whether neither of two messages of a topic knew of the other.
+// Concurrent reports whether neither message depends on the other.
 func (m *Message) Concurrent(with *Message) bool { return m.Order(with) == vclock.Concurrent }
 
-// ValidateTopic refuses a name that no client may publish to.
+// ValidateTopic returns a *leases.InvalidError if clients cannot publish to name.
 func ValidateTopic(name string) error {
 	if strings.HasPrefix(name, ReservedPrefix) {
-		return &leases.InvalidError{Field: "topic", Value: fmt.Sprintf("%.40s", name), Want: fmt.Sprintf("a name that does not begin with %q: members alone write there", ReservedPrefix)}
+		return &leases.InvalidError{Field: "topic", Value: fmt.Sprintf("%.40s", name), Want: fmt.Sprintf("a name without the reserved prefix %q", ReservedPrefix)}
 	}
 	return ValidateName(name)
 }
 
+// ValidateName is like ValidateTopic, but allows reserved names.
 func ValidateName(name string) error {
 	if len(name) < 1 || len(name) > MaxTopic {
 		return &leases.InvalidError{Field: "topic", Value: fmt.Sprintf("%.40s", name), Want: fmt.Sprintf("1 to %d bytes", MaxTopic)}

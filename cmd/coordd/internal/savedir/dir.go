@@ -1,9 +1,8 @@
-// Package savedir is the side of the files of coordd run --checkpoint-dir: it reads the
-// regular files directly in a directory as of one moment, as one value, and puts what such
-// a value has in their place.
+// Package savedir implements the file handling for coordd run --checkpoint-dir. It takes a
+// consistent snapshot of the regular files directly in a directory, and restores such snapshots.
 //
-// Names that begin with a dot or end in .tmp are passed over. So whoever writes a file
-// aside, as NAME.tmp, and renames it to NAME is never read half-way.
+// Names that start with a dot or end in .tmp are ignored. A program that writes NAME.tmp and
+// renames it to NAME therefore never has a partial file saved.
 package savedir
 
 import (
@@ -22,42 +21,40 @@ import (
 )
 
 var (
-	// ErrChanging: the directory has not stood still long enough to be read.
-	ErrChanging = errors.New("the files were changed while they were read")
-	// ErrBusy: another process has the directory.
-	ErrBusy = errors.New("another process uses the directory")
+	// ErrChanging means that the directory changed too recently for a consistent read.
+	ErrChanging = errors.New("files changed while being read")
+	// ErrBusy means that another process has locked the directory.
+	ErrBusy = errors.New("directory is in use by another process")
 )
 
-// EntryError names what cannot be saved.
+// EntryError reports a directory entry that is not a regular file.
 type EntryError struct{ Name, Kind string }
 
 func (e *EntryError) Error() string {
-	return fmt.Sprintf("%s is %s: only regular files can be saved; a name that begins with a dot, or ends in .tmp, is passed over", e.Name, e.Kind)
+	return fmt.Sprintf("%s is %s: only regular files can be saved; to skip it, start its name with a dot or end it with .tmp", e.Name, e.Kind)
 }
 
-// Dir is a directory that is open. Whatever becomes of its path, nothing outside of the
-// directory that was opened is read or changed. Its methods are not to be called
-// concurrently.
+// Dir is an open directory. It never accesses files outside that directory, even if the path is
+// replaced. It is not safe for concurrent use.
 type Dir struct {
 	path string
 	root *os.Root
-	self *os.File // for its entries' attributes and the lock
+	self *os.File // used to stat entries and to hold the lock
 	step func(done string) error
 
 	without rules
 }
 
-// rules can be switched off by tests, to show that each is needed.
+// rules holds the rule switches. Tests set a field to disable its rule.
 type rules struct {
-	compared bool // a Read compares the attributes before and after
-	settled  bool // a Read leaves alone what was written in this tick
-	marked   bool // a Restore marks what it begins
-	noted    bool // a Restore notes first what it will write
-	moved    bool // a Restore keeps what was never saved
+	compared  bool // Read compares file attributes before and after
+	quiescent bool // Read rejects files changed in the current clock tick
+	marked    bool // Restore writes a marker file first
+	recorded  bool // Restore records digests before it writes the files
+	moved     bool // Restore backs up unsaved files
 }
 
-// Open opens a directory, or makes it, with mode 0700. A path that is a link to one is
-// followed. Close closes it.
+// Open opens a directory, creating it with mode 0700 if needed. path may be a symbolic link.
 func Open(path string) (*Dir, error) {
 	if err := os.Mkdir(path, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return nil, err
@@ -66,7 +63,7 @@ func Open(path string) (*Dir, error) {
 }
 
 func open(path string) (*Dir, error) {
-	if info, err := os.Stat(path); err == nil && !info.IsDir() { // OpenRoot would wait for a named pipe's writer
+	if info, err := os.Stat(path); err == nil && !info.IsDir() { // OpenRoot would block on a named pipe
 		return nil, &fs.PathError{Op: "open", Path: path, Err: unix.ENOTDIR}
 	}
 	root, err := os.OpenRoot(path)
@@ -81,12 +78,12 @@ func open(path string) (*Dir, error) {
 	return &Dir{path: path, root: root, self: self, step: func(string) error { return nil }}, nil
 }
 
-// Check returns an error if Open would fail, or the directory has what cannot be saved: then
-// an *EntryError. It changes nothing.
+// Check returns an error if Open would fail, or an *EntryError if an entry cannot be saved. It
+// changes nothing.
 func Check(path string) error {
 	d, err := open(path)
 	if errors.Is(err, fs.ErrNotExist) {
-		path = strings.TrimRight(path, "/") // or it would be its own parent
+		path = strings.TrimRight(path, "/") // otherwise filepath.Dir returns path itself
 		if _, dangling := os.Lstat(path); dangling == nil {
 			return err
 		}
@@ -97,23 +94,21 @@ func Check(path string) error {
 		return err
 	}
 	defer d.Close()
-	if _, err = d.look(anyNumber); errors.Is(err, ErrChanging) {
-		err = nil // it is another's still
+	if _, err = d.list(noLimit); errors.Is(err, ErrChanging) {
+		err = nil // the previous holder may still be writing
 	}
 	return err
 }
 
-// Close closes the directory, and gives up its lock.
+// Close closes the directory and releases its lock.
 func (d *Dir) Close() error { return errors.Join(d.self.Close(), d.root.Close()) }
 
-// lockEvery is how often a lock that another process has is tried for.
-const lockEvery = 50 * time.Millisecond
+const lockRetryInterval = 50 * time.Millisecond
 
-// Lock keeps other processes of this machine that lock the directory out, until Close, or
-// this process's end. It waits for those that have it, and fails with ErrBusy at ctx's
-// end. A file system without locks goes without.
+// Lock takes an advisory lock until Close or process exit. If the lock is held, it waits until ctx
+// is done and then returns ErrBusy. It does nothing on file systems without lock support.
 func (d *Dir) Lock(ctx context.Context) error {
-	tick := time.NewTicker(lockEvery)
+	tick := time.NewTicker(lockRetryInterval)
 	defer tick.Stop()
 	for {
 		err := unix.Flock(int(d.self.Fd()), unix.LOCK_EX|unix.LOCK_NB)
@@ -131,19 +126,18 @@ func (d *Dir) Lock(ctx context.Context) error {
 	}
 }
 
-// anyNumber lets a directory have as many files as it has.
-const anyNumber = 0
+const noLimit = 0
 
-// names are those of what is to be saved, in order; more than most are an error.
-func (d *Dir) names(most int) (names []string, err error) {
+// names returns the sorted names of the entries to save. It fails if there are more than limit.
+func (d *Dir) names(limit int) (names []string, err error) {
 	if _, err := d.self.Seek(0, io.SeekStart); err != nil {
 		return nil, err
 	}
 	for {
 		part, err := d.self.Readdirnames(maxFiles)
-		names = append(names, slices.DeleteFunc(part, passedOver)...)
+		names = append(names, slices.DeleteFunc(part, ignored)...)
 		switch {
-		case most > 0 && len(names) > most:
+		case limit > 0 && len(names) > limit:
 			return nil, tooMany()
 		case errors.Is(err, io.EOF):
 			slices.Sort(names)
@@ -154,7 +148,7 @@ func (d *Dir) names(most int) (names []string, err error) {
 	}
 }
 
-// open opens a regular file for reading. Nothing else is followed or waited for.
+// open opens a regular file for reading, without following links or blocking on pipes.
 func (d *Dir) open(name string) (f *os.File, st unix.Stat_t, err error) {
 	fd, err := unix.Openat(int(d.self.Fd()), name, unix.O_RDONLY|unix.O_NOFOLLOW|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -172,7 +166,7 @@ func (d *Dir) open(name string) (f *os.File, st unix.Stat_t, err error) {
 	return f, st, nil
 }
 
-// kind is what a file is, in words.
+// kind describes a non-regular file type.
 func kind(mode uint32) string {
 	switch mode & unix.S_IFMT {
 	case unix.S_IFDIR:

@@ -11,17 +11,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func TestOpen(t *testing.T) {
+func TestOpenAndCheckAcceptOnlyDirectories(t *testing.T) {
 	parent := t.TempDir()
 	path := filepath.Join(parent, "dir")
 	if err := Check(path); err != nil {
-		t.Errorf("of one that can be made: got %v", err)
+		t.Errorf("Check of a missing directory: got %v", err)
 	}
 	if err := Check(path + "/"); err != nil {
-		t.Errorf("with a slash at its end: got %v", err)
+		t.Errorf("trailing slash: got %v", err)
 	}
 	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
-		t.Error("Check has made it")
+		t.Error("Check created the directory")
 	}
 	for range 2 {
 		d, err := Open(path)
@@ -41,23 +41,23 @@ func TestOpen(t *testing.T) {
 		}
 	}
 	if d, err := Open(link); err != nil {
-		t.Errorf("a link to it: got %v", err)
+		t.Errorf("symbolic link: got %v", err)
 	} else {
 		d.Close()
 	}
 	for _, bad := range []string{dangling, dangling + "/", pipe, file, filepath.Join(file, "x"), filepath.Join(parent, "missing", "dir")} {
 		if d, err := Open(bad); err == nil {
 			d.Close()
-			t.Errorf("%s was opened", bad)
+			t.Errorf("Open(%s) succeeded, want an error", bad)
 		}
 		if err := Check(bad); err == nil {
-			t.Errorf("Check has nothing against %s", bad)
+			t.Errorf("Check(%s) succeeded, want an error", bad)
 		}
 	}
 }
 
-func TestLock(t *testing.T) {
-	d := opened(t, nil)
+func TestLockIsExclusiveUntilClose(t *testing.T) {
+	d := openTemp(t, nil)
 	other, err := Open(d.path)
 	if err != nil {
 		t.Fatal(err)
@@ -69,7 +69,7 @@ func TestLock(t *testing.T) {
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancel(late)
 	if err := other.Lock(ctx); !errors.Is(err, ErrBusy) || !errors.Is(err, late) {
-		t.Errorf("got %v, want %v, and why it waits no longer", err, ErrBusy)
+		t.Errorf("got %v, want %v and the context's cause", err, ErrBusy)
 	}
 	got := make(chan error, 1)
 	go func() { got <- other.Lock(t.Context()) }()
@@ -77,12 +77,12 @@ func TestLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := <-got; err != nil {
-		t.Errorf("after the other has closed it: got %v", err)
+		t.Errorf("Lock after release: got %v", err)
 	}
 	other.Close()
 }
 
-func TestKind(t *testing.T) {
+func TestKindDescribesFileTypes(t *testing.T) {
 	for mode, want := range map[uint32]string{unix.S_IFCHR: "a device", unix.S_IFBLK: "a device", unix.S_IFDIR: "a directory"} {
 		if got := kind(mode | 0o644); got != want {
 			t.Errorf("got %s, want %s", got, want)

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-func TestEncoding(t *testing.T) {
+func TestEncodingRoundTrip(t *testing.T) {
 	for name, want := range map[string]Files{
 		"empty": {},
 		"one":   {{Name: "a", Mode: 0o644, Data: []byte("1")}},
@@ -23,24 +23,24 @@ func TestEncoding(t *testing.T) {
 		}
 		for i := range b {
 			if _, err := Decode(b[:i]); !errors.Is(err, ErrMalformed) {
-				t.Errorf("%s, cut off after %d bytes: got %v, want %v", name, i, err, ErrMalformed)
+				t.Errorf("%s truncated to %d bytes: got %v, want %v", name, i, err, ErrMalformed)
 			}
 		}
 		if _, err := Decode(append(b, 0)); !errors.Is(err, ErrMalformed) {
-			t.Errorf("%s, and a byte more: got %v, want %v", name, err, ErrMalformed)
+			t.Errorf("%s with a trailing byte: got %v, want %v", name, err, ErrMalformed)
 		}
 	}
 }
 
-// What members of other releases read.
-func TestEncodingIsFixed(t *testing.T) {
+// Other releases must be able to read these bytes.
+func TestEncodingIsStable(t *testing.T) {
 	b, err := Files{{Name: "a", Mode: 0o644, Data: []byte("12")}, {Name: "b", Mode: 0o600, Data: nil}}.Encode()
 	if want := "\x01\x02\x01a\xa4\x03\x0212\x01b\x80\x03\x00"; err != nil || string(b) != want {
 		t.Errorf("got %q, %v, want %q", b, err, want)
 	}
 }
 
-// forged is a value with files that no directory has.
+// forged encodes files without validating their names.
 func forged(names ...string) []byte {
 	b := []byte{version, byte(len(names))}
 	for _, name := range names {
@@ -53,7 +53,7 @@ var forgedValues = map[string][]byte{
 	"no bytes":         {},
 	"another version":  {version + 1, 0},
 	"no count":         {version},
-	"a long count":     {version, 0x80, 0},
+	"overlong count":   {version, 0x80, 0},
 	"too many":         {version, 0x81, 2},
 	"no name":          forged(""),
 	"itself":           forged("."),
@@ -62,20 +62,20 @@ var forgedValues = map[string][]byte{
 	"below":            forged("a/x"),
 	"absolute":         forged("/x"),
 	"hidden":           forged(".x"),
-	"a note of ours":   forged(savedName),
-	"being written":    forged("x.tmp"),
+	"digest file":      forged(savedName),
+	"temporary file":   forged("x.tmp"),
 	"NUL":              forged("a\x00b"),
 	"twice":            forged("a", "a"),
 	"out of order":     forged("b", "a"),
 	"a large mode":     {version, 1, 1, 'a', 0x80, 0x10, 0},
 	"a long name":      append([]byte{version, 1, 0x80, 2}, strings.Repeat("a", 256+3)...),
-	"cut off":          {version, 1, 1, 'a', 0, 2, 'x'},
-	"a long content":   {version, 1, 1, 'a', 0, 0xff, 0xff, 0xff, 0xff, 0x7f},
+	"truncated":        {version, 1, 1, 'a', 0, 2, 'x'},
+	"content too long": {version, 1, 1, 'a', 0, 0xff, 0xff, 0xff, 0xff, 0x7f},
 	"too large":        append([]byte{version, 1, 1, 'a', 0, 0x80, 0x80, 0x40}, make([]byte, MaxBytes)...),
-	"bytes at its end": append(forged("a"), 0),
+	"trailing byte":    append(forged("a"), 0),
 }
 
-func TestDecodeRefuses(t *testing.T) {
+func TestDecodeRejectsMalformedInput(t *testing.T) {
 	for name, b := range forgedValues {
 		if got, err := Decode(b); !errors.Is(err, ErrMalformed) {
 			t.Errorf("%s: got %v, %v, want %v", name, got, err, ErrMalformed)
@@ -83,7 +83,7 @@ func TestDecodeRefuses(t *testing.T) {
 	}
 }
 
-func TestEncodeRefuses(t *testing.T) {
+func TestEncodeRejectsInvalidFiles(t *testing.T) {
 	for name, f := range map[string]Files{
 		"too many":     make(Files, maxFiles+1),
 		"too large":    {{Name: "a", Data: make([]byte, MaxBytes)}},
@@ -94,11 +94,11 @@ func TestEncodeRefuses(t *testing.T) {
 		"a large mode": {{Name: "a", Mode: 0o1000}},
 	} {
 		if _, err := f.Encode(); err == nil {
-			t.Errorf("%s: it was encoded", name)
+			t.Errorf("%s: Encode succeeded, want an error", name)
 		}
 	}
-	least := make([]byte, MaxBytes-9) // version, count, 1+1 of the name, 1 of the mode, 3 of the length
-	f := Files{{Name: "a", Data: append(least, 0)}}
+	data := make([]byte, MaxBytes-9) // overhead: version 1, count 1, name 2, mode 1, length 3
+	f := Files{{Name: "a", Data: append(data, 0)}}
 	if b, err := f.Encode(); err != nil || len(b) != MaxBytes {
 		t.Errorf("got %d bytes, %v, want %d", len(b), err, MaxBytes)
 	}
@@ -121,7 +121,7 @@ func FuzzDecode(f *testing.F) {
 			return
 		}
 		if again, err := files.Encode(); err != nil || !bytes.Equal(again, b) {
-			t.Errorf("%q is read, and encoded as %q, %v", b, again, err)
+			t.Errorf("%q re-encodes as %q, %v", b, again, err)
 		}
 	})
 }

@@ -11,8 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Listing is what a directory shows of its files without being read. The zero Look equals no
-// other.
+// Listing holds the attributes of a directory's files. The zero Listing is not equal to any
+// Listing.
 type Listing struct{ entries []entry }
 
 // entry is one file's attributes.
@@ -24,18 +24,18 @@ type entry struct {
 	modified, changed unix.Timespec
 }
 
-// Equal reports whether two looks show the same files, as far as attributes tell.
+// Equal reports whether both listings have the same files with the same attributes.
 func (l Listing) Equal(o Listing) bool {
 	return l.entries != nil && o.entries != nil && slices.Equal(l.entries, o.entries)
 }
 
-// List looks at the directory's files. Errors: an *EntryError; a bound that is exceeded;
-// the directory is no longer where it was opened.
+// List returns the current listing. It fails if an entry is not a regular file (*EntryError), a
+// limit is exceeded, or the directory was moved or removed.
 func (d *Dir) List() (Listing, error) {
-	if err := d.present(); err != nil {
+	if err := d.checkPath(); err != nil {
 		return Listing{}, err
 	}
-	l, err := d.look(maxFiles)
+	l, err := d.list(maxFiles)
 	if err != nil {
 		return Listing{}, err
 	}
@@ -48,10 +48,10 @@ func (d *Dir) List() (Listing, error) {
 	return l, nil
 }
 
-// present returns an error if the path does not lead to the directory any more: that one is
-// empty, although nobody has emptied it.
-func (d *Dir) present() error {
-	there, err := os.Stat(d.path)
+// checkPath verifies that the path still refers to the open directory. A removed directory would
+// otherwise be saved as empty.
+func (d *Dir) checkPath() error {
+	current, err := os.Stat(d.path)
 	if err != nil {
 		return err
 	}
@@ -59,14 +59,14 @@ func (d *Dir) present() error {
 	if err != nil {
 		return err
 	}
-	if !os.SameFile(there, opened) {
-		return fmt.Errorf("another directory was put in the place of %s", d.path)
+	if !os.SameFile(current, opened) {
+		return fmt.Errorf("%s was replaced by another directory", d.path)
 	}
 	return nil
 }
 
-func (d *Dir) look(most int) (Listing, error) {
-	names, err := d.names(most)
+func (d *Dir) list(limit int) (Listing, error) {
+	names, err := d.names(limit)
 	if err != nil {
 		return Listing{}, err
 	}
@@ -94,22 +94,21 @@ func entryOf(name string, st *unix.Stat_t) entry {
 	}
 }
 
-// Read returns the files as they were at one moment. It fails with ErrChanging if it
-// cannot show that there was one; otherwise with Look's errors, or where a file cannot be
-// read. seen is what Look told at least 100 ms ago, or the zero Look.
+// Read returns a consistent snapshot of the files, or ErrChanging if it cannot prove consistency.
+// It also returns I/O errors and the errors of List. seen is a listing taken at least 100 ms ago,
+// or the zero Listing.
 //
-// Attributes that are the same before and after show that nothing was changed between only
-// if a change would have shown. A file system's clock has ticks: what is written twice in
-// one looks as if it was written once. So the files must have been left alone since an
-// earlier tick, or since seen. (The times alone do not do: they lie in the future where the
-// clock was set back.) Then whatever happens after a Read shows in a later Look, too.
+// Read compares attributes before and after reading. File timestamps are coarse, so a second write
+// in the same clock tick is invisible. The files must therefore be unchanged since an earlier tick,
+// or since seen, which covers a clock that was set back. This also ensures that any change after
+// Read appears in a later listing.
 func (d *Dir) Read(seen Listing) (Files, Listing, error) {
-	now := d.stamp()
+	now := d.fsTime()
 	first, err := d.List()
 	if err != nil {
 		return nil, Listing{}, err
 	}
-	if !first.Equal(seen) && !first.before(now) && !d.without.settled {
+	if !first.Equal(seen) && !first.before(now) && !d.without.quiescent {
 		return nil, Listing{}, ErrChanging
 	}
 	files := make(Files, 0, len(first.entries))
@@ -130,14 +129,14 @@ func (d *Dir) Read(seen Listing) (Files, Listing, error) {
 	return files, last, err
 }
 
-// stamp is the time by the clock of the directory's file system: that of a file which is
-// made for that. Where none can be made, in a full one say, it is 0: what was seen must do.
-func (d *Dir) stamp() unix.Timespec {
-	f, err := d.create(probe)
+// fsTime reads the file system's clock by creating a file. If that fails, for example on a full
+// disk, it returns zero and Read relies on the earlier listing.
+func (d *Dir) fsTime() unix.Timespec {
+	f, err := d.create(probeName)
 	if err != nil {
 		return unix.Timespec{}
 	}
-	defer d.root.Remove(probe)
+	defer d.root.Remove(probeName)
 	defer f.Close()
 	var st unix.Stat_t
 	if err := unix.Fstat(int(f.Fd()), &st); err != nil {
@@ -146,14 +145,14 @@ func (d *Dir) stamp() unix.Timespec {
 	return st.Ctim
 }
 
-// before reports whether all changes that the look shows were made before the time.
+// before reports whether every file last changed before now.
 func (l Listing) before(now unix.Timespec) bool {
 	return !slices.ContainsFunc(l.entries, func(e entry) bool {
 		return e.changed.Nano() >= now.Nano()
 	})
 }
 
-// read reads a file that is still as it was seen.
+// read returns a file's contents, or ErrChanging if it no longer matches e.
 func (d *Dir) read(e entry) ([]byte, error) {
 	f, st, err := d.open(e.name)
 	switch {

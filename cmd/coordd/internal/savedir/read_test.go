@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// opened is a directory of a test, which is filled with files named by contents.
-func opened(t *testing.T, files map[string]string) *Dir {
+// openTemp opens a temporary directory with the given file names and contents.
+func openTemp(t *testing.T, files map[string]string) *Dir {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "dir")
 	d, err := Open(path)
@@ -38,8 +38,8 @@ func fill(t *testing.T, path string, files map[string]string) {
 	}
 }
 
-// calm is a Read, repeated until there is a moment for it.
-func calm(t *testing.T, d *Dir) (Files, error) {
+// readStable retries Read until it stops returning ErrChanging.
+func readStable(t *testing.T, d *Dir) (Files, error) {
 	t.Helper()
 	for tick := time.NewTicker(5 * time.Millisecond); ; <-tick.C {
 		files, _, err := d.Read(Listing{})
@@ -50,12 +50,12 @@ func calm(t *testing.T, d *Dir) (Files, error) {
 	}
 }
 
-func TestRead(t *testing.T) {
-	d := opened(t, map[string]string{"b": "2", "a": "1", "empty": "", ".hidden": "x", "half.tmp": "x"})
+func TestReadSkipsIgnoredNames(t *testing.T) {
+	d := openTemp(t, map[string]string{"b": "2", "a": "1", "empty": "", ".hidden": "x", "half.tmp": "x"})
 	if err := os.Chmod(filepath.Join(d.path, "a"), 0o4755); err != nil {
 		t.Fatal(err)
 	}
-	for _, name := range []string{".folder", "folder.tmp"} {
+	for _, name := range []string{".dir", "dir.tmp"} {
 		if err := os.Mkdir(filepath.Join(d.path, name), 0o700); err != nil {
 			t.Fatal(err)
 		}
@@ -63,15 +63,15 @@ func TestRead(t *testing.T) {
 	if err := os.Symlink("/etc/passwd", filepath.Join(d.path, ".link")); err != nil {
 		t.Fatal(err)
 	}
-	got, err := calm(t, d)
+	got, err := readStable(t, d)
 	want := Files{{Name: "a", Mode: 0o755, Data: []byte("1")}, {Name: "b", Mode: 0o600, Data: []byte("2")}, {Name: "empty", Mode: 0o600, Data: []byte{}}}
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("got %v, %v, want %v", got, err, want)
 	}
 }
 
-// made by name: what a directory may not have, and what it is called.
-var odd = map[string]func(path string) error{
+// specialFiles creates each kind of non-regular file, keyed by EntryError.Kind.
+var specialFiles = map[string]func(path string) error{
 	"a directory":     func(path string) error { return os.Mkdir(path, 0o700) },
 	"a symbolic link": func(path string) error { return os.Symlink("/etc/passwd", path) },
 	"a named pipe":    func(path string) error { return unix.Mkfifo(path, 0o600) },
@@ -85,34 +85,33 @@ var odd = map[string]func(path string) error{
 	},
 }
 
-func TestOddEntries(t *testing.T) {
-	for kind, make := range odd {
-		d := opened(t, map[string]string{"a": "1"})
+func TestSpecialFilesAreRejected(t *testing.T) {
+	for kind, make := range specialFiles {
+		d := openTemp(t, map[string]string{"a": "1"})
 		t.Chdir(d.path) // a socket's path must be short
 		if err := make("odd"); err != nil {
 			t.Fatal(err)
 		}
-		_, look := d.List()
+		_, list := d.List()
 		_, _, read := d.Read(Listing{})
 		_, restore := d.Restore(t.Context(), Files{}, "7")
-		for what, err := range map[string]error{"Check": Check(d.path), "Look": look, "Read": read, "Restore": restore} {
+		for what, err := range map[string]error{"Check": Check(d.path), "Look": list, "Read": read, "Restore": restore} {
 			if e, ok := errors.AsType[*EntryError](err); !ok || *e != (EntryError{Name: "odd", Kind: kind}) {
-				t.Errorf("%s of %s: got %v, want that it is named", what, kind, err)
+				t.Errorf("%s with %s: got %v, want a matching EntryError", what, kind, err)
 			}
 		}
-		if shown(t, d.path) != "a=1 odd=?" {
-			t.Errorf("%s: a restore that was refused has left %s", kind, shown(t, d.path))
+		if describe(t, d.path) != "a=1 odd=?" {
+			t.Errorf("%s: rejected restore left %s", kind, describe(t, d.path))
 		}
 	}
 }
 
-// What comes in the place of a file between the look and the reading is not read: a link
-// is not followed, and a pipe not waited for.
-func TestReadSwapped(t *testing.T) {
-	odd := map[string]func(string) error{"a named pipe": odd["a named pipe"], "a symbolic link": odd["a symbolic link"], "nothing": func(string) error { return nil }, "a file": func(path string) error { return os.WriteFile(path, []byte("2"), 0o600) }}
-	for kind, make := range odd {
-		d := opened(t, map[string]string{"a": "1", "b": "1"})
-		calm(t, d)
+// If a file is replaced after it is listed, Read must not follow a link or block on a pipe.
+func TestReadDetectsReplacedFile(t *testing.T) {
+	replacements := map[string]func(string) error{"a named pipe": specialFiles["a named pipe"], "a symbolic link": specialFiles["a symbolic link"], "nothing": func(string) error { return nil }, "a file": func(path string) error { return os.WriteFile(path, []byte("2"), 0o600) }}
+	for kind, make := range replacements {
+		d := openTemp(t, map[string]string{"a": "1", "b": "1"})
+		readStable(t, d)
 		d.step = func(string) error {
 			d.step = func(string) error { return nil }
 			os.Remove(filepath.Join(d.path, "b"))
@@ -120,33 +119,31 @@ func TestReadSwapped(t *testing.T) {
 		}
 		_, _, err := d.Read(Listing{})
 		if _, entry := errors.AsType[*EntryError](err); !entry && !errors.Is(err, ErrChanging) {
-			t.Errorf("%s: got %v, want that it is changing", kind, err)
+			t.Errorf("%s: got %v, want ErrChanging or an EntryError", kind, err)
 		}
 	}
 }
 
-// Files are never read as they were at two moments. Without the second look they are.
-func TestReadMixture(t *testing.T) {
+func TestReadDetectsChangeDuringRead(t *testing.T) {
 	for _, compared := range []bool{true, false} {
-		d := opened(t, map[string]string{"a": "1", "b": "1"})
-		d.without = rules{compared: !compared, settled: true}
-		d.step = func(string) error { // a was read, or b
+		d := openTemp(t, map[string]string{"a": "1", "b": "1"})
+		d.without = rules{compared: !compared, quiescent: true}
+		d.step = func(string) error { // runs after each file is read
 			fill(t, d.path, map[string]string{"a": "2"})
 			return nil
 		}
 		files, _, err := d.Read(Listing{})
 		if compared && !errors.Is(err, ErrChanging) {
-			t.Errorf("got %v, %v, want that a has changed", files, err)
+			t.Errorf("got %v, %v, want ErrChanging", files, err)
 		}
 		if !compared && err != nil {
-			t.Errorf("without the second look: got %v", err)
+			t.Errorf("without the second listing: got %v", err)
 		}
 	}
 }
 
-// A writer in a hurry, whose b follows on a: each Read is of one moment.
-func TestReadWhileWritten(t *testing.T) {
-	d := opened(t, map[string]string{"a": "0", "b": "0"})
+func TestReadIsConsistentUnderWrites(t *testing.T) {
+	d := openTemp(t, map[string]string{"a": "0", "b": "0"})
 	stop, stopped := make(chan struct{}), make(chan error, 1)
 	go func() { stopped <- count(d.path, stop) }()
 	reads := 0
@@ -161,7 +158,7 @@ func TestReadWhileWritten(t *testing.T) {
 		a, _ := strconv.Atoi(string(files[0].Data))
 		b, _ := strconv.Atoi(string(files[1].Data))
 		if a != b && a != b+1 {
-			t.Errorf("a is %d and b is %d: they were never so at one moment", a, b)
+			t.Errorf("inconsistent snapshot: a is %d and b is %d", a, b)
 		}
 		reads++
 	}
@@ -172,7 +169,7 @@ func TestReadWhileWritten(t *testing.T) {
 	t.Logf("%d reads", reads)
 }
 
-// count writes 1, 2, 3… into a, and then b.
+// count writes increasing numbers, first to a and then to b.
 func count(path string, stop chan struct{}) error {
 	for tick, n := time.NewTicker(7*time.Millisecond), 1; ; n++ {
 		for _, name := range []string{"a", "b"} {
@@ -193,9 +190,8 @@ func count(path string, stop chan struct{}) error {
 	}
 }
 
-// What was written in the tick of the file system's clock that is now may be written in it
-// once more, and look the same.
-func TestSettled(t *testing.T) {
+// A file written in the current clock tick could change again without a new timestamp.
+func TestBeforeExcludesCurrentTick(t *testing.T) {
 	at := func(sec, nsec int64) unix.Timespec { return unix.NsecToTimespec(sec*1e9 + nsec) }
 	l := Listing{entries: []entry{{name: "a", changed: at(1, 5)}, {name: "b", changed: at(2, 5)}}}
 	for _, c := range []struct {
@@ -207,40 +203,39 @@ func TestSettled(t *testing.T) {
 		}
 	}
 	if !(Listing{entries: []entry{}}).before(at(0, 0)) {
-		t.Error("an empty directory is not settled")
+		t.Error("before returned false for an empty directory")
 	}
 }
 
-// Where the clock was set back, what was seen before is enough.
-func TestReadSeen(t *testing.T) {
-	d := opened(t, map[string]string{"a": "1"})
+func TestReadFallsBackToEarlierListing(t *testing.T) {
+	d := openTemp(t, map[string]string{"a": "1"})
 	seen, err := d.List()
 	if err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := d.Read(seen); err != nil {
-		t.Errorf("of what was seen before: got %v", err)
+		t.Errorf("with an earlier listing: got %v", err)
 	}
-	if err := os.Mkdir(filepath.Join(d.path, probe), 0o700); err != nil { // so that the file system's clock cannot be asked
+	if err := os.Mkdir(filepath.Join(d.path, probeName), 0o700); err != nil { // makes fsTime fail
 		t.Fatal(err)
 	}
-	fill(t, filepath.Join(d.path, probe), map[string]string{"x": ""})
+	fill(t, filepath.Join(d.path, probeName), map[string]string{"x": ""})
 	if _, _, err := d.Read(Listing{}); !errors.Is(err, ErrChanging) {
-		t.Errorf("of what was not: got %v, want %v", err, ErrChanging)
+		t.Errorf("without an earlier listing: got %v, want %v", err, ErrChanging)
 	}
 	if _, _, err := d.Read(seen); err != nil {
-		t.Errorf("of what was seen before: got %v", err)
+		t.Errorf("with an earlier listing: got %v", err)
 	}
 }
 
-func TestLookEqual(t *testing.T) {
-	d := opened(t, nil)
+func TestListingDetectsEachChange(t *testing.T) {
+	d := openTemp(t, nil)
 	first, err := d.List()
 	if err != nil {
 		t.Fatal(err)
 	}
 	if second, _ := d.List(); !second.Equal(first) || first.Equal(Listing{}) || (Listing{}).Equal(Listing{}) {
-		t.Error("want that two looks at an empty directory are equal, and equal to no zero Look")
+		t.Error("empty listings must equal each other, and the zero Listing must equal nothing")
 	}
 	for _, change := range []func() error{
 		func() error { return os.WriteFile(filepath.Join(d.path, "a"), []byte("1"), 0o600) },
@@ -255,33 +250,32 @@ func TestLookEqual(t *testing.T) {
 			t.Fatal(err)
 		}
 		if after, err := d.List(); err != nil || after.Equal(before) {
-			t.Errorf("got %v, %v, want another look than before", after, err)
+			t.Errorf("got %v, %v, want a different listing", after, err)
 		}
 	}
 }
 
-func TestBounds(t *testing.T) {
-	d := opened(t, nil)
+func TestListEnforcesLimits(t *testing.T) {
+	d := openTemp(t, nil)
 	for i := range maxFiles {
 		fill(t, d.path, map[string]string{fmt.Sprintf("f%03d", i): "x"})
-		fill(t, d.path, map[string]string{fmt.Sprintf(".f%03d", i): "x"}) // counts for nothing
+		fill(t, d.path, map[string]string{fmt.Sprintf(".f%03d", i): "x"}) // ignored
 	}
-	if files, err := calm(t, d); err != nil || len(files) != maxFiles {
+	if files, err := readStable(t, d); err != nil || len(files) != maxFiles {
 		t.Errorf("got %d files, %v, want %d", len(files), err, maxFiles)
 	}
 	fill(t, d.path, map[string]string{"one more": ""})
 	if _, err := d.List(); err == nil || !strings.Contains(err.Error(), "more than 256 files") {
-		t.Errorf("got %v, want that there are too many", err)
+		t.Errorf("got %v, want the file count error", err)
 	}
-	d = opened(t, map[string]string{"a": strings.Repeat("x", MaxBytes/2), "b": strings.Repeat("x", MaxBytes/2+1)})
+	d = openTemp(t, map[string]string{"a": strings.Repeat("x", MaxBytes/2), "b": strings.Repeat("x", MaxBytes/2+1)})
 	if _, err := d.List(); err == nil || !strings.Contains(err.Error(), "1048576 bytes") {
-		t.Errorf("got %v, want that they are too large", err)
+		t.Errorf("got %v, want the size error", err)
 	}
 }
 
-// A directory that is no longer there is not one that is empty.
-func TestReplaced(t *testing.T) {
-	d := opened(t, map[string]string{"a": "1"})
+func TestListFailsIfDirectoryIsReplaced(t *testing.T) {
+	d := openTemp(t, map[string]string{"a": "1"})
 	if err := os.RemoveAll(d.path); err != nil {
 		t.Fatal(err)
 	}
@@ -292,11 +286,11 @@ func TestReplaced(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := d.List(); err == nil || !strings.Contains(err.Error(), "another directory") {
-		t.Errorf("replaced: got %v, want that it is said", err)
+		t.Errorf("replaced: got %v, want an error about another directory", err)
 	}
 }
 
-func BenchmarkLook(b *testing.B) {
+func BenchmarkList(b *testing.B) {
 	d, err := Open(b.TempDir())
 	if err != nil {
 		b.Fatal(err)

@@ -10,16 +10,14 @@ import (
 	"strings"
 )
 
-// Restore makes files all that is in the directory, except for what is passed over. What
-// was there otherwise and never saved is first moved into a new directory in it, .before-
-// and the token; its path is returned.
+// Restore replaces the directory's contents with files, leaving ignored names alone. It first moves
+// unsaved files to a new subdirectory, .before-TOKEN, and returns that path if it was needed.
 //
-// Each file is written aside, synced and renamed. From the first change to the last the
-// file .coordd-restoring is there: where it is left, somebody has cut a restore off, at
-// ctx's end say, and files of different moments are there until another is done.
-// Nothing is changed where files are not what Decode returns, or the directory has what
-// cannot be saved, an *EntryError.
-func (d *Dir) Restore(ctx context.Context, files Files, token string) (kept string, err error) {
+// Each file is written under a temporary name, synced and renamed. The marker .coordd-restoring
+// exists during the restore. If Restore is interrupted, the marker remains and the directory is
+// inconsistent until the next restore. Nothing changes if files is invalid or an existing entry is
+// not a regular file (*EntryError).
+func (d *Dir) Restore(ctx context.Context, files Files, token string) (backup string, err error) {
 	if _, err := files.Encode(); err != nil {
 		return "", err
 	}
@@ -41,45 +39,45 @@ func (d *Dir) Restore(ctx context.Context, files Files, token string) (kept stri
 	if !d.without.marked {
 		act("marked", func() error { return d.mark(token) })
 	}
-	if !d.without.noted { // or what a restore that is cut off has written counts as never saved
-		act("noted both", func() error { return d.note(append(files.digests(), p.saved...)) })
+	if !d.without.recorded { // otherwise an interrupted restore's files look unsaved
+		act("recorded old and new digests", func() error { return d.writeDigests(append(files.digests(), p.saved...)) })
 	}
 	if len(p.move) > 0 {
-		act("made a place", func() (err error) { kept, err = d.place(token); return err })
+		act("created backup directory", func() (err error) { backup, err = d.makeBackupDir(token); return err })
 	}
 	for _, name := range p.move {
-		act("moved", func() error { return d.root.Rename(name, kept+"/"+name) })
+		act("moved", func() error { return d.root.Rename(name, backup+"/"+name) })
 	}
-	act("synced what was moved", func() error { return d.sync(kept) })
-	for _, one := range p.write {
-		act("written", func() error { return d.write(one, true) })
+	act("synced backup directory", func() error { return d.sync(backup) })
+	for _, file := range p.write {
+		act("written", func() error { return d.write(file, true) })
 	}
 	for _, name := range p.remove {
 		act("removed", func() error { return d.root.Remove(name) })
 	}
 	act("synced", func() error { return d.sync("") })
 	act("checked", func() error { return d.check(files) })
-	act("noted", func() error { return d.note(files.digests()) })
+	act("recorded", func() error { return d.writeDigests(files.digests()) })
 	if !d.without.marked {
-		act("done", func() error { return d.root.Remove(restoring) })
+		act("done", func() error { return d.root.Remove(markerName) })
 	}
-	if kept != "" {
-		kept = filepath.Join(d.path, kept)
+	if backup != "" {
+		backup = filepath.Join(d.path, backup)
 	}
-	return kept, err
+	return backup, err
 }
 
-// plan is what there is to do.
+// plan lists the changes that a restore must make.
 type plan struct {
-	saved  []digest // that are noted
-	move   []string // was never saved
-	write  Files    // is not there
-	remove []string // was saved, and does not belong
+	saved  []digest // previously recorded digests
+	move   []string // unsaved files to back up
+	write  Files    // missing or different files
+	remove []string // saved files that are not in the snapshot
 }
 
 func (d *Dir) plan(files Files) (p plan, err error) {
-	p.saved = d.noted()
-	there, err := d.look(anyNumber)
+	p.saved = d.readDigests()
+	current, err := d.list(noLimit)
 	if err != nil {
 		return p, err
 	}
@@ -87,49 +85,47 @@ func (d *Dir) plan(files Files) (p plan, err error) {
 	for _, f := range files {
 		wanted[f.Name] = f.digest()
 	}
-	right := map[string]bool{}
-	for _, e := range there.entries {
-		is, known := d.digest(e)
-		want, belongs := wanted[e.name]
+	upToDate := map[string]bool{}
+	for _, e := range current.entries {
+		sum, known := d.digest(e)
+		want, inSnapshot := wanted[e.name]
 		switch {
-		case known && belongs && is == want:
-			right[e.name] = true
-		case !d.without.moved && (!known || !slices.Contains(p.saved, is)):
+		case known && inSnapshot && sum == want:
+			upToDate[e.name] = true
+		case !d.without.moved && (!known || !slices.Contains(p.saved, sum)):
 			p.move = append(p.move, e.name)
-		case !belongs:
+		case !inSnapshot:
 			p.remove = append(p.remove, e.name)
 		}
 	}
-	p.write = slices.DeleteFunc(slices.Clone(files), func(f File) bool { return right[f.Name] })
+	p.write = slices.DeleteFunc(slices.Clone(files), func(f File) bool { return upToDate[f.Name] })
 	return p, nil
 }
 
-// digest is a file's; it is not known of one that cannot be read, or is too large to have
-// been saved.
-func (d *Dir) digest(e entry) (is digest, known bool) {
+// digest hashes a file. known is false if it is unreadable or too large to have been saved.
+func (d *Dir) digest(e entry) (sum digest, known bool) {
 	if e.size > MaxBytes {
-		return is, false
+		return sum, false
 	}
 	data, err := d.read(e)
 	if err != nil {
-		return is, false
+		return sum, false
 	}
 	return File{Name: e.name, Mode: e.mode, Data: data}.digest(), true
 }
 
 func (d *Dir) mark(token string) error {
-	text := fmt.Sprintf("coordd run is restoring this directory, under token %s. If none does any more, it was ended in the middle:\n"+
-		"the files are of different moments then, until the next coordd run --checkpoint-dir restores them.\n", token)
-	if err := d.write(File{Name: restoring, Mode: 0o600, Data: []byte(text)}, true); err != nil {
+	text := fmt.Sprintf("coordd run is restoring this directory with token %s. If it is no longer running, the restore was\n"+
+		"interrupted and the files may be inconsistent. Run coordd run --checkpoint-dir again to restore them.\n", token)
+	if err := d.write(File{Name: markerName, Mode: 0o600, Data: []byte(text)}, true); err != nil {
 		return err
 	}
 	return d.sync("")
 }
 
-// place makes a new directory.
-func (d *Dir) place(token string) (name string, err error) {
+func (d *Dir) makeBackupDir(token string) (name string, err error) {
 	for i := range 1000 {
-		if name = displaced + token; i > 0 {
+		if name = backupPrefix + token; i > 0 {
 			name = fmt.Sprintf("%s.%d", name, i)
 		}
 		if err = d.root.Mkdir(name, 0o700); !errors.Is(err, fs.ErrExist) {
@@ -139,7 +135,7 @@ func (d *Dir) place(token string) (name string, err error) {
 	return "", err
 }
 
-// sync makes renames durable: those of the directory, and those into one that is in it.
+// sync makes renames durable in the directory and, if into is not empty, in that subdirectory.
 func (d *Dir) sync(into string) error {
 	if into != "" {
 		f, err := d.root.Open(into)
@@ -153,22 +149,22 @@ func (d *Dir) sync(into string) error {
 	return d.self.Sync()
 }
 
-// check looks whether the files are there, each of them: on some file systems names that
-// differ in case, or in how an accent is written, are one.
+// check verifies that every file exists. Some file systems merge names that differ only in case or
+// Unicode normalization.
 func (d *Dir) check(files Files) error {
-	there, err := d.look(anyNumber)
+	current, err := d.list(noLimit)
 	if err != nil {
 		return err
 	}
-	if !slices.EqualFunc(there.entries, files, func(e entry, f File) bool { return e.name == f.Name && e.size == int64(len(f.Data)) }) {
-		return fmt.Errorf("what was written to %s is not what is there: another process writes to it, or its file system takes different names for one, among %s", d.path, strings.Join(files.names(), ", "))
+	if !slices.EqualFunc(current.entries, files, func(e entry, f File) bool { return e.name == f.Name && e.size == int64(len(f.Data)) }) {
+		return fmt.Errorf("restored files in %s do not match the checkpoint; check for another writer, or for names that the file system treats as equal among %s", d.path, strings.Join(files.names(), ", "))
 	}
 	return nil
 }
 
 func (f Files) names() (all []string) {
-	for _, one := range f {
-		all = append(all, one.Name)
+	for _, file := range f {
+		all = append(all, file.Name)
 	}
 	return all
 }

@@ -13,16 +13,16 @@ import (
 	"os"
 )
 
-// The names that this package uses in the directory. All are passed over.
+// Names of this package's own files. They start with a dot, so they are never saved.
 const (
-	savedName = ".coordd-saved"     // the digests of what was saved or restored last
-	restoring = ".coordd-restoring" // there while files of different moments may be there
-	aside     = ".coordd-aside"     // what is being written
-	probe     = ".coordd-probe"
-	displaced = ".before-" // and a token: a directory of what was there before a restore
+	savedName    = ".coordd-saved"     // digests of the files last saved or restored
+	markerName   = ".coordd-restoring" // exists while the directory may be inconsistent
+	tempName     = ".coordd-aside"     // the file being written
+	probeName    = ".coordd-probe"
+	backupPrefix = ".before-" // followed by a token; holds unsaved files after a restore
 )
 
-// digest is a file's name, mode and content.
+// digest is the hash of a file's name, mode and contents.
 type digest [sha256.Size]byte
 
 func (f File) digest() digest {
@@ -35,34 +35,31 @@ func (f File) digest() digest {
 }
 
 func (f Files) digests() (all []digest) {
-	for _, one := range f {
-		all = append(all, one.digest())
+	for _, item := range f {
+		all = append(all, item.digest())
 	}
 	return all
 }
 
-// maxSaved is how many digests are kept: those of the last save, and of restores that
-// were cut off.
+// maxSaved limits the recorded digests, which cover the last save and any interrupted restores.
 const maxSaved = 4 * maxFiles
 
-// RecordSaved notes that the files have been saved. What of the directory was saved need not be
-// kept when another state is restored. A note that is lost only keeps more than is needed.
-func (d *Dir) RecordSaved(f Files) error { return d.note(f.digests()) }
+// RecordSaved records that f was saved, so that Restore need not back those files up. Losing the
+// record only causes unnecessary backups.
+func (d *Dir) RecordSaved(f Files) error { return d.writeDigests(f.digests()) }
 
-// note is not synced: what a crash of the machine leaves of it is either whole lines, or
-// matches nothing.
-func (d *Dir) note(saved []digest) error {
+// writeDigests does not sync. A line damaged by a crash simply matches no file.
+func (d *Dir) writeDigests(saved []digest) error {
 	var b bytes.Buffer
-	b.WriteString("SHA-256 of the name, mode and content of each file that coordd has saved of this directory, or restored to it, last\n")
-	for _, one := range saved[:min(len(saved), maxSaved)] {
-		fmt.Fprintf(&b, "%x\n", one[:])
+	b.WriteString("SHA-256 of the name, mode and contents of each file that coordd last saved or restored in this directory\n")
+	for _, item := range saved[:min(len(saved), maxSaved)] {
+		fmt.Fprintf(&b, "%x\n", item[:])
 	}
 	return d.write(File{Name: savedName, Mode: 0o600, Data: b.Bytes()}, false)
 }
 
-// noted returns what was noted last. Where that cannot be read, or is no digest, more files
-// count as never saved.
-func (d *Dir) noted() (saved []digest) {
+// readDigests returns the recorded digests. It ignores errors, which only make files look unsaved.
+func (d *Dir) readDigests() (saved []digest) {
 	f, _, err := d.open(savedName)
 	if err != nil {
 		return nil
@@ -70,15 +67,15 @@ func (d *Dir) noted() (saved []digest) {
 	defer f.Close()
 	lines := bufio.NewScanner(io.LimitReader(f, (maxSaved+2)*(2*sha256.Size+1)))
 	for lines.Scan() && len(saved) < maxSaved {
-		var one digest
-		if n, err := hex.Decode(one[:], lines.Bytes()[:min(len(lines.Bytes()), 2*sha256.Size)]); err == nil && n == len(one) {
-			saved = append(saved, one)
+		var item digest
+		if n, err := hex.Decode(item[:], lines.Bytes()[:min(len(lines.Bytes()), 2*sha256.Size)]); err == nil && n == len(item) {
+			saved = append(saved, item)
 		}
 	}
 	return saved
 }
 
-// create makes a file that must not be there, or is left of a process that was killed.
+// create creates a new file, first removing any leftover from a killed process.
 func (d *Dir) create(name string) (*os.File, error) {
 	if err := d.root.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
@@ -86,33 +83,33 @@ func (d *Dir) create(name string) (*os.File, error) {
 	return d.root.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 }
 
-// write puts a file in its place, whole.
-func (d *Dir) write(one File, sync bool) error {
-	f, err := d.create(aside)
+// write replaces a file atomically.
+func (d *Dir) write(item File, sync bool) error {
+	f, err := d.create(tempName)
 	if err != nil {
 		return err
 	}
-	err = d.fill(f, one, sync)
+	err = d.fill(f, item, sync)
 	if err = errors.Join(err, f.Close()); err != nil {
 		return err
 	}
-	if err := d.root.Rename(aside, one.Name); err != nil {
+	if err := d.root.Rename(tempName, item.Name); err != nil {
 		return err
 	}
-	return d.step("renamed " + one.Name)
+	return d.step("renamed " + item.Name)
 }
 
-func (d *Dir) fill(f *os.File, one File, sync bool) error {
-	half := len(one.Data) / 2
-	for _, part := range [][]byte{one.Data[:half], one.Data[half:]} {
+func (d *Dir) fill(f *os.File, item File, sync bool) error {
+	half := len(item.Data) / 2
+	for _, part := range [][]byte{item.Data[:half], item.Data[half:]} {
 		if _, err := f.Write(part); err != nil {
 			return err
 		}
-		if err := d.step("written a part of " + one.Name); err != nil {
+		if err := d.step("wrote part of " + item.Name); err != nil {
 			return err
 		}
 	}
-	if err := f.Chmod(one.Mode); err != nil {
+	if err := f.Chmod(item.Mode); err != nil {
 		return err
 	}
 	if sync {

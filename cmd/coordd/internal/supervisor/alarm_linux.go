@@ -9,8 +9,8 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// alarm sends on c when clock.System has reached the instant that it was set
-// to last. It is a timerfd: unlike Go's timers it goes on in suspend.
+// alarm sends on c when clock.System reaches the time last set. It uses a timerfd, which keeps
+// counting during suspend, unlike Go's timers.
 type alarm struct {
 	c  <-chan struct{}
 	fd int
@@ -19,7 +19,7 @@ type alarm struct {
 func newAlarm() (*alarm, error) {
 	fd, err := unix.TimerfdCreate(unix.CLOCK_BOOTTIME, unix.TFD_NONBLOCK|unix.TFD_CLOEXEC)
 	if err != nil {
-		return nil, fmt.Errorf("create a timer that counts suspend: %w", err)
+		return nil, fmt.Errorf("create a suspend-aware timer: %w", err)
 	}
 	c := make(chan struct{}, 1)
 	go func() {
@@ -38,9 +38,9 @@ func newAlarm() (*alarm, error) {
 }
 
 func (a *alarm) set(at clock.Instant) {
-	// Zero would disarm it; an instant that is past fires at once.
+	// Zero would disarm the timer. A time in the past fires immediately.
 	spec := unix.ItimerSpec{Value: unix.NsecToTimespec(max(int64(at), 1))}
 	if err := unix.TimerfdSettime(a.fd, unix.TFD_TIMER_ABSTIME, &spec, nil); err != nil {
-		panic(fmt.Sprintf("warden: set the timer to %d: %v", at, err)) // the wrapper then kills everything
+		panic(fmt.Sprintf("supervisor: set timer to %d: %v", at, err)) // the wrapper kills the tree
 	}
 }

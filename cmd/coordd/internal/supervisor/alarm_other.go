@@ -4,8 +4,8 @@ package supervisor
 
 import "github.com/coordd/coordd/leases/clock"
 
-// alarm sends on c when clock.System has reached the instant that it was set
-// to last, in suspend up to 500 ms after the resume.
+// alarm sends on c when clock.System reaches the time last set. If that happens during suspend, it
+// fires within 500 ms of resuming.
 type alarm struct {
 	c     chan struct{}
 	timer *clock.Timer

@@ -5,8 +5,8 @@ import (
 	"io"
 )
 
-// frame is one message on the pipes between wrapper and warden. It is far
-// smaller than PIPE_BUF, so a write is all or nothing.
+// frame is one message between wrapper and supervisor. It is smaller than PIPE_BUF, so writes are
+// atomic.
 type frame struct {
 	kind  kind
 	value int64
@@ -14,24 +14,23 @@ type frame struct {
 
 type kind int64
 
-// Orders come from the wrapper. Their pipe at its end says that it is gone.
+// Requests from the wrapper. EOF on their pipe means that the wrapper has died.
 const (
-	orderDeadline kind = iota // value: nanoseconds of clock.System
-	orderSignal               // value: the signal for the command's process group
+	requestDeadline kind = iota // value: nanoseconds of clock.System
+	requestSignal               // value: the signal for the command's process group
 )
 
-// Reports come from the warden: started, later ended or lost, or one of those
-// that say that nothing was started. Their pipe at its end without a final one
-// says that the warden was killed.
+// Reports from the supervisor: either a failure to start, or reportStarted and later a final
+// report. EOF without a final report means that the supervisor was killed.
 const (
-	reportStarted  kind = iota // value: the command's process id
-	reportStopped              // the command was stopped; value: the signal
-	reportLate                 // nothing was started: the deadline is too near
-	reportFailed               // nothing was started; value: the errno of executing the command
-	reportUnable               // nothing was started; value: the errno of something before that
-	reportEnded                // none is left; value: the command's wait status
-	reportLost                 // the same, for the lease's sake
-	reportOvertime             // the same, because the command has run for long enough
+	reportStarted     kind = iota // value: the command's PID
+	reportStopped                 // the command was stopped; value: the signal
+	reportLate                    // not started: the deadline is too close
+	reportExecFailed              // not started; value: the errno from exec
+	reportSetupFailed             // not started; value: the errno from setup
+	reportExited                  // all processes have exited; value: the command's wait status
+	reportLost                    // like reportExited, but the lease was lost
+	reportTimedOut                // like reportExited, but MaxRuntime was reached
 )
 
 const frameSize = 16

@@ -8,9 +8,9 @@ import (
 	"testing"
 )
 
-func TestFrame(t *testing.T) {
+func TestFrameRoundTrip(t *testing.T) {
 	var pipe bytes.Buffer
-	sent := []frame{{orderDeadline, 0}, {orderSignal, 15}, {reportLost, -1}, {reportEnded, math.MaxInt64}}
+	sent := []frame{{requestDeadline, 0}, {requestSignal, 15}, {reportLost, -1}, {reportExited, math.MaxInt64}}
 	for _, f := range sent {
 		if err := f.writeTo(&pipe); err != nil {
 			t.Fatal(err)
@@ -26,6 +26,6 @@ func TestFrame(t *testing.T) {
 	}
 	pipe.WriteString("cut off")
 	if _, err := readFrame(&pipe); !errors.Is(err, io.ErrUnexpectedEOF) {
-		t.Errorf("of a part: got %v, want an unexpected EOF", err)
+		t.Errorf("partial frame: got %v, want ErrUnexpectedEOF", err)
 	}
 }

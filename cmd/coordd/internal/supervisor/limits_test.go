@@ -8,7 +8,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-func TestLimitsFor(t *testing.T) {
+func TestLimitsScaleWithTTL(t *testing.T) {
 	for _, c := range []struct {
 		ttl  time.Duration
 		want Limits
@@ -24,11 +24,11 @@ func TestLimitsFor(t *testing.T) {
 	}
 }
 
-func TestPlan(t *testing.T) {
+func TestPlanSchedulesTermAndKill(t *testing.T) {
 	limits := Limits{Margin: 10, Grace: 20}
-	told := func(deadline, by clock.Instant) plan {
+	termSent := func(deadline, by clock.Instant) plan {
 		p := newPlan(limits, deadline)
-		p.tellNow(by)
+		p.markTermSent(by)
 		return p
 	}
 	ending := func(deadline, end clock.Instant) plan {
@@ -41,60 +41,60 @@ func TestPlan(t *testing.T) {
 		return p
 	}
 	for _, c := range []struct {
-		name  string
-		plan  plan
-		now   clock.Instant
-		step  step
-		again clock.Instant
+		name   string
+		plan   plan
+		now    clock.Instant
+		step   step
+		wakeAt clock.Instant
 	}{
 		{"long before", newPlan(limits, 100), 5, wait, 70},
 		{"just before TERM", newPlan(limits, 100), 69, wait, 70},
-		{"TERM is due", newPlan(limits, 100), 70, tell, 70},
-		{"TERM is overdue", newPlan(limits, 100), 89, tell, 89},
+		{"TERM is due", newPlan(limits, 100), 70, term, 70},
+		{"TERM is overdue", newPlan(limits, 100), 89, term, 89},
 		{"KILL is due without TERM", newPlan(limits, 100), 90, kill, 90},
 		{"long after", newPlan(limits, 100), 1000, kill, 1000},
 		{"the lease is lost", newPlan(limits, 0), 5, kill, 5},
-		{"told for danger", told(100, 90), 75, wait, 90},
-		{"told for danger, KILL is due", told(100, 90), 90, kill, 90},
+		{"TERM sent", termSent(100, 90), 75, wait, 90},
+		{"TERM sent, KILL is due", termSent(100, 90), 90, kill, 90},
 		{"renewed in time", extended(newPlan(limits, 100), 200), 75, wait, 170},
-		{"renewed after TERM", extended(told(100, 90), 200), 75, wait, 90},
-		{"renewed after TERM, KILL is due", extended(told(100, 90), 200), 90, kill, 90},
-		{"ended by itself, some are left", told(100, 40), 30, wait, 40},
-		{"some are left when the deadline comes", told(100, 140), 89, wait, 90},
-		{"some are left, renewed", extended(told(100, 140), 200), 100, wait, 140},
-		{"some are left too long", extended(told(100, 140), 200), 140, kill, 140},
-		{"some are left, the lease is lost", extended(told(100, 140), 0), 50, kill, 50},
-		{"has not run for long enough", ending(100, 40), 39, wait, 40},
-		{"has run for long enough", ending(100, 40), 40, tell, 40},
+		{"renewed after TERM", extended(termSent(100, 90), 200), 75, wait, 90},
+		{"renewed after TERM, KILL is due", extended(termSent(100, 90), 200), 90, kill, 90},
+		{"leftover processes", termSent(100, 40), 30, wait, 40},
+		{"leftovers near the deadline", termSent(100, 140), 89, wait, 90},
+		{"leftovers, renewed", extended(termSent(100, 140), 200), 100, wait, 140},
+		{"leftovers, KILL is due", extended(termSent(100, 140), 200), 140, kill, 140},
+		{"leftovers, lease lost", extended(termSent(100, 140), 0), 50, kill, 50},
+		{"before MaxRuntime", ending(100, 40), 39, wait, 40},
+		{"at MaxRuntime", ending(100, 40), 40, term, 40},
 		{"the deadline comes first", ending(100, 75), 60, wait, 70},
-		{"has run for long enough, and the lease is lost", ending(0, 40), 40, kill, 40},
+		{"at MaxRuntime, lease lost", ending(0, 40), 40, kill, 40},
 	} {
-		step, again := c.plan.next(c.now)
-		if step != c.step || again != c.again {
-			t.Errorf("%s: got (%v, %v), want (%v, %v)", c.name, step, again, c.step, c.again)
+		step, wakeAt := c.plan.next(c.now)
+		if step != c.step || wakeAt != c.wakeAt {
+			t.Errorf("%s: got (%v, %v), want (%v, %v)", c.name, step, wakeAt, c.step, c.wakeAt)
 		}
 	}
 }
 
-func TestLimitsEnd(t *testing.T) {
+func TestMaxRuntimeDoesNotOverflow(t *testing.T) {
 	for _, c := range []struct {
-		atMost  time.Duration
-		started clock.Instant
-		want    clock.Instant
+		maxRuntime time.Duration
+		started    clock.Instant
+		want       clock.Instant
 	}{
 		{0, 5, math.MaxInt64},
 		{7, 5, 12},
 		{math.MaxInt64, 5, math.MaxInt64},
 	} {
-		if got := (Limits{MaxRuntime: c.atMost}).end(c.started); got != c.want {
-			t.Errorf("at most %v from %d: got %d, want %d", c.atMost, c.started, got, c.want)
+		if got := (Limits{MaxRuntime: c.maxRuntime}).end(c.started); got != c.want {
+			t.Errorf("MaxRuntime %v from %d: got %d, want %d", c.maxRuntime, c.started, got, c.want)
 		}
 	}
 }
 
-func TestPlanTooLate(t *testing.T) {
+func TestTooLateDependsOnlyOnLeaseDeadline(t *testing.T) {
 	p := newPlan(Limits{Margin: 10, Grace: 20}, 100)
-	p.tellNow(50) // what is left running is killed then, the lease is not lost for that
+	p.markTermSent(50) // killing leftover processes does not mean that the lease is lost
 	for now, want := range map[clock.Instant]bool{0: false, 60: false, 89: false, 90: true, math.MaxInt64: true} {
 		if got := p.tooLate(now); got != want {
 			t.Errorf("at %d: got %v, want %v", now, got, want)

@@ -16,42 +16,41 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// ward is the warden's process. All of it happens in one goroutine, so that no
-// process is signalled after it has been reaped.
-type ward struct {
-	plan     plan
-	tree     tree
-	danger   bool // the lease's deadline came too near while the command ran
-	overtime bool // or else: the command ran for as long as it may
-	left     bool // what the command left running has been told to end
-	alarm    *alarm
-	orders   <-chan frame
-	child    chan os.Signal // SIGCHLD
-	reports  *os.File
+// process is the state of the supervisor process. One goroutine both signals and reaps, so a reaped
+// PID is never signaled.
+type process struct {
+	plan       plan
+	tree       tree
+	expiring   bool // SIGTERM was sent because the lease was about to expire
+	timedOut   bool // SIGTERM was sent because of MaxRuntime
+	cleaningUp bool // the command exited and its descendants were sent SIGTERM
+	alarm      *alarm
+	requests   <-chan frame
+	child      chan os.Signal // SIGCHLD
+	reports    *os.File
 }
 
-// serve is the warden's main.
+// serve is the main function of the supervisor process.
 func serve(args []string) int {
-	orders, reports, limits, err := parseArgs(args)
+	requests, reports, limits, err := parseArgs(args)
 	if err != nil {
-		fmt.Fprintf(os.Stderr, "%s %s is for coordd's own use: %v\n", os.Args[0], subcommand, err)
+		fmt.Fprintf(os.Stderr, "%s %s is for internal use only: %v\n", os.Args[0], subcommand, err)
 		return int(unix.EINVAL)
 	}
-	// The command dies with the thread that forked it: keep to one that stays.
+	// The command dies with the thread that forked it, so that thread must stay alive.
 	runtime.LockOSThread()
-	w := &ward{reports: reports, child: make(chan os.Signal, 1)}
+	w := &process{reports: reports, child: make(chan os.Signal, 1)}
 	signal.Notify(w.child, unix.SIGCHLD)
-	withstand()
-	if err := w.start(orders, limits, args[5], args[6:]); err != nil {
-		return w.refuse(err)
+	catchSignals()
+	if err := w.start(requests, limits, args[5], args[6:]); err != nil {
+		return w.reportFailure(err)
 	}
 	w.watch()
 	return 0
 }
 
-// parseArgs reads: orders, reports, margin, grace, at most, path, the command's
-// words.
-func parseArgs(args []string) (orders, reports *os.File, l Limits, err error) {
+// parseArgs parses: request fd, report fd, margin, grace, max runtime, path, argv.
+func parseArgs(args []string) (requests, reports *os.File, l Limits, err error) {
 	if len(args) < 7 {
 		return nil, nil, l, errors.New("too few arguments")
 	}
@@ -74,34 +73,34 @@ func parseArgs(args []string) (orders, reports *os.File, l Limits, err error) {
 	return files[0], files[1], l, nil
 }
 
-// withstand keeps signals from outside from ending or stopping the warden. It
-// catches them: ignored ones would stay ignored in the command. One that is
-// ignored already (nohup) stays so, for the command too.
-func withstand() {
-	deaf := make(chan os.Signal, 1) // never read
+// catchSignals keeps external signals from terminating or stopping the supervisor. It does not
+// ignore them, because the command would inherit that. Already ignored signals (nohup) stay
+// ignored.
+func catchSignals() {
+	discard := make(chan os.Signal, 1) // never read
 	for _, sig := range []os.Signal{
 		unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGPIPE, unix.SIGALRM,
 		unix.SIGUSR1, unix.SIGUSR2, unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU, unix.SIGXCPU,
 	} {
 		if !signal.Ignored(sig) {
-			signal.Notify(deaf, sig)
+			signal.Notify(discard, sig)
 		}
 	}
 }
 
-// errLate says that the wrapper is gone or the deadline too near.
+// errLate means that the wrapper has died or the deadline is too close.
 var errLate = errors.New("too late")
 
-// start runs the command if the first deadline allows for it.
-func (w *ward) start(orders *os.File, l Limits, path string, argv []string) error {
-	if err := adopt(); err != nil {
+// start runs the command unless the first deadline is too close.
+func (w *process) start(requests *os.File, l Limits, path string, argv []string) error {
+	if err := becomeSubreaper(); err != nil {
 		return err
 	}
 	var err error
 	if w.alarm, err = newAlarm(); err != nil {
 		return err
 	}
-	first, err := readFrame(orders)
+	first, err := readFrame(requests)
 	if err != nil {
 		return errLate
 	}
@@ -117,11 +116,11 @@ func (w *ward) start(orders *os.File, l Limits, path string, argv []string) erro
 	w.tree.stopped = func(by syscall.Signal) { w.report(reportStopped, int64(by)) }
 	w.report(reportStarted, int64(w.tree.command))
 	frames := make(chan frame)
-	w.orders = frames
+	w.requests = frames
 	go func() {
 		defer close(frames)
 		for {
-			f, err := readFrame(orders)
+			f, err := readFrame(requests)
 			if err != nil {
 				return
 			}
@@ -131,44 +130,44 @@ func (w *ward) start(orders *os.File, l Limits, path string, argv []string) erro
 	return nil
 }
 
-// refuse reports why start has not started anything.
-func (w *ward) refuse(err error) int {
-	var execution *exec.Error
+// reportFailure reports an error from start to the wrapper and returns the exit code.
+func (w *process) reportFailure(err error) int {
+	var execErr *exec.Error
 	errno := unix.ENOTSUP
 	errors.As(err, &errno)
 	switch {
 	case errors.Is(err, errLate):
 		w.report(reportLate, 0)
-	case errors.As(err, &execution):
-		w.report(reportFailed, int64(errno))
+	case errors.As(err, &execErr):
+		w.report(reportExecFailed, int64(errno))
 	default:
-		w.report(reportUnable, int64(errno))
+		w.report(reportSetupFailed, int64(errno))
 	}
 	return 1
 }
 
-func (w *ward) report(k kind, value int64) { frame{k, value}.writeTo(w.reports) }
+func (w *process) report(k kind, value int64) { frame{k, value}.writeTo(w.reports) }
 
-// watch returns when no process is left.
-func (w *ward) watch() {
+// watch supervises the tree until no process remains.
+func (w *process) watch() {
 	for !w.tree.reap() {
 		now := clock.System().Now()
-		if w.tree.status != nil && !w.left {
-			w.left = true
-			w.plan.tellNow(now.Add(linger))
+		if w.tree.status != nil && !w.cleaningUp {
+			w.cleaningUp = true
+			w.plan.markTermSent(now.Add(linger))
 			w.tree.signal(unix.SIGTERM)
 			w.tree.signal(unix.SIGCONT)
 		}
-		step, again := w.plan.next(now)
+		step, wakeAt := w.plan.next(now)
 		switch step {
 		case kill:
 			w.tree.kill()
 			w.finish()
 			return
-		case tell:
-			w.tell(now)
+		case term:
+			w.terminate(now)
 		case wait:
-			w.alarm.set(again)
+			w.alarm.set(wakeAt)
 			if !w.await() {
 				w.tree.kill()
 				return
@@ -178,44 +177,43 @@ func (w *ward) watch() {
 	w.finish()
 }
 
-// tell asks the command to end, for the lease's sake or because it has run for
-// long enough.
-func (w *ward) tell(now clock.Instant) {
-	w.danger = !now.Before(w.plan.dangerAt())
-	w.overtime = !w.danger
-	w.plan.tellNow(min(w.plan.killAt(), now.Add(w.plan.limits.Grace)))
+// terminate sends SIGTERM because the lease is expiring or MaxRuntime was reached.
+func (w *process) terminate(now clock.Instant) {
+	w.expiring = !now.Before(w.plan.termAt())
+	w.timedOut = !w.expiring
+	w.plan.markTermSent(min(w.plan.killAt(), now.Add(w.plan.limits.Grace)))
 	w.tree.signalGroup(unix.SIGTERM)
-	w.tree.signalGroup(unix.SIGCONT) // a stopped one could not end otherwise
+	w.tree.signalGroup(unix.SIGCONT) // a stopped process cannot handle SIGTERM
 }
 
-// await waits until there is something to look at, and carries orders out. It
-// returns false when the wrapper is gone.
-func (w *ward) await() bool {
+// await waits for one event and handles it if it is a request. It returns false if the wrapper
+// died.
+func (w *process) await() bool {
 	select {
 	case <-w.child:
 	case <-w.alarm.c:
-	case f, ok := <-w.orders:
+	case f, ok := <-w.requests:
 		if !ok {
 			return false
 		}
 		switch f.kind {
-		case orderDeadline:
+		case requestDeadline:
 			w.plan.deadline = clock.Instant(f.value)
-		case orderSignal:
+		case requestSignal:
 			w.tree.signalGroup(syscall.Signal(f.value))
 		}
 	}
 	return true
 }
 
-// finish tells the wrapper how the command ended, now that all have.
-func (w *ward) finish() {
-	k := reportEnded
+// finish sends the final report after all processes have exited.
+func (w *process) finish() {
+	k := reportExited
 	switch {
-	case w.danger || w.plan.tooLate(clock.System().Now()):
+	case w.expiring || w.plan.tooLate(clock.System().Now()):
 		k = reportLost
-	case w.overtime:
-		k = reportOvertime
+	case w.timedOut:
+		k = reportTimedOut
 	}
 	w.report(k, int64(*w.tree.status))
 }

@@ -1,28 +1,21 @@
-// Package supervisor runs a command so that all of its processes end before a
-// lease can be granted to somebody else: when the wrapper that holds the lease
-// dies, hangs, or fails to renew it, whatever the command's processes did to
-// get away (setsid, double fork, stopped).
+// Package supervisor runs a command and ensures that all its processes exit before its lease can be
+// granted again. This holds if the wrapper (the process that holds the lease) dies, hangs or fails
+// to renew, and if the command daemonizes or is stopped.
 //
-//	wrapper (Start) --deadlines, signals--> warden (same binary) --> command --> ...
-//	                <-----started, ended---
+//	wrapper (Start) --deadlines, signals--> supervisor (same binary) --> command --> ...
+//	                <----started, exited---
 //
-// The warden is told each new deadline of the lease. When one comes too near
-// it sends TERM, and then KILL to everything, by itself: the wrapper may be
-// stopped or hang. It does the same when the command has run for as long as it
-// may. When the wrapper dies its end of the pipe is closed, and the warden kills
-// everything at once.
+// The wrapper sends each new lease deadline to the supervisor. When the deadline approaches or the
+// maximum runtime is reached, the supervisor sends SIGTERM and then SIGKILL without the wrapper's
+// help. If the wrapper dies, its pipe closes and the supervisor kills everything immediately.
 //
-// On Linux wrapper and warden are both child subreapers: a descendant that
-// loses its parent becomes the warden's child, and the wrapper's when the
-// warden is gone. So none gets away: whichever of the two dies, the other kills
-// every descendant, and wait's ECHILD proves that none is left. Elsewhere only
-// the command's process group is reached.
+// On Linux both processes are child subreapers, so orphans are reparented to the supervisor, or to
+// the wrapper if the supervisor has died. The survivor kills all descendants, and ECHILD from wait
+// proves that none remain. Other platforms can signal only the command's process group.
 //
-// Out of reach: wrapper and warden killed at the same instant (the command
-// itself still dies with the warden, its descendants do not), or both frozen;
-// setuid programs, for a wrapper without privileges; processes in an
-// uninterruptible wait, until it ends; work handed to another daemon (cron,
-// docker, ssh, systemd-run). The lease's fencing token is for those.
+// Some cases are not covered and need fencing tokens: wrapper and supervisor both frozen, or killed
+// together (the command dies but its descendants do not); setuid programs under an unprivileged
+// wrapper; uninterruptible sleep; and work passed to a daemon such as cron, docker or sshd.
 package supervisor
 
 import (
@@ -42,113 +35,109 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// subcommand is the first argument of a warden's process.
-const subcommand = "__warden"
+// subcommand is the first argument of a supervisor process.
+const subcommand = "__supervisor"
 
-// ErrTooLate says that nothing was started: so little is left of the lease
-// that the command would have been ended at once.
-var ErrTooLate = errors.New("too little is left of the lease to start the command")
+// ErrTooLate means that the command was not started because it would be terminated immediately.
+var ErrTooLate = errors.New("lease expires too soon to start the command")
 
-// Hook must be the first call in main: in a warden's process it never returns.
+// Hook must be the first call in main. In a supervisor process it never returns.
 func Hook() {
 	if len(os.Args) > 1 && os.Args[1] == subcommand {
 		os.Exit(serve(os.Args[2:]))
 	}
 }
 
-// Command says what is run.
+// Command describes the command to run.
 type Command struct {
 	Path     string   // the executable
 	Args     []string // with the command's name as Args[0]
 	Env      []string
 	Limits   Limits
-	Deadline clock.Instant // the lease's first one, on clock.System
+	Deadline clock.Instant // initial lease deadline, on clock.System
 }
 
-// Result tells how a command ended, once none of its processes is left.
+// Result describes how a command ended.
 type Result struct {
-	Status syscall.WaitStatus // the command's own; not known if Deserted
-	// Lost: the lease's deadline came too near, or End or Kill was called, and
-	// the command was ended for that, or it was seen too late to have ended.
+	Status syscall.WaitStatus // the command's status; unknown if SupervisorKilled
+	// Lost is set if the command was ended by the lease deadline, Terminate or Kill, or if its exit
+	// was observed too close to the deadline.
 	Lost bool
-	// TimedOut: the command was ended because it had run for Limits.MaxRuntime.
+	// TimedOut is set if the command was terminated after Limits.MaxRuntime.
 	TimedOut bool
-	// SupervisorKilled: the warden was killed, and therefore everything else was.
+	// SupervisorKilled is set if the supervisor died and the wrapper killed the tree.
 	SupervisorKilled bool
 }
 
 // Tree is a running command with all of its descendants. Its methods are safe
 // for concurrent use.
 type Tree struct {
-	limits   Limits
-	warden   *exec.Cmd
-	orders   *os.File     // to the warden
-	backstop *clock.Timer // kills the warden if it fails to act in time
-	overdue  atomic.Bool  // it had to
+	limits     Limits
+	supervisor *exec.Cmd
+	requests   *os.File     // pipe to the supervisor
+	backstop   *clock.Timer // kills the supervisor if it fails to act in time
+	overdue    atomic.Bool  // the backstop fired
 
-	mu       sync.Mutex // guards the three below
+	mu       sync.Mutex // guards the next three fields
 	deadline clock.Instant
-	latest   clock.Instant // the backstop comes by then, however often the lease is renewed
-	killed   bool          // nothing can be extended any more
+	latest   clock.Instant // latest time for the backstop, regardless of renewals
+	killed   bool          // Terminate or Kill was called
 
-	began   chan frame // the first report, if any
-	group   int        // set, if it is known, before Start returns
+	started chan frame // the first report, if any
+	group   int        // set before Start returns, if known
 	stopped chan syscall.Signal
 	done    chan struct{}
 	result  Result // set before done is closed
 }
 
-// Start runs c with this process's standard files, in a process group of its
-// own, under a warden, which inherits this process's other files as well. It
-// returns once the command runs, or the warden has been killed, which Wait then
-// tells. Errors: ErrTooLate, an *exec.Error if the command could not be
-// executed.
+// Start runs c under a supervisor, in a new process group that inherits this process's open files.
+// It returns once the command is running or the supervisor has been killed, which Wait reports.
+// Errors include ErrTooLate and *exec.Error.
 //
-// This process becomes a child subreaper, and when the warden is killed it
-// waits for all of its children: nothing else in it may start any meanwhile.
+// The calling process becomes a child subreaper. If the supervisor is killed, it reaps all of its
+// children, so it must not start others while the command runs.
 func Start(c Command) (*Tree, error) {
-	if err := adopt(); err != nil {
+	if err := becomeSubreaper(); err != nil {
 		return nil, err
 	}
-	theirOrders, orders, err := os.Pipe()
+	childRequests, requests, err := os.Pipe()
 	if err != nil {
 		return nil, err
 	}
-	reports, theirReports, err := os.Pipe()
+	reports, childReports, err := os.Pipe()
 	if err != nil {
-		theirOrders.Close()
-		orders.Close()
+		childRequests.Close()
+		requests.Close()
 		return nil, err
 	}
 	t := &Tree{
-		limits: c.Limits, deadline: c.Deadline, latest: math.MaxInt64, orders: orders,
-		began: make(chan frame, 1), stopped: make(chan syscall.Signal, 1), done: make(chan struct{}),
+		limits: c.Limits, deadline: c.Deadline, latest: math.MaxInt64, requests: requests,
+		started: make(chan frame, 1), stopped: make(chan syscall.Signal, 1), done: make(chan struct{}),
 	}
 	spare := children(os.Getpid())
-	t.warden, err = startWarden(c, theirOrders, theirReports)
-	theirOrders.Close()
-	theirReports.Close()
+	t.supervisor, err = startSupervisor(c, childRequests, childReports)
+	childRequests.Close()
+	childReports.Close()
 	if err != nil {
-		orders.Close()
+		requests.Close()
 		reports.Close()
-		return nil, fmt.Errorf("start the warden: %w", err)
+		return nil, fmt.Errorf("start supervisor: %w", err)
 	}
 	t.backstop = clock.AfterFunc(clock.System(), c.Limits.backstop(c.Deadline), t.takeOver)
-	t.send(frame{orderDeadline, int64(c.Deadline)})
-	go t.follow(reports, spare)
+	t.send(frame{requestDeadline, int64(c.Deadline)})
+	go t.monitor(reports, spare)
 	return t.awaitStart(c.Path)
 }
 
-// startWarden passes the pipes on under the numbers that they have here: so
-// everything else that was inherited keeps its number too, unlike with
-// exec.Cmd's ExtraFiles.
-func startWarden(c Command, orders, reports *os.File) (*exec.Cmd, error) {
+// startSupervisor passes the pipes under their current descriptor numbers. exec.Cmd.ExtraFiles
+// would overwrite other inherited descriptors.
+func startSupervisor(c Command, requests, reports *os.File) (*exec.Cmd, error) {
 	self, err := executable()
 	if err != nil {
 		return nil, err
 	}
 	args := []string{os.Args[0], subcommand}
-	for _, f := range []*os.File{orders, reports} {
+	for _, f := range []*os.File{requests, reports} {
 		fd := int(f.Fd())
 		if err := closeOnExec(fd, false); err != nil {
 			return nil, err
@@ -159,16 +148,16 @@ func startWarden(c Command, orders, reports *os.File) (*exec.Cmd, error) {
 	cmd := &exec.Cmd{
 		Path: self, Args: append(args, c.Args...), Env: c.Env,
 		Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr,
-		// A group of its own: what is sent to the wrapper's group spares it.
+		// A separate group protects it from signals sent to the wrapper's group.
 		SysProcAttr: &syscall.SysProcAttr{Setpgid: true},
 	}
 	return cmd, cmd.Start()
 }
 
-// closeOnExec says whether programs that this one starts get its file fd.
-func closeOnExec(fd int, yes bool) error {
+// closeOnExec sets or clears FD_CLOEXEC.
+func closeOnExec(fd int, set bool) error {
 	flags := 0
-	if yes {
+	if set {
 		flags = unix.FD_CLOEXEC
 	}
 	_, err := unix.FcntlInt(uintptr(fd), unix.F_SETFD, flags)
@@ -176,33 +165,33 @@ func closeOnExec(fd int, yes bool) error {
 }
 
 func (t *Tree) awaitStart(path string) (*Tree, error) {
-	first, ok := <-t.began
+	first, ok := <-t.started
 	if ok && first.kind == reportStarted {
 		t.group = int(first.value)
-		t.bound(clock.System().Now())
+		t.limitRuntime(clock.System().Now())
 		return t, nil
 	}
 	<-t.done
 	switch {
 	case !ok && t.result.SupervisorKilled && !t.result.Lost:
-		return t, nil // the command may have run, and have done it
-	case ok && first.kind == reportFailed:
+		return t, nil // the command itself may have killed the supervisor
+	case ok && first.kind == reportExecFailed:
 		return nil, &exec.Error{Name: path, Err: syscall.Errno(first.value)}
-	case ok && first.kind == reportUnable:
-		return nil, fmt.Errorf("set the warden up: %w", syscall.Errno(first.value))
+	case ok && first.kind == reportSetupFailed:
+		return nil, fmt.Errorf("set up supervisor: %w", syscall.Errno(first.value))
 	}
 	return nil, ErrTooLate
 }
 
-// bound sets the backstop for a command that started then and may not run on.
-func (t *Tree) bound(started clock.Instant) {
+// limitRuntime makes the backstop enforce MaxRuntime.
+func (t *Tree) limitRuntime(started clock.Instant) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.latest = t.limits.end(started).Add(t.limits.Grace + t.limits.Margin)
 	t.backstop.Reset(min(t.limits.backstop(t.deadline), t.latest))
 }
 
-// Extend tells the lease's new deadline. After End and Kill it does nothing.
+// Extend sets a new lease deadline. It has no effect after Terminate or Kill.
 func (t *Tree) Extend(deadline clock.Instant) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -211,86 +200,84 @@ func (t *Tree) Extend(deadline clock.Instant) {
 	}
 	t.deadline = deadline
 	t.backstop.Reset(min(t.limits.backstop(deadline), t.latest))
-	t.send(frame{orderDeadline, int64(deadline)})
+	t.send(frame{requestDeadline, int64(deadline)})
 }
 
-// Terminate ends the command as if the lease's deadline had come so near just now: it
-// is lost, but will be nobody else's until then.
+// Terminate sends SIGTERM now and SIGKILL within Limits.Grace. Use it when the lease is lost but
+// cannot be granted again before its deadline.
 func (t *Tree) Terminate() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.killed = true
 	t.deadline = min(t.deadline, clock.System().Now().Add(t.limits.Grace+t.limits.Margin))
 	t.backstop.Reset(t.limits.backstop(t.deadline))
-	t.send(frame{orderDeadline, int64(t.deadline)})
+	t.send(frame{requestDeadline, int64(t.deadline)})
 }
 
-// Kill ends everything at once: the lease is lost.
+// Kill kills all processes immediately and marks the lease as lost.
 func (t *Tree) Kill() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.killed, t.deadline = true, 0
 	t.backstop.Reset(clock.System().Now().Add(t.limits.Margin / 2))
-	t.send(frame{orderDeadline, 0})
+	t.send(frame{requestDeadline, 0})
 }
 
 // Signal sends sig to the command's process group.
-func (t *Tree) Signal(sig syscall.Signal) { t.send(frame{orderSignal, int64(sig)}) }
+func (t *Tree) Signal(sig syscall.Signal) { t.send(frame{requestSignal, int64(sig)}) }
 
-// Group is the number of the command's process group; 0 if it is not known.
+// Group returns the command's process group ID, or 0 if it is unknown.
 func (t *Tree) Group() int { return t.group }
 
-// Stopped receives the signal by which the command has been stopped. If nobody
-// receives, later ones are dropped.
+// Stopped delivers the signal that stopped the command. It buffers one signal and drops the rest.
 func (t *Tree) Stopped() <-chan syscall.Signal { return t.stopped }
 
-// Done is closed when none of the command's processes is left.
+// Done is closed when all of the command's processes have exited.
 func (t *Tree) Done() <-chan struct{} { return t.done }
 
-// Wait waits until none of the command's processes is left.
+// Wait blocks until all of the command's processes have exited.
 func (t *Tree) Wait() Result {
 	<-t.done
 	return t.result
 }
 
-// send never blocks for long: a warden that is stopped reads nothing. The
-// backstop takes care of one that misses a deadline.
+// send uses a short timeout, because a stopped supervisor does not read. The backstop covers a
+// request that is lost.
 func (t *Tree) send(f frame) {
-	t.orders.SetWriteDeadline(time.Now().Add(50 * time.Millisecond))
-	f.writeTo(t.orders)
+	t.requests.SetWriteDeadline(time.Now().Add(50 * time.Millisecond))
+	f.writeTo(t.requests)
 }
 
-// takeOver lets the command's processes fall to this one.
+// takeOver kills the supervisor, which reparents the command's processes to this one.
 func (t *Tree) takeOver() {
 	t.overdue.Store(true)
-	t.warden.Process.Kill()
+	t.supervisor.Process.Kill()
 }
 
-// follow waits for the warden's end, and does its work if it was killed. spare
-// are children that this process had before.
-func (t *Tree) follow(reports *os.File, spare map[int]bool) {
+// monitor waits for the supervisor to exit, and kills the tree if the supervisor did not finish.
+// spare holds the children that this process had before Start.
+func (t *Tree) monitor(reports *os.File, spare map[int]bool) {
 	defer close(t.done)
-	left := tree{spare: spare}
-	final := t.read(reports, &left)
-	t.warden.Wait()
+	orphans := tree{spare: spare}
+	final := t.read(reports, &orphans)
+	t.supervisor.Wait()
 	t.backstop.Stop()
 	reports.Close()
-	t.orders.Close()
+	t.requests.Close()
 	if final {
 		return
 	}
-	left.kill()
+	orphans.kill()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := clock.System().Now()
-	tooLate, overtime := newPlan(t.limits, t.deadline).tooLate(now), !now.Before(t.latest)
-	t.result = Result{SupervisorKilled: true, Lost: tooLate || t.overdue.Load() && !overtime, TimedOut: overtime}
+	tooLate, timedOut := newPlan(t.limits, t.deadline).tooLate(now), !now.Before(t.latest)
+	t.result = Result{SupervisorKilled: true, Lost: tooLate || t.overdue.Load() && !timedOut, TimedOut: timedOut}
 }
 
-// read handles the warden's reports until it is gone, and tells whether the
-// final one was among them.
-func (t *Tree) read(reports *os.File, left *tree) (final bool) {
-	defer close(t.began)
+// read handles reports until EOF and returns whether it saw a final report.
+func (t *Tree) read(reports *os.File, orphans *tree) (final bool) {
+	defer close(t.started)
 	for {
 		f, err := readFrame(reports)
 		if err != nil {
@@ -298,18 +285,18 @@ func (t *Tree) read(reports *os.File, left *tree) (final bool) {
 		}
 		switch f.kind {
 		case reportStarted:
-			left.command = int(f.value)
-			t.began <- f
+			orphans.command = int(f.value)
+			t.started <- f
 		case reportStopped:
 			select {
 			case t.stopped <- syscall.Signal(f.value):
 			default:
 			}
-		case reportLate, reportFailed, reportUnable:
-			t.began <- f
+		case reportLate, reportExecFailed, reportSetupFailed:
+			t.started <- f
 			final = true
-		case reportEnded, reportLost, reportOvertime:
-			t.result = Result{Status: syscall.WaitStatus(f.value), Lost: f.kind == reportLost, TimedOut: f.kind == reportOvertime}
+		case reportExited, reportLost, reportTimedOut:
+			t.result = Result{Status: syscall.WaitStatus(f.value), Lost: f.kind == reportLost, TimedOut: f.kind == reportTimedOut}
 			final = true
 		}
 	}

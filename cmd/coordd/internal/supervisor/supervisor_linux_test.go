@@ -5,7 +5,6 @@ import (
 	"bytes"
 	"crypto/rand"
 	"errors"
-	"flag"
 	"fmt"
 	"io"
 	"maps"
@@ -16,6 +15,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -23,65 +23,63 @@ import (
 	"go.uber.org/goleak"
 	"golang.org/x/sys/unix"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// The test binary plays the wrapper and the warden as well.
+// The test binary also acts as the wrapper and the supervisor.
 func TestMain(m *testing.M) {
 	Hook()
 	if len(os.Args) > 1 && os.Args[1] == "wrap" {
-		os.Exit(playWrapper(os.Args[2:]))
+		os.Exit(runWrapper(os.Args[2:]))
 	}
-	if signal.Ignored(syscall.SIGHUP) { // as under nohup: what the tests start would ignore it too
+	if signal.Ignored(syscall.SIGHUP) { // under nohup, child processes would ignore it too
 		signal.Notify(make(chan os.Signal, 1), syscall.SIGHUP)
 	}
-	dir, err := buildVictim()
+	var err error
+	victimDir, err = os.MkdirTemp("", "supervisor-test-")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
-	// What gets away from a warden falls to this process, and not to the
-	// machine: it is swept at the end, whatever the tests did about it.
-	if err := adopt(); err != nil {
+	// Processes that escape a supervisor are reparented to this one and killed after the tests.
+	if err := becomeSubreaper(); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
 	// The tests mostly wait.
-	if err := flag.Set("test.parallel", "6"); err != nil {
-		panic(err)
-	}
+	tier.SetParallelism(8)
 	goleak.VerifyTestMain(m, goleak.Cleanup(func(code int) {
 		new(tree).kill()
-		os.RemoveAll(dir)
+		os.RemoveAll(victimDir)
 		os.Exit(code)
 	}))
 }
 
-// What the wrapper that the tests start ends with, where the command's own
-// code does not count.
+// Exit codes with which the test wrapper overrides the command's own.
 const (
-	codeFailed   = 90
-	codeLost     = 91
-	codeDeserted = 92
-	codeLate     = 93
-	codeOvertime = 94
+	codeFailed           = 90
+	codeLost             = 91
+	codeSupervisorKilled = 92
+	codeLate             = 93
+	codeTimedOut         = 94
 )
 
 const (
-	markVar     = "WARDEN_TEST_MARK"     // finds all processes of one test
-	firstVar    = "WARDEN_TEST_FIRST"    // how far the first deadline is away
-	ttlVar      = "WARDEN_TEST_TTL"      // how far the later ones are
-	renewVar    = "WARDEN_TEST_RENEW"    // "no": there is only one of them
-	atMostVar   = "WARDEN_TEST_AT_MOST"  // how long the command may run
-	deadlineVar = "WARDEN_TEST_DEADLINE" // a file that has the last deadline, once there is one
+	markVar       = "SUPERVISOR_TEST_MARK"     // finds all processes of one test
+	firstVar      = "SUPERVISOR_TEST_FIRST"    // time until the first deadline
+	ttlVar        = "SUPERVISOR_TEST_TTL"      // time until each later deadline
+	renewVar      = "SUPERVISOR_TEST_RENEW"    // "no" to renew only once
+	maxRuntimeVar = "SUPERVISOR_TEST_AT_MOST"  // how long the command may run
+	deadlineVar   = "SUPERVISOR_TEST_DEADLINE" // file that receives the latest deadline
 )
 
 // The margin is wide: the machine may be busy with the other tests.
 var limits = Limits{Margin: 3 * time.Second, Grace: 500 * time.Millisecond}
 
-// playWrapper runs a command under a lease of its own making. It forwards TERM
-// and USR1; USR2 tells it that the lease is lost, HUP that it is broken.
-func playWrapper(argv []string) int {
+// runWrapper runs a command under a simulated lease. It forwards SIGTERM and SIGUSR1, calls Kill on
+// SIGUSR2, and calls Terminate on SIGHUP.
+func runWrapper(argv []string) int {
 	signals := make(chan os.Signal, 8)
 	signal.Notify(signals, unix.SIGTERM, unix.SIGUSR1, unix.SIGUSR2, unix.SIGHUP)
 	ttl, err := time.ParseDuration(os.Getenv(ttlVar))
@@ -95,7 +93,7 @@ func playWrapper(argv []string) int {
 		return codeFailed
 	}
 	limits := limits
-	if limits.MaxRuntime, err = time.ParseDuration(os.Getenv(atMostVar)); err != nil {
+	if limits.MaxRuntime, err = time.ParseDuration(os.Getenv(maxRuntimeVar)); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return codeFailed
 	}
@@ -107,7 +105,7 @@ func playWrapper(argv []string) int {
 		fmt.Fprintln(os.Stderr, err)
 		return codeFailed
 	}
-	unix.Close(3) // see wrapped.held
+	unix.Close(3) // see wrapper.held
 	file := os.Getenv(deadlineVar)
 	renew := func() {
 		at := clock.System().Now().Add(ttl)
@@ -142,9 +140,9 @@ func wrapperCode(r Result) int {
 	case r.Lost:
 		return codeLost
 	case r.TimedOut:
-		return codeOvertime
+		return codeTimedOut
 	case r.SupervisorKilled:
-		return codeDeserted
+		return codeSupervisorKilled
 	case r.Status.Signaled():
 		return 128 + int(r.Status.Signal())
 	default:
@@ -152,19 +150,19 @@ func wrapperCode(r Result) int {
 	}
 }
 
-// wrapped is a wrapper in a process of its own, with all that it runs.
-type wrapped struct {
+// wrapper controls a wrapper process and its descendants.
+type wrapper struct {
 	t       *testing.T
 	cmd     *exec.Cmd
 	mark    string
-	file    string // has the last deadline
+	file    string // contains the latest deadline
 	out     *bufio.Reader
 	outPipe *os.File
-	held    *os.File // a pipe whose other end every process but the wrapper has
+	held    *os.File // reaches EOF once every process but the wrapper has exited
 }
 
 // wrap starts a wrapper in a process group of its own.
-func wrap(t *testing.T, env []string, argv ...string) *wrapped {
+func wrap(t *testing.T, env []string, argv ...string) *wrapper {
 	t.Helper()
 	path, err := exec.LookPath(argv[0])
 	if err != nil {
@@ -172,10 +170,10 @@ func wrap(t *testing.T, env []string, argv ...string) *wrapped {
 	}
 	r, w := pipe(t)
 	held, hold := pipe(t)
-	x := &wrapped{t: t, mark: rand.Text(), file: filepath.Join(t.TempDir(), "deadline"), out: bufio.NewReader(r), outPipe: r, held: held}
+	x := &wrapper{t: t, mark: rand.Text(), file: filepath.Join(t.TempDir(), "deadline"), out: bufio.NewReader(r), outPipe: r, held: held}
 	x.cmd = exec.Command(self(t), append([]string{"wrap", path}, argv[1:]...)...)
-	x.cmd.Env = append(os.Environ(), markVar+"="+x.mark, deadlineVar+"="+x.file, firstVar+"=60s", ttlVar+"=7s", atMostVar+"=0s",
-		"GORACE=atexit_sleep_ms=0") // otherwise the race detector keeps a process for a second
+	x.cmd.Env = append(os.Environ(), markVar+"="+x.mark, deadlineVar+"="+x.file, firstVar+"=60s", ttlVar+"=7s", maxRuntimeVar+"=0s",
+		"GORACE=atexit_sleep_ms=0") // the race detector otherwise delays exit by a second
 	x.cmd.Env = append(x.cmd.Env, env...)
 	stderr, err := os.Create(filepath.Join(filepath.Dir(x.file), "stderr"))
 	if err != nil {
@@ -190,7 +188,7 @@ func wrap(t *testing.T, env []string, argv ...string) *wrapped {
 	if err := x.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(x.sweep)
+	t.Cleanup(x.cleanup)
 	return x
 }
 
@@ -213,8 +211,8 @@ func self(t *testing.T) string {
 	return path
 }
 
-// sweep ends whatever is left of a test that failed.
-func (x *wrapped) sweep() {
+// cleanup kills any remaining processes.
+func (x *wrapper) cleanup() {
 	x.cmd.Process.Kill()
 	x.cmd.Wait()
 	if text, _ := os.ReadFile(filepath.Join(filepath.Dir(x.file), "stderr")); x.t.Failed() && len(text) > 0 {
@@ -232,22 +230,21 @@ func (x *wrapped) sweep() {
 }
 
 // line reads a line from the command.
-func (x *wrapped) line() string {
+func (x *wrapper) line() string {
 	x.t.Helper()
 	x.outPipe.SetReadDeadline(time.Now().Add(20 * time.Second))
 	line, err := x.out.ReadString('\n')
 	if err != nil {
-		x.t.Fatalf("the command said %q: %v", line, err)
+		x.t.Fatalf("command printed %q: %v", line, err)
 	}
 	return strings.TrimSpace(line)
 }
 
-// ready waits until the command has said that it has set itself up, and the
-// wrapper has renewed its lease once.
-func (x *wrapped) ready() {
+// ready waits for the command to print "ready" and for the first renewal.
+func (x *wrapper) ready() {
 	x.t.Helper()
 	if got := x.line(); got != "ready" {
-		x.t.Fatalf("the command said %q, want ready", got)
+		x.t.Fatalf("command printed %q, want ready", got)
 	}
 	tick := time.NewTicker(5 * time.Millisecond)
 	defer tick.Stop()
@@ -256,11 +253,11 @@ func (x *wrapped) ready() {
 			return
 		}
 	}
-	x.t.Fatal("the wrapper does not renew its lease")
+	x.t.Fatal("timed out waiting for the first renewal")
 }
 
-// code is what the wrapper ends with.
-func (x *wrapped) code() int {
+// code waits for the wrapper and returns its exit code.
+func (x *wrapper) code() int {
 	x.t.Helper()
 	timer := time.AfterFunc(20*time.Second, func() { x.cmd.Process.Kill() })
 	defer timer.Stop()
@@ -270,7 +267,7 @@ func (x *wrapped) code() int {
 
 // alive lists the processes that have this test's mark in their environment,
 // in whatever session, without zombies (whose environment is empty).
-func (x *wrapped) alive() (pids []int) {
+func (x *wrapper) alive() (pids []int) {
 	dirs, _ := filepath.Glob("/proc/[0-9]*")
 	for _, dir := range dirs {
 		env, err := os.ReadFile(dir + "/environ")
@@ -282,19 +279,18 @@ func (x *wrapped) alive() (pids []int) {
 	return pids
 }
 
-// warden is the process id of the warden.
-func (x *wrapped) warden() int {
+// supervisor returns the supervisor's PID.
+func (x *wrapper) supervisor() int {
 	x.t.Helper()
 	for pid := range children(x.cmd.Process.Pid) {
 		return pid
 	}
-	x.t.Fatal("the wrapper has no warden")
+	x.t.Fatal("wrapper has no supervisor")
 	return 0
 }
 
-// gone waits until no process with the mark is left, the wrapper excepted, and
-// returns when that was.
-func (x *wrapped) gone() clock.Instant {
+// waitGone waits until only the wrapper remains, and returns that time.
+func (x *wrapper) waitGone() clock.Instant {
 	x.t.Helper()
 	x.held.SetReadDeadline(time.Now().Add(20 * time.Second))
 	_, err := x.held.Read(make([]byte, 1))
@@ -306,7 +302,7 @@ func (x *wrapped) gone() clock.Instant {
 	return at
 }
 
-func (x *wrapped) deadline() clock.Instant {
+func (x *wrapper) deadline() clock.Instant {
 	x.t.Helper()
 	text, err := os.ReadFile(x.file)
 	if err != nil {
@@ -320,57 +316,68 @@ func (x *wrapped) deadline() clock.Instant {
 }
 
 // victims are modes of testdata/victim.c.
-var victims = []string{"plain", "child", "deaf", "sessions", "daemon", "stopped", "many", "comet", "session comet"}
+var victims = []string{"plain", "child", "ignore-signals", "sessions", "daemon", "stopped", "many", "fork-loop", "session fork-loop"}
 
-// victimPath is the built program, a fixed name in a folder of its own.
-var victimPath string
+var victimDir string
 
-func buildVictim() (dir string, err error) {
-	if dir, err = os.MkdirTemp("", "warden-test-"); err != nil {
-		return "", err
+var buildVictim = sync.OnceValues(func() ([]byte, error) {
+	return exec.Command("gcc", "-O1", "-o", filepath.Join(victimDir, "victim"), "testdata/victim.c").CombinedOutput()
+})
+
+// victimPath returns the compiled testdata/victim.c. It needs gcc, so it skips the fast tier.
+func victimPath(t *testing.T) string {
+	t.Helper()
+	tier.Require(t, tier.Integration)
+	if out, err := buildVictim(); err != nil {
+		t.Fatalf("build victim: %v\n%s", err, out)
 	}
-	victimPath = filepath.Join(dir, "victim")
-	if out, err := exec.Command("gcc", "-O1", "-o", victimPath, "testdata/victim.c").CombinedOutput(); err != nil {
-		return dir, fmt.Errorf("build the victim: %w\n%s", err, out)
-	}
-	return dir, nil
+	return filepath.Join(victimDir, "victim")
 }
 
-func TestNothingIsLeft(t *testing.T) {
-	ways := map[string]func(*wrapped){
-		"wrapper killed": func(x *wrapped) {
+// wrapScript wraps a shell script, in which $0 is the victim program.
+func wrapScript(t *testing.T, env []string, script string) *wrapper {
+	t.Helper()
+	if strings.Contains(script, "$0") {
+		return wrap(t, env, "sh", "-c", script, victimPath(t))
+	}
+	return wrap(t, env, "sh", "-c", script)
+}
+
+func TestNoProcessSurvivesWrapperOrSupervisorFailure(t *testing.T) {
+	faults := map[string]func(*wrapper){
+		"wrapper killed": func(x *wrapper) {
 			unix.Kill(x.cmd.Process.Pid, unix.SIGKILL)
-			x.gone()
+			x.waitGone()
 		},
-		"wrapper's group killed": func(x *wrapped) {
+		"wrapper's group killed": func(x *wrapper) {
 			unix.Kill(-x.cmd.Process.Pid, unix.SIGKILL)
-			x.gone()
+			x.waitGone()
 		},
-		"warden killed": func(x *wrapped) {
-			unix.Kill(x.warden(), unix.SIGKILL)
-			if got := x.code(); got != codeDeserted {
-				x.t.Errorf("the wrapper ended with %d, want %d (deserted)", got, codeDeserted)
+		"supervisor killed": func(x *wrapper) {
+			unix.Kill(x.supervisor(), unix.SIGKILL)
+			if got := x.code(); got != codeSupervisorKilled {
+				x.t.Errorf("wrapper exited with %d, want %d (supervisor killed)", got, codeSupervisorKilled)
 			}
 			if left := x.alive(); len(left) > 0 {
-				x.t.Errorf("processes %v are left when the wrapper ends", left)
+				x.t.Errorf("processes %v outlived the wrapper", left)
 			}
 		},
-		"wrapper stopped": func(x *wrapped) {
+		"wrapper stopped": func(x *wrapper) {
 			unix.Kill(x.cmd.Process.Pid, unix.SIGSTOP)
-			if late := x.gone().Sub(x.deadline()); late >= 0 {
-				x.t.Errorf("the last was gone %v after the deadline", late)
+			if late := x.waitGone().Sub(x.deadline()); late >= 0 {
+				x.t.Errorf("last process exited %v after the deadline", late)
 			}
 			unix.Kill(x.cmd.Process.Pid, unix.SIGCONT)
 			if got := x.code(); got != codeLost {
-				x.t.Errorf("the woken wrapper ended with %d, want %d (lost)", got, codeLost)
+				x.t.Errorf("resumed wrapper exited with %d, want %d (lost)", got, codeLost)
 			}
 		},
 	}
-	for way, end := range ways {
+	for fault, end := range faults {
 		for _, victim := range victims {
-			t.Run(way+"/"+victim, func(t *testing.T) {
+			t.Run(fault+"/"+victim, func(t *testing.T) {
 				t.Parallel()
-				x := wrap(t, nil, victimPath, victim)
+				x := wrap(t, nil, victimPath(t), victim)
 				x.ready()
 				end(x)
 			})
@@ -378,23 +385,24 @@ func TestNothingIsLeft(t *testing.T) {
 	}
 }
 
-func TestResult(t *testing.T) {
+func TestResultReportsExitStatus(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		script string // $0 is the victim
 		want   int
 	}{
-		"success":          {`exit 0`, 0},
-		"a code":           {`exit 7`, 7},
-		"a signal":         {`kill -TERM $$`, 128 + 15},
-		"killed":           {`kill -KILL $$`, 128 + 9},
-		"some left":        {`"$0" child & "$0" sessions & exit 3`, 3},
-		"stopped ones":     {`"$0" stopped & exit 4`, 4},
-		"deaf ones":        {`"$0" deaf & "$0" session "$0" deaf; exit 5`, 5},
-		"kills its warden": {`kill -KILL $PPID; exec "$0" plain`, codeDeserted},
+		"success":              {`exit 0`, 0},
+		"exit code":            {`exit 7`, 7},
+		"a signal":             {`kill -TERM $$`, 128 + 15},
+		"killed":               {`kill -KILL $$`, 128 + 9},
+		"leftover children":    {`"$0" child & "$0" sessions & exit 3`, 3},
+		"stopped children":     {`"$0" stopped & exit 4`, 4},
+		"children ignore TERM": {`"$0" ignore-signals & "$0" session "$0" ignore-signals; exit 5`, 5},
+		"kills its supervisor": {`kill -KILL $PPID; exec "$0" plain`, codeSupervisorKilled},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			x := wrap(t, nil, "sh", "-c", c.script, victimPath)
+			x := wrapScript(t, nil, c.script)
 			if got := x.code(); got != c.want {
 				t.Errorf("got %d, want %d", got, c.want)
 			}
@@ -405,54 +413,53 @@ func TestResult(t *testing.T) {
 	}
 }
 
-// What a command leaves running is told to end, and killed when it has not.
-func TestLeftRunning(t *testing.T) {
+func TestLeftoverProcessesGetTermThenKill(t *testing.T) {
 	t.Parallel()
-	x := wrap(t, nil, "sh", "-c", `
-		trap "exit 6" USR1 # before anybody says that it is ready
-		"$0" session sh -c 'trap "echo told; exit" TERM; echo ready; while :; do sleep 0.05; done'
-		"$0" session "$0" deaf
-		while :; do sleep 0.05; done`, victimPath)
+	x := wrapScript(t, nil, `
+		trap "exit 6" USR1 # before either child prints ready
+		"$0" session sh -c 'trap "echo term; exit" TERM; echo ready; while :; do sleep 0.05; done'
+		"$0" session "$0" ignore-signals
+		while :; do sleep 0.05; done`)
 	x.ready()
 	x.ready()
 	began := time.Now()
 	unix.Kill(x.cmd.Process.Pid, unix.SIGUSR1)
-	if got := x.line(); got != "told" {
-		t.Errorf("got %q, want the word of the one that was told to end", got)
+	if got := x.line(); got != "term" {
+		t.Errorf("got %q, want output from the TERM handler", got)
 	}
 	if got := x.code(); got != 6 {
 		t.Errorf("got code %d, want 6", got)
 	}
 	if took := time.Since(began); took < linger {
-		t.Errorf("the one that does not listen was killed after %v, want %v at the earliest", took, linger)
+		t.Errorf("process ignoring TERM was killed after %v, want at least %v", took, linger)
 	}
-	x.gone()
+	x.waitGone()
 }
 
-// A wrapper that fails to renew, but runs: TERM first, and KILL before the
-// deadline.
-func TestDanger(t *testing.T) {
-	for name, c := range map[string]struct{ script, word string }{
-		"ends when told":         {`trap "echo told; exit 0" TERM; echo ready; while :; do sleep 0.05; done`, "told"},
-		"stopped":                {`trap "echo told; exit 0" TERM; echo ready; kill -STOP $$; while :; do sleep 0.05; done`, "told"},
-		"is told and goes on":    {`trap "echo told" TERM; echo ready; while :; do sleep 0.05; done`, "told"},
-		"ends, and leaves a few": {`(trap "echo told; exit" TERM; while :; do sleep 0.05; done) & echo ready; sleep 300`, "told"},
+// The wrapper keeps running but stops renewing.
+func TestCommandEndsBeforeLeaseExpires(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct{ script, output string }{
+		"exits on TERM":   {`trap "echo term; exit 0" TERM; echo ready; while :; do sleep 0.05; done`, "term"},
+		"stopped":         {`trap "echo term; exit 0" TERM; echo ready; kill -STOP $$; while :; do sleep 0.05; done`, "term"},
+		"survives TERM":   {`trap "echo term" TERM; echo ready; while :; do sleep 0.05; done`, "term"},
+		"leaves children": {`(trap "echo term; exit" TERM; while :; do sleep 0.05; done) & echo ready; sleep 300`, "term"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			x := wrap(t, []string{renewVar + "=no"}, "sh", "-c", c.script)
 			x.ready()
-			if got := x.line(); got != c.word {
-				t.Errorf("the command said %q, want %q", got, c.word)
+			if got := x.line(); got != c.output {
+				t.Errorf("command printed %q, want %q", got, c.output)
 			}
 			if early := x.deadline().Add(-limits.Margin - limits.Grace).Sub(clock.System().Now()); early > 0 {
-				t.Errorf("it was told %v too early", early)
+				t.Errorf("TERM arrived %v too early", early)
 			}
 			if got := x.code(); got != codeLost {
 				t.Errorf("got code %d, want %d (lost)", got, codeLost)
 			}
 			if late := clock.System().Now().Sub(x.deadline()); late >= 0 {
-				t.Errorf("the wrapper ended %v after the deadline", late)
+				t.Errorf("wrapper exited %v after the deadline", late)
 			}
 			if left := x.alive(); len(left) > 0 {
 				t.Errorf("processes %v are left", left)
@@ -461,37 +468,36 @@ func TestDanger(t *testing.T) {
 	}
 }
 
-// A command that has run for long enough: TERM first, then KILL to everything,
-// although its lease is renewed.
-func TestOvertime(t *testing.T) {
-	const atMost = 3 * time.Second
+func TestMaxRuntimeEndsCommandDespiteRenewals(t *testing.T) {
+	t.Parallel()
+	const maxRuntime = 3 * time.Second
 	for name, c := range map[string]struct {
-		script string // $0 is the victim
-		words  []string
-		least  time.Duration // how long it takes at least
+		script      string // $0 is the victim
+		output      []string
+		minDuration time.Duration
 	}{
-		"ends when told":         {`trap "echo told; exit 0" TERM; echo ready; while :; do sleep 0.05; done`, []string{"told"}, atMost},
-		"is told and goes on":    {`trap "echo told" TERM; echo ready; while :; do sleep 0.05; done`, []string{"told"}, atMost + limits.Grace},
-		"deaf":                   {`exec "$0" deaf`, nil, atMost + limits.Grace},
-		"stopped":                {`exec "$0" stopped`, nil, atMost},
-		"grandchildren":          {`exec "$0" sessions`, nil, atMost},
-		"ends, and leaves a few": {`(trap "echo told; exit" TERM; while :; do sleep 0.05; done) & echo ready; sleep 300`, []string{"told"}, atMost},
+		"exits on TERM":   {`trap "echo term; exit 0" TERM; echo ready; while :; do sleep 0.05; done`, []string{"term"}, maxRuntime},
+		"survives TERM":   {`trap "echo term" TERM; echo ready; while :; do sleep 0.05; done`, []string{"term"}, maxRuntime + limits.Grace},
+		"ignore-signals":  {`exec "$0" ignore-signals`, nil, maxRuntime + limits.Grace},
+		"stopped":         {`exec "$0" stopped`, nil, maxRuntime},
+		"grandchildren":   {`exec "$0" sessions`, nil, maxRuntime},
+		"leaves children": {`(trap "echo term; exit" TERM; while :; do sleep 0.05; done) & echo ready; sleep 300`, []string{"term"}, maxRuntime},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			began := clock.System().Now()
-			x := wrap(t, []string{atMostVar + "=" + atMost.String(), ttlVar + "=60s"}, "sh", "-c", c.script, victimPath)
+			x := wrapScript(t, []string{maxRuntimeVar + "=" + maxRuntime.String(), ttlVar + "=60s"}, c.script)
 			x.ready()
-			for _, want := range c.words {
+			for _, want := range c.output {
 				if got := x.line(); got != want {
-					t.Errorf("the command said %q, want %q", got, want)
+					t.Errorf("command printed %q, want %q", got, want)
 				}
 			}
-			if got := x.code(); got != codeOvertime {
-				t.Errorf("got code %d, want %d (overtime)", got, codeOvertime)
+			if got := x.code(); got != codeTimedOut {
+				t.Errorf("got code %d, want %d (timed out)", got, codeTimedOut)
 			}
-			if took := clock.System().Now().Sub(began); took < c.least {
-				t.Errorf("it took %v, want at least %v", took, c.least)
+			if took := clock.System().Now().Sub(began); took < c.minDuration {
+				t.Errorf("it took %v, want at least %v", took, c.minDuration)
 			}
 			if left := x.alive(); len(left) > 0 {
 				t.Errorf("processes %v are left", left)
@@ -500,28 +506,26 @@ func TestOvertime(t *testing.T) {
 	}
 }
 
-// The lease's deadline comes before the command has run for long enough.
-func TestDangerBeforeOvertime(t *testing.T) {
+func TestExpiryBeforeMaxRuntimeReportsLost(t *testing.T) {
 	t.Parallel()
-	x := wrap(t, []string{atMostVar + "=60s", renewVar + "=no"}, victimPath, "plain")
+	x := wrap(t, []string{maxRuntimeVar + "=60s", renewVar + "=no"}, victimPath(t), "plain")
 	x.ready()
 	if got := x.code(); got != codeLost {
 		t.Errorf("got code %d, want %d (lost)", got, codeLost)
 	}
 }
 
-// A command that ends by itself in time has its own code, whoever it leaves.
-func TestNoOvertime(t *testing.T) {
+func TestExitBeforeMaxRuntimeKeepsStatus(t *testing.T) {
 	t.Parallel()
-	x := wrap(t, []string{atMostVar + "=60s"}, "sh", "-c", `"$0" session "$0" deaf; exit 5`, victimPath)
+	x := wrapScript(t, []string{maxRuntimeVar + "=60s"}, `"$0" session "$0" ignore-signals; exit 5`)
 	if got := x.code(); got != 5 {
 		t.Errorf("got code %d, want 5", got)
 	}
 }
 
-func TestLostAtOnce(t *testing.T) {
+func TestKillEndsCommandImmediately(t *testing.T) {
 	t.Parallel()
-	x := wrap(t, []string{ttlVar + "=100s"}, victimPath, "deaf")
+	x := wrap(t, []string{ttlVar + "=100s"}, victimPath(t), "ignore-signals")
 	x.ready()
 	began := time.Now()
 	unix.Kill(x.cmd.Process.Pid, unix.SIGUSR2)
@@ -531,47 +535,47 @@ func TestLostAtOnce(t *testing.T) {
 	if took := time.Since(began); took > 10*time.Second {
 		t.Errorf("it took %v", took)
 	}
-	x.gone()
+	x.waitGone()
 }
 
-// The wrapper takes over from a warden that is stopped when it should act.
-func TestStoppedWarden(t *testing.T) {
+func TestWrapperTakesOverFromStoppedSupervisor(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		env  string
 		want int
 	}{
-		"danger":   {renewVar + "=no", codeLost},
-		"overtime": {atMostVar + "=3s", codeOvertime},
+		"lease expires": {renewVar + "=no", codeLost},
+		"max runtime":   {maxRuntimeVar + "=3s", codeTimedOut},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			x := wrap(t, []string{c.env}, victimPath, "sessions")
+			x := wrap(t, []string{c.env}, victimPath(t), "sessions")
 			x.ready()
-			unix.Kill(x.warden(), unix.SIGSTOP)
+			unix.Kill(x.supervisor(), unix.SIGSTOP)
 			if got := x.code(); got != c.want {
 				t.Errorf("got code %d, want %d", got, c.want)
 			}
 			if late := clock.System().Now().Sub(x.deadline()); late >= 0 {
-				t.Errorf("the last was gone %v after the deadline", late)
+				t.Errorf("last process exited %v after the deadline", late)
 			}
-			x.gone()
+			x.waitGone()
 		})
 	}
 }
 
-// A broken lease leaves the command its grace, although it is renewed no more.
-func TestEnd(t *testing.T) {
+func TestTerminateSendsTermFirst(t *testing.T) {
+	t.Parallel()
 	for name, script := range map[string]string{
-		"ends when told":      `trap "echo told; exit 0" TERM; echo ready; while :; do sleep 0.05; done`,
-		"is told and goes on": `trap "echo told" TERM; echo ready; while :; do sleep 0.05; done`,
+		"exits on TERM": `trap "echo term; exit 0" TERM; echo ready; while :; do sleep 0.05; done`,
+		"survives TERM": `trap "echo term" TERM; echo ready; while :; do sleep 0.05; done`,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			x := wrap(t, []string{ttlVar + "=100s"}, "sh", "-c", script)
 			x.ready()
 			unix.Kill(x.cmd.Process.Pid, unix.SIGHUP)
-			if got := x.line(); got != "told" {
-				t.Errorf("the command said %q, want that it was told to end", got)
+			if got := x.line(); got != "term" {
+				t.Errorf("got %q, want output from the TERM handler", got)
 			}
 			if got := x.code(); got != codeLost {
 				t.Errorf("got code %d, want %d (lost)", got, codeLost)
@@ -583,7 +587,7 @@ func TestEnd(t *testing.T) {
 	}
 }
 
-func TestSignals(t *testing.T) {
+func TestSignalsAreForwardedToProcessGroup(t *testing.T) {
 	t.Parallel()
 	// The command's child, in its group, gets the signal as well.
 	x := wrap(t, nil, "sh", "-c", `
@@ -591,24 +595,23 @@ func TestSignals(t *testing.T) {
 		trap "wait; exit 8" USR1; echo ready; while :; do sleep 0.05; done`)
 	x.ready()
 	x.ready()
-	// What reaches the warden from outside does nothing.
+	// Signals sent directly to the supervisor have no effect.
 	for _, sig := range []syscall.Signal{
 		unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGINT, unix.SIGTSTP,
 		unix.SIGUSR1, unix.SIGUSR2, unix.SIGPIPE, unix.SIGALRM,
 	} {
-		unix.Kill(x.warden(), sig)
+		unix.Kill(x.supervisor(), sig)
 	}
 	unix.Kill(x.cmd.Process.Pid, unix.SIGUSR1)
 	if got := x.line(); got != "child" {
-		t.Errorf("got %q, want the child's word", got)
+		t.Errorf("got %q, want child", got)
 	}
 	if got := x.code(); got != 8 {
 		t.Errorf("got code %d, want 8", got)
 	}
 }
 
-// The command's signals are at their defaults, although the warden catches them.
-func TestSignalDefaults(t *testing.T) {
+func TestCommandHasDefaultSignalHandling(t *testing.T) {
 	t.Parallel()
 	x := wrap(t, nil, "cat", "/proc/self/status")
 	x.code()
@@ -624,7 +627,7 @@ func TestSignalDefaults(t *testing.T) {
 		}
 		seen++
 		if n, err := strconv.ParseUint(strings.TrimSpace(mask), 16, 64); err != nil || n&0x7fffffff != 0 {
-			t.Errorf("%s: got %s, want no classic signal", name, mask)
+			t.Errorf("%s: got %s, want no standard signals", name, mask)
 		}
 	}
 	if seen != 3 {
@@ -632,7 +635,7 @@ func TestSignalDefaults(t *testing.T) {
 	}
 }
 
-func TestNotStarted(t *testing.T) {
+func TestStartReportsFailures(t *testing.T) {
 	text := filepath.Join(t.TempDir(), "text")
 	if err := os.WriteFile(text, []byte("no program\n"), 0o755); err != nil {
 		t.Fatal(err)
@@ -642,9 +645,9 @@ func TestNotStarted(t *testing.T) {
 		path string
 		want int
 	}{
-		"no program": {nil, text, codeFailed},
-		"too late":   {[]string{firstVar + "=1400ms"}, "/bin/true", codeLate},
-		"past":       {[]string{firstVar + "=-1s"}, "/bin/true", codeLate},
+		"invalid executable": {nil, text, codeFailed},
+		"too late":           {[]string{firstVar + "=1400ms"}, "/bin/true", codeLate},
+		"past":               {[]string{firstVar + "=-1s"}, "/bin/true", codeLate},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -656,14 +659,13 @@ func TestNotStarted(t *testing.T) {
 	}
 }
 
-// A wrapper may have children that it did not start (sh -c 'sleep 9 & exec
-// coordd run …'): they are no business of the warden's.
-func TestSpare(t *testing.T) {
+// A wrapper can inherit children, as in sh -c 'sleep 9 & exec coordd run ...'.
+func TestUnrelatedChildrenSurvive(t *testing.T) {
 	t.Parallel()
 	r, w := pipe(t)
-	x := wrap(t, nil, "/bin/true") // for its mark and its sweep
+	x := wrap(t, nil, "/bin/true") // only for its environment and cleanup
 	x.code()
-	cmd := exec.Command("sh", "-c", `sleep 300 & echo $!; exec "$0" wrap "$1" sessions`, self(t), victimPath)
+	cmd := exec.Command("sh", "-c", `sleep 300 & echo $!; exec "$0" wrap "$1" sessions`, self(t), victimPath(t))
 	cmd.Env, cmd.Stdout, cmd.Stderr = x.cmd.Env, w, os.Stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -687,17 +689,16 @@ func TestSpare(t *testing.T) {
 		}
 	}
 	cmd.Wait()
-	if got := cmd.ProcessState.ExitCode(); got != codeDeserted {
-		t.Errorf("got code %d, want %d (deserted)", got, codeDeserted)
+	if got := cmd.ProcessState.ExitCode(); got != codeSupervisorKilled {
+		t.Errorf("got code %d, want %d (supervisor killed)", got, codeSupervisorKilled)
 	}
 	if left := x.alive(); len(left) != 1 || left[0] != spare {
 		t.Errorf("processes %v are left, want only %d", left, spare)
 	}
 }
 
-// The command gets the files that the wrapper has inherited, under their
-// numbers, and nothing of the warden's own.
-func TestFiles(t *testing.T) {
+// Inherited descriptors keep their numbers, and the supervisor's pipes do not leak.
+func TestCommandInheritsFileDescriptors(t *testing.T) {
 	t.Parallel()
 	x := wrap(t, nil, "/bin/true")
 	x.code()
@@ -712,7 +713,7 @@ func TestFiles(t *testing.T) {
 		for line := range strings.Lines(string(out)) {
 			fd, name, _ := strings.Cut(strings.TrimSpace(line), "=")
 			if strings.HasPrefix(name, "pipe:") {
-				name = "pipe" // another one each time
+				name = "pipe" // the inode differs between runs
 			}
 			files[fd] = name
 		}
@@ -720,15 +721,15 @@ func TestFiles(t *testing.T) {
 	}
 	want, got := list(""), list(`"$0" wrap`)
 	if got["5"] != "/etc/passwd" || !maps.Equal(got, want) {
-		t.Errorf("got files %v, want them as without a warden: %v", got, want)
+		t.Errorf("got files %v, want the same as without a supervisor: %v", got, want)
 	}
 }
 
-func TestHookRefusesPeople(t *testing.T) {
+func TestHookRejectsManualInvocation(t *testing.T) {
 	for _, args := range [][]string{{}, {"1000", "1001", "1s", "1s", "0s", "/bin/true", "true"}, {"a", "b", "c", "d", "e", "f", "g"}} {
 		out, err := exec.Command(self(t), append([]string{subcommand}, args...)...).CombinedOutput()
-		if err == nil || !strings.Contains(string(out), "own use") {
-			t.Errorf("%v: got %q, %v, want a refusal", args, out, err)
+		if err == nil || !strings.Contains(string(out), "internal use") {
+			t.Errorf("%v: got %q, %v, want a usage error", args, out, err)
 		}
 	}
 }

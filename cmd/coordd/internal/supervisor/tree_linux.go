@@ -15,18 +15,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// tree is the command with all of its descendants, seen from the process that
-// the orphans among them fall to.
+// tree is the command and all its descendants, as seen by their subreaper.
 type tree struct {
-	command int                  // its process id, and the number of its process group; 0: none was started
-	status  *syscall.WaitStatus  // how the command ended; nil while it runs
+	command int                  // PID and process group ID; 0 if not started
+	status  *syscall.WaitStatus  // nil while the command runs
 	stopped func(syscall.Signal) // if not nil, called when the command has been stopped
 	spare   map[int]bool         // children of this process that do not belong to the tree
 }
 
-// adopt makes the descendants of this process fall to it when they lose their
-// parents.
-func adopt() error {
+// becomeSubreaper makes this process the parent of its orphaned descendants.
+func becomeSubreaper() error {
 	if err := unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0); err != nil {
 		return fmt.Errorf("become a child subreaper (needs Linux 3.4): %w", err)
 	}
@@ -36,16 +34,16 @@ func adopt() error {
 	return nil
 }
 
-// executable is this program, even if its file has been replaced since.
+// executable returns a path to this program that works even if its file was replaced.
 func executable() (string, error) { return "/proc/self/exe", nil }
 
-// commandAttr lets the command lead a process group, and die with the thread
-// that starts it: that much is left when wrapper and warden are killed at once.
+// commandAttr gives the command its own process group and kills it when the starting thread exits.
+// This is the only protection if wrapper and supervisor are killed together.
 func commandAttr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: unix.SIGKILL}
 }
 
-// reap takes note of every child that has ended, and tells whether none is left.
+// reap collects exited children and reports whether none remain.
 func (t *tree) reap() (none bool) {
 	for {
 		var ws syscall.WaitStatus
@@ -69,8 +67,8 @@ func (t *tree) reap() (none bool) {
 	}
 }
 
-// signalGroup sends sig to the command's process group, as long as the command
-// has not been reaped: later the number may be another's.
+// signalGroup sends sig to the command's process group. It does nothing once the command is reaped,
+// because the ID may have been reused.
 func (t *tree) signalGroup(sig syscall.Signal) {
 	if t.status == nil && t.command != 0 {
 		unix.Kill(-t.command, sig)
@@ -78,10 +76,10 @@ func (t *tree) signalGroup(sig syscall.Signal) {
 }
 
 // signal sends sig to every process of the tree.
-func (t *tree) signal(sig syscall.Signal) { t.signalOf(children(os.Getpid()), sig) }
+func (t *tree) signal(sig syscall.Signal) { t.signalChildren(children(os.Getpid()), sig) }
 
-// signalOf is signal, where this process's children are known.
-func (t *tree) signalOf(pids map[int]bool, sig syscall.Signal) {
+// signalChildren sends sig to the given children of this process and their descendants.
+func (t *tree) signalChildren(pids map[int]bool, sig syscall.Signal) {
 	for pid := range pids {
 		if !t.spare[pid] {
 			signalBranch(os.Getpid(), pid, sig)
@@ -89,28 +87,27 @@ func (t *tree) signalOf(pids map[int]bool, sig syscall.Signal) {
 	}
 }
 
-// kill returns when no process of the tree is left.
+// kill sends SIGKILL until no process in the tree remains.
 func (t *tree) kill() {
 	var before map[int]bool
 	for empty := 0; empty < 3 && !t.reap(); {
 		pids := children(os.Getpid())
 		t.killGroup(pids)
-		t.signalOf(pids, unix.SIGKILL)
+		t.signalChildren(pids, unix.SIGKILL)
 		if maps.Equal(pids, before) {
-			time.Sleep(time.Millisecond) // they are dying, or cannot be killed for now
+			time.Sleep(time.Millisecond) // still exiting, or in uninterruptible sleep
 		}
 		before = pids
-		// With children of others about, wait cannot prove that none is left.
-		// Three empty listings must do, since one can miss a child that ends.
+		// With unrelated children, wait cannot prove that the tree is empty. Require three empty
+		// listings, because a listing can miss a child while another exits.
 		if empty++; len(pids) > len(t.spare) || len(t.spare) == 0 {
 			empty = 0
 		}
 	}
 }
 
-// killGroup kills the command's process group in one step, which forks within
-// it cannot outrun. A child that belongs to it, and that only this process can
-// reap, proves that the number is still that group's.
+// killGroup kills the command's process group atomically, so forks cannot outrun it. An unreaped
+// child in the group proves that the group ID has not been reused.
 func (t *tree) killGroup(pids map[int]bool) {
 	for pid := range pids {
 		if g, err := unix.Getpgid(pid); err == nil && g == t.command && t.command != 0 {
@@ -120,13 +117,13 @@ func (t *tree) killGroup(pids map[int]bool) {
 	}
 }
 
-// signalBranch signals pid, a child of parent, and then its descendants. Whom
-// it orphans by that becomes a child of this process, for the next round.
+// signalBranch signals pid, a child of parent, and then its descendants. Processes orphaned
+// meanwhile are reparented to this process and found in the next pass.
 func signalBranch(parent, pid int, sig syscall.Signal) {
 	if parent == os.Getpid() {
-		unix.Kill(pid, sig) // not reaped yet, so the number is still its own
+		unix.Kill(pid, sig) // not yet reaped, so the PID cannot have been reused
 	} else if fd, err := unix.PidfdOpen(pid, 0); err == nil {
-		// A parent that is still the same after the opening proves whom fd means.
+		// Checking the parent after opening the pidfd guards against PID reuse.
 		if parentOf(pid) == parent {
 			unix.PidfdSendSignal(fd, sig, nil, 0)
 		}
@@ -152,10 +149,10 @@ func children(pid int) map[int]bool {
 	return out
 }
 
-// parentOf returns 0 for a process that is not there.
+// parentOf returns the parent's PID, or 0 if the process does not exist.
 func parentOf(pid int) int {
 	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	// "12 (name) S 7 …": the name may hold anything, so look for its end.
+	// The format is "12 (name) S 7 ...", and the name can contain any character.
 	fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
 	if len(fields) < 2 {
 		return 0

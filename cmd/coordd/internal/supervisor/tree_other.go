@@ -10,16 +10,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// tree is the command's process group: this system has no way to find the
-// processes that have left it.
+// tree is the command's process group. Processes that leave it cannot be found on this platform.
 type tree struct {
-	command int                  // its process id, and the number of its process group; 0: none was started
-	status  *syscall.WaitStatus  // how the command ended; nil while it runs
+	command int                  // PID and process group ID; 0 if not started
+	status  *syscall.WaitStatus  // nil while the command runs
 	stopped func(syscall.Signal) // if not nil, called when the command has been stopped
-	spare   map[int]bool         // not needed here
+	spare   map[int]bool         // unused on this platform
 }
 
-func adopt() error { return nil }
+func becomeSubreaper() error { return nil }
 
 func executable() (string, error) { return os.Executable() }
 
@@ -27,7 +26,7 @@ func commandAttr() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: t
 
 func children(int) map[int]bool { return nil }
 
-// reap takes note of the command's end, and tells whether its group is empty.
+// reap collects the command's exit status and reports whether its group is empty.
 func (t *tree) reap() (none bool) {
 	if t.command == 0 {
 		return true
@@ -37,7 +36,7 @@ func (t *tree) reap() (none bool) {
 		pid, err := syscall.Wait4(t.command, &ws, unix.WNOHANG|unix.WUNTRACED, nil)
 		switch {
 		case err == unix.EINTR:
-		case err != nil: // not our child: the warden was killed
+		case err != nil: // not our child: the supervisor was killed
 			return !t.running()
 		case pid == 0:
 			return false
@@ -52,7 +51,7 @@ func (t *tree) reap() (none bool) {
 	return !t.running()
 }
 
-// running tells whether the group has a member that is more than a zombie.
+// running reports whether the group has a live process.
 func (t *tree) running() bool { return unix.Kill(-t.command, 0) == nil }
 
 func (t *tree) signalGroup(sig syscall.Signal) {

@@ -1,10 +1,9 @@
-// Processes that do what they can to outlive whoever started them, for tests.
-// Those that are not killed end by themselves after some minutes.
+// Test processes that try to outlive their parent. If not killed, they exit after five minutes.
 //
-//	victim MODE              does what MODE says, and says "ready" when it is set up
-//	victim session COMMAND…  runs COMMAND in a session of its own
-//	victim writer FILE       lets a daemon write the time into FILE, over and over
-//	victim stamp FILE        writes the time into FILE, and ends
+//	victim MODE                set up MODE (see main) and print "ready"
+//	victim session COMMAND...  run COMMAND in a new session
+//	victim writer FILE         start a daemon that repeatedly writes the time to FILE
+//	victim stamp FILE          write the time to FILE and exit
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <signal.h>
@@ -16,7 +15,7 @@
 
 enum { lifetime = 300, many = 50, generations = 8000 };
 
-static int live(void) {
+static int idle(void) {
 	time_t end = time(NULL) + lifetime;
 	while (time(NULL) < end)
 		sleep(1);
@@ -28,17 +27,17 @@ static void ready(void) {
 	fflush(stdout);
 }
 
-// branch starts a child that just lives, in a session of its own if told so.
-static void branch(int session) {
+// spawn starts an idle child, optionally in a new session.
+static void spawn(int session) {
 	if (fork() == 0) {
 		if (session)
 			setsid();
-		exit(live());
+		exit(idle());
 	}
 }
 
-// leave lets this process go on as a daemon, and returns 1 in the one it was.
-static int leave(void) {
+// daemonize double-forks. It returns 0 in the daemon and 1 in the original process.
+static int daemonize(void) {
 	if (fork() != 0)
 		return 1;
 	setsid();
@@ -47,9 +46,8 @@ static int leave(void) {
 	return 0;
 }
 
-// comet is a process that forks and ends, over and over: none of its
-// generations lives long enough to be aimed at.
-static void comet(int session) {
+// fork_loop repeatedly forks and exits, so that no PID lives long enough to be signaled.
+static void fork_loop(int session) {
 	if (fork() != 0)
 		return;
 	for (int i = 0; i < generations; i++) {
@@ -61,8 +59,8 @@ static void comet(int session) {
 	_exit(0);
 }
 
-// put writes the time that counts suspend, in nanoseconds.
-static void put(int fd) {
+// write_time writes CLOCK_BOOTTIME in nanoseconds.
+static void write_time(int fd) {
 	struct timespec now;
 	clock_gettime(CLOCK_BOOTTIME, &now);
 	char text[32];
@@ -84,56 +82,56 @@ int main(int argc, char **argv) {
 		int fd = open(argc > 2 ? argv[2] : "", O_WRONLY | O_CREAT, 0600);
 		if (fd < 0)
 			return 1;
-		put(fd);
+		write_time(fd);
 		if (*mode == 's')
 			return 0;
 		signal(SIGTERM, SIG_IGN);
-		if (leave()) {
+		if (daemonize()) {
 			ready();
-			return live();
+			return idle();
 		}
 		for (time_t end = time(NULL) + lifetime; time(NULL) < end; usleep(1000))
-			put(fd);
+			write_time(fd);
 		return 0;
 	}
 	if (!strcmp(mode, "child")) {
-		branch(0);
-	} else if (!strcmp(mode, "deaf")) {
+		spawn(0);
+	} else if (!strcmp(mode, "ignore-signals")) {
 		signal(SIGTERM, SIG_IGN);
 		signal(SIGINT, SIG_IGN);
 		signal(SIGHUP, SIG_IGN);
-		branch(0);
+		spawn(0);
 	} else if (!strcmp(mode, "sessions")) {
-		branch(1);
+		spawn(1);
 		if (fork() == 0) { // a session within a session
 			setsid();
-			branch(1);
-			return live();
+			spawn(1);
+			return idle();
 		}
 	} else if (!strcmp(mode, "daemon")) {
-		if (!leave())
-			return live();
+		if (!daemonize())
+			return idle();
 	} else if (!strcmp(mode, "stopped")) {
 		for (int session = 0; session < 2; session++)
 			if (fork() == 0) {
 				if (session)
 					setsid();
 				raise(SIGSTOP);
-				return live();
+				return idle();
 			}
 		ready();
 		raise(SIGSTOP);
-		return live();
+		return idle();
 	} else if (!strcmp(mode, "many")) {
 		for (int i = 0; i < many; i++)
-			branch(1);
-	} else if (!strcmp(mode, "comet")) {
-		comet(0);
-	} else if (!strcmp(mode, "session comet")) {
-		comet(1);
+			spawn(1);
+	} else if (!strcmp(mode, "fork-loop")) {
+		fork_loop(0);
+	} else if (!strcmp(mode, "session fork-loop")) {
+		fork_loop(1);
 	} else if (strcmp(mode, "plain")) {
 		return 64;
 	}
 	ready();
-	return live();
+	return idle();
 }
