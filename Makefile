@@ -15,7 +15,7 @@ OTHER_MODULES := client/k8slock examples/nightly-billing
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
 # These packages test with real clocks and processes, so they run apart from CPU-bound tests.
-REALTIME := ./cmd/... ./node ./internal/testing/storetest ./transport/gateway ./internal/gossip ./bench ./internal/drill/...
+REALTIME := ./examples/site-loss ./cmd/... ./node ./internal/testing/storetest ./transport/gateway ./internal/gossip ./bench ./internal/drill/...
 GUARDS := ./tokens/guard/...
 OTHERS = $(filter-out $(shell go list $(REALTIME) $(GUARDS)),$(shell go list ./...))
 
@@ -42,7 +42,7 @@ build: ## build bin/coordd as a static binary
 
 .PHONY: demo
 demo: ## show a job that survives the loss of a site
-	@scripts/demo.sh
+	@go run ./examples/site-loss
 
 .PHONY: test
 test: ## run the fast tests (needs only Go)
