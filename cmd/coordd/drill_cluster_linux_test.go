@@ -122,7 +122,7 @@ func TestFaultsExpireWhenDrillIsKilled(t *testing.T) {
 	}
 	drill.signal(syscall.SIGKILL)
 	for _, m := range members {
-		m.waitOutput("DRILL: the faults have ended by themselves", 40*time.Second)
+		m.waitOutput("DRILL: faults expired", 40*time.Second)
 	}
 	waitAllServing(t, addrs)
 }

@@ -135,7 +135,10 @@ func checkDrill(t *testing.T, s drill.Summary) {
 	for _, p := range s.Phases {
 		t.Logf("%s, %s: grants paused for %d ms, limit %+v, within it %v (stalled for %d ms)", s.Name, p.Name, p.WithoutGrants.MaxMS, p.Limit, p.WithinLimit, r.StallMS)
 	}
-	if minimum := int64(drill.MinGracePeriod / time.Millisecond); strings.Contains(s.Limit, "ceiling") && s.WithoutGrants.MaxMS < minimum {
+	takeover := slices.ContainsFunc(s.Phases, func(p drill.PhaseSummary) bool {
+		return p.Limit != nil && strings.HasPrefix(p.Limit.Reason, "takeover")
+	})
+	if minimum := int64(drill.MinGracePeriod / time.Millisecond); takeover && s.WithoutGrants.MaxMS < minimum {
 		t.Errorf("%s: grants paused for %d ms, want at least the grace period of %d ms", s.Name, s.WithoutGrants.MaxMS, minimum)
 	}
 	if drifts := s.Name == "clock-drift"; (drifts || s.Name == "zombie-worker") && r.Counts.Rejected == 0 {

@@ -177,7 +177,7 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l.putExpired("job", ns)
 		l.setCounter(1)
 		before := l.Content()
-		wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitBadData, ns, "below 2^53", "epoch unchanged")
+		wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitBadData, ns, "must be at most 4503595331354623", "epoch unchanged")
 		if l.Content() != before {
 			t.Error("the table has changed")
 		}

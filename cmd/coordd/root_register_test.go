@@ -50,7 +50,7 @@ func TestUnreadableRootRegisterIsPreserved(t *testing.T) {
 		"other JSON":      {rootItem(`{"owner":"me"}`), []string{`cannot parse "{\"owner\":\"me\"}"`}},
 		"empty":           {rootItem(""), []string{`cannot parse ""`}},
 		"a later release": {rootItem(`{"format":2,"new":true}`), []string{"root register of version 2: this release reads up to 1"}},
-		"not a register":  {another, []string{"attribute Version is", "something else has written it"}},
+		"not a register":  {another, []string{"attribute Version is", "another program wrote it"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			at, table := emptyTable(t)

@@ -28,17 +28,17 @@ type Environment struct {
 }
 
 // SkipReason returns the reason why the named drill cannot run, or "" if it can.
-func (s Environment) SkipReason(name string) string {
+func (e Environment) SkipReason(name string) string {
 	sc, ok := find(name)
 	if !ok || sc.skip == nil {
 		return ""
 	}
-	return sc.skip(s)
+	return sc.skip(e)
 }
 
 // restartData describes the state that a node has after a restart.
-func (s Environment) restartData() string {
-	if s.inMemory {
+func (e Environment) restartData() string {
+	if e.inMemory {
 		return "no data"
 	}
 	return "its data directory"

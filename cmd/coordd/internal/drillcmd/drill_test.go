@@ -59,8 +59,8 @@ func TestDrillText(t *testing.T) {
 		"     n1 east  " + half("L", 72) + "\n",
 		"          w1  " + half("j", 36) + half(" ", 35) + "*\n",
 		"first phase  2.50s        1.00s  exceeded: a reason\n",
-		"I1  kept          one authority at a time: looked\n",
-		"I2  broken        one holder at a time: a detail\n      a\n      \tb\n",
+		"authority   passed          one authority at a time: looked\n",
+		"exclusion   violated        one holder at a time: a detail\n      a\n      \tb\n",
 		"for up to 400 ms",
 	} {
 		if !strings.Contains(b.String(), want) {
