@@ -44,7 +44,7 @@ var local = map[string]error{
 }
 
 // unavailable lists the sentinels that are sent as leases.ErrUnavailable.
-var unavailable = map[string]error{"ErrNoMember": memberpeers.ErrNotMember}
+var unavailable = map[string]error{"ErrNotMember": memberpeers.ErrNotMember}
 
 func TestEverySentinelIsListed(t *testing.T) {
 	var declared []string

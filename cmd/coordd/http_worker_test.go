@@ -31,8 +31,8 @@ journal = sys.argv.pop(1)
 def work(lease, steps, seconds):
     with open(journal, "a", buffering=1) as out:
         for _ in range(steps):
-            if lease.left() < seconds + 1:
-                raise worker.Lost(lease.over or "too little of it is left for another step")
+            if lease.remaining() < seconds + 1:
+                raise worker.Lost(lease.end_reason or "the lease is about to expire")
             for what in "begins", "ends":
                 print(lease.token, what, int(worker.now() * 1e9), file=out)
                 time.sleep(seconds if what == "begins" else 0)
@@ -88,7 +88,7 @@ func (w *worker) waitExpired() {
 	w.t.Helper()
 	eventually(w.t, 60*time.Second, "a worker runs out of time", func() bool {
 		logs := w.out.String()
-		return strings.Contains(logs, "it was not renewed in time") || strings.Contains(logs, "too little of it is left")
+		return strings.Contains(logs, "the lease was not renewed in time") || strings.Contains(logs, "the lease is about to expire")
 	})
 }
 

@@ -121,7 +121,7 @@ class Service:
             response = conn.getresponse()
             status, content = response.status, response.read()
         except (OSError, http.client.HTTPException) as err:
-            raise worker.Unanswered(f"{self.at}: {err}") from err  # outcome unknown; the next run rereads the ledger
+            raise worker.UnknownOutcome(f"{self.at}: {err}") from err  # outcome unknown; the next run rereads the ledger
         finally:
             conn.close()
         try:
@@ -131,7 +131,7 @@ class Service:
         if status == 412 and isinstance(data, dict) and data.get("type") == self.STALE:
             raise Stale(data.get("seen") or "a higher token")
         if status != 200 or data is None:
-            raise worker.Unanswered(f"{self.at}: {status} {content.decode(errors='replace')}")
+            raise worker.UnknownOutcome(f"{self.at}: {status} {content.decode(errors='replace')}")
         return data
 
     def next(self):
@@ -143,8 +143,8 @@ class Service:
 
 def bill_all(lease, ledger, name, pause):
     for customer in range(ledger.next(), CUSTOMERS + 1):
-        if lease.left() < 1:  # last check of the lease before the write
-            raise worker.Lost(lease.over or "the lease is about to expire")
+        if lease.remaining() < 1:  # last check of the lease before the write
+            raise worker.Lost(lease.end_reason or "the lease is about to expire")
         if customer == pause:
             print(f"worker {name} is about to bill customer {customer}", flush=True)
             sys.stdin.readline()
@@ -207,10 +207,10 @@ def main():
     try:
         run(args)
         return 0
-    except worker.Refused as err:
+    except worker.Rejected as err:
         code = {"HELD": 75, "EXHAUSTED": 69}.get(err.code, 64)
         print(f"billing: {err}", file=sys.stderr)
-    except (worker.Unanswered, worker.Grace, sqlite3.Error) as err:
+    except (worker.UnknownOutcome, worker.Grace, sqlite3.Error) as err:
         code = 69
         print(f"billing: {err}", file=sys.stderr)
     except (worker.Lost, Stale) as err:

@@ -181,7 +181,7 @@ func TestWorkerStopsAtDeadlineWithoutCluster(t *testing.T) {
 	if steps := strings.Count(w.stdout.String(), "\n"); steps > 30*(b.renewals()+1) {
 		t.Errorf("got %d steps of 0.05 s each, want no more than fit into 1.5 s after each of %d responses", steps, b.renewals()+1)
 	}
-	if output := w.stderr.String(); !strings.Contains(output, "it was not renewed in time") && !strings.Contains(output, "too little of it is left") {
+	if output := w.stderr.String(); !strings.Contains(output, "the lease was not renewed in time") && !strings.Contains(output, "the lease is about to expire") {
 		t.Errorf("got %q, want why it stopped", output)
 	}
 }
@@ -224,7 +224,7 @@ func TestWorkerDoesNotReclaimUnconfirmedGrant(t *testing.T) {
 	if err := first.Release(t.Context(), held); err != nil {
 		t.Fatal(err)
 	}
-	w.expectExit(t, 76, "it was not renewed in time")
+	w.expectExit(t, 76, "the lease was not renewed in time")
 	if got := w.stdout.String(); got != "" || len(b.reclaimed) != 0 {
 		t.Errorf("got %q and %v reclaimed, want no step and no reclaim", got, b.reclaimed)
 	}
