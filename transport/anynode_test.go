@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -277,7 +278,7 @@ func TestStreamsReportWhyTheyEnded(t *testing.T) {
 }
 
 func TestSlowStreamDoesNotBlockOthers(t *testing.T) {
-	const many = 300
+	many := tier.Size(100, 300) // more than the flow control windows hold
 	for name, stream := range streams() {
 		ctx := timeout(t, 60*time.Second)
 		c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}, withStreams(many, 60<<10, leases.ErrClosed, func() {})).addr}})
@@ -427,6 +428,7 @@ func TestMissingServicesAreUnavailable(t *testing.T) {
 }
 
 func TestTimeoutReportsTheContextCause(t *testing.T) {
+	t.Parallel()
 	unblock := make(chan struct{})
 	b := &backend{get: func(context.Context, string) (leases.State, error) { <-unblock; return leases.State{}, nil }}
 	s := &store{

@@ -315,6 +315,7 @@ func TestFullCheckpointPageFitsInAMessage(t *testing.T) {
 
 // Publish is not redirected, because a retry without an ID would duplicate the message.
 func TestClosingNodeRedirectsUnconfirmedWrites(t *testing.T) {
+	t.Parallel()
 	ctx := timeout(t, 30*time.Second)
 	started := make(chan string, 4)
 	alone := func(ctx context.Context, what string) (memberpeers.Receipt, error) {

@@ -76,6 +76,7 @@ func follower(leader string) *backend {
 }
 
 func TestOpenFindsTheLeader(t *testing.T) {
+	t.Parallel()
 	leader := serve(t, &backend{}).addr
 	for name, addrs := range map[string][]string{
 		"single node":                {leader},
@@ -98,6 +99,7 @@ func TestOpenFindsTheLeader(t *testing.T) {
 }
 
 func TestOpenReportsEachNodesFailure(t *testing.T) {
+	t.Parallel()
 	gone, hangs := ports.Address(t), hungAddr(t)
 	lost := serve(t, &backend{open: func(context.Context) error { return leases.ErrNoQuorum }}).addr
 	young := serve(t, &backend{open: func(context.Context) error { return &leases.UnavailableError{Reason: "starting"} }}).addr
@@ -345,6 +347,7 @@ func statusOf(serving bool, state, leader, leaderAddr string) func(*server.Confi
 }
 
 func TestStatusPrefersTheServingNode(t *testing.T) {
+	t.Parallel()
 	ctx := timeout(t, 20*time.Second)
 	leader := serve(t, &backend{}, statusOf(true, "leading", "n1", "")).addr
 	lonely := serve(t, &backend{}, statusOf(false, "lonely", "", "")).addr

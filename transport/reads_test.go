@@ -122,6 +122,7 @@ func TestLargestReadResponsesFitInAMessage(t *testing.T) {
 }
 
 func TestReadErrorsAreNeverUnknownOutcomes(t *testing.T) {
+	t.Parallel()
 	ctx := timeout(t, 30*time.Second)
 	gone := ports.Address(t)
 	failing := func(err error) *backend {

@@ -108,16 +108,16 @@ func (s *search) err() error {
 	if len(s.failures) == 0 {
 		return &leases.UnavailableError{Reason: "timed out before any node was tried"}
 	}
-	main := slices.MaxFunc(s.failures, func(a, b failure) int { return relevance(a.err) - relevance(b.err) }).err
+	best := slices.MaxFunc(s.failures, func(a, b failure) int { return relevance(a.err) - relevance(b.err) }).err
 	var redirect *leases.NotLeaderError
-	errors.As(main, &redirect)
+	errors.As(best, &redirect)
 
 	var causes []string
 	addrs := make(map[string][]string) // by cause
 	for _, f := range s.failures {
 		cause := causeOf(f.err)
 		if redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
-			return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, nextStep(f.err)), main)
+			return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, nextStep(f.err)), best)
 		}
 		if addrs[cause] == nil {
 			causes = append(causes, cause)
@@ -127,7 +127,7 @@ func (s *search) err() error {
 	for i, cause := range causes {
 		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
 	}
-	return wire.WithMessage("no "+s.wanted+" at "+strings.Join(causes, ", ")+nextStep(main), main)
+	return wire.WithMessage("no "+s.wanted+" at "+strings.Join(causes, ", ")+nextStep(best), best)
 }
 
 // causeOf returns err's text without the "unavailable" prefix, for use inside another error.

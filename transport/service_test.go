@@ -49,6 +49,7 @@ func embed(t *testing.T, b *backend) (*server.Service, coorddv1.CoorddClient) {
 }
 
 func TestServiceCloseEndsCallsWithoutStoppingGRPC(t *testing.T) {
+	t.Parallel()
 	ctx := timeout(t, 30*time.Second)
 	id := leases.NewID().String()
 	waitingThere, slow := make(chan struct{}), make(chan struct{})

@@ -456,6 +456,7 @@ func TestContextEndsACall(t *testing.T) {
 }
 
 func TestEndedSessionFailsItsCalls(t *testing.T) {
+	t.Parallel()
 	for name, end := range map[string]func(n *node, c *transport.Conn, s leases.Session, b *backendSession){
 		"the session is closed":    func(_ *node, _ *transport.Conn, s leases.Session, _ *backendSession) { s.Close() },
 		"the connection is closed": func(_ *node, c *transport.Conn, _ leases.Session, _ *backendSession) { c.Close() },

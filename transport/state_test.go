@@ -188,6 +188,7 @@ func goodStateRequests() map[string]proto.Message {
 }
 
 func TestStateCallsHandlePanicsAndShutdown(t *testing.T) {
+	t.Parallel()
 	ctx := timeout(t, 30*time.Second)
 	s, b := &store{}, &topicStore{}
 	n := serve(t, &backend{}, withCheckpoints(s), withTopics(b))

@@ -201,6 +201,7 @@ func TestNextWatchPrefersAnotherNode(t *testing.T) {
 }
 
 func TestWatchFindsAReachableNode(t *testing.T) {
+	t.Parallel()
 	c := dial(t, transport.DialConfig{Addrs: []string{ports.Address(t), hungAddr(t), serve(t, &backend{}).addr}})
 	received := 0
 	if err := c.Watch(timeout(t, 20*time.Second), "", leases.Position{}, func(b leases.Batch) error { received++; return errEnough }); err != errEnough || received != 1 {
@@ -462,6 +463,7 @@ func TestServerCloseEndsWaitingCalls(t *testing.T) {
 }
 
 func TestStalledWatchersDoNotBlockServerClose(t *testing.T) {
+	t.Parallel()
 	full := make(chan struct{}, 1)
 	n := serve(t, &backend{watch: func(ctx context.Context, _ string, _ leases.Position, on func(leases.Batch) error) error {
 		for r := uint64(0); ; r++ {

@@ -35,7 +35,7 @@ var stateCalls = []apiMethod{
 // invalidStateValues lists their invalid values by field. as is set if errors use another name for
 // the field.
 var (
-	wrongContexts      = invalidSet{"what an answer has told", []any{"soon", "1.x", "2.AA", strings.Repeat("A", 50_000)}}
+	wrongContexts      = invalidSet{"a value from an earlier response", []any{"soon", "1.x", "2.AA", strings.Repeat("A", 50_000)}}
 	invalidStateValues = map[string]struct {
 		invalidSet
 		as string

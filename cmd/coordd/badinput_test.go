@@ -611,7 +611,7 @@ func (b *badInput) json(t *testing.T) {
 			as := func(r *http.Request) { r.Header.Set("Content-Type", kind) }
 			b.wantInvalid(t, fmt.Sprintf("%s as %.40q", c.path, kind), b.request(t, "POST", c.path, `{"name":"a"}`, as), 415, "content-type", "application/json")
 		}
-		b.wantInvalid(t, c.path+" with a query", b.request(t, "POST", c.path+"?name=a", `{}`), 400, "query parameter", "none here")
+		b.wantInvalid(t, c.path+" with a query", b.request(t, "POST", c.path+"?name=a", `{}`), 400, "query parameter", "no parameters")
 	}
 }
 

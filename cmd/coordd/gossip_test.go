@@ -41,7 +41,7 @@ func TestGossipFlags(t *testing.T) {
 		{"on loopback", []string{"--gossip", "127.0.0.1:7422"}, ""},
 		{"with keys", []string{"--gossip", "0.0.0.0:7422", "--gossip-advertise", "n1.example:7422", "--gossip-keyring", ring, "--gossip-wan"}, ""},
 		{"insecure", []string{"--gossip", "10.0.0.1:7422", "--insecure"}, ""},
-		{"without keys", []string{"--gossip", "10.0.0.1:7422"}, `invalid --gossip "10.0.0.1:7422": want a loopback address, or --gossip-keyring, or --insecure: without one anybody`},
+		{"without keys", []string{"--gossip", "10.0.0.1:7422"}, `invalid --gossip "10.0.0.1:7422": want a loopback address, --gossip-keyring, or --insecure (which lets anyone`},
 		{"no advertised address", []string{"--gossip", "0.0.0.0:7422", "--insecure"}, "--gossip-advertise (or COORDD_GOSSIP_ADVERTISE) is required"},
 		{"keyring without gossip", []string{"--gossip-keyring", ring}, "--gossip (or COORDD_GOSSIP) is required"},
 		{"world-readable keyring", []string{"--gossip", "127.0.0.1:7422", "--gossip-keyring", wide}, "0600"},

@@ -300,7 +300,9 @@ func TestRunWithoutCluster(t *testing.T) {
 		t.Errorf("got %+v, want code %d and one line with the address and the timeout", got, cli.ExitUnavailable)
 	}
 	h := startRun(t, nowhere, "--timeout", "60s", "job", "true")
-	eventually(t, 30*time.Second, "the retry is reported", func() bool { return strings.Contains(h.stderr.String(), "connection refused; retrying\n") })
+	eventually(t, 30*time.Second, "the retry is reported", func() bool {
+		return strings.Contains(h.stderr.String(), "(connection refused); check the nodes, their addresses and the network; retrying\n")
+	})
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 128+15 {
 		t.Errorf("interrupted while connecting: got code %d, want %d", got, 128+15)

@@ -350,10 +350,10 @@ func testUntrustedClients(t *testing.T, ca *certAuthority, own *transport.TLS, a
 		tls      *transport.TLS
 		wantText string
 	}{
-		{"a plain client", nil, "the server requires TLS, and this side speaks plaintext"},
-		{"a client without certificate", &transport.TLS{Client: &tls.Config{RootCAs: own.Client.RootCAs}}, "the server requires a client certificate issued by its CA, and this side sent none"},
-		{"a client with a certificate of another CA", trusting, "the server does not accept this side's certificate: another CA has issued it"},
-		{"a client of another CA", foreign, "was not issued by the CA that this side trusts"},
+		{"a plain client", nil, "the server requires TLS, but the client uses plaintext"},
+		{"a client without certificate", &transport.TLS{Client: &tls.Config{RootCAs: own.Client.RootCAs}}, "the server requires a client certificate issued by its CA"},
+		{"a client with a certificate of another CA", trusting, "the server rejected the client certificate because another CA issued it"},
+		{"a client of another CA", foreign, "was not issued by the configured CA"},
 	} {
 		all.Go(func() {
 			if err := tryAcquire(t.Context(), addrs, c.tls); err == nil || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), c.wantText) {

@@ -16,6 +16,7 @@ import (
 )
 
 func TestGuideExamplesMatchTheGateway(t *testing.T) {
+	t.Parallel()
 	s := serveBackend(t, newMemBackend())
 	gatewaytest.CheckDocs(t, "../../docs/guides/http.md", s.url)
 }

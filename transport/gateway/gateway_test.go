@@ -101,6 +101,7 @@ func TestCloseWithoutStart(t *testing.T) {
 }
 
 func TestIdleConnectionsDoNotBlockClose(t *testing.T) {
+	t.Parallel()
 	s := serve(t, &cluster{})
 	if code, _ := s.get(t, "/v1/leases"); code != http.StatusOK {
 		t.Errorf("got %d, want 200", code)
@@ -123,6 +124,7 @@ func TestIdleConnectionsDoNotBlockClose(t *testing.T) {
 }
 
 func TestCloseReportsEachCallsOutcome(t *testing.T) {
+	t.Parallel()
 	arrived := make(chan string, 20)
 	quick := make(chan struct{})
 	c := &cluster{
@@ -205,6 +207,7 @@ func TestCloseReportsEachCallsOutcome(t *testing.T) {
 }
 
 func TestCloseHonorsItsDeadline(t *testing.T) {
+	t.Parallel()
 	stuck, entered := make(chan struct{}), make(chan struct{})
 	s := serve(t, &cluster{release: func(context.Context, *coorddv1.ReleaseRequest) (*coorddv1.ReleaseResponse, error) {
 		close(entered)

@@ -88,6 +88,7 @@ func TestMalformedBodiesAreRejected(t *testing.T) {
 }
 
 func TestBodySizeIsLimited(t *testing.T) {
+	t.Parallel()
 	calls := 0
 	s := serve(t, &cluster{acquire: func(_ context.Context, r *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
 		calls++
@@ -304,6 +305,7 @@ func TestPublicListenerAcceptsAnyHost(t *testing.T) {
 }
 
 func TestMalformedHTTPIsRejected(t *testing.T) {
+	t.Parallel()
 	s := serve(t, unusedCluster(t))
 	for request, want := range map[string]int{
 		"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 2*gateway.MaxHeader) + "\r\n\r\n": 431,

@@ -105,6 +105,7 @@ func (b *memBackend) expectEnded(t *testing.T, want leases.EndReason) {
 }
 
 func TestWorkerRunsStepsAndReleases(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	w := startWorker(t, serveBackend(t, b).url, "--steps", "3")
 	w.expectExit(t, 0, "")
@@ -116,6 +117,7 @@ func TestWorkerRunsStepsAndReleases(t *testing.T) {
 }
 
 func TestWorkerRenews(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	w := startWorker(t, serveBackend(t, b).url, "--ttl", "4", "--steps", "100") // longer than its lease
 	w.expectExit(t, 0, "")
@@ -126,6 +128,7 @@ func TestWorkerRenews(t *testing.T) {
 }
 
 func TestWorkerRenewsQueuedGrantBeforeUse(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	s := serveBackend(t, b)
 	first, held := b.holder(t)
@@ -142,6 +145,7 @@ func TestWorkerRenewsQueuedGrantBeforeUse(t *testing.T) {
 }
 
 func TestWorkerDoesNotUseExpiredGrant(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	s := serveBackend(t, b)
 	first, held := b.holder(t)
@@ -160,6 +164,7 @@ func TestWorkerDoesNotUseExpiredGrant(t *testing.T) {
 }
 
 func TestWorkerExitsIfLeaseIsHeld(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	s := serveBackend(t, b)
 	_, held := b.holder(t)
@@ -172,6 +177,7 @@ func TestWorkerExitsIfLeaseIsHeld(t *testing.T) {
 }
 
 func TestWorkerStopsAtDeadlineWithoutCluster(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	s := serveBackend(t, b)
 	w := startWorker(t, s.url, "--ttl", "1.5", "--steps", "100000")
@@ -194,6 +200,7 @@ func (b *memBackend) takeOver(epoch uint32, remaining time.Duration) {
 }
 
 func TestWorkerKeepsTokenAcrossTakeovers(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	w := startWorker(t, serveBackend(t, b).url, "--ttl", "4", "--steps", "150") // for longer than its lease
 	b.await(t, "the worker has the lease", func() bool { return b.table.Len() == 1 })
@@ -216,6 +223,7 @@ func TestWorkerKeepsTokenAcrossTakeovers(t *testing.T) {
 }
 
 func TestWorkerDoesNotReclaimUnconfirmedGrant(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	first, held := b.holder(t)
 	w := startWorker(t, serveBackend(t, b).url, "--ttl", "1.5", "--wait", "50")
@@ -232,6 +240,7 @@ func TestWorkerDoesNotReclaimUnconfirmedGrant(t *testing.T) {
 }
 
 func TestWorkerWaitsOutGracePeriod(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	s := serveBackend(t, b)
 	b.takeOver(2, time.Minute)
@@ -248,6 +257,7 @@ func TestWorkerWaitsOutGracePeriod(t *testing.T) {
 }
 
 func TestWorkerReleasesBrokenLease(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	w := startWorker(t, serveBackend(t, b).url, "--steps", "100000")
 	b.await(t, "the worker has the lease", func() bool { return b.table.Len() == 1 })
@@ -259,6 +269,7 @@ func TestWorkerReleasesBrokenLease(t *testing.T) {
 }
 
 func TestWorkerCleansUpOnInterrupt(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	s := serveBackend(t, b)
 	w := startWorker(t, s.url, "--steps", "100000")
@@ -282,6 +293,7 @@ func TestWorkerCleansUpOnInterrupt(t *testing.T) {
 }
 
 func TestWorkerFindsANode(t *testing.T) {
+	t.Parallel()
 	b := newMemBackend()
 	s := serveBackend(t, b)
 	closing, err := net.Listen("tcp", "127.0.0.1:0") // closes every connection

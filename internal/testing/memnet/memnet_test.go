@@ -41,6 +41,7 @@ func connect(t *testing.T, f *memnet.Fabric, a, b string) (net.Conn, net.Conn) {
 }
 
 func TestConnConforms(t *testing.T) {
+	t.Parallel()
 	f := memnet.New(1)
 	nettest.TestConn(t, func() (net.Conn, net.Conn, func(), error) {
 		c, d := connect(t, f, "a", "b")
@@ -49,6 +50,7 @@ func TestConnConforms(t *testing.T) {
 }
 
 func TestConnConformsWithDelay(t *testing.T) {
+	t.Parallel()
 	f := memnet.New(1)
 	f.Delay("a", "b", 0, 2*time.Millisecond)
 	f.Delay("b", "a", time.Millisecond, 0)

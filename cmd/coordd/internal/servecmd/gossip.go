@@ -23,4 +23,4 @@ func (f *gossipFlags) apply(c *node.Config) {
 }
 
 // gossipFlagNames replaces configuration fields with flags in validation errors.
-var gossipFlagNames = strings.NewReplacer("a keyring, or", "--gossip-keyring, or", "Insecure said aloud", "--insecure", "a keyring anybody", "one anybody")
+var gossipFlagNames = strings.NewReplacer("a keyring, or", "--gossip-keyring, or", "insecure mode", "--insecure")
