@@ -15,7 +15,7 @@ var update = flag.Bool("update", false, "rewrite the golden file")
 
 // The output must not depend on the random actors and writers.
 func TestOutputMatchesGoldenFile(t *testing.T) {
-	const golden = "testdata/story.txt"
+	const golden = "testdata/output.txt"
 	for range 8 {
 		var out bytes.Buffer
 		if err := run(&out); err != nil {
