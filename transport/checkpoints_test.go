@@ -139,7 +139,7 @@ func TestOnlyTransientCheckpointErrorsAreRetried(t *testing.T) {
 		&checkpoints.StaleError{Lease: "jobs/ü", Token: 5},
 		&memberpeers.UnconfirmedError{Receipt: receipt},
 		&leases.InvalidError{Field: "n", Value: "0", Want: "1 to 5"},
-		&leases.ExhaustedError{Resource: "bytes of a checkpoint's value", Limit: 9, Flag: "--checkpoint-value-bytes"},
+		&leases.ExhaustedError{Resource: "bytes in a checkpoint value", Limit: 9, Flag: "--checkpoint-value-bytes"},
 	} {
 		s, other := &store{}, &store{}
 		s.put = func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {

@@ -95,7 +95,7 @@ func badStateRequests() []badRequest {
 			add("ListTopics", "prefix", "", &coorddv1.ListTopicsRequest{Prefix: topic})
 		}
 	}
-	add("Publish", "topic", "members alone write there", publish(func(r *coorddv1.PublishRequest) { r.Topic = topics.Journal }))
+	add("Publish", "topic", "without the reserved prefix", publish(func(r *coorddv1.PublishRequest) { r.Topic = topics.Journal }))
 	return all
 }
 

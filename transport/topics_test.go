@@ -97,7 +97,7 @@ func TestOnlyTransientPublishErrorsAreRetried(t *testing.T) {
 	}
 	unconfirmed := &memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(1, 5), Context: position, Confirmed: memberpeers.Local, Missing: []string{"n2"}}}
 	for _, want := range []error{
-		unconfirmed, &leases.InvalidError{Field: "position", Value: "x", Want: "y"}, &leases.ExhaustedError{Resource: "bytes of a message", Limit: 9},
+		unconfirmed, &leases.InvalidError{Field: "position", Value: "x", Want: "y"}, &leases.ExhaustedError{Resource: "bytes in a message", Limit: 9},
 	} {
 		other := &topicStore{}
 		_, err := dialTopicStores(t, failing(want), other).Topics().Publish(ctx, p, memberpeers.All)

@@ -42,7 +42,7 @@ var (
 	}{
 		"lease":      {invalidSet{"1 to 512 bytes of printable UTF-8", append([]any{""}, wrongParts.values...)}, "name"},
 		"key":        {invalidSet{fmt.Sprintf("1 to %d bytes of printable ASCII", checkpoints.MaxName), []any{"", strings.Repeat("k", 129), "a b", "\x00", "ä"}}, ""},
-		"read_token": {invalidSet{"0 to 9007199254740991", []any{uint64(tokens.Max) + 1}}, "token that was read"},
+		"read_token": {invalidSet{"0 to 9007199254740991", []any{uint64(tokens.Max) + 1}}, "read token"},
 		"writer":     {invalidSet{wrongIDs.valid, append([]any{""}, wrongIDs.values...)}, ""},
 		"n":          {invalidSet{"1 to ", []any{uint64(0), uint64(1 << 63)}}, ""},
 		"context":    {wrongContexts, ""},

@@ -275,7 +275,7 @@ func testCheckpointInUse(t *testing.T, addr string) {
 	h := startCounter(t, addr, "in-use", dir, 1000000, 0)
 	h.resumedFrom()
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "--restore-wait", "300ms", "another", "true")
-	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "another process uses") {
+	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "in use by another process") {
 		t.Errorf("got %+v, want code %d for a directory in use", got, cli.ExitUnavailable)
 	}
 	h.signal(unix.SIGTERM)

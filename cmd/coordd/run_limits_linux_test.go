@@ -185,7 +185,7 @@ func TestAtMostKillsProcessTree(t *testing.T) {
 		wantText []string
 	}{
 		"handles SIGTERM":      {"5s", []string{"sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`}, []string{"ready", "terminated"}},
-		"deaf":                 {"500ms", []string{victim, "deaf"}, []string{"ready"}},
+		"deaf":                 {"500ms", []string{victim, "ignore-signals"}, []string{"ready"}},
 		"a daemon that writes": {"500ms", []string{victim, "writer", written}, []string{"ready"}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -292,7 +292,7 @@ func TestFormerHolderWriteBecomesConflict(t *testing.T) {
 	if got := q.put(q.addrs[0], token, "value", "two", "--confirm", "local"); got.code != 0 {
 		t.Errorf("the next holder: got %+v, want it saved", got)
 	}
-	if got := q.put(q.addrs[2], old, "value", "zombie"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "stored here only") {
+	if got := q.put(q.addrs[2], old, "value", "zombie"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "stored but not confirmed") {
 		t.Errorf("former holder: got %+v, want code %d for an unconfirmed write", got, cli.ExitUnavailable)
 	}
 	if got := q.put(q.addrs[1], old, "value", "late"); got.code != cli.ExitLost {

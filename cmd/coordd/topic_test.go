@@ -25,9 +25,9 @@ func TestTopicUsage(t *testing.T) {
 		args []string
 		want string
 	}{
-		{"a reserved name", []string{"topic", "publish", "coordd/journal"}, "members alone write there"},
+		{"a reserved name", []string{"topic", "publish", "coordd/journal"}, "without the reserved prefix"},
 		{"a name with a space", []string{"topic", "publish", "a b"}, "printable ASCII without spaces"},
-		{"a topic to read", []string{"topic", "tail", "coordd/other"}, "members alone write there"},
+		{"a topic to read", []string{"topic", "tail", "coordd/other"}, "without the reserved prefix"},
 		{"a position", []string{"topic", "publish", "stock", "--after", "soon"}, `invalid --after "soon": want a position`},
 		{"a position to begin at", []string{"topic", "tail", "stock", "--from", "1.x"}, `invalid --from "1.x": want a position`},
 		{"a long message", []string{"topic", "publish", "stock", long}, "longer than 65536 bytes"},

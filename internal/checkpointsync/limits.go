@@ -61,7 +61,7 @@ func (s *Store) validate(p checkpoints.Put) error {
 	case p.Delete && len(p.Data) > 0:
 		return invalid("data", fmt.Sprintf("%d bytes", len(p.Data)), "no data in a delete")
 	case len(p.Data) > checkpoints.MaxValue:
-		return &leases.ExhaustedError{Resource: "bytes of a checkpoint's value", Limit: checkpoints.MaxValue}
+		return &leases.ExhaustedError{Resource: "bytes in a checkpoint value", Limit: checkpoints.MaxValue}
 	case p.Context.Len() > checkpoints.MaxContext:
 		return invalid("context", fmt.Sprintf("%d intervals", p.Context.Len()), fmt.Sprintf("at most %d", checkpoints.MaxContext))
 	}

@@ -129,7 +129,7 @@ func TestStartErrorSetsExitCode(t *testing.T) {
 		want     int
 		wantText string
 	}{
-		{supervisor.ErrTooLate, cli.ExitLost, "too little is left"},
+		{supervisor.ErrTooLate, cli.ExitLost, "lease expires too soon"},
 		{&exec.Error{Name: "/x", Err: unix.ENOENT}, cli.ExitNotFound, "the interpreter"},
 		{&exec.Error{Name: "/x", Err: unix.ENOEXEC}, cli.ExitNotExecutable, "#!/bin/sh"},
 		{&exec.Error{Name: "/x", Err: unix.E2BIG}, cli.ExitNotExecutable, "too long"},
