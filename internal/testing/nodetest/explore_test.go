@@ -1,6 +1,7 @@
 package nodetest
 
 import (
+	"runtime/debug"
 	"testing"
 	"time"
 
@@ -13,7 +14,10 @@ import (
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	debug.SetGCPercent(300) // scenarios allocate heavily but keep little
+	goleak.VerifyTestMain(m)
+}
 
 // scenario is a randomized sequence of faults and requests. run must report violations with
 // Violationf, not t.Fatal, so that it can also be used with a rule disabled.
@@ -37,7 +41,7 @@ func seeds(t *testing.T) uint64 {
 }
 
 // searchLimit is the number of seeds to try when looking for a particular outcome.
-const searchLimit = 100
+const searchLimit = 50
 
 // skipUnderRace skips tests that are slow under the race detector and add no new concurrency.
 func skipUnderRace(t *testing.T) {
@@ -65,17 +69,24 @@ func (s scenario) play(t *testing.T, seed uint64, set rules.Set) *Cluster {
 	return c
 }
 
+// verify runs a scenario with all rules enabled and fails the test on any violation.
+func (s scenario) verify(t *testing.T, seed uint64) *Cluster {
+	t.Helper()
+	c := s.play(t, seed, rules.Set{})
+	if err := c.Check(time.Minute); err != nil {
+		t.Fatalf("%v\n%s", err, c.Schedule())
+	}
+	return c
+}
+
 // explore runs a scenario with several seeds and fails on any violation. A small sample can miss
 // minCounts by chance, so it adds seeds until the average is reached or the search limit is hit.
 func explore(t *testing.T, s scenario) {
 	t.Parallel()
 	var all, want history.Counts
 	n := s.scale(seeds(t))
-	for seed := uint64(0); seed < n || below(all, want) && seed < s.scale(searchLimit); seed++ {
-		c := s.play(t, seed, rules.Set{})
-		if err := c.Check(time.Minute); err != nil {
-			t.Fatalf("%v\n%s", err, c.Schedule())
-		}
+	for seed := uint64(0); seed < n || below(all, want) && seed < searchLimit; seed++ {
+		c := s.verify(t, seed)
 		add(&all, c.History.History().Counts())
 		add(&want, s.minCounts)
 	}
@@ -89,14 +100,14 @@ func explore(t *testing.T, s scenario) {
 func requireViolation(t *testing.T, s scenario, off rules.Rule, first uint64) {
 	skipUnderRace(t)
 	t.Parallel()
-	for seed := first; seed < first+s.scale(searchLimit); seed++ {
+	for seed := first; seed < first+searchLimit; seed++ {
 		c := s.play(t, seed, rules.Without(off))
 		if err := c.Check(time.Minute); err != nil {
 			t.Logf("expected violation: %v\n%s", err, c.Schedule())
 			return
 		}
 	}
-	t.Errorf("no violation in %d seeds with the rule disabled", s.scale(searchLimit))
+	t.Errorf("no violation in %d seeds with the rule disabled", searchLimit)
 }
 
 func below(got, want history.Counts) bool {

@@ -25,7 +25,7 @@ func TestFailoverCommandsRequireArbiter(t *testing.T) {
 		_, back := c.Node(cut).HandOver(ctx, "raft")
 		_, forced := c.Node(cut).TakeOver(ctx)
 		for call, err := range map[string]error{"HandOver": back, "TakeOver": forced} {
-			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "does not reach the arbiter") {
+			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "cannot reach the arbiter") {
 				t.Errorf("%s: got %v, want ErrUnavailable because the arbiter is unreachable", call, err)
 			}
 		}

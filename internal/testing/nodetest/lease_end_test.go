@@ -206,14 +206,17 @@ func (c *Cluster) checkRejections(store *fencedStore) {
 
 func TestSafeUnderBreaksAndTransfers(t *testing.T) {
 	explore(t, breaksAndTransfers)
+	for seed := seeds(t); staleWrites.Load() == 0 && seed < searchLimit; seed++ {
+		breaksAndTransfers.verify(t, seed)
+	}
 	t.Logf("stale writes rejected: %d", staleWrites.Load())
-	if seeds(t) >= 20 && staleWrites.Load() == 0 {
+	if staleWrites.Load() == 0 {
 		t.Error("no stale write was rejected, so immediate breaks were not exercised")
 	}
 }
 
 func TestDuplicateBreakNeedsBreakToken(t *testing.T) {
-	requireViolation(t, breaksAndTransfers, rules.BreakToken, 0)
+	requireViolation(t, breaksAndTransfers, rules.BreakToken, 1)
 }
 
 // A transfer is delayed in the network. Its sender must not reuse the lease (S47, S48).

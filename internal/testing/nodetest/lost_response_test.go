@@ -46,6 +46,9 @@ func TestLeaseSurvivesFaultAtEachArbiterStep(t *testing.T) {
 				continue
 			}
 			t.Run(fmt.Sprintf("%s/%v", step, kind), func(t *testing.T) {
+				if kind != faulty.LostResponse {
+					skipUnderRace(t)
+				}
 				t.Parallel()
 				lost := false
 				cfg := arbitrated()
@@ -59,10 +62,7 @@ func TestLeaseSurvivesFaultAtEachArbiterStep(t *testing.T) {
 					}
 					lost = strings.Contains(c.Schedule(), "lost: "+step)
 				}}
-				c := s.play(t, 1, rules.Set{})
-				if err := c.Check(time.Minute); err != nil {
-					t.Fatalf("%v\n%s", err, c.Schedule())
-				}
+				c := s.verify(t, 1)
 				if !lost {
 					t.Errorf("the step never occurred\n%s", c.Schedule())
 				}

@@ -81,7 +81,7 @@ func (s *lossySession) Acquire(ctx context.Context, c leases.AcquireRequest) (le
 // within a second.
 func TestNoAcquireLeavesAnOrphan(t *testing.T) {
 	const names, atLeast = 200, 50
-	for seed := range uint64(3) {
+	for seed := range min(seeds(t), 3) {
 		t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				c := New(t, Config{Seed: seed, ElectionTimeout: 300 * time.Millisecond})

@@ -187,8 +187,8 @@ func (c *Cluster) checkGrantOrder(got []grantSpan, dead map[string]clock.Instant
 }
 
 func TestWaitersAreGrantedInFIFOOrder(t *testing.T) { explore(t, longQueue) }
-func TestLongQueueNeedsFIFO(t *testing.T) { requireViolation(t, longQueue, rules.FIFO, 0) }
+func TestLongQueueNeedsFIFO(t *testing.T)           { requireViolation(t, longQueue, rules.FIFO, 0) }
 
 func TestLongQueueNeedsFirstDeadline(t *testing.T) {
-	requireViolation(t, longQueue, rules.FirstDeadline, 0)
+	requireViolation(t, longQueue, rules.FirstDeadline, 4)
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -55,10 +56,10 @@ func raises(c *Cluster) {
 	h := c.mustAcquire("keeper", "kept", 6*time.Second)
 	l := startLoad(c, 4, 2, 2*time.Second)
 	token := h.Token()
-	var killed bool
+	var killed atomic.Bool
 	kill := time.AfterFunc(c.between(0, 40*time.Millisecond), func() {
 		if leader, ok := c.Serving(); ok {
-			killed = true
+			killed.Store(true)
 			c.Crash(leader)
 		}
 	})
@@ -69,7 +70,7 @@ func raises(c *Cluster) {
 	if again := c.raise(to); again.Before != again.Epoch {
 		c.Violationf("repeating the raise changed the epoch: %+v", again)
 	}
-	if killed {
+	if killed.Load() {
 		for i := range c.Size() {
 			c.Restart(i)
 		}
@@ -140,8 +141,5 @@ func TestRaiseEpochIsRejectedInFallback(t *testing.T) {
 			c.Violationf("got %d raises in %+v, want 2", raised, c.Root().History)
 		}
 	}}
-	c := s.play(t, 1, s.config.Rules)
-	if err := c.Check(time.Minute); err != nil {
-		t.Fatalf("%v\n%s", err, c.Schedule())
-	}
+	s.verify(t, 1)
 }

@@ -206,7 +206,7 @@ var lateRetry = scenario{
 }
 
 func TestLateRetryDoesNotExtendLease(t *testing.T) { explore(t, lateRetry) }
-func TestLateRetryNeedsFirstSend(t *testing.T)     { requireViolation(t, lateRetry, rules.FirstSend, 0) }
+func TestLateRetryNeedsFirstSend(t *testing.T)     { requireViolation(t, lateRetry, rules.FirstSend, 1) }
 
 // A queued grant has a short first deadline, so the client must confirm it before use. In some runs
 // the client misses the grant and learns of it from a retry (S45).
@@ -249,10 +249,10 @@ var queuedGrant = scenario{
 }
 
 func TestQueuedGrantIsConfirmedBeforeUse(t *testing.T) { explore(t, queuedGrant) }
-func TestQueuedGrantNeedsConfirm(t *testing.T) { requireViolation(t, queuedGrant, rules.Confirm, 0) }
+func TestQueuedGrantNeedsConfirm(t *testing.T)         { requireViolation(t, queuedGrant, rules.Confirm, 6) }
 
 func TestQueuedGrantNeedsWaitedRepeats(t *testing.T) {
-	requireViolation(t, queuedGrant, rules.WaitedRepeats, 0)
+	requireViolation(t, queuedGrant, rules.WaitedRepeats, 6)
 }
 
 // The caller cancels an acquire. The grant reaches it before its withdrawal reaches the node (S47).

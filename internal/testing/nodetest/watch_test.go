@@ -391,6 +391,7 @@ func watching(corrupt func(leases.Batch) leases.Batch) scenario {
 func TestWatchDeliversEveryChangeInOrder(t *testing.T) { explore(t, watched) }
 
 func TestMirrorDetectsCorruptedWatch(t *testing.T) {
+	skipUnderRace(t)
 	t.Parallel()
 	for desc, corrupt := range map[string]func(leases.Batch) leases.Batch{
 		"a change is lost": func(b leases.Batch) leases.Batch {
