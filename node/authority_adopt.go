@@ -107,13 +107,13 @@ func (a *authorityDriver) probe() {
 	}
 }
 
-func (a *authorityDriver) arbiterReachable() (yes bool) {
+func (a *authorityDriver) arbiterReachable() (ok bool) {
 	if !a.active.Load() {
 		last := clock.Instant(a.probed.Load())
 		return last != 0 && a.node.clock.Now().Sub(last) < 5*a.node.cfg.ElectionTimeout
 	}
-	a.view(func(m *authority.Machine, now clock.Instant) { yes = m.ArbiterReachable(now) })
-	return yes
+	a.view(func(m *authority.Machine, now clock.Instant) { ok = m.ArbiterReachable(now) })
+	return ok
 }
 
 // Adopt adds the configured arbiter to a running cluster (N9). This node must be the leader. Every

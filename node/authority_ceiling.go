@@ -79,9 +79,9 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 	return nil
 }
 
-func (a *authorityDriver) ttlAllowed(ttl time.Duration) (yes bool) {
-	a.view(func(m *authority.Machine, _ clock.Instant) { yes = a.ceiling.allows(m, ttl) })
-	return yes
+func (a *authorityDriver) ttlAllowed(ttl time.Duration) (ok bool) {
+	a.view(func(m *authority.Machine, _ clock.Instant) { ok = a.ceiling.allows(m, ttl) })
+	return ok
 }
 
 // allows must be called with authorityDriver.mu held.

@@ -29,8 +29,10 @@ func (a *authorityDriver) requestPromises(action authority.RequestPromises) {
 	results := make(chan func(*authority.Machine, clock.Instant), len(action.Names))
 	for _, name := range action.Names {
 		n.loops.Go(func() {
-			yes, reaches := a.requestPromise(ctx, name, action.Promise)
-			results <- func(m *authority.Machine, now clock.Instant) { m.Promised(now, action.Promise, name, yes, reaches) }
+			promised, reachesArbiter := a.requestPromise(ctx, name, action.Promise)
+			results <- func(m *authority.Machine, now clock.Instant) {
+				m.Promised(now, action.Promise, name, promised, reachesArbiter)
+			}
 		})
 	}
 	for range action.Names {
@@ -38,7 +40,7 @@ func (a *authorityDriver) requestPromises(action authority.RequestPromises) {
 	}
 }
 
-func (a *authorityDriver) requestPromise(ctx context.Context, name string, p authority.Promise) (yes, reaches bool) {
+func (a *authorityDriver) requestPromise(ctx context.Context, name string, p authority.Promise) (promised, reachesArbiter bool) {
 	n := a.node
 	if name == n.cfg.Name {
 		return a.promise(p), false
@@ -67,7 +69,7 @@ func (a *authorityDriver) requestPromise(ctx context.Context, name string, p aut
 
 // promise handles a promise request. If it returns true, this node starts no takeover for one
 // authority lease plus clock drift. The request must match this node's group and term.
-func (a *authorityDriver) promise(p authority.Promise) (yes bool) {
+func (a *authorityDriver) promise(p authority.Promise) (promised bool) {
 	n := a.node
 	self, g := n.identityAndGroup()
 	follows := g != nil && self.Group == p.Group && g.Raft.CurrentTerm() == p.Term
@@ -75,8 +77,8 @@ func (a *authorityDriver) promise(p authority.Promise) (yes bool) {
 		_, id := g.Raft.LeaderWithID()
 		follows = id != "" // a term has at most one leader, so it is the requester
 	}
-	a.update(func(m *authority.Machine, now clock.Instant) { yes = m.Promise(now, p, follows) })
-	return yes
+	a.update(func(m *authority.Machine, now clock.Instant) { promised = m.Promise(now, p, follows) })
+	return promised
 }
 
 // transferLeadership moves leadership to a voter that can reach the arbiter (V2).

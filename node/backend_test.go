@@ -64,13 +64,13 @@ func TestReadsOnEveryMember(t *testing.T) {
 			checkRedirects(ctx, t, n, leader)
 		}
 	}
-	begun, events := make(chan struct{}, len(nodes)), make(chan []leases.Change, len(nodes))
+	started, events := make(chan struct{}, len(nodes)), make(chan []leases.Change, len(nodes))
 	for _, n := range nodes {
 		go func() {
 			var all []leases.Change
 			_ = n.Watch(ctx, "job-00", leases.Position{}, func(b leases.Batch) error {
 				if len(b.Changes) == 0 {
-					begun <- struct{}{}
+					started <- struct{}{}
 				}
 				if all = append(all, b.Changes...); len(all) >= 2 {
 					events <- all
@@ -79,7 +79,7 @@ func TestReadsOnEveryMember(t *testing.T) {
 				return nil
 			})
 		}()
-		<-begun
+		<-started
 	}
 	if err := a.session.Release(ctx, held[0]); err != nil {
 		t.Fatal(err)

@@ -67,7 +67,7 @@ func TestFailedNodeClosesStorageAfterRaft(t *testing.T) {
 	if err := g.Close(ctx); err != nil {
 		t.Errorf("second close: %v", err)
 	}
-	if err := await.Group(ctx, &n.loops, "the node's loops"); err != nil {
+	if err := await.Group(ctx, &n.loops, "background tasks"); err != nil {
 		t.Error(err)
 	}
 }

@@ -90,10 +90,10 @@ func TestGossipFollowsRestartedMember(t *testing.T) {
 
 func TestGossipAnnouncesNewIDAfterRebootstrap(t *testing.T) {
 	before := goleak.IgnoreCurrent()
-	registers := arbiter.NewMemory()
+	store := arbiter.NewMemory()
 	begin := func(name string) *Node {
 		return startGossipNode(t, Config{
-			Name: name, Site: "site-" + name, Arbiter: registers, RebootstrapAfter: time.Second,
+			Name: name, Site: "site-" + name, Arbiter: store, RebootstrapAfter: time.Second,
 			Authority: AuthorityConfig{Lease: time.Second, MinGracePeriod: leases.MinTTL},
 		})
 	}

@@ -63,7 +63,7 @@ func (n *Node) runTerm(g *group, term uint64) {
 	})
 	if err := n.serve(ctx, g, term, &running); err != nil && ctx.Err() == nil {
 		log.Warn("leader cannot serve; transferring leadership", "err", err)
-		g.StepDown(ctx, log)
+		g.StepDown(ctx)
 		n.pause(n.cfg.ElectionTimeout / 2)
 		cancel(err)
 	}

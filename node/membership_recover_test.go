@@ -145,10 +145,10 @@ func TestRecoverUnusedCluster(t *testing.T) {
 func TestRecoverWithAnArbiter(t *testing.T) {
 	t.Parallel()
 	configs := threeConfigs(t)[:2]
-	registers := arbiter.NewMemory()
+	store := arbiter.NewMemory()
 	for i := range configs {
 		configs[i].Bootstrap, configs[i].Join = false, nil
-		configs[i].Arbiter, configs[i].Authority = registers, node.AuthorityConfig{Lease: time.Second, MinGracePeriod: leases.MinTTL}
+		configs[i].Arbiter, configs[i].Authority = store, node.AuthorityConfig{Lease: time.Second, MinGracePeriod: leases.MinTTL}
 	}
 	n := start(t, configs[0])
 	serving(t, []*node.Node{n})

@@ -137,8 +137,8 @@ func (g statusMetric) kind() prometheus.ValueType {
 	return prometheus.GaugeValue
 }
 
-func boolValue(yes bool) float64 {
-	if yes {
+func boolValue(ok bool) float64 {
+	if ok {
 		return 1
 	}
 	return 0

@@ -330,7 +330,7 @@ func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
 		if g := n.raftGroup(); g != nil && n.Err() == nil {
 			n.syncer.Depart(ctx)
-			g.StepDown(ctx, n.log)
+			g.StepDown(ctx)
 		}
 		err = n.release(ctx)
 	})

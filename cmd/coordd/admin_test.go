@@ -50,7 +50,7 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 	wantFailure(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(removed)), cli.ExitUsage, `"n9"`, "[n1 n2 n3]")
 	wantFailure(t, command(t, "remove", s.name(removed), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocketName)),
 		cli.ExitUsage, s.name(removed), s.addrs[removed], "force")
-	wantFailure(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), cli.ExitUsage, "transfer the leadership first")
+	wantFailure(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), cli.ExitUsage, "transfer-leadership first")
 
 	s.members[removed].signal(syscall.SIGKILL)
 	s.members[removed].wait(5 * time.Second)
@@ -76,7 +76,7 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 		t.Errorf("a removed member with its old data: got code %d, want %d", got, cli.ExitInternal)
 	}
 	s.members[removed].waitOutput("removed from the cluster", time.Second)
-	s.members[removed].waitOutput("empty the data folder first", time.Second)
+	s.members[removed].waitOutput("empty the data directory first", time.Second)
 	if err := os.RemoveAll(s.data(removed)); err != nil {
 		t.Fatal(err)
 	}

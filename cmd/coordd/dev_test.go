@@ -66,7 +66,7 @@ func TestDevServesAndFailsOver(t *testing.T) {
 	if _, err := os.Stat(filepath.Dir(socketIn(dev.out.String()))); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("got %v, want the socket directory removed", err)
 	}
-	if got := dev.out.String(); strings.Contains(got, "coordd: ") || strings.Contains(got, "level=ERROR") || strings.Contains(got, "handed over") {
+	if got := dev.out.String(); strings.Contains(got, "coordd: ") || strings.Contains(got, "level=ERROR") || strings.Contains(got, "failed to transfer leadership") {
 		t.Errorf("got %q, want no error or warning at shutdown", got)
 	}
 }
@@ -95,7 +95,7 @@ func testDevFailover(t *testing.T, addr, socket string) {
 		t.Fatal(err)
 	}
 
-	wantFailure(t, command(t, "takeover", "--force"), cli.ExitUnavailable, "the root register was written meanwhile", "is not gone")
+	wantFailure(t, command(t, "takeover", "--force"), cli.ExitUnavailable, "the root register changed", "is still running")
 	var switched admincmd.FailoverView
 	failover := func(to string) {
 		t.Helper()

@@ -70,7 +70,7 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 		"--gossip", "127.0.0.1:0", "--gossip-keyring", ring,
 	}
 	m := launch(t, line...)
-	m.waitOutput("gossiping", 20*time.Second)
+	m.waitOutput("gossip started", 20*time.Second)
 	key := func(args ...string) (keys []string) {
 		t.Helper()
 		got := command(t, append(append([]string{"gossip", "key"}, args...), "--data-dir", data, "-o", "json")...)
@@ -102,7 +102,7 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 		t.Errorf("got code %d, want 0", got)
 	}
 	m = launch(t, line...) // reads the updated keyring
-	m.waitOutput("gossiping", 20*time.Second)
+	m.waitOutput("gossip started", 20*time.Second)
 	if now := key("list"); len(now) != 1 || now[0] != both[1] {
 		t.Errorf("after a restart: got keys %v, want only %s", now, both[1])
 	}

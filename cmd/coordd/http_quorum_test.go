@@ -69,7 +69,7 @@ func TestHTTPErrorsDuringOutages(t *testing.T) {
 	integration(t, light)
 	s := newTestCluster(t)
 	s.startHTTP(0)
-	s.members[0].waitOutput("waiting to found a cluster", 20*time.Second)
+	s.members[0].waitOutput("waiting to bootstrap a cluster", 20*time.Second)
 	testWithoutCluster(t, s.url(0))
 	s.startHTTP(1)
 	s.startHTTP(2)
@@ -121,7 +121,7 @@ func wantAllUnavailable(t *testing.T, url string, codes ...string) {
 func testWithoutCluster(t *testing.T, url string) {
 	wantPagesOK(t, url)
 	wantAllUnavailable(t, url, "UNAVAILABLE")
-	curl(t, url+"/readyz").wantError(503, "UNAVAILABLE", "waiting to found a cluster")
+	curl(t, url+"/readyz").wantError(503, "UNAVAILABLE", "waiting to bootstrap a cluster")
 	post(t, url+"/v1/acquire", fields{"name": ""}).wantError(400, "INVALID") // validation comes first
 }
 

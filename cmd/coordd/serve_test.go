@@ -66,7 +66,7 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 	integration(t, light)
 	s := newTestCluster(t)
 	s.start(0)
-	s.members[0].waitOutput("waiting to found a cluster", 10*time.Second)
+	s.members[0].waitOutput("waiting to bootstrap a cluster", 10*time.Second)
 	if got := command(t, "status", "--addr", s.all(), "--timeout", "1s"); got.code != cli.ExitUnavailable || got.stderr == "" {
 		t.Errorf("got %+v before there is a cluster, want code %d and a reason", got, cli.ExitUnavailable)
 	}
@@ -150,7 +150,7 @@ func TestServeNeedsJoinOrBootstrap(t *testing.T) {
 	}
 	port := freePorts(t, 1)
 	alone := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--join", nowhere)
-	alone.waitOutput("waiting for a cluster: no answer from "+nowhere+" (unavailable: ", 10*time.Second)
+	alone.waitOutput("waiting for a cluster: no response from "+nowhere+" (unavailable: ", 10*time.Second)
 }
 
 func TestServeAddressInUse(t *testing.T) {

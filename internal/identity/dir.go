@@ -207,7 +207,7 @@ func (f *Dir) reincarnate(old Identity) error {
 	return nil
 }
 
-// Path is the folder's absolute path.
+// Path returns the directory's absolute path.
 func (f *Dir) Path() string { return f.dir }
 
 // Load returns the saved identity, or false if there is none. Errors match ErrUnusable, and also

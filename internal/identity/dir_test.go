@@ -70,7 +70,7 @@ func dirWith(t *testing.T, id Identity, withLog bool) string {
 }
 
 func TestIdentitySurvivesReopen(t *testing.T) {
-	dir := filepath.Join(t.TempDir(), "new", "folder")
+	dir := filepath.Join(t.TempDir(), "new", "dir")
 	f := open(t, dir, "a")
 	if _, found, err := f.Load(); found || err != nil {
 		t.Fatalf("new directory: found %v, error %v, want neither", found, err)
@@ -291,7 +291,7 @@ func TestLockBetweenProcesses(t *testing.T) {
 	defer stdin.Close()
 	var word string
 	if _, err := fmt.Fscan(stdout, &word); err != nil || word != "locked" {
-		t.Fatalf("helper said %q: %v", word, err)
+		t.Fatalf("helper printed %q: %v", word, err)
 	}
 	_, err = Open(dir, "a")
 	for _, s := range []string{dir, fmt.Sprintf("pid %d", cmd.Process.Pid)} {

@@ -206,7 +206,7 @@ func TestCorruptPageIsDetected(t *testing.T) {
 }
 
 func TestSnapshots(t *testing.T) {
-	for name, s := range map[string]Storage{"folder": open(t, t.TempDir()), "memory": Memory()} {
+	for name, s := range map[string]Storage{"disk": open(t, t.TempDir()), "memory": Memory()} {
 		t.Run(name, func(t *testing.T) {
 			_, trans := raft.NewInmemTransport("a.01")
 			for index := uint64(1); index <= 3; index++ {

@@ -165,7 +165,7 @@ func TestLongQueueIsGrantedInFIFOOrder(t *testing.T) {
 		type waiter struct {
 			request leases.AcquireRequest
 			s       *session
-			heard   *eventRecorder
+			events  *eventRecorder
 			got     <-chan acquireResult
 		}
 		var waiters []waiter
@@ -180,7 +180,7 @@ func TestLongQueueIsGrantedInFIFOOrder(t *testing.T) {
 			}
 		}
 		for _, w := range waiters {
-			w.heard.take()
+			w.events.take()
 		}
 		time.Sleep(time.Second)
 		began, updates := time.Now(), 0
@@ -201,7 +201,7 @@ func TestLongQueueIsGrantedInFIFOOrder(t *testing.T) {
 		}
 		time.Sleep(positionInterval)
 		for i, w := range waiters[100:] {
-			positions := w.heard.positions(w.request.Attempt)
+			positions := w.events.positions(w.request.Attempt)
 			updates += len(positions)
 			if len(positions) == 0 || positions[len(positions)-1] != i+1 {
 				t.Errorf("the waiter at position %d received %v", i+1, positions)

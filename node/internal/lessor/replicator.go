@@ -40,7 +40,7 @@ type replicator interface {
 	// list is a linearizable leases.Reader.List.
 	list(ctx context.Context, prefix, after string, limit int) (page, error)
 	// setHasWaiters asks for prompt detection of a lease's end. It is called with mu held.
-	setHasWaiters(name string, yes bool)
+	setHasWaiters(name string, ok bool)
 
 	// renew and reclaim behave as in leases.Session.
 	renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error)

@@ -319,7 +319,7 @@ func TestDuplicateTransferIsHarmless(t *testing.T) {
 func TestSuccessorChangesDuringTransfer(t *testing.T) {
 	type outcome struct {
 		successor error
-		stays     bool // in line
+		stays     bool // queued
 	}
 	noReply := outcome{successor: leases.ErrUnknownOutcome}
 	for _, c := range []struct {

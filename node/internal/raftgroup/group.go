@@ -158,7 +158,7 @@ func (g *Group) Leads(term uint64) bool {
 }
 
 // StepDown transfers leadership if this node is the leader. It uses at most half of ctx's time.
-func (g *Group) StepDown(ctx context.Context, log *slog.Logger) {
+func (g *Group) StepDown(ctx context.Context) {
 	if g.Raft.State() != raft.Leader || Voters(g.Servers()) < 2 {
 		return
 	}
@@ -168,7 +168,7 @@ func (g *Group) StepDown(ctx context.Context, log *slog.Logger) {
 		ctx = half
 	}
 	if err := await.Future(ctx, g.Raft.LeadershipTransfer()); err != nil {
-		log.Warn("failed to transfer leadership", "err", err)
+		g.cfg.Log.Warn("failed to transfer leadership", "err", err)
 	}
 }
 

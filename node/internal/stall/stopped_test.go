@@ -38,7 +38,7 @@ func TestStoppedProcess(t *testing.T) {
 	defer stdin.Close()
 	lines := bufio.NewReader(stdout)
 	if line, err := lines.ReadString('\n'); err != nil || line != "writing\n" {
-		t.Fatalf("the writer said %q: %v", line, err)
+		t.Fatalf("the writer printed %q: %v", line, err)
 	}
 	if err := cmd.Process.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
@@ -49,7 +49,7 @@ func TestStoppedProcess(t *testing.T) {
 	}
 	stdin.Close()
 	if line, err := lines.ReadString('\n'); err != nil || line != "fine\n" {
-		t.Errorf("the writer said %q: %v, want fine", line, err)
+		t.Errorf("the writer printed %q: %v, want fine", line, err)
 	}
 }
 

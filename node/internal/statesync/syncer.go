@@ -238,9 +238,9 @@ func (s *Syncer) Unsynced() (names []string) {
 }
 
 // Synced reports whether this node has caught up with its peers since it started.
-func (s *Syncer) Synced() (yes bool) {
-	s.links.locked(func() { _, yes = s.missing() })
-	return yes
+func (s *Syncer) Synced() (ok bool) {
+	s.links.locked(func() { _, ok = s.missing() })
+	return ok
 }
 
 // Status describes the replication of checkpoints and topics on one node.
