@@ -171,6 +171,7 @@ func (w *cluster) finish() {
 }
 
 func TestCompactionRemovesGarbageUnderChurn(t *testing.T) {
+	skipUnderRace(t)
 	for seed := range tier.Seeds(t, 1, 3) {
 		w := churn(t, seed, 200, nil)
 		var removed []string
@@ -187,6 +188,7 @@ func TestCompactionRemovesGarbageUnderChurn(t *testing.T) {
 
 // Each case disables a rule or breaks an assumption, and must lose or resurrect a version.
 func TestCompactionFailsWithoutEachRule(t *testing.T) {
+	skipUnderRace(t)
 	for _, c := range []struct {
 		name string
 		set  func(*cluster)

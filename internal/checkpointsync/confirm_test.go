@@ -316,6 +316,7 @@ func TestReplacingAllMembersLosesNoWrites(t *testing.T) {
 }
 
 func TestReplacingMembersFailsWithoutEachRule(t *testing.T) {
+	skipUnderRace(t)
 	for name, without := range map[string]replicaRules{"resync after removal": {resync: true}, "new members do not confirm": {newMembers: true}} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(400) {

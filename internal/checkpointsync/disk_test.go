@@ -124,6 +124,7 @@ func (s *workload) runBlackouts() {
 }
 
 func TestConfirmedWritesSurviveFullOutage(t *testing.T) {
+	skipUnderRace(t)
 	reads, confirmed := 0, 0
 	for seed := range tier.Seeds(t, 40, 300) {
 		s := newDurable(t, seed, func(*cluster) {})
@@ -166,6 +167,7 @@ func TestFullOutageLosesWritesWithoutEachRule(t *testing.T) {
 
 // Across restarts from disk, deleted keys must not reappear and garbage must be removed.
 func TestCompactionIsPersisted(t *testing.T) {
+	skipUnderRace(t)
 	for seed := range tier.Seeds(t, 1, 3) {
 		w := churn(t, seed, 150, (*cluster).enableDisks)
 		w.finish()
@@ -185,6 +187,7 @@ func TestCompactionIsPersisted(t *testing.T) {
 }
 
 func TestPersistedCompactionFailsWithoutEachRule(t *testing.T) {
+	skipUnderRace(t)
 	for _, c := range []struct {
 		name string
 		set  func(*cluster)

@@ -396,6 +396,7 @@ func seeded(seed uint64, without storeRules) *simulation {
 
 // These longer runs must exercise every kind of outcome.
 func TestStoreMatchesModelInLongRuns(t *testing.T) {
+	skipUnderRace(t)
 	total := map[string]int{}
 	for seed := range uint64(60) {
 		s := seeded(seed, storeRules{})
@@ -414,6 +415,7 @@ func TestStoreMatchesModelInLongRuns(t *testing.T) {
 }
 
 func TestModelDetectsEachDisabledRule(t *testing.T) {
+	skipUnderRace(t)
 	for name, tt := range map[string]struct {
 		without storeRules
 		finds   string

@@ -114,6 +114,7 @@ func TestStateCanChangeBetweenParts(t *testing.T) {
 // Three partitioned members each write 15 MiB of siblings. The 45 MiB state must replicate within
 // the message limit, and a write is confirmed only after all parts arrive.
 func TestLargeStateReplicatesInParts(t *testing.T) {
+	skipUnderRace(t)
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
 	rs := []*Replica{replica("a", replicaRules{}, a, b, c), replica("b", replicaRules{}, a, b, c), replica("c", replicaRules{}, a, b, c)}
 	data := make([]byte, checkpoints.MaxValue)

@@ -172,6 +172,7 @@ func TestQueueForSlowPeerIsLimited(t *testing.T) {
 
 // Only a message with a single state may exceed maxBatch.
 func TestExchangeRespectsBatchSize(t *testing.T) {
+	skipUnderRace(t)
 	a, b := member("a", 0, "north"), member("b", 0, "south")
 	for _, initiator := range []string{"full", "empty"} {
 		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)

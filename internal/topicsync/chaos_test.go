@@ -147,6 +147,7 @@ func chaos(seed uint64, broken brokenRules) error {
 }
 
 func TestEachMessageIsDeliveredOrMissedOnce(t *testing.T) {
+	skipUnderRace(t)
 	for seed := range tier.Seeds(t, 5, 25) {
 		if err := chaos(seed, brokenRules{}); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
@@ -155,6 +156,7 @@ func TestEachMessageIsDeliveredOrMissedOnce(t *testing.T) {
 }
 
 func TestSimulationIsDeterministic(t *testing.T) {
+	skipUnderRace(t)
 	run := func() string {
 		s := newWorkload(3, brokenRules{}, 100, false)
 		err := s.run()

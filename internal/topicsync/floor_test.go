@@ -156,15 +156,15 @@ func crossedFloors(broken brokenRules) *cluster {
 // Both messages must reach the third member and the readers at the first two.
 func TestDifferentFloorsLoseNoMessages(t *testing.T) {
 	for _, c := range []struct {
-		broken brokenRules
-		told   int
+		broken    brokenRules
+		delivered int
 	}{{brokenRules{}, 2}, {brokenRules{noBackfill: true}, 1}} {
 		w := crossedFloors(c.broken)
 		a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 		for _, n := range []*node{a, b} {
 			got := n.Read("t", none, 10)
-			want(t, "missed at "+n.Name, got.Missed.Count(), 2-c.told)
-			want(t, "messages at "+n.Name, len(got.Deliveries), c.told)
+			want(t, "missed at "+n.Name, got.Missed.Count(), 2-c.delivered)
+			want(t, "messages at "+n.Name, len(got.Deliveries), c.delivered)
 			want(t, "position at "+n.Name, got.Position, n.log("t").has)
 			want(t, "kept at "+n.Name, len(n.contents("t")), 1)
 		}

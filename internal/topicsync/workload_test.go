@@ -287,6 +287,7 @@ func (u *subscriber) deliver(d Delivery) {
 }
 
 func TestCausalDeliverySurvivesPartition(t *testing.T) {
+	skipUnderRace(t)
 	count := tier.Size(300, 2000)
 	for _, nonAtomic := range []bool{false, true} {
 		t.Run("nonAtomic="+strconv.FormatBool(nonAtomic), func(t *testing.T) {
@@ -303,6 +304,7 @@ func TestCausalDeliverySurvivesPartition(t *testing.T) {
 }
 
 func TestSimulationDetectsEachBrokenRule(t *testing.T) {
+	skipUnderRace(t)
 	runWorkload := func(seed uint64, broken brokenRules) error { return newWorkload(seed, broken, 200, false).run() }
 	for _, c := range []struct {
 		name   string

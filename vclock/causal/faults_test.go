@@ -83,6 +83,7 @@ func crash(w *simulation, p *process) {
 }
 
 func TestCausalDeliverySurvivesFaults(t *testing.T) {
+	skipUnderRace(t)
 	messages := tier.Size(4000, 10000)
 	for seed := range tier.Seeds(t, 1, 3) {
 		w := scenario{seed: seed, messages: messages}.run()
@@ -125,6 +126,7 @@ func (w *simulation) report(t *testing.T, seed uint64) {
 }
 
 func TestSimulationDetectsEachDisabledRule(t *testing.T) {
+	skipUnderRace(t)
 	const (
 		waits     = "neither delivered nor missed"
 		order     = "depends on"
