@@ -58,9 +58,8 @@ func New(cfg Config) *Replica {
 	return &Replica{cfg: cfg, logs: map[string]*log{}, peers: map[string]*peer{}, dirty: map[string]bool{}}
 }
 
-// SetMembers takes the members of the newest configuration, this one among them if it is
-// one. Others than those are not heard any more. Who is no member keeps what it has, and
-// can be read.
+// SetMembers applies a cluster configuration and disconnects removed peers. If this node is not a
+// member, it keeps its messages and still serves reads.
 func (r *Replica) SetMembers(all []peers.Member) {
 	current := map[string]*peer{}
 	r.member = false
@@ -88,8 +87,8 @@ func (r *Replica) SetMembers(all []peers.Member) {
 	r.advance()
 }
 
-// SetMembers applies a cluster configuration and disconnects removed peers. If this node is not a
-// member, it keeps its messages and still serves reads.
+// inheritSynced carries the synced flag over to a peer that replaces one with the same name. The
+// replacement starts empty, so there is nothing new to fetch from it.
 func (r *Replica) inheritSynced(now map[string]*peer) {
 	for _, old := range r.sortedPeers {
 		for id, p := range now {
@@ -151,14 +150,14 @@ func (r *Replica) Tick(now clock.Instant) {
 	if now.Sub(r.lastDigests) >= digestInterval {
 		r.lastDigests = now
 		for _, p := range r.sortedPeers {
-			r.run(p)
+			r.queueChanged(p)
 		}
 	}
 	r.advance()
 }
 
 // queueChanged queues a digest for each topic that changed since p last received one.
-func (r *Replica) run(p *peer) {
+func (r *Replica) queueChanged(p *peer) {
 	for _, name := range r.names() {
 		if p.connected && p.sentVersion[name] != r.logs[name].version {
 			p.queueDigest(name)
