@@ -42,9 +42,9 @@ func openRecorded(name, dsn string) (*sql.DB, error) {
 		return nil, err
 	}
 	defer db.Close()
-	j := &tracer{driver: db.Driver(), dsn: dsn, file: file, mutant: os.Getenv(mutantVariable) != ""}
-	j.hold, _ = strconv.Atoi(os.Getenv(holdVariable)) // 0 if unset
-	return sql.OpenDB(j), nil
+	tr := &tracer{driver: db.Driver(), dsn: dsn, file: file, mutant: os.Getenv(mutantVariable) != ""}
+	tr.hold, _ = strconv.Atoi(os.Getenv(holdVariable)) // 0 if unset
+	return sql.OpenDB(tr), nil
 }
 
 // tracer is a driver.Connector whose connections log their statements.
@@ -60,17 +60,17 @@ type tracer struct {
 	first  string // result of the first fence check
 }
 
-func (j *tracer) Driver() driver.Driver { return j.driver }
+func (tr *tracer) Driver() driver.Driver { return tr.driver }
 
-func (j *tracer) Connect(context.Context) (driver.Conn, error) {
-	c, err := j.driver.Open(j.dsn)
-	return recorded{c, j}, err
+func (tr *tracer) Connect(context.Context) (driver.Conn, error) {
+	c, err := tr.driver.Open(tr.dsn)
+	return recorded{c, tr}, err
 }
 
-func (j *tracer) write(format string, args ...any) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	fmt.Fprintf(j.file, format+"\n", args...)
+func (tr *tracer) write(format string, args ...any) {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	fmt.Fprintf(tr.file, format+"\n", args...)
 }
 
 // isFenceCheck reports whether query is the guard's first statement in a transaction.
@@ -79,27 +79,27 @@ func isFenceCheck(query string) bool {
 }
 
 // beforeCheck applies holdVariable and mutantVariable to a fence check.
-func (j *tracer) beforeCheck(query string) string {
-	j.mu.Lock()
-	j.checks++
-	holds, first := j.checks == j.hold, j.first
-	j.mu.Unlock()
+func (tr *tracer) beforeCheck(query string) string {
+	tr.mu.Lock()
+	tr.checks++
+	holds, first := tr.checks == tr.hold, tr.first
+	tr.mu.Unlock()
 	if holds {
 		fmt.Println(heldMessage)
 		_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
 	}
-	if j.mutant && first != "" {
+	if tr.mutant && first != "" {
 		query = strings.Replace(query, "RETURNING token", "RETURNING "+first, 1)
 	}
 	return query
 }
 
 // afterCheck records the result of the first fence check.
-func (j *tracer) afterCheck(token string) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	if j.first == "" {
-		j.first = token
+func (tr *tracer) afterCheck(token string) {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	if tr.first == "" {
+		tr.first = token
 	}
 }
 

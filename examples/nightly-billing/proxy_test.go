@@ -29,45 +29,45 @@ type gate struct {
 func newGate() *gate { return &gate{arrived: make(chan struct{}), released: make(chan struct{})} }
 
 // hold blocks the next request that contains marker. Call it at most once.
-func (w *gate) hold(marker string) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.holds, w.marker = true, marker
+func (g *gate) hold(marker string) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.holds, g.marker = true, marker
 }
 
 // pass blocks if sent is the request to hold.
-func (w *gate) pass(sent []byte) {
-	w.mu.Lock()
-	holds := w.holds && bytes.Contains(sent, []byte(w.marker))
-	w.holds = w.holds && !holds
-	w.mu.Unlock()
+func (g *gate) pass(sent []byte) {
+	g.mu.Lock()
+	holds := g.holds && bytes.Contains(sent, []byte(g.marker))
+	g.holds = g.holds && !holds
+	g.mu.Unlock()
 	if holds {
-		close(w.arrived)
-		<-w.released
+		close(g.arrived)
+		<-g.released
 	}
 }
 
 // await waits until a request is blocked.
-func (w *gate) await(ctx context.Context) error {
+func (g *gate) await(ctx context.Context) error {
 	select {
-	case <-w.arrived:
+	case <-g.arrived:
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("waiting for the request to hold: %w", context.Cause(ctx))
 	}
 }
 
-func (w *gate) release() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if !w.opened {
-		close(w.released)
+func (g *gate) release() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if !g.opened {
+		close(g.released)
 	}
-	w.opened = true
+	g.opened = true
 }
 
 // tcp starts a TCP proxy to the given address that sends requests through the gate.
-func (w *gate) tcp(t *testing.T, to string) (address string) {
+func (g *gate) tcp(t *testing.T, to string) (address string) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -105,13 +105,13 @@ func (w *gate) tcp(t *testing.T, to string) (address string) {
 			mu.Lock()
 			conns = append(conns, client, store)
 			mu.Unlock()
-			all.Go(func() { pipe(client, store, w.pass) })
+			all.Go(func() { pipe(client, store, g.pass) })
 			all.Go(func() { pipe(store, client, func([]byte) {}) })
 		}
 	})
 	t.Cleanup(func() {
 		l.Close()
-		w.release()
+		g.release()
 		mu.Lock()
 		for _, c := range conns {
 			c.Close()

@@ -152,7 +152,7 @@ func TestPythonReportsStoreErrorsByExitCode(t *testing.T) {
 		code      int
 		output    string
 	}{
-		"missing directory":     {"sqlite", "/no/such/folder/billing.db", "", 69, "unable to open database file"},
+		"missing directory":     {"sqlite", "/no/such/dir/billing.db", "", 69, "unable to open database file"},
 		"not a database":        {"sqlite", "python_test.go", "", 69, "file is not a database"},
 		"fence rolled back":     {"sqlite", "", "UPDATE coordd_fence SET token = 1", 65, "is lost: found 1,"},
 		"fence deleted":         {"sqlite", "", "DELETE FROM coordd_fence", 65, "is lost: found no token,"},

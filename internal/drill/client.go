@@ -27,35 +27,35 @@ type drillClient struct {
 }
 
 // newClient creates a client that is closed with the runner.
-func (s *runner) newClient(name string) (*drillClient, error) {
-	log := s.cfg.Log.With("client", name)
-	config := transport.DialConfig{Addrs: s.addresses(), Network: s.links.Host(name), Log: log}
-	if s.cfg.Staging != nil {
-		config.TLS = s.cfg.Staging.TLS
+func (r *runner) newClient(name string) (*drillClient, error) {
+	log := r.cfg.Log.With("client", name)
+	config := transport.DialConfig{Addrs: r.addresses(), Network: r.links.Host(name), Log: log}
+	if r.cfg.Staging != nil {
+		config.TLS = r.cfg.Staging.TLS
 	}
 	conn, err := transport.Dial(config)
 	if err != nil {
 		return nil, err
 	}
-	machine := newMachineClock(s.clock)
-	a := &drillClient{
-		runner: s, name: name, clock: machine, conn: conn,
-		client: client.New(s.history.Backend(name, conn), client.WithClock(machine), client.WithOwner(leases.Owner{Label: name}), client.WithLogger(log)),
+	machine := newMachineClock(r.clock)
+	c := &drillClient{
+		runner: r, name: name, clock: machine, conn: conn,
+		client: client.New(r.history.Backend(name, conn), client.WithClock(machine), client.WithOwner(leases.Owner{Label: name}), client.WithLogger(log)),
 	}
-	s.clients, s.clientNames = append(s.clients, a), append(s.clientNames, name)
-	return a, nil
+	r.clients, r.clientNames = append(r.clients, c), append(r.clientNames, name)
+	return c, nil
 }
 
 // close releases the client's leases and disconnects.
-func (a *drillClient) close(ctx context.Context) error {
-	a.mu.Lock()
-	held := a.held
-	a.mu.Unlock()
+func (c *drillClient) close(ctx context.Context) error {
+	c.mu.Lock()
+	held := c.held
+	c.mu.Unlock()
 	var errs []error
 	for _, h := range held {
 		errs = append(errs, h.release(ctx))
 	}
-	return errors.Join(append(errs, a.client.Close(ctx), a.conn.Close())...)
+	return errors.Join(append(errs, c.client.Close(ctx), c.conn.Close())...)
 }
 
 // hold is a lease that a client considers valid.
@@ -65,24 +65,24 @@ type hold struct {
 	record *history.ActiveHold
 }
 
-func (a *drillClient) acquire(ctx context.Context, name string, opts ...client.LeaseOption) (*hold, error) {
-	return a.hold(a.client.Acquire(ctx, name, opts...))
+func (c *drillClient) acquire(ctx context.Context, name string, opts ...client.LeaseOption) (*hold, error) {
+	return c.hold(c.client.Acquire(ctx, name, opts...))
 }
 
-func (a *drillClient) tryAcquire(ctx context.Context, name string, opts ...client.LeaseOption) (*hold, error) {
-	return a.hold(a.client.TryAcquire(ctx, name, opts...))
+func (c *drillClient) tryAcquire(ctx context.Context, name string, opts ...client.LeaseOption) (*hold, error) {
+	return c.hold(c.client.TryAcquire(ctx, name, opts...))
 }
 
-func (a *drillClient) hold(l *client.Lease, err error) (*hold, error) {
+func (c *drillClient) hold(l *client.Lease, err error) (*hold, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := a.runner.history.BeginHold(a.name, l.Name(), l.Token(), func() clock.Instant { return a.clock.toReal(l.Deadline()) })
+	b := c.runner.history.BeginHold(c.name, l.Name(), l.Token(), func() clock.Instant { return c.clock.toReal(l.Deadline()) })
 	context.AfterFunc(l.Context(), b.End)
-	h := &hold{Lease: l, owner: a, record: b}
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.held = append(a.held, h)
+	h := &hold{Lease: l, owner: c, record: b}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.held = append(c.held, h)
 	return h, nil
 }
 
@@ -99,12 +99,12 @@ func (h *hold) release(ctx context.Context) error {
 }
 
 // pause simulates SIGSTOP: it freezes the client's clock and holds back its traffic.
-func (a *drillClient) pause() {
-	a.clock.pause()
-	a.runner.links.Isolate(a.name)
+func (c *drillClient) pause() {
+	c.clock.pause()
+	c.runner.links.Isolate(c.name)
 }
 
-func (a *drillClient) resume() {
-	a.clock.resume()
-	a.runner.links.Reconnect(a.name)
+func (c *drillClient) resume() {
+	c.clock.resume()
+	c.runner.links.Reconnect(c.name)
 }

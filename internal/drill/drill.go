@@ -82,16 +82,16 @@ func Run(ctx context.Context, cfg Config, name string, progress func(Event)) (Re
 		return Result{}, &leases.InvalidError{Field: "drill", Value: name, Want: strings.Join(names(), ", ")}
 	}
 	cfg.setDefaults()
-	s := newRunner(cfg, sc.longJobTTL(), progress)
-	defer s.close()
-	if err := s.start(ctx, sc); err != nil {
+	r := newRunner(cfg, sc.longJobTTL(), progress)
+	defer r.close()
+	if err := r.start(ctx, sc); err != nil {
 		return Result{}, fmt.Errorf("drill %s: %w", name, err)
 	}
-	failure := s.run(ctx, sc)
+	failure := r.run(ctx, sc)
 	if ctx.Err() != nil {
 		return Result{}, fmt.Errorf("drill %s: %w", name, context.Cause(ctx))
 	}
-	return s.result(sc, failure), nil
+	return r.result(sc, failure), nil
 }
 
 // newRand returns an independent random source for one component of the drill.

@@ -51,15 +51,15 @@ func localEnvironment() Environment { return Environment{inMemory: true, canLose
 func Inspect(ctx context.Context, cluster Staging) (Environment, error) {
 	cfg := Config{Staging: &cluster}
 	cfg.setDefaults()
-	s := newRunner(cfg, 0, nil)
-	defer s.close()
-	err := s.connect(ctx)
-	return s.env, err
+	r := newRunner(cfg, 0, nil)
+	defer r.close()
+	err := r.connect(ctx)
+	return r.env, err
 }
 
 // connect discovers the members of a staging cluster and verifies that drills can run on it.
-func (s *runner) connect(ctx context.Context) error {
-	cluster := s.cfg.Staging
+func (r *runner) connect(ctx context.Context) error {
+	cluster := r.cfg.Staging
 	c, err := clusterStatus(ctx, cluster)
 	if err != nil {
 		return err
@@ -77,13 +77,13 @@ func (s *runner) connect(ctx context.Context) error {
 	if len(addrs) < 3 {
 		return &leases.InvalidError{Field: "cluster", Value: fmt.Sprintf("%d members", len(addrs)), Want: "at least 3; run coordd status to list them"}
 	}
-	rebootstrap, err := s.addMembers(ctx, c.GetMembers(), addrs)
+	rebootstrap, err := r.addMembers(ctx, c.GetMembers(), addrs)
 	if err != nil {
 		return err
 	}
 	a := c.GetAuthority()
-	s.times = stagingTimings(millis(c.GetElectionTimeoutMs()), millis(a.GetLeaseMs()), rebootstrap, millis(a.GetTtlCeilingMs()))
-	s.env.canLoseSite = len(s.losableSites()) > 0
+	r.times = stagingTimings(millis(c.GetElectionTimeoutMs()), millis(a.GetLeaseMs()), rebootstrap, millis(a.GetTtlCeilingMs()))
+	r.env.canLoseSite = len(r.losableSites()) > 0
 	return nil
 }
 
@@ -97,30 +97,30 @@ func clusterStatus(ctx context.Context, cluster *Staging) (*coorddv1.ClusterStat
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
-	r, err := conn.Status(ctx, "")
-	return r.GetCluster(), err
+	resp, err := conn.Status(ctx, "")
+	return resp.GetCluster(), err
 }
 
 // addMembers connects to each member, in site order. It returns their longest rebootstrap delay.
-func (s *runner) addMembers(ctx context.Context, members []*coorddv1.Member, addrs map[string]string) (rebootstrap time.Duration, err error) {
+func (r *runner) addMembers(ctx context.Context, members []*coorddv1.Member, addrs map[string]string) (rebootstrap time.Duration, err error) {
 	slices.SortFunc(members, func(a, b *coorddv1.Member) int {
 		return cmp.Or(strings.Compare(a.GetSite(), b.GetSite()), strings.Compare(a.GetName(), b.GetName()))
 	})
-	s.env = Environment{staging: true, inMemory: true}
+	r.env = Environment{staging: true, inMemory: true}
 	var errs []error
 	for _, m := range members {
-		machine, err := newRemoteNode(m.GetName(), addrs, s.cfg.Staging.TLS, s.clock)
+		machine, err := newRemoteNode(m.GetName(), addrs, r.cfg.Staging.TLS, r.clock)
 		if err != nil {
 			return 0, err
 		}
-		s.members = append(s.members, &member{name: m.GetName(), site: m.GetSite(), machine: machine})
-		s.links.Register(m.GetName(), m.GetAddress())
+		r.members = append(r.members, &member{name: m.GetName(), site: m.GetSite(), machine: machine})
+		r.links.Register(m.GetName(), m.GetAddress())
 		d, err := machine.describe(ctx)
 		errs = append(errs, err)
-		s.env.inMemory = s.env.inMemory && d.GetInMemory()
+		r.env.inMemory = r.env.inMemory && d.GetInMemory()
 		rebootstrap = max(rebootstrap, millis(d.GetRebootstrapAfterMs()))
 	}
-	s.sites = assignSites(s.members)
+	r.sites = assignSites(r.members)
 	return rebootstrap, errors.Join(errs...)
 }
 
@@ -140,10 +140,10 @@ func assignSites(members []*member) (sites [2]string) {
 }
 
 // losableSites returns the sites whose loss leaves at least two nodes but no quorum.
-func (s *runner) losableSites() (sites []string) {
-	for _, site := range s.sites {
-		left := len(s.members) - len(s.namesAt(site))
-		if left >= 2 && 2*left <= len(s.members) {
+func (r *runner) losableSites() (sites []string) {
+	for _, site := range r.sites {
+		left := len(r.members) - len(r.namesAt(site))
+		if left >= 2 && 2*left <= len(r.members) {
 			sites = append(sites, site)
 		}
 	}

@@ -38,62 +38,62 @@ func newEventLog(c clock.Clock, notify func(Event)) *eventLog {
 }
 
 // ms converts an instant to milliseconds since the start of the drill.
-func (j *eventLog) ms(at clock.Instant) int64 { return at.Sub(j.start).Milliseconds() }
+func (l *eventLog) ms(at clock.Instant) int64 { return at.Sub(l.start).Milliseconds() }
 
-func (j *eventLog) record(kind EventKind, format string, args ...any) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	j.add(j.clock.Now(), kind, fmt.Sprintf(format, args...))
+func (l *eventLog) record(kind EventKind, format string, args ...any) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.add(l.clock.Now(), kind, fmt.Sprintf(format, args...))
 }
 
 // add requires mu.
-func (j *eventLog) add(at clock.Instant, kind EventKind, text string) {
-	e := Event{AtMS: j.ms(at), Kind: kind, Text: text}
-	j.events = append(j.events, e)
-	if j.notify != nil {
-		j.notify(e)
+func (l *eventLog) add(at clock.Instant, kind EventKind, text string) {
+	e := Event{AtMS: l.ms(at), Kind: kind, Text: text}
+	l.events = append(l.events, e)
+	if l.notify != nil {
+		l.notify(e)
 	}
 }
 
 // phase ends the current phase and starts a new one.
-func (j *eventLog) phase(limit *Limit, name string) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	now := j.clock.Now()
-	j.endPhase(now)
-	j.phases = append(j.phases, phase{name: name, from: now, limit: limit})
-	j.add(now, PhaseEvent, name)
+func (l *eventLog) phase(limit *Limit, name string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	now := l.clock.Now()
+	l.endPhase(now)
+	l.phases = append(l.phases, phase{name: name, from: now, limit: limit})
+	l.add(now, PhaseEvent, name)
 }
 
 // endPhase requires mu.
-func (j *eventLog) endPhase(now clock.Instant) {
-	if n := len(j.phases); n > 0 && j.phases[n-1].to == 0 {
-		j.phases[n-1].to = now
+func (l *eventLog) endPhase(now clock.Instant) {
+	if n := len(l.phases); n > 0 && l.phases[n-1].to == 0 {
+		l.phases[n-1].to = now
 	}
 }
 
 // fault records the start of a fault. The returned function records its end.
-func (j *eventLog) fault(format string, args ...any) (healed func(format string, args ...any)) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	f := &fault{text: fmt.Sprintf(format, args...), from: j.clock.Now()}
-	j.faults = append(j.faults, f)
-	j.add(f.from, FaultEvent, f.text)
+func (l *eventLog) fault(format string, args ...any) (healed func(format string, args ...any)) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f := &fault{text: fmt.Sprintf(format, args...), from: l.clock.Now()}
+	l.faults = append(l.faults, f)
+	l.add(f.from, FaultEvent, f.text)
 	return func(format string, args ...any) {
-		j.mu.Lock()
-		defer j.mu.Unlock()
-		f.to = j.clock.Now()
-		j.add(f.to, FaultEvent, fmt.Sprintf(format, args...))
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		f.to = l.clock.Now()
+		l.add(f.to, FaultEvent, fmt.Sprintf(format, args...))
 	}
 }
 
 // end ends the current phase and all open faults, and returns the time.
-func (j *eventLog) end() clock.Instant {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	now := j.clock.Now()
-	j.endPhase(now)
-	for _, f := range j.faults {
+func (l *eventLog) end() clock.Instant {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	now := l.clock.Now()
+	l.endPhase(now)
+	for _, f := range l.faults {
 		if f.to == 0 {
 			f.to = now
 		}
@@ -102,11 +102,11 @@ func (j *eventLog) end() clock.Instant {
 }
 
 // read returns a copy of the log.
-func (j *eventLog) read() (events []Event, phases []phase, faults []fault) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	for _, f := range j.faults {
+func (l *eventLog) read() (events []Event, phases []phase, faults []fault) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, f := range l.faults {
 		faults = append(faults, *f)
 	}
-	return slices.Clone(j.events), slices.Clone(j.phases), faults
+	return slices.Clone(l.events), slices.Clone(l.phases), faults
 }

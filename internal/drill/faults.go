@@ -12,8 +12,8 @@ import (
 )
 
 // splitWorkers divides the workers between the two sides of a partition.
-func (s *runner) splitWorkers() (one, other []string) {
-	for i, w := range s.workers {
+func (r *runner) splitWorkers() (one, other []string) {
+	for i, w := range r.workers {
 		if i%2 == 0 {
 			one = append(one, w.name)
 		} else {
@@ -24,34 +24,34 @@ func (s *runner) splitWorkers() (one, other []string) {
 }
 
 // waitForLeader waits for a serving leader and returns its name.
-func (s *runner) waitForLeader(ctx context.Context) (name string, err error) {
-	err = s.waitFor(ctx, s.times.recoveryTimeout(), "a serving leader", func(v view) bool {
+func (r *runner) waitForLeader(ctx context.Context) (name string, err error) {
+	err = r.waitFor(ctx, r.times.recoveryTimeout(), "a serving leader", func(v view) bool {
 		name = v.leader()
 		return name != ""
 	})
 	return name, err
 }
 
-func (s *runner) randomFollower(leader string) string {
-	others := s.names(leader)
-	return others[s.cfg.newRand(0).IntN(len(others))]
+func (r *runner) randomFollower(leader string) string {
+	others := r.names(leader)
+	return others[r.cfg.newRand(0).IntN(len(others))]
 }
 
-func (s *runner) setArbiterFault(ctx context.Context, w subject.ArbiterFault, names ...string) error {
-	return s.forEach(names, func(m *member) error {
+func (r *runner) setArbiterFault(ctx context.Context, w subject.ArbiterFault, names ...string) error {
+	return r.forEach(names, func(m *member) error {
 		m.faults.arbiter = w
 		return m.inject(ctx, m.faults)
 	})
 }
 
-func (s *runner) cutArbiter(ctx context.Context, names ...string) error {
-	return s.setArbiterFault(ctx, subject.Cut, names...)
+func (r *runner) cutArbiter(ctx context.Context, names ...string) error {
+	return r.setArbiterFault(ctx, subject.Cut, names...)
 }
 
 // isolate disconnects nodes from all other nodes, the clients and the arbiter.
-func (s *runner) isolate(ctx context.Context, names ...string) error {
-	s.links.Isolate(names...)
-	return s.forEach(names, func(m *member) error {
+func (r *runner) isolate(ctx context.Context, names ...string) error {
+	r.links.Isolate(names...)
+	return r.forEach(names, func(m *member) error {
 		m.faults.isolated, m.faults.arbiter = true, subject.Cut
 		return m.inject(ctx, m.faults)
 	})
@@ -59,9 +59,9 @@ func (s *runner) isolate(ctx context.Context, names ...string) error {
 
 // partition disconnects two groups of nodes and clients from each other. The long job and the probe
 // belong to neither group and reach both.
-func (s *runner) partition(ctx context.Context, one, other []string) error {
-	s.links.Cut(one, other)
-	return s.forEach(s.names(), func(m *member) error {
+func (r *runner) partition(ctx context.Context, one, other []string) error {
+	r.links.Cut(one, other)
+	return r.forEach(r.names(), func(m *member) error {
 		from := other
 		if !slices.Contains(one, m.name) {
 			from = one
@@ -70,7 +70,7 @@ func (s *runner) partition(ctx context.Context, one, other []string) error {
 			return nil
 		}
 		for _, name := range from {
-			if slices.Contains(s.names(), name) && !slices.Contains(m.faults.cut, name) {
+			if slices.Contains(r.names(), name) && !slices.Contains(m.faults.cut, name) {
 				m.faults.cut = append(m.faults.cut, name)
 			}
 		}
@@ -79,47 +79,47 @@ func (s *runner) partition(ctx context.Context, one, other []string) error {
 }
 
 // heal removes all network and arbiter faults.
-func (s *runner) heal(ctx context.Context) error {
-	s.links.Heal()
-	return s.forEach(s.names(), func(m *member) error {
+func (r *runner) heal(ctx context.Context) error {
+	r.links.Heal()
+	return r.forEach(r.names(), func(m *member) error {
 		m.faults = faults{}
 		return m.inject(ctx, m.faults)
 	})
 }
 
 // kill kills nodes. Staging nodes restart themselves after a new leader has had time to emerge.
-func (s *runner) kill(ctx context.Context, names ...string) error {
-	return s.forEach(names, func(m *member) error { return m.kill(ctx, s.times.downtime()) })
+func (r *runner) kill(ctx context.Context, names ...string) error {
+	return r.forEach(names, func(m *member) error { return m.kill(ctx, r.times.downtime()) })
 }
 
 // restart starts killed nodes, or waits for them to restart.
-func (s *runner) restart(ctx context.Context, names ...string) error {
-	ctx, cancel := context.WithTimeout(ctx, s.times.recoveryTimeout())
+func (r *runner) restart(ctx context.Context, names ...string) error {
+	ctx, cancel := context.WithTimeout(ctx, r.times.recoveryTimeout())
 	defer cancel()
-	return s.forEach(names, func(m *member) error { return m.start(ctx) })
+	return r.forEach(names, func(m *member) error { return m.start(ctx) })
 }
 
 // setRate sets the clock rate of a local node. It has no effect on a staging node.
-func (s *runner) setRate(name string, rate float64) {
-	if l, ok := s.member(name).machine.(*localNode); ok {
+func (r *runner) setRate(name string, rate float64) {
+	if l, ok := r.member(name).machine.(*localNode); ok {
 		l.clock.setRate(rate)
 	}
 }
 
 // waitForMode waits until new leases are granted in the given mode.
-func (s *runner) waitForMode(ctx context.Context, mode authority.Mode) error {
-	if err := s.waitFor(ctx, s.times.recoveryTimeout(), "grants in mode "+string(mode), func(v view) bool { return v.grantsIn(mode) }); err != nil {
+func (r *runner) waitForMode(ctx context.Context, mode authority.Mode) error {
+	if err := r.waitFor(ctx, r.times.recoveryTimeout(), "grants in mode "+string(mode), func(v view) bool { return v.grantsIn(mode) }); err != nil {
 		return err
 	}
-	return s.waitForGrant(ctx, s.times.recoveryTimeout())
+	return r.waitForGrant(ctx, r.times.recoveryTimeout())
 }
 
 // waitForHealthy waits until all nodes are voters in one Raft group and it grants leases.
-func (s *runner) waitForHealthy(ctx context.Context) error {
-	if err := s.waitFor(ctx, s.times.recoveryTimeout(), "a leader with all nodes as voters", view.healthy); err != nil {
+func (r *runner) waitForHealthy(ctx context.Context) error {
+	if err := r.waitFor(ctx, r.times.recoveryTimeout(), "a leader with all nodes as voters", view.healthy); err != nil {
 		return err
 	}
-	return s.waitForGrant(ctx, s.times.recoveryTimeout())
+	return r.waitForGrant(ctx, r.times.recoveryTimeout())
 }
 
 // steps calls the functions in order and stops at the first error.
@@ -132,42 +132,42 @@ func steps(all ...func() error) error {
 	return nil
 }
 
-// handoverLimit switches the mode as an operator would, retrying until the recovery timeout.
-func (s *runner) handOver(ctx context.Context, to authority.Mode) error {
-	ctx, cancel := context.WithTimeout(ctx, s.times.recoveryTimeout())
+// handOver switches the mode as an operator would, retrying until the recovery timeout.
+func (r *runner) handOver(ctx context.Context, to authority.Mode) error {
+	ctx, cancel := context.WithTimeout(ctx, r.times.recoveryTimeout())
 	defer cancel()
 	for {
-		err := s.tryHandOver(ctx, to)
+		err := r.tryHandOver(ctx, to)
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
-		s.events.record(NoteEvent, "handover failed, retrying: %v", err)
-		s.sleep(ctx, s.times.election)
+		r.events.record(NoteEvent, "handover failed, retrying: %v", err)
+		r.sleep(ctx, r.times.election)
 	}
 }
 
-func (s *runner) tryHandOver(ctx context.Context, to authority.Mode) error {
-	s.pinned = true
-	change, err := s.anyMember(ctx).handOver(ctx, string(to))
+func (r *runner) tryHandOver(ctx context.Context, to authority.Mode) error {
+	r.pinned = true
+	change, err := r.anyMember(ctx).handOver(ctx, string(to))
 	if err == nil {
-		s.pinned = to != authority.Raft
-		s.events.record(AuthorityEvent, "handover to %s complete, epoch %d", to, change.Epoch)
+		r.pinned = to != authority.Raft
+		r.events.record(AuthorityEvent, "handover to %s complete, epoch %d", to, change.Epoch)
 	}
 	return err
 }
 
 // anyMember returns the leader or, if there is none, the first member that is up.
-func (s *runner) anyMember(ctx context.Context) *member {
-	v := s.sampler.view(ctx)
+func (r *runner) anyMember(ctx context.Context) *member {
+	v := r.sampler.view(ctx)
 	if leader := v.leader(); leader != "" {
-		return s.member(leader)
+		return r.member(leader)
 	}
 	for i, l := range v {
 		if l.up {
-			return s.members[i]
+			return r.members[i]
 		}
 	}
-	return s.members[0]
+	return r.members[0]
 }
 
 // joinNames formats names as "n1, n2 and n3".
@@ -180,7 +180,7 @@ func joinNames(names []string) string {
 }
 
 // settle lets the workload run in the current state for a second.
-func (s *runner) settle(ctx context.Context) error {
-	s.sleep(ctx, time.Second)
+func (r *runner) settle(ctx context.Context) error {
+	r.sleep(ctx, time.Second)
 	return ctx.Err()
 }

@@ -32,20 +32,20 @@ func newFencedStore(c clock.Clock) *fencedStore {
 }
 
 // write records a write and reports whether it was accepted.
-func (r *fencedStore) write(by, name string, t tokens.Token) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	w := write{at: r.clock.Now(), by: by, name: name, token: t, fence: r.fences[name]}
+func (s *fencedStore) write(by, name string, t tokens.Token) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	w := write{at: s.clock.Now(), by: by, name: name, token: t, fence: s.fences[name]}
 	if w.accepted = t >= w.fence; w.accepted {
-		r.fences[name] = t
+		s.fences[name] = t
 	}
-	r.writes = append(r.writes, w)
+	s.writes = append(s.writes, w)
 	return w.accepted
 }
 
 // all returns every write in order of arrival.
-func (r *fencedStore) all() []write {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return slices.Clone(r.writes)
+func (s *fencedStore) all() []write {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Clone(s.writes)
 }

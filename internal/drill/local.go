@@ -27,28 +27,28 @@ type localNode struct {
 }
 
 // localMembers creates the members of a local cluster without starting them.
-func (s *runner) localMembers() (all []*member) {
+func (r *runner) localMembers() (all []*member) {
 	for i := range nodeCount {
-		name, site, clock := fmt.Sprintf("n%d", i+1), localSites[i*len(localSites)/nodeCount], newMachineClock(s.clock)
+		name, site, clock := fmt.Sprintf("n%d", i+1), localSites[i*len(localSites)/nodeCount], newMachineClock(r.clock)
 		config := node.Config{
 			Name: name, Site: site, InMemory: true, Listen: "127.0.0.1:0",
 			ElectionTimeout: electionTimeout, RebootstrapAfter: rebootstrapAfter,
-			Arbiter: s.cfg.Store, ArbiterName: s.cfg.Cluster,
+			Arbiter: r.cfg.Store, ArbiterName: r.cfg.Cluster,
 			Authority: node.AuthorityConfig{Lease: authorityLease, MinGracePeriod: MinGracePeriod, Shards: leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}},
-			Clock:     clock, Log: s.cfg.Log,
+			Clock:     clock, Log: r.cfg.Log,
 		}
-		l := &localNode{Subject: subject.New(config, s.links, s.cfg.newRand(uint64(100+i))), clock: clock}
+		l := &localNode{Subject: subject.New(config, r.links, r.cfg.newRand(uint64(100+i))), clock: clock}
 		all = append(all, &member{name: name, site: site, machine: l})
 	}
 	return all
 }
 
-func (s *runner) bootstrap(ctx context.Context) error {
-	if err := s.pingArbiter(ctx); err != nil {
+func (r *runner) bootstrap(ctx context.Context) error {
+	if err := r.pingArbiter(ctx); err != nil {
 		return err
 	}
-	s.events.record(NoteEvent, "starting %d nodes: n1 and n2 at site %s, n3 and n4 at site %s", nodeCount, localSites[0], localSites[1])
-	for _, m := range s.members {
+	r.events.record(NoteEvent, "starting %d nodes: n1 and n2 at site %s, n3 and n4 at site %s", nodeCount, localSites[0], localSites[1])
+	for _, m := range r.members {
 		if err := m.start(ctx); err != nil {
 			return err
 		}
@@ -56,10 +56,10 @@ func (s *runner) bootstrap(ctx context.Context) error {
 	return nil
 }
 
-func (s *runner) pingArbiter(ctx context.Context) error {
+func (r *runner) pingArbiter(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
 	defer cancel()
-	_, err := s.cfg.Store.Load(ctx, authority.RootKey(s.cfg.Cluster))
+	_, err := r.cfg.Store.Load(ctx, authority.RootKey(r.cfg.Cluster))
 	return err
 }
 

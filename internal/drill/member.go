@@ -42,14 +42,14 @@ type faults struct {
 
 func (f faults) none() bool { return !f.isolated && len(f.cut) == 0 && f.arbiter == subject.NoFault }
 
-func (s *runner) member(name string) *member {
-	i := slices.IndexFunc(s.members, func(m *member) bool { return m.name == name })
-	return s.members[i]
+func (r *runner) member(name string) *member {
+	i := slices.IndexFunc(r.members, func(m *member) bool { return m.name == name })
+	return r.members[i]
 }
 
 // names returns the names of all members except the given ones.
-func (s *runner) names(except ...string) (names []string) {
-	for _, m := range s.members {
+func (r *runner) names(except ...string) (names []string) {
+	for _, m := range r.members {
 		if !slices.Contains(except, m.name) {
 			names = append(names, m.name)
 		}
@@ -57,8 +57,8 @@ func (s *runner) names(except ...string) (names []string) {
 	return names
 }
 
-func (s *runner) namesAt(site string) (names []string) {
-	for _, m := range s.members {
+func (r *runner) namesAt(site string) (names []string) {
+	for _, m := range r.members {
 		if m.site == site {
 			names = append(names, m.name)
 		}
@@ -67,11 +67,11 @@ func (s *runner) namesAt(site string) (names []string) {
 }
 
 // forEach calls do concurrently for the named members and joins the errors.
-func (s *runner) forEach(names []string, do func(*member) error) error {
+func (r *runner) forEach(names []string, do func(*member) error) error {
 	errs := make([]error, len(names))
 	var wg sync.WaitGroup
 	for i, name := range names {
-		wg.Go(func() { errs[i] = do(s.member(name)) })
+		wg.Go(func() { errs[i] = do(r.member(name)) })
 	}
 	wg.Wait()
 	return errors.Join(errs...)

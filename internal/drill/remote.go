@@ -49,62 +49,62 @@ func newRemoteNode(name string, addrs map[string]string, tls *transport.TLS, c c
 	if err != nil {
 		return nil, err
 	}
-	s := &remoteNode{
+	n := &remoteNode{
 		name: name, addr: addrs[name], addrs: addrs, clock: c,
 		conn: conn, drills: drillv1.NewDrillClient(conn), api: coorddv1.NewCoorddClient(conn),
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	s.cancel = cancel
-	s.running.Go(func() { s.renewFaults(ctx) })
-	return s, nil
+	n.cancel = cancel
+	n.running.Go(func() { n.renewFaults(ctx) })
+	return n, nil
 }
 
 // renewFaults resends the current faults periodically so that they do not expire.
-func (s *remoteNode) renewFaults(ctx context.Context) {
-	for clock.Wait(ctx, s.clock, s.clock.Now().Add(faultRenewInterval)) == nil {
-		s.mu.Lock()
-		if s.faults != nil {
-			_ = s.sendFaults(ctx, s.faults) // the next renewal still comes before the expiry
+func (n *remoteNode) renewFaults(ctx context.Context) {
+	for clock.Wait(ctx, n.clock, n.clock.Now().Add(faultRenewInterval)) == nil {
+		n.mu.Lock()
+		if n.faults != nil {
+			_ = n.sendFaults(ctx, n.faults) // the next renewal still comes before the expiry
 		}
-		s.mu.Unlock()
+		n.mu.Unlock()
 	}
 }
 
 // sendFaults requires mu.
-func (s *remoteNode) sendFaults(ctx context.Context, f *drillv1.InjectRequest) error {
+func (n *remoteNode) sendFaults(ctx context.Context, f *drillv1.InjectRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
-	_, err := s.drills.Inject(ctx, f, grpc.WaitForReady(true))
-	return s.wrapErr(err)
+	_, err := n.drills.Inject(ctx, f, grpc.WaitForReady(true))
+	return n.wrapErr(err)
 }
 
 // wrapErr adds the node's name and address to err.
-func (s *remoteNode) wrapErr(err error) error {
+func (n *remoteNode) wrapErr(err error) error {
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("%s at %s: %w", s.name, s.addr, err)
+	return fmt.Errorf("%s at %s: %w", n.name, n.addr, err)
 }
 
 // describe verifies the node's name and that it has drills enabled.
-func (s *remoteNode) describe(ctx context.Context) (*drillv1.DescribeResponse, error) {
+func (n *remoteNode) describe(ctx context.Context) (*drillv1.DescribeResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
-	d, err := s.drills.Describe(ctx, &drillv1.DescribeRequest{})
-	if err == nil && d.GetNode() != s.name {
-		err = &leases.InvalidError{Field: "node", Value: d.GetNode(), Want: s.name + ", the member registered at this address"}
+	d, err := n.drills.Describe(ctx, &drillv1.DescribeRequest{})
+	if err == nil && d.GetNode() != n.name {
+		err = &leases.InvalidError{Field: "node", Value: d.GetNode(), Want: n.name + ", the member registered at this address"}
 	}
-	return d, s.wrapErr(err)
+	return d, n.wrapErr(err)
 }
 
-func (s *remoteNode) address() string { return s.addr }
+func (n *remoteNode) address() string { return n.addr }
 
-func (s *remoteNode) status(ctx context.Context) (node.Status, bool) {
+func (n *remoteNode) status(ctx context.Context) (node.Status, bool) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	r, err := s.api.Status(ctx, &coorddv1.StatusRequest{})
+	r, err := n.api.Status(ctx, &coorddv1.StatusRequest{})
 	if err != nil {
-		s.conn.ResetConnectBackoff() // reconnect as soon as the node is back
+		n.conn.ResetConnectBackoff() // reconnect as soon as the node is back
 		return node.Status{}, false
 	}
 	return fromStatus(r.GetCluster()), true
@@ -112,58 +112,58 @@ func (s *remoteNode) status(ctx context.Context) (node.Status, bool) {
 
 var arbiterFaults = map[subject.ArbiterFault]drillv1.ArbiterFault{subject.NoFault: drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED, subject.Cut: drillv1.ArbiterFault_ARBITER_FAULT_CUT, subject.Throttled: drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED}
 
-func (s *remoteNode) inject(ctx context.Context, f faults) error {
+func (n *remoteNode) inject(ctx context.Context, f faults) error {
 	req := &drillv1.InjectRequest{Isolate: f.isolated, Arbiter: arbiterFaults[f.arbiter], DurationMs: uint32(faultTTL.Milliseconds())}
 	for _, name := range f.cut {
-		req.Cut = append(req.Cut, s.addrs[name])
+		req.Cut = append(req.Cut, n.addrs[name])
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if f.none() && s.faults == nil {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if f.none() && n.faults == nil {
 		return nil
 	}
-	s.faults = req
+	n.faults = req
 	if f.none() {
-		s.faults = nil
+		n.faults = nil
 	}
-	return s.sendFaults(ctx, req)
+	return n.sendFaults(ctx, req)
 }
 
-func (s *remoteNode) kill(ctx context.Context, down time.Duration) error {
-	d, err := s.describe(ctx)
+func (n *remoteNode) kill(ctx context.Context, down time.Duration) error {
+	d, err := n.describe(ctx)
 	if err != nil {
 		return err
 	}
-	s.restarts = d.GetRestarts()
+	n.restarts = d.GetRestarts()
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
-	_, err = s.drills.Restart(ctx, &drillv1.RestartRequest{DownMs: uint32(min(down, subject.MaxFault).Milliseconds())})
-	return s.wrapErr(err)
+	_, err = n.drills.Restart(ctx, &drillv1.RestartRequest{DownMs: uint32(min(down, subject.MaxFault).Milliseconds())})
+	return n.wrapErr(err)
 }
 
 // start waits until the node has restarted itself.
-func (s *remoteNode) start(ctx context.Context) error {
+func (n *remoteNode) start(ctx context.Context) error {
 	for {
-		d, err := s.describe(ctx)
-		if err == nil && d.GetRestarts() > s.restarts {
+		d, err := n.describe(ctx)
+		if err == nil && d.GetRestarts() > n.restarts {
 			return nil
 		}
-		s.conn.ResetConnectBackoff()
-		if clock.Wait(ctx, s.clock, s.clock.Now().Add(remotePollInterval)) != nil {
-			return fmt.Errorf("%s did not restart: %w (%w)", s.name, context.Cause(ctx), err)
+		n.conn.ResetConnectBackoff()
+		if clock.Wait(ctx, n.clock, n.clock.Now().Add(remotePollInterval)) != nil {
+			return fmt.Errorf("%s did not restart: %w (%w)", n.name, context.Cause(ctx), err)
 		}
 	}
 }
 
-func (s *remoteNode) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
-	r, err := s.drills.Handover(ctx, &drillv1.HandoverRequest{To: to})
-	return node.AuthorityChange{Epoch: r.GetEpoch(), Took: time.Duration(r.GetPauseMs()) * time.Millisecond}, s.wrapErr(err)
+func (n *remoteNode) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
+	r, err := n.drills.Handover(ctx, &drillv1.HandoverRequest{To: to})
+	return node.AuthorityChange{Epoch: r.GetEpoch(), Took: time.Duration(r.GetPauseMs()) * time.Millisecond}, n.wrapErr(err)
 }
 
-func (s *remoteNode) close() {
-	s.cancel()
-	s.running.Wait()
-	_ = s.conn.Close()
+func (n *remoteNode) close() {
+	n.cancel()
+	n.running.Wait()
+	_ = n.conn.Close()
 }
 
 // fromStatus converts the status fields that a drill uses.

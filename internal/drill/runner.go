@@ -45,15 +45,15 @@ type runner struct {
 }
 
 func newRunner(cfg Config, ttl time.Duration, progress func(Event)) *runner {
-	s := &runner{
+	r := &runner{
 		cfg: cfg, clock: cfg.Clock, links: links.New(), history: history.NewRecorder(cfg.Clock),
 		store: newFencedStore(cfg.Clock), events: newEventLog(cfg.Clock, progress),
 	}
 	if cfg.Staging == nil {
-		s.env, s.times, s.sites = localEnvironment(), localTimings(ttl), localSites
-		s.members = s.localMembers()
+		r.env, r.times, r.sites = localEnvironment(), localTimings(ttl), localSites
+		r.members = r.localMembers()
 	}
-	return s
+	return r
 }
 
 // Timeouts for starting and stopping the cluster and its clients.
@@ -63,85 +63,85 @@ const (
 )
 
 // start starts or connects to the cluster, starts the clients and waits for the first grant.
-func (s *runner) start(ctx context.Context, sc scenario) error {
-	open := s.bootstrap
-	if s.cfg.Staging != nil {
-		open = s.connect
+func (r *runner) start(ctx context.Context, sc scenario) error {
+	open := r.bootstrap
+	if r.cfg.Staging != nil {
+		open = r.connect
 	}
 	if err := open(ctx); err != nil {
 		return err
 	}
-	if reason := s.env.SkipReason(sc.Name); reason != "" {
+	if reason := r.env.SkipReason(sc.Name); reason != "" {
 		return &leases.InvalidError{Field: "drill", Value: sc.Name, Want: "a drill that this cluster supports: " + reason}
 	}
-	s.sampler = newSampler(s, s.members)
+	r.sampler = newSampler(r, r.members)
 	running, stop := context.WithCancel(ctx)
-	s.stop = stop
-	s.running.Go(func() { s.sampler.run(running) })
-	if err := s.waitFor(ctx, startTimeout, "a leader with all nodes as voters", view.healthy); err != nil {
+	r.stop = stop
+	r.running.Go(func() { r.sampler.run(running) })
+	if err := r.waitFor(ctx, startTimeout, "a leader with all nodes as voters", view.healthy); err != nil {
 		return err
 	}
-	return s.startClients(ctx, running)
+	return r.startClients(ctx, running)
 }
 
 // startClients starts the long job, the workers and the probe.
-func (s *runner) startClients(ctx, running context.Context) error {
-	holder, err := s.newClient("long-job")
+func (r *runner) startClients(ctx, running context.Context) error {
+	holder, err := r.newClient("long-job")
 	if err != nil {
 		return err
 	}
 	acquireCtx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	h, err := holder.acquire(acquireCtx, s.leaseName("nightly"), client.WithTTL(s.times.longJob))
+	h, err := holder.acquire(acquireCtx, r.leaseName("nightly"), client.WithTTL(r.times.longJob))
 	if err != nil {
 		return err
 	}
-	s.longJob = &longJob{holder, h}
-	s.running.Go(func() { s.longJob.watch(running) })
+	r.longJob = &longJob{holder, h}
+	r.running.Go(func() { r.longJob.watch(running) })
 	for i := range workerCount {
-		w, err := s.newClient(fmt.Sprintf("w%d", i+1))
+		w, err := r.newClient(fmt.Sprintf("w%d", i+1))
 		if err != nil {
 			return err
 		}
-		s.workers = append(s.workers, w)
-		rng := s.cfg.newRand(uint64(i + 1))
-		s.running.Go(func() { w.work(running, rng) })
+		r.workers = append(r.workers, w)
+		rng := r.cfg.newRand(uint64(i + 1))
+		r.running.Go(func() { w.work(running, rng) })
 	}
-	probeClient, err := s.newClient(probeName)
+	probeClient, err := r.newClient(probeName)
 	if err != nil {
 		return err
 	}
-	s.probe = &probe{drillClient: probeClient}
-	s.running.Go(func() { s.probe.run(running) })
-	if err := s.waitForGrant(ctx, startTimeout); err != nil {
+	r.probe = &probe{drillClient: probeClient}
+	r.running.Go(func() { r.probe.run(running) })
+	if err := r.waitForGrant(ctx, startTimeout); err != nil {
 		return err
 	}
-	s.startedAt = s.clock.Now()
+	r.startedAt = r.clock.Now()
 	return nil
 }
 
-func (s *runner) addresses() (all []string) {
-	for _, m := range s.members {
+func (r *runner) addresses() (all []string) {
+	for _, m := range r.members {
 		all = append(all, m.address())
 	}
 	return all
 }
 
 // leaseName adds a unique suffix in a staging cluster, which has other users.
-func (s *runner) leaseName(name string) string {
-	if s.env.staging {
-		return name + "." + s.cfg.Cluster
+func (r *runner) leaseName(name string) string {
+	if r.env.staging {
+		return name + "." + r.cfg.Cluster
 	}
 	return name
 }
 
 // waitFor blocks until a view of the nodes satisfies cond, the timeout passes or ctx ends.
-func (s *runner) waitFor(ctx context.Context, timeout time.Duration, what string, cond func(view) bool) error {
+func (r *runner) waitFor(ctx context.Context, timeout time.Duration, what string, cond func(view) bool) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer clock.AfterFunc(s.clock, s.clock.Now().Add(timeout), func() { cancel(errTimeout) }).Stop()
+	defer clock.AfterFunc(r.clock, r.clock.Now().Add(timeout), func() { cancel(errTimeout) }).Stop()
 	for {
-		v, more := s.sampler.latest()
+		v, more := r.sampler.latest()
 		if v != nil && cond(v) {
 			return nil
 		}
@@ -159,30 +159,30 @@ func (s *runner) waitFor(ctx context.Context, timeout time.Duration, what string
 var errTimeout = errors.New("timed out")
 
 // waitForGrant waits until a probe request that starts after this call is granted.
-func (s *runner) waitForGrant(ctx context.Context, timeout time.Duration) error {
-	since := s.clock.Now()
-	return s.waitFor(ctx, timeout, "a new grant", func(view) bool {
-		return since.Before(clock.Instant(s.probe.granted.Load()))
+func (r *runner) waitForGrant(ctx context.Context, timeout time.Duration) error {
+	since := r.clock.Now()
+	return r.waitFor(ctx, timeout, "a new grant", func(view) bool {
+		return since.Before(clock.Instant(r.probe.granted.Load()))
 	})
 }
 
 // sleep waits for d or until ctx ends. It is safe for concurrent use.
-func (s *runner) sleep(ctx context.Context, d time.Duration) {
-	_ = clock.Wait(ctx, s.clock, s.clock.Now().Add(d)) // callers check ctx
+func (r *runner) sleep(ctx context.Context, d time.Duration) {
+	_ = clock.Wait(ctx, r.clock, r.clock.Now().Add(d)) // callers check ctx
 }
 
 // run runs the scenario and then stops the clients. It returns an error if the scenario did not
 // finish.
-func (s *runner) run(ctx context.Context, sc scenario) error {
-	s.events.phase(noInterruption, "baseline")
-	s.sleep(ctx, baselineTime)
-	err := sc.run(ctx, s)
+func (r *runner) run(ctx context.Context, sc scenario) error {
+	r.events.phase(noInterruption, "baseline")
+	r.sleep(ctx, baselineTime)
+	err := sc.run(ctx, r)
 	if err == nil {
-		s.sleep(ctx, baselineTime)
-		err = s.waitForGrant(ctx, s.times.recoveryTimeout())
+		r.sleep(ctx, baselineTime)
+		err = r.waitForGrant(ctx, r.times.recoveryTimeout())
 	}
-	s.endedAt, s.longJobErr = s.events.end(), s.longJob.lease.Err()
-	s.stopClients()
+	r.endedAt, r.longJobErr = r.events.end(), r.longJob.lease.Err()
+	r.stopClients()
 	return err
 }
 
@@ -190,38 +190,38 @@ func (s *runner) run(ctx context.Context, sc scenario) error {
 const baselineTime = 1500 * time.Millisecond
 
 // stopClients heals all faults, so that the clients can release their leases, and closes them.
-func (s *runner) stopClients() {
+func (r *runner) stopClients() {
 	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
-	_ = s.heal(ctx) // faults on an unreachable node expire
-	for _, m := range s.members {
-		s.setRate(m.name, 1)
+	_ = r.heal(ctx) // faults on an unreachable node expire
+	for _, m := range r.members {
+		r.setRate(m.name, 1)
 	}
-	for _, a := range s.clients {
-		a.clock.resume()
+	for _, c := range r.clients {
+		c.clock.resume()
 	}
-	if s.stop != nil {
-		s.stop()
+	if r.stop != nil {
+		r.stop()
 	}
-	s.running.Wait()
+	r.running.Wait()
 	var wg sync.WaitGroup
-	for _, a := range s.clients {
-		wg.Go(func() { _ = a.close(ctx) }) // unreleased leases expire
+	for _, c := range r.clients {
+		wg.Go(func() { _ = c.close(ctx) }) // unreleased leases expire
 	}
 	wg.Wait()
-	s.clients = nil
+	r.clients = nil
 }
 
 // close releases all resources, even after a failed start. It fails a staging cluster back to Raft
 // if the drill left it in fallback mode.
-func (s *runner) close() {
-	s.stopClients()
-	if s.pinned && s.env.staging {
-		_ = s.handOver(context.Background(), authority.Raft) // a failure shows in coordd status
+func (r *runner) close() {
+	r.stopClients()
+	if r.pinned && r.env.staging {
+		_ = r.handOver(context.Background(), authority.Raft) // a failure shows in coordd status
 	}
-	_ = s.forEach(s.names(), func(m *member) error {
+	_ = r.forEach(r.names(), func(m *member) error {
 		m.close()
 		return nil
 	})
-	s.links.Close()
+	r.links.Close()
 }

@@ -52,8 +52,8 @@ func (l *lane) add(at clock.Instant, kind SpanKind, text string) bool {
 	return true
 }
 
-func newSampler(s *runner, members []*member) *sampler {
-	return &sampler{runner: s, members: members, updated: make(chan struct{}), lanes: make([]lane, len(members))}
+func newSampler(r *runner, members []*member) *sampler {
+	return &sampler{runner: r, members: members, updated: make(chan struct{}), lanes: make([]lane, len(members))}
 }
 
 // run polls until ctx ends.
@@ -126,18 +126,18 @@ func (l sample) text() string {
 
 // logChanges logs changes of mode, epoch and leader. It requires mu.
 func (p *sampler) logChanges(v view) {
-	j := p.runner.events
+	events := p.runner.events
 	if root := v.newest(); root.Epoch > 0 {
 		kind, text := describeRoot(root)
 		if p.authority.add(v[0].before, kind, fmt.Sprintf("epoch %d", root.Epoch)) {
-			j.record(AuthorityEvent, "%s", text)
+			events.record(AuthorityEvent, "%s", text)
 		}
 	}
 	if leader := v.leader(); leader != p.leader && leader != "" {
 		p.leader = leader
 		for _, l := range v {
 			if l.node == leader {
-				j.record(AuthorityEvent, "%s is the serving leader in term %d", leader, l.Term)
+				events.record(AuthorityEvent, "%s is the serving leader in term %d", leader, l.Term)
 			}
 		}
 	}

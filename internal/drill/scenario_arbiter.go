@@ -14,36 +14,36 @@ var arbiterMajority = scenario{
 		Expected:    "The other nodes elect a new leader. The old leader's authority expires, and its workers stop at their lease deadlines.",
 	},
 	limit: timings.leaderChange,
-	run: func(ctx context.Context, s *runner) error {
-		leader, err := s.waitForLeader(ctx)
+	run: func(ctx context.Context, r *runner) error {
+		leader, err := r.waitForLeader(ctx)
 		if err != nil {
 			return err
 		}
-		minority, majority := s.splitWorkers()
-		minority, majority = append(minority, leader), append(majority, s.names(leader)...)
-		s.events.phase(s.times.leaderChange(), "leader isolated")
-		healed := s.events.fault("%s cut off from the other nodes and the arbiter", joinNames(minority))
+		minority, majority := r.splitWorkers()
+		minority, majority = append(minority, leader), append(majority, r.names(leader)...)
+		r.events.phase(r.times.leaderChange(), "leader isolated")
+		healed := r.events.fault("%s cut off from the other nodes and the arbiter", joinNames(minority))
 		err = steps(
-			func() error { return s.partition(ctx, minority, majority) },
-			func() error { return s.cutArbiter(ctx, leader) },
+			func() error { return r.partition(ctx, minority, majority) },
+			func() error { return r.cutArbiter(ctx, leader) },
 			func() error {
-				return s.waitFor(ctx, s.times.recoveryTimeout(), "a new serving leader", func(v view) bool {
+				return r.waitFor(ctx, r.times.recoveryTimeout(), "a new serving leader", func(v view) bool {
 					next := v.leader()
 					return next != "" && next != leader
 				})
 			},
-			func() error { return s.waitForGrant(ctx, s.times.recoveryTimeout()) },
-			func() error { s.sleep(ctx, s.times.outage()/2); return ctx.Err() },
+			func() error { return r.waitForGrant(ctx, r.times.recoveryTimeout()) },
+			func() error { r.sleep(ctx, r.times.outage()/2); return ctx.Err() },
 		)
 		if err != nil {
 			return err
 		}
-		s.events.phase(noInterruption, "partition healed")
-		if err := s.heal(ctx); err != nil {
+		r.events.phase(noInterruption, "partition healed")
+		if err := r.heal(ctx); err != nil {
 			return err
 		}
 		healed("connectivity restored")
-		return s.waitForHealthy(ctx)
+		return r.waitForHealthy(ctx)
 	},
 }
 
@@ -54,38 +54,38 @@ var arbiterMinority = scenario{
 		Expected:    "The leader cannot renew its authority lease. The follower takes over and grants leases in fallback mode.",
 	},
 	limit: timings.takeover,
-	run: func(ctx context.Context, s *runner) error {
-		leader, err := s.waitForLeader(ctx)
+	run: func(ctx context.Context, r *runner) error {
+		leader, err := r.waitForLeader(ctx)
 		if err != nil {
 			return err
 		}
-		one := s.randomFollower(leader)
-		s.events.phase(s.times.takeover(), "only one node reaches the arbiter")
-		healed := s.events.fault("%s and half of the workers cut off; the other nodes lose the arbiter", one)
+		one := r.randomFollower(leader)
+		r.events.phase(r.times.takeover(), "only one node reaches the arbiter")
+		healed := r.events.fault("%s and half of the workers cut off; the other nodes lose the arbiter", one)
 		err = steps(
-			func() error { return s.partitionMinority(ctx, one) },
-			func() error { return s.waitForMode(ctx, authority.Fallback) },
-			func() error { s.sleep(ctx, s.times.lease); return ctx.Err() },
+			func() error { return r.partitionMinority(ctx, one) },
+			func() error { return r.waitForMode(ctx, authority.Fallback) },
+			func() error { r.sleep(ctx, r.times.lease); return ctx.Err() },
 		)
 		if err != nil {
 			return err
 		}
-		s.events.phase(handoverLimit, "partition healed")
-		if err := s.heal(ctx); err != nil {
+		r.events.phase(handoverLimit, "partition healed")
+		if err := r.heal(ctx); err != nil {
 			return err
 		}
 		healed("connectivity restored")
-		return steps(func() error { return s.waitForMode(ctx, authority.Raft) }, func() error { return s.waitForHealthy(ctx) })
+		return steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.waitForHealthy(ctx) })
 	},
 }
 
 // partitionMinority cuts off one node and half of the workers. Only that node keeps the arbiter.
-func (s *runner) partitionMinority(ctx context.Context, one string) error {
-	minority, majority := s.splitWorkers()
-	others := s.names(one)
+func (r *runner) partitionMinority(ctx context.Context, one string) error {
+	minority, majority := r.splitWorkers()
+	others := r.names(one)
 	return steps(
-		func() error { return s.partition(ctx, append(minority, one), append(majority, others...)) },
-		func() error { return s.cutArbiter(ctx, others...) },
+		func() error { return r.partition(ctx, append(minority, one), append(majority, others...)) },
+		func() error { return r.cutArbiter(ctx, others...) },
 	)
 }
 
@@ -100,26 +100,26 @@ var arbiterNeither = scenario{
 		},
 	},
 	limit: timings.takeover,
-	run: func(ctx context.Context, s *runner) error {
-		one, other := s.splitWorkers()
-		s.events.phase(nil, "no serving node")
-		healed := s.events.fault("sites %s and %s cut off from each other and the arbiter", s.sites[0], s.sites[1])
+	run: func(ctx context.Context, r *runner) error {
+		one, other := r.splitWorkers()
+		r.events.phase(nil, "no serving node")
+		healed := r.events.fault("sites %s and %s cut off from each other and the arbiter", r.sites[0], r.sites[1])
 		err := steps(
 			func() error {
-				return s.partition(ctx, append(one, s.namesAt(s.sites[0])...), append(other, s.namesAt(s.sites[1])...))
+				return r.partition(ctx, append(one, r.namesAt(r.sites[0])...), append(other, r.namesAt(r.sites[1])...))
 			},
-			func() error { return s.cutArbiter(ctx, s.names()...) },
-			func() error { s.sleep(ctx, s.times.outage()); return ctx.Err() },
+			func() error { return r.cutArbiter(ctx, r.names()...) },
+			func() error { r.sleep(ctx, r.times.outage()); return ctx.Err() },
 		)
 		if err != nil {
 			return err
 		}
-		s.events.phase(s.times.takeover(), "partition healed")
-		if err := s.heal(ctx); err != nil {
+		r.events.phase(r.times.takeover(), "partition healed")
+		if err := r.heal(ctx); err != nil {
 			return err
 		}
 		healed("connectivity restored")
-		return steps(func() error { return s.waitForGrant(ctx, s.times.recoveryTimeout()) }, func() error { return s.waitForHealthy(ctx) })
+		return steps(func() error { return r.waitForGrant(ctx, r.times.recoveryTimeout()) }, func() error { return r.waitForHealthy(ctx) })
 	},
 }
 
@@ -130,19 +130,19 @@ var arbiterOut = scenario{
 		Expected:    "Service continues. The leader keeps its authority through promises from the other nodes.",
 		Limit:       noInterruptionText,
 	},
-	run: func(ctx context.Context, s *runner) error {
-		s.events.phase(noInterruption, "arbiter unreachable")
-		healed := s.events.fault("all nodes cut off from the arbiter")
-		if err := s.cutArbiter(ctx, s.names()...); err != nil {
+	run: func(ctx context.Context, r *runner) error {
+		r.events.phase(noInterruption, "arbiter unreachable")
+		healed := r.events.fault("all nodes cut off from the arbiter")
+		if err := r.cutArbiter(ctx, r.names()...); err != nil {
 			return err
 		}
-		s.sleep(ctx, s.times.outage())
-		s.events.phase(noInterruption, "arbiter reachable")
-		if err := s.heal(ctx); err != nil {
+		r.sleep(ctx, r.times.outage())
+		r.events.phase(noInterruption, "arbiter reachable")
+		if err := r.heal(ctx); err != nil {
 			return err
 		}
 		healed("connectivity restored")
-		return s.waitForHealthy(ctx)
+		return r.waitForHealthy(ctx)
 	},
 }
 
@@ -153,18 +153,18 @@ var arbiterThrottled = scenario{
 		Expected:    "Service continues. The leader keeps its authority through promises and the calls that succeed.",
 		Limit:       noInterruptionText,
 	},
-	run: func(ctx context.Context, s *runner) error {
-		s.events.phase(noInterruption, "arbiter throttled")
-		healed := s.events.fault("arbiter rejects 9 out of 10 calls")
-		if err := s.setArbiterFault(ctx, subject.Throttled, s.names()...); err != nil {
+	run: func(ctx context.Context, r *runner) error {
+		r.events.phase(noInterruption, "arbiter throttled")
+		healed := r.events.fault("arbiter rejects 9 out of 10 calls")
+		if err := r.setArbiterFault(ctx, subject.Throttled, r.names()...); err != nil {
 			return err
 		}
-		s.sleep(ctx, s.times.outage())
-		s.events.phase(noInterruption, "throttling ended")
-		if err := s.heal(ctx); err != nil {
+		r.sleep(ctx, r.times.outage())
+		r.events.phase(noInterruption, "throttling ended")
+		if err := r.heal(ctx); err != nil {
 			return err
 		}
 		healed("arbiter accepts all calls again")
-		return s.waitForHealthy(ctx)
+		return r.waitForHealthy(ctx)
 	},
 }

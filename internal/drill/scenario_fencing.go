@@ -19,12 +19,12 @@ var zombieWorker = scenario{
 		Expected:    "A lease alone cannot prevent the write. The store rejects it because it has seen a higher fencing token.",
 		Limit:       noInterruptionText,
 	},
-	run: func(ctx context.Context, s *runner) error {
-		zombie, err := s.newClient("zombie")
+	run: func(ctx context.Context, r *runner) error {
+		zombie, err := r.newClient("zombie")
 		if err != nil {
 			return err
 		}
-		successor, err := s.newClient("successor")
+		successor, err := r.newClient("successor")
 		if err != nil {
 			return err
 		}
@@ -33,26 +33,26 @@ var zombieWorker = scenario{
 			return err
 		}
 		held.write()
-		s.events.phase(noInterruption, "worker paused")
+		r.events.phase(noInterruption, "worker paused")
 		if err := held.Err(); err != nil { // the worker checks its lease, which is still valid
 			return err
 		}
-		healed := s.events.fault("zombie paused just before a write")
+		healed := r.events.fault("zombie paused just before a write")
 		zombie.pause()
 		next, err := successor.acquireLedger(ctx)
 		if err != nil {
 			return err
 		}
 		next.write()
-		s.sleep(ctx, time.Second)
-		s.events.phase(noInterruption, "worker resumed")
+		r.sleep(ctx, time.Second)
+		r.events.phase(noInterruption, "worker resumed")
 		accepted := held.write() // the worker is unaware of the pause
 		zombie.resume()
 		healed("zombie resumed and wrote with token %v: %s", held.Token(), writeResult(accepted))
 		if accepted {
 			return errors.New("the store accepted a stale write")
 		}
-		err = s.waitForLoss(ctx, held)
+		err = r.waitForLoss(ctx, held)
 		next.write()
 		next.finish()
 		return err
@@ -66,20 +66,20 @@ func writeResult(accepted bool) string {
 	return "rejected"
 }
 
-func (a *drillClient) acquireLedger(ctx context.Context) (*hold, error) {
-	s := a.runner
-	ctx, cancel := context.WithTimeout(ctx, s.times.recoveryTimeout())
+func (c *drillClient) acquireLedger(ctx context.Context) (*hold, error) {
+	r := c.runner
+	ctx, cancel := context.WithTimeout(ctx, r.times.recoveryTimeout())
 	defer cancel()
-	h, err := a.acquire(ctx, s.leaseName(ledger), client.WithTTL(s.times.worker))
+	h, err := c.acquire(ctx, r.leaseName(ledger), client.WithTTL(r.times.worker))
 	if err == nil {
-		s.events.record(LeaseEvent, "%s acquired %s with token %v", a.name, ledger, h.Token())
+		r.events.record(LeaseEvent, "%s acquired %s with token %v", c.name, ledger, h.Token())
 	}
 	return h, err
 }
 
 // waitForLoss waits until the holder notices that its lease has ended.
-func (s *runner) waitForLoss(ctx context.Context, h *hold) error {
-	return s.waitFor(ctx, s.times.recoveryTimeout(), h.owner.name+" to notice the loss of its lease", func(view) bool { return h.Err() != nil })
+func (r *runner) waitForLoss(ctx context.Context, h *hold) error {
+	return r.waitFor(ctx, r.times.recoveryTimeout(), h.owner.name+" to notice the loss of its lease", func(view) bool { return h.Err() != nil })
 }
 
 // driftRate is the rate of the faulty clock in the clock-drift drill.
@@ -104,17 +104,17 @@ var clockDrift = scenario{
 		}
 		return ""
 	},
-	run: func(ctx context.Context, s *runner) error {
-		leader, err := s.waitForLeader(ctx)
+	run: func(ctx context.Context, r *runner) error {
+		leader, err := r.waitForLeader(ctx)
 		if err != nil {
 			return err
 		}
-		fast := s.randomFollower(leader)
-		earlier, err := s.newClient("earlier")
+		fast := r.randomFollower(leader)
+		earlier, err := r.newClient("earlier")
 		if err != nil {
 			return err
 		}
-		later, err := s.newClient("later")
+		later, err := r.newClient("later")
 		if err != nil {
 			return err
 		}
@@ -124,14 +124,14 @@ var clockDrift = scenario{
 		}
 		writing, stop := context.WithCancel(ctx)
 		defer stop()
-		s.running.Go(func() { held.keepWriting(writing) })
-		s.events.phase(nil, "only a node with a fast clock reaches the arbiter")
-		healed := s.events.fault("clock of %s runs %d times too fast; the other nodes lose the arbiter", fast, driftRate)
-		s.setRate(fast, driftRate)
+		r.running.Go(func() { held.keepWriting(writing) })
+		r.events.phase(nil, "only a node with a fast clock reaches the arbiter")
+		healed := r.events.fault("clock of %s runs %d times too fast; the other nodes lose the arbiter", fast, driftRate)
+		r.setRate(fast, driftRate)
 		err = steps(
-			func() error { return s.partitionMinority(ctx, fast) },
-			func() error { return s.partition(ctx, []string{earlier.name}, []string{fast}) },
-			func() error { return s.partition(ctx, []string{later.name}, s.names(fast)) },
+			func() error { return r.partitionMinority(ctx, fast) },
+			func() error { return r.partition(ctx, []string{earlier.name}, []string{fast}) },
+			func() error { return r.partition(ctx, []string{later.name}, r.names(fast)) },
 		)
 		if err != nil {
 			return err
@@ -141,18 +141,18 @@ var clockDrift = scenario{
 			return err
 		}
 		next.write()
-		err = steps(func() error { return s.waitForLoss(ctx, held) }, func() error { return s.waitForMode(ctx, authority.Fallback) })
+		err = steps(func() error { return r.waitForLoss(ctx, held) }, func() error { return r.waitForMode(ctx, authority.Fallback) })
 		if err != nil {
 			return err
 		}
 		next.finish()
-		s.events.phase(handoverLimit, "clock and partition healed")
-		s.setRate(fast, 1)
-		if err := s.heal(ctx); err != nil {
+		r.events.phase(handoverLimit, "clock and partition healed")
+		r.setRate(fast, 1)
+		if err := r.heal(ctx); err != nil {
 			return err
 		}
 		healed("clock of %s reset to the normal rate; connectivity restored", fast)
-		return steps(func() error { return s.waitForMode(ctx, authority.Raft) }, func() error { return s.waitForHealthy(ctx) })
+		return steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.waitForHealthy(ctx) })
 	},
 }
 

@@ -13,33 +13,33 @@ var leaderKilled = scenario{
 		Expected:    "Another node becomes leader within a few election timeouts, without a takeover.",
 	},
 	limit: timings.leaderChange,
-	run: func(ctx context.Context, s *runner) error {
-		leader, err := s.waitForLeader(ctx)
+	run: func(ctx context.Context, r *runner) error {
+		leader, err := r.waitForLeader(ctx)
 		if err != nil {
 			return err
 		}
-		s.events.phase(s.times.leaderChange(), "leader killed")
-		healed := s.events.fault("%s killed", leader)
+		r.events.phase(r.times.leaderChange(), "leader killed")
+		healed := r.events.fault("%s killed", leader)
 		err = steps(
-			func() error { return s.kill(ctx, leader) },
+			func() error { return r.kill(ctx, leader) },
 			func() error {
-				return s.waitFor(ctx, s.times.recoveryTimeout(), "a new serving leader", func(v view) bool {
+				return r.waitFor(ctx, r.times.recoveryTimeout(), "a new serving leader", func(v view) bool {
 					next := v.leader()
 					return next != "" && next != leader
 				})
 			},
-			func() error { return s.waitForGrant(ctx, s.times.recoveryTimeout()) },
-			func() error { return s.settle(ctx) },
+			func() error { return r.waitForGrant(ctx, r.times.recoveryTimeout()) },
+			func() error { return r.settle(ctx) },
 		)
 		if err != nil {
 			return err
 		}
-		s.events.phase(noInterruption, "old leader restarted")
-		if err := s.restart(ctx, leader); err != nil {
+		r.events.phase(noInterruption, "old leader restarted")
+		if err := r.restart(ctx, leader); err != nil {
 			return err
 		}
-		healed("%s restarted with %s", leader, s.env.restartData())
-		return s.waitForHealthy(ctx)
+		healed("%s restarted with %s", leader, r.env.restartData())
+		return r.waitForHealthy(ctx)
 	},
 }
 
@@ -56,23 +56,23 @@ var memoryLost = scenario{
 		}
 		return ""
 	},
-	run: func(ctx context.Context, s *runner) error {
-		s.events.phase(nil, "cluster down")
-		healed := s.events.fault("all nodes killed")
+	run: func(ctx context.Context, r *runner) error {
+		r.events.phase(nil, "cluster down")
+		healed := r.events.fault("all nodes killed")
 		err := steps(
-			func() error { return s.kill(ctx, s.names()...) },
-			func() error { return s.restart(ctx, s.names()...) },
+			func() error { return r.kill(ctx, r.names()...) },
+			func() error { return r.restart(ctx, r.names()...) },
 		)
 		if err != nil {
 			return err
 		}
-		s.events.phase(s.times.takeover(), "cluster restarted")
+		r.events.phase(r.times.takeover(), "cluster restarted")
 		healed("all nodes restarted with no data")
-		if err := s.waitForMode(ctx, authority.Fallback); err != nil {
+		if err := r.waitForMode(ctx, authority.Fallback); err != nil {
 			return err
 		}
-		s.events.phase(handoverLimit, "new Raft group")
-		return steps(func() error { return s.waitForMode(ctx, authority.Raft) }, func() error { return s.waitForHealthy(ctx) })
+		r.events.phase(handoverLimit, "new Raft group")
+		return steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.waitForHealthy(ctx) })
 	},
 }
 
@@ -89,27 +89,27 @@ var quorumLost = scenario{
 		}
 		return ""
 	},
-	run: func(ctx context.Context, s *runner) error {
-		sites := s.losableSites()
-		site := sites[s.cfg.newRand(0).IntN(len(sites))]
-		lost := s.namesAt(site)
-		s.events.phase(s.times.takeover(), "site lost")
-		healed := s.events.fault("site %s cut off: %s", site, joinNames(lost))
-		err := steps(func() error { return s.isolate(ctx, lost...) }, func() error { return s.waitForMode(ctx, authority.Fallback) })
+	run: func(ctx context.Context, r *runner) error {
+		sites := r.losableSites()
+		site := sites[r.cfg.newRand(0).IntN(len(sites))]
+		lost := r.namesAt(site)
+		r.events.phase(r.times.takeover(), "site lost")
+		healed := r.events.fault("site %s cut off: %s", site, joinNames(lost))
+		err := steps(func() error { return r.isolate(ctx, lost...) }, func() error { return r.waitForMode(ctx, authority.Fallback) })
 		if err != nil {
 			return err
 		}
-		s.events.phase(handoverLimit, "new Raft group")
-		err = steps(func() error { return s.waitForMode(ctx, authority.Raft) }, func() error { return s.settle(ctx) })
+		r.events.phase(handoverLimit, "new Raft group")
+		err = steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.settle(ctx) })
 		if err != nil {
 			return err
 		}
-		s.events.phase(noInterruption, "site restored")
-		if err := s.heal(ctx); err != nil {
+		r.events.phase(noInterruption, "site restored")
+		if err := r.heal(ctx); err != nil {
 			return err
 		}
 		healed("site %s reconnected", site)
-		return s.waitForHealthy(ctx)
+		return r.waitForHealthy(ctx)
 	},
 }
 
@@ -120,21 +120,21 @@ var planned = scenario{
 		Expected:    "There is no grace period. The leader finishes its pending requests and copies the leases to the arbiter.",
 		Limit:       "1s each way",
 	},
-	run: func(ctx context.Context, s *runner) error {
-		s.events.phase(handoverLimit, "handover to fallback")
+	run: func(ctx context.Context, r *runner) error {
+		r.events.phase(handoverLimit, "handover to fallback")
 		err := steps(
-			func() error { return s.handOver(ctx, authority.Fallback) },
-			func() error { return s.waitForMode(ctx, authority.Fallback) },
-			func() error { return s.settle(ctx) },
+			func() error { return r.handOver(ctx, authority.Fallback) },
+			func() error { return r.waitForMode(ctx, authority.Fallback) },
+			func() error { return r.settle(ctx) },
 		)
 		if err != nil {
 			return err
 		}
-		s.events.phase(handoverLimit, "failback to Raft")
+		r.events.phase(handoverLimit, "failback to Raft")
 		return steps(
-			func() error { return s.handOver(ctx, authority.Raft) },
-			func() error { return s.waitForMode(ctx, authority.Raft) },
-			func() error { return s.waitForHealthy(ctx) },
+			func() error { return r.handOver(ctx, authority.Raft) },
+			func() error { return r.waitForMode(ctx, authority.Raft) },
+			func() error { return r.waitForHealthy(ctx) },
 		)
 	},
 }

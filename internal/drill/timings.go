@@ -30,7 +30,7 @@ func stagingTimings(election, lease, rebootstrap, ceiling time.Duration) timings
 	return t
 }
 
-// recoveryTimeout exceeds every limit, so that a slow recovery can be told from a failed one.
+// recoveryTimeout exceeds every limit, to distinguish a slow recovery from a failed one.
 func (t timings) recoveryTimeout() time.Duration {
 	return max(2*t.takeoverTime()+t.rebootstrap, 30*time.Second)
 }

@@ -21,25 +21,25 @@ const (
 )
 
 // work runs random jobs until ctx ends.
-func (a *drillClient) work(ctx context.Context, rng *rand.Rand) {
+func (c *drillClient) work(ctx context.Context, rng *rand.Rand) {
 	for ctx.Err() == nil {
-		a.job(ctx, jobs[rng.IntN(len(jobs))], randomDuration(rng, 500*time.Millisecond, 4*time.Second))
-		a.runner.sleep(ctx, randomDuration(rng, 50*time.Millisecond, 400*time.Millisecond))
+		c.job(ctx, jobs[rng.IntN(len(jobs))], randomDuration(rng, 500*time.Millisecond, 4*time.Second))
+		c.runner.sleep(ctx, randomDuration(rng, 50*time.Millisecond, 400*time.Millisecond))
 	}
 }
 
 // job acquires a lease and writes to the fenced store for d, or until the lease ends.
-func (a *drillClient) job(ctx context.Context, name string, d time.Duration) {
+func (c *drillClient) job(ctx context.Context, name string, d time.Duration) {
 	acquireCtx, cancel := context.WithTimeout(ctx, acquireTimeout)
 	defer cancel()
-	s := a.runner
-	h, err := a.acquire(acquireCtx, s.leaseName(name), client.WithTTL(s.times.worker))
+	r := c.runner
+	h, err := c.acquire(acquireCtx, r.leaseName(name), client.WithTTL(r.times.worker))
 	if err != nil {
 		return // the history has recorded the failure
 	}
-	for end := s.clock.Now().Add(d); ctx.Err() == nil && s.clock.Now().Before(end) && h.Err() == nil; {
+	for end := r.clock.Now().Add(d); ctx.Err() == nil && r.clock.Now().Before(end) && h.Err() == nil; {
 		h.write()
-		s.sleep(ctx, writeInterval)
+		r.sleep(ctx, writeInterval)
 	}
 	h.finish()
 }
@@ -60,26 +60,26 @@ type probe struct {
 }
 
 func (p *probe) run(ctx context.Context) {
-	s := p.runner
+	r := p.runner
 	for n := 1; ctx.Err() == nil; n++ {
 		p.acquireOnce(ctx, fmt.Sprintf("probe-%d", n))
-		s.sleep(ctx, probeInterval)
+		r.sleep(ctx, probeInterval)
 	}
 }
 
 // acquireOnce acquires and releases one name. The client retries until the cluster grants again.
 func (p *probe) acquireOnce(ctx context.Context, name string) {
-	s, sent := p.runner, p.runner.clock.Now()
-	late := clock.AfterFunc(s.clock, sent.Add(minReportedGap), func() {
-		s.events.record(GrantsEvent, "new grants stopped")
+	r, sent := p.runner, p.runner.clock.Now()
+	late := clock.AfterFunc(r.clock, sent.Add(minReportedGap), func() {
+		r.events.record(GrantsEvent, "new grants stopped")
 	})
-	h, err := p.tryAcquire(ctx, s.leaseName(name), client.WithTTL(probeTTL))
+	h, err := p.tryAcquire(ctx, r.leaseName(name), client.WithTTL(probeTTL))
 	late.Stop()
 	if err != nil {
 		return
 	}
-	if took := s.clock.Now().Sub(sent); took >= minReportedGap {
-		s.events.record(GrantsEvent, "new grants resumed after %.1fs", took.Seconds())
+	if took := r.clock.Now().Sub(sent); took >= minReportedGap {
+		r.events.record(GrantsEvent, "new grants resumed after %.1fs", took.Seconds())
 	}
 	p.granted.Store(int64(sent))
 	ctx, cancel := context.WithTimeout(ctx, probeTTL)
