@@ -10,6 +10,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -479,6 +480,9 @@ func (h History) regrantedEarly(t tokens.Token) bool {
 
 // The seeds are fixed because few histories allow some mutations, and random seeds may find none.
 func TestMutatedHistoriesAreRejected(t *testing.T) {
+	if race.Enabled {
+		t.Skip("too slow with the race detector; runs in make test")
+	}
 	for name, mutate := range mutations {
 		t.Run(name, func(t *testing.T) {
 			const want, seeds = 40, 2000

@@ -24,7 +24,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	tier.SetParallelism(4)
+	tier.SetParallelism(6)
 	goleak.VerifyTestMain(dynamolocal.Main(m))
 }
 
@@ -120,7 +120,7 @@ func (c *cluster) eventually(what string, condition func() bool) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
 	defer cancel()
-	for tick := time.NewTicker(10 * time.Millisecond); ; {
+	for tick := time.NewTicker(50 * time.Millisecond); ; {
 		if condition() {
 			tick.Stop()
 			return

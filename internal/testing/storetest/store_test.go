@@ -44,11 +44,12 @@ func TestConcurrentBootstrapFormsOneCluster(t *testing.T) {
 	}
 }
 
-// Each subtest loses the request or the response of one kind of arbiter call, once.
+// Each subtest loses the request or the response of one kind of arbiter call, once. A subtest waits
+// out a real grace period, so only soak runs every kind. Package nodetest runs all in virtual time.
 func TestLeaseSurvivesLostArbiterCalls(t *testing.T) {
 	open := createTable(t)
 	for _, kind := range []faulty.Kind{faulty.LostRequest, faulty.LostResponse} {
-		for _, step := range nodetest.Steps {
+		for _, step := range tier.Size([]string{"takeover", "write shard", "failback"}, nodetest.Steps) {
 			t.Run(fmt.Sprintf("%s/%v", step, kind), func(t *testing.T) {
 				t.Parallel()
 				c := newCluster(t, fmt.Sprintf("lost-%x-%d", step, kind), 3, open)
