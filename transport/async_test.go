@@ -204,7 +204,7 @@ func TestAsyncCallsCompleteWhenSessionEnds(t *testing.T) {
 func TestAsyncPanicsBecomeErrors(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &asyncBackend{start: func(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
-		if c.Name == "answered" {
+		if c.Name == "replied" {
 			done(leases.Grant{Token: 7}, nil)
 		}
 		panic("ouch")
@@ -214,7 +214,7 @@ func TestAsyncPanicsBecomeErrors(t *testing.T) {
 	if _, err := s.Acquire(ctx, acquireRequest("a")); err == nil || !strings.Contains(err.Error(), "ouch") {
 		t.Errorf("got %v, want an error containing ouch", err)
 	}
-	if g, err := s.Acquire(ctx, acquireRequest("answered")); err != nil || g.Token != 7 {
+	if g, err := s.Acquire(ctx, acquireRequest("replied")); err != nil || g.Token != 7 {
 		t.Errorf("got %+v, %v, want the response that came before the panic", g, err)
 	}
 	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); err != nil {

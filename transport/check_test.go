@@ -73,7 +73,7 @@ func TestMalformedCheckResponsesAreRejected(t *testing.T) {
 	t.Cleanup(func() { server.Stop(); <-served })
 	c := dial(t, transport.DialConfig{Addrs: []string{l.Addr().String()}})
 	for _, tt := range []struct {
-		answer   *coorddv1.CheckResponse
+		response *coorddv1.CheckResponse
 		wantText string
 	}{
 		{nil, "another release"},
@@ -88,9 +88,9 @@ func TestMalformedCheckResponsesAreRejected(t *testing.T) {
 		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_ENDED, NewestToken: 6}, "malformed response"},
 		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_NEVER_ISSUED, NewestToken: 6}, "malformed response"},
 	} {
-		n.response = tt.answer
+		n.response = tt.response
 		if _, err := c.Check(ctx, "a", 5); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), tt.wantText) {
-			t.Errorf("%v: got %v, want unavailable, and %q", tt.answer, err, tt.wantText)
+			t.Errorf("%v: got %v, want unavailable, and %q", tt.response, err, tt.wantText)
 		}
 	}
 	for _, h := range []leases.Ref{{Name: "@a", Token: 1}, {Token: 1}, {Name: "a"}, {Name: "a", Token: tokens.Max + 1}} {

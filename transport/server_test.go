@@ -201,14 +201,14 @@ func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 		return &coorddv1.Call{Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Lease: held, To: to}}}
 	}
 	// An invalid lease after a valid one.
-	claimed := func(change func(*coorddv1.ReclaimLease)) *coorddv1.Call {
+	badLease := func(change func(*coorddv1.ReclaimLease)) *coorddv1.Call {
 		bad := &coorddv1.ReclaimLease{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, TtlMs: 5000}
 		good := proto.CloneOf(bad)
 		change(bad)
 		return &coorddv1.Call{Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{Epoch: 2, Leases: []*coorddv1.ReclaimLease{good, bad}}}}
 	}
 	reclaim := func(epoch uint32, n int) *coorddv1.Call {
-		c := claimed(func(*coorddv1.ReclaimLease) {})
+		c := badLease(func(*coorddv1.ReclaimLease) {})
 		r := c.GetReclaim()
 		r.Epoch, r.Leases = epoch, slices.Repeat(r.Leases[:1], n)
 		return c
@@ -237,17 +237,17 @@ func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 		{"too much to reclaim", "leases", reclaim(2, wire.MaxReclaimLeases+1)},
 		{"a reclaim without an epoch", "epoch", reclaim(0, 1)},
 		{"a reclaim in an epoch out of range", "epoch", reclaim(tokens.MaxEpoch+1, 1)},
-		{"a reclaim without a lease", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease = nil })},
-		{"a reclaim without a name", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "" })},
-		{"a reclaim of a reserved name", "name", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "@a" })},
-		{"a reclaim without a token", "token", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Token = 0 })},
-		{"a reclaim of a token out of range", "token", claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Token = uint64(tokens.Max) + 1 })},
-		{"a reclaim without a TTL", "ttl", claimed(func(c *coorddv1.ReclaimLease) { c.TtlMs = 0 })},
-		{"a reclaim with a long TTL", "ttl", claimed(func(c *coorddv1.ReclaimLease) { c.TtlMs = 300_001 })},
-		{"a reclaim with a long host", "owner host", claimed(func(c *coorddv1.ReclaimLease) { c.Owner = &coorddv1.Owner{Host: strings.Repeat("h", 129)} })},
-		{"a reclaim with long attributes", "attributes", claimed(func(c *coorddv1.ReclaimLease) { c.Attributes = make([]byte, 513) })},
-		{"a reclaim of before 1970", "acquired at", claimed(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = -1 })},
-		{"a reclaim of after 9999", "acquired at", claimed(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = 1<<63 - 1 })},
+		{"a reclaim without a lease", "name", badLease(func(c *coorddv1.ReclaimLease) { c.Lease = nil })},
+		{"a reclaim without a name", "name", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "" })},
+		{"a reclaim of a reserved name", "name", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "@a" })},
+		{"a reclaim without a token", "token", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Token = 0 })},
+		{"a reclaim of a token out of range", "token", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Token = uint64(tokens.Max) + 1 })},
+		{"a reclaim without a TTL", "ttl", badLease(func(c *coorddv1.ReclaimLease) { c.TtlMs = 0 })},
+		{"a reclaim with a long TTL", "ttl", badLease(func(c *coorddv1.ReclaimLease) { c.TtlMs = 300_001 })},
+		{"a reclaim with a long host", "owner host", badLease(func(c *coorddv1.ReclaimLease) { c.Owner = &coorddv1.Owner{Host: strings.Repeat("h", 129)} })},
+		{"a reclaim with long attributes", "attributes", badLease(func(c *coorddv1.ReclaimLease) { c.Attributes = make([]byte, 513) })},
+		{"a reclaim of before 1970", "acquired at", badLease(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = -1 })},
+		{"a reclaim of after 9999", "acquired at", badLease(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = 1<<63 - 1 })},
 		{"a release of nothing", "name", &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{}}}},
 		{"a transfer of nothing", "name", transfer(nil, id)},
 		{"a transfer without a token", "token", transfer(&coorddv1.LeaseRef{Name: "a"}, id)},

@@ -86,7 +86,7 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 	half := func(certs ...tls.Certificate) *transport.TLS {
 		return &transport.TLS{Client: &tls.Config{RootCAs: mine.Client.RootCAs, Certificates: certs}}
 	}
-	foreign := other.load("stranger")
+	foreign := other.load("outsider")
 	foreign.Client.RootCAs = mine.Client.RootCAs // it trusts the server, not the other way round
 	old := ca.load("old", func(c *x509.Certificate) { c.NotAfter = time.Now().Add(time.Hour) })
 	expired, err := tls.LoadX509KeyPair(ca.issue("expired", func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) }))

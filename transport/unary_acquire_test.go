@@ -177,7 +177,7 @@ func TestUnknownOutcomesAreWithdrawn(t *testing.T) {
 		{&leases.UnavailableError{Reason: "no longer leads"}, false},
 		{&leases.NotLeaderError{Node: "n1"}, false},
 		{&leases.InvalidError{Field: "ttl"}, false},
-		{&leases.ExhaustedError{Resource: "claims"}, false},
+		{&leases.ExhaustedError{Resource: "acquires"}, false},
 		{leases.ErrNoQuorum, false},
 		{&leases.GraceError{Epoch: 2}, false},
 	} {

@@ -172,7 +172,7 @@ func TestWorkerExitsIfLeaseIsHeld(t *testing.T) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if l, ok := b.table.Get("nightly"); !ok || l.Token != held.Token || len(b.waiting) != 0 {
-		t.Errorf("afterwards: got %v and %d waiting, want the same holder and nobody", l, len(b.waiting))
+		t.Errorf("afterwards: got %v and %d waiting, want the same holder and no waiters", l, len(b.waiting))
 	}
 }
 
