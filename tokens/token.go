@@ -1,6 +1,5 @@
-// Package tokens defines the fencing token: a number that every grant of a
-// lease carries and that only ever grows, so that a resource which remembers
-// the greatest token it has seen can refuse the late write of a former holder.
+// Package tokens defines the fencing token, a number that increases with each grant of a lease. A
+// resource that records the highest token it has seen can reject writes from former holders.
 package tokens
 
 import (
@@ -10,26 +9,24 @@ import (
 	"strconv"
 )
 
-// Token is a fencing token: epoch·2³² + counter. It is always below 2⁵³, so
-// that stores which keep numbers as IEEE 754 doubles keep it exactly. Zero is
-// no token. Tokens of one lease name strictly increase from grant to grant,
-// and no token is handed out twice in a cluster.
+// Token is a fencing token: epoch·2³² + counter. It is below 2⁵³, so a float64 represents it
+// exactly. Zero means no token. The tokens of a lease name strictly increase, and a cluster never
+// issues a token twice.
 type Token uint64
 
 const (
-	// Max is the greatest token.
+	// Max is the highest token.
 	Max Token = 1<<53 - 1
-	// MaxEpoch is the greatest epoch that a token can carry.
+	// MaxEpoch is the highest epoch that fits in a token.
 	MaxEpoch uint32 = 1<<21 - 1
-	// MaxCounter is the greatest counter that a token can carry.
+	// MaxCounter is the highest counter that fits in a token.
 	MaxCounter uint32 = 1<<32 - 1
 )
 
 // ErrInvalid is matched by every error that Parse and the unmarshalers return.
 var ErrInvalid = errors.New("invalid fencing token")
 
-// New returns the token of an epoch and a counter. It panics if epoch exceeds
-// MaxEpoch: the lease table refuses to grant before that can happen.
+// New returns the token for an epoch and counter. It panics if epoch exceeds MaxEpoch.
 func New(epoch, counter uint32) Token {
 	if epoch > MaxEpoch {
 		panic(fmt.Sprintf("tokens: epoch %d exceeds %d", epoch, MaxEpoch))
@@ -37,21 +34,20 @@ func New(epoch, counter uint32) Token {
 	return Token(epoch)<<32 | Token(counter)
 }
 
-// Epoch is the authority epoch in which the token was handed out.
+// Epoch returns the epoch in which the token was issued.
 func (t Token) Epoch() uint32 { return uint32(t >> 32) }
 
-// Counter is the token's position within its epoch.
+// Counter returns the token's sequence number within its epoch.
 func (t Token) Counter() uint32 { return uint32(t) }
 
-// String is the decimal form, the one that every interface shows and accepts.
+// String returns the token in decimal, the form that all interfaces use.
 func (t Token) String() string { return strconv.FormatUint(uint64(t), 10) }
 
-// Parse reads the decimal form: digits only, without sign or leading zeros,
-// from 1 to Max.
+// Parse parses a decimal token from 1 to Max, without a sign or leading zeros.
 func Parse(s string) (Token, error) {
 	n, err := strconv.ParseUint(s, 10, 64)
 	if err != nil || n == 0 || n > uint64(Max) || s[0] == '0' {
-		return 0, fmt.Errorf("%w %q: want a decimal number from 1 to %d", ErrInvalid, clip(s), uint64(Max))
+		return 0, fmt.Errorf("%w %.40q: want a decimal number from 1 to %d", ErrInvalid, clip(s), uint64(Max))
 	}
 	return Token(n), nil
 }
@@ -63,7 +59,7 @@ func clip(s string) string {
 	return s
 }
 
-// MarshalText is String; zero is the empty text.
+// MarshalText encodes the token in decimal, and zero as empty text.
 func (t Token) MarshalText() ([]byte, error) {
 	if t == 0 {
 		return nil, nil
@@ -71,7 +67,7 @@ func (t Token) MarshalText() ([]byte, error) {
 	return []byte(t.String()), nil
 }
 
-// UnmarshalText reads what MarshalText writes.
+// UnmarshalText is the inverse of MarshalText.
 func (t *Token) UnmarshalText(b []byte) error {
 	if len(b) == 0 {
 		*t = 0
@@ -85,8 +81,7 @@ func (t *Token) UnmarshalText(b []byte) error {
 	return nil
 }
 
-// UnmarshalJSON reads a decimal string, the form that MarshalText gives, or a
-// JSON number. As usual, null changes nothing.
+// UnmarshalJSON accepts a decimal string or a number. A JSON null leaves t unchanged.
 func (t *Token) UnmarshalJSON(b []byte) error {
 	if string(b) == "null" {
 		return nil

@@ -45,15 +45,14 @@ func TestNewPanicsBeyondMaxEpoch(t *testing.T) {
 	New(MaxEpoch+1, 0)
 }
 
-// Stores that keep numbers as doubles must keep every token apart from its
-// neighbours.
+// Some stores represent all numbers as float64.
 func TestTokensFitDoubles(t *testing.T) {
 	for _, token := range []Token{1, New(1, 1), Max - 1, Max} {
 		if got := Token(float64(token)); got != token {
 			t.Errorf("through a double: got %v, want %v", got, token)
 		}
 		if math.Nextafter(float64(token), math.Inf(1)) > float64(token)+1 {
-			t.Errorf("a double cannot tell %v from the next token", token)
+			t.Errorf("float64 cannot distinguish %v from the next token", token)
 		}
 	}
 }
@@ -72,7 +71,7 @@ func TestParse(t *testing.T) {
 		if got != 0 || !errors.Is(err, ErrInvalid) {
 			t.Errorf("Parse(%q): got %v, %v, want an error that matches ErrInvalid", s, got, err)
 		} else if len(err.Error()) > 200 {
-			t.Errorf("Parse of %d bytes: the message has %d", len(s), len(err.Error()))
+			t.Errorf("Parse of %d bytes: the error is %d bytes long", len(s), len(err.Error()))
 		}
 	}
 	_, err := Parse("x")
@@ -116,10 +115,10 @@ func TestJSON(t *testing.T) {
 			t.Errorf("%s: got %v, want an error that matches ErrInvalid", in, err)
 		}
 	}
-	// The decoder never passes on broken JSON, but UnmarshalJSON is exported.
+	// encoding/json never passes malformed input, but direct callers can.
 	var token Token
 	if err := token.UnmarshalJSON([]byte(`"1`)); !errors.Is(err, ErrInvalid) {
-		t.Errorf("half a string: got %v, want an error that matches ErrInvalid", err)
+		t.Errorf("unterminated string: got %v, want ErrInvalid", err)
 	}
 }
 

@@ -8,135 +8,133 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// What can be wrong with a guarded call. The typed errors below match them by errors.Is.
+// Errors returned by guards; test for them with errors.Is. An error can match several. A failed
+// write changed no data unless its error matches ErrUnknown, so test for that one first.
 var (
-	// ErrStale: a newer holder has been here. Nothing was changed, unless the error is
-	// ErrUnknown as well: then an earlier attempt of the same call may have been saved
-	// before the newer holder came.
+	// ErrStale means that the store has seen a higher token.
 	ErrStale = errors.New("stale fencing token")
-	// ErrUnknown: the call may have taken effect, or still may. Whatever else the error
-	// matches tells of its last attempt only.
+	// ErrUnknown means that the call may have taken effect, or still may. Any other error that it
+	// wraps describes only the last attempt.
 	ErrUnknown = errors.New("unknown outcome")
-	// ErrBusy: others wrote at the same time, again and again. Nothing was changed.
+	// ErrBusy means that every attempt conflicted with another write.
 	ErrBusy = errors.New("too many concurrent writes")
-	// ErrNotFound: there is nothing under that key.
-	ErrNotFound = errors.New("no such document")
-	// ErrAlreadyWritten: the guard is write-once per token, and this one has written.
-	ErrAlreadyWritten = errors.New("already written under this token")
-	// ErrCorruptToken: what stands in the token's field is no token. Nothing was changed.
-	ErrCorruptToken = errors.New("the stored token is none")
-	// ErrFenceLost: the fence is gone, or lower than this process has seen it: it was
-	// deleted by hand, or set back by a backup. Nothing was changed.
-	ErrFenceLost = errors.New("the fence is lost")
-	// ErrScope: the resource belongs to another lease. Nothing was changed.
-	ErrScope = errors.New("fenced under another lease")
-	// ErrNoToken: the context carries no token of the guard's lease. Nothing was sent.
+	// ErrNotFound means that the key does not exist or was deleted.
+	ErrNotFound = errors.New("document not found")
+	// ErrAlreadyWritten means that a write-once guard has already written the key with this token.
+	ErrAlreadyWritten = errors.New("already written with this token")
+	// ErrCorruptToken means that the stored token field does not hold a valid token.
+	ErrCorruptToken = errors.New("invalid stored token")
+	// ErrFenceLost means that the fence is missing or lower than this process last saw it, for
+	// example after a manual delete or a restore from backup.
+	ErrFenceLost = errors.New("fence lost")
+	// ErrScope means that the resource belongs to another lease.
+	ErrScope = errors.New("scope mismatch")
+	// ErrNoToken means that the context has no token for the guard's scope. No request was sent.
 	ErrNoToken = errors.New("no fencing token")
-	// ErrInvalid: a key, a name, data or an option is out of bounds. Nothing was changed.
+	// ErrInvalid means that a key, name, value or option is not acceptable.
 	ErrInvalid = errors.New("invalid")
-	// ErrNotSent: the request never left this process, so it has no effect.
-	ErrNotSent = errors.New("not sent")
+	// ErrNotSent means that the request never left this process.
+	ErrNotSent = errors.New("request not sent")
 )
 
-// StaleError is a refusal: the resource has seen a greater token.
+// StaleError reports that the store has seen a higher token.
 type StaleError struct {
 	Scope string
-	// Key is the document's where each has a token of its own, else empty.
+	// Key is the document that has the higher token. It is empty if the scope's fence has it.
 	Key string
-	// Offered is the token of this call.
+	// Offered is the caller's token.
 	Offered tokens.Token
-	// Seen is the greater one, as it was read after the refusal; 0 if it could not be read.
+	// Seen is the higher token, read after the rejection, or 0 if that read failed.
 	Seen tokens.Token
-	// Unknown says that an earlier attempt of this call may have been saved before.
+	// Unknown is set if an earlier attempt of the call may have been applied.
 	Unknown bool
 }
 
 func (e *StaleError) Error() string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "%v %v of %q", ErrStale, e.Offered, e.Scope)
+	fmt.Fprintf(&b, "%v %v for lease %q", ErrStale, e.Offered, e.Scope)
 	if e.Key != "" {
-		fmt.Fprintf(&b, " for %q", e.Key)
+		fmt.Fprintf(&b, ", key %q", e.Key)
 	}
 	if e.Seen != 0 {
 		fmt.Fprintf(&b, ": the store has seen %v", e.Seen)
 	} else {
-		b.WriteString(": the store has seen a greater one")
+		b.WriteString(": the store has seen a higher token")
 	}
 	if e.Seen.Epoch() > e.Offered.Epoch() {
-		b.WriteString(", of a later epoch: authority has changed since, or this cluster was founded anew with too small a --first-epoch")
+		b.WriteString(" from a later epoch (authority moved, or the cluster was re-created with too low a --first-epoch)")
 	}
 	if e.Unknown {
-		b.WriteString("; an earlier attempt may have been saved before that")
+		b.WriteString("; an earlier attempt may have been applied")
 	}
 	return b.String()
 }
 
-// Is matches ErrStale and, where an earlier attempt may have been saved, ErrUnknown.
+// Is matches ErrStale, and also ErrUnknown if e.Unknown is set.
 func (e *StaleError) Is(target error) bool {
 	return target == ErrStale || e.Unknown && target == ErrUnknown
 }
 
-// CorruptTokenError is a value in the token's field that is no token.
+// CorruptTokenError reports a stored token field that does not hold a valid token.
 type CorruptTokenError struct {
 	Key, Field string
-	// Value is what was found, as text, at most 40 bytes of it; empty: nothing, where the
-	// guard refuses that.
+	// Value is the stored value, truncated to 40 bytes. It is empty if the field is missing.
 	Value string
 }
 
 func (e *CorruptTokenError) Error() string {
 	if e.Value == "" {
-		return fmt.Sprintf("%v: %q has no field %s, and this guard refuses what was written without a token", ErrCorruptToken, e.Key, e.Field)
+		return fmt.Sprintf("%v: %q has no field %s, which RejectUnfenced requires", ErrCorruptToken, e.Key, e.Field)
 	}
-	return fmt.Sprintf("%v: field %s of %q is %s: want an integer from 1 to %d; repair it by hand", ErrCorruptToken, e.Field, e.Key, e.Value, uint64(tokens.Max))
+	return fmt.Sprintf("%v: field %s of %q is %s, want an integer from 1 to %d; repair it manually", ErrCorruptToken, e.Field, e.Key, e.Value, uint64(tokens.Max))
 }
 
 // Is matches ErrCorruptToken.
 func (e *CorruptTokenError) Is(target error) bool { return target == ErrCorruptToken }
 
-// FenceLostError is a fence that has gone back.
+// FenceLostError reports a fence that was deleted or lowered.
 type FenceLostError struct {
 	Scope, Key string
-	// Claimed is what this process has claimed or seen; Found is what is there, 0: nothing.
+	// Claimed is the highest token this process saw. Found is the stored token, or 0 if missing.
 	Claimed, Found tokens.Token
 }
 
 func (e *FenceLostError) Error() string {
-	where := fmt.Sprintf("of %q", e.Scope)
+	where := fmt.Sprintf("for lease %q", e.Scope)
 	if e.Key != "" {
-		where += fmt.Sprintf(" for %q", e.Key)
+		where += fmt.Sprintf(", key %q", e.Key)
 	}
-	found := "it is gone"
+	found := "found no token"
 	if e.Found != 0 {
-		found = "it is at " + e.Found.String()
+		found = "found token " + e.Found.String()
 	}
-	return fmt.Sprintf("%v %s: %s, and was at %v; it was deleted or set back: see that no former holder runs, then raise it by hand", ErrFenceLost, where, found, e.Claimed)
+	return fmt.Sprintf("%v %s: %s, expected at least %v; stop all former holders, then restore the fence", ErrFenceLost, where, found, e.Claimed)
 }
 
 // Is matches ErrFenceLost.
 func (e *FenceLostError) Is(target error) bool { return target == ErrFenceLost }
 
-// ScopeError is a resource that is fenced under another lease's name.
+// ScopeError reports a resource that belongs to another lease.
 type ScopeError struct {
 	Key           string
-	Scope, Stored string // the guard's, and the one that was found
+	Scope, Stored string // the expected and the stored scope
 }
 
 func (e *ScopeError) Error() string {
-	return fmt.Sprintf("%v: %q is under %q, this guard is of %q; stop the other's holder and use Rescope to move it", ErrScope, e.Key, e.Stored, e.Scope)
+	return fmt.Sprintf("%v: %q belongs to lease %q, not %q; to move it, stop its holder and call Rescope", ErrScope, e.Key, e.Stored, e.Scope)
 }
 
 // Is matches ErrScope.
 func (e *ScopeError) Is(target error) bool { return target == ErrScope }
 
-// NoTokenError is a context without the token of a guard's lease.
+// NoTokenError reports that no valid token is available for a scope.
 type NoTokenError struct {
 	Scope string
-	// Others are the scopes of the tokens that the context carries instead.
+	// Others lists the scopes that the context does have tokens for.
 	Others []string
-	// Invalid is what was given as a token and is none.
+	// Invalid is the token in the context if it is out of range.
 	Invalid tokens.Token
-	// Cause tells more, where it is known.
+	// Cause is an optional explanation.
 	Cause string
 }
 
@@ -145,17 +143,17 @@ func (e *NoTokenError) Error() string {
 	case e.Cause != "":
 		return fmt.Sprintf("%v: %s", ErrNoToken, e.Cause)
 	case e.Invalid != 0:
-		return fmt.Sprintf("%v of %q: %d is out of bounds: 1 to %d", ErrNoToken, e.Scope, uint64(e.Invalid), uint64(tokens.Max))
+		return fmt.Sprintf("%v for lease %q: %d is outside the range 1 to %d", ErrNoToken, e.Scope, uint64(e.Invalid), uint64(tokens.Max))
 	case len(e.Others) > 0:
-		return fmt.Sprintf("%v of %q: the context has those of %q only", ErrNoToken, e.Scope, e.Others)
+		return fmt.Sprintf("%v for lease %q: the context has tokens only for %q", ErrNoToken, e.Scope, e.Others)
 	}
-	return fmt.Sprintf("%v of %q: the context has none; use the lease's Context, or guard.With", ErrNoToken, e.Scope)
+	return fmt.Sprintf("%v for lease %q: use the lease's Context or guard.With", ErrNoToken, e.Scope)
 }
 
 // Is matches ErrNoToken.
 func (e *NoTokenError) Is(target error) bool { return target == ErrNoToken }
 
-// InvalidError is a key, name or option that is out of bounds.
+// InvalidError reports an unacceptable key, name, value or option. Want describes the valid ones.
 type InvalidError struct{ Field, Value, Want string }
 
 func (e *InvalidError) Error() string {

@@ -9,8 +9,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Fence is what a holder shows to a guard: the lease's name, which is the scope of what
-// it protects, and the token of its grant.
+// Fence is the lease name (scope) and token that a holder presents to a guard.
 type Fence struct {
 	Scope string
 	Token tokens.Token
@@ -18,16 +17,14 @@ type Fence struct {
 
 type fencesKey struct{}
 
-// With returns a context that carries f. It may carry fences of several scopes; of one
-// scope the one that was added last counts.
+// With returns a context that carries f. A context holds one fence per scope; the last one wins.
 func With(ctx context.Context, f Fence) context.Context {
 	before, _ := ctx.Value(fencesKey{}).([]Fence)
 	all := slices.DeleteFunc(slices.Clone(before), func(b Fence) bool { return b.Scope == f.Scope })
 	return context.WithValue(ctx, fencesKey{}, append(all, f))
 }
 
-// From returns the fence of a scope that ctx carries. Without one, or with a token that
-// is none, it returns a *NoTokenError: a fence of another scope is never used instead.
+// From returns the fence for scope in ctx, or a *NoTokenError if it is missing or invalid.
 func From(ctx context.Context, scope string) (Fence, error) {
 	all, _ := ctx.Value(fencesKey{}).([]Fence)
 	others := make([]string, 0, len(all))
@@ -37,7 +34,7 @@ func From(ctx context.Context, scope string) (Fence, error) {
 			continue
 		}
 		if f.Token == 0 {
-			return Fence{}, &NoTokenError{Scope: scope, Cause: fmt.Sprintf("the context has 0 for %q, which is none: was the lease granted?", scope)}
+			return Fence{}, &NoTokenError{Scope: scope, Cause: fmt.Sprintf("the token for lease %q is 0; check that the lease was granted", scope)}
 		}
 		if f.Token > tokens.Max {
 			return Fence{}, &NoTokenError{Scope: scope, Invalid: f.Token}
@@ -48,18 +45,18 @@ func From(ctx context.Context, scope string) (Fence, error) {
 	return Fence{}, &NoTokenError{Scope: scope, Others: others}
 }
 
-// The variables in which `coordd run` hands the fence to its command.
+// `coordd run` passes the fence to its command in these variables.
 const (
 	envScope = "COORDD_LEASE"
 	envToken = "COORDD_FENCING_TOKEN"
 )
 
-// FromEnv returns the fence of the command that `coordd run` has started this process
-// for. Without it, or with one that is malformed, it returns a *NoTokenError.
+// FromEnv returns the fence that `coordd run` passed in COORDD_LEASE and COORDD_FENCING_TOKEN. It
+// returns a *NoTokenError if they are missing or malformed.
 func FromEnv() (Fence, error) {
 	scope, text := os.Getenv(envScope), os.Getenv(envToken)
 	if scope == "" || text == "" {
-		return Fence{}, &NoTokenError{Scope: scope, Cause: "the environment has no " + envScope + " or no " + envToken + ": start this with coordd run"}
+		return Fence{}, &NoTokenError{Scope: scope, Cause: "environment variable " + envScope + " or " + envToken + " is not set; start this program with coordd run"}
 	}
 	token, err := tokens.Parse(text)
 	if err != nil {

@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func TestFrom(t *testing.T) {
+func TestFromSelectsFenceByScope(t *testing.T) {
 	ctx := t.Context()
 	with := func(fences ...Fence) context.Context {
 		c := ctx
@@ -27,14 +27,14 @@ func TestFrom(t *testing.T) {
 		invalid tokens.Token
 	}{
 		{name: "nothing", ctx: ctx},
-		{name: "the scope's", ctx: with(Fence{"s", 7}), want: 7},
-		{name: "the greatest", ctx: with(Fence{"s", tokens.Max}), want: tokens.Max},
-		{name: "one among others", ctx: with(Fence{"a", 9}, Fence{"s", 7}, Fence{"b", 8}), want: 7},
-		{name: "the last one", ctx: with(Fence{"s", 9}, Fence{"a", 1}, Fence{"s", 7}), want: 7},
-		{name: "others only", ctx: with(Fence{"b", 7}, Fence{"a", 7}, Fence{"S", 7}), others: []string{"S", "a", "b"}},
+		{name: "matching scope", ctx: with(Fence{"s", 7}), want: 7},
+		{name: "maximum token", ctx: with(Fence{"s", tokens.Max}), want: tokens.Max},
+		{name: "several scopes", ctx: with(Fence{"a", 9}, Fence{"s", 7}, Fence{"b", 8}), want: 7},
+		{name: "last fence wins", ctx: with(Fence{"s", 9}, Fence{"a", 1}, Fence{"s", 7}), want: 7},
+		{name: "other scopes only", ctx: with(Fence{"b", 7}, Fence{"a", 7}, Fence{"S", 7}), others: []string{"S", "a", "b"}},
 		{name: "zero", ctx: with(Fence{"s", 0})},
 		{name: "2^53", ctx: with(Fence{"s", tokens.Max + 1}), invalid: tokens.Max + 1},
-		{name: "far above", ctx: with(Fence{"s", 1 << 63}), invalid: 1 << 63},
+		{name: "2^63", ctx: with(Fence{"s", 1 << 63}), invalid: 1 << 63},
 	} {
 		f, err := From(tt.ctx, "s")
 		if tt.want != 0 {
@@ -43,23 +43,21 @@ func TestFrom(t *testing.T) {
 			}
 			continue
 		}
-		var none *NoTokenError
-		if !errors.As(err, &none) || !errors.Is(err, ErrNoToken) || none.Scope != "s" || !slices.Equal(none.Others, tt.others) || none.Invalid != tt.invalid {
+		var noToken *NoTokenError
+		if !errors.As(err, &noToken) || !errors.Is(err, ErrNoToken) || noToken.Scope != "s" || !slices.Equal(noToken.Others, tt.others) || noToken.Invalid != tt.invalid {
 			t.Errorf("%s: got %+v, %v, want others %q, invalid %d", tt.name, f, err, tt.others, tt.invalid)
 		}
 	}
 }
 
-// A token of 0 is told from none: the lease's name was right.
-func TestZeroTokenIsNamed(t *testing.T) {
+func TestFromExplainsZeroToken(t *testing.T) {
 	_, err := From(With(t.Context(), Fence{"s", 0}), "s")
-	if got, want := fmt.Sprint(err), `no fencing token: the context has 0 for "s", which is none: was the lease granted?`; got != want {
+	if got, want := fmt.Sprint(err), `no fencing token: the token for lease "s" is 0; check that the lease was granted`; got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
 }
 
-// A context that was made before another one of it stays as it was.
-func TestWithLeavesTheParentAlone(t *testing.T) {
+func TestWithDoesNotModifyParent(t *testing.T) {
 	parent := With(With(t.Context(), Fence{"a", 1}), Fence{"b", 2})
 	one, two := With(parent, Fence{"c", 3}), With(parent, Fence{"a", 4})
 	for _, tt := range []struct {
@@ -76,7 +74,7 @@ func TestWithLeavesTheParentAlone(t *testing.T) {
 	}
 }
 
-func TestEnviron(t *testing.T) {
+func TestFromEnvValidatesVariables(t *testing.T) {
 	for _, tt := range []struct {
 		scope, token string
 		want         Fence // zero: ErrNoToken

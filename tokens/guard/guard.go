@@ -6,48 +6,43 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Guard is the fence of one lease name at one store. Its methods take the token from
-// ctx (From) and are safe for concurrent use.
+// Guard enforces the tokens of one lease at one store. Its methods read the token from ctx (see
+// From) and are safe for concurrent use.
 type Guard interface {
-	// Scope is the lease's name.
+	// Scope returns the lease name.
 	Scope() string
-	// Claim raises the fence to ctx's token. Once it has returned nil, no lower token
-	// changes anything that the fence covers. Where each document has a token of its own
-	// it raises those of keys, and needs at least one; else keys are ignored. It is done
-	// once per token and fence, so that repeating it costs nothing. Errors: ErrStale,
-	// ErrScope, ErrCorruptToken, ErrFenceLost, ErrBusy, ErrNoToken; any other means that it is
-	// not known whether the fence was raised, and may be repeated.
+	// Claim raises the fence to the token in ctx. After it succeeds, no lower token can change the
+	// data that the fence covers. Per-document guards claim the given keys and need at least one;
+	// other guards ignore keys. Repeating a successful claim sends no request.
+	//
+	// It can return ErrStale, ErrScope, ErrCorruptToken, ErrFenceLost, ErrBusy or ErrNoToken. After
+	// any other error the fence may have been raised, and it is safe to retry.
 	Claim(ctx context.Context, keys ...string) error
-	// HighestToken reads the greatest token that the fence has seen, of all keys where each
-	// document has its own; 0: none. It sees every claim, of whatever process, that has
-	// returned before it was called. It needs no token in ctx and changes nothing.
+	// HighestToken returns the fence's token, or 0 if there is none. Per-document guards return the
+	// maximum over keys. It observes every completed claim by any process, and needs no token in
+	// ctx.
 	HighestToken(ctx context.Context, keys ...string) (tokens.Token, error)
 }
 
-// Documents are values under keys, guarded. Keys are 1 to 512 bytes of UTF-8; a store
-// may bound them further. Data belong to the caller, before and after.
+// Documents is a guarded key-value store. Keys are 1 to 512 bytes of UTF-8; a store may have a
+// lower limit. The caller owns all slices passed in or returned.
 //
-// A Put, Update or Delete that returns nil has been saved; one with an error has changed
-// nothing and will not, unless the error is ErrUnknown.
+// A failed Put, Update or Delete never takes effect, unless the error matches ErrUnknown.
 //
-// All that use one token are one holder, also as several processes, or as one that was
-// started anew under it: no write of theirs undoes a later one, but what one of them reads
-// may change by what another, or a process that is gone, still has under way. Update is
-// for that.
+// Processes that share a token count as one holder. None of their writes undoes a later one, but a
+// value that one reads can be replaced by another's write in flight, even after that process exits.
+// Use Update for read-modify-write.
 type Documents interface {
 	Guard
-	// Get claims, then reads: nothing that a lower token still writes follows what it
-	// returns. Errors: those of Claim, and ErrNotFound.
+	// Get claims and then reads, so no lower token can overwrite the returned value. It returns
+	// ErrNotFound or the errors of Claim.
 	Get(ctx context.Context, key string) ([]byte, error)
-	// Put writes, whatever was there. Errors: those of Claim, ErrAlreadyWritten and ErrUnknown.
+	// Put replaces the value. It returns ErrAlreadyWritten, ErrUnknown or the errors of Claim.
 	Put(ctx context.Context, key string, data []byte) error
-	// Update writes what f makes of what is there, nil where there is nothing, and loses
-	// no write of the same token either: f is called again for what another has written
-	// meanwhile. An error of f's is returned as it is, and nothing was changed. Errors:
-	// those of Put.
+	// Update atomically replaces the value with f(old), where old is nil for a missing key. It
+	// calls f again after a conflict. It returns f's error or the errors of Put.
 	Update(ctx context.Context, key string, f func(old []byte) ([]byte, error)) error
-	// Delete removes; that there is nothing is no error. The token stays. Errors: those
-	// of Put.
+	// Delete removes the value, if any, and keeps the token. It returns the errors of Put.
 	Delete(ctx context.Context, key string) error
 }
 

@@ -1,5 +1,5 @@
-// Package azuritelocal runs Azurite, the emulator of Azure Storage, for tests of this
-// project: its Blob service, in memory. It comes by npm, so make deps fetches it.
+// Package azuritelocal runs the Blob service of Azurite, the Azure Storage emulator, in memory for
+// tests. `make deps` installs it.
 package azuritelocal
 
 import (
@@ -15,35 +15,28 @@ import (
 	"github.com/coordd/coordd/internal/testing/localstore"
 )
 
-// Account and Key are those of every Azurite, as its documentation has them.
+// Account and Key are Azurite's documented default credentials.
 const (
 	Account = "devstoreaccount1"
 	Key     = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
 )
 
-// lock pins the packages; the folder that they are in is named by its sum. scripts/deps
-// reads it too.
+// lock pins the npm packages. scripts/deps names the install directory after its checksum.
 //
 //go:embed package-lock.json
 var lock []byte
 
 var store = &localstore.Store{Name: "Azurite", Start: start}
 
-// Endpoint returns the URL of the account's Blob service, which all tests of this process
-// share. The first test that asks starts it. If it is not on this machine the test is
-// skipped or, under COORDD_STORES=1, fails. TestMain has to use Main.
+// Endpoint returns the URL of the shared Blob service. See localstore.Store.Address.
 func Endpoint(t testing.TB) string {
 	t.Helper()
 	return store.Address(t) + "/" + Account
 }
 
-// Main is m, a testing.M or what another package has made of one, whose Run also stops
-// what Endpoint has started; for TestMain:
-//
-//	goleak.VerifyTestMain(azuritelocal.Main(m))
+// Main wraps m so that Run also stops the emulator. TestMain must use it.
 func Main(m interface{ Run() int }) interface{ Run() int } { return localstore.Main(m, store) }
 
-// start needs Node.js. Azurite chooses its port, and says it.
 func start() (*localstore.Process, error) {
 	program, err1 := localstore.Dependency(filepath.Join(fmt.Sprintf("azurite-%.8x", sha256.Sum256(lock)), "node_modules/azurite/dist/src/blob/main.js"))
 	node, err2 := localstore.LookPath("node")

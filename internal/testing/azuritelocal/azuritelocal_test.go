@@ -10,7 +10,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(Main(m)) }
 
-func TestEndpointAnswers(t *testing.T) {
+func TestEndpointResponds(t *testing.T) {
 	client := http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
 	resp, err := client.Get(Endpoint(t) + "/container/blob")
 	if err != nil {
@@ -18,6 +18,6 @@ func TestEndpointAnswers(t *testing.T) {
 	}
 	resp.Body.Close()
 	if id := resp.Header.Get("X-Ms-Request-Id"); resp.StatusCode/100 != 4 || id == "" {
-		t.Errorf("got %s, request id %q, want a refusal with an id", resp.Status, id)
+		t.Errorf("got %s, request ID %q, want a 4xx status and an ID", resp.Status, id)
 	}
 }

@@ -11,13 +11,12 @@ import (
 	"time"
 )
 
-// patience is how long the check may take, which takes a moment.
-const patience = time.Minute
+const checkTimeout = time.Minute
 
-// check looks whether an emulator does what a guard rests on: without it the tests would
-// pass or fail by luck.
+// check verifies the emulator behavior that the guard depends on. Without it, the guard's tests
+// would pass or fail by chance.
 func check(endpoint string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), checkTimeout)
 	defer cancel()
 	p := &probe{ctx: ctx, documents: endpoint + "/dbs/check/colls/check/docs"}
 	defer p.client.CloseIdleConnections()
@@ -27,15 +26,14 @@ func check(endpoint string) error {
 	return errors.Join(p.batch(), p.condition())
 }
 
-// probe speaks to an emulator as the SDKs do.
+// probe sends requests to the emulator in the format that the SDKs use.
 type probe struct {
 	ctx       context.Context
 	client    http.Client
-	documents string // their URL
+	documents string // URL of the document collection
 }
 
-// send sends a request that concerns a partition, and returns status and body.
-func (p *probe) send(method, url, partition, body string, header ...string) (status int, answer json.RawMessage, err error) {
+func (p *probe) send(method, url, partition, body string, header ...string) (status int, payload json.RawMessage, err error) {
 	r, err := http.NewRequestWithContext(p.ctx, method, url, strings.NewReader(body))
 	if err != nil {
 		return 0, nil, err
@@ -51,61 +49,61 @@ func (p *probe) send(method, url, partition, body string, header ...string) (sta
 		return 0, nil, err
 	}
 	defer resp.Body.Close()
-	if err := json.NewDecoder(resp.Body).Decode(&answer); err != nil {
+	if err := json.NewDecoder(resp.Body).Decode(&payload); err != nil {
 		return 0, nil, fmt.Errorf("%s %s: %s: %w", method, url, resp.Status, err)
 	}
-	return resp.StatusCode, answer, nil
+	return resp.StatusCode, payload, nil
 }
 
-// create makes a database, and a container in it that is partitioned by /p.
+// create creates a database with a container that is partitioned by /p.
 func (p *probe) create(endpoint string) error {
-	for _, made := range []struct{ path, body string }{
+	for _, resource := range []struct{ path, body string }{
 		{"/dbs", `{"id":"check"}`},
 		{"/dbs/check/colls", `{"id":"check","partitionKey":{"paths":["/p"],"kind":"Hash"}}`},
 	} {
-		if status, answer, err := p.send(http.MethodPost, endpoint+made.path, "", made.body); err != nil || status != http.StatusCreated {
-			return fmt.Errorf("POST %s: got %d %s, %v", made.path, status, answer, err)
+		if status, payload, err := p.send(http.MethodPost, endpoint+resource.path, "", resource.body); err != nil || status != http.StatusCreated {
+			return fmt.Errorf("POST %s: got %d %s, %v", resource.path, status, payload, err)
 		}
 	}
 	return nil
 }
 
-// batch: of a batch that fails at its end nothing stays, and the answer says so.
+// batch verifies that a failed batch is rolled back and reported as failed.
 func (p *probe) batch() error {
 	const operations = `[{"operationType":"Create","resourceBody":{"id":"first","p":"batch"}},{"operationType":"Delete","id":"absent"}]`
-	status, answer, err := p.send(http.MethodPost, p.documents, "batch", operations, "X-Ms-Cosmos-Is-Batch-Request", "X-Ms-Cosmos-Batch-Atomic")
+	status, payload, err := p.send(http.MethodPost, p.documents, "batch", operations, "X-Ms-Cosmos-Is-Batch-Request", "X-Ms-Cosmos-Batch-Atomic")
 	if err != nil {
-		return fmt.Errorf("a batch: %w", err)
+		return fmt.Errorf("send batch: %w", err)
 	}
 	var results []struct {
 		StatusCode int `json:"statusCode"`
 	}
-	_ = json.Unmarshal(answer, &results) // what is none is not as it must be
+	_ = json.Unmarshal(payload, &results) // a malformed response fails the comparison below
 	var got []int
 	for _, r := range results {
 		got = append(got, r.StatusCode)
 	}
 	if want := []int{http.StatusFailedDependency, http.StatusNotFound}; status != http.StatusMultiStatus || !slices.Equal(got, want) {
-		return fmt.Errorf("a batch whose second operation fails: got %d and %v, want 207 and %v", status, got, want)
+		return fmt.Errorf("batch with a failing second operation: got %d and %v, want 207 and %v", status, got, want)
 	}
 	if status, _, err := p.send(http.MethodGet, p.documents+"/first", "batch", ""); err != nil || status != http.StatusNotFound {
-		return fmt.Errorf("batches are not atomic: the first operation of one that failed: got %d, %v, want 404", status, err)
+		return fmt.Errorf("batches are not atomic: read after a failed batch: got %d, %v, want 404", status, err)
 	}
 	return nil
 }
 
-// condition: the condition of a patch sees the document of its own partition alone.
+// condition verifies that a patch condition sees only the document in its own partition.
 func (p *probe) condition() error {
 	for partition, n := range map[string]int{"high": 100, "low": 1} {
 		doc := fmt.Sprintf(`{"id":"same","p":%q,"someField":%d}`, partition, n)
-		if status, answer, err := p.send(http.MethodPost, p.documents, partition, doc); err != nil || status != http.StatusCreated {
-			return fmt.Errorf("create a document: got %d %s, %v", status, answer, err)
+		if status, payload, err := p.send(http.MethodPost, p.documents, partition, doc); err != nil || status != http.StatusCreated {
+			return fmt.Errorf("create a document: got %d %s, %v", status, payload, err)
 		}
 	}
 	const patch = `{"condition":"FROM c WHERE c.someField <= 50","operations":[{"op":"set","path":"/patched","value":true}]}`
 	for partition, want := range map[string]int{"high": http.StatusPreconditionFailed, "low": http.StatusOK} {
 		if status, _, err := p.send(http.MethodPatch, p.documents+"/same", partition, patch); err != nil || status != want {
-			return fmt.Errorf("conditions of patches look beyond their partition: in the %s one got %d, %v, want %d", partition, status, err, want)
+			return fmt.Errorf("patch conditions cross partitions: partition %s: got %d, %v, want %d", partition, status, err, want)
 		}
 	}
 	return nil

@@ -1,7 +1,5 @@
-// Package cosmoslocal runs a Cosmos DB emulator for tests of this module. It comes by npm, so
-// make deps fetches it, and is started with what a guard rests on put
-// right (server.cjs). It keeps everything in memory, and has no throughput, time to live,
-// keys, or regions.
+// Package cosmoslocal runs an in-memory Cosmos DB emulator for tests, with the fixes in server.cjs.
+// It does not model throughput, TTLs, authentication or regions. `make deps` installs it.
 package cosmoslocal
 
 import (
@@ -18,12 +16,10 @@ import (
 	"github.com/coordd/coordd/internal/testing/localstore"
 )
 
-// Key is the key of every emulator of Cosmos DB, as its documentation has it. This one does
-// not look at it.
+// Key is the documented key of Cosmos DB emulators. This emulator ignores it.
 const Key = "C2y6yDjf5/R+ob0N8A7Cgv30VRDJIWEHLM+4QDU5DE2nQ9nDuVTqobD4b8mGGyPMbIZnqyMsEcaGQy67XIw/Jw=="
 
-// lock pins the packages; the folder that they are in is named by its sum. scripts/deps
-// reads it too.
+// lock pins the npm packages. scripts/deps names the install directory after its checksum.
 //
 //go:embed package-lock.json
 var lock []byte
@@ -33,22 +29,15 @@ var program string
 
 var store = &localstore.Store{Name: "the Cosmos DB emulator", Start: start}
 
-// Endpoint returns the URL of an emulator that all tests of this process share, and that has
-// been seen to keep batches atomic and conditions to one partition. The first test that asks
-// starts it. If it is not on this machine the test is skipped or, under COORDD_STORES=1,
-// fails. TestMain has to use Main.
+// Endpoint returns the URL of the shared emulator. See localstore.Store.Address.
 func Endpoint(t testing.TB) string {
 	t.Helper()
 	return store.Address(t)
 }
 
-// Main is m, a testing.M or what another package has made of one, whose Run also stops
-// what Endpoint has started; for TestMain:
-//
-//	goleak.VerifyTestMain(cosmoslocal.Main(m))
+// Main wraps m so that Run also stops the emulator. TestMain must use it.
 func Main(m interface{ Run() int }) interface{ Run() int } { return localstore.Main(m, store) }
 
-// start needs Node.js. The emulator chooses its port, and says it.
 func start() (*localstore.Process, error) {
 	modules, err1 := localstore.Dependency(filepath.Join(fmt.Sprintf("cosmos-emulator-%.8x", sha256.Sum256(lock)), "node_modules"))
 	node, err2 := localstore.LookPath("node")
@@ -63,7 +52,7 @@ func start() (*localstore.Process, error) {
 	}
 	if err := check(p.Address); err != nil {
 		p.Stop()
-		return nil, fmt.Errorf("it is of no use: %w", err)
+		return nil, fmt.Errorf("self-check failed: %w", err)
 	}
 	return p, nil
 }

@@ -9,23 +9,22 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(Main(m)) }
 
-// An emulator with the faults that the one of npm has is refused, and the check says why.
-func TestFaultsAreFound(t *testing.T) {
-	Endpoint(t) // skips
-	right := program
-	defer func() { program = right }()
-	for _, tt := range []struct{ repair, without, want string }{
-		{`wrap("batch-documents"`, `(() => 0)("batch-documents"`, "a batch"},
+func TestSelfCheckDetectsMissingFixes(t *testing.T) {
+	Endpoint(t) // skips in the fast tier
+	original := program
+	defer func() { program = original }()
+	for _, tt := range []struct{ fix, without, want string }{
+		{`wrap("batch-documents"`, `(() => 0)("batch-documents"`, "batch with a failing second operation"},
 		{"Object.assign(coll.documents, before)", "0", "not atomic"},
-		{"patches.patchOperation = (coll", "patches.unused = (coll", "beyond their partition"},
+		{"patches.patchOperation = (coll", "patches.unused = (coll", "cross partitions"},
 	} {
-		program = strings.Replace(right, tt.repair, tt.without, 1)
+		program = strings.Replace(original, tt.fix, tt.without, 1)
 		p, err := start()
 		if err == nil {
 			p.Stop()
 		}
 		if err == nil || !strings.Contains(err.Error(), tt.want) {
-			t.Errorf("without %s: got %v, want an error that says %q", tt.repair, err, tt.want)
+			t.Errorf("without %s: got %v, want an error containing %q", tt.fix, err, tt.want)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(Main(m)) }
 
-func TestEndpointAnswers(t *testing.T) {
+func TestEndpointResponds(t *testing.T) {
 	client := http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
 	resp, err := client.Get(Endpoint(t))
 	if err != nil {

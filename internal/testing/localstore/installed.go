@@ -9,35 +9,34 @@ import (
 	"slices"
 )
 
-// ErrMissing: a part of a store is not on this machine.
-var ErrMissing = errors.New("make deps fetches it")
+// ErrMissing means that a program or file that a store needs is not installed.
+var ErrMissing = errors.New("run make deps")
 
-// folderVariable is where make deps puts what it fetches, if not in the cache.
-const folderVariable = "COORDD_DEPS"
+// envDepsDir overrides the directory that `make deps` installs into.
+const envDepsDir = "COORDD_DEPS"
 
-// base is as it was when the process began, like stores.
-var base = os.Getenv(folderVariable)
+// depsDir is read at startup because a TestMain may clear the environment.
+var depsDir = os.Getenv(envDepsDir)
 
-// Dependency returns the path of what make deps has fetched, a file or a folder, which is given
-// relative to where it fetches to.
+// Dependency returns the full path of a file or directory that `make deps` installed.
 func Dependency(name string) (string, error) {
-	folder := base
-	if folder == "" {
+	dir := depsDir
+	if dir == "" {
 		cache, err := os.UserCacheDir()
 		if err != nil {
-			return "", fmt.Errorf("no folder to look for %s in, set %s: %w", name, folderVariable, err)
+			return "", fmt.Errorf("cannot locate %s (set %s): %w", name, envDepsDir, err)
 		}
-		folder = filepath.Join(cache, "coordd")
+		dir = filepath.Join(cache, "coordd")
 	}
-	path := filepath.Join(folder, name)
+	path := filepath.Join(dir, name)
 	if _, err := os.Stat(path); err != nil {
-		return "", fmt.Errorf("no %s on this machine: %w", path, ErrMissing)
+		return "", fmt.Errorf("%s not found: %w", path, ErrMissing)
 	}
 	return path, nil
 }
 
-// LookPath returns the path of a program, which may also be in one of the folders that
-// patterns match, the last of them.
+// LookPath searches for a program in PATH, then in the directories that match patterns. If a
+// pattern matches several directories, the last in sorted order wins.
 func LookPath(name string, patterns ...string) (string, error) {
 	if path, err := exec.LookPath(name); err == nil {
 		return path, nil
@@ -49,5 +48,5 @@ func LookPath(name string, patterns ...string) (string, error) {
 			return found[n-1], nil
 		}
 	}
-	return "", fmt.Errorf("no program %s on this machine: %w", name, ErrMissing)
+	return "", fmt.Errorf("program %s not found: %w", name, ErrMissing)
 }

@@ -5,8 +5,8 @@ import (
 	"syscall"
 )
 
-// bind makes a command the leader of its own group, that ends with this process.
-func bind(cmd *exec.Cmd) {
+// setProcAttr gives cmd its own process group and has the kernel kill it when this process exits.
+func setProcAttr(cmd *exec.Cmd) {
 	if cmd.SysProcAttr == nil {
 		cmd.SysProcAttr = &syscall.SysProcAttr{}
 	}

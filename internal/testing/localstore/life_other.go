@@ -7,9 +7,8 @@ import (
 	"syscall"
 )
 
-// bind makes a command the leader of its own group. Where this process is killed before it
-// stops it, it stays.
-func bind(cmd *exec.Cmd) {
+// setProcAttr gives cmd its own process group. It keeps running if this process is killed.
+func setProcAttr(cmd *exec.Cmd) {
 	if cmd.SysProcAttr == nil {
 		cmd.SysProcAttr = &syscall.SysProcAttr{}
 	}

@@ -10,23 +10,23 @@ import (
 	"go.uber.org/goleak"
 )
 
-// roleVariable gives a process of the tests a part of its own.
-const roleVariable = "COORDD_LOCALSTORE_ROLE"
+// envRole selects what the test binary does when it runs as a subprocess.
+const envRole = "COORDD_LOCALSTORE_ROLE"
 
 func TestMain(m *testing.M) {
-	switch role := os.Getenv(roleVariable); role {
+	switch role := os.Getenv(envRole); role {
 	case "parent", "parent as nobody":
 		parent(role != "parent")
 	case "unmanaged":
 		os.Exit(m.Run())
 	case "missing", "present": // a TestMain may clear its environment
 		os.Unsetenv("COORDD_TIER")
-		os.Unsetenv(folderVariable)
+		os.Unsetenv(envDepsDir)
 	}
 	goleak.VerifyTestMain(Main(m, absent, present))
 }
 
-// parent starts a server that has its output open too, and waits until it is killed.
+// parent starts a server that inherits its stdout, and blocks until it is killed.
 func parent(asNobody bool) {
 	cmd := shell("echo listening there; exec sleep 60")
 	if asNobody {

@@ -16,49 +16,49 @@ import (
 )
 
 const (
-	// ports is how many are tried: between its choice and its use anybody may take one.
-	ports = 3
-	// patience is how long one start may take. The longest takes 6 s on an idle machine.
-	patience = time.Minute
-	// logSize is how many bytes of what a program says are read.
+	// portAttempts allows for another program taking a port before the server binds it.
+	portAttempts = 3
+	// startTimeout is generous: the slowest server starts in 6s on an idle machine.
+	startTimeout = time.Minute
+	// logSize limits how many bytes of a program's output are read.
 	logSize = 1 << 16
 )
 
 // Program is a server to launch.
 type Program struct {
-	// Command must not have been started. Launch takes it over, with its output.
+	// Command must not have been started. Launch redirects its output.
 	Command *exec.Cmd
-	// Ready sees what the program has said so far, and returns where it answers as soon as
-	// it does. It is called again and again, so it waits for a second at most.
-	Ready func(said string) (address string, ok bool)
-	// Quit is the signal at which the program ends all its processes by itself. Without it
-	// the whole process group is killed.
+	// Ready is polled with the program's output so far, and returns the server's address once it
+	// accepts requests. It must not block for more than a second.
+	Ready func(output string) (address string, ok bool)
+	// Quit is the signal that makes the program stop its children and exit. If it is zero, Stop
+	// kills the process group.
 	Quit syscall.Signal
 }
 
-// AddressAfter is a Ready: the address is what the program says in a line after prefix.
-func AddressAfter(prefix string) func(said string) (address string, ok bool) {
-	return func(said string) (string, bool) {
-		_, after, _ := strings.Cut(said, prefix)
+// AddressAfter returns a Ready function that reads the address from the output after prefix.
+func AddressAfter(prefix string) func(output string) (address string, ok bool) {
+	return func(output string) (string, bool) {
+		_, after, _ := strings.Cut(output, prefix)
 		line, _, ok := strings.Cut(after, "\n")
 		return strings.TrimSpace(line), ok
 	}
 }
 
-// Process is a program that runs.
+// Process is a running Program.
 type Process struct {
-	Address string // where it answers
-	OnStop  func() // called by Stop when the process has ended; nil: nothing
+	Address string // as returned by Ready
+	OnStop  func() // optional; Stop calls it after the process exits
 
 	program Program
-	log     *os.File      // what it says
-	ended   chan struct{} // closed when the process has ended
+	log     *os.File      // stdout and stderr
+	exited  chan struct{} // closed when the process exits
 }
 
-// LaunchAt launches a program that has to be told its port, on 127.0.0.1.
+// LaunchAt launches a program on a free loopback port.
 func LaunchAt(program func(port int) Program) (*Process, error) {
 	var errs []error
-	for range ports {
+	for range portAttempts {
 		port, err := freePort()
 		if err != nil {
 			return nil, err
@@ -81,24 +81,24 @@ func freePort() (int, error) {
 	return l.Addr().(*net.TCPAddr).Port, nil
 }
 
-// Launch starts a program and waits until it is ready. On Linux it ends with this process,
-// however that ends. The caller has to Stop it.
+// Launch starts a program and waits until it is ready. The caller must call Stop. On Linux the
+// program is also killed when this process exits.
 func Launch(program Program) (*Process, error) {
 	cmd := program.Command
 	log, err := os.CreateTemp("", filepath.Base(cmd.Path)+"-*.log")
 	if err != nil {
 		return nil, err
 	}
-	os.Remove(log.Name()) // it goes with the last process that has it open
+	os.Remove(log.Name()) // the file lives until its last descriptor is closed
 	cmd.Stdout, cmd.Stderr = log, log
-	bind(cmd)
-	p := &Process{program: program, log: log, ended: make(chan struct{})}
+	setProcAttr(cmd)
+	p := &Process{program: program, log: log, exited: make(chan struct{})}
 	started := make(chan error)
 	go func() {
-		// The kernel ends the process with the thread that has started it.
+		// The kernel sends Pdeathsig when the thread that started the child exits.
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
-		defer close(p.ended)
+		defer close(p.exited)
 		err := cmd.Start()
 		started <- err
 		if err == nil {
@@ -109,39 +109,39 @@ func Launch(program Program) (*Process, error) {
 		log.Close()
 		return nil, err
 	}
-	if err := p.ready(); err != nil {
+	if err := p.waitReady(); err != nil {
 		p.Stop()
 		return nil, err
 	}
 	return p, nil
 }
 
-func (p *Process) ready() error {
-	limit := time.NewTimer(patience)
+func (p *Process) waitReady() error {
+	limit := time.NewTimer(startTimeout)
 	defer limit.Stop()
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for {
 		var ok bool
-		if p.Address, ok = p.program.Ready(p.said()); ok {
+		if p.Address, ok = p.program.Ready(p.output()); ok {
 			return nil
 		}
 		select {
-		case <-p.ended:
-			return fmt.Errorf("%v: %v\n%s", p.program.Command, p.program.Command.ProcessState, p.said())
+		case <-p.exited:
+			return fmt.Errorf("%v: %v\n%s", p.program.Command, p.program.Command.ProcessState, p.output())
 		case <-limit.C:
-			return fmt.Errorf("%v: not ready within %v\n%s", p.program.Command, patience, p.said())
+			return fmt.Errorf("%v: not ready within %v\n%s", p.program.Command, startTimeout, p.output())
 		case <-tick.C:
 		}
 	}
 }
 
-func (p *Process) said() string {
-	said, _ := io.ReadAll(io.NewSectionReader(p.log, 0, logSize))
-	return string(said)
+func (p *Process) output() string {
+	output, _ := io.ReadAll(io.NewSectionReader(p.log, 0, logSize))
+	return string(output)
 }
 
-// Stop ends the program and waits for its end.
+// Stop terminates the program and waits for it to exit.
 func (p *Process) Stop() {
 	process := p.program.Command.Process
 	if p.program.Quit != 0 {
@@ -149,19 +149,19 @@ func (p *Process) Stop() {
 	} else {
 		_ = syscall.Kill(-process.Pid, syscall.SIGKILL)
 	}
-	<-p.ended
+	<-p.exited
 	p.log.Close()
 	if p.OnStop != nil {
 		p.OnStop()
 	}
 }
 
-// Run runs a command to its end, which on Linux comes at the latest with that of this
-// process. What the command says is in the error.
+// Run runs cmd to completion and includes its output in any error. On Linux the command is killed
+// when this process exits.
 func Run(cmd *exec.Cmd) error {
 	runtime.LockOSThread() // as in Launch
 	defer runtime.UnlockOSThread()
-	bind(cmd)
+	setProcAttr(cmd)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%v: %w\n%s", cmd, err, bytes.TrimSpace(out))
 	}

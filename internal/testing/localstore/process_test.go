@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// pipe returns a pipe whose read end waits for 20 s at most.
+// pipe returns a pipe with a read deadline of 20s.
 func pipe(t *testing.T) (r, w *os.File) {
 	t.Helper()
 	r, w, err := os.Pipe()
@@ -27,10 +27,10 @@ func pipe(t *testing.T) (r, w *os.File) {
 	return r, w
 }
 
-// A server does not outlive tests that are killed, be it that it runs as somebody else.
-func TestEndsWithItsParent(t *testing.T) {
+// This must also hold for a server that runs as another user.
+func TestServerExitsWithParent(t *testing.T) {
 	if runtime.GOOS != "linux" {
-		t.Skip("only Linux ends a process with its parent")
+		t.Skip("only Linux kills a process when its parent exits")
 	}
 	roles := []string{"parent"}
 	if os.Geteuid() == 0 {
@@ -39,7 +39,7 @@ func TestEndsWithItsParent(t *testing.T) {
 	for _, role := range roles {
 		r, w := pipe(t)
 		cmd := exec.CommandContext(t.Context(), os.Args[0])
-		cmd.Env = append(os.Environ(), roleVariable+"="+role)
+		cmd.Env = append(os.Environ(), envRole+"="+role)
 		cmd.Stdout, cmd.Stderr = w, os.Stderr
 		err := cmd.Start()
 		w.Close()
@@ -52,22 +52,21 @@ func TestEndsWithItsParent(t *testing.T) {
 		}
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
-		if _, err := io.Copy(io.Discard, out); err != nil { // the server had it open
-			t.Errorf("%s: the server is still there after it was killed: %v", role, err)
+		if _, err := io.Copy(io.Discard, out); err != nil { // the server holds the pipe open
+			t.Errorf("%s: the server outlived its parent: %v", role, err)
 		}
 	}
 }
 
-// Stop ends all processes, and then calls Stopped.
-func TestStop(t *testing.T) {
+func TestStopTerminatesChildren(t *testing.T) {
 	const children = "sleep 60 & echo listening 1; wait"
 	for _, tt := range []struct {
 		name, script string
 		quit         syscall.Signal
 		want         string
 	}{
-		{"the group is killed", "trap 'echo asked >&3' QUIT; " + children, 0, ""},
-		{"the program ends it", "trap 'kill $!; echo asked >&3; exit' QUIT; " + children, syscall.SIGQUIT, "asked\n"},
+		{"kill process group", "trap 'echo asked >&3' QUIT; " + children, 0, ""},
+		{"quit signal", "trap 'kill $!; echo asked >&3; exit' QUIT; " + children, syscall.SIGQUIT, "asked\n"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r, w := pipe(t)
@@ -81,15 +80,14 @@ func TestStop(t *testing.T) {
 			stopped := 0
 			p.OnStop = func() { stopped++ }
 			p.Stop()
-			if said, err := io.ReadAll(r); err != nil || string(said) != tt.want || stopped != 1 {
-				t.Errorf("got %q, %v, and Stopped called %d times; want %q, no process left, and once", said, err, stopped, tt.want)
+			if output, err := io.ReadAll(r); err != nil || string(output) != tt.want || stopped != 1 {
+				t.Errorf("got %q, %v, %d OnStop calls; want %q, no process left, 1 call", output, err, stopped, tt.want)
 			}
 		})
 	}
 }
 
-// The error of a program that ends before it is ready has what it said.
-func TestLaunchFails(t *testing.T) {
+func TestLaunchErrorIncludesOutput(t *testing.T) {
 	never := func(string) (string, bool) { return "", false }
 	p, err := Launch(Program{Command: shell("echo no memory; exit 3"), Ready: never})
 	if err == nil {
@@ -105,12 +103,11 @@ func TestLaunchFails(t *testing.T) {
 	}
 }
 
-// Who finds its port taken gets another.
-func TestLaunchAt(t *testing.T) {
+func TestLaunchAtRetriesOtherPorts(t *testing.T) {
 	for _, tt := range []struct {
 		taken int
 		works bool
-	}{{0, true}, {ports - 1, true}, {ports, false}} {
+	}{{0, true}, {portAttempts - 1, true}, {portAttempts, false}} {
 		var used []int
 		p, err := LaunchAt(func(port int) Program {
 			used = append(used, port)
@@ -123,33 +120,33 @@ func TestLaunchAt(t *testing.T) {
 		if err == nil {
 			p.Stop()
 		}
-		if want := min(tt.taken+1, ports); (err == nil) != tt.works || len(used) != want {
-			t.Errorf("%d ports taken: got %v with the ports %v, want it to work %v with %d ports", tt.taken, err, used, tt.works, want)
+		if want := min(tt.taken+1, portAttempts); (err == nil) != tt.works || len(used) != want {
+			t.Errorf("%d ports taken: got %v after ports %v, want success=%v after %d ports", tt.taken, err, used, tt.works, want)
 		}
 	}
 }
 
-func TestRun(t *testing.T) {
+func TestRunErrorIncludesOutput(t *testing.T) {
 	if err := Run(shell("echo fine")); err != nil {
 		t.Error(err)
 	}
 	if err := Run(shell("echo no space >&2; exit 4")); err == nil || !strings.Contains(err.Error(), "exit status 4\nno space") {
-		t.Errorf("got %v, want its status, and what it said", err)
+		t.Errorf("got %v, want the exit status and output", err)
 	}
 }
 
-func TestSaid(t *testing.T) {
+func TestAddressAfterNeedsCompleteLine(t *testing.T) {
 	for _, tt := range []struct {
-		said, want string
-		ok         bool
+		output, want string
+		ok           bool
 	}{
 		{"", "", false},
 		{"hello\n", "", false},
-		{"hello\nlistening http://127.0.0.1:8", "", false}, // the line goes on
+		{"hello\nlistening http://127.0.0.1:8", "", false}, // incomplete line
 		{"hello\nlistening http://127.0.0.1:80 \r\nmore\n", "http://127.0.0.1:80", true},
 	} {
-		if got, ok := AddressAfter("listening ")(tt.said); ok != tt.ok || ok && got != tt.want {
-			t.Errorf("%q: got %q, %v, want %q, %v", tt.said, got, ok, tt.want, tt.ok)
+		if got, ok := AddressAfter("listening ")(tt.output); ok != tt.ok || ok && got != tt.want {
+			t.Errorf("%q: got %q, %v, want %q, %v", tt.output, got, ok, tt.want, tt.ok)
 		}
 	}
 }

@@ -1,5 +1,4 @@
-// Package localstore starts real stores for tests: programs of this machine, each of which
-// all tests of a process share, and which end with that process.
+// Package localstore runs database servers and emulators as child processes for tests.
 package localstore
 
 import (
@@ -10,28 +9,27 @@ import (
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-// Store is a server that all tests of a process share. Its methods may be called at once.
+// Store is a server that all tests in a process share. It is safe for concurrent use.
 type Store struct {
 	Name string
-	// Start is called once, by the first test that asks. Its error matches ErrMissing where
-	// the server is not on this machine.
+	// Start is called once, on first use. It returns ErrMissing if the server is not installed.
 	Start func() (*Process, error)
 
 	mu      sync.Mutex // guards what follows
-	managed bool       // Main runs
+	managed bool       // Main is running
 	process *Process
-	err     error // why there is none
+	err     error // from Start
 }
 
-// Address returns where the server answers, as its Program's Ready has said. If it is not on
-// this machine the test is skipped or, under COORDD_STORES=1, fails. TestMain has to use Main.
+// Address starts the server if needed and returns its address. It skips the test in the fast tier,
+// and otherwise fails it if the server is not installed. TestMain must use Main.
 func (s *Store) Address(t testing.TB) string {
 	t.Helper()
 	tier.Require(t, tier.Integration)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.managed {
-		t.Fatalf("nobody would stop %s: TestMain has to run the Main of the package that starts it", s.Name)
+		t.Fatalf("cannot start %s: TestMain must use the store's Main, which stops it", s.Name)
 	}
 	if s.process == nil && s.err == nil {
 		if s.process, s.err = s.Start(); s.err != nil {
@@ -44,18 +42,19 @@ func (s *Store) Address(t testing.TB) string {
 	return s.process.Address
 }
 
-// Main is m, a testing.M or what another package has made of one, whose Run also stops what
-// the tests have started of stores.
+// Main wraps m so that Run also stops the stores that the tests started. Calls can be nested.
+//
+//	goleak.VerifyTestMain(localstore.Main(m, store))
 func Main(m interface{ Run() int }, stores ...*Store) interface{ Run() int } {
-	return tests{m, stores}
+	return runner{m, stores}
 }
 
-type tests struct {
+type runner struct {
 	m      interface{ Run() int }
 	stores []*Store
 }
 
-func (t tests) Run() int {
+func (t runner) Run() int {
 	for _, s := range t.stores {
 		s.manage(true)
 		defer s.manage(false)

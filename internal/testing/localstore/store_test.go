@@ -17,20 +17,18 @@ var (
 	}}
 )
 
-// Where a part is missing a test is skipped, and says what is to be done; under
-// COORDD_STORES=1 it fails. Nor does a test use a server that nobody would stop.
-func TestVerdicts(t *testing.T) {
+func TestAddressSkipsOrFailsByTier(t *testing.T) {
 	for _, tt := range []struct{ role, stores, want, hint string }{
 		{"missing", "", "--- SKIP", "COORDD_TIER"},
 		{"missing", "integration", "--- FAIL", "make deps"},
 		{"present", "", "--- SKIP", "COORDD_TIER"},
 		{"present", "integration", "--- PASS", ""},
-		{"unmanaged", "integration", "--- FAIL", "nobody would stop Present"},
+		{"unmanaged", "integration", "--- FAIL", "cannot start Present"},
 	} {
 		t.Run(tt.role+","+tt.stores, func(t *testing.T) {
-			t.Parallel() // a process with the race detector takes a second to end
+			t.Parallel() // a race-enabled process takes a second to exit
 			cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestOfOneRole$", "-test.v")
-			cmd.Env = append(os.Environ(), roleVariable+"="+tt.role, folderVariable+"="+t.TempDir(), "COORDD_TIER="+tt.stores)
+			cmd.Env = append(os.Environ(), envRole+"="+tt.role, envDepsDir+"="+t.TempDir(), "COORDD_TIER="+tt.stores)
 			out, err := cmd.CombinedOutput()
 			if (err != nil) != (tt.want == "--- FAIL") || !strings.Contains(string(out), tt.want) || !strings.Contains(string(out), tt.hint) {
 				t.Errorf("got %v, want %s and %q:\n%s", err, tt.want, tt.hint, out)
@@ -39,9 +37,9 @@ func TestVerdicts(t *testing.T) {
 	}
 }
 
-// TestOfOneRole is run by TestVerdicts, in processes of their own.
-func TestOfOneRole(t *testing.T) {
-	switch os.Getenv(roleVariable) {
+// TestHelperProcess runs as a subprocess of TestAddressSkipsOrFailsByTier.
+func TestHelperProcess(t *testing.T) {
+	switch os.Getenv(envRole) {
 	case "missing":
 		absent.Address(t)
 	case "present", "unmanaged":
@@ -51,12 +49,11 @@ func TestOfOneRole(t *testing.T) {
 	}
 }
 
-type runs func() int
+type runFunc func() int
 
-func (r runs) Run() int { return r() }
+func (r runFunc) Run() int { return r() }
 
-// Main stops what was started, and nests.
-func TestMainStops(t *testing.T) {
+func TestMainStopsStartedStores(t *testing.T) {
 	var stopped []string
 	store := func(name string) *Store {
 		return &Store{Name: name, Start: func() (*Process, error) {
@@ -68,24 +65,24 @@ func TestMainStops(t *testing.T) {
 		}}
 	}
 	a, b, unused := store("a"), store("b"), store("unused")
-	code := Main(Main(runs(func() int {
+	code := Main(Main(runFunc(func() int {
 		for _, s := range []*Store{a, b} {
-			if s.process, s.err = s.Start(); s.err != nil { // Address would look at the environment
+			if s.process, s.err = s.Start(); s.err != nil { // Address would skip in the fast tier
 				t.Error(s.err)
 			}
 		}
 		return 7
 	}), a, unused), b).Run()
 	if got := strings.Join(stopped, " "); code != 7 || got != "a b" {
-		t.Errorf("got the code %d, and stopped %q; want 7, and a and b", code, got)
+		t.Errorf("got code %d, stopped %q; want 7, a and b", code, got)
 	}
 }
 
-func TestLookPath(t *testing.T) {
+func TestLookPathPrefersLatestVersion(t *testing.T) {
 	const name = "a-program-of-this-test"
 	base := t.TempDir()
 	if got, err := LookPath(name, base+"/*/bin"); err == nil {
-		t.Fatalf("got %s, want none", got)
+		t.Fatalf("got %s, want an error", got)
 	}
 	for _, version := range []string{"15", "17", "16"} {
 		if err := os.MkdirAll(base+"/"+version+"/bin", 0o755); err != nil {
@@ -96,6 +93,6 @@ func TestLookPath(t *testing.T) {
 		}
 	}
 	if got, err := LookPath(name, base+"/none", base+"/*/bin"); err != nil || got != base+"/17/bin/"+name {
-		t.Errorf("got %s, %v, want that of 17", got, err)
+		t.Errorf("got %s, %v, want version 17", got, err)
 	}
 }

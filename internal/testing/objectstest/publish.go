@@ -1,5 +1,4 @@
-// Package objectstest has the tests of publications, which the guards of object stores have
-// in common, as guardtest has those of documents.
+// Package objectstest holds the Publish tests that the object store guards share.
 package objectstest
 
 import (
@@ -18,159 +17,157 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-// Guard is a guard of an object store.
+// Guard is a guard for an object store.
 type Guard interface {
 	guard.Documents
 	Publish(ctx context.Context, key string, files map[string]io.ReadSeeker) error
 	Published(ctx context.Context, key string) (guard.Publication, error)
 }
 
-// Store is a store under test, empty or not: every test uses scopes and keys of its own.
+// Store is a store under test. It need not be empty, because tests use random scopes and keys.
 type Store struct {
-	// Open returns a guard as guardtest.Store says. All that it writes goes over the wire.
+	// Open is like guardtest.Store.Open. Every write must pass through the injector.
 	Open func(t testing.TB, o guardtest.Options) Guard
-	// Read reads an object past any guard.
+	// Read reads an object without a guard.
 	Read func(t testing.TB, object string) []byte
 }
 
 // Run runs all tests.
 func Run(t *testing.T, s Store) {
-	for name, test := range map[string]func(*trial){
-		"publish": publish, "held": held, "crash": crash, "lost answers": lostAnswers, "beside documents": besideDocuments,
+	for name, test := range map[string]func(*fixture){
+		"publish": publish, "held": pausedPublisher, "crash": crash, "lost responses": lostResponses, "mixed with documents": mixedWithDocuments,
 	} {
 		t.Run(name, func(t *testing.T) {
-			test(&trial{TB: t, store: s, key: "key-of-" + rand.Text(), scope: "scope-" + rand.Text()})
+			test(&fixture{TB: t, store: s, key: "key-of-" + rand.Text(), scope: "scope-" + rand.Text()})
 		})
 	}
 }
 
-// trial is a key and a scope that no other test has.
-type trial struct {
+// fixture gives a test its own key and scope.
+type fixture struct {
 	testing.TB
 	store      Store
 	key, scope string
 }
 
-// next goes on with another key and scope.
-func (c *trial) next() { c.key, c.scope = "key-of-"+rand.Text(), "scope-"+rand.Text() }
+// next switches to a new key and scope.
+func (c *fixture) next() { c.key, c.scope = "key-of-"+rand.Text(), "scope-"+rand.Text() }
 
-// open returns a guard of another process, over a wire that may be nil.
-func (c *trial) open(w *guardtest.Injector, repeats bool) Guard {
+// open returns a guard that acts as a separate process. The injector may be nil.
+func (c *fixture) open(inj *guardtest.Injector, retries bool) Guard {
 	c.Helper()
-	return c.store.Open(c.TB, guardtest.Options{Scope: c.scope, Injector: w, Retries: repeats})
+	return c.store.Open(c.TB, guardtest.Options{Scope: c.scope, Injector: inj, Retries: retries})
 }
 
-// as is the test's context with a token of the scope.
-func (c *trial) as(token tokens.Token) context.Context {
+func (c *fixture) withToken(token tokens.Token) context.Context {
 	return guard.With(c.Context(), guard.Fence{Scope: c.scope, Token: token})
 }
 
-// publish publishes a night.
-func (c *trial) publish(g Guard, token tokens.Token, n int) {
+func (c *fixture) publish(g Guard, token tokens.Token, n int) {
 	c.Helper()
-	if err := g.Publish(c.as(token), c.key, night(n)); err != nil {
-		c.Fatalf("publish night %d: %v", n, err)
+	if err := g.Publish(c.withToken(token), c.key, report(n)); err != nil {
+		c.Fatalf("publish report %d: %v", n, err)
 	}
 }
 
-// night is what a night's run publishes: two files that must be of the same night.
-func night(n int) map[string]io.ReadSeeker {
+// report returns two files that readers must always see together.
+func report(n int) map[string]io.ReadSeeker {
 	return map[string]io.ReadSeeker{
-		"invoices.csv":   strings.NewReader(fmt.Sprintf("invoices of night %d", n)),
-		"a b/totals.txt": strings.NewReader(fmt.Sprintf("totals of night %d", n)),
+		"invoices.csv":   strings.NewReader(fmt.Sprintf("invoices of report %d", n)),
+		"a b/totals.txt": strings.NewReader(fmt.Sprintf("totals of report %d", n)),
 	}
 }
 
-// holds checks that a reader without a token finds the files of night n, and 0: nothing.
-func (c *trial) holds(what string, n int) {
+// wantPublished checks that a reader without a token sees report n, or nothing if n is 0.
+func (c *fixture) wantPublished(desc string, n int) {
 	c.Helper()
 	p, err := c.open(nil, true).Published(c.Context(), c.key)
 	if n == 0 {
 		if !errors.Is(err, guard.ErrNotFound) {
-			c.Errorf("%s: got %+v, %v, want ErrNotFound", what, p, err)
+			c.Errorf("%s: got %+v, %v, want ErrNotFound", desc, p, err)
 		}
 		return
 	}
 	if err != nil || len(p.Files) != 2 || p.Files[0].Name != "a b/totals.txt" || p.Files[1].Name != "invoices.csv" {
-		c.Fatalf("%s: got %+v, %v, want two files by name", what, p, err)
+		c.Fatalf("%s: got %+v, %v, want two files sorted by name", desc, p, err)
 	}
 	for i, name := range []string{"totals", "invoices"} {
-		f, want := p.Files[i], fmt.Sprintf("%s of night %d", name, n)
+		f, want := p.Files[i], fmt.Sprintf("%s of report %d", name, n)
 		content := c.store.Read(c.TB, f.Object)
 		if sum := fmt.Sprintf("%x", sha256.Sum256(content)); string(content) != want || int64(len(content)) != f.Size || sum != f.SHA256 {
-			c.Errorf("%s: %+v: got %q, want %q", what, f, content, want)
+			c.Errorf("%s: %+v: got %q, want %q", desc, f, content, want)
 		}
 	}
 }
 
-func publish(c *trial) {
+func publish(c *fixture) {
 	g := c.open(nil, true)
-	c.holds("before any", 0)
+	c.wantPublished("before Publish", 0)
 	for n := 1; n <= 2; n++ {
 		c.publish(g, 7, n)
-		c.holds("published", n)
+		c.wantPublished("published", n)
 	}
 	newer := c.open(nil, true)
-	if err := newer.Claim(c.as(8), c.key); err != nil {
+	if err := newer.Claim(c.withToken(8), c.key); err != nil {
 		c.Fatal(err)
 	}
 	if p, err := newer.Published(c.Context(), c.key); p.Token != 8 || p.Scope != c.scope || err != nil {
 		c.Errorf("got %+v, %v, want the token of the claim", p, err)
 	}
-	for who, zombie := range map[string]Guard{"knows it": g, "fresh": c.open(nil, true)} {
-		if err := zombie.Publish(c.as(7), c.key, night(3)); !errors.Is(err, guard.ErrStale) || errors.Is(err, guard.ErrUnknown) {
-			c.Errorf("a zombie that %s: got %v, want ErrStale", who, err)
+	for name, oldHolder := range map[string]Guard{"existing": g, "fresh": c.open(nil, true)} {
+		if err := oldHolder.Publish(c.withToken(7), c.key, report(3)); !errors.Is(err, guard.ErrStale) || errors.Is(err, guard.ErrUnknown) {
+			c.Errorf("%s guard with a stale token: got %v, want ErrStale", name, err)
 		}
 	}
-	c.holds("after the zombies", 2)
-	if err := newer.Publish(c.as(8), c.key, nil); err != nil {
+	c.wantPublished("after stale writes", 2)
+	if err := newer.Publish(c.withToken(8), c.key, nil); err != nil {
 		c.Fatal(err)
 	}
 	if p, err := g.Published(c.Context(), c.key); len(p.Files) != 0 || err != nil {
 		c.Errorf("got %+v, %v, want no files", p, err)
 	}
-	if err := newer.Delete(c.as(8), c.key); err != nil {
+	if err := newer.Delete(c.withToken(8), c.key); err != nil {
 		c.Fatal(err)
 	}
-	c.holds("deleted", 0)
+	c.wantPublished("deleted", 0)
 }
 
-// requests are what a publication of a night sends at least: a claim, two files, their list.
+// requests is the minimum that Publish sends for a report: a claim, two files and the file list.
 const requests = 4
 
-// held: a zombie that is stopped at any of its requests publishes nothing once the newer one
-// has claimed.
-func held(c *trial) {
+// pausedPublisher pauses a holder at each request in turn. After a newer holder's claim, it must
+// publish nothing.
+func pausedPublisher(c *fixture) {
 	for at := range 2 * requests {
 		c.next()
 		c.publish(c.open(nil, true), 7, 1)
-		w := new(guardtest.Injector)
-		w.Plan(only(at, guardtest.Hold))
-		zombie, answer := c.open(w, true), make(chan error, 1)
-		go func() { answer <- zombie.Publish(c.as(8), c.key, night(2)) }()
-		if !c.arrived(w, at+1, answer) {
+		inj := new(guardtest.Injector)
+		inj.Plan(faultAt(at, guardtest.Hold))
+		oldHolder, result := c.open(inj, true), make(chan error, 1)
+		go func() { result <- oldHolder.Publish(c.withToken(8), c.key, report(2)) }()
+		if !c.arrived(inj, at+1, result) {
 			if at < requests {
-				c.Errorf("Publish has sent %d requests", at)
+				c.Errorf("Publish sent only %d requests", at)
 			}
 			return
 		}
-		newer, what := c.open(nil, true), fmt.Sprintf("request %d held", at)
-		if err := newer.Claim(c.as(9), c.key); err != nil {
+		newer, desc := c.open(nil, true), fmt.Sprintf("request %d held", at)
+		if err := newer.Claim(c.withToken(9), c.key); err != nil {
 			c.Fatal(err)
 		}
-		c.holds(what, 1)
-		w.Release()
-		if err := <-answer; !errors.Is(err, guard.ErrStale) {
-			c.Errorf("%s: got %v, want ErrStale", what, err)
+		c.wantPublished(desc, 1)
+		inj.Release()
+		if err := <-result; !errors.Is(err, guard.ErrStale) {
+			c.Errorf("%s: got %v, want ErrStale", desc, err)
 		}
-		c.holds(what+" and let go", 1)
+		c.wantPublished(desc+" and released", 1)
 		c.publish(newer, 9, 3)
-		c.holds(what+", then a newer night", 3)
+		c.wantPublished(desc+", then a newer report", 3)
 	}
 }
 
-// only gives one request a fate, all others pass.
-func only(at int, f guardtest.Fault) func(int) guardtest.Fault {
+// faultAt injects f into one request and lets the others pass.
+func faultAt(at int, f guardtest.Fault) func(int) guardtest.Fault {
 	return func(n int) guardtest.Fault {
 		if n == at {
 			return f
@@ -179,18 +176,18 @@ func only(at int, f guardtest.Fault) func(int) guardtest.Fault {
 	}
 }
 
-// arrived waits until n requests have arrived at a wire, or returns false with an answer.
-func (c *trial) arrived(w *guardtest.Injector, n int, answer chan error) bool {
+// arrived waits for n requests to reach the injector. It returns false if the call ends first.
+func (c *fixture) arrived(inj *guardtest.Injector, n int, result chan error) bool {
 	c.Helper()
-	come := make(chan error, 1)
-	go func() { come <- w.Await(c.Context(), n) }()
+	awaited := make(chan error, 1)
+	go func() { awaited <- inj.Await(c.Context(), n) }()
 	select {
-	case err := <-come:
+	case err := <-awaited:
 		if err != nil {
 			c.Fatal(err)
 		}
 		return true
-	case err := <-answer:
+	case err := <-result:
 		if err != nil {
 			c.Fatal(err)
 		}
@@ -198,43 +195,42 @@ func (c *trial) arrived(w *guardtest.Injector, n int, answer chan error) bool {
 	}
 }
 
-// crash: a process that ends after any of its requests leaves what was published, and its
-// orphans hinder nobody.
-func crash(c *trial) {
+// crash stops a publisher after each request in turn. The previous publication must survive, and
+// leftover files must not block the next one.
+func crash(c *fixture) {
 	for passing := range requests {
 		c.next()
 		c.publish(c.open(nil, true), 7, 1)
-		w, what := new(guardtest.Injector), fmt.Sprintf("crash after %d requests", passing)
-		w.Plan(func(n int) guardtest.Fault {
+		inj, desc := new(guardtest.Injector), fmt.Sprintf("crash after %d requests", passing)
+		inj.Plan(func(n int) guardtest.Fault {
 			if n < passing {
 				return guardtest.Pass
 			}
 			return guardtest.DropRequest
 		})
-		if err := c.open(w, false).Publish(c.as(8), c.key, night(2)); err == nil {
-			c.Errorf("%s: got no error", what)
+		if err := c.open(inj, false).Publish(c.withToken(8), c.key, report(2)); err == nil {
+			c.Errorf("%s: got no error", desc)
 		}
-		c.holds(what, 1)
+		c.wantPublished(desc, 1)
 		c.publish(c.open(nil, true), 8, 2)
-		c.holds(what+", then again", 2)
+		c.wantPublished(desc+", then again", 2)
 	}
 }
 
-// lostAnswers loses one on the way of each request; what the client has repeated is found to
-// be saved.
-func lostAnswers(c *trial) {
+// lostResponses drops each response in turn. The guard must recognize its own retried write.
+func lostResponses(c *fixture) {
 	for at := range requests {
 		c.next()
-		w := new(guardtest.Injector)
-		w.Plan(only(at, guardtest.DropResponse))
-		c.publish(c.open(w, true), 7, 1)
-		c.holds(fmt.Sprintf("answer %d lost", at), 1)
+		inj := new(guardtest.Injector)
+		inj.Plan(faultAt(at, guardtest.DropResponse))
+		c.publish(c.open(inj, true), 7, 1)
+		c.wantPublished(fmt.Sprintf("response %d lost", at), 1)
 	}
 }
 
-// besideDocuments: a key has a document or a publication, of whatever was there last.
-func besideDocuments(c *trial) {
-	g, ctx := c.open(nil, true), c.as(7)
+// mixedWithDocuments checks that documents and publications can replace each other at a key.
+func mixedWithDocuments(c *fixture) {
+	g, ctx := c.open(nil, true), c.withToken(7)
 	if err := g.Put(ctx, c.key, []byte("document")); err != nil {
 		c.Fatal(err)
 	}
@@ -242,7 +238,7 @@ func besideDocuments(c *trial) {
 		c.Errorf("got %v, want ErrInvalid", err)
 	}
 	c.publish(g, 7, 1)
-	c.holds("after a document", 1)
+	c.wantPublished("after a document", 1)
 	if list, err := g.Get(ctx, c.key); err != nil || !bytes.Contains(list, []byte("invoices.csv")) {
 		c.Errorf("got %q, %v, want the list", list, err)
 	}
@@ -254,15 +250,15 @@ func besideDocuments(c *trial) {
 	}
 	once := c.store.Open(c.TB, guardtest.Options{Scope: c.scope, WriteOnce: true})
 	c.publish(once, 8, 1)
-	if err := once.Publish(c.as(8), c.key, night(2)); !errors.Is(err, guard.ErrAlreadyWritten) {
+	if err := once.Publish(c.withToken(8), c.key, report(2)); !errors.Is(err, guard.ErrAlreadyWritten) {
 		c.Errorf("got %v, want ErrAlreadyWritten", err)
 	}
-	c.holds("written once", 1)
+	c.wantPublished("written once", 1)
 	bad := map[string]io.ReadSeeker{"": strings.NewReader("")}
-	if err := once.Publish(c.as(9), c.key, bad); !errors.Is(err, guard.ErrInvalid) {
+	if err := once.Publish(c.withToken(9), c.key, bad); !errors.Is(err, guard.ErrInvalid) {
 		c.Errorf("got %v, want ErrInvalid", err)
 	}
-	if newest, err := once.HighestToken(c.Context(), c.key); newest != 8 || err != nil {
-		c.Errorf("got %v, %v: the bad file has been noticed too late", newest, err)
+	if highest, err := once.HighestToken(c.Context(), c.key); highest != 8 || err != nil {
+		c.Errorf("got %v, %v: Publish claimed the key before validating the files", highest, err)
 	}
 }

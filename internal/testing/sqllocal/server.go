@@ -16,83 +16,80 @@ import (
 	"github.com/coordd/coordd/internal/testing/localstore"
 )
 
-// startPostgres needs the package postgresql of Debian, or the like.
 func startPostgres() (*localstore.Process, error) {
-	const folders = "/usr/lib/postgresql/*/bin"
-	initdb, err1 := localstore.LookPath("initdb", folders)
-	postgres, err2 := localstore.LookPath("postgres", folders)
+	const dirs = "/usr/lib/postgresql/*/bin"
+	initdb, err1 := localstore.LookPath("initdb", dirs)
+	postgres, err2 := localstore.LookPath("postgres", dirs)
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, err
 	}
-	return start("postgres", func(folder string, as *syscall.Credential) error {
-		return localstore.Run(command(as, folder, initdb, "-D", "data", "-U", "test", "-A", "trust", "-E", "UTF8",
+	return start("postgres", func(dir string, cred *syscall.Credential) error {
+		return localstore.Run(command(cred, dir, initdb, "-D", "data", "-U", "test", "-A", "trust", "-E", "UTF8",
 			"--locale=C", "--no-sync", "--no-instructions"))
-	}, func(folder string, as *syscall.Credential, port int) localstore.Program {
-		cmd := command(as, folder, postgres, "-D", "data", "-p", strconv.Itoa(port), "-k", folder,
+	}, func(dir string, cred *syscall.Credential, port int) localstore.Program {
+		cmd := command(cred, dir, postgres, "-D", "data", "-p", strconv.Itoa(port), "-k", dir,
 			"-c", "listen_addresses=127.0.0.1", "-c", "fsync=off", "-c", "full_page_writes=off",
-			"-c", "shared_buffers=32MB", "-c", "max_connections="+strconv.Itoa(Connections))
-		// Its processes are no group: at this signal it kills them itself.
-		return localstore.Program{Command: cmd, Ready: answers(port, startup, 'R'), Quit: syscall.SIGQUIT}
+			"-c", "shared_buffers=32MB", "-c", "max_connections="+strconv.Itoa(maxConnections))
+		// The children leave the process group, but SIGQUIT makes the server kill them.
+		return localstore.Program{Command: cmd, Ready: readyProbe(port, startup, 'R'), Quit: syscall.SIGQUIT}
 	})
 }
 
-// startMariaDB needs the packages mariadb-server-core and mariadb-client-core of Debian, or
-// the like.
 func startMariaDB() (*localstore.Process, error) {
 	install, err1 := localstore.LookPath("mariadb-install-db")
 	mariadbd, err2 := localstore.LookPath("mariadbd", "/usr/sbin", "/usr/libexec")
-	_, err3 := localstore.LookPath("my_print_defaults") // which install calls
+	_, err3 := localstore.LookPath("my_print_defaults") // used by the installer
 	if err := errors.Join(err1, err2, err3); err != nil {
 		return nil, err
 	}
-	return start("mysql", func(folder string, as *syscall.Credential) error {
-		// With normal, root needs no password; by default it would be the system's root alone.
-		if err := localstore.Run(command(as, folder, install, "--no-defaults", "--datadir="+filepath.Join(folder, "data"),
+	return start("mysql", func(dir string, cred *syscall.Credential) error {
+		// The "normal" method lets any system user log in as root without a password.
+		if err := localstore.Run(command(cred, dir, install, "--no-defaults", "--datadir="+filepath.Join(dir, "data"),
 			"--auth-root-authentication-method=normal", "--skip-test-db", "--skip-name-resolve")); err != nil {
 			return err
 		}
-		return localstore.Run(command(as, folder, "mkdir", "data/test")) // a database of that name
-	}, func(folder string, as *syscall.Credential, port int) localstore.Program {
-		cmd := command(as, folder, mariadbd, "--no-defaults", "--datadir="+filepath.Join(folder, "data"),
-			"--socket="+filepath.Join(folder, "s"), "--pid-file="+filepath.Join(folder, "pid"),
+		return localstore.Run(command(cred, dir, "mkdir", "data/test")) // creates database "test"
+	}, func(dir string, cred *syscall.Credential, port int) localstore.Program {
+		cmd := command(cred, dir, mariadbd, "--no-defaults", "--datadir="+filepath.Join(dir, "data"),
+			"--socket="+filepath.Join(dir, "s"), "--pid-file="+filepath.Join(dir, "pid"),
 			"--bind-address=127.0.0.1", "--port="+strconv.Itoa(port), "--skip-name-resolve",
 			"--innodb-flush-log-at-trx-commit=0", "--innodb-buffer-pool-size=32M", "--innodb-log-file-size=16M",
-			"--max-connections="+strconv.Itoa(Connections))
-		return localstore.Program{Command: cmd, Ready: answers(port, "", 0)}
+			"--max-connections="+strconv.Itoa(maxConnections))
+		return localstore.Program{Command: cmd, Ready: readyProbe(port, "", 0)}
 	})
 }
 
-// start makes a folder, fills it by prepare, and runs the server in it. Stop removes it.
-func start(name string, prepare func(folder string, as *syscall.Credential) error, serve func(folder string, as *syscall.Credential, port int) localstore.Program) (*localstore.Process, error) {
-	as, err := account(name)
+// start initializes a temporary directory with prepare and runs the server in it. Stop removes it.
+func start(name string, prepare func(dir string, cred *syscall.Credential) error, serve func(dir string, cred *syscall.Credential, port int) localstore.Program) (*localstore.Process, error) {
+	cred, err := account(name)
 	if err != nil {
 		return nil, err
 	}
-	// Not below os.TempDir: a socket's path has at most 107 bytes, and the account must get in.
-	folder, err := os.MkdirTemp("/tmp", "coordd-db-")
+	// os.TempDir may be inaccessible to the account, or too long for a 107-byte socket path.
+	dir, err := os.MkdirTemp("/tmp", "coordd-db-")
 	if err != nil {
 		return nil, err
 	}
-	if as != nil {
-		err = os.Chown(folder, int(as.Uid), int(as.Gid))
+	if cred != nil {
+		err = os.Chown(dir, int(cred.Uid), int(cred.Gid))
 	}
 	if err == nil {
-		err = prepare(folder, as)
+		err = prepare(dir, cred)
 	}
 	var p *localstore.Process
 	if err == nil {
-		p, err = localstore.LaunchAt(func(port int) localstore.Program { return serve(folder, as, port) })
+		p, err = localstore.LaunchAt(func(port int) localstore.Program { return serve(dir, cred, port) })
 	}
 	if err != nil {
-		os.RemoveAll(folder)
+		os.RemoveAll(dir)
 		return nil, err
 	}
-	p.OnStop = func() { os.RemoveAll(folder) }
+	p.OnStop = func() { os.RemoveAll(dir) }
 	return p, nil
 }
 
-// account returns whom to run a server as, nil: ourselves. Servers refuse root, and need a
-// user that the system knows.
+// account returns the user to run a server as, or nil for the current user. The servers do not run
+// as root and need an existing account.
 func account(name string) (*syscall.Credential, error) {
 	if os.Geteuid() != 0 {
 		return nil, nil
@@ -104,23 +101,22 @@ func account(name string) (*syscall.Credential, error) {
 			return &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}, errors.Join(err1, err2)
 		}
 	}
-	return nil, fmt.Errorf("no user %s or nobody to run the server as, and this is root: %w", name, localstore.ErrMissing)
+	return nil, fmt.Errorf("cannot run the server as root, and users %s and nobody do not exist: %w", name, localstore.ErrMissing)
 }
 
-func command(as *syscall.Credential, folder, name string, args ...string) *exec.Cmd {
+func command(cred *syscall.Credential, dir, name string, args ...string) *exec.Cmd {
 	cmd := exec.Command(name, args...)
-	cmd.Dir = folder // the caller's may be closed to the account
-	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "HOME=" + folder, "LC_ALL=C", "TZ=UTC"}
-	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: as}
+	cmd.Dir = dir // the account may not have access to the caller's directory
+	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "HOME=" + dir, "LC_ALL=C", "TZ=UTC"}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: cred}
 	return cmd
 }
 
-// startup is what a client of PostgreSQL says first; R is the answer once the server takes
-// connections. MariaDB greets without being asked.
+// startup is PostgreSQL's startup message. A server that accepts connections responds with 'R'.
 const startup = "\x00\x00\x00\x25\x00\x03\x00\x00user\x00test\x00database\x00postgres\x00\x00"
 
-// answers is a Ready: to hello the server answers with want first, 0: with anything.
-func answers(port int, hello string, want byte) func(said string) (address string, ok bool) {
+// readyProbe sends hello and expects want as the first response byte, or any byte if want is 0.
+func readyProbe(port int, hello string, want byte) func(output string) (address string, ok bool) {
 	address := net.JoinHostPort("127.0.0.1", strconv.Itoa(port))
 	return func(string) (string, bool) {
 		got, err := firstByte(address, hello)
@@ -128,7 +124,6 @@ func answers(port int, hello string, want byte) func(said string) (address strin
 	}
 }
 
-// firstByte is that of the answer to hello.
 func firstByte(address, hello string) (byte, error) {
 	conn, err := net.DialTimeout("tcp", address, time.Second)
 	if err != nil {
@@ -139,7 +134,7 @@ func firstByte(address, hello string) (byte, error) {
 	if _, err := io.WriteString(conn, hello); err != nil {
 		return 0, err
 	}
-	answer := make([]byte, 1)
-	_, err = io.ReadFull(conn, answer)
-	return answer[0], err
+	response := make([]byte, 1)
+	_, err = io.ReadFull(conn, response)
+	return response[0], err
 }

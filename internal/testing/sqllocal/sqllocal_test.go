@@ -11,7 +11,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(Main(m)) }
 
-func TestServersAnswer(t *testing.T) {
+func TestServersRespond(t *testing.T) {
 	for _, tt := range []struct {
 		store     *localstore.Store
 		dsn       func(testing.TB) string
@@ -25,7 +25,7 @@ func TestServersAnswer(t *testing.T) {
 			t.Parallel()
 			dsn, address := tt.dsn(t), tt.store.Address(t)
 			if !strings.Contains(dsn, address) {
-				t.Errorf("got %s, want it to have the address %s", dsn, address)
+				t.Errorf("got %s, want it to contain %s", dsn, address)
 			}
 			if got, err := firstByte(address, tt.hello); err != nil || !tt.firstByte(got) {
 				t.Errorf("got %q, %v", got, err)

@@ -7,19 +7,19 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// VersionChain finds out the order in which a store has taken writes, for one that tells none but gives
-// each write of a key a version: a write under a condition names the version that it replaces,
-// and is answered with its own. The zero Chain is empty. It is safe for concurrent use.
+// VersionChain reconstructs the write order for a store that has versions (ETags) but no history.
+// Each conditional write links the version it replaced to its own. The zero value is ready to use
+// and safe for concurrent use.
 type VersionChain struct {
 	mu   sync.Mutex // guards what follows
 	keys map[string]*links
 }
 
-// links are a key's writes.
+// links holds the writes of one key.
 type links struct {
-	next  map[string]link // by the version that was replaced; empty: nothing was there
-	all   int
-	blind bool // a write has named nothing
+	next          map[string]link // by replaced version; "" for the write that created the key
+	count         int
+	unconditional bool // a write had no condition
 }
 
 type link struct {
@@ -27,25 +27,24 @@ type link struct {
 	token   tokens.Token
 }
 
-// Record takes down a write that the store has answered to have taken: its token, the version that
-// it names as replaced (empty: it wants nothing to be there), and its own.
+// Record adds an acknowledged write with token t. replaced is empty if the write created the key.
 func (c *VersionChain) Record(key, replaced, version string, t tokens.Token) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	of := c.of(key)
-	of.next[replaced] = link{version, t}
-	of.all++
+	l := c.linksFor(key)
+	l.next[replaced] = link{version, t}
+	l.count++
 }
 
-// RecordUnconditional takes down one without a condition: the order of the key's writes is not known then.
+// RecordUnconditional adds a write without a condition, which makes the key's order unknown.
 func (c *VersionChain) RecordUnconditional(key string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.of(key).blind = true
+	c.linksFor(key).unconditional = true
 }
 
-// of are a key's writes. The caller holds mu.
-func (c *VersionChain) of(key string) *links {
+// linksFor returns the writes of key. The caller holds mu.
+func (c *VersionChain) linksFor(key string) *links {
 	if c.keys == nil {
 		c.keys = map[string]*links{}
 	}
@@ -55,21 +54,21 @@ func (c *VersionChain) of(key string) *links {
 	return c.keys[key]
 }
 
-// Tokens returns the tokens of a key's writes in their order, as History wants them; nil: it is
-// not known. It is an error of t's where one write is missing, or two replaced the same version.
+// Tokens returns the tokens of a key's writes in order, or nil if the order is unknown. It fails t
+// if a write is missing or two writes replaced the same version.
 func (c *VersionChain) Tokens(t testing.TB, key string) (all []tokens.Token) {
 	t.Helper()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	of := c.of(key)
-	if of.blind {
+	l := c.linksFor(key)
+	if l.unconditional {
 		return nil
 	}
-	for at, ok := of.next[""]; ok && len(all) < of.all; at, ok = of.next[at.version] {
+	for at, ok := l.next[""]; ok && len(all) < l.count; at, ok = l.next[at.version] {
 		all = append(all, at.token)
 	}
-	if len(all) != of.all {
-		t.Errorf("of %d writes of %q that were taken %d follow one another", of.all, key, len(all))
+	if len(all) != l.count {
+		t.Errorf("%d writes of %q succeeded, but only %d form a chain", l.count, key, len(all))
 	}
 	return all
 }

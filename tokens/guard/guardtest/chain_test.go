@@ -7,17 +7,17 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func TestChain(t *testing.T) {
+func TestVersionChainOrdersWrites(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
-		note   func(*VersionChain)
+		record func(*VersionChain)
 		want   []tokens.Token
 		failed bool
 	}{
-		{name: "nothing", note: func(*VersionChain) {}},
+		{name: "nothing", record: func(*VersionChain) {}},
 		{
-			name: "answers out of order", want: []tokens.Token{5, 7, 6},
-			note: func(c *VersionChain) {
+			name: "responses out of order", want: []tokens.Token{5, 7, 6},
+			record: func(c *VersionChain) {
 				c.Record("k", "b", "c", 6)
 				c.Record("k", "a", "b", 7)
 				c.Record("k", "", "a", 5)
@@ -25,23 +25,23 @@ func TestChain(t *testing.T) {
 		},
 		{
 			name: "another key", want: []tokens.Token{5},
-			note: func(c *VersionChain) { c.Record("k", "", "a", 5); c.Record("l", "a", "b", 6) },
+			record: func(c *VersionChain) { c.Record("k", "", "a", 5); c.Record("l", "a", "b", 6) },
 		},
 		{
-			name: "one replaced twice", want: []tokens.Token{5, 7}, failed: true,
-			note: func(c *VersionChain) {
+			name: "version replaced twice", want: []tokens.Token{5, 7}, failed: true,
+			record: func(c *VersionChain) {
 				c.Record("k", "", "a", 5)
 				c.Record("k", "a", "b", 6)
 				c.Record("k", "a", "c", 7)
 			},
 		},
 		{
-			name: "one is missing", want: []tokens.Token{5}, failed: true,
-			note: func(c *VersionChain) { c.Record("k", "", "a", 5); c.Record("k", "b", "c", 6) },
+			name: "missing write", want: []tokens.Token{5}, failed: true,
+			record: func(c *VersionChain) { c.Record("k", "", "a", 5); c.Record("k", "b", "c", 6) },
 		},
 		{
 			name: "without a condition",
-			note: func(c *VersionChain) {
+			record: func(c *VersionChain) {
 				c.Record("k", "", "a", 5)
 				c.RecordUnconditional("k")
 				c.Record("k", "x", "b", 6)
@@ -49,7 +49,7 @@ func TestChain(t *testing.T) {
 		},
 	} {
 		var c VersionChain
-		tt.note(&c)
+		tt.record(&c)
 		r := &recorder{TB: t}
 		if got := c.Tokens(r, "k"); !slices.Equal(got, tt.want) || r.Failed() != tt.failed {
 			t.Errorf("%s: got %v, failed: %v; want %v, %v", tt.name, got, r.Failed(), tt.want, tt.failed)

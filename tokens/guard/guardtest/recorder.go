@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// recorder is a testing.TB whose failure is noted, and is not the test's own.
+// recorder is a testing.TB that records failures and skips instead of reporting them.
 type recorder struct {
 	testing.TB
 	mu       sync.Mutex // guards what follows
@@ -18,7 +18,7 @@ type recorder struct {
 	cleanups []func()
 }
 
-// run calls f, which may end by FailNow, and then what it has given to Cleanup.
+// run calls f and then the registered cleanups.
 func (r *recorder) run(f func()) {
 	r.inGoroutine(f)
 	r.mu.Lock()
@@ -29,7 +29,7 @@ func (r *recorder) run(f func()) {
 	}
 }
 
-// inGoroutine calls f in a goroutine of its own, which FailNow may end.
+// inGoroutine isolates the caller from the runtime.Goexit in FailNow and SkipNow.
 func (r *recorder) inGoroutine(f func()) {
 	done := make(chan struct{})
 	go func() {
@@ -39,7 +39,7 @@ func (r *recorder) inGoroutine(f func()) {
 	<-done
 }
 
-// first is the first failure's message.
+// first returns the first failure message.
 func (r *recorder) first() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -49,18 +49,16 @@ func (r *recorder) first() string {
 	return r.failures[0]
 }
 
-func (r *recorder) note(message string) {
+func (r *recorder) record(message string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.failed = true
 	r.failures = append(r.failures, message)
 }
 
-// What a testing.TB does at a failure.
-
-func (r *recorder) Error(args ...any)                 { r.note(fmt.Sprint(args...)) }
-func (r *recorder) Errorf(format string, args ...any) { r.note(fmt.Sprintf(format, args...)) }
-func (r *recorder) Fail()                             { r.note("failed") }
+func (r *recorder) Error(args ...any)                 { r.record(fmt.Sprint(args...)) }
+func (r *recorder) Errorf(format string, args ...any) { r.record(fmt.Sprintf(format, args...)) }
+func (r *recorder) Fail()                             { r.record("failed") }
 
 func (r *recorder) Fatal(args ...any) {
 	r.Error(args...)
@@ -82,8 +80,6 @@ func (r *recorder) Failed() bool {
 	defer r.mu.Unlock()
 	return r.failed
 }
-
-// A case that skips itself finds nothing.
 
 func (r *recorder) Skip(...any)          { r.SkipNow() }
 func (r *recorder) Skipf(string, ...any) { r.SkipNow() }

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestRecorder(t *testing.T) {
+func TestRecorderCapturesFailures(t *testing.T) {
 	for _, tt := range []struct {
 		name            string
 		run             func(testing.TB)
@@ -16,7 +16,7 @@ func TestRecorder(t *testing.T) {
 		{name: "error", run: func(t testing.TB) { t.Errorf("a %d", 1); t.Error("b") }, failed: true, first: "a 1"},
 		{name: "fatal", run: func(t testing.TB) { t.Fatal("a"); t.Error("b") }, failed: true, first: "a"},
 		{name: "skips", run: func(t testing.TB) { t.Skip("a"); t.Error("b") }, skipped: true, first: "no message"},
-		{name: "fails while it cleans up", run: func(t testing.TB) { t.Cleanup(func() { t.Fatal("late") }) }, failed: true, first: "late"},
+		{name: "cleanup fails", run: func(t testing.TB) { t.Cleanup(func() { t.Fatal("late") }) }, failed: true, first: "late"},
 	} {
 		r := &recorder{TB: t}
 		var order []string
@@ -34,18 +34,18 @@ func TestRecorder(t *testing.T) {
 	}
 }
 
-// Stores name cases in Skips, and programs compare what they print.
-func TestCaseNames(t *testing.T) {
+// Store.Skips and scripts/conformance identify cases by name.
+func TestCasesAreUniqueAndCoverMutants(t *testing.T) {
 	seen := map[string]bool{}
 	for _, c := range cases() {
 		if seen[c.name] || c.name == "" || c.run == nil {
-			t.Errorf("case %q is there twice, or empty", c.name)
+			t.Errorf("case %q is duplicated or empty", c.name)
 		}
 		seen[c.name] = true
 	}
 	for _, m := range []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim, NoWriteID} {
-		if !slices.ContainsFunc(cases(), func(c testCase) bool { return slices.Contains(c.finds, m) }) {
-			t.Errorf("no case is there to find %q", m)
+		if !slices.ContainsFunc(cases(), func(c testCase) bool { return slices.Contains(c.detects, m) }) {
+			t.Errorf("no case detects %q", m)
 		}
 	}
 }

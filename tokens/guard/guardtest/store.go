@@ -7,78 +7,74 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// Store is a store under test, empty or not: every case uses scopes and keys of its own.
+// Store is a store under test. It need not be empty, because cases use random scopes and keys.
 type Store struct {
 	Name string
-	// SharedFence says that one fence stands for all documents of a scope; else each has a
-	// token of its own.
+	// SharedFence is set if one fence covers the whole scope, instead of a token per document.
 	SharedFence bool
-	// Open returns a guard with a connection and a memory of its own, as another process
-	// would have them. It is closed when t ends.
+	// Open returns a guard with its own connection and cache, as if in a separate process. It must
+	// release its resources when t ends.
 	Open func(t testing.TB, o Options) guard.Documents
-	// Raw is the same store without a guard.
+	// Raw accesses the same store without a guard.
 	Raw Raw
-	// Mutants are the faults that Open can plant (Options.Mutant).
+	// Mutants lists the values of Options.Mutant that Open supports.
 	Mutants []Mutant
-	// MinInFlight is how many requests the store takes at the same time at least; 0: 16.
-	// It is less only where the store itself lets one write after the other.
+	// MinInFlight is the number of concurrent writes that the store must allow (default 16). Lower
+	// it only for stores that serialize writers.
 	MinInFlight int
-	// Skips are the cases that do not apply, by name, with the reason.
+	// Skips maps the names of cases that do not apply to the reason.
 	Skips map[string]string
 }
 
-// Options are what Open is asked for.
+// Options configures a guard returned by Store.Open.
 type Options struct {
 	Scope                     string
-	Field                     string // of the token; empty: the default
+	Field                     string // token field; empty for the default
 	WriteOnce, RejectUnfenced bool
-	// Injector stands between the guard and the store; nil: nothing does.
+	// Injector, if not nil, must receive every write request.
 	Injector *Injector
-	// Retries says that the client library repeats what got no answer, as it does by
-	// default; else it does not.
+	// Retries enables the client library's automatic retries.
 	Retries bool
-	// Down has the guard connect to an address at which nobody listens.
+	// Down makes the guard connect to an address with no listener.
 	Down bool
-	// Mutant is a fault that is planted in the requests, after the guard has made them.
+	// Mutant is the bug to introduce into the guard's requests.
 	Mutant Mutant
 }
 
-// Mutant is a fault of a guard's. A suite that does not find it is worth nothing.
+// Mutant is a deliberate bug that the suite must detect.
 type Mutant string
 
-// The mutants. Each is planted in the requests that the guard really sends.
+// Each mutant is applied by rewriting the requests of the real guard.
 const (
 	NoMutant Mutant = ""
-	// NoCondition removes the condition of writes.
+	// NoCondition removes the condition from writes.
 	NoCondition Mutant = "no condition"
-	// ReadThenWrite removes it too, but has a read of the token before each write refuse a
-	// lower one: the recipe that most people use.
+	// ReadThenWrite replaces the condition with a separate read of the token, a common mistake.
 	ReadThenWrite Mutant = "read, then write"
-	// UnlockedFence reads the fence without its lock.
+	// UnlockedFence reads the fence without locking it.
 	UnlockedFence Mutant = "fence without lock"
-	// NoClaim answers claims without doing anything. What a claim would have left is left by
-	// the first write: a guard that cannot write shows nothing.
+	// NoClaim acknowledges claims without applying them. The first write must raise the fence
+	// instead, so that the guard still works for a single holder.
 	NoClaim Mutant = "no claim"
-	// NoWriteID leaves the write id out of conditions, so that only tokens are compared.
+	// NoWriteID removes the write ID from conditions, so that only tokens are compared.
 	NoWriteID Mutant = "no write id"
 )
 
-// Raw reads and writes a store past any guard, as people and old programs do.
+// Raw accesses a store without a guard, as an operator or a legacy program would.
 type Raw interface {
-	// Seed makes key a document of data, with token in the token's field: nil (no such
-	// field), an int64, a float64 or a string. There is neither a scope nor a write id.
-	// A store that cannot hold such a value skips t.
+	// Seed stores a document without a scope or write ID. The token is an int64, a float64, a
+	// string, or nil to omit the field. Seed skips t if the store cannot hold that value.
 	Seed(t testing.TB, key string, data []byte, token any)
-	// Inspect returns what a key has; token is 0 where there is none or what is none, data is nil
-	// where there is nothing or a tombstone. It may be called by any goroutine.
+	// Inspect returns the stored token (0 if missing or invalid) and data (nil if missing or
+	// deleted). It may be called from any goroutine.
 	Inspect(t testing.TB, scope, key string) (token tokens.Token, data []byte)
-	// SetFence sets the fence of a scope, of key where each document has its own token, to a
-	// token; 0 deletes it.
+	// SetFence overwrites the scope's fence, or the token of key in per-document mode. A token of 0
+	// deletes it.
 	SetFence(t testing.TB, scope, key string, token tokens.Token)
 }
 
-// History is a Raw that can tell the tokens of all writes of a key that the store has
-// taken, claims among them, in the store's order. Where the store tells none a Chain may.
+// History is an optional extension of Raw. It returns the tokens of all writes and claims of a key
+// in the store's order. Stores that keep no history can use a VersionChain.
 type History interface {
 	History(t testing.TB, scope, key string) []tokens.Token
 }

@@ -8,21 +8,20 @@ import (
 	"net/http"
 )
 
-// Transport is a Wire in the place of an HTTP client's transport: requests of which writes
-// says so get their fates, all others go to base as they are. Bodies are kept in memory,
-// so that a request can be carried out when its caller is gone.
-func (w *Injector) Transport(base http.RoundTripper, writes func(*http.Request) bool) http.RoundTripper {
-	return &wireTransport{wire: w, base: base, writes: writes}
+// Transport wraps base and injects faults into the requests for which writes returns true. It
+// buffers bodies, so that a delayed request can be sent after its caller has returned.
+func (inj *Injector) Transport(base http.RoundTripper, writes func(*http.Request) bool) http.RoundTripper {
+	return &faultyTransport{injector: inj, base: base, writes: writes}
 }
 
-type wireTransport struct {
-	wire   *Injector
-	base   http.RoundTripper
-	writes func(*http.Request) bool
+type faultyTransport struct {
+	injector *Injector
+	base     http.RoundTripper
+	writes   func(*http.Request) bool
 }
 
 // RoundTrip implements http.RoundTripper.
-func (t *wireTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+func (t *faultyTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if !t.writes(r) {
 		return t.base.RoundTrip(r)
 	}
@@ -30,11 +29,11 @@ func (t *wireTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the request: %w", err)
 	}
-	kept := r.Clone(r.Context()) // the caller may change r when it has its answer
-	var answer *http.Response
-	err = t.wire.Do(r.Context(), func(ctx context.Context) error {
-		sent := kept.Clone(ctx)
-		if kept.Body != nil {
+	clone := r.Clone(r.Context()) // the caller may modify r after RoundTrip returns
+	var resp *http.Response
+	err = t.injector.Do(r.Context(), func(ctx context.Context) error {
+		sent := clone.Clone(ctx)
+		if clone.Body != nil {
 			sent.Body = io.NopCloser(bytes.NewReader(body))
 		}
 		got, err := t.base.RoundTrip(sent)
@@ -43,20 +42,20 @@ func (t *wireTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 		}
 		content, err := drain(got.Body)
 		if err != nil {
-			return fmt.Errorf("read the answer: %w", err)
+			return fmt.Errorf("read the response: %w", err)
 		}
 		got.Body = io.NopCloser(bytes.NewReader(content))
 		got.Request = r
-		answer = got
+		resp = got
 		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
-	return answer, nil
+	return resp, nil
 }
 
-// drain reads a body to its end and closes it.
+// drain reads and closes body.
 func drain(body io.ReadCloser) ([]byte, error) {
 	if body == nil {
 		return nil, nil

@@ -9,217 +9,218 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// unknownCases are about requests without an answer.
+// unknownCases covers requests that get no response.
 func unknownCases() []testCase {
 	return slices.Concat(
-		bothRepeats(testCase{name: "lost request"}, func(c *trial, repeats bool) { lost(c, repeats, DropRequest) }),
-		bothRepeats(testCase{name: "lost answer"}, func(c *trial, repeats bool) { lost(c, repeats, DropResponse) }),
-		bothRepeats(testCase{name: "late write, then one of the same token", finds: []Mutant{NoWriteID, NoCondition, ReadThenWrite}}, lateThenSame),
-		bothRepeats(testCase{name: "late write, then a newer claim", finds: []Mutant{NoCondition, ReadThenWrite, NoClaim}}, lateThenNewer),
-		bothRepeats(testCase{name: "late claim"}, lateClaim),
-		bothRepeats(testCase{name: "unknown update, then another", finds: []Mutant{NoWriteID}}, unknownUpdate),
-		bothRepeats(testCase{name: "unknown write, then a newer claim"}, func(c *trial, repeats bool) { unknownThenNewer(c, repeats, Delay) }),
-		bothRepeats(testCase{name: "saved without an answer, then a newer write"}, func(c *trial, repeats bool) { unknownThenNewer(c, repeats, DropResponse) }),
-		[]testCase{{name: "context ends on the way", run: endsOnTheWay}},
+		retryVariants(testCase{name: "lost request"}, func(c *fixture, retries bool) { lost(c, retries, DropRequest) }),
+		retryVariants(testCase{name: "lost response"}, func(c *fixture, retries bool) { lost(c, retries, DropResponse) }),
+		retryVariants(testCase{name: "delayed write, then a write with the same token", detects: []Mutant{NoWriteID, NoCondition, ReadThenWrite}}, delayedThenSame),
+		retryVariants(testCase{name: "delayed write, then a newer claim", detects: []Mutant{NoCondition, ReadThenWrite, NoClaim}}, delayedThenNewer),
+		retryVariants(testCase{name: "delayed claim"}, delayedClaim),
+		retryVariants(testCase{name: "unacknowledged update, then another update", detects: []Mutant{NoWriteID}}, unknownUpdate),
+		retryVariants(testCase{name: "unacknowledged write, then a newer claim"}, func(c *fixture, retries bool) { unknownThenNewer(c, retries, Delay) }),
+		retryVariants(testCase{name: "lost response, then a newer write"}, func(c *fixture, retries bool) { unknownThenNewer(c, retries, DropResponse) }),
+		[]testCase{{name: "context canceled in flight", run: canceledInFlight}},
 	)
 }
 
-// only gives the first requests these fates, and the last of them to all that follow.
-func only(fates ...Fault) func(int) Fault {
-	return func(n int) Fault { return fates[min(n, len(fates)-1)] }
+// sequence returns a plan that applies faults in order and then repeats the last one.
+func sequence(faults ...Fault) func(int) Fault {
+	return func(n int) Fault { return faults[min(n, len(faults)-1)] }
 }
 
-// lost has the first request of each call get no answer.
-func lost(c *trial, repeats bool, fate Fault) {
-	g, w := c.wired(repeats)
-	for _, t := range []tokens.Token{base + 1, base + 2} { // a document that is absent, and one that is there
+// lost injects fault into the first request of each call.
+func lost(c *fixture, retries bool, fault Fault) {
+	g, inj := c.newFaultyGuard(retries)
+	for _, t := range []tokens.Token{base + 1, base + 2} { // first a new document, then an existing one
 		for i, do := range []func() error{
-			func() error { return g.Claim(c.as(t), c.key+"-claimed") },
-			func() error { return g.Put(c.as(t), c.key, []byte("1")) },
-			func() error { return g.Put(c.as(t), c.key, []byte("5")) },
-			func() error { return increment(c.as(t), g, c.key) },
-			func() error { return increment(c.as(t), c.open(Options{Injector: w, Retries: repeats}), c.key) },
+			func() error { return g.Claim(c.withToken(t), c.key+"-claimed") },
+			func() error { return g.Put(c.withToken(t), c.key, []byte("1")) },
+			func() error { return g.Put(c.withToken(t), c.key, []byte("5")) },
+			func() error { return increment(c.withToken(t), g, c.key) },
+			func() error {
+				return increment(c.withToken(t), c.open(Options{Injector: inj, Retries: retries}), c.key)
+			},
 		} {
-			w.Plan(only(fate, Pass))
-			c.ok(do(), fmt.Sprintf("call %d under %v", i, t))
+			inj.Plan(sequence(fault, Pass))
+			c.must(do(), fmt.Sprintf("call %d under %v", i, t))
 		}
-		c.holds(t, "7")
+		c.wantStored(t, "7")
 	}
-	w.Plan(only(fate, Pass))
-	c.ok(g.Delete(c.as(base+2), c.key), "Delete")
-	c.holds(base+2, "")
+	inj.Plan(sequence(fault, Pass))
+	c.must(g.Delete(c.withToken(base+2), c.key), "Delete")
+	c.wantStored(base+2, "")
 }
 
-// unanswered makes a call whose first request has a fate and whose others are all lost,
-// until its context ends. What has come of it must be unknown.
-func (c *trial) unanswered(w *Injector, fate Fault, ctx context.Context, call func(context.Context) error) {
+// wantUnknown injects fault into the call's first request, drops the retry and cancels the call.
+// The call must return ErrUnknown.
+func (c *fixture) wantUnknown(inj *Injector, fault Fault, ctx context.Context, call func(context.Context) error) {
 	c.Helper()
-	w.Plan(only(fate, DropRequest))
+	inj.Plan(sequence(fault, DropRequest))
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c.group.Go(func() {
-		if w.Await(ctx, 2) == nil {
+		if inj.Await(ctx, 2) == nil {
 			cancel()
 		}
 	})
 	err := call(ctx)
-	c.is(err, "a call without an answer", guard.ErrUnknown)
-	c.isNot(err, "a call without an answer", guard.ErrStale)
-	w.Plan(nil)
+	c.wantErr(err, "call without a response", guard.ErrUnknown)
+	c.wantNotErr(err, "call without a response", guard.ErrStale)
+	inj.Plan(nil)
 }
 
-// lateThenSame has a write land after a later one of the same token.
-func lateThenSame(c *trial, repeats bool) {
+// delayedThenSame delivers a write after a later write with the same token.
+func delayedThenSame(c *fixture, retries bool) {
 	for _, op := range writes {
 		for _, existing := range []bool{false, true} {
 			for _, sameGuard := range []bool{false, true} {
 				c.key += "x"
 				if existing {
-					c.put(c.plain(), base+1, "before")
+					c.put(c.newGuard(), base+1, "before")
 				}
-				g, w := c.wired(repeats)
+				g, inj := c.newFaultyGuard(retries)
 				c.claim(g, base+1)
-				c.unanswered(w, Delay, c.as(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
+				c.wantUnknown(inj, Delay, c.withToken(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
 				later := g
 				if !sameGuard {
-					later = c.plain()
+					later = c.newGuard()
 				}
 				c.put(later, base+1, "later")
-				w.Release()
+				inj.Release()
 				if c.data() != "later" {
-					c.Errorf("a late %s (document there: %v, later write by the same guard: %v) has undone a later write: the store has %q",
+					c.Errorf("delayed %s (existing document: %v, same guard: %v) undid a later write: the store has %q",
 						op.name, existing, sameGuard, c.data())
 				}
 				c.put(g, base+1, "last")
-				c.holds(base+1, "last")
+				c.wantStored(base+1, "last")
 			}
 		}
 	}
 }
 
-// lateThenNewer has a write land after a newer holder has claimed and read.
-func lateThenNewer(c *trial, repeats bool) {
+// delayedThenNewer delivers a write after a newer holder has claimed and read.
+func delayedThenNewer(c *fixture, retries bool) {
 	for _, op := range writes {
 		for _, existing := range []bool{false, true} {
 			c.key, c.scope = c.key+"x", c.scope+"x"
 			want := ""
 			if existing {
 				want = "before"
-				c.put(c.plain(), base+1, want)
+				c.put(c.newGuard(), base+1, want)
 			}
-			g, w := c.wired(repeats)
+			g, inj := c.newFaultyGuard(retries)
 			c.claim(g, base+1)
-			c.unanswered(w, Delay, c.as(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
-			newer := c.plain()
-			got, err := newer.Get(c.as(base+2), c.key)
+			c.wantUnknown(inj, Delay, c.withToken(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
+			newer := c.newGuard()
+			got, err := newer.Get(c.withToken(base+2), c.key)
 			if existing {
-				c.ok(err, "Get of the newer")
+				c.must(err, "Get of the newer")
 			} else {
-				c.is(err, "Get of the newer", guard.ErrNotFound)
+				c.wantErr(err, "Get of the newer", guard.ErrNotFound)
 			}
-			w.Release()
+			inj.Release()
 			if c.data() != want || string(got) != want {
-				c.Errorf("the newer one has read %q; after a late %s the store has %q, want %q", got, op.name, c.data(), want)
+				c.Errorf("the new holder read %q; after a delayed %s the store has %q, want %q", got, op.name, c.data(), want)
 			}
-			c.is(op.do(c.as(base+1), g, c.key), op.name+" of the older", guard.ErrStale)
+			c.wantErr(op.do(c.withToken(base+1), g, c.key), op.name+" of the older", guard.ErrStale)
 			c.put(newer, base+2, "newer")
-			c.holds(base+2, "newer")
+			c.wantStored(base+2, "newer")
 		}
 	}
 }
 
-// lateClaim has a claim land after a newer one.
-func lateClaim(c *trial, repeats bool) {
-	c.put(c.plain(), base+1, "a")
-	g, w := c.wired(repeats)
-	w.Plan(only(Delay, DropRequest))
-	ctx, cancel := context.WithCancel(c.as(base + 2))
+// delayedClaim delivers a claim after a newer one.
+func delayedClaim(c *fixture, retries bool) {
+	c.put(c.newGuard(), base+1, "a")
+	g, inj := c.newFaultyGuard(retries)
+	inj.Plan(sequence(Delay, DropRequest))
+	ctx, cancel := context.WithCancel(c.withToken(base + 2))
 	defer cancel()
 	c.group.Go(func() {
-		if w.Await(ctx, 2) == nil {
+		if inj.Await(ctx, 2) == nil {
 			cancel()
 		}
 	})
 	if err := g.Claim(ctx, c.key); err == nil {
-		c.Error("Claim without an answer: got no error")
+		c.Error("Claim without a response: got no error")
 	}
-	newer := c.plain()
-	c.ok(newer.Claim(c.as(base+3), c.key), "Claim of the newer")
-	w.Plan(nil)
-	w.Release()
-	if newest, err := c.plain().HighestToken(c.ctx, c.key); newest != base+3 || err != nil {
-		c.Errorf("HighestToken after a late claim: got %v (%v), want %v", newest, err, base+3)
+	newer := c.newGuard()
+	c.must(newer.Claim(c.withToken(base+3), c.key), "Claim of the newer")
+	inj.Plan(nil)
+	inj.Release()
+	if highest, err := c.newGuard().HighestToken(c.ctx, c.key); highest != base+3 || err != nil {
+		c.Errorf("HighestToken after a late claim: got %v (%v), want %v", highest, err, base+3)
 	}
-	c.is(read.do(c.as(base+2), g, c.key), "Get of the older", guard.ErrStale)
+	c.wantErr(read.do(c.withToken(base+2), g, c.key), "Get of the older", guard.ErrStale)
 	c.get(newer, base+3, "a")
 }
 
-// unknownUpdate has an increment land late or not at all, beside one that is saved.
-func unknownUpdate(c *trial, repeats bool) {
-	for _, fate := range []Fault{Delay, DropResponse, DropRequest} {
+// unknownUpdate follows an unacknowledged increment with a successful one.
+func unknownUpdate(c *fixture, retries bool) {
+	for _, fault := range []Fault{Delay, DropResponse, DropRequest} {
 		c.key += "x"
-		c.ok(increment(c.as(base+1), c.plain(), c.key), "Update")
-		g, w := c.wired(repeats)
+		c.must(increment(c.withToken(base+1), c.newGuard(), c.key), "Update")
+		g, inj := c.newFaultyGuard(retries)
 		c.claim(g, base+1)
-		c.unanswered(w, fate, c.as(base+1), func(ctx context.Context) error { return increment(ctx, g, c.key) })
-		c.ok(increment(c.as(base+1), g, c.key), "Update after an unknown one")
+		c.wantUnknown(inj, fault, c.withToken(base+1), func(ctx context.Context) error { return increment(ctx, g, c.key) })
+		c.must(increment(c.withToken(base+1), g, c.key), "Update after an unknown outcome")
 		before := number([]byte(c.data()))
-		w.Release()
+		inj.Release()
 		after := number([]byte(c.data()))
 		if before < 2 || before > 3 || after < before || after > 3 {
-			c.Errorf("fate %d: the counter is at %d, and at %d after what was late; want 2 or 3, and never less", fate, before, after)
+			c.Errorf("fault %d: counter is %d before and %d after Release, want 2 or 3 and no decrease", fault, before, after)
 		}
 	}
 }
 
-// unknownThenNewer has a newer holder come while it is not known what has come of a write.
-func unknownThenNewer(c *trial, repeats bool, fate Fault) {
+// unknownThenNewer lets a newer holder claim while the outcome of a write is unknown.
+func unknownThenNewer(c *fixture, retries bool, fault Fault) {
 	for _, op := range writes {
 		c.key, c.scope = c.key+"x", c.scope+"x"
-		c.put(c.plain(), base+1, "before")
-		g, w := c.wired(repeats)
+		c.put(c.newGuard(), base+1, "before")
+		g, inj := c.newFaultyGuard(retries)
 		c.claim(g, base+1)
-		w.Plan(only(fate, Hold, Pass))
-		answer := c.start(func() error { return op.do(c.as(base+1), g, c.key) })
-		if !c.arrived(w, 2, answer) {
-			c.Fatalf("%s has not been sent again", op.name)
+		inj.Plan(sequence(fault, Hold, Pass))
+		result := c.start(func() error { return op.do(c.withToken(base+1), g, c.key) })
+		if !c.arrived(inj, 2, result) {
+			c.Fatalf("%s was not retried", op.name)
 		}
-		newer := c.plain()
-		c.ok(newer.Claim(c.as(base+2), c.key), "Claim of the newer")
-		if fate == DropResponse {
+		newer := c.newGuard()
+		c.must(newer.Claim(c.withToken(base+2), c.key), "Claim of the newer")
+		if fault == DropResponse {
 			c.put(newer, base+2, "newer")
 		}
 		before := c.data()
-		w.Release()
-		err := <-answer
-		// A store that knows again what it has carried out may tell that it was.
-		if fate != DropResponse || err != nil {
-			c.is(err, op.name+" that may have been saved before the newer one came", guard.ErrStale, guard.ErrUnknown)
+		inj.Release()
+		err := <-result
+		// A store that deduplicates requests may report success.
+		if fault != DropResponse || err != nil {
+			c.wantErr(err, op.name+" that may have preceded the new holder's claim", guard.ErrStale, guard.ErrUnknown)
 		}
 		if c.data() != before {
-			c.Errorf("%s of the older has changed %q to %q", op.name, before, c.data())
+			c.Errorf("%s by the old holder changed %q to %q", op.name, before, c.data())
 		}
 	}
 }
 
-// endsOnTheWay ends the context of a write while that is on its way.
-func endsOnTheWay(c *trial) {
+func canceledInFlight(c *fixture) {
 	for _, op := range writes {
 		c.key += "x"
-		c.put(c.plain(), base+1, "before")
-		g, w := c.wired(false)
+		c.put(c.newGuard(), base+1, "before")
+		g, inj := c.newFaultyGuard(false)
 		c.claim(g, base+1)
-		w.Plan(only(Hold))
-		ctx, cancel := context.WithCancel(c.as(base + 1))
-		answer := c.start(func() error { return op.do(ctx, g, c.key) })
-		if !c.arrived(w, 1, answer) {
-			c.Errorf("%s has sent no request over the wire", op.name)
+		inj.Plan(sequence(Hold))
+		ctx, cancel := context.WithCancel(c.withToken(base + 1))
+		result := c.start(func() error { return op.do(ctx, g, c.key) })
+		if !c.arrived(inj, 1, result) {
+			c.Errorf("%s bypassed the injector", op.name)
 		}
 		cancel()
-		c.is(<-answer, op.name, guard.ErrUnknown, context.Canceled)
-		w.Plan(nil)
+		c.wantErr(<-result, op.name, guard.ErrUnknown, context.Canceled)
+		inj.Plan(nil)
 		c.put(g, base+1, "later")
-		w.Release()
-		c.holds(base+1, "later")
+		inj.Release()
+		c.wantStored(base+1, "later")
 	}
 }

@@ -9,141 +9,136 @@ import (
 	"time"
 )
 
-// Fault is what happens to one request that writes.
+// Fault is what an Injector does to one write request.
 type Fault int
 
-// The fates.
+// The faults. Pass delivers the request normally.
 const (
 	Pass Fault = iota
-	// DropRequest: it does not come to the store, and the caller gets an error.
+	// DropRequest discards the request and returns an error.
 	DropRequest
-	// DropResponse: it is carried out, and the caller gets an error.
+	// DropResponse delivers the request and returns an error.
 	DropResponse
-	// Delay: the caller gets an error; the request is carried out when Release is called.
+	// Delay returns an error immediately and delivers the request on Release.
 	Delay
-	// Hold: the request is carried out when Release is called, and the caller waits for its
-	// answer. If its context ends before that, the request has become a late one.
+	// Hold blocks the caller until Release. If the context ends first, it acts like Delay.
 	Hold
 )
 
-// ErrDisconnected is what a caller gets instead of an answer. It does not tell whether the request
-// was carried out.
-var ErrDisconnected = errors.New("the connection was cut")
+// ErrDisconnected is the injected error. It does not reveal whether the request was delivered.
+var ErrDisconnected = errors.New("connection lost")
 
-// patience bounds how long a request may take that nobody waits for any more.
-const patience = 30 * time.Second
+// detachedTimeout limits a request whose caller is no longer waiting.
+const detachedTimeout = 30 * time.Second
 
-// Injector stands between a guard and its store, and gives the requests that write their
-// fates. The zero Wire lets all pass. It is safe for concurrent use.
+// Injector injects network faults into a guard's write requests. The zero value passes all
+// requests. It is safe for concurrent use.
 type Injector struct {
-	mu       sync.Mutex // guards what follows
-	plan     func(n int) Fault
-	n        int // requests since Plan
-	inFlight int
-	most     int
-	late     []func()
-	held     []chan struct{}
-	arrived  chan struct{} // closed with the next request that arrives
+	mu          sync.Mutex // guards what follows
+	plan        func(n int) Fault
+	n           int // requests since Plan
+	inFlight    int
+	maxInFlight int
+	delayed     []func()
+	held        []chan struct{}
+	arrived     chan struct{} // closed when the next request arrives
 }
 
-// Plan gives the n-th request from now on (from 0) its fate; nil: all pass. What is held
-// or late already remains so.
-func (w *Injector) Plan(plan func(n int) Fault) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.plan, w.n = plan, 0
+// Plan applies plan(n) to the nth request from now on, counting from 0. A nil plan passes all
+// requests. Requests that are already held or delayed are not affected.
+func (inj *Injector) Plan(plan func(n int) Fault) {
+	inj.mu.Lock()
+	defer inj.mu.Unlock()
+	inj.plan, inj.n = plan, 0
 }
 
-// Do carries out a request that writes, by send, which may be called later, by another
-// goroutine and with another context. An adapter calls it for each attempt, those that the
-// client library makes by itself too. What send sets may be read only after Do has
-// returned nil, or what is no ErrDisconnected while ctx lasts.
-func (w *Injector) Do(ctx context.Context, send func(context.Context) error) error {
-	fate, released := w.arrive(ctx, send)
-	defer w.leave()
-	switch fate {
+// Do applies the planned fault to a write request. Call it for every attempt, including the client
+// library's retries. It may call send later, from another goroutine and with another context, so do
+// not read send's results if Do returns ErrDisconnected or ctx has ended.
+func (inj *Injector) Do(ctx context.Context, send func(context.Context) error) error {
+	fault, released := inj.arrive(ctx, send)
+	defer inj.leave()
+	switch fault {
 	case DropRequest:
 		return ErrDisconnected
 	case DropResponse:
-		w.later(ctx, send)()
+		inj.detach(ctx, send)()
 		return ErrDisconnected
 	case Delay:
 		return ErrDisconnected
 	case Hold:
-		if !w.wait(ctx, released, send) {
+		if !inj.wait(ctx, released, send) {
 			return fmt.Errorf("%w: %w", ErrDisconnected, context.Cause(ctx))
 		}
 	}
 	return send(ctx)
 }
 
-// arrive counts a request in, and returns its fate; if that is Hold, with the channel that
-// Release closes.
-func (w *Injector) arrive(ctx context.Context, send func(context.Context) error) (fate Fault, released chan struct{}) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.plan != nil {
-		fate = w.plan(w.n)
+// arrive counts a request and returns its fault. For Hold, Release closes the returned channel.
+func (inj *Injector) arrive(ctx context.Context, send func(context.Context) error) (fault Fault, released chan struct{}) {
+	inj.mu.Lock()
+	defer inj.mu.Unlock()
+	if inj.plan != nil {
+		fault = inj.plan(inj.n)
 	}
-	switch fate {
+	switch fault {
 	case Delay:
-		w.late = append(w.late, w.later(ctx, send))
+		inj.delayed = append(inj.delayed, inj.detach(ctx, send))
 	case Hold:
 		released = make(chan struct{})
-		w.held = append(w.held, released)
+		inj.held = append(inj.held, released)
 	}
-	w.n++
-	w.inFlight++
-	w.most = max(w.most, w.inFlight)
-	if w.arrived != nil {
-		close(w.arrived)
-		w.arrived = nil
+	inj.n++
+	inj.inFlight++
+	inj.maxInFlight = max(inj.maxInFlight, inj.inFlight)
+	if inj.arrived != nil {
+		close(inj.arrived)
+		inj.arrived = nil
 	}
-	return fate, released
+	return fault, released
 }
 
-func (w *Injector) leave() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.inFlight--
+func (inj *Injector) leave() {
+	inj.mu.Lock()
+	defer inj.mu.Unlock()
+	inj.inFlight--
 }
 
-// later returns a function that carries a request out when its caller is gone.
-func (w *Injector) later(ctx context.Context, send func(context.Context) error) func() {
+// detach returns a function that sends the request even after ctx has ended.
+func (inj *Injector) detach(ctx context.Context, send func(context.Context) error) func() {
 	return func() {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), detachedTimeout)
 		defer cancel()
-		_ = send(ctx) // nobody is left who would read the answer
+		_ = send(ctx) // the response is discarded
 	}
 }
 
-// wait returns true when a held request is released. If ctx ends first, it makes it a late
-// one, and returns false.
-func (w *Injector) wait(ctx context.Context, released chan struct{}, send func(context.Context) error) bool {
+// wait blocks until Release. If ctx ends first, it marks the request as delayed and returns false.
+func (inj *Injector) wait(ctx context.Context, released chan struct{}, send func(context.Context) error) bool {
 	select {
 	case <-released:
 		return true
 	case <-ctx.Done():
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	i := slices.Index(w.held, released)
-	if i < 0 { // released in this moment
+	inj.mu.Lock()
+	defer inj.mu.Unlock()
+	i := slices.Index(inj.held, released)
+	if i < 0 { // released concurrently
 		return true
 	}
-	w.held = slices.Delete(w.held, i, i+1)
-	w.late = append(w.late, w.later(ctx, send))
+	inj.held = slices.Delete(inj.held, i, i+1)
+	inj.delayed = append(inj.delayed, inj.detach(ctx, send))
 	return false
 }
 
-// Release carries out all late requests, one after the other, and lets go those that are
-// held, all at once. It does not wait for those.
-func (w *Injector) Release() {
-	w.mu.Lock()
-	late, held := w.late, w.held
-	w.late, w.held = nil, nil
-	w.mu.Unlock()
-	for _, send := range late {
+// Release delivers the delayed requests in order, then unblocks the held requests without waiting
+// for them.
+func (inj *Injector) Release() {
+	inj.mu.Lock()
+	delayed, held := inj.delayed, inj.held
+	inj.delayed, inj.held = nil, nil
+	inj.mu.Unlock()
+	for _, send := range delayed {
 		send()
 	}
 	for _, released := range held {
@@ -151,37 +146,37 @@ func (w *Injector) Release() {
 	}
 }
 
-// Await returns when n requests have arrived since Plan, or with an error when ctx ends.
-func (w *Injector) Await(ctx context.Context, n int) error {
+// Await blocks until n requests have arrived since Plan, or ctx ends.
+func (inj *Injector) Await(ctx context.Context, n int) error {
 	for {
-		w.mu.Lock()
-		seen := w.n
-		if w.arrived == nil {
-			w.arrived = make(chan struct{})
+		inj.mu.Lock()
+		seen := inj.n
+		if inj.arrived == nil {
+			inj.arrived = make(chan struct{})
 		}
-		arrived := w.arrived
-		w.mu.Unlock()
+		arrived := inj.arrived
+		inj.mu.Unlock()
 		if seen >= n {
 			return nil
 		}
 		select {
 		case <-arrived:
 		case <-ctx.Done():
-			return fmt.Errorf("%d of %d requests have arrived: %w", seen, n, context.Cause(ctx))
+			return fmt.Errorf("only %d of %d requests arrived: %w", seen, n, context.Cause(ctx))
 		}
 	}
 }
 
-// Count is how many requests have arrived since Plan.
-func (w *Injector) Count() int {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.n
+// Count returns the number of requests since Plan.
+func (inj *Injector) Count() int {
+	inj.mu.Lock()
+	defer inj.mu.Unlock()
+	return inj.n
 }
 
-// MaxInFlight is how many requests were on their way at the same time at most.
-func (w *Injector) MaxInFlight() int {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.most
+// MaxInFlight returns the peak number of concurrent requests.
+func (inj *Injector) MaxInFlight() int {
+	inj.mu.Lock()
+	defer inj.mu.Unlock()
+	return inj.maxInFlight
 }

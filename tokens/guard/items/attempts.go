@@ -14,18 +14,16 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// ErrRetried is joined to the error of a swap that a client library had sent before by
-// itself, without an answer: the error tells what came of the last copy, an earlier one
-// may have been saved.
-var ErrRetried = errors.New("sent before, without an answer")
+// ErrRetried marks the error of a swap that the client library retried. The error describes the
+// last attempt, and an earlier one may have been applied.
+var ErrRetried = errors.New("retried by the client library")
 
-// Attempts counts how often a request is sent under one context, by any client that is made
-// of net/http. It is how a store learns of the repeats that an SDK makes silently.
+// Attempts counts the requests that a net/http client sends, to detect an SDK's silent retries.
 type Attempts struct{ n atomic.Int64 }
 
-// CountAttempts returns a context to make one call with, and the counter of what is sent under it:
-// of the requests that have one of headers, and none has two. Whatever else an SDK sends
-// under that context is not counted: it fetches credentials, or asks where the store is.
+// CountAttempts returns a context for one SDK call and a counter of the requests sent with it. It
+// counts only requests with one of the given headers, which excludes credential and discovery
+// requests. A request must not have more than one of them.
 func CountAttempts(ctx context.Context, headers ...string) (context.Context, *Attempts) {
 	a := new(Attempts)
 	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
@@ -37,27 +35,26 @@ func CountAttempts(ctx context.Context, headers ...string) (context.Context, *At
 	}), a
 }
 
-// Mark joins ErrRetried to err, unless it is certain that only one copy was sent, the one
-// that err tells of. A transport of the caller's that hides what it sends leaves that
-// uncertain.
+// Mark adds ErrRetried to a non-nil err unless it certainly describes the only attempt. With a
+// custom transport that ignores httptrace, a request that was sent counts as retried.
 func (a *Attempts) Mark(err error) error {
-	sent, told := a.n.Load(), int64(1)
+	sent, expected := a.n.Load(), int64(1)
 	if errors.Is(err, guard.ErrNotSent) {
-		told = 0
+		expected = 0
 	}
-	if err == nil || sent == told {
+	if err == nil || sent == expected {
 		return err
 	}
 	return fmt.Errorf("%w (%w)", err, ErrRetried)
 }
 
-// IsConnectError reports whether err, of a client that is made of net/http, says that there was
-// no connection to send a request on: a store tells it as guard.ErrNotSent.
+// IsConnectError reports whether a net/http client failed before it had a connection. A Store
+// should report such errors as guard.ErrNotSent.
 func IsConnectError(err error) bool {
 	if op, ok := errors.AsType[*net.OpError](err); ok && (op.Op == "dial" || op.Op == "proxyconnect") {
 		return true
 	}
-	_, unknown := errors.AsType[*net.DNSError](err)
-	_, distrusted := errors.AsType[*tls.CertificateVerificationError](err)
-	return unknown || distrusted
+	_, dnsErr := errors.AsType[*net.DNSError](err)
+	_, certErr := errors.AsType[*tls.CertificateVerificationError](err)
+	return dnsErr || certErr
 }

@@ -11,36 +11,36 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-func TestAttempts(t *testing.T) {
+func TestAttemptsMarksRetriedErrors(t *testing.T) {
 	both := servers(t)
 	for _, tt := range []struct {
-		sent     int
-		err      error
-		repeated bool
+		sent    int
+		err     error
+		retried bool
 	}{
 		{1, nil, false},
-		{2, nil, false}, // what was saved was saved
+		{2, nil, false}, // success is never marked
 		{1, items.ErrRejected, false},
 		{2, items.ErrRejected, true},
-		{0, items.ErrRejected, true}, // a transport that hides what it sends
+		{0, items.ErrRejected, true}, // a transport that ignores httptrace
 		{0, guard.ErrNotSent, false},
 		{1, guard.ErrNotSent, true},
 	} {
 		for _, server := range both {
 			ctx, attempts := items.CountAttempts(t.Context(), "x-One", "X-Condition")
 			for range tt.sent {
-				send(t, ctx, server, "token") // which the client needs first
+				send(t, ctx, server, "token") // a credential request is not counted
 				send(t, ctx, server, "x-condition")
 			}
 			err := attempts.Mark(tt.err)
-			if errors.Is(err, items.ErrRetried) != tt.repeated || !errors.Is(err, tt.err) {
-				t.Errorf("%v after %d attempts: got %v, repeated: want %v", tt.err, tt.sent, err, tt.repeated)
+			if errors.Is(err, items.ErrRetried) != tt.retried || !errors.Is(err, tt.err) {
+				t.Errorf("%v after %d attempts: got %v, want retried = %v", tt.err, tt.sent, err, tt.retried)
 			}
 		}
 	}
 }
 
-// servers are one for each version of HTTP.
+// servers returns an HTTP/1.1 and an HTTP/2 server.
 func servers(t *testing.T) []*httptest.Server {
 	first := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	second := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -62,23 +62,23 @@ func send(t *testing.T, ctx context.Context, server *httptest.Server, header str
 		t.Fatal(err)
 	}
 	r.Header.Set(header, "x")
-	answer, err := server.Client().Do(r)
+	resp, err := server.Client().Do(r)
 	if err != nil {
 		t.Fatal(err)
 	}
-	answer.Body.Close()
-	if answer.StatusCode != http.StatusOK {
-		t.Fatalf("got %s", answer.Status)
+	resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		t.Fatalf("got %s", resp.Status)
 	}
 }
 
-func TestFieldNames(t *testing.T) {
+func TestMetaFieldNames(t *testing.T) {
 	for name, want := range map[string][2]string{
 		items.DefaultField: {"last_fencing_scope", "last_fencing_write"},
 		"fence":            {"fence_scope", "fence_write"},
 	} {
 		if scope, write := items.MetaFields(name); scope != want[0] || write != want[1] {
-			t.Errorf("Beside(%q): got %q and %q, want %q", name, scope, write, want)
+			t.Errorf("MetaFields(%q): got %q and %q, want %q", name, scope, write, want)
 		}
 	}
 }

@@ -13,12 +13,12 @@ import (
 
 // Claim implements guard.Guard.
 func (d *Documents) Claim(ctx context.Context, keys ...string) error {
-	f, err := d.enter(ctx, keys...)
+	f, err := d.begin(ctx, keys...)
 	switch {
 	case err != nil || d.Fence != nil:
 		return err
 	case len(keys) == 0:
-		return &guard.InvalidError{Field: "keys", Want: "at least one: each document of this guard has a token of its own"}
+		return &guard.InvalidError{Field: "keys", Want: "at least one key for a per-document guard"}
 	}
 	for _, k := range keys {
 		if d.seen(k).Token == f.Token {
@@ -31,72 +31,70 @@ func (d *Documents) Claim(ctx context.Context, keys ...string) error {
 	return nil
 }
 
-// persist repeats a step of a claim, which changes nothing when it is repeated, until it is
-// certain what has come of it.
-func persist(ctx context.Context, what string, step func() error) error {
+// retryClaim retries an idempotent claim step after conflicts and lost responses.
+func retryClaim(ctx context.Context, target string, step func() error) error {
 	var last error
-	unanswered := 0
+	lost := 0
 	for n := range backoff.MaxConflicts {
 		if err := backoff.Conflict(ctx, n, last); err != nil {
 			return err
 		}
 		last = step()
 		switch {
-		case last == nil || final(last):
+		case last == nil || isPermanent(last):
 			return last
-		case !certain(last):
-			unanswered++
+		case !isDefinite(last):
+			lost++
 		}
-		if unanswered == backoff.MaxSends {
-			return fmt.Errorf("no answer to %d requests to claim %s: %w", backoff.MaxSends, what, last)
+		if lost == backoff.MaxSends {
+			return fmt.Errorf("no response after %d attempts to claim %s: %w", backoff.MaxSends, target, last)
 		}
 	}
-	return fmt.Errorf("%w: %s could not be claimed in %d attempts (%w)", guard.ErrBusy, what, backoff.MaxConflicts, last)
+	return fmt.Errorf("%w: cannot claim %s after %d attempts (%w)", guard.ErrBusy, target, backoff.MaxConflicts, last)
 }
 
-// raise makes an item's token f's, and returns the item. Where there is nothing it leaves a
-// tombstone, which keeps the token.
-func (d *Documents) raise(ctx context.Context, key string, f guard.Fence) (now Item, err error) {
-	err = persist(ctx, strconv.Quote(key), func() error {
-		if now, err = d.load(ctx, key, f); err == nil && now.Token != f.Token {
-			now, err = d.raiseFrom(ctx, key, now, f)
+// raise claims an item and returns it. For a missing key it writes a tombstone to hold the token.
+func (d *Documents) raise(ctx context.Context, key string, f guard.Fence) (current Item, err error) {
+	err = retryClaim(ctx, strconv.Quote(key), func() error {
+		if current, err = d.load(ctx, key, f); err == nil && current.Token != f.Token {
+			current, err = d.raiseFrom(ctx, key, current, f)
 		}
 		return err
 	})
 	if err == nil {
-		d.remember(key, now)
+		d.remember(key, current)
 	}
-	return now, err
+	return current, err
 }
 
-func (d *Documents) raiseFrom(ctx context.Context, key string, now Item, f guard.Fence) (_ Item, err error) {
-	next := now
+func (d *Documents) raiseFrom(ctx context.Context, key string, current Item, f guard.Fence) (_ Item, err error) {
+	next := current
 	next.Meta = Meta{Scope: f.Scope, Token: f.Token, WriteID: claimID()}
-	if !now.Exists {
+	if !current.Exists {
 		next.Exists, next.Deleted = true, true
 	}
-	if r, ok := d.Store.(Raiser); ok && now.Exists {
-		next.Version, err = r.Raise(ctx, key, now, next.Meta)
+	if r, ok := d.Store.(Raiser); ok && current.Exists {
+		next.Version, err = r.Raise(ctx, key, current, next.Meta)
 	} else {
-		next.Version, err = d.Store.Swap(ctx, Swap{Key: key, Prev: now, Next: next})
+		next.Version, err = d.Store.Swap(ctx, Swap{Key: key, Prev: current, Next: next})
 	}
 	return next, err
 }
 
-// final reports whether nothing would come of another attempt.
-func final(err error) bool {
-	var changed *ConflictError
-	return !errors.As(err, &changed) && certain(err) && !errors.Is(err, guard.ErrBusy)
+// isPermanent reports whether a retry would fail in the same way.
+func isPermanent(err error) bool {
+	var conflict *ConflictError
+	return !errors.As(err, &conflict) && isDefinite(err) && !errors.Is(err, guard.ErrBusy)
 }
 
-// fenceSeen is the greatest token at which this process has seen the scope's fence.
+// fenceSeen returns the highest token that this guard has seen in the shared fence.
 func (d *Documents) fenceSeen() tokens.Token {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.fence
 }
 
-// raiseFence makes the scope's fence t, once.
+// raiseFence raises the shared fence to t, unless this guard has already seen it at t.
 func (d *Documents) raiseFence(ctx context.Context, t tokens.Token) error {
 	seen := d.fenceSeen()
 	switch {
@@ -106,71 +104,70 @@ func (d *Documents) raiseFence(ctx context.Context, t tokens.Token) error {
 		return &guard.StaleError{Scope: d.Config.Scope, Offered: t, Seen: seen}
 	}
 	if seen > 0 {
-		if now, err := d.Fence.Read(ctx); err != nil {
+		if current, err := d.Fence.Read(ctx); err != nil {
 			return err
-		} else if now < seen {
-			return &guard.FenceLostError{Scope: d.Config.Scope, Claimed: seen, Found: now}
+		} else if current < seen {
+			return &guard.FenceLostError{Scope: d.Config.Scope, Claimed: seen, Found: current}
 		}
 	}
-	var now tokens.Token
-	err := persist(ctx, fmt.Sprintf("the fence of %q", d.Config.Scope), func() (err error) {
-		now, err = d.Fence.Raise(ctx, t)
+	var current tokens.Token
+	err := retryClaim(ctx, fmt.Sprintf("the fence of %q", d.Config.Scope), func() (err error) {
+		current, err = d.Fence.Raise(ctx, t)
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	return d.fenceAt(now, seen, t)
+	return d.checkFence(current, seen, t)
 }
 
-// fenceAt takes note of where the scope's fence is now, and says why the holder of t may
-// not go on. seen is where this process had seen it before it asked.
-func (d *Documents) fenceAt(now, seen, t tokens.Token) error {
+// checkFence records the fence's current token and returns an error if t may not proceed. seen is
+// the value of fenceSeen from before the request.
+func (d *Documents) checkFence(current, seen, t tokens.Token) error {
 	d.mu.Lock()
-	d.fence = max(d.fence, now)
+	d.fence = max(d.fence, current)
 	d.mu.Unlock()
 	switch {
-	case now < seen || now < t:
-		return &guard.FenceLostError{Scope: d.Config.Scope, Claimed: max(seen, t), Found: now}
-	case now > t:
-		return &guard.StaleError{Scope: d.Config.Scope, Offered: t, Seen: now}
+	case current < seen || current < t:
+		return &guard.FenceLostError{Scope: d.Config.Scope, Claimed: max(seen, t), Found: current}
+	case current > t:
+		return &guard.StaleError{Scope: d.Config.Scope, Offered: t, Seen: current}
 	}
 	return nil
 }
 
 // HighestToken implements guard.Guard.
-func (d *Documents) HighestToken(ctx context.Context, keys ...string) (newest tokens.Token, err error) {
+func (d *Documents) HighestToken(ctx context.Context, keys ...string) (highest tokens.Token, err error) {
 	if err := d.validate(keys); err != nil {
 		return 0, err
 	}
 	if d.Fence != nil {
 		seen := d.fenceSeen()
-		now, err := d.Fence.Read(ctx)
+		current, err := d.Fence.Read(ctx)
 		if err != nil {
 			return 0, err
 		}
-		return now, d.fenceAt(now, seen, now)
+		return current, d.checkFence(current, seen, current)
 	}
 	if len(keys) == 0 {
-		return 0, &guard.InvalidError{Field: "keys", Want: "at least one: each document of this guard has a token of its own"}
+		return 0, &guard.InvalidError{Field: "keys", Want: "at least one key for a per-document guard"}
 	}
 	for _, k := range keys {
-		now, err := d.load(ctx, k, guard.Fence{Scope: d.Config.Scope, Token: tokens.Max})
+		current, err := d.load(ctx, k, guard.Fence{Scope: d.Config.Scope, Token: tokens.Max})
 		if err != nil {
 			return 0, err
 		}
-		newest = max(newest, now.Token)
+		highest = max(highest, current.Token)
 	}
-	return newest, nil
+	return highest, nil
 }
 
-// Rescope moves items from the scope of another lease to this guard's, under ctx's token of
-// this one, whatever the other's was. The other's holder must have been stopped: nothing
-// else keeps it from writing until its items have been moved one after the other. Items
-// that are here already are left as they are, so that it may be repeated. Errors: those of
-// Claim, and ErrUnknown: an item may have been moved, or still may be; its data are the same.
+// Rescope moves items from another lease's scope to this guard's and gives them the token in ctx,
+// even if it is lower. Stop the other lease's holder first, because it can write each item until
+// that item is moved. Rescope is idempotent and never changes data. It returns the errors of Claim,
+// or ErrUnknown if an item may have been moved.
 func (d *Documents) Rescope(ctx context.Context, from string, keys ...string) error {
-	f, err := d.enter(ctx, keys...)
+	f, err := d.begin(ctx, keys...)
 	if err != nil {
 		return err
 	}
@@ -183,30 +180,30 @@ func (d *Documents) Rescope(ctx context.Context, from string, keys ...string) er
 }
 
 func (d *Documents) rescope(ctx context.Context, from, key string, f guard.Fence) error {
-	doubtful := false // an attempt may have moved it
-	err := persist(ctx, strconv.Quote(key), func() error {
-		now, err := d.Store.Load(ctx, key)
+	uncertain := false // an attempt may have been applied
+	err := retryClaim(ctx, strconv.Quote(key), func() error {
+		current, err := d.Store.Load(ctx, key)
 		switch {
 		case err != nil:
 			return err
-		case !now.Exists || now.Scope == f.Scope:
+		case !current.Exists || current.Scope == f.Scope:
 			return nil
-		case now.Scope != from:
-			return &guard.ScopeError{Key: key, Scope: from, Stored: now.Scope}
+		case current.Scope != from:
+			return &guard.ScopeError{Key: key, Scope: from, Stored: current.Scope}
 		}
-		now, err = d.raiseFrom(ctx, key, now, f)
+		current, err = d.raiseFrom(ctx, key, current, f)
 		if err == nil {
-			d.replaceSeen(key, now)
+			d.replaceSeen(key, current)
 			return nil
 		}
-		doubtful = doubtful || inDoubt(err)
+		uncertain = uncertain || isUncertain(err)
 		if errors.Is(err, ErrFenceMismatch) {
 			return d.fenceMoved(ctx, f)
 		}
 		return err
 	})
 	if err != nil {
-		return d.afterDoubt(doubtful, err)
+		return d.finalError(uncertain, err)
 	}
 	return nil
 }

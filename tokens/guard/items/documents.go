@@ -11,73 +11,71 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// Config is what a guard is made of.
+// Config configures a guard. Scope and Store are required.
 type Config struct {
-	Scope string // a lease's name, 1 to 512 bytes of UTF-8
+	Scope string // the lease name, 1 to 512 bytes of UTF-8
 	Store Store
-	// Fence is the scope's; nil: each item has a token of its own.
+	// Fence is the scope's shared fence. If it is nil, each item has its own token.
 	Fence Fence
-	// Optimistic has a key that was not seen written as if nothing were there. It is for stores
-	// that tell with a refusal what is there (ConflictError.Now): then that costs no read.
+	// Optimistic skips the read before the first write of a key and assumes that it is missing. Use
+	// it with stores that set ConflictError.Current.
 	Optimistic bool
-	// WriteOnce has the second write of a key under one token refused.
+	// WriteOnce rejects a second write of a key with the same token.
 	WriteOnce bool
-	// RejectUnfenced refuses items without a token. Else they count as 0, and are adopted.
+	// RejectUnfenced rejects items without a token. By default they count as token 0.
 	RejectUnfenced bool
-	// Field is the name of the token's field, for errors.
+	// Field is the name of the token field, used in errors.
 	Field string
-	// MaxKey and MaxData bound keys and data, in bytes (default 512, and no bound).
+	// MaxKey (default 512) and MaxData (default unlimited) are size limits in bytes.
 	MaxKey, MaxData int
-	// Err, of the options, is returned by every call.
+	// Err, if set, is returned by every call. Constructors use it to report invalid options.
 	Err error
 }
 
-// Documents is a guard of one scope. It implements guard.Documents; its methods are safe
-// for concurrent use.
+// Documents implements guard.Documents for one scope. It is safe for concurrent use.
 type Documents struct {
 	Config
-	*memory
+	*cache
 }
 
-// memory is what this process has seen of a scope.
-type memory struct {
+// cache holds the state that a guard has observed in the store.
+type cache struct {
 	mu    sync.Mutex      // guards what follows
-	fence tokens.Token    // the greatest at which this process has seen the fence
-	last  map[string]Item // without data: each key as this process has seen it last
+	fence tokens.Token    // highest token seen in the shared fence
+	last  map[string]Item // last seen state by key, without data
 }
 
 var _ guard.Documents = (*Documents)(nil)
 
-// New returns a guard. Nothing is sent.
+// New returns a guard. It sends no requests.
 func New(c Config) *Documents {
 	c.MaxKey = cmp.Or(c.MaxKey, maxKey)
 	if err := validateScope(c.Scope); err != nil {
 		c.Err = cmp.Or(c.Err, err)
 	}
-	return &Documents{Config: c, memory: &memory{last: map[string]Item{}}}
+	return &Documents{Config: c, cache: &cache{last: map[string]Item{}}}
 }
 
-// WithStore returns a guard of the same items over another Store, one that keeps their data in
-// another way and gives them the same versions. Both know what either has seen: a fence that
-// is lost between a call of one and a call of the other is noticed.
+// WithStore returns a guard that accesses the same items through s, which may encode data
+// differently but must report the same versions. The two guards share a cache, so either detects
+// the loss of a fence that the other saw.
 func (d *Documents) WithStore(s Store) *Documents {
-	over := *d
-	over.Store = s
-	return &over
+	clone := *d
+	clone.Store = s
+	return &clone
 }
 
 const (
 	maxKey   = 512
 	maxScope = 512
-	// maxLast bounds the items that are remembered, whose next write needs no read. One that is
-	// forgotten is read again; that it went back would not be noticed.
-	maxLast = 1 << 16
+	// maxCached limits the cache. An evicted item needs a read before its next write, and a
+	// rollback of its token goes undetected.
+	maxCached = 1 << 16
 )
 
-// validateScope checks a scope: 1 to 512 bytes of UTF-8.
 func validateScope(s string) error {
 	if s == "" || len(s) > maxScope || !utf8.ValidString(s) {
-		return &guard.InvalidError{Field: "scope", Value: clip(s), Want: fmt.Sprintf("a lease's name, 1 to %d bytes of UTF-8", maxScope)}
+		return &guard.InvalidError{Field: "scope", Value: clip(s), Want: fmt.Sprintf("a lease name of 1 to %d bytes of UTF-8", maxScope)}
 	}
 	return nil
 }
@@ -92,9 +90,8 @@ func clip(s string) string {
 // Scope implements guard.Guard.
 func (d *Documents) Scope() string { return d.Config.Scope }
 
-// enter is what every guarded call begins with: it refuses what is malformed, takes the
-// token from ctx, and raises the scope's fence to it, if there is one.
-func (d *Documents) enter(ctx context.Context, keys ...string) (guard.Fence, error) {
+// begin validates keys, reads the token from ctx and claims the shared fence, if there is one.
+func (d *Documents) begin(ctx context.Context, keys ...string) (guard.Fence, error) {
 	if err := d.validate(keys); err != nil {
 		return guard.Fence{}, err
 	}
@@ -122,7 +119,7 @@ func (d *Documents) validate(keys []string) error {
 
 // Get implements guard.Documents.
 func (d *Documents) Get(ctx context.Context, key string) ([]byte, error) {
-	f, err := d.enter(ctx, key)
+	f, err := d.begin(ctx, key)
 	if err != nil {
 		return nil, err
 	}
@@ -141,8 +138,7 @@ func (d *Documents) Get(ctx context.Context, key string) ([]byte, error) {
 	return content(found), nil
 }
 
-// content is the data of an item that is there: never nil, also where it is empty, since
-// nil stands for nothing.
+// content returns the data of an existing item. It is never nil, because nil means missing.
 func content(i Item) []byte {
 	if i.Data == nil {
 		return []byte{}
@@ -150,63 +146,61 @@ func content(i Item) []byte {
 	return i.Data
 }
 
-// load reads an item and judges it.
 func (d *Documents) load(ctx context.Context, key string, f guard.Fence) (Item, error) {
 	seen := d.seen(key).Token
-	now, err := d.Store.Load(ctx, key)
+	current, err := d.Store.Load(ctx, key)
 	if err != nil {
 		return Item{}, err
 	}
-	return now, d.judge(key, now, seen, f)
+	return current, d.checkItem(key, current, seen, f)
 }
 
-// judge says why the holder of f may not go on from an item. seen is the token that this
-// process had seen there before it asked: what others have seen meanwhile may be newer.
-func (d *Documents) judge(key string, now Item, seen tokens.Token, f guard.Fence) error {
+// checkItem returns an error if the holder of f may not use the item. seen must be the cached token
+// from before the request, because concurrent calls may have cached a newer state since.
+func (d *Documents) checkItem(key string, current Item, seen tokens.Token, f guard.Fence) error {
 	switch {
-	case now.Exists && now.Scope != "" && now.Scope != f.Scope:
-		return &guard.ScopeError{Key: key, Scope: f.Scope, Stored: now.Scope}
-	case d.Fence == nil && now.Token < seen:
-		return &guard.FenceLostError{Scope: f.Scope, Key: key, Claimed: seen, Found: now.Token}
-	case now.Exists && now.Token == 0 && d.RejectUnfenced:
+	case current.Exists && current.Scope != "" && current.Scope != f.Scope:
+		return &guard.ScopeError{Key: key, Scope: f.Scope, Stored: current.Scope}
+	case d.Fence == nil && current.Token < seen:
+		return &guard.FenceLostError{Scope: f.Scope, Key: key, Claimed: seen, Found: current.Token}
+	case current.Exists && current.Token == 0 && d.RejectUnfenced:
 		return &guard.CorruptTokenError{Key: key, Field: d.Field}
-	case now.Token > f.Token:
-		d.remember(key, now)
-		return &guard.StaleError{Scope: f.Scope, Key: key, Offered: f.Token, Seen: now.Token}
+	case current.Token > f.Token:
+		d.remember(key, current)
+		return &guard.StaleError{Scope: f.Scope, Key: key, Offered: f.Token, Seen: current.Token}
 	}
 	return nil
 }
 
-// seen is a key as this process has seen it last; the zero Item if it has not.
+// seen returns the cached state of key, or the zero Item.
 func (d *Documents) seen(key string) Item {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.last[key]
 }
 
-// remember keeps what was seen of a key, unless what was seen before has a greater token:
-// answers may come in another order than the states that they tell.
-func (d *Documents) remember(key string, now Item) {
-	now.Data = nil
+// remember caches an item. It keeps a higher cached token, as responses can arrive out of order.
+func (d *Documents) remember(key string, current Item) {
+	current.Data = nil
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	before, known := d.last[key]
-	if now.Token < before.Token {
+	if current.Token < before.Token {
 		return
 	}
-	if !known && len(d.last) == maxLast {
+	if !known && len(d.last) == maxCached {
 		for k := range d.last {
 			delete(d.last, k)
 			break
 		}
 	}
-	d.last[key] = now
+	d.last[key] = current
 }
 
-// replaceSeen is remember where the token may have become lower by this guard's own will.
-func (d *Documents) replaceSeen(key string, now Item) {
+// replaceSeen caches an item even if its token is lower, which Rescope allows.
+func (d *Documents) replaceSeen(key string, current Item) {
 	d.mu.Lock()
 	delete(d.last, key)
 	d.mu.Unlock()
-	d.remember(key, now)
+	d.remember(key, current)
 }

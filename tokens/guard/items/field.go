@@ -7,15 +7,15 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// DefaultField is the name of the token's field, unless an option says another.
+// DefaultField is the default name of the token field.
 const DefaultField = "last_fencing_token"
 
 const maxField = 64
 
 var fieldName = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]*$`)
 
-// ValidateField checks the name of the token's field: a letter or _ first, then letters,
-// digits and _, at most 64 bytes. Stores put it into requests as it is.
+// ValidateField checks that name is an ASCII identifier of at most 64 bytes, so that stores can put
+// it into requests without escaping.
 func ValidateField(name string) error {
 	if len(name) > maxField || !fieldName.MatchString(name) {
 		return &guard.InvalidError{
@@ -26,8 +26,8 @@ func ValidateField(name string) error {
 	return nil
 }
 
-// MetaFields returns the names of the fields for scope and write id that stand beside field:
-// last_fencing_scope and last_fencing_write, or field with _scope and _write after it.
+// MetaFields returns the names of the scope and write ID fields: last_fencing_scope and
+// last_fencing_write for DefaultField, and otherwise field plus _scope and _write.
 func MetaFields(field string) (scope, write string) {
 	if field == DefaultField {
 		field = "last_fencing"

@@ -5,12 +5,11 @@ import (
 	"strings"
 )
 
-// claims begin the ids of writes that raised the token and changed no data.
-const claims = "claim-"
+// claimPrefix marks the IDs of writes that only raise the token.
+const claimPrefix = "claim-"
 
-// writeID draws the random id of a write.
 func writeID() string { return rand.Text() }
 
-func claimID() string { return claims + rand.Text() }
+func claimID() string { return claimPrefix + rand.Text() }
 
-func isClaim(id string) bool { return strings.HasPrefix(id, claims) }
+func isClaim(id string) bool { return strings.HasPrefix(id, claimPrefix) }

@@ -17,117 +17,116 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// shape is one way in which the engine is used.
-type shape struct {
-	name                 string
-	fenced, blind, raise bool
-	told                 bool // refusals tell what is there
-	hides                bool // the client library's repeats are hidden, which must be found
+// variant is a combination of store features.
+type variant struct {
+	name                      string
+	fenced, optimistic, raise bool
+	returnsCurrent            bool // conflicts include the current item
+	hidesRetries              bool // the store omits ErrRetried, which is a bug
 }
 
-var shapes = []shape{
-	{name: "fenced", fenced: true, told: true},
-	{name: "fenced, untold", fenced: true},
-	{name: "fenced, raise, blind", fenced: true, raise: true, blind: true},
+var variants = []variant{
+	{name: "fenced", fenced: true, returnsCurrent: true},
+	{name: "fenced, bare conflicts", fenced: true},
+	{name: "fenced, raise, optimistic", fenced: true, raise: true, optimistic: true},
 	{name: "per document"},
-	{name: "per document, raise, told", raise: true, told: true},
-	{name: "per document, blind, told", blind: true, told: true},
-	{name: "per document, raise, blind", raise: true, blind: true},
+	{name: "per document, raise, conflicts return the item", raise: true, returnsCurrent: true},
+	{name: "per document, optimistic, conflicts return the item", optimistic: true, returnsCurrent: true},
+	{name: "per document, raise, optimistic", raise: true, optimistic: true},
 }
 
-// TestSchedules has holders of several tokens, with several processes each, work on the
-// same documents over a network that loses, repeats and delays requests, and judges what
-// lands in the store by what the callers know. Fates and delays come of the seed; how
-// calls of one moment interleave, and the engine's jitter, do not.
-func TestSchedules(t *testing.T) {
-	for _, s := range shapes {
+// Several holders with several processes each share documents over a network that drops, duplicates
+// and delays requests. The results of their calls must agree with the applied writes. The seed
+// determines faults and delays, but not goroutine scheduling or backoff jitter.
+func TestGuaranteesHoldUnderRandomFaults(t *testing.T) {
+	for _, s := range variants {
 		t.Run(s.name, func(t *testing.T) {
 			for seed := range uint64(150) {
-				if faults := schedule(t, s, seed); len(faults) > 0 {
-					t.Fatalf("seed %d: %s", seed, strings.Join(faults, "\n"))
+				if violations := schedule(t, s, seed); len(violations) > 0 {
+					t.Fatalf("seed %d: %s", seed, strings.Join(violations, "\n"))
 				}
 			}
 		})
 	}
 }
 
-// TestHiddenRepeatsAreFound shows that stores have to tell of repeats.
-func TestHiddenRepeatsAreFound(t *testing.T) {
+// This shows why a Store must report ErrRetried.
+func TestHiddenRetriesCauseViolations(t *testing.T) {
 	for seed := range uint64(150) {
-		if faults := schedule(t, shape{name: "hides", told: true, hides: true}, seed); len(faults) > 0 {
-			t.Logf("seed %d: %s", seed, faults[0])
+		if violations := schedule(t, variant{name: "hides", returnsCurrent: true, hidesRetries: true}, seed); len(violations) > 0 {
+			t.Logf("seed %d: %s", seed, violations[0])
 			return
 		}
 	}
-	t.Error("150 schedules of a store that hides its repeats, and nothing was found")
+	t.Error("no violation in 150 schedules with hidden retries")
 }
 
-// world is the store, and what is known of the calls.
-type world struct {
-	shape
-	late sync.WaitGroup // copies under way that nobody waits for
+// model is a simulated store that also records all calls.
+type model struct {
+	variant
+	late sync.WaitGroup // delayed requests
 
-	mu       sync.Mutex // guards what follows
-	rng      *rand.Rand
-	now      int // counts events
-	items    map[string]items.Item
-	history  map[string][]version
-	fence    tokens.Token
-	promised map[string]tokens.Token // by key: below it nothing may land any more
-	saved    map[*call]int           // which updates, puts and deletes have landed, and how often
-	done     []*call                 // calls that were answered without error
-	faults   []string
+	mu         sync.Mutex // guards what follows
+	rng        *rand.Rand
+	now        int // counts events
+	items      map[string]items.Item
+	history    map[string][]version
+	fence      tokens.Token
+	minToken   map[string]tokens.Token // by key: the lowest token that may still be applied
+	saved      map[*call]int           // how often each write was applied
+	done       []*call                 // successful calls
+	violations []string
 }
 
-// version is a state of an item's data, from event at on.
+// version is an item's data starting at an event.
 type version struct {
 	at   int
 	data string
 }
 
-// call is one call of a guard's.
+// call records one call to a guard.
 type call struct {
 	op, key      string
 	token        tokens.Token
-	began, ended int    // events; ended is 0 before
-	input        string // what an update's function was given last
+	began, ended int    // event numbers; ended is 0 while running
+	input        string // the last argument of the update function
 	err          error
 	got          string
 }
 
 type callKey struct{}
 
-// schedule plays one schedule, and returns what was wrong.
-func schedule(t *testing.T, s shape, seed uint64) (faults []string) {
+// schedule runs one random schedule and returns the violations.
+func schedule(t *testing.T, s variant, seed uint64) (violations []string) {
 	bubble.Test(t, func(t *testing.T) {
-		w := &world{
-			shape: s, rng: rand.New(rand.NewPCG(seed, 7)), items: map[string]items.Item{}, history: map[string][]version{},
-			promised: map[string]tokens.Token{}, saved: map[*call]int{},
+		w := &model{
+			variant: s, rng: rand.New(rand.NewPCG(seed, 7)), items: map[string]items.Item{}, history: map[string][]version{},
+			minToken: map[string]tokens.Token{}, saved: map[*call]int{},
 		}
 		var all sync.WaitGroup
-		var calls [8][]*call // of each line of work
+		var calls [8][]*call // by worker
 		for process := range 4 {
 			g := w.open()
-			delay := w.span(time.Second)
+			delay := w.randDuration(time.Second)
 			for i := range 2 {
 				at := 2*process + i
 				all.Go(func() {
 					time.Sleep(delay * time.Duration(process))
-					calls[at] = w.work(t.Context(), g, tokens.Token(10+at/3)) // the second process has two
+					calls[at] = w.work(t.Context(), g, tokens.Token(10+at/3)) // the second process uses two tokens
 				})
 			}
 		}
 		all.Wait()
 		w.late.Wait()
-		w.judge(slices.Concat(calls[:]...))
-		faults = w.faults
+		w.verify(slices.Concat(calls[:]...))
+		violations = w.violations
 	})
-	return faults
+	return violations
 }
 
-// open returns a guard of another process.
-func (w *world) open() *items.Documents {
-	c := items.Config{Scope: "s", Store: (*network)(w), Optimistic: w.blind, Field: "t"}
+// open returns a guard that acts as a separate process.
+func (w *model) open() *items.Documents {
+	c := items.Config{Scope: "s", Store: (*network)(w), Optimistic: w.optimistic, Field: "t"}
 	if w.raise {
 		c.Store = raiser{(*network)(w)}
 	}
@@ -137,21 +136,21 @@ func (w *world) open() *items.Documents {
 	return items.New(c)
 }
 
-// work makes calls, one after the other.
-func (w *world) work(ctx context.Context, g *items.Documents, t tokens.Token) (line []*call) {
+// work makes random calls sequentially.
+func (w *model) work(ctx context.Context, g *items.Documents, t tokens.Token) (calls []*call) {
 	ctx = guard.With(ctx, guard.Fence{Scope: "s", Token: t})
 	for range 5 {
 		c := &call{op: w.pick("put", "put", "update", "update", "delete", "get", "claim"), key: w.pick("a", "b"), token: t}
-		line = append(line, c)
-		w.play(ctx, g, c)
-		time.Sleep(w.span(50 * time.Millisecond))
+		calls = append(calls, c)
+		w.execute(ctx, g, c)
+		time.Sleep(w.randDuration(50 * time.Millisecond))
 	}
-	return line
+	return calls
 }
 
-// play makes a call, which may end early.
-func (w *world) play(ctx context.Context, g *items.Documents, c *call) {
-	ctx, cancel := context.WithTimeout(context.WithValue(ctx, callKey{}, c), 20*time.Millisecond+w.span(time.Second))
+// execute makes a call with a random timeout.
+func (w *model) execute(ctx context.Context, g *items.Documents, c *call) {
+	ctx, cancel := context.WithTimeout(context.WithValue(ctx, callKey{}, c), 20*time.Millisecond+w.randDuration(time.Second))
 	defer cancel()
 	w.mu.Lock()
 	w.now++
@@ -176,20 +175,20 @@ func (w *world) play(ctx context.Context, g *items.Documents, c *call) {
 	case "claim":
 		c.err = g.Claim(ctx, c.key)
 	}
-	w.answered(c)
+	w.complete(c)
 }
 
-// answered notes what a caller may rely on from now on.
-func (w *world) answered(c *call) {
+// complete records the guarantees that a finished call gives its caller.
+func (w *model) complete(c *call) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.now++
 	c.ended = w.now
 	if c.err == nil || errors.Is(c.err, guard.ErrNotFound) {
-		w.promised[c.key] = max(w.promised[c.key], c.token)
+		w.minToken[c.key] = max(w.minToken[c.key], c.token)
 		if w.fenced {
-			w.promised["a"] = max(w.promised["a"], c.token)
-			w.promised["b"] = max(w.promised["b"], c.token)
+			w.minToken["a"] = max(w.minToken["a"], c.token)
+			w.minToken["b"] = max(w.minToken["b"], c.token)
 		}
 	}
 	if c.err == nil {
@@ -197,48 +196,48 @@ func (w *world) answered(c *call) {
 	}
 }
 
-func (w *world) fault(format string, args ...any) {
-	w.faults = append(w.faults, fmt.Sprintf(format, args...))
+func (w *model) violation(format string, args ...any) {
+	w.violations = append(w.violations, fmt.Sprintf(format, args...))
 }
 
-func (w *world) span(most time.Duration) time.Duration {
+func (w *model) randDuration(limit time.Duration) time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return time.Duration(w.rng.Int64N(int64(most)))
+	return time.Duration(w.rng.Int64N(int64(limit)))
 }
 
-func (w *world) pick(of ...string) string {
+func (w *model) pick(choices ...string) string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return of[w.rng.IntN(len(of))]
+	return choices[w.rng.IntN(len(choices))]
 }
 
-// judge compares what the calls were told with what has landed.
-func (w *world) judge(calls []*call) {
+// verify compares the results of calls with the applied writes.
+func (w *model) verify(calls []*call) {
 	for _, c := range calls {
 		writes := c.op == "put" || c.op == "update" || c.op == "delete"
 		n := w.saved[c]
-		what := fmt.Sprintf("%s of %q under %v, events %d to %d: %v", c.op, c.key, c.token, c.began, c.ended, c.err)
+		target := fmt.Sprintf("%s of %q under %v, events %d to %d: %v", c.op, c.key, c.token, c.began, c.ended, c.err)
 		switch {
 		case writes && c.err == nil && n == 0:
-			w.fault("%s: it has not landed", what)
+			w.violation("%s: not applied", target)
 		case c.op == "update" && n > 1:
-			w.fault("%s: it has landed %d times", what, n)
+			w.violation("%s: applied %d times", target, n)
 		case writes && c.err != nil && !errors.Is(c.err, guard.ErrUnknown) && n > 0:
-			w.fault("%s: it has landed, and the error does not say so", what)
-		case c.op == "get" && c.err == nil && !w.was(c):
-			w.fault("%s: got %q, which was not there then", what, c.got)
+			w.violation("%s: applied, but the error is not ErrUnknown", target)
+		case c.op == "get" && c.err == nil && !w.validRead(c):
+			w.violation("%s: got %q, which was not stored during the call", target, c.got)
 		}
 		for _, never := range []error{guard.ErrFenceLost, guard.ErrScope, guard.ErrCorruptToken, guard.ErrAlreadyWritten, guard.ErrInvalid} {
 			if errors.Is(c.err, never) {
-				w.fault("%s: nobody has touched the fence", what)
+				w.violation("%s: unexpected error for an intact fence", target)
 			}
 		}
 	}
 }
 
-// was reports whether what a get has read was there while it ran.
-func (w *world) was(c *call) bool {
+// validRead reports whether the value that c read was stored at some time during the call.
+func (w *model) validRead(c *call) bool {
 	h := w.history[c.key]
 	for i, v := range h {
 		until := c.ended

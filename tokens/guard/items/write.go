@@ -11,14 +11,14 @@ import (
 	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 )
 
-// change is what one call writes.
+// change describes one Put, Update or Delete.
 type change struct {
 	key   string
 	fence guard.Fence
-	// exact says that data come of what is replaced, so that it must be known.
-	exact   bool
-	deleted bool
-	data    func(old Item) ([]byte, error)
+	// needsOld is set if the new data depends on the old data.
+	needsOld bool
+	deleted  bool
+	data     func(old Item) ([]byte, error)
 }
 
 // Put implements guard.Documents.
@@ -28,11 +28,11 @@ func (d *Documents) Put(ctx context.Context, key string, data []byte) error {
 
 // Update implements guard.Documents.
 func (d *Documents) Update(ctx context.Context, key string, f func(old []byte) ([]byte, error)) error {
-	return d.write(ctx, change{key: key, exact: true, data: func(old Item) ([]byte, error) {
+	return d.write(ctx, change{key: key, needsOld: true, data: func(old Item) ([]byte, error) {
 		if !old.Exists || old.Deleted {
 			return f(nil)
 		}
-		return f(bytes.Clone(content(old))) // f may change them, and a store may compare them
+		return f(bytes.Clone(content(old))) // f may modify data that the store compares
 	}})
 }
 
@@ -41,63 +41,62 @@ func (d *Documents) Delete(ctx context.Context, key string) error {
 	return d.write(ctx, change{key: key, deleted: true, data: func(Item) ([]byte, error) { return nil, nil }})
 }
 
-// write carries out a change: it goes on from what is there, and does so anew where
-// another write came between.
+// write applies a change with compare-and-swap and retries after conflicts.
 func (d *Documents) write(ctx context.Context, c change) (err error) {
-	if c.fence, err = d.enter(ctx, c.key); err != nil {
+	if c.fence, err = d.begin(ctx, c.key); err != nil {
 		return err
 	}
-	prev, known := d.known(c)
-	doubtful := false // an attempt may have been saved
+	prev, known := d.assumedState(c)
+	uncertain := false // an attempt may have been applied
 	var last error
 	for n := range backoff.MaxConflicts {
 		if err := backoff.Conflict(ctx, n, last); err != nil {
-			return unknownIf(doubtful, err)
+			return unknownIf(uncertain, err)
 		}
 		if !known {
 			if prev, err = d.load(ctx, c.key, c.fence); err != nil {
-				return d.afterDoubt(doubtful, err)
+				return d.finalError(uncertain, err)
 			}
 		}
 		swap, err := d.prepare(c, prev)
 		if err != nil {
-			return unknownIf(doubtful, err)
+			return unknownIf(uncertain, err)
 		}
 		o := d.send(ctx, swap)
-		doubtful = doubtful || o.doubtful
+		uncertain = uncertain || o.uncertain
 		switch {
 		case o.saved:
-			d.remember(c.key, o.now)
+			d.remember(c.key, o.current)
 			return nil
-		case o.err != nil && (doubtful || !errors.Is(o.err, guard.ErrBusy)):
-			return d.afterDoubt(doubtful, o.err)
-		case doubtful && c.exact && (o.now.Token == c.fence.Token || d.Fence != nil) && !isClaim(o.now.WriteID):
-			// Another write of this token is there: ours may have come before it. (It did not
-			// if a claim is there, which replaces lower tokens only.) Beside a fence whatever
-			// came between is of this token, also what has no stamp, or has removed the item.
-			return fmt.Errorf("%w: %q was written again under the same token, and it cannot be told whether this update came before", guard.ErrUnknown, c.key)
+		case o.err != nil && (uncertain || !errors.Is(o.err, guard.ErrBusy)):
+			return d.finalError(uncertain, o.err)
+		case uncertain && c.needsOld && (o.current.Token == c.fence.Token || d.Fence != nil) && !isClaim(o.current.WriteID):
+			// Another write with this token may have replaced ours, so a retry could apply the
+			// update twice. A claim cannot have, because it replaces only lower tokens. With a
+			// shared fence any intervening write has this token, even one that left no metadata or
+			// no item.
+			return fmt.Errorf("%w: another write to %q with the same token may have followed this update", guard.ErrUnknown, c.key)
 		}
-		last, prev, known = o.err, o.now, o.err == nil && !c.exact
+		last, prev, known = o.err, o.current, o.err == nil && !c.needsOld
 	}
-	return unknownIf(doubtful, fmt.Errorf("%w: %q, %d attempts", guard.ErrBusy, c.key, backoff.MaxConflicts))
+	return unknownIf(uncertain, fmt.Errorf("%w: cannot write %q after %d attempts", guard.ErrBusy, c.key, backoff.MaxConflicts))
 }
 
-// known is what a change goes on from without a read, if it can.
-func (d *Documents) known(c change) (Item, bool) {
-	if c.exact {
+// assumedState returns the state to base c on, or false if the item must be read first.
+func (d *Documents) assumedState(c change) (Item, bool) {
+	if c.needsOld {
 		return Item{}, false
 	}
 	last := d.seen(c.key)
 	if last.Exists && last.Token == c.fence.Token {
 		return last, true
 	}
-	return Item{}, d.Optimistic && !last.Exists // what was seen is looked at: it may have gone back
+	return Item{}, d.Optimistic && !last.Exists // reread a cached item to detect a rollback
 }
 
-// prepare makes the swap of a change.
 func (d *Documents) prepare(c change, prev Item) (Swap, error) {
 	if d.WriteOnce && prev.Token == c.fence.Token && !isClaim(prev.WriteID) {
-		return Swap{}, fmt.Errorf("%w: %q under %v", guard.ErrAlreadyWritten, c.key, c.fence.Token)
+		return Swap{}, fmt.Errorf("%w: key %q, token %v", guard.ErrAlreadyWritten, c.key, c.fence.Token)
 	}
 	data, err := c.data(prev)
 	switch {
@@ -115,91 +114,89 @@ func (d *Documents) prepare(c change, prev Item) (Swap, error) {
 	}, nil
 }
 
-// outcome is what has come of a swap: it was saved, or with err nil it was not since now
-// is there, on top of which another may be made. doubtful: a copy of it may have been
-// saved before that.
+// outcome is the result of a swap. If it was not saved and err is nil, the caller can retry from
+// current. uncertain means that an earlier copy may have been applied.
 type outcome struct {
-	saved, doubtful bool
-	now             Item
-	err             error
+	saved, uncertain bool
+	current          Item
+	err              error
 }
 
-// send sends a swap until it is certain what has come of it, always the same one.
+// send resends s unchanged until the store gives a definite response or the attempts run out.
 func (d *Documents) send(ctx context.Context, s Swap) (o outcome) {
 	seen := d.seen(s.Key).Token
 	var last error
 	for n := range backoff.MaxSends {
 		if err := backoff.Resend(ctx, n, last); err != nil {
-			return outcome{doubtful: o.doubtful, err: err}
+			return outcome{uncertain: o.uncertain, err: err}
 		}
 		version, err := d.Store.Swap(ctx, s)
 		if err == nil {
 			s.Next.Version = version
-			return outcome{saved: true, now: s.Next}
+			return outcome{saved: true, current: s.Next}
 		}
-		if why := context.Cause(ctx); why != nil && certain(why) && errors.Is(err, why) &&
-			(errors.Is(why, guard.ErrNotSent) || !errors.Is(err, guard.ErrNotSent)) {
-			err = fmt.Errorf("no answer: %v", err) // why ctx has ended tells nothing of the request, be it a *guard.StaleError
+		if cause := context.Cause(ctx); cause != nil && isDefinite(cause) && errors.Is(err, cause) &&
+			(errors.Is(cause, guard.ErrNotSent) || !errors.Is(err, guard.ErrNotSent)) {
+			err = fmt.Errorf("no response: %v", err) // not %w: the context's cause must not pass for a rejection
 		}
-		o.doubtful = o.doubtful || inDoubt(err)
-		if !certain(err) || o.doubtful && passing(err) {
+		o.uncertain = o.uncertain || isUncertain(err)
+		if !isDefinite(err) || o.uncertain && isTransient(err) {
 			last = err
 			continue
 		}
-		return d.refused(ctx, s, err, seen, o.doubtful)
+		return d.resolveRejection(ctx, s, err, seen, o.uncertain)
 	}
-	return outcome{doubtful: true, err: fmt.Errorf("%w: no answer to %d requests to write %q: %w", guard.ErrUnknown, backoff.MaxSends, s.Key, last)}
+	return outcome{uncertain: true, err: fmt.Errorf("%w: no response after %d attempts to write %q: %w", guard.ErrUnknown, backoff.MaxSends, s.Key, last)}
 }
 
-// passing reports whether a refusal says nothing of the item: the store may take the
-// request the next time.
-func passing(err error) bool {
+// isTransient reports whether err is unrelated to the item's state, so that a retry may succeed.
+func isTransient(err error) bool {
 	return errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent)
 }
 
-// refused finds out what stands where a swap was refused.
-func (d *Documents) refused(ctx context.Context, s Swap, refusal error, seen tokens.Token, doubtful bool) outcome {
+// resolveRejection determines the outcome of a rejected swap from the current state of the item.
+func (d *Documents) resolveRejection(ctx context.Context, s Swap, rejection error, seen tokens.Token, uncertain bool) outcome {
 	f := guard.Fence{Scope: s.Next.Scope, Token: s.Next.Token}
-	var changed *ConflictError
-	isChanged := errors.As(refusal, &changed)
+	var conflict *ConflictError
+	isConflict := errors.As(rejection, &conflict)
 	switch {
-	case errors.Is(refusal, ErrFenceMismatch) && !doubtful:
+	case errors.Is(rejection, ErrFenceMismatch) && !uncertain:
 		return outcome{err: d.fenceMoved(ctx, f)}
-	case !isChanged && !errors.Is(refusal, ErrFenceMismatch):
-		return outcome{doubtful: doubtful, err: refusal}
+	case !isConflict && !errors.Is(rejection, ErrFenceMismatch):
+		return outcome{uncertain: uncertain, err: rejection}
 	}
-	var now Item
+	var current Item
 	var err error
-	if isChanged && changed.Current != nil {
-		now = *changed.Current
-	} else if now, err = d.Store.Load(ctx, s.Key); err != nil {
-		return outcome{doubtful: doubtful, err: fmt.Errorf("the write of %q was refused, and what is there could not be read: %w", s.Key, err)}
+	if isConflict && conflict.Current != nil {
+		current = *conflict.Current
+	} else if current, err = d.Store.Load(ctx, s.Key); err != nil {
+		return outcome{uncertain: uncertain, err: fmt.Errorf("read %q after a rejected write: %w", s.Key, err)}
 	}
-	if now.WriteID == s.Next.WriteID { // a copy was saved, perhaps one that a client library sent
-		return outcome{saved: true, now: now}
+	if current.WriteID == s.Next.WriteID { // an earlier copy was applied
+		return outcome{saved: true, current: current}
 	}
-	if !isChanged {
-		return outcome{doubtful: doubtful, err: d.fenceMoved(ctx, f)}
+	if !isConflict {
+		return outcome{uncertain: uncertain, err: d.fenceMoved(ctx, f)}
 	}
-	return outcome{doubtful: doubtful, now: now, err: d.judge(s.Key, now, seen, f)}
+	return outcome{uncertain: uncertain, current: current, err: d.checkItem(s.Key, current, seen, f)}
 }
 
-// fenceMoved says where the fence is that a swap was refused for.
+// fenceMoved reads the fence after a mismatch and returns the corresponding error.
 func (d *Documents) fenceMoved(ctx context.Context, f guard.Fence) error {
 	seen := d.fenceSeen()
-	now, err := d.Fence.Read(ctx)
+	current, err := d.Fence.Read(ctx)
 	if err != nil {
 		return &guard.StaleError{Scope: f.Scope, Offered: f.Token}
 	}
-	if err := d.fenceAt(now, seen, f.Token); err != nil {
+	if err := d.checkFence(current, seen, f.Token); err != nil {
 		return err
 	}
-	return fmt.Errorf("%w: the fence of %q moved and came back", guard.ErrBusy, f.Scope)
+	return fmt.Errorf("%w: the fence of %q changed during the write", guard.ErrBusy, f.Scope)
 }
 
-// certain reports whether an error of a swap's says that it has no effect.
-func certain(err error) bool {
-	var changed *ConflictError
+// isDefinite reports whether err guarantees that the request had no effect.
+func isDefinite(err error) bool {
+	var conflict *ConflictError
 	for _, e := range []error{
 		ErrFenceMismatch, ErrRejected, guard.ErrBusy, guard.ErrNotSent, guard.ErrStale, guard.ErrCorruptToken, guard.ErrScope,
 		guard.ErrFenceLost, guard.ErrInvalid, guard.ErrNoToken,
@@ -208,25 +205,25 @@ func certain(err error) bool {
 			return true
 		}
 	}
-	return errors.As(err, &changed)
+	return errors.As(err, &conflict)
 }
 
-// inDoubt reports whether a swap that ended with err may have taken effect, or a copy of it.
-func inDoubt(err error) bool { return !certain(err) || errors.Is(err, ErrRetried) }
+// isUncertain reports whether any copy of a failed swap may have been applied.
+func isUncertain(err error) bool { return !isDefinite(err) || errors.Is(err, ErrRetried) }
 
-// afterDoubt is how a write ends with err, after attempts of which one may have been saved.
-func (d *Documents) afterDoubt(doubtful bool, err error) error {
+// finalError makes err match ErrUnknown if an attempt may have been applied.
+func (d *Documents) finalError(uncertain bool, err error) error {
 	var stale *guard.StaleError
-	if doubtful && errors.As(err, &stale) {
-		told := *stale
-		told.Unknown = true
-		return &told
+	if uncertain && errors.As(err, &stale) {
+		marked := *stale
+		marked.Unknown = true
+		return &marked
 	}
-	return unknownIf(doubtful, err)
+	return unknownIf(uncertain, err)
 }
 
-func unknownIf(doubtful bool, err error) error {
-	if !doubtful || errors.Is(err, guard.ErrUnknown) {
+func unknownIf(uncertain bool, err error) error {
+	if !uncertain || errors.Is(err, guard.ErrUnknown) {
 		return err
 	}
 	return fmt.Errorf("%w: %w", guard.ErrUnknown, err)

@@ -1,13 +1,5 @@
-// Package memory is a guard over documents in this process, for tests of code that writes
-// guarded: it refuses what the guards of real stores refuse.
+// Package memory provides an in-memory guard for testing code that uses guards. It rejects the same
+// writes as the guards for real stores.
 //
-//	store := memory.NewStore()
-//	older := guard.With(ctx, guard.Fence{Scope: "nightly-billing", Token: 7})
-//	newer := guard.With(ctx, guard.Fence{Scope: "nightly-billing", Token: 8})
-//	g := memory.New(store, "nightly-billing")
-//	_ = g.Put(newer, "cursor", []byte("2026-11-02"))
-//	err := g.Put(older, "cursor", []byte("2026-11-01")) // errors.Is(err, guard.ErrStale)
-//
-// Several guards over one Store are like several processes at one database: each knows
-// only what it has seen itself. The store's condition is kept under a mutex, beside the data.
+// Several guards on one Store behave like several processes that share a database.
 package memory

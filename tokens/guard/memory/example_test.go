@@ -9,7 +9,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/memory"
 )
 
-// A former holder's write is refused once the newer one has read.
+// The old holder's write is rejected once the new holder has read.
 func Example() {
 	store := memory.NewStore()
 	g := memory.New(store, "nightly-billing")

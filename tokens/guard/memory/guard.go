@@ -7,40 +7,40 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// Guard is the guard of one lease's name. It implements guard.Documents.
+// Guard implements guard.Documents for one lease.
 type Guard struct{ *items.Documents }
 
 var _ guard.Documents = (*Guard)(nil)
 
-// Option changes what New returns.
+// Option configures a Guard.
 type Option func(*options)
 
 type options struct {
 	field                                  string
-	writeOnce, refuseUnfenced, perDocument bool
-	fault                                  error
+	writeOnce, rejectUnfenced, perDocument bool
+	err                                    error
 }
 
-// PerDocument gives each document a token of its own, as guards of object stores do. Else
-// one fence stands for all documents of the scope.
+// PerDocument gives each document its own token, as the object store guards do. By default one
+// fence covers the whole scope.
 func PerDocument() Option { return func(o *options) { o.perDocument = true } }
 
-// WriteOnce has the second write of a key under one token refused with guard.ErrAlreadyWritten.
+// WriteOnce rejects a second write of a key with the same token with guard.ErrAlreadyWritten.
 func WriteOnce() Option { return func(o *options) { o.writeOnce = true } }
 
-// RejectUnfenced refuses documents without a token with guard.ErrCorruptToken. Else they are
-// adopted by the first write.
-func RejectUnfenced() Option { return func(o *options) { o.refuseUnfenced = true } }
+// RejectUnfenced rejects documents without a token with guard.ErrCorruptToken. By default the first
+// write adds the token.
+func RejectUnfenced() Option { return func(o *options) { o.rejectUnfenced = true } }
 
-// Field names the token's field (default last_fencing_token), which errors tell.
+// Field sets the name of the token field in errors (default last_fencing_token).
 func Field(name string) Option {
 	return func(o *options) {
 		o.field = name
-		o.fault = cmp.Or(o.fault, items.ValidateField(name))
+		o.err = cmp.Or(o.err, items.ValidateField(name))
 	}
 }
 
-// New returns the guard of a scope, the lease's name, over a store.
+// New returns a guard on s for the lease named scope.
 func New(s *Store, scope string, opts ...Option) *Guard {
 	o := options{field: items.DefaultField}
 	for _, option := range opts {
@@ -48,8 +48,8 @@ func New(s *Store, scope string, opts ...Option) *Guard {
 	}
 	v := &view{store: s, scope: scope, field: o.field, fenced: !o.perDocument}
 	c := items.Config{
-		Scope: scope, Store: v, Field: o.field, Err: o.fault,
-		WriteOnce: o.writeOnce, RejectUnfenced: o.refuseUnfenced,
+		Scope: scope, Store: v, Field: o.field, Err: o.err,
+		WriteOnce: o.writeOnce, RejectUnfenced: o.rejectUnfenced,
 	}
 	if v.fenced {
 		c.Fence = v

@@ -12,8 +12,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// Store keeps documents and fences in this process. It is safe for concurrent use; several
-// guards may share it, as several processes share a database.
+// Store holds documents and fences in memory. It is safe for concurrent use by several guards.
 type Store struct {
 	mu        sync.Mutex // guards what follows
 	documents map[string]document
@@ -25,18 +24,17 @@ func NewStore() *Store {
 	return &Store{documents: map[string]document{}, fences: map[string]tokens.Token{}}
 }
 
-// document is what is kept of a key. Other programs may have put anything into the field of
-// the token; nil: there is no such field.
+// document is a stored value. As in a real store, the token can be missing or of any type.
 type document struct {
 	token   any
 	scope   string
-	write   string
+	writeID string
 	version string
 	deleted bool
 	data    []byte
 }
 
-// view is a Store as the guard of one scope sees it.
+// view adapts a Store to items.Store and items.Fence for one scope.
 type view struct {
 	store  *Store
 	scope  string
@@ -46,7 +44,7 @@ type view struct {
 
 // Load implements items.Store.
 func (v *view) Load(ctx context.Context, key string) (items.Item, error) {
-	if err := ended(ctx); err != nil {
+	if err := contextErr(ctx); err != nil {
 		return items.Item{}, err
 	}
 	v.store.mu.Lock()
@@ -65,14 +63,14 @@ func (v *view) item(key string) (items.Item, error) {
 		return items.Item{}, &guard.CorruptTokenError{Key: key, Field: v.field, Value: fmt.Sprintf("%.40v", d.token)}
 	}
 	return items.Item{
-		Meta:   items.Meta{Scope: d.scope, Token: token, WriteID: d.write},
+		Meta:   items.Meta{Scope: d.scope, Token: token, WriteID: d.writeID},
 		Exists: true, Version: d.version, Deleted: d.deleted, Data: bytes.Clone(d.data),
 	}, nil
 }
 
 // Swap implements items.Store.
 func (v *view) Swap(ctx context.Context, s items.Swap) (version string, err error) {
-	if err := ended(ctx); err != nil {
+	if err := contextErr(ctx); err != nil {
 		return "", err
 	}
 	v.store.mu.Lock()
@@ -80,16 +78,16 @@ func (v *view) Swap(ctx context.Context, s items.Swap) (version string, err erro
 	if v.fenced && v.store.fences[v.scope] != s.Next.Token {
 		return "", items.ErrFenceMismatch
 	}
-	now, err := v.item(s.Key)
+	current, err := v.item(s.Key)
 	if err != nil {
 		return "", err
 	}
-	if now.Exists != s.Prev.Exists || now.Version != s.Prev.Version {
-		return "", &items.ConflictError{Current: &now}
+	if current.Exists != s.Prev.Exists || current.Version != s.Prev.Version {
+		return "", &items.ConflictError{Current: &current}
 	}
 	version = rand.Text()
 	v.store.documents[s.Key] = document{
-		token: s.Next.Token, scope: s.Next.Scope, write: s.Next.WriteID,
+		token: s.Next.Token, scope: s.Next.Scope, writeID: s.Next.WriteID,
 		version: version, deleted: s.Next.Deleted, data: bytes.Clone(s.Next.Data),
 	}
 	return version, nil
@@ -97,19 +95,19 @@ func (v *view) Swap(ctx context.Context, s items.Swap) (version string, err erro
 
 // Raise implements items.Fence.
 func (v *view) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error) {
-	if err := ended(ctx); err != nil {
+	if err := contextErr(ctx); err != nil {
 		return 0, err
 	}
 	v.store.mu.Lock()
 	defer v.store.mu.Unlock()
-	now := max(v.store.fences[v.scope], t)
-	v.store.fences[v.scope] = now
-	return now, nil
+	current := max(v.store.fences[v.scope], t)
+	v.store.fences[v.scope] = current
+	return current, nil
 }
 
 // Read implements items.Fence.
 func (v *view) Read(ctx context.Context) (tokens.Token, error) {
-	if err := ended(ctx); err != nil {
+	if err := contextErr(ctx); err != nil {
 		return 0, err
 	}
 	v.store.mu.Lock()
@@ -117,8 +115,7 @@ func (v *view) Read(ctx context.Context) (tokens.Token, error) {
 	return v.store.fences[v.scope], nil
 }
 
-// ended says that nothing is done for a context that has ended.
-func ended(ctx context.Context) error {
+func contextErr(ctx context.Context) error {
 	if ctx.Err() == nil {
 		return nil
 	}

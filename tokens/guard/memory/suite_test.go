@@ -17,16 +17,16 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// variant is one way in which the engine can be used.
+// variant is a combination of the features of package items.
 type variant struct {
-	name                      string
-	perDocument, blind, raise bool
+	name                           string
+	perDocument, optimistic, raise bool
 }
 
 var variants = []variant{
 	{name: "memory"},
 	{name: "memory-per-document", perDocument: true},
-	{name: "memory-blind", perDocument: true, blind: true},
+	{name: "memory-blind", perDocument: true, optimistic: true},
 	{name: "memory-raise", perDocument: true, raise: true},
 }
 
@@ -36,7 +36,7 @@ func TestConformance(t *testing.T) {
 	}
 }
 
-func TestMutants(t *testing.T) {
+func TestMutantsAreDetected(t *testing.T) {
 	for _, v := range variants {
 		t.Run(v.name, func(t *testing.T) { guardtest.RunMutants(t, newSuiteStore(v)) })
 	}
@@ -57,7 +57,7 @@ func newSuiteStore(v variant) guardtest.Store {
 	return s
 }
 
-// open makes a guard as New does, and puts a connection with faults between it and the store.
+// open calls New and inserts a faulty connection between the guard and the store.
 func open(v variant, r *raw, o guardtest.Options) guard.Documents {
 	var opts []Option
 	if v.perDocument {
@@ -77,7 +77,7 @@ func open(v variant, r *raw, o guardtest.Options) guard.Documents {
 		o.Injector = new(guardtest.Injector)
 	}
 	c := &connection{view: g.Store.(*view), raw: r, o: o}
-	g.Store, g.Optimistic = c, v.blind
+	g.Store, g.Optimistic = c, v.optimistic
 	if v.raise {
 		g.Store = &raising{c}
 	}
@@ -87,23 +87,21 @@ func open(v variant, r *raw, o guardtest.Options) guard.Documents {
 	return g
 }
 
-// connection carries requests over a wire, as a client library does, with the mutant's
-// fault.
+// connection imitates a client library. It applies the injector and the mutant.
 type connection struct {
 	*view
 	raw *raw
 	o   guardtest.Options
 }
 
-// raising is a connection to a store that changes the stamp alone.
+// raising adds items.Raiser to a connection.
 type raising struct{ *connection }
 
-// fence is the scope's, over the connection.
 type fence struct{ *connection }
 
 func (c *connection) mutant(m guardtest.Mutant) bool { return c.o.Mutant == m }
 
-// send is one call of the client library's: with repeats it makes three attempts.
+// send makes up to three attempts if retries are enabled.
 func (c *connection) send(ctx context.Context, request func(context.Context) error) error {
 	for attempt := 1; ; attempt++ {
 		err := c.o.Injector.Do(ctx, request)
@@ -137,7 +135,7 @@ func (c *connection) Swap(ctx context.Context, s items.Swap) (string, error) {
 	if err := c.readBefore(ctx, s); err != nil {
 		return "", err
 	}
-	versions := make(chan string, 10) // of attempts that nobody waits for, too
+	versions := make(chan string, 10) // buffered for abandoned attempts
 	err := c.send(ctx, func(ctx context.Context) error {
 		version, err := c.swap(ctx, s)
 		if err == nil {
@@ -151,12 +149,12 @@ func (c *connection) Swap(ctx context.Context, s items.Swap) (string, error) {
 	return <-versions, nil
 }
 
-// readBefore is the read of those mutants that read before they write.
+// readBefore performs the separate token check of the mutants that have one.
 func (c *connection) readBefore(ctx context.Context, s items.Swap) error {
 	if !c.mutant(guardtest.ReadThenWrite) && !c.mutant(guardtest.UnlockedFence) {
 		return nil
 	}
-	now, err := c.view.Load(ctx, s.Key)
+	current, err := c.view.Load(ctx, s.Key)
 	if err != nil {
 		return err
 	}
@@ -164,24 +162,24 @@ func (c *connection) readBefore(ctx context.Context, s items.Swap) error {
 	if c.fenced && at != s.Next.Token {
 		return items.ErrFenceMismatch
 	}
-	if c.mutant(guardtest.ReadThenWrite) && now.Token > s.Next.Token {
-		return &items.ConflictError{Current: &now}
+	if c.mutant(guardtest.ReadThenWrite) && current.Token > s.Next.Token {
+		return &items.ConflictError{Current: &current}
 	}
 	return nil
 }
 
-// swap is the request as the store carries it out, with the mutant's condition.
+// swap applies the request with the mutant's condition.
 func (c *connection) swap(ctx context.Context, s items.Swap) (version string, err error) {
 	c.raw.mu.Lock()
 	defer c.raw.mu.Unlock()
 	v := *c.view
-	now, err := v.Load(ctx, s.Key)
+	current, err := v.Load(ctx, s.Key)
 	if err != nil {
 		return "", err
 	}
 	switch c.o.Mutant {
 	case guardtest.NoCondition, guardtest.ReadThenWrite:
-		v.fenced, s.Prev = false, now
+		v.fenced, s.Prev = false, current
 	case guardtest.UnlockedFence:
 		v.fenced = false
 	case guardtest.NoClaim:
@@ -189,8 +187,8 @@ func (c *connection) swap(ctx context.Context, s items.Swap) (version string, er
 			_, _ = v.Raise(ctx, s.Next.Token)
 		}
 	case guardtest.NoWriteID:
-		if now.Token <= s.Next.Token {
-			s.Prev = now
+		if current.Token <= s.Next.Token {
+			s.Prev = current
 		}
 	}
 	version, err = v.Swap(ctx, s)
@@ -206,18 +204,18 @@ func (r *raising) Raise(ctx context.Context, key string, prev items.Item, next i
 }
 
 // Raise implements items.Fence.
-func (f fence) Raise(ctx context.Context, t tokens.Token) (now tokens.Token, err error) {
+func (f fence) Raise(ctx context.Context, t tokens.Token) (current tokens.Token, err error) {
 	if f.o.Down {
 		return 0, errRefused
 	}
 	if f.mutant(guardtest.NoClaim) {
-		now, err = f.view.Read(ctx)
-		return max(now, t), err
+		current, err = f.view.Read(ctx)
+		return max(current, t), err
 	}
 	raised := make(chan tokens.Token, 10)
 	err = f.send(ctx, func(ctx context.Context) error {
-		now, err := f.view.Raise(ctx, t)
-		raised <- now
+		current, err := f.view.Raise(ctx, t)
+		raised <- current
 		return err
 	})
 	if err != nil {
@@ -234,12 +232,12 @@ func (f fence) Read(ctx context.Context) (tokens.Token, error) {
 	return f.view.Read(ctx)
 }
 
-// raw is the store past any guard.
+// raw accesses the store without a guard.
 type raw struct {
 	store       *Store
 	perDocument bool
 
-	mu      sync.Mutex // guards what follows, and makes one of it and a write
+	mu      sync.Mutex // guards history and is held during each write
 	history map[string][]tokens.Token
 }
 

@@ -10,20 +10,19 @@ import (
 )
 
 const (
-	// MaxConflicts bounds how often what lost a race is made anew.
+	// MaxConflicts limits the attempts of a write that keeps conflicting with others.
 	MaxConflicts = 100
-	// MaxSends bounds how often what got no answer is sent, always the same.
+	// MaxSends limits the attempts of a request that gets no response.
 	MaxSends = 6
 )
 
-// Conflict waits before attempt n of what loses races, none before the first: a random time of
-// at most 1 ms·2ⁿ or 200 ms (full jitter). It returns why ctx has ended, beside the last
-// attempt's error, nil if it has none.
+// Conflict sleeps before attempt n for a random time of up to min(1ms·2ⁿ, 200ms). Attempt 0 does
+// not sleep. If ctx ends, it returns the cause together with last, the previous attempt's error.
 func Conflict(ctx context.Context, n int, last error) error {
 	return sleep(ctx, n, time.Millisecond, 200*time.Millisecond, last)
 }
 
-// Resend is Conflict for what got no answer: 20 ms·2ⁿ or 1 s.
+// Resend is like Conflict for lost responses. It sleeps for up to min(20ms·2ⁿ, 1s).
 func Resend(ctx context.Context, n int, last error) error {
 	return sleep(ctx, n, 20*time.Millisecond, time.Second, last)
 }
@@ -45,5 +44,5 @@ func sleep(ctx context.Context, n int, shortest, longest time.Duration, last err
 	if last == nil {
 		return fmt.Errorf("%w: %w", guard.ErrBusy, context.Cause(ctx))
 	}
-	return fmt.Errorf("%w (the last attempt: %w)", context.Cause(ctx), last)
+	return fmt.Errorf("%w (last attempt: %w)", context.Cause(ctx), last)
 }

@@ -1,3 +1,2 @@
-// Package objects has what the guards of object stores have in common: the names of
-// objects, and publications.
+// Package objects holds the object naming and file lists that the S3 and Blob guards share.
 package objects

@@ -11,7 +11,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-func TestNames(t *testing.T) {
+func TestNameEncodesUnsafeKeys(t *testing.T) {
 	for _, key := range []string{"cursor", "2026-11/invoices.csv", "a/_b", "A:b@c", "x.data.y", strings.Repeat("k", 512)} {
 		if got := Name(key); got != key {
 			t.Errorf("%q: got %q, want the key itself", key, got)
@@ -32,13 +32,13 @@ func TestNames(t *testing.T) {
 		seen[got] = key
 	}
 	if got := DataPrefix("a/b"); got != "a/b.data/" || Name(got+"x") == got+"x" {
-		t.Errorf("got %q, a key can be in it", got)
+		t.Errorf("got %q, want a prefix that no key maps to", got)
 	}
 }
 
-func TestList(t *testing.T) {
+func TestListHashesFilesAndRoundTrips(t *testing.T) {
 	read := strings.NewReader("abc")
-	_, _ = io.ReadAll(read) // from the beginning, wherever it is
+	_, _ = io.ReadAll(read) // List must rewind the reader
 	list, err := List("night", map[string]io.ReadSeeker{"b c": bytes.NewReader(nil), "a": read})
 	if err != nil || len(list) != 2 {
 		t.Fatalf("got %v, %v", list, err)
@@ -59,11 +59,11 @@ func TestList(t *testing.T) {
 	}
 	other, err := List("night", map[string]io.ReadSeeker{"a": read})
 	if err != nil || other[0].Object == a.Object {
-		t.Errorf("the same object twice: %v, %v", other, err)
+		t.Errorf("object name reused: %v, %v", other, err)
 	}
 }
 
-func TestBounds(t *testing.T) {
+func TestInvalidFilesAreRejected(t *testing.T) {
 	for _, name := range []string{"", "\xff", strings.Repeat("f", 201)} {
 		if _, err := List("k", map[string]io.ReadSeeker{name: strings.NewReader("")}); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("file %.9q: got %v, want ErrInvalid", name, err)
@@ -93,13 +93,12 @@ type failing struct{}
 
 func (failing) ReadAt([]byte, int64) (int, error) { return 0, errBroken }
 
-// What is too large is not read, whether the store tells its size or not.
-func TestRead(t *testing.T) {
+func TestReadStopsAtLimit(t *testing.T) {
 	for _, tt := range []struct {
 		content string
-		told    *int64
-		left    int // bytes that nobody has read
-		wanted  error
+		size    *int64
+		unread  int // unread bytes
+		wantErr error
 	}{
 		{"", nil, 0, nil},
 		{"abc", nil, 0, nil},
@@ -109,9 +108,9 @@ func TestRead(t *testing.T) {
 		{"abcdef", nil, 2, guard.ErrInvalid},
 	} {
 		r := strings.NewReader(tt.content)
-		got, err := Read("night", r, tt.told, 3)
-		if !errors.Is(err, tt.wanted) || err == nil && string(got) != tt.content || r.Len() != tt.left {
-			t.Errorf("%q: got %q, %v, %d bytes left, want %v and %d", tt.content, got, err, r.Len(), tt.wanted, tt.left)
+		got, err := Read("night", r, tt.size, 3)
+		if !errors.Is(err, tt.wantErr) || err == nil && string(got) != tt.content || r.Len() != tt.unread {
+			t.Errorf("%q: got %q, %v, %d bytes left, want %v and %d", tt.content, got, err, r.Len(), tt.wantErr, tt.unread)
 		}
 	}
 	if _, err := Read("night", io.NewSectionReader(failing{}, 0, 1), nil, 3); !errors.Is(err, errBroken) {
@@ -119,9 +118,8 @@ func TestRead(t *testing.T) {
 	}
 }
 
-// Both guards say how to remove files, and neither forgets those that are about to be
-// published, or are being read.
-func TestRemovalInDocs(t *testing.T) {
+// The cleanup procedure must protect files that are being published or read.
+func TestDocsDescribeSafeCleanup(t *testing.T) {
 	for _, file := range []string{"../../blob/doc.go", "../../s3/doc.go"} {
 		source, err := os.ReadFile(file)
 		if err != nil {
@@ -129,11 +127,11 @@ func TestRemovalInDocs(t *testing.T) {
 		}
 		text := strings.Join(strings.Fields(strings.ReplaceAll(string(source), "\n//", "\n")), " ")
 		for _, part := range []string{
-			"list the objects first, then read what is published.",
-			"Remove what it does not name, is older than any Publish can take, and was not named for as long as any reader takes.",
+			"list the objects first, then read the publication.",
+			"Remove an object only if it is not listed, is older than the longest Publish, and has been unlisted for longer than the longest read.",
 		} {
 			if !strings.Contains(text, part) {
-				t.Errorf("%s does not say: %s", file, part)
+				t.Errorf("%s does not contain: %s", file, part)
 			}
 		}
 	}
